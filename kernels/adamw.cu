@@ -5,7 +5,7 @@
 // The work is divided into blocks of 4,096 elements of one tensor. A table lists the tensors. The
 // field `first` is the number of a tensor's first block, in ascending order.
 
-#include "exact.cuh"
+#include "rows.cuh"
 #include "table.cuh"
 
 namespace {
@@ -31,19 +31,48 @@ struct Scalars {
   float grad_scale, beta1, one_minus_beta1, beta2, one_minus_beta2, step_size, inv_sqrt_bias2, eps;
 };
 
+// Updates N consecutive elements: one, or an aligned run of 16 bytes. All loads come first, so that
+// the thread waits for memory once.
+template <int N>
+__device__ __forceinline__ void update_elements(const Tensors& t, const Scalars& s, uint64_t at) {
+  constexpr bool IS_RUN = N == RUN<float>;
+  float grad[RUN<float>], m[RUN<float>], v[RUN<float>], param[RUN<float>];
+  load_run<float, IS_RUN>(param, t.param + at, 0, N);
+  load_run<float, IS_RUN>(grad, t.grad + at, 0, N);
+  load_run<float, IS_RUN>(m, t.m + at, 0, N);
+  load_run<float, IS_RUN>(v, t.v + at, 0, N);
+#pragma unroll
+  for (int i = 0; i < N; i++) {
+    float g = grad[i] * s.grad_scale;
+    m[i] = fmaf(s.beta1, m[i], s.one_minus_beta1 * g);
+    v[i] = fmaf(s.beta2, v[i], (s.one_minus_beta2 * g) * g);
+  }
+  // The compiler cannot move the load of `param` past these stores, and so behind the divisions.
+  store_run<float, IS_RUN>(t.m + at, m, 0, N);
+  store_run<float, IS_RUN>(t.v + at, v, 0, N);
+#pragma unroll
+  for (int i = 0; i < N; i++) {
+    float denominator = sqrtf(v[i]) * s.inv_sqrt_bias2 + s.eps;
+    param[i] = fmaf(-s.step_size, m[i] / denominator, param[i] * t.decay);
+  }
+  store_run<float, IS_RUN>(t.param + at, param, 0, N);
+  if (!t.copy) return;
+  if constexpr (IS_RUN) {
+    *reinterpret_cast<uint2*>(t.copy + at) = {pack(param[0], param[1]), pack(param[2], param[3])};
+  } else {
+    t.copy[at] = to_bf16(param[0]);
+  }
+}
+
 __device__ __forceinline__ void update(const Tensors& t, const Scalars& s) {
   uint64_t start = (uint64_t)(blockIdx.x - t.first) * BLOCK;
-  uint64_t end = start + BLOCK < t.count ? start + BLOCK : t.count;
-  for (uint64_t i = start + threadIdx.x; i < end; i += blockDim.x) {
-    float g = t.grad[i] * s.grad_scale;
-    float m = fmaf(s.beta1, t.m[i], s.one_minus_beta1 * g);
-    float v = fmaf(s.beta2, t.v[i], (s.one_minus_beta2 * g) * g);
-    float denominator = sqrtf(v) * s.inv_sqrt_bias2 + s.eps;
-    float param = fmaf(-s.step_size, m / denominator, t.param[i] * t.decay);
-    t.m[i] = m;
-    t.v[i] = v;
-    t.param[i] = param;
-    if (t.copy) t.copy[i] = to_bf16(param);
+  int count = start + BLOCK < t.count ? BLOCK : t.count - start;
+  int runs = are_aligned(t.param, t.m, t.v, t.grad, t.copy) ? count / RUN<float> : 0;
+  for (int run = threadIdx.x; run < runs; run += blockDim.x) {
+    update_elements<RUN<float>>(t, s, start + run * RUN<float>);
+  }
+  for (int i = runs * RUN<float> + threadIdx.x; i < count; i += blockDim.x) {
+    update_elements<1>(t, s, start + i);
   }
 }
 

@@ -4,267 +4,286 @@
 //
 // There are three kernels. `delta` computes the row sums of dout * out. In `keys`, a block owns 128
 // keys of one key/value head and loops over the queries of all heads of its group, so dk and dv
-// stay in registers. In `queries`, a block owns 64 queries of one head and loops over the keys. So
+// stay in registers. In `queries`, a block owns 128 queries of one head and loops over the keys. So
 // no sum is shared between blocks, but the scores are computed twice.
+//
+// Shared memory is the bottleneck, so each of the eight warps keeps its own 16 rows of both left
+// operands in registers. The rows of the loop pass through two stages of 64: one is loaded while
+// the other is used.
 
 #include "attention_tc.cuh"
+#include "rows.cuh"
 
 using namespace attention_tc;
 
 namespace {
 
-// One warp per row of a head: 128 partials, lane l holds 4l to 4l + 3.
+// Four threads per row of a head. Of the 128 partials, thread t has the runs that begin at
+// 8 t + 32 j, so only distances 16 and 8 of the butterfly need shuffles.
 template <int D>
-__device__ __forceinline__ void delta(float* out_delta, const bf16* dout, const bf16* out,
-                                      int64_t rows, int tokens, int heads) {
-  int64_t row = (int64_t)blockIdx.x * (blockDim.x / 32) + threadIdx.x / 32;
-  int lane = threadIdx.x % 32;
-  if (row >= rows) return;
-  float p[4] = {};
-  if (4 * lane < D) {
+__device__ __forceinline__ void delta(float* deltas, const bf16* dout, const bf16* out,
+                                      unsigned rows, unsigned tokens, unsigned heads) {
+  unsigned row = blockIdx.x * (blockDim.x / 4) + threadIdx.x / 4;
+  // Threads beyond the last row still take part in the shuffles.
+  int64_t at = (int64_t)min(row, rows - 1) * D + threadIdx.x % 4 * 8;
+  float x[4][8] = {}, y[4][8] = {}, p[8];
 #pragma unroll
-    for (int i = 0; i < 4; i++) {
-      int64_t at = row * D + 4 * lane + i;
-      p[i] = fmaf(widen(dout[at]), widen(out[at]), 0.0f);
+  for (int j = 0; j < D / 32; j++) {
+    load_run<bf16, true>(x[j], dout + at, 32 * j, D);
+    load_run<bf16, true>(y[j], out + at, 32 * j, D);
+  }
+#pragma unroll
+  for (int i = 0; i < 8; i++) {
+    auto partial = [&](int j) { return fmaf(x[j][i], y[j][i], 0.0f); };
+    p[i] = (partial(0) + partial(2)) + (partial(1) + partial(3));
+    p[i] += __shfl_xor_sync(0xffffffffu, p[i], 2);
+    p[i] += __shfl_xor_sync(0xffffffffu, p[i], 1);
+  }
+  if (row >= rows || threadIdx.x % 4 != 0) return;
+  // Rows are (sequence, token, head); the result is (sequence, head, token).
+  unsigned token = row / heads, head = row % heads, sequence = token / tokens;
+  deltas[(sequence * heads + head) * tokens + token % tokens] =
+      ((p[0] + p[4]) + (p[2] + p[6])) + ((p[1] + p[5]) + (p[3] + p[7]));
+}
+
+constexpr int THREADS = 256;
+// Rows that a block owns, and rows in a stage.
+constexpr int OWN_ROWS = KEYS, STAGE_ROWS = QUERIES;
+
+// The rows of a head in one sequence.
+struct HeadRows {
+  const bf16* data;
+  int64_t stride;
+};
+
+// The right operands of the scores and of dp: queries and dout, or keys and values.
+template <int D> struct Stage {
+  // The operand of dp begins at row STAGE_ROWS. As one tile, both share their address registers.
+  bf16 tile[2 * STAGE_ROWS * D];
+  // In `keys`, lse and then delta of the queries.
+  float lines[2 * STAGE_ROWS];
+
+  __device__ void start_loading(HeadRows scores, HeadRows dp, int first, int tokens) {
+    fetch<D, STAGE_ROWS, THREADS>(tile, scores.data, scores.stride, first, tokens);
+    fetch<D, STAGE_ROWS, THREADS>(tile + STAGE_ROWS * D, dp.data, dp.stride, first, tokens);
+  }
+};
+
+// Returns when all copies of the block have arrived, and no thread reads the previous stage.
+__device__ __forceinline__ void wait_for_copies() {
+  cp_async_commit();
+  cp_async_wait<0>();
+  __syncthreads();
+}
+
+// A warp's 16 rows of the left operands: keys and values, or queries and dout.
+template <int D> struct OwnRows {
+  uint32_t for_scores[D / 16][4], for_dp[D / 16][4];
+
+  // The block's rows, from `first` on, pass through both stages.
+  __device__ OwnRows(Stage<D>* stages, HeadRows scores, HeadRows dp, int first, int tokens) {
+    stages[0].start_loading(scores, dp, first, tokens);
+    stages[1].start_loading(scores, dp, first + STAGE_ROWS, tokens);
+    wait_for_copies();
+    int row = threadIdx.x / 32 * 16;
+    const Stage<D>& stage = stages[row / STAGE_ROWS];
+#pragma unroll
+    for (int d = 0; d < D / 16; d++) {
+      load_a<D>(for_scores[d], stage.tile, row % STAGE_ROWS, 16 * d);
+      load_a<D>(for_dp[d], stage.tile, STAGE_ROWS + row % STAGE_ROWS, 16 * d);
+    }
+    __syncthreads();
+  }
+
+  // Adds the products with 16 rows of a stage, from `row` on. Element [j][2 r + e] belongs to own
+  // row lane / 4 + 8 r, and to row 8 j + 2 (lane mod 4) + e of those.
+  __device__ void multiply(float (&s)[2][4], float (&dp)[2][4], const Stage<D>& stage,
+                           int row) const {
+#pragma unroll
+    for (int d = 0; d < D / 16; d++) {
+      uint32_t b[4];
+      load_b<D>(b, stage.tile, row, 16 * d);
+      mma_m16n8k16(s[0], for_scores[d], b[0], b[1]);
+      mma_m16n8k16(s[1], for_scores[d], b[2], b[3]);
+      load_b<D>(b, stage.tile, STAGE_ROWS + row, 16 * d);
+      mma_m16n8k16(dp[0], for_dp[d], b[0], b[1]);
+      mma_m16n8k16(dp[1], for_dp[d], b[2], b[3]);
     }
   }
-  for (int width = 16; width > 0; width /= 2) {
+};
+
+// sums (16 x D) += x (16 x 16) times 16 rows of a tile, from `row` on.
+template <int D>
+__device__ __forceinline__ void add_rows(float (&sums)[D / 8][4], const float (&x)[2][4],
+                                         const bf16* tile, int row) {
+  uint32_t a[4], b[4];
+  as_left(a, x[0], x[1]);
 #pragma unroll
-    for (int i = 0; i < 4; i++) p[i] += __shfl_xor_sync(0xffffffffu, p[i], width);
-  }
-  // Rows are (sequence, token, head); the result is (sequence, head, token).
-  int64_t token = row / heads, head = row % heads, sequence = token / tokens;
-  if (lane == 0) {
-    out_delta[(sequence * heads + head) * tokens + token % tokens] = (p[0] + p[2]) + (p[1] + p[3]);
+  for (int d = 0; d < D / 16; d++) {
+    load_b_across<D>(b, tile, row, 16 * d);
+    mma_m16n8k16(sums[2 * d], a, b[0], b[1]);
+    mma_m16n8k16(sums[2 * d + 1], a, b[2], b[3]);
   }
 }
 
-constexpr int KEY_THREADS = 256;
+// Writes this thread's part of rows `token` and `token + 8`. `head` counts all heads of `dqkv`.
+template <int D>
+__device__ __forceinline__ void store_gradient(bf16* dqkv, const float (&sums)[D / 8][4],
+                                               float scale, Extents e, int head, int token) {
+#pragma unroll
+  for (int r = 0; r < 2; r++) {
+    if (token + 8 * r >= e.tokens) continue;
+    bf16* to = dqkv + ((int64_t)blockIdx.y * e.tokens + token + 8 * r) * e.row<D>() + head * D;
+#pragma unroll
+    for (int d = 0; d < D / 8; d++) {
+      *reinterpret_cast<uint32_t*>(to + 8 * d + threadIdx.x % 4 * 2) =
+          pack(sums[d][2 * r] * scale, sums[d][2 * r + 1] * scale);
+    }
+  }
+}
 
-// Queries in one step of the loop: half a tile, so that all sums fit into registers.
-constexpr int HALF = QUERIES / 2;
+// The inputs, by head, of this block's sequence.
+template <int D> struct Inputs {
+  const bf16 *all_dout, *all_qkv;
+  Extents e;
+
+  __device__ HeadRows rows(const bf16* tensor, int64_t stride, int head) const {
+    return {tensor + (int64_t)blockIdx.y * e.tokens * stride + head * D, stride};
+  }
+  __device__ HeadRows dout(int head) const { return rows(all_dout, e.heads * D, head); }
+  __device__ HeadRows q(int head) const { return rows(all_qkv, e.row<D>(), head); }
+  __device__ HeadRows k(int kv_head) const { return q(e.heads + kv_head); }
+  __device__ HeadRows v(int kv_head) const { return q(e.heads + e.kv_heads + kv_head); }
+  // The index of a query in `lse` and `deltas`. The launcher has checked that it fits.
+  __device__ unsigned line(int head, int token) const {
+    return (blockIdx.y * e.heads + head) * e.tokens + token;
+  }
+};
 
 template <int D>
 __device__ __forceinline__ void keys(bf16* dqkv, const bf16* dout, const float* lse,
                                      const float* deltas, const bf16* qkv, Extents e, float c,
                                      float scale) {
-  DYNAMIC_SHARED(bf16, shared);
-  bf16 *k_tile = shared, *v_tile = k_tile + KEYS * D, *q_tile = v_tile + KEYS * D;
-  bf16* dout_tile = q_tile + QUERIES * D;
-  float* lse_tile = reinterpret_cast<float*>(dout_tile + QUERIES * D);
-  float* delta_tile = lse_tile + QUERIES;
+  DYNAMIC_SHARED(Stage<D>, stages);
+  const Inputs<D> in{dout, qkv, e};
   // The first keys have the most queries, so their blocks start first.
-  int k0 = blockIdx.x * KEYS, kv_head = blockIdx.y, sequence = blockIdx.z;
-  int group = e.heads / e.kv_heads;
-  int64_t row = e.row<D>(), out_row = (int64_t)e.heads * D;
-  const bf16* from = qkv + (int64_t)sequence * e.tokens * row;
-  int64_t k_at = (int64_t)(e.heads + kv_head) * D, v_at = k_at + (int64_t)e.kv_heads * D;
-  int warp = threadIdx.x / 32, lane = threadIdx.x % 32;
-  int key[2] = {k0 + warp * 16 + lane / 4, k0 + warp * 16 + lane / 4 + 8};
+  int k0 = blockIdx.z * OWN_ROWS, kv_head = blockIdx.x, group = e.heads / e.kv_heads;
+  int lane = threadIdx.x % 32, key = k0 + threadIdx.x / 32 * 16 + lane / 4;
+  const OwnRows<D> own(stages, in.k(kv_head), in.v(kv_head), k0, e.tokens);
+  auto start_loading = [&](Stage<D>& stage, int head, int q0) {
+    stage.start_loading(in.q(head), in.dout(head), q0, e.tokens);
+    if (threadIdx.x >= STAGE_ROWS) return;
+    int query = q0 + threadIdx.x;
+    unsigned line = in.line(head, query);
+    uint32_t to = shared_address(stage.lines + threadIdx.x);
+    cp_async_4(to, lse + line, query < e.tokens);
+    cp_async_4(to + STAGE_ROWS * sizeof(float), deltas + line, query < e.tokens);
+  };
 
-  fetch<D, KEYS>(k_tile, from + k_at, row, k0, e.tokens);
-  fetch<D, KEYS>(v_tile, from + v_at, row, k0, e.tokens);
   float dk[D / 8][4] = {}, dv[D / 8][4] = {};
-  int first = k0 / QUERIES, tiles = (e.tokens + QUERIES - 1) / QUERIES;
-  for (int head = kv_head * group; head < (kv_head + 1) * group; head++) {
-    int64_t lines = ((int64_t)sequence * e.heads + head) * e.tokens;
-    for (int tile = tiles - 1; tile >= first; tile--) {
-      // All threads have finished reading the previous tile.
-      __syncthreads();
-      int q0 = tile * QUERIES;
-      fetch<D, QUERIES>(q_tile, from + (int64_t)head * D, row, q0, e.tokens);
-      fetch<D, QUERIES>(dout_tile, dout + (int64_t)sequence * e.tokens * out_row + (int64_t)head * D,
-                        out_row, q0, e.tokens);
-      cp_async_commit();
-      if (threadIdx.x < QUERIES) {
-        bool there = q0 + threadIdx.x < e.tokens;
-        lse_tile[threadIdx.x] = there ? lse[lines + q0 + threadIdx.x] : 0.0f;
-        delta_tile[threadIdx.x] = there ? deltas[lines + q0 + threadIdx.x] : 0.0f;
+  int last_q0 = (e.tokens - 1) / STAGE_ROWS * STAGE_ROWS, end_head = (kv_head + 1) * group;
+  // The tile that is being loaded. Heads ascend, and tiles descend.
+  int head = kv_head * group, q0 = last_q0;
+  start_loading(stages[0], head, q0);
+  for (int current = 0; head < end_head; current ^= 1) {
+    const Stage<D>& stage = stages[current];
+    // This thread's queries are 0, 1, 8, 9, … after `query`. The mask is relative to it.
+    int query = q0 + lane % 4 * 2, begin = key - query, end = e.tokens - query;
+    const float* lines = stage.lines + lane % 4 * 2;
+    q0 -= STAGE_ROWS;
+    if (q0 < k0) head++, q0 = last_q0;
+    wait_for_copies();
+    if (head < end_head) start_loading(stages[current ^ 1], head, q0);
+#pragma unroll 2
+    for (int row = 0; row < STAGE_ROWS; row += 16) {
+      // Keys by queries, so that the probabilities can be used directly as a left operand.
+      float p[2][4] = {}, ds[2][4] = {};
+      own.multiply(p, ds, stage, row);
+#pragma unroll
+      for (int x = 0; x < 8; x++) {
+        int at = row + x / 4 * 8 + x % 2;
+        bool meets = begin <= at - x / 2 % 2 * 8 && at < end;
+        float probability = exact_exp2(fmaf(flat(p)[x], c, -lines[at]));
+        flat(p)[x] = select(meets, probability, 0.0f);
+        flat(ds)[x] = select(meets, probability * (flat(ds)[x] - lines[STAGE_ROWS + at]), 0.0f);
       }
-      cp_async_wait<0>();
-      __syncthreads();
-#pragma unroll 1
-      for (int half = 0; half < QUERIES; half += HALF) {
-        // Keys by queries, so that the probabilities can be used directly as a left operand.
-        float p[HALF / 8][4] = {}, ds[HALF / 8][4] = {};
-#pragma unroll
-        for (int d = 0; d < D; d += 16) {
-          uint32_t a[4], b[4];
-          load_a<D>(a, k_tile, warp * 16, d);
-#pragma unroll
-          for (int j = 0; j < HALF / 16; j++) {
-            load_b<D>(b, q_tile, half + 16 * j, d);
-            mma_m16n8k16(p[2 * j], a, b[0], b[1]);
-            mma_m16n8k16(p[2 * j + 1], a, b[2], b[3]);
-          }
-          load_a<D>(a, v_tile, warp * 16, d);
-#pragma unroll
-          for (int j = 0; j < HALF / 16; j++) {
-            load_b<D>(b, dout_tile, half + 16 * j, d);
-            mma_m16n8k16(ds[2 * j], a, b[0], b[1]);
-            mma_m16n8k16(ds[2 * j + 1], a, b[2], b[3]);
-          }
-        }
-#pragma unroll
-        for (int j = 0; j < HALF / 8; j++) {
-#pragma unroll
-          for (int i = 0; i < 4; i++) {
-            int at = half + 8 * j + lane % 4 * 2 + i % 2, query = q0 + at;
-            bool meets = key[i / 2] <= query && query < e.tokens;
-            float x = exact_exp2(fmaf(p[j][i], c, -lse_tile[at]));
-            p[j][i] = meets ? x : 0.0f;
-            ds[j][i] = meets ? x * (ds[j][i] - delta_tile[at]) : 0.0f;
-          }
-        }
-#pragma unroll
-        for (int j = 0; j < HALF / 16; j++) {
-          uint32_t a[4], b[4];
-          as_left(a, p[2 * j], p[2 * j + 1]);
-#pragma unroll
-          for (int d = 0; d < D / 16; d++) {
-            load_b_across<D>(b, dout_tile, half + 16 * j, 16 * d);
-            mma_m16n8k16(dv[2 * d], a, b[0], b[1]);
-            mma_m16n8k16(dv[2 * d + 1], a, b[2], b[3]);
-          }
-          as_left(a, ds[2 * j], ds[2 * j + 1]);
-#pragma unroll
-          for (int d = 0; d < D / 16; d++) {
-            load_b_across<D>(b, q_tile, half + 16 * j, 16 * d);
-            mma_m16n8k16(dk[2 * d], a, b[0], b[1]);
-            mma_m16n8k16(dk[2 * d + 1], a, b[2], b[3]);
-          }
-        }
-      }
+      add_rows<D>(dv, p, stage.tile, STAGE_ROWS + row);
+      add_rows<D>(dk, ds, stage.tile, row);
     }
   }
-#pragma unroll
-  for (int r = 0; r < 2; r++) {
-    if (key[r] >= e.tokens) continue;
-    bf16* to = dqkv + ((int64_t)sequence * e.tokens + key[r]) * row + lane % 4 * 2;
-#pragma unroll
-    for (int d = 0; d < D / 8; d++) {
-      *reinterpret_cast<uint32_t*>(to + k_at + 8 * d) =
-          pack(dk[d][2 * r] * scale, dk[d][2 * r + 1] * scale);
-      *reinterpret_cast<uint32_t*>(to + v_at + 8 * d) = pack(dv[d][2 * r], dv[d][2 * r + 1]);
-    }
-  }
+  store_gradient<D>(dqkv, dk, scale, e, e.heads + kv_head, key);
+  store_gradient<D>(dqkv, dv, 1.0f, e, e.heads + e.kv_heads + kv_head, key);
 }
-
-constexpr int QUERY_THREADS = 128;
-
-// Keys in one step of the loop: a quarter of a tile.
-constexpr int QUARTER = KEYS / 4;
 
 template <int D>
 __device__ __forceinline__ void queries(bf16* dqkv, const bf16* dout, const float* lse,
                                         const float* deltas, const bf16* qkv, Extents e, float c,
                                         float scale) {
-  DYNAMIC_SHARED(bf16, shared);
-  bf16 *q_tile = shared, *dout_tile = q_tile + QUERIES * D, *k_tile = dout_tile + QUERIES * D;
-  bf16* v_tile = k_tile + KEYS * D;
-  int q0 = (gridDim.x - 1 - blockIdx.x) * QUERIES, head = blockIdx.y, sequence = blockIdx.z;
-  int kv_head = head / (e.heads / e.kv_heads);
-  int64_t row = e.row<D>(), out_row = (int64_t)e.heads * D;
-  const bf16* from = qkv + (int64_t)sequence * e.tokens * row;
-  const bf16* k_from = from + (int64_t)(e.heads + kv_head) * D;
-  int warp = threadIdx.x / 32, lane = threadIdx.x % 32;
-  int t[2] = {q0 + warp * 16 + lane / 4, q0 + warp * 16 + lane / 4 + 8};
-  int64_t lines = ((int64_t)sequence * e.heads + head) * e.tokens;
-  float row_lse[2], row_delta[2];
+  DYNAMIC_SHARED(Stage<D>, stages);
+  const Inputs<D> in{dout, qkv, e};
+  // The last queries have the most keys, so their blocks start first.
+  int q0 = (gridDim.z - 1 - blockIdx.z) * OWN_ROWS, head = blockIdx.x;
+  // After a shuffle, the compiler keeps it and its addresses in uniform registers.
+  int kv_head = __shfl_sync(0xffffffffu, head / (e.heads / e.kv_heads), 0);
+  int lane = threadIdx.x % 32, query = q0 + threadIdx.x / 32 * 16 + lane / 4;
+  float row_lse[2] = {}, row_delta[2] = {};
 #pragma unroll
   for (int r = 0; r < 2; r++) {
-    row_lse[r] = t[r] < e.tokens ? lse[lines + t[r]] : 0.0f;
-    row_delta[r] = t[r] < e.tokens ? deltas[lines + t[r]] : 0.0f;
+    if (query + 8 * r >= e.tokens) continue;
+    row_lse[r] = lse[in.line(head, query + 8 * r)];
+    row_delta[r] = deltas[in.line(head, query + 8 * r)];
   }
-  fetch<D, QUERIES>(q_tile, from + (int64_t)head * D, row, q0, e.tokens);
-  fetch<D, QUERIES>(dout_tile, dout + (int64_t)sequence * e.tokens * out_row + (int64_t)head * D,
-                    out_row, q0, e.tokens);
-  float dq[D / 8][4];
-  for (int tile = 0; tile <= q0 / KEYS; tile++) {
-    __syncthreads();
-    fetch<D, KEYS>(k_tile, k_from, row, tile * KEYS, e.tokens);
-    fetch<D, KEYS>(v_tile, k_from + (int64_t)e.kv_heads * D, row, tile * KEYS, e.tokens);
-    cp_async_commit();
-    cp_async_wait<0>();
-    __syncthreads();
+  const OwnRows<D> own(stages, in.q(head), in.dout(head), q0, e.tokens);
+
+  // The last key of the first row, less this thread's offset in each 8 keys.
+  int last = query - lane % 4 * 2;
+  // A tensor core's sum is never -0, so adding the first one to +0 does not change it.
+  float dq[D / 8][4] = {};
+  stages[0].start_loading(in.k(kv_head), in.v(kv_head), 0, e.tokens);
+  for (int tile0 = 0; tile0 <= q0; tile0 += KEYS) {
     float part[D / 8][4] = {};
 #pragma unroll 1
-    for (int quarter = 0; quarter < KEYS; quarter += QUARTER) {
-      float p[QUARTER / 8][4] = {}, ds[QUARTER / 8][4] = {};
-#pragma unroll
-      for (int d = 0; d < D; d += 16) {
-        uint32_t a[4], b[4];
-        load_a<D>(a, q_tile, warp * 16, d);
-#pragma unroll
-        for (int j = 0; j < QUARTER / 16; j++) {
-          load_b<D>(b, k_tile, quarter + 16 * j, d);
-          mma_m16n8k16(p[2 * j], a, b[0], b[1]);
-          mma_m16n8k16(p[2 * j + 1], a, b[2], b[3]);
-        }
-        load_a<D>(a, dout_tile, warp * 16, d);
-#pragma unroll
-        for (int j = 0; j < QUARTER / 16; j++) {
-          load_b<D>(b, v_tile, quarter + 16 * j, d);
-          mma_m16n8k16(ds[2 * j], a, b[0], b[1]);
-          mma_m16n8k16(ds[2 * j + 1], a, b[2], b[3]);
-        }
+    for (int current = 0; current < 2; current++) {
+      int k0 = tile0 + current * STAGE_ROWS;
+      wait_for_copies();
+      if (k0 <= q0) {
+        stages[current ^ 1].start_loading(in.k(kv_head), in.v(kv_head), k0 + STAGE_ROWS, e.tokens);
       }
+#pragma unroll 2
+      for (int row = 0; row < STAGE_ROWS; row += 16) {
+        float s[2][4] = {}, ds[2][4] = {};
+        own.multiply(s, ds, stages[current], row);
 #pragma unroll
-      for (int j = 0; j < QUARTER / 8; j++) {
-#pragma unroll
-        for (int i = 0; i < 4; i++) {
-          int r = i / 2, key = tile * KEYS + quarter + 8 * j + lane % 4 * 2 + i % 2;
-          float x = exact_exp2(fmaf(p[j][i], c, -row_lse[r]));
-          ds[j][i] = key <= t[r] && t[r] < e.tokens ? x * (ds[j][i] - row_delta[r]) : 0.0f;
+        for (int x = 0; x < 8; x++) {
+          int r = x / 2 % 2, key = k0 + row + x / 4 * 8 + x % 2;
+          float p = exact_exp2(fmaf(flat(s)[x], c, -row_lse[r]));
+          flat(ds)[x] = select(key - 8 * r <= last, p * (flat(ds)[x] - row_delta[r]), 0.0f);
         }
-      }
-#pragma unroll
-      for (int j = 0; j < QUARTER / 16; j++) {
-        uint32_t a[4], b[4];
-        as_left(a, ds[2 * j], ds[2 * j + 1]);
-#pragma unroll
-        for (int d = 0; d < D / 16; d++) {
-          load_b_across<D>(b, k_tile, quarter + 16 * j, 16 * d);
-          mma_m16n8k16(part[2 * d], a, b[0], b[1]);
-          mma_m16n8k16(part[2 * d + 1], a, b[2], b[3]);
-        }
+        add_rows<D>(part, ds, stages[current].tile, row);
       }
     }
 #pragma unroll
-    for (int d = 0; d < D / 8; d++) {
-#pragma unroll
-      for (int i = 0; i < 4; i++) dq[d][i] = tile == 0 ? part[d][i] : dq[d][i] + part[d][i];
-    }
+    for (int x = 0; x < D / 2; x++) flat(dq)[x] += flat(part)[x];
   }
-#pragma unroll
-  for (int r = 0; r < 2; r++) {
-    if (t[r] >= e.tokens) continue;
-    bf16* to = dqkv + ((int64_t)sequence * e.tokens + t[r]) * row + (int64_t)head * D + lane % 4 * 2;
-#pragma unroll
-    for (int d = 0; d < D / 8; d++) {
-      *reinterpret_cast<uint32_t*>(to + 8 * d) =
-          pack(dq[d][2 * r] * scale, dq[d][2 * r + 1] * scale);
-    }
-  }
+  store_gradient<D>(dqkv, dq, scale, e, head, query);
 }
 
 }  // namespace
 
-// Grids: delta (rows / warps); keys (tiles of 128 keys, key/value heads, sequences); queries (tiles
-// of 64 queries, heads, sequences). Shared: keys 2·128 + 2·64 rows of D and 128 floats, queries
-// 2·64 + 2·128 rows of D.
+// Grids: delta (4 threads per row); keys (key/value heads, sequences, tiles of 128 keys); queries
+// (heads, sequences, tiles of 128 queries). Shared memory: two of `Stage`.
 #define BACKWARD(D)                                                                               \
   extern "C" __global__ void attention_delta_tc_##D(float* deltas, const bf16* dout,              \
-                                                    const bf16* out, int64_t rows, int tokens,    \
+                                                    const bf16* out, int rows, int tokens,        \
                                                     int heads) {                                  \
     delta<D>(deltas, dout, out, rows, tokens, heads);                                             \
   }                                                                                               \
-  extern "C" __global__ void __launch_bounds__(KEY_THREADS, 1) attention_backward_keys_tc_##D(    \
+  extern "C" __global__ void __launch_bounds__(THREADS, 1) attention_backward_keys_tc_##D(        \
       bf16* dqkv, const bf16* dout, const float* lse, const float* deltas, const bf16* qkv,       \
       int tokens, int heads, int kv_heads, float c, float scale) {                                \
     keys<D>(dqkv, dout, lse, deltas, qkv, Extents{tokens, heads, kv_heads}, c, scale);            \
   }                                                                                               \
-  extern "C" __global__ void __launch_bounds__(QUERY_THREADS) attention_backward_queries_tc_##D(  \
+  extern "C" __global__ void __launch_bounds__(THREADS, 1) attention_backward_queries_tc_##D(     \
       bf16* dqkv, const bf16* dout, const float* lse, const float* deltas, const bf16* qkv,       \
       int tokens, int heads, int kv_heads, float c, float scale) {                                \
     queries<D>(dqkv, dout, lse, deltas, qkv, Extents{tokens, heads, kv_heads}, c, scale);         \

@@ -36,8 +36,8 @@ __device__ __forceinline__ void forward(bf16* out, int64_t out_row, float* lse, 
   // This thread has two queries: g and g + 8 of its warp's 16.
   int t[2] = {t0 + warp * 16 + lane / 4, t0 + warp * 16 + lane / 4 + 8};
 
-  fetch<D, 64>(queries, head.q, head.q_row, t0 - head.first, head.tokens);
-  fetch<D, KEYS>(keys, head.k, head.kv_row, 0, positions);
+  fetch<D, 64, THREADS>(queries, head.q, head.q_row, t0 - head.first, head.tokens);
+  fetch<D, KEYS, THREADS>(keys, head.k, head.kv_row, 0, positions);
   cp_async_commit();
 
   float o[D / 8][4] = {};
@@ -47,7 +47,7 @@ __device__ __forceinline__ void forward(bf16* out, int64_t out_row, float* lse, 
     cp_async_wait<0>();
     // The keys are loaded, and all threads have finished reading the previous values.
     __syncthreads();
-    fetch<D, KEYS>(values, head.v, head.kv_row, tile * KEYS, positions);
+    fetch<D, KEYS, THREADS>(values, head.v, head.kv_row, tile * KEYS, positions);
     cp_async_commit();
 
     float s[KEYS / 8][4] = {};
@@ -68,7 +68,7 @@ __device__ __forceinline__ void forward(bf16* out, int64_t out_row, float* lse, 
     cp_async_wait<0>();
     // The values are loaded, and all threads have finished reading the keys.
     __syncthreads();
-    if (tile < last) fetch<D, KEYS>(keys, head.k, head.kv_row, (tile + 1) * KEYS, positions);
+    if (tile < last) fetch<D, KEYS, THREADS>(keys, head.k, head.kv_row, (tile + 1) * KEYS, positions);
     cp_async_commit();
 #pragma unroll
     for (int j = 0; j < KEYS / 16; j++) {

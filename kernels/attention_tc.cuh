@@ -18,41 +18,55 @@ template <int D> __device__ __forceinline__ int chunk_offset(int row, int chunk)
 }
 
 // Loads ROWS rows of a head, from row `first` on. Rows before 0 and from `count` on are zeros.
-// `from` is the head's element 0 of row 0, and rows are `stride` elements apart. All threads must
-// call it.
-template <int D, int ROWS>
+// `from` is the head's element 0 of row 0, and rows are `stride` elements apart. All THREADS of the
+// block must call it.
+template <int D, int ROWS, int THREADS>
 __device__ __forceinline__ void fetch(bf16* tile, const bf16* from, int64_t stride, int first,
                                       int count) {
-  for (int c = threadIdx.x; c < ROWS * (D / 8); c += blockDim.x) {
-    int row = c / (D / 8), chunk = c % (D / 8);
-    bool there = first + row >= 0 && first + row < count;
-    cp_async_16(tile + chunk_offset<D>(row, chunk),
-                from + (there ? (first + row) * stride + chunk * 8 : 0), there);
+  // At most one cache line of a row at a time: the other one needs no new address.
+  constexpr int CHUNKS = D == 32 ? 4 : 8, STEP = THREADS / CHUNKS;
+  static_assert(STEP % 8 == 0 && ROWS % STEP == 0, "all chunks of a thread have the same swizzle");
+  // Volatile, so that addresses are computed again instead of holding registers during a loop.
+  unsigned thread;
+  asm volatile("mov.u32 %0, %%tid.x;" : "=r"(thread));
+  int row = thread / CHUNKS, chunk = thread % CHUNKS;
+  tile += chunk_offset<D>(row, chunk);
+  from += (first + row) * stride + chunk * 8;
+#pragma unroll
+  for (int i = 0; i < ROWS; i += STEP, from += STEP * stride) {
+    bool there = (unsigned)(first + row + i) < (unsigned)count;
+#pragma unroll
+    for (int d = 0; d < D; d += 64) cp_async_16(shared_address(tile, i * D + d), from + d, there);
   }
+}
+
+// This lane's row of an ldmatrix, in quadrant (down, right) of the 16 x 16 elements at (row, d).
+// The swizzle does not depend on `row` and d / 64, so these become offsets in the instruction.
+template <int D>
+__device__ __forceinline__ uint32_t quadrant(const bf16* tile, int row, int d, int down,
+                                             int right) {
+  int lane_offset = chunk_offset<D>(threadIdx.x % 8 + down * 8, d % 64 / 8 + right);
+  return shared_address(tile + lane_offset, row * D + d / 64 * 64);
 }
 
 // The m16 x k16 fragment at (row, d) of a tile. The tile's rows are the rows of the product.
 template <int D>
 __device__ __forceinline__ void load_a(uint32_t (&a)[4], const bf16* tile, int row, int d) {
-  int lane = threadIdx.x % 32, matrix = lane / 8;
-  ldmatrix_x4(a, tile + chunk_offset<D>(row + lane % 8 + (matrix & 1) * 8, d / 8 + matrix / 2));
+  ldmatrix_x4(a, quadrant<D>(tile, row, d, threadIdx.x / 8 % 2, threadIdx.x / 16 % 2));
 }
 
 // Two n8 x k16 fragments, at (row, d) and (row + 8, d). The tile's rows are the columns of the
 // product, and k is d.
 template <int D>
 __device__ __forceinline__ void load_b(uint32_t (&b)[4], const bf16* tile, int row, int d) {
-  int lane = threadIdx.x % 32, matrix = lane / 8;
-  ldmatrix_x4(b, tile + chunk_offset<D>(row + lane % 8 + matrix / 2 * 8, d / 8 + (matrix & 1)));
+  ldmatrix_x4(b, quadrant<D>(tile, row, d, threadIdx.x / 16 % 2, threadIdx.x / 8 % 2));
 }
 
 // Two n8 x k16 fragments, at (row, d) and (row, d + 8). k is the tile's row, and d is the column of
 // the product.
 template <int D>
 __device__ __forceinline__ void load_b_across(uint32_t (&b)[4], const bf16* tile, int row, int d) {
-  int lane = threadIdx.x % 32, matrix = lane / 8;
-  ldmatrix_x4_trans(b,
-                    tile + chunk_offset<D>(row + lane % 8 + (matrix & 1) * 8, d / 8 + matrix / 2));
+  ldmatrix_x4_trans(b, quadrant<D>(tile, row, d, threadIdx.x / 8 % 2, threadIdx.x / 16 % 2));
 }
 
 // Two neighbouring tiles of sums (16 x 8 each) as the 16 x 16 left operand of the next matmul.
@@ -90,9 +104,10 @@ struct Softmax {
     const float before[2] = {m[0], m[1]};
 #pragma unroll
     for (int r = 0; r < 2; r++) {
+      // fmaxf takes one instruction and `larger` two. The sign of a zero maximum changes no result.
       float highest = none;
 #pragma unroll
-      for (int x = 0; x < KEYS / 4; x++) highest = larger(s[x / 2 * 4 + 2 * r + x % 2], highest);
+      for (int x = 0; x < KEYS / 4; x++) highest = fmaxf(s[x / 2 * 4 + 2 * r + x % 2], highest);
       highest = larger(highest, __shfl_xor_sync(0xffffffffu, highest, 2));
       highest = larger(highest, __shfl_xor_sync(0xffffffffu, highest, 1));
       m[r] = key0 == 0 ? highest : larger(before[r], highest);

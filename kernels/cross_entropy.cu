@@ -16,99 +16,123 @@ constexpr uint32_t IGNORE_INDEX = 0xffffffffu;
 
 template <class T> constexpr int THREADS = sizeof(T) == 4 ? 32 : 256;
 
-// Combines `x` of all threads in a butterfly over distances THREADS / 2, … 1: a sum or a maximum.
-template <int WARPS, class Join>
-__device__ __forceinline__ float across_warps(float x, float* slots, Join join) {
-  if (WARPS == 1) return x;
-  int warp = threadIdx.x / 32;
-  __syncthreads();
-  slots[warp * 32 + threadIdx.x % 32] = x;
-  __syncthreads();
-  float joined[WARPS];
+template <class T> constexpr int STRIDE = THREADS<T> * RUN<T>;
+
+// Combines x[0], x[stride], … x[(N - 1) * stride] in a butterfly over distances N / 2, … 1.
+template <int N, class Join>
+__device__ __forceinline__ float butterfly(const float* x, int stride, Join join) {
+  float joined[N];
 #pragma unroll
-  for (int w = 0; w < WARPS; w++) joined[w] = slots[w * 32 + threadIdx.x % 32];
+  for (int i = 0; i < N; i++) joined[i] = x[i * stride];
 #pragma unroll
-  for (int width = WARPS / 2; width > 0; width /= 2) {
+  for (int width = N / 2; width > 0; width /= 2) {
 #pragma unroll
-    for (int w = 0; w < width; w++) joined[w] = join(joined[w], joined[w + width]);
+    for (int i = 0; i < width; i++) joined[i] = join(joined[i], joined[i + width]);
   }
   return joined[0];
+}
+
+// Combines `x` of all threads in a butterfly over distances THREADS / 2, … 1: a sum or a maximum.
+// Each `Join` has its own shared memory, and may be used once.
+template <class T, class Join> __device__ __forceinline__ float across_threads(float x, Join join) {
+  __shared__ float slots[THREADS<T>];
+  slots[threadIdx.x] = x;
+  __syncthreads();
+  x = butterfly<THREADS<T> / 32>(slots + threadIdx.x % 32, 32, join);
+#pragma unroll
+  for (int lanes = 16; lanes > 0; lanes /= 2) x = join(x, __shfl_xor_sync(0xffffffffu, x, lanes));
+  return x;
+}
+
+// The largest logit. Which zero or NaN wins does not change any result, so this need not be
+// `larger`. Fills `cache` if CACHED.
+template <class T, bool ALIGNED, bool CACHED>
+__device__ __forceinline__ float row_max(T* cache, const T* logits, int vocab) {
+  float highest = __int_as_float(0xff800000);
+  if constexpr (ALIGNED && sizeof(T) == 2) {
+    __nv_bfloat162 pair = __float2bfloat162_rn(highest);
+#pragma unroll 4
+    for (int first = threadIdx.x * RUN<T>; first < vocab; first += STRIDE<T>) {
+      uint4 run = *reinterpret_cast<const uint4*>(logits + first);
+      if (CACHED) *reinterpret_cast<uint4*>(cache + first) = run;
+#pragma unroll
+      for (int i = 0; i < 4; i++) pair = __hmax2(pair, reinterpret_cast<__nv_bfloat162*>(&run)[i]);
+    }
+    highest = fmaxf(widen(pair.x), widen(pair.y));
+  } else {
+    static_assert(!CACHED);
+    for (int first = threadIdx.x * RUN<T>; first < vocab; first += STRIDE<T>) {
+      float x[RUN<T>] = {};
+      load_run<T, ALIGNED>(x, logits, first, vocab);
+#pragma unroll
+      for (int i = 0; i < RUN<T>; i++) {
+        if (ALIGNED || first + i < vocab) highest = fmaxf(x[i], highest);
+      }
+    }
+  }
+  return across_threads<T>(highest, [](float a, float b) { return fmaxf(a, b); });
+}
+
+// The row sum of exp(logit - highest).
+template <class T, bool ALIGNED>
+__device__ __forceinline__ float sum_of_exponentials(const T* logits, float highest, int vocab) {
+  float sums[RUN<T>] = {};
+  for (int first = threadIdx.x * RUN<T>; first < vocab; first += STRIDE<T>) {
+    float x[RUN<T>] = {};
+    load_run<T, ALIGNED>(x, logits, first, vocab);
+#pragma unroll
+    for (int i = 0; i < RUN<T>; i++) {
+      if (ALIGNED || first + i < vocab) sums[i] += exact_exp_no_overflow(x[i] - highest);
+    }
+  }
+  // The butterfly begins with the longest distances. After a transposition they lie within a
+  // thread, which then has one sum to exchange instead of RUN.
+  __shared__ __align__(16) float partials[STRIDE<T>];
+  store_floats<true>(partials, sums, threadIdx.x * RUN<T>, STRIDE<T>);
+  __syncthreads();
+  auto add = [](float a, float b) { return a + b; };
+  return across_threads<T>(butterfly<RUN<T>>(partials + threadIdx.x, THREADS<T>, add), add);
 }
 
 template <class T, bool ALIGNED, bool CACHED, bool GRADIENT>
 __device__ __forceinline__ void row(float* losses, T* logits, const uint32_t* targets, int vocab,
                                     float scale) {
-  constexpr int WARPS = THREADS<T> / 32, STRIDE = THREADS<T> * RUN<T>;
   DYNAMIC_SHARED(T, cache);
-  __shared__ float slots[THREADS<T>];
   T* x_row = logits + (int64_t)blockIdx.x * vocab;
   uint32_t target = targets[blockIdx.x];
   // The whole block returns, so no thread waits at a barrier.
   if (target == IGNORE_INDEX) {
     if (threadIdx.x == 0) losses[blockIdx.x] = 0.0f;
     if (!GRADIENT) return;
-    for (int first = threadIdx.x * RUN<T>; first < vocab; first += STRIDE) {
+    for (int first = threadIdx.x * RUN<T>; first < vocab; first += STRIDE<T>) {
       float zeros[RUN<T>] = {};
       store_run<T, ALIGNED>(x_row, zeros, first, vocab);
     }
     return;
   }
-  // Only thread 0 needs it. It must read it before anything is overwritten. A target outside the
-  // vocabulary gives NaN, which stops the step.
-  float target_logit = 0.0f;
-  if (threadIdx.x == 0) {
-    target_logit = target < vocab ? widen(x_row[target]) : __int_as_float(0x7fffffff);
-  }
+  // The thread whose run has the target reads its logit before it overwrites it. A target outside
+  // the vocabulary gives NaN, which stops the step.
+  bool has_target = threadIdx.x == target / RUN<T> % THREADS<T>;
+  float target_logit = __int_as_float(0x7fffffff);
+  if (has_target && target < vocab) target_logit = widen(x_row[target]);
 
-  float highest = __int_as_float(0xff800000);
-  for (int first = threadIdx.x * RUN<T>; first < vocab; first += STRIDE) {
-    float x[RUN<T>] = {};
-    load_run<T, ALIGNED>(x, x_row, first, vocab);
-    if (CACHED) store_run<T, ALIGNED>(cache, x, first, vocab);
-#pragma unroll
-    for (int i = 0; i < RUN<T>; i++) {
-      if (ALIGNED || first + i < vocab) highest = larger(x[i], highest);
-    }
-  }
-#pragma unroll
-  for (int lanes = 16; lanes > 0; lanes /= 2) {
-    highest = larger(highest, __shfl_xor_sync(0xffffffffu, highest, lanes));
-  }
-  highest = across_warps<WARPS>(highest, slots, [](float a, float b) { return larger(a, b); });
-
+  float highest = row_max<T, ALIGNED, CACHED>(cache, x_row, vocab);
   const T* kept = CACHED ? cache : x_row;
-  float sums[RUN<T>] = {};
-  for (int first = threadIdx.x * RUN<T>; first < vocab; first += STRIDE) {
-    float x[RUN<T>] = {};
-    load_run<T, ALIGNED>(x, kept, first, vocab);
-#pragma unroll
-    for (int i = 0; i < RUN<T>; i++) {
-      if (ALIGNED || first + i < vocab) sums[i] += exact_exp(x[i] - highest);
-    }
-  }
-  // The butterfly begins between warps and ends within a thread.
-#pragma unroll
-  for (int i = 0; i < RUN<T>; i++) {
-    sums[i] = across_warps<WARPS>(sums[i], slots, [](float a, float b) { return a + b; });
-  }
-  float sum = warp_butterfly(sums);
-  if (threadIdx.x == 0) losses[blockIdx.x] = (highest + exact_log(sum)) - target_logit;
+  float sum = sum_of_exponentials<T, ALIGNED>(kept, highest, vocab);
+  if (has_target) losses[blockIdx.x] = (highest + exact_log(sum)) - target_logit;
   if (!GRADIENT) return;
 
-  // Thread 0 must have read the target's logit before another thread overwrites it. In f32 there
-  // was no barrier yet.
-  __syncwarp();
   float factor = scale / sum;
-  for (int first = threadIdx.x * RUN<T>; first < vocab; first += STRIDE) {
+  auto gradient = [&](float logit) { return exact_exp_no_overflow(logit - highest) * factor; };
+  for (int first = threadIdx.x * RUN<T>; first < vocab; first += STRIDE<T>) {
     float x[RUN<T>] = {};
     load_run<T, ALIGNED>(x, kept, first, vocab);
 #pragma unroll
-    for (int i = 0; i < RUN<T>; i++) {
-      float d = exact_exp(x[i] - highest) * factor;
-      x[i] = first + i == target ? d - scale : d;
-    }
+    for (int i = 0; i < RUN<T>; i++) x[i] = gradient(x[i]);
     store_run<T, ALIGNED>(x_row, x, first, vocab);
   }
+  // Storing one element twice is cheaper than comparing every index with the target.
+  if (has_target && target < vocab) x_row[target] = round_to<T>(gradient(target_logit) - scale);
 }
 
 }  // namespace

@@ -87,7 +87,7 @@ extern "C" __global__ void elementwise_add_parts_f32(const Part* table, int part
   int count = rest((int64_t)part.count, start, BLOCK);
   float* out = part.out + start;
   const float* inp = part.inp + start;
-  bool aligned = ((uint64_t)out | (uint64_t)inp) % 16 == 0;
+  bool aligned = are_aligned(out, inp);
   for (int first = threadIdx.x * RUN<float>; first < count; first += blockDim.x * RUN<float>) {
     if (aligned) add<float, true>(out, inp, count, first);
     else add<float, false>(out, inp, count, first);

@@ -23,14 +23,25 @@ template <> __device__ __forceinline__ bf16 round_to<bf16>(float x) { return to_
 
 // Two bf16 values in a register, `low` in its lower half.
 __device__ __forceinline__ uint32_t pack(float low, float high) {
-  return (uint32_t)__bfloat16_as_ushort(to_bf16(high)) << 16 | __bfloat16_as_ushort(to_bf16(low));
+  __nv_bfloat162 pair = __floats2bfloat162_rn(low, high);
+  return reinterpret_cast<uint32_t&>(pair);
+}
+
+// `condition ? a : b`. The compiler would branch around an expensive `a` or `b`, and then the
+// computations of neighbouring elements cannot overlap.
+__device__ __forceinline__ float select(bool condition, float a, float b) {
+  float result;
+  asm("{ .reg .pred p; setp.ne.u32 p, %3, 0; selp.f32 %0, %1, %2, p; }"
+      : "=f"(result)
+      : "f"(a), "f"(b), "r"((uint32_t)condition));
+  return result;
 }
 
 // The max of docs/reference/arithmetic.md, section 1.
 __device__ __forceinline__ float larger(float a, float b) { return a > b ? a : b; }
 
-// exp of section 3.
-__device__ __forceinline__ float exact_exp(float x) {
+// exp of section 3, for x <= 88 or NaN.
+__device__ __forceinline__ float exact_exp_no_overflow(float x) {
   const float shift = 12582912.0f;  // 1.5 * 2^23
   float s = fmaf(1.44269504088896341f, x, shift), n = s - shift;
   float r = fmaf(n, -0.693359375f, x);
@@ -41,14 +52,16 @@ __device__ __forceinline__ float exact_exp(float x) {
   p = fmaf(p, r, 4.1665795894e-2f);
   p = fmaf(p, r, 1.6666665459e-1f);
   p = fmaf(p, r, 5.0000001201e-1f);
-  float y = fmaf(p, r * r, r) + 1.0f;
-  // 2^n as a number. Multiplying by it rounds correctly, even if y's exponent cannot simply be
-  // changed. Unsigned, because for x out of range it can have any value; then it is not used.
+  // Unsigned, because for x out of range it can have any value; then it is not used.
   uint32_t exponent = __float_as_uint(s) - __float_as_uint(shift) + 127;
-  float result = y * __uint_as_float(exponent << 23);
-  if (x < -87.0f) return 0.0f;
-  if (x > 88.0f) return __int_as_float(0x7f800000);
-  return result;
+  float power = __uint_as_float(exponent << 23);
+  // The result is a normal number, so fma(q, 2^n, 2^n) rounds exactly as (q + 1) * 2^n does.
+  return select(x < -87.0f, 0.0f, fmaf(fmaf(p, r * r, r), power, power));
+}
+
+// exp of section 3.
+__device__ __forceinline__ float exact_exp(float x) {
+  return select(x > 88.0f, __int_as_float(0x7f800000), exact_exp_no_overflow(x));
 }
 
 // log of section 3, for positive normal x. Infinity and NaN are returned unchanged.

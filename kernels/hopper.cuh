@@ -1,17 +1,15 @@
 // Device functions for Hopper: the tensor memory accelerator (TMA), mbarriers, and warpgroup
-// matmuls (wgmma). PTX ISA 8.3 and later, sm_90a only. The emulator implements all of them as the
-// manual describes. Each kernel that uses them has a version with mma.sync that is bitwise
-// identical.
+// matmuls (wgmma). PTX ISA 8.3 and later, sm_90a only. Each kernel that uses them has a version
+// with mma.sync that is bitwise identical.
 
 #pragma once
 
+#include "descriptor.cuh"
 #include "tensor_core.cuh"
 
-#ifdef CUDA_CPU_SHIM
-#include "hopper_emulated.h"
 // The kernels are empty on other architectures, and before CUDA 12.3, which has no fence for tensor
 // maps. An empty kernel fails the self-test.
-#elif defined(__CUDA_ARCH_FEAT_SM90_ALL) && __CUDACC_VER_MAJOR__ * 100 + __CUDACC_VER_MINOR__ >= 1203
+#if defined(__CUDA_ARCH_FEAT_SM90_ALL) && __CUDACC_VER_MAJOR__ * 100 + __CUDACC_VER_MINOR__ >= 1203
 #define HOPPER 1
 
 namespace hopper {
@@ -175,29 +173,15 @@ __device__ __forceinline__ void wgmma_m64n128k16(float (&d)[64], const uint32_t 
       : "r"(a[0]), "r"(a[1]), "r"(a[2]), "r"(a[3]), "l"(b), "n"(TB));
 }
 
-}  // namespace hopper
-
-#endif
-
-#ifdef HOPPER
-namespace hopper {
-
 // Dynamic shared memory from the first multiple of 1,024 bytes on, where swizzled boxes can begin.
 __device__ __forceinline__ bf16* aligned_shared() {
   DYNAMIC_SHARED(unsigned char, memory);
   return reinterpret_cast<bf16*>(memory + (-reinterpret_cast<uintptr_t>(memory) & 1023));
 }
 
-// Describes an operand in shared memory, swizzled by 128 bytes: boxes of 64 elements by rows of 128
-// bytes, and eight rows are 1,024 bytes. `leading` is the distance in bytes between boxes of an
-// operand that is stored across k. It is not used for one stored along k.
+// The descriptor of the operand that begins at `at`.
 __device__ __forceinline__ uint64_t operand(const void* at, uint32_t leading) {
-  uint64_t address = (__cvta_generic_to_shared(at) & 0x3ffff) >> 4;
-  return address | (uint64_t)(leading >> 4) << 16 | (uint64_t)(1024 >> 4) << 32 | 1ull << 62;
-}
-// The same operand `bytes` later, a multiple of 16. This is cheaper than a new descriptor.
-__device__ __forceinline__ uint64_t further(uint64_t operand, uint32_t bytes) {
-  return operand + (bytes >> 4);
+  return descriptor(__cvta_generic_to_shared(at), leading);
 }
 
 // The warp group of this thread. The compiler knows that all threads of a warp have the same value.

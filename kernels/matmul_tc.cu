@@ -1,6 +1,6 @@
 // Matrix products of the `tc` profile on tensor cores with mma.sync: docs/reference/arithmetic.md,
-// 16.4. Launcher: crates/kernels/src/backend/cuda/matmul.rs. This version runs on all supported GPUs and in the
-// emulator.
+// 16.4. Launcher: crates/kernels/src/backend/cuda/matmul.rs. This version runs on all
+// supported GPUs.
 //
 //   forward           out(M,N)  = bf(A(M,K) . B(N,K)^T)       both operands run along k
 //   backward_input    out(M,N)  = bf(A(M,K) . B(K,N))
@@ -16,9 +16,10 @@ namespace {
 
 constexpr int TILE_M = 128, TILE_N = 128, TILE_K = 32;
 constexpr int STAGES = 3;
-constexpr int THREADS = 256;
-// Eight warps, two by four; each owns 64 x 32 outputs.
-constexpr int WARP_M = 64, WARP_N = 32;
+constexpr int THREADS = 128;
+// Four warps, two by two; each owns 64 x 64 outputs. With smaller tiles, shared memory could not
+// deliver the fragments as fast as the tensor cores use them.
+constexpr int WARP_M = 64, WARP_N = 64;
 constexpr int TILE_ELEMENTS = 128 * TILE_K;
 // Neighbouring blocks share this many tiles of rows before advancing in N, so their inputs stay in
 // L2.
@@ -40,46 +41,51 @@ template <Layout L> __device__ __forceinline__ int chunk_offset(int row, int chu
 template <Layout L, bool ALIGNED>
 __device__ __forceinline__ void fetch(bf16* tile, const bf16* from, int outer, int k, int outer0,
                                       int k0) {
-  for (int c = threadIdx.x; c < TILE_ELEMENTS / 8; c += THREADS) {
-    int row = L == Layout::Along ? c / 4 : c / 16, chunk = L == Layout::Along ? c % 4 : c % 16;
-    int first_outer = outer0 + (L == Layout::Along ? row : chunk * 8);
-    int first_k = k0 + (L == Layout::Along ? chunk * 8 : row);
-    bf16* to = tile + chunk_offset<L>(row, chunk);
-    bool inside = first_outer < outer && first_k < k;
-    int64_t at = L == Layout::Along ? (int64_t)first_outer * k + first_k
-                                    : (int64_t)first_k * outer + first_outer;
+  constexpr int CHUNKS = L == Layout::Along ? TILE_K / 8 : 128 / 8, ROWS = THREADS / CHUNKS;
+  // The operand and the tile's corner, as they are stored.
+  int rows = L == Layout::Along ? outer : k, columns = L == Layout::Along ? k : outer;
+  int row0 = L == Layout::Along ? outer0 : k0, column0 = L == Layout::Along ? k0 : outer0;
+  int row = threadIdx.x / CHUNKS, chunk = threadIdx.x % CHUNKS, column = column0 + chunk * 8;
+  // ROWS is a multiple of 8, so all chunks of a thread have the same swizzle.
+  tile += chunk_offset<L>(row, chunk);
+  from += (int64_t)(row0 + row) * columns + column;
+#pragma unroll(ALIGNED ? 4 : 1)
+  for (int turn = 0; turn < TILE_ELEMENTS / 8 / THREADS; turn++) {
+    bool inside = row0 + row + turn * ROWS < rows && column < columns;
     if (ALIGNED) {
-      cp_async_16(to, from + (inside ? at : 0), inside);
+      cp_async_16(shared_address(tile, turn * THREADS * 8), from, inside);
     } else {
-      int room = inside ? (L == Layout::Along ? k - first_k : outer - first_outer) : 0;
-      for (int i = 0; i < 8; i++) to[i] = i < room ? from[at + i] : bf16_zero();
+      bf16* to = tile + turn * THREADS * 8;
+      for (int i = 0; i < 8; i++) to[i] = inside && column + i < columns ? from[i] : bf16_zero();
     }
+    from += (int64_t)ROWS * columns;
+  }
+}
+
+// Loads the 16 x 16 elements at (outer, k) of a tile. This lane points to a row of the 8 x 8 matrix
+// that is number `outer_half` along the outputs and `k_half` along k.
+template <Layout L>
+__device__ __forceinline__ void load_matrices(uint32_t (&x)[4], const bf16* tile, int outer, int k,
+                                              int outer_half, int k_half) {
+  if (L == Layout::Along) {
+    tile += chunk_offset<L>(threadIdx.x % 8 + outer_half * 8, k / 8 + k_half);
+    ldmatrix_x4(x, shared_address(tile, outer * TILE_K));
+  } else {
+    tile += chunk_offset<L>(threadIdx.x % 8 + k_half * 8, outer / 8 + outer_half);
+    ldmatrix_x4_trans(x, shared_address(tile, k * 128));
   }
 }
 
 // The m16 x k16 fragment of A at (row, k) of a tile.
 template <Layout L>
 __device__ __forceinline__ void load_a(uint32_t (&a)[4], const bf16* tile, int row, int k) {
-  int lane = threadIdx.x % 32, matrix = lane / 8;
-  if (L == Layout::Along) {
-    ldmatrix_x4(a, tile + chunk_offset<L>(row + lane % 8 + (matrix & 1) * 8, k / 8 + matrix / 2));
-  } else {
-    ldmatrix_x4_trans(a, tile + chunk_offset<L>(k + lane % 8 + matrix / 2 * 8,
-                                                row / 8 + (matrix & 1)));
-  }
+  load_matrices<L>(a, tile, row, k, threadIdx.x / 8 % 2, threadIdx.x / 16 % 2);
 }
 
 // Two n8 x k16 fragments of B, at (column, k) and (column + 8, k) of a tile.
 template <Layout L>
 __device__ __forceinline__ void load_b(uint32_t (&b)[4], const bf16* tile, int column, int k) {
-  int lane = threadIdx.x % 32, matrix = lane / 8;
-  if (L == Layout::Along) {
-    ldmatrix_x4(b, tile + chunk_offset<L>(column + lane % 8 + matrix / 2 * 8,
-                                          k / 8 + (matrix & 1)));
-  } else {
-    ldmatrix_x4_trans(b, tile + chunk_offset<L>(k + lane % 8 + (matrix & 1) * 8,
-                                                column / 8 + matrix / 2));
-  }
+  load_matrices<L>(b, tile, column, k, threadIdx.x / 16 % 2, threadIdx.x / 8 % 2);
 }
 
 // One block per tile of outputs.
@@ -91,7 +97,7 @@ __device__ __forceinline__ void product(Out* out, const bf16* a, const bf16* b, 
   int group = blockIdx.x / (GROUP_M * tiles_n), in_group = blockIdx.x % (GROUP_M * tiles_n);
   int group_m = min(GROUP_M, tiles_m - group * GROUP_M);
   int m0 = (group * GROUP_M + in_group % group_m) * TILE_M, n0 = in_group / group_m * TILE_N;
-  int warp = threadIdx.x / 32, warp_m = warp / 4 * WARP_M, warp_n = warp % 4 * WARP_N;
+  int warp = threadIdx.x / 32, warp_m = warp / 2 * WARP_M, warp_n = warp % 2 * WARP_N;
 
   auto stage = [&](int tile) { return shared + tile % STAGES * 2 * TILE_ELEMENTS; };
   auto fetch_stage = [&](int tile) {
@@ -103,7 +109,7 @@ __device__ __forceinline__ void product(Out* out, const bf16* a, const bf16* b, 
     if (tile < tiles_k) fetch_stage(tile);
     cp_async_commit();
   }
-  float sums[4][4][4] = {};
+  float sums[4][8][4] = {};
   for (int tile = 0; tile < tiles_k; tile++) {
     cp_async_wait<STAGES - 2>();
     // All parts of this tile are loaded, and all threads have finished reading the previous one.
@@ -113,17 +119,16 @@ __device__ __forceinline__ void product(Out* out, const bf16* a, const bf16* b, 
     const bf16 *tile_a = stage(tile), *tile_b = tile_a + TILE_ELEMENTS;
 #pragma unroll
     for (int step = 0; step < TILE_K; step += 16) {
-      // Steps beyond k would add zeros only, and change no sum.
-      if (tile * TILE_K + step >= k) break;
-      uint32_t fa[4][4], fb[2][4];
+      // A step beyond k adds zeros only, and changes no sum.
+      uint32_t fa[4][4], fb[4][4];
 #pragma unroll
       for (int i = 0; i < 4; i++) load_a<LA>(fa[i], tile_a, warp_m + 16 * i, step);
 #pragma unroll
-      for (int j = 0; j < 2; j++) load_b<LB>(fb[j], tile_b, warp_n + 16 * j, step);
+      for (int j = 0; j < 4; j++) load_b<LB>(fb[j], tile_b, warp_n + 16 * j, step);
 #pragma unroll
       for (int i = 0; i < 4; i++) {
 #pragma unroll
-        for (int j = 0; j < 4; j++) {
+        for (int j = 0; j < 8; j++) {
           mma_m16n8k16(sums[i][j], fa[i], fb[j / 2][j % 2 * 2], fb[j / 2][j % 2 * 2 + 1]);
         }
       }

@@ -42,12 +42,11 @@ __device__ __forceinline__ void forward(T* out, float* rstd, T* sum, const T* re
   // Reads this lane's own elements again; they are still in the caches.
   const T* from = RESIDUAL ? sum : inp;
   for (int first = lane * RUN<T>; first < columns; first += 32 * RUN<T>) {
-    float x[RUN<T>] = {};
+    float x[RUN<T>] = {}, w[RUN<T>] = {};
     load_run<T, ALIGNED>(x, from, first, columns);
+    load_floats<ALIGNED>(w, weight, first, columns);
 #pragma unroll
-    for (int i = 0; i < RUN<T>; i++) {
-      if (ALIGNED || first + i < columns) x[i] = (x[i] * r) * weight[first + i];
-    }
+    for (int i = 0; i < RUN<T>; i++) x[i] = (x[i] * r) * w[i];
     store_run<T, ALIGNED>(out, x, first, columns);
   }
 }
@@ -56,37 +55,45 @@ __device__ __forceinline__ void forward(T* out, float* rstd, T* sum, const T* re
 // both.
 constexpr int GROUP = 64, PARTIALS = 8;
 
-// Input gradient of one row. Adds the row's weight gradient to `dweight`, which may be null.
+// The factor of `inp` in the input gradient of this warp's row.
 template <class T, bool ALIGNED>
-__device__ __forceinline__ void backward_row(T* dinp, float* dweight, const T* dout, const T* inp,
-                                             const float* weight, float rstd, int columns) {
-  int lane = threadIdx.x % 32;
+__device__ __forceinline__ float input_scale(const T* dout, const T* inp, const float* weight,
+                                             float rstd, int columns) {
   float dots[RUN<T>] = {};
-  for (int first = lane * RUN<T>; first < columns; first += 32 * RUN<T>) {
-    float x[RUN<T>] = {}, g[RUN<T>] = {};
+#pragma unroll(ALIGNED ? 4 : 1)
+  for (int first = threadIdx.x % 32 * RUN<T>; first < columns; first += 32 * RUN<T>) {
+    float x[RUN<T>] = {}, g[RUN<T>] = {}, w[RUN<T>] = {};
     load_run<T, ALIGNED>(x, inp, first, columns);
     load_run<T, ALIGNED>(g, dout, first, columns);
+    load_floats<ALIGNED>(w, weight, first, columns);
 #pragma unroll
     for (int i = 0; i < RUN<T>; i++) {
-      if (ALIGNED || first + i < columns) dots[i] = fmaf(g[i] * weight[first + i], x[i], dots[i]);
+      if (ALIGNED || first + i < columns) dots[i] = fmaf(g[i] * w[i], x[i], dots[i]);
     }
   }
-  float dot = warp_butterfly(dots);
-  float scale = ((rstd * rstd) * rstd) * (dot / (float)columns);
-  for (int first = lane * RUN<T>; first < columns; first += 32 * RUN<T>) {
-    float x[RUN<T>] = {}, g[RUN<T>] = {}, d[RUN<T>] = {};
-    load_run<T, ALIGNED>(x, inp, first, columns);
-    load_run<T, ALIGNED>(g, dout, first, columns);
-    load_run<T, ALIGNED>(d, dinp, first, columns);
-#pragma unroll
-    for (int i = 0; i < RUN<T>; i++) {
-      if (!(ALIGNED || first + i < columns)) continue;
-      if (dweight) dweight[first + i] = fmaf(g[i], x[i] * rstd, dweight[first + i]);
-      d[i] = d[i] + fmaf(g[i] * weight[first + i], rstd, -(x[i] * scale));
-    }
-    store_run<T, ALIGNED>(dinp, d, first, columns);
-  }
+  return ((rstd * rstd) * rstd) * (warp_butterfly(dots) / (float)columns);
 }
+
+// One run of a row of `dinp`, `dout` and `inp`.
+template <class T, bool ALIGNED> struct BackwardRun {
+  float d[RUN<T>] = {}, g[RUN<T>] = {}, x[RUN<T>] = {};
+
+  __device__ void load(const T* dinp, const T* dout, const T* inp, int first, int columns) {
+    load_run<T, ALIGNED>(d, dinp, first, columns);
+    load_run<T, ALIGNED>(g, dout, first, columns);
+    load_run<T, ALIGNED>(x, inp, first, columns);
+  }
+
+  __device__ void add_input_gradient(const float (&w)[RUN<T>], float rstd, float scale) {
+#pragma unroll
+    for (int i = 0; i < RUN<T>; i++) d[i] = d[i] + fmaf(g[i] * w[i], rstd, -(x[i] * scale));
+  }
+
+  __device__ void add_weight_gradient(float (&sums)[RUN<T>], float rstd) const {
+#pragma unroll
+    for (int i = 0; i < RUN<T>; i++) sums[i] = fmaf(g[i], x[i] * rstd, sums[i]);
+  }
+};
 
 template <class T, bool ALIGNED>
 __device__ __forceinline__ void backward_input(T* dinp, const T* dout, const T* inp,
@@ -94,36 +101,93 @@ __device__ __forceinline__ void backward_input(T* dinp, const T* dout, const T* 
                                                int64_t rows, int columns) {
   int64_t row = (int64_t)blockIdx.x * (blockDim.x / 32) + threadIdx.x / 32;
   if (row >= rows) return;
-  int64_t at = row * columns;
-  backward_row<T, ALIGNED>(dinp + at, nullptr, dout + at, inp + at, weight, rstd[row], columns);
+  dinp += row * columns, dout += row * columns, inp += row * columns;
+  float r = rstd[row], scale = input_scale<T, ALIGNED>(dout, inp, weight, r, columns);
+  for (int first = threadIdx.x % 32 * RUN<T>; first < columns; first += 32 * RUN<T>) {
+    float w[RUN<T>] = {};
+    load_floats<ALIGNED>(w, weight, first, columns);
+    BackwardRun<T, ALIGNED> run;
+    run.load(dinp, dout, inp, first, columns);
+    run.add_input_gradient(w, r, scale);
+    store_run<T, ALIGNED>(dinp, run.d, first, columns);
+  }
 }
 
-// One block of eight warps per group of 64 rows. Warp w handles rows w, w + 8, … and keeps their
-// weight gradients in shared memory: one partial sum of docs/reference/arithmetic.md. `sums` is
-// (groups, columns).
+// The butterfly of eight partials is a binary tree whose leaves are partials 0, 4, 2, 6, 1, 5, 3, 7.
+// This adds leaf number `leaf` of a run. A finished left subtree waits for its sibling: one of one
+// or two leaves in `pending`, and the half in `sums`, which receives the result.
+template <bool ALIGNED>
+__device__ __forceinline__ void add_leaf(float* sums, float (&x)[RUN<bf16>], int leaf, int first,
+                                         int columns) {
+  // (2, RUN, runs), so that neighbouring threads use different banks.
+  DYNAMIC_SHARED(float, pending);
+  int runs = (columns + RUN<bf16> - 1) / RUN<bf16>;
+#pragma unroll
+  for (int level = 0; level < 2; level++) {
+    float* left = pending + level * RUN<bf16> * runs + first / RUN<bf16>;
+    if ((leaf >> level & 1) == 0) {
+#pragma unroll
+      for (int i = 0; i < RUN<bf16>; i++) left[i * runs] = x[i];
+      return;
+    }
+#pragma unroll
+    for (int i = 0; i < RUN<bf16>; i++) x[i] = left[i * runs] + x[i];
+  }
+  if (leaf == PARTIALS - 1) {
+    float half[RUN<bf16>] = {};
+    load_floats<ALIGNED>(half, sums, first, columns);
+#pragma unroll
+    for (int i = 0; i < RUN<bf16>; i++) x[i] = half[i] + x[i];
+  }
+  store_floats<ALIGNED>(sums, x, first, columns);
+}
+
+// One block of eight warps per group of 64 rows; `sums` is (groups, columns). The block takes the
+// eight rows of one partial at a time. First each warp reduces a row. Then, while the rows are
+// still in the caches, each thread follows a run of columns through them, so that its weights and
+// its chain of weight gradients stay in registers.
 template <bool ALIGNED>
 __device__ __forceinline__ void backward_groups(bf16* dinp, float* sums, const bf16* dout,
                                                 const bf16* inp, const float* weight,
                                                 const float* rstd, int64_t rows, int columns) {
-  DYNAMIC_SHARED(float, partials);
-  int warp = threadIdx.x / 32, lane = threadIdx.x % 32;
-  float* mine = partials + (int64_t)warp * columns;
-  // Each lane clears and adds only to its own columns.
-  for (int first = lane * RUN<bf16>; first < columns; first += 32 * RUN<bf16>) {
-    for (int i = first; i < min(first + RUN<bf16>, columns); i++) mine[i] = 0.0f;
-  }
-  for (int r = warp; r < GROUP; r += PARTIALS) {
-    int64_t row = (int64_t)blockIdx.x * GROUP + r, at = row * columns;
-    if (row >= rows) break;
-    backward_row<bf16, ALIGNED>(dinp + at, mine, dout + at, inp + at, weight, rstd[row], columns);
-  }
-  __syncthreads();
-  for (int column = threadIdx.x; column < columns; column += blockDim.x) {
-    const float* p = partials + column;
-    int64_t c = columns;
-    float even = (p[0] + p[4 * c]) + (p[2 * c] + p[6 * c]);
-    float odd = (p[c] + p[5 * c]) + (p[3 * c] + p[7 * c]);
-    sums[blockIdx.x * c + column] = even + odd;
+  // Rows whose loads are in flight together.
+  constexpr int BATCH = ALIGNED ? 4 : 1;
+  __shared__ float rstds[GROUP], scales[GROUP];
+  int64_t row0 = (int64_t)blockIdx.x * GROUP;
+  int count = rows - row0 < GROUP ? rows - row0 : GROUP;
+  auto at = [&](int row) { return (row0 + row) * columns; };
+#pragma unroll 1
+  for (int leaf = 0; leaf < PARTIALS; leaf++) {
+    int partial = (leaf & 1) << 2 | (leaf & 2) | leaf >> 2;
+    if (int row = partial + threadIdx.x / 32 * PARTIALS; row < count) {
+      float r = rstd[row0 + row];
+      float scale = input_scale<bf16, ALIGNED>(dout + at(row), inp + at(row), weight, r, columns);
+      if (threadIdx.x % 32 == 0) rstds[row] = r, scales[row] = scale;
+    }
+    __syncthreads();
+    for (int first = threadIdx.x * RUN<bf16>; first < columns; first += blockDim.x * RUN<bf16>) {
+      float w[RUN<bf16>] = {}, chain[RUN<bf16>] = {};
+      load_floats<ALIGNED>(w, weight, first, columns);
+#pragma unroll 1
+      for (int batch = partial; batch < count; batch += BATCH * PARTIALS) {
+        BackwardRun<bf16, ALIGNED> runs[BATCH];
+#pragma unroll
+        for (int i = 0; i < BATCH; i++) {
+          // Loading another row in place of a missing one avoids a branch between the loads.
+          int64_t from = at(min(batch + i * PARTIALS, count - 1));
+          runs[i].load(dinp + from, dout + from, inp + from, first, columns);
+        }
+#pragma unroll
+        for (int i = 0; i < BATCH; i++) {
+          int row = batch + i * PARTIALS;
+          if (row >= count) break;
+          runs[i].add_weight_gradient(chain, rstds[row]);
+          runs[i].add_input_gradient(w, rstds[row], scales[row]);
+          store_run<bf16, ALIGNED>(dinp + at(row), runs[i].d, first, columns);
+        }
+      }
+      add_leaf<ALIGNED>(sums + (int64_t)blockIdx.x * columns, chain, leaf, first, columns);
+    }
   }
 }
 
@@ -185,6 +249,8 @@ extern "C" __global__ void rmsnorm_backward_weight_bf16(float* dweight, const fl
   int column = blockIdx.x * blockDim.x + threadIdx.x;
   if (column >= columns) return;
   float sum = 0.0f;
+  // There are few threads, so each needs many loads in flight.
+#pragma unroll 16
   for (int64_t group = 0; group < groups; group++) sum += sums[group * columns + column];
   dweight[column] += sum;
 }

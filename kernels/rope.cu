@@ -1,23 +1,45 @@
 // Rotary position embedding, in place on packed rows. f32 (docs/reference/arithmetic.md, section 6)
-// and bf16 (16.6). Launcher: crates/kernels/src/backend/cuda/rope.rs. One thread per pair (i, i + D/2) of a head.
+// and bf16 (16.6). Launcher: crates/kernels/src/backend/cuda/rope.rs. One warp per row. A lane
+// rotates a run of 16 bytes in the first half of a head with the same run of the second half.
 
-#include "exact.cuh"
+#include "rows.cuh"
 
 namespace {
 
+// `cos` and `sin` are the row's (D/2).
+template <class T, bool ALIGNED>
+__device__ __forceinline__ void rotate_row(T* row, const float* cos, const float* sin, int heads,
+                                           int half, float direction) {
+  unsigned runs_per_head = (half + RUN<T> - 1) / RUN<T>;
+  for (unsigned run = threadIdx.x % 32; run < heads * runs_per_head; run += 32) {
+    T* head = row + run / runs_per_head * 2 * half;
+    int first = run % runs_per_head * RUN<T>;
+    float a[RUN<T>] = {}, b[RUN<T>] = {}, c[RUN<T>] = {}, s[RUN<T>] = {};
+    load_run<T, ALIGNED>(a, head, first, half);
+    load_run<T, ALIGNED>(b, head + half, first, half);
+    load_floats<ALIGNED>(c, cos, first, half);
+    load_floats<ALIGNED>(s, sin, first, half);
+#pragma unroll
+    for (int i = 0; i < RUN<T>; i++) {
+      float sine = s[i] * direction, rotated = fmaf(a[i], c[i], -(b[i] * sine));
+      b[i] = fmaf(b[i], c[i], a[i] * sine);
+      a[i] = rotated;
+    }
+    store_run<T, ALIGNED>(head, a, first, half);
+    store_run<T, ALIGNED>(head + half, b, first, half);
+  }
+}
+
 template <class T>
-__device__ __forceinline__ void rotate(T* x, const float* cos, const float* sin, int64_t pairs,
+__device__ __forceinline__ void rotate(T* x, const float* cos, const float* sin, unsigned rows,
                                        int heads, int half, int width, int seq_len,
                                        int first_position, float direction) {
-  int64_t pair = (int64_t)blockIdx.x * blockDim.x + threadIdx.x;
-  if (pair >= pairs) return;
-  int i = pair % half, head = pair / half % heads;
-  int64_t row = pair / half / heads, position = row % seq_len + first_position;
-  T* at = x + row * width + head * 2 * half + i;
-  float c = cos[position * half + i], s = sin[position * half + i] * direction;
-  float a = widen(at[0]), b = widen(at[half]);
-  at[0] = round_to<T>(fmaf(a, c, -(b * s)));
-  at[half] = round_to<T>(fmaf(b, c, a * s));
+  unsigned row = blockIdx.x * (blockDim.x / 32) + threadIdx.x / 32;
+  if (row >= rows) return;
+  int64_t position = row % seq_len + first_position;
+  x += (int64_t)row * width, cos += position * half, sin += position * half;
+  if (are_aligned(x, x + half, cos, sin)) rotate_row<T, true>(x, cos, sin, heads, half, direction);
+  else rotate_row<T, false>(x, cos, sin, heads, half, direction);
 }
 
 }  // namespace
@@ -25,10 +47,10 @@ __device__ __forceinline__ void rotate(T* x, const float* cos, const float* sin,
 // `direction` is 1 for forward and -1 for backward.
 #define ROTATE(T, NAME)                                                                      \
   extern "C" __global__ void rope_rotate_##NAME(T* x, const float* cos, const float* sin,    \
-                                                int64_t pairs, int heads, int half,          \
+                                                unsigned rows, int heads, int half,          \
                                                 int width, int seq_len, int first_position,  \
                                                 float direction) {                           \
-    rotate<T>(x, cos, sin, pairs, heads, half, width, seq_len, first_position, direction);   \
+    rotate<T>(x, cos, sin, rows, heads, half, width, seq_len, first_position, direction);    \
   }
 ROTATE(float, f32)
 ROTATE(bf16, bf16)

@@ -34,8 +34,8 @@ unsigned resident_warps(const Block& block, const Rates& rates) {
 
 uint64_t memory_bytes(const Counts& counts) {
   uint64_t sectors = 0;
-  for (const auto& bitmaps : counts.sectors) {
-    for (const auto& [_, bitmap] : bitmaps) sectors += __builtin_popcountll(bitmap);
+  for (const auto& [_, bitmaps] : counts.sectors) {
+    sectors += __builtin_popcountll(bitmaps.read) + __builtin_popcountll(bitmaps.written);
   }
   return sectors * SECTOR_BYTES;
 }
@@ -76,7 +76,9 @@ void Counts::add_global_access(const Pairs& addresses, Mask mask) {
 
 void Counts::add_sector(uint64_t address, AccessKind kind) {
   const uint64_t sector = address / SECTOR_BYTES;
-  sectors[kind != AccessKind::Read][sector / 64] |= 1ull << sector % 64;
+  auto& [read, written] = sectors[sector / 64];
+  if (kind != AccessKind::Write) read |= 1ull << sector % 64 & ~written;
+  if (kind != AccessKind::Read) written |= 1ull << sector % 64;
 }
 
 void Block::report_counts() const {

@@ -2,6 +2,7 @@
 #include <algorithm>
 #include <cfenv>
 #include <cmath>
+#include <functional>
 
 #include "machine.h"
 
@@ -89,7 +90,7 @@ void select_float(Warp& warp, const Instruction& in) {
 }
 
 // A comparison whose name ends in U is also true if an operand is NaN.
-template <class T> Mask compare(const Instruction& in, const PerLane<T>& a, const PerLane<T>& b) {
+Mask compare(const Instruction& in, const Floats& a, const Floats& b) {
   const Mask less = lanes_where([&](int l) { return a[l] < b[l]; });
   const Mask equal = lanes_where([&](int l) { return a[l] == b[l]; });
   const Mask greater = lanes_where([&](int l) { return a[l] > b[l]; });
@@ -189,18 +190,21 @@ void pack_bf16(Warp& warp, const Instruction& in) {
   warp.write(in[0], per_lane([&](int l) { return to_bf16(a[l]) << 16 | to_bf16(b[l]); }));
 }
 
-// d, a, b, p: min_max_floats of both halves.
+// d, a, b, [c], p: min_max_floats of both halves.
 void min_max_bf16(Warp& warp, const Instruction& in) {
-  for (const Operand& x : {in[1], in[2]}) {
-    if (x.kind != Operand::Register || x.is_negated || x.is_absolute) fail("unknown operand");
+  const Mask is_minimum = warp.read_predicate(in.operands.back());
+  Words result = warp.read(in[1]);
+  for (size_t i = 1; i + 1 < in.operands.size(); i++) {
+    const bool has_sign = in[i].is_negated || in[i].is_absolute;
+    if (in[i].kind != Operand::Register || has_sign) fail("unknown operand");
+    const Words next = warp.read(in[i]);
+    const auto half = [&](int l, int shift) {
+      const auto widen = [&](uint32_t pair) { return bit_cast<float>(pair >> shift << 16); };
+      return to_bf16(extreme(widen(result[l]), widen(next[l]), bit(is_minimum, l))) << shift;
+    };
+    result = per_lane([&](int l) { return half(l, 16) | half(l, 0); });
   }
-  const Words a = warp.read(in[1]), b = warp.read(in[2]);
-  const Mask is_minimum = warp.read_predicate(in[3]);
-  const auto half = [&](int l, int shift) {
-    const float x = bit_cast<float>(a[l] >> shift << 16), y = bit_cast<float>(b[l] >> shift << 16);
-    return to_bf16(extreme(x, y, bit(is_minimum, l))) << shift;
-  };
-  warp.write(in[0], per_lane([&](int l) { return half(l, 16) | half(l, 0); }));
+  warp.write(in[0], result);
 }
 
 // The bits of a number that f16 holds exactly.
@@ -216,6 +220,28 @@ void load_f16_pair(Warp& warp, const Instruction& in) {
   if (in[1].index != RZ || in[2].index != RZ) fail("f16 arithmetic is not implemented");
   const uint32_t value = to_f16(in[3].real) << 16 | to_f16(in[4].real);
   warp.write(in[0], per_lane([&](int) { return value; }));
+}
+
+PerLane<double> read_double(const Warp& warp, const Operand& operand) {
+  const Pairs bits = warp.read_pair(operand);
+  return per_lane<double>([&](int l) {
+    if (operand.kind == Operand::Immediate) return operand.real;
+    const double x = bit_cast<double>(operand.is_absolute ? bits[l] << 1 >> 1 : bits[l]);
+    return operand.is_negated ? -x : x;
+  });
+}
+
+// d, a, b. A NaN has the host's bits.
+template <class Operation> void combine_doubles(Warp& warp, const Instruction& in) {
+  const auto a = read_double(warp, in[1]), b = read_double(warp, in[2]);
+  const auto result = per_lane<double>([&](int l) { return Operation()(a[l], b[l]); });
+  warp.write_pair(in[0], bit_cast<Pairs>(result));
+}
+
+// d, a
+void float_to_double(Warp& warp, const Instruction& in) {
+  const Floats a = read_float(warp, in, 1);
+  warp.write_pair(in[0], bit_cast<Pairs>(per_lane<double>([&](int l) { return a[l]; })));
 }
 
 constexpr char COMPARISONS[] = "LT LE EQ NE GE GT LTU LEU EQU NEU GEU GTU NUM NAN FTZ AND OR XOR";
@@ -237,7 +263,11 @@ const Opcodes& FLOAT_OPCODES = *new Opcodes{
     {"F2F.BF16.F32", round_to_bf16, Pipe::Special},
     {"F2FP.BF16", pack_bf16, Pipe::Alu, "F32 PACK_AB"},
     {"HMNMX2.BF16_V2", min_max_bf16, Pipe::Alu},
+    {"VHMNMX.BF16_V2", min_max_bf16, Pipe::Alu},
     {"HFMA2.MMA", load_f16_pair, Pipe::Fp32},
+    {"DADD", combine_doubles<std::plus<>>, Pipe::Fp64},
+    {"DMUL", combine_doubles<std::multiplies<>>, Pipe::Fp64},
+    {"F2F.F64.F32", float_to_double, Pipe::Special},
 };
 
 }  // namespace sass

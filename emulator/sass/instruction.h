@@ -10,7 +10,7 @@
 namespace sass {
 
 // Ends the launch with this message.
-[[noreturn]] void fail(std::string_view why);
+[[noreturn, gnu::noinline]] void fail(std::string_view why);
 
 template <class To, class From> To bit_cast(const From& from) {
   static_assert(sizeof(To) == sizeof(From));
@@ -52,11 +52,11 @@ struct Operand {
 
 // The suffixes of opcodes that change a result. Those that start with a digit get an underscore.
 #define SASS_MODIFIERS(M)                                                                         \
-  M(X) M(EX) M(HI) M(WIDE) M(SX32) M(L) M(W) M(SH) M(U8) M(S8) M(U16) M(S16) M(U32) M(S32) M(U64) \
-  M(S64) M(F64) M(_64) M(_128) M(LT) M(LE) M(EQ) M(NE) M(GE) M(GT) M(LTU) M(LEU) M(EQU) M(NEU)    \
-  M(GEU) M(GTU) M(NUM) M(_NAN) M(AND) M(OR) M(XOR) M(ADD) M(MIN) M(MAX) M(FTZ) M(RM) M(RP) M(RZ)  \
-  M(TRUNC) M(FLOOR) M(CEIL) M(RSQ) M(BFLY) M(UP) M(DOWN) M(ALL) M(DIV) M(CONV) M(A1T0)            \
-  M(DEALLOC) M(tnspA) M(tnspB)
+  M(X) M(EX) M(HI) M(WIDE) M(SX32) M(L) M(W) M(U8) M(S8) M(U16) M(S16) M(U32) M(S32) M(U64)       \
+  M(S64) M(_64) M(_128) M(LT) M(LE) M(EQ) M(NE) M(GE) M(GT) M(LTU) M(LEU) M(EQU) M(NEU) M(GEU)    \
+  M(GTU) M(NUM) M(_NAN) M(OR) M(XOR) M(ADD) M(MIN) M(MAX) M(FTZ) M(RM) M(RP) M(RZ) M(TRUNC)       \
+  M(FLOOR) M(CEIL) M(RSQ) M(BFLY) M(UP) M(DOWN) M(ALL) M(DIV) M(CONV) M(A1T0) M(DEALLOC) M(tnspA) \
+  M(tnspB)
 
 enum class Mod {
 #define ENUMERATOR(name) name,

@@ -51,8 +51,12 @@ struct Counts {
   uint64_t wavefronts = 0, bank_conflicts = 0;
   // Lines of 128 bytes that each global load or store touches. Asynchronous copies bypass L1.
   uint64_t cache_lines = 0;
-  // The sectors of 32 bytes that were read [0] and written [1], as bitmaps of 64.
-  std::unordered_map<uint64_t, uint64_t> sectors[2];
+  // Bitmaps of the sectors of 32 bytes that move from and to device memory. With an unlimited
+  // cache, each does so at most once.
+  struct Sectors {
+    uint64_t read, written;
+  };
+  std::unordered_map<uint64_t, Sectors> sectors;
 
   void add_shared_access(const Pairs& addresses, Mask mask, unsigned bytes);
   void add_global_access(const Pairs& addresses, Mask mask);

@@ -12,8 +12,8 @@ unsigned access_bytes(const Instruction& in) {
 }
 
 // Checks and counts the access of a warp, and returns the host address for each lane of its mask.
-PerLane<char*> access_lanes(Warp& warp, const Operand& operand, Space space, AccessKind kind,
-                            unsigned bytes) {
+[[gnu::flatten]] PerLane<char*> access_lanes(Warp& warp, const Operand& operand, Space space,
+                                             AccessKind kind, unsigned bytes) {
   const Pairs addresses = warp.read_address(operand);
   PerLane<char*> memory;
   for_each_lane(warp.mask, [&](int l) {

@@ -5,7 +5,8 @@
 namespace sass {
 namespace {
 
-[[noreturn]] void report_race(Space space, int thread, int other_warp, bool is_same_block) {
+[[noreturn, gnu::noinline]] void report_race(Space space, int thread, int other_warp,
+                                             bool is_same_block) {
   const std::string memory = space == Space::Shared ? "shared" : "global";
   const std::string other = is_same_block ? "warp " + std::to_string(other_warp) : "another block";
   fail("data race in " + memory + " memory between thread " + std::to_string(thread) +

@@ -14,7 +14,8 @@ flags=(-std=c++17 -O2 -ftree-vectorize -g1 -fPIC -fno-semantic-interposition -sh
   -fno-trapping-math -fno-strict-aliasing -Wall -Wextra -Wno-missing-field-initializers
   "-DDISASSEMBLE_SCRIPT=\"$PWD/scripts/cuda/disassemble.sh\"")
 if [[ $(g++ -dumpmachine) = x86_64* ]] && grep -qw avx2 /proc/cpuinfo; then
-  flags+=(-march=haswell)
+  # With this tuning, registers are copied in the same 32-byte pieces in which they are computed.
+  flags+=(-march=haswell -mtune=skylake-avx512)
 fi
 
 wanted="${flags[*]} $(cat emulator/library.cc emulator/sass/* | cksum)"

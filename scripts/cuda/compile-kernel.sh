@@ -9,4 +9,4 @@ set -euo pipefail
 root=$(dirname "$0")/../..
 mapfile -t flags < <(sed -n '/^const FLAGS/,/^];/s/^ *"\(.*\)",$/\1/p' "$root/build.rs")
 [ ${#flags[@]} -gt 0 ] || { echo "$0 cannot find FLAGS in build.rs" >&2; exit 1; }
-"${NVCC:-$root/target/cuda/nvrtc-compiler}" "${flags[@]}" -fatbin -o "$3" "-gencode=arch=compute_${2#sm_},code=$2" "$1" 2>&1
+"${NVCC:-$root/target/cuda/nvrtc-compiler}" "${flags[@]}" -fatbin -o "$3" "-gencode=arch=compute_${2#sm_},code=$2" "$1"

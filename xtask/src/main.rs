@@ -49,8 +49,18 @@ const TASKS: &[Task] = &[
     },
     Task {
         name: "check-emulator",
-        help: "run the CUDA kernels on the emulator, with sanitizers and planted bugs",
+        help: "run the kernels' machine code on the emulator, also with planted bugs",
         run: cuda::emulator::run,
+    },
+    Task {
+        name: "check-budgets",
+        help: "compare the kernels' counted work with its budgets, or --update them",
+        run: cuda::budgets::run,
+    },
+    Task {
+        name: "check-cute",
+        help: "compare tensor-core layouts with NVIDIA's CuTe",
+        run: cuda::cute::run,
     },
     // Other tasks.
     Task { name: "simulate", help: "search for protocol bugs by simulation", run: simulate::run },

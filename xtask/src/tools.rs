@@ -25,7 +25,8 @@ const TOOLS: &[(&str, Install)] = &[
     ("shellcheck", || conda_programs(&["shellcheck"], "shellcheck=0.11")),
     ("llama-cpp", || conda_programs(LLAMA_CPP_PROGRAMS, "llama.cpp=*=cpu*")),
     ("python-clients", python_clients),
-    ("nccl", nccl),
+    ("nccl", || wheel("nccl", NCCL_WHEEL)),
+    ("cutlass", || wheel("cutlass", CUTLASS_WHEEL)),
     ("promtool", promtool),
     ("chromium", chromium),
     ("faketime", || apt_programs(&["faketime"], &["faketime"])),
@@ -39,6 +40,7 @@ const TOOLS: &[(&str, Install)] = &[
 const LLAMA_CPP_PROGRAMS: &[&str] =
     &["llama-server", "llama-completion", "llama-quantize", "llama-gguf-hash"];
 const PYTHON_CLIENTS: &[&str] = &["lm_eval[api,hf]==0.4.13", "transformers==5.27.*", "openai==3.*"];
+const CUTLASS_WHEEL: &str = "nvidia-cutlass==4.2.0.0";
 const NCCL_WHEEL: &str = "nvidia-nccl-cu12==2.32.3";
 
 /// `cargo xtask require NAME...`
@@ -95,6 +97,11 @@ pub fn bin_dir() -> PathBuf {
 /// Returns the path of NVIDIA's NCCL library once the tool `nccl` is installed.
 pub fn nccl_library() -> PathBuf {
     dir().join("nccl/nvidia/nccl/lib/libnccl.so.2")
+}
+
+/// Returns the directory with CuTe's headers once the tool `cutlass` is installed.
+pub fn cutlass_headers() -> PathBuf {
+    dir().join("cutlass/cutlass_library/source/include")
 }
 
 /// Makes `program` available as `name`. A symlink would not do: Python locates its environment
@@ -196,10 +203,14 @@ fn python_clients() -> Result {
     })
 }
 
-fn nccl() -> Result {
-    install_into("nccl", NCCL_WHEEL, |prefix| {
+/// Unpacks one package from PyPI, without its dependencies.
+fn wheel(name: &str, package: &str) -> Result {
+    install_into(name, package, |prefix| {
         shell_function("require_pip").read()?;
-        pip_install(Path::new("python3")).arg("--target").arg(prefix).arg(NCCL_WHEEL).read()?;
+        pip_install(Path::new("python3"))
+            .args([package, "--no-deps", "--target"])
+            .arg(prefix)
+            .read()?;
         Ok(())
     })
 }

@@ -73,7 +73,7 @@ const SPECIAL_CASES: [&str; 5] = [
     // GPT-2's padded vocabulary fits in 99 KiB only without the static part.
     "model.vocab=50304",
     // RMSNorm's partial sums need 100 KiB.
-    "model.width=3200 model.heads=25 model.kv_heads=5",
+    "model.width=12800 model.head_dim=128 model.heads=25 model.kv_heads=5",
     "model.preset=70b numerics.profile=bf16 optim.kind=adamw",
     "model.preset=70b numerics.profile=f32 model.recompute=true",
 ];

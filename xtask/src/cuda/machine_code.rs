@@ -1,11 +1,11 @@
-//! `check-kernels [DIR]`: inspects the compiled kernels, which no test without a GPU executes.
+//! `check-kernels [DIR]`: inspects the compiled kernels without running them.
 //!
 //! It fails if the compiler reports spills or lost performance, if a kernel lacks the instructions
 //! that make it fast or cannot overlap them, or if the PTX lets a driver choose a rounding. `DIR`
 //! holds fatbins and compiler reports; the default is the output of `build.rs`.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use super::TOOLKIT;
 use crate::process::{Run, cmd, read_file};
@@ -80,6 +80,12 @@ const OVERLAPS: &[Overlap] = &[
 
 /// The only architecture for which the wgmma kernels are not empty.
 const HOPPER: &str = "sm_90a";
+pub(super) const ARCHITECTURES: [&str; 2] = ["sm_80", HOPPER];
+
+/// Whether the kernel, or each kernel of the file, has no body for this architecture.
+pub(super) fn is_empty(name: &str, architecture: &str) -> bool {
+    is_wgmma(name) && architecture != HOPPER
+}
 
 fn starts_with_any(text: &str, prefixes: &[&str]) -> bool {
     prefixes.iter().any(|prefix| text.starts_with(prefix))
@@ -91,7 +97,7 @@ fn is_float(name: &str) -> bool {
 
 fn has_vector_stores(name: &str) -> bool {
     is_float(name)
-        && starts_with_any(name, &["rmsnorm_forward", "rmsnorm_backward_input", "swiglu"])
+        && starts_with_any(name, &["rmsnorm_forward", "rmsnorm_backward_input", "swiglu", "rope"])
 }
 
 fn has_vector_loads(name: &str) -> bool {
@@ -138,20 +144,18 @@ pub fn run(arguments: &[String]) -> Result {
         [dir] => PathBuf::from(dir),
         _ => return Err("usage: cargo xtask check-kernels [DIR]".into()),
     };
-    let dump = |what: &str, fatbin: &Path| {
-        // cuobjdump looks for nvdisasm in PATH.
-        cmd!(tools.join("cuobjdump"), what, fatbin).env("PATH", &tools).read()
-    };
-
     let mut problems = Vec::new();
     let mut kernels = Vec::new();
     for stem in source_stems()? {
         let fatbin = dir.join(&stem).with_extension("fatbin");
         let report = read_file(fatbin.with_extension("report"))?;
         let mut found = check_report(&report);
-        found.extend(check_ptx(&dump("--dump-ptx", &fatbin)?));
+        found.extend(check_ptx(&cmd!(tools.join("cuobjdump"), "--dump-ptx", &fatbin).read()?));
         problems.extend(found.iter().map(|problem| format!("kernels/{stem}.cu: {problem}")));
-        kernels.extend(parse_sass(&dump("--dump-sass", &fatbin)?));
+        for architecture in ARCHITECTURES {
+            let listing = cmd!("scripts/cuda/disassemble.sh", &fatbin, architecture).read()?;
+            kernels.extend(parse_sass(&listing, architecture));
+        }
     }
     problems.extend(REQUIRED.iter().flat_map(|rule| rule.check(&kernels)));
     problems.extend(OVERLAPS.iter().flat_map(|rule| rule.check(&kernels)));
@@ -230,14 +234,11 @@ fn check_ptx(ptx: &str) -> Option<String> {
     Some(format!("the PTX leaves the rounding of {instruction} to the driver"))
 }
 
-/// Parses the output of `cuobjdump --dump-sass`.
-fn parse_sass(listing: &str) -> Vec<Kernel> {
+/// Parses the output of `scripts/cuda/disassemble.sh`.
+fn parse_sass(listing: &str, architecture: &str) -> Vec<Kernel> {
     let mut kernels = Vec::new();
-    let mut architecture = "";
     for line in listing.lines().map(str::trim) {
-        if let Some(name) = line.strip_prefix("arch = ") {
-            architecture = name;
-        } else if let Some(name) = line.strip_prefix("Function : ") {
+        if let Some(name) = line.strip_prefix("kernel ") {
             kernels.push(Kernel {
                 name: name.to_owned(),
                 architecture: architecture.to_owned(),
@@ -252,11 +253,9 @@ fn parse_sass(listing: &str) -> Vec<Kernel> {
     kernels
 }
 
-/// `/*0050*/ @P0 EXIT ; /* 0x94d */` is `EXIT`.
+/// `0x94d 0xfea 0050 @P0 EXIT` is `EXIT`.
 fn parse_instruction(line: &str) -> Option<&str> {
-    let (_address, rest) = line.strip_prefix("/*")?.split_once("*/")?;
-    let (instruction, _encoding) = rest.split_once(';')?;
-    let instruction = instruction.trim();
+    let instruction = line.splitn(4, ' ').nth(3)?;
     if instruction.starts_with('@') {
         let (_predicate, rest) = instruction.split_once(' ')?;
         return Some(rest.trim());
@@ -291,7 +290,7 @@ impl Overlap {
         let members: Vec<&Kernel> = kernels
             .iter()
             .filter(|kernel| (self.is_member)(&kernel.name))
-            .filter(|kernel| !is_wgmma(&kernel.name) || kernel.architecture == HOPPER)
+            .filter(|kernel| !is_empty(&kernel.name, &kernel.architecture))
             .collect();
         if members.is_empty() {
             return vec![format!("no kernel is checked for {what}")];
@@ -323,17 +322,15 @@ impl Overlap {
 mod tests {
     use super::*;
 
-    const SASS: &str = "arch = sm_80
-        Function : matmul_backward_weight_tc
-        /*0000*/       LDG.E.64 R2, [R4.64] ;    /* 0x01 */
-                                                 /* 0x02 */
-        /*0010*/  @!P0 LDG.E.64 R6, [R8.64] ;    /* 0x03 */
-        /*0020*/       STG.E [R4.64], R2 ;       /* 0x04 */
-        /*0030*/       HMMA.16816.F32 R0, R2 ;   /* 0x05 */";
+    const SASS: &str = "kernel matmul_backward_weight_tc
+        0x1 0x2 0000 LDG.E.64 R2, [R4.64]
+        0x3 0x4 0010 @!P0 LDG.E.64 R6, [R8.64]
+        0x5 0x6 0020 STG.E [R4.64], R2
+        0x7 0x8 0030 HMMA.16816.F32 R0, R2";
 
     #[test]
     fn missing_instructions_are_reported() {
-        let kernels = parse_sass(SASS);
+        let kernels = parse_sass(SASS, "sm_80");
         let check = |mnemonics| required("matmul", is_tc_matmul, None, mnemonics).check(&kernels);
         assert!(check(&["HMMA"]).is_empty());
         assert_eq!(check(&["LDSM"]), ["matmul_backward_weight_tc for sm_80 has no LDSM"]);
@@ -341,7 +338,7 @@ mod tests {
 
     #[test]
     fn short_runs_are_reported() {
-        let problems = OVERLAPS[1].check(&parse_sass(SASS));
+        let problems = OVERLAPS[1].check(&parse_sass(SASS, "sm_80"));
         assert!(problems[0].contains("has 2 loads of pairs"), "{problems:?}");
     }
 

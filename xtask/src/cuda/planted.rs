@@ -1,16 +1,14 @@
 //! Mutation tests of the emulator: plants bugs in the kernels, one at a time, and requires that a
-//! replay catches each.
+//! test catches each.
 
-use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::io::Write;
-use std::path::Path;
 use std::sync::Mutex;
-use std::{env, fmt, process, thread};
+use std::{env, fmt, fs, process, thread};
 
-use super::emulator::{BUILD_SCRIPT, OUT, REPLAYS, Replay};
-use crate::Result;
-use crate::process::{Run, cmd, read_file};
+use super::emulator::on_emulator;
+use super::machine_code::{ARCHITECTURES, is_empty};
+use crate::process::{Run, TempDir, cmd, read_file};
+use crate::{Result, workspace};
 
 /// The list of bugs, which describes its own format.
 const BUGS: &str = include_str!("../../../emulator/planted-bugs.txt");
@@ -21,12 +19,14 @@ struct Bug {
     file: &'static str,
     /// The file to recompile: `file` itself, unless that is a header.
     compiled: &'static str,
-    /// Only kernels whose names start with this are replayed.
-    kernels: &'static str,
+    /// A filter for the `cuda` tests.
+    tests: &'static str,
     /// Which of the lines that contain `text` is changed, counted from 1.
     occurrence: usize,
     text: &'static str,
     replacement: &'static str,
+    /// What the failure must say, so that it has the right cause.
+    symptom: &'static str,
 }
 
 /// Plants `count` bugs, drawn with `NEUROSHARD_TEST_SEED`, with one thread per core.
@@ -44,13 +44,10 @@ pub fn check(count: usize) -> Result {
 
     let queue = Mutex::new(bugs);
     let next_bug = || queue.lock().ok()?.pop();
-    let work = |worker: usize| {
-        let dir = Path::new(OUT).join(format!("planted-{worker}"));
-        std::iter::from_fn(next_bug).filter(|bug| bug.is_caught(&dir)).count()
-    };
+    let work = || std::iter::from_fn(next_bug).filter(Bug::is_caught).count();
     let cores = thread::available_parallelism()?.get();
     let caught: usize = thread::scope(|scope| {
-        let workers: Vec<_> = (0..cores).map(|worker| scope.spawn(move || work(worker))).collect();
+        let workers: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
         workers.into_iter().map(|worker| worker.join().unwrap_or(0)).sum()
     });
     if caught < count {
@@ -68,56 +65,47 @@ fn all_bugs() -> Result<Vec<Bug>> {
 impl Bug {
     fn parse(line: &'static str) -> Option<Self> {
         let fields: Vec<&str> = line.split('|').collect();
-        let [files, kernels, occurrence, text, replacement] = fields[..] else { return None };
+        let [files, tests, occurrence, text, replacement, symptom] = fields[..] else {
+            return None;
+        };
         let (file, compiled) = files.split_once(' ').unwrap_or((files, files));
         let occurrence = occurrence.parse().ok().filter(|&number| number > 0)?;
-        Some(Self { file, compiled, kernels, occurrence, text, replacement })
+        Some(Self { file, compiled, tests, occurrence, text, replacement, symptom })
     }
 
-    /// Tries the bug in the scratch directory `dir`, and prints the verdict. A bug that does not
-    /// compile is not caught.
-    fn is_caught(&self, dir: &Path) -> bool {
-        fs::remove_dir_all(dir).ok();
-        let verdict = self.first_failing_replay(dir);
-        fs::remove_dir_all(dir).ok();
+    /// Tries the bug, and prints the verdict. A bug that does not compile is not caught.
+    fn is_caught(&self) -> bool {
+        let verdict = self.find_symptom();
         match &verdict {
-            Ok(Some(replay)) => println!("caught by {}: {self}", replay.name),
-            Ok(None) => println!("MISSED: {self}"),
-            Err(error) => println!("FAILED to try {self}: {error}"),
+            Ok(line) => println!("caught {self}\n    {line}"),
+            Err(error) => println!("MISSED {self}: {error}"),
         }
-        matches!(verdict, Ok(Some(_)))
+        verdict.is_ok()
     }
 
-    fn first_failing_replay(&self, dir: &Path) -> Result<Option<&'static Replay>> {
-        fs::create_dir_all(dir)?;
-        cmd!("cp", "-a", "kernels", dir).run()?;
-        let path = dir.join("kernels").join(self.file);
-        let source = self.apply(&read_file(&path)?)?;
-        // With its old time stamp, a header does not cause all other kernels to be recompiled.
-        let modified = fs::metadata(&path)?.modified()?;
-        let mut file = File::create(&path)?;
-        file.write_all(source.as_bytes())?;
-        file.set_modified(modified)?;
-
-        for replay in REPLAYS {
-            if !dir.join(replay.program).exists() {
-                self.build(replay, dir)?;
-            }
-            if !replay.command(dir).args(["--only", self.kernels]).succeeds() {
-                return Ok(Some(replay));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Builds the replay's program in `dir`, reusing the objects of all other kernels.
-    fn build(&self, replay: &Replay, dir: &Path) -> Result {
-        cmd!("cp", "-a", Path::new(OUT).join(replay.objects), dir).run()?;
-        let object = Path::new(self.compiled).with_extension("kernel.o");
-        fs::remove_file(dir.join(replay.objects).join(object))?;
-        cmd!(BUILD_SCRIPT, "--kernels", dir.join("kernels"), "--out", dir, replay.program)
+    /// Returns the line with the symptom in the output of the failed tests.
+    fn find_symptom(&self) -> Result<String> {
+        let dir = TempDir::new()?;
+        cmd!("cp", "-r", "kernels/.", dir.path()).run()?;
+        let path = dir.path().join(self.file);
+        fs::write(&path, self.apply(&read_file(&path)?)?)?;
+        let stem = self.compiled.trim_end_matches(".cu");
+        let [ampere, hopper] = ARCHITECTURES;
+        let architecture = if is_empty(stem, ampere) { hopper } else { ampere };
+        let fatbin = dir.path().join("planted.fatbin");
+        // The fatbin contains the source's path. With a relative one, its listing stays cached.
+        let compiler = workspace::root().join("scripts/cuda/compile-kernel.sh");
+        cmd!(compiler, format!("./{}", self.compiled), architecture, &fatbin)
+            .current_dir(dir.path())
             .read()?;
-        Ok(())
+
+        let mut tests = on_emulator("cuda")?;
+        let output = tests.arg(self.tests).env("NEUROSHARD_EMULATOR_FATBIN", fatbin).output()?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        match text.lines().find(|line| line.contains(self.symptom)) {
+            Some(line) if !output.status.success() => Ok(line.to_owned()),
+            _ => Err(format!("no test failed with `{}`:{text}", self.symptom).into()),
+        }
     }
 
     fn apply(&self, source: &str) -> Result<String> {
@@ -142,7 +130,6 @@ impl fmt::Display for Bug {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workspace;
 
     /// A normal run plants only a sample, so it would not notice an outdated bug.
     #[test]

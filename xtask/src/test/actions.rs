@@ -1,11 +1,10 @@
 //! What the steps do, unless that is a script or has a module of its own.
 
 use std::env;
-use std::path::Path;
 
 use super::build::Build;
 use super::steps::EMULATOR_BINARIES;
-use crate::process::{Run, TempDir, cmd, which};
+use crate::process::{Run, TempDir, cmd};
 use crate::skips::skip;
 use crate::{Result, tools, workspace};
 
@@ -35,17 +34,6 @@ pub fn cuda_compiler() -> Result {
         skip("cuda-compiler", format!("no GPU kernel is compiled or checked: {error}"));
     }
     Ok(())
-}
-
-pub fn build_emulator() -> Result {
-    let has_headers = Path::new("target/cuda/nvidia/cu13/include/cuda_bf16.h").is_file();
-    if !has_headers || which("g++").is_none() {
-        skip("no-emulator", "it needs g++ and the headers from scripts/setup-cuda.sh");
-        return Ok(());
-    }
-    cmd!("scripts/cuda/build-emulator.sh", "library", "replay", "replay_asan", "replay_tsan")
-        .run()?;
-    cmd!("scripts/cuda/build-standin.sh").run()
 }
 
 /// Advisories need RustSec's database from the network, so only a full run checks them.

@@ -4,8 +4,8 @@ use super::{actions, build, replay, unrun};
 use crate::process::{Run, cmd};
 use crate::{Result, cuda, docs, tools};
 
-/// The test binaries that the `emulator` step runs instead of nextest. It records their kernel
-/// launches, which takes a single process.
+/// The test binaries that the `emulator` step runs instead of nextest. It checks that they
+/// execute every kernel.
 pub const EMULATOR_BINARIES: &[&str] = &["cuda", "gpu"];
 
 /// The steps of `scripts/test.sh quick`.
@@ -22,7 +22,7 @@ pub static STEPS: &[Step] = &[
     Step::function("cuda-compiler", "install NVIDIA's compiler", actions::cuda_compiler).after(&[]),
     Step::function("build", "compile every target, through clippy", build::build)
         .after(&["cuda-compiler"]),
-    Step::function("emulator-build", "compile the GPU emulator", actions::build_emulator)
+    Step::function("emulator-build", "compile the GPU emulator", cuda::emulator::build)
         .after(&["cuda-compiler"]),
     Step::command("format", "rustfmt", &["cargo", "fmt", "--all", "--check"])
         .after(&[]).slot(Slot::Lane("setup")).needs(&["rustfmt"]),
@@ -79,6 +79,10 @@ pub static STEPS: &[Step] = &[
     Step::function("examples", "the programs in examples/", actions::examples),
     Step::function("benchmarks", "every benchmark, once", actions::benchmarks),
     Step::function("machine-code", "the kernels' machine code", || cuda::machine_code::run(&[])),
+    Step::function("kernel-budgets", "the kernels' counted work", || cuda::budgets::run(&[]))
+        .after(BUILT_WITH_EMULATOR),
+    Step::function("cute", "tensor-core layouts against NVIDIA's CuTe", || cuda::cute::run(&[]))
+        .uses(&["cutlass"]),
     Step::command("deploy", "workflows and deployment files", &["scripts/checks/deploy.sh"])
         .uses(&["shellcheck", "actionlint", "systemd"]),
     Step::command("arm", "Arm under qemu, and a macOS type check", &["scripts/checks/arm.sh"])

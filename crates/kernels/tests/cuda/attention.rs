@@ -12,7 +12,7 @@ const TENSOR_CORES: &[[usize; 5]] = &[
     [1, 1, 1, 1, 32],   // one
     [2, 17, 3, 1, 32],  // groups of three heads, an incomplete block of queries
     [1, 64, 2, 2, 64],  // a block of queries
-    [1, 130, 2, 1, 32], // two keys more than a tile; three blocks of queries
+    [1, 130, 2, 1, 32], // two keys more than a tile; three tiles of queries
     [1, 70, 1, 1, 128], // the widest heads
 ];
 
@@ -87,16 +87,16 @@ fn cache_append_matches_cpu() {
 
 #[test]
 fn decoding_matches_cpu() {
-    for profile in [Profile::F32, Profile::Bf16, Profile::Tc] {
+    let tc = [32, 64, 128].map(|head_dim| (Profile::Tc, head_dim));
+    for (profile, head_dim) in [(Profile::F32, 32), (Profile::Bf16, 32)].into_iter().chain(tc) {
         let first_position = 130;
         let new = 3;
         let heads = 6;
         let kv_heads = 2;
-        let head_dim = 32;
         let extents = Extents { sequences: 1, seq_len: new, heads, kv_heads, head_dim };
         let row = extents.qkv_width();
         let kv = 2 * kv_heads * head_dim;
-        same(&format!("decoding {profile:?}"), |device| {
+        same(&format!("decoding {profile:?} {extents:?}"), |device| {
             let precision = device.precision(profile);
             let t = precision.activation_dtype();
             let qkv = device.put(t, &[new, row], &smooth(new * row, 1009));

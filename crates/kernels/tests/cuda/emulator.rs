@@ -8,6 +8,7 @@
 use std::env;
 use std::ffi::{CString, c_char};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use libloading::Library;
 use neuroshard_kernels::backend::cuda::device::{
@@ -17,7 +18,7 @@ use neuroshard_kernels::backend::cuda::embedded;
 use neuroshard_kernels::library_calls;
 use neuroshard_kernels::ops::TensorCore;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Emulator {
     calls: Calls,
     path: PathBuf,
@@ -190,6 +191,10 @@ impl CudaDevice for Emulator {
             2 => Err(CudaError::NoKernel(launch.kernel.into())),
             _ => Err(CudaError::Launch { kernel: launch.kernel, cause: message.text() }),
         }
+    }
+
+    fn new_stream(&self) -> Result<Arc<dyn CudaDevice>, CudaError> {
+        Ok(Arc::new(self.clone()))
     }
 
     /// All work is already done.

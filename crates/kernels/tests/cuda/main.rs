@@ -7,6 +7,7 @@
 mod attention;
 mod blas;
 mod case;
+mod ceiling;
 mod devices;
 mod elementwise;
 mod emulator;

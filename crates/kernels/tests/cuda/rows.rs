@@ -50,8 +50,9 @@ fn rmsnorm_forward_matches_cpu() {
 
 #[test]
 fn rmsnorm_backward_matches_cpu() {
-    // The last shape is too wide for sums in shared memory.
-    let wide: Vec<_> = SHAPES.iter().copied().chain([(130, 3328)]).collect();
+    // More runs than threads, and a ragged last group; then too wide for sums in shared memory.
+    let wide: Vec<_> =
+        SHAPES.iter().copied().chain([(107, 2056), (65, 12_808), (9, 12_803)]).collect();
     for (dtype, &(n, c)) in cases(&wide) {
         same(&format!("rmsnorm backward {dtype:?} {n} x {c}"), |device| {
             let inp = device.put(dtype, &[n, c], &paint(n * c, 1009));
@@ -78,7 +79,9 @@ fn rmsnorm_backward_matches_cpu() {
 fn rope_matches_cpu() {
     for dtype in DTYPES {
         // Sequences, tokens, heads to rotate, heads in a row, head width.
-        for (b, t, heads, all, d) in [(1, 1, 1, 1, 2), (2, 5, 4, 6, 6), (3, 7, 2, 3, 32)] {
+        for (b, t, heads, all, d) in
+            [(1, 1, 1, 1, 2), (2, 5, 4, 6, 6), (3, 7, 2, 3, 32), (1, 3, 5, 6, 128)]
+        {
             same(&format!("rope {dtype:?} {b} x {t} x {heads} of {all} x {d}"), |device| {
                 let n = b * t;
                 let width = all * d;
@@ -195,6 +198,8 @@ fn cross_entropy_matches_cpu() {
             }
             let mut targets: Vec<u32> = (0..n).map(|i| ((i * 7 + v - 1) % v) as u32).collect();
             targets[n - 1] = cross_entropy::IGNORE_INDEX;
+            // Far enough below the largest for the exponential to underflow.
+            logits[v / 3] = -50.0;
             let targets = device.tokens(&targets);
             let mut x = device.put(dtype, &[n, v], &logits);
             let mut losses = device.nans(DType::F32, &[n]);

@@ -1,6 +1,7 @@
 //! Operations on one or many whole tensors: AdamW, sums of squares, fill, add, round, search for
 //! NaN.
 
+use neuroshard_kernels::backend::cuda::{CommStream, Cuda, InPlaceAdd};
 use neuroshard_kernels::ops::{adamw, digest, elementwise, norm};
 use neuroshard_kernels::tensor::{DType, Tensor};
 
@@ -49,6 +50,16 @@ fn multi_tensor_adamw_matches_cpu() {
         // A few tensors get a launch each instead of a table.
         adamw::update(device.0, &mut tensors[2..], scalars).unwrap();
         drop(tensors);
+        // A rank's slice need not be aligned to 16 bytes.
+        let slice = adamw::Tensors {
+            param: param[3].view_mut().rows(1..300),
+            m: m[3].view_mut().rows(0..299),
+            v: v[3].view_mut().rows(0..299),
+            grad: grad[3].view().rows(1..300),
+            copy: Some(copies[3].view_mut().rows(1..300)),
+            decay: 0.99,
+        };
+        adamw::update(device.0, &mut [slice], scalars).unwrap();
         let all = [("param", &param), ("m", &m), ("v", &v), ("copy", &copies)];
         all.into_iter()
             .flat_map(|(name, tensors)| tensors.iter().map(move |x| (name, device.bits(x))))
@@ -77,6 +88,14 @@ fn elementwise_operations_match_cpu() {
                 let mut sum = device.put(dtype, &[n], &paint(n, 1009));
                 let inp = device.put(dtype, &[n], &paint(n, 613));
                 elementwise::add(device.0, sum.view_mut(), inp.view()).unwrap();
+                // Not aligned to 16 bytes.
+                let rest = n.min(1)..n;
+                elementwise::add(
+                    device.0,
+                    sum.view_mut().rows(rest.clone()),
+                    inp.view().rows(rest),
+                )
+                .unwrap();
                 outputs.push(("sum", device.bits(&sum)));
                 for value in [0.0, -0.0, 1.7] {
                     let mut filled = device.nans(dtype, &[n]);
@@ -97,8 +116,31 @@ fn elementwise_operations_match_cpu() {
 }
 
 #[test]
+fn sums_between_ranks_match_cpu() {
+    same("sums of parts", |device| {
+        let mut sum = device.put(DType::F32, &[9001], &paint(9001, 1009));
+        let mut inp = device.put(DType::F32, &[9001], &paint(9001, 613));
+        if let Some(cuda) = Cuda::from_kernels(device.0) {
+            let stream = CommStream::new(cuda).unwrap();
+            // The second part is not aligned.
+            let parts = [0..4099, 4099..9001].map(|rows| InPlaceAdd {
+                count: rows.len(),
+                out: stream.tensor_address(sum.view_mut().rows(rows.clone())).unwrap(),
+                inp: stream.tensor_address(inp.view_mut().rows(rows)).unwrap(),
+            });
+            let prepared = stream.prepare(&[&parts]).unwrap();
+            device.0.synchronize().unwrap();
+            stream.add(&prepared[0]).unwrap();
+            stream.device().synchronize().unwrap();
+        } else {
+            elementwise::add(device.0, sum.view_mut(), inp.view()).unwrap();
+        }
+        vec![("sum", device.bits(&sum))]
+    });
+}
+
+#[test]
 fn first_non_finite_element_is_found() {
-    // `Some(0)` comes first, because race detectors check only the first launches of a kernel.
     for bad in [Some(0), None, Some(4098), Some(4999)] {
         same(&format!("a NaN at {bad:?}"), |device| {
             let mut numbers = paint(5000, 1009);

@@ -22,23 +22,26 @@ fn emulated_wgmma_attention_matches_cpu() {
         [1, 140, 2, 1, 64], // incomplete tiles, reused stages, both halves of a block
         [1, 70, 2, 2, 128], // the widest heads
     ];
-    let open = Emulator::open(&Emulator::default_path(), TensorCore::Hopper, ThreadOrder::Random);
-    let emulator = match open {
-        Ok(emulator) => emulator,
-        Err(why) => return println!("SKIPPED no-emulator: {why}"),
-    };
-    let launched = Arc::default();
-    let cuda = Cuda::new(Arc::new(Mapped(emulator, Arc::clone(&launched))));
+    let Some((cuda, launched)) = open() else { return };
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
     for [sequences, seq_len, heads, kv_heads, head_dim] in shapes {
         let extents = Extents { sequences, seq_len, heads, kv_heads, head_dim };
-        assert!(run(&cuda, extents) == run(&cpu, extents), "{extents:?}");
+        assert!(
+            run(&cuda, extents).unwrap() == run(&cpu, extents).unwrap(),
+            "{extents:?}: results differ"
+        );
         let names: Vec<_> = launched.lock().unwrap().drain(..).collect();
         let delta = format!("attention_delta_tc_{head_dim}");
         let [forward, keys, queries] = ["forward", "backward_keys", "backward_queries"]
             .map(|pass| format!("attention_{pass}_wgmma_{head_dim}"));
         assert_eq!(names, [forward, delta, keys, queries]);
     }
+}
+
+#[test]
+fn emulated_wgmma_matmuls_match_cpu() {
+    let Some((cuda, launched)) = open() else { return };
+    let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
     let matmuls = |kernels: &dyn Kernels| {
         let device = Device(kernels, TensorCore::Hopper);
         let precision = Precision::Tc(TensorCore::Hopper);
@@ -68,10 +71,20 @@ fn emulated_wgmma_attention_matches_cpu() {
         matmul::backward_weight(kernels, args).unwrap();
         [out, dinp, dweight].map(|x| device.bits(&x))
     };
-    assert!(matmuls(&cuda) == matmuls(&cpu));
+    assert!(matmuls(&cuda) == matmuls(&cpu), "results differ");
     let names: Vec<_> = launched.lock().unwrap().drain(..).collect();
     let want = ["matmul_forward", "matmul_backward_input", "matmul_backward_weight"];
     assert_eq!(names, want.map(|name| format!("{name}_wgmma")));
+}
+
+/// The names of the kernels that were launched.
+type Launched = Arc<Mutex<Vec<&'static str>>>;
+
+fn open() -> Option<(Cuda, Launched)> {
+    let open = Emulator::open(&Emulator::default_path(), TensorCore::Hopper, ThreadOrder::Random);
+    let emulator = open.inspect_err(|why| println!("SKIPPED no-emulator: {why}")).ok()?;
+    let launched = Launched::default();
+    Some((Cuda::new(Arc::new(Mapped(emulator, launched.clone()))), launched))
 }
 
 fn run(kernels: &dyn Kernels, extents: Extents) -> Result<Vec<Vec<u32>>, OpError> {
@@ -105,7 +118,7 @@ fn run(kernels: &dyn Kernels, extents: Extents) -> Result<Vec<Vec<u32>>, OpError
 
 /// The emulator with tensor maps, recording all launches.
 #[derive(Debug)]
-struct Mapped(Emulator, Arc<Mutex<Vec<&'static str>>>);
+struct Mapped(Emulator, Launched);
 
 impl CudaDevice for Mapped {
     fn describe(&self) -> String {
@@ -147,7 +160,7 @@ impl CudaDevice for Mapped {
     }
 }
 
-/// A tensor map in the format that emulator/hopper.cc reads.
+/// A tensor map in the format that emulator/sass/hopper.cc reads.
 fn encode(matrix: &Matrix) -> [u8; 128] {
     let mut map = [0; 128];
     let words = [matrix.count as u64, matrix.rows as u64, matrix.columns as u64, matrix.address.0];

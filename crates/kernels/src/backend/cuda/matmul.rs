@@ -142,7 +142,7 @@ impl Gemm {
         let [m, n, _] = self.extents;
         let tiles = m.div_ceil(MMA_TILE) * n.div_ceil(MMA_TILE);
         let call = cuda.kernel(op, self.names()[if aligned { 2 } else { 3 }]);
-        let call = call.grid([tiles, 1, 1]).block([256, 1, 1]).shared(MMA_SHARED);
+        let call = call.grid([tiles, 1, 1]).block([128, 1, 1]).shared(MMA_SHARED);
         self.finish(call.pointer(self.out).pointer(self.a).pointer(self.b))
     }
 

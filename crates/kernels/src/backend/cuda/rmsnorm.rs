@@ -16,7 +16,7 @@ impl Kernel for Cuda {
         let rstd = self.tensor_address_mut("rmsnorm::forward rstd", &mut args.rstd, DType::F32)?;
         let inp = self.tensor_address("rmsnorm::forward inp", args.inp, t)?;
         let weight = self.tensor_address("rmsnorm::forward weight", args.weight, DType::F32)?;
-        let kernel = match (t, whole_runs(t, columns, &[out, inp])) {
+        let kernel = match (t, whole_runs(t, columns, &[out, inp, weight])) {
             (DType::Bf16, true) => "rmsnorm_forward_bf16",
             (DType::Bf16, false) => "rmsnorm_forward_bf16_any",
             (_, true) => "rmsnorm_forward_f32",
@@ -45,7 +45,7 @@ impl Kernel for Cuda {
         let inp = self.tensor_address("rmsnorm::forward_residual inp", args.inp, t)?;
         let weight =
             self.tensor_address("rmsnorm::forward_residual weight", args.weight, DType::F32)?;
-        let kernel = match (t, whole_runs(t, columns, &[out, sum, residual, inp])) {
+        let kernel = match (t, whole_runs(t, columns, &[out, sum, residual, inp, weight])) {
             (DType::Bf16, true) => "rmsnorm_forward_residual_bf16",
             (DType::Bf16, false) => "rmsnorm_forward_residual_bf16_any",
             (_, true) => "rmsnorm_forward_residual_f32",
@@ -72,7 +72,7 @@ impl Kernel for Cuda {
         let inp = self.tensor_address("rmsnorm::backward inp", args.inp, t)?;
         let weight = self.tensor_address("rmsnorm::backward weight", args.weight, DType::F32)?;
         let rstd = self.tensor_address("rmsnorm::backward rstd", args.rstd, DType::F32)?;
-        let aligned = whole_runs(t, columns, &[dinp, dout, inp]);
+        let aligned = whole_runs(t, columns, &[dinp, dout, inp, weight]);
         let input = |kernel| {
             let call = self
                 .kernel(OP, kernel)
@@ -93,7 +93,8 @@ impl Kernel for Cuda {
             return Ok(());
         }
         self.with_scratch(OP, groups * columns * size_of::<f32>(), |sums| {
-            let shared = GROUP_PARTIALS * columns * size_of::<f32>();
+            // Two unfinished sums for each column, in whole runs.
+            let shared = 2 * columns.next_multiple_of(8) * size_of::<f32>();
             let kernel = if aligned {
                 "rmsnorm_backward_groups_bf16"
             } else {

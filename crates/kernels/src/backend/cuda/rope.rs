@@ -1,6 +1,7 @@
-//! Rotary position embedding: one thread per pair of elements.
+//! Rotary position embedding: one warp per row.
 
 use super::Cuda;
+use super::launch::WARP;
 use crate::ops::OpError;
 use crate::ops::rope::{Direction, Kernel, Rotate};
 use crate::tensor::DType;
@@ -12,13 +13,12 @@ impl Kernel for Cuda {
         let half = args.cos.shape()[1];
         let t = self.expect_activation("rope::rotate x", args.x.dtype())?;
         let kernel = if t == DType::Bf16 { "rope_rotate_bf16" } else { "rope_rotate_f32" };
-        let pairs = rows * args.heads * half;
         self.kernel("rope::rotate", kernel)
-            .threads(pairs, self.launches.rope_threads)
+            .warps(rows, self.launches.rope_threads / WARP)
             .pointer(self.tensor_address_mut("rope::rotate x", &mut args.x, t)?)
             .pointer(self.tensor_address("rope::rotate cos", args.cos, DType::F32)?)
             .pointer(self.tensor_address("rope::rotate sin", args.sin, DType::F32)?)
-            .count(pairs)
+            .extent(rows)
             .extent(args.heads)
             .extent(half)
             .extent(width)

@@ -1,10 +1,9 @@
 //! Backward pass of attention on tensor cores. First the row sums of dout times out, then dk and dv
-//! in blocks of 128 keys, then dq in blocks of 64 or 128 queries.
+//! in blocks of 128 keys, then dq in blocks of 128 queries.
 
 use super::tensor_cores::{extents, of_width, sequences};
 use crate::backend::cuda::Cuda;
 use crate::backend::cuda::device::{DeviceAddress, Matrix};
-use crate::backend::cuda::launch::Call;
 use crate::ops::OpError;
 use crate::ops::attention::{Backward, Extents, KEY_TILE, QUERY_TILE};
 use crate::tensor::DType;
@@ -39,8 +38,9 @@ impl Cuda {
         let deltas = ["attention_delta_tc_32", "attention_delta_tc_64", "attention_delta_tc_128"];
         let deltas = of_width("attention::backward extents", at.e, deltas)?;
         self.with_scratch(OP, rows * size_of::<f32>(), |delta| {
-            let call = self.kernel(OP, deltas).warps(rows, 8).pointer(delta).pointer(at.dout);
-            call.pointer(at.out).count(rows).extent(at.e.seq_len).extent(at.e.heads).launch()?;
+            let call =
+                self.kernel(OP, deltas).threads(4 * rows, 256).pointer(delta).pointer(at.dout);
+            call.pointer(at.out).extent(rows).extent(at.e.seq_len).extent(at.e.heads).launch()?;
             match maps {
                 Some(maps) => self.gradients_by_warp_groups(&at, delta, maps),
                 None => self.gradients_by_mma(&at, delta),
@@ -50,19 +50,17 @@ impl Cuda {
 
     fn gradients_by_mma(&self, at: &Places, delta: DeviceAddress) -> Result<(), OpError> {
         let e = at.e;
-        let of_width = |names| of_width("attention::backward extents", e, names);
-        let keys = of_width(KEYS)?;
-        let queries = of_width(QUERY)?;
-        let inputs = |call: Call<'_>| -> Result<(), OpError> {
+        // Two stages. A row of one has two heads in bf16, lse and delta.
+        let shared = 2 * QUERY_TILE * (2 * e.head_dim * 2 + 2 * size_of::<f32>());
+        // Number of blocks of 128 keys, and of 128 queries.
+        let tiles = e.seq_len.div_ceil(KEY_TILE);
+        for (kernels, heads) in [(KEYS, e.kv_heads), (QUERY, e.heads)] {
+            let call = self.kernel(OP, of_width("attention::backward extents", e, kernels)?);
+            let call = call.grid([heads, e.sequences, tiles]).block([256, 1, 1]).shared(shared);
             let call = call.pointer(at.dqkv).pointer(at.dout).pointer(at.lse).pointer(delta);
-            extents(call.pointer(at.qkv), e).f32(e.log2_scale()).f32(e.scale()).launch()
-        };
-        let grid = [e.seq_len.div_ceil(KEY_TILE), e.kv_heads, e.sequences];
-        let tiles = (2 * KEY_TILE + 2 * QUERY_TILE) * e.head_dim * 2;
-        let shared = tiles + 2 * QUERY_TILE * size_of::<f32>();
-        inputs(self.kernel(OP, keys).grid(grid).block([256, 1, 1]).shared(shared))?;
-        let grid = [e.seq_len.div_ceil(QUERY_TILE), e.heads, e.sequences];
-        inputs(self.kernel(OP, queries).grid(grid).block([128, 1, 1]).shared(tiles))
+            extents(call.pointer(at.qkv), e).f32(e.log2_scale()).f32(e.scale()).launch()?;
+        }
+        Ok(())
     }
 
     /// The warpgroup kernels, for Hopper.
