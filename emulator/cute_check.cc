@@ -19,7 +19,7 @@ alignas(1024) bfloat16_t shared_memory[128 * 128];
 int failures = 0;
 
 void report(const char* what, const char* of, int differences) {
-  printf("%s of %s: %d differences\n", what, of, differences);
+  fprintf(stderr, "%s of %s: %d differences\n", what, of, differences);
   failures += differences != 0;
 }
 

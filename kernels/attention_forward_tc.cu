@@ -68,7 +68,9 @@ __device__ __forceinline__ void forward(bf16* out, int64_t out_row, float* lse, 
     cp_async_wait<0>();
     // The values are loaded, and all threads have finished reading the keys.
     __syncthreads();
-    if (tile < last) fetch<D, KEYS, THREADS>(keys, head.k, head.kv_row, (tile + 1) * KEYS, positions);
+    if (tile < last) {
+      fetch<D, KEYS, THREADS>(keys, head.k, head.kv_row, (tile + 1) * KEYS, positions);
+    }
     cp_async_commit();
 #pragma unroll
     for (int j = 0; j < KEYS / 16; j++) {
@@ -124,12 +126,13 @@ __device__ __forceinline__ void decode_rows(bf16* out, const bf16* qkv, const bf
 }  // namespace
 
 // Grid: (tiles of 64 positions, query heads, sequences). Shared memory: 64 + 2·128 rows of D.
+// Without the bound of two blocks, the compiler spills registers to fit a third.
 #define FORWARD(D)                                                                             \
-  extern "C" __global__ void __launch_bounds__(THREADS) attention_forward_tc_##D(              \
+  extern "C" __global__ void __launch_bounds__(THREADS, 2) attention_forward_tc_##D(           \
       bf16* out, float* lse, const bf16* qkv, int tokens, int heads, int kv_heads, float c) {  \
     forward_rows<D>(out, lse, qkv, Extents{tokens, heads, kv_heads}, c);                       \
   }                                                                                            \
-  extern "C" __global__ void __launch_bounds__(THREADS) attention_decode_tc_##D(               \
+  extern "C" __global__ void __launch_bounds__(THREADS, 2) attention_decode_tc_##D(            \
       bf16* out, const bf16* qkv, const bf16* cache, int tokens, int heads, int kv_heads,      \
       int first, float c) {                                                                    \
     decode_rows<D>(out, qkv, cache, Extents{tokens, heads, kv_heads}, first, c);               \

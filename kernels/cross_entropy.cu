@@ -73,18 +73,40 @@ __device__ __forceinline__ float row_max(T* cache, const T* logits, int vocab) {
   return across_threads<T>(highest, [](float a, float b) { return fmaxf(a, b); });
 }
 
-// The row sum of exp(logit - highest).
-template <class T, bool ALIGNED>
-__device__ __forceinline__ float sum_of_exponentials(const T* logits, float highest, int vocab) {
-  float sums[RUN<T>] = {};
-  for (int first = threadIdx.x * RUN<T>; first < vocab; first += STRIDE<T>) {
-    float x[RUN<T>] = {};
-    load_run<T, ALIGNED>(x, logits, first, vocab);
+// exp(logit - highest) for the runs of one thread. The sum and the gradient both need them, and
+// computing all twice would take an A100 longer than the memory traffic. So the first KEPT runs
+// stay in registers.
+template <class T, bool ALIGNED, int KEPT> struct Exponentials {
+  const T* logits;
+  int vocab;
+  float highest;
+  float kept[KEPT > 0 ? KEPT : 1][RUN<T>];
+
+  __device__ void compute(float (&e)[RUN<T>], int first) const {
+    load_run<T, ALIGNED>(e, logits, first, vocab);
 #pragma unroll
-    for (int i = 0; i < RUN<T>; i++) {
-      if (ALIGNED || first + i < vocab) sums[i] += exact_exp_no_overflow(x[i] - highest);
+    for (int i = 0; i < RUN<T>; i++) e[i] = exact_exp_no_overflow(e[i] - highest);
+  }
+
+  // Calls visit(exponentials, index of the first) for each run, in ascending order.
+  template <bool IS_FIRST_PASS, class Visit> __device__ void for_each_run(Visit visit) {
+    int first = threadIdx.x * RUN<T>;
+#pragma unroll
+    for (int run = 0; run < KEPT; run++, first += STRIDE<T>) {
+      if (first >= vocab) continue;
+      if (IS_FIRST_PASS) compute(kept[run], first);
+      visit(kept[run], first);
+    }
+    for (; first < vocab; first += STRIDE<T>) {
+      float e[RUN<T>] = {};
+      compute(e, first);
+      visit(e, first);
     }
   }
+};
+
+// The row sum of the partials of all threads.
+template <class T> __device__ __forceinline__ float row_sum(const float (&sums)[RUN<T>]) {
   // The butterfly begins with the longest distances. After a transposition they lie within a
   // thread, which then has one sum to exchange instead of RUN.
   __shared__ __align__(16) float partials[STRIDE<T>];
@@ -117,22 +139,30 @@ __device__ __forceinline__ void row(float* losses, T* logits, const uint32_t* ta
   if (has_target && target < vocab) target_logit = widen(x_row[target]);
 
   float highest = row_max<T, ALIGNED, CACHED>(cache, x_row, vocab);
-  const T* kept = CACHED ? cache : x_row;
-  float sum = sum_of_exponentials<T, ALIGNED>(kept, highest, vocab);
+  // With more, registers would limit the number of blocks before shared memory does.
+  constexpr int KEPT = CACHED && GRADIENT ? 6 : 0;
+  Exponentials<T, ALIGNED, KEPT> exponentials{CACHED ? cache : x_row, vocab, highest};
+  float sums[RUN<T>] = {};
+  exponentials.template for_each_run<true>([&](float (&e)[RUN<T>], int first) {
+#pragma unroll
+    for (int i = 0; i < RUN<T>; i++) {
+      if (ALIGNED || first + i < vocab) sums[i] += e[i];
+    }
+  });
+  float sum = row_sum<T>(sums);
   if (has_target) losses[blockIdx.x] = (highest + exact_log(sum)) - target_logit;
   if (!GRADIENT) return;
 
   float factor = scale / sum;
-  auto gradient = [&](float logit) { return exact_exp_no_overflow(logit - highest) * factor; };
-  for (int first = threadIdx.x * RUN<T>; first < vocab; first += STRIDE<T>) {
-    float x[RUN<T>] = {};
-    load_run<T, ALIGNED>(x, kept, first, vocab);
+  exponentials.template for_each_run<false>([&](float (&e)[RUN<T>], int first) {
 #pragma unroll
-    for (int i = 0; i < RUN<T>; i++) x[i] = gradient(x[i]);
-    store_run<T, ALIGNED>(x_row, x, first, vocab);
-  }
+    for (int i = 0; i < RUN<T>; i++) e[i] *= factor;
+    store_run<T, ALIGNED>(x_row, e, first, vocab);
+  });
   // Storing one element twice is cheaper than comparing every index with the target.
-  if (has_target && target < vocab) x_row[target] = round_to<T>(gradient(target_logit) - scale);
+  if (has_target && target < vocab) {
+    x_row[target] = round_to<T>(exact_exp_no_overflow(target_logit - highest) * factor - scale);
+  }
 }
 
 }  // namespace

@@ -113,7 +113,7 @@ __device__ __forceinline__ void backward_input(T* dinp, const T* dout, const T* 
   }
 }
 
-// The butterfly of eight partials is a binary tree whose leaves are partials 0, 4, 2, 6, 1, 5, 3, 7.
+// The butterfly of eight partials is a binary tree whose leaves are 0, 4, 2, 6, 1, 5, 3, 7.
 // This adds leaf number `leaf` of a run. A finished left subtree waits for its sibling: one of one
 // or two leaves in `pending`, and the half in `sums`, which receives the result.
 template <bool ALIGNED>

@@ -1,4 +1,4 @@
-// Moves, integer arithmetic and logic. Each comment gives the operands; brackets mark optional ones.
+// Moves, integer arithmetic and logic. Each comment gives the operands, [optional] ones too.
 #include "machine.h"
 
 namespace sass {

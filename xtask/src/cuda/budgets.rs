@@ -26,7 +26,7 @@ const CASES: &[(&str, &str)] = &[
     ("swiglu", "16x5120"),
     ("cross_entropy", "4x32000"),
     ("adamw", "131072"),
-    ("matmul", "768x768x768"),
+    ("matmul", "1280x1280x1280"),
     ("attention", "1x2048x1x1x128"),
 ];
 

@@ -1,6 +1,7 @@
 //! `check-cute`: compares our tensor-core layouts with NVIDIA's; see `emulator/cute_check.cc`.
 
 use std::path::Path;
+use std::process::Stdio;
 
 use super::{TOOLKIT, emulator};
 use crate::process::{Run, TempDir, cmd};
@@ -18,5 +19,6 @@ pub fn run(_: &[String]) -> Result {
         compile.arg("-isystem").arg(headers);
     }
     compile.run()?;
-    cmd!(program).run()
+    // Its results are on stderr. On stdout, CuTe complains that a host has no shared addresses.
+    cmd!(program).stdout(Stdio::null()).run()
 }

@@ -184,8 +184,18 @@ fn embedding_matches_cpu() {
 
 #[test]
 fn cross_entropy_matches_cpu() {
-    // The second to last does not fit into shared memory in bf16.
-    let shapes = [(1, 1), (3, 7), (2, 128), (3, 129), (2, 2048), (2, 2056), (1, 51_208), (2, 4097)];
+    // In bf16, 14,344 exponentials do not fit into registers, nor 51,208 logits into shared memory.
+    let shapes = [
+        (1, 1),
+        (3, 7),
+        (2, 128),
+        (3, 129),
+        (2, 2048),
+        (2, 2056),
+        (2, 14_344),
+        (1, 51_208),
+        (2, 4097),
+    ];
     for (dtype, &(n, v)) in cases(&shapes) {
         // One more row, which is ignored.
         let n = n + 1;
