@@ -1,8 +1,8 @@
 // The emulator as a library with a C interface: memory, transfers and launches. Only
 // crates/kernels/tests/cuda/emulator.rs uses it and declares the same functions.
 //
-// Device memory is memory of the process. Each allocation has exactly the requested size. One launch
-// runs at a time, with the race detector.
+// Device memory is memory of the process. Each allocation has exactly the requested size. One
+// launch runs at a time, with the race detector.
 #include <cstdlib>
 #include <cstring>
 #include <mutex>

@@ -194,7 +194,7 @@ fn check_report(report: &str) -> Vec<String> {
     let mut problems = Vec::new();
     let mut kernel = String::new();
     for line in report.lines() {
-        if line.contains("Potential Performance Loss") || line.contains("(C75") {
+        if is_performance_note(line) {
             problems.push(line.to_owned());
         }
         if let Some((_, name)) = line.split_once("Compiling entry function ") {
@@ -211,6 +211,10 @@ fn check_report(report: &str) -> Vec<String> {
         }
     }
     problems
+}
+
+pub(super) fn is_performance_note(line: &str) -> bool {
+    line.contains("Potential Performance Loss") || line.contains("(C75")
 }
 
 fn number_before(line: &str, unit: &str) -> Option<u64> {

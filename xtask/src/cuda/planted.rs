@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::{env, fmt, fs, process, thread};
 
 use super::emulator::on_emulator;
-use super::machine_code::{ARCHITECTURES, is_empty};
+use super::machine_code::{ARCHITECTURES, is_empty, is_performance_note};
 use crate::process::{Run, TempDir, cmd, read_file};
 use crate::{Result, workspace};
 
@@ -83,7 +83,7 @@ impl Bug {
         verdict.is_ok()
     }
 
-    /// Returns the line with the symptom in the output of the failed tests.
+    /// Returns the line with the symptom: from the compiler's notes, or from the failed tests.
     fn find_symptom(&self) -> Result<String> {
         let dir = TempDir::new()?;
         cmd!("cp", "-r", "kernels/.", dir.path()).run()?;
@@ -95,9 +95,16 @@ impl Bug {
         let fatbin = dir.path().join("planted.fatbin");
         // The fatbin contains the source's path. With a relative one, its listing stays cached.
         let compiler = workspace::root().join("scripts/cuda/compile-kernel.sh");
-        cmd!(compiler, format!("./{}", self.compiled), architecture, &fatbin)
-            .current_dir(dir.path())
-            .read()?;
+        let mut compile = cmd!(compiler, format!("./{}", self.compiled), architecture, &fatbin);
+        let compiled = compile.current_dir(dir.path()).output()?;
+        let report = String::from_utf8_lossy(&compiled.stderr);
+        if !compiled.status.success() {
+            return Err(format!("it does not compile:\n{report}").into());
+        }
+        let mut notes = report.lines().filter(|line| is_performance_note(line));
+        if let Some(note) = notes.find(|note| note.contains(self.symptom)) {
+            return Ok(note.to_owned());
+        }
 
         let mut tests = on_emulator("cuda")?;
         let output = tests.arg(self.tests).env("NEUROSHARD_EMULATOR_FATBIN", fatbin).output()?;
