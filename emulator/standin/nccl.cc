@@ -5,6 +5,7 @@
 #include <unistd.h>
 
 #include <climits>
+#include <cstdio>
 #include <cstring>
 #include <filesystem>
 #include <fstream>
@@ -45,6 +46,7 @@ struct Communicator {
   Result error = SUCCESS;
   bool is_aborted = false;
   int queued_groups = 0;
+  bool has_transferred = false;
 
   fs::path rank_file(int of) const { return directory / ("rank-" + std::to_string(of)); }
   fs::path message_file(int from, int to, uint64_t number) const {
@@ -104,6 +106,9 @@ Result add(bool is_send, const void* memory, size_t bytes, int type, int peer, C
   if (type != UINT8 || peer < 0 || peer >= it->size) return refuse(INVALID_ARGUMENT, "an invalid type or peer");
   if (is_dry() || it->context != current || !current->owns((uint64_t)memory, bytes))
     return refuse(INVALID_ARGUMENT, "a buffer that is not allocated on the communicator's GPU");
+  // NCCL would connect, and allocate, now.
+  if (it->has_transferred && !(is_send ? it->sent : it->received).count(peer))
+    fputs("stand-in: NCCL connects a peer after the communicator's first group\n", stderr);
   const fs::path file = is_send ? it->message_file(it->rank, peer, it->sent[peer]++)
                                 : it->message_file(peer, it->rank, it->received[peer]++);
   group->communicator = it;
@@ -167,6 +172,7 @@ int ncclGroupEnd() {
   Group ended = *std::exchange(group, std::nullopt);
   if (!ended.communicator) return SUCCESS;
   ended.communicator->pending_polls = 2;
+  ended.communicator->has_transferred = true;
   ended.communicator->queued_groups++;
   queued_nccl_groups++;
   const auto advance_all = [ended]() mutable {

@@ -1,9 +1,11 @@
 //! Whole training runs on CUDA devices. `training` compares them with the CPU on the emulator, and
-//! on a GPU if there is one. `standin` runs the program against a stand-in for the driver.
+//! on a GPU if there is one. `standin` runs the program against a stand-in for the driver. `trace`
+//! checks the schedule of steps at real sizes.
 
 #[path = "../../crates/kernels/tests/cuda/devices.rs"]
 mod devices;
 #[path = "../../crates/kernels/tests/cuda/emulator.rs"]
 mod emulator;
 mod standin;
+mod trace;
 mod training;

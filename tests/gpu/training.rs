@@ -136,7 +136,7 @@ fn qwen_steps_match_cpu() {
 
 /// An upload ends a batch of launches, and takes one of a few staging buffers.
 #[test]
-fn a_step_uploads_one_table_for_each_layer() {
+fn only_muon_uploads_a_table_for_each_layer() {
     const LAYERS: usize = 24;
     let uploads = |optimizer: &str| {
         let device = Arc::new(UploadCounter::default());
@@ -152,8 +152,8 @@ fn a_step_uploads_one_table_for_each_layer() {
     let adamw = uploads("adamw");
     let muon = uploads("muon");
     println!("uploads in a step of {LAYERS} layers: {adamw} with AdamW, {muon} with Muon");
-    // Three more for the tokens, the targets and the gradient norm.
-    assert!(adamw.max(muon) <= LAYERS + 3);
+    // The tokens, the targets, and the tables of the gradient norm and of AdamW.
+    assert_eq!((adamw, muon), (4, LAYERS + 4));
 }
 
 /// A device that only counts the copies from the host.

@@ -82,6 +82,11 @@ fn run_rank(
     let linked = (device == Device::Linked && mesh.dp_group().size() > 1)
         .then(|| FakeDeviceGroup::new(mesh.dp_group().as_ref(), kernels.clone()));
     let mesh = mesh.with_devices(linked.clone().map(|linked| linked as Arc<_>));
+    let connect = |pair: &dyn Communicator| {
+        let is_linked = device == Device::Linked;
+        Ok(is_linked.then(|| FakeDeviceGroup::new(pair, kernels.clone()) as Arc<_>))
+    };
+    let mesh = mesh.with_stage_links(connect).unwrap();
     let layers =
         crate::stages::even_stages(plan.dims.layers, mesh.stages()).swap_remove(mesh.stage());
     let setup = RunSetup {
@@ -217,6 +222,35 @@ fn device_collectives_match_the_host() {
             let got = hash(&run(ranks, Device::Linked, &dir, &sets, StartMode::New));
             assert_eq!(got, want, "{sets:?}");
             assert_eq!(metrics(&dir), metrics(&host), "{sets:?}");
+        }
+    }
+}
+
+/// Matrices that start at blocks of 4,096 elements send their directions in bf16, others in f32.
+#[test]
+fn muon_with_partitioned_masters_matches_a_single_rank() {
+    let common = "numerics.profile=tc optim.kind=muon train.steps=2 model.layers=3 train.seq_len=2 \
+                  model.cut_every=2 parallel.compare_every=1";
+    for model in [
+        "model.width=64 model.heads=2 model.head_dim=64 model.ffn=192",
+        "model.ffn=200 model.tied=true",
+    ] {
+        let train = |ranks, device, layout: &str| {
+            let temp = tempfile::tempdir().unwrap();
+            let sets = format!("{common} {model} {layout}");
+            let sets: Vec<_> = sets.split_whitespace().collect();
+            hash(&run(ranks, device, temp.path(), &sets, StartMode::New))
+        };
+        let want = train(1, Device::Host, "");
+        for (ranks, device, layout) in [
+            (2, Device::Host, "parallel.zero=0"),
+            (4, Device::Host, "parallel.zero=1"),
+            (4, Device::Fake, "parallel.zero=2"),
+            (4, Device::Linked, "parallel.zero=3"),
+            (6, Device::Linked, "parallel.stages=3"),
+            (3, Device::Linked, "parallel.stages=3 parallel.zero=2"),
+        ] {
+            assert_eq!(train(ranks, device, layout), want, "{model}, {ranks} ranks, {layout}");
         }
     }
 }

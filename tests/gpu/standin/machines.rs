@@ -1,6 +1,11 @@
 //! Training through the driver and NCCL, on the machines of docs/how-to/train-on-a-cluster.md.
 
 use std::fs;
+use std::sync::Arc;
+
+use neuroshard_kernels::backend::cuda::device::CudaDevice;
+use neuroshard_kernels::backend::cuda::driver::Gpu;
+use neuroshard_train::collective::{DeviceRange, SendRecv, nccl, single_rank};
 
 use super::{Host, TRAIN, is_full_run, root};
 
@@ -18,6 +23,7 @@ fn run_documented(machine: &str, host: &Host, core: &str, shorter: &[&str]) {
     let phrase = if host.gpus > 1 { "from device to device" } else { "cuda:0 stand-in" };
     let ran =
         host.run(&format!("{command}{sets}")).expect(0, &[phrase]).without("warning: on GPUs");
+    let ran = ran.without("NCCL connects a peer");
     let has_wgmma = host.kernels("launched").iter().any(|kernel| kernel.contains("wgmma"));
     assert_eq!(has_wgmma, host.model == "h100", "{machine}");
     assert_eq!(ran.state_hash(), host.cpu_hash(core, &sets), "{machine}");
@@ -59,4 +65,42 @@ fn ranks_with_one_visible_gpu_train_and_a_missing_stream_wait_is_detected() {
     let expected = host.cpu_hash("ampere", sets);
     assert_eq!(train("waits", "").expect(0, &["from device to device"]).state_hash(), expected);
     assert_ne!(train("races", "STANDIN_DROP_WAITS=1").state_hash(), expected);
+}
+
+/// Every rank has several communicators, and loads its kernels while others transfer.
+#[test]
+fn pipeline_stages_and_muon_over_nccl_match_the_cpu_hash() {
+    let Some(host) = Host::new("a100", 4) else { return };
+    let sets = "--set train.steps=1 --set model.layers=2 --set optim.kind=muon";
+    let ran = host.run(&format!("{TRAIN} gpus --ranks 4 --set parallel.stages=2 {sets}"));
+    assert!(host.kernels("stream").contains("high priority"));
+    let hash =
+        ran.without("NCCL connects a peer").expect(0, &["from device to device"]).state_hash();
+    assert_eq!(hash, host.cpu_hash("ampere", sets));
+}
+
+/// The negative control of the tests above, which would fail on such a violation.
+#[test]
+fn allocating_or_freeing_during_a_transfer_is_refused() {
+    let Some(host) = Host::new("a100", 1) else { return };
+    let program = std::env::current_exe().unwrap();
+    let test = "standin::machines::allocate_during_an_unguarded_transfer";
+    let script = format!("{program:?} --ignored --exact {test} 2>&1 | sed s/violation/refusal/");
+    let rule = |call| format!("{call}_v2 requires queued_nccl_groups == 0");
+    host.run(&script).expect(0, &["1 passed", &rule("cuMemAlloc"), &rule("cuMemFree")]);
+}
+
+#[test]
+#[ignore = "child-process: the test above starts it"]
+fn allocate_during_an_unguarded_transfer() {
+    let gpu: Arc<dyn CudaDevice> = Arc::new(Gpu::open(0).unwrap());
+    let link = nccl::connect(single_rank().as_ref(), &gpu, 0).unwrap();
+    let at = gpu.alloc(8).unwrap();
+    let sends = vec![DeviceRange { at, bytes: 4 }];
+    let receives = vec![DeviceRange { at: at.plus(4), bytes: 4 }];
+    link.exchange(gpu.as_ref(), &[SendRecv { peer: 0, sends, receives }]).unwrap();
+    assert!(gpu.alloc(8).is_err());
+    gpu.free(at);
+    gpu.synchronize().unwrap();
+    assert!(gpu.alloc(8).is_ok());
 }

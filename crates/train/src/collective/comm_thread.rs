@@ -35,6 +35,11 @@ impl CommThread {
         Ok(Self { jobs: Some(jobs), thread: Some(thread) })
     }
 
+    /// Lets the remaining jobs finish in the background, so that dropping does not wait for them.
+    pub fn detach(&mut self) {
+        self.thread = None;
+    }
+
     /// Runs `job` after those submitted before it.
     pub fn submit<T: Send + 'static>(
         &self,

@@ -52,6 +52,8 @@ pub use bind::{BindPreference, Binding, CpuAssignment, Oversubscription, bind};
 pub use channels::thread_links;
 pub use comm_thread::CommThread;
 pub(crate) use comm_thread::PendingResult;
+#[cfg(test)]
+pub(crate) use device::fake::on_devices as on_fake_devices;
 pub use device::{
     DeviceCommunicator, DeviceEvent, DeviceLink, DeviceRange, DeviceTransport, PartitionedTensor,
     SendRecv, connect_devices, new_device_group,

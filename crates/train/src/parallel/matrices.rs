@@ -109,7 +109,9 @@ pub(super) fn muon_bytes(job: &TrainingJob, position: &RankPosition) -> u128 {
     let pieces = largest + piece / 2;
     let zeros = if job.zero == Zero::Nothing { largest } else { piece };
     let width = direction_dtype(&job.dims, job.precision).size_bytes() as u128;
-    scratch + 4 * (pieces + zeros) + GROUPS_IN_FLIGHT as u128 * width * (pieces + largest)
+    // Between hosts, the messages of an all-to-all are one more copy.
+    let copies = GROUPS_IN_FLIGHT as u128 + 1;
+    scratch + 4 * (pieces + zeros) + copies * width * (pieces + largest)
 }
 
 fn shapes(dims: &Dims) -> Vec<[usize; 2]> {

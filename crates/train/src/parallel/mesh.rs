@@ -3,7 +3,11 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::collective::{Communicator, DeviceCommunicator, Error};
+use neuroshard_kernels::ops::{Kernels, OpError};
+use neuroshard_kernels::tensor::DType;
+
+use crate::collective::{Communicator, DeviceCommunicator, Error, Partition, PartitionedTensor};
+use crate::optim::InnerOptimizer;
 
 /// This rank's position. World rank = `stage * dp_size + dp_rank`, so a stage's data-parallel
 /// ranks, which communicate most, are consecutive and usually share a host.
@@ -101,6 +105,34 @@ impl Mesh {
         outcome.map(|()| self)
     }
 
+    /// Sends a first message to every peer that training with `optimizer` will use. Collective.
+    ///
+    /// NCCL connects lazily, and allocates then. In a step that could deadlock with another
+    /// communicator's transfer, or take memory that the placement has counted on.
+    pub fn warm_up_links(
+        &self,
+        kernels: &dyn Kernels,
+        optimizer: InnerOptimizer,
+    ) -> Result<(), Error> {
+        // Each group with its first world rank, which is the same on all its members.
+        let mut groups = Vec::new();
+        for link in self.stage_links.iter().flatten() {
+            let first = self.counterpart(self.stage() - link.pair.rank());
+            groups.extend([(first, &link.activations), (first, &link.gradients)]);
+        }
+        if let Some(devices) = &self.devices {
+            groups.push((self.stage() * devices.size(), devices));
+        }
+        // Groups take turns, so that only one connects at a time in a process.
+        for turn in 0..self.world.size().min(WARM_UP_TURNS) {
+            for (_, devices) in groups.iter().filter(|(first, _)| first % WARM_UP_TURNS == turn) {
+                warm_up(devices.as_ref(), kernels, optimizer)?;
+            }
+            self.world.barrier()?;
+        }
+        Ok(())
+    }
+
     /// The links with the previous stage and with the next.
     pub(crate) fn stage_links(&self) -> &[Option<StageLink>; 2] {
         &self.stage_links
@@ -135,6 +167,26 @@ impl Mesh {
     pub fn is_rank_zero(&self) -> bool {
         self.world.rank() == 0
     }
+}
+
+/// Exchanges one element with the partners in the reduction tree, or for Muon with all ranks.
+fn warm_up(
+    devices: &dyn DeviceCommunicator,
+    kernels: &dyn Kernels,
+    optimizer: InnerOptimizer,
+) -> Result<(), Error> {
+    let is_peer = |rank: usize| {
+        optimizer == InnerOptimizer::Muon || (rank ^ devices.rank()).is_power_of_two()
+    };
+    let parts = Partition::from_lengths((0..devices.size()).map(|rank| usize::from(is_peer(rank))));
+    let failed = |error: OpError| Error::Transport {
+        what: "connecting the devices".into(),
+        cause: error.to_string(),
+    };
+    let mut send = kernels.zeros(DType::F32, &[parts.len()]).map_err(failed)?;
+    let mut receive = kernels.zeros(DType::F32, &[parts.len()]).map_err(failed)?;
+    let split = |data| PartitionedTensor { data, parts: parts.clone() };
+    devices.all_to_all(&devices.record_event()?, split(send.view_mut()), split(receive.view_mut()))
 }
 
 /// Why the ranks cannot form a mesh.
@@ -183,3 +235,6 @@ pub fn can_divide_shards(dp_size: usize, shards: usize) -> bool {
     let even = dp_size > 0 && shards > 0 && shards.is_multiple_of(dp_size);
     even && (dp_size == 1 || (shards / dp_size).is_power_of_two())
 }
+
+/// No process has more ranks than this.
+const WARM_UP_TURNS: usize = 64;

@@ -141,8 +141,9 @@ proptest! {
                 prop_assert!(place(&at(why.needed_bytes)).is_ok());
                 prop_assert!(place(&at(why.needed_bytes - (1 << 20))).is_err());
                 for remedy in &why.remedies {
-                    prop_assert!(place(&applied(&input, remedy)).is_ok(), "{}", remedy);
+                    prop_assert!(place(&applied(&input, remedy)).is_ok(), "{:?}", remedy);
                 }
+                prop_assert!(why.remedies.is_sorted_by_key(|remedy| remedy.step_s));
             }
         }
     }
@@ -162,9 +163,9 @@ proptest! {
 }
 
 /// `input` with the changes of a remedy.
-fn applied(input: &PlacementInput, remedy: &str) -> PlacementInput {
+fn applied(input: &PlacementInput, remedy: &parallel::Remedy) -> PlacementInput {
     let mut to = input.clone();
-    for change in remedy.split(", ") {
+    for change in &remedy.changes {
         if let Some(ranks) = change.strip_suffix(" ranks") {
             let least = *input.budgets.iter().min_by_key(|budget| budget.bytes).unwrap();
             to.budgets.resize(ranks.parse().unwrap(), least);
@@ -227,10 +228,17 @@ fn oversized_model_is_rejected_with_a_table_and_suggestions() {
         assert!(text.contains(word), "no {word} in {text}");
     }
     assert!(alone.table.memory[0].total() > 8 << 30);
-    assert!(alone.remedies.iter().all(|remedy| remedy.contains(" ranks")), "{:?}", alone.remedies);
+    assert!(
+        alone.remedies.iter().all(|remedy| remedy.changes[0].contains(" ranks")),
+        "{:?}",
+        alone.remedies
+    );
     job.shards = 8;
     let eight = refuse(&job, 8, 9 << 30);
-    assert!(eight.remedies.iter().any(|remedy| remedy == "parallel.stages = 2"), "{eight}");
+    assert!(
+        eight.remedies.iter().any(|remedy| remedy.changes == ["parallel.stages = 2"]),
+        "{eight}"
+    );
     let nothing = refuse(&job, 1, 1 << 20);
     assert!(
         nothing.remedies.is_empty() && nothing.to_string().contains("no choice of stages"),
@@ -530,6 +538,7 @@ const MACHINE: MachineSpeeds = MachineSpeeds {
     host_bytes_per_s: 1e11,
     latency_s: 0.0,
     host_ranks: 4,
+    staging_bytes_per_s: None,
 };
 
 fn forecast(job: &TrainingJob, stages: usize, ranks: usize, machine: &MachineSpeeds) -> Forecast {
@@ -622,22 +631,20 @@ fn traffic_matches_recursive_halving() {
 fn muon_memory_covers_communication_and_matmul_buffers() {
     // Both stages have four blocks.
     let adamw = job(dims(8, 1, false));
-    let block = WeightSizes::new(&adamw.dims).block.iter().sum::<u128>() as u64;
+    let all = &parallel::matrix_groups(&adamw.dims, 0..1, 1)[0];
+    let block = all.iter().map(|it| 4 * it.elements().len() as u64).sum::<u64>();
     for zero in Zero::ALL {
         let adamw = TrainingJob { zero, ..adamw.clone() };
         let muon = TrainingJob { optimizer: InnerOptimizer::Muon, ..adamw.clone() };
         let forecasts = |ranks| [&adamw, &muon].map(|job| forecast(job, 2, ranks, &MACHINE));
         let [without, with] = forecasts(8);
-        // Four ranks share four blocks: each sends three quarters of them.
-        let more = with.traffic[0].reduce_scatter - without.traffic[0].reduce_scatter;
-        assert_eq!(more, 3 * 4 * block, "{zero:?}");
-        let more = with.traffic[0].all_gather - without.traffic[0].all_gather;
-        assert_eq!(more, 3 * 4 * block, "{zero:?}");
+        // Each of four ranks has a quarter of four blocks, and sends 3/4 of that there and back.
+        assert_eq!(with.traffic[0].all_to_all, 2 * block * 3 / 4, "{zero:?}");
+        assert_eq!(with.traffic[0].reduce_scatter, without.traffic[0].reduce_scatter, "{zero:?}");
         assert!(with.exposed_s > without.exposed_s, "{zero:?}");
         // A single rank orthogonalizes all matrices of its blocks.
         let [without, with] = forecasts(2);
-        let all = parallel::matrix_owners(&adamw.dims, 1);
-        let flops = all.iter().map(|(matrix, _)| Orthogonalizer::flops(matrix.shape()));
+        let flops = all.iter().map(|it| Orthogonalizer::flops(it.matrix.shape()));
         let seconds = 4.0 * flops.sum::<u128>() as f64 / MACHINE.flops_per_s;
         let more = with.step_s - without.step_s;
         assert!((more / seconds - 1.0).abs() < 1e-6, "{zero:?}: {more} s, not {seconds}");
@@ -663,8 +670,10 @@ fn muon_work_is_split_across_ranks() {
     let dims = preset("1b");
     for ranks in [2, 4, 64] {
         let mut flops = vec![0; ranks];
-        for (matrix, owner) in parallel::matrix_owners(&dims, ranks) {
-            flops[owner] += Orthogonalizer::flops(matrix.shape());
+        for group in parallel::matrix_groups(&dims, 0..dims.layers, ranks) {
+            for (owner, it) in group.iter().enumerate() {
+                flops[owner] += Orthogonalizer::flops(it.matrix.shape());
+            }
         }
         let most = *flops.iter().max().unwrap() as f64;
         // At worst, a rank has one matrix of the largest kind more than others.
@@ -692,4 +701,17 @@ fn chosen_layout_is_the_fastest() {
         }
     }
     assert!(find_fastest(&job, &[1 << 20; 16], &stages, &zeros, &MACHINE).is_err());
+}
+
+#[test]
+fn forecast_charges_for_host_staging_and_pipeline_round_trips() {
+    let job = job(preset("350m"));
+    let direct = forecast(&job, 1, 4, &MACHINE);
+    let staged = forecast(&job, 1, 4, &MACHINE.staged_through_host());
+    assert!(direct.exposed_s < direct.communication_s);
+    assert!(direct.communication_s < staged.communication_s);
+    assert_eq!(staged.exposed_s, staged.communication_s);
+    // Two micro-batches are in flight, and each needs two seconds there and back.
+    let slow = forecast(&job, 2, 2, &MachineSpeeds { latency_s: 1.0, ..MACHINE });
+    assert!(slow.compute_s > job.micro_batches(1) as f64);
 }

@@ -136,4 +136,38 @@ impl StageChannel {
     }
 }
 
+impl Drop for StageChannel {
+    fn drop(&mut self) {
+        // After a failed step, the neighbor will never answer. Waiting for the timeout would hold
+        // back this rank's error, which is the one that explains the failure.
+        if !self.in_flight.is_empty() {
+            self.thread.detach();
+        }
+    }
+}
+
 const BUFFERS: usize = 2;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::collective::on_fake_devices;
+
+    #[test]
+    fn dropping_does_not_wait_for_posted_receives() {
+        on_fake_devices(2, |rank| {
+            let end = [ChannelEnd::Sender, ChannelEnd::Receiver][rank.comm.rank()];
+            let channel =
+                StageChannel::new(rank.kernels.clone(), rank.comm.clone(), rank.devices, end);
+            let mut channel = channel.unwrap();
+            channel.start_step(DType::F32, &[4], 1).unwrap();
+            if end == ChannelEnd::Receiver {
+                drop(channel);
+                return rank.comm.barrier().unwrap();
+            }
+            rank.comm.barrier().unwrap();
+            channel.send(&rank.kernels.zeros(DType::F32, &[4]).unwrap()).unwrap();
+            channel.flush().unwrap();
+        });
+    }
+}

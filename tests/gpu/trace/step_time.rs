@@ -1,0 +1,109 @@
+//! Predicts the time of a traced step on H100s. The calls are counted; **every rate is assumed.**
+//! docs/results/gpu-predictions.md explains the method.
+
+use std::collections::BTreeMap;
+
+use neuroshard_train::train::Plan;
+
+use super::{Call, JOB_1B, JOB_7B, RANKS, RankTrace, StepTrace};
+
+#[test]
+#[ignore = "measurement: prints the table of docs/results/gpu-predictions.md"]
+fn predict_steps() {
+    for job in [JOB_1B, JOB_7B] {
+        for optimizer in ["muon", "adamw"] {
+            let trace = StepTrace::record(&format!("{job} optim.kind={optimizer}"));
+            let plan = &trace.plan;
+            println!("{job}, {optimizer}: a rank sends {:.2} GB", trace.sent_bytes() / 1e9);
+            if optimizer == "muon" {
+                println!("  Muon's busiest rank: {:.3} of the mean", trace.muon_imbalance());
+            }
+            let tokens = plan.tokens_per_step as f64 / RANKS as f64;
+            let flops = tokens * plan.dims.flops_per_token_strict(plan.train.seq_len) as f64;
+            for link in [360e9, 180e9] {
+                let total = |parts: &BTreeMap<_, f64>| parts.values().sum::<f64>();
+                let ranks = trace.ranks.iter().map(|rank| milliseconds(plan, rank, link));
+                let parts = ranks.max_by(|a, b| total(a).total_cmp(&total(b))).unwrap();
+                let ms = total(&parts);
+                let mfu = 100.0 * flops / (ms / 1e3) / PEAK_FLOPS;
+                println!("  {} GB/s: {ms:.0} ms, strict MFU {mfu:.1}%, {parts:.0?}", link / 1e9);
+            }
+        }
+    }
+}
+
+/// The time of a rank by category, with a link of `link` bytes per second.
+fn milliseconds(plan: &Plan, rank: &RankTrace, link: f64) -> BTreeMap<&'static str, f64> {
+    let mut parts = BTreeMap::new();
+    let optimizer_start = rank.optimizer_start();
+    for (index, call) in rank.compute.iter().enumerate() {
+        let category = match call {
+            _ if index >= optimizer_start => "optimizer",
+            Call::Kernel { name, .. } => name.split('_').next().unwrap(),
+            _ => "copies",
+        };
+        *parts.entry(category).or_default() += 1e3 * seconds(plan, call, link);
+    }
+    let collectives = rank.communication.split(|call| *call == Call::Event);
+    for (calls, is_overlapped) in collectives.zip(rank.overlapped()) {
+        let share = if is_overlapped { OVERLAPPED_SHARE } else { 1.0 };
+        let all: f64 = calls.iter().map(|call| seconds(plan, call, link)).sum();
+        *parts.entry("communication").or_default() += 1e3 * share * all;
+    }
+    parts
+}
+
+fn seconds(plan: &Plan, call: &Call, link: f64) -> f64 {
+    match *call {
+        Call::Kernel { name, blocks, ref extents } => kernel_seconds(plan, name, blocks, extents),
+        Call::Copy(bytes) => 2e-6 + bytes as f64 / COPY_BYTES_PER_S,
+        Call::Transfer { sent, received } => 30e-6 + sent.max(received) as f64 / link,
+        _ => 0.0,
+    }
+}
+
+fn kernel_seconds(plan: &Plan, name: &str, blocks: f64, extents: &[f64]) -> f64 {
+    let dims = &plan.dims;
+    let rows = (plan.train.micro_batch_sequences * plan.train.seq_len) as f64;
+    let per_row = |bytes: usize| rows * bytes as f64;
+    let attention_flops = 2.0 * rows * (dims.heads_width() * plan.train.seq_len) as f64;
+    // A memory-bound kernel, at a share of the speed of a copy.
+    let streaming = |bytes: f64, share: f64| 3e-6 + bytes / (COPY_BYTES_PER_S * share);
+    let is = |prefix| name.starts_with(prefix);
+    match name {
+        // Waves of one block per SM. A block has a fixed cost, and 0.75 us for 64 of K.
+        _ if is("matmul") => {
+            let fixed = if extents[3] > 0.0 { 8e-6 } else { 5e-6 };
+            (blocks / 132.0).ceil() * (fixed + extents[2] / 64.0 * 0.75e-6)
+        }
+        _ if is("attention_delta") => streaming(per_row(4 * dims.heads_width()), 0.8),
+        _ if is("attention_forward") => attention_flops / (0.47 * PEAK_FLOPS),
+        // Each of the two backward kernels.
+        _ if is("attention") => 1.25 * attention_flops / (0.40 * PEAK_FLOPS),
+        _ if is("rope") => {
+            streaming(per_row(4 * (dims.heads + dims.kv_heads) * dims.head_dim), 0.5)
+        }
+        _ if is("swiglu_forward") => streaming(per_row(6 * dims.ffn), 0.9),
+        _ if is("swiglu") => streaming(per_row(10 * dims.ffn), 0.9),
+        _ if is("cross_entropy") => streaming(4.0 * blocks * dims.vocab as f64, 0.5),
+        _ if is("rmsnorm_backward_weight") => extents[0] / 4.0 * 0.3e-6,
+        _ if is("rmsnorm_backward") => streaming(per_row(8 * dims.width), 0.5),
+        _ if is("rmsnorm_forward") => streaming(per_row(4 * dims.width), 0.9),
+        _ if is("rmsnorm") => streaming(per_row(8 * dims.width), 0.9),
+        _ if is("embedding_forward") => streaming(per_row(4 * dims.width), 1.0),
+        _ if is("embedding") => streaming(per_row(10 * dims.width), 0.1),
+        _ if is("adamw") => streaming(blocks * 4096.0 * 28.0, 0.85),
+        "norm_block_sums" => streaming(blocks * 4096.0 * 4.0, 1.0),
+        "elementwise_add_parts_f32" => streaming(blocks * 4096.0 * 12.0, 0.93),
+        "elementwise_add_f32" => streaming(12.0 * extents[0], 1.0),
+        "elementwise_add_bf16" => streaming(6.0 * extents[0], 1.0),
+        _ if is("elementwise") => streaming(6.0 * extents[0], 0.6),
+        _ => panic!("no cost model for the kernel {name}"),
+    }
+}
+
+/// Dense bf16, from the datasheet of the H100 SXM.
+const PEAK_FLOPS: f64 = 989.4e12;
+const COPY_BYTES_PER_S: f64 = 2.7e12;
+/// An overlapped collective still takes SMs and memory bandwidth from the compute stream.
+const OVERLAPPED_SHARE: f64 = 0.25;
