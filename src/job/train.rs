@@ -10,7 +10,6 @@ use neuroshard_base::metrics::{RunDir, SourceEvalRecord};
 use neuroshard_data::{
     Corpus, Dataset, Loader, PASSAGE, RepeatedText, ValidationSet, open_validation_sets,
 };
-use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::{HostState, Placement};
 use neuroshard_train::train::{

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_train::checkpoint::SavedCheckpoint;
-use neuroshard_train::collective::{self, Communicator};
+use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
+use neuroshard_train::collective::Communicator;
 use neuroshard_train::model::{self, DecodingPipeline, DecodingStage, StageBatch, StageRing};
 use neuroshard_train::train::{StopSignal, saved_dims};
 
