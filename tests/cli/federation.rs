@@ -80,10 +80,11 @@ fn a_slow_link_gets_one_bit_updates_and_a_run_keeps_enough_rounds() {
     let new = pair_in(temp.path());
     let fast = new(&["--mbit=1000", "--tokens-per-s=1e4"]).1;
     assert!(fast.contains("kind = \"int2\""), "{fast}");
-    // These rounds are long because of the host's work, and not because of the link.
-    for batch in ["--set=train.batch_sequences=128", "--set=train.batch_sequences=16"] {
+    // Even on a fast link, one bit shortens rounds by a third. That pays only if they are long.
+    for (sequences, codec) in [(128, "int2"), (16, "sign")] {
+        let batch = &format!("--set=train.batch_sequences={sequences}");
         let large = new(&["--mbit=1e4", "--tokens-per-s=84000", "--set=model.preset=7b", batch]).1;
-        assert!(large.contains("kind = \"int2\""), "{large}");
+        assert!(large.contains(&format!("kind = \"{codec}\"")), "{large}");
     }
     for (set, codec, rounds) in [
         ("federation.span_steps=5000", "sign", "1000 if all take part, each of 500 inner"),
@@ -116,10 +117,14 @@ fn snapshots_and_batches_follow_from_links_and_compute() {
     for words in [planned, "inner_steps = 30\n", "overlap_steps = 13\n", "kind = \"sign\""] {
         assert!(slow.contains(words), "no {words} in {slow}");
     }
-    // At 7B on eight GPUs, the host's work decides the length of a round, and not the links.
+    // At 7B on eight GPUs, encoding and merging decide the length of a round, and not the links.
     let large = ["--mbit=1e4", "--tokens-per-s=84000", "--set=train.batch_sequences=128"];
     let (ran, file) = new(&[&large[..], &["--set=model.preset=7b", SIGN]].concat());
-    assert!(ran.stdout.contains("member computes 97.") && file.contains("inner_steps = 170\n"));
+    assert!(ran.stdout.contains("member computes 97.") && file.contains("inner_steps = 40\n"));
+    let (ran, file) =
+        new(&[&large[..], &["--set=model.preset=7b", "--set=train.steps=3000"]].concat());
+    assert!(file.contains("inner_steps = 30\n") && file.contains("kind = \"int2\""), "{file}");
+    assert!(ran.stdout.contains("member computes 96."), "{}", ran.stdout);
     assert!(new(&[]).1.contains("overlap_steps = 5\n"));
     let granted = new(&["--compute=bern=1e6", "--compute=jena=3.2e5"]).1;
     assert!(granted.contains("batches = 3\n") && granted.contains("batches = 1\n"), "{granted}");

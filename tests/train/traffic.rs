@@ -66,6 +66,7 @@ const MACHINE: MachineSpeeds = MachineSpeeds {
     host_bytes_per_s: 1e9,
     latency_s: 0.0,
     host_ranks: 1,
+    staging_bytes_per_s: None,
 };
 
 /// The plan of a job with `ranks` ranks, its data, and its placement.
@@ -120,6 +121,8 @@ fn step_traffic_matches_the_plan() {
         (4, &["parallel.zero=0"]),
         (4, &["parallel.zero=1"]),
         (2, &["parallel.zero=2"]),
+        (2, &["parallel.zero=1", "numerics.profile=tc"]),
+        (2, &["parallel.zero=0", "optim.kind=muon"]),
         (4, &["parallel.zero=3"]),
         (4, &["parallel.zero=3", "model.recompute=true"]),
         (2, &["parallel.stages=2"]),
@@ -134,11 +137,13 @@ fn step_traffic_matches_the_plan() {
         for (stage, (counted, said)) in stages.enumerate() {
             // Small tensors are whole blocks, so single ranks differ, but their sum is right.
             let counted = counted.iter().sum::<u64>() as f64;
-            let said = said.reduce_scatter + said.all_gather + said.pipeline;
+            let said = said.reduce_scatter + said.all_gather + said.all_to_all + said.pipeline;
             let said = (said * placement.dp_size as u64) as f64;
             // Headers and the small all-gather of losses and norms are added to this.
             let ratio = counted / said;
-            assert!((0.999..1.03).contains(&ratio), "{sets:?}, stage {stage}: {counted} of {said}");
+            // Muon's forecast assumes that a rank has an average piece of its own matrices.
+            let least = if sets.contains(&"optim.kind=muon") { 0.98 } else { 0.999 };
+            assert!((least..1.03).contains(&ratio), "{sets:?}, stage {stage}: {counted} of {said}");
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::fake_device::FakeDevice;
 /// One step of two micro-batches, in the arithmetic of the GPU.
 fn short_span(optimizer: &str) -> Span {
     let model = ["model.layers=1", "model.heads=1", "model.head_dim=32", "model.vocab=64"];
-    let others = ["outer.inner_steps=1", "optim.newton_schulz_steps=1", optimizer];
+    let others = ["outer.inner_steps=1", "optim.newton_schulz_steps=2", optimizer];
     let arithmetic = ArithmeticId::from_name(CountedGpu::open(0).1.tensor_core().name()).unwrap();
     Span::new(&[RAGGED, FEW_HEADS, &model, &others].concat(), arithmetic, 0, 1)
 }
@@ -34,7 +34,8 @@ fn stage_hashes(
 
 #[test]
 fn every_operation_runs_in_device_memory() {
-    for variant in [VARIANTS[0], VARIANTS[1], CUTS] {
+    // The last has weights that go to the scratch directory.
+    for variant in [VARIANTS[0], VARIANTS[1], CUTS, &["model.vocab=11000", "outer.inner_steps=1"]] {
         let span = Span::small(variant, ArithmeticId(4), 0);
         let device = Arc::new(FakeDevice(Cpu::new(SimdLevel::best(), 1).unwrap(), 0.into()));
         let hashes = stage_hashes(&span, device, &mut |_, _| ());
