@@ -292,9 +292,12 @@ fn a_pool_serves_the_completions_of_one_machine_although_stages_are_lost() {
     b.signal(Signal::TERM);
     assert_eq!(pool.exit_code(b), 85);
     for (request, stream) in requests.iter().zip(streams) {
-        // Choices interleave in any order.
+        // Choices interleave in any order, and the receipt comes with whichever ends last.
         let sorted = |mut chunks: Vec<Value>| {
+            let last = chunks.last_mut().unwrap().as_object_mut().unwrap();
+            let totals = ["neuroshard", "usage"].map(|key| last.remove(key));
             chunks.sort_by_key(|chunk| chunk["choices"][0]["index"].as_u64());
+            chunks.extend(totals.into_iter().flatten());
             chunks
         };
         let expected = sorted(completion(&pool, "alone", request).collect());
