@@ -11,7 +11,7 @@ use serde_json::json;
 use super::model_args::InferenceDeviceArgs;
 use super::output::{Stdout, printable};
 use super::{CommandStatus, Failure};
-use crate::job::{MAX_TOKENS, Model};
+use crate::job::{MAX_TOKENS, Model, ModelOptions};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
@@ -43,7 +43,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if positions > MAX_TOKENS {
         return Err(format!("{place}: {positions} tokens exceed any model's context").into());
     }
-    let model = Model::open_with(&args.model, &args.device.model_options())?;
+    let options = ModelOptions { context: Some(positions.max(1)), ..args.device.model_options() };
+    let model = Model::open_with(&args.model, &options)?;
     let model = model.load_served(positions.max(1))?;
     let signer = saved.receipt.signer();
     let signer = signer.ok_or_else(|| format!("{place}: the receipt's signature is invalid"))?;

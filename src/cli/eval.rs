@@ -49,7 +49,7 @@ fn parse_split(name: &str) -> Result<NamedSplit, &'static str> {
 }
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let model = args.model.open()?;
+    let model = args.model.open(args.seq_len)?;
     let options = EvalOptions {
         data: args.path.clone().or_else(|| args.data.clone()),
         split: args.split,

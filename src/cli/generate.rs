@@ -85,7 +85,7 @@ Completions are printed in order, each as soon as it and all earlier ones have f
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     args.check()?;
     let prompts = args.read_prompts()?;
-    let mut model = args.model.open()?;
+    let mut model = args.model.open(None)?;
     // A missing tokenizer is not the fault of a prompt.
     model.codec()?;
     let sampling = args.sampling(model.generate_options()?.sampling)?;

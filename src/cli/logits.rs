@@ -19,7 +19,7 @@ pub struct Args {
 }
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let mut model = args.model.open()?;
+    let mut model = args.model.open(None)?;
     let logits = model.logits(&args.tokens)?;
     let rows: Vec<&[f32]> = logits.chunks(model.dims().vocab).collect();
     let rows = if args.last { &rows[rows.len() - 1..] } else { &rows[..] };

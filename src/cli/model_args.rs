@@ -21,9 +21,10 @@ pub struct ModelArgs {
 }
 
 impl ModelArgs {
-    pub fn open(&self) -> Result<Model, Failure> {
+    /// Opens the model for sequences of up to `context` tokens, if that is known.
+    pub fn open(&self, context: Option<usize>) -> Result<Model, Failure> {
         let path = self.run.as_ref().or(self.checkpoint.as_ref()).ok_or("RUN is required")?;
-        Ok(Model::open_with(path, &self.device.model_options())?)
+        Ok(Model::open_with(path, &ModelOptions { context, ..self.device.model_options() })?)
     }
 }
 
@@ -43,7 +44,7 @@ impl InferenceDeviceArgs {
     pub fn model_options(&self) -> ModelOptions {
         let (kind, index) = self.device;
         let device = backend::Config { kind, index, ..self.cpu.config(self.cpu.threads) };
-        ModelOptions { step: None, device }
+        ModelOptions { device, ..ModelOptions::default() }
     }
 }
 

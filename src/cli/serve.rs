@@ -54,7 +54,7 @@ Examples:
 See docs/how-to/serve-a-model.md.";
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let saved = args.model.open()?;
+    let saved = args.model.open(args.context)?;
     let context = match args.context {
         Some(context) => context,
         None => saved.context_length()?.min(MAX_DEFAULT_CONTEXT),

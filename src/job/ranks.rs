@@ -301,7 +301,7 @@ impl Rank {
                 link = link.take().or(devices.description);
                 Ok(devices.group)
             }))?;
-            mesh.warm_up_links(kernels, plan.optim.kind)?;
+            mesh.warm_up_links(kernels)?;
         }
         let mut mine = device.binding.clone().into_bytes();
         mine.resize(BINDING_BYTES, b' ');

@@ -13,7 +13,7 @@ use crate::job::device::{open_device, verify_device};
 pub(super) struct DeviceNeeds<'a> {
     pub dims: &'a Dims,
     pub precision: Precision,
-    /// The model's context length, in tokens.
+    /// The longest sequence, in tokens.
     pub context: usize,
 }
 
@@ -58,7 +58,6 @@ impl DeviceNeeds<'_> {
     /// Device memory for the weights, and for the largest of loading, scoring and decoding.
     fn bytes(&self) -> u128 {
         let Self { dims, precision, context } = *self;
-        let context = context.min(MAX_PLANNED_CONTEXT);
         let element = precision.activation_dtype().size_bytes() as u128;
         let shapes = Params::shapes(dims).into_named();
         let largest = shapes.iter().map(|(_, shape)| shape.iter().product::<usize>()).max();
@@ -70,11 +69,12 @@ impl DeviceNeeds<'_> {
             + sizes.qkv_scratch
             + 2 * sizes.residual
             + sizes.logits;
-        let cache = element * (2 * dims.layers * dims.kv_heads * dims.head_dim * context) as u128;
+        let cache =
+            element * (2 * dims.layers * dims.kv_heads * dims.head_dim) as u128 * context as u128;
         // A server gives its KV caches half of the free memory.
         element * u128::from(dims.parameters()) + loading.max(cache + activations.max(cache))
     }
 }
 
 /// Imported models allow far longer contexts than most requests have.
-const MAX_PLANNED_CONTEXT: usize = 4096;
+pub(super) const MAX_PLANNED_CONTEXT: usize = 4096;

@@ -68,11 +68,14 @@ pub struct ModelOptions {
     /// The device. Default: the CPU, with all cores. The kind `auto` takes a GPU if it can
     /// compute and hold the model.
     pub device: backend::Config,
+    /// The longest sequence that a GPU must hold for `auto` to take it, in tokens. Default: the
+    /// model's context, up to 4,096.
+    pub context: Option<usize>,
 }
 
 impl Default for ModelOptions {
     fn default() -> Self {
-        Self { step: None, device: backend::Config::cpu() }
+        Self { step: None, device: backend::Config::cpu(), context: None }
     }
 }
 
@@ -108,7 +111,8 @@ impl Model {
         let dims = saved_dims(&checkpoint)?;
         checkpoint.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims))?;
         let precision = config.numerics.precision();
-        let context = context_length(&checkpoint)?;
+        let usual = context_length(&checkpoint)?.min(device::MAX_PLANNED_CONTEXT);
+        let context = options.context.unwrap_or(usual);
         let kernels = DeviceNeeds { dims: &dims, precision, context }.open(&options.device)?;
         let codec = OnceLock::new();
         Ok(Self { checkpoint, kernels, config, dims, codec, dense: None, decoder: None })

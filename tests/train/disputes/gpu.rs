@@ -7,11 +7,12 @@ use crate::counted_gpu::{CountedGpu, Counts};
 use crate::fake_device::FakeDevice;
 
 /// One step of two micro-batches, in the arithmetic of the GPU.
-fn short_span(optimizer: &str) -> Span {
+fn short_span(sets: &str) -> Span {
     let model = ["model.layers=1", "model.heads=1", "model.head_dim=32", "model.vocab=64"];
-    let others = ["outer.inner_steps=1", "optim.newton_schulz_steps=2", optimizer];
+    let others = ["outer.inner_steps=1", "optim.newton_schulz_steps=2"];
+    let sets: Vec<_> = sets.split(' ').collect();
     let arithmetic = ArithmeticId::from_name(CountedGpu::open(0).1.tensor_core().name()).unwrap();
-    Span::new(&[RAGGED, FEW_HEADS, &model, &others].concat(), arithmetic, 0, 1)
+    Span::new(&[RAGGED, FEW_HEADS, &model, &others, &sets].concat(), arithmetic, 0, 1)
 }
 
 /// The hashes of all stages on `kernels`. `inspect` is called after each operation.
@@ -69,9 +70,11 @@ fn a_step_uploads_its_weights_once_and_downloads_no_tensor() {
 #[test]
 #[ignore = "needs the stand-in driver: cargo xtask check-emulator"]
 fn a_full_gpu_offloads_values_to_the_host() {
-    let span = short_span("optim.kind=adamw");
+    let span = short_span("optim.kind=adamw model.vocab=512");
     let (gpu, kernels) = CountedGpu::open(0);
-    gpu.leave_free(80_000);
+    // Little more than the four operands of AdamW for the largest weight.
+    let table_bytes = 4 * 512 * span.genesis.model.dims().unwrap().width;
+    gpu.leave_free(table_bytes * 9 / 2);
     let hashes = stage_hashes(&span, kernels, &mut |_, _| ());
     assert_eq!(hashes, stage_hashes(&span, cpu(), &mut |_, _| ()));
     assert!(gpu.take_counts().failed_allocations > 0);

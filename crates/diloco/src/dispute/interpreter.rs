@@ -54,6 +54,9 @@ pub struct InterpreterSetup<'a> {
 pub struct Interpreter<'a> {
     setup: InterpreterSetup<'a>,
     is_gpu: bool,
+    /// Whether an operation is being retried on a full GPU. Its operands are then uploaded for it
+    /// alone, so that it can overwrite them in place.
+    is_retrying: bool,
     /// A cell begins with this much free GPU memory, or with nothing on the GPU. The driver
     /// allocates too, and its failures cannot be retried.
     reserve_bytes: u64,
@@ -74,6 +77,7 @@ impl<'a> Interpreter<'a> {
         Self {
             setup,
             is_gpu,
+            is_retrying: false,
             reserve_bytes,
             state,
             values: BTreeMap::new(),
@@ -218,7 +222,10 @@ impl<'a> Interpreter<'a> {
                 if let Some(witness) = &mut self.witness {
                     witness.clear();
                 }
-                operation.compute(self, window)
+                self.is_retrying = true;
+                let computed = operation.compute(self, window);
+                self.is_retrying = false;
+                computed
             }
             computed => computed,
         }
@@ -258,6 +265,10 @@ impl Operands for Interpreter<'_> {
     fn read(&mut self, value: Value, window: &Window) -> Result<Arc<Tensor>, Error> {
         if !self.is_gpu {
             return self.read_on_host(value, window);
+        }
+        if self.is_retrying {
+            let on_host = self.read_on_host(value, window)?;
+            return <dyn Operands>::duplicate(self, &on_host).map(Arc::new);
         }
         let mut copies = self.operand(value, window)?;
         let tensor = copies.on_gpu(&self.setup.kernels)?;

@@ -59,9 +59,10 @@ pub enum TrainerRole {
 pub struct MemberTrainer<'a> {
     pub(super) setup: MemberSetup<'a>,
     pub(super) engine: SpanEngine<'a>,
+    /// Dropped before `heartbeat`, so that the node sees the last update before the exit.
+    pub(super) writer: UpdateWriter,
     /// On rank 0 of a trainer.
     heartbeat: Option<Heartbeat>,
-    pub(super) writer: UpdateWriter,
     started: Instant,
     /// Rank 0's clock at the last [`Self::observe`].
     pub(super) now: Duration,

@@ -7,7 +7,8 @@ use neuroshard_kernels::ops::{Kernels, OpError};
 use neuroshard_kernels::tensor::DType;
 
 use crate::collective::{Communicator, DeviceCommunicator, Error, Partition, PartitionedTensor};
-use crate::optim::InnerOptimizer;
+
+type DeviceGroup = Arc<dyn DeviceCommunicator>;
 
 /// This rank's position. World rank = `stage * dp_size + dp_rank`, so a stage's data-parallel
 /// ranks, which communicate most, are consecutive and usually share a host.
@@ -17,7 +18,7 @@ pub struct Mesh {
     dp_group: Arc<dyn Communicator>,
     stages: usize,
     shards: usize,
-    devices: Option<Arc<dyn DeviceCommunicator>>,
+    devices: Option<DeviceGroup>,
     /// With the previous stage and with the next.
     stage_links: [Option<StageLink>; 2],
 }
@@ -27,8 +28,8 @@ pub struct Mesh {
 #[derive(Clone, Debug)]
 pub(crate) struct StageLink {
     pub pair: Arc<dyn Communicator>,
-    pub activations: Arc<dyn DeviceCommunicator>,
-    pub gradients: Arc<dyn DeviceCommunicator>,
+    pub activations: DeviceGroup,
+    pub gradients: DeviceGroup,
 }
 
 impl Mesh {
@@ -68,13 +69,13 @@ impl Mesh {
 
     /// The same mesh, where the ranks of [`Self::dp_group`] use `devices`, if given, to exchange
     /// tensors in device memory.
-    pub fn with_devices(self, devices: Option<Arc<dyn DeviceCommunicator>>) -> Self {
+    pub fn with_devices(self, devices: Option<DeviceGroup>) -> Self {
         Self { devices, ..self }
     }
 
     /// Collectives of [`Self::dp_group`] in device memory. `None` if tensors go through host
     /// memory.
-    pub fn devices(&self) -> Option<&Arc<dyn DeviceCommunicator>> {
+    pub fn devices(&self) -> Option<&DeviceGroup> {
         self.devices.as_ref()
     }
 
@@ -82,7 +83,7 @@ impl Mesh {
     /// ranks, or returns `None` on both if they must go through host memory. Collective.
     pub fn with_stage_links(
         mut self,
-        mut connect: impl FnMut(&dyn Communicator) -> Result<Option<Arc<dyn DeviceCommunicator>>, Error>,
+        mut connect: impl FnMut(&dyn Communicator) -> Result<Option<DeviceGroup>, Error>,
     ) -> Result<Self, Error> {
         // First the pairs of stages (0, 1), (2, 3), ..., then (1, 2), (3, 4), ...
         let mut pairs = Vec::new();
@@ -105,15 +106,11 @@ impl Mesh {
         outcome.map(|()| self)
     }
 
-    /// Sends a first message to every peer that training with `optimizer` will use. Collective.
+    /// Sends a first message to every peer. Collective.
     ///
     /// NCCL connects lazily, and allocates then. In a step that could deadlock with another
     /// communicator's transfer, or take memory that the placement has counted on.
-    pub fn warm_up_links(
-        &self,
-        kernels: &dyn Kernels,
-        optimizer: InnerOptimizer,
-    ) -> Result<(), Error> {
+    pub fn warm_up_links(&self, kernels: &dyn Kernels) -> Result<(), Error> {
         // Each group with its first world rank, which is the same on all its members.
         let mut groups = Vec::new();
         for link in self.stage_links.iter().flatten() {
@@ -126,7 +123,7 @@ impl Mesh {
         // Groups take turns, so that only one connects at a time in a process.
         for turn in 0..self.world.size().min(WARM_UP_TURNS) {
             for (_, devices) in groups.iter().filter(|(first, _)| first % WARM_UP_TURNS == turn) {
-                warm_up(devices.as_ref(), kernels, optimizer)?;
+                warm_up(devices.as_ref(), kernels)?;
             }
             self.world.barrier()?;
         }
@@ -169,16 +166,9 @@ impl Mesh {
     }
 }
 
-/// Exchanges one element with the partners in the reduction tree, or for Muon with all ranks.
-fn warm_up(
-    devices: &dyn DeviceCommunicator,
-    kernels: &dyn Kernels,
-    optimizer: InnerOptimizer,
-) -> Result<(), Error> {
-    let is_peer = |rank: usize| {
-        optimizer == InnerOptimizer::Muon || (rank ^ devices.rank()).is_power_of_two()
-    };
-    let parts = Partition::from_lengths((0..devices.size()).map(|rank| usize::from(is_peer(rank))));
+/// Exchanges one element with every rank: Muon and the outer loop use all pairs.
+fn warm_up(devices: &dyn DeviceCommunicator, kernels: &dyn Kernels) -> Result<(), Error> {
+    let parts = Partition::even(devices.size(), devices.size(), 1);
     let failed = |error: OpError| Error::Transport {
         what: "connecting the devices".into(),
         cause: error.to_string(),
