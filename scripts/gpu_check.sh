@@ -216,6 +216,24 @@ two_ranks() {
   [ "$alone" = "$together" ]
 }
 
+# One process drives all GPUs, in each layout that has collectives of its own. A deadlock between an
+# allocation and NCCL would end at this part's time limit.
+all_gpus() {
+  local work=$out/all_gpus gpus=2 ranks=2 alone together layout bad=0
+  [ -n "$dry" ] || [ "$kind" != cuda ] || gpus=$(nvidia-smi -L | grep -c '^GPU')
+  [ "$gpus" -ge 2 ] || skip "this machine has fewer than two GPUs"
+  while [ $ranks -lt 8 ] && [ $((2 * ranks)) -le "$gpus" ]; do ranks=$((2 * ranks)); done
+  mkdir -p "$work"
+  local args=("${device[@]}" --set numerics.profile=tc --set optim.kind=muon --set train.steps=$STEPS
+    --set parallel.shards=$ranks --set parallel.compare_every=2 --set parallel.oversubscribe=true)
+  alone=$(train_hash "$work/alone" "${args[@]}") || return 1
+  for layout in zero=0 zero=1 zero=2 zero=3 stages=2; do
+    together=$(train_hash "$work/${layout/=/-}" --ranks $ranks "${args[@]}" --set "parallel.$layout") || together=failed
+    if [ "$together" = "$alone" ]; then echo "equal   $layout $alone"; else echo "DIFFERS $layout $together $alone"; bad=1; fi
+  done
+  return $bad
+}
+
 # Tunes the launch parameters, then compares every operation with the hardware's peak.
 kernels() {
   "$bin" bench kernels "${device[@]}" --sweep --table "$out/tuning.toml" --model $MODELS "${QUICK[@]}" \
@@ -297,6 +315,7 @@ part hashes 600 hashes
 part inference 300 inference
 part resume 300 resume
 part two_ranks 300 two_ranks
+part all_gpus 600 all_gpus
 part kernels 900 kernels
 part steps 900 steps
 part sanitizer 1200 sanitizer

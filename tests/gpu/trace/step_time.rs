@@ -81,13 +81,14 @@ fn kernel_seconds(plan: &Plan, name: &str, blocks: f64, extents: &[f64]) -> f64 
         // Each of the two backward kernels.
         _ if is("attention") => 1.25 * attention_flops / (0.40 * PEAK_FLOPS),
         _ if is("rope") => {
-            streaming(per_row(4 * (dims.heads + dims.kv_heads) * dims.head_dim), 0.5)
+            streaming(per_row(4 * (dims.heads + dims.kv_heads) * dims.head_dim), 0.85)
         }
         _ if is("swiglu_forward") => streaming(per_row(6 * dims.ffn), 0.9),
         _ if is("swiglu") => streaming(per_row(10 * dims.ffn), 0.9),
-        _ if is("cross_entropy") => streaming(4.0 * blocks * dims.vocab as f64, 0.5),
-        _ if is("rmsnorm_backward_weight") => extents[0] / 4.0 * 0.3e-6,
-        _ if is("rmsnorm_backward") => streaming(per_row(8 * dims.width), 0.5),
+        _ if is("cross_entropy") => streaming(4.0 * blocks * dims.vocab as f64, 0.85),
+        // Bound by latency, with 16 loads in flight.
+        _ if is("rmsnorm_backward_weight") => extents[0] / 16.0 * 0.3e-6,
+        _ if is("rmsnorm_backward") => streaming(per_row(8 * dims.width), 0.85),
         _ if is("rmsnorm_forward") => streaming(per_row(4 * dims.width), 0.9),
         _ if is("rmsnorm") => streaming(per_row(8 * dims.width), 0.9),
         _ if is("embedding_forward") => streaming(per_row(4 * dims.width), 1.0),
