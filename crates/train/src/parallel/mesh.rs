@@ -3,7 +3,12 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::collective::{Communicator, DeviceCommunicator, Error};
+use neuroshard_kernels::ops::{Kernels, OpError};
+use neuroshard_kernels::tensor::DType;
+
+use crate::collective::{Communicator, DeviceCommunicator, Error, Partition, PartitionedTensor};
+
+type DeviceGroup = Arc<dyn DeviceCommunicator>;
 
 /// This rank's position. World rank = `stage * dp_size + dp_rank`, so a stage's data-parallel
 /// ranks, which communicate most, are consecutive and usually share a host.
@@ -13,7 +18,7 @@ pub struct Mesh {
     dp_group: Arc<dyn Communicator>,
     stages: usize,
     shards: usize,
-    devices: Option<Arc<dyn DeviceCommunicator>>,
+    devices: Option<DeviceGroup>,
     /// With the previous stage and with the next.
     stage_links: [Option<StageLink>; 2],
 }
@@ -23,8 +28,8 @@ pub struct Mesh {
 #[derive(Clone, Debug)]
 pub(crate) struct StageLink {
     pub pair: Arc<dyn Communicator>,
-    pub activations: Arc<dyn DeviceCommunicator>,
-    pub gradients: Arc<dyn DeviceCommunicator>,
+    pub activations: DeviceGroup,
+    pub gradients: DeviceGroup,
 }
 
 impl Mesh {
@@ -64,13 +69,13 @@ impl Mesh {
 
     /// The same mesh, where the ranks of [`Self::dp_group`] use `devices`, if given, to exchange
     /// tensors in device memory.
-    pub fn with_devices(self, devices: Option<Arc<dyn DeviceCommunicator>>) -> Self {
+    pub fn with_devices(self, devices: Option<DeviceGroup>) -> Self {
         Self { devices, ..self }
     }
 
     /// Collectives of [`Self::dp_group`] in device memory. `None` if tensors go through host
     /// memory.
-    pub fn devices(&self) -> Option<&Arc<dyn DeviceCommunicator>> {
+    pub fn devices(&self) -> Option<&DeviceGroup> {
         self.devices.as_ref()
     }
 
@@ -78,7 +83,7 @@ impl Mesh {
     /// ranks, or returns `None` on both if they must go through host memory. Collective.
     pub fn with_stage_links(
         mut self,
-        mut connect: impl FnMut(&dyn Communicator) -> Result<Option<Arc<dyn DeviceCommunicator>>, Error>,
+        mut connect: impl FnMut(&dyn Communicator) -> Result<Option<DeviceGroup>, Error>,
     ) -> Result<Self, Error> {
         // First the pairs of stages (0, 1), (2, 3), ..., then (1, 2), (3, 4), ...
         let mut pairs = Vec::new();
@@ -99,6 +104,30 @@ impl Mesh {
             }
         }
         outcome.map(|()| self)
+    }
+
+    /// Sends a first message to every peer. Collective.
+    ///
+    /// NCCL connects lazily, and allocates then. In a step that could deadlock with another
+    /// communicator's transfer, or take memory that the placement has counted on.
+    pub fn warm_up_links(&self, kernels: &dyn Kernels) -> Result<(), Error> {
+        // Each group with its first world rank, which is the same on all its members.
+        let mut groups = Vec::new();
+        for link in self.stage_links.iter().flatten() {
+            let first = self.counterpart(self.stage() - link.pair.rank());
+            groups.extend([(first, &link.activations), (first, &link.gradients)]);
+        }
+        if let Some(devices) = &self.devices {
+            groups.push((self.stage() * devices.size(), devices));
+        }
+        // Groups take turns, so that only one connects at a time in a process.
+        for turn in 0..self.world.size().min(WARM_UP_TURNS) {
+            for (_, devices) in groups.iter().filter(|(first, _)| first % WARM_UP_TURNS == turn) {
+                warm_up(devices.as_ref(), kernels)?;
+            }
+            self.world.barrier()?;
+        }
+        Ok(())
     }
 
     /// The links with the previous stage and with the next.
@@ -135,6 +164,19 @@ impl Mesh {
     pub fn is_rank_zero(&self) -> bool {
         self.world.rank() == 0
     }
+}
+
+/// Exchanges one element with every rank: Muon and the outer loop use all pairs.
+fn warm_up(devices: &dyn DeviceCommunicator, kernels: &dyn Kernels) -> Result<(), Error> {
+    let parts = Partition::even(devices.size(), devices.size(), 1);
+    let failed = |error: OpError| Error::Transport {
+        what: "connecting the devices".into(),
+        cause: error.to_string(),
+    };
+    let mut send = kernels.zeros(DType::F32, &[parts.len()]).map_err(failed)?;
+    let mut receive = kernels.zeros(DType::F32, &[parts.len()]).map_err(failed)?;
+    let split = |data| PartitionedTensor { data, parts: parts.clone() };
+    devices.all_to_all(&devices.record_event()?, split(send.view_mut()), split(receive.view_mut()))
 }
 
 /// Why the ranks cannot form a mesh.
@@ -183,3 +225,6 @@ pub fn can_divide_shards(dp_size: usize, shards: usize) -> bool {
     let even = dp_size > 0 && shards > 0 && shards.is_multiple_of(dp_size);
     even && (dp_size == 1 || (shards / dp_size).is_power_of_two())
 }
+
+/// No process has more ranks than this.
+const WARM_UP_TURNS: usize = 64;
