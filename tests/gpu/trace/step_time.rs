@@ -74,7 +74,7 @@ fn kernel_seconds(plan: &Plan, name: &str, blocks: f64, extents: &[f64]) -> f64 
         // Waves of one block per SM. A block has a fixed cost, and 0.75 us for 64 of K.
         _ if is("matmul") => {
             let fixed = if extents[3] > 0.0 { 8e-6 } else { 5e-6 };
-            (blocks / 132.0).ceil() * (fixed + extents[2] / 64.0 * 0.75e-6)
+            (blocks / SMS).ceil() * (fixed + extents[2] / 64.0 * 0.75e-6)
         }
         _ if is("attention_delta") => streaming(per_row(4 * dims.heads_width()), 0.8),
         _ if is("attention_forward") => attention_flops / (0.47 * PEAK_FLOPS),
@@ -88,7 +88,10 @@ fn kernel_seconds(plan: &Plan, name: &str, blocks: f64, extents: &[f64]) -> f64 
         _ if is("cross_entropy") => streaming(4.0 * blocks * dims.vocab as f64, 0.85),
         // Bound by latency, with 16 loads in flight.
         _ if is("rmsnorm_backward_weight") => extents[0] / 16.0 * 0.3e-6,
-        _ if is("rmsnorm_backward") => streaming(per_row(8 * dims.width), 0.85),
+        // A block takes a whole group of rows, so a small micro-batch leaves SMs idle.
+        _ if is("rmsnorm_backward") => {
+            streaming(per_row(8 * dims.width), 0.85 * (blocks / SMS).min(1.0))
+        }
         _ if is("rmsnorm_forward") => streaming(per_row(4 * dims.width), 0.9),
         _ if is("rmsnorm") => streaming(per_row(8 * dims.width), 0.9),
         _ if is("embedding_forward") => streaming(per_row(4 * dims.width), 1.0),
@@ -105,6 +108,7 @@ fn kernel_seconds(plan: &Plan, name: &str, blocks: f64, extents: &[f64]) -> f64 
 
 /// Dense bf16, from the datasheet of the H100 SXM.
 const PEAK_FLOPS: f64 = 989.4e12;
+const SMS: f64 = 132.0;
 const COPY_BYTES_PER_S: f64 = 2.7e12;
 /// An overlapped collective still takes SMs and memory bandwidth from the compute stream.
 const OVERLAPPED_SHARE: f64 = 0.25;
