@@ -3,7 +3,7 @@
 
 use neuroshard_kernels::backend::DeviceKind;
 use neuroshard_kernels::backend::cpu::SimdLevel;
-use neuroshard_kernels::backend::cuda::{Cuda, MAX_HEAD, TC_HEAD_DIMS};
+use neuroshard_kernels::backend::cuda::{Cuda, MAX_HEAD, NO_GRID_KERNELS, TC_HEAD_DIMS};
 use neuroshard_kernels::ops::{Kernels, Precision, TensorCore};
 use neuroshard_train::train;
 use neuroshard_train::train::Plan;
@@ -48,9 +48,10 @@ pub fn check_device(plan: &Plan, kernels: &dyn Kernels) -> Result<(), Error> {
     check_head_dim(plan.precision, plan.dims.head_dim)
 }
 
-/// Checks that GPUs have attention kernels for heads of this size.
+/// Checks that GPUs have attention kernels for this profile, and for heads of this size.
 pub fn check_head_dim(precision: Precision, head_dim: usize) -> Result<(), Error> {
     let reason = match precision {
+        Precision::Grid => return Err(Error::invalid("numerics.profile", NO_GRID_KERNELS)),
         _ if head_dim > MAX_HEAD => format!(
             "{head_dim}, but GPUs support at most {MAX_HEAD}; use more heads, or device.kind=cpu"
         ),

@@ -36,7 +36,7 @@ fn invalid_arguments_are_rejected_with_the_valid_choices() {
     refused(&["--op", "matmull"], &["`matmull`", "matmul (NxIxO)"]);
     refused(&["--shape", "8by8"], &["--shape", "`8by8`", "8192x768"]);
     refused(&["--shape", "0x8"], &["`0x8`"]);
-    refused(&["--dtype", "f8"], &["`f8`", "f32, bf16 or tc"]);
+    refused(&["--dtype", "f8"], &["`f8`", "f32, bf16, tc or grid"]);
     refused(&["--model", "125"], &["model.preset", "125m"]);
     refused(&["--json", "/nowhere/at/all"], &["/nowhere/at/all"]);
     refused(&["--set", "device.tuning=some.toml"], &["device.tuning", "a CPU has no"]);

@@ -51,7 +51,7 @@ impl ArithmeticId {
     /// The number of arithmetics. No honest member could replay one with a higher id.
     pub const COUNT: usize = Self::NAMES.len();
     /// Their names, by id. Receipts name the ids, so entries may only be appended.
-    pub const NAMES: [&str; 5] = ["bf16", "f32", "hopper", "ampere", "amx"];
+    pub const NAMES: [&str; 6] = ["bf16", "f32", "hopper", "ampere", "amx", "grid"];
 
     /// The arithmetic with this name.
     pub fn from_name(name: &str) -> Option<Self> {

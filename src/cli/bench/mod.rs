@@ -77,7 +77,8 @@ struct Common {
     /// Operations, such as rmsnorm,matmul. Default: all.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     op: Vec<String>,
-    /// Numerics profiles: f32, bf16, tc. Row-wise operations are identical in bf16 and f32.
+    /// Numerics profiles: f32, bf16, tc, grid. Row-wise operations are identical in bf16 and f32,
+    /// and in grid and tc.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     #[arg(default_values = ["f32", "bf16", "tc"])]
     dtype: Vec<String>,
@@ -87,11 +88,12 @@ impl Common {
     /// The chosen profiles, with the tensor core that the config file names.
     fn precisions(&self, config: &RunConfig) -> Result<Vec<Precision>, Failure> {
         let precision = |name: &String| {
-            let profiles = [Profile::F32, Profile::Bf16, Profile::Tc];
+            let profiles = [Profile::F32, Profile::Bf16, Profile::Tc, Profile::Grid];
             let Some(profile) = profiles.into_iter().find(|p| p.name() == name) else {
-                return Err(
-                    format!("--dtype: no profile is called `{name}`; f32, bf16 or tc").into()
-                );
+                return Err(format!(
+                    "--dtype: no profile is called `{name}`; f32, bf16, tc or grid"
+                )
+                .into());
             };
             let tensor_core = config.numerics.tensor_core;
             Ok(Numerics { profile, tensor_core }.precision())

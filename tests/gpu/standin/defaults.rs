@@ -29,6 +29,7 @@ fn unsupported_arithmetic_is_rejected_before_the_run_is_created() {
         ("model.head_dim=96", ["model.head_dim: 96", "32, 64 and 128"]),
         ("model.head_dim=512", ["model.head_dim: 512", "at most 256"]),
         ("numerics.tensor_core=hopper", ["numerics.tensor_core", "has ampere tensor cores"]),
+        ("numerics.profile=grid", ["no GPU kernels", "device.kind=cpu"]),
     ] {
         train_dry(&host, &format!("run --set {set}")).expect(1, &phrases);
         assert!(!host.dir.path().join("run").exists(), "{set}");

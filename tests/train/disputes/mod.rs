@@ -85,8 +85,14 @@ const VARIANTS: [&[&str]; 4] = [
     ALIGNED,
 ];
 
-const ARITHMETICS: [ArithmeticId; 5] =
-    [ArithmeticId(0), ArithmeticId(1), ArithmeticId(2), ArithmeticId(3), ArithmeticId(4)];
+const ARITHMETICS: [ArithmeticId; 6] = [
+    ArithmeticId(0),
+    ArithmeticId(1),
+    ArithmeticId(2),
+    ArithmeticId(3),
+    ArithmeticId(4),
+    ArithmeticId(5),
+];
 
 fn cpu() -> Arc<dyn Kernels> {
     Arc::new(Cpu::new(SimdLevel::best(), 1).unwrap())

@@ -130,7 +130,7 @@ fn every_tile_of_every_operation_of_a_round_has_a_judge() {
         let arithmetics = if crate::sweep::cases(2, 1) > 1 {
             &ARITHMETICS[..]
         } else {
-            &ARITHMETICS[[4, 1, 0, 0][v]..][..1]
+            &ARITHMETICS[[4..6, 1..2, 0..1, 0..1][v].clone()]
         };
         for arithmetic in arithmetics {
             let one_step =

@@ -148,7 +148,7 @@ const OTHER_MACHINE: &[&str] =
 #[test]
 fn results_are_independent_of_micro_batch_level_threads_and_recompute() {
     let levels = other_levels();
-    for profile in ["numerics.profile=f32", "numerics.profile=bf16"] {
+    for profile in ["numerics.profile=f32", "numerics.profile=bf16", "numerics.profile=grid"] {
         let base = fresh(&[profile]);
         let mut variants = vec![
             vec!["train.micro_batch_sequences=6", "device.threads=2"],

@@ -4,6 +4,7 @@
 //! any ranks and devices. Cells are built on demand: a step can have billions.
 
 use neuroshard_base::crypto::{Hash, ResumableHasher};
+use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::DType;
 use neuroshard_protocol::{ClaimedRound, MAX_BATCHES, MAX_SPAN_ROUNDS, SpanId, Transcript};
 use neuroshard_train::model::{ModelProgram, Params};
@@ -111,7 +112,12 @@ impl TraceProgram {
         let rounds = transcript.rounds.clone();
         let first = rounds.first().filter(|_| is_span(span, &rounds));
         let first = first.ok_or(Error::Invalid("its rounds are not a span"))?;
-        let plan = genesis.member_plan(first.receipt.arithmetic, first.plan.size)?;
+        let mut plan = genesis.member_plan(first.receipt.arithmetic, first.plan.size)?;
+        if plan.precision == Precision::Grid {
+            // Its weight gradients add one sequence at a time, whatever the trainer's micro-batch.
+            plan.train.micro_batch_sequences = 1;
+            plan.grad_accum_steps = plan.train.batch_sequences;
+        }
         let steps = || rounds.iter().map(|round| round.plan.steps as usize);
         let mut first_stages = vec![1];
         steps()

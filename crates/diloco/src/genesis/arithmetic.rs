@@ -25,6 +25,7 @@ pub fn arithmetic_numerics(id: ArithmeticId) -> Option<Numerics> {
         "hopper" => (Profile::Tc, TensorCore::Hopper),
         "ampere" => (Profile::Tc, TensorCore::Ampere),
         "amx" => (Profile::Tc, TensorCore::Amx),
+        "grid" => (Profile::Grid, TensorCore::Hopper),
         _ => return None,
     };
     Some(Numerics { profile, tensor_core })
@@ -72,7 +73,7 @@ mod tests {
 
     #[test]
     fn every_arithmetic_has_its_own_id() {
-        for profile in [Profile::F32, Profile::Bf16, Profile::Tc] {
+        for profile in [Profile::F32, Profile::Bf16, Profile::Tc, Profile::Grid] {
             for tensor_core in [TensorCore::Hopper, TensorCore::Ampere, TensorCore::Amx] {
                 let numerics = Numerics { profile, tensor_core };
                 let found = arithmetic_numerics(arithmetic_id(&numerics)).unwrap();

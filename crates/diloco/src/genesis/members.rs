@@ -34,8 +34,8 @@ pub struct GenesisMember {
     /// (docs/how-to/differential-privacy.md). Default: `false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub private: bool,
-    /// The arithmetic in which it trains: `bf16`, `f32`, `hopper`, `ampere` or `amx`. Default: that
-    /// of `[numerics]`.
+    /// The arithmetic in which it trains: `bf16`, `f32`, `hopper`, `ampere`, `amx` or `grid`.
+    /// Default: that of `[numerics]`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub arithmetic: Option<String>,
     /// The arithmetics whose spans it audits. Default: that of `[numerics]`.

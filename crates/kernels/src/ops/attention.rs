@@ -22,7 +22,8 @@
 //! p.
 //!
 //! In [`Precision::Tc`], `qkv`, `out`, their gradients and the cache are bf16, `lse` is f32 in
-//! units of log2, and docs/reference/arithmetic.md, 16.7 has the formulas.
+//! units of log2, and docs/reference/arithmetic.md, 16.7 has the formulas. [`Precision::Grid`] has
+//! the same types, and the formulas of 21.5.
 
 use super::{Kernels, OpError, Precision, expect_shape};
 use crate::tensor::{View, ViewMut};
@@ -30,7 +31,8 @@ use crate::tensor::{View, ViewMut};
 /// Keys in a tile of the online softmax. Results depend on it.
 pub const KEY_TILE: usize = 128;
 
-/// Queries in a tile of the backward pass in [`Precision::Tc`]. Results depend on it.
+/// Queries in a tile of the backward pass in [`Precision::Tc`], and both queries and keys in
+/// [`Precision::Grid`]. Results depend on it.
 pub const QUERY_TILE: usize = 64;
 
 /// Interleaved partial sums of a tile's probabilities in [`Precision::Tc`]. Results depend on it.

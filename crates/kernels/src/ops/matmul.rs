@@ -4,12 +4,18 @@
 //! Threads and tiles divide the outputs, never k. So a weight gradient that is summed over several
 //! micro-batches is bitwise identical to that of the whole batch. In [`Precision::Bf16`], pairs are
 //! counted from k = 0. If k is odd, the last element is paired with a zero.
+//!
+//! In [`Precision::Grid`], the chain adds the exact sums of groups of [`GRID_GROUP`] products.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use super::{Kernels, OpError, Precision, expect_matrix, expect_shape};
 use crate::tensor::{Tensor, View, ViewMut};
+
+/// Elements of k that share a step in [`Precision::Grid`], counted from the start of a call. It is
+/// also the widest attention head in that profile. Results depend on it.
+pub const GRID_GROUP: usize = 256;
 
 /// Arguments of [`forward`].
 #[derive(Debug)]

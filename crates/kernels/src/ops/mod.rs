@@ -135,8 +135,8 @@ pub struct DeviceMemory {
     pub free_bytes: u64,
 }
 
-/// The numerics profile of matmuls: how inputs are rounded, and the summation order. `Bf16` and
-/// `Tc` are mixed precision: master weights and accumulators stay f32.
+/// The numerics profile of matmuls: how inputs are rounded, and the summation order. All but
+/// `F32` are mixed precision: master weights and accumulators stay f32.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Precision {
     /// f32 inputs. Each output is one chain of FMAs over ascending k.
@@ -148,6 +148,9 @@ pub enum Precision {
     /// Inputs, activations and outputs are bf16. Each output is a chain of tensor-core sums
     /// (docs/reference/arithmetic.md, section 16).
     Tc(TensorCore),
+    /// The types of `Tc`. Each group of inputs is rounded to a grid on which its products sum
+    /// exactly, in any order (docs/reference/arithmetic.md, section 21).
+    Grid,
 }
 
 impl Precision {
@@ -156,6 +159,7 @@ impl Precision {
         match self {
             Self::F32 => "f32",
             Self::Bf16 => "bf16",
+            Self::Grid => "grid",
             Self::Tc(TensorCore::Hopper) => "tc",
             Self::Tc(TensorCore::Ampere) => "tc (ampere)",
             Self::Tc(TensorCore::Amx) => "tc (amx)",
@@ -165,7 +169,7 @@ impl Precision {
     /// The name of the profile and of the tensor core.
     pub fn describe(self) -> &'static str {
         match self {
-            Self::F32 | Self::Bf16 => self.name(),
+            Self::F32 | Self::Bf16 | Self::Grid => self.name(),
             Self::Tc(TensorCore::Hopper) => "tc (tensor core hopper)",
             Self::Tc(TensorCore::Ampere) => "tc (tensor core ampere)",
             Self::Tc(TensorCore::Amx) => "tc (tensor core amx)",
@@ -176,7 +180,7 @@ impl Precision {
     pub fn arithmetic_version(self) -> u32 {
         match self {
             Self::Tc(TensorCore::Hopper | TensorCore::Ampere) => 2,
-            Self::F32 | Self::Bf16 | Self::Tc(TensorCore::Amx) => 1,
+            Self::F32 | Self::Bf16 | Self::Tc(TensorCore::Amx) | Self::Grid => 1,
         }
     }
 
@@ -184,7 +188,7 @@ impl Precision {
     pub fn activation_dtype(self) -> DType {
         match self {
             Self::F32 | Self::Bf16 => DType::F32,
-            Self::Tc(_) => DType::Bf16,
+            Self::Tc(_) | Self::Grid => DType::Bf16,
         }
     }
 }

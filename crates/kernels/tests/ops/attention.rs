@@ -249,7 +249,7 @@ fn assert_results(what: &str, got: &Results, want: &Results) {
 fn assert_formulas(what: &str, got: &Results, exact: &[Vec<f64>; 3], precision: Precision) {
     let tolerance = match precision {
         Precision::F32 => 2e-5,
-        Precision::Bf16 | Precision::Tc(_) => 3e-2,
+        Precision::Bf16 | Precision::Tc(_) | Precision::Grid => 3e-2,
     };
     for (got, exact) in [&got.out, &got.lse, &got.dqkv].into_iter().zip(exact) {
         let largest = exact.iter().fold(0.0f64, |m, x| m.max(x.abs()));

@@ -14,6 +14,8 @@ mod elementwise;
 mod embedding;
 mod fixtures;
 mod flush;
+mod grid_attention;
+mod grid_matmul;
 mod matmul;
 mod matmul_packed;
 mod norm;

@@ -302,6 +302,8 @@ fn slices_of_matmuls_and_attention_are_bitwise_identical() {
         matmuls::<bf16>(Precision::Tc(core));
         attention_of_a_group::<bf16>(Precision::Tc(core));
     }
+    matmuls::<bf16>(Precision::Grid);
+    attention_of_a_group::<bf16>(Precision::Grid);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use crate::attention::{Inputs, extents};
 use crate::tc_matmul::CORES;
 use crate::*;
 
-const EXTENTS: &[Extents] = &[
+pub const EXTENTS: &[Extents] = &[
     extents([0, 5, 2, 1, 4]),    // no sequence
     extents([1, 1, 1, 1, 2]),    // one
     extents([2, 2, 3, 1, 32]),   // two sequences, a group of three
@@ -24,14 +24,14 @@ const EXTENTS: &[Extents] = &[
 ];
 
 /// The outputs of forward and backward. bf16 numbers are widened.
-struct Results {
-    out: Vec<f32>,
-    lse: Vec<f32>,
-    dqkv: Vec<f32>,
+pub struct Results {
+    pub out: Vec<f32>,
+    pub lse: Vec<f32>,
+    pub dqkv: Vec<f32>,
 }
 
 /// Random inputs that are bf16 numbers.
-fn inputs(extents: Extents, spread: f32) -> Inputs {
+pub fn inputs(extents: Extents, spread: f32) -> Inputs {
     let mut inputs = Inputs::new(extents, spread);
     inputs.qkv = rounded(inputs.qkv);
     inputs.dout = rounded(inputs.dout);
@@ -39,7 +39,7 @@ fn inputs(extents: Extents, spread: f32) -> Inputs {
 }
 
 /// `2^x` as defined in docs/reference/arithmetic.md, 16.7.
-fn exp2(x: f32) -> f32 {
+pub fn exp2(x: f32) -> f32 {
     let x = if -125.0 > x { -125.0 } else { x };
     let shift = 12_582_912.0f32;
     let s = x + shift;
@@ -181,8 +181,11 @@ fn naive(x: &Inputs, core: TensorCore) -> Results {
 }
 
 fn run(x: &Inputs, cpu: &Cpu, core: TensorCore) -> Results {
+    run_in(x, cpu, Precision::Tc(core))
+}
+
+pub fn run_in(x: &Inputs, cpu: &Cpu, precision: Precision) -> Results {
     let e = x.extents;
-    let precision = Precision::Tc(core);
     let qkv = narrow(&x.qkv);
     let dout = narrow(&x.dout);
     let mut out = bf16_nans(dout.len());
@@ -207,7 +210,7 @@ fn run(x: &Inputs, cpu: &Cpu, core: TensorCore) -> Results {
     Results { out: widened(&out), lse, dqkv: widened(&dqkv) }
 }
 
-fn assert_results(what: &str, got: &Results, want: &Results) {
+pub fn assert_results(what: &str, got: &Results, want: &Results) {
     assert_bits(&format!("out, {what}"), &got.out, &want.out);
     assert_bits(&format!("lse, {what}"), &got.lse, &want.lse);
     assert_bits(&format!("dqkv, {what}"), &got.dqkv, &want.dqkv);
@@ -215,7 +218,7 @@ fn assert_results(what: &str, got: &Results, want: &Results) {
 
 /// The tolerances are relative to the largest value of each output. p, ds and the results have
 /// errors of 2^-9 each. delta has the error of the rounded `out`, and ds has the same error.
-fn assert_formulas(what: &str, got: &Results, x: &Inputs) {
+pub fn assert_formulas(what: &str, got: &Results, x: &Inputs) {
     let [out, lse, dqkv] = x.naive_f64();
     let nats: Vec<f32> = got.lse.iter().map(|lse| lse * std::f32::consts::LN_2).collect();
     for (got, exact) in [(&got.out, out), (&nats, lse), (&got.dqkv, dqkv)] {
@@ -257,7 +260,10 @@ fn extreme_scores_match_the_contract() {
 
 #[test]
 fn decoding_matches_forward_bitwise() {
-    let core = TensorCore::Hopper;
+    assert_decoding_matches_forward(Precision::Tc(TensorCore::Hopper));
+}
+
+pub fn assert_decoding_matches_forward(precision: Precision) {
     for &extents in EXTENTS.iter().filter(|e| e.sequences == 1) {
         let inputs = inputs(extents, 8.0);
         let Extents { seq_len, heads, kv_heads, head_dim, .. } = extents;
@@ -266,7 +272,7 @@ fn decoding_matches_forward_bitwise() {
         // Rows of later positions must not be read.
         let positions = seq_len + 3;
         let qkv = narrow(&inputs.qkv);
-        let want = run(&inputs, &Cpu::new(SimdLevel::PORTABLE, 1).unwrap(), core);
+        let want = run_in(&inputs, &Cpu::new(SimdLevel::PORTABLE, 1).unwrap(), precision);
         each_tensor_core_cpu(|cpu, name| {
             let mut cache = bf16_nans(positions * kv_width);
             let halves = [(0, seq_len / 2), (seq_len / 2, seq_len - seq_len / 2)];
@@ -282,7 +288,7 @@ fn decoding_matches_forward_bitwise() {
                     cache: View::from_slice(&cache, &[positions, kv_width]),
                     first_position: first,
                     extents: Extents { seq_len: n, ..extents },
-                    precision: Precision::Tc(core),
+                    precision,
                 };
                 decode(cpu, args).unwrap();
                 let want = &want.out[first * heads * head_dim..][..n * heads * head_dim];

@@ -217,7 +217,7 @@ impl Case {
     pub fn dtype(&self) -> &'static str {
         match self.precision {
             Precision::Tc(_) => "tc",
-            Precision::F32 | Precision::Bf16 => self.precision.name(),
+            Precision::F32 | Precision::Bf16 | Precision::Grid => self.precision.name(),
         }
     }
 

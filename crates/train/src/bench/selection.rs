@@ -126,7 +126,7 @@ impl Selection {
             // Only the type of activations matters here. The kind of tensor core does not.
             let precision = match precision {
                 Precision::Bf16 => Precision::F32,
-                Precision::Tc(_) => Precision::Tc(TensorCore::default()),
+                Precision::Tc(_) | Precision::Grid => Precision::Tc(TensorCore::default()),
                 Precision::F32 => precision,
             };
             if !found.contains(&precision) {

@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use neuroshard_kernels::ops::matmul::GRID_GROUP;
 use neuroshard_kernels::ops::{Kernels, OpError, Precision};
 use neuroshard_kernels::tensor::{DType, Tensor};
 
@@ -185,11 +186,13 @@ impl Activations {
 
 /// Rows of logits per chunk, trading memory against matmul speed. In most profiles it does not
 /// affect results, because a weight gradient is one chain over all rows. The tc profile adds one
-/// sum per call, so docs/reference/arithmetic.md fixes the number there.
+/// sum per call, so docs/reference/arithmetic.md fixes the number there. The grid profile needs
+/// whole groups.
 pub fn logit_rows(dims: &Dims, precision: Precision, rows: usize) -> usize {
     let at_most = match precision {
         Precision::F32 | Precision::Bf16 => (LOGIT_ELEMENTS / dims.vocab).max(MIN_LOGIT_ROWS),
         Precision::Tc(_) => TC_LOGIT_ROWS,
+        Precision::Grid => (LOGIT_ELEMENTS / dims.vocab / GRID_GROUP).max(1) * GRID_GROUP,
     };
     at_most.min(rows).max(1)
 }

@@ -11,6 +11,7 @@ use super::head::LmHead;
 use super::pass::Pass;
 use super::program::{BackwardOp, Op, OpGradient, OpKind, OpList, ValueId, WeightId};
 use super::qkv::{QkNormActivations, QkvScratch};
+use super::token_sums::TokenSums;
 use super::workspace::{CallFrame, Storage, Workspace};
 use super::{ModelError, WithContext};
 
@@ -20,6 +21,7 @@ pub(super) struct Executor<'a> {
     pub workspace: Workspace<'a>,
     pub lm_head: LmHead<'a>,
     qkv: &'a mut QkvScratch,
+    sums: TokenSums,
     /// The block that is running, or the number of blocks for the head.
     layer: usize,
     frames: CallFrames,
@@ -54,16 +56,18 @@ impl<'a> Executor<'a> {
             temporaries: &mut scratch.temporaries,
             gradients: &mut scratch.gradients,
         };
+        let sums = TokenSums::new(pass.precision, pass.extents().sequences);
         let lm_head = LmHead {
             kernels: pass.kernels,
             precision: pass.precision,
+            sums,
             logits: scratch.logits.as_mut(),
             targets: &acts.targets,
             losses: &mut acts.losses,
             loss_scale: 1.0,
         };
         let workspace = Workspace::new(pass.kernels, storage, frames.get(&pass, layer));
-        Self { pass, workspace, lm_head, qkv: &mut scratch.qkv, layer, frames }
+        Self { pass, workspace, lm_head, qkv: &mut scratch.qkv, sums, layer, frames }
     }
 
     /// Continues with block `layer`, or with the head if that is the number of blocks.
@@ -178,14 +182,15 @@ impl<'a> Executor<'a> {
             }
             OpKind::QkvBias(bias) => {
                 let dqkv = self.workspace.in_place(dout, dinp)?;
-                self.qkv.bias().backward(kernels, dqkv, grads.tensors[bias.index], grads.start)
+                let dbias = &mut *grads.tensors[bias.index];
+                self.qkv.bias().backward(kernels, self.sums, dqkv, dbias, grads.start)
             }
             OpKind::QkNorm(norms) => {
                 self.workspace.in_place(dout, dinp)?;
                 let [dqkv, inp, rstd] = self.workspace.get([dinp, op.extra(0), op.extra(1)])?;
                 let scales = norms.map(|norm| weights[norm.index]);
                 let saved = QkNormActivations { inp, rstd };
-                self.qkv.norm().backward(kernels, scales, saved, dqkv, grads.pair(norms))
+                self.qkv.norm().backward(kernels, self.sums, scales, saved, dqkv, grads.pair(norms))
             }
             OpKind::Rope => {
                 self.pass.rotate(self.workspace.in_place(dout, dinp)?, rope::Direction::Inverse)
@@ -228,7 +233,7 @@ impl<'a> Executor<'a> {
             weight: weight.view(),
             rstd: rstd.view(),
         };
-        rmsnorm::backward(self.pass.kernels, args)
+        self.sums.rmsnorm_backward(self.pass.kernels, args)
     }
 
     fn linear_backward(
@@ -255,7 +260,7 @@ impl<'a> Executor<'a> {
             precision,
             start,
         };
-        matmul::backward_weight(kernels, args)
+        self.sums.backward_weight(kernels, args)
     }
 
     fn attention_backward(&mut self, gradient: &OpGradient) -> Result<(), OpError> {

@@ -7,11 +7,14 @@ use neuroshard_kernels::ops::matmul::AccumulatorInit;
 use neuroshard_kernels::ops::{Kernels, OpError, Precision, cross_entropy, elementwise, matmul};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
+use super::token_sums::TokenSums;
+
 /// Runs [`OpKind::LmHead`](super::OpKind::LmHead) on a micro-batch. In all methods, `inp` is
 /// `(N, C)` and `weight` is `(V, C)`.
 pub(super) struct LmHead<'a> {
     pub kernels: &'a dyn Kernels,
     pub precision: Precision,
+    pub sums: TokenSums,
     /// `(R, V)`: the logits of a chunk, then their gradients. `None` if another stage has the head.
     pub logits: Option<&'a mut Tensor>,
     /// `(N)`.
@@ -25,8 +28,8 @@ pub(super) struct LmHead<'a> {
 impl LmHead<'_> {
     /// Computes the losses.
     pub fn losses(&mut self, inp: &Tensor, weight: &Tensor) -> Result<(), OpError> {
-        let kernels = self.kernels;
-        for_each_chunk(kernels, self.precision, &mut self.logits, inp, weight, |rows, logits| {
+        let Self { kernels, precision, sums, .. } = *self;
+        for_each_chunk(kernels, precision, sums, &mut self.logits, inp, weight, |rows, logits| {
             let args = cross_entropy::Forward {
                 losses: self.losses.view_mut().rows(rows.clone()),
                 logits: logits.as_view(),
@@ -38,9 +41,9 @@ impl LmHead<'_> {
 
     /// The logits `(N, V)`, in host memory.
     pub fn all_logits(&mut self, inp: &Tensor, weight: &Tensor) -> Result<Vec<f32>, OpError> {
-        let kernels = self.kernels;
+        let Self { kernels, precision, sums, .. } = *self;
         let mut all = Vec::with_capacity(inp.shape()[0] * weight.shape()[0]);
-        for_each_chunk(kernels, self.precision, &mut self.logits, inp, weight, |_, logits| {
+        for_each_chunk(kernels, precision, sums, &mut self.logits, inp, weight, |_, logits| {
             all.extend(to_host(kernels, logits.as_view())?);
             Ok(())
         })?;
@@ -57,8 +60,9 @@ impl LmHead<'_> {
         dweight: &mut Tensor,
         start: AccumulatorInit,
     ) -> Result<(), OpError> {
-        let Self { kernels, precision, .. } = *self;
-        for_each_chunk(kernels, precision, &mut self.logits, inp, weight, |rows, mut logits| {
+        let Self { kernels, precision, sums, .. } = *self;
+        let buffer = &mut self.logits;
+        for_each_chunk(kernels, precision, sums, buffer, inp, weight, |rows, mut logits| {
             let args = cross_entropy::ForwardBackward {
                 losses: self.losses.view_mut().rows(rows.clone()),
                 logits: logits.reborrow(),
@@ -90,16 +94,18 @@ impl LmHead<'_> {
 fn for_each_chunk(
     kernels: &dyn Kernels,
     precision: Precision,
+    sums: TokenSums,
     buffer: &mut Option<&mut Tensor>,
     inp: &Tensor,
     weight: &Tensor,
     mut consume: impl FnMut(Range<usize>, ViewMut<'_>) -> Result<(), OpError>,
 ) -> Result<(), OpError> {
     let Some(buffer) = buffer else { unreachable!("the range has the head") };
-    let n = inp.shape()[0];
     let chunk_rows = buffer.shape()[0];
-    for first in (0..n).step_by(chunk_rows) {
-        let rows = first..n.min(first + chunk_rows);
+    let chunks = sums.parts(inp.shape()[0]).flat_map(|part| {
+        part.clone().step_by(chunk_rows).map(move |first| first..part.end.min(first + chunk_rows))
+    });
+    for rows in chunks {
         let mut logits = buffer.view_mut().rows(0..rows.len());
         let args = matmul::Forward {
             out: logits.reborrow(),

@@ -99,8 +99,11 @@ impl ActivationSizes {
 }
 
 /// Bytes that one CPU thread packs for a `rows` by `k` left operand. Each further thread needs at
-/// most [`BLOCK_BYTES`]. GPUs pack nothing.
+/// most [`BLOCK_BYTES`], or [`GRID_BLOCK_BYTES`]. GPUs pack nothing.
 fn packed_bytes(precision: Precision, rows: u128, k: u128) -> u128 {
+    if precision == Precision::Grid {
+        return GRID_BLOCK_BYTES;
+    }
     let Precision::Tc(_) = precision else { return BLOCK_BYTES };
     // Whole blocks of k, with the exponent of each element and the maximum of each row.
     let depth = 128;
@@ -113,5 +116,7 @@ fn packed_bytes(precision: Precision, rows: u128, k: u128) -> u128 {
 const F32_BYTES: u128 = 4;
 /// A block of each factor in the profiles `f32` and `bf16`, at most.
 const BLOCK_BYTES: u128 = 640 << 10;
+/// A block of each factor, and of their f32 sums, in the profile `grid`, at most.
+const GRID_BLOCK_BYTES: u128 = 3540 << 10;
 /// Approximate maximum of elements that the `tc` profile packs at a time.
 const PACKED_ELEMENTS: u128 = 2 << 20;

@@ -27,6 +27,7 @@ mod qkv;
 mod rope_scaling;
 mod sampling;
 mod size_line;
+mod token_sums;
 mod workspace;
 
 pub use activations::{

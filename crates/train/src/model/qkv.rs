@@ -13,6 +13,7 @@ use neuroshard_kernels::ops::{
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
 use super::config::Dims;
+use super::token_sums::TokenSums;
 
 /// What QK-norm saves for backward: all query heads by token, then all key heads by token.
 pub(super) struct QkNormActivations<'a> {
@@ -107,6 +108,7 @@ impl BiasScratch {
     pub fn backward(
         &self,
         k: &dyn Kernels,
+        sums: TokenSums,
         dqkv: &Tensor,
         dbias: &mut Tensor,
         start: AccumulatorInit,
@@ -118,7 +120,7 @@ impl BiasScratch {
             precision: self.precision,
             start,
         };
-        matmul::backward_weight(k, args)
+        sums.backward_weight(k, args)
     }
 }
 
@@ -186,6 +188,7 @@ impl NormScratch {
     pub fn backward(
         &mut self,
         k: &dyn Kernels,
+        sums: TokenSums,
         norms: [&Tensor; 2],
         saved: QkNormActivations<'_>,
         dqkv: &mut Tensor,
@@ -205,7 +208,7 @@ impl NormScratch {
                 weight: weight.view(),
                 rstd: saved.rstd.view().rows(rows.clone()),
             };
-            rmsnorm::backward(k, args)?;
+            sums.rmsnorm_backward(k, args)?;
             elementwise::copy(k, self.sorted.view_mut().rows(rows.clone()), dinp.as_view())?;
         }
         gather(k, dqkv.view_mut().reshape(&shape), &self.sorted, self.unsort.view())

@@ -208,6 +208,13 @@ fn tc_matches_the_reference() {
     }
 }
 
+#[test]
+fn grid_matches_the_reference() {
+    for case in CASES.iter().chain(QWENS) {
+        check(case, false, Precision::Grid, SimdLevel::best(), ActivationMode::Stored);
+    }
+}
+
 /// The reference's own backward: central differences of its loss, some weights of every tensor.
 #[test]
 fn reference_gradients_match_finite_differences() {

@@ -189,7 +189,8 @@ fn orthogonalization_keeps_singular_vectors_and_equalizes_values() {
         let before = singular_values(&matrix);
         let largest = before.iter().copied().fold(0.0, f64::max);
         let norm = before.iter().map(|s| s * s).sum::<f64>().sqrt();
-        for (iteration, steps, precision) in variants() {
+        let on_grid = ITERATIONS.map(|(it, steps)| (it, steps, Precision::Grid));
+        for (iteration, steps, precision) in variants().chain(on_grid) {
             let what = format!("{shape:?}, {} steps, {precision:?}", steps.len());
             let x = orthogonalize(&cpu, &matrix, iteration, precision);
             let result = Matrix { columns: shape[1], x };

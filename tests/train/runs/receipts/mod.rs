@@ -73,7 +73,12 @@ fn forged(receipts: &Receipts, i: usize, change: impl Fn(&mut SegmentReceipt)) -
 #[test]
 fn receipts_do_not_depend_on_the_machine_or_on_interruptions() {
     let temp = tempfile::tempdir().unwrap();
-    for profile in ["numerics.profile=f32", "numerics.profile=bf16", "numerics.profile=tc"] {
+    for profile in [
+        "numerics.profile=f32",
+        "numerics.profile=bf16",
+        "numerics.profile=tc",
+        "numerics.profile=grid",
+    ] {
         let text = |name: &str, sets: &[&[&str]]| {
             let dir = temp.path().join(format!("{profile}-{name}"));
             for (i, sets) in sets.iter().enumerate() {

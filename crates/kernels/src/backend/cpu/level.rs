@@ -111,6 +111,13 @@ impl SimdLevel {
         self.1
     }
 
+    /// Whether matmuls of the `grid` profile use AVX-512 VNNI.
+    #[cfg(target_arch = "x86_64")]
+    pub(super) fn has_vnni(self) -> bool {
+        matches!(self.0, Isa::Avx512 | Isa::Avx512Bf16)
+            && std::is_x86_feature_detected!("avx512vnni")
+    }
+
     /// The level called `name` in a config file; `auto` is the fastest one.
     pub fn by_name(name: &str) -> Result<Self, CpuError> {
         if name == "auto" {

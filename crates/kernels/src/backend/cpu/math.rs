@@ -172,7 +172,7 @@ pub unsafe fn row_sum_squares<V: Lanes>(x: *const f32, len: usize) -> f32 {
 }
 
 /// Adding and subtracting 1.5 * 2^23 rounds to an integer, ties to even.
-const ROUND: f32 = 12_582_912.0;
+pub(super) const ROUND: f32 = 12_582_912.0;
 const LN2_HI: f32 = 355.0 / 512.0;
 #[allow(clippy::excessive_precision, reason = "constants as published")]
 const LN2_LO: f32 = -2.121_944_40e-4;

@@ -6,7 +6,7 @@
 //! A `SimdLevel` can only be obtained by detection, so it proves that the CPU has the instructions.
 //! Elementwise results do not depend on the vector width, and a row sum always has 128 partials
 //! (256 in `tc`; docs/reference/arithmetic.md). Row operations are also generic over the activation
-//! type (f32 or bf16), so one body serves all three profiles.
+//! type (f32 or bf16), so one body serves all profiles.
 
 mod activation;
 mod adamw;
@@ -18,6 +18,7 @@ mod digest;
 mod elementwise;
 mod embedding;
 mod flush;
+mod grid;
 pub(crate) mod lanes;
 mod level;
 pub mod math;

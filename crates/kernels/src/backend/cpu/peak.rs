@@ -7,11 +7,11 @@ use super::lanes::Lanes;
 use super::level::{SimdLevel, at_level};
 #[cfg(target_arch = "x86_64")]
 use super::matmul::pairs;
-use super::tc;
+use super::{grid, tc};
 use crate::ops::Precision;
 
-/// This thread's FLOP/s at `level` with the matmul instruction of `precision`. `tc` has no single
-/// instruction, so its inner loop runs on L1-resident packed operands.
+/// This thread's FLOP/s at `level` with the matmul instruction of `precision`. `tc` and `grid` have
+/// no single instruction, so their inner loops run on L1-resident packed operands.
 ///
 /// Takes the best of many microsecond bursts, since other load rarely disturbs them all. Runs for
 /// about a millisecond.
@@ -21,6 +21,9 @@ pub(super) fn flops_per_s(level: SimdLevel, precision: Precision) -> f64 {
         && let Some(proof) = pairs::VdpBf16Token::detect(level)
     {
         return best(BURSTS, || pairs::burst(proof));
+    }
+    if precision == Precision::Grid {
+        return grid::with_burst(level, |burst| best(BURSTS, burst));
     }
     if let Precision::Tc(core) = precision {
         let mut burst = tc::Burst::new(level, core);

@@ -102,6 +102,7 @@ impl Gemm {
             Precision::F32 => return self.run_fma(cuda, op, 0),
             Precision::Bf16 => return self.run_fma(cuda, op, 1),
             Precision::Tc(core) => core,
+            Precision::Grid => return Err(super::no_grid_kernels(op)),
         };
         cuda.expect_core(op, core)?;
         let whole = |x: Matrix| whole_runs(DType::Bf16, x.columns, &[x.address]);

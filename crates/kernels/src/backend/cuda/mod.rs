@@ -122,13 +122,25 @@ impl Cuda {
     }
 }
 
+/// Why a GPU refuses [`Precision::Grid`], and the remedy.
+pub const NO_GRID_KERNELS: &str =
+    "the grid profile has no GPU kernels yet; use device.kind=cpu, or numerics.profile=tc";
+
+fn no_grid_kernels(what: &'static str) -> OpError {
+    OpError::Extent { what, why: NO_GRID_KERNELS.into() }
+}
+
 impl Kernels for Cuda {
     fn describe(&self) -> String {
         self.device.describe()
     }
 
     fn supports(&self, precision: Precision) -> bool {
-        !matches!(precision, Precision::Tc(core) if self.expect_core("matmul", core).is_err())
+        match precision {
+            Precision::F32 | Precision::Bf16 => true,
+            Precision::Tc(core) => core == self.tensor_core(),
+            Precision::Grid => false,
+        }
     }
 
     fn memory(&self) -> Option<DeviceMemory> {

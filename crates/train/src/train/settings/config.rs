@@ -56,6 +56,9 @@ pub enum Profile {
     Bf16,
     /// Matmuls as tensor cores compute them; activations in bf16.
     Tc,
+    /// Experimental, and only on CPUs: like `"tc"`, with matmul inputs rounded so that their sums
+    /// are exact in any order. See docs/explanation/grid-arithmetic.md.
+    Grid,
 }
 
 impl Numerics {
@@ -65,6 +68,7 @@ impl Numerics {
             Profile::F32 => Precision::F32,
             Profile::Bf16 => Precision::Bf16,
             Profile::Tc => Precision::Tc(self.tensor_core),
+            Profile::Grid => Precision::Grid,
         }
     }
 }
@@ -76,6 +80,7 @@ impl Profile {
             Self::F32 => "f32",
             Self::Bf16 => "bf16",
             Self::Tc => "tc",
+            Self::Grid => "grid",
         }
     }
 }

@@ -10,6 +10,7 @@ use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data as data;
 use neuroshard_data::{DataError, Dataset, Loader};
 use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::matmul::GRID_GROUP;
 use serde::Serialize;
 
 use super::config::{Config, Numerics, Profile, Run};
@@ -193,6 +194,15 @@ impl Plan {
 }
 
 impl PlanSections<'_> {
+    fn check_grid_heads(&self, errors: &mut ValidationErrors) {
+        let head_dim = self.model.dims().map_or(0, |dims| dims.head_dim);
+        errors.require(
+            self.numerics.profile != Profile::Grid || head_dim <= GRID_GROUP,
+            "model.head_dim",
+            format!("the grid profile supports at most {GRID_GROUP}; use more heads"),
+        );
+    }
+
     /// Checks every setting that a plan depends on.
     pub fn validate(&self) -> Result<(), ValidationErrors> {
         let train = self.train;
@@ -213,6 +223,7 @@ impl PlanSections<'_> {
                 train.seq_len.saturating_add(1)
             ),
         );
+        self.check_grid_heads(&mut errors);
         let batch = train.batch_sequences;
         errors.require_within("train.batch_sequences", batch, 1..=MAX_EXTENT);
         let deviations = train.guard_deviations;

@@ -16,6 +16,8 @@ use neuroshard_train::model::Dims;
 /// * tc: an operation rounds its result, a weight or gradient, and the activation that its backward
 ///   pass reads. These are three roundings: `sqrt(3 / 3) · 2^-9`.
 ///
+/// grid has the tolerance of tc: in short groups, its step is mostly finer than that of bf16.
+///
 /// The tolerance is twice this, because norms, softmax and cancellation make errors larger. In tc
 /// it is three times this, because the residual stream and its gradient are rounded too, and norms
 /// and softmax use small differences of them. The largest errors in
@@ -26,7 +28,7 @@ pub fn tolerance(precision: Precision, dims: &Dims, rows: usize) -> f64 {
     let (allowed, each) = match precision {
         Precision::F32 => (2.0, (longest / 2.0).sqrt() * 2f64.powi(-24)),
         Precision::Bf16 => (2.0, (2.0f64 / 3.0).sqrt() * 2f64.powi(-9)),
-        Precision::Tc(_) => (3.0, 2f64.powi(-9)),
+        Precision::Tc(_) | Precision::Grid => (3.0, 2f64.powi(-9)),
     };
     allowed * each * (2.0 * 8.0 * (dims.layers + 1) as f64).sqrt()
 }

@@ -140,7 +140,7 @@ fn gradients_match_finite_differences() {
 
 #[test]
 fn results_are_independent_of_micro_batch_recompute_level_and_threads() {
-    for precision in [Precision::F32, Precision::Bf16, TC] {
+    for precision in [Precision::F32, Precision::Bf16, Precision::Grid, TC] {
         for tied in [false, true] {
             let cpu = Cpu::new(SimdLevel::PORTABLE, 1).unwrap();
             let whole = model(&cpu, &dims(tied), precision);
@@ -167,7 +167,7 @@ fn results_are_independent_of_micro_batch_recompute_level_and_threads() {
 fn qwens_are_bitwise_identical_in_micro_batches_recomputed_and_decoded() {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
     for dims in qwens(Dims { layers: 2, ..dims(true) }) {
-        for precision in [Precision::F32, Precision::Bf16, TC] {
+        for precision in [Precision::F32, Precision::Bf16, Precision::Grid, TC] {
             let model = model(&cpu, &dims, precision);
             let at_once = if precision == TC { 1 } else { SEQUENCES };
             let want = step(&cpu, &model, at_once, ActivationMode::Stored);
@@ -225,7 +225,7 @@ fn evaluates_as_it_trains(precision: Precision) {
 #[test]
 fn cached_logits_match_the_full_forward_pass() {
     let [ampere, amx] = [TensorCore::Ampere, TensorCore::Amx].map(Precision::Tc);
-    for precision in [Precision::F32, Precision::Bf16, TC, ampere, amx] {
+    for precision in [Precision::F32, Precision::Bf16, Precision::Grid, TC, ampere, amx] {
         let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
         for tied in [false, true] {
             decodes_as_the_whole(&cpu, model(&cpu, &dims(tied), precision));
@@ -311,7 +311,7 @@ fn bits(x: &[f32]) -> Vec<u32> {
 
 #[test]
 fn continuous_batching_matches_single_sequence_logits() {
-    for precision in [Precision::F32, Precision::Bf16, TC] {
+    for precision in [Precision::F32, Precision::Bf16, Precision::Grid, TC] {
         let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
         let alone = model(&cpu, &dims(true), precision);
         let whole = |text: usize| alone.logits(&cpu, &tokens(text as u64)[..40]).unwrap();

@@ -24,7 +24,7 @@ pub(super) fn as_panel<'a>(kind: ChainKind, tile: &'a [f32], to: &'a mut [f32]) 
 /// # Safety
 /// `V`'s instruction set is available.
 #[inline(always)]
-pub(super) unsafe fn to_rows<V: Lanes>(lanes: &[f32], factors: &[f32; LANES], rows: &mut [f32]) {
+pub unsafe fn to_rows<V: Lanes>(lanes: &[f32], factors: &[f32; LANES], rows: &mut [f32]) {
     let d = lanes.len() / LANES;
     let w = d.next_multiple_of(LANES);
     assert!(rows.len() >= LANES * w, "rows");

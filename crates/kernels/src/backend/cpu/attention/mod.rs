@@ -8,13 +8,13 @@ mod backward;
 mod decode;
 mod forward;
 mod gemm;
-mod heads;
+pub(super) mod heads;
 
 use half::bf16;
 use rayon::prelude::*;
 
 use crate::backend::cpu::shared_matrix::SharedMatrix;
-use crate::backend::cpu::tc;
+use crate::backend::cpu::{grid, tc};
 use crate::ops::attention::{
     Append, Backward, CachedSequence, Decode, DecodeAll, Extents, Forward, Kernel,
 };
@@ -22,10 +22,13 @@ use crate::ops::{OpError, Precision, host_slice, host_slice_mut};
 use crate::tensor::{DType, Element};
 
 /// Queries (forward) or keys (backward) in lanes: a multiple of every level's vector.
-const LANES: usize = 32;
+pub(super) const LANES: usize = 32;
 
 impl Kernel for super::Cpu {
     fn attention_forward(&self, args: Forward<'_>) -> Result<(), OpError> {
+        if args.precision == Precision::Grid {
+            return grid::attention::forward(self, args);
+        }
         if let Precision::Tc(core) = args.precision {
             return tc::attention::forward(self, core, args);
         }
@@ -53,6 +56,9 @@ impl Kernel for super::Cpu {
     }
 
     fn attention_backward(&self, args: Backward<'_>) -> Result<(), OpError> {
+        if args.precision == Precision::Grid {
+            return grid::attention::backward(self, args);
+        }
         if let Precision::Tc(core) = args.precision {
             return tc::attention::backward(self, core, args);
         }
@@ -82,6 +88,9 @@ impl Kernel for super::Cpu {
     }
 
     fn attention_decode(&self, args: Decode<'_>) -> Result<(), OpError> {
+        if args.precision == Precision::Grid {
+            return grid::attention::decode(self, args);
+        }
         if let Precision::Tc(core) = args.precision {
             return tc::attention::decode(self, core, args);
         }

@@ -8,6 +8,7 @@
 mod avx2;
 #[cfg(target_arch = "x86_64")]
 mod avx512;
+mod integer;
 #[cfg(target_arch = "aarch64")]
 mod neon;
 mod portable;
@@ -31,7 +32,7 @@ pub(in crate::backend::cpu) use portable::each_lane;
 /// The contract of every method: the implementor's instruction set is available, and pointers are
 /// valid for the elements that the method accesses. No alignment is needed.
 #[allow(clippy::missing_safety_doc, reason = "the contract is on the trait")]
-pub trait Lanes: Copy {
+pub trait Lanes: integer::IntegerLanes {
     /// Number of lanes: 8 or 16.
     const LEN: usize;
     /// Whether [`Self::fma`] within `flush::with_ftz` also flushes a result that would round up to

@@ -102,7 +102,9 @@ impl ChainKind {
     pub fn new(level: SimdLevel, precision: Precision) -> Self {
         match precision {
             Precision::F32 => Self::Plain(level),
-            Precision::Tc(_) => unreachable!("tensor-core products have their own kernels"),
+            Precision::Tc(_) | Precision::Grid => {
+                unreachable!("these profiles have their own kernels")
+            }
             #[cfg(target_arch = "x86_64")]
             Precision::Bf16 => {
                 VdpBf16Token::detect(level).map_or(Self::Flushed(level), Self::Pairs)

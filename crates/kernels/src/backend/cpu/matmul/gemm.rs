@@ -7,12 +7,12 @@
 use std::ops::Range;
 
 use super::chain::{Chain, ChainKind, with_chain};
-use super::grid::{Extents, Grid, part};
 use super::kernel::{Factors, Outputs, tile};
 use super::pack::{Operand, PanelLayout};
 use super::packed::Panels;
 use super::prefetch::{Prefetcher, TURN_WORDS};
 use super::symmetric;
+use super::tasks::{GemmExtents, TaskGrid, part};
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::scratch::{LINE, ScratchArrays};
@@ -52,8 +52,8 @@ impl Gemm<'_> {
         let tile = tile_extents(level.lanes());
         let is_triangle = self.is_symmetric();
         let max_columns = BLOCK_WORDS / kind.words(self.a.k()).min(MIN_DEPTH);
-        let extents = Extents { outputs, tile, is_triangle };
-        let grid = Grid::new(extents, max_columns, rayon::current_num_threads());
+        let extents = GemmExtents { outputs, tile, is_triangle };
+        let grid = TaskGrid::new(extents, max_columns, rayon::current_num_threads());
         let shared = SharedMatrix::new(out, n);
         parallel_for(grid.tasks(), &|task| {
             let (rows, columns) = grid.task(task);

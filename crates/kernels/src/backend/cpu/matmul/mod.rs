@@ -1,20 +1,19 @@
 //! GEMM: both operands are packed, then a micro-kernel computes output tiles in registers.
 //!
-//! `grid` splits the output among threads, and `gemm` splits a task into cache blocks. Attention
+//! `tasks` splits the output among threads, and `gemm` splits a task into cache blocks. Attention
 //! also uses `pack`, `chain` and `kernel`.
 //!
 //! The bf16 profile uses the same kernel as f32. Packing rounds to bf16 (kept as f32), each chain
 //! takes the odd element of a pair first, and subnormals are flushed to zero. The level
 //! `avx512bf16` packs pairs of bf16 instead, and `vdpbf16ps` continues a chain by two elements at
 //! once (see `pairs`). Results are bitwise identical. On some CPUs this is twice as fast as FMAs,
-//! on others half as fast, so the level `auto` measures both. The module `tc` has the matmuls of
-//! the `tc` profile.
+//! on others half as fast, so the level `auto` measures both. The modules `tc` and `grid` have
+//! the matmuls of those profiles.
 //!
 //! A weight may also be packed once, for many matmuls (see `packed`).
 
 pub(super) mod chain;
 mod gemm;
-mod grid;
 pub(super) mod kernel;
 pub(super) mod pack;
 mod packed;
@@ -24,6 +23,7 @@ mod packed_pairs;
 pub(super) mod pairs;
 pub(super) mod prefetch;
 mod symmetric;
+pub(super) mod tasks;
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ use gemm::{Gemm, RightFactor};
 use pack::Operand;
 use packed::{Panels, packed_lines};
 
-use super::tc;
+use super::{grid, tc};
 use crate::ops::matmul::{
     AccumulatorInit, BackwardInput, BackwardWeight, Forward, ForwardPacked, Kernel, PackedElements,
 };
@@ -40,6 +40,9 @@ use crate::tensor::{DType, Tensor, View};
 
 impl Kernel for super::Cpu {
     fn matmul_forward(&self, args: Forward<'_>) -> Result<(), OpError> {
+        if args.precision == Precision::Grid {
+            return grid::matmul::forward(self, args);
+        }
         if let Precision::Tc(core) = args.precision {
             return tc::forward(self, core, args);
         }
@@ -57,7 +60,7 @@ impl Kernel for super::Cpu {
         weights: Vec<Arc<Tensor>>,
         precision: Precision,
     ) -> Result<Vec<PackedElements>, OpError> {
-        if let Precision::Tc(_) = precision {
+        if let Precision::Tc(_) | Precision::Grid = precision {
             return Ok(weights.into_iter().map(PackedElements::from).collect());
         }
         let mut end = 0;
@@ -85,9 +88,9 @@ impl Kernel for super::Cpu {
         let ForwardPacked { out, inp, weight } = args;
         let precision = weight.precision();
         let [outer, inner] = weight.shape();
-        if let Precision::Tc(core) = precision {
+        if let Precision::Tc(_) | Precision::Grid = precision {
             let weight = weight.elements();
-            return tc::forward(self, core, Forward { out, inp, weight, precision });
+            return self.matmul_forward(Forward { out, inp, weight, precision });
         }
         let shape = [packed_lines([outer, inner], precision), packed::WIDTH];
         expect_shape("matmul::forward_packed weight", &weight.elements().shape(), &shape)?;
@@ -107,6 +110,9 @@ impl Kernel for super::Cpu {
     }
 
     fn matmul_backward_input(&self, args: BackwardInput<'_>) -> Result<(), OpError> {
+        if args.precision == Precision::Grid {
+            return grid::matmul::backward_input(self, args);
+        }
         if let Precision::Tc(core) = args.precision {
             return tc::backward_input(self, core, args);
         }
@@ -120,6 +126,9 @@ impl Kernel for super::Cpu {
     }
 
     fn matmul_backward_weight(&self, args: BackwardWeight<'_>) -> Result<(), OpError> {
+        if args.precision == Precision::Grid {
+            return grid::matmul::backward_weight(self, args);
+        }
         if let Precision::Tc(core) = args.precision {
             return tc::backward_weight(self, core, args);
         }

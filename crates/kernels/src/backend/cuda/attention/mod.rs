@@ -16,6 +16,7 @@ impl Kernel for Cuda {
     fn attention_forward(&self, args: Forward<'_>) -> Result<(), OpError> {
         match args.precision {
             Precision::F32 | Precision::Bf16 => self.plain_forward(args),
+            Precision::Grid => Err(super::no_grid_kernels("attention::forward")),
             Precision::Tc(core) => {
                 self.expect_core("attention::forward", core)?;
                 self.tc_forward(args)
@@ -26,6 +27,7 @@ impl Kernel for Cuda {
     fn attention_backward(&self, args: Backward<'_>) -> Result<(), OpError> {
         match args.precision {
             Precision::F32 | Precision::Bf16 => self.plain_backward(args),
+            Precision::Grid => Err(super::no_grid_kernels("attention::backward")),
             Precision::Tc(core) => {
                 self.expect_core("attention::backward", core)?;
                 self.tc_backward(args)
@@ -51,6 +53,7 @@ impl Kernel for Cuda {
     fn attention_decode(&self, args: Decode<'_>) -> Result<(), OpError> {
         match args.precision {
             Precision::F32 | Precision::Bf16 => self.plain_decode(args),
+            Precision::Grid => Err(super::no_grid_kernels("attention::decode")),
             Precision::Tc(core) => {
                 self.expect_core("attention::decode", core)?;
                 self.tc_decode(args)

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 /// The outputs of a matmul, and the tile of its kernel.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Extents {
+pub(crate) struct GemmExtents {
     /// Rows and columns.
     pub outputs: [usize; 2],
     /// Rows and columns.
@@ -17,16 +17,16 @@ pub(super) struct Extents {
 
 /// Parts of the rows by parts of the columns.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Grid {
-    extents: Extents,
+pub(crate) struct TaskGrid {
+    extents: GemmExtents,
     parts: [usize; 2],
 }
 
-impl Grid {
+impl TaskGrid {
     /// The fastest split for `threads` threads. A task repacks its rows every `max_columns` columns
     /// anyway, so splitting wider ranges is free.
-    pub fn new(extents: Extents, max_columns: usize, threads: usize) -> Self {
-        let Extents { outputs, tile, is_triangle } = extents;
+    pub fn new(extents: GemmExtents, max_columns: usize, threads: usize) -> Self {
+        let GemmExtents { outputs, tile, is_triangle } = extents;
         let tiles = [0, 1].map(|i| outputs[i].div_ceil(tile[i]));
         let least_columns = outputs[1].div_ceil(max_columns);
         let with_rows = |rows: usize| {
@@ -50,7 +50,7 @@ impl Grid {
 
     /// The rows and columns of a task; they may be empty. Columns begin at a multiple of the tile.
     pub fn task(&self, task: usize) -> (Range<usize>, Range<usize>) {
-        let Extents { outputs: [m, n], tile: [height, width], is_triangle } = self.extents;
+        let GemmExtents { outputs: [m, n], tile: [height, width], is_triangle } = self.extents;
         let row = task % self.parts[0];
         let column = task / self.parts[0];
         if !is_triangle {
@@ -70,7 +70,7 @@ impl Grid {
 }
 
 /// Part `i` of `of` nearly equal parts of `all`, in steps of `step`.
-pub(super) fn part(all: Range<usize>, step: usize, i: usize, of: usize) -> Range<usize> {
+pub fn part(all: Range<usize>, step: usize, i: usize, of: usize) -> Range<usize> {
     let steps = all.len().div_ceil(step);
     let begin = |i: usize| all.end.min(all.start + i * steps / of * step);
     begin(i)..begin(i + 1)
@@ -93,8 +93,11 @@ mod tests {
                 ([97, 97], true),
                 ([700, 700], true),
             ] {
-                let grid =
-                    Grid::new(Extents { outputs, tile: [12, 32], is_triangle }, 256, threads);
+                let grid = TaskGrid::new(
+                    GemmExtents { outputs, tile: [12, 32], is_triangle },
+                    256,
+                    threads,
+                );
                 let mut tasks = vec![vec![0; outputs[1]]; outputs[0]];
                 for (rows, columns) in (0..grid.tasks()).map(|task| grid.task(task)) {
                     for row in rows {
@@ -119,8 +122,8 @@ mod tests {
     #[test]
     fn many_threads_share_the_work_evenly() {
         for threads in [2, 3, 16, 64] {
-            let extents = Extents { outputs: [2048, 768], tile: [12, 32], is_triangle: false };
-            let grid = Grid::new(extents, 1024, threads);
+            let extents = GemmExtents { outputs: [2048, 768], tile: [12, 32], is_triangle: false };
+            let grid = TaskGrid::new(extents, 1024, threads);
             let areas =
                 (0..grid.tasks()).map(|task| grid.task(task)).map(|(r, c)| r.len() * c.len());
             let slowest = areas.max().unwrap() * grid.tasks().div_ceil(threads);

@@ -1,0 +1,300 @@
+//! The forward pass and decoding, which are the same code. A block has up to 32 queries in lanes.
+
+use std::ops::Range;
+
+use half::bf16;
+
+use super::{Head, LANE_NUMBERS, expect_head, nth, round_value};
+use crate::backend::cpu::attention::heads::to_rows;
+use crate::backend::cpu::attention::{LANES, for_each_group};
+use crate::backend::cpu::grid::matmul::{rows_of, store_rows, tiles};
+use crate::backend::cpu::grid::multiply::{Accumulators, multiply};
+use crate::backend::cpu::grid::pack::{GridOperand, PackedGroup, butterfly, packed_words};
+use crate::backend::cpu::lanes::Lanes;
+use crate::backend::cpu::level::{SimdLevel, at_level};
+use crate::backend::cpu::scratch::ScratchArrays;
+use crate::backend::cpu::shared_matrix::SharedMatrix;
+use crate::backend::cpu::{Cpu, math};
+use crate::ops::attention::{Decode, Extents, Forward, KEY_TILE, TILE_PARTIALS};
+use crate::ops::matmul::AccumulatorInit::Zero;
+use crate::ops::{OpError, host_slice_mut};
+
+pub fn forward(cpu: &Cpu, args: Forward<'_>) -> Result<(), OpError> {
+    let e = expect_head("attention::forward extents", args.extents)?;
+    let width = e.heads * e.head_dim;
+    let problem = Problem {
+        level: cpu.level(),
+        extents: e,
+        first_position: 0,
+        qkv: rows_of("attention::forward qkv", args.qkv)?,
+        out: SharedMatrix::new(host_slice_mut("attention::forward out", args.out)?, width),
+        lse: SharedMatrix::new(host_slice_mut("attention::forward lse", args.lse)?, e.seq_len),
+    };
+    for_each_group(cpu, e, |sequence, kv_head| {
+        let cache = problem.qkv.part(nth(sequence, e.seq_len), width..e.qkv_width());
+        problem.run(cache, sequence, kv_head);
+    });
+    Ok(())
+}
+
+pub fn decode(cpu: &Cpu, args: Decode<'_>) -> Result<(), OpError> {
+    let e = expect_head("attention::decode extents", args.extents)?;
+    let width = e.heads * e.head_dim;
+    let cache = rows_of("attention::decode cache", args.cache)?;
+    let mut lse = vec![0.0; e.heads * e.seq_len];
+    let problem = Problem {
+        level: cpu.level(),
+        extents: e,
+        first_position: args.first_position,
+        qkv: rows_of("attention::decode qkv", args.qkv)?,
+        out: SharedMatrix::new(host_slice_mut("attention::decode out", args.out)?, width),
+        lse: SharedMatrix::new(&mut lse, e.seq_len),
+    };
+    for_each_group(cpu, e, |sequence, kv_head| problem.run(cache, sequence, kv_head));
+    Ok(())
+}
+
+struct Problem<'a> {
+    level: SimdLevel,
+    extents: Extents,
+    /// The position of each sequence's first row in `qkv`.
+    first_position: usize,
+    qkv: GridOperand<'a, bf16>,
+    /// `(N, H·D)`.
+    out: SharedMatrix<'a, bf16>,
+    /// `(B·H, T)`.
+    lse: SharedMatrix<'a>,
+}
+
+/// Up to [`KEY_TILE`] keys and values.
+struct KeyTile<'a> {
+    /// A line for each key.
+    keys: PackedGroup<'a>,
+    /// The integers of the values, with a line for each element of the head.
+    values: PackedGroup<'a>,
+    value_steps: [f32; KEY_TILE],
+}
+
+/// The online softmax of a block of queries.
+struct Softmax {
+    positions: Range<usize>,
+    log2_scale: f32,
+    max: [f32; LANES],
+    partials: [[f32; LANES]; TILE_PARTIALS],
+    /// Rescales the sums of the tiles before the current one.
+    alpha: [f32; LANES],
+}
+
+impl Problem<'_> {
+    /// All queries of a sequence that share `kv_head`. `cache (P, 2·K·D)` has its keys and values.
+    fn run(&self, cache: GridOperand<'_, bf16>, sequence: usize, kv_head: usize) {
+        let Extents { seq_len, heads, kv_heads, head_dim: d, .. } = self.extents;
+        let end = self.first_position + seq_len;
+        let tile_words = packed_words(KEY_TILE, d) + packed_words(d, KEY_TILE);
+        let mut arrays = ScratchArrays::default();
+        let [words, integers] = arrays.split([end.div_ceil(KEY_TILE) * tile_words, KEY_TILE * d]);
+        let mut packed = Vec::new();
+        for (rows, words) in tiles(0..end, KEY_TILE).zip(words.chunks_mut(tile_words)) {
+            let keys = cache.part(rows.clone(), nth(kv_head, d));
+            let values = cache.part(rows, nth(kv_heads + kv_head, d));
+            packed.push(KeyTile::new(self.level, keys, values, integers, words));
+        }
+        for head in nth(kv_head, heads / kv_heads) {
+            // Blocks are aligned by position, so all their queries visit the same tiles.
+            for positions in tiles(self.first_position..end, LANES) {
+                self.run_block(&packed, sequence, head, positions);
+            }
+        }
+    }
+
+    fn run_block(
+        &self,
+        packed: &[KeyTile<'_>],
+        sequence: usize,
+        head: usize,
+        positions: Range<usize>,
+    ) {
+        let level = self.level;
+        let Extents { seq_len, heads, head_dim: d, .. } = self.extents;
+        let count = positions.len();
+        let token = positions.start - self.first_position;
+        let rows = sequence * seq_len + token..sequence * seq_len + token + count;
+        let padded = d.next_multiple_of(LANES);
+        let [q_size, p_size] = [d, KEY_TILE].map(|k| packed_words(LANES, k));
+        let mut arrays = ScratchArrays::default();
+        let [q_words, p_words, scores, product, o] =
+            arrays.split([q_size, p_size, KEY_TILE * LANES, padded * LANES, d * LANES]);
+        o.fill(0.0);
+        if count < LANES {
+            // Stale values in the unused lanes could be subnormal, and slow.
+            scores.fill(0.0);
+            product.fill(0.0);
+        }
+        let q = self.qkv.part(rows.clone(), nth(head, d)).pack(level, q_words);
+        let softmax = &mut Softmax {
+            positions: positions.clone(),
+            log2_scale: self.extents.log2_scale(),
+            max: [f32::NEG_INFINITY; LANES],
+            partials: [[0.0; LANES]; TILE_PARTIALS],
+            alpha: [0.0; LANES],
+        };
+        for (keys, tile) in tiles(0..positions.end, KEY_TILE).zip(packed) {
+            multiply(
+                level,
+                tile.keys.first_lines(keys.len()),
+                q,
+                Accumulators::new(scores, LANES),
+                Zero,
+            );
+            let steps = &tile.value_steps[..keys.len()];
+            let first_key = keys.start;
+            at_level!(level, update(
+                softmax: &mut Softmax, scores: &mut [f32], steps: &[f32], first_key: usize
+            ));
+            let p = GridOperand::rows(scores, [keys.len(), count], LANES).transposed();
+            multiply(
+                level,
+                tile.values,
+                p.pack(level, p_words),
+                Accumulators::new(product, LANES),
+                Zero,
+            );
+            at_level!(level, accumulate(softmax: &Softmax, o: &mut [f32], product: &[f32]));
+        }
+        // SAFETY: each head of a sequence belongs to one task.
+        let lse = unsafe { self.lse.row(sequence * heads + head, token, count) };
+        at_level!(level, finish(
+            softmax: &Softmax, o: &[f32], product: &mut [f32], lse: &mut [f32]
+        ));
+        // SAFETY: as above.
+        unsafe { store_rows(level, product, padded, &self.out, rows, &nth(head, d)) };
+    }
+}
+
+impl<'a> KeyTile<'a> {
+    /// Packs a tile into `words`. `integers (128, D)` is scratch memory.
+    fn new(
+        level: SimdLevel,
+        keys: Head<'_>,
+        values: Head<'_>,
+        integers: &mut [f32],
+        words: &'a mut [f32],
+    ) -> Self {
+        let d = keys.k;
+        let mut value_steps = [0.0; KEY_TILE];
+        for (j, step) in value_steps[..values.lines].iter_mut().enumerate() {
+            *step = round_value(values.row(j), &mut integers[nth(j, d)]);
+        }
+        let values = GridOperand::rows(integers, [values.lines, d], d).transposed();
+        let (key_words, value_words) = words.split_at_mut(packed_words(KEY_TILE, d));
+        Self {
+            keys: keys.pack(level, key_words),
+            values: values.pack(level, value_words),
+            value_steps,
+        }
+    }
+}
+
+/// Adds a tile to the softmax, and replaces its `scores (keys, 32)` with the probabilities times
+/// the `steps` of their values.
+///
+/// # Safety
+/// `V`'s instruction set is available.
+#[inline(always)]
+unsafe fn update<V: Lanes>(
+    softmax: &mut Softmax,
+    scores: &mut [f32],
+    steps: &[f32],
+    first_key: usize,
+) {
+    let scores = &mut scores.as_chunks_mut::<LANES>().0[..steps.len()];
+    for lane in (0..softmax.positions.len()).step_by(V::LEN) {
+        // The last key of the tile that the first lane sees.
+        let diagonal = softmax.positions.start + lane - first_key;
+        // SAFETY: whole vectors within rows of 32 lanes; the rest is this function's contract.
+        unsafe {
+            let old = V::load(softmax.max[lane..].as_ptr());
+            let mut max = old;
+            for (j, row) in scores.iter().enumerate() {
+                max = max.max(mask(V::load(row[lane..].as_ptr()), j, diagonal, f32::NEG_INFINITY));
+            }
+            let scale = V::splat(softmax.log2_scale);
+            let shift = max.mul(V::splat(-softmax.log2_scale));
+            let mut sums = [V::splat(0.0); TILE_PARTIALS];
+            for (j, row) in scores.iter_mut().enumerate() {
+                let at = row[lane..].as_mut_ptr();
+                let p = math::exp2(V::load(at).fma(scale, shift));
+                sums[j % TILE_PARTIALS] = sums[j % TILE_PARTIALS].add(mask(p, j, diagonal, 0.0));
+                mask(p.mul(V::splat(steps[j])), j, diagonal, 0.0).store(at);
+            }
+            let alpha = math::exp2(old.fma(scale, shift));
+            for (r, partial) in softmax.partials.iter_mut().enumerate() {
+                let at = partial[lane..].as_mut_ptr();
+                V::load(at).fma(alpha, sums[r]).store(at);
+            }
+            alpha.store(softmax.alpha[lane..].as_mut_ptr());
+            max.store(softmax.max[lane..].as_mut_ptr());
+        }
+    }
+}
+
+/// `x`, with `hidden` in the lanes whose query comes before `key`. That of lane 0 is `diagonal`.
+///
+/// # Safety
+/// `V`'s instruction set is available.
+#[inline(always)]
+unsafe fn mask<V: Lanes>(x: V, key: usize, diagonal: usize, hidden: f32) -> V {
+    if key <= diagonal {
+        return x;
+    }
+    // SAFETY: by this function's contract.
+    unsafe {
+        let first_visible = V::splat((key - diagonal) as i32 as f32);
+        V::select_less(V::load(LANE_NUMBERS.as_ptr()), first_visible, V::splat(hidden), x)
+    }
+}
+
+/// `o = fma(o, alpha, product)`, both `(D, 32)`.
+///
+/// # Safety
+/// `V`'s instruction set is available.
+#[inline(always)]
+unsafe fn accumulate<V: Lanes>(softmax: &Softmax, o: &mut [f32], product: &[f32]) {
+    let product = &product[..o.len()];
+    for vector in 0..o.len() / V::LEN {
+        let i = vector * V::LEN;
+        // SAFETY: whole vectors within rows of 32 lanes; the rest is this function's contract.
+        unsafe {
+            let alpha = V::load(softmax.alpha[i % LANES..].as_ptr());
+            let at = o[i..].as_mut_ptr();
+            V::load(at).fma(alpha, V::load(product[i..].as_ptr())).store(at);
+        }
+    }
+}
+
+/// Normalizes `o (D, 32)` into `rows`, as [`to_rows`] lays them out, and writes each query's `lse`.
+///
+/// # Safety
+/// `V`'s instruction set is available.
+#[inline(always)]
+unsafe fn finish<V: Lanes>(softmax: &Softmax, o: &[f32], rows: &mut [f32], lse: &mut [f32]) {
+    let mut sums = [0.0; LANES];
+    let mut inverses = [0.0; LANES];
+    // SAFETY: whole vectors within rows of 32 lanes; the rest is this function's contract.
+    unsafe {
+        for lane in (0..lse.len()).step_by(V::LEN) {
+            let mut partials = [V::splat(0.0); TILE_PARTIALS];
+            for (r, partial) in partials.iter_mut().enumerate() {
+                *partial = V::load(softmax.partials[r][lane..].as_ptr());
+            }
+            let sum = butterfly(partials);
+            sum.store(sums[lane..].as_mut_ptr());
+            V::splat(1.0).div(sum).store(inverses[lane..].as_mut_ptr());
+        }
+        to_rows::<V>(o, &inverses, rows);
+    }
+    for (i, lse) in lse.iter_mut().enumerate() {
+        let shift = softmax.max[i] * softmax.log2_scale;
+        *lse = math::log(sums[i]).mul_add(std::f32::consts::LOG2_E, shift);
+    }
+}

@@ -1,0 +1,179 @@
+//! The three matmuls of a linear layer (docs/reference/arithmetic.md, 21.3).
+//!
+//! For each group of k, a task packs an L2-resident block of the right operand, and then multiplies
+//! a strip of the left one at a time.
+
+use std::ops::Range;
+
+use half::bf16;
+
+use super::multiply::{Accumulators, multiply};
+use super::pack::{GridOperand, packed_words};
+use crate::backend::cpu::Cpu;
+use crate::backend::cpu::activation::{Activation, convert};
+use crate::backend::cpu::level::{SimdLevel, at_level};
+use crate::backend::cpu::matmul::tasks::{GemmExtents, TaskGrid, part};
+use crate::backend::cpu::scratch::{LINE, ScratchArrays};
+use crate::backend::cpu::shared_matrix::SharedMatrix;
+use crate::ops::matmul::{AccumulatorInit, BackwardInput, BackwardWeight, Forward, GRID_GROUP};
+use crate::ops::{OpError, host_slice, host_slice_mut};
+use crate::tensor::View;
+
+pub fn forward(cpu: &Cpu, args: Forward<'_>) -> Result<(), OpError> {
+    let a = rows_of("matmul::forward inp", args.inp)?;
+    let b = rows_of("matmul::forward weight", args.weight)?;
+    multiply_to_bf16(cpu, a, b, host_slice_mut("matmul::forward out", args.out)?);
+    Ok(())
+}
+
+pub fn backward_input(cpu: &Cpu, args: BackwardInput<'_>) -> Result<(), OpError> {
+    let a = rows_of("matmul::backward_input dout", args.dout)?.dithered();
+    let b = rows_of("matmul::backward_input weight", args.weight)?.transposed();
+    multiply_to_bf16(cpu, a, b, host_slice_mut("matmul::backward_input dinp", args.dinp)?);
+    Ok(())
+}
+
+pub fn backward_weight(cpu: &Cpu, args: BackwardWeight<'_>) -> Result<(), OpError> {
+    let a = rows_of("matmul::backward_weight dout", args.dout)?.transposed();
+    let b = rows_of("matmul::backward_weight inp", args.inp)?.transposed();
+    let out = host_slice_mut("matmul::backward_weight dweight", args.dweight)?;
+    if a.k == 0 && args.start == AccumulatorInit::Zero {
+        out.fill(0.0);
+    }
+    let out = Output::F32(SharedMatrix::new(out, b.lines));
+    Gemm { a, b, out, start: args.start }.run(cpu);
+    Ok(())
+}
+
+/// The rows of a matrix argument.
+pub(super) fn rows_of<'a>(
+    what: &'static str,
+    matrix: View<'a>,
+) -> Result<GridOperand<'a, bf16>, OpError> {
+    let shape = [matrix.shape()[0], matrix.shape()[1]];
+    Ok(GridOperand::rows(host_slice(what, matrix)?, shape, shape[1]))
+}
+
+fn multiply_to_bf16(
+    cpu: &Cpu,
+    a: GridOperand<'_, bf16>,
+    b: GridOperand<'_, bf16>,
+    out: &mut [bf16],
+) {
+    if a.k == 0 {
+        out.fill(bf16::ZERO);
+    }
+    let out = Output::Bf16(SharedMatrix::new(out, b.lines));
+    Gemm { a, b, out, start: AccumulatorInit::Zero }.run(cpu);
+}
+
+/// `out(M, N) = start + a(M, k) · b(N, k)ᵀ`.
+struct Gemm<'a> {
+    a: GridOperand<'a, bf16>,
+    b: GridOperand<'a, bf16>,
+    out: Output<'a>,
+    start: AccumulatorInit,
+}
+
+enum Output<'a> {
+    /// Holds the sums between the groups.
+    F32(SharedMatrix<'a>),
+    /// Receives them, rounded, after the last group.
+    Bf16(SharedMatrix<'a, bf16>),
+}
+
+impl Gemm<'_> {
+    fn run(&self, cpu: &Cpu) {
+        let outputs = [self.a.lines, self.b.lines];
+        if outputs.contains(&0) {
+            return;
+        }
+        let extents = GemmExtents { outputs, tile: [STRIP; 2], is_triangle: false };
+        let tasks = TaskGrid::new(extents, BLOCK_COLUMNS, cpu.threads());
+        let blocks = |all: Range<usize>, most| {
+            let count = all.len().div_ceil(most);
+            (0..count).map(move |i| part(all.clone(), STRIP, i, count))
+        };
+        cpu.parallel_for(tasks.tasks(), &|task| {
+            let (rows, columns) = tasks.task(task);
+            for columns in blocks(columns, BLOCK_COLUMNS) {
+                for rows in blocks(rows.clone(), BLOCK_ROWS) {
+                    self.run_block(cpu.level(), rows, columns.clone());
+                }
+            }
+        });
+    }
+
+    /// Computes outputs that no other task has.
+    fn run_block(&self, level: SimdLevel, rows: Range<usize>, columns: Range<usize>) {
+        // A power of two would map all rows to the same cache sets.
+        let stride = columns.len().next_multiple_of(STRIP) + LINE;
+        let kept_rows = match self.out {
+            Output::F32(_) => 0,
+            Output::Bf16(_) if self.a.k <= GRID_GROUP => STRIP,
+            Output::Bf16(_) => rows.len(),
+        };
+        let [a_size, b_size] = [STRIP, columns.len()].map(|lines| packed_words(lines, GRID_GROUP));
+        let mut arrays = ScratchArrays::default();
+        let [a_words, b_words, sums] = arrays.split([a_size, b_size, kept_rows * stride]);
+        for k in tiles(0..self.a.k, GRID_GROUP) {
+            let start = if k.start == 0 { self.start } else { AccumulatorInit::Existing };
+            let b = self.b.part(columns.clone(), k.clone()).pack(level, b_words);
+            for strip in tiles(rows.clone(), STRIP) {
+                let a = self.a.part(strip.clone(), k.clone()).pack(level, a_words);
+                match &self.out {
+                    Output::F32(out) => {
+                        // SAFETY: no other task has these outputs.
+                        let out = unsafe { Accumulators::within(out, &strip, &columns) };
+                        multiply(level, a, b, out, start);
+                    }
+                    Output::Bf16(out) => {
+                        let sums = &mut sums[(strip.start - rows.start) % kept_rows * stride..];
+                        multiply(level, a, b, Accumulators::new(sums, stride), start);
+                        if k.end == self.a.k {
+                            // SAFETY: no other task has these outputs.
+                            unsafe { store_rows(level, sums, stride, out, strip, &columns) };
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Divides a range at the multiples of `size`.
+pub(super) fn tiles(
+    all: Range<usize>,
+    size: usize,
+) -> impl DoubleEndedIterator<Item = Range<usize>> {
+    let Range { start, end } = all;
+    (start / size..end.div_ceil(size)).map(move |i| start.max(i * size)..end.min((i + 1) * size))
+}
+
+/// Rounds rows of `sums`, which are `stride` apart, into a block of `out`.
+///
+/// # Safety
+/// No other thread uses that block.
+pub(super) unsafe fn store_rows<To: Activation, From: Activation>(
+    level: SimdLevel,
+    sums: &[From],
+    stride: usize,
+    out: &SharedMatrix<'_, To>,
+    rows: Range<usize>,
+    columns: &Range<usize>,
+) {
+    let count = columns.len();
+    for row in rows.clone() {
+        let from = &sums[(row - rows.start) * stride..][..count];
+        // SAFETY: by this function's contract.
+        let to = unsafe { out.row(row, columns.start, count) };
+        at_level!(level, convert<To: Activation, From: Activation>(to: &mut [To], from: &[From]));
+    }
+}
+
+/// Rows of the left operand that are packed at a time (16 KiB), and the columns of the widest tile.
+const STRIP: usize = 32;
+/// Columns of the right operand that are packed at a time (387 KiB).
+const BLOCK_COLUMNS: usize = 768;
+/// Rows whose sums are kept between the groups (3 MiB).
+const BLOCK_ROWS: usize = 1024;

@@ -1,0 +1,169 @@
+//! Integer operations on the bits of f32 lanes, for the `grid` profile.
+
+#![allow(clippy::missing_safety_doc, reason = "the contract is on the trait")]
+#![allow(clippy::undocumented_unsafe_blocks, reason = "each by the trait's contract alone")]
+
+#[cfg(target_arch = "aarch64")]
+use std::arch::aarch64::*;
+#[cfg(target_arch = "x86_64")]
+use std::arch::x86_64::*;
+
+#[cfg(target_arch = "x86_64")]
+use super::{Avx2, Avx512};
+#[cfg(target_arch = "aarch64")]
+use super::{Neon, each_half};
+use super::{Portable, each_lane};
+
+/// A vector whose lanes each hold an i32, or a pair of i16. Sums wrap.
+///
+/// # Safety
+/// The contract of every method: the implementor's instruction set is available.
+pub trait IntegerLanes: Copy {
+    /// Adds `x` to each i32.
+    unsafe fn add_i32(self, x: i32) -> Self;
+    /// The f32 nearest to each i32.
+    unsafe fn i32_to_f32(self) -> Self;
+    /// Pairs of i16 from the low 16 bits of each lane of `even` and of `odd`.
+    unsafe fn pair_i16(even: Self, odd: Self) -> Self;
+    /// Adds the dot product of a pair of `a` and a pair of `b` to each i32. With `VNNI`, AVX-512
+    /// needs that extension.
+    unsafe fn add_dot_i16<const VNNI: bool>(self, a: Self, b: Self) -> Self;
+}
+
+impl IntegerLanes for Portable {
+    #[inline(always)]
+    unsafe fn add_i32(self, x: i32) -> Self {
+        let lanes = self.to_array();
+        Self::from_array(each_lane!(|i| f32::from_bits(lanes[i].to_bits().wrapping_add(x as u32))))
+    }
+    #[inline(always)]
+    unsafe fn i32_to_f32(self) -> Self {
+        let lanes = self.to_array();
+        Self::from_array(each_lane!(|i| lanes[i].to_bits() as i32 as f32))
+    }
+    #[inline(always)]
+    unsafe fn pair_i16(even: Self, odd: Self) -> Self {
+        let even = even.to_array();
+        let odd = odd.to_array();
+        Self::from_array(each_lane!(|i| {
+            f32::from_bits((even[i].to_bits() & 0xffff) | (odd[i].to_bits() << 16))
+        }))
+    }
+    #[inline(always)]
+    unsafe fn add_dot_i16<const VNNI: bool>(self, a: Self, b: Self) -> Self {
+        let sums = self.to_array();
+        let a = a.to_array();
+        let b = b.to_array();
+        Self::from_array(each_lane!(|i| {
+            let a = a[i].to_bits() as i32;
+            let b = b[i].to_bits() as i32;
+            let even = i32::from(a as i16).wrapping_mul(i32::from(b as i16));
+            let odd = (a >> 16).wrapping_mul(b >> 16);
+            f32::from_bits(sums[i].to_bits().wrapping_add(even.wrapping_add(odd) as u32))
+        }))
+    }
+}
+
+#[cfg(target_arch = "x86_64")]
+impl IntegerLanes for Avx2 {
+    #[inline(always)]
+    unsafe fn add_i32(self, x: i32) -> Self {
+        unsafe {
+            let sums = _mm256_add_epi32(_mm256_castps_si256(self.0), _mm256_set1_epi32(x));
+            Self(_mm256_castsi256_ps(sums))
+        }
+    }
+    #[inline(always)]
+    unsafe fn i32_to_f32(self) -> Self {
+        Self(unsafe { _mm256_cvtepi32_ps(_mm256_castps_si256(self.0)) })
+    }
+    #[inline(always)]
+    unsafe fn pair_i16(even: Self, odd: Self) -> Self {
+        unsafe {
+            let odd = _mm256_slli_epi32::<16>(_mm256_castps_si256(odd.0));
+            Self(_mm256_castsi256_ps(_mm256_blend_epi16::<0xaa>(_mm256_castps_si256(even.0), odd)))
+        }
+    }
+    #[inline(always)]
+    unsafe fn add_dot_i16<const VNNI: bool>(self, a: Self, b: Self) -> Self {
+        unsafe {
+            let dots = _mm256_madd_epi16(_mm256_castps_si256(a.0), _mm256_castps_si256(b.0));
+            Self(_mm256_castsi256_ps(_mm256_add_epi32(_mm256_castps_si256(self.0), dots)))
+        }
+    }
+}
+
+#[cfg(target_arch = "x86_64")]
+impl IntegerLanes for Avx512 {
+    #[inline(always)]
+    unsafe fn add_i32(self, x: i32) -> Self {
+        unsafe {
+            let sums = _mm512_add_epi32(_mm512_castps_si512(self.0), _mm512_set1_epi32(x));
+            Self(_mm512_castsi512_ps(sums))
+        }
+    }
+    #[inline(always)]
+    unsafe fn i32_to_f32(self) -> Self {
+        Self(unsafe { _mm512_cvtepi32_ps(_mm512_castps_si512(self.0)) })
+    }
+    #[inline(always)]
+    unsafe fn pair_i16(even: Self, odd: Self) -> Self {
+        unsafe {
+            let even = _mm512_castps_si512(even.0);
+            let odd = _mm512_slli_epi32::<16>(_mm512_castps_si512(odd.0));
+            Self(_mm512_castsi512_ps(_mm512_mask_blend_epi16(0xaaaa_aaaa, even, odd)))
+        }
+    }
+    #[inline(always)]
+    unsafe fn add_dot_i16<const VNNI: bool>(self, a: Self, b: Self) -> Self {
+        unsafe {
+            let sums = _mm512_castps_si512(self.0);
+            let a = _mm512_castps_si512(a.0);
+            let b = _mm512_castps_si512(b.0);
+            Self(_mm512_castsi512_ps(if VNNI {
+                _mm512_dpwssd_epi32(sums, a, b)
+            } else {
+                _mm512_add_epi32(sums, _mm512_madd_epi16(a, b))
+            }))
+        }
+    }
+}
+
+#[cfg(target_arch = "aarch64")]
+impl IntegerLanes for Neon {
+    #[inline(always)]
+    unsafe fn add_i32(self, x: i32) -> Self {
+        unsafe {
+            let lanes = each_half!(|h| vreinterpretq_s32_f32(self.0[h]));
+            Self(each_half!(|h| vreinterpretq_f32_s32(vaddq_s32(lanes[h], vdupq_n_s32(x)))))
+        }
+    }
+    #[inline(always)]
+    unsafe fn i32_to_f32(self) -> Self {
+        Self(unsafe { each_half!(|h| vcvtq_f32_s32(vreinterpretq_s32_f32(self.0[h]))) })
+    }
+    #[inline(always)]
+    unsafe fn pair_i16(even: Self, odd: Self) -> Self {
+        unsafe {
+            let even = each_half!(|h| vreinterpretq_s16_f32(even.0[h]));
+            let odd = each_half!(|h| vreinterpretq_s16_f32(odd.0[h]));
+            Self(each_half!(|h| vreinterpretq_f32_s16(vtrn1q_s16(even[h], odd[h]))))
+        }
+    }
+    #[inline(always)]
+    unsafe fn add_dot_i16<const VNNI: bool>(self, a: Self, b: Self) -> Self {
+        unsafe {
+            let [mut low, mut high] = each_half!(|h| vreinterpretq_s32_f32(self.0[h]));
+            let a = each_half!(|h| vreinterpretq_s16_f32(a.0[h]));
+            let b = each_half!(|h| vreinterpretq_s16_f32(b.0[h]));
+            // The even elements of all eight lanes, then the odd ones.
+            let a = [vuzp1q_s16(a[0], a[1]), vuzp2q_s16(a[0], a[1])];
+            let b = [vuzp1q_s16(b[0], b[1]), vuzp2q_s16(b[0], b[1])];
+            each_half!(|h| {
+                low = vmlal_s16(low, vget_low_s16(a[h]), vget_low_s16(b[h]));
+                high = vmlal_high_s16(high, a[h], b[h]);
+            });
+            Self([vreinterpretq_f32_s32(low), vreinterpretq_f32_s32(high)])
+        }
+    }
+}

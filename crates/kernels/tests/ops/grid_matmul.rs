@@ -1,0 +1,170 @@
+//! Matmuls in the `grid` profile, against docs/reference/arithmetic.md, section 21, in plain code.
+
+use neuroshard_kernels::backend::cpu::tc::sum;
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::matmul::AccumulatorInit;
+
+use crate::matmul::{Inputs, NAMES};
+use crate::tc_matmul::CORES;
+use crate::*;
+
+/// N, I, O.
+const EXTENTS: &[[usize; 3]] = &[
+    [0, 3, 4],      // no rows
+    [3, 0, 4],      // no input columns
+    [3, 4, 0],      // no output columns
+    [1, 1, 1],      // one
+    [1, 38, 65],    // one row, as in text generation
+    [5, 7, 3],      // odd, less than a vector
+    [32, 256, 48],  // a whole group, whole panels
+    [37, 515, 18],  // more than two groups, rows that split a pair
+    [261, 34, 258], // two groups in both gradients
+    [1030, 258, 3], // more than a block of rows
+    [3, 260, 770],  // more than a block of columns
+];
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum Rounding {
+    Nearest,
+    Dithered,
+}
+
+/// Section 21.1.
+pub fn round(x: &[f32], rounding: Rounding) -> Vec<f32> {
+    let squares = row_sum_of(8, x.len(), |i, sum| x[i].mul_add(x[i], sum));
+    let bound = f64::from(squares * (65.0 / 64.0));
+    if !bound.is_finite() {
+        return nans(x.len());
+    }
+    let mut step = 0.5f32.powi(60);
+    while (4096.0 * f64::from(step)).powi(2) <= bound {
+        step *= 2.0;
+    }
+    let one = |i: usize| {
+        let hash = (squares.to_bits() + i as u32).wrapping_mul(0x9e37_79b9) as i32;
+        let dither = if rounding == Rounding::Dithered { hash as f32 / 2f32.powi(32) } else { 0.0 };
+        (x[i] / step + dither).round_ties_even() * step
+    };
+    rounded((0..x.len()).map(one).collect())
+}
+
+/// The sum of the products of two rounded groups. It must be an f32 number.
+fn exact_sum(a: &[f32], b: &[f32]) -> f32 {
+    let sum = dot_f64(a, b);
+    assert!(sum.is_nan() || f64::from(sum as f32) == sum, "{sum} needs rounding");
+    sum as f32
+}
+
+fn dot_f64(a: &[f32], b: &[f32]) -> f64 {
+    (0..a.len()).fold(0.0, |sum, i| sum + f64::from(a[i]) * f64::from(b[i]))
+}
+
+/// The dot product of one group.
+pub fn dot(a: &[f32], b: &[f32]) -> f32 {
+    exact_sum(&round(a, Rounding::Nearest), &round(b, Rounding::Nearest))
+}
+
+/// Section 21.3.
+fn naive(inputs: &Inputs<bf16>, matmul: usize, at: usize, start: AccumulatorInit) -> f32 {
+    let (a, b) = inputs.factors(matmul, at);
+    let rounding = if matmul == 1 { Rounding::Dithered } else { Rounding::Nearest };
+    let accumulates = matmul == 2 && start == AccumulatorInit::Existing;
+    let mut sum = if accumulates { inputs.dweight[at] } else { 0.0 };
+    for (a, b) in widened(&a).chunks(256).zip(widened(&b).chunks(256)) {
+        sum += exact_sum(&round(a, rounding), &round(b, Rounding::Nearest));
+    }
+    if matmul == 2 { sum } else { bf16::from_f32(sum).to_f32() }
+}
+
+/// Compares some outputs of large matmuls with the contract, and all between the levels.
+fn assert_contract(inputs: &Inputs<bf16>, start: AccumulatorInit) {
+    let first = inputs.run(&best(), Precision::Grid, start);
+    for (matmul, got) in first.iter().enumerate() {
+        let some = (0..got.len()).rev().step_by(if got.len() > 2000 { 53 } else { 1 });
+        let (got, want): (Vec<_>, Vec<_>) =
+            some.map(|at| (got[at], naive(inputs, matmul, at, start))).unzip();
+        assert_bits(&format!("{} of {:?}", NAMES[matmul], inputs.extents), &got, &want);
+    }
+    each_cpu(|cpu, name| {
+        let got = inputs.run(cpu, Precision::Grid, start).concat();
+        assert_bits(&format!("{:?}, {name}", inputs.extents), &got, &first.concat());
+    });
+}
+
+pub fn best() -> Cpu {
+    Cpu::new(SimdLevel::best(), 1).unwrap()
+}
+
+#[test]
+fn matmuls_match_the_contract() {
+    for &extents in EXTENTS {
+        assert_contract(&Inputs::new(extents, 1.0), AccumulatorInit::Zero);
+        assert_contract(&Inputs::new(extents, 1e3), AccumulatorInit::Existing);
+    }
+}
+
+#[test]
+fn tiny_huge_and_non_finite_groups_match_the_contract() {
+    for scale in [0.0, 1e-30, 1e-17, 4e18, 1e30, f32::INFINITY, f32::NAN] {
+        let mut inputs = Inputs::<bf16>::new([5, 40, 6], 1.0);
+        for all in [&mut inputs.inp, &mut inputs.weight, &mut inputs.dout] {
+            let third = all.len() / 3;
+            for x in &mut all[..third] {
+                *x = bf16::from_f32(x.to_f32() * scale);
+            }
+        }
+        assert_contract(&inputs, AccumulatorInit::Existing);
+    }
+}
+
+/// A step is at most 1/2,032 of the norm, and a rounding error has a deviation of at most half a
+/// step. So two steps are more than three deviations. The result is then rounded to bf16.
+#[test]
+fn matmuls_are_close_to_f64() {
+    let inputs = Inputs::<bf16>::new([19, 300, 270], 30.0);
+    let outputs = inputs.run(&best(), Precision::Grid, AccumulatorInit::Zero);
+    for (matmul, got) in outputs.iter().enumerate() {
+        for at in (0..got.len()).step_by(7) {
+            let (a, b) = inputs.factors(matmul, at);
+            let a = widened(&a);
+            let b = widened(&b);
+            let want = dot_f64(&a, &b);
+            let bound = (dot_f64(&a, &a) * dot_f64(&b, &b)).sqrt() / 1016.0 + want.abs() / 256.0;
+            assert!((f64::from(got[at]) - want).abs() <= bound, "{}[{at}]", NAMES[matmul]);
+        }
+    }
+}
+
+/// The gradient of logits: the target's, and many probabilities below half a step.
+#[test]
+fn input_gradients_keep_the_sum_of_many_small_elements() {
+    let mut inputs = Inputs::<bf16>::new([1, 1, 256], 1.0);
+    inputs.weight.fill(bf16::ONE);
+    inputs.weight[9] = bf16::ZERO;
+    inputs.dout.fill(bf16::from_f32(1e-4));
+    inputs.dout[9] = bf16::NEG_ONE;
+    assert_eq!(dot(&widened(&inputs.dout), &widened(&inputs.weight)), 0.0, "to nearest");
+    let [_, dinp, _] = inputs.run(&best(), Precision::Grid, AccumulatorInit::Zero);
+    assert_close("with dither", &dinp, &[255e-4], 0.05, 0.0);
+}
+
+/// The theorem of section 21.2, on the worst case: a group times itself, at norms around the limit.
+/// As a control, integers with twice that norm must fail.
+#[test]
+fn every_tensor_core_sums_a_group_exactly_but_not_at_twice_the_norm() {
+    for core in CORES {
+        let is_exact =
+            |x: &[f32]| f64::from(sum::chain(core, 0.0, &narrow(x), &narrow(x))) == dot_f64(x, x);
+        let mut failed_controls = 0;
+        for norm in 4000..4100 {
+            let x = paint(256, 151 + norm % 100);
+            let scale = (norm as f64 / dot_f64(&x, &x).sqrt()) as f32;
+            let x = Vec::from_iter(x.iter().map(|x| x * scale));
+            assert!(is_exact(&round(&x, Rounding::Nearest)), "{core:?}, {norm}");
+            assert!(is_exact(&round(&rounded(x.clone()), Rounding::Dithered)), "{core:?}, {norm}");
+            let doubled = rounded(x.iter().map(|x| (2.0 * x).round()).collect());
+            failed_controls += usize::from(!is_exact(&doubled));
+        }
+        assert!(failed_controls > 50, "{core:?}: {failed_controls}");
+    }
+}

@@ -1,0 +1,67 @@
+//! The weight gradients that sum over the tokens of a micro-batch.
+//!
+//! Kernels count their groups of rows from the start of a call. The `grid` profile has one call for
+//! each sequence, so that the micro-batch size cannot affect results
+//! (docs/reference/arithmetic.md, 21.4).
+
+use std::ops::Range;
+
+use neuroshard_kernels::ops::matmul::AccumulatorInit;
+use neuroshard_kernels::ops::{Kernels, OpError, Precision, matmul, rmsnorm};
+
+/// Divides the rows of a micro-batch among the calls of a kernel.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TokenSums {
+    calls: usize,
+}
+
+impl TokenSums {
+    /// For a micro-batch of `sequences`.
+    pub fn new(precision: Precision, sequences: usize) -> Self {
+        Self { calls: if precision == Precision::Grid { sequences } else { 1 } }
+    }
+
+    /// The rows of each call, of `rows` in all.
+    pub fn parts(self, rows: usize) -> impl Iterator<Item = Range<usize>> {
+        (0..self.calls).map(move |i| i * rows / self.calls..(i + 1) * rows / self.calls)
+    }
+
+    /// [`matmul::backward_weight`] of the micro-batch.
+    pub fn backward_weight(
+        self,
+        kernels: &dyn Kernels,
+        mut all: matmul::BackwardWeight<'_>,
+    ) -> Result<(), OpError> {
+        for rows in self.parts(all.inp.shape()[0]) {
+            let args = matmul::BackwardWeight {
+                dweight: all.dweight.reborrow(),
+                dout: all.dout.rows(rows.clone()),
+                inp: all.inp.rows(rows.clone()),
+                precision: all.precision,
+                start: if rows.start == 0 { all.start } else { AccumulatorInit::Existing },
+            };
+            matmul::backward_weight(kernels, args)?;
+        }
+        Ok(())
+    }
+
+    /// [`rmsnorm::backward`] of the micro-batch.
+    pub fn rmsnorm_backward(
+        self,
+        kernels: &dyn Kernels,
+        mut all: rmsnorm::Backward<'_>,
+    ) -> Result<(), OpError> {
+        for rows in self.parts(all.inp.shape()[0]) {
+            let args = rmsnorm::Backward {
+                dinp: all.dinp.reborrow().rows(rows.clone()),
+                dweight: all.dweight.reborrow(),
+                dout: all.dout.rows(rows.clone()),
+                inp: all.inp.rows(rows.clone()),
+                weight: all.weight,
+                rstd: all.rstd.rows(rows),
+            };
+            rmsnorm::backward(kernels, args)?;
+        }
+        Ok(())
+    }
+}
