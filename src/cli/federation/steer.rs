@@ -56,7 +56,7 @@ pub struct ProposeArgs {
     /// Set how many volunteers a validator may seat. `node host` does that for this member.
     #[arg(long, value_name = "MEMBER=N", group = "change")]
     places: Vec<String>,
-    /// Set the arithmetic in which a member trains: bf16, f32, hopper, ampere or amx. Another
+    /// Set the arithmetic in which a member trains: bf16, f32, hopper, ampere, amx or grid. Another
     /// trainer must replay it.
     #[arg(long, value_name = "MEMBER=A", group = "change")]
     arithmetic: Vec<String>,

@@ -139,26 +139,16 @@ impl Problem<'_> {
             alpha: [0.0; LANES],
         };
         for (keys, tile) in tiles(0..positions.end, KEY_TILE).zip(packed) {
-            multiply(
-                level,
-                tile.keys.first_lines(keys.len()),
-                q,
-                Accumulators::new(scores, LANES),
-                Zero,
-            );
+            let visible = tile.keys.first_lines(keys.len());
+            multiply(level, visible, q, Accumulators::new(scores, LANES), Zero);
             let steps = &tile.value_steps[..keys.len()];
             let first_key = keys.start;
             at_level!(level, update(
                 softmax: &mut Softmax, scores: &mut [f32], steps: &[f32], first_key: usize
             ));
             let p = GridOperand::rows(scores, [keys.len(), count], LANES).transposed();
-            multiply(
-                level,
-                tile.values,
-                p.pack(level, p_words),
-                Accumulators::new(product, LANES),
-                Zero,
-            );
+            let p = p.pack(level, p_words);
+            multiply(level, tile.values, p, Accumulators::new(product, LANES), Zero);
             at_level!(level, accumulate(softmax: &Softmax, o: &mut [f32], product: &[f32]));
         }
         // SAFETY: each head of a sequence belongs to one task.
