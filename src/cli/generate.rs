@@ -85,7 +85,9 @@ Completions are printed in order, each as soon as it and all earlier ones have f
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     args.check()?;
     let prompts = args.read_prompts()?;
-    let mut model = args.model.open(None)?;
+    // The tokenizer is not loaded yet. A token has at least one byte.
+    let longest = prompts.iter().map(|prompt| prompt.len()).max().unwrap_or(0);
+    let mut model = args.model.open(Some(longest.saturating_add(args.tokens)))?;
     // A missing tokenizer is not the fault of a prompt.
     model.codec()?;
     let sampling = args.sampling(model.generate_options()?.sampling)?;

@@ -74,14 +74,14 @@ pub fn check(mut matches: &ArgMatches) -> Result<(), clap::Error> {
                 && prefixes.split(' ').any(|prefix| key.starts_with(prefix))
         });
         let place = match rule {
-            Some((_, "", _)) => format!("in `neuroshard {command}`"),
-            Some((_, flag, _)) => format!("together with --{}", flag.replace('_', "-")),
+            Some((_, "", _)) => format!("in `neuroshard {command}`; remove it"),
+            Some((_, flag, _)) => format!("together with --{}; remove one", flag.replace('_', "-")),
             None if option == "--set" && keys("grids").any(|axis| axis == key) => {
-                "together with its --grid".to_owned()
+                "together with its --grid; remove one".to_owned()
             }
             None => continue,
         };
-        let message = format!("{option} {key} has no effect {place}; remove it\n");
+        let message = format!("{option} {key} has no effect {place}\n");
         return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
     }
     Ok(())

@@ -61,7 +61,7 @@ pub use neuroshard_train::train::{
 pub(crate) use ranks::PeakMemory;
 pub use ranks::{Rank, RankMesh};
 pub use resolve::{JobConfig, ResumeMode};
-pub(crate) use self_test::SelfTest;
+pub(crate) use self_test::{COUNTS_VARIABLE, SelfTest};
 pub(crate) use setup::{
     attachments, check_vocab, deadline, memory_of_ranks, place_in_memory, place_layers, plan_for,
 };

@@ -14,9 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::kernels::append;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-
-/// Names the file to which the stand-in appends a [`LaunchCounts`] for each launch.
-pub const VARIABLE: &str = "STANDIN_COUNTS";
+use crate::job::COUNTS_VARIABLE;
 
 /// A line that `emulator/sass/cost.cc` writes.
 #[derive(Deserialize)]
@@ -61,7 +59,9 @@ pub fn run(
     let device = kernels.describe();
     if !device.contains("stand-in") {
         let remedy = "unset it, or set LD_LIBRARY_PATH=target/emulator/standin";
-        return Err(format!("{VARIABLE} needs the stand-in driver, not {device}; {remedy}").into());
+        return Err(
+            format!("{COUNTS_VARIABLE} needs the stand-in driver, not {device}; {remedy}").into()
+        );
     }
     out.line(format_args!("device      {device}"))?;
     out.line(HEAD)?;

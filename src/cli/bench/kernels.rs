@@ -15,6 +15,7 @@ use super::sweep::SweepOutcome;
 use super::{Common, counts, models, shapes, sweep};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, device};
+use crate::job::COUNTS_VARIABLE;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -51,7 +52,7 @@ pub struct Args {
 /// Runs the command. It fails at the end if a case could not be measured.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let config = args.common.settings.load()?;
-    let counts_file = std::env::var_os(counts::VARIABLE).map(PathBuf::from);
+    let counts_file = std::env::var_os(COUNTS_VARIABLE).map(PathBuf::from);
     let tokens = match (args.tokens, config.device.kind) {
         (Some(tokens), _) => tokens.max(1),
         (None, _) if args.quick => 16,
@@ -73,7 +74,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut device = config.device.clone();
     if let Some(path) = counts_file {
         if args.sweep {
-            return Err(format!("--sweep needs timings; unset {}", counts::VARIABLE).into());
+            return Err(format!("--sweep needs timings; unset {COUNTS_VARIABLE}").into());
         }
         return counts::run(device::open(&device)?.as_ref(), &cases, &path, &mut json, out);
     }

@@ -168,7 +168,8 @@ mod tests {
         config.train.micro_batch_sequences = 1;
         let job = FederatedJob::with_settings(&genesis, &config).unwrap();
         genesis.federation.dataset = Some(job.dataset.hash());
-        for (id, size) in (0..5).map(ArithmeticId).flat_map(|id| [(id, 0), (id, 1)]) {
+        let arithmetics = (0..ArithmeticId::COUNT as u8).map(ArithmeticId);
+        for (id, size) in arithmetics.flat_map(|id| [(id, 0), (id, 1)]) {
             let own = job.plan_at(&genesis, size, &arithmetic_numerics(id).unwrap()).unwrap();
             assert_eq!(genesis.member_plan(id, size).unwrap().hashed_settings, own.hashed_settings);
         }

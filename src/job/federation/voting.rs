@@ -4,6 +4,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use neuroshard_diloco::aggregate::Clip;
+use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node;
 use neuroshard_protocol::participant::Policy;
 use neuroshard_protocol::{
@@ -250,7 +251,7 @@ impl Ballot {
 
     fn draft(view: &LedgerView<'_>, amendment: Amendment) -> Result<Self, Error> {
         let tolerance = view.tolerance_change(&amendment)?;
-        check_supported(view, &amendment)?;
+        check_supported(&view.genesis, &amendment)?;
         check_may_back(view, view.own_seat()?, &amendment)?;
         warn_of_stalls(view, &amendment);
         Ok(Self {
@@ -306,13 +307,18 @@ fn backing(view: &LedgerView<'_>, amendment: &Amendment) -> Payload {
     Payload::Back { amendment, is_backed: true, height: view.ledger.next_height() }
 }
 
-/// Checks what the ledger cannot know: this program's version, and the aggregation rule.
-fn check_supported(view: &LedgerView<'_>, amendment: &Amendment) -> Result<(), Error> {
+/// Checks what the ledger cannot know: this program's version, the aggregation rule, and whether
+/// the model can be trained in each granted arithmetic.
+fn check_supported(genesis: &Genesis, amendment: &Amendment) -> Result<(), Error> {
     if let Some(version) = amendment.version.filter(|version| *version > RULES_VERSION) {
         return Err(FederationError::UnknownRules(version).into());
     }
+    let changed = amendment.members.values().filter_map(|change| change.arithmetic);
+    for arithmetic in changed.chain(amendment.join.values().map(|grant| grant.arithmetic)) {
+        genesis.member_plan(arithmetic, 0)?;
+    }
     let distrusts = amendment.byzantine_fraction.is_some_and(|f| f > ByzantineFraction::ZERO);
-    if distrusts && view.genesis.aggregate.clip == Clip::None {
+    if distrusts && genesis.aggregate.clip == Clip::None {
         let reason = "must stay 0 with aggregate.clip = \"none\"";
         return Err(Error::invalid("federation.byzantine_fraction", reason));
     }
@@ -363,3 +369,23 @@ fn end_downloads(view: &LedgerView<'_>, id: &str) -> Result<bool, Error> {
 /// How long a vote waits for an unknown proposal to reach this node.
 const PROPOSAL_DELAY: Duration = Duration::from_secs(3);
 const POLL_PERIOD: Duration = Duration::from_millis(100);
+
+#[cfg(test)]
+mod tests {
+    use neuroshard_protocol::{ArithmeticId, MemberChange};
+
+    use super::*;
+
+    /// Nobody could replay that member's spans.
+    #[test]
+    fn an_arithmetic_that_cannot_train_the_model_is_not_granted() {
+        let change =
+            MemberChange { arithmetic: ArithmeticId::from_name("bf16"), ..Default::default() };
+        let amendment = Amendment { members: [(Seat(0), change)].into(), ..Default::default() };
+        let mut genesis = Genesis::default();
+        assert!(check_supported(&genesis, &amendment).is_ok());
+        genesis.train.seq_len = 7;
+        let error = check_supported(&genesis, &amendment).unwrap_err();
+        assert!(error.to_string().contains("train.seq_len"), "{error}");
+    }
+}

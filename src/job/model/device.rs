@@ -24,13 +24,12 @@ impl DeviceNeeds<'_> {
         match self.open_gpu(config) {
             Ok(Some(gpu)) => return Ok(gpu),
             Ok(None) => {}
-            Err(why) if config.kind == DeviceKind::Auto => tracing::warn!(
-                "running on the CPU although there is a GPU: {}. To insist, use --device cuda",
-                why.reason
-            ),
+            Err(why) if config.kind == DeviceKind::Auto => {
+                tracing::warn!("running on the CPU although there is a GPU: {}", why.reason);
+            }
             Err(why) => {
                 let reason = format!("{}; --device cpu gives the same results", why.reason);
-                return Err(Unavailable { reason, ..why });
+                return Err(Unavailable { key: "--device", reason });
             }
         }
         open_device(&config.with_gpu(None))
@@ -48,7 +47,8 @@ impl DeviceNeeds<'_> {
         } else if config.kind == DeviceKind::Auto && u128::from(free_bytes) < self.bytes() {
             // Whoever insists may need less: short prompts, or only some layers in a pool.
             let needed = self.bytes().div_ceil(1 << 20);
-            format!("has {} MiB free, and the model needs {needed} MiB", free_bytes >> 20)
+            let free = free_bytes >> 20;
+            format!("has {free} MiB free, and the model needs {needed} MiB; --device cuda tries it")
         } else {
             return verify_device(gpu, config).map(Some);
         };
@@ -72,9 +72,12 @@ impl DeviceNeeds<'_> {
         let cache =
             element * (2 * dims.layers * dims.kv_heads * dims.head_dim) as u128 * context as u128;
         // A server gives its KV caches half of the free memory.
-        element * u128::from(dims.parameters()) + loading.max(cache + activations.max(cache))
+        let working = loading.max(cache + activations.max(cache));
+        element * u128::from(dims.parameters()) + working + RESERVE_BYTES
     }
 }
 
+/// For rotary tables, the kernels' scratch buffers, and modules that the driver loads lazily.
+const RESERVE_BYTES: u128 = 256 << 20;
 /// Imported models allow far longer contexts than most requests have.
 pub(super) const MAX_PLANNED_CONTEXT: usize = 4096;

@@ -18,9 +18,18 @@ use neuroshard_kernels::ops::{Kernels, OpError, Precision};
 use neuroshard_train::bench::equal::{BitComparison, check};
 use neuroshard_train::bench::{OPERATIONS, tensor_core};
 
+/// Names the file to which the stand-in driver appends the counted work of each launch. Its tensor
+/// cores then compute nothing.
+pub const COUNTS_VARIABLE: &str = "STANDIN_COUNTS";
+
 /// The kernels of `gpu` that match the CPU's. Runs the self-test on `threads` threads unless its
 /// result is cached.
 pub fn verified_kernels(gpu: &Cuda, threads: usize) -> Result<Cuda, Unavailable> {
+    // A cached pass would hide that the results are wrong.
+    if env::var_os(COUNTS_VARIABLE).is_some() {
+        let reason = format!("only `bench kernels` can count work; unset {COUNTS_VARIABLE}");
+        return Err(Unavailable { key: "device.kind", reason });
+    }
     let cached = cache_path(gpu).and_then(|path| fs::read_to_string(path).ok());
     let is_op = |line: &str| OPERATIONS.iter().any(|(op, ..)| *op == line);
     let passed = cached.as_deref().and_then(|text| text.strip_suffix(PASSED));

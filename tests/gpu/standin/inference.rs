@@ -35,9 +35,13 @@ fn an_unsuitable_gpu_is_replaced_by_the_cpu_with_the_reason() {
     };
     host.cpu_hash("ampere", short);
     falls_back("STANDIN_GPU=h100", "cannot reproduce the model's profile");
-    falls_back("STANDIN_MEMORY=20000", "the model needs 1 MiB");
-    let long = "STANDIN_MEMORY=200000 neuroshard eval cpu --sequences 1 --seq-len 512";
-    host.run(long).expect(0, &["running on the CPU", "the model needs"]);
+    // The weights would fit, but not the scratch buffer of decoding.
+    falls_back("STANDIN_MEMORY=2000000", "the model needs 257 MiB");
+    for long in ["eval cpu --sequences 1 --seq-len 512", "generate cpu --tokens 2000"] {
+        let ran = host.run(&format!("STANDIN_MEMORY={} neuroshard {long}", (256 << 20) + 200_000));
+        ran.expect(0, &["running on the CPU", "the model needs"]);
+    }
+    falls_back("STANDIN_COUNTS=counts.jsonl", "unset STANDIN_COUNTS");
     falls_back("STANDIN_DRY=1", "does not reproduce the CPU's results");
     host.cpu_hash("ampere", &format!("{short} --set model.head_dim=8"));
     falls_back("", "no kernels for heads of 8");

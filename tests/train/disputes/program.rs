@@ -52,6 +52,25 @@ fn uneven_shard_trees_skipped_steps_and_several_logit_chunks_equal_the_trainer()
     }
 }
 
+/// The trainer's LM head has chunks of 256 and 44 rows, and the program one of 300.
+#[test]
+fn several_grid_groups_and_attention_tiles_equal_the_trainer() {
+    let sets = [
+        "model.layers=1",
+        "model.width=8",
+        "model.ffn=260",
+        "model.vocab=16400",
+        "model.qkv_bias=true",
+        "train.seq_len=300",
+        "train.micro_batch_sequences=2",
+        "parallel.shards=1",
+        "outer.inner_steps=1",
+    ];
+    let grid = ArithmeticId::from_name("grid").unwrap();
+    let span = Span::new(&[RAGGED, VARIANTS[0], FEW_HEADS, &sets].concat(), grid, 0, 1);
+    assert_equals_trainer(&span, LAYOUTS[0], "grid");
+}
+
 #[test]
 fn cuts_equal_the_trainer_and_have_a_judge() {
     for (arithmetic, layout) in [(0, 0), (1, 2), (4, 3)] {

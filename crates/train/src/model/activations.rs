@@ -220,3 +220,5 @@ const MIN_LOGIT_ROWS: usize = 256;
 /// Maximum number of rows of logits in one call of the tc profile (docs/reference/arithmetic.md,
 /// section 16.4).
 pub const TC_LOGIT_ROWS: usize = 8192;
+// The judge has chunks of this size in the grid profile too, where they must not split a group.
+const _: () = assert!(TC_LOGIT_ROWS.is_multiple_of(GRID_GROUP));

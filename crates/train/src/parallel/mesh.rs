@@ -190,9 +190,9 @@ pub enum MeshError {
     Ranks(usize, usize),
     /// The data-parallel ranks cannot split the batch shards.
     #[error(
-        "{dp_size} ranks{} do not divide the {shards} shards of the batch (parallel.shards); \
-         start {fitting} rank{}, raise parallel.stages, or begin a new run with {dp_size} shards \
-         and a multiple of {dp_size} as train.batch_sequences",
+        "{dp_size} ranks{} do not divide the {shards} shards of the batch (parallel.shards) into a \
+         power of two each; start {fitting} rank{}, raise parallel.stages, or begin a new run with \
+         {dp_size} shards and a multiple of {dp_size} as train.batch_sequences",
         if *.stages > 1 { " in each stage" } else { "" },
         if *.fitting == 1 { "" } else { "s" }
     )]

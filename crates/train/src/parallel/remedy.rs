@@ -45,7 +45,10 @@ impl fmt::Display for DoesNotFit {
             if nth == 0 {
                 writeln!(f, "it would fit with {changes}")?;
             } else {
-                writeln!(f, "or with {changes} (steps predicted {percent:.0}% longer)")?;
+                writeln!(
+                    f,
+                    "or with {changes} (steps predicted {percent:.0}% longer than the first)"
+                )?;
             }
         }
         if self.remedies.is_empty() {
