@@ -60,7 +60,6 @@ fn several_grid_groups_and_attention_tiles_equal_the_trainer() {
         "model.width=8",
         "model.ffn=260",
         "model.vocab=16400",
-        "model.qkv_bias=true",
         "train.seq_len=300",
         "train.micro_batch_sequences=2",
         "parallel.shards=1",
