@@ -181,6 +181,7 @@ check "machine code of the matmul loops" matmul_loops
 check "operations" operations
 check "training in bf16 with Muon" same_training bf16 numerics.profile=bf16 optim.kind=muon
 check "training in f32 with AdamW" same_training f32 numerics.profile=f32 optim.kind=adamw
+check "training in grid" same_training grid numerics.profile=grid
 for core in hopper ampere amx; do
   check "training in tc, $core" same_training $core numerics.profile=tc numerics.tensor_core=$core
 done

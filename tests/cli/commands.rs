@@ -54,7 +54,7 @@ fn machine_settings_do_not_change_the_state_hash() {
 
 #[test]
 fn the_commands_on_a_checkpoint_succeed() {
-    for profile in ["bf16", "tc"] {
+    for profile in ["bf16", "tc", "grid"] {
         the_commands_succeed(profile);
     }
 }

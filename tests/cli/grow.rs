@@ -68,9 +68,16 @@ fn a_run_grows_mid_training_and_can_be_interrupted() {
 
 #[test]
 fn growth_with_muon_is_bitwise_deterministic() {
+    for profile in ["numerics.profile=bf16", "numerics.profile=grid"] {
+        assert_deterministic_growth(profile);
+    }
+}
+
+fn assert_deterministic_growth(profile: &str) {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let all = [
+        profile,
         "optim.kind=muon",
         "optim.lr=4e-3",
         "optim.schedule=constant",

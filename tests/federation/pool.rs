@@ -62,8 +62,12 @@ impl Pool {
     }
 
     fn lead(&self, more: &str) -> Process {
+        self.lead_with(more, MEMORY)
+    }
+
+    fn lead_with(&self, more: &str, memory: &str) -> Process {
         let pool =
-            format!("--pool --name leader --memory {MEMORY} --listen 127.0.0.1:{}", self.port);
+            format!("--pool --name leader --memory {memory} --listen 127.0.0.1:{}", self.port);
         let leader = self.start("leader", &format!("train run {pool} {more}"));
         self.wait("leader", "keep the invitation secret", 1);
         leader
@@ -208,6 +212,18 @@ fn a_pool_continues_from_a_model_that_only_the_leader_has() {
     pool.assert_same_as_alone(&pool.path("leader", "run"), from);
     // The summary counts only this run's steps.
     assert!(pool.log("leader").contains("training  2 steps"), "{}", pool.log("leader"));
+}
+
+#[test]
+fn a_pool_in_the_grid_profile_matches_one_machine() {
+    let sets = "--set numerics.profile=grid --set train.steps=4";
+    let pool = Pool::new();
+    // As `MEMORY`, plus the larger packing buffers.
+    let memory = "61.8MiB";
+    let leader = pool.lead_with(&format!("--config run.toml {sets}"), memory);
+    let _machines = ["a", "b"].map(|it| pool.join_with(it, memory));
+    assert_eq!(pool.exit_code(leader), 0, "{}", pool.log("leader"));
+    pool.assert_same_as_alone(&pool.path("leader", "run"), sets);
 }
 
 #[test]

@@ -200,7 +200,7 @@ fn muon_runs_are_independent_of_rank_count() {
 
 #[test]
 fn resume_on_another_rank_count_is_bitwise_identical() {
-    for profile in ["numerics.profile=bf16", "numerics.profile=tc"] {
+    for profile in ["numerics.profile=bf16", "numerics.profile=tc", "numerics.profile=grid"] {
         let temp = tempfile::tempdir().unwrap();
         let want = hash(&run(1, &temp.path().join("one"), &[profile], StartMode::New));
         let dir = temp.path().join("many");

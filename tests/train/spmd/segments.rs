@@ -44,7 +44,7 @@ fn segments_are_independent_of_machine_and_restarts() {
     let temp = tempfile::tempdir().unwrap();
     let mut checked = 0;
     for job in 0..jobs {
-        let profile = ["f32", "bf16", "tc"][choose(3) as usize];
+        let profile = ["f32", "bf16", "tc", "grid"][choose(4) as usize];
         let micro = 1 + choose(2);
         let shared = [
             "train.steps=20".to_owned(),

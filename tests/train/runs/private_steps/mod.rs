@@ -69,9 +69,12 @@ fn norm(values: &[f64]) -> f64 {
 #[test]
 fn a_private_step_adds_the_clipped_gradients_of_all_sequences() {
     let plain = ["optim.clip=0", "train.guard_deviations=0"];
-    for (model, shards) in
-        [("model.tied=true", "1"), ("model.qkv_bias=true", "2"), ("model.qk_norm=true", "1")]
-    {
+    for (model, shards) in [
+        ("model.tied=true", "1"),
+        ("model.qkv_bias=true", "2"),
+        ("model.qk_norm=true", "1"),
+        ("numerics.profile=grid", "2"),
+    ] {
         let shards = format!("parallel.shards={shards}");
         let sets = [&plain[..], &[model, "train.batch_sequences=4"]].concat();
         // One step with five sequences: batch sizes other than the average occur too.
