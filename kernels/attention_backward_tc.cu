@@ -69,13 +69,6 @@ template <int D> struct Stage {
   }
 };
 
-// Returns when all copies of the block have arrived, and no thread reads the previous stage.
-__device__ __forceinline__ void wait_for_copies() {
-  cp_async_commit();
-  cp_async_wait<0>();
-  __syncthreads();
-}
-
 // A warp's 16 rows of the left operands: keys and values, or queries and dout.
 template <int D> struct OwnRows {
   uint32_t for_scores[D / 16][4], for_dp[D / 16][4];

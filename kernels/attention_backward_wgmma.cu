@@ -17,7 +17,7 @@
 // as long, and the instructions are the limit.
 
 #include "attention_tc.cuh"
-#include "hopper.cuh"
+#include "attention_wgmma.cuh"
 
 namespace {
 
@@ -25,13 +25,11 @@ constexpr int THREADS = 3 * 128;
 
 #ifdef HOPPER
 
-using namespace hopper;
+using namespace attention_wgmma;
 
-// A tile has 64 rows of a head: D / 64 boxes of 64 rows by 64 elements, 8 KiB each. A stage is a
-// pair of tiles that the loop reads: queries and dout, or keys and values. Shared memory has a
-// block's own four tiles, then the stages.
-constexpr int ROWS = 64, BOX = ROWS * 64, STAGES = 4;
-template <int D> constexpr int TILE = ROWS * D;
+// A stage is a pair of tiles that the loop reads: queries and dout, or keys and values. Shared
+// memory has a block's own four tiles, then the stages.
+constexpr int STAGES = 4;
 
 struct Barriers {
   uint64_t own, full[STAGES], empty[STAGES];
@@ -44,40 +42,6 @@ struct Place {
   template <int D> __device__ int values() const { return (heads + kv_heads + kv_head) * D; }
   template <int D> __device__ int64_t row() const { return (int64_t)(heads + 2 * kv_heads) * D; }
 };
-
-// Loads 64 rows of a head, from `row` of sequence `z` on. The head begins at column `x`.
-template <int D>
-__device__ __forceinline__ void fetch(bf16* to, const void* map, uint64_t* full, int x, int row,
-                                      int z) {
-#pragma unroll
-  for (int part = 0; part < D / 64; part++) {
-    fetch_box(to + part * BOX, map, full, x + 64 * part, row, z);
-  }
-}
-
-// sums (64 x 64) += rows of `a` times rows of `b`.
-template <int D>
-__device__ __forceinline__ void along_heads(float (&sums)[32], const bf16* a, const bf16* b) {
-  uint64_t left = operand(a, 0), right = operand(b, 0);
-#pragma unroll
-  for (int d = 0; d < D; d += 16) {
-    uint32_t bytes = (d / 64 * BOX + d % 64) * sizeof(bf16);
-    wgmma_m64n64k16<0, 0>(sums, further(left, bytes), further(right, bytes));
-  }
-}
-
-// sums (64 x D) += `x` (64 x 64) times rows of `b`.
-template <int D>
-__device__ __forceinline__ void over_rows(float (&sums)[D / 2], const uint32_t (&x)[4][4],
-                                          const bf16* b) {
-  uint64_t first = operand(b, BOX * sizeof(bf16));
-#pragma unroll
-  for (int j = 0; j < ROWS / 16; j++) {
-    uint64_t rows = further(first, j * 16 * 64 * sizeof(bf16));
-    if constexpr (D == 128) wgmma_m64n128k16<1>(sums, x[j], rows);
-    else wgmma_m64n64k16<1>(sums, x[j], rows);
-  }
-}
 
 // Starts the scores and dp of 64 rows of the block with those of a stage; both sums start at zero.
 // These are two groups of matmuls: the scores are ready when one group is left.

@@ -1,6 +1,6 @@
-// Causal attention with grouped queries, forward, on tensor cores with mma.sync: the `tc` profile
-// (docs/reference/arithmetic.md, 16.7; online softmax: Dao 2023, arXiv:2307.08691, algorithm 1).
-// Launcher: crates/kernels/src/backend/cuda/attention/tensor_cores.rs.
+// Causal attention with grouped queries, forward, on tensor cores with mma.sync: the profiles `tc`
+// and `grid` (docs/reference/arithmetic.md, 16.7 and 21.5; online softmax: Dao 2023,
+// arXiv:2307.08691, algorithm 1). Launchers: crates/kernels/src/backend/cuda/attention/.
 //
 // A thread block of four warps owns 64 queries of one head. Each warp has 16 of them, with all sums
 // in registers. The block loops over tiles of 128 keys and values. It loads the values of a tile
@@ -20,11 +20,32 @@ struct Head {
   const bf16 *q, *k, *v;
   int64_t q_row, kv_row;
   int first, tokens;
+  // The size of an output head. In `grid`, the inputs are padded from it to D.
+  int head_dim;
+  // Only in `grid`.
+  const float* value_steps;
 };
+
+// o (16 x D) += the probabilities of a tile times its values.
+template <int D>
+__device__ __forceinline__ void add_values(float (&o)[D / 8][4], const float (&s)[KEYS / 8][4],
+                                           const bf16* values) {
+#pragma unroll
+  for (int j = 0; j < KEYS / 16; j++) {
+    uint32_t a[4], b[4];
+    as_left(a, s[2 * j], s[2 * j + 1]);
+#pragma unroll
+    for (int d = 0; d < D / 16; d++) {
+      load_b_across<D>(b, values, 16 * j, 16 * d);
+      mma_m16n8k16(o[2 * d], a, b[0], b[1]);
+      mma_m16n8k16(o[2 * d + 1], a, b[2], b[3]);
+    }
+  }
+}
 
 // `out` and `lse` (may be null) point to the head's first query. Rows of `out` are `out_row`
 // elements apart.
-template <int D>
+template <int D, Arithmetic A = Arithmetic::Tc>
 __device__ __forceinline__ void forward(bf16* out, int64_t out_row, float* lse, const Head& head,
                                         float c) {
   DYNAMIC_SHARED(bf16, shared);
@@ -41,7 +62,7 @@ __device__ __forceinline__ void forward(bf16* out, int64_t out_row, float* lse, 
   cp_async_commit();
 
   float o[D / 8][4] = {};
-  Softmax softmax;
+  Softmax<A> softmax;
   int last = t0 / KEYS;
   for (int tile = 0; tile <= last; tile++) {
     cp_async_wait<0>();
@@ -63,7 +84,7 @@ __device__ __forceinline__ void forward(bf16* out, int64_t out_row, float* lse, 
       }
     }
 
-    softmax.tile(flat(s), flat(o), t, tile * KEYS, tile == last, c);
+    softmax.tile(flat(s), flat(o), t, tile * KEYS, tile == last, c, head.value_steps);
 
     cp_async_wait<0>();
     // The values are loaded, and all threads have finished reading the keys.
@@ -72,31 +93,21 @@ __device__ __forceinline__ void forward(bf16* out, int64_t out_row, float* lse, 
       fetch<D, KEYS, THREADS>(keys, head.k, head.kv_row, (tile + 1) * KEYS, positions);
     }
     cp_async_commit();
-#pragma unroll
-    for (int j = 0; j < KEYS / 16; j++) {
-      uint32_t a[4], b[4];
-      as_left(a, s[2 * j], s[2 * j + 1]);
-#pragma unroll
-      for (int d = 0; d < D / 16; d++) {
-        load_b_across<D>(b, values, 16 * j, 16 * d);
-        mma_m16n8k16(o[2 * d], a, b[0], b[1]);
-        mma_m16n8k16(o[2 * d + 1], a, b[2], b[3]);
-      }
+    if constexpr (A == Arithmetic::Tc) {
+      add_values<D>(o, s, values);
+    } else {
+      auto add = [&](int x, float sum) { softmax.add_exact(flat(o), x, sum); };
+      exact_product<D>(flat(s), values, 0, add);
     }
   }
 
 #pragma unroll
   for (int r = 0; r < 2; r++) {
-    float sum = softmax.sum(r), inverse = 1.0f / sum;
+    float sum = softmax.sum(r);
     if (t[r] < head.first || t[r] >= positions) continue;
     int64_t query = t[r] - head.first;
     if (lse && lane % 4 == 0) lse[query] = fmaf(exact_log(sum), LOG2_E, softmax.mc[r]);
-    bf16* to = out + query * out_row;
-#pragma unroll
-    for (int d = 0; d < D / 8; d++) {
-      *reinterpret_cast<uint32_t*>(to + 8 * d + lane % 4 * 2) =
-          pack(o[d][2 * r] * inverse, o[d][2 * r + 1] * inverse);
-    }
+    softmax.store(out + query * out_row, flat(o), r, sum, head.head_dim);
   }
 }
 
@@ -107,7 +118,7 @@ __device__ __forceinline__ void forward_rows(bf16* out, float* lse, const bf16* 
   int64_t row = e.row<D>(), first = (int64_t)blockIdx.z * e.tokens, out_row = (int64_t)e.heads * D;
   const bf16* q = qkv + first * row + (int64_t)head * D;
   const bf16* k = q + (int64_t)(e.heads + kv_head - head) * D;
-  Head h = {q, k, k + (int64_t)e.kv_heads * D, row, row, 0, e.tokens};
+  Head h = {q, k, k + (int64_t)e.kv_heads * D, row, row, 0, e.tokens, D};
   forward<D>(out + first * out_row + (int64_t)head * D, out_row,
              lse + ((int64_t)blockIdx.z * e.heads + head) * e.tokens, h, c);
 }
@@ -119,8 +130,26 @@ __device__ __forceinline__ void decode_rows(bf16* out, const bf16* qkv, const bf
   int head = blockIdx.y, kv_head = head / (e.heads / e.kv_heads);
   const bf16* k = cache + (int64_t)kv_head * D;
   Head h = {qkv + (int64_t)head * D, k, k + (int64_t)e.kv_heads * D, e.row<D>(),
-            (int64_t)2 * e.kv_heads * D, first, e.tokens};
+            (int64_t)2 * e.kv_heads * D, first, e.tokens, D};
   forward<D>(out + (int64_t)head * D, (int64_t)e.heads * D, nullptr, h, c);
+}
+
+// Training and decoding in `grid`, from the output of attention_round.cu. `q` and `kv` point to the
+// first query head and the first key head, in rows of `q_row` and `kv_row` elements.
+template <int D>
+__device__ __forceinline__ void forward_rounded(bf16* out, float* lse, const float* value_steps,
+                                                const bf16* q, const bf16* kv, int q_row,
+                                                int kv_row, int first, Extents e, int head_dim,
+                                                float c) {
+  int head = blockIdx.y, kv_head = head / (e.heads / e.kv_heads), positions = first + e.tokens;
+  int64_t sequence = blockIdx.z, out_row = e.heads * head_dim;
+  q += sequence * e.tokens * q_row + head * D;
+  kv += sequence * positions * kv_row + kv_head * D;
+  value_steps += padded_line(sequence * e.kv_heads + kv_head, positions);
+  out += sequence * e.tokens * out_row + head * head_dim;
+  if (lse) lse += (sequence * e.heads + head) * e.tokens;
+  Head h = {q, kv, kv + e.kv_heads * D, q_row, kv_row, first, e.tokens, head_dim, value_steps};
+  forward<D, Arithmetic::Grid>(out, out_row, lse, h, c);
 }
 
 }  // namespace
@@ -141,3 +170,14 @@ __device__ __forceinline__ void decode_rows(bf16* out, const bf16* qkv, const bf
 FORWARD(32)
 FORWARD(64)
 FORWARD(128)
+
+#define FORWARD_GRID(D)                                                                          \
+  extern "C" __global__ void __launch_bounds__(THREADS, 2) attention_forward_grid_##D(           \
+      const bf16* q, const bf16* kv, int q_row, int kv_row, int first, bf16* out, float* lse,    \
+      const float* value_steps, int tokens, int heads, int kv_heads, int head_dim, float c) {    \
+    Extents e{tokens, heads, kv_heads};                                                          \
+    forward_rounded<D>(out, lse, value_steps, q, kv, q_row, kv_row, first, e, head_dim, c);      \
+  }
+
+FORWARD_GRID(64)
+FORWARD_GRID(128)

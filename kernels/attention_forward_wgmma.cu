@@ -1,7 +1,7 @@
-// Causal attention, forward, on Hopper with TMA, warp groups and wgmma: the `tc` profile
-// (docs/reference/arithmetic.md, 16.7; warp specialization: Shah et al. 2024, arXiv:2407.08608).
-// Launcher: crates/kernels/src/backend/cuda/attention/tensor_cores.rs. attention_forward_tc.cu gives the same
-// bits.
+// Causal attention, forward, on Hopper with TMA, warp groups and wgmma: the profiles `tc` and `grid`
+// (docs/reference/arithmetic.md, 16.7 and 21.5; warp specialization: Shah et al. 2024,
+// arXiv:2407.08608). Launchers: crates/kernels/src/backend/cuda/attention/.
+// attention_forward_tc.cu gives the same bits.
 //
 // A block owns 128 queries of one head. One warp group loads tiles of 128 keys and values. Two
 // others compute, each for 64 queries, with scores and sums in registers. While one of them
@@ -43,9 +43,26 @@ __device__ __forceinline__ void fetch(bf16* to, const void* map, uint64_t* full,
   }
 }
 
+// sums (64 x D) = start + the probabilities of a tile times its values.
 template <int D>
-__device__ __forceinline__ void forward(bf16* out, float* lse, const char* map, int tokens,
-                                        int heads, int kv_heads, float c) {
+__device__ __forceinline__ void multiply_values(float (&sums)[D / 2],
+                                                const uint32_t (&p)[KEYS / 16][4],
+                                                const bf16* values, Start start) {
+  wgmma_begin();
+#pragma unroll
+  for (int j = 0; j < KEYS / 16; j++, start = Start::Existing) {
+    uint64_t b = operand(values + j * 16 * 64, 2 * BOX * sizeof(bf16));
+    if constexpr (D == 128) wgmma_m64n128k16<1>(sums, p[j], b, start);
+    else wgmma_m64n64k16<1>(sums, p[j], b, start);
+  }
+  wgmma_commit();
+  wgmma_wait<0>();
+}
+
+template <int D, Arithmetic A>
+__device__ __forceinline__ void forward(bf16* out, float* lse, const char* map,
+                                        const float* value_steps, int tokens, int heads,
+                                        int kv_heads, int head_dim, float c) {
   bf16* queries = aligned_shared();
   bf16 *keys = queries + QUERIES * D, *values = keys + STAGES * KEYS * D;
   __shared__ Barriers barriers;
@@ -88,7 +105,10 @@ __device__ __forceinline__ void forward(bf16* out, float* lse, const char* map, 
   int t[2] = {t0 + half * 64 + warp * 16 + lane / 4, t0 + half * 64 + warp * 16 + lane / 4 + 8};
   bool signals = threadIdx.x % 128 == 0;
   float o[D / 2] = {};
-  attention_tc::Softmax softmax;
+  attention_tc::Softmax<A> softmax;
+  if (A == Arithmetic::Grid) {
+    value_steps += attention_tc::padded_line(sequence * kv_heads + kv_head, tokens);
+  }
   barrier_wait(&barriers.queries, 0);
   for (int tile = 0; tile <= last; tile++) {
     int i = tile % STAGES, turn = tile / STAGES;
@@ -106,58 +126,58 @@ __device__ __forceinline__ void forward(bf16* out, float* lse, const char* map, 
     wgmma_wait<0>();
     if (signals) barrier_arrive(&barriers.keys_empty[i]);
 
-    softmax.tile(s, o, t, tile * KEYS, tile == last, c);
+    softmax.tile(s, o, t, tile * KEYS, tile == last, c, value_steps);
     uint32_t p[KEYS / 16][4];
+    if constexpr (A == Arithmetic::Tc) {
 #pragma unroll
-    for (int j = 0; j < KEYS / 16; j++) {
+      for (int x = 0; x < KEYS / 4; x++) p[x / 4][x % 4] = pack(s[2 * x], s[2 * x + 1]);
+      barrier_wait(&barriers.values_full[i], turn & 1);
+      multiply_values<D>(o, p, values + i * KEYS * D, Start::Existing);
+    } else {
+      grid::round_fragments(p, s);
+      barrier_wait(&barriers.values_full[i], turn & 1);
+      float exact[D / 2] = {};
+      multiply_values<D>(exact, p, values + i * KEYS * D, Start::Zero);
+      settle(exact);
 #pragma unroll
-      for (int x = 0; x < 4; x++) p[j][x] = pack(s[8 * j + 2 * x], s[8 * j + 2 * x + 1]);
+      for (int x = 0; x < D / 2; x++) softmax.add_exact(o, x, exact[x]);
     }
-
-    barrier_wait(&barriers.values_full[i], turn & 1);
-    wgmma_begin();
-#pragma unroll
-    for (int j = 0; j < KEYS / 16; j++) {
-      const bf16* v = values + i * KEYS * D + j * 16 * 64;
-      uint64_t b = operand(v, 2 * BOX * sizeof(bf16));
-      if constexpr (D == 128) wgmma_m64n128k16<1>(o, p[j], b);
-      else wgmma_m64n64k16<1>(o, p[j], b);
-    }
-    wgmma_commit();
-    wgmma_wait<0>();
     if (signals) barrier_arrive(&barriers.values_empty[i]);
   }
 
 #pragma unroll
   for (int r = 0; r < 2; r++) {
-    float sum = softmax.sum(r), inverse = 1.0f / sum;
+    float sum = softmax.sum(r);
     if (t[r] >= tokens) continue;
     if (lane % 4 == 0) {
       lse[((int64_t)sequence * heads + head) * tokens + t[r]] =
           fmaf(exact_log(sum), LOG2_E, softmax.mc[r]);
     }
-    bf16* to = out + ((int64_t)sequence * tokens + t[r]) * heads * D + (int64_t)head * D;
-#pragma unroll
-    for (int d = 0; d < D / 8; d++) {
-      *reinterpret_cast<uint32_t*>(to + 8 * d + lane % 4 * 2) =
-          pack(o[4 * d + 2 * r] * inverse, o[4 * d + 2 * r + 1] * inverse);
-    }
+    bf16* to = out + (((int64_t)sequence * tokens + t[r]) * heads + head) * head_dim;
+    softmax.store(to, o, r, sum, head_dim);
   }
 }
 
-#define BODY(D) forward<D>(out, lse, map, tokens, heads, kv_heads, c);
+#define BODY(D, A, STEPS, HEAD_DIM) \
+  forward<D, Arithmetic::A>(out, lse, map, STEPS, tokens, heads, kv_heads, HEAD_DIM, c);
 #else
-#define BODY(D)
+#define BODY(D, A, STEPS, HEAD_DIM)
 #endif
 
 }  // namespace
 
 // `map`: the tensor map of qkv, as matrices of `tokens` rows, one per sequence. Grid: (query heads,
 // sequences, tiles of 128 queries). Shared memory: 128 + 2·2·128 rows of D, and 1,024 bytes.
+// In `grid`, qkv and `value_steps` come from attention_round.cu.
 #define FORWARD(D)                                                                                \
   extern "C" __global__ void __launch_bounds__(THREADS, 1) attention_forward_wgmma_##D(           \
       bf16* out, float* lse, const char* map, int tokens, int heads, int kv_heads, float c) {     \
-    BODY(D)                                                                                       \
+    BODY(D, Tc, nullptr, D)                                                                       \
+  }                                                                                               \
+  extern "C" __global__ void __launch_bounds__(THREADS, 1) attention_forward_grid_wgmma_##D(      \
+      const char* map, bf16* out, float* lse, const float* value_steps, int tokens, int heads,    \
+      int kv_heads, int head_dim, float c) {                                                      \
+    BODY(D, Grid, value_steps, head_dim)                                                          \
   }
 FORWARD(64)
 FORWARD(128)

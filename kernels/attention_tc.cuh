@@ -1,14 +1,21 @@
-// Shared by forward and backward of the `tc` profile's attention: tiles of heads in shared memory,
-// and their fragments. Definition: docs/reference/arithmetic.md, 16.7.
+// Shared by the attention kernels on tensor cores: tiles of heads in shared memory, their fragments,
+// and the online softmax. Definitions: docs/reference/arithmetic.md, 16.7 (`tc`) and 21.5 (`grid`).
 
 #pragma once
 
+#include "grid.cuh"
 #include "tensor_core.cuh"
 
 namespace attention_tc {
 
 // Keys in a tile, and queries in a tile of backward. Results depend on both.
 constexpr int KEYS = 128, QUERIES = 64;
+
+// Where a head begins in an array of the `grid` profile that has an entry for each token. Heads are
+// padded to whole tiles, so reads need no bounds; whatever comes from the padding is masked.
+__device__ __forceinline__ int64_t padded_line(int head, int tokens) {
+  return (int64_t)head * ((tokens + KEYS - 1) / KEYS * KEYS);
+}
 
 // A row of a tile has D elements in chunks of 8. They are swizzled, so that the rows of an ldmatrix
 // are in different banks.
@@ -38,6 +45,13 @@ __device__ __forceinline__ void fetch(bf16* tile, const bf16* from, int64_t stri
 #pragma unroll
     for (int d = 0; d < D; d += 64) cp_async_16(shared_address(tile, i * D + d), from + d, there);
   }
+}
+
+// Returns when all copies of the block have arrived, and no thread reads the previous stage.
+__device__ __forceinline__ void wait_for_copies() {
+  cp_async_commit();
+  cp_async_wait<0>();
+  __syncthreads();
 }
 
 // This lane's row of an ldmatrix, in quadrant (down, right) of the 16 x 16 elements at (row, d).
@@ -78,17 +92,57 @@ __device__ __forceinline__ void as_left(uint32_t (&a)[4], const float (&x)[4],
   a[3] = pack(y[2], y[3]);
 }
 
+// Rounds `left` (16 x 2 N) to the grid, and multiplies it by as many rows of a tile, from `row` on.
+// Calls `use(x, sum)` with each of this thread's D / 2 exact sums.
+template <int D, int N, class F>
+__device__ __forceinline__ void exact_product(const float (&left)[N], const bf16* tile, int row,
+                                              F use) {
+  uint32_t a[N / 8][4], b[4];
+  grid::round_fragments(a, left);
+  // 32 columns at a time: four independent chains, in few registers.
+#pragma unroll
+  for (int d = 0; d < D; d += 32) {
+    float sums[4][4] = {};
+#pragma unroll
+    for (int j = 0; j < N / 8; j++) {
+#pragma unroll
+      for (int i = 0; i < 4; i += 2) {
+        load_b_across<D>(b, tile, row + 16 * j, d + 8 * i);
+        mma_m16n8k16(sums[i], a[j], b[0], b[1]);
+        mma_m16n8k16(sums[i + 1], a[j], b[2], b[3]);
+      }
+    }
+#pragma unroll
+    for (int x = 0; x < 16; x++) use(d / 2 + x, flat(sums)[x]);
+  }
+}
+
+// Writes `finish(sum)` for this thread's part of its row r, to a head of even size.
+template <int N, class F>
+__device__ __forceinline__ void store_head(bf16* head, const float (&sums)[N], int r, int head_dim,
+                                           F finish) {
+  int column = threadIdx.x % 4 * 2;
+#pragma unroll
+  for (int j = 0; j < N / 4; j++) {
+    uint32_t pair = pack(finish(sums[4 * j + 2 * r]), finish(sums[4 * j + 2 * r + 1]));
+    if (column < head_dim - 8 * j) *reinterpret_cast<uint32_t*>(head + column + 8 * j) = pair;
+  }
+}
+
 // Online softmax of a thread's two rows: the largest score so far, the same times c, and the sums
 // of the probabilities of even and of odd keys.
-struct Softmax {
+template <Arithmetic A> struct Softmax {
   float m[2] = {}, mc[2] = {}, l[2][2] = {};
+  // Rescales the sums of the tiles before the last one.
+  float alpha[2] = {};
 
-  // Turns the scores of one tile into probabilities, and scales the previous sums of values `o`.
+  // Turns the scores of one tile into probabilities. `tc` rescales the previous sums of values `o`.
+  // `grid` leaves that to `add_exact`, and multiplies the probabilities by the head's `value_steps`.
   // The tile begins with key `key0`. Element 4 j + 2 r + e belongs to query t[r] and key 8 j + 2
   // (lane mod 4) + e of the tile. If `masked`, keys after the query are ignored.
   template <int N>
   __device__ __forceinline__ void tile(float (&s)[KEYS / 2], float (&o)[N], const int (&t)[2],
-                                       int key0, bool masked, float c) {
+                                       int key0, bool masked, float c, const float* value_steps) {
     const float none = __int_as_float(0xff800000);
     // One branch for the whole tile. A condition around each exponential becomes a branch of its
     // own, and then they cannot overlap.
@@ -101,6 +155,12 @@ struct Softmax {
       }
     };
     mask(none);
+    // Loaded early, so that the exponentials hide the latency.
+    float2 steps[KEYS / 8];
+#pragma unroll
+    for (int j = 0; A == Arithmetic::Grid && j < KEYS / 8; j++) {
+      steps[j] = reinterpret_cast<const float2*>(value_steps + key0)[4 * j + threadIdx.x % 4];
+    }
     const float before[2] = {m[0], m[1]};
 #pragma unroll
     for (int r = 0; r < 2; r++) {
@@ -125,16 +185,37 @@ struct Softmax {
         l[r][0] = sums[0];
         l[r][1] = sums[1];
       } else {
-        float alpha = exact_exp2(fmaf(before[r], c, -mc[r]));
-        l[r][0] = fmaf(l[r][0], alpha, sums[0]);
-        l[r][1] = fmaf(l[r][1], alpha, sums[1]);
+        alpha[r] = exact_exp2(fmaf(before[r], c, -mc[r]));
+        l[r][0] = fmaf(l[r][0], alpha[r], sums[0]);
+        l[r][1] = fmaf(l[r][1], alpha[r], sums[1]);
 #pragma unroll
-        for (int j = 0; j < N / 4; j++) {
-          o[4 * j + 2 * r] *= alpha;
-          o[4 * j + 2 * r + 1] *= alpha;
+        for (int j = 0; A == Arithmetic::Tc && j < N / 4; j++) {
+          o[4 * j + 2 * r] *= alpha[r];
+          o[4 * j + 2 * r + 1] *= alpha[r];
         }
       }
     }
+    if constexpr (A == Arithmetic::Grid) {
+#pragma unroll
+      for (int x = 0; x < KEYS / 2; x++) s[x] *= x % 2 == 0 ? steps[x / 4].x : steps[x / 4].y;
+      // A later token's step may be NaN.
+      mask(0.0f);
+    }
+  }
+
+  // Rescales element x of `o`, and adds the last tile's exact sum.
+  template <int N> __device__ __forceinline__ void add_exact(float (&o)[N], int x, float sum) const {
+    o[x] = fmaf(o[x], alpha[x / 2 % 2], sum);
+  }
+
+  // Writes row r of `o`, divided by its `sum` of probabilities.
+  template <int N>
+  __device__ __forceinline__ void store(bf16* head, const float (&o)[N], int r, float sum,
+                                        int head_dim) const {
+    float inverse = 1.0f / sum;
+    store_head(head, o, r, head_dim, [&](float x) {
+      return A == Arithmetic::Grid ? x * inverse + 0.0f : x * inverse;
+    });
   }
 
   // The sum of all probabilities of row r. All threads of a warp must call it.

@@ -1,5 +1,5 @@
 // Matrix products of the profiles `f32` and `bf16` with plain FMAs: docs/reference/arithmetic.md,
-// section 4. Launcher: crates/kernels/src/backend/cuda/matmul.rs. It exists to check results on a GPU; tensor
+// section 4. Launcher: crates/kernels/src/backend/cuda/matmul/. It exists to check results on a GPU; tensor
 // cores give other bits.
 //
 // A block of 16 x 16 threads owns 64 x 64 outputs for all of k, so every output is one chain.

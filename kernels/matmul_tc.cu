@@ -1,14 +1,15 @@
-// Matrix products of the `tc` profile on tensor cores with mma.sync: docs/reference/arithmetic.md,
-// 16.4. Launcher: crates/kernels/src/backend/cuda/matmul.rs. This version runs on all
-// supported GPUs.
+// Matmuls of the profiles `tc` and `grid` on tensor cores with mma.sync:
+// docs/reference/arithmetic.md, 16.4 and 21.3. Launcher: crates/kernels/src/backend/cuda/matmul/.
+// This version runs on all supported GPUs.
 //
 //   forward           out(M,N)  = bf(A(M,K) . B(N,K)^T)       both operands run along k
 //   backward_input    out(M,N)  = bf(A(M,K) . B(K,N))
 //   backward_weight   out(M,N)  = [out +] A(K,M)^T . B(K,N)   f32
 //
-// Every output is one chain of tensor-core sums over ascending k. A thread block owns a tile of
-// outputs for all of k, and loads its inputs in tiles of k.
+// A thread block owns a tile of outputs for all of k, and loads its inputs in tiles of k. In `grid`
+// they come from matmul_round.cu.
 
+#include "grid.cuh"
 #include "store_sums.cuh"
 #include "tensor_core.cuh"
 
@@ -16,10 +17,12 @@ namespace {
 
 constexpr int TILE_M = 128, TILE_N = 128, TILE_K = 32;
 constexpr int STAGES = 3;
-constexpr int THREADS = 128;
-// Four warps, two by two; each owns 64 x 64 outputs. With smaller tiles, shared memory could not
-// deliver the fragments as fast as the tensor cores use them.
-constexpr int WARP_M = 64, WARP_N = 64;
+// In `tc`, each of four warps owns 64 x 64 outputs. With smaller tiles, shared memory cannot deliver
+// the fragments as fast as the tensor cores use them. But `grid` has two sums for each output, so
+// its registers hold only 64 x 32, in eight warps.
+constexpr int WARP_M = 64;
+template <Arithmetic A> constexpr int WARP_N = A == Arithmetic::Grid ? 32 : 64;
+template <Arithmetic A> constexpr int THREADS = TILE_M / WARP_M * TILE_N / WARP_N<A> * 32;
 constexpr int TILE_ELEMENTS = 128 * TILE_K;
 // Neighbouring blocks share this many tiles of rows before advancing in N, so their inputs stay in
 // L2.
@@ -38,24 +41,25 @@ template <Layout L> __device__ __forceinline__ int chunk_offset(int row, int chu
 
 // Loads the tile at (outer0, k0) of an operand. `outer` is its number of rows (or columns) of
 // outputs. All threads share the 512 chunks. Elements outside of the operand are zero.
-template <Layout L, bool ALIGNED>
+template <Arithmetic A, Layout L, bool ALIGNED>
 __device__ __forceinline__ void fetch(bf16* tile, const bf16* from, int outer, int k, int outer0,
                                       int k0) {
-  constexpr int CHUNKS = L == Layout::Along ? TILE_K / 8 : 128 / 8, ROWS = THREADS / CHUNKS;
+  constexpr int CHUNKS = L == Layout::Along ? TILE_K / 8 : 128 / 8, ROWS = THREADS<A> / CHUNKS;
   // The operand and the tile's corner, as they are stored.
   int rows = L == Layout::Along ? outer : k, columns = L == Layout::Along ? k : outer;
+  if (A == Arithmetic::Grid) columns = (columns + 7) / 8 * 8;
   int row0 = L == Layout::Along ? outer0 : k0, column0 = L == Layout::Along ? k0 : outer0;
   int row = threadIdx.x / CHUNKS, chunk = threadIdx.x % CHUNKS, column = column0 + chunk * 8;
   // ROWS is a multiple of 8, so all chunks of a thread have the same swizzle.
   tile += chunk_offset<L>(row, chunk);
   from += (int64_t)(row0 + row) * columns + column;
 #pragma unroll(ALIGNED ? 4 : 1)
-  for (int turn = 0; turn < TILE_ELEMENTS / 8 / THREADS; turn++) {
+  for (int turn = 0; turn < TILE_ELEMENTS / 8 / THREADS<A>; turn++) {
     bool inside = row0 + row + turn * ROWS < rows && column < columns;
     if (ALIGNED) {
-      cp_async_16(shared_address(tile, turn * THREADS * 8), from, inside);
+      cp_async_16(shared_address(tile, turn * THREADS<A> * 8), from, inside);
     } else {
-      bf16* to = tile + turn * THREADS * 8;
+      bf16* to = tile + turn * THREADS<A> * 8;
       for (int i = 0; i < 8; i++) to[i] = inside && column + i < columns ? from[i] : bf16_zero();
     }
     from += (int64_t)ROWS * columns;
@@ -88,8 +92,30 @@ __device__ __forceinline__ void load_b(uint32_t (&b)[4], const bf16* tile, int c
   load_matrices<L>(b, tile, column, k, threadIdx.x / 16 % 2, threadIdx.x / 8 % 2);
 }
 
+// Adds the product of one tile of k to the sums of a warp, which begin at (row, column).
+template <Layout LA, Layout LB, int N>
+__device__ __forceinline__ void multiply(float (&sums)[4][N][4], const bf16* stage, int row,
+                                         int column) {
+#pragma unroll
+  for (int step = 0; step < TILE_K; step += 16) {
+    // A step beyond k adds zeros only, and changes no sum.
+    uint32_t fa[4][4], fb[N / 2][4];
+#pragma unroll
+    for (int i = 0; i < 4; i++) load_a<LA>(fa[i], stage, row + 16 * i, step);
+#pragma unroll
+    for (int j = 0; j < N / 2; j++) load_b<LB>(fb[j], stage + TILE_ELEMENTS, column + 16 * j, step);
+#pragma unroll
+    for (int i = 0; i < 4; i++) {
+#pragma unroll
+      for (int j = 0; j < N; j++) {
+        mma_m16n8k16(sums[i][j], fa[i], fb[j / 2][j % 2 * 2], fb[j / 2][j % 2 * 2 + 1]);
+      }
+    }
+  }
+}
+
 // One block per tile of outputs.
-template <Layout LA, Layout LB, bool ALIGNED, class Out>
+template <Arithmetic A, Layout LA, Layout LB, bool ALIGNED, class Out>
 __device__ __forceinline__ void product(Out* out, const bf16* a, const bf16* b, int m, int n, int k,
                                         bool existing) {
   DYNAMIC_SHARED(bf16, shared);
@@ -97,61 +123,64 @@ __device__ __forceinline__ void product(Out* out, const bf16* a, const bf16* b, 
   int group = blockIdx.x / (GROUP_M * tiles_n), in_group = blockIdx.x % (GROUP_M * tiles_n);
   int group_m = min(GROUP_M, tiles_m - group * GROUP_M);
   int m0 = (group * GROUP_M + in_group % group_m) * TILE_M, n0 = in_group / group_m * TILE_N;
-  int warp = threadIdx.x / 32, warp_m = warp / 2 * WARP_M, warp_n = warp % 2 * WARP_N;
+  constexpr int WARPS_N = TILE_N / WARP_N<A>, N = WARP_N<A> / 8;
+  int warp = threadIdx.x / 32;
+  int warp_m = warp / WARPS_N * WARP_M, warp_n = warp % WARPS_N * WARP_N<A>;
 
   auto stage = [&](int tile) { return shared + tile % STAGES * 2 * TILE_ELEMENTS; };
   auto fetch_stage = [&](int tile) {
-    fetch<LA, ALIGNED>(stage(tile), a, m, k, m0, tile * TILE_K);
-    fetch<LB, ALIGNED>(stage(tile) + TILE_ELEMENTS, b, n, k, n0, tile * TILE_K);
+    fetch<A, LA, ALIGNED>(stage(tile), a, m, k, m0, tile * TILE_K);
+    fetch<A, LB, ALIGNED>(stage(tile) + TILE_ELEMENTS, b, n, k, n0, tile * TILE_K);
   };
   int tiles_k = (k + TILE_K - 1) / TILE_K;
   for (int tile = 0; tile < STAGES - 1; tile++) {
     if (tile < tiles_k) fetch_stage(tile);
     cp_async_commit();
   }
-  float sums[4][8][4] = {};
-  for (int tile = 0; tile < tiles_k; tile++) {
-    cp_async_wait<STAGES - 2>();
-    // All parts of this tile are loaded, and all threads have finished reading the previous one.
-    __syncthreads();
-    if (tile + STAGES - 1 < tiles_k) fetch_stage(tile + STAGES - 1);
-    cp_async_commit();
-    const bf16 *tile_a = stage(tile), *tile_b = tile_a + TILE_ELEMENTS;
+  auto add_tiles = [&](float(&sums)[4][N][4], int begin, int end) {
+    for (int tile = begin; tile < end; tile++) {
+      cp_async_wait<STAGES - 2>();
+      // All parts of this tile are loaded, and all threads have finished reading the previous one.
+      __syncthreads();
+      if (tile + STAGES - 1 < tiles_k) fetch_stage(tile + STAGES - 1);
+      cp_async_commit();
+      multiply<LA, LB>(sums, stage(tile), warp_m, warp_n);
+    }
+  };
+  float sums[4][N][4] = {};
+  Output<Out> output{out, m, n, existing};
+  if constexpr (A == Arithmetic::Tc) {
+    add_tiles(sums, 0, tiles_k);
+  } else {
 #pragma unroll
-    for (int step = 0; step < TILE_K; step += 16) {
-      // A step beyond k adds zeros only, and changes no sum.
-      uint32_t fa[4][4], fb[4][4];
+    for (int i = 0; i < 4; i++) load_sums(output, flat(sums[i]), m0 + warp_m + 16 * i, n0 + warp_n);
+    output.existing = false;
+    for (int tile = 0; tile < tiles_k; tile += grid::GROUP / TILE_K) {
+      float exact[4][N][4] = {};
+      add_tiles(exact, tile, min(tile + grid::GROUP / TILE_K, tiles_k));
 #pragma unroll
-      for (int i = 0; i < 4; i++) load_a<LA>(fa[i], tile_a, warp_m + 16 * i, step);
-#pragma unroll
-      for (int j = 0; j < 4; j++) load_b<LB>(fb[j], tile_b, warp_n + 16 * j, step);
-#pragma unroll
-      for (int i = 0; i < 4; i++) {
-#pragma unroll
-        for (int j = 0; j < 8; j++) {
-          mma_m16n8k16(sums[i][j], fa[i], fb[j / 2][j % 2 * 2], fb[j / 2][j % 2 * 2 + 1]);
-        }
-      }
+      for (int x = 0; x < 16 * N; x++) flat(sums[x % 4])[x / 4] += flat(exact[x % 4])[x / 4];
     }
   }
   cp_async_wait<0>();
-  const Output<Out> output{out, m, n, existing};
 #pragma unroll
   for (int i = 0; i < 4; i++) store_sums(output, flat(sums[i]), m0 + warp_m + 16 * i, n0 + warp_n);
 }
 
 }  // namespace
 
-// `_any` accepts rows of any length. The other version needs a multiple of 8 elements (16 bytes).
-#define TC_PRODUCT(NAME, OUT, LA, LB)                                                             \
-  extern "C" __global__ void __launch_bounds__(THREADS)                                           \
-      NAME##_tc(OUT* out, const bf16* a, const bf16* b, int m, int n, int k, int existing) {      \
-    product<Layout::LA, Layout::LB, true>(out, a, b, m, n, k, existing != 0);                     \
-  }                                                                                               \
-  extern "C" __global__ void __launch_bounds__(THREADS)                                           \
-      NAME##_tc_any(OUT* out, const bf16* a, const bf16* b, int m, int n, int k, int existing) {  \
-    product<Layout::LA, Layout::LB, false>(out, a, b, m, n, k, existing != 0);                    \
+#define PRODUCT(NAME, A, ALIGNED, OUT, LA, LB)                                                    \
+  extern "C" __global__ void __launch_bounds__(THREADS<Arithmetic::A>)                            \
+      NAME(OUT* out, const bf16* a, const bf16* b, int m, int n, int k, int existing) {           \
+    product<Arithmetic::A, Layout::LA, Layout::LB, ALIGNED>(out, a, b, m, n, k, existing != 0);   \
   }
+
+// `_tc` needs rows of a multiple of 8 elements (16 bytes), and `_tc_any` accepts any length. Those
+// of `_grid` are padded.
+#define TC_PRODUCT(NAME, OUT, LA, LB)            \
+  PRODUCT(NAME##_tc, Tc, true, OUT, LA, LB)      \
+  PRODUCT(NAME##_tc_any, Tc, false, OUT, LA, LB) \
+  PRODUCT(NAME##_grid, Grid, true, OUT, LA, LB)
 
 TC_PRODUCT(matmul_forward, bf16, Along, Along)
 TC_PRODUCT(matmul_backward_input, bf16, Along, Across)

@@ -1,11 +1,12 @@
-// Matrix products of the `tc` profile on Hopper with TMA, warp groups and wgmma:
-// docs/reference/arithmetic.md, 16.4. Launcher: crates/kernels/src/backend/cuda/matmul.rs.
+// Matmuls of the profiles `tc` and `grid` on Hopper with TMA, warp groups and wgmma:
+// docs/reference/arithmetic.md, 16.4 and 21.3. Launcher: crates/kernels/src/backend/cuda/matmul/.
 // matmul_tc.cu gives the same bits.
 //
 // A block owns 128 x 256 outputs for all of k. One warp group loads: its first thread waits for a
 // free stage and requests tiles of 64 elements of k from the TMA. Two other warp groups compute 64
-// x 256 outputs each, as two accumulators of 64 x 128. Each output is one chain over ascending k,
-// in steps of 16.
+// x 256 outputs each, as two accumulators of 64 x 128.
+
+#include "grid.cuh"
 #include "hopper.cuh"
 #include "store_sums.cuh"
 
@@ -43,15 +44,21 @@ __device__ __forceinline__ void fetch(bf16* to, const void* map, uint64_t* full,
 // Elements from one step of 16 to the next within a box.
 template <Layout L> constexpr int STEP_ELEMENTS = L == Layout::Along ? 16 : 16 * 64;
 
+// The first row and column of this block's outputs.
+__device__ __forceinline__ int2 tile_corner(int m, int n) {
+  int tiles_m = (m + TILE_M - 1) / TILE_M, tiles_n = (n + TILE_N - 1) / TILE_N;
+  int group = blockIdx.x / (GROUP_M * tiles_n), in_group = blockIdx.x % (GROUP_M * tiles_n);
+  int group_m = min(GROUP_M, tiles_m - group * GROUP_M);
+  return {(group * GROUP_M + in_group % group_m) * TILE_M, in_group / group_m * TILE_N};
+}
+
+// `tc`: each output is one chain over ascending k, in steps of 16.
 template <Layout LA, Layout LB, class Out>
 __device__ __forceinline__ void product(Out* out, const char* maps, int m, int n, int k,
                                         bool existing) {
   bf16* stages = aligned_shared();
   __shared__ uint64_t full[STAGES], empty[STAGES];
-  int tiles_m = (m + TILE_M - 1) / TILE_M, tiles_n = (n + TILE_N - 1) / TILE_N;
-  int group = blockIdx.x / (GROUP_M * tiles_n), in_group = blockIdx.x % (GROUP_M * tiles_n);
-  int group_m = min(GROUP_M, tiles_m - group * GROUP_M);
-  int m0 = (group * GROUP_M + in_group % group_m) * TILE_M, n0 = in_group / group_m * TILE_N;
+  auto [m0, n0] = tile_corner(m, n);
   int tiles_k = (k + TILE_K - 1) / TILE_K, warp_group = threadIdx.x / 128;
   const void *map_a = maps, *map_b = maps + 128;
 
@@ -112,19 +119,133 @@ __device__ __forceinline__ void product(Out* out, const char* maps, int m, int n
   store_sums(output, right, row, n0 + 128);
 }
 
-#define BODY(LA, LB) product<Layout::LA, Layout::LB>(out, maps, m, n, k, existing != 0);
+// `grid`: registers have room for the exact sums of only one accumulator. So a group of k is
+// multiplied for the left 128 columns, and then for the right ones. Its tiles of A stay in shared
+// memory meanwhile, so they have their own ring, and the block loads no more than in `tc`.
+constexpr int GROUP_TILES = grid::GROUP / TILE_K, SLOT = 2 * BOX;
+constexpr unsigned A_SLOTS = 2 * GROUP_TILES, B_SLOTS = 6;
+
+struct GridRings {
+  Ring<A_SLOTS> a;
+  Ring<B_SLOTS> b;
+};
+
+// The position of a loading or a computing thread in the rings.
+template <Layout LA, Layout LB> struct GridPipeline {
+  GridRings& rings;
+  bf16* shared;
+  int tiles_k;
+  // 1 if the right columns are beyond the output, else 2.
+  int sides;
+  unsigned b_index = 0;
+
+  __device__ bf16* a_slot(unsigned tile) const { return shared + tile % A_SLOTS * SLOT; }
+  __device__ bf16* b_slot() const { return shared + (A_SLOTS + b_index % B_SLOTS) * SLOT; }
+
+  // Loads what `add_group` reads for the same `first` and `side`.
+  __device__ __forceinline__ void load_group(const char* maps, int2 corner, int first, int side) {
+#pragma unroll 1
+    for (int tile = first; tile < min(first + GROUP_TILES, tiles_k); tile++, b_index++) {
+      if (side == 0) {
+        uint64_t* full = rings.a.acquire(tile, SLOT * sizeof(bf16));
+        fetch<LA, 2>(a_slot(tile), maps, full, corner.x, tile * TILE_K);
+      }
+      uint64_t* full = rings.b.acquire(b_index, SLOT * sizeof(bf16));
+      fetch<LB, 2>(b_slot(), maps + 128, full, corner.y + 128 * side, tile * TILE_K);
+    }
+  }
+
+  // Adds the group that begins with tile `first` to the `sums` of a side and a half of the rows.
+  __device__ __forceinline__ void add_group(float (&sums)[64], float (&exact)[64], int half,
+                                            int first, int side) {
+    int tile = first;
+    auto release_previous = [&] {
+      rings.b.release(b_index - 1);
+      if (side == sides - 1) rings.a.release(tile - 1);
+    };
+#pragma unroll 1
+    for (; tile < min(first + GROUP_TILES, tiles_k); tile++, b_index++) {
+      if (side == 0) rings.a.wait(tile);
+      rings.b.wait(b_index);
+      uint64_t a = operand(a_slot(tile) + half * BOX, 0), b = operand(b_slot(), BOX * sizeof(bf16));
+      wgmma_begin();
+#pragma unroll
+      for (int step = 0; step < TILE_K / 16; step++) {
+        Start start = tile == first && step == 0 ? Start::Zero : Start::Existing;
+        wgmma_m64n128k16<LA == Layout::Across, LB == Layout::Across>(exact, a, b, start);
+        a = further(a, STEP_ELEMENTS<LA> * sizeof(bf16));
+        b = further(b, STEP_ELEMENTS<LB> * sizeof(bf16));
+      }
+      wgmma_commit();
+      wgmma_wait<1>();
+      if (tile > first) release_previous();
+    }
+    wgmma_wait<0>();
+    settle(exact);
+    release_previous();
+#pragma unroll
+    for (int x = 0; x < 64; x++) sums[x] += exact[x];
+  }
+};
+
+template <Layout LA, Layout LB, class Out>
+__device__ __forceinline__ void grid_product(Out* out, const char* maps, int m, int n, int k,
+                                             bool existing) {
+  __shared__ GridRings rings;
+  int2 corner = tile_corner(m, n);
+  int tiles_k = (k + TILE_K - 1) / TILE_K, sides = corner.y + 128 < n ? 2 : 1;
+  GridPipeline<LA, LB> pipeline{rings, aligned_shared(), tiles_k, sides};
+  int warp_group = warp_group_index();
+  if (threadIdx.x == 0) {
+    acquire_map(maps);
+    acquire_map(maps + 128);
+    rings.a.init();
+    rings.b.init();
+    barriers_made();
+  }
+  __syncthreads();
+
+  if (warp_group == 0) {
+    give_registers<40>();
+    for (int first = 0; threadIdx.x == 0 && first < tiles_k; first += GROUP_TILES) {
+      for (int side = 0; side < sides; side++) pipeline.load_group(maps, corner, first, side);
+    }
+    return;
+  }
+
+  take_registers<232>();
+  int half = warp_group - 1, row = corner.x + half * 64 + threadIdx.x / 32 % 4 * 16;
+  float left[64] = {}, right[64] = {}, exact[64] = {};
+  Output<Out> output{out, m, n, existing};
+  load_sums(output, left, row, corner.y);
+  load_sums(output, right, row, corner.y + 128);
+  output.existing = false;
+  settle(exact);
+  for (int first = 0; first < tiles_k; first += GROUP_TILES) {
+    pipeline.add_group(left, exact, half, first, 0);
+    if (sides == 2) pipeline.add_group(right, exact, half, first, 1);
+  }
+  store_sums(output, left, row, corner.y);
+  store_sums(output, right, row, corner.y + 128);
+}
+
+#define BODY(FUNCTION, LA, LB) FUNCTION<Layout::LA, Layout::LB>(out, maps, m, n, k, existing != 0);
 #else
-#define BODY(LA, LB)
+#define BODY(FUNCTION, LA, LB)
 #endif
 
 }  // namespace
 
 // `maps`: two tensor maps of 128 bytes each, for A and B as they are stored, with boxes of 64 by 64
-// elements swizzled by 128 bytes. Shared memory: the stages and 1,024 bytes.
-#define WGMMA_PRODUCT(NAME, OUT, LA, LB)                                                         \
-  extern "C" __global__ void __launch_bounds__(THREADS, 1)                                       \
-      NAME##_wgmma(OUT* out, const char* maps, int m, int n, int k, int existing) {              \
-    BODY(LA, LB)                                                                                 \
+// elements swizzled by 128 bytes. Shared memory: the stages or slots, and 1,024 bytes.
+#define WGMMA_PRODUCT(NAME, OUT, LA, LB)                                                          \
+  extern "C" __global__ void __launch_bounds__(THREADS, 1)                                        \
+      NAME##_wgmma(OUT* out, const char* maps, int m, int n, int k, int existing) {               \
+    BODY(product, LA, LB)                                                                         \
+  }                                                                                               \
+  extern "C" __global__ void __launch_bounds__(THREADS, 1)                                        \
+      NAME##_grid_wgmma(OUT* out, const char* maps, int m, int n, int k, int existing) {          \
+    BODY(grid_product, LA, LB)                                                                    \
   }
 WGMMA_PRODUCT(matmul_forward, bf16, Along, Along)
 WGMMA_PRODUCT(matmul_backward_input, bf16, Along, Across)

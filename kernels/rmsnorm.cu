@@ -243,16 +243,20 @@ extern "C" __global__ void rmsnorm_backward_weight_groups_bf16(float* sums, cons
   }
 }
 
-// dweight += the sums of the groups, as one chain over groups from 0. One thread per column.
+// For each part, dweight += the sums of its `groups`, as one chain from 0. One thread per column.
 extern "C" __global__ void rmsnorm_backward_weight_bf16(float* dweight, const float* sums,
-                                                        int64_t groups, int columns) {
+                                                        int64_t groups, int columns, int parts) {
   int column = blockIdx.x * blockDim.x + threadIdx.x;
   if (column >= columns) return;
-  float sum = 0.0f;
-  // There are few threads, so each needs many loads in flight.
+  float total = dweight[column];
+  for (int part = 0; part < parts; part++, sums += groups * columns) {
+    float sum = 0.0f;
+    // There are few threads, so each needs many loads in flight.
 #pragma unroll 16
-  for (int64_t group = 0; group < groups; group++) sum += sums[group * columns + column];
-  dweight[column] += sum;
+    for (int64_t group = 0; group < groups; group++) sum += sums[group * columns + column];
+    total += sum;
+  }
+  dweight[column] = total;
 }
 
 // f32: one chain over rows that begins with the old value. One thread per column.

@@ -147,14 +147,14 @@ tests() {
 # Every operation at awkward shapes must be bitwise equal across runs and to the CPU.
 equal() { "$bin" bench equal --runs $RUNS "${device[@]}"; }
 
-# Random matmuls against the model of the tensor core.
+# Random matmuls against the model of the tensor core, and the exact sums that the grid needs.
 tensor_core() { "$bin" bench tensor-core --outputs $OUTPUTS --seconds 450 "${device[@]}"; }
 
 # Training is bitwise deterministic across devices.
 hashes() {
   local profile here there core bad=0 work=$out/hashes
   mkdir -p "$work"
-  for profile in f32 bf16 tc; do
+  for profile in f32 bf16 tc grid; do
     here=$(train_hash "$work/$profile-$kind" "${device[@]}" --set numerics.profile=$profile --set train.steps=$STEPS) || { bad=1; here=failed; }
     core=$(sed -n 's/^tensor_core = //p' "$work/$profile-$kind/config.toml")
     there=$(train_hash "$work/$profile-cpu" --set device.kind=cpu --set numerics.profile=$profile \
@@ -166,9 +166,13 @@ hashes() {
 
 # Decoding gives the CPU's tokens, and scoring its loss.
 inference() {
-  local work=$out/inference side on
+  inference_in tc && inference_in grid
+}
+
+inference_in() {
+  local work=$out/inference-$1 side on
   mkdir -p "$work"
-  train_hash "$work/run" "${device[@]}" --set numerics.profile=tc --set train.steps=$STEPS || return 1
+  train_hash "$work/run" "${device[@]}" --set "numerics.profile=$1" --set train.steps=$STEPS || return 1
   for side in "here $kind" "there cpu"; do
     read -r side on <<<"$side"
     "$bin" generate "$work/run" --device "$on" --samples 3 --tokens $((10 * STEPS)) >"$work/$side" || return 1
@@ -243,15 +247,22 @@ kernels() {
 # Whole steps. `mfu` is strict (6 N + 6 L H D T a token: causal attention counted once), relative to the
 # vendor's peak.
 steps() {
-  local shape model sequences length bad=0 tuning=()
-  [ -f "$out/tuning.toml" ] && tuning=(--set "device.tuning=$out/tuning.toml")
+  local bad=0
   : >"$out/steps.jsonl"
+  steps_in tc || bad=1
+  steps_in grid || bad=1
+  return $bad
+}
+
+steps_in() {
+  local profile=$1 shape model sequences length bad=0 tuning=()
+  [ -f "$out/tuning.toml" ] && tuning=(--set "device.tuning=$out/tuning.toml")
   for shape in "${SHAPES[@]}"; do
     read -r model sequences length <<<"$shape"
-    local folder=$out/steps-$model
+    local folder=$out/steps-$profile-$model
     rm -rf "$folder"
     if ! "$bin" train --set run.dir="$folder" "${device[@]}" "${tuning[@]}" "${QUIET[@]}" --set model.preset=$model \
-      --set numerics.profile=tc --set train.seq_len=$length --set train.batch_sequences=$sequences \
+      --set "numerics.profile=$profile" --set train.seq_len=$length --set train.batch_sequences=$sequences \
       --set train.micro_batch_sequences=$sequences --set parallel.shards=1 --set train.steps=$BENCH_STEPS; then
       echo "$model FAILED"
       bad=1
@@ -259,8 +270,8 @@ steps() {
     fi
     local speed rate mfu
     speed=$(median tokens_per_s "$folder") rate=$(median gflops "$folder") mfu=$(median mfu "$folder")
-    echo "| $model | T $length | $speed tokens/s | $rate GFLOP/s | strict MFU ${mfu:-unknown} |"
-    echo "{\"kind\":\"step\",\"side\":\"neuroshard\",\"model\":\"$model\",\"sequences\":$sequences,\"seq_len\":$length,\"dtype\":\"tc\",\"tokens_per_s\":${speed:-null},\"gflops\":${rate:-null},\"mfu\":${mfu:-null}}" >>"$out/steps.jsonl"
+    echo "| $model | $profile | T $length | $speed tokens/s | $rate GFLOP/s | strict MFU ${mfu:-unknown} |"
+    echo "{\"kind\":\"step\",\"side\":\"neuroshard\",\"model\":\"$model\",\"sequences\":$sequences,\"seq_len\":$length,\"dtype\":\"$profile\",\"tokens_per_s\":${speed:-null},\"gflops\":${rate:-null},\"mfu\":${mfu:-null}}" >>"$out/steps.jsonl"
     rm -rf "$folder/checkpoints"
   done
   return $bad

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_kernels::ops::TensorCore;
 use neuroshard_kernels::ops::attention::{KEY_TILE, QUERY_TILE};
 use neuroshard_kernels::ops::digest::SUBTREE_BYTES;
+use neuroshard_kernels::ops::matmul::GRID_GROUP;
 use neuroshard_kernels::ops::rmsnorm::{GROUP_PARTIALS, GROUP_ROWS};
 
 /// Where `unsafe` may stand.
@@ -311,6 +312,7 @@ fn kernels_have_the_constants_of_the_contract() {
         ("kernels/rmsnorm.cu", format!("GROUP = {GROUP_ROWS}, PARTIALS = {GROUP_PARTIALS};")),
         ("kernels/attention.cu", format!("KEYS = {KEY_TILE},")),
         ("kernels/attention_tc.cuh", format!("KEYS = {KEY_TILE}, QUERIES = {QUERY_TILE};")),
+        ("kernels/grid.cuh", format!("GROUP = {GRID_GROUP};")),
         ("kernels/digest.cu", format!("CHUNKS = {chunks},")),
         ("emulator/sass/tensor_core.h", tensor_cores.join(", ")),
     ] {

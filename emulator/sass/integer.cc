@@ -184,10 +184,15 @@ void compare_integers(Warp& warp, const Instruction& in) {
   warp.write_comparison(in, result);
 }
 
-// d, a, b, p: the minimum if p, else the maximum.
+// d, a, b, [c], p: the minimum if p, else the maximum.
 void min_max(Warp& warp, const Instruction& in) {
-  const Words a = warp.read(in[1]), b = warp.read(in[2]);
-  warp.write(in[0], choose(is_less(in, a, b) ^ warp.read_predicate(in[3]), b, a));
+  const Mask is_minimum = warp.read_predicate(in.operands.back());
+  Words result = warp.read(in[1]);
+  for (size_t i = 2; i + 1 < in.operands.size(); i++) {
+    const Words next = warp.read(in[i]);
+    result = choose(is_less(in, result, next) ^ is_minimum, next, result);
+  }
+  warp.write(in[0], result);
 }
 
 // d, a, b, c, p: the same of a + b and c.
@@ -253,6 +258,7 @@ const Opcodes& INTEGER_OPCODES = *new Opcodes{
     {"ISETP", compare_integers, Pipe::Alu, "LT LE EQ NE GE GT U32 AND OR XOR EX"},
     {"IMNMX", min_max, Pipe::Alu, "U32"},
     {"VIMNMX", min_max, Pipe::Alu, "U32"},
+    {"VIMNMX3", min_max, Pipe::Alu, "U32"},
     {"VIADDMNMX", add_min_max, Pipe::Alu, "U32"},
     {"IABS", absolute_value, Pipe::Alu},
     {"POPC", count_ones, Pipe::Special},

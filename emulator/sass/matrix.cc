@@ -1,4 +1,6 @@
 // The tensor cores' instructions: mma.sync and wgmma. Each comment gives the operands.
+#include <algorithm>
+
 #include "layouts.h"
 #include "machine.h"
 #include "tensor_core.h"
@@ -55,7 +57,10 @@ void multiply_tile(MatmulTile& tile, Warp& warp, const Operand& d, const Operand
       tile.sums[column][row] = values[lane];
     }
   }
-  accumulate(tile, warp.block->launch.capability < 90 ? AMPERE : HOPPER);
+  const Launch& launch = warp.block->launch;
+  TensorCore core = launch.capability < 90 ? AMPERE : HOPPER;
+  if (launch.fraction_bits) core.fraction_bits = std::clamp(launch.fraction_bits, 14, 25);
+  accumulate(tile, core);
   for (int i = 0; i < tile.columns / 2; i++) {
     warp.registers.at(d.index + i) = per_lane([&](int lane) {
       const auto [row, column] = fragment_coordinate(lane, i);

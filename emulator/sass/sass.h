@@ -86,6 +86,8 @@ struct Launch {
   // If not null, the counted work is appended to this file as a line of JSON. Tensor cores then
   // compute nothing, so that real sizes take seconds.
   const char* counts_path = nullptr;
+  // If not 0, the tensor cores keep this many fraction bits, from 14 to 25, instead of their own.
+  int fraction_bits = 0;
 };
 
 // Runs a kernel to its end. Returns why it failed, or an empty string.

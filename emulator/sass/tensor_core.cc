@@ -73,6 +73,13 @@ uint32_t nonfinite_sum(uint32_t c, const uint16_t* a, const uint16_t* b, TensorC
   return minus ? 0x80000000u | INFINITE : INFINITE;
 }
 
+// The largest magnitude among bf16 numbers, as the bits of an f32.
+inline uint32_t largest_bits(const uint16_t* x, int count) {
+  uint16_t largest = 0;
+  for (int i = 0; i < count; i++) largest = std::max<uint16_t>(largest, x[i] & 0x7fff);
+  return uint32_t(largest) << 16;
+}
+
 // Adds the group of products that starts at `first` to one column of sums.
 void add_group(MatmulTile& tile, const Factors (&a)[K], int column, int first, TensorCore core) {
   uint32_t* sums = tile.sums[column];
@@ -96,7 +103,7 @@ void add_group(MatmulTile& tile, const Factors (&a)[K], int column, int first, T
     }
   }
   for (int r = 0; r < ROWS; r++) {
-    const uint32_t significand = significand_of(sums[r]) << (core.fraction_bits - 23);
+    const uint32_t significand = significand_of(sums[r]) << 8 >> (31 - core.fraction_bits);
     addends[r] = align(significand, largest[r] - exponent_of(sums[r]), int32_t(sums[r]) >> 31);
   }
   for (int r = 0; r < ROWS; r++) {
@@ -121,7 +128,12 @@ void accumulate(MatmulTile& tile, TensorCore core) {
       a[k].significand[r] = significand_of(x[r]) >> 16;
     }
   }
+  const uint32_t largest_a = largest_bits(reinterpret_cast<uint16_t*>(tile.a), ROWS * K);
   for (int column = 0; column < tile.columns; column++) {
+    // Most of a small model's tiles are padding, where +0 stays +0.
+    const uint32_t largest_b = largest_bits(tile.b[column], K), *sums = tile.sums[column];
+    const bool adds_zero = !(largest_a && largest_b) && (largest_a | largest_b) < INFINITE;
+    if (adds_zero && std::count(sums, sums + ROWS, 0u) == ROWS) continue;
     for (int first = 0; first < K; first += core.group) add_group(tile, a, column, first, core);
   }
 }

@@ -160,6 +160,7 @@ std::string run(const Function& function, const sass::Grid& grid, const std::vec
   }
   sass::Launch launch{function.name, model().capability, grid, words, &function.context->allocations};
   launch.counts_path = getenv("STANDIN_COUNTS");
+  if (const char* bits = getenv("STANDIN_FRACTION_BITS")) launch.fraction_bits = atoi(bits);
   const std::string failure = sass::run(launch);
   static const auto& corrupt = *new std::vector<std::string>(split(setting("STANDIN_CORRUPT")));
   if (std::count(corrupt.begin(), corrupt.end(), function.name)) *(char*)words[0] ^= 1;

@@ -12,7 +12,8 @@
 //   STANDIN_DRY=1          no kernel runs; memory is unlimited and not allocated, and reads as zeros
 //   STANDIN_MEMORY=BYTES   the memory of each GPU, instead of its model's
 //   STANDIN_COUNTS=FILE    appends the counted work of each launch; tensor cores compute nothing
-//   STANDIN_CORRUPT=a,b    these kernels flip a bit of their first output
+//   STANDIN_CORRUPT=a,b    these kernels flip a bit where their first argument points
+//   STANDIN_FRACTION_BITS=23  an unknown tensor core, whose sums keep this many bits (14 to 25)
 //   STANDIN_DROP_WAITS=1   cuStreamWaitEvent does nothing
 //   STANDIN_LOG=FILE       appends `loaded KERNEL` and `launched KERNEL`, once for each
 #pragma once

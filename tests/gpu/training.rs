@@ -107,6 +107,11 @@ fn tc_steps_match_cpu() {
 }
 
 #[test]
+fn grid_steps_match_cpu() {
+    trains_as_the_cpu("grid");
+}
+
+#[test]
 fn muon_step_matches_cpu() {
     each_device(|cuda, device_name| {
         let core = format!("numerics.tensor_core={}", cuda.tensor_core().name());

@@ -46,7 +46,7 @@ fn train_within_prediction(sets: &[String]) -> (usize, Hash) {
     let job = plan.job();
     let position = RankPosition::single_rank(&plan.dims);
     let need = RankMemory::predict(&job, &position);
-    let predicted = need.on_device() - need.program - need.packing - need.evaluation;
+    let predicted = need.total() - need.on_host() - need.program - need.packing - need.evaluation;
     // RoPE's tables and the losses are too small to have classes of their own.
     let small = 4 * job.seq_len * (job.dims.head_dim + job.batch_sequences);
     assert_eq!(device.1.load(Ordering::Relaxed), predicted + small as u64, "{sets:?}");

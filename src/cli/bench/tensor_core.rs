@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use neuroshard_kernels::ops::Precision;
+use neuroshard_train::bench::ExactSums;
 use neuroshard_train::bench::tensor_core::compare;
 use neuroshard_train::train::{Numerics, Profile};
 
@@ -59,5 +60,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if outputs < args.outputs {
         out.line(format_args!("NOT ALL: {} were requested, but time ran out", args.outputs))?;
     }
-    Ok(if different == 0 { CommandStatus::Done } else { CommandStatus::Failed })
+    let exact_sums = ExactSums::measure(kernels.as_ref(), core)?;
+    out.line(format_args!("{exact_sums}"))?;
+    Ok(if different == 0 && exact_sums.has_passed() {
+        CommandStatus::Done
+    } else {
+        CommandStatus::Failed
+    })
 }

@@ -40,8 +40,9 @@ impl DeviceNeeds<'_> {
         let gpu = backend::select(&config.with_gpu(Some(&found)))?;
         let profile = self.precision.describe();
         let free_bytes = super::free_bytes(gpu.as_ref());
+        let unsupported = format!("cannot reproduce the model's profile, {profile}");
         let obstacle = if !gpu.supports(self.precision) {
-            format!("cannot reproduce the model's profile, {profile}")
+            unsupported
         } else if check_head_dim(self.precision, self.dims.head_dim).is_err() {
             format!("has no kernels for heads of {} in {profile}", self.dims.head_dim)
         } else if config.kind == DeviceKind::Auto && u128::from(free_bytes) < self.bytes() {
@@ -50,7 +51,12 @@ impl DeviceNeeds<'_> {
             let free = free_bytes >> 20;
             format!("has {free} MiB free, and the model needs {needed} MiB; --device cuda tries it")
         } else {
-            return verify_device(gpu, config).map(Some);
+            // The self-test may rule out the tc profile.
+            let verified = verify_device(gpu.clone(), config)?;
+            if verified.supports(self.precision) {
+                return Ok(Some(verified));
+            }
+            unsupported
         };
         Err(Unavailable { key: "device.kind", reason: format!("{} {obstacle}", gpu.describe()) })
     }
@@ -68,7 +74,8 @@ impl DeviceNeeds<'_> {
             + sizes.temporaries
             + sizes.qkv_scratch
             + 2 * sizes.residual
-            + sizes.logits;
+            + sizes.logits
+            + sizes.gpu_rounding;
         let cache =
             element * (2 * dims.layers * dims.kv_heads * dims.head_dim) as u128 * context as u128;
         // A server gives its KV caches half of the free memory.

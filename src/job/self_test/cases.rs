@@ -9,9 +9,9 @@ use neuroshard_kernels::tensor::{DType, Tensor, View};
 use neuroshard_train::bench::{Case, CaseTensor, Fill, Selection, Traffic};
 use neuroshard_train::model;
 
-/// The cases of `op`, in the reference profiles and in `tc`.
+/// The cases of `op`, in every profile.
 pub fn cases(op: &str, tc: Precision) -> Vec<Case> {
-    let all = [Precision::F32, Precision::Bf16, tc];
+    let all = [Precision::F32, Precision::Bf16, tc, Precision::Grid];
     let select = |precisions: &[Precision], shapes: &[&[usize]]| {
         let ops = vec![op.to_owned()];
         let shapes = shapes.iter().map(|it| it.to_vec()).collect();
@@ -31,6 +31,10 @@ pub fn cases(op: &str, tc: Precision) -> Vec<Case> {
         "blas" => Vec::new(),
         _ => select(&[tc], TC_SHAPES),
     };
+    let on_grid = match op {
+        "matmul" | "attention" => select(&[Precision::Grid], GRID_SHAPES),
+        _ => Vec::new(),
+    };
     let special = match op {
         "attention" => super::decoding::cases(tc),
         "norm" => vec![host_result_case("norm", "sums", LEN, block_sums)],
@@ -41,7 +45,7 @@ pub fn cases(op: &str, tc: Precision) -> Vec<Case> {
         ],
         _ => Vec::new(),
     };
-    select(&all, SHAPES).into_iter().chain(more).chain(special).collect()
+    select(&all, SHAPES).into_iter().chain(more).chain(on_grid).chain(special).collect()
 }
 
 /// A tensor of numbers between -1 and 1.
@@ -130,3 +134,6 @@ const TC_SHAPES: &[&[usize]] = &[
     &[1, 330, 2, 1, 64],
     &[1, 330, 1, 1, 128],
 ];
+/// The same for `grid`, with more than one group in every layout.
+const GRID_SHAPES: &[&[usize]] =
+    &[&[8, 584, 136], &[264, 8, 264], &[1, 266, 1, 1, 64], &[1, 200, 1, 1, 128]];

@@ -8,8 +8,15 @@ use super::cases::numbers;
 
 /// Every decoding kernel, with one new token or several.
 pub fn cases(tc: Precision) -> Vec<Case> {
-    let all =
-        [(Precision::F32, 1, 32), (Precision::Bf16, 3, 32), (tc, 3, 32), (tc, 1, 64), (tc, 3, 128)];
+    let all = [
+        (Precision::F32, 1, 32),
+        (Precision::Bf16, 3, 32),
+        (tc, 3, 32),
+        (tc, 1, 64),
+        (tc, 3, 128),
+        (Precision::Grid, 3, 48),
+        (Precision::Grid, 1, 128),
+    ];
     all.into_iter().map(|(precision, tokens, head_dim)| case(precision, tokens, head_dim)).collect()
 }
 

@@ -3,6 +3,9 @@
 //! An operation that differs or cannot be launched is tried again with its simplest kernels. A pass
 //! is cached per GPU model, driver, build and launch parameters, unless it met an error, which may
 //! be transient. A failure is not.
+//!
+//! Only the `tc` profile depends on how tensor cores round. So a GPU that differs in nothing else
+//! passes without that profile, and can still take part in a federation.
 
 mod cases;
 mod decoding;
@@ -16,7 +19,7 @@ use neuroshard_kernels::backend::cuda::{Cuda, driver, embedded};
 use neuroshard_kernels::backend::{self, Unavailable};
 use neuroshard_kernels::ops::{Kernels, OpError, Precision};
 use neuroshard_train::bench::equal::{BitComparison, check};
-use neuroshard_train::bench::{OPERATIONS, tensor_core};
+use neuroshard_train::bench::{ExactSums, OPERATIONS, tensor_core};
 
 /// Names the file to which the stand-in driver appends the counted work of each launch. Its tensor
 /// cores then compute nothing.
@@ -31,21 +34,29 @@ pub fn verified_kernels(gpu: &Cuda, threads: usize) -> Result<Cuda, Unavailable>
         return Err(Unavailable { key: "device.kind", reason });
     }
     let cached = cache_path(gpu).and_then(|path| fs::read_to_string(path).ok());
-    let is_op = |line: &str| OPERATIONS.iter().any(|(op, ..)| *op == line);
+    let is_known = |line: &str| line == WITHOUT_TC || OPERATIONS.iter().any(|(op, ..)| *op == line);
     let passed = cached.as_deref().and_then(|text| text.strip_suffix(PASSED));
-    let fallbacks = match passed.filter(|lines| lines.lines().all(is_op)) {
+    let restrictions: Vec<_> = match passed.filter(|lines| lines.lines().all(is_known)) {
         Some(lines) => lines.lines().map(str::to_owned).collect(),
-        None => SelfTest::run(gpu, threads)?.into_fallbacks()?,
+        None => SelfTest::run(gpu, threads)?.into_restrictions()?,
     };
     let mut launches = gpu.launches();
-    for op in fallbacks {
+    for op in restrictions.iter().filter(|line| *line != WITHOUT_TC) {
         tracing::warn!(
             "the fastest {op} kernels fail the self-test on this GPU, so simpler ones are used; \
              please send us the output of `neuroshard doctor --gpu`"
         );
-        launches = launches.with_simplest_kernels(&op);
+        launches = launches.with_simplest_kernels(op);
     }
-    Ok(gpu.with_launches(launches))
+    let gpu = gpu.with_launches(launches);
+    if restrictions.iter().any(|line| line == WITHOUT_TC) {
+        tracing::warn!(
+            "this GPU passes the self-test in every profile but tc, which it will not use; please \
+             send us the output of `neuroshard doctor --gpu`"
+        );
+        return Ok(gpu.without_tc());
+    }
+    Ok(gpu)
 }
 
 /// The result of a self-test. It displays as a report.
@@ -60,34 +71,53 @@ pub struct SelfTest {
 #[derive(Debug)]
 struct OperationResult {
     op: &'static str,
-    /// How the default kernels differed from the CPU's.
-    mismatches: Vec<String>,
+    /// What the default kernels showed.
+    findings: Vec<Finding>,
     /// Why the default kernels could not run.
     error: Option<OpError>,
-    /// Whether only the simplest kernels match.
+    /// Whether the simplest kernels did better.
     has_fallback: bool,
+    /// Of the better kernels.
+    verdict: Verdict,
+}
+
+/// From best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Verdict {
+    Matches,
+    MatchesWithoutTc,
+    Failed,
+}
+
+/// A line of the report, and what follows from it.
+type Finding = (String, Verdict);
+
+impl OperationResult {
+    fn new(op: &'static str, gpu: &Cuda, cpu: &dyn Kernels) -> Result<Self, OpError> {
+        let worst = |findings: &[Finding]| {
+            findings.iter().fold(Verdict::Matches, |worst, (_, it)| worst.max(*it))
+        };
+        let (verdict, findings, error) = match compare(op, gpu, cpu) {
+            Ok(findings) => (worst(&findings), findings, None),
+            Err(error @ OpError::Memory { .. }) => return Err(error),
+            Err(error) => (Verdict::Failed, Vec::new(), Some(error)),
+        };
+        let simplest = gpu.launches().with_simplest_kernels(op);
+        if verdict != Verdict::Matches && simplest != gpu.launches() {
+            let second = worst(&compare(op, &gpu.with_launches(simplest), cpu)?);
+            if second < verdict {
+                return Ok(Self { op, findings, error, has_fallback: true, verdict: second });
+            }
+        }
+        error.map_or(Ok(Self { op, findings, error: None, has_fallback: false, verdict }), Err)
+    }
 }
 
 impl SelfTest {
     /// Tests every operation on `gpu`, and caches the result. The CPU uses `threads` threads.
     pub fn run(gpu: &Cuda, threads: usize) -> Result<Self, Unavailable> {
         let cpu = backend::select(&backend::Config { threads, ..backend::Config::cpu() })?;
-        let launches = gpu.launches();
-        let test = |op| {
-            let compare = |launches| compare(op, &gpu.with_launches(launches), cpu.as_ref());
-            let (mismatches, error) = match compare(launches) {
-                Ok(mismatches) => (mismatches, None),
-                Err(error @ OpError::Memory { .. }) => return Err(error),
-                Err(error) => (Vec::new(), Some(error)),
-            };
-            let simplest = launches.with_simplest_kernels(op);
-            let is_faulty = error.is_some() || !mismatches.is_empty();
-            let has_fallback = is_faulty && simplest != launches && compare(simplest)?.is_empty();
-            match error {
-                Some(error) if !has_fallback => Err(error),
-                error => Ok(OperationResult { op, mismatches, error, has_fallback }),
-            }
-        };
+        let test = |op| OperationResult::new(op, gpu, cpu.as_ref());
         let operations =
             OPERATIONS.iter().map(|(op, ..)| test(op).map_err(|error| interrupted(op, &error)));
         let operations = operations.collect::<Result<_, _>>()?;
@@ -102,18 +132,24 @@ impl SelfTest {
     }
 
     fn failed_ops(&self) -> Vec<&'static str> {
-        let has_failed = |it: &&OperationResult| !it.mismatches.is_empty() && !it.has_fallback;
+        let has_failed = |it: &&OperationResult| it.verdict == Verdict::Failed;
         self.operations.iter().filter(has_failed).map(|it| it.op).collect()
     }
 
-    fn fallbacks(&self) -> impl Iterator<Item = &'static str> {
-        self.operations.iter().filter(|it| it.has_fallback).map(|it| it.op)
+    fn has_tc(&self) -> bool {
+        self.operations.iter().all(|it| it.verdict == Verdict::Matches)
     }
 
-    /// The operations that need their simplest kernels, or an error if the test has failed.
-    fn into_fallbacks(self) -> Result<Vec<String>, Unavailable> {
+    /// The operations that need their simplest kernels, and [`WITHOUT_TC`] if that applies.
+    fn restrictions(&self) -> impl Iterator<Item = &'static str> {
+        let fallbacks = self.operations.iter().filter(|it| it.has_fallback).map(|it| it.op);
+        fallbacks.chain((!self.has_tc()).then_some(WITHOUT_TC))
+    }
+
+    /// [`Self::restrictions`], or an error if the test has failed.
+    fn into_restrictions(self) -> Result<Vec<String>, Unavailable> {
         if self.has_passed() {
-            return Ok(self.fallbacks().map(str::to_owned).collect());
+            return Ok(self.restrictions().map(str::to_owned).collect());
         }
         let saved = self.cache.as_ref().filter(|path| path.exists());
         let saved = saved.map_or_else(String::new, |path| format!(", saved in {}", path.display()));
@@ -126,12 +162,12 @@ impl SelfTest {
         Err(Unavailable { key: "device.self_test", reason })
     }
 
-    /// Writes the fallbacks of a pass, or the report of a failure. Without a cache, the test only
-    /// runs more often.
+    /// Writes the restrictions of a pass, or the report of a failure. Without a cache, the test
+    /// only runs more often.
     fn save(&self) {
         let has_error = self.operations.iter().any(|it| it.error.is_some());
         let Some(path) = self.cache.as_ref().filter(|_| !has_error) else { return };
-        let lines = self.fallbacks().map(|op| format!("{op}\n"));
+        let lines = self.restrictions().map(|op| format!("{op}\n"));
         let text =
             if self.has_passed() { lines.collect::<String>() + PASSED } else { self.to_string() };
         if let Some(dir) = path.parent() {
@@ -144,40 +180,56 @@ impl SelfTest {
 impl fmt::Display for SelfTest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}\n", self.system)?;
-        for OperationResult { op, mismatches, error, has_fallback } in &self.operations {
-            let verdict = match (mismatches.is_empty(), has_fallback) {
-                (true, false) => "matches the CPU",
-                (_, true) => "FALLBACK: only the simplest kernels match the CPU",
-                (false, false) => "FAILED",
+        for OperationResult { op, findings, error, has_fallback, verdict } in &self.operations {
+            let summary = match verdict {
+                Verdict::Failed => "FAILED",
+                _ if *has_fallback => "FALLBACK: only the simplest kernels match the CPU",
+                _ => "matches the CPU",
             };
-            writeln!(f, "{op:<14} {verdict}")?;
-            for mismatch in mismatches.iter() {
-                writeln!(f, "  {mismatch}")?;
+            let except = if *verdict == Verdict::MatchesWithoutTc { ", EXCEPT in tc" } else { "" };
+            writeln!(f, "{op:<14} {summary}{except}")?;
+            for (line, _) in findings {
+                writeln!(f, "  {line}")?;
             }
             if let Some(error) = &error {
                 writeln!(f, "  could not run: {error}")?;
             }
         }
-        let can = if self.has_passed() { "can" } else { "cannot" };
-        writeln!(f, "\nthis GPU {can} train")
+        let conclusion = match (self.has_passed(), self.has_tc()) {
+            (true, true) => "can train",
+            (true, false) => "can train in the grid profile, but not in tc",
+            (false, _) => "cannot train",
+        };
+        writeln!(f, "\nthis GPU {conclusion}")
     }
 }
 
-/// Describes each case of `op` in which `gpu` differs from `cpu`.
-fn compare(op: &str, gpu: &Cuda, cpu: &dyn Kernels) -> Result<Vec<String>, OpError> {
+/// Describes each case of `op` in which `gpu` differs from `cpu`, and the check of exact sums.
+fn compare(op: &str, gpu: &Cuda, cpu: &dyn Kernels) -> Result<Vec<Finding>, OpError> {
     let core = gpu.tensor_core();
+    let tc = Precision::Tc(core);
     let mut found = Vec::new();
-    for case in cases::cases(op, Precision::Tc(core)) {
+    for case in cases::cases(op, tc) {
         if !matches!(check(gpu, Some(cpu), &case, 1)?, BitComparison::Equal(_)) {
-            found.push(format!("{case:?}: differs"));
+            // `grid` shares the other operations' kernels with `tc`.
+            let is_only_tc = case.precision == tc && matches!(op, "matmul" | "attention");
+            let verdict = if is_only_tc { Verdict::MatchesWithoutTc } else { Verdict::Failed };
+            found.push((format!("{case:?}: differs"), verdict));
         }
     }
     if op == "matmul" {
         let classes =
             tensor_core::compare((gpu, core), (cpu, core), TENSOR_CORE_OUTPUTS, &mut |_| true)?;
         found.extend(classes.into_iter().filter_map(|it| {
-            Some(format!("{} sums of {:?} inputs differ: {}", it.different, it.class, it.first?))
+            let line =
+                format!("{} sums of {:?} inputs differ: {}", it.different, it.class, it.first?);
+            Some((line, Verdict::MatchesWithoutTc))
         }));
+        let sums = ExactSums::measure(gpu, core)?;
+        found.push((
+            sums.to_string(),
+            if sums.has_passed() { Verdict::Matches } else { Verdict::Failed },
+        ));
     }
     Ok(found)
 }
@@ -225,3 +277,5 @@ fn cache_path(gpu: &Cuda) -> Option<PathBuf> {
 const TENSOR_CORE_OUTPUTS: u64 = 32_000;
 /// The last line of a cached pass, so that a partial file is not taken for one.
 const PASSED: &str = "passed\n";
+/// A line of a cached pass.
+const WITHOUT_TC: &str = "without tc";

@@ -61,13 +61,13 @@ fn dry_run(gpu: &Arc<dyn Kernels>, sets: &str) {
     }
     let memory = RankMemory::predict(&plan.job(), &RankPosition::single_rank(&plan.dims));
     let used = before - free_bytes();
-    let predicted = memory.total() - memory.on_host();
+    let predicted = memory.on_device();
     let is_close = used <= predicted && predicted <= used + used / 10 + (64 << 20);
     assert!(is_close, "{sets}: {used} bytes are allocated, but {predicted} were predicted");
 }
 
-/// Sizes at the limits of shared memory, and the reference profiles.
-const SPECIAL_CASES: [&str; 5] = [
+/// Sizes at the limits of shared memory, and the other profiles.
+const SPECIAL_CASES: [&str; 8] = [
     // A row of logits fills 48 KiB, so the kernel's static shared memory needs the opt-in.
     "model.vocab=24576",
     // GPT-2's padded vocabulary fits in 99 KiB only without the static part.
@@ -76,4 +76,8 @@ const SPECIAL_CASES: [&str; 5] = [
     "model.width=12800 model.head_dim=128 model.heads=25 model.kv_heads=5",
     "model.preset=70b numerics.profile=bf16 optim.kind=adamw",
     "model.preset=70b numerics.profile=f32 model.recompute=true",
+    // In ascending order, because a GPU keeps its scratch memory.
+    "model.preset=125m numerics.profile=grid",
+    "model.preset=7b numerics.profile=grid",
+    "model.preset=70b numerics.profile=grid",
 ];

@@ -18,8 +18,10 @@ fn a_faulty_fast_kernel_is_replaced_and_the_result_is_cached() {
     let has_results = |it: &&String| !it.starts_with("ceiling_");
     let untested: Vec<_> = loaded.difference(&launched).filter(has_results).collect();
     // An H100 needs these only as a fallback, and tests them then.
-    let fallbacks = ["matmul_backward_input_tc", "matmul_backward_weight_tc", "matmul_forward_tc"];
-    assert_eq!(untested, fallbacks);
+    let passes = ["backward_input", "backward_weight", "forward"];
+    let fallbacks =
+        passes.map(|pass| ["grid", "tc"].map(|profile| format!("matmul_{pass}_{profile}")));
+    assert_eq!(untested, Vec::from_iter(fallbacks.as_flattened()));
 
     let ran = host.run(&format!("{faulty} {TRAIN} {TESTED}"));
     let launched = host.kernels("launched");
@@ -59,4 +61,30 @@ fn out_of_memory_is_not_reported_as_a_faulty_gpu() {
     let ran = host.run(&format!("STANDIN_MEMORY=1000 {TRAIN} run {TESTED}"));
     ran.expect(1, &phrases).without("does not reproduce");
     assert!(!host.dir.path().join("neuroshard").exists(), "the result is cached");
+}
+
+/// With 23 fraction bits, a tensor core matches no model but sums the grid exactly.
+#[test]
+fn an_unknown_tensor_core_trains_on_the_grid() {
+    let Some(host) = Host::new("5090", 1) else { return };
+    let train = format!("STANDIN_FRACTION_BITS=23 {TRAIN} {TESTED}");
+    let ran = host.run(&format!("{train} run")).expect(0, &["every profile but tc"]);
+    assert_eq!(
+        ran.state_hash(),
+        host.run(&format!("{train} cpu --set device.kind=cpu")).state_hash()
+    );
+    host.run(&format!("{train} tc --set numerics.profile=tc")).expect(1, &["unknown tensor cores"]);
+    host.cpu_hash("hopper", TESTED);
+    host.run("neuroshard generate cpu --tokens 1").expect(0, &["running on the CPU"]);
+}
+
+#[test]
+fn a_tensor_core_with_one_bit_too_few_has_inexact_sums() {
+    let Some(host) = Host::new("h100", 1) else { return };
+    let check = |bits| {
+        let bench = "neuroshard bench tensor-core --outputs 1";
+        host.run(&format!("STANDIN_FRACTION_BITS={bits} {bench}")).expect(1, &["sums are inexact"])
+    };
+    check(23).expect(1, &["\n0 of 5184 sums"]).without("and 0 at twice");
+    check(22).without("\n0 of 5184 sums");
 }

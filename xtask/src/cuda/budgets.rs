@@ -58,8 +58,10 @@ pub fn run(arguments: &[String]) -> Result {
 fn count(program: &Path, gpu: &str, op: &str, shapes: &str) -> Result<String> {
     let dir = TempDir::new()?;
     let rows = dir.path().join("rows.jsonl");
+    // The other operations have the same kernels in both profiles.
+    let profiles = if matches!(op, "matmul" | "attention") { "tc,grid" } else { "tc" };
     cmd!(program, "bench", "kernels", "--json", &rows)
-        .args(["--dtype", "tc", "--op", op, "--shape", shapes])
+        .args(["--dtype", profiles, "--op", op, "--shape", shapes])
         .env_remove("CUDA_VISIBLE_DEVICES")
         .env("LD_LIBRARY_PATH", emulator::absolute("standin"))
         .env("STANDIN_GPU", gpu)
@@ -76,7 +78,7 @@ fn count(program: &Path, gpu: &str, op: &str, shapes: &str) -> Result<String> {
 fn format_row(gpu: &str, row: &Value) -> Option<String> {
     let units = row["busiest_units"].as_array()?.iter().filter_map(Value::as_str);
     Some(format!(
-        "{gpu} {:42} {:8} {:6} {:7} {:6.1} {}\n",
+        "{gpu} {:43} {:8} {:6} {:7} {:6.1} {}\n",
         row["case"].as_str()?,
         row["instructions"].as_u64()?,
         row["bank_conflicts"].as_u64()?,

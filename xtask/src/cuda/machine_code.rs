@@ -33,6 +33,8 @@ const REQUIRED: &[Required] = &[
     required("tensor-core attention", is_tc_attention, None, &["HMMA"]),
     required("tensor-core attention", is_tc_attention, Some("sm_80"), &["LDGSTS"]),
     required("tensor-core attention", is_tc_attention, Some("sm_80"), &["LDSM"]),
+    required("rounding", is_rounding, None, &["LDGSTS"]),
+    required("rounding", is_rounding, None, &["STG.E.128"]),
     required("wgmma", is_wgmma, Some(HOPPER), &["HGMMA"]),
     required("wgmma", is_wgmma, Some(HOPPER), &["UTMALDG"]),
     required("wgmma", is_wgmma, Some(HOPPER), &["USETMAXREG"]),
@@ -106,7 +108,7 @@ fn has_vector_loads(name: &str) -> bool {
 }
 
 fn is_aligned_tc_matmul(name: &str) -> bool {
-    name.starts_with("matmul_") && name.ends_with("_tc")
+    name.starts_with("matmul_") && (name.ends_with("_tc") || name.ends_with("_grid"))
 }
 
 fn is_tc_matmul(name: &str) -> bool {
@@ -118,7 +120,11 @@ fn is_attention(name: &str) -> bool {
 }
 
 fn is_tc_attention(name: &str) -> bool {
-    is_attention(name) && name.contains("_tc_")
+    is_attention(name) && !is_wgmma(name) && (name.contains("_tc_") || name.contains("_grid_"))
+}
+
+fn is_rounding(name: &str) -> bool {
+    name.starts_with("round_")
 }
 
 fn is_wgmma(name: &str) -> bool {

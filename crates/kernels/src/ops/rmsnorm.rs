@@ -116,6 +116,15 @@ pub fn forward_residual(kernels: &dyn Kernels, args: ForwardResidual<'_>) -> Res
 /// group has 8 partials: row r is added to partial `r % 8` with an FMA, then there is a butterfly
 /// 4, 2, 1.
 pub fn backward(kernels: &dyn Kernels, args: Backward<'_>) -> Result<(), OpError> {
+    backward_in_parts(kernels, args, 1)
+}
+
+/// Bitwise identical to one [`backward`] for each of `parts` equal ranges of rows, in order.
+pub fn backward_in_parts(
+    kernels: &dyn Kernels,
+    args: Backward<'_>,
+    parts: usize,
+) -> Result<(), OpError> {
     let [n, c] = expect_matrix("rmsnorm::backward inp", &args.inp.shape())?;
     expect_shape("rmsnorm::backward dinp", &args.dinp.shape(), &[n, c])?;
     expect_shape("rmsnorm::backward dweight", &args.dweight.shape(), &[c])?;
@@ -128,7 +137,27 @@ pub fn backward(kernels: &dyn Kernels, args: Backward<'_>) -> Result<(), OpError
     expect_dtype("rmsnorm::backward dweight", args.dweight.dtype(), DType::F32)?;
     expect_dtype("rmsnorm::backward weight", args.weight.dtype(), DType::F32)?;
     expect_dtype("rmsnorm::backward rstd", args.rstd.dtype(), DType::F32)?;
-    kernels.rmsnorm_backward(args)
+    if parts == 0 || !n.is_multiple_of(parts) {
+        let why = format!("{n} rows are not {parts} equal parts");
+        return Err(OpError::Extent { what: "rmsnorm::backward inp", why });
+    }
+    kernels.rmsnorm_backward_in_parts(args, parts)
+}
+
+impl Backward<'_> {
+    /// The arguments for part `index` of `parts` equal ranges of rows.
+    pub(crate) fn part(&mut self, index: usize, parts: usize) -> Backward<'_> {
+        let len = self.inp.shape()[0] / parts;
+        let rows = index * len..(index + 1) * len;
+        Backward {
+            dinp: self.dinp.reborrow().rows(rows.clone()),
+            dweight: self.dweight.reborrow(),
+            dout: self.dout.rows(rows.clone()),
+            inp: self.inp.rows(rows.clone()),
+            weight: self.weight,
+            rstd: self.rstd.rows(rows),
+        }
+    }
 }
 
 /// Implemented by each backend. Shapes and types are already checked.
@@ -136,4 +165,11 @@ pub trait Kernel {
     fn rmsnorm_forward(&self, args: Forward<'_>) -> Result<(), OpError>;
     fn rmsnorm_forward_residual(&self, args: ForwardResidual<'_>) -> Result<(), OpError>;
     fn rmsnorm_backward(&self, args: Backward<'_>) -> Result<(), OpError>;
+    fn rmsnorm_backward_in_parts(
+        &self,
+        mut args: Backward<'_>,
+        parts: usize,
+    ) -> Result<(), OpError> {
+        (0..parts).try_for_each(|index| self.rmsnorm_backward(args.part(index, parts)))
+    }
 }

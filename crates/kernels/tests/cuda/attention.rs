@@ -1,10 +1,10 @@
 //! Attention in all profiles.
 
-use neuroshard_kernels::ops::attention;
 use neuroshard_kernels::ops::attention::Extents;
+use neuroshard_kernels::ops::{Precision, attention};
 use neuroshard_kernels::tensor::DType;
 
-use crate::case::{Profile, same, smooth};
+use crate::case::{Bits, Device, Profile, same, smooth};
 
 /// Sequences, tokens, query heads, key/value heads, head width.
 const PLAIN: &[[usize; 5]] = &[[1, 1, 1, 1, 2], [2, 5, 3, 1, 6], [1, 131, 2, 2, 10]];
@@ -34,38 +34,49 @@ fn tensor_core_attention_matches_cpu() {
 
 fn check(profile: Profile, [sequences, seq_len, heads, kv_heads, head_dim]: [usize; 5]) {
     let extents = Extents { sequences, seq_len, heads, kv_heads, head_dim };
+    let qkv: Vec<_> =
+        smooth(extents.rows() * extents.qkv_width(), 1009).iter().map(|x| x * 3.0).collect();
+    same(&format!("attention {profile:?} {extents:?}"), |device| {
+        run_attention(device, device.precision(profile), extents, &qkv)
+    });
+}
+
+/// The forward and the backward pass.
+pub fn run_attention(
+    device: &Device<'_>,
+    precision: Precision,
+    extents: Extents,
+    qkv: &[f32],
+) -> Bits {
+    let Extents { sequences, seq_len, heads, head_dim, .. } = extents;
     let n = extents.rows();
     let width = heads * head_dim;
     let row = extents.qkv_width();
-    same(&format!("attention {profile:?} {extents:?}"), |device| {
-        let precision = device.precision(profile);
-        let t = precision.activation_dtype();
-        let numbers: Vec<_> = smooth(n * row, 1009).iter().map(|x| x * 3.0).collect();
-        let qkv = device.put(t, &[n, row], &numbers);
-        let dout = device.put(t, &[n, width], &smooth(n * width, 613));
-        let mut out = device.nans(t, &[n, width]);
-        let mut lse = device.nans(DType::F32, &[sequences, heads, seq_len]);
-        let args = attention::Forward {
-            out: out.view_mut(),
-            lse: lse.view_mut(),
-            qkv: qkv.view(),
-            extents,
-            precision,
-        };
-        attention::forward(device.0, args).unwrap();
-        let mut dqkv = device.nans(t, &[n, row]);
-        let args = attention::Backward {
-            dqkv: dqkv.view_mut(),
-            dout: dout.view(),
-            out: out.view(),
-            lse: lse.view(),
-            qkv: qkv.view(),
-            extents,
-            precision,
-        };
-        attention::backward(device.0, args).unwrap();
-        vec![("out", device.bits(&out)), ("lse", device.bits(&lse)), ("dqkv", device.bits(&dqkv))]
-    });
+    let t = precision.activation_dtype();
+    let qkv = device.put(t, &[n, row], qkv);
+    let dout = device.put(t, &[n, width], &smooth(n * width, 613));
+    let mut out = device.nans(t, &[n, width]);
+    let mut lse = device.nans(DType::F32, &[sequences, heads, seq_len]);
+    let args = attention::Forward {
+        out: out.view_mut(),
+        lse: lse.view_mut(),
+        qkv: qkv.view(),
+        extents,
+        precision,
+    };
+    attention::forward(device.0, args).unwrap();
+    let mut dqkv = device.nans(t, &[n, row]);
+    let args = attention::Backward {
+        dqkv: dqkv.view_mut(),
+        dout: dout.view(),
+        out: out.view(),
+        lse: lse.view(),
+        qkv: qkv.view(),
+        extents,
+        precision,
+    };
+    attention::backward(device.0, args).unwrap();
+    vec![("out", device.bits(&out)), ("lse", device.bits(&lse)), ("dqkv", device.bits(&dqkv))]
 }
 
 #[test]
@@ -87,8 +98,11 @@ fn cache_append_matches_cpu() {
 
 #[test]
 fn decoding_matches_cpu() {
+    let grid = [20, 128].map(|head_dim| (Profile::Grid, head_dim));
     let tc = [32, 64, 128].map(|head_dim| (Profile::Tc, head_dim));
-    for (profile, head_dim) in [(Profile::F32, 32), (Profile::Bf16, 32)].into_iter().chain(tc) {
+    for (profile, head_dim) in
+        [(Profile::F32, 32), (Profile::Bf16, 32)].into_iter().chain(tc).chain(grid)
+    {
         let first_position = 130;
         let new = 3;
         let heads = 6;

@@ -29,6 +29,7 @@ pub enum Profile {
     F32,
     Bf16,
     Tc,
+    Grid,
 }
 
 /// Names of some outputs, with the bits of all elements.
@@ -41,6 +42,7 @@ impl Device<'_> {
             Profile::F32 => Precision::F32,
             Profile::Bf16 => Precision::Bf16,
             Profile::Tc => Precision::Tc(self.1),
+            Profile::Grid => Precision::Grid,
         }
     }
 
@@ -68,6 +70,7 @@ impl Device<'_> {
         self.put(dtype, shape, &vec![f32::NAN; shape.iter().product()])
     }
 
+    /// The bits of all elements, widened to f32.
     pub fn bits(&self, tensor: &Tensor) -> Vec<u32> {
         let shape = tensor.shape();
         let len = tensor.shape().len();
@@ -75,7 +78,7 @@ impl Device<'_> {
             let mut host = vec![bf16::ZERO; len];
             elementwise::copy(self.0, ViewMut::from_slice(&mut host, &shape), tensor.view())
                 .unwrap();
-            return host.iter().map(|x| x.to_bits().into()).collect();
+            return host.iter().map(|x| u32::from(x.to_bits()) << 16).collect();
         }
         let mut host = vec![0.0f32; len];
         elementwise::copy(self.0, ViewMut::from_slice(&mut host, &shape), tensor.view()).unwrap();
@@ -90,21 +93,25 @@ pub fn same(what: &str, run: impl Fn(&Device<'_>) -> Bits) {
     each_device(|cuda, device_name| {
         let core = cuda.tensor_core();
         let want = run(&Device(&cpu, core));
-        for ((name, want), (_, got)) in want.iter().zip(run(&Device(cuda, core))) {
-            let wrong = want.iter().zip(&got).position(|(want, got)| want != got);
-            if let Some(i) = wrong {
-                let count = want.iter().zip(&got).filter(|(want, got)| want != got).count();
-                panic!(
-                    "{device_name}: {what}: {name}[{i}] is {:08x}, the CPU has {:08x}; {count} of \
-                     {} elements differ",
-                    got[i],
-                    want[i],
-                    want.len()
-                );
-            }
-            assert_eq!(want.len(), got.len(), "{device_name}: {what}: {name}");
-        }
+        assert_same(&format!("{device_name}: {what}"), &want, &run(&Device(cuda, core)));
     });
+}
+
+/// Names the first element in which a device differs from the CPU.
+pub fn assert_same(what: &str, cpu: &Bits, device: &Bits) {
+    for ((name, want), (_, got)) in cpu.iter().zip(device) {
+        assert_eq!(want.len(), got.len(), "{what}: {name}");
+        let mut wrong = (0..want.len()).filter(|&i| want[i] != got[i]);
+        if let Some(i) = wrong.next() {
+            panic!(
+                "{what}: {name}[{i}] is {:08x}, the CPU has {:08x}; {} of {} elements differ",
+                got[i],
+                want[i],
+                1 + wrong.count(),
+                want.len()
+            );
+        }
+    }
 }
 
 /// `n` numbers up to 1, repeated with a prime period. Some are subnormal or zeros of both signs.

@@ -13,6 +13,7 @@ mod elementwise;
 mod emulator;
 #[path = "../../../../tests/support/golden_sums.rs"]
 mod golden_sums;
+mod grid;
 mod matmul;
 mod quantize;
 mod rows;

@@ -1,10 +1,10 @@
 //! Matmuls in all profiles and layouts.
 
-use neuroshard_kernels::ops::matmul;
 use neuroshard_kernels::ops::matmul::AccumulatorInit;
+use neuroshard_kernels::ops::{Precision, matmul};
 use neuroshard_kernels::tensor::DType;
 
-use crate::case::{Profile, paint, same};
+use crate::case::{Bits, Device, Profile, paint, same};
 use crate::each_device;
 use crate::golden_sums::check_matmuls;
 
@@ -26,50 +26,7 @@ fn matmuls_match_cpu() {
     for profile in PROFILES {
         for &(n, i, o) in SHAPES {
             same(&format!("matmul {profile:?} {n} x {i} x {o}"), |device| {
-                let precision = device.precision(profile);
-                let t = precision.activation_dtype();
-                let inp = device.put(t, &[n, i], &wide(n * i, 1009));
-                let weight = device.put(t, &[o, i], &wide(o * i, 997));
-                let dout = device.put(t, &[n, o], &wide(n * o, 613));
-                let mut out = device.nans(t, &[n, o]);
-                let args = matmul::Forward {
-                    out: out.view_mut(),
-                    inp: inp.view(),
-                    weight: weight.view(),
-                    precision,
-                };
-                matmul::forward(device.0, args).unwrap();
-                let mut dinp = device.nans(t, &[n, i]);
-                let args = matmul::BackwardInput {
-                    dinp: dinp.view_mut(),
-                    dout: dout.view(),
-                    weight: weight.view(),
-                    precision,
-                };
-                matmul::backward_input(device.0, args).unwrap();
-                let weight_gradient = |start| {
-                    let mut dweight = match start {
-                        AccumulatorInit::Zero => device.nans(DType::F32, &[o, i]),
-                        AccumulatorInit::Existing => {
-                            device.put(DType::F32, &[o, i], &paint(o * i, 101))
-                        }
-                    };
-                    let args = matmul::BackwardWeight {
-                        dweight: dweight.view_mut(),
-                        dout: dout.view(),
-                        inp: inp.view(),
-                        precision,
-                        start,
-                    };
-                    matmul::backward_weight(device.0, args).unwrap();
-                    device.bits(&dweight)
-                };
-                vec![
-                    ("out", device.bits(&out)),
-                    ("dinp", device.bits(&dinp)),
-                    ("dweight", weight_gradient(AccumulatorInit::Zero)),
-                    ("dweight added to", weight_gradient(AccumulatorInit::Existing)),
-                ]
+                run_matmuls(device, device.precision(profile), [n, i, o], wide)
             });
         }
     }
@@ -93,4 +50,50 @@ fn wide(n: usize, period: usize) -> Vec<f32> {
         };
     }
     x
+}
+
+/// All matmuls of a linear layer, on inputs from `numbers(count, period)`.
+pub fn run_matmuls(
+    device: &Device<'_>,
+    precision: Precision,
+    [n, i, o]: [usize; 3],
+    numbers: fn(usize, usize) -> Vec<f32>,
+) -> Bits {
+    let t = precision.activation_dtype();
+    let inp = device.put(t, &[n, i], &numbers(n * i, 1009));
+    let weight = device.put(t, &[o, i], &numbers(o * i, 997));
+    let dout = device.put(t, &[n, o], &numbers(n * o, 613));
+    let mut out = device.nans(t, &[n, o]);
+    let args =
+        matmul::Forward { out: out.view_mut(), inp: inp.view(), weight: weight.view(), precision };
+    matmul::forward(device.0, args).unwrap();
+    let mut dinp = device.nans(t, &[n, i]);
+    let args = matmul::BackwardInput {
+        dinp: dinp.view_mut(),
+        dout: dout.view(),
+        weight: weight.view(),
+        precision,
+    };
+    matmul::backward_input(device.0, args).unwrap();
+    let weight_gradient = |start| {
+        let mut dweight = match start {
+            AccumulatorInit::Zero => device.nans(DType::F32, &[o, i]),
+            AccumulatorInit::Existing => device.put(DType::F32, &[o, i], &paint(o * i, 101)),
+        };
+        let args = matmul::BackwardWeight {
+            dweight: dweight.view_mut(),
+            dout: dout.view(),
+            inp: inp.view(),
+            precision,
+            start,
+        };
+        matmul::backward_weight(device.0, args).unwrap();
+        device.bits(&dweight)
+    };
+    vec![
+        ("out", device.bits(&out)),
+        ("dinp", device.bits(&dinp)),
+        ("dweight", weight_gradient(AccumulatorInit::Zero)),
+        ("dweight added to", weight_gradient(AccumulatorInit::Existing)),
+    ]
 }

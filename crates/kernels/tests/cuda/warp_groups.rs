@@ -8,10 +8,11 @@ use neuroshard_kernels::backend::cuda::device::{
     CudaDevice, CudaError, DeviceAddress, Launch, Matrix, Memory,
 };
 use neuroshard_kernels::ops::attention::Extents;
-use neuroshard_kernels::ops::{Kernels, OpError, Precision, TensorCore, attention, matmul};
+use neuroshard_kernels::ops::{Kernels, Precision, TensorCore, matmul};
 use neuroshard_kernels::tensor::DType;
 
-use crate::case::{Device, smooth};
+use crate::attention::run_attention;
+use crate::case::{Bits, Device, smooth};
 use crate::emulator::{Emulator, ThreadOrder};
 
 #[test]
@@ -26,10 +27,7 @@ fn emulated_wgmma_attention_matches_cpu() {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
     for [sequences, seq_len, heads, kv_heads, head_dim] in shapes {
         let extents = Extents { sequences, seq_len, heads, kv_heads, head_dim };
-        assert!(
-            run(&cuda, extents).unwrap() == run(&cpu, extents).unwrap(),
-            "{extents:?}: results differ"
-        );
+        assert!(run(&cuda, extents) == run(&cpu, extents), "{extents:?}: results differ");
         let names: Vec<_> = launched.lock().unwrap().drain(..).collect();
         let delta = format!("attention_delta_tc_{head_dim}");
         let [forward, keys, queries] = ["forward", "backward_keys", "backward_queries"]
@@ -78,42 +76,20 @@ fn emulated_wgmma_matmuls_match_cpu() {
 }
 
 /// The names of the kernels that were launched.
-type Launched = Arc<Mutex<Vec<&'static str>>>;
+pub type Launched = Arc<Mutex<Vec<&'static str>>>;
 
-fn open() -> Option<(Cuda, Launched)> {
+/// The emulated H100, with its warpgroup kernels.
+pub fn open() -> Option<(Cuda, Launched)> {
     let open = Emulator::open(&Emulator::default_path(), TensorCore::Hopper, ThreadOrder::Random);
     let emulator = open.inspect_err(|why| println!("SKIPPED no-emulator: {why}")).ok()?;
     let launched = Launched::default();
     Some((Cuda::new(Arc::new(Mapped(emulator, launched.clone()))), launched))
 }
 
-fn run(kernels: &dyn Kernels, extents: Extents) -> Result<Vec<Vec<u32>>, OpError> {
-    let device = Device(kernels, TensorCore::Hopper);
-    let precision = Precision::Tc(TensorCore::Hopper);
-    let n = extents.rows();
-    let row = extents.qkv_width();
-    let width = extents.heads * extents.head_dim;
-    let qkv = device.put(DType::Bf16, &[n, row], &smooth(n * row, 1009));
-    let dout = device.put(DType::Bf16, &[n, width], &smooth(n * width, 613));
-    let mut out = device.nans(DType::Bf16, &[n, width]);
-    let lines = [extents.sequences, extents.heads, extents.seq_len];
-    let mut lse = device.nans(DType::F32, &lines);
-    let mut dqkv = device.nans(DType::Bf16, &[n, row]);
-    let o = out.view_mut();
-    let l = lse.view_mut();
-    let args = attention::Forward { out: o, lse: l, qkv: qkv.view(), extents, precision };
-    attention::forward(kernels, args)?;
-    let args = attention::Backward {
-        dqkv: dqkv.view_mut(),
-        dout: dout.view(),
-        out: out.view(),
-        lse: lse.view(),
-        qkv: qkv.view(),
-        extents,
-        precision,
-    };
-    attention::backward(kernels, args)?;
-    Ok([&out, &lse, &dqkv].map(|x| device.bits(x)).into())
+fn run(kernels: &dyn Kernels, extents: Extents) -> Bits {
+    let qkv = smooth(extents.rows() * extents.qkv_width(), 1009);
+    let core = TensorCore::Hopper;
+    run_attention(&Device(kernels, core), Precision::Tc(core), extents, &qkv)
 }
 
 /// The emulator with tensor maps, recording all launches.

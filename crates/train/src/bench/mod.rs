@@ -20,6 +20,7 @@ mod digest;
 mod elementwise;
 mod embedding;
 pub mod equal;
+mod exact_sums;
 mod matmul;
 mod measure;
 mod norm;
@@ -33,6 +34,7 @@ mod swiglu;
 pub mod tensor_core;
 
 pub use case::{Bound, Case, CaseTensor, Fill, Prepared, Traffic};
+pub use exact_sums::ExactSums;
 pub use measure::{CeilingKind, Ceilings, Effort, Measured, measure};
 pub use row::{BenchRow, Failed, MeasuredOn};
 pub use selection::{OPERATIONS, Selection};

@@ -187,12 +187,16 @@ impl Activations {
 /// Rows of logits per chunk, trading memory against matmul speed. In most profiles it does not
 /// affect results, because a weight gradient is one chain over all rows. The tc profile adds one
 /// sum per call, so docs/reference/arithmetic.md fixes the number there. The grid profile needs
-/// whole groups.
+/// whole groups. It rounds the head for each chunk, so a chunk is at least as large as the head.
 pub fn logit_rows(dims: &Dims, precision: Precision, rows: usize) -> usize {
     let at_most = match precision {
         Precision::F32 | Precision::Bf16 => (LOGIT_ELEMENTS / dims.vocab).max(MIN_LOGIT_ROWS),
         Precision::Tc(_) => TC_LOGIT_ROWS,
-        Precision::Grid => (LOGIT_ELEMENTS / dims.vocab / GRID_GROUP).max(1) * GRID_GROUP,
+        Precision::Grid => {
+            let groups =
+                (LOGIT_ELEMENTS / dims.vocab / GRID_GROUP).max(dims.width.div_ceil(GRID_GROUP));
+            groups * GRID_GROUP
+        }
     };
     at_most.min(rows).max(1)
 }

@@ -62,6 +62,8 @@ pub struct ActivationSizes {
     pub logits: u128,
     /// The packed operands of a matmul.
     pub packing: u128,
+    /// The rounded operands of one operation, which only GPUs store, and only in `grid`.
+    pub gpu_rounding: u128,
 }
 
 impl ActivationSizes {
@@ -94,8 +96,27 @@ impl ActivationSizes {
             gradients: bytes(&buffers.shared.gradients),
             logits: each * at_once * v,
             packing: packed.unwrap_or(0),
+            gpu_rounding: if precision == Precision::Grid {
+                gpu_rounding_bytes(dims, n, at_once)
+            } else {
+                0
+            },
         }
     }
+}
+
+/// The largest scratch memory of a matmul or of attention on `n` rows, in `grid` on a GPU.
+fn gpu_rounding_bytes(dims: &Dims, n: u128, logit_rows: u128) -> u128 {
+    let [c, f, v, w, hd] =
+        [dims.width, dims.ffn, dims.vocab, dims.qkv_width(), dims.heads_width()].map(|x| x as u128);
+    // Each matmul of a linear layer rounds two of its input, its weight and its output.
+    let linear = |rows: u128, o: u128| (o * c + rows * o.max(c)).max(rows * (o + c));
+    let muon = |o: u128| o * c + o.min(c).pow(2);
+    let blocks = [w, hd, 2 * f].map(|o| linear(n, o).max(muon(o)));
+    // q, k, v and dout, rounded in both directions, with padded heads; lse and delta.
+    let heads = 2 * (dims.heads + dims.kv_heads) as u128;
+    let attention = n * heads * (2 * dims.head_dim.next_multiple_of(64) as u128 + 2);
+    2 * blocks.into_iter().fold(attention.max(linear(logit_rows, v)), u128::max)
 }
 
 /// Bytes that one CPU thread packs for a `rows` by `k` left operand. Each further thread needs at

@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use neuroshard_kernels::ops::matmul::AccumulatorInit;
+use neuroshard_kernels::ops::matmul::{AccumulatorInit, GRID_GROUP};
 use neuroshard_kernels::ops::{Kernels, OpError, Precision, matmul, rmsnorm};
 
 /// Divides the rows of a micro-batch among the calls of a kernel.
@@ -21,9 +21,11 @@ impl TokenSums {
         Self { calls: if precision == Precision::Grid { sequences } else { 1 } }
     }
 
-    /// The rows of each call, of `rows` in all.
+    /// The rows of each call of a matmul, of `rows` in all. Sequences of whole groups give the same
+    /// chain in one call, which reads and writes the gradient only once.
     pub fn parts(self, rows: usize) -> impl Iterator<Item = Range<usize>> {
-        (0..self.calls).map(move |i| i * rows / self.calls..(i + 1) * rows / self.calls)
+        let calls = if rows.is_multiple_of(self.calls * GRID_GROUP) { 1 } else { self.calls };
+        (0..calls).map(move |i| i * rows / calls..(i + 1) * rows / calls)
     }
 
     /// [`matmul::backward_weight`] of the micro-batch.
@@ -49,19 +51,8 @@ impl TokenSums {
     pub fn rmsnorm_backward(
         self,
         kernels: &dyn Kernels,
-        mut all: rmsnorm::Backward<'_>,
+        all: rmsnorm::Backward<'_>,
     ) -> Result<(), OpError> {
-        for rows in self.parts(all.inp.shape()[0]) {
-            let args = rmsnorm::Backward {
-                dinp: all.dinp.reborrow().rows(rows.clone()),
-                dweight: all.dweight.reborrow(),
-                dout: all.dout.rows(rows.clone()),
-                inp: all.inp.rows(rows.clone()),
-                weight: all.weight,
-                rstd: all.rstd.rows(rows),
-            };
-            rmsnorm::backward(kernels, args)?;
-        }
-        Ok(())
+        rmsnorm::backward_in_parts(kernels, all, self.calls)
     }
 }

@@ -98,6 +98,8 @@ pub struct RankMemory {
     pub logits: u64,
     /// Packed operands of matmuls.
     pub packing: u64,
+    /// Operands that a GPU rounds to the grid. It is part of [`Self::on_device`] only.
+    pub gpu_rounding: u64,
     /// Sums and layer boundaries that are being sent or received.
     pub communication: u64,
     /// Copies of the weights and moments that the rank writes to checkpoints; on the host.
@@ -282,6 +284,7 @@ impl RankMemory {
             scratch: bounded(if trains { acts.gradients } else { 0 }),
             logits: bounded(if position.is_last() { acts.logits } else { 0 }),
             packing: bounded(acts.packing),
+            gpu_rounding: bounded(acts.gpu_rounding),
             program: PROGRAM_BYTES + bytes(job.seq_len as u128 * job.dims.head_dim as u128),
             ..Self::default()
         };
@@ -409,9 +412,9 @@ impl RankMemory {
         self.checkpoint.saturating_add(self.outer_state)
     }
 
-    /// The rest of [`Self::total`].
+    /// The rest of [`Self::total`], and what only a GPU needs.
     pub fn on_device(&self) -> u64 {
-        Self { checkpoint: 0, outer_state: 0, ..*self }.total()
+        Self { checkpoint: 0, outer_state: 0, ..*self }.total().saturating_add(self.gpu_rounding)
     }
 
     /// The sum of all classes.

@@ -28,6 +28,10 @@ impl Placement {
         let nonzero = |bytes: u64| (bytes > 0).then_some(bytes);
         let known = |bytes: &u64| *bytes < u64::MAX;
         vec![
+            (
+                "rounded operands",
+                row(&|budget, need| budget.host_bytes.and(nonzero(need.gpu_rounding))),
+            ),
             (total, row(&|budget, need| Some(budget.used(need)))),
             ("available", row(&|budget, _| Some(budget.bytes))),
             ("short by", row(&|budget, need| nonzero(budget.shortfall(need)))),

@@ -10,6 +10,7 @@ mod fixtures;
 mod golden;
 #[path = "../../../../tests/support/golden_sums.rs"]
 mod golden_sums;
+mod gradient_gate;
 mod model_reference;
 mod muon;
 mod packing;

@@ -41,7 +41,7 @@ use std::any::Any;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-pub use attention::{MAX_HEAD, TC_HEAD_DIMS};
+pub use attention::{MAX_GRID_HEAD, MAX_HEAD, TC_HEAD_DIMS};
 use buffer::Buffer;
 pub use comm_stream::{CommStream, InPlaceAdd, PreparedSums};
 use device::CudaDevice;
@@ -60,6 +60,8 @@ pub struct Cuda {
     scratch: Arc<Scratch>,
     launches: Launches,
     tensor_maps: Arc<Mutex<TensorMaps>>,
+    /// Whether the tensor cores round as the model of [`Self::tensor_core`] does.
+    has_tc: bool,
 }
 
 impl Cuda {
@@ -69,12 +71,18 @@ impl Cuda {
             scratch: Arc::default(),
             tensor_maps: Arc::default(),
             launches: Launches::default(),
+            has_tc: true,
         }
     }
 
     /// The same device and scratch memory with other launch parameters.
     pub fn with_launches(&self, launches: Launches) -> Self {
         Self { launches, ..self.clone() }
+    }
+
+    /// The same device without the `tc` profile, for tensor cores that match none of our models.
+    pub fn without_tc(&self) -> Self {
+        Self { has_tc: false, ..self.clone() }
     }
 
     /// `kernels`, if they are those of a CUDA device.
@@ -105,6 +113,9 @@ impl Cuda {
 
     /// Returns an error if this device has tensor cores other than `core`.
     fn expect_core(&self, what: &'static str, core: TensorCore) -> Result<(), OpError> {
+        if !self.has_tc {
+            return Err(OpError::Extent { what, why: NO_TC.into() });
+        }
         let supported = self.tensor_core();
         let name = supported.name();
         if core == supported {
@@ -124,14 +135,6 @@ impl Cuda {
     }
 }
 
-/// Why a GPU refuses [`Precision::Grid`], and the remedy.
-pub const NO_GRID_KERNELS: &str =
-    "the grid profile has no GPU kernels yet; use device.kind=cpu, or numerics.profile=tc";
-
-fn no_grid_kernels(what: &'static str) -> OpError {
-    OpError::Extent { what, why: NO_GRID_KERNELS.into() }
-}
-
 impl Kernels for Cuda {
     fn describe(&self) -> String {
         self.device.describe()
@@ -139,9 +142,8 @@ impl Kernels for Cuda {
 
     fn supports(&self, precision: Precision) -> bool {
         match precision {
-            Precision::F32 | Precision::Bf16 => true,
-            Precision::Tc(core) => core == self.tensor_core(),
-            Precision::Grid => false,
+            Precision::F32 | Precision::Bf16 | Precision::Grid => true,
+            Precision::Tc(core) => self.has_tc && core == self.tensor_core(),
         }
     }
 
@@ -168,7 +170,7 @@ impl Kernels for Cuda {
             (10, 0) => (2250e12, 75e12),
             _ => (f64::NAN, f64::NAN),
         };
-        if matches!(precision, Precision::Tc(_)) { mma } else { fmas }
+        if matches!(precision, Precision::Tc(_) | Precision::Grid) { mma } else { fmas }
     }
 
     fn as_any_device(&self) -> Option<&dyn Any> {
@@ -200,5 +202,8 @@ pub fn tensor_core_for(capability: (u32, u32)) -> TensorCore {
     if capability.0 == 8 { TensorCore::Ampere } else { TensorCore::Hopper }
 }
 
+/// Why a GPU refuses the `tc` profile after [`Cuda::without_tc`], and the remedy.
+pub const NO_TC: &str = "this GPU does not reproduce the tc profile (see `neuroshard doctor --gpu`); \
+    use numerics.profile=grid for a new run, or device.kind=cpu";
 /// About two for each multiprocessor of the largest GPUs.
 const MAX_RESIDENT_BLOCKS: usize = 256;

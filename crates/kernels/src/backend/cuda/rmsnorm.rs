@@ -60,7 +60,26 @@ impl Kernel for Cuda {
         call.count(rows).extent(columns).f32(args.eps).launch()
     }
 
-    fn rmsnorm_backward(&self, mut args: Backward<'_>) -> Result<(), OpError> {
+    fn rmsnorm_backward(&self, args: Backward<'_>) -> Result<(), OpError> {
+        self.backward_of_groups(args, 1)
+    }
+
+    fn rmsnorm_backward_in_parts(
+        &self,
+        mut args: Backward<'_>,
+        parts: usize,
+    ) -> Result<(), OpError> {
+        // One sequence has too few groups to fill a GPU.
+        if args.inp.shape()[0].is_multiple_of(parts * GROUP_ROWS) {
+            return self.backward_of_groups(args, parts);
+        }
+        (0..parts).try_for_each(|index| self.rmsnorm_backward(args.part(index, parts)))
+    }
+}
+
+impl Cuda {
+    /// The backward pass of `parts` ranges of rows, none of which begins within a group.
+    fn backward_of_groups(&self, mut args: Backward<'_>, parts: usize) -> Result<(), OpError> {
         const OP: &str = "rmsnorm::backward";
         let rows = args.inp.shape()[0];
         let columns = args.inp.shape()[1];
@@ -113,7 +132,12 @@ impl Kernel for Cuda {
                 call.pointer(inp).pointer(rstd).count(rows).extent(columns).launch()?;
             }
             let call = self.kernel(OP, "rmsnorm_backward_weight_bf16").threads(columns, COLUMNS);
-            call.pointer(dweight).pointer(sums).count(groups).extent(columns).launch()
+            call.pointer(dweight)
+                .pointer(sums)
+                .count(groups / parts)
+                .extent(columns)
+                .extent(parts)
+                .launch()
         })
     }
 }

@@ -6,6 +6,7 @@ use super::Cuda;
 use super::buffer::Buffer;
 use super::device::DeviceAddress;
 use crate::ops::OpError;
+use crate::tensor::DType;
 
 /// One allocation, as large as the largest request so far. All kernels run in one stream, so an
 /// operation can use it even if the kernels of the previous one have not run yet.
@@ -35,4 +36,9 @@ impl Cuda {
         };
         launches(address)
     }
+}
+
+/// The size of an array in scratch memory, padded so that the next one begins with a cache line.
+pub(super) fn padded_bytes(dtype: DType, len: usize) -> usize {
+    (len * dtype.size_bytes()).next_multiple_of(128)
 }

@@ -1,9 +1,11 @@
-//! Attention: with plain FMAs in `f32` and `bf16`, on tensor cores in `tc`.
+//! Attention: with plain FMAs in `f32` and `bf16`, on tensor cores in `tc` and `grid`.
 
 mod backward;
+mod grid;
 mod plain;
 mod tensor_cores;
 
+pub use grid::MAX_GRID_HEAD;
 pub use plain::MAX_HEAD;
 pub use tensor_cores::TC_HEAD_DIMS;
 
@@ -16,7 +18,7 @@ impl Kernel for Cuda {
     fn attention_forward(&self, args: Forward<'_>) -> Result<(), OpError> {
         match args.precision {
             Precision::F32 | Precision::Bf16 => self.plain_forward(args),
-            Precision::Grid => Err(super::no_grid_kernels("attention::forward")),
+            Precision::Grid => grid::forward(self, args),
             Precision::Tc(core) => {
                 self.expect_core("attention::forward", core)?;
                 self.tc_forward(args)
@@ -27,7 +29,7 @@ impl Kernel for Cuda {
     fn attention_backward(&self, args: Backward<'_>) -> Result<(), OpError> {
         match args.precision {
             Precision::F32 | Precision::Bf16 => self.plain_backward(args),
-            Precision::Grid => Err(super::no_grid_kernels("attention::backward")),
+            Precision::Grid => grid::backward(self, args),
             Precision::Tc(core) => {
                 self.expect_core("attention::backward", core)?;
                 self.tc_backward(args)
@@ -53,7 +55,7 @@ impl Kernel for Cuda {
     fn attention_decode(&self, args: Decode<'_>) -> Result<(), OpError> {
         match args.precision {
             Precision::F32 | Precision::Bf16 => self.plain_decode(args),
-            Precision::Grid => Err(super::no_grid_kernels("attention::decode")),
+            Precision::Grid => grid::decode(self, args),
             Precision::Tc(core) => {
                 self.expect_core("attention::decode", core)?;
                 self.tc_decode(args)

@@ -30,10 +30,8 @@ impl Cuda {
         let names =
             ["attention_forward_tc_32", "attention_forward_tc_64", "attention_forward_tc_128"];
         let kernel = of_width("attention::forward extents", e, names)?;
-        let shared = (QUERY_TILE + 2 * KEY_TILE) * e.head_dim * 2;
-        let call = self.kernel("attention::forward", kernel);
-        let call = call.grid([e.seq_len.div_ceil(QUERY_TILE), e.heads, e.sequences]);
-        let call = call.block([128, 1, 1]).shared(shared).pointer(out).pointer(lse).pointer(qkv);
+        let call = forward_mma_blocks(self.kernel("attention::forward", kernel), e, 0);
+        let call = call.pointer(out).pointer(lse).pointer(qkv);
         extents(call, e).f32(e.log2_scale()).launch()
     }
 
@@ -48,11 +46,8 @@ impl Cuda {
         let wide = e.head_dim == 128;
         let kernel =
             if wide { "attention_forward_wgmma_128" } else { "attention_forward_wgmma_64" };
-        // The queries, two stages of keys and values, and space to align to 1,024 bytes.
-        let shared = (2 * QUERY_TILE + 2 * 2 * KEY_TILE) * e.head_dim * 2 + 1024;
-        let call = self.kernel("attention::forward", kernel);
-        let call = call.grid([e.heads, e.sequences, e.seq_len.div_ceil(2 * QUERY_TILE)]);
-        let call = call.block([384, 1, 1]).shared(shared).pointer(out).pointer(lse).pointer(map);
+        let call = forward_wgmma_blocks(self.kernel("attention::forward", kernel), e);
+        let call = call.pointer(out).pointer(lse).pointer(map);
         extents(call, e).f32(e.log2_scale()).launch()
     }
 
@@ -80,13 +75,27 @@ impl Cuda {
         let out = self.tensor_address_mut("attention::decode out", &mut args.out, DType::Bf16)?;
         let qkv = self.tensor_address("attention::decode qkv", args.qkv, DType::Bf16)?;
         let cache = self.tensor_address("attention::decode cache", args.cache, DType::Bf16)?;
-        // Blocks begin at multiples of 64 positions.
-        let blocks = (first + e.seq_len).div_ceil(QUERY_TILE) - first / QUERY_TILE;
-        let shared = (QUERY_TILE + 2 * KEY_TILE) * e.head_dim * 2;
-        let call = self.kernel("attention::decode", kernel).grid([blocks, e.heads, 1]);
-        let call = call.block([128, 1, 1]).shared(shared).pointer(out).pointer(qkv).pointer(cache);
+        let call = forward_mma_blocks(self.kernel("attention::decode", kernel), e, first);
+        let call = call.pointer(out).pointer(qkv).pointer(cache);
         extents(call, e).extent(first).f32(e.log2_scale()).launch()
     }
+}
+
+/// Sets the blocks of a kernel of kernels/attention_forward_tc.cu, for queries from position
+/// `first` on.
+pub(super) fn forward_mma_blocks(kernel: Call<'_>, e: Extents, first: usize) -> Call<'_> {
+    // Blocks begin at multiples of 64 positions.
+    let blocks = (first + e.seq_len).div_ceil(QUERY_TILE) - first / QUERY_TILE;
+    let shared = (QUERY_TILE + 2 * KEY_TILE) * e.head_dim * 2;
+    kernel.grid([blocks, e.heads, e.sequences]).block([128, 1, 1]).shared(shared)
+}
+
+/// Sets the blocks of a kernel of kernels/attention_forward_wgmma.cu.
+pub(super) fn forward_wgmma_blocks(kernel: Call<'_>, e: Extents) -> Call<'_> {
+    let blocks = e.seq_len.div_ceil(2 * QUERY_TILE);
+    // The queries, two stages of keys and values, and space to align to 1,024 bytes.
+    let shared = (2 * QUERY_TILE + 2 * 2 * KEY_TILE) * e.head_dim * 2 + 1024;
+    kernel.grid([e.heads, e.sequences, blocks]).block([384, 1, 1]).shared(shared)
 }
 
 /// Rows of `columns` elements at `address`, as one matrix per sequence.

@@ -1,13 +1,19 @@
-//! Matmuls. `f32` and `bf16` use plain FMAs, `tc` uses tensor cores: with Hopper's warpgroups if
-//! they passed their tests on this device, else with mma.sync.
+//! Matmuls. `f32` and `bf16` use plain FMAs, `tc` and `grid` use tensor cores: with Hopper's
+//! warpgroups if they passed their tests on this device, else with mma.sync.
+
+mod grid;
+
+use std::sync::Arc;
 
 use super::Cuda;
 use super::device::{DeviceAddress, Matrix};
 use super::launch::Call;
 use super::rmsnorm::whole_runs;
-use crate::ops::matmul::{AccumulatorInit, BackwardInput, BackwardWeight, Forward, Kernel};
+use crate::ops::matmul::{
+    AccumulatorInit, BackwardInput, BackwardWeight, Forward, ForwardPacked, Kernel, PackedElements,
+};
 use crate::ops::{OpError, Precision};
-use crate::tensor::DType;
+use crate::tensor::{DType, Tensor};
 
 impl Kernel for Cuda {
     fn matmul_forward(&self, mut args: Forward<'_>) -> Result<(), OpError> {
@@ -24,6 +30,27 @@ impl Kernel for Cuda {
             start: AccumulatorInit::Zero,
         };
         gemm.run(self, "matmul::forward", args.precision)
+    }
+
+    fn matmul_pack(
+        &self,
+        weights: Vec<Arc<Tensor>>,
+        precision: Precision,
+    ) -> Result<Vec<PackedElements>, OpError> {
+        let pack = |weight: Arc<Tensor>| match precision {
+            Precision::Grid => Ok(Arc::new(grid::pack(self, weight.view())?).into()),
+            _ => Ok(weight.into()),
+        };
+        weights.into_iter().map(pack).collect()
+    }
+
+    fn matmul_forward_packed(&self, args: ForwardPacked<'_>) -> Result<(), OpError> {
+        let precision = args.weight.precision();
+        if precision == Precision::Grid {
+            return grid::forward_packed(self, args);
+        }
+        let weight = args.weight.elements();
+        self.matmul_forward(Forward { out: args.out, inp: args.inp, weight, precision })
     }
 
     fn matmul_backward_input(&self, mut args: BackwardInput<'_>) -> Result<(), OpError> {
@@ -102,19 +129,28 @@ impl Gemm {
             Precision::F32 => return self.run_fma(cuda, op, 0),
             Precision::Bf16 => return self.run_fma(cuda, op, 1),
             Precision::Tc(core) => core,
-            Precision::Grid => return Err(super::no_grid_kernels(op)),
+            Precision::Grid => return self.run_grid(cuda, op),
         };
         cuda.expect_core(op, core)?;
         let whole = |x: Matrix| whole_runs(DType::Bf16, x.columns, &[x.address]);
         let aligned = self.operands().into_iter().all(whole);
-        let has_outputs = self.extents.iter().all(|x| *x > 0);
-        if !aligned || !has_outputs || cuda.launches.matmul_wgmma == 0 {
-            return self.run_mma(cuda, op, aligned);
+        if aligned && let Some(maps) = self.wgmma_maps(cuda, op, &self.operands())? {
+            return self.run_wgmma(cuda.kernel(op, self.names()[4]).shared(WGMMA_SHARED), maps);
         }
-        match cuda.tensor_maps(op, &self.operands())? {
-            Some(maps) => self.run_wgmma(cuda, op, maps),
-            None => self.run_mma(cuda, op, true),
+        self.run_mma(cuda, op, aligned)
+    }
+
+    /// The tensor maps of aligned `operands`, if the warpgroup kernels should run.
+    fn wgmma_maps(
+        &self,
+        cuda: &Cuda,
+        op: &'static str,
+        operands: &[Matrix; 2],
+    ) -> Result<Option<DeviceAddress>, OpError> {
+        if self.extents.contains(&0) || cuda.launches.matmul_wgmma == 0 {
+            return Ok(None);
         }
+        cuda.tensor_maps(op, operands)
     }
 
     /// A and B as they are stored.
@@ -147,13 +183,11 @@ impl Gemm {
         self.finish(call.pointer(self.out).pointer(self.a).pointer(self.b))
     }
 
-    /// Uses tensor cores with Hopper's warpgroups. `maps` are the tensor maps of
-    /// [`Self::operands`].
-    fn run_wgmma(&self, cuda: &Cuda, op: &'static str, maps: DeviceAddress) -> Result<(), OpError> {
+    /// Launches a kernel with Hopper's warpgroups. `maps` come from [`Self::wgmma_maps`].
+    fn run_wgmma(&self, kernel: Call<'_>, maps: DeviceAddress) -> Result<(), OpError> {
         let [m, n, _] = self.extents;
         let tiles = m.div_ceil(WGMMA_TILE[0]) * n.div_ceil(WGMMA_TILE[1]);
-        let call = cuda.kernel(op, self.names()[4]).grid([tiles, 1, 1]).block([384, 1, 1]);
-        self.finish(call.shared(WGMMA_SHARED).pointer(self.out).pointer(maps))
+        self.finish(kernel.grid([tiles, 1, 1]).block([384, 1, 1]).pointer(self.out).pointer(maps))
     }
 
     fn finish(&self, call: Call<'_>) -> Result<(), OpError> {

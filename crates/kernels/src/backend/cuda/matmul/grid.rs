@@ -1,0 +1,128 @@
+//! Matmuls of the `grid` profile: a pass that rounds each operand into scratch memory, then the
+//! product on tensor cores.
+
+use super::{Gemm, Layout, MMA_SHARED, MMA_TILE};
+use crate::backend::cuda::Cuda;
+use crate::backend::cuda::device::{DeviceAddress, Matrix};
+use crate::backend::cuda::launch::ROUND_THREADS;
+use crate::backend::cuda::scratch::padded_bytes;
+use crate::ops::matmul::{AccumulatorInit, ForwardPacked, GRID_GROUP};
+use crate::ops::{Kernels, OpError};
+use crate::tensor::{DType, Tensor, View};
+
+impl Gemm {
+    pub(super) fn run_grid(&self, cuda: &Cuda, op: &'static str) -> Result<(), OpError> {
+        let [a, b] = self.operands();
+        let [a_kernel, b_kernel] = match self.layout {
+            Layout::Forward => [ROWS, ROWS],
+            Layout::BackwardInput => [ROWS_DITHERED, COLUMNS],
+            Layout::BackwardWeight => [COLUMNS, COLUMNS],
+        };
+        // Muon multiplies a matrix by its own transpose.
+        let is_same = (a, a_kernel) == (b, b_kernel);
+        let b_bytes = if is_same { 0 } else { rounded_bytes(b) };
+        cuda.with_scratch(op, rounded_bytes(a) + b_bytes, |scratch| {
+            let a = a_kernel.round(cuda, op, scratch, a)?;
+            if is_same {
+                return self.multiply_rounded(cuda, op, [a, a]);
+            }
+            let b = b_kernel.round(cuda, op, scratch.plus(rounded_bytes(a)), b)?;
+            self.multiply_rounded(cuda, op, [a, b])
+        })
+    }
+
+    fn multiply_rounded(
+        &self,
+        cuda: &Cuda,
+        op: &'static str,
+        [a, b]: [Matrix; 2],
+    ) -> Result<(), OpError> {
+        let [mma, wgmma] = match self.layout {
+            Layout::Forward => ["matmul_forward_grid", "matmul_forward_grid_wgmma"],
+            Layout::BackwardInput => {
+                ["matmul_backward_input_grid", "matmul_backward_input_grid_wgmma"]
+            }
+            Layout::BackwardWeight => {
+                ["matmul_backward_weight_grid", "matmul_backward_weight_grid_wgmma"]
+            }
+        };
+        if let Some(maps) = self.wgmma_maps(cuda, op, &[a, b])? {
+            return self.run_wgmma(cuda.kernel(op, wgmma).shared(WGMMA_SHARED), maps);
+        }
+        let [m, n, _] = self.extents;
+        let tiles = m.div_ceil(MMA_TILE) * n.div_ceil(MMA_TILE);
+        let call = cuda.kernel(op, mma).grid([tiles, 1, 1]).block([256, 1, 1]).shared(MMA_SHARED);
+        self.finish(call.pointer(self.out).pointer(a.address).pointer(b.address))
+    }
+}
+
+/// Rounds `weight (O, I)` once, for all calls of [`forward_packed`].
+pub(super) fn pack(cuda: &Cuda, weight: View<'_>) -> Result<Tensor, OpError> {
+    const WHAT: &str = "matmul::pack weight";
+    let from = matrix(cuda, WHAT, weight)?;
+    let mut rounded = cuda.zeros(DType::Bf16, &[from.rows, padded_columns(from)])?;
+    let to = cuda.tensor_address_mut(WHAT, &mut rounded.view_mut(), DType::Bf16)?;
+    ROWS.round(cuda, "matmul::pack", to, from)?;
+    Ok(rounded)
+}
+
+pub(super) fn forward_packed(cuda: &Cuda, mut args: ForwardPacked<'_>) -> Result<(), OpError> {
+    const OP: &str = "matmul::forward_packed";
+    let inp = matrix(cuda, "matmul::forward_packed inp", args.inp)?;
+    let weight = matrix(cuda, "matmul::forward_packed weight", args.weight.elements())?;
+    let gemm = Gemm {
+        out: cuda.tensor_address_mut("matmul::forward_packed out", &mut args.out, DType::Bf16)?,
+        a: inp.address,
+        b: weight.address,
+        extents: [inp.rows, weight.rows, inp.columns],
+        layout: Layout::Forward,
+        start: AccumulatorInit::Zero,
+    };
+    cuda.with_scratch(OP, rounded_bytes(inp), |scratch| {
+        gemm.multiply_rounded(cuda, OP, [ROWS.round(cuda, OP, scratch, inp)?, weight])
+    })
+}
+
+/// A kernel of kernels/matmul_round.cu.
+#[derive(Clone, Copy, PartialEq)]
+struct RoundKernel {
+    name: &'static str,
+    /// The rows and columns of a block.
+    tile: [usize; 2],
+}
+
+impl RoundKernel {
+    /// Rounds `from` into [`rounded_bytes`] at `to`, and returns that matrix.
+    fn round(
+        self,
+        cuda: &Cuda,
+        op: &'static str,
+        to: DeviceAddress,
+        from: Matrix,
+    ) -> Result<Matrix, OpError> {
+        let tiles = from.rows.div_ceil(self.tile[0]) * from.columns.div_ceil(self.tile[1]);
+        let call = cuda.kernel(op, self.name).grid([tiles, 1, 1]).block([ROUND_THREADS, 1, 1]);
+        call.pointer(to).pointer(from.address).extent(from.rows).extent(from.columns).launch()?;
+        Ok(Matrix { address: to, columns: padded_columns(from), ..from })
+    }
+}
+
+fn matrix(cuda: &Cuda, what: &'static str, view: View<'_>) -> Result<Matrix, OpError> {
+    let address = cuda.tensor_address(what, view, DType::Bf16)?;
+    Ok(Matrix { address, count: 1, rows: view.shape()[0], columns: view.shape()[1] })
+}
+
+/// Rounded rows consist of whole runs of 16 bytes.
+fn padded_columns(matrix: Matrix) -> usize {
+    matrix.columns.next_multiple_of(8)
+}
+
+fn rounded_bytes(matrix: Matrix) -> usize {
+    padded_bytes(DType::Bf16, matrix.rows * padded_columns(matrix))
+}
+
+const ROWS: RoundKernel = RoundKernel { name: "round_rows", tile: [32, GRID_GROUP] };
+const ROWS_DITHERED: RoundKernel = RoundKernel { name: "round_rows_dithered", ..ROWS };
+const COLUMNS: RoundKernel = RoundKernel { name: "round_columns", tile: [GRID_GROUP, 64] };
+/// 8 + 6 slots of 128 by 64 elements, and space to align to 1,024 bytes.
+const WGMMA_SHARED: usize = (8 + 6) * 128 * 64 * 2 + 1024;

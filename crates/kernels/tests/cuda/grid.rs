@@ -1,0 +1,139 @@
+//! The `grid` profile: the same bits from mma.sync on both architectures, from wgmma, and from the
+//! CPU.
+
+use std::sync::Arc;
+
+use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
+use neuroshard_kernels::ops::attention::Extents;
+use neuroshard_kernels::ops::{Precision, TensorCore, matmul, rmsnorm};
+use neuroshard_kernels::tensor::DType;
+
+use crate::attention::run_attention;
+use crate::case::{Bits, Device, assert_same, paint, same, smooth};
+use crate::matmul::run_matmuls;
+use crate::warp_groups;
+
+/// Like [`same`], and also with the warpgroup kernels. The bits of a NaN are not specified.
+fn same_everywhere(what: &str, run: impl Fn(&Device<'_>) -> Bits) {
+    let run = |device: &Device<'_>| {
+        let mut outputs = run(device);
+        for bits in outputs.iter_mut().flat_map(|(_, bits)| bits) {
+            if f32::from_bits(*bits).is_nan() {
+                *bits = f32::NAN.to_bits();
+            }
+        }
+        outputs
+    };
+    let want = run(&Device(&Cpu::new(SimdLevel::best(), 1).unwrap(), TensorCore::Hopper));
+    crate::each_device(|cuda, name| {
+        assert_same(&format!("{name}: {what}"), &want, &run(&Device(cuda, cuda.tensor_core())));
+    });
+    let Some((cuda, launched)) = warp_groups::open() else { return };
+    assert_same(&format!("wgmma: {what}"), &want, &run(&Device(&cuda, TensorCore::Hopper)));
+    assert!(launched.lock().unwrap().iter().any(|name| name.contains("grid_wgmma")), "{what}");
+}
+
+/// Numbers of many sizes, so that steps differ between groups and most elements are rounded.
+fn varied(n: usize, period: usize) -> Vec<f32> {
+    let scale = |i: usize| 0.5f32.powi((i * 13 % period % 7 + i / 97 % 5) as i32) * 8.0;
+    paint(n, period).iter().enumerate().map(|(i, x)| x * scale(i)).collect()
+}
+
+#[test]
+fn grid_matmuls_match_cpu() {
+    let shapes = [
+        [1, 1, 1],      // one
+        [3, 5, 7],      // unaligned rows
+        [9, 584, 136],  // three groups, which reuse both rings; both sides of a wgmma tile
+        [261, 35, 264], // two groups in both gradients; several tiles of outputs
+    ];
+    for shape in shapes {
+        same_everywhere(&format!("{shape:?}"), |it| {
+            run_matmuls(it, Precision::Grid, shape, varied)
+        });
+    }
+    for shape in [[0, 3, 4], [3, 0, 4], [3, 4, 0]] {
+        same(&format!("{shape:?}"), |it| run_matmuls(it, Precision::Grid, shape, varied));
+    }
+}
+
+/// Lines of 40 elements that are zero, below the smallest step, or too large to square.
+#[test]
+fn extreme_groups_match_cpu() {
+    let numbers = |n, period| {
+        let scales = [0.0, 1e-30, 1e-17, 1.0, 4e18, 1e30, f32::INFINITY, f32::NAN];
+        let scaled = |(i, x): (usize, &f32)| x * scales[i / 40 % scales.len()];
+        smooth(n, period).iter().enumerate().map(scaled).collect()
+    };
+    for rows in [3, 8] {
+        same_everywhere("extremes", |it| {
+            run_matmuls(it, Precision::Grid, [rows, 40, rows], numbers)
+        });
+    }
+}
+
+#[test]
+fn packed_and_symmetric_products_match_cpu() {
+    same_everywhere("x times its transpose", |device| {
+        let precision = Precision::Grid;
+        let x = Arc::new(device.put(DType::Bf16, &[5, 259], &varied(5 * 259, 1009)));
+        let inp = x.view();
+        let [mut plain, mut packed] = [(); 2].map(|()| device.nans(DType::Bf16, &[5, 5]));
+        let args = matmul::Forward { out: plain.view_mut(), inp, weight: inp, precision };
+        matmul::forward(device.0, args).unwrap();
+        let weight = &matmul::pack(device.0, vec![x.clone()], precision).unwrap()[0];
+        let args = matmul::ForwardPacked { out: packed.view_mut(), inp, weight };
+        matmul::forward_packed(device.0, args).unwrap();
+        vec![("plain", device.bits(&plain)), ("packed", device.bits(&packed))]
+    });
+}
+
+#[test]
+fn grid_attention_matches_cpu() {
+    let shapes = [
+        [1, 1, 1, 1, 2],    // one
+        [2, 17, 4, 2, 10],  // groups of heads, unaligned rows
+        [1, 197, 2, 1, 64], // two tiles of keys, four of queries; reused stages
+        [1, 70, 1, 1, 128], // the widest heads
+        [1, 64, 1, 1, 96],  // padded heads, a whole tile
+    ];
+    for [sequences, seq_len, heads, kv_heads, head_dim] in shapes {
+        let e = Extents { sequences, seq_len, heads, kv_heads, head_dim };
+        let qkv = varied(e.rows() * e.qkv_width(), 1009);
+        same_everywhere(&format!("{e:?}"), |it| run_attention(it, Precision::Grid, e, &qkv));
+    }
+}
+
+/// In particular, it does not reach the outputs of earlier tokens.
+#[test]
+fn an_extreme_query_key_or_value_spreads_as_on_the_cpu() {
+    let e = Extents { sequences: 1, seq_len: 70, heads: 1, kv_heads: 1, head_dim: 8 };
+    for (head, extreme) in [(0, f32::NAN), (1, 1e30), (2, f32::INFINITY), (2, 3e38)] {
+        let mut qkv = varied(e.rows() * e.qkv_width(), 1009);
+        qkv[66 * e.qkv_width() + head * e.head_dim] = extreme;
+        same_everywhere(&format!("{extreme}"), |it| run_attention(it, Precision::Grid, e, &qkv));
+    }
+}
+
+#[test]
+fn rmsnorm_gradients_by_sequence_match_cpu() {
+    for seq_len in [128, 70] {
+        same(&format!("3 sequences of {seq_len}"), |device| {
+            let n = 3 * seq_len;
+            let [mut dinp, dout, inp] = [401, 613, 1009]
+                .map(|period| device.put(DType::Bf16, &[n, 24], &varied(n * 24, period)));
+            let [mut dweight, weight, rstd] =
+                [24, 24, n].map(|len| device.put(DType::F32, &[len], &smooth(len, 101)));
+            let args = rmsnorm::Backward {
+                dinp: dinp.view_mut(),
+                dweight: dweight.view_mut(),
+                dout: dout.view(),
+                inp: inp.view(),
+                weight: weight.view(),
+                rstd: rstd.view(),
+            };
+            rmsnorm::backward_in_parts(device.0, args, 3).unwrap();
+            vec![("dinp", device.bits(&dinp)), ("dweight", device.bits(&dweight))]
+        });
+    }
+}
