@@ -11,10 +11,15 @@ use super::{Call, JOB_1B, JOB_7B, RANKS, RankTrace, StepTrace};
 #[ignore = "measurement: prints the table of docs/results/gpu-predictions.md"]
 fn predict_steps() {
     for job in [JOB_1B, JOB_7B] {
-        for optimizer in ["muon", "adamw"] {
-            let trace = StepTrace::record(&format!("{job} optim.kind={optimizer}"));
+        for (profile, optimizer) in [("tc", "muon"), ("tc", "adamw"), ("grid", "muon")] {
+            let trace = StepTrace::record(&format!(
+                "{job} numerics.profile={profile} optim.kind={optimizer}"
+            ));
             let plan = &trace.plan;
-            println!("{job}, {optimizer}: a rank sends {:.2} GB", trace.sent_bytes() / 1e9);
+            println!(
+                "{job}, {profile}, {optimizer}: a rank sends {:.2} GB",
+                trace.sent_bytes() / 1e9
+            );
             if optimizer == "muon" {
                 println!("  Muon's busiest rank: {:.3} of the mean", trace.muon_imbalance());
             }
@@ -69,17 +74,29 @@ fn kernel_seconds(plan: &Plan, name: &str, blocks: f64, extents: &[f64]) -> f64 
     let attention_flops = 2.0 * rows * (dims.heads_width() * plan.train.seq_len) as f64;
     // A memory-bound kernel, at a share of the speed of a copy.
     let streaming = |bytes: f64, share: f64| 3e-6 + bytes / (COPY_BYTES_PER_S * share);
+    // How much longer a kernel of `grid` takes than its counterpart in `tc`.
+    let on_grid = |factor| if name.contains("_grid") { factor } else { 1.0 };
     let is = |prefix| name.starts_with(prefix);
     match name {
         // Waves of one block per SM. A block has a fixed cost, and 0.75 us for 64 of K.
         _ if is("matmul") => {
             let fixed = if extents[3] > 0.0 { 8e-6 } else { 5e-6 };
-            (blocks / SMS).ceil() * (fixed + extents[2] / 64.0 * 0.75e-6)
+            // The tensor cores drain after each group.
+            (blocks / SMS).ceil() * (fixed + extents[2] / 64.0 * 0.75e-6 * on_grid(1.05))
         }
+        // A block reads 64 tokens of a head. The backward pass, whose rows include dout, writes
+        // two copies.
+        _ if is("round_heads") => {
+            let passes = if extents[0] > dims.qkv_width() as f64 { 3.0 } else { 2.0 };
+            streaming(blocks * 64.0 * extents[3] * 2.0 * passes, 0.85)
+        }
+        _ if is("round") => streaming(4.0 * extents[0] * extents[1], 0.9),
         _ if is("attention_delta") => streaming(per_row(4 * dims.heads_width()), 0.8),
-        _ if is("attention_forward") => attention_flops / (0.47 * PEAK_FLOPS),
-        // Each of the two backward kernels.
-        _ if is("attention") => 1.25 * attention_flops / (0.40 * PEAK_FLOPS),
+        _ if is("attention_forward") => on_grid(1.3) * attention_flops / (0.47 * PEAK_FLOPS),
+        // Each of the backward kernels: two in `tc`, three in `grid`.
+        _ if is("attention") => {
+            on_grid(1.2 * 2.0 / 3.0) * 1.25 * attention_flops / (0.40 * PEAK_FLOPS)
+        }
         _ if is("rope") => {
             streaming(per_row(4 * (dims.heads + dims.kv_heads) * dims.head_dim), 0.85)
         }
@@ -87,7 +104,7 @@ fn kernel_seconds(plan: &Plan, name: &str, blocks: f64, extents: &[f64]) -> f64 
         _ if is("swiglu") => streaming(per_row(10 * dims.ffn), 0.9),
         _ if is("cross_entropy") => streaming(4.0 * blocks * dims.vocab as f64, 0.85),
         // Bound by latency, with 16 loads in flight.
-        _ if is("rmsnorm_backward_weight") => extents[0] / 16.0 * 0.3e-6,
+        _ if is("rmsnorm_backward_weight") => extents[0] * extents[2] / 16.0 * 0.3e-6,
         // A block takes a whole group of rows, so a small micro-batch leaves SMs idle.
         _ if is("rmsnorm_backward") => {
             streaming(per_row(8 * dims.width), 0.85 * (blocks / SMS).min(1.0))
