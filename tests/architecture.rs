@@ -301,7 +301,7 @@ fn a_nodes_tools_stay_in_the_node() {
 #[test]
 fn kernels_have_the_constants_of_the_contract() {
     let core = |name: &str, core: TensorCore| {
-        let bits = core.fraction_bits().unwrap();
+        let bits = core.fraction_bits();
         let lowest = core.lowest_alignment();
         format!("{name}{{{}, {bits}, {lowest}}}", core.group())
     };

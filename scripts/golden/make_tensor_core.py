@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Writes tests/golden/tensor_core.txt: products and their sums by docs/reference/arithmetic.md, 16.2.
 
-The sums of GPUs come from mmasim (MMA-Sim, arXiv:2511.10909), an independent model that its authors
-check against hardware. Those of AMX use rational arithmetic. Each line is a core, the accumulator
+The sums come from mmasim (MMA-Sim, arXiv:2511.10909), an independent model that its authors
+check against hardware. Each line is a core, the accumulator
 (binary32, hexadecimal), the factors a and b (bf16, four digits each), and the sum (binary32).
 """
 
@@ -11,7 +11,6 @@ import pathlib
 import random
 import sys
 import types
-from fractions import Fraction
 
 import torch
 
@@ -20,7 +19,7 @@ sys.modules["mmasim.arithmetic.fma"] = types.ModuleType("fma")
 from mmasim.nv_ptx.sim import MMA, WGMMA
 
 # Products in a group.
-CORES = {"hopper": 16, "ampere": 8, "amx": 32}
+CORES = {"hopper": 16, "ampere": 8}
 # Every instruction that runs the kernels of a core. They must all agree.
 MMA_SYNC = "m16n8k16.f32.bf16.bf16.f32"
 INSTRUCTIONS = {
@@ -28,69 +27,10 @@ INSTRUCTIONS = {
     + [MMA(gpu, MMA_SYNC) for gpu in ("Hopper", "Blackwell", "RTX Blackwell")],
     "ampere": [MMA(gpu, MMA_SYNC) for gpu in ("Ampere", "Ada Lovelace")],
 }
-NAN = 0x7FFFFFFF
-
-
-def decode(bits, width):
-    """Kind, exponent and exact value of a number of `width` fraction bits and 8 exponent bits."""
-    sign = -1 if bits >> (8 + width) else 1
-    field, fraction = bits >> width & 255, bits & ((1 << width) - 1)
-    if field == 255:
-        return ("nan" if fraction else "inf"), None, sign
-    exponent = field - 127 if field else -126
-    size = Fraction(fraction, 1 << width) + (1 if field else 0)
-    return "number", exponent, sign * size * Fraction(2) ** exponent
-
-
-def nearest(x):
-    """`x`, which is not 0, rounded to 24 bits (ties to even); below 2^-126 then a zero with its sign."""
-    sign, x = (1 << 31 if x < 0 else 0), abs(x)
-    exponent = 0
-    while x >= Fraction(2) ** (exponent + 1):
-        exponent += 1
-    while x < Fraction(2) ** exponent:
-        exponent -= 1
-    digits = round(x / Fraction(2) ** (exponent - 23))
-    if digits == 1 << 24:
-        digits, exponent = 1 << 23, exponent + 1
-    if exponent < -126:
-        return sign
-    if exponent > 127:
-        return sign | 0x7F800000
-    return sign | (exponent + 127) << 23 | digits - (1 << 23)
-
-
-def fma(x, y, z):
-    """`x * y + z` of binary32 numbers as AMX computes it. Subnormal ones are zeros with their sign."""
-    x, y, z = (n if n & 0x7F800000 else n & 0x80000000 for n in (x, y, z))
-    (kx, _, vx), (ky, _, vy), (kz, _, vz) = (decode(n, 23) for n in (x, y, z))
-    negative = (x ^ y) >> 31
-    if "nan" in (kx, ky, kz):
-        return NAN
-    if "inf" in (kx, ky):
-        against = kz == "inf" and z >> 31 != negative
-        return NAN if 0 in (vx, vy) or against else negative << 31 | 0x7F800000
-    if kz == "inf":
-        return z
-    if vx * vy == 0 == vz:
-        return (negative & z >> 31) << 31
-    exact = vx * vy + vz
-    return nearest(exact) if exact else 0
-
-
-def rounded_sum(c, a, b):
-    """`c + (even + odd)`: chains over the products at even and at odd places."""
-    chains = [0, 0]
-    for i, (x, y) in enumerate(zip(a, b)):
-        chains[i % 2] = fma(x << 16, y << 16, chains[i % 2])
-    one = 0x3F800000
-    return fma(one, c, fma(one, *chains))
 
 
 def tensor_sum(core, c, a, b):
     """The bits of `c` plus the products of `a` and `b`."""
-    if core == "amx":
-        return rounded_sum(c, a, b)
     narrow = lambda x: torch.tensor([x], dtype=torch.uint16).view(torch.bfloat16)
     wide = lambda x: torch.tensor([x], dtype=torch.uint32).view(torch.float32)
     sums = (it.dpa(narrow(a), narrow(b), wide(c)) for it in INSTRUCTIONS[core])
@@ -187,9 +127,7 @@ def main():
     lines = [f"# core, accumulator, a, b, sum: scripts/golden/make_tensor_core.py, mmasim {version}"]
     for core, size in CORES.items():
         rng = random.Random(f"tensor core {core}")
-        cases = list(groups(rng, size))
-        if core != "amx":
-            cases += [(0, a, b) for a, b in chains(rng, size)]
+        cases = list(groups(rng, size)) + [(0, a, b) for a, b in chains(rng, size)]
         for c, a, b in cases:
             words = lambda x: "".join(f"{x:04x}" for x in x)
             lines.append(f"{core} {c:08x} {words(a)} {words(b)} {tensor_sum(core, c, a, b):08x}")

@@ -17,9 +17,7 @@ const LONG_KERNELS: &[(&str, &str)] = &[
     ("attention/decode.rs", "single_query"),
     ("attention/forward.rs", "group"),
     ("matmul/gemm.rs", "run_task"),
-    ("tc/amx/gemm.rs", "run_task"),
     ("tc/attention/backward.rs", "group"),
-    ("tc/attention/backward.rs", "tile"),
     ("tc/attention/forward.rs", "group"),
 ];
 

@@ -166,7 +166,6 @@ impl Precision {
             Self::Grid => "grid",
             Self::Tc(TensorCore::Hopper) => "tc",
             Self::Tc(TensorCore::Ampere) => "tc (ampere)",
-            Self::Tc(TensorCore::Amx) => "tc (amx)",
         }
     }
 
@@ -176,15 +175,14 @@ impl Precision {
             Self::F32 | Self::Bf16 | Self::Grid => self.name(),
             Self::Tc(TensorCore::Hopper) => "tc (tensor core hopper)",
             Self::Tc(TensorCore::Ampere) => "tc (tensor core ampere)",
-            Self::Tc(TensorCore::Amx) => "tc (tensor core amx)",
         }
     }
 
     /// The last version of docs/reference/arithmetic.md that changed its results.
     pub fn arithmetic_version(self) -> u32 {
         match self {
-            Self::Tc(TensorCore::Hopper | TensorCore::Ampere) => 2,
-            Self::F32 | Self::Bf16 | Self::Tc(TensorCore::Amx) | Self::Grid => 1,
+            Self::Tc(_) => 2,
+            Self::F32 | Self::Bf16 | Self::Grid => 1,
         }
     }
 
@@ -206,8 +204,6 @@ pub enum TensorCore {
     Hopper,
     /// Ampere and Ada.
     Ampere,
-    /// Intel AMX (Sapphire Rapids and later).
-    Amx,
 }
 
 impl TensorCore {
@@ -216,7 +212,6 @@ impl TensorCore {
         match self {
             Self::Hopper => "hopper",
             Self::Ampere => "ampere",
-            Self::Amx => "amx",
         }
     }
 
@@ -225,31 +220,20 @@ impl TensorCore {
         match self {
             Self::Hopper => 16,
             Self::Ampere => 8,
-            Self::Amx => 32,
         }
     }
 
-    /// Fraction bits of a sum, below its largest exponent (F). `None` for a tensor core that rounds
-    /// after every product.
-    pub const fn fraction_bits(self) -> Option<u32> {
+    /// Fraction bits of a sum, below its largest exponent (F).
+    pub const fn fraction_bits(self) -> u32 {
         match self {
-            Self::Hopper => Some(25),
-            Self::Ampere => Some(24),
-            Self::Amx => None,
+            Self::Hopper => 25,
+            Self::Ampere => 24,
         }
     }
 
     /// The lowest exponent to which a GPU's tensor core aligns the terms of a sum.
     pub const fn lowest_alignment(self) -> i32 {
         if matches!(self, Self::Ampere) { -132 } else { -133 }
-    }
-
-    /// The step size along k. The last step is zero-padded.
-    pub const fn step(self) -> usize {
-        match self {
-            Self::Hopper | Self::Ampere => 16,
-            Self::Amx => 32,
-        }
     }
 }
 

@@ -49,9 +49,6 @@ impl Emulator {
     /// Opens the library at `path`, and loads the kernels into it.
     pub fn open(path: &Path, core: TensorCore, order: ThreadOrder) -> Result<Self, CudaError> {
         let refused = |cause| failure(path, cause);
-        if core == TensorCore::Amx {
-            return Err(refused("no GPU has the tensor core of `amx`".into()));
-        }
         if embedded::FATBINS.is_empty() {
             return Err(refused("built without kernels; run scripts/setup-cuda.sh".into()));
         }

@@ -4,9 +4,8 @@
 
 use std::sync::Arc;
 
-use neuroshard_kernels::backend::cpu::tc::sum;
+use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::matmul::*;
-use neuroshard_kernels::ops::{Precision, TensorCore};
 use neuroshard_kernels::tensor::{Tensor, View, ViewMut};
 
 use crate::*;
@@ -27,7 +26,7 @@ const O: usize = 35;
 const I: usize = 38;
 
 /// `inp` and `weight` of ordinary numbers, but output `(row, column)` is `sign` times 2^-126 minus
-/// `units` of 2^-151. Its two products are `k` and `k + 2`, which AMX also adds in one chain.
+/// `units` of 2^-151. Its two products are `k` and `k + 2`.
 fn factors([row, column, k]: [usize; 3], sign: f32, units: f32) -> (Vec<f32>, Vec<f32>) {
     let ordinary = |n: usize| (0..n).map(|i| 1.0 + (i % 61) as f32 / 64.0).collect::<Vec<_>>();
     let mut inp = ordinary(N * I);
@@ -129,28 +128,6 @@ fn accumulating_matmuls_add_once() {
             };
             backward_weight(cpu, args).unwrap();
             assert_bits(&cpu.level().to_string(), &got, &want);
-        }
-    });
-}
-
-#[test]
-fn amx_sums_flush_after_rounding() {
-    let cpus = cpus();
-    let core = TensorCore::Amx;
-    each_case(|inp, weight, at, _| {
-        let inp = narrow(inp);
-        let weight = narrow(weight);
-        let want = sum::chain(core, 0.0, &inp[at / O * I..][..I], &weight[at % O * I..][..I]);
-        for cpu in &cpus {
-            let mut got = bf16_nans(N * O);
-            let args = Forward {
-                out: ViewMut::from_slice(&mut got, &[N, O]),
-                inp: View::from_slice(&inp, &[N, I]),
-                weight: View::from_slice(&weight, &[O, I]),
-                precision: Precision::Tc(core),
-            };
-            forward(cpu, args).unwrap();
-            assert_bits(&cpu.level().to_string(), &[got[at].to_f32()], &[want]);
         }
     });
 }

@@ -3,6 +3,8 @@
 use std::ops::Range;
 
 use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::attention::{Decode, Extents, decode};
+use neuroshard_kernels::tensor::{View, ViewMut};
 
 use crate::attention::{Inputs, extents};
 use crate::grid_matmul::{Rounding, best, dot, round};
@@ -107,6 +109,11 @@ fn naive(x: &Inputs) -> Results {
     Results { dqkv: rounded(results.dqkv), ..results }
 }
 
+/// Roughly, in the seven matmuls of forward and backward.
+fn multiplications(e: Extents) -> usize {
+    7 * e.rows() * e.seq_len * e.heads * e.head_dim
+}
+
 #[test]
 fn attention_matches_the_contract() {
     for (sizes, spread) in [
@@ -121,7 +128,7 @@ fn attention_matches_the_contract() {
         let inputs = inputs(extents(sizes), spread);
         let want = naive(&inputs);
         assert!(want.out.iter().chain(&want.dqkv).all(|x| x.is_finite()));
-        each_cpu(|cpu, name| {
+        each_grid_cpu(multiplications(inputs.extents), |cpu, name| {
             let got = run_in(&inputs, cpu, Precision::Grid);
             assert_results(&format!("{sizes:?}, {name}"), &got, &want);
         });
@@ -142,6 +149,46 @@ fn decoding_matches_forward_bitwise() {
     assert_decoding_matches_forward(Precision::Grid);
 }
 
+/// One token has its own kernel. The last has a value or a key that is not finite.
+#[test]
+fn single_tokens_match_forward_bitwise() {
+    for (sizes, spread) in
+        [([1, 262, 6, 2, 20], 8.0), ([1, 131, 2, 2, 6], 3000.0), ([1, 4, 34, 2, 256], 8.0)]
+    {
+        let e = extents(sizes);
+        let mut inputs = inputs(e, spread);
+        for (head, special) in [(e.heads, f32::NAN), (e.heads + 3, f32::INFINITY)] {
+            let at = inputs.packed(0, e.seq_len - 1, head);
+            inputs.qkv[at] = special;
+        }
+        let want = run_in(&inputs, &best(), Precision::Grid).out;
+        let width = e.heads * e.head_dim;
+        let qkv = narrow(&inputs.qkv);
+        let cache =
+            Vec::from_iter(qkv.chunks(e.qkv_width()).flat_map(|row| &row[width..]).copied());
+        let tokens = [0, 1, 2, 3, 16, 127, 128, 129, 130, 260, 261];
+        each_grid_cpu(tokens.len() * 2 * e.seq_len * width, |cpu, name| {
+            for t in tokens.into_iter().filter(|&t| t < e.seq_len) {
+                let mut out = vec![bf16::MAX; width];
+                let args = Decode {
+                    out: ViewMut::from_slice(&mut out, &[1, width]),
+                    qkv: View::from_slice(&qkv, &[e.seq_len, e.qkv_width()]).rows(t..t + 1),
+                    cache: View::from_slice(&cache, &[e.seq_len, e.qkv_width() - width]),
+                    first_position: t,
+                    extents: Extents { seq_len: 1, ..e },
+                    precision: Precision::Grid,
+                };
+                decode(cpu, args).unwrap();
+                assert_bits(
+                    &format!("{t} of {sizes:?}, {name}"),
+                    &widened(&out),
+                    &want[t * width..][..width],
+                );
+            }
+        });
+    }
+}
+
 /// Later values of 356 steps give the largest norm that a tile can have.
 #[test]
 fn no_token_depends_on_a_later_one() {
@@ -149,7 +196,7 @@ fn no_token_depends_on_a_later_one() {
     let want = run_in(&inputs, &best(), Precision::Grid).out;
     for later in [356.0, 510.0, 1e9, f32::INFINITY, f32::NAN] {
         inputs.qkv[3 * 24..].fill(later);
-        each_cpu(|cpu, name| {
+        each_grid_cpu(multiplications(inputs.extents), |cpu, name| {
             let got = run_in(&inputs, cpu, Precision::Grid).out;
             assert_bits(&format!("{later}, {name}"), &got[..3 * 8], &want[..3 * 8]);
             assert!(later.is_finite() || got[3 * 8..].iter().all(|x| x.is_nan()), "{name}");

@@ -1,8 +1,11 @@
 //! Matmuls in the `grid` profile, against docs/reference/arithmetic.md, section 21, in plain code.
 
+use std::sync::Arc;
+
 use neuroshard_kernels::backend::cpu::tc::sum;
 use neuroshard_kernels::ops::Precision;
-use neuroshard_kernels::ops::matmul::AccumulatorInit;
+use neuroshard_kernels::ops::matmul::*;
+use neuroshard_kernels::tensor::{Tensor, View, ViewMut};
 
 use crate::matmul::{Inputs, NAMES};
 use crate::tc_matmul::CORES;
@@ -16,6 +19,8 @@ const EXTENTS: &[[usize; 3]] = &[
     [1, 1, 1],      // one
     [1, 38, 65],    // one row, as in text generation
     [5, 7, 3],      // odd, less than a vector
+    [2, 258, 20],   // two rows
+    [19, 70, 37],   // several tiles in both directions, small enough to emulate VNNI
     [32, 256, 48],  // a whole group, whole panels
     [37, 515, 18],  // more than two groups, rows that split a pair
     [261, 34, 258], // two groups in both gradients
@@ -85,10 +90,29 @@ fn assert_contract(inputs: &Inputs<bf16>, start: AccumulatorInit) {
             some.map(|at| (got[at], naive(inputs, matmul, at, start))).unzip();
         assert_bits(&format!("{} of {:?}", NAMES[matmul], inputs.extents), &got, &want);
     }
-    each_cpu(|cpu, name| {
+    each_grid_cpu(3 * inputs.extents.iter().product::<usize>(), |cpu, name| {
         let got = inputs.run(cpu, Precision::Grid, start).concat();
         assert_bits(&format!("{:?}, {name}", inputs.extents), &got, &first.concat());
+        assert_bits(
+            &format!("packed, {:?}, {name}", inputs.extents),
+            &run_packed(inputs, cpu),
+            &first[0],
+        );
     });
+}
+
+/// The forward matmul with a packed weight, between two others that share its memory.
+fn run_packed(inputs: &Inputs<bf16>, cpu: &Cpu) -> Vec<f32> {
+    let [n, i, o] = inputs.extents;
+    let weight = Arc::new(Tensor::from_slice(&inputs.weight, &[o, i]));
+    let other = Arc::new(Tensor::from_slice(&bf16_nans(35), &[7, 5]));
+    let packed = pack(cpu, vec![other.clone(), weight.clone(), other], Precision::Grid).unwrap();
+    assert_eq!(Arc::strong_count(&weight), 1, "the plain weight can be freed");
+    let mut got = bf16_nans(n * o);
+    let out = ViewMut::from_slice(&mut got, &[n, o]);
+    let inp = View::from_slice(&inputs.inp, &[n, i]);
+    forward_packed(cpu, ForwardPacked { out, inp, weight: &packed[1] }).unwrap();
+    widened(&got)
 }
 
 pub fn best() -> Cpu {
@@ -114,6 +138,56 @@ fn tiny_huge_and_non_finite_groups_match_the_contract() {
             }
         }
         assert_contract(&inputs, AccumulatorInit::Existing);
+    }
+}
+
+/// A matrix times itself is computed by half, and times a copy of itself in full.
+#[test]
+fn symmetric_products_match_full_ones() {
+    for [n, k] in [[5, 3], [64, 9], [99, 258], [1061, 2]] {
+        let x = narrow(&paint(n * k, 251));
+        let run = |cpu: &Cpu, other: &[bf16]| {
+            let precision = Precision::Grid;
+            let mut rounded = bf16_nans(n * n);
+            let out = ViewMut::from_slice(&mut rounded, &[n, n]);
+            let [inp, weight] = [&x, other].map(|x| View::from_slice(x, &[n, k]));
+            forward(cpu, Forward { out, inp, weight, precision }).unwrap();
+            let mut sums = nans(n * n);
+            let [dout, inp] = [&x, other].map(|x| View::from_slice(x, &[k, n]));
+            for start in [AccumulatorInit::Zero, AccumulatorInit::Existing] {
+                let dweight = ViewMut::from_slice(&mut sums, &[n, n]);
+                backward_weight(cpu, BackwardWeight { dweight, dout, inp, precision, start })
+                    .unwrap();
+                // Old values need not be symmetric.
+                sums[n - 1] += 1.0;
+            }
+            [widened(&rounded), sums].concat()
+        };
+        let want = run(&best(), &x.clone());
+        each_grid_cpu(3 * n * n * k, |cpu, name| {
+            assert_bits(&format!("{n}, {name}"), &run(cpu, &x), &want)
+        });
+    }
+}
+
+#[cfg(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu"))]
+#[test]
+fn amx_and_vnni_compute_every_product() {
+    let levels = Vec::from_iter(x86_emulator::amx().into_iter().chain(x86_emulator::vnni()));
+    if levels.is_empty() {
+        eprintln!("SKIPPED cpu-feature: only emulated instructions can be counted");
+    }
+    for level in levels {
+        let cpu = Cpu::new(level, 1).unwrap();
+        let products = neuroshard_kernels::ops::run_in_pool(&cpu, || {
+            Inputs::<bf16>::new([64, 32, 32], 1.0).run(
+                &cpu,
+                Precision::Grid,
+                AccumulatorInit::Zero,
+            );
+            x86_emulator::products()
+        });
+        assert_eq!(products, 3 * 64 * 32 * 32, "{level}");
     }
 }
 

@@ -2,8 +2,6 @@
 //! to scalar code that follows docs/reference/arithmetic.md, and close to the formulas in f64.
 
 mod adamw;
-#[cfg(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu"))]
-mod amx_emulator;
 mod attention;
 mod bf16_dot;
 mod blas;
@@ -28,6 +26,8 @@ mod swiglu;
 mod tc_attention;
 mod tc_matmul;
 mod tc_rmsnorm;
+#[cfg(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu"))]
+mod x86_emulator;
 
 use fixtures::*;
 use half::bf16;
@@ -52,25 +52,18 @@ const SHAPES: &[(usize, usize)] = &[
     (1021, 64), // many short rows
 ];
 
-/// Like [`each_cpu`], and also with AMX: emulated if this CPU has none.
-fn each_tensor_core_cpu(test: impl Fn(&Cpu, &str)) {
+/// Like [`each_cpu`], and also with AMX and VNNI, which are emulated if this CPU lacks them. A trap
+/// takes microseconds, so each is left out if `test` has too many `multiplications` for it.
+fn each_grid_cpu(multiplications: usize, test: impl Fn(&Cpu, &str)) {
     each_cpu(&test);
-    for (threads, level) in [1, 3].into_iter().flat_map(|t| emulated_amx().map(|l| (t, l))) {
-        test(&Cpu::new(level, threads).unwrap(), &format!("emulated {level}, {threads} threads"));
-    }
-}
-
-/// A level with emulated AMX, if this CPU has none.
-fn emulated_amx() -> Option<SimdLevel> {
-    if SimdLevel::detect_amx().is_ok() {
-        return None;
-    }
     #[cfg(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu"))]
-    let level = amx_emulator::level();
-    #[cfg(not(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu")))]
-    let level = None;
-    if level.is_none() {
-        eprintln!("SKIPPED no-amx-emulator: it needs Linux and AVX2");
+    for (level, most) in [(x86_emulator::amx(), 20_000_000), (x86_emulator::vnni(), 300_000)] {
+        if let Some(level) = level
+            && multiplications <= most
+        {
+            test(&Cpu::new(level, 2).unwrap(), &format!("emulated {level}"));
+        }
     }
-    level
+    #[cfg(not(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu")))]
+    let _ = multiplications;
 }

@@ -298,7 +298,7 @@ fn slices_of_matmuls_and_attention_are_bitwise_identical() {
         matmuls::<f32>(precision);
         attention_of_a_group::<f32>(precision);
     }
-    for core in [TensorCore::Hopper, TensorCore::Ampere, TensorCore::Amx] {
+    for core in [TensorCore::Hopper, TensorCore::Ampere] {
         matmuls::<bf16>(Precision::Tc(core));
         attention_of_a_group::<bf16>(Precision::Tc(core));
     }

@@ -231,12 +231,11 @@ pub fn assert_formulas(what: &str, got: &Results, x: &Inputs) {
 fn attention_matches_the_contract() {
     for (i, &extents) in EXTENTS.iter().enumerate() {
         let inputs = inputs(extents, 8.0);
-        // The reference takes seconds, so the other kinds of tensor cores are tested only with
-        // every third shape.
-        for core in [CORES[0], CORES[i % 3]].into_iter().take(1 + (i % 3).min(1)) {
+        // The reference takes seconds, so Ampere is tested only with every third shape.
+        for core in CORES.into_iter().take(if i % 3 == 1 { 2 } else { 1 }) {
             let want = naive(&inputs, core);
             let what = format!("{extents:?}, {core:?}");
-            each_tensor_core_cpu(|cpu, name| {
+            each_cpu(|cpu, name| {
                 assert_results(&format!("{what}, {name}"), &run(&inputs, cpu, core), &want);
             });
             assert_formulas(&what, &want, &inputs);
@@ -252,7 +251,7 @@ fn extreme_scores_match_the_contract() {
     for core in CORES {
         let want = naive(&inputs, core);
         assert!(want.out.iter().chain(&want.dqkv).all(|x| x.is_finite()));
-        each_tensor_core_cpu(|cpu, name| {
+        each_cpu(|cpu, name| {
             assert_results(&format!("{core:?}, {name}"), &run(&inputs, cpu, core), &want);
         });
     }
@@ -273,7 +272,7 @@ pub fn assert_decoding_matches_forward(precision: Precision) {
         let positions = seq_len + 3;
         let qkv = narrow(&inputs.qkv);
         let want = run_in(&inputs, &Cpu::new(SimdLevel::PORTABLE, 1).unwrap(), precision);
-        each_tensor_core_cpu(|cpu, name| {
+        each_cpu(|cpu, name| {
             let mut cache = bf16_nans(positions * kv_width);
             let halves = [(0, seq_len / 2), (seq_len / 2, seq_len - seq_len / 2)];
             for (first, n) in halves.into_iter().chain([(seq_len - 1, 1), (0, seq_len)]) {
@@ -314,7 +313,7 @@ fn nans_propagate() {
         let mut inputs = inputs(extents([1, 150, 1, 1, 16]), 8.0);
         let at = inputs.packed(0, 140, head) + 5;
         inputs.qkv[at] = f32::NAN;
-        each_tensor_core_cpu(|cpu, name| {
+        each_cpu(|cpu, name| {
             let results = run(&inputs, cpu, TensorCore::Hopper);
             let what = format!("NaN in head {head}, {name}");
             assert!(results.out[inputs.out_at(0, 140, 0)].iter().any(|x| x.is_nan()), "{what}");

@@ -9,7 +9,7 @@ use neuroshard_kernels::tensor::{DType, View, ViewMut};
 use crate::matmul::{Inputs, NAMES, Outputs, assert_outputs};
 use crate::*;
 
-pub const CORES: [TensorCore; 3] = [TensorCore::Hopper, TensorCore::Ampere, TensorCore::Amx];
+pub const CORES: [TensorCore; 2] = [TensorCore::Hopper, TensorCore::Ampere];
 
 /// N, I, O.
 const EXTENTS: &[[usize; 3]] = &[
@@ -27,8 +27,7 @@ const EXTENTS: &[[usize; 3]] = &[
     [35, 100, 103], // sizes without a common factor
 ];
 
-/// Larger than what is packed at a time. Only some outputs are checked. Long rows of even length
-/// are packed in other ways than those of odd length.
+/// Larger than what is packed at a time. Only some outputs are checked.
 const LARGE: &[[usize; 3]] = &[[1100, 130, 70], [70, 1031, 300], [33, 520, 1201], [34, 1090, 66]];
 
 impl Inputs<bf16> {
@@ -51,8 +50,7 @@ impl Inputs<bf16> {
     ///
     /// A group truncates each term and the sum. Each term can lose one unit of 2^-F, and the sum
     /// one of 2^-23, relative to the largest exponent. This exponent belongs to at most the sum of
-    /// all magnitudes so far. A bf16 result has another error of 2^-8. AMX rounds each partial sum
-    /// to the nearest, which can lose 2^-24.
+    /// all magnitudes so far. A bf16 result has another error of 2^-8.
     fn assert_near(&self, core: TensorCore, matmul: usize, at: usize, got: f32) {
         let (a, b) = self.factors(matmul, at);
         let terms = || a.iter().zip(&b).map(|(a, b)| f64::from(*a) * f64::from(*b));
@@ -60,9 +58,8 @@ impl Inputs<bf16> {
         let exact = start + terms().sum::<f64>();
         let sum_abs = start.abs() + terms().map(f64::abs).sum::<f64>();
         let groups = terms().count().div_ceil(core.group()) as f64;
-        let cuts = (core.group() + 1) as f64
-            * 0.5f64.powi(core.fraction_bits().map_or(24, |bits| bits as i32))
-            + 0.5f64.powi(23);
+        let cuts =
+            (core.group() + 1) as f64 * 0.5f64.powi(core.fraction_bits() as i32) + 0.5f64.powi(23);
         let rounding = if matmul == 2 { 0.5f64.powi(24) } else { 0.5f64.powi(8) };
         let bound = (1.01 * groups * cuts + rounding) * sum_abs + groups * 1e-36;
         let off = (f64::from(got) - exact).abs();
@@ -78,7 +75,7 @@ fn matmuls_match_the_contract() {
         let start = if i % 2 == 0 { AccumulatorInit::Existing } else { AccumulatorInit::Zero };
         for core in CORES {
             let want = inputs.all_naive(core, start);
-            each_tensor_core_cpu(|cpu, name| {
+            each_cpu(|cpu, name| {
                 let got = inputs.run(cpu, Precision::Tc(core), start);
                 assert_outputs(&format!("{extents:?}, {core:?}, {name}"), &got, &want);
             });
@@ -108,7 +105,7 @@ fn wide_exponents_match_the_contract() {
         }
         for core in CORES {
             let want = inputs.all_naive(core, AccumulatorInit::Zero);
-            each_tensor_core_cpu(|cpu, name| {
+            each_cpu(|cpu, name| {
                 let got = inputs.run(cpu, Precision::Tc(core), AccumulatorInit::Zero);
                 assert_outputs(&format!("{low:e}..{high:e}, {core:?}, {name}"), &got, &want);
             });
@@ -121,7 +118,7 @@ fn matmuls_larger_than_any_block_match_the_contract() {
     for (&extents, core) in LARGE.iter().flat_map(|e| CORES.map(|core| (e, core))) {
         let inputs = Inputs::<bf16>::new(extents, 10.0);
         let mut first: Option<Outputs> = None;
-        for level in SimdLevel::available().into_iter().chain(emulated_amx()) {
+        for level in SimdLevel::available() {
             for threads in [1, 3] {
                 let cpu = Cpu::new(level, threads).unwrap();
                 let got = inputs.run(&cpu, Precision::Tc(core), AccumulatorInit::Existing);
@@ -146,15 +143,12 @@ fn matmuls_larger_than_any_block_match_the_contract() {
 #[test]
 fn wide_outputs_match_the_contract() {
     let inputs = Inputs::<bf16>::new([1024, 3, 8400], 10.0);
-    let core = TensorCore::Amx;
+    let core = TensorCore::Hopper;
     let start = AccumulatorInit::Zero;
     let run =
         |level, threads| inputs.run(&Cpu::new(level, threads).unwrap(), Precision::Tc(core), start);
     let one = run(SimdLevel::best(), 1);
     assert_outputs("one thread and three", &one, &run(SimdLevel::best(), 3));
-    if let Some(level) = emulated_amx() {
-        assert_outputs("emulated AMX", &one, &run(level, 3));
-    }
     for at in (0..one[0].len()).step_by(100_003) {
         assert_bits("forward", &one[0][at..=at], &[inputs.naive(core, start, 0, at)]);
     }
@@ -171,7 +165,7 @@ fn special_values_match_the_contract() {
         }
         for core in CORES {
             let want = inputs.all_naive(core, AccumulatorInit::Existing);
-            each_tensor_core_cpu(|cpu, name| {
+            each_cpu(|cpu, name| {
                 let got = inputs.run(cpu, Precision::Tc(core), AccumulatorInit::Existing);
                 assert_outputs(&format!("{special}, {core:?}, {name}"), &got, &want);
             });
@@ -186,36 +180,15 @@ fn special_values_match_the_contract() {
 #[test]
 fn tensor_core_models_differ() {
     let inputs = Inputs::<bf16>::new([128, 16, 8], 1.0);
-    let [hopper, ampere, amx] =
+    let [hopper, ampere] =
         CORES.map(|core| inputs.all_naive(core, AccumulatorInit::Zero)[2].clone());
-    assert!(hopper != ampere && hopper != amx && ampere != amx);
+    assert!(hopper != ampere);
     let fma = |at| {
         let (a, b) = inputs.factors(2, at);
         a.iter().zip(&b).fold(0.0f32, |sum, (a, b)| a.to_f32().mul_add(b.to_f32(), sum))
     };
     let fma: Vec<f32> = (0..hopper.len()).map(fma).collect();
-    assert!(hopper != fma && ampere != fma && amx != fma);
-}
-
-/// The emulator shows that the kernels use AMX when it is available.
-#[cfg(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu"))]
-#[test]
-fn matmuls_use_amx() {
-    use neuroshard_kernels::ops::Kernels;
-
-    let Some(level) = emulated_amx() else { return };
-    let before = crate::amx_emulator::matmuls();
-    let inputs = Inputs::<bf16>::new([64, 32, 32], 1.0);
-    let precision = Precision::Tc(TensorCore::Amx);
-    let cpu = Cpu::new(level, 1).unwrap();
-    inputs.run(&cpu, precision, AccumulatorInit::Zero);
-    // Other tests run at the same time.
-    let matmuls = crate::amx_emulator::matmuls();
-    assert!(matmuls - before >= 3 * 2 * 4, "three products of tiles");
-    assert!(
-        cpu.peak_flops(precision) > 0.0 && crate::amx_emulator::matmuls() > matmuls,
-        "the peak"
-    );
+    assert!(hopper != fma && ampere != fma);
 }
 
 #[test]

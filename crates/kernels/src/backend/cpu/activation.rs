@@ -134,6 +134,8 @@ pub(super) unsafe fn convert<V: Lanes, To: Activation, From: Activation>(
             i += V::LEN;
         }
         let rest = len - i;
-        To::store_first(From::load_first::<V>(inp.add(i), rest), out.add(i), rest);
+        if rest > 0 {
+            To::store_first(From::load_first::<V>(inp.add(i), rest), out.add(i), rest);
+        }
     }
 }

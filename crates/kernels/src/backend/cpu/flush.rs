@@ -1,7 +1,7 @@
-//! Flush-to-zero, for the matmuls of the bf16 profile and of AMX.
+//! Flush-to-zero, for the matmuls of the bf16 profile.
 //!
-//! `vdpbf16ps` and `tdpbf16ps` read subnormal inputs as zero and flush subnormal results. Levels
-//! without these instructions use FMAs with FTZ and DAZ set in MXCSR, or FZ in Arm's FPCR. The
+//! `vdpbf16ps` reads subnormal inputs as zero and flushes subnormal results. Levels
+//! without this instruction use FMAs with FTZ and DAZ set in MXCSR, or FZ in Arm's FPCR. The
 //! portable level emulates this.
 //!
 //! Arm decides before rounding whether a result is subnormal, and the contract after it, as x86

@@ -4,13 +4,25 @@ use std::fmt;
 
 use super::CpuError;
 #[cfg(target_arch = "x86_64")]
-use super::tc::amx;
+use super::grid::amx;
 #[cfg(target_arch = "x86_64")]
 use crate::ops::Precision;
 
-/// Proof that this machine supports an instruction set. The flag enables AMX for `tc` matmuls.
+/// Proof that this machine supports an instruction set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SimdLevel(pub(super) Isa, bool);
+pub struct SimdLevel(pub(super) Isa, Extensions);
+
+/// Further instructions, which only the matmuls of the `grid` profile use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Extensions {
+    /// AVX-512 VNNI.
+    vnni: bool,
+    amx: bool,
+}
+
+impl Extensions {
+    const NONE: Self = Self { vnni: false, amx: false };
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Isa {
@@ -27,7 +39,7 @@ pub(super) enum Isa {
 
 impl SimdLevel {
     /// Plain Rust: the canonical level, present everywhere.
-    pub const PORTABLE: Self = Self(Isa::Portable, false);
+    pub const PORTABLE: Self = Self(Isa::Portable, Extensions::NONE);
 
     /// Every level this machine has, worst first.
     pub fn available() -> Vec<Self> {
@@ -37,21 +49,22 @@ impl SimdLevel {
         {
             use std::is_x86_feature_detected as has;
             if has!("avx2") && has!("fma") {
-                levels.push(Self(Isa::Avx2, false));
+                levels.push(Self(Isa::Avx2, Extensions::NONE));
                 if has!("avx512f") && has!("avx512bw") && has!("avx512dq") && has!("avx512vl") {
-                    levels.push(Self(Isa::Avx512, false));
+                    let extensions = Extensions { vnni: has!("avx512vnni"), amx: false };
+                    levels.push(Self(Isa::Avx512, extensions));
                     if has!("avx512bf16") {
-                        levels.push(Self(Isa::Avx512Bf16, false));
+                        levels.push(Self(Isa::Avx512Bf16, extensions));
                     }
                     if amx::detect().is_ok() {
-                        levels.push(Self(Isa::Avx512, true));
+                        levels.push(Self(Isa::Avx512, Extensions { amx: true, ..extensions }));
                     }
                 }
             }
         }
         // Rust's targets for 64-bit Arm require NEON.
         #[cfg(target_arch = "aarch64")]
-        levels.push(Self(Isa::Neon, false));
+        levels.push(Self(Isa::Neon, Extensions::NONE));
         levels
     }
 
@@ -60,9 +73,9 @@ impl SimdLevel {
     /// FMAs (Zen 4), others a quarter (Sapphire Rapids).
     pub fn best() -> Self {
         let mut levels = Self::available();
-        let has_amx = levels.last().is_some_and(|level| level.1);
-        levels.retain(|level| !level.1);
-        Self(Self::best_vectors(levels).0, has_amx)
+        let extensions = levels.last().map_or(Extensions::NONE, |level| level.1);
+        levels.retain(|level| !level.has_amx());
+        Self(Self::best_vectors(levels).0, extensions)
     }
 
     /// The fastest of `levels`, all without AMX.
@@ -78,7 +91,7 @@ impl SimdLevel {
         best
     }
 
-    /// Whether matmuls of the `tc` profile can use AMX. The error names what is missing.
+    /// Whether matmuls of the `grid` profile can use AMX. The error names what is missing.
     pub fn detect_amx() -> Result<(), &'static str> {
         #[cfg(target_arch = "x86_64")]
         return if std::is_x86_feature_detected!("avx512f") { amx::detect() } else { Err(NO_AMX) };
@@ -86,13 +99,24 @@ impl SimdLevel {
         Err(NO_AMX)
     }
 
-    /// This level, with AMX.
+    /// This level, with AMX. Fails if the tiles do not sum exactly.
     ///
     /// # Safety
     /// AMX instructions must be executable. A test may trap and emulate them, to cover their users
     /// on any CPU.
-    pub unsafe fn assume_amx(self) -> Self {
-        Self(self.0, true)
+    #[cfg(target_arch = "x86_64")]
+    pub unsafe fn assume_amx(self) -> Result<Self, &'static str> {
+        let level = Self(self.0, Extensions { amx: true, ..self.1 });
+        amx::check_sums(level).map(|()| level)
+    }
+
+    /// The level `avx512`, with VNNI.
+    ///
+    /// # Safety
+    /// That level must be available, and `vpdpwssd` executable, if only by trapping it.
+    #[cfg(target_arch = "x86_64")]
+    pub unsafe fn assume_vnni() -> Self {
+        Self(Isa::Avx512, Extensions { vnni: true, amx: false })
     }
 
     /// Number of lanes of its vectors.
@@ -105,17 +129,16 @@ impl SimdLevel {
         self::at_level!(self, of_vector() -> usize)
     }
 
-    /// Whether matmuls of the `tc` profile use AMX.
-    #[cfg(target_arch = "x86_64")]
+    /// Whether matmuls of the `grid` profile use AMX.
+    #[inline]
     pub(super) fn has_amx(self) -> bool {
-        self.1
+        self.1.amx
     }
 
     /// Whether matmuls of the `grid` profile use AVX-512 VNNI.
     #[cfg(target_arch = "x86_64")]
     pub(super) fn has_vnni(self) -> bool {
-        matches!(self.0, Isa::Avx512 | Isa::Avx512Bf16)
-            && std::is_x86_feature_detected!("avx512vnni")
+        self.1.vnni
     }
 
     /// The level called `name` in a config file; `auto` is the fastest one.
@@ -138,7 +161,7 @@ impl SimdLevel {
 
     /// Its name in a config file.
     pub fn name(self) -> &'static str {
-        if self.1 {
+        if self.has_amx() {
             return AMX;
         }
         match self.0 {

@@ -1,46 +1,62 @@
 //! The three matmuls of a linear layer (docs/reference/arithmetic.md, 21.3).
 //!
 //! For each group of k, a task packs an L2-resident block of the right operand, and then multiplies
-//! a strip of the left one at a time.
+//! a strip of the left one at a time. Of a symmetric product, as in Muon, it computes only half.
 
 use std::ops::Range;
 
 use half::bf16;
 
-use super::multiply::{Accumulators, multiply};
-use super::pack::{GridOperand, packed_words};
+use super::layout::OperandSide::{Left, Right};
+use super::layout::packed_words;
+use super::multiply::{Accumulators, TURN_OUTPUTS, multiply_prefetching};
+use super::pack::GridOperand;
+use super::packed::PackedGroups;
 use crate::backend::cpu::Cpu;
 use crate::backend::cpu::activation::{Activation, convert};
+use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
+use crate::backend::cpu::matmul::prefetch::Prefetcher;
 use crate::backend::cpu::matmul::tasks::{GemmExtents, TaskGrid, part};
 use crate::backend::cpu::scratch::{LINE, ScratchArrays};
 use crate::backend::cpu::shared_matrix::SharedMatrix;
-use crate::ops::matmul::{AccumulatorInit, BackwardInput, BackwardWeight, Forward, GRID_GROUP};
+use crate::ops::matmul::{
+    AccumulatorInit, BackwardInput, BackwardWeight, Forward, ForwardPacked, GRID_GROUP,
+};
 use crate::ops::{OpError, host_slice, host_slice_mut};
 use crate::tensor::View;
 
 pub fn forward(cpu: &Cpu, args: Forward<'_>) -> Result<(), OpError> {
     let a = rows_of("matmul::forward inp", args.inp)?;
-    let b = rows_of("matmul::forward weight", args.weight)?;
+    let b = RightOperand::Plain(rows_of("matmul::forward weight", args.weight)?);
     multiply_to_bf16(cpu, a, b, host_slice_mut("matmul::forward out", args.out)?);
+    Ok(())
+}
+
+/// `words` are the elements of the weight.
+pub fn forward_packed(cpu: &Cpu, args: ForwardPacked<'_>, words: &[f32]) -> Result<(), OpError> {
+    let a = rows_of("matmul::forward_packed inp", args.inp)?;
+    let b = RightOperand::Packed(PackedGroups { words, lines: args.weight.shape()[0] });
+    multiply_to_bf16(cpu, a, b, host_slice_mut("matmul::forward_packed out", args.out)?);
     Ok(())
 }
 
 pub fn backward_input(cpu: &Cpu, args: BackwardInput<'_>) -> Result<(), OpError> {
     let a = rows_of("matmul::backward_input dout", args.dout)?.dithered();
-    let b = rows_of("matmul::backward_input weight", args.weight)?.transposed();
+    let b =
+        RightOperand::Plain(rows_of("matmul::backward_input weight", args.weight)?.transposed());
     multiply_to_bf16(cpu, a, b, host_slice_mut("matmul::backward_input dinp", args.dinp)?);
     Ok(())
 }
 
 pub fn backward_weight(cpu: &Cpu, args: BackwardWeight<'_>) -> Result<(), OpError> {
     let a = rows_of("matmul::backward_weight dout", args.dout)?.transposed();
-    let b = rows_of("matmul::backward_weight inp", args.inp)?.transposed();
+    let b = RightOperand::Plain(rows_of("matmul::backward_weight inp", args.inp)?.transposed());
     let out = host_slice_mut("matmul::backward_weight dweight", args.dweight)?;
     if a.k == 0 && args.start == AccumulatorInit::Zero {
         out.fill(0.0);
     }
-    let out = Output::F32(SharedMatrix::new(out, b.lines));
+    let out = Output::F32(SharedMatrix::new(out, b.lines()));
     Gemm { a, b, out, start: args.start }.run(cpu);
     Ok(())
 }
@@ -54,25 +70,34 @@ pub(super) fn rows_of<'a>(
     Ok(GridOperand::rows(host_slice(what, matrix)?, shape, shape[1]))
 }
 
-fn multiply_to_bf16(
-    cpu: &Cpu,
-    a: GridOperand<'_, bf16>,
-    b: GridOperand<'_, bf16>,
-    out: &mut [bf16],
-) {
+fn multiply_to_bf16(cpu: &Cpu, a: GridOperand<'_, bf16>, b: RightOperand<'_>, out: &mut [bf16]) {
     if a.k == 0 {
         out.fill(bf16::ZERO);
     }
-    let out = Output::Bf16(SharedMatrix::new(out, b.lines));
+    let out = Output::Bf16(SharedMatrix::new(out, b.lines()));
     Gemm { a, b, out, start: AccumulatorInit::Zero }.run(cpu);
 }
 
 /// `out(M, N) = start + a(M, k) · b(N, k)ᵀ`.
 struct Gemm<'a> {
     a: GridOperand<'a, bf16>,
-    b: GridOperand<'a, bf16>,
+    b: RightOperand<'a>,
     out: Output<'a>,
     start: AccumulatorInit,
+}
+
+enum RightOperand<'a> {
+    Plain(GridOperand<'a, bf16>),
+    Packed(PackedGroups<'a>),
+}
+
+impl RightOperand<'_> {
+    fn lines(&self) -> usize {
+        match self {
+            Self::Plain(b) => b.lines,
+            Self::Packed(b) => b.lines,
+        }
+    }
 }
 
 enum Output<'a> {
@@ -84,11 +109,11 @@ enum Output<'a> {
 
 impl Gemm<'_> {
     fn run(&self, cpu: &Cpu) {
-        let outputs = [self.a.lines, self.b.lines];
+        let outputs = [self.a.lines, self.b.lines()];
         if outputs.contains(&0) {
             return;
         }
-        let extents = GemmExtents { outputs, tile: [STRIP; 2], is_triangle: false };
+        let extents = GemmExtents { outputs, tile: [STRIP; 2], is_triangle: self.is_symmetric() };
         let tasks = TaskGrid::new(extents, BLOCK_COLUMNS, cpu.threads());
         let blocks = |all: Range<usize>, most| {
             let count = all.len().div_ceil(most);
@@ -102,6 +127,18 @@ impl Gemm<'_> {
                 }
             }
         });
+        if self.is_symmetric() {
+            match &self.out {
+                Output::F32(out) => mirror(cpu, out),
+                Output::Bf16(out) => mirror(cpu, out),
+            }
+        }
+    }
+
+    /// Whether it suffices to compute each strip up to the diagonal.
+    fn is_symmetric(&self) -> bool {
+        matches!(&self.b, RightOperand::Plain(b) if self.a.is_same(b))
+            && self.start == AccumulatorInit::Zero
     }
 
     /// Computes outputs that no other task has.
@@ -118,18 +155,36 @@ impl Gemm<'_> {
         let [a_words, b_words, sums] = arrays.split([a_size, b_size, kept_rows * stride]);
         for k in tiles(0..self.a.k, GRID_GROUP) {
             let start = if k.start == 0 { self.start } else { AccumulatorInit::Existing };
-            let b = self.b.part(columns.clone(), k.clone()).pack(level, b_words);
+            let b = match self.b {
+                RightOperand::Plain(b) => {
+                    b.part(columns.clone(), k.clone()).pack(level, Right, b_words)
+                }
+                RightOperand::Packed(b) => b.group(level, k.clone()).part(columns.clone()),
+            };
             for strip in tiles(rows.clone(), STRIP) {
-                let a = self.a.part(strip.clone(), k.clone()).pack(level, a_words);
+                let end = if self.is_symmetric() { strip.end } else { columns.end };
+                let columns = columns.start..columns.end.min(end);
+                if columns.is_empty() {
+                    continue;
+                }
+                let a = self.a.part(strip.clone(), k.clone()).pack(level, Left, a_words);
+                let b = b.part(0..columns.len());
+                let next = strip.end..rows.end.min(strip.end + STRIP);
+                let next = if next.is_empty() {
+                    Prefetcher::default()
+                } else {
+                    self.a.part(next, k.clone()).prefetcher(STRIP * b.lines / TURN_OUTPUTS)
+                };
                 match &self.out {
                     Output::F32(out) => {
                         // SAFETY: no other task has these outputs.
                         let out = unsafe { Accumulators::within(out, &strip, &columns) };
-                        multiply(level, a, b, out, start);
+                        multiply_prefetching(level, a, b, out, start, next);
                     }
                     Output::Bf16(out) => {
                         let sums = &mut sums[(strip.start - rows.start) % kept_rows * stride..];
-                        multiply(level, a, b, Accumulators::new(sums, stride), start);
+                        let to = Accumulators::new(sums, stride);
+                        multiply_prefetching(level, a, b, to, start, next);
                         if k.end == self.a.k {
                             // SAFETY: no other task has these outputs.
                             unsafe { store_rows(level, sums, stride, out, strip, &columns) };
@@ -139,6 +194,26 @@ impl Gemm<'_> {
             }
         }
     }
+}
+
+/// Fills each strip of a square matrix from its diagonal block on, with the transposed elements.
+fn mirror<E: Activation>(cpu: &Cpu, out: &SharedMatrix<'_, E>) {
+    let n = out.width();
+    cpu.parallel_for(n / STRIP, &|strip| {
+        let first = strip * STRIP;
+        for rows in tiles(first + STRIP..n, STRIP) {
+            let from = out.tile((rows.start, rows.len()), (first, STRIP));
+            for i in 0..STRIP {
+                // SAFETY: tasks read below the diagonal, and write their own rows above it.
+                unsafe {
+                    for (j, to) in out.row(first + i, rows.start, rows.len()).iter_mut().enumerate()
+                    {
+                        *to = *from.add(j * n + i);
+                    }
+                }
+            }
+        }
+    });
 }
 
 /// Divides a range at the multiples of `size`.
@@ -154,11 +229,30 @@ pub(super) fn tiles(
 ///
 /// # Safety
 /// No other thread uses that block.
-pub(super) unsafe fn store_rows<To: Activation, From: Activation>(
+pub(super) unsafe fn store_rows(
     level: SimdLevel,
-    sums: &[From],
+    sums: &[f32],
     stride: usize,
-    out: &SharedMatrix<'_, To>,
+    out: &SharedMatrix<'_, bf16>,
+    rows: Range<usize>,
+    columns: &Range<usize>,
+) {
+    at_level!(level, narrow_rows(
+        sums: &[f32],
+        stride: usize,
+        out: &SharedMatrix<'_, bf16>,
+        rows: Range<usize>,
+        columns: &Range<usize>,
+    ));
+}
+
+/// # Safety
+/// As [`store_rows`], and `V`'s instruction set is available.
+#[inline(always)]
+unsafe fn narrow_rows<V: Lanes>(
+    sums: &[f32],
+    stride: usize,
+    out: &SharedMatrix<'_, bf16>,
     rows: Range<usize>,
     columns: &Range<usize>,
 ) {
@@ -166,8 +260,7 @@ pub(super) unsafe fn store_rows<To: Activation, From: Activation>(
     for row in rows.clone() {
         let from = &sums[(row - rows.start) * stride..][..count];
         // SAFETY: by this function's contract.
-        let to = unsafe { out.row(row, columns.start, count) };
-        at_level!(level, convert<To: Activation, From: Activation>(to: &mut [To], from: &[From]));
+        unsafe { convert::<V, _, _>(out.row(row, columns.start, count), from) };
     }
 }
 

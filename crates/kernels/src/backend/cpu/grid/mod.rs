@@ -1,15 +1,20 @@
 //! The `grid` profile (docs/reference/arithmetic.md, section 21).
 //!
-//! `pack` rounds one group of k to 16-bit integers, and `multiply` computes the exact products of
-//! two packed groups. `matmul` and `attention` are loops around these two.
+//! `pack` rounds one group of k into the `layout` of the level, and `multiply` computes the exact
+//! products of two packed groups. `matmul` and `attention` are loops around these two.
 
+#[cfg(target_arch = "x86_64")]
+pub(super) mod amx;
 pub(super) mod attention;
+mod layout;
 pub(super) mod matmul;
 mod multiply;
 mod pack;
+pub(super) mod packed;
 
+use layout::{OperandSide, packed_words};
 use multiply::{Accumulators, multiply};
-use pack::{GridOperand, packed_words};
+use pack::GridOperand;
 
 use super::level::SimdLevel;
 use super::scratch::ScratchArrays;
@@ -22,10 +27,13 @@ pub(super) fn with_burst(
 ) -> f64 {
     const LINES: usize = 32;
     let mut arrays = ScratchArrays::default();
-    let [words, sums] = arrays.split([packed_words(LINES, GRID_GROUP), LINES * LINES]);
-    let ones = GridOperand::rows(&[1.0f32; GRID_GROUP], [LINES, GRID_GROUP], 0).pack(level, words);
+    let size = packed_words(LINES, GRID_GROUP);
+    let [a_words, b_words, sums] = arrays.split([size, size, LINES * LINES]);
+    let ones = GridOperand::rows(&[1.0f32; GRID_GROUP], [LINES, GRID_GROUP], 0);
+    let a = ones.pack(level, OperandSide::Left, a_words);
+    let b = ones.pack(level, OperandSide::Right, b_words);
     measure(&mut || {
-        multiply(level, ones, ones, Accumulators::new(sums, LINES), AccumulatorInit::Zero);
+        multiply(level, a, b, Accumulators::new(sums, LINES), AccumulatorInit::Zero);
         2 * LINES * LINES * GRID_GROUP
     })
 }

@@ -1,13 +1,14 @@
-//! The integer matmul of two packed groups. Its sums are exact, so no tiling affects results.
+//! The matmul of two packed groups. Its sums are exact, so no tiling affects results.
 
 #![allow(clippy::needless_range_loop, reason = "only LTO would inline `zip`")]
 
 use std::marker::PhantomData;
 use std::ops::Range;
 
-use super::pack::{PANEL, PackedGroup};
+use super::layout::{OperandSide, PANEL, PackedGroup, PanelRow, UNROLL};
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
+use crate::backend::cpu::matmul::prefetch::Prefetcher;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::ops::matmul::AccumulatorInit;
 
@@ -39,6 +40,12 @@ impl<'a> Accumulators<'a> {
         let shape = [rows.len(), columns.len()];
         Self { first, shape, stride: matrix.width(), _owner: PhantomData }
     }
+
+    /// The address of an accumulator, and the distance between rows.
+    #[inline(always)]
+    pub fn at(&self, row: usize, column: usize) -> (*mut f32, usize) {
+        (self.first.wrapping_add(row * self.stride + column), self.stride)
+    }
 }
 
 /// `out[i][j] = start + a[i] · b[j]` for all lines. The shorter group counts as padded with zeros.
@@ -49,29 +56,46 @@ pub(super) fn multiply(
     out: Accumulators<'_>,
     start: AccumulatorInit,
 ) {
+    multiply_prefetching(level, a, b, out, start, Prefetcher::default());
+}
+
+/// [`multiply`], which advances `next` about once for every [`TURN_OUTPUTS`] outputs, or more often.
+pub(super) fn multiply_prefetching(
+    level: SimdLevel,
+    a: PackedGroup<'_>,
+    b: PackedGroup<'_>,
+    out: Accumulators<'_>,
+    start: AccumulatorInit,
+    next: Prefetcher,
+) {
+    assert!(a.side == OperandSide::Left && b.side == OperandSide::Right, "the layouts");
     assert!(a.lines <= out.shape[0] && b.lines <= out.shape[1], "the product fits its output");
-    let product = &Product { a, b, out, accumulates: start == AccumulatorInit::Existing };
+    let product =
+        &GroupProduct { a, b, out, accumulates: start == AccumulatorInit::Existing, next };
     #[cfg(target_arch = "x86_64")]
-    if level.has_vnni() {
+    if level.has_amx() {
+        return super::amx::multiply(level, product);
+    } else if level.has_vnni() {
         // SAFETY: the features were detected, and the product fits.
         return unsafe { with_vnni(product) };
     }
-    at_level!(level, without_vnni(product: &Product<'_>));
+    at_level!(level, without_vnni(product: &GroupProduct<'_>));
 }
 
 /// A product that fits its output.
-struct Product<'a> {
-    a: PackedGroup<'a>,
-    b: PackedGroup<'a>,
-    out: Accumulators<'a>,
-    accumulates: bool,
+pub(super) struct GroupProduct<'a> {
+    pub a: PackedGroup<'a>,
+    pub b: PackedGroup<'a>,
+    pub out: Accumulators<'a>,
+    pub accumulates: bool,
+    pub next: Prefetcher,
 }
 
 /// # Safety
 /// The CPU has these features.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2,fma,avx512f,avx512bw,avx512dq,avx512vl,avx512vnni")]
-unsafe fn with_vnni(product: &Product<'_>) {
+unsafe fn with_vnni(product: &GroupProduct<'_>) {
     // SAFETY: by this function's contract.
     unsafe { product.run::<crate::backend::cpu::lanes::Avx512, true>() }
 }
@@ -79,58 +103,75 @@ unsafe fn with_vnni(product: &Product<'_>) {
 /// # Safety
 /// `V`'s instruction set is available.
 #[inline(always)]
-unsafe fn without_vnni<V: Lanes>(product: &Product<'_>) {
+unsafe fn without_vnni<V: Lanes>(product: &GroupProduct<'_>) {
     // SAFETY: by this function's contract.
     unsafe { product.run::<V, false>() }
 }
 
-impl Product<'_> {
+impl GroupProduct<'_> {
     /// # Safety
     /// `V`'s instruction set is available, and VNNI if it is asked for.
     #[inline(always)]
     unsafe fn run<V: Lanes, const VNNI: bool>(&self) {
         // SAFETY: by this function's contract. The sums take half the registers.
         unsafe {
-            if const { V::LEN == 16 } {
-                self.tiles::<V, VNNI, 8>()
-            } else {
-                self.tiles::<V, VNNI, 4>()
+            match self.a.lines {
+                1 => self.tiles::<V, VNNI, 1, true>(),
+                2 => self.tiles::<V, VNNI, 2, true>(),
+                3..=16 => self.tiles::<V, VNNI, 4, true>(),
+                _ if const { V::LEN == 16 } => self.tiles::<V, VNNI, 8, false>(),
+                _ => self.tiles::<V, VNNI, 4, false>(),
             }
         }
     }
 
-    /// Computes tiles of `ROWS` rows by two vectors.
+    /// Computes tiles of `ROWS` rows by two vectors. A matmul with `FEW` rows waits for memory, so
+    /// its tiles prefetch the next columns of the right operand, each an equal share.
     ///
     /// # Safety
     /// As [`Self::run`]. `ROWS` divides `V::LEN`.
     #[inline(always)]
-    unsafe fn tiles<V: Lanes, const VNNI: bool, const ROWS: usize>(&self) {
+    unsafe fn tiles<V: Lanes, const VNNI: bool, const ROWS: usize, const FEW: bool>(&self) {
         let Self { a, b, .. } = self;
-        let depth = 1 + a.pairs.min(b.pairs);
+        let depth = a.depth.min(b.depth);
+        let row_tiles = a.lines.div_ceil(ROWS);
+        let panels = 2 * V::LEN / PANEL;
+        let share = PANEL.div_ceil(row_tiles);
+        let mut next = self.next;
         for j in 0..b.lines.div_ceil(2 * V::LEN) {
             let column = j * 2 * V::LEN;
             let has_second = column + V::LEN < b.lines;
             let second = if has_second { column + V::LEN } else { column };
             let right = [&b.panel(column)[..depth], &b.panel(second)[..depth]];
-            for i in 0..a.lines.div_ceil(ROWS) {
+            let mut ahead = right[0].as_ptr().wrapping_add(panels * b.depth).cast::<f32>();
+            for i in 0..row_tiles {
                 let row = i * ROWS;
                 let left = &a.panel(row)[..depth];
+                next.advance();
                 // SAFETY: by this function's contract; prefetching is harmless anywhere.
                 unsafe {
-                    let mut out = self.out.first.wrapping_add(row * self.out.stride + column);
+                    let (mut out, stride) = self.out.at(row, column);
                     for _ in 0..ROWS {
                         V::prefetch(out);
                         V::prefetch(out.wrapping_add(V::LEN));
-                        out = out.wrapping_add(self.out.stride);
+                        out = out.wrapping_add(stride);
                     }
                     let mut sums = [[V::splat(0.0); ROWS]; 2];
-                    for q in 1..depth {
-                        let y0 = V::load(right[0][q][column % PANEL..].as_ptr());
-                        let y1 = V::load(right[1][q][second % PANEL..].as_ptr());
-                        for r in 0..ROWS {
-                            let x = V::splat(left[q][row % PANEL + r]);
-                            sums[0][r] = sums[0][r].add_dot_i16::<VNNI>(x, y0);
-                            sums[1][r] = sums[1][r].add_dot_i16::<VNNI>(x, y1);
+                    let x = pairs(left);
+                    let y = [pairs(right[0]), pairs(right[1])];
+                    for q in 0..x.len() {
+                        for u in 0..UNROLL {
+                            for _ in 0..if FEW { panels } else { 0 } {
+                                V::prefetch(ahead);
+                                ahead = ahead.wrapping_add(share);
+                            }
+                            let y0 = V::load(y[0][q][u][column % PANEL..].as_ptr());
+                            let y1 = V::load(y[1][q][u][second % PANEL..].as_ptr());
+                            for r in 0..ROWS {
+                                let x = V::splat(x[q][u][row % PANEL + r]);
+                                sums[0][r] = sums[0][r].add_dot_i16::<VNNI>(x, y0);
+                                sums[1][r] = sums[1][r].add_dot_i16::<VNNI>(x, y1);
+                            }
                         }
                     }
                     let steps = &left[0][row % PANEL..][..ROWS];
@@ -167,7 +208,7 @@ impl Product<'_> {
                 for r in 0..ROWS {
                     let old = if self.accumulates { V::load(at) } else { zero };
                     let unit = column_steps.mul(V::splat(row_steps[r]));
-                    sums[r].i32_to_f32().fma(unit, old).store(at);
+                    old.add_product(sums[r].i32_to_f32(), unit).store(at);
                     at = at.wrapping_add(self.out.stride);
                 }
                 return;
@@ -180,9 +221,18 @@ impl Product<'_> {
             for r in 0..rows {
                 let old = if self.accumulates { V::load_first(at, count) } else { zero };
                 let unit = column_steps.mul(V::splat(row_steps[r]));
-                converted[r].fma(unit, old).store_first(at, count);
+                old.add_product(converted[r], unit).store_first(at, count);
                 at = at.wrapping_add(self.out.stride);
             }
         }
     }
 }
+
+/// The rows of a panel after its steps, by iterations of the kernel.
+#[inline(always)]
+fn pairs(panel: &[PanelRow]) -> &[[PanelRow; UNROLL]] {
+    panel[1..].as_chunks().0
+}
+
+/// Outputs of the largest tile in vector registers.
+pub(super) const TURN_OUTPUTS: usize = 256;

@@ -1,17 +1,16 @@
 //! Rounds a group of k to its grid while packing it (docs/reference/arithmetic.md, 21.1).
-//!
-//! A *line* is a row or a column along k. A *panel* has 16 lines, one in each lane: first their
-//! steps, then their integers in pairs of i16. Both operands have this layout, at every level.
 
 #![allow(clippy::needless_range_loop, reason = "only LTO would inline `zip`")]
 
 use std::mem::MaybeUninit;
 use std::ops::Range;
 
+use super::layout::{OperandSide, PANEL, PackedGroup, PanelRow, PanelWriter};
 use crate::backend::cpu::activation::Activation;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::math::ROUND;
+use crate::backend::cpu::matmul::prefetch::Prefetcher;
 use crate::ops::matmul::GRID_GROUP;
 use crate::tensor::DType;
 
@@ -25,36 +24,6 @@ pub(super) struct GridOperand<'a, E> {
     line_stride: usize,
     k_stride: usize,
     is_dithered: bool,
-}
-
-/// One rounded group of k, for all lines of an operand.
-#[derive(Clone, Copy)]
-pub(super) struct PackedGroup<'a> {
-    /// `(panels, 1 + pairs)`.
-    words: &'a [PanelRow],
-    pub lines: usize,
-    pub pairs: usize,
-}
-
-/// A word for each line of a panel.
-pub(super) type PanelRow = [f32; PANEL];
-
-/// The size of a [`PackedGroup`].
-pub(super) fn packed_words(lines: usize, k: usize) -> usize {
-    lines.next_multiple_of(PANEL) * (1 + k.div_ceil(2))
-}
-
-impl<'a> PackedGroup<'a> {
-    /// The steps, then the pairs, of the panel that has `line`.
-    #[inline(always)]
-    pub fn panel(&self, line: usize) -> &'a [PanelRow] {
-        &self.words[line / PANEL * (1 + self.pairs)..][..1 + self.pairs]
-    }
-
-    /// Its first `lines` lines.
-    pub fn first_lines(self, lines: usize) -> Self {
-        Self { lines, ..self }
-    }
 }
 
 impl<'a, E: Activation> GridOperand<'a, E> {
@@ -82,30 +51,60 @@ impl<'a, E: Activation> GridOperand<'a, E> {
     }
 
     /// One of [`Self::rows`].
+    #[inline(always)]
     pub fn row(&self, line: usize) -> &'a [E] {
         &self.data[line * self.line_stride..][..self.k]
     }
 
-    /// Rounds each line, as one group, into `to`, which has at least [`packed_words`].
-    pub fn pack<'b>(&self, level: SimdLevel, to: &'b mut [f32]) -> PackedGroup<'b> {
+    /// The address of the first of [`Self::rows`], and their stride. All are readable.
+    pub fn first_row(&self) -> (*const E, usize) {
+        (self.data[..(self.lines - 1) * self.line_stride + self.k].as_ptr(), self.line_stride)
+    }
+
+    /// Whether both are the same elements, with the same rounding.
+    pub fn is_same(&self, other: &Self) -> bool {
+        let key =
+            |x: &Self| (x.data.as_ptr(), x.lines, x.k, x.line_stride, x.k_stride, x.is_dithered);
+        key(self) == key(other)
+    }
+
+    /// Spreads prefetches of its elements over this many calls of [`Prefetcher::advance`].
+    pub fn prefetcher(self, turns: usize) -> Prefetcher {
+        let rows = if self.k_stride == 1 { self } else { self.transposed() };
+        Prefetcher::new(rows.data.as_ptr(), [rows.lines, rows.k], rows.line_stride, turns)
+    }
+
+    /// Rounds each line, as one group, into `to`, for which `layout::packed_words` suffice.
+    pub fn pack<'b>(
+        &self,
+        level: SimdLevel,
+        side: OperandSide,
+        to: &'b mut [f32],
+    ) -> PackedGroup<'b> {
         assert!(self.lines > 0 && (1..=GRID_GROUP).contains(&self.k), "one group");
         let last = (self.lines - 1) * self.line_stride + (self.k - 1) * self.k_stride;
         assert!(last < self.data.len(), "the operand is within its data");
-        let (words, _) = to[..packed_words(self.lines, self.k)].as_chunks_mut();
         let from = self;
-        at_level!(level, pack<E: Activation>(from: &GridOperand<'_, E>, words: &mut [PanelRow]));
-        PackedGroup { words, lines: self.lines, pairs: self.k.div_ceil(2) }
+        PackedGroup::new(level, side, [self.lines, self.k], to, |words, depth| {
+            at_level!(level, pack<E: Activation>(
+                level: SimdLevel, from: &GridOperand<'_, E>, words: &mut [PanelRow], depth: usize
+            ));
+        })
     }
 }
 
 /// # Safety
 /// `V`'s instruction set is available. `from` is within its data, and has one group.
 #[inline(always)]
-unsafe fn pack<V: Lanes, E: Activation>(from: &GridOperand<'_, E>, words: &mut [PanelRow]) {
+unsafe fn pack<V: Lanes, E: Activation>(
+    level: SimdLevel,
+    from: &GridOperand<'_, E>,
+    words: &mut [PanelRow],
+    depth: usize,
+) {
     let mut buffer = MaybeUninit::<[V; GRID_GROUP]>::uninit();
     let buffer = buffer.as_mut_ptr().cast::<V>();
     let padded = from.k.next_multiple_of(PARTIALS);
-    let depth = 1 + from.k.div_ceil(2);
     for vector in 0..from.lines.div_ceil(V::LEN) {
         let first = vector * V::LEN;
         let part = from.part(first..from.lines.min(first + V::LEN), 0..from.k);
@@ -117,10 +116,13 @@ unsafe fn pack<V: Lanes, E: Activation>(from: &GridOperand<'_, E>, words: &mut [
                 buffer.add(i).write(V::splat(0.0));
             }
             let group = std::slice::from_raw_parts(buffer, padded);
+            let (steps, seeds) = steps_and_seeds(sum_of_squares(group));
+            let pairs = &group.as_chunks().0[..from.k.div_ceil(2)];
+            let to = PanelWriter::new(level, panel, first % PANEL, steps);
             if from.is_dithered {
-                round::<V, E, true>(group, panel, first % PANEL);
+                round::<V, E, true>(pairs, steps, seeds, to);
             } else {
-                round::<V, E, false>(group, panel, first % PANEL);
+                round::<V, E, false>(pairs, steps, seeds, to);
             }
         }
     }
@@ -187,6 +189,10 @@ unsafe fn transpose<V: Lanes>(
             let from = from.add(first);
             let to = to.add(first).cast();
             if rows == V::LEN && count == V::LEN {
+                // The same columns of the next lines.
+                for row in V::LEN..2 * V::LEN {
+                    V::prefetch(from.wrapping_add(row.wrapping_mul(stride)));
+                }
                 // Constant extents remove all checks.
                 V::transpose(from, stride, (V::LEN, V::LEN), to, V::LEN);
             } else {
@@ -196,50 +202,64 @@ unsafe fn transpose<V: Lanes>(
     }
 }
 
-/// Rounds the group in each lane, and writes it to `panel`, from `lane` on.
+/// The steps, and the first hashes of the dither, of groups with these sums of `squares`.
 ///
 /// # Safety
-/// `V`'s instruction set is available, and `lane + V::LEN <= PANEL`.
+/// `V`'s instruction set is available.
 #[inline(always)]
-unsafe fn round<V: Lanes, E: Activation, const DITHER: bool>(
-    group: &[V],
-    panel: &mut [PanelRow],
-    lane: usize,
-) {
-    let mut squares = [0.0; PANEL];
+unsafe fn steps_and_seeds<V: Lanes>(squares: V) -> (V, V) {
+    let mut lanes = [0.0; PANEL];
     let mut steps = [0.0; PANEL];
     let mut seeds = [0u32; PANEL];
     // SAFETY: by this function's contract; the arrays hold the widest vector.
     unsafe {
-        sum_of_squares(group).store(squares.as_mut_ptr());
+        squares.store(lanes.as_mut_ptr());
         for i in 0..V::LEN {
-            steps[i] = step(squares[i]);
-            seeds[i] = squares[i].to_bits().wrapping_mul(GOLDEN_RATIO);
+            steps[i] = step(lanes[i]);
+            seeds[i] = lanes[i].to_bits().wrapping_mul(GOLDEN_RATIO);
         }
-        let steps = V::load(steps.as_ptr());
-        steps.store(panel[0].as_mut_ptr().add(lane));
+        (V::load(steps.as_ptr()), V::load(seeds.as_ptr().cast()))
+    }
+}
+
+/// Rounds the group in each lane.
+///
+/// # Safety
+/// `V`'s instruction set is available.
+#[inline(always)]
+unsafe fn round<V: Lanes, E: Activation, const DITHER: bool>(
+    pairs: &[[V; 2]],
+    steps: V,
+    mut hash: V,
+    mut to: PanelWriter<'_, V>,
+) {
+    // SAFETY: by this function's contract.
+    unsafe {
         let inverse = V::splat(1.0).div(steps);
-        let mut hash = V::load(seeds.as_ptr().cast());
         // Adding this leaves the nearest integer in the low bits.
         let shift = V::splat(ROUND);
-        let rows = &mut panel[1..];
-        let pairs = &group.as_chunks::<2>().0[..rows.len()];
-        for i in 0..rows.len() {
+        for i in 0..pairs.len() {
             let mut pair = pairs[i];
             for x in &mut pair {
                 if DITHER {
-                    *x = hash.i32_to_f32().fma(V::splat(DITHER_UNIT), x.mul(inverse)).add(shift);
+                    *x = x
+                        .mul(inverse)
+                        .add_product(hash.i32_to_f32(), V::splat(DITHER_UNIT))
+                        .add(shift);
                     hash = hash.add_i32(GOLDEN_RATIO as i32);
                 } else {
-                    *x = x.fma(inverse, shift);
+                    *x = shift.add_product(*x, inverse);
                 }
                 if matches!(E::DTYPE, DType::F32) {
-                    *x = x.sub(shift).nearest_bf16().add(shift);
+                    // Beside 2^16 times itself, an integer keeps 8 bits: the nearest bf16.
+                    let n = x.sub(shift);
+                    *x = n.mul(V::splat(65_537.0)).add_product(n, V::splat(-65_536.0)).add(shift);
                 }
             }
-            V::pair_i16(pair[0], pair[1]).store(rows[i].as_mut_ptr().wrapping_add(lane));
+            to.write(i, pair);
         }
     }
+    to.pad(pairs.len());
 }
 
 /// The sum of squares in each lane of a group that is padded to whole [`PARTIALS`].
@@ -294,8 +314,6 @@ pub(super) fn step_of(exponent: i32) -> f32 {
     f32::from_bits(((exponent.max(-60) + 127) as u32) << 23)
 }
 
-/// Lines of a panel: the lanes of the widest vector.
-pub(super) const PANEL: usize = 16;
 /// Interleaved partial sums of a group's squares. Results depend on it.
 const PARTIALS: usize = 8;
 /// Keeps a norm below 4,065 steps, so that it is below 4,096 after rounding.

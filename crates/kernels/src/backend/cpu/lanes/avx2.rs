@@ -4,7 +4,7 @@ use std::arch::x86_64::*;
 
 use half::bf16;
 
-use super::{Lanes, load_rows};
+use super::{Lanes, load_rows, read, write};
 
 /// One 256-bit register.
 #[derive(Clone, Copy)]
@@ -20,8 +20,7 @@ impl Lanes for Avx2 {
     }
     #[inline(always)]
     unsafe fn load(src: *const f32) -> Self {
-        // With debug assertions, `_mm256_loadu_ps` would copy through the stack.
-        Self(unsafe { std::mem::transmute::<[u8; 32], __m256>(*src.cast()) })
+        Self(unsafe { read(src.cast()) })
     }
     #[inline(always)]
     unsafe fn load_first(src: *const f32, count: usize) -> Self {
@@ -29,7 +28,7 @@ impl Lanes for Avx2 {
     }
     #[inline(always)]
     unsafe fn store(self, dst: *mut f32) {
-        unsafe { _mm256_storeu_ps(dst, self.0) }
+        unsafe { write(dst.cast(), self.0) }
     }
     #[inline(always)]
     unsafe fn store_first(self, dst: *mut f32, count: usize) {
@@ -121,7 +120,7 @@ impl Lanes for Avx2 {
     #[inline(always)]
     unsafe fn load_bf16(src: *const bf16) -> Self {
         unsafe {
-            let x = _mm256_cvtepu16_epi32(_mm_loadu_si128(src.cast()));
+            let x = _mm256_cvtepu16_epi32(read(src.cast()));
             Self(_mm256_castsi256_ps(_mm256_slli_epi32::<16>(x)))
         }
     }
@@ -148,7 +147,7 @@ impl Lanes for Avx2 {
     unsafe fn store_pairs(even: Self, odd: Self, dst: *mut u32) {
         unsafe {
             let even = _mm256_srli_epi32::<16>(_mm256_castps_si256(even.0));
-            _mm256_storeu_ps(dst.cast(), _mm256_or_ps(_mm256_castsi256_ps(even), odd.0));
+            write(dst.cast(), _mm256_or_ps(_mm256_castsi256_ps(even), odd.0));
         }
     }
     #[inline(always)]
@@ -165,7 +164,7 @@ impl Lanes for Avx2 {
             let x = _mm256_srli_epi32::<16>(self.upper_half());
             let low = _mm256_castsi256_si128(x);
             let high = _mm256_extracti128_si256::<1>(x);
-            _mm_storeu_si128(dst.cast(), _mm_packus_epi32(low, high));
+            write(dst.cast(), _mm_packus_epi32(low, high));
         }
     }
     #[inline(always)]
@@ -209,7 +208,7 @@ impl Lanes for Avx2 {
                 } else {
                     _mm256_permute2f128_ps::<0x31>(a, b)
                 };
-                _mm256_storeu_ps(dst.add(c * dst_stride), x);
+                write(dst.add(c * dst_stride).cast(), x);
             }
         }
     }

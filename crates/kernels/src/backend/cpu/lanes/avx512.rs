@@ -4,7 +4,7 @@ use std::arch::x86_64::*;
 
 use half::bf16;
 
-use super::{Avx2, Lanes, load_rows};
+use super::{Avx2, Lanes, load_rows, read, write};
 
 /// One 512-bit register.
 #[derive(Clone, Copy)]
@@ -20,8 +20,7 @@ impl Lanes for Avx512 {
     }
     #[inline(always)]
     unsafe fn load(src: *const f32) -> Self {
-        // With debug assertions, `_mm512_loadu_ps` would copy through the stack.
-        Self(unsafe { std::mem::transmute::<[u8; 64], __m512>(*src.cast()) })
+        Self(unsafe { read(src.cast()) })
     }
     #[inline(always)]
     unsafe fn load_first(src: *const f32, count: usize) -> Self {
@@ -29,7 +28,7 @@ impl Lanes for Avx512 {
     }
     #[inline(always)]
     unsafe fn store(self, dst: *mut f32) {
-        unsafe { _mm512_storeu_ps(dst, self.0) }
+        unsafe { write(dst.cast(), self.0) }
     }
     #[inline(always)]
     unsafe fn store_first(self, dst: *mut f32, count: usize) {
@@ -117,7 +116,7 @@ impl Lanes for Avx512 {
     #[inline(always)]
     unsafe fn load_bf16(src: *const bf16) -> Self {
         unsafe {
-            let x = _mm512_cvtepu16_epi32(_mm256_loadu_si256(src.cast()));
+            let x = _mm512_cvtepu16_epi32(read(src.cast()));
             Self(_mm512_castsi512_ps(_mm512_slli_epi32::<16>(x)))
         }
     }
@@ -128,7 +127,7 @@ impl Lanes for Avx512 {
     #[inline(always)]
     unsafe fn load_pairs(src: *const u32, odd_mask: Self) -> [Self; 2] {
         unsafe {
-            let pairs = _mm512_loadu_si512(src.cast());
+            let pairs = read(src.cast());
             let odd = _mm512_and_si512(pairs, _mm512_castps_si512(odd_mask.0));
             let even = _mm512_slli_epi32::<16>(pairs);
             [Self(_mm512_castsi512_ps(even)), Self(_mm512_castsi512_ps(odd))]
@@ -138,7 +137,7 @@ impl Lanes for Avx512 {
     unsafe fn store_pairs(even: Self, odd: Self, dst: *mut u32) {
         unsafe {
             let even = _mm512_srli_epi32::<16>(_mm512_castps_si512(even.0));
-            _mm512_storeu_ps(dst.cast(), _mm512_or_ps(_mm512_castsi512_ps(even), odd.0));
+            write(dst.cast(), _mm512_or_ps(_mm512_castsi512_ps(even), odd.0));
         }
     }
     #[inline(always)]
@@ -152,7 +151,7 @@ impl Lanes for Avx512 {
     unsafe fn store_bf16(self, dst: *mut bf16) {
         unsafe {
             let x = _mm512_srli_epi32::<16>(self.upper_half());
-            _mm256_storeu_si256(dst.cast(), _mm512_cvtepi32_epi16(x));
+            write(dst.cast(), _mm512_cvtepi32_epi16(x));
         }
     }
     #[inline(always)]
@@ -214,7 +213,7 @@ impl Lanes for Avx512 {
                 for (quarter, x) in columns_of_j.into_iter().enumerate() {
                     let c = 4 * quarter + j;
                     if c < columns {
-                        _mm512_storeu_ps(dst.add(c * dst_stride), x);
+                        write(dst.add(c * dst_stride).cast(), x);
                     }
                 }
             }

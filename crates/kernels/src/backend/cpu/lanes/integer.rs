@@ -121,12 +121,29 @@ impl IntegerLanes for Avx512 {
             let a = _mm512_castps_si512(a.0);
             let b = _mm512_castps_si512(b.0);
             Self(_mm512_castsi512_ps(if VNNI {
-                _mm512_dpwssd_epi32(sums, a, b)
+                vpdpwssd(sums, a, b)
             } else {
                 _mm512_add_epi32(sums, _mm512_madd_epi16(a, b))
             }))
         }
     }
+}
+
+/// Not the intrinsic, because LLVM may split that into `vpmaddwd` and an addition.
+#[cfg(target_arch = "x86_64")]
+#[inline]
+#[target_feature(enable = "avx512f,avx512vnni")]
+fn vpdpwssd(mut sums: __m512i, a: __m512i, b: __m512i) -> __m512i {
+    unsafe {
+        std::arch::asm!(
+            "vpdpwssd {}, {}, {}",
+            inout(zmm_reg) sums,
+            in(zmm_reg) a,
+            in(zmm_reg) b,
+            options(pure, nomem, nostack, preserves_flags)
+        );
+    }
+    sums
 }
 
 #[cfg(target_arch = "aarch64")]

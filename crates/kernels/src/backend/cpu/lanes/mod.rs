@@ -63,6 +63,13 @@ pub trait Lanes: integer::IntegerLanes {
     unsafe fn div(self, rhs: Self) -> Self;
     /// `self * a + b`, rounded once.
     unsafe fn fma(self, a: Self, b: Self) -> Self;
+    /// `self + a * b`, where rounding the product would not change the result, as when it is exact.
+    /// The portable level then need not emulate an FMA.
+    #[inline(always)]
+    unsafe fn add_product(self, a: Self, b: Self) -> Self {
+        // SAFETY: by the trait's contract.
+        unsafe { a.fma(b, self) }
+    }
     /// `self * a + b`, rounded once, with subnormal inputs and a subnormal result replaced by zero,
     /// as in `vdpbf16ps`. Use it only within `flush::with_ftz`, because the vector types rely on
     /// the CPU's flush-to-zero mode.
@@ -133,6 +140,30 @@ pub trait Lanes: integer::IntegerLanes {
     }
 }
 
+/// A vector at any address. With debug assertions, the `loadu` and `storeu` intrinsics would copy
+/// it through the stack, and check for overlap.
+#[cfg(target_arch = "x86_64")]
+#[repr(C, packed)]
+struct Unaligned<T>(T);
+
+/// # Safety
+/// `src` has a `T`.
+#[cfg(target_arch = "x86_64")]
+#[inline(always)]
+unsafe fn read<T: Copy>(src: *const T) -> T {
+    // SAFETY: by this function's contract.
+    unsafe { (*src.cast::<Unaligned<T>>()).0 }
+}
+
+/// # Safety
+/// `dst` has space for a `T`.
+#[cfg(target_arch = "x86_64")]
+#[inline(always)]
+unsafe fn write<T: Copy>(dst: *mut T, x: T) {
+    // SAFETY: by this function's contract.
+    unsafe { *dst.cast() = Unaligned(x) }
+}
+
 /// `rows` vectors with the first `columns` elements of each row. The rest is zero.
 ///
 /// # Safety
@@ -150,7 +181,7 @@ unsafe fn load_rows<V: Lanes, const N: usize>(
         let mut x = [V::splat(0.0); N];
         for (r, x) in x.iter_mut().enumerate() {
             if r < rows {
-                let row = src.add(r * src_stride);
+                let row = src.add(r.wrapping_mul(src_stride));
                 *x = if columns == V::LEN { V::load(row) } else { V::load_first(row, columns) };
             }
         }

@@ -93,6 +93,10 @@ impl Lanes for Portable {
             false => Self(each_lane!(|i| self.0[i].mul_add(a.0[i], b.0[i]))),
         }
     }
+    #[inline(always)]
+    unsafe fn add_product(self, a: Self, b: Self) -> Self {
+        Self(each_lane!(|i| self.0[i] + a.0[i] * b.0[i]))
+    }
     #[inline(never)]
     unsafe fn fma_flushed(self, a: Self, b: Self) -> Self {
         let x = each_lane!(|i| flush::zero_if_subnormal(self.0[i]));

@@ -60,13 +60,13 @@ impl Kernel for super::Cpu {
         weights: Vec<Arc<Tensor>>,
         precision: Precision,
     ) -> Result<Vec<PackedElements>, OpError> {
-        if let Precision::Tc(_) | Precision::Grid = precision {
+        if let Precision::Tc(_) = precision {
             return Ok(weights.into_iter().map(PackedElements::from).collect());
         }
         let mut end = 0;
         let lines = weights.iter().map(|weight| {
             let start = end;
-            end += packed_lines([weight.shape()[0], weight.shape()[1]], precision);
+            end += packed_lines(self.level(), [weight.shape()[0], weight.shape()[1]], precision);
             start..end
         });
         let lines = lines.collect::<Vec<_>>();
@@ -75,10 +75,14 @@ impl Kernel for super::Cpu {
         let words = Tensor::try_zeros_in_huge_pages(dtype, &shape);
         let mut words = words.ok_or_else(|| self.out_of_memory(dtype, &shape))?;
         for (weight, lines) in weights.into_iter().zip(&lines) {
-            let elements = host_slice("matmul::pack weight", weight.view())?;
-            let words =
+            let words: &mut [u32] =
                 &mut words.host_mut()[lines.start * packed::WIDTH..lines.end * packed::WIDTH];
-            self.run(|| packed::pack(elements, weight.shape()[1], precision, words));
+            if precision == Precision::Grid {
+                grid::packed::pack(self, weight.view(), bytemuck::cast_slice_mut(words))?;
+            } else {
+                let elements = host_slice("matmul::pack weight", weight.view())?;
+                self.run(|| packed::pack(elements, weight.shape()[1], precision, words));
+            }
         }
         let tensor = Arc::new(words);
         Ok(lines.into_iter().map(|rows| PackedElements { tensor: tensor.clone(), rows }).collect())
@@ -88,13 +92,17 @@ impl Kernel for super::Cpu {
         let ForwardPacked { out, inp, weight } = args;
         let precision = weight.precision();
         let [outer, inner] = weight.shape();
-        if let Precision::Tc(_) | Precision::Grid = precision {
+        if let Precision::Tc(_) = precision {
             let weight = weight.elements();
             return self.matmul_forward(Forward { out, inp, weight, precision });
         }
-        let shape = [packed_lines([outer, inner], precision), packed::WIDTH];
+        let shape = [packed_lines(self.level(), [outer, inner], precision), packed::WIDTH];
         expect_shape("matmul::forward_packed weight", &weight.elements().shape(), &shape)?;
         let words = host_slice("matmul::forward_packed weight", weight.elements())?;
+        if precision == Precision::Grid {
+            let args = ForwardPacked { out, inp, weight };
+            return grid::matmul::forward_packed(self, args, bytemuck::cast_slice(words));
+        }
         let panels = Panels { words, depth: packed::depth(inner, precision) };
         let inp = host_slice("matmul::forward_packed inp", inp)?;
         let out = host_slice_mut("matmul::forward_packed out", out)?;

@@ -11,12 +11,12 @@ use rayon::prelude::*;
 
 use super::chain::{Chain, ChainKind, Flushed, Plain, with_chain};
 use super::pack::PanelLayout;
-use crate::backend::cpu::flush;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::scratch::Scratch;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::backend::cpu::split::parallel_for;
+use crate::backend::cpu::{flush, grid};
 use crate::ops::Precision;
 
 /// A packed weight, `(panels, depth, 32)` words. A line is the 32 words of a depth.
@@ -28,7 +28,10 @@ pub(super) struct Panels<'a> {
 }
 
 /// Number of lines of a packed weight `(O, I)`.
-pub(super) fn packed_lines([o, i]: [usize; 2], precision: Precision) -> usize {
+pub(super) fn packed_lines(level: SimdLevel, [o, i]: [usize; 2], precision: Precision) -> usize {
+    if precision == Precision::Grid {
+        return grid::packed::size(level, [o, i]).div_ceil(WIDTH);
+    }
     o.div_ceil(WIDTH) * depth(i, precision)
 }
 

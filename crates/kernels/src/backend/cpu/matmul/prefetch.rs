@@ -33,13 +33,6 @@ impl Prefetcher {
         Self { row: first.addr(), stride, length, done: 0, rows, at_once }
     }
 
-    /// Prefetches all that is left.
-    #[cfg(target_arch = "x86_64")]
-    #[inline(always)]
-    pub fn finish(self) {
-        Self { at_once: usize::MAX, ..self }.advance();
-    }
-
     /// Prefetches the next lines: one *turn*.
     #[inline(always)]
     pub fn advance(&mut self) {

@@ -2,9 +2,6 @@
 
 use half::bf16;
 
-#[cfg(target_arch = "x86_64")]
-use super::amx;
-use super::encoding::Encoding;
 use super::kernel::{Chains, Left, Right};
 use super::pack::{Head, LeftMut};
 use crate::backend::cpu::level::SimdLevel;
@@ -25,8 +22,7 @@ impl Burst {
         let width = 2 * level.lanes();
         let number = |i: usize| bf16::from_f32((i * 7919 % 1021) as f32 / 510.5 - 0.999);
         let numbers: Vec<bf16> = (0..DEPTH * width.max(ROWS)).map(number).collect();
-        let encoding = Encoding::new(core, level);
-        let of = |rows| Head { data: &numbers, stride: DEPTH, rows, width: DEPTH, encoding };
+        let of = |rows| Head { data: &numbers, stride: DEPTH, rows, width: DEPTH };
         let mut left = (vec![0.0; ROWS * DEPTH], vec![0; ROWS * DEPTH], vec![0; ROWS]);
         let data = &mut left.0;
         let fields = &mut left.1;
@@ -39,10 +35,6 @@ impl Burst {
 
     /// Runs all chains from 0. Returns their FLOPs.
     pub fn run(&mut self) -> usize {
-        #[cfg(target_arch = "x86_64")]
-        if self.core == TensorCore::Amx && amx::has_tiles(self.level) {
-            return amx::burst(self.level, &self.left.0);
-        }
         let width = 2 * self.level.lanes();
         let left = &self.left;
         let right = &self.right;

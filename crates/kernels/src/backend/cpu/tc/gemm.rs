@@ -3,12 +3,10 @@
 use half::bf16;
 use rayon::prelude::*;
 
-#[cfg(target_arch = "x86_64")]
-use super::amx;
-use super::encoding::Encoding;
+use super::fields::{panel_fields, row_fields};
 use super::kernel::{Chains, Left, Right};
 use super::lanes::TensorCoreLanes;
-use super::pack;
+use super::{K_STEP, pack};
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::scratch::Scratch;
@@ -19,11 +17,11 @@ use crate::ops::TensorCore;
 /// One operand, as rows (of outputs) by k.
 #[derive(Clone, Copy)]
 pub(super) struct Operand<'a> {
-    pub data: &'a [bf16],
+    data: &'a [bf16],
     /// Stride between two rows of outputs.
-    pub row_stride: usize,
+    row_stride: usize,
     /// Stride between two elements of k.
-    pub k_stride: usize,
+    k_stride: usize,
 }
 
 impl<'a> Operand<'a> {
@@ -58,7 +56,7 @@ impl<'a> Output<'a> {
     }
 
     /// Rows and columns.
-    pub fn extents(&self) -> (usize, usize) {
+    fn extents(&self) -> (usize, usize) {
         match self {
             Self::Bf16(out) => (out.rows(), out.width()),
             Self::F32(out, _) => (out.rows(), out.width()),
@@ -101,10 +99,6 @@ impl Gemm<'_> {
         let (m, n) = out.extents();
         if m == 0 || n == 0 {
             return;
-        }
-        #[cfg(target_arch = "x86_64")]
-        if self.core == TensorCore::Amx && amx::has_tiles(level) {
-            return amx::gemm::run(self, level, out);
         }
         // An empty sum is computed as one group of zeros, which gives +0.
         let blocks = self.k.div_ceil(DEPTH).max(1);
@@ -152,10 +146,8 @@ impl Gemm<'_> {
                 let gemm = self;
                 let row = first + i * some;
                 let k = block * DEPTH;
-                let encoding = Encoding::new(self.core, level);
                 at_level!(level, pack_left(
                     gemm: &Gemm<'_>,
-                    encoding: Encoding,
                     row: usize,
                     k: usize,
                     data: &mut [f32],
@@ -169,8 +161,7 @@ impl Gemm<'_> {
     /// Length of a block of k, without and with the last group's zero padding.
     fn block(&self, k: usize) -> (usize, usize) {
         let count = self.k.saturating_sub(k).min(DEPTH);
-        let step = self.core.step();
-        (count, count.next_multiple_of(step).max(step))
+        (count, count.next_multiple_of(K_STEP).max(K_STEP))
     }
 }
 
@@ -239,11 +230,7 @@ unsafe fn multiply_block<V: TensorCoreLanes>(
     // SAFETY: as this function.
     let largest = unsafe {
         pack_panel::<V>(gemm, (index * width, columns), block * DEPTH, panel.data);
-        Encoding::new(gemm.core, level).panel::<V>(
-            panel.data.as_ptr(),
-            panel.fields.as_mut_ptr(),
-            k,
-        )
+        panel_fields::<V>(panel.data.as_ptr(), panel.fields.as_mut_ptr(), k)
     };
     let at = (block * count + range.start) * DEPTH;
     let left = Left {
@@ -293,7 +280,6 @@ unsafe fn write<V: Lanes>(
 #[inline(always)]
 unsafe fn pack_left<V: TensorCoreLanes>(
     gemm: &Gemm<'_>,
-    encoding: Encoding,
     row: usize,
     k: usize,
     data: &mut [f32],
@@ -322,7 +308,7 @@ unsafe fn pack_left<V: TensorCoreLanes>(
         for (r, largest) in largest.iter_mut().enumerate() {
             let data = data.as_ptr().add(r * DEPTH);
             let fields = fields.as_mut_ptr().add(r * DEPTH);
-            *largest = encoding.row::<V>(data, fields, padded);
+            *largest = row_fields::<V>(data, fields, padded);
         }
     }
 }

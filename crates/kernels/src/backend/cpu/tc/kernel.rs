@@ -26,20 +26,17 @@
 
 use half::bf16;
 
-#[cfg(target_arch = "x86_64")]
-use super::amx;
-use super::encoding::Encoding;
 use super::lanes::TensorCoreLanes;
-use super::{fma_chains, sum};
+use super::sum;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::ops::TensorCore;
 
-/// Rows of a left operand: bf16 numbers kept as f32, and their [`Encoding`].
+/// Rows of a left operand: bf16 numbers kept as f32, and their exponent fields.
 #[derive(Clone, Copy)]
 pub(super) struct Left<'a> {
     /// Element `(row, k)` is at `row * stride + k`.
     pub data: &'a [f32],
-    /// The exponent fields, in the same order and twice per word, or as [`Encoding`] specifies.
+    /// The exponent fields, in the same order and twice per word.
     pub fields: &'a [u32],
     /// Row stride.
     pub stride: usize,
@@ -53,7 +50,7 @@ pub(super) struct Right<'a> {
     /// `(k, 2·LEN)`, bf16 kept as f32.
     pub data: &'a [f32],
     /// `(k, LEN)`: the fields of columns `j` in the lower halves, and of `j + LEN` in the upper
-    /// ones. Other [`Encoding`]s differ.
+    /// ones.
     pub fields: &'a [u32],
     /// The largest exponent field of the panel.
     pub largest: u32,
@@ -74,18 +71,11 @@ impl Chains<'_> {
     /// Writes to `out`. Its rows have `2·LEN` values and are `stride` apart.
     pub fn run(&self, level: SimdLevel, out: &mut [f32], stride: usize) {
         let chains = self;
-        match Encoding::new(self.core, level) {
-            Encoding::Exponents => {
-                at_level!(level, run(chains: &Chains<'_>, out: &mut [f32], stride: usize))
-            }
-            #[cfg(target_arch = "x86_64")]
-            Encoding::Tiles(_) => amx::chains::run(level, chains, out, stride),
-            Encoding::Empty => fma_chains::run(level, chains, out, stride),
-        }
+        at_level!(level, run(chains: &Chains<'_>, out: &mut [f32], stride: usize));
     }
 
     /// Checks the sizes of the factors, of which there is at least one row, and of the output.
-    pub fn assert_sizes(&self, width: usize, out: usize, stride: usize) {
+    fn assert_sizes(&self, width: usize, out: usize, stride: usize) {
         let Self { left, right, k, core, .. } = self;
         let last = left.largest.len() - 1;
         assert!(left.data.len() >= last * left.stride + k, "left factor");
@@ -112,12 +102,11 @@ unsafe fn run<V: TensorCoreLanes>(chains: &Chains<'_>, out: &mut [f32], stride: 
     unsafe {
         match core {
             TensorCore::Hopper => {
-                all_rows::<V, { HOPPER.group() }, { fraction_bits(HOPPER) }>(chains, out, stride);
+                all_rows::<V, { HOPPER.group() }, { HOPPER.fraction_bits() }>(chains, out, stride);
             }
             TensorCore::Ampere => {
-                all_rows::<V, { AMPERE.group() }, { fraction_bits(AMPERE) }>(chains, out, stride);
+                all_rows::<V, { AMPERE.group() }, { AMPERE.fraction_bits() }>(chains, out, stride);
             }
-            TensorCore::Amx => unreachable!("tiles or FMAs compute its sums"),
         }
     }
 }
@@ -355,13 +344,6 @@ fn sum_in_integers<V: TensorCoreLanes>(
 
 const HOPPER: TensorCore = TensorCore::Hopper;
 const AMPERE: TensorCore = TensorCore::Ampere;
-
-const fn fraction_bits(core: TensorCore) -> u32 {
-    match core.fraction_bits() {
-        Some(bits) => bits,
-        None => unreachable!(),
-    }
-}
 
 /// Bias of exponent fields.
 const BIAS: u32 = 127;

@@ -2,23 +2,18 @@
 //! (docs/reference/arithmetic.md, section 16).
 //!
 //! [`sum`] is the definition in integers; the kernels match it bitwise, 8 or 16 outputs at a time.
-//! For GPU tensor cores, operands are packed with their exponents. The largest exponent in a group
-//! of products sets the unit to which they are scaled, truncated and added as integers. AMX sums
-//! use the instruction (`amx`) or FMAs (`fma_chains`).
+//! Operands are packed with their exponents. The largest exponent in a group of products sets the
+//! unit to which they are scaled, truncated and added as integers.
 
-#[cfg(target_arch = "x86_64")]
-pub(super) mod amx;
 pub(super) mod attention;
 mod burst;
-mod encoding;
-mod fma_chains;
+mod fields;
 mod gemm;
 mod kernel;
 mod lanes;
 #[cfg(target_arch = "aarch64")]
 mod neon;
 mod pack;
-mod rounded_sum;
 pub mod sum;
 
 #[cfg(test)]
@@ -73,3 +68,6 @@ pub(super) fn backward_weight(
     cpu.run(|| Gemm { core, a, b, k: n }.run(cpu.level(), &out));
     Ok(())
 }
+
+/// Elements of k in one instruction. The last step of a chain is zero-padded.
+const K_STEP: usize = 16;

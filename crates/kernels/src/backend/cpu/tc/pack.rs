@@ -1,8 +1,8 @@
-//! Packs operands for the kernel: widened to f32, together with their [`Encoding`].
+//! Packs operands for the kernel: widened to f32, together with their exponent fields.
 
 use half::bf16;
 
-use super::encoding::Encoding;
+use super::fields::{panel_fields, row_fields};
 use super::lanes::TensorCoreLanes;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
@@ -81,7 +81,6 @@ pub(super) struct Head<'a> {
     pub rows: usize,
     /// Elements of a row (D).
     pub width: usize,
-    pub encoding: Encoding,
 }
 
 impl<'a> Head<'a> {
@@ -153,7 +152,7 @@ unsafe fn left<V: TensorCoreLanes>(head: Head<'_>, to: LeftMut<'_>) {
         unsafe {
             let source = head.data.as_ptr().wrapping_add(r * head.stride);
             widen::<V>(source, count, data.as_mut_ptr(), to.stride);
-            *largest = head.encoding.row::<V>(data.as_ptr(), fields.as_mut_ptr(), to.stride);
+            *largest = row_fields::<V>(data.as_ptr(), fields.as_mut_ptr(), to.stride);
         }
     }
 }
@@ -179,7 +178,7 @@ unsafe fn left_transposed<V: TensorCoreLanes>(head: Head<'_>, to: LeftMut<'_>) {
             let at = i % d * stride + i / d * KEY_TILE;
             let data = to.data.as_ptr().add(at);
             let fields = to.fields.as_mut_ptr().add(at);
-            *largest = head.encoding.row::<V>(data, fields, KEY_TILE);
+            *largest = row_fields::<V>(data, fields, KEY_TILE);
         }
     }
 }
@@ -203,7 +202,7 @@ unsafe fn panel_transposed<V: TensorCoreLanes>(
     unsafe {
         let extents = (head.rows, head.width);
         transpose::<V>(head.data.as_ptr(), head.stride, extents, data.as_mut_ptr(), width);
-        head.encoding.panel::<V>(data.as_ptr(), fields.as_mut_ptr(), k)
+        panel_fields::<V>(data.as_ptr(), fields.as_mut_ptr(), k)
     }
 }
 
@@ -228,6 +227,6 @@ unsafe fn panel<V: TensorCoreLanes>(
             let source = head.data.as_ptr().wrapping_add(r * head.stride + first);
             widen::<V>(source, count, line.as_mut_ptr(), width);
         }
-        head.encoding.panel::<V>(data.as_ptr(), fields.as_mut_ptr(), k)
+        panel_fields::<V>(data.as_ptr(), fields.as_mut_ptr(), k)
     }
 }

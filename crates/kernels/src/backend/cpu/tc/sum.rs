@@ -3,7 +3,6 @@
 
 use half::bf16;
 
-use super::rounded_sum;
 use crate::ops::TensorCore;
 
 /// Bits of the NaN that tensor cores return.
@@ -17,9 +16,6 @@ pub(crate) const NOT_A_NUMBER: u32 = 0x7fff_ffff;
 /// If `a` and `b` differ in length, or are longer than a group.
 pub fn sum(core: TensorCore, c: f32, a: &[bf16], b: &[bf16]) -> f32 {
     assert!(a.len() == b.len() && a.len() <= core.group(), "a group of products");
-    let Some(fraction_bits) = core.fraction_bits() else {
-        return rounded_sum::sum(core, c, a, b);
-    };
     let pairs = || a.iter().copied().zip(b.iter().copied());
     if let Some(result) = not_finite(c, pairs()) {
         return result;
@@ -27,7 +23,7 @@ pub fn sum(core: TensorCore, c: f32, a: &[bf16], b: &[bf16]) -> f32 {
     let products = pairs().map(|(a, b)| product(a, b));
     let terms = products.chain([accumulator(c)]).filter(|t| t.significand != 0);
     let largest = terms.clone().map(|t| t.exponent).fold(core.lowest_alignment(), i32::max);
-    let unit = largest - fraction_bits as i32;
+    let unit = largest - core.fraction_bits() as i32;
     rounded(terms.map(|t| t.cut(unit)).sum(), unit)
 }
 

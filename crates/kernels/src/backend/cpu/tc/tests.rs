@@ -2,7 +2,7 @@
 
 use half::bf16;
 
-use super::encoding::Encoding;
+use super::fields::{panel_fields, row_fields};
 use super::kernel::{Chains, Left, Right};
 use super::lanes::TensorCoreLanes;
 use super::sum;
@@ -84,7 +84,6 @@ unsafe fn multiply<V: TensorCoreLanes>(
 ) -> Vec<f32> {
     let k = factors.k;
     let width = 2 * V::LEN;
-    let encoding = Encoding::new(core, level);
     let a: Vec<f32> = factors.a.iter().map(|x| x.to_f32()).collect();
     let mut a_fields = vec![0; a.len()];
     let mut out = factors.start.clone();
@@ -97,9 +96,9 @@ unsafe fn multiply<V: TensorCoreLanes>(
             let mut rows = [0; ROWS];
             for (row, largest) in rows.iter_mut().enumerate() {
                 let fields = a_fields.as_mut_ptr().add(row * k);
-                *largest = encoding.row::<V>(a.as_ptr().add(row * k), fields, k);
+                *largest = row_fields::<V>(a.as_ptr().add(row * k), fields, k);
             }
-            (rows, encoding.panel::<V>(b.as_ptr(), b_fields.as_mut_ptr(), k))
+            (rows, panel_fields::<V>(b.as_ptr(), b_fields.as_mut_ptr(), k))
         };
         let left = Left { data: &a, fields: &a_fields, stride: k, largest: &largest };
         let right = Right { data: &b, fields: &b_fields, largest: panel };

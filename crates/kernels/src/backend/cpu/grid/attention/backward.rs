@@ -4,11 +4,14 @@ use std::ops::Range;
 
 use half::bf16;
 
-use super::{Head, LANE_NUMBERS, expect_head, nth, round_value};
+use super::values::round_value;
+use super::{Head, LANE_NUMBERS, expect_head, nth};
 use crate::backend::cpu::attention::for_each_group;
+use crate::backend::cpu::grid::layout::OperandSide::{Left, Right};
+use crate::backend::cpu::grid::layout::{OperandSide, PackedGroup, packed_words};
 use crate::backend::cpu::grid::matmul::{rows_of, store_rows, tiles};
 use crate::backend::cpu::grid::multiply::{Accumulators, multiply};
-use crate::backend::cpu::grid::pack::{GridOperand, PackedGroup, packed_words};
+use crate::backend::cpu::grid::pack::GridOperand;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::scratch::ScratchArrays;
@@ -111,10 +114,11 @@ impl Problem<'_> {
         let mut arrays = ScratchArrays::default();
         let [q_words, dout_words, words, p, ds, dq] =
             arrays.split([head_words, head_words, tile_words, TILE * TILE, TILE * TILE, TILE * d]);
-        let q = PackedHead::new(level, q, q_words);
-        let dout = PackedHead::new(level, dout, dout_words);
+        let q = PackedHead::new(level, Left, q, q_words);
+        let dout = PackedHead::new(level, Left, dout, dout_words);
+        let out = out.pack(level, Right, words);
         // `delta` is the diagonal of this product.
-        multiply(level, dout.rows, out.pack(level, words), Accumulators::new(p, TILE), Zero);
+        multiply(level, dout.rows, out, Accumulators::new(p, TILE), Zero);
         let queries = &Queries {
             log2_scale: self.extents.log2_scale(),
             lse: &self.lse[nth(sequence * heads + head, seq_len)][tokens.clone()],
@@ -132,13 +136,8 @@ impl Problem<'_> {
             let p = GridOperand::rows(p, shape, TILE);
             let ds = GridOperand::rows(ds, shape, TILE);
             let mut add = |a: GridOperand<'_, f32>, b: &PackedHead<'_>, sums: &mut [f32]| {
-                multiply(
-                    level,
-                    a.pack(level, words),
-                    b.columns,
-                    Accumulators::new(sums, d),
-                    Existing,
-                );
+                let a = a.pack(level, Left, words);
+                multiply(level, a, b.columns, Accumulators::new(sums, d), Existing);
             };
             add(p.transposed(), &dout, tile.dv);
             add(ds.transposed(), &q, tile.dk);
@@ -169,9 +168,13 @@ impl<'a> PackedHead<'a> {
         packed_words(TILE, head_dim) + packed_words(head_dim, TILE)
     }
 
-    fn new(level: SimdLevel, head: Head<'_>, words: &'a mut [f32]) -> Self {
+    /// `side` is that of its rows. Its columns are a right operand.
+    fn new(level: SimdLevel, side: OperandSide, head: Head<'_>, words: &'a mut [f32]) -> Self {
         let (rows, columns) = words.split_at_mut(packed_words(TILE, head.k));
-        Self { rows: head.pack(level, rows), columns: head.transposed().pack(level, columns) }
+        Self {
+            rows: head.pack(level, side, rows),
+            columns: head.transposed().pack(level, Right, columns),
+        }
     }
 }
 
@@ -186,18 +189,15 @@ impl<'a> KeyTile<'a> {
     ) -> Self {
         let d = keys.k;
         for j in 0..values.lines {
-            let row = &mut rounded[nth(j, d)];
-            let step = round_value(values.row(j), row);
-            for x in row {
-                *x *= step;
-            }
+            round_value(values.row(j), &mut rounded[nth(j, d)]);
         }
         let (sums, words) = words.split_at_mut(2 * TILE * d);
         sums.fill(0.0);
         let (dk, dv) = sums.split_at_mut(TILE * d);
         let (key_words, value_words) = words.split_at_mut(PackedHead::words(d));
-        let values = GridOperand::rows(rounded, [values.lines, d], d).pack(level, value_words);
-        Self { keys: PackedHead::new(level, keys, key_words), values, dk, dv }
+        let values =
+            GridOperand::rows(rounded, [values.lines, d], d).pack(level, Right, value_words);
+        Self { keys: PackedHead::new(level, Right, keys, key_words), values, dk, dv }
     }
 }
 

@@ -1,15 +1,19 @@
-//! The forward pass and decoding, which are the same code. A block has up to 32 queries in lanes.
+//! The forward pass, and decoding of several tokens. A block has up to 32 queries in lanes.
 
 use std::ops::Range;
 
 use half::bf16;
 
-use super::{Head, LANE_NUMBERS, expect_head, nth, round_value};
+use super::single_query::SingleQuery;
+use super::values::PackedValues;
+use super::{LANE_NUMBERS, expect_head, nth};
 use crate::backend::cpu::attention::heads::to_rows;
 use crate::backend::cpu::attention::{LANES, for_each_group};
+use crate::backend::cpu::grid::layout::OperandSide::{Left, Right};
+use crate::backend::cpu::grid::layout::{PackedGroup, packed_words};
 use crate::backend::cpu::grid::matmul::{rows_of, store_rows, tiles};
 use crate::backend::cpu::grid::multiply::{Accumulators, multiply};
-use crate::backend::cpu::grid::pack::{GridOperand, PackedGroup, butterfly, packed_words};
+use crate::backend::cpu::grid::pack::{GridOperand, butterfly};
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::scratch::ScratchArrays;
@@ -50,7 +54,10 @@ pub fn decode(cpu: &Cpu, args: Decode<'_>) -> Result<(), OpError> {
         out: SharedMatrix::new(host_slice_mut("attention::decode out", args.out)?, width),
         lse: SharedMatrix::new(&mut lse, e.seq_len),
     };
-    for_each_group(cpu, e, |sequence, kv_head| problem.run(cache, sequence, kv_head));
+    for_each_group(cpu, e, |sequence, kv_head| match e.seq_len {
+        1 => problem.run_single_query(cache, kv_head),
+        _ => problem.run(cache, sequence, kv_head),
+    });
     Ok(())
 }
 
@@ -70,9 +77,7 @@ struct Problem<'a> {
 struct KeyTile<'a> {
     /// A line for each key.
     keys: PackedGroup<'a>,
-    /// The integers of the values, with a line for each element of the head.
-    values: PackedGroup<'a>,
-    value_steps: [f32; KEY_TILE],
+    values: PackedValues<'a>,
 }
 
 /// The online softmax of a block of queries.
@@ -92,12 +97,16 @@ impl Problem<'_> {
         let end = self.first_position + seq_len;
         let tile_words = packed_words(KEY_TILE, d) + packed_words(d, KEY_TILE);
         let mut arrays = ScratchArrays::default();
-        let [words, integers] = arrays.split([end.div_ceil(KEY_TILE) * tile_words, KEY_TILE * d]);
+        let [words] = arrays.split([end.div_ceil(KEY_TILE) * tile_words]);
         let mut packed = Vec::new();
         for (rows, words) in tiles(0..end, KEY_TILE).zip(words.chunks_mut(tile_words)) {
             let keys = cache.part(rows.clone(), nth(kv_head, d));
             let values = cache.part(rows, nth(kv_heads + kv_head, d));
-            packed.push(KeyTile::new(self.level, keys, values, integers, words));
+            let (key_words, value_words) = words.split_at_mut(packed_words(KEY_TILE, d));
+            packed.push(KeyTile {
+                keys: keys.pack(self.level, Left, key_words),
+                values: PackedValues::new(self.level, Left, values, value_words),
+            });
         }
         for head in nth(kv_head, heads / kv_heads) {
             // Blocks are aligned by position, so all their queries visit the same tiles.
@@ -105,6 +114,22 @@ impl Problem<'_> {
                 self.run_block(&packed, sequence, head, positions);
             }
         }
+    }
+
+    /// [`Self::run`] for one token, without `lse`.
+    fn run_single_query(&self, cache: GridOperand<'_, bf16>, kv_head: usize) {
+        let Extents { heads, kv_heads, head_dim: d, .. } = self.extents;
+        let group = heads / kv_heads;
+        let columns = nth(kv_head, group * d);
+        let cached = |head| cache.part(0..self.first_position + 1, nth(head, d));
+        let query = SingleQuery {
+            queries: GridOperand::rows(&self.qkv.row(0)[columns.clone()], [group, d], d),
+            keys: cached(kv_head),
+            values: cached(kv_heads + kv_head),
+            log2_scale: self.extents.log2_scale(),
+        };
+        // SAFETY: each head belongs to one task.
+        query.run(self.level, unsafe { self.out.row(0, columns.start, columns.len()) });
     }
 
     fn run_block(
@@ -130,7 +155,7 @@ impl Problem<'_> {
             scores.fill(0.0);
             product.fill(0.0);
         }
-        let q = self.qkv.part(rows.clone(), nth(head, d)).pack(level, q_words);
+        let q = self.qkv.part(rows.clone(), nth(head, d)).pack(level, Right, q_words);
         let softmax = &mut Softmax {
             positions: positions.clone(),
             log2_scale: self.extents.log2_scale(),
@@ -139,16 +164,16 @@ impl Problem<'_> {
             alpha: [0.0; LANES],
         };
         for (keys, tile) in tiles(0..positions.end, KEY_TILE).zip(packed) {
-            let visible = tile.keys.first_lines(keys.len());
+            let visible = tile.keys.part(0..keys.len());
             multiply(level, visible, q, Accumulators::new(scores, LANES), Zero);
-            let steps = &tile.value_steps[..keys.len()];
+            let steps = &tile.values.steps[..keys.len()];
             let first_key = keys.start;
             at_level!(level, update(
                 softmax: &mut Softmax, scores: &mut [f32], steps: &[f32], first_key: usize
             ));
             let p = GridOperand::rows(scores, [keys.len(), count], LANES).transposed();
-            let p = p.pack(level, p_words);
-            multiply(level, tile.values, p, Accumulators::new(product, LANES), Zero);
+            let p = p.pack(level, Right, p_words);
+            multiply(level, tile.values.integers, p, Accumulators::new(product, LANES), Zero);
             at_level!(level, accumulate(softmax: &Softmax, o: &mut [f32], product: &[f32]));
         }
         // SAFETY: each head of a sequence belongs to one task.
@@ -158,30 +183,6 @@ impl Problem<'_> {
         ));
         // SAFETY: as above.
         unsafe { store_rows(level, product, padded, &self.out, rows, &nth(head, d)) };
-    }
-}
-
-impl<'a> KeyTile<'a> {
-    /// Packs a tile into `words`. `integers (128, D)` is scratch memory.
-    fn new(
-        level: SimdLevel,
-        keys: Head<'_>,
-        values: Head<'_>,
-        integers: &mut [f32],
-        words: &'a mut [f32],
-    ) -> Self {
-        let d = keys.k;
-        let mut value_steps = [0.0; KEY_TILE];
-        for (j, step) in value_steps[..values.lines].iter_mut().enumerate() {
-            *step = round_value(values.row(j), &mut integers[nth(j, d)]);
-        }
-        let values = GridOperand::rows(integers, [values.lines, d], d).transposed();
-        let (key_words, value_words) = words.split_at_mut(packed_words(KEY_TILE, d));
-        Self {
-            keys: keys.pack(level, key_words),
-            values: values.pack(level, value_words),
-            value_steps,
-        }
     }
 }
 

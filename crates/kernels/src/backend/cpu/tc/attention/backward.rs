@@ -14,7 +14,8 @@ use crate::backend::cpu::math;
 use crate::backend::cpu::math::RowSum;
 use crate::backend::cpu::scratch::ScratchArrays;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
-use crate::backend::cpu::tc::encoding::Encoding;
+use crate::backend::cpu::tc::K_STEP;
+use crate::backend::cpu::tc::fields::{panel_fields, row_fields};
 use crate::backend::cpu::tc::gemm::words;
 use crate::backend::cpu::tc::kernel::{Chains, Left, Right};
 use crate::backend::cpu::tc::lanes::TensorCoreLanes;
@@ -32,7 +33,7 @@ pub(super) struct AttentionParams<'a> {
     pub lse: &'a [f32],
 }
 
-/// Numbers with their [`Encoding`], and the largest field of each row or panel.
+/// Numbers with their exponent fields, and the largest field of each row or panel.
 struct Packed<'a> {
     data: &'a mut [f32],
     fields: &'a mut [u32],
@@ -77,7 +78,7 @@ impl<'a> Packed<'a> {
     }
 }
 
-/// One key/value head. `P` is T rounded up to 128, `Z` is D rounded up to [`TensorCore::step`].
+/// One key/value head. `P` is T rounded up to 128, `Z` is D rounded up to [`K_STEP`].
 struct Keys<'a> {
     /// `(P, Z)`.
     k: Packed<'a>,
@@ -113,16 +114,14 @@ struct Gradients<'a> {
     dv: &'a mut [f32],
 }
 
-/// A tile of keys by `Q` queries; see [`AttentionParams::queries_at_once`].
+/// A tile of keys by a block of `Q = 2·LEN` queries.
 struct Tile<'a> {
     /// `(128, Q)`: scores, then rounded probabilities.
     p: Packed<'a>,
     /// `(128, Q)`: their gradients, rounded, by rows.
     ds: Packed<'a>,
-    /// The encoding of `ds` as a panel.
+    /// The exponent fields of `ds` as a panel.
     ds_panel: &'a mut [u32],
-    /// `(128, 2·LEN)`: the `ds` of one block, if there are several.
-    block_ds: &'a mut [f32],
     /// `(D, 2·LEN)`.
     dq: &'a mut [f32],
 }
@@ -141,11 +140,6 @@ struct TilePosition {
 }
 
 impl AttentionParams<'_> {
-    /// Queries of a tile (Q): a block, or as many as the tensor core sums over.
-    fn queries_at_once(&self) -> usize {
-        (2 * self.level.lanes()).max(self.core.step())
-    }
-
     /// All query heads of one sequence that share `kv_head`, and their gradients.
     pub fn group(&self, sequence: usize, kv_head: usize, dqkv: &SharedMatrix<'_, bf16>) {
         let e = self.extents;
@@ -154,13 +148,11 @@ impl AttentionParams<'_> {
         let level = self.level;
         let width = 2 * level.lanes();
         let p = t.next_multiple_of(KEY_TILE);
-        let z = d.next_multiple_of(self.core.step());
+        let z = d.next_multiple_of(K_STEP);
         let blocks = p / width;
         let panels = d.div_ceil(width);
-        let at_once = self.queries_at_once();
         let w = panels * width;
-        let tile = KEY_TILE * at_once;
-        let block_ds = if at_once > width { KEY_TILE * width } else { 0 };
+        let tile = KEY_TILE * width;
         let sizes = [
             [p * z, p * z, p],                // k
             [p * z, p * z, p],                // v
@@ -173,7 +165,7 @@ impl AttentionParams<'_> {
             [tile, tile, KEY_TILE],           // ds
             [p, p, tile],                     // lse, delta, ds_panel
             [p * d, p * w, p * w],            // dq, dk, dv
-            [d * width, block_ds, 0],         // dq of a tile, block_ds
+            [d * width, 0, 0],                // dq of a tile
         ];
         let mut arrays = ScratchArrays::default();
         let sizes: [usize; 36] = std::array::from_fn(|i| sizes[i / 3][i % 3]);
@@ -192,15 +184,13 @@ impl AttentionParams<'_> {
         let ds = packed();
         let [lse, delta, ds_panel] = three();
         let [dq, dk, dv] = three();
-        let [tile_dq, block_ds, _] = three();
+        let [tile_dq, ..] = three();
         let mut queries = Queries { q, dout, q_columns, dout_columns, lse, delta };
         let ds_panel = words(ds_panel);
-        let mut tile = Tile { p: probabilities, ds, ds_panel, block_ds, dq: tile_dq };
+        let mut tile = Tile { p: probabilities, ds, ds_panel, dq: tile_dq };
         let row = e.qkv_width();
         let qkv = &self.qkv[sequence * t * row..][..t * row];
-        let encoding = Encoding::new(self.core, level);
-        let head =
-            |i: usize| Head { data: &qkv[i * d..], stride: row, rows: t, width: d, encoding };
+        let head = |i: usize| Head { data: &qkv[i * d..], stride: row, rows: t, width: d };
         let k_head = e.heads + kv_head;
         let v_head = e.heads + e.kv_heads + kv_head;
         head(k_head).left(level, keys.k.left_mut(z));
@@ -220,7 +210,7 @@ impl AttentionParams<'_> {
             for key in (0..t).step_by(KEY_TILE) {
                 let last = (t - 1) / QUERY_TILE * QUERY_TILE;
                 for first in (key..=last).rev().filter(|first| first.is_multiple_of(QUERY_TILE)) {
-                    for query in (first..first + QUERY_TILE).step_by(at_once) {
+                    for query in (first..first + QUERY_TILE).step_by(width) {
                         let place = TilePosition { query, key, queries: t, c: e.log2_scale() };
                         self.tile(&keys, &queries, place, &mut gradients, &mut tile);
                     }
@@ -242,7 +232,7 @@ impl AttentionParams<'_> {
         let level = self.level;
         let width = 2 * level.lanes();
         let p = t.next_multiple_of(KEY_TILE);
-        let z = d.next_multiple_of(self.core.step());
+        let z = d.next_multiple_of(K_STEP);
         let row = e.heads * d;
         let start = sequence * t * row + head * d;
         let of = |data| Head { data, stride: row, ..q };
@@ -284,10 +274,9 @@ impl AttentionParams<'_> {
         let d = self.extents.head_dim;
         let width = 2 * level.lanes();
         let p = queries.lse.len();
-        let z = d.next_multiple_of(core.step());
+        let z = d.next_multiple_of(K_STEP);
         let panels = d.div_ceil(width);
-        let at_once = self.queries_at_once();
-        let blocks = place.query / width..(place.query + at_once) / width;
+        let block = place.query / width;
         let rows = place.key..place.key + KEY_TILE;
         let matmuls = [
             (&keys.k, &queries.q, &mut *tile.p.data),
@@ -295,22 +284,17 @@ impl AttentionParams<'_> {
         ];
         for (left, right, out) in matmuls {
             let left = left.left(place.key * z, z, rows.clone());
-            for (i, block) in blocks.clone().enumerate() {
-                let right = right.right(block, 0, z, width);
-                let out = &mut out[i * width..];
-                Chains { core, left, right, k: z, load: false }.run(level, out, at_once);
-            }
+            let right = right.right(block, 0, z, width);
+            Chains { core, left, right, k: z, load: false }.run(level, out, width);
         }
-        let lse = &queries.lse[place.query..][..at_once];
-        let delta = &queries.delta[place.query..][..at_once];
+        let lse = &queries.lse[place.query..][..width];
+        let delta = &queries.delta[place.query..][..width];
         let this = &mut *tile;
-        let encoding = Encoding::new(core, level);
         let largest = at_level!(level, softmax_backward(
             this: &mut Tile<'_>,
             lse: &[f32],
             delta: &[f32],
             place: TilePosition,
-            encoding: Encoding,
         ) -> u32);
         let stride = panels * width;
         let sums = [
@@ -318,26 +302,20 @@ impl AttentionParams<'_> {
             (&tile.ds, &queries.q_columns, &mut *gradients.dk),
         ];
         for (left, right, out) in sums {
-            let left = left.left(0, at_once, 0..KEY_TILE);
+            let left = left.left(0, width, 0..KEY_TILE);
             for i in 0..panels {
                 let right = right.right(i, place.query, p, width);
                 let out = &mut out[place.key * stride + i * width..];
-                Chains { core, left, right, k: at_once, load: true }.run(level, out, stride);
+                Chains { core, left, right, k: width, load: true }.run(level, out, stride);
             }
         }
         let pieces = place.key / KEY_TILE * d..(place.key / KEY_TILE + 1) * d;
         let left = keys.k_transposed.left(place.key, p, pieces);
-        for (i, block) in blocks.enumerate() {
-            for (to, ds) in tile.block_ds.chunks_mut(width).zip(tile.ds.data.chunks(at_once)) {
-                to.copy_from_slice(&ds[i * width..][..width]);
-            }
-            let data = if tile.block_ds.is_empty() { &*tile.ds.data } else { &*tile.block_ds };
-            let right = Right { data, fields: tile.ds_panel, largest };
-            Chains { core, left, right, k: KEY_TILE, load: false }.run(level, tile.dq, width);
-            let dq = &mut gradients.dq[block * d * width..][..d * width];
-            for (to, x) in dq.iter_mut().zip(&*tile.dq) {
-                *to = if place.key == 0 { *x } else { *to + x };
-            }
+        let right = Right { data: tile.ds.data, fields: tile.ds_panel, largest };
+        Chains { core, left, right, k: KEY_TILE, load: false }.run(level, tile.dq, width);
+        let dq = &mut gradients.dq[block * d * width..][..d * width];
+        for (to, x) in dq.iter_mut().zip(&*tile.dq) {
+            *to = if place.key == 0 { *x } else { *to + x };
         }
     }
 }
@@ -372,19 +350,17 @@ unsafe fn deltas<V: Lanes>(dout: Head<'_>, out: Head<'_>, delta: &mut [f32]) {
     }
 }
 
-/// Converts the GEMM outputs to `p` and `ds`, rounded and encoded; masked pairs become zeros.
+/// Converts the GEMM outputs to `p` and `ds`, rounded and packed; masked pairs become zeros.
 /// Returns the largest field of `ds`.
 ///
 /// # Safety
-/// `V`'s instruction set is available; the tile is `(128, Q)`, `lse` and `delta` have Q elements, a
-/// multiple of `2·LEN`.
+/// `V`'s instruction set is available; the tile is `(128, Q)`, `lse` and `delta` have Q elements.
 #[inline(always)]
 unsafe fn softmax_backward<V: TensorCoreLanes>(
     tile: &mut Tile<'_>,
     lse: &[f32],
     delta: &[f32],
     place: TilePosition,
-    encoding: Encoding,
 ) -> u32 {
     let width = lse.len();
     for lane in (0..width).step_by(V::LEN) {
@@ -426,9 +402,9 @@ unsafe fn softmax_backward<V: TensorCoreLanes>(
                 let data = packed.data.as_ptr();
                 let fields = packed.fields.as_mut_ptr();
                 let at = j * width;
-                *largest = encoding.row::<V>(data.add(at), fields.add(at), width);
+                *largest = row_fields::<V>(data.add(at), fields.add(at), width);
             }
         }
-        encoding.panel::<V>(tile.ds.data.as_ptr(), tile.ds_panel.as_mut_ptr(), KEY_TILE)
+        panel_fields::<V>(tile.ds.data.as_ptr(), tile.ds_panel.as_mut_ptr(), KEY_TILE)
     }
 }

@@ -8,7 +8,8 @@ use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::math;
 use crate::backend::cpu::scratch::ScratchArrays;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
-use crate::backend::cpu::tc::encoding::Encoding;
+use crate::backend::cpu::tc::K_STEP;
+use crate::backend::cpu::tc::fields::panel_fields;
 use crate::backend::cpu::tc::gemm::words;
 use crate::backend::cpu::tc::kernel::{Chains, Left, Right};
 use crate::backend::cpu::tc::lanes::TensorCoreLanes;
@@ -61,7 +62,7 @@ impl AttentionParams {
         let width = 2 * level.lanes();
         let positions = keys.rows.next_multiple_of(KEY_TILE);
         let tiles = positions / KEY_TILE;
-        let k = d.next_multiple_of(self.core.step());
+        let k = d.next_multiple_of(K_STEP);
         let rows = positions * k;
         let columns = d * positions;
         let sizes = [
@@ -91,7 +92,7 @@ impl AttentionParams {
         let group = e.heads / e.kv_heads;
         for head in kv_head * group..(kv_head + 1) * group {
             let queries =
-                Head { data: &qkv[head * d..], stride: e.qkv_width(), rows: e.seq_len, ..keys };
+                Head { data: &qkv[head * d..], stride: e.qkv_width(), rows: e.seq_len, width: d };
             let mut row = 0;
             while row < e.seq_len {
                 // A block ends with a tile of keys: all its queries see the same tiles.
@@ -113,14 +114,12 @@ impl AttentionParams {
                     let s = &mut *s;
                     let s_f = &mut *s_f;
                     let o = &mut *o;
-                    let encoding = keys.encoding;
                     let largest = at_level!(level, softmax_tile(
                         s: &mut [f32],
                         s_f: &mut [u32],
                         o: &mut [f32],
                         softmax: &mut Softmax,
                         place: TilePosition,
-                        encoding: Encoding,
                     ) -> u32);
                     let left = Left {
                         data: &value[at..],
@@ -193,7 +192,7 @@ unsafe fn lse_and_inverses<V: TensorCoreLanes>(softmax: &Softmax, lse: &mut [f32
 }
 
 /// Turns scores `(128, 2·LEN)` into rounded probabilities in place, updates the softmax state and
-/// scales `o`; encodes the probabilities and returns the largest field.
+/// scales `o`; writes the exponent fields of the probabilities and returns the largest.
 ///
 /// # Safety
 /// `V`'s instruction set is available; `s` is a tile, `fields` half as many, `o` whole lines.
@@ -204,7 +203,6 @@ unsafe fn softmax_tile<V: TensorCoreLanes>(
     o: &mut [f32],
     softmax: &mut Softmax,
     place: TilePosition,
-    encoding: Encoding,
 ) -> u32 {
     let width = 2 * V::LEN;
     let c = place.c;
@@ -255,5 +253,5 @@ unsafe fn softmax_tile<V: TensorCoreLanes>(
         }
     }
     // SAFETY: as this function.
-    unsafe { encoding.panel::<V>(s.as_ptr(), fields.as_mut_ptr(), KEY_TILE) }
+    unsafe { panel_fields::<V>(s.as_ptr(), fields.as_mut_ptr(), KEY_TILE) }
 }

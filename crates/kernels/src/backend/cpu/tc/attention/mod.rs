@@ -8,7 +8,6 @@ mod backward;
 mod forward;
 mod output;
 
-use super::encoding::Encoding;
 use super::pack::Head;
 use crate::backend::cpu::Cpu;
 use crate::backend::cpu::attention::for_each_group;
@@ -34,7 +33,6 @@ pub fn forward(cpu: &Cpu, core: TensorCore, args: Forward<'_>) -> Result<(), OpE
             stride: row,
             rows: e.seq_len,
             width: e.head_dim,
-            encoding: Encoding::new(core, cpu.level()),
         };
         let keys = head(e.heads + kv_head);
         let values = head(e.heads + e.kv_heads + kv_head);
@@ -78,7 +76,6 @@ pub fn decode(cpu: &Cpu, core: TensorCore, args: Decode<'_>) -> Result<(), OpErr
             stride: 2 * e.kv_heads * e.head_dim,
             rows: first_position + e.seq_len,
             width: e.head_dim,
-            encoding: Encoding::new(core, cpu.level()),
         };
         let keys = head(kv_head);
         let values = head(e.kv_heads + kv_head);

@@ -5,7 +5,7 @@ use half::bf16;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::shared_matrix::SharedMatrix;
-use crate::backend::cpu::tc::fma_chains::one_nan;
+use crate::backend::cpu::tc::sum::NOT_A_NUMBER;
 
 /// Some rows of the columns of a head. Only the task that computes them has one.
 #[derive(Clone, Copy)]
@@ -89,5 +89,20 @@ unsafe fn write_transposed<V: Lanes>(to: HeadRows<'_>, sums: &[f32], factors: &[
                 }
             }
         }
+    }
+}
+
+/// `x`, with NaNs replaced by the tensor cores' canonical NaN.
+///
+/// # Safety
+/// `V`'s instruction set is available.
+#[inline(always)]
+unsafe fn one_nan<V: Lanes>(x: V) -> V {
+    // SAFETY: by this function's contract.
+    unsafe {
+        let nan = V::splat(f32::from_bits(NOT_A_NUMBER));
+        // `-|x|`, or NaN. It is below 1 unless it is NaN.
+        let negative = x.max(x.mul(V::splat(-1.0))).mul(V::splat(-1.0));
+        V::select_less(negative, V::splat(1.0), x, nan)
     }
 }

@@ -1,23 +1,44 @@
-//! Emulates AMX instructions, so that their kernels are tested on any x86-64 Linux machine.
+//! Emulates AMX and AVX-512 VNNI, so that their kernels are tested on older x86-64 Linux machines.
 //!
-//! On a CPU without AMX they raise SIGILL. The handler executes the instruction on the thread's
+//! There, these instructions raise SIGILL. The handler executes one on the thread's
 //! registers and memory, and resumes after it. Encodings and semantics follow Intel's Software
 //! Developer's Manual, volume 2. Any other illegal instruction still kills the process.
 
 #![allow(unsafe_code, reason = "a signal handler reads and changes the state of a thread")]
 
-use std::cell::RefCell;
+use std::arch::x86_64::__cpuid_count;
+use std::cell::{Cell, RefCell};
 use std::ffi::{c_int, c_void};
-use std::sync::Once;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Once, OnceLock};
 
 use neuroshard_kernels::backend::cpu::SimdLevel;
 
-/// This CPU's best level, with emulated AMX. `None` without AVX2, which the emulator needs.
-pub fn level() -> Option<SimdLevel> {
-    if SimdLevel::best() == SimdLevel::PORTABLE {
+/// This CPU's best level, with emulated AMX. `None` if it has AMX, or lacks the emulator's AVX2.
+pub fn amx() -> Option<SimdLevel> {
+    if SimdLevel::detect_amx().is_ok() || SimdLevel::by_name("avx2").is_err() {
         return None;
     }
+    install();
+    // SAFETY: the handler executes the instructions.
+    Some(unsafe { SimdLevel::best().assume_amx() }.unwrap())
+}
+
+/// The level `avx512`, with emulated VNNI. `None` if this CPU has VNNI, or lacks AVX-512.
+pub fn vnni() -> Option<SimdLevel> {
+    if is_x86_feature_detected!("avx512vnni") || SimdLevel::by_name("avx512").is_err() {
+        return None;
+    }
+    let place = |component: usize| {
+        let leaf = __cpuid_count(0xd, component as u32);
+        if component == 1 { XMM_COMPONENT } else { [leaf.ebx as usize, leaf.eax as usize] }
+    };
+    COMPONENTS.get_or_init(|| std::array::from_fn(place));
+    install();
+    // SAFETY: the handler executes the instruction.
+    Some(unsafe { SimdLevel::assume_vnni() })
+}
+
+fn install() {
     static INSTALL: Once = Once::new();
     INSTALL.call_once(|| {
         // SAFETY: an action without a mask is valid when it is zero, and the handler has the type
@@ -29,40 +50,89 @@ pub fn level() -> Option<SimdLevel> {
             assert_eq!(libc::sigaction(libc::SIGILL, &raw const action, std::ptr::null_mut()), 0);
         }
     });
-    // Attention uses tiles only with vectors of 16 lanes, as all CPUs with AMX have.
-    let best = SimdLevel::best();
-    let vectors = if best.name() == "avx2" { SimdLevel::PORTABLE } else { best };
-    // SAFETY: the handler executes the instructions.
-    Some(unsafe { vectors.assume_amx() })
 }
 
-/// Number of tile matmuls so far.
-pub fn matmuls() -> u64 {
-    MATMULS.load(Ordering::Relaxed)
+/// The multiplications that were emulated on this thread.
+pub fn products() -> usize {
+    PRODUCTS.get()
 }
-
-static MATMULS: AtomicU64 = AtomicU64::new(0);
 
 /// 16 rows of 64 bytes.
 type Tile = [[u32; 16]; 16];
 
 thread_local! {
+    static PRODUCTS: Cell<usize> = const { Cell::new(0) };
     /// The tiles of this thread, if they are configured.
     static TILES: RefCell<Option<[Tile; 8]>> = const { RefCell::new(None) };
 }
 
 extern "C" fn on_illegal_instruction(_: c_int, _: *mut libc::siginfo_t, context: *mut c_void) {
     // SAFETY: Linux passes the state of the thread, which stays valid until this function returns.
-    let registers = unsafe { &mut (*context.cast::<libc::ucontext_t>()).uc_mcontext.gregs };
+    let state = unsafe { &mut (*context.cast::<libc::ucontext_t>()).uc_mcontext };
+    let vectors = VectorRegisters(state.fpregs.cast());
+    let registers = &mut state.gregs;
     let at = registers[libc::REG_RIP as usize] as *const u8;
     // SAFETY: the longest of these instructions has 10 bytes. More code follows each.
     let code = unsafe { std::slice::from_raw_parts(at, 10) };
-    match TILES.with_borrow_mut(|tiles| execute(code, registers, tiles)) {
+    let length = TILES.with_borrow_mut(|tiles| execute(code, registers, tiles));
+    match length.or_else(|| execute_vnni(code, &vectors)) {
         Some(length) => registers[libc::REG_RIP as usize] += length as i64,
         // SAFETY: restores the default, with which the instruction ends the process.
         None => unsafe {
             libc::signal(libc::SIGILL, libc::SIG_DFL);
         },
+    }
+}
+
+/// Executes `vpdpwssd` on three zmm registers and returns its length. `None` for anything else.
+fn execute_vnni(code: &[u8], vectors: &VectorRegisters) -> Option<usize> {
+    // An EVEX prefix with the map 0F38, W = 0, the prefix 66, 512 bits, and no mask.
+    let &[0x62, p0, p1, p2, 0x52, modrm @ 0xc0..=0xff, ..] = code else { return None };
+    if p0 & 0x0f != 2 || p1 & 0x87 != 5 || p2 & 0xf7 != 0x40 {
+        return None;
+    }
+    let sums = usize::from(modrm >> 3 & 7 | !p0 >> 4 & 8 | !p0 & 16);
+    let a = usize::from(!p1 >> 3 & 15 | !p2 << 1 & 16);
+    let b = usize::from(modrm & 7 | !p0 >> 2 & 24);
+    for lane in 0..16 {
+        // SAFETY: the lanes are within the saved state, which only this handler uses.
+        unsafe {
+            let a = *vectors.lane(a, lane)?;
+            let b = *vectors.lane(b, lane)?;
+            let sum = vectors.lane(sums, lane)?;
+            let even = i32::from(a as i16) * i32::from(b as i16);
+            *sum = (*sum).wrapping_add(even).wrapping_add((a >> 16) * (b >> 16));
+        }
+    }
+    PRODUCTS.set(PRODUCTS.get() + 32);
+    Some(6)
+}
+
+/// The XSAVE area of a signal's frame, from which Linux restores the registers (volume 1, 13.4).
+struct VectorRegisters(*mut u8);
+
+/// The offset and the size in bytes of each of its components.
+static COMPONENTS: OnceLock<[[usize; 2]; 8]> = OnceLock::new();
+
+impl VectorRegisters {
+    fn lane(&self, register: usize, lane: usize) -> Option<*mut i32> {
+        let (component, index) = match (register, lane) {
+            (16.., _) => (7, (register - 16) * 16 + lane),
+            (_, 8..) => (6, register * 8 + lane - 8),
+            (_, 4..) => (2, register * 4 + lane - 4),
+            _ => (1, register * 4 + lane),
+        };
+        let [offset, size] = COMPONENTS.get()?[component];
+        // SAFETY: with AVX-512, the area has its header and these components.
+        unsafe {
+            // A component that is not in use is zero, and its memory is unspecified.
+            let in_use = self.0.add(XSAVE_HEADER);
+            if *in_use & 1 << component == 0 {
+                self.0.add(offset).write_bytes(0, size);
+                *in_use |= 1 << component;
+            }
+            Some(self.0.add(offset).cast::<i32>().add(index))
+        }
     }
 }
 
@@ -116,9 +186,9 @@ fn execute(code: &[u8], registers: &[i64; 23], tiles: &mut Option<[Tile; 8]>) ->
             // tdpbf16ps
             let a = tiles[rm];
             let b = tiles[third];
-            // SAFETY: `level` has checked that the CPU has these features.
+            // SAFETY: `amx` has checked that the CPU has these features.
             unsafe { multiply(&mut tiles[reg], &a, &b) };
-            MATMULS.fetch_add(1, Ordering::Relaxed);
+            PRODUCTS.set(PRODUCTS.get() + 16 * 16 * 32);
         }
         _ => return None,
     }
@@ -230,6 +300,10 @@ fn fma(a: &[f32; 16], b: &[f32; 16], c: &mut [f32; 16]) {
 fn flushed(x: f32) -> f32 {
     if x.abs() < f32::MIN_POSITIVE { 0.0f32.copysign(x) } else { x }
 }
+
+/// Places in the XSAVE area, in bytes.
+const XMM_COMPONENT: [usize; 2] = [160, 256];
+const XSAVE_HEADER: usize = 512;
 
 /// The prefix that is a part of VEX.
 const NONE: u8 = 0;

@@ -9,17 +9,9 @@ use std::marker::PhantomData;
 /// The configured tile registers of this thread. Four of them hold 32 by 32 sums.
 pub(super) struct TileRegisters(PhantomData<*const ()>);
 
-/// Two tiles of an operand: rows (or columns) 0 to 15, and 16 to 31.
-#[derive(Clone, Copy)]
-pub(super) struct TilePair {
-    /// The first tile: 16 rows of 64 bytes. For a left operand a row has 32 elements of k. For a
-    /// right operand it has two elements of k of each of 16 columns.
-    pub first: *const u32,
-    /// The second tile.
-    pub second: *const u32,
-    /// Bytes between rows.
-    pub stride: usize,
-}
+/// 16 rows of 64 bytes. In a left operand a row has 32 elements of k. In a right operand it has two
+/// elements of k of each of 16 columns.
+type Tile = [[f32; 16]; 16];
 
 impl TileRegisters {
     /// Configures all tiles as 16 rows of 64 bytes.
@@ -47,52 +39,27 @@ impl TileRegisters {
         }
     }
 
-    /// Loads the sums from 32 rows, `stride` bytes apart.
+    /// Adds 32 products to each sum. Each operand has a tile for the lines 0 to 15, and 16 to 31.
     ///
-    /// # Safety
-    /// Each row has 32 elements.
+    /// The right operand bypasses L1, so that it does not evict the left one.
     #[inline(always)]
-    pub unsafe fn load(&mut self, from: *const f32, stride: usize) {
-        // SAFETY: the tiles are configured; the rest is this function's contract.
+    pub fn multiply(&mut self, left: [&Tile; 2], right: [&Tile; 2]) {
+        // SAFETY: the tiles are configured, and only the arguments are read.
         unsafe {
             asm!(
-                "tileloadd tmm0, [{upper} + {stride}]",
-                "tileloadd tmm1, [{upper} + {stride} + 64]",
-                "tileloadd tmm2, [{lower} + {stride}]",
-                "tileloadd tmm3, [{lower} + {stride} + 64]",
-                upper = in(reg) from,
-                lower = in(reg) from.wrapping_byte_add(16 * stride),
-                stride = in(reg) stride,
-                options(nostack)
-            );
-        }
-    }
-
-    /// Adds 32 products to each sum.
-    ///
-    /// The left operand bypasses L1, so that it does not evict the right one.
-    ///
-    /// # Safety
-    /// The tiles of both operands can be read.
-    #[inline(always)]
-    pub unsafe fn multiply(&mut self, left: TilePair, right: TilePair) {
-        // SAFETY: the tiles are configured; the rest is this function's contract.
-        unsafe {
-            asm!(
-                "tileloaddt1 tmm4, [{a} + {a_stride}]",
-                "tileloadd tmm6, [{b} + {b_stride}]",
+                "tileloadd tmm4, [{a} + {stride}]",
+                "tileloaddt1 tmm6, [{b} + {stride}]",
                 "tdpbf16ps tmm0, tmm4, tmm6",
-                "tileloaddt1 tmm5, [{a2} + {a_stride}]",
-                "tileloadd tmm7, [{b2} + {b_stride}]",
+                "tileloadd tmm5, [{a2} + {stride}]",
+                "tileloaddt1 tmm7, [{b2} + {stride}]",
                 "tdpbf16ps tmm1, tmm4, tmm7",
                 "tdpbf16ps tmm2, tmm5, tmm6",
                 "tdpbf16ps tmm3, tmm5, tmm7",
-                a = in(reg) left.first,
-                a2 = in(reg) left.second,
-                a_stride = in(reg) left.stride,
-                b = in(reg) right.first,
-                b2 = in(reg) right.second,
-                b_stride = in(reg) right.stride,
+                a = in(reg) left[0],
+                a2 = in(reg) left[1],
+                b = in(reg) right[0],
+                b2 = in(reg) right[1],
+                stride = in(reg) 64usize,
                 options(nostack)
             );
         }
