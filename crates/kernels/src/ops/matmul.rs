@@ -54,7 +54,7 @@ pub struct ForwardPacked<'a> {
     pub out: ViewMut<'a>,
     /// `(N, I)`.
     pub inp: View<'a>,
-    /// `(O, I)`, packed by the same device. It determines rounding and summation order.
+    /// `(O, I)`, packed by the same device and level. It determines rounding and summation order.
     pub weight: &'a PackedWeight,
 }
 

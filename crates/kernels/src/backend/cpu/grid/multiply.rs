@@ -59,7 +59,7 @@ pub(super) fn multiply(
     multiply_prefetching(level, a, b, out, start, Prefetcher::default());
 }
 
-/// [`multiply`], which advances `next` about once for every [`TURN_OUTPUTS`] outputs, or more often.
+/// [`multiply`], which advances `next` at least once for every [`TURN_OUTPUTS`] outputs.
 pub(super) fn multiply_prefetching(
     level: SimdLevel,
     a: PackedGroup<'_>,

@@ -138,16 +138,16 @@ unsafe fn gather<V: Lanes, E: Activation>(from: &GridOperand<'_, E>, to: *mut V)
     let words = data.as_ptr().cast::<f32>();
     // SAFETY: by this function's contract; prefetching is harmless anywhere.
     unsafe {
-        if line_stride == 1 {
+        if line_stride == 1 && lines == V::LEN {
             let mut at = data.as_ptr();
             for i in 0..k {
                 V::prefetch(at.cast::<f32>().wrapping_add(PANEL));
-                to.add(i).write(if lines == V::LEN {
-                    E::load(at)
-                } else {
-                    E::load_first(at, lines)
-                });
+                to.add(i).write(E::load(at));
                 at = at.wrapping_add(k_stride);
+            }
+        } else if line_stride == 1 {
+            for i in 0..k {
+                to.add(i).write(E::load_first(data.as_ptr().add(i * k_stride), lines));
             }
         } else if matches!(E::DTYPE, DType::F32) {
             transpose(words, [lines, k], line_stride, to);

@@ -49,6 +49,20 @@ impl IntegerLanes for Portable {
             f32::from_bits((even[i].to_bits() & 0xffff) | (odd[i].to_bits() << 16))
         }))
     }
+    // Every x86-64 has SSE2, but the compiler does not find `pmaddwd`, which is 3 times as fast.
+    #[cfg(target_arch = "x86_64")]
+    #[inline(always)]
+    unsafe fn add_dot_i16<const VNNI: bool>(self, a: Self, b: Self) -> Self {
+        unsafe {
+            let arrays = [self.to_array(), a.to_array(), b.to_array()];
+            let [mut sums, a, b] = std::mem::transmute::<[[f32; 16]; 3], [[__m128i; 4]; 3]>(arrays);
+            for i in 0..4 {
+                sums[i] = _mm_add_epi32(sums[i], _mm_madd_epi16(a[i], b[i]));
+            }
+            Self::from_array(std::mem::transmute::<[__m128i; 4], [f32; 16]>(sums))
+        }
+    }
+    #[cfg(not(target_arch = "x86_64"))]
     #[inline(always)]
     unsafe fn add_dot_i16<const VNNI: bool>(self, a: Self, b: Self) -> Self {
         let sums = self.to_array();
@@ -129,7 +143,7 @@ impl IntegerLanes for Avx512 {
     }
 }
 
-/// Not the intrinsic, because LLVM may split that into `vpmaddwd` and an addition.
+/// Unlike the intrinsic, this is always one instruction on registers, which tests can emulate.
 #[cfg(target_arch = "x86_64")]
 #[inline]
 #[target_feature(enable = "avx512f,avx512vnni")]

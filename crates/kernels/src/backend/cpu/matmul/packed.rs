@@ -3,7 +3,7 @@
 //! A matmul with few rows reads every weight once and is memory-bound. A panel interleaves 32
 //! columns of the right operand (rows of the weight) in ascending k, so each thread streams one
 //! contiguous range. In the bf16 profile a word is a pre-rounded pair, which halves the bytes. The
-//! layout is the same at all levels.
+//! layout is the same at all levels. The `grid` profile has its own, in `grid::packed`.
 
 use std::ops::Range;
 

@@ -55,7 +55,7 @@ pub fn decode(cpu: &Cpu, args: Decode<'_>) -> Result<(), OpError> {
         lse: SharedMatrix::new(&mut lse, e.seq_len),
     };
     for_each_group(cpu, e, |sequence, kv_head| match e.seq_len {
-        1 => problem.run_single_query(cache, kv_head),
+        1 if e.heads > 0 => problem.run_single_query(cache, kv_head),
         _ => problem.run(cache, sequence, kv_head),
     });
     Ok(())
@@ -152,8 +152,8 @@ impl Problem<'_> {
         o.fill(0.0);
         if count < LANES {
             // Stale values in the unused lanes could be subnormal, and slow.
-            scores.fill(0.0);
-            product.fill(0.0);
+            scores[..positions.end.min(KEY_TILE) * LANES].fill(0.0);
+            product[..d * LANES].fill(0.0);
         }
         let q = self.qkv.part(rows.clone(), nth(head, d)).pack(level, Right, q_words);
         let softmax = &mut Softmax {
