@@ -49,6 +49,20 @@ impl IntegerLanes for Portable {
             f32::from_bits((even[i].to_bits() & 0xffff) | (odd[i].to_bits() << 16))
         }))
     }
+    // Every x86-64 has SSE2, but the compiler does not find `pmaddwd`, which is 3 times as fast.
+    #[cfg(target_arch = "x86_64")]
+    #[inline(always)]
+    unsafe fn add_dot_i16<const VNNI: bool>(self, a: Self, b: Self) -> Self {
+        unsafe {
+            let arrays = [self.to_array(), a.to_array(), b.to_array()];
+            let [mut sums, a, b] = std::mem::transmute::<[[f32; 16]; 3], [[__m128i; 4]; 3]>(arrays);
+            for i in 0..4 {
+                sums[i] = _mm_add_epi32(sums[i], _mm_madd_epi16(a[i], b[i]));
+            }
+            Self::from_array(std::mem::transmute::<[__m128i; 4], [f32; 16]>(sums))
+        }
+    }
+    #[cfg(not(target_arch = "x86_64"))]
     #[inline(always)]
     unsafe fn add_dot_i16<const VNNI: bool>(self, a: Self, b: Self) -> Self {
         let sums = self.to_array();
@@ -121,12 +135,29 @@ impl IntegerLanes for Avx512 {
             let a = _mm512_castps_si512(a.0);
             let b = _mm512_castps_si512(b.0);
             Self(_mm512_castsi512_ps(if VNNI {
-                _mm512_dpwssd_epi32(sums, a, b)
+                vpdpwssd(sums, a, b)
             } else {
                 _mm512_add_epi32(sums, _mm512_madd_epi16(a, b))
             }))
         }
     }
+}
+
+/// Unlike the intrinsic, this is always one instruction on registers, which tests can emulate.
+#[cfg(target_arch = "x86_64")]
+#[inline]
+#[target_feature(enable = "avx512f,avx512vnni")]
+fn vpdpwssd(mut sums: __m512i, a: __m512i, b: __m512i) -> __m512i {
+    unsafe {
+        std::arch::asm!(
+            "vpdpwssd {}, {}, {}",
+            inout(zmm_reg) sums,
+            in(zmm_reg) a,
+            in(zmm_reg) b,
+            options(pure, nomem, nostack, preserves_flags)
+        );
+    }
+    sums
 }
 
 #[cfg(target_arch = "aarch64")]
