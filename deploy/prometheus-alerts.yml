@@ -45,18 +45,6 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Another member's node is offline. The dashboard shows which.
-      - alert: NeuroShardArithmeticRefused
-        expr: neuroshard_arithmetic_refused == 1
-        for: 1h
-        labels: {severity: warning}
-        annotations:
-          summary: No other trainer's grant replays this member's arithmetic, so its updates are refused.
-      - alert: NeuroShardCannotReplay
-        expr: neuroshard_cannot_replay == 1
-        for: 1h
-        labels: {severity: warning}
-        annotations:
-          summary: This member's grant replays an arithmetic that its trainer cannot, so the spans that it draws go unaudited.
       - alert: NeuroShardTrainerAbsent
         expr: neuroshard_trainer_up == 0 unless neuroshard_finished == 1 unless neuroshard_granted_batches == 0
         for: 2d

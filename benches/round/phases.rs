@@ -217,7 +217,6 @@ fn accepted(member: PeerId, round: u64, update: BlobRef) -> AcceptedUpdate {
         round,
         span_start: round,
         outer_state: Hash([0; 32]),
-        arithmetic: Default::default(),
         batches: 1,
         requested_batches: 1,
         largest_size: 0,

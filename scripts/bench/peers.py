@@ -14,8 +14,8 @@ says which share of the cores other processes took during each side's measuremen
 AMX: where the CPU has it, PyTorch's bf16 matmuls run on it, in eager mode and under torch.compile
 alike: Inductor hands them to oneDNN (with torch 2.15, ONEDNN_VERBOSE=1 shows nothing but
 `brg_matmul:avx10_1_512_amx`, and `brg_matmul:avx512_core_bf16` without it). PyTorch's bf16 is timed with
-AMX and without (ONEDNN_MAX_CPU_ISA). Ours uses AMX in the profile `tc` only, which the tables call
-`amx`. The last ratio is that of each side's best.
+AMX and without (ONEDNN_MAX_CPU_ISA). Ours uses AMX in the profile `grid` only.
+The last ratio is that of each side's best.
 """
 
 import argparse
@@ -92,8 +92,6 @@ def our_side(model, dtype, threads, seconds):
                     "train.eval_every": 0, "train.checkpoint_every": 0, "optim.clip": 1.0,
                     "train.eval_sequences": 1, "optim.kind": "adamw",
                     "parallel.shards": 1}  # More shards would divide the micro-batch.
-        if dtype == "amx":
-            settings |= {"numerics.profile": "tc", "numerics.tensor_core": "amx"}
         # A short first run estimates the speed, which sets the number of timed steps.
         steps = 6
         for _ in range(2):
@@ -177,7 +175,7 @@ def print_ratios(rows):
     print("|---|---|---:|---:|---|---:|")
     for model in dict.fromkeys(r["model"] for r in rows):
         for what, dtypes, amx in [("f32", ["f32"], True), ("bf16", ["bf16"], True),
-                                  ("bf16, no AMX", ["bf16"], False), ("best", ["f32", "bf16", "amx"], True)]:
+                                  ("bf16, no AMX", ["bf16"], False), ("best", ["f32", "bf16", "grid"], True)]:
             ours, peer = best(model, True, dtypes, True), best(model, False, dtypes, amx)
             if ours is None or peer is None:
                 continue
@@ -202,10 +200,10 @@ def main():
         print(torch_side(*json.loads(args.one)))
         return
     name, amx = cpu()
-    sides = [("ours", d) for d in ("f32", "bf16")]
+    sides = [("ours", d) for d in ("f32", "bf16", "grid")]
     sides += [(s, d) for s in ("torch eager", "torch compile") for d in ("f32", "bf16")]
     if amx:
-        sides += [(s + " no-amx", "bf16") for s in ("torch eager", "torch compile")] + [("ours", "amx")]
+        sides += [(s + " no-amx", "bf16") for s in ("torch eager", "torch compile")]
     dtypes = args.dtypes.split(",")
     sides = [(side, dtype) for side, dtype in sides if dtype in dtypes or side == "ours"]
     rows = []

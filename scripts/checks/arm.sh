@@ -17,7 +17,6 @@ skip_all() { skip no-arm-toolchain "$@"; exit 0; }
 require_rust
 debug_program
 wrapper=$(xtask path)
-export NEUROSHARD_ARITHMETIC=bf16
 NEUROSHARD=$(realpath "$program")
 # Another compiler may build here, so it must not share the directory of the native build.
 native=$(realpath -m "${CARGO_TARGET_DIR:-target}")
@@ -182,7 +181,7 @@ check "operations" operations
 check "training in bf16 with Muon" same_training bf16 numerics.profile=bf16 optim.kind=muon
 check "training in f32 with AdamW" same_training f32 numerics.profile=f32 optim.kind=adamw
 check "training in grid" same_training grid numerics.profile=grid
-for core in hopper ampere amx; do
+for core in hopper ampere; do
   check "training in tc, $core" same_training $core numerics.profile=tc numerics.tensor_core=$core
 done
 check "training on the stand-in for a GH200" standin_gpu

@@ -8,7 +8,6 @@ use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::config;
 use crate::config::RunConfig;
-use crate::job::warn_of_amx;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -33,7 +32,6 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Reference => out.print(&config::reference())?,
         Command::Show { config, overrides } => {
             let config = RunConfig::load(config.as_deref(), overrides)?;
-            warn_of_amx(&config)?;
             out.print(&config.to_toml()?)?;
         }
     }

@@ -153,9 +153,8 @@ fn missing(
     out.line(row("", format!("costs: {cost}")))
 }
 
-const USES_AMX: &str =
-    "new runs use it: numerics.profile = \"tc\" with numerics.tensor_core = \"amx\"";
-const NO_AMX: &str = "numerics.tensor_core = \"amx\" is emulated: bitwise identical, but slower";
+const USES_AMX: &str = "the grid profile uses its tiles";
+const NO_AMX: &str = "the grid profile uses vector instructions, with the same results";
 const NO_GPU: &str =
     "device.kind = \"cuda\" does not work; the CPU is bitwise identical, but slower";
 const NO_KERNELS: &str = "device.kind = \"cuda\" does not work in this build, with any GPU";

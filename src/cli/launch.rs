@@ -188,9 +188,15 @@ fn check_run(args: &Args, config: &RunConfig, place: &str) -> Result<(), Failure
         format!("{place}--nodes {nodes} --tasks-per-node {tasks}: {why}")
     })?;
     if args.gpus_per_node > 0 {
-        // An existing model keeps its profile if `tc` lacks its heads. All GPUs have the same ones.
-        let is_from_scratch = args.node.is_none() && !RunDir::new(&config.run.dir).has_run();
-        job::choose_arithmetic(&mut config, TensorCore::Hopper, is_from_scratch);
+        if args.node.is_none() {
+            let has_run = RunDir::new(&config.run.dir).has_run();
+            if has_run && !config.given.contains("numerics.profile") {
+                // It keeps its own profile, which these settings do not show.
+                return Ok(());
+            }
+            // All GPUs have kernels for the same heads.
+            job::choose_gpu_arithmetic(&mut config, Some(TensorCore::Hopper));
+        }
         job::check_head_dim(config.numerics.precision(), config.model.dims()?.head_dim)
             .map_err(|why| format!("{place}{why}"))?;
     }

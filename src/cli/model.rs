@@ -10,7 +10,6 @@ use neuroshard_train::train::Plan;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::config::RunConfig;
-use crate::job::warn_of_amx;
 
 /// Arguments of `model`, which `plan` shares.
 #[derive(Debug, clap::Args)]
@@ -38,7 +37,6 @@ impl Args {
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let config = RunConfig::load(args.config.as_deref(), &args.overrides())?;
-    warn_of_amx(&config)?;
     let dims = config.model.dims()?;
     out.line(format_args!(
         "preset        {}",

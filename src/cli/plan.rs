@@ -12,7 +12,7 @@ use neuroshard_train::parallel;
 use neuroshard_train::parallel::{
     FastestPlacement, MachineSpeeds, MemoryBudget, Zero, find_fastest,
 };
-use neuroshard_train::train::{Numerics, Profile};
+use neuroshard_train::train::Numerics;
 use serde_json::json;
 
 use super::model::job_from_config;
@@ -22,7 +22,7 @@ use super::values::{parse_size, positive};
 use super::{CommandStatus, Failure, device};
 use crate::config::RunConfig;
 use crate::job;
-use crate::job::{REFERENCE_SLOWDOWN, measure_rank_speed, ranks_on_a_device};
+use crate::job::{measure_rank_speed, ranks_on_a_device};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
@@ -63,7 +63,7 @@ pub struct Args {
     #[arg(long, value_name = "US", default_value_t = 10.0, value_parser = positive)]
     latency: f64,
     /// End-to-end training throughput per rank, in TFLOP/s. Default: measured, or with --memory
-    /// 500 in the tc profile and a sixtieth of that in the others (estimates for an H100).
+    /// an estimate for an H100: 500 in the tc profile, less in grid, and a sixtieth in the others.
     #[arg(long, value_name = "TFLOP/S", value_parser = positive)]
     flops: Option<f64>,
     /// Memory bandwidth per rank, in GB/s. Default: measured, or 4000 with --memory.
@@ -90,7 +90,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         None => Some(device::open(&config.device)?),
     };
     let has_gpus = kernels.as_ref().map_or(config.device.kind != DeviceKind::Cpu, |k| k.is_gpu());
-    choose_arithmetic(&mut config, kernels.as_deref(), has_gpus)?;
+    if has_gpus {
+        fit_to_gpus(&mut config, kernels.as_deref())?;
+    }
     config.take_vocab_of_data()?;
     args.fit_to_ranks(&mut config);
     let job = job_from_config(&config)?;
@@ -124,23 +126,16 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     Ok(CommandStatus::Done)
 }
 
-/// Chooses the arithmetic as `train` would, on `kernels` or else on the planned cluster.
-fn choose_arithmetic(
-    config: &mut RunConfig,
-    kernels: Option<&dyn Kernels>,
-    has_gpus: bool,
-) -> Result<(), Failure> {
-    let core = match kernels {
-        Some(kernels) => job::native_tensor_core(&job::Rank::default(), kernels)?,
-        None => has_gpus.then_some(TensorCore::Hopper),
+/// Chooses the arithmetic and the micro-batch as `train` would, on `gpu` or else on H100s.
+fn fit_to_gpus(config: &mut RunConfig, gpu: Option<&dyn Kernels>) -> Result<(), Failure> {
+    let core = match gpu {
+        Some(gpu) => job::native_tensor_core(&job::Rank::default(), gpu)?,
+        None => Some(TensorCore::Hopper),
     };
-    if let Some(core) = core {
-        job::choose_arithmetic(config, core, true);
-    }
-    if has_gpus {
-        job::check_head_dim(config.numerics.precision(), config.model.dims()?.head_dim)?;
-        job::warn_of_reference_profile(config.numerics.precision());
-    }
+    job::choose_gpu_arithmetic(config, core);
+    *config = config.with_gpu_micro_batch();
+    job::check_head_dim(config.numerics.precision(), config.model.dims()?.head_dim)?;
+    job::warn_of_reference_profile(config.numerics.precision());
     Ok(())
 }
 
@@ -164,9 +159,7 @@ impl Args {
         numerics: &Numerics,
     ) -> Result<MachineSpeeds, Failure> {
         let mut machine = MachineSpeeds::GPU_CLUSTER;
-        if numerics.profile != Profile::Tc {
-            machine.flops_per_s /= REFERENCE_SLOWDOWN;
-        }
+        machine.flops_per_s /= parallel::gpu_slowdown(numerics.precision());
         if let Some(kernels) = kernels
             && (self.flops.is_none() || self.memory_bandwidth.is_none())
         {

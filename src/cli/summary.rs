@@ -6,7 +6,7 @@ use std::path::Path;
 use neuroshard_base::metrics::{RunDir, SourceEvalRecord};
 use neuroshard_data::{ChatMessage, ChatTemplate, Dataset, Loader, Manifest, TextCodec};
 use neuroshard_kernels::backend;
-use neuroshard_kernels::ops::{Precision, TensorCore};
+use neuroshard_kernels::ops::Precision;
 use neuroshard_train::model::{Dims, PackedModel};
 use neuroshard_train::parallel::{Placement, RankMemory, RankPosition, TrainingJob};
 use neuroshard_train::train::{Plan, PrivacyConfig, Trainer};
@@ -55,17 +55,14 @@ pub fn print_growth(then: &Dims, config: &RunConfig, out: &mut Stdout) -> Result
 pub fn print_start(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
     print_inputs(job, out)?;
     print_plan(job.plan(), out)?;
-    match job.plan().precision {
-        Precision::Tc(TensorCore::Amx) if job.chose_arithmetic => out.line(
-            "profile   chosen for CPUs with AMX; for a run that can move to GPUs or change its \
-             micro-batch, set numerics.profile=bf16",
-        )?,
-        Precision::Tc(core) if job.chose_arithmetic => out.line(format_args!(
+    if let Precision::Tc(core) = job.plan().precision
+        && job.chose_arithmetic
+    {
+        out.line(format_args!(
             "profile   chosen for these GPUs; the run can resume on any GPU with {} tensor cores, \
              or on CPUs",
             core.name()
-        ))?,
-        _ => {}
+        ))?;
     }
     print_parent(job, out)?;
     let shards = job.config().parallel.shards;

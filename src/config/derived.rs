@@ -3,8 +3,6 @@
 
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data as data;
-use neuroshard_kernels::backend::DeviceKind;
-use neuroshard_kernels::ops::TensorCore;
 use neuroshard_train::parallel::can_divide_shards;
 use neuroshard_train::privacy::DpSgd;
 use neuroshard_train::train::Profile;
@@ -49,34 +47,14 @@ impl RunConfig {
         true
     }
 
-    /// Selects the `tc` profile with AMX accumulation unless the numerics are set, and returns
-    /// whether it did. A private run keeps the profile in which it was evaluated.
-    pub fn take_amx(&mut self) -> bool {
-        if self.given.iter().any(|key| key.starts_with("numerics.")) || self.privacy.is_on() {
-            return false;
+    /// These settings with the default micro-batch of GPUs, if the profile is `grid`. It does not
+    /// affect results there, so it follows the device, and is not saved.
+    pub fn with_gpu_micro_batch(&self) -> Self {
+        let mut config = self.clone();
+        if self.numerics.profile == Profile::Grid && self.train.micro_batch_sequences == 0 {
+            config.train.micro_batch_sequences = train::gpu_micro_batch(self.train.seq_len);
         }
-        self.numerics = train::Numerics { profile: Profile::Tc, tensor_core: TensorCore::Amx };
-        // No GPU has this accumulation, so the run stays on CPUs even if it resumes on a GPU
-        // machine.
-        self.device.kind = DeviceKind::Cpu;
-        // The default of this profile is for GPUs, and needs far more memory.
-        if self.train.micro_batch_sequences == 0 {
-            self.train.micro_batch_sequences = train::default_micro_batch(self.train.seq_len);
-        }
-        true
-    }
-
-    /// Selects the `tc` profile and a GPU's tensor `core`, each unless it is set, and returns
-    /// whether it chose the profile or the core.
-    pub fn take_gpu_tensor_core(&mut self, core: TensorCore) -> bool {
-        let [has_profile, has_core] =
-            ["numerics.profile", "numerics.tensor_core"].map(|key| self.given.contains(key));
-        if has_profile && (has_core || self.numerics.profile != Profile::Tc) {
-            return false;
-        }
-        let tensor_core = if has_core { self.numerics.tensor_core } else { core };
-        self.numerics = train::Numerics { profile: Profile::Tc, tensor_core };
-        true
+        config
     }
 
     /// The settings of this run after its planned growth.

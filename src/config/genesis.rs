@@ -76,11 +76,21 @@ mod tests {
     fn the_keys_of_protocol_2_say_what_replaces_them() {
         let text = "federation = { admission = 'open', invited_stake = 1, allow_unaudited = true }
             economy = { vote_pay = '1', data_price = '1', reward_percent = 10 }
-            members = [{ stake = 1, auditors = [] }]";
+            members = [{ stake = 1, auditors = [], arithmetic = 'f32', replays = [] }]";
         let error = load_genesis(&ScenarioFile::from_text("old.toml", text), &[]).unwrap_err();
         let error = error.to_string();
-        assert_eq!(error.matches(": removed: ").count(), 8, "{error}");
+        assert_eq!(error.matches(": removed: ").count(), 10, "{error}");
         assert!(error.contains("members.0.stake: removed: use `votes`"), "{error}");
+    }
+
+    #[test]
+    fn only_a_new_federation_defaults_to_grid() {
+        let text = format!("[[members]]\nkey = '{}'\n", PeerId::from_index(1));
+        let file = ScenarioFile::from_text("g.toml", &text);
+        let bf16 = ["numerics.profile=bf16".to_owned()];
+        assert_eq!(load_genesis(&file, &[]).unwrap(), load_genesis(&file, &bf16).unwrap());
+        let new = |sets| crate::config::load_new_genesis(&file, sets).unwrap().numerics.profile;
+        assert_eq!([new(&[]), new(&bf16)], [train::Profile::Grid, train::Profile::Bf16]);
     }
 
     #[test]

@@ -84,7 +84,8 @@ impl RunConfig {
         Self::load_with(path, overrides, OptimizerDefaults::Fitted)
     }
 
-    /// Like [`Self::load`], for a run that fine-tunes a trained model from step 0.
+    /// Like [`Self::load`], for a run that fine-tunes a trained model from step 0. Its default
+    /// profile is `bf16`, which multiplies published weights unchanged.
     pub fn load_for_trained(path: Option<&Path>, overrides: &[String]) -> Result<Self, Error> {
         let mut config = Self::load_with(path, overrides, OptimizerDefaults::FittedToTrained)?;
         config.optim.finetune_from.get_or_insert(0);
@@ -149,6 +150,7 @@ impl RunConfig {
             .map_err(|e| Error::invalid_file(name, e.message().to_owned()))?;
         if let (OptimizerDefaults::Fitted, Ok(dims)) = (defaults, config.model.dims()) {
             config.train.fit_to_model(&dims, |key| given.contains(key));
+            config.numerics.fit_to_new_job(|key| given.contains(key));
         }
         if document.text("train", "batch_sequences").is_none() {
             config.fit_default_batch();

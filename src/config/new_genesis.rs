@@ -15,6 +15,7 @@ use super::scenario::ScenarioFile;
 /// job.
 pub fn load_new_genesis(file: &ScenarioFile, overrides: &[String]) -> Result<Genesis, Error> {
     let fit = |genesis: &mut Genesis, given: &BTreeSet<String>| {
+        genesis.numerics.fit_to_new_job(|key| given.contains(key));
         if let Ok(dims) = genesis.model.dims() {
             genesis.train.fit_to_model(&dims, |key| given.contains(key));
         }
@@ -30,13 +31,17 @@ pub fn load_new_genesis(file: &ScenarioFile, overrides: &[String]) -> Result<Gen
     file.load(overrides, GENESIS_SECTIONS, fit, Genesis::validate)
 }
 
-/// Like [`load_new_genesis`], but only the length of the run is derived: by default `rounds`.
+/// Like [`load_new_genesis`], but only the profile and the length are derived: by default
+/// `rounds`.
 pub fn load_untuned_genesis(
     file: &ScenarioFile,
     overrides: &[String],
     rounds: u64,
 ) -> Result<Genesis, Error> {
-    let fit = |genesis: &mut Genesis, given: &BTreeSet<String>| fit_length(genesis, given, rounds);
+    let fit = |genesis: &mut Genesis, given: &BTreeSet<String>| {
+        genesis.numerics.fit_to_new_job(|key| given.contains(key));
+        fit_length(genesis, given, rounds);
+    };
     file.load(overrides, GENESIS_SECTIONS, fit, Genesis::validate)
 }
 

@@ -102,9 +102,12 @@ pub fn validate(
             Some(section) if !section.is_map && !section.keys().contains(&key) => {
                 Err(unknown_key(sections, section, key))
             }
-            Some(section) => {
-                accept(section, key, entry).map_err(|e| bad_value(section, key, entry, &e))
-            }
+            Some(section) => match why_value_removed(section.name, key, &entry.value) {
+                Some(why) => Err(format!("removed: {why}")),
+                None => {
+                    accept(section, key, entry).map_err(|e| with_nearest(first_line(e.message())))
+                }
+            },
         };
         let path = if key.is_empty() { name.to_owned() } else { format!("{name}.{key}") };
         match (outcome, keys) {
@@ -154,15 +157,15 @@ fn probe<T: DeserializeOwned>(key: &str, value: &Value) -> Result<(), toml::de::
     T::deserialize(Value::Table(table)).map(drop)
 }
 
-/// Why [`accept`] has refused a value.
-fn bad_value(section: &Section, key: &str, entry: &Entry, error: &toml::de::Error) -> String {
-    let is_removed = entry.value.as_str().is_some_and(|name| REMOVED_CODECS.contains(&name));
-    if (section.name, key) == ("codec", "kind") && is_removed {
-        return format!(
-            "removed: use \"int2\" (the default), \"sign\" for slow links, or \"f32\". {NEW_HASH}"
-        );
+/// What to do about a value that only earlier versions accept.
+fn why_value_removed(section: &str, key: &str, value: &Value) -> Option<String> {
+    match (section, key, value.as_str()?) {
+        ("codec", "kind", name) if REMOVED_CODECS.contains(&name) => Some(format!(
+            "use \"int2\" (the default), \"sign\" for slow links, or \"f32\". {NEW_HASH}"
+        )),
+        ("numerics", "tensor_core", "amx") => Some(NO_AMX_ARITHMETIC.to_owned()),
+        _ => None,
     }
-    with_nearest(first_line(error.message()))
 }
 
 /// Appends a suggestion to serde's "unknown variant" message, which lists the unknown variant and
@@ -228,6 +231,10 @@ const REMOVED_KEYS: [(&[&str], &str); 5] = [
 /// Earlier values of `codec.kind`.
 const REMOVED_CODECS: [&str; 4] = ["bf16", "e3m0", "int8", "top_k"];
 
+const NO_AMX_ARITHMETIC: &str = "AMX no longer has an arithmetic of its own. For a new run, delete \
+    this key and set numerics.profile = \"grid\". An existing run needs the program that began it; \
+    or `neuroshard export` its model with that program, and `neuroshard import` it with this one";
+
 /// What follows from editing a removed setting.
 const NEW_HASH: &str = "That changes the hash of a genesis file, so an existing federation needs \
     the program that founded it; or export its model with that program, and found a new federation \
@@ -250,8 +257,8 @@ fn why_removed(section: &str, key: &str) -> Option<&'static str> {
             "the validators vote on every invitation; see `neuroshard node --auto-back`"
         }
         ("federation", "invited_stake") => "use `neuroshard node invite --votes N --batches N`",
-        ("federation", "allow_unaudited") => {
-            "an update counts only if another trainer replays its arithmetic (members.replays)"
+        ("federation", "allow_unaudited") | ("members", "arithmetic" | "replays") => {
+            "every member trains and audits in the arithmetic of [numerics]"
         }
         ("economy", "vote_pay") => "use economy.uptime_pay, which the validators share",
         ("economy", "data_price") => "members no longer pay each other for transfers",

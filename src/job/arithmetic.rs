@@ -1,47 +1,69 @@
-//! The arithmetic of a new run whose settings choose none: the `tc` profile if all ranks have the
-//! same tensor cores (those of a GPU, or AMX), else `bf16`.
+//! Which arithmetics a device can compute, and which a new run on GPUs takes if its settings choose
+//! none: `tc` if all ranks have the same tensor cores, else `grid`, as on CPUs.
 
-use neuroshard_kernels::backend::DeviceKind;
-use neuroshard_kernels::backend::cpu::SimdLevel;
-use neuroshard_kernels::backend::cuda::{Cuda, MAX_HEAD, NO_GRID_KERNELS, TC_HEAD_DIMS};
+use neuroshard_kernels::backend::cuda::{Cuda, MAX_GRID_HEAD, MAX_HEAD, TC_HEAD_DIMS};
 use neuroshard_kernels::ops::{Kernels, Precision, TensorCore};
+use neuroshard_train::parallel::REFERENCE_SLOWDOWN;
 use neuroshard_train::train;
-use neuroshard_train::train::Plan;
+use neuroshard_train::train::{Plan, Profile};
 
 use super::{Error, Rank};
 use crate::config::RunConfig;
 
+/// The tensor cores that `kernels` can reproduce. A CPU emulates all, and a GPU has at most one.
+pub fn supported_tensor_cores(kernels: &dyn Kernels) -> Vec<TensorCore> {
+    let all = [TensorCore::Hopper, TensorCore::Ampere];
+    all.into_iter().filter(|core| kernels.supports(Precision::Tc(*core))).collect()
+}
+
 /// The tensor core that all ranks have, if any. This rank computes on `kernels`. Collective.
 pub fn native_tensor_core(rank: &Rank, kernels: &dyn Kernels) -> Result<Option<TensorCore>, Error> {
-    let amx = rank.agree(prefers_amx())?.then_some(TensorCore::Amx);
-    let mine = Cuda::from_kernels(kernels).map(Cuda::tensor_core).or(amx);
+    let mine = supported_tensor_cores(kernels).pop().filter(|_| kernels.is_gpu());
     let bit = mine.map_or(1, |core| 2 << core as u64);
     let is_shared = train::all_reduce_or(rank.world.as_ref(), bit)? == bit;
     Ok(mine.filter(|_| is_shared))
 }
 
-/// Selects `core` for a new run, as far as its settings leave that open. Returns whether it did.
-pub fn choose_arithmetic(config: &mut RunConfig, core: TensorCore, is_from_scratch: bool) -> bool {
-    if core == TensorCore::Amx {
-        return is_from_scratch && config.take_amx();
+/// Puts a new run on the tensor cores of its GPUs, as far as its settings leave that open. `core`
+/// is the one that all ranks have, if any. Returns whether it chose `tc` or its tensor core.
+pub fn choose_gpu_arithmetic(config: &mut RunConfig, core: Option<TensorCore>) -> bool {
+    let has_profile = config.given.contains("numerics.profile");
+    let has_core = config.given.contains("numerics.tensor_core");
+    let head_dim = config.model.dims().map_or(0, |dims| dims.head_dim);
+    let has_kernels = |precision| check_head_dim(precision, head_dim).is_ok();
+    let numerics = &mut config.numerics;
+    if !has_profile {
+        if core.is_some_and(|core| has_kernels(Precision::Tc(core))) {
+            numerics.profile = Profile::Tc;
+        } else if has_kernels(Precision::Grid) {
+            numerics.profile = Profile::Grid;
+        }
     }
-    // A new model can still change its heads, so it gets an error later instead of a slow profile.
-    let has_kernels = config.model.dims().is_ok_and(|dims| TC_HEAD_DIMS.contains(&dims.head_dim));
-    (is_from_scratch || has_kernels) && config.take_gpu_tensor_core(core)
+    let Some(core) = core.filter(|_| numerics.profile == Profile::Tc) else { return false };
+    if !has_core {
+        numerics.tensor_core = core;
+    }
+    !(has_profile && has_core)
+}
+
+/// Whether any rank computes on a GPU. This rank computes on `kernels`. Collective.
+pub fn any_rank_has_gpu(rank: &Rank, kernels: &dyn Kernels) -> Result<bool, Error> {
+    Ok(train::all_reduce_or(rank.world.as_ref(), kernels.is_gpu().into())? != 0)
 }
 
 /// Checks that `kernels` can compute `plan`.
 pub fn check_device(plan: &Plan, kernels: &dyn Kernels) -> Result<(), Error> {
     let Some(gpu) = Cuda::from_kernels(kernels) else { return Ok(()) };
     if let Precision::Tc(core) = plan.precision
-        && core != gpu.tensor_core()
+        && !gpu.supports(plan.precision)
     {
         let core = core.name();
-        let own = gpu.tensor_core().name();
+        let own = supported_tensor_cores(gpu).pop().map_or("unknown", TensorCore::name);
         let device = gpu.describe();
         let reason = format!(
             "{device} has {own} tensor cores and cannot reproduce {core}. A CPU can \
-             (device.kind=cpu); a new run, also one started with --from, can use {own}"
+             (device.kind=cpu); a new run, also one started with --from, suits any GPU if \
+             [numerics] is not set"
         );
         return Err(Error::invalid("numerics.tensor_core", reason));
     }
@@ -51,14 +73,17 @@ pub fn check_device(plan: &Plan, kernels: &dyn Kernels) -> Result<(), Error> {
 /// Checks that GPUs have attention kernels for this profile, and for heads of this size.
 pub fn check_head_dim(precision: Precision, head_dim: usize) -> Result<(), Error> {
     let reason = match precision {
-        Precision::Grid => return Err(Error::invalid("numerics.profile", NO_GRID_KERNELS)),
         _ if head_dim > MAX_HEAD => format!(
             "{head_dim}, but GPUs support at most {MAX_HEAD}; use more heads, or device.kind=cpu"
         ),
+        Precision::Tc(_) | Precision::Grid if head_dim > MAX_GRID_HEAD => format!(
+            "{head_dim}, but tensor cores support at most {MAX_GRID_HEAD}; use more heads, \
+             device.kind=cpu, or numerics.profile=bf16, which is up to about {REFERENCE_SLOWDOWN} \
+             times slower"
+        ),
         Precision::Tc(_) if !TC_HEAD_DIMS.contains(&head_dim) => format!(
             "{head_dim}, but the tc profile supports only 32, 64 and 128 on GPUs; use one of \
-             these, or numerics.profile=bf16, which is up to about {REFERENCE_SLOWDOWN} times \
-             slower"
+             these, or numerics.profile=grid"
         ),
         _ => return Ok(()),
     };
@@ -67,44 +92,12 @@ pub fn check_head_dim(precision: Precision, head_dim: usize) -> Result<(), Error
 
 /// Warns if GPUs would train in `precision` without their tensor cores.
 pub fn warn_of_reference_profile(precision: Precision) {
-    if !matches!(precision, Precision::Tc(_)) {
+    if matches!(precision, Precision::F32 | Precision::Bf16) {
         tracing::warn!(
             "on GPUs the {} profile runs reference kernels without tensor cores: expect it to be \
-             up to about {REFERENCE_SLOWDOWN} times slower than numerics.profile=tc. An existing \
-             run can change only by continuing as a new one, with --from",
+             up to about {REFERENCE_SLOWDOWN} times slower than tc. An existing run or federation \
+             can change to tc or grid only by continuing as a new one, with --from",
             precision.name()
         );
     }
 }
-
-/// For commands that only describe a run: warns if training on this CPU would change its profile.
-pub fn warn_of_amx(config: &RunConfig) -> Result<(), Error> {
-    if prefers_amx()? && config.device.kind != DeviceKind::Cuda && config.clone().take_amx() {
-        tracing::warn!(
-            "this is for the bf16 profile. On CPUs like this one, `train` chooses \
-             numerics.profile=tc and numerics.tensor_core=amx if neither is set"
-        );
-    }
-    Ok(())
-}
-
-/// Whether AMX arithmetic suits this CPU. `device.level` is ignored: it never affects results.
-fn prefers_amx() -> Result<bool, Error> {
-    match std::env::var_os(VARIABLE).filter(|value| !value.is_empty()) {
-        None => Ok(SimdLevel::detect_amx().is_ok()),
-        Some(value) if value == "amx" => Ok(true),
-        Some(value) if value == "bf16" => Ok(false),
-        Some(value) => {
-            let value = value.display();
-            let reason = format!("`{value}` is neither `amx` nor `bf16`; set one, or unset it");
-            Err(Error::invalid(VARIABLE, reason))
-        }
-    }
-}
-
-/// An estimate of how much slower `f32` and `bf16` are than `tc` on a GPU. An H100 has 67 TFLOP/s
-/// of FMAs and the reference matmul spends 8 instructions on each, against a target of 500 for
-/// `tc`.
-pub const REFERENCE_SLOWDOWN: f64 = 60.0;
-/// Forces the same choice on all CPUs of a site.
-const VARIABLE: &str = "NEUROSHARD_ARITHMETIC";

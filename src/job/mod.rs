@@ -26,8 +26,8 @@ mod start;
 mod train;
 
 pub(crate) use arithmetic::{
-    REFERENCE_SLOWDOWN, check_device, check_head_dim, choose_arithmetic, native_tensor_core,
-    warn_of_amx, warn_of_reference_profile,
+    any_rank_has_gpu, check_device, check_head_dim, choose_gpu_arithmetic, native_tensor_core,
+    warn_of_reference_profile,
 };
 pub use audit::{Audit, AuditOptions, AuditReport, Finding};
 pub(crate) use device::open_device;

@@ -23,9 +23,9 @@ use super::model::check_tokenizer_of;
 use super::ranks::{PeakMemory, RankDevice};
 use super::start::{FirstState, Start, newest_checkpoint};
 use super::{
-    Audit, AuditOptions, AuditReport, Error, JobConfig, Rank, RankMesh, attachments, check_device,
-    check_vocab, choose_arithmetic, deadline, native_tensor_core, place_layers,
-    warn_of_reference_profile,
+    Audit, AuditOptions, AuditReport, Error, JobConfig, Rank, RankMesh, any_rank_has_gpu,
+    attachments, check_device, check_vocab, choose_gpu_arithmetic, deadline, native_tensor_core,
+    place_layers, warn_of_reference_profile,
 };
 use crate::config::RunConfig;
 
@@ -129,15 +129,16 @@ impl Job {
 
         // Fit the settings that were not given to the device, the ranks and the dataset.
         let mut config = start.config.clone();
-        let core =
-            native_tensor_core(rank, kernels)?.filter(|_| start.is_new() && !rank.is_in_pool());
+        let is_gpu_cluster = !rank.is_in_pool() && any_rank_has_gpu(rank, kernels)?;
+        let core = native_tensor_core(rank, kernels)?;
         let chose_arithmetic =
-            core.is_some_and(|core| choose_arithmetic(&mut config, core, start.is_from_scratch()));
+            is_gpu_cluster && start.is_new() && choose_gpu_arithmetic(&mut config, core);
         let replicas = if rank.is_in_pool() { 1 } else { rank.world.size() };
         let dataset = rank.agree(open_dataset(&start, &mut config, replicas))?;
         rank.agree(fit_privacy(&start, &mut config, &dataset))?;
 
-        let mut plan = rank.agree(start.plan(&config, &dataset))?;
+        let planned = if is_gpu_cluster { &config.with_gpu_micro_batch() } else { &config };
+        let mut plan = rank.agree(start.plan(planned, &dataset))?;
         rank.agree(check_device(&plan, kernels))?;
         if rank.is_rank_zero() && kernels.is_gpu() {
             warn_of_reference_profile(plan.precision);

@@ -40,8 +40,9 @@ fn each_invalid_value_is_reported() {
         ("parallel.shards=32", &["parallel.shards", "train.batch_sequences", "take 4"]),
         ("parallel.stages=7", &["parallel.stages", "1..=2"]),
         ("parallel.zero=4", &["parallel.zero", "0, 1, 2, 3"]),
-        ("train.seq_len=15", &["train.seq_len", "odd"]),
+        ("train.seq_len=15 numerics.profile=bf16", &["train.seq_len", "odd"]),
         ("train.seq_len=99999999999999", &["train.seq_len"]),
+        ("numerics.tensor_core=amx", &["tensor_core: removed", "\"grid\"", "neuroshard export"]),
         ("numerics.profile=f64", &["numerics.profile", "bf16"]),
         ("device.level=sse9", &["device.level", "portable", "auto"]),
         ("device.threads=999999", &["device.threads"]),
@@ -58,7 +59,8 @@ fn each_invalid_value_is_reported() {
         ("a.b.c=1", &["a"]),
     ] {
         let started = std::time::Instant::now();
-        let ran = train(&temp.path().join("run"), &[set]).refused(1, words);
+        let sets = Vec::from_iter(set.split(' '));
+        let ran = train(&temp.path().join("run"), &sets).refused(1, words);
         assert!(ran.stderr.starts_with("error: "), "{}", ran.stderr);
         assert!(started.elapsed().as_secs() < 20, "{set}");
         assert!(!temp.path().join("run/checkpoints").exists(), "{set}");

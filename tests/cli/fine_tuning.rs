@@ -83,7 +83,8 @@ fn fine_tuning_inherits_neither_moments_nor_loss_spike_statistics() {
     let dir = temp.path();
     run_in(dir, &["export", "r", "--hf", "hf"]).ok();
     // The same weights, without the state of an optimizer.
-    run_in(dir, &["import", "--hf", "hf", "--out", "base", "--set=optim.embedding_scale=2"]).ok();
+    let same = ["--set=optim.embedding_scale=2", "--set=numerics.profile=grid"];
+    run_in(dir, &[&["import", "--hf", "hf", "--out", "base"][..], &same].concat()).ok();
     let job = ["data.dir=chats", "train.batch_sequences=1", "optim.lr=0.01"];
     let losses_of = |name: &str, from: &str, steps: &str| {
         let sets = [&job[..], &[steps, "train.receipt_every=1"]].concat();

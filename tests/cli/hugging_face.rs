@@ -55,7 +55,7 @@ fn export_and_import_round_trip_bitwise() {
             "{}",
             ran.stdout
         );
-        let profile = if name == "tied" { "numerics.profile=bf16" } else { sets[1] };
+        let profile = if name == "tied" { "numerics.profile=grid" } else { sets[1] };
         let import = ["import", "--hf", &text(&hf), "--out", &text(&back), "--set", profile];
         let ran = neuroshard(&import).ok();
         assert!(ran.stdout.contains("the synthetic language's"), "{}", ran.stdout);
@@ -78,6 +78,8 @@ fn export_and_import_round_trip_bitwise() {
         assert!(fs::read_dir(&many).unwrap().count() > 8);
         let back = at(&format!("{name}-second"));
         neuroshard(&["import", "--hf", &text(&many), "--out", &text(&back)]).ok();
+        let config = fs::read_to_string(back.join("config.toml")).unwrap();
+        assert!(config.contains("profile = \"bf16\""), "{config}");
         assert_eq!(weights(&run), weights(&back), "{name}");
     }
 }
@@ -110,7 +112,8 @@ fn training_continues_from_an_imported_model() {
     assert!(read("generation_config.json").contains(r#""eos_token_id": 0"#));
 
     let settings = [&of_data[..], "train.seq_len=16", "train.batch_sequences=4", "train.steps=8"];
-    let sets: Vec<_> = settings.iter().flat_map(|s| ["--set", s]).collect();
+    let mut sets: Vec<_> = settings.iter().flat_map(|s| ["--set", s]).collect();
+    sets.push("--set=numerics.profile=grid");
     neuroshard(&[&["import", "--hf", &hf, "--out", &back][..], &sets].concat()).ok();
     assert_eq!(says(Path::new(&run), "page 7"), says(Path::new(&back), "page 7"));
     let eval = |run: &str| {

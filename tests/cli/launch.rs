@@ -223,7 +223,9 @@ fn invalid_jobs_are_refused_before_submission() {
         .refused(1, &["--gpus-per-node 2", "--tasks-per-node 2"]);
     launch(&["--nodes", "0"]).refused(2, &["--nodes"]);
     let odd_heads = ["--gpus-per-node", "1", "--set", "model.head_dim=96"];
-    launch(&odd_heads).refused(1, &["model.head_dim: 96", "32, 64 and 128"]);
+    launch(&odd_heads).ok();
+    launch(&[&odd_heads[..], &["--set", "numerics.profile=tc"]].concat())
+        .refused(1, &["model.head_dim: 96", "32, 64 and 128"]);
     launch(&[&odd_heads[..], &["--set", "numerics.profile=bf16"]].concat()).ok();
     launch(&odd_heads[2..]).ok();
     launch(&["--node", "/nowhere"]).refused(1, &["/nowhere has no node"]);

@@ -46,7 +46,8 @@ impl Fixture {
                 .map_or_else(|| fs::remove_file(&path), |it| fs::write(&path, it))
                 .unwrap();
         }
-        neuroshard(&["import", "--hf", &hf, "--out", &self.at(name)]).ok();
+        let same_profile = "--set=numerics.profile=grid";
+        neuroshard(&["import", "--hf", &hf, "--out", &self.at(name), same_profile]).ok();
         self.at(name)
     }
 

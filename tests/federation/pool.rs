@@ -27,7 +27,7 @@ checkpoint_every = 5
 eval_sequences = 2
 ";
 const ENDLESS: &str = "--set train.wall_clock_s=9223372036854775807";
-const MEMORY: &str = "57.8MiB";
+const MEMORY: &str = "60.6MiB";
 
 struct Pool {
     dir: TempDir,
@@ -215,18 +215,6 @@ fn a_pool_continues_from_a_model_that_only_the_leader_has() {
 }
 
 #[test]
-fn a_pool_in_the_grid_profile_matches_one_machine() {
-    let sets = "--set numerics.profile=grid --set train.steps=4";
-    let pool = Pool::new();
-    // As `MEMORY`, plus the larger packing buffers.
-    let memory = "61.8MiB";
-    let leader = pool.lead_with(&format!("--config run.toml {sets}"), memory);
-    let _machines = ["a", "b"].map(|it| pool.join_with(it, memory));
-    assert_eq!(pool.exit_code(leader), 0, "{}", pool.log("leader"));
-    pool.assert_same_as_alone(&pool.path("leader", "run"), sets);
-}
-
-#[test]
 fn a_model_that_grows_waits_for_the_memory_that_it_needs() {
     let growth = "--set growth.at_step=4 --set growth.to_layers=8 --set optim.schedule=wsd";
     let pool = Pool::new();
@@ -284,8 +272,8 @@ fn a_pool_serves_the_completions_of_one_machine_although_stages_are_lost() {
     pool.run("train run --config run.toml --set train.stop_after=5");
     let serve = "serve ../leader/run --address 127.0.0.1:0 --context 2048 --threads 1";
     let _alone = pool.start("alone", serve);
-    // The KV cache of a layer takes 8 MiB, so each machine has two.
-    let memory = "56MiB";
+    // The KV cache of a layer takes 4 MiB, so each machine has two.
+    let memory = "44MiB";
     let lead = format!("--pool --pool-dir run.pool --memory {memory} --listen {}", pool.port);
     let leader = pool.start("leader", &format!("{serve} {lead}"));
     pool.wait("leader", "4 of 6 layers do not fit", 1);

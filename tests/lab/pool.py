@@ -15,7 +15,7 @@ from pathlib import Path
 PROGRAM, NETLAB = os.environ["NEUROSHARD"], Path(os.environ["NETLAB"])
 SITES = Path(__file__).resolve().with_name("sites.sh")
 HOSTS = ["n1", "n2", "n3", "n4"]
-# With 57.7 MiB each, it needs all four machines.
+# With 60.5 MiB each, it needs all four machines.
 SMALL = ["model.width=64", "model.layers=8", "model.heads=2", "model.kv_heads=1", "model.ffn=128", "model.vocab=600",
          "train.seq_len=16", "train.batch_sequences=8", "train.eval_sequences=2"]
 
@@ -100,7 +100,7 @@ def nat(args):
     only_tcp = "chain out { type filter hook output priority 0; meta l4proto udp drop; }"
     subprocess.run(["bash", "-ec", f". {SITES}; add_home home2 n2 192.168.2; add_home home3 n3 192.168.3; "
                     f"ip netns exec n4 nft 'table inet campus {{ {only_tcp}; }}'"], check=True)
-    pool = Pool(args, ["n1", "home2", "home3", "n4"], [*SMALL, "train.steps=12", "train.checkpoint_every=4"], 57.7)
+    pool = Pool(args, ["n1", "home2", "home3", "n4"], [*SMALL, "train.steps=12", "train.checkpoint_every=4"], 60.5)
     pool.start_all()
     pool.compare_with_one_machine(pool.finish(240))
     print(pool.placement())
@@ -153,7 +153,7 @@ def links(args):
 
 def kills(args):
     interval, lost, pauses, draw = 10, [], [], random.Random(args.seed)
-    pool = Pool(args, HOSTS, [*SMALL, "train.steps=1000000", f"train.checkpoint_every={interval}"], 57.7)
+    pool = Pool(args, HOSTS, [*SMALL, "train.steps=1000000", f"train.checkpoint_every={interval}"], 60.5)
     done = lambda: len(pool.steps())
     starts = lambda: re.findall(r"step +(\d+) +continuing from", pool.log())
     pool.start_all()

@@ -83,8 +83,8 @@ fn waves_fit_their_buffers_and_are_bitwise_identical() {
 #[test]
 fn muon_allocations_match_its_estimate() {
     let shapes = [[6, 13], [13, 6], [8, 8], [1, 5], [37, 24], [48, 72]];
-    let tensor_cores = [TensorCore::Hopper, TensorCore::Amx].map(Precision::Tc);
-    for precision in [Precision::F32, Precision::Bf16].into_iter().chain(tensor_cores) {
+    let tc = Precision::Tc(TensorCore::Hopper);
+    for precision in [Precision::F32, Precision::Bf16, tc, Precision::Grid] {
         let device = FakeDevice(Cpu::new(SimdLevel::PORTABLE, 1).unwrap(), AtomicU64::new(0));
         Orthogonalizer::new(&device, NewtonSchulz::JORDAN, precision, &shapes).unwrap();
         let allocated = u128::from(device.1.into_inner());

@@ -8,9 +8,7 @@ use neuroshard_base::crypto::{Domain, Hash, PeerId};
 use serde::{Deserialize, Serialize};
 
 use super::transaction::encode;
-use super::{
-    ArithmeticId, ArithmeticSet, BlobRef, ByzantineFraction, Economy, Grant, Ledger, Seat, Seats,
-};
+use super::{BlobRef, ByzantineFraction, Economy, Grant, Ledger, Seat, Seats};
 
 /// The maximum number of datasets in a mixture.
 pub const MAX_SOURCES: usize = 64;
@@ -95,8 +93,6 @@ pub struct MemberChange {
     pub key: Option<PeerId>,
     pub votes: Option<u32>,
     pub batches: Option<u16>,
-    pub arithmetic: Option<ArithmeticId>,
-    pub replays: Option<ArithmeticSet>,
     pub is_private: Option<bool>,
     pub places: Option<u16>,
 }
@@ -107,21 +103,17 @@ impl MemberChange {
         Grant {
             votes: self.votes.unwrap_or(grant.votes),
             batches: self.batches.unwrap_or(grant.batches),
-            arithmetic: self.arithmetic.unwrap_or(grant.arithmetic),
-            replays: self.replays.unwrap_or(grant.replays),
             is_private: self.is_private.unwrap_or(grant.is_private),
             places: self.places.unwrap_or(grant.places),
         }
     }
 
-    /// The changes that give a new member `grant`, instead of `default`.
-    fn between(default: Grant, grant: Grant) -> Self {
+    /// The changes that give a new member `grant`.
+    fn of_grant(grant: Grant) -> Self {
         Self {
             key: None,
             votes: Some(grant.votes),
             batches: Some(grant.batches),
-            arithmetic: Some(grant.arithmetic).filter(|it| *it != default.arithmetic),
-            replays: Some(grant.replays).filter(|it| *it != default.replays),
             is_private: grant.is_private.then_some(true),
             places: Some(grant.places).filter(|places| *places > 0),
         }
@@ -132,8 +124,6 @@ impl MemberChange {
         fields.extend(self.key.map(|key| format!("key = {key}")));
         fields.extend(self.votes.map(|votes| format!("votes = {votes}")));
         fields.extend(self.batches.map(|batches| format!("batches = {batches}")));
-        fields.extend(self.arithmetic.map(|it| format!("arithmetic = {}", it.name())));
-        fields.extend(self.replays.map(|replays| format!("replays = [{replays}]")));
         fields.extend(self.is_private.map(|is_private| format!("private = {is_private}")));
         fields.extend(self.places.map(|places| format!("places = {places}")));
         fields.join(", ")
@@ -172,7 +162,7 @@ impl Amendment {
         };
         let mut lines = Vec::from_iter(self.rollback.map(|to| format!("roll back to round {to}")));
         for (key, grant) in &self.join {
-            let grant = MemberChange::between(Grant::trainer(rules.arithmetic), *grant);
+            let grant = MemberChange::of_grant(*grant);
             lines.push(format!("admit {}: {}", name(key), grant.describe()));
         }
         for (seat, change) in &self.members {

@@ -6,7 +6,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::rules::require_range;
 use super::{
-    Amendment, ArithmeticId, DataSource, Economy, LearningRate, MAX_BATCHES, MAX_DATASET_PERCENT,
+    Amendment, DataSource, Economy, LearningRate, MAX_BATCHES, MAX_DATASET_PERCENT,
     MAX_ROUND_STEPS, MAX_SOURCES, Member, Members, Rules, RulesError, Seat,
 };
 
@@ -144,9 +144,7 @@ impl Epoch {
         }
         let mut keys = BTreeSet::new();
         for Member { key, grant, .. } in self.members.iter() {
-            let last = ArithmeticId::COUNT as u64 - 1;
             require_range("a grant of batches", grant.batches.into(), 0..=MAX_BATCHES.into())?;
-            require_range("the id of an arithmetic", grant.arithmetic.0.into(), 0..=last)?;
             if !keys.insert(key) {
                 return Err(RulesError::MemberTwice(*key));
             }
@@ -168,16 +166,6 @@ impl Epoch {
             ));
         }
         Ok(())
-    }
-
-    /// Whether the ledger accepts this member's receipts: another invited trainer must be able to
-    /// audit them, unless there is none or nothing to audit.
-    pub fn is_auditable(&self, author: &Member) -> bool {
-        let mut others = self.members.iter().filter(|it| it.seat != author.seat && it.weight() > 0);
-        self.audit_percent == 0
-            || author.grant.is_private
-            || others.clone().next().is_none()
-            || others.any(|other| other.grant.replays.contains(author.grant.arithmetic))
     }
 }
 

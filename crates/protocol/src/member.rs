@@ -7,8 +7,8 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::PeerId;
 use serde::{Deserialize, Serialize};
 
+use super::PlaceId;
 use super::quorum::{has_two_thirds, includes_honest};
-use super::{ArithmeticId, ArithmeticSet, PlaceId};
 
 /// A member's identity. It survives a change of key, and is never reused. Founders have the seats
 /// from 0 on, in the order of the genesis file.
@@ -48,10 +48,6 @@ pub struct Grant {
     /// The most batches that it trains per inner step. This is also its *weight* in the quorum of a
     /// round, in aggregation and in the audit lottery.
     pub batches: u16,
-    /// The arithmetic in which it trains.
-    pub arithmetic: ArithmeticId,
-    /// The arithmetics whose spans it audits.
-    pub replays: ArithmeticSet,
     /// Whether it trains on its own text. Such training is neither audited nor paid.
     pub is_private: bool,
     /// How many volunteers it may seat. A validator with places is a *host*.
@@ -59,22 +55,11 @@ pub struct Grant {
 }
 
 impl Grant {
-    /// The default grant of an invitation: one batch and no vote, so that the invitee's absence
-    /// cannot halt the chain.
-    pub fn trainer(arithmetic: ArithmeticId) -> Self {
-        let replays = [arithmetic].into_iter().collect();
-        Self { votes: 0, batches: 1, arithmetic, replays, is_private: false, places: 0 }
-    }
-
+    /// The grant of a volunteer, and the default of an invitation: one batch and no vote, so that
+    /// the member's absence cannot halt the chain.
+    pub const TRAINER: Self = Self { votes: 0, batches: 1, is_private: false, places: 0 };
     /// The default grant of a founder: one batch and one vote.
-    pub fn founder(arithmetic: ArithmeticId) -> Self {
-        Self { votes: 1, ..Self::trainer(arithmetic) }
-    }
-
-    /// The grant of a volunteer, which audits nobody.
-    pub fn volunteer(arithmetic: ArithmeticId) -> Self {
-        Self { replays: ArithmeticSet::default(), ..Self::trainer(arithmetic) }
-    }
+    pub const FOUNDER: Self = Self { votes: 1, ..Self::TRAINER };
 
     /// Whether it has neither votes nor batches, as after a removal.
     pub fn is_empty(&self) -> bool {

@@ -1,8 +1,6 @@
 //! What a member is assigned in a round, what it claims to have computed, and the public record
 //! of the outcome. Together with the dataset, this is all that a replay needs.
 
-use std::fmt;
-
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Hash, PeerId};
 use serde::{Deserialize, Serialize};
@@ -27,78 +25,6 @@ pub struct BlobRef {
     /// Plain BLAKE3 of the bytes.
     pub hash: Hash,
     pub size_bytes: u64,
-}
-
-/// A numerics profile with its tensor-core model, as an index below 32. The ledger only compares
-/// these; `genesis` gives them their meaning.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
-)]
-pub struct ArithmeticId(pub u8);
-
-impl ArithmeticId {
-    /// The number of arithmetics. No honest member could replay one with a higher id.
-    pub const COUNT: usize = Self::NAMES.len();
-    /// Their names, by id. Receipts name the ids, so entries may only be appended.
-    pub const NAMES: [&str; 6] = ["bf16", "f32", "hopper", "ampere", "amx", "grid"];
-
-    /// The arithmetic with this name.
-    pub fn from_name(name: &str) -> Option<Self> {
-        (0..).zip(Self::NAMES).find(|(_, known)| *known == name).map(|(id, _)| Self(id))
-    }
-
-    /// Its name, or `unknown`.
-    pub fn name(self) -> &'static str {
-        Self::NAMES.get(usize::from(self.0)).unwrap_or(&"unknown")
-    }
-}
-
-/// The arithmetics that a trainer can replay, one bit each.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
-)]
-pub struct ArithmeticSet(pub u32);
-
-impl ArithmeticSet {
-    /// Whether it has this arithmetic.
-    pub fn contains(self, arithmetic: ArithmeticId) -> bool {
-        self.0.checked_shr(arithmetic.0.into()).is_some_and(|bits| bits & 1 == 1)
-    }
-}
-
-/// The names of the arithmetics, separated by commas.
-impl fmt::Display for ArithmeticSet {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let contained = (0..32).map(ArithmeticId).filter(|id| self.contains(*id));
-        f.write_str(&Vec::from_iter(contained.map(ArithmeticId::name)).join(", "))
-    }
-}
-
-impl FromIterator<ArithmeticId> for ArithmeticSet {
-    fn from_iter<I: IntoIterator<Item = ArithmeticId>>(all: I) -> Self {
-        let bit = |id: ArithmeticId| 1_u32.checked_shl(id.0.into()).unwrap_or(0);
-        Self(all.into_iter().map(bit).fold(0, |set, bit| set | bit))
-    }
 }
 
 /// Where a round lies in the learning-rate schedule, which follows counted work.
@@ -215,8 +141,6 @@ pub struct Receipt {
     pub span_start: u64,
     /// Hash of the outer state before `round`, as the trainer has computed it.
     pub outer_state: Hash,
-    /// The arithmetic of the member's grant.
-    pub arithmetic: ArithmeticId,
     /// Batches per inner step: at least 1 and at most the granted number.
     pub batches: u16,
     /// The batches per inner step that its trainer could compute in the planned time of a round.

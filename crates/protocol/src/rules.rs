@@ -8,7 +8,7 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use thiserror::Error;
 
 use super::economy::share;
-use super::{ArithmeticId, DataSource, Epoch, MAX_ACCOUNTS, MAX_SUPPLY, Seat};
+use super::{DataSource, Epoch, MAX_ACCOUNTS, MAX_SUPPLY, Seat};
 
 /// The newest version of the ledger's rules that this program implements.
 pub const RULES_VERSION: u32 = 1;
@@ -82,8 +82,6 @@ pub struct Rules {
     pub growth: GrowthRules,
     /// The maximum number of members.
     pub max_members: u32,
-    /// The arithmetic that an invitation grants by default.
-    pub arithmetic: ArithmeticId,
     /// The least time for posting a draw after a span has ended, in seconds.
     pub draw_window_s: u64,
     /// The least time for finishing an audit after its draw, in seconds.

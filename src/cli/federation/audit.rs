@@ -234,7 +234,7 @@ impl Report<'_> {
     ) -> Result<(), Failure> {
         let name = span.author_name(self.genesis);
         let mut about = format!("{name}, rounds {} to {}", span.id.first, span.end - 1);
-        about += &format!(" ({}, {} batches)", span.arithmetic.name(), span.batches);
+        about += &format!(" ({} batches)", span.batches);
         if self.archive.chain.is_some() && !self.archive.confirms(span) {
             about += ", NOT IN THE CHAIN";
         }
@@ -285,7 +285,6 @@ impl Report<'_> {
             "key": span.id.author,
             "first_round": span.id.first,
             "last_round": span.end - 1,
-            "arithmetic": span.arithmetic.name(),
             "batches": span.batches,
             "is_private": span.is_private,
             "has_history": span.snapshot.is_some(),

@@ -317,19 +317,14 @@ fn show_membership(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
 
 /// Prints the founders with their grants, and the faults that they survive.
 fn show_members(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
-    let default = Grant::founder(genesis.arithmetic());
     for member in &genesis.members {
-        let Grant { votes, batches, arithmetic, replays, is_private, .. } = genesis.grant(member);
+        let Grant { votes, batches, is_private, .. } = member.grant();
         out.line(format_args!(
             "member      {}  votes {votes}  batches {batches}  {}  {}",
             member.name,
             member.addresses.join(" "),
             member.key
         ))?;
-        if arithmetic != default.arithmetic || replays != default.replays {
-            let arithmetic = arithmetic.name();
-            out.line(format_args!("            trains in {arithmetic}, and replays [{replays}]"))?;
-        }
         if is_private {
             out.line("            trains on private data, without audits or pay")?;
         }

@@ -11,8 +11,8 @@ use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::job::StopSignal;
 use crate::job::federation::{
-    Agenda, ArithmeticId, ArithmeticSet, Ballot, Changes, MemberChange, NodeDir, OpenProposal,
-    PeerId, ToleranceChange, VoteOutcome, Withdrawal,
+    Agenda, Ballot, Changes, MemberChange, NodeDir, OpenProposal, PeerId, ToleranceChange,
+    VoteOutcome, Withdrawal,
 };
 
 /// Arguments of `node propose`.
@@ -56,13 +56,6 @@ pub struct ProposeArgs {
     /// Set how many volunteers a validator may seat. `node host` does that for this member.
     #[arg(long, value_name = "MEMBER=N", group = "change")]
     places: Vec<String>,
-    /// Set the arithmetic in which a member trains: bf16, f32, hopper, ampere, amx or grid. Another
-    /// trainer must replay it.
-    #[arg(long, value_name = "MEMBER=A", group = "change")]
-    arithmetic: Vec<String>,
-    /// Set the arithmetics whose spans a member audits.
-    #[arg(long, value_name = "MEMBER=A,B", group = "change")]
-    replays: Vec<String>,
     /// Replace a member's lost or stolen key with a new one from `node key`.
     #[arg(long, value_name = "MEMBER=KEY", group = "change")]
     key: Vec<String>,
@@ -161,7 +154,6 @@ impl ProposeArgs {
     fn member_changes(&self) -> Result<Vec<(String, MemberChange)>, Failure> {
         let none = MemberChange::default();
         let mut changes = Vec::new();
-        let arithmetics = format!("with A one of {}", ArithmeticId::NAMES.join(", "));
         for text in &self.votes {
             let (member, votes) = assignment("--votes", text, "N, such as jena=1", parse)?;
             changes.push((member, MemberChange { votes: Some(votes), ..none }));
@@ -173,17 +165,6 @@ impl ProposeArgs {
         for text in &self.places {
             let (member, places) = assignment("--places", text, "N, such as jena=4", parse)?;
             changes.push((member, MemberChange { places: Some(places), ..none }));
-        }
-        for text in &self.arithmetic {
-            let expected = format!("A, {arithmetics}");
-            let (member, id) =
-                assignment("--arithmetic", text, &expected, ArithmeticId::from_name)?;
-            changes.push((member, MemberChange { arithmetic: Some(id), ..none }));
-        }
-        for text in &self.replays {
-            let expected = format!("A,A,..., {arithmetics}");
-            let (member, replays) = assignment("--replays", text, &expected, parse_arithmetics)?;
-            changes.push((member, MemberChange { replays: Some(replays), ..none }));
         }
         for text in &self.key {
             let expected = "KEY, with a public key from `neuroshard node key`";
@@ -213,10 +194,6 @@ fn assignment<T>(
 
 fn parse<T: FromStr>(text: &str) -> Option<T> {
     text.parse().ok()
-}
-
-fn parse_arithmetics(text: &str) -> Option<ArithmeticSet> {
-    text.split(',').filter(|name| !name.is_empty()).map(ArithmeticId::from_name).collect()
 }
 
 /// Shows a ballot, asks if it lowers the fault tolerance or has `risks`, and casts it.

@@ -22,8 +22,8 @@ use crate::job::{JobOptions, Rank};
 #[derive(Debug, clap::Args)]
 pub struct MemberArgs {
     /// Train for the federation member whose node runs in this directory. The federation fixes all
-    /// settings that affect results, and the member's grant names its arithmetic and its batches
-    /// per step; the member chooses the rest, such as device.kind or parallel.zero. The trainer
+    /// settings that affect results, and the member's grant names its batches per step;
+    /// the member chooses the rest, such as device.kind or parallel.zero. The trainer
     /// keeps no state: stop it at any time, and run the same command to continue.
     #[arg(long, value_name = "DIR", conflicts_with_all = NOT_WITH_NODE)]
     node: Option<PathBuf>,

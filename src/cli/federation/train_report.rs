@@ -48,10 +48,7 @@ impl<'a> MemberPrinter<'a> {
                 format!("waiting for the node of {dir}, which is starting or not running")
             }
             MemberEvent::WaitingForFiles(what) => format!("waiting for the node to fetch {what}"),
-            MemberEvent::Arithmetic { own, replays } => {
-                let own = own.map(|own| format!("trains in {}, ", own.name()));
-                format!("numerics  {}replays {replays}", own.unwrap_or_default())
-            }
+            MemberEvent::Arithmetic(name) => format!("numerics  {name}"),
             MemberEvent::SingleBatch(0) => "memory    for only one batch per step".into(),
             MemberEvent::SingleBatch(size) => {
                 format!("memory    for only one batch per step after growth {size}")

@@ -10,7 +10,7 @@ use neuroshard_base::files::{self, ScratchDir};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{self, History, WEIGHTS_FILE};
 use neuroshard_node::node::{self, ChainFile, NodeStatus};
-use neuroshard_protocol::{ArithmeticId, BlobRef, Ledger, LedgerEvent, Seat, SpanId};
+use neuroshard_protocol::{BlobRef, Ledger, LedgerEvent, Seat, SpanId};
 use serde::{Deserialize, Serialize};
 
 use super::chain::seat_name;
@@ -38,7 +38,6 @@ pub struct ArchivedSpan {
     pub seat: Seat,
     /// The round after its last.
     pub end: u64,
-    pub arithmetic: ArithmeticId,
     /// How often the model had grown.
     pub size: u8,
     /// Whether its author trained on private text, so that nobody can replay it.
@@ -154,7 +153,6 @@ impl Archive {
                     id,
                     seat: update.seat,
                     end: 0,
-                    arithmetic: update.receipt.arithmetic,
                     size: closed.plan.size,
                     is_private: update.receipt.result.execution_key.is_none(),
                     batches: 0,

@@ -64,8 +64,7 @@ impl<'a> ArchiveAudit<'a> {
         if span.snapshot.is_none() {
             return Some("the archive lacks a part of the history before it".into());
         }
-        let spec = JobSpec { size: span.size, arithmetic: span.arithmetic, is_private: false };
-        self.catalog.place(spec).err().map(|error| error.to_string())
+        self.catalog.place(JobSpec::public(span.size)).err().map(|error| error.to_string())
     }
 
     /// A uniform sample of those `spans` that can be replayed here. Collective.
@@ -111,10 +110,10 @@ impl<'a> ArchiveAudit<'a> {
         span: &ArchivedSpan,
     ) -> Result<SpanVerdict, Error> {
         let rank = self.rank;
-        let ArchivedSpan { id, end, arithmetic, .. } = *span;
+        let ArchivedSpan { id, end, .. } = *span;
         rank.on_rank_zero(|| span.check_snapshot(self.genesis, self.history))?;
         let snapshot = span.snapshot.unwrap_or(0);
-        let order = AuditOrder { span: id, end, snapshot, arithmetic, dispute: None };
+        let order = AuditOrder { span: id, end, snapshot, dispute: None };
         let outcome = match engine.replay(&order, &mut || true) {
             // Withholding one file must not hide the verdicts on other spans.
             Err(neuroshard_diloco::member::Error::History { cause, .. }) => {

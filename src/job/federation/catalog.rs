@@ -1,5 +1,4 @@
-//! The jobs of all members on these ranks: any model size, any arithmetic, and any dataset that
-//! this machine has.
+//! The jobs of all members on these ranks: any model size, and any dataset that this machine has.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -7,26 +6,24 @@ use std::sync::Arc;
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Loader;
-use neuroshard_diloco::genesis::{
-    Genesis, arithmetic_id, arithmetic_numerics, replayable_arithmetics,
-};
+use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{History, OuterSetup};
 use neuroshard_diloco::member::{
     BegunRounds, EngineSetup, JobFailure, JobSource, JobSpec, MemberJob, SpanEngine,
 };
-use neuroshard_kernels::ops::{Kernels, TensorCore};
-use neuroshard_protocol::{ArithmeticId, ArithmeticSet, DataSource};
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_protocol::DataSource;
 use neuroshard_train::parallel::{HostState, MemoryBudget, Placement};
 use neuroshard_train::train;
 use neuroshard_train::train::{
-    Numerics, Plan, PrivacySecret, PrivateTraining, Profile, StopSignal, Timeouts, Trainer,
+    Plan, PrivacySecret, PrivateTraining, StopSignal, Timeouts, Trainer,
 };
 
 use super::{FederatedJob, FederationError, with_local_data};
 use crate::config::RunConfig;
 use crate::job::{
-    Error, REFERENCE_SLOWDOWN, Rank, RankMesh, check_head_dim, memory_of_ranks, native_tensor_core,
-    place_in_memory,
+    Error, Rank, RankMesh, any_rank_has_gpu, check_head_dim, memory_of_ranks, place_in_memory,
+    warn_of_reference_profile,
 };
 
 /// The jobs that these ranks can compute.
@@ -40,10 +37,8 @@ pub(super) struct JobCatalog<'a> {
     has_gpus: bool,
     /// The memory of each rank, measured before any model was allocated.
     memory: Vec<MemoryBudget>,
-    /// The arithmetic of its settings.
-    arithmetic: ArithmeticId,
-    /// The arithmetics that the devices of all ranks support.
-    supported: ArithmeticSet,
+    /// Whether the devices of all ranks can compute the federation's arithmetic.
+    is_supported: bool,
     public: FederatedJob,
     /// The job on this member's own text, if it is private.
     private: Option<FederatedJob>,
@@ -84,9 +79,9 @@ impl<'a> JobCatalog<'a> {
         let ranks = rank.connect_mesh(public.plan(), &device)?;
         let kernels = device.kernels;
         let memory = memory_of_ranks(public.plan(), &ranks.mesh, kernels.as_ref())?;
-        let unsupported = !replayable_arithmetics(kernels.as_ref()).0;
-        let supported = ArithmeticSet(!train::all_reduce_or(world, unsupported.into())? as u32);
-        let has_gpus = train::all_reduce_or(world, kernels.is_gpu().into())? != 0;
+        let is_unsupported = !kernels.supports(public.plan().precision);
+        let is_supported = train::all_reduce_or(world, is_unsupported.into())? == 0;
+        let has_gpus = any_rank_has_gpu(rank, kernels.as_ref())?;
         Ok(Self {
             genesis,
             history: history.clone(),
@@ -95,8 +90,7 @@ impl<'a> JobCatalog<'a> {
             ranks,
             has_gpus,
             memory,
-            arithmetic: arithmetic_id(&config.numerics),
-            supported,
+            is_supported,
             public,
             private: None,
             begun_rounds: None,
@@ -134,7 +128,7 @@ impl<'a> JobCatalog<'a> {
         outer.storage = world.storage();
         let sizes = if self.rank.is_in_pool() { outer.format().sizes() } else { 0 };
         for size in 0..sizes {
-            let spec = public_job(size as u8, self.arithmetic);
+            let spec = JobSpec::public(size as u8);
             if let Ok((_, placed)) = self.place(spec) {
                 outer.align_with_stages(size, &placed.stages);
             }
@@ -143,30 +137,11 @@ impl<'a> JobCatalog<'a> {
         Ok(SpanEngine::new(setup)?)
     }
 
-    /// Warns if the GPUs of the member `name` would train in `own` without their tensor cores.
-    /// Collective.
-    pub fn warn_of_unused_tensor_cores(&self, name: &str, own: ArithmeticId) -> Result<(), Error> {
-        let core = native_tensor_core(self.rank, self.kernels.as_ref())?;
-        let uses_cores = arithmetic_numerics(own).is_some_and(|it| it.profile == Profile::Tc);
-        let Some(tensor_core) = core.filter(|core| *core != TensorCore::Amx) else { return Ok(()) };
-        if uses_cores || !self.rank.is_rank_zero() {
-            return Ok(());
+    /// Warns if the federation's arithmetic leaves the tensor cores of these ranks unused.
+    pub fn warn_of_unused_tensor_cores(&self) {
+        if self.has_gpus && self.rank.is_rank_zero() {
+            warn_of_reference_profile(self.public.plan().precision);
         }
-        let fast = arithmetic_id(&Numerics { profile: Profile::Tc, tensor_core });
-        let remedy = match self.place(public_job(self.smallest_size(), fast)) {
-            Ok(_) => format!(
-                "a validator can run `neuroshard node propose --arithmetic {name}={}`, with \
-                 --replays for a member that can audit it",
-                fast.name()
-            ),
-            Err(why) => format!("they cannot compute this model: {why}"),
-        };
-        tracing::warn!(
-            "{} does not use the tensor cores of these GPUs, and is up to about \
-             {REFERENCE_SLOWDOWN} times slower; {remedy}",
-            own.name()
-        );
-        Ok(())
     }
 
     /// The device, for logs.
@@ -181,37 +156,36 @@ impl<'a> JobCatalog<'a> {
         sizes.iter().position(|dims| dims.layers >= stages).unwrap_or(0) as u8
     }
 
-    /// The largest model size at which these ranks can compute `own`, and still replay those of the
-    /// `audited` arithmetics that they can replay at all.
-    pub fn largest_size(&self, own: JobSpec, audited: ArithmeticSet) -> u8 {
-        let audited = ArithmeticSet(audited.0 & self.replays(own.size).0);
-        let fits = |size: &u8| {
-            self.place(JobSpec { size: *size, ..own }).is_ok()
-                && audited.0 & !self.replays(*size).0 == 0
+    /// The largest model size at which these ranks can compute `own`, and replay the others.
+    pub fn largest_size(&self, own: JobSpec) -> u8 {
+        let fits = |&size: &u8| {
+            self.place(JobSpec { size, ..own }).is_ok() && self.place(JobSpec::public(size)).is_ok()
         };
         let larger = own.size + 1..=self.genesis.federation.max_growths.unwrap_or(0);
         larger.take_while(fits).last().unwrap_or(own.size)
     }
 
-    /// The arithmetics in which these ranks can compute the model up to this size.
-    pub fn replays(&self, size: u8) -> ArithmeticSet {
-        arithmetics().filter(|id| self.place(public_job(size, *id)).is_ok()).collect()
-    }
-
     /// Places a job on the ranks, or says why they cannot compute it. The same on all ranks.
     pub fn place(&self, spec: JobSpec) -> Result<(Plan, Placement), Error> {
-        let numerics = arithmetic_numerics(spec.arithmetic);
-        let Some(numerics) = numerics.filter(|_| self.supported.contains(spec.arithmetic)) else {
-            let device = self.device();
-            let arithmetic = spec.arithmetic.name();
-            return Err(FederationError::Unsupported { device, arithmetic }.into());
-        };
-        let mut plan = self.job(spec).plan_at(self.genesis, spec.size, &numerics)?;
+        if !self.is_supported {
+            let arithmetic = self.public.plan().precision.describe();
+            return Err(FederationError::Unsupported(arithmetic).into());
+        }
+        let mut plan = self.job(spec).plan_at(self.genesis, spec.size)?;
         if self.has_gpus {
             check_head_dim(plan.precision, plan.dims.head_dim)?;
         }
         let bytes_per_parameter = self.genesis.outer_bytes_per_parameter()?;
         let outer_state = HostState::OuterState { bytes_per_parameter };
+        if self.has_gpus && !self.rank.is_in_pool() {
+            // Larger micro-batches are faster, but must not take the memory that an audit needs.
+            let plan = self.job(spec).gpu_plan_at(self.genesis, spec.size)?;
+            if let Ok(placement) = place_in_memory(&plan, outer_state, self.memory.clone())
+                && placement.fits_accumulation()
+            {
+                return Ok((plan, placement));
+            }
+        }
         let by_stage = HostState::StageOuterState(bytes_per_parameter);
         let placed = self.rank.place_in_pool(&mut plan, by_stage).transpose();
         match placed.unwrap_or_else(|| place_in_memory(&plan, outer_state, self.memory.clone())) {
@@ -261,15 +235,6 @@ impl JobSource for JobCatalog<'_> {
     }
 }
 
-/// All arithmetics that this program knows.
-pub(super) fn arithmetics() -> impl Iterator<Item = ArithmeticId> {
-    (0..ArithmeticId::COUNT as u8).map(ArithmeticId)
-}
-
-fn public_job(size: u8, arithmetic: ArithmeticId) -> JobSpec {
-    JobSpec { size, arithmetic, is_private: false }
-}
-
 /// Creates a private member's secret, unless it once had one.
 fn make_secret(member: PrivateMember<'_>, file: &Path) -> Result<(), Error> {
     // With other noise, a second update for the same round would exceed the privacy budget.
@@ -305,9 +270,6 @@ mod tests {
         let rank = Rank::default();
         let history = History::new(Path::new("test"));
         let mut catalog = JobCatalog::new(&genesis, &history, &config, &rank).unwrap();
-        let default = genesis.arithmetic();
-        let hopper = ArithmeticId(2);
-        let audited = ArithmeticSet::from_iter([default]);
         let mut least_memory = |spec: JobSpec| {
             let mut enough = 1_u64 << 40;
             for bit in (0..40).rev() {
@@ -316,22 +278,12 @@ mod tests {
             }
             enough
         };
-        let needed = [1, 2].map(|size| {
-            let mut both = [default, hopper].map(|id| (least_memory(public_job(size, id)), id));
-            both.sort();
-            both
-        });
-        for (size, [(less, lighter), (more, heavier)]) in (1..).zip(needed) {
-            assert!(less < more, "{needed:?}");
-            // Only one of the two arithmetics fits after this growth.
-            catalog.memory = vec![less.into()];
-            assert_eq!(catalog.largest_size(public_job(0, hopper), audited), size - 1);
-            assert!(catalog.replays(size - 1).contains(heavier));
-            let replays = catalog.replays(size);
-            assert!(replays.contains(lighter) && !replays.contains(heavier));
-            catalog.memory = vec![more.into()];
-            assert_eq!(catalog.largest_size(public_job(0, hopper), audited), size);
-            assert!(catalog.replays(size).contains(heavier));
+        let needed = [1, 2].map(|size| least_memory(JobSpec::public(size)));
+        for (size, bytes) in (1..).zip(needed) {
+            catalog.memory = vec![(bytes - 1).into()];
+            assert_eq!(catalog.largest_size(JobSpec::public(0)), size - 1);
+            catalog.memory = vec![bytes.into()];
+            assert_eq!(catalog.largest_size(JobSpec::public(0)), size);
         }
     }
 }

@@ -75,8 +75,6 @@ impl Changes {
                 key: change.key.or(merged.key),
                 votes: change.votes.or(merged.votes),
                 batches: change.batches.or(merged.batches),
-                arithmetic: change.arithmetic.or(merged.arithmetic),
-                replays: change.replays.or(merged.replays),
                 is_private: change.is_private.or(merged.is_private),
                 places: change.places.or(merged.places),
             };

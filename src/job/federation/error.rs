@@ -166,8 +166,7 @@ pub enum FederationError {
     },
     /// The member has overridden settings that affect results.
     #[error(
-        "the federation decides all settings that change results, except [numerics]: {}; leave \
-         them out",
+        "the federation decides all settings that change results: {}; leave them out",
         .0.join("; ")
     )]
     OtherSettings(Vec<String>),
@@ -211,17 +210,12 @@ pub enum FederationError {
          gradients; run an auditor job (`train --node DIR --audits-only`) with more memory or ranks"
     )]
     CannotAccumulate(u16),
-    /// The device cannot compute in the member's arithmetic.
+    /// The GPU of some rank cannot compute the federation's arithmetic, which has this name.
     #[error(
-        "{device} cannot compute in the arithmetic `{arithmetic}`; use device.kind=cpu, or have a \
-         validator grant another one with `neuroshard node propose --arithmetic NAME=ARITHMETIC`"
+        "this federation computes in {0}, which a GPU of this job cannot reproduce; use GPUs that \
+         can, or --set device.kind=cpu"
     )]
-    Unsupported {
-        /// The description of the device.
-        device: String,
-        /// The name of the arithmetic.
-        arithmetic: &'static str,
-    },
+    Unsupported(&'static str),
     /// The chain of an archive is not valid.
     #[error(transparent)]
     Chain(#[from] ChainError),

@@ -78,8 +78,6 @@ pub(super) fn grant_differences(old: &[GenesisMember], new: &[GenesisMember]) ->
 
 fn describe_grant(member: &GenesisMember) -> String {
     let mut fields = vec![format!("votes = {}, batches = {}", member.votes, member.batches)];
-    fields.extend(member.arithmetic.as_ref().map(|name| format!("arithmetic = {name}")));
-    fields.extend(member.replays.as_ref().map(|names| format!("replays = {names:?}")));
     fields.extend(member.private.then(|| "private = true".to_owned()));
     fields.join(", ")
 }

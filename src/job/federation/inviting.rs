@@ -3,7 +3,7 @@
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_node::node::{self, InvitationTerms, JoinAddress, JoinCodes, MemberList};
-use neuroshard_protocol::{ArithmeticId, Grant};
+use neuroshard_protocol::Grant;
 
 use super::agenda::LedgerView;
 use super::{FederationError, NodeDir, ToleranceChange};
@@ -29,8 +29,8 @@ impl Default for InvitationConfig {
 }
 
 impl InvitationConfig {
-    fn grant(&self, arithmetic: ArithmeticId) -> Grant {
-        Grant { votes: self.votes, batches: self.batches, ..Grant::trainer(arithmetic) }
+    fn grant(&self) -> Grant {
+        Grant { votes: self.votes, batches: self.batches, ..Grant::TRAINER }
     }
 }
 
@@ -58,7 +58,7 @@ impl NodeDir {
         if backed.flat_map(|it| it.members.values()).any(|change| change.key == Some(invitee)) {
             return Ok(None);
         }
-        let amendment = ledger.invitation(invitee, config.grant(ledger.rules().arithmetic));
+        let amendment = ledger.invitation(invitee, config.grant());
         let name =
             |key: &PeerId| if *key == invitee { "the invitee".into() } else { names.name(key) };
         let change = ToleranceChange::of_amendment(&ledger, &amendment, &name);
@@ -75,7 +75,7 @@ impl NodeDir {
         node::access::deny_writes_by_others();
         let genesis = self.genesis()?;
         let key = self.signing_key()?;
-        let grant = config.grant(genesis.arithmetic());
+        let grant = config.grant();
         let terms = InvitationTerms { hours: config.hours, only_for: config.only_for, grant };
         let invitation = node::invite(self.path(), &genesis, &key, terms)?;
         let relays = invitation.relays.iter().flat_map(|relay| &relay.addresses);

@@ -10,7 +10,7 @@ use neuroshard_diloco::history::History;
 use neuroshard_kernels::backend;
 use neuroshard_protocol::DataSource;
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{Numerics, Plan, PrivateTraining, Profile, Trainer};
+use neuroshard_train::train::{Plan, PrivateTraining, Trainer};
 use neuroshard_train::{model, train};
 
 use super::FederationError;
@@ -33,7 +33,7 @@ impl FederatedJob {
         Self::with_settings(genesis, &federation_settings(genesis, Path::new("federation")))
     }
 
-    /// Like [`Self::open`], with a member's own settings. Only its arithmetic may affect results.
+    /// Like [`Self::open`], with a member's own settings, which must not affect results.
     pub fn with_settings(genesis: &Genesis, config: &RunConfig) -> Result<Self, Error> {
         let dims = genesis.model.dims()?;
         let dataset = Arc::new(Dataset::open(&config.data, dims.vocab)?);
@@ -48,7 +48,7 @@ impl FederatedJob {
 
     /// A member's plan for a dataset. Fails if its settings change the federation's results.
     pub fn check_settings(genesis: &Genesis, own: &RunConfig, data: Hash) -> Result<Plan, Error> {
-        let agreed = genesis.plan_in(&own.numerics, data)?;
+        let agreed = genesis.plan(data)?;
         let plan = Plan::new(&own.parts(), data)?;
         match plan.differences(&agreed.hashed_settings, agreed.hash) {
             differences if differences.is_empty() => Ok(plan),
@@ -56,10 +56,9 @@ impl FederatedJob {
         }
     }
 
-    /// The same job on the private dataset in `dir`, in the federation's default arithmetic. The
-    /// caller adds the secret.
+    /// The same job on the private dataset in `dir`. The caller adds the secret.
     pub fn on_private_text(&self, genesis: &Genesis, dir: &Path) -> Result<Self, Error> {
-        let mut config = self.config_in(genesis, &genesis.numerics);
+        let mut config = self.config.clone();
         config.data.dir = Some(dir.to_owned());
         if genesis.privacy.is_on() {
             config.train = config.train.without_losses();
@@ -108,24 +107,23 @@ impl FederatedJob {
         &self.plan
     }
 
-    /// The plan in any arithmetic, for a model that has grown `size` times.
-    pub fn plan_at(&self, genesis: &Genesis, size: u8, numerics: &Numerics) -> Result<Plan, Error> {
-        let mut config = self.config_in(genesis, numerics);
+    /// The plan for a model that has grown `size` times.
+    pub fn plan_at(&self, genesis: &Genesis, size: u8) -> Result<Plan, Error> {
+        plan_for(&self.config_at(genesis, size)?, &self.dataset)
+    }
+
+    /// Like [`Self::plan_at`], with the default micro-batch of GPUs.
+    pub fn gpu_plan_at(&self, genesis: &Genesis, size: u8) -> Result<Plan, Error> {
+        plan_for(&self.config_at(genesis, size)?.with_gpu_micro_batch(), &self.dataset)
+    }
+
+    fn config_at(&self, genesis: &Genesis, size: u8) -> Result<RunConfig, Error> {
+        let mut config = self.config.clone();
         if size > 0 {
             let recompute = config.model.recompute;
             config.model = model::Config { recompute, ..genesis.model_at(size)? };
         }
-        plan_for(&config, &self.dataset)
-    }
-
-    fn config_in(&self, genesis: &Genesis, numerics: &Numerics) -> RunConfig {
-        let mut config = RunConfig { numerics: numerics.clone(), ..self.config.clone() };
-        // Only in this profile does the micro-batch affect results, so elsewhere it is the
-        // member's.
-        if numerics.profile == Profile::Tc {
-            config.train.micro_batch_sequences = genesis.train.micro_batch_sequences;
-        }
-        config
+        Ok(config)
     }
 
     /// A new single-rank trainer.
@@ -153,8 +151,7 @@ pub fn federation_settings(genesis: &Genesis, dir: &Path) -> RunConfig {
 
 #[cfg(test)]
 mod tests {
-    use neuroshard_diloco::genesis::arithmetic_numerics;
-    use neuroshard_protocol::ArithmeticId;
+    use neuroshard_train::train::Profile;
 
     use super::*;
 
@@ -164,16 +161,27 @@ mod tests {
         let mut genesis = Genesis::default();
         genesis.federation.max_growths = Some(1);
         genesis.train.batch_sequences = 192;
+        genesis.numerics.profile = Profile::Grid;
         let mut config = federation_settings(&genesis, Path::new("member"));
         config.train.micro_batch_sequences = 1;
         let job = FederatedJob::with_settings(&genesis, &config).unwrap();
         genesis.federation.dataset = Some(job.dataset.hash());
-        let arithmetics = (0..ArithmeticId::COUNT as u8).map(ArithmeticId);
-        for (id, size) in arithmetics.flat_map(|id| [(id, 0), (id, 1)]) {
-            let own = job.plan_at(&genesis, size, &arithmetic_numerics(id).unwrap()).unwrap();
-            assert_eq!(genesis.member_plan(id, size).unwrap().hashed_settings, own.hashed_settings);
+        for size in [0, 1] {
+            let own = job.plan_at(&genesis, size).unwrap();
+            assert_eq!(genesis.member_plan(size).unwrap().hashed_settings, own.hashed_settings);
         }
-        assert!(genesis.member_plan(ArithmeticId(31), 0).is_err());
-        assert!(genesis.member_plan(ArithmeticId(0), 2).is_err());
+        assert!(genesis.member_plan(2).is_err());
+        let job = FederatedJob::open(&genesis).unwrap();
+        let on_gpus = job.gpu_plan_at(&genesis, 0).unwrap();
+        assert!(on_gpus.train.micro_batch_sequences > job.plan().train.micro_batch_sequences);
+        assert_eq!(on_gpus.hash, job.plan().hash);
+
+        let refusal = |genesis: &Genesis, config: &RunConfig| {
+            FederatedJob::with_settings(genesis, config).err().unwrap().to_string()
+        };
+        config.numerics.profile = Profile::Tc;
+        assert!(refusal(&genesis, &config).contains("numerics.profile"));
+        genesis.numerics.profile = Profile::Tc;
+        assert!(refusal(&genesis, &config).contains("train.micro_batch_sequences"));
     }
 }

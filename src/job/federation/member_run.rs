@@ -5,7 +5,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_diloco::genesis::{Genesis, arithmetic_id};
+use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{BundleState, History};
 use neuroshard_diloco::member::{
     Behavior, Byzantine, Honest, JobSpec, MemberAttack, MemberEnding, MemberSetup, MemberTrainer,
@@ -13,11 +13,11 @@ use neuroshard_diloco::member::{
 };
 use neuroshard_diloco::spool::{self, Spool};
 use neuroshard_node::node::{BLOBS, SPOOL};
-use neuroshard_protocol::{ArithmeticId, ArithmeticSet, Grant, MAX_BATCHES};
+use neuroshard_protocol::{Grant, MAX_BATCHES};
 use neuroshard_train::train::{StopSignal, Timeouts};
 
 use super::FederationError;
-use super::catalog::{JobCatalog, PrivateMember, arithmetics};
+use super::catalog::{JobCatalog, PrivateMember};
 use super::datasets::missing_dataset;
 use crate::config::RunConfig;
 use crate::job::{Error, Rank, RankMesh, deadline};
@@ -53,26 +53,12 @@ pub enum MemberEvent<'a> {
     WaitingForFiles(&'a str),
     /// The ranks have opened their devices, and are connected.
     Connected(&'a RankMesh),
-    /// The ranks know their arithmetics.
-    Arithmetic {
-        /// The one in which they begin to train. `None` for an auditor job.
-        own: Option<ArithmeticId>,
-        /// Those in which they can replay the spans of others.
-        replays: ArithmeticSet,
-    },
+    /// The ranks can compute the federation's arithmetic, which has this name.
+    Arithmetic(&'a str),
     /// After this many growths, the ranks have no memory to accumulate gradients over batches.
     SingleBatch(usize),
     /// A span, a round, an audit or a move in a dispute.
     Training(&'a TrainingEvent),
-}
-
-/// What a member's ranks can compute.
-#[derive(Default)]
-struct Capacity {
-    /// See [`MemberSetup::trains`].
-    trains: ArithmeticSet,
-    /// See [`MemberSetup::max_batches`].
-    max_batches: Vec<u16>,
 }
 
 type Report<'a> = &'a mut dyn FnMut(MemberEvent<'_>);
@@ -173,22 +159,11 @@ impl MemberRun {
         if is_trainer {
             self.open_private_text(&mut catalog, peer, grant, spool, rank)?;
         }
-        let size = catalog.smallest_size();
-        let mut spec = JobSpec { size, arithmetic: arithmetic_id(&config.numerics), is_private };
-        if is_trainer && !self.has_numerics() {
-            spec.arithmetic = grant.arithmetic;
-        }
-        let largest_size = catalog.largest_size(spec, grant.replays);
-        let replays = catalog.replays(largest_size);
-        let mut capacity = Capacity::default();
-        if is_trainer {
-            capacity = rank.agree(self.capacity(&catalog, spec, largest_size, report))?;
-            catalog.warn_of_unused_tensor_cores(&genesis.member_name(&peer), spec.arithmetic)?;
-        } else {
-            let declared = rank.is_rank_zero().then(|| spool.write_auditor_replays(replays));
-            rank.agree(declared.transpose())?;
-        }
-        report(MemberEvent::Arithmetic { own: is_trainer.then_some(spec.arithmetic), replays });
+        let spec = JobSpec { size: catalog.smallest_size(), is_private };
+        // Ranks that cannot compute the federation's job end here, before they claim any work.
+        let max_batches = rank.agree(self.max_batches(&catalog, spec, report))?;
+        catalog.warn_of_unused_tensor_cores();
+        report(MemberEvent::Arithmetic(genesis.numerics.precision().describe()));
         let byzantine = |attack| Byzantine::new(attack, genesis, peer, self.dir.join(BLOBS));
         let byzantine = self.attack.map(byzantine);
         let timeouts = Timeouts::new(deadline(config.train.wall_clock_s, self.started));
@@ -198,9 +173,7 @@ impl MemberRun {
             peer,
             is_private,
             role: *role,
-            trains: capacity.trains,
-            replays,
-            max_batches: &capacity.max_batches,
+            max_batches: &max_batches,
             idle: *idle,
             begun_rounds: catalog.begun_rounds.as_ref(),
             behavior: byzantine.as_ref().map_or::<&dyn Behavior, _>(&Honest, |member| member),
@@ -229,56 +202,40 @@ impl MemberRun {
 
     /// The member's grant according to its node, or else the one with which it has probably begun.
     /// The trainer checks it again before each span.
-    pub(super) fn grant(&self, peer: PeerId, spool: &Spool) -> Result<Grant, spool::Error> {
+    fn grant(&self, peer: PeerId, spool: &Spool) -> Result<Grant, spool::Error> {
         if let Some(order) = spool.training_order()? {
             return Ok(order.grant);
         }
         let genesis = &self.genesis;
         Ok(match genesis.members.iter().find(|founder| founder.key == peer) {
-            Some(founder) => genesis.grant(founder),
-            None => Grant::trainer(genesis.arithmetic()),
+            Some(founder) => founder.grant(),
+            None => Grant::TRAINER,
         })
     }
 
-    /// Whether the member's own settings name an arithmetic. It then trains in no other.
-    pub(super) fn has_numerics(&self) -> bool {
-        NUMERICS_KEYS.iter().any(|key| self.config.given.contains(*key))
-    }
-
-    /// What the ranks can train up to `largest_size`, starting with `spec`. Fails if they cannot
-    /// train that.
-    fn capacity(
+    /// [`MemberSetup::max_batches`] for ranks that start with `spec`. Fails if they cannot compute
+    /// that.
+    fn max_batches(
         &self,
         catalog: &JobCatalog<'_>,
         spec: JobSpec,
-        largest_size: u8,
         report: Report<'_>,
-    ) -> Result<Capacity, Error> {
+    ) -> Result<Vec<u16>, Error> {
         // The number of sequences in a private step is secret, and one batch on average.
         let has_noise = spec.is_private && self.genesis.privacy.is_on();
         let allowed = if has_noise { 1 } else { MAX_BATCHES };
-        let batches_in = |arithmetic| -> Result<Vec<u16>, Error> {
-            let at_size = |size| {
-                let (_, placement) = catalog.place(JobSpec { size, arithmetic, ..spec })?;
-                Ok(if placement.fits_accumulation() { allowed } else { 1 })
-            };
-            (0..=largest_size).map(|size| at_size(size.max(spec.size))).collect()
-        };
-        let max_batches = batches_in(spec.arithmetic)?;
+        let mut max_batches = Vec::new();
+        for size in 0..=catalog.largest_size(spec) {
+            let (_, placement) = catalog.place(JobSpec { size: size.max(spec.size), ..spec })?;
+            max_batches.push(if placement.fits_accumulation() { allowed } else { 1 });
+        }
         if let Some(size) = max_batches.iter().position(|most| *most < allowed) {
             report(MemberEvent::SingleBatch(size));
         }
-        // An amendment may change the arithmetic while the trainer runs.
-        let fits = |other: Vec<u16>| other.iter().zip(&max_batches).all(|(it, own)| it >= own);
-        let is_possible = |id: &ArithmeticId| {
-            *id == spec.arithmetic || (!self.has_numerics() && batches_in(*id).is_ok_and(fits))
-        };
-        Ok(Capacity { trains: arithmetics().filter(is_possible).collect(), max_batches })
+        Ok(max_batches)
     }
 }
 
-/// The settings that name an arithmetic.
-pub(super) const NUMERICS_KEYS: [&str; 2] = ["numerics.profile", "numerics.tensor_core"];
 /// How often the trainer checks whether its node has started.
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 const NOTICE_INTERVAL: Duration = Duration::from_secs(60);

@@ -74,8 +74,8 @@ pub use neuroshard_diloco::genesis::GenesisMember;
 pub use neuroshard_diloco::member::{MemberEnding, RoundReport, TrainerRole, TrainingEvent};
 pub use neuroshard_node::node::{AutoBack, BindAddress, Readiness};
 pub use neuroshard_protocol::{
-    ATOMS_PER_NEURO, Action, Amount, ArithmeticId, ArithmeticSet, AuditFinding, BlobRef, DisputeId,
-    Grant, MemberChange, Offence, RULES_VERSION, Seat, SpanId, WorkResult,
+    ATOMS_PER_NEURO, Action, Amount, AuditFinding, BlobRef, DisputeId, Grant, MemberChange,
+    Offence, RULES_VERSION, Seat, SpanId, WorkResult,
 };
 pub use node::{Dashboard, Node, NodeConfig, NodeEntry, NodeEvent, NodeInfo, NodeNetwork};
 pub use node_dir::NodeDir;

@@ -383,7 +383,7 @@ impl NodeConfig {
         let founder = genesis.members.iter().find(|member| member.key == key.public_key());
         Ok(NodeSetup {
             dir: dir.to_owned(),
-            outer: OuterSetup::new(&genesis, &genesis.member_plan(genesis.arithmetic(), 0)?)?,
+            outer: OuterSetup::new(&genesis, &genesis.member_plan(0)?)?,
             name: founder.map(|member| member.name.clone()).or_else(|| self.name.clone()),
             cpu: verifier_kernels()?,
             pace: Pace::default(),

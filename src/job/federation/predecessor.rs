@@ -6,9 +6,7 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::{OuterSetup, verify_blob};
 use neuroshard_node::node::MemberList;
-use neuroshard_protocol::{
-    Amount, ArithmeticId, ByzantineFraction, DataSource, Ledger, Member, RestorePoint,
-};
+use neuroshard_protocol::{Amount, ByzantineFraction, DataSource, Ledger, Member, RestorePoint};
 use neuroshard_train::optim::{self, Schedule};
 
 use super::agenda::LedgerView;
@@ -108,15 +106,9 @@ impl Predecessor {
     pub(super) fn restore_grant(&self, member: &mut GenesisMember) {
         let old = self.ledger.members().by_key(&member.key).filter(|old| !old.is_removed());
         let Some(Member { grant, .. }) = old else { return };
-        let default = self.ledger.rules().arithmetic;
-        let known = (0..ArithmeticId::COUNT as u8).map(ArithmeticId);
-        let replays = Vec::from_iter(known.filter(|id| grant.replays.contains(*id)));
         member.votes = grant.votes;
         member.batches = grant.batches;
         member.private = grant.is_private;
-        member.arithmetic = (grant.arithmetic != default).then(|| grant.arithmetic.name().into());
-        member.replays =
-            (replays != [default]).then(|| replays.iter().map(|id| id.name().into()).collect());
     }
 
     /// Warns of the balances and grants that `successor` has changed. That is no error, because its
@@ -140,7 +132,7 @@ impl Predecessor {
             let missing = |_| FederationError::NoSnapshot { dir: self.dir.path().into(), round };
             verify_blob(&history.snapshot_path(round), point.snapshot.blob).map_err(missing)?;
         }
-        let plan = self.genesis.member_plan(self.genesis.arithmetic(), 0)?;
+        let plan = self.genesis.member_plan(0)?;
         let weights = history.load(&OuterSetup::new(&self.genesis, &plan)?, round..round)?;
         let files = model_files(&self.genesis, &history)?;
         Ok(InitialModel::from_snapshot(weights, files, self.dataset_dir()?))

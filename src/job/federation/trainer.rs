@@ -18,8 +18,8 @@ use crate::job::{Error, JobOptions, Rank};
 
 /// For which member a [`TrainerJob`] works, and how: the arguments of `neuroshard train --node`.
 ///
-/// The federation fixes all settings that affect results, and the member's grant names its
-/// arithmetic. The member chooses the rest, such as `device.kind` or `parallel.zero`.
+/// The federation fixes all settings that affect results. The member chooses the rest, such as
+/// `device.kind` or `parallel.zero`.
 #[derive(Clone, Debug)]
 pub struct TrainerConfig {
     /// The directory of the member's node.

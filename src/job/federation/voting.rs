@@ -307,15 +307,10 @@ fn backing(view: &LedgerView<'_>, amendment: &Amendment) -> Payload {
     Payload::Back { amendment, is_backed: true, height: view.ledger.next_height() }
 }
 
-/// Checks what the ledger cannot know: this program's version, the aggregation rule, and whether
-/// the model can be trained in each granted arithmetic.
+/// Checks what the ledger cannot know: this program's version, and the aggregation rule.
 fn check_supported(genesis: &Genesis, amendment: &Amendment) -> Result<(), Error> {
     if let Some(version) = amendment.version.filter(|version| *version > RULES_VERSION) {
         return Err(FederationError::UnknownRules(version).into());
-    }
-    let changed = amendment.members.values().filter_map(|change| change.arithmetic);
-    for arithmetic in changed.chain(amendment.join.values().map(|grant| grant.arithmetic)) {
-        genesis.member_plan(arithmetic, 0)?;
     }
     let distrusts = amendment.byzantine_fraction.is_some_and(|f| f > ByzantineFraction::ZERO);
     if distrusts && genesis.aggregate.clip == Clip::None {
@@ -340,15 +335,6 @@ fn warn_of_stalls(view: &LedgerView<'_>, amendment: &Amendment) {
     if amendment.rollback.is_some_and(|round| !view.stored_restore_points().contains(&round)) {
         tracing::warn!("this node lacks that snapshot; training waits until a member serves it");
     }
-    let Ok(next) = view.ledger.epoch_after(amendment) else { return };
-    for member in next.members.iter().filter(|it| it.is_trainer() && !next.is_auditable(it)) {
-        tracing::warn!(
-            "the updates of {} would be refused, because no other trainer replays {}; grant that \
-             to one with --replays",
-            view.names.name(&view.ledger.members().get(member.seat).unwrap_or(member).key),
-            member.grant.arithmetic.name()
-        );
-    }
 }
 
 /// Ends the downloads that only the proposal `id` needs, or none. Returns whether there were any.
@@ -369,23 +355,3 @@ fn end_downloads(view: &LedgerView<'_>, id: &str) -> Result<bool, Error> {
 /// How long a vote waits for an unknown proposal to reach this node.
 const PROPOSAL_DELAY: Duration = Duration::from_secs(3);
 const POLL_PERIOD: Duration = Duration::from_millis(100);
-
-#[cfg(test)]
-mod tests {
-    use neuroshard_protocol::{ArithmeticId, MemberChange};
-
-    use super::*;
-
-    /// Nobody could replay that member's spans.
-    #[test]
-    fn an_arithmetic_that_cannot_train_the_model_is_not_granted() {
-        let change =
-            MemberChange { arithmetic: ArithmeticId::from_name("bf16"), ..Default::default() };
-        let amendment = Amendment { members: [(Seat(0), change)].into(), ..Default::default() };
-        let mut genesis = Genesis::default();
-        assert!(check_supported(&genesis, &amendment).is_ok());
-        genesis.train.seq_len = 7;
-        let error = check_supported(&genesis, &amendment).unwrap_err();
-        assert!(error.to_string().contains("train.seq_len"), "{error}");
-    }
-}

@@ -40,7 +40,7 @@ const EVENTS: &[Event] = &[
     (0, "genesis, with Bern's books", Scenario::genesis),
     (0, "the others contribute their books", Scenario::contributions),
     (0, "three trainers start, and Jena's job is queued", Scenario::trainers),
-    (5, "Jena's job starts, in another arithmetic", Scenario::queue),
+    (5, "Jena's job starts", Scenario::queue),
     (5, "the model grows, and needs both machines of the pool", Scenario::growth),
     (30, "Jena's job is preempted", Scenario::preemption),
     (35, "Jena's job runs again", Scenario::queue),
@@ -84,10 +84,7 @@ impl Scenario {
     }
 
     fn genesis(&self) {
-        let mut options = ["--dir=member", "--data=../data/bern"].map(str::to_owned).to_vec();
-        // Jena trains in an arithmetic of its own, which Bern audits.
-        options.push("--set=members.1.arithmetic=f32".to_owned());
-        options.push("--set=members.0.replays=['bf16','f32']".to_owned());
+        let options = ["--dir=member", "--data=../data/bern"].map(str::to_owned);
         let settings = option("SETTINGS");
         let settings = Vec::from_iter(settings.split_whitespace());
         println!("{}", create_genesis(&MEMBERS, &settings, &options));
@@ -138,10 +135,6 @@ impl Scenario {
             job_has(JENA, "JobState", |state| state == "RUNNING")
         });
         self.wait_until_counted(JENA, BERN);
-        let members = self.lab.status(BERN).members;
-        let arithmetic =
-            |name| Some(members.iter().find(|it| it.name == name)?.arithmetic.as_str());
-        assert_eq!(["bern", "jena"].map(arithmetic), [Some("bf16"), Some("f32")]);
     }
 
     fn growth(&self) {

@@ -24,12 +24,9 @@ fn exits(args: &[&str], code: i32, words: &[&str]) -> String {
     text
 }
 
-/// The grants of a member that trains in `amx`, and of one that audits it.
-const AMX: [&str; 2] = ["arithmetic = 'amx'", "replays = ['bf16', 'amx']"];
-
 #[test]
-fn an_auditor_job_replays_another_arithmetic_and_an_idle_trainer_exits() {
-    let mut federation = Federation::with_grants(20, &["federation.audit_percent=100"], &AMX);
+fn an_auditor_job_replays_spans_and_an_idle_trainer_exits() {
+    let mut federation = Federation::with(20, 2, &["federation.audit_percent=100"]);
     let author = federation.dir(0);
     let auditor = federation.dir(1);
     let train = ["train", "--node", &author, "--threads=1", "--idle=1"];
@@ -38,15 +35,15 @@ fn an_auditor_job_replays_another_arithmetic_and_an_idle_trainer_exits() {
     // Alone, the first node cannot commit a block, so no round closes.
     federation.start_node(0);
     federation.wait("the node has its spool", |this| this.path(0).join("spool/member").exists());
-    let usage = ["trains in amx", "\nidle: ", "\nallocation ", "waiting "];
+    let usage = ["numerics  grid", "\nidle: ", "\nallocation ", "waiting "];
     exits(&train, 85, &usage);
 
     // The second member has no trainer, but its node draws by its grant.
     federation.start_node(1);
     federation.wait("the node has its spool", |this| this.path(1).join("spool/member").exists());
-    exits(&audit, 0, &["replays bf16, f32, hopper, ampere, amx", "0 done, 0 failed"]);
+    exits(&audit, 0, &["numerics  grid", "0 done, 0 failed"]);
     let contradiction = ["train", "--node", &author, "--threads=1", "--set=numerics.profile=f32"];
-    exits(&contradiction, 1, &["granted the arithmetic amx", "node propose --arithmetic m0="]);
+    exits(&contradiction, 1, &["the federation decides", "numerics.profile"]);
     federation.start_trainer(0);
     let orders = federation.path(1).join("spool/audits.json");
     federation.wait("a span is drawn", |_| fs::read(&orders).is_ok_and(|list| list.len() > 2));
@@ -73,7 +70,7 @@ fn an_outsider_finds_the_false_spans_in_an_archive() {
         "model.layers=2",
         "outer.inner_steps=1",
     ];
-    let mut federation = Federation::with_grants(21, &sets, &[AMX[0], AMX[1], ""]);
+    let mut federation = Federation::with(21, 3, &sets);
     federation.start_node_with(0, &["--archive"]);
     for index in 1..3 {
         federation.start_node(index);
@@ -91,7 +88,7 @@ fn an_outsider_finds_the_false_spans_in_an_archive() {
         let args = ["audit", "federation", &node, "--set=device.threads=1"];
         exits(&[&args, more].concat(), code, words)
     };
-    audit(&["--list"], 0, &["confirm 12 of 12 rounds", "m0, rounds 4 to 7 (amx, 4 batches)"]);
+    audit(&["--list"], 0, &["confirm 12 of 12 rounds", "m0, rounds 4 to 7 (4 batches)"]);
     audit(&["--member=m0", "--all"], 0, &["3 equal, 0 different, 0 not checked"]);
     audit(&["--member=m1", "--round=10"], 1, &["DIFFERENT   m1, rounds 8 to 11", "has the loss"]);
     audit(&["--member=nobody"], 2, &["--member", "--list"]);

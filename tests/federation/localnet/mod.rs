@@ -7,6 +7,7 @@ mod dashboard;
 mod data;
 mod jobs;
 mod joining;
+mod mixed_devices;
 mod monitoring;
 mod penalties;
 mod pool;

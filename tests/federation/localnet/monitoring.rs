@@ -57,16 +57,9 @@ fn the_log_and_the_health_check_report_why_training_stalls() {
     federation.wait_for_status(0, "waiting for trainers");
     federation.wait_for_status(0, "dashboard: http://127.0.0.1:");
 
-    // Nobody could audit m0 in this arithmetic.
-    federation.pass_amendment(&[0, 1], &["--arithmetic", "m0=f32"]);
+    federation.pass_amendment(&[1, 0], &["--batches", "m1=2"]);
+    federation.wait_for_log("node.log", 0, "amendment accepted: change m1: batches = 2");
     federation.start_trainer(0);
-    let cause = "its updates are refused (no other trainer's grant replays its arithmetic, f32";
-    federation.wait_for_status(0, cause);
-    federation.wait_for_log("node.log", 0, cause);
-    assert!(federation.log("node.log").contains("--replays NAME=f32"));
-    assert!(federation.get("/metrics").contains("\nneuroshard_arithmetic_refused 1\n"));
-    federation.pass_amendment(&[1, 0], &["--replays", "m1=bf16,f32"]);
-    federation.wait_for_log("node.log", 0, "amendment accepted: change m1: replays = [bf16, f32]");
     federation.start_trainer(1);
     federation.wait_until_counted(0);
     federation.wait_for_status(0, "trainer  running");
@@ -142,8 +135,6 @@ const FAULTS: &[(&str, &str, &str)] = &[
     ("Suspended", "neuroshard_suspended", "1+0x4400"),
     ("Abstaining", "neuroshard_abstaining", "1+0x4400"),
     ("MemberOffline", "neuroshard_missing_members", "1+0x4400"),
-    ("ArithmeticRefused", "neuroshard_arithmetic_refused", "1+0x4400"),
-    ("CannotReplay", "neuroshard_cannot_replay", "1+0x4400"),
     ("TrainerAbsent", "neuroshard_trainer_up", "0+0x4400"),
     ("TooFewTrainers", "neuroshard_waiting_for_trainers", "1+0x4400"),
     ("Dispute", "neuroshard_open_disputes", "1+0x4400"),

@@ -60,7 +60,7 @@ fn the_model_outgrows_every_machine() {
 }
 
 /// Enough for one of the two layers below, but not for both.
-const MEMORY: &str = "--memory=57.5MiB";
+const MEMORY: &str = "--memory=60.5MiB";
 
 /// A pool audits an ordinary member and is audited by it, loses a machine, and wins a dispute.
 #[test]

@@ -47,7 +47,7 @@ impl Federation {
     /// The weights in a snapshot of the first member.
     fn weights_before(&self, round: u64) -> Vec<f32> {
         let genesis = self.read_genesis();
-        let plan = genesis.member_plan(genesis.arithmetic(), 0).unwrap();
+        let plan = genesis.member_plan(0).unwrap();
         let setup = OuterSetup::new(&genesis, &plan).unwrap();
         self.history(0).load(&setup, round..round).unwrap().slice().weights.clone()
     }
@@ -82,7 +82,6 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
         ("--set=federation.byzantine_fraction=0.3", "add --yes"),
         ("--votes=m7=1", "neither a member"),
         ("--batches=m1=many", "expected MEMBER=N"),
-        ("--replays=m1=bf16,fp8", "one of bf16, f32"),
         ("--rules-version=2", "upgrade it"),
         ("--rollback=1", "no restore point at or before"),
     ] {

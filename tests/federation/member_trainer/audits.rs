@@ -6,11 +6,10 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::codec::encode;
 use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_protocol::{
-    Action, ArithmeticId, ArithmeticSet, AuditFinding, BlobRef, ClaimedRound, DisputeId, Testimony,
-    Transcript, WorkResult,
+    Action, AuditFinding, BlobRef, ClaimedRound, DisputeId, Testimony, Transcript, WorkResult,
 };
 
-use crate::member_trainer::{ADAMW, Member};
+use crate::member_trainer::{ADAMW, Member, refused};
 
 /// The twin of `member` after `rounds` of a trainer with these arguments.
 fn trained(member: &Member, args: &[&str], rounds: u64) -> Member {
@@ -113,7 +112,7 @@ fn an_author_answers_each_challenger_and_is_not_finished_while_a_dispute_is_open
     let turns = [1, 2].map(|challenger| first_turn(&member, &audit, challenger));
     let orders = turns.clone().map(|turn| AuditOrder { dispute: Some(turn), ..audit.clone() });
     member.spool.write_audit_orders(&orders).unwrap();
-    member.spool.write_disputed_arithmetics([audit.arithmetic].into_iter().collect()).unwrap();
+    member.spool.write_dispute_count(2).unwrap();
     member.order(|order| (order.is_finished, order.assignments) = (true, [].into()));
     let start = |args: &[&str]| {
         let mut command = member.command(&[]);
@@ -138,25 +137,22 @@ fn an_author_answers_each_challenger_and_is_not_finished_while_a_dispute_is_open
     member.wait("the same answers", || (answers() == first).then_some(()));
     std::thread::sleep(std::time::Duration::from_millis(500));
     assert!(job.0.try_wait().unwrap().is_none());
-    member.spool.write_disputed_arithmetics(ArithmeticSet(0)).unwrap();
+    member.spool.write_dispute_count(0).unwrap();
     assert_eq!(member.wait("the end", || job.0.try_wait().unwrap()).code(), Some(0));
 }
 
 #[test]
-fn a_span_is_trained_and_replayed_in_the_granted_arithmetic() {
-    // Tensor cores need heads of at least 32.
-    let mut member = Member::new(&["numerics.profile=f32", "model.head_dim=32", ADAMW]);
-    let trainer = member.start_ranks(1, &[]);
-    member.round(2);
-    for name in ["bf16", "hopper"] {
-        member.grant.arithmetic = ArithmeticId::from_name(name).unwrap();
-        member.close(None);
-        member.round(2);
-    }
-    drop(trainer);
-    let names = Vec::from_iter(member.receipts.iter().map(|receipt| receipt.arithmetic.name()));
-    assert_eq!(names, ["f32", "f32", "bf16", "bf16", "hopper", "hopper"]);
-    member.assert_correct(&[]);
+fn a_span_is_trained_and_replayed_in_the_arithmetic_of_the_genesis_file() {
+    let losses = ["numerics.profile=f32", "numerics.profile=tc"].map(|profile| {
+        let mut member = Member::new(&[profile, ADAMW]);
+        let trainer = member.start_ranks(1, &[]);
+        member.round(1);
+        drop(trainer);
+        member.assert_correct(&[]);
+        refused(member.command(&["numerics.profile=grid"]), "the federation decides");
+        member.receipts[0].result.losses.clone()
+    });
+    assert_ne!(losses[0], losses[1]);
 }
 
 #[test]

@@ -28,7 +28,7 @@ use neuroshard_diloco::history::{OuterModel, OuterSetup, SnapshotWriter};
 use neuroshard_diloco::spool::{self, Spool};
 use neuroshard_protocol::participant::{AuditOrder, TrainingOrder, WorkAssignment};
 use neuroshard_protocol::{
-    AcceptedUpdate, ArithmeticId, AuditFinding, ClosedRound, DataShare, Grant, Receipt, RoundPlan,
+    AcceptedUpdate, AuditFinding, ClosedRound, DataShare, Grant, Receipt, RoundPlan,
     SchedulePosition, Seat, SpanId, Testimony, UpdateScale,
 };
 use rustix::process::Signal;
@@ -63,6 +63,9 @@ const ADAMW: &str = "optim.kind=adamw";
 
 /// The member may read up to three batches in an inner step.
 const THREE_BATCHES: &str = "members.0.batches=3";
+
+/// The arithmetic of the stand-in A100.
+const AMPERE: &[&str] = &["numerics.profile=tc", "numerics.tensor_core=ampere"];
 
 /// The model may grow once.
 const GROWING: &str = "federation.max_growths=1";
@@ -122,7 +125,7 @@ impl Member {
         let dataset = Dataset::open(&genesis.data, genesis.model.dims().unwrap().vocab).unwrap();
         let setup = OuterSetup::new(&genesis, &genesis.plan(dataset.hash()).unwrap()).unwrap();
         let model = spool.history().load(&setup, 0..0).unwrap();
-        let grant = genesis.grant(&genesis.members[0]);
+        let grant = genesis.members[0].grant();
         Self {
             temp,
             key,
@@ -371,7 +374,6 @@ impl Member {
             span: SpanId { first: span[0].span_start, author: self.key },
             end: span[span.len() - 1].round + 1 + u64::from(self.late.contains(&span[0].round)),
             snapshot: Some(self.snapshot).filter(|at| *at <= span[0].span_start).unwrap_or(0),
-            arithmetic: span[0].arithmetic,
             dispute: None,
         };
         let orders: Vec<_> =
@@ -432,11 +434,9 @@ fn refused(mut command: Command, words: &str) {
 fn a_gpu_member_trains_restarts_grows_and_audits_bitwise_like_a_cpu() {
     let sets =
         [GROWING, THREE_BATCHES, "outer.inner_steps=1", "parallel.shards=2", "model.layers=1"];
-    let sets = [&sets[..], &["model.heads=1", "model.head_dim=32"]].concat();
+    let sets = [&sets[..], &["model.heads=1", "model.head_dim=32"], AMPERE].concat();
     let mut gpu = Member::new(&sets);
     let mut cpu = gpu.twin();
-    gpu.grant.arithmetic = ArithmeticId::from_name("ampere").unwrap();
-    cpu.grant = gpu.grant;
     let trainer = gpu.start_ranks(1, &[]);
     let first = gpu.update();
     stop(trainer, Signal::KILL);
@@ -446,26 +446,31 @@ fn a_gpu_member_trains_restarts_grows_and_audits_bitwise_like_a_cpu() {
     gpu.grow();
     gpu.round(2);
     drop(trainer);
-    gpu.wait_for_words("trains in ampere, replays bf16, f32, ampere\n");
+    gpu.wait_for_words("numerics  tc (tensor core ampere)\n");
     assert_eq!(gpu.span_starts(), [0, 1, 3, 3]);
     gpu.assert_correct(&["--set", "device.kind=cpu"]);
-    let ampere = ["device.kind=cpu", "numerics.profile=tc", "numerics.tensor_core=ampere"];
-    let trainer = cpu.start_ranks(1, &ampere);
+    let trainer = cpu.start_ranks(1, &["device.kind=cpu"]);
     cpu.round(1);
     drop(trainer);
     assert_eq!(cpu.receipts[0].result, gpu.receipts[0].result);
     cpu.assert_correct(&[]);
 }
 
-/// Announcing a replay that fails would let a cheater outwait this member's audits.
+/// Other bits would get it slashed, as an author or as a challenger.
 #[test]
 #[ignore = "needs the stand-in driver: cargo xtask check-emulator"]
-fn a_gpu_member_neither_takes_nor_announces_tc_without_kernels_for_its_heads() {
-    let member = Member::new(&[]);
-    member.order(|order| order.grant.arithmetic = ArithmeticId::from_name("ampere").unwrap());
-    refused(member.command(&[]), "model.head_dim: 8");
-    member.order(|_| ());
+fn a_gpu_member_that_cannot_compute_the_arithmetic_neither_trains_nor_audits() {
+    let hopper = &["numerics.profile=tc", "model.head_dim=32"][..];
+    for (sets, words) in [(hopper, "hopper), which a GPU"), (AMPERE, "model.head_dim: 8")] {
+        let member = Member::new(sets);
+        member.order(|_| ());
+        refused(member.command(&[]), words);
+        let mut auditor = member.command(&[]);
+        auditor.arg("--audits-only");
+        refused(auditor, words);
+        assert_eq!(member.spool.receipt().unwrap(), None);
+    }
+    let member = Member::new(&["numerics.profile=bf16"]);
     let _trainer = member.start_ranks(1, &[]);
-    member.wait_for_words("trains in bf16, replays bf16, f32\n");
     member.wait_for_words("60 times slower");
 }

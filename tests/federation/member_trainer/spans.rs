@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::Hash;
 use neuroshard_diloco::spool::TrainerMonitor;
 use neuroshard_protocol::participant::AuditOrder;
-use neuroshard_protocol::{ArithmeticId, AuditFinding, Receipt};
+use neuroshard_protocol::{AuditFinding, Receipt};
 use rustix::process::Signal;
 
 use crate::member_trainer::{ADAMW, GROWING, MUON, Member, OVERLAP, THREE_BATCHES, refused, stop};
@@ -191,8 +191,7 @@ fn a_trainer_audits_between_spans_and_after_the_end_of_the_run() {
     member.round(5);
     member.update();
     let mut monitor = TrainerMonitor::default();
-    let mut is_training =
-        |member: &Member| monitor.poll(&member.spool, Instant::now()).unwrap().unwrap().is_training;
+    let mut is_training = |member: &Member| monitor.poll(&member.spool, Instant::now()).unwrap();
     member.wait("the announcement", || is_training(&member).then_some(()));
     let orders = member.order_audits();
     member.spool.write_audit_orders(&orders[..1]).unwrap();
@@ -234,7 +233,8 @@ fn a_trainer_waits_while_spans_are_refused_and_says_why_once() {
     member.wait_for_words("it was slashed");
     let mut monitor = TrainerMonitor::default();
     member.wait("the announcement", || {
-        monitor.poll(&member.spool, Instant::now()).unwrap().filter(|offer| !offer.is_training)
+        let is_training = monitor.poll(&member.spool, Instant::now()).unwrap();
+        (monitor.is_alive() && !is_training).then_some(())
     });
     // The reinstatement closes the round.
     member.close(None);
@@ -254,18 +254,6 @@ fn a_span_ends_if_a_move_becomes_due_before_its_first_receipt() {
     member.order(|_| ());
     member.round(2);
     assert_eq!(member.span_starts(), [0, 1]);
-}
-
-#[test]
-fn a_trainer_that_cannot_use_its_granted_arithmetic_names_the_remedy() {
-    let mut member = Member::new(&[]);
-    let mut trainer = member.start_ranks(1, &["numerics.profile=bf16"]);
-    member.update();
-    member.grant.arithmetic = ArithmeticId::from_name("f32").unwrap();
-    member.close(None);
-    assert_eq!(member.wait("the end", || trainer[0].0.try_wait().unwrap()).code(), Some(1));
-    member.wait_for_words("node propose --arithmetic anna=");
-    refused(member.command(&["numerics.profile=bf16"]), "node propose");
 }
 
 #[test]

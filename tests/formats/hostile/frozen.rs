@@ -16,7 +16,7 @@ use neuroshard_node::node::{
     AdmissionProgress, AdmissionRefusal, ChainFile, NodeRequest, SignedContact, VolunteerOffer,
     Welcome,
 };
-use neuroshard_protocol::{Amendment, Amount, ArithmeticId, BlobRef, Grant, Validator};
+use neuroshard_protocol::{Amendment, Amount, BlobRef, Grant, Validator};
 
 use super::formats::federation::{GENESIS, SETUP};
 use super::formats::{GOLDEN, write_examples};
@@ -48,10 +48,9 @@ fn request_and_response_encodings_are_stable() {
 
     let validators = vec![Validator { id: PeerId([1; 32]), votes: 2 }];
     let genesis = "[federation]".into();
-    let grant = Grant { votes: 5, batches: 6, places: 7, ..Grant::trainer(ArithmeticId(2)) };
+    let grant = Grant { votes: 5, batches: 6, places: 7, ..Grant::TRAINER };
     let offer = VolunteerOffer {
         balance: Amount(8),
-        arithmetic: ArithmeticId(2),
         inner_steps: 3,
         round_ms: 4,
         updates: 5,
@@ -138,7 +137,7 @@ fn spool_format_is_stable() {
         assert!(written == golden(&format!("spool/{name}")), "{name}");
     }
     assert_eq!(old.moves().unwrap().len(), 1);
-    assert!(TrainerMonitor::default().poll(&old, Instant::now()).unwrap().is_some());
+    assert!(TrainerMonitor::default().poll(&old, Instant::now()).unwrap());
 }
 
 #[test]

@@ -19,26 +19,30 @@ fn new_run_defaults_to_tensor_cores_and_reference_profile_warns() {
     train_dry(&host, "asked --set numerics.profile=bf16").expect(0, &["profile bf16", slow]);
     host.run(&format!("{TRAIN} old --set device.kind=cpu --set train.stop_after=1")).expect(0, &[]);
     train_dry(&host, "child --from old").expect(0, &[fast]);
-    train_dry(&host, "old --resume").expect(0, &["A100, profile bf16", slow]);
+    train_dry(&host, "old --resume").expect(0, &["A100, profile grid"]).without("warning");
 }
 
 #[test]
 fn unsupported_arithmetic_is_rejected_before_the_run_is_created() {
     let Some(host) = Host::new("a100", 1) else { return };
     for (set, phrases) in [
-        ("model.head_dim=96", ["model.head_dim: 96", "32, 64 and 128"]),
-        ("model.head_dim=512", ["model.head_dim: 512", "at most 256"]),
+        ("model.head_dim=96 --set numerics.profile=tc", ["model.head_dim: 96", "32, 64 and 128"]),
+        ("model.head_dim=512 --set numerics.profile=bf16", ["model.head_dim: 512", "at most 256"]),
         ("numerics.tensor_core=hopper", ["numerics.tensor_core", "has ampere tensor cores"]),
-        ("numerics.profile=grid", ["no GPU kernels", "device.kind=cpu"]),
     ] {
         train_dry(&host, &format!("run --set {set}")).expect(1, &phrases);
         assert!(!host.dir.path().join("run").exists(), "{set}");
     }
+}
+
+#[test]
+fn heads_without_tc_kernels_take_grid() {
+    let Some(host) = Host::new("a100", 1) else { return };
+    train_dry(&host, "new --set model.head_dim=48").expect(0, &["profile grid"]).without("warning");
     train_dry(&host, "run --set model.head_dim=96 --set numerics.profile=bf16").expect(0, &[]);
-    // A trained model cannot change its heads.
     let child =
         "neuroshard train child --from run --set train.steps=4 --set device.self_test=false";
-    host.run(&format!("STANDIN_DRY=1 {child}")).expect(0, &["profile bf16", "times slower"]);
+    host.run(&format!("STANDIN_DRY=1 {child}")).expect(0, &["profile grid"]).without("slower");
 }
 
 #[test]
@@ -94,5 +98,9 @@ fn plan_forecasts_with_the_default_profile_of_train() {
     here.expect(0, &["stand-in A100", "profile tc (ampere)"]);
     plan("--memory 80GB").expect(0, &["profile tc\n", "speeds      500"]).without("warning");
     plan("--memory 80GB --set numerics.profile=bf16").expect(0, &["speeds      8.3", "slower"]);
-    plan("--memory 80GB --set model.head_dim=96").expect(1, &["model.head_dim: 96"]);
+    plan("--memory 80GB --set model.head_dim=96")
+        .expect(0, &["profile grid"])
+        .without("warning")
+        .without("speeds      500")
+        .without("speeds      8.3");
 }

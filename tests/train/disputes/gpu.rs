@@ -11,7 +11,8 @@ fn short_span(sets: &str) -> Span {
     let model = ["model.layers=1", "model.heads=1", "model.head_dim=32", "model.vocab=64"];
     let others = ["outer.inner_steps=1", "optim.newton_schulz_steps=2"];
     let sets: Vec<_> = sets.split(' ').collect();
-    let arithmetic = ArithmeticId::from_name(CountedGpu::open(0).1.tensor_core().name()).unwrap();
+    let is_hopper = CountedGpu::open(0).1.tensor_core().name() == "hopper";
+    let arithmetic = if is_hopper { HOPPER } else { AMPERE };
     Span::new(&[RAGGED, FEW_HEADS, &model, &others, &sets].concat(), arithmetic, 0, 1)
 }
 
@@ -37,7 +38,7 @@ fn stage_hashes(
 fn every_operation_runs_in_device_memory() {
     // The last has weights that go to the scratch directory.
     for variant in [VARIANTS[0], VARIANTS[1], CUTS, &["model.vocab=11000", "outer.inner_steps=1"]] {
-        let span = Span::small(variant, ArithmeticId(4), 0);
+        let span = Span::small(variant, HOPPER, 0);
         let device = Arc::new(FakeDevice(Cpu::new(SimdLevel::best(), 1).unwrap(), 0.into()));
         let hashes = stage_hashes(&span, device, &mut |_, _| ());
         assert_eq!(hashes, answered(span.play(&span.transcript, LAYOUTS[0])), "{variant:?}");

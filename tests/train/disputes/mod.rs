@@ -31,9 +31,9 @@ use neuroshard_kernels::ops::Kernels;
 use neuroshard_kernels::tensor::Tensor;
 use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_protocol::{
-    AcceptedUpdate, Action, ArithmeticId, BlobRef, ClaimedRound, ClosedRound, DataShare, DisputeId,
-    LearningRate, Move, Payload, Receipt, RoundPlan, SchedulePosition, Seat, SpanId, Transaction,
-    Transcript, UpdateScale, WorkResult,
+    AcceptedUpdate, Action, BlobRef, ClaimedRound, ClosedRound, DataShare, DisputeId, LearningRate,
+    Move, Payload, Receipt, RoundPlan, SchedulePosition, Seat, SpanId, Transaction, Transcript,
+    UpdateScale, WorkResult,
 };
 use neuroshard_train::collective;
 use neuroshard_train::parallel::{Mesh, Zero};
@@ -86,14 +86,15 @@ const VARIANTS: [&[&str]; 4] = [
     ALIGNED,
 ];
 
-const ARITHMETICS: [ArithmeticId; 6] = [
-    ArithmeticId(0),
-    ArithmeticId(1),
-    ArithmeticId(2),
-    ArithmeticId(3),
-    ArithmeticId(4),
-    ArithmeticId(5),
-];
+/// The settings that select an arithmetic.
+type Arithmetic = &'static [&'static str];
+
+const BF16: Arithmetic = &["numerics.profile=bf16"];
+const F32: Arithmetic = &["numerics.profile=f32"];
+const HOPPER: Arithmetic = &["numerics.profile=tc", "numerics.tensor_core=hopper"];
+const AMPERE: Arithmetic = &["numerics.profile=tc", "numerics.tensor_core=ampere"];
+const GRID: Arithmetic = &["numerics.profile=grid"];
+const ARITHMETICS: [Arithmetic; 5] = [BF16, F32, HOPPER, AMPERE, GRID];
 
 fn cpu() -> Arc<dyn Kernels> {
     Arc::new(Cpu::new(SimdLevel::best(), 1).unwrap())
@@ -152,7 +153,7 @@ impl JobSource for Jobs<'_> {
         spec: JobSpec,
         _: &[neuroshard_protocol::DataSource],
     ) -> Result<MemberJob<'_>, JobFailure> {
-        let mut plan = self.span.genesis.member_plan(spec.arithmetic, spec.size)?;
+        let mut plan = self.span.genesis.member_plan(spec.size)?;
         if self.party.faulty_job == Some(self.opened.replace(self.opened.get() + 1)) {
             plan.optim.lr *= 2.0;
         }
@@ -216,9 +217,9 @@ fn prepare_chats(temp: &Path) -> PathBuf {
 
 impl Span {
     /// A span of `length` rounds from round `first` on. Round 1 has two batches per step.
-    fn new(sets: &[&str], arithmetic: ArithmeticId, first: u64, length: u64) -> Self {
-        let sets = Vec::from_iter(sets.iter().map(|set| set.to_string()));
-        let mut this = Self::without_rounds(genesis_with(&sets).unwrap(), arithmetic);
+    fn new(sets: &[&str], arithmetic: Arithmetic, first: u64, length: u64) -> Self {
+        let sets = Vec::from_iter(sets.iter().chain(arithmetic).map(|set| set.to_string()));
+        let mut this = Self::without_rounds(genesis_with(&sets).unwrap());
         let settings = this.genesis.outer_settings().unwrap();
         let spec = |round| {
             let plan = plan_of(&settings, round);
@@ -228,16 +229,16 @@ impl Span {
         };
         let rounds: Vec<_> = (0..first + length).map(spec).collect();
         let (earlier, disputed) = rounds.split_at(first as usize);
-        this.train(earlier, arithmetic).unwrap();
+        this.train(earlier).unwrap();
         this.transcript.id.span.first = first;
-        this.transcript.rounds = this.train(disputed, arithmetic).unwrap();
+        this.transcript.rounds = this.train(disputed).unwrap();
         this
     }
 
-    fn without_rounds(genesis: Genesis, arithmetic: ArithmeticId) -> Self {
+    fn without_rounds(genesis: Genesis) -> Self {
         let temp = tempfile::tempdir().unwrap();
         let key = author_key();
-        let plan = genesis.member_plan(arithmetic, 0).unwrap();
+        let plan = genesis.member_plan(0).unwrap();
         let dataset = Arc::new(Dataset::open(&genesis.data, plan.dims.vocab).unwrap());
         let span = SpanId { first: 0, author: key.public_key() };
         Self {
@@ -257,20 +258,16 @@ impl Span {
         }
     }
 
-    fn small(variant: &[&str], arithmetic: ArithmeticId, first: u64) -> Self {
+    fn small(variant: &[&str], arithmetic: Arithmetic, first: u64) -> Self {
         Self::new(&[RAGGED, variant, FEW_HEADS].concat(), arithmetic, first, 2)
     }
 
     /// Trains `rounds` as one span with a [`Cluster`], and closes them.
-    fn train(
-        &self,
-        rounds: &[RoundSpec],
-        arithmetic: ArithmeticId,
-    ) -> Result<Vec<ClaimedRound>, diloco::Error> {
+    fn train(&self, rounds: &[RoundSpec]) -> Result<Vec<ClaimedRound>, diloco::Error> {
         let Some(first) = rounds.first() else { return Ok(Vec::new()) };
         let span = SpanId { first: first.plan.round, author: self.key.public_key() };
         let settings = self.genesis.outer_settings().unwrap();
-        let mut cluster = self.cluster(arithmetic, first.plan.size);
+        let mut cluster = self.cluster(first.plan.size);
         let mut claimed = Vec::new();
         for spec in rounds {
             let RoundSpec { ref plan, data, batches, .. } = *spec;
@@ -299,7 +296,6 @@ impl Span {
                 round: plan.round,
                 span_start: span.first,
                 outer_state: outer.hash(),
-                arithmetic,
                 batches,
                 requested_batches: 1,
                 largest_size: 0,
@@ -312,8 +308,8 @@ impl Span {
     }
 
     /// A cluster of one rank, for the model after `size` growths.
-    fn cluster(&self, arithmetic: ArithmeticId, size: u8) -> Cluster {
-        let plan = self.genesis.member_plan(arithmetic, size).unwrap();
+    fn cluster(&self, size: u8) -> Cluster {
+        let plan = self.genesis.member_plan(size).unwrap();
         let world = collective::thread_ranks(1).remove(0);
         let mesh = Mesh::new(world, 1, plan.parallel.shards).unwrap();
         Cluster::new(ClusterSetup {
@@ -364,9 +360,8 @@ impl Span {
         let last = &transcript.rounds.last().unwrap().receipt;
         let span = transcript.id.span;
         let end = last.round + 1;
-        let arithmetic = last.arithmetic;
-        let order = AuditOrder { span, end, snapshot: 0, arithmetic, dispute: None };
-        let shards = self.genesis.member_plan(arithmetic, 0).unwrap().parallel.shards;
+        let order = AuditOrder { span, end, snapshot: 0, dispute: None };
+        let shards = self.genesis.member_plan(0).unwrap().parallel.shards;
         let rank = |world: Arc<dyn collective::Communicator>| {
             let mesh = Mesh::new(world.clone(), party.ranks.stages, shards).unwrap();
             let jobs = &Jobs { span: self, mesh, party, opened: Cell::new(0) };

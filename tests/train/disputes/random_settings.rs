@@ -61,7 +61,6 @@ fn check(span: &Span, random: &mut Random) {
 
 #[derive(Debug)]
 struct Case {
-    arithmetic: ArithmeticId,
     sets: Vec<String>,
     /// Whether the model grows just before the span.
     grows: bool,
@@ -130,10 +129,12 @@ impl Case {
                 sets.push(format!("train.seq_len={}", random.pick(&[2, 6, 10])));
             }
         }
-        let arithmetic = ArithmeticId(random.pick(&[0, 0, 0, 1, 1, 1, 4, 4, 2, 3]));
+        let arithmetic =
+            random.pick(&[BF16, BF16, F32, F32, GRID, GRID, GRID, GRID, HOPPER, AMPERE]);
+        sets.extend(arithmetic.iter().map(ToString::to_string));
         let follows_empty_round = grows || random.below(4) == 0;
         let granted_batches = random.pick(&[1, 2, 3, 5]);
-        Self { arithmetic, sets, grows, follows_empty_round, granted_batches, mixture }
+        Self { sets, grows, follows_empty_round, granted_batches, mixture }
     }
 
     /// Trains a span of three rounds, after up to two others. `None` if the settings are not legal
@@ -168,8 +169,8 @@ impl Case {
             plans.push(RoundSpec { plan, data, batches, grows: self.grows && is_empty });
         }
         let (earlier, disputed) = plans.split_at(first as usize);
-        let trained = span.train(earlier, self.arithmetic);
-        match trained.and_then(|_| span.train(disputed, self.arithmetic)) {
+        let trained = span.train(earlier);
+        match trained.and_then(|_| span.train(disputed)) {
             Ok(rounds) => span.transcript.rounds = rounds,
             Err(diloco::Error::NonFinite { .. }) => return None,
             Err(diloco::Error::Train(train::Error::NonFinite { .. })) => return None,
@@ -181,14 +182,14 @@ impl Case {
     /// A federation without rounds, and the sources of its mixture.
     fn found_federation(&self) -> Option<(Span, Vec<DataSource>)> {
         let genesis = genesis_with(&self.sets).ok()?;
-        let plan = genesis.member_plan(self.arithmetic, 0).ok()?;
-        genesis.member_plan(self.arithmetic, self.grows.into()).ok()?;
+        let plan = genesis.member_plan(0).ok()?;
+        genesis.member_plan(self.grows.into()).ok()?;
         // The emulator of tensor cores pads every head to 128 tokens.
         let heads = plan.dims.heads * plan.train.batch_sequences * plan.dims.layers;
-        if matches!(self.arithmetic.0, 2 | 3) && (self.grows || heads > 12) {
+        if genesis.numerics.profile == train::Profile::Tc && (self.grows || heads > 12) {
             return None;
         }
-        let mut span = Span::without_rounds(genesis, self.arithmetic);
+        let mut span = Span::without_rounds(genesis);
         let mut data = span.genesis.data.clone();
         let mut sources = Vec::new();
         for (dir, weight) in self.mixture.iter().cloned() {

@@ -108,10 +108,10 @@ fn run_on_standin() -> Result {
     println!("-- rounds, private steps and disputes");
     with_eight_a100s("train")?.args(["--ignored", "--show-output", "gpu::"]).run()?;
 
-    println!("-- a member of a federation");
+    println!("-- members of a federation");
     // The emulator is slow, so most tests wait for a full run.
-    let filter: &[&str] =
-        if is_full_run() { &["member_trainer::"] } else { &["member_trainer::a_gpu_member"] };
+    let members = if is_full_run() { "member_trainer::" } else { "member_trainer::a_gpu_member" };
+    let filter = [members, "mixed_devices::"];
     with_eight_a100s("federation")?.args(["--include-ignored", "--show-output"]).args(filter).run()
 }
 

@@ -146,9 +146,8 @@ fn environment(options: &Options, steps: &[&Step], seed: u64) -> Result<Environm
         ("NETSIM", debug.join("examples/netsim").into()),
         ("NEUROSHARD_TESTS", build::test_binary_dir().into()),
         ("NEUROSHARD_TEST_SEED", seed.to_string().into()),
-        // On a GPU or with AMX, new runs would default to other arithmetic and miss the hashes
+        // On a GPU, new runs would default to other arithmetic and miss the hashes
         // that tests expect. scripts/gpu_check.sh tests real GPUs.
-        ("NEUROSHARD_ARITHMETIC", "bf16".into()),
         ("CUDA_VISIBLE_DEVICES", "".into()),
         ("CARGO_TERM_COLOR", "never".into()),
     ];

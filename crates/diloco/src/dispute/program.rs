@@ -112,7 +112,7 @@ impl TraceProgram {
         let rounds = transcript.rounds.clone();
         let first = rounds.first().filter(|_| is_span(span, &rounds));
         let first = first.ok_or(Error::Invalid("its rounds are not a span"))?;
-        let mut plan = genesis.member_plan(first.receipt.arithmetic, first.plan.size)?;
+        let mut plan = genesis.member_plan(first.plan.size)?;
         if plan.precision == Precision::Grid {
             // Its weight gradients add one sequence at a time, whatever the trainer's micro-batch.
             plan.train.micro_batch_sequences = 1;
@@ -124,7 +124,7 @@ impl TraceProgram {
             .for_each(|steps| first_stages.push(first_stages[first_stages.len() - 1] + steps + 1));
         let max_losses = steps().max().unwrap_or(0);
         let span = Span {
-            setup: OuterSetup::new(genesis, &genesis.member_plan(first.receipt.arithmetic, 0)?)?,
+            setup: OuterSetup::new(genesis, &genesis.member_plan(0)?)?,
             settings: genesis.outer_settings()?,
             federation: genesis.hash(),
             id: span,
@@ -376,7 +376,6 @@ fn is_span(span: SpanId, rounds: &[ClaimedRound]) -> bool {
         span.first.checked_add(index as u64) == Some(plan.round)
             && plan.is_plausible()
             && (receipt.round, receipt.span_start) == (plan.round, span.first)
-            && receipt.arithmetic == rounds[0].receipt.arithmetic
             && (1..=MAX_BATCHES).contains(&receipt.batches)
             && receipt.result.losses.len() as u64 == plan.steps
             && receipt.result.execution_key.is_some()

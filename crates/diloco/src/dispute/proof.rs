@@ -287,7 +287,7 @@ impl Operands for Judge<'_> {
 }
 
 /// The format and its version.
-const TAG: &[u8] = b"neuroshard fraud proof 4\n";
+const TAG: &[u8] = b"neuroshard fraud proof 5\n";
 const MAX_LAYERS: usize = 4096;
 /// Of all sizes through which a model can grow, together.
 const MAX_PARAMETERS: f64 = 4e12;

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use neuroshard_base::address::NodeAddress;
-use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::crypto::PeerId;
 use neuroshard_base::validation::ValidationErrors;
-use neuroshard_protocol::{ArithmeticId, Grant, MAX_BATCHES, Members};
+use neuroshard_protocol::{Grant, MAX_BATCHES, Members};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Genesis, arithmetic_numerics};
+use super::Genesis;
 
 /// `[[members]]`: a founder. Founders get the seats from 0 on, in the order of these tables.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -34,19 +34,25 @@ pub struct GenesisMember {
     /// (docs/how-to/differential-privacy.md). Default: `false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub private: bool,
-    /// The arithmetic in which it trains: `bf16`, `f32`, `hopper`, `ampere`, `amx` or `grid`.
-    /// Default: that of `[numerics]`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub arithmetic: Option<String>,
-    /// The arithmetics whose spans it audits. Default: that of `[numerics]`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub replays: Option<Vec<String>>,
 }
 
 impl GenesisMember {
     /// Its addresses. In a valid genesis file, all of them parse.
     pub fn parsed_addresses(&self) -> Vec<NodeAddress> {
         self.addresses.iter().filter_map(|text| text.parse().ok()).collect()
+    }
+
+    /// What it may do at the start.
+    pub fn grant(&self) -> Grant {
+        Grant { votes: self.votes, batches: self.batches, is_private: self.private, places: 0 }
+    }
+
+    fn validate_grant(&self, errors: &mut ValidationErrors) {
+        let Self { name, batches, .. } = self;
+        let reason = format!("{name} has neither votes nor batches; give it some, or leave it out");
+        errors.require(!self.grant().is_empty(), "members", reason);
+        let reason = format!("{name} has {batches}; at most {MAX_BATCHES} are possible");
+        errors.require(*batches <= MAX_BATCHES, "members.batches", reason);
     }
 }
 
@@ -59,8 +65,6 @@ impl Default for GenesisMember {
             batches: 1,
             addresses: Vec::new(),
             private: false,
-            arithmetic: None,
-            replays: None,
         }
     }
 }
@@ -80,27 +84,9 @@ impl Genesis {
         self.members.iter().find(|member| member.name == name).map(|member| member.key)
     }
 
-    /// A founder's grant. Unknown arithmetics, which [`Self::validate`] reports, are ignored.
-    pub fn grant(&self, member: &GenesisMember) -> Grant {
-        let default = Grant::founder(self.arithmetic());
-        let arithmetic = member.arithmetic.as_deref().and_then(ArithmeticId::from_name);
-        let replays = member
-            .replays
-            .as_ref()
-            .map(|names| names.iter().filter_map(|name| ArithmeticId::from_name(name)).collect());
-        Grant {
-            votes: member.votes,
-            batches: member.batches,
-            arithmetic: arithmetic.unwrap_or(default.arithmetic),
-            replays: replays.unwrap_or(default.replays),
-            is_private: member.private,
-            places: 0,
-        }
-    }
-
     /// The founders on their seats.
     pub fn founders(&self) -> Members {
-        Members::founders(self.members.iter().map(|member| (member.key, self.grant(member))))
+        Members::founders(self.members.iter().map(|member| (member.key, member.grant())))
     }
 
     /// The number of founders that train.
@@ -138,63 +124,18 @@ impl Genesis {
                     errors.push("members.addresses", format!("{name}: {error}"));
                 }
             }
-            self.validate_grant(member, &mut errors);
+            member.validate_grant(&mut errors);
         }
         let has_validator = self.members.iter().any(|member| member.votes > 0);
         errors.require(has_validator, "members.votes", "nobody has a vote; give a member one");
         let reason = "nobody trains; give a member a batch";
         errors.require(self.trainers() > 0, "members.batches", reason);
-        self.validate_coverage(&mut errors);
         errors.into_result()
-    }
-
-    fn validate_grant(&self, member: &GenesisMember, errors: &mut ValidationErrors) {
-        let name = &member.name;
-        let grant = self.grant(member);
-        let reason = format!("{name} has neither votes nor batches; give it some, or leave it out");
-        errors.require(!grant.is_empty(), "members", reason);
-        let reason = format!("{name} has {}; at most {MAX_BATCHES} are possible", grant.batches);
-        errors.require(grant.batches <= MAX_BATCHES, "members.batches", reason);
-        let trained = member.arithmetic.iter().map(|it| ("members.arithmetic", it));
-        let replayed = member.replays.iter().flatten().map(|it| ("members.replays", it));
-        for (key, text) in trained.chain(replayed) {
-            let reason = format!("{name}: {text:?} is none of {}", ArithmeticId::NAMES.join(", "));
-            errors.require(ArithmeticId::from_name(text).is_some(), key, reason);
-        }
-        if grant.arithmetic == self.arithmetic() {
-            return;
-        }
-        let reason = format!("{name} is differentially private, so it must keep [numerics]");
-        errors.require(!(member.private && self.privacy.is_on()), "members.arithmetic", reason);
-        // The errors of the federation's own plan are reported once, elsewhere.
-        let dataset = Hash([0; 32]);
-        if let Some(numerics) = arithmetic_numerics(grant.arithmetic)
-            && self.plan(dataset).is_ok()
-        {
-            errors.merge(self.plan_in(&numerics, dataset));
-        }
-    }
-
-    /// The ledger refuses the receipts of a member that nobody can audit.
-    fn validate_coverage(&self, errors: &mut ValidationErrors) {
-        let epoch = self.first_epoch();
-        for (founder, member) in self.members.iter().zip(epoch.members.iter()) {
-            if member.is_trainer() && !epoch.is_auditable(member) {
-                let arithmetic = member.grant.arithmetic.name();
-                let reason = format!(
-                    "no other trainer replays {arithmetic}, the arithmetic of {}; add \
-                     {arithmetic:?} to the `replays` of one",
-                    founder.name
-                );
-                errors.push("members.replays", reason);
-            }
-        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use neuroshard_protocol::Seat;
 
     use super::*;
     use crate::genesis::tests::genesis;
@@ -207,34 +148,9 @@ mod tests {
     }
 
     #[test]
-    fn another_trainer_must_replay_a_public_founders_arithmetic() {
-        let mut genesis = genesis();
-        let own = genesis.arithmetic().name();
-        let other = if own == "f32" { "bf16" } else { "f32" };
-        let both = Some(vec![own.to_owned(), other.to_owned()]);
-        genesis.members[0].arithmetic = Some(other.into());
-        genesis.members[0].replays.clone_from(&both);
-        // A validator that does not train never audits.
-        genesis.members[1].replays = both;
-        genesis.members[1].batches = 0;
-        let errors = genesis.validate().unwrap_err().to_string();
-        assert!(errors.contains(&format!("replays {other}, the arithmetic of m1")), "{errors}");
-        genesis.members[0].private = true;
-        assert_eq!(genesis.validate(), Ok(()));
-        genesis.members[0].private = false;
-        genesis.members[1].batches = 2;
-        assert_eq!(genesis.validate(), Ok(()));
-        let founders = genesis.founders();
-        let grant = |seat| founders.get(Seat(seat)).unwrap().grant;
-        assert_eq!(grant(0).arithmetic.name(), other);
-        assert!(grant(1).replays.contains(grant(0).arithmetic));
-        assert_eq!(grant(2), Grant::founder(genesis.arithmetic()));
-    }
-
-    #[test]
     fn invalid_grants_are_reported() {
         type Change = fn(&mut Genesis);
-        let changes: [(&str, Change); 7] = [
+        let changes: [(&str, Change); 4] = [
             ("nobody has a vote", |g| g.members.iter_mut().for_each(|it| it.votes = 0)),
             ("nobody trains", |g| g.members.iter_mut().for_each(|it| it.batches = 0)),
             ("m2 has neither", |g| {
@@ -242,13 +158,6 @@ mod tests {
                 g.members[1].batches = 0;
             }),
             ("m2 has 4097; at most 4096", |g| g.members[1].batches = 4097),
-            ("\"fp4\" is none of bf16, f32", |g| g.members[1].arithmetic = Some("fp4".into())),
-            ("members.replays: m2", |g| g.members[1].replays = Some(vec!["fp4".into()])),
-            ("m2 is differentially private", |g| {
-                g.privacy.epsilon = Some(8.0);
-                g.members[1].private = true;
-                g.members[1].arithmetic = Some("amx".into());
-            }),
         ];
         for (words, change) in changes {
             let mut wrong = genesis();

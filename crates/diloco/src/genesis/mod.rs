@@ -1,6 +1,5 @@
 //! The genesis file: the founding members, training job and rules of a federation.
 
-mod arithmetic;
 mod datasets;
 mod fit_rounds;
 mod forecast;
@@ -13,7 +12,6 @@ mod validate;
 
 use std::collections::BTreeMap;
 
-pub use arithmetic::{arithmetic_id, arithmetic_numerics, replayable_arithmetics};
 pub use fit_rounds::{MIN_ROUNDS, fit_rounds};
 pub use forecast::{NodeFootprint, TrafficForecast};
 pub use members::GenesisMember;
@@ -41,7 +39,7 @@ pub struct Genesis {
     pub model: model::Config,
     /// The text to train on.
     pub data: data::Config,
-    /// The arithmetic.
+    /// The arithmetic in which every member trains and audits.
     pub numerics: train::Numerics,
     /// How a member's batch is divided. Only `shards` may be set here.
     pub parallel: parallel::Config,
@@ -223,6 +221,13 @@ impl Genesis {
     pub fn plan(&self, dataset: Hash) -> Result<Plan, ValidationErrors> {
         let run = train::Run { dir: "federation".into(), seed: self.federation.seed };
         Plan::new(&self.parts(&run), dataset)
+    }
+
+    /// The plan of a public member after `size` growths. A member's own differs only in settings
+    /// that cannot affect results, and in the dataset that its hash covers.
+    pub fn member_plan(&self, size: u8) -> Result<Plan, ValidationErrors> {
+        let grown = Self { model: self.model_at(size)?, ..self.clone() };
+        grown.plan(self.federation.dataset.unwrap_or(Hash([0; 32])))
     }
 
     /// Tokens in a batch. A member reads one or more of them in an inner step.

@@ -2,6 +2,7 @@
 //! (docs/reference/cost-model.md, section 5).
 
 use neuroshard_base::validation::ValidationErrors;
+use neuroshard_train::parallel::gpu_slowdown;
 
 use super::{Genesis, TrafficForecast};
 use crate::codec::{CHUNK, CodecKind, INT2_RUN, SLAB};
@@ -29,7 +30,8 @@ impl RoundTimes {
         let traffic = TrafficForecast::new(genesis)?;
         let dims = genesis.model.dims()?;
         let flops = tokens_per_s * dims.flops_per_token_strict(genesis.train.seq_len) as f64;
-        let ranks = (flops / GPU_FLOPS).max(1.0);
+        let gpu_flops = GPU_FLOPS / gpu_slowdown(genesis.numerics.precision());
+        let ranks = (flops / gpu_flops).max(1.0);
         let billions = dims.parameters() as f64 / 1e9;
         let members = traffic.members as f64;
         let aggregate_s = billions * aggregate_s(genesis.codec.kind, members) * members / ranks;
@@ -130,7 +132,7 @@ const LONGEST_SPAN_ROUNDS: u64 = 20;
 /// The shares of a trainer's time that are planned for exposed work, and for the ends of spans.
 const EXPOSED_SHARE: f64 = 0.02;
 const SPAN_END_SHARE: f64 = 0.01;
-/// The training throughput of an H100, in FLOP/s.
+/// The training throughput of an H100 in the `tc` profile, in FLOP/s.
 const GPU_FLOPS: f64 = 500e12;
 /// A member with a lower throughput is taken to have CPUs.
 const SLOWEST_GPU_FLOPS: f64 = 20e12;

@@ -27,7 +27,6 @@ impl Genesis {
             max_update_bytes: max_update_bytes.first().copied().unwrap_or(0),
             growth: self.growth_rules(max_update_bytes),
             max_members: federation.max_members,
-            arithmetic: self.arithmetic(),
             draw_window_s: federation.draw_window_s,
             audit_window_s: federation.audit_window_s,
         }

@@ -251,6 +251,6 @@ pub(super) fn remove(path: &Path) -> Result<(), Error> {
 const ROUNDS: &str = "rounds";
 const UPDATES: &str = "updates";
 const SNAPSHOTS: &str = "snapshots";
-const FORMAT: [u8; 4] = *b"NSX4";
+const FORMAT: [u8; 4] = *b"NSX5";
 /// Above the losses of the longest round in the largest federation (32 MiB).
 const MAX_RECORD_BYTES: u64 = 1 << 26;

@@ -26,7 +26,7 @@ pub struct OuterSetup {
 }
 
 impl OuterSetup {
-    /// The setup for `plan`, which is [`Genesis::member_plan`] at size 0 in any arithmetic.
+    /// The setup for `plan`, which is [`Genesis::member_plan`] at size 0.
     pub fn new(genesis: &Genesis, plan: &Plan) -> Result<Self, Error> {
         Ok(Self {
             settings: genesis.outer_settings().map_err(Error::Genesis)?,

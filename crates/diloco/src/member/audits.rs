@@ -49,11 +49,7 @@ impl MemberTrainer<'_> {
     }
 
     fn can_audit(&self, order: &AuditOrder) -> bool {
-        self.setup.replays.contains(order.arithmetic)
-            && !self
-                .postponed
-                .iter()
-                .any(|(it, until)| is_same_task(it, order) && *until > self.now)
+        !self.postponed.iter().any(|(it, until)| is_same_task(it, order) && *until > self.now)
     }
 
     /// Notes that an order is done, or that it has failed and when to `retry` it.
@@ -122,10 +118,9 @@ impl MemberTrainer<'_> {
         })
     }
 
-    /// Whether the member is a party to an open dispute that these ranks can play. Collective.
+    /// Whether the member is a party to an open dispute. Collective.
     pub(super) fn has_disputes(&self) -> Result<bool, Error> {
-        let disputed = || Ok(self.setup.spool.disputed_arithmetics()?);
-        Ok(from_rank_zero(self.engine.world(), disputed)?.0 & self.setup.replays.0 != 0)
+        from_rank_zero(self.engine.world(), || Ok(self.setup.spool.has_disputes()?))
     }
 
     /// Whether the member is to move in a dispute on which no other process works. Collective.

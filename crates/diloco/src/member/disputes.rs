@@ -209,7 +209,7 @@ impl SpanEngine<'_> {
             if !from_rank_zero(self.world(), || Ok(proceed()))? {
                 return stop(MoveOutcome::Interrupted);
             }
-            self.prepare(JobSpec::for_replay(plan, receipt), plan)?;
+            self.prepare(JobSpec::public(plan.size), plan)?;
             match self.reach(plan.round, order.snapshot)? {
                 Some(state) if state == receipt.outer_state => {}
                 Some(state) if replay.is_author => {

@@ -119,12 +119,6 @@ impl<'a> SpanEngine<'a> {
         &worker.cluster
     }
 
-    /// The job of the current span.
-    pub(super) fn job(&self) -> JobSpec {
-        let Some(worker) = &self.worker else { unreachable!("a span has begun") };
-        worker.spec
-    }
-
     /// The data of the current span, unless that is private.
     pub(super) fn public_data(&self) -> Loader {
         let public = self.worker.as_ref().filter(|worker| !worker.spec.is_private);

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use neuroshard_base::files;
 use neuroshard_base::validation::ValidationErrors;
-use neuroshard_protocol::{ArithmeticId, ArithmeticSet, SpanId};
+use neuroshard_protocol::SpanId;
 use neuroshard_train::collective::{RankError, RankFailure};
 use neuroshard_train::{collective, train};
 
@@ -20,14 +20,6 @@ pub enum Error {
     /// An amendment has made the member public.
     #[error("this member trains on the federation's text now; restart without --private-text")]
     BecamePublic,
-    /// The trainer cannot compute in the arithmetic of the member's grant.
-    #[error(
-        "this member is granted the arithmetic {}, but its device and settings allow only \
-         [{possible}]; change those, or have a validator run `neuroshard node propose \
-         --arithmetic {name}=ARITHMETIC`",
-        .granted.name()
-    )]
-    OtherArithmetic { name: String, granted: ArithmeticId, possible: ArithmeticSet },
     /// A private member was given a different dataset or secret than before.
     #[error(
         "{}: it belongs to another text or another secret; a private member must keep both, \

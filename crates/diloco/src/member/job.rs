@@ -1,7 +1,7 @@
 //! What a member's trainer can compute: its own spans and those of the members that it audits.
 
 use neuroshard_data::Loader;
-use neuroshard_protocol::{ArithmeticId, DataSource, Receipt, RoundPlan};
+use neuroshard_protocol::{DataSource, RoundPlan};
 use neuroshard_train::train::{PrivateTraining, Trainer};
 
 /// Everything about a span that determines its trainer and its dataset.
@@ -9,15 +9,14 @@ use neuroshard_train::train::{PrivateTraining, Trainer};
 pub struct JobSpec {
     /// How often the model has grown.
     pub size: u8,
-    pub arithmetic: ArithmeticId,
     /// Whether it is the member's own span on its private text. Nobody replays such a span.
     pub is_private: bool,
 }
 
 impl JobSpec {
-    /// The job that replays a public member's receipt for the round of `plan`.
-    pub(super) fn for_replay(plan: &RoundPlan, receipt: &Receipt) -> Self {
-        Self { size: plan.size, arithmetic: receipt.arithmetic, is_private: false }
+    /// The job of a public member after `size` growths, which is also that of its auditors.
+    pub fn public(size: u8) -> Self {
+        Self { size, is_private: false }
     }
 }
 

@@ -54,7 +54,7 @@ impl SpanEngine<'_> {
             }
             let (work, receipt) = self.claim(span, round)?;
             match previous.replace(work.plan.clone()) {
-                None => self.prepare(JobSpec::for_replay(&work.plan, &receipt), &work.plan)?,
+                None => self.prepare(JobSpec::public(work.plan.size), &work.plan)?,
                 Some(previous) if work.plan.continues(&previous) => {}
                 Some(_) => return Err(Error::NoSuchSpan { span, round }),
             }
@@ -90,7 +90,7 @@ impl SpanEngine<'_> {
     pub(super) fn check_memory(&self, span: SpanId, end: u64) -> Result<(), Error> {
         for round in self.trained_rounds(span, end)? {
             let (work, receipt) = self.claim(span, round)?;
-            let spec = JobSpec::for_replay(&work.plan, &receipt);
+            let spec = JobSpec::public(work.plan.size);
             self.setup.jobs.check_memory(spec, receipt.batches).map_err(Error::Job)?;
         }
         Ok(())

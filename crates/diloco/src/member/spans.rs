@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_protocol::participant::WorkAssignment;
-use neuroshard_protocol::{ArithmeticSet, Grant, Receipt, SpanId, WorkResult};
+use neuroshard_protocol::{Grant, Receipt, SpanId, WorkResult};
 
 use super::engine::{Advance, RoundRun};
 use super::trainer::{Exit, Outstanding, Report};
@@ -111,22 +111,11 @@ impl MemberTrainer<'_> {
 
     /// The job that `grant` asks for at a model size. Fails if this process cannot train it.
     fn own_job(&self, grant: Grant, size: u8) -> Result<JobSpec, Error> {
-        let genesis = self.engine.setup.genesis;
         match (grant.is_private, self.setup.is_private) {
-            (true, false) => return Err(Error::BecamePrivate),
-            (false, true) => return Err(Error::BecamePublic),
-            _ => {}
+            (true, false) => Err(Error::BecamePrivate),
+            (false, true) => Err(Error::BecamePublic),
+            _ => Ok(JobSpec { size, is_private: grant.is_private }),
         }
-        let mut possible = self.setup.trains;
-        // The noise does not depend on the arithmetic, and must never mask two different gradients.
-        if self.has_differential_privacy() {
-            possible.0 &= ArithmeticSet::from_iter([genesis.arithmetic()]).0;
-        }
-        if !possible.contains(grant.arithmetic) {
-            let name = genesis.member_name(&self.setup.peer);
-            return Err(Error::OtherArithmetic { name, granted: grant.arithmetic, possible });
-        }
-        Ok(JobSpec { size, arithmetic: grant.arithmetic, is_private: grant.is_private })
     }
 
     /// Records the prepared job. The speed of another one says nothing about it.
@@ -321,7 +310,6 @@ impl MemberTrainer<'_> {
             round,
             span_start: self.engine.cluster().span().first,
             outer_state,
-            arithmetic: self.engine.job().arithmetic,
             batches,
             requested_batches: self.choice.requested(batches),
             largest_size: (self.setup.max_batches.len().saturating_sub(1) as u8).max(plan.size),

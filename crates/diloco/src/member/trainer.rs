@@ -5,8 +5,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_protocol::participant::{AuditOrder, TrainerOffer, TrainingOrder};
-use neuroshard_protocol::{ArithmeticSet, Receipt, RoundPlan};
+use neuroshard_protocol::participant::{AuditOrder, TrainingOrder};
+use neuroshard_protocol::{Receipt, RoundPlan};
 use neuroshard_train::train::StopReasons;
 use serde::{Deserialize, Serialize};
 
@@ -27,11 +27,6 @@ pub struct MemberSetup<'a> {
     pub is_private: bool,
     /// What this process does for it.
     pub role: TrainerRole,
-    /// The arithmetics in which these ranks and their settings allow it to train. Its grant must
-    /// name one of them.
-    pub trains: ArithmeticSet,
-    /// The arithmetics that these ranks can replay.
-    pub replays: ArithmeticSet,
     /// For each model size for which the ranks have memory, the most batches per inner step that
     /// the memory allows. The member's grant limits them further.
     pub max_batches: &'a [u16],
@@ -197,9 +192,8 @@ impl<'a> MemberTrainer<'a> {
 
     /// Each pass of the loop is between two spans.
     fn train(&mut self, report: Report<'_>) -> Result<(), Exit> {
-        let offer = TrainerOffer { is_training: false, replays: self.setup.replays };
         from_rank_zero(self.engine.world(), || {
-            self.heartbeat = Some(self.setup.spool.start_heartbeat(offer)?);
+            self.heartbeat = Some(self.setup.spool.start_heartbeat()?);
             Ok(())
         })?;
         let draw_window = Duration::from_secs(self.engine.setup.genesis.federation.draw_window_s);

@@ -7,8 +7,8 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::participant::UpdateKey;
 use neuroshard_protocol::quorum::has_two_thirds;
 use neuroshard_protocol::{
-    ArithmeticId, BlobRef, ClosedRound, Ledger, Member, Payload, Receipt, RoundPlan, Seat,
-    SnapshotRef, UpdateScale, WorkResult,
+    BlobRef, ClosedRound, Ledger, Member, Payload, Receipt, RoundPlan, Seat, SnapshotRef,
+    UpdateScale, WorkResult,
 };
 
 use super::Scenario;
@@ -113,7 +113,6 @@ impl Chain {
             round: plan.round,
             span_start: self.span_start(author),
             outer_state: placeholder,
-            arithmetic: ArithmeticId::default(),
             batches,
             requested_batches: batches,
             largest_size: 0,

@@ -4,21 +4,21 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 
 use neuroshard_base::files;
-use neuroshard_protocol::{Action, ArithmeticSet, DisputeId, Move};
+use neuroshard_protocol::{Action, DisputeId, Move};
 
 use super::{AUDITS, Error, Spool, open, read_json, write_json};
 
 impl Spool {
-    /// Lists the arithmetics of the open disputes in which the member is a party, whoever is to
-    /// move. A process that can replay one of them is still needed.
-    pub fn write_disputed_arithmetics(&self, arithmetics: ArithmeticSet) -> Result<(), Error> {
-        write_json(&self.dir.join(DISPUTED), &arithmetics)
+    /// States in how many open disputes the member is a party, whoever is to move. While there is
+    /// one, its trainer or auditor job is still needed.
+    pub fn write_dispute_count(&self, count: usize) -> Result<(), Error> {
+        write_json(&self.dir.join(DISPUTED), &count)
     }
 
-    /// See [`Self::write_disputed_arithmetics`].
-    pub fn disputed_arithmetics(&self) -> Result<ArithmeticSet, Error> {
+    /// Whether the member is a party to an open dispute.
+    pub fn has_disputes(&self) -> Result<bool, Error> {
         self.refresh(&self.dir);
-        Ok(read_json(&self.dir.join(DISPUTED))?.unwrap_or(ArithmeticSet(0)))
+        Ok(read_json::<usize>(&self.dir.join(DISPUTED))?.is_some_and(|count| count > 0))
     }
 
     /// Hands the node the move for a claimed order, with the bytes of its `proof` if it names one.
@@ -94,7 +94,7 @@ mod tests {
 
     use neuroshard_base::crypto::{Hash, PeerId};
     use neuroshard_protocol::participant::AuditOrder;
-    use neuroshard_protocol::{ArithmeticId, BlobRef, SpanId, Transcript};
+    use neuroshard_protocol::{BlobRef, SpanId, Transcript};
 
     use super::*;
 
@@ -104,7 +104,7 @@ mod tests {
         let id = DisputeId { span: SPAN, challenger: PeerId([challenger; 32]) };
         let (rounds, selections, signature) = Default::default();
         let dispute = Some(Transcript { id, rounds, answers, selections, signature });
-        AuditOrder { span: SPAN, end: 5, snapshot: 0, arithmetic: ArithmeticId(0), dispute }
+        AuditOrder { span: SPAN, end: 5, snapshot: 0, dispute }
     }
 
     fn reply(order: &AuditOrder, action: Action) -> Move {

@@ -1,4 +1,4 @@
-//! How a node knows that its trainer is alive, and which arithmetics the member can replay.
+//! How a node knows that its trainer is alive.
 //!
 //! The trainer rewrites a counter, and the node times its changes on its own clock, so clock skew
 //! between hosts does not matter. A wrong guess only affects how long the others wait.
@@ -11,8 +11,6 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use neuroshard_base::files;
-use neuroshard_protocol::ArithmeticSet;
-use neuroshard_protocol::participant::TrainerOffer;
 use serde::{Deserialize, Serialize};
 
 use super::{Error, Spool, read_json, write_json};
@@ -35,22 +33,22 @@ pub struct TrainerMonitor {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Beat {
     count: u64,
-    offer: TrainerOffer,
+    is_training: bool,
     has_exited: bool,
 }
 
 impl Spool {
     /// Starts the heartbeat of the trainer that holds [`Self::lock`].
-    pub fn start_heartbeat(&self, offer: TrainerOffer) -> Result<Heartbeat, Error> {
+    pub fn start_heartbeat(&self) -> Result<Heartbeat, Error> {
         let path = self.dir.join(HEARTBEAT);
         let count = read_json::<Beat>(&path)?.map_or(0, |beat| beat.count);
-        let mut beat = Beat { count, offer, has_exited: false };
+        let mut beat = Beat { count, is_training: false, has_exited: false };
         beat.write(&path)?;
         let (changes, received) = mpsc::channel();
         let run = move || {
             while !beat.has_exited {
                 match received.recv_timeout(BEAT_INTERVAL) {
-                    Ok(is_training) => beat.offer.is_training = is_training,
+                    Ok(is_training) => beat.is_training = is_training,
                     Err(RecvTimeoutError::Timeout) => {}
                     Err(RecvTimeoutError::Disconnected) => beat.has_exited = true,
                 }
@@ -61,12 +59,6 @@ impl Spool {
         let thread = thread::Builder::new().name("heartbeat".into()).spawn(run);
         let thread = thread.map_err(files::Error::new("start the heartbeat in", &self.dir))?;
         Ok(Heartbeat { changes: Some(changes), thread: Some(thread) })
-    }
-
-    /// Declares what the member's auditor job can replay. This outlives the job, because the node
-    /// must draw such spans before the job has anything to do.
-    pub fn write_auditor_replays(&self, replays: ArithmeticSet) -> Result<(), Error> {
-        write_json(&self.dir.join(AUDITOR), &replays)
     }
 }
 
@@ -86,22 +78,16 @@ impl Drop for Heartbeat {
 }
 
 impl TrainerMonitor {
-    /// Reads the heartbeat, which should happen about once a second. Returns what the member
-    /// offers: without a live trainer, only the arithmetics of its last trainer and its auditor
-    /// job. `None` if neither has ever run.
-    pub fn poll(&mut self, spool: &Spool, now: Instant) -> Result<Option<TrainerOffer>, Error> {
+    /// Reads the heartbeat, which should happen about once a second. Returns whether a trainer is
+    /// alive and training.
+    pub fn poll(&mut self, spool: &Spool, now: Instant) -> Result<bool, Error> {
         spool.refresh(&spool.dir);
         let beat: Option<Beat> = read_json(&spool.dir.join(HEARTBEAT))?;
         if let Some(beat) = beat.filter(|beat| self.seen.is_none_or(|(seen, _)| seen != *beat)) {
             self.seen = Some((beat, now));
         }
         self.is_alive = self.seen.is_some_and(|(beat, at)| !beat.has_exited && now < at + TIMEOUT);
-        let trainer = self.seen.map(|(beat, _)| beat.offer);
-        let is_training = self.is_alive && trainer.is_some_and(|offer| offer.is_training);
-        let auditor: Option<ArithmeticSet> = read_json(&spool.dir.join(AUDITOR))?;
-        let sets = trainer.map(|offer| offer.replays).into_iter().chain(auditor);
-        let replays = sets.reduce(|a, b| ArithmeticSet(a.0 | b.0));
-        Ok(replays.map(|replays| TrainerOffer { is_training, replays }))
+        Ok(self.is_alive && self.seen.is_some_and(|(beat, _)| beat.is_training))
     }
 
     /// Whether a trainer was running at the last poll, even if it was loading or auditing.
@@ -123,7 +109,6 @@ impl Beat {
 }
 
 const HEARTBEAT: &str = "heartbeat.json";
-const AUDITOR: &str = "auditor.json";
 const BEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Long enough for a busy network file system.
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -220,8 +220,8 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use neuroshard_base::crypto::{Hash, SigningKey};
-    use neuroshard_protocol::participant::{AuditOrder, TrainerOffer};
-    use neuroshard_protocol::{ArithmeticId, ArithmeticSet, AuditFinding, SpanId, Testimony};
+    use neuroshard_protocol::participant::AuditOrder;
+    use neuroshard_protocol::{AuditFinding, SpanId, Testimony};
 
     use super::*;
 
@@ -231,8 +231,7 @@ mod tests {
         let spool = Spool::open(dir.path()).unwrap();
         let order = |first| {
             let span = SpanId { first, author: PeerId([7; 32]) };
-            let arithmetic = ArithmeticId(0);
-            AuditOrder { span, end: first + 1, snapshot: 0, arithmetic, dispute: None }
+            AuditOrder { span, end: first + 1, snapshot: 0, dispute: None }
         };
         spool.write_audit_orders(&[order(4), order(2)]).unwrap();
         let claim = || spool.claim_audit(|_| true).unwrap();
@@ -262,20 +261,24 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let spool = Spool::open(dir.path()).unwrap();
         let now = Instant::now();
-        let offer = |is_training, bits| TrainerOffer { is_training, replays: ArithmeticSet(bits) };
         let mut monitor = TrainerMonitor::default();
-        assert_eq!(monitor.poll(&spool, now).unwrap(), None);
-        let heartbeat = spool.start_heartbeat(offer(true, 1)).unwrap();
-        spool.write_auditor_replays(ArithmeticSet(4)).unwrap();
+        assert!(!monitor.poll(&spool, now).unwrap());
+        let heartbeat = spool.start_heartbeat().unwrap();
+        assert!(!monitor.poll(&spool, now).unwrap() && monitor.is_alive());
+        heartbeat.set_training(true);
+        while !monitor.poll(&spool, now).unwrap() {
+            assert!(now.elapsed() < Duration::from_secs(60), "the change was not written");
+            std::thread::sleep(Duration::from_millis(1));
+        }
         // What a killed trainer leaves behind.
         let path = dir.path().join("heartbeat.json");
         let last_beat = fs::read(&path).unwrap();
         drop(heartbeat);
-        assert_eq!(monitor.poll(&spool, now).unwrap(), Some(offer(false, 5)));
+        assert!(!monitor.poll(&spool, now).unwrap() && !monitor.is_alive());
         fs::write(&path, last_beat).unwrap();
         for (seconds, is_alive) in [(1, true), (15, true), (25, false)] {
             let found = monitor.poll(&spool, now + Duration::from_secs(seconds)).unwrap();
-            assert_eq!((found, monitor.is_alive()), (Some(offer(is_alive, 5)), is_alive));
+            assert_eq!((found, monitor.is_alive()), (is_alive, is_alive));
         }
     }
 

@@ -79,6 +79,6 @@ impl Spool {
 }
 
 const UPDATE: &str = "update";
-const FORMAT: [u8; 4] = *b"NSS8";
+const FORMAT: [u8; 4] = *b"NSS9";
 /// Above a receipt with the losses of the longest round (32 KiB).
 const MAX_HEADER_BYTES: u64 = 1 << 16;

@@ -22,7 +22,7 @@ fn genesis() -> Genesis {
 }
 
 fn loader(genesis: &Genesis, data: &neuroshard_data::Config) -> Loader {
-    let plan = genesis.member_plan(genesis.arithmetic(), 0).unwrap();
+    let plan = genesis.member_plan(0).unwrap();
     plan.loader(Dataset::open(data, plan.dims.vocab).unwrap().into()).unwrap()
 }
 

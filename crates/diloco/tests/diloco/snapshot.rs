@@ -130,7 +130,6 @@ impl Run {
             round,
             span_start: 0,
             outer_state: hash,
-            arithmetic: Default::default(),
             batches: 1,
             requested_batches: 1,
             largest_size: 0,
@@ -397,7 +396,7 @@ fn initial_weights_are_opened_against_their_bundle() {
     let bundle = Bundle::from_files(dir, vec![WEIGHTS_FILE.into()]).unwrap();
     let added = run.history.add_bundle(&bundle, |it| dir.join(&it.name), |_| Ok::<_, Error>(()));
     run.genesis.federation.initial_weights = Some(added.unwrap());
-    let plan = run.genesis.member_plan(run.genesis.arithmetic(), 0).unwrap();
+    let plan = run.genesis.member_plan(0).unwrap();
     let setup = OuterSetup::new(&run.genesis, &plan).unwrap();
     // A checksum follows every 65,536 elements.
     let ranges = [(0, 65_535..65_537), (0, 65_536..131_072), (0, 3..134_400), (13, 0..96)];

@@ -199,7 +199,7 @@ pub(super) fn proposed_keys(ledger: &Ledger) -> BTreeSet<PeerId> {
 
 #[cfg(test)]
 mod tests {
-    use neuroshard_protocol::{ArithmeticId, Grant};
+    use neuroshard_protocol::Grant;
 
     use super::*;
 
@@ -214,7 +214,7 @@ mod tests {
         book.merge(vec![SignedContact::new(&key, genesis.hash(), contact)], |_| true).unwrap();
         assert_eq!(book.name(&jena.key), "jena");
         assert!(book.name(&key.public_key()).starts_with("jena-"));
-        book.follow(&Members::founders([(key.public_key(), Grant::founder(ArithmeticId(0)))]));
+        book.follow(&Members::founders([(key.public_key(), Grant::FOUNDER)]));
         assert_eq!(book.name(&key.public_key()), "jena");
     }
 

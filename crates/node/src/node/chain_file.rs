@@ -147,7 +147,7 @@ fn read_bytes(file: &mut impl Read, most: usize) -> Result<Vec<u8>, &'static str
     }
 }
 
-const MAGIC: &[u8; 19] = b"neuroshard chain 6\n";
+const MAGIC: &[u8; 19] = b"neuroshard chain 7\n";
 const TRUNCATED: &str = "it is truncated";
 /// The end marker. No block is this short.
 const END: [u8; 1] = [0];

@@ -2,8 +2,8 @@
 
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_protocol::{
-    Amendment, ArithmeticId, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch, Grant,
-    GrowthRules, Ledger, Members, Payload, RULES_VERSION, Rules,
+    Amendment, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch, Grant, GrowthRules,
+    Ledger, Members, Payload, RULES_VERSION, Rules,
 };
 
 /// The key of the founder on a seat, or of an outsider.
@@ -13,10 +13,9 @@ pub(super) fn key(index: u8) -> PeerId {
 
 /// A new ledger whose founders have these votes and batches.
 pub(super) fn founded(grants: &[(u32, u16)]) -> Ledger {
-    let arithmetic = ArithmeticId(0);
-    let founders = (0..).zip(grants).map(|(index, &(votes, batches))| {
-        (key(index), Grant { votes, batches, ..Grant::founder(arithmetic) })
-    });
+    let founders = (0..)
+        .zip(grants)
+        .map(|(index, &(votes, batches))| (key(index), Grant { votes, batches, ..Grant::FOUNDER }));
     let first_epoch = Epoch {
         number: 0,
         first_round: 0,
@@ -48,7 +47,6 @@ pub(super) fn founded(grants: &[(u32, u16)]) -> Ledger {
         max_update_bytes: 100,
         growth: GrowthRules::default(),
         max_members: 8,
-        arithmetic,
         draw_window_s: 60,
         audit_window_s: 600,
     };

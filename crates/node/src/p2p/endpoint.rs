@@ -198,7 +198,7 @@ pub(super) fn transport(peer_timeout: Duration, streams: u32) -> QuicTransportCo
 }
 
 /// Version of messages and blobs on the wire.
-const VERSION: u32 = 24;
+const VERSION: u32 = 25;
 /// The TLS identifier of the only key exchange.
 const X25519: u16 = 0x001d;
 /// See [`message_timeout`].

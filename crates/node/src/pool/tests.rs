@@ -9,7 +9,6 @@ use std::{fs, thread};
 
 use neuroshard_base::crypto::{Hash, SigningKey};
 use neuroshard_base::files::unfinished_path;
-use neuroshard_protocol::ArithmeticSet;
 use neuroshard_train::train::StopSignal;
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
@@ -27,8 +26,7 @@ const MEMORY_BYTES: u64 = 8 << 20;
 fn offer() -> Offer {
     let name = "a\x1b[2Jb".into();
     let budget = MEMORY_BYTES.into();
-    let arithmetics = ArithmeticSet(1);
-    Offer { name, budget, flops_per_s: 1e9, arithmetics, keeps_backup: false }
+    Offer { name, budget, flops_per_s: 1e9, tensor_cores: Vec::new(), keeps_backup: false }
 }
 
 fn loopback(pool: Hash) -> p2p::Config {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId};
-use neuroshard_protocol::ArithmeticSet;
+use neuroshard_kernels::ops::TensorCore;
 use neuroshard_train::checkpoint::ARITHMETIC;
 use neuroshard_train::parallel::{MachineProfile, MemoryBudget};
 use serde::de::DeserializeOwned;
@@ -23,8 +23,8 @@ pub struct Offer {
     pub budget: MemoryBudget,
     /// The FLOP/s that it sustains in training.
     pub flops_per_s: f64,
-    /// The arithmetics that its device supports.
-    pub arithmetics: ArithmeticSet,
+    /// The tensor cores that its device has or emulates. Only the `tc` profile needs one.
+    pub tensor_cores: Vec<TensorCore>,
     /// Whether it may keep a copy of the run on its disk.
     pub keeps_backup: bool,
 }
@@ -187,7 +187,7 @@ pub(super) fn printable(text: &str, max_chars: usize) -> String {
 }
 
 /// The version of these messages.
-const PROTOCOL: u32 = 6;
+const PROTOCOL: u32 = 7;
 /// The limit of every message but a [`Command`].
 pub const MAX_BYTES: usize = 16 << 10;
 /// An assignment carries the settings of a run, or a genesis file.

@@ -103,7 +103,7 @@ async fn raw_endpoint(number: u8, protocols: &[&str]) -> Endpoint {
 }
 
 fn protocol(name: &str) -> Vec<u8> {
-    format!("neuroshard/{name}/24/{FEDERATION}").into_bytes()
+    format!("neuroshard/{name}/25/{FEDERATION}").into_bytes()
 }
 
 fn address_of(endpoint: &Endpoint) -> PeerAddress {

@@ -104,8 +104,6 @@ impl Ledger {
         }
         let max = author.grant.batches;
         require((1..=max).contains(batches), Batches { batches: *batches, max })?;
-        let granted = author.grant.arithmetic;
-        require(receipt.arithmetic == granted, Arithmetic(granted.name()))?;
         let plan = &self.rounds.get(*round).ok_or(Finished)?.plan;
         // A replay that diverges has an empty update, and must differ from every receipt.
         self.examine_size(plan, result, 1)?;

@@ -360,8 +360,6 @@ impl Ledger {
             Err(RefusalReason::Suspended)
         } else if self.spans.owes_move_as_author(member.seat) {
             Err(RefusalReason::OwesMove)
-        } else if !self.epoch.is_auditable(member) {
-            Err(RefusalReason::Unauditable(member.grant.arithmetic.name()))
         } else if member.is_volunteer() && !self.can_challenge_volunteers() {
             Err(RefusalReason::TooManyDisputes)
         } else {
@@ -393,7 +391,6 @@ impl Ledger {
             member.seat != span.seat
                 && member.weight() > 0
                 && member.key_epoch <= span.epoch
-                && member.grant.replays.contains(span.arithmetic)
                 && !self.convictions.is_suspended(member.seat)
         };
         if !matches!(span.phase, SpanPhase::Drawing { .. }) || !is_auditor(auditor) {

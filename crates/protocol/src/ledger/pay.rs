@@ -138,7 +138,6 @@ impl Ledger {
             end: 0,
             rounds: 0,
             is_by_volunteer: author.is_volunteer(),
-            arithmetic: receipt.arithmetic,
             phase: SpanPhase::Running,
             audit_rate,
             batches: 0,

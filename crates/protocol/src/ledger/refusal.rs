@@ -151,12 +151,6 @@ pub enum RefusalReason {
         /// The granted number.
         max: u16,
     },
-    /// The receipt names another arithmetic than this one of the grant.
-    #[error("the member's grant is for the arithmetic {0}; train in that, or amend the grant")]
-    Arithmetic(&'static str),
-    /// Nobody could audit a span in this arithmetic.
-    #[error("no other trainer's grant replays the arithmetic {0}; amend one of the grants")]
-    Unauditable(&'static str),
     /// The update is too large, or a receipt's update is empty.
     #[error("the update has {bytes} bytes; 1 to {max} are allowed")]
     UpdateSize {

@@ -7,7 +7,7 @@ use thiserror::Error;
 use super::Ledger;
 use crate::transaction::encode;
 
-const VERSION: u32 = 19;
+const VERSION: u32 = 20;
 
 /// Why a snapshot is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

@@ -81,10 +81,9 @@ impl Ledger {
             // A key may have applied to two hosts, and withdrawn places may not have settled yet.
             let has_room =
                 members.len() < self.rules.max_members as usize && self.accounts.has_room_for(&key);
-            let Some(host) = members.get(place.host) else { continue };
-            if has_room && !members.contains_key(&key) {
-                let grant = Grant::volunteer(host.grant.arithmetic);
-                let member = members.add(key, grant, Some(place), self.epoch.number);
+            let has_host = members.get(place.host).is_some();
+            if has_host && has_room && !members.contains_key(&key) {
+                let member = members.add(key, Grant::TRAINER, Some(place), self.epoch.number);
                 self.follow_member(&member, None, events);
                 self.pending.places.newcomers.insert(member.seat);
             }

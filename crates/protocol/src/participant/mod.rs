@@ -22,8 +22,8 @@ use host::Host;
 pub use host::may_volunteer;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 pub use orders::{
-    AuditOrder, Inventory, Orders, OuterOrder, ProofOrder, StoredUpdate, TrainerOffer,
-    TrainingOrder, UpdateKey, WorkAssignment,
+    AuditOrder, Inventory, Orders, OuterOrder, ProofOrder, StoredUpdate, TrainingOrder, UpdateKey,
+    WorkAssignment,
 };
 pub use policy::Policy;
 use storage::Storage;
@@ -243,9 +243,8 @@ fn training_order(ledger: &Ledger, own: &Member, snapshot: u64) -> TrainingOrder
 /// The statement of what the trainer does. The ledger refuses it if nothing has changed.
 fn announcement(ledger: &Ledger, seat: Seat, inventory: &Inventory) -> Option<Payload> {
     let known = ledger.trainer(seat);
-    let is_training = inventory.trainer.is_some_and(|offer| offer.is_training);
     // The first round waits a little for founders whose trainers are still starting.
-    let is_running = is_training || (ledger.open_round() == 0 && known.is_running);
+    let is_running = inventory.is_training || (ledger.open_round() == 0 && known.is_running);
     (!ledger.is_finished()).then_some(Payload::Trainer { sequence: known.sequence, is_running })
 }
 

@@ -9,15 +9,15 @@ use serde::{Deserialize, Serialize};
 
 use super::Policy;
 use crate::{
-    AcceptedUpdate, ArithmeticId, ArithmeticSet, BlobRef, DataShare, DisputeId, Grant, Move,
-    Payload, Receipt, RoundPlan, SpanId, Testimony, Transcript, UpdateScale,
+    AcceptedUpdate, BlobRef, DataShare, DisputeId, Grant, Move, Payload, Receipt, RoundPlan,
+    SpanId, Testimony, Transcript, UpdateScale,
 };
 
 /// What a node has. The node keeps this up to date as its background work finishes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inventory {
-    /// The member's trainer, while one is alive.
-    pub trainer: Option<TrainerOffer>,
+    /// Whether others should wait for its trainer's updates. Not while that loads or audits.
+    pub is_training: bool,
     /// How long its trainer takes for one batch of the current model, if that is known. The node
     /// posts no draw that it could not replay twice in an audit window.
     pub batch_time: Option<Duration>,
@@ -42,15 +42,6 @@ pub struct Inventory {
     pub moves: BTreeMap<DisputeId, Move>,
     /// The fraud proofs that the node has checked, and whether each convicts the author.
     pub verdicts: BTreeMap<(DisputeId, BlobRef), bool>,
-}
-
-/// What a live trainer tells its node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TrainerOffer {
-    /// Whether others should wait for its updates. Not while it loads or audits.
-    pub is_training: bool,
-    /// The arithmetics that it can replay.
-    pub replays: ArithmeticSet,
 }
 
 /// Identifies an update. The same bytes are valid for only one round and author.
@@ -144,7 +135,7 @@ pub struct TrainingOrder {
     pub supported_states: BTreeSet<Hash>,
     /// The member's receipt for `open`, if the ledger has one that cannot be replaced.
     pub published: Option<Receipt>,
-    /// The member's grant, which names its arithmetic and whether it trains on private text.
+    /// The member's grant, which says whether it trains on private text.
     pub grant: Grant,
     /// Why the ledger would refuse a receipt that starts a span now, if it would.
     pub span_refusal: Option<String>,
@@ -170,7 +161,6 @@ pub struct AuditOrder {
     pub end: u64,
     /// The snapshot from which to reach its start; 0: the initial state.
     pub snapshot: u64,
-    pub arithmetic: ArithmeticId,
     /// A dispute about it in which this member is to move. Without one, it is to testify.
     pub dispute: Option<Transcript>,
 }

@@ -92,7 +92,7 @@ fn sanction(ledger: &Ledger, seat: Seat) -> Option<Amendment> {
 }
 
 fn is_default_invitation(ledger: &Ledger, amendment: &Amendment) -> bool {
-    let grant = Grant::trainer(ledger.rules().arithmetic);
+    let grant = Grant::TRAINER;
     let was_slashed = |key| ledger.convictions().recent().iter().any(|it| it.member == key);
     let key = amendment.join.keys().next().copied();
     key.is_some_and(|key| !was_slashed(key) && *amendment == ledger.invitation(key, grant))

@@ -79,13 +79,13 @@ impl<'a> Storage<'a> {
 
     /// Orders work on a span if its history is here, and else the download of that.
     pub fn order_audit(&self, span: SpanId, dispute: Option<Transcript>, orders: &mut Orders) {
-        let Some(&SpanRecord { end, arithmetic, .. }) = self.ledger.spans().get(&span) else {
+        let Some(&SpanRecord { end, .. }) = self.ledger.spans().get(&span) else {
             return;
         };
         let agreed = self.ledger.rounds().snapshot_before(span.first);
         match self.snapshot_within(agreed.min(self.start), span.first) {
             Some(snapshot) if (snapshot..end).all(|n| self.is_complete(n)) => {
-                orders.audits.push(AuditOrder { span, end, snapshot, arithmetic, dispute });
+                orders.audits.push(AuditOrder { span, end, snapshot, dispute });
             }
             _ => self.fetch(self.ledger.rounds().replay_range(span.first, end), orders),
         }

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::{
-    Amount, ArithmeticId, AuditFinding, AuditLot, BlobRef, ByzantineFraction,
-    DEFAULT_VOLUNTEER_PERCENT, DataSource, Economy, Epoch, Grant, GrowthRules, Ledger, Members,
-    Payload, RULES_VERSION, Receipt, Rules, Seat, SnapshotRef, SpanId, Testimony, WorkResult,
+    Amount, AuditFinding, AuditLot, BlobRef, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT,
+    DataSource, Economy, Epoch, Grant, GrowthRules, Ledger, Members, Payload, RULES_VERSION,
+    Receipt, Rules, Seat, SnapshotRef, SpanId, Testimony, WorkResult,
 };
 
 use crate::scope::{FAULTY, Letter, Scope, Seating, Ticket};
@@ -89,7 +89,6 @@ impl World {
             round,
             span_start,
             outer_state: if kind == Letter::OtherState { OTHER_STATE } else { TRUE_STATE },
-            arithmetic: self.rules.arithmetic,
             batches: 1,
             requested_batches: 1,
             largest_size: 0,
@@ -144,11 +143,10 @@ fn winning_proofs(scope: &Scope, federation: Hash) -> Option<Vec<(Ticket, VrfPro
 }
 
 fn rules(scope: &Scope, federation: Hash) -> Rules {
-    let arithmetic = ArithmeticId(0);
     let founders = (0..scope.seats()).map(|seat| {
         let is_invitee = scope.seating == Seating::ThreeWithInvitee && Seat(seat) == FAULTY;
-        let grant = if is_invitee { Grant::trainer } else { Grant::founder };
-        (key(seat).public_key(), grant(arithmetic))
+        let grant = if is_invitee { Grant::TRAINER } else { Grant::FOUNDER };
+        (key(seat).public_key(), grant)
     });
     let first_epoch = Epoch {
         number: 0,
@@ -189,7 +187,6 @@ fn rules(scope: &Scope, federation: Hash) -> Rules {
         max_update_bytes: 1,
         growth: GrowthRules::default(),
         max_members: 4,
-        arithmetic,
         draw_window_s: 1,
         audit_window_s: 4,
     }

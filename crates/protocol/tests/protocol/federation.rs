@@ -6,7 +6,7 @@ use std::sync::Arc;
 use neuroshard_base::crypto::{Domain, Hash, PeerId, SigningKey, VrfProof};
 use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::{
-    Amendment, Amount, ArithmeticId, AuditFinding, AuditLot, BlobRef, ByzantineFraction,
+    Amendment, Amount, AuditFinding, AuditLot, BlobRef, ByzantineFraction,
     DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch, Grant, GrowthRules, Ledger, LedgerEvent, Member,
     MemberChange, MemberFunds, Members, Offence, Payload, RULES_VERSION, Receipt, RefusalReason,
     RoundPlan, Rules, Seat, SnapshotRef, SpanId, Supply, Testimony, Transaction, Window,
@@ -20,9 +20,8 @@ const KEYS: usize = 12;
 /// A payload with the number of its signer.
 pub type Statement = (usize, Payload);
 
-/// A grant in the federation's arithmetic.
 pub fn grant(votes: u32, batches: u16) -> Grant {
-    Grant { votes, batches, ..Grant::trainer(ArithmeticId(0)) }
+    Grant { votes, batches, ..Grant::TRAINER }
 }
 
 /// Rules for members with one vote and one batch each. A round pays 1000 atoms and a span has two
@@ -71,7 +70,6 @@ pub fn rules_with(grants: &[Grant]) -> Rules {
         max_update_bytes: 1000,
         growth: GrowthRules::default(),
         max_members: grants.len().max(KEYS) as u32,
-        arithmetic: ArithmeticId(0),
         draw_window_s: 4,
         audit_window_s: 40,
     }
@@ -132,7 +130,6 @@ pub fn receipt(ledger: &Ledger, author: PeerId, variant: u8) -> Receipt {
         round,
         span_start: running.map_or(round, |(span, _)| span.first),
         outer_state: ledger.agreed_state(round).unwrap_or(state(round)),
-        arithmetic: grant.arithmetic,
         batches: grant.batches.max(1),
         requested_batches: 1,
         largest_size: u8::MAX,

@@ -10,9 +10,9 @@ use neuroshard_protocol::replica::{
     ReplicaEffect, ReplicaTimer, decided_message, separated_message,
 };
 use neuroshard_protocol::{
-    Action, Amendment, Amount, ArithmeticId, ArithmeticSet, AuditFinding, Block, ByzantineFraction,
-    CertifiedLedger, DisputeId, LearningRate, MemberChange, Move, Payload, PlaceApplication,
-    Recipient, Seat, Testimony, UpdateScale, Window,
+    Action, Amendment, Amount, AuditFinding, Block, ByzantineFraction, CertifiedLedger, DisputeId,
+    LearningRate, MemberChange, Move, Payload, PlaceApplication, Recipient, Seat, Testimony,
+    UpdateScale, Window,
 };
 
 use crate::federation::{Federation, GENESIS, compute, grant, hash, rules, snapshot};
@@ -33,8 +33,6 @@ fn large_amendment(f: &Federation) -> Amendment {
         key: Some(f.id(5)),
         votes: Some(7),
         batches: Some(3),
-        arithmetic: Some(ArithmeticId(1)),
-        replays: Some(ArithmeticSet(3)),
         is_private: Some(false),
         places: Some(2),
     };

@@ -61,7 +61,7 @@ pub use run::{RunEnding, RunOutcome, run};
 pub use settings::config::{Config, Numerics, Profile, Run};
 pub use settings::growth_config::GrowthConfig;
 pub use settings::identity::{NOT_PART_OF_THE_JOB, is_part_of_job};
-pub use settings::plan::{MAX_STEPS, Plan, PlanSections, default_micro_batch};
+pub use settings::plan::{MAX_STEPS, Plan, PlanSections, default_micro_batch, gpu_micro_batch};
 pub use settings::setup::{RunSetup, StartMode};
 pub use signals::{StopReasons, StopSignal};
 pub use step::StepOutcome;

@@ -155,7 +155,7 @@ fn random_matmuls_match_only_their_own_tensor_core_model() {
     let portable = cpu(SimdLevel::PORTABLE);
     let hopper = TensorCore::Hopper;
     let ampere = TensorCore::Ampere;
-    for core in [hopper, ampere, TensorCore::Amx] {
+    for core in [hopper, ampere] {
         let found = compare((&best, core), (&portable, core), 40_000, &mut |_| true).unwrap();
         assert_eq!(found.len(), CLASSES.len());
         for tally in found {

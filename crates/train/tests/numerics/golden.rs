@@ -230,10 +230,10 @@ fn check_logits(dir: &Path) {
     assert_close(&format!("logits of {}", dir.display()), &got, &logits.concat(), tolerance);
 }
 
-/// The sums of GPUs are those of an independent model, and those of AMX are exact fractions.
+/// The sums of GPUs are those of an independent model.
 #[test]
 fn tensor_core_sums_match_the_golden_files() {
-    for core in [TensorCore::Hopper, TensorCore::Ampere, TensorCore::Amx] {
+    for core in [TensorCore::Hopper, TensorCore::Ampere] {
         for GoldenSum { line, start, a, b, want } in golden_sums(core) {
             let got = sum::chain(core, start, &a, &b).to_bits();
             assert_eq!(got, want, "{line}: {got:08x}");

@@ -188,7 +188,7 @@ fn qwens_match_the_reference() {
             (true, Precision::F32, ActivationMode::Recomputed),
             (true, Precision::Bf16, ActivationMode::Stored),
             (false, Precision::Tc(TensorCore::Hopper), ActivationMode::Recomputed),
-            (true, Precision::Tc(TensorCore::Amx), ActivationMode::Stored),
+            (true, Precision::Tc(TensorCore::Ampere), ActivationMode::Stored),
         ] {
             check(case, tied, precision, SimdLevel::best(), activation_mode);
         }
@@ -198,9 +198,7 @@ fn qwens_match_the_reference() {
 #[test]
 fn tc_matches_the_reference() {
     for case in CASES {
-        for (tied, core) in
-            [(false, TensorCore::Hopper), (true, TensorCore::Ampere), (false, TensorCore::Amx)]
-        {
+        for (tied, core) in [(false, TensorCore::Hopper), (true, TensorCore::Ampere)] {
             for activation_mode in [ActivationMode::Stored, ActivationMode::Recomputed] {
                 check(case, tied, Precision::Tc(core), SimdLevel::best(), activation_mode);
             }

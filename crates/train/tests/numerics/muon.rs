@@ -14,7 +14,7 @@ const PRECISIONS: [Precision; 4] = [
     Precision::F32,
     Precision::Bf16,
     Precision::Tc(TensorCore::Hopper),
-    Precision::Tc(TensorCore::Amx),
+    Precision::Tc(TensorCore::Ampere),
 ];
 
 /// Rows and columns: wide, tall, square, one row, sizes without a common factor, and a model's.

@@ -191,7 +191,6 @@ fn member_json(ledger: &Ledger, member: &Member, names: &Names) -> serde_json::V
         "seat": seat, "key": key, "name": names.name(&key), "state": state(ledger, member),
         "votes": grant.votes, "batches": grant.batches, "private": grant.is_private,
         "places": grant.places, "place": member.place,
-        "arithmetic": grant.arithmetic.name(), "replays": grant.replays.to_string(),
         "owner": ledger.deposit(seat).map(|deposit| deposit.owner),
         "deposit": Amount(funds.deposit), "unsettled": Amount(funds.unsettled),
         "reserve": Amount(funds.reserve), "balance": Amount(funds.balance),

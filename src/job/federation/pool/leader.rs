@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::error_chain::one_line;
 use neuroshard_diloco::spool::Spool;
+use neuroshard_kernels::ops::Precision;
 use neuroshard_node::p2p;
 use neuroshard_node::pool::{
     Candidate, FailureOrigin, FileAccess, Leader, PoolInvitation, PoolObserver, StageFailure,
 };
-use neuroshard_protocol::ArithmeticId;
 use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_train::train::StopSignal;
 
@@ -36,7 +36,7 @@ pub(super) struct Demand {
     pub task: Task,
     pub sizes: ModelSizes,
     /// What every machine must support.
-    pub arithmetic: ArithmeticId,
+    pub precision: Precision,
     pub access: FileAccess,
     /// The spool of a member, which knows the model's size.
     pub spool: Option<Spool>,
@@ -105,7 +105,7 @@ impl PoolLeader {
     ) -> Option<(Vec<Candidate>, Option<AuditOrder>)> {
         let mut seen = None;
         while !self.stop.is_requested() {
-            let machines = self.machines(demand.arithmetic, &[]);
+            let machines = self.machines(demand.precision, &[]);
             let size = demand.size();
             let mut placed = Vec::new();
             if seen.replace((ids(&machines), size)) != seen {
@@ -132,18 +132,15 @@ impl PoolLeader {
     }
 
     /// The usable machines. Dismisses those that cannot compute the pool's arithmetic.
-    pub(super) fn machines(
-        &self,
-        arithmetic: ArithmeticId,
-        placed: &[Candidate],
-    ) -> Vec<Candidate> {
+    pub(super) fn machines(&self, precision: Precision, placed: &[Candidate]) -> Vec<Candidate> {
         let mut machines = self.leader.machines(&ids(placed));
-        let lacks = |it: &mut Candidate| !it.offer.arithmetics.contains(arithmetic);
+        let Precision::Tc(core) = precision else { return machines };
+        let lacks = |it: &mut Candidate| !it.offer.tensor_cores.contains(&core);
         for machine in machines.extract_if(1.., lacks) {
             let reason = format!(
                 "its device cannot compute the pool's arithmetic, {}; join with a GPU that has \
                  these tensor cores, or with --set device.kind=cpu",
-                arithmetic.name()
+                core.name()
             );
             self.leader.dismiss(machine.id, &reason);
         }
@@ -213,7 +210,7 @@ impl PoolLeader {
         let mut has_better = false;
         let mut seen = None;
         while ended.recv_timeout(POLL_PERIOD) == Err(RecvTimeoutError::Timeout) {
-            let machines = self.machines(demand.arithmetic, placed);
+            let machines = self.machines(demand.precision, placed);
             let size = demand.size();
             if seen.replace((ids(&machines), size)) != seen {
                 let best = demand.sizes.select(&machines, size);

@@ -4,10 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use neuroshard_diloco::genesis::replayable_arithmetics;
 use neuroshard_diloco::member::TrainerRole;
 use neuroshard_kernels::backend;
-use neuroshard_kernels::ops::{Kernels, Precision, TensorCore, matmul};
+use neuroshard_kernels::ops::{Kernels, Precision, matmul};
 use neuroshard_node::pool::{
     Formation, Machine, MachineEnding, NETWORK_BYTES, Offer, PoolInvitation, PoolObserver,
     StageFailure,
@@ -19,10 +18,11 @@ use neuroshard_train::train::StopSignal;
 use super::serving::HeldStage;
 use super::{Task, TaskKind};
 use crate::config::RunConfig;
+use crate::job::arithmetic::supported_tensor_cores;
 use crate::job::federation::{FederationError, MemberRun};
 use crate::job::ranks::PoolSeat;
 use crate::job::start::Start;
-use crate::job::{Blame, Error, Job, JobOptions, Rank, native_tensor_core};
+use crate::job::{Blame, Error, Job, JobOptions, Rank};
 
 /// The resources that an operator contributes to a pool.
 #[derive(Clone, Debug, Default)]
@@ -38,18 +38,15 @@ pub struct MachineOptions {
 /// This machine, with its device open and measured.
 pub struct LocalMachine {
     pub(super) kernels: Arc<dyn Kernels>,
-    /// The tensor core with which a new run would train here.
-    pub(super) tensor_core: Option<TensorCore>,
     pub offer: Offer,
 }
 
 impl LocalMachine {
-    /// Opens the device and times a matmul on it.
+    /// Opens the device and times a matmul on it, in the default profile of pools.
     pub fn open(options: &MachineOptions) -> Result<Self, Error> {
         let rank = Rank::default();
         let config = RunConfig { device: options.device.clone(), ..RunConfig::default() };
         let kernels = rank.open_device(&config)?.kernels;
-        let tensor_core = native_tensor_core(&rank, kernels.as_ref())?;
         let host = available_bytes().unwrap_or(UNKNOWN_BYTES);
         let device = kernels.memory();
         let free = device.as_ref().map_or(host, |device| device.free_bytes);
@@ -64,17 +61,16 @@ impl LocalMachine {
             Some(_) => MemoryBudget { bytes, host_bytes: Some(for_stage(host)) },
             None => for_stage(bytes).into(),
         };
-        let precision = tensor_core.map_or(Precision::Bf16, Precision::Tc);
-        let flops_per_s = matmul_flops(kernels.as_ref(), precision);
+        let flops_per_s = matmul_flops(kernels.as_ref(), Precision::Grid);
         let offer = Offer {
             name: options.name.clone().unwrap_or_else(collective::host_name),
             budget,
             flops_per_s: TRAINING_SHARE
                 * flops_per_s.map_err(neuroshard_train::train::Error::from)?,
-            arithmetics: replayable_arithmetics(kernels.as_ref()),
+            tensor_cores: supported_tensor_cores(kernels.as_ref()),
             keeps_backup: false,
         };
-        Ok(Self { kernels, tensor_core, offer })
+        Ok(Self { kernels, offer })
     }
 
     /// The device, for logs.

@@ -6,9 +6,8 @@ use neuroshard_diloco::spool::{NextSize, PoolMachine, PoolStatus};
 use neuroshard_node::pool::{Candidate, NETWORK_BYTES};
 use neuroshard_train::parallel::{HostState, MachineProfile, Pipeline, TrainingJob};
 
-/// For each size that the model may have, from the initial one on, the jobs that a pool must fit to
-/// train and to audit it. The first of each is the pool's own.
-pub(super) struct ModelSizes(pub Vec<Vec<TrainingJob>>);
+/// The job at each size that the model may have, from the initial one on.
+pub(super) struct ModelSizes(pub Vec<TrainingJob>);
 
 /// The batches per step for which a pipeline has memory. Several need a second copy of the
 /// gradients.
@@ -24,19 +23,17 @@ impl ModelSizes {
     /// that, in the order of their stages. `None` if that does not fit.
     pub fn select(&self, machines: &[Candidate], current: usize) -> Option<Vec<Candidate>> {
         let profiles = profiles(machines);
-        let select = |size| {
-            Pipeline::select(&profiles, &self.0[current..=size].concat(), &self.0[current][0])
-        };
+        let select = |size| Pipeline::select(&profiles, &self.0[current..=size], &self.0[current]);
         let order = (current..self.0.len()).map_while(select).last()?;
         Some(order.into_iter().map(|index| machines[index].clone()).collect())
     }
 
     /// Whether `new` is worth the checkpoint, or the pause between two spans, that a change takes.
     pub fn is_better(&self, new: &[Candidate], old: &[Candidate], current: usize) -> bool {
-        let is_member = matches!(self.0[current][0].host_state, HostState::StageOuterState(_));
+        let is_member = matches!(self.0[current].host_state, HostState::StageOuterState(_));
         let has_more_room = is_member && self.room(new, current) > self.room(old, current);
         let [new, old] = [new, old].map(|machines| Pipeline::new(profiles(machines)));
-        let step_s = |it: &Pipeline| it.place(&self.0[current][0]).map_or(f64::MAX, |it| it.step_s);
+        let step_s = |it: &Pipeline| it.place(&self.0[current]).map_or(f64::MAX, |it| it.step_s);
         self.fitting(&new, current) > self.fitting(&old, current)
             || has_more_room
             || step_s(&new) < MIN_GAIN * step_s(&old)
@@ -53,7 +50,7 @@ impl ModelSizes {
             return ReplayRoom::Nothing;
         }
         let pipeline = Pipeline::new(profiles(placed));
-        match self.0[size].iter().all(|job| pipeline.fits_accumulation(job)) {
+        match pipeline.fits_accumulation(&self.0[size]) {
             true => ReplayRoom::AnyBatches,
             false => ReplayRoom::OneBatch,
         }
@@ -72,7 +69,7 @@ impl ModelSizes {
         current: usize,
     ) -> PoolStatus {
         let pipeline = Pipeline::new(profiles(placed));
-        let job = &self.0[current][0];
+        let job = &self.0[current];
         let fitting = if placed.is_empty() { 0 } else { self.fitting(&pipeline, current) };
         let placement = (fitting > current).then(|| pipeline.place(job).ok()).flatten();
         let mut stages = placement.into_iter().flat_map(|it| it.placement.stages);
@@ -86,14 +83,14 @@ impl ModelSizes {
             layers: stages.next().unwrap_or_default(),
             round_trip_ms: 2e3 * profile.latency_s,
         };
-        let parameters = |size: usize| self.0[size][0].dims.parameters();
+        let parameters = |size: usize| self.0[size].dims.parameters();
         let next = Some(fitting.max(current)).filter(|size| *size < self.0.len()).map(|size| {
             let profiles = profiles(machines);
-            let jobs = self.0[current..=size].concat();
-            let missing_bytes = match Pipeline::select(&profiles, &jobs, job) {
+            let jobs = &self.0[current..=size];
+            let missing_bytes = match Pipeline::select(&profiles, jobs, job) {
                 // The pool takes in a new machine at its next span.
                 Some(_) => Some(0),
-                None => Pipeline::missing_bytes(&profiles, &jobs).map(|it| it + NETWORK_BYTES),
+                None => Pipeline::missing_bytes(&profiles, jobs).map(|it| it + NETWORK_BYTES),
             };
             NextSize { parameters: parameters(size), missing_bytes }
         });
@@ -108,8 +105,7 @@ impl ModelSizes {
     /// The first size from `current` on that does not fit. Smaller ones do not matter, or the
     /// layers of the initial model would limit the number of machines for good.
     fn fitting(&self, pipeline: &Pipeline, current: usize) -> usize {
-        let fits = |jobs: &&Vec<TrainingJob>| jobs.iter().all(|job| pipeline.fits(job));
-        current + self.0[current..].iter().take_while(fits).count()
+        current + self.0[current..].iter().take_while(|job| pipeline.fits(job)).count()
     }
 }
 

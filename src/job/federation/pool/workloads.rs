@@ -6,10 +6,8 @@ use std::time::Instant;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::plot::format_bytes;
 use neuroshard_data::Manifest;
-use neuroshard_diloco::genesis::{arithmetic_id, arithmetic_numerics};
 use neuroshard_diloco::member::{MemberEnding, TrainerRole};
 use neuroshard_diloco::spool::Spool;
-use neuroshard_kernels::ops::TensorCore;
 use neuroshard_node::node::SPOOL;
 use neuroshard_node::pool::FileAccess;
 use neuroshard_train::parallel::{HostState, TrainingJob, Zero};
@@ -19,14 +17,15 @@ use super::leader::{Demand, PoolLeader};
 use super::sizes::ModelSizes;
 use super::{Task, TaskKind};
 use crate::config::RunConfig;
-use crate::job::federation::member_run::NUMERICS_KEYS;
-use crate::job::federation::{FederatedJob, MemberEvent, MemberRun, with_local_data};
+use crate::job::federation::{
+    FederatedJob, FederationError, MemberEvent, MemberRun, with_local_data,
+};
 use crate::job::setup::deadline;
 use crate::job::start::{Start, StateSource};
 use crate::job::train::open_dataset;
 use crate::job::{
     Error, Job, JobConfig, JobEvent, JobOptions, JobOutcome, Rank, ResumeMode, check_device,
-    choose_arithmetic,
+    choose_gpu_arithmetic,
 };
 
 impl PoolLeader {
@@ -70,9 +69,12 @@ impl PoolLeader {
         let mut config = for_pool(&start.config)?;
         if start.is_new() {
             config.model.cut_every.get_or_insert(1);
-            // A pool's CPUs are rarely all alike, and those without AMX would have to emulate it.
-            let core = self.local.tensor_core.filter(|core| *core != TensorCore::Amx);
-            core.map(|core| choose_arithmetic(&mut config, core, start.is_from_scratch()));
+            if self.local.kernels.is_gpu() {
+                // Any kind of device may join, so the leader's tensor core counts only on request.
+                let core = self.local.offer.tensor_cores.first().copied();
+                let core = core.filter(|_| config.given.contains("numerics.profile"));
+                choose_gpu_arithmetic(&mut config, core);
+            }
         }
         let dataset = open_dataset(&start, &mut config, 1)?;
         let plan = start.plan(&config, &dataset)?;
@@ -89,8 +91,8 @@ impl PoolLeader {
         }
         let demand = Demand {
             task: Task::new(config, TaskKind::Run(source)),
-            sizes: ModelSizes(vec![vec![plan.job()]]),
-            arithmetic: arithmetic_id(&config.numerics),
+            sizes: ModelSizes(vec![plan.job()]),
+            precision: config.numerics.precision(),
             access: FileAccess { readable, checkpoints: Some(checkpoints) },
             spool: None,
             is_trainer: true,
@@ -109,22 +111,19 @@ impl PoolLeader {
         if member.private_text.is_some() {
             return Err(Error::invalid("--private-text", NO_PRIVACY));
         }
+        let precision = member.genesis.numerics.precision();
+        if !self.local.kernels.supports(precision) {
+            return Err(FederationError::Unsupported(precision.describe()).into());
+        }
         let mut member = MemberRun { config: for_pool(&member.config)?, ..member.clone() };
         let spool = Spool::open(&member.dir.join(SPOOL))?;
-        let peer = match member.await_node(&spool, &Rank::default(), report)? {
-            Ok(peer) => peer,
-            Err(ending) => return Ok(ending),
-        };
-        // A pool admits its machines for one arithmetic.
-        let granted = arithmetic_numerics(member.grant(peer, &spool)?.arithmetic);
-        if let Some(numerics) = granted.filter(|_| !member.has_numerics()) {
-            member.config.numerics = numerics;
+        if let Err(ending) = member.await_node(&spool, &Rank::default(), report)? {
+            return Ok(ending);
         }
         let config = &mut member.config;
         if config.given.insert("data.dir".into()) {
             config.data.dir = with_local_data(&member.genesis, spool.history())?.data.dir;
         }
-        config.given.extend(NUMERICS_KEYS.map(String::from));
         let demand = || Ok((member_demand(&member, &spool)?, ()));
         let ending = self.supervise(demand, |rank, ()| {
             let ending = member.run(&rank, report)?;
@@ -143,14 +142,10 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
     let federated = FederatedJob::with_settings(genesis, config)?;
     let bytes_per_parameter = genesis.outer_bytes_per_parameter()?;
     let host_state = HostState::StageOuterState(bytes_per_parameter);
-    let jobs = |size| {
-        let plans =
-            [&config.numerics, &genesis.numerics].map(|it| federated.plan_at(genesis, size, it));
-        plans.into_iter().map(|plan| Ok(TrainingJob { host_state, ..plan?.job() })).collect()
-    };
-    let sizes = (0..=genesis.federation.max_growths.unwrap_or(0)).map(jobs);
+    let job = |size| Ok(TrainingJob { host_state, ..federated.plan_at(genesis, size)?.job() });
+    let sizes = (0..=genesis.federation.max_growths.unwrap_or(0)).map(job);
     let sizes = ModelSizes(sizes.collect::<Result<_, Error>>()?);
-    warn_of_traffic(&sizes.0[0][0]);
+    warn_of_traffic(&sizes.0[0]);
     let mut readable = data_files(config)?;
     readable.push(spool.history().dir().to_owned());
     let dir = dir.clone();
@@ -161,7 +156,7 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
     Ok(Demand {
         task: Task::new(config, kind),
         sizes,
-        arithmetic: arithmetic_id(&config.numerics),
+        precision: config.numerics.precision(),
         access: FileAccess { readable, checkpoints: None },
         spool: Some(spool.clone()),
         is_trainer: *role == TrainerRole::Trainer,

@@ -6,7 +6,7 @@ use std::time::Instant;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_data::Batch;
-use neuroshard_diloco::genesis::{Genesis, NodeFootprint, TrafficForecast, replayable_arithmetics};
+use neuroshard_diloco::genesis::{Genesis, NodeFootprint, TrafficForecast};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_node::node::{JoinError, Readiness, VolunteerOffer, Welcome};
@@ -15,7 +15,7 @@ use neuroshard_train::parallel::{Mesh, RankMemory, RankPosition};
 use neuroshard_train::train::{self, Plan, StopReasons, Trainer};
 
 use super::ResourceLimits;
-use crate::job::{Error, open_device};
+use crate::job::{Error, check_device, open_device};
 
 /// A forecast from the genesis file and the host's offer, with all places taken.
 pub struct Costs {
@@ -45,7 +45,7 @@ impl Costs {
         let offer =
             welcome.offer.filter(is_plausible).ok_or(JoinError::Other("an invalid offer"))?;
         let size = welcome.model_size as u8;
-        let plan = genesis.member_plan(offer.arithmetic, size)?;
+        let plan = genesis.member_plan(size)?;
         let grown = Genesis { model: genesis.model_at(size)?, ..genesis.clone() };
         let members = offer.updates.into();
         let traffic = TrafficForecast { members, ..TrafficForecast::new(&grown)? };
@@ -98,9 +98,9 @@ impl Costs {
             fits(host_bytes, limits.memory_bytes, "raise --memory, or close other programs"),
         ));
         let device = kernels.describe();
-        let arithmetic = self.offer.arithmetic.name();
-        if !replayable_arithmetics(kernels.as_ref()).contains(self.offer.arithmetic) {
-            let what = format!("{device} cannot compute the arithmetic {arithmetic}");
+        let arithmetic = self.plan.precision.describe();
+        if check_device(&self.plan, kernels.as_ref()).is_err() {
+            let what = format!("{device} cannot compute this model in {arithmetic}");
             checks.push(("exact", Readiness::Bad(what, "use the CPU: set CUDA_VISIBLE_DEVICES=")));
         }
         if checks.iter().any(|(_, check)| matches!(check, Readiness::Bad(..))) {

@@ -31,7 +31,7 @@ fn golden_genesis(dir: &str) -> Genesis {
 }
 
 fn outer_setup(genesis: &Genesis) -> OuterSetup {
-    OuterSetup::new(genesis, &genesis.member_plan(genesis.arithmetic(), 0).unwrap()).unwrap()
+    OuterSetup::new(genesis, &genesis.member_plan(0).unwrap()).unwrap()
 }
 
 pub fn chain(path: &Path) -> Outcome {

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_protocol::{
-    ArithmeticId, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch, Grant, GrowthRules,
-    MAX_MEMBERS, Members, RULES_VERSION, Rules,
+    ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch, Grant, GrowthRules, MAX_MEMBERS,
+    Members, RULES_VERSION, Rules,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -66,7 +66,6 @@ impl Scenario {
             max_update_bytes: u64::MAX,
             growth: GrowthRules::default(),
             max_members: MAX_MEMBERS,
-            arithmetic: ArithmeticId::default(),
             draw_window_s: 1,
             audit_window_s: 1,
         }
@@ -75,7 +74,7 @@ impl Scenario {
     fn epoch(&self) -> Epoch {
         let members = Members::founders(self.members().map(|member| {
             let ClusterGroup { votes, batches, .. } = *member.config;
-            let grant = Grant { votes, batches, ..Grant::founder(ArithmeticId::default()) };
+            let grant = Grant { votes, batches, ..Grant::FOUNDER };
             (PeerId::from_index(member.cluster as u64), grant)
         }));
         Epoch {

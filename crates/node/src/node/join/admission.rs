@@ -2,9 +2,7 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::PeerId;
-use neuroshard_protocol::{
-    Amendment, Amount, ArithmeticId, ByzantineFraction, Grant, MemberChange, Validator,
-};
+use neuroshard_protocol::{Amendment, Amount, ByzantineFraction, Grant, MemberChange, Validator};
 
 use crate::node::address_book::SignedContact;
 
@@ -34,8 +32,6 @@ pub struct Welcome {
 /// What a host tells an applicant about the run, before anything is downloaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct VolunteerOffer {
-    /// The arithmetic in which its volunteers train.
-    pub arithmetic: ArithmeticId,
     /// Inner steps of a round (H).
     pub inner_steps: u64,
     /// The recent duration of a round in milliseconds; 0 if unknown.
@@ -138,14 +134,14 @@ pub enum AdmissionRefusal {
 
 #[cfg(test)]
 mod tests {
-    use neuroshard_protocol::{ArithmeticId, Seat};
+    use neuroshard_protocol::Seat;
 
     use super::*;
     use crate::node::test_ledger::{founded, key};
 
     #[test]
     fn an_invitee_names_no_amendment_that_does_more_than_seat_it() {
-        let admission = founded(&[(1, 1); 3]).invitation(key(9), Grant::trainer(ArithmeticId(0)));
+        let admission = founded(&[(1, 1); 3]).invitation(key(9), Grant::TRAINER);
         let change = MemberChange { key: Some(key(9)), ..MemberChange::default() };
         let replacement = Amendment { members: [(Seat(1), change)].into(), ..Amendment::default() };
         for amendment in [admission, replacement] {

@@ -41,7 +41,7 @@ pub struct InvitationTerms {
     pub hours: u64,
     /// The only key that may use it. `None`: its bearer.
     pub only_for: Option<PeerId>,
-    /// What the invitee gets, unless its key has a seat. Usually [`Grant::trainer`].
+    /// What the invitee gets, unless its key has a seat. Usually [`Grant::TRAINER`].
     pub grant: Grant,
 }
 

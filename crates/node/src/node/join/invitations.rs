@@ -148,7 +148,7 @@ pub(crate) fn key_replacement(ledger: &Ledger, inviter: Seat, key: PeerId) -> Op
 }
 
 /// The version of a record's file.
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 /// A backing that was on its way when the invitation expired has reached a block after this time.
 const CLOSE_SECONDS: u64 = 60;
 /// How long an expired invitation is kept, to report that it has expired.
@@ -156,7 +156,7 @@ const KEPT_SECONDS: u64 = 30 * 24 * 3600;
 
 #[cfg(test)]
 mod tests {
-    use neuroshard_protocol::{ArithmeticId, MemberChange};
+    use neuroshard_protocol::MemberChange;
 
     use super::*;
     use crate::node::test_ledger::{back, founded, key};
@@ -176,7 +176,7 @@ mod tests {
         fn new(votes: u32) -> Self {
             let dir = tempfile::tempdir().unwrap();
             let invitations = Invitations::open(dir.path()).unwrap();
-            let grant = Grant { votes, ..Grant::trainer(ArithmeticId(0)) };
+            let grant = Grant { votes, ..Grant::TRAINER };
             let record = InvitationRecord {
                 expires: EXPIRES,
                 grant,

@@ -68,7 +68,7 @@ impl Node {
             && key_replacement(ledger, self.seat, from).is_none();
         let offer = self.hosting.codes.contains(&invitation).then(|| self.offer(from));
         let grant = match offer {
-            Some(offer) => Ok(Grant::volunteer(offer.arithmetic)),
+            Some(_) => Ok(Grant::TRAINER),
             None => self.examine(from, invitation)?.map(|record| record.grant),
         };
         let is_applicant = offer.is_some() && needs_seat;

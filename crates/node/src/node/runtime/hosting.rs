@@ -42,10 +42,6 @@ impl Node {
         let trainers = epoch.members.invited().filter(|member| member.is_trainer()).count() as u64;
         let measured = self.reporter.rounds.usual_seconds().map(|seconds| (1e3 * seconds) as u64);
         VolunteerOffer {
-            arithmetic: epoch
-                .members
-                .get(self.seat)
-                .map_or(ledger.rules().arithmetic, |own| own.grant.arithmetic),
             inner_steps: epoch.inner_steps,
             round_ms: measured.unwrap_or(ledger.rules().planned_round_ms(epoch)),
             updates: (trainers + epoch.members.total_places()) as u16,

@@ -3,7 +3,7 @@
 //! Each has a task among the `downloads`, which fetches it and then checks it. All proofs that the
 //! node has are in the blob store, and so are served to the other members.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use neuroshard_diloco::dispute::{self, Fraud, FraudProof};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_protocol::participant::ProofOrder;
-use neuroshard_protocol::{Action, ArithmeticId, BlobRef, DisputeId, Transcript};
+use neuroshard_protocol::{Action, BlobRef, DisputeId, Transcript};
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
@@ -59,11 +59,11 @@ impl Proofs {
 }
 
 impl Node {
-    /// The open disputes in which this member is a party, with the arithmetic of each.
-    pub(super) fn own_disputes(&self) -> BTreeMap<DisputeId, ArithmeticId> {
+    /// The open disputes in which this member is a party.
+    pub(super) fn own_disputes(&self) -> BTreeSet<DisputeId> {
         let disputes = self.replica.ledger().spans().iter().flat_map(|(_, span)| {
             let own = span.disputes().filter(|(seat, _)| [span.seat, *seat].contains(&self.seat));
-            own.map(|(_, dispute)| (dispute.id, span.arithmetic))
+            own.map(|(_, dispute)| dispute.id)
         });
         disputes.collect()
     }

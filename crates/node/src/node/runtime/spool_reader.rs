@@ -14,7 +14,7 @@ use neuroshard_diloco::aggregate::{DriftSampler, UpdateSample};
 use neuroshard_diloco::codec;
 use neuroshard_diloco::genesis::UpdateFormat;
 use neuroshard_diloco::spool::{PoolStatus, Spool, SpooledUpdate, TrainerMonitor, UpdateWork};
-use neuroshard_protocol::participant::{TrainerOffer, UpdateKey};
+use neuroshard_protocol::participant::UpdateKey;
 use neuroshard_protocol::{Action, BlobRef, DisputeId, Move, Receipt, SpanId, Testimony};
 
 use super::blobs::check_update;
@@ -40,7 +40,7 @@ pub(super) struct SpoolReader {
 
 /// The result of a poll.
 pub(super) struct SpoolNews {
-    trainer: Option<TrainerOffer>,
+    is_training: bool,
     update: Option<OwnUpdate>,
     results: Option<TrainerResults>,
 }
@@ -106,8 +106,8 @@ impl SpoolReader {
             let pool = self.spool.pool_status()?;
             results = Some(TrainerResults { testimonies, moves, evaluation, pool });
         }
-        let trainer = self.monitor.poll(&self.spool, now)?;
-        Ok(SpoolNews { trainer, results, update: self.read_update(wanted)? })
+        let is_training = self.monitor.poll(&self.spool, now)?;
+        Ok(SpoolNews { is_training, results, update: self.read_update(wanted)? })
     }
 
     /// The trainer's moves. The proofs that they name are in the blob store afterwards.
@@ -199,8 +199,8 @@ impl Node {
     ) -> Result<(), Error> {
         self.has_trainer = reader.monitor.is_alive();
         self.spool_reader = Some(reader);
-        self.has_changed |= self.inventory.trainer != news.trainer;
-        self.inventory.trainer = news.trainer;
+        self.has_changed |= self.inventory.is_training != news.is_training;
+        self.inventory.is_training = news.is_training;
         if let Some(TrainerResults { testimonies, moves, evaluation, pool }) = news.results {
             let inventory = &mut self.inventory;
             self.has_changed |= inventory.testimonies != testimonies || inventory.moves != moves;

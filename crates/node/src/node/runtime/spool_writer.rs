@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use neuroshard_diloco::spool::Spool;
 use neuroshard_protocol::participant::{AuditOrder, TrainingOrder};
-use neuroshard_protocol::{ArithmeticId, BlobRef, ClosedRound, DisputeId, SpanId};
+use neuroshard_protocol::{BlobRef, ClosedRound, DisputeId, SpanId};
 
 use super::{Done, Node};
 use crate::node::Error;
@@ -27,8 +27,8 @@ struct SpoolContents {
     audits: Vec<AuditOrder>,
     /// The spans whose testimonies may still matter.
     spans: BTreeSet<SpanId>,
-    /// The open disputes in which this member is a party, with the arithmetic of each.
-    disputes: BTreeMap<DisputeId, ArithmeticId>,
+    /// The open disputes in which this member is a party.
+    disputes: BTreeSet<DisputeId>,
     rounds: BTreeSet<u64>,
     /// The rounds that rollbacks have cancelled, which have no record.
     cancelled: BTreeSet<u64>,
@@ -76,11 +76,11 @@ impl SpoolWriter {
                 return lost.map(Some).ok_or(error.into());
             }
         }
-        self.spool.write_disputed_arithmetics(wanted.disputes.values().copied().collect())?;
+        self.spool.write_dispute_count(wanted.disputes.len())?;
         self.spool.write_training_order(wanted.training.as_ref())?;
         self.spool.write_audit_orders(&wanted.audits)?;
         self.spool.retain_audits(|span| wanted.spans.contains(span))?;
-        self.spool.retain_disputes(|dispute| wanted.disputes.contains_key(dispute))?;
+        self.spool.retain_disputes(|dispute| wanted.disputes.contains(dispute))?;
         self.prune(&wanted, added)?;
         self.written = Some(wanted);
         Ok(None)

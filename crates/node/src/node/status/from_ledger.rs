@@ -1,10 +1,7 @@
 //! The parts of a status that follow from the ledger alone.
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_protocol::participant::TrainerOffer;
-use neuroshard_protocol::{
-    ArithmeticId, ByzantineFraction, ClosedRound, Ledger, Member, MissingPart, Seat,
-};
+use neuroshard_protocol::{ByzantineFraction, ClosedRound, Ledger, Member, MissingPart, Seat};
 
 use super::members::is_training;
 use super::{ProposalStatus, RoundStatus, RoundWait};
@@ -101,23 +98,6 @@ pub(super) fn missing(ledger: &Ledger) -> Vec<(PeerId, String)> {
     missing.map(|(member, part)| (member.key, words(member, part).to_owned())).collect()
 }
 
-/// The arithmetic of a trainer's grant, if the ledger refuses its receipts for lack of an auditor.
-pub(super) fn refused_arithmetic(ledger: &Ledger, own: &Member) -> Option<String> {
-    let is_refused = own.is_trainer() && !ledger.epoch().is_auditable(own) && !ledger.is_finished();
-    is_refused.then(|| own.grant.arithmetic.name().to_owned())
-}
-
-/// The arithmetics in which the lottery assigns audits to a member that its trainer cannot replay.
-pub(super) fn unreplayable_arithmetics(
-    own: Option<&Member>,
-    offer: Option<TrainerOffer>,
-) -> Vec<String> {
-    let Some((own, offer)) = own.zip(offer) else { return Vec::new() };
-    let all = (0..ArithmeticId::COUNT as u8).map(ArithmeticId);
-    let granted = all.filter(|id| own.is_trainer() && own.grant.replays.contains(*id));
-    granted.filter(|id| !offer.replays.contains(*id)).map(|id| id.name().to_owned()).collect()
-}
-
 /// The tokens that have counted toward the schedule.
 pub(super) fn counted_tokens(ledger: &Ledger) -> u64 {
     ledger.rounds().counted_batches().saturating_mul(ledger.rules().batch_tokens)
@@ -139,7 +119,6 @@ mod tests {
             round: 0,
             span_start: 0,
             outer_state: Hash([0; 32]),
-            arithmetic: ArithmeticId(0),
             batches: 1,
             requested_batches: 1,
             largest_size: 0,
@@ -182,18 +161,5 @@ mod tests {
         assert_eq!(shown(&[(0.0, 1), (0.0, 1), (0.0, 0), (3.0, 3)]), Some(3.0));
         assert_eq!(shown(&[(f32::NAN, 5), (2.0, 1)]), Some(2.0));
         assert_eq!(shown(&[(f32::INFINITY, 1)]), None);
-    }
-
-    #[test]
-    fn granted_replays_are_compared_with_the_trainers() {
-        let ledger = crate::node::test_ledger::founded(&[(1, 1), (1, 0)]);
-        let lacking = |seat, id| {
-            let replays = [ArithmeticId(id)].into_iter().collect();
-            let member = ledger.members().get(Seat(seat));
-            unreplayable_arithmetics(member, Some(TrainerOffer { is_training: true, replays }))
-        };
-        assert_eq!(lacking(0, 1), ["bf16"]);
-        // A member without batches draws nothing.
-        assert!(lacking(0, 0).is_empty() && lacking(1, 1).is_empty());
     }
 }

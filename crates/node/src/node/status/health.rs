@@ -185,15 +185,6 @@ impl NodeStatus {
         let has_batches = self.own().is_some_and(|own| own.batches > 0);
         let is_over = self.wait == RoundWait::Nothing;
         let is_needed = (has_batches && !is_over) || self.audits.own_pending > 0;
-        if let Some(arithmetic) = &self.refused_arithmetic {
-            return trainer("its updates are refused").with_severity(Severity::Warning).detail(
-                format!(
-                    "no other trainer's grant replays its arithmetic, {arithmetic}; a validator \
-                     must propose `--replays NAME={arithmetic}` for another member, or another \
-                     `--arithmetic` for this one"
-                ),
-            );
-        }
         match (self.has_trainer, is_needed) {
             (true, _) => trainer("running"),
             (false, false) if is_over => trainer("done"),
@@ -240,17 +231,6 @@ impl NodeStatus {
                  will lose its place unless it gets more compute or bandwidth"
                 ))
         })
-    }
-
-    /// A warning if the lottery assigns this member audits that it cannot do.
-    pub(super) fn replay_warning(&self) -> Option<Fact> {
-        let lacking = Some(self.unreplayable_arithmetics.join(", ")).filter(|it| !it.is_empty())?;
-        let fact = Fact::new("audits", format!("cannot replay {lacking}"));
-        Some(fact.with_severity(Severity::Warning).detail(
-            "this member's grant replays that, but its trainer cannot, so the spans that it draws \
-             go unaudited; run an auditor job that can, or have a validator propose other \
-             `--replays` for it",
-        ))
     }
 
     /// Whether a validator is offline. Two nodes without open ports never connect, and messages

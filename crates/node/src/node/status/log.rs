@@ -19,7 +19,6 @@ pub(super) struct StatusLog {
 enum Subject {
     Member(PeerId),
     Trainer,
-    Replays,
     Vote(PeerId),
     /// By its summary.
     Suggestion(String),
@@ -55,7 +54,6 @@ impl StatusLog {
             let name = format!("member {}", member.name);
             facts.insert(Subject::Member(member.id), Fact { name, ..status.member_state(member) });
         }
-        facts.extend(status.replay_warning().map(|warning| (Subject::Replays, warning)));
         facts.extend(self.votes(status, commands));
         for suggestion in &status.suggestions {
             let subject = Subject::Suggestion(suggestion.summary.clone());
@@ -64,7 +62,6 @@ impl StatusLog {
         // The others stay, so that a suggestion that comes and goes is logged once.
         let is_gone = |subject: &Subject| match subject {
             Subject::Member(id) | Subject::Vote(id) => status.members.iter().all(|it| it.id != *id),
-            Subject::Replays => !facts.contains_key(subject),
             _ => false,
         };
         let gone = self.subjects.extract_if(.., |subject, _| is_gone(subject));

@@ -16,8 +16,6 @@ pub struct MemberStatus {
     pub votes: u32,
     /// Its granted batches per inner step.
     pub batches: u16,
-    /// The arithmetic of its grant.
-    pub arithmetic: String,
     /// Whether a host has seated it, without an amendment.
     #[serde(default)]
     pub is_volunteer: bool,
@@ -127,11 +125,8 @@ impl MemberStatus {
         let Member { seat, key, grant, .. } = *member;
         let receipt = last_receipt(ledger, seat);
         let epsilon = receipt.and_then(|receipt| receipt.result.epsilon_millionths);
-        let has_auditor = ledger.members().iter().any(|other| {
-            other.seat != seat
-                && other.is_trainer()
-                && other.grant.replays.contains(grant.arithmetic)
-        });
+        let has_auditor =
+            ledger.members().iter().any(|other| other.seat != seat && other.is_trainer());
         let rate = if member.is_trainer() && has_auditor { ledger.audit_rate(member) } else { 0 };
         let standing = if member.is_removed() {
             Standing::Removed
@@ -147,7 +142,6 @@ impl MemberStatus {
             standing,
             votes: grant.votes,
             batches: grant.batches,
-            arithmetic: grant.arithmetic.name().to_owned(),
             is_volunteer: member.is_volunteer(),
             is_private: grant.is_private,
             audit_rate: rate as f64 / AuditLot::CERTAIN as f64,
@@ -215,7 +209,6 @@ pub(super) fn is_training(ledger: &Ledger, member: &Member) -> bool {
         && (has_appeared || ledger.open_round() > 0)
         && member.is_trainer()
         && !ledger.convictions().is_suspended(member.seat)
-        && ledger.epoch().is_auditable(member)
 }
 
 /// A member's newest receipt that the ledger still has.

@@ -67,10 +67,6 @@ pub struct NodeStatus {
     /// Its places for volunteers, if it is a host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hosting: Option<HostStatus>,
-    /// The arithmetic of its grant, if no other trainer's grant replays that, so it cannot train.
-    pub refused_arithmetic: Option<String>,
-    /// The arithmetics that its grant replays, but neither its trainer nor its auditor job can.
-    pub unreplayable_arithmetics: Vec<String>,
     /// Whether it is behind, and was offered only ledgers of validators that it does not know.
     pub has_untrusted_ledger: bool,
     /// Why it has ended, if it failed.

@@ -113,8 +113,7 @@ impl NodeStatus {
         let proposals = self.proposals.iter().map(|it| self.proposal(it, commands));
         let suggestions = self.suggestions.iter().map(|it| it.fact(commands));
         let challenges = self.challenge_notice(commands).filter(|_| !self.has_trainer);
-        let audits =
-            challenges.into_iter().chain(self.replay_warning()).chain(self.speed_warning());
+        let audits = challenges.into_iter().chain(self.speed_warning());
         audits.chain(proposals).chain(suggestions).collect()
     }
 
@@ -258,8 +257,7 @@ impl NodeStatus {
         let tokens = format!("{} tokens", format_si(given.tokens as f64, ""));
         let mut facts = vec![Fact::new("updates counted", given.updates).detail(tokens)];
         if let Some(own) = self.own() {
-            let detail = format!("{}, arithmetic {}", own.seat, own.arithmetic);
-            facts.push(Fact::new("grant", own.describe_grant()).detail(detail));
+            facts.push(Fact::new("grant", own.describe_grant()).detail(own.seat.to_string()));
             if own.batches > 0 {
                 let rate = Fact::new("audit rate", format!("{:.0}%", 100.0 * own.audit_rate));
                 facts.push(rate.detail("the chance that its next span is replayed"));

@@ -25,7 +25,7 @@ use tokio::sync::watch;
 
 use super::curves::CurveLog;
 use super::events::{describe_amendment, describe_effect, explain_own_slashing};
-use super::from_ledger::{counted_tokens, missing, refused_arithmetic, unreplayable_arithmetics};
+use super::from_ledger::{counted_tokens, missing};
 use super::health::NodeProcess;
 use super::log::StatusLog;
 use super::round_log::{Closing, RoundLog};
@@ -300,8 +300,6 @@ impl Reporter {
             has_trainer: view.has_trainer,
             pool: view.pool.cloned(),
             hosting: own.and_then(|own| HostStatus::new(ledger, own, view.applicants)),
-            refused_arithmetic: own.and_then(|own| refused_arithmetic(ledger, own)),
-            unreplayable_arithmetics: unreplayable_arithmetics(own, view.inventory.trainer),
             has_untrusted_ledger: view.has_untrusted_ledger,
             failure: end.and_then(|end| end.as_ref().err()).map(|error| one_line(error)),
             height: ledger.height(),

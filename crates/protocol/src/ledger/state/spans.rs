@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::clocks::{Clocks, Window};
-use crate::{ArithmeticId, DisputeId, DisputeRecord, Offence, Party, Seat, Seats, SpanId};
+use crate::{DisputeId, DisputeRecord, Offence, Party, Seat, Seats, SpanId};
 
 /// The most disputes that a member can have open as the challenger.
 pub const MAX_CHALLENGES: usize = 4;
@@ -81,7 +81,6 @@ pub struct SpanRecord {
     /// The number of its updates.
     pub rounds: u64,
     pub is_by_volunteer: bool,
-    pub arithmetic: ArithmeticId,
     pub phase: SpanPhase,
     /// The auditors' total chance of drawing it (r), in units of 2⁻³². If that is 0, it is neither
     /// drawn nor paid.

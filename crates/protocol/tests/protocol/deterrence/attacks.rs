@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use neuroshard_base::crypto::VrfProof;
 use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::{
-    Action, Amendment, Amount, ArithmeticId, ArithmeticSet, AuditLot, Grant, LedgerEvent, Offence,
-    PayReason, Payload, Receipt, Recipient, RefusalReason, Rules, RulesError, SpanId, Window,
+    Action, Amendment, Amount, AuditLot, Grant, LedgerEvent, Offence, PayReason, Payload, Receipt,
+    Recipient, RefusalReason, Rules, RulesError, SpanId, Window,
 };
 
 use super::script::{Script, audited_rules, blob, digest, founder, key, rules_with, seat};
@@ -72,20 +72,6 @@ fn a_double_vote_does_not_erase_a_dispute() {
         assert!(script.ledger.history_start() > point);
         assert!(script.ledger.restore_points().contains_key(&point));
     }
-}
-
-/// Two members once chose an arithmetic for themselves, which no honest member could audit.
-#[test]
-fn only_a_vote_admits_an_arithmetic_and_its_auditors() {
-    let rare = ArithmeticId(4);
-    let mut grants = [founder(); 7];
-    grants[6] = Grant { arithmetic: rare, replays: ArithmeticSet(1 << rare.0), ..founder() };
-    let script = Script::new(&rules_with(&grants));
-    let ungranted = Receipt { arithmetic: rare, ..script.receipt(5) };
-    let refusal = RefusalReason::Arithmetic("bf16");
-    assert_eq!(script.examine(&(5, Payload::Receipt(ungranted))), Err(refusal));
-    let refusal = RefusalReason::Unauditable(rare.name());
-    assert_eq!(script.examine(&(6, Payload::Receipt(script.receipt(6)))), Err(refusal));
 }
 
 /// Such a payment was once taken from the buyer, but not credited to it.

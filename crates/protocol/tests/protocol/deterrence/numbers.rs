@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use neuroshard_protocol::{
-    Action, ArithmeticId, ArithmeticSet, DisputeId, Grant, MAX_ANSWERS, Offence, Party, Payload,
-    Receipt, Rules, SpanId, Window,
+    Action, DisputeId, Grant, MAX_ANSWERS, Offence, Party, Payload, Receipt, Rules, SpanId, Window,
 };
 
 use super::script::{Script, audited_rules, founder, rules_with, seat};
@@ -23,10 +22,8 @@ const CLAIMS: [Claim; 4] = [
 /// and its first `rounds` rounds. The first `honest` members are honest. Also returns h.
 fn least_detection(grants: &[Grant], honest: usize, rounds: u64) -> (f64, f64) {
     let cheater = grants.len() - 1;
-    let weight = |auditors: &[Grant]| -> f64 {
-        let able = auditors.iter().filter(|it| it.replays.contains(grants[cheater].arithmetic));
-        able.map(|grant| f64::from(grant.batches)).sum()
-    };
+    let weight =
+        |auditors: &[Grant]| -> f64 { auditors.iter().map(|grant| f64::from(grant.batches)).sum() };
     let share = weight(&grants[..honest]) / weight(&grants[..cheater]);
     let mut least = f64::INFINITY;
     for claim in CLAIMS {
@@ -54,8 +51,6 @@ fn least_detection(grants: &[Grant], honest: usize, rounds: u64) -> (f64, f64) {
 #[test]
 fn no_claim_lowers_the_chance_of_an_honest_draw() {
     let heavy = Grant { batches: 8, ..founder() };
-    let both = Grant { replays: ArithmeticSet(3), ..heavy };
-    let rare = Grant { arithmetic: ArithmeticId(1), ..both };
     let mut dwarfs = vec![Grant { batches: 16, ..founder() }; 3];
     dwarfs.extend([Grant { batches: 2, ..founder() }; 10]);
     let federations = [
@@ -63,12 +58,6 @@ fn no_claim_lowers_the_chance_of_an_honest_draw() {
         ("2 of 7", vec![heavy; 7], 5, 240),
         ("10 small seats beside 3 large ones", dwarfs, 3, 24),
         ("10 of 32", vec![heavy; 32], 22, 12),
-        (
-            "2 of 7, in a rare arithmetic",
-            vec![both, heavy, heavy, heavy, heavy, both, rare],
-            5,
-            240,
-        ),
     ];
     println!("| coalition | h | least chance / bound |");
     for (name, grants, honest, rounds) in federations {

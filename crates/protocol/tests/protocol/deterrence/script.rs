@@ -56,7 +56,7 @@ pub fn rules_with(grants: &[Grant]) -> Rules {
 
 /// One vote and one batch.
 pub fn founder() -> Grant {
-    Grant::founder(Default::default())
+    Grant::FOUNDER
 }
 
 /// Equal founders whose spans are all audited, so that a test soon gets the draws that it needs.
@@ -122,7 +122,6 @@ impl Script {
             round,
             span_start: self.ledger.spans().running(seat(member)).map_or(round, |it| it.0.first),
             outer_state: self.ledger.rules().outer_state,
-            arithmetic: grant.arithmetic,
             batches: grant.batches,
             requested_batches: grant.batches,
             largest_size: 0,

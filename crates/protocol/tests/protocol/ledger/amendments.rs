@@ -2,9 +2,9 @@
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::{
-    Amendment, Amount, ArithmeticId, ByzantineFraction, Economy, Epoch, LearningRate, LedgerEvent,
-    MAX_BACKINGS, MemberChange, Payload, RULES_VERSION, Refusal, RefusalReason, Rules, RulesError,
-    Seat, SpanPhase, Window,
+    Amendment, Amount, ByzantineFraction, Economy, Epoch, LearningRate, LedgerEvent, MAX_BACKINGS,
+    MemberChange, Payload, RULES_VERSION, Refusal, RefusalReason, Rules, RulesError, Seat,
+    SpanPhase, Window,
 };
 
 use super::{amendment, drawn, growth, rollback, source, steps};
@@ -199,7 +199,6 @@ fn invalid_changes_of_members_are_refused_with_their_reason() {
         (f.change(1, |it| it.key = Some(no_key)), "not a public key"),
         (f.change(1, |it| (it.votes, it.batches) = (Some(0), Some(0))), "needs votes or batches"),
         (f.change(1, |it| it.batches = Some(4097)), "batches is 4097"),
-        (f.change(1, |it| it.arithmetic = Some(ArithmeticId(6))), "an arithmetic is 6"),
         (Amendment::removal(Seat(4)), "seat 4 has no member"),
         (amendment(|it| it.remove = [0, 1, 2, 3].map(Seat).into()), "keep one validator"),
         (Amendment::reinstatement(Seat(1)), "not suspended"),

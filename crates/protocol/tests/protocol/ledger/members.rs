@@ -1,12 +1,12 @@
 //! Seats, keys and grants: what votes count for, and what batches count for.
 
 use neuroshard_protocol::{
-    Amendment, ArithmeticId, ArithmeticSet, BATCH_WEIGHT, ByzantineFraction, Grant, LedgerEvent,
-    Payload, RefusalReason, Rules, RulesError, Seat, Window,
+    Amendment, BATCH_WEIGHT, ByzantineFraction, Grant, LedgerEvent, Payload, RefusalReason, Rules,
+    RulesError, Seat, Window,
 };
 
 use super::{drawn, steps, with_f};
-use crate::federation::{ALL, Federation, grant, key, rules, rules_with, with_epoch};
+use crate::federation::{ALL, Federation, grant, key, rules, rules_with};
 
 #[test]
 fn a_seat_is_never_reused() {
@@ -131,40 +131,9 @@ fn reports_of_speed_change_no_grant_and_no_audit_rate() {
     assert_eq!(f.chance(0, f.span(3, 18)), f.chance(3, f.span(0, 18)));
 }
 
-/// A grant in the arithmetic `f32`, which replays only that.
-fn special() -> Grant {
-    Grant::founder(ArithmeticId(1))
-}
-
-#[test]
-fn a_receipt_needs_another_trainer_whose_grant_replays_its_arithmetic() {
-    let idle = Grant { batches: 0, ..special() };
-    let mut f = Federation::new(&rules_with(&[grant(1, 1), grant(1, 1), special(), idle]));
-    assert_eq!(f.examine(&f.receipt(2)), Err(RefusalReason::Unauditable("f32")));
-    let disguised = f.receipt_with(2, |receipt| receipt.arithmetic = ArithmeticId(0));
-    assert_eq!(f.examine(&disguised), Err(RefusalReason::Arithmetic("f32")));
-    assert_eq!(f.ledger.missing().len(), 2, "no round waits for it");
-    f.amend(&f.change(1, |it| it.replays = Some(ArithmeticSet(3))));
-    f.train_to(3, &[0, 1, 2]);
-    assert_eq!(ALL.map(|m| f.chance(m, f.span(2, 1))), [0.0, 0.5, 0.0, 0.0]);
-}
-
-#[test]
-fn any_arithmetic_is_accepted_if_there_is_no_auditor_or_no_audit() {
-    let private = Grant { is_private: true, ..special() };
-    for rules in [
-        rules_with(&[special(), grant(1, 0)]),
-        rules_with(&[private, grant(1, 1)]),
-        with_epoch(rules_with(&[special(), grant(1, 1)]), |epoch| epoch.audit_percent = 0),
-    ] {
-        let f = Federation::new(&rules);
-        assert_eq!(f.examine(&f.receipt(0)), Ok(()));
-    }
-}
-
 #[test]
 fn an_invitation_grants_no_vote_and_proposes_a_third_from_the_fourth_trainer_on() {
-    let default = Grant::trainer(ArithmeticId(0));
+    let default = Grant::TRAINER;
     assert_eq!((default.votes, default.batches), (0, 1));
     let fraction = |rules: &Rules, grant| {
         Federation::new(rules).ledger.invitation(key(9).public_key(), grant).byzantine_fraction

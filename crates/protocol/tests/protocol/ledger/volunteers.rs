@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use neuroshard_protocol::participant::{Inventory, Orders, Participant, Policy, StoredUpdate};
 use neuroshard_protocol::{
-    Amendment, ArithmeticId, BATCH_WEIGHT, ByzantineFraction, Grant, LedgerEvent, MAX_ADMISSIONS,
-    MAX_CHALLENGES, Offence, Payload, PlaceApplication, PlaceId, RefusalReason, Rules, Seat,
-    SpanId, Window,
+    Amendment, BATCH_WEIGHT, ByzantineFraction, Grant, LedgerEvent, MAX_ADMISSIONS, MAX_CHALLENGES,
+    Offence, Payload, PlaceApplication, PlaceId, RefusalReason, Rules, Seat, SpanId, Window,
 };
 
 use super::late::assert_too_late;
@@ -87,7 +86,7 @@ fn a_host_seats_an_applicant_at_the_next_close_without_ending_any_span() {
     assert!(!f.is_member(4));
     assert!(f.round(&ALL).contains(&LedgerEvent::MemberJoined { seat: Seat(4), member: f.id(4) }));
     assert_eq!(f.member(4).place, Some(PlaceId { host: Seat(1), index: 1 }));
-    assert_eq!(f.member(4).grant, Grant::volunteer(ArithmeticId(0)));
+    assert_eq!(f.member(4).grant, Grant::TRAINER);
     assert_eq!((f.ledger.epoch().number, f.ledger.members().total_weight()), (0, 4));
     assert!(f.ledger.spans().running(Seat(0)).is_some());
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use neuroshard_base::crypto::{Domain, Hash, PeerId, SigningKey};
 use neuroshard_protocol::consensus::{ConsensusError, Tendermint};
 use neuroshard_protocol::participant::{
-    Inventory, Orders, OuterOrder, Participant, Policy, StoredUpdate, TrainerOffer, UpdateKey,
+    Inventory, Orders, OuterOrder, Participant, Policy, StoredUpdate, UpdateKey,
 };
 use neuroshard_protocol::replica::{
     Pace, Replica, ReplicaEffect, ReplicaTimer, decided_message, separated_message,
@@ -154,9 +154,7 @@ impl Member {
         if !replica.is_current() || self.orders.as_ref().is_some_and(|(_, at)| *at == height) {
             return effects;
         }
-        let replays = [self.rules.arithmetic].into_iter().collect();
-        inventory.trainer =
-            self.habits.training.map(|_| TrainerOffer { is_training: true, replays });
+        inventory.is_training = self.habits.training.is_some();
         inventory.policy.clone_from(&self.policy);
         let orders = self.participant.step(now, replica.ledger(), inventory);
         inventory.updates.retain(|key, _| !orders.drop_updates.contains(key));

@@ -8,9 +8,9 @@ use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::participant::{StoredUpdate, UpdateKey, WorkAssignment};
 use neuroshard_protocol::{
-    Amendment, Amount, ArithmeticId, AuditFinding, AuditLot, AuditState, BlobRef, Economy, Grant,
-    LearningRate, Ledger, Member, MemberChange, Payload, RULES_VERSION, Receipt, Recipient,
-    SnapshotRef, SpanId, Transaction, UpdateScale, Window,
+    Amendment, Amount, AuditFinding, AuditLot, AuditState, BlobRef, Economy, Grant, LearningRate,
+    Ledger, Member, MemberChange, Payload, RULES_VERSION, Receipt, Recipient, SnapshotRef, SpanId,
+    Transaction, UpdateScale, Window,
 };
 
 use super::links::Item;
@@ -423,7 +423,7 @@ impl Identity<'_, '_> {
             5 => amendment.members = [(own, more_votes)].into(),
             6 => amendment.members = [(other, new_key)].into(),
             7 => {
-                let grant = Grant::trainer(ledger.rules().arithmetic);
+                let grant = Grant::TRAINER;
                 amendment = ledger.invitation(self.node.next_id, grant);
             }
             _ => {
@@ -450,12 +450,10 @@ impl Identity<'_, '_> {
         let any_start = random.below(round + 1);
         let state = self.context.truth.states[round as usize];
         let inner = InnerState(digest(&random.bits64()));
-        let arithmetic = grant.arithmetic.0;
         let receipt = Receipt {
             round,
             span_start: pick(random, &[round, running, running, any_start]),
             outer_state: pick(random, &[state, state, state, digest(&state)]),
-            arithmetic: ArithmeticId(pick(random, &[arithmetic, arithmetic, arithmetic, 1, 200])),
             batches: pick(random, &[1, data.batches, data.batches, data.batches + 1, 4096]),
             requested_batches: pick(random, &[0, u16::MAX]),
             largest_size: random.bits64() as u8,

@@ -114,7 +114,7 @@ fn an_author_is_reinstated_after_one_concession_and_removed_after_two() {
 #[test]
 fn an_invitee_that_goes_offline_stops_neither_rounds_nor_amendments() {
     let mut scenario = Scenario::new(1);
-    let grant = Grant::trainer(scenario.rules.arithmetic);
+    let grant = Grant::TRAINER;
     scenario.members.push(MemberSetup { is_founder: false, grant, ..MemberSetup::founder(0, 1) });
     scenario.rules.first_epoch.total_batches *= 3;
     let has_trained = |world: &World| world.counted(1) > 0;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_protocol::participant::Policy;
 use neuroshard_protocol::{
-    ArithmeticId, ArithmeticSet, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch,
-    Grant, GrowthRules, Members, ModelSize, Payload, RULES_VERSION, Rules,
+    ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch, Grant, GrowthRules, Members,
+    ModelSize, Payload, RULES_VERSION, Rules,
 };
 
 use super::adversary::{Lie, Move, Strategy};
@@ -26,10 +26,6 @@ pub const DAY: Millis = 24 * HOUR;
 
 /// The most members of a random federation.
 const MAX_SEATS: u32 = 32;
-
-/// The arithmetic that only some members can replay. All can replay the default one.
-pub const RARE_ARITHMETIC: ArithmeticId = ArithmeticId(1);
-pub const BOTH_ARITHMETICS: ArithmeticSet = ArithmeticSet(3);
 
 #[derive(Clone, Debug)]
 pub struct Scenario {
@@ -95,7 +91,7 @@ impl MemberSetup {
             is_honest: true,
             is_founder: true,
             is_volunteer: false,
-            grant: Grant { votes, batches, ..Grant::founder(ArithmeticId::default()) },
+            grant: Grant { votes, batches, ..Grant::FOUNDER },
             speed: 1.0,
             mbit: 100.0,
             disk_speed: 500.0,
@@ -149,7 +145,6 @@ pub fn default_rules(trainers: usize) -> Rules {
         max_update_bytes: 125_000_000,
         growth: GrowthRules::default(),
         max_members: MAX_SEATS,
-        arithmetic: ArithmeticId::default(),
         draw_window_s: 60,
         audit_window_s: 3 * DAY / SECOND,
     }
@@ -281,14 +276,10 @@ impl Scenario {
                     member.disk_speed = slow;
                 }
             }
-            // The coalition cheats in an arithmetic that few honest members replay.
+            // The coalition cheats, and its auditors look away.
             1 => {
                 strategy.lies = vec![Lie::Training];
                 strategy.silences = vec![Move::Challenge];
-                for member in self.members.iter_mut().filter(|it| !it.is_honest) {
-                    member.grant.arithmetic = RARE_ARITHMETIC;
-                    member.grant.replays = BOTH_ARITHMETICS;
-                }
             }
             // The coalition challenges every span that it draws, and lies about the proofs.
             2 | 3 => {
@@ -410,7 +401,6 @@ impl Scenario {
         let mbit = log_uniform(random, 10.0, 1e4);
         let link_spread = pick(random, &[1.0, 3.0, 1e3]);
         let speed_spread: f64 = pick(random, &[1.0, 1.5, 4.0, 1e3_f64.sqrt()]);
-        let everyone_replays_all = random.chance(0.3);
         for member in &mut self.members {
             member.mbit =
                 (mbit * log_uniform(random, 1.0 / link_spread, link_spread)).clamp(10.0, 1e4);
@@ -420,13 +410,6 @@ impl Scenario {
             let wait = log_uniform(random, 1e3, (5 * DAY) as f64) as Millis;
             member.first_wait =
                 pick(random, &[Some(0), Some(0), Some(0), Some(0), Some(wait), None]);
-            if everyone_replays_all || random.chance(0.4) {
-                member.grant.replays = BOTH_ARITHMETICS;
-                // An honest operator checks that enough others can replay its arithmetic.
-                if (everyone_replays_all || !member.is_honest) && random.chance(0.3) {
-                    member.grant.arithmetic = RARE_ARITHMETIC;
-                }
-            }
             member.grant.is_private = random.chance(0.05);
         }
         // From a third of the time that a round's transfers take, to thirty times as much.
@@ -479,11 +462,7 @@ impl Scenario {
         self.policy.backs_invitations = random.chance(0.5);
         for _ in 0..pick(random, &[1, 1, 2]) {
             let like = self.members[random.below(founders as u64) as usize].clone();
-            let own = Grant { arithmetic: self.rules.arithmetic, ..like.grant };
-            // With the default grant, it could not audit a founder in the rare arithmetic.
-            let is_mixed = self.members.iter().any(|it| it.grant.arithmetic == RARE_ARITHMETIC);
-            let is_default = !is_mixed && random.chance(0.7);
-            let grant = if is_default { Grant::trainer(self.rules.arithmetic) } else { own };
+            let grant = if random.chance(0.7) { Grant::TRAINER } else { like.grant };
             self.members.push(MemberSetup {
                 is_founder: false,
                 grant,

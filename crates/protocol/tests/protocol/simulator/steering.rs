@@ -9,7 +9,7 @@ use neuroshard_protocol::{
     LedgerEvent, Member, MemberChange, Offence, Seat,
 };
 
-use super::scenario::{BOTH_ARITHMETICS, Scenario, pick};
+use super::scenario::{Scenario, pick};
 use super::work::digest;
 use super::world::World;
 
@@ -97,7 +97,7 @@ impl World {
     /// of only more than a third of the votes if the others' policy allows these.
     fn update_policies(&mut self) {
         let invitation = self.invitation();
-        let default = Grant::trainer(self.ledger.rules().arithmetic);
+        let default = Grant::TRAINER;
         let is_automatic = self.scenario.policy.backs_invitations
             && invitation.iter().flat_map(|it| it.join.values()).all(|grant| *grant == default);
         let mut hosts = BTreeSet::new();
@@ -187,15 +187,11 @@ impl World {
 
     fn draw_change(&mut self, member: &Member) -> MemberChange {
         let mut change = MemberChange::default();
-        match self.random.below(7) {
+        match self.random.below(6) {
             0 | 1 => change.key = Some(self.node(&member.key).next_id),
             2 | 3 => change.votes = Some(pick(&mut self.random, &[0, 1, 12, 30])),
             4 => change.batches = Some(pick(&mut self.random, &[0, 1, 3, 8])),
-            5 => change.is_private = Some(!member.grant.is_private),
-            _ => {
-                change.arithmetic = Some(self.ledger.rules().arithmetic);
-                change.replays = Some(BOTH_ARITHMETICS);
-            }
+            _ => change.is_private = Some(!member.grant.is_private),
         }
         change
     }

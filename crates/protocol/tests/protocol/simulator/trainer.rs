@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use neuroshard_protocol::participant::{
-    AuditOrder, StoredUpdate, TrainerOffer, TrainingOrder, UpdateKey, WorkAssignment,
+    AuditOrder, StoredUpdate, TrainingOrder, UpdateKey, WorkAssignment,
 };
-use neuroshard_protocol::{Action, BlobRef, Grant, Move, Receipt, SpanId, WorkResult};
+use neuroshard_protocol::{Action, BlobRef, Move, Receipt, SpanId, WorkResult};
 
 use super::adversary::Lie;
 use super::node::{Context, Node};
@@ -82,7 +82,7 @@ impl Trainer {
     pub fn run(node: &mut Node, context: &mut Context) {
         let now = context.now;
         node.trainer.start_job(context);
-        let mut offer = None;
+        let mut is_training = false;
         if let Some(mut job) = node.trainer.job.take() {
             node.trainer.usage.allocated += now - std::mem::replace(&mut job.counted_until, now);
             job.run(node, context);
@@ -95,14 +95,12 @@ impl Trainer {
             {
                 node.trainer.starts_at = Some(now + exponential(context.random, queue.mean_wait));
             } else {
-                let is_training = job.loaded.is_some() && !matches!(job.task, Task::Audit(_));
-                let replays = context.scenario.members[node.index].grant.replays;
-                offer = Some(TrainerOffer { is_training, replays });
+                is_training = job.loaded.is_some() && !matches!(job.task, Task::Audit(_));
                 node.trainer.job = Some(job);
             }
         }
-        if node.inventory.trainer != offer {
-            node.change_inventory().trainer = offer;
+        if node.inventory.is_training != is_training {
+            node.change_inventory().is_training = is_training;
         }
     }
 
@@ -246,8 +244,7 @@ impl Job {
         if self.loaded.is_some_and(is_here) {
             self.loaded = Some(order.open);
             let work = work.clone();
-            let grant = order.grant;
-            return Some(self.train(node, &work, grant, context));
+            return Some(self.train(node, &work, context));
         }
         if self.loaded.is_some_and(|loaded| loaded >= order.snapshot) {
             return None;
@@ -291,7 +288,6 @@ impl Job {
         &self,
         node: &mut Node,
         work: &WorkAssignment,
-        grant: Grant,
         context: &mut Context,
     ) -> (Task, Millis) {
         let scenario = context.scenario;
@@ -307,7 +303,6 @@ impl Job {
             round: plan.round,
             span_start,
             outer_state: context.truth.states[plan.round as usize],
-            arithmetic: grant.arithmetic,
             batches: wanted.min(work.data.batches),
             requested_batches: wanted,
             largest_size: 2,

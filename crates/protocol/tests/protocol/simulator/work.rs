@@ -27,7 +27,7 @@ impl InnerState {
 
     /// The state after the steps that `receipt` describes. Its result is ignored.
     pub fn train(self, work: &WorkAssignment, receipt: &Receipt) -> Self {
-        let inputs = (receipt.outer_state, receipt.arithmetic, receipt.batches);
+        let inputs = (receipt.outer_state, receipt.batches);
         Self(digest(&(self.0, &work.plan, work.data, inputs)))
     }
 

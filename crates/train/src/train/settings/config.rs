@@ -33,14 +33,12 @@ impl Default for Run {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Numerics {
-    /// Input precision and accumulation of matmuls. On GPUs, a new run or a federation member takes
-    /// `"tc"`; the other profiles are reference kernels there, and far slower. If this table is
-    /// empty and all ranks are CPUs with AMX, `neuroshard train` starts a new model with `"tc"` and
-    /// the tensor core `"amx"`. The environment variable NEUROSHARD_ARITHMETIC (`amx` or `bf16`)
-    /// makes that choice for any CPU.
+    /// Input precision and accumulation of matmuls. A new model or federation takes `"grid"`, but a
+    /// new run on GPUs of one kind takes `"tc"` if that has kernels for its heads. On GPUs, `"f32"`
+    /// and `"bf16"` are reference kernels, and far slower.
     pub profile: Profile,
     /// Which tensor core's accumulation the `tc` profile reproduces. Other profiles ignore it. On
-    /// GPUs, a new run or a federation member takes theirs.
+    /// GPUs, a new run takes theirs.
     pub tensor_core: TensorCore,
 }
 
@@ -56,12 +54,20 @@ pub enum Profile {
     Bf16,
     /// Matmuls as tensor cores compute them; activations in bf16.
     Tc,
-    /// Experimental, and only on CPUs: like `"tc"`, with matmul inputs rounded so that their sums
-    /// are exact in any order. See docs/explanation/grid-arithmetic.md.
+    /// Like `"tc"`, with matmul inputs rounded so that their sums are exact in any order, and so on
+    /// any tensor core. See docs/explanation/grid-arithmetic.md.
     Grid,
 }
 
 impl Numerics {
+    /// Gives a new model or federation the profile that every device computes natively, unless it
+    /// `is_given`. The default of the type is for files that exist already, and never changes.
+    pub fn fit_to_new_job(&mut self, is_given: impl Fn(&str) -> bool) {
+        if !is_given("numerics.profile") {
+            self.profile = Profile::Grid;
+        }
+    }
+
     /// The precision of matmuls.
     pub fn precision(&self) -> Precision {
         match self.profile {
@@ -107,7 +113,7 @@ pub struct Config {
     /// Maximum micro-batch size in sequences. It determines memory use, and affects results only in
     /// the tc profile, where it is part of the job. It is rounded down to a divisor of the batch
     /// shard (`batch_sequences / parallel.shards`). 0: 2,048 tokens' worth, from 1 to 4; in the tc
-    /// profile 16,384 tokens' worth, and at least 4.
+    /// profile, and in grid on GPUs, 16,384 tokens' worth, and at least 4.
     pub micro_batch_sequences: usize,
     /// Steps between evaluations on held-out data; 0: only at the end.
     pub eval_every: u64,

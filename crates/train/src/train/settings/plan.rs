@@ -74,7 +74,7 @@ impl Plan {
         parallel.shards = parallel.shards(train.batch_sequences);
         let shard_sequences = train.batch_sequences / parallel.shards;
         let at_most = match (train.micro_batch_sequences, parts.numerics.profile) {
-            (0, Profile::Tc) => MICRO_BATCH_SEQUENCES.max(TC_MICRO_BATCH_TOKENS / train.seq_len),
+            (0, Profile::Tc) => gpu_micro_batch(train.seq_len),
             (0, _) => default_micro_batch(train.seq_len),
             (sequences, _) => sequences,
         };
@@ -199,7 +199,7 @@ impl PlanSections<'_> {
         errors.require(
             self.numerics.profile != Profile::Grid || head_dim <= GRID_GROUP,
             "model.head_dim",
-            format!("the grid profile supports at most {GRID_GROUP}; use more heads"),
+            format!("the grid profile supports at most {GRID_GROUP}; use more heads, or bf16"),
         );
     }
 
@@ -270,11 +270,15 @@ const MAX_EXTENT: usize = 1 << 20;
 const MICRO_BATCH_SEQUENCES: usize = 4;
 /// Larger micro-batches only cost memory on a CPU.
 const MICRO_BATCH_TOKENS: usize = 2048;
-/// The default micro-batch in the tc profile, in tokens, if that is larger. There it is part of the
-/// job, so it is sized for the GPUs that such a job targets.
-const TC_MICRO_BATCH_TOKENS: usize = 16_384;
+/// The default micro-batch for tensor cores, in tokens, if that is larger.
+const GPU_MICRO_BATCH_TOKENS: usize = 16_384;
 
 /// The default micro-batch size on CPUs, in sequences of `seq_len` tokens.
 pub fn default_micro_batch(seq_len: usize) -> usize {
     (MICRO_BATCH_TOKENS / seq_len.max(1)).clamp(1, MICRO_BATCH_SEQUENCES)
+}
+
+/// The same for tensor cores. In the tc profile it is part of the job, so CPUs take it too.
+pub fn gpu_micro_batch(seq_len: usize) -> usize {
+    (GPU_MICRO_BATCH_TOKENS / seq_len.max(1)).max(MICRO_BATCH_SEQUENCES)
 }

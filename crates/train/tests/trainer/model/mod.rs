@@ -224,8 +224,8 @@ fn evaluates_as_it_trains(precision: Precision) {
 
 #[test]
 fn cached_logits_match_the_full_forward_pass() {
-    let [ampere, amx] = [TensorCore::Ampere, TensorCore::Amx].map(Precision::Tc);
-    for precision in [Precision::F32, Precision::Bf16, Precision::Grid, TC, ampere, amx] {
+    let ampere = Precision::Tc(TensorCore::Ampere);
+    for precision in [Precision::F32, Precision::Bf16, Precision::Grid, TC, ampere] {
         let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
         for tied in [false, true] {
             decodes_as_the_whole(&cpu, model(&cpu, &dims(tied), precision));

@@ -15,7 +15,6 @@ use std::{fs, thread};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
-use neuroshard_diloco::genesis::arithmetic_id;
 use neuroshard_node::pool::{Candidate, FailureOrigin, FileAccess, Formation};
 use neuroshard_node::serve::{PIPELINE_LANES, ServedModel};
 use neuroshard_train::model::{DecodingPipeline, KvCache, PackedModel, StageBatch, StageRing};
@@ -108,7 +107,7 @@ impl<'a> ServingPool<'a> {
     }
 
     fn machines(&self, placed: &[Candidate]) -> Vec<Candidate> {
-        self.pool.machines(arithmetic_id(&self.model.config.numerics), placed)
+        self.pool.machines(self.model.config.numerics.precision(), placed)
     }
 
     /// Runs one formation, until it fails or one of its machines leaves.

@@ -116,7 +116,7 @@ fn add_members(out: &mut String, status: &NodeStatus) {
     out.push_str(
         "<section id=\"members\"><h2>Members</h2><div class=\"scroll\" role=\"region\" \
          aria-label=\"Members\" tabindex=\"0\"><table><thead><tr><th>member</th><th>state</th>\
-         <th>recent updates</th><th>votes</th><th>batches</th><th>arithmetic</th>\
+         <th>recent updates</th><th>votes</th><th>batches</th>\
          <th>audit rate</th><th>deposit</th><th>latency</th></tr></thead>\n",
     );
     for member in &status.members {
@@ -144,10 +144,9 @@ fn add_member(out: &mut String, status: &NodeStatus, member: &MemberStatus) {
     let latency = member.round_trip.map(|seconds| format!("{:.0} ms", 1e3 * seconds));
     let _ = writeln!(
         out,
-        "</td><td>{}</td><td>{}</td><td>{}</td><td>{:.0}%</td><td>{}</td><td>{}</td></tr>",
+        "</td><td>{}</td><td>{}</td><td>{:.0}%</td><td>{}</td><td>{}</td></tr>",
         member.votes,
         member.batches,
-        escape_html(&member.arithmetic),
         100.0 * member.audit_rate,
         round_amount(member.funds.deposit),
         latency.as_deref().unwrap_or("–")

@@ -61,17 +61,7 @@ fn add_health(out: &mut Metrics, status: &NodeStatus) {
         ("too_few_members", "there is no consensus quorum", is_in(NodePhase::TooFewMembers)),
         ("abstaining", "the node abstains after losing its files", is_in(NodePhase::Abstaining)),
         ("suspended", "this member is slashed and suspended", is_in(NodePhase::Suspended)),
-        (
-            "cannot_replay",
-            "its trainer lacks a granted arithmetic",
-            status.replay_warning().is_some(),
-        ),
         ("stalled", "a round is overdue despite its trainers", status.stalled_seconds.is_some()),
-        (
-            "arithmetic_refused",
-            "no other grant replays this member",
-            status.refused_arithmetic.is_some(),
-        ),
         ("finished", "training is complete", is_over),
     ] {
         out.add(name, "gauge", &format!("1 if {when}."), u8::from(is_so));

@@ -186,8 +186,8 @@ fn check_lots(world: &World, id: &SpanId, record: &SpanRecord, rate: f64) {
     let is_auditor = |member: &Member| {
         is_drawing
             && member.seat != record.seat
+            && !member.is_volunteer()
             && member.key_epoch <= record.epoch
-            && member.grant.replays.contains(record.arithmetic)
             && !ledger.convictions().is_suspended(member.seat)
     };
     let all = ledger.members().weight_where(is_auditor).max(1) as f64;

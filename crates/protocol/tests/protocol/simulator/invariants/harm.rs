@@ -52,7 +52,6 @@ fn check_round(world: &World, epoch: &Epoch, closed: &ClosedRound) {
             false => u64::from(batches) * BATCH_WEIGHT,
         };
         assert_eq!(update.weight, weight, "I3: a wrong weight");
-        assert_eq!(update.receipt.arithmetic, grant.arithmetic, "I3: a wrong arithmetic");
         all += update.weight;
         coalition += if world.is_honest(&update.member) { 0 } else { update.weight };
     }

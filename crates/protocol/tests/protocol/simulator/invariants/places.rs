@@ -38,10 +38,9 @@ impl Places {
             let Some(place) = member.place else { continue };
             assert!(taken.insert(place), "I1: {place:?} has two volunteers");
             if before.members().get(member.seat).is_none() {
-                let grant = Grant::volunteer(members.get(place.host).unwrap().grant.arithmetic);
                 let is_admitted = stated.admitted.get(&place) == Some(&member.key)
                     && members.is_granted(place)
-                    && member.grant == grant;
+                    && member.grant == Grant::TRAINER;
                 assert!(is_admitted, "I1: no host has seated {member:?}");
             }
         }
