@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Replays the spans that a federation member's node has drawn for audits, plays the member's disputes, and exits.
-# It may run beside the trainer, on other hardware: CPUs replay every arithmetic, a GPU only those that it has.
+# It may run beside the trainer, on other hardware: any CPU, or any GPU that can compute the federation's arithmetic.
 #
 #     sbatch slurm/auditor.sbatch /shared/member
 #     sbatch --nodes=4 slurm/auditor.sbatch /shared/member --set parallel.zero=3

@@ -270,10 +270,10 @@ fn completion(pool: &Pool, machine: &str, request: &Value) -> impl Iterator<Item
 fn a_pool_serves_the_completions_of_one_machine_although_stages_are_lost() {
     let pool = Pool::new();
     pool.run("train run --config run.toml --set train.stop_after=5");
-    let serve = "serve ../leader/run --address 127.0.0.1:0 --context 2048 --threads 1";
+    let serve = "serve ../leader/run --address 127.0.0.1:0 --context 4096 --threads 1";
     let _alone = pool.start("alone", serve);
-    // The KV cache of a layer takes 4 MiB, so each machine has two.
-    let memory = "44MiB";
+    // The KV cache of a layer takes 8 MiB, so each machine has two.
+    let memory = "56MiB";
     let lead = format!("--pool --pool-dir run.pool --memory {memory} --listen {}", pool.port);
     let leader = pool.start("leader", &format!("{serve} {lead}"));
     pool.wait("leader", "4 of 6 layers do not fit", 1);

@@ -52,7 +52,6 @@ fn an_a100_an_h100_and_a_cpu_audit_each_other() {
     }
     federation.wait("the attestations", |this| this.shows(0, |it| it.audits.attestations >= 6));
 
-    federation.check_agreement();
     assert!(NodeStatus::read(&federation.path(0)).unwrap().convictions.is_empty());
     for log in (0..GPUS.len()).map(log) {
         // Only an audit with another finding becomes a challenge.

@@ -95,7 +95,7 @@ fn kernel_seconds(plan: &Plan, name: &str, blocks: f64, extents: &[f64]) -> f64 
         _ if is("attention_forward") => on_grid(1.3) * attention_flops / (0.47 * PEAK_FLOPS),
         // Each of the backward kernels: two in `tc`, three in `grid`.
         _ if is("attention") => {
-            on_grid(1.2 * 2.0 / 3.0) * 1.25 * attention_flops / (0.40 * PEAK_FLOPS)
+            on_grid(1.25 * 2.0 / 3.0) * 1.25 * attention_flops / (0.40 * PEAK_FLOPS)
         }
         _ if is("rope") => {
             streaming(per_row(4 * (dims.heads + dims.kv_heads) * dims.head_dim), 0.85)

@@ -1,7 +1,7 @@
 //! What a member's trainer can compute: its own spans and those of the members that it audits.
 
 use neuroshard_data::Loader;
-use neuroshard_protocol::{DataSource, RoundPlan};
+use neuroshard_protocol::DataSource;
 use neuroshard_train::train::{PrivateTraining, Trainer};
 
 /// Everything about a span that determines its trainer and its dataset.

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::files;
 use serde::{Deserialize, Serialize};
 
-use super::{Error, Spool, read_json, write_json};
+use super::{Error, Spool, read_json};
 
 /// A thread that beats until this is dropped, however long a training step takes.
 #[derive(Debug)]

@@ -126,7 +126,7 @@ impl MemberStatus {
         let receipt = last_receipt(ledger, seat);
         let epsilon = receipt.and_then(|receipt| receipt.result.epsilon_millionths);
         let has_auditor =
-            ledger.members().iter().any(|other| other.seat != seat && other.is_trainer());
+            ledger.members().iter().any(|other| other.seat != seat && other.weight() > 0);
         let rate = if member.is_trainer() && has_auditor { ledger.audit_rate(member) } else { 0 };
         let standing = if member.is_removed() {
             Standing::Removed
