@@ -1,4 +1,4 @@
-//! The default arithmetic of a run on CPUs.
+//! The default arithmetic of a run on CPUs, and of a federation.
 
 use std::fs;
 
@@ -22,4 +22,19 @@ fn a_new_model_takes_grid_and_an_existing_one_keeps_its_profile() {
         assert!(config.contains(&format!("profile = \"{profile}\"")), "{args:?}: {config}");
     }
     assert_eq!(state_hash(&dir.join("new")), state_hash(&dir.join("asked")));
+}
+
+#[cfg(feature = "federation")]
+#[test]
+fn a_new_federation_names_the_devices_that_can_join() {
+    let script = "cd \"$1\" && exec \"$PROGRAM\" genesis new g.toml --dir f --set \"$2\"";
+    for (set, words) in [
+        ("model.head_dim=48", "grid: for CPUs and all supported GPUs"),
+        ("model.head_dim=256", "grid: for CPUs ONLY (model.head_dim: 256"),
+        ("numerics.profile=tc", "(tensor core hopper): for GPUs of that kind ONLY"),
+    ] {
+        let temp = tempfile::tempdir().unwrap();
+        let printed = shell(script, &[temp.path().to_str().unwrap(), set]).ok().stdout;
+        assert!(printed.contains(words), "{printed}");
+    }
 }

@@ -113,3 +113,28 @@ fn job_hashes_are_stable() {
         assert!(ran.stdout.contains(&format!("plan      {hash}\n")), "{args:?}:\n{}", ran.stdout);
     }
 }
+
+/// The hash is that of the program that ran the grid's quality gates. Sequences are whole groups.
+#[test]
+fn the_default_profile_keeps_its_bits_with_any_micro_batch() {
+    let end = "state hash      c42487f5ca0f4bb42147a0353d53edabb889d0f9e37046facdbdca19fd974dc1";
+    let config = "
+        parallel.shards = 1
+        train = { steps = 3, seq_len = 256, batch_sequences = 2, eval_sequences = 0 }
+        [model]
+        width = 40
+        layers = 1
+        heads = 2
+        kv_heads = 1
+        head_dim = 20
+        ffn = 136
+        vocab = 300";
+    for sequences in [1, 2] {
+        let temp = tempfile::tempdir().unwrap();
+        let [run, file] = ["run", "run.toml"].map(|it| format!("{}/{it}", temp.path().display()));
+        fs::write(&file, config).unwrap();
+        let micro_batch = format!("train.micro_batch_sequences={sequences}");
+        let ran = neuroshard(&["train", &run, "--config", &file, "--set", &micro_batch]).ok();
+        assert!(ran.stdout.contains(end), "{}", ran.stdout);
+    }
+}

@@ -7,6 +7,7 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_data::Dataset;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, RoundTimes};
+use neuroshard_kernels::ops::Precision;
 use neuroshard_protocol::{Amount, ByzantineFraction, Grant};
 use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::{RankMemory, RankPosition, TrainingJob};
@@ -17,6 +18,7 @@ use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::values::positive;
 use crate::cli::{CommandStatus, Failure};
+use crate::job::check_head_dim;
 use crate::job::federation::{
     FaultTolerance, Founder, GenesisConfig, NodeDir, Predecessor, SlowestMember, read_genesis,
 };
@@ -249,11 +251,24 @@ fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
             "            a member trains fewer batches if they take longer than {seconds} s"
         ))?;
     }
+    show_numerics(genesis, out)?;
     show_training(genesis, out)?;
     show_protocol(genesis, out)?;
     show_membership(genesis, out)?;
     show_members(genesis, out)?;
     show_update_noise(genesis, genesis.model.dims()?.parameters(), out)
+}
+
+/// Prints the arithmetic and the devices that it admits, because no amendment can change it.
+fn show_numerics(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
+    let precision = genesis.numerics.precision();
+    let devices = match (check_head_dim(precision, genesis.model.dims()?.head_dim), precision) {
+        (Err(why), _) => format!("CPUs ONLY ({why})"),
+        (Ok(()), Precision::Grid) => "CPUs and all supported GPUs".to_owned(),
+        (Ok(()), Precision::Tc(_)) => "GPUs of that kind ONLY, and slowly for CPUs".to_owned(),
+        (Ok(()), Precision::F32 | Precision::Bf16) => "CPUs, and slowly for GPUs".to_owned(),
+    };
+    out.line(format_args!("numerics    {}: for {devices}", precision.describe()))
 }
 
 /// Prints the initial weights, the data and the optimizers.

@@ -4,7 +4,7 @@ use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_kernels::backend::cuda::device::CudaError;
 use neuroshard_kernels::backend::cuda::{CommStream, Cuda, InPlaceAdd};
 use neuroshard_kernels::ops::quantize::{self, PackCodes, Quantizer};
-use neuroshard_kernels::ops::{Kernels, OpError, Precision, digest, elementwise, norm};
+use neuroshard_kernels::ops::{Kernels, OpError, Precision, digest, elementwise, norm, rmsnorm};
 use neuroshard_kernels::tensor::{DType, Tensor, View};
 use neuroshard_train::bench::{Case, CaseTensor, Fill, Selection, Traffic};
 use neuroshard_train::model;
@@ -37,6 +37,7 @@ pub fn cases(op: &str, tc: Precision) -> Vec<Case> {
     };
     let special = match op {
         "attention" => super::decoding::cases(tc),
+        "rmsnorm" => vec![rmsnorm_by_sequence()],
         "norm" => vec![host_result_case("norm", "sums", LEN, block_sums)],
         "digest" => vec![host_result_case("digest", "values", digest::SUBTREE_BYTES / 4, subtree)],
         "quantize" => vec![
@@ -51,6 +52,32 @@ pub fn cases(op: &str, tc: Precision) -> Vec<Case> {
 /// A tensor of numbers between -1 and 1.
 pub fn numbers(dtype: DType, shape: &[usize]) -> CaseTensor {
     CaseTensor { dtype, shape: shape.to_vec(), fill: Fill::Numbers, traffic: Traffic::Both }
+}
+
+/// The backward pass of two sequences in one launch, as in `grid`.
+fn rmsnorm_by_sequence() -> Case {
+    let shape = [4 * rmsnorm::GROUP_ROWS, 8];
+    let [dinp, dout, inp] = [(); 3].map(|()| numbers(DType::Bf16, &shape));
+    let [dweight, weight, rstd] =
+        [shape[1], shape[1], shape[0]].map(|len| numbers(DType::F32, &[len]));
+    let tensors = [dinp, dweight, dout, inp, weight, rstd];
+    Case::new(
+        "rmsnorm",
+        "backward_in_parts",
+        Precision::Grid,
+        &shape,
+        tensors,
+        |kernels, tensors| {
+            let [dinp, dweight, inputs @ ..] = tensors;
+            let [dinp, dweight] = [dinp, dweight].map(Tensor::view_mut);
+            let [dout, inp, weight, rstd] = inputs.map(|tensor| Tensor::view(tensor));
+            rmsnorm::backward_in_parts(
+                kernels,
+                rmsnorm::Backward { dinp, dweight, dout, inp, weight, rstd },
+                2,
+            )
+        },
+    )
 }
 
 type HostResult = Result<Vec<u8>, OpError>;
@@ -134,6 +161,6 @@ const TC_SHAPES: &[&[usize]] = &[
     &[1, 330, 2, 1, 64],
     &[1, 330, 1, 1, 128],
 ];
-/// The same for `grid`, with more than one group in every layout.
+/// The same for `grid`, with three groups in every layout.
 const GRID_SHAPES: &[&[usize]] =
-    &[&[8, 584, 136], &[264, 8, 264], &[1, 266, 1, 1, 64], &[1, 200, 1, 1, 128]];
+    &[&[8, 584, 136], &[584, 136, 8], &[8, 136, 584], &[1, 266, 1, 1, 64], &[1, 200, 1, 1, 128]];

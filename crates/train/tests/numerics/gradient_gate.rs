@@ -6,7 +6,7 @@ use std::{env, fs, thread};
 
 use neuroshard_data::Tokenizer;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::{Precision, TensorCore};
 use neuroshard_train::export::HfDir;
 use neuroshard_train::model::{
     ActivationMode, Activations, MicroBatch, NeuroLlm, Params, is_block_matrix,
@@ -15,21 +15,33 @@ use neuroshard_train::model::{
 #[test]
 #[ignore = "measurement: set MODEL to a Hugging Face folder, and TEXT to a book"]
 fn pretrained_gradients_are_within_the_limits() {
+    let [bf16, grid] = compare([Precision::Bf16, Precision::Grid], 512);
+    assert!(grid.median <= 2.5 * bf16.median);
+    assert!(grid.lowest_cosine > 0.98);
+    assert!(grid.shared < 0.05);
+}
+
+/// The control: `tc` has the bf16 activations of `grid`, without its rounding. Sequences are short,
+/// because its emulation is slow.
+#[test]
+#[ignore = "measurement: set MODEL to a Hugging Face folder, and TEXT to a book"]
+fn pretrained_gradients_in_tc_and_grid() {
+    compare([Precision::Tc(TensorCore::Hopper), Precision::Grid], 32);
+}
+
+fn compare(profiles: [Precision; 2], seq_len: usize) -> [Errors; 2] {
     let [folder, text] =
         ["MODEL", "TEXT"].map(|name| PathBuf::from(env::var_os(name).expect(name)));
     let tokenizer = Tokenizer::load(&folder.join("tokenizer.json")).unwrap();
     let tokens = tokenizer.encode(&fs::read_to_string(text).unwrap()).unwrap();
-    let sequences = [1, 2].map(|thirds| &tokens[tokens.len() * thirds / 3..][..=SEQ_LEN]);
+    let sequences = [1, 2].map(|thirds| &tokens[tokens.len() * thirds / 3..][..=seq_len]);
     let folder = HfDir::open(&folder).unwrap();
     let exact = gradients(&folder, Precision::F32, sequences);
-    let [bf16, grid] = [Precision::Bf16, Precision::Grid].map(|precision| {
+    profiles.map(|precision| {
         let errors = Errors::new(&exact, &gradients(&folder, precision, sequences));
         println!("{}: {errors:.4?}", precision.name());
         errors
-    });
-    assert!(grid.median <= 2.5 * bf16.median);
-    assert!(grid.lowest_cosine > 0.98);
-    assert!(grid.shared < 0.05);
+    })
 }
 
 /// For each of two sequences and each block matrix, a sample of the gradient's elements.
@@ -38,6 +50,7 @@ type Samples = [Vec<Vec<f32>>; 2];
 fn gradients(folder: &HfDir, precision: Precision, sequences: [&[u32]; 2]) -> Samples {
     let cpu = &Cpu::new(SimdLevel::best(), thread::available_parallelism().unwrap().get()).unwrap();
     let dims = folder.model().dims;
+    let seq_len = sequences[0].len() - 1;
     let mut params = Params::zeros(cpu, &dims).unwrap();
     for ((_, tensor), weight) in params.as_mut().into_named().into_iter().zip(folder.weights()) {
         folder.read(weight, tensor.host_mut()).unwrap();
@@ -48,15 +61,15 @@ fn gradients(folder: &HfDir, precision: Precision, sequences: [&[u32]; 2]) -> Sa
             *x = f32::from_bits(x.to_bits().wrapping_add_signed(noise));
         }
     }
-    let model = NeuroLlm::new(cpu, dims, precision, params, SEQ_LEN).unwrap();
+    let model = NeuroLlm::new(cpu, dims, precision, params, seq_len).unwrap();
     let mut acts =
-        Activations::new(cpu, &dims, precision, (1, SEQ_LEN), ActivationMode::Stored).unwrap();
+        Activations::new(cpu, &dims, precision, (1, seq_len), ActivationMode::Stored).unwrap();
     let mut grads = model.gradients(cpu).unwrap();
     sequences.map(|tokens| {
-        let batch = MicroBatch { tokens: &tokens[..SEQ_LEN], targets: &tokens[1..] };
+        let batch = MicroBatch { tokens: &tokens[..seq_len], targets: &tokens[1..] };
         grads.clear(cpu).unwrap();
-        model.forward_backward(cpu, batch, 1.0 / SEQ_LEN as f32, &mut acts, &mut grads).unwrap();
-        let loss = acts.losses().host::<f32>().iter().sum::<f32>() / SEQ_LEN as f32;
+        model.forward_backward(cpu, batch, 1.0 / seq_len as f32, &mut acts, &mut grads).unwrap();
+        let loss = acts.losses().host::<f32>().iter().sum::<f32>() / seq_len as f32;
         println!("{}: loss {loss:.4}", precision.name());
         let all = grads.params.as_ref().into_named().into_iter();
         let matrices = all.filter(|(name, _)| is_block_matrix(name));
@@ -86,6 +99,9 @@ impl Errors {
             let cosine = dot(&got, &want) / (dot(&got, &got) * dot(&want, &want)).sqrt();
             assert!(cosine.is_finite(), "matrix {i}");
             lowest_cosine = cosine.min(lowest_cosine);
+            if cosine <= 0.98 {
+                println!("block {}, matrix {}: cosine {cosine:.4}", i / 4, i % 4);
+            }
             let [first, second] = [0, 1].map(|s| add(&rounded[s][i], -1.0, &exact[s][i]));
             shared.push(dot(&first, &second) / dot(&exact[0][i], &exact[1][i]));
         }
@@ -107,6 +123,5 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-const SEQ_LEN: usize = 512;
 /// A prime, so that the sample has elements of every row and column.
 const STRIDE: usize = 23;

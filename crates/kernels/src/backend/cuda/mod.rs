@@ -203,7 +203,7 @@ pub fn tensor_core_for(capability: (u32, u32)) -> TensorCore {
 }
 
 /// Why a GPU refuses the `tc` profile after [`Cuda::without_tc`], and the remedy.
-pub const NO_TC: &str = "this GPU does not reproduce the tc profile (see `neuroshard doctor --gpu`); \
+const NO_TC: &str = "this GPU does not reproduce the tc profile (see `neuroshard doctor --gpu`); \
     use numerics.profile=grid for a new run, or device.kind=cpu";
 /// About two for each multiprocessor of the largest GPUs.
 const MAX_RESIDENT_BLOCKS: usize = 256;

@@ -132,12 +132,8 @@ impl Cuda {
                 call.pointer(inp).pointer(rstd).count(rows).extent(columns).launch()?;
             }
             let call = self.kernel(OP, "rmsnorm_backward_weight_bf16").threads(columns, COLUMNS);
-            call.pointer(dweight)
-                .pointer(sums)
-                .count(groups / parts)
-                .extent(columns)
-                .extent(parts)
-                .launch()
+            let call = call.pointer(dweight).pointer(sums);
+            call.count(groups / parts).extent(columns).extent(parts).launch()
         })
     }
 }
