@@ -92,6 +92,8 @@ def our_side(model, dtype, threads, seconds):
                     "train.eval_every": 0, "train.checkpoint_every": 0, "optim.clip": 1.0,
                     "train.eval_sequences": 1, "optim.kind": "adamw",
                     "parallel.shards": 1}  # More shards would divide the micro-batch.
+        if os.environ.get("ATEN_CPU_CAPABILITY") == "avx2":
+            settings["device.level"] = "avx2"
         # A short first run estimates the speed, which sets the number of timed steps.
         steps = 6
         for _ in range(2):
@@ -104,7 +106,9 @@ def our_side(model, dtype, threads, seconds):
             lines = [json.loads(line) for line in open(run_dir / "metrics.jsonl")]
             speeds = [line["tokens_per_s"] for line in lines if line.get("kind", "step") == "step"][3:]
             speed = statistics.median(speeds)
-            steps = max(6, int(seconds * speed / (b * t)) + 3)
+            steps = int(seconds * speed / (b * t)) + 3
+            if steps <= 6:
+                break
             settings["run.dir"] = run_dir = pathlib.Path(folder) / "run2"
         return speed
 
@@ -193,6 +197,7 @@ def main():
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=12.0, help="duration of the timed steps in one measurement")
     parser.add_argument("--dtypes", default="f32,bf16", help="PyTorch's dtypes; its bf16 takes minutes a step on CPUs without it")
+    parser.add_argument("--avx2", action="store_true", help="limit both sides to AVX2")
     parser.add_argument("--out", default="target/bench_peers.json")
     parser.add_argument("--one", help=argparse.SUPPRESS)
     args = parser.parse_args()
@@ -200,6 +205,9 @@ def main():
         print(torch_side(*json.loads(args.one)))
         return
     name, amx = cpu()
+    if args.avx2:
+        os.environ.update(ATEN_CPU_CAPABILITY="avx2", MKL_ENABLE_INSTRUCTIONS="AVX2", ONEDNN_MAX_CPU_ISA="AVX2")
+        name, amx = name + ", limited to AVX2", False
     sides = [("ours", d) for d in ("f32", "bf16", "grid")]
     sides += [(s, d) for s in ("torch eager", "torch compile") for d in ("f32", "bf16")]
     if amx:
