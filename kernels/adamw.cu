@@ -5,6 +5,7 @@
 // The work is divided into blocks of 4,096 elements of one tensor. A table lists the tensors. The
 // field `first` is the number of a tensor's first block, in ascending order.
 
+#include "checksum.cuh"
 #include "rows.cuh"
 #include "table.cuh"
 
@@ -31,16 +32,37 @@ struct Scalars {
   float grad_scale, beta1, one_minus_beta1, beta2, one_minus_beta2, step_size, inv_sqrt_bias2, eps;
 };
 
+// The running checksum, which may be null, and which tensors count in it.
+struct Checksum {
+  unsigned long long* sum;
+  int has_weights, has_moments;
+};
+
+// By how much a thread has changed the checksums of the weights and of the moments.
+struct Changes {
+  uint64_t weights, moments;
+};
+
+template <int N> __device__ __forceinline__ uint64_t checksum(const float (&x)[RUN<float>]) {
+  uint64_t sum = 0;
+#pragma unroll
+  for (int i = 0; i < N; i++) sum += square(__float_as_uint(x[i]));
+  return sum;
+}
+
 // Updates N consecutive elements: one, or an aligned run of 16 bytes. All loads come first, so that
 // the thread waits for memory once.
 template <int N>
-__device__ __forceinline__ void update_elements(const Tensors& t, const Scalars& s, uint64_t at) {
+__device__ __forceinline__ void update_elements(const Tensors& t, const Scalars& s, uint64_t at,
+                                                Changes& changes) {
   constexpr bool IS_RUN = N == RUN<float>;
   float grad[RUN<float>], m[RUN<float>], v[RUN<float>], param[RUN<float>];
   load_run<float, IS_RUN>(param, t.param + at, 0, N);
   load_run<float, IS_RUN>(grad, t.grad + at, 0, N);
   load_run<float, IS_RUN>(m, t.m + at, 0, N);
   load_run<float, IS_RUN>(v, t.v + at, 0, N);
+  changes.moments -= checksum<N>(m) + checksum<N>(v);
+  changes.weights -= checksum<N>(param);
 #pragma unroll
   for (int i = 0; i < N; i++) {
     float g = grad[i] * s.grad_scale;
@@ -50,12 +72,14 @@ __device__ __forceinline__ void update_elements(const Tensors& t, const Scalars&
   // The compiler cannot move the load of `param` past these stores, and so behind the divisions.
   store_run<float, IS_RUN>(t.m + at, m, 0, N);
   store_run<float, IS_RUN>(t.v + at, v, 0, N);
+  changes.moments += checksum<N>(m) + checksum<N>(v);
 #pragma unroll
   for (int i = 0; i < N; i++) {
     float denominator = sqrtf(v[i]) * s.inv_sqrt_bias2 + s.eps;
     param[i] = fmaf(-s.step_size, m[i] / denominator, param[i] * t.decay);
   }
   store_run<float, IS_RUN>(t.param + at, param, 0, N);
+  changes.weights += checksum<N>(param);
   if (!t.copy) return;
   if constexpr (IS_RUN) {
     *reinterpret_cast<uint2*>(t.copy + at) = {pack(param[0], param[1]), pack(param[2], param[3])};
@@ -64,16 +88,20 @@ __device__ __forceinline__ void update_elements(const Tensors& t, const Scalars&
   }
 }
 
-__device__ __forceinline__ void update(const Tensors& t, const Scalars& s) {
+__device__ __forceinline__ void update(const Tensors& t, const Scalars& s, const Checksum& c) {
+  Changes changes = {};
   uint64_t start = (uint64_t)(blockIdx.x - t.first) * BLOCK;
   int count = start + BLOCK < t.count ? BLOCK : t.count - start;
   int runs = are_aligned(t.param, t.m, t.v, t.grad, t.copy) ? count / RUN<float> : 0;
   for (int run = threadIdx.x; run < runs; run += blockDim.x) {
-    update_elements<RUN<float>>(t, s, start + run * RUN<float>);
+    update_elements<RUN<float>>(t, s, start + run * RUN<float>, changes);
   }
   for (int i = runs * RUN<float> + threadIdx.x; i < count; i += blockDim.x) {
-    update_elements<1>(t, s, start + i);
+    update_elements<1>(t, s, start + i, changes);
   }
+  if (!c.sum) return;
+  add_warp_sum(c.sum,
+               (c.has_weights ? changes.weights : 0) + (c.has_moments ? changes.moments : 0));
 }
 
 }  // namespace
@@ -82,9 +110,12 @@ __device__ __forceinline__ void update(const Tensors& t, const Scalars& s) {
 extern "C" __global__ void adamw_update(const Tensors* table, int tensors, float grad_scale,
                                         float beta1, float one_minus_beta1, float beta2,
                                         float one_minus_beta2, float step_size,
-                                        float inv_sqrt_bias2, float eps) {
-  update(find(table, tensors), {grad_scale, beta1, one_minus_beta1, beta2, one_minus_beta2,
-                                step_size, inv_sqrt_bias2, eps});
+                                        float inv_sqrt_bias2, float eps, unsigned long long* sum,
+                                        int has_weights, int has_moments) {
+  update(find(table, tensors),
+         {grad_scale, beta1, one_minus_beta1, beta2, one_minus_beta2, step_size, inv_sqrt_bias2,
+          eps},
+         {sum, has_weights, has_moments});
 }
 
 // The same for one tensor, which needs no table.
@@ -92,10 +123,13 @@ extern "C" __global__ void adamw_update_one(float* param, float* m, float* v, co
                                             bf16* copy, uint64_t count, float decay,
                                             float grad_scale, float beta1, float one_minus_beta1,
                                             float beta2, float one_minus_beta2, float step_size,
-                                            float inv_sqrt_bias2, float eps) {
+                                            float inv_sqrt_bias2, float eps,
+                                            unsigned long long* sum, int has_weights,
+                                            int has_moments) {
   update({param, m, v, grad, copy, count, decay, 0},
          {grad_scale, beta1, one_minus_beta1, beta2, one_minus_beta2, step_size, inv_sqrt_bias2,
-          eps});
+          eps},
+         {sum, has_weights, has_moments});
 }
 
 // One warp per 4,096 elements. Each block writes its own sum, in the order of the table.

@@ -1,8 +1,10 @@
 // BLAKE3 of device memory (BLAKE3 paper, O'Connor et al. 2020, sections 2.1 to 2.4; mode
 // derive_key). It computes the chaining values of subtrees of 128 chunks (128 KiB), so a tensor can
 // be hashed without a copy to the host. Launcher: crates/kernels/src/backend/cuda/digest.rs.
+// The checksums at the end of this file detect memory errors.
 
-#include <stdint.h>
+#include "checksum.cuh"
+#include "rows.cuh"
 
 namespace {
 
@@ -116,3 +118,60 @@ extern "C" __global__ void __launch_bounds__(CHUNKS)
     for (int i = 0; i < 8; i++) values[blockIdx.x].words[i] = value[i];
   }
 }
+
+namespace {
+
+constexpr int CHECKSUM_BYTES = 32768, CHECKSUM_THREADS = 128;
+
+// The checksum of a run. Zeros add nothing.
+template <class T, bool ROUNDS>
+__device__ __forceinline__ uint64_t run_checksum(const float (&x)[RUN<T>]) {
+  uint64_t sum = 0;
+#pragma unroll
+  for (int i = 0; i < RUN<T>; i += 2) {
+    if constexpr (ROUNDS) {
+      uint32_t pair = pack(x[i], x[i + 1]);
+      sum += square(pair & 0xffff) + square(pair >> 16);
+    } else {
+      constexpr int SHIFT = 32 - 8 * sizeof(T);
+      sum += square(__float_as_uint(x[i]) >> SHIFT) + square(__float_as_uint(x[i + 1]) >> SHIFT);
+    }
+  }
+  return sum;
+}
+
+// One block per CHECKSUM_BYTES of the input.
+template <class T, bool ROUNDS>
+__device__ __forceinline__ void checksum(unsigned long long* sum, const T* inp, int64_t count) {
+  constexpr int ELEMENTS = CHECKSUM_BYTES / sizeof(T), STRIDE = CHECKSUM_THREADS * RUN<T>;
+  int64_t start = (int64_t)blockIdx.x * ELEMENTS;
+  int left = count - start < ELEMENTS ? count - start : ELEMENTS;
+  uint64_t partial = 0;
+  if (left == ELEMENTS && are_aligned(inp)) {
+#pragma unroll 8
+    for (int first = 0; first < ELEMENTS; first += STRIDE) {
+      float x[RUN<T>];
+      load_run<T, true>(x, inp + start + threadIdx.x * RUN<T>, first, left);
+      partial += run_checksum<T, ROUNDS>(x);
+    }
+  } else {
+#pragma unroll 1
+    for (int first = threadIdx.x * RUN<T>; first < left; first += STRIDE) {
+      float x[RUN<T>] = {};
+      load_run<T, false>(x, inp + start, first, left);
+      partial += run_checksum<T, ROUNDS>(x);
+    }
+  }
+  add_warp_sum(sum, partial);
+}
+
+}  // namespace
+
+#define CHECKSUM(NAME, T, ROUNDS)                                                          \
+  extern "C" __global__ void digest_checksum_##NAME(unsigned long long* sum, const T* inp, \
+                                                    int64_t count) {                       \
+    checksum<T, ROUNDS>(sum, inp, count);                                                  \
+  }
+CHECKSUM(f32, float, false)
+CHECKSUM(rounded, float, true)
+CHECKSUM(bf16, bf16, false)

@@ -237,13 +237,18 @@ fn copy(state: &State, threads: usize) -> f64 {
 /// How long `start` takes. Training waits only for this part of a save.
 fn stop(state: &State, dir: &Path, threads: usize) -> f64 {
     let comm = neuroshard_train::collective::single_rank();
-    let mut background = BackgroundWriter::new(&dir.join("background"), 1, comm.clone()).unwrap();
+    let mut background = BackgroundWriter::new(
+        &dir.join("background"),
+        checkpoint::Retention::newest(1),
+        comm.clone(),
+    )
+    .unwrap();
     let contents = state.contents(1, comm.as_ref());
     background.reserve(&contents.slices);
     let kernels = kernels();
     pool(threads).install(|| {
         let started = Instant::now();
-        background.start(&kernels, contents).unwrap();
+        background.start(&kernels, contents, None).unwrap();
         let stopped = started.elapsed().as_secs_f64();
         background.wait().unwrap();
         stopped

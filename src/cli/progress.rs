@@ -169,6 +169,14 @@ impl Observer for ProgressPrinter {
                 "step {step:>6}  skipped: {what} is {deviations:.1} standard deviations \
                  above its mean"
             )),
+            TrainEvent::SpikeReproduced { step } => self.line(&format!(
+                "step {step:>6}  loss or gradient spike: repeating it gave the same bits, so the \
+                 cause is the data or the optimizer"
+            )),
+            TrainEvent::RolledBack { fault, step } => {
+                self.line(&format!("warning: {fault}; rolling back to step {step}"));
+            }
+            TrainEvent::Straggler(_) => {}
             TrainEvent::Evaluated(eval) => {
                 let epsilon = eval.epsilon.map(|epsilon| format!(", epsilon {epsilon:.3} so far"));
                 self.line(&format!(

@@ -32,6 +32,7 @@ fn section_of_one(error: &(dyn Error + 'static)) -> Option<&'static str> {
     if let Some(error) = error.downcast_ref::<train::Error>() {
         return match error {
             train::Error::NonFinite { .. } => Some(NAN),
+            train::Error::Hardware(_) => Some(HARDWARE),
             train::Error::RunExists { .. }
             | train::Error::RunBusy { .. }
             | train::Error::DirInUse { .. }
@@ -72,6 +73,7 @@ fn of_ranks(error: &collective::Error) -> &'static str {
 }
 
 const GPU: &str = "docs/how-to/troubleshooting.md#gpu";
+const HARDWARE: &str = "docs/how-to/troubleshooting.md#hardware";
 const MEMORY: &str = "docs/how-to/troubleshooting.md#memory";
 const NAN: &str = "docs/how-to/troubleshooting.md#nan";
 const RANKS: &str = "docs/how-to/troubleshooting.md#ranks";

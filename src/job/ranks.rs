@@ -80,6 +80,11 @@ impl Default for Rank {
 }
 
 impl Rank {
+    /// Whether a pool or a job script (slurm/train.sbatch) replaces a faulty machine.
+    pub(crate) fn can_be_replaced(&self) -> bool {
+        self.is_in_pool() || std::env::var_os("NEUROSHARD_SPARE_NODES").is_some()
+    }
+
     /// Connects this process to the others that `mpirun` or `srun` started; without a launcher, it
     /// is the only rank. `dir` is a directory that all ranks see, for the rendezvous.
     ///

@@ -249,6 +249,7 @@ impl Job {
             peak_flops: Some(kernels.peak_flops(plan.precision)),
             stop: self.options.stop.clone(),
             deadline: self.deadline,
+            can_replace_machines: self.options.rank.can_be_replaced(),
         })
     }
 

@@ -58,7 +58,7 @@ fn kernels(device: Device) -> Arc<dyn Kernels> {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     match device {
         Device::Host => Arc::new(cpu),
-        Device::Fake | Device::Linked => Arc::new(FakeDevice(cpu, 0.into())),
+        Device::Fake | Device::Linked => Arc::new(FakeDevice::new(cpu)),
     }
 }
 
@@ -90,6 +90,7 @@ fn run_rank(
     let layers =
         crate::stages::even_stages(plan.dims.layers, mesh.stages()).swap_remove(mesh.stage());
     let setup = RunSetup {
+        can_replace_machines: false,
         validation: &[],
         plan: &plan,
         kernels,

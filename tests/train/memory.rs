@@ -1,7 +1,7 @@
 //! A trainer allocates what the planner predicts, and nothing more while it trains.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::Hash;
@@ -37,7 +37,7 @@ fn train_within_prediction(sets: &[String]) -> (usize, Hash) {
     let loader = plan.loader(dataset).unwrap();
     let mesh = Mesh::new(single_rank(), 1, plan.parallel.shards).unwrap();
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
-    let device = Arc::new(FakeDevice(cpu, AtomicU64::new(0)));
+    let device = Arc::new(FakeDevice::new(cpu));
     let mut trainer = Trainer::new(device.clone(), &plan, &mesh, 0..plan.dims.layers).unwrap();
     for step in 0..2 {
         let batch = loader.batch(step).unwrap();
@@ -85,7 +85,7 @@ fn muon_allocations_match_its_estimate() {
     let shapes = [[6, 13], [13, 6], [8, 8], [1, 5], [37, 24], [48, 72]];
     let tc = Precision::Tc(TensorCore::Hopper);
     for precision in [Precision::F32, Precision::Bf16, tc, Precision::Grid] {
-        let device = FakeDevice(Cpu::new(SimdLevel::PORTABLE, 1).unwrap(), AtomicU64::new(0));
+        let device = FakeDevice::new(Cpu::new(SimdLevel::PORTABLE, 1).unwrap());
         Orthogonalizer::new(&device, NewtonSchulz::JORDAN, precision, &shapes).unwrap();
         let allocated = u128::from(device.1.into_inner());
         assert_eq!(allocated, Orthogonalizer::bytes(precision, &shapes), "{precision:?}");

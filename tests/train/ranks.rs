@@ -66,6 +66,7 @@ fn run_rank(
     let layers =
         crate::stages::even_stages(plan.dims.layers, mesh.stages()).swap_remove(mesh.stage());
     let setup = RunSetup {
+        can_replace_machines: false,
         validation: &[],
         plan: &plan,
         kernels: backend::select(&config.device).unwrap(),
@@ -328,8 +329,7 @@ fn diverged_rank_is_identified_before_saving() {
     });
     for outcome in outcomes {
         let text = outcome.unwrap_err().to_string();
-        assert!(text.starts_with("rank 2 has other weights"), "{text}");
-        assert!(text.contains("3 others"), "{text}");
+        assert!(text.contains(", on rank 2 (host ") && !text.contains(" or rank"), "{text}");
     }
     assert_eq!(checkpoint::list_steps(&temp.path().join("checkpoints")).unwrap().len(), 0);
 }

@@ -30,7 +30,7 @@ struct StepTrace {
 struct RankTrace {
     compute: Vec<Call>,
     communication: Vec<Call>,
-    /// The calls of the comparison of the replicas, after the step.
+    /// The calls of the verification of the state, after the step.
     replica_check: Vec<Call>,
     allocated_bytes: u64,
 }
@@ -112,7 +112,7 @@ impl RankTrace {
         take_calls();
         trainer.step(&batch, StopReasons::NONE).unwrap();
         let [compute, communication] = take_calls();
-        trainer.replica_hash().unwrap();
+        trainer.verify_state().unwrap();
         let [replica_check, _] = take_calls();
         let allocated_bytes = log.allocated_bytes.load(Ordering::Relaxed);
         Self { compute, communication, replica_check, allocated_bytes }

@@ -28,7 +28,7 @@ fn weights_round_trip() {
         // The rounded weights were refreshed: the same sequence has the same loss.
         let batch = job.loader.heldout(0).unwrap();
         assert_eq!(a.losses(&batch).unwrap(), b.losses(&batch).unwrap(), "{sets:?}");
-        assert_eq!(a.replica_hash().unwrap(), b.replica_hash().unwrap());
+        assert_eq!(a.state_roots().unwrap().weights, b.state_roots().unwrap().weights);
         assert_ne!(a.state_hash().unwrap(), b.state_hash().unwrap(), "the moments must differ");
         // The same flat vector, slab by slab.
         let partition = SlabPartition::new(&job.plan.dims);
@@ -65,9 +65,9 @@ fn a_step_on_several_batches_matches_a_larger_batch_up_to_rounding() {
 fn skipped_steps_advance_only_the_schedule() {
     let job = Job::new(&[]);
     let mut trainer = job.trainer();
-    let before = trainer.replica_hash().unwrap();
+    let before = trainer.state_roots().unwrap().weights;
     trainer.skip(7);
-    assert_eq!((trainer.steps_done(), trainer.replica_hash().unwrap()), (7, before));
+    assert_eq!((trainer.steps_done(), trainer.state_roots().unwrap().weights), (7, before));
     let outcome = trainer.step(&job.loader.batch(7).unwrap(), StopReasons::NONE).unwrap();
     assert_eq!((outcome.step, outcome.lr), (8, job.plan.optim.learning_rate(7, 80)));
     // Bias correction restarts: AdamW's first step has the size of the learning rate.

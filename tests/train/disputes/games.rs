@@ -314,7 +314,7 @@ fn gpu_and_cpu_give_the_same_answers() {
     let span = Span::small(VARIANTS[0], GRID, 0);
     let mut random = Random(3);
     let mut transcript = span.transcript.clone();
-    let gpu = || Arc::new(FakeDevice(Cpu::new(SimdLevel::best(), 1).unwrap(), 0.into())) as _;
+    let gpu = || Arc::new(FakeDevice::new(Cpu::new(SimdLevel::best(), 1).unwrap())) as _;
     for turn in 0..4 {
         let hashes = answered(span.play_as(&transcript, Party { kernels: gpu, ..HONEST }));
         assert_eq!(hashes, answered(span.play(&transcript, LAYOUTS[0])));

@@ -39,7 +39,7 @@ fn every_operation_runs_in_device_memory() {
     // The last has weights that go to the scratch directory.
     for variant in [VARIANTS[0], VARIANTS[1], CUTS, &["model.vocab=11000", "outer.inner_steps=1"]] {
         let span = Span::small(variant, HOPPER, 0);
-        let device = Arc::new(FakeDevice(Cpu::new(SimdLevel::best(), 1).unwrap(), 0.into()));
+        let device = Arc::new(FakeDevice::new(Cpu::new(SimdLevel::best(), 1).unwrap()));
         let hashes = stage_hashes(&span, device, &mut |_, _| ());
         assert_eq!(hashes, answered(span.play(&span.transcript, LAYOUTS[0])), "{variant:?}");
     }

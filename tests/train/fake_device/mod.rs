@@ -20,9 +20,43 @@ use neuroshard_kernels::tensor::{
     DType, DeviceBuffer, HostBuffer, Mem, MemMut, Tensor, View, ViewMut,
 };
 
-/// The device, and the bytes that it has allocated so far.
-#[derive(Debug)]
-pub struct FakeDevice(pub Cpu, pub AtomicU64);
+/// The device, the bytes that it has allocated so far, and its defect.
+pub struct FakeDevice(pub Cpu, pub AtomicU64, Box<Defect>);
+
+/// May change the bytes that an operation has written.
+type Defect = dyn Fn(FaultSite, &mut [u8]) + Send + Sync;
+
+/// The outputs that a defect sees.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FaultSite {
+    Matmul,
+    /// The first weight of a call of the optimizer.
+    UpdatedWeight,
+    /// The gradient that the optimizer is about to read for it.
+    OptimizerInput,
+}
+
+impl FakeDevice {
+    pub fn new(cpu: Cpu) -> Self {
+        Self::with_defect(cpu, Box::new(|_, _| ()))
+    }
+
+    pub fn with_defect(cpu: Cpu, defect: Box<Defect>) -> Self {
+        Self(cpu, 0.into(), defect)
+    }
+
+    fn corrupt(&self, site: FaultSite, opened: ViewMut<'_>) {
+        if let MemMut::Host(bytes) = opened.into_mem() {
+            self.2(site, bytes);
+        }
+    }
+}
+
+impl std::fmt::Debug for FakeDevice {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.describe())
+    }
+}
 
 /// Memory of the device.
 #[derive(Debug)]
@@ -129,6 +163,10 @@ impl quantize::Kernel for FakeDevice {
 }
 
 impl digest::Kernel for FakeDevice {
+    fn digest_checksum(&self, args: digest::Checksum<'_>) -> Result<(), OpError> {
+        let sum = open_mut(args.sum);
+        self.0.digest_checksum(digest::Checksum { sum, inp: open(args.inp), ..args })
+    }
     fn digest_subtrees(&self, args: digest::Subtrees<'_>) -> Result<(), OpError> {
         self.0.digest_subtrees(digest::Subtrees { inp: open(args.inp), ..args })
     }
@@ -146,6 +184,7 @@ impl adamw::Kernel for FakeDevice {
         &self,
         tensors: &mut [adamw::Tensors<'_>],
         scalars: &adamw::Scalars,
+        checksum: Option<adamw::RunningChecksum<'_>>,
     ) -> Result<(), OpError> {
         let opened = tensors.iter_mut().map(|tensor| adamw::Tensors {
             param: open_mut(tensor.param.reborrow()),
@@ -155,7 +194,14 @@ impl adamw::Kernel for FakeDevice {
             copy: tensor.copy.as_mut().map(|copy| open_mut(copy.reborrow())),
             decay: tensor.decay,
         });
-        self.0.adamw_update(&mut opened.collect::<Vec<_>>(), scalars)
+        let checksum = checksum.map(|it| adamw::RunningChecksum { sum: open_mut(it.sum), ..it });
+        let mut opened: Vec<_> = opened.collect();
+        let mut grad = elementwise::to_host(&self.0, opened[0].grad)?;
+        self.corrupt(FaultSite::OptimizerInput, grad.view_mut());
+        opened[0].grad = grad.view();
+        self.0.adamw_update(&mut opened, scalars, checksum)?;
+        self.corrupt(FaultSite::UpdatedWeight, opened[0].param.reborrow());
+        Ok(())
     }
 }
 
@@ -266,22 +312,38 @@ impl cross_entropy::Kernel for FakeDevice {
 
 impl matmul::Kernel for FakeDevice {
     fn matmul_forward(&self, args: matmul::Forward<'_>) -> Result<(), OpError> {
-        let out = open_mut(args.out);
+        let mut out = open_mut(args.out);
         let inp = open(args.inp);
         let weight = open(args.weight);
-        self.0.matmul_forward(matmul::Forward { out, inp, weight, ..args })
+        self.0.matmul_forward(matmul::Forward { out: out.reborrow(), inp, weight, ..args })?;
+        self.corrupt(FaultSite::Matmul, out);
+        Ok(())
     }
     fn matmul_backward_input(&self, args: matmul::BackwardInput<'_>) -> Result<(), OpError> {
-        let dinp = open_mut(args.dinp);
+        let mut dinp = open_mut(args.dinp);
         let dout = open(args.dout);
         let weight = open(args.weight);
-        self.0.matmul_backward_input(matmul::BackwardInput { dinp, dout, weight, ..args })
+        self.0.matmul_backward_input(matmul::BackwardInput {
+            dinp: dinp.reborrow(),
+            dout,
+            weight,
+            ..args
+        })?;
+        self.corrupt(FaultSite::Matmul, dinp);
+        Ok(())
     }
     fn matmul_backward_weight(&self, args: matmul::BackwardWeight<'_>) -> Result<(), OpError> {
-        let dweight = open_mut(args.dweight);
+        let mut dweight = open_mut(args.dweight);
         let dout = open(args.dout);
         let inp = open(args.inp);
-        self.0.matmul_backward_weight(matmul::BackwardWeight { dweight, dout, inp, ..args })
+        self.0.matmul_backward_weight(matmul::BackwardWeight {
+            dweight: dweight.reborrow(),
+            dout,
+            inp,
+            ..args
+        })?;
+        self.corrupt(FaultSite::Matmul, dweight);
+        Ok(())
     }
 }
 

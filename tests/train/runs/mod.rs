@@ -79,6 +79,7 @@ fn run_with(
     }
     let loader = plan.loader(dataset).unwrap();
     let setup = RunSetup {
+        can_replace_machines: false,
         validation: &[],
         plan: &plan,
         kernels: backend::select(&config.device).unwrap(),

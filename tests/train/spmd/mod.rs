@@ -2,7 +2,9 @@
 //!
 //! Ranks are threads of this process, each with its own kernels.
 
+mod faults;
 mod masks;
+mod recovery;
 mod segments;
 
 use std::ops::Range;
@@ -64,7 +66,6 @@ struct Reported {
     outcomes: Vec<StepOutcome>,
     heldout: Vec<f32>,
     state: Hash,
-    replica: Option<Hash>,
 }
 
 fn plan_of(case: &Case) -> (RunConfig, Plan, Loader) {
@@ -87,13 +88,26 @@ fn on_mesh<R: Send>(
     from: Option<&Path>,
     body: impl Fn(&mut Trainer, &Mesh, &Loader) -> R + Sync,
 ) -> Vec<R> {
-    let (config, plan, loader) = plan_of(case);
+    let device = plan_of(case).0.device;
+    on_devices(case, from, &|_| backend::select(&device).unwrap(), body)
+}
+
+/// Opens the device of a rank.
+type Devices<'a> = &'a (dyn Fn(usize) -> Arc<dyn neuroshard_kernels::ops::Kernels> + Sync);
+
+fn on_devices<R: Send>(
+    case: &Case,
+    from: Option<&Path>,
+    devices: Devices<'_>,
+    body: impl Fn(&mut Trainer, &Mesh, &Loader) -> R + Sync,
+) -> Vec<R> {
+    let (_, plan, loader) = plan_of(case);
     let world = collective::thread_ranks(case.dp_size * case.stages.len());
     thread::scope(|scope| {
         let start = |comm| {
             scope.spawn(|| {
-                let kernels = backend::select(&config.device).unwrap();
                 let mesh = Mesh::new(comm, case.stages.len(), plan.parallel.shards).unwrap();
+                let kernels = devices(mesh.world().rank());
                 let layers = case.stages[mesh.stage()].clone();
                 let trainer = match from {
                     Some(path) => Trainer::from_checkpoint(kernels, &plan, &mesh, layers, path),
@@ -125,8 +139,8 @@ fn train(case: &Case) -> Vec<Reported> {
         };
         let outcomes: Vec<_> = (0..STEPS).map(step).collect();
         let heldout = trainer.losses(&loader.heldout(2).unwrap()).unwrap();
-        let replica = trainer.replica_hash().unwrap();
-        Reported { outcomes, heldout, state: trainer.state_hash().unwrap(), replica }
+        trainer.verify_state().unwrap();
+        Reported { outcomes, heldout, state: trainer.state_hash().unwrap() }
     });
     let everybody = (1u64 << reported.len()) - 1;
     for rank in &reported {
@@ -136,9 +150,6 @@ fn train(case: &Case) -> Vec<Reported> {
             let bits = |o: &StepOutcome| (o.step, o.loss.to_bits(), o.grad_norm.to_bits());
             assert_eq!(bits(mine), bits(theirs), "{case:?}");
         }
-    }
-    for stage in reported.chunks(case.dp_size) {
-        assert!(stage.iter().all(|rank| rank.replica == stage[0].replica), "{case:?}");
     }
     reported
 }

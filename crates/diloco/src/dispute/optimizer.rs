@@ -185,7 +185,7 @@ impl<'a> Cell<'a> {
                 if let Some(step) = scalars.read(io)?.as_ref().and_then(|steps| steps.adamw(name)) {
                     let grad = io.read(grad, at)?;
                     state = io.run([&grad], state, |k, [grad], [param, m, v]| {
-                        step.apply(k, &mut [step.tensors(name, param, m, v, grad, None)])
+                        step.apply(k, &mut [step.tensors(name, param, m, v, grad, None)], None)
                     })?;
                 }
                 Ok(Vec::from(state).swap_remove(output))
@@ -211,7 +211,11 @@ impl<'a> Cell<'a> {
                 [&grad],
                 [io.duplicate(&grad)?, m, zeros(io, at)?],
                 |k, [grad], [direction, m, v]| {
-                    step.update_momentum(k, &mut [step.momentum_tensors(direction, m, v, grad)])
+                    step.update_momentum(
+                        k,
+                        &mut [step.momentum_tensors(direction, m, v, grad)],
+                        None,
+                    )
                 },
             )
         };
@@ -233,7 +237,11 @@ impl<'a> Cell<'a> {
             let grad = io.read(grad, at)?;
             let outputs = [param, direction.copy(io, at)?, zeros(io, at)?];
             let [param, ..] = io.run([&grad], outputs, |k, [grad], [param, direction, v]| {
-                step.update_weights(k, &mut [step.weight_tensors(param, direction, v, grad, None)])
+                step.update_weights(
+                    k,
+                    &mut [step.weight_tensors(param, direction, v, grad, None)],
+                    None,
+                )
             })?;
             Ok(param)
         });

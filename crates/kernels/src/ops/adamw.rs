@@ -13,7 +13,7 @@
 //! The host computes the scalars in f64 and rounds them once: `step_size = lr / (1 - beta1^t)`,
 //! `inv_sqrt_bias2 = 1 / sqrt(1 - beta2^t)`, `decay = 1 - lr * weight_decay`.
 
-use super::{Kernels, OpError, expect_dtype, expect_shape};
+use super::{Kernels, OpError, digest, expect_dtype, expect_shape};
 use crate::tensor::{DType, View, ViewMut};
 
 /// The scalars of one step. They are the same for all tensors.
@@ -54,6 +54,19 @@ pub struct Tensors<'a> {
     pub decay: f32,
 }
 
+/// A [checksum](digest) that follows an update: it loses the elements as they are loaded, and gains
+/// them as they are stored. If a bit flips in memory at any time, it differs from the checksum of
+/// the tensors from then on (offline memory checking; Blum et al. 1994).
+#[derive(Debug)]
+pub struct RunningChecksum<'a> {
+    /// As in [`digest::Checksum`].
+    pub sum: ViewMut<'a>,
+    /// Whether `param` counts.
+    pub has_weights: bool,
+    /// Whether `m` and `v` count.
+    pub has_moments: bool,
+}
+
 /// Runs one optimizer step for all `tensors`. Each element is independent, so the result does not
 /// depend on the order of tensors or on their distribution over calls.
 pub fn update(
@@ -61,6 +74,19 @@ pub fn update(
     tensors: &mut [Tensors<'_>],
     scalars: Scalars,
 ) -> Result<(), OpError> {
+    update_with_checksum(kernels, tensors, scalars, None)
+}
+
+/// Like [`update`], and keeps `checksum` current.
+pub fn update_with_checksum(
+    kernels: &dyn Kernels,
+    tensors: &mut [Tensors<'_>],
+    scalars: Scalars,
+    checksum: Option<RunningChecksum<'_>>,
+) -> Result<(), OpError> {
+    if let Some(checksum) = &checksum {
+        digest::expect_sum("adamw::update checksum", &checksum.sum)?;
+    }
     for tensor in tensors.iter() {
         let shape = tensor.param.shape();
         expect_dtype("adamw::update param", tensor.param.dtype(), DType::F32)?;
@@ -75,10 +101,15 @@ pub fn update(
             expect_dtype("adamw::update copy", copy.dtype(), DType::Bf16)?;
         }
     }
-    kernels.adamw_update(tensors, &scalars)
+    kernels.adamw_update(tensors, &scalars, checksum)
 }
 
 /// Implemented by each backend. Shapes and types are already checked.
 pub trait Kernel {
-    fn adamw_update(&self, tensors: &mut [Tensors<'_>], scalars: &Scalars) -> Result<(), OpError>;
+    fn adamw_update(
+        &self,
+        tensors: &mut [Tensors<'_>],
+        scalars: &Scalars,
+        checksum: Option<RunningChecksum<'_>>,
+    ) -> Result<(), OpError>;
 }

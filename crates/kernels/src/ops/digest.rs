@@ -4,9 +4,14 @@
 //!
 //! A subtree has [`SUBTREE_BYTES`] bytes: 128 chunks of 1 KiB. The host merges the values to the
 //! hash of all bytes in mode `derive_key`.
+//!
+//! A *checksum* detects accidents at memory speed, but is no defense against an attacker. It is the
+//! sum of the squares of the elements' bit patterns, modulo 2^64. Changing one element always
+//! changes it. It ignores positions, so the checksums of any parts add up to that of the whole (an
+//! incremental multiset hash; Clarke et al. 2003).
 
-use super::{Kernels, OpError, expect_shape};
-use crate::tensor::View;
+use super::{Kernels, OpError, expect_activation, expect_dtype, expect_shape};
+use crate::tensor::{DType, View, ViewMut};
 
 /// Size of a subtree.
 pub const SUBTREE_BYTES: usize = 128 << 10;
@@ -35,7 +40,46 @@ pub fn subtrees(kernels: &dyn Kernels, args: Subtrees<'_>) -> Result<(), OpError
     kernels.digest_subtrees(args)
 }
 
+/// Arguments of [`add_checksum`].
+#[derive(Debug)]
+pub struct Checksum<'a> {
+    /// `(2)`, u32: the low and the high half of the sum, aligned to 8 bytes. Updated.
+    pub sum: ViewMut<'a>,
+    /// f32 or bf16, of any shape.
+    pub inp: View<'a>,
+    /// Whether to round f32 elements to bf16 first.
+    pub as_bf16: bool,
+}
+
+/// Adds the checksum of `inp` to `sum`, without waiting for the device.
+pub fn add_checksum(kernels: &dyn Kernels, args: Checksum<'_>) -> Result<(), OpError> {
+    expect_sum("digest::add_checksum sum", &args.sum)?;
+    expect_activation("digest::add_checksum inp", args.inp.dtype())?;
+    if args.inp.shape().is_empty() {
+        return Ok(());
+    }
+    kernels.digest_checksum(args)
+}
+
+/// The checksum of values in host memory, on the calling thread.
+#[inline(always)]
+pub fn host_checksum(values: &[f32]) -> u64 {
+    // A plain loop, which inherits the instruction set of a kernel that inlines it.
+    let mut sum = 0u64;
+    for x in values {
+        let bits = u64::from(x.to_bits());
+        sum = sum.wrapping_add(bits.wrapping_mul(bits));
+    }
+    sum
+}
+
+pub(super) fn expect_sum(what: &'static str, sum: &ViewMut<'_>) -> Result<(), OpError> {
+    expect_dtype(what, sum.dtype(), DType::U32)?;
+    expect_shape(what, &sum.shape(), &[2])
+}
+
 /// Implemented by each backend. Shapes are already checked.
 pub trait Kernel {
     fn digest_subtrees(&self, args: Subtrees<'_>) -> Result<(), OpError>;
+    fn digest_checksum(&self, args: Checksum<'_>) -> Result<(), OpError>;
 }

@@ -10,18 +10,19 @@ use crate::case::{paint, same};
 /// One, less than a block, a block, one more, none, several blocks.
 const LENGTHS: [usize; 6] = [1, 4095, 4096, 4097, 0, 9001];
 
+const SCALARS: adamw::Scalars = adamw::Scalars {
+    grad_scale: 0.7,
+    beta1: 0.9,
+    one_minus_beta1: 0.1,
+    beta2: 0.95,
+    one_minus_beta2: 0.05,
+    step_size: 3e-3,
+    inv_sqrt_bias2: 1.7,
+    eps: 1e-8,
+};
+
 #[test]
 fn multi_tensor_adamw_matches_cpu() {
-    let scalars = adamw::Scalars {
-        grad_scale: 0.7,
-        beta1: 0.9,
-        one_minus_beta1: 0.1,
-        beta2: 0.95,
-        one_minus_beta2: 0.05,
-        step_size: 3e-3,
-        inv_sqrt_bias2: 1.7,
-        eps: 1e-8,
-    };
     same("adamw", |device| {
         let each = |period, square: bool| -> Vec<Tensor> {
             let numbers = |n| -> Vec<f32> {
@@ -46,9 +47,16 @@ fn multi_tensor_adamw_matches_cpu() {
                 decay: if i % 3 == 0 { 1.0 } else { 0.99 },
             })
             .collect();
-        adamw::update(device.0, &mut tensors, scalars).unwrap();
+        let mut total = device.0.zeros(DType::U32, &[2]).unwrap();
+        let mut update = |tensors: &mut [adamw::Tensors<'_>], has_weights, has_moments| {
+            let sum = total.view_mut();
+            let checksum = Some(adamw::RunningChecksum { sum, has_weights, has_moments });
+            adamw::update_with_checksum(device.0, tensors, SCALARS, checksum).unwrap();
+        };
+        update(&mut tensors, true, true);
         // A few tensors get a launch each instead of a table.
-        adamw::update(device.0, &mut tensors[2..], scalars).unwrap();
+        update(&mut tensors[2..], false, true);
+        adamw::update(device.0, &mut tensors[..2], SCALARS).unwrap();
         drop(tensors);
         // A rank's slice need not be aligned to 16 bytes.
         let slice = adamw::Tensors {
@@ -59,10 +67,11 @@ fn multi_tensor_adamw_matches_cpu() {
             copy: Some(copies[3].view_mut().rows(1..300)),
             decay: 0.99,
         };
-        adamw::update(device.0, &mut [slice], scalars).unwrap();
+        update(&mut [slice], true, false);
         let all = [("param", &param), ("m", &m), ("v", &v), ("copy", &copies)];
         all.into_iter()
             .flat_map(|(name, tensors)| tensors.iter().map(move |x| (name, device.bits(x))))
+            .chain([("checksum", halves(device.0, &total))])
             .collect()
     });
 }
@@ -173,4 +182,27 @@ fn hash_subtrees_match_cpu() {
         digest::subtrees(device.0, args).unwrap();
         vec![("values", values.as_flattened().iter().map(|&byte| byte.into()).collect())]
     });
+}
+
+#[test]
+fn checksums_match_cpu() {
+    for (dtype, as_bf16) in [(DType::F32, false), (DType::F32, true), (DType::Bf16, false)] {
+        same("checksum", |device| {
+            let values = device.put(dtype, &[20_001], &paint(20_001, 1009));
+            let mut total = device.0.zeros(DType::U32, &[2]).unwrap();
+            for range in [0..20_001, 1..17_000, 5..6] {
+                let inp = values.view().rows(range);
+                digest::add_checksum(
+                    device.0,
+                    digest::Checksum { sum: total.view_mut(), inp, as_bf16 },
+                )
+                .unwrap();
+            }
+            vec![("sum", halves(device.0, &total))]
+        });
+    }
+}
+
+fn halves(kernels: &dyn neuroshard_kernels::ops::Kernels, sum: &Tensor) -> Vec<u32> {
+    elementwise::to_host(kernels, sum.view()).unwrap().host().to_vec()
 }

@@ -199,3 +199,24 @@ fn wrong_shapes_and_types_are_rejected() {
     let result = run([6, 6, 6], grad, Some(ViewMut::from_slice(&mut [0.0f32; 6], &[6])));
     assert_eq!(result, Err(OpError::DTypeOrDevice { what, want, got }));
 }
+
+#[test]
+fn running_checksum_follows_the_state() {
+    each_cpu(|cpu, name| {
+        for (has_weights, has_moments, counted) in
+            [(true, true, 0..3), (true, false, 0..1), (false, true, 1..3)]
+        {
+            let checksum_of = |state: &State| -> [u32; 2] {
+                let values = state[counted.clone()].concat();
+                bytemuck::cast(neuroshard_kernels::ops::digest::host_checksum(&values))
+            };
+            let (mut state, grad) = start(70_001);
+            let mut halves = checksum_of(&state);
+            let sum = ViewMut::from_slice(&mut halves, &[2]);
+            let checksum = Some(RunningChecksum { sum, has_weights, has_moments });
+            update_with_checksum(cpu, &mut [tensors(&mut state, &grad)], SCALARS, checksum)
+                .unwrap();
+            assert_eq!(halves, checksum_of(&state), "{name}");
+        }
+    });
+}

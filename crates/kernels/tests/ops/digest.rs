@@ -3,7 +3,7 @@
 use blake3::hazmat::{Mode, hash_derive_key_context, merge_subtrees_non_root, merge_subtrees_root};
 use neuroshard_kernels::ops::digest::SUBTREE_BYTES;
 use neuroshard_kernels::ops::{OpError, digest};
-use neuroshard_kernels::tensor::View;
+use neuroshard_kernels::tensor::{View, ViewMut};
 
 use crate::{each_cpu, paint, refused};
 
@@ -51,5 +51,24 @@ fn invalid_subtree_ranges_are_rejected() {
         let want = refused("digest::subtrees inp", &[2 * SUBTREE_BYTES], &[SUBTREE_BYTES]);
         assert_eq!(call(2, 0), want);
         assert!(matches!(call(1, 1024), Err(OpError::Extent { .. })));
+    });
+}
+
+#[test]
+fn checksums_add_the_squared_bit_patterns() {
+    let numbers = paint(100_003, 1009);
+    let rounded: Vec<_> = numbers.iter().copied().map(half::bf16::from_f32).collect();
+    let of_numbers: u128 = numbers.iter().map(|x| u128::from(x.to_bits()).pow(2)).sum();
+    let of_rounded: u128 = rounded.iter().map(|x| u128::from(x.to_bits()).pow(2)).sum();
+    let wide = View::from_slice(&numbers, &[numbers.len()]);
+    let narrow = View::from_slice(&rounded, &[numbers.len()]);
+    let cases = [(wide, false, of_numbers), (wide, true, of_rounded), (narrow, false, of_rounded)];
+    each_cpu(|cpu, name| {
+        for (inp, as_bf16, want) in cases {
+            let mut halves = [7u32, 0];
+            let sum = ViewMut::from_slice(&mut halves, &[2]);
+            digest::add_checksum(cpu, digest::Checksum { sum, inp, as_bf16 }).unwrap();
+            assert_eq!(bytemuck::cast::<_, u64>(halves), (want + 7) as u64, "{name}");
+        }
     });
 }

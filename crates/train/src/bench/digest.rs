@@ -1,17 +1,32 @@
-//! BLAKE3 subtrees. This only reads memory.
+//! BLAKE3 subtrees and checksums. These only read memory.
 
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::digest::*;
 use neuroshard_kernels::tensor::DType;
 
-use super::case::read;
+use super::case::{read, read_written};
 use super::{Case, Selection};
 
 pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     // Only master weights and moments are hashed, and they are f32 in every profile.
     let model_extents = |width| vec![("", [selection.tokens * width])];
     let shapes = selection.extents(|dims| model_extents(dims.width)).into_iter();
-    shapes.map(|(place, [n])| case(n).with_place(place)).collect()
+    let all = |n| {
+        [
+            case(n),
+            checksum_case("checksum", DType::F32, false, n),
+            checksum_case("checksum_rounded", DType::F32, true, n),
+            checksum_case("checksum_bf16", DType::Bf16, false, n),
+        ]
+    };
+    shapes.flat_map(|(place, [n])| all(n).map(|it| it.with_place(place.clone()))).collect()
+}
+
+fn checksum_case(name: &'static str, dtype: DType, as_bf16: bool, n: usize) -> Case {
+    let tensors = [read_written(DType::U32, &[2]), read(dtype, &[n])];
+    Case::new("digest", name, Precision::F32, &[n], tensors, move |k, [sum, inp]| {
+        add_checksum(k, Checksum { sum: sum.view_mut(), inp: inp.view(), as_bf16 })
+    })
 }
 
 /// A tensor of `n` elements, extended to whole subtrees.

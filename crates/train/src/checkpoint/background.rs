@@ -6,19 +6,20 @@ use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_kernels::ops::{Kernels, elementwise};
+use neuroshard_base::files;
+use neuroshard_kernels::ops::{Kernels, digest, elementwise};
 use neuroshard_kernels::tensor::{DType, HostBuffer, Mem, MemMut, Shape, View, ViewMut};
 use rayon::prelude::*;
 
 use super::slice::view_of;
-use super::{Contents, Error, TensorGroup, TensorSlice, dir, write};
+use super::{Contents, Error, Retention, TensorGroup, TensorSlice, write};
 use crate::collective::{Communicator, run_on_rank_zero};
 
 /// Writes checkpoints on a background thread, from a copy of this rank's slices and over its own
 /// communicator. At most one is in flight. All ranks call the same methods in the same order.
 pub struct BackgroundWriter {
     checkpoints: PathBuf,
-    keep: usize,
+    retention: Retention,
     comm: Arc<dyn Communicator>,
     threads: Arc<rayon::ThreadPool>,
     /// The staging buffer, while no write is in flight.
@@ -36,11 +37,11 @@ pub struct WrittenCheckpoint {
 }
 
 impl BackgroundWriter {
-    /// A writer into `checkpoints` that keeps the newest `keep` (0: all). `comm` spans all ranks
+    /// A writer into `checkpoints` that deletes old ones by `retention`. `comm` spans all ranks
     /// and must be split off for the writer's exclusive use.
     pub fn new(
         checkpoints: &Path,
-        keep: usize,
+        retention: Retention,
         comm: Arc<dyn Communicator>,
     ) -> Result<Self, Error> {
         let threads = rayon::ThreadPoolBuilder::new()
@@ -50,7 +51,7 @@ impl BackgroundWriter {
             .map_err(|e| Error::io("start threads for", checkpoints)(std::io::Error::other(e)))?;
         Ok(Self {
             checkpoints: checkpoints.to_owned(),
-            keep,
+            retention,
             comm,
             threads: Arc::new(threads),
             room: HostBuffer::zeroed(0),
@@ -71,23 +72,25 @@ impl BackgroundWriter {
     }
 
     /// Copies `contents` from the memory of `kernels` and starts writing them. First waits for the
-    /// checkpoint in flight and returns its outcome; if that failed, nothing is started.
+    /// checkpoint in flight and returns its outcome; if that failed, nothing is started. The write
+    /// fails unless the copy still has `checksum` at its end.
     pub fn start(
         &mut self,
         kernels: &dyn Kernels,
         contents: Contents<'_>,
+        checksum: Option<u64>,
     ) -> Result<Option<WrittenCheckpoint>, Error> {
         let before = self.wait()?;
         self.reserve(&contents.slices);
         let copied = CopiedContents::new(kernels, contents, &mut self.room);
         let checkpoints = self.checkpoints.clone();
-        let keep = self.keep;
+        let retention = self.retention;
         let comm = self.comm.clone();
         let threads = self.threads.clone();
         let room = std::mem::replace(&mut self.room, HostBuffer::zeroed(0));
         let job = move || {
-            let written =
-                threads.install(|| copied.write(&room, &checkpoints, keep, comm.as_ref()));
+            let written = threads
+                .install(|| copied.write(&room, &checkpoints, retention, checksum, comm.as_ref()));
             (room, written)
         };
         let thread = Builder::new().name("checkpoint".into()).spawn(job);
@@ -177,7 +180,8 @@ impl CopiedContents {
         self,
         room: &HostBuffer,
         checkpoints: &Path,
-        keep: usize,
+        retention: Retention,
+        checksum: Option<u64>,
         comm: &dyn Communicator,
     ) -> Result<WrittenCheckpoint, Error> {
         let mut contents: Contents<'_> = self.contents;
@@ -189,7 +193,16 @@ impl CopiedContents {
             rest = next;
         }
         let (path, hash) = write::write_after(self.outcome, checkpoints, &contents, comm)?;
-        run_on_rank_zero(comm, || dir::remove_old(checkpoints, keep))?;
+        let staged = bytemuck::cast_slice(&room.bytes()[..room.bytes().len() - rest.len()]);
+        let is_corrupted = checksum.is_some_and(|it| it != digest::host_checksum(staged));
+        let mut all = vec![0; comm.size()];
+        comm.all_gather(&[u8::from(is_corrupted)], &mut all)?;
+        let ranks: Vec<_> = (0..all.len()).filter(|&rank| all[rank] != 0).collect();
+        if !ranks.is_empty() {
+            run_on_rank_zero(comm, || files::retire_dir(&path).map_err(Error::from))?;
+            return Err(Error::CorruptedCopy { ranks });
+        }
+        run_on_rank_zero(comm, || retention.prune(checkpoints))?;
         Ok(WrittenCheckpoint { step: contents.progress.step, path, hash })
     }
 }

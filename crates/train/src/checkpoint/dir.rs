@@ -1,4 +1,4 @@
-//! The checkpoint directory of a run: naming, finding the latest, and retention.
+//! The checkpoint directory of a run: naming, and finding the latest.
 
 use std::path::{Path, PathBuf};
 
@@ -44,18 +44,6 @@ pub fn find_latest(checkpoints: &Path, comm: &dyn Communicator) -> Result<Latest
         }
     }
     Ok(Latest { found: None, broken })
-}
-
-/// Removes all but the newest `keep` checkpoints; 0 keeps all. Call it on one rank.
-pub fn remove_old(checkpoints: &Path, keep: usize) -> Result<(), Error> {
-    let steps = list_steps(checkpoints)?;
-    if keep == 0 || steps.len() <= keep {
-        return Ok(());
-    }
-    for &step in &steps[..steps.len() - keep] {
-        files::retire_dir(&path_for_step(checkpoints, step))?;
-    }
-    Ok(())
 }
 
 /// Removes the leftovers of killed writers. Call it on one rank.

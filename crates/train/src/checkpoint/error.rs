@@ -12,6 +12,9 @@ use crate::collective::RankFailure;
 /// Why a checkpoint could not be written or read.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// The staging copy of a checkpoint has another checksum than the training state.
+    #[error("the state changed in the memory of ranks {ranks:?} while it was saved")]
+    CorruptedCopy { ranks: Vec<usize> },
     /// A copy from or to the device failed.
     #[error("cannot copy the state between a device and its host")]
     Device(#[from] OpError),

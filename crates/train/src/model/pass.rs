@@ -54,6 +54,11 @@ pub struct Pass<'a> {
 }
 
 impl ModelContext {
+    /// Its tensors, which never change.
+    pub(crate) fn constants(&self) -> [View<'_>; 2] {
+        [self.cos.view(), self.sin.view()]
+    }
+
     /// The context for sequences of at most `positions` tokens.
     pub fn new(
         kernels: &dyn Kernels,

@@ -73,12 +73,14 @@ impl AdamWStep {
         adamw::Tensors { param, m, v, grad, copy, decay }
     }
 
-    /// Updates all `weights` in one call of the device.
+    /// Updates all `weights` in one call of the device. `checksum` follows weights and moments.
     pub fn apply(
         &self,
         kernels: &dyn Kernels,
         weights: &mut [adamw::Tensors<'_>],
+        checksum: Option<ViewMut<'_>>,
     ) -> Result<(), OpError> {
-        adamw::update(kernels, weights, self.scalars)
+        let running = |sum| adamw::RunningChecksum { sum, has_weights: true, has_moments: true };
+        adamw::update_with_checksum(kernels, weights, self.scalars, checksum.map(running))
     }
 }

@@ -45,11 +45,13 @@ impl MuonStep {
         adamw::Tensors { param: direction, m, v, grad, copy: None, decay }
     }
 
-    /// Updates the momentum, then blends it into each direction (Nesterov momentum).
+    /// Updates the momentum, then blends it into each direction (Nesterov momentum). `checksum`
+    /// follows the momentum.
     pub fn update_momentum(
         &self,
         kernels: &dyn Kernels,
         tensors: &mut [adamw::Tensors<'_>],
+        checksum: Option<ViewMut<'_>>,
     ) -> Result<(), OpError> {
         let scalars = adamw::Scalars {
             grad_scale: self.grad_scale,
@@ -57,7 +59,8 @@ impl MuonStep {
             one_minus_beta1: (1.0 - self.momentum) as f32,
             ..add_multiple(self.momentum as f32)
         };
-        adamw::update(kernels, tensors, scalars)
+        let running = |sum| adamw::RunningChecksum { sum, has_weights: false, has_moments: true };
+        adamw::update_with_checksum(kernels, tensors, scalars, checksum.map(running))
     }
 
     /// Some elements of a weight, for [`Self::update_weights`]. `v` is unchanged, and `grad`
@@ -73,13 +76,15 @@ impl MuonStep {
         adamw::Tensors { param, m: direction, v, grad, copy, decay: self.decay }
     }
 
-    /// Applies the orthogonalized directions to the weights.
+    /// Applies the orthogonalized directions to the weights, which `checksum` follows.
     pub fn update_weights(
         &self,
         kernels: &dyn Kernels,
         tensors: &mut [adamw::Tensors<'_>],
+        checksum: Option<ViewMut<'_>>,
     ) -> Result<(), OpError> {
-        adamw::update(kernels, tensors, add_multiple(-self.lr))
+        let running = |sum| adamw::RunningChecksum { sum, has_weights: true, has_moments: false };
+        adamw::update_with_checksum(kernels, tensors, add_multiple(-self.lr), checksum.map(running))
     }
 }
 

@@ -29,7 +29,8 @@ pub struct Config {
     /// layers as fit. For a rank with a GPU, this is the GPU's memory. Empty: the ranks on a GPU or
     /// host share its free memory.
     pub memory_gib: Vec<f64>,
-    /// Steps between checks that all replicas have the same weights (by hash); 0: never.
+    /// Steps between spot checks, which compute a step twice and compare the bits to find faulty
+    /// hardware (docs/explanation/self-checks.md). Each costs one step. 0: never.
     pub compare_every: u64,
     /// Whether a host may run more threads than it has cores.
     pub oversubscribe: bool,
@@ -46,7 +47,7 @@ impl Default for Config {
             stages: 1,
             zero: Zero::Moments,
             memory_gib: Vec::new(),
-            compare_every: 20,
+            compare_every: 100,
             oversubscribe: false,
             bind: true,
             device_link: DeviceTransport::Auto,

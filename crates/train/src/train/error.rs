@@ -7,6 +7,7 @@ use neuroshard_base::files;
 use neuroshard_data::DataError;
 use neuroshard_kernels::ops::OpError;
 
+use super::{HardwareFault, StopReasons};
 use crate::collective::RankFailure;
 use crate::model::ModelError;
 use crate::{checkpoint, collective, export};
@@ -16,7 +17,8 @@ use crate::{checkpoint, collective, export};
 pub enum Error {
     /// A loss or gradient is infinite or NaN.
     #[error(
-        "step {step}: {place}: the first value that is not finite; start a new run with a \
+        "step {step}: {place}: the first value that is not finite. Repeating it gave the same \
+         bits, so the cause is the data or the optimizer; start a new run with a \
          lower optim.lr or optim.clip. If this one has checkpoints, they are intact: use --from"
     )]
     NonFinite {
@@ -25,6 +27,12 @@ pub enum Error {
         /// Operation and layer.
         place: String,
     },
+    /// A machine has corrupted data. All ranks have this error.
+    #[error("{0}; resume without that hardware, and have it tested")]
+    Hardware(HardwareFault),
+    /// A signal came during a step, which has changed nothing. All ranks have this error.
+    #[error("the step was abandoned after {0}")]
+    Interrupted(StopReasons),
     #[error("the model failed")]
     Model(#[from] ModelError),
     /// An operation failed in the optimizer, or in a copy from or to the device.
@@ -171,6 +179,12 @@ fn differs(what: &str, ranks: &[usize], alike: usize) -> String {
         n => format!("the {n} others"),
     };
     format!("{noun} {list} {verb} {what} than {others}")
+}
+
+impl From<HardwareFault> for Error {
+    fn from(fault: HardwareFault) -> Self {
+        Self::Hardware(fault)
+    }
 }
 
 impl From<files::Error> for Error {

@@ -10,7 +10,8 @@
 //!    reduction as soon as it is complete.
 //! 2. The reductions finish; they sum over all ranks in the order of the same tree.
 //! 3. One small all-gather carries the losses, the squared gradient norms and the stop requests, so
-//!    every rank makes the same decisions from the same numbers.
+//!    every rank makes the same decisions from the same numbers. It also carries the checksums with
+//!    which `integrity/` finds faulty hardware.
 //! 4. The update is skipped if the loss or gradient norm spikes.
 //! 5. AdamW or Muon updates the weights. With ZeRO, each rank updates only its partition.
 //!
@@ -22,6 +23,7 @@
 mod communication;
 mod error;
 mod growth;
+mod integrity;
 mod loss_trend;
 mod memory;
 mod observer;
@@ -41,6 +43,9 @@ pub use communication::timeouts::Timeouts;
 pub use communication::weight_ranges::WeightRange;
 pub use error::Error;
 pub use growth::grow;
+pub use integrity::checksums::Checksums;
+pub use integrity::fault::{FaultKind, HardwareFault, RankLocation};
+pub use integrity::straggler::Straggler;
 pub use loss_trend::LossTrend;
 pub use memory::{peak_resident_bytes, resident_bytes};
 pub use observer::{Observer, SilentObserver, TrainEvent};

@@ -5,7 +5,7 @@ use std::path::Path;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
 
-use super::Trainer;
+use super::{HardwareFault, Straggler, Trainer};
 
 /// An event of the training loop.
 #[derive(Clone, Copy, Debug)]
@@ -26,6 +26,12 @@ pub enum TrainEvent<'a> {
         /// Its distance from the mean, in standard deviations.
         deviations: f64,
     },
+    /// A step with a spike in its loss or gradient norm was repeated, and gave the same bits.
+    SpikeReproduced { step: u64 },
+    /// The run continues on the same ranks from the checkpoint of `step`, or from the start.
+    RolledBack { fault: &'a HardwareFault, step: u64 },
+    /// A rank holds up the others. The trainer has logged a warning.
+    Straggler(Straggler),
     /// Held-out loss was measured.
     Evaluated(&'a EvalRecord),
     /// The loss on a dataset of a mixture, or on a validation set, was measured.

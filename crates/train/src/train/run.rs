@@ -11,6 +11,7 @@ use neuroshard_base::metrics::{EvalRecord, EventFile, MetricsRecord, StepLog, St
 use neuroshard_data::Batch;
 
 use super::communication::timeouts::Timeouts;
+use super::integrity::recovery::{Recovery, is_recoverable, retention};
 use super::memory::MemoryGauge;
 use super::observer::{Observer, TrainEvent};
 use super::optimizer::loss_spike::SpikeDecision;
@@ -22,8 +23,8 @@ use super::persistence::save::Saver;
 use super::private::{PrivacyStatement, PrivateTraining, open_private};
 use super::settings::setup::RunSetup;
 use super::step::StepOutcome;
-use super::{Error, LossTrend, StopReasons, Trainer, check_equal};
-use crate::collective::{Communicator, agree};
+use super::{Error, LossTrend, StartMode, StopReasons, Trainer};
+use crate::collective::{Communicator, agree, run_on_rank_zero};
 
 /// How a run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,15 +55,19 @@ pub struct RunOutcome {
     pub is_flat: bool,
 }
 
-/// Trains until the plan's last step, a loss plateau or a stop request. Collective: all ranks end
-/// the same way.
-pub fn run(setup: RunSetup<'_>, observer: &mut dyn Observer) -> Result<RunOutcome, Error> {
-    let mut run = RunLoop::start(setup, observer)?;
-    while !run.is_over() && run.stop.is_empty() {
-        let advanced = run.advance();
-        advanced.map_err(|error| in_step(run.trainer.steps_done(), error))?;
+/// Trains until the plan's last step, a loss plateau or a stop request. After a hardware fault or a
+/// NaN, it rolls back to a checkpoint and tries again. Collective: all ranks end the same way.
+pub fn run(mut setup: RunSetup<'_>, observer: &mut dyn Observer) -> Result<RunOutcome, Error> {
+    let mut recovery = Recovery::default();
+    loop {
+        let mut run = RunLoop::start(setup.clone(), observer)?;
+        match run.train(&mut recovery) {
+            Ok((checkpoint, state_hash)) => return Ok(run.into_outcome(checkpoint, state_hash)),
+            Err(error) if is_recoverable(&error) => run.recover(error, &mut recovery)?,
+            Err(error) => return Err(error),
+        }
+        setup.start = StartMode::Resume;
     }
-    run.finish()
 }
 
 /// A run in progress.
@@ -110,14 +115,14 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             (None, Some(saved)) => Trainer::from_parent(kernels, plan, mesh, layers, saved),
             (None, None) => Trainer::new(kernels, plan, mesh, layers),
         };
-        let trainer = agree(world.as_ref(), trainer)?;
+        let mut trainer = agree(world.as_ref(), trainer)?;
         let done = trainer.steps_done();
         let private = open_private(&mut setup, done)?;
         let found = found.map(|saved| (done, saved.path().to_owned()));
         let mut saver = Saver::new(&setup, &trainer, &timeouts, found)?;
         if parent.is_some() {
             // Before config.toml: a run that has it but no checkpoint starts from random weights.
-            saver.save(&trainer, &setup, &mut timeouts, observer)?;
+            saver.save(&mut trainer, &setup, &mut timeouts, observer)?;
             saver.wait(&mut timeouts, observer)?;
         }
         let log = agree(world.as_ref(), open_log(&setup, done))?;
@@ -173,16 +178,33 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         self.setup.loss_trend.as_ref().is_some_and(LossTrend::is_flat)
     }
 
+    /// All remaining steps, then [`Self::finish`].
+    fn train(&mut self, recovery: &mut Recovery) -> Result<(Option<PathBuf>, Hash), Error> {
+        self.trainer.abandon_steps_on(&self.setup.stop);
+        while !self.is_over() && self.stop.is_empty() {
+            let advanced = self.advance();
+            advanced.map_err(|error| in_step(self.trainer.steps_done(), error))?;
+            recovery.note_step(self.trainer.steps_done(), self.observer);
+        }
+        self.finish()
+    }
+
     /// One step, and what is due after it.
     fn advance(&mut self) -> Result<(), Error> {
-        self.step()?;
-        self.compare_if_due()?;
+        match self.step() {
+            Err(Error::Interrupted(stop)) => self.stop |= stop,
+            stepped => stepped?,
+        }
+        let is_time_to_save = self.stop.take(StopReasons::CHECKPOINT);
         self.add_receipt_if_due()?;
         self.evaluate_if_due()?;
         self.sample_if_due();
         let step = self.trainer.steps_done();
         let train = &self.setup.plan.train;
-        if is_due(step, train.checkpoint_every) || is_due(step, train.export_every) {
+        if is_time_to_save
+            || is_due(step, train.checkpoint_every)
+            || is_due(step, train.export_every)
+        {
             self.save()?;
         }
         self.saver.poll(&self.setup, &mut self.timeouts, self.observer)
@@ -199,7 +221,11 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         let started = Instant::now();
         let step = self.trainer.steps_done();
         let mine = self.trainer.sequences();
-        let stop = self.setup.stop.reasons() | self.setup.stop.replacement();
+        let mut stop = self.setup.stop.reasons() | self.setup.stop.replacement();
+        let period = self.setup.plan.train.checkpoint_period();
+        if period.is_some_and(|period| self.saver.unsaved_time() >= period) {
+            stop |= StopReasons::CHECKPOINT;
+        }
         let outcome = match &self.private {
             Some(private) => private.step(self.setup.loader, &mut self.trainer, stop),
             None => {
@@ -216,6 +242,12 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         }
         if let Some(trend) = &mut self.setup.loss_trend {
             trend.add(outcome.step, outcome.loss);
+        }
+        if outcome.is_spike {
+            self.observer.observe(&TrainEvent::SpikeReproduced { step: outcome.step });
+        }
+        if let Some(straggler) = outcome.straggler {
+            self.observer.observe(&TrainEvent::Straggler(straggler));
         }
         if let SpikeDecision::Skip { what, deviations } = outcome.decision {
             self.observer.observe(&TrainEvent::Skipped { step: outcome.step, what, deviations });
@@ -246,17 +278,6 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             mfu: self.setup.peak_flops.map(|peak| flops / peak_of_all(peak)),
             memory_bytes: self.memory.bytes(self.setup.kernels.as_ref()),
         }
-    }
-
-    /// Checks that the data-parallel replicas have identical weights.
-    fn compare_if_due(&mut self) -> Result<(), Error> {
-        let step = self.trainer.steps_done();
-        let data = self.setup.mesh.dp_group();
-        if data.size() == 1 || !is_due(step, self.setup.plan.parallel.compare_every) {
-            return Ok(());
-        }
-        let Some(hash) = self.trainer.replica_hash()? else { return Ok(()) };
-        check_equal(data.as_ref(), "other weights after the last step", hash.as_bytes())
     }
 
     /// Writes a receipt every `train.receipt_every` steps, and after the last.
@@ -346,29 +367,51 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         if let Some(statement) = self.privacy_statement() {
             statement.attach(&mut self.setup.attachments);
         }
-        self.saver.save(&self.trainer, &self.setup, &mut self.timeouts, self.observer)
+        self.saver.save(&mut self.trainer, &self.setup, &mut self.timeouts, self.observer)
     }
 
-    /// Writes the last checkpoint.
-    fn finish(mut self) -> Result<RunOutcome, Error> {
+    /// Writes the last checkpoint. Returns it, and the hash of the state.
+    fn finish(&mut self) -> Result<(Option<PathBuf>, Hash), Error> {
         // The last checkpoint always has a receipt.
         if let (Some(receipts), Some(loss)) = (&mut self.receipts, self.last_loss) {
             receipts.add(&self.trainer, loss)?;
         }
         self.save()?;
-        let finished = self.is_over();
-        let is_flat = self.is_flat();
         let checkpoint = self.saver.finish(&mut self.timeouts, self.observer)?;
-        Ok(RunOutcome {
-            ending: if finished { RunEnding::Finished } else { RunEnding::Stopped(self.stop) },
-            state_hash: self.trainer.state_hash()?,
+        let state_hash = self.trainer.state_hash()?;
+        self.trainer.verify_state()?;
+        if self.is_over() {
+            let tidy = || retention(self.setup.plan).finish(&self.setup.dir.checkpoints());
+            run_on_rank_zero(self.world.as_ref(), tidy)?;
+        }
+        Ok((checkpoint, state_hash))
+    }
+
+    /// Prepares for another attempt after `error`, or returns the error that ends the run.
+    fn recover(mut self, error: Error, recovery: &mut Recovery) -> Result<(), Error> {
+        self.world.set_timeout(self.timeouts.disk_timeout());
+        match self.saver.finish(&mut self.timeouts, self.observer) {
+            Err(error) if !is_recoverable(&error) => Err(error),
+            _ => recovery.handle(error, &self.trainer, &self.setup, self.observer),
+        }
+    }
+
+    fn into_outcome(self, checkpoint: Option<PathBuf>, state_hash: Hash) -> RunOutcome {
+        let is_flat = self.is_flat();
+        RunOutcome {
+            ending: if self.is_over() {
+                RunEnding::Finished
+            } else {
+                RunEnding::Stopped(self.stop)
+            },
+            state_hash,
             trainer: self.trainer,
             checkpoint,
             last_loss: self.last_loss,
             evaluation: self.evaluation.as_ref().map(|(all, _)| *all),
             source_evaluations: self.evaluation.map_or_else(Vec::new, |(_, sources)| sources),
             is_flat,
-        })
+        }
     }
 
     fn append(&mut self, record: &MetricsRecord) -> Result<(), Error> {

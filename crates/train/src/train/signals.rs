@@ -20,6 +20,8 @@ pub struct StopSignal {
     /// The number of the signal that requested the stop; 0 if none has.
     signal: Arc<AtomicUsize>,
     replacement: Arc<AtomicBool>,
+    /// Whether the process may be killed soon, so that the current step is not worth finishing.
+    is_urgent: Arc<AtomicBool>,
 }
 
 impl StopSignal {
@@ -35,6 +37,7 @@ impl StopSignal {
         let hang_up = (!ignores_hang_up()).then_some(SIGHUP);
         for signal in [SIGTERM, SIGUSR1].into_iter().chain(hang_up) {
             signal_hook::flag::register_usize(signal, stop.signal.clone(), signal as usize)?;
+            signal_hook::flag::register(signal, stop.is_urgent.clone())?;
         }
         // A write past the limit on file sizes then fails like any other, instead of killing the
         // process.
@@ -45,6 +48,7 @@ impl StopSignal {
         signal_hook::flag::register_conditional_default(SIGINT, interrupted.clone())?;
         signal_hook::flag::register(SIGINT, interrupted)?;
         signal_hook::flag::register_usize(SIGINT, stop.signal.clone(), SIGINT as usize)?;
+        signal_hook::flag::register(SIGINT, stop.is_urgent.clone())?;
         Ok(stop)
     }
 
@@ -63,6 +67,7 @@ impl StopSignal {
                 // A suspended process also receives SIGCONT, but after a longer sleep.
                 if continued && now - before < SHORTEST_SUSPENSION {
                     stop.request_once(MPIRUN);
+                    stop.is_urgent.store(true, Ordering::Release);
                 }
                 before = now;
             }
@@ -70,9 +75,20 @@ impl StopSignal {
         Ok(())
     }
 
-    /// Requests a stop.
+    /// Requests a stop after the current step.
     pub fn request(&self) {
         self.signal.store(SIGTERM as usize, Ordering::Relaxed);
+    }
+
+    /// Requests a stop as a signal does: a run abandons its step, and saves the previous one.
+    pub fn interrupt(&self) {
+        self.request();
+        self.is_urgent.store(true, Ordering::Release);
+    }
+
+    /// Why the current step should be abandoned; empty if it should not. Never becomes empty again.
+    pub(crate) fn interruption(&self) -> StopReasons {
+        if self.is_urgent.load(Ordering::Acquire) { self.reasons() } else { StopReasons::NONE }
     }
 
     /// Requests a stop because of the time limit.
@@ -131,6 +147,8 @@ impl StopReasons {
     pub const TIME_LIMIT: Self = Self(1 << 3);
     /// A pool is rebalancing its layers.
     pub const REPLACEMENT: Self = Self(1 << 6);
+    /// Not a stop: a checkpoint is due by the clock. It only travels with a step of a run.
+    pub(crate) const CHECKPOINT: Self = Self(1 << 7);
 
     /// Whether no stop is requested.
     pub fn is_empty(self) -> bool {
@@ -140,6 +158,13 @@ impl StopReasons {
     /// Whether all of `reasons` are in the set.
     pub fn contains(self, reasons: Self) -> bool {
         self.0 & reasons.0 == reasons.0
+    }
+
+    /// Removes `reasons`, and returns whether the set had them.
+    pub(crate) fn take(&mut self, reasons: Self) -> bool {
+        let had = self.contains(reasons);
+        self.0 &= !reasons.0;
+        had
     }
 
     /// The union over all ranks, for use between steps (a step gathers it itself). Collective.

@@ -7,16 +7,18 @@ use neuroshard_data::{Batch, DataError};
 use neuroshard_kernels::ops;
 
 use super::communication::step_reduction::StepTotals;
-use super::optimizer::decision::{StepMeans, StepSums};
+use super::integrity::spot_check::{Execution, PassResults, Passes};
+use super::optimizer::decision::StepUpdate;
 use super::optimizer::loss_spike::SpikeDecision;
 use super::optimizer::update::WeightSteps;
 use super::passes::non_finite::find_non_finite;
-use super::{Error, StopReasons, Trainer};
+use super::{Error, FaultKind, StopReasons, Straggler, Trainer};
 
 impl Trainer {
     /// Runs one optimizer step on this rank's sequences ([`Self::sequences`]) of the batch, and
     /// sends `stop` to all ranks. Collective. If a loss or gradient is not finite, all ranks fail
-    /// with the same error and keep the weights of the last good step.
+    /// with the same error and keep the weights of the last good step. After [`Error::Hardware`],
+    /// which all ranks get too, the trainer is of no further use.
     pub fn step(&mut self, batch: &Batch, stop: StopReasons) -> Result<StepOutcome, Error> {
         self.accumulated_step(1, &|_| Ok(batch.clone()), stop)
     }
@@ -30,28 +32,25 @@ impl Trainer {
         read: &dyn Fn(u64) -> Result<Batch, DataError>,
         stop: StopReasons,
     ) -> Result<StepOutcome, Error> {
-        let kernels = self.kernels.clone();
-        let started = Instant::now();
         let batches = batches.max(1);
-        self.comm.take_waited();
         self.fit_to_batches(batches)?;
-        let mut batch = Batch::default();
-        let mut targets = 0;
-        let mut losses = Vec::new();
-        for index in 0..batches {
-            batch = read(index)?;
-            targets += batch.unmasked_targets();
-            let more =
-                ops::run_in_pool(kernels.as_ref(), || self.add_batch(&batch, index, batches))?;
-            losses.resize(more.len(), 0.0);
-            for (sum, loss) in losses.iter_mut().zip(more) {
-                *sum += loss;
+        let kernels = self.kernels.clone();
+        let passes = |trainer: &mut Self, shift| {
+            let mut results = PassResults::default();
+            for index in 0..batches {
+                results.batch = trainer.rotate(read(index)?, shift)?;
+                results.targets += results.batch.unmasked_targets();
+                let add = || trainer.add_batch(&results.batch, index, batches);
+                let more = ops::run_in_pool(kernels.as_ref(), add)?;
+                results.losses.resize(more.len(), 0.0);
+                for (sum, loss) in results.losses.iter_mut().zip(more) {
+                    *sum += loss;
+                }
             }
-        }
-        ops::run_in_pool(kernels.as_ref(), || {
-            self.stage.gradients.add_tied_head(&self.state, &mut self.comm.peers)?;
-            self.finish_step(&batch, targets, &losses, stop, started)
-        })
+            trainer.stage.gradients.add_tied_head(&trainer.state, &mut trainer.comm.peers)?;
+            Ok(results)
+        };
+        self.run_step(&passes, stop)
     }
 
     /// Makes the following steps those of a span ([`WeightSteps::in_span`]), with the learning rate
@@ -83,28 +82,25 @@ impl Trainer {
         stage.shard_losses()
     }
 
-    /// From the step's gradient and this rank's number of unmasked `targets` and shard `losses` to
-    /// the new weights. `batch` is searched for the cause if they are not finite.
-    pub(super) fn finish_step(
+    /// A step whose gradient `passes` computes.
+    pub(super) fn run_step(
         &mut self,
-        batch: &Batch,
-        targets: u64,
-        losses: &[f64],
+        passes: Passes<'_>,
         stop: StopReasons,
-        started: Instant,
     ) -> Result<StepOutcome, Error> {
         let kernels = self.kernels.clone();
+        let started = Instant::now();
         let step = self.done + 1;
+        self.comm.take_waited();
+
         // 3. Loss and gradient norm of the whole batch, the same on all ranks.
-        let StepTotals { stop, targets, loss, norm, digest } =
-            self.reduce_totals(targets, losses, stop)?;
-        let tokens_per_gradient = self.stage.micro_batches.tokens_per_gradient;
-        let sums = StepSums { loss, grad_norm: norm, targets, tokens_per_gradient };
-        let Some(means) = StepMeans::new(&self.plan, sums) else {
-            let place = find_non_finite(self, batch)?;
+        let Execution { totals, means, batch, is_spike, .. } =
+            self.execute_checked(passes, stop)?;
+        let Some(means) = means else {
+            let place = ops::run_in_pool(kernels.as_ref(), || find_non_finite(self, &batch))?;
             return Err(Error::NonFinite { step, place });
         };
-        self.gradient_digest = digest;
+        self.gradient_digest = totals.digest;
 
         // 4. Skip the update on a loss spike, or clip the gradient.
         let (decision, update) = means.decide(&self.plan, self.done, &mut self.guard);
@@ -113,45 +109,65 @@ impl Trainer {
         let scheduled = || self.plan.optim.learning_rate(self.done, self.plan.train.steps);
         let lr = self.span_lr.unwrap_or_else(scheduled);
         if let Some(update) = update {
-            // A private backward pass averages over one sequence, and clipping over the batch.
-            let is_private = self.plan.privacy.is_on();
-            let tokens = if is_private { self.plan.tokens_per_step } else { tokens_per_gradient };
-            let steps = match self.span_lr {
-                Some(_) => WeightSteps::in_span(&self.plan, update, lr, tokens),
-                None => WeightSteps::new(&self.plan, update.updates, lr, update.grad_scale),
-            };
-            self.state.update(kernels.as_ref(), &steps, &self.stage.gradients, &mut self.comm)?;
+            ops::run_in_pool(kernels.as_ref(), || self.update(update, lr))?;
         }
 
         self.done = step;
-        let duration = started.elapsed();
-        let exchange = self.comm.take_waited();
-        let StepMeans { loss, grad_norm, .. } = means;
         Ok(StepOutcome {
             step,
-            loss,
+            loss: means.loss,
             lr,
-            grad_norm: grad_norm.0,
+            grad_norm: means.grad_norm.0,
             decision,
-            stop,
-            duration,
-            exchange,
+            is_spike,
+            straggler: self.find_straggler(&totals)?,
+            stop: totals.stop,
+            duration: started.elapsed(),
+            exchange: self.comm.take_waited(),
         })
     }
 
-    /// Adds the targets, losses and squared gradients of all ranks.
-    fn reduce_totals(
-        &mut self,
-        targets: u64,
-        losses: &[f64],
-        stop: StopReasons,
-    ) -> Result<StepTotals, Error> {
-        let block_sums = self.stage.gradients.block_sums(&self.state)?;
-        let world = self.mesh.world().as_ref();
-        let started = Instant::now();
-        let totals = self.step_reduction.reduce(world, stop, targets, losses, &block_sums)?;
-        self.comm.buckets.waited += started.elapsed();
-        Ok(totals)
+    fn update(&mut self, update: StepUpdate, lr: f64) -> Result<(), Error> {
+        let steps = match self.span_lr {
+            Some(_) => WeightSteps::in_span(&self.plan, update, lr, self.tokens_in_step()),
+            None => WeightSteps::new(&self.plan, update.updates, lr, update.grad_scale),
+        };
+        let kernels = self.kernels.as_ref();
+        let is_checked = self.is_spot_check_due();
+        let check = is_checked.then_some(&mut self.checks.scratch);
+        self.state.update(kernels, &steps, &self.stage.gradients, &mut self.comm, check)?;
+        if is_checked {
+            let [first, second, ..] = self.checks.scratch.take(kernels)?;
+            self.agree_on_fault(FaultKind::Computation, first != second)?;
+        }
+        Ok(())
+    }
+
+    /// The tokens of which the step's gradient is the mean.
+    fn tokens_in_step(&self) -> u64 {
+        // A private backward pass averages over one sequence, and clipping over the batch.
+        if self.plan.privacy.is_on() {
+            self.plan.tokens_per_step
+        } else {
+            self.stage.micro_batches.tokens_per_gradient
+        }
+    }
+
+    /// Warns on rank 0 if a rank has become slow. Collective.
+    fn find_straggler(&mut self, totals: &StepTotals) -> Result<Option<Straggler>, Error> {
+        let busy_s: Vec<_> = totals.reports.iter().map(|it| it.busy_s).collect();
+        let tokens = self.tokens_in_step();
+        let found = self.checks.stragglers.add(&busy_s, self.state.division.ranks, tokens);
+        if let Some(Straggler { rank, factor }) = found
+            && let [location] = &self.locate(&[rank])?[..]
+            && self.mesh.is_rank_zero()
+        {
+            tracing::warn!(
+                "straggler: {location} is {factor:.1} times as slow as expected, and the other \
+                 ranks wait for it; check its load, temperature and swap"
+            );
+        }
+        Ok(found)
     }
 }
 
@@ -167,6 +183,10 @@ pub struct StepOutcome {
     pub grad_norm: f64,
     /// Whether the update was applied, or skipped as a loss spike.
     pub decision: SpikeDecision,
+    /// Whether its loss or gradient norm is an outlier, which a repetition has reproduced.
+    pub is_spike: bool,
+    /// A rank that has just been found to be slow.
+    pub straggler: Option<Straggler>,
     /// The stop requests of all ranks.
     pub stop: StopReasons,
     pub duration: Duration,

@@ -14,6 +14,7 @@ use neuroshard_kernels::tensor::Tensor;
 
 use super::communication::comm::Comm;
 use super::communication::step_reduction::StepReduction;
+use super::integrity::spot_check::SelfChecks;
 use super::optimizer::loss_spike::LossSpikeDetector;
 use super::optimizer::state::{Fill, StageLayout, State};
 use super::passes::gradients::MicroBatches;
@@ -21,7 +22,7 @@ use super::passes::heldout::{ForwardOnly, Inspector};
 use super::passes::model_stage::ModelStage;
 use super::persistence::resume;
 use super::schedule::Schedule;
-use super::{Error, Plan};
+use super::{Error, Plan, StopSignal};
 use crate::checkpoint::{SavedCheckpoint, TensorGroup, TensorSpec};
 use crate::collective;
 use crate::model::{NeuroLlm, Params};
@@ -56,6 +57,7 @@ pub struct Trainer {
     pub(super) span_lr: Option<f64>,
     /// Hash of the per-block gradient norms of the last step.
     pub(super) gradient_digest: Hash,
+    pub(super) checks: SelfChecks,
 }
 
 impl Trainer {
@@ -67,7 +69,9 @@ impl Trainer {
         mesh: &Mesh,
         layers: Range<usize>,
     ) -> Result<Self, Error> {
-        Self::filled(kernels, plan, mesh, layers, Fill::Random)
+        let mut trainer = Self::filled(kernels, plan, mesh, layers, Fill::Random)?;
+        trainer.reset_checksum()?;
+        Ok(trainer)
     }
 
     /// Like [`Self::new`] with zero weights, for a caller that overwrites them.
@@ -155,6 +159,7 @@ impl Trainer {
             state.initialize(kernels.as_ref(), plan, &mut comm.buckets)?;
         }
         Ok(Self {
+            checks: SelfChecks::new(kernels.as_ref(), &stage.context)?,
             stage,
             comm,
             table: OnceLock::new(),
@@ -223,10 +228,17 @@ impl Trainer {
         self.comm.peers.set_timeout(timeout);
     }
 
-    /// Hash of the weights that a stage's data-parallel ranks replicate; `None` if they are
-    /// partitioned.
-    pub fn replica_hash(&self) -> Result<Option<Hash>, Error> {
-        self.state.weights_hash(self.kernels.as_ref())
+    /// From now on, a signal to any rank ends a step early with [`Error::Interrupted`].
+    pub fn abandon_steps_on(&mut self, stop: &StopSignal) {
+        self.stage.interrupt = stop.clone();
+    }
+
+    /// This rank's weights, rounded copies and moments by name, for fault injection. A change counts
+    /// as a hardware fault.
+    pub fn resident_tensors(&mut self) -> Vec<(String, &mut Tensor)> {
+        let State { weights, rounded, m, v, .. } = &mut self.state;
+        let buckets = weights.iter_mut().chain(rounded.iter_mut().flatten()).chain(m).chain(v);
+        buckets.flat_map(|bucket| bucket.as_mut().into_named()).collect()
     }
 
     /// A copy of the model, if this rank holds all of it, and a GPU has memory to spare.

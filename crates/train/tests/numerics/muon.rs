@@ -285,13 +285,13 @@ fn check_step(config: &Config, momentum: f64) {
         let mut weight = old.clone();
         let grad = View::from_slice(&grad, &[n]);
         let tensors = step.momentum_tensors(view(&mut x), view(&mut m), view(&mut v), grad);
-        step.update_momentum(cpu, &mut [tensors]).unwrap();
+        step.update_momentum(cpu, &mut [tensors], None).unwrap();
         assert_bits(name, &m, &want_m);
         assert_bits(name, &x, &want_x);
         let direction = view(&mut x);
         let moments = view(&mut v);
         let tensors = step.weight_tensors(view(&mut weight), direction, moments, grad, None);
-        step.update_weights(cpu, &mut [tensors]).unwrap();
+        step.update_weights(cpu, &mut [tensors], None).unwrap();
         assert_bits(name, &weight, &want);
         assert_bits(name, &v, &vec![0.0; n]);
     });

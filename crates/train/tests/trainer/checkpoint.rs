@@ -378,9 +378,9 @@ fn the_newest_are_kept_and_leftovers_removed() {
         100_000_000
     );
     checkpoint::remove_unfinished(dir.path()).unwrap();
-    checkpoint::remove_old(dir.path(), 0).unwrap();
+    checkpoint::Retention::newest(0).prune(dir.path()).unwrap();
     assert_eq!(checkpoint::list_steps(dir.path()).unwrap(), [1, 2, 3, 100_000_000]);
-    checkpoint::remove_old(dir.path(), 2).unwrap();
+    checkpoint::Retention::newest(2).prune(dir.path()).unwrap();
     assert_eq!(checkpoint::list_steps(dir.path()).unwrap(), [3, 100_000_000]);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
 }

@@ -452,7 +452,8 @@ fn training_continues_during_a_background_write() {
     let way = Way { ranks: 2, stages: 1 };
     on(2, |comm| {
         let own = comm.split(0).unwrap();
-        let mut background = BackgroundWriter::new(dir.path(), 2, own).unwrap();
+        let mut background =
+            BackgroundWriter::new(dir.path(), checkpoint::Retention::newest(2), own).unwrap();
         let mut state = State::at(1);
         let slices = state.slices(way, comm.rank());
         let held: usize = slices.iter().map(|s| s.view.shape().len() * 4).sum();
@@ -461,7 +462,7 @@ fn training_continues_during_a_background_write() {
         let mut found = Vec::new();
         for step in 2..6 {
             let contents = state.contents(state.slices(way, comm.rank()));
-            found.extend(background.start(&kernels(), contents).unwrap());
+            found.extend(background.start(&kernels(), contents, None).unwrap());
             // The next step, while the last one is written.
             state = State::at(step);
             found.extend(background.poll(comm.as_ref()).unwrap());
@@ -485,9 +486,10 @@ fn background_failures_reach_all_ranks() {
     let text = same(on(2, |comm| {
         let own = comm.split(0).unwrap();
         let dir = if comm.rank() == 1 { theirs.path() } else { ours.path() };
-        let mut background = BackgroundWriter::new(dir, 2, own).unwrap();
+        let mut background =
+            BackgroundWriter::new(dir, checkpoint::Retention::newest(2), own).unwrap();
         let state = State::at(1);
-        background.start(&kernels(), state.contents(state.slices(way, comm.rank()))).unwrap();
+        background.start(&kernels(), state.contents(state.slices(way, comm.rank())), None).unwrap();
         loop {
             match background.poll(comm.as_ref()) {
                 Ok(None) => std::thread::yield_now(),
@@ -505,9 +507,14 @@ fn drop_waits_for_the_background_writer() {
     let dir = tempfile::tempdir().unwrap();
     let way = Way { ranks: 2, stages: 1 };
     on(2, |comm| {
-        let mut background = BackgroundWriter::new(dir.path(), 0, comm.split(0).unwrap()).unwrap();
+        let mut background = BackgroundWriter::new(
+            dir.path(),
+            checkpoint::Retention::newest(0),
+            comm.split(0).unwrap(),
+        )
+        .unwrap();
         let state = State::at(1);
-        background.start(&kernels(), state.contents(state.slices(way, comm.rank()))).unwrap();
+        background.start(&kernels(), state.contents(state.slices(way, comm.rank())), None).unwrap();
     });
     read(&dir.path().join("00000001"), &State::at(1), way);
 }
@@ -519,7 +526,7 @@ fn write_until_killed() {
     let Ok(dir) = std::env::var("NEUROSHARD_TEST_DIR") else { return };
     for step in 1.. {
         State::at(step).write(Path::new(&dir), Way { ranks: 2, stages: 1 });
-        checkpoint::remove_old(Path::new(&dir), 2).unwrap();
+        checkpoint::Retention::newest(2).prune(Path::new(&dir)).unwrap();
     }
 }
 

@@ -1,16 +1,25 @@
 //! Fused single-pass AdamW. It moves seven f32 per element, plus two bytes for a bf16 copy.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use half::bf16;
 
 use super::Cpu;
 use super::activation::convert;
+use super::digest::add_to_sum;
 use super::lanes::Lanes;
 use super::level::at_level;
-use crate::ops::adamw::{Kernel, Scalars, Tensors};
+use crate::ops::adamw::{Kernel, RunningChecksum, Scalars, Tensors};
+use crate::ops::digest::host_checksum;
 use crate::ops::{OpError, host_slice, host_slice_mut};
 
 impl Kernel for Cpu {
-    fn adamw_update(&self, tensors: &mut [Tensors<'_>], scalars: &Scalars) -> Result<(), OpError> {
+    fn adamw_update(
+        &self,
+        tensors: &mut [Tensors<'_>],
+        scalars: &Scalars,
+        checksum: Option<RunningChecksum<'_>>,
+    ) -> Result<(), OpError> {
         let len = tensors.iter().map(|t| t.param.shape().len()).sum::<usize>();
         let task = self.rows_per_task(len.div_ceil(CHUNK), CHUNK) * CHUNK;
         let mut parts = Vec::new();
@@ -31,11 +40,20 @@ impl Kernel for Cpu {
             }
         }
         let level = self.level();
+        let counted = Counted {
+            weights: checksum.as_ref().is_some_and(|it| it.has_weights),
+            moments: checksum.as_ref().is_some_and(|it| it.has_moments),
+        };
+        let total = AtomicU64::new(0);
         self.for_each(len, parts.into_iter(), |mut part| {
             let part = &mut part;
-            at_level!(level, update(part: &mut Part<'_>, scalars: &Scalars));
+            let change = at_level!(
+                level,
+                update(part: &mut Part<'_>, scalars: &Scalars, counted: Counted) -> u64
+            );
+            total.fetch_add(change, Ordering::Relaxed);
         });
-        Ok(())
+        checksum.map_or(Ok(()), |it| add_to_sum(it.sum, total.into_inner()))
     }
 }
 
@@ -48,15 +66,37 @@ struct Part<'a> {
     decay: f32,
 }
 
+/// Which tensors are part of the checksum.
+#[derive(Clone, Copy)]
+struct Counted {
+    weights: bool,
+    moments: bool,
+}
+
+impl Counted {
+    #[inline(always)]
+    fn checksum(self, param: &[f32], m: &[f32], v: &[f32]) -> u64 {
+        let mut sum = if self.weights { host_checksum(param) } else { 0 };
+        if self.moments {
+            sum = sum.wrapping_add(host_checksum(m)).wrapping_add(host_checksum(v));
+        }
+        sum
+    }
+}
+
+/// Returns the change of the checksum.
+///
 /// # Safety
 /// `V`'s instruction set is available.
 #[inline(always)]
-unsafe fn update<V: Lanes>(part: &mut Part<'_>, scalars: &Scalars) {
-    // Round the copy while the new weights are still in L1.
+unsafe fn update<V: Lanes>(part: &mut Part<'_>, scalars: &Scalars, counted: Counted) -> u64 {
+    let mut change = 0u64;
+    // Take the checksums and round the copy while the new weights are still in L1.
     let pieces = part.param.chunks_mut(PIECE).zip(part.m.chunks_mut(PIECE));
     let pieces = pieces.zip(part.v.chunks_mut(PIECE).zip(part.grad.chunks(PIECE)));
     let mut copies = part.copy.as_mut().map(|copy| copy.chunks_mut(PIECE));
     for ((param, m), (v, grad)) in pieces {
+        change = change.wrapping_sub(counted.checksum(param, m, v));
         // SAFETY: by this function's contract.
         unsafe {
             step::<V>(param, m, v, grad, scalars, part.decay);
@@ -64,7 +104,9 @@ unsafe fn update<V: Lanes>(part: &mut Part<'_>, scalars: &Scalars) {
                 convert::<V, bf16, f32>(copy, param);
             }
         }
+        change = change.wrapping_add(counted.checksum(param, m, v));
     }
+    change
 }
 
 /// # Safety

@@ -1,10 +1,17 @@
-//! BLAKE3 subtrees, with the crate `blake3`.
+//! BLAKE3 subtrees, with the crate `blake3`, and checksums.
+
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use blake3::hazmat::HasherExt;
+use half::bf16;
 use rayon::prelude::*;
 
-use crate::ops::OpError;
-use crate::ops::digest::{Kernel, SUBTREE_BYTES, Subtrees};
+use super::activation::convert;
+use super::lanes::Lanes;
+use super::level::at_level;
+use crate::ops::digest::{Checksum, Kernel, SUBTREE_BYTES, Subtrees, host_checksum};
+use crate::ops::{OpError, host_slice, host_slice_mut};
+use crate::tensor::{DType, ViewMut};
 
 impl Kernel for super::Cpu {
     fn digest_subtrees(&self, args: Subtrees<'_>) -> Result<(), OpError> {
@@ -22,4 +29,70 @@ impl Kernel for super::Cpu {
         });
         Ok(())
     }
+
+    fn digest_checksum(&self, Checksum { sum, inp, as_bf16 }: Checksum<'_>) -> Result<(), OpError> {
+        const WHAT: &str = "digest::add_checksum inp";
+        let level = self.level();
+        let len = inp.shape().len();
+        let task = self.rows_per_task(len.div_ceil(PIECE), PIECE) * PIECE;
+        let parts: Vec<Part<'_>> = match (inp.dtype(), as_bf16) {
+            (DType::Bf16, _) => host_slice(WHAT, inp)?.chunks(task).map(Part::Bf16).collect(),
+            (_, true) => host_slice(WHAT, inp)?.chunks(task).map(Part::ToRound).collect(),
+            (_, false) => host_slice(WHAT, inp)?.chunks(task).map(Part::F32).collect(),
+        };
+        let total = AtomicU64::new(0);
+        self.for_each(len, parts.into_iter(), |part| {
+            total.fetch_add(at_level!(level, checksum(part: Part<'_>) -> u64), Ordering::Relaxed);
+        });
+        add_to_sum(sum, total.into_inner())
+    }
 }
+
+/// Adds `value` to the two halves of a checksum.
+pub(super) fn add_to_sum(sum: ViewMut<'_>, value: u64) -> Result<(), OpError> {
+    let halves: &mut [u32] = host_slice_mut("digest::add_checksum sum", sum)?;
+    let new = (u64::from(halves[1]) << 32 | u64::from(halves[0])).wrapping_add(value);
+    halves.copy_from_slice(&[new as u32, (new >> 32) as u32]);
+    Ok(())
+}
+
+/// The elements of one task.
+enum Part<'a> {
+    F32(&'a [f32]),
+    Bf16(&'a [bf16]),
+    ToRound(&'a [f32]),
+}
+
+/// # Safety
+/// `V`'s instruction set is available.
+#[inline(always)]
+unsafe fn checksum<V: Lanes>(part: Part<'_>) -> u64 {
+    match part {
+        Part::F32(values) => host_checksum(values),
+        Part::Bf16(values) => bf16_checksum(values),
+        Part::ToRound(values) => {
+            let mut buffer = [bf16::ZERO; PIECE];
+            let mut sum = 0u64;
+            for piece in values.chunks(PIECE) {
+                let rounded = &mut buffer[..piece.len()];
+                // SAFETY: by this function's contract.
+                unsafe { convert::<V, bf16, f32>(rounded, piece) };
+                sum = sum.wrapping_add(bf16_checksum(rounded));
+            }
+            sum
+        }
+    }
+}
+
+#[inline(always)]
+fn bf16_checksum(values: &[bf16]) -> u64 {
+    let mut sum = 0u64;
+    for x in values {
+        let bits = u64::from(x.to_bits());
+        sum = sum.wrapping_add(bits.wrapping_mul(bits));
+    }
+    sum
+}
+
+/// Elements that are rounded at a time, within L1.
+const PIECE: usize = 1024;

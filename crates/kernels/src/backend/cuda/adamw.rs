@@ -3,7 +3,7 @@
 use super::Cuda;
 use super::device::DeviceAddress;
 use super::launch::Call;
-use crate::ops::adamw::{Kernel, Scalars, Tensors};
+use crate::ops::adamw::{Kernel, RunningChecksum, Scalars, Tensors};
 use crate::ops::{OpError, norm};
 use crate::tensor::DType;
 
@@ -24,8 +24,48 @@ struct Entry {
 }
 
 impl Kernel for Cuda {
-    fn adamw_update(&self, tensors: &mut [Tensors<'_>], scalars: &Scalars) -> Result<(), OpError> {
+    fn adamw_update(
+        &self,
+        tensors: &mut [Tensors<'_>],
+        scalars: &Scalars,
+        checksum: Option<RunningChecksum<'_>>,
+    ) -> Result<(), OpError> {
         const OP: &str = "adamw::update";
+        let (table, blocks) = self.adamw_table(tensors)?;
+        let (sum, counted) = match checksum {
+            Some(RunningChecksum { mut sum, has_weights, has_moments }) => {
+                (self.tensor_address_mut(OP, &mut sum, DType::U32)?, [has_weights, has_moments])
+            }
+            None => Default::default(),
+        };
+        let kernel = |name, blocks| {
+            self.kernel(OP, name).grid([blocks, 1, 1]).block([self.launches.adamw_threads, 1, 1])
+        };
+        if table.len() <= MAX_SINGLE_LAUNCHES {
+            return table.iter().try_for_each(|entry| {
+                let count = entry.count as usize;
+                let addresses = [entry.param, entry.m, entry.v, entry.grad, entry.copy];
+                let call = kernel("adamw_update_one", norm::block_count(count));
+                let call = addresses.map(DeviceAddress).into_iter().fold(call, Call::pointer);
+                launch(call.count(count).f32(entry.decay), scalars, sum, counted)
+            });
+        }
+        let bytes: &[u8] = bytemuck::cast_slice(&table);
+        self.with_scratch(OP, bytes.len(), |at| {
+            self.device.write(at, bytes).map_err(|error| self.op_error(OP, error))?;
+            launch(
+                kernel("adamw_update", blocks).pointer(at).extent(table.len()),
+                scalars,
+                sum,
+                counted,
+            )
+        })
+    }
+}
+
+impl Cuda {
+    /// The entries of the tensors that are not empty, and their number of blocks.
+    fn adamw_table(&self, tensors: &mut [Tensors<'_>]) -> Result<(Vec<Entry>, usize), OpError> {
         let mut table = Vec::with_capacity(tensors.len());
         let mut blocks = 0;
         for tensor in tensors {
@@ -51,32 +91,22 @@ impl Kernel for Cuda {
             });
             blocks += norm::block_count(count);
         }
-        let kernel = |name, blocks| {
-            self.kernel(OP, name).grid([blocks, 1, 1]).block([self.launches.adamw_threads, 1, 1])
-        };
-        if table.len() <= MAX_SINGLE_LAUNCHES {
-            return table.iter().try_for_each(|entry| {
-                let count = entry.count as usize;
-                let addresses = [entry.param, entry.m, entry.v, entry.grad, entry.copy];
-                let call = kernel("adamw_update_one", norm::block_count(count));
-                let call = addresses.map(DeviceAddress).into_iter().fold(call, Call::pointer);
-                launch(call.count(count).f32(entry.decay), scalars)
-            });
-        }
-        let bytes: &[u8] = bytemuck::cast_slice(&table);
-        self.with_scratch(OP, bytes.len(), |at| {
-            self.device.write(at, bytes).map_err(|error| self.op_error(OP, error))?;
-            launch(kernel("adamw_update", blocks).pointer(at).extent(table.len()), scalars)
-        })
+        Ok((table, blocks))
     }
 }
 
 /// Adds the last arguments of either kernel, and launches it.
-fn launch(call: Call<'_>, scalars: &Scalars) -> Result<(), OpError> {
+fn launch(
+    call: Call<'_>,
+    scalars: &Scalars,
+    sum: DeviceAddress,
+    [has_weights, has_moments]: [bool; 2],
+) -> Result<(), OpError> {
     let call = call.f32(scalars.grad_scale);
     let call = call.f32(scalars.beta1).f32(scalars.one_minus_beta1).f32(scalars.beta2);
     let call = call.f32(scalars.one_minus_beta2).f32(scalars.step_size);
-    call.f32(scalars.inv_sqrt_bias2).f32(scalars.eps).launch()
+    let call = call.f32(scalars.inv_sqrt_bias2).f32(scalars.eps);
+    call.pointer(sum).extent(has_weights.into()).extent(has_moments.into()).launch()
 }
 
 /// Up to this many tensors get a launch each, which saves the upload of a table. Muon calls this

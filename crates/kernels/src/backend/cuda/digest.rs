@@ -1,9 +1,10 @@
-//! BLAKE3 subtrees: one block per subtree, one thread per chunk.
+//! BLAKE3 subtrees: one block per subtree, one thread per chunk. Checksums: one atomic per warp.
 
 use super::Cuda;
 use super::device::{Arg, DeviceAddress};
 use crate::ops::OpError;
-use crate::ops::digest::{Kernel, Subtrees};
+use crate::ops::digest::{Checksum, Kernel, Subtrees};
+use crate::tensor::DType;
 
 impl Kernel for Cuda {
     fn digest_subtrees(&self, args: Subtrees<'_>) -> Result<(), OpError> {
@@ -13,6 +14,20 @@ impl Kernel for Cuda {
         }
         let from = self.tensor_address("digest::subtrees inp", inp, inp.dtype())?;
         self.digest_at("digest::subtrees", from, values, key, offset)
+    }
+
+    fn digest_checksum(&self, args: Checksum<'_>) -> Result<(), OpError> {
+        let Checksum { mut sum, inp, as_bf16 } = args;
+        let sum = self.tensor_address_mut("digest::add_checksum sum", &mut sum, DType::U32)?;
+        let from = self.tensor_address("digest::add_checksum inp", inp, inp.dtype())?;
+        let kernel = match (inp.dtype(), as_bf16) {
+            (DType::Bf16, _) => "digest_checksum_bf16",
+            (_, true) => "digest_checksum_rounded",
+            (_, false) => "digest_checksum_f32",
+        };
+        let blocks = inp.size_bytes().div_ceil(CHECKSUM_BYTES);
+        let call = self.kernel("digest::add_checksum", kernel).grid([blocks, 1, 1]);
+        call.block([128, 1, 1]).pointer(sum).pointer(from).count(inp.shape().len()).launch()
     }
 }
 
@@ -39,3 +54,6 @@ impl Cuda {
         })
     }
 }
+
+/// The input of one block, as in kernels/digest.cu.
+const CHECKSUM_BYTES: usize = 32768;

@@ -57,6 +57,11 @@ impl Comm {
         }
     }
 
+    /// What [`Self::take_waited`] would return.
+    pub fn waited(&self) -> Duration {
+        self.buckets.waited + self.peers.waited
+    }
+
     /// How long this rank has waited for others since the last call.
     pub fn take_waited(&mut self) -> Duration {
         std::mem::take(&mut self.buckets.waited) + std::mem::take(&mut self.peers.waited)

@@ -13,6 +13,7 @@ use crate::collective::Communicator;
 use crate::model::{Bucket, Dims, TiedHead};
 use crate::optim::GradNorm;
 use crate::parallel::{BLOCK_ELEMENTS, parts_of, tree_sum};
+use crate::train::integrity::spot_check::RankReport;
 use crate::train::{Error, StopReasons};
 
 /// Which rank contributes what.
@@ -29,7 +30,7 @@ pub(crate) struct StepReduction {
 }
 
 /// Sums over all ranks.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct StepTotals {
     /// The stop requests of all ranks.
     pub stop: StopReasons,
@@ -41,6 +42,8 @@ pub(crate) struct StepTotals {
     pub norm: GradNorm,
     /// Hash of the sums of squares of all its blocks, in canonical order.
     pub digest: Hash,
+    /// The checksums and the compute time of each rank.
+    pub reports: Vec<RankReport>,
 }
 
 impl StepReduction {
@@ -71,14 +74,16 @@ impl StepReduction {
         world: &dyn Communicator,
         stop: StopReasons,
         targets: u64,
+        report: RankReport,
         losses: &[f64],
         sums: &[f32],
     ) -> Result<StepTotals, Error> {
         let most = self.blocks.iter().max().copied().unwrap_or(0);
-        let losses_at = 16;
-        let sums_at = 16 + 8 * self.shards;
+        let losses_at = 16 + size_of::<RankReport>();
+        let sums_at = losses_at + 8 * self.shards;
         let mut mine = vec![0u8; sums_at + 4 * most];
         put(&mut mine, [stop.0, targets].into_iter().map(u64::to_le_bytes));
+        mine[16..losses_at].copy_from_slice(bytemuck::bytes_of(&report));
         put(&mut mine[losses_at..], losses.iter().map(|x| x.to_le_bytes()));
         put(&mut mine[sums_at..], sums.iter().map(|x| x.to_le_bytes()));
         let mut all = vec![0u8; mine.len() * self.blocks.len()];
@@ -106,7 +111,16 @@ impl StepReduction {
         let norm = GradNorm::from_block_sums(in_order.inspect(|sums| {
             hasher.update(bytemuck::cast_slice(sums));
         }));
-        Ok(StepTotals { stop, targets, norm, digest: hasher.finish(), loss: tree_sum(&losses) })
+        let report = |message: &&[u8]| bytemuck::pod_read_unaligned(&message[16..losses_at]);
+        let reports = messages.iter().map(report).collect();
+        Ok(StepTotals {
+            stop,
+            reports,
+            targets,
+            norm,
+            digest: hasher.finish(),
+            loss: tree_sum(&losses),
+        })
     }
 }
 

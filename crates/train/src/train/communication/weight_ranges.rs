@@ -344,10 +344,19 @@ impl Trainer {
         let mut weights = std::mem::take(&mut self.state.weights);
         let held = self.numbered(weights.iter_mut().map(Bucket::as_mut));
         let mut held = held.into_iter().filter(|(number, _)| *number == range.tensor);
+        // The copy of a tied embedding is checked against the original instead.
+        let is_owned = range.tensor > 0 || self.state.layout.has_embedding();
+        let kernels = self.kernels.as_ref();
+        let checksum = &mut self.state.checksum;
         let copied = held.try_for_each(|(_, tensor)| {
             let len = tensor.shape().len();
-            let to = tensor.view_mut().reshape(&[len]).rows(rows.clone());
-            elementwise::copy(self.kernels(), to, values)
+            let mut to = tensor.view_mut().reshape(&[len]).rows(rows.clone());
+            if !is_owned {
+                return elementwise::copy(kernels, to, values);
+            }
+            checksum.remove(kernels, to.as_view())?;
+            elementwise::copy(kernels, to.reborrow(), values)?;
+            checksum.add(kernels, to.as_view())
         });
         self.state.weights = weights;
         Ok(copied?)

@@ -23,6 +23,7 @@ impl Trainer {
         for (tensor, place) in places.into_iter().enumerate() {
             self.scatter(tensor, &values[place])?;
         }
+        self.reset_checksum()?;
         self.state.round(self.kernels.as_ref(), &mut self.comm.buckets, Rounding::All)
     }
 
@@ -105,7 +106,7 @@ impl Trainer {
         self.guard = LossSpikeDetector::new(train.guard_deviations, train.guard_after);
         self.done = 0;
         self.skip(steps);
-        Ok(())
+        self.reset_checksum()
     }
 }
 

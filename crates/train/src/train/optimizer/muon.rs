@@ -18,7 +18,7 @@ use crate::optim::{InnerOptimizer, MuonStep, Orthogonalizer};
 use crate::parallel::{GROUPS_IN_FLIGHT, LayerMatrix, ZeroLayout};
 use crate::train::communication::bucket_comm::BucketComm;
 use crate::train::passes::gradients::GradAccumulator;
-use crate::train::{Error, Plan};
+use crate::train::{Checksums, Error, Plan};
 use crate::{optim, parallel};
 
 /// Muon's schedule and scratch memory, besides weights, moments and gradients.
@@ -130,11 +130,18 @@ impl State {
         steps: &WeightSteps,
         gradients: &GradAccumulator,
         comm: &mut BucketComm,
+        check: Option<&mut Checksums<4>>,
     ) -> Result<(), Error> {
         let Some(mut muon) = self.muon.take() else { return Ok(()) };
         let ranks = self.division.ranks;
-        let mut update =
-            MuonUpdate { kernels, steps, gradients, state: self, scratch: &mut muon.scratch };
+        let mut update = MuonUpdate {
+            kernels,
+            steps,
+            gradients,
+            state: self,
+            scratch: &mut muon.scratch,
+            check,
+        };
         let outcome = match ranks {
             1 => muon.groups.iter().try_for_each(|group| update.run_alone(group)),
             _ => update.run_pipelined(&muon.groups, comm),
@@ -151,6 +158,8 @@ struct MuonUpdate<'a> {
     gradients: &'a GradAccumulator,
     state: &'a mut State,
     scratch: &'a mut MuonScratch,
+    /// Set in a spot check.
+    check: Option<&'a mut Checksums<4>>,
 }
 
 impl<'a> MuonUpdate<'a> {
@@ -162,7 +171,9 @@ impl<'a> MuonUpdate<'a> {
             let lr_factor = self.lr_factor(it);
             let matrix = self.scratch.directions.view_mut().rows(group.pieces.range_of(i));
             let matrix = matrix.reshape(&it.matrix.shape());
-            self.scratch.orthogonalizer.orthogonalize(self.kernels, matrix, norm, lr_factor)?;
+            run_checked(self.kernels, self.check.as_deref_mut(), matrix, |matrix| {
+                self.scratch.orthogonalizer.orthogonalize(self.kernels, matrix, norm, lr_factor)
+            })?;
         }
         self.apply_directions(group)
     }
@@ -226,13 +237,15 @@ impl<'a> MuonUpdate<'a> {
         }
         let step = self.step(it);
         let grad = self.gradient(it, &range);
-        let State { m, layout, division, .. } = &mut *self.state;
+        let State { m, layout, division, checksum, .. } = &mut *self.state;
         let m = weight_of(it, &mut m[layout.block(it.layer)]);
         let m = slice_mut(m, &division.updated(it.weight_len), &range);
         let v = self.scratch.zeros.view_mut().rows(0..range.len());
         let mut direction = self.scratch.directions.view_mut().rows(offset..offset + range.len());
         elementwise::copy(self.kernels, direction.reborrow(), grad)?;
-        step.update_momentum(self.kernels, &mut [step.momentum_tensors(direction, m, v, grad)])
+        let is_owned = division.owned(it.weight_len).contains(&range.start);
+        let tensors = step.momentum_tensors(direction, m, v, grad);
+        step.update_momentum(self.kernels, &mut [tensors], is_owned.then(|| checksum.running()))
     }
 
     fn send_to_owners(
@@ -283,7 +296,10 @@ impl<'a> MuonUpdate<'a> {
         };
         let matrix = matrix.reshape(&it.matrix.shape());
         let lr_factor = self.lr_factor(it);
-        self.scratch.orthogonalizer.orthogonalize(self.kernels, matrix, squares.sqrt(), lr_factor)
+        let norm = squares.sqrt();
+        run_checked(self.kernels, self.check.as_deref_mut(), matrix, |matrix| {
+            self.scratch.orthogonalizer.orthogonalize(self.kernels, matrix, norm, lr_factor)
+        })
     }
 
     /// Moves this rank's pieces of the weights, and of their rounded copies, along `directions`.
@@ -304,7 +320,7 @@ impl<'a> MuonUpdate<'a> {
             let direction = self.scratch.directions.view_mut().rows(group.pieces.range_of(i));
             let v = self.scratch.zeros.view_mut().rows(0..piece.len());
             let tensors = step.weight_tensors(master, direction, v, grad, copy);
-            step.update_weights(self.kernels, &mut [tensors])?;
+            step.update_weights(self.kernels, &mut [tensors], Some(self.state.checksum.running()))?;
         }
         Ok(())
     }
@@ -325,6 +341,24 @@ impl<'a> MuonUpdate<'a> {
     fn lr_factor(&self, it: &LayerMatrix) -> f64 {
         if it.matrix.is_query_or_key { self.scratch.query_key_lr_factor } else { 1.0 }
     }
+}
+
+/// Runs `work` on `matrix` in place. With `check`, it runs twice from the same input, and the first
+/// two accumulators get the checksums of the results.
+fn run_checked(
+    kernels: &dyn Kernels,
+    check: Option<&mut Checksums<4>>,
+    mut matrix: ViewMut<'_>,
+    mut work: impl FnMut(ViewMut<'_>) -> Result<(), OpError>,
+) -> Result<(), OpError> {
+    let Some(check) = check else { return work(matrix) };
+    // On the host, because a GPU may have no room.
+    let input = elementwise::to_host(kernels, matrix.as_view())?;
+    work(matrix.reborrow())?;
+    check.add(kernels, 0, matrix.as_view())?;
+    elementwise::copy(kernels, matrix.reborrow(), input.view())?;
+    work(matrix.reborrow())?;
+    check.add(kernels, 1, matrix.as_view())
 }
 
 fn send_back(

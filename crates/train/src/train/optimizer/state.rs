@@ -9,6 +9,7 @@ use super::muon::MuonMemory;
 use crate::model::{Bucket, Dims, HeadParams, TiedHead, compute_dtype, fill_initial_weight};
 use crate::parallel::ZeroLayout;
 use crate::train::communication::bucket_comm::BucketComm;
+use crate::train::integrity::memory::StateChecksum;
 use crate::train::{Error, Plan};
 
 /// The buckets of a stage and their indices: the embedding's is 0, the head's is the last.
@@ -45,6 +46,8 @@ pub(crate) struct State {
     pub layout: StageLayout,
     /// How tensors are partitioned among the ranks.
     pub division: ZeroLayout,
+    /// Whatever writes owned weights or moments must keep this current.
+    pub checksum: StateChecksum,
 }
 
 /// How weights are initialized.
@@ -167,6 +170,7 @@ impl State {
             v: moments(&|name| plan.has_second_moments(name))?,
             muon: MuonMemory::new(kernels, plan, layout.layers(), division)?,
             shapes,
+            checksum: StateChecksum::new(kernels)?,
             table_shape: [dims.vocab, dims.width],
             layout,
             division,

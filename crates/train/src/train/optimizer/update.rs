@@ -1,7 +1,9 @@
 //! The optimizer update: from reduced gradients to new weights.
 
+use std::ops::Range;
+
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
+use neuroshard_kernels::tensor::DType;
 
 use super::decision::StepUpdate;
 use super::state::{Rounding, State, slice, slice_mut};
@@ -13,7 +15,7 @@ use crate::parallel::{Zero, ZeroLayout};
 use crate::train::communication::comm::Comm;
 use crate::train::communication::pipeline_peers::{MessageKind, PipelinePeers};
 use crate::train::passes::gradients::GradAccumulator;
-use crate::train::{Error, Plan};
+use crate::train::{Checksums, Error, Plan};
 
 /// A step of the optimizer for all weights.
 #[derive(Debug)]
@@ -120,73 +122,44 @@ impl WeightSteps {
     }
 }
 
-/// The elements of a weight that this rank updates, with their moments and gradients.
-#[derive(Debug)]
-struct WeightSlice<'a> {
-    pub name: String,
-
-    pub weight: ViewMut<'a>,
-    pub m: ViewMut<'a>,
-    /// Empty for a weight that uses Muon.
-    pub v: ViewMut<'a>,
-    pub grad: View<'a>,
-    /// For the new weights, rounded.
-    pub copy: Option<ViewMut<'a>>,
+/// The elements of a weight that one call updates. Without ZeRO, a rank also updates those before
+/// and after its own, which are not part of its checksum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Portion {
+    Before,
+    Owned,
+    After,
 }
 
-impl<'a> WeightSlice<'a> {
-    /// The slices of a bucket. `copies` are the rounded weights, if the passes read those and the
-    /// rank holds them in full.
-    pub fn from_bucket(
-        division: &ZeroLayout,
-        weights: &'a mut Bucket<Tensor>,
-        copies: Option<&'a mut Bucket<Tensor>>,
-        m: &'a mut Bucket<Tensor>,
-        v: &'a mut Bucket<Tensor>,
-        grads: &'a Option<Bucket<Tensor>>,
-        shapes: &Bucket<Vec<usize>>,
-    ) -> Vec<Self> {
-        let Some(grads) = grads else { unreachable!("every bucket has been summed") };
-        let mut copies = copies.map(|copies| copies.as_mut().into_named().into_iter());
-        let moments = m.as_mut().zip(v.as_mut());
-        let tensors = weights.as_mut().zip(moments).zip(grads.as_ref()).zip(shapes.as_ref());
-        let mut slices = Vec::new();
-        for (name, (((weight, (m, v)), grad), shape)) in tensors.into_named() {
-            let copy = copies.as_mut().and_then(Iterator::next).map(|(_, copy)| copy);
-            let len = shape.iter().product();
-            let range = division.updated(len);
-            if range.is_empty() {
-                continue;
-            }
-            let flat = [range.len()];
-            let held = division.weights(len);
-            // The copies of norms are f32, and are refreshed later.
-            let copy = copy.filter(|copy| copy.dtype() == DType::Bf16);
-            let second_moments = v.shape().len();
-            slices.push(Self {
-                name,
-                weight: slice_mut(weight.view_mut(), &held, &range),
-                m: m.view_mut().reshape(&flat),
-                v: v.view_mut().reshape(&[second_moments]),
-                grad: slice(grad.view(), &division.gradient(len), &range),
-                copy: copy.map(|copy| slice_mut(copy.view_mut(), &(0..len), &range)),
-            });
+impl Portion {
+    fn range(self, division: &ZeroLayout, len: usize) -> Range<usize> {
+        let updated = division.updated(len);
+        let owned = division.owned(len);
+        match self {
+            Self::Before => updated.start..owned.start,
+            Self::Owned => owned,
+            Self::After => owned.end..updated.end,
         }
-        slices
     }
 }
 
 impl State {
     /// Updates all weights, and all-gathers them if ranks hold full weights but update partitions.
+    /// With `check`, Muon orthogonalizes twice, and adds the checksums of both results to it.
     pub fn update(
         &mut self,
         kernels: &dyn Kernels,
         steps: &WeightSteps,
         gradients: &GradAccumulator,
         comm: &mut Comm,
+        check: Option<&mut Checksums<4>>,
     ) -> Result<(), Error> {
-        self.update_with_muon(kernels, steps, gradients, &mut comm.buckets)?;
-        self.update_with_adamw(kernels, steps, gradients)?;
+        self.update_with_muon(kernels, steps, gradients, &mut comm.buckets, check)?;
+        self.update_with_adamw(kernels, steps, gradients, Portion::Owned)?;
+        if self.division.zero == Zero::Nothing {
+            self.update_with_adamw(kernels, steps, gradients, Portion::Before)?;
+            self.update_with_adamw(kernels, steps, gradients, Portion::After)?;
+        }
         if self.layout.is_tied {
             self.copy_tied_table(&mut comm.peers)?;
         }
@@ -206,18 +179,32 @@ impl State {
         kernels: &dyn Kernels,
         steps: &WeightSteps,
         gradients: &GradAccumulator,
+        portion: Portion,
     ) -> Result<(), Error> {
+        let division = self.division;
         let moments = self.m.iter_mut().zip(&mut self.v);
         let all = gradients.total.iter().zip(moments).zip(&self.shapes);
         let mut rounded = self.rounded.iter_mut().flatten();
         let mut moved: Vec<(&AdamWStep, Vec<_>)> = Vec::new();
         for (bucket, ((grads, (m, v)), shapes)) in self.weights.iter_mut().zip(all) {
-            let copies = rounded.next();
-            let slices =
-                WeightSlice::from_bucket(&self.division, bucket, copies, m, v, grads, shapes);
-            for WeightSlice { name, weight, m, v, grad, copy } in slices {
-                let Some(step) = steps.adamw(&name) else { continue };
-                let tensors = step.tensors(&name, weight, m, v, grad, copy);
+            let Some(grads) = grads else { unreachable!("every bucket has been summed") };
+            let mut copies = rounded.next().into_iter().flat_map(|it| it.as_mut().into_named());
+            let moments = m.as_mut().zip(v.as_mut());
+            let tensors = bucket.as_mut().zip(moments).zip(grads.as_ref()).zip(shapes.as_ref());
+            for (name, (((weight, (m, v)), grad), shape)) in tensors.into_named() {
+                // The copies of norms are f32, and are refreshed later.
+                let copy = copies.next().filter(|(_, copy)| copy.dtype() == DType::Bf16);
+                let len = shape.iter().product();
+                let range = portion.range(&division, len);
+                let Some(step) = steps.adamw(&name).filter(|_| !range.is_empty()) else { continue };
+                let tensors = step.tensors(
+                    &name,
+                    slice_mut(weight.view_mut(), &division.weights(len), &range),
+                    slice_mut(m.view_mut(), &division.updated(len), &range),
+                    slice_mut(v.view_mut(), &division.updated(len), &range),
+                    slice(grad.view(), &division.gradient(len), &range),
+                    copy.map(|(_, copy)| slice_mut(copy.view_mut(), &(0..len), &range)),
+                );
                 match moved.iter_mut().find(|(other, _)| *other == step) {
                     Some((_, all)) => all.push(tensors),
                     None => moved.push((step, vec![tensors])),
@@ -225,7 +212,8 @@ impl State {
             }
         }
         for (step, mut tensors) in moved {
-            step.apply(kernels, &mut tensors)?;
+            let checksum = (portion == Portion::Owned).then(|| self.checksum.running());
+            step.apply(kernels, &mut tensors, checksum)?;
         }
         Ok(())
     }

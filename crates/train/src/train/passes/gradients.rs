@@ -14,7 +14,7 @@ use crate::train::communication::bucket_comm::{BucketComm, PendingBucket};
 use crate::train::communication::pipeline_peers::{MessageKind, PipelinePeers};
 use crate::train::optimizer::state::{State, held_shape, slice, slice_mut};
 use crate::train::private::Clipping;
-use crate::train::{Error, Plan};
+use crate::train::{Checksums, Error, Plan};
 
 /// Accumulates the gradients of this rank's micro-batches, and starts reducing finished buckets.
 #[derive(Debug)]
@@ -43,6 +43,8 @@ pub(crate) struct GradAccumulator {
     pub total: Vec<Option<Bucket<Tensor>>>,
     /// The sum of `total` over the step's earlier batches. Empty until a step has several.
     earlier: Vec<Bucket<Tensor>>,
+    /// Of this rank's sums, before their reduction.
+    pub checksum: Checksums<1>,
 }
 
 /// How a step is divided into micro-batches.
@@ -121,6 +123,7 @@ impl GradAccumulator {
             trees: shapes.iter().map(|_| TreeSum::default()).collect(),
             in_flight: Vec::new(),
             earlier: Vec::new(),
+            checksum: Checksums::new(k)?,
             total: total.collect::<Result<_, _>>()?,
             first_order: pools.iter().flatten().map(address).collect(),
             pool_of,
@@ -175,10 +178,9 @@ impl GradAccumulator {
         if !(micro + 1).is_multiple_of(self.micro_batches.per_shard) {
             return Ok(());
         }
-        match self.current[b].take() {
-            Some(chain) => self.finish_shard(b, micro, chain, buckets),
-            None => Ok(()),
-        }
+        // An interrupted step computes nothing, but the other ranks still wait for its sums.
+        let chain = self.current[b].take().map_or_else(|| self.zero_gradient(b), Ok)?;
+        self.finish_shard(b, micro, chain, buckets)
     }
 
     /// The shard whose last micro-batch is `micro` has the gradient `leaf` in bucket `b`.
@@ -197,6 +199,7 @@ impl GradAccumulator {
         }
         let sum = self.trees[b].finish(used, |left, right| left.add(kernels, right))?;
         let Some(sum) = sum else { return Ok(()) };
+        sum.as_ref().try_map(|_, gradient| self.checksum.add(kernels, 0, gradient.view()))?;
         let pending = buckets.reduce(sum);
         if self.keeps_slices() {
             // There is memory for one bucket in flight, and for none on a single rank.

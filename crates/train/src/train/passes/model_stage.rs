@@ -17,7 +17,7 @@ use crate::model::{
 use crate::parallel::Wave;
 use crate::train::communication::pipeline_peers::StageBoundaries;
 use crate::train::optimizer::state::State;
-use crate::train::{Error, Plan};
+use crate::train::{Checksums, Error, Plan, StopSignal};
 
 /// The buffers of the forward and backward passes: activations, losses and gradients.
 #[derive(Debug)]
@@ -35,6 +35,22 @@ pub(crate) struct ModelStage {
     pub micro_batches: MicroBatches,
     /// Empty slots of a private batch, for which nothing is computed.
     pub empty_places: Vec<bool>,
+    /// After an interruption nothing is computed, and the schedule only exchanges its messages.
+    pub interrupt: StopSignal,
+    /// Of the stage's outputs, forward and backward.
+    checksums: Checksums<2>,
+}
+
+/// The checksums of all that a rank has computed in the passes of a step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, bytemuck::Pod, bytemuck::Zeroable)]
+#[repr(C)]
+pub(crate) struct PassSums {
+    /// The activations for the next stage, or the losses.
+    pub forward: u64,
+    /// The gradients for the previous stage.
+    pub backward: u64,
+    /// The gradients of its weights.
+    pub gradients: u64,
 }
 
 impl ModelStage {
@@ -73,6 +89,8 @@ impl ModelStage {
             losses: losses.transpose()?,
             micro_batches,
             empty_places: Vec::new(),
+            interrupt: StopSignal::new(),
+            checksums: Checksums::new(k)?,
             spec,
             kernels,
         })
@@ -100,7 +118,20 @@ impl ModelStage {
     }
 
     fn is_empty(&self, micro: usize) -> bool {
-        self.empty_places.get(micro) == Some(&true)
+        self.empty_places.get(micro) == Some(&true) || !self.interrupt.interruption().is_empty()
+    }
+
+    /// The checksums since the last call. Waits for the device.
+    pub fn take_pass_sums(&mut self) -> Result<PassSums, OpError> {
+        let [forward, backward] = self.checksums.take(self.kernels.as_ref())?;
+        let [gradients] = self.gradients.checksum.take(self.kernels.as_ref())?;
+        Ok(PassSums { forward, backward, gradients })
+    }
+
+    /// Adds [`Self::last_residual`] to the checksum of a direction.
+    fn checksum_output(&mut self, micro: usize, direction: usize) -> Result<(), OpError> {
+        let output = activations_of(&mut self.activations, micro).residuals.last();
+        output.map_or(Ok(()), |it| self.checksums.add(self.kernels.as_ref(), direction, it.view()))
     }
 
     /// Copies the tokens of a micro-batch.
@@ -141,7 +172,11 @@ impl ModelStage {
         let weights = |layer| state.compute_weights(state.layout.block(layer)).block();
         let blocks: Vec<_> = layers.clone().map(weights).collect();
         let pass = self.context.pass(self.kernels.as_ref(), acts)?;
-        Ok(pass.forward(layers, &blocks, head, acts, &mut self.scratch)?)
+        pass.forward(layers.clone(), &blocks, head, acts, &mut self.scratch)?;
+        if layers.end == self.spec.layers.end && !state.layout.has_head() {
+            self.checksum_output(micro, FORWARD)?;
+        }
+        Ok(())
     }
 
     /// The head up to the input of the LM head, if [`Self::forward`] has not run it.
@@ -175,6 +210,7 @@ impl ModelStage {
         let rows = micro * acts.rows()..(micro + 1) * acts.rows();
         let losses = losses.view_mut().rows(rows);
         elementwise::copy(self.kernels.as_ref(), losses, acts.losses.view())?;
+        self.checksums.add(self.kernels.as_ref(), FORWARD, acts.losses.view())?;
         self.gradients.keep_head_rows(state.layout.head(), micro, &acts.tokens)
     }
 
@@ -189,7 +225,11 @@ impl ModelStage {
         let acts = activations_of(&mut self.activations, micro);
         let pass = self.context.pass(self.kernels.as_ref(), acts)?;
         let weights = state.compute_weights(b).block();
-        Ok(pass.backward(layer, weights, acts, &mut self.scratch, grads, start)?)
+        pass.backward(layer, weights, acts, &mut self.scratch, grads, start)?;
+        if layer == self.spec.layers.start && !state.layout.has_embedding() {
+            self.checksum_output(micro, BACKWARD)?;
+        }
+        Ok(())
     }
 
     /// Embedding, backward.
@@ -261,3 +301,7 @@ fn activations_of(all: &mut [MicroBatchActivations], micro: usize) -> &mut Micro
     let places = all.len();
     &mut all[micro % places]
 }
+
+/// Indices of [`ModelStage::checksums`].
+const FORWARD: usize = 0;
+const BACKWARD: usize = 1;

@@ -190,6 +190,13 @@ fn no_dir(step: u64, why: &str) -> String {
     format!("step {step} was not exported: {why}; `neuroshard export` can export its checkpoint")
 }
 
+/// Removes the exports of the steps after `step`, which a rollback will compute again.
+pub(crate) fn remove_exports_after(dir: &Path, step: u64) -> Result<(), files::Error> {
+    let step_of = |name: &str| name.strip_suffix(SUFFIX)?.parse::<u64>().ok();
+    let mut later = files::list_names(dir)?.into_iter().filter(|name| step_of(name) > Some(step));
+    later.try_for_each(|name| files::retire_dir(&dir.join(name)))
+}
+
 /// Removes all but the newest `keep` directories; 0 keeps all.
 fn remove_old(dir: &Path, keep: usize) -> Result<(), files::Error> {
     let mut names = files::list_names(dir)?;

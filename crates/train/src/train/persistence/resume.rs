@@ -3,9 +3,8 @@
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::crypto::{Domain, Hash, Hasher};
-use neuroshard_kernels::ops::{Kernels, digest, elementwise};
-use neuroshard_kernels::tensor::{HostBuffer, Shape};
+use neuroshard_base::crypto::Hash;
+use neuroshard_kernels::tensor::Shape;
 
 use crate::checkpoint;
 use crate::checkpoint::{
@@ -157,7 +156,7 @@ impl Trainer {
         saved.read_into(kernels, slices, world)?;
         self.state.round(kernels, &mut self.comm.buckets, Rounding::All)?;
         self.done = saved.manifest().progress.step;
-        Ok(())
+        self.reset_checksum()
     }
 
     fn table(&self) -> &[TensorSpec] {
@@ -180,34 +179,8 @@ impl Trainer {
 }
 
 impl State {
-    /// Hash of the weights that a stage's ranks replicate: the masters, or else their rounded copy.
-    /// The device hashes all but the last 128 KiB of each tensor.
-    pub fn weights_hash(&self, kernels: &dyn Kernels) -> Result<Option<Hash>, Error> {
-        let replicas = match &self.rounded {
-            _ if self.division.has_whole_masters() => &self.weights,
-            Some(rounded) => rounded,
-            None => return Ok(None),
-        };
-        let mut buffer = HostBuffer::zeroed(0);
-        let mut hasher = Hasher::new(Domain::TrainingState);
-        for (_, tensor) in replicas.iter().flat_map(|b| b.as_ref().into_named()) {
-            let len = tensor.shape().len();
-            let flat = tensor.view().reshape(&[len]);
-            let mut values = vec![[0; 32]; tensor.size_bytes() / digest::SUBTREE_BYTES];
-            let hashed = values.len() * digest::SUBTREE_BYTES / tensor.dtype().size_bytes();
-            let inp = flat.rows(0..hashed);
-            digest::subtrees(
-                kernels,
-                digest::Subtrees { values: &mut values, inp, key: &[0; 32], offset: 0 },
-            )?;
-            hasher.update(values.as_flattened());
-            hasher.update(elementwise::copy_to_host(kernels, flat.rows(hashed..len), &mut buffer)?);
-        }
-        Ok(Some(hasher.finish()))
-    }
-
     /// The slices of weights and moments that this rank owns, in canonical order.
-    fn owned_slices(&self) -> Vec<TensorSlice<'_>> {
+    pub fn owned_slices(&self) -> Vec<TensorSlice<'_>> {
         let division = &self.division;
         let mut all = Vec::new();
         for (group, buckets) in TensorGroup::ALL.into_iter().zip([&self.weights, &self.m, &self.v])

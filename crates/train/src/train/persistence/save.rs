@@ -9,6 +9,7 @@ use super::hugging_face::Exporter;
 use crate::checkpoint::{BackgroundWriter, WrittenCheckpoint};
 use crate::collective::{Communicator, agree};
 use crate::train::communication::timeouts::Timeouts;
+use crate::train::integrity::recovery::retention;
 use crate::train::observer::{Observer, TrainEvent};
 use crate::train::settings::setup::RunSetup;
 use crate::train::{Error, Trainer};
@@ -20,6 +21,7 @@ pub(crate) struct Saver {
     saved: Option<(u64, PathBuf)>,
     /// The step of the checkpoint being written, and when that started.
     begun: Option<(u64, Instant)>,
+    last_start: Instant,
     /// On rank 0, if the run writes Hugging Face exports.
     exporter: Option<Exporter>,
     /// A group of all ranks, if the run writes exports.
@@ -38,19 +40,19 @@ impl Saver {
         // Disk I/O has its own timeout, independent of the steps'.
         let comm = setup.mesh.world().split_with_own_timeout(0)?;
         comm.set_timeout(timeouts.disk_timeout());
-        let keep = setup.plan.train.keep_checkpoints;
-        let mut background = BackgroundWriter::new(&setup.dir.checkpoints(), keep, comm)?;
+        let retention = retention(setup.plan);
+        let mut background = BackgroundWriter::new(&setup.dir.checkpoints(), retention, comm)?;
         background.reserve(&trainer.contents(&setup.config, &setup.attachments).slices);
         let exporter = agree(setup.mesh.world().as_ref(), Exporter::new(setup, saved.as_ref()))?;
         let exporting = setup.plan.train.export_every > 0;
         let exporting = exporting.then(|| setup.mesh.world().clone());
-        Ok(Self { background, saved, begun: None, exporter, exporting })
+        Ok(Self { background, saved, begun: None, last_start: Instant::now(), exporter, exporting })
     }
 
-    /// Starts writing the state of `trainer`, unless its step is already saved.
+    /// Verifies the state of `trainer` and starts writing it, unless its step is already saved.
     pub fn save(
         &mut self,
-        trainer: &Trainer,
+        trainer: &mut Trainer,
         setup: &RunSetup<'_>,
         timeouts: &mut Timeouts,
         observer: &mut dyn Observer,
@@ -60,11 +62,19 @@ impl Saver {
         if written || self.begun.is_some_and(|(begun, _)| begun == step) {
             return Ok(());
         }
+        trainer.verify_state()?;
+        let checksum = trainer.state.checksum.value(trainer.kernels.as_ref())?;
         let contents = trainer.contents(&setup.config, &setup.attachments);
-        let before = self.background.start(trainer.kernels(), contents)?;
+        let before = self.background.start(trainer.kernels(), contents, Some(checksum))?;
         self.note(before, timeouts, observer);
-        self.begun = Some((step, Instant::now()));
+        self.last_start = Instant::now();
+        self.begun = Some((step, self.last_start));
         Ok(())
+    }
+
+    /// The time since a checkpoint was last started, or since the start of the run.
+    pub fn unsaved_time(&self) -> Duration {
+        self.last_start.elapsed()
     }
 
     /// Polls whether the checkpoint being written is complete.
@@ -95,13 +105,13 @@ impl Saver {
 
     /// Waits for all pending writes, and returns the last checkpoint.
     pub fn finish(
-        mut self,
+        &mut self,
         timeouts: &mut Timeouts,
         observer: &mut dyn Observer,
     ) -> Result<Option<PathBuf>, Error> {
         self.wait(timeouts, observer)?;
         self.finish_exports(observer)?;
-        Ok(self.saved.map(|(_, path)| path))
+        Ok(self.saved.clone().map(|(_, path)| path))
     }
 
     /// Waits for the Hugging Face exports. Rank 0 keeps reporting, so that no other rank times out.

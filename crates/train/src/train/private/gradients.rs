@@ -63,7 +63,7 @@ impl GradAccumulator {
     }
 
     /// A buffer from the pool of bucket `b`, cleared.
-    fn zero_gradient(&mut self, b: usize) -> Result<Bucket<Tensor>, Error> {
+    pub(in crate::train) fn zero_gradient(&mut self, b: usize) -> Result<Bucket<Tensor>, Error> {
         self.current(b)?;
         let Some(mut zeros) = self.current[b].take() else { unreachable!("just opened") };
         for (_, tensor) in zeros.as_mut().into_named() {

@@ -1,12 +1,11 @@
 //! A private optimizer step.
 
-use std::time::Instant;
-
 use neuroshard_data::{Batch, DataError, Loader, MASKED};
 use neuroshard_kernels::ops;
 
 use super::{Clipping, ClippingPass, PoissonSampler, PrivacySecret};
 use crate::parallel::Mesh;
+use crate::train::integrity::spot_check::PassResults;
 use crate::train::passes::gradients::MicroBatches;
 use crate::train::schedule::Schedule;
 use crate::train::{Error, StepOutcome, StopReasons, Trainer};
@@ -77,9 +76,17 @@ impl Trainer {
         secret: PrivacySecret,
         stop: StopReasons,
     ) -> Result<StepOutcome, Error> {
+        self.run_step(&|trainer, _| trainer.private_passes(batch, secret), stop)
+    }
+
+    /// Computes the sum of the clipped gradients, with noise.
+    fn private_passes(
+        &mut self,
+        batch: &PrivateBatch,
+        secret: PrivacySecret,
+    ) -> Result<PassResults, Error> {
         let kernels = self.kernels.clone();
         ops::run_in_pool(kernels.as_ref(), || {
-            let started = Instant::now();
             let seq_len = self.plan.train.seq_len as u64;
             let micro_batches = MicroBatches {
                 per_shard: batch.per_shard,
@@ -92,7 +99,6 @@ impl Trainer {
             // Also clears the losses of the previous step.
             stage.resize(&plan.dims, micro_batches, under_way)?;
             stage.empty_places.clone_from(&batch.empty);
-            comm.take_waited();
             let passes = match self.schedule {
                 Schedule::DepthFirst(_) => &[ClippingPass::Whole][..],
                 _ => &[ClippingPass::Measure, ClippingPass::Add],
@@ -121,7 +127,8 @@ impl Trainer {
             stage.gradients.add_noise(secret, self.done, std, state.layout.is_tied)?;
             stage.gradients.add_tied_head(state, &mut comm.peers)?;
             let losses = self.stage.shard_losses()?;
-            self.finish_step(&batch.tokens, batch.tokens.unmasked_targets(), &losses, stop, started)
+            let batch = batch.tokens.clone();
+            Ok(PassResults { targets: batch.unmasked_targets(), losses, batch })
         })
     }
 }

@@ -1,6 +1,7 @@
 //! The tables `[run]`, `[numerics]` and `[train]` of a config file.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use neuroshard_kernels::ops::{Precision, TensorCore};
 use schemars::JsonSchema;
@@ -125,7 +126,12 @@ pub struct Config {
     pub sample_every: u64,
     /// Steps between checkpoints; 0: only at the end.
     pub checkpoint_every: u64,
-    /// How many of the latest checkpoints to keep; older ones are deleted. 0: keep all.
+    /// Also write a checkpoint after this many seconds without one; 0: never. Default: 1800, unless
+    /// `checkpoint_every` is 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkpoint_every_s: Option<u64>,
+    /// How many of the latest checkpoints to keep. 0: all. With 2 or more, up to three older ones
+    /// stay until spot checks have verified a newer one (`parallel.compare_every`).
     pub keep_checkpoints: usize,
     /// Steps per segment receipt in `receipts.jsonl`, with which anyone can verify part of the run
     /// (`neuroshard audit`); 0: no receipts.
@@ -173,6 +179,13 @@ impl Config {
         }
     }
 
+    /// The longest time between checkpoints, if there is a limit.
+    pub fn checkpoint_period(&self) -> Option<Duration> {
+        let default = if self.checkpoint_every == 0 { 0 } else { CHECKPOINT_EVERY_S };
+        let seconds = self.checkpoint_every_s.unwrap_or(default);
+        (seconds > 0).then(|| Duration::from_secs(seconds))
+    }
+
     /// The same without everything that depends on single losses and gradients, which have no
     /// noise.
     pub fn without_losses(&self) -> Self {
@@ -180,6 +193,8 @@ impl Config {
     }
 }
 
+/// The default of `checkpoint_every_s`.
+const CHECKPOINT_EVERY_S: u64 = 1800;
 /// A large model has at least this many parameters in its blocks, like the preset `125m`.
 const LARGE_BLOCK_PARAMETERS: u64 = 75_000_000;
 /// The default sequence length of a large model.
@@ -198,6 +213,7 @@ impl Default for Config {
             eval_sequences: 32,
             sample_every: 0,
             checkpoint_every: 100,
+            checkpoint_every_s: None,
             keep_checkpoints: 3,
             receipt_every: 0,
             export_every: 0,

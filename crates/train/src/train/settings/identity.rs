@@ -36,6 +36,7 @@ pub const NOT_PART_OF_THE_JOB: &[(&str, &str)] = &[
     ("data.validation", "an evaluation changes no weight"),
     ("train.sample_every", "a sample changes no weight"),
     ("train.checkpoint_every", "a checkpoint changes no weight"),
+    ("train.checkpoint_every_s", "a checkpoint changes no weight"),
     ("train.keep_checkpoints", "a checkpoint changes no weight"),
     ("train.receipt_every", "a receipt changes no weight"),
     ("train.export_every", "an export changes no weight"),

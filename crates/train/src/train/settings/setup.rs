@@ -16,7 +16,7 @@ use crate::train::signals::StopSignal;
 use crate::train::{LossTrend, Plan};
 
 /// A run on this rank.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct RunSetup<'a> {
     /// What to compute.
     pub plan: &'a Plan,
@@ -47,6 +47,11 @@ pub struct RunSetup<'a> {
     pub stop: StopSignal,
     /// When the run must have ended.
     pub deadline: Option<Instant>,
+    /// Whether the caller resumes on other machines after [`Error::Hardware`]. If not, the run
+    /// first tries again on the same ones.
+    ///
+    /// [`Error::Hardware`]: crate::train::Error::Hardware
+    pub can_replace_machines: bool,
 }
 
 /// What a run does with its directory.

@@ -1,0 +1,121 @@
+//! Which checkpoints a run keeps, and which it can trust after a rank has miscomputed.
+
+use std::fs;
+use std::path::Path;
+
+use neuroshard_base::files;
+
+use super::{Error, list_steps, path_for_step};
+
+/// The rule for deleting checkpoints.
+///
+/// A spot check finds a faulty rank some time after its first error. So besides the newest
+/// checkpoints, a few older ones stay until two checks after a newer one have passed.
+#[derive(Clone, Copy, Debug)]
+pub struct Retention {
+    /// How many of the newest stay. 0: all. 1: only that one, to save disk space.
+    pub keep: usize,
+    /// Steps between spot checks; 0: there are none.
+    pub check_every: u64,
+    /// Whether the state of step 0 needs no checkpoint.
+    pub can_start_over: bool,
+}
+
+impl Retention {
+    /// Keeps only the newest `keep` checkpoints; 0: all.
+    pub fn newest(keep: usize) -> Self {
+        Self { keep, check_every: 0, can_start_over: false }
+    }
+
+    /// The last step that counts as verified after `done` steps without a fault.
+    pub fn verified_step(&self, done: u64) -> u64 {
+        let since_check = done.checked_rem(self.check_every).unwrap_or(0);
+        (done - since_check).saturating_sub(self.lag())
+    }
+
+    /// Deletes the checkpoints that are no longer needed. Call it on one rank.
+    pub fn prune(&self, checkpoints: &Path) -> Result<(), Error> {
+        for step in self.unneeded(&list_steps(checkpoints)?) {
+            files::retire_dir(&path_for_step(checkpoints, step))?;
+        }
+        Ok(())
+    }
+
+    /// Deletes all but the newest `keep` checkpoints of a finished run. Call it on one rank.
+    pub fn finish(&self, checkpoints: &Path) -> Result<(), Error> {
+        remove_suspects(checkpoints)?;
+        Self::newest(self.keep).prune(checkpoints)
+    }
+
+    /// Moves the checkpoints after step `verified` to `suspect/`, replacing its contents. The oldest
+    /// stays, unless the run is young enough to start over. Returns the step to resume from. Call it
+    /// on one rank.
+    pub fn roll_back(&self, checkpoints: &Path, verified: u64) -> Result<u64, Error> {
+        let steps = list_steps(checkpoints)?;
+        let least = usize::from(!self.can_start_over || verified > self.lag()).min(steps.len());
+        let (kept, suspect) =
+            steps.split_at(steps.partition_point(|&it| it <= verified).max(least));
+        let dir = checkpoints.join(SUSPECTS);
+        if !suspect.is_empty() {
+            remove_suspects(checkpoints)?;
+            fs::create_dir(&dir).map_err(Error::io("create", &dir))?;
+        }
+        for &step in suspect.iter().rev() {
+            let path = path_for_step(checkpoints, step);
+            fs::rename(&path, path_for_step(&dir, step)).map_err(Error::io("move", &path))?;
+        }
+        Ok(kept.last().copied().unwrap_or(0))
+    }
+
+    fn lag(&self) -> u64 {
+        self.check_every.saturating_mul(2)
+    }
+
+    /// Those of `steps`, which ascend, that may go.
+    fn unneeded(&self, steps: &[u64]) -> Vec<u64> {
+        let older = if self.keep == 0 { 0 } else { steps.len().saturating_sub(self.keep) };
+        let verified = self.verified_step(steps.last().copied().unwrap_or(0));
+        let mut previous = self.can_start_over.then_some(0);
+        let mut unneeded = Vec::new();
+        for (&step, &next) in steps[..older].iter().zip(steps.iter().skip(1)) {
+            let leaves_small_gap = previous.is_some_and(|previous| next - previous <= self.lag());
+            if self.keep == 1 || next <= verified || leaves_small_gap {
+                unneeded.push(step);
+            } else {
+                previous = Some(step);
+            }
+        }
+        unneeded
+    }
+}
+
+fn remove_suspects(checkpoints: &Path) -> Result<(), Error> {
+    let dir = checkpoints.join(SUSPECTS);
+    if dir.exists() { Ok(files::retire_dir(&dir)?) } else { Ok(()) }
+}
+
+/// The directory of the checkpoints that the last rollback has set aside.
+const SUSPECTS: &str = "suspect";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_verified_checkpoint_is_always_kept() {
+        for can_start_over in [false, true] {
+            for (interval, most) in [(1, 6), (7, 6), (20, 6), (70, 6), (100, 3), (1000, 3)] {
+                let retention = Retention { keep: 3, check_every: 100, can_start_over };
+                let mut steps = if can_start_over { vec![] } else { vec![0] };
+                for step in (interval..5000).step_by(interval as usize) {
+                    steps.push(step);
+                    let unneeded = retention.unneeded(&steps);
+                    steps.retain(|it| !unneeded.contains(it));
+                    let is_young = can_start_over && steps[0] <= interval.max(200);
+                    assert!(is_young || steps[0] <= retention.verified_step(step), "{steps:?}");
+                    assert!(steps.len() <= most && steps.last() == Some(&step), "{steps:?}");
+                }
+            }
+        }
+    }
+}
