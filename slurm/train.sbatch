@@ -57,6 +57,9 @@ CONTAINER=${CONTAINER:-}
 LAUNCH=${LAUNCH:-}
 # What to do when the run stops with a checkpoint: `requeue` this job, or `exit` with code 85.
 ON_STOP=${ON_STOP:-requeue}
+# If a rank dies or hangs, all ranks start again in the same allocation: at most this many times in
+# a row without a new checkpoint.
+RETRIES=${RETRIES:-3}
 # A federation's trainer that exits because it is idle starts again after this many seconds. The
 # delay doubles with every further idle start without a round, up to IDLE_DELAY_MAX.
 IDLE_DELAY=${IDLE_DELAY:-600}
@@ -102,10 +105,12 @@ for set in ${sets[@]+"${sets[@]}"}; do command+=(--set "$set"); done
 command+=("$@")
 # A requeued job resumes its run, or starts over if it never wrote a checkpoint. A job whose
 # RUN_DIR already holds a run resumes too. Any other new job needs `--resume`.
+resume='' resume_on_retry=''
 if [[ $given != *" --resume"* && $given != *" --node "* ]]; then
   if [ "${SLURM_RESTART_COUNT:-0}" -gt 0 ] || [ -e "${RUN_DIR:-none}/metrics.jsonl" ] || [ -d "${RUN_DIR:-none}/checkpoints" ]; then
-    command+=(--resume-or-start)
+    resume=--resume-or-start
   fi
+  resume_on_retry=--resume-or-start
 fi
 if [ -n "$CONTAINER" ]; then
   # The container sees the job's GPUs, this directory, and the absolute paths in the command.
@@ -138,59 +143,101 @@ job=$SLURM_JOB_ID
 log=$SLURM_JOB_NAME-$job.ranks.log
 say "job $job, start $((${SLURM_RESTART_COUNT:-0} + 1)): $SLURM_NTASKS ranks on" \
   "$SLURM_JOB_NODELIST; output in $log"
-say "${start[*]} ${command[*]}"
 [ -e "$log" ] || : > "$log"
-before=$(wc -l < "$log")
 this_start() { tail -n "+$((before + 1))" "$log"; }
-"${start[@]}" "${command[@]}" >> "$log" 2>&1 &
-ranks=$!
+job_field() { scontrol -o show job "$job" | sed -nE "s/.* $1=([^ ]*).*/\1/p" | grep -vxF '(null)'; }
+
+# With spare nodes, the ranks exit after a hardware fault, and the job moves. Without, they roll
+# back to a checkpoint and continue where they are.
+excluded=$(job_field ExcNodeList)
+usable=$(sinfo -h -N -p "$SLURM_JOB_PARTITION" -o '%N %t' | awk '$2 ~ /^(idle|alloc|mix|comp|plnd)[^*]*$/ { print $1 }' |
+  grep -cvxFf <(scontrol show hostnames "${excluded:-none}"))
+spare=$((usable - SLURM_JOB_NUM_NODES))
+[ "$ON_STOP" = requeue ] && [ "$(job_field Requeue)" = 1 ] && [ -z "$(job_field ReqNodeList)" ] || spare=0
+[ "$spare" -le 0 ] || export NEUROSHARD_SPARE_NODES=$spare
 
 # SIGUSR1 comes before the time limit, SIGTERM with a preemption. Both are passed on as SIGUSR1,
-# which srun and mpirun forward to the ranks (SIGTERM would make mpirun kill them): they agree on
-# a step, write a checkpoint, and exit with code 85.
+# which srun and mpirun forward to the ranks (SIGTERM would make mpirun kill them): they abandon
+# their step, write a checkpoint, and exit with code 85.
 signals=0
 forward_signal() {
   signals=$((signals + 1))
   say "SIG$1: asking the ranks for a checkpoint"
-  kill -USR1 "$ranks" 2> /dev/null
+  kill -USR1 "${ranks:-}" 2> /dev/null
 }
 trap 'forward_signal USR1' USR1
 trap 'forward_signal TERM' TERM
+run_ranks() {
+  say "${start[*]} ${command[*]} $resume"
+  before=$(wc -l < "$log")
+  "${start[@]}" "${command[@]}" ${resume:+"$resume"} >> "$log" 2>&1 &
+  ranks=$!
+  while :; do
+    seen=$signals
+    wait "$ranks"
+    code=$?
+    # A signal interrupts `wait`, whose status then says nothing about the ranks.
+    [ "$seen" = "$signals" ] && break
+  done
+}
+# An MPI launcher kills the job about a second after a rank dies, often before any other rank has
+# noticed. Then only the launcher's first report identifies that rank; its later ones are victims.
+dead_rank() {
+  this_start | sed -nE '/Job step aborted|STEP .* CANCELLED/q; /Exited with exit code/d
+    s/^srun: error: ([^ :]+): tasks? ([0-9,-]+): (.*)/rank \2 on host \1 died: \3/p
+    s/.* noticed that process rank ([0-9]+) .* on node ([^ ]+) (exited.*)/rank \1 on host \2 died: \3/p' | head -n 1
+}
+# The first failure, if it is a rank that died or hung. Any other error would only recur.
+lost_rank() {
+  { this_start | grep '^error'; dead_rank; } | head -n 1 | grep -E ' (is gone|silent for|died:)'
+}
+retries=0
 while :; do
-  seen=$signals
-  wait "$ranks"
-  code=$?
-  # A signal interrupts `wait`, whose status then says nothing about the ranks.
-  [ "$seen" = "$signals" ] && break
+  run_ranks
+  cause=$(lost_rank)
+  [[ "$code" != 0 && $code != 85 && $cause && $(job_field JobState) = RUNNING ]] || break
+  this_start | grep -E '  saved |^round ' > /dev/null && retries=0
+  [ $((retries += 1)) -le "$RETRIES" ] || break
+  say "$cause"
+  # After a signal, the allocation is about to end.
+  [ "$signals" = 0 ] || { code=85; break; }
+  say "starting the ranks again ($retries of $RETRIES)"
+  resume=$resume_on_retry
 done
 
 # ---- Exit handling.
 
 # Slurm itself requeues a job after a preemption or a host failure, and a cancelled job must not
 # come back. In all these cases the script has no say, and srun's exit code is meaningless.
-state=$(scontrol -o show job "$job" | grep -o 'JobState=[A-Z_]*')
-if [ "$state" != JobState=RUNNING ]; then
+state=$(job_field JobState)
+if [ "$state" != RUNNING ]; then
   say "ended by Slurm ($state), ranks' code $code"
   exit 85
 fi
-if [ $code = 0 ]; then
+if [ "$code" = 0 ]; then
   say "done"
   exit 0
 fi
-if [ $code != 85 ]; then
+fault=$(this_start | sed -nE 's/^error.*(hardware fault after .*)/\1/p' | head -n 1)
+if [[ $fault = *"(host "* && $spare -gt 0 ]]; then
+  faulty=$(grep -oE '\(host [^,]+' <<< "$fault" | cut -d ' ' -f 2 | sort -u | head -n "$spare" | paste -sd ,)
+  say "$fault"
+  # Only a pending job can be changed, so this must outlive the SIGTERM of the requeue.
+  trap '' TERM
+  scontrol requeue "$job" && scontrol update JobId="$job" ExcNodeList="${excluded:+$excluded,}$faulty" &&
+    say "requeued without $faulty"
+  exit 85
+fi
+if [ "$code" != 85 ]; then
   say "FAILED with code $code"
-  # An MPI launcher kills the job about a second after a rank dies, often before any other rank has
-  # noticed. Then only the launcher's first report identifies that rank; its later ones are victims.
-  this_start | sed -nE '/Job step aborted|STEP .* CANCELLED/q; /Exited with exit code/d
-    s/^srun: error: ([^ :]+): tasks? ([0-9,-]+): (.*)/rank \2 on host \1 died: \3/p
-    s/.* noticed that process rank ([0-9]+) .* on node ([^ ]+) (exited.*)/rank \1 on host \2 died: \3/p' | head -n 1
+  dead_rank
   this_start | grep -E '  step +[0-9]+|^round ' | tail -n 1 | sed 's/^/last progress: /'
   # NeuroShard's own errors with their indented details first: MPI may have printed more after them.
   echo "errors in $log, and its last lines:"
   this_start | awk '!/^  / { is_error = /^error/ } is_error' | head -n 20
   echo "..."
   tail -n 20 "$log"
-  exit $code
+  exit "$code"
 fi
 delay=0
 if this_start | grep '^idle: ' > /dev/null; then

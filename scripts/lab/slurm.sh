@@ -101,9 +101,9 @@ cancelled() {
     sleep 1 && is "$job" CANCELLED && ! output_has "$job" "requeueing"
 }
 
-# start_victim LAUNCHER: submits a run without periodic checkpoints, sets `job`, and waits until it trains.
+# start_victim LAUNCHER [RETRIES]: submits a run without periodic checkpoints, sets `job`, and waits until it trains.
 start_victim() {
-  job=$(LAUNCH=$1 SETS="$SETS train.checkpoint_every=0" train) && within 40 has_steps "$(run_of "$job")" 20
+  job=$(RETRIES=${2:-0} LAUNCH=$1 SETS="$SETS train.checkpoint_every=0" train) && within 40 has_steps "$(run_of "$job")" 20
 }
 # signal_rank SIGNAL RANK. Only mpirun's ranks have its variable; srun's have SLURM_PROCID.
 signal_rank() {
@@ -129,6 +129,20 @@ mpi_rank_killed() {
   local job
   start_victim "$1" && signal_rank STOP 0 && signal_rank STOP 1 && signal_rank STOP 3 && signal_rank KILL 2 &&
     fails_and_names_rank_2
+}
+
+rank_restarted() {
+  local job
+  start_victim plain 1 && signal_rank KILL 2 && within 60 ended "$job" && is "$job" COMPLETED &&
+    output_has "$job" "starting the ranks again" && same_state "$(run_of "$job")" "$STEPS" "$WANT"
+}
+
+node_excluded() {
+  local job
+  job=$(LAUNCH=plain train --nodes=1) && within 40 has_steps "$(run_of "$job")" 60 && output_has "$job" 'ranks on n1' &&
+    python3 "$project/tests/lab/flip_bits.py" "$(process_with SLURM_JOB_ID="$job" SLURM_PROCID=1)" &&
+    within 20 output_has "$job" "requeued without n1" && output_has "$job" 'on rank 1 (host n1' &&
+    resumes_and_completes "$job" && output_has "$job" 'ranks on n2' && same_state "$(run_of "$job")" "$STEPS" "$WANT"
 }
 
 refused() {
@@ -228,7 +242,9 @@ check "SIGUSR1 to the script: checkpoint, requeue, resume, the same state" signa
 check "preemption by a higher partition: checkpoint, requeue, resume, the same state" preempted
 check "a node goes down: requeue, resume, the same state" node_down
 check "scancel: a checkpoint, and the job is not requeued" cancelled
-check "kill -9 of a rank: the job fails and names rank, host and last step" rank_killed
+check "bit flips: requeue without the node, the same state" node_excluded
+check "kill -9 of a rank: the ranks start again, the same state" rank_restarted
+check "kill -9 of a rank without retries: the job fails and names rank, host and last step" rank_killed
 for launch in pmix mpirun; do
   check "kill -9 of a rank under $launch: the same, although no other rank can report it" mpi_rank_killed $launch
 done

@@ -170,7 +170,7 @@ fn spot_checks_change_no_result() {
 }
 
 #[test]
-#[ignore = "a benchmark; run it by hand"]
+#[ignore = "measurement: takes minutes"]
 fn benchmark_detection_latency() {
     let trials = 0..5 * LAYOUTS.len();
     let mut steps: Vec<_> =
@@ -181,7 +181,7 @@ fn benchmark_detection_latency() {
 }
 
 #[test]
-#[ignore = "a benchmark; run it by hand"]
+#[ignore = "measurement: takes minutes"]
 fn benchmark_false_alarms() {
     let small = "train.steps=12500 model.width=16 model.heads=1 model.ffn=16 model.vocab=300";
     for index in 0..LAYOUTS.len() {

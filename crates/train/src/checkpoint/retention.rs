@@ -47,9 +47,9 @@ impl Retention {
         Self::newest(self.keep).prune(checkpoints)
     }
 
-    /// Moves the checkpoints after step `verified` to `suspect/`, replacing its contents. The oldest
-    /// stays, unless the run is young enough to start over. Returns the step to resume from. Call it
-    /// on one rank.
+    /// Moves the checkpoints after step `verified` to `suspect/`, replacing its contents. The
+    /// oldest stays, unless the run is young enough to start over. Returns the step to resume from.
+    /// Call it on one rank.
     pub fn roll_back(&self, checkpoints: &Path, verified: u64) -> Result<u64, Error> {
         let steps = list_steps(checkpoints)?;
         let least = usize::from(!self.can_start_over || verified > self.lag()).min(steps.len());

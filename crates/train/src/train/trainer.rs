@@ -233,8 +233,8 @@ impl Trainer {
         self.stage.interrupt = stop.clone();
     }
 
-    /// This rank's weights, rounded copies and moments by name, for fault injection. A change counts
-    /// as a hardware fault.
+    /// This rank's weights, rounded copies and moments by name, for fault injection. A change
+    /// counts as a hardware fault.
     pub fn resident_tensors(&mut self) -> Vec<(String, &mut Tensor)> {
         let State { weights, rounded, m, v, .. } = &mut self.state;
         let buckets = weights.iter_mut().chain(rounded.iter_mut().flatten()).chain(m).chain(v);

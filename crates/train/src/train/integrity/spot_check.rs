@@ -133,7 +133,7 @@ impl Trainer {
         Ok(execution)
     }
 
-    /// Sends `batch` to the replica `shift` places on, and returns the one that arrives. Collective.
+    /// Sends `batch` to the replica `shift` places on, and returns what arrives. Collective.
     pub(crate) fn rotate(&self, batch: Batch, shift: usize) -> Result<Batch, Error> {
         if shift == 0 {
             return Ok(batch);
