@@ -43,6 +43,7 @@ fn milliseconds(plan: &Plan, rank: &RankTrace, link: f64) -> BTreeMap<&'static s
     let optimizer_start = rank.optimizer_start();
     for (index, call) in rank.compute.iter().enumerate() {
         let category = match call {
+            Call::Kernel { name, .. } if name.starts_with("digest") => "checksums",
             _ if index >= optimizer_start => "optimizer",
             Call::Kernel { name, .. } => name.split('_').next().unwrap(),
             _ => "copies",
@@ -97,6 +98,7 @@ fn kernel_seconds(plan: &Plan, name: &str, blocks: f64, extents: &[f64]) -> f64 
         _ if is("attention") => {
             on_grid(1.25 * 2.0 / 3.0) * 1.25 * attention_flops / (0.40 * PEAK_FLOPS)
         }
+        _ if is("digest") => streaming(blocks * 32768.0, 0.9),
         _ if is("rope") => {
             streaming(per_row(4 * (dims.heads + dims.kv_heads) * dims.head_dim), 0.85)
         }
