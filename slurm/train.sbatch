@@ -191,10 +191,21 @@ dead_rank() {
 lost_rank() {
   { this_start | grep '^error'; dead_rank; } | head -n 1 | grep -E ' (is gone|silent for|died:)'
 }
+hardware_fault() { this_start | sed -nE 's/^error.*(hardware fault after .*)/\1/p' | head -n 1; }
+# The nodes of this job that it names.
+faulty_nodes() {
+  scontrol show hostnames "$SLURM_JOB_NODELIST" |
+    grep -xFf <(hardware_fault | grep -oE '\(host [^,]+' | sed -E 's/.* //; p; s/\..*//')
+}
 retries=0
 while :; do
   run_ranks
   cause=$(lost_rank)
+  suspects=$(faulty_nodes | wc -l)
+  if [[ $(hardware_fault) && $spare -gt 0 && ($suspects = 0 || $suspects -gt $spare) ]]; then
+    cause="$(hardware_fault); no spare node can take over" spare=0
+    unset NEUROSHARD_SPARE_NODES
+  fi
   [[ "$code" != 0 && $code != 85 && $cause && $(job_field JobState) = RUNNING ]] || break
   this_start | grep -E '  saved |^round ' > /dev/null && retries=0
   [ $((retries += 1)) -le "$RETRIES" ] || break
@@ -218,14 +229,16 @@ if [ "$code" = 0 ]; then
   say "done"
   exit 0
 fi
-fault=$(this_start | sed -nE 's/^error.*(hardware fault after .*)/\1/p' | head -n 1)
-if [[ $fault = *"(host "* && $spare -gt 0 ]]; then
-  faulty=$(grep -oE '\(host [^,]+' <<< "$fault" | cut -d ' ' -f 2 | sort -u | head -n "$spare" | paste -sd ,)
-  say "$fault"
+faulty=$(faulty_nodes | paste -sd ,)
+if [[ $faulty && $spare -gt 0 ]]; then
+  say "$(hardware_fault)"
   # Only a pending job can be changed, so this must outlive the SIGTERM of the requeue.
   trap '' TERM
   scontrol requeue "$job" && scontrol update JobId="$job" ExcNodeList="${excluded:+$excluded,}$faulty" &&
-    say "requeued without $faulty"
+    say "requeued without $faulty" && exit 85
+  # Or else it would come back to the same node forever.
+  say "FAILED to exclude $faulty; the job is held"
+  scontrol hold "$job"
   exit 85
 fi
 if [ "$code" != 85 ]; then

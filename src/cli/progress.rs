@@ -171,7 +171,7 @@ impl Observer for ProgressPrinter {
             )),
             TrainEvent::SpikeReproduced { step } => self.line(&format!(
                 "step {step:>6}  loss or gradient spike: repeating it gave the same bits, so the \
-                 cause is the data or the optimizer"
+                 likely cause is the data or the optimizer"
             )),
             TrainEvent::RolledBack { fault, step } => {
                 self.line(&format!("warning: {fault}; rolling back to step {step}"));

@@ -246,6 +246,7 @@ impl Job {
             attachments: attachments(loader.dataset()),
             loss_trend: LossTrend::new(&config.growth, plan),
             start: start.mode(),
+            has_random_start: !start.comments.contains(super::BEGAN_FROM),
             peak_flops: Some(kernels.peak_flops(plan.precision)),
             stop: self.options.stop.clone(),
             deadline: self.deadline,

@@ -67,6 +67,7 @@ fn run_rank(
         crate::stages::even_stages(plan.dims.layers, mesh.stages()).swap_remove(mesh.stage());
     let setup = RunSetup {
         can_replace_machines: false,
+        has_random_start: true,
         validation: &[],
         plan: &plan,
         kernels: backend::select(&config.device).unwrap(),

@@ -80,6 +80,7 @@ fn run_with(
     let loader = plan.loader(dataset).unwrap();
     let setup = RunSetup {
         can_replace_machines: false,
+        has_random_start: true,
         validation: &[],
         plan: &plan,
         kernels: backend::select(&config.device).unwrap(),

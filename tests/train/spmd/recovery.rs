@@ -69,6 +69,7 @@ fn run_rank(
         stop,
         deadline: None,
         can_replace_machines: false,
+        has_random_start: true,
     };
     let mut events = String::new();
     let outcome = run(setup, &mut |event: &TrainEvent<'_>| match event {
@@ -147,6 +148,28 @@ fn recurring_miscomputation_stops_the_run_with_only_sound_checkpoints() {
     let (outcome, _) = run_in(dir.path(), &case, &Incident { steps: 21..=999, action, ..NOTHING });
     assert!(outcome.unwrap_err().contains("on rank 1 (host "));
     assert_eq!(run_in(dir.path(), &case, &NOTHING).0, run_in(clean.path(), &case, &NOTHING).0);
+}
+
+#[test]
+fn last_step_is_checked() {
+    let case = layout(1, &format!("{SHORT} train.steps=8"));
+    let action = |call: u64, bytes: &mut [u8], _: &_| bytes[3] ^= u8::from(call == 0);
+    let events = recovered(&case, &Incident { steps: 8..=8, action, ..NOTHING });
+    assert!(events.contains("after step 7"), "{events}");
+}
+
+#[test]
+fn signal_stops_a_private_run_with_a_checkpoint() {
+    let action = |call, _: &mut [u8], stop: &StopSignal| {
+        if call == 8 {
+            stop.interrupt();
+        }
+    };
+    for index in 0..8 {
+        let case = layout(index, "train.eval_sequences=0 privacy.noise=1");
+        let dir = tempfile::tempdir().unwrap();
+        run_in(dir.path(), &case, &Incident { steps: 2..=8, action, ..NOTHING }).0.unwrap();
+    }
 }
 
 #[test]

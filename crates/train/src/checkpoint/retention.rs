@@ -17,6 +17,8 @@ pub struct Retention {
     pub keep: usize,
     /// Steps between spot checks; 0: there are none.
     pub check_every: u64,
+    /// Steps between checkpoints.
+    pub save_every: u64,
     /// Whether the state of step 0 needs no checkpoint.
     pub can_start_over: bool,
 }
@@ -24,13 +26,26 @@ pub struct Retention {
 impl Retention {
     /// Keeps only the newest `keep` checkpoints; 0: all.
     pub fn newest(keep: usize) -> Self {
-        Self { keep, check_every: 0, can_start_over: false }
+        Self { keep, check_every: 0, save_every: 0, can_start_over: false }
     }
 
     /// The last step that counts as verified after `done` steps without a fault.
-    pub fn verified_step(&self, done: u64) -> u64 {
+    fn verified_step(&self, done: u64) -> u64 {
         let since_check = done.checked_rem(self.check_every).unwrap_or(0);
         (done - since_check).saturating_sub(self.lag())
+    }
+
+    /// The last verified step, when a rank has miscomputed after `done` steps. It is kept in a file,
+    /// so that a second fault does not take the run further back. Call it on one rank.
+    pub fn record_verified(&self, checkpoints: &Path, done: u64) -> Result<u64, Error> {
+        let path = checkpoints.join(VERIFIED);
+        let earlier = fs::read_to_string(&path).ok().and_then(|text| text.parse().ok());
+        let verified = self.verified_step(done).max(earlier.unwrap_or(0));
+        // Steps after this checkpoint are computed again, so their checks no longer count.
+        if let Some(step) = list_steps(checkpoints)?.into_iter().rfind(|&it| it <= verified) {
+            fs::write(&path, step.to_string()).map_err(Error::io("write", &path))?;
+        }
+        Ok(verified)
     }
 
     /// Deletes the checkpoints that are no longer needed. Call it on one rank.
@@ -44,6 +59,7 @@ impl Retention {
     /// Deletes all but the newest `keep` checkpoints of a finished run. Call it on one rank.
     pub fn finish(&self, checkpoints: &Path) -> Result<(), Error> {
         remove_suspects(checkpoints)?;
+        _ = fs::remove_file(checkpoints.join(VERIFIED));
         Self::newest(self.keep).prune(checkpoints)
     }
 
@@ -52,7 +68,8 @@ impl Retention {
     /// Call it on one rank.
     pub fn roll_back(&self, checkpoints: &Path, verified: u64) -> Result<u64, Error> {
         let steps = list_steps(checkpoints)?;
-        let least = usize::from(!self.can_start_over || verified > self.lag()).min(steps.len());
+        let is_young = verified <= self.lag().max(self.save_every);
+        let least = usize::from(!(self.can_start_over && is_young)).min(steps.len());
         let (kept, suspect) =
             steps.split_at(steps.partition_point(|&it| it <= verified).max(least));
         let dir = checkpoints.join(SUSPECTS);
@@ -96,16 +113,42 @@ fn remove_suspects(checkpoints: &Path) -> Result<(), Error> {
 
 /// The directory of the checkpoints that the last rollback has set aside.
 const SUSPECTS: &str = "suspect";
+/// The file with the step of the checkpoint that the last such rollback has trusted.
+const VERIFIED: &str = "verified-step";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
+    fn rollback_ends_at_the_newest_verified_state() {
+        // The checkpoints, whether the run can start over, and each fault with the step it returns to.
+        let cases: [(&[u64], _, &[_]); 4] = [
+            (&[300, 400, 500], true, &[(599, 300), (399, 300)]),
+            (&[580], true, &[(599, 0)]),
+            (&[50, 100], false, &[(199, 50)]),
+            (&[9000], true, &[(9099, 9000)]),
+        ];
+        for (steps, can_start_over, faults) in cases {
+            let dir = tempfile::tempdir().unwrap();
+            for &step in steps {
+                fs::create_dir(path_for_step(dir.path(), step)).unwrap();
+            }
+            let retention =
+                Retention { keep: 3, check_every: 100, save_every: 580, can_start_over };
+            for &(done, expected) in faults {
+                let verified = retention.record_verified(dir.path(), done).unwrap();
+                assert_eq!(retention.roll_back(dir.path(), verified).unwrap(), expected);
+            }
+        }
+    }
+
+    #[test]
     fn a_verified_checkpoint_is_always_kept() {
         for can_start_over in [false, true] {
             for (interval, most) in [(1, 6), (7, 6), (20, 6), (70, 6), (100, 3), (1000, 3)] {
-                let retention = Retention { keep: 3, check_every: 100, can_start_over };
+                let retention =
+                    Retention { keep: 3, check_every: 100, save_every: interval, can_start_over };
                 let mut steps = if can_start_over { vec![] } else { vec![0] };
                 for step in (interval..5000).step_by(interval as usize) {
                     steps.push(step);

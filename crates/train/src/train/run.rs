@@ -381,7 +381,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         let state_hash = self.trainer.state_hash()?;
         self.trainer.verify_state()?;
         if self.is_over() {
-            let tidy = || retention(self.setup.plan).finish(&self.setup.dir.checkpoints());
+            let tidy = || retention(&self.setup).finish(&self.setup.dir.checkpoints());
             run_on_rank_zero(self.world.as_ref(), tidy)?;
         }
         Ok((checkpoint, state_hash))

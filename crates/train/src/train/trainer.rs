@@ -230,7 +230,10 @@ impl Trainer {
 
     /// From now on, a signal to any rank ends a step early with [`Error::Interrupted`].
     pub fn abandon_steps_on(&mut self, stop: &StopSignal) {
-        self.stage.interrupt = stop.clone();
+        // Clipping with a tied head exchanges rows of every sequence, so it cannot skip any.
+        if !(self.plan.privacy.is_on() && self.plan.dims.tied) {
+            self.stage.interrupt = stop.clone();
+        }
     }
 
     /// This rank's weights, rounded copies and moments by name, for fault injection. A change

@@ -1,15 +1,14 @@
 //! What a run does after a hardware fault or a NaN: roll back, and try again.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
 
 use crate::checkpoint::{self, Retention};
 use crate::collective::run_on_rank_zero;
 use crate::train::persistence::hugging_face::remove_exports_after;
-use crate::train::{
-    Error, FaultKind, HardwareFault, Observer, Plan, RunSetup, TrainEvent, Trainer,
-};
+use crate::train::{Error, FaultKind, HardwareFault, Observer, RunSetup, TrainEvent, Trainer};
 
 /// The failures of a run in this process; the same on all ranks.
 #[derive(Debug, Default)]
@@ -44,7 +43,7 @@ impl Recovery {
                              to tell a hardware fault from divergence"
                         )));
                         // The previous update is the likeliest cause, so it is repeated too.
-                        return roll_back(setup, step.saturating_sub(2)).map(drop);
+                        return roll_back(setup, |_| Ok(step.saturating_sub(2))).map(drop);
                     }
                 }
             }
@@ -76,15 +75,16 @@ impl Recovery {
         observer: &mut dyn Observer,
     ) -> Result<(), Error> {
         let mut is_recurring = false;
-        let mut verified = fault.step;
         if fault.kind == FaultKind::Computation {
-            verified = retention(setup.plan).verified_step(fault.step);
             for suspect in &fault.suspects {
                 // Most of the errors of such a rank would pass unnoticed.
                 is_recurring |= !self.miscomputed.insert(suspect.rank);
             }
         }
-        let step = roll_back(setup, verified)?;
+        let [step, verified] = roll_back(setup, |checkpoints| match fault.kind {
+            FaultKind::Memory => Ok(fault.step),
+            FaultKind::Computation => retention(setup).record_verified(checkpoints, fault.step),
+        })?;
         if step > verified.max(setup.plan.parent.map_or(0, |parent| parent.step)) {
             observer.observe(&TrainEvent::Warning(&format!(
                 "even the oldest checkpoint, of step {step}, may have errors: spot checks vouch \
@@ -112,23 +112,33 @@ pub(crate) fn is_recoverable(error: &Error) -> bool {
     )
 }
 
-/// Which checkpoints a run of `plan` keeps.
-pub(crate) fn retention(plan: &Plan) -> Retention {
+/// Which checkpoints a run keeps.
+pub(crate) fn retention(setup: &RunSetup<'_>) -> Retention {
+    let plan = setup.plan;
     Retention {
         keep: plan.train.keep_checkpoints,
         check_every: plan.parallel.compare_every,
-        can_start_over: plan.parent.is_none(),
+        save_every: plan.train.checkpoint_every,
+        can_start_over: setup.has_random_start && plan.parent.is_none(),
     }
 }
 
-/// Sets aside the checkpoints after step `verified`. Returns the step to resume from. Collective.
-fn roll_back(setup: &RunSetup<'_>, verified: u64) -> Result<u64, Error> {
-    let set_aside = || -> Result<Vec<u64>, checkpoint::Error> {
-        let step = retention(setup.plan).roll_back(&setup.dir.checkpoints(), verified)?;
-        remove_exports_after(&setup.dir.exports(), step)?;
-        Ok(vec![step])
-    };
-    Ok(run_on_rank_zero(setup.mesh.world().as_ref(), set_aside)?.pop().unwrap_or(0))
+/// Sets aside the checkpoints after the step that `limit` derives from their directory. Returns the
+/// step to resume from, and that limit. Collective.
+fn roll_back(
+    setup: &RunSetup<'_>,
+    limit: impl FnOnce(&Path) -> Result<u64, checkpoint::Error>,
+) -> Result<[u64; 2], Error> {
+    let world = setup.mesh.world().as_ref();
+    let mut steps = [0; 2];
+    run_on_rank_zero(world, || {
+        let checkpoints = setup.dir.checkpoints();
+        let limit = limit(&checkpoints)?;
+        steps = [retention(setup).roll_back(&checkpoints, limit)?, limit];
+        remove_exports_after(&setup.dir.exports(), steps[0]).map_err(checkpoint::Error::from)
+    })?;
+    world.broadcast(0, bytemuck::cast_slice_mut(&mut steps))?;
+    Ok(steps)
 }
 
 /// Rollbacks without a newer checkpoint, after which a run gives up.

@@ -100,7 +100,11 @@ impl SelfChecks {
 impl Trainer {
     /// Whether the next step is computed twice.
     pub(crate) fn is_spot_check_due(&self) -> bool {
-        (self.done + 1).is_multiple_of(self.plan.parallel.compare_every)
+        let step = self.done + 1;
+        let every = self.plan.parallel.compare_every;
+        // The last step vouches for those since the last check, if the run can afford it.
+        let is_last = step == self.plan.train.stop_after && every > 0 && step >= every / 2;
+        is_last || step.is_multiple_of(every)
     }
 
     /// Runs `passes`, again if a check needs it, and leaves the step's gradients. Collective.

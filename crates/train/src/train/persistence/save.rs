@@ -40,7 +40,7 @@ impl Saver {
         // Disk I/O has its own timeout, independent of the steps'.
         let comm = setup.mesh.world().split_with_own_timeout(0)?;
         comm.set_timeout(timeouts.disk_timeout());
-        let retention = retention(setup.plan);
+        let retention = retention(setup);
         let mut background = BackgroundWriter::new(&setup.dir.checkpoints(), retention, comm)?;
         background.reserve(&trainer.contents(&setup.config, &setup.attachments).slices);
         let exporter = agree(setup.mesh.world().as_ref(), Exporter::new(setup, saved.as_ref()))?;

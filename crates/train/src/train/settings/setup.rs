@@ -41,6 +41,8 @@ pub struct RunSetup<'a> {
     pub loss_trend: Option<LossTrend>,
     /// How to treat the run directory.
     pub start: StartMode<'a>,
+    /// Whether the run began with random weights, so that it can start over. Only rank 0's counts.
+    pub has_random_start: bool,
     /// FLOP/s of one rank that `mfu` is measured against, if known.
     pub peak_flops: Option<f64>,
     /// This rank's stop request.
