@@ -153,7 +153,7 @@ fn recurring_miscomputation_stops_the_run_with_only_sound_checkpoints() {
 #[test]
 fn last_step_is_checked() {
     let case = layout(1, &format!("{SHORT} train.steps=8"));
-    let action = |call: u64, bytes: &mut [u8], _: &_| bytes[3] ^= u8::from(call == 0);
+    let action = |call: u64, bytes: &mut [u8], _: &_| bytes[3] ^= u8::from(call == 1);
     let events = recovered(&case, &Incident { steps: 8..=8, action, ..NOTHING });
     assert!(events.contains("after step 7"), "{events}");
 }
