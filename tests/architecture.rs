@@ -298,6 +298,42 @@ fn a_nodes_tools_stay_in_the_node() {
     }
 }
 
+/// `Path::exists` takes an outage for a missing file, and `std::fs` does not wait for its end.
+#[test]
+fn long_running_code_retries_file_errors() {
+    let places = [
+        "crates/data/src/storage/",
+        "crates/diloco/src/dispute/",
+        "crates/diloco/src/history/",
+        "crates/diloco/src/member/",
+        "crates/diloco/src/spool/",
+        "crates/node/src/",
+        "crates/train/src/checkpoint/",
+        "crates/train/src/train/",
+    ];
+    let calls = [
+        ".exists()",
+        "fs::read(",
+        "fs::read_to_string(",
+        "fs::read_dir(",
+        "fs::write(",
+        "fs::create_dir_all(",
+    ];
+    let excuses = ["files::retry(", "files::optional(", "\"/proc/", "\"/usr/"];
+    let mut wrong = Vec::new();
+    for path in
+        in_all_crates("src").iter().filter(|it| inside(it, &places) && !it.ends_with("tests.rs"))
+    {
+        for (line, number) in read(path).lines().take_while(|it| *it != "mod tests {").zip(1..) {
+            let has_any = |words: &[&str]| words.iter().any(|word| line.contains(word));
+            if has_any(&calls) && !has_any(&excuses) {
+                wrong.push(format!("{}:{number}", path.display()));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "use `neuroshard_base::files`:\n{}", wrong.join("\n"));
+}
+
 /// Kernels cannot import the constants of the arithmetic contract: they have copies.
 #[test]
 fn kernels_have_the_constants_of_the_contract() {

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files::ScratchDir;
+use neuroshard_base::shell::quote;
 use neuroshard_train::export;
 use neuroshard_train::export::{ExportDtype, ExportSummary};
 
@@ -10,7 +11,6 @@ use super::next::next_commands;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::job::{ExportedTokenizer, Model};
-use crate::launch::quote;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP, group = clap::ArgGroup::new("format").required(true))]
@@ -64,7 +64,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if let Some(file) = &args.gguf {
         print_summary(&model, &source, model.export_gguf(file, dtype)?, out)?;
         out.line(format_args!("file        {}", file.display()))?;
-        let command = format!("llama-server -m {}", quote(&file.to_string_lossy()));
+        let command = format!("llama-server -m {}", quote(file));
         next_commands(out, &[("try it", command)])?;
     }
     Ok(CommandStatus::Done)

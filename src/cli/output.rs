@@ -5,6 +5,7 @@ use std::error::Error;
 use std::fmt;
 use std::io::{self, IsTerminal, Write};
 
+use neuroshard_base::files;
 use rustix::io::Errno;
 
 use super::Failure;
@@ -46,6 +47,8 @@ impl Stdout {
             Err(error) if self.on_terminal && Errno::from_io_error(&error) == Some(Errno::IO) => {
                 Ok(())
             }
+            // The output of a long-running command is a log, and not worth its end.
+            Err(error) if files::are_retries_enabled() && files::is_transient(&error) => Ok(()),
             written => Ok(written?),
         }
     }

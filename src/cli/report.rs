@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use neuroshard_base::files;
+use neuroshard_base::shell::quote;
 
 use super::next::next_commands;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::job::check_directory;
-use crate::launch::quote;
 use crate::report;
 
 #[derive(Debug, clap::Args)]
@@ -36,7 +36,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         return Err(format!(
             "--out {} is a directory; name a file, such as {}",
             args.out.display(),
-            args.out.join("report.html").display()
+            quote(args.out.join("report.html"))
         )
         .into());
     }
@@ -53,7 +53,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     for what in report::diagnose(&args.dirs)?.iter().take(MAX_FINDINGS) {
         out.line(format_args!("warning      {what}"))?;
     }
-    next_commands(out, &[("open it", format!("xdg-open {}", quote(&args.out.to_string_lossy())))])?;
+    next_commands(out, &[("open it", format!("xdg-open {}", quote(&args.out)))])?;
     Ok(CommandStatus::Done)
 }
 

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::ArgMatches;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
+use neuroshard_base::shell::quote;
 
 /// Command, flag (empty: always), and the prefixes of the keys that then have no effect.
 const INEFFECTIVE: &[(&str, &str, &str)] = &[
@@ -62,7 +63,7 @@ pub fn check(mut matches: &ArgMatches) -> Result<(), clap::Error> {
         && key.contains('.')
         && !key.contains('/')
     {
-        let run = run.display();
+        let run = quote(run);
         let message = format!("{run} looks like a setting: write --set {run}, or ./{run}\n");
         return Err(clap::Error::raw(ErrorKind::InvalidValue, message));
     }

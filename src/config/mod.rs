@@ -27,6 +27,7 @@ pub use document::changes;
 pub use error::{Diagnostic, Error};
 #[cfg(feature = "federation")]
 pub use genesis::load_genesis;
+use neuroshard_base::files;
 use neuroshard_base::metrics;
 use neuroshard_data as data;
 use neuroshard_kernels::backend;
@@ -219,12 +220,12 @@ fn load_document(path: Option<&Path>, overrides: &[String]) -> Result<Document, 
 /// Reads a config file.
 fn read(path: &Path) -> Result<String, Error> {
     let failed = |source| Error::Read { path: path.to_owned(), source };
-    let size_bytes = std::fs::metadata(path).map_err(failed)?.len();
+    let size_bytes = files::metadata(path).map_err(failed)?.len();
     if size_bytes > MAX_BYTES {
         let why = format!("{size_bytes} bytes; a config file may have at most {MAX_BYTES}");
         return Err(Error::invalid_file(&path.display().to_string(), why));
     }
-    std::fs::read_to_string(path).map_err(failed)
+    files::read_to_string(path).map_err(failed)
 }
 
 /// The size limit of a config file.

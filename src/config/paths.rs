@@ -3,6 +3,8 @@
 
 use std::path::{Component, Path, PathBuf};
 
+use neuroshard_base::files;
+
 use super::RunConfig;
 
 impl RunConfig {
@@ -22,7 +24,9 @@ impl RunConfig {
         let then = self.run.dir.clone();
         let now = absolute(dir);
         for path in self.input_paths() {
-            if let Some(found) = candidates(path, &then, &now).into_iter().find(|p| p.exists()) {
+            if let Some(found) =
+                candidates(path, &then, &now).into_iter().find(|p| files::exists(p))
+            {
                 *path = found;
             }
         }

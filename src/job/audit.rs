@@ -9,6 +9,7 @@ use std::{fmt, fs};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_base::shell::quote;
 use neuroshard_data::{Batch, Dataset, Loader};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
@@ -231,7 +232,7 @@ fn open_replay(config: &RunConfig, receipts: &Receipts) -> Result<(Plan, Loader)
     let dims = config.model.dims()?;
     if let Some(dir) = config.data.dirs().find(|dir| !dir.exists()) {
         let set = if config.data.dir.is_some() { "data.dir=DIR" } else { "data.mixture=[...]" };
-        let reason = format!("{} does not exist; pass --set {set}", dir.display());
+        let reason = format!("{} does not exist; pass --set {}", dir.display(), quote(set));
         return Err(Error::invalid("data.dir", reason));
     }
     let dataset = Arc::new(Dataset::open(&config.data, dims.vocab)?);

@@ -75,8 +75,11 @@ pub use crate::config::{Error as ConfigError, RunConfig};
 pub(crate) fn command_line<W: AsRef<str>>(words: impl IntoIterator<Item = W>) -> String {
     // The program may not be in PATH, but the name that started it works.
     let program = std::env::args().next().unwrap_or_else(|| "neuroshard".to_owned());
-    let words = words.into_iter().map(|word| crate::launch::quote(word.as_ref()));
-    std::iter::once(crate::launch::quote(&program)).chain(words).collect::<Vec<_>>().join(" ")
+    let words = words.into_iter().map(|word| neuroshard_base::shell::quote(word.as_ref()));
+    std::iter::once(neuroshard_base::shell::quote(&program))
+        .chain(words)
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 /// Whether an override (`section.key=value`) changes the architecture of the model.

@@ -1,7 +1,6 @@
 //! [`JobConfig`], and how it resolves to the settings and the first state of a run.
 
 use std::fmt::Display;
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
@@ -140,7 +139,7 @@ impl JobConfig {
     fn resumed_run(&self, dir: &RunDir) -> Result<Start, Error> {
         let newest = newest_checkpoint(dir.path())?.map(|(_, manifest)| Box::new(manifest));
         let path = dir.config();
-        let text = match (fs::read_to_string(&path), &newest) {
+        let text = match (files::read_to_string(&path), &newest) {
             (Err(_), Some(manifest)) => manifest.config.clone(),
             (text, _) => text.map_err(files::Error::new("read", &path))?,
         };
@@ -226,7 +225,7 @@ fn check_dir_name(dir: &Path) -> Result<(), Error> {
 }
 
 fn nothing_to_resume(dir: PathBuf) -> Error {
-    match run_of(&dir).filter(|_| dir.is_dir()) {
+    match run_of(&dir).filter(|_| files::is_dir(&dir)) {
         Some(run) => Error::ResumesCheckpoint(dir.clone(), run.to_owned()),
         None => Error::NothingToResume(dir.clone(), similar_run(&dir)),
     }

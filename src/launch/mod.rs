@@ -1,12 +1,10 @@
 //! Generates and submits job scripts for a cluster scheduler.
 
-mod quote;
 mod slurm;
 
 use std::io;
 use std::process::ExitStatus;
 
-pub use quote::quote;
 pub use slurm::{JobArray, SlurmJob, render_script};
 
 /// Why a job could not be written or submitted.

@@ -7,8 +7,9 @@ use std::fmt::Write;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::shell::quote;
+
 use super::Error;
-use super::quote::quote;
 
 /// The requests and settings of a job.
 #[derive(Clone, Debug)]
@@ -149,9 +150,9 @@ fn settings(job: &SlurmJob) -> Result<Vec<(&'static str, String)>, Error> {
 
 /// The arguments of `neuroshard train`, quoted.
 fn arguments(job: &SlurmJob) -> Result<Vec<String>, Error> {
-    let mut words: Vec<_> = job.flags.iter().map(|flag| quote(flag)).collect();
+    let mut words: Vec<_> = job.flags.iter().map(quote).collect();
     if let Some(config) = &job.config {
-        words.extend(["--config".to_owned(), quote(&utf8("--config", config)?)]);
+        words.extend(["--config".to_owned(), quote(utf8("--config", config)?)]);
     }
     for set in &job.overrides {
         // The directory is a setting of the script, because the script looks for checkpoints there.

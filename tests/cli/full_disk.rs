@@ -1,4 +1,4 @@
-//! A full disk: one clear error, and earlier checkpoints stay complete.
+//! A disk that stays full: one clear error, and earlier checkpoints stay complete.
 
 use std::path::Path;
 
@@ -50,7 +50,7 @@ fn a_full_disk_loses_nothing() {
     let script = format!(
         "unshare --user --map-root-user --mount sh -c '
            mount -t tmpfs -o size=300k none \"{disk}\" 2>/dev/null || exit 77
-           \"{PROGRAM}\" \"$@\"; code=$?
+           NEUROSHARD_FILE_RETRY_S=0 \"{PROGRAM}\" \"$@\"; code=$?
            cp -r \"{disk}/run\" \"{out}\"; exit $code' sh \"$@\""
     );
     let ran = shell(&script, &args);

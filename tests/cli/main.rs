@@ -1,5 +1,6 @@
 //! Tests the program as users run it: real processes, signals, full disks, damaged files.
 
+mod advice;
 mod arithmetic;
 mod audit;
 mod bad_config;
@@ -15,6 +16,8 @@ mod config;
 mod dataset;
 mod eval;
 mod federation;
+#[cfg(target_os = "linux")]
+mod file_errors;
 mod fine_tuning;
 mod full_disk;
 mod generate;

@@ -58,3 +58,20 @@ fn a_dir_of_compressed_json_is_read_and_the_next_command_trains_on_it() {
         .refused(1, &["more.json.gz, line ", "truncated", "--max-bad-records 1"]);
     prepare(&dir, "cut", &["--field", "body", "--max-bad-records", "1"]).ok();
 }
+
+#[test]
+fn a_long_zstd_window_is_read_or_explained() {
+    let temp = tempfile::tempdir().unwrap();
+    let text = String::from_iter((0..20_000).map(|i| format!("{i} ")));
+    let prepare = |window_log: u8| {
+        // A frame of one raw block (RFC 8878, 3.1.1).
+        let header = [0x28, 0xb5, 0x2f, 0xfd, 0, (window_log - 10) << 3];
+        let block = (text.len() << 3 | 1).to_le_bytes();
+        let out = format!("{}/{window_log}", temp.path().display());
+        let input = format!("{out}.txt.zst");
+        fs::write(&input, [&header, &block[..3], text.as_bytes()].concat().repeat(2)).unwrap();
+        neuroshard(&["data", "prepare", &input, "--out", &out, "--vocab-size", "300"])
+    };
+    assert!(!prepare(31).ok().stderr.contains("corrupt"));
+    assert!(!prepare(32).refused(1, &["window of 4096 MiB"]).stderr.contains("corrupt"));
+}

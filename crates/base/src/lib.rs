@@ -12,6 +12,7 @@ pub mod metrics;
 pub mod nearest;
 pub mod plot;
 pub mod rng;
+pub mod shell;
 pub mod validation;
 
 /// The target of a position that does not count towards the loss, like PyTorch's `ignore_index`.

@@ -74,7 +74,9 @@ pub fn remedy(message: &str) -> Option<&'static str> {
     REMEDIES.iter().find(|(errno, _)| is_in(*errno)).map(|(_, remedy)| *remedy)
 }
 
-const REMEDIES: [(Errno, &str); 7] = [
+const REMEDIES: [(Errno, &str); 9] = [
+    (Errno::STALE, "the file server has restarted or lost the file; check the mount"),
+    (Errno::IO, "the disk or its server is failing; check `dmesg`"),
     (Errno::AGAIN, THREAD_REMEDY),
     (Errno::MFILE, "the limit on open files is too low; raise `ulimit -Hn` to 1024 or more"),
     (Errno::FBIG, "a file has reached the size limit; raise `ulimit -f`"),

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use neuroshard_base::address::NodeAddress;
+use neuroshard_base::shell::quote;
 
 use super::network::NetworkArgs;
 use super::{host, join, node_status, steer};
@@ -189,7 +190,7 @@ fn print_event(event: NodeEvent<'_>, dir: &Path, out: &mut Stdout) -> Result<(),
     match event {
         NodeEvent::SharedWithGroup(group) => out.line(format_args!(
             "shared      group {group} may run trainers; to end that: chmod -R go=,g-s {}",
-            dir.display()
+            quote(dir)
         )),
         NodeEvent::Joining(key_file) => out.line(format_args!(
             "key     {}: this member's identity; back it up",
@@ -205,7 +206,8 @@ fn print_event(event: NodeEvent<'_>, dir: &Path, out: &mut Stdout) -> Result<(),
         NodeEvent::AwaitingApproval { id, votes, total_votes } => out.line(format_args!(
             "waits   until more than two thirds of the votes admit this node; now {votes} of \
              {total_votes}. The validators' operators run\n        neuroshard node vote --dir DIR \
-             {id}"
+             {}",
+            quote(id)
         )),
         NodeEvent::Trusting { validators, fingerprint } => out.line(format_args!(
             "trusts  {}\n        validators' fingerprint: {fingerprint}\n        \

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use neuroshard_base::crypto::SigningKey;
+use neuroshard_base::shell::quote;
 use neuroshard_node::node::{self, KEY_FILE};
 use neuroshard_node::p2p::PeerAddress;
 use neuroshard_node::serve::federation::{EncryptedServer, FindPayments, Sales, SellerAccount};
@@ -58,7 +59,8 @@ impl ServeArgs {
         let server = EncryptedServer::bind(server, self.encrypted)?;
         if let Some(PeerAddress { peer, addresses }) = server.address() {
             for address in addresses {
-                out.line(format_args!("others   neuroshard proxy {peer}@{address}"))?;
+                let server = quote(format!("{peer}@{address}"));
+                out.line(format_args!("others   neuroshard proxy {server}"))?;
             }
         }
         Ok(server)

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use neuroshard_base::shell::quote;
 use neuroshard_diloco::member::MemberAttack;
 use neuroshard_node::node::access;
 use neuroshard_train::collective;
@@ -190,7 +191,7 @@ pub fn member_config(
 /// Every process of a job waits, and the first one reports it.
 fn print_waiting(dir: &Path, out: &mut Stdout) {
     if collective::is_rank_zero() {
-        let dir = dir.display();
+        let dir = quote(dir);
         _ = out.line(format_args!(
             "waiting for the node of {dir} to join its federation; if it is not running: \
              neuroshard node --dir {dir} --genesis FILE (or --join FILE)"

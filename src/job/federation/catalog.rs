@@ -104,7 +104,7 @@ impl<'a> JobCatalog<'a> {
         let mut job = rank.agree(self.public.on_private_text(genesis, member.text))?;
         if genesis.privacy.is_on() {
             let file = RunDir::new(member.dir).privacy_secret();
-            let needs_secret = rank.is_rank_zero() && !file.exists();
+            let needs_secret = rank.is_rank_zero() && !files::exists(&file);
             rank.agree(needs_secret.then(|| make_secret(member, &file)).transpose())?;
             let secret = PrivacySecret::share(rank.world.as_ref(), || PrivacySecret::read(&file))?;
             let training = PrivateTraining::new(secret, job.plan(), job.loader.num_train());

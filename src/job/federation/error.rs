@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::shell::quote;
 use neuroshard_diloco::{diloco, history, member, spool};
 use neuroshard_node::node::{InvitationError, JoinError};
 use neuroshard_node::{node, pool};
@@ -24,12 +25,16 @@ pub enum FederationError {
     InvalidName(String),
     /// This directory has no genesis file.
     #[error(
-        "{0} has no node; start one with `neuroshard node --dir {0} --genesis FILE`, or with \
-         `--join FILE` (an invitation) in place of `--genesis`"
+        "{0} has no node; start one with `neuroshard node --dir {dir} --genesis FILE`, or with \
+         `--join FILE` (an invitation) in place of `--genesis`",
+        dir = quote(.0)
     )]
     NoNode(PathBuf),
     /// The node in this directory has not written a status yet.
-    #[error("the node in {0} has not run yet; start it with `neuroshard node --dir {0}`")]
+    #[error(
+        "the node in {0} has not run yet; start it with `neuroshard node --dir {dir}`",
+        dir = quote(.0)
+    )]
     NoStatus(PathBuf),
     /// This directory has the genesis file of another federation.
     #[error("{0} belongs to another federation; use another directory")]
@@ -177,7 +182,7 @@ pub enum FederationError {
     #[error(
         "{}: prepared with another tokenizer than the federation's; prepare it again with \
          --tokenizer {}",
-        .0.display(), .1.display()
+        .0.display(), quote(.1)
     )]
     OtherTokenizer(PathBuf, PathBuf),
     /// A federation on synthetic data has a private member.

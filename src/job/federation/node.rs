@@ -312,7 +312,7 @@ impl NodeConfig {
         let dir = self.dir.path();
         let lock = node::access::claim(dir)?;
         if files::is_group_shared(dir) {
-            let metadata = dir.metadata().map_err(files::Error::new("read", dir))?;
+            let metadata = files::metadata(dir).map_err(files::Error::new("read", dir))?;
             observer(NodeEvent::SharedWithGroup(metadata.gid()));
         }
         Ok(lock)
@@ -343,7 +343,7 @@ impl NodeConfig {
     /// the one that the node used before. It is absolute, because jobs start in other directories.
     fn with_data(&self, mut genesis: Genesis) -> Result<Genesis, Error> {
         let named = genesis.data.dir.take();
-        let found = self.data.clone().or(named.clone().filter(|dir| dir.is_dir()));
+        let found = self.data.clone().or(named.clone().filter(|dir| files::is_dir(dir)));
         genesis.data.dir = match found {
             Some(dir) => Some(std::path::absolute(&dir).map_err(files::Error::new("read", &dir))?),
             None => self.dir.genesis().ok().and_then(|earlier| earlier.data.dir).or(named),
@@ -389,7 +389,7 @@ impl NodeConfig {
             pace: Pace::default(),
             page: bind_dashboard(&network, &self.dir),
             commands: self.dir.start_commands(),
-            archive: archive_marker.exists(),
+            archive: files::exists(&archive_marker),
             auto_back: self.auto_back,
             genesis,
             key,

@@ -75,7 +75,7 @@ impl NodeDir {
     /// Copies the key of the node in `old`, unless this directory has a key.
     pub(super) fn copy_key(&self, old: &NodeDir) -> Result<(), Error> {
         let path = self.path.join(node::KEY_FILE);
-        if path.exists() {
+        if files::exists(&path) {
             return Ok(());
         }
         node::access::deny_writes_by_others();
@@ -99,7 +99,7 @@ impl NodeDir {
             return Ok(());
         }
         let record = old.path.join(format!("continued-{successor}"));
-        if record.exists() || old.genesis()?.hash() == successor {
+        if files::exists(&record) || old.genesis()?.hash() == successor {
             tracing::warn!(
                 "this key may have voted in this federation from another directory, so its node \
                  abstains at first; `neuroshard node status` then says what to do"
@@ -111,13 +111,13 @@ impl NodeDir {
     }
 
     pub(crate) fn has_genesis(&self) -> bool {
-        self.path.join(GENESIS_FILE).exists()
+        files::exists(&self.path.join(GENESIS_FILE))
     }
 
     /// The node's copy of the genesis file.
     pub(crate) fn genesis(&self) -> Result<Genesis, Error> {
         let path = self.path.join(GENESIS_FILE);
-        if !path.try_exists().map_err(files::Error::new("read", &path))? {
+        if !files::retry(&path, || path.try_exists()).map_err(files::Error::new("read", &path))? {
             return Err(FederationError::NoNode(self.path.clone()).into());
         }
         read_genesis(&path)

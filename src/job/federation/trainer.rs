@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::{MemberEnding, TrainerRole};
 use neuroshard_node::node::KEY_FILE;
@@ -129,7 +130,7 @@ impl TrainerConfig {
     /// and waits for that. Node and trainer can then be launched at the same time. Returns why it
     /// gave up, or `None` if the trainer can be opened.
     pub fn wait_for_node(&self, stop: &StopSignal, on_wait: impl FnOnce()) -> Option<MemberEnding> {
-        let has_key = self.dir.path().join(KEY_FILE).exists();
+        let has_key = files::exists(&self.dir.path().join(KEY_FILE));
         if self.role == TrainerRole::Auditor || self.dir.has_genesis() || !has_key {
             return None;
         }

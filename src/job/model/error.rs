@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::shell::quote;
+
 use super::{MAX_TOKENS, did_you_mean};
 use crate::job::command_line;
 
@@ -75,8 +77,9 @@ pub enum Error {
     OtherSyntheticLanguage(PathBuf),
     /// The run's dataset has changed since training.
     #[error(
-        "{0}: not the dataset of this run; it was prepared again or replaced; pass --data {0} to \
-         evaluate on it anyway"
+        "{0}: not the dataset of this run; it was prepared again or replaced; pass --data {dir} to \
+         evaluate on it anyway",
+        dir = quote(.0)
     )]
     DatasetChanged(PathBuf),
     /// The dataset's tokenizer is not the checkpoint's.

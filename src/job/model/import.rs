@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_base::shell::quote;
 use neuroshard_data::{DataError, Dataset, Tokenizer};
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_train::checkpoint::{Attachment, Contents, Progress, TensorGroup, TensorSlice};
@@ -58,7 +59,9 @@ pub enum ImportError {
     )]
     VocabTooSmall { path: PathBuf, token: usize, text: String, vocab: usize },
     #[error(
-        "{0}: prepared with another tokenizer than the model's; prepare it with --tokenizer {1}"
+        "{0}: prepared with another tokenizer than the model's; prepare it with --tokenizer \
+         {tokenizer}",
+        tokenizer = quote(.1)
     )]
     OtherTokenizer(PathBuf, PathBuf),
     #[error(transparent)]

@@ -57,7 +57,7 @@ fn survive_failures() {
     lab.step("a node replaces its damaged updates and snapshots", || damaged(lab, &invitation));
     lab.step("without half of the votes nothing is decided", || partition(lab));
     lab.step("a second node with the same key is rejected", || duplicate_key(lab));
-    lab.step("a full disk stops one node until there is room", || full_disk(lab));
+    lab.step("a full disk pauses one node until there is room", || full_disk(lab));
 }
 
 impl Lab {
@@ -331,14 +331,9 @@ fn full_disk(lab: &Lab) {
     let filler = JENA.path("filler");
     let error = io::copy(&mut io::repeat(0), &mut File::create(&filler).unwrap()).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-    lab.wait_for_exit(10, JENA, Node);
-    assert!(JENA.log(Node).contains("No space left"));
+    lab.wait_for(10, "the node warns", || JENA.log(Node).contains("No space left").then_some(()));
     lab.wait_for_progress(&[BERN, BASEL, GRAZ]);
     fs::remove_file(&filler).unwrap();
-    lab.start(JENA, Node, START_NODE);
-    if lab.exit_status(JENA, Trainer).is_some() {
-        lab.start(JENA, Trainer, START_TRAINER);
-    }
     lab.wait_for_new_update(JENA);
     lab.wait_for_progress(ALL);
 }

@@ -126,7 +126,7 @@ fn spool_format_is_stable() {
     let [old, new] = ["spool", "new"].map(|name| Spool::open(&root.path().join(name)).unwrap());
     new.write_member(old.member().unwrap()).unwrap();
     new.write_training_order(old.training_order().unwrap().as_ref()).unwrap();
-    new.write_evaluation(&old.evaluation().unwrap()).unwrap();
+    new.write_evaluation(&old.evaluation().unwrap());
     new.write_pool_status(old.pool_status().unwrap().as_ref()).unwrap();
     let mut update = old.open_update().unwrap().unwrap();
     let mut bytes = Vec::new();

@@ -13,6 +13,8 @@ use ed25519_dalek::Signer;
 use thiserror::Error;
 
 use super::{Domain, Hash, PeerId};
+use crate::files;
+use crate::shell::quote;
 
 /// A secret key. It is zeroized on drop and never printed.
 pub struct SigningKey(ed25519_dalek::SigningKey);
@@ -30,6 +32,12 @@ pub enum KeyError {
     /// The file could not be read or written.
     #[error("key {}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
+    /// The key file is not private.
+    #[error(
+        "{}: other users may read it; make a new key, or run:\n  chmod 600 {}",
+        .path.display(), quote(.path)
+    )]
+    Exposed { path: PathBuf },
     /// The file is not a key, or other users may read it.
     #[error("key {}: {reason}", path.display())]
     Invalid {
@@ -54,7 +62,9 @@ impl SigningKey {
     pub fn create(path: &Path) -> Result<Self, KeyError> {
         let fail = |source| KeyError::File { path: path.to_path_buf(), source };
         let key = Self::generate().map_err(fail)?;
-        let options = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+        let options = files::retry(path, || {
+            OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
+        });
         let mut file = options.map_err(fail)?;
         let line = format!("{PREFIX}{}\n", Hash(key.0.to_bytes()));
         let written = file.write_all(line.as_bytes()).and_then(|()| file.sync_all());
@@ -68,11 +78,15 @@ impl SigningKey {
 
     /// Reads a key file. Only its owner may have read permission.
     pub fn load(path: &Path) -> Result<Self, KeyError> {
+        files::retry(path, || Self::read(path))
+    }
+
+    fn read(path: &Path) -> Result<Self, KeyError> {
         let fail = |source| KeyError::File { path: path.to_path_buf(), source };
         let invalid = |reason| KeyError::Invalid { path: path.to_path_buf(), reason };
         let file = File::open(path).map_err(fail)?;
         if file.metadata().map_err(fail)?.permissions().mode() & 0o077 != 0 {
-            return Err(invalid("other users may read it; run chmod 600 on it, or make a new key"));
+            return Err(KeyError::Exposed { path: path.to_path_buf() });
         }
         let mut text = String::new();
         file.take(MAX_FILE_BYTES).read_to_string(&mut text).map_err(fail)?;

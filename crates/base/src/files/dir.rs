@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use super::{Error, write_new};
+use super::{Error, exists, if_found, kept, metadata, rename, retry, write_new};
 
 /// A temporary sibling of a destination directory. It is removed on drop unless published.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ impl StagedDir {
         name.push(out.file_name().unwrap_or_default());
         name.push(format!(".partial-{}", std::process::id()));
         let dir = out.with_file_name(name);
-        fs::create_dir_all(&dir).map_err(Error::new("create", &dir))?;
+        create_dir(&dir, 0o777)?;
         Ok(Self { dir, out: out.to_owned() })
     }
 
@@ -68,7 +68,7 @@ impl ScratchDir {
         let mut number = 0u64;
         loop {
             let path = temporary.join(format!("neuroshard-{process}-{number}"));
-            match fs::create_dir(&path) {
+            match retry(&path, || fs::create_dir(&path)) {
                 Ok(()) => return Ok(Self { path }),
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => number += 1,
                 Err(e) => return Err(Error::new("create", &path)(e)),
@@ -91,13 +91,17 @@ impl Drop for ScratchDir {
 /// `mkdir -p` with `mode`, less the umask. An existing directory is left unchanged.
 pub fn create_dir(path: &Path, mode: u32) -> Result<(), Error> {
     let mut builder = DirBuilder::new();
-    builder.recursive(true).mode(mode).create(path).map_err(Error::new("create", path))
+    retry(path, || {
+        // Purged parents get their own modes back.
+        kept::restore_above(path);
+        builder.recursive(true).mode(mode).create(path).map_err(Error::new("create", path))
+    })
 }
 
 /// Whether `dir` has inherited the setgid bit from a directory in which its whole group can write.
 /// That group could already replace `dir`, so it is trusted with it.
 pub fn is_group_shared(dir: &Path) -> bool {
-    let (Ok(own), Ok(parent)) = (fs::metadata(dir), fs::metadata(dir.join(".."))) else {
+    let (Ok(own), Ok(parent)) = (metadata(dir), metadata(&dir.join(".."))) else {
         return false;
     };
     let setgid = 0o2000;
@@ -109,11 +113,12 @@ pub fn is_group_shared(dir: &Path) -> bool {
 
 /// Adds the permission `bits` to a file or directory, unless it has them.
 pub fn grant(path: &Path, bits: u32) -> Result<(), Error> {
-    let mode = fs::symlink_metadata(path).map_err(Error::new("inspect", path))?.mode();
+    let mode =
+        retry(path, || fs::symlink_metadata(path)).map_err(Error::new("inspect", path))?.mode();
     if mode & bits == bits {
         return Ok(());
     }
-    fs::set_permissions(path, Permissions::from_mode(mode | bits))
+    retry(path, || fs::set_permissions(path, Permissions::from_mode(mode | bits)))
         .map_err(Error::new("share", path))
 }
 
@@ -129,7 +134,7 @@ pub fn follow_link(path: &Path) -> PathBuf {
 
 /// Whether `path` is taken by a file, a dangling symlink or a non-empty directory.
 pub fn is_occupied(path: &Path) -> Result<bool, Error> {
-    match fs::read_dir(path) {
+    match retry(path, || fs::read_dir(path)) {
         Ok(mut entries) => Ok(entries.next().is_some() || path.file_name().is_none()),
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
             Ok(path.file_name().is_none() || path.is_symlink())
@@ -142,13 +147,13 @@ pub fn is_occupied(path: &Path) -> Result<bool, Error> {
 /// Durably renames a directory whose files are synced. `path` may be an empty directory.
 pub fn publish_dir(unfinished: &Path, path: &Path) -> Result<(), Error> {
     sync_dir(unfinished)?;
-    fs::rename(unfinished, path).map_err(Error::new("make", path))?;
+    rename(unfinished, path).map_err(Error::new("make", path))?;
     sync_dir(parent(path))
 }
 
 /// Like [`publish_dir`], but replaces an existing directory, which is removed afterwards.
 pub fn replace_dir(unfinished: &Path, path: &Path) -> Result<(), Error> {
-    if !path.exists() {
+    if !exists(path) {
         return publish_dir(unfinished, path);
     }
     let replaced = set_aside(path)?;
@@ -166,13 +171,13 @@ fn set_aside(path: &Path) -> Result<PathBuf, Error> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let replaced = unfinished_path(parent(path), &format!("replaced-{name}"));
     remove_dir(&replaced)?;
-    fs::rename(path, &replaced).map_err(Error::new("rename", path))?;
+    rename(path, &replaced).map_err(Error::new("rename", path))?;
     Ok(replaced)
 }
 
 /// Removes a directory that may not exist.
 pub fn remove_dir(path: &Path) -> Result<(), Error> {
-    match fs::remove_dir_all(path) {
+    match retry(path, || fs::remove_dir_all(path)) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(Error::new("remove", path)(e)),
         _ => Ok(()),
     }
@@ -180,7 +185,7 @@ pub fn remove_dir(path: &Path) -> Result<(), Error> {
 
 /// Syncs the entries of a directory (`fsync`).
 pub fn sync_dir(path: &Path) -> Result<(), Error> {
-    File::open(path).and_then(|f| f.sync_all()).map_err(Error::new("sync", path))
+    retry(path, || File::open(path)?.sync_all()).map_err(Error::new("sync", path))
 }
 
 /// The path for an incomplete directory in `dir`, which [`remove_unfinished`] finds after a crash.
@@ -202,18 +207,13 @@ pub fn remove_unfinished(dir: &Path, prefix: &str) -> Result<(), Error> {
 
 /// The entry names of a directory; empty if it does not exist.
 pub fn list_names(dir: &Path) -> Result<Vec<String>, Error> {
-    let entries = match fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(e) => return Err(Error::new("read", dir)(e)),
-    };
-    let name = |entry: io::Result<fs::DirEntry>| {
-        entry.map(|e| e.file_name().to_string_lossy().into_owned()).map_err(Error::new("read", dir))
-    };
-    entries.map(name).collect()
+    let name = |entry: fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
+    let list = || fs::read_dir(dir)?.map(|entry| entry.map(name)).collect();
+    let names = retry(dir, || if_found(list())).map_err(Error::new("read", dir))?;
+    Ok(names.unwrap_or_default())
 }
 
-fn parent(path: &Path) -> &Path {
+pub(super) fn parent(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),

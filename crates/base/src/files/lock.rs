@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::OFlags;
 
-use super::{Error, NO_LINK, list_names};
+use super::{Error, NO_LINK, kept, list_names, retry, without_retries};
 
 /// An exclusive lock on a directory, released on drop or when the process exits. A process that
 /// loses it, because it was suspended while another took over, exits with an error.
@@ -42,7 +42,7 @@ impl DirLock {
     /// Locks `dir`, or returns its holder. If that was on another host, this takes a second if it
     /// is alive, and `LEASE` after its crash.
     pub fn take(dir: &Path) -> Result<Result<Self, Locked>, Error> {
-        Self::take_with_lease(dir, LEASE)
+        retry(dir, || Self::take_with_lease(dir, LEASE))
     }
 
     /// Like [`Self::take`], but the holder may be about to exit, so this calls `notify` with its
@@ -81,7 +81,7 @@ impl DirLock {
             let lock = match holder {
                 Ok(Some(locked)) => return Ok(Err(locked)),
                 Ok(None) => Self::create(dir, next),
-                Err(error) if is_gone(&error) => continue,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => Err(error),
             };
             let lock = match lock {
@@ -102,21 +102,21 @@ impl DirLock {
 
     fn create(dir: &Path, generation: u64) -> io::Result<Self> {
         let path = lock_path(dir, generation);
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o644).open(&path)?;
-        // This waits only for contenders that are looking at the file.
-        let scope = file.lock().ok().and_then(|()| flock_scope(&path)).unwrap_or_default();
-        let record = format!("{:020}\nprocess {} on {}\n{scope}\n", 0, std::process::id(), host());
+        let file = create_record(&path)?;
         let (stop, stopped) = mpsc::channel();
         let dir = dir.to_owned();
         let renew = move || {
             let mut count = 0;
+            let mut restored = None;
             while stopped.recv_timeout(RENEWAL_PERIOD) == Err(RecvTimeoutError::Timeout) {
                 count += 1;
-                renew(&dir, generation, count);
+                restored = without_retries(|| renew(&dir, generation, count)).or(restored);
+            }
+            if let Some(file) = restored {
+                _ = file.write_all_at(RELEASED.as_bytes(), 0);
             }
         };
-        let written = file.write_all_at(record.as_bytes(), 0);
-        let thread = written.and_then(|()| thread::Builder::new().name("lock".into()).spawn(renew));
+        let thread = thread::Builder::new().name("lock".into()).spawn(renew);
         let thread = thread.inspect_err(|_| _ = fs::remove_file(&path))?;
         Ok(Self { file, path, renewal: Some((stop, thread)) })
     }
@@ -133,17 +133,33 @@ impl Drop for DirLock {
     }
 }
 
+/// Creates a lock file that names this process, and holds its `flock`.
+fn create_record(path: &Path) -> io::Result<File> {
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o644).open(path)?;
+    // This waits only for contenders that are looking at the file.
+    let scope = file.lock().ok().and_then(|()| flock_scope(path)).unwrap_or_default();
+    let record = format!("{:020}\n{}\n{scope}\n", 0, this_process());
+    file.write_all_at(record.as_bytes(), 0).inspect_err(|_| _ = fs::remove_file(path))?;
+    Ok(file)
+}
+
 /// Writes the next count, or exits the process if another has taken over. All writers are
-/// crash-safe, but two at once are not.
-fn renew(dir: &Path, generation: u64, count: u64) {
+/// crash-safe, but two at once are not. Returns the new lock file if the old one was purged.
+fn renew(dir: &Path, generation: u64, count: u64) -> Option<File> {
+    let path = lock_path(dir, generation);
     // NFS sends the write when the file is closed.
-    let file = OpenOptions::new().write(true).custom_flags(FLAGS).open(lock_path(dir, generation));
+    let file = OpenOptions::new().write(true).custom_flags(FLAGS).open(&path);
     let written = file.and_then(|file| file.write_all_at(format!("{count:020}").as_bytes(), 0));
-    if written.is_err() && generations(dir).is_ok_and(|mut all| all.any(|it| it > generation)) {
+    let error = written.err()?;
+    let is_purged = error.kind() == io::ErrorKind::NotFound;
+    // After a purge, a contender starts again from the first generation.
+    let is_held = |other| matches!(holder(&lock_path(dir, other), LEASE), Ok(Some(_)));
+    if generations(dir).ok()?.any(|other| other > generation || is_purged && is_held(other)) {
         let dir = dir.display();
         tracing::error!("another process has taken over {dir} while this one was unresponsive");
         std::process::exit(1);
     }
+    is_purged.then(|| create_record(&path))?.ok().inspect(|_| kept::warn_restored(&path))
 }
 
 /// The live holder of the lock file at `path`, if there is one.
@@ -211,8 +227,8 @@ fn lock_path(dir: &Path, generation: u64) -> PathBuf {
     dir.join(format!("{PREFIX}{generation}"))
 }
 
-fn is_gone(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle)
+fn this_process() -> String {
+    format!("process {} on {}", std::process::id(), host())
 }
 
 fn host() -> String {

@@ -2,9 +2,15 @@
 //!
 //! Each is written under a temporary name in the same directory, synced and renamed, so a reader
 //! sees the old or the new version, even after a crash. Leftovers have names that start with a dot.
+//!
+//! These functions [`retry`] transient errors. Code that uses a [`File`] itself wraps the whole
+//! operation in [`retry`], or in [`optional`].
 
 mod dir;
+mod journaled;
+mod kept;
 mod lock;
+mod retry;
 mod storage;
 
 use std::ffi::OsString;
@@ -12,13 +18,20 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use dir::{
     ScratchDir, StagedDir, create_dir, follow_link, grant, is_group_shared, is_occupied,
     is_unfinished, list_names, publish_dir, remove_dir, remove_unfinished, replace_dir, retire_dir,
     sync_dir, unfinished_path,
 };
+pub use journaled::{AppendFile, JournaledFile};
+pub use kept::{keep, restore_kept};
 pub use lock::DirLock;
+pub use retry::{
+    FileBackoff, are_retries_enabled, enable_retries, is_transient, optional, retry,
+    without_retries,
+};
 use rustix::fs::OFlags;
 pub use storage::{RemoteFiles, Storage, StoredFile};
 
@@ -38,36 +51,86 @@ impl Error {
     }
 }
 
+/// Like [`fs::metadata`].
+pub fn metadata(path: &Path) -> io::Result<fs::Metadata> {
+    retry(path, || fs::metadata(path))
+}
+
+/// Like [`Path::exists`], but an outage never makes a file look absent. If it lasts, the answer is
+/// `true`, and using the file reports the error.
+pub fn exists(path: &Path) -> bool {
+    retry(path, || path.try_exists()).unwrap_or_else(|error| is_transient(&error))
+}
+
+/// Like [`Path::is_dir`], with outages treated as in [`exists`].
+pub fn is_dir(path: &Path) -> bool {
+    metadata(path).map_or_else(|error| is_transient(&error), |found| found.is_dir())
+}
+
 /// Opens a file to read it. `None` if it does not exist.
 pub fn open(path: &Path) -> Result<Option<File>, Error> {
-    match File::open(path) {
-        Ok(file) => Ok(Some(file)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Error::new("read", path)(error)),
-    }
+    retry(path, || if_found(File::open(path))).map_err(Error::new("read", path))
 }
 
 /// Reads a file. `None` if it does not exist.
 pub fn read(path: &Path) -> Result<Option<Vec<u8>>, Error> {
-    let Some(mut file) = open(path)? else { return Ok(None) };
-    let mut bytes = Vec::new();
-    file.read_to_end(&mut bytes).map_err(Error::new("read", path))?;
-    Ok(Some(bytes))
+    retry(path, || if_found(fs::read(path))).map_err(Error::new("read", path))
+}
+
+/// Reads at most `max_bytes` of a file. `None` if it does not exist.
+pub fn read_start(path: &Path, max_bytes: u64) -> Result<Option<Vec<u8>>, Error> {
+    retry(path, || {
+        let Some(file) = open(path)? else { return Ok(None) };
+        let mut bytes = Vec::new();
+        file.take(max_bytes).read_to_end(&mut bytes).map_err(Error::new("read", path))?;
+        Ok(Some(bytes))
+    })
+}
+
+/// Like [`fs::read_to_string`].
+pub fn read_to_string(path: &Path) -> io::Result<String> {
+    retry(path, || fs::read_to_string(path))
+}
+
+/// Removes a file that may not exist.
+pub fn remove_file(path: &Path) -> Result<(), Error> {
+    retry(path, || if_found(fs::remove_file(path))).map(drop).map_err(Error::new("remove", path))
+}
+
+/// Like [`fs::rename`].
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    let mut may_be_done = false;
+    retry(to, || match fs::rename(from, to) {
+        // The server has executed an earlier attempt, whose reply was lost.
+        Err(_) if may_be_done && !exists(from) && to.exists() => Ok(()),
+        renamed => renamed.inspect_err(|error| may_be_done |= is_transient(error)),
+    })
 }
 
 /// Creates and syncs a file that must not exist. On error, no file is left behind.
 pub fn write_new(path: &Path, parts: &[&[u8]]) -> Result<(), Error> {
-    let mut file = File::create_new(path).map_err(Error::new("create", path))?;
-    let written = parts.iter().try_for_each(|part| file.write_all(part));
-    written.and_then(|()| file.sync_all()).map_err(|source| {
-        let _ = fs::remove_file(path);
-        Error::new("write", path)(source)
+    let mut is_left_over = false;
+    retry(path, || {
+        if is_left_over {
+            remove_file(path)?;
+        }
+        let mut file = File::create_new(path).map_err(Error::new("create", path))?;
+        let written = parts.iter().try_for_each(|part| file.write_all(part));
+        written.and_then(|()| file.sync_all()).map_err(|source| {
+            is_left_over = remove_file(path).is_err();
+            Error::new("write", path)(source)
+        })
     })
 }
 
 /// Atomically creates or replaces a file.
 pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Error> {
-    write_draft(&draft_options(), &draft_path(path), path, bytes)
+    replace_with_parts(path, &[bytes])
+}
+
+/// Like [`replace`], with the concatenation of `parts`.
+pub fn replace_with_parts(path: &Path, parts: &[&[u8]]) -> Result<(), Error> {
+    retry(path, || write_draft(&draft_options(), &draft_path(path), path, parts))
 }
 
 /// Opens the [`draft_path`] of a file too large for [`replace`]. Finish with [`publish_file`].
@@ -85,10 +148,17 @@ fn draft_options() -> OpenOptions {
 pub fn replace_private(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     let mut draft = draft_path(path).into_os_string();
     draft.push(format!("-{}", std::process::id()));
-    // Left by a crash, or planted by another user to read the contents.
-    let _ = fs::remove_file(&draft);
-    let mut options = OpenOptions::new();
-    write_draft(options.write(true).create_new(true).mode(0o600), draft.as_ref(), path, bytes)
+    retry(path, || {
+        // Left by a crash, or planted by another user to read the contents.
+        let _ = fs::remove_file(&draft);
+        let mut options = OpenOptions::new();
+        write_draft(
+            options.write(true).create_new(true).mode(0o600),
+            draft.as_ref(),
+            path,
+            &[bytes],
+        )
+    })
 }
 
 fn open_draft(options: &OpenOptions, draft: &Path, path: &Path) -> Result<File, Error> {
@@ -110,16 +180,18 @@ fn write_draft(
     options: &OpenOptions,
     draft: &Path,
     path: &Path,
-    bytes: &[u8],
+    parts: &[&[u8]],
 ) -> Result<(), Error> {
     let mut file = open_draft(options, draft, path)?;
-    let written = file.write_all(bytes).map_err(Error::new("write", path));
+    let written =
+        parts.iter().try_for_each(|part| file.write_all(part)).map_err(Error::new("write", path));
     written.and_then(|()| publish_file(&file, draft, path)).inspect_err(|_| {
         let _ = fs::remove_file(draft);
     })
 }
 
-/// Syncs a file that was written as `draft`, and renames it to `path`.
+/// Syncs a file that was written as `draft`, and renames it to `path`. This is not retried: after a
+/// failure, the draft must be written again.
 pub fn publish_file(file: &File, draft: &Path, path: &Path) -> Result<(), Error> {
     file.sync_all().and_then(|()| fs::rename(draft, path)).map_err(Error::new("write", path))
 }
@@ -136,6 +208,18 @@ pub fn draft_path(path: &Path) -> PathBuf {
     name.push(path.file_name().unwrap_or_default());
     name.push(".unfinished");
     path.with_file_name(name)
+}
+
+fn if_found<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
+    match outcome {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        outcome => outcome.map(Some),
+    }
+}
+
+/// Ignores poisoning: this module's shared values are valid after every statement.
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Prevents symlink attacks on drafts and locks in directories that others can write to.

@@ -6,7 +6,10 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
+
+use super::{locked, retry};
 
 /// How a rank reaches the files of its job: datasets, checkpoints and a federation's history.
 #[derive(Clone, Debug, Default)]
@@ -37,8 +40,19 @@ pub struct StoredFile(Arc<Place>);
 
 #[derive(Debug)]
 enum Place {
-    Local(File),
+    /// Not retried: a failed write may have lost earlier ones.
+    Local(Arc<File>),
+    ReadOnly(ReadOnlyFile),
     Remote(RemoteFile),
+}
+
+/// A local file that is opened again after a failed read.
+#[derive(Debug)]
+struct ReadOnlyFile {
+    path: PathBuf,
+    file: Mutex<Arc<File>>,
+    size_bytes: u64,
+    modified: SystemTime,
 }
 
 #[derive(Debug)]
@@ -53,7 +67,10 @@ struct RemoteFile {
 impl Storage {
     /// Opens a file to read it.
     pub fn open(&self, path: &Path) -> io::Result<StoredFile> {
-        let Self::Remote(files) = self else { return File::open(path).map(StoredFile::from) };
+        let Self::Remote(files) = self else {
+            let file = retry(path, || ReadOnlyFile::open(path))?;
+            return Ok(StoredFile(Arc::new(Place::ReadOnly(file))));
+        };
         let size_bytes = files.size(path)?;
         let files = files.clone();
         let windows = Mutex::default();
@@ -101,20 +118,25 @@ impl Eq for Storage {}
 
 impl From<File> for StoredFile {
     fn from(file: File) -> Self {
-        Self(Arc::new(Place::Local(file)))
+        Self(Arc::new(Place::Local(Arc::new(file))))
     }
 }
 
 impl StoredFile {
     /// The file, if it is on this machine.
-    pub fn local(&self) -> Option<&File> {
-        if let Place::Local(file) = &*self.0 { Some(file) } else { None }
+    pub fn local(&self) -> Option<Arc<File>> {
+        match &*self.0 {
+            Place::Local(file) => Some(file.clone()),
+            Place::ReadOnly(file) => Some(locked(&file.file).clone()),
+            Place::Remote(_) => None,
+        }
     }
 
     /// Its length.
     pub fn size_bytes(&self) -> io::Result<u64> {
         match &*self.0 {
             Place::Local(file) => Ok(file.metadata()?.len()),
+            Place::ReadOnly(file) => Ok(file.size_bytes),
             Place::Remote(file) => Ok(file.size_bytes),
         }
     }
@@ -132,6 +154,7 @@ impl StoredFile {
     pub fn read_exact_at(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
         match &*self.0 {
             Place::Local(file) => file.read_exact_at(out, offset),
+            Place::ReadOnly(file) => file.read(out, offset),
             Place::Remote(file) => file.read(out, offset),
         }
     }
@@ -140,8 +163,46 @@ impl StoredFile {
     pub fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         match &*self.0 {
             Place::Local(file) => file.write_all_at(bytes, offset),
+            Place::ReadOnly(_) => Err(io::ErrorKind::PermissionDenied.into()),
             Place::Remote(file) => file.files.write(&file.path, offset, bytes),
         }
+    }
+}
+
+impl ReadOnlyFile {
+    fn open(path: &Path) -> io::Result<Self> {
+        let file = File::open(path)?;
+        let found = file.metadata()?;
+        let file = Mutex::new(Arc::new(file));
+        Ok(Self {
+            path: path.to_owned(),
+            file,
+            size_bytes: found.len(),
+            modified: found.modified()?,
+        })
+    }
+
+    fn read(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
+        let mut has_failed = false;
+        retry(&self.path, || {
+            if has_failed {
+                self.reopen()?;
+            }
+            let file = locked(&self.file).clone();
+            file.read_exact_at(out, offset).inspect_err(|_| has_failed = true)
+        })
+    }
+
+    fn reopen(&self) -> io::Result<()> {
+        let new = Self::open(&self.path)?;
+        if new.size_bytes != self.size_bytes || new.modified != self.modified {
+            return Err(io::Error::new(
+                io::ErrorKind::NotFound,
+                "it was replaced while it was read",
+            ));
+        }
+        locked(&self.file).clone_from(&locked(&new.file));
+        Ok(())
     }
 }
 
@@ -153,8 +214,7 @@ impl RemoteFile {
         if out.len() as u64 >= WINDOW_BYTES {
             return self.files.read(&self.path, offset, out);
         }
-        // The windows are valid after every statement.
-        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut windows = locked(&self.windows);
         while !out.is_empty() {
             let start = offset - offset % WINDOW_BYTES;
             let Some((_, bytes)) = windows.iter().find(|(at, _)| *at == start) else {

@@ -1,7 +1,6 @@
 //! The layout of a run directory: `config.toml`, `device.json`, `metrics.jsonl`, `receipts.jsonl`,
 //! `checkpoints/`, `exports/`.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -37,7 +36,7 @@ impl RunDir {
 
     /// Whether it is the directory of a federation member. Its node logs each round as one step.
     pub fn is_member(&self) -> bool {
-        !self.config().exists() && self.genesis().exists()
+        !files::exists(&self.config()) && files::exists(&self.genesis())
     }
 
     /// The device of rank 0 and its kernel choices: a `DeviceRecord`.
@@ -73,7 +72,7 @@ impl RunDir {
     /// Whether there is a run here.
     pub fn has_run(&self) -> bool {
         let has_checkpoint = visible_names(&self.checkpoints()).next().is_some();
-        has_checkpoint || self.config().exists() || self.metrics().exists()
+        has_checkpoint || files::exists(&self.config()) || files::exists(&self.metrics())
     }
 
     /// Returns the name of an entry that an earlier start of a run cannot have created.
@@ -103,14 +102,13 @@ impl RunDir {
 
     /// The device of rank 0; empty if the run has not recorded it.
     pub fn read_device(&self) -> Option<DeviceRecord> {
-        serde_json::from_slice(&fs::read(self.device()).ok()?).ok()
+        serde_json::from_slice(&files::read(&self.device()).ok()??).ok()
     }
 }
 
 /// The names in a directory, without hidden ones. None if there is no directory.
 fn visible_names(dir: &Path) -> impl Iterator<Item = String> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
+    let names = files::list_names(dir).unwrap_or_default().into_iter();
     names.filter(|name| !name.starts_with('.'))
 }
 

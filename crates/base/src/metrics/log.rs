@@ -3,56 +3,47 @@
 //! Resuming first truncates the lines after the checkpoint's step. No step appears twice, and apart
 //! from timings the file is identical to that of an uninterrupted run.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
-use std::path::{Path, PathBuf};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read};
+use std::path::Path;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::MetricsRecord;
+use crate::files::{self, AppendFile};
 
 /// The file, open for appending.
 #[derive(Debug)]
 pub struct StepLog {
-    path: PathBuf,
-    file: BufWriter<File>,
+    file: AppendFile,
 }
 
 impl StepLog {
-    /// A new file at `path`.
-    pub fn create(path: &Path) -> io::Result<Self> {
-        let file = BufWriter::new(File::create_new(path)?);
-        Ok(Self { path: path.to_owned(), file })
-    }
-
     /// Opens or creates the file at `path`, and truncates the lines after `step`.
     pub fn resume(path: &Path, step: u64) -> io::Result<Self> {
-        let kept = match File::open(path) {
-            Ok(file) => bytes_up_to(file, step)?,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Self::create(path),
-            Err(e) => return Err(e),
-        };
-        let file = OpenOptions::new().append(true).open(path)?;
-        file.set_len(kept)?;
-        Ok(Self { path: path.to_owned(), file: BufWriter::new(file) })
+        let kept = files::retry(path, || match File::open(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+            file => bytes_up_to(file?, step),
+        })?;
+        Ok(Self { file: AppendFile::open(path, kept)? })
     }
 
     pub fn path(&self) -> &Path {
-        &self.path
+        self.file.path()
     }
 
-    /// Appends a line, visible to readers at once. It must have a field `step`.
-    pub fn append(&mut self, record: &impl Serialize) -> io::Result<()> {
-        serde_json::to_writer(&mut self.file, record)?;
-        self.file.write_all(b"\n")?;
-        self.file.flush()
+    /// Appends a line, as [`AppendFile::append`] does. It must have a field `step`.
+    pub fn append(&mut self, record: &impl Serialize) {
+        // Serializing a record cannot fail.
+        let mut line = serde_json::to_vec(record).unwrap_or_default();
+        line.push(b'\n');
+        self.file.append(&line);
     }
 
     /// Flushes every line to disk.
     pub fn sync(&mut self) -> io::Result<()> {
-        self.file.flush()?;
-        self.file.get_ref().sync_data()
+        self.file.sync()
     }
 }
 
@@ -75,7 +66,7 @@ pub fn read_json_line<T: DeserializeOwned>(
 
 /// Step of the last evaluation in the file at `path`.
 pub fn last_eval_step(path: &Path) -> Option<u64> {
-    let text = fs::read_to_string(path).ok()?;
+    let text = files::read_to_string(path).ok()?;
     text.lines().rev().find_map(|line| match serde_json::from_str(line) {
         Ok(MetricsRecord::Eval(eval)) => Some(eval.step),
         _ => None,
@@ -105,6 +96,8 @@ fn bytes_up_to(file: File, step: u64) -> io::Result<u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::metrics::EvalRecord;
 
@@ -126,9 +119,9 @@ mod tests {
     fn a_resume_removes_later_and_torn_lines() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("metrics.jsonl");
-        let mut log = StepLog::create(&path).unwrap();
+        let mut log = StepLog::resume(&path, 0).unwrap();
         for step in 1..=5 {
-            log.append(&record(step)).unwrap();
+            log.append(&record(step));
         }
         drop(log);
         let whole = fs::read_to_string(&path).unwrap();
@@ -136,7 +129,7 @@ mod tests {
         drop(StepLog::resume(&path, 9).unwrap());
         assert_eq!(fs::read_to_string(&path).unwrap(), whole);
         let mut log = StepLog::resume(&path, 3).unwrap();
-        log.append(&record(4)).unwrap();
+        log.append(&record(4));
         let steps: Vec<_> = fs::read_to_string(&path)
             .unwrap()
             .lines()
@@ -145,7 +138,6 @@ mod tests {
             })
             .collect();
         assert_eq!(steps, [1, 2, 3, 4]);
-        assert!(StepLog::create(&path).is_err());
         assert_eq!(last_eval_step(&path), Some(4));
     }
 }

@@ -23,7 +23,9 @@ pub fn open(path: &Path, compression: Compression) -> Result<Box<dyn Read + Send
             Box::new(Decoder { format: "gzip", inner: MultiGzDecoder::new(file), damage: None })
         }
         Compression::Zst => {
-            Box::new(Decoder { format: "zstd", inner: ZstdFrames::new(file), damage: None })
+            let mut frames = ZstdFrames::new(file);
+            frames.decoder.set_max_window_size(MAX_WINDOW_BYTES);
+            Box::new(Decoder { format: "zstd", inner: frames, damage: None })
         }
     })
 }
@@ -55,7 +57,9 @@ impl<R: Read> Read for Decoder<R> {
             return Err(io::Error::other(damage.clone()));
         }
         self.inner.read(out).map_err(|e| {
-            if e.kind() == io::ErrorKind::Interrupted || is_of_system(&e) {
+            if matches!(e.kind(), io::ErrorKind::Interrupted | io::ErrorKind::Unsupported)
+                || is_of_system(&e)
+            {
                 return e;
             }
             let damage = Damage { format: self.format, reason: e.to_string() };
@@ -93,6 +97,10 @@ impl<R: BufRead> ZstdFrames<R> {
     /// Starts the next frame. Returns false at the end of the source.
     fn begin(&mut self) -> io::Result<bool> {
         while !self.source.fill_buf()?.is_empty() {
+            // A used decoder would allocate the whole window at once, however short the frame is.
+            let max_window_bytes = self.decoder.max_window_size();
+            self.decoder = FrameDecoder::new();
+            self.decoder.set_max_window_size(max_window_bytes);
             match self.decoder.reset(&mut self.source) {
                 Ok(()) => {
                     self.in_frame = true;
@@ -108,6 +116,15 @@ impl<R: BufRead> ZstdFrames<R> {
                     if skipped != length {
                         return Err(io::ErrorKind::UnexpectedEof.into());
                     }
+                }
+                Err(FrameDecoderError::WindowSizeTooBig { requested, max }) => {
+                    let why = format!(
+                        "its zstd window of {} MiB exceeds the limit of {} MiB; unpack it, or \
+                         compress it with a smaller window",
+                        requested >> 20,
+                        max >> 20
+                    );
+                    return Err(io::Error::new(io::ErrorKind::Unsupported, why));
                 }
                 Err(e) => return Err(io::Error::other(e)),
             }
@@ -152,6 +169,8 @@ impl<R: BufRead> Read for ZstdFrames<R> {
     }
 }
 
+/// That of `zstd --long=31`, the largest that zstd writes. Memory grows with the data up to it.
+const MAX_WINDOW_BYTES: u64 = 1 << 31;
 const BUFFER_BYTES: usize = 128 << 10;
 
 #[cfg(test)]

@@ -4,7 +4,9 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use neuroshard_base::files;
 use neuroshard_base::files::{RemoteFiles, ScratchDir, Storage};
+use neuroshard_base::shell::quote;
 use rayon::prelude::*;
 
 use crate::preparation::split::Split;
@@ -62,7 +64,9 @@ impl Corpus {
             match storage.read(&path, MAX_REMOTE_FILE_BYTES) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 read => read
-                    .and_then(|bytes| std::fs::write(copy.path().join(name), bytes))
+                    .and_then(|bytes| {
+                        files::replace(&copy.path().join(name), &bytes).map_err(|it| it.source)
+                    })
                     .map_err(DataError::read(&path))?,
             }
         }
@@ -174,7 +178,7 @@ impl Corpus {
         }
         let reason = format!(
             "prepared with another tokenizer; prepare it again with --tokenizer {}",
-            other.dir.join(Manifest::TOKENIZER_FILE).display()
+            quote(other.dir.join(Manifest::TOKENIZER_FILE))
         );
         Err(DataError::Input { path: self.dir.clone(), reason })
     }
@@ -189,7 +193,7 @@ impl Corpus {
         let Some((dir, _)) = templates.find(|&(_, other)| other != wanted) else { return Ok(()) };
         let reason = format!(
             "prepared with another chat template; prepare it again with --tokenizer {}",
-            first.join(Manifest::TOKENIZER_FILE).display()
+            quote(first.join(Manifest::TOKENIZER_FILE))
         );
         Err(DataError::Input { path: dir.clone(), reason })
     }

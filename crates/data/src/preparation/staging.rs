@@ -21,7 +21,7 @@ use crate::storage::shard::{Shard, read_bounded};
 pub(crate) struct Staging {
     dir: PathBuf,
     /// Held open to keep the lock.
-    lock: DirLock,
+    lock: Option<DirLock>,
 }
 
 /// The journal's first line.
@@ -64,6 +64,7 @@ impl Staging {
         let dir = out.with_file_name(name);
         fs::create_dir_all(&dir).map_err(DataError::write(&dir))?;
         let lock = DirLock::take(&dir)?.map_err(|_| DataError::Busy { path: dir.clone() })?;
+        let lock = Some(lock);
         let staging = Self { dir, lock };
         let previous = staging.read_journal(preparation)?;
         if !matches!(previous, PreviousWork::Resumable(..)) {
@@ -87,8 +88,10 @@ impl Staging {
     }
 
     /// Renames the completed directory to `out`.
-    pub fn publish(self, out: &Path) -> Result<(), DataError> {
-        for path in [self.dir.join(JOURNAL), self.lock.path().to_owned()] {
+    pub fn publish(mut self, out: &Path) -> Result<(), DataError> {
+        // This releases the lock, which would otherwise restore its file.
+        let lock_file = self.lock.take().map(|lock| lock.path().to_owned());
+        for path in lock_file.into_iter().chain([self.dir.join(JOURNAL)]) {
             fs::remove_file(&path).map_err(DataError::write(&path))?;
         }
         Ok(files::publish_dir(&self.dir, out)?)
@@ -154,7 +157,7 @@ impl Staging {
         let entries = fs::read_dir(&self.dir).map_err(DataError::write(&self.dir))?;
         for entry in entries {
             let path = entry.map_err(DataError::write(&self.dir))?.path();
-            if path.file_name() != self.lock.path().file_name() {
+            if path.file_name() != self.lock.as_ref().and_then(|lock| lock.path().file_name()) {
                 fs::remove_file(&path).map_err(DataError::write(&path))?;
             }
         }

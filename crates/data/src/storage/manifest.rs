@@ -69,7 +69,7 @@ impl Manifest {
 
     /// Reads and checks the manifest of a prepared directory.
     pub fn load(dir: &Path) -> Result<Self, DataError> {
-        if !dir.join(Self::FILE).exists() {
+        if !files::exists(&dir.join(Self::FILE)) {
             return Err(DataError::NotPrepared { dir: dir.into() });
         }
         let path = dir.join(Self::FILE);

@@ -21,11 +21,12 @@ use std::io;
 use std::io::Read;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use memmap2::Mmap;
 use neuroshard_base::crypto::{ByteTree, Domain, GROUP_BYTES, Hash};
+use neuroshard_base::files;
 
 use super::shard_header::ShardHeader;
 use crate::DataError;
@@ -45,6 +46,8 @@ pub struct Shard {
     intact: OnceLock<bool>,
     /// One bit per group: whether it has been verified.
     verified: Vec<AtomicU64>,
+    /// A new mapping of the file, after this one has failed.
+    remapped: Mutex<Option<Arc<Self>>>,
 }
 
 impl Shard {
@@ -58,6 +61,10 @@ impl Shard {
         path: &Path,
         agrees: &dyn Fn(&ShardHeader) -> bool,
     ) -> Result<Self, DataError> {
+        files::retry(path, || Self::map_file(path, agrees))
+    }
+
+    fn map_file(path: &Path, agrees: &dyn Fn(&ShardHeader) -> bool) -> Result<Self, DataError> {
         let file = File::open(path).map_err(DataError::read(path))?;
         let length = file.metadata().map_err(DataError::read(path))?.len();
         let fail = |bytes: Range<u64>, reason| DataError::Shard {
@@ -97,6 +104,7 @@ impl Shard {
             header,
             tree: ByteTree::new(Domain::TokenShard),
             intact: OnceLock::new(),
+            remapped: Mutex::default(),
             // The file is long enough for one value per group.
             verified: (0..words).map(|_| AtomicU64::new(0)).collect(),
         })
@@ -119,12 +127,29 @@ impl Shard {
     /// MiB, or of version 1, is verified completely. Changed bytes, a token of `vocab_size` or
     /// more, and a range past the end are errors. Tokens keep their [`MASKED`] flag.
     pub fn read(&self, start: u64, out: &mut [u32], vocab_size: usize) -> Result<(), DataError> {
+        let remapped = || self.remapped.lock().unwrap_or_else(PoisonError::into_inner);
+        files::retry(&self.path, || {
+            let newer = remapped().clone();
+            let read = newer.as_deref().unwrap_or(self).read_mapped(start, out, vocab_size);
+            // A stale mapping stays stale. A node may also be about to restore a purged shard.
+            if matches!(read, Err(DataError::Read { .. }))
+                && let Ok(shard) = Self::map_file(&self.path, &|header| *header == self.header)
+            {
+                let shard = remapped().insert(Arc::new(shard)).clone();
+                return shard.read_mapped(start, out, vocab_size);
+            }
+            read
+        })
+    }
+
+    fn read_mapped(&self, start: u64, out: &mut [u32], vocab_size: usize) -> Result<(), DataError> {
         let end = start.checked_add(out.len() as u64).filter(|&end| end <= self.header.tokens);
         let Some(end) = end else {
             return Err(self.fail(None, format!("no tokens {start} + {}", out.len())));
         };
         let width = u64::from(self.header.token_bytes);
         let range = start * width..end * width;
+        self.page_in(range.clone())?;
         self.verify_range(&range)?;
         let bytes = &self.payload()[range.start as usize..range.end as usize];
         decode_tokens(bytes, out);
@@ -186,11 +211,14 @@ impl Shard {
             return if *intact { Ok(()) } else { self.verify() };
         }
         let values = self.values();
+        let len = self.payload_bytes() as u64;
+        if self.intact.get().is_none() {
+            self.page_in(len..len + size_of_val(values) as u64)?;
+        }
         if !self.intact.get_or_init(|| self.tree.root(values) == Some(self.header.hash)) {
             self.verify()?;
             return Err(self.fail(None, "changed while it was read".into()));
         }
-        let len = self.payload_bytes() as u64;
         let mut groups = range.start / GROUP_BYTES..range.end.div_ceil(GROUP_BYTES);
         if self.verified.len() == 1 {
             // Verifies a small shard completely: hashing up to 1 MiB takes less time than the
@@ -204,12 +232,32 @@ impl Shard {
                 continue;
             }
             let bytes = ByteTree::group_range(group, len);
+            self.page_in(bytes.clone())?;
+            self.page_in(len + 32 * group..len + 32 * (group + 1))?;
             let bytes = &self.payload()[bytes.start as usize..bytes.end as usize];
             if self.tree.group_value(group, bytes, len) != values[group as usize] {
                 return Err(self.changed_group(group));
             }
             // Two threads may both hash a group, but neither reads it before it was verified.
             word.fetch_or(bit, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Loads the pages of the bytes `range` after the header. An I/O error in a page fault would
+    /// kill the process with SIGBUS. Needs Linux 5.14, and does nothing elsewhere.
+    #[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
+    fn page_in(&self, range: Range<u64>) -> Result<(), DataError> {
+        #[cfg(target_os = "linux")]
+        {
+            const EIO: i32 = 5;
+            const EFAULT: i32 = 14;
+            let Range { start, end } = self.in_file(range);
+            let advice = memmap2::Advice::PopulateRead;
+            let loaded = self.map.advise_range(advice, start as usize, (end - start) as usize);
+            if loaded.is_err_and(|error| error.raw_os_error() == Some(EFAULT)) {
+                return Err(DataError::read(&self.path)(io::Error::from_raw_os_error(EIO)));
+            }
         }
         Ok(())
     }
@@ -241,9 +289,12 @@ pub(crate) fn decode_tokens(bytes: &[u8], out: &mut [u32]) {
 
 /// Reads a whole file. An error if it has more than `limit` bytes.
 pub(crate) fn read_bounded(path: &Path, limit: u64) -> Result<Vec<u8>, DataError> {
-    let file = File::open(path).map_err(DataError::read(path))?;
     let mut bytes = Vec::new();
-    file.take(limit + 1).read_to_end(&mut bytes).map_err(DataError::read(path))?;
+    let read = || {
+        bytes.clear();
+        File::open(path)?.take(limit + 1).read_to_end(&mut bytes)
+    };
+    files::retry(path, read).map_err(DataError::read(path))?;
     if bytes.len() as u64 > limit {
         let source = io::Error::new(io::ErrorKind::FileTooLarge, format!("over {limit} bytes"));
         return Err(DataError::Read { path: path.to_path_buf(), source });

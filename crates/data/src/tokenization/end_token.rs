@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use neuroshard_base::files;
 use serde_json::{Value, json};
 use tokenizers::Tokenizer;
 
@@ -20,7 +21,7 @@ pub(crate) fn read_settings(tokenizer: &Path) -> Result<Vec<SettingsFile>, DataE
     let mut found = Vec::new();
     for name in SETTINGS_FILES {
         let path = tokenizer.with_file_name(name);
-        if path.is_file() {
+        if files::metadata(&path).map_or_else(|it| files::is_transient(&it), |it| it.is_file()) {
             found.push((name, read_bounded(&path, MAX_FILE_BYTES)?));
         }
     }

@@ -77,7 +77,7 @@ impl TraceState {
         if let (Some(Entry { is_in_file: true, .. }), Some(path)) =
             (self.slots[slot].take(), self.path(slot))
         {
-            fs::remove_file(&path).map_err(files::Error::new("remove", &path))?;
+            files::remove_file(&path)?;
         }
         let Some((format, copies)) = value else { return Ok(()) };
         self.slots[slot] = Some(Entry { format, copies, is_in_file: false, root: OnceLock::new() });
@@ -89,7 +89,8 @@ impl TraceState {
         if let (Some(path), Some(entry)) = (self.path(slot), &mut self.slots[slot])
             && let Some(tensor) = entry.copies.host.take_if(|it| it.size_bytes() > 1 << 20)
         {
-            fs::write(&path, bytes(&tensor)).map_err(files::Error::new("write", &path))?;
+            files::retry(&path, || fs::write(&path, bytes(&tensor)))
+                .map_err(files::Error::new("write", &path))?;
             entry.is_in_file = true;
         }
         Ok(())
@@ -123,7 +124,7 @@ impl TraceState {
             (Some(Entry { format, .. }), Some(path)) => {
                 let mut tensor = Tensor::zeros(format.dtype, &[format.rows, format.columns]);
                 let read =
-                    File::open(&path).and_then(|mut it| it.read_exact(bytes_mut(&mut tensor)));
+                    files::retry(&path, || File::open(&path)?.read_exact(bytes_mut(&mut tensor)));
                 read.map_err(files::Error::new("read", &path))?;
                 Ok(Copies::from_host(tensor))
             }

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::files;
+use neuroshard_base::shell::quote;
 use neuroshard_data::{Corpus, DataError, Dataset, Manifest, SETTINGS_FILES, TOKENIZER_CONFIG};
 use neuroshard_protocol::{DataSource, Seat};
 
@@ -19,11 +21,12 @@ impl Genesis {
     /// Without `original`, it must be the genesis dataset itself.
     pub fn check_dataset(&self, dir: &Path, original: Option<&Path>) -> Result<(), DataError> {
         // Before the tokenizer is loaded: a hostile one could exhaust the node's memory.
-        let tokenizer = |dir: &Path| std::fs::read(dir.join(Manifest::TOKENIZER_FILE)).ok();
+        let tokenizer =
+            |dir: &Path| files::read(&dir.join(Manifest::TOKENIZER_FILE)).ok().flatten();
         if let Some(original) = original.filter(|original| tokenizer(original) != tokenizer(dir)) {
             let reason = format!(
                 "prepared with another tokenizer; prepare it again with --tokenizer {}",
-                original.join(Manifest::TOKENIZER_FILE).display()
+                quote(original.join(Manifest::TOKENIZER_FILE))
             );
             return Err(DataError::Input { path: dir.to_owned(), reason });
         }
@@ -61,7 +64,7 @@ impl Genesis {
 
 /// Parsed JSON can take over a hundred times the size of its file.
 fn check_settings_size(dir: &Path, original: &Path) -> Result<(), DataError> {
-    let size = |dir: &Path, name| dir.join(name).metadata().map_or(0, |file| file.len());
+    let size = |dir: &Path, name| files::metadata(&dir.join(name)).map_or(0, |file| file.len());
     let is_large = |name: &_| size(dir, *name) > size(original, *name).max(MAX_NEW_SETTINGS_BYTES);
     SETTINGS_FILES
         .into_iter()
@@ -74,7 +77,7 @@ fn other_settings(path: PathBuf, original: &Path) -> DataError {
         "a contribution cannot change the federation's chat template or its settings; prepare \
          it again with --tokenizer {} and without --chat-template. A federation whose first \
          dataset has no template cannot train on chats",
-        original.join(Manifest::TOKENIZER_FILE).display()
+        quote(original.join(Manifest::TOKENIZER_FILE))
     );
     DataError::Input { path, reason }
 }

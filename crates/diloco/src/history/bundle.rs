@@ -95,7 +95,7 @@ impl Bundle {
     /// Hashes a prepared dataset, without other files that may be in its directory.
     pub fn from_dataset(dir: &Path, manifest: &Manifest) -> Result<Self, Error> {
         let shards = manifest.shards.iter().map(|shard| shard.file.as_str());
-        let settings = Some(TOKENIZER_CONFIG).filter(|name| dir.join(name).exists());
+        let settings = Some(TOKENIZER_CONFIG).filter(|name| files::exists(&dir.join(name)));
         let names = shards.chain([Manifest::FILE, Manifest::TOKENIZER_FILE]).chain(settings);
         Self::from_files(dir, names.map(str::to_owned).collect())
     }
@@ -154,7 +154,7 @@ impl History {
 
     /// Whether a bundle is here.
     pub fn has_bundle(&self, id: BlobRef) -> bool {
-        self.bundle_dir(id).join(INDEX_FILE).exists()
+        files::exists(&self.bundle_dir(id).join(INDEX_FILE))
     }
 
     /// Like [`Self::has_bundle`], with an error that says how far the node is.
@@ -197,7 +197,8 @@ impl History {
         staged.write(INDEX_FILE, &bundle.to_bytes()).map_err(failed)?;
         for file in &bundle.files {
             let from = locate(file);
-            let from = fs::canonicalize(&from).map_err(|error| Error::from_io(&from, error))?;
+            let from = files::retry(&from, || fs::canonicalize(&from))
+                .map_err(|error| Error::from_io(&from, error))?;
             if file.is_bulk() {
                 link(&from, &staged.dir().join(&file.name))?;
             } else {

@@ -44,7 +44,7 @@ impl History {
 
     /// Whether `dir` has the layout of a history.
     pub fn is_in(dir: &Path) -> bool {
-        dir.join(ROUNDS).is_dir()
+        files::is_dir(&dir.join(ROUNDS))
     }
 
     pub fn dir(&self) -> &Path {
@@ -223,7 +223,7 @@ pub(super) fn read(path: &Path, max_bytes: u64) -> Result<Option<Vec<u8>>, Error
 fn read_in(storage: &Storage, path: &Path, max_bytes: u64) -> Result<Option<Vec<u8>>, Error> {
     match storage.read(path, max_bytes).map_err(|error| (error.kind(), error)) {
         Ok(bytes) => Ok(Some(bytes)),
-        Err((io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle, _)) => Ok(None),
+        Err((io::ErrorKind::NotFound, _)) => Ok(None),
         Err((_, error)) => Err(files::Error::new("read", path)(error).into()),
     }
 }
@@ -231,21 +231,19 @@ fn read_in(storage: &Storage, path: &Path, max_bytes: u64) -> Result<Option<Vec<
 /// Atomically makes `to` a hard link to `from`, or a copy on file systems without links.
 pub(super) fn link(from: &Path, to: &Path) -> Result<(), Error> {
     let draft = files::draft_path(to);
-    remove(&draft)?;
-    let copy = |_| fs::copy(from, &draft).and_then(|_| File::open(&draft)?.sync_all());
-    let linked = fs::hard_link(from, &draft).or_else(copy).and_then(|()| fs::rename(&draft, to));
-    // Renaming onto another link to the same file does nothing.
-    remove(&draft)?;
-    Ok(linked.map_err(files::Error::new("write", to))?)
+    files::retry(to, || {
+        remove(&draft)?;
+        let copy = |_| fs::copy(from, &draft).and_then(|_| File::open(&draft)?.sync_all());
+        let linked =
+            fs::hard_link(from, &draft).or_else(copy).and_then(|()| fs::rename(&draft, to));
+        // Renaming onto another link to the same file does nothing.
+        remove(&draft)?;
+        Ok(linked.map_err(files::Error::new("write", to))?)
+    })
 }
 
 pub(super) fn remove(path: &Path) -> Result<(), Error> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(files::Error::new("remove", path)(error).into())
-        }
-        _ => Ok(()),
-    }
+    Ok(files::remove_file(path)?)
 }
 
 const ROUNDS: &str = "rounds";

@@ -101,9 +101,7 @@ impl Error {
     /// A failure to read `path`, which may have been removed meanwhile.
     pub(super) fn from_io(path: &Path, error: io::Error) -> Self {
         match error.kind() {
-            io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle => {
-                Self::Missing { path: path.to_owned() }
-            }
+            io::ErrorKind::NotFound => Self::Missing { path: path.to_owned() },
             io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => {
                 Self::Damaged { path: path.to_owned(), what: "it is too short" }
             }

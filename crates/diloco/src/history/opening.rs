@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{ByteSlice, ByteTree, Domain, Hash};
+use neuroshard_base::files;
 use neuroshard_train::model::fill_initial_weight;
 
 use super::initial_weights::StoredRange;
@@ -77,7 +78,8 @@ impl OuterReader {
             let path = history.base_path(setup, 0);
             let stored = StoredRange::new(setup.format.dims(0), place.name(), place.range.clone());
             let read = |it| ByteSlice::read(&ByteTree::PLAIN, it, stored.file_bytes, &stored.bytes);
-            let slice = File::open(&path).and_then(read).map_err(|e| Error::from_io(&path, e))?;
+            let slice = files::retry(&path, || File::open(&path).and_then(read))
+                .map_err(|e| Error::from_io(&path, e))?;
             return Ok(OuterOpening(Evidence::Initial { index: index.to_bytes(), slice }));
         }
         let tree = ByteTree::new(Domain::OuterState);

@@ -111,11 +111,14 @@ impl OpenRound {
 
 /// Checks that a file is this update or snapshot, without holding it in memory.
 pub fn verify_blob(path: &Path, blob: BlobRef) -> Result<(), Error> {
-    let file = files::open(path)?.ok_or_else(|| Error::Missing { path: path.to_owned() })?;
-    let mut hasher = blake3::Hasher::new();
-    let bounded = std::io::Read::take(file, blob.size_bytes.saturating_add(1));
-    hasher.update_reader(bounded).map_err(|error| Error::from_io(path, error))?;
-    if hasher.finalize() != blob.hash.0 {
+    let hash = files::retry(path, || {
+        let file = files::open(path)?.ok_or_else(|| Error::Missing { path: path.to_owned() })?;
+        let mut hasher = blake3::Hasher::new();
+        let bounded = std::io::Read::take(file, blob.size_bytes.saturating_add(1));
+        hasher.update_reader(bounded).map_err(|error| Error::from_io(path, error))?;
+        Ok::<_, Error>(hasher.finalize())
+    })?;
+    if hash != blob.hash.0 {
         return Err(Error::Damaged { path: path.to_owned(), what: "it does not match its hash" });
     }
     Ok(())

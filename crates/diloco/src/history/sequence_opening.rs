@@ -4,6 +4,7 @@ use std::fs;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::ByteSlice;
+use neuroshard_base::files;
 use neuroshard_data::{self as data, Batch, Corpus, DataError, Dataset, Loader, Manifest};
 use neuroshard_protocol::{BlobRef, DataSource};
 
@@ -33,8 +34,9 @@ impl SequenceOpening {
     pub fn new(loader: &Loader, step: u64, index: usize) -> Result<Self, DataError> {
         let read_files = |corpus: &Corpus| {
             let path = corpus.dir().join(Manifest::FILE);
-            let manifest = fs::read(&path).map_err(|source| DataError::Read { path, source })?;
-            let index = fs::read(corpus.dir().join(INDEX_FILE)).unwrap_or_default();
+            let manifest = files::retry(&path, || fs::read(&path))
+                .map_err(|source| DataError::Read { path, source })?;
+            let index = files::read(&corpus.dir().join(INDEX_FILE))?.unwrap_or_default();
             Ok(DatasetFiles { manifest, index })
         };
         let datasets = loader.corpora().into_iter().map(read_files);

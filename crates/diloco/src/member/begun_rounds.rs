@@ -37,6 +37,7 @@ impl BegunRounds {
     /// Opens the record in the directory `trainer`. Fails if it belongs to a run other than
     /// `training`: nothing would account for what two datasets or secrets leak together.
     pub fn open(trainer: &Path, training: Hash) -> Result<Self, Error> {
+        files::keep(trainer);
         let begun = Self { path: trainer.join(FILE), training };
         match begun.last()? {
             Some(last) if last.training != training => {

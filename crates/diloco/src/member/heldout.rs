@@ -47,7 +47,7 @@ impl MemberTrainer<'_> {
             let sources = sources.map(MetricsRecord::SourceEval);
             let records: Vec<_> = sources.chain([MetricsRecord::Eval(record)]).collect();
             self.evaluating += from_rank_zero(self.engine.world(), || {
-                self.setup.spool.write_evaluation(&records)?;
+                self.setup.spool.write_evaluation(&records);
                 Ok(Duration::from_secs_f64(record.seconds()))
             })?;
             report(&TrainingEvent::Evaluated(record));

@@ -45,7 +45,7 @@ impl Spool {
             files::create_dir(&dir, 0o770)?;
             let lock = match DirLock::take(&dir) {
                 // The node has just withdrawn the audit.
-                Err(_) if !dir.exists() => continue,
+                Err(_) if !files::exists(&dir) => continue,
                 taken => taken?,
             };
             // Its previous holder may have finished since the list was read.
@@ -68,7 +68,7 @@ impl Spool {
         let dir = self.audit_dir(&testimony.span);
         match write_json(&dir.join(TESTIMONY), testimony) {
             // The node removes the directory when the audit expires, which may be right now.
-            Err(_) if !dir.exists() => Ok(()),
+            Err(_) if !files::exists(&dir) => Ok(()),
             written => written,
         }
     }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use neuroshard_base::files;
 use neuroshard_protocol::{Action, DisputeId, Move};
 
-use super::{AUDITS, Error, Spool, open, read_json, write_json};
+use super::{AUDITS, Error, Spool, read_json, write_json};
 
 impl Spool {
     /// States in how many open disputes the member is a party, whoever is to move. While there is
@@ -33,7 +33,7 @@ impl Spool {
         };
         match write() {
             // The node removes the directory when the dispute ends, which may be right now.
-            Err(_) if !dir.exists() => Ok(()),
+            Err(_) if !files::exists(&dir) => Ok(()),
             written => written,
         }
     }
@@ -51,7 +51,7 @@ impl Spool {
 
     /// The fraud proof that the newest move in a dispute names.
     pub fn open_proof(&self, dispute: &DisputeId) -> Result<Option<File>, Error> {
-        open(&self.dispute_dir(dispute).join(PROOF))
+        Ok(files::open(&self.dispute_dir(dispute).join(PROOF))?)
     }
 
     /// Discards a move whose proof is damaged, so that it is computed again.

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use neuroshard_base::files;
+use neuroshard_base::shell::quote;
 
 use crate::history;
 
@@ -22,7 +23,7 @@ pub enum Error {
     #[error(
         "other users can modify files in {}, and the node would sign them; run this, then start \
          it again:\n  chmod {change} {}",
-        .path.display(), .path.display()
+        .path.display(), quote(.path)
     )]
     OpenToOthers {
         path: PathBuf,

@@ -43,7 +43,7 @@ impl Spool {
         let path = self.dir.join(HEARTBEAT);
         let count = read_json::<Beat>(&path)?.map_or(0, |beat| beat.count);
         let mut beat = Beat { count, is_training: false, has_exited: false };
-        beat.write(&path)?;
+        files::optional(&path, || beat.write(&path));
         let (changes, received) = mpsc::channel();
         let run = move || {
             while !beat.has_exited {
@@ -53,7 +53,7 @@ impl Spool {
                     Err(RecvTimeoutError::Disconnected) => beat.has_exited = true,
                 }
                 // The trainer's own writes report a broken file system.
-                _ = beat.write(&path);
+                _ = files::without_retries(|| beat.write(&path));
             }
         };
         let thread = thread::Builder::new().name("heartbeat".into()).spawn(run);

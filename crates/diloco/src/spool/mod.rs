@@ -14,7 +14,6 @@ mod update;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -52,7 +51,11 @@ impl Spool {
     pub fn open(dir: &Path) -> Result<Self, Error> {
         files::create_dir(&dir.join(AUDITS), OWNER_ONLY)?;
         let history = History::create(&dir.join(Self::HISTORY))?;
-        Ok(Self { dir: dir.to_owned(), history, refreshed: Arc::default() })
+        let spool = Self { dir: dir.to_owned(), history, refreshed: Arc::default() };
+        for dir in spool.dirs() {
+            files::keep(&dir);
+        }
+        Ok(spool)
     }
 
     /// The spool in the directory `dir` of another machine. Only its history may be used.
@@ -63,8 +66,12 @@ impl Spool {
 
     /// Lets the spool's group run trainers. Readers need to write too, to refresh their caches.
     pub fn share_with_group(&self) -> Result<(), Error> {
+        Ok(self.dirs().try_for_each(|dir| files::grant(&dir, 0o070))?)
+    }
+
+    fn dirs(&self) -> impl Iterator<Item = PathBuf> {
         let own = [self.dir.clone(), self.dir.join(AUDITS), self.history.dir().to_owned()];
-        Ok(own.iter().chain(&self.history.parts()).try_for_each(|dir| files::grant(dir, 0o070))?)
+        own.into_iter().chain(self.history.parts())
     }
 
     /// Checks that no other user can modify the spool, except in a group-shared directory, because
@@ -75,7 +82,7 @@ impl Spool {
         let (mask, change) =
             if files::is_group_shared(parent) { (0o007, "o-rwx") } else { (0o077, "go-rwx") };
         for (path, forbidden, change) in [(parent, 0o022, "go-w"), (&self.dir, mask, change)] {
-            let found = fs::metadata(path).map_err(files::Error::new("inspect", path))?;
+            let found = files::metadata(path).map_err(files::Error::new("inspect", path))?;
             if found.mode() & forbidden != 0 {
                 return Err(Error::OpenToOthers { path: path.to_owned(), change });
             }
@@ -93,8 +100,11 @@ impl Spool {
     /// Writes the key of the member that the trainer works for.
     pub fn write_member(&self, member: PeerId) -> Result<(), Error> {
         // It may have been a member before.
-        _ = fs::remove_file(self.dir.join(NO_MEMBER));
-        Ok(files::replace(&self.dir.join(MEMBER), member.to_string().as_bytes())?)
+        files::remove_file(&self.dir.join(NO_MEMBER))?;
+        let path = self.dir.join(MEMBER);
+        files::replace(&path, member.to_string().as_bytes())?;
+        files::keep(&path);
+        Ok(())
     }
 
     /// Notifies the trainer that no further round will come, so that it releases its machines.
@@ -105,13 +115,13 @@ impl Spool {
     /// Whether the member has left the federation or was removed.
     pub fn has_membership_ended(&self) -> bool {
         self.refresh(&self.dir);
-        self.dir.join(NO_MEMBER).exists()
+        files::metadata(&self.dir.join(NO_MEMBER)).is_ok()
     }
 
     /// The member's key, or `None` if the node has not started yet.
     pub fn member(&self) -> Option<PeerId> {
         self.refresh(&self.dir);
-        fs::read_to_string(self.dir.join(MEMBER)).ok()?.parse().ok()
+        files::read_to_string(&self.dir.join(MEMBER)).ok()?.parse().ok()
     }
 
     /// The closed rounds and snapshots that the node has. Reading the orders refreshes it.
@@ -130,8 +140,9 @@ impl Spool {
     }
 
     /// Hands the node the newest held-out losses. Their step is the round after the weights.
-    pub fn write_evaluation(&self, records: &[MetricsRecord]) -> Result<(), Error> {
-        write_json(&self.dir.join(EVALUATION), &records)
+    pub fn write_evaluation(&self, records: &[MetricsRecord]) {
+        let path = self.dir.join(EVALUATION);
+        files::optional(&path, || write_json(&path, &records));
     }
 
     /// The newest held-out losses, if any.
@@ -173,7 +184,7 @@ fn touch(dir: &Path) {
 fn write_json(path: &Path, value: &impl Serialize) -> Result<(), Error> {
     // Serializing these types cannot fail.
     let text = serde_json::to_vec(value).unwrap_or_default();
-    let is_current = fs::read(path).is_ok_and(|old| old == text);
+    let is_current = files::read(path).is_ok_and(|old| old.as_ref() == Some(&text));
     if is_current { Ok(()) } else { Ok(files::replace(path, &text)?) }
 }
 
@@ -183,19 +194,7 @@ fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Error> {
 }
 
 fn read_limited_json<T: DeserializeOwned>(path: &Path, max_bytes: u64) -> Result<Option<T>, Error> {
-    let Some(file) = open(path)? else { return Ok(None) };
-    let mut text = Vec::new();
-    // On NFS, reading fails if the other side has replaced the file since it was opened.
-    let read = file.take(max_bytes).read_to_end(&mut text);
-    Ok(read.ok().and_then(|_| serde_json::from_slice(&text).ok()))
-}
-
-/// Opens a file that the other side may be replacing. `None` if it is absent for now.
-fn open(path: &Path) -> Result<Option<File>, Error> {
-    match files::open(path) {
-        Err(error) if error.source.kind() == std::io::ErrorKind::StaleNetworkFileHandle => Ok(None),
-        opened => Ok(opened?),
-    }
+    Ok(files::read_start(path, max_bytes)?.and_then(|text| serde_json::from_slice(&text).ok()))
 }
 
 /// Holds a directory for each audit and each dispute, with its lock and its result.

@@ -3,6 +3,7 @@
 use std::fs;
 use std::ops::Range;
 
+use neuroshard_base::files;
 use serde::{Deserialize, Serialize};
 
 use super::{Error, Spool, read_json, write_json};
@@ -49,7 +50,7 @@ impl Spool {
     pub fn write_pool_status(&self, status: Option<&PoolStatus>) -> Result<(), Error> {
         let path = self.dir.join(POOL_STATUS);
         match status {
-            Some(status) => write_json(&path, status),
+            Some(status) => files::without_retries(|| write_json(&path, status)),
             // A stale status only misleads the dashboard.
             None => fs::remove_file(path).or(Ok(())),
         }

@@ -1,15 +1,15 @@
 //! The trainer's newest update. One file suffices, because an update is published only after the
 //! previous round has closed.
 
-use std::fs::{self, File};
-use std::io::{self, BufReader, Read, Write};
+use std::fs::File;
+use std::io::{self, BufReader, Read};
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::files;
 use neuroshard_protocol::Receipt;
 
-use super::{Error, Spool, open};
+use super::{Error, Spool};
 
 /// How a trainer has spent its time since its previous update.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -49,14 +49,9 @@ impl Spool {
         bytes: &[u8],
     ) -> Result<(), Error> {
         let path = self.dir.join(UPDATE);
-        let mut file = files::create_draft(&path)?;
-        let draft = files::draft_path(&path);
-        let written = borsh::to_vec(&(FORMAT, receipt, work))
-            .and_then(|header| file.write_all(&header))
-            .and_then(|()| file.write_all(bytes))
-            .map_err(files::Error::new("write", &path))
-            .and_then(|()| files::publish_file(&file, &draft, &path));
-        Ok(written.inspect_err(|_| _ = fs::remove_file(&draft))?)
+        let header =
+            borsh::to_vec(&(FORMAT, receipt, work)).map_err(files::Error::new("write", &path))?;
+        Ok(files::replace_with_parts(&path, &[&header, bytes])?)
     }
 
     /// The receipt of the newest update. This is cheap enough for polling.
@@ -67,14 +62,23 @@ impl Spool {
     /// The newest update, unless there is none or its header is damaged.
     pub fn open_update(&self) -> Result<Option<SpooledUpdate>, Error> {
         self.refresh(&self.dir);
-        let Some(mut file) = open(&self.dir.join(UPDATE))?.map(BufReader::new) else {
-            return Ok(None);
-        };
-        let mut header = (&mut file).take(MAX_HEADER_BYTES);
-        let header = <([u8; 4], Receipt, UpdateWork)>::deserialize_reader(&mut header);
-        let Ok((FORMAT, receipt, work)) = header else { return Ok(None) };
-        let bytes = file.take(receipt.result.update.size_bytes);
-        Ok(Some(SpooledUpdate { receipt, work, bytes }))
+        let path = self.dir.join(UPDATE);
+        files::retry(&path, || {
+            let Some(mut file) = files::open(&path)?.map(BufReader::new) else {
+                return Ok(None);
+            };
+            let mut header = (&mut file).take(MAX_HEADER_BYTES);
+            let header = <([u8; 4], Receipt, UpdateWork)>::deserialize_reader(&mut header);
+            let (receipt, work) = match header {
+                Ok((FORMAT, receipt, work)) => (receipt, work),
+                Err(error) if files::is_transient(&error) => {
+                    return Err(files::Error::new("read", &path)(error).into());
+                }
+                _ => return Ok(None),
+            };
+            let bytes = file.take(receipt.result.update.size_bytes);
+            Ok(Some(SpooledUpdate { receipt, work, bytes }))
+        })
     }
 }
 

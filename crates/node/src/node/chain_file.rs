@@ -59,7 +59,7 @@ pub(super) fn write_chain(chain: &StoredChain, genesis: &str, path: &Path) -> Re
 pub fn append_proofs(dir: &Path, path: &Path) -> Result<usize, Error> {
     let dir = dir.join(PROOFS);
     let mut count = 0;
-    let names = if dir.exists() { files::list_names(&dir)? } else { Vec::new() };
+    let names = files::list_names(&dir)?;
     let mut file =
         File::options().append(true).open(path).map_err(files::Error::new("write", path))?;
     for name in names {

@@ -15,7 +15,7 @@ pub fn load_or_create_key(dir: &Path) -> Result<SigningKey, Error> {
     // Other users must not be able to replace its files.
     files::create_dir(dir, 0o755)?;
     let path = dir.join(KEY_FILE);
-    if path.exists() {
+    if files::exists(&path) {
         return Ok(SigningKey::load(&path)?);
     }
     let key = SigningKey::create(&path)?;
@@ -27,7 +27,7 @@ pub fn load_or_create_key(dir: &Path) -> Result<SigningKey, Error> {
 pub fn check_directory(dir: &Path, federation: Option<Hash>) -> Result<(), Error> {
     let Some(status) = NodeStatus::read(dir) else { return Ok(()) };
     let path = dir.join(KEY_FILE);
-    if !path.exists() {
+    if !files::exists(&path) {
         return Err(Error::KeyMissing { path, member: status.member });
     }
     if federation.is_some_and(|hash| hash != status.federation) {

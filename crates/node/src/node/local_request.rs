@@ -95,7 +95,7 @@ pub fn submit_transaction(dir: &Path, transaction: &Transaction) -> Result<Optio
 /// The database with the lock of its directory, or `None` if the node is running.
 fn open_store(dir: &Path) -> Result<Option<(Store, DirLock)>, Error> {
     let path = database(dir);
-    if !path.exists() {
+    if !files::exists(&path) {
         return Err(Error::NotStarted);
     }
     let Ok(lock) = DirLock::take(dir)? else { return Ok(None) };
@@ -137,7 +137,7 @@ fn ask(dir: &Path, request: &LocalRequest) -> Result<ResponseFile, Error> {
     let response = ResponseFile(response_path(&path));
     let begun = Instant::now();
     let mut has_warned = false;
-    while !response.0.exists() {
+    while files::metadata(&response.0).is_err() {
         if !has_warned && begun.elapsed() > USUAL_WAIT {
             has_warned = true;
             tracing::warn!(

@@ -9,7 +9,6 @@ use neuroshard_base::files;
 use neuroshard_protocol::{Grant, Ledger, Seat};
 use serde::{Deserialize, Serialize};
 
-use super::Error;
 use super::address_book::{AddressBook, proposed_keys};
 
 /// The members after a block.
@@ -53,12 +52,16 @@ impl MemberList {
 
     /// Reads the file in the directory of a node. `None` if the node has not run yet.
     pub fn read(dir: &Path) -> Option<Self> {
-        serde_json::from_slice(&std::fs::read(dir.join(FILE)).ok()?).ok()
+        serde_json::from_slice(&files::read(&dir.join(FILE)).ok()??).ok()
     }
 
-    pub(super) fn write(&self, dir: &Path) -> Result<(), Error> {
+    pub(super) fn write(&self, dir: &Path) {
         let text = serde_json::to_vec_pretty(self).unwrap_or_default();
-        Ok(files::replace(&dir.join(FILE), &text)?)
+        let path = dir.join(FILE);
+        // It is written only when it changes, so it is worth waiting for.
+        let written = files::replace(&path, &text);
+        files::optional(&path, || written);
+        files::keep(&path);
     }
 }
 

@@ -84,7 +84,10 @@ impl NetworkOptions {
     }
 
     pub(super) fn write(&self, dir: &Path) -> Result<(), Error> {
-        Ok(files::replace(&dir.join(FILE), toml::to_string(self).unwrap_or_default().as_bytes())?)
+        let path = dir.join(FILE);
+        files::replace(&path, toml::to_string(self).unwrap_or_default().as_bytes())?;
+        files::keep(&path);
+        Ok(())
     }
 
     /// The network's settings, for a member with these addresses in the genesis file.

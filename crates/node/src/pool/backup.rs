@@ -22,7 +22,7 @@ pub(super) fn keep_backups(
 ) {
     while let Ok(first) = requests.recv() {
         let source = requests.try_iter().last().unwrap_or(first);
-        if RunDir::new(dir).config().exists() {
+        if files::exists(&RunDir::new(dir).config()) {
             tracing::warn!("no backups: {} was used for training; move it away", dir.display());
             continue;
         }

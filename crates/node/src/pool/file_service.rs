@@ -138,7 +138,12 @@ pub async fn answer_file_request(
     }
     let mut sent = vec![0; request.sent];
     stream.read_exact(&mut sent).await?;
-    let (answer, bytes) = match spawn_blocking(move || access.execute(&request, &sent)).await? {
+    let execute = move || match &request.path {
+        Some(path) if sent.is_empty() => files::retry(path, || access.execute(&request, &[])),
+        // A failed write fails its checkpoint, which is then written again as a whole.
+        _ => access.execute(&request, &sent),
+    };
+    let (answer, bytes) = match spawn_blocking(execute).await? {
         Ok((size, bytes)) => (Ok(size), bytes),
         Err(error) => (Err(FileFailure::from(error)), Vec::new()),
     };

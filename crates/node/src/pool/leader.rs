@@ -84,7 +84,8 @@ impl Leader {
         let taken = DirLock::take_within(dir, LOCK_TIMEOUT, |_| ())?;
         let _lock = taken.map_err(|held| Error::InUse(dir.to_owned(), held.owner))?;
         let path = dir.join("key");
-        let key = if path.exists() { SigningKey::load(&path) } else { SigningKey::create(&path) }?;
+        let key =
+            if files::exists(&path) { SigningKey::load(&path) } else { SigningKey::create(&path) }?;
         network.federation = Hash(key.public_key().0);
         let (runtime, port) = Port::bind(network, &key)?;
         let invitation = PoolInvitation::new(&key, port.network.address());

@@ -192,17 +192,28 @@ impl CopiedContents {
             contents.slices.push(TensorSlice { group, name, shape, first, view });
             rest = next;
         }
-        let (path, hash) = write::write_after(self.outcome, checkpoints, &contents, comm)?;
+        // The caller repeats a failed checkpoint as a whole, with a newer state.
+        let (path, hash) = files::without_retries(|| {
+            if comm.rank() == 0 {
+                // What a failed one has left. If this fails, so will the write.
+                _ = super::remove_unfinished(checkpoints);
+            }
+            write::write_after(self.outcome, checkpoints, &contents, comm)
+        })?;
         let staged = bytemuck::cast_slice(&room.bytes()[..room.bytes().len() - rest.len()]);
         let is_corrupted = checksum.is_some_and(|it| it != digest::host_checksum(staged));
         let mut all = vec![0; comm.size()];
         comm.all_gather(&[u8::from(is_corrupted)], &mut all)?;
         let ranks: Vec<_> = (0..all.len()).filter(|&rank| all[rank] != 0).collect();
         if !ranks.is_empty() {
-            run_on_rank_zero(comm, || files::retire_dir(&path).map_err(Error::from))?;
+            let retired = run_on_rank_zero(comm, || files::retire_dir(&path).map_err(Error::from));
+            retired.map_err(|source| Error::CorruptedKept { path, source: Box::new(source) })?;
             return Err(Error::CorruptedCopy { ranks });
         }
-        run_on_rank_zero(comm, || retention.prune(checkpoints))?;
+        run_on_rank_zero(comm, || {
+            files::optional(checkpoints, || retention.prune(checkpoints));
+            Ok::<_, Error>(())
+        })?;
         Ok(WrittenCheckpoint { step: contents.progress.step, path, hash })
     }
 }

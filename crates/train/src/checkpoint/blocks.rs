@@ -87,7 +87,7 @@ fn prefetch<S: FileBacked>(batch: &[Block<S>]) {
     for block in batch {
         let (file, at) = block.span.location();
         if let Some(file) = file.local() {
-            read_ahead(file, at, block.span.len());
+            read_ahead(&file, at, block.span.len());
         }
     }
 }

@@ -38,8 +38,9 @@ pub fn find_latest(checkpoints: &Path, comm: &dyn Communicator) -> Result<Latest
         let opened = SavedCheckpoint::open_on_all_ranks(&path, comm);
         match opened.and_then(|saved| saved.verify(comm).map(|_| saved)) {
             Ok(saved) => return Ok(Latest { found: Some(saved), broken }),
-            // This error does not mean that the checkpoint is bad.
+            // These errors do not mean that the checkpoint is bad.
             Err(error @ Error::Collective(_)) => return Err(error),
+            Err(error) if files::is_transient(&error) => return Err(error),
             Err(error) => broken.push(error),
         }
     }

@@ -15,6 +15,9 @@ pub enum Error {
     /// The staging copy of a checkpoint has another checksum than the training state.
     #[error("the state changed in the memory of ranks {ranks:?} while it was saved")]
     CorruptedCopy { ranks: Vec<usize> },
+    /// The checkpoint of an [`Error::CorruptedCopy`] could not be deleted.
+    #[error("{} was written from faulty memory; delete it before resuming", .path.display())]
+    CorruptedKept { path: PathBuf, source: Box<Self> },
     /// A copy from or to the device failed.
     #[error("cannot copy the state between a device and its host")]
     Device(#[from] OpError),
@@ -91,6 +94,14 @@ pub enum Error {
 impl collective::RankError for Error {}
 
 impl Error {
+    /// Whether a write has failed because of its files, so that the ranks can try another.
+    pub(crate) fn is_write_failure(&self) -> bool {
+        matches!(
+            self,
+            Self::Io { .. } | Self::WrongSize { .. } | Self::NotShared { .. } | Self::RankFailed(_)
+        )
+    }
+
     /// An [`Error::Io`]; for `map_err`.
     pub(super) fn io(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();

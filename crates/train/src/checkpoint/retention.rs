@@ -1,6 +1,5 @@
 //! Which checkpoints a run keeps, and which it can trust after a rank has miscomputed.
 
-use std::fs;
 use std::path::Path;
 
 use neuroshard_base::files;
@@ -58,11 +57,11 @@ impl Retention {
         let dir = checkpoints.join(SUSPECTS);
         if !suspect.is_empty() {
             remove_suspects(checkpoints)?;
-            fs::create_dir(&dir).map_err(Error::io("create", &dir))?;
+            files::create_dir(&dir, 0o777)?;
         }
         for &step in suspect.iter().rev() {
             let path = path_for_step(checkpoints, step);
-            fs::rename(&path, path_for_step(&dir, step)).map_err(Error::io("move", &path))?;
+            files::rename(&path, &path_for_step(&dir, step)).map_err(Error::io("move", &path))?;
         }
         Ok(kept.last().copied().unwrap_or(0))
     }
@@ -91,7 +90,7 @@ impl Retention {
 
 fn remove_suspects(checkpoints: &Path) -> Result<(), Error> {
     let dir = checkpoints.join(SUSPECTS);
-    if dir.exists() { Ok(files::retire_dir(&dir)?) } else { Ok(()) }
+    if files::exists(&dir) { Ok(files::retire_dir(&dir)?) } else { Ok(()) }
 }
 
 /// The directory of the checkpoints that the last rollback has set aside.

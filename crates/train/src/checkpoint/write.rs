@@ -87,7 +87,7 @@ pub(super) fn write_after(
 
 /// Creates the temporary directory with both files at full length, and returns its name.
 fn begin(checkpoints: &Path, step: u64, layout: &CheckpointLayout) -> Result<String, Error> {
-    fs::create_dir_all(checkpoints).map_err(Error::io("create", checkpoints))?;
+    files::create_dir(checkpoints, 0o777)?;
     files::remove_unfinished(checkpoints, &format!("{step:08}"))?;
     // A fresh name, so that no other host has a stale cache entry or another directory for it.
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -170,7 +170,8 @@ fn write_slices(
         })?;
         files.push((file.name, path, opened));
     }
-    let open: Vec<&File> = files.iter().filter_map(|(_, _, file)| file.local()).collect();
+    let local = Vec::from_iter(files.iter().filter_map(|(_, _, file)| file.local()));
+    let open: Vec<&File> = local.iter().map(AsRef::as_ref).collect();
     let write = |flush: &Flush| {
         slice::pieces_of(table, &contents.slices, |i, first, bytes| {
             let name = table[i].group.file();

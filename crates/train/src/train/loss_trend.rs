@@ -10,6 +10,7 @@ use std::io::BufReader;
 use std::ops::Range;
 use std::path::Path;
 
+use neuroshard_base::files;
 use neuroshard_base::metrics::{MetricsRecord, read_json_line};
 
 use super::{Error, GrowthConfig, Plan};
@@ -80,7 +81,12 @@ impl LossTrend {
         done: u64,
         world: &dyn Communicator,
     ) -> Result<(), Error> {
-        let read = if world.rank() == 0 { self.add_logged(path, done) } else { Ok(()) };
+        let sums = self.sums;
+        let add = || {
+            self.sums = sums;
+            self.add_logged(path, done)
+        };
+        let read = if world.rank() == 0 { files::retry(path, add) } else { Ok(()) };
         agree(world, read.map_err(Error::file("read", path)))?;
         self.done = done;
         Ok(world.broadcast(0, bytemuck::cast_slice_mut(&mut self.sums))?)
@@ -150,12 +156,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("metrics.jsonl");
         let world = single_rank();
-        let mut log = StepLog::create(&path).unwrap();
+        let mut log = StepLog::resume(&path, 0).unwrap();
         let mut whole = trend();
         for step in 1..=12 {
             let loss = 4.0 / (step as f64 + 0.1).sqrt();
-            log.append(&MetricsRecord::Step(StepRecord { step, loss, ..StepRecord::default() }))
-                .unwrap();
+            log.append(&MetricsRecord::Step(StepRecord { step, loss, ..StepRecord::default() }));
             whole.add(step, loss);
             let mut resumed = trend();
             resumed.resume(&path, step, world.as_ref()).unwrap();

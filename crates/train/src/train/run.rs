@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
 use neuroshard_base::files::DirLock;
 use neuroshard_base::metrics;
 use neuroshard_base::metrics::{EvalRecord, EventFile, MetricsRecord, StepLog, StepRecord};
@@ -18,7 +19,7 @@ use super::optimizer::loss_spike::SpikeDecision;
 use super::passes::evaluate::{EvalOutcome, Evaluation, evaluate_run};
 use super::persistence::receipts::ReceiptWriter;
 use super::persistence::run_dir::{open_parent, open_run_dir};
-use super::persistence::run_log::{open_events, open_log};
+use super::persistence::run_log::{open_events, open_log, sync_log};
 use super::persistence::save::Saver;
 use super::private::{PrivacyStatement, PrivateTraining, open_private};
 use super::settings::setup::RunSetup;
@@ -122,11 +123,10 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         let mut saver = Saver::new(&setup, &trainer, &timeouts, found)?;
         if parent.is_some() {
             // Before config.toml: a run that has it but no checkpoint starts from random weights.
-            saver.save(&mut trainer, &setup, &mut timeouts, observer)?;
-            saver.wait(&mut timeouts, observer)?;
+            saver.save_and_wait(&mut trainer, &setup, &mut timeouts, observer)?;
         }
         let log = agree(world.as_ref(), open_log(&setup, done))?;
-        let events = agree(world.as_ref(), open_events(&setup, done))?;
+        let events = open_events(&setup, done);
         if let Some(trend) = &mut setup.loss_trend {
             trend.resume(&setup.dir.metrics(), done, world.as_ref())?;
         }
@@ -205,7 +205,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             || is_due(step, train.checkpoint_every)
             || is_due(step, train.export_every)
         {
-            self.save()?;
+            self.prepare_save()?;
+            self.saver.save(&mut self.trainer, &self.setup, &mut self.timeouts, self.observer)?;
         }
         self.saver.poll(&self.setup, &mut self.timeouts, self.observer)
     }
@@ -223,7 +224,9 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         let mine = self.trainer.sequences();
         let mut stop = self.setup.stop.reasons() | self.setup.stop.replacement();
         let period = self.setup.plan.train.checkpoint_period();
-        if period.is_some_and(|period| self.saver.unsaved_time() >= period) {
+        if period.is_some_and(|period| self.saver.unsaved_time() >= period)
+            || self.saver.is_retry_due()
+        {
             stop |= StopReasons::CHECKPOINT;
         }
         let outcome = match &self.private {
@@ -253,7 +256,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             self.observer.observe(&TrainEvent::Skipped { step: outcome.step, what, deviations });
         }
         self.observer.observe(&TrainEvent::Step(&record));
-        self.append(&MetricsRecord::Step(record))
+        self.append(&MetricsRecord::Step(record));
+        Ok(())
     }
 
     /// The metrics record of a step. `took` includes reading its batch.
@@ -308,7 +312,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         let (found, sources) = evaluate_run(&self.setup, step, &mut losses)?;
         for source in &sources {
             self.observer.observe(&TrainEvent::SourceEvaluated(source));
-            self.append(&MetricsRecord::SourceEval(source.clone()))?;
+            self.append(&MetricsRecord::SourceEval(source.clone()));
         }
         let found = match found {
             EvalOutcome::Done(found) => found,
@@ -332,7 +336,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             eval_ms: started.elapsed().as_secs_f64() * 1e3,
         };
         self.observer.observe(&TrainEvent::Evaluated(&record));
-        self.append(&MetricsRecord::Eval(record))
+        self.append(&MetricsRecord::Eval(record));
+        Ok(())
     }
 
     /// The caller of a run prints a sample at its end, so none is due then.
@@ -347,27 +352,25 @@ impl<'a, 'o> RunLoop<'a, 'o> {
     /// The privacy spent so far, on rank 0 of a private run. Takes up to a second.
     fn privacy_statement(&mut self) -> Option<PrivacyStatement> {
         let step = self.trainer.steps_done();
-        let private = self.private.as_ref()?;
-        self.log.as_ref()?;
+        let private = self.private.as_ref().filter(|_| self.setup.mesh.is_rank_zero())?;
         if self.revealed.is_none_or(|(known, _)| known != step) {
             self.revealed = Some((step, private.statement(step)));
         }
         self.revealed.map(|(_, statement)| statement)
     }
 
-    /// Starts a checkpoint of this step, unless one exists.
-    fn save(&mut self) -> Result<(), Error> {
+    /// Brings the logs and attachments up to the step that is about to be saved.
+    fn prepare_save(&mut self) -> Result<(), Error> {
         self.world.set_timeout(self.timeouts.disk_timeout());
-        if let Some(log) = &mut self.log {
-            log.sync().map_err(Error::file("write", log.path()))?;
-        }
-        if let Some(receipts) = &mut self.receipts {
-            receipts.sync()?;
-        }
+        run_on_rank_zero(self.world.as_ref(), || {
+            files::restore_kept(self.setup.dir.path());
+            self.log.as_mut().map_or(Ok(()), |log| sync_log(&self.setup, log))?;
+            self.receipts.as_mut().map_or(Ok(()), ReceiptWriter::sync)
+        })?;
         if let Some(statement) = self.privacy_statement() {
             statement.attach(&mut self.setup.attachments);
         }
-        self.saver.save(&mut self.trainer, &self.setup, &mut self.timeouts, self.observer)
+        Ok(())
     }
 
     /// Writes the last checkpoint. Returns it, and the hash of the state.
@@ -376,12 +379,22 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         if let (Some(receipts), Some(loss)) = (&mut self.receipts, self.last_loss) {
             receipts.add(&self.trainer, loss)?;
         }
-        self.save()?;
+        self.prepare_save()?;
+        self.saver.save_and_wait(
+            &mut self.trainer,
+            &self.setup,
+            &mut self.timeouts,
+            self.observer,
+        )?;
         let checkpoint = self.saver.finish(&mut self.timeouts, self.observer)?;
         let state_hash = self.trainer.state_hash()?;
         self.trainer.verify_state()?;
         if self.is_over() {
-            let tidy = || retention(self.setup.plan).finish(&self.setup.dir.checkpoints());
+            let dir = self.setup.dir.checkpoints();
+            let tidy = || {
+                files::optional(&dir, || retention(self.setup.plan).finish(&dir));
+                Ok::<_, Error>(())
+            };
             run_on_rank_zero(self.world.as_ref(), tidy)?;
         }
         Ok((checkpoint, state_hash))
@@ -414,15 +427,13 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         }
     }
 
-    fn append(&mut self, record: &MetricsRecord) -> Result<(), Error> {
+    fn append(&mut self, record: &MetricsRecord) {
         if let Some(log) = &mut self.log {
-            log.append(record).map_err(Error::file("write", log.path()))?;
+            log.append(record);
         }
         if let Some(events) = &mut self.events {
-            let written = events.append(record.step(), &record.scalars());
-            written.map_err(Error::file("write", events.path()))?;
+            events.append(record.step(), &record.scalars());
         }
-        Ok(())
     }
 }
 

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use std::{fmt, fs, io, thread};
 
+use neuroshard_base::files;
 use signal_hook::consts::{SIGCONT, SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGXFSZ};
 
 use super::{Error, all_reduce_or};
@@ -31,7 +32,7 @@ impl StopSignal {
     }
 
     /// A flag that SIGTERM, SIGUSR1, SIGHUP and SIGINT set from now on. An ignored SIGHUP stays
-    /// ignored, for `nohup`.
+    /// ignored, for `nohup`. From now on this process also waits out transient file errors.
     pub fn with_signal_handlers() -> io::Result<Self> {
         let stop = Self::default();
         let hang_up = (!ignores_hang_up()).then_some(SIGHUP);
@@ -49,6 +50,8 @@ impl StopSignal {
         signal_hook::flag::register(SIGINT, interrupted)?;
         signal_hook::flag::register_usize(SIGINT, stop.signal.clone(), SIGINT as usize)?;
         signal_hook::flag::register(SIGINT, stop.is_urgent.clone())?;
+        let watched = stop.clone();
+        files::enable_retries(move || watched.is_requested())?;
         Ok(stop)
     }
 

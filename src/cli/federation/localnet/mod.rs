@@ -15,6 +15,7 @@ pub use arguments::Args;
 use member::{Member, machine_arguments};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::plot::{format_bytes, format_duration};
+use neuroshard_base::shell::quote;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
 use neuroshard_node::node::{NodePhase, NodeStatus, Standing, unix_time};
@@ -259,7 +260,7 @@ fn vote_for_removal<'a>(
     stop: &StopSignal,
     out: &mut Stdout,
 ) -> Result<(), Failure> {
-    let name = status.name(&staller);
+    let name = quote(status.name(&staller));
     out.line(format_args!(
         "operators   a timeout proves nothing, so people decide: localnet runs `node propose \
          --remove {name}` for each honest member"

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::PeerId;
+use neuroshard_base::shell::quote;
 use neuroshard_node::node::NodeStatus;
 use neuroshard_protocol::Amount;
 use neuroshard_train::train::StopSignal;
@@ -117,7 +118,10 @@ impl Volunteers {
         out.line(format_args!(
             "volunteers  {name} has {places} places for {count}, of which {cheaters} will cheat"
         ))?;
-        out.line(format_args!("            to join them: neuroshard volunteer {address}"))?;
+        out.line(format_args!(
+            "            to join them: neuroshard volunteer {}",
+            quote(&address)
+        ))?;
         Ok(address)
     }
 

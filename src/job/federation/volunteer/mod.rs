@@ -124,7 +124,7 @@ pub fn volunteer(
 fn claim(config: &VolunteerConfig) -> Result<DirLock, Error> {
     let path = config.dir.path().to_owned();
     let marker = path.join(MARKER);
-    if !marker.is_dir() && files::is_occupied(&path)? {
+    if !files::is_dir(&marker) && files::is_occupied(&path)? {
         return Err(FederationError::NotAVolunteer(path).into());
     }
     if config.dir.has_genesis() && config.dir.genesis()?.hash() != config.address.federation {

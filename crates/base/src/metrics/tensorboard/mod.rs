@@ -6,44 +6,43 @@ mod event;
 mod record;
 
 use std::fs::File;
-use std::io::{BufWriter, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fs, io};
+
+use crate::files::AppendFile;
 
 /// An event file that is being written.
 #[derive(Debug)]
 pub struct EventFile {
-    path: PathBuf,
-    file: BufWriter<File>,
+    file: AppendFile,
 }
 
 impl EventFile {
     /// Creates a file in `dir` for the steps from `step` on. TensorBoard discards those steps
     /// from older event files, as a resume requires.
     pub fn create(dir: &Path, step: u64) -> io::Result<Self> {
-        let path = dir.join(name(dir, seconds()? as u64)?);
-        let file = BufWriter::new(File::create_new(&path)?);
-        let mut new = Self { path, file };
-        let time = seconds()?;
-        new.write(&event::version(time))?;
-        new.write(&event::start(time, step))?;
+        let path = dir.join(name(dir, seconds() as u64)?);
+        File::create_new(&path)?;
+        let mut new = Self { file: AppendFile::open(&path, 0)? };
+        let time = seconds();
+        new.write(&event::version(time));
+        new.write(&event::start(time, step));
         Ok(new)
     }
 
     pub fn path(&self) -> &Path {
-        &self.path
+        self.file.path()
     }
 
     /// Appends values of `step`, by their names, visible to readers at once.
-    pub fn append(&mut self, step: u64, scalars: &[(impl AsRef<str>, f64)]) -> io::Result<()> {
+    pub fn append(&mut self, step: u64, scalars: &[(impl AsRef<str>, f64)]) {
         let scalars = Vec::from_iter(scalars.iter().map(|(tag, value)| (tag.as_ref(), *value)));
-        self.write(&event::scalars(seconds()?, step, &scalars))
+        self.write(&event::scalars(seconds(), step, &scalars));
     }
 
-    fn write(&mut self, event: &[u8]) -> io::Result<()> {
-        self.file.write_all(&record::framed(event))?;
-        self.file.flush()
+    fn write(&mut self, event: &[u8]) {
+        self.file.append(&record::framed(event));
     }
 }
 
@@ -66,9 +65,9 @@ fn is_plain(c: &char) -> bool {
 }
 
 /// Seconds since 1970.
-fn seconds() -> io::Result<f64> {
+fn seconds() -> f64 {
     let time = SystemTime::now().duration_since(UNIX_EPOCH);
-    time.map(|time| time.as_secs_f64()).map_err(io::Error::other)
+    time.unwrap_or_default().as_secs_f64()
 }
 
 const PREFIX: &str = "events.out.tfevents.";

@@ -95,7 +95,7 @@ impl Invitation {
 
     /// Whether the node in `dir` has joined with this invitation, so that it can simply start.
     pub fn is_redeemed_in(&self, dir: &Path) -> bool {
-        std::fs::read(dir.join(REDEEMED)).is_ok_and(|id| id == self.id.to_string().as_bytes())
+        files::read_to_string(&dir.join(REDEEMED)).is_ok_and(|id| id == self.id.to_string())
     }
 
     pub(super) fn redeem_in(&self, dir: &Path) -> Result<(), Error> {

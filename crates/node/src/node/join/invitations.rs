@@ -53,7 +53,8 @@ impl InvitationRecord {
 impl Invitations {
     pub fn open(dir: &Path) -> Result<Self, Error> {
         let dir = dir.join("invitations");
-        fs::create_dir_all(&dir).map_err(files::Error::new("create", &dir))?;
+        files::create_dir(&dir, 0o777)?;
+        files::keep(&dir);
         Ok(Self { dir })
     }
 

@@ -106,11 +106,14 @@ impl Node {
         let retired = garbage.iter().filter(|blob| blobs.retire(blob.hash, blob.size_bytes));
         let retired: Vec<_> = retired.map(|blob| blob.hash).collect();
         self.tasks.spawn_blocking(move || {
+            // What cannot be deleted now is found again after a restart.
             for hash in retired {
-                blobs.purge(hash)?;
+                let purged = blobs.purge(hash);
+                files::optional(blobs.dir(), || purged);
             }
             for blob in garbage {
-                blobs.remove_partial(blob.hash, blob.size_bytes)?;
+                let removed = blobs.remove_partial(blob.hash, blob.size_bytes);
+                files::optional(blobs.dir(), || removed);
             }
             Ok(Done::Nothing)
         });
@@ -130,10 +133,17 @@ pub(super) fn check_update(
         Err(error) if error.lost_file().is_some() => return Ok(None),
         verified => verified?,
     }
-    let checked =
-        files::open(&path)?.map(|file| format.check(key.round, size, key.author, file, sampler));
-    // A failure of this disk says nothing about the update.
-    Ok(checked.filter(|checked| !matches!(checked, Err(codec::Error::Io { .. }))))
+    files::retry(&path, || {
+        let Some(file) = files::open(&path)? else { return Ok(None) };
+        match format.check(key.round, size, key.author, file, sampler) {
+            // A failure of this disk says nothing about the update.
+            Err(error @ codec::Error::Io { .. }) if files::is_transient(&error) => {
+                Err(files::Error::new("read", &path)(std::io::Error::other(error)).into())
+            }
+            Err(codec::Error::Io { .. }) => Ok(None),
+            checked => Ok(Some(checked)),
+        }
+    })
 }
 
 const BLOB_INDEX: &str = "blobs.json";

@@ -105,6 +105,17 @@ impl Bundles {
         })
     }
 
+    /// The complete bundles.
+    pub fn ready(&self) -> impl Iterator<Item = (BlobRef, &Bundle)> {
+        let ready = self.known.iter().filter(|(_, (_, phase))| matches!(phase, Phase::Ready));
+        ready.filter_map(|(id, (transfer, _))| Some((*id, transfer.index.get()?)))
+    }
+
+    /// Has a complete bundle verified and repaired.
+    pub fn forget(&mut self, id: BlobRef) {
+        self.known.retain(|other, (_, phase)| *other != id || !matches!(phase, Phase::Ready));
+    }
+
     /// The size of the datasets in use, as far as their indices are here.
     pub fn dataset_bytes(&self, ledger: &Ledger) -> u64 {
         let used = ledger.datasets_in_use().into_iter();
@@ -191,9 +202,11 @@ impl Transfer {
             for seconds in 1_u64.. {
                 sleep(Duration::from_secs(1)).await;
                 let state = self.state();
-                if state != history.bundle_state(id) {
-                    _ = history.set_bundle_state(id, &state);
-                }
+                files::without_retries(|| {
+                    if state != history.bundle_state(id) {
+                        _ = history.set_bundle_state(id, &state);
+                    }
+                });
                 if seconds % 60 == 5 && is_new {
                     let is_lost = state == BundleState::Unseen && self.is_genesis_dataset();
                     let remedy = "; a member with a copy must start its node with --data DIR";
@@ -313,7 +326,8 @@ impl Transfer {
         if blobs.size_bytes(blob.hash) != Some(blob.size_bytes) {
             return Ok(false);
         }
-        let is_intact = is_trusted || verify_blob(&blobs.path_of(blob.hash), blob).is_ok();
+        let is_intact = is_trusted && files::exists(&blobs.path_of(blob.hash))
+            || verify_blob(&blobs.path_of(blob.hash), blob).is_ok();
         if !is_intact {
             blobs.remove(blob.hash)?;
         }
@@ -409,7 +423,7 @@ fn copied_bytes(files: &[BundleFile], locate: impl Fn(&BundleFile) -> PathBuf, d
 }
 
 fn has_size(path: &Path, blob: BlobRef) -> bool {
-    fs::metadata(path).is_ok_and(|file| file.len() == blob.size_bytes)
+    files::metadata(path).is_ok_and(|file| file.len() == blob.size_bytes)
 }
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);

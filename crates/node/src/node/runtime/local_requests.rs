@@ -109,7 +109,7 @@ impl Node {
                 Err(refusal) if !refusal.is_early() => SubmitResponse::from_refusal(refusal),
                 _ => {
                     // Its command may have given up.
-                    if path.exists() {
+                    if files::exists(&path) {
                         self.local.submitted.push((transaction, path));
                     }
                     continue;

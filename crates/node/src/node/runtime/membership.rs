@@ -112,7 +112,7 @@ impl Node {
             for member in ledger.members().iter() {
                 self.network.set_guest(member.key, member.is_volunteer());
             }
-            list.write(&self.dir)?;
+            list.write(&self.dir);
             let invitees = list.invited.iter().filter_map(|(id, name)| Some((*id, name.clone()?)));
             let members = list.members.iter().map(|member| (member.key, member.name.clone()));
             self.reporter.set_names(invitees.chain(members));

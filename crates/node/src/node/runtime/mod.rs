@@ -9,7 +9,7 @@
 //! * `state_sync`: the ledger from other members. `ending`: when the node stops by itself.
 //! * `handover`: a departing validator serves its last block. `hosting`: applicants for places.
 //! * `key_check`, `membership_check`: `poll` the validators about this node's key and membership.
-//! * `local_requests`: requests from commands.
+//! * `local_requests`: requests from commands. `repair`: files that were purged.
 
 mod admission;
 mod blobs;
@@ -28,6 +28,7 @@ mod outer_state;
 mod poll;
 mod proofs;
 mod reconcile;
+mod repair;
 mod spool_reader;
 mod spool_writer;
 mod start;
@@ -157,12 +158,11 @@ async fn run_node(
         node.reporter.serve(page);
     }
     let outcome = node.work(&stop).await;
-    let written = node.write_status(Some(&outcome));
+    node.write_status(Some(&outcome));
     node.tasks.abort_all();
     // Peers also detect an unannounced disconnect.
     _ = node.network.shutdown().await;
-    // On a full disk both fail, and the first error is more informative.
-    outcome.and(written)
+    outcome
 }
 
 struct Node {
@@ -280,14 +280,15 @@ impl Node {
         self.update_bundles()?;
         self.collect_garbage();
         self.poll_handover();
-        self.write_status(None)?;
+        self.repair_purged();
+        self.write_status(None);
         self.update_members()?;
         self.serve_commands()?;
         self.dismiss_trainer()
     }
 
     /// Writes the status if it is due, or if the node has come to this `end`.
-    fn write_status(&mut self, end: Option<&Result<(), Error>>) -> Result<(), Error> {
+    fn write_status(&mut self, end: Option<&Result<(), Error>>) {
         let Self { replica, network, inventory, orders, reporter, .. } = self;
         let view = NodeView {
             replica,
@@ -300,7 +301,7 @@ impl Node {
             pool: self.pool.as_ref(),
             applicants: self.hosting.line.len(),
         };
-        reporter.write(&view, end)
+        reporter.write(&view, end);
     }
 }
 

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
 use neuroshard_diloco::genesis::NodeFootprint;
 use neuroshard_diloco::history::{self, OuterSetup, ReplayInputs, StreamedStates, verify_blob};
 use neuroshard_protocol::participant::OuterOrder;
@@ -137,7 +138,11 @@ impl Node {
                 let state = if why.is_missing() { "missing" } else { "damaged" };
                 let path = self.network.blobs().path_of(blob.hash);
                 tracing::warn!("{} is {state}; fetching it again", path.display());
-                self.take_lost(blob)?;
+                if why.is_missing() {
+                    self.take_missing(blob)?;
+                } else {
+                    self.take_lost(blob)?;
+                }
             }
         }
         Ok(())
@@ -149,7 +154,7 @@ impl OuterJob {
         let members = self.rounds.iter().map(|closed| closed.updates.len()).max().unwrap_or(1);
         let pool = rayon::ThreadPoolBuilder::new().num_threads(NodeFootprint::threads(members));
         let pool = pool.build().map_err(|error| Error::Runtime(std::io::Error::other(error)))?;
-        let why = match pool.install(|| self.stream(blobs, draft)) {
+        let why = match pool.install(|| files::retry(draft, || self.stream(blobs, draft))) {
             Err(why) => why,
             Ok(progress) => return Ok(progress),
         };

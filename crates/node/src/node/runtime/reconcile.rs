@@ -11,6 +11,7 @@ use neuroshard_protocol::{BlobRef, DisputeId};
 
 use super::outer_state::OuterProgress;
 use super::proofs::Rejection;
+use super::repair::PurgedFiles;
 use super::spool_reader::{SpoolNews, SpoolReader};
 use super::spool_writer::SpoolWriter;
 use super::{Node, SyncFailure, SyncedLedger};
@@ -36,6 +37,8 @@ pub(super) enum Done {
     SpoolRead(Box<(SpoolReader, SpoolNews)>),
     /// The node's side of the spool was written, unless this blob was missing.
     SpoolWritten(Box<SpoolWriter>, Option<BlobRef>),
+    /// The search for purged files has ended.
+    Purged(Box<SpoolWriter>, PurgedFiles),
     /// Another member's ledger, if a valid one was found.
     Ledger(Result<Box<SyncedLedger>, SyncFailure>),
     /// The height of such a ledger, or 0.
@@ -98,8 +101,9 @@ impl Node {
             Done::Outer(progress) => self.take_outer_progress(*progress)?,
             Done::SpoolWritten(writer, lost) => {
                 self.spool_writer = Some(*writer);
-                lost.map_or(Ok(()), |blob| self.take_lost(blob))?;
+                lost.map_or(Ok(()), |blob| self.take_missing(blob))?;
             }
+            Done::Purged(writer, purged) => self.take_purged(*writer, &purged)?,
             Done::SpoolRead(read) => return self.take_spool_news(read.0, read.1),
             Done::Ledger(synced) => return self.adopt_ledger(synced),
             Done::ProvenHeight(height) => self.take_proven_height(height),

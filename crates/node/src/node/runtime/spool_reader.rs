@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::PeerId;
+use neuroshard_base::files;
 use neuroshard_base::metrics::MetricsRecord;
 use neuroshard_diloco::aggregate::{DriftSampler, UpdateSample};
 use neuroshard_diloco::codec;
@@ -187,7 +188,9 @@ impl Node {
         let wanted =
             WantedUpdate { round, late_round, size: size.into(), max_bytes, sampler, known };
         self.tasks.spawn_blocking(move || {
-            let news = reader.poll(&wanted)?;
+            // A failed copy into the store must start again from the spool's file.
+            let blobs = reader.blobs.clone();
+            let news = files::retry(blobs.dir(), || reader.poll(&wanted))?;
             Ok(Done::SpoolRead(Box::new((reader, news))))
         });
     }

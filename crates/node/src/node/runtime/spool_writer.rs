@@ -2,11 +2,14 @@
 //! the history, then the trainer's orders, then removals.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
+use neuroshard_base::files;
 use neuroshard_diloco::spool::Spool;
 use neuroshard_protocol::participant::{AuditOrder, TrainingOrder};
-use neuroshard_protocol::{BlobRef, ClosedRound, DisputeId, SpanId};
+use neuroshard_protocol::{BlobRef, ClosedRound, DisputeId, Ledger, SpanId};
 
 use super::{Done, Node};
 use crate::node::Error;
@@ -19,6 +22,8 @@ pub(super) struct SpoolWriter {
     blobs: Arc<BlobStore>,
     is_archive: bool,
     written: Option<SpoolContents>,
+    /// When the node last looked for purged files.
+    pub checked_at: Duration,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -41,7 +46,30 @@ struct SpoolContents {
 
 impl SpoolWriter {
     pub fn new(spool: Spool, blobs: Arc<BlobStore>, is_archive: bool) -> Self {
-        Self { spool, blobs, is_archive, written: None }
+        Self { spool, blobs, is_archive, written: None, checked_at: Duration::ZERO }
+    }
+
+    /// The files of the history that it has written.
+    pub fn written_paths(&self, ledger: &Ledger) -> Vec<PathBuf> {
+        let Some(written) = &self.written else { return Vec::new() };
+        let history = self.spool.history();
+        let mut paths = Vec::from_iter(written.snapshots.keys().map(|n| history.snapshot_path(*n)));
+        for closed in written.rounds.iter().filter_map(|n| ledger.rounds().closed(*n)) {
+            paths.push(history.round_path(closed.plan.round));
+            let hashes = closed.updates.iter().map(|update| update.receipt.result.update.hash);
+            paths.extend(hashes.map(|hash| history.update_path(hash)));
+        }
+        paths
+    }
+
+    /// Makes the next write add everything again.
+    pub fn forget(&mut self) {
+        self.written = None;
+    }
+
+    /// Writes the last orders again if their files are missing or differ.
+    pub fn restore_orders(&self) -> Result<(), Error> {
+        self.written.as_ref().map_or(Ok(()), |written| self.write_orders(written))
     }
 
     /// Returns the rounds of `wanted` that the next write must add: all, if a blob was lost.
@@ -61,7 +89,8 @@ impl SpoolWriter {
     ) -> Result<Option<BlobRef>, Error> {
         let history = self.spool.history();
         let blobs = &self.blobs;
-        let is_lost = |blob: &BlobRef| !blobs.path(blob.hash).is_some_and(|path| path.exists());
+        let is_lost =
+            |blob: &BlobRef| !blobs.path(blob.hash).is_some_and(|path| files::exists(&path));
         for (round, blob) in &wanted.snapshots {
             if self.written.as_ref().is_none_or(|it| it.snapshots.get(round) != Some(blob)) {
                 match history.add_snapshot(*round, &blobs.path(blob.hash).unwrap_or_default()) {
@@ -76,14 +105,20 @@ impl SpoolWriter {
                 return lost.map(Some).ok_or(error.into());
             }
         }
-        self.spool.write_dispute_count(wanted.disputes.len())?;
-        self.spool.write_training_order(wanted.training.as_ref())?;
-        self.spool.write_audit_orders(&wanted.audits)?;
-        self.spool.retain_audits(|span| wanted.spans.contains(span))?;
-        self.spool.retain_disputes(|dispute| wanted.disputes.contains(dispute))?;
-        self.prune(&wanted, added)?;
+        self.write_orders(&wanted)?;
+        files::optional(history.dir(), || {
+            self.spool.retain_audits(|span| wanted.spans.contains(span))?;
+            self.spool.retain_disputes(|dispute| wanted.disputes.contains(dispute))?;
+            self.prune(&wanted, added)
+        });
         self.written = Some(wanted);
         Ok(None)
+    }
+
+    fn write_orders(&self, orders: &SpoolContents) -> Result<(), Error> {
+        self.spool.write_dispute_count(orders.disputes.len())?;
+        self.spool.write_training_order(orders.training.as_ref())?;
+        Ok(self.spool.write_audit_orders(&orders.audits)?)
     }
 
     fn prune(&self, wanted: &SpoolContents, added: &[ClosedRound]) -> Result<(), Error> {
@@ -102,7 +137,7 @@ impl SpoolWriter {
         for before in added.iter().filter_map(|closed| closed.plan.round.checked_sub(1)) {
             let is_coming = wanted.training.as_ref().is_some_and(|it| it.snapshot <= before);
             let is_due = !is_coming && !wanted.cancelled.contains(&before);
-            if is_due && !history.round_path(before).exists() {
+            if is_due && !files::exists(&history.round_path(before)) {
                 tracing::warn!("the archive lacks round {before}, which this node has missed");
             }
         }
@@ -132,7 +167,10 @@ impl Node {
         let added = writer.begin_write(&wanted).into_iter();
         let added: Vec<_> = added.filter_map(|n| ledger.rounds().closed(n).cloned()).collect();
         self.tasks.spawn_blocking(move || {
-            let lost = writer.write(wanted, &added)?;
+            let dir = writer.spool.history().dir().to_owned();
+            let lost = files::retry(&dir, || {
+                writer.write(wanted.clone(), &added).inspect_err(|_| files::restore_kept(&dir))
+            })?;
             Ok(Done::SpoolWritten(Box::new(writer), lost))
         });
     }

@@ -93,6 +93,7 @@ impl Node {
 
     /// Replays the consensus log of the current height.
     fn resume(mut self, log: &[Vec<u8>]) -> Result<Self, Error> {
+        self.keep_files();
         self.spool.write_member(self.replica.id())?;
         self.publish_members()?;
         self.update_line();

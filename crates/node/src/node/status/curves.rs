@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::files;
 use neuroshard_base::metrics::{EventFile, MetricsRecord, RunDir, StepLog};
 use neuroshard_base::plot::DownsampledSeries;
 use serde::{Deserialize, Serialize};
@@ -67,7 +68,9 @@ impl CurveLog {
     pub fn open(dir: &Path) -> Self {
         let path = RunDir::new(dir).metrics();
         let mut curves = Curves::default();
-        let log = StepLog::resume(&path, u64::MAX).and_then(|log| {
+        let log = files::retry(&path, || {
+            let log = StepLog::resume(&path, u64::MAX)?;
+            curves = Curves::default();
             for line in BufReader::new(File::open(&path)?).split(b'\n') {
                 let line = line?;
                 match serde_json::from_slice(&line) {
@@ -92,21 +95,25 @@ impl CurveLog {
     }
 
     fn write(&mut self, record: &MetricsRecord, first_new: u64) -> io::Result<()> {
-        self.log.as_mut().map_or(Ok(()), |log| log.append(record))?;
+        if let Some(log) = &mut self.log {
+            log.append(record);
+        }
         let events = match &mut self.events {
             Some(events) => events,
             None => self.events.insert(EventFile::create(&self.dir, first_new)?),
         };
         let mut scalars = record.scalars();
         scalars.retain(|(_, value)| value.is_finite());
-        events.append(record.step(), &scalars)
+        events.append(record.step(), &scalars);
+        Ok(())
     }
 
     pub fn annotate(&mut self, step: u64, label: String) {
         let annotation = Annotation { step, label };
         if !self.curves.borrow().annotations.contains(&annotation) {
-            let written = self.log.as_mut().map_or(Ok(()), |log| log.append(&annotation));
-            _ = written.inspect_err(|error| warn(&self.dir, error));
+            if let Some(log) = &mut self.log {
+                log.append(&annotation);
+            }
             self.curves.send_modify(|curves| curves.annotate(annotation));
         }
     }

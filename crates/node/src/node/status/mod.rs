@@ -258,7 +258,7 @@ impl NodeStatus {
 
     /// Reads the file in the node's directory. `None` if the node has not written one yet.
     pub fn read(dir: &Path) -> Option<Self> {
-        serde_json::from_slice(&std::fs::read(dir.join(STATUS_FILE)).ok()?).ok()
+        serde_json::from_slice(&files::read(&dir.join(STATUS_FILE)).ok()??).ok()
     }
 
     /// This member, unless its record is deleted or its key replaced.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::error_chain::one_line;
+use neuroshard_base::files;
 use neuroshard_base::metrics::{MetricsRecord, StepRecord};
 use neuroshard_base::plot::format_si;
 use neuroshard_diloco::diloco::scheduled_lr;
@@ -256,20 +257,19 @@ impl Reporter {
     }
 
     /// Writes the status if it is due or the node has come to this `end`, and logs the changes.
-    pub fn write(&mut self, view: &NodeView, end: Option<&Result<(), Error>>) -> Result<(), Error> {
+    pub fn write(&mut self, view: &NodeView, end: Option<&Result<(), Error>>) {
         // Its size grows with the members.
         let interval = WRITE_INTERVAL * view.replica.ledger().pace_factor();
         if end.is_none() && self.written_at.elapsed() < interval {
-            return Ok(());
+            return;
         }
         self.written_at = Instant::now();
         let status = self.status(view, end);
         for line in self.log.lines(&status, &self.commands).iter() {
             (self.report)(line);
         }
-        let written = status.write(&self.dir);
+        files::optional(&self.dir, || status.write(&self.dir));
         self.latest.send_replace(Some(Arc::new(status)));
-        written
     }
 
     fn status(&mut self, view: &NodeView, end: Option<&Result<(), Error>>) -> NodeStatus {

@@ -76,12 +76,12 @@ impl BlobStore {
         for name in files::list_names(dir)? {
             let path = dir.join(&name);
             if name.starts_with(DRAFT_PREFIX) {
-                fs::remove_file(&path).map_err(Error::new("remove", &path))?;
+                files::remove_file(&path)?;
             } else if let Some(key) = partial_key(&name) {
                 partial.insert(key);
             } else if let Ok(hash) = name.parse::<Hash>() {
-                let size = fs::metadata(&path).map_err(Error::new("read", &path))?.len();
-                let tree = fs::metadata(tree_path(&path)).map(|tree| tree.len());
+                let size = files::metadata(&path).map_err(Error::new("read", &path))?.len();
+                let tree = files::metadata(&tree_path(&path)).map(|tree| tree.len());
                 if tree.is_ok_and(|bytes| bytes == tree_of(size).outboard_size()) {
                     complete.insert(hash, BlobPin::new(hash, size));
                 } else {
@@ -117,7 +117,7 @@ impl BlobStore {
 
     /// Adds bytes.
     pub fn add_bytes(&self, bytes: &[u8]) -> Result<BlobPin, Error> {
-        self.add_stream(bytes)
+        files::retry(&self.dir, || self.add_stream(bytes))
     }
 
     /// Adds all bytes of `source`, without holding them in memory.
@@ -130,6 +130,10 @@ impl BlobStore {
 
     /// Adds a file that will never change, as a hard link or else as a copy.
     pub fn add_link(&self, path: &Path) -> Result<BlobPin, Error> {
+        files::retry(&self.dir, || self.link_or_copy(path))
+    }
+
+    fn link_or_copy(&self, path: &Path) -> Result<BlobPin, Error> {
         let draft = self.draft_path();
         if fs::canonicalize(path).and_then(|path| fs::hard_link(path, &draft)).is_err() {
             return self.add_stream(File::open(path).map_err(Error::new("open", path))?);
@@ -149,7 +153,7 @@ impl BlobStore {
     /// The bytes of a blob, if present.
     pub fn read(&self, hash: Hash) -> Result<Option<Vec<u8>>, Error> {
         let Some(path) = self.path(hash) else { return Ok(None) };
-        fs::read(&path).map(Some).map_err(Error::new("read", &path))
+        files::retry(&path, || fs::read(&path)).map(Some).map_err(Error::new("read", &path))
     }
 
     /// The file of a blob, if present, for streaming reads. It must not be modified.
@@ -259,13 +263,20 @@ impl BlobStore {
     pub(super) fn open_partial(&self, hash: Hash, size_bytes: u64) -> Result<PartialBlob, Error> {
         lock(&self.partial).insert((hash, size_bytes));
         let [data, tree] = self.part_paths(hash, size_bytes);
-        PartialBlob::open(hash, size_bytes, data, tree)
+        files::retry(&self.dir, || PartialBlob::open(hash, size_bytes, data.clone(), tree.clone()))
     }
 
     /// Renames a completed blob into place.
     pub(super) fn publish(&self, blob: &PartialBlob) -> Result<(), Error> {
         let VerifiedFile { hash, size_bytes, data, tree } = &blob.file;
-        self.publish_files(*hash, *size_bytes, (data, &blob.data_path), (tree, &blob.tree_path))?;
+        let published = self.publish_files(
+            *hash,
+            *size_bytes,
+            (data, &blob.data_path),
+            (tree, &blob.tree_path),
+        );
+        // After a failed sync, the page cache may show bytes that the disk does not have.
+        published.inspect_err(|_| _ = remove_files(&self.part_paths(*hash, *size_bytes)))?;
         lock(&self.partial).remove(&(*hash, *size_bytes));
         Ok(())
     }
@@ -311,6 +322,15 @@ impl BlobStore {
         Ok(pin)
     }
 
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// The data and tree files of a complete blob.
+    pub fn complete_paths(&self, hash: Hash) -> [PathBuf; 2] {
+        [self.path_of(hash), tree_path(&self.path_of(hash))]
+    }
+
     /// Where a blob is, if it is present.
     pub fn path_of(&self, hash: Hash) -> PathBuf {
         self.dir.join(hash.to_string())
@@ -350,10 +370,7 @@ fn any_size(hash: Hash) -> RangeInclusive<FetchKey> {
 }
 
 fn remove_files(paths: &[PathBuf]) -> Result<(), Error> {
-    paths.iter().try_for_each(|path| match fs::remove_file(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(Error::new("remove", path)(e)),
-        _ => Ok(()),
-    })
+    paths.iter().try_for_each(|path| files::remove_file(path))
 }
 
 /// Files with these names are removed when the store is opened.

@@ -101,7 +101,7 @@ impl Rendezvous {
         };
         let text = serde_json::to_string_pretty(&contents).map_err(|e| fail(e.to_string()))?;
         if let Some(parent) = path.parent() {
-            fs::create_dir_all(parent)
+            files::retry(parent, || fs::create_dir_all(parent))
                 .map_err(|e| fail(format!("cannot create its directory: {e}")))?;
         }
         let written = files::replace_private(path, text.as_bytes());
@@ -152,6 +152,10 @@ pub fn resolve(address: &str) -> Result<Vec<SocketAddr>, Error> {
 
 /// Reads the file. `None` if it does not exist.
 fn read(path: &Path) -> Result<Option<RendezvousFile>, Error> {
+    files::retry(path, || read_once(path))
+}
+
+fn read_once(path: &Path) -> Result<Option<RendezvousFile>, Error> {
     let fail = |why: String| Error::File { path: path.to_owned(), why };
     let file = match fs::File::open(path) {
         Ok(file) => file,

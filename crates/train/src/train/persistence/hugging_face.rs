@@ -167,7 +167,8 @@ impl Exporter {
     /// Whether an export of `step` is due and missing.
     fn is_due(&self, step: u64) -> bool {
         let wanted = step > 0 && (step.is_multiple_of(self.every) || step == self.last);
-        wanted && !self.path(step).exists()
+        // Training does not wait for an outage here; the export reports it.
+        wanted && files::without_retries(|| files::metadata(&self.path(step))).is_err()
     }
 
     fn path(&self, step: u64) -> PathBuf {

@@ -11,6 +11,7 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
+use neuroshard_base::files;
 use neuroshard_base::metrics::{StepLog, read_json_line};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -198,7 +199,7 @@ impl ReceiptWriter {
         let path = setup.dir.receipts();
         let done = trainer.steps_done();
         let state = trainer.state_roots()?;
-        let open = || continue_file(&path, plan, done, state);
+        let open = || files::retry(&path, || continue_file(&path, plan, done, state));
         let opened = agree(world, setup.mesh.is_rank_zero().then(open).transpose())?;
         let (log, last) = opened.map_or((None, None), |(log, last)| (Some(log), last));
         let (written, chain) = last.unwrap_or((done, plan.hash));
@@ -214,7 +215,7 @@ impl ReceiptWriter {
                 observer.observe(&TrainEvent::Warning(&why));
             }
             let head = ReceiptHead::new(plan, done, state);
-            writer.append(&head, head.chain)?;
+            writer.append(&head, head.chain);
         }
         Ok(Some(writer))
     }
@@ -231,7 +232,8 @@ impl ReceiptWriter {
         let tokens = trainer.plan().tokens(step);
         let segment = SegmentReceipt { step, tokens, loss, state, chain: self.chain };
         let segment = segment.chained(self.chain);
-        self.append(&segment, segment.chain)
+        self.append(&segment, segment.chain);
+        Ok(())
     }
 
     /// Flushes every line to disk.
@@ -240,10 +242,11 @@ impl ReceiptWriter {
         log.sync().map_err(Error::file("write", log.path()))
     }
 
-    fn append(&mut self, line: &impl Serialize, chain: Hash) -> Result<(), Error> {
+    fn append(&mut self, line: &impl Serialize, chain: Hash) {
         self.chain = chain;
-        let Some(log) = &mut self.log else { return Ok(()) };
-        log.append(line).map_err(Error::file("write", log.path()))
+        if let Some(log) = &mut self.log {
+            log.append(line);
+        }
     }
 }
 

@@ -1,8 +1,8 @@
 //! Opens the directory of a run, and finds the checkpoint that the run starts from.
 
-use std::fs;
 use std::time::Duration;
 
+use neuroshard_base::files;
 use neuroshard_base::files::DirLock;
 use neuroshard_base::metrics::RunDir;
 
@@ -123,7 +123,7 @@ pub fn check_unused(dir: &RunDir) -> Result<(), Error> {
 /// Creates and locks the directory of a new run.
 fn create_run_dir(dir: &RunDir, observer: &mut dyn Observer) -> Result<DirLock, Error> {
     check_unused(dir)?;
-    fs::create_dir_all(dir.path()).map_err(Error::file("create", dir.path()))?;
+    files::create_dir(dir.path(), 0o777)?;
     let lock = lock(dir, observer)?;
     // Another process may have started a run here at the same time.
     check_unused(dir)?;

@@ -1,5 +1,6 @@
 //! The files that rank 0 writes about a run's steps.
 
+use neuroshard_base::files;
 use neuroshard_base::metrics::{DeviceRecord, EventFile, StepLog};
 
 use crate::train::{Error, RunSetup};
@@ -10,19 +11,34 @@ pub(crate) fn open_log(setup: &RunSetup<'_>, done: u64) -> Result<Option<StepLog
         return Ok(None);
     }
     setup.dir.write_config(&setup.config)?;
-    write_device(setup)?;
+    let dir = &setup.dir;
+    files::optional(&dir.device(), || write_device(setup));
+    for path in [dir.path(), &dir.config(), &dir.device(), &dir.privacy_secret()] {
+        files::keep(path);
+    }
     let path = setup.dir.metrics();
-    StepLog::resume(&path, done).map(Some).map_err(Error::file("open", &path))
+    let log = StepLog::resume(&path, done).map(Some).map_err(Error::file("open", &path));
+    if setup.loss_trend.is_some() { log } else { Ok(files::optional(&path, || log).flatten()) }
+}
+
+/// Syncs the metrics log, which is optional unless a resume reads the loss trend from it.
+pub(crate) fn sync_log(setup: &RunSetup<'_>, log: &mut StepLog) -> Result<(), Error> {
+    let path = setup.dir.metrics();
+    if setup.loss_trend.is_some() {
+        return log.sync().map_err(Error::file("write", &path));
+    }
+    files::optional(&path, || log.sync());
+    Ok(())
 }
 
 /// A TensorBoard file for the steps after `done`, on rank 0 and if enabled.
-pub(crate) fn open_events(setup: &RunSetup<'_>, done: u64) -> Result<Option<EventFile>, Error> {
+pub(crate) fn open_events(setup: &RunSetup<'_>, done: u64) -> Option<EventFile> {
     if !setup.mesh.is_rank_zero() || !setup.metrics.tensorboard {
-        return Ok(None);
+        return None;
     }
     let dir = setup.dir.path();
-    let new = EventFile::create(dir, done + 1);
-    new.map(Some).map_err(Error::file("create an event file in", dir))
+    let new = files::retry(dir, || EventFile::create(dir, done + 1));
+    files::optional(dir, || new.map_err(Error::file("create an event file in", dir)))
 }
 
 /// Records this rank's device.

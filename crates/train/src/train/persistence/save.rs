@@ -5,8 +5,12 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::error_chain::one_line;
+use neuroshard_base::files::{self, FileBackoff};
+use neuroshard_base::limits;
+
 use super::hugging_face::Exporter;
-use crate::checkpoint::{BackgroundWriter, WrittenCheckpoint};
+use crate::checkpoint::{self, BackgroundWriter, WrittenCheckpoint};
 use crate::collective::{Communicator, agree};
 use crate::train::communication::timeouts::Timeouts;
 use crate::train::integrity::recovery::retention;
@@ -22,10 +26,22 @@ pub(crate) struct Saver {
     /// The step of the checkpoint being written, and when that started.
     begun: Option<(u64, Instant)>,
     last_start: Instant,
+    /// Set while the last attempt has failed.
+    failure: Option<SaveFailure>,
     /// On rank 0, if the run writes Hugging Face exports.
     exporter: Option<Exporter>,
     /// A group of all ranks, if the run writes exports.
     exporting: Option<Arc<dyn Communicator>>,
+}
+
+/// Consecutive checkpoints that could not be written.
+struct SaveFailure {
+    error: checkpoint::Error,
+    first_at: Instant,
+    warned_at: Instant,
+    retry_at: Instant,
+    /// How many of the errors were not transient.
+    lasting: u32,
 }
 
 impl Saver {
@@ -46,7 +62,15 @@ impl Saver {
         let exporter = agree(setup.mesh.world().as_ref(), Exporter::new(setup, saved.as_ref()))?;
         let exporting = setup.plan.train.export_every > 0;
         let exporting = exporting.then(|| setup.mesh.world().clone());
-        Ok(Self { background, saved, begun: None, last_start: Instant::now(), exporter, exporting })
+        Ok(Self {
+            background,
+            saved,
+            begun: None,
+            failure: None,
+            last_start: Instant::now(),
+            exporter,
+            exporting,
+        })
     }
 
     /// Verifies the state of `trainer` and starts writing it, unless its step is already saved.
@@ -65,11 +89,40 @@ impl Saver {
         trainer.verify_state()?;
         let checksum = trainer.state.checksum.value(trainer.kernels.as_ref())?;
         let contents = trainer.contents(&setup.config, &setup.attachments);
-        let before = self.background.start(trainer.kernels(), contents, Some(checksum))?;
-        self.note(before, timeouts, observer);
+        self.wait(timeouts, observer)?;
+        self.background.start(trainer.kernels(), contents, Some(checksum))?;
         self.last_start = Instant::now();
         self.begun = Some((step, self.last_start));
         Ok(())
+    }
+
+    /// Saves the state of `trainer`, and waits until it is on disk, through transient errors.
+    pub fn save_and_wait(
+        &mut self,
+        trainer: &mut Trainer,
+        setup: &RunSetup<'_>,
+        timeouts: &mut Timeouts,
+        observer: &mut dyn Observer,
+    ) -> Result<(), Error> {
+        let mut backoff = FileBackoff::default();
+        loop {
+            self.save(trainer, setup, timeouts, observer)?;
+            self.wait(timeouts, observer)?;
+            let Some(failure) = self.failure.take() else { return Ok(()) };
+            let mut wait = || !files::is_transient(&failure.error) || backoff.wait();
+            let mut retries = [u8::from(setup.mesh.is_rank_zero() && wait())];
+            setup.mesh.world().broadcast(0, &mut retries)?;
+            if retries[0] == 0 {
+                return Err(failure.error.into());
+            }
+            self.failure = Some(failure);
+        }
+    }
+
+    /// Whether it is time to make up for a failed checkpoint, by this rank's clock.
+    pub fn is_retry_due(&self) -> bool {
+        self.begun.is_none()
+            && self.failure.as_ref().is_some_and(|it| Instant::now() >= it.retry_at)
     }
 
     /// The time since a checkpoint was last started, or since the start of the run.
@@ -84,8 +137,8 @@ impl Saver {
         timeouts: &mut Timeouts,
         observer: &mut dyn Observer,
     ) -> Result<(), Error> {
-        let written = self.background.poll(setup.mesh.world().as_ref())?;
-        self.note(written, timeouts, observer);
+        let written = self.background.poll(setup.mesh.world().as_ref());
+        self.note(written, timeouts, observer)?;
         if let Some(exporter) = &mut self.exporter {
             exporter.poll(observer);
         }
@@ -93,14 +146,9 @@ impl Saver {
     }
 
     /// Waits for all pending writes.
-    pub fn wait(
-        &mut self,
-        timeouts: &mut Timeouts,
-        observer: &mut dyn Observer,
-    ) -> Result<(), Error> {
-        let written = self.background.wait()?;
-        self.note(written, timeouts, observer);
-        Ok(())
+    fn wait(&mut self, timeouts: &mut Timeouts, observer: &mut dyn Observer) -> Result<(), Error> {
+        let written = self.background.wait();
+        self.note(written, timeouts, observer)
     }
 
     /// Waits for all pending writes, and returns the last checkpoint.
@@ -130,11 +178,16 @@ impl Saver {
 
     fn note(
         &mut self,
-        written: Option<WrittenCheckpoint>,
+        written: Result<Option<WrittenCheckpoint>, checkpoint::Error>,
         timeouts: &mut Timeouts,
         observer: &mut dyn Observer,
-    ) {
-        let Some(WrittenCheckpoint { step, path, hash }) = written else { return };
+    ) -> Result<(), Error> {
+        let written = match written {
+            Err(error) if error.is_write_failure() => return self.note_failure(error, observer),
+            written => written?,
+        };
+        let Some(WrittenCheckpoint { step, path, hash }) = written else { return Ok(()) };
+        self.failure = None;
         if let Some((_, begun)) = self.begun.take() {
             timeouts.record_save(begun.elapsed());
         }
@@ -143,8 +196,43 @@ impl Saver {
             exporter.offer(step, &path, observer);
         }
         self.saved = Some((step, path));
+        Ok(())
+    }
+
+    /// Warns, and schedules the next attempt. Fails if none can be expected to succeed.
+    fn note_failure(
+        &mut self,
+        error: checkpoint::Error,
+        observer: &mut dyn Observer,
+    ) -> Result<(), Error> {
+        let step = self.begun.take().map_or(0, |(step, _)| step);
+        let earlier = self.failure.as_ref();
+        let lasting = earlier.map_or(0, |it| it.lasting) + u32::from(!files::is_transient(&error));
+        if lasting >= MAX_LASTING_FAILURES {
+            return Err(error.into());
+        }
+        let now = Instant::now();
+        let first_at = earlier.map_or(now, |it| it.first_at);
+        let warned_at = earlier.map(|it| it.warned_at).filter(|at| now - *at < WARNING_INTERVAL);
+        if warned_at.is_none() {
+            let why = one_line(&error);
+            let remedy = limits::remedy(&why).map_or(String::new(), |it| format!("; {it}"));
+            let warning = format!("step {step} was not saved: {why}{remedy}; trying again");
+            observer.observe(&TrainEvent::Warning(&warning));
+        }
+        let warned_at = warned_at.unwrap_or(now);
+        let retry_at = now + (now - first_at).clamp(MIN_RETRY_PAUSE, MAX_RETRY_PAUSE);
+        self.failure = Some(SaveFailure { error, first_at, warned_at, retry_at, lasting });
+        Ok(())
     }
 }
 
 /// How often rank 0 polls for the end of an export.
 const EXPORT_POLL: Duration = Duration::from_millis(20);
+/// A purge can take one checkpoint's directory. A missing permission takes all, and a run that can
+/// never save must not train for days.
+const MAX_LASTING_FAILURES: u32 = 3;
+const MIN_RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Each attempt stalls training for a copy of the state.
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);

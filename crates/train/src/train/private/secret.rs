@@ -19,7 +19,7 @@ impl PrivacySecret {
 
     /// Reads the file `path`, creating it with a new secret if it does not exist.
     pub fn read_or_make(path: &Path) -> Result<Self, Error> {
-        if !path.exists() {
+        if !files::exists(path) {
             let secret: [u8; 32] = random_bytes().map_err(Error::file("read", RANDOM))?;
             files::replace_private(path, &secret)?;
         }

@@ -1,0 +1,211 @@
+//! Waits out transient file errors: a server's failover, an I/O error, a full disk.
+//!
+//! The unit of a retry is an operation that opens its own files and writes all their bytes, never
+//! a system call: a stale handle stays stale, and a failed `fsync` may have dropped the data.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, OnceLock};
+use std::time::{Duration, Instant};
+use std::{env, io, thread};
+
+use rustix::io::Errno;
+
+use super::{kept, locked};
+use crate::error_chain::one_line;
+use crate::limits;
+
+struct RetryPolicy {
+    timeout: Duration,
+    is_stopping: Box<dyn Fn() -> bool + Send + Sync>,
+}
+
+/// Makes [`retry`] wait in this process, for `NEUROSHARD_FILE_RETRY_S` seconds, and only briefly
+/// once `is_stopping`. Without it, as in short commands, errors are returned at once. Only the
+/// first call has an effect. Fails if the variable is not a number.
+pub fn enable_retries(is_stopping: impl Fn() -> bool + Send + Sync + 'static) -> io::Result<()> {
+    let timeout = match env::var(TIMEOUT_VARIABLE) {
+        Ok(text) => Duration::from_secs(text.parse().map_err(|_| {
+            io::Error::other(format!("{TIMEOUT_VARIABLE} is {text:?}; set it to whole seconds"))
+        })?),
+        Err(_) => DEFAULT_TIMEOUT,
+    };
+    _ = POLICY.set(RetryPolicy { timeout, is_stopping: Box::new(is_stopping) });
+    Ok(())
+}
+
+/// Whether this process has called [`enable_retries`].
+pub fn are_retries_enabled() -> bool {
+    POLICY.get().is_some()
+}
+
+/// Repeats `operation` on `path` while it fails with a transient error, with one warning for each
+/// outage. Restores purged directories above `path` that are [kept](super::keep). Of nested calls
+/// on a thread, only the outermost repeats.
+pub fn retry<T, E: Error>(
+    path: &Path,
+    mut operation: impl FnMut() -> Result<T, E>,
+) -> Result<T, E> {
+    if IS_IN_ATTEMPT.get() {
+        return operation();
+    }
+    let mut failures = Failures::default();
+    loop {
+        match without_retries(&mut operation) {
+            Err(error) if failures.prepare_retry(path, &error) => {}
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Runs an `operation` on `path` that is worth neither a wait nor a failure. Warns once until it
+/// succeeds again.
+pub fn optional<T, E: Error>(path: &Path, operation: impl FnOnce() -> Result<T, E>) -> Option<T> {
+    let outcome = without_retries(operation);
+    note_optional(path, outcome.as_ref().err().map(|error| error as &dyn Error));
+    outcome.ok()
+}
+
+/// Runs `operation` so that every [`retry`] on this thread makes one attempt.
+pub fn without_retries<T>(operation: impl FnOnce() -> T) -> T {
+    /// Also restores the flag after a panic.
+    struct Previous(bool);
+    impl Drop for Previous {
+        fn drop(&mut self) {
+            IS_IN_ATTEMPT.set(self.0);
+        }
+    }
+    let _previous = Previous(IS_IN_ATTEMPT.replace(true));
+    operation()
+}
+
+/// Whether the file operation that caused `error` may succeed later without a change to the job.
+pub fn is_transient(error: &dyn Error) -> bool {
+    has_errno(error, &TRANSIENT)
+}
+
+/// The growing pauses between the attempts at one operation.
+#[derive(Debug, Default)]
+pub struct FileBackoff {
+    first_failure: Option<Instant>,
+}
+
+impl FileBackoff {
+    /// Sleeps until the next attempt. Returns `false` if it is time to give up.
+    pub fn wait(&mut self) -> bool {
+        let Some(timeout) = timeout() else { return false };
+        let waited = self.first_failure.get_or_insert_with(Instant::now).elapsed();
+        if waited >= timeout {
+            *locked(&LAST_TIMEOUT) = Some(Instant::now());
+            return false;
+        }
+        thread::sleep((waited / 4).clamp(MIN_PAUSE, MAX_PAUSE));
+        true
+    }
+}
+
+/// The failed attempts of one [`retry`].
+#[derive(Default)]
+struct Failures {
+    transient: u32,
+    not_found: u32,
+    backoff: FileBackoff,
+}
+
+impl Failures {
+    /// Returns whether another attempt should follow `error`, once it is time for it.
+    fn prepare_retry(&mut self, path: &Path, error: &dyn Error) -> bool {
+        if has_errno(error, &[Errno::NOENT]) {
+            self.not_found += 1;
+            return self.not_found <= MAX_PURGES && kept::restore_above(path);
+        }
+        if !is_transient(error) {
+            return false;
+        }
+        self.transient += 1;
+        // A handle also goes stale when another host replaces the file, which is routine.
+        if self.transient == 1 && has_errno(error, &[Errno::STALE]) {
+            return true;
+        }
+        let Some(timeout) = timeout() else { return false };
+        if !is_recent(locked(&LAST_FAILURE).replace(Instant::now())) {
+            let seconds = timeout.as_secs();
+            tracing::warn!("{}; retrying for up to {seconds} s", describe(path, error));
+        }
+        self.backoff.wait()
+    }
+}
+
+/// How long an operation may be retried now.
+fn timeout() -> Option<Duration> {
+    // The cleanup after a timeout must not wait all over again.
+    let policy = POLICY.get().filter(|_| !is_recent(*locked(&LAST_TIMEOUT)))?;
+    let limit = if (policy.is_stopping)() { STOP_TIMEOUT } else { Duration::MAX };
+    Some(policy.timeout.min(limit)).filter(|timeout| !timeout.is_zero())
+}
+
+fn is_recent(time: Option<Instant>) -> bool {
+    time.is_some_and(|time| time.elapsed() < 2 * MAX_PAUSE)
+}
+
+fn note_optional(path: &Path, error: Option<&dyn Error>) {
+    match error {
+        Some(error) if locked(&FAILING).insert(path.to_owned()) => {
+            tracing::warn!("{}; continuing without it for now", describe(path, error));
+        }
+        Some(_) => {}
+        None => _ = locked(&FAILING).remove(path),
+    }
+}
+
+/// Errors cross ranks and libraries as text, so their types cannot be matched.
+fn has_errno(error: &dyn Error, errnos: &[Errno]) -> bool {
+    let text = one_line(error);
+    errnos.iter().any(|errno| text.contains(&format!("(os error {})", errno.raw_os_error())))
+}
+
+fn describe(path: &Path, error: &dyn Error) -> String {
+    let mut text = one_line(error);
+    if !text.contains(&*path.to_string_lossy()) {
+        text = format!("{}: {text}", path.display());
+    }
+    match limits::remedy(&text) {
+        Some(remedy) => format!("{text}; {remedy}"),
+        None => text,
+    }
+}
+
+thread_local! {
+    static IS_IN_ATTEMPT: Cell<bool> = const { Cell::new(false) };
+}
+static POLICY: OnceLock<RetryPolicy> = OnceLock::new();
+static LAST_FAILURE: Mutex<Option<Instant>> = Mutex::new(None);
+static LAST_TIMEOUT: Mutex<Option<Instant>> = Mutex::new(None);
+/// The optional files whose last operation has failed.
+static FAILING: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+
+const TRANSIENT: [Errno; 10] = [
+    Errno::STALE,
+    Errno::IO,
+    Errno::NOSPC,
+    Errno::DQUOT,
+    Errno::NFILE,
+    // Soft NFS mounts, evicted Lustre clients, FUSE and SMB.
+    Errno::TIMEDOUT,
+    Errno::SHUTDOWN,
+    Errno::NOTCONN,
+    Errno::HOSTDOWN,
+    Errno::HOSTUNREACH,
+];
+const TIMEOUT_VARIABLE: &str = "NEUROSHARD_FILE_RETRY_S";
+/// Above the 90 s grace period of an NFS failover, and below the 600 s that ranks wait for each
+/// other's disk I/O.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
+/// A brief outage must not cost the last checkpoint, and Slurm kills 30 s after its SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const MIN_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
+/// A purge that is still running may also delete the draft of the next attempt.
+const MAX_PURGES: u32 = 3;
