@@ -52,7 +52,9 @@ fn usages(suggestion: &str) -> Vec<String> {
         !word.starts_with('-') && word.chars().all(|c| c.is_ascii_lowercase() || c == '-')
     };
     let command = Vec::from_iter(suggestion.split_whitespace().take_while(is_name)).join(" ");
-    let flags = suggestion.split([' ', '=', ',', '\\']).filter(|word| word.starts_with("--"));
+    // In `ledger ... --sign`, the flag belongs to a subcommand that is not named.
+    let named = suggestion.split(" ... ").next().unwrap();
+    let flags = named.split([' ', '=', ',', '\\']).filter(|word| word.starts_with("--"));
     flags.chain([""]).map(|flag| format!("{command} {flag}")).collect()
 }
 

@@ -61,7 +61,10 @@ impl Disk {
         let started = Instant::now();
         while !is_done() {
             let logs = self.text("node") + &self.text("trainer");
-            assert!(started.elapsed() < TIMEOUT && !logs.lines().any(|it| it.starts_with("error:")), "{logs}");
+            assert!(
+                started.elapsed() < TIMEOUT && !logs.lines().any(|it| it.starts_with("error:")),
+                "{logs}"
+            );
             thread::sleep(Duration::from_millis(10));
         }
     }

@@ -124,7 +124,7 @@ const DAMAGED: &str =
 fn remedy(source: &io::Error) -> &'static str {
     match source.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            " (earlier checkpoints are untouched, so --resume will work)"
+            " (earlier checkpoints are untouched)"
         }
         io::ErrorKind::PermissionDenied => ": no permission",
         _ => "",

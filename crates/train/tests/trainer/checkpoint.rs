@@ -410,7 +410,7 @@ fn a_full_disk_loses_nothing() {
         Err(error @ Error::Io { .. }) => error.to_string(),
         other => panic!("{other:?}"),
     };
-    assert!(text.contains("--resume will work"), "{text}");
+    assert!(text.contains("are untouched"), "{text}");
     assert_eq!((names, found), (vec!["00000001".into()], Some(1)));
 }
 

@@ -381,7 +381,7 @@ fn full_disk_is_reported_to_all_ranks() {
     std::process::Command::new("umount").arg(dir.path()).status().unwrap();
     assert_eq!(left, ["00000001".to_owned()].into());
     let text = refused(outcomes);
-    assert!(text.starts_with("rank 0 on ") && text.contains("--resume will work"), "{text}");
+    assert!(text.starts_with("rank 0 on ") && text.contains("are untouched"), "{text}");
 }
 
 #[test]
