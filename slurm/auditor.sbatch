@@ -6,8 +6,8 @@
 #     sbatch --nodes=4 slurm/auditor.sbatch /shared/member --set parallel.zero=3
 #
 # The first argument is the node's directory; the rest go to `neuroshard train`. Submit it at least once
-# per audit window, for example from scrontab. A replay that the time limit interrupts starts over,
-# so allow for a whole span. See docs/how-to/train-on-a-cluster.md.
+# per audit window, for example from scrontab. A replay that the time limit interrupts is saved,
+# and the next job resumes it. See docs/how-to/train-on-a-cluster.md.
 
 # ---- Resources; train.sbatch explains each line.
 

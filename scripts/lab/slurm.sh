@@ -202,7 +202,7 @@ federated() {
     within 40 grep -qs "^round  *1  step" "trainer-$job.ranks.log" &&
     timeout 5 scancel --batch --signal=USR1 "$job" &&
     within 20 grep -q " stopped$" "trainer-$job.out" && within 20 is "$job" PENDING && resumes_and_completes "$job" &&
-    grep -q "training for member from step [1-9]" "trainer-$job.ranks.log" &&
+    grep -q "training for .* from step [1-9]" "trainer-$job.ranks.log" &&
     grep -q "last step is done" "trainer-$job.ranks.log" &&
     job=$("$NEUROSHARD" launch slurm --node other --audits-only --name auditor --nodes 2 --tasks-per-node 2 --time 10 \
       --set parallel.oversubscribe=true | sed -n 's/^submitted job //p') &&

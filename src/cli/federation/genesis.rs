@@ -367,6 +367,7 @@ fn show_protocol(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
             2.0 * percent
         ),
     })?;
+    out.line(format_args!("            {}", needed_nodes(genesis)))?;
     let federation = &genesis.federation;
     out.line(match federation.audit_percent {
         0 => "audits      none, and no rewards".to_owned(),
@@ -379,6 +380,19 @@ fn show_protocol(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
         ),
     })?;
     out.line(format_args!("snapshots   every {} rounds", federation.snapshot_rounds))
+}
+
+/// A quorum of trainers is not enough: a round closes only in a block.
+fn needed_nodes(genesis: &Genesis) -> String {
+    let validators = Vec::from_iter(genesis.members.iter().filter(|it| it.grant().votes > 0));
+    let votes = validators.iter().map(|it| u64::from(it.grant().votes));
+    let total: u64 = votes.clone().sum();
+    if votes.min().is_some_and(|fewest| 3 * fewest >= total) {
+        let names = Vec::from_iter(validators.iter().map(|it| it.name.as_str()));
+        format!("and every validator's node must run: {}", names.join(", "))
+    } else {
+        "and nodes with more than two thirds of the votes must run".to_owned()
+    }
 }
 
 fn show_update_noise(genesis: &Genesis, parameters: u64, out: &mut Stdout) -> Result<(), Failure> {

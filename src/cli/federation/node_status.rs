@@ -16,7 +16,8 @@ Exit codes:
   0  healthy, also while it catches up or waits for trainers
   1  no node has run in the directory
   3  down: stopped, crashed or hung
-  4  running, but unhealthy: no consensus quorum, a stalled round, abstaining, or suspended";
+  4  running, but unhealthy: no consensus quorum, a stalled round, a diverged model, work that is
+     mostly thrown away, faulty hardware, abstaining, or suspended";
 
 /// Prints a line of the node's log. A closed terminal must not stop the node, and text from a peer
 /// must not forge a line.

@@ -11,8 +11,8 @@ use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::job::StopSignal;
 use crate::job::federation::{
-    Agenda, Ballot, Changes, MemberChange, NodeDir, OpenProposal, PeerId, ToleranceChange,
-    VoteOutcome, Withdrawal,
+    Ballot, Changes, MemberChange, NodeDir, OpenProposal, PeerId, ToleranceChange, VoteOutcome,
+    Withdrawal,
 };
 
 /// Arguments of `node propose`.
@@ -126,7 +126,7 @@ pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<(), Failure> {
 /// Runs `node vote`.
 pub fn vote(args: &VoteArgs, out: &mut Stdout) -> Result<(), Failure> {
     let dir = NodeDir::new(&args.dir);
-    let Some(id) = &args.id else { return print_agenda(&dir.agenda()?, out) };
+    let Some(id) = &args.id else { return print_agenda(&dir, out) };
     if args.withdraw {
         return match dir.withdraw_vote(id)? {
             Withdrawal::Vote(height) => print_committed(height, out),
@@ -241,7 +241,8 @@ fn print_backers(proposal: &OpenProposal, out: &mut Stdout) -> Result<(), Failur
     ))
 }
 
-fn print_agenda(agenda: &Agenda, out: &mut Stdout) -> Result<(), Failure> {
+fn print_agenda(dir: &NodeDir, out: &mut Stdout) -> Result<(), Failure> {
+    let agenda = dir.agenda()?;
     out.line(format_args!("settings in round {}", agenda.round))?;
     for line in &agenda.settings {
         out.line(format_args!("  {line}"))?;
@@ -250,6 +251,11 @@ fn print_agenda(agenda: &Agenda, out: &mut Stdout) -> Result<(), Failure> {
     let points: Vec<_> = agenda.restore_points.iter().map(u64::to_string).collect();
     let points = if points.is_empty() { "none".to_owned() } else { points.join(", ") };
     out.line(format_args!("restore points (rounds): {points}"))?;
+    for point in dir.status().map(|status| status.losses.restore_points).unwrap_or_default() {
+        if agenda.restore_points.contains(&point.round) {
+            out.line(format_args!("  round {}: {}", point.round, point.describe_losses()))?;
+        }
+    }
     for proposal in &agenda.proposals {
         print_amendment(&proposal.id, &proposal.changes, proposal.tolerance.as_ref(), out)?;
         print_backers(proposal, out)?;

@@ -29,7 +29,8 @@ pub struct MemberArgs {
     node: Option<PathBuf>,
     /// With --node: replay the spans that the node has drawn for audits, play the member's
     /// disputes, train nothing, and exit. This may run beside the trainer, on other hardware. The
-    /// exit code is 85 if the other party of a dispute has not moved for 15 minutes.
+    /// exit code is 85 if the other party of a dispute has not moved for 15 minutes. A replay is
+    /// saved on a stop and every train.checkpoint_every_s seconds, and the next job resumes it.
     #[arg(long, requires = "node")]
     audits_only: bool,
     /// With --node: exit with code 85 after waiting this long with nothing to train or audit, to

@@ -11,7 +11,7 @@ use neuroshard_protocol::{Action, AuditFinding, DisputeId, SpanId};
 
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::{Failure, summary};
-use crate::job::federation::{MemberEvent, NodeDir};
+use crate::job::federation::{MemberEvent, Names, NodeDir, PeerId};
 
 /// Prints events, and adds up how the allocation was used.
 pub struct MemberPrinter<'a> {
@@ -62,10 +62,10 @@ impl<'a> MemberPrinter<'a> {
 
     fn training_line(&mut self, event: &TrainingEvent) -> Option<String> {
         Some(match event {
-            TrainingEvent::SpanStarted { round, step, loading } => {
+            TrainingEvent::SpanStarted { member, round, step, loading } => {
                 self.loading += *loading;
-                let dir = self.dir.display();
-                format!("training for {dir} from step {step}: a span begins at round {round}")
+                let name = self.name(member);
+                format!("training for {name} from step {step}: a span begins at round {round}")
             }
             TrainingEvent::Round(report) => round_line(report),
             TrainingEvent::Ended { training, published } => {
@@ -86,6 +86,10 @@ impl<'a> MemberPrinter<'a> {
                 "round {round:>4}  left out: another update may have been released for it, and \
                  the privacy budget covers only one"
             ),
+            TrainingEvent::HardwareFault(fault) => {
+                format!("warning: {fault}; the unfinished work is discarded and computed again")
+            }
+            TrainingEvent::ReplayResumed(step) => format!("resuming a replay after step {step}"),
             TrainingEvent::BudgetSpent => "the privacy budget is spent; only audits remain".into(),
             TrainingEvent::Grown { parameters } => {
                 format!("the model has grown to {parameters} parameters")
@@ -111,6 +115,10 @@ impl<'a> MemberPrinter<'a> {
         })
     }
 
+    fn name(&self, member: &PeerId) -> String {
+        Names::read(self.dir).with_genesis(&self.genesis).name(member)
+    }
+
     fn audit_line(
         &mut self,
         span: &SpanId,
@@ -125,7 +133,7 @@ impl<'a> MemberPrinter<'a> {
             Some(AuditFinding::Differs { round, .. }) => format!("round {round} DIFFERS"),
             None => "it could not be replayed".to_owned(),
         };
-        let name = self.genesis.member_name(&span.author);
+        let name = self.name(&span.author);
         let seconds = time.as_secs_f64();
         let rounds = format!("rounds {} to {}", span.first, end.saturating_sub(1));
         format!("audit of {name}, {rounds}: {found}; {seconds:.1} s")
@@ -149,7 +157,7 @@ impl<'a> MemberPrinter<'a> {
             None => "the move could not be computed".to_owned(),
         };
         let [author, challenger] =
-            [dispute.span.author, dispute.challenger].map(|id| self.genesis.member_name(&id));
+            [dispute.span.author, dispute.challenger].map(|id| self.name(&id));
         let first = dispute.span.first;
         let seconds = time.as_secs_f64();
         format!(

@@ -175,6 +175,8 @@ impl MemberRun {
             role: *role,
             max_batches: &max_batches,
             idle: *idle,
+            checkpoint_period: config.train.checkpoint_period(),
+            can_replace_machines: rank.can_be_replaced(),
             begun_rounds: catalog.begun_rounds.as_ref(),
             behavior: byzantine.as_ref().map_or::<&dyn Behavior, _>(&Honest, |member| member),
         };

@@ -121,11 +121,14 @@ pub mod errors {
 
 /// What [`NodeDir::status`] returns: the contents of `neuroshard node status --json`.
 pub mod status {
-    pub use neuroshard_diloco::spool::{NextSize, PoolMachine, PoolStatus};
+    pub use neuroshard_diloco::spool::{
+        IncidentKind, NextSize, PoolMachine, PoolStatus, TrainerIncident,
+    };
     pub use neuroshard_node::node::{
         AuditLogEntry, AuditsStatus, ConvictionStatus, Fact, FundsStatus, HeldoutLoss, HostStatus,
-        KeptProof, MarginStatus, MemberStatus, NodeHealth, NodePhase, NodeProcess, NodeStatus,
-        OpenAudit, OpenDispute, OwnContribution, OwnWork, ProposalStatus, RoundStatus, RoundWait,
-        Severity, Standing, StartCommands, Suggestion, ToleranceStatus, Topic, unix_time,
+        KeptProof, LossDivergence, LossStatus, MarginStatus, MemberStatus, NodeHealth, NodePhase,
+        NodeProcess, NodeStatus, OpenAudit, OpenDispute, OwnContribution, OwnWork, ProposalStatus,
+        RestorePointStatus, RoundStatus, RoundWait, Severity, Standing, StartCommands, Suggestion,
+        ToleranceStatus, Topic, unix_time,
     };
 }

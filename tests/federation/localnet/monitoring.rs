@@ -10,7 +10,7 @@ use neuroshard_node::node::{NodePhase, NodeStatus};
 use serde_json::{Value, json};
 
 use super::{Federation, refused};
-use crate::program::{ok, program};
+use crate::program::{Process, ok, program};
 
 impl Federation {
     /// Waits until `node status` of m0 prints `words` and exits with `code`.
@@ -87,6 +87,58 @@ fn the_log_and_the_health_check_report_why_training_stalls() {
     let output = output.unwrap();
     let status: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!((output.status.code(), &status["health"]), (Some(3), &json!("down")));
+}
+
+#[test]
+fn divergence_is_unhealthy_until_the_suggested_rollback() {
+    let sets = ["optim.warmup_steps=0", "federation.restore_points=8"];
+    let mut federation = Federation::with(93, 1, &sets);
+    federation.start_all();
+    federation.wait_for_status(0, "before round 8 ");
+    federation.wait_for_log("trainer.log", 0, "training for m0 from");
+    federation.pass_amendment(&[0], &["--set", "optim.lr=3"]);
+    federation.wait_for_log("node.log", 0, "warning: phase: diverged");
+    federation.trainers[0] = None;
+    federation.wait_for_status(4, "--rollback ");
+    assert!(federation.get("/").contains("--rollback "));
+    let losses = NodeStatus::read(&federation.path(0)).unwrap().losses;
+    let round = losses.divergence.unwrap().rollback.unwrap().to_string();
+    federation.pass_amendment(&[0], &["--rollback", &round, "--set", "optim.lr=0.001"]);
+    federation.start_trainer(0);
+    federation.wait_for_rounds(0, 4);
+    federation.wait_for_status(0, "Restore points");
+}
+
+#[test]
+fn a_peer_with_another_genesis_file_is_named() {
+    let mut federation = Federation::new(94, 2);
+    federation.start_node(0);
+    let mut draft: toml::Table = fs::read_to_string(federation.genesis()).unwrap().parse().unwrap();
+    draft["optim"]["weight_decay"] = 0.0123.into();
+    fs::write(federation.genesis(), draft.to_string()).unwrap();
+    federation.start_node(1);
+    federation.wait_for_status(4, "incompatible (it has another genesis file: federation ");
+    let propose = program(&["node", "propose", "--dir", &federation.dir(0), "--set=optim.lr=1"]);
+    let _waiting = Process::start(&federation.path(0).join("propose.log"), propose);
+    federation.wait_for_log("propose.log", 0, "waiting for a block: no consensus quorum");
+}
+
+#[test]
+fn a_peer_shows_its_version_and_an_absent_invitee_halts_nothing() {
+    let mut federation = Federation::new(95, 1);
+    federation.start_node(0);
+    let invitation = federation.invite(0);
+    let invitee = federation.add_dir();
+    federation.start_invitee(invitee, &invitation);
+    for index in 0..2 {
+        federation.wait("both versions", |this| {
+            this.shows(index, |it| it.members.iter().flat_map(|it| &it.version).count() == 2)
+        });
+    }
+    federation.nodes[invitee] = None;
+    federation.start_trainer(0);
+    federation.wait_for_rounds(0, 2);
+    federation.wait_for_status(0, concat!("neuroshard ", env!("CARGO_PKG_VERSION")));
 }
 
 #[test]

@@ -5,6 +5,7 @@
 //! A100s of the stand-in driver.
 
 mod audits;
+mod faults;
 mod heldout;
 mod masks;
 mod memory;

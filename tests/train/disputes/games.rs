@@ -248,9 +248,13 @@ fn a_party_whose_two_replays_differ_withholds_its_move() {
     false_claim.rounds[1].receipt.result.losses[0] ^= 1;
     let mut challengers_turn = span.transcript.clone();
     span.answer(&mut challengers_turn, answered(span.play(&span.transcript, LAYOUTS[0])));
-    for (transcript, job) in
-        [(&span.transcript, 0), (&span.transcript, 1), (&false_claim, 1), (&challengers_turn, 1)]
-    {
+    for (transcript, job) in [
+        (&span.transcript, 0),
+        (&span.transcript, 1),
+        (&false_claim, 1),
+        (&challengers_turn, 0),
+        (&challengers_turn, 1),
+    ] {
         let outcome = span.play_as(transcript, Party { faulty_job: Some(job), ..HONEST });
         assert!(
             matches!(&outcome, MoveOutcome::Withheld(why) if why.contains("two replays differ"))

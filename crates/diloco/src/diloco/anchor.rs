@@ -8,8 +8,9 @@ use std::ops::Range;
 
 use neuroshard_kernels::ops::{Kernels, OpError, blas, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
-use neuroshard_train::train::Error;
+use neuroshard_train::train::{Checksums, Error};
 
+use super::outer::parallel_checksum;
 use super::partition::SlabGroup;
 use super::{InnerTrainer, SlabPartition};
 
@@ -17,15 +18,36 @@ use super::{InnerTrainer, SlabPartition};
 #[derive(Debug)]
 pub(super) struct Anchor {
     /// Flat f32; zeros before the first update of a span.
-    values: Tensor,
+    pub values: Tensor,
     /// If `values` is on a GPU: the outer weights of the last restart or follow, also there.
     outer: Option<Tensor>,
+    /// The checksums of the two when they were written.
+    values_checksum: u64,
+    outer_checksum: u64,
 }
 
 impl Anchor {
     /// An anchor of `len` zeros, on the host.
     pub fn zeros(len: usize) -> Self {
-        Self { values: Tensor::zeros(DType::F32, &[len]), outer: None }
+        let values = Tensor::zeros(DType::F32, &[len]);
+        Self { values, outer: None, values_checksum: 0, outer_checksum: 0 }
+    }
+
+    /// An anchor with these flat f32 `values`, which are on the host.
+    pub fn from_host(values: Tensor) -> Self {
+        let values_checksum = parallel_checksum(values.host());
+        Self { values, outer: None, values_checksum, outer_checksum: 0 }
+    }
+
+    /// Whether no bit has flipped in the anchor, or in a GPU's copy of the outer weights.
+    pub fn is_intact(&self, kernels: &dyn Kernels) -> Result<bool, Error> {
+        let Some(outer) = &self.outer else {
+            return Ok(parallel_checksum(self.values.host()) == self.values_checksum);
+        };
+        let mut sums = Checksums::new(kernels)?;
+        sums.add(kernels, 0, self.values.view())?;
+        sums.add(kernels, 1, outer.view())?;
+        Ok(sums.take(kernels)? == [self.values_checksum, self.outer_checksum])
     }
 
     /// Sets the local weights to `outer`, and the anchor to zero. Collective.
@@ -39,6 +61,7 @@ impl Anchor {
             *self = Self::zeros(outer.len());
         } else {
             elementwise::fill(trainer.kernels(), self.values.view_mut(), 0.0)?;
+            self.values_checksum = 0;
         }
         self.upload_outer(trainer.kernels(), outer)?;
         let mut buffer = slab_buffer(trainer, partition)?;
@@ -62,6 +85,7 @@ impl Anchor {
         let kernels = trainer.kernels();
         let mut local = slab_buffer(trainer, partition)?;
         let mut delta = slab_buffer(trainer, partition)?;
+        let mut written = Checksums::<1>::new(kernels)?;
         // By now the inner steps have allocated their buffers.
         self.move_to_gpu(kernels, outer)?;
         for SlabGroup { ranges, own } in partition.groups(trainer.place()) {
@@ -72,8 +96,10 @@ impl Anchor {
             blas::add_scaled(kernels, delta.reborrow(), local.as_view(), -1.0)?;
             encode(delta.reborrow())?;
             elementwise::add(kernels, local.reborrow(), delta.as_view())?;
+            written.add(kernels, 0, local.as_view())?;
             elementwise::copy(kernels, self.values.view_mut().rows(own), local.as_view())?;
         }
+        [self.values_checksum] = written.take(kernels)?;
         Ok(())
     }
 
@@ -112,8 +138,8 @@ impl Anchor {
     /// Frees its GPU memory, until the next update finds room again.
     pub fn offload(&mut self, kernels: &dyn Kernels) -> Result<(), Error> {
         if !self.values.is_on_host() {
-            *self =
-                Self { values: elementwise::to_host(kernels, self.values.view())?, outer: None };
+            self.values = elementwise::to_host(kernels, self.values.view())?;
+            self.outer = None;
         }
         Ok(())
     }
@@ -127,16 +153,17 @@ impl Anchor {
             return Ok(());
         }
         let allocate = || kernels.zeros(DType::F32, &[outer.len()]);
-        match allocate().and_then(|values| Ok(Self { values, outer: Some(allocate()?) })) {
+        match allocate().and_then(|values| Ok((values, Some(allocate()?)))) {
             // Another process on this GPU was faster.
             Err(OpError::Memory { .. }) => return Ok(()),
-            on_gpu => *self = on_gpu?,
+            on_gpu => (self.values, self.outer) = on_gpu?,
         }
         self.upload_outer(kernels, outer)
     }
 
     fn upload_outer(&mut self, kernels: &dyn Kernels, outer: &[f32]) -> Result<(), OpError> {
         let Some(copy) = &mut self.outer else { return Ok(()) };
+        self.outer_checksum = parallel_checksum(outer);
         elementwise::copy(kernels, copy.view_mut(), View::from_slice(outer, &[outer.len()]))
     }
 

@@ -1,13 +1,19 @@
 //! One cluster of the federation: its spans of inner training, and their updates.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash, PeerId, ResumableHasher, SigningKey};
 use neuroshard_data::Loader;
 use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
-use neuroshard_kernels::tensor::ViewMut;
+use neuroshard_kernels::tensor::{DType, Shape, Tensor, ViewMut};
 use neuroshard_protocol::{SchedulePosition, SpanId};
-use neuroshard_train::train::{self, PrivateTraining, StepOutcome, StopReasons, Trainer};
+use neuroshard_train::checkpoint::{
+    SavedCheckpoint, TensorGroup, TensorSlice, TensorSliceMut, TensorSpec,
+};
+use neuroshard_train::train::{
+    self, FaultKind, PrivateTraining, StepOutcome, StopReasons, Trainer,
+};
 
 use super::anchor::Anchor;
 use super::{
@@ -185,6 +191,11 @@ impl<I: InnerTrainer> Cluster<I> {
         Ok(self.anchor.read(self.trainer.kernels(), 0..len)?)
     }
 
+    /// This rank's slice of the anchor, for fault injection. A change counts as a hardware fault.
+    pub fn resident_anchor(&mut self) -> &mut Tensor {
+        &mut self.anchor.values
+    }
+
     /// The settings.
     pub fn settings(&self) -> &Settings {
         &self.settings
@@ -297,6 +308,55 @@ impl Cluster {
         Ok((me == owner).then_some(whole))
     }
 
+    /// Fails with a hardware fault if a bit has flipped in the anchor, or in a GPU's copy of the
+    /// outer weights. Call it between their use and their replacement. Collective.
+    pub fn verify_anchor(&self) -> Result<(), train::Error> {
+        let is_intact = self.anchor.is_intact(self.trainer.kernels())?;
+        self.trainer.agree_on_fault(FaultKind::Memory, !is_intact)
+    }
+
+    /// Writes weights, moments and anchor as a checkpoint that any ranks can load, and returns its
+    /// state hash. Collective.
+    pub fn save(&self, checkpoints: &Path) -> Result<Hash, train::Error> {
+        let group = TensorGroup::Weights;
+        let table = self.partition.layout.slabs().iter().enumerate().map(|(index, slab)| {
+            let shape = Shape::new(&[slab.range.len()]);
+            TensorSpec { group, name: anchor_name(index), shape, zeros: None }
+        });
+        let slices = self.partition.owned_slabs(self.trainer.place()).map(|(index, own)| {
+            TensorSlice::whole(group, anchor_name(index), self.anchor.values.view().rows(own))
+        });
+        self.trainer.write_checkpoint_with(checkpoints, table.collect(), slices.collect())
+    }
+
+    /// Continues `span` from a checkpoint of [`Self::save`], with the bytes that
+    /// [`Self::execution_hasher`] had then. After an error it needs a restart. Collective.
+    pub fn resume(
+        &mut self,
+        span: SpanId,
+        saved: &SavedCheckpoint,
+        execution: &[u8],
+    ) -> Result<(), train::Error> {
+        self.trainer.load(saved)?;
+        // Frees the old anchor first.
+        self.anchor = Anchor::zeros(0);
+        let place = self.trainer.place();
+        let mut values = Tensor::zeros(DType::F32, &[self.partition.owned_elements(place).len()]);
+        let mut rest: &mut [f32] = values.host_mut();
+        let mut targets = Vec::new();
+        for (index, own) in self.partition.owned_slabs(place) {
+            let (slab, later) = rest.split_at_mut(own.len());
+            rest = later;
+            let view = ViewMut::from_slice(slab, &[own.len()]);
+            targets.push(TensorSliceMut::whole(TensorGroup::Weights, anchor_name(index), view));
+        }
+        saved.read_into(self.trainer.kernels(), targets, self.trainer.mesh().world().as_ref())?;
+        self.anchor = Anchor::from_host(values);
+        self.span = span;
+        self.execution = ResumableHasher::from_bytes(Some(Domain::ExecutionKey), execution);
+        Ok(())
+    }
+
     fn set_lr(&mut self) {
         let step = self.steps_done().saturating_sub(self.assignment.since);
         let lr = scheduled_lr(self.trainer.plan(), &self.schedule, step);
@@ -309,6 +369,11 @@ pub fn execution_hasher(job: Hash, span: SpanId) -> ResumableHasher {
     let mut hasher = ResumableHasher::new(Some(Domain::ExecutionKey));
     hasher.update(job.as_bytes()).update(&span.first.to_le_bytes()).update(&span.author.0);
     hasher
+}
+
+/// The tensor of a checkpoint that holds a slab of the anchor.
+fn anchor_name(slab: usize) -> String {
+    format!("anchor.{slab}")
 }
 
 /// The tag of the messages with anchors.

@@ -7,8 +7,8 @@
 //! (docs/reference/arithmetic.md, section 17). Each rank does all of this only for its own slice.
 //!
 //! A cluster trains in *spans*, each of which starts from the outer weights with zero optimizer
-//! state. Every update is thus a pure function of public data, and nothing here
-//! is ever saved. There is no clock and no socket either: `member` drives one cluster for training
+//! state. Every update is thus a pure function of public data, and only a replay
+//! saves state. There is no clock and no socket either: `member` drives one cluster for training
 //! and audits, and the simulator drives many.
 
 mod aggregate_round;

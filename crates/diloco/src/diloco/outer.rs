@@ -1,5 +1,8 @@
 //! The outer weights and their optimizer.
 
+use std::ops::Range;
+
+use neuroshard_kernels::ops::digest::host_checksum;
 use rayon::prelude::*;
 
 use super::Settings;
@@ -34,6 +37,12 @@ impl OuterState {
         Self { weights, momentum }
     }
 
+    /// The checksum of the weights and the momentum in `range`. Those of disjoint ranges add up.
+    pub(crate) fn checksum(&self, range: Range<usize>) -> u64 {
+        let momentum = self.momentum.get(range.clone()).unwrap_or_default();
+        parallel_checksum(&self.weights[range]).wrapping_add(parallel_checksum(momentum))
+    }
+
     /// Moves the weights w from element `first` on against `aggregate` a. Nesterov momentum has the
     /// form of PyTorch's SGD:
     ///
@@ -55,4 +64,9 @@ impl OuterState {
             }
         });
     }
+}
+
+/// [`host_checksum`] on all threads.
+pub(super) fn parallel_checksum(values: &[f32]) -> u64 {
+    values.par_chunks(BLOCK).map(host_checksum).reduce(|| 0, u64::wrapping_add)
 }

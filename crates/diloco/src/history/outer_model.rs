@@ -22,6 +22,8 @@ pub struct OuterModel {
     size: usize,
     slice: OuterState,
     hashes: SlabHashes,
+    /// The running checksum of `slice`. A bit flip leaves a lasting difference.
+    checksum: u64,
 }
 
 /// The hashes of consecutive slabs.
@@ -45,23 +47,25 @@ impl OuterModel {
         let weights = vec![0.0; partition.owned_elements(place).len()];
         let mut slice = OuterState::new(&setup.settings, weights);
         let mut hashes = Vec::new();
+        let mut checksum = 0u64;
         for (index, range) in partition.owned_slabs(place) {
             if !proceed() {
                 return Ok(None);
             }
             replay.slab(index, &mut slab, |_, _| ())?;
             hashes.push(slab_hash(&slab.weights));
+            checksum = checksum.wrapping_add(slab.checksum(0..range.len()));
             slice.weights[range.clone()].copy_from_slice(&slab.weights);
             if let Some(momentum) = slice.momentum.get_mut(range) {
                 momentum.copy_from_slice(&slab.momentum);
             }
         }
-        Ok(Some(Self { setup, place, next, size, slice, hashes: SlabHashes(hashes) }))
+        Ok(Some(Self { setup, place, next, size, slice, hashes: SlabHashes(hashes), checksum }))
     }
 
     /// Applies the next round, which must not grow the model: aggregation and outer step.
     pub(super) fn apply(mut self, closed: &ClosedRound, locate: Locate) -> Result<Self, Error> {
-        let Self { setup, place, next, size, slice, hashes } = &mut self;
+        let Self { setup, place, next, size, slice, hashes, checksum } = &mut self;
         if (closed.plan.round, usize::from(closed.plan.size)) != (*next, *size) {
             return Err(Error::OutOfOrder { round: closed.plan.round, next: *next });
         }
@@ -70,12 +74,19 @@ impl OuterModel {
         let mut aggregate = Vec::new();
         for ((index, range), hash) in partition.owned_slabs(*place).zip(&mut hashes.0) {
             if round.aggregate(&partition.layout.slabs()[index], &mut aggregate)? {
+                *checksum = checksum.wrapping_sub(slice.checksum(range.clone()));
                 slice.step(round.rates, range.start, &aggregate);
+                *checksum = checksum.wrapping_add(slice.checksum(range.clone()));
                 *hash = slab_hash(&slice.weights[range]);
             }
         }
         self.next += 1;
         Ok(self)
+    }
+
+    /// Whether no bit has flipped in the slice since it was loaded. Reads all of it.
+    pub fn is_intact(&self) -> bool {
+        self.slice.checksum(0..self.slice.weights.len()) == self.checksum
     }
 
     /// The first round that has not been applied.

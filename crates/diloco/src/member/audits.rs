@@ -6,7 +6,9 @@ use std::time::Duration;
 use neuroshard_base::error_chain;
 use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_protocol::{Action, AuditFinding, Move, Testimony, Transcript};
+use neuroshard_train::train::FaultKind;
 
+use super::disputes::REPLAYS_DIFFER;
 use super::trainer::{Exit, Report};
 use super::{Error, MemberTrainer, MoveOutcome, ReplayOutcome, TrainingEvent, from_rank_zero};
 use crate::spool::Spool;
@@ -26,13 +28,29 @@ impl MemberTrainer<'_> {
             let Some(order) = order else { break };
             self.announce(false);
             self.observe(report)?;
-            match &order.dispute {
-                Some(transcript) => self.take_turn(&order, transcript, report)?,
-                None => self.audit(&order, report)?,
-            }
+            self.run_order(&order, report)?;
             has_audited = true;
         }
         Ok(has_audited)
+    }
+
+    /// Works on a claimed order, from where an earlier job has left it.
+    fn run_order(&mut self, order: &AuditOrder, report: Report<'_>) -> Result<(), Exit> {
+        let dir = self.setup.spool.order_dir(order).join("replay");
+        if let Some(step) = self.engine.open_store(dir, order, self.setup.checkpoint_period)? {
+            report(&TrainingEvent::ReplayResumed(step));
+        }
+        let outcome = match &order.dispute {
+            Some(transcript) => self.take_turn(order, transcript, report),
+            None => self.audit(order, report),
+        };
+        // Unlike a flip at rest, a miscomputation may have reached the checkpoint.
+        if let Err(Exit::Failed(error)) = &outcome
+            && error.hardware_fault().is_some_and(|fault| fault.kind == FaultKind::Computation)
+        {
+            self.engine.discard_store();
+        }
+        outcome
     }
 
     /// Whether there is an audit that no other process works on. Collective.
@@ -57,7 +75,11 @@ impl MemberTrainer<'_> {
         self.postponed.retain(|(_, until)| *until > self.now);
         match retry {
             Some(after) => self.postponed.push((order.clone(), self.now + after)),
-            None => self.busy_at = self.now,
+            None => {
+                self.busy_at = self.now;
+                self.faults.note_success();
+                self.engine.discard_store();
+            }
         }
     }
 
@@ -86,7 +108,7 @@ impl MemberTrainer<'_> {
                 self.engine.outer.forget();
                 warn(&format!("its receipt for round {round} names another outer state"));
             }
-            Ok(None) => warn("two replays differ; check this machine's memory"),
+            Ok(None) => return Err(self.differing_replays().into()),
             Err(error) => retry = retry_after(error, warn)?,
         }
         let observed = self.observe(report);
@@ -105,13 +127,16 @@ impl MemberTrainer<'_> {
         self.engine.check_memory(order.span, order.end)?;
         let spool = self.setup.spool;
         let mut is_wanted = || is_pending(spool, order);
-        let finding = match self.engine.replay(order, &mut is_wanted)? {
-            ReplayOutcome::Finished { finding: finding @ AuditFinding::Differs { .. }, .. } => {
-                finding
-            }
-            outcome => return Ok(Some(outcome)),
+        let finding = match self.engine.first_outcome() {
+            Some(finding) => finding,
+            None => match self.engine.replay(order, &mut is_wanted)? {
+                ReplayOutcome::Finished { finding, .. } if finding != AuditFinding::Correct => {
+                    self.engine.begin_second_replay(&finding)?;
+                    finding
+                }
+                outcome => return Ok(Some(outcome)),
+            },
         };
-        self.engine.unload();
         Ok(match self.engine.replay(order, &mut is_wanted)? {
             ReplayOutcome::Finished { finding: again, .. } if again != finding => None,
             outcome => Some(outcome),
@@ -158,7 +183,11 @@ impl MemberTrainer<'_> {
             }
             // The dispute has ended, or the turn stays pending for the next trainer.
             Ok(MoveOutcome::Interrupted) => return self.observe(report),
+            Ok(MoveOutcome::Withheld(why)) if why == REPLAYS_DIFFER => {
+                return Err(self.differing_replays().into());
+            }
             Ok(MoveOutcome::Withheld(why)) => {
+                self.engine.discard_store();
                 self.engine.unload();
                 warn(&why);
             }

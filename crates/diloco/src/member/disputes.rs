@@ -14,7 +14,8 @@ use neuroshard_train::train::StopReasons;
 use serde::{Deserialize, Serialize};
 
 use super::engine::{Advance, RoundRun, blob_ref};
-use super::{Behavior, Bluff, Error, Honest, JobSpec, SpanEngine, from_rank_zero};
+use super::resume::TraceProgress;
+use super::{Behavior, Bluff, Error, Honest, SpanEngine, from_rank_zero};
 use crate::dispute::{
     self, INTERPRETER_TIMEOUT, Interpreter, InterpreterSetup, Need, NextMove, Replayed,
     TraceProgram, TraceState, TrainerState, Turn,
@@ -56,9 +57,7 @@ struct Replay<'a> {
     program: &'a TraceProgram,
     is_author: bool,
     need: Need,
-    /// The stages that are done.
-    stages: usize,
-    hashes: Vec<Hash>,
+    trace: TraceProgress,
     /// On rank 0.
     state: Option<TraceState>,
     /// The result of the last round, if the replay got that far.
@@ -69,8 +68,8 @@ impl SpanEngine<'_> {
     /// Computes the move of the party whose turn it is in `transcript`. `proceed` runs on rank 0
     /// from time to time, and cancels by returning `false`. Collective.
     ///
-    /// A party concedes as soon as its replay contradicts its own claim. Answers and concessions
-    /// are computed twice, because one flipped bit in either would get the member slashed.
+    /// A party concedes as soon as its replay contradicts its own claim. All moves but a proof
+    /// are computed twice, because one flipped bit would get the member slashed.
     ///
     /// # Errors
     /// If the replay fails for a local reason, as in [`Self::replay`].
@@ -81,19 +80,24 @@ impl SpanEngine<'_> {
         behavior: &dyn Behavior,
         proceed: &mut dyn FnMut() -> bool,
     ) -> Result<MoveOutcome, Error> {
-        let first = match self.attempt(order, transcript, behavior, proceed)? {
-            answer @ Attempt::Outcome(MoveOutcome::Played(Action::Answer(_), _)) => answer,
-            Attempt::Outcome(outcome) => return Ok(outcome),
-            concession => concession,
+        let first = match self.first_outcome() {
+            Some(first) => first,
+            None => {
+                let first = match self.attempt(order, transcript, behavior, proceed)? {
+                    Attempt::Outcome(outcome) if !needs_confirmation(&outcome) => {
+                        return Ok(outcome);
+                    }
+                    first => first,
+                };
+                self.begin_second_replay(&first)?;
+                first
+            }
         };
-        self.unload();
         Ok(match self.attempt(order, transcript, behavior, proceed)? {
             Attempt::Outcome(outcome @ (MoveOutcome::Interrupted | MoveOutcome::Withheld(_))) => {
                 outcome
             }
-            second if second != first => {
-                MoveOutcome::Withheld("two replays differ; check this machine's memory".into())
-            }
+            second if second != first => MoveOutcome::Withheld(REPLAYS_DIFFER.into()),
             Attempt::Outcome(answer) => answer,
             _ => MoveOutcome::Played(Action::Concede, Vec::new()),
         })
@@ -118,12 +122,13 @@ impl SpanEngine<'_> {
             program: &program,
             is_author: transcript.is_authors_turn(),
             need: turn.need(),
-            stages: 0,
-            hashes: Vec::new(),
+            trace: TraceProgress::default(),
             state: None,
             result: None,
         };
-        if let Some(attempt) = self.replay_stages(order, transcript, &mut replay, proceed)? {
+        let cut_short = self.replay_stages(order, transcript, &mut replay, proceed)?;
+        self.verify()?;
+        if let Some(attempt) = cut_short {
             return Ok(attempt);
         }
         let mut bluff = None;
@@ -147,7 +152,8 @@ impl SpanEngine<'_> {
         bluff: Option<&dyn Bluff>,
         proceed: &mut dyn FnMut() -> bool,
     ) -> Result<Attempt, Error> {
-        let Replay { program, need, mut hashes, state, .. } = replay;
+        let Replay { program, need, trace, state, .. } = replay;
+        let mut hashes = trace.hashes;
         if let Some(bluff) = bluff {
             bluff.forge_hashes(program, &mut hashes);
         }
@@ -202,23 +208,32 @@ impl SpanEngine<'_> {
         proceed: &mut dyn FnMut() -> bool,
     ) -> Result<Option<Attempt>, Error> {
         let stop = |outcome| Ok(Some(Attempt::Outcome(outcome)));
-        if replay.need == Need::Nothing {
+        let Some(first) = transcript.rounds.first().filter(|_| replay.need != Need::Nothing) else {
             return Ok(None);
-        }
-        for (index, ClaimedRound { plan, data, receipt }) in transcript.rounds.iter().enumerate() {
+        };
+        let mut resumed = self.resume(transcript.id.span, &first.plan)?;
+        let start = resumed.as_ref().map_or(first.plan.round, |position| position.round);
+        let remaining = transcript.rounds.iter().skip_while(|it| it.plan.round < start);
+        for ClaimedRound { plan, data, receipt } in remaining {
             if !from_rank_zero(self.world(), || Ok(proceed()))? {
                 return stop(MoveOutcome::Interrupted);
             }
-            self.prepare(JobSpec::public(plan.size), plan)?;
+            let work = WorkAssignment { plan: plan.clone(), data: *data };
             match self.reach(plan.round, order.snapshot)? {
                 Some(state) if state == receipt.outer_state => {}
                 Some(state) if replay.is_author => {
                     return Ok(Some(Attempt::OtherState { round: plan.round, state }));
                 }
                 Some(_) => return stop(MoveOutcome::Withheld("its outer state differs".into())),
-                None => return stop(MoveOutcome::Interrupted),
+                None => {
+                    if plan.round > start {
+                        let run = self.begin_round(work, receipt.batches);
+                        self.save_replay(&run, &replay.trace)?;
+                    }
+                    return stop(MoveOutcome::Interrupted);
+                }
             }
-            if index == 0 {
+            if plan.round == start && resumed.is_none() {
                 if replay.need == Need::State(0) {
                     replay.state = TraceState::on_rank_zero::<Error>(replay.program, self.world())?;
                     return Ok(None);
@@ -226,8 +241,11 @@ impl SpanEngine<'_> {
                 self.begin_span(transcript.id.span, plan.first_step)?;
                 self.record(replay, &[], false)?;
             }
-            let work = WorkAssignment { plan: plan.clone(), data: *data };
-            let run = self.begin_round(work, receipt.batches);
+            let mut run = self.begin_round(work, receipt.batches);
+            if let Some(position) = resumed.take() {
+                replay.trace = position.trace.clone();
+                position.restore(&mut run);
+            }
             if let Break(attempt) = self.replay_stages_of(run, replay)? {
                 return Ok(attempt);
             }
@@ -241,21 +259,34 @@ impl SpanEngine<'_> {
         replay: &mut Replay<'_>,
     ) -> Result<ControlFlow<Option<Attempt>>, Error> {
         let last = replay.program.stages();
-        let is_last_round = replay.stages + run.work.plan.steps as usize + 1 == last;
+        let steps = run.work.plan.steps as usize;
+        if !run.losses.is_empty() {
+            // A checkpoint precedes the record of its step.
+            self.record(replay, &run.losses, false)?;
+        }
+        let is_last_round = replay.trace.stages + (steps - run.losses.len()) + 1 == last;
         while !replay.is_done() {
             match self.advance(&mut run, &Honest)? {
-                Advance::Stepped(StopReasons::NONE) => self.record(replay, &run.losses, false)?,
                 Advance::Stepped(_) => {
-                    return Ok(Break(Some(Attempt::Outcome(MoveOutcome::Interrupted))));
+                    if !self.save_if_due(&run, &replay.trace)?.is_empty() {
+                        return Ok(Break(Some(Attempt::Outcome(MoveOutcome::Interrupted))));
+                    }
+                    // The interpreter cannot save, so the last step before it does.
+                    let before_next_step =
+                        replay.trace.stages + 1 + usize::from(run.losses.len() == steps);
+                    if matches!(replay.need, Need::State(stages) if stages <= before_next_step) {
+                        self.save_replay(&run, &replay.trace)?;
+                    }
+                    self.record(replay, &run.losses, false)?;
                 }
                 Advance::NeedsOuterStep => unreachable!("a replay reaches the round first"),
                 Advance::Done(result, _) | Advance::Diverged(result, _) if is_last_round => {
                     // After a step that is not finite, the state stays as it is.
-                    while replay.stages + 1 < last {
+                    while replay.trace.stages + 1 < last {
                         self.record(replay, &run.losses, true)?;
                     }
                     if matches!(&replay.need, Need::Hashes(all) if all.ends_with(&[last])) {
-                        replay.hashes.push(replay.program.final_hash(&result));
+                        replay.trace.hashes.push(replay.program.final_hash(&result));
                         replay.result = Some(result);
                     } else if replay.need == Need::State(last - 1) {
                         replay.result = Some(result);
@@ -281,7 +312,7 @@ impl SpanEngine<'_> {
         losses: &[u32],
         has_diverged: bool,
     ) -> Result<(), Error> {
-        replay.stages += 1;
+        replay.trace.stages += 1;
         let program = replay.program;
         let cluster = self.cluster();
         let state = TrainerState::<Error> {
@@ -292,10 +323,10 @@ impl SpanEngine<'_> {
             has_diverged,
         };
         match &replay.need {
-            Need::Hashes(all) if all.binary_search(&replay.stages).is_ok() => {
-                replay.hashes.push(state.hash(program)?);
+            Need::Hashes(all) if all.binary_search(&replay.trace.stages).is_ok() => {
+                replay.trace.hashes.push(state.hash(program)?);
             }
-            Need::State(stages) if *stages == replay.stages => {
+            Need::State(stages) if *stages == replay.trace.stages => {
                 replay.state = state.gather(program)?;
             }
             _ => {}
@@ -310,10 +341,17 @@ impl Replay<'_> {
     fn is_done(&self) -> bool {
         match &self.need {
             Need::Nothing => true,
-            Need::Hashes(all) => self.hashes.len() == all.len(),
-            Need::State(stages) => self.stages >= *stages && stages + 1 < self.program.stages(),
+            Need::Hashes(all) => self.trace.hashes.len() == all.len(),
+            Need::State(stages) => {
+                self.trace.stages >= *stages && stages + 1 < self.program.stages()
+            }
         }
     }
+}
+
+/// Whether a second replay must give the same. A proof has been checked like a judge would.
+fn needs_confirmation(outcome: &MoveOutcome) -> bool {
+    matches!(outcome, MoveOutcome::Played(Action::Answer(_) | Action::Select(_), _))
 }
 
 /// Turns rank 0's reply into an outcome for all ranks, and moves the bytes of a proof to `proof`.
@@ -336,5 +374,6 @@ fn withheld(error: &dyn std::error::Error) -> Attempt {
     Attempt::Outcome(MoveOutcome::Withheld(error_chain::one_line(error)))
 }
 
+pub(super) const REPLAYS_DIFFER: &str = "two replays differ; check this machine's memory";
 /// How often the interpreter checks for cancellation, which reads the spool.
 const PROCEED_INTERVAL: Duration = Duration::from_secs(1);

@@ -14,12 +14,13 @@ use neuroshard_protocol::participant::WorkAssignment;
 use neuroshard_protocol::{BlobRef, DataSource, RoundPlan, SpanId, WorkResult};
 use neuroshard_train::collective::Communicator;
 use neuroshard_train::train;
-use neuroshard_train::train::{PrivateTraining, StopReasons, StopSignal, Timeouts};
+use neuroshard_train::train::{FaultKind, PrivateTraining, StopReasons, StopSignal, Timeouts};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::outer_state::{HistoryFailure, ShardedOuterState};
 use super::rank_zero::concatenate;
+use super::resume::ReplayStore;
 use super::{Behavior, Error, JobSource, JobSpec, MemberJob, from_rank_zero};
 use crate::codec::Codec;
 use crate::diloco::{Cluster, ClusterSetup, OuterState, RankPlace, Settings, StepAssignment};
@@ -50,6 +51,10 @@ pub struct SpanEngine<'a> {
     codec: Arc<dyn Codec>,
     pub(super) outer: ShardedOuterState,
     worker: Option<Worker<'a>>,
+    /// Where the current replay saves its progress, if anywhere.
+    pub(super) store: Option<ReplayStore>,
+    /// The inner steps that it has computed, in all spans.
+    pub(super) computed_steps: u64,
 }
 
 struct Worker<'a> {
@@ -68,7 +73,7 @@ pub(super) struct RoundRun {
     pub work: WorkAssignment,
     pub batches: u16,
     /// Whether the previous round's outer step is in the local weights.
-    has_followed: bool,
+    pub has_followed: bool,
     /// The bits of each step's loss so far.
     pub losses: Vec<u32>,
     /// The time in those steps, on this rank's clock.
@@ -97,6 +102,8 @@ impl<'a> SpanEngine<'a> {
             codec: setup.genesis.codec.codec().into(),
             outer: ShardedOuterState::new(setup.outer.clone(), history, world),
             worker: None,
+            store: None,
+            computed_steps: 0,
             setup,
         })
     }
@@ -146,6 +153,15 @@ impl<'a> SpanEngine<'a> {
     pub(super) fn unload(&mut self) {
         self.worker = None;
         self.outer.forget();
+    }
+
+    /// Fails with a hardware fault if a bit has flipped in the weights, the moments, the anchor or
+    /// the outer state. Call it after reading them, and before using the result. Collective.
+    pub(super) fn verify(&mut self) -> Result<(), Error> {
+        let Some(Worker { cluster, .. }) = &mut self.worker else { return Ok(()) };
+        cluster.inner_mut().verify_state()?;
+        cluster.verify_anchor()?;
+        Ok(cluster.inner().agree_on_fault(FaultKind::Memory, !self.outer.is_intact())?)
     }
 
     /// Ends the span, and gives the prepared trainer the weights that were reached. Collective.
@@ -222,8 +238,23 @@ impl<'a> SpanEngine<'a> {
         RoundRun { work, batches, has_followed, losses: Vec::new(), step_time: Duration::ZERO }
     }
 
-    /// Takes the next inner step of a round, or after the last encodes its update. Collective.
+    /// Takes the next inner step of a round, or after the last encodes its update. A round's result
+    /// has passed [`Self::verify`]. Collective.
     pub(super) fn advance(
+        &mut self,
+        run: &mut RoundRun,
+        behavior: &dyn Behavior,
+    ) -> Result<Advance, Error> {
+        let advance = self.advance_unverified(run, behavior)?;
+        match advance {
+            Advance::Stepped(_) => self.computed_steps += 1,
+            Advance::NeedsOuterStep => {}
+            Advance::Done(..) | Advance::Diverged(..) => self.verify()?,
+        }
+        Ok(advance)
+    }
+
+    fn advance_unverified(
         &mut self,
         run: &mut RoundRun,
         behavior: &dyn Behavior,
@@ -240,6 +271,8 @@ impl<'a> SpanEngine<'a> {
                 return Ok(Advance::NeedsOuterStep);
             }
             worker.cluster.follow(outer.slice())?;
+            // The next update overwrites the anchor.
+            worker.cluster.verify_anchor()?;
             run.has_followed = true;
         }
         if done >= plan.steps {

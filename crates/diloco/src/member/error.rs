@@ -77,6 +77,16 @@ pub enum Error {
     Rank(#[from] RankFailure),
 }
 
+impl Error {
+    /// The hardware fault that this is, on all ranks alike.
+    pub fn hardware_fault(&self) -> Option<&train::HardwareFault> {
+        match self {
+            Self::Outer(diloco::Error::Train(train::Error::Hardware(fault))) => Some(fault),
+            _ => None,
+        }
+    }
+}
+
 impl RankError for Error {}
 
 impl From<train::Error> for Error {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use neuroshard_base::crypto::PeerId;
 use neuroshard_base::metrics::EvalRecord;
 use neuroshard_protocol::{Action, AuditFinding, DisputeId, SpanId};
 use neuroshard_train::train::StopReasons;
@@ -23,6 +24,8 @@ pub enum MemberEnding {
 #[derive(Clone, Debug, PartialEq)]
 pub enum TrainingEvent {
     SpanStarted {
+        /// The member that trains.
+        member: PeerId,
         /// Its first round.
         round: u64,
         /// The inner steps of the run before it.
@@ -60,6 +63,10 @@ pub enum TrainingEvent {
     Evaluated(EvalRecord),
     /// The trainer has had nothing to do for this long. Repeated with backoff.
     Waiting(Duration),
+    /// A self-check has found this hardware fault. The trainer discards what it was computing.
+    HardwareFault(String),
+    /// A replay continues from a checkpoint after this many inner steps of the run.
+    ReplayResumed(u64),
     /// An audit is over.
     Audited {
         span: SpanId,

@@ -75,6 +75,8 @@ impl SpanEngine<'_> {
             trainer.losses(batch)
         });
         let (EvalOutcome::Done(found), mut sources) = outcome? else { return Ok(None) };
+        // A flipped bit must not look like divergence.
+        self.verify()?;
         // A dataset's directory is named by a hash, which tells a reader nothing.
         for (index, source) in self.sources().iter().enumerate() {
             let prefix = format!("{index}-");

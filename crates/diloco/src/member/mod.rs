@@ -1,6 +1,6 @@
 //! The trainer process of a federation member.
 //!
-//! It runs on any number of ranks, saves nothing, and never sees a key or a socket: it talks to the
+//! It runs on any number of ranks, and never sees a key or a socket: it talks to the
 //! member's node only through the [`Spool`](crate::spool::Spool). Rank 0 reads the orders and
 //! publishes the updates, and all ranks act on what it broadcasts. Every rank reads its own slice
 //! of the history.
@@ -8,6 +8,7 @@
 //! * [`SpanEngine`] computes spans. Training and audit replay both go through it, so they cannot
 //!   differ.
 //! * [`MemberTrainer`] is the main loop, which decides what to train and when to audit.
+//! * `faults.rs` recovers from hardware faults, and `resume.rs` checkpoints replays.
 //! * [`Behavior`] has the hooks through which a [`Byzantine`] test member attacks.
 
 mod audits;
@@ -19,11 +20,13 @@ mod disputes;
 mod engine;
 mod error;
 mod events;
+mod faults;
 mod heldout;
 mod job;
 mod outer_state;
 mod rank_zero;
 mod replay;
+mod resume;
 mod spans;
 mod trainer;
 mod update_writer;

@@ -59,6 +59,11 @@ impl ShardedOuterState {
         self.model.as_ref()?.size().try_into().ok()
     }
 
+    /// Whether no bit has flipped in this rank's slice. During an outer step a flip shows later.
+    pub fn is_intact(&self) -> bool {
+        self.model.as_ref().is_none_or(OuterModel::is_intact)
+    }
+
     /// Drops the state, so that it is loaded anew.
     pub fn forget(&mut self) {
         _ = self.join();

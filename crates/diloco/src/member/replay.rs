@@ -8,6 +8,7 @@ use neuroshard_protocol::{AuditFinding, Receipt, SpanId};
 use neuroshard_train::train::StopReasons;
 
 use super::engine::Advance;
+use super::resume::TraceProgress;
 use super::{Error, Honest, JobSpec, SpanEngine, from_rank_zero};
 
 /// How a replay has ended.
@@ -46,32 +47,44 @@ impl SpanEngine<'_> {
         if order.end <= span.first || order.snapshot > span.first {
             return Err(Error::NoSuchSpan { span, round: span.first });
         }
+        let (first, _) = self.claim(span, span.first)?;
+        let mut resumed = self.resume(span, &first.plan)?;
+        let start = resumed.as_ref().map_or(span.first, |position| position.round);
+        let trace = TraceProgress::default();
         let mut previous = None;
         let mut finding = AuditFinding::Correct;
-        for round in self.trained_rounds(span, order.end)? {
+        for round in start..self.trained_rounds(span, order.end)?.end {
             if !from_rank_zero(self.world(), || Ok(proceed()))? {
                 return Ok(ReplayOutcome::Interrupted(StopReasons::NONE));
             }
             let (work, receipt) = self.claim(span, round)?;
-            match previous.replace(work.plan.clone()) {
-                None => self.prepare(JobSpec::public(work.plan.size), &work.plan)?,
-                Some(previous) if work.plan.continues(&previous) => {}
-                Some(_) => return Err(Error::NoSuchSpan { span, round }),
+            if previous.replace(work.plan.clone()).is_some_and(|it| !work.plan.continues(&it)) {
+                return Err(Error::NoSuchSpan { span, round });
             }
             let Some(state) = self.reach(round, order.snapshot)? else {
+                if round > start {
+                    let run = self.begin_round(work, receipt.batches);
+                    self.save_replay(&run, &trace)?;
+                }
                 return Ok(ReplayOutcome::Interrupted(self.stop_request().gather(self.world())?));
             };
             if state != receipt.outer_state {
+                self.verify()?;
                 return Ok(ReplayOutcome::WrongState { round });
             }
-            if round == span.first {
+            if round == span.first && resumed.is_none() {
                 self.begin_span(span, work.plan.first_step)?;
             }
             let mut run = self.begin_round(work, receipt.batches);
+            if let Some(position) = resumed.take() {
+                position.restore(&mut run);
+            }
             let differing = loop {
                 match self.advance(&mut run, &Honest)? {
-                    Advance::Stepped(StopReasons::NONE) => {}
-                    Advance::Stepped(stop) => return Ok(ReplayOutcome::Interrupted(stop)),
+                    Advance::Stepped(_) => match self.save_if_due(&run, &trace)? {
+                        StopReasons::NONE => {}
+                        stop => return Ok(ReplayOutcome::Interrupted(stop)),
+                    },
                     Advance::NeedsOuterStep => unreachable!("a replay reaches the round first"),
                     Advance::Done(result, _) if result == receipt.result => break None,
                     Advance::Done(result, _) | Advance::Diverged(result, _) => break Some(result),

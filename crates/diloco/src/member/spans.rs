@@ -12,7 +12,7 @@ use super::trainer::{Exit, Outstanding, Report};
 use super::{
     Error, JobSpec, MemberTrainer, OutgoingUpdate, RoundReport, TrainingEvent, from_rank_zero,
 };
-use crate::spool::UpdateWork;
+use crate::spool::{IncidentKind, UpdateWork};
 
 impl MemberTrainer<'_> {
     /// Trains a span from the open round. Returns `false` if none can begin now. Collective.
@@ -102,7 +102,12 @@ impl MemberTrainer<'_> {
         self.busy_at = self.now;
         let step = work.plan.first_step;
         let loading = self.now - begun;
-        report(&TrainingEvent::SpanStarted { round: order.open, step, loading });
+        report(&TrainingEvent::SpanStarted {
+            member: span.author,
+            round: order.open,
+            step,
+            loading,
+        });
         if self.is_evaluation_due() {
             self.evaluate(order.open, report)?;
         }
@@ -161,6 +166,8 @@ impl MemberTrainer<'_> {
         if !is_contradicted || self.reloaded == Some((open, snapshot)) {
             return Ok(false);
         }
+        // Reloading would hide a flip that has already reached the local weights.
+        self.engine.verify()?;
         self.reloaded = Some((open, snapshot));
         report(&TrainingEvent::Reloading(open));
         self.engine.outer.forget();
@@ -208,8 +215,15 @@ impl MemberTrainer<'_> {
                 Advance::Stepped(_) => {}
                 Advance::NeedsOuterStep if self.await_outer_step(work, report)? => {}
                 Advance::NeedsOuterStep => break None,
-                Advance::Done(result, bytes) => break Some((result, bytes)),
-                Advance::Diverged(_, error) => return Err(Error::from(error).into()),
+                Advance::Done(result, bytes) => {
+                    self.faults.note_success();
+                    break Some((result, bytes));
+                }
+                Advance::Diverged(_, error) => {
+                    let text = format!("a loss, gradient or update of round {round} is not finite");
+                    self.report_incident(IncidentKind::NonFinite, text);
+                    return Err(Error::from(error).into());
+                }
             }
         };
         self.choice.add(busy, run.losses.len() as u64, batches);

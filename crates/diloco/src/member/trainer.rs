@@ -11,6 +11,7 @@ use neuroshard_train::train::StopReasons;
 use serde::{Deserialize, Serialize};
 
 use super::batch_choice::BatchChoice;
+use super::faults::FaultHistory;
 use super::update_writer::UpdateWriter;
 use super::{
     BegunRounds, Behavior, Error, JobSpec, MemberEnding, RoundReport, SpanEngine, TrainingEvent,
@@ -32,6 +33,10 @@ pub struct MemberSetup<'a> {
     pub max_batches: &'a [u16],
     /// How long to wait with nothing to do before ending; `None` for no limit.
     pub idle: Option<Duration>,
+    /// The longest time between two checkpoints of a replay; `None`: only when it is stopped.
+    pub checkpoint_period: Option<Duration>,
+    /// Whether a hardware fault should end the trainer, so that its machine is replaced.
+    pub can_replace_machines: bool,
     /// The updates that a private member has released. Without it, such a member releases none.
     pub begun_rounds: Option<&'a BegunRounds>,
     /// [`Honest`](super::Honest), unless the member is testing a federation.
@@ -47,8 +52,8 @@ pub enum TrainerRole {
     Auditor,
 }
 
-/// Trains spans, publishes their updates, and audits other members. It saves nothing, so killing it
-/// loses only the round that it is working on.
+/// Trains spans, publishes their updates, and audits other members. Killing it loses only the round
+/// that it is working on, or a replay since its last checkpoint.
 ///
 /// All ranks go through the same states, because every input comes from rank 0, even the time.
 pub struct MemberTrainer<'a> {
@@ -95,6 +100,7 @@ pub struct MemberTrainer<'a> {
     pub(super) next_notice: Duration,
     /// The audits that have failed here, and when to try them again.
     pub(super) postponed: Vec<(AuditOrder, Duration)>,
+    pub(super) faults: FaultHistory,
 }
 
 pub(super) struct Outstanding {
@@ -154,6 +160,7 @@ impl<'a> MemberTrainer<'a> {
             reloaded: None,
             next_notice: Duration::ZERO,
             postponed: Vec::new(),
+            faults: FaultHistory::default(),
             setup,
             engine,
         }
@@ -161,14 +168,16 @@ impl<'a> MemberTrainer<'a> {
 
     /// Works until one of the reasons in [`MemberEnding`] applies. Collective.
     pub fn run(mut self, report: &mut dyn FnMut(&TrainingEvent)) -> Result<MemberEnding, Error> {
-        let worked = match self.setup.role {
-            TrainerRole::Trainer => self.train(report),
-            TrainerRole::Auditor => self.audit_all(report),
-        };
-        let ending = match worked {
-            Ok(()) => MemberEnding::Finished,
-            Err(Exit::Ended(ending)) => ending,
-            Err(Exit::Failed(error)) => return Err(error),
+        let ending = loop {
+            let worked = match self.setup.role {
+                TrainerRole::Trainer => self.train(report),
+                TrainerRole::Auditor => self.audit_all(report),
+            };
+            match worked {
+                Ok(()) => break MemberEnding::Finished,
+                Err(Exit::Ended(ending)) => break ending,
+                Err(Exit::Failed(error)) => self.recover(error, report)?,
+            }
         };
         self.finish_writing()?;
         let published = self.outstanding.map(|own| own.receipt.round);
@@ -193,7 +202,9 @@ impl<'a> MemberTrainer<'a> {
     /// Each pass of the loop is between two spans.
     fn train(&mut self, report: Report<'_>) -> Result<(), Exit> {
         from_rank_zero(self.engine.world(), || {
-            self.heartbeat = Some(self.setup.spool.start_heartbeat()?);
+            if self.heartbeat.is_none() {
+                self.heartbeat = Some(self.setup.spool.start_heartbeat()?);
+            }
             Ok(())
         })?;
         let draw_window = Duration::from_secs(self.engine.setup.genesis.federation.draw_window_s);

@@ -37,10 +37,7 @@ impl Spool {
         accepts: impl Fn(&AuditOrder) -> bool,
     ) -> Result<Option<ClaimedAudit>, Error> {
         for order in self.pending_audits()?.into_iter().filter(accepts) {
-            let dir = match &order.dispute {
-                Some(transcript) => self.dispute_dir(&transcript.id),
-                None => self.audit_dir(&order.span),
-            };
+            let dir = self.order_dir(&order);
             // The node, which removes it, may be another user of a shared spool.
             files::create_dir(&dir, 0o770)?;
             let lock = match DirLock::take(&dir) {
@@ -54,6 +51,19 @@ impl Spool {
             }
         }
         Ok(None)
+    }
+
+    /// The directory that holds those of all audits and disputes.
+    pub fn audits_dir(&self) -> PathBuf {
+        self.dir.join(AUDITS)
+    }
+
+    /// The directory of an audit or a dispute, which the node removes when that ends.
+    pub fn order_dir(&self, order: &AuditOrder) -> PathBuf {
+        match &order.dispute {
+            Some(transcript) => self.dispute_dir(&transcript.id),
+            None => self.audit_dir(&order.span),
+        }
     }
 
     fn is_done(&self, order: &AuditOrder) -> Result<bool, Error> {

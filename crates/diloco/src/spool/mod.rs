@@ -9,6 +9,7 @@ mod audit;
 mod dispute;
 mod error;
 mod heartbeat;
+mod incident;
 mod pool;
 mod update;
 
@@ -23,6 +24,7 @@ use std::time::{Duration, Instant};
 pub use error::Error;
 pub(crate) use heartbeat::Heartbeat;
 pub use heartbeat::TrainerMonitor;
+pub use incident::{IncidentKind, TrainerIncident};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files;
 use neuroshard_base::files::{DirLock, Storage};

@@ -13,11 +13,11 @@ use neuroshard_base::crypto::{Hash, random_bytes};
 use neuroshard_base::files::{self, DirLock};
 use neuroshard_protocol::{Ledger, Refusal, RefusalReason, Transaction};
 
-use super::Error;
 use super::chain_file::write_chain;
 use super::request::encode;
 use super::runtime::database;
 use super::store::{Store, decode};
+use super::{Error, NodePhase, NodeStatus, StartCommands};
 
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(super) enum LocalRequest {
@@ -85,6 +85,10 @@ pub fn export_chain(dir: &Path, genesis: &str, out: &Path) -> Result<(), Error> 
 /// `None` if another transaction of the same key took that block.
 pub fn submit_transaction(dir: &Path, transaction: &Transaction) -> Result<Option<u64>, Error> {
     require_running(dir)?;
+    if let Some(status) = NodeStatus::read(dir).filter(|it| it.phase == NodePhase::TooFewMembers) {
+        let state = status.state(&StartCommands::default(), status.time);
+        tracing::warn!("waiting for a block: {}", state.text());
+    }
     match ask(dir, &LocalRequest::Submit(Box::new(transaction.clone())))?.decode()? {
         SubmitResponse::Done(height) => Ok(Some(height)),
         SubmitResponse::Busy => Ok(None),
@@ -156,5 +160,5 @@ fn ask(dir: &Path, request: &LocalRequest) -> Result<ResponseFile, Error> {
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// Blocks commit within seconds if a quorum is online.
-const USUAL_WAIT: Duration = Duration::from_secs(20);
+const USUAL_WAIT: Duration = Duration::from_secs(8);
 const LONGEST_WAIT: Duration = Duration::from_secs(120);

@@ -50,6 +50,7 @@ pub use status::audits::{
 };
 pub use status::curves::HeldoutLoss;
 pub use status::health::{NodeHealth, NodeProcess};
+pub use status::losses::{LossDivergence, LossStatus, RestorePointStatus};
 pub use status::members::{
     FundsStatus, HostStatus, MarginStatus, MemberStatus, Standing, ToleranceStatus,
 };

@@ -26,6 +26,8 @@ pub(super) const BLOB_PROTOCOL: &str = "blobs";
 /// Open to non-members.
 pub(super) const REQUEST_PROTOCOL: &str = "requests";
 pub(super) const RELAY_PROTOCOL: &str = "relay";
+/// A whole ALPN name, which is the same for all versions and federations. Open to non-members.
+pub(super) const IDENTIFY_PROTOCOL: &[u8] = b"neuroshard/identify";
 
 /// The reason sent to the peer when a connection is closed.
 pub(super) struct CloseReason {
@@ -70,7 +72,9 @@ impl Gate {
     }
 
     fn is_open_to(&self, id: &EndpointId, protocol: &[u8]) -> bool {
-        protocol == &*self.requests || lock(&self.members).contains(id)
+        protocol == &*self.requests
+            || protocol == IDENTIFY_PROTOCOL
+            || lock(&self.members).contains(id)
     }
 }
 
@@ -198,7 +202,7 @@ pub(super) fn transport(peer_timeout: Duration, streams: u32) -> QuicTransportCo
 }
 
 /// Version of messages and blobs on the wire.
-const VERSION: u32 = 25;
+pub(super) const VERSION: u32 = 25;
 /// The TLS identifier of the only key exchange.
 const X25519: u16 = 0x001d;
 /// See [`message_timeout`].

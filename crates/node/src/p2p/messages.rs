@@ -23,6 +23,7 @@ use tokio::time::{Instant, timeout};
 use super::Peer;
 use super::blobs::BlobProvider;
 use super::endpoint::{CloseReason, STREAMS, message_timeout, transport};
+use super::identify::{NodeIdentity, receive_release, send_release};
 use super::members::Members;
 use super::peer::describe;
 
@@ -32,6 +33,7 @@ pub(super) struct Messages {
     pub(super) endpoint: Endpoint,
     pub(super) own_id: PeerId,
     pub(super) protocol: Vec<u8>,
+    pub(super) identity: NodeIdentity,
     pub(super) peer_timeout: Duration,
     /// The number of other members.
     pub(super) peers: AtomicUsize,
@@ -96,7 +98,7 @@ pub(super) async fn keep_connected(messages: Arc<Messages>, peer: Arc<Peer>) {
             let transport = transport(messages.timeout(), STREAMS);
             let options = ConnectOptions::new().with_transport_config(transport);
             let endpoint = &messages.endpoint;
-            let dial = endpoint.connect_with_opts(address, &messages.protocol, options);
+            let dial = endpoint.connect_with_opts(address.clone(), &messages.protocol, options);
             Ok::<_, ConnectError>(dial.await?.await?)
         };
         match timeout(limit, dial).await {
@@ -110,7 +112,11 @@ pub(super) async fn keep_connected(messages: Arc<Messages>, peer: Arc<Peer>) {
                 source: ConnectingError::ConnectionError { source: ConnectionError::TimedOut, .. },
                 ..
             })) => peer.set_error(peer.routes.note_silence(peer.id)),
-            Ok(Err(error)) => peer.set_error(one_line(&error)),
+            Ok(Err(error)) => {
+                peer.set_error(
+                    messages.identity.explain(&error, &messages.endpoint, address).await,
+                );
+            }
             Err(_) => peer.set_error(peer.routes.note_silence(peer.id)),
         }
         // Back off even if the peer accepts and closes immediately.
@@ -175,6 +181,8 @@ async fn receive(messages: &Arc<Messages>, peer: &Arc<Peer>, connection: Connect
     let slots = Arc::new(Semaphore::new(MESSAGES_AT_ONCE));
     let mut reading = JoinSet::new();
     reading.spawn(messages.blobs.clone().serve(peer.clone(), connection.clone()));
+    reading.spawn(send_release(connection.clone()));
+    reading.spawn(note_release(peer.clone(), connection.clone()));
     // Backpressure: without a free slot no stream is accepted, and QUIC blocks the peer.
     while let Ok(slot) = slots.clone().acquire_owned().await
         && let Ok(stream) = connection.accept_uni().await
@@ -191,6 +199,12 @@ async fn receive(messages: &Arc<Messages>, peer: &Arc<Peer>, connection: Connect
     drop(attached);
     // Messages that arrived completely are still delivered.
     while reading.join_next().await.is_some() {}
+}
+
+async fn note_release(peer: Arc<Peer>, connection: Connection) {
+    if let Some(release) = receive_release(connection).await {
+        peer.set_release(release);
+    }
 }
 
 async fn receive_one(

@@ -20,6 +20,7 @@ mod config;
 mod congestion;
 mod endpoint;
 mod exposure;
+mod identify;
 mod members;
 mod message_queue;
 mod messages;
@@ -43,9 +44,12 @@ pub(crate) use blobs::{FetchReport, SMALL_BLOB_BYTES};
 pub(crate) use channels::{Channel, ChannelEnd, ChannelNetwork};
 pub use config::Config;
 use endpoint::{
-    BLOB_PROTOCOL, Gate, MESSAGE_PROTOCOL, RELAY_PROTOCOL, REQUEST_PROTOCOL, protocol_name,
+    BLOB_PROTOCOL, Gate, IDENTIFY_PROTOCOL, MESSAGE_PROTOCOL, RELAY_PROTOCOL, REQUEST_PROTOCOL,
+    protocol_name,
 };
 use exposure::Exposure;
+use identify::NodeIdentity;
+pub(crate) use identify::{INCOMPATIBLE, RELEASE};
 use iroh::Endpoint;
 use iroh::protocol::Router;
 use members::Members;
@@ -166,6 +170,7 @@ impl Network {
             endpoint: endpoint.clone(),
             own_id: key.public_key(),
             protocol: name(MESSAGE_PROTOCOL),
+            identity: NodeIdentity::new(config.federation),
             peer_timeout: config.peer_timeout,
             peers: 0.into(),
             blobs: blobs.clone(),
@@ -181,6 +186,7 @@ impl Network {
             runtime,
         ));
         let mut router = Router::builder(endpoint.clone())
+            .accept(IDENTIFY_PROTOCOL, messages.identity.clone())
             .accept(&messages.protocol, MessageHandler::new(&members, &messages))
             .accept(&blobs.protocol, BlobHandler::new(&members, &blobs));
         if let Some(inbox) = config.requests {

@@ -37,6 +37,8 @@ pub struct PeerInfo {
     pub dropped_messages: u64,
     /// Why the last connection, or the last attempt, failed.
     pub last_error: Option<String>,
+    /// The release of its program, as it last reported it.
+    pub release: Option<String>,
 }
 
 /// The network path to a member.
@@ -93,6 +95,7 @@ struct Connections {
     connected_since: Option<SystemTime>,
     reached_us: Option<SystemTime>,
     last_error: Option<String>,
+    release: Option<String>,
 }
 
 impl Peer {
@@ -206,6 +209,10 @@ impl Peer {
         lock(&self.connections).reached_us = Some(SystemTime::now());
     }
 
+    pub(super) fn set_release(&self, release: String) {
+        lock(&self.connections).release = Some(release);
+    }
+
     pub(super) fn set_error(&self, error: String) {
         let error = printable(&error);
         tracing::debug!("peer {}: {error}", self.id);
@@ -230,6 +237,7 @@ impl Peer {
             sent_bytes: self.sent_bytes.load(Ordering::Relaxed),
             dropped_messages: self.queue.dropped(),
             last_error: connections.last_error.clone(),
+            release: connections.release.clone(),
         }
     }
 }

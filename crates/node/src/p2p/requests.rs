@@ -142,9 +142,15 @@ pub(super) async fn ask(
     let id = to.endpoint_id().ok_or_else(|| unreachable("its key is not a public key"))?;
     routes.add(to);
     let address = routes.locate(id).await;
-    let connection = timeout(CONNECT_TIMEOUT, endpoint.connect(address, protocol)).await;
+    let connection = timeout(CONNECT_TIMEOUT, endpoint.connect(address.clone(), protocol)).await;
     let connection = connection.map_err(|_| unreachable(&routes.note_silence(to.peer)))?;
-    let connection = connection.map_err(|error| unreachable(&one_line(&error)))?;
+    let connection = match connection {
+        Ok(connection) => connection,
+        Err(error) => {
+            let why = network.messages.identity.explain(&error, endpoint, address).await;
+            return Err(unreachable(&why));
+        }
+    };
     let response = receive_response(&connection, request, limit, &blobs.download_limit);
     let response = timeout(response_time(limit), response).await;
     connection.close(VarInt::from_u32(0), b"answered");

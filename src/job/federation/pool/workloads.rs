@@ -149,6 +149,8 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
     let mut readable = data_files(config)?;
     readable.push(spool.history().dir().to_owned());
     let dir = dir.clone();
+    // For the checkpoints of replays.
+    readable.push(spool.audits_dir());
     let genesis = Box::new(genesis.clone());
     let idle = *idle;
     let idle_end = idle.and_then(|idle| Instant::now().checked_add(idle));
@@ -157,7 +159,7 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
         task: Task::new(config, kind),
         sizes,
         precision: config.numerics.precision(),
-        access: FileAccess { readable, checkpoints: None },
+        access: FileAccess { readable, checkpoints: Some(spool.audits_dir()) },
         spool: Some(spool.clone()),
         is_trainer: *role == TrainerRole::Trainer,
         deadline: idle_end.into_iter().chain(deadline(config.train.wall_clock_s, *started)).min(),

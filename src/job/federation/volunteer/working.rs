@@ -131,7 +131,7 @@ impl Volunteer<'_> {
         };
         if bytes < total_bytes {
             Activity::Downloading { bytes, total_bytes }
-        } else if let Some(warning) = status.speed_warning() {
+        } else if let Some(warning) = status.wasted_work() {
             Activity::Waiting(warning.text())
         } else if status.phase == NodePhase::Removed {
             Activity::Waiting(

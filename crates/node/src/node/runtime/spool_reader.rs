@@ -13,7 +13,9 @@ use neuroshard_base::metrics::MetricsRecord;
 use neuroshard_diloco::aggregate::{DriftSampler, UpdateSample};
 use neuroshard_diloco::codec;
 use neuroshard_diloco::genesis::UpdateFormat;
-use neuroshard_diloco::spool::{PoolStatus, Spool, SpooledUpdate, TrainerMonitor, UpdateWork};
+use neuroshard_diloco::spool::{
+    PoolStatus, Spool, SpooledUpdate, TrainerIncident, TrainerMonitor, UpdateWork,
+};
 use neuroshard_protocol::participant::UpdateKey;
 use neuroshard_protocol::{Action, BlobRef, DisputeId, Move, Receipt, SpanId, Testimony};
 
@@ -51,6 +53,7 @@ struct TrainerResults {
     moves: BTreeMap<DisputeId, Move>,
     evaluation: Vec<MetricsRecord>,
     pool: Option<PoolStatus>,
+    incident: Option<TrainerIncident>,
 }
 
 /// A new update, which is in the blob store now.
@@ -104,7 +107,8 @@ impl SpoolReader {
             let moves = self.read_moves()?;
             let evaluation = self.spool.evaluation()?;
             let pool = self.spool.pool_status()?;
-            results = Some(TrainerResults { testimonies, moves, evaluation, pool });
+            let incident = self.spool.incident();
+            results = Some(TrainerResults { testimonies, moves, evaluation, pool, incident });
         }
         let is_training = self.monitor.poll(&self.spool, now)?;
         Ok(SpoolNews { is_training, results, update: self.read_update(wanted)? })
@@ -201,12 +205,16 @@ impl Node {
         self.spool_reader = Some(reader);
         self.has_changed |= self.inventory.is_training != news.is_training;
         self.inventory.is_training = news.is_training;
-        if let Some(TrainerResults { testimonies, moves, evaluation, pool }) = news.results {
+        self.reporter.rounds.is_training = news.is_training;
+        if let Some(TrainerResults { testimonies, moves, evaluation, pool, incident }) =
+            news.results
+        {
             let inventory = &mut self.inventory;
             self.has_changed |= inventory.testimonies != testimonies || inventory.moves != moves;
             inventory.testimonies = testimonies;
             inventory.moves = moves;
             self.pool = pool;
+            self.reporter.incident = incident;
             self.reporter.add_evaluation(self.replica.ledger(), &evaluation);
         }
         if let Some(OwnUpdate { receipt, work, checked }) = news.update {

@@ -62,6 +62,7 @@ impl RoundStatus {
             loss: median_loss(closed),
             tokens: batches.saturating_mul(per_batch),
             own: None,
+            was_training: false,
             counted: closed.updates.iter().map(|update| update.member).collect(),
             refused: Vec::new(),
             skipped: closed.updates.is_empty().then(|| "an amendment closed the round".into()),

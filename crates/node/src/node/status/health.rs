@@ -21,7 +21,7 @@ use crate::node::{
 pub enum NodeHealth {
     /// The node is working. Training may still be waiting for trainers.
     Healthy,
-    /// It runs, but cannot take part, or the federation is stuck.
+    /// It runs, but cannot take part, works in vain, or the federation is stuck or has diverged.
     Unhealthy,
     /// It has stopped or crashed, or it hangs.
     Down,
@@ -101,18 +101,34 @@ impl NodeStatus {
                 "with round {open}; {} of a snapshot left to download",
                 format_si(self.missing_snapshot_bytes as f64, "B")
             )),
-            NodePhase::Auditing => state("auditing", Severity::Good)
+            NodePhase::Training | NodePhase::Auditing | NodePhase::Finished => self
+                .divergence(commands)
+                .or_else(|| self.hardware_failure(commands))
+                .unwrap_or_else(|| self.working_state()),
+        }
+    }
+
+    /// The state of a node that takes part, and whose model and hardware are sound.
+    fn working_state(&self) -> Fact {
+        let state = |value| Fact::new("phase", value);
+        let why = self.explain_wait();
+        match (self.phase, self.stalled_seconds) {
+            (NodePhase::Auditing, _) => state("auditing")
                 .detail("training is complete; keep the node running until all spans are paid"),
-            NodePhase::Finished => state("finished", Severity::Good)
-                .detail("`neuroshard node model` writes the model as a run"),
-            NodePhase::Training => match (self.stalled_seconds, self.explain_wait()) {
-                (Some(seconds), why) => critical("stalled")
-                    .detail(format!("no round for {}; {why}", format_duration(seconds as f64))),
-                (None, why) if self.lacks_trainers() => {
-                    state("waiting for trainers", Severity::Waiting).detail(why)
-                }
-                (None, why) => state("training", Severity::Good).detail(why),
-            },
+            (NodePhase::Finished, _) => {
+                state("finished").detail("`neuroshard node model` writes the model as a run")
+            }
+            (_, Some(seconds)) => {
+                let time = format_duration(seconds as f64);
+                let remedy = if self.wait == RoundWait::History { "" } else { STALLED };
+                state("stalled")
+                    .with_severity(Severity::Critical)
+                    .detail(format!("no round for {time}; {why}{remedy}"))
+            }
+            _ if self.lacks_trainers() => {
+                state("waiting for trainers").with_severity(Severity::Waiting).detail(why)
+            }
+            _ => self.wasted_work().unwrap_or_else(|| state("training").detail(why)),
         }
     }
 
@@ -135,6 +151,10 @@ impl NodeStatus {
             "more than two thirds of the votes must be online; not connected: {}",
             list(absent.map(|member| member.name.clone()))
         );
+        if let Some(member) = self.others().find(|it| it.votes > 0 && it.is_incompatible()) {
+            let why = member.last_error.as_deref().unwrap_or_default();
+            return state.detail(format!("{detail}; {}: {why}", member.name));
+        }
         if !includes_honest(all - absent_votes, all) {
             detail.push_str(VALIDATORS_GONE);
         }
@@ -216,23 +236,6 @@ impl NodeStatus {
         Some(fact.with_severity(Severity::Waiting).fix_with(&command))
     }
 
-    /// A warning if a volunteer's running trainer has lost most of the recent rounds.
-    pub fn speed_warning(&self) -> Option<Fact> {
-        let own = self.own().filter(|own| own.is_volunteer && own.batches > 0)?;
-        let recent = self.rounds.last_chunk::<JUDGED_ROUNDS>()?;
-        let is_training = self.has_trainer && self.phase == NodePhase::Training;
-        let has_seen_all = recent.iter().all(|done| done.is_timed && done.time > self.started);
-        let counted = recent.iter().filter(|done| done.counted.contains(&own.id)).count();
-        (is_training && has_seen_all && 4 * counted <= JUDGED_ROUNDS).then(|| {
-            Fact::new("speed", "too slow for this federation")
-                .with_severity(Severity::Warning)
-                .detail(format!(
-                    "only {counted} of the last {JUDGED_ROUNDS} rounds have counted its update; it \
-                 will lose its place unless it gets more compute or bandwidth"
-                ))
-        })
-    }
-
     /// Whether a validator is offline. Two nodes without open ports never connect, and messages
     /// between them are relayed, so a missing connection alone does not show that.
     pub(super) fn is_offline(&self, member: &MemberStatus) -> bool {
@@ -259,7 +262,9 @@ impl NodeStatus {
         };
         let is_over = self.wait == RoundWait::Nothing;
         let state = |work: &str| Fact::new(&member.name, format!("{link}, {work}"));
-        let state = if self.is_offline(member) {
+        let state = if member.is_incompatible() {
+            Fact::new(&member.name, "incompatible").with_severity(Severity::Critical)
+        } else if self.is_offline(member) {
             let severity = if is_over { Severity::Waiting } else { Severity::Critical };
             Fact::new(&member.name, "offline").with_severity(severity)
         } else if member.standing == Standing::Removed {
@@ -281,7 +286,9 @@ impl NodeStatus {
         };
         let private = member.is_private.then(|| "trains on private text".to_owned());
         let epsilon = member.epsilon.map(|spent| format!("has spent epsilon {spent:.4}"));
-        let notes: Vec<_> = [error, refused, private, epsilon].into_iter().flatten().collect();
+        let version = member.version.as_ref().map(|version| format!("neuroshard {version}"));
+        let notes: Vec<_> =
+            [error, refused, private, epsilon, version].into_iter().flatten().collect();
         state.detail(notes.join("; "))
     }
 
@@ -303,6 +310,7 @@ fn firewall_command(port: u16) -> Option<String> {
     })
 }
 
+const STALLED: &str = "; read the output of those trainers, and restart one that hangs";
 const ABSTAINING: &str = "its files were lost, so it waits until it cannot vote twice; if the \
     chain stays halted, --vote-at-once takes that risk";
 const REMOVED: &str = "keep the node running: it stops by itself once no audit involves this \
@@ -313,7 +321,5 @@ const UNTRUSTED: &str = "the validators have changed too much since this node wa
     (`--trust`); this member keeps its seat";
 const VALIDATORS_GONE: &str = "; if they were replaced while this node was offline, it needs a new \
     invitation from a validator that you trust (`--join FILE`)";
-/// The window of [`NodeStatus::speed_warning`].
-const JUDGED_ROUNDS: usize = 10;
 /// A node that has written nothing for this long is considered hung.
 const SILENCE_SECONDS: u64 = 15;

@@ -19,6 +19,7 @@ pub(super) struct StatusLog {
 enum Subject {
     Member(PeerId),
     Trainer,
+    SelfCheck,
     Vote(PeerId),
     /// By its summary.
     Suggestion(String),
@@ -50,6 +51,7 @@ impl StatusLog {
             return Vec::new();
         }
         facts.insert(Subject::Trainer, status.trainer(commands));
+        facts.extend(status.fault_notice().map(|fact| (Subject::SelfCheck, fact)));
         for member in status.others() {
             let name = format!("member {}", member.name);
             facts.insert(Subject::Member(member.id), Fact { name, ..status.member_state(member) });
@@ -102,6 +104,7 @@ impl StatusLog {
     /// The line for a subject, if its state has changed or a problem has lasted.
     fn update(&mut self, subject: Subject, fact: Fact, now: u64) -> Option<String> {
         let is_problem = |fact: &Fact| match subject {
+            Subject::SelfCheck => false,
             Subject::Node => fact.severity > Severity::Good,
             _ => fact.severity > Severity::Waiting,
         };

@@ -5,6 +5,8 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::{Amount, AuditLot, FaultMargin, Ledger, Member, Receipt, Seat};
 use serde::{Deserialize, Serialize};
 
+use crate::p2p::INCOMPATIBLE;
+
 /// A member, as this node sees it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MemberStatus {
@@ -45,6 +47,9 @@ pub struct MemberStatus {
     pub sent_bytes: u64,
     /// Why the last connection failed.
     pub last_error: Option<String>,
+    /// The release of its program, as it last reported it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
 }
 
 /// Whether a member may use its grant.
@@ -156,7 +161,13 @@ impl MemberStatus {
             received_bytes: 0,
             sent_bytes: 0,
             last_error: None,
+            version: None,
         }
+    }
+
+    /// Whether it cannot connect because it has another genesis file or protocol.
+    pub(super) fn is_incompatible(&self) -> bool {
+        self.route.is_none() && self.last_error.as_ref().is_some_and(|it| it.contains(INCOMPATIBLE))
     }
 
     /// Its votes and batches in words.

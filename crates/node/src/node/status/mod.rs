@@ -8,6 +8,7 @@ mod example;
 mod from_ledger;
 pub(super) mod health;
 mod log;
+pub(super) mod losses;
 pub(super) mod members;
 pub(super) mod overview;
 pub(super) mod page;
@@ -17,6 +18,7 @@ mod round_log;
 pub(super) mod suggestions;
 #[cfg(test)]
 mod tests;
+mod usefulness;
 mod watchdog;
 
 use std::net::SocketAddr;
@@ -28,11 +30,12 @@ use curves::HeldoutLoss;
 #[cfg(test)]
 use example::example;
 use health::NodeProcess;
+use losses::LossStatus;
 use members::{FundsStatus, HostStatus, MemberStatus, Standing, ToleranceStatus};
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
 use neuroshard_base::metrics::StepRecord;
-use neuroshard_diloco::spool::PoolStatus;
+use neuroshard_diloco::spool::{PoolStatus, TrainerIncident};
 use neuroshard_protocol::Seat;
 use serde::{Deserialize, Serialize};
 use suggestions::Suggestion;
@@ -114,6 +117,12 @@ pub struct NodeStatus {
     pub funds: FundsStatus,
     /// The last held-out loss.
     pub heldout: Option<HeldoutLoss>,
+    /// Whether the model has diverged, and the restore points.
+    #[serde(default)]
+    pub losses: LossStatus,
+    /// The last failure of this member's trainer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub incident: Option<TrainerIncident>,
     /// The last rounds, the newest last.
     pub rounds: Vec<RoundStatus>,
 }
@@ -212,6 +221,9 @@ pub struct RoundStatus {
     pub tokens: u64,
     /// What the trainer of this member did for it.
     pub own: Option<OwnWork>,
+    /// Whether that trainer was working on a span when it closed.
+    #[serde(default)]
+    pub was_training: bool,
     /// Whose updates counted.
     pub counted: Vec<PeerId>,
     /// Whose updates did not, and why.

@@ -103,8 +103,13 @@ impl NodeStatus {
         let title = if is_alive { "Members" } else { "Members, as last seen" };
         let first = [("Node", node), ("Training", self.summary()), (title, members)];
         let first = first.into_iter().map(|(title, facts)| Topic { title, facts });
-        let last =
-            [self.tolerance_topic(), self.audit_topic(), self.own_topic(), self.reward_topic()];
+        let last = [
+            self.tolerance_topic(),
+            self.audit_topic(),
+            self.own_topic(),
+            self.reward_topic(),
+            self.restore_topic(),
+        ];
         first.chain(self.pool_topic()).chain(last).collect()
     }
 
@@ -113,7 +118,7 @@ impl NodeStatus {
         let proposals = self.proposals.iter().map(|it| self.proposal(it, commands));
         let suggestions = self.suggestions.iter().map(|it| it.fact(commands));
         let challenges = self.challenge_notice(commands).filter(|_| !self.has_trainer);
-        let audits = challenges.into_iter().chain(self.speed_warning());
+        let audits = challenges.into_iter().chain(self.fault_notice());
         audits.chain(proposals).chain(suggestions).collect()
     }
 

@@ -12,7 +12,7 @@ use neuroshard_base::metrics::{MetricsRecord, StepRecord};
 use neuroshard_base::plot::format_si;
 use neuroshard_diloco::diloco::scheduled_lr;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_diloco::spool::PoolStatus;
+use neuroshard_diloco::spool::{PoolStatus, TrainerIncident};
 use neuroshard_protocol::consensus::Tendermint;
 use neuroshard_protocol::participant::{Inventory, Orders};
 use neuroshard_protocol::replica::Replica;
@@ -28,6 +28,7 @@ use super::events::{describe_amendment, describe_effect, explain_own_slashing};
 use super::from_ledger::{counted_tokens, missing};
 use super::health::NodeProcess;
 use super::log::StatusLog;
+use super::losses::LossStatus;
 use super::round_log::{Closing, RoundLog};
 use super::suggestions::{Speeds, reported_capacities};
 use super::watchdog::Watchdog;
@@ -38,7 +39,7 @@ use crate::node::{
     NodePhase, NodeStatus, PageServer, ProposalStatus, Report, RoundWait, StartCommands,
     Suggestion, ToleranceStatus,
 };
-use crate::p2p::Network;
+use crate::p2p::{Network, RELEASE};
 
 pub(crate) struct Reporter {
     dir: PathBuf,
@@ -61,6 +62,8 @@ pub(crate) struct Reporter {
     started: u64,
     page: Option<SocketAddr>,
     pub rounds: RoundLog,
+    pub incident: Option<TrainerIncident>,
+    losses: LossStatus,
     speeds: Speeds,
     audits: AuditsStatus,
     /// The amendments that the last block names.
@@ -101,8 +104,8 @@ impl Reporter {
         let convictions = earlier.iter().flat_map(|status| &status.convictions);
         // The member list no longer has those who were removed.
         let convicted: Vec<_> = convictions.map(|it| (it.id, it.name.clone())).collect();
-        let (rounds, contribution, audits, members) = earlier
-            .map(|it| (it.rounds, it.contribution, it.audits, it.members))
+        let (rounds, contribution, audits, members, losses) = earlier
+            .map(|it| (it.rounds, it.contribution, it.audits, it.members, it.losses))
             .unwrap_or_default();
         let names = genesis.members.iter().map(|member| (member.key, member.name.clone()));
         Self {
@@ -125,6 +128,8 @@ impl Reporter {
             page: None,
             rounds: RoundLog::new(rounds, contribution),
             speeds: Speeds::default(),
+            incident: None,
+            losses,
             audits,
             backed: Vec::new(),
             members,
@@ -220,7 +225,11 @@ impl Reporter {
                 (self.report)(&format!("amendment accepted: {changes} (in force by round {from})"));
                 self.curves.annotate(from, changes);
                 self.speeds = Speeds::default();
+                if ledger.sources() != before.sources() {
+                    self.losses.since = from;
+                }
             }
+            LedgerEvent::RolledBack { cancelled, .. } => self.losses.since = cancelled + 1,
             _ => {}
         }
     }
@@ -282,6 +291,7 @@ impl Reporter {
         let state = view.inventory.states.keys().next_back().copied();
         let snapshot = view.orders.training.as_ref().map(|order| order.snapshot);
         let next_round = view.orders.first_incomplete(state.max(snapshot).unwrap_or(0));
+        let heldout = self.curves.curves.borrow().heldout.clone();
         let missing_bytes = |blob: &BlobRef| {
             view.network.blobs().missing_bytes(blob.hash).unwrap_or(blob.size_bytes)
         };
@@ -322,9 +332,18 @@ impl Reporter {
             convictions: self.convictions(view),
             contribution: self.rounds.contribution(ledger),
             funds: FundsStatus::new(ledger, &self.member),
-            heldout: self.curves.curves.borrow().heldout.clone(),
+            heldout,
+            losses: self.follow_losses(ledger),
+            incident: self.incident.clone(),
             rounds: self.rounds.closed.iter().cloned().collect(),
         }
+    }
+
+    fn follow_losses(&mut self, ledger: &Ledger) -> LossStatus {
+        let points = ledger.restore_points().keys().copied();
+        let vocab = self.sizes.first().map_or(usize::MAX, |dims| dims.vocab);
+        self.losses.update(points, &self.rounds.closed, &self.curves.curves.borrow(), vocab);
+        self.losses.clone()
     }
 
     /// What this member could propose. Only a validator can.
@@ -360,6 +379,9 @@ impl Reporter {
         let member = |record: &Member| {
             let before = self.members.iter().find(|member| member.seat == record.seat);
             let member = MemberStatus::new(ledger, record, self.name(&record.key), before);
+            if record.key == self.member {
+                return MemberStatus { version: Some(RELEASE.into()), ..member };
+            }
             let Some(peer) = peers.get(&record.key) else { return member };
             MemberStatus {
                 route: peer.route.map(|address| address.to_string()),
@@ -368,6 +390,7 @@ impl Reporter {
                 received_bytes: peer.received_bytes,
                 sent_bytes: peer.sent_bytes,
                 last_error: peer.last_error.clone(),
+                version: peer.release.clone(),
                 ..member
             }
         };

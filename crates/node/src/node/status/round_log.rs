@@ -23,6 +23,8 @@ pub(crate) struct RoundLog {
     closed_at: Instant,
     /// Whether the node was current when the last round closed.
     was_current: bool,
+    /// Whether this member's trainer is working on a span of its own.
+    pub is_training: bool,
 }
 
 /// What a node knows about a closing round, besides the ledger.
@@ -45,6 +47,7 @@ impl RoundLog {
             trained: BTreeMap::new(),
             closed_at: Instant::now(),
             was_current: false,
+            is_training: false,
         }
     }
 
@@ -128,6 +131,7 @@ impl RoundLog {
         let is_next = self.closed.back().is_some_and(|last| last.round + 1 == round);
         let was_current = std::mem::replace(&mut self.was_current, closing.is_current);
         done.is_timed = was_current && closing.is_current && is_next && !closed.updates.is_empty();
+        done.was_training = done.is_timed && self.is_training;
         done.refused = self.refused.remove(&round).unwrap_or_default();
         // Its author may have replaced it, or only this node's copy was damaged.
         done.refused.retain(|(id, _)| !done.counted.contains(id));

@@ -1,7 +1,9 @@
 //! Tests of the human-readable status, the health check and the log.
 
+use neuroshard_diloco::spool::IncidentKind;
 use neuroshard_protocol::{Amount, Offence, SpanId};
 
+use super::curves::{Curves, TRAINING_LOSS};
 use super::log::StatusLog;
 use super::*;
 use crate::node::{Fact, NodeHealth, OpenAudit, OpenDispute, Severity, StartCommands};
@@ -43,6 +45,63 @@ fn only_faults_are_unhealthy() {
     ] {
         let text = fact(&status, "phase").text();
         assert!(status.health(NOW) == health && text.contains(words), "{words}: {text}");
+    }
+}
+
+#[test]
+fn mostly_wasted_work_is_unhealthy() {
+    // A round has counted the update, missed it, rejected it, or closed during an audit.
+    for (fates, phase) in [
+        ("cmmcmm", "too slow for this federation"),
+        ("crrrr", "updates rejected"),
+        ("mcmcm", "training"),
+        ("caaaaaa", "training"),
+        ("mmmmmmcc", "training"),
+    ] {
+        let mut status = example();
+        let round = |fate| RoundStatus {
+            was_training: fate != 'a',
+            counted: Vec::from_iter((fate == 'c').then_some(status.member)),
+            refused: Vec::from_iter((fate == 'r').then_some((status.member, String::new()))),
+            ..status.rounds[0].clone()
+        };
+        status.rounds = fates.chars().map(round).collect();
+        assert_eq!(fact(&status, "phase").value, phase);
+        assert_eq!(status.health(NOW) == NodeHealth::Healthy, phase == "training");
+    }
+}
+
+#[test]
+fn only_a_large_and_lasting_rise_of_the_loss_is_divergence() {
+    let rollback = |losses: &[f64], since| {
+        let mut curves = Curves::default();
+        let rounds = (0..).zip(losses).map(|(round, &loss)| {
+            curves.series.entry(TRAINING_LOSS.into()).or_default().push(round as f64 + 1.0, loss);
+            RoundStatus { round, loss: Some(loss), ..example().rounds.remove(0) }
+        });
+        let rounds = rounds.collect();
+        let mut status = LossStatus { since, ..LossStatus::default() };
+        status.update([1, 2, 4].into_iter(), &rounds, &curves, 50_000);
+        status.divergence.map(|it| it.rollback)
+    };
+    let collapse = [11.0, 4.0, 3.0, 7.0, 7.0, 7.0];
+    assert_eq!(rollback(&collapse, 0), Some(Some(2)));
+    assert_eq!(rollback(&[40.0; 5], 0), Some(None));
+    // A spike, other data, and a small rise.
+    assert_eq!(rollback(&collapse[..5], 0), None);
+    assert_eq!(rollback(&collapse, 3), None);
+    assert_eq!(rollback(&[3.0, 4.5, 4.5, 4.5], 0), None);
+}
+
+#[test]
+fn an_incident_is_logged_and_is_unhealthy_if_it_has_ended_the_trainer() {
+    for kind in [IncidentKind::Fault, IncidentKind::RecurringFault, IncidentKind::NonFinite] {
+        let incident = Some(TrainerIncident { kind, round: 3, time: NOW, text: "gpu7".into() });
+        let mut status = NodeStatus { incident, has_trainer: false, ..example() };
+        assert!(StatusLog::default().lines(&status, &commands()).concat().contains("gpu7"));
+        assert_eq!(status.health(NOW) == NodeHealth::Healthy, kind == IncidentKind::Fault);
+        status.has_trainer = true;
+        assert_eq!(status.health(NOW), NodeHealth::Healthy);
     }
 }
 

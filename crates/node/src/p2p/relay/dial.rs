@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::{HANDSHAKE_TIMEOUT, LinkTls, RelayPass};
+use crate::p2p::identify::explain_tls_error;
 use crate::p2p::names::Resolver;
 
 /// Opens links to relays.
@@ -82,7 +83,8 @@ impl RelayDialer {
             let link = async {
                 let stream = opened.map_err(|_| io::Error::other("no answer"))??;
                 let tls = self.tls.connect(stream, addresses[index].host(), id);
-                let mut stream = timeout(HANDSHAKE_TIMEOUT, tls).await??;
+                let mut stream =
+                    timeout(HANDSHAKE_TIMEOUT, tls).await?.map_err(explain_tls_error)?;
                 stream.write_all(&self.hello).await?;
                 stream.flush().await?;
                 Ok(stream)

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_kernels::ops::elementwise;
 use neuroshard_kernels::tensor::Shape;
 
 use crate::checkpoint;
@@ -90,6 +91,29 @@ impl Trainer {
         Ok(checkpoint::write(checkpoints, &contents, world)?)
     }
 
+    /// Writes a checkpoint that also holds the caller's tensors `table`, of which this rank has
+    /// `slices`, and returns its state hash. Tensors on a GPU are staged in host memory. Collective.
+    pub fn write_checkpoint_with(
+        &self,
+        checkpoints: &Path,
+        table: Vec<TensorSpec>,
+        slices: Vec<TensorSlice<'_>>,
+    ) -> Result<Hash, Error> {
+        let mut staged = Vec::new();
+        let mut contents = self.contents("", &[]);
+        contents.table.extend(table);
+        contents.slices.extend(slices);
+        for (index, slice) in contents.slices.iter().enumerate() {
+            if slice.view.host_bytes().is_none() {
+                staged.push((index, elementwise::to_host(self.kernels(), slice.view)?));
+            }
+        }
+        for (index, copy) in &staged {
+            contents.slices[*index].view = copy.view();
+        }
+        Ok(checkpoint::write(checkpoints, &contents, self.mesh.world().as_ref())?.1)
+    }
+
     /// Hash of the whole training state: weights, moments, data cursor, step, random numbers.
     /// Collective, and the same on all ranks.
     pub fn state_hash(&self) -> Result<Hash, Error> {
@@ -107,8 +131,8 @@ impl Trainer {
         Ok(checkpoint::state_roots(kernels, &self.progress(), self.table(), &slices, world)?)
     }
 
-    /// Loads a checkpoint of the same plan.
-    pub(crate) fn load(&mut self, saved: &SavedCheckpoint) -> Result<(), Error> {
+    /// Loads a checkpoint of the same plan. After an error the state is undefined. Collective.
+    pub fn load(&mut self, saved: &SavedCheckpoint) -> Result<(), Error> {
         self.load_tensors(saved, &TensorGroup::ALL)?;
         let progress = &saved.manifest().progress;
         let consistent = progress.seed == self.plan.seed

@@ -70,6 +70,7 @@ pub(super) fn sections(
         ("audits", status.audit_topic()),
         ("own", status.own_topic()),
         ("rewards", status.reward_topic()),
+        ("restore", status.restore_topic()),
     ] {
         let _ = writeln!(out, "<section id=\"{id}\"><h2>{title}</h2><dl>");
         for fact in facts.iter() {

@@ -5,7 +5,7 @@ use std::fmt::{Display, Write};
 use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
 use neuroshard_train::train::resident_bytes;
 
-use crate::node::{MemberStatus, NodePhase, NodeStatus, RoundWait};
+use crate::node::{MemberStatus, NodePhase, NodeStatus, RoundWait, StartCommands};
 
 /// The metrics with their help texts.
 pub(super) fn render(status: &NodeStatus) -> String {
@@ -56,12 +56,16 @@ fn add_health(out: &mut Metrics, status: &NodeStatus) {
     let is_over = status.wait == RoundWait::Nothing;
     let offline = status.others().filter(|member| !is_over && status.is_offline(member)).count();
     out.add("missing_members", "gauge", "Validators that are offline during the run.", offline);
+    let commands = &StartCommands::default();
     let is_in = |phase| status.phase == phase;
     for (name, when, is_so) in [
         ("too_few_members", "there is no consensus quorum", is_in(NodePhase::TooFewMembers)),
         ("abstaining", "the node abstains after losing its files", is_in(NodePhase::Abstaining)),
         ("suspended", "this member is slashed and suspended", is_in(NodePhase::Suspended)),
         ("stalled", "a round is overdue despite its trainers", status.stalled_seconds.is_some()),
+        ("diverged", "the model has diverged", status.divergence(commands).is_some()),
+        ("wasting_work", "most of this member's updates are lost", status.wasted_work().is_some()),
+        ("hardware_fault", "a self-check has failed within a day", status.fault_notice().is_some()),
         ("finished", "training is complete", is_over),
     ] {
         out.add(name, "gauge", &format!("1 if {when}."), u8::from(is_so));
