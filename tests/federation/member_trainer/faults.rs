@@ -37,6 +37,8 @@ struct FaultyJob {
     /// How often a bit of `target` flips on the last rank, before the second step of round 1.
     flips: u32,
     target: fn(&mut Cluster) -> &mut Tensor,
+    /// When a signal ends it. With `None` it saves after every step.
+    signal_after: Option<Duration>,
     /// Whether the first trainer that it builds computes other bits.
     miscomputes: bool,
 }
@@ -47,6 +49,7 @@ const TRAINER: FaultyJob = FaultyJob {
     can_replace_machines: false,
     flips: 1,
     target: |cluster| cluster.inner_mut().resident_tensors().swap_remove(0).1,
+    signal_after: None,
     miscomputes: false,
 };
 const AUDITOR: FaultyJob = FaultyJob { role: TrainerRole::Auditor, ranks: 1, ..TRAINER };
@@ -106,6 +109,10 @@ impl FaultyJob {
         thread::scope(|scope| {
             let spawn = |world| scope.spawn(|| self.run_rank(&view, world, &stop));
             let mut ranks = Vec::from_iter(thread_ranks(self.ranks).into_iter().map(spawn));
+            if let Some(time) = self.signal_after {
+                thread::sleep(time);
+                stop.interrupt();
+            }
             while !ranks[0].is_finished() && !should_stop(member) {
                 thread::sleep(Duration::from_micros(200));
             }
@@ -142,7 +149,7 @@ impl FaultyJob {
             role: self.role,
             max_batches: &[1],
             idle: Some(crate::program::TIMEOUT),
-            checkpoint_period: Some(Duration::ZERO),
+            checkpoint_period: self.signal_after.is_none().then_some(Duration::ZERO),
             can_replace_machines: self.can_replace_machines,
             begun_rounds: None,
             behavior: &rank,
@@ -286,6 +293,17 @@ fn a_resumed_move_equals_an_uninterrupted_one() {
         let resumed = member.spool.last_move(&id).unwrap().unwrap();
         member.spool.discard_move(&id);
         AUDITOR.run(&mut member, |_| false).0.unwrap();
+        assert_eq!(member.spool.last_move(&id).unwrap().unwrap(), resumed);
+        member.spool.discard_move(&id);
+        // Signals abandon steps, wherever they happen to arrive.
+        let mut time = Duration::from_millis(4);
+        while member.spool.last_move(&id).unwrap().is_none() {
+            let job = FaultyJob { signal_after: Some(time), ..AUDITOR };
+            let (ending, events) = job.run(&mut member, |_| false);
+            assert!(ending.is_ok() && count_faults(&events) == 0, "{ending:?} {events:?}");
+            time = time.mul_f64(1.25);
+            assert!(time < Duration::from_secs(20), "no move: {events:?}");
+        }
         assert_eq!(member.spool.last_move(&id).unwrap().unwrap(), resumed);
         let Action::Answer(hashes) = resumed.action else { panic!("{resumed:?}") };
         if turn.answers.is_empty() {

@@ -260,21 +260,23 @@ impl SpanEngine<'_> {
     ) -> Result<ControlFlow<Option<Attempt>>, Error> {
         let last = replay.program.stages();
         let steps = run.work.plan.steps as usize;
-        if !run.losses.is_empty() {
-            // A checkpoint precedes the record of its step.
+        if replay.trace.is_step_pending {
             self.record(replay, &run.losses, false)?;
         }
         let is_last_round = replay.trace.stages + (steps - run.losses.len()) + 1 == last;
         while !replay.is_done() {
             match self.advance(&mut run, &Honest)? {
-                Advance::Stepped(_) => {
+                Advance::Interrupted(_) => {
+                    self.save_replay(&run, &replay.trace)?;
+                    return Ok(Break(Some(Attempt::Outcome(MoveOutcome::Interrupted))));
+                }
+                Advance::Stepped => {
+                    replay.trace.is_step_pending = true;
                     if !self.save_if_due(&run, &replay.trace)?.is_empty() {
                         return Ok(Break(Some(Attempt::Outcome(MoveOutcome::Interrupted))));
                     }
                     // The interpreter cannot save, so the last step before it does.
-                    let before_next_step =
-                        replay.trace.stages + 1 + usize::from(run.losses.len() == steps);
-                    if matches!(replay.need, Need::State(stages) if stages <= before_next_step) {
+                    if replay.is_interpreted_next(&run) {
                         self.save_replay(&run, &replay.trace)?;
                     }
                     self.record(replay, &run.losses, false)?;
@@ -313,6 +315,7 @@ impl SpanEngine<'_> {
         has_diverged: bool,
     ) -> Result<(), Error> {
         replay.trace.stages += 1;
+        replay.trace.is_step_pending = false;
         let program = replay.program;
         let cluster = self.cluster();
         let state = TrainerState::<Error> {
@@ -336,6 +339,13 @@ impl SpanEngine<'_> {
 }
 
 impl Replay<'_> {
+    /// Whether no inner step lies between the pending one and the disputed stage.
+    fn is_interpreted_next(&self, run: &RoundRun) -> bool {
+        let ends_round = run.losses.len() as u64 == run.work.plan.steps;
+        let before_next_step = self.trace.stages + 1 + usize::from(ends_round);
+        matches!(self.need, Need::State(stages) if stages <= before_next_step)
+    }
+
     /// In the last stage, continue to the result, which tells an author whether its receipt is
     /// false.
     fn is_done(&self) -> bool {

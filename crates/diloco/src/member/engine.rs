@@ -82,8 +82,10 @@ pub(super) struct RoundRun {
 
 /// What a call of [`SpanEngine::advance`] did.
 pub(super) enum Advance {
-    /// It took an inner step, and gathered these stop requests.
-    Stepped(StopReasons),
+    /// It took an inner step.
+    Stepped,
+    /// It has abandoned an inner step, because of these signals.
+    Interrupted(StopReasons),
     /// Nothing: it must first [`SpanEngine::reach`] the round.
     NeedsOuterStep,
     /// It has encoded the update, whose bytes only rank 0 has.
@@ -199,8 +201,9 @@ impl<'a> SpanEngine<'a> {
         // Step times of another job do not predict those of this one.
         self.setup.timeouts.forget_steps();
         self.world().set_timeout(self.setup.timeouts.disk_timeout());
-        let MemberJob { trainer, loader, private } =
+        let MemberJob { mut trainer, loader, private } =
             self.setup.jobs.open(spec, &plan.sources).map_err(Error::Job)?;
+        trainer.abandon_steps_on(self.setup.stop);
         let settings = self.settings.clone();
         let codec = self.codec.clone();
         let job = self.setup.genesis.hash();
@@ -247,8 +250,8 @@ impl<'a> SpanEngine<'a> {
     ) -> Result<Advance, Error> {
         let advance = self.advance_unverified(run, behavior)?;
         match advance {
-            Advance::Stepped(_) => self.computed_steps += 1,
-            Advance::NeedsOuterStep => {}
+            Advance::Stepped => self.computed_steps += 1,
+            Advance::Interrupted(_) | Advance::NeedsOuterStep => {}
             Advance::Done(..) | Advance::Diverged(..) => self.verify()?,
         }
         Ok(advance)
@@ -260,7 +263,6 @@ impl<'a> SpanEngine<'a> {
         behavior: &dyn Behavior,
     ) -> Result<Advance, Error> {
         let plan = &run.work.plan;
-        let stop = self.stop_request();
         let has_state = self.outer.hash_before(plan.round).is_some();
         let Self { setup, settings, outer, worker: Some(worker), .. } = self else {
             unreachable!("in a span")
@@ -280,11 +282,14 @@ impl<'a> SpanEngine<'a> {
         }
         behavior.before_step(&mut worker.cluster, plan)?;
         let begun = Instant::now();
-        match worker.step(setup, stop) {
-            Ok((loss, stop)) => {
+        match worker.step(setup) {
+            Ok(loss) => {
                 run.step_time += begun.elapsed();
                 run.losses.push((loss as f32).to_bits());
-                Ok(Advance::Stepped(stop))
+                Ok(Advance::Stepped)
+            }
+            Err(diloco::Error::Train(train::Error::Interrupted(stop))) => {
+                Ok(Advance::Interrupted(stop))
             }
             Err(error @ diloco::Error::Train(train::Error::NonFinite { .. })) => {
                 Ok(Advance::Diverged(worker.result(run, blob_ref(&[])), error))
@@ -295,24 +300,20 @@ impl<'a> SpanEngine<'a> {
 }
 
 impl Worker<'_> {
-    /// One inner step. Returns its loss and the stop requests of all ranks.
-    fn step(
-        &mut self,
-        setup: &mut EngineSetup<'_>,
-        stop: StopReasons,
-    ) -> Result<(f64, StopReasons), diloco::Error> {
+    /// One inner step. Returns its loss.
+    fn step(&mut self, setup: &mut EngineSetup<'_>) -> Result<f64, diloco::Error> {
         let begun = Instant::now();
         let timeout = setup.timeouts.step_timeout();
         setup.world.set_timeout(timeout);
         self.cluster.inner_mut().set_timeout(timeout);
         let outcome = match &self.seeded {
-            Some(private) => self.cluster.private_step(private, &self.loader, stop),
-            None => self.cluster.step(&self.loader, stop),
+            Some(private) => self.cluster.private_step(private, &self.loader, StopReasons::NONE),
+            None => self.cluster.step(&self.loader, StopReasons::NONE),
         };
         // Until the next step, the ranks may have to wait for the work of rank 0.
         setup.world.set_timeout(setup.timeouts.disk_timeout());
         setup.timeouts.record_step(begun.elapsed());
-        outcome.map(|outcome| (outcome.loss, outcome.stop))
+        outcome.map(|outcome| outcome.loss)
     }
 
     fn encode(

@@ -1,13 +1,14 @@
 //! Audit replay: recomputes a span from the public history, and compares it with its receipts.
 
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::ops::Range;
 
 use neuroshard_base::crypto::SigningKey;
 use neuroshard_protocol::participant::{AuditOrder, WorkAssignment};
-use neuroshard_protocol::{AuditFinding, Receipt, SpanId};
+use neuroshard_protocol::{AuditFinding, Receipt, SpanId, WorkResult};
 use neuroshard_train::train::StopReasons;
 
-use super::engine::Advance;
+use super::engine::{Advance, RoundRun};
 use super::resume::TraceProgress;
 use super::{Error, Honest, JobSpec, SpanEngine, from_rank_zero};
 
@@ -50,7 +51,6 @@ impl SpanEngine<'_> {
         let (first, _) = self.claim(span, span.first)?;
         let mut resumed = self.resume(span, &first.plan)?;
         let start = resumed.as_ref().map_or(span.first, |position| position.round);
-        let trace = TraceProgress::default();
         let mut previous = None;
         let mut finding = AuditFinding::Correct;
         for round in start..self.trained_rounds(span, order.end)?.end {
@@ -64,7 +64,7 @@ impl SpanEngine<'_> {
             let Some(state) = self.reach(round, order.snapshot)? else {
                 if round > start {
                     let run = self.begin_round(work, receipt.batches);
-                    self.save_replay(&run, &trace)?;
+                    self.save_replay(&run, &TraceProgress::default())?;
                 }
                 return Ok(ReplayOutcome::Interrupted(self.stop_request().gather(self.world())?));
             };
@@ -79,23 +79,43 @@ impl SpanEngine<'_> {
             if let Some(position) = resumed.take() {
                 position.restore(&mut run);
             }
-            let differing = loop {
-                match self.advance(&mut run, &Honest)? {
-                    Advance::Stepped(_) => match self.save_if_due(&run, &trace)? {
-                        StopReasons::NONE => {}
-                        stop => return Ok(ReplayOutcome::Interrupted(stop)),
-                    },
-                    Advance::NeedsOuterStep => unreachable!("a replay reaches the round first"),
-                    Advance::Done(result, _) if result == receipt.result => break None,
-                    Advance::Done(result, _) | Advance::Diverged(result, _) => break Some(result),
+            match self.replay_round(run, &receipt.result)? {
+                Continue(None) => {}
+                Continue(Some(result)) => {
+                    finding = AuditFinding::Differs { round: receipt.round, result };
+                    break;
                 }
-            };
-            if let Some(result) = differing {
-                finding = AuditFinding::Differs { round: receipt.round, result };
-                break;
+                Break(stop) => return Ok(ReplayOutcome::Interrupted(stop)),
             }
         }
         Ok(ReplayOutcome::Finished { finding, key: self.cluster().execution_key() })
+    }
+
+    /// Computes the rest of a round, and returns its result if that differs from the `claim`.
+    /// Breaks with the stop requests after saving. Collective.
+    fn replay_round(
+        &mut self,
+        mut run: RoundRun,
+        claim: &WorkResult,
+    ) -> Result<ControlFlow<StopReasons, Option<WorkResult>>, Error> {
+        let trace = TraceProgress::default();
+        loop {
+            match self.advance(&mut run, &Honest)? {
+                Advance::Stepped => match self.save_if_due(&run, &trace)? {
+                    StopReasons::NONE => {}
+                    stop => return Ok(Break(stop)),
+                },
+                Advance::Interrupted(stop) => {
+                    self.save_replay(&run, &trace)?;
+                    return Ok(Break(stop));
+                }
+                Advance::NeedsOuterStep => unreachable!("a replay reaches the round first"),
+                Advance::Done(result, _) if result == *claim => return Ok(Continue(None)),
+                Advance::Done(result, _) | Advance::Diverged(result, _) => {
+                    return Ok(Continue(Some(result)));
+                }
+            }
+        }
     }
 
     /// Fails if the ranks lack the memory to replay a span up to the round `end`. Running out of it

@@ -42,7 +42,7 @@ struct ReplayProgress {
     position: Option<ReplayPosition>,
 }
 
-/// What a replay needs besides its checkpoint: after an inner step, or at the start of a round.
+/// What a replay needs besides its checkpoint, between two inner steps.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct ReplayPosition {
     pub round: u64,
@@ -62,6 +62,8 @@ pub(super) struct TraceProgress {
     pub stages: usize,
     /// The state hashes that the move needs, so far.
     pub hashes: Vec<Hash>,
+    /// Whether the last inner step has yet to be counted here.
+    pub is_step_pending: bool,
 }
 
 impl ReplayPosition {

@@ -212,7 +212,7 @@ impl MemberTrainer<'_> {
             }
             match advance {
                 // `observe` has acted on the stop requests.
-                Advance::Stepped(_) => {}
+                Advance::Stepped | Advance::Interrupted(_) => {}
                 Advance::NeedsOuterStep if self.await_outer_step(work, report)? => {}
                 Advance::NeedsOuterStep => break None,
                 Advance::Done(result, bytes) => {

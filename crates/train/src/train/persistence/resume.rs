@@ -92,7 +92,7 @@ impl Trainer {
     }
 
     /// Writes a checkpoint that also holds the caller's tensors `table`, of which this rank has
-    /// `slices`, and returns its state hash. Tensors on a GPU are staged in host memory. Collective.
+    /// `slices`, and returns its state hash. GPU tensors are staged on the host. Collective.
     pub fn write_checkpoint_with(
         &self,
         checkpoints: &Path,
