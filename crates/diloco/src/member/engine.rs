@@ -14,12 +14,13 @@ use neuroshard_protocol::participant::WorkAssignment;
 use neuroshard_protocol::{BlobRef, DataSource, RoundPlan, SpanId, WorkResult};
 use neuroshard_train::collective::Communicator;
 use neuroshard_train::train;
-use neuroshard_train::train::{PrivateTraining, StopReasons, StopSignal, Timeouts};
+use neuroshard_train::train::{FaultKind, PrivateTraining, StopReasons, StopSignal, Timeouts};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::outer_state::{HistoryFailure, ShardedOuterState};
 use super::rank_zero::concatenate;
+use super::resume::ReplayStore;
 use super::{Behavior, Error, JobSource, JobSpec, MemberJob, from_rank_zero};
 use crate::codec::Codec;
 use crate::diloco::{Cluster, ClusterSetup, OuterState, RankPlace, Settings, StepAssignment};
@@ -50,6 +51,10 @@ pub struct SpanEngine<'a> {
     codec: Arc<dyn Codec>,
     pub(super) outer: ShardedOuterState,
     worker: Option<Worker<'a>>,
+    /// Where the current replay saves its progress, if anywhere.
+    pub(super) store: Option<ReplayStore>,
+    /// The inner steps that it has computed, in all spans.
+    pub(super) computed_steps: u64,
 }
 
 struct Worker<'a> {
@@ -68,7 +73,7 @@ pub(super) struct RoundRun {
     pub work: WorkAssignment,
     pub batches: u16,
     /// Whether the previous round's outer step is in the local weights.
-    has_followed: bool,
+    pub has_followed: bool,
     /// The bits of each step's loss so far.
     pub losses: Vec<u32>,
     /// The time in those steps, on this rank's clock.
@@ -77,8 +82,10 @@ pub(super) struct RoundRun {
 
 /// What a call of [`SpanEngine::advance`] did.
 pub(super) enum Advance {
-    /// It took an inner step, and gathered these stop requests.
-    Stepped(StopReasons),
+    /// It took an inner step.
+    Stepped,
+    /// It has abandoned an inner step, because of these signals.
+    Interrupted(StopReasons),
     /// Nothing: it must first [`SpanEngine::reach`] the round.
     NeedsOuterStep,
     /// It has encoded the update, whose bytes only rank 0 has.
@@ -97,6 +104,8 @@ impl<'a> SpanEngine<'a> {
             codec: setup.genesis.codec.codec().into(),
             outer: ShardedOuterState::new(setup.outer.clone(), history, world),
             worker: None,
+            store: None,
+            computed_steps: 0,
             setup,
         })
     }
@@ -148,6 +157,15 @@ impl<'a> SpanEngine<'a> {
         self.outer.forget();
     }
 
+    /// Fails with a hardware fault if a bit has flipped in the weights, the moments, the anchor or
+    /// the outer state. Call it after reading them, and before using the result. Collective.
+    pub(super) fn verify(&mut self) -> Result<(), Error> {
+        let Some(Worker { cluster, .. }) = &mut self.worker else { return Ok(()) };
+        cluster.inner_mut().verify_state()?;
+        cluster.verify_anchor()?;
+        Ok(cluster.inner().agree_on_fault(FaultKind::Memory, !self.outer.is_intact())?)
+    }
+
     /// Ends the span, and gives the prepared trainer the weights that were reached. Collective.
     pub(super) fn load_outer_weights(&mut self) -> Result<(), Error> {
         let Some(worker) = &mut self.worker else { unreachable!("a trainer is prepared") };
@@ -183,8 +201,9 @@ impl<'a> SpanEngine<'a> {
         // Step times of another job do not predict those of this one.
         self.setup.timeouts.forget_steps();
         self.world().set_timeout(self.setup.timeouts.disk_timeout());
-        let MemberJob { trainer, loader, private } =
+        let MemberJob { mut trainer, loader, private } =
             self.setup.jobs.open(spec, &plan.sources).map_err(Error::Job)?;
+        trainer.abandon_steps_on(self.setup.stop);
         let settings = self.settings.clone();
         let codec = self.codec.clone();
         let job = self.setup.genesis.hash();
@@ -222,14 +241,28 @@ impl<'a> SpanEngine<'a> {
         RoundRun { work, batches, has_followed, losses: Vec::new(), step_time: Duration::ZERO }
     }
 
-    /// Takes the next inner step of a round, or after the last encodes its update. Collective.
+    /// Takes the next inner step of a round, or after the last encodes its update. A round's result
+    /// has passed [`Self::verify`]. Collective.
     pub(super) fn advance(
         &mut self,
         run: &mut RoundRun,
         behavior: &dyn Behavior,
     ) -> Result<Advance, Error> {
+        let advance = self.advance_unverified(run, behavior)?;
+        match advance {
+            Advance::Stepped => self.computed_steps += 1,
+            Advance::Interrupted(_) | Advance::NeedsOuterStep => {}
+            Advance::Done(..) | Advance::Diverged(..) => self.verify()?,
+        }
+        Ok(advance)
+    }
+
+    fn advance_unverified(
+        &mut self,
+        run: &mut RoundRun,
+        behavior: &dyn Behavior,
+    ) -> Result<Advance, Error> {
         let plan = &run.work.plan;
-        let stop = self.stop_request();
         let has_state = self.outer.hash_before(plan.round).is_some();
         let Self { setup, settings, outer, worker: Some(worker), .. } = self else {
             unreachable!("in a span")
@@ -240,6 +273,8 @@ impl<'a> SpanEngine<'a> {
                 return Ok(Advance::NeedsOuterStep);
             }
             worker.cluster.follow(outer.slice())?;
+            // The next update overwrites the anchor.
+            worker.cluster.verify_anchor()?;
             run.has_followed = true;
         }
         if done >= plan.steps {
@@ -247,11 +282,14 @@ impl<'a> SpanEngine<'a> {
         }
         behavior.before_step(&mut worker.cluster, plan)?;
         let begun = Instant::now();
-        match worker.step(setup, stop) {
-            Ok((loss, stop)) => {
+        match worker.step(setup) {
+            Ok(loss) => {
                 run.step_time += begun.elapsed();
                 run.losses.push((loss as f32).to_bits());
-                Ok(Advance::Stepped(stop))
+                Ok(Advance::Stepped)
+            }
+            Err(diloco::Error::Train(train::Error::Interrupted(stop))) => {
+                Ok(Advance::Interrupted(stop))
             }
             Err(error @ diloco::Error::Train(train::Error::NonFinite { .. })) => {
                 Ok(Advance::Diverged(worker.result(run, blob_ref(&[])), error))
@@ -262,24 +300,20 @@ impl<'a> SpanEngine<'a> {
 }
 
 impl Worker<'_> {
-    /// One inner step. Returns its loss and the stop requests of all ranks.
-    fn step(
-        &mut self,
-        setup: &mut EngineSetup<'_>,
-        stop: StopReasons,
-    ) -> Result<(f64, StopReasons), diloco::Error> {
+    /// One inner step. Returns its loss.
+    fn step(&mut self, setup: &mut EngineSetup<'_>) -> Result<f64, diloco::Error> {
         let begun = Instant::now();
         let timeout = setup.timeouts.step_timeout();
         setup.world.set_timeout(timeout);
         self.cluster.inner_mut().set_timeout(timeout);
         let outcome = match &self.seeded {
-            Some(private) => self.cluster.private_step(private, &self.loader, stop),
-            None => self.cluster.step(&self.loader, stop),
+            Some(private) => self.cluster.private_step(private, &self.loader, StopReasons::NONE),
+            None => self.cluster.step(&self.loader, StopReasons::NONE),
         };
         // Until the next step, the ranks may have to wait for the work of rank 0.
         setup.world.set_timeout(setup.timeouts.disk_timeout());
         setup.timeouts.record_step(begun.elapsed());
-        outcome.map(|outcome| (outcome.loss, outcome.stop))
+        outcome.map(|outcome| outcome.loss)
     }
 
     fn encode(
