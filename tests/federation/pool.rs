@@ -4,6 +4,7 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -23,7 +24,7 @@ device.threads = 1
 steps = 100000
 seq_len = 16
 batch_sequences = 8
-checkpoint_every = 5
+checkpoint_every = 10
 eval_sequences = 2
 ";
 const ENDLESS: &str = "--set train.wall_clock_s=9223372036854775807";
@@ -240,13 +241,136 @@ fn the_time_limit_ends_a_wait_for_memory() {
 }
 
 #[test]
-fn an_error_of_the_run_reaches_every_machine() {
+fn machines_learn_of_their_leaders_failure_and_outlive_it() {
     let pool = Pool::new();
     let leader = pool.lead("--config run.toml --set optim.lr=1e30 --set optim.clip=0");
     let machines = ["a", "b"].map(|it| pool.join(it));
-    assert_eq!((pool.exit_code(leader), machines.map(|it| pool.exit_code(it))), (1, [1, 1]));
-    let log = pool.log("b");
-    assert!(log.contains("the pool's leader has failed") && log.contains("not finite"), "{log}");
+    assert_eq!(pool.exit_code(leader), 1);
+    pool.wait("b", "it has failed", 1);
+    assert!(pool.log("b").contains("not finite"), "{}", pool.log("b"));
+    assert!(!pool.log("leader").contains("quarantined"), "{}", pool.log("leader"));
+    fs::remove_dir_all(pool.path("leader", "run")).unwrap();
+    let leader = pool.lead("--config run.toml --set train.stop_after=1");
+    assert_eq!((pool.exit_code(leader), machines.map(|it| pool.exit_code(it))), (0, [0, 0]));
+}
+
+/// Flips a sign in each page of `process` that is full of f32 numbers of the size of weights.
+fn flip_signs(process: &Process) {
+    process.signal(Signal::STOP);
+    let proc = PathBuf::from(format!("/proc/{}", process.0.id()));
+    let memory = fs::File::options().read(true).write(true).open(proc.join("mem")).unwrap();
+    let is_weight = |bytes: &[u8; 4]| (1e-7..0.2).contains(&f32::from_le_bytes(*bytes).abs());
+    for line in fs::read_to_string(proc.join("maps")).unwrap().lines() {
+        let Some((range, _)) = line.split_once(" rw-p") else { continue };
+        let (low, high) = range.split_once('-').unwrap();
+        let [low, high] = [low, high].map(|it| u64::from_str_radix(it, 16).unwrap());
+        for at in (low..high).step_by(4096) {
+            let mut start = [[0; 4]; 256];
+            if memory.read_exact_at(start.as_flattened_mut(), at).is_ok()
+                && start.iter().all(is_weight)
+            {
+                memory.write_all_at(&[start[0][3] ^ 0x80], at + 3).unwrap();
+            }
+        }
+    }
+    process.signal(Signal::CONT);
+}
+
+#[test]
+fn corrupted_machines_are_named_and_the_result_is_unchanged() {
+    let pool = Pool::new();
+    let leader = pool.lead("--config run.toml");
+    let [_a, b] = ["a", "b"].map(|it| pool.join(it));
+    pool.progresses();
+    flip_signs(&b);
+    pool.wait("leader", "b is quarantined", 1);
+    pool.wait("leader", "does not fit without b", 1);
+    let _c = pool.join("c");
+    pool.wait("leader", "b is spare", 1);
+    pool.progresses();
+    flip_signs(&leader);
+    pool.wait("leader", "the leader, is at fault: hardware fault", 1);
+    pool.progresses();
+    leader.signal(Signal::TERM);
+    assert_eq!(pool.exit_code(leader), 85);
+    assert_eq!(pool.log("leader").matches("is quarantined").count(), 1, "{}", pool.log("leader"));
+    pool.assert_same_as_alone(&pool.path("leader", "run"), "");
+}
+
+#[test]
+fn a_flapping_machine_is_quarantined_and_an_operator_removes_another() {
+    let pool = Pool::new();
+    let _leader = pool.lead("--config run.toml");
+    let a = pool.join("a");
+    let b = pool.join("b");
+    pool.progresses();
+    drop(b);
+    pool.wait("leader", "interrupted by b", 1);
+    let run = pool.path("leader", "run");
+    let metrics = fs::read_to_string(run.join("metrics.jsonl")).unwrap();
+    assert!(metrics.matches("\"grad_norm\"").count() as u64 <= newest(&run).progress.step + 10);
+    let b = pool.join("b");
+    pool.progresses();
+    b.signal(Signal::TERM);
+    assert_eq!(pool.exit_code(b), 85);
+    let _others = [pool.join("c"), pool.join_with("b", "200MiB")];
+    let operate = |args: &str| pool.exit_code(pool.start("operator", args));
+    pool.poll("b as a spare", || {
+        assert_eq!(operate("pool status ../leader/run"), 0);
+        pool.log("operator").contains("b is spare").then_some(())
+    });
+    assert!(pool.log("operator").contains("quarantined for"), "{}", pool.log("operator"));
+
+    assert_eq!(operate("pool remove ../leader/run nobody"), 1);
+    assert_eq!(operate("pool remove ../leader/run a"), 0);
+    assert_eq!(pool.exit_code(a), 1);
+    pool.progresses();
+    assert_eq!(operate("pool remove ../leader/run a --undo"), 0);
+    let _a = pool.join("a");
+    pool.wait("leader", "a has joined", 2);
+    let log = pool.log("leader");
+    assert!(!log.contains("--resume") && log.contains("Z  pool  a has joined"), "{log}");
+}
+
+#[test]
+fn a_slow_machine_is_named_and_loses_its_layers() {
+    let pool = Pool::new();
+    let _leader = pool.lead("--config run.toml");
+    let hot = pool.join_with("hot", "200MiB");
+    pool.progresses();
+    let brake_until = |text: &str| {
+        pool.poll(text, || {
+            hot.signal(Signal::STOP);
+            std::thread::sleep(Duration::from_millis(400));
+            hot.signal(Signal::CONT);
+            pool.log("leader").contains(text).then_some(())
+        })
+    };
+    brake_until("pool  hot is ");
+    assert!(pool.log("leader").contains("times as slow as it was"), "{}", pool.log("leader"));
+    let _spare = pool.join_with("spare", "200MiB");
+    pool.wait("leader", "spare has layer", 1);
+}
+
+#[test]
+fn a_failed_backup_goes_to_another_machine_and_file_errors_pass() {
+    let pool = Pool::new();
+    fs::write(pool.path("a", "pool-backups"), "not a directory").unwrap();
+    fs::create_dir_all(pool.path("leader", "run.pool/machines.json")).unwrap();
+    let _leader = pool.lead("--config run.toml");
+    let _machines = ["a", "b"].map(|it| pool.join(it));
+    pool.wait("leader", "the backup on a failed", 1);
+    pool.wait("b", "copied step", 1);
+
+    let [data, away, key] = ["data", "away", "run.pool/key"].map(|it| pool.path("leader", it));
+    let secret = fs::read(&key).unwrap();
+    fs::remove_file(&key).unwrap();
+    fs::rename(&data, &away).unwrap();
+    pool.wait("leader", "the leader tries again", 1);
+    fs::rename(&away, &data).unwrap();
+    pool.progresses();
+    assert_eq!(pool.poll("key", || fs::read(&key).ok()), secret);
+    assert!(!pool.log("leader").contains("--resume"), "{}", pool.log("leader"));
 }
 
 /// Streams a completion from the server that `machine` runs, without the fields that vary.

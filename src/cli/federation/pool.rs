@@ -1,4 +1,4 @@
-//! `neuroshard pool join`, and the flags with which `train` and `serve` lead a pool.
+//! `neuroshard pool`, and the flags with which `train` and `serve` lead a pool.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -6,11 +6,14 @@ use std::sync::Arc;
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::plot::format_si;
-use neuroshard_node::node::{BindAddress, NetworkOptions};
-use neuroshard_node::pool::{MachineEnding, PoolEvent, PoolInvitation};
+use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_node::node::{BindAddress, NetworkOptions, unix_time};
+use neuroshard_node::pool::{
+    MachineEnding, MachineId, OperatorRequest, PoolEvent, PoolInvitation, PoolRecords,
+};
 
 use crate::cli::output::{Stdout, print_to_stderr};
+use crate::cli::progress::utc_time;
 use crate::cli::values::parse_size;
 use crate::cli::{CommandStatus, Failure};
 use crate::config::RunConfig;
@@ -21,6 +24,10 @@ use crate::job::{DeviceConfig, StopSignal, command_line};
 pub enum Command {
     /// Add this machine's memory and device to a pool.
     Join(JoinArgs),
+    /// Show a pool's machines: their layers, speed, incidents and backups.
+    Status(StatusArgs),
+    /// Move a machine's layers away, and refuse it from now on.
+    Remove(RemoveArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -45,12 +52,32 @@ pub struct JoinArgs {
 }
 
 #[derive(Debug, clap::Args)]
+pub struct StatusArgs {
+    /// On the leader: the directory of the run, of the member's node, or that has the invitation.
+    dir: PathBuf,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct RemoveArgs {
+    /// On the leader: the directory of the run, of the member's node, or that has the invitation.
+    dir: PathBuf,
+    /// The machine's name or ID, as `pool status` shows them.
+    machine: String,
+    /// Admit it again instead, and forget its incidents.
+    #[arg(long)]
+    undo: bool,
+}
+
+#[derive(Debug, clap::Args)]
 struct MachineArgs {
     /// The memory budget by which layers are placed on this machine, such as 6GiB or 900MB; with a
     /// GPU, of its memory. Default: all that is free.
     #[arg(long, value_name = "SIZE", value_parser = parse_memory)]
     memory: Option<u64>,
-    /// This machine's name in the pool's logs. Default: its host name.
+    /// This machine's name, by which the pool knows it across restarts. Default: its host name.
     #[arg(long)]
     name: Option<String>,
 }
@@ -100,7 +127,7 @@ struct PortArgs {
 
 const JOIN_HELP: &str = "\
 The machine needs no open port, no dataset and no copy of the model. It reconnects whenever the
-leader restarts, and exits when the pool has finished. On Ctrl-C or SIGTERM it leaves the pool in
+leader restarts or fails, and exits when the pool has finished. On Ctrl-C or SIGTERM it leaves in
 good order, with code 85. docs/how-to/train-on-a-pool.md is the guide.";
 
 impl LeaderArgs {
@@ -179,7 +206,64 @@ impl MachineArgs {
     }
 }
 
-pub fn run(Command::Join(args): &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    match command {
+        Command::Join(args) => join(args, out),
+        Command::Status(args) => status(args, out),
+        Command::Remove(args) => remove(args, out),
+    }
+}
+
+fn status(args: &StatusArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let pool = PoolRecords::read(&pool_dir(&args.dir))?;
+    if args.json {
+        return out.line(serde_json::to_string(&pool)?).map(|()| CommandStatus::Done);
+    }
+    let now = unix_time();
+    if !pool.is_live() {
+        let age = format_duration(now.saturating_sub(pool.updated) as f64);
+        out.line(format_args!("the leader is not running; this was the pool {age} ago"))?;
+    }
+    out.line(format_args!("{}\n", pool.placement))?;
+    let width = pool.machines.values().map(|it| it.name.chars().count()).max().unwrap_or(0);
+    for (&id, machine) in &pool.machines {
+        let mut facts = vec![match id {
+            MachineId::LEADER => "leader".to_owned(),
+            _ if machine.is_connected => machine.standing(now),
+            _ => format!("not connected, otherwise {}", machine.standing(now)),
+        }];
+        if let Some(factor) = machine.slowdown {
+            facts.push(format!("{factor:.1} times as slow as it was"));
+        }
+        match &machine.backup {
+            Some(Ok(step)) => facts.push(format!("has a backup of step {step}")),
+            Some(Err(why)) => facts.push(format!("its backup failed: {why}")),
+            None => {}
+        }
+        if let Some(last) = &machine.last_incident {
+            facts.push(format!("incident {}: {last}", machine.incidents));
+        }
+        out.line(format_args!("{id}  {:width$}  {}", machine.name, facts.join("; ")))?;
+    }
+    Ok(CommandStatus::Done)
+}
+
+fn remove(args: &RemoveArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let (request, effect) = match args.undo {
+        true => (OperatorRequest::Readmit, "may join again"),
+        false => (OperatorRequest::Remove, "will hand over its layers, and then be refused"),
+    };
+    request.submit(&pool_dir(&args.dir), &args.machine)?;
+    out.line(format_args!("{} {effect}", args.machine)).map(|()| CommandStatus::Done)
+}
+
+/// The pool's own directory, for that of a run or a node.
+fn pool_dir(dir: &Path) -> PathBuf {
+    let candidates = [dir.with_added_extension("pool"), dir.join("trainer/pool")];
+    candidates.into_iter().find(|it| it.is_dir()).unwrap_or_else(|| dir.to_owned())
+}
+
+fn join(args: &JoinArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let stop = StopSignal::with_signal_handlers()?;
     let invitation = PoolInvitation::load(&args.invitation)?;
     if let Some(other) = args.overrides.iter().find(|it| !it.trim_start().starts_with("device.")) {
@@ -218,7 +302,7 @@ fn print_event(event: PoolEvent) {
     };
     // A progress bar may be on the last line.
     let clear = if std::io::stderr().is_terminal() { "\r\x1b[K" } else { "" };
-    print_to_stderr(format_args!("{clear}pool      {text}\n"));
+    print_to_stderr(format_args!("{clear}{}  pool  {text}\n", utc_time()));
 }
 
 fn parse_memory(text: &str) -> Result<u64, Failure> {

@@ -1,8 +1,12 @@
-//! Congestion control: BBRv3, which unlike CUBIC tolerates packet loss, with a workaround.
+//! Congestion control: BBRv3, which unlike CUBIC tolerates packet loss, with two workarounds.
 //!
 //! noq 1.6 cannot end one application-limited phase and begin the next on the same ACK. It
 //! therefore takes every other heartbeat for a measurement of the link, and paces the next large
-//! transfer at a few kB/s. Remove the wrapper when the control in the test below fails.
+//! transfer at a few kB/s. Remove that part when the control in the test below fails.
+//!
+//! BBR also sizes its window by the shortest round trip. Between busy hosts on one LAN, the usual
+//! one is a hundred times longer, and window and bandwidth estimate shrink each other down to a few
+//! packets. So on such a path the window has a floor, while nothing is lost.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -16,59 +20,94 @@ pub(super) struct BbrFactory;
 
 impl ControllerFactory for BbrFactory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(Bbr(Arc::new(Bbr3Config::default()).build(now, mtu)))
+        let inner = Arc::new(Bbr3Config::default()).build(now, mtu);
+        Box::new(Bbr { inner, floor_rtt: None, last_loss: None })
     }
 }
 
 #[derive(Debug)]
-struct Bbr(Box<dyn Controller>);
+struct Bbr {
+    inner: Box<dyn Controller>,
+    /// The smoothed round-trip time, while the floor applies.
+    floor_rtt: Option<Duration>,
+    last_loss: Option<Instant>,
+}
 
 macro_rules! forward {
     ($($name:ident($($arg:ident: $type:ty),*);)*) => {
-        $(fn $name(&mut self, $($arg: $type),*) { self.0.$name($($arg),*) })*
+        $(fn $name(&mut self, $($arg: $type),*) { self.inner.$name($($arg),*) })*
     };
 }
 
 impl Controller for Bbr {
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, last: Option<u64>) {
-        self.0.on_end_acks(now, in_flight, app_limited, last);
+        self.inner.on_end_acks(now, in_flight, app_limited, last);
         if app_limited {
-            self.0.on_end_acks(now, in_flight, app_limited, last);
+            self.inner.on_end_acks(now, in_flight, app_limited, last);
         }
+    }
+
+    fn on_ack(
+        &mut self,
+        now: Instant,
+        sent: Instant,
+        bytes: u64,
+        pn: u64,
+        limited: bool,
+        rtt: &RttEstimator,
+    ) {
+        self.inner.on_ack(now, sent, bytes, pn, limited, rtt);
+        let is_lossless = self.last_loss.is_none_or(|lost| now - lost > LOSS_MEMORY);
+        self.floor_rtt = (is_lossless && rtt.min() < LAN_RTT).then(|| rtt.get().max(LAN_RTT));
+    }
+
+    fn on_packet_lost(&mut self, bytes: u16, pn: u64, now: Instant) {
+        self.inner.on_packet_lost(bytes, pn, now);
+        self.floor_rtt = None;
+        self.last_loss = Some(now);
     }
 
     forward! {
         on_sent(now: Instant, bytes: u64, pn: u64);
         on_packet_sent(now: Instant, bytes: u16, pn: u64);
         on_cwnd_limited();
-        on_ack(now: Instant, sent: Instant, bytes: u64, pn: u64, limited: bool, rtt: &RttEstimator);
         on_congestion_event(now: Instant, sent: Instant, long: bool, ecn: bool, lost: u64, pn: u64);
-        on_packet_lost(bytes: u16, pn: u64, now: Instant);
         on_spurious_congestion_event();
         on_mtu_update(mtu: u16);
         on_ack_frequency_update(threshold: u64, delay: Duration);
     }
 
     fn window(&self) -> u64 {
-        self.0.window()
+        self.inner.window().max(self.floor_rtt.map_or(0, |_| FLOOR_BYTES))
     }
 
     fn metrics(&self) -> ControllerMetrics {
-        self.0.metrics()
+        let mut metrics = self.inner.metrics();
+        if let Some(rtt) = self.floor_rtt {
+            let floor = (FLOOR_BYTES as f64 / rtt.as_secs_f64()) as u64;
+            metrics.congestion_window = self.window();
+            metrics.pacing_rate = metrics.pacing_rate.map(|rate| rate.max(floor));
+        }
+        metrics
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(Self(self.0.clone_box()))
+        Box::new(Self { inner: self.inner.clone_box(), ..*self })
     }
 
     fn initial_window(&self) -> u64 {
-        self.0.initial_window()
+        self.inner.initial_window()
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
-        self.0.into_any()
+        self.inner.into_any()
     }
 }
+
+const FLOOR_BYTES: u64 = 64 << 10;
+/// A path whose shortest round trip is below this is within a LAN.
+const LAN_RTT: Duration = Duration::from_millis(5);
+const LOSS_MEMORY: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {
@@ -102,9 +141,26 @@ mod tests {
         assert!(ours < 1.0 && control > 2.0);
     }
 
+    #[test]
+    fn scheduling_delays_do_not_collapse_the_window() {
+        let seconds = |mut link: Link| {
+            link.delay = Duration::ZERO;
+            link.send(30);
+            link.pass(100);
+            link.delay = DELAY;
+            link.send(2 << 20)
+        };
+        let ours = seconds(Link::new(Arc::new(BbrFactory)));
+        let control = seconds(Link::new(Arc::new(Bbr3Config::default())));
+        println!("2 MiB take {ours:.1} s, and {control:.1} s without the floor");
+        assert!(ours < 2.0 && control > 4.0);
+    }
+
     /// Two real QUIC state machines on a virtual clock. The link has 100 Mbit/s.
     struct Link {
         now: Instant,
+        /// One way.
+        delay: Duration,
         ends: [(Endpoint, Option<Connection>); 2],
         /// By sender: the datagrams on their way, with their arrival times.
         wires: [VecDeque<(Instant, Vec<u8>)>; 2],
@@ -127,7 +183,7 @@ mod tests {
                 [None, Some(server)].map(|it| (Endpoint::new(Arc::default(), it, false), None));
             let now = Instant::now();
             ends[0].1 = Some(ends[0].0.connect(now, client, PEER, "peer").unwrap().1);
-            let mut link = Self { now, ends, wires: Default::default() };
+            let mut link = Self { now, delay: DELAY, ends, wires: Default::default() };
             link.pass(500);
             link
         }
@@ -160,7 +216,7 @@ mod tests {
                     let bytes = take(&mut buffer);
                     let free = wire.back().map_or(now, |it| it.0);
                     let duration = Duration::from_micros(8 * bytes.len() as u64 / 100);
-                    wire.push_back((free.max(now + DELAY) + duration, bytes));
+                    wire.push_back((free.max(now + self.delay) + duration, bytes));
                 }
             }
         }

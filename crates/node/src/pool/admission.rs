@@ -11,10 +11,10 @@ use tokio::sync::mpsc::unbounded_channel;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::leader::{Entry, Shared};
+use super::leader::{Entry, Roster, Shared};
 use super::port::Opened;
-use super::wire::{self, Close, Command, MAX_BYTES, MachineReport, Opening};
-use super::{Candidate, Offer, PoolEvent, StageFailure, file_service, lock};
+use super::wire::{self, Close, Command, MAX_BYTES, MachineReport, Opening, ProbeReport};
+use super::{Candidate, Incident, MachineId, Offer, PoolEvent, StageFailure, file_service, lock};
 use crate::p2p::{Channel, PeerAddress, SecureStream};
 
 /// Admits machines until the port is closed.
@@ -71,35 +71,41 @@ impl Shared {
         let (mut reports, mut writer) = stream.into_inner();
         let mut tasks = JoinSet::new();
         let (commands, mut queue) = unbounded_channel();
-        _ = commands.send(Command::Welcome);
+        _ = commands.send(Command::Welcome(self.answer));
         tasks.spawn(file_service::serve(channel.clone(), self.access.clone()));
         tasks.spawn(async move {
             while let Some(command) = queue.recv().await {
                 _ = wire::send(&mut writer, &command).await;
             }
         });
-        let offer = Offer { name: wire::printable(&offer.name, MAX_NAME_CHARS), ..offer };
+        let identity = offer.identity.max(MachineId(MachineId::LEADER.0 + 1));
+        let offer = Offer { name: wire::printable(&offer.name, MAX_NAME_CHARS), identity, ..offer };
         let name = offer.name.clone();
         let serve = async {
-            let candidate = measured(channel.peer(), offer, &mut reports).await?;
+            let (candidate, probe) = self.measured(channel.peer(), offer, &mut reports).await?;
             let observed = channel.observed_address().map(NodeAddress::from);
             // A machine that came through the relay may receive UDP without being able to answer.
             // A handshake that reached it that way first would never complete.
             let direct = addresses.into_iter().filter(|it| observed.is_some() && !it.is_relay());
             let addresses = NodeAddress::bounded(observed.clone().into_iter().chain(direct));
             let channel = channel.clone();
-            let (is_busy, is_leaving, failure) = Default::default();
+
             let id = candidate.id;
-            self.add(Entry {
-                candidate,
-                addresses,
-                channel,
-                commands,
-                is_busy,
-                is_leaving,
-                failure,
-            })?;
-            Ok(self.read_reports(id, &mut reports).await)
+            self.add(
+                Entry {
+                    candidate,
+                    addresses,
+                    channel,
+                    commands,
+                    is_busy: false,
+                    is_leaving: false,
+                    failure: None,
+                    has_backup_request: false,
+                    discarding: None,
+                },
+                probe,
+            )?;
+            Ok(self.read_reports(id, identity, &mut reports).await)
         };
         let (Ok(error) | Err(error)) = serve.await;
         let is_refused = error.kind() == io::ErrorKind::InvalidData;
@@ -108,51 +114,87 @@ impl Shared {
         let reason = ended.map_or_else(|_| error.to_string(), |end| end.reason);
         code.close(&channel, &reason);
         let is_own = |entry: &mut Entry| entry.channel.is_same(&channel);
-        let removed = lock(&self.roster).machines.extract_if(.., is_own).next();
-        if let Some(entry) = &removed {
-            self.note_loss(entry);
-        }
+        let mut roster = lock(&self.roster);
+        let removed = roster.machines.extract_if(.., is_own).next();
         if is_refused {
             (self.observer)(PoolEvent::Refused(format!("{name}: {reason}")));
         } else if removed.is_some() {
             (self.observer)(PoolEvent::Left(name, reason));
         }
+        if let Some(entry) = &removed {
+            self.note_loss(&mut roster, entry);
+        }
     }
 
-    fn add(&self, entry: Entry) -> io::Result<()> {
+    fn add(&self, entry: Entry, probe: Option<ProbeReport>) -> io::Result<()> {
         let mut roster = lock(&self.roster);
         let candidate = entry.candidate.clone();
         // It may be back before its old channel has timed out here.
-        for old in roster.machines.extract_if(.., |old| old.candidate.id == candidate.id) {
+        let old = roster.machines.extract_if(.., |old| old.candidate.id == candidate.id).next();
+        if let Some(old) = old {
             Close::Released.close(&old.channel, "");
-            self.note_loss(&old);
+            self.note_loss(&mut roster, &old);
         }
         if roster.machines.len() + 1 >= MAX_MACHINES {
             return Err(wire::invalid(format!("the pool has its {MAX_MACHINES} machines")));
         }
+        let identity = candidate.offer.identity;
+        if roster.records.len() > MAX_RECORDS {
+            let present: Vec<_> =
+                roster.machines.iter().map(|it| it.candidate.offer.identity).collect();
+            roster
+                .records
+                .retain(|id, it| it.is_connected || it.exclusion.is_some() || present.contains(id));
+        }
+        let record = roster.record(identity);
+        if let Some(reason) = &record.exclusion {
+            return Err(wire::invalid(format!(
+                "{reason}; see --undo of `pool remove` on the leader"
+            )));
+        }
+        record.name = candidate.offer.name.clone();
+        record.failures = 0;
         roster.machines.push(entry);
         (self.observer)(PoolEvent::Joined(candidate));
+        if let Some(probe) = probe {
+            self.note_health(&mut roster, identity, MachineReport::Probed(probe));
+        }
         Ok(())
     }
 
-    fn note_loss(&self, entry: &Entry) {
+    fn note_loss(&self, roster: &mut Roster, entry: &Entry) {
         let link = self.port.link().filter(|link| link.has_stage(entry.candidate.id));
         if entry.is_busy
             && let Some(link) = link
         {
             link.close();
         }
+        if entry.is_busy {
+            self.add_incident(roster, entry.candidate.offer.identity, Incident::Dropout, DROPOUT);
+        }
         self.changed.notify_all();
     }
 
     /// Returns why the reports have ended.
-    async fn read_reports(&self, id: PeerId, reports: &mut (impl AsyncRead + Unpin)) -> io::Error {
+    async fn read_reports(
+        &self,
+        id: PeerId,
+        identity: MachineId,
+        reports: &mut (impl AsyncRead + Unpin),
+    ) -> io::Error {
         loop {
             let (failure, is_leaving) = match wire::receive(reports, MAX_BYTES).await {
                 Ok(MachineReport::Ended { failure, is_leaving }) => (failure, is_leaving),
                 Ok(MachineReport::Measured { .. }) => return wire::invalid(OUT_OF_TURN.into()),
+                Ok(health) => {
+                    self.note_health(&mut lock(&self.roster), identity, health);
+                    continue;
+                }
                 Err(error) => return error,
             };
+            if is_leaving {
+                self.add_incident(&mut lock(&self.roster), identity, Incident::Dropout, DROPOUT);
+            }
             let link = self.port.link().filter(|link| failure.is_some() && link.has_stage(id));
             if let Some(entry) = lock(&self.roster).find(id) {
                 let printable = |it: StageFailure| StageFailure {
@@ -172,30 +214,46 @@ impl Shared {
             }
         }
     }
-}
 
-/// Waits until a machine has measured its link.
-async fn measured(
-    id: PeerId,
-    offer: Offer,
-    reports: &mut (impl AsyncRead + Unpin),
-) -> io::Result<Candidate> {
-    let report = timeout(MEASURE_TIMEOUT, wire::receive(reports, MAX_BYTES)).await;
-    let report = report.map_err(|_| wire::invalid("its link is slower than 1 Mbit/s".into()))?;
-    let MachineReport::Measured { latency_s, bytes_per_s } = report? else {
-        return Err(wire::invalid(OUT_OF_TURN.into()));
-    };
-    let candidate = Candidate::new(id, offer, latency_s, bytes_per_s);
-    let implausible = || wire::invalid("its speed, latency or bandwidth is impossible".into());
-    candidate.profile.is_plausible().then_some(candidate).ok_or_else(implausible)
+    /// Waits until a machine has measured its link. If that takes too long, the machine tries again
+    /// on a new connection, whose congestion control starts afresh.
+    async fn measured(
+        &self,
+        id: PeerId,
+        offer: Offer,
+        reports: &mut (impl AsyncRead + Unpin),
+    ) -> io::Result<(Candidate, Option<ProbeReport>)> {
+        let is_retry = lock(&self.roster).slow_links.contains(&id);
+        let limit = if is_retry { MEASURE_TIMEOUT } else { FIRST_MEASURE_TIMEOUT };
+        let Ok(report) = timeout(limit, wire::receive(reports, MAX_BYTES)).await else {
+            let mut roster = lock(&self.roster);
+            roster.slow_links.truncate(MAX_MACHINES);
+            roster.slow_links.push_front(id);
+            let text =
+                format!("measuring the link of {} took over {limit:?}; trying again", offer.name);
+            (self.observer)(PoolEvent::Notice(text.clone()));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, text));
+        };
+        let MachineReport::Measured { latency_s, bytes_per_s, probe } = report? else {
+            return Err(wire::invalid(OUT_OF_TURN.into()));
+        };
+        let candidate = Candidate::new(id, offer, latency_s, bytes_per_s);
+        let implausible = || wire::invalid("its speed, latency or bandwidth is impossible".into());
+        candidate.profile.is_plausible().then_some((candidate, probe)).ok_or_else(implausible)
+    }
 }
 
 /// The time between one rank's failure and the end of its formation, in which the ranks that fail
 /// for the same reason can still tell that from a consequence.
 pub(super) const GRACE: Duration = Duration::from_secs(1);
+const FIRST_MEASURE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Enough for 1 Mbit/s.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(70);
 /// Including the leader.
 const MAX_MACHINES: usize = 64;
+/// Beyond this, absent machines are forgotten.
+const MAX_RECORDS: usize = 1024;
+const DROPOUT: &str = "it dropped out while it had layers";
 const MAX_NAME_CHARS: usize = 40;
 const UNINVITED: &str = "its invitation is not for this pool; ask the pool's operator for one";
 const OUT_OF_TURN: &str = "a message is out of turn";

@@ -1,5 +1,6 @@
 //! A copy of the run's newest checkpoint on a second machine, in case the leader's disk is lost.
 
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::Receiver;
@@ -10,31 +11,112 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_train::checkpoint::{self, FILES, Manifest, SavedCheckpoint};
 use neuroshard_train::collective::single_rank;
 
+use super::leader::{Entry, Roster};
+use super::wire::{self, Command, MAX_BYTES, MachineReport};
 use super::{PoolEvent, PoolObserver};
 
-/// Copies the checkpoints in `requests` into the run directory `dir`, until the channel ends. If
-/// they come faster than that, it skips to the newest.
-pub(super) fn keep_backups(
-    storage: &Storage,
-    requests: &Receiver<PathBuf>,
-    dir: &Path,
-    observer: &PoolObserver,
-) {
-    while let Ok(first) = requests.recv() {
-        let source = requests.try_iter().last().unwrap_or(first);
-        if RunDir::new(dir).config().exists() {
-            tracing::warn!("no backups: {} was used for training; move it away", dir.display());
-            continue;
-        }
-        match copy_checkpoint(storage, &source, &RunDir::new(dir).checkpoints()) {
-            Ok(step) => observer(PoolEvent::BackedUp(dir.to_owned(), step)),
-            // The leader has removed it meanwhile, or is gone.
-            Err(_) if storage.open(&source.join(FILES[0])).is_err() => {}
-            Err(error) => {
-                tracing::warn!("no backup until the next checkpoint: {}", one_line(&error));
+/// What a machine is asked to do with its backups.
+pub(super) enum BackupRequest {
+    Copy(PathBuf),
+    Discard(Range<u64>),
+}
+
+impl Roster {
+    /// Sends the requests that are due. The backup goes to the longest-serving machine whose last
+    /// one has not failed. If there is none, all try again.
+    pub fn assign_backup(&mut self) {
+        for entry in &mut self.machines {
+            let record = self.records.get(&entry.candidate.offer.identity);
+            let tainted = record.and_then(|it| it.tainted_backups.clone());
+            if let Some(steps) = tainted.clone().filter(|_| tainted != entry.discarding) {
+                _ = entry.commands.send(Command::Discard(steps));
             }
+            entry.discarding = tainted;
+        }
+        let Some((step, path)) = &self.checkpoint else { return };
+        let is_willing = |it: &&mut Entry| it.candidate.offer.keeps_backup && !it.is_leaving;
+        let mut keepers: Vec<_> = self.machines.iter_mut().filter(is_willing).collect();
+        let reliable = keepers.iter().position(|entry| {
+            let record = self.records.get(&entry.candidate.offer.identity);
+            record.is_some_and(|it| !matches!(it.backup, Some(Err(_))))
+        });
+        if let Some(index) = reliable {
+            keepers = vec![keepers.swap_remove(index)];
+        }
+        for entry in keepers.into_iter().filter(|it| !it.has_backup_request) {
+            entry.has_backup_request = true;
+            self.records.entry(entry.candidate.offer.identity).or_default().requested_backup =
+                *step;
+            _ = entry.commands.send(Command::Backup(path.clone()));
         }
     }
+
+    /// Steps beyond the last request stay: they may be all that is left of a lost run.
+    pub fn discard_backups_after(&mut self, step: u64) {
+        self.checkpoint.take_if(|(newest, _)| *newest > step);
+        for record in self.records.values_mut().filter(|it| it.requested_backup > step) {
+            let new = step + 1..record.requested_backup.saturating_add(1);
+            let old = record.tainted_backups.take().unwrap_or(new.clone());
+            record.tainted_backups = Some(old.start.min(new.start)..old.end.max(new.end));
+            record.requested_backup = step;
+            record.backup.take_if(|it| it.as_ref().is_ok_and(|copied| *copied > step));
+        }
+        self.assign_backup();
+    }
+}
+
+/// Serves `requests` in the run directory `dir`, until the channel ends. If checkpoints come faster
+/// than it copies them, it skips to the newest.
+pub(super) fn keep_backups(
+    storage: &Storage,
+    requests: &Receiver<BackupRequest>,
+    dir: &Path,
+    observer: &PoolObserver,
+    report: impl Fn(MachineReport),
+) {
+    let checkpoints = RunDir::new(dir).checkpoints();
+    let fail =
+        |why: String| report(MachineReport::BackedUp(Err(wire::printable(&why, MAX_BYTES / 8))));
+    let mut missed = 0;
+    while let Ok(first) = requests.recv() {
+        if RunDir::new(dir).config().exists() {
+            fail(format!("{} was used for training; move it away", dir.display()));
+            continue;
+        }
+        let mut newest = None;
+        for request in std::iter::once(first).chain(requests.try_iter()) {
+            match request {
+                BackupRequest::Copy(source) => newest = Some(source),
+                BackupRequest::Discard(steps) => {
+                    newest = None;
+                    match discard(&checkpoints, &steps) {
+                        Ok(()) => report(MachineReport::Discarded(steps)),
+                        Err(error) => fail(one_line(&error)),
+                    }
+                }
+            }
+        }
+        let Some(source) = newest else { continue };
+        match copy_checkpoint(storage, &source, &checkpoints) {
+            Ok(step) => {
+                missed = 0;
+                observer(PoolEvent::BackedUp(dir.to_owned(), step));
+                report(MachineReport::BackedUp(Ok(step)));
+            }
+            // The leader has removed it meanwhile, or is gone.
+            Err(_) if missed < MAX_MISSED && storage.open(&source.join(FILES[0])).is_err() => {
+                missed += 1
+            }
+            Err(error) => fail(one_line(&error)),
+        }
+    }
+}
+
+fn discard(checkpoints: &Path, steps: &Range<u64>) -> Result<(), checkpoint::Error> {
+    for step in checkpoint::list_steps(checkpoints)?.into_iter().filter(|it| steps.contains(it)) {
+        files::retire_dir(&checkpoint::path_for_step(checkpoints, step))?;
+    }
+    Ok(())
 }
 
 /// Adds a verified copy of `source` to `checkpoints`, and returns its step. It replaces only
@@ -84,3 +166,5 @@ fn copy_file(storage: &Storage, from: &Path, to: &Path) -> std::io::Result<()> {
 }
 
 const COPY_BYTES: usize = 2 << 20;
+/// Checkpoints in a row that may be pruned before they are copied, without a report.
+const MAX_MISSED: u32 = 2;

@@ -1,24 +1,31 @@
 //! The leader of a pool: its roster of machines, and the formations that it starts and ends.
 
-use std::collections::VecDeque;
-use std::path::Path;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::time::Duration;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey, random_bytes};
+use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files::{self, DirLock, Storage};
 use neuroshard_train::parallel::MachineProfile;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc::UnboundedSender;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{sleep, timeout_at};
 
 use super::link::PoolLink;
 use super::port::Port;
+use super::probe::Prober;
+use super::status::StatusWriter;
 use super::wire::{Assignment, Close, Command, Stage};
 use super::{
-    Error, FailureOrigin, FileAccess, Formation, Offer, PEER_TIMEOUT, PoolEvent, PoolInvitation,
-    PoolObserver, StageFailure, admission, lock,
+    Error, FailureOrigin, FileAccess, Formation, Incident, KnownAnswer, MachineId, MachineRecord,
+    Offer, PEER_TIMEOUT, PoolEvent, PoolInvitation, PoolObserver, PoolRecords, ProbeFn,
+    StageFailure, admission, lock,
 };
 use crate::p2p::{self, Channel};
 
@@ -26,6 +33,9 @@ use crate::p2p::{self, Channel};
 pub struct Leader {
     shared: Arc<Shared>,
     own: Candidate,
+    prober: Arc<Prober>,
+    /// Dropping the sender ends the thread.
+    status_writer: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
     runtime: Runtime,
     _lock: DirLock,
 }
@@ -37,13 +47,16 @@ pub struct Candidate {
     pub id: PeerId,
     /// What it offers.
     pub offer: Offer,
-    /// The same with its link, for planning.
+    /// The same with its link and its current speed, for planning.
     pub profile: MachineProfile,
+    /// Its recent incidents, while it is quarantined for them.
+    pub quarantine: Option<u32>,
 }
 
 pub(super) struct Shared {
     pub port: Arc<Port>,
     pub invitation: PoolInvitation,
+    pub answer: KnownAnswer,
     pub access: Arc<Mutex<Arc<FileAccess>>>,
     pub roster: Mutex<Roster>,
     /// Notified when a machine reports or leaves.
@@ -57,6 +70,19 @@ pub(super) struct Roster {
     pub machines: Vec<Entry>,
     /// The machines that have shown the invitation last.
     pub registered: VecDeque<PeerId>,
+    /// Those whose link has been too slow to measure.
+    pub slow_links: VecDeque<PeerId>,
+    /// Of the leader, and of all machines that have ever joined.
+    pub records: BTreeMap<MachineId, MachineRecord>,
+    /// See [`PoolRecords::placement`].
+    pub placement: String,
+    /// See [`Leader::tainted_after`].
+    pub tainted_after: Option<u64>,
+    /// The step and the directory of the checkpoint to back up.
+    pub checkpoint: Option<(u64, PathBuf)>,
+    /// When this process was last seen to run, and when its last suspension ended.
+    pub last_tick: Option<Instant>,
+    pub resumed: Option<Instant>,
 }
 
 pub(super) struct Entry {
@@ -69,32 +95,62 @@ pub(super) struct Entry {
     pub is_leaving: bool,
     /// How its last formation has failed.
     pub failure: Option<StageFailure>,
+    /// Whether it was asked to copy [`Roster::checkpoint`].
+    pub has_backup_request: bool,
+    /// The last [`Command::Discard`] that it was sent.
+    pub discarding: Option<Range<u64>>,
 }
 
 impl Leader {
     /// Opens the ports of `network`, and admits machines from now on. `dir` keeps the pool's key,
-    /// so that machines rejoin after a restart, and gets the file `invitation`.
+    /// so that machines rejoin after a restart, and gets the file `invitation`. The `probe` of every
+    /// machine must give `answer`.
     pub fn start(
         dir: &Path,
         mut network: p2p::Config,
         offer: Offer,
+        probe: ProbeFn,
+        answer: KnownAnswer,
         observer: PoolObserver,
     ) -> Result<Self, Error> {
         files::create_dir(dir, 0o700)?;
         let taken = DirLock::take_within(dir, LOCK_TIMEOUT, |_| ())?;
         let _lock = taken.map_err(|held| Error::InUse(dir.to_owned(), held.owner))?;
         let path = dir.join("key");
-        let key = if path.exists() { SigningKey::load(&path) } else { SigningKey::create(&path) }?;
+        let is_known = files::read(&path)?.is_some();
+        let key = if is_known { SigningKey::load(&path) } else { SigningKey::create(&path) }?;
         network.federation = Hash(key.public_key().0);
         let (runtime, port) = Port::bind(network, &key)?;
         let invitation = PoolInvitation::new(&key, port.network.address());
-        files::replace_private(&dir.join("invitation"), format!("{invitation}\n").as_bytes())?;
-        let (access, roster, changed) = Default::default();
-        let shared = Arc::new(Shared { port, invitation, access, roster, changed, observer });
+        let text = format!("{invitation}\n").into_bytes();
+        files::replace_private(&dir.join("invitation"), &text)?;
+        let key_text = files::read(&path)?.ok_or_else(|| Error::NoPool(dir.to_owned()))?;
+        let secrets = [(path, key_text), (dir.join("invitation"), text)];
+        let (access, changed) = Default::default();
+        let roster = Mutex::new(Roster::load(dir, &offer.name));
+        let shared =
+            Arc::new(Shared { port, invitation, answer, access, roster, changed, observer });
         runtime.spawn(admission::serve(shared.clone()));
+        let ticking = shared.clone();
+        runtime.spawn(async move {
+            loop {
+                ticking.tick();
+                sleep(TICK).await;
+            }
+        });
+        let written = PoolRecords::default();
+        let writer = StatusWriter { shared: shared.clone(), dir: dir.to_owned(), secrets, written };
+        let (running, stopped) = mpsc::channel();
+        let thread = thread::Builder::new().spawn(move || write_status(writer, &stopped));
+        let status_writer = Some((running, thread.map_err(Error::System)?));
+        let health = shared.clone();
+        let prober = Prober::new(probe, answer, move |report| {
+            health.note_health(&mut lock(&health.roster), MachineId::LEADER, report);
+        });
         // Its link is measured together with that of each other machine.
+        let offer = Offer { identity: MachineId::LEADER, ..offer };
         let own = Candidate::new(key.public_key(), offer, 0.0, 1e12);
-        Ok(Self { shared, own, runtime, _lock })
+        Ok(Self { shared, own, prober, status_writer, runtime, _lock })
     }
 
     /// The invitation with which machines join.
@@ -102,13 +158,13 @@ impl Leader {
         &self.shared.invitation
     }
 
-    /// The leader, and the machines that are idle or among `placed`. A stalled one is neither.
+    /// The leader, and the sound machines that are idle or among `placed`. A stalled one is neither.
     pub fn machines(&self, placed: &[PeerId]) -> Vec<Candidate> {
         let roster = lock(&self.shared.roster);
         let is_usable =
             |it: &&Entry| !it.is_leaving && (!it.is_busy || placed.contains(&it.candidate.id));
-        let others = roster.machines.iter().filter(is_usable).map(|it| it.candidate.clone());
-        std::iter::once(self.own.clone()).chain(others).collect()
+        let others = roster.machines.iter().filter(is_usable).map(|it| &it.candidate);
+        std::iter::once(&self.own).chain(others).filter_map(|it| roster.assess(it)).collect()
     }
 
     /// Replaces the files that machines may read and write.
@@ -129,7 +185,13 @@ impl Leader {
         let assignment = Assignment { formation, rank: 0, stages: stages.collect(), task };
         let port = &self.shared.port;
         let runtime = self.runtime.handle();
-        let link = PoolLink::start(port, runtime, assignment.clone(), Storage::Served);
+        let link = PoolLink::start(
+            port,
+            runtime,
+            assignment.clone(),
+            Storage::Served,
+            self.prober.clone(),
+        );
         for (rank, machine) in placed.iter().enumerate().skip(1) {
             let Some(entry) = roster.find(machine.id) else {
                 link.close();
@@ -147,12 +209,15 @@ impl Leader {
     /// Whether all other machines of a formation are still connected, and at work in it.
     pub fn are_working(&self, placed: &[Candidate]) -> bool {
         let mut roster = lock(&self.shared.roster);
-        placed[1..].iter().all(|machine| roster.find(machine.id).is_some_and(|it| it.is_busy))
+        placed[1..].iter().all(|machine| {
+            roster.assess(machine).is_some() && roster.find(machine.id).is_some_and(|it| it.is_busy)
+        })
     }
 
     /// Ends the formation of `placed`. If the leader's part `has_failed`, the others are cut short.
     /// Returns the failures of the others. One that is lost or does not report has failed too.
     pub fn end(&self, placed: &[Candidate], has_failed: bool) -> Vec<(Candidate, StageFailure)> {
+        self.prober.end_formation();
         let Shared { port, roster, changed, .. } = &*self.shared;
         let wait = |timeout| {
             let is_busy = |roster: &mut Roster| {
@@ -172,7 +237,15 @@ impl Leader {
             Some(StageFailure { origin: FailureOrigin::Network, message: what.into() })
         };
         let failure = |machine: &Candidate| match roster.find(machine.id) {
-            Some(entry) if entry.is_busy => lost("it has stalled"),
+            Some(entry) if entry.is_busy => {
+                self.shared.add_incident(
+                    &mut roster,
+                    machine.offer.identity,
+                    Incident::Dropout,
+                    STALLED,
+                );
+                lost(STALLED)
+            }
             Some(entry) => entry.failure.take(),
             None => lost("it is gone"),
         };
@@ -194,22 +267,67 @@ impl Leader {
 
     /// Shows `text` on all machines, this one included.
     pub fn announce(&self, text: &str) {
-        (self.shared.observer)(PoolEvent::Notice(text.to_owned()));
-        for entry in &lock(&self.shared.roster).machines {
-            _ = entry.commands.send(Command::Notice(text.to_owned()));
+        self.shared.announce(&lock(&self.shared.roster), text);
+    }
+
+    /// Sets what `pool status` says about the layers.
+    pub fn set_placement(&self, text: &str) {
+        lock(&self.shared.roster).placement = text.to_owned();
+    }
+
+    /// Fails the current formation on all its machines.
+    pub fn interrupt(&self) {
+        if let Some(link) = self.shared.port.link() {
+            link.close();
         }
     }
 
-    /// Asks the longest-serving machine that accepts backups to copy this checkpoint, in the
-    /// background.
-    pub fn request_backup(&self, checkpoint: &Path) {
-        let roster = lock(&self.shared.roster);
-        let keeper = roster.machines.iter().find(|it| it.candidate.offer.keeps_backup);
-        keeper.map(|entry| entry.commands.send(Command::Backup(checkpoint.to_owned())));
+    /// Records and announces an incident of `machine`.
+    pub fn blame(&self, machine: &Candidate, incident: Incident, description: &str) {
+        let roster = &mut lock(&self.shared.roster);
+        self.shared.add_incident(roster, machine.offer.identity, incident, description);
     }
 
-    /// Tells the machines that the work is done, or why it has failed. Without this, they wait for
-    /// the leader to start again.
+    /// Fails if the leader has had so many incidents that any other machine would have to leave.
+    pub fn check_own_health(&self) -> Result<(), Error> {
+        let objection = lock(&self.shared.roster).record(MachineId::LEADER).objection();
+        objection.map_or(Ok(()), |reason| Err(Error::FaultyLeader(reason)))
+    }
+
+    /// Notes that work was saved, so that earlier failures no longer count as consecutive.
+    pub fn note_progress(&self) {
+        for record in lock(&self.shared.roster).records.values_mut() {
+            record.failures = 0;
+        }
+    }
+
+    /// The step after which a machine has trained that then failed its probe.
+    pub fn tainted_after(&self) -> Option<u64> {
+        lock(&self.shared.roster).tainted_after
+    }
+
+    /// Notes that the work after `step` has been discarded.
+    pub fn clear_taint(&self, step: u64) {
+        lock(&self.shared.roster).tainted_after.take_if(|it| *it >= step);
+    }
+
+    /// Has a machine copy the checkpoint of `step`, in the background.
+    pub fn request_backup(&self, step: u64, checkpoint: &Path) {
+        let mut roster = lock(&self.shared.roster);
+        roster.checkpoint = Some((step, checkpoint.to_owned()));
+        for entry in &mut roster.machines {
+            entry.has_backup_request = false;
+        }
+        roster.assign_backup();
+    }
+
+    /// Has all machines delete their backups after `step`; absent ones when they return.
+    pub fn discard_backups_after(&self, step: u64) {
+        lock(&self.shared.roster).discard_backups_after(step);
+    }
+
+    /// Tells the machines that the work is done, or why it has failed. Unless it is done, they wait
+    /// for the leader to start again.
     pub fn finish(&self, error: Option<&str>) {
         let code = if error.is_some() { Close::Failed } else { Close::Finished };
         let machines = std::mem::take(&mut lock(&self.shared.roster).machines);
@@ -220,7 +338,7 @@ impl Leader {
         self.runtime.block_on(async {
             let deadline = Instant::now() + PEER_TIMEOUT;
             for entry in &machines {
-                _ = timeout_at(deadline, entry.channel.closed()).await;
+                _ = timeout_at(deadline.into(), entry.channel.closed()).await;
                 code.close(&entry.channel, error.unwrap_or_default());
             }
         });
@@ -229,6 +347,10 @@ impl Leader {
 
 impl Drop for Leader {
     fn drop(&mut self) {
+        if let Some((running, thread)) = self.status_writer.take() {
+            drop(running);
+            _ = thread.join();
+        }
         for entry in lock(&self.shared.roster).machines.drain(..) {
             Close::Released.close(&entry.channel, "it has stopped");
         }
@@ -239,16 +361,44 @@ impl Drop for Leader {
 impl Candidate {
     pub(super) fn new(id: PeerId, offer: Offer, latency_s: f64, bytes_per_s: f64) -> Self {
         let Offer { budget, flops_per_s, .. } = offer;
-        Self { id, offer, profile: MachineProfile { budget, flops_per_s, latency_s, bytes_per_s } }
+        let profile = MachineProfile { budget, flops_per_s, latency_s, bytes_per_s };
+        Self { id, offer, profile, quarantine: None }
+    }
+}
+
+/// The files have their own thread, since a file system may hang.
+fn write_status(mut writer: StatusWriter, running: &mpsc::Receiver<()>) {
+    let mut has_stopped = false;
+    while !has_stopped {
+        has_stopped = running.recv_timeout(TICK) == Err(RecvTimeoutError::Disconnected);
+        if let Err(error) = writer.update(has_stopped) {
+            tracing::warn!("`pool status` is out of date: {}", one_line(&error));
+        }
     }
 }
 
 impl Roster {
+    /// With the records in `dir`. That of the leader, which may be another machine now, is new.
+    fn load(dir: &Path, leader_name: &str) -> Self {
+        let mut roster = Self::default();
+        match PoolRecords::read(dir) {
+            Ok(saved) => roster.records = saved.machines,
+            Err(Error::NoPool(_)) => {}
+            Err(error) => tracing::warn!("earlier incidents are forgotten: {}", one_line(&error)),
+        }
+        let own = roster.record(MachineId::LEADER);
+        own.readmit();
+        own.name = leader_name.to_owned();
+        roster
+    }
+
     pub fn find(&mut self, id: PeerId) -> Option<&mut Entry> {
         self.machines.iter_mut().find(|entry| entry.candidate.id == id)
     }
 }
 
+const STALLED: &str = "it has stalled";
+const TICK: Duration = Duration::from_millis(250);
 /// How long a previous leader may take to exit.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a machine may take to notice the end of its formation: the rest of a micro-batch. A

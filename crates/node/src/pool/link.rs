@@ -25,6 +25,7 @@ use tokio::time::{sleep, timeout};
 
 use super::file_service::LeaderFileError;
 use super::port::Port;
+use super::probe::Prober;
 use super::wire::{self, Assignment, Close, MAX_BYTES, Opening};
 use super::{Error, FailureOrigin, PEER_TIMEOUT, StageFailure, lock};
 use crate::p2p::{Channel, PeerAddress};
@@ -37,6 +38,7 @@ pub struct Formation(pub(super) Arc<PoolLink>);
 pub(super) struct PoolLink {
     assignment: Assignment,
     storage: Storage,
+    prober: Arc<Prober>,
     /// By rank.
     slots: Vec<Slot>,
     stalls: Arc<StallWatch>,
@@ -118,6 +120,7 @@ impl PoolLink {
         runtime: &Handle,
         assignment: Assignment,
         storage: Storage,
+        prober: Arc<Prober>,
     ) -> Arc<Self> {
         let slot = |rank| {
             let (outbox, queue) = unbounded_channel();
@@ -132,6 +135,7 @@ impl PoolLink {
             has_broken: false.into(),
             assignment,
             storage,
+            prober,
         });
         port.replace_link(Some(link.clone()));
         for rank in 0..link.rank() {
@@ -292,6 +296,11 @@ impl Link for PoolLink {
 
     fn storage(&self) -> Storage {
         self.storage.clone()
+    }
+
+    fn after_step(&self, done: u64, slowdown: Option<f64>) {
+        self.prober.note_step(done, slowdown);
+        self.prober.poll(self.size());
     }
 
     fn abort(&self, code: i32) -> ! {

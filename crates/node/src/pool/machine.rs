@@ -1,5 +1,5 @@
 //! A machine that has joined a pool: it follows the leader's commands, and survives the leader's
-//! restarts.
+//! failures and restarts.
 
 use std::io;
 use std::net::Ipv6Addr;
@@ -12,19 +12,22 @@ use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, SigningKey};
 use neuroshard_base::files::Storage;
 use neuroshard_train::train::StopSignal;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::AsyncRead;
 use tokio::runtime::{Handle, Runtime};
+use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::{sleep, timeout};
 
+use super::backup::BackupRequest;
 use super::file_service::FileClient;
 use super::link::PoolLink;
 use super::port::{Opened, Port};
+use super::probe::Prober;
 use super::wire::{
     self, Assignment, Close, Command, MAX_BYTES, MAX_COMMAND_BYTES, MachineReport, Opening,
 };
 use super::{
-    Error, Formation, Offer, PEER_TIMEOUT, PoolEvent, PoolInvitation, PoolObserver, StageFailure,
-    backup,
+    Error, Formation, KnownAnswer, Offer, PEER_TIMEOUT, PoolEvent, PoolInvitation, PoolObserver,
+    ProbeFn, StageFailure, backup,
 };
 use crate::p2p::{self, Channel, ChannelEnd, PeerAddress, SecureStream};
 
@@ -34,6 +37,8 @@ pub struct Machine {
     pub invitation: PoolInvitation,
     /// The resources that the machine offers.
     pub offer: Offer,
+    /// Tests its device.
+    pub probe: ProbeFn,
     /// Where it keeps copies of runs, in a directory for each pool.
     pub backups: PathBuf,
     /// On a stop request, the machine leaves once its formation has stopped cleanly.
@@ -62,7 +67,8 @@ struct Session {
     storage: Storage,
     /// `None` after a formation's end.
     formations: Sender<Option<Formation>>,
-    backups: Sender<PathBuf>,
+    backups: Sender<BackupRequest>,
+    prober: Arc<Prober>,
 }
 
 impl Machine {
@@ -70,7 +76,7 @@ impl Machine {
     /// requested. While the leader cannot be reached, it keeps trying.
     ///
     /// # Errors
-    /// If the leader refuses this machine, or fails.
+    /// If the leader refuses this machine.
     pub fn run(&self, work: Work<'_>) -> Result<MachineEnding, Error> {
         let key = SigningKey::generate().map_err(Error::System)?;
         let leader = &self.invitation.leader;
@@ -81,20 +87,21 @@ impl Machine {
         runtime.spawn(port.clone().serve(not_leader, drop));
         let mut last_reason = None;
         let ending = loop {
-            let end = match runtime.block_on(self.unless_stopped(self.connect(&port))) {
+            let mut end = match runtime.block_on(self.unless_stopped(self.connect(&port))) {
                 None => break Ok(MachineEnding::Stopped),
                 Some(Err(end)) => end,
-                Some(Ok((channel, stream))) => {
+                Some(Ok((channel, stream, answer))) => {
                     last_reason = None;
-                    self.follow(&runtime, &port, channel, stream, work)
+                    self.follow(&runtime, &port, channel, stream, answer, work)
                 }
             };
             match end.code {
                 code if Close::Finished.is(code) => break Ok(MachineEnding::Finished),
-                code if Close::Failed.is(code) => break Err(Error::LeaderFailed(end.reason)),
+
                 code if Close::Refused.is(code) => break Err(Error::Refused(end.reason)),
                 code if Close::Registered.is(code) => continue,
                 _ if self.stop.is_requested() => break Ok(MachineEnding::Stopped),
+                code if Close::Failed.is(code) => end.reason.insert_str(0, "it has failed: "),
                 _ => {}
             }
             if last_reason.as_ref() != Some(&end.reason) {
@@ -121,7 +128,10 @@ impl Machine {
     }
 
     /// Presents the invitation, and waits to be admitted.
-    async fn connect(&self, port: &Port) -> Result<(Channel, SecureStream), ChannelEnd> {
+    async fn connect(
+        &self,
+        port: &Port,
+    ) -> Result<(Channel, SecureStream, KnownAnswer), ChannelEnd> {
         let offer = self.offer.clone();
         let addresses = port.network.address().addresses;
         let opening = Opening::Join { token: self.invitation.token, offer, addresses };
@@ -129,7 +139,7 @@ impl Machine {
         let failed = |error: io::Error| ChannelEnd { code: None, reason: error.to_string() };
         let (channel, mut stream) = dialed.map_err(failed)?;
         match timeout(PEER_TIMEOUT, wire::receive(&mut stream, MAX_COMMAND_BYTES)).await {
-            Ok(Ok(Command::Welcome)) => Ok((channel, stream)),
+            Ok(Ok(Command::Welcome(answer))) => Ok((channel, stream, answer)),
             _ => {
                 Close::Released.close(&channel, "");
                 Err(channel.closed().await)
@@ -144,6 +154,7 @@ impl Machine {
         port: &Arc<Port>,
         channel: Channel,
         stream: SecureStream,
+        answer: KnownAnswer,
         work: Work<'_>,
     ) -> ChannelEnd {
         let client = FileClient { channel: channel.clone(), runtime: runtime.handle().clone() };
@@ -153,13 +164,32 @@ impl Machine {
         let machine = self.clone();
         let port = port.clone();
         let files = storage.clone();
-        let session = Session { machine, port, channel, storage: files, formations, backups };
-        let (commands, mut reports) = stream.into_inner();
+        let (reports, mut queue) = unbounded_channel();
+        let report = move |report: MachineReport| _ = reports.send(report);
+        let prober = Prober::new(self.probe.clone(), answer, report.clone());
+        let session = Session {
+            machine,
+            port,
+            channel,
+            storage: files,
+            formations,
+            backups,
+            prober: prober.clone(),
+        };
+        let (commands, mut writer) = stream.into_inner();
+        runtime.spawn(async move {
+            while let Some(report) = queue.recv().await {
+                _ = wire::send(&mut writer, &report).await;
+            }
+        });
         let finished = runtime.spawn(session.read_commands(commands));
         let dir = self.backups.join(format!("{:.8}", self.invitation.leader.peer.to_string()));
         std::thread::scope(|scope| {
-            scope.spawn(move || backup::keep_backups(&storage, &requests, &dir, &self.observer));
-            _ = self.work(&client, &started, &mut reports, work);
+            let report = &report;
+            scope.spawn(move || {
+                backup::keep_backups(&storage, &requests, &dir, &self.observer, report)
+            });
+            _ = self.work(&client, &started, &prober, report, work);
             Close::Released.close(&client.channel, "it was stopped");
         });
         match runtime.block_on(finished) {
@@ -172,12 +202,12 @@ impl Machine {
         &self,
         client: &FileClient,
         started: &mpsc::Receiver<Option<Formation>>,
-        reports: &mut (impl AsyncWrite + Unpin),
+        prober: &Prober,
+        report: impl Fn(MachineReport),
         work: Work<'_>,
     ) -> io::Result<()> {
-        let mut report = |report| client.runtime.block_on(wire::send(reports, &report));
         let (latency_s, bytes_per_s) = client.measure()?;
-        report(MachineReport::Measured { latency_s, bytes_per_s })?;
+        report(MachineReport::Measured { latency_s, bytes_per_s, probe: prober.measure() });
         (self.observer)(PoolEvent::Admitted);
         // Leaving before the release would drop the formation's last messages.
         let mut is_placed = false;
@@ -185,11 +215,14 @@ impl Machine {
             match started.recv_timeout(POLL_PERIOD) {
                 Ok(Some(formation)) => {
                     let failure = work(&formation);
-                    report(MachineReport::Ended { failure, is_leaving: self.stop.is_requested() })?;
+                    prober.end_formation();
+                    report(MachineReport::Ended { failure, is_leaving: self.stop.is_requested() });
                     is_placed = true;
                 }
                 Ok(None) => is_placed = false,
-                Err(RecvTimeoutError::Timeout) if is_placed || !self.stop.is_requested() => {}
+                Err(RecvTimeoutError::Timeout) if is_placed || !self.stop.is_requested() => {
+                    prober.poll(1)
+                }
                 Err(_) => return Ok(()),
             }
         }
@@ -211,8 +244,12 @@ impl Session {
                     _ = self.formations.send(None);
                 }
                 Command::Backup(path) if self.machine.offer.keeps_backup => {
-                    _ = self.backups.send(path);
+                    _ = self.backups.send(BackupRequest::Copy(path));
                 }
+                Command::Discard(steps) if self.machine.offer.keeps_backup => {
+                    _ = self.backups.send(BackupRequest::Discard(steps));
+                }
+                Command::Discard(_) => {}
                 Command::Notice(text) => {
                     let lines: Vec<_> = text.lines().map(|it| wire::printable(it, 400)).collect();
                     (self.machine.observer)(PoolEvent::Notice(lines.join("\n")));
@@ -237,7 +274,9 @@ impl Session {
             others.map(|it| PeerAddress { peer: it.peer, addresses: it.addresses.clone() });
         let peers: Vec<_> = others.chain([self.machine.invitation.leader.clone()]).collect();
         self.port.network.set_peers(&peers);
-        Formation(PoolLink::start(&self.port, &Handle::current(), assignment, self.storage.clone()))
+        let storage = self.storage.clone();
+        let prober = self.prober.clone();
+        Formation(PoolLink::start(&self.port, &Handle::current(), assignment, storage, prober))
     }
 }
 

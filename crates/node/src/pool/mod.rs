@@ -10,6 +10,8 @@
 //!
 //! * `leader`, `admission`: the roster, and the leader's end of each control channel.
 //! * `machine`: the other end. `wire`: their messages.
+//! * `record`: what the leader remembers of a machine. `health`: how it learns that, from failures
+//!   and from each `probe`. `status`: the files of `pool status` and `pool remove`.
 //! * `link`: the bytes between the ranks of a formation. `port`: incoming connections.
 //! * `file_service`: reads and writes of the leader's files. `backup`: a second copy of a run.
 
@@ -17,11 +19,15 @@ mod admission;
 mod backup;
 mod error;
 mod file_service;
+mod health;
 mod invitation;
 mod leader;
 mod link;
 mod machine;
 mod port;
+mod probe;
+mod record;
+mod status;
 #[cfg(test)]
 mod tests;
 #[doc(hidden)]
@@ -36,6 +42,9 @@ pub use invitation::PoolInvitation;
 pub use leader::{Candidate, Leader};
 pub use link::{Formation, read_messages};
 pub use machine::{Machine, MachineEnding};
+pub use probe::{KnownAnswer, ProbeFn};
+pub use record::{Incident, MachineId, MachineRecord};
+pub use status::{OperatorRequest, PoolRecords};
 pub use wire::{FailureOrigin, Offer, StageFailure};
 
 /// What happens in a pool, for its operators.
@@ -65,6 +74,10 @@ pub const NETWORK_BYTES: u64 = 32 << 20;
 
 /// A machine that is silent for two thirds of this is lost.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn unix_time_s() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs())
+}
 
 /// Ignores poisoning: the protected data is valid after every statement.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 use std::{fs, thread};
@@ -26,7 +27,14 @@ const MEMORY_BYTES: u64 = 8 << 20;
 fn offer() -> Offer {
     let name = "a\x1b[2Jb".into();
     let budget = MEMORY_BYTES.into();
-    Offer { name, budget, flops_per_s: 1e9, tensor_cores: Vec::new(), keeps_backup: false }
+    Offer {
+        name,
+        identity: MachineId(7),
+        budget,
+        flops_per_s: 1e9,
+        tensor_cores: Vec::new(),
+        keeps_backup: false,
+    }
 }
 
 fn loopback(pool: Hash) -> p2p::Config {
@@ -37,14 +45,29 @@ fn leader() -> (Leader, Receiver<PoolEvent>, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let (events, received) = channel();
     let observer = Arc::new(move |event| _ = events.send(event));
-    let leader = Leader::start(dir.path(), loopback(Hash([0; 32])), offer(), observer);
+    let answer = KnownAnswer { seed: 1, state_hash: Hash([1; 32]) };
+    let leader = Leader::start(
+        dir.path(),
+        loopback(Hash([0; 32])),
+        offer(),
+        Arc::new(|_| None),
+        answer,
+        observer,
+    );
     (leader.unwrap(), received, dir)
 }
 
 fn machine(invitation: &PoolInvitation) -> Machine {
     let invitation = invitation.clone();
     let observer = Arc::new(drop);
-    Machine { invitation, offer: offer(), backups: "".into(), stop: StopSignal::new(), observer }
+    Machine {
+        invitation,
+        offer: offer(),
+        probe: Arc::new(|_| None),
+        backups: "".into(),
+        stop: StopSignal::new(),
+        observer,
+    }
 }
 
 fn stranger(invitation: &PoolInvitation) -> (Runtime, Arc<Port>) {
@@ -218,4 +241,65 @@ fn a_machine_reaches_only_the_files_that_the_leader_serves() {
         },
     );
     assert!(failure.is_none() && fs::read(open).unwrap() == bytes);
+}
+
+#[test]
+fn a_wrong_answer_taints_the_steps_before_it_and_three_exclude_the_machine() {
+    let (leader, events, dir) = leader();
+    let is_sound = Arc::new(AtomicBool::new(true));
+    let mut machine = machine(leader.invitation());
+    let result = is_sound.clone();
+    machine.probe = Arc::new(move |_| Some(result.load(Ordering::Relaxed)));
+    let joined = thread::spawn(move || {
+        let ending = machine.run(&mut |formation| {
+            let (world, _) = formation.connect().unwrap();
+            is_sound.store(false, Ordering::Relaxed);
+            world.after_step(41, None);
+            world.after_step(42, None);
+            None
+        });
+        // A restart does not help, even if it passes the probe then.
+        is_sound.store(true, Ordering::Relaxed);
+        [ending, machine.run(&mut |_| unreachable!())]
+    });
+    events.recv_timeout(TIMEOUT).unwrap();
+    let placed = leader.machines(&[]);
+    _ = leader.begin(&placed, ().into()).unwrap().connect();
+    leader.end(&placed, false);
+    assert_eq!((leader.tainted_after(), leader.machines(&[]).len()), (Some(40), 1));
+    for ending in joined.join().unwrap() {
+        assert!(ending.unwrap_err().to_string().contains("miscomputed 3 times"));
+    }
+    drop(leader);
+    assert!(PoolRecords::read(dir.path()).unwrap().machines[&MachineId(7)].exclusion.is_some());
+}
+
+#[test]
+fn a_rollback_reaches_the_backups_of_a_machine_that_was_away() {
+    let (leader, events, dir) = leader();
+    let pool = format!("{:.8}", leader.invitation().leader.peer.to_string());
+    let copies = [10, 20, 99].map(|step| dir.path().join(format!("{pool}/checkpoints/{step:08}")));
+    for copy in &copies {
+        fs::create_dir_all(copy).unwrap();
+    }
+    let visit = |meanwhile: &dyn Fn()| {
+        let mut machine = machine(leader.invitation());
+        machine.offer.keeps_backup = true;
+        machine.backups = dir.path().to_owned();
+        let stop = machine.stop.clone();
+        let joined = thread::spawn(move || machine.run(&mut |_| unreachable!()));
+        while !matches!(events.recv_timeout(TIMEOUT).unwrap(), PoolEvent::Joined(_)) {}
+        meanwhile();
+        stop.request();
+        joined.join().unwrap().unwrap();
+    };
+    visit(&|| leader.request_backup(30, Path::new("pruned")));
+    leader.discard_backups_after(10);
+    visit(&|| {
+        let begun = std::time::Instant::now();
+        while copies[1].exists() && begun.elapsed() < TIMEOUT {
+            thread::sleep(Duration::from_millis(10));
+        }
+    });
+    assert_eq!(copies.map(|copy| copy.exists()), [true, false, true]);
 }

@@ -1,6 +1,7 @@
 //! The control messages of a pool: JSON after its length, as a little-endian `u32`.
 
 use std::io;
+use std::ops::Range;
 use std::path::PathBuf;
 
 use neuroshard_base::address::NodeAddress;
@@ -12,6 +13,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use super::{KnownAnswer, MachineId};
 use crate::p2p::Channel;
 
 /// The resources that a machine offers to a pool.
@@ -19,6 +21,8 @@ use crate::p2p::Channel;
 pub struct Offer {
     /// A name for logs.
     pub name: String,
+    /// Under which the leader remembers it.
+    pub identity: MachineId,
     /// The memory for its stage.
     pub budget: MemoryBudget,
     /// The FLOP/s that it sustains in training.
@@ -43,7 +47,7 @@ pub struct StageFailure {
 pub enum FailureOrigin {
     /// A lost or stalled machine, a connection, or a file of the leader. A retry may succeed.
     Network,
-    /// This rank, which would fail again.
+    /// This rank.
     Own,
     /// The failure of another rank.
     Consequence,
@@ -69,13 +73,15 @@ pub enum Opening {
 /// From the leader to a machine.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Command {
-    /// It is admitted, and should measure its link.
-    Welcome,
+    /// It is admitted, and should measure its link and run this probe.
+    Welcome(KnownAnswer),
     Start(Box<Assignment>),
     /// The current formation is over.
     Release,
     /// It should copy the checkpoint in this directory.
     Backup(PathBuf),
+    /// It should delete its copies of these steps, which a rollback has set aside.
+    Discard(Range<u64>),
     Notice(String),
     /// The pool's work is done, or has failed with this error. The machine closes the channel.
     Finish(Option<String>),
@@ -102,9 +108,33 @@ pub struct Stage {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum MachineReport {
     /// The answer to [`Command::Welcome`].
-    Measured { latency_s: f64, bytes_per_s: f64 },
+    Measured {
+        latency_s: f64,
+        bytes_per_s: f64,
+        probe: Option<ProbeReport>,
+    },
+    Probed(ProbeReport),
+    /// Its training steps take this many times as long as they did.
+    Straggling(f64),
+    /// The answer to [`Command::Backup`]: the step that it has copied, or why it has not.
+    BackedUp(Result<u64, String>),
+    /// The answer to [`Command::Discard`].
+    Discarded(Range<u64>),
     /// Its part in the formation has ended, and whether it wants no other.
-    Ended { failure: Option<StageFailure>, is_leaving: bool },
+    Ended {
+        failure: Option<StageFailure>,
+        is_leaving: bool,
+    },
+}
+
+/// The outcome of a known-answer test.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct ProbeReport {
+    pub is_correct: bool,
+    /// How many times as long it took as the fastest one on that machine.
+    pub slowdown: f64,
+    /// The earliest step from which the machine has trained since its previous probe.
+    pub trained_from: Option<u64>,
 }
 
 /// The code with which a channel is closed.
@@ -187,7 +217,7 @@ pub(super) fn printable(text: &str, max_chars: usize) -> String {
 }
 
 /// The version of these messages.
-const PROTOCOL: u32 = 7;
+const PROTOCOL: u32 = 8;
 /// The limit of every message but a [`Command`].
 pub const MAX_BYTES: usize = 16 << 10;
 /// An assignment carries the settings of a run, or a genesis file.

@@ -67,6 +67,11 @@ impl Retention {
         Ok(kept.last().copied().unwrap_or(0))
     }
 
+    /// Whether [`Self::roll_back`] has set any of these checkpoints aside.
+    pub fn has_rolled_back(checkpoints: &Path) -> bool {
+        checkpoints.join(SUSPECTS).exists()
+    }
+
     fn lag(&self) -> u64 {
         self.check_every.saturating_mul(2)
     }

@@ -227,6 +227,10 @@ impl Communicator for Group {
         self.world.link.storage()
     }
 
+    fn after_step(&self, done: u64, slowdown: Option<f64>) {
+        self.world.link.after_step(done, slowdown);
+    }
+
     fn abort(&self, code: i32) -> ! {
         self.world.link.abort(code)
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::files::DirLock;
+use neuroshard_base::files::{DirLock, Storage};
 use neuroshard_base::metrics;
 use neuroshard_base::metrics::{EvalRecord, EventFile, MetricsRecord, StepLog, StepRecord};
 use neuroshard_data::Batch;
@@ -201,13 +201,25 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         self.sample_if_due();
         let step = self.trainer.steps_done();
         let train = &self.setup.plan.train;
+        let every = train.checkpoint_every;
+        let is_halfway = self.is_in_pool() && step.checked_rem(every) == Some(every / 2);
         if is_time_to_save
+            || is_halfway
             || is_due(step, train.checkpoint_every)
             || is_due(step, train.export_every)
         {
             self.save()?;
         }
+        if is_halfway && every == 1 {
+            self.saver.wait(&mut self.timeouts, self.observer)?;
+        }
         self.saver.poll(&self.setup, &mut self.timeouts, self.observer)
+    }
+
+    /// A pool's checkpoints are slow, so a crash often loses the one in flight. It saves twice per
+    /// interval: each checkpoint waits for the previous one, so at most one interval is unsaved.
+    fn is_in_pool(&self) -> bool {
+        !matches!(self.world.storage(), Storage::Shared)
     }
 
     /// One optimizer step, logged.
@@ -223,6 +235,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         let mine = self.trainer.sequences();
         let mut stop = self.setup.stop.reasons() | self.setup.stop.replacement();
         let period = self.setup.plan.train.checkpoint_period();
+        let period = period.map(|period| if self.is_in_pool() { period / 2 } else { period });
         if period.is_some_and(|period| self.saver.unsaved_time() >= period) {
             stop |= StopReasons::CHECKPOINT;
         }

@@ -153,7 +153,7 @@ impl Trainer {
         }
     }
 
-    /// Warns on rank 0 if a rank has become slow. Collective.
+    /// Warns on rank 0 if a rank has become slow, and tells the communicator. Collective.
     fn find_straggler(&mut self, totals: &StepTotals) -> Result<Option<Straggler>, Error> {
         let busy_s: Vec<_> = totals.reports.iter().map(|it| it.busy_s).collect();
         let tokens = self.tokens_in_step();
@@ -167,6 +167,8 @@ impl Trainer {
                  ranks wait for it; check its load, temperature and swap"
             );
         }
+        let world = self.mesh.world();
+        world.after_step(self.done, found.filter(|it| it.rank == world.rank()).map(|it| it.factor));
         Ok(found)
     }
 }

@@ -1,7 +1,9 @@
 //! The loop of a pool's leader: wait for memory, form a pipeline, run it, and decide what its end
 //! means.
 
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU32;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -11,15 +13,17 @@ use neuroshard_diloco::spool::Spool;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_node::p2p;
 use neuroshard_node::pool::{
-    Candidate, FailureOrigin, FileAccess, Leader, PoolInvitation, PoolObserver, StageFailure,
+    Candidate, FailureOrigin, FileAccess, Leader, PoolInvitation, PoolObserver,
 };
 use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_train::train::StopSignal;
 
 use super::Task;
 use super::detours::{Detour, Detours};
-use super::machine::{LocalMachine, failure};
-use super::sizes::{ModelSizes, describe, ids};
+use super::machine::LocalMachine;
+use super::probe::{known_answer, probe_on};
+use super::recovery::failure;
+use super::sizes::{ModelSizes, avoid_quarantined, describe, ids};
 use crate::job::federation::FederationError;
 use crate::job::{Error, Rank};
 
@@ -29,6 +33,8 @@ pub struct PoolLeader {
     pub(super) leader: Leader,
     pub(super) stop: StopSignal,
     pub(super) dir: PathBuf,
+    /// The errors of the leader since the pool last made progress.
+    pub(super) retries: AtomicU32,
 }
 
 /// What the next formation has to do.
@@ -55,12 +61,15 @@ impl PoolLeader {
         stop: &StopSignal,
         observer: PoolObserver,
     ) -> Result<Self, Error> {
-        let leader = Leader::start(dir, network, local.offer.clone(), observer);
+        let answer = known_answer(&local.kernels)?;
+        let probe = probe_on(local.kernels.clone());
+        let leader = Leader::start(dir, network, local.offer.clone(), probe, answer, observer);
         Ok(Self {
             leader: leader.map_err(FederationError::from)?,
             local,
             stop: stop.clone(),
             dir: dir.to_owned(),
+            retries: AtomicU32::new(0),
         })
     }
 
@@ -70,30 +79,46 @@ impl PoolLeader {
     }
 
     /// Forms pipelines for `demand` and calls `run` as rank 0 of each, until that has a result.
-    /// `None` if a stop is requested while no pipeline runs. Errors reach all machines.
+    /// `None` if a stop is requested while no pipeline runs. `demand` must discard tainted work.
     pub(super) fn supervise<D, T>(
         &self,
         mut demand: impl FnMut() -> Result<(Demand, D), Error>,
         mut run: impl FnMut(Rank, D) -> Result<Option<T>, Error>,
     ) -> Result<Option<T>, Error> {
         let mut detours = Detours::default();
-        let mut attempts = || loop {
-            let (demand, input) = demand()?;
+        // An error in the first demand is the operator's, and is not retried.
+        let mut first = Some(demand().inspect_err(|error| self.report_failure(error))?);
+        let mut form = || {
+            let (demand, input) = first.take().map_or_else(&mut demand, Ok)?;
+            self.leader.check_own_health().map_err(FederationError::from)?;
             self.leader.set_access(demand.access.clone());
             let Some((placed, detour)) = self.await_machines(&demand, &detours) else {
-                return Ok(None);
+                return Ok(ControlFlow::Break(None));
             };
             let watched = detour.is_none().then_some(&detours);
-            if let Some(result) =
-                self.attempt(&demand, &placed, watched, |rank| run(rank, input))?
-            {
-                return Ok(Some(result));
-            }
+            let result = self.attempt(&demand, &placed, watched, |rank| run(rank, input))?;
             if let Some(order) = detour {
                 detours.record(order);
             }
+            Ok(if result.is_some() {
+                ControlFlow::Break(result)
+            } else {
+                ControlFlow::Continue(())
+            })
         };
-        attempts().inspect_err(|error: &Error| self.leader.finish(Some(&one_line(error))))
+        loop {
+            match form() {
+                Ok(ControlFlow::Break(result)) => return Ok(result),
+                Ok(ControlFlow::Continue(())) => {}
+                Err(error) => {
+                    self.retry_after(error).inspect_err(|error| self.report_failure(error))?
+                }
+            }
+        }
+    }
+
+    fn report_failure(&self, error: &Error) {
+        self.leader.finish(Some(&one_line(error)));
     }
 
     /// Waits until the model fits. Returns the machines of its stages, with the order if it is a
@@ -103,14 +128,25 @@ impl PoolLeader {
         demand: &Demand,
         detours: &Detours,
     ) -> Option<(Vec<Candidate>, Option<AuditOrder>)> {
+        let mut announced = String::new();
         let mut seen = None;
         while !self.stop.is_requested() {
             let machines = self.machines(demand.precision, &[]);
             let size = demand.size();
             let mut placed = Vec::new();
-            if seen.replace((ids(&machines), size)) != seen {
-                placed = demand.sizes.select(&machines, size).unwrap_or_default();
-                self.leader.announce(&demand.publish(&machines, &placed, size));
+            if seen.replace((machines.clone(), size)) != seen {
+                placed = demand.select(&machines, size).unwrap_or_default();
+                let text = demand.publish(&machines, &placed, size);
+                if text != announced {
+                    self.leader.set_placement(&text);
+                    self.leader.announce(&text);
+                    announced = text;
+                }
+                for machine in placed.iter().filter(|it| it.quarantine.is_some()) {
+                    let name = &machine.offer.name;
+                    self.leader
+                        .announce(&format!("the model does not fit without {name}; retrying it"));
+                }
             }
             if let Some(Detour { order, placed }) = detours.next(demand, &machines, &placed) {
                 self.leader.announce(&format!(
@@ -170,32 +206,18 @@ impl PoolLeader {
         });
         let mut failures = self.leader.end(placed, outcome.is_err());
         let (own, error) = match outcome {
+            _ if self.leader.tainted_after().is_some() => return Ok(None),
             Ok(result) => return Ok(result),
             Err(failed) => *failed,
         };
-        let is_outgrown = detours.is_some() && !demand.sizes.fits(placed, demand.size());
-        let is_own = own.origin == FailureOrigin::Own && !is_outgrown;
         failures.push((placed[0].clone(), own));
-        let first = |origin| failures.iter().find(|(_, failure)| failure.origin == origin);
-        // Any other failure may have been caused by the network.
-        let (machine, StageFailure { message, .. }) =
-            match (first(FailureOrigin::Network), first(FailureOrigin::Own)) {
-                (None, _) if is_own => return Err(error),
-                (None, Some((machine, failure))) if !is_outgrown => {
-                    self.leader.dismiss(machine.id, &failure.message);
-                    return Ok(None);
-                }
-                (network, _) => {
-                    let is_gone = |it: &&(Candidate, _)| !self.leader.machines(&[]).contains(&it.0);
-                    failures
-                        .iter()
-                        .find(is_gone)
-                        .or(network)
-                        .unwrap_or(&failures[failures.len() - 1])
-                }
-            };
-        self.leader.announce(&format!("interrupted by {}: {message}", machine.offer.name));
-        Ok(None)
+        if detours.is_some() && !demand.sizes.fits(placed, demand.size()) {
+            // The model has outgrown these machines, which is nobody's fault.
+            for (_, failure) in &mut failures {
+                failure.origin = FailureOrigin::Consequence;
+            }
+        }
+        self.assign_blame(placed, &failures, error).map(|()| None)
     }
 
     /// Until `ended` is disconnected, keeps the status current, and asks the formation to make way
@@ -208,15 +230,28 @@ impl PoolLeader {
         ended: &mpsc::Receiver<()>,
     ) {
         let mut has_better = false;
+        let mut crawling_since = None;
         let mut seen = None;
         while ended.recv_timeout(POLL_PERIOD) == Err(RecvTimeoutError::Timeout) {
             let machines = self.machines(demand.precision, placed);
             let size = demand.size();
-            if seen.replace((ids(&machines), size)) != seen {
-                let best = demand.sizes.select(&machines, size);
-                let is_better = |best: Vec<_>| demand.sizes.is_better(&best, placed, size);
-                has_better = best.is_some_and(is_better);
-                demand.publish(&machines, placed, size);
+            if seen.replace((machines.clone(), size)) != seen {
+                let find = |old: &Candidate| machines.iter().find(|it| it.id == old.id).cloned();
+                let current: Vec<_> = placed.iter().filter_map(find).collect();
+                let best = demand.select(&machines, size);
+                let is_better = |best: &[_]| demand.sizes.is_better(best, placed, &current, size);
+                has_better = current.len() < placed.len() || best.as_deref().is_some_and(is_better);
+                let is_crawling =
+                    has_better && best.is_some_and(|best| drops_crawler(&best, &current));
+                crawling_since = is_crawling.then(|| crawling_since.unwrap_or_else(Instant::now));
+                self.leader.set_placement(&demand.publish(&machines, placed, size));
+            }
+            if crawling_since.take_if(|since| since.elapsed() > HANDOVER_TIMEOUT).is_some() {
+                self.leader.announce("the slow machine cannot hand over its layers in time");
+                self.leader.interrupt();
+            }
+            if self.leader.tainted_after().is_some() {
+                self.leader.interrupt();
             }
             let has_detour = detours.next(demand, &machines, placed).is_some();
             self.stop.set_replacement(has_better || has_detour);
@@ -225,6 +260,10 @@ impl PoolLeader {
 }
 
 impl Demand {
+    fn select(&self, machines: &[Candidate], size: usize) -> Option<Vec<Candidate>> {
+        avoid_quarantined(machines, |machines| self.sizes.select(machines, size))
+    }
+
     /// How often the model has grown.
     fn size(&self) -> usize {
         let size = self.spool.as_ref().and_then(|spool| {
@@ -246,4 +285,13 @@ impl Demand {
     }
 }
 
+/// Whether `new` does without a machine of `old` that is too slow to wait for.
+fn drops_crawler(new: &[Candidate], old: &[Candidate]) -> bool {
+    let mut dropped = old.iter().filter(|it| !ids(new).contains(&it.id));
+    dropped.any(|it| it.offer.flops_per_s >= CRAWLING_FACTOR * it.profile.flops_per_s)
+}
+
+/// A machine that has slowed down this much gets only [`HANDOVER_TIMEOUT`] to end its work.
+const CRAWLING_FACTOR: f64 = 10.0;
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const POLL_PERIOD: Duration = Duration::from_millis(200);

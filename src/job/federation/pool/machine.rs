@@ -4,17 +4,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_diloco::member::TrainerRole;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::{Kernels, Precision, matmul};
 use neuroshard_node::pool::{
-    Formation, Machine, MachineEnding, NETWORK_BYTES, Offer, PoolInvitation, PoolObserver,
-    StageFailure,
+    Formation, Machine, MachineEnding, MachineId, NETWORK_BYTES, Offer, PoolInvitation,
+    PoolObserver,
 };
 use neuroshard_train::collective;
 use neuroshard_train::parallel::{MemoryBudget, available_bytes};
 use neuroshard_train::train::StopSignal;
 
+use super::probe::probe_on;
+use super::recovery::failure;
 use super::serving::HeldStage;
 use super::{Task, TaskKind};
 use crate::config::RunConfig;
@@ -22,7 +25,7 @@ use crate::job::arithmetic::supported_tensor_cores;
 use crate::job::federation::{FederationError, MemberRun};
 use crate::job::ranks::PoolSeat;
 use crate::job::start::Start;
-use crate::job::{Blame, Error, Job, JobOptions, Rank};
+use crate::job::{Error, Job, JobOptions, Rank};
 
 /// The resources that an operator contributes to a pool.
 #[derive(Clone, Debug, Default)]
@@ -64,6 +67,7 @@ impl LocalMachine {
         let flops_per_s = matmul_flops(kernels.as_ref(), Precision::Grid);
         let offer = Offer {
             name: options.name.clone().unwrap_or_else(collective::host_name),
+            identity: options.identity(),
             budget,
             flops_per_s: TRAINING_SHARE
                 * flops_per_s.map_err(neuroshard_train::train::Error::from)?,
@@ -89,7 +93,8 @@ impl LocalMachine {
     ) -> Result<MachineEnding, Error> {
         let offer = Offer { keeps_backup: backups.is_some(), ..self.offer.clone() };
         let backups = backups.unwrap_or_default();
-        let machine = Machine { invitation, offer, backups, stop: stop.clone(), observer };
+        let probe = probe_on(self.kernels.clone());
+        let machine = Machine { invitation, offer, probe, backups, stop: stop.clone(), observer };
         let mut held = HeldStage::new(self.kernels.clone());
         let mut work = |formation: &Formation| {
             let worked =
@@ -108,9 +113,19 @@ impl LocalMachine {
     }
 }
 
-/// Classifies a rank's error for the leader.
-pub(super) fn failure(formation: &Formation, error: &Error) -> StageFailure {
-    formation.failure(error, error.blame() == Blame::OtherRank)
+impl MachineOptions {
+    /// A given name is the identity. Host names need not be unique, so without one the installation
+    /// and the device count too. It needs no file, which a container might lose.
+    fn identity(&self) -> MachineId {
+        let text = self.name.clone().unwrap_or_else(|| {
+            let installation = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
+            let visible = std::env::var("CUDA_VISIBLE_DEVICES").unwrap_or_default();
+            let index = self.device.index.unwrap_or(0);
+            format!("{} {installation} {visible} {index}", collective::host_name())
+        });
+        let [a, b, c, d, ..] = Hash::digest(Domain::Invitation, text.as_bytes()).0;
+        MachineId(u32::from_le_bytes([a, b, c, d]))
+    }
 }
 
 /// Runs a rank other than the leader's. Collective.

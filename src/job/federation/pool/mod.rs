@@ -2,11 +2,14 @@
 //!
 //! `leader` decides when to form a pipeline and of which machines, `workloads` starts the leader's
 //! own rank of a run or a member's trainer, and `machine` the ranks of the others. `serving`
-//! splits a model for inference instead.
+//! splits a model for inference instead. `recovery` decides what follows a failure, and `probe` is
+//! the known-answer test of all machines.
 
 mod detours;
 mod leader;
 mod machine;
+mod probe;
+mod recovery;
 mod serving;
 mod sizes;
 mod workloads;

@@ -1,15 +1,17 @@
 //! What a pool's leader can run: a run of its own, or the trainer of a federation member.
 
-use std::path::PathBuf;
+use std::cell::Cell;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::plot::format_bytes;
 use neuroshard_data::Manifest;
-use neuroshard_diloco::member::{MemberEnding, TrainerRole};
+use neuroshard_diloco::member::{MemberEnding, TrainerRole, TrainingEvent};
 use neuroshard_diloco::spool::Spool;
 use neuroshard_node::node::SPOOL;
 use neuroshard_node::pool::FileAccess;
+use neuroshard_train::checkpoint::{self, Retention};
 use neuroshard_train::parallel::{HostState, TrainingJob, Zero};
 use neuroshard_train::train::{RunEnding, TrainEvent};
 
@@ -38,19 +40,35 @@ impl PoolLeader {
         mut observer: impl FnMut(JobEvent<'_>),
     ) -> Result<Option<JobOutcome>, Error> {
         let mut config = config.clone();
+        let checkpoints = RunDir::new(&config.run_dir()?).checkpoints();
+        let retention = Cell::new(Retention::newest(0));
         let demand = || {
+            self.discard_tainted(&checkpoints, retention.get())?;
             let start = config.resolve();
             config.resume = ResumeMode::IfPresent;
             self.run_demand(start?, started)
         };
         let outcome = self.supervise(demand, |rank, start| {
             let options = JobOptions { rank, stop: self.stop.clone(), started: Some(started) };
-            let outcome = Job::from_start(start, options)?.train(|event| {
+            let job = Job::from_start(start, options)?;
+            let check_every = job.plan().parallel.compare_every;
+            retention.set(Retention {
+                keep: 0,
+                check_every,
+                can_start_over: job.plan().parent.is_none(),
+            });
+            let outcome = job.train(|event| {
                 if let JobEvent::Train(
-                    TrainEvent::Saved { path, .. } | TrainEvent::Resuming { path, .. },
+                    TrainEvent::Saved { step, path, .. } | TrainEvent::Resuming { step, path },
                 ) = event
                 {
-                    self.leader.request_backup(path);
+                    if Retention::has_rolled_back(&checkpoints) {
+                        self.leader.discard_backups_after(step);
+                    }
+                    self.leader.request_backup(step, path);
+                }
+                if matches!(event, JobEvent::Train(TrainEvent::Saved { .. })) {
+                    self.note_progress();
                 }
                 observer(event);
             })?;
@@ -62,6 +80,24 @@ impl PoolLeader {
             self.leader.finish(None);
         }
         Ok(outcome)
+    }
+
+    /// Sets aside the checkpoints that a failed probe has put in doubt, and has the backups follow
+    /// any rollback.
+    fn discard_tainted(&self, checkpoints: &Path, retention: Retention) -> Result<(), Error> {
+        if let Some(verified) = self.leader.tainted_after() {
+            let step = retention.roll_back(checkpoints, verified)?;
+            self.leader.announce(&match step <= verified {
+                true => format!("rolling back to step {step}"),
+                false => format!("warning: even the oldest checkpoint, {step}, may have errors"),
+            });
+            self.leader.clear_taint(verified);
+        }
+        if Retention::has_rolled_back(checkpoints) {
+            self.leader
+                .discard_backups_after(checkpoint::list_steps(checkpoints)?.pop().unwrap_or(0));
+        }
+        Ok(())
     }
 
     /// Derives the settings that the other machines cannot.
@@ -124,9 +160,23 @@ impl PoolLeader {
         if config.given.insert("data.dir".into()) {
             config.data.dir = with_local_data(&member.genesis, spool.history())?.data.dir;
         }
-        let demand = || Ok((member_demand(&member, &spool)?, ()));
+        let demand = || {
+            // A new span starts from the public outer state.
+            self.leader.clear_taint(0);
+            Ok((member_demand(&member, &spool)?, ()))
+        };
         let ending = self.supervise(demand, |rank, ()| {
-            let ending = member.run(&rank, report)?;
+            let ending = member.run(&rank, &mut |event| {
+                if matches!(
+                    event,
+                    MemberEvent::Training(
+                        TrainingEvent::Round { .. } | TrainingEvent::Audited { .. }
+                    )
+                ) {
+                    self.note_progress();
+                }
+                report(event);
+            })?;
             let is_over = !matches!(ending, MemberEnding::Stopped(_)) || self.stop.is_requested();
             Ok(is_over.then_some(ending))
         })?;

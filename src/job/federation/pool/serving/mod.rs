@@ -15,7 +15,7 @@ use std::{fs, thread};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
-use neuroshard_node::pool::{Candidate, FailureOrigin, FileAccess, Formation};
+use neuroshard_node::pool::{Candidate, FailureOrigin, FileAccess, Formation, Incident};
 use neuroshard_node::serve::{PIPELINE_LANES, ServedModel};
 use neuroshard_train::model::{DecodingPipeline, KvCache, PackedModel, StageBatch, StageRing};
 use placement::ServingCosts;
@@ -24,7 +24,7 @@ use ring::{Ring, lock};
 use serde::{Deserialize, Serialize};
 
 use super::leader::POLL_PERIOD;
-use super::sizes::ids;
+use super::sizes::{avoid_quarantined, ids};
 use super::{PoolLeader, Task, TaskKind};
 use crate::job::federation::FederationError;
 use crate::job::model::read_weight;
@@ -90,10 +90,11 @@ impl<'a> ServingPool<'a> {
         let mut announced = String::new();
         while !self.pool.stop.is_requested() {
             let machines = self.machines(&[]);
-            let placement = self.costs.place(&machines, &ids(&placed));
+            let placement = avoid_quarantined(&machines, |it| self.costs.place(it, &ids(&placed)));
             let text = self.costs.describe(&machines, placement.as_deref());
             if text != announced {
                 self.pool.leader.announce(&text);
+                self.pool.leader.set_placement(&text);
                 announced = text;
             }
             if let Some(placement) = placement {
@@ -103,7 +104,9 @@ impl<'a> ServingPool<'a> {
             }
             thread::sleep(POLL_PERIOD);
         }
-        Ok(files::remove_dir(&self.pool.dir.join(PINNED))?)
+        // Otherwise the next start removes it.
+        _ = files::remove_dir(&self.pool.dir.join(PINNED));
+        Ok(())
     }
 
     fn machines(&self, placed: &[Candidate]) -> Vec<Candidate> {
@@ -133,7 +136,7 @@ impl<'a> ServingPool<'a> {
         self.pipeline.set_ring(None);
         for (machine, failure) in failures {
             match failure.origin {
-                FailureOrigin::Own => leader.dismiss(machine.id, &failure.message),
+                FailureOrigin::Own => leader.blame(&machine, Incident::Failure, &failure.message),
                 FailureOrigin::Network => leader.announce(&format!(
                     "interrupted by {}: {}",
                     machine.offer.name, failure.message
