@@ -338,18 +338,16 @@ fn a_slow_machine_is_named_and_loses_its_layers() {
     let _leader = pool.lead("--config run.toml");
     let hot = pool.join_with("hot", "200MiB");
     pool.progresses();
-    let brake_until = |text: &str| {
-        pool.poll(text, || {
-            hot.signal(Signal::STOP);
-            std::thread::sleep(Duration::from_millis(400));
-            hot.signal(Signal::CONT);
-            pool.log("leader").contains(text).then_some(())
-        })
-    };
-    brake_until("pool  hot is ");
+    pool.poll("name of the slow machine", || {
+        hot.signal(Signal::STOP);
+        std::thread::sleep(Duration::from_millis(400));
+        hot.signal(Signal::CONT);
+        pool.log("leader").contains("pool  hot is ").then_some(())
+    });
     assert!(pool.log("leader").contains("times as slow as it was"), "{}", pool.log("leader"));
+    // At the same speed, a pipeline would keep it.
     let _spare = pool.join_with("spare", "200MiB");
-    pool.wait("leader", "spare has layer", 1);
+    pool.wait("leader", "hot is spare", 1);
 }
 
 #[test]

@@ -108,12 +108,17 @@ impl Shared {
             Ok(self.read_reports(id, identity, &mut reports).await)
         };
         let (Ok(error) | Err(error)) = serve.await;
+        self.end_channel(&channel, name, &error).await;
+    }
+
+    /// Removes the machine of a channel that has ended with `error`.
+    async fn end_channel(&self, channel: &Channel, name: String, error: &io::Error) {
         let is_refused = error.kind() == io::ErrorKind::InvalidData;
         let code = if is_refused { Close::Refused } else { Close::Released };
         let ended = timeout(Duration::ZERO, channel.closed()).await;
         let reason = ended.map_or_else(|_| error.to_string(), |end| end.reason);
-        code.close(&channel, &reason);
-        let is_own = |entry: &mut Entry| entry.channel.is_same(&channel);
+        code.close(channel, &reason);
+        let is_own = |entry: &mut Entry| entry.channel.is_same(channel);
         let mut roster = lock(&self.roster);
         let removed = roster.machines.extract_if(.., is_own).next();
         if is_refused {

@@ -107,6 +107,10 @@ pub(super) fn keep_backups(
             Err(_) if missed < MAX_MISSED && storage.open(&source.join(FILES[0])).is_err() => {
                 missed += 1
             }
+            // Without its remedy, which is for a run.
+            Err(checkpoint::Error::Io { doing, path, source }) => {
+                fail(one_line(&files::Error { doing, path, source }))
+            }
             Err(error) => fail(one_line(&error)),
         }
     }

@@ -103,8 +103,8 @@ pub(super) struct Entry {
 
 impl Leader {
     /// Opens the ports of `network`, and admits machines from now on. `dir` keeps the pool's key,
-    /// so that machines rejoin after a restart, and gets the file `invitation`. The `probe` of every
-    /// machine must give `answer`.
+    /// so that machines rejoin after a restart, and gets the file `invitation`. The `probe` of
+    /// every machine must give `answer`.
     pub fn start(
         dir: &Path,
         mut network: p2p::Config,
@@ -158,7 +158,7 @@ impl Leader {
         &self.shared.invitation
     }
 
-    /// The leader, and the sound machines that are idle or among `placed`. A stalled one is neither.
+    /// The leader, and the sound machines that are idle or among `placed`, so no stalled one.
     pub fn machines(&self, placed: &[PeerId]) -> Vec<Candidate> {
         let roster = lock(&self.shared.roster);
         let is_usable =

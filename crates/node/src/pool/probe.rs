@@ -81,7 +81,7 @@ impl Prober {
         Some(ProbeReport { is_correct, slowdown, trained_from: history.trained_from.take() })
     }
 
-    /// Probes if it is time. Each of the `stages` delays all, so the period grows with their number.
+    /// Probes if it is time. Each of the `stages` delays all, so they lengthen the period.
     pub fn poll(&self, stages: usize) {
         let history = lock(&self.history);
         let period = match history.needs_confirmation {

@@ -15,8 +15,8 @@ use crate::job::federation::FederationError;
 use crate::job::{Blame, Error};
 
 impl PoolLeader {
-    /// Assigns the blame for a formation of `placed`, in which the leader had `error`. Its own is the
-    /// last of the `failures`. Returns the error if it is the leader's own.
+    /// Assigns the blame for a formation of `placed`, in which the leader had `error`. Its own is
+    /// the last of the `failures`. Returns the error if it is the leader's own.
     pub(super) fn assign_blame(
         &self,
         placed: &[Candidate],
@@ -99,7 +99,7 @@ pub(super) fn failure(formation: &Formation, error: &Error) -> StageFailure {
 fn without_advice(message: &str) -> String {
     let starts = ["; the checkpoints are intact", "; resume without"];
     let end = starts.iter().filter_map(|start| message.find(start)).min();
-    message[..end.unwrap_or(message.len())].to_owned()
+    message[..end.unwrap_or(message.len())].replace(", so --resume will work", "")
 }
 
 fn hardware_fault(error: &Error) -> Option<&HardwareFault> {
