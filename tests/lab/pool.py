@@ -178,6 +178,7 @@ def kills(args):
     print(f"{len(lost)} kills: {statistics.mean(lost):.1f} steps lost on average, at most {max(lost)}, "
           f"{sum(it > interval for it in lost)} times more than the interval of {interval}; "
           f"the longest pause was {max(pauses):.1f} s")
+    check(max(lost) <= interval, "no kill loses more than one interval")
 
 
 parser = argparse.ArgumentParser(description=__doc__)

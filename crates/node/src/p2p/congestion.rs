@@ -5,8 +5,8 @@
 //! transfer at a few kB/s. Remove that part when the control in the test below fails.
 //!
 //! BBR also sizes its window by the shortest round trip. Between busy hosts on one LAN, the usual
-//! one is a hundred times longer, and window and bandwidth estimate shrink each other down to a few
-//! packets. So on such a path the window has a floor, while nothing is lost.
+//! one is a hundred times longer, and transfers crawl. So on such a path the window and the pacing
+//! rate have a floor, while nothing is lost.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -135,8 +135,8 @@ mod tests {
             }
             link.send(2 << 20)
         };
-        let ours = seconds(Link::new(Arc::new(BbrFactory)));
-        let control = seconds(Link::new(Arc::new(Bbr3Config::default())));
+        let ours = seconds(Link::new(Arc::new(BbrFactory), DELAY));
+        let control = seconds(Link::new(Arc::new(Bbr3Config::default()), DELAY));
         println!("2 MiB take {ours:.1} s, and {control:.1} s without the workaround");
         assert!(ours < 1.0 && control > 2.0);
     }
@@ -144,21 +144,22 @@ mod tests {
     #[test]
     fn scheduling_delays_do_not_collapse_the_window() {
         let seconds = |mut link: Link| {
-            link.delay = Duration::ZERO;
-            link.send(30);
-            link.pass(100);
-            link.delay = DELAY;
+            link.longest_stall_ms = 100;
             link.send(2 << 20)
         };
-        let ours = seconds(Link::new(Arc::new(BbrFactory)));
-        let control = seconds(Link::new(Arc::new(Bbr3Config::default())));
+        let ours = seconds(Link::new(Arc::new(BbrFactory), Duration::ZERO));
+        let control = seconds(Link::new(Arc::new(Bbr3Config::default()), Duration::ZERO));
         println!("2 MiB take {ours:.1} s, and {control:.1} s without the floor");
-        assert!(ours < 2.0 && control > 4.0);
+        assert!(ours < 15.0 && control > 30.0);
     }
 
     /// Two real QUIC state machines on a virtual clock. The link has 100 Mbit/s.
     struct Link {
         now: Instant,
+        /// Each end loses its CPU at random, for up to this long.
+        longest_stall_ms: u64,
+        stalled_until: [Instant; 2],
+        random: u64,
         /// One way.
         delay: Duration,
         ends: [(Endpoint, Option<Connection>); 2],
@@ -170,7 +171,7 @@ mod tests {
     const DELAY: Duration = Duration::from_millis(20);
 
     impl Link {
-        fn new(factory: Arc<dyn ControllerFactory + Send + Sync>) -> Self {
+        fn new(factory: Arc<dyn ControllerFactory + Send + Sync>, delay: Duration) -> Self {
             let tls = LinkTls::new(&SigningKey::from_secret(&[1; 32]), vec![1]).unwrap();
             let mut transport = TransportConfig::default();
             transport.congestion_controller_factory(factory);
@@ -183,7 +184,15 @@ mod tests {
                 [None, Some(server)].map(|it| (Endpoint::new(Arc::default(), it, false), None));
             let now = Instant::now();
             ends[0].1 = Some(ends[0].0.connect(now, client, PEER, "peer").unwrap().1);
-            let mut link = Self { now, delay: DELAY, ends, wires: Default::default() };
+            let mut link = Self {
+                now,
+                delay,
+                longest_stall_ms: 0,
+                stalled_until: [now; 2],
+                random: 1,
+                ends,
+                wires: Default::default(),
+            };
             link.pass(500);
             link
         }
@@ -192,6 +201,15 @@ mod tests {
             for side in (0..2 * milliseconds).map(|turn| turn % 2) {
                 self.now += Duration::from_micros(500);
                 let now = self.now;
+                if now < self.stalled_until[side] {
+                    continue;
+                }
+                self.random = self.random.wrapping_mul(6364136223846793005).wrapping_add(1);
+                if self.random >> 63 == 0 {
+                    let stall_ms = (self.random >> 32) % (self.longest_stall_ms + 1);
+                    self.stalled_until[side] = now + Duration::from_millis(stall_ms);
+                }
+
                 let (endpoint, connection) = &mut self.ends[side];
                 let mut buffer = vec![];
                 let due = self.wires[1 - side].partition_point(|(at, _)| *at <= now);

@@ -47,9 +47,11 @@ impl PoolLeader {
             }
             self.leader.blame(machine, Incident::Failure, &failure.message);
         } else if let Some((machine, failure)) = gone.or(network).or(failures.last()) {
+            // A machine that is still here has only noticed the failure.
+            let role = if gone.is_some() { "by" } else { "as seen from" };
             let name = &machine.offer.name;
-            self.leader
-                .announce(&format!("interrupted by {name}: {}; recovering", failure.message));
+            let message = &failure.message;
+            self.leader.announce(&format!("interrupted {role} {name}: {message}; recovering"));
         }
         if gone.is_none() {
             self.pause(FIRST_PAUSE);
