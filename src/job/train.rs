@@ -229,7 +229,7 @@ impl Job {
         Audit::open(run, options)?.replay()
     }
 
-    fn setup(&self) -> Result<RunSetup<'_>, Error> {
+    pub(super) fn setup(&self) -> Result<RunSetup<'_>, Error> {
         let Self { config, plan, loader, start, .. } = self;
         let kernels = &self.device.kernels;
         let mesh = &self.ranks.mesh;

@@ -7,7 +7,7 @@ use std::thread::{Builder, JoinHandle};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
-use neuroshard_kernels::ops::{Kernels, digest, elementwise};
+use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::{DType, HostBuffer, Mem, MemMut, Shape, View, ViewMut};
 use rayon::prelude::*;
 
@@ -198,18 +198,8 @@ impl CopiedContents {
                 // What a failed one has left. If this fails, so will the write.
                 _ = super::remove_unfinished(checkpoints);
             }
-            write::write_after(self.outcome, checkpoints, &contents, comm)
+            write::write_after(self.outcome, checkpoints, &contents, checksum, comm)
         })?;
-        let staged = bytemuck::cast_slice(&room.bytes()[..room.bytes().len() - rest.len()]);
-        let is_corrupted = checksum.is_some_and(|it| it != digest::host_checksum(staged));
-        let mut all = vec![0; comm.size()];
-        comm.all_gather(&[u8::from(is_corrupted)], &mut all)?;
-        let ranks: Vec<_> = (0..all.len()).filter(|&rank| all[rank] != 0).collect();
-        if !ranks.is_empty() {
-            let retired = run_on_rank_zero(comm, || files::retire_dir(&path).map_err(Error::from));
-            retired.map_err(|source| Error::CorruptedKept { path, source: Box::new(source) })?;
-            return Err(Error::CorruptedCopy { ranks });
-        }
         run_on_rank_zero(comm, || {
             files::optional(checkpoints, || retention.prune(checkpoints));
             Ok::<_, Error>(())

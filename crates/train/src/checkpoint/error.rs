@@ -15,9 +15,6 @@ pub enum Error {
     /// The staging copy of a checkpoint has another checksum than the training state.
     #[error("the state changed in the memory of ranks {ranks:?} while it was saved")]
     CorruptedCopy { ranks: Vec<usize> },
-    /// The checkpoint of an [`Error::CorruptedCopy`] could not be deleted.
-    #[error("{} was written from faulty memory; delete it before resuming", .path.display())]
-    CorruptedKept { path: PathBuf, source: Box<Self> },
     /// A copy from or to the device failed.
     #[error("cannot copy the state between a device and its host")]
     Device(#[from] OpError),

@@ -34,15 +34,15 @@ impl Retention {
         (done - since_check).saturating_sub(self.lag())
     }
 
-    /// The last verified step, when a rank has miscomputed after `done` steps. It is kept in a file,
+    /// The last verified step, when a rank has miscomputed after `done` steps. A file keeps it,
     /// so that a second fault does not take the run further back. Call it on one rank.
     pub fn record_verified(&self, checkpoints: &Path, done: u64) -> Result<u64, Error> {
         let path = checkpoints.join(VERIFIED);
-        let earlier = fs::read_to_string(&path).ok().and_then(|text| text.parse().ok());
+        let earlier = files::read_to_string(&path).ok().and_then(|text| text.parse().ok());
         let verified = self.verified_step(done).max(earlier.unwrap_or(0));
         // Steps after this checkpoint are computed again, so their checks no longer count.
         if let Some(step) = list_steps(checkpoints)?.into_iter().rfind(|&it| it <= verified) {
-            fs::write(&path, step.to_string()).map_err(Error::io("write", &path))?;
+            files::replace(&path, step.to_string().as_bytes())?;
         }
         Ok(verified)
     }
@@ -58,7 +58,7 @@ impl Retention {
     /// Deletes all but the newest `keep` checkpoints of a finished run. Call it on one rank.
     pub fn finish(&self, checkpoints: &Path) -> Result<(), Error> {
         remove_suspects(checkpoints)?;
-        _ = fs::remove_file(checkpoints.join(VERIFIED));
+        files::remove_file(&checkpoints.join(VERIFIED))?;
         Self::newest(self.keep).prune(checkpoints)
     }
 
@@ -81,6 +81,11 @@ impl Retention {
             files::rename(&path, &path_for_step(&dir, step)).map_err(Error::io("move", &path))?;
         }
         Ok(kept.last().copied().unwrap_or(0))
+    }
+
+    /// Whether [`Self::roll_back`] has set any of these checkpoints aside.
+    pub fn has_rolled_back(checkpoints: &Path) -> bool {
+        checkpoints.join(SUSPECTS).exists()
     }
 
     fn lag(&self) -> u64 {
@@ -121,7 +126,7 @@ mod tests {
 
     #[test]
     fn rollback_ends_at_the_newest_verified_state() {
-        // The checkpoints, whether the run can start over, and each fault with the step it returns to.
+        // The checkpoints, whether the run can start over, and each fault with its target.
         let cases: [(&[u64], _, &[_]); 4] = [
             (&[300, 400, 500], true, &[(599, 300), (399, 300)]),
             (&[580], true, &[(599, 0)]),
@@ -131,7 +136,7 @@ mod tests {
         for (steps, can_start_over, faults) in cases {
             let dir = tempfile::tempdir().unwrap();
             for &step in steps {
-                fs::create_dir(path_for_step(dir.path(), step)).unwrap();
+                std::fs::create_dir(path_for_step(dir.path(), step)).unwrap();
             }
             let retention =
                 Retention { keep: 3, check_every: 100, save_every: 580, can_start_over };

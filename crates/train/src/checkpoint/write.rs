@@ -8,6 +8,7 @@ use std::time::SystemTime;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files::{self, Storage};
+use neuroshard_kernels::ops::digest::host_checksum;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
@@ -58,14 +59,16 @@ pub fn write(
     contents: &Contents<'_>,
     comm: &dyn Communicator,
 ) -> Result<(PathBuf, Hash), Error> {
-    write_after(Ok(()), checkpoints, contents, comm)
+    write_after(Ok(()), checkpoints, contents, None, comm)
 }
 
 /// [`write()`] for a rank that may already have failed, in which case all ranks fail together.
+/// Nothing is committed unless the slices still have `checksum` once they are written.
 pub(super) fn write_after(
     before: Result<(), Error>,
     checkpoints: &Path,
     contents: &Contents<'_>,
+    checksum: Option<u64>,
     comm: &dyn Communicator,
 ) -> Result<(PathBuf, Hash), Error> {
     let layout = CheckpointLayout::new(&contents.table)?;
@@ -76,7 +79,7 @@ pub(super) fn write_after(
         Ok(name)
     });
     let written = begun.and_then(|name| {
-        finish(before, checkpoints, &checkpoints.join(name), contents, &layout, comm)
+        finish(before, checkpoints, &checkpoints.join(name), contents, checksum, &layout, comm)
     });
     if let (Err(_), Some(unfinished)) = (&written, made) {
         // The error that matters is the first one.
@@ -126,6 +129,7 @@ fn finish(
     checkpoints: &Path,
     unfinished: &Path,
     contents: &Contents<'_>,
+    checksum: Option<u64>,
     layout: &CheckpointLayout,
     comm: &dyn Communicator,
 ) -> Result<(PathBuf, Hash), Error> {
@@ -135,6 +139,7 @@ fn finish(
         before.and_then(|()| write_slices(&comm.storage(), unfinished, contents, layout, &tree));
     let hashes = slice::hashes(&tree, table, mine, Duplicates::Refused, comm)?;
     let hashes = slice::all(table, hashes)?;
+    checksum.map_or(Ok(()), |checksum| verify_slices(contents, checksum, comm))?;
     let hash = digest::combine(&contents.progress, table, &hashes);
     let path = dir::path_for_step(checkpoints, contents.progress.step);
     run_on_rank_zero(comm, || -> Result<(), Error> {
@@ -149,6 +154,19 @@ fn finish(
         Ok(files::replace_dir(unfinished, &path)?)
     })?;
     Ok((path, hash))
+}
+
+/// Fails on all ranks if the slices of any, which are in host memory, lack their `checksum`.
+fn verify_slices(
+    contents: &Contents<'_>,
+    checksum: u64,
+    comm: &dyn Communicator,
+) -> Result<(), Error> {
+    let sums = contents.slices.iter().filter_map(|slice| slice.view.host()).map(host_checksum);
+    let mut all = vec![0; comm.size()];
+    comm.all_gather(&[u8::from(sums.fold(0, u64::wrapping_add) != checksum)], &mut all)?;
+    let ranks: Vec<_> = (0..all.len()).filter(|&rank| all[rank] != 0).collect();
+    if ranks.is_empty() { Ok(()) } else { Err(Error::CorruptedCopy { ranks }) }
 }
 
 /// Writes and syncs this rank's slices, and returns their hash pieces.

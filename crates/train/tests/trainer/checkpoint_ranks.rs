@@ -562,3 +562,18 @@ fn killed_writers_leave_only_complete_checkpoints() {
     }
     println!("{interrupted} of 12 writers were killed while they wrote");
 }
+
+#[test]
+fn corrupted_staging_copy_is_never_committed() {
+    let dir = tempfile::tempdir().unwrap();
+    on(2, |comm| {
+        let retention = checkpoint::Retention::newest(0);
+        let mut background =
+            BackgroundWriter::new(dir.path(), retention, comm.split(0).unwrap()).unwrap();
+        let state = State::at(1);
+        let contents = state.contents(state.slices(Way { ranks: 2, stages: 1 }, comm.rank()));
+        background.start(&kernels(), contents, Some(1)).unwrap();
+        assert!(matches!(background.wait(), Err(checkpoint::Error::CorruptedCopy { .. })));
+    });
+    assert!(names(dir.path()).is_empty());
+}

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
 
-use crate::checkpoint::{self, Retention};
+use crate::checkpoint;
 use crate::collective::run_on_rank_zero;
 use crate::train::persistence::hugging_face::remove_exports_after;
 use crate::train::{Error, FaultKind, HardwareFault, Observer, RunSetup, TrainEvent, Trainer};
@@ -83,7 +83,7 @@ impl Recovery {
         }
         let [step, verified] = roll_back(setup, |checkpoints| match fault.kind {
             FaultKind::Memory => Ok(fault.step),
-            FaultKind::Computation => retention(setup).record_verified(checkpoints, fault.step),
+            FaultKind::Computation => setup.retention().record_verified(checkpoints, fault.step),
         })?;
         if step > verified.max(setup.plan.parent.map_or(0, |parent| parent.step)) {
             observer.observe(&TrainEvent::Warning(&format!(
@@ -112,17 +112,6 @@ pub(crate) fn is_recoverable(error: &Error) -> bool {
     )
 }
 
-/// Which checkpoints a run keeps.
-pub(crate) fn retention(setup: &RunSetup<'_>) -> Retention {
-    let plan = setup.plan;
-    Retention {
-        keep: plan.train.keep_checkpoints,
-        check_every: plan.parallel.compare_every,
-        save_every: plan.train.checkpoint_every,
-        can_start_over: setup.has_random_start && plan.parent.is_none(),
-    }
-}
-
 /// Sets aside the checkpoints after the step that `limit` derives from their directory. Returns the
 /// step to resume from, and that limit. Collective.
 fn roll_back(
@@ -134,7 +123,7 @@ fn roll_back(
     run_on_rank_zero(world, || {
         let checkpoints = setup.dir.checkpoints();
         let limit = limit(&checkpoints)?;
-        steps = [retention(setup).roll_back(&checkpoints, limit)?, limit];
+        steps = [setup.retention().roll_back(&checkpoints, limit)?, limit];
         remove_exports_after(&setup.dir.exports(), steps[0]).map_err(checkpoint::Error::from)
     })?;
     world.broadcast(0, bytemuck::cast_slice_mut(&mut steps))?;

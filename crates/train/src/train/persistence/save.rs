@@ -13,7 +13,7 @@ use super::hugging_face::Exporter;
 use crate::checkpoint::{self, BackgroundWriter, WrittenCheckpoint};
 use crate::collective::{Communicator, agree};
 use crate::train::communication::timeouts::Timeouts;
-use crate::train::integrity::recovery::retention;
+
 use crate::train::observer::{Observer, TrainEvent};
 use crate::train::settings::setup::RunSetup;
 use crate::train::{Error, Trainer};
@@ -56,7 +56,7 @@ impl Saver {
         // Disk I/O has its own timeout, independent of the steps'.
         let comm = setup.mesh.world().split_with_own_timeout(0)?;
         comm.set_timeout(timeouts.disk_timeout());
-        let retention = retention(setup);
+        let retention = setup.retention();
         let mut background = BackgroundWriter::new(&setup.dir.checkpoints(), retention, comm)?;
         background.reserve(&trainer.contents(&setup.config, &setup.attachments).slices);
         let exporter = agree(setup.mesh.world().as_ref(), Exporter::new(setup, saved.as_ref()))?;
@@ -146,7 +146,11 @@ impl Saver {
     }
 
     /// Waits for all pending writes.
-    fn wait(&mut self, timeouts: &mut Timeouts, observer: &mut dyn Observer) -> Result<(), Error> {
+    pub fn wait(
+        &mut self,
+        timeouts: &mut Timeouts,
+        observer: &mut dyn Observer,
+    ) -> Result<(), Error> {
         let written = self.background.wait();
         self.note(written, timeouts, observer)
     }

@@ -10,7 +10,7 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_data::{Loader, ValidationSet};
 use neuroshard_kernels::ops::Kernels;
 
-use crate::checkpoint::Attachment;
+use crate::checkpoint::{Attachment, Retention};
 use crate::parallel::Mesh;
 use crate::train::signals::StopSignal;
 use crate::train::{LossTrend, Plan};
@@ -54,6 +54,18 @@ pub struct RunSetup<'a> {
     ///
     /// [`Error::Hardware`]: crate::train::Error::Hardware
     pub can_replace_machines: bool,
+}
+
+impl RunSetup<'_> {
+    /// Which checkpoints the run keeps.
+    pub fn retention(&self) -> Retention {
+        Retention {
+            keep: self.plan.train.keep_checkpoints,
+            check_every: self.plan.parallel.compare_every,
+            save_every: self.plan.train.checkpoint_every,
+            can_start_over: self.has_random_start && self.plan.parent.is_none(),
+        }
+    }
 }
 
 /// What a run does with its directory.
