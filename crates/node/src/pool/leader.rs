@@ -124,8 +124,10 @@ impl Leader {
         let invitation = PoolInvitation::new(&key, port.network.address());
         let text = format!("{invitation}\n").into_bytes();
         files::replace_private(&dir.join("invitation"), &text)?;
-        let key_text = files::read(&path)?.ok_or_else(|| Error::NoPool(dir.to_owned()))?;
-        let secrets = [(path, key_text), (dir.join("invitation"), text)];
+        // If a purge took these, no machine could rejoin after a restart.
+        for kept in [dir, &path, &dir.join("invitation")] {
+            files::keep(kept);
+        }
         let (access, changed) = Default::default();
         let roster = Mutex::new(Roster::load(dir, &offer.name));
         let shared =
@@ -139,7 +141,7 @@ impl Leader {
             }
         });
         let written = PoolRecords::default();
-        let writer = StatusWriter { shared: shared.clone(), dir: dir.to_owned(), secrets, written };
+        let writer = StatusWriter { shared: shared.clone(), dir: dir.to_owned(), written };
         let (running, stopped) = mpsc::channel();
         let thread = thread::Builder::new().spawn(move || write_status(writer, &stopped));
         let status_writer = Some((running, thread.map_err(Error::System)?));
@@ -371,9 +373,7 @@ fn write_status(mut writer: StatusWriter, running: &mpsc::Receiver<()>) {
     let mut has_stopped = false;
     while !has_stopped {
         has_stopped = running.recv_timeout(TICK) == Err(RecvTimeoutError::Disconnected);
-        if let Err(error) = files::without_retries(|| writer.update(has_stopped)) {
-            tracing::warn!("`pool status` is out of date: {}", one_line(&error));
-        }
+        files::optional(&writer.dir.clone(), || writer.update(has_stopped));
     }
 }
 

@@ -89,8 +89,6 @@ impl OperatorRequest {
 pub(super) struct StatusWriter {
     pub shared: Arc<Shared>,
     pub dir: PathBuf,
-    /// The key and the invitation. If a purge took them, no machine could rejoin after a restart.
-    pub secrets: [(PathBuf, Vec<u8>); 2],
     pub written: PoolRecords,
 }
 
@@ -132,11 +130,7 @@ impl StatusWriter {
     }
 
     fn write(&mut self, records: PoolRecords) -> Result<(), files::Error> {
-        files::create_dir(&self.dir, 0o700)?;
-        for (path, bytes) in self.secrets.iter().filter(|(path, _)| !path.exists()) {
-            files::replace_private(path, bytes)?;
-            tracing::warn!("{} had vanished, and was written again", path.display());
-        }
+        files::restore_kept(&self.dir);
         let path = self.dir.join(FILE);
         let text = serde_json::to_vec_pretty(&records).map_err(std::io::Error::from);
         files::replace(&path, &text.map_err(files::Error::new("write", &path))?)?;

@@ -67,6 +67,10 @@ impl Retention {
     /// Call it on one rank.
     pub fn roll_back(&self, checkpoints: &Path, verified: u64) -> Result<u64, Error> {
         let steps = list_steps(checkpoints)?;
+        if steps.is_empty() && !self.can_start_over {
+            // They were purged, and the run must not continue from random weights.
+            return Err(Error::NotACheckpoint { path: checkpoints.to_owned() });
+        }
         let is_young = verified <= self.lag().max(self.save_every);
         let least = usize::from(!(self.can_start_over && is_young)).min(steps.len());
         let (kept, suspect) =
@@ -85,7 +89,7 @@ impl Retention {
 
     /// Whether [`Self::roll_back`] has set any of these checkpoints aside.
     pub fn has_rolled_back(checkpoints: &Path) -> bool {
-        checkpoints.join(SUSPECTS).exists()
+        files::without_retries(|| files::exists(&checkpoints.join(SUSPECTS)))
     }
 
     fn lag(&self) -> u64 {
@@ -140,6 +144,7 @@ mod tests {
             }
             let retention =
                 Retention { keep: 3, check_every: 100, save_every: 580, can_start_over };
+            assert_eq!(retention.roll_back(&dir.path().join("purged"), 0).is_ok(), can_start_over);
             for &(done, expected) in faults {
                 let verified = retention.record_verified(dir.path(), done).unwrap();
                 assert_eq!(retention.roll_back(dir.path(), verified).unwrap(), expected);
