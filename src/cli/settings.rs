@@ -8,7 +8,8 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use neuroshard_base::shell::quote;
 
-/// Command, flag (empty: always), and the prefixes of the keys that then have no effect.
+/// Command, flag (empty: always), and the keys that then have no effect. A final `.` or `_` makes
+/// a key a prefix.
 const INEFFECTIVE: &[(&str, &str, &str)] = &[
     ("audit federation", "", "numerics. run. growth. metrics."),
     ("bench", "", "run. data. parallel. train. optim. growth. privacy. metrics. numerics.profile"),
@@ -29,7 +30,7 @@ const INEFFECTIVE: &[(&str, &str, &str)] = &[
     ("plan", "stages", "parallel.stages"),
     ("plan", "zero", "parallel.zero"),
     ("simulate", "", SINGLE_RUN),
-    ("simulate", "", "train.checkpoint_every train.wall_clock_s"),
+    ("simulate", "", "train.checkpoint_every train.checkpoint_every_s train.wall_clock_s"),
     ("simulate", "seeds", "scenario.seed"),
     ("train", "node", SINGLE_RUN),
     ("train", "node", "train.stop_after train.eval_sequences growth. metrics."),
@@ -72,7 +73,9 @@ pub fn check(mut matches: &ArgMatches) -> Result<(), clap::Error> {
         let rule = INEFFECTIVE.iter().find(|(name, flag, prefixes)| {
             command.starts_with(name)
                 && (flag.is_empty() || has_flag(flag))
-                && prefixes.split(' ').any(|prefix| key.starts_with(prefix))
+                && prefixes
+                    .split(' ')
+                    .any(|it| key == it || it.ends_with(['.', '_']) && key.starts_with(it))
         });
         let place = match rule {
             Some((_, "", _)) => format!("in `neuroshard {command}`; remove it"),

@@ -5,7 +5,7 @@ import signal
 import sys
 import time
 
-STRIDE, SAMPLE = 1024, 256
+STRIDE, SAMPLE = 512, 256
 
 
 def looks_like_weights(data):
@@ -15,26 +15,41 @@ def looks_like_weights(data):
     return all(0x33 <= byte <= 0x3F for byte in top) and typical[0] > 0.4 and typical[1] < 0.15
 
 
-def flip_bits(pid):
-    """Returns the number of flips."""
-    os.kill(pid, signal.SIGSTOP)
-    time.sleep(0.05)
+def read(memory, at, length):
+    """Empty if the process has unmapped these bytes."""
     try:
-        with open(f"/proc/{pid}/mem", "r+b", buffering=0) as memory, open(f"/proc/{pid}/maps") as maps:
-            places = []
-            for words in map(str.split, maps):
-                low, high = (int(it, 16) for it in words[0].split("-"))
-                if words[1] != "rw-p" or words[5:] not in ([], ["[heap]"]) or high - low > 1 << 28:
-                    continue
-                data = os.pread(memory.fileno(), high - low, low)
-                places += [low + at + 3 for at in range(0, len(data), STRIDE)
-                           if data[at + 3] and looks_like_weights(data[at:at + SAMPLE])]
-            chosen = random.sample(places, min(40, len(places)))
-            for at in chosen:
-                os.pwrite(memory.fileno(), bytes([os.pread(memory.fileno(), 1, at)[0] ^ 0x80]), at)
-            return len(chosen)
-    finally:
-        os.kill(pid, signal.SIGCONT)
+        return os.pread(memory, length, at)
+    except OSError:
+        return b""
+
+
+def candidates(pid, memory):
+    """Addresses whose first two numbers have the size of weights."""
+    with open(f"/proc/{pid}/maps") as maps:
+        for words in map(str.split, maps.readlines()):
+            low, high = (int(it, 16) for it in words[0].split("-"))
+            if words[1] == "rw-p" and words[5:] in ([], ["[heap]"]) and high - low <= 1 << 28:
+                data = read(memory, low, high - low)
+                tops = enumerate(zip(data[3::STRIDE], data[7::STRIDE]))
+                yield from (low + i * STRIDE for i, (a, b) in tops if a & 126 == b & 126 == 0x3C)
+
+
+def flip_bits(pid):
+    """Returns the number of flips. The process is stopped too briefly for its peers to give it up."""
+    with open(f"/proc/{pid}/mem", "r+b", buffering=0) as file:
+        memory = file.fileno()
+        places = list(candidates(pid, memory))
+        random.shuffle(places)
+        flips = 0
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            time.sleep(0.05)
+            for at in places:
+                if flips < 40 and len(data := read(memory, at, SAMPLE)) == SAMPLE and looks_like_weights(data):
+                    flips += os.pwrite(memory, bytes([data[3] ^ 0x80]), at + 3)
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        return flips
 
 
 if __name__ == "__main__":

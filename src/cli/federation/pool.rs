@@ -230,7 +230,7 @@ fn status(args: &StatusArgs, out: &mut Stdout) -> Result<CommandStatus, Failure>
         let mut facts = vec![match id {
             MachineId::LEADER => "leader".to_owned(),
             _ if machine.is_connected => machine.standing(now),
-            _ => format!("not connected, otherwise {}", machine.standing(now)),
+            _ => format!("not connected; {}", machine.standing(now)),
         }];
         if let Some(factor) = machine.slowdown {
             facts.push(format!("{factor:.1} times as slow as it was"));
@@ -251,7 +251,7 @@ fn status(args: &StatusArgs, out: &mut Stdout) -> Result<CommandStatus, Failure>
 fn remove(args: &RemoveArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (request, effect) = match args.undo {
         true => (OperatorRequest::Readmit, "may join again"),
-        false => (OperatorRequest::Remove, "will hand over its layers, and then be refused"),
+        false => (OperatorRequest::Remove, "will be refused, after handing over any layers"),
     };
     request.submit(&pool_dir(&args.dir), &args.machine)?;
     out.line(format_args!("{} {effect}", args.machine)).map(|()| CommandStatus::Done)
@@ -259,7 +259,9 @@ fn remove(args: &RemoveArgs, out: &mut Stdout) -> Result<CommandStatus, Failure>
 
 /// The pool's own directory, for that of a run or a node.
 fn pool_dir(dir: &Path) -> PathBuf {
-    let candidates = [dir.with_added_extension("pool"), dir.join("trainer/pool")];
+    let run = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
+    let candidates =
+        [run.with_added_extension("pool"), dir.join("trainer/pool"), dir.join("auditor/pool")];
     candidates.into_iter().find(|it| it.is_dir()).unwrap_or_else(|| dir.to_owned())
 }
 

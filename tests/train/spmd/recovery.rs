@@ -191,6 +191,17 @@ fn signal_abandons_the_step_and_saves_the_previous_one() {
 }
 
 #[test]
+fn purged_checkpoint_is_replaced_at_once() {
+    static CHECKPOINTS: std::sync::OnceLock<std::path::PathBuf> = std::sync::OnceLock::new();
+    let dir = tempfile::tempdir().unwrap();
+    let checkpoints = CHECKPOINTS.get_or_init(|| RunDir::new(dir.path()).checkpoints());
+    run_in(dir.path(), &layout(7, "train.stop_after=2"), &NOTHING).0.unwrap();
+    let action = |_, _: &mut [u8], _: &_| _ = CHECKPOINTS.get().map(std::fs::remove_dir_all);
+    run_in(dir.path(), &layout(7, ""), &Incident { steps: 1..=1, action, ..NOTHING }).0.unwrap();
+    assert_eq!(checkpoint::list_steps(checkpoints).unwrap(), [4, 8]);
+}
+
+#[test]
 fn slow_run_checkpoints_by_time() {
     let case = layout(0, "train.steps=5 train.checkpoint_every_s=1 train.keep_checkpoints=0");
     let dir = tempfile::tempdir().unwrap();

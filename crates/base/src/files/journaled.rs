@@ -68,9 +68,10 @@ impl JournaledFile {
         self.with_file(|file| file.read_exact_at(out, offset))
     }
 
-    /// Makes all changes durable. A file that has been deleted is restored first.
+    /// Makes all changes durable. A file that has been deleted is restored first. Fails if it
+    /// has been replaced, since nobody would find the changes.
     pub fn sync(&mut self) -> io::Result<()> {
-        self.needs_reopening |= !exists(&self.path);
+        self.needs_reopening |= !fs::metadata(&self.path).is_ok_and(|it| it.ino() == self.inode);
         self.with_file(File::sync_data)?;
         self.journal.clear();
         self.applied = 0;
@@ -228,7 +229,6 @@ mod tests {
         log.sync().unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"one two");
         crate::files::replace(&path, b"backup").unwrap();
-        log.file.needs_reopening = true;
         log.append(b"three");
         assert!(log.sync().is_err());
         assert_eq!(fs::read(&path).unwrap(), b"backup");

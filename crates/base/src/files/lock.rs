@@ -103,6 +103,7 @@ impl DirLock {
     fn create(dir: &Path, generation: u64) -> io::Result<Self> {
         let path = lock_path(dir, generation);
         let file = create_record(&path)?;
+        let first = file.try_clone()?;
         let (stop, stopped) = mpsc::channel();
         let dir = dir.to_owned();
         let renew = move || {
@@ -110,7 +111,8 @@ impl DirLock {
             let mut restored = None;
             while stopped.recv_timeout(RENEWAL_PERIOD) == Err(RecvTimeoutError::Timeout) {
                 count += 1;
-                restored = without_retries(|| renew(&dir, generation, count)).or(restored);
+                let own = restored.as_ref().unwrap_or(&first);
+                restored = without_retries(|| renew(&dir, generation, own, count)).or(restored);
             }
             if let Some(file) = restored {
                 _ = file.write_all_at(RELEASED.as_bytes(), 0);
@@ -145,8 +147,11 @@ fn create_record(path: &Path) -> io::Result<File> {
 
 /// Writes the next count, or exits the process if another has taken over. All writers are
 /// crash-safe, but two at once are not. Returns the new lock file if the old one was purged.
-fn renew(dir: &Path, generation: u64, count: u64) -> Option<File> {
+fn renew(dir: &Path, generation: u64, own: &File, count: u64) -> Option<File> {
     let path = lock_path(dir, generation);
+    if is_replaced(&path, own) {
+        exit_after_takeover(dir);
+    }
     // NFS sends the write when the file is closed.
     let file = OpenOptions::new().write(true).custom_flags(FLAGS).open(&path);
     let written = file.and_then(|file| file.write_all_at(format!("{count:020}").as_bytes(), 0));
@@ -155,11 +160,20 @@ fn renew(dir: &Path, generation: u64, count: u64) -> Option<File> {
     // After a purge, a contender starts again from the first generation.
     let is_held = |other| matches!(holder(&lock_path(dir, other), LEASE), Ok(Some(_)));
     if generations(dir).ok()?.any(|other| other > generation || is_purged && is_held(other)) {
-        let dir = dir.display();
-        tracing::error!("another process has taken over {dir} while this one was unresponsive");
-        std::process::exit(1);
+        exit_after_takeover(dir);
     }
     is_purged.then(|| create_record(&path))?.ok().inspect(|_| kept::warn_restored(&path))
+}
+
+/// Whether a contender has created `path` anew, after a purge of the `own` file.
+fn is_replaced(path: &Path, own: &File) -> bool {
+    matches!((fs::metadata(path), own.metadata()), (Ok(found), Ok(own)) if found.ino() != own.ino())
+}
+
+fn exit_after_takeover(dir: &Path) -> ! {
+    let dir = dir.display();
+    tracing::error!("another process has taken over {dir} while this one was unresponsive");
+    std::process::exit(1)
 }
 
 /// The live holder of the lock file at `path`, if there is one.

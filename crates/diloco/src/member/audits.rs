@@ -36,7 +36,7 @@ impl MemberTrainer<'_> {
 
     /// Works on a claimed order, from where an earlier job has left it.
     fn run_order(&mut self, order: &AuditOrder, report: Report<'_>) -> Result<(), Exit> {
-        let dir = self.setup.spool.order_dir(order).join("replay");
+        let dir = self.setup.spool.replay_dir(order);
         if let Some(step) = self.engine.open_store(dir, order, self.setup.checkpoint_period)? {
             report(&TrainingEvent::ReplayResumed(step));
         }

@@ -58,6 +58,11 @@ impl Spool {
         self.dir.join(AUDITS)
     }
 
+    /// Where the replay for an order saves its progress.
+    pub fn replay_dir(&self, order: &AuditOrder) -> PathBuf {
+        self.order_dir(order).join("replay")
+    }
+
     /// The directory of an audit or a dispute, which the node removes when that ends.
     pub fn order_dir(&self, order: &AuditOrder) -> PathBuf {
         match &order.dispute {

@@ -104,6 +104,11 @@ impl Store {
         })
     }
 
+    /// Commits an empty transaction, which brings back a purged file.
+    pub fn restore_file(&self) -> Result<(), Error> {
+        self.write(|_| Ok(()))
+    }
+
     /// Remembers from which height on the member votes.
     pub fn set_votes_from(&self, height: u64) -> Result<(), Error> {
         self.write(|transaction| {

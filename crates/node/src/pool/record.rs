@@ -96,13 +96,14 @@ impl MachineRecord {
         }
         self.incidents = self.incidents.saturating_add(1);
         self.last_incident = Some(description.to_owned());
-        self.quarantined_until = now
+        let until = now
             + match (incident, self.incidents) {
                 // One reboot is not flapping.
                 (Incident::Dropout, 1) => 0,
                 (Incident::Dropout, count) => back_off_s(count - 2),
                 (_, count) => back_off_s(count.saturating_add(2)),
             };
+        self.quarantined_until = self.quarantined_until.max(until);
         if incident != Incident::Dropout {
             self.failures = self.failures.saturating_add(1);
         }
@@ -170,6 +171,10 @@ mod tests {
             record.quarantined_until - now
         });
         assert_eq!(lengths, [0, 60, 120, 240, 0]);
+        record.add_incident(Incident::Failure, "a bit flip", 9001);
+        let until = record.quarantined_until;
+        record.add_incident(Incident::Dropout, "restarted", 9002);
+        assert_eq!(record.quarantined_until, until);
     }
 
     #[test]

@@ -241,6 +241,11 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         {
             stop |= StopReasons::CHECKPOINT;
         }
+        if self.setup.mesh.is_rank_zero() && self.saver.is_purged() {
+            self.observer
+                .observe(&TrainEvent::Warning("the last checkpoint is gone; saving again"));
+            stop |= StopReasons::CHECKPOINT;
+        }
         let outcome = match &self.private {
             Some(private) => private.step(self.setup.loader, &mut self.trainer, stop),
             None => {

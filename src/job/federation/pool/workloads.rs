@@ -156,8 +156,13 @@ impl PoolLeader {
             config.data.dir = with_local_data(&member.genesis, spool.history())?.data.dir;
         }
         let demand = || {
-            // A new span starts from the public outer state.
-            self.leader.clear_taint(0);
+            // A new span starts from the public outer state, but a replay would resume.
+            if self.leader.tainted_after().is_some() {
+                for order in spool.pending_audits()? {
+                    neuroshard_base::files::remove_dir(&spool.replay_dir(&order))?;
+                }
+                self.leader.clear_taint(0);
+            }
             Ok((member_demand(&member, &spool)?, ()))
         };
         let ending = self.supervise(demand, |rank, ()| {
@@ -198,7 +203,10 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
     readable.push(spool.audits_dir());
     let genesis = Box::new(genesis.clone());
     let idle = *idle;
-    let idle_end = idle.and_then(|idle| Instant::now().checked_add(idle));
+    // An auditor has no patience for idling, but must wait for its machines if it has work.
+    let has_orders = *role == TrainerRole::Auditor
+        && (spool.has_disputes()? || !spool.pending_audits()?.is_empty());
+    let idle_end = idle.filter(|_| !has_orders).and_then(|idle| Instant::now().checked_add(idle));
     let kind = TaskKind::Member { dir, genesis, is_auditor: *role == TrainerRole::Auditor, idle };
     Ok(Demand {
         task: Task::new(config, kind),

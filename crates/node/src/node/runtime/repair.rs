@@ -14,7 +14,7 @@ use neuroshard_diloco::history::verify_blob;
 use neuroshard_protocol::BlobRef;
 
 use super::spool_writer::SpoolWriter;
-use super::{BLOBS, Done, Node};
+use super::{BLOBS, Done, Node, database};
 use crate::node::{Error, KEY_FILE};
 use crate::p2p::BlobStore;
 
@@ -22,6 +22,7 @@ use crate::p2p::BlobStore;
 pub(super) struct PurgedFiles {
     blobs: Vec<BlobRef>,
     bundles: Vec<BlobRef>,
+    lacks_database: bool,
 }
 
 impl Node {
@@ -50,6 +51,7 @@ impl Node {
             if history.iter().any(|path| listings.lacks(path)) {
                 writer.forget();
             }
+            let lacks_database = !files::exists(&database(&dir));
             let bundles = bundles.into_iter().filter(|(_, path)| listings.lacks(path));
             let bundles = bundles.map(|(id, _)| id).collect();
             if let Some(path) = listings.first_missing {
@@ -57,7 +59,7 @@ impl Node {
                 tracing::warn!("{path} was deleted; rebuilding or fetching all that is missing");
             }
             writer.restore_orders()?;
-            Ok(Done::Purged(Box::new(writer), PurgedFiles { blobs, bundles }))
+            Ok(Done::Purged(Box::new(writer), PurgedFiles { blobs, bundles, lacks_database }))
         });
     }
 
@@ -68,6 +70,9 @@ impl Node {
     ) -> Result<(), Error> {
         writer.checked_at = self.now();
         self.spool_writer = Some(writer);
+        if purged.lacks_database {
+            self.store.restore_file()?;
+        }
         for blob in &purged.blobs {
             self.take_missing(*blob)?;
         }

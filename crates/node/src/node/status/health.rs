@@ -232,7 +232,9 @@ impl NodeStatus {
              status`. It is slashed unless a trainer or an auditor job answers within {time} of a \
              challenge"
         ));
-        let command = format!("{} --audits-only", commands.trainer);
+        // A pool's machines wait for its trainer, and an auditor job would need its own.
+        let flag = if self.pool.is_some() { "--pool" } else { "--audits-only" };
+        let command = format!("{} {flag}", commands.trainer);
         Some(fact.with_severity(Severity::Waiting).fix_with(&command))
     }
 

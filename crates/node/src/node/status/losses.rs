@@ -83,7 +83,15 @@ impl LossStatus {
         let losses = [("held-out", HELDOUT_LOSS, heldout), ("training", TRAINING_LOSS, training)];
         losses.into_iter().find_map(|(text, tag, loss)| {
             let earlier = curve(curves, tag).into_iter().filter(|it| it.0 > self.since as f64);
-            let best = earlier.map(|it| it.1).fold(untrained, f64::min);
+            let mut earlier = Vec::from_iter(earlier.map(|it| it.1).filter(|loss| *loss >= 0.0));
+            if tag == TRAINING_LOSS {
+                // These are claims, and a liar may have had a round to itself.
+                earlier = earlier
+                    .windows(3)
+                    .map(|it| it[2].clamp(it[0].min(it[1]), it[0].max(it[1])))
+                    .collect();
+            }
+            let best = earlier.into_iter().fold(untrained, f64::min);
             let limit = best + MIN_RISE.max(LOST_SHARE * (uniform - best));
             let loss = loss.filter(|loss| *loss > limit)?;
             let evidence = format!(

@@ -87,6 +87,8 @@ fn only_a_large_and_lasting_rise_of_the_loss_is_divergence() {
     let collapse = [11.0, 4.0, 3.0, 7.0, 7.0, 7.0];
     assert_eq!(rollback(&collapse, 0), Some(Some(2)));
     assert_eq!(rollback(&[40.0; 5], 0), Some(None));
+    // False claims.
+    assert_eq!(rollback(&[5.0, 0.0, 5.0, -1e30, 5.0, 5.0, 5.0], 0), None);
     // A spike, other data, and a small rise.
     assert_eq!(rollback(&collapse[..5], 0), None);
     assert_eq!(rollback(&collapse, 3), None);

@@ -125,6 +125,13 @@ impl Saver {
             && self.failure.as_ref().is_some_and(|it| Instant::now() >= it.retry_at)
     }
 
+    /// Whether the last checkpoint has been purged. Only rank 0 is sure to see it.
+    pub fn is_purged(&self) -> bool {
+        let is_idle = self.begun.is_none() && self.failure.is_none();
+        let is_gone = |(_, dir): &(u64, PathBuf)| !files::exists(&dir.join(checkpoint::FILES[0]));
+        is_idle && files::without_retries(|| self.saved.as_ref().is_some_and(is_gone))
+    }
+
     /// The time since a checkpoint was last started, or since the start of the run.
     pub fn unsaved_time(&self) -> Duration {
         self.last_start.elapsed()
