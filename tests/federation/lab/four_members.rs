@@ -316,7 +316,7 @@ fn duplicate_key(lab: &Lab) {
         lab.signal(BERN, Node, Signal::CONT);
         copy(&BERN.path(GENESIS), &SPARE.path(GENESIS));
         lab.start(SPARE, Node, START_NODE);
-        assert_eq!(lab.wait_for_exit(15, SPARE, Node).code(), Some(1), "{copied}");
+        assert_eq!(lab.wait_for_exit(40, SPARE, Node).code(), Some(1), "{copied}");
         let log = SPARE.log(Node);
         assert!(
             log.lines().last().unwrap().contains("each node needs its own key"),

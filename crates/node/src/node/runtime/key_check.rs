@@ -32,11 +32,15 @@ pub(super) async fn claim_key(
         }
     };
     let begun = Instant::now();
+    let mut has_warned = false;
     while is_confirmed(ledger, book, own, is_connected).await {
         if begun.elapsed() > LONGEST_GOODBYE {
             // Peers also detect an unannounced disconnect.
             _ = network.shutdown().await;
             return Err(Error::KeyElsewhere);
+        }
+        if begun.elapsed() > USUAL_GOODBYE && !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!("the members still see a node with this key; waiting for it to go");
         }
         sleep(PAUSE).await;
     }
@@ -45,6 +49,8 @@ pub(super) async fn claim_key(
 
 /// A member that cannot be reached delays the start by this time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Peers detect a crash of this node within this time.
-const LONGEST_GOODBYE: Duration = Duration::from_secs(5);
+/// Peers usually detect a crash of this node within this time.
+const USUAL_GOODBYE: Duration = Duration::from_secs(5);
+/// QUIC's idle timeout grows with the round-trip time, and ours with the number of members.
+const LONGEST_GOODBYE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(250);
