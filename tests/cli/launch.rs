@@ -18,7 +18,8 @@ fn run_script(script: &str, dir: &Path, variables: &[(&str, &str)], code: i32) -
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     };
     program("srun", &format!("printf '%s\\n' \"$@\"; exit {code}"));
-    program("scontrol", "echo \"scontrol $*\" >> calls; echo JobState=RUNNING");
+    program("scontrol", "echo \"scontrol $*\" >> calls; echo JobId=7 JobState=RUNNING");
+    program("sinfo", "echo n1 alloc; echo n2 alloc");
     let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
     let output = Command::new("bash")
         .args(["-c", script])
@@ -26,6 +27,7 @@ fn run_script(script: &str, dir: &Path, variables: &[(&str, &str)], code: i32) -
         .env("PATH", path)
         .envs([("SLURM_JOB_ID", "7"), ("SLURM_JOB_NAME", "job"), ("SLURM_NTASKS", "2")])
         .envs([("SLURM_JOB_NODELIST", "n[1-2]"), ("SLURM_CPUS_PER_TASK", "3"), ("LAUNCH", "plain")])
+        .envs([("SLURM_JOB_PARTITION", "gpu"), ("SLURM_JOB_NUM_NODES", "2")])
         .envs(variables.iter().copied())
         .output()
         .unwrap();

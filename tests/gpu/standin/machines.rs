@@ -64,7 +64,8 @@ fn ranks_with_one_visible_gpu_train_and_a_missing_stream_wait_is_detected() {
     };
     let expected = host.cpu_hash("ampere", sets);
     assert_eq!(train("waits", "").expect(0, &["from device to device"]).state_hash(), expected);
-    assert_ne!(train("races", "STANDIN_DROP_WAITS=1").state_hash(), expected);
+    // The race corrupts the replicas, which the self-checks notice.
+    train("races", "STANDIN_DROP_WAITS=1").expect(1, &["hardware fault"]);
 }
 
 /// Every rank has several communicators, and loads its kernels while others transfer.
