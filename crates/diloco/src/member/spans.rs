@@ -222,6 +222,8 @@ impl MemberTrainer<'_> {
                 Advance::Diverged(_, error) => {
                     let text = format!("a loss, gradient or update of round {round} is not finite");
                     self.report_incident(IncidentKind::NonFinite, text);
+                    // Or the status would keep a held-out loss from before the divergence.
+                    self.evaluate_final_weights(report)?;
                     return Err(Error::from(error).into());
                 }
             }
