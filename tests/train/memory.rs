@@ -47,8 +47,8 @@ fn train_within_prediction(sets: &[String]) -> (usize, Hash) {
     let position = RankPosition::single_rank(&plan.dims);
     let need = RankMemory::predict(&job, &position);
     let predicted = need.total() - need.on_host() - need.program - need.packing - need.evaluation;
-    // RoPE's tables and the losses are too small to have classes of their own.
-    let small = 4 * job.seq_len * (job.dims.head_dim + job.batch_sequences);
+    // RoPE's tables, the losses and nine checksums are too small to have classes of their own.
+    let small = 4 * job.seq_len * (job.dims.head_dim + job.batch_sequences) + 9 * size_of::<u64>();
     assert_eq!(device.1.load(Ordering::Relaxed), predicted + small as u64, "{sets:?}");
     (job.wave(&position).micro_batches, trainer.state_hash().unwrap())
 }
