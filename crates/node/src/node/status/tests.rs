@@ -159,7 +159,9 @@ fn a_member_without_a_trainer_learns_that_it_can_still_be_challenged() {
     status.audits.answer_seconds = Some(90);
     let notice = fact(&status, "challenges");
     assert!(notice.detail.contains("within 1 min 30 s"), "{notice:?}");
-    assert_eq!(notice.command.unwrap(), "start trainer --audits-only");
+    assert_eq!(notice.command.unwrap(), "start trainer --pool");
+    status.pool = None;
+    assert_eq!(fact(&status, "challenges").command.unwrap(), "start trainer --audits-only");
 }
 
 #[test]
