@@ -24,6 +24,10 @@ pub struct Args {
     /// Write a GGUF file for llama.cpp. It must not exist.
     #[arg(long, value_name = "FILE", group = "format", conflicts_with = "max_file_bytes")]
     gguf: Option<PathBuf>,
+    /// Write only the LoRA adapter, for PEFT. --hf and --gguf merge it into the model.
+    #[arg(long, value_name = "DIR", group = "format",
+          conflicts_with_all = ["dtype", "max_file_bytes"])]
+    adapter: Option<PathBuf>,
     /// Data type of the weights. Default: f32 for --hf, f16 for --gguf.
     #[arg(long, value_enum)]
     dtype: Option<Dtype>,
@@ -60,6 +64,16 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         let (summary, tokenizer) = model.export(dir, dtype, args.max_file_bytes)?;
         print_summary(&model, &source, summary, out)?;
         print_directory(dir, tokenizer, out)?;
+    }
+    if let Some(dir) = &args.adapter {
+        let ExportSummary { tensors, tensor_bytes, .. } = model.export_adapter(dir)?;
+        out.line(&source)?;
+        out.line(format_args!(
+            "adapter     {tensors} tensors, {:.2} MB",
+            tensor_bytes as f64 / 1e6
+        ))?;
+        out.line(format_args!("directory   {}", dir.display()))?;
+        out.line(format_args!("load it     peft.PeftModel.from_pretrained(base_model, {dir:?})"))?;
     }
     if let Some(file) = &args.gguf {
         print_summary(&model, &source, model.export_gguf(file, dtype)?, out)?;

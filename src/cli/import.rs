@@ -16,6 +16,9 @@ pub struct Args {
     /// A directory with a Llama, Mistral, Qwen 2 or Qwen 3 model and safetensors weights.
     #[arg(long, value_name = "DIR")]
     hf: PathBuf,
+    /// A PEFT LoRA adapter for that model. Default: the one in its directory, if there is one.
+    #[arg(long, value_name = "DIR")]
+    adapter: Option<PathBuf>,
     /// The run directory to create. It must be empty or not exist.
     #[arg(long, value_name = "RUN")]
     out: PathBuf,
@@ -33,18 +36,34 @@ pub struct Args {
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let import = Import {
         source: &args.hf,
+        adapter: args.adapter.as_deref(),
         out: &args.out,
         config: args.config.as_deref(),
         overrides: &args.overrides,
         no_tokenizer: args.no_tokenizer,
     };
-    let ImportSummary { source, plan, tokenizer, has_tokenizer, kept_files, left_out, state_hash } =
-        import.run()?;
+    let ImportSummary {
+        source,
+        adapter,
+        plan,
+        tokenizer,
+        has_tokenizer,
+        kept_files,
+        left_out,
+        state_hash,
+    } = import.run()?;
     let types = source.dtypes().into_iter().map(|(name, count)| format!("{count} of {name}"));
     let types = types.collect::<Vec<_>>().join(", ");
     let positions = source.model().positions;
     out.line(format_args!("source      {}", args.hf.display()))?;
     out.line(format_args!("weights     {} parameters; tensors: {types}", plan.dims.parameters()))?;
+    if let Some(lora) = plan.dims.lora {
+        let origin = adapter.map_or("new".into(), |it| format!("{} matrices read", it.matrices()));
+        out.line(format_args!(
+            "adapter     LoRA of rank {}, alpha {}: {origin}",
+            lora.rank, lora.alpha
+        ))?;
+    }
     out.line(format_args!("tokenizer   {tokenizer}"))?;
     out.line(format_args!("kept        {kept_files} files for the next export"))?;
     if !left_out.is_empty() {

@@ -49,6 +49,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     out.line("")?;
     out.line(format_args!("parameters    {}", dims.parameters()))?;
     out.line(format_args!("  in matmuls  {}", dims.matmul_parameters()))?;
+    if dims.lora.is_some() {
+        out.line(format_args!("adapter       {}", dims.trainable_parameters()))?;
+    }
     let seq_len = config.train.seq_len;
     out.line("")?;
     out.line(format_args!("FLOPs per token of training, at sequence length {seq_len}:"))?;

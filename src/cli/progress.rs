@@ -55,7 +55,7 @@ impl ProgressPrinter {
             bar,
             dataset: job.loader.dataset().clone(),
             steps,
-            checkpoint_bytes: BYTES_PER_PARAMETER * plan.dims.parameters(),
+            checkpoint_bytes: BYTES_PER_PARAMETER * plan.dims.trainable_parameters(),
             started: Instant::now(),
             deadline: job.deadline,
             first: None,

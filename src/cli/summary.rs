@@ -92,6 +92,13 @@ fn print_inputs(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
         dims.width,
         dims.vocab
     ))?;
+    if let Some(lora) = dims.lora {
+        let millions = dims.trainable_parameters() as f64 / 1e6;
+        out.line(format_args!(
+            "adapter   LoRA of rank {}: {millions:.2} M are trained",
+            lora.rank
+        ))?;
+    }
     out.line(format_args!("device    {}, profile {}", kernels.describe(), plan.precision.name()))?;
     if let (Some(tuning), Some(path)) =
         (backend::load_tuning(&config.device)?, &config.device.tuning)

@@ -2,7 +2,7 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::ops::{ControlFlow, RangeInclusive};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::{fmt, fs};
 
@@ -18,7 +18,7 @@ use neuroshard_train::audit::{
 };
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{Parent, Plan, Receipts, StopReasons, Trainer};
-use neuroshard_train::{audit, parallel, train};
+use neuroshard_train::{audit, parallel};
 
 use super::{Error, Rank, check_device, place_layers, plan_for};
 use crate::config::RunConfig;
@@ -31,7 +31,7 @@ pub struct Audit {
     pub(crate) kernels: Arc<dyn Kernels>,
     options: AuditOptions,
     config: RunConfig,
-    checkpoints: PathBuf,
+    run: RunDir,
     plan: Plan,
     loader: Loader,
     mesh: Mesh,
@@ -117,7 +117,7 @@ impl Audit {
             kernels,
             options,
             config,
-            checkpoints,
+            run: RunDir::new(run),
             plan,
             loader,
             mesh,
@@ -143,7 +143,7 @@ impl Audit {
     /// [`AuditReport::finding`].
     pub fn replay(&self) -> Result<AuditReport, Error> {
         let from = self.steps().start() - 1;
-        let saved = SavedStates::list(&self.checkpoints)?;
+        let saved = SavedStates::list(&self.run.checkpoints())?;
         let mut trainer = self.trainer()?;
         let mut finding = None;
         let run_step = |trainer: &mut Trainer, batch: &Batch| -> Result<_, Error> {
@@ -165,15 +165,17 @@ impl Audit {
     }
 
     /// A trainer with the state that the replay starts from.
-    fn trainer(&self) -> Result<Trainer, train::Error> {
+    fn trainer(&self) -> Result<Trainer, Error> {
         let kernels = self.kernels.clone();
         let plan = &self.plan;
         let mesh = &self.mesh;
         let layers = self.layers.clone();
-        match &self.chosen.start.checkpoint {
+        let mut trainer = match &self.chosen.start.checkpoint {
             Some(path) => Trainer::from_checkpoint(kernels, plan, mesh, layers, path),
             None => Trainer::new(kernels, plan, mesh, layers),
-        }
+        }?;
+        self.options.rank.agree(trainer.load_base_of_run(&self.run))?;
+        Ok(trainer)
     }
 }
 

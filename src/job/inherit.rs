@@ -55,7 +55,8 @@ impl JobConfig {
         };
         let mut config = load(&parent, &dropped)?;
         let grows = config.growth.is_planned() || !config.model.dims()?.has_shape_of(&dims);
-        if done == 0 || !grows && begins_fine_tuning(&config, &parent, manifest) {
+        let begins_adapter = dims.lora.is_none() && config.model.dims()?.lora.is_some();
+        if done == 0 || begins_adapter || !grows && begins_fine_tuning(&config, &parent, manifest) {
             // Explicit settings of the parent's training do not apply to this run.
             dropped.extend(if done == 0 { &derived[..] } else { &DERIVABLE[..] });
             // New layers need the settings of pretraining, and so do random weights.

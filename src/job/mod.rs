@@ -16,6 +16,7 @@ mod error;
 pub mod federation;
 mod growth;
 mod inherit;
+mod lora;
 mod model;
 mod ranks;
 mod resolve;
@@ -84,7 +85,9 @@ pub(crate) fn command_line<W: AsRef<str>>(words: impl IntoIterator<Item = W>) ->
 
 /// Whether an override (`section.key=value`) changes the architecture of the model.
 fn changes_model(set: &str) -> bool {
-    set.trim_start().strip_prefix("model.").is_some_and(|key| !key.starts_with("recompute"))
+    set.trim_start().strip_prefix("model.").is_some_and(|key| {
+        !["recompute", "lora_rank", "lora_alpha"].iter().any(|it| key.starts_with(it))
+    })
 }
 
 /// Prefix of the comment in a run's `config.toml` that records the origin of its initial weights.

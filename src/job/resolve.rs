@@ -12,7 +12,7 @@ use super::growth::{check_growth, check_growth_is_ahead, has_grown};
 use super::inherit::{Inherited, derived_comment};
 use super::model::{explain, run_of, similar_run};
 use super::start::{FirstState, Start, newest_checkpoint};
-use super::{BEGAN_FROM, Error};
+use super::{BEGAN_FROM, Error, lora};
 use crate::config::RunConfig;
 
 /// Which run a [`Job`](super::Job) trains, and with which settings: the arguments of
@@ -100,6 +100,7 @@ impl JobConfig {
         };
         start.config.run.dir = dir;
         start.check_has_data()?;
+        lora::check_run(&start)?;
         let is_new = start.is_new();
         let RunConfig { growth, model, train, .. } = &mut start.config;
         if self.receipts && train.receipt_every == 0 {
@@ -178,6 +179,7 @@ impl JobConfig {
         let done = manifest.progress.step;
         let steps = config.train.steps;
         check_growth_is_ahead(&config, done)?;
+        config.model.lora_base = lora::base_hash(&path, &then, &now)?;
         if now.width > then.width && !config.given.contains("model.norm_eps") {
             now.norm_eps = Growth::norm_eps(&then, now.width);
             config.model.norm_eps = Some(model::shortest_decimal(now.norm_eps));

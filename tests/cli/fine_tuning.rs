@@ -20,7 +20,7 @@ fn settings(dir: &Path, name: &str, words: &str, sets: &[&str]) -> RunConfig {
 }
 
 /// A directory with chats, the dataset `text` and the run `r`, trained on it for two steps.
-fn pretrained(sets: &[&str]) -> tempfile::TempDir {
+pub fn pretrained(sets: &[&str]) -> tempfile::TempDir {
     let temp = tempfile::tempdir().unwrap();
     prepare_chats(temp.path());
     let prepare = ["data", "prepare", "text.txt", "--out=text", "--tokenizer=model/tokenizer.json"];

@@ -31,6 +31,7 @@ mod launch;
 mod library;
 #[cfg(target_os = "linux")]
 mod login_nodes;
+mod lora;
 mod mistakes;
 mod mixture;
 mod model_handle;

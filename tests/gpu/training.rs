@@ -112,6 +112,19 @@ fn grid_steps_match_cpu() {
 }
 
 #[test]
+fn lora_steps_match_cpu() {
+    each_device(|cuda, device_name| {
+        let core = format!("numerics.tensor_core={}", cuda.tensor_core().name());
+        for profile in ["numerics.profile=tc", "numerics.profile=grid"] {
+            let sets = [profile, &core, "model.lora_rank=6", "model.layers=1"].map(String::from);
+            // B is zero in the first step.
+            let got = train(Some(Arc::new(cuda.clone())), &sets, 2);
+            assert_eq!(got, train(None, &sets, 2), "{device_name}: {profile}");
+        }
+    });
+}
+
+#[test]
 fn muon_step_matches_cpu() {
     each_device(|cuda, device_name| {
         let core = format!("numerics.tensor_core={}", cuda.tensor_core().name());

@@ -256,7 +256,7 @@ fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     show_protocol(genesis, out)?;
     show_membership(genesis, out)?;
     show_members(genesis, out)?;
-    show_update_noise(genesis, genesis.model.dims()?.parameters(), out)
+    show_update_noise(genesis, genesis.model.dims()?.trainable_parameters(), out)
 }
 
 /// Prints the arithmetic and the devices that it admits, because no amendment can change it.

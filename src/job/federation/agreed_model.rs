@@ -7,18 +7,19 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Batch;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_diloco::history::{History, OuterSetup};
+use neuroshard_diloco::history::{History, InitialWeights, OuterSetup};
 use neuroshard_diloco::spool::Spool;
 use neuroshard_kernels::backend;
 use neuroshard_node::node::SPOOL;
-use neuroshard_train::checkpoint::Attachment;
+use neuroshard_train::checkpoint::{Attachment, TensorGroup};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{EvalOutcome, Evaluation, StopSignal, Trainer};
 use neuroshard_train::{export, model, train};
 
 use super::initial_model::model_files;
 use super::{FederatedJob, FederationError, federation_settings};
-use crate::job::{Error, attachments};
+use crate::job::model::initial_state::{write_base, write_step_zero};
+use crate::job::{Error, attachments, plan_for};
 
 /// The history of the node in `dir`.
 pub fn node_history(dir: &Path) -> History {
@@ -45,6 +46,8 @@ pub struct AgreedModel {
     hash: Option<Hash>,
     /// The files that came with the initial model.
     kept: Vec<Attachment>,
+    /// With LoRA, the base model.
+    frozen: Option<InitialWeights>,
 }
 
 impl AgreedModel {
@@ -55,7 +58,17 @@ impl AgreedModel {
         let outer = OuterSetup::new(genesis, job.plan())?;
         let grown = genesis.clone();
         let genesis = genesis.clone();
-        Ok(Self { job, genesis, grown, outer, trainer, rounds: 0, hash: None, kept: Vec::new() })
+        Ok(Self {
+            job,
+            genesis,
+            grown,
+            outer,
+            trainer,
+            rounds: 0,
+            hash: None,
+            kept: Vec::new(),
+            frozen: None,
+        })
     }
 
     /// Loads the weights after the last round that the node in `dir` has. It may be running.
@@ -76,6 +89,11 @@ impl AgreedModel {
                 self.job = self.job.on_mixture(&history, &sources)?;
             }
             self.trainer = self.job.trainer(&backend::Config::cpu())?;
+        }
+        if dims.lora.is_some() {
+            let frozen = self.frozen.insert(history.frozen_weights(&self.outer)?);
+            self.trainer
+                .load_base(|name, values| frozen.read(name, 0, values).map_err(Error::from))?;
         }
         outer.partition().write(&mut self.trainer, &outer.slice().weights)?;
         self.rounds = outer.next();
@@ -118,17 +136,44 @@ impl AgreedModel {
         })
     }
 
+    fn read_factor(&self, name: &str, values: &mut [f32]) -> Result<(), Error> {
+        let tensors = self.outer.format().layout(0).tensors();
+        let Some(tensor) = tensors.iter().position(|it| it.name == name) else {
+            unreachable!("the adapter has {name}")
+        };
+        values.copy_from_slice(
+            &self.trainer.read_tensor(TensorGroup::Weights, tensor, 0)?.unwrap_or_default(),
+        );
+        Ok(())
+    }
+
     /// Writes the model as a run without steps, for `generate`, `eval`, `export` and `train
     /// --from`. `out` must be empty or not exist.
     pub fn write_run(&self, out: &Path) -> Result<(), Error> {
         let mut config = federation_settings(&self.grown, out);
         config.data = self.job.data().clone();
-        let config = config.with_absolute_paths().to_toml()?;
         let staging = export::stage(out).map_err(FederationError::Export)?;
         let checkpoints = RunDir::new(staging.dir()).checkpoints();
         let mut files = attachments(&self.job.dataset);
         neuroshard_train::train::merge_attachments(&mut files, self.kept.clone());
-        self.trainer.write_checkpoint(&checkpoints, &config, &files)?;
+        let mut plan = self.job.plan().clone();
+        if let Some(frozen) = &self.frozen {
+            let read = |name: &str, values: &mut [f32]| Ok(frozen.read(name, 0, values)?);
+            config.model.lora_base = Some(write_base(&read, staging.dir(), &plan)?);
+            plan = plan_for(&config, &self.job.dataset)?;
+        }
+        let config = config.with_absolute_paths().to_toml()?;
+        if self.frozen.is_some() {
+            write_step_zero(
+                &|name, values| self.read_factor(name, values),
+                staging.dir(),
+                &config,
+                &plan,
+                files,
+            )?;
+        } else {
+            self.trainer.write_checkpoint(&checkpoints, &config, &files)?;
+        }
         let written = staging.write("config.toml", config.as_bytes());
         let published = written.and_then(|()| staging.publish());
         Ok(published.map_err(|error| FederationError::Export(error.into()))?)

@@ -194,26 +194,31 @@ impl ArchivedSpan {
         seat_name(genesis, self.seat, &self.id.author)
     }
 
-    /// Checks that the span's snapshot is the agreed one, if the chain names it.
+    /// Checks that the span's snapshot, if the chain names it, and any frozen weights are genuine.
     pub(super) fn check_snapshot(&self, genesis: &Genesis, history: &History) -> Result<(), Error> {
-        let (path, blob) =
-            match (self.snapshot, self.snapshot_blob, genesis.federation.initial_weights) {
-                (Some(0), _, Some(id)) => {
-                    let bundle = history.open_bundle(id)?;
-                    let file = bundle.files().iter().find(|file| file.name == WEIGHTS_FILE);
-                    let blob = file.ok_or(history::Error::InvalidIndex)?.blob;
-                    (history.bundle_dir(id).join(WEIGHTS_FILE), blob)
-                }
-                (Some(snapshot), Some(blob), _) => (history.snapshot_path(snapshot), blob),
-                _ => return Ok(()),
-            };
-        let mut hasher = blake3::Hasher::new();
-        hasher.update_mmap_rayon(&path).map_err(files::Error::new("read", &path))?;
-        if hasher.finalize() != blob.hash.0 {
-            return Err(FederationError::ForgedArchive(path).into());
+        let initial = genesis.federation.initial_weights.filter(|_| self.snapshot == Some(0));
+        if let Some(id) = initial.or(genesis.frozen_weights()) {
+            let bundle = history.open_bundle(id)?;
+            let file = bundle.files().iter().find(|file| file.name == WEIGHTS_FILE);
+            let blob = file.ok_or(history::Error::InvalidIndex)?.blob;
+            check_file(&history.bundle_dir(id).join(WEIGHTS_FILE), blob)?;
         }
-        Ok(())
+        match (self.snapshot, self.snapshot_blob, initial) {
+            (Some(snapshot), Some(blob), None) => {
+                check_file(&history.snapshot_path(snapshot), blob)
+            }
+            _ => Ok(()),
+        }
     }
+}
+
+fn check_file(path: &Path, blob: BlobRef) -> Result<(), Error> {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update_mmap_rayon(path).map_err(files::Error::new("read", path))?;
+    if hasher.finalize() != blob.hash.0 {
+        return Err(FederationError::ForgedArchive(path.to_owned()).into());
+    }
+    Ok(())
 }
 
 /// Verifies the chain in `path`, compares the records with it, and notes its agreed snapshots and

@@ -221,11 +221,15 @@ impl GenesisConfig {
         let node = self.founder.as_ref().map(|founder| founder.dir.path());
         let mut genesis = self.settings(file, model, None)?;
         if let Some(model) = model
-            && (Dims { cut_every: model.dims.cut_every, ..genesis.model.dims()? }) != model.dims
+            && (Dims { cut_every: model.dims.cut_every, lora: None, ..genesis.model.dims()? })
+                != model.dims
         {
             let flag = if self.predecessor.is_some() { "--continue" } else { "--from" };
             let reason = format!("{flag} determines the model; leave out the keys of [model]");
             return Err(Error::invalid("model", reason));
+        }
+        if model.is_none() && genesis.model.dims()?.lora.is_some() {
+            return Err(neuroshard_diloco::history::Error::NoBaseModel.into());
         }
         let options = Options {
             tokenizer: model.and_then(|model| model.tokenizer.clone()),
@@ -273,7 +277,9 @@ impl GenesisConfig {
         }
         if let Some(model) = model {
             let optimizer = self.given("optim", "kind")?;
-            file = file.with_defaults(&model.defaults(optimizer.as_deref(), chats.is_some()));
+            let is_lora = self.given("model", "lora_rank")?.is_some_and(|rank| rank != "0");
+            file = file
+                .with_defaults(&model.defaults(optimizer.as_deref(), chats.is_some() || is_lora));
         }
         let load = |derived: &[String]| {
             Ok::<_, Error>(load_new_genesis(&file, &[derived, &self.overrides].concat())?)

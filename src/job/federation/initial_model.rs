@@ -6,38 +6,48 @@ use neuroshard_base::files::{self, StagedDir};
 use neuroshard_data::Dataset;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{
-    Bundle, History, OuterModel, WEIGHTS_FILE, write_initial_weights,
+    Bundle, History, InitialWeights, OuterModel, WEIGHTS_FILE, write_initial_weights,
 };
+use neuroshard_kernels::backend;
+use neuroshard_kernels::ops::Precision;
 use neuroshard_protocol::BlobRef;
-use neuroshard_train::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
-use neuroshard_train::export::{CONFIG_FILE, HfDir};
+use neuroshard_train::checkpoint::Attachment;
+use neuroshard_train::export::{CONFIG_FILE, HfDir, PeftAdapter};
 use neuroshard_train::model::{self, Dims};
-use neuroshard_train::train::{self, PrivacyStatement, expected_weights, saved_dims};
+use neuroshard_train::train::{self, PrivacyStatement};
 
 use super::FederationError;
-use crate::config::RunConfig;
 use crate::job::inherit::{DERIVED, derived_keys};
 use crate::job::model::check_tokenizer_of;
-use crate::job::{Error, TOKENIZER_FILE, find_checkpoint};
+use crate::job::{Error, Model, TOKENIZER_FILE, open_device};
 
 /// A run, a checkpoint, a Hugging Face directory, or a snapshot of another federation.
 pub struct InitialModel {
     /// Its `tokenizer.json`. `None` for a model of the synthetic language.
     pub tokenizer: Option<PathBuf>,
+    /// Without an adapter: that is merged into the weights.
     pub dims: Dims,
     source: Source,
 }
 
 enum Source {
-    Run(Box<SavedCheckpoint>, Box<RunConfig>),
+    Run(Box<Model>),
     HuggingFace(HfDir),
     /// With the files that came with that federation's initial model.
-    Snapshot(Box<OuterModel>, Vec<Attachment>),
+    Snapshot(Box<OuterModel>, Vec<Attachment>, Option<FrozenWeights>),
 }
+
+/// The base model of a LoRA federation, and that federation's profile.
+pub struct FrozenWeights(pub InitialWeights, pub Precision);
 
 impl InitialModel {
     /// Opens it, without reading weights.
     pub fn open(path: &Path) -> Result<Self, Error> {
+        if PeftAdapter::is_in(path) {
+            let reason =
+                format!("{} has a LoRA adapter; `import` it, and name that run", path.display());
+            return Err(Error::invalid("--from", reason));
+        }
         if path.join(CONFIG_FILE).is_file() && !path.join("manifest.json").exists() {
             let source = HfDir::open(path).map_err(FederationError::Export)?;
             if source.tokenizer().map_err(FederationError::Export)?.is_none() {
@@ -51,31 +61,35 @@ impl InitialModel {
                 source: Source::HuggingFace(source),
             });
         }
-        let saved = find_checkpoint(path)?;
-        let dims = saved_dims(&saved)?;
-        saved.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims))?;
-        let config = RunConfig::from_text("its run config", &saved.manifest().config, &[])?;
+        let model = Model::open(path)?;
+        let dims = model.dims().without_lora();
+        let Model { checkpoint: saved, config, .. } = &model;
         if config.privacy.is_on() || PrivacyStatement::is_in(saved.manifest()) {
             return Err(Error::PrivateParent(saved.path().to_owned()));
         }
         let tokenizer = tokenizer_in(saved.path());
-        Ok(Self { tokenizer, dims, source: Source::Run(Box::new(saved), Box::new(config)) })
+        Ok(Self { tokenizer, dims, source: Source::Run(Box::new(model)) })
     }
 
     /// The outer `weights` of a federation, with its model's other `files` and its `dataset`.
     pub fn from_snapshot(
         weights: OuterModel,
+        frozen: Option<FrozenWeights>,
         files: Vec<Attachment>,
         dataset: Option<PathBuf>,
     ) -> Self {
         let tokenizer = dataset.as_deref().and_then(tokenizer_in);
-        Self { tokenizer, dims: *weights.dims(), source: Source::Snapshot(weights.into(), files) }
+        Self {
+            tokenizer,
+            dims: weights.dims().without_lora(),
+            source: Source::Snapshot(weights.into(), files, frozen),
+        }
     }
 
     /// The defaults that it implies for a genesis file, as TOML. Like `train --from`, a federation
     /// inherits a run's optimizer and learning rate, unless it is given another `optimizer` or
-    /// fine-tunes: an imported model, or on chats.
-    pub fn defaults(&self, optimizer: Option<&str>, on_chats: bool) -> String {
+    /// fine-tunes: an imported model, or if `fine_tunes` says so.
+    pub fn defaults(&self, optimizer: Option<&str>, fine_tunes: bool) -> String {
         let model = toml::to_string(&model::Config::of_dims(&self.dims)).unwrap_or_default();
         let mut train = train::Config::default();
         let mut optim = "finetune_from = 0".to_owned();
@@ -90,7 +104,8 @@ impl InitialModel {
                 train.fit_to_model(&self.dims, |_| false);
                 train.seq_len = train.seq_len.min(source.model().positions.max(2) & !1);
             }
-            Source::Run(saved, config) => {
+            Source::Run(model_of_run) => {
+                let Model { checkpoint: saved, config, .. } = &**model_of_run;
                 let own = &config.optim;
                 let kind = config.optim.kind.name();
                 train.seq_len = config.train.seq_len;
@@ -100,7 +115,7 @@ impl InitialModel {
                 let is_imported = saved.manifest().progress.step == 0
                     && saved.manifest().config.contains(DERIVED)
                     && derived_keys(saved.manifest()).contains(&"optim.lr");
-                let continues = !is_imported && !on_chats;
+                let continues = !is_imported && !fine_tunes && model_of_run.dims().lora.is_none();
                 if continues && own.finetune_from.is_none() {
                     optim.clear();
                 }
@@ -125,12 +140,12 @@ impl InitialModel {
         let (corpus, path) = match (dataset.corpus(), self.tokenizer.clone()) {
             (None, None) => return Ok(()),
             (Some(corpus), None) => {
-                let Source::Run(saved, _) = &self.source else {
+                let Source::Run(model) = &self.source else {
                     let reason = "the model knows only the tokens of the synthetic language; \
                                   leave this out";
                     return Err(Error::invalid("--data", reason));
                 };
-                return Ok(check_tokenizer_of(saved.path(), dataset, corpus.dir())?);
+                return Ok(check_tokenizer_of(model.path(), dataset, corpus.dir())?);
             }
             (None, Some(_)) => {
                 let reason = "the model has its own tokenizer, and synthetic text would destroy \
@@ -157,16 +172,16 @@ impl InitialModel {
         write_initial_weights(&staged.dir().join(WEIGHTS_FILE), &self.dims, fill)?;
         genesis.federation.initial_weights = Some(add(vec![WEIGHTS_FILE.into()])?);
         let mut kept = match &self.source {
-            Source::Run(saved, _) => saved.attachments()?,
-            Source::Snapshot(_, files) => files.clone(),
+            Source::Run(model) => model.checkpoint.attachments()?,
+            Source::Snapshot(_, files, _) => files.clone(),
             Source::HuggingFace(source) => {
                 let kept = source.kept_files().map_err(FederationError::Export)?.files.into_iter();
                 kept.map(|it| Attachment { name: it.checkpoint_name(), bytes: it.bytes }).collect()
             }
         };
         kept.retain(|file| file.name != TOKENIZER_FILE);
-        if let Source::Run(saved, _) = &self.source {
-            train::keep_context(&mut kept, train::context_length(saved)?, genesis.train.seq_len);
+        if let Source::Run(model) = &self.source {
+            train::keep_context(&mut kept, model.context_length()?, genesis.train.seq_len);
         }
         for file in kept.iter() {
             staged.write(&file.name, &file.bytes)?;
@@ -178,22 +193,32 @@ impl InitialModel {
 
     fn read(&self, name: &str, values: &mut [f32]) -> Result<(), Error> {
         match &self.source {
-            Source::Run(saved, _) => Ok(saved.read_tensor(TensorGroup::Weights, name, values)?),
+            Source::Run(model) => Ok(model.weights().fill(name, values)?),
             Source::HuggingFace(source) => {
-                let mut weight = source.weights().iter().filter(|weight| weight.name == name);
-                let read = weight.try_for_each(|weight| source.read(weight, values));
-                Ok(read.map_err(FederationError::Export)?)
+                Ok(source.read_named(name, values).map_err(FederationError::Export)?)
             }
-            Source::Snapshot(outer, _) => {
-                let tensors = outer.partition().layout.tensors();
-                let tensor = tensors.iter().find(|tensor| tensor.name == name);
-                let unknown = || Error::invalid("--continue", format!("no tensor is named {name}"));
-                let range = tensor.ok_or_else(unknown)?.range.clone();
-                values.copy_from_slice(&outer.slice().weights[range]);
+            Source::Snapshot(outer, _, None) => {
+                values.copy_from_slice(outer_tensor(outer, name));
                 Ok(())
+            }
+            Source::Snapshot(outer, _, Some(FrozenWeights(base, precision))) => {
+                base.read(name, 0, values)?;
+                let kernels = open_device(&backend::Config::cpu())?;
+                let read = |factor: &str, values: &mut [f32]| {
+                    values.copy_from_slice(outer_tensor(outer, factor));
+                    Ok::<_, train::Error>(())
+                };
+                Ok(model::merge_adapter(&*kernels, outer.dims(), *precision, name, values, read)?)
             }
         }
     }
+}
+
+/// The trainable weight `name` of a whole outer state.
+fn outer_tensor<'a>(outer: &'a OuterModel, name: &str) -> &'a [f32] {
+    let found = outer.partition().layout.tensors().iter().find(|tensor| tensor.name == name);
+    let Some(tensor) = found else { unreachable!("the model has {name}") };
+    &outer.slice().weights[tensor.range.clone()]
 }
 
 fn tokenizer_in(dir: &Path) -> Option<PathBuf> {

@@ -127,7 +127,8 @@ impl MemberRun {
     fn missing_files(&self, history: &History) -> Option<String> {
         let has_snapshot = || history.snapshots().is_ok_and(|all| !all.is_empty());
         let weights = self.genesis.federation.initial_weights;
-        let weights = weights.filter(|id| !history.has_bundle(*id) && !has_snapshot());
+        let is_needed = || self.genesis.frozen_weights().is_some() || !has_snapshot();
+        let weights = weights.filter(|id| !history.has_bundle(*id) && is_needed());
         let is_given = self.config.given.contains("data.dir");
         match missing_dataset(&self.genesis, history, &self.config.data).filter(|_| !is_given) {
             Some(id) => Some(format!("the dataset ({})", history.bundle_state(id))),

@@ -11,7 +11,7 @@ use neuroshard_train::optim::{self, Schedule};
 
 use super::agenda::LedgerView;
 use super::inheritance::{balance_differences, grant_differences, largest_balances};
-use super::initial_model::model_files;
+use super::initial_model::{FrozenWeights, model_files};
 use super::{FederationError, InitialModel, Names, NodeDir, node_history, with_local_data};
 use crate::job::Error;
 
@@ -133,9 +133,12 @@ impl Predecessor {
             verify_blob(&history.snapshot_path(round), point.snapshot.blob).map_err(missing)?;
         }
         let plan = self.genesis.member_plan(0)?;
-        let weights = history.load(&OuterSetup::new(&self.genesis, &plan)?, round..round)?;
+        let setup = OuterSetup::new(&self.genesis, &plan)?;
+        let weights = history.load(&setup, round..round)?;
+        let frozen = plan.dims.lora.map(|_| history.frozen_weights(&setup)).transpose()?;
+        let frozen = frozen.map(|base| FrozenWeights(base, plan.precision));
         let files = model_files(&self.genesis, &history)?;
-        Ok(InitialModel::from_snapshot(weights, files, self.dataset_dir()?))
+        Ok(InitialModel::from_snapshot(weights, frozen, files, self.dataset_dir()?))
     }
 
     /// The genesis dataset or, if an amendment has dropped that, the one with the most weight.

@@ -3,11 +3,10 @@
 use std::path::Path;
 
 use neuroshard_data::TextCodec;
-use neuroshard_train::checkpoint::TensorGroup;
 use neuroshard_train::export::{
     ExportDtype, ExportSummary, GgufContents, TOKENIZER_FILE, TextFiles, Weight, write_gguf,
 };
-use neuroshard_train::train::{ExportOptions, StopSignal, export_checkpoint};
+use neuroshard_train::train::{ExportOptions, StopSignal, export_adapter, export_checkpoint};
 
 use super::{Model, ModelError};
 
@@ -22,6 +21,11 @@ pub enum ExportedTokenizer {
 }
 
 impl Model {
+    /// Writes the LoRA adapter to `dir`, which must be empty or not exist.
+    pub(crate) fn export_adapter(&self, dir: &Path) -> Result<ExportSummary, ModelError> {
+        Ok(export_adapter(&self.checkpoint, dir)?)
+    }
+
     /// Writes the model to the GGUF file `path`, which must not exist.
     pub(crate) fn export_gguf(
         &self,
@@ -39,9 +43,8 @@ impl Model {
             stop_tokens: &self.stop_tokens()?,
             dtype,
         };
-        let mut fill = |weight: &Weight, values: &mut [f32]| {
-            Ok(self.checkpoint.read_tensor(TensorGroup::Weights, &weight.name, values)?)
-        };
+        let mut fill =
+            |weight: &Weight, values: &mut [f32]| Ok(self.weights().fill(&weight.name, values)?);
         Ok(write_gguf(path, &contents, &mut fill).map_err(neuroshard_train::train::Error::from)?)
     }
 
@@ -62,7 +65,9 @@ impl Model {
             }
         };
         let options = ExportOptions { text, dtype, max_file_bytes, stop: StopSignal::new() };
-        let summary = export_checkpoint(&self.checkpoint, &options, dir)?;
+        let mut fill =
+            |weight: &Weight, values: &mut [f32]| Ok(self.weights().fill(&weight.name, values)?);
+        let summary = export_checkpoint(&self.checkpoint, &options, &mut fill, dir)?;
         Ok(match self.check_has_tokenizer() {
             _ if !dir.join(TOKENIZER_FILE).exists() => (summary, ExportedTokenizer::None),
             Err(_) => (summary, ExportedTokenizer::Imported),

@@ -3,16 +3,15 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::metrics::RunDir;
 use neuroshard_base::shell::quote;
 use neuroshard_data::{DataError, Dataset, Tokenizer};
-use neuroshard_kernels::tensor::{DType, Tensor};
-use neuroshard_train::checkpoint::{Attachment, Contents, Progress, TensorGroup, TensorSlice};
-use neuroshard_train::export::{HfDir, KeptFile, KeptFiles};
+use neuroshard_train::checkpoint::Attachment;
+use neuroshard_train::export::{HfDir, KeptFile, KeptFiles, PeftAdapter};
 use neuroshard_train::model::Dims;
-use neuroshard_train::train::{LossSpikeDetector, Plan, keep_context, state_table};
-use neuroshard_train::{checkpoint, collective, export, model};
+use neuroshard_train::train::{self, Plan, keep_context};
+use neuroshard_train::{export, model};
 
+use super::initial_state::{write_base, write_step_zero};
 use crate::config::RunConfig;
 use crate::job::inherit::derived_comment;
 use crate::job::{BEGAN_FROM, Error, TOKENIZER_FILE, check_vocab, plan_for};
@@ -20,6 +19,8 @@ use crate::job::{BEGAN_FROM, Error, TOKENIZER_FILE, check_vocab, plan_for};
 /// What to import, and the settings for training it further.
 pub struct Import<'a> {
     pub source: &'a Path,
+    /// A PEFT adapter for it. Default: the one in `source`, if there is one.
+    pub adapter: Option<&'a Path>,
     /// The run directory to create.
     pub out: &'a Path,
     pub config: Option<&'a Path>,
@@ -30,6 +31,7 @@ pub struct Import<'a> {
 /// What an import read and wrote.
 pub struct ImportSummary {
     pub source: HfDir,
+    pub adapter: Option<PeftAdapter>,
     pub plan: Plan,
     /// Where the tokenizer came from.
     pub tokenizer: String,
@@ -79,10 +81,13 @@ impl Import<'_> {
         let staging = export::stage(self.out)?;
         let source = HfDir::open(self.source)?;
         let dims = source.model().dims;
-        let config = self.run_config(&dims, source.model().positions)?;
+        let adapter = self.adapter.or(PeftAdapter::is_in(self.source).then_some(self.source));
+        let adapter = adapter.map(|dir| PeftAdapter::open(dir, &dims)).transpose()?;
+        let dims = Dims { lora: adapter.as_ref().map(|it| it.lora), ..dims };
+        let mut config = self.run_config(&dims, source.model().positions)?;
         let dataset = Dataset::open(&config.data, dims.vocab).map_err(Error::from)?;
         check_vocab(dims.vocab, &dataset)?;
-        let plan = plan_for(&config, &dataset)?;
+        let mut plan = plan_for(&config, &dataset)?;
         let (json, tokenizer) = self.tokenizer(&source, &dataset)?;
         let KeptFiles { files, left_out } = self.kept_files(&source, &dataset)?;
         let json = json.map(|bytes| Attachment { name: TOKENIZER_FILE.into(), bytes });
@@ -91,14 +96,26 @@ impl Import<'_> {
         let mut attachments: Vec<_> = json.into_iter().chain(kept).collect();
         let kept_files = attachments.len();
         keep_context(&mut attachments, source.model().positions, config.train.seq_len);
+        let read_model = |name: &str, values: &mut [f32]| {
+            Ok(source.read_named(name, values).map_err(train::Error::from)?)
+        };
+        if plan.dims.lora.is_some() {
+            config.model.lora_base = Some(write_base(&read_model, staging.dir(), &plan)?);
+            plan = plan_for(&config, &dataset)?;
+        }
+        let read = |name: &str, values: &mut [f32]| match plan.dims.lora {
+            Some(_) => read_factor(&plan, adapter.as_ref(), name, values),
+            None => read_model(name, values),
+        };
         let toml = derived_comment(&config, &[]) + &config.to_toml().map_err(Error::from)?;
-        let state_hash = write(&source, staging.dir(), &toml, &plan, attachments)?;
+        let state_hash = write_step_zero(&read, staging.dir(), &toml, &plan, attachments)?;
         let text = format!("{BEGAN_FROM}the import of {:?}.\n{toml}", self.source);
         let written = staging.write("config.toml", text.as_bytes());
         written.and_then(|()| staging.publish()).map_err(export::Error::from)?;
         let has_tokenizer = !self.no_tokenizer || dataset.corpus().is_some();
         Ok(ImportSummary {
             source,
+            adapter,
             plan,
             tokenizer,
             has_tokenizer,
@@ -120,8 +137,18 @@ impl Import<'_> {
         if !config.given.contains("train.seq_len") && positions >= 2 {
             config.train.seq_len = config.train.seq_len.min(positions - positions % 2);
         }
-        let recompute = config.model.recompute;
+        let model::Config { recompute, lora_rank, lora_alpha, .. } = config.model;
         config.model = model::Config { recompute, ..model::Config::of_dims(dims) };
+        if dims.lora.is_none() {
+            config.model.lora_rank = lora_rank;
+            config.model.lora_alpha = lora_alpha;
+        } else if lora_rank.is_some() {
+            return Err(Error::invalid(
+                "model.lora_rank",
+                "the adapter determines it; leave it out",
+            )
+            .into());
+        }
         config.fit_to_chats(true);
         Ok(config.with_absolute_paths())
     }
@@ -190,47 +217,13 @@ fn check_rows(path: &Path, tokenizer: &Tokenizer, vocab: usize) -> Result<String
     Ok(description)
 }
 
-/// Writes the checkpoint of step 0 into the run directory `dir`. All optimizer moments are zero.
-fn write(
-    source: &HfDir,
-    dir: &Path,
-    config: &str,
+/// A factor of `adapter`, or a new one for a matrix that it does not target.
+fn read_factor(
     plan: &Plan,
-    attachments: Vec<Attachment>,
-) -> Result<Hash, ImportError> {
-    let mut tensors = Vec::new();
-    for weight in source.weights() {
-        let mut tensor = Tensor::zeros(DType::F32, &weight.shape);
-        source.read(weight, tensor.host_mut())?;
-        tensors.push(tensor);
-    }
-    // One buffer of zeros is used for all moments.
-    let largest = tensors.iter().map(|t| t.shape().len()).max().unwrap_or(0);
-    let zeros = Tensor::zeros(DType::F32, &[largest]);
-    let table = state_table(plan);
-    let mut slices = Vec::new();
-    // Each group lists all weights, in the same order.
-    for (row, tensor) in table.iter().zip(tensors.iter().cycle()) {
-        let view = match row.group {
-            TensorGroup::Weights => tensor.view(),
-            _ if row.zeros.is_some() => continue,
-            _ => zeros.view().rows(0..row.shape.len()).reshape(&row.shape),
-        };
-        slices.push(TensorSlice::whole(row.group, row.name.clone(), view));
-    }
-    let guard =
-        LossSpikeDetector::new(plan.train.guard_deviations, plan.train.guard_after).to_words();
-    let contents = Contents {
-        progress: Progress { step: 0, next_sequence: 0, seed: plan.seed, guard },
-        table,
-        slices,
-        plan_hash: plan.hash,
-        plan: plan.hashed_settings.clone(),
-        model: serde_json::to_value(plan.dims)?,
-        config: config.to_owned(),
-        attachments,
-    };
-    let checkpoints = RunDir::new(dir).checkpoints();
-    let written = checkpoint::write(&checkpoints, &contents, collective::single_rank().as_ref());
-    Ok(written.map_err(Error::from)?.1)
+    adapter: Option<&PeftAdapter>,
+    name: &str,
+    values: &mut [f32],
+) -> Result<(), Error> {
+    model::fill_initial_weight(&plan.dims, plan.initialization(), name, 0, values);
+    Ok(adapter.map_or(Ok(()), |it| it.read(name, values)).map_err(train::Error::from)?)
 }

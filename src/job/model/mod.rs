@@ -10,6 +10,7 @@ mod evaluate;
 mod export;
 mod generate;
 mod import;
+pub(super) mod initial_state;
 mod locate;
 mod score;
 mod serve;
@@ -26,16 +27,17 @@ pub(crate) use import::{Import, ImportSummary};
 pub(crate) use locate::{
     check_directory, checkpoints_of, did_you_mean, explain, find_checkpoint, run_of, similar_run,
 };
+use neuroshard_base::files::Storage;
 use neuroshard_data::{ChatTemplate, Dataset, SyntheticLanguage, TextCodec, Tokenizer};
 use neuroshard_kernels::backend;
-use neuroshard_kernels::ops::Kernels;
+use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup, TensorSliceMut};
 use neuroshard_train::export::{
     CONFIG_FILE, GENERATION_CONFIG, KeptFile, TOKENIZER_FILE, end_tokens,
 };
 use neuroshard_train::model::{Dims, NeuroLlm, PackedModel, Params, to_compute_dtype};
-use neuroshard_train::train::{context_length, expected_weights, saved_dims};
+use neuroshard_train::train::{BaseModel, context_length, expected_weights, saved_dims};
 use neuroshard_train::{checkpoint, collective};
 pub use score::Score;
 pub(crate) use score::check_tokenizer_of;
@@ -53,6 +55,8 @@ pub struct Model {
     pub(super) kernels: Arc<dyn Kernels>,
     pub(super) config: RunConfig,
     dims: Dims,
+    /// The frozen weights, if the checkpoint is a LoRA adapter.
+    base: Option<BaseModel>,
     codec: OnceLock<TextCodec>,
     /// The weights, laid out for whole sequences.
     dense: Option<NeuroLlm>,
@@ -110,12 +114,14 @@ impl Model {
         }
         let dims = saved_dims(&checkpoint)?;
         checkpoint.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims))?;
+        let base =
+            BaseModel::open(&Storage::Shared, &BaseModel::path_for(checkpoint.path()), &dims)?;
         let precision = config.numerics.precision();
         let usual = context_length(&checkpoint)?.min(device::MAX_PLANNED_CONTEXT);
         let context = options.context.unwrap_or(usual);
         let kernels = DeviceNeeds { dims: &dims, precision, context }.open(&options.device)?;
         let codec = OnceLock::new();
-        Ok(Self { checkpoint, kernels, config, dims, codec, dense: None, decoder: None })
+        Ok(Self { checkpoint, kernels, config, dims, base, codec, dense: None, decoder: None })
     }
 
     /// The checkpoint's directory.
@@ -256,30 +262,61 @@ impl Model {
         Ok(PackedModel::new(self.kernels.as_ref(), self.load(positions)?)?)
     }
 
+    pub(crate) fn weights(&self) -> SavedWeights<'_> {
+        SavedWeights {
+            saved: &self.checkpoint,
+            base: self.base.as_ref(),
+            kernels: self.kernels.as_ref(),
+            precision: self.config.numerics.precision(),
+        }
+    }
+
     /// Reads and verifies the weights, for sequences of at most `positions` tokens.
     fn load(&self, positions: usize) -> Result<NeuroLlm, ModelError> {
         let kernels = self.kernels.as_ref();
         let precision = self.config.numerics.precision();
         // Each weight is rounded before the next is read, so that `7b` loads on a GPU with 24 GB.
         let params = Params::shapes(&self.dims).try_map(|name, shape| {
-            let weight = read_weight(&self.checkpoint, kernels, name, &shape)?;
+            let weight = self.weights().read(name, &shape)?;
             Ok::<_, ModelError>(to_compute_dtype(kernels, precision, name, weight)?)
         })?;
         Ok(NeuroLlm::new(kernels, self.dims, precision, params, positions)?)
     }
 }
 
-/// Reads and verifies one f32 weight, into the memory of `kernels`.
-pub(crate) fn read_weight(
-    saved: &SavedCheckpoint,
-    kernels: &dyn Kernels,
-    name: &str,
-    shape: &[usize],
-) -> Result<Tensor, ModelError> {
-    let mut weight = kernels.zeros(DType::F32, shape)?;
-    let target = TensorSliceMut::whole(TensorGroup::Weights, name.to_owned(), weight.view_mut());
-    saved.read_into(kernels, vec![target], collective::single_rank().as_ref())?;
-    Ok(weight)
+/// Reads and verifies the f32 weights of a checkpoint, with its adapter merged if it is one.
+#[derive(Clone, Copy)]
+pub(crate) struct SavedWeights<'a> {
+    pub saved: &'a SavedCheckpoint,
+    pub base: Option<&'a BaseModel>,
+    pub kernels: &'a dyn Kernels,
+    /// The profile of its run.
+    pub precision: Precision,
+}
+
+impl SavedWeights<'_> {
+    /// The weight `name`, in the memory of the kernels.
+    pub fn read(self, name: &str, shape: &[usize]) -> Result<Tensor, ModelError> {
+        if self.base.is_some() {
+            let mut weight = Tensor::zeros(DType::F32, shape);
+            self.fill(name, weight.host_mut())?;
+            return Ok(elementwise::to_device(self.kernels, weight.view())?);
+        }
+        let mut weight = self.kernels.zeros(DType::F32, shape)?;
+        let target =
+            TensorSliceMut::whole(TensorGroup::Weights, name.to_owned(), weight.view_mut());
+        self.saved.read_into(self.kernels, vec![target], collective::single_rank().as_ref())?;
+        Ok(weight)
+    }
+
+    /// Overwrites `values` with the weight `name`.
+    pub fn fill(self, name: &str, values: &mut [f32]) -> Result<(), ModelError> {
+        let Self { saved, base, kernels, precision } = self;
+        match base {
+            Some(base) => Ok(base.read_merged(kernels, saved, precision, name, values)?),
+            None => Ok(saved.read_tensor(TensorGroup::Weights, name, values)?),
+        }
+    }
 }
 
 /// Cached weights are sized to a multiple of this many positions, so that a slightly longer input

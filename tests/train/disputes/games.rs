@@ -28,6 +28,16 @@ impl PlantedFault {
         }
     }
 
+    /// In the first operation of `stage` whose name has `words`.
+    pub fn named(program: &TraceProgram, stage: usize, words: &str) -> Self {
+        let find = |cell| {
+            let operation =
+                program.operations(stage, cell).iter().position(|it| it.contains(words))?;
+            Some(OperationId { stage, cell, operation })
+        };
+        Self { at: (0..program.cells(stage)).find_map(find).unwrap(), byte: 3 }
+    }
+
     fn apply(&self, id: OperationId, output: &mut Tensor) {
         if let (true, MemMut::Host(bytes)) = (id == self.at, output.view_mut().into_mem()) {
             bytes[self.byte % bytes.len()] ^= 1;

@@ -2,6 +2,7 @@
 
 mod games;
 mod gpu;
+mod lora;
 mod program;
 mod proofs;
 mod random_settings;
@@ -235,15 +236,19 @@ impl Span {
         this
     }
 
-    fn without_rounds(genesis: Genesis) -> Self {
+    fn without_rounds(mut genesis: Genesis) -> Self {
         let temp = tempfile::tempdir().unwrap();
+        let history = History::create(&temp.path().join("history")).unwrap();
+        if genesis.model.lora_rank.is_some() {
+            genesis.federation.initial_weights = Some(lora::add_base(&genesis, &history));
+        }
         let key = author_key();
         let plan = genesis.member_plan(0).unwrap();
         let dataset = Arc::new(Dataset::open(&genesis.data, plan.dims.vocab).unwrap());
         let span = SpanId { first: 0, author: key.public_key() };
         Self {
             setup: OuterSetup::new(&genesis, &plan).unwrap(),
-            history: History::create(&temp.path().join("history")).unwrap(),
+            history,
             loader: plan.loader(dataset).unwrap(),
             transcript: Transcript {
                 id: DisputeId { span, challenger: PeerId::from_index(2) },
@@ -312,8 +317,10 @@ impl Span {
         let plan = self.genesis.member_plan(size).unwrap();
         let world = collective::thread_ranks(1).remove(0);
         let mesh = Mesh::new(world, 1, plan.parallel.shards).unwrap();
+        // This also has the random base model of `lora::add_base`.
+        let trainer = Trainer::new(cpu(), &plan, &mesh, 0..plan.dims.layers).unwrap();
         Cluster::new(ClusterSetup {
-            trainer: Trainer::with_zero_weights(cpu(), &plan, &mesh, 0..plan.dims.layers).unwrap(),
+            trainer,
             settings: self.genesis.outer_settings().unwrap(),
             codec: self.genesis.codec.codec().into(),
             job: self.genesis.hash(),

@@ -5,7 +5,7 @@ use neuroshard_kernels::tensor::DType;
 
 use super::*;
 
-fn assert_equals_trainer(span: &Span, ranks: Ranks, case: &str) {
+pub fn assert_equals_trainer(span: &Span, ranks: Ranks, case: &str) {
     let program = span.program();
     let hashes =
         span.interpret(&program, program.stages(), &mut |_, _| (), |_, it| Ok(it)).unwrap();

@@ -3,6 +3,7 @@
 //! Ranks are threads of this process, each with its own kernels.
 
 mod faults;
+mod lora;
 mod masks;
 mod recovery;
 mod segments;

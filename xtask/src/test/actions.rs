@@ -14,6 +14,7 @@ pub const TOOLS_VARIABLE: &str = "XTASK_TOOLS";
 pub const DOCTESTS: &[&str] =
     &["cargo", "test", "--locked", "--workspace", "--doc", "--no-fail-fast"];
 pub const HF_CHECK: &[&str] = &["clients-python", "tests/clients/hf_check.py"];
+pub const PEFT_CHECK: &[&str] = &["clients-python", "tests/clients/peft_check.py"];
 pub const LM_EVAL_CHECK: &[&str] = &["clients-python", "tests/clients/lm_eval_check.py"];
 pub const GGUF_CHECK: &[&str] = &["python3", "tests/clients/gguf_check.py"];
 pub const GPU_CHECK: &[&str] =

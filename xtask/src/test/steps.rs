@@ -61,6 +61,8 @@ pub static STEPS: &[Step] = &[
         .only_in(RunKind::Full),
     Step::command("transformers", "exports in Hugging Face's transformers", actions::HF_CHECK)
         .needs(&["python-clients"]),
+    Step::command("peft", "LoRA against Hugging Face's PEFT", actions::PEFT_CHECK)
+        .needs(&["python-clients"]),
     Step::command("lm-eval", "lm_eval and OpenAI's client on the server", actions::LM_EVAL_CHECK)
         .needs(&["python-clients"]),
     Step::command("gguf", "GGUF exports in llama.cpp", actions::GGUF_CHECK).needs(&["llama-cpp"]),

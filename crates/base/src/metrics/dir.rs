@@ -59,6 +59,11 @@ impl RunDir {
         self.path.join("checkpoints")
     }
 
+    /// The frozen weights of a LoRA run: a checkpoint without optimizer state.
+    pub fn lora_base(&self) -> PathBuf {
+        self.path.join("lora-base")
+    }
+
     /// Hugging Face directories that were written during the run.
     pub fn exports(&self) -> PathBuf {
         self.path.join("exports")
@@ -79,7 +84,8 @@ impl RunDir {
     pub fn other_contents(&self) -> Option<String> {
         // Other ranks may have started already. Their rendezvous file has the job id in its name.
         let left_by_a_start = |name: &String| {
-            ["checkpoints", "device.json"].contains(&name.as_str()) || name.starts_with(RENDEZVOUS)
+            ["checkpoints", "device.json", "lora-base"].contains(&name.as_str())
+                || name.starts_with(RENDEZVOUS)
         };
         visible_names(&self.path).find(|name| !left_by_a_start(name))
     }

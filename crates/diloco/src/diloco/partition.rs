@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use neuroshard_kernels::tensor::ViewMut;
-use neuroshard_train::model::{Bucket, Dims, Params, TiedHead};
+use neuroshard_train::model::{Bucket, Dims, TiedHead};
 use neuroshard_train::train::{self, WeightRange};
 
 use super::{InnerTrainer, RankPlace};
@@ -111,7 +111,7 @@ impl SlabPartition {
 
 /// The tensors of a model's flat vector.
 pub fn weights_layout(dims: &Dims) -> Layout {
-    let named = Params::shapes(dims).into_named();
+    let named = dims.trainable_shapes();
     Layout::new(named.into_iter().map(|(name, shape)| (name, shape.iter().product())))
 }
 

@@ -67,6 +67,8 @@ pub(super) trait Operands {
         tensor: usize,
         elements: Range<usize>,
     ) -> Result<Vec<f32>, Error>;
+    /// Flat elements of the weight `name` of the base model, with LoRA.
+    fn frozen_weights(&mut self, name: &str, elements: Range<usize>) -> Result<Vec<f32>, Error>;
     /// Sequence `index` of a step of the data loader.
     fn sequence(&mut self, step: u64, index: usize) -> Result<Batch, Error>;
 }

@@ -20,7 +20,7 @@ use super::state::{TraceState, state_hash};
 use super::value::{Window, crop, encode_record};
 use super::{Error, tiles};
 use crate::genesis::Genesis;
-use crate::history::{History, OuterReader, SequenceOpening};
+use crate::history::{History, InitialOpening, OuterReader, SequenceOpening};
 
 /// How long the other ranks wait for rank 0, which interprets a whole step by itself.
 pub const INTERPRETER_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
@@ -302,6 +302,17 @@ impl Operands for Interpreter<'_> {
             _ = reader.open(tensor, elements.clone())?.serialize(witness);
         }
         Ok(reader.read(tensor, elements)?)
+    }
+
+    fn frozen_weights(&mut self, name: &str, elements: Range<usize>) -> Result<Vec<f32>, Error> {
+        let InterpreterSetup { program, history, .. } = self.setup;
+        let setup = &program.span.setup;
+        if let Some(witness) = &mut self.witness {
+            _ = InitialOpening::new(setup, history, name, elements.clone())?.serialize(witness);
+        }
+        let mut values = vec![0.0; elements.len()];
+        history.frozen_weights(setup)?.read(name, elements.start, &mut values)?;
+        Ok(values)
     }
 
     fn sequence(&mut self, step: u64, index: usize) -> Result<Batch, Error> {

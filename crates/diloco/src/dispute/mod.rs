@@ -17,6 +17,7 @@ mod device;
 mod error;
 mod interpreter;
 mod kernels;
+mod lora;
 mod model;
 mod optimizer;
 mod outer;

@@ -56,8 +56,10 @@ struct Bindings {
 struct Weight {
     /// As the passes read it.
     value: Value,
-    /// The tensor index of its gradient.
-    gradient: usize,
+    /// The tensor index of its gradient. `None` if it is frozen.
+    gradient: Option<usize>,
+    /// The number of its block, if that has an adapter.
+    adapter: Option<usize>,
 }
 
 impl Bindings {
@@ -80,7 +82,7 @@ impl Bindings {
         self.weights[id.index].value
     }
 
-    fn gradient_tensor(&self, id: WeightId) -> usize {
+    fn gradient_tensor(&self, id: WeightId) -> Option<usize> {
         self.weights[id.index].gradient
     }
 }
@@ -93,7 +95,7 @@ pub(super) struct MicroBatchCell<'a> {
 
 impl MicroBatchCell<'_> {
     pub fn embed(&mut self) {
-        let table = self.weight(0);
+        let table = self.weight(0).value;
         let tokens = self.tokens(|batch| batch.inputs);
         let stream = self.cell.embedding("the embedding lookup", table, tokens);
         self.cell.store(Slot::Stream(0), stream);
@@ -112,12 +114,10 @@ impl MicroBatchCell<'_> {
     pub fn head(&mut self) {
         let program = self.cell.program;
         let head = &program.model.head;
-        let final_norm = program.weights.final_norm;
-        let lm_head = program.weights.lm_head.unwrap_or(0);
-        let weights = HeadParams {
-            final_norm: Weight { value: self.weight(final_norm), gradient: final_norm },
-            lm_head: Weight { value: self.weight(lm_head), gradient: program.head_gradient() },
-        };
+        let final_norm = self.weight(program.weights.final_norm);
+        let mut lm_head = self.weight(program.weights.lm_head.unwrap_or(0));
+        lm_head.gradient = lm_head.gradient.map(|_| program.head_gradient());
+        let weights = HeadParams { final_norm, lm_head };
         let stream = self.cell.take(Slot::Stream(program.plan.dims.layers));
         let mut bindings = Bindings::new(head, weights.into_vec(), stream);
         let dstream = self.run_backward(head, &mut bindings);
@@ -138,11 +138,15 @@ impl MicroBatchCell<'_> {
     }
 
     pub fn embed_backward(&mut self) {
+        if self.cell.program.plan.dims.lora.is_some() {
+            self.cell.take(Slot::StreamGradient);
+            return;
+        }
         let tokens = self.tokens(|batch| batch.inputs);
-        let existing = self.existing(0);
+        let existing = self.existing(Some(0));
         let dout = self.cell.take(Slot::StreamGradient);
         let dtable = self.cell.embedding_backward(tokens, dout, existing);
-        self.store_gradient(0, dtable);
+        self.store_gradient(Some(0), dtable);
     }
 
     fn run_forward(&mut self, ops: &[Op], bindings: &mut Bindings) {
@@ -271,10 +275,14 @@ impl MicroBatchCell<'_> {
         dout: Value,
         bindings: &Bindings,
     ) -> Value {
-        let tensor = bindings.gradient_tensor(weight);
-        let existing = self.existing(tensor);
-        let dweight = self.cell.matmul_weight_gradient(weight.name, dout, inp, existing);
-        self.store_gradient(tensor, dweight);
+        if let Some(layer) = bindings.weights[weight.index].adapter {
+            self.adapter_backward(layer, weight.name, inp, dout);
+        } else {
+            let tensor = bindings.gradient_tensor(weight);
+            let existing = self.existing(tensor);
+            let dweight = self.cell.matmul_weight_gradient(weight.name, dout, inp, existing);
+            self.store_gradient(tensor, dweight);
+        }
         self.cell.matmul_input_gradient(weight.name, dout, bindings.weight(weight))
     }
 
@@ -313,7 +321,7 @@ impl MicroBatchCell<'_> {
             let [loss, dlogits] = cell.cross_entropy(logits, targets, scale);
             losses.push(loss);
             dinp.push(cell.matmul_input_gradient(weight.name, dlogits, table));
-            dtable = Some(cell.matmul_weight_gradient(weight.name, dlogits, inp, dtable));
+            dtable = tensor.map(|_| cell.matmul_weight_gradient(weight.name, dlogits, inp, dtable));
         }
         if let Some(dtable) = dtable {
             self.store_gradient(tensor, dtable);
@@ -323,13 +331,16 @@ impl MicroBatchCell<'_> {
     }
 
     /// A tensor's gradient over the shard's earlier micro-batches.
-    fn existing(&mut self, tensor: usize) -> Option<Value> {
-        (self.index.micro > 0).then(|| self.cell.take(Slot::ShardGradient(tensor)))
+    pub fn existing(&mut self, tensor: Option<usize>) -> Option<Value> {
+        tensor
+            .filter(|_| self.index.micro > 0)
+            .map(|tensor| self.cell.take(Slot::ShardGradient(tensor)))
     }
 
     /// Stores a gradient that includes this micro-batch. That of a whole shard enters the binary
     /// tree over the shards, and the root of that tree the chain over the batches.
-    fn store_gradient(&mut self, tensor: usize, mut sum: Value) {
+    pub fn store_gradient(&mut self, tensor: Option<usize>, mut sum: Value) {
+        let Some(tensor) = tensor else { return };
         let cell = &mut self.cell;
         let MicroBatchIndex { batch, shard, micro, .. } = self.index;
         if micro + 1 < cell.program.micro_batches_per_shard() {
@@ -381,16 +392,32 @@ impl MicroBatchCell<'_> {
         self.cell.tokens(self.index.loader_step, sequences, pick)
     }
 
-    /// A weight as the passes read it.
-    fn weight(&mut self, tensor: usize) -> Value {
+    /// A weight of the model, without its adapter.
+    fn weight(&mut self, tensor: usize) -> Weight {
         let program = self.cell.program;
+        if program.plan.dims.lora.is_some() {
+            return Weight {
+                value: self.cell.frozen_weight(tensor),
+                gradient: None,
+                adapter: None,
+            };
+        }
         let dtype = compute_dtype(program.plan.precision, &program.tensors[tensor].0);
-        self.cell.cast(self.cell.load(Slot::Weight(tensor)), dtype)
+        let value = self.cell.cast(self.cell.load(Slot::Weight(tensor)), dtype);
+        Weight { value, gradient: Some(tensor), adapter: None }
     }
 
     fn block_weights(&mut self, layer: usize) -> Vec<Weight> {
-        let tensors = self.cell.program.weights.blocks[layer].clone().into_vec();
-        tensors.into_iter().map(|at| Weight { value: self.weight(at), gradient: at }).collect()
+        let program = self.cell.program;
+        let Ok(weights) = program.weights.blocks[layer].clone().try_map(|name, tensor| {
+            let mut weight = self.weight(tensor);
+            if program.plan.dims.lora.is_some() {
+                weight.value = self.cell.merge_adapter(layer, name, weight.value);
+                weight.adapter = Some(layer);
+            }
+            Ok::<_, std::convert::Infallible>(weight)
+        });
+        weights.into_vec()
     }
 }
 

@@ -123,7 +123,7 @@ impl<'a> Cell<'a> {
     /// Adds a tensor's gradient to the global norm and to the digest for the execution key.
     pub(super) fn gradient_norm(&mut self, tensor: usize) {
         let mut gradient = self.load(Slot::Gradient(tensor));
-        if tensor == 0 && self.program.plan.dims.tied {
+        if tensor == 0 && self.program.plan.dims.trains_tied_head() {
             let head = self.take(Slot::Gradient(self.program.head_gradient()));
             gradient = self.sum("the sum with the tied head's gradient", gradient, head);
             self.store(Slot::Gradient(0), gradient);

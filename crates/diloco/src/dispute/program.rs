@@ -27,9 +27,11 @@ pub struct TraceProgram {
     pub(super) plan: Plan,
     pub(super) model: ModelProgram,
     pub(super) span: Span,
-    /// The names and formats of the weights, in canonical order.
+    /// The names and formats of the trainable weights, in canonical order.
     pub(super) tensors: Vec<(String, Format)>,
-    /// The index of each weight in `tensors`.
+    /// The same for the weights of the model, without an adapter.
+    pub(super) model_tensors: Vec<(String, Format)>,
+    /// The index of each weight in `model_tensors` and, without LoRA, in `tensors`.
     pub(super) weights: Params<usize>,
     /// The most losses in a [`SpanProgress`](super::SpanProgress).
     max_losses: usize,
@@ -131,14 +133,15 @@ impl TraceProgram {
             rounds,
             first_stages,
         };
-        let mut tensors = Vec::new();
+        let mut model_tensors = Vec::new();
         let weights = Params::shapes(&plan.dims).map(|name, shape| {
-            let columns = shape[shape.len() - 1];
-            let rows = shape.iter().product::<usize>() / columns;
-            tensors.push((name.to_owned(), Format::matrix(DType::F32, rows, columns)));
-            tensors.len() - 1
+            model_tensors.push((name.to_owned(), weight_format(&shape)));
+            model_tensors.len() - 1
         });
-        Ok(Self { model: ModelProgram::new(&plan.dims), plan, span, tensors, weights, max_losses })
+        let trainable = plan.dims.trainable_shapes().into_iter();
+        let tensors = trainable.map(|(name, shape)| (name, weight_format(&shape))).collect();
+        let model = ModelProgram::new(&plan.dims);
+        Ok(Self { model, plan, span, tensors, model_tensors, weights, max_losses })
     }
 
     pub fn stages(&self) -> usize {
@@ -368,6 +371,11 @@ impl TraceProgram {
             Slot::Result => record(4 * self.max_losses),
         }
     }
+}
+
+fn weight_format(shape: &[usize]) -> Format {
+    let columns = shape[shape.len() - 1];
+    Format::matrix(DType::F32, shape.iter().product::<usize>() / columns, columns)
 }
 
 /// Whether the ledger could have accepted these rounds as a public member's span.

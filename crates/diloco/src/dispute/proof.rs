@@ -22,7 +22,7 @@ use super::state::state_hash;
 use super::value::{Window, bytes, decode_record};
 use super::{Error, TraceProgram, tiles};
 use crate::genesis::Genesis;
-use crate::history::{OuterOpening, SequenceOpening};
+use crate::history::{InitialOpening, OuterOpening, SequenceOpening};
 
 /// A self-contained proof that the author of a span signed a false claim.
 #[derive(Clone, Debug)]
@@ -275,6 +275,13 @@ impl Operands for Judge<'_> {
         let weights =
             opening.verify(setup, plan.round, plan.size, receipt.outer_state, tensor, elements);
         weights.ok_or(Error::Invalid("its outer weights are not those that the receipt names"))
+    }
+
+    fn frozen_weights(&mut self, name: &str, elements: Range<usize>) -> Result<Vec<f32>, Error> {
+        let opening =
+            InitialOpening::deserialize(&mut self.witness).map_err(|_| Error::TRUNCATED)?;
+        let weights = opening.verify(&self.program.span.setup, name, elements);
+        weights.ok_or(Error::Invalid("its frozen weights are not those of the genesis file"))
     }
 
     fn sequence(&mut self, step: u64, index: usize) -> Result<Batch, Error> {

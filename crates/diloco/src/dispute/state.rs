@@ -199,7 +199,7 @@ impl TraceProgram {
 
     /// The most memory that a [`TraceState`] needs, apart from one micro-batch's activations.
     pub fn state_bytes(&self) -> u64 {
-        4 * self.plan.dims.parameters() * (self.slots() / self.tensors.len()) as u64
+        4 * self.plan.dims.trainable_parameters() * (self.slots() / self.tensors.len()) as u64
     }
 }
 

@@ -32,7 +32,7 @@ impl TrafficForecast {
     /// The forecast for the founders and the initial model.
     pub fn new(genesis: &Genesis) -> Result<Self, ValidationErrors> {
         let outer = genesis.outer_settings()?;
-        let parameters = genesis.model.dims()?.parameters();
+        let parameters = genesis.model.dims()?.trainable_parameters();
         Ok(Self {
             members: genesis.trainers() as u64,
             update_bytes: update_bytes(genesis.codec.codec().as_ref(), parameters),

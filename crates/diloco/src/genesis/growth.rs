@@ -90,6 +90,10 @@ impl Genesis {
              \"wsd\" or \"constant\"",
         );
         check(
+            self.model.lora_rank.unwrap_or(0) == 0,
+            "a model with LoRA is frozen, and cannot grow",
+        );
+        check(
             self.federation.growth_rounds != Some(0),
             "federation.growth_rounds must be 1 or more",
         );

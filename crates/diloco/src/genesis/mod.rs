@@ -171,6 +171,12 @@ impl Default for FederationConfig {
 }
 
 impl Genesis {
+    /// The bundle with the frozen weights of a LoRA federation. Every trainer needs it in every
+    /// round, and the outer state is only the adapter.
+    pub fn frozen_weights(&self) -> Option<BlobRef> {
+        self.federation.initial_weights.filter(|_| self.model.lora_rank.unwrap_or(0) > 0)
+    }
+
     /// The maximum size of its text, in bytes. Every fraud proof contains it.
     pub(crate) const MAX_BYTES: usize = 1 << 20;
 

@@ -32,7 +32,7 @@ impl RoundTimes {
         let flops = tokens_per_s * dims.flops_per_token_strict(genesis.train.seq_len) as f64;
         let gpu_flops = GPU_FLOPS / gpu_slowdown(genesis.numerics.precision());
         let ranks = (flops / gpu_flops).max(1.0);
-        let billions = dims.parameters() as f64 / 1e9;
+        let billions = dims.trainable_parameters() as f64 / 1e9;
         let members = traffic.members as f64;
         let aggregate_s = billions * aggregate_s(genesis.codec.kind, members) * members / ranks;
         let codec = genesis.codec.kind;

@@ -11,6 +11,9 @@ use crate::codec;
 /// A failure to read the history, or to advance the outer state.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// The genesis file has an adapter, but no weights.
+    #[error("LoRA needs a trained model; create the genesis file with --from")]
+    NoBaseModel,
     /// The genesis file is not valid.
     #[error("the genesis file is not valid\n  {0:#}")]
     Genesis(ValidationErrors),

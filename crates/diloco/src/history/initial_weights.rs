@@ -1,20 +1,24 @@
-//! The weights with which a federation starts, if they are not random.
+//! The weights with which a federation starts, if they are not random. With LoRA they stay frozen.
 //!
 //! Layout (little-endian): a tag; then every tensor in canonical order, in chunks of f32 values
 //! that are each followed by a CRC-32. Unlike a snapshot, the file depends only on the model, so a
 //! genesis file can name it by hash.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io::Write;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{ByteSlice, ByteTree};
 use neuroshard_base::files::{self, Storage, StoredFile};
+use neuroshard_protocol::BlobRef;
 use neuroshard_train::model::Dims;
 use neuroshard_train::train::expected_weights;
 
-use super::Error;
 use super::snapshot::checksum;
+use super::{Bundle, Error, History, OuterSetup};
 
 /// The name of the file in its bundle.
 pub const WEIGHTS_FILE: &str = "weights.f32";
@@ -29,7 +33,7 @@ pub fn write_initial_weights<E: From<files::Error>>(
     let mut position = FORMAT.len() as u64;
     let mut write = |bytes: &[u8]| file.write_all(bytes).map_err(files::Error::new("write", path));
     write(&FORMAT)?;
-    for (name, shape) in expected_weights(dims) {
+    for (name, shape) in expected_weights(&dims.without_lora()) {
         let mut values = vec![0.0; shape.len()];
         fill(&name, &mut values)?;
         for chunk in values.chunks(CHUNK) {
@@ -41,7 +45,8 @@ pub fn write_initial_weights<E: From<files::Error>>(
     Ok(files::publish_file(&file, &files::draft_path(path), path)?)
 }
 
-pub(super) struct InitialWeights {
+/// An open file of initial weights.
+pub struct InitialWeights {
     path: PathBuf,
     file: StoredFile,
     /// The offset of each tensor in bytes, and its number of elements.
@@ -88,8 +93,67 @@ impl InitialWeights {
     }
 }
 
+impl History {
+    /// Opens the frozen weights of a LoRA federation.
+    ///
+    /// # Errors
+    /// If the federation has none, or the node has not fetched them.
+    pub fn frozen_weights(&self, setup: &OuterSetup) -> Result<InitialWeights, Error> {
+        let bundle = setup.frozen_weights.ok_or(Error::NoBaseModel)?;
+        let path = self.bundle_dir(bundle).join(WEIGHTS_FILE);
+        InitialWeights::open(&setup.storage, &path, setup.format.dims(0))
+    }
+}
+
+/// Proves the values of a range of initial weights, against the genesis file. The range must not
+/// be empty, and must be within the model's tensor.
+#[derive(Clone, Debug, BorshSerialize, BorshDeserialize)]
+pub struct InitialOpening {
+    /// The index of their bundle.
+    index: Vec<u8>,
+    slice: ByteSlice,
+}
+
+impl InitialOpening {
+    /// Opens the `elements` of the weight `name`. Reads the whole file.
+    pub fn new(
+        setup: &OuterSetup,
+        history: &History,
+        name: &str,
+        elements: Range<usize>,
+    ) -> Result<Self, Error> {
+        let bundle = Self::bundle(setup).ok_or(Error::NoBaseModel)?;
+        let index = history.open_bundle(bundle)?.to_bytes();
+        let path = history.bundle_dir(bundle).join(WEIGHTS_FILE);
+        let stored = StoredRange::new(setup.format.dims(0), name, elements);
+        let read = |it| ByteSlice::read(&ByteTree::PLAIN, it, stored.file_bytes, &stored.bytes);
+        let slice = files::retry(&path, || File::open(&path).and_then(read))
+            .map_err(|e| Error::from_io(&path, e))?;
+        Ok(Self { index, slice })
+    }
+
+    /// The `elements` of the weight `name`, if this is their opening.
+    pub fn verify(
+        &self,
+        setup: &OuterSetup,
+        name: &str,
+        elements: Range<usize>,
+    ) -> Option<Vec<f32>> {
+        let file = Bundle::verified_file(Self::bundle(setup)?, &self.index, WEIGHTS_FILE)?;
+        let stored = StoredRange::new(setup.format.dims(0), name, elements);
+        let bytes =
+            self.slice.verify(&ByteTree::PLAIN, file.hash, file.size_bytes, &stored.bytes)?;
+        let words = bytes.as_chunks().0.iter().copied().map(f32::from_le_bytes);
+        Some(stored.without_checksums(words).collect())
+    }
+
+    fn bundle(setup: &OuterSetup) -> Option<BlobRef> {
+        setup.initial_weights.or(setup.frozen_weights)
+    }
+}
+
 /// Where elements of a tensor are in the file.
-pub(super) struct StoredRange {
+struct StoredRange {
     /// From the first element to the last, with the checksums in between.
     pub bytes: Range<u64>,
     pub file_bytes: u64,
@@ -116,7 +180,7 @@ impl StoredRange {
 fn file_layout(dims: &Dims) -> (BTreeMap<String, (u64, usize)>, u64) {
     let mut tensors = BTreeMap::new();
     let mut end = FORMAT.len() as u64;
-    for (name, shape) in expected_weights(dims) {
+    for (name, shape) in expected_weights(&dims.without_lora()) {
         tensors.insert(name, (end, shape.len()));
         end += 4 * (shape.len() + shape.len().div_ceil(CHUNK)) as u64;
     }
@@ -129,7 +193,6 @@ const CHUNK: usize = 1 << 16;
 
 #[cfg(test)]
 mod tests {
-    use std::fs::File;
     use std::os::unix::fs::FileExt;
 
     use neuroshard_train::model;

@@ -1,17 +1,15 @@
 //! Random access to outer weights, and openings of them against the hash that receipts name.
 
-use std::fs::File;
 use std::ops::Range;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{ByteSlice, ByteTree, Domain, Hash};
-use neuroshard_base::files;
 use neuroshard_train::model::fill_initial_weight;
 
-use super::initial_weights::StoredRange;
+use super::initial_weights::InitialOpening;
 use super::replay::CachedReplay;
 use super::setup::{combine_hashes, slab_hash};
-use super::{Bundle, Error, History, OuterSetup, WEIGHTS_FILE};
+use super::{Error, History, OuterSetup};
 use crate::codec::Layout;
 use crate::diloco::RankPlace;
 
@@ -33,10 +31,12 @@ pub struct OuterOpening(Evidence);
 enum Evidence {
     /// The range is empty, or of random initial weights, which the verifier computes.
     None,
-    /// The index of the bundle with the initial weights, and a slice of their file.
-    Initial { index: Vec<u8>, slice: ByteSlice },
+    Initial(InitialOpening),
     /// The hashes of all slabs, and a slice of each slab that the range touches.
-    State { slabs: Vec<Hash>, slices: Vec<ByteSlice> },
+    State {
+        slabs: Vec<Hash>,
+        slices: Vec<ByteSlice>,
+    },
 }
 
 impl OuterReader {
@@ -73,14 +73,9 @@ impl OuterReader {
         if place.range.is_empty() || *round == 0 && setup.initial_weights.is_none() {
             return Ok(OuterOpening(Evidence::None));
         }
-        if let (0, Some(bundle)) = (*round, setup.initial_weights) {
-            let index = history.open_bundle(bundle)?;
-            let path = history.base_path(setup, 0);
-            let stored = StoredRange::new(setup.format.dims(0), place.name(), place.range.clone());
-            let read = |it| ByteSlice::read(&ByteTree::PLAIN, it, stored.file_bytes, &stored.bytes);
-            let slice = files::retry(&path, || File::open(&path).and_then(read))
-                .map_err(|e| Error::from_io(&path, e))?;
-            return Ok(OuterOpening(Evidence::Initial { index: index.to_bytes(), slice }));
+        if *round == 0 {
+            let opening = InitialOpening::new(setup, history, place.name(), place.range.clone())?;
+            return Ok(OuterOpening(Evidence::Initial(opening)));
         }
         let tree = ByteTree::new(Domain::OuterState);
         let mut slices = Vec::new();
@@ -124,12 +119,8 @@ impl OuterOpening {
                 fill_initial_weight(format.dims(0), init, place.name(), first, &mut values);
                 Some(values)
             }
-            (Evidence::Initial { index, slice }, 0, Some(bundle)) => {
-                let file = Bundle::verified_file(bundle, index, WEIGHTS_FILE)?;
-                let stored = StoredRange::new(format.dims(0), place.name(), place.range.clone());
-                let bytes =
-                    slice.verify(&ByteTree::PLAIN, file.hash, file.size_bytes, &stored.bytes);
-                Some(stored.without_checksums(floats(bytes?)).collect())
+            (Evidence::Initial(opening), 0, Some(_)) => {
+                opening.verify(setup, place.name(), place.range.clone())
             }
             (Evidence::State { slabs, slices }, 1.., _) => {
                 let layout = place.layout;

@@ -143,6 +143,6 @@ fn check_memory(setup: &OuterSetup, size: usize, place: RankPlace) -> Result<(),
     let owned = setup.format.partition(size).owned_elements(place).len();
     let needed = owned as u64 * setup.format.state_bytes;
     let Some(free) = available_bytes().filter(|&free| free < needed) else { return Ok(()) };
-    let parameters = setup.format.dims(size).parameters();
+    let parameters = setup.format.dims(size).trainable_parameters();
     Err(Error::LittleMemory { parameters, needed_mib: needed >> 20, free_mib: free >> 20 })
 }

@@ -20,7 +20,10 @@ pub struct OuterSetup {
     pub(super) aggregator: Aggregator,
     pub(super) format: Arc<UpdateFormat>,
     pub(super) plan: Arc<Plan>,
+    /// The outer weights before the first round, unless they are random.
     pub(super) initial_weights: Option<BlobRef>,
+    /// [`Genesis::frozen_weights`].
+    pub(super) frozen_weights: Option<BlobRef>,
     /// Where the snapshots and updates are.
     pub storage: Storage,
 }
@@ -28,12 +31,17 @@ pub struct OuterSetup {
 impl OuterSetup {
     /// The setup for `plan`, which is [`Genesis::member_plan`] at size 0.
     pub fn new(genesis: &Genesis, plan: &Plan) -> Result<Self, Error> {
+        let frozen_weights = genesis.frozen_weights();
         Ok(Self {
             settings: genesis.outer_settings().map_err(Error::Genesis)?,
             aggregator: Aggregator::new(&genesis.aggregate),
             format: Arc::new(UpdateFormat::new(genesis).map_err(Error::Genesis)?),
             plan: Arc::new(plan.clone()),
-            initial_weights: genesis.federation.initial_weights,
+            initial_weights: genesis
+                .federation
+                .initial_weights
+                .filter(|_| frozen_weights.is_none()),
+            frozen_weights,
             storage: Storage::Shared,
         })
     }

@@ -144,7 +144,7 @@ impl Byzantine {
             sleep(POLL_PERIOD);
             others = updates_in(&self.blobs, codec.as_ref(), layout, &id);
         }
-        let parameters = cluster.inner().plan().dims.parameters();
+        let parameters = cluster.inner().plan().dims.trainable_parameters();
         let mut forger = match self.forger.take() {
             Some((made_for, forger)) if made_for == parameters => forger,
             _ => UpdateForger::new(kind, self.index, codec.clone(), layout.clone()),

@@ -14,7 +14,9 @@ use neuroshard_protocol::participant::WorkAssignment;
 use neuroshard_protocol::{BlobRef, DataSource, RoundPlan, SpanId, WorkResult};
 use neuroshard_train::collective::Communicator;
 use neuroshard_train::train;
-use neuroshard_train::train::{FaultKind, PrivateTraining, StopReasons, StopSignal, Timeouts};
+use neuroshard_train::train::{
+    FaultKind, PrivateTraining, StopReasons, StopSignal, Timeouts, Trainer,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -204,6 +206,9 @@ impl<'a> SpanEngine<'a> {
         let MemberJob { mut trainer, loader, private } =
             self.setup.jobs.open(spec, &plan.sources).map_err(Error::Job)?;
         trainer.abandon_steps_on(self.setup.stop);
+        if trainer.plan().dims.lora.is_some() {
+            self.load_base(&mut trainer, plan.round)?;
+        }
         let settings = self.settings.clone();
         let codec = self.codec.clone();
         let job = self.setup.genesis.hash();
@@ -213,6 +218,16 @@ impl<'a> SpanEngine<'a> {
         let sources = plan.sources.clone();
         self.worker = Some(Worker { spec, sources, cluster, loader, private, seeded: None });
         Ok(())
+    }
+
+    /// Gives the trainer for `round` its frozen weights. Collective.
+    fn load_base(&self, trainer: &mut Trainer, round: u64) -> Result<(), Error> {
+        let EngineSetup { history, outer, .. } = &self.setup;
+        let failed = |error| HistoryFailure::new(error).into_error(round);
+        let loaded = history.frozen_weights(outer).map_err(failed).and_then(|file| {
+            trainer.load_base(|name, values| file.read(name, 0, values).map_err(failed))
+        });
+        neuroshard_train::collective::agree(self.world(), loaded)
     }
 
     /// Begins a span that has been prepared, from the outer state that has been reached.

@@ -195,7 +195,7 @@ impl SpanEngine<'_> {
     fn write_checkpoint(&self, dir: &Path) -> Result<Option<Hash>, Error> {
         let trainer = self.cluster().inner();
         let hosts = self.world().size().div_ceil(GPUS_PER_HOST) as u64;
-        let staged_bytes = STATE_BYTES * trainer.plan().dims.parameters() / hosts;
+        let staged_bytes = STATE_BYTES * trainer.plan().dims.trainable_parameters() / hosts;
         let lacks_memory = trainer.kernels().memory().is_some()
             && available_bytes().is_some_and(|free| free < staged_bytes);
         if from_all_ranks(self.world(), lacks_memory, |a, b| a || b)? {

@@ -130,7 +130,7 @@ impl MemberTrainer<'_> {
             let max_batches = self.setup.max_batches.get(usize::from(spec.size));
             self.choice.reset(max_batches.copied().unwrap_or(1));
         }
-        let parameters = self.engine.cluster().inner().plan().dims.parameters();
+        let parameters = self.engine.cluster().inner().plan().dims.trainable_parameters();
         match before.map(|before| spec.size.cmp(&before.size)) {
             Some(Ordering::Greater) => report(&TrainingEvent::Grown { parameters }),
             Some(Ordering::Less) => report(&TrainingEvent::Shrunk { parameters }),

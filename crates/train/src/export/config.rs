@@ -114,6 +114,7 @@ impl HfConfig {
             qkv_bias: model_type.qkv_bias,
             qk_norm: model_type.qk_norm,
             cut_every: 0,
+            lora: None,
         };
         if let Some(error) = dims.validate().err().unwrap_or_default().iter().next() {
             return Err(Error::rejected(path, with_hf_names(&error.to_string()), NO_SUCH_MODEL));

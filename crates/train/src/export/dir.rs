@@ -40,7 +40,10 @@ impl HfDir {
         let path = dir.join(CONFIG_FILE);
         let text = header::read_bounded(&path, MAX_CONFIG_BYTES).map_err(|error| match error {
             Error::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => {
-                let remedy = "pass a directory written by transformers' save_pretrained";
+                let remedy = match super::PeftAdapter::is_in(dir) {
+                    true => "it is an adapter: use `import --hf BASE_MODEL --adapter THIS_DIR`",
+                    false => "pass a directory written by transformers' save_pretrained",
+                };
                 Error::rejected(dir, format!("not a Hugging Face model: no {CONFIG_FILE}"), remedy)
             }
             other => other,
@@ -113,29 +116,18 @@ impl HfDir {
         Ok(())
     }
 
+    /// [`Self::read`] of the weight `name`.
+    pub fn read_named(&self, name: &str, values: &mut [f32]) -> Result<(), Error> {
+        let missing = || Error::rejected(&self.dir, format!("no weight {name}"), OTHER_MODEL);
+        self.read(self.weights.iter().find(|it| it.name == name).ok_or_else(missing)?, values)
+    }
+
     /// Reads the elements of the tensor `name` from `first` on.
-    fn read_tensor(&self, name: &str, mut first: usize, values: &mut [f32]) -> Result<(), Error> {
+    fn read_tensor(&self, name: &str, first: usize, values: &mut [f32]) -> Result<(), Error> {
         let missing = || Error::rejected(&self.dir, format!("no tensor {name}"), OTHER_MODEL);
         let TensorLocation { file, entry } = self.tensors.get(name).ok_or_else(missing)?;
         let path = self.dir.join(file);
-        let opened = File::open(&path).map_err(Error::io("open", &path))?;
-        let width = entry.dtype.bitsize() / 8;
-        let mut room = Vec::new();
-        let mut at = entry.offset + (first * width) as u64;
-        for piece in values.chunks_mut(PIECE_ELEMENTS) {
-            room.resize(piece.len() * width, 0);
-            opened.read_exact_at(&mut room, at).map_err(Error::io("read", &path))?;
-            widen(entry.dtype, &room, piece);
-            if let Some(i) = piece.iter().position(|x| !x.is_finite()) {
-                let value = piece[i];
-                let i = first + i;
-                let what = format!("tensor {name}: element {i} is {value}, which is not finite");
-                return Err(Error::rejected(&path, what, "save a model that has not diverged"));
-            }
-            at += room.len() as u64;
-            first += piece.len();
-        }
-        Ok(())
+        read_floats(&path, name, entry, first, values)
     }
 
     /// Checks that the files contain exactly the model's tensors.
@@ -199,6 +191,34 @@ impl HfDir {
         }
         Ok(true)
     }
+}
+
+/// Reads the elements from `first` on of the tensor `name`, which is `entry` in the file `path`.
+pub(super) fn read_floats(
+    path: &Path,
+    name: &str,
+    entry: &TensorEntry,
+    mut first: usize,
+    values: &mut [f32],
+) -> Result<(), Error> {
+    let opened = File::open(path).map_err(Error::io("open", path))?;
+    let width = entry.dtype.bitsize() / 8;
+    let mut room = Vec::new();
+    let mut at = entry.offset + (first * width) as u64;
+    for piece in values.chunks_mut(PIECE_ELEMENTS) {
+        room.resize(piece.len() * width, 0);
+        opened.read_exact_at(&mut room, at).map_err(Error::io("read", path))?;
+        widen(entry.dtype, &room, piece);
+        if let Some(i) = piece.iter().position(|x| !x.is_finite()) {
+            let value = piece[i];
+            let i = first + i;
+            let what = format!("tensor {name}: element {i} is {value}, which is not finite");
+            return Err(Error::rejected(path, what, "save a model that has not diverged"));
+        }
+        at += room.len() as u64;
+        first += piece.len();
+    }
+    Ok(())
 }
 
 /// All tensors of a directory, by name.
@@ -294,7 +314,7 @@ fn widen(dtype: Dtype, bytes: &[u8], values: &mut [f32]) {
 }
 
 /// The name of a type that this program can read.
-fn float_name(dtype: Dtype) -> Option<&'static str> {
+pub(super) fn float_name(dtype: Dtype) -> Option<&'static str> {
     match dtype {
         Dtype::F32 => Some("f32"),
         Dtype::BF16 => Some("bf16"),

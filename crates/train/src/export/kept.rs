@@ -57,6 +57,7 @@ impl KeptFiles {
         for name in names {
             let path = dir.join(&name);
             let is_model = name == TOKENIZER_FILE
+                || name == super::peft::ADAPTER_CONFIG
                 || name.ends_with(".safetensors")
                 || name.ends_with(".safetensors.index.json");
             if is_model || name.starts_with('.') {

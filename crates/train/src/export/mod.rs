@@ -15,6 +15,7 @@ mod gguf;
 mod header;
 mod kept;
 mod model_type;
+mod peft;
 mod rope;
 mod shards;
 mod tensors;
@@ -29,8 +30,9 @@ pub use dtype::ExportDtype;
 pub use error::Error;
 pub use gguf::{GgufContents, write_gguf};
 pub use kept::{KeptFile, KeptFiles};
+pub use peft::{PeftAdapter, write_adapter};
 pub use tensors::{Weight, weights};
 pub use tokenizer::{
     GENERATION_CONFIG, TOKENIZER_FILE, TextFiles, end_tokens, synthetic_tokenizer,
 };
-pub use write::{Contents, DEFAULT_FILE_BYTES, ExportSummary, stage, write};
+pub use write::{Contents, DEFAULT_FILE_BYTES, ExportSummary, WeightSource, stage, write};

@@ -100,6 +100,7 @@ pub(super) mod tests {
         qkv_bias: false,
         qk_norm: false,
         cut_every: 0,
+        lora: None,
     };
 
     #[test]

@@ -9,6 +9,7 @@ use neuroshard_kernels::tensor::{DType, Tensor};
 
 use super::buffer_plan::TrainingBuffers;
 use super::config::Dims;
+use super::lora::LoraScratch;
 use super::program::{ModelProgram, ValueShape};
 use super::qkv::QkvScratch;
 
@@ -51,6 +52,7 @@ pub struct Scratch {
     /// Gradients of activations. Empty if only forward runs.
     pub(super) gradients: Vec<Tensor>,
     pub(super) qkv: QkvScratch,
+    pub(super) lora: Option<LoraScratch>,
 }
 
 /// The activations of one micro-batch, and scratch memory, for the whole model.
@@ -147,14 +149,17 @@ impl Scratch {
             temporaries: zeros(&buffers.shared.temporaries)?,
             gradients: zeros_if(has_backward, &buffers.shared.gradients)?,
             qkv: QkvScratch::new(kernels, dims, precision, n)?,
+            lora: LoraScratch::new(kernels, dims, precision, n)?,
         })
     }
 
     /// The device memory of all its tensors.
     pub fn size_bytes(&self) -> usize {
-        let Self { block, head, logits, temporaries, gradients, qkv } = self;
+        let Self { block, head, logits, temporaries, gradients, qkv, lora } = self;
         let tensors = [block, head, temporaries, gradients].into_iter().flatten().chain(logits);
-        tensors.map(Tensor::size_bytes).sum::<usize>() + qkv.size_bytes()
+        tensors.map(Tensor::size_bytes).sum::<usize>()
+            + qkv.size_bytes()
+            + lora.as_ref().map_or(0, LoraScratch::size_bytes)
     }
 }
 

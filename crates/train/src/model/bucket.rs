@@ -2,7 +2,7 @@
 //!
 //! There is a bucket for the embedding (in the first stage), one for each block, and one for final
 //! norm and LM head (in the last stage). All buckets in order give the canonical order of
-//! [`Params`].
+//! [`Params`]. With LoRA the buckets are the same in number, but hold only the adapter.
 
 use std::ops::Range;
 
@@ -10,6 +10,7 @@ use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor};
 
 use super::config::Dims;
+use super::lora::LORA_FACTORS;
 use super::params::{BlockParams, HeadParams, Params, is_embedding, is_norm};
 
 /// One value per weight of a bucket.
@@ -30,6 +31,15 @@ pub enum Bucket<T> {
         /// `(V, C)`. `None` if the embedding table is used.
         lm_head: Option<T>,
     },
+    /// The adapter of a frozen block.
+    Adapter {
+        /// Number of the block in the model.
+        layer: usize,
+        /// One for each of [`LORA_FACTORS`].
+        factors: Vec<T>,
+    },
+    /// A frozen embedding or head.
+    Empty,
 }
 
 /// Whether a tied LM head has its own tensor.
@@ -56,6 +66,12 @@ impl<T> Bucket<T> {
                 let lm_head = lm_head.map(|value| f("lm_head", value)).transpose()?;
                 Bucket::Head { final_norm, lm_head }
             }
+            Self::Adapter { layer, factors } => {
+                let named = |(name, value)| f(&format!("blocks.{layer}.{name}"), value);
+                let factors = LORA_FACTORS.into_iter().zip(factors).map(named);
+                Bucket::Adapter { layer, factors: factors.collect::<Result<_, _>>()? }
+            }
+            Self::Empty => Bucket::Empty,
         })
     }
 
@@ -69,6 +85,10 @@ impl<T> Bucket<T> {
             Self::Head { final_norm, lm_head } => {
                 Bucket::Head { final_norm, lm_head: lm_head.as_ref() }
             }
+            Self::Adapter { layer, factors } => {
+                Bucket::Adapter { layer: *layer, factors: factors.iter().collect() }
+            }
+            Self::Empty => Bucket::Empty,
         }
     }
 
@@ -82,6 +102,10 @@ impl<T> Bucket<T> {
             Self::Head { final_norm, lm_head } => {
                 Bucket::Head { final_norm, lm_head: lm_head.as_mut() }
             }
+            Self::Adapter { layer, factors } => {
+                Bucket::Adapter { layer: *layer, factors: factors.iter_mut().collect() }
+            }
+            Self::Empty => Bucket::Empty,
         }
     }
 
@@ -99,6 +123,10 @@ impl<T> Bucket<T> {
                 Self::Head { final_norm, lm_head },
                 Bucket::Head { final_norm: other, lm_head: other_head },
             ) => Bucket::Head { final_norm: (final_norm, other), lm_head: lm_head.zip(other_head) },
+            (Self::Adapter { layer, factors }, Bucket::Adapter { factors: other, .. }) => {
+                Bucket::Adapter { layer, factors: factors.into_iter().zip(other).collect() }
+            }
+            (Self::Empty, Bucket::Empty) => Bucket::Empty,
             _ => panic!("buckets of different kinds"),
         }
     }
@@ -135,6 +163,25 @@ impl<T> Bucket<T> {
         }
     }
 
+    /// The values in canonical order.
+    pub fn into_vec(self) -> Vec<T> {
+        match self {
+            Self::Embedding(table) => vec![table],
+            Self::Block { weights, .. } => weights.into_vec(),
+            Self::Head { final_norm, lm_head } => [final_norm].into_iter().chain(lm_head).collect(),
+            Self::Adapter { factors, .. } => factors,
+            Self::Empty => Vec::new(),
+        }
+    }
+
+    /// The number of its block, if it belongs to one.
+    pub fn layer(&self) -> Option<usize> {
+        match self {
+            Self::Block { layer, .. } | Self::Adapter { layer, .. } => Some(*layer),
+            Self::Embedding(_) | Self::Head { .. } | Self::Empty => None,
+        }
+    }
+
     /// Names and values in canonical order.
     pub fn into_named(self) -> Vec<(String, T)> {
         let mut named = Vec::new();
@@ -147,8 +194,18 @@ impl<T> Bucket<T> {
 }
 
 impl Bucket<Vec<usize>> {
-    /// The shapes of the buckets of a stage with the blocks `layers`.
+    /// The shapes of the trainable weights of a stage with the blocks `layers`.
     pub fn shapes(dims: &Dims, layers: Range<usize>, tied: TiedHead) -> Vec<Self> {
+        if let Some(lora) = dims.lora {
+            let adapt = |bucket| match bucket {
+                Self::Block { layer, .. } => Self::Adapter { layer, factors: lora.shapes(dims) },
+                _ => Self::Empty,
+            };
+            return Self::shapes(&dims.without_lora(), layers, tied)
+                .into_iter()
+                .map(adapt)
+                .collect();
+        }
         let table = || vec![dims.vocab, dims.width];
         let mut all = Vec::new();
         if layers.start == 0 {
@@ -162,6 +219,15 @@ impl Bucket<Vec<usize>> {
             all.push(Self::Head { final_norm: vec![dims.width], lm_head });
         }
         all
+    }
+}
+
+impl Dims {
+    /// The names and shapes of the weights that training changes, in canonical order. Checkpoints
+    /// and updates hold these.
+    pub fn trainable_shapes(&self) -> Vec<(String, Vec<usize>)> {
+        let buckets = Bucket::shapes(self, 0..self.layers, TiedHead::Shared);
+        buckets.into_iter().flat_map(Bucket::into_named).collect()
     }
 }
 

@@ -1,9 +1,11 @@
 //! The model's sizes: presets, and the table `[model]` of a config file.
 
+use neuroshard_base::crypto::Hash;
 use neuroshard_base::validation::ValidationErrors;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::lora::Lora;
 use super::rope_scaling::RopeScaling;
 
 /// `[model]`: the architecture, as a preset, explicit sizes, or a preset with overrides.
@@ -76,6 +78,17 @@ pub struct Config {
     /// export ignore it. Default: `0`, no cuts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cut_every: Option<usize>,
+    /// LoRA: freeze the model of `--from`, and train an adapter of this rank for every matrix of
+    /// its blocks; 16 is usual (docs/how-to/lora.md). Default: `0`, train all weights.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lora_rank: Option<usize>,
+    /// The adapter is multiplied by `lora_alpha / lora_rank`. Default: `32`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lora_alpha: Option<f64>,
+    /// The hash of the frozen weights. Default: none; `import` and `train --from` set it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<String>")]
+    pub lora_base: Option<Hash>,
 }
 
 /// The sizes of a valid model.
@@ -115,6 +128,9 @@ pub struct Dims {
     /// Layers between two cuts in training; 0: no cuts.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub cut_every: usize,
+    /// The adapter, if only that is trained.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lora: Option<Lora>,
 }
 
 fn is_zero(value: &usize) -> bool {
@@ -174,6 +190,9 @@ impl Config {
             qkv_bias: dims.qkv_bias.then_some(true),
             qk_norm: dims.qk_norm.then_some(true),
             cut_every: (dims.cut_every > 0).then_some(dims.cut_every),
+            lora_rank: dims.lora.map(|lora| lora.rank),
+            lora_alpha: dims.lora.map(|lora| lora.alpha),
+            lora_base: dims.lora.and_then(|lora| lora.base),
         }
     }
 
@@ -211,6 +230,7 @@ impl Config {
             qkv_bias: self.qkv_bias.unwrap_or(false),
             qk_norm: self.qk_norm.unwrap_or(false),
             cut_every: self.cut_every.unwrap_or(0),
+            lora: self.lora()?,
         };
         let mut errors = dims.validate().err().unwrap_or_default();
         if self.head_dim.is_none() && reshaped && heads > 0 && !width.is_multiple_of(heads) {
@@ -223,6 +243,16 @@ impl Config {
             );
         }
         errors.into_result().map(|()| dims)
+    }
+
+    fn lora(&self) -> Result<Option<Lora>, ValidationErrors> {
+        if self.lora_rank.is_none() && (self.lora_alpha.is_some() || self.lora_base.is_some()) {
+            let reason = "is missing; the other LoRA keys need it";
+            return Err(ValidationErrors::single("model.lora_rank", reason));
+        }
+        let alpha = self.lora_alpha.unwrap_or(Lora::DEFAULT_ALPHA);
+        let rank = self.lora_rank.filter(|rank| *rank > 0);
+        Ok(rank.map(|rank| Lora { rank, alpha, base: self.lora_base }))
     }
 
     fn rope_scaling(&self) -> Result<Option<RopeScaling>, ValidationErrors> {
@@ -257,10 +287,20 @@ pub fn shortest_decimal(value: f32) -> f64 {
 }
 
 impl Dims {
-    /// Whether all weights have the same shapes as in `other`.
+    /// Whether all weights, apart from an adapter, have the same shapes as in `other`.
     pub fn has_shape_of(&self, other: &Self) -> bool {
-        let Self { norm_eps, rope_base, rope_scaling, cut_every, .. } = *other;
-        Self { norm_eps, rope_base, rope_scaling, cut_every, ..*self } == *other
+        let Self { norm_eps, rope_base, rope_scaling, cut_every, lora, .. } = *other;
+        Self { norm_eps, rope_base, rope_scaling, cut_every, lora, ..*self } == *other
+    }
+
+    /// The model without its adapter, or with that merged into its weights.
+    pub fn without_lora(&self) -> Self {
+        Self { lora: None, ..*self }
+    }
+
+    /// Whether training updates an embedding that the LM head shares.
+    pub fn trains_tied_head(&self) -> bool {
+        self.tied && self.lora.is_none()
     }
 
     /// Whether a cut lies before block `layer`.
@@ -304,6 +344,9 @@ impl Dims {
         if let Some(scaling) = self.rope_scaling {
             scaling.validate(&mut errors);
         }
+        if let Some(lora) = self.lora {
+            lora.validate(self.width, &mut errors);
+        }
         if self.qkv_bias && self.qk_norm {
             let reason = "no architecture that can be exported also has model.qkv_bias; choose one";
             errors.push("model.qk_norm", reason);
@@ -333,6 +376,11 @@ impl Dims {
         if self.qk_norm {
             words.push(4);
         }
+        if let Some(Lora { rank, alpha, base }) = self.lora {
+            words.extend([5, rank as u64, alpha.to_bits()]);
+            let base = base.map_or([0; 32], |hash| hash.0);
+            words.extend(base.as_chunks().0.iter().copied().map(u64::from_le_bytes));
+        }
         words
     }
 
@@ -358,7 +406,7 @@ impl Dims {
         self.block_parameters() + (self.vocab * self.width) as u64
     }
 
-    /// Number of all weights.
+    /// Number of all weights, without an adapter.
     pub fn parameters(&self) -> u64 {
         let [c, v, layers] = [self.width, self.vocab, self.layers].map(|x| x as u64);
         let embedding = if self.tied { 0 } else { v * c };
@@ -367,18 +415,33 @@ impl Dims {
         self.matmul_parameters() + embedding + layers * (2 * c + bias + qk_norms) + c
     }
 
+    /// Number of weights that training changes.
+    pub fn trainable_parameters(&self) -> u64 {
+        let Some(lora) = self.lora else { return self.parameters() };
+        let of_block: u64 = lora.shapes(self).iter().map(|it| (it[0] * it[1]) as u64).sum();
+        of_block.saturating_mul(self.layers as u64)
+    }
+
+    /// `6 · N_matmul`. Frozen weights have no gradient, which saves a third.
+    fn matmul_flops_per_token(&self) -> u64 {
+        match self.lora {
+            Some(_) => 4 * (self.matmul_parameters() + self.trainable_parameters()),
+            None => 6 * self.matmul_parameters(),
+        }
+    }
+
     /// FLOPs for training on one token of a sequence of `seq_len` tokens, with the real cost of
     /// causal attention: `6 · N_matmul + 6 · L · H · D · T` (as in llm.c).
     pub fn flops_per_token_strict(&self, seq_len: usize) -> u64 {
         let attention = 6 * (self.layers * self.heads_width() * seq_len) as u64;
-        6 * self.matmul_parameters() + attention
+        self.matmul_flops_per_token() + attention
     }
 
     /// The same, but attention counts as if it were not causal (as in nanoGPT and torchtitan): `6 ·
     /// N_matmul + 12 · L · H · D · T`.
     pub fn flops_per_token_full(&self, seq_len: usize) -> u64 {
         let attention = 12 * (self.layers * self.heads_width() * seq_len) as u64;
-        6 * self.matmul_parameters() + attention
+        self.matmul_flops_per_token() + attention
     }
 }
 

@@ -2,12 +2,15 @@
 //! backward, in preallocated buffers.
 
 use neuroshard_kernels::ops::matmul::AccumulatorInit;
-use neuroshard_kernels::ops::{OpError, attention, elementwise, matmul, rmsnorm, rope, swiglu};
-use neuroshard_kernels::tensor::Tensor;
+use neuroshard_kernels::ops::{
+    Kernels, OpError, attention, elementwise, matmul, rmsnorm, rope, swiglu,
+};
+use neuroshard_kernels::tensor::{Tensor, View};
 
 use super::activations::{MicroBatchActivations, Scratch};
 use super::buffer_plan::BufferId;
 use super::head::LmHead;
+use super::lora::LoraScratch;
 use super::pass::Pass;
 use super::program::{BackwardOp, Op, OpGradient, OpKind, OpList, ValueId, WeightId};
 use super::qkv::{QkNormActivations, QkvScratch};
@@ -21,6 +24,7 @@ pub(super) struct Executor<'a> {
     pub workspace: Workspace<'a>,
     pub lm_head: LmHead<'a>,
     qkv: &'a mut QkvScratch,
+    lora: Option<&'a mut LoraScratch>,
     sums: TokenSums,
     /// The block that is running, or the number of blocks for the head.
     layer: usize,
@@ -29,7 +33,7 @@ pub(super) struct Executor<'a> {
 
 /// The gradients of the weights of a block or of the head.
 pub(super) struct WeightGradients<'a> {
-    /// By [`WeightId`].
+    /// By [`WeightId`], followed by those of an adapter. That of a frozen matrix is empty.
     pub tensors: Vec<&'a mut Tensor>,
     /// Whether those of matrices and biases are overwritten. Those of norms always accumulate.
     pub start: AccumulatorInit,
@@ -67,7 +71,8 @@ impl<'a> Executor<'a> {
             loss_scale: 1.0,
         };
         let workspace = Workspace::new(pass.kernels, storage, frames.get(&pass, layer));
-        Self { pass, workspace, lm_head, qkv: &mut scratch.qkv, sums, layer, frames }
+        let lora = scratch.lora.as_mut();
+        Self { pass, workspace, lm_head, qkv: &mut scratch.qkv, lora, sums, layer, frames }
     }
 
     /// Continues with block `layer`, or with the head if that is the number of blocks.
@@ -114,7 +119,7 @@ impl<'a> Executor<'a> {
     }
 
     fn forward_op(&mut self, op: &Op, weights: &[&Tensor]) -> Result<(), OpError> {
-        let Self { pass, workspace, qkv: qkv_scratch, lm_head, .. } = self;
+        let Self { pass, workspace, qkv: qkv_scratch, lm_head, lora, .. } = self;
         let Pass { kernels, precision, dims, .. } = *pass;
         match op.kind {
             OpKind::RmsNorm(weight) => workspace.rmsnorm(op, weights[weight.index], dims.norm_eps),
@@ -123,7 +128,7 @@ impl<'a> Executor<'a> {
                 let args = matmul::Forward {
                     out: out.view_mut(),
                     inp: inp.view(),
-                    weight: weights[weight.index].view(),
+                    weight: matrix(kernels, lora, weight, weights)?,
                     precision,
                 };
                 matmul::forward(kernels, args)
@@ -176,10 +181,7 @@ impl<'a> Executor<'a> {
             OpKind::RmsNorm(weight) => {
                 self.rmsnorm_backward(gradient, weights[weight.index], grads.tensors[weight.index])
             }
-            OpKind::Linear(weight, _) => {
-                let dweight = &mut *grads.tensors[weight.index];
-                self.linear_backward(gradient, weights[weight.index], dweight, grads.start)
-            }
+            OpKind::Linear(weight, _) => self.linear_backward(gradient, weight, weights, grads),
             OpKind::QkvBias(bias) => {
                 let dqkv = self.workspace.in_place(dout, dinp)?;
                 let dbias = &mut *grads.tensors[bias.index];
@@ -239,9 +241,9 @@ impl<'a> Executor<'a> {
     fn linear_backward(
         &mut self,
         gradient: &OpGradient,
-        weight: &Tensor,
-        dweight: &mut Tensor,
-        start: AccumulatorInit,
+        weight: WeightId,
+        weights: &[&Tensor],
+        grads: &mut WeightGradients<'_>,
     ) -> Result<(), OpError> {
         let Pass { kernels, precision, .. } = self.pass;
         let OpGradient { op, dout, dinp, .. } = *gradient;
@@ -249,16 +251,20 @@ impl<'a> Executor<'a> {
         let args = matmul::BackwardInput {
             dinp: dinp.view_mut(),
             dout: dout.view(),
-            weight: weight.view(),
+            weight: matrix(kernels, &mut self.lora, weight, weights)?,
             precision,
         };
         matmul::backward_input(kernels, args)?;
+        if let Some(lora) = &mut self.lora {
+            let operands = [inp.view(), dout.view()];
+            return lora.backward(kernels, self.sums, weight, operands, weights, grads);
+        }
         let args = matmul::BackwardWeight {
-            dweight: dweight.view_mut(),
+            dweight: grads.tensors[weight.index].view_mut(),
             dout: dout.view(),
             inp: inp.view(),
             precision,
-            start,
+            start: grads.start,
         };
         self.sums.backward_weight(kernels, args)
     }
@@ -283,6 +289,19 @@ impl<'a> Executor<'a> {
         self.workspace.in_place(a, sum)?;
         let [sum, b] = self.workspace.get([sum, b])?;
         elementwise::add(self.pass.kernels, sum.view_mut(), b.view())
+    }
+}
+
+/// The matrix `weight`, merged with its adapter if it has one.
+fn matrix<'w>(
+    kernels: &dyn Kernels,
+    lora: &'w mut Option<&mut LoraScratch>,
+    weight: WeightId,
+    weights: &[&'w Tensor],
+) -> Result<View<'w>, OpError> {
+    match lora {
+        Some(lora) => lora.merge(kernels, weight, weights),
+        None => Ok(weights[weight.index].view()),
     }
 }
 

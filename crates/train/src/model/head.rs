@@ -51,7 +51,7 @@ impl LmHead<'_> {
     }
 
     /// Computes the losses and their gradients. Overwrites `dinp`; `start` selects whether
-    /// `dweight` accumulates.
+    /// `dweight` accumulates. That is empty if the weight is frozen.
     pub fn backward(
         &mut self,
         inp: &Tensor,
@@ -78,6 +78,9 @@ impl LmHead<'_> {
                 precision,
             };
             matmul::backward_input(kernels, args)?;
+            if dweight.shape().is_empty() {
+                return Ok(());
+            }
             let args = matmul::BackwardWeight {
                 dweight: dweight.view_mut(),
                 dout: dlogits,

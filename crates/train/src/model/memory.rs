@@ -8,6 +8,7 @@ use neuroshard_kernels::ops::Precision;
 use super::activations::logit_rows;
 use super::buffer_plan::TrainingBuffers;
 use super::config::Dims;
+use super::lora::LoraScratch;
 use super::program::{ModelProgram, ValueShape};
 
 /// Elements of the tensors that store a model's weights. Gradients and moments have the same sizes.
@@ -17,7 +18,7 @@ pub struct WeightSizes {
     pub embedding: u128,
     /// The weights of one block.
     pub block: Vec<u128>,
-    /// The elements of a block's norms.
+    /// The elements of a block that passes read in f32: its norms, or all of an adapter.
     pub norms_of_block: u128,
     /// The final norm `(C)`.
     pub final_norm: u128,
@@ -26,6 +27,14 @@ pub struct WeightSizes {
 }
 
 impl WeightSizes {
+    /// The weights that training changes.
+    pub fn trainable(dims: &Dims) -> Self {
+        let Some(lora) = dims.lora else { return Self::new(dims) };
+        let block = Vec::from_iter(lora.shapes(dims).iter().map(|it| (it[0] * it[1]) as u128));
+        Self { embedding: 0, norms_of_block: block.iter().sum(), block, final_norm: 0, head: 0 }
+    }
+
+    /// All weights, without an adapter.
     pub fn new(dims: &Dims) -> Self {
         let [c, f, v, w, hd, d] =
             [dims.width, dims.ffn, dims.vocab, dims.qkv_width(), dims.heads_width(), dims.head_dim]
@@ -48,7 +57,7 @@ pub struct ActivationSizes {
     pub block: u128,
     /// The same for the head.
     pub head: u128,
-    /// The activations that are not saved.
+    /// The activations that are not saved, and the scratch memory of LoRA.
     pub temporaries: u128,
     /// The scratch memory of the bias and of QK-norm.
     pub qkv_scratch: u128,
@@ -88,7 +97,8 @@ impl ActivationSizes {
         Self {
             block: bytes(&buffers.block.saved),
             head: bytes(&buffers.head.saved),
-            temporaries: bytes(&buffers.shared.temporaries),
+            temporaries: bytes(&buffers.shared.temporaries)
+                + LoraScratch::predict_bytes(dims, precision, rows),
             qkv_scratch: bias * (each * (w + 1) + F32_BYTES)
                 + norm * (each * w + 2 * F32_BYTES * (heads + 2 * kv_heads)),
             residual: bytes(&[ValueShape::Stream]),

@@ -16,6 +16,7 @@ mod generate;
 mod growth;
 mod head;
 mod logprobs;
+mod lora;
 mod memory;
 mod neurollm;
 mod packed;
@@ -39,6 +40,9 @@ pub use decoding_batch::{DecodingBatch, DecodingRequest};
 pub use generate::{KvCache, NewTokens};
 pub use growth::{GrownState, Growth};
 pub use logprobs::TokenLogprobs;
+pub use lora::{
+    LORA_FACTORS, Lora, adapted_matrices, add_low_rank, frozen_dtype, is_lora_a, merge_adapter,
+};
 pub use memory::{ActivationSizes, WeightSizes};
 pub use neurollm::{Gradients, MicroBatch, NeuroLlm};
 use neuroshard_kernels::ops::OpError;

@@ -39,7 +39,7 @@ pub struct MicroBatch<'a> {
 
 impl NeuroLlm {
     /// A model with the given f32 weights, for sequences of at most `positions` tokens. In the tc
-    /// profile, weights for matmuls are stored as bf16.
+    /// profile, weights for matmuls are stored as bf16. An adapter must have been merged into them.
     pub fn new(
         kernels: &dyn Kernels,
         dims: Dims,
@@ -52,6 +52,7 @@ impl NeuroLlm {
                 .with_context(|| format!("weight {name}"))
         };
         let params = params.try_map(to_compute_dtype)?;
+        let dims = dims.without_lora();
         Ok(Self { context: ModelContext::new(kernels, dims, precision, positions)?, params })
     }
 
@@ -104,7 +105,8 @@ impl NeuroLlm {
         let start = AccumulatorInit::Existing;
         pass.head_backward(self.head_weights(), scale, micro_batch, scratch, dhead, start)?;
         for (layer, weights) in self.params.blocks.iter().enumerate().rev() {
-            pass.backward(layer, weights, micro_batch, scratch, &mut params.blocks[layer], start)?;
+            let grads = params.blocks[layer].as_mut().into_vec();
+            pass.backward(layer, &weights.as_ref().into_vec(), micro_batch, scratch, grads, start)?;
         }
         pass.embed_backward(micro_batch, &mut params.embedding)
     }
@@ -168,7 +170,7 @@ impl NeuroLlm {
         let pass = self.context.pass(kernels, micro_batch)?;
         pass.load(batch, micro_batch)?;
         pass.embed(&self.params.embedding, micro_batch)?;
-        let blocks: Vec<_> = self.params.blocks.iter().collect();
+        let blocks: Vec<_> = self.params.blocks.iter().map(|it| it.as_ref().into_vec()).collect();
         pass.forward(0..blocks.len(), &blocks, Some(self.head_weights()), micro_batch, scratch)
     }
 }

@@ -12,6 +12,7 @@ use neuroshard_kernels::ops::{Kernels, OpError, Precision, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor};
 
 use super::config::Dims;
+use super::lora::{fill_initial_factor, is_lora_factor};
 
 macro_rules! weights {
     ($(#[$doc:meta])* $name:ident($m:ident) {
@@ -171,6 +172,16 @@ impl BlockMatrix {
 }
 
 impl MatrixWeight {
+    /// The name of its field.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Qkv => "qkv",
+            Self::AttnOut => "attn_out",
+            Self::FfnIn => "ffn_in",
+            Self::FfnOut => "ffn_out",
+        }
+    }
+
     /// Selects the value of this weight.
     pub fn select<T>(self, weights: BlockParams<T>) -> T {
         match self {
@@ -304,6 +315,9 @@ pub fn fill_initial_weight(
     first: usize,
     values: &mut [f32],
 ) {
+    if is_lora_factor(name) {
+        return fill_initial_factor(dims, init.seed, name, first, values);
+    }
     if is_vector(name) {
         return values.fill(if is_norm(name) { 1.0 } else { 0.0 });
     }
@@ -338,7 +352,7 @@ pub fn initial_weight(
 
 /// The type of the weight `name` in passes of `precision`.
 pub fn compute_dtype(precision: Precision, name: &str) -> DType {
-    if is_norm(name) { DType::F32 } else { precision.activation_dtype() }
+    if is_norm(name) || is_lora_factor(name) { DType::F32 } else { precision.activation_dtype() }
 }
 
 /// Converts the f32 weight `name` to the type for passes of `precision`.

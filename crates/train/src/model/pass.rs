@@ -2,7 +2,8 @@
 //!
 //! The caller provides the weights: all of them, a stage's, or one block at a time. Results do not
 //! depend on the split, because the fused residual add and norm is bitwise identical to the
-//! separate operations.
+//! separate operations. A block's weights and gradients are in canonical order, followed by those
+//! of its adapter.
 
 use std::ops::Range;
 
@@ -17,7 +18,7 @@ use super::buffer_plan::{BufferId, BufferPlan, TrainingBuffers};
 use super::config::Dims;
 use super::executor::{Executor, WeightGradients};
 use super::neurollm::MicroBatch;
-use super::params::{BlockParams, HeadParams};
+use super::params::HeadParams;
 use super::program::{ModelProgram, Op};
 use super::{ModelError, WithContext};
 
@@ -158,7 +159,7 @@ impl Pass<'_> {
     pub fn forward(
         &self,
         layers: Range<usize>,
-        weights: &[&BlockParams<Tensor>],
+        weights: &[Vec<&Tensor>],
         head: Option<HeadParams<&Tensor>>,
         acts: &mut MicroBatchActivations,
         scratch: &mut Scratch,
@@ -168,7 +169,7 @@ impl Pass<'_> {
         let mut executor = Executor::new(*self, layers.start, acts, scratch);
         for (layer, weights) in layers.zip(weights) {
             executor.switch_to(layer);
-            executor.forward(&block.forward, &BlockParams::as_ref(weights).into_vec())?;
+            executor.forward(&block.forward, weights)?;
             let copied = executor.workspace.copy_to(block.output, BufferId::Output);
             copied.with_context(|| executor.place("output"))?;
             if has_cuts && self.dims.is_cut(layer + 1) {
@@ -238,21 +239,20 @@ impl Pass<'_> {
     pub fn backward(
         &self,
         layer: usize,
-        weights: &BlockParams<Tensor>,
+        weights: &[&Tensor],
         acts: &mut MicroBatchActivations,
         scratch: &mut Scratch,
-        grads: &mut BlockParams<Tensor>,
+        grads: Vec<&mut Tensor>,
         start: AccumulatorInit,
     ) -> Result<(), ModelError> {
         let block = &self.program.block;
-        let weights = weights.as_ref().into_vec();
-        let mut grads = WeightGradients { tensors: grads.as_mut().into_vec(), start };
+        let mut grads = WeightGradients { tensors: grads, start };
         let recomputes = acts.mode == ActivationMode::Recomputed;
         let mut executor = Executor::new(*self, layer, acts, scratch);
         if recomputes {
-            executor.forward(block.recomputation(), &weights)?;
+            executor.forward(block.recomputation(), weights)?;
         }
-        executor.backward(block, &weights, &mut grads)?;
+        executor.backward(block, weights, &mut grads)?;
         if self.dims.is_cut(layer) {
             self.cut(layer, &mut executor, BufferId::StreamGradient)?;
         }

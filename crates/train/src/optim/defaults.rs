@@ -15,6 +15,8 @@ pub struct TrainingExtent {
     pub steps: u64,
     /// Whether the LM head is the embedding table.
     pub is_tied: bool,
+    /// Whether only a LoRA adapter is trained.
+    pub is_lora: bool,
     /// If the model is to grow during the run: `block_parameters` in the end.
     pub grows_to: Option<u64>,
     /// Whether [`is_short_run`] holds, for one trainer that starts from random weights.
@@ -31,7 +33,7 @@ impl Config {
     /// This config, with every key for which `is_open` holds set to its default for a new run of
     /// this extent.
     pub fn fitted(&self, mut extent: TrainingExtent, is_open: impl Fn(&str) -> bool) -> Self {
-        let is_pretraining = self.finetune_from.is_none();
+        let is_pretraining = self.finetune_from.is_none() && !extent.is_lora;
         extent.steps = extent.steps.saturating_sub(self.first_step());
         let is_new = !Self::is_resolved(&is_open);
         let is_new_and_open = |key| is_new && is_open(key);
@@ -63,6 +65,7 @@ impl Config {
         if is_open("lr") {
             let lr = best_lr(extent.block_parameters as f64, extent.batch_tokens as f64, schedule);
             fitted.lr = two_digits(match kind {
+                _ if extent.is_lora => lr / FINETUNE_LR_DIVISOR * LORA_LR_FACTOR,
                 _ if !is_pretraining => lr / FINETUNE_LR_DIVISOR,
                 InnerOptimizer::Muon if has_short_recipe => lr * SHORT_RUN_LR_FACTOR,
                 InnerOptimizer::Muon => lr,
@@ -173,6 +176,8 @@ const MAX_TUNED_PARAMETERS: u64 = 10_000_000;
 const REMEMBERED_TOKENS: u64 = 20 << 19;
 /// Fine-tuning takes this much less than [`best_lr`] (`scripts/studies/finetune-smollm.sh`).
 const FINETUNE_LR_DIVISOR: f64 = 8.0;
+/// An adapter takes this much more than that (Schulman et al. 2025, "LoRA Without Regret").
+const LORA_LR_FACTOR: f64 = 10.0;
 /// The beta1 of the embedding and LM head in a short run.
 const SHORT_RUN_BETA1: f64 = 0.5;
 /// Multiplies [`best_lr`] in a short run.

@@ -47,6 +47,10 @@ pub struct Config {
     /// new models up to the size of `tiny`; 1 otherwise, in scenario files, and in stored configs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub query_key_lr_factor: Option<f64>,
+    /// With LoRA: the learning-rate multiplier for the factor A, from 0 to 1. With 0, only B is
+    /// trained (FFA-LoRA; Sun et al. 2024, arXiv:2403.12313). Default: `1`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lora_a_lr_factor: Option<f64>,
     /// With Muon, the steps of the Newton-Schulz iteration: 2 or 5. Two suit only narrow matrices,
     /// and are untested above `tiny`. Default: 2 in a short run of a small model
     /// (docs/reference/default-hyperparameters.md), otherwise 5.
@@ -124,6 +128,7 @@ impl Default for Config {
             embedding_lr_factor: None,
             embedding_scale: None,
             query_key_lr_factor: None,
+            lora_a_lr_factor: None,
             newton_schulz_steps: None,
             muon_momentum: None,
             betas: [0.9, 0.95],
@@ -194,6 +199,9 @@ impl Config {
                 format!("optim.{key}"),
                 format!("{factor} is not a positive number up to {MAX_FACTOR}"),
             );
+        }
+        if let Some(factor) = self.lora_a_lr_factor.filter(|it| !(0.0..=1.0).contains(it)) {
+            errors.push("optim.lora_a_lr_factor", format!("{factor} is not between 0 and 1"));
         }
         if let Some(steps) = self.newton_schulz_steps {
             errors.require(

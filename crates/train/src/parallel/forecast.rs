@@ -195,7 +195,8 @@ impl<'a> Stage<'a> {
         let directions = muon_traffic(&input.job, &position);
         let lacks_nccl = placement.has_gpus() && !position.dp_size.is_power_of_two();
         let among_ranks = if lacks_nccl { machine.staged_through_host() } else { *machine };
-        let embedding = if stage == 0 { dims.vocab as u128 * dims.width as u128 } else { 0 };
+        let embedding =
+            if stage == 0 { crate::model::WeightSizes::trainable(dims).embedding } else { 0 };
         let gathered = match input.job.zero {
             Zero::Nothing if directions > 0 => 4 * (gradients.elements() + weights.elements()),
             Zero::Nothing => 4 * gradients.elements(),

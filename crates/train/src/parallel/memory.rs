@@ -77,6 +77,8 @@ pub struct RankPosition {
 pub struct RankMemory {
     /// f32 weights that the rank stores.
     pub weights: u64,
+    /// With LoRA, the base model, which data-parallel ranks do not partition.
+    pub frozen: u64,
     /// Rounded copies of the weights for forward and backward, if the rank stores all weights.
     pub rounded: u64,
     /// Complete weights of the layers that compute now, if the rank stores only parts (ZeRO-3).
@@ -176,7 +178,7 @@ pub(super) enum TensorKind {
 
 impl Buckets {
     pub fn new(dims: &Dims, position: &RankPosition, kind: TensorKind) -> Self {
-        let sizes = WeightSizes::new(dims);
+        let sizes = WeightSizes::trainable(dims);
         let has_head = !dims.tied
             || match kind {
                 TensorKind::Weights => !position.is_first(),
@@ -252,7 +254,7 @@ impl Buckets {
 
     /// Bytes of one bucket of a kind. The weights of norms stay f32.
     fn compute_weight_bytes_of_kind(&self, dims: &Dims, precision: Precision, kind: usize) -> u128 {
-        let sizes = WeightSizes::new(dims);
+        let sizes = WeightSizes::trainable(dims);
         let norms = [0, sizes.norms_of_block, sizes.final_norm][kind];
         let whole: u128 = self.0[kind].0.iter().sum();
         precision.activation_dtype().size_bytes() as u128 * (whole - norms) + 4 * norms
@@ -283,6 +285,7 @@ impl RankMemory {
             activations: bounded(job.activation_bytes(position, acts)),
             scratch: bounded(if trains { acts.gradients } else { 0 }),
             logits: bounded(if position.is_last() { acts.logits } else { 0 }),
+            frozen: bounded(job.frozen_bytes(position)),
             packing: bounded(acts.packing),
             gpu_rounding: bounded(acts.gpu_rounding),
             program: PROGRAM_BYTES + bytes(job.seq_len as u128 * job.dims.head_dim as u128),
@@ -305,6 +308,7 @@ impl RankMemory {
     /// Predicts what one process needs to generate text. `positions` is the largest number of
     /// tokens, prompt included.
     pub fn predict_generation(dims: &Dims, precision: Precision, positions: usize) -> Self {
+        let dims = &dims.without_lora();
         let acts = ActivationSizes::new(dims, precision, 1, positions);
         let each = precision.activation_dtype().size_bytes() as u128;
         let [layers, kv] = [dims.layers, 2 * dims.kv_heads * dims.head_dim].map(|x| x as u128);
@@ -423,8 +427,9 @@ impl RankMemory {
     }
 
     /// The classes with their names, in the order of tables.
-    pub fn rows(&self) -> [(&'static str, u64); 16] {
+    pub fn rows(&self) -> [(&'static str, u64); 17] {
         [
+            ("frozen weights", self.frozen),
             ("weights (f32)", self.weights),
             ("weights (bf16)", self.rounded),
             ("gathered weights", self.gathered),

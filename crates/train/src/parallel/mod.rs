@@ -15,6 +15,7 @@ mod available;
 mod budget;
 mod config;
 mod forecast;
+mod frozen;
 mod matrices;
 mod memory;
 mod mesh;

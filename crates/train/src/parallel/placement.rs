@@ -216,12 +216,15 @@ impl StageCosts {
         let matmuls: u128 = sizes.block.iter().sum::<u128>() - sizes.norms_of_block;
         let attention = dims.heads_width() as u128 * job.seq_len as u128;
         let forward = 2 * (matmuls + attention);
+        // Frozen weights have no gradient.
+        let trained = if dims.lora.is_some() { 2 } else { 3 };
         let passes = match job.activation_mode {
             ActivationMode::ForwardOnly => 1,
-            ActivationMode::Stored => 3,
-            ActivationMode::Recomputed => 4,
+            ActivationMode::Stored => trained,
+            ActivationMode::Recomputed => trained + 1,
         };
-        let head_passes = if job.activation_mode == ActivationMode::ForwardOnly { 1 } else { 3 };
+        let head_passes =
+            if job.activation_mode == ActivationMode::ForwardOnly { 1 } else { trained };
         Self {
             block: passes * forward,
             embedding: 2 * dims.width as u128,

@@ -50,7 +50,7 @@ impl TrainingJob {
         // The 1F1B schedule of a pipeline takes one micro-batch at a time.
         let waves = waves.filter(|wave| position.stages == 1 || wave.micro_batches == 1);
         let activations = self.micro_batch_bytes(position, acts);
-        let block = 4 * WeightSizes::new(&self.dims).block.iter().sum::<u128>();
+        let block = 4 * WeightSizes::trainable(&self.dims).block.iter().sum::<u128>();
         let bytes = |wave: &Wave| {
             wave.micro_batches as u128 * activations + wave.block_buffers as u128 * block
         };

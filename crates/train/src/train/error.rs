@@ -42,6 +42,18 @@ pub enum Error {
     Data(#[from] DataError),
     #[error("checkpoint")]
     Checkpoint(#[from] checkpoint::Error),
+    /// The base model of a LoRA adapter is missing, or is another model.
+    #[error(
+        "{}: the adapter's base model is not here ({why}); import that model again, or find its \
+         run, and copy its checkpoint directory to this path",
+        .path.display()
+    )]
+    NoBaseModel {
+        /// Where it should be.
+        path: PathBuf,
+        /// What was found instead.
+        why: String,
+    },
     /// A private run has lost its secret.
     #[error(
         "{} is missing or damaged: without it, repeated steps would reveal more than was promised; \

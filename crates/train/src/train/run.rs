@@ -116,6 +116,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             (None, None) => Trainer::new(kernels, plan, mesh, layers),
         };
         let mut trainer = agree(world.as_ref(), trainer)?;
+        agree(world.as_ref(), trainer.load_base_of_run(&setup.dir))?;
         let done = trainer.steps_done();
         let private = open_private(&mut setup, done)?;
         let found = found.map(|saved| (done, saved.path().to_owned()));

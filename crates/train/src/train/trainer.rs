@@ -25,7 +25,7 @@ use super::schedule::Schedule;
 use super::{Error, Plan, StopSignal};
 use crate::checkpoint::{SavedCheckpoint, TensorGroup, TensorSpec};
 use crate::collective;
-use crate::model::{NeuroLlm, Params};
+use crate::model::{NeuroLlm, Params, fill_initial_weight};
 use crate::parallel::{Mesh, RankPosition, ZeroLayout};
 
 /// This rank's training state and buffers.
@@ -62,7 +62,8 @@ pub struct Trainer {
 
 impl Trainer {
     /// A trainer with random weights and zero moments, whose pipeline stage has the blocks
-    /// `layers`. Collective.
+    /// `layers`. If the plan names the base model of an adapter, call [`Self::load_base`] next, as
+    /// after all other constructors. Collective.
     pub fn new(
         kernels: Arc<dyn Kernels>,
         plan: &Plan,
@@ -71,6 +72,12 @@ impl Trainer {
     ) -> Result<Self, Error> {
         let mut trainer = Self::filled(kernels, plan, mesh, layers, Fill::Random)?;
         trainer.reset_checksum()?;
+        if plan.dims.lora.is_some_and(|lora| lora.base.is_none()) {
+            trainer.load_base(|name, values| {
+                fill_initial_weight(&plan.dims, plan.initialization(), name, 0, values);
+                Ok::<_, Error>(())
+            })?;
+        }
         Ok(trainer)
     }
 
@@ -121,6 +128,12 @@ impl Trainer {
         layers: Range<usize>,
         saved: &SavedCheckpoint,
     ) -> Result<Self, Error> {
+        if plan.dims.lora.is_some() && resume::saved_dims(saved)?.lora.is_none() {
+            // The parent becomes the base of a new adapter.
+            let mut trainer = Self::new(kernels, plan, mesh, layers)?;
+            trainer.skip(saved.manifest().progress.step);
+            return Ok(trainer);
+        }
         saved.check_tensors(&TensorGroup::ALL, &resume::expected_weights(&plan.dims))?;
         let mut trainer = Self::filled(kernels, plan, mesh, layers, Fill::Zeros)?;
         trainer.load_parent(saved)?;
@@ -231,7 +244,7 @@ impl Trainer {
     /// From now on, a signal to any rank ends a step early with [`Error::Interrupted`].
     pub fn abandon_steps_on(&mut self, stop: &StopSignal) {
         // Clipping with a tied head exchanges rows of every sequence, so it cannot skip any.
-        if !(self.plan.privacy.is_on() && self.plan.dims.tied) {
+        if !(self.plan.privacy.is_on() && self.plan.dims.trains_tied_head()) {
             self.stage.interrupt = stop.clone();
         }
     }
@@ -239,15 +252,17 @@ impl Trainer {
     /// This rank's weights, rounded copies and moments by name, for fault injection. A change
     /// counts as a hardware fault.
     pub fn resident_tensors(&mut self) -> Vec<(String, &mut Tensor)> {
-        let State { weights, rounded, m, v, .. } = &mut self.state;
+        let State { weights, rounded, m, v, frozen, .. } = &mut self.state;
         let buckets = weights.iter_mut().chain(rounded.iter_mut().flatten()).chain(m).chain(v);
+        let buckets = buckets.chain(frozen.iter_mut().flatten());
         buckets.flat_map(|bucket| bucket.as_mut().into_named()).collect()
     }
 
-    /// A copy of the model, if this rank holds all of it, and a GPU has memory to spare.
+    /// A copy of the model, if this rank holds all of it, and a GPU has memory to spare. Never
+    /// with LoRA, whose purpose is to save that memory.
     pub fn model(&self) -> Result<Option<NeuroLlm>, Error> {
         let whole = self.mesh.stages() == 1 && self.state.division.has_whole_weights();
-        if !whole {
+        if !whole || self.plan.dims.lora.is_some() {
             return Ok(None);
         }
         let k = self.kernels.as_ref();

@@ -57,6 +57,7 @@ fn llama(name: &'static str) -> Llama {
         qkv_bias: false,
         qk_norm: false,
         cut_every: 0,
+        lora: None,
     };
     let names = hugging_face_names(&dims);
     let mapped: usize = names.as_ref().into_named().iter().map(|(_, parts)| parts.len()).sum();

@@ -69,6 +69,7 @@ impl Case {
             qkv_bias,
             qk_norm,
             cut_every: 0,
+            lora: None,
         }
     }
 

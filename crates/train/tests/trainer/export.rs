@@ -24,6 +24,7 @@ const UNTIED: Dims = Dims {
     qkv_bias: false,
     qk_norm: false,
     cut_every: 0,
+    lora: None,
 };
 
 /// One key/value head per query head, heads wider than the model, a tied head.

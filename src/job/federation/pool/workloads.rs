@@ -117,6 +117,7 @@ impl PoolLeader {
         let checkpoints = RunDir::new(&config.run.dir).checkpoints();
         let mut readable = data_files(config)?;
         readable.push(checkpoints.clone());
+        readable.push(RunDir::new(&config.run.dir).lora_base());
         if let StateSource::Parent(path) = &source {
             readable.push(path.clone());
         }
@@ -249,7 +250,7 @@ fn warn_of_traffic(TrainingJob { dims, .. }: &TrainingJob) {
     if dims.cut_every == 0 {
         tracing::warn!("without model.cut_every, activations travel with their full precision");
     }
-    if dims.tied {
+    if dims.trains_tied_head() {
         let bytes = format_bytes((8 * dims.vocab * dims.width) as u64);
         tracing::warn!("with model.tied, the first and last stage exchange {bytes} in every step");
     }

@@ -56,7 +56,9 @@ impl Costs {
         let node =
             NodeFootprint::new(stored, members, traffic.update_bytes, traffic.snapshot_bytes);
         let per_parameter = genesis.outer_bytes_per_parameter()? + DISPUTE_BYTES_PER_PARAMETER;
-        let files = node.disk_bytes.saturating_add(offer.dataset_bytes).saturating_add(CHAIN_BYTES);
+        let frozen = genesis.frozen_weights().map_or(0, |_| 4 * plan.dims.parameters());
+        let inputs = offer.dataset_bytes.saturating_add(frozen);
+        let files = node.disk_bytes.saturating_add(inputs).saturating_add(CHAIN_BYTES);
         Ok(Self {
             name: genesis.federation.name.clone(),
             offer,
@@ -64,11 +66,11 @@ impl Costs {
                 .total(),
             host_bytes: plan
                 .dims
-                .parameters()
+                .trainable_parameters()
                 .saturating_mul(per_parameter)
                 .saturating_add(node.memory_bytes),
             disk_bytes: files.saturating_add(files / 4),
-            download_bytes: offer.dataset_bytes.saturating_add(traffic.snapshot_bytes),
+            download_bytes: inputs.saturating_add(traffic.snapshot_bytes),
             round_bytes: traffic.round_bytes(),
             plan,
         })

@@ -8,7 +8,6 @@ use neuroshard_data::{Batch, Dataset, Loader};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
-use neuroshard_train::model::Params;
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{
     Plan, PoissonSampler, PrivacySecret, PrivateBatch, StopReasons, Trainer,
@@ -54,7 +53,7 @@ fn gradient(trainer: &Trainer) -> Vec<f64> {
     let (path, _) = trainer.write_checkpoint(dir.path(), "", &[]).unwrap();
     let saved = SavedCheckpoint::open(&path).unwrap();
     let mut all = Vec::new();
-    for (name, shape) in Params::shapes(&trainer.plan().dims).into_named() {
+    for (name, shape) in trainer.plan().dims.trainable_shapes() {
         let mut moments = vec![0.0; shape.iter().product()];
         saved.read_tensor(TensorGroup::FirstMoments, &name, &mut moments).unwrap();
         all.extend(moments.into_iter().map(|m| f64::from(m) * 10.0));
@@ -73,6 +72,7 @@ fn a_private_step_adds_the_clipped_gradients_of_all_sequences() {
         ("model.tied=true", "1"),
         ("model.qkv_bias=true", "2"),
         ("model.qk_norm=true", "1"),
+        ("model.lora_rank=4", "2"),
         ("numerics.profile=grid", "2"),
     ] {
         let shards = format!("parallel.shards={shards}");

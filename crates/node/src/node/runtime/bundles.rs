@@ -151,6 +151,7 @@ impl Node {
         let is_replayed = self.orders.audits.iter().any(|audit| audit.snapshot == 0);
         let is_needed = ledger.history_start() == 0 || is_replayed || self.is_archive;
         wanted.extend(federation.initial_weights.filter(|_| is_needed));
+        wanted.extend(self.bundles.genesis.frozen_weights());
         self.bundles.known.retain(|id, (_, phase)| match phase {
             Phase::Running(task) if !wanted.contains(id) => {
                 task.abort();

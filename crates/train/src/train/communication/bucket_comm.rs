@@ -194,7 +194,8 @@ impl BucketComm {
         + Send
         + 'static,
     ) -> PendingBucket {
-        let Some(comm_thread) = &self.comm_thread else {
+        let has_tensors = !matches!(bucket, Bucket::Empty);
+        let Some(comm_thread) = self.comm_thread.as_ref().filter(|_| has_tensors) else {
             return PendingBucket::Ready(Box::new(bucket));
         };
         let after = devices.record_event();

@@ -93,8 +93,8 @@ fn whole_like(kernels: &dyn Kernels, state: &State, b: usize) -> Result<Bucket<T
 
 fn kind<T>(bucket: &Bucket<T>) -> usize {
     match bucket {
-        Bucket::Embedding(_) => 0,
-        Bucket::Block { .. } => 1,
+        Bucket::Embedding(_) | Bucket::Empty => 0,
+        Bucket::Block { .. } | Bucket::Adapter { .. } => 1,
         Bucket::Head { .. } => 2,
     }
 }

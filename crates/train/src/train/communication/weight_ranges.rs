@@ -12,7 +12,7 @@ use neuroshard_kernels::tensor::{DType, HostBuffer, Tensor, View, ViewMut};
 
 use crate::checkpoint::TensorGroup;
 use crate::collective::{DeviceCommunicator, Partition, PartitionedTensor};
-use crate::model::{Bucket, Params, TiedHead};
+use crate::model::{Bucket, TiedHead};
 use crate::parallel::{Zero, ZeroLayout};
 use crate::train::optimizer::state::Rounding;
 use crate::train::{Error, Trainer};
@@ -80,7 +80,7 @@ impl Trainer {
         tensor: usize,
         owner: usize,
     ) -> Result<Option<Vec<f32>>, Error> {
-        let (name, shape) = Params::shapes(&self.plan.dims).into_named().swap_remove(tensor);
+        let (name, shape) = self.plan.dims.trainable_shapes().swap_remove(tensor);
         let tensor_len = shape.iter().product();
         let is_owner = self.mesh.world().rank() == owner;
         let mut whole = vec![0.0; if is_owner { tensor_len } else { 0 }];
@@ -254,7 +254,8 @@ impl Trainer {
     fn targets(&self, range: &WeightRange) -> Vec<Holder> {
         let stage = self.stage_of(range.tensor);
         let last = self.stages.len() - 1;
-        let copy = (self.plan.dims.tied && range.tensor == 0 && last > 0).then_some(last);
+        let copy =
+            (self.plan.dims.trains_tied_head() && range.tensor == 0 && last > 0).then_some(last);
         [stage].into_iter().chain(copy).flat_map(|stage| self.partitions(stage, range)).collect()
     }
 

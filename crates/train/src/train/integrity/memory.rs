@@ -106,7 +106,13 @@ impl Trainer {
         Ok(())
     }
 
-    /// The checksums of the owned weights and moments, and of the RoPE tables.
+    /// Accepts the frozen weights as sound, after they have been loaded.
+    pub(crate) fn reset_frozen_checksum(&mut self) -> Result<(), Error> {
+        [_, self.checks.constants] = self.state_checksums()?;
+        Ok(())
+    }
+
+    /// The checksums of the owned weights and moments, and of frozen weights and RoPE tables.
     fn state_checksums(&mut self) -> Result<[u64; 2], OpError> {
         let kernels = self.kernels.as_ref();
         let sums = &mut self.checks.scratch;
@@ -115,6 +121,9 @@ impl Trainer {
         }
         for table in self.stage.context.constants() {
             sums.add(kernels, 1, table)?;
+        }
+        for frozen in self.state.frozen.iter().flatten().flat_map(|it| it.as_ref().into_vec()) {
+            sums.add(kernels, 1, frozen.view())?;
         }
         let [state, constants, ..] = sums.take(kernels)?;
         Ok([state, constants])

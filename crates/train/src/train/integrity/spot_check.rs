@@ -24,7 +24,7 @@ use crate::train::{
 pub(crate) struct SelfChecks {
     /// Empty between uses.
     pub scratch: Checksums<4>,
-    /// The checksum of [`ModelContext::constants`].
+    /// The checksum of [`ModelContext::constants`] and of frozen weights.
     pub constants: u64,
     pub stragglers: StragglerDetector,
     /// Unlike the trainer's own detector, this one is always on, and skips nothing.

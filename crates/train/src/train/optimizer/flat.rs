@@ -1,7 +1,7 @@
 //! A trainer's state as flat vectors.
 //!
 //! The flat vector is the model's tensors concatenated in the canonical order of
-//! [`Params::shapes`]. A tied embedding appears once.
+//! [`Dims::trainable_shapes`]. A tied embedding appears once.
 //!
 //! A rank may hold only part of the weights, so these functions are collective: all ranks must call
 //! them with the same tensors.
@@ -12,7 +12,7 @@ use neuroshard_kernels::ops::elementwise;
 use neuroshard_kernels::tensor::{Tensor, View, ViewMut};
 
 use super::state::{Rounding, State};
-use crate::model::{Bucket, Dims, Params, TiedHead};
+use crate::model::{Bucket, Dims, TiedHead};
 use crate::train::{Error, LossSpikeDetector, Trainer};
 
 impl Trainer {
@@ -114,7 +114,7 @@ impl Trainer {
 fn places(dims: &Dims, elements: usize) -> Vec<Range<usize>> {
     let mut places = Vec::new();
     let mut end = 0;
-    for (_, shape) in Params::shapes(dims).into_named() {
+    for (_, shape) in dims.trainable_shapes() {
         let start = end;
         end += shape.iter().product::<usize>();
         places.push(start..end);

@@ -18,7 +18,7 @@ pub(crate) struct StageLayout {
     first_layer: usize,
     end_layer: usize,
     all_layers: usize,
-    /// Whether the LM head is tied to the embedding table.
+    /// Whether the LM head is tied to the embedding table, and trained.
     pub is_tied: bool,
 }
 
@@ -32,6 +32,9 @@ pub(crate) struct State {
     /// The full weights under ZeRO-3, present from `Comm::gather_weights` to
     /// `release_weights`.
     pub gathered: Vec<Option<Bucket<Tensor>>>,
+    /// With LoRA: the full weights of the base model, from `Trainer::load_base` on. All other
+    /// fields then hold only the adapter.
+    pub frozen: Option<Vec<Bucket<Tensor>>>,
     precision: Precision,
     pub m: Vec<Bucket<Tensor>>,
     /// Second moments. Those of weights that use Muon are empty.
@@ -73,7 +76,7 @@ impl StageLayout {
     pub fn new(dims: &Dims, layers: Range<usize>) -> Self {
         let first_layer = layers.start;
         let end_layer = layers.end;
-        Self { first_layer, end_layer, all_layers: dims.layers, is_tied: dims.tied }
+        Self { first_layer, end_layer, all_layers: dims.layers, is_tied: dims.trains_tied_head() }
     }
 
     /// The stage's blocks.
@@ -165,6 +168,7 @@ impl State {
             gathered: weights.iter().map(|_| None).collect(),
             weights,
             rounded: rounded.transpose()?,
+            frozen: None,
             precision,
             m: moments(&|_| true)?,
             v: moments(&|name| plan.has_second_moments(name))?,
@@ -233,11 +237,31 @@ impl State {
         }
     }
 
+    /// Bucket `b` of the model itself, whether that is trained or frozen.
+    fn model_weights(&self, b: usize) -> &Bucket<Tensor> {
+        self.frozen.as_ref().map_or_else(|| self.compute_weights(b), |frozen| &frozen[b])
+    }
+
+    /// The embedding table as passes read it.
+    pub fn embedding(&self) -> &Tensor {
+        self.model_weights(0).embedding()
+    }
+
+    /// The weights of block `layer` as passes read them, followed by its adapter.
+    pub fn block_weights(&self, layer: usize) -> Vec<&Tensor> {
+        let b = self.layout.block(layer);
+        let mut weights = self.model_weights(b).as_ref().into_vec();
+        if self.frozen.is_some() {
+            weights.extend(self.compute_weights(b).as_ref().into_vec());
+        }
+        weights
+    }
+
     /// Final norm and LM head as passes read them.
     pub fn head_weights(&self) -> HeadParams<&Tensor> {
-        let has_table = self.layout.is_tied && self.layout.has_embedding();
-        let table = has_table.then(|| self.compute_weights(0).embedding());
-        self.compute_weights(self.layout.head()).head(table)
+        let head = self.model_weights(self.layout.head());
+        let shares_table = matches!(head, Bucket::Head { lm_head: None, .. });
+        head.head(shares_table.then(|| self.embedding()))
     }
 
     /// The type in which the weight called `name` enters passes.

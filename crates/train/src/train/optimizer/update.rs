@@ -7,7 +7,7 @@ use neuroshard_kernels::tensor::DType;
 
 use super::decision::StepUpdate;
 use super::state::{Rounding, State, slice, slice_mut};
-use crate::model::{Bucket, Growth, is_block_matrix, is_embedding};
+use crate::model::{Bucket, Growth, is_block_matrix, is_embedding, is_lora_a};
 use crate::optim;
 use crate::optim::{AdamWStep, InnerOptimizer, MuonStep};
 use crate::parallel::{Zero, ZeroLayout};
@@ -32,6 +32,8 @@ struct LayerSteps {
     muon: Option<MuonStep>,
     /// For block matrices, if they use AdamW.
     matrices: AdamWStep,
+    /// For the factor A of adapters.
+    lora_a: AdamWStep,
     /// `others`, scaled by `optim.embedding_scale`.
     embedding: AdamWStep,
     /// For an LM head that is not tied.
@@ -53,6 +55,7 @@ impl LayerSteps {
         Self {
             muon: (config.kind == InnerOptimizer::Muon).then(muon),
             matrices: adamw(lr),
+            lora_a: adamw(lr * config.lora_a_lr_factor.unwrap_or(1.0)),
             embedding: others.scaled(config.embedding_scale()),
             head: others,
             others,
@@ -107,6 +110,7 @@ impl WeightSteps {
         let steps = self.steps_of(name);
         match (is_block_matrix(name), &steps.muon) {
             (true, Some(_)) => None,
+            (true, None) if is_lora_a(name) => Some(&steps.lora_a),
             (true, None) => Some(&steps.matrices),
             (false, _) if is_embedding(name) => Some(&steps.embedding),
             (false, _) if name == "lm_head" => Some(&steps.head),

@@ -92,18 +92,16 @@ impl GradAccumulator {
         let keeps_slices = division.zero >= Zero::Gradients;
         let shapes = Bucket::shapes(dims, layout.layers(), TiedHead::Separate);
         let first_block = layout.block(layout.layers().start);
-        let shared = |b: usize, shape: &Bucket<Vec<usize>>| match shape {
-            Bucket::Block { .. } => first_block,
-            _ => b,
-        };
+        let shared =
+            |b: usize, shape: &Bucket<Vec<usize>>| shape.layer().map_or(b, |_| first_block);
         let pool_of: Vec<_> = shapes.iter().enumerate().map(|(b, s)| shared(b, s)).collect();
         let zeros = |shape: &Bucket<Vec<usize>>| Bucket::zeros(k, shape.clone());
         let mut pools: Vec<Vec<_>> = Vec::new();
         for (b, shape) in shapes.iter().enumerate() {
-            let count = match shape {
-                Bucket::Block { .. } if b == first_block => wave.block_buffers,
-                Bucket::Block { .. } => 0,
-                _ => tree_values(micro_batches.shards()),
+            let count = match shape.layer() {
+                Some(_) if b == first_block => wave.block_buffers,
+                Some(_) => 0,
+                None => tree_values(micro_batches.shards()),
             };
             pools.push((0..count).map(|_| zeros(shape)).collect::<Result<_, _>>()?);
         }
@@ -146,10 +144,10 @@ impl GradAccumulator {
                 // A failed step has kept some buffers.
                 None => Bucket::zeros(kernels, self.shapes[b].clone())?,
             };
-            if let (Bucket::Block { layer, .. }, Bucket::Block { layer: here, .. }) =
-                (&mut bucket, &self.shapes[b])
+            if let (Bucket::Block { layer, .. } | Bucket::Adapter { layer, .. }, Some(here)) =
+                (&mut bucket, self.shapes[b].layer())
             {
-                *layer = *here;
+                *layer = here;
             }
             bucket.start_accumulation(kernels)?;
             start = AccumulatorInit::Zero;
@@ -341,6 +339,8 @@ fn address(bucket: &Bucket<Tensor>) -> usize {
     let first = match bucket {
         Bucket::Embedding(first) | Bucket::Head { final_norm: first, .. } => first,
         Bucket::Block { weights, .. } => &weights.attn_norm,
+        Bucket::Adapter { factors, .. } => &factors[0],
+        Bucket::Empty => return 0,
     };
     match first.view().mem() {
         Mem::Host(bytes) => bytes.as_ptr().addr(),

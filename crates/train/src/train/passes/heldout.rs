@@ -54,7 +54,7 @@ impl ForwardOnly {
         comm.set_gather_order(layout.forward_order());
         if layout.has_embedding() {
             comm.gather_weights(state, 0)?;
-            pass.embed(state.compute_weights(0).embedding(), acts)?;
+            pass.embed(state.embedding(), acts)?;
             comm.release_weights(state, 0);
         } else {
             let stage = comm.peers.stage().0;
@@ -67,7 +67,7 @@ impl ForwardOnly {
         for layer in layout.layers() {
             let b = layout.block(layer);
             comm.gather_weights(state, b)?;
-            let weights = [state.compute_weights(b).block()];
+            let weights = [state.block_weights(layer)];
             pass.forward(layer..layer + 1, &weights, None, acts, scratch)?;
             comm.release_weights(state, b);
             if let Some(inspect) = &mut inspect {

@@ -11,8 +11,8 @@ use neuroshard_kernels::tensor::{DType, Tensor, ViewMut};
 use super::gradients::{GradAccumulator, MicroBatches};
 use crate::model;
 use crate::model::{
-    ActivationMode, ActivationSpec, Bucket, Dims, HeadParams, MicroBatchActivations, ModelContext,
-    Scratch,
+    ActivationMode, ActivationSpec, BlockParams, Bucket, Dims, HeadParams, MicroBatchActivations,
+    ModelContext, Scratch,
 };
 use crate::parallel::Wave;
 use crate::train::communication::pipeline_peers::StageBoundaries;
@@ -25,6 +25,8 @@ pub(crate) struct ModelStage {
     kernels: Arc<dyn Kernels>,
     pub context: ModelContext,
     pub gradients: GradAccumulator,
+    /// With LoRA, the kernels write the gradients of frozen vectors here. Its matrices are empty.
+    discarded: Option<BlockParams<Tensor>>,
     /// Activations of the micro-batches in flight.
     activations: Vec<MicroBatchActivations>,
     /// The shape of each of these.
@@ -81,7 +83,11 @@ impl ModelStage {
         };
         let activations = (0..under_way).map(|_| MicroBatchActivations::new(k, dims, &spec));
         let losses = layout.has_head().then(|| zero_losses(k, &spec, micro_batches));
+        let vector = |_, shape: Vec<usize>| {
+            k.zeros(DType::F32, if shape.len() == 1 { &shape } else { &[0] })
+        };
         Ok(Self {
+            discarded: dims.lora.map(|_| BlockParams::shapes(dims).try_map(vector)).transpose()?,
             context: ModelContext::new(k, *dims, plan.precision, train.seq_len)?,
             gradients: GradAccumulator::new(kernels.clone(), dims, state, micro_batches, wave)?,
             activations: activations.collect::<Result<_, _>>()?,
@@ -154,7 +160,7 @@ impl ModelStage {
         }
         let acts = activations_of(&mut self.activations, micro);
         let pass = self.context.pass(self.kernels.as_ref(), acts)?;
-        Ok(pass.embed(state.compute_weights(0).embedding(), acts)?)
+        Ok(pass.embed(state.embedding(), acts)?)
     }
 
     /// The forward pass of the blocks `layers`, plus [`Self::head_forward`] if `head` is set.
@@ -169,8 +175,7 @@ impl ModelStage {
             return Ok(());
         }
         let acts = activations_of(&mut self.activations, micro);
-        let weights = |layer| state.compute_weights(state.layout.block(layer)).block();
-        let blocks: Vec<_> = layers.clone().map(weights).collect();
+        let blocks: Vec<_> = layers.clone().map(|layer| state.block_weights(layer)).collect();
         let pass = self.context.pass(self.kernels.as_ref(), acts)?;
         pass.forward(layers.clone(), &blocks, head, acts, &mut self.scratch)?;
         if layers.end == self.spec.layers.end && !state.layout.has_head() {
@@ -195,10 +200,13 @@ impl ModelStage {
             return Ok(());
         }
         let (bucket, start) = self.gradients.current(state.layout.head())?;
-        let Bucket::Head { final_norm, lm_head: Some(lm_head) } = bucket else {
-            unreachable!("a tied head has a gradient of its own")
+        let grads = match (bucket, &mut self.discarded) {
+            (Bucket::Head { final_norm, lm_head: Some(lm_head) }, _)
+            | (_, Some(BlockParams { attn_norm: final_norm, qkv: lm_head, .. })) => {
+                HeadParams { final_norm, lm_head }
+            }
+            _ => unreachable!("a tied head has a gradient of its own"),
         };
-        let grads = HeadParams { final_norm, lm_head };
         let acts = activations_of(&mut self.activations, micro);
         let pass = self.context.pass(self.kernels.as_ref(), acts)?;
         let weights = state.head_weights();
@@ -221,10 +229,11 @@ impl ModelStage {
         }
         let b = state.layout.block(layer);
         let (bucket, start) = self.gradients.current(b)?;
-        let grads = bucket.block_mut();
+        let mut grads = self.discarded.as_mut().map_or_else(Vec::new, |it| it.as_mut().into_vec());
+        grads.extend(bucket.as_mut().into_vec());
         let acts = activations_of(&mut self.activations, micro);
         let pass = self.context.pass(self.kernels.as_ref(), acts)?;
-        let weights = state.compute_weights(b).block();
+        let weights = &state.block_weights(layer);
         pass.backward(layer, weights, acts, &mut self.scratch, grads, start)?;
         if layer == self.spec.layers.start && !state.layout.has_embedding() {
             self.checksum_output(micro, BACKWARD)?;
@@ -238,7 +247,8 @@ impl ModelStage {
             return Ok(());
         }
         let Bucket::Embedding(dtable) = self.gradients.current(0)?.0 else {
-            unreachable!("the first bucket is the embedding's")
+            // It is frozen.
+            return Ok(());
         };
         let acts = activations_of(&mut self.activations, micro);
         let pass = self.context.pass(self.kernels.as_ref(), acts)?;

@@ -33,10 +33,12 @@ pub struct ExportOptions {
 }
 
 /// Exports the model of `saved` to the Hugging Face directory `out`, which must be empty or not
-/// exist. Files that were kept when the model was imported are written again.
+/// exist. Files that were kept when the model was imported are written again. `read` supplies the
+/// weights, with any adapter merged.
 pub fn export_checkpoint(
     saved: &SavedCheckpoint,
     options: &ExportOptions,
+    read: export::WeightSource<'_>,
     out: &Path,
 ) -> Result<ExportSummary, Error> {
     let dims = saved_dims(saved)?;
@@ -61,9 +63,23 @@ pub fn export_checkpoint(
         if options.stop.is_requested() {
             return Err("the run was asked to stop".into());
         }
-        Ok(saved.read_tensor(TensorGroup::Weights, &weight.name, values)?)
+        read(weight, values)
     };
     Ok(export::write(out, &contents, &mut fill)?)
+}
+
+/// Exports the LoRA adapter of `saved` to the PEFT directory `out`, which must be empty or not
+/// exist, with the tokenizer and the chat template that it was trained with.
+pub fn export_adapter(saved: &SavedCheckpoint, out: &Path) -> Result<ExportSummary, Error> {
+    let dims = saved_dims(saved)?;
+    saved.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims))?;
+    // With a config, transformers would look for the base model's weights in `out`.
+    let files = saved.attachments()?.into_iter().filter(|file| file.name != export::CONFIG_FILE);
+    let files: Vec<_> =
+        files.map(|Attachment { name, bytes }| KeptFile::from_checkpoint(&name, bytes)).collect();
+    export::write_adapter(out, &dims, &files, |name, values| {
+        Ok(saved.read_tensor(TensorGroup::Weights, name, values)?)
+    })
 }
 
 /// The tokenizer of `dataset`, for a model with dimensions `dims`.
@@ -150,7 +166,13 @@ impl Exporter {
             let out = self.path(step);
             let keep = self.keep;
             let job = move || {
-                export_checkpoint(&saved, &options, &out)?;
+                let mut read = |weight: &Weight, values: &mut [f32]| {
+                    Ok(saved.read_tensor(TensorGroup::Weights, &weight.name, values)?)
+                };
+                match saved_dims(&saved)?.lora {
+                    Some(_) => export_adapter(&saved, &out)?,
+                    None => export_checkpoint(&saved, &options, &mut read, &out)?,
+                };
                 remove_old(&dir, keep)?;
                 Ok(out)
             };

@@ -1,6 +1,7 @@
 //! The files of a run: checkpoints, receipts, logs and exports.
 
 pub(crate) mod attachments;
+pub(crate) mod base_model;
 pub(crate) mod hugging_face;
 pub(crate) mod parent;
 pub(crate) mod receipts;

@@ -12,14 +12,14 @@ use crate::checkpoint::{
     Contents, NamedShape, Progress, SavedCheckpoint, StateRoots, TensorGroup, TensorSlice,
     TensorSliceMut, TensorSpec, ZeroHashes,
 };
-use crate::model::{Bucket, Dims, Params, TiedHead};
+use crate::model::{Bucket, Dims, TiedHead};
 use crate::parallel::ZeroLayout;
 use crate::train::optimizer::state::{Rounding, State, slice};
 use crate::train::{Error, Plan, Trainer};
 
-/// Names and shapes of a model's weights, as a checkpoint must have them.
+/// Names and shapes of a model's trainable weights, as a checkpoint must have them.
 pub fn expected_weights(dims: &Dims) -> Vec<NamedShape> {
-    let named = Params::shapes(dims).into_named();
+    let named = dims.trainable_shapes();
     named.into_iter().map(|(name, shape)| (name, Shape::new(&shape))).collect()
 }
 
@@ -48,9 +48,11 @@ pub fn saved_dims(saved: &SavedCheckpoint) -> Result<Dims, Error> {
         product.is_some_and(|n| n <= elements)
     };
     let all_heads = dims.heads + 2 * dims.kv_heads;
-    let borne_out = fits(&[dims.vocab, dims.width])
-        && fits(&[2, dims.ffn, dims.width])
-        && fits(&[all_heads, dims.head_dim, dims.width])
+    // The base model of an adapter confirms the rest, when it is opened.
+    let columns = dims.lora.map_or(dims.width, |lora| lora.rank);
+    let borne_out = (dims.lora.is_some() || fits(&[dims.vocab, columns]))
+        && fits(&[2, dims.ffn, columns])
+        && fits(&[all_heads, dims.head_dim, columns])
         && dims.layers <= manifest.tensors.len();
     if borne_out {
         Ok(dims)

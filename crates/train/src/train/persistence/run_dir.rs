@@ -7,6 +7,7 @@ use neuroshard_base::files::DirLock;
 use neuroshard_base::metrics::RunDir;
 
 use super::attachments;
+use super::base_model::link_base;
 use crate::checkpoint;
 use crate::checkpoint::SavedCheckpoint;
 use crate::collective::agree;
@@ -87,6 +88,9 @@ pub(crate) fn open_parent(
         StartMode::New | StartMode::Resume => Ok(None),
     };
     let parent = agree(world, parent.map_err(Error::from))?;
+    if let (Some(parent), Some(_)) = (&parent, setup.plan.dims.lora) {
+        agree(world, setup.mesh.is_rank_zero().then(|| link_base(parent, &setup.dir)).transpose())?;
+    }
     let inherit =
         |saved| attachments::inherit(&mut setup.attachments, saved, setup.plan.train.seq_len);
     agree(world, found.as_ref().or(parent.as_ref()).map_or(Ok(()), inherit))?;

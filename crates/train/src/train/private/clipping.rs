@@ -60,7 +60,7 @@ impl Clipping {
         Ok(Self {
             clip: plan.privacy.clip(),
             batch: plan.train.batch_sequences,
-            rows: plan.dims.tied.then(rows).transpose()?,
+            rows: plan.dims.trains_tied_head().then(rows).transpose()?,
             pass,
             norms: vec![norm; sequences],
             factors: vec![0.0; sequences],

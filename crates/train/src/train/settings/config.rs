@@ -174,6 +174,7 @@ impl Config {
             batch_tokens: (self.batch_sequences as u64).saturating_mul(self.seq_len as u64),
             steps: self.steps,
             is_tied: dims.tied,
+            is_lora: dims.lora.is_some(),
             grows_to: grows_to.map(|dims| dims.block_parameters()),
             is_short: false,
         }

@@ -203,6 +203,15 @@ impl PlanSections<'_> {
         );
     }
 
+    fn check_lora(&self, errors: &mut ValidationErrors) {
+        if self.model.lora_rank.unwrap_or(0) > 0 {
+            let is_adamw = self.optim.kind == optim::InnerOptimizer::AdamW;
+            errors.require(is_adamw, "optim.kind", "LoRA adapters are trained with \"adamw\"");
+        } else if self.optim.lora_a_lr_factor.is_some() {
+            errors.push("optim.lora_a_lr_factor", "has no effect without model.lora_rank");
+        }
+    }
+
     /// Checks every setting that a plan depends on.
     pub fn validate(&self) -> Result<(), ValidationErrors> {
         let train = self.train;
@@ -224,6 +233,7 @@ impl PlanSections<'_> {
             ),
         );
         self.check_grid_heads(&mut errors);
+        self.check_lora(&mut errors);
         let batch = train.batch_sequences;
         errors.require_within("train.batch_sequences", batch, 1..=MAX_EXTENT);
         let deviations = train.guard_deviations;

@@ -30,6 +30,7 @@ fn dims(tied: bool) -> Dims {
         qkv_bias: false,
         qk_norm: false,
         cut_every: 0,
+        lora: None,
     }
 }
 

@@ -18,6 +18,7 @@ use neuroshard_base::files;
 use neuroshard_node::pool::{Candidate, FailureOrigin, FileAccess, Formation, Incident};
 use neuroshard_node::serve::{PIPELINE_LANES, ServedModel};
 use neuroshard_train::model::{DecodingPipeline, KvCache, PackedModel, StageBatch, StageRing};
+use neuroshard_train::train::BaseModel;
 use placement::ServingCosts;
 pub(super) use ring::HeldStage;
 use ring::{Ring, lock};
@@ -27,13 +28,15 @@ use super::leader::POLL_PERIOD;
 use super::sizes::{avoid_quarantined, ids};
 use super::{PoolLeader, Task, TaskKind};
 use crate::job::federation::FederationError;
-use crate::job::model::read_weight;
 use crate::job::{Error, Model};
 
 /// What the machines of a formation serve.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct ServingTask {
     checkpoint: PathBuf,
+    /// The base model, if the checkpoint is a LoRA adapter.
+    #[serde(default)]
+    base: PathBuf,
     /// The model's hash. A machine keeps its layers while this and the context stay the same.
     model: Hash,
     context: usize,
@@ -61,21 +64,24 @@ impl<'a> ServingPool<'a> {
         context: usize,
     ) -> Result<(Self, ServedModel), Error> {
         let kernels = model.kernels.as_ref();
-        let dims = *model.dims();
+        let dims = model.dims().without_lora();
         let precision = model.config.numerics.precision();
         let tokens = PIPELINE_LANES * CONTEXTS_PER_LANE * context;
         let costs = ServingCosts::new(&dims, precision, tokens);
         costs.check_leader(pool.local.offer.budget.bytes)?;
-        let read =
-            |name: &str, shape: &[usize]| read_weight(&model.checkpoint, kernels, name, shape);
+        let read = |name: &str, shape: &[usize]| model.weights().read(name, shape);
         let packed = PackedModel::with_pipeline(kernels, dims, precision, context, &read)?;
         let pipeline = packed.pipeline().cloned().unwrap_or_default();
         let cache_bytes = KvCache::size_bytes(&packed, tokens);
         let served = model.served(packed, context)?;
         let checkpoint = pin_checkpoint(model.path(), &pool.dir.join(PINNED))?;
-        pool.leader
-            .set_access(FileAccess { readable: vec![checkpoint.clone()], checkpoints: None });
-        let task = ServingTask { checkpoint, model: served.hash, context, layers: Vec::new() };
+        let base = BaseModel::path_for(model.path());
+        pool.leader.set_access(FileAccess {
+            readable: vec![checkpoint.clone(), base.clone()],
+            checkpoints: None,
+        });
+        let task =
+            ServingTask { checkpoint, base, model: served.hash, context, layers: Vec::new() };
         let own = Arc::new(Mutex::new(HeldStage::new(model.kernels.clone())));
         Ok((Self { pool, model, task, costs, pipeline, own, cache_bytes }, served))
     }

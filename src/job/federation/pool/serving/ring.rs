@@ -13,11 +13,11 @@ use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_train::collective::Communicator;
 use neuroshard_train::model::{self, DecodingPipeline, DecodingStage, StageBatch, StageRing};
-use neuroshard_train::train::{StopSignal, saved_dims};
+use neuroshard_train::train::{BaseModel, StopSignal, saved_dims};
 
 use super::ServingTask;
 use crate::config::RunConfig;
-use crate::job::model::read_weight;
+use crate::job::model::SavedWeights;
 use crate::job::{Error, ModelError};
 
 /// This machine's stage, which outlasts a formation so that its layers are downloaded only once.
@@ -58,19 +58,18 @@ impl HeldStage {
         let saved =
             &SavedCheckpoint::open_in(&world.storage(), &task.checkpoint, &[TensorGroup::Weights])?;
         let kernels = self.kernels.as_ref();
+        let dims = saved_dims(saved)?;
+        let precision = config.numerics.precision();
+        let base = BaseModel::open(&world.storage(), &task.base, &dims)?;
         let id = (task.model, task.context);
         let stage = match self.stage.take().filter(|(held, _)| *held == id) {
             Some((_, stage)) => stage,
-            None => DecodingStage::new(
-                kernels,
-                saved_dims(saved)?,
-                config.numerics.precision(),
-                task.context,
-            )?,
+            None => DecodingStage::new(kernels, dims.without_lora(), precision, task.context)?,
         };
         let (_, stage) = self.stage.insert((id, stage));
         let layers = task.layers.get(world.rank()).cloned().unwrap_or_default();
-        stage.load(kernels, layers, &|name, shape| read_weight(saved, kernels, name, shape))
+        let weights = SavedWeights { saved, base: base.as_ref(), kernels, precision };
+        stage.load(kernels, layers, &|name, shape| weights.read(name, shape))
     }
 
     fn forward(&mut self, batch: &mut StageBatch) -> Result<(), ModelError> {

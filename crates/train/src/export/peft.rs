@@ -1,0 +1,234 @@
+//! LoRA adapters in the format of Hugging Face's PEFT library.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use safetensors::Dtype;
+use safetensors::tensor::TensorView;
+use serde_json::{Map, Value, json};
+
+use super::dir::{float_name, read_floats};
+use super::header::{self, TensorEntry};
+use super::{Error, ExportSummary, KeptFile, stage};
+use crate::model::{Dims, LORA_FACTORS, Lora, is_lora_a};
+
+/// An adapter that fits a model. The values of its tensors have not been checked yet.
+#[derive(Debug)]
+pub struct PeftAdapter {
+    /// Its rank and scale.
+    pub lora: Lora,
+    file: PathBuf,
+    /// By our names.
+    tensors: BTreeMap<String, TensorEntry>,
+}
+
+impl PeftAdapter {
+    /// Whether `dir` has an adapter, which transformers would apply to the model there.
+    pub fn is_in(dir: &Path) -> bool {
+        dir.join(ADAPTER_CONFIG).exists()
+    }
+
+    /// Opens the adapter in `dir`, for a model of `dims`.
+    ///
+    /// # Errors
+    /// If it is damaged, belongs to another model, or is anything but plain LoRA of block matrices.
+    pub fn open(dir: &Path, dims: &Dims) -> Result<Self, Error> {
+        let config = dir.join(ADAPTER_CONFIG);
+        let lora = parse_config(&header::read_bounded(&config, MAX_CONFIG_BYTES)?);
+        let lora = lora.map_err(|what| Error::rejected(&config, what, MERGE))?;
+        let dims = Dims { lora: Some(lora), ..*dims };
+        dims.validate().map_err(|errors| Error::rejected(&config, errors.to_string(), MERGE))?;
+        let file = dir.join(ADAPTER_WEIGHTS);
+        if !file.exists() {
+            let what = format!("{ADAPTER_CONFIG} without {ADAPTER_WEIGHTS}");
+            let remedy = "save the adapter as safetensors, or remove the config of a merged model";
+            return Err(Error::rejected(dir, what, remedy));
+        }
+        let mut left = header::read(&file)?;
+        let mut tensors = BTreeMap::new();
+        for pair in factors(&dims).chunks(2) {
+            if pair.iter().all(|factor| !left.contains_key(&factor.peft_name)) {
+                continue;
+            }
+            for PeftFactor { name, peft_name, shape } in pair {
+                let fits = |it: &TensorEntry| it.shape == shape && float_name(it.dtype).is_some();
+                let Some(entry) = left.remove(peft_name).filter(fits) else {
+                    let what = format!("no tensor {peft_name} of floats with the shape {shape:?}");
+                    return Err(Error::rejected(&file, what, "import it with its own base model"));
+                };
+                tensors.insert(name.clone(), entry);
+            }
+        }
+        let what = match left.keys().next() {
+            Some(name) => format!("tensor {name} is not a LoRA factor of this model's blocks"),
+            None if tensors.is_empty() => "it has no tensors".to_owned(),
+            None => return Ok(Self { lora, file, tensors }),
+        };
+        Err(Error::rejected(&file, what, MERGE))
+    }
+
+    /// The number of matrices that it adapts.
+    pub fn matrices(&self) -> usize {
+        self.tensors.len() / 2
+    }
+
+    /// Overwrites `values` with the factor `name`, unless the adapter does not target its matrix.
+    ///
+    /// # Errors
+    /// If it cannot be read, or is not finite.
+    pub fn read(&self, name: &str, values: &mut [f32]) -> Result<(), Error> {
+        let Some(entry) = self.tensors.get(name) else { return Ok(()) };
+        read_floats(&self.file, name, entry, 0, values)?;
+        if !is_lora_a(name) {
+            values.copy_from_slice(&transpose(values, self.lora.rank));
+        }
+        Ok(())
+    }
+}
+
+/// Creates the directory `out` with the adapter of a model, in f32, and with `files`. `fill`
+/// supplies a factor by name. An error leaves nothing behind.
+pub fn write_adapter<E: From<Error>>(
+    out: &Path,
+    dims: &Dims,
+    files: &[KeptFile],
+    fill: impl Fn(&str, &mut [f32]) -> Result<(), E>,
+) -> Result<ExportSummary, E> {
+    let Some(lora) = dims.lora else {
+        return Err(Error::rejected(out, "the model has no LoRA adapter", "use --hf").into());
+    };
+    let mut tensors = Vec::new();
+    for factor in factors(dims) {
+        let mut values = vec![0.0; factor.shape.iter().product()];
+        fill(&factor.name, &mut values)?;
+        if !is_lora_a(&factor.name) {
+            values = transpose(&values, factor.shape[0]);
+        }
+        tensors.push((factor, values));
+    }
+    write_files(out, lora, &tensors, files)?;
+    let tensor_bytes = 4 * dims.trainable_parameters();
+    Ok(ExportSummary { files: 1, tensors: tensors.len(), tensor_bytes })
+}
+
+fn write_files(
+    out: &Path,
+    lora: Lora,
+    tensors: &[(PeftFactor, Vec<f32>)],
+    files: &[KeptFile],
+) -> Result<(), Error> {
+    let views = tensors.iter().map(|(factor, values)| {
+        let view = TensorView::new(Dtype::F32, factor.shape.into(), bytemuck::cast_slice(values));
+        view.map(|view| (&factor.peft_name, view))
+    });
+    let metadata = [("format".to_owned(), "pt".to_owned())].into();
+    let bytes = views
+        .collect::<Result<Vec<_>, _>>()
+        .and_then(|views| safetensors::serialize(views, Some(metadata)))
+        .map_err(|why| Error::rejected(out, why.to_string(), "safetensors cannot store it"))?;
+    let config = json!({
+        "peft_type": "LORA",
+        "task_type": "CAUSAL_LM",
+        "r": lora.rank,
+        "lora_alpha": lora.alpha,
+        "lora_dropout": 0.0,
+        "bias": "none",
+        "target_modules": MODULES.map(|(_, module)| module),
+    });
+    let staging = stage(out)?;
+    staging.write(ADAPTER_WEIGHTS, &bytes)?;
+    staging.write(ADAPTER_CONFIG, format!("{config:#}\n").as_bytes())?;
+    for file in files {
+        staging.write(&file.name, &file.bytes)?;
+    }
+    Ok(staging.publish()?)
+}
+
+/// Reads rank and scale. PEFT keeps gaining variants, so any unknown key that is set is an error.
+fn parse_config(json: &[u8]) -> Result<Lora, String> {
+    let config: Map<_, _> = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+    for (key, value) in &config {
+        let is_plain = match key.as_str() {
+            "peft_type" => value == "LORA",
+            "bias" => value == "none",
+            // Others, such as PiSSA, also change the base model.
+            "init_lora_weights" => value.is_boolean() || value == "gaussian",
+            key if SUPPORTED_KEYS.contains(&key) => true,
+            _ => [json!(null), json!(false), json!([]), json!({})].contains(value),
+        };
+        if !is_plain {
+            return Err(format!("{key}: {value} is not supported in an adapter"));
+        }
+    }
+    let rank = config.get("r").and_then(Value::as_u64).ok_or("r is not a whole number")?;
+    let alpha = config.get("lora_alpha").and_then(Value::as_f64);
+    let mut alpha = alpha.ok_or("lora_alpha is not a number")?;
+    if config.get("use_rslora").is_some_and(|it| it == true) {
+        // Its scale is alpha / sqrt(r).
+        alpha *= (rank as f64).sqrt();
+    }
+    Ok(Lora { rank: rank as usize, alpha, base: None })
+}
+
+/// One tensor of an adapter.
+struct PeftFactor {
+    name: String,
+    peft_name: String,
+    /// In PEFT, which does not transpose B.
+    shape: [usize; 2],
+}
+
+/// All tensors of the adapter of `dims`, in canonical order.
+fn factors(dims: &Dims) -> Vec<PeftFactor> {
+    let factor = |(index, (name, shape)): (usize, (String, Vec<usize>))| {
+        let layer = index / LORA_FACTORS.len();
+        let (part, module) = MODULES[index % LORA_FACTORS.len() / 2];
+        let (letter, shape) = match is_lora_a(&name) {
+            true => ('A', [shape[0], shape[1]]),
+            false => ('B', [shape[1], shape[0]]),
+        };
+        let peft_name =
+            format!("base_model.model.model.layers.{layer}.{part}.{module}.lora_{letter}.weight");
+        PeftFactor { name, peft_name, shape }
+    };
+    dims.trainable_shapes().into_iter().enumerate().map(factor).collect()
+}
+
+/// The transpose of a row-major matrix with this many `columns`.
+fn transpose(values: &[f32], columns: usize) -> Vec<f32> {
+    (0..columns).flat_map(|column| values[column..].iter().step_by(columns).copied()).collect()
+}
+
+pub(super) const ADAPTER_CONFIG: &str = "adapter_config.json";
+const ADAPTER_WEIGHTS: &str = "adapter_model.safetensors";
+/// In the order of [`LORA_FACTORS`].
+const MODULES: [(&str, &str); 7] = [
+    ("self_attn", "q_proj"),
+    ("self_attn", "k_proj"),
+    ("self_attn", "v_proj"),
+    ("self_attn", "o_proj"),
+    ("mlp", "gate_proj"),
+    ("mlp", "up_proj"),
+    ("mlp", "down_proj"),
+];
+/// Keys that are read, that the names of the tensors imply, or that do not affect inference.
+const SUPPORTED_KEYS: &[&str] = &[
+    "r",
+    "lora_alpha",
+    "use_rslora",
+    "target_modules",
+    "exclude_modules",
+    "layers_to_transform",
+    "layers_pattern",
+    "auto_mapping",
+    "base_model_name_or_path",
+    "inference_mode",
+    "lora_dropout",
+    "megatron_core",
+    "peft_version",
+    "qalora_group_size",
+    "revision",
+    "task_type",
+];
+const MAX_CONFIG_BYTES: u64 = 1 << 20;
+const MERGE: &str = "merge the adapter with PEFT's merge_and_unload, and import the result";

@@ -1,0 +1,143 @@
+//! The frozen base model of a LoRA run.
+//!
+//! Its checkpoints hold only the adapter. The base model's weights are hard-linked into the run
+//! directory once, so they take no space, and outlast the run that they came from.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use neuroshard_base::error_chain;
+use neuroshard_base::files::{self, StagedDir, Storage};
+use neuroshard_base::metrics::RunDir;
+use neuroshard_kernels::ops::{Kernels, OpError, Precision, elementwise};
+use neuroshard_kernels::tensor::{DType, Tensor};
+
+use super::resume::{expected_weights, saved_dims};
+use crate::checkpoint::{SavedCheckpoint, TensorGroup};
+use crate::model::{Bucket, Dims, TiedHead, frozen_dtype, merge_adapter};
+use crate::train::{Error, Trainer};
+
+/// The weights that an adapter was trained on.
+#[derive(Debug)]
+pub struct BaseModel {
+    saved: SavedCheckpoint,
+    /// With the adapter.
+    dims: Dims,
+}
+
+impl BaseModel {
+    /// Where the base model of the adapter in the directory `checkpoint` is.
+    pub fn path_for(checkpoint: &Path) -> PathBuf {
+        let run =
+            checkpoint.parent().filter(|it| it.ends_with("checkpoints")).and_then(Path::parent);
+        RunDir::new(run.unwrap_or(&checkpoint.join("../.."))).lora_base()
+    }
+
+    /// Opens the base model of `dims` in `path`. `None` if `dims` has no adapter.
+    ///
+    /// # Errors
+    /// [`Error::NoBaseModel`] if it cannot be opened, or has another hash than `dims` names.
+    pub fn open(storage: &Storage, path: &Path, dims: &Dims) -> Result<Option<Self>, Error> {
+        let Some(lora) = dims.lora else { return Ok(None) };
+        let missing = |why| Error::NoBaseModel { path: path.to_owned(), why };
+        let saved = SavedCheckpoint::open_in(storage, path, &[TensorGroup::Weights]);
+        let saved = saved.map_err(|error| missing(error_chain::messages(&error).join(": ")))?;
+        if lora.base != Some(saved.state_roots().weights) {
+            return Err(missing("these weights do not have the hash model.lora_base".into()));
+        }
+        saved.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims.without_lora()))?;
+        Ok(Some(Self { saved, dims: *dims }))
+    }
+
+    /// Reads and verifies the weight `name`, and merges the checkpoint `adapter` into it, as
+    /// training in `precision` does.
+    ///
+    /// # Errors
+    /// If either checkpoint is damaged, or the device has no memory for the weight.
+    pub fn read_merged(
+        &self,
+        kernels: &dyn Kernels,
+        adapter: &SavedCheckpoint,
+        precision: Precision,
+        name: &str,
+        values: &mut [f32],
+    ) -> Result<(), Error> {
+        self.saved.read_tensor(TensorGroup::Weights, name, values)?;
+        merge_adapter(kernels, &self.dims, precision, name, values, |factor, values| {
+            Ok(adapter.read_tensor(TensorGroup::Weights, factor, values)?)
+        })
+    }
+}
+
+/// Gives the run `dir` its base model: the weights of `parent`, or its base model if it is an
+/// adapter too. They are copied if they are on another file system.
+pub(super) fn link_base(parent: &SavedCheckpoint, dir: &RunDir) -> Result<(), Error> {
+    let inherited = BaseModel::path_for(parent.path());
+    let inherited = BaseModel::open(&Storage::Shared, &inherited, &saved_dims(parent)?)?;
+    let source = inherited.as_ref().map_or(parent, |base| &base.saved).path();
+    // An earlier start may have been interrupted.
+    files::remove_dir(&dir.lora_base())?;
+    let staged = StagedDir::create(&dir.lora_base())?;
+    let moments = [TensorGroup::FirstMoments, TensorGroup::SecondMoments].map(TensorGroup::file);
+    for name in files::list_names(source)? {
+        let from = files::follow_link(&source.join(&name));
+        let to = staged.dir().join(&name);
+        if from.is_file() && !moments.contains(&&name[..]) && fs::hard_link(&from, &to).is_err() {
+            let copy = || fs::copy(&from, &to).and_then(|_| File::open(&to)?.sync_all());
+            files::retry(&to, copy).map_err(files::Error::new("write", &to))?;
+        }
+    }
+    Ok(staged.publish()?)
+}
+
+impl Trainer {
+    /// Loads this stage's frozen weights from the run `dir`, if the plan has an adapter.
+    ///
+    /// # Errors
+    /// As [`BaseModel::open`] and [`Self::load_base`].
+    pub fn load_base_of_run(&mut self, dir: &RunDir) -> Result<(), Error> {
+        let storage = self.mesh.world().storage();
+        let base = BaseModel::open(&storage, &dir.lora_base(), &self.plan.dims)?;
+        let Some(BaseModel { saved, .. }) = base else { return Ok(()) };
+        self.load_base(|name, values| Ok(saved.read_tensor(TensorGroup::Weights, name, values)?))
+    }
+
+    /// Loads this stage's frozen weights, one at a time. `read` supplies a weight by name. A plan
+    /// with an adapter needs this before its first pass.
+    ///
+    /// # Errors
+    /// Those of `read`, and if the device has too little memory.
+    pub fn load_base<E: From<Error>>(
+        &mut self,
+        read: impl Fn(&str, &mut [f32]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let dims = self.plan.dims.without_lora();
+        let layout = self.state.layout;
+        let head = if layout.has_embedding() { TiedHead::Shared } else { TiedHead::Separate };
+        self.state.frozen = None;
+        let load = |name: &str, shape: Vec<usize>| -> Result<Tensor, E> {
+            let name = if dims.tied && name == "lm_head" { "embedding" } else { name };
+            let mut host = Tensor::zeros(DType::F32, &shape);
+            read(name, host.host_mut())?;
+            let dtype = frozen_dtype(self.plan.precision, name);
+            Ok(upload(self.kernels(), &host, dtype).map_err(Error::from)?)
+        };
+        let buckets = Bucket::shapes(&dims, layout.layers(), head).into_iter();
+        self.state.frozen = Some(buckets.map(|it| it.try_map(load)).collect::<Result<_, _>>()?);
+        Ok(self.reset_frozen_checksum()?)
+    }
+}
+
+/// `host` on the device, as `dtype`. It goes in parts, so that the device needs no f32 copy.
+fn upload(kernels: &dyn Kernels, host: &Tensor, dtype: DType) -> Result<Tensor, OpError> {
+    let mut tensor = kernels.zeros(dtype, &host.shape())?;
+    let rows = host.shape()[0];
+    for first in (0..rows).step_by(UPLOAD_ROWS) {
+        let part = first..rows.min(first + UPLOAD_ROWS);
+        let staged = elementwise::to_device(kernels, host.view().rows(part.clone()))?;
+        elementwise::convert(kernels, tensor.view_mut().rows(part), staged.view())?;
+    }
+    Ok(tensor)
+}
+
+const UPLOAD_ROWS: usize = 512;

@@ -1,0 +1,50 @@
+//! What a run with a LoRA adapter may start from.
+
+use std::path::Path;
+
+use neuroshard_base::crypto::Hash;
+use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
+use neuroshard_train::model::Dims;
+
+use super::Error;
+use super::start::Start;
+
+/// `model.lora_base` of a run with the model `now`, which starts from the checkpoint in `parent`
+/// with the model `then`.
+pub(super) fn base_hash(parent: &Path, then: &Dims, now: &Dims) -> Result<Option<Hash>, Error> {
+    match (then.lora, now.lora) {
+        (None, None) => Ok(None),
+        (_, Some(_)) if !now.has_shape_of(then) => Err(Error::invalid("model.lora_rank", FROZEN)),
+        (None, Some(_)) => {
+            let saved = SavedCheckpoint::open_groups(parent, &[TensorGroup::Weights])?;
+            Ok(Some(saved.state_roots().weights))
+        }
+        (Some(then), Some(now)) if then == now => Ok(then.base),
+        (Some(then), _) => {
+            let reason = format!(
+                "{} is an adapter of rank {} with alpha {}; keep these, or merge it with `export \
+                 --hf` and import the result",
+                parent.display(),
+                then.rank,
+                then.alpha
+            );
+            Err(Error::invalid("model.lora_rank", reason))
+        }
+    }
+}
+
+/// Checks that an adapter has a trained base model, which keeps its size.
+pub(super) fn check_run(start: &Start) -> Result<(), Error> {
+    let reason = if start.config.model.lora_rank.unwrap_or(0) == 0 {
+        return Ok(());
+    } else if start.is_from_scratch() {
+        "LoRA adapts a trained model; name it with --from RUN"
+    } else if start.config.growth.is_planned() {
+        FROZEN
+    } else {
+        return Ok(());
+    };
+    Err(Error::invalid("model.lora_rank", reason))
+}
+
+const FROZEN: &str = "a model with LoRA is frozen, and cannot change its size";

@@ -1,0 +1,75 @@
+//! Writes given weights as the state of a run before its first step.
+
+use std::path::Path;
+
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_kernels::tensor::{DType, Tensor};
+use neuroshard_train::checkpoint::{
+    Attachment, Contents, Progress, SavedCheckpoint, TensorGroup, TensorSlice,
+};
+use neuroshard_train::train::{LossSpikeDetector, Plan, state_table};
+use neuroshard_train::{checkpoint, collective};
+
+use crate::job::Error;
+
+/// Overwrites a buffer with the weight of the given name.
+pub type ReadWeight<'a> = &'a dyn Fn(&str, &mut [f32]) -> Result<(), Error>;
+
+/// Writes the base model of the LoRA run `dir`, which has no checkpoint yet. Returns its hash, for
+/// `model.lora_base`.
+pub fn write_base(read: ReadWeight<'_>, dir: &Path, plan: &Plan) -> Result<Hash, Error> {
+    let plan = Plan { dims: plan.dims.without_lora(), ..plan.clone() };
+    write_step_zero(read, dir, "", &plan, Vec::new())?;
+    let run = RunDir::new(dir);
+    let base = run.lora_base();
+    files::rename(&checkpoint::path_for_step(&run.checkpoints(), 0), &base)
+        .map_err(files::Error::new("write", &base))?;
+    Ok(SavedCheckpoint::open(&base)?.state_roots().weights)
+}
+
+/// Writes the checkpoint of step 0 into the run directory `dir`. All optimizer moments are zero.
+pub fn write_step_zero(
+    read: ReadWeight<'_>,
+    dir: &Path,
+    config: &str,
+    plan: &Plan,
+    attachments: Vec<Attachment>,
+) -> Result<Hash, Error> {
+    let mut tensors = Vec::new();
+    for (name, shape) in plan.dims.trainable_shapes() {
+        let mut tensor = Tensor::zeros(DType::F32, &shape);
+        read(&name, tensor.host_mut())?;
+        tensors.push(tensor);
+    }
+    // One buffer of zeros is used for all moments.
+    let largest = tensors.iter().map(|t| t.shape().len()).max().unwrap_or(0);
+    let zeros = Tensor::zeros(DType::F32, &[largest]);
+    let table = state_table(plan);
+    let mut slices = Vec::new();
+    // Each group lists all weights, in the same order.
+    for (row, tensor) in table.iter().zip(tensors.iter().cycle()) {
+        let view = match row.group {
+            TensorGroup::Weights => tensor.view(),
+            _ if row.zeros.is_some() => continue,
+            _ => zeros.view().rows(0..row.shape.len()).reshape(&row.shape),
+        };
+        slices.push(TensorSlice::whole(row.group, row.name.clone(), view));
+    }
+    let guard =
+        LossSpikeDetector::new(plan.train.guard_deviations, plan.train.guard_after).to_words();
+    let contents = Contents {
+        progress: Progress { step: 0, next_sequence: 0, seed: plan.seed, guard },
+        table,
+        slices,
+        plan_hash: plan.hash,
+        plan: plan.hashed_settings.clone(),
+        model: serde_json::to_value(plan.dims).unwrap_or_default(),
+        config: config.to_owned(),
+        attachments,
+    };
+    let checkpoints = RunDir::new(dir).checkpoints();
+    let written = checkpoint::write(&checkpoints, &contents, collective::single_rank().as_ref());
+    Ok(written?.1)
+}

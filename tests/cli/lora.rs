@@ -1,0 +1,103 @@
+//! LoRA runs, and their way in and out. `tests/clients/peft_check.py` compares them with PEFT.
+
+use std::fs;
+use std::path::Path;
+
+use neuroshard::job::Model;
+use serde_json::{Value, json};
+
+use crate::fine_tuning::pretrained;
+use crate::process::{Ran, state_hash};
+use crate::starts::run_in;
+
+const TUNE: &str = "--from r --set model.lora_rank=4 --set data.dir=chats --set train.steps=6";
+
+fn run(dir: &Path, command: &str) -> Ran {
+    run_in(dir, &Vec::from_iter(command.split(' ')))
+}
+
+fn logits(run: &Path) -> Vec<f32> {
+    Model::open(run).unwrap().logits(&[5, 6, 7]).unwrap()
+}
+
+#[test]
+fn a_lora_run_resumes_and_is_audited_without_its_parent() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    run(dir, &format!("train whole {TUNE}")).ok();
+    run(dir, &format!("train half {TUNE} --set train.stop_after=4 --receipts")).ok();
+    fs::remove_dir_all(dir.join("r")).unwrap();
+    run(dir, "train branch --from half").ok();
+    run(dir, "train half --resume --set train.stop_after=0 --ranks 2").ok();
+    for other in ["half", "branch"] {
+        assert_eq!(state_hash(&dir.join(other)), state_hash(&dir.join("whole")), "{other}");
+    }
+    run(dir, "audit half").ok();
+    let manifest = fs::read_to_string(dir.join("half/checkpoints/00000006/manifest.json")).unwrap();
+    assert!(manifest.contains("blocks.0.q.lora_a") && !manifest.contains("blocks.0.qkv"));
+}
+
+#[test]
+fn exports_and_imports_preserve_the_model() {
+    let temp = pretrained(&["numerics.profile=f32"]);
+    let dir = temp.path();
+    run(dir, &format!("train tuned {TUNE}")).ok();
+    for export in ["r --hf base", "tuned --hf merged", "tuned --adapter peft", "tuned --gguf g"] {
+        run(dir, &format!("export {export}")).ok();
+    }
+    let want = logits(&dir.join("tuned"));
+    assert_ne!(want, logits(&dir.join("r")));
+    let check = |out: &str, source: &str| {
+        run(dir, &format!("import --hf {source} --out {out} --set numerics.profile=f32")).ok();
+        assert_eq!(logits(&dir.join(out)), want, "{out}");
+    };
+    check("whole", "merged");
+    check("apart", "base --adapter peft");
+    for file in ["adapter_config.json", "adapter_model.safetensors"] {
+        fs::copy(dir.join("peft").join(file), dir.join("base").join(file)).unwrap();
+    }
+    check("beside", "base");
+    run(dir, "export beside --hf again").ok();
+    assert!(!dir.join("again/adapter_config.json").exists());
+
+    let path = dir.join("base/adapter_config.json");
+    let config: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    for (key, value, words) in [
+        ("use_dora", json!(true), "use_dora"),
+        ("alpha_pattern", json!({"q_proj": 1}), "alpha_pattern"),
+        ("init_lora_weights", json!("pissa"), "pissa"),
+        ("r", json!(3), "q_proj.lora_A"),
+        ("r", json!(u64::MAX), "lora_rank"),
+    ] {
+        let mut config = config.clone();
+        config[key] = value;
+        fs::write(&path, config.to_string()).unwrap();
+        run(dir, "import --hf base --out never").refused(1, &[words]);
+    }
+}
+
+#[test]
+fn lora_mistakes_name_their_remedy() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    run(dir, &format!("train tuned {TUNE}")).ok();
+    for (command, words) in [
+        ("train x --set model.lora_rank=4", "--from RUN"),
+        ("train x --from r --set model.lora_alpha=4", "model.lora_rank"),
+        (&format!("train x {TUNE} --set optim.kind=muon"), "adamw"),
+        (&format!("train x {TUNE} --set model.layers=3"), "frozen"),
+        ("train x --from tuned --set model.lora_rank=0 --set train.steps=9", "export --hf"),
+        ("export r --adapter x", "no LoRA adapter"),
+    ] {
+        run(dir, command).refused(1, &[words]);
+    }
+    run(dir, "train other --from r --set train.steps=4").ok();
+    let base = dir.join("tuned/lora-base");
+    fs::remove_dir_all(&base).unwrap();
+    run(dir, "eval tuned").refused(1, &["lora-base", "copy its checkpoint"]);
+    fs::rename(dir.join("other/checkpoints/00000004"), &base).unwrap();
+    run(dir, "eval tuned").refused(1, &["model.lora_base"]);
+    fs::remove_dir_all(&base).unwrap();
+    fs::rename(dir.join("r/checkpoints/00000002"), &base).unwrap();
+    run(dir, "eval tuned").ok();
+}

@@ -1,0 +1,113 @@
+"""Compares LoRA with Hugging Face's PEFT in f32: ten training steps, and adapters in both directions.
+
+    scripts/test.sh peft
+    NEUROSHARD_BIN=PROGRAM python3 tests/clients/peft_check.py MODEL_FOLDER
+
+Without a folder it uses a small model of its own.
+"""
+
+import json
+import os
+import sys
+import tempfile
+from pathlib import Path
+
+os.environ.update(HF_HUB_OFFLINE="1", TRANSFORMERS_VERBOSITY="error", HF_HUB_DISABLE_PROGRESS_BARS="1")
+
+import torch
+from peft import LoraConfig, PeftModel, get_peft_model
+from transformers import AutoModelForCausalLM
+
+from program import CORPUS, neuroshard, settings
+
+SEQ_LEN, STEPS, LR, TOLERANCE = 32, 10, 3e-4, 1e-4
+TEXT = ("The lighthouse keeper counted the ships that passed each night, and wrote their names into a book that nobody read. "
+        "In winter there were few, so he invented some, and gave them cargoes of oranges, clocks and salt. One morning "
+        "a letter came from the harbor master, who wished to know why none of these vessels had ever paid its dues.")
+
+
+def small_model(work):
+    (work / "corpus.txt").write_text(CORPUS)
+    neuroshard("data", "prepare", work / "corpus.txt", "--out", work / "corpus", "--vocab-size", 400)
+    sizes = "model.layers=2 model.width=48 model.ffn=80 model.tied=true train.seq_len=32 train.steps=20 train.eval_sequences=0"
+    neuroshard("train", work / "small", *settings(f"data.dir={work / 'corpus'} {sizes}"))
+    neuroshard("export", work / "small", "--hf", work / "hf")
+    return work / "hf"
+
+
+def prepare(work, folder):
+    """A dataset that is exactly one batch, so that its order does not matter. Returns that batch."""
+    (work / "raw").mkdir()
+    (work / "raw/train.txt").write_text(TEXT)
+    (work / "raw/val.txt").write_text(TEXT.upper())
+    neuroshard("data", "prepare", work / "raw", "--out", work / "data", "--tokenizer", folder / "tokenizer.json", "--seq-len", SEQ_LEN)
+    manifest = json.loads((work / "data/manifest.json").read_text())
+    rows = (manifest["tokens"] - manifest["split"]["validation_tokens"]) // (SEQ_LEN + 1)
+    size = manifest["token_bytes"]
+    raw = (work / "data/shard-000000.tokens").read_bytes()[64:][: size * rows * (SEQ_LEN + 1)]
+    return torch.tensor(list(memoryview(raw).cast("I" if size == 4 else "H"))).view(rows, -1)
+
+
+def our_losses(work, name, folder, batch, steps):
+    """Imports the adapter `name`, and trains it."""
+    run = work / f"{name}-run"
+    job = (f"numerics.profile=f32 data.dir={work / 'data'} train.seq_len={SEQ_LEN} train.batch_sequences={len(batch)} "
+           f"train.steps={steps} train.eval_sequences=0 optim.lr={LR} optim.schedule=constant optim.warmup_steps=0 "
+           "optim.betas=[0.9,0.95] optim.weight_decay=0.1 optim.clip=1 train.checkpoint_every=5")
+    neuroshard("import", "--hf", folder, "--adapter", work / name, "--out", run, *settings(job))
+    neuroshard("train", run, "--resume")
+    records = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
+    return [record["loss"] for record in records if record["kind"] == "step"]
+
+
+def peft_losses(model, batch):
+    trained = [weight for weight in model.parameters() if weight.requires_grad]
+    optimizer = torch.optim.AdamW(trained, lr=LR, betas=(0.9, 0.95), weight_decay=0.1)
+    for _ in range(STEPS):
+        loss = model(batch, labels=batch).loss
+        optimizer.zero_grad()
+        loss.backward()
+        torch.nn.utils.clip_grad_norm_(trained, 1.0)
+        optimizer.step()
+        yield loss.item()
+
+
+def compare(what, ours, theirs):
+    worst = max(abs(a - b) for a, b in zip(ours, theirs, strict=True))
+    print(f"{what}: the losses differ by at most {worst:.1e}")
+    assert worst < TOLERANCE, (ours, theirs)
+
+
+def main(work):
+    torch.manual_seed(1)
+    torch.set_num_threads(1)
+    folder = Path(sys.argv[1]) if sys.argv[1:] else small_model(work)
+    batch = prepare(work, folder)
+
+    def load(path=folder):
+        return AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32)
+
+    def loss(model):
+        return [model(batch, labels=batch).loss.item()]
+
+    model = get_peft_model(load(), LoraConfig(r=16, lora_alpha=32, target_modules="all-linear"))
+    model.save_pretrained(work / "new")
+    ours = our_losses(work, "new", folder, batch, STEPS)
+    assert ours[-1] < ours[0] - 100 * TOLERANCE, ours
+    compare(f"{STEPS} steps, from {ours[0]:.4f} to {ours[-1]:.4f}", ours, list(peft_losses(model, batch)))
+
+    neuroshard("export", work / "new-run", "--adapter", work / "ours")
+    compare("our adapter in PEFT", loss(PeftModel.from_pretrained(load(), work / "ours")), loss(model))
+    neuroshard("export", work / "new-run", "--hf", work / "merged")
+    compare("our merged model in transformers", loss(load(work / "merged")), loss(model))
+
+    partial = LoraConfig(r=3, lora_alpha=5, use_rslora=True, init_lora_weights=False,
+                         target_modules=["k_proj", "up_proj"], layers_to_transform=[1])
+    model = get_peft_model(load(), partial)
+    model.save_pretrained(work / "partial")
+    assert abs(loss(model)[0] - ours[0]) > 10 * TOLERANCE
+    compare("their rsLoRA adapter of two matrices", our_losses(work, "partial", folder, batch, 1), loss(model))
+
+
+with tempfile.TemporaryDirectory() as temp:
+    main(Path(temp))

@@ -1,0 +1,62 @@
+//! Disputes about a LoRA adapter, whose frozen weights the judge takes from the genesis file.
+
+use neuroshard_base::crypto::Domain;
+use neuroshard_diloco::dispute::FraudProof;
+use neuroshard_diloco::history::{self, Bundle, WEIGHTS_FILE, write_initial_weights};
+use neuroshard_train::model::fill_initial_weight;
+
+use super::games::{PlantedFault, convict};
+use super::program::assert_equals_trainer;
+use super::*;
+
+const LORA: &[&str] =
+    &["model.lora_rank=3", "model.lora_alpha=7", "optim.kind=adamw", "optim.warmup_steps=0"];
+
+/// Adds the random weights of the federation's seed to `history`, as its base model.
+pub fn add_base(genesis: &Genesis, history: &History) -> BlobRef {
+    let plan = genesis.member_plan(0).unwrap();
+    let temp = tempfile::tempdir().unwrap();
+    let path = temp.path().join(WEIGHTS_FILE);
+    let fill = |name: &str, values: &mut [f32]| {
+        fill_initial_weight(&plan.dims, plan.initialization(), name, 0, values);
+        Ok::<_, history::Error>(())
+    };
+    write_initial_weights(&path, &plan.dims, fill).unwrap();
+    let bundle = Bundle::from_files(temp.path(), vec![WEIGHTS_FILE.into()]).unwrap();
+    history.add_bundle(&bundle, |_| path.clone(), |_| Ok::<_, history::Error>(())).unwrap()
+}
+
+#[test]
+fn adapters_equal_the_trainer_and_have_a_judge() {
+    for (arithmetic, variant, layout) in
+        [(GRID, VARIANTS[0], 4), (BF16, VARIANTS[1], 2), (F32, CUTS, 1), (HOPPER, FEW_HEADS, 0)]
+    {
+        let span = Span::new(&[RAGGED, variant, LORA].concat(), arithmetic, layout as u64 % 2, 2);
+        assert_equals_trainer(&span, LAYOUTS[layout], &format!("{arithmetic:?}"));
+        // B is zero in the first step.
+        let judged = span.interpret(&span.program(), 2, &mut |_, _| (), |mut interpreter, _| {
+            interpreter.judge_stage(&span.genesis, 2, 3, &mut |_, _, _| ())
+        });
+        judged.unwrap();
+    }
+}
+
+#[test]
+fn another_base_model_or_a_false_merge_is_proved() {
+    let span = Span::small(LORA, GRID, 1);
+    for words in ["its copy of the frozen blocks.0.ffn_in", "the merge of qkv", "v.lora_a matmul"] {
+        let fault = PlantedFault::named(&span.program(), 2, words);
+        let claim = fault.false_claim(&span).unwrap();
+        let (proof, _) = convict(&span, claim, LAYOUTS[0], &mut |it| fault.answer(&span, it));
+        let finding = proof.verify(cpu()).unwrap().finding;
+        assert!(finding.contains(words), "{finding}");
+
+        // A challenger cannot supply other operands.
+        let mut forged = proof.to_bytes();
+        forged.truncate(forged.len() - 32);
+        let in_last_opening = forged.len() - 100;
+        forged[in_last_opening] ^= 1;
+        forged.extend(Hash::digest(Domain::Dispute, &forged).0);
+        assert!(FraudProof::from_bytes(&forged).unwrap().verify(cpu()).unwrap_err().is_verdict());
+    }
+}
