@@ -95,7 +95,10 @@ impl JobConfig {
         if given("model", "preset")?.is_some() {
             keys.extend(OF_PRESET);
         }
-        if differs("optim", "kind", parent.optim.kind.name().into())? {
+        if differs("optim", "kind", parent.optim.kind.name().into())?
+            || differs("model", "lora_rank", parent.model.lora_rank.unwrap_or(0).to_string())?
+        {
+            keys.push("optim.kind");
             keys.extend(OF_OPTIMIZER);
         }
         if differs("train", "batch_sequences", parent.train.batch_sequences.to_string())?

@@ -9,11 +9,13 @@ use std::time::{Duration, Instant};
 use neuroshard::job::federation::errors::{NodeError, RefusalReason};
 use neuroshard::job::federation::status::{NodeHealth, NodePhase, NodeStatus, unix_time};
 use neuroshard::job::federation::{
-    Changes, Dashboard, FederationError, GenesisConfig, IdleLimit, InvitationConfig, MemberChange,
-    MemberEnding, MemberEvent, Node, NodeConfig, NodeDir, NodeEvent, RULES_VERSION, SlowestMember,
-    TrainerConfig, TrainerJob, TrainingEvent, VoteOutcome, Withdrawal,
+    Changes, Dashboard, FederationError, Founder, GenesisConfig, IdleLimit, InvitationConfig,
+    MemberChange, MemberEnding, MemberEvent, Node, NodeConfig, NodeDir, NodeEvent, Predecessor,
+    RULES_VERSION, SlowestMember, TrainerConfig, TrainerJob, TrainingEvent, VoteOutcome,
+    Withdrawal,
 };
-use neuroshard::job::{Error, JobOptions, Model, StopReasons, StopSignal};
+use neuroshard::job::{Error, Job, JobConfig, JobOptions, Model, StopReasons, StopSignal};
+use neuroshard_protocol::AuditFinding;
 
 use crate::localnet::SMALL;
 use crate::program::TIMEOUT;
@@ -409,4 +411,60 @@ fn an_invitee_joins_once_enough_votes_back_it() {
     assert_eq!(joined.recv_timeout(TIMEOUT), Ok(3));
     let _node = joining.join().unwrap().unwrap();
     wait_for_status(approver, "it is a member", |status| status.name(&key) == "invitee");
+}
+
+#[test]
+fn members_train_and_audit_a_lora_adapter() {
+    let mut founders = Founders::new(2);
+    let mut base = JobConfig::new(founders.path("base")).set("train.stop_after", 2);
+    base.overrides
+        .extend(SMALL.iter().filter(|it| !it.starts_with("outer")).map(ToString::to_string));
+    Job::open(&base, JobOptions::default()).unwrap().train(|_| ()).unwrap();
+    let founder = |dir: &NodeDir, model| {
+        Some(Founder { dir: dir.clone(), name: None, addresses: Vec::new(), model })
+    };
+    founders.config.founder = founder(&founders.dirs[0], Some(founders.path("base")));
+    let nodes = founders.start(&[
+        "model.lora_rank=2",
+        "train.steps=24",
+        "federation.audit_percent=100",
+        "federation.span_steps=4",
+        "federation.snapshot_rounds=2",
+        "federation.byzantine_fraction=0.3333",
+    ]);
+    let first = spawn_trainer(&founders.dirs[0], &StopSignal::new());
+    // The second member fetches the frozen weights from the first.
+    let second = &founders.dirs[1];
+    let config = TrainerConfig::new(second).set("device.threads", 1);
+    let mut findings = Vec::new();
+    let trained = TrainerJob::open(&config, JobOptions::default()).unwrap().train(|event| {
+        if let MemberEvent::Training(TrainingEvent::Audited { finding, .. }) = event {
+            findings.push(finding.clone());
+        }
+    });
+    assert_eq!([trained.unwrap(), first.join().unwrap().0], [MemberEnding::Finished; 2]);
+    assert!(
+        !findings.is_empty() && findings.iter().all(|it| *it == Some(AuditFinding::Correct)),
+        "{findings:?}"
+    );
+    wait_for_status(second, "the run ends", |status| status.next_round == status.round);
+    drop(nodes);
+
+    let logits = |name| Model::open(founders.path(name)).unwrap().logits(&[1, 2, 3]).unwrap();
+    second.write_model(&founders.path("adapted")).unwrap();
+    assert_ne!(logits("adapted"), logits("base"));
+
+    // A successor freezes the merged weights of the last snapshot.
+    let next = NodeDir::new(founders.path("next"));
+    let successor = GenesisConfig {
+        founder: founder(&next, None),
+        predecessor: Some(Predecessor::open(second).unwrap()),
+        ..GenesisConfig::default()
+    };
+    successor.set("federation.tokens", 1000).create(&founders.path("next.toml"), |_| ()).unwrap();
+    next.write_model(&founders.path("continued")).unwrap();
+    let distance = |name| -> f32 {
+        logits("continued").iter().zip(logits(name)).map(|(a, b)| (a - b).abs()).sum()
+    };
+    assert!(distance("adapted") < distance("base"));
 }

@@ -433,3 +433,29 @@ fn a_pool_serves_the_completions_of_one_machine_although_stages_are_lost() {
     leader.signal(Signal::TERM);
     assert_eq!(pool.exit_code(leader), 0);
 }
+
+#[test]
+fn a_pool_trains_and_serves_a_lora_adapter() {
+    let pool = Pool::new();
+    pool.run("train base --config run.toml --set train.stop_after=2 --set model.tied=true");
+    // The adapter is large, so that it needs several machines.
+    let lora = "--from base --set model.lora_rank=40";
+    let leader = pool.lead(&format!("{lora} --config run.toml"));
+    let machines = ["a", "b", "c", "d"].map(|name| pool.join(name));
+    pool.wait("leader", "do not fit on 2 machines", 1);
+    pool.progresses();
+    leader.signal(Signal::TERM);
+    assert_eq!(pool.exit_code(leader), 85);
+    pool.assert_same_as_alone(&pool.path("leader", "run"), lora);
+
+    let serve = "--address 127.0.0.1:0 --context 4096 --threads 1";
+    let _alone = pool.start("alone", &format!("serve ../leader/run {serve}"));
+    let lead = format!("--pool --pool-dir run.pool --memory 56MiB --listen {}", pool.port);
+    let _leader = pool.start("leader", &format!("serve run {serve} {lead}"));
+    pool.wait("leader", "serving", 1);
+    let request = json!({"prompt": "1 4 9", "seed": 2, "logprobs": 2, "stream": true});
+    let [pooled, alone] =
+        ["leader", "alone"].map(|it| Vec::from_iter(completion(&pool, it, &request)));
+    assert!(!alone.is_empty() && pooled == alone);
+    drop(machines);
+}

@@ -28,6 +28,8 @@ mkdir -p .config/fish/completions .local/share/bash-completion/completions
 printf '[run]\ndir = "runs/file"\n[data]\ndir = "data/books"\n' >run.toml
 cp -r books public
 cp -r books records
+for n in $(seq 80); do echo "{\"instruction\": \"$n\", \"output\": \"$((n * n))\"}"; done >chats.jsonl
+cp chats.jsonl records.jsonl
 neuroshard genesis new federation.toml --member bern=KEY@127.0.0.1:4919 --member jena=KEY@127.0.0.1:4929
 neuroshard data prepare books --out data/books --vocab-size 600
 neuroshard train --set data.dir=data/books --set run.dir=runs/books
