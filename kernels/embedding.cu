@@ -12,15 +12,17 @@ constexpr int THREADS = 256;
 constexpr int COLLECTED = 1024;
 
 // One block per row of `out`. A token outside the vocabulary gives NaN, which stops the step.
-template <class T>
-__device__ __forceinline__ void forward(T* out, const uint32_t* tokens, const T* table,
+template <class T, class Out>
+__device__ __forceinline__ void forward(Out* out, const uint32_t* tokens, const T* table,
                                         uint32_t vocab, int columns) {
   int64_t n = blockIdx.x;
   bool there = tokens[n] < vocab;
   const T* from = table + (there ? (int64_t)tokens[n] * columns : 0);
   T none = round_to<T>(__int_as_float(0x7fffffff));
   for (int c = threadIdx.x; c < columns; c += blockDim.x) {
-    out[n * columns + c] = there ? from[c] : none;
+    T value = there ? from[c] : none;
+    if constexpr (sizeof(Out) == sizeof(T)) out[n * columns + c] = value;
+    else out[n * columns + c] = widen(value);
   }
 }
 
@@ -104,3 +106,10 @@ __device__ __forceinline__ void backward(float* dtable, const uint32_t* tokens, 
   }
 EMBEDDING(float, f32)
 EMBEDDING(bf16, bf16)
+
+// An f32 residual stream from a bf16 table.
+extern "C" __global__ void embedding_forward_f32_bf16(float* out, const uint32_t* tokens,
+                                                      const bf16* table, uint32_t vocab,
+                                                      int columns) {
+  forward<bf16>(out, tokens, table, vocab, columns);
+}

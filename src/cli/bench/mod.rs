@@ -82,7 +82,7 @@ struct Common {
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     op: Vec<String>,
     /// Numerics profiles: f32, bf16, tc, grid. Row-wise operations are identical in bf16 and f32,
-    /// and in grid and tc.
+    /// and, except on the residual stream, in grid and tc.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     #[arg(default_values = ["f32", "bf16", "tc", "grid"])]
     dtype: Vec<String>,

@@ -33,6 +33,8 @@ pub fn cases(op: &str, tc: Precision) -> Vec<Case> {
     };
     let on_grid = match op {
         "matmul" | "attention" => select(&[Precision::Grid], GRID_SHAPES),
+        // Rows too long for shared memory, aligned and unaligned.
+        "rmsnorm" => select(&[Precision::Grid], &[&[2, 12_808], &[2, 12_803]]),
         _ => Vec::new(),
     };
     let special = match op {
@@ -57,7 +59,7 @@ pub fn numbers(dtype: DType, shape: &[usize]) -> CaseTensor {
 /// The backward pass of two sequences in one launch, as in `grid`.
 fn rmsnorm_by_sequence() -> Case {
     let shape = [4 * rmsnorm::GROUP_ROWS, 8];
-    let [dinp, dout, inp] = [(); 3].map(|()| numbers(DType::Bf16, &shape));
+    let [dinp, dout, inp] = [DType::F32, DType::Bf16, DType::F32].map(|it| numbers(it, &shape));
     let [dweight, weight, rstd] =
         [shape[1], shape[1], shape[0]].map(|len| numbers(DType::F32, &[len]));
     let tensors = [dinp, dweight, dout, inp, weight, rstd];

@@ -77,6 +77,8 @@ fn kernel_seconds(plan: &Plan, name: &str, blocks: f64, extents: &[f64]) -> f64 
     let streaming = |bytes: f64, share: f64| 3e-6 + bytes / (COPY_BYTES_PER_S * share);
     // How much longer a kernel of `grid` takes than its counterpart in `tc`.
     let on_grid = |factor| if name.contains("_grid") { factor } else { 1.0 };
+    // The extra bytes of each pass of a row kernel over an f32 residual stream.
+    let wider = per_row((plan.precision.stream_dtype().size_bytes() - 2) * dims.width);
     let is = |prefix| name.starts_with(prefix);
     match name {
         // Waves of one block per SM. A block has a fixed cost, and 0.75 us for 64 of K.
@@ -109,12 +111,14 @@ fn kernel_seconds(plan: &Plan, name: &str, blocks: f64, extents: &[f64]) -> f64 
         _ if is("rmsnorm_backward_weight") => extents[0] * extents[2] / 16.0 * 0.3e-6,
         // A block takes a whole group of rows, so a small micro-batch leaves SMs idle.
         _ if is("rmsnorm_backward") => {
-            streaming(per_row(8 * dims.width), 0.85 * (blocks / SMS).min(1.0))
+            streaming(per_row(8 * dims.width) + 3.0 * wider, 0.85 * (blocks / SMS).min(1.0))
         }
-        _ if is("rmsnorm_forward") => streaming(per_row(4 * dims.width), 0.9),
-        _ if is("rmsnorm") => streaming(per_row(8 * dims.width), 0.9),
-        _ if is("embedding_forward") => streaming(per_row(4 * dims.width), 1.0),
-        _ if is("embedding") => streaming(per_row(10 * dims.width), 0.1),
+        _ if is("rmsnorm_forward_residual") => {
+            streaming(per_row(8 * dims.width) + 2.0 * wider, 0.9)
+        }
+        _ if is("rmsnorm") => streaming(per_row(4 * dims.width) + wider, 0.9),
+        _ if is("embedding_forward") => streaming(per_row(4 * dims.width) + wider, 1.0),
+        _ if is("embedding") => streaming(per_row(10 * dims.width) + wider, 0.1),
         _ if is("adamw") => streaming(blocks * 4096.0 * 28.0, 0.85),
         "norm_block_sums" => streaming(blocks * 4096.0 * 4.0, 1.0),
         "elementwise_add_parts_f32" => streaming(blocks * 4096.0 * 12.0, 0.93),

@@ -134,7 +134,8 @@ impl Cell<'_> {
 
     pub(super) fn rmsnorm(&mut self, name: &str, inp: Value, weight: Value) -> Norm {
         let eps = self.program.plan.dims.norm_eps;
-        let Format { dtype, rows, columns, .. } = inp.format;
+        let dtype = self.program.plan.precision.activation_dtype();
+        let Format { rows, columns, .. } = inp.format;
         let forward = move |io: &mut dyn Operands, rows: &std::ops::Range<usize>| {
             let inp = inp.rows(io, rows)?;
             let weight = weight.whole(io)?;
@@ -145,7 +146,7 @@ impl Cell<'_> {
                 rmsnorm::forward(k, rmsnorm::Forward { out, rstd, inp, weight, eps })
             })
         };
-        let out = self.add(name, inp.format, move |io, window| {
+        let out = self.add(name, Format { dtype, ..inp.format }, move |io, window| {
             let [out, _] = forward(io, &window.rows)?;
             io.crop(&out, &Window::new(window.rows.clone(), 0..columns), window)
         });

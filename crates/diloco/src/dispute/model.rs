@@ -95,7 +95,8 @@ impl MicroBatchCell<'_> {
     pub fn embed(&mut self) {
         let table = self.weight(0);
         let tokens = self.tokens(|batch| batch.inputs);
-        let stream = self.cell.embedding("the embedding lookup", table, tokens);
+        let rows = self.cell.embedding("the embedding lookup", table, tokens);
+        let stream = self.cell.cast(rows, self.cell.program.plan.precision.stream_dtype());
         self.cell.store(Slot::Stream(0), stream);
     }
 
@@ -165,6 +166,9 @@ impl MicroBatchCell<'_> {
                     let value = self.cell.sum("a gradient sum", bindings.get(a), bindings.get(b));
                     bindings.set(sum, value);
                 }
+                BackwardOp::Round { inp, out } => {
+                    bindings.set(out, self.cell.cast(bindings.get(inp), DType::Bf16));
+                }
             }
         }
         bindings.get(list.dinput)
@@ -193,7 +197,11 @@ impl MicroBatchCell<'_> {
             OpKind::Rope => self.cell.rope(inp, Direction::Forward),
             OpKind::Attention => self.cell.attention(inp),
             OpKind::SwiGlu => self.cell.swiglu(inp),
-            OpKind::Add(residual) => self.cell.sum("the residual sum", bindings.get(residual), inp),
+            OpKind::Add(residual) => {
+                let residual = bindings.get(residual);
+                let inp = self.cell.cast(inp, residual.format.dtype);
+                self.cell.sum("the residual sum", residual, inp)
+            }
         }
     }
 

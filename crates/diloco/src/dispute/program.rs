@@ -138,7 +138,14 @@ impl TraceProgram {
             tensors.push((name.to_owned(), Format::matrix(DType::F32, rows, columns)));
             tensors.len() - 1
         });
-        Ok(Self { model: ModelProgram::new(&plan.dims), plan, span, tensors, weights, max_losses })
+        Ok(Self {
+            model: ModelProgram::new(&plan.dims, plan.precision),
+            plan,
+            span,
+            tensors,
+            weights,
+            max_losses,
+        })
     }
 
     pub fn stages(&self) -> usize {
@@ -359,7 +366,7 @@ impl TraceProgram {
             }
             Slot::Stream(_) | Slot::StreamGradient => {
                 let rows = self.plan.train.micro_batch_sequences * self.plan.train.seq_len;
-                Format::matrix(self.plan.precision.activation_dtype(), rows, self.plan.dims.width)
+                Format::matrix(self.plan.precision.stream_dtype(), rows, self.plan.dims.width)
             }
             Slot::Progress => record(ResumableHasher::STATE_BYTES + 4 * self.max_losses),
             Slot::LossSums => record(8 * self.plan.parallel.shards),

@@ -3,13 +3,15 @@
 //! In backward, each element of the table is a chain of additions over the positions of its token,
 //! in ascending order, beginning with the old value.
 
-use super::{Kernels, OpError, expect_activation, expect_dtype, expect_matrix, expect_shape};
+use super::{
+    Kernels, OpError, expect_activation, expect_dtype, expect_matrix, expect_shape, expect_stream,
+};
 use crate::tensor::{DType, View, ViewMut};
 
 /// Arguments of [`forward`].
 #[derive(Debug)]
 pub struct Forward<'a> {
-    /// `(N, C)`, overwritten. It has the table's type.
+    /// `(N, C)`, overwritten. It is f32, or has the table's type.
     pub out: ViewMut<'a>,
     /// `(N)` of `u32`, each below `V`.
     pub tokens: View<'a>,
@@ -35,7 +37,7 @@ pub fn forward(kernels: &dyn Kernels, args: Forward<'_>) -> Result<(), OpError> 
     expect_shape("embedding::forward table", &args.table.shape(), &[v, c])?;
     expect_shape("embedding::forward tokens", &args.tokens.shape(), &[n])?;
     let dtype = expect_activation("embedding::forward table", args.table.dtype())?;
-    expect_dtype("embedding::forward out", args.out.dtype(), dtype)?;
+    expect_stream("embedding::forward out", args.out.dtype(), dtype)?;
     expect_dtype("embedding::forward tokens", args.tokens.dtype(), DType::U32)?;
     kernels.embedding_forward(args)
 }

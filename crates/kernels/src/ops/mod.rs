@@ -152,8 +152,8 @@ pub enum Precision {
     /// Inputs, activations and outputs are bf16. Each output is a chain of tensor-core sums
     /// (docs/reference/arithmetic.md, section 16).
     Tc(TensorCore),
-    /// The types of `Tc`. Each group of inputs is rounded to a grid on which its products sum
-    /// exactly, in any order (docs/reference/arithmetic.md, section 21).
+    /// The types of `Tc`, but an f32 residual stream. Each group of inputs is rounded to a grid on
+    /// which its products sum exactly, in any order (docs/reference/arithmetic.md, section 21).
     Grid,
 }
 
@@ -181,12 +181,21 @@ impl Precision {
     /// The last version of docs/reference/arithmetic.md that changed its results.
     pub fn arithmetic_version(self) -> u32 {
         match self {
+            Self::F32 | Self::Bf16 => 1,
             Self::Tc(_) => 2,
-            Self::F32 | Self::Bf16 | Self::Grid => 1,
+            Self::Grid => 3,
         }
     }
 
-    /// Type of activations, of their gradients, and of weights in matmuls.
+    /// Type of the residual stream and of its gradient.
+    pub fn stream_dtype(self) -> DType {
+        match self {
+            Self::F32 | Self::Bf16 | Self::Grid => DType::F32,
+            Self::Tc(_) => DType::Bf16,
+        }
+    }
+
+    /// Type of the other activations, of their gradients, and of weights in matmuls.
     pub fn activation_dtype(self) -> DType {
         match self {
             Self::F32 | Self::Bf16 => DType::F32,
@@ -313,6 +322,18 @@ pub(crate) fn expect_activation(what: &'static str, got: DType) -> Result<DType,
         DType::F32 | DType::Bf16 => Ok(got),
         DType::U32 => Err(OpError::DTypeOrDevice { what, want: DType::F32, got }),
     }
+}
+
+/// Checks the type of a residual stream: f32, or that of the other activations.
+pub(crate) fn expect_stream(
+    what: &'static str,
+    got: DType,
+    activation: DType,
+) -> Result<DType, OpError> {
+    if got != DType::F32 {
+        expect_dtype(what, got, activation)?;
+    }
+    Ok(got)
 }
 
 /// The two sizes of a matrix argument.

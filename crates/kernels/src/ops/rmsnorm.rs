@@ -6,11 +6,13 @@
 //! ```
 //!
 //! `rowsum` is the row sum of docs/reference/arithmetic.md: 128 interleaved partial sums `fma(x, x,
-//! partial)`, then a butterfly. `rstd`, `weight` and `dweight` are f32. The other tensors are all
-//! f32 or all bf16. For bf16, row sums have 256 partials, and results are rounded. See
-//! docs/reference/arithmetic.md, sections 5 and 16.5.
+//! partial)`, then a butterfly. `rstd`, `weight` and `dweight` are f32. The other tensors are f32
+//! or bf16. With a bf16 `out`, row sums have 256 partials, and the residual stream and its gradient
+//! may have either type. See docs/reference/arithmetic.md, sections 5, 16.5 and 21.6.
 
-use super::{Kernels, OpError, expect_activation, expect_dtype, expect_matrix, expect_shape};
+use super::{
+    Kernels, OpError, expect_activation, expect_dtype, expect_matrix, expect_shape, expect_stream,
+};
 use crate::tensor::{DType, View, ViewMut};
 
 /// With bf16 activations, weight gradients are summed in groups of this many rows.
@@ -57,7 +59,7 @@ pub struct ForwardResidual<'a> {
 pub struct Backward<'a> {
     /// `(N, C)`, accumulated into: the gradient of the residual stream.
     pub dinp: ViewMut<'a>,
-    /// `(C)`, accumulated into: in f32 row by row in ascending order, in bf16 by groups of
+    /// `(C)`, accumulated into: row by row in ascending order, or for a bf16 `dout` by groups of
     /// [`GROUP_ROWS`] rows.
     pub dweight: ViewMut<'a>,
     /// `(N, C)`.
@@ -76,8 +78,8 @@ pub fn forward(kernels: &dyn Kernels, args: Forward<'_>) -> Result<(), OpError> 
     expect_shape("rmsnorm::forward out", &args.out.shape(), &[n, c])?;
     expect_shape("rmsnorm::forward rstd", &args.rstd.shape(), &[n])?;
     expect_shape("rmsnorm::forward weight", &args.weight.shape(), &[c])?;
-    let dtype = expect_activation("rmsnorm::forward inp", args.inp.dtype())?;
-    expect_dtype("rmsnorm::forward out", args.out.dtype(), dtype)?;
+    let dtype = expect_activation("rmsnorm::forward out", args.out.dtype())?;
+    expect_stream("rmsnorm::forward inp", args.inp.dtype(), dtype)?;
     expect_dtype("rmsnorm::forward rstd", args.rstd.dtype(), DType::F32)?;
     expect_dtype("rmsnorm::forward weight", args.weight.dtype(), DType::F32)?;
     kernels.rmsnorm_forward(args)
@@ -94,8 +96,8 @@ pub fn forward_residual(kernels: &dyn Kernels, args: ForwardResidual<'_>) -> Res
     expect_shape("rmsnorm::forward_residual rstd", &args.rstd.shape(), &[n])?;
     expect_shape("rmsnorm::forward_residual weight", &args.weight.shape(), &[c])?;
     let dtype = expect_activation("rmsnorm::forward_residual inp", args.inp.dtype())?;
-    expect_dtype("rmsnorm::forward_residual residual", args.residual.dtype(), dtype)?;
-    expect_dtype("rmsnorm::forward_residual sum", args.sum.dtype(), dtype)?;
+    let stream = expect_stream("rmsnorm::forward_residual residual", args.residual.dtype(), dtype)?;
+    expect_dtype("rmsnorm::forward_residual sum", args.sum.dtype(), stream)?;
     expect_dtype("rmsnorm::forward_residual out", args.out.dtype(), dtype)?;
     expect_dtype("rmsnorm::forward_residual rstd", args.rstd.dtype(), DType::F32)?;
     expect_dtype("rmsnorm::forward_residual weight", args.weight.dtype(), DType::F32)?;
@@ -112,9 +114,9 @@ pub fn forward_residual(kernels: &dyn Kernels, args: ForwardResidual<'_>) -> Res
 /// dweight[c] = fma(dout[n,c], inp[n,c] * rstd[n], dweight[c])  (n ascending)
 /// ```
 ///
-/// For bf16, the groups are summed in order from 0, and the result is added to `dweight`. Each
-/// group has 8 partials: row r is added to partial `r % 8` with an FMA, then there is a butterfly
-/// 4, 2, 1.
+/// For a bf16 `dout`, the groups are summed in order from 0, and the result is added to `dweight`.
+/// Each group has 8 partials: row r is added to partial `r % 8` with an FMA, then there is a
+/// butterfly 4, 2, 1.
 pub fn backward(kernels: &dyn Kernels, args: Backward<'_>) -> Result<(), OpError> {
     backward_in_parts(kernels, args, 1)
 }
@@ -131,9 +133,9 @@ pub fn backward_in_parts(
     expect_shape("rmsnorm::backward dout", &args.dout.shape(), &[n, c])?;
     expect_shape("rmsnorm::backward weight", &args.weight.shape(), &[c])?;
     expect_shape("rmsnorm::backward rstd", &args.rstd.shape(), &[n])?;
-    let dtype = expect_activation("rmsnorm::backward inp", args.inp.dtype())?;
-    expect_dtype("rmsnorm::backward dinp", args.dinp.dtype(), dtype)?;
-    expect_dtype("rmsnorm::backward dout", args.dout.dtype(), dtype)?;
+    let dtype = expect_activation("rmsnorm::backward dout", args.dout.dtype())?;
+    let stream = expect_stream("rmsnorm::backward inp", args.inp.dtype(), dtype)?;
+    expect_dtype("rmsnorm::backward dinp", args.dinp.dtype(), stream)?;
     expect_dtype("rmsnorm::backward dweight", args.dweight.dtype(), DType::F32)?;
     expect_dtype("rmsnorm::backward weight", args.weight.dtype(), DType::F32)?;
     expect_dtype("rmsnorm::backward rstd", args.rstd.dtype(), DType::F32)?;

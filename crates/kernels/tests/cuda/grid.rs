@@ -120,8 +120,8 @@ fn rmsnorm_gradients_by_sequence_match_cpu() {
     for seq_len in [128, 70] {
         same(&format!("3 sequences of {seq_len}"), |device| {
             let n = 3 * seq_len;
-            let [mut dinp, dout, inp] = [401, 613, 1009]
-                .map(|period| device.put(DType::Bf16, &[n, 24], &varied(n * 24, period)));
+            let [mut dinp, dout, inp] = [(DType::F32, 401), (DType::Bf16, 613), (DType::F32, 1009)]
+                .map(|(dtype, period)| device.put(dtype, &[n, 24], &varied(n * 24, period)));
             let [mut dweight, weight, rstd] =
                 [24, 24, n].map(|len| device.put(DType::F32, &[len], &smooth(len, 101)));
             let args = rmsnorm::Backward {

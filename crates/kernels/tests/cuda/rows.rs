@@ -6,27 +6,30 @@ use neuroshard_kernels::tensor::DType;
 use crate::case::{Device, SHAPES, paint, same};
 
 const DTYPES: [DType; 2] = [DType::F32, DType::Bf16];
+/// The types of the residual stream and of the other activations.
+const STREAM_DTYPES: [[DType; 2]; 3] =
+    [[DType::F32; 2], [DType::Bf16; 2], [DType::F32, DType::Bf16]];
 const EPS: f32 = 1e-5;
 
 #[test]
 fn rmsnorm_forward_matches_cpu() {
-    for (dtype, &(n, c)) in cases(SHAPES) {
-        same(&format!("rmsnorm forward {dtype:?} {n} x {c}"), |device| {
+    for ([stream, dtype], (n, c)) in stream_cases(SHAPES) {
+        same(&format!("rmsnorm forward {stream:?} {dtype:?} {n} x {c}"), |device| {
             let inp = device.put(dtype, &[n, c], &paint(n * c, 1009));
-            let residual = device.put(dtype, &[n, c], &paint(n * c, 997));
+            let residual = device.put(stream, &[n, c], &paint(n * c, 997));
             let weight = device.put(DType::F32, &[c], &paint(c, 31));
             let mut out = device.nans(dtype, &[n, c]);
             let mut rstd = device.nans(DType::F32, &[n]);
             let args = rmsnorm::Forward {
                 out: out.view_mut(),
                 rstd: rstd.view_mut(),
-                inp: inp.view(),
+                inp: residual.view(),
                 weight: weight.view(),
                 eps: EPS,
             };
             rmsnorm::forward(device.0, args).unwrap();
             let mut both = (device.nans(dtype, &[n, c]), device.nans(DType::F32, &[n]));
-            let mut sum = device.nans(dtype, &[n, c]);
+            let mut sum = device.nans(stream, &[n, c]);
             let args = rmsnorm::ForwardResidual {
                 out: both.0.view_mut(),
                 rstd: both.1.view_mut(),
@@ -53,13 +56,13 @@ fn rmsnorm_backward_matches_cpu() {
     // More runs than threads, and a ragged last group; then too wide for sums in shared memory.
     let wide: Vec<_> =
         SHAPES.iter().copied().chain([(107, 2056), (65, 12_808), (9, 12_803)]).collect();
-    for (dtype, &(n, c)) in cases(&wide) {
-        same(&format!("rmsnorm backward {dtype:?} {n} x {c}"), |device| {
-            let inp = device.put(dtype, &[n, c], &paint(n * c, 1009));
+    for ([stream, dtype], (n, c)) in stream_cases(&wide) {
+        same(&format!("rmsnorm backward {stream:?} {dtype:?} {n} x {c}"), |device| {
+            let inp = device.put(stream, &[n, c], &paint(n * c, 1009));
             let dout = device.put(dtype, &[n, c], &paint(n * c, 613));
             let weight = device.put(DType::F32, &[c], &paint(c, 31));
             let rstd = device.put(DType::F32, &[n], &paint(n, 13));
-            let mut dinp = device.put(dtype, &[n, c], &paint(n * c, 997));
+            let mut dinp = device.put(stream, &[n, c], &paint(n * c, 997));
             let mut dweight = device.put(DType::F32, &[c], &paint(c, 101));
             let args = rmsnorm::Backward {
                 dinp: dinp.view_mut(),
@@ -73,6 +76,10 @@ fn rmsnorm_backward_matches_cpu() {
             vec![("dinp", device.bits(&dinp)), ("dweight", device.bits(&dweight))]
         });
     }
+}
+
+fn stream_cases(shapes: &[(usize, usize)]) -> impl Iterator<Item = ([DType; 2], (usize, usize))> {
+    shapes.iter().flat_map(|&shape| STREAM_DTYPES.map(|dtypes| (dtypes, shape)))
 }
 
 #[test]
@@ -156,13 +163,13 @@ fn embedding_matches_cpu() {
     // Tokens, vocabulary, columns. Some tokens are frequent, and some cases have more tokens than a
     // block collects at once.
     for (n, v, c) in [(1, 1, 1), (40, 7, 5), (300, 400, 3), (1500, 3, 4), (64, 11, 300)] {
-        for dtype in DTYPES {
-            same(&format!("embedding {dtype:?} {n} of {v} x {c}"), |device| {
+        for [stream, dtype] in STREAM_DTYPES {
+            same(&format!("embedding {stream:?} {dtype:?} {n} of {v} x {c}"), |device| {
                 let tokens: Vec<u32> = (0..n).map(|i| (i * i % 1009 % v) as u32).collect();
                 let tokens = device.tokens(&tokens);
                 let table = device.put(dtype, &[v, c], &paint(v * c, 1009));
-                let dout = device.put(dtype, &[n, c], &paint(n * c, 613));
-                let mut out = device.nans(dtype, &[n, c]);
+                let dout = device.put(stream, &[n, c], &paint(n * c, 613));
+                let mut out = device.nans(stream, &[n, c]);
                 let args = embedding::Forward {
                     out: out.view_mut(),
                     tokens: tokens.view(),

@@ -39,6 +39,26 @@ fn forward_copies_rows() {
 }
 
 #[test]
+fn forward_widens_a_bf16_table() {
+    for &(n, c) in SHAPES {
+        let table = narrow(&paint_wild(13 * c, 251, 1e30));
+        let tokens = tokens(n, 13);
+        let row = |&t: &u32| widened(&table[t as usize * c..][..c]);
+        let want: Vec<f32> = tokens.iter().flat_map(row).collect();
+        each_cpu(|cpu, name| {
+            let mut out = nans(n * c);
+            let args = Forward {
+                out: ViewMut::from_slice(&mut out, &[n, c]),
+                tokens: View::from_slice(&tokens, &[n]),
+                table: View::from_slice(&table, &[13, c]),
+            };
+            forward(cpu, args).unwrap();
+            assert_bits(&format!("{n} x {c}, {name}"), &out, &want);
+        });
+    }
+}
+
+#[test]
 fn backward_adds_rows_in_order() {
     for (&(n, c), vocab) in SHAPES.iter().flat_map(|s| VOCABS.map(|v| (s, v))) {
         let before = paint(vocab * c, 241);
@@ -174,15 +194,15 @@ fn bf16_rows_are_copied_and_added_to_f32() {
 #[test]
 fn types_are_checked() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
-    let table = narrow(&paint(20, 7));
+    let table = paint(20, 7);
     let x = paint(8, 7);
-    let mut out = nans(8);
+    let mut out = bf16_nans(8);
     let tokens = View::from_slice(&[0u32, 1], &[2]);
     let out = ViewMut::from_slice(&mut out, &[2, 4]);
     let table = View::from_slice(&table, &[5, 4]);
     let what = "embedding::forward out";
-    let want = DType::Bf16;
-    let got = DType::F32;
+    let want = DType::F32;
+    let got = DType::Bf16;
     let result = forward(&cpu, Forward { out, tokens, table });
     assert_eq!(result, Err(OpError::DTypeOrDevice { what, want, got }));
     let mut dtable = bf16_nans(20);

@@ -34,6 +34,15 @@ pub fn naive_f64<E: Number>(inp: &[E], weight: &[f32]) -> Vec<f64> {
 
 /// `out`, as f32, and `rstd`.
 pub fn run_forward<E: Number>(cpu: &Cpu, inp: &[E], weight: &[f32]) -> (Vec<f32>, Vec<f32>) {
+    run_forward_to::<E>(cpu, inp, weight)
+}
+
+/// The same with an output of the type `E`.
+pub fn run_forward_to<E: Number>(
+    cpu: &Cpu,
+    inp: &[impl Number],
+    weight: &[f32],
+) -> (Vec<f32>, Vec<f32>) {
     let c = weight.len();
     let n = inp.len() / c;
     let mut out = vec![E::NAN; n * c];
@@ -50,15 +59,15 @@ pub fn run_forward<E: Number>(cpu: &Cpu, inp: &[E], weight: &[f32]) -> (Vec<f32>
 }
 
 /// `sum` and `out`, as f32, and `rstd`.
-pub fn run_residual<E: Number>(
+pub fn run_residual<E: Number, S: Number>(
     cpu: &Cpu,
-    (inp, residual): (&[E], &[E]),
+    (inp, residual): (&[E], &[S]),
     weight: &[f32],
 ) -> [Vec<f32>; 3] {
     let c = weight.len();
     let n = inp.len() / c;
     let mut out = vec![E::NAN; n * c];
-    let mut sum = vec![E::NAN; n * c];
+    let mut sum = vec![S::NAN; n * c];
     let mut rstd = nans(n);
     let args = ForwardResidual {
         out: ViewMut::from_slice(&mut out, &[n, c]),
@@ -108,16 +117,16 @@ fn forward_residual_equals_add_then_forward() {
 }
 
 /// The inputs of the backward pass, and the gradients that it adds to.
-pub struct Inputs<E> {
+pub struct Inputs<E, S = E> {
     pub dout: Vec<E>,
-    pub inp: Vec<E>,
+    pub inp: Vec<S>,
     pub weight: Vec<f32>,
     pub rstd: Vec<f32>,
-    pub dinp: Vec<E>,
+    pub dinp: Vec<S>,
     pub dweight: Vec<f32>,
 }
 
-impl<E: Number> Inputs<E> {
+impl<E: Number, S: Number> Inputs<E, S> {
     /// `rstd_of` computes `rstd` from the input and the weight.
     pub fn new(n: usize, c: usize, rstd_of: impl Fn(&[f32], &[f32]) -> Vec<f32>) -> Self {
         let inp = near(paint_wild(n * c, 251, 1e6));
@@ -192,7 +201,7 @@ impl Inputs<f32> {
 #[test]
 fn backward_matches_the_contract() {
     for &(n, c) in SHAPES {
-        let inputs = Inputs::new(n, c, rstd_of);
+        let inputs = Inputs::<f32>::new(n, c, rstd_of);
         let (want, want_weight) = inputs.naive(c);
         each_cpu(|cpu, name| {
             let (dinp, dweight) = inputs.run(cpu, n, c);
@@ -209,7 +218,7 @@ fn backward_matches_the_contract() {
 fn backward_accumulates_across_halves() {
     let n = 60;
     let c = 515;
-    let inputs = Inputs::new(n, c, rstd_of);
+    let inputs = Inputs::<f32>::new(n, c, rstd_of);
     let (whole, whole_weight) = inputs.run(&Cpu::new(SimdLevel::best(), 2).unwrap(), n, c);
     each_cpu(|cpu, name| {
         let mut dinp = inputs.dinp.clone();
@@ -300,7 +309,7 @@ fn special_values_match_the_contract() {
         assert_bits(&format!("rstd, {name}"), &rstd, &want_rstd);
         assert!(out.chunks(c).skip(1).step_by(2).flatten().all(|x| x.is_finite()), "{name}");
     });
-    let mut inputs = Inputs::new(n, c, rstd_of);
+    let mut inputs = Inputs::<f32>::new(n, c, rstd_of);
     inputs.inp = inp;
     inputs.rstd = want_rstd;
     let (want, want_weight) = inputs.naive(c);

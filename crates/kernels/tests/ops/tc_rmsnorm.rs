@@ -1,11 +1,11 @@
-//! RMSNorm with bf16 activations, and its gradients (docs/reference/arithmetic.md, section 16.5).
+//! RMSNorm with bf16 activations, and its gradients (docs/reference/arithmetic.md, 16.5 and 21.6).
 
 use half::bf16;
 use neuroshard_kernels::ops::OpError;
 use neuroshard_kernels::ops::rmsnorm::*;
 use neuroshard_kernels::tensor::{DType, View, ViewMut};
 
-use crate::rmsnorm::{EPS, Inputs, naive_f64, run_forward, run_residual};
+use crate::rmsnorm::{EPS, Inputs, naive_f64, run_forward, run_forward_to, run_residual};
 use crate::*;
 
 /// [`SHAPES`], and some near 256 columns (the partials of a row sum) and 64 rows (a group).
@@ -68,17 +68,36 @@ fn forward_residual_rounds_the_sum_first() {
     }
 }
 
+#[test]
+fn an_f32_stream_is_not_rounded() {
+    for (n, c) in shapes() {
+        let inp = narrow(&paint_wild(n * c, 251, 1e9));
+        let residual = paint_wild(n * c, 257, 1e9);
+        let weight = paint(c, 241);
+        let want_sum: Vec<_> = inp.iter().zip(&residual).map(|(x, r)| r + x.to_f32()).collect();
+        let (want, want_rstd) = naive(&want_sum, &weight);
+        each_cpu(|cpu, name| {
+            let [sum, out, rstd] = run_residual(cpu, (&inp, &residual), &weight);
+            assert_bits(&format!("sum, {n} x {c}, {name}"), &sum, &want_sum);
+            for (out, rstd) in [(out, rstd), run_forward_to::<bf16>(cpu, &sum, &weight)] {
+                assert_bits(&format!("out, {n} x {c}, {name}"), &out, &want);
+                assert_bits(&format!("rstd, {n} x {c}, {name}"), &rstd, &want_rstd);
+            }
+        });
+    }
+}
+
 /// `rstd` of bf16 activations.
 fn rstd_of(inp: &[f32], weight: &[f32]) -> Vec<f32> {
     naive(inp, weight).1
 }
 
-impl Inputs<bf16> {
+impl<S: Number> Inputs<bf16, S> {
     /// `dinp` and `dweight`.
     fn naive(&self, c: usize) -> (Vec<f32>, Vec<f32>) {
         let dout = widened(&self.dout);
-        let x = widened(&self.inp);
-        let mut dinp = widened(&self.dinp);
+        let x = as_f32(&self.inp);
+        let mut dinp = as_f32(&self.dinp);
         let rows = self.rstd.len();
         for (n, &rstd) in self.rstd.iter().enumerate() {
             let dout = &dout[n * c..][..c];
@@ -104,14 +123,23 @@ impl Inputs<bf16> {
             }
             *dweight += sum;
         }
-        (rounded(dinp), dweight)
+        (as_f32(&near::<S>(dinp)), dweight)
     }
 }
 
 #[test]
 fn backward_matches_the_contract() {
+    assert_backward::<bf16>(1.0 / 250.0);
+}
+
+#[test]
+fn the_gradient_of_an_f32_stream_is_not_rounded() {
+    assert_backward::<f32>(1e-5);
+}
+
+fn assert_backward<S: Number>(tolerance: f64) {
     for (n, c) in shapes() {
-        let inputs = Inputs::new(n, c, rstd_of);
+        let inputs = Inputs::<bf16, S>::new(n, c, rstd_of);
         let (want, want_weight) = inputs.naive(c);
         each_cpu(|cpu, name| {
             let (dinp, dweight) = inputs.run(cpu, n, c);
@@ -119,7 +147,7 @@ fn backward_matches_the_contract() {
             assert_bits(&format!("dweight, {n} x {c}, {name}"), &dweight, &want_weight);
         });
         let (exact, exact_weight) = inputs.naive_f64(c);
-        assert_close("dinp", &want, &exact, 1.0 / 250.0, 1.0);
+        assert_close("dinp", &want, &exact, tolerance, 1.0);
         assert_close("dweight", &want_weight, &exact_weight, 1e-5, 10.0);
     }
 }
@@ -130,7 +158,7 @@ fn special_values_match_the_contract() {
     let specials = [f32::NAN, f32::INFINITY, f32::NEG_INFINITY, 3.38e38, 1e-40, 0.0];
     let n = 2 * specials.len();
     let c = 261;
-    let mut inputs = Inputs::new(n, c, rstd_of);
+    let mut inputs = Inputs::<bf16>::new(n, c, rstd_of);
     for (i, x) in specials.into_iter().enumerate() {
         inputs.inp[2 * i * c + 11 * i + 60] = bf16::from_f32(x);
     }
@@ -169,8 +197,11 @@ fn types_are_checked() {
     assert_eq!(run(inp, weight), Ok(()));
     let wrong = place("rmsnorm::forward weight", DType::F32, DType::Bf16);
     assert_eq!(run(inp, View::from_slice(&x[..4], &[4])), wrong);
-    let wrong = place("rmsnorm::forward out", DType::F32, DType::Bf16);
-    assert_eq!(run(View::from_slice(&wide, &[3, 4]), weight), wrong);
+    let [out, rstd] = &mut [nans(12), nans(3)];
+    let out = ViewMut::from_slice(out, &[3, 4]);
+    let rstd = ViewMut::from_slice(rstd, &[3]);
+    let wrong = place("rmsnorm::forward inp", DType::F32, DType::Bf16);
+    assert_eq!(forward(&cpu, Forward { out, rstd, inp, weight, eps: EPS }), wrong);
     let mut dinp = x.clone();
     let mut dweight = bf16_nans(4);
     let args = Backward {

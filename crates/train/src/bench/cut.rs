@@ -8,8 +8,8 @@ use super::{Case, Selection};
 pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     let mut cases = Vec::new();
     for (place, shape) in selection.extents(|dims| vec![("", [selection.tokens, dims.width])]) {
-        for precision in selection.row_op_precisions() {
-            let tensors = [read_written(precision.activation_dtype(), &shape)];
+        for precision in selection.stream_op_precisions() {
+            let tensors = [read_written(precision.stream_dtype(), &shape)];
             let case = Case::new("cut", "round", precision, &shape, tensors, |k, [x]| {
                 round(k, x.view_mut())
             });

@@ -12,7 +12,7 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     let mut cases = Vec::new();
     let shapes = selection.extents(|dims| vec![("", [selection.tokens, dims.width, dims.vocab])]);
     for (place, shape) in shapes {
-        for precision in selection.row_op_precisions() {
+        for precision in selection.stream_op_precisions() {
             cases.push(forward_case(shape, precision).with_place(&place));
             cases.push(backward_case(shape, precision).with_place(&place));
         }
@@ -32,7 +32,8 @@ fn forward_case(shape: [usize; 3], precision: Precision) -> Case {
     let [n, c, v] = shape;
     let x = precision.activation_dtype();
     let table = read(x, &[v, c]).with_traffic_bytes(distinct(n, v) * c * x.size_bytes());
-    let tensors = [written(x, &[n, c]), read(DType::U32, &[n]).with_fill(Fill::Tokens(v)), table];
+    let out = written(precision.stream_dtype(), &[n, c]);
+    let tensors = [out, read(DType::U32, &[n]).with_fill(Fill::Tokens(v)), table];
     Case::new("embedding", "forward", precision, &shape, tensors, |k, [out, tokens, table]| {
         let out = out.view_mut();
         let tokens = tokens.view();
@@ -46,7 +47,7 @@ fn backward_case(shape: [usize; 3], precision: Precision) -> Case {
     let dtable =
         read(DType::F32, &[v, c]).with_traffic_bytes(2 * distinct(n, v) * c * size_of::<f32>());
     let tokens = read(DType::U32, &[n]).with_fill(Fill::Tokens(v));
-    let tensors = [dtable, tokens, read(precision.activation_dtype(), &[n, c])];
+    let tensors = [dtable, tokens, read(precision.stream_dtype(), &[n, c])];
     let case = Case::new(
         "embedding",
         "backward",

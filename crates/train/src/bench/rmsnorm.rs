@@ -10,7 +10,7 @@ use super::{Case, Fill, Selection};
 pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     let mut cases = Vec::new();
     for (place, shape) in selection.extents(|dims| vec![("", [selection.tokens, dims.width])]) {
-        for precision in selection.row_op_precisions() {
+        for precision in selection.stream_op_precisions() {
             let passes = [forward_case, forward_residual_case, backward_case];
             cases.extend(passes.map(|case| case(shape, precision).with_place(&place)));
         }
@@ -21,8 +21,13 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
 fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
     let [n, c] = shape;
     let x = precision.activation_dtype();
-    let tensors =
-        [written(x, &shape), written(DType::F32, &[n]), read(x, &shape), read(DType::F32, &[c])];
+    let stream = precision.stream_dtype();
+    let tensors = [
+        written(x, &shape),
+        written(DType::F32, &[n]),
+        read(stream, &shape),
+        read(DType::F32, &[c]),
+    ];
     let case = Case::new("rmsnorm", "forward", precision, &shape, tensors, |k, t| {
         let [out, rstd, inp, weight] = t;
         let out = out.view_mut();
@@ -35,9 +40,10 @@ fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
 fn forward_residual_case(shape: [usize; 2], precision: Precision) -> Case {
     let [n, c] = shape;
     let x = precision.activation_dtype();
+    let stream = precision.stream_dtype();
     let out = written(x, &shape);
-    let sum = written(x, &shape);
-    let residual = read(x, &shape);
+    let sum = written(stream, &shape);
+    let residual = read(stream, &shape);
     let inp = read(x, &shape);
     let tensors = [out, written(DType::F32, &[n]), sum, residual, inp, read(DType::F32, &[c])];
     let case = Case::new("rmsnorm", "forward_residual", precision, &shape, tensors, |k, t| {
@@ -59,9 +65,10 @@ fn forward_residual_case(shape: [usize; 2], precision: Precision) -> Case {
 fn backward_case(shape: [usize; 2], precision: Precision) -> Case {
     let [n, c] = shape;
     let x = precision.activation_dtype();
-    let dinp = read_written(x, &shape);
+    let stream = precision.stream_dtype();
+    let dinp = read_written(stream, &shape);
     let dout = read(x, &shape);
-    let inp = read(x, &shape);
+    let inp = read(stream, &shape);
     let dweight = read_written(DType::F32, &[c]);
     let weight = read(DType::F32, &[c]);
     let rstd = read(DType::F32, &[n]).with_fill(Fill::Positive);

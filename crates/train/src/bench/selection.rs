@@ -123,13 +123,22 @@ impl Selection {
 
     /// The profiles for row operations, without those that give the same results.
     pub(super) fn row_op_precisions(&self) -> Vec<Precision> {
+        self.distinct_precisions(Precision::Tc(TensorCore::default()))
+    }
+
+    /// The same for operations on the residual stream, in whose type `grid` differs from `tc`.
+    pub(super) fn stream_op_precisions(&self) -> Vec<Precision> {
+        self.distinct_precisions(Precision::Grid)
+    }
+
+    fn distinct_precisions(&self, for_grid: Precision) -> Vec<Precision> {
         let mut found: Vec<Precision> = Vec::new();
         for &precision in &self.precisions {
-            // Only the type of activations matters here. The kind of tensor core does not.
+            // Only the types of activations matter here. The kind of tensor core does not.
             let precision = match precision {
-                Precision::Bf16 => Precision::F32,
-                Precision::Tc(_) | Precision::Grid => Precision::Tc(TensorCore::default()),
-                Precision::F32 => precision,
+                Precision::F32 | Precision::Bf16 => Precision::F32,
+                Precision::Tc(_) => Precision::Tc(TensorCore::default()),
+                Precision::Grid => for_grid,
             };
             if !found.contains(&precision) {
                 found.push(precision);

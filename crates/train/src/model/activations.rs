@@ -93,7 +93,7 @@ impl MicroBatchActivations {
     pub fn new(kernels: &dyn Kernels, dims: &Dims, spec: &ActivationSpec) -> Result<Self, OpError> {
         let ActivationSpec { sequences, seq_len, ref layers, activation_mode, precision } = *spec;
         let n = sequences * seq_len;
-        let buffers = TrainingBuffers::new(&ModelProgram::new(dims));
+        let buffers = TrainingBuffers::new(&ModelProgram::new(dims, precision));
         let zeros = |shapes: &[_]| allocate(kernels, dims, precision, sequences, seq_len, shapes);
         let stored = if activation_mode == ActivationMode::Stored { layers.len() } else { 0 };
         let streams =
@@ -133,7 +133,7 @@ impl Scratch {
     pub fn new(kernels: &dyn Kernels, dims: &Dims, spec: &ActivationSpec) -> Result<Self, OpError> {
         let ActivationSpec { sequences, seq_len, ref layers, activation_mode, precision } = *spec;
         let n = sequences * seq_len;
-        let buffers = TrainingBuffers::new(&ModelProgram::new(dims));
+        let buffers = TrainingBuffers::new(&ModelProgram::new(dims, precision));
         let zeros = |shapes: &[_]| allocate(kernels, dims, precision, sequences, seq_len, shapes);
         let zeros_if = |is_needed, shapes| zeros(if is_needed { shapes } else { &[] });
         let has_head = layers.end == dims.layers;

@@ -163,6 +163,9 @@ impl Access {
             BackwardOp::Sum { a, b, sum } => {
                 Self { reads: vec![a, b], writes: vec![sum], in_place: Some(a) }
             }
+            BackwardOp::Round { inp, out } => {
+                Self { reads: vec![inp], writes: vec![out], in_place: None }
+            }
         }
     }
 }
@@ -239,21 +242,22 @@ const AFTER_THE_LIST: usize = usize::MAX;
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_kernels::ops::Precision;
     use proptest::prelude::*;
 
     use super::*;
     use crate::model::program::{OpKind, WeightId};
 
     /// A chain of operations with skip connections. Each choice is a kind and an earlier value.
-    fn random_list(choices: &[(usize, usize)]) -> OpList {
+    fn random_list(precision: Precision, choices: &[(usize, usize)]) -> OpList {
         let weight = WeightId { index: 0, name: "weight" };
-        OpList::build(|p, input| {
+        OpList::build(precision, |p, input| {
             let mut earlier = vec![input];
             let mut x = p.apply(OpKind::RmsNorm(weight), input);
             for &(kind, skip) in choices {
                 let kinds = [
                     OpKind::RmsNorm(weight),
-                    OpKind::Linear(weight, ValueShape::Stream),
+                    OpKind::Linear(weight, ValueShape::Branch),
                     OpKind::Rope,
                     OpKind::QkNorm([weight; 2]),
                     OpKind::Attention,
@@ -287,8 +291,9 @@ mod tests {
         #[test]
         fn no_value_is_overwritten_before_its_last_read(
             choices in prop::collection::vec((0..6usize, 0..16usize), 0..12),
+            precision in prop::sample::select(&[Precision::F32, Precision::Grid]),
         ) {
-            let list = random_list(&choices);
+            let list = random_list(precision, &choices);
             let forward: Vec<_> = list.forward.iter().map(Access::forward).collect();
             let backward: Vec<_> = list.backward.iter().map(Access::backward).collect();
             let input = (BufferId::Input, OpList::INPUT);

@@ -255,7 +255,7 @@ impl<'a, 'p> Decoder<'a, 'p> {
 
     fn new_stream(&self, rows: usize) -> Result<Tensor, OpError> {
         let context = &self.model.context;
-        self.kernels.zeros(context.precision().activation_dtype(), &[rows, context.dims().width])
+        self.kernels.zeros(context.precision().stream_dtype(), &[rows, context.dims().width])
     }
 
     fn temporaries(&self, buffers: &DecodingBuffers, rows: usize) -> Result<Vec<Tensor>, OpError> {

@@ -98,6 +98,7 @@ impl<'a> Executor<'a> {
                     (gradient.op.kind.label(), self.backward_op(gradient, weights, grads))
                 }
                 BackwardOp::Sum { a, b, sum } => ("sum", self.sum(a, b, sum)),
+                BackwardOp::Round { inp, out } => ("residual add", self.round(inp, out)),
             };
             result.with_context(|| self.place(label) + " backward")?;
         }
@@ -283,6 +284,11 @@ impl<'a> Executor<'a> {
         self.workspace.in_place(a, sum)?;
         let [sum, b] = self.workspace.get([sum, b])?;
         elementwise::add(self.pass.kernels, sum.view_mut(), b.view())
+    }
+
+    fn round(&mut self, inp: ValueId, out: ValueId) -> Result<(), OpError> {
+        let [out, inp] = self.workspace.get([out, inp])?;
+        elementwise::round(self.pass.kernels, out.view_mut(), inp.view())
     }
 }
 

@@ -84,7 +84,7 @@ impl ActivationSizes {
             (dtype.size_bytes() * extents.iter().product::<usize>()) as u128
         };
         let bytes = |shapes: &[ValueShape]| n * shapes.iter().map(bytes_per_token).sum::<u128>();
-        let buffers = TrainingBuffers::new(&ModelProgram::new(dims));
+        let buffers = TrainingBuffers::new(&ModelProgram::new(dims, precision));
         Self {
             block: bytes(&buffers.block.saved),
             head: bytes(&buffers.head.saved),

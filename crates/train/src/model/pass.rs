@@ -74,7 +74,7 @@ impl ModelContext {
         };
         let cos = load(cos).with_context(|| "rotary tables".into())?;
         let sin = load(sin).with_context(|| "rotary tables".into())?;
-        let program = ModelProgram::new(&dims);
+        let program = ModelProgram::new(&dims, precision);
         let buffers = TrainingBuffers::new(&program);
         Ok(Self { dims, precision, program, buffers, cos, sin })
     }

@@ -149,10 +149,10 @@ impl<'a> Workspace<'a> {
     pub fn flush(&mut self) -> Result<(), OpError> {
         let Some(add) = self.pending.take() else { return Ok(()) };
         let [sum, inp, residual] = self.storage.get([add.sum, add.inp, add.residual]);
-        if add.is_inp_disposable {
+        if add.is_inp_disposable && inp.dtype() == sum.dtype() {
             std::mem::swap(sum, inp);
         } else {
-            elementwise::copy(self.kernels, sum.view_mut(), inp.view())?;
+            elementwise::convert(self.kernels, sum.view_mut(), inp.view())?;
         }
         elementwise::add(self.kernels, sum.view_mut(), residual.view())
     }

@@ -140,7 +140,7 @@ impl TrainingJob {
 
     /// Bytes of the residual stream for one micro-batch.
     pub fn stream_bytes(&self) -> u128 {
-        let each = self.precision.activation_dtype().size_bytes() as u128;
+        let each = self.precision.stream_dtype().size_bytes() as u128;
         each * self.rows() * self.dims.width as u128
     }
 

@@ -3,7 +3,7 @@
 use half::bf16;
 
 use super::Cpu;
-use super::activation::Activation;
+use super::activation::{Activation, convert};
 use super::elementwise::add;
 use super::lanes::Lanes;
 use super::level::at_level;
@@ -14,9 +14,10 @@ use crate::tensor::DType;
 
 impl Kernel for Cpu {
     fn embedding_forward(&self, args: Forward<'_>) -> Result<(), OpError> {
-        match args.table.dtype() {
-            DType::Bf16 => self.embedding_forward_of::<bf16>(args),
-            _ => self.embedding_forward_of::<f32>(args),
+        match (args.out.dtype(), args.table.dtype()) {
+            (DType::Bf16, _) => self.embedding_forward_of::<bf16, bf16>(args),
+            (_, DType::Bf16) => self.embedding_forward_of::<f32, bf16>(args),
+            _ => self.embedding_forward_of::<f32, f32>(args),
         }
     }
 
@@ -29,11 +30,14 @@ impl Kernel for Cpu {
 }
 
 impl Cpu {
-    fn embedding_forward_of<E: Activation>(&self, args: Forward<'_>) -> Result<(), OpError> {
+    fn embedding_forward_of<S: Activation, E: Activation>(
+        &self,
+        args: Forward<'_>,
+    ) -> Result<(), OpError> {
         let n = args.out.shape()[0];
         let c = args.out.shape()[1];
         let vocab = args.table.shape()[0];
-        let out: &mut [E] = host_slice_mut("embedding::forward out", args.out)?;
+        let out: &mut [S] = host_slice_mut("embedding::forward out", args.out)?;
         let tokens: &[u32] = host_slice("embedding::forward tokens", args.tokens)?;
         let table: &[E] = host_slice("embedding::forward table", args.table)?;
         expect_tokens("embedding::forward tokens", tokens, vocab)?;
@@ -45,8 +49,8 @@ impl Cpu {
         let task = self.rows_per_task(n, 2 * c);
         let items = out.chunks_mut(task * c).zip(tokens.chunks(task));
         self.for_each(2 * n * c, items, |(out, tokens)| {
-            at_level!(level, gather<E: Activation>(
-                out: &mut [E], tokens: &[u32], table: &[E], c: usize, stream: bool
+            at_level!(level, gather<S: Activation, E: Activation>(
+                out: &mut [S], tokens: &[u32], table: &[E], c: usize, stream: bool
             ));
         });
         Ok(())
@@ -79,8 +83,8 @@ impl Cpu {
 /// `V`'s instruction set is available. `stream` may be true only if `split::should_stream` returned
 /// true.
 #[inline(always)]
-unsafe fn gather<V: Lanes, E: Activation>(
-    out: &mut [E],
+unsafe fn gather<V: Lanes, S: Activation, E: Activation>(
+    out: &mut [S],
     tokens: &[u32],
     table: &[E],
     c: usize,
@@ -88,14 +92,19 @@ unsafe fn gather<V: Lanes, E: Activation>(
 ) {
     for (out, &token) in out.chunks_exact_mut(c).zip(tokens) {
         let row = &table[token as usize * c..][..c];
+        if S::DTYPE != E::DTYPE {
+            // SAFETY: by this function's contract.
+            unsafe { convert::<V, S, E>(out, row) };
+            continue;
+        }
         if !stream {
-            out.copy_from_slice(row);
+            out.copy_from_slice(bytemuck::cast_slice(row));
             continue;
         }
         for i in (0..c).step_by(V::LEN) {
             // SAFETY: rows that are streamed are whole and aligned vectors; the rest is this
             // function's contract.
-            unsafe { E::put::<V, true>(E::load(row.as_ptr().add(i)), out.as_mut_ptr().add(i)) };
+            unsafe { S::put::<V, true>(E::load(row.as_ptr().add(i)), out.as_mut_ptr().add(i)) };
         }
     }
     fence(stream);

@@ -11,17 +11,13 @@ impl Kernel for Cuda {
         const OP: &str = "rmsnorm::forward";
         let rows = args.inp.shape()[0];
         let columns = args.inp.shape()[1];
-        let t = self.expect_activation("rmsnorm::forward inp", args.inp.dtype())?;
+        let t = self.expect_activation("rmsnorm::forward out", args.out.dtype())?;
+        let stream = args.inp.dtype();
         let out = self.tensor_address_mut("rmsnorm::forward out", &mut args.out, t)?;
         let rstd = self.tensor_address_mut("rmsnorm::forward rstd", &mut args.rstd, DType::F32)?;
-        let inp = self.tensor_address("rmsnorm::forward inp", args.inp, t)?;
+        let inp = self.tensor_address("rmsnorm::forward inp", args.inp, stream)?;
         let weight = self.tensor_address("rmsnorm::forward weight", args.weight, DType::F32)?;
-        let kernel = match (t, whole_runs(t, columns, &[out, inp, weight])) {
-            (DType::Bf16, true) => "rmsnorm_forward_bf16",
-            (DType::Bf16, false) => "rmsnorm_forward_bf16_any",
-            (_, true) => "rmsnorm_forward_f32",
-            (_, false) => "rmsnorm_forward_f32_any",
-        };
+        let kernel = variant(FORWARD, stream, t, whole_runs(t, columns, &[out, inp, weight]));
         let call = self
             .kernel(OP, kernel)
             .warps(rows, self.launches.rmsnorm_rows)
@@ -36,21 +32,19 @@ impl Kernel for Cuda {
         let rows = args.inp.shape()[0];
         let columns = args.inp.shape()[1];
         let t = self.expect_activation("rmsnorm::forward_residual inp", args.inp.dtype())?;
+        let stream = args.residual.dtype();
         let out = self.tensor_address_mut("rmsnorm::forward_residual out", &mut args.out, t)?;
         let rstd =
             self.tensor_address_mut("rmsnorm::forward_residual rstd", &mut args.rstd, DType::F32)?;
-        let sum = self.tensor_address_mut("rmsnorm::forward_residual sum", &mut args.sum, t)?;
+        let sum =
+            self.tensor_address_mut("rmsnorm::forward_residual sum", &mut args.sum, stream)?;
         let residual =
-            self.tensor_address("rmsnorm::forward_residual residual", args.residual, t)?;
+            self.tensor_address("rmsnorm::forward_residual residual", args.residual, stream)?;
         let inp = self.tensor_address("rmsnorm::forward_residual inp", args.inp, t)?;
         let weight =
             self.tensor_address("rmsnorm::forward_residual weight", args.weight, DType::F32)?;
-        let kernel = match (t, whole_runs(t, columns, &[out, sum, residual, inp, weight])) {
-            (DType::Bf16, true) => "rmsnorm_forward_residual_bf16",
-            (DType::Bf16, false) => "rmsnorm_forward_residual_bf16_any",
-            (_, true) => "rmsnorm_forward_residual_f32",
-            (_, false) => "rmsnorm_forward_residual_f32_any",
-        };
+        let aligned = whole_runs(t, columns, &[out, sum, residual, inp, weight]);
+        let kernel = variant(FORWARD_RESIDUAL, stream, t, aligned);
         let call = self
             .kernel(OP, kernel)
             .warps(rows, self.launches.rmsnorm_rows)
@@ -83,18 +77,19 @@ impl Cuda {
         const OP: &str = "rmsnorm::backward";
         let rows = args.inp.shape()[0];
         let columns = args.inp.shape()[1];
-        let t = self.expect_activation("rmsnorm::backward inp", args.inp.dtype())?;
-        let dinp = self.tensor_address_mut("rmsnorm::backward dinp", &mut args.dinp, t)?;
+        let t = self.expect_activation("rmsnorm::backward dout", args.dout.dtype())?;
+        let stream = args.inp.dtype();
+        let dinp = self.tensor_address_mut("rmsnorm::backward dinp", &mut args.dinp, stream)?;
         let dweight =
             self.tensor_address_mut("rmsnorm::backward dweight", &mut args.dweight, DType::F32)?;
         let dout = self.tensor_address("rmsnorm::backward dout", args.dout, t)?;
-        let inp = self.tensor_address("rmsnorm::backward inp", args.inp, t)?;
+        let inp = self.tensor_address("rmsnorm::backward inp", args.inp, stream)?;
         let weight = self.tensor_address("rmsnorm::backward weight", args.weight, DType::F32)?;
         let rstd = self.tensor_address("rmsnorm::backward rstd", args.rstd, DType::F32)?;
         let aligned = whole_runs(t, columns, &[dinp, dout, inp, weight]);
-        let input = |kernel| {
+        let input = || {
             let call = self
-                .kernel(OP, kernel)
+                .kernel(OP, variant(BACKWARD_INPUT, stream, t, aligned))
                 .warps(rows, self.launches.rmsnorm_rows)
                 .pointer(dinp)
                 .pointer(dout);
@@ -102,7 +97,7 @@ impl Cuda {
         };
         if t == DType::F32 {
             // The second kernel reads only inputs that the first one does not change.
-            input(if aligned { "rmsnorm_backward_input_f32" } else { INPUT_F32_ANY })?;
+            input()?;
             let call = self.kernel(OP, "rmsnorm_backward_weight_f32").threads(columns, COLUMNS);
             let call = call.pointer(dweight).pointer(dout).pointer(inp).pointer(rstd);
             return call.count(rows).extent(columns).launch();
@@ -114,19 +109,18 @@ impl Cuda {
         self.with_scratch(OP, groups * columns * size_of::<f32>(), |sums| {
             // Two unfinished sums for each column, in whole runs.
             let shared = 2 * columns.next_multiple_of(8) * size_of::<f32>();
-            let kernel = if aligned {
-                "rmsnorm_backward_groups_bf16"
-            } else {
-                "rmsnorm_backward_groups_bf16_any"
-            };
+            let kernel = variant(BACKWARD_GROUPS, stream, t, aligned);
             if shared <= SHARED_AT_MOST && self.fits_shared_memory(kernel, shared) {
                 let call = self.kernel(OP, kernel).grid([groups, 1, 1]);
                 let call = call.block([32 * GROUP_PARTIALS, 1, 1]).shared(shared).pointer(dinp);
                 let call = call.pointer(sums).pointer(dout).pointer(inp).pointer(weight);
                 call.pointer(rstd).count(rows).extent(columns).launch()?;
             } else {
-                input(if aligned { "rmsnorm_backward_input_bf16" } else { INPUT_BF16_ANY })?;
-                let call = self.kernel(OP, "rmsnorm_backward_weight_groups_bf16");
+                input()?;
+                let call = match stream {
+                    DType::Bf16 => self.kernel(OP, "rmsnorm_backward_weight_groups_bf16"),
+                    _ => self.kernel(OP, "rmsnorm_backward_weight_groups_f32_bf16"),
+                };
                 let grid = [columns.div_ceil(COLUMNS), groups.min(65_535), 1];
                 let call = call.grid(grid).block([COLUMNS, 1, 1]).pointer(sums).pointer(dout);
                 call.pointer(inp).pointer(rstd).count(rows).extent(columns).launch()?;
@@ -138,6 +132,19 @@ impl Cuda {
     }
 }
 
+/// The names of a kernel for bf16, for an f32 stream with bf16 activations, and for f32 if it has
+/// one. Each is a pair: for whole runs, and for any rows.
+type Variants = &'static [[&'static str; 2]];
+
+fn variant(names: Variants, stream: DType, activation: DType, aligned: bool) -> &'static str {
+    let [whole, any] = match (stream, activation) {
+        (DType::Bf16, _) => names[0],
+        (_, DType::Bf16) => names[1],
+        _ => names[2],
+    };
+    if aligned { whole } else { any }
+}
+
 /// Whether rows of `columns` elements at these addresses consist of whole runs of 16 bytes.
 pub(super) fn whole_runs(dtype: DType, columns: usize, at: &[DeviceAddress]) -> bool {
     (columns * dtype.size_bytes()).is_multiple_of(16) && at.iter().all(|a| a.0.is_multiple_of(16))
@@ -147,5 +154,22 @@ pub(super) fn whole_runs(dtype: DType, columns: usize, at: &[DeviceAddress]) -> 
 const COLUMNS: usize = 128;
 /// With more shared memory, too few blocks fit on a multiprocessor. Ampere has 163 KiB for all.
 const SHARED_AT_MOST: usize = 100 << 10;
-const INPUT_F32_ANY: &str = "rmsnorm_backward_input_f32_any";
-const INPUT_BF16_ANY: &str = "rmsnorm_backward_input_bf16_any";
+const FORWARD: Variants = &[
+    ["rmsnorm_forward_bf16", "rmsnorm_forward_bf16_any"],
+    ["rmsnorm_forward_f32_bf16", "rmsnorm_forward_f32_bf16_any"],
+    ["rmsnorm_forward_f32", "rmsnorm_forward_f32_any"],
+];
+const FORWARD_RESIDUAL: Variants = &[
+    ["rmsnorm_forward_residual_bf16", "rmsnorm_forward_residual_bf16_any"],
+    ["rmsnorm_forward_residual_f32_bf16", "rmsnorm_forward_residual_f32_bf16_any"],
+    ["rmsnorm_forward_residual_f32", "rmsnorm_forward_residual_f32_any"],
+];
+const BACKWARD_INPUT: Variants = &[
+    ["rmsnorm_backward_input_bf16", "rmsnorm_backward_input_bf16_any"],
+    ["rmsnorm_backward_input_f32_bf16", "rmsnorm_backward_input_f32_bf16_any"],
+    ["rmsnorm_backward_input_f32", "rmsnorm_backward_input_f32_any"],
+];
+const BACKWARD_GROUPS: Variants = &[
+    ["rmsnorm_backward_groups_bf16", "rmsnorm_backward_groups_bf16_any"],
+    ["rmsnorm_backward_groups_f32_bf16", "rmsnorm_backward_groups_f32_bf16_any"],
+];

@@ -24,7 +24,7 @@ pub struct StageBatch {
     /// The sequences whose caches can be freed.
     pub(super) ended: Vec<u64>,
     pub(super) pieces: Vec<StagePiece>,
-    /// The hidden states `(N, C)` in the type of the activations. They are not serialized.
+    /// The hidden states `(N, C)` in the type of the residual stream. They are not serialized.
     #[serde(skip)]
     pub hidden: Vec<u8>,
 }
@@ -147,7 +147,7 @@ pub(super) fn upload(
     rows: usize,
     bytes: &[u8],
 ) -> Result<Tensor, ModelError> {
-    let dtype = model.context.precision().activation_dtype();
+    let dtype = model.context.precision().stream_dtype();
     let mut host = Tensor::zeros(dtype, &[rows, model.context.dims().width]);
     let target: &mut [u8] = match dtype {
         DType::Bf16 => bytemuck::cast_slice_mut(host.host_mut::<bf16>()),

@@ -1,5 +1,7 @@
 //! A list of operations, and the backward pass that follows from it.
 
+use neuroshard_kernels::ops::Precision;
+
 use super::op::{Op, OpKind, ValueId, ValueShape};
 
 /// The forward and the backward pass of a block or of the head. Each value is written once.
@@ -36,6 +38,13 @@ pub enum BackwardOp {
         /// The result.
         sum: ValueId,
     },
+    /// Rounds the gradient of an f32 residual stream for a sublayer with bf16 activations.
+    Round {
+        /// The gradient of the sum of an [`OpKind::Add`].
+        inp: ValueId,
+        /// The gradient of the sublayer's output.
+        out: ValueId,
+    },
 }
 
 /// Computes the gradients of an operation's input and weights.
@@ -60,10 +69,14 @@ impl OpList {
     ///
     /// # Panics
     /// If the result of an operation does not contribute to the output.
-    pub(in crate::model) fn build(describe: impl FnOnce(&mut Builder, ValueId) -> ValueId) -> Self {
-        let mut builder = Builder { shapes: vec![ValueShape::Stream], forward: Vec::new() };
+    pub(in crate::model) fn build(
+        precision: Precision,
+        describe: impl FnOnce(&mut Builder, ValueId) -> ValueId,
+    ) -> Self {
+        let mut builder =
+            Builder { precision, shapes: vec![ValueShape::Stream], forward: Vec::new() };
         let output = describe(&mut builder, Self::INPUT);
-        let Builder { shapes, forward } = builder;
+        let Builder { shapes, forward, .. } = builder;
 
         let mut pass = Differentiator { gradients: vec![None; shapes.len()], shapes, ops: vec![] };
         let doutput = pass.new_value_like(output);
@@ -88,6 +101,7 @@ impl OpList {
 
 /// Collects the operations of a forward pass.
 pub(in crate::model) struct Builder {
+    precision: Precision,
     shapes: Vec<ValueShape>,
     forward: Vec<Op>,
 }
@@ -98,7 +112,12 @@ impl Builder {
         let signature = kind.signature();
         assert_ne!(signature.operand, Some(inp), "the operands of {} must differ", signature.name);
         let out = ValueId(self.shapes.len());
-        self.shapes.push(signature.shape.unwrap_or(self.shapes[inp.0]));
+        let has_one_dtype = self.precision.stream_dtype() == self.precision.activation_dtype();
+        self.shapes.push(match signature.shape.unwrap_or(self.shapes[inp.0]) {
+            // Values of one shape share their buffers, and need no conversion.
+            ValueShape::Branch if has_one_dtype => ValueShape::Stream,
+            shape => shape,
+        });
         self.shapes.extend(signature.extras);
         self.forward.push(Op { kind, inp, out });
         out
@@ -117,7 +136,12 @@ impl Differentiator {
     fn differentiate(&mut self, op: Op) {
         let dout = self.gradient(op.out);
         if let OpKind::Add(other) = op.kind {
-            self.accumulate(op.inp, dout);
+            let mut dinp = dout;
+            if self.shapes[op.inp.0] == ValueShape::Branch {
+                dinp = self.new_value_like(op.inp);
+                self.ops.push(BackwardOp::Round { inp: dout, out: dinp });
+            }
+            self.accumulate(op.inp, dinp);
             self.accumulate(other, dout);
             return;
         }

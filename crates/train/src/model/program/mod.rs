@@ -32,6 +32,7 @@ mod op;
 use OpKind::{Add, Attention, Linear, LmHead, QkNorm, QkvBias, RmsNorm, Rope, SwiGlu};
 use list::Builder;
 pub use list::{BackwardOp, OpGradient, OpList};
+use neuroshard_kernels::ops::Precision;
 pub use op::{Op, OpKind, ValueId, ValueShape, WeightId};
 
 use super::config::Dims;
@@ -50,14 +51,14 @@ fn block(p: &mut Builder, x: ValueId, w: &BlockParams<WeightId>) -> ValueId {
     }
     let qkv = p.apply(Rope, qkv);
     let heads = p.apply(Attention, qkv);
-    let out = p.apply(Linear(w.attn_out, ValueShape::Stream), heads);
+    let out = p.apply(Linear(w.attn_out, ValueShape::Branch), heads);
     let x = p.apply(Add(x), out);
 
     // The feed-forward network.
     let normed = p.apply(RmsNorm(w.ffn_norm), x);
     let gates = p.apply(Linear(w.ffn_in, ValueShape::Gates), normed);
     let hidden = p.apply(SwiGlu, gates);
-    let out = p.apply(Linear(w.ffn_out, ValueShape::Stream), hidden);
+    let out = p.apply(Linear(w.ffn_out, ValueShape::Branch), hidden);
     p.apply(Add(x), out)
 }
 
@@ -77,16 +78,16 @@ pub struct ModelProgram {
 }
 
 impl ModelProgram {
-    /// The program of the architecture that `dims` selects.
-    pub fn new(dims: &Dims) -> Self {
+    /// The program of the architecture that `dims` selects, with the types of `precision`.
+    pub fn new(dims: &Dims, precision: Precision) -> Self {
         let block_weights = number_block_weights(dims);
         let head_weights = HeadParams {
             final_norm: WeightId { index: 0, name: "final_norm" },
             lm_head: WeightId { index: 1, name: "lm_head" },
         };
         Self {
-            block: OpList::build(|p, x| block(p, x, &block_weights)),
-            head: OpList::build(|p, x| head(p, x, &head_weights)),
+            block: OpList::build(precision, |p, x| block(p, x, &block_weights)),
+            head: OpList::build(precision, |p, x| head(p, x, &head_weights)),
         }
     }
 }

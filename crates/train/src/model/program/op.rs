@@ -22,7 +22,7 @@ pub enum OpKind {
     Attention,
     /// `silu(gate) * up`, where `inp` holds both side by side.
     SwiGlu,
-    /// A residual connection: `inp` plus this value.
+    /// A residual connection: `inp` plus this value, which is the residual stream.
     Add(ValueId),
     /// The logits `inp · weightᵀ`. They are too large to keep, so training computes them together
     /// with the cross-entropy loss and its gradient, some rows at a time.
@@ -69,7 +69,7 @@ impl OpKind {
         match self {
             Self::RmsNorm(weight) => OpSignature {
                 extras: &[ValueShape::Rstd],
-                ..saving_input("rmsnorm", Some(weight), None)
+                ..saving_input("rmsnorm", Some(weight), Some(ValueShape::Branch))
             },
             Self::Linear(weight, shape) => saving_input("matmul", Some(weight), Some(shape)),
             Self::QkvBias(bias) => in_place("bias", Some(bias)),
@@ -84,7 +84,11 @@ impl OpKind {
                 ..saving_input("attention", None, Some(ValueShape::Heads))
             },
             Self::SwiGlu => saving_input("swiglu", None, Some(ValueShape::Hidden)),
-            Self::Add(other) => OpSignature { operand: Some(other), ..plain("residual add", None) },
+            Self::Add(other) => OpSignature {
+                operand: Some(other),
+                shape: Some(ValueShape::Stream),
+                ..plain("residual add", None)
+            },
             Self::LmHead(weight) => {
                 saving_input("matmul and cross_entropy", Some(weight), Some(ValueShape::Logits))
             }
@@ -147,8 +151,10 @@ pub struct WeightId {
 /// The shape of a value, in terms of the model's sizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueShape {
-    /// `(N, C)`, like the residual stream.
+    /// `(N, C)`, in the type of the residual stream.
     Stream,
+    /// `(N, C)`, in the type of the other activations: the input or the output of a sublayer.
+    Branch,
     /// `(N, (H + 2K)·D)`: queries, keys, values.
     Qkv,
     /// `(N, H·D)`.
@@ -181,7 +187,8 @@ impl ValueShape {
         let n = b * t;
         let activation = precision.activation_dtype();
         match self {
-            Self::Stream => (activation, vec![n, dims.width]),
+            Self::Stream => (precision.stream_dtype(), vec![n, dims.width]),
+            Self::Branch => (activation, vec![n, dims.width]),
             Self::Qkv => (activation, vec![n, dims.qkv_width()]),
             Self::Heads => (activation, vec![n, dims.heads_width()]),
             Self::Gates => (activation, vec![n, 2 * dims.ffn]),

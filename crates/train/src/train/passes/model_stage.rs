@@ -254,7 +254,7 @@ impl ModelStage {
         let ActivationSpec { sequences, seq_len, ref layers, precision, .. } = self.spec;
         let dims = self.context.dims();
         let shape = [sequences * seq_len, dims.width];
-        let dtype = precision.activation_dtype();
+        let dtype = precision.stream_dtype();
         let is_cut = [layers.start, layers.end].map(|at| dims.is_cut(at));
         StageBoundaries { dtype, shape, is_cut }
     }

@@ -29,10 +29,12 @@ impl ServingCosts {
         let shapes = BlockParams::shapes(dims).into_vec();
         let weights: usize = shapes.iter().map(|shape| shape.iter().product::<usize>()).sum();
         let element = precision.activation_dtype().size_bytes();
+        let stream = dims.width * precision.stream_dtype().size_bytes();
+        let row = (3 * dims.ffn + 5 * dims.width) * element + 3 * stream;
         Self {
             layers: dims.layers,
             layer: (4 * weights + tokens * 2 * dims.kv_heads * dims.head_dim * element) as u64,
-            scratch: (PREFILL_ROWS * (3 * dims.ffn + 8 * dims.width) * element) as u64,
+            scratch: (PREFILL_ROWS * row) as u64,
             ends: (8 * dims.vocab * dims.width) as u64,
         }
     }

@@ -1,22 +1,23 @@
 //! Gradients of RMSNorm's input, row by row. Those of its weight are in `chain` and `groups`.
 
 use super::{NormElement, Terms};
+use crate::backend::cpu::activation::Activation;
 use crate::backend::cpu::lanes::Lanes;
 
-pub(super) struct Rows<'a, E> {
+pub(super) struct Rows<'a, S, E> {
     /// `(n, C)`, accumulated into.
-    pub dinp: &'a mut [E],
+    pub dinp: &'a mut [S],
     /// `(n, C)`.
     pub dout: &'a [E],
     /// `(n, C)`.
-    pub inp: &'a [E],
+    pub inp: &'a [S],
     /// `(n)`.
     pub rstd: &'a [f32],
     /// `(C)`.
     pub weight: &'a [f32],
 }
 
-impl<'a, E> Rows<'a, E> {
+impl<'a, S, E> Rows<'a, S, E> {
     /// Blocks of `count` rows, in ascending order.
     pub fn blocks(self, count: usize) -> impl Iterator<Item = Self> {
         let Self { dinp, dout, inp, rstd, weight } = self;
@@ -35,7 +36,9 @@ impl<'a, E> Rows<'a, E> {
 /// # Safety
 /// `V`'s instruction set is available.
 #[inline(always)]
-pub(super) unsafe fn input_gradients<V: Lanes, E: NormElement>(rows: &mut Rows<'_, E>) {
+pub(super) unsafe fn input_gradients<V: Lanes, S: Activation, E: NormElement>(
+    rows: &mut Rows<'_, S, E>,
+) {
     let c = rows.weight.len();
     let weight = rows.weight.as_ptr();
     let inputs = rows.dout.chunks_exact(c).zip(rows.inp.chunks_exact(c)).zip(rows.rstd);
@@ -45,7 +48,7 @@ pub(super) unsafe fn input_gradients<V: Lanes, E: NormElement>(rows: &mut Rows<'
         unsafe {
             let dot = E::row_sum::<V>(terms, c);
             let scale = ((rstd * rstd) * rstd) * (dot / c as f32);
-            input_gradient::<V, E>(dinp, terms, rstd, scale);
+            input_gradient::<V, S, E>(dinp, terms, rstd, scale);
         }
     }
 }
@@ -53,9 +56,9 @@ pub(super) unsafe fn input_gradients<V: Lanes, E: NormElement>(rows: &mut Rows<'
 /// # Safety
 /// `V`'s instruction set is available; `terms` has as many elements as `dinp`.
 #[inline(always)]
-unsafe fn input_gradient<V: Lanes, E: NormElement>(
-    dinp: &mut [E],
-    terms: Products<E>,
+unsafe fn input_gradient<V: Lanes, S: Activation, E: NormElement>(
+    dinp: &mut [S],
+    terms: Products<S, E>,
     rstd: f32,
     scale: f32,
 ) {
@@ -70,34 +73,34 @@ unsafe fn input_gradient<V: Lanes, E: NormElement>(
         while i + V::LEN <= len {
             let [g, x]: [V; 2] = terms.at(i);
             let d = g.fma(rstd, x.mul(minus_scale));
-            E::store(E::load::<V>(dinp.add(i)).add(d), dinp.add(i));
+            S::store(S::load::<V>(dinp.add(i)).add(d), dinp.add(i));
             i += V::LEN;
         }
         let rest = len - i;
         if rest > 0 {
             let [g, x]: [V; 2] = terms.first_at(i, rest);
             let d = g.fma(rstd, x.mul(minus_scale));
-            let sum = E::load_first::<V>(dinp.add(i), rest).add(d);
-            E::store_first(sum, dinp.add(i), rest);
+            let sum = S::load_first::<V>(dinp.add(i), rest).add(d);
+            S::store_first(sum, dinp.add(i), rest);
         }
     }
 }
 
 /// `(dout * weight) * inp`.
 #[derive(Clone, Copy)]
-struct Products<E> {
+struct Products<S, E> {
     dout: *const E,
     weight: *const f32,
-    inp: *const E,
+    inp: *const S,
 }
 
-impl<V: Lanes, E: NormElement> Terms<V> for Products<E> {
+impl<V: Lanes, S: Activation, E: NormElement> Terms<V> for Products<S, E> {
     #[inline(always)]
     unsafe fn at(self, i: usize) -> [V; 2] {
         // SAFETY: by the trait's contract.
         unsafe {
             let g = E::load::<V>(self.dout.add(i)).mul(V::load(self.weight.add(i)));
-            [g, E::load(self.inp.add(i))]
+            [g, S::load(self.inp.add(i))]
         }
     }
     #[inline(always)]
@@ -106,7 +109,7 @@ impl<V: Lanes, E: NormElement> Terms<V> for Products<E> {
         unsafe {
             let weight = V::load_first(self.weight.add(i), count);
             let g = E::load_first::<V>(self.dout.add(i), count).mul(weight);
-            [g, E::load_first(self.inp.add(i), count)]
+            [g, S::load_first(self.inp.add(i), count)]
         }
     }
 }

@@ -12,12 +12,13 @@ use std::sync::{Mutex, PoisonError};
 use super::NormElement;
 use super::backward::{Rows, input_gradients};
 use crate::backend::cpu::Cpu;
+use crate::backend::cpu::activation::Activation;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::split::SMALL_ELEMENTS;
 
 /// Gradients of `rows`. There is at least one row.
-pub(super) fn backward(cpu: &Cpu, dweight: &mut [f32], rows: Rows<'_, f32>) {
+pub(super) fn backward(cpu: &Cpu, dweight: &mut [f32], rows: Rows<'_, f32, f32>) {
     let n = rows.rstd.len();
     let c = rows.weight.len();
     let level = cpu.level();
@@ -44,7 +45,7 @@ struct Columns<'a> {
     turn: AtomicUsize,
 }
 
-impl<'a, I: Iterator<Item = Rows<'a, f32>> + Send> Chain<'a, I> {
+impl<'a, I: Iterator<Item = Rows<'a, f32, f32>> + Send> Chain<'a, I> {
     /// `blocks` are in ascending order of rows.
     pub fn new(dweight: &'a mut [f32], blocks: I) -> Self {
         let columns = dweight.chunks_mut(COLUMNS);
@@ -63,7 +64,9 @@ impl<'a, I: Iterator<Item = Rows<'a, f32>> + Send> Chain<'a, I> {
             let next = self.blocks.lock().unwrap_or_else(PoisonError::into_inner).next();
             let Some((block, mut rows)) = next else { return };
             let rows = &mut rows;
-            at_level!(level, input_gradients<E: NormElement>(rows: &mut Rows<'_, E>));
+            at_level!(level, input_gradients<S: Activation, E: NormElement>(
+                rows: &mut Rows<'_, S, E>
+            ));
             for (i, columns) in self.columns.iter().enumerate() {
                 let mut tries = 0;
                 while columns.turn.load(Ordering::Acquire) != block {
@@ -75,7 +78,7 @@ impl<'a, I: Iterator<Item = Rows<'a, f32>> + Send> Chain<'a, I> {
                 let first = i * COLUMNS;
                 let rows = &*rows;
                 at_level!(level, weight_gradients(
-                    dweight: &mut [f32], first: usize, rows: &Rows<'_, f32>
+                    dweight: &mut [f32], first: usize, rows: &Rows<'_, f32, f32>
                 ));
                 drop(part);
                 columns.turn.store(block + 1, Ordering::Release);
@@ -95,7 +98,7 @@ fn rows_per_block(n: usize, c: usize, threads: usize) -> usize {
 /// # Safety
 /// `V`'s instruction set is available.
 #[inline(always)]
-unsafe fn weight_gradients<V: Lanes>(dweight: &mut [f32], first: usize, rows: &Rows<'_, f32>) {
+unsafe fn weight_gradients<V: Lanes>(dweight: &mut [f32], first: usize, rows: &Rows<'_, f32, f32>) {
     let c = rows.weight.len();
     let len = dweight.len();
     assert!(first + len <= c);

@@ -9,10 +9,10 @@ use crate::backend::cpu::split::fence;
 /// `V`'s instruction set is available. `stream` may be true only if `split::should_stream` returned
 /// true.
 #[inline(always)]
-pub(super) unsafe fn normalize_rows<V: Lanes, E: NormElement>(
+pub(super) unsafe fn normalize_rows<V: Lanes, S: Activation, E: NormElement>(
     out: &mut [E],
     rstd: &mut [f32],
-    inp: &[E],
+    inp: &[S],
     weight: &[f32],
     eps: f32,
     stream: bool,
@@ -25,9 +25,9 @@ pub(super) unsafe fn normalize_rows<V: Lanes, E: NormElement>(
             *rstd = reciprocal_rms(E::row_sum::<V>(terms, c), c, eps);
             let row = Plain { terms, out: out.as_mut_ptr() };
             if stream {
-                scale::<V, Plain<E>, true>(row, weight, *rstd);
+                scale::<V, Plain<S, E>, true>(row, weight, *rstd);
             } else {
-                scale::<V, Plain<E>, false>(row, weight, *rstd);
+                scale::<V, Plain<S, E>, false>(row, weight, *rstd);
             }
         }
     }
@@ -38,11 +38,11 @@ pub(super) unsafe fn normalize_rows<V: Lanes, E: NormElement>(
 /// `V`'s instruction set is available. `stream` may be true only if `split::should_stream` returned
 /// true for both outputs.
 #[inline(always)]
-pub(super) unsafe fn normalize_sums<V: Lanes, E: NormElement>(
+pub(super) unsafe fn normalize_sums<V: Lanes, S: Activation, E: NormElement>(
     out: &mut [E],
-    sum: &mut [E],
+    sum: &mut [S],
     rstd: &mut [f32],
-    residual: &[E],
+    residual: &[S],
     inp: &[E],
     weight: &[f32],
     eps: f32,
@@ -58,9 +58,9 @@ pub(super) unsafe fn normalize_sums<V: Lanes, E: NormElement>(
             *rstd = reciprocal_rms(E::row_sum::<V>(terms, c), c, eps);
             let row = Fused { terms, sum: sum.as_mut_ptr(), out: out.as_mut_ptr() };
             if stream {
-                scale::<V, Fused<E>, true>(row, weight, *rstd);
+                scale::<V, Fused<S, E>, true>(row, weight, *rstd);
             } else {
-                scale::<V, Fused<E>, false>(row, weight, *rstd);
+                scale::<V, Fused<S, E>, false>(row, weight, *rstd);
             }
         }
     }
@@ -106,7 +106,7 @@ unsafe fn scale<V: Lanes, R: Row, const STREAM: bool>(row: R, weight: &[f32], rs
 /// The contract of the unsafe methods: `V`'s instruction set is available, and the elements are
 /// within the row.
 trait Row: Copy {
-    /// Type of the row in memory.
+    /// Type of the output in memory.
     type Element: Activation;
     /// Elements `i..i + V::LEN`.
     unsafe fn input<V: Lanes, const STREAM: bool>(self, i: usize) -> V;
@@ -116,22 +116,22 @@ trait Row: Copy {
 }
 
 #[derive(Clone, Copy)]
-struct Plain<E> {
-    terms: Squared<E>,
+struct Plain<S, E> {
+    terms: Squared<S>,
     out: *mut E,
 }
 
-impl<E: Activation> Row for Plain<E> {
+impl<S: Activation, E: Activation> Row for Plain<S, E> {
     type Element = E;
     #[inline(always)]
     unsafe fn input<V: Lanes, const STREAM: bool>(self, i: usize) -> V {
         // SAFETY: by the trait's contract.
-        unsafe { E::load(self.terms.x.add(i)) }
+        unsafe { S::load(self.terms.x.add(i)) }
     }
     #[inline(always)]
     unsafe fn input_first<V: Lanes>(self, i: usize, count: usize) -> V {
         // SAFETY: by the trait's contract.
-        unsafe { E::load_first(self.terms.x.add(i), count) }
+        unsafe { S::load_first(self.terms.x.add(i), count) }
     }
     #[inline(always)]
     fn out(self) -> *mut E {
@@ -141,20 +141,20 @@ impl<E: Activation> Row for Plain<E> {
 
 /// Recomputes the sum instead of storing it; both inputs are still in cache.
 #[derive(Clone, Copy)]
-struct Fused<E> {
-    terms: SquaredSum<E>,
-    sum: *mut E,
+struct Fused<S, E> {
+    terms: SquaredSum<S, E>,
+    sum: *mut S,
     out: *mut E,
 }
 
-impl<E: Activation> Row for Fused<E> {
+impl<S: Activation, E: Activation> Row for Fused<S, E> {
     type Element = E;
     #[inline(always)]
     unsafe fn input<V: Lanes, const STREAM: bool>(self, i: usize) -> V {
         // SAFETY: by the trait's contract.
         unsafe {
             let [x, _]: [V; 2] = self.terms.at(i);
-            E::put::<V, STREAM>(x, self.sum.add(i));
+            S::put::<V, STREAM>(x, self.sum.add(i));
             x
         }
     }
@@ -163,7 +163,7 @@ impl<E: Activation> Row for Fused<E> {
         // SAFETY: by the trait's contract.
         unsafe {
             let [x, _]: [V; 2] = self.terms.first_at(i, count);
-            E::store_first(x, self.sum.add(i), count);
+            S::store_first(x, self.sum.add(i), count);
             x
         }
     }
@@ -192,28 +192,28 @@ impl<V: Lanes, E: Activation> Terms<V> for Squared<E> {
     }
 }
 
-/// `(residual + inp)^2`. The sum is rounded to the type of both.
+/// `(residual + inp)^2`. The sum is rounded to the type of `residual`.
 #[derive(Clone, Copy)]
-struct SquaredSum<E> {
-    residual: *const E,
+struct SquaredSum<S, E> {
+    residual: *const S,
     inp: *const E,
 }
 
-impl<V: Lanes, E: Activation> Terms<V> for SquaredSum<E> {
+impl<V: Lanes, S: Activation, E: Activation> Terms<V> for SquaredSum<S, E> {
     #[inline(always)]
     unsafe fn at(self, i: usize) -> [V; 2] {
         // SAFETY: by the trait's contract.
         unsafe {
-            let residual: V = E::load(self.residual.add(i));
-            [E::rounded(residual.add(E::load(self.inp.add(i)))); 2]
+            let residual: V = S::load(self.residual.add(i));
+            [S::rounded(residual.add(E::load(self.inp.add(i)))); 2]
         }
     }
     #[inline(always)]
     unsafe fn first_at(self, i: usize, count: usize) -> [V; 2] {
         // SAFETY: by the trait's contract.
         unsafe {
-            let residual: V = E::load_first(self.residual.add(i), count);
-            [E::rounded(residual.add(E::load_first(self.inp.add(i), count))); 2]
+            let residual: V = S::load_first(self.residual.add(i), count);
+            [S::rounded(residual.add(E::load_first(self.inp.add(i), count))); 2]
         }
     }
 }

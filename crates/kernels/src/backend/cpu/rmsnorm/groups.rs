@@ -1,16 +1,17 @@
-//! Gradients of RMSNorm in bf16. Each group of rows has its own sum of weight gradients.
+//! Gradients of RMSNorm for a bf16 output. Each group of rows has its own sum of weight gradients.
 
 use half::bf16;
 
 use super::backward::{Rows, input_gradients};
 use crate::backend::cpu::Cpu;
+use crate::backend::cpu::activation::Activation;
 use crate::backend::cpu::elementwise::add;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::at_level;
 use crate::ops::rmsnorm::{GROUP_PARTIALS, GROUP_ROWS};
 
 /// Gradients of `rows`. There is at least one row.
-pub(super) fn backward(cpu: &Cpu, dweight: &mut [f32], rows: Rows<'_, bf16>) {
+pub(super) fn backward<S: Activation>(cpu: &Cpu, dweight: &mut [f32], rows: Rows<'_, S, bf16>) {
     let n = rows.rstd.len();
     let c = rows.weight.len();
     let level = cpu.level();
@@ -21,7 +22,7 @@ pub(super) fn backward(cpu: &Cpu, dweight: &mut [f32], rows: Rows<'_, bf16>) {
     cpu.for_each(4 * n * c, items, |(rows, sums)| {
         for (mut rows, sums) in rows.blocks(GROUP_ROWS).zip(sums.chunks_mut(c)) {
             let rows = &mut rows;
-            at_level!(level, group(sums: &mut [f32], rows: &mut Rows<'_, bf16>));
+            at_level!(level, group<S: Activation>(sums: &mut [f32], rows: &mut Rows<'_, S, bf16>));
         }
     });
     let sums = &sums[..];
@@ -33,21 +34,21 @@ pub(super) fn backward(cpu: &Cpu, dweight: &mut [f32], rows: Rows<'_, bf16>) {
 /// # Safety
 /// `V`'s instruction set is available.
 #[inline(always)]
-unsafe fn group<V: Lanes>(sums: &mut [f32], rows: &mut Rows<'_, bf16>) {
+unsafe fn group<V: Lanes, S: Activation>(sums: &mut [f32], rows: &mut Rows<'_, S, bf16>) {
     let c = sums.len();
     assert!(rows.weight.len() == c);
     assert!(rows.dout.len() == rows.rstd.len() * c && rows.inp.len() == rows.dout.len());
     // SAFETY: whole rows; columns stay below `c` in each of them; the rest is this function's
     // contract.
     unsafe {
-        input_gradients::<V, bf16>(rows);
+        input_gradients::<V, S, bf16>(rows);
         let mut i = 0;
         while i + V::LEN <= c {
-            weight_gradients::<V>(rows, c, i, V::LEN).store(sums.as_mut_ptr().add(i));
+            weight_gradients::<V, S>(rows, c, i, V::LEN).store(sums.as_mut_ptr().add(i));
             i += V::LEN;
         }
         if i < c {
-            let sum = weight_gradients::<V>(rows, c, i, c - i);
+            let sum = weight_gradients::<V, S>(rows, c, i, c - i);
             sum.store_first(sums.as_mut_ptr().add(i), c - i);
         }
     }
@@ -59,7 +60,12 @@ unsafe fn group<V: Lanes>(sums: &mut [f32], rows: &mut Rows<'_, bf16>) {
 /// `V`'s instruction set is available; `count` is at most `V::LEN`; all rows have `c` columns, and
 /// `i + count` is at most `c`.
 #[inline(always)]
-unsafe fn weight_gradients<V: Lanes>(rows: &Rows<'_, bf16>, c: usize, i: usize, count: usize) -> V {
+unsafe fn weight_gradients<V: Lanes, S: Activation>(
+    rows: &Rows<'_, S, bf16>,
+    c: usize,
+    i: usize,
+    count: usize,
+) -> V {
     // SAFETY: columns below `c` of each row; the rest is this function's contract.
     unsafe {
         let dout = rows.dout.as_ptr().add(i);
@@ -69,10 +75,10 @@ unsafe fn weight_gradients<V: Lanes>(rows: &Rows<'_, bf16>, c: usize, i: usize, 
             for (k, (partial, &rstd)) in partials.iter_mut().zip(rstd).enumerate() {
                 let at = (n * GROUP_PARTIALS + k) * c;
                 let [dout, x] = if count == V::LEN {
-                    [V::load_bf16(dout.add(at)), V::load_bf16(inp.add(at))]
+                    [V::load_bf16(dout.add(at)), S::load(inp.add(at))]
                 } else {
                     let dout = V::load_bf16_first(dout.add(at), count);
-                    [dout, V::load_bf16_first(inp.add(at), count)]
+                    [dout, S::load_first(inp.add(at), count)]
                 };
                 *partial = dout.fma(x.mul(V::splat(rstd)), *partial);
             }

@@ -1,4 +1,6 @@
 //! RMSNorm. A row is read once from memory and twice from the L1 cache.
+//!
+//! `S` is the type of the residual stream and its gradient, and `E` that of the other activations.
 
 mod backward;
 mod chain;
@@ -21,34 +23,40 @@ use crate::tensor::DType;
 
 impl Kernel for Cpu {
     fn rmsnorm_forward(&self, args: Forward<'_>) -> Result<(), OpError> {
-        match args.inp.dtype() {
-            DType::Bf16 => self.rmsnorm_forward_of::<bf16>(args),
-            _ => self.rmsnorm_forward_of::<f32>(args),
+        match (args.inp.dtype(), args.out.dtype()) {
+            (DType::Bf16, _) => self.rmsnorm_forward_of::<bf16, bf16>(args),
+            (_, DType::Bf16) => self.rmsnorm_forward_of::<f32, bf16>(args),
+            _ => self.rmsnorm_forward_of::<f32, f32>(args),
         }
     }
 
     fn rmsnorm_forward_residual(&self, args: ForwardResidual<'_>) -> Result<(), OpError> {
-        match args.inp.dtype() {
-            DType::Bf16 => self.rmsnorm_forward_residual_of::<bf16>(args),
-            _ => self.rmsnorm_forward_residual_of::<f32>(args),
+        match (args.sum.dtype(), args.out.dtype()) {
+            (DType::Bf16, _) => self.rmsnorm_forward_residual_of::<bf16, bf16>(args),
+            (_, DType::Bf16) => self.rmsnorm_forward_residual_of::<f32, bf16>(args),
+            _ => self.rmsnorm_forward_residual_of::<f32, f32>(args),
         }
     }
 
     fn rmsnorm_backward(&self, args: Backward<'_>) -> Result<(), OpError> {
-        match args.inp.dtype() {
-            DType::Bf16 => self.rmsnorm_backward_of::<bf16>(args),
-            _ => self.rmsnorm_backward_of::<f32>(args),
+        match (args.inp.dtype(), args.dout.dtype()) {
+            (DType::Bf16, _) => self.rmsnorm_backward_of::<bf16, bf16>(args, groups::backward),
+            (_, DType::Bf16) => self.rmsnorm_backward_of::<f32, bf16>(args, groups::backward),
+            _ => self.rmsnorm_backward_of::<f32, f32>(args, chain::backward),
         }
     }
 }
 
 impl Cpu {
-    fn rmsnorm_forward_of<E: NormElement>(&self, args: Forward<'_>) -> Result<(), OpError> {
+    fn rmsnorm_forward_of<S: Activation, E: NormElement>(
+        &self,
+        args: Forward<'_>,
+    ) -> Result<(), OpError> {
         let n = args.inp.shape()[0];
         let c = args.inp.shape()[1];
         let out: &mut [E] = host_slice_mut("rmsnorm::forward out", args.out)?;
         let rstd: &mut [f32] = host_slice_mut("rmsnorm::forward rstd", args.rstd)?;
-        let inp: &[E] = host_slice("rmsnorm::forward inp", args.inp)?;
+        let inp: &[S] = host_slice("rmsnorm::forward inp", args.inp)?;
         let weight: &[f32] = host_slice("rmsnorm::forward weight", args.weight)?;
         if c == 0 {
             rstd.fill(f32::NAN);
@@ -60,14 +68,14 @@ impl Cpu {
         let task = self.rows_per_task(n, 2 * c);
         let items = out.chunks_mut(task * c).zip(rstd.chunks_mut(task)).zip(inp.chunks(task * c));
         self.for_each(2 * n * c, items, |((out, rstd), inp)| {
-            at_level!(level, normalize_rows<E: NormElement>(
-                out: &mut [E], rstd: &mut [f32], inp: &[E], weight: &[f32], eps: f32, stream: bool
+            at_level!(level, normalize_rows<S: Activation, E: NormElement>(
+                out: &mut [E], rstd: &mut [f32], inp: &[S], weight: &[f32], eps: f32, stream: bool
             ));
         });
         Ok(())
     }
 
-    fn rmsnorm_forward_residual_of<E: NormElement>(
+    fn rmsnorm_forward_residual_of<S: Activation, E: NormElement>(
         &self,
         args: ForwardResidual<'_>,
     ) -> Result<(), OpError> {
@@ -75,8 +83,8 @@ impl Cpu {
         let c = args.inp.shape()[1];
         let out: &mut [E] = host_slice_mut("rmsnorm::forward_residual out", args.out)?;
         let rstd: &mut [f32] = host_slice_mut("rmsnorm::forward_residual rstd", args.rstd)?;
-        let sum: &mut [E] = host_slice_mut("rmsnorm::forward_residual sum", args.sum)?;
-        let residual: &[E] = host_slice("rmsnorm::forward_residual residual", args.residual)?;
+        let sum: &mut [S] = host_slice_mut("rmsnorm::forward_residual sum", args.sum)?;
+        let residual: &[S] = host_slice("rmsnorm::forward_residual residual", args.residual)?;
         let inp: &[E] = host_slice("rmsnorm::forward_residual inp", args.inp)?;
         let weight: &[f32] = host_slice("rmsnorm::forward_residual weight", args.weight)?;
         if c == 0 {
@@ -91,27 +99,31 @@ impl Cpu {
         let inputs = residual.chunks(task * c).zip(inp.chunks(task * c));
         let items = outputs.zip(rstd.chunks_mut(task)).zip(inputs);
         self.for_each(4 * n * c, items, |(((out, sum), rstd), (residual, inp))| {
-            at_level!(level, normalize_sums<E: NormElement>(
-                out: &mut [E], sum: &mut [E], rstd: &mut [f32], residual: &[E], inp: &[E],
+            at_level!(level, normalize_sums<S: Activation, E: NormElement>(
+                out: &mut [E], sum: &mut [S], rstd: &mut [f32], residual: &[S], inp: &[E],
                 weight: &[f32], eps: f32, stream: bool
             ));
         });
         Ok(())
     }
 
-    fn rmsnorm_backward_of<E: NormElement>(&self, args: Backward<'_>) -> Result<(), OpError> {
+    fn rmsnorm_backward_of<S: Activation, E: NormElement>(
+        &self,
+        args: Backward<'_>,
+        gradients: fn(&Cpu, &mut [f32], Rows<'_, S, E>),
+    ) -> Result<(), OpError> {
         let n = args.inp.shape()[0];
         let c = args.inp.shape()[1];
-        let dinp: &mut [E] = host_slice_mut("rmsnorm::backward dinp", args.dinp)?;
+        let dinp: &mut [S] = host_slice_mut("rmsnorm::backward dinp", args.dinp)?;
         let dweight: &mut [f32] = host_slice_mut("rmsnorm::backward dweight", args.dweight)?;
         let dout: &[E] = host_slice("rmsnorm::backward dout", args.dout)?;
-        let inp: &[E] = host_slice("rmsnorm::backward inp", args.inp)?;
+        let inp: &[S] = host_slice("rmsnorm::backward inp", args.inp)?;
         let weight: &[f32] = host_slice("rmsnorm::backward weight", args.weight)?;
         let rstd: &[f32] = host_slice("rmsnorm::backward rstd", args.rstd)?;
         if n == 0 || c == 0 {
             return Ok(());
         }
-        E::backward(self, dweight, Rows { dinp, dout, inp, rstd, weight });
+        gradients(self, dweight, Rows { dinp, dout, inp, rstd, weight });
         Ok(())
     }
 }
@@ -135,8 +147,6 @@ trait NormElement: Activation {
     /// # Safety
     /// `V`'s instruction set is available; `terms` has `len` elements.
     unsafe fn row_sum<V: Lanes>(terms: impl Terms<V>, len: usize) -> f32;
-    /// Gradients of `rows`. There is at least one row and one column.
-    fn backward(cpu: &Cpu, dweight: &mut [f32], rows: Rows<'_, Self>);
 }
 
 impl NormElement for f32 {
@@ -145,9 +155,6 @@ impl NormElement for f32 {
         // SAFETY: by the trait's contract.
         unsafe { row_sum::<V, 16>(terms, len) }
     }
-    fn backward(cpu: &Cpu, dweight: &mut [f32], rows: Rows<'_, Self>) {
-        chain::backward(cpu, dweight, rows);
-    }
 }
 
 impl NormElement for bf16 {
@@ -155,9 +162,6 @@ impl NormElement for bf16 {
     unsafe fn row_sum<V: Lanes>(terms: impl Terms<V>, len: usize) -> f32 {
         // SAFETY: by the trait's contract.
         unsafe { row_sum::<V, 32>(terms, len) }
-    }
-    fn backward(cpu: &Cpu, dweight: &mut [f32], rows: Rows<'_, Self>) {
-        groups::backward(cpu, dweight, rows);
     }
 }
 
