@@ -114,10 +114,10 @@ fn job_hashes_are_stable() {
     }
 }
 
-/// The hash is that of the program that ran the grid's quality gates. Sequences are whole groups.
+/// The hash is that of version 3 of the arithmetic. Sequences are whole groups.
 #[test]
 fn the_default_profile_keeps_its_bits_with_any_micro_batch() {
-    let end = "state hash      c42487f5ca0f4bb42147a0353d53edabb889d0f9e37046facdbdca19fd974dc1";
+    let end = "state hash      a48dc473a038569e3cf31a811cee65bfc01b47407b7fff17618a4ec6b10b696c";
     let config = "
         parallel.shards = 1
         train = { steps = 3, seq_len = 256, batch_sequences = 2, eval_sequences = 0 }

@@ -21,7 +21,7 @@ fn pretrained_gradients_are_within_the_limits() {
     assert!(grid.shared < 0.05);
 }
 
-/// The control: `tc` has the bf16 activations of `grid`, without its rounding. Sequences are short,
+/// The control: `tc` has a bf16 residual stream, and no rounding to a grid. Sequences are short,
 /// because its emulation is slow.
 #[test]
 #[ignore = "measurement: set MODEL to a Hugging Face folder, and TEXT to a book"]
