@@ -24,7 +24,12 @@ fn a_grown_run_keeps_its_outputs_and_continues_learning() {
     with_sets(dir, &["train", "larger", "--from", "r"], &larger).ok();
     // The first loss is computed before any step of the larger model.
     with_sets(dir, &["train", "longer", "--from", "r"], &["train.steps=12"]).ok();
-    assert_eq!(losses(&dir.join("larger"))[0], losses(&dir.join("longer"))[0]);
+    let deeper = ["model.layers=3", "model.kv_heads=3", "train.steps=7"];
+    with_sets(dir, &["train", "deeper", "--from", "r"], &deeper).ok();
+    let first_loss = |run: &str| losses(&dir.join(run))[0];
+    assert_eq!(first_loss("deeper"), first_loss("longer"));
+    // In `grid`, new feed-forward units can change the step to which their group is rounded.
+    assert!((first_loss("larger").1 - first_loss("longer").1).abs() < 2e-5);
 
     with_sets(dir, &["train", "two-ranks", "--from", "r", "--ranks", "2"], &larger).ok();
     let end = |run: &str| state_hash(&dir.join(run).join("checkpoints/00000012"));
