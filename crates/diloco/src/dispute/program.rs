@@ -140,7 +140,7 @@ impl TraceProgram {
         });
         let trainable = plan.dims.trainable_shapes().into_iter();
         let tensors = trainable.map(|(name, shape)| (name, weight_format(&shape))).collect();
-        let model = ModelProgram::new(&plan.dims);
+        let model = ModelProgram::new(&plan.dims, plan.precision);
         Ok(Self { model, plan, span, tensors, model_tensors, weights, max_losses })
     }
 
@@ -362,7 +362,7 @@ impl TraceProgram {
             }
             Slot::Stream(_) | Slot::StreamGradient => {
                 let rows = self.plan.train.micro_batch_sequences * self.plan.train.seq_len;
-                Format::matrix(self.plan.precision.activation_dtype(), rows, self.plan.dims.width)
+                Format::matrix(self.plan.precision.stream_dtype(), rows, self.plan.dims.width)
             }
             Slot::Progress => record(ResumableHasher::STATE_BYTES + 4 * self.max_losses),
             Slot::LossSums => record(8 * self.plan.parallel.shards),
