@@ -40,7 +40,7 @@ def prepare(work, folder):
     (work / "raw").mkdir()
     (work / "raw/train.txt").write_text(TEXT)
     (work / "raw/val.txt").write_text(TEXT.upper())
-    neuroshard("data", "prepare", work / "raw", "--out", work / "data", "--tokenizer", folder / "tokenizer.json", "--seq-len", SEQ_LEN)
+    neuroshard("data", "prepare", work / "raw", "--out", work / "data", "--tokenizer", folder / "tokenizer.json", "--block-tokens", SEQ_LEN + 1)
     manifest = json.loads((work / "data/manifest.json").read_text())
     rows = (manifest["tokens"] - manifest["split"]["validation_tokens"]) // (SEQ_LEN + 1)
     size = manifest["token_bytes"]
