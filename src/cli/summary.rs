@@ -54,7 +54,7 @@ pub fn print_growth(then: &Dims, config: &RunConfig, out: &mut Stdout) -> Result
 /// Prints what a job is about to train, and on what.
 pub fn print_start(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
     print_inputs(job, out)?;
-    print_plan(job.plan(), out)?;
+    print_plan(job.plan(), job.loader.dataset(), out)?;
     if let Precision::Tc(core) = job.plan().precision
         && job.chose_arithmetic
     {
@@ -117,7 +117,7 @@ fn print_inputs(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
             loader.num_train(),
             loader.num_heldout(),
             train.seq_len,
-            repetitions(plan, loader)
+            repetitions(plan, loader)?
         ))?,
         (None, Some(floor)) => out.line(format_args!(
             "data      synthetic stories from seed {}; entropy {floor:.4} nats per token",
@@ -129,7 +129,7 @@ fn print_inputs(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
 }
 
 /// Prints the batch, the optimizer, the privacy budget and the plan's hash.
-fn print_plan(plan: &Plan, out: &mut Stdout) -> Result<(), Failure> {
+fn print_plan(plan: &Plan, dataset: &Dataset, out: &mut Stdout) -> Result<(), Failure> {
     let train = &plan.train;
     out.line(format_args!(
         "training  {} steps of {} tokens ({} micro-batches of {} x {})",
@@ -152,9 +152,10 @@ fn print_plan(plan: &Plan, out: &mut Stdout) -> Result<(), Failure> {
         let target =
             epsilon.map_or_else(String::new, |epsilon| format!("epsilon {epsilon} at most, "));
         out.line(format_args!(
-            "privacy   {target}delta {:.1e}: noise {:.4}, per-sequence gradients clipped to {}",
+            "privacy   {target}delta {:.1e}: noise {:.4}, per-{} gradients clipped to {}",
             delta.unwrap_or(0.0),
             noise.unwrap_or(0.0),
+            dataset.privacy_unit_name(),
             plan.privacy.clip()
         ))?;
     }
@@ -162,12 +163,17 @@ fn print_plan(plan: &Plan, out: &mut Stdout) -> Result<(), Failure> {
 }
 
 /// The number of epochs, if it is at least two: the model can then memorize the data.
-fn repetitions(plan: &Plan, loader: &Loader) -> String {
+fn repetitions(plan: &Plan, loader: &Loader) -> Result<String, Failure> {
     let read = plan.own_steps().saturating_mul(plan.train.batch_sequences as u64);
-    match read / loader.num_train().max(1) {
+    let per_epoch = if plan.privacy.is_on() {
+        loader.dataset().num_privacy_units(plan.train.seq_len)?
+    } else {
+        loader.num_train()
+    };
+    Ok(match read / per_epoch.max(1) {
         0 | 1 => String::new(),
         times => format!("; reads them {times} times"),
-    }
+    })
 }
 
 /// Prints the checkpoint that the run started from, if there is one.

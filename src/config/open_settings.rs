@@ -112,7 +112,11 @@ impl RunConfig {
             }
             if may_set_steps && self.is_length_open() && self.data.mixture.is_empty() {
                 let batch_tokens = self.train.batch_sequences * (self.train.seq_len + 1);
-                let steps = chats.fine_tuning_tokens().div_ceil(batch_tokens as u64);
+                let steps = if self.privacy.is_on() {
+                    chats.fine_tuning_chats().div_ceil(self.train.batch_sequences as u64)
+                } else {
+                    chats.fine_tuning_tokens().div_ceil(batch_tokens as u64)
+                };
                 self.train.steps = self.optim.first_step().saturating_add(steps);
             }
         }

@@ -201,7 +201,7 @@ impl Start {
                 manifest.progress.step
             }
         };
-        Ok(config.fit_noise(dataset.num_train_sequences(config.train.seq_len)?, public_steps)?)
+        Ok(config.fit_noise(dataset.num_privacy_units(config.train.seq_len)?, public_steps)?)
     }
 }
 

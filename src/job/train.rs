@@ -360,9 +360,10 @@ fn fit_privacy(start: &Start, config: &mut RunConfig, dataset: &Dataset) -> Resu
         && let Some(RepeatedText { sequences, most }) =
             dataset.repeated_text(config.train.seq_len)?
     {
+        let unit = dataset.privacy_unit_name();
         tracing::warn!(
-            "{sequences} training sequences share passages of {PASSAGE} tokens or more with other \
-             sequences; one passage is in {most} sequences. Text that occurs k times is only \
+            "{sequences} training {unit}s share passages of {PASSAGE} tokens or more with other \
+             {unit}s; one passage is in {most} {unit}s. Text that occurs k times is only \
              protected with k times epsilon. Deduplicate the text"
         );
     }

@@ -42,6 +42,14 @@ fn blocks(dir: &Path) -> Vec<String> {
     all.chunks(size).map(block).collect()
 }
 
+/// The chats of [`blocks`], sorted.
+fn chats_in(blocks: &[String]) -> Vec<&str> {
+    let parts = blocks.iter().flat_map(|block| block.split('_'));
+    let mut chats = Vec::from_iter(parts.filter(|chat| !chat.is_empty()));
+    chats.sort_unstable();
+    chats
+}
+
 fn rendered(i: usize) -> String {
     let [question, answer] = turns(i);
     format!("<user\n{question}>\n<assistant\n[{answer}>]\n")
@@ -56,8 +64,7 @@ fn every_layout_yields_whole_chats_with_loss_only_on_replies() {
     assert!(
         want.iter().all(|it| it.starts_with("<user") && it.trim_end_matches('_').ends_with("]\n"))
     );
-    let unpadded: String = want.iter().map(|block| block.trim_end_matches('_')).collect();
-    assert_eq!(unpadded, (0..60).map(rendered).collect::<String>());
+    assert_eq!(chats_in(&want), chats_in(&Vec::from_iter((0..60).map(rendered))));
 
     let layouts: [fn(&str, &str) -> Value; 6] = [
         |q, a| {
@@ -94,8 +101,8 @@ fn every_layout_yields_whole_chats_with_loss_only_on_replies() {
     assert!(!Manifest::load(&dir.join("out")).unwrap().is_masked());
     let said = prepare(dir, "alpaca.jsonl", &["--chat"]).ok().stdout;
     assert!(said.contains("packed for train.seq_len = 256"), "{said}");
-    let first = "<system\ns>\n<user\nsay 0\n\nx>\n<assistant\n[it is 0>]\n<system";
-    assert!(blocks(&dir.join("out"))[0].starts_with(first));
+    let first = "<system\ns>\n<user\nsay 0\n\nx>\n<assistant\n[it is 0>]\n";
+    assert!(chats_in(&blocks(&dir.join("out"))).contains(&first));
 }
 
 #[test]
@@ -139,7 +146,9 @@ fn malformed_and_overlong_chats_are_reported() {
     let said = prepare(dir, "bad.jsonl", &["--seq-len=64"]).ok().stdout;
     assert!(said.contains("1 (ends of chats longer than --seq-len 64)"), "{said}");
     let found = blocks(&dir.join("out"));
-    assert!(found[0].ends_with("xxx]_") && found[1..] == blocks(&dir.join("chats")), "{found:?}");
+    let found = chats_in(&found);
+    assert!(found[0].ends_with("xxx]"), "{found:?}");
+    assert_eq!(found[1..], chats_in(&blocks(&dir.join("chats"))));
 
     prepare(dir, "chats.jsonl", &["text.txt"]).refused(1, &["text.txt", "data.mixture"]);
     let bare = ["data", "prepare", "chats.jsonl", "--out=bare", "--tokenizer=plain/tokenizer.json"];

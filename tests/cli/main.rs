@@ -14,6 +14,7 @@ mod chats;
 mod commands;
 mod config;
 mod dataset;
+mod document_masking;
 mod eval;
 mod federation;
 #[cfg(target_os = "linux")]

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain;
-use neuroshard_data::{Dataset, Loader};
+use neuroshard_data::{DOCUMENT_START, Dataset, Loader};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::backend::cuda::device::{
@@ -109,6 +109,27 @@ fn tc_steps_match_cpu() {
 #[test]
 fn grid_steps_match_cpu() {
     trains_as_the_cpu("grid");
+}
+
+/// Documents of 1, 6, 11 and 18 tokens: odd lengths, at rows that are aligned to nothing.
+#[test]
+fn document_masking_matches_cpu() {
+    each_device(|cuda, device_name| {
+        let core = format!("numerics.tensor_core={}", cuda.tensor_core().name());
+        for profile in ["bf16", "tc", "grid"].map(|name| format!("numerics.profile={name}")) {
+            let sets = [&profile, &core, "model.layers=1", "optim.kind=adamw"].map(String::from);
+            let state = |kernels: Option<Arc<dyn Kernels>>| {
+                let (mut trainer, loader) = start(kernels, &sets);
+                let mut batch = loader.batch(0).unwrap();
+                batch.inputs[1] |= DOCUMENT_START;
+                batch.inputs[7] |= DOCUMENT_START;
+                trainer.step(&batch, StopReasons::NONE).unwrap();
+                trainer.state_hash().unwrap()
+            };
+            let got = state(Some(Arc::new(cuda.clone())));
+            assert_eq!(got, state(None), "{device_name}: {profile}");
+        }
+    });
 }
 
 #[test]

@@ -29,6 +29,7 @@ pub use loading::validation::{ValidationSet, open_validation_sets};
 pub use preparation::left_out::{LeftOut, MaxBadRecords, list_names};
 pub use preparation::prepare::{Options, PrepareProgress, PrepareStage, prepare};
 pub use preparation::split::SplitRule;
+pub use storage::documents::{DOCUMENT_START, document_lengths, token_id};
 pub use storage::manifest::{Manifest, ShardEntry};
 pub use storage::opening::verify_tokens;
 pub use storage::proof::{MAX_PROOF_BYTES, Subset, check_proof};

@@ -94,7 +94,7 @@ pub struct Args {
     /// Hold out one in this many blocks for evaluation.
     #[arg(long, value_name = "N", default_value_t = Options::default().heldout_one_in)]
     heldout_one_in: u64,
-    /// Seed for choosing the held-out blocks.
+    /// Seed for choosing the held-out blocks, and for shuffling chats.
     #[arg(long, value_name = "N", default_value_t = Options::default().seed)]
     seed: u64,
     /// Treat all inputs alike. By default, files and directories named as validation data (such as
@@ -102,6 +102,10 @@ pub struct Args {
     /// kept for `eval --split test`.
     #[arg(long)]
     ignore_splits: bool,
+    /// Document masking for text: in training, tokens attend only to their own document, and
+    /// positions restart with each. Chats always have it.
+    #[arg(long)]
+    mask_documents: bool,
 }
 
 const EXAMPLE: &str = "\
@@ -131,6 +135,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         heldout_one_in: args.heldout_one_in,
         seed: args.seed,
         ignore_splits: args.ignore_splits,
+        mask_documents: args.mask_documents,
     };
     let display = PrepareDisplay::start();
     let manifest = data::prepare(&args.inputs, &args.out, &options, &|it| display.show(it))?;

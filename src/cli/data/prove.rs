@@ -7,7 +7,9 @@ use std::path::PathBuf;
 use clap::ArgAction;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
-use neuroshard_data::{Corpus, DataError, MASKED, MAX_PROOF_BYTES, Subset, check_proof};
+use neuroshard_data::{
+    Corpus, DOCUMENT_START, DataError, MASKED, MAX_PROOF_BYTES, Subset, check_proof, token_id,
+};
 
 use super::super::output::Stdout;
 use super::super::{CommandStatus, Failure};
@@ -54,7 +56,7 @@ pub struct CheckArgs {
     /// The dataset's root hash as printed by `data show` (64 hex digits).
     #[arg(long, value_name = "HASH")]
     root: Hash,
-    /// Also print the sequence's tokens, masked ones in parentheses.
+    /// Also print the sequence's tokens, masked ones in parentheses, with | between documents.
     #[arg(long, action = ArgAction::SetTrue)]
     tokens: bool,
 }
@@ -85,9 +87,12 @@ pub fn check(args: &CheckArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
         proven.tokens.len()
     ))?;
     if args.tokens {
-        let show = |token: &u32| match token & MASKED {
-            0 => token.to_string(),
-            _ => format!("({})", token & !MASKED),
+        let show = |&token: &u32| {
+            let boundary = if token & DOCUMENT_START == 0 { "" } else { "| " };
+            match token & MASKED {
+                0 => format!("{boundary}{}", token_id(token)),
+                _ => format!("{boundary}({})", token_id(token)),
+            }
         };
         let tokens: Vec<_> = proven.tokens.iter().map(show).collect();
         out.line(tokens.join(" "))?;

@@ -56,7 +56,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         .map(|()| CommandStatus::Done)
 }
 
-/// Prints how many tokens of a dataset of chats count in the loss.
+/// Prints how many tokens of a dataset of chats count in the loss, and if documents are masked.
 pub(super) fn show_mask(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
     if manifest.is_masked() {
         let unmasked = Corpus::open(dir)?.unmasked_tokens()?;
@@ -66,6 +66,9 @@ pub(super) fn show_mask(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Re
              train.seq_len = {}",
             manifest.split.block_tokens - 1
         ))?;
+    }
+    if manifest.separator.is_some() {
+        out.line("attention    only within each document")?;
     }
     Ok(())
 }

@@ -107,7 +107,8 @@ impl<'a> JobCatalog<'a> {
             let needs_secret = rank.is_rank_zero() && !files::exists(&file);
             rank.agree(needs_secret.then(|| make_secret(member, &file)).transpose())?;
             let secret = PrivacySecret::share(rank.world.as_ref(), || PrivacySecret::read(&file))?;
-            let training = PrivateTraining::new(secret, job.plan(), job.loader.num_train());
+            let units = job.loader.dataset().num_privacy_units(job.loader.seq_len())?;
+            let training = PrivateTraining::new(secret, job.plan(), units);
             self.begun_rounds = Some(rank.agree(BegunRounds::open(member.dir, training.name()))?);
             job.private = Some(training);
         }

@@ -71,9 +71,13 @@ impl FederatedJob {
             let file = public.dir().join(Manifest::TOKENIZER_FILE);
             return Err(FederationError::OtherTokenizer(dir.to_owned(), file).into());
         }
+        let seq_len = self.plan.train.seq_len;
+        if let Some(problem) = dataset.corpus().and_then(|it| it.manifest().cut_chats(seq_len)) {
+            return Err(Error::invalid("--private-text", problem));
+        }
         let loader = self.plan.loader(dataset.clone())?;
         if genesis.privacy.is_on() {
-            config.fit_noise(loader.num_train(), 0)?;
+            config.fit_noise(dataset.num_privacy_units(seq_len)?, 0)?;
         }
         let plan = plan_for(&config, &dataset)?;
         Ok(Self { config, plan, dataset, loader, private: None })

@@ -4,9 +4,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::metrics::SourceEvalRecord;
 use neuroshard_data as data;
-use neuroshard_data::{
-    Batch, DataError, Dataset, EvalData, MASKED, MaxBadRecords, NamedSplit, TextCodec,
-};
+use neuroshard_data::{Batch, DataError, Dataset, EvalData, MaxBadRecords, NamedSplit, TextCodec};
 use neuroshard_train::model::{MicroBatch, NeuroLlm};
 use neuroshard_train::train::Evaluation;
 
@@ -173,7 +171,7 @@ impl Scorer<'_, '_> {
         }
         // A first pass finds faults in the data before hours are spent on it.
         let (count, bad) = data.read(seq_len, limit, |sequence| {
-            model.check_tokens(&Vec::from_iter(sequence.iter().map(|token| token & !MASKED)))
+            model.check_tokens(&Vec::from_iter(sequence.iter().copied().map(data::token_id)))
         })?;
         let mut evaluation = Evaluation::default();
         let mut sum = 0.0;

@@ -199,14 +199,16 @@ fn genesis_with(sets: &[String]) -> Result<Genesis, config::Error> {
 /// A tokenizer of 512 tokens.
 const TOKENIZER: &str = "tests/golden/chat/tokenizer.json";
 
-/// Prepares a dataset with loss masks under `temp`, and returns its directory.
-fn prepare_chats(temp: &Path) -> PathBuf {
+/// Prepares chats under `temp`, mostly two in a sequence, and returns their directory.
+pub fn prepare_chats(temp: &Path) -> PathBuf {
     let [input, template, dir] = ["chats.jsonl", "template", "chats"].map(|name| temp.join(name));
-    let chat = |i| {
-        let turn = |role| format!(r#"{{"role": "{role}", "content": "{i}"}}"#);
-        format!("{{\"messages\": [{}, {}]}}\n", turn("user"), turn("assistant"))
+    let chat = |i: u8| {
+        let turn = |role, text| format!(r#"{{"role": "{role}", "content": "{text}"}}"#);
+        let question = char::from(b'A' + i % 26).to_string();
+        let answer = (i / 13).to_string();
+        format!("{{\"messages\": [{}, {}]}}\n", turn("user", question), turn("assistant", answer))
     };
-    fs::write(&input, (0..300).map(chat).collect::<String>()).unwrap();
+    fs::write(&input, (0..255).map(chat).collect::<String>()).unwrap();
     fs::write(&template, "{% for m in messages %}{{ m.content }}<|eos|>{% endfor %}").unwrap();
     let tokenizer = Some(TOKENIZER.into());
     let options =

@@ -1,6 +1,6 @@
 //! The program computes what the trainer computes, and a judge can recompute any tile of it.
 
-use neuroshard_data::Manifest;
+use neuroshard_data::{Manifest, document_lengths};
 use neuroshard_kernels::tensor::DType;
 
 use super::*;
@@ -87,18 +87,22 @@ fn cuts_equal_the_trainer_and_have_a_judge() {
 }
 
 #[test]
-fn loss_masks_equal_the_trainer_and_have_a_judge() {
+fn packed_chats_equal_the_trainer_and_have_a_judge() {
     let temp = tempfile::tempdir().unwrap();
     let dir = prepare_chats(temp.path());
     let hash = format!("federation.dataset='{}'", Manifest::load(&dir).unwrap().dataset_hash());
     let data = [&*hash, &format!("data.dir={}", dir.display()), "model.vocab=512"];
-    let span = Span::new(&[RAGGED, FEW_HEADS, &data].concat(), F32, 0, 2);
-    assert!(span.loader.sequences(1, 0, 1).unwrap().unmasked_targets() < 10);
-    assert_equals_trainer(&span, LAYOUTS[1], "masks");
-    let judged = span.interpret(&span.program(), 1, &mut |_, _| (), |mut interpreter, _| {
-        interpreter.judge_stage(&span.genesis, 1, 7, &mut |_, _, _| ())
-    });
-    judged.unwrap();
+    let smaller = ["train.batch_sequences=4", "outer.inner_steps=1"];
+    for (arithmetic, ranks) in [(F32, LAYOUTS[1]), (GRID, LAYOUTS[2])] {
+        let span = Span::new(&[RAGGED, &smaller, &data].concat(), arithmetic, 0, 1);
+        let batch = span.loader.batch(1).unwrap();
+        assert!(batch.unmasked_targets() < 40 && document_lengths(&batch.inputs, 10).len() > 4);
+        assert_equals_trainer(&span, ranks, "chats");
+        let judged = span.interpret(&span.program(), 1, &mut |_, _| (), |mut interpreter, _| {
+            interpreter.judge_stage(&span.genesis, 1, 1, &mut |_, _, _| ())
+        });
+        judged.unwrap();
+    }
 }
 
 /// The author claims a result for training that ends in a NaN.

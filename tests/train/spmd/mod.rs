@@ -2,6 +2,7 @@
 //!
 //! Ranks are threads of this process, each with its own kernels.
 
+mod documents;
 mod faults;
 mod masks;
 mod recovery;

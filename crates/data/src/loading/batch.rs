@@ -2,23 +2,23 @@
 
 use neuroshard_base::IGNORE_INDEX;
 
-use crate::MASKED;
+use crate::{MASKED, token_id};
 
 /// The tokens of some sequences.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// `(B, T)`.
+    /// `(B, T)`, with their [`crate::DOCUMENT_START`] flags.
     pub inputs: Vec<u32>,
     /// `(B, T)`: for each input, the next token, or [`IGNORE_INDEX`] if that is masked.
     pub targets: Vec<u32>,
 }
 
 impl Batch {
-    /// Adds a sequence of `T + 1` tokens, which may have the flag [`MASKED`].
+    /// Adds a sequence of `T + 1` tokens, with their flags.
     pub fn push(&mut self, sequence: &[u32]) {
         for pair in sequence.windows(2) {
             self.inputs.push(pair[0] & !MASKED);
-            self.targets.push(if pair[1] & MASKED == 0 { pair[1] } else { IGNORE_INDEX });
+            self.targets.push(if pair[1] & MASKED == 0 { token_id(pair[1]) } else { IGNORE_INDEX });
         }
     }
 

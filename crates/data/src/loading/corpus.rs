@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use neuroshard_base::files;
 use neuroshard_base::files::{RemoteFiles, ScratchDir, Storage};
@@ -10,6 +10,7 @@ use neuroshard_base::shell::quote;
 use rayon::prelude::*;
 
 use crate::preparation::split::Split;
+use crate::storage::documents::mark_documents;
 use crate::storage::manifest::{Manifest, shard_path};
 use crate::storage::proof;
 use crate::storage::proof::Subset;
@@ -34,6 +35,8 @@ pub struct Corpus {
     remote: Option<Arc<dyn RemoteFiles>>,
     /// The first token of each shard, and the end of the last shard.
     starts: Vec<u64>,
+    /// The number of chats up to the end of each training block, once DP-SGD has needed it.
+    pub(super) chat_ends: OnceLock<Vec<u64>>,
 }
 
 impl Corpus {
@@ -56,7 +59,13 @@ impl Corpus {
     /// the tokens that are read are transferred. That machine verifies the tokens, because it reads
     /// the same ones.
     pub(crate) fn open_in(storage: &Storage, dir: &Path) -> Result<Self, DataError> {
-        let Storage::Remote(remote) = storage else { return Self::open(dir) };
+        let Storage::Remote(remote) = storage else {
+            let corpus = Self::open(dir)?;
+            if let Some(problem) = corpus.manifest.unseparated_chats() {
+                tracing::warn!("{}: {problem}", dir.display());
+            }
+            return Ok(corpus);
+        };
         let copy = ScratchDir::create().map_err(|it| DataError::read(&it.path)(it.source))?;
         let names = [Manifest::FILE, Manifest::TOKENIZER_FILE].into_iter();
         for name in names.chain(end_token::SETTINGS_FILES) {
@@ -108,6 +117,7 @@ impl Corpus {
             shards: Vec::new(),
             remote: None,
             starts,
+            chat_ends: OnceLock::new(),
         })
     }
 
@@ -241,6 +251,13 @@ impl Corpus {
 
     pub(crate) fn split(&self) -> &Split {
         &self.split
+    }
+
+    /// Like [`Self::read`], and flags the tokens that begin a document.
+    pub(crate) fn read_sequence(&self, start: u64, out: &mut [u32]) -> Result<(), DataError> {
+        self.read(start, out)?;
+        mark_documents(out, self.manifest.separator);
+        Ok(())
     }
 
     /// Copies the tokens starting at `start`, possibly across shards. All must be within the

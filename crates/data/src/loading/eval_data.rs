@@ -12,6 +12,7 @@ use crate::input::{
     warn_of_foreign_tokens,
 };
 use crate::preparation::left_out::{LeftOut, MaxBadRecords, list_names};
+use crate::storage::documents::mark_documents;
 use crate::{ChatTemplate, Corpus, DataError, Dataset, NamedSplit, Options, Tokenizer};
 
 /// Text to score.
@@ -146,9 +147,10 @@ impl<'a> EvalData<'a> {
             count += 1;
             count <= limit && visit(sequence).map_err(|error| failure = Some(error)).is_ok()
         };
-        let mut cutter = Cutter { seq_len, pending: Vec::new(), visit };
+        let mut cutter = Cutter { seq_len, separator: None, pending: Vec::new(), visit };
         let ended = match &self.source {
             Source::Prepared(corpus, ranges) => {
+                cutter.separator = corpus.manifest().separator;
                 ranges.iter().try_for_each(|range| cutter.read_range(corpus, range))
             }
             Source::Synthetic(dataset) => (0..dataset.num_heldout(seq_len)?).try_for_each(|i| {
@@ -180,6 +182,7 @@ fn describe(path: &Path, split: Option<NamedSplit>) -> String {
 /// Cuts a stream of tokens into sequences. Fails with [`DataError::Stopped`] if `visit` declines.
 struct Cutter<'a> {
     seq_len: usize,
+    separator: Option<u32>,
     pending: Vec<u32>,
     visit: &'a mut dyn FnMut(&[u32]) -> bool,
 }
@@ -198,6 +201,7 @@ impl Cutter<'_> {
 
     /// Ends the sequence. The next token is a first input.
     fn finish(&mut self) -> Result<(), DataError> {
+        mark_documents(&mut self.pending, self.separator);
         let goes_on = self.pending.len() < 2 || (self.visit)(&self.pending);
         self.pending.clear();
         if goes_on { Ok(()) } else { Err(DataError::Stopped) }

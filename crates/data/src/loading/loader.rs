@@ -212,7 +212,7 @@ impl Dataset {
         })
     }
 
-    /// Training sequence `index`: `seq_len + 1` tokens with their [`crate::MASKED`] flags.
+    /// Training sequence `index`: `seq_len + 1` tokens with their flags ([`crate::token_id`]).
     pub fn train_sequence(&self, index: u64, seq_len: usize) -> Result<Vec<u32>, DataError> {
         let count = self.num_train_sequences(seq_len)?;
         if index >= count {
@@ -222,7 +222,7 @@ impl Dataset {
         match &self.source {
             Source::Prepared(corpus) => {
                 let start = corpus.split().train_start(index, seq_len as u64);
-                corpus.read(start, &mut tokens)?;
+                corpus.read_sequence(start, &mut tokens)?;
             }
             Source::Mixture(sources) => {
                 let (dataset, index) = find(sources, index, |it| it.num_train_sequences(seq_len))?;
@@ -233,7 +233,7 @@ impl Dataset {
         Ok(tokens)
     }
 
-    /// Held-out sequence `index`: `seq_len + 1` tokens with their [`crate::MASKED`] flags.
+    /// Held-out sequence `index`: `seq_len + 1` tokens with their flags ([`crate::token_id`]).
     pub fn heldout_sequence(&self, index: u64, seq_len: usize) -> Result<Vec<u32>, DataError> {
         let count = self.num_heldout(seq_len)?;
         if index >= count {
@@ -243,7 +243,7 @@ impl Dataset {
         match &self.source {
             Source::Prepared(corpus) => {
                 let start = corpus.split().heldout_start(index, seq_len as u64);
-                corpus.read(start, &mut tokens)?;
+                corpus.read_sequence(start, &mut tokens)?;
             }
             Source::Mixture(sources) => {
                 let (dataset, index) = find(sources, index, |it| it.num_heldout(seq_len))?;

@@ -6,5 +6,6 @@ pub(crate) mod eval_data;
 pub(crate) mod loader;
 pub(crate) mod mixture;
 pub(crate) mod permutation;
+pub(crate) mod privacy_units;
 pub(crate) mod repeated_text;
 pub(crate) mod validation;

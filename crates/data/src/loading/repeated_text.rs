@@ -1,5 +1,5 @@
 //! Finds passages that occur in several training sequences. Differential privacy protects a single
-//! sequence, not text that many of them repeat.
+//! sequence, not text that many of them repeat. Here each chat is a sequence of its own.
 
 use std::collections::HashSet;
 
@@ -23,10 +23,10 @@ impl Dataset {
     /// hundred tokens may be missed. `None` if there is none.
     pub fn repeated_text(&self, seq_len: usize) -> Result<Option<RepeatedText>, DataError> {
         let passage = PASSAGE.min(seq_len.div_ceil(2));
-        let sequences = self.num_train_sequences(seq_len)?.min(MAX_TOKENS / seq_len as u64);
+        let sequences = self.num_privacy_units(seq_len)?.min(MAX_TOKENS / seq_len as u64);
         let one_of = (sequences * seq_len as u64).div_ceil(MAX_COMPARED).next_power_of_two();
         let chosen = |sequence| {
-            let mut tokens = self.train_sequence(sequence, seq_len)?;
+            let mut tokens = self.privacy_unit(sequence, seq_len)?;
             // The padding after chats is not text.
             let padding = tokens.iter().rev().take_while(|&&it| it == self.end_of_text() | MASKED);
             tokens.truncate((tokens.len() - padding.count()).max(passage));

@@ -1,5 +1,5 @@
 //! The tokenization pipeline: one thread reads items in order, all threads tokenize them, and one
-//! writes them to shards in order.
+//! writes them to shards in order. Chats are shuffled, and packed into blocks.
 
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
@@ -8,11 +8,12 @@ use rayon::prelude::*;
 
 use super::scan::{ContentsHasher, ScannedInput};
 use super::shard_writer::ShardWriter;
+use super::shuffle::ChatShuffler;
 use super::staging::{FinishedShard, Staging};
-use crate::input::{ChatEncoder, Input, Item, NamedSplit, ReadOptions};
+use crate::DataError;
+use crate::input::{Input, Item, NamedSplit, ReadOptions};
 use crate::storage::manifest::{ShardEntry, shard_name, token_bytes};
 use crate::tokenization::tokenizer::Tokenizer;
-use crate::{DataError, MASKED};
 
 /// The input and the options of the encoding.
 #[derive(Clone, Copy)]
@@ -23,6 +24,8 @@ pub(crate) struct EncodeJob<'a> {
     pub tokenizer: &'a Tokenizer,
     /// The maximum number of tokens in a shard.
     pub shard_tokens: u64,
+    /// Key for the order of chats.
+    pub seed: u64,
     /// Receives the number of text bytes processed.
     pub progress: &'a (dyn Fn(u64) + Sync),
 }
@@ -31,6 +34,8 @@ pub(crate) struct Encoded {
     pub shards: Vec<ShardEntry>,
     pub validation_tokens: u64,
     pub test_tokens: u64,
+    /// The token between chats; `None` for text.
+    pub separator: Option<u32>,
 }
 
 /// Writes the shards after those in `finished`. The inputs are sorted by split.
@@ -44,10 +49,25 @@ pub(crate) fn encode(
     let tokens = [shards.iter().map(|shard| shard.tokens).sum::<u64>().saturating_sub(skip), 0, 0];
     let split = NamedSplit::Train;
     let mut encoder = Encoder { job, staging, items, tokens, skip, writer: None, shards, split };
+    let separator = match job.read_options.chats {
+        Some(chats) => Some(encoder.write_chats(chats.block_tokens())?),
+        None => encoder.write_text().map(|()| None)?,
+    };
+    encoder.close_shard()?;
+    let [_, validation_tokens, test_tokens] = encoder.tokens;
+    Ok(Encoded { shards: encoder.shards, validation_tokens, test_tokens, separator })
+}
+
+/// Calls `visit` with all items but the first `skip`, while another thread reads the next ones.
+fn read_batches(
+    job: EncodeJob<'_>,
+    skip: u64,
+    visit: &mut dyn FnMut(&ItemBatch) -> Result<(), DataError>,
+) -> Result<(), DataError> {
     thread::scope(|scope| {
         let (send, receive) = sync_channel(WAITING_BATCHES);
         scope.spawn(move || {
-            let mut batches = BatchSender::new(send, items, job.tokenizer.bos());
+            let mut batches = BatchSender::new(send, skip, job.tokenizer.bos());
             let ended =
                 job.inputs.chunks(1).zip(job.found.chunks(1)).try_for_each(|(it, found)| {
                     batches.begin_split(it[0].split)?;
@@ -58,18 +78,11 @@ pub(crate) fn encode(
         let mut done = 0;
         for batch in receive {
             let batch: ItemBatch = batch?;
-            if encoder.split != batch.split {
-                encoder.end_split()?;
-                encoder.split = batch.split;
-            }
-            encoder.batch(&batch.items)?;
+            visit(&batch)?;
             done += batch.bytes;
             (job.progress)(done);
         }
-        encoder.end_split()?;
-        encoder.close_shard()?;
-        let [_, validation_tokens, test_tokens] = encoder.tokens;
-        Ok(Encoded { shards: encoder.shards, validation_tokens, test_tokens })
+        Ok(())
     })
 }
 
@@ -175,32 +188,49 @@ struct Encoder<'a> {
 }
 
 impl Encoder<'_> {
-    /// Completes the last block of chats, so that no block has tokens of two splits.
-    fn end_split(&mut self) -> Result<(), DataError> {
-        self.item(&self.padding(u64::MAX))
-    }
-
-    fn batch(&mut self, items: &[Item]) -> Result<(), DataError> {
+    fn write_text(&mut self) -> Result<(), DataError> {
         let tokenizer = self.job.tokenizer;
-        let encoded = items.par_iter().map(|item| match item {
-            // The template ends a chat.
-            Item::End if self.job.read_options.chats.is_some() => Ok(Vec::new()),
-            item => item.encode(tokenizer),
-        });
-        let encoded: Result<Vec<_>, _> = encoded.collect();
-        encoded?.into_iter().try_for_each(|mut tokens| {
-            tokens.splice(..0, self.padding(tokens.len() as u64));
-            self.item(&tokens)
+        read_batches(self.job, self.items, &mut |batch| {
+            self.split = batch.split;
+            let encoded = batch.items.par_iter().map(|item| item.encode(tokenizer));
+            let encoded: Vec<_> = encoded.collect::<Result<_, _>>()?;
+            encoded.iter().try_for_each(|tokens| self.item(tokens))
         })
     }
 
-    /// The padding for the current block of chats, if `tokens` more do not fit.
-    fn padding(&self, tokens: u64) -> Vec<u32> {
+    /// Packs the chats of each split into whole blocks, and returns their separator. An item of the
+    /// journal is a chat in the shuffled order, with the padding before it.
+    fn write_chats(&mut self, block_tokens: u64) -> Result<u32, DataError> {
+        let tokenizer = self.job.tokenizer;
+        let mut chats = ChatShuffler::create(self.staging.dir(), tokenizer.vocab_size())?;
+        read_batches(self.job, 0, &mut |batch| {
+            batch.items.iter().try_for_each(|item| match item {
+                Item::Tokens(chat) => chats.push(batch.split, chat),
+                _ => Ok(()),
+            })
+        })?;
+        let separator = chats.separator(tokenizer.end_of_text())?;
+        for split in NamedSplit::ALL {
+            self.split = split;
+            let mut position = if split.is_train() { self.items } else { 0 };
+            while let Some(mut chat) = chats.get(split, self.job.seed, position)? {
+                chat.push(separator);
+                let room = self.room_in_block(block_tokens);
+                if chat.len() > room {
+                    chat.splice(..0, vec![separator; room]);
+                }
+                self.item(&chat)?;
+                position += 1;
+            }
+            self.item(&vec![separator; self.room_in_block(block_tokens)])?;
+        }
+        chats.remove().map(|()| separator)
+    }
+
+    /// The number of tokens that would complete the current block.
+    fn room_in_block(&self, block_tokens: u64) -> usize {
         let written = self.tokens[self.split as usize];
-        let block = self.job.read_options.chats.map(ChatEncoder::block_tokens);
-        let room = block.map_or(0, |block| (block - written % block) % block);
-        let count = if tokens > room { room as usize } else { 0 };
-        vec![self.job.tokenizer.end_of_text() | MASKED; count]
+        (written.next_multiple_of(block_tokens) - written) as usize
     }
 
     fn item(&mut self, tokens: &[u32]) -> Result<(), DataError> {

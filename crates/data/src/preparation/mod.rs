@@ -6,6 +6,7 @@ pub(crate) mod left_out;
 pub(crate) mod prepare;
 pub(crate) mod scan;
 pub(crate) mod shard_writer;
+pub(crate) mod shuffle;
 pub(crate) mod split;
 pub(crate) mod staging;
 pub(crate) mod text;

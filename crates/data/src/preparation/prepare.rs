@@ -66,10 +66,12 @@ pub struct Options {
     pub seq_len: u64,
     /// One in this many blocks is held out. Default 64.
     pub heldout_one_in: u64,
-    /// Key for the choice of held-out blocks. Default 1.
+    /// Key for the choice of held-out blocks, and for the order of chats. Default 1.
     pub seed: u64,
     /// Whether files named as validation or test data are inputs like any other. Default false.
     pub ignore_splits: bool,
+    /// Whether documents of text must not attend to each other. Chats never do. Default false.
+    pub mask_documents: bool,
 }
 
 impl Options {
@@ -101,6 +103,7 @@ impl Default for Options {
             heldout_one_in: 64,
             seed: 1,
             ignore_splits: false,
+            mask_documents: false,
         }
     }
 }
@@ -192,6 +195,7 @@ pub fn prepare(
         read_options,
         tokenizer: &tokenizer,
         shard_tokens: options.shard_tokens,
+        seed: options.seed,
         progress: &|done_bytes| report(PrepareStage::Encode, done_bytes),
     };
     let encoded = encode(job, &staging, finished)?;
@@ -248,7 +252,7 @@ fn save_tokenizer(tokenizer: &Tokenizer, path: &Path) -> Result<(), files::Error
 fn manifest(
     options: &Options,
     tokenizer: &Tokenizer,
-    Encoded { shards, validation_tokens, test_tokens }: Encoded,
+    Encoded { shards, validation_tokens, test_tokens, separator }: Encoded,
     filters: Vec<FilterEntry>,
     inputs: Vec<InputEntry>,
     key: Option<&SigningKey>,
@@ -266,6 +270,7 @@ fn manifest(
         token_bytes: 0,
         tokens,
         documents: inputs.iter().filter_map(|i| i.origin.as_ref()).map(|o| o.documents).sum(),
+        separator: separator.or(options.mask_documents.then(|| tokenizer.end_of_text())),
         split: SplitRule {
             validation_tokens,
             test_tokens,
@@ -371,6 +376,7 @@ fn preparation(
         options.heldout_one_in,
         options.seed,
         u64::from(options.split_special_tokens),
+        u64::from(options.mask_documents),
     ];
     for number in numbers {
         hasher.update(&number.to_le_bytes());

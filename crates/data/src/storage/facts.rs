@@ -3,6 +3,7 @@
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher, merkle};
 
+use super::documents::separator_bytes;
 use crate::preparation::split::SplitRule;
 
 /// The facts of a dataset. `docs/reference/datasets.md`, section 4, has their encoding.
@@ -15,6 +16,7 @@ pub(crate) struct Facts {
     pub tokens: u64,
     pub documents: u64,
     pub split: SplitRule,
+    pub separator: Option<u32>,
     pub shards: u64,
     /// Hash of inputs and filters.
     pub provenance: Hash,
@@ -24,7 +26,7 @@ impl Facts {
     /// Bytes of the encoding.
     pub const BYTES: usize = 124;
 
-    /// The only valid encoding, without [`SplitRule::file_split_bytes`].
+    /// The only valid encoding, without [`SplitRule::file_split_bytes`] and the separator.
     pub fn bytes(&self) -> [u8; Self::BYTES] {
         let mut out = [0; Self::BYTES];
         let SplitRule { block_tokens, heldout_one_in, seed, .. } = self.split;
@@ -65,6 +67,7 @@ impl Facts {
             tokens: number(1),
             documents: number(2),
             split: SplitRule::new(number(3), number(4), number(5)),
+            separator: None,
             shards: number(6),
             provenance: hash(92),
         }
@@ -74,8 +77,8 @@ impl Facts {
     pub fn root(&self, shards: &Hash) -> Hash {
         let mut hasher = Hasher::new(Domain::DatasetRoot);
         hasher.update(&VERSION.to_le_bytes()).update(&self.bytes());
-        hasher.update(&self.split.file_split_bytes()).update(shards.as_bytes());
-        hasher.finish()
+        hasher.update(&self.split.file_split_bytes()).update(&separator_bytes(self.separator));
+        hasher.update(shards.as_bytes()).finish()
     }
 }
 

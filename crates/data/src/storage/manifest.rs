@@ -8,6 +8,7 @@ use neuroshard_base::crypto::{Domain, Hash, Hasher, PeerId, PeerSignature, Signi
 use neuroshard_base::files;
 use serde::{Deserialize, Serialize};
 
+use super::documents::separator_bytes;
 use super::facts::{Facts, shard_leaf};
 use super::provenance::{CHAT_SUFFIX, FilterEntry, InputEntry, provenance_hash};
 use super::shard::read_bounded;
@@ -37,6 +38,9 @@ pub struct Manifest {
     pub tokens: u64,
     /// Number of documents. An end-of-text token follows each, unless they are chats.
     pub documents: u64,
+    /// The token between documents, as it is stored, if they must not attend to each other.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub separator: Option<u32>,
     /// Which tokens are held out.
     pub split: SplitRule,
     /// The rules that removed documents, in the order of their use. `None` in version 1.
@@ -107,6 +111,21 @@ impl Manifest {
         2 * self.tokens.saturating_sub(self.split.validation_tokens + self.split.test_tokens)
     }
 
+    /// The same in chats, for DP-SGD, whose batches have one chat in each sequence.
+    pub fn fine_tuning_chats(&self) -> u64 {
+        let origins = self.inputs.iter().flat_map(|input| &input.origin);
+        let chats: u64 = origins.filter(|it| it.split.is_train()).map(|it| it.documents).sum();
+        chats.saturating_mul(2)
+    }
+
+    /// The problem and its remedy, if it has chats without a separator.
+    pub(crate) fn unseparated_chats(&self) -> Option<&'static str> {
+        (self.is_masked() && self.separator.is_none()).then_some(
+            "an older version packed these chats without boundaries, so they attend to each \
+             other; prepare them again",
+        )
+    }
+
     /// The problem and its remedy, if sequences of `seq_len` would split its chats.
     pub fn cut_chats(&self, seq_len: usize) -> Option<String> {
         let packed = self.split.block_tokens - 1;
@@ -165,6 +184,7 @@ impl Manifest {
             tokens: self.tokens,
             documents: self.documents,
             split: self.split,
+            separator: self.separator,
             shards: self.shards.len() as u64,
             provenance: provenance_hash(self.filters.as_deref().unwrap_or(&[]), &self.inputs),
         }
@@ -189,7 +209,7 @@ impl Manifest {
         Ok(files::replace(&path, (json? + "\n").as_bytes())?)
     }
 
-    /// Identity of the data: tokenizer, shards and split, but not the names of files.
+    /// Identity of the data: tokenizer, shards, split and separator, but not the names of files.
     pub fn dataset_hash(&self) -> Hash {
         let mut hasher = Hasher::new(Domain::Dataset);
         hasher.update(b"prepared").update(self.tokenizer.as_bytes());
@@ -201,7 +221,8 @@ impl Manifest {
         for shard in &self.shards {
             hasher.update(&shard.tokens.to_le_bytes()).update(shard.hash.as_bytes());
         }
-        hasher.update(&self.split.file_split_bytes()).finish()
+        hasher.update(&self.split.file_split_bytes());
+        hasher.update(&separator_bytes(self.separator)).finish()
     }
 
     /// Returns the first inconsistency between the manifest's fields.

@@ -1,5 +1,6 @@
 //! A prepared dataset on disk: its manifest and shards, and Merkle proofs of their contents.
 
+pub(crate) mod documents;
 pub(crate) mod facts;
 pub(crate) mod manifest;
 pub(crate) mod opening;

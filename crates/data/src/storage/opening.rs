@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use neuroshard_base::crypto::{ByteSlice, ByteTree, Domain};
 
+use super::documents::mark_documents;
 use super::proof::{bytes_in_shard, decode_token, sequence_range};
 use crate::loading::loader::sample_at;
 use crate::loading::mixture::mixture_hash;
@@ -69,6 +70,7 @@ pub fn verify_tokens(
         let bytes = slices.next()?.verify(&tree, shard.hash, shard.tokens * width, &part)?;
         tokens.extend(bytes.chunks_exact(width as usize).map(decode_token));
     }
+    mark_documents(&mut tokens, manifest.separator);
     slices.next().is_none().then_some(tokens)
 }
 

@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use neuroshard_base::crypto::{ByteTree, Domain, Hash, merkle};
 
+use super::documents::{mark_documents, separator_bytes};
 use super::facts::{Facts, shard_leaf};
 use super::manifest::{MAX_SHARDS, MAX_TOKENS, token_bytes};
 use super::shard::MASKED;
@@ -31,7 +32,7 @@ pub struct ProvenSequence {
     pub index: u64,
     /// The number of such sequences in the dataset.
     pub count: u64,
-    /// The sequence's `seq_len + 1` tokens, with their [`MASKED`] flags.
+    /// The sequence's `seq_len + 1` tokens, with the flags that the loader gives them.
     pub tokens: Vec<u32>,
 }
 
@@ -53,8 +54,10 @@ pub(crate) fn prove(corpus: &Corpus, subset: Subset, index: u64, seq_len: u32) -
     let mut out = MAGIC.to_vec();
     out.extend(facts.bytes());
     let file_splits = facts.split.file_split_bytes();
-    out.push(subset as u8 | if file_splits.is_empty() { 0 } else { FILE_SPLITS });
+    let splits_flag = if file_splits.is_empty() { 0 } else { FILE_SPLITS };
+    out.push(subset as u8 | splits_flag | facts.separator.map_or(0, |_| SEPARATOR));
     out.extend(file_splits);
+    out.extend(separator_bytes(facts.separator));
     out.extend(seq_len.to_le_bytes());
     out.extend(index.to_le_bytes());
     let mut start = 0;
@@ -84,20 +87,7 @@ pub fn check_proof(bytes: &[u8]) -> Result<ProvenSequence, InvalidProof> {
     if rest.take(MAGIC.len())? != MAGIC {
         return Err(InvalidProof("it does not start with NSPROOF and a known version".into()));
     }
-    let mut facts = Facts::parse(rest.array()?);
-    let &[mut part] = rest.array()?;
-    check_facts(&facts)?;
-    if part & FILE_SPLITS != 0 {
-        facts.split.validation_tokens = rest.number()?;
-        facts.split.test_tokens = rest.number()?;
-        // With two zeros the flag stays, and is rejected: that is not the canonical encoding.
-        part ^= if facts.split.file_split_bytes().is_empty() { 0 } else { FILE_SPLITS };
-    }
-    let subset = match part {
-        0 => Subset::Training,
-        1 => Subset::HeldOut,
-        other => return Err(InvalidProof(format!("part {other}"))),
-    };
+    let (facts, subset) = read_facts(&mut rest)?;
     let seq_len = u32::from_le_bytes(*rest.array()?);
     let index = rest.number()?;
     let Some((range, count)) = sequence_range(&facts, subset, index, seq_len) else {
@@ -134,7 +124,31 @@ pub fn check_proof(bytes: &[u8]) -> Result<ProvenSequence, InvalidProof> {
             facts.vocab_size
         )));
     }
+    mark_documents(&mut tokens, facts.separator);
     Ok(ProvenSequence { root: facts.root(&shards), subset, index, count, tokens })
+}
+
+/// Reads the facts, including the optional ones that follow the byte of the subset.
+fn read_facts(rest: &mut ProofReader<'_>) -> Result<(Facts, Subset), InvalidProof> {
+    let mut facts = Facts::parse(rest.array()?);
+    let &[mut part] = rest.array()?;
+    check_facts(&facts)?;
+    if part & FILE_SPLITS != 0 {
+        facts.split.validation_tokens = rest.number()?;
+        facts.split.test_tokens = rest.number()?;
+        // With two zeros the flag stays, and is rejected: that is not the canonical encoding.
+        part ^= if facts.split.file_split_bytes().is_empty() { 0 } else { FILE_SPLITS };
+    }
+    if part & SEPARATOR != 0 {
+        facts.separator = Some(u32::from_le_bytes(*rest.array()?));
+        part ^= SEPARATOR;
+    }
+    let subset = match part {
+        0 => Subset::Training,
+        1 => Subset::HeldOut,
+        other => return Err(InvalidProof(format!("part {other}"))),
+    };
+    Ok((facts, subset))
 }
 
 /// A shard in a proof.
@@ -268,5 +282,7 @@ impl<'a> ProofReader<'a> {
 
 /// Set in the byte of the subset if the numbers of validation and test tokens follow it.
 const FILE_SPLITS: u8 = 0x80;
+/// Set in the same byte if a separator follows after those.
+const SEPARATOR: u8 = 0x40;
 /// `NSPROOF`, and the version.
 const MAGIC: &[u8; 8] = b"NSPROOF\x01";

@@ -236,10 +236,11 @@ impl Tokenizer {
 
     /// The bytes of text that `tokens` stand for. Special and masked tokens have none.
     pub(crate) fn text_bytes(&self, tokens: &[u32]) -> u64 {
-        let is_text = |&&token: &&u32| {
+        let is_text = |&token: &u32| {
             token & MASKED == 0 && token != self.end_of_text && !self.special.contains(token)
         };
-        tokens.iter().filter(is_text).map(|&token| self.token_bytes(token).len() as u64).sum()
+        let tokens = tokens.iter().map(|token| token & !crate::DOCUMENT_START);
+        tokens.filter(is_text).map(|token| self.token_bytes(token).len() as u64).sum()
     }
 
     /// The tokens of a plain text, without BOS. Its pieces are encoded on all threads.

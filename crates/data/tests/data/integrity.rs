@@ -354,6 +354,7 @@ fn golden_manifest() -> Manifest {
         token_bytes: 2,
         tokens: start,
         documents: 12,
+        separator: None,
         split: SplitRule::new(2049, 4, 7),
         filters: Some(vec![FilterEntry { name: "exact-duplicate".into(), version: 1, dropped: 3 }]),
         shards: shards.to_vec(),

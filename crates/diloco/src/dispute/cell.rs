@@ -9,8 +9,9 @@ use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::Hash;
-use neuroshard_data::Batch;
+use neuroshard_data::{Batch, document_lengths};
 use neuroshard_kernels::ops::Kernels;
+use neuroshard_kernels::ops::attention::document_rows;
 use neuroshard_kernels::tensor::{DType, Tensor};
 
 use super::Error;
@@ -69,6 +70,31 @@ pub(super) trait Operands {
     ) -> Result<Vec<f32>, Error>;
     /// Sequence `index` of a step of the data loader.
     fn sequence(&mut self, step: u64, index: usize) -> Result<Batch, Error>;
+}
+
+/// Where the data loader has the sequences of a micro-batch.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LoaderPlace {
+    pub step: u64,
+    /// The index of the first one in that step.
+    pub first: usize,
+}
+
+impl LoaderPlace {
+    /// The rows of each document in some `sequences` of the micro-batch, counted from the first of
+    /// those. They come from the dataset, so no party can choose them.
+    pub fn documents(
+        self,
+        io: &mut dyn Operands,
+        sequences: Range<usize>,
+    ) -> Result<Vec<Range<usize>>, Error> {
+        let mut lengths = Vec::new();
+        for index in sequences {
+            let inputs = io.sequence(self.step, self.first + index)?.inputs;
+            lengths.extend(document_lengths(&inputs, inputs.len()));
+        }
+        Ok(document_rows(&lengths).collect())
+    }
 }
 
 impl Operation<'_> {
@@ -245,20 +271,16 @@ impl<'a> Cell<'a> {
         })
     }
 
-    /// `(1, N)`: the inputs or targets, as `pick` selects, of some sequences of a loader step.
-    pub fn tokens(
-        &mut self,
-        step: u64,
-        sequences: Range<usize>,
-        pick: fn(Batch) -> Vec<u32>,
-    ) -> Value {
+    /// `(1, N)`: the inputs or targets, as `pick` selects, of a micro-batch.
+    pub fn tokens(&mut self, place: LoaderPlace, pick: fn(Batch) -> Vec<u32>) -> Value {
         let seq_len = self.program.plan.train.seq_len;
-        let format = Format::matrix(DType::U32, 1, sequences.len() * seq_len);
+        let sequences = self.program.plan.train.micro_batch_sequences;
+        let format = Format::matrix(DType::U32, 1, sequences * seq_len);
         self.add("the tokens of its batch", format, move |io, window| {
             let mut tokens = Vec::new();
             let first = window.columns.start / seq_len;
             for index in first..window.columns.end.div_ceil(seq_len) {
-                tokens.extend(pick(io.sequence(step, sequences.start + index)?));
+                tokens.extend(pick(io.sequence(place.step, place.first + index)?));
             }
             let wanted = &tokens[shifted_down(&window.columns, first * seq_len)];
             Ok(Tensor::from_slice(wanted, &window.shape()))

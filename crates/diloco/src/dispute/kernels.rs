@@ -9,7 +9,7 @@ use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_train::model::rotary_tables;
 
 use super::Error;
-use super::cell::{Cell, Operands, Value};
+use super::cell::{Cell, LoaderPlace, Operands, Value};
 use super::device::{flat, flat_mut};
 use super::value::{Format, Window, covering, scaled, shifted, shifted_down};
 
@@ -197,7 +197,12 @@ impl Cell<'_> {
     }
 
     /// Rotates the query and key heads of `qkv`.
-    pub(super) fn rope(&mut self, qkv: Value, direction: rope::Direction) -> Value {
+    pub(super) fn rope(
+        &mut self,
+        qkv: Value,
+        place: LoaderPlace,
+        direction: rope::Direction,
+    ) -> Value {
         let dims = self.program.plan.dims;
         let full = self.program.plan.train.seq_len;
         self.add("RoPE", qkv.format, move |io, window| {
@@ -209,9 +214,13 @@ impl Cell<'_> {
             if heads == 0 {
                 return io.crop(&x, &at, window);
             }
-            // A part of a sequence gets a table of its own positions.
-            let seq_len = if rows.len().is_multiple_of(full) { full } else { rows.len() };
-            let (cos, sin) = rotary_tables(&dims, rows.clone().take(seq_len).map(|row| row % full));
+            let sequences = covering(rows, full);
+            let documents = place.documents(io, sequences.clone())?;
+            let is_periodic = documents.len() == sequences.len() && rows.len().is_multiple_of(full);
+            // Otherwise the table has the position of each row.
+            let seq_len = if is_periodic { full } else { rows.len() };
+            let positions = documents.iter().flat_map(|document| 0..document.len());
+            let (cos, sin) = rotary_tables(&dims, positions.skip(rows.start % full).take(seq_len));
             let [x] =
                 io.run([&io.duplicate(&cos)?, &io.duplicate(&sin)?], [x], |k, [cos, sin], [x]| {
                     let first_position = 0;

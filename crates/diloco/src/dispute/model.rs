@@ -2,7 +2,7 @@
 //! and the sums of the gradients (docs/reference/arithmetic.md, section 15).
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use neuroshard_data::Batch;
+use neuroshard_data::{Batch, token_id};
 use neuroshard_kernels::ops::cross_entropy::IGNORE_INDEX;
 use neuroshard_kernels::ops::rope::Direction;
 use neuroshard_kernels::tensor::{DType, Tensor};
@@ -11,7 +11,7 @@ use neuroshard_train::model::{
     compute_dtype,
 };
 
-use super::cell::{Axis, Cell, Value};
+use super::cell::{Axis, Cell, LoaderPlace, Value};
 use super::kernels::Norm;
 use super::program::Slot;
 use super::value::{Format, Window, scaled};
@@ -94,7 +94,7 @@ pub(super) struct MicroBatchCell<'a> {
 impl MicroBatchCell<'_> {
     pub fn embed(&mut self) {
         let table = self.weight(0);
-        let tokens = self.tokens(|batch| batch.inputs);
+        let tokens = self.tokens(input_ids);
         let stream = self.cell.embedding("the embedding lookup", table, tokens);
         self.cell.store(Slot::Stream(0), stream);
     }
@@ -138,7 +138,7 @@ impl MicroBatchCell<'_> {
     }
 
     pub fn embed_backward(&mut self) {
-        let tokens = self.tokens(|batch| batch.inputs);
+        let tokens = self.tokens(input_ids);
         let existing = self.existing(0);
         let dout = self.cell.take(Slot::StreamGradient);
         let dtable = self.cell.embedding_backward(tokens, dout, existing);
@@ -190,8 +190,8 @@ impl MicroBatchCell<'_> {
                 let k = self.norm(k_norm, k, bindings);
                 self.join_heads([q, k, v])
             }
-            OpKind::Rope => self.cell.rope(inp, Direction::Forward),
-            OpKind::Attention => self.cell.attention(inp),
+            OpKind::Rope => self.cell.rope(inp, self.place(), Direction::Forward),
+            OpKind::Attention => self.cell.attention(inp, self.place()),
             OpKind::SwiGlu => self.cell.swiglu(inp),
             OpKind::Add(residual) => self.cell.sum("the residual sum", bindings.get(residual), inp),
         }
@@ -218,8 +218,10 @@ impl MicroBatchCell<'_> {
                 let dk = self.norm_backward(k_norm, dk, None, bindings);
                 self.join_heads([dq, dk, dv])
             }
-            OpKind::Rope => self.cell.rope(dout(), Direction::Inverse),
-            OpKind::Attention => self.cell.attention_backward(inp, bindings.get(op.out), dout()),
+            OpKind::Rope => self.cell.rope(dout(), self.place(), Direction::Inverse),
+            OpKind::Attention => {
+                self.cell.attention_backward(inp, bindings.get(op.out), dout(), self.place())
+            }
             OpKind::SwiGlu => self.cell.swiglu_backward(inp, dout()),
             OpKind::Add(_) => unreachable!("the operands of a sum share its gradient"),
             OpKind::LmHead(weight) => self.lm_head_backward(weight, inp, bindings),
@@ -374,11 +376,15 @@ impl MicroBatchCell<'_> {
     }
 
     fn tokens(&mut self, pick: fn(Batch) -> Vec<u32>) -> Value {
+        self.cell.tokens(self.place(), pick)
+    }
+
+    fn place(&self) -> LoaderPlace {
         let program = self.cell.program;
         let MicroBatchIndex { shard, micro, .. } = self.index;
         let number = shard * program.micro_batches_per_shard() + micro;
-        let sequences = scaled(&(number..number + 1), program.plan.train.micro_batch_sequences);
-        self.cell.tokens(self.index.loader_step, sequences, pick)
+        let first = number * program.plan.train.micro_batch_sequences;
+        LoaderPlace { step: self.index.loader_step, first }
     }
 
     /// A weight as the passes read it.
@@ -392,6 +398,10 @@ impl MicroBatchCell<'_> {
         let tensors = self.cell.program.weights.blocks[layer].clone().into_vec();
         tensors.into_iter().map(|at| Weight { value: self.weight(at), gradient: at }).collect()
     }
+}
+
+fn input_ids(batch: Batch) -> Vec<u32> {
+    batch.inputs.into_iter().map(token_id).collect()
 }
 
 /// The bits of `x`, with one pattern for every NaN.

@@ -25,6 +25,8 @@
 //! units of log2, and docs/reference/arithmetic.md, 16.7 has the formulas. [`Precision::Grid`] has
 //! the same types, and the formulas of 21.5.
 
+use std::ops::Range;
+
 use super::{Kernels, OpError, Precision, expect_shape};
 use crate::tensor::{View, ViewMut};
 
@@ -57,6 +59,11 @@ impl Extents {
     /// Rows: `N = B * T`.
     pub fn rows(&self) -> usize {
         self.sequences * self.seq_len
+    }
+
+    /// The same heads, for one sequence of `seq_len` tokens.
+    pub fn single(&self, seq_len: usize) -> Self {
+        Self { sequences: 1, seq_len, ..*self }
     }
 
     /// Width of a packed row: `(H + 2K) * D`.
@@ -173,13 +180,32 @@ pub fn append(kernels: &dyn Kernels, args: Append<'_>) -> Result<(), OpError> {
 
 /// Attention of each token to itself and to all tokens before it.
 pub fn forward(kernels: &dyn Kernels, args: Forward<'_>) -> Result<(), OpError> {
+    check_forward(&args)?;
+    kernels.attention_forward(args)
+}
+
+/// [`forward`] with document masking: the `N` rows are documents of these `lengths`, and each is
+/// computed as a sequence of its own. `lse` holds `(H, length)` of one document after the other.
+pub fn forward_varlen(
+    kernels: &dyn Kernels,
+    args: Forward<'_>,
+    lengths: &[usize],
+) -> Result<(), OpError> {
+    check_forward(&args)?;
+    expect_shape("attention::forward lengths", &[lengths.iter().sum()], &[args.extents.rows()])?;
+    if lengths.iter().all(|&length| length == args.extents.seq_len) {
+        return kernels.attention_forward(args);
+    }
+    kernels.attention_forward_varlen(args, lengths)
+}
+
+fn check_forward(args: &Forward<'_>) -> Result<(), OpError> {
     let e = check_extents("attention::forward extents", args.extents)?;
     let width = e.heads * e.head_dim;
     expect_shape("attention::forward qkv", &args.qkv.shape(), &[e.rows(), e.qkv_width()])?;
     expect_shape("attention::forward out", &args.out.shape(), &[e.rows(), width])?;
     let lse = [e.sequences, e.heads, e.seq_len];
-    expect_shape("attention::forward lse", &args.lse.shape(), &lse)?;
-    kernels.attention_forward(args)
+    expect_shape("attention::forward lse", &args.lse.shape(), &lse)
 }
 
 /// Gradients of [`forward`]. Recomputes the probabilities from `lse`.
@@ -196,6 +222,33 @@ pub fn forward(kernels: &dyn Kernels, args: Forward<'_>) -> Result<(), OpError> 
 /// counted from t = 0 and j = 0 of each head, so a chain may begin with a zero for a masked
 /// partner. p, ds, q, k, v and dout are rounded before each matmul.
 pub fn backward(kernels: &dyn Kernels, args: Backward<'_>) -> Result<(), OpError> {
+    check_backward(&args)?;
+    kernels.attention_backward(args)
+}
+
+/// Gradients of [`forward_varlen`].
+pub fn backward_varlen(
+    kernels: &dyn Kernels,
+    args: Backward<'_>,
+    lengths: &[usize],
+) -> Result<(), OpError> {
+    check_backward(&args)?;
+    expect_shape("attention::backward lengths", &[lengths.iter().sum()], &[args.extents.rows()])?;
+    if lengths.iter().all(|&length| length == args.extents.seq_len) {
+        return kernels.attention_backward(args);
+    }
+    kernels.attention_backward_varlen(args, lengths)
+}
+
+/// The rows of consecutive documents with these `lengths`.
+pub fn document_rows(lengths: &[usize]) -> impl Iterator<Item = Range<usize>> {
+    lengths.iter().scan(0, |end, length| {
+        *end += length;
+        Some(*end - length..*end)
+    })
+}
+
+fn check_backward(args: &Backward<'_>) -> Result<(), OpError> {
     let e = check_extents("attention::backward extents", args.extents)?;
     let width = e.heads * e.head_dim;
     expect_shape("attention::backward qkv", &args.qkv.shape(), &[e.rows(), e.qkv_width()])?;
@@ -203,8 +256,7 @@ pub fn backward(kernels: &dyn Kernels, args: Backward<'_>) -> Result<(), OpError
     expect_shape("attention::backward out", &args.out.shape(), &[e.rows(), width])?;
     expect_shape("attention::backward dout", &args.dout.shape(), &[e.rows(), width])?;
     let lse = [e.sequences, e.heads, e.seq_len];
-    expect_shape("attention::backward lse", &args.lse.shape(), &lse)?;
-    kernels.attention_backward(args)
+    expect_shape("attention::backward lse", &args.lse.shape(), &lse)
 }
 
 /// Attention of new tokens to a KV cache, bitwise identical to [`forward`].
@@ -237,6 +289,46 @@ fn check_decode(args: &Decode<'_>) -> Result<(), OpError> {
     expect_shape("attention::decode cache", &args.cache.shape(), &cache)
 }
 
+impl Forward<'_> {
+    /// Calls `forward` for one document of [`forward_varlen`] after the other.
+    pub(crate) fn each(
+        self,
+        lengths: &[usize],
+        forward: impl Fn(Forward<'_>) -> Result<(), OpError>,
+    ) -> Result<(), OpError> {
+        let Self { mut out, lse, qkv, extents: e, precision } = self;
+        let mut lse = lse.reshape(&[e.rows(), e.heads]);
+        document_rows(lengths).try_for_each(|rows| {
+            forward(Forward {
+                out: out.reborrow().rows(rows.clone()),
+                lse: lse.reborrow().rows(rows.clone()).reshape(&[1, e.heads, rows.len()]),
+                qkv: qkv.rows(rows.clone()),
+                extents: e.single(rows.len()),
+                precision,
+            })
+        })
+    }
+}
+
+impl Backward<'_> {
+    /// Calls `backward` for one document of [`backward_varlen`] after the other.
+    pub(crate) fn each(
+        self,
+        lengths: &[usize],
+        backward: impl Fn(Backward<'_>) -> Result<(), OpError>,
+    ) -> Result<(), OpError> {
+        let Self { mut dqkv, dout, out, lse, qkv, extents: e, precision } = self;
+        let lse = lse.reshape(&[e.rows(), e.heads]);
+        document_rows(lengths).try_for_each(|rows| {
+            let [dout, out, lse, qkv] = [dout, out, lse, qkv].map(|all| all.rows(rows.clone()));
+            let lse = lse.reshape(&[1, e.heads, rows.len()]);
+            let extents = e.single(rows.len());
+            let dqkv = dqkv.reborrow().rows(rows);
+            backward(Backward { dqkv, dout, out, lse, qkv, extents, precision })
+        })
+    }
+}
+
 impl DecodeAll<'_> {
     /// Calls `decode` for one sequence after the other.
     pub fn each(
@@ -267,6 +359,20 @@ impl DecodeAll<'_> {
 pub trait Kernel {
     fn attention_forward(&self, args: Forward<'_>) -> Result<(), OpError>;
     fn attention_backward(&self, args: Backward<'_>) -> Result<(), OpError>;
+    fn attention_forward_varlen(
+        &self,
+        args: Forward<'_>,
+        lengths: &[usize],
+    ) -> Result<(), OpError> {
+        args.each(lengths, |one| self.attention_forward(one))
+    }
+    fn attention_backward_varlen(
+        &self,
+        args: Backward<'_>,
+        lengths: &[usize],
+    ) -> Result<(), OpError> {
+        args.each(lengths, |one| self.attention_backward(one))
+    }
     fn attention_append(&self, args: Append<'_>) -> Result<(), OpError>;
     fn attention_decode(&self, args: Decode<'_>) -> Result<(), OpError>;
     fn attention_decode_all(&self, mut args: DecodeAll<'_>) -> Result<(), OpError> {

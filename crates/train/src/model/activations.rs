@@ -26,6 +26,8 @@ pub struct MicroBatchActivations {
     pub tokens: Tensor,
     /// `(N)`.
     pub targets: Tensor,
+    /// The lengths of the documents, which add up to `N`. Without document masking, all are `T`.
+    pub(super) documents: Vec<usize>,
     /// `(N)`: the loss of each token, in nats.
     pub losses: Tensor,
     /// `(N, C)`: the residual stream before each block of the range, and after the last. If only
@@ -104,6 +106,7 @@ impl MicroBatchActivations {
             first_layer: layers.start,
             tokens: kernels.zeros(DType::U32, &[n])?,
             targets: kernels.zeros(DType::U32, &[n])?,
+            documents: vec![seq_len; sequences],
             losses: kernels.zeros(DType::F32, &[n])?,
             residuals: zeros(&vec![ValueShape::Stream; streams])?,
             mode: activation_mode,

@@ -25,6 +25,8 @@ pub(super) struct Executor<'a> {
     /// The block that is running, or the number of blocks for the head.
     layer: usize,
     frames: CallFrames,
+    /// The lengths of the micro-batch's documents.
+    documents: &'a [usize],
 }
 
 /// The gradients of the weights of a block or of the head.
@@ -67,7 +69,8 @@ impl<'a> Executor<'a> {
             loss_scale: 1.0,
         };
         let workspace = Workspace::new(pass.kernels, storage, frames.get(&pass, layer));
-        Self { pass, workspace, lm_head, qkv: &mut scratch.qkv, sums, layer, frames }
+        let documents = &acts.documents;
+        Self { pass, workspace, lm_head, qkv: &mut scratch.qkv, sums, layer, frames, documents }
     }
 
     /// Continues with block `layer`, or with the head if that is the number of blocks.
@@ -139,7 +142,8 @@ impl<'a> Executor<'a> {
                 qkv_scratch.norm().forward(kernels, norms, qkv, QkNormActivations { inp, rstd })
             }
             OpKind::Rope => {
-                pass.rotate(workspace.in_place(op.inp, op.out)?, rope::Direction::Forward)
+                let qkv = workspace.in_place(op.inp, op.out)?;
+                pass.rotate(qkv, self.documents, rope::Direction::Forward)
             }
             OpKind::Attention => {
                 let [out, lse, qkv] = workspace.get([op.out, op.extra(0), op.inp])?;
@@ -150,7 +154,7 @@ impl<'a> Executor<'a> {
                     extents: pass.extents(),
                     precision,
                 };
-                attention::forward(kernels, args)
+                attention::forward_varlen(kernels, args, self.documents)
             }
             OpKind::SwiGlu => {
                 let [out, inp] = workspace.get([op.out, op.inp])?;
@@ -193,7 +197,8 @@ impl<'a> Executor<'a> {
                 self.qkv.norm().backward(kernels, self.sums, scales, saved, dqkv, grads.pair(norms))
             }
             OpKind::Rope => {
-                self.pass.rotate(self.workspace.in_place(dout, dinp)?, rope::Direction::Inverse)
+                let dqkv = self.workspace.in_place(dout, dinp)?;
+                self.pass.rotate(dqkv, self.documents, rope::Direction::Inverse)
             }
             OpKind::Attention => self.attention_backward(gradient),
             OpKind::SwiGlu => {
@@ -276,7 +281,7 @@ impl<'a> Executor<'a> {
             extents: self.pass.extents(),
             precision: self.pass.precision,
         };
-        attention::backward(self.pass.kernels, args)
+        attention::backward_varlen(self.pass.kernels, args, self.documents)
     }
 
     fn sum(&mut self, a: ValueId, b: ValueId, sum: ValueId) -> Result<(), OpError> {

@@ -31,7 +31,7 @@ pub struct Gradients {
 /// The tokens of a micro-batch and their targets.
 #[derive(Clone, Copy, Debug)]
 pub struct MicroBatch<'a> {
-    /// `B·T` tokens, sequence by sequence.
+    /// `B·T` tokens, sequence by sequence, with their [`neuroshard_data::DOCUMENT_START`] flags.
     pub tokens: &'a [u32],
     /// `B·T`: the next token after each.
     pub targets: &'a [u32],

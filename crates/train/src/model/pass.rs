@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use neuroshard_data::{DOCUMENT_START, document_lengths};
 use neuroshard_kernels::ops::matmul::AccumulatorInit;
 use neuroshard_kernels::ops::{
     Kernels, OpError, Precision, attention, cut, elementwise, embedding, rope,
@@ -121,13 +122,15 @@ impl ModelContext {
 }
 
 impl Pass<'_> {
-    /// Copies tokens and targets into `acts`.
+    /// Copies tokens, targets and the boundaries of documents into `acts`.
     pub fn load(
         &self,
         batch: MicroBatch<'_>,
         acts: &mut MicroBatchActivations,
     ) -> Result<(), ModelError> {
-        let pieces = [(batch.tokens, &mut acts.tokens), (batch.targets, &mut acts.targets)];
+        acts.documents = document_lengths(batch.tokens, self.seq_len);
+        let tokens = Vec::from_iter(batch.tokens.iter().map(|token| token & !DOCUMENT_START));
+        let pieces = [(&tokens[..], &mut acts.tokens), (batch.targets, &mut acts.targets)];
         for ((host, tensor), what) in pieces.into_iter().zip(["tokens", "targets"]) {
             elementwise::copy(
                 self.kernels,
@@ -327,23 +330,30 @@ impl Pass<'_> {
         }
     }
 
+    /// RoPE, with positions that restart in each document. `documents` has their lengths.
     pub(super) fn rotate(
         &self,
         qkv: &mut Tensor,
+        documents: &[usize],
         direction: rope::Direction,
     ) -> Result<(), OpError> {
-        rope::rotate(
-            self.kernels,
-            rope::Rotate {
-                x: qkv.view_mut(),
+        let mut start = 0;
+        // Neighbors of equal length share a call, so there is only one without document masking.
+        for equal in documents.chunk_by(|a, b| a == b) {
+            let end = start + equal.len() * equal[0];
+            let args = rope::Rotate {
+                x: qkv.view_mut().rows(start..end),
                 cos: self.cos.view(),
                 sin: self.sin.view(),
                 heads: self.dims.heads + self.dims.kv_heads,
-                seq_len: self.seq_len,
+                seq_len: equal[0],
                 first_position: 0,
                 direction,
-            },
-        )
+            };
+            rope::rotate(self.kernels, args)?;
+            start = end;
+        }
+        Ok(())
     }
 }
 

@@ -114,6 +114,27 @@ fn a_private_step_adds_the_clipped_gradients_of_all_sequences() {
     }
 }
 
+/// Otherwise the gradients of short chats would be far below the clipping norm, and drown in noise.
+#[test]
+fn a_private_step_has_the_mean_loss_of_one_chat_without_its_neighbors() {
+    let temp = tempfile::tempdir().unwrap();
+    let data = format!("data.dir={}", crate::disputes::prepare_chats(temp.path()).display());
+    let sets = [&data, "model.vocab=512", "train.seq_len=10", "train.batch_sequences=1"];
+    let sets = [&sets[..], &["numerics.profile=f32", "train.guard_deviations=0"]].concat();
+    let (mut public, loader) = trainer(&sets);
+    let sampler = PoissonSampler::new(SECRET, loader.dataset().num_privacy_units(10).unwrap(), 1);
+    let step = (0..).find(|&step| sampler.draw(step).len() == 1).unwrap();
+    let mut chat = Batch::default();
+    chat.push(&loader.dataset().privacy_unit(sampler.draw(step)[0], 10).unwrap());
+    let want = public.step(&chat, StopReasons::NONE).unwrap();
+    let (mut private, _) =
+        trainer(&[&sets[..], &["privacy.noise=1e-12", "privacy.clip=1e3"]].concat());
+    let batch = PrivateBatch::read(&sampler, step, &loader, 10, private.mesh()).unwrap();
+    let got = private.private_step(&batch, SECRET, StopReasons::NONE).unwrap();
+    assert_eq!(got.loss, want.loss);
+    assert!((got.grad_norm / want.grad_norm - 1.0).abs() < 1e-5, "{got:?} {want:?}");
+}
+
 #[test]
 fn noise_has_the_configured_scale_even_for_empty_batches() {
     let sets = ["privacy.noise=3", "privacy.clip=0.5", "train.guard_deviations=0"];

@@ -33,8 +33,8 @@ pub(crate) struct ModelStage {
     /// `(N)` over all micro-batches: the step's per-token losses, if this stage has the head.
     losses: Option<Tensor>,
     pub micro_batches: MicroBatches,
-    /// Empty slots of a private batch, for which nothing is computed.
-    pub empty_places: Vec<bool>,
+    /// The unmasked targets in each slot of a private batch. With none, nothing is computed.
+    pub private_targets: Vec<u64>,
     /// After an interruption nothing is computed, and the schedule only exchanges its messages.
     pub interrupt: StopSignal,
     /// Of the stage's outputs, forward and backward.
@@ -88,7 +88,7 @@ impl ModelStage {
             scratch: Scratch::new(k, dims, &spec)?,
             losses: losses.transpose()?,
             micro_batches,
-            empty_places: Vec::new(),
+            private_targets: Vec::new(),
             interrupt: StopSignal::new(),
             checksums: Checksums::new(k)?,
             spec,
@@ -113,12 +113,12 @@ impl ModelStage {
         }
         self.micro_batches = micro_batches;
         self.gradients.micro_batches = micro_batches;
-        self.empty_places.clear();
+        self.private_targets.clear();
         Ok(())
     }
 
     fn is_empty(&self, micro: usize) -> bool {
-        self.empty_places.get(micro) == Some(&true) || !self.interrupt.interruption().is_empty()
+        self.private_targets.get(micro) == Some(&0) || !self.interrupt.interruption().is_empty()
     }
 
     /// The checksums since the last call. Waits for the device.
@@ -203,8 +203,9 @@ impl ModelStage {
         let pass = self.context.pass(self.kernels.as_ref(), acts)?;
         let weights = state.head_weights();
         // Gradients are of the mean loss over the step's tokens or, in a private run, over each
-        // sequence's own.
-        let scale = (1.0 / self.micro_batches.tokens_per_gradient as f64) as f32;
+        // sequence's own targets.
+        let own = self.private_targets.get(micro).copied();
+        let scale = (1.0 / own.unwrap_or(self.micro_batches.tokens_per_gradient) as f64) as f32;
         pass.head_backward(weights, scale, acts, &mut self.scratch, grads, start)?;
         let Some(losses) = &mut self.losses else { unreachable!("this stage has the head") };
         let rows = micro * acts.rows()..(micro + 1) * acts.rows();

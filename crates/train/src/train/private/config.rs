@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use super::UpdateNoise;
 use crate::train;
 
-/// `[privacy]`: differentially private run (DP-SGD), with one sequence as the unit of privacy.
-/// docs/how-to/differential-privacy.md states the guarantee. Off unless `epsilon` or `noise` is
-/// set.
+/// `[privacy]`: differentially private run (DP-SGD), with one chat, or one sequence of text, as the
+/// unit of privacy. docs/how-to/differential-privacy.md states the guarantee. Off unless `epsilon`
+/// or `noise` is set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct PrivacyConfig {

@@ -2,7 +2,8 @@
 //!
 //! Sequences are Poisson-sampled, each one's gradient is clipped, and Gaussian noise hides whether
 //! it took part. docs/how-to/differential-privacy.md states the guarantee, and
-//! docs/reference/arithmetic.md, section 18, the summation order.
+//! docs/reference/arithmetic.md, section 18, the summation order. Chats are unpacked for this: each
+//! is a sequence of its own.
 //!
 //! Per-sequence gradients are materialized one at a time, so their norms need no ghost clipping. On
 //! a CPU this costs little: matmuls over a few hundred tokens are as efficient as larger ones. If a

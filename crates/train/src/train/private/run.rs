@@ -27,7 +27,8 @@ pub(in crate::train) fn open_private(
         Some(false) => return Err(Error::NoPrivacySecret { path }),
         None => setup.attachments.push(Attachment { name: NAME_FILE.into(), bytes: name }),
     }
-    Ok(Some(PrivateTraining::new(secret, plan, setup.loader.num_train())))
+    let units = setup.loader.dataset().num_privacy_units(plan.train.seq_len)?;
+    Ok(Some(PrivateTraining::new(secret, plan, units)))
 }
 
 /// The file with the name of the secret, in a checkpoint.

@@ -15,8 +15,8 @@ use crate::train::{Error, StepOutcome, StopReasons, Trainer};
 pub struct PrivateBatch {
     /// `(N, T)`: as many for each shard, so some slots are empty.
     pub(in crate::train) tokens: Batch,
-    /// Whether each slot is empty.
-    empty: Vec<bool>,
+    /// The number of unmasked targets in each slot; 0 if it is empty.
+    targets: Vec<u64>,
     per_shard: usize,
     /// Sequences of the whole step, on all ranks.
     sequences: usize,
@@ -33,9 +33,7 @@ impl PrivateBatch {
         mesh: &Mesh,
     ) -> Result<Self, DataError> {
         let drawn = sampler.draw(step);
-        Self::new(drawn.len(), seq_len, mesh, |i| {
-            loader.dataset().train_sequence(drawn[i], seq_len)
-        })
+        Self::new(drawn.len(), seq_len, mesh, |i| loader.dataset().privacy_unit(drawn[i], seq_len))
     }
 
     /// A step on `count` sequences of `seq_len + 1` tokens. `sequence` reads one of them.
@@ -47,19 +45,16 @@ impl PrivateBatch {
     ) -> Result<Self, DataError> {
         let per_shard = count.div_ceil(mesh.shards()).max(1);
         let mut tokens = Batch::default();
-        let mut empty = Vec::new();
+        let mut targets = Vec::new();
         for shard in mesh.local_shards() {
             for place in 0..per_shard {
                 let index = place * mesh.shards() + shard;
-                if index < count {
-                    tokens.push(&sequence(index)?)
-                } else {
-                    tokens.push(&vec![MASKED; seq_len + 1])
-                }
-                empty.push(index >= count);
+                let slot = if index < count { sequence(index)? } else { vec![MASKED; seq_len + 1] };
+                tokens.push(&slot);
+                targets.push(slot[1..].iter().filter(|&token| token & MASKED == 0).count() as u64);
             }
         }
-        Ok(Self { tokens, empty, per_shard, sequences: count })
+        Ok(Self { tokens, targets, per_shard, sequences: count })
     }
 
     /// Whether the whole step has no sequence.
@@ -90,15 +85,14 @@ impl Trainer {
             let seq_len = self.plan.train.seq_len as u64;
             let micro_batches = MicroBatches {
                 per_shard: batch.per_shard,
-                count: batch.empty.len(),
-                // The gradient of a sequence is that of its own loss, divided by its length.
+                count: batch.targets.len(),
                 tokens_per_gradient: seq_len,
             };
             let Self { state, stage, comm, plan, .. } = self;
             let under_way = self.schedule.micro_batches_under_way(micro_batches.count);
             // Also clears the losses of the previous step.
             stage.resize(&plan.dims, micro_batches, under_way)?;
-            stage.empty_places.clone_from(&batch.empty);
+            stage.private_targets.clone_from(&batch.targets);
             let passes = match self.schedule {
                 Schedule::DepthFirst(_) => &[ClippingPass::Whole][..],
                 _ => &[ClippingPass::Measure, ClippingPass::Add],

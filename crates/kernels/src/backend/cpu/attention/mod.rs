@@ -9,6 +9,7 @@ mod decode;
 mod forward;
 mod gemm;
 pub(super) mod heads;
+mod varlen;
 
 use half::bf16;
 use rayon::prelude::*;
@@ -76,6 +77,22 @@ impl Kernel for super::Cpu {
         let dqkv = SharedMatrix::new(dqkv, e.qkv_width());
         for_each_group(self, e, |sequence, kv_head| params.group(sequence, kv_head, &dqkv));
         Ok(())
+    }
+
+    fn attention_forward_varlen(
+        &self,
+        args: Forward<'_>,
+        lengths: &[usize],
+    ) -> Result<(), OpError> {
+        varlen::forward(self, args, lengths)
+    }
+
+    fn attention_backward_varlen(
+        &self,
+        args: Backward<'_>,
+        lengths: &[usize],
+    ) -> Result<(), OpError> {
+        varlen::backward(self, args, lengths)
     }
 
     fn attention_append(&self, args: Append<'_>) -> Result<(), OpError> {

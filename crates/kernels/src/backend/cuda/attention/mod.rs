@@ -14,6 +14,16 @@ use crate::ops::attention::{Append, Backward, Decode, Forward, Kernel};
 use crate::ops::{OpError, Precision};
 use crate::tensor::DType;
 
+impl Cuda {
+    /// The same device with the `mma.sync` kernels of attention, which give the same bits. Those
+    /// for warpgroups would upload a tensor map for each document in each layer.
+    fn without_attention_wgmma(&self) -> Self {
+        let mut cuda = self.clone();
+        cuda.launches.attention_wgmma = 0;
+        cuda
+    }
+}
+
 impl Kernel for Cuda {
     fn attention_forward(&self, args: Forward<'_>) -> Result<(), OpError> {
         match args.precision {
@@ -35,6 +45,24 @@ impl Kernel for Cuda {
                 self.tc_backward(args)
             }
         }
+    }
+
+    fn attention_forward_varlen(
+        &self,
+        args: Forward<'_>,
+        lengths: &[usize],
+    ) -> Result<(), OpError> {
+        let cuda = self.without_attention_wgmma();
+        args.each(lengths, |one| cuda.attention_forward(one))
+    }
+
+    fn attention_backward_varlen(
+        &self,
+        args: Backward<'_>,
+        lengths: &[usize],
+    ) -> Result<(), OpError> {
+        let cuda = self.without_attention_wgmma();
+        args.each(lengths, |one| cuda.attention_backward(one))
     }
 
     fn attention_append(&self, mut args: Append<'_>) -> Result<(), OpError> {
