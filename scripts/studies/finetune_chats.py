@@ -71,7 +71,7 @@ def judge(path):
 
 
 def compare(path, folder):
-    """Transformers renders, masks and packs the unseen chats itself, and computes the loss of this batch."""
+    """Transformers renders and masks the unseen chats itself, and scores each in a row of its own."""
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
@@ -82,12 +82,9 @@ def compare(path, folder):
             tokenizer.apply_chat_template(part, add_generation_prompt=len(part) == 1, return_dict=True)["input_ids"]
             for part in (messages, messages[:1])
         )
-        if not inputs or len(inputs[-1]) + len(tokens) > block:
-            inputs.append([])
-            labels.append([])
-        inputs[-1] += tokens
+        inputs.append(tokens)
         # The newline after the end of the turn is not the assistant's.
-        labels[-1] += [-100] * len(prompt) + tokens[len(prompt) : -1] + [-100]
+        labels.append([-100] * len(prompt) + tokens[len(prompt) : -1] + [-100])
     inputs = torch.tensor([row + [0] * (block - len(row)) for row in inputs])
     labels = torch.tensor([row + [-100] * (block - len(row)) for row in labels])
     reference = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32).eval()

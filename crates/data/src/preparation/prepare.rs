@@ -201,8 +201,7 @@ pub fn prepare(
     let encoded = encode(job, &staging, finished)?;
     let manifest = manifest(options, &tokenizer, encoded, filters, entries, key.as_ref())?;
     manifest.save(staging.dir())?;
-    staging.publish(out)?;
-    Ok(manifest)
+    staging.publish(out).map(|()| manifest)
 }
 
 /// Bytes of the tokens in the shards that an interrupted preparation has `finished`.

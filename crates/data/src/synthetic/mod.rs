@@ -76,9 +76,14 @@ impl SyntheticLanguage {
 
     /// Identity of the language.
     pub fn hash(&self) -> Hash {
+        Self::hash_of(self.vocab_size, self.seed)
+    }
+
+    /// [`Self::hash`] without building the language, which takes milliseconds.
+    pub fn hash_of(vocab_size: usize, seed: u64) -> Hash {
         let mut hasher = Hasher::new(Domain::Dataset);
         hasher.update(b"synthetic").update(&VERSION.to_le_bytes());
-        hasher.update(&(self.vocab_size as u64).to_le_bytes()).update(&self.seed.to_le_bytes());
+        hasher.update(&(vocab_size as u64).to_le_bytes()).update(&seed.to_le_bytes());
         hasher.finish()
     }
 

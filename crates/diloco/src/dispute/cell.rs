@@ -78,6 +78,9 @@ pub(super) struct LoaderPlace {
     pub step: u64,
     /// The index of the first one in that step.
     pub first: usize,
+    pub seq_len: usize,
+    /// The synthetic language has no boundaries, and is slow to open.
+    pub is_synthetic: bool,
 }
 
 impl LoaderPlace {
@@ -88,10 +91,13 @@ impl LoaderPlace {
         io: &mut dyn Operands,
         sequences: Range<usize>,
     ) -> Result<Vec<Range<usize>>, Error> {
+        if self.is_synthetic {
+            return Ok(document_rows(&vec![self.seq_len; sequences.len()]).collect());
+        }
         let mut lengths = Vec::new();
         for index in sequences {
             let inputs = io.sequence(self.step, self.first + index)?.inputs;
-            lengths.extend(document_lengths(&inputs, inputs.len()));
+            lengths.extend(document_lengths(&inputs, self.seq_len));
         }
         Ok(document_rows(&lengths).collect())
     }

@@ -384,7 +384,12 @@ impl MicroBatchCell<'_> {
         let MicroBatchIndex { shard, micro, .. } = self.index;
         let number = shard * program.micro_batches_per_shard() + micro;
         let first = number * program.plan.train.micro_batch_sequences;
-        LoaderPlace { step: self.index.loader_step, first }
+        LoaderPlace {
+            step: self.index.loader_step,
+            first,
+            seq_len: program.plan.train.seq_len,
+            is_synthetic: program.span.is_synthetic,
+        }
     }
 
     /// A weight as the passes read it.

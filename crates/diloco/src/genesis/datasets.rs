@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
 use neuroshard_base::shell::quote;
-use neuroshard_data::{Corpus, DataError, Dataset, Manifest, SETTINGS_FILES, TOKENIZER_CONFIG};
+use neuroshard_data::{
+    Corpus, DataError, Dataset, Manifest, SETTINGS_FILES, SyntheticLanguage, TOKENIZER_CONFIG,
+};
 use neuroshard_protocol::{DataSource, Seat};
 
 use super::Genesis;
@@ -54,6 +56,15 @@ impl Genesis {
         corpus.check_tokens(self.model.dims().map_or(0, |dims| dims.vocab))?;
         // Any dataset has a block to train on, so it is enough that a sequence fits into one.
         Dataset::from(corpus).num_train_sequences(self.train.seq_len).map(drop)
+    }
+
+    /// Whether the genesis dataset is the synthetic language.
+    pub(crate) fn has_synthetic_data(&self) -> bool {
+        let Some(hash) = self.federation.dataset else {
+            return self.federation.data_bundle.is_none() && self.data.dir.is_none();
+        };
+        let seed = self.data.synthetic_seed;
+        self.model.dims().is_ok_and(|dims| hash == SyntheticLanguage::hash_of(dims.vocab, seed))
     }
 
     /// Whether this is the manifest of the genesis dataset, as far as the genesis file tells.

@@ -102,7 +102,6 @@ fn synthetic_loader(genesis: &Genesis) -> Option<Loader> {
     let train = &genesis.train;
     let config = data::Config { synthetic_seed: genesis.data.synthetic_seed, ..Default::default() };
     let dataset = Dataset::open(&config, genesis.model.dims().ok()?.vocab).ok()?;
-    let has_no_files = federation.data_bundle.is_none() && genesis.data.dir.is_none();
-    federation.dataset.map_or(has_no_files, |hash| hash == dataset.hash()).then_some(())?;
+    genesis.has_synthetic_data().then_some(())?;
     Loader::new(dataset.into(), federation.seed, train.seq_len, train.batch_sequences).ok()
 }
