@@ -29,6 +29,8 @@ pub(super) struct Executor<'a> {
     /// The block that is running, or the number of blocks for the head.
     layer: usize,
     frames: CallFrames,
+    /// The lengths of the micro-batch's documents.
+    documents: &'a [usize],
 }
 
 /// The gradients of the weights of a block or of the head.
@@ -72,7 +74,9 @@ impl<'a> Executor<'a> {
         };
         let workspace = Workspace::new(pass.kernels, storage, frames.get(&pass, layer));
         let lora = scratch.lora.as_mut();
-        Self { pass, workspace, lm_head, qkv: &mut scratch.qkv, lora, sums, layer, frames }
+        let qkv = &mut scratch.qkv;
+let documents = &acts.documents;
+Self { pass, workspace, lm_head, qkv, lora, sums, layer, frames, documents }
     }
 
     /// Continues with block `layer`, or with the head if that is the number of blocks.
@@ -145,7 +149,8 @@ impl<'a> Executor<'a> {
                 qkv_scratch.norm().forward(kernels, norms, qkv, QkNormActivations { inp, rstd })
             }
             OpKind::Rope => {
-                pass.rotate(workspace.in_place(op.inp, op.out)?, rope::Direction::Forward)
+                let qkv = workspace.in_place(op.inp, op.out)?;
+                pass.rotate(qkv, self.documents, rope::Direction::Forward)
             }
             OpKind::Attention => {
                 let [out, lse, qkv] = workspace.get([op.out, op.extra(0), op.inp])?;
@@ -156,7 +161,7 @@ impl<'a> Executor<'a> {
                     extents: pass.extents(),
                     precision,
                 };
-                attention::forward(kernels, args)
+                attention::forward_varlen(kernels, args, self.documents)
             }
             OpKind::SwiGlu => {
                 let [out, inp] = workspace.get([op.out, op.inp])?;
@@ -196,7 +201,8 @@ impl<'a> Executor<'a> {
                 self.qkv.norm().backward(kernels, self.sums, scales, saved, dqkv, grads.pair(norms))
             }
             OpKind::Rope => {
-                self.pass.rotate(self.workspace.in_place(dout, dinp)?, rope::Direction::Inverse)
+                let dqkv = self.workspace.in_place(dout, dinp)?;
+                self.pass.rotate(dqkv, self.documents, rope::Direction::Inverse)
             }
             OpKind::Attention => self.attention_backward(gradient),
             OpKind::SwiGlu => {
@@ -283,7 +289,7 @@ impl<'a> Executor<'a> {
             extents: self.pass.extents(),
             precision: self.pass.precision,
         };
-        attention::backward(self.pass.kernels, args)
+        attention::backward_varlen(self.pass.kernels, args, self.documents)
     }
 
     fn sum(&mut self, a: ValueId, b: ValueId, sum: ValueId) -> Result<(), OpError> {
