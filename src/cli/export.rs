@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::files::ScratchDir;
 use neuroshard_base::shell::quote;
+use neuroshard_kernels::ops::Precision;
 use neuroshard_train::export;
 use neuroshard_train::export::{ExportDtype, ExportSummary};
 
@@ -27,6 +28,10 @@ pub struct Args {
     /// Data type of the weights. Default: f32 for --hf, f16 for --gguf.
     #[arg(long, value_enum)]
     dtype: Option<Dtype>,
+    /// Export the optimizer's f32 master weights, to train them further elsewhere. By default,
+    /// weights are rounded to bf16 wherever eval, generate and serve round them.
+    #[arg(long)]
+    master_weights: bool,
     /// Maximum bytes of weights per file. Larger models get several files and an index.
     #[arg(long, value_name = "BYTES", default_value_t = export::DEFAULT_FILE_BYTES,
           value_parser = clap::value_parser!(u64).range(1..))]
@@ -36,7 +41,7 @@ pub struct Args {
 /// Number formats for weights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Dtype {
-    /// Lossless.
+    /// No further rounding.
     F32,
     /// Half the size.
     Bf16,
@@ -56,13 +61,15 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             Dtype::F16 => ExportDtype::F16,
             Dtype::Q8_0 => ExportDtype::Q8_0,
         };
+    let precision = if args.master_weights { Precision::F32 } else { model.precision() };
     if let Some(dir) = &args.hf {
-        let (summary, tokenizer) = model.export(dir, dtype, args.max_file_bytes)?;
-        print_summary(&model, &source, summary, out)?;
+        let (summary, tokenizer) = model.export(dir, dtype, precision, args.max_file_bytes)?;
+        print_summary(&model, &source, summary, precision, out)?;
         print_directory(dir, tokenizer, out)?;
     }
     if let Some(file) = &args.gguf {
-        print_summary(&model, &source, model.export_gguf(file, dtype)?, out)?;
+        let summary = model.export_gguf(file, dtype, precision)?;
+        print_summary(&model, &source, summary, precision, out)?;
         out.line(format_args!("file        {}", file.display()))?;
         let command = format!("llama-server -m {}", quote(file));
         next_commands(out, &[("try it", command)])?;
@@ -74,6 +81,7 @@ fn print_summary(
     model: &Model,
     source: &str,
     summary: ExportSummary,
+    precision: Precision,
     out: &mut Stdout,
 ) -> Result<(), Failure> {
     let ExportSummary { files, tensors, tensor_bytes } = summary;
@@ -84,6 +92,12 @@ fn print_summary(
         tensor_bytes as f64 / 1e6,
         if files == 1 { "" } else { "s" },
     ))?;
+    if precision != model.precision() {
+        out.line("values      f32 master weights; eval, generate and serve round them to bf16")?;
+    } else if precision != Precision::F32 {
+        out.line("values      matrices rounded to bf16, as in eval, generate and serve")?;
+        out.line("            (--master-weights exports them unrounded)")?;
+    }
     Ok(())
 }
 

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use neuroshard_base::metrics::RunDir;
+use neuroshard_kernels::ops::Precision;
 use neuroshard_train::checkpoint;
 
 use super::next::{command_line, next_commands};
@@ -38,8 +39,16 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         overrides: &args.overrides,
         no_tokenizer: args.no_tokenizer,
     };
-    let ImportSummary { source, plan, tokenizer, has_tokenizer, kept_files, left_out, state_hash } =
-        import.run()?;
+    let ImportSummary {
+        source,
+        plan,
+        tokenizer,
+        has_tokenizer,
+        kept_files,
+        unused_files,
+        left_out,
+        state_hash,
+    } = import.run()?;
     let types = source.dtypes().into_iter().map(|(name, count)| format!("{count} of {name}"));
     let types = types.collect::<Vec<_>>().join(", ");
     let positions = source.model().positions;
@@ -47,10 +56,16 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     out.line(format_args!("weights     {} parameters; tensors: {types}", plan.dims.parameters()))?;
     out.line(format_args!("tokenizer   {tokenizer}"))?;
     out.line(format_args!("kept        {kept_files} files for the next export"))?;
+    if !unused_files.is_empty() {
+        out.line(format_args!("not used    {} (only kept)", unused_files.join(", ")))?;
+    }
     if !left_out.is_empty() {
         out.line(format_args!("left out    {}", left_out.join(", ")))?;
     }
     out.line(format_args!("profile     {}", plan.precision.describe()))?;
+    if plan.precision != Precision::F32 && source.dtypes().iter().any(|(name, _)| *name != "bf16") {
+        out.line("            it rounds matrices to bf16; --set numerics.profile=f32 does not")?;
+    }
     out.line(format_args!("seq_len     {} (model context: {positions})", plan.train.seq_len))?;
     let path = checkpoint::path_for_step(&RunDir::new(&args.out).checkpoints(), 0);
     out.line(format_args!("checkpoint  {}", path.display()))?;

@@ -10,7 +10,7 @@ use neuroshard_kernels::ops::{Kernels, TensorCore};
 use neuroshard_train::collective::DeviceTransport;
 use neuroshard_train::parallel;
 use neuroshard_train::parallel::{
-    FastestPlacement, MachineSpeeds, MemoryBudget, Zero, find_fastest,
+    FastestPlacement, MachineSpeeds, MemoryBudget, SaveMode, Zero, find_fastest,
 };
 use neuroshard_train::train::Numerics;
 use serde_json::json;
@@ -18,6 +18,7 @@ use serde_json::json;
 use super::model::job_from_config;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
+use super::summary::SYNCHRONOUS_SAVING;
 use super::values::{parse_size, positive};
 use super::{CommandStatus, Failure, device};
 use crate::config::RunConfig;
@@ -322,6 +323,9 @@ fn print(choice: &FastestPlacement, out: &mut Stdout) -> Result<(), Failure> {
         input.dp_size(),
         u8::from(job.zero),
     ))?;
+    if placement.save_mode == SaveMode::Synchronous {
+        out.line(format_args!("saving      {SYNCHRONOUS_SAVING}"))?;
+    }
     out.line("")?;
     out.print(&placement.to_string())?;
     out.line("")?;

@@ -8,6 +8,7 @@ use neuroshard_train::train::StopSignal;
 
 use super::model_args::ModelArgs;
 use super::output::{Stdout, print_to_stderr};
+use super::values::parse_size;
 use super::{CommandStatus, Failure};
 use crate::job::{MAX_TOKENS, Model, free_bytes};
 
@@ -30,6 +31,10 @@ pub struct Args {
     #[arg(long, value_name = "N", default_value_t = 128,
           value_parser = clap::value_parser!(u32).range(1..=65536))]
     max_answers: u32,
+    /// The most memory for the prefix cache, which spares a chat from computing its earlier turns
+    /// again. Clients never share entries, and completions are unaffected. 0 turns it off.
+    #[arg(long, value_name = "SIZE", default_value = "4GiB", value_parser = parse_cache_size)]
+    prefix_cache: u64,
     /// A host name that clients may use, besides IP addresses. Can be repeated.
     #[arg(long = "host-name", value_name = "NAME")]
     host_names: Vec<String>,
@@ -107,6 +112,7 @@ fn serve(
     let options = ServerOptions {
         max_completions: args.max_answers as usize,
         cache_bytes,
+        prefix_cache_bytes: args.prefix_cache,
         access: AccessPolicy { host_names: args.host_names.clone(), origins: args.origins.clone() },
         billing: None,
         charge_all: false,
@@ -135,6 +141,10 @@ fn serve(
     out.line(format_args!("serves   http://{address}/v1"))?;
     server.run(listener, || stop.is_requested())?;
     Ok(CommandStatus::Done)
+}
+
+fn parse_cache_size(text: &str) -> Result<u64, &'static str> {
+    if text == "0" { Ok(0) } else { parse_size(text).ok_or("use a size such as 512MiB, or 0") }
 }
 
 /// The longest default context. Longer ones need a larger KV cache per completion.

@@ -8,7 +8,7 @@ use neuroshard_data::{ChatMessage, ChatTemplate, Dataset, Loader, Manifest, Text
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_train::model::{Dims, PackedModel};
-use neuroshard_train::parallel::{Placement, RankMemory, RankPosition, TrainingJob};
+use neuroshard_train::parallel::{SaveMode, Placement, RankMemory, RankPosition, TrainingJob};
 use neuroshard_train::train::{Plan, PrivacyConfig, Trainer};
 
 use super::Failure;
@@ -73,6 +73,9 @@ pub fn print_start(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
         ))?;
     }
     print_memory(&job.placement, out)?;
+    if job.placement.save_mode == SaveMode::Synchronous {
+        out.line(format_args!("saving    {SYNCHRONOUS_SAVING}"))?;
+    }
     print_ranks(&job.ranks, out)
 }
 
@@ -199,6 +202,9 @@ fn print_memory(placement: &Placement, out: &mut Stdout) -> Result<(), Failure> 
         all => out.line(format_args!("memory    {} MiB predicted, by stage{host}", all.join(", "))),
     }
 }
+
+pub const SYNCHRONOUS_SAVING: &str =
+    "synchronous: there is no memory for a copy, so training pauses for each checkpoint";
 
 fn mib(bytes: u64) -> String {
     format!("{:.0}", bytes as f64 / f64::from(1 << 20))

@@ -74,7 +74,7 @@ pub fn place_in_memory(
     let job = TrainingJob { host_state, ..plan.job() };
     let input = PlacementInput::new(job, plan.parallel.stages, memory);
     let input = input.map_err(|reason| Error::invalid("parallel.stages", reason))?;
-    Ok(parallel::place(&input).map_err(Box::new)?)
+    Ok(parallel::place(&input.with_save_mode_that_fits()).map_err(Box::new)?)
 }
 
 /// The deadline of a run that `started` then: its own time limit or Slurm's.

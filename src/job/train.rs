@@ -154,6 +154,7 @@ impl Job {
         let placement = rank.agree(rank.place_in_pool(&mut plan, HostState::CheckpointCopy))?;
         let place = || rank.agree(place_layers(&plan, &ranks.mesh, kernels));
         let placement = placement.map_or_else(place, Ok)?;
+        plan.save_mode = placement.save_mode;
         let loader = plan.loader(dataset)?;
         let started = options.started.unwrap_or_else(Instant::now);
         let deadline = deadline(plan.train.wall_clock_s, started);

@@ -35,6 +35,7 @@ fn a_client_that_never_reads_pays_the_reported_usage_too() {
     let options = ServerOptions {
         max_completions: 128,
         cache_bytes: 1 << 28,
+        prefix_cache_bytes: 1 << 28,
         access: AccessPolicy { host_names: Vec::new(), origins: Vec::new() },
         billing: Some(Arc::new(Bills(sender))),
         charge_all: true,

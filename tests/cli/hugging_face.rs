@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::process::{neuroshard, train};
+use crate::process::{neuroshard, run_in, train};
 
 /// The hashes of a checkpoint's weights, by name.
 fn weights(run: &Path) -> Vec<(String, String)> {
@@ -49,7 +49,7 @@ fn export_and_import_round_trip_bitwise() {
         let hf = at(&format!("{name}-hf"));
         let back = at(&format!("{name}-back"));
         train(&run, &[sets, &["train.steps=5", "model.norm_eps=1e-6"]].concat()).ok();
-        let ran = neuroshard(&["export", &text(&run), "--hf", &text(&hf)]).ok();
+        let ran = neuroshard(&["export", &text(&run), "--hf", &text(&hf), "--master-weights"]).ok();
         assert!(
             ran.stdout.contains("in 1 file") && ran.stdout.contains("step 5"),
             "{}",
@@ -70,17 +70,42 @@ fn export_and_import_round_trip_bitwise() {
         // Export again: the same bytes, also with many files.
         let again = at(&format!("{name}-again"));
         let many = at(&format!("{name}-many"));
-        neuroshard(&["export", &text(&back), "--hf", &text(&again)]).ok();
+        neuroshard(&["export", &text(&back), "--hf", &text(&again), "--master-weights"]).ok();
         let bytes = |dir: &Path| fs::read(dir.join("model.safetensors")).unwrap();
         assert!(bytes(&hf) == bytes(&again), "{name}");
         let export = ["export", &text(&back), "--hf", &text(&many), "--max-file-bytes", "4000"];
-        neuroshard(&export).ok();
+        neuroshard(&[&export[..], &["--master-weights"]].concat()).ok();
         assert!(fs::read_dir(&many).unwrap().count() > 8);
         let back = at(&format!("{name}-second"));
         neuroshard(&["import", "--hf", &text(&many), "--out", &text(&back)]).ok();
         let config = fs::read_to_string(back.join("config.toml")).unwrap();
         assert!(config.contains("profile = \"bf16\""), "{config}");
         assert_eq!(weights(&run), weights(&back), "{name}");
+    }
+}
+
+#[test]
+fn an_export_has_the_weights_that_inference_uses() {
+    for profile in ["bf16", "grid"] {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        let profile = format!("numerics.profile={profile}");
+        let sets = [&profile, "model.tied=false", "model.qkv_bias=true", "train.steps=3"];
+        train(&dir.join("run"), &sets).ok();
+        assert!(run_in(dir, &["export", "run", "--hf=hf"]).ok().stdout.contains("rounded to bf16"));
+        run_in(dir, &["import", "--hf=hf", "--out=back", "--set", &profile]).ok();
+        // Nothing was rounded that inference reads in f32.
+        assert_eq!(says(&dir.join("run"), ""), says(&dir.join("back"), ""), "{profile}");
+        // The matrices have no further bits, so the import stores them in bf16, without moments.
+        let shown = run_in(dir, &["checkpoint", "show", "back", "--json"]).ok().stdout;
+        let manifest: serde_json::Value = serde_json::from_str(&shown).unwrap();
+        for tensor in manifest["tensors"].as_array().unwrap() {
+            if tensor["group"] != "weights" {
+                assert!(tensor["offset"].is_null(), "{tensor}");
+            } else if tensor["shape"][1].is_number() && tensor["name"] != "embedding" {
+                assert_eq!(tensor["dtype"], "bf16", "{tensor}");
+            }
+        }
     }
 }
 

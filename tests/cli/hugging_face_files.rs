@@ -39,6 +39,11 @@ impl Model {
         neuroshard(&[&["import", "--hf", &hf, "--out", &out][..], more].concat())
     }
 
+    /// Runs a command in its directory.
+    fn run(&self, command: &str) -> crate::process::Ran {
+        crate::process::run_in(self.temp.path(), &Vec::from_iter(command.split(' ')))
+    }
+
     /// Appends a token to the directory's tokenizer.
     fn add_token(&self, text: &str, special: bool) {
         self.change("tokenizer.json", |tokenizer| {
@@ -213,4 +218,86 @@ fn exports_are_written_during_a_run() {
         let bytes = |dir: &Path| fs::read(dir.join(&name)).unwrap();
         assert!(bytes(&again) == bytes(&run.join("exports/00000006-hf")), "{name:?}");
     }
+}
+
+#[test]
+fn a_new_model_exports_the_bos_token_of_its_training_text() {
+    let model = Model::new();
+    model.add_token("<s>", true);
+    let pieces = json!([
+        {"SpecialToken": {"id": "<s>", "type_id": 0}}, {"Sequence": {"id": "A", "type_id": 0}},
+    ]);
+    let processor = json!({
+        "type": "TemplateProcessing", "single": pieces, "pair": pieces,
+        "special_tokens": {"<s>": {"id": "<s>", "ids": [model.vocab], "tokens": ["<s>"]}},
+    });
+    model.change("tokenizer.json", |tokenizer| tokenizer["post_processor"] = processor);
+    model.change("tokenizer_config.json", |config| *config = json!({}));
+    for (i, options) in ["", " --end-token=!", " --chat-template=chatml"].iter().enumerate() {
+        let prepare = "data prepare text.txt --tokenizer=hf/tokenizer.json";
+        model.run(&format!("{prepare} --out=d{i}{options}")).ok();
+        let data = format!("data.dir={}", model.at(&format!("d{i}")));
+        train(Path::new(&model.at(&format!("r{i}"))), &[&data, "model.vocab=288", "train.steps=1"])
+            .ok();
+        model.run(&format!("export r{i} --hf=out{i}")).ok();
+        let file = |name| read(&model.at(&format!("out{i}/{name}.json")));
+        assert_eq!(file("tokenizer_config")["bos_token"], "<s>", "{options}");
+        assert_ne!(file("tokenizer_config")["add_bos_token"], false, "{options}");
+        for name in ["config", "generation_config"] {
+            assert_eq!(file(name)["bos_token_id"], model.vocab, "{name}{options}");
+        }
+    }
+}
+
+#[test]
+fn tokens_that_only_side_files_list_are_added() {
+    let model = Model::new();
+    let decoder = |id: u64| {
+        let token = json!({"content": "<x>", "special": true});
+        json!({"added_tokens_decoder": {id.to_string(): token}})
+    };
+    let path = PathBuf::from(model.at("hf/tokenizer.json"));
+    for (name, settings) in [
+        ("tokenizer_config.json", decoder(model.vocab)),
+        ("tokenizer_config.json", json!({"pad_token": {"content": "<x>"}})),
+        ("special_tokens_map.json", json!({"additional_special_tokens": ["<x>"]})),
+        ("added_tokens.json", json!({"<x>": model.vocab})),
+    ] {
+        fs::write(path.with_file_name(name), settings.to_string()).unwrap();
+        let tokenizer = neuroshard_data::Tokenizer::load_pretrained(&path, None).unwrap();
+        assert_eq!(tokenizer.encode_special("<x>").unwrap(), [model.vocab as u32], "{settings}");
+        fs::write(path.with_file_name(name), "{}").unwrap();
+    }
+    // A dataset and an import agree on it.
+    model.change("tokenizer_config.json", |config| *config = decoder(model.vocab));
+    model.run("data prepare text.txt --tokenizer=hf/tokenizer.json --out=d").ok();
+    assert_eq!(read(&model.at("d/manifest.json"))["vocab_size"], model.vocab + 1);
+    assert_eq!(model.run("import --hf=hf --out=m --set=data.dir=d").ok().stderr, "");
+    model.change("tokenizer_config.json", |config| *config = decoder(7));
+    model.import("taken", &[]).refused(1, &["tokenizer_config.json", "<x>", "token 7"]);
+}
+
+#[test]
+fn side_files_without_effect_are_reported() {
+    let model = Model::new();
+    fs::remove_file(model.at("hf/generation_config.json")).unwrap();
+    model.change("config.json", |config| config["eos_token_id"] = json!([7, 8]));
+    let settings = ["add_bos_token", "add_prefix_space"];
+    for key in settings {
+        model.change("tokenizer_config.json", |config| config[key] = true.into());
+    }
+    let files = ["special_tokens_map.json", "chat_template.json", "a.json", "head.safetensors"];
+    for name in files {
+        fs::write(model.at(&format!("hf/{name}")), r#"{"eos_token": "!"}"#).unwrap();
+    }
+    let ran = model.import("m", &[]).ok();
+    let said = ran.stdout + &ran.stderr;
+    for word in files.into_iter().chain(settings).chain(["eos_token_id"]) {
+        assert!(said.contains(word), "no {word} in {said}");
+    }
+    // The new file takes precedence over config.json, so it must have the same stop tokens.
+    model.run("export m --hf=out").ok();
+    assert_eq!(read(&model.at("out/generation_config.json"))["eos_token_id"], json!([7, 8]));
+    model.run("data prepare text.txt --tokenizer=data/tokenizer.json --end-token=z --out=d").ok();
+    assert!(model.run("eval m d --sequences=1").ok().stderr.contains("does not stop"));
 }

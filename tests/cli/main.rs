@@ -36,6 +36,7 @@ mod mixture;
 mod model_handle;
 mod old_run;
 mod plan;
+mod prefix_cache;
 mod prepare;
 mod privacy;
 mod process;

@@ -1,6 +1,6 @@
 //! `neuroshard plan`: responds immediately for any size, and rejects invalid arguments.
 
-use crate::process::neuroshard;
+use crate::process::{neuroshard, state_hash, train};
 
 #[test]
 fn every_preset_is_planned_before_anything_is_allocated() {
@@ -85,8 +85,28 @@ fn the_checkpoint_copy_counts_against_the_host_of_a_gpu() {
         neuroshard(&[&args[..], more].concat())
     };
     assert!(plan(&[]).ok().stdout.contains("total on the host"));
-    plan(&["--host-memory", "4GiB"]).refused(1, &["host is short by", "on its host"]);
-    plan(&["--set", "device.kind=cpu"]).refused(1, &["does not fit"]);
+    assert!(plan(&["--host-memory", "16GiB"]).ok().stdout.contains("checkpoint copy"));
+    for short in [["--host-memory", "4GiB"], ["--set", "device.kind=cpu"]] {
+        let shown = plan(&short).ok().stdout;
+        assert!(shown.contains("synchronous") && !shown.contains("checkpoint copy"), "{shown}");
+    }
+}
+
+#[test]
+fn a_run_without_memory_for_the_copy_saves_the_same_state_synchronously() {
+    let temp = tempfile::tempdir().unwrap();
+    let run = |name: &str, mib: f64| {
+        let dir = temp.path().join(name);
+        let memory = format!("parallel.memory_gib=[{}]", mib / 1024.0);
+        let sets = ["model.vocab=16000", "train.steps=3", "train.checkpoint_every=1", &memory];
+        (train(&dir, &sets).ok().stdout, state_hash(&dir))
+    };
+    let (ample, expected) = run("ample", 1000.0);
+    let line = ample.lines().find_map(|line| line.strip_prefix("memory")).unwrap();
+    let needed_mib: f64 = line.split_whitespace().next().unwrap().parse().unwrap();
+    let (short, hash) = run("short", needed_mib - 2.0);
+    assert!(short.contains("synchronous") && !ample.contains("synchronous"), "{short}");
+    assert_eq!(hash, expected);
 }
 
 #[test]

@@ -175,7 +175,10 @@ fn completions_match_generate_and_can_be_verified() {
     let text = parts.iter().filter_map(|part| part["choices"][0]["delta"]["content"].as_str());
     assert_eq!(whole["choices"][0]["message"]["content"], text.collect::<String>());
     let last = parts.last().unwrap();
-    assert_eq!((&last["usage"], &last["neuroshard"]), (&whole["usage"], &whole["neuroshard"]));
+    assert_eq!(last["neuroshard"], whole["neuroshard"]);
+    for count in ["prompt_tokens", "completion_tokens", "total_tokens"] {
+        assert_eq!(last["usage"][count], whole["usage"][count]);
+    }
 
     // Every forged field is detected.
     let forged = |path: &str, value: Value| {

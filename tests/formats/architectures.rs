@@ -127,8 +127,15 @@ fn exported(dims: Dims, kept: &[KeptFile]) -> Value {
     let model = &HfConfig { dims, positions: 64, eos_token: None };
     let dtype = ExportDtype::F32;
     let max_file_bytes = u64::MAX;
-    let contents =
-        Contents { model, tokenizer: b"{}", eos_text: None, kept, dtype, max_file_bytes };
+    let contents = Contents {
+        model,
+        tokenizer: b"{}",
+        eos_text: None,
+        bos: None,
+        kept,
+        dtype,
+        max_file_bytes,
+    };
     let dir = temp.path().join("hf");
     export::write(&dir, &contents, &mut |_: &Weight, _: &mut [f32]| Ok(())).unwrap();
     assert_eq!(HfDir::open(&dir).unwrap().model().dims, dims);

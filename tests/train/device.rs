@@ -73,7 +73,11 @@ fn run_rank(
     all.extend(sets.iter().map(|s| (*s).to_string()));
     let config = RunConfig::from_text("micro", MICRO, &all).unwrap_or_else(|e| panic!("{e}"));
     let dataset = Arc::new(Dataset::open(&config.data, 1500).unwrap());
-    let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
+    let mut plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
+    // So that each resumed run tests both ways to save.
+    if start == StartMode::Resume {
+        plan.save_mode = neuroshard_train::parallel::SaveMode::Synchronous;
+    }
     let seq_len = plan.train.seq_len;
     let batch = plan.train.batch_sequences;
     let loader = Loader::new(dataset, plan.seed, seq_len, batch).unwrap();

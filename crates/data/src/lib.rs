@@ -36,6 +36,7 @@ pub use storage::provenance::{FilterEntry, InputEntry, Origin};
 pub use storage::shard::{MASKED, Shard};
 pub use synthetic::SyntheticLanguage;
 pub use tokenization::end_token::{SETTINGS_FILES, TOKENIZER_CONFIG};
+pub use tokenization::side_files::ADDED_TOKENS;
 pub use tokenization::text_codec::{TextCodec, TextStream};
 pub(crate) use tokenization::tokenizer::END_OF_TEXT;
 pub use tokenization::tokenizer::Tokenizer;

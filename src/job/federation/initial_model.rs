@@ -139,7 +139,7 @@ impl InitialModel {
             }
             (Some(corpus), Some(path)) => (corpus, path),
         };
-        if corpus.tokenizer().extends(&neuroshard_data::Tokenizer::load(&path)?) {
+        if corpus.tokenizer().extends(&neuroshard_data::Tokenizer::load_pretrained(&path, None)?) {
             return Ok(());
         }
         Err(FederationError::OtherTokenizer(corpus.dir().to_owned(), path).into())
@@ -160,7 +160,11 @@ impl InitialModel {
             Source::Run(saved, _) => saved.attachments()?,
             Source::Snapshot(_, files) => files.clone(),
             Source::HuggingFace(source) => {
-                let kept = source.kept_files().map_err(FederationError::Export)?.files.into_iter();
+                let kept = source.kept_files().map_err(FederationError::Export)?;
+                if !kept.left_out.is_empty() {
+                    tracing::warn!("left out of the model: {}", kept.left_out.join(", "));
+                }
+                let kept = kept.files.into_iter();
                 kept.map(|it| Attachment { name: it.checkpoint_name(), bytes: it.bytes }).collect()
             }
         };

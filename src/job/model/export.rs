@@ -3,9 +3,11 @@
 use std::path::Path;
 
 use neuroshard_data::TextCodec;
+use neuroshard_kernels::ops::Precision;
 use neuroshard_train::checkpoint::TensorGroup;
 use neuroshard_train::export::{
-    ExportDtype, ExportSummary, GgufContents, TOKENIZER_FILE, TextFiles, Weight, write_gguf,
+    ExportDtype, ExportSummary, GgufContents, TOKENIZER_FILE, TextFiles, Weight, round_as_computed,
+    write_gguf,
 };
 use neuroshard_train::train::{ExportOptions, StopSignal, export_checkpoint};
 
@@ -22,11 +24,17 @@ pub enum ExportedTokenizer {
 }
 
 impl Model {
+    /// The profile whose rounding makes an export the model that this one computes.
+    pub(crate) fn precision(&self) -> Precision {
+        self.config.numerics.precision()
+    }
+
     /// Writes the model to the GGUF file `path`, which must not exist.
     pub(crate) fn export_gguf(
         &self,
         path: &Path,
         dtype: ExportDtype,
+        precision: Precision,
     ) -> Result<ExportSummary, ModelError> {
         let tokenizer = self.codec()?.tokenizer();
         let template = self.chat_template()?;
@@ -40,7 +48,9 @@ impl Model {
             dtype,
         };
         let mut fill = |weight: &Weight, values: &mut [f32]| {
-            Ok(self.checkpoint.read_tensor(TensorGroup::Weights, &weight.name, values)?)
+            self.checkpoint.read_tensor(TensorGroup::Weights, &weight.name, values)?;
+            round_as_computed(precision, &self.dims, &weight.name, values);
+            Ok(())
         };
         Ok(write_gguf(path, &contents, &mut fill).map_err(neuroshard_train::train::Error::from)?)
     }
@@ -51,6 +61,7 @@ impl Model {
         &self,
         dir: &Path,
         dtype: ExportDtype,
+        precision: Precision,
         max_file_bytes: u64,
     ) -> Result<(ExportSummary, ExportedTokenizer), ModelError> {
         let (text, tokenizer) = match self.read_codec()? {
@@ -61,7 +72,8 @@ impl Model {
                 (TextFiles::from_language(&language, self.dims.vocab), ExportedTokenizer::Synthetic)
             }
         };
-        let options = ExportOptions { text, dtype, max_file_bytes, stop: StopSignal::new() };
+        let options =
+            ExportOptions { text, dtype, precision, max_file_bytes, stop: StopSignal::new() };
         let summary = export_checkpoint(&self.checkpoint, &options, dir)?;
         Ok(match self.check_has_tokenizer() {
             _ if !dir.join(TOKENIZER_FILE).exists() => (summary, ExportedTokenizer::None),

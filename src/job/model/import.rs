@@ -6,12 +6,11 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::shell::quote;
 use neuroshard_data::{DataError, Dataset, Tokenizer};
-use neuroshard_kernels::tensor::{DType, Tensor};
-use neuroshard_train::checkpoint::{Attachment, Contents, Progress, TensorGroup, TensorSlice};
+use neuroshard_train::checkpoint::{Attachment, Contents, Progress};
 use neuroshard_train::export::{HfDir, KeptFile, KeptFiles};
 use neuroshard_train::model::Dims;
 use neuroshard_train::train::{LossSpikeDetector, Plan, keep_context, state_table};
-use neuroshard_train::{checkpoint, collective, export, model};
+use neuroshard_train::{checkpoint, export, model};
 
 use crate::config::RunConfig;
 use crate::job::inherit::derived_comment;
@@ -36,6 +35,8 @@ pub struct ImportSummary {
     /// Whether the run can read and write text.
     pub has_tokenizer: bool,
     pub kept_files: usize,
+    /// Those of them that may be settings, but have no effect here.
+    pub unused_files: Vec<String>,
     pub left_out: Vec<String>,
     pub state_hash: Hash,
 }
@@ -67,6 +68,8 @@ pub enum ImportError {
     #[error(transparent)]
     Source(#[from] export::Error),
     #[error(transparent)]
+    Checkpoint(#[from] checkpoint::Error),
+    #[error(transparent)]
     Json(#[from] serde_json::Error),
     #[error("{0}")]
     Job(#[from] Error),
@@ -85,6 +88,8 @@ impl Import<'_> {
         let plan = plan_for(&config, &dataset)?;
         let (json, tokenizer) = self.tokenizer(&source, &dataset)?;
         let KeptFiles { files, left_out } = self.kept_files(&source, &dataset)?;
+        let unused = files.iter().filter(|file| file.is_unused_setting());
+        let unused_files = unused.map(|file| file.name.clone()).collect();
         let json = json.map(|bytes| Attachment { name: TOKENIZER_FILE.into(), bytes });
         let kept = files.into_iter();
         let kept = kept.map(|f| Attachment { name: f.checkpoint_name(), bytes: f.bytes });
@@ -103,6 +108,7 @@ impl Import<'_> {
             tokenizer,
             has_tokenizer,
             kept_files,
+            unused_files,
             left_out,
             state_hash,
         })
@@ -149,7 +155,7 @@ impl Import<'_> {
             return Ok((None, "the synthetic language's".into()));
         }
         let tokenizer =
-            Tokenizer::from_json(&path, bytes).map_err(ImportError::InvalidTokenizer)?;
+            Tokenizer::from_pretrained_json(&path, bytes).map_err(ImportError::InvalidTokenizer)?;
         let description = check_rows(&path, &tokenizer, vocab)?;
         match corpus {
             Some(corpus) if !corpus.tokenizer().extends(&tokenizer) => {
@@ -198,32 +204,12 @@ fn write(
     plan: &Plan,
     attachments: Vec<Attachment>,
 ) -> Result<Hash, ImportError> {
-    let mut tensors = Vec::new();
-    for weight in source.weights() {
-        let mut tensor = Tensor::zeros(DType::F32, &weight.shape);
-        source.read(weight, tensor.host_mut())?;
-        tensors.push(tensor);
-    }
-    // One buffer of zeros is used for all moments.
-    let largest = tensors.iter().map(|t| t.shape().len()).max().unwrap_or(0);
-    let zeros = Tensor::zeros(DType::F32, &[largest]);
-    let table = state_table(plan);
-    let mut slices = Vec::new();
-    // Each group lists all weights, in the same order.
-    for (row, tensor) in table.iter().zip(tensors.iter().cycle()) {
-        let view = match row.group {
-            TensorGroup::Weights => tensor.view(),
-            _ if row.zeros.is_some() => continue,
-            _ => zeros.view().rows(0..row.shape.len()).reshape(&row.shape),
-        };
-        slices.push(TensorSlice::whole(row.group, row.name.clone(), view));
-    }
     let guard =
         LossSpikeDetector::new(plan.train.guard_deviations, plan.train.guard_after).to_words();
     let contents = Contents {
         progress: Progress { step: 0, next_sequence: 0, seed: plan.seed, guard },
-        table,
-        slices,
+        table: state_table(plan),
+        slices: Vec::new(),
         plan_hash: plan.hash,
         plan: plan.hashed_settings.clone(),
         model: serde_json::to_value(plan.dims)?,
@@ -231,6 +217,9 @@ fn write(
         attachments,
     };
     let checkpoints = RunDir::new(dir).checkpoints();
-    let written = checkpoint::write(&checkpoints, &contents, collective::single_rank().as_ref());
-    Ok(written.map_err(Error::from)?.1)
+    checkpoint::write_weights(&checkpoints, contents, |name, values| {
+        let weight = source.weights().iter().find(|weight| weight.name == name);
+        let Some(weight) = weight else { unreachable!("the plan has the source's dimensions") };
+        Ok(source.read(weight, values)?)
+    })
 }

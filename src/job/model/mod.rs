@@ -236,10 +236,7 @@ impl Model {
 
     /// The end-of-document token, and the stop tokens of an imported chat model.
     fn stop_tokens(&self) -> Result<Vec<u32>, ModelError> {
-        // Like transformers, fall back on the model's config.
-        let settings = self.checkpoint.attachment(GENERATION_CONFIG)?;
-        let settings = settings.or(self.checkpoint.attachment(CONFIG_FILE)?);
-        let mut tokens = settings.map_or_else(Vec::new, |json| end_tokens(&json));
+        let mut tokens = listed_stop_tokens(&self.checkpoint)?;
         tokens.push(self.codec()?.eos_token());
         Ok(tokens)
     }
@@ -267,6 +264,12 @@ impl Model {
         })?;
         Ok(NeuroLlm::new(kernels, self.dims, precision, params, positions)?)
     }
+}
+
+/// The `eos_token_id` of the generation settings or, as in transformers, of the model's config.
+fn listed_stop_tokens(saved: &SavedCheckpoint) -> Result<Vec<u32>, ModelError> {
+    let settings = saved.attachment(GENERATION_CONFIG)?.or(saved.attachment(CONFIG_FILE)?);
+    Ok(settings.map_or_else(Vec::new, |json| end_tokens(&json)))
 }
 
 /// Reads and verifies one f32 weight, into the memory of `kernels`.

@@ -80,8 +80,18 @@ pub fn check_tokenizer_of(
         return Err(ModelError::SyntheticVocabulary(dir.to_owned(), checkpoint.to_owned()));
     };
     let ours = Tokenizer::from_json(&checkpoint.join(TOKENIZER_FILE), json)?;
-    match dataset.corpus() {
-        Some(corpus) if corpus.tokenizer().extends(&ours) => Ok(()),
-        _ => Err(ModelError::OtherTokenizer(dir.to_owned())),
+    let corpus = dataset.corpus().filter(|corpus| corpus.tokenizer().extends(&ours));
+    let corpus = corpus.ok_or_else(|| ModelError::OtherTokenizer(dir.to_owned()))?;
+    let end = corpus.tokenizer().end_of_text();
+    let stops = end == ours.end_of_text() || super::listed_stop_tokens(&saved)?.contains(&end);
+    // Training on chats adds their stop tokens to the model's.
+    if !stops && corpus.chat_settings().is_none() {
+        tracing::warn!(
+            "{}: documents end with token {end}, at which the model does not stop; prepare them \
+             with its EOS token: --end-token {:?}",
+            dir.display(),
+            ours.token_text(ours.end_of_text()).unwrap_or_default()
+        );
     }
+    Ok(())
 }

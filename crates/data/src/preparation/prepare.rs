@@ -228,10 +228,7 @@ fn find_splits(
 }
 
 fn given_tokenizer(options: &Options) -> Result<Option<Tokenizer>, DataError> {
-    let load = |path: &Path| match &options.end_token {
-        Some(end) => Tokenizer::load_with_end(path, end),
-        None => Tokenizer::load(path),
-    };
+    let load = |path: &Path| Tokenizer::load_pretrained(path, options.end_token.as_deref());
     let attach = |path| match &options.chat_template {
         Some(choice) => ChatTemplate::attach(choice, path, load(path)?),
         None => load(path),

@@ -95,6 +95,6 @@ const NAMES: &[&str] = &[crate::END_OF_TEXT, "<|end_of_text|>", "<|eot_id|>", "<
 /// The letters in the names of others, such as `<｜end▁of▁sentence｜>`, `[EOS]` and `<EOT>`.
 const LETTERS: &[&str] = &["endoftext", "endofsentence", "endofdocument", "eos", "eod", "eot"];
 /// The largest known file of this kind has 1.2 MB. Parsing can take 75 times the size.
-const MAX_FILE_BYTES: u64 = 4 << 20;
+pub(super) const MAX_FILE_BYTES: u64 = 4 << 20;
 /// The maximum number of special tokens in an error.
 const MAX_SHOWN: usize = 12;

@@ -1,6 +1,7 @@
 //! Byte-level BPE tokenizers, and their special tokens.
 
 pub(crate) mod end_token;
+pub(crate) mod side_files;
 pub(crate) mod special_tokens;
 pub(crate) mod text_codec;
 pub(crate) mod tokenizer;

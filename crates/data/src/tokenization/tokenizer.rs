@@ -345,7 +345,7 @@ pub(crate) const MIN_VOCAB: usize = 257;
 pub(crate) const MAX_VOCAB: usize = 1 << 24;
 const MAX_NEW_TOKENS: usize = 64;
 const MAX_BOS_TOKENS: usize = 8;
-const MAX_FILE_BYTES: u64 = 256 << 20;
+pub(super) const MAX_FILE_BYTES: u64 = 256 << 20;
 
 /// Why a `tokenizer.json` cannot be used.
 #[derive(Debug, thiserror::Error)]

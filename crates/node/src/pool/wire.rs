@@ -217,7 +217,7 @@ pub(super) fn printable(text: &str, max_chars: usize) -> String {
 }
 
 /// The version of these messages.
-const PROTOCOL: u32 = 8;
+const PROTOCOL: u32 = 9;
 /// The limit of every message but a [`Command`].
 pub const MAX_BYTES: usize = 16 << 10;
 /// An assignment carries the settings of a run, or a genesis file.

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use super::client_id::ClientIds;
 use super::engine::Engine;
 use super::request::{ApiEndpoint, CompletionRequest, check_name};
 use super::response::{CompletionResponse, ResponseBody};
@@ -37,6 +38,7 @@ pub type Charge = Box<dyn FnMut(u64) + Send + Sync>;
 pub struct Api {
     model: Arc<ServedModel>,
     engine: Engine,
+    clients: ClientIds,
     max_completions: usize,
     access: AccessPolicy,
     billing: Option<Arc<dyn Billing>>,
@@ -47,7 +49,16 @@ pub struct Api {
 impl Api {
     pub fn new(model: Arc<ServedModel>, engine: Engine, options: ServerOptions) -> Self {
         let ServerOptions { max_completions, access, billing, charge_all, key, .. } = options;
-        Self { model, engine, max_completions, access, billing, charge_all, key: key.map(Arc::new) }
+        Self {
+            model,
+            engine,
+            clients: ClientIds::default(),
+            max_completions,
+            access,
+            billing,
+            charge_all,
+            key: key.map(Arc::new),
+        }
     }
 
     /// Handles a request. Errors become error responses.
@@ -89,6 +100,7 @@ impl Api {
         if request.method() != Method::POST {
             return Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, format!("{path}: use POST")));
         }
+        let client = self.clients.identify(&request);
         let payer = self.find_payer(&request);
         if let Some((billing, key)) = payer.clone() {
             // Check the balance before reading the body, which may be long.
@@ -111,7 +123,8 @@ impl Api {
             }
             None => None,
         };
-        let events = self.engine.begin(permits, &request, &self.model)?;
+        let scope = self.clients.cache_scope(client, request.cache_salt.as_deref());
+        let events = self.engine.begin(permits, &request, scope, &self.model)?;
         let stream = request.stream;
         let response =
             CompletionResponse::new(self.model.clone(), request, charge, self.key.clone());

@@ -7,14 +7,14 @@ use std::{io, mem, thread};
 
 use hyper::StatusCode;
 use neuroshard_train::model::{
-    DecodingBatch, DecodingPipeline, DecodingRequest, ModelError, TokenLogprobs,
+    CacheScope, DecodingBatch, DecodingPipeline, DecodingRequest, ModelError, TokenLogprobs,
 };
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::completion_text::{CompletionText, FinishReason};
 use super::request::CompletionRequest;
-use super::{ApiError, ServedModel};
+use super::{ApiError, ServedModel, ServerOptions};
 
 /// The most batches that travel through a pipeline at once. Each needs its own KV cache budget.
 pub const PIPELINE_LANES: usize = 4;
@@ -42,6 +42,8 @@ pub struct Permits(OwnedSemaphorePermit);
 pub struct CompletionEvent {
     /// Its index in the response.
     pub choice: usize,
+    /// The tokens of its prompt that came from the prefix cache.
+    pub cached_tokens: usize,
     /// Its next token.
     pub token: Option<u32>,
     /// New text.
@@ -66,6 +68,7 @@ struct Sequence {
     choice: usize,
     text: CompletionText,
     count: usize,
+    cached_tokens: usize,
     max_tokens: usize,
     /// Scores that wait for the next event.
     logprobs: Vec<TokenLogprobs>,
@@ -76,22 +79,20 @@ struct Sequence {
 }
 
 impl Engine {
-    /// Starts the threads. `cache_bytes` is the memory budget of the KV cache.
-    pub fn start(
-        model: Arc<ServedModel>,
-        max_completions: usize,
-        cache_bytes: u64,
-    ) -> io::Result<Self> {
+    /// Starts the threads, which divide the memory budgets evenly.
+    pub fn start(model: Arc<ServedModel>, options: &ServerOptions) -> io::Result<Self> {
         let pipeline = model.packed.pipeline().cloned();
         let count = if pipeline.is_some() { PIPELINE_LANES } else { 1 };
+        let cache_bytes = options.cache_bytes / count as u64;
+        let prefix_bytes = options.prefix_cache_bytes / count as u64;
         let mut lanes = Vec::new();
         for model in std::iter::repeat_n(model, count) {
             let (inbox, new) = mpsc::channel();
-            let work = move || run_engine(&model, cache_bytes / count as u64, &new);
+            let work = move || run_engine(&model, cache_bytes, prefix_bytes, &new);
             let thread = thread::Builder::new().name("engine".into()).spawn(work)?;
             lanes.push(Lane { inbox, thread, load: Arc::default() });
         }
-        Ok(Self { lanes, permits: Arc::new(Semaphore::new(max_completions)), pipeline })
+        Ok(Self { lanes, permits: Arc::new(Semaphore::new(options.max_completions)), pipeline })
     }
 
     /// Checks that the threads are running, and that a pool has all layers.
@@ -122,6 +123,7 @@ impl Engine {
         &self,
         Permits(mut permits): Permits,
         request: &CompletionRequest,
+        scope: CacheScope,
         model: &ServedModel,
     ) -> Result<CompletionEvents, ApiError> {
         let (events, received) = unbounded_channel();
@@ -140,6 +142,7 @@ impl Engine {
                 choice,
                 text,
                 count: 0,
+                cached_tokens: 0,
                 max_tokens,
                 logprobs,
                 events,
@@ -147,7 +150,9 @@ impl Engine {
                 _load: lane.load.clone(),
             };
             // If the thread has exited, the receiver reports it.
-            _ = lane.inbox.send(NewSequence { request: decoding, text });
+            _ = lane
+                .inbox
+                .send(NewSequence { request: DecodingRequest { scope, ..decoding }, text });
         }
         Ok(received)
     }
@@ -160,9 +165,15 @@ pub fn engine_failed() -> ApiError {
 }
 
 /// The decoding thread's loop.
-fn run_engine(model: &ServedModel, cache_bytes: u64, new: &mpsc::Receiver<NewSequence>) {
+fn run_engine(
+    model: &ServedModel,
+    cache_bytes: u64,
+    prefix_bytes: u64,
+    new: &mpsc::Receiver<NewSequence>,
+) {
     let new_batch = || {
         DecodingBatch::new(model.kernels.as_ref(), &model.packed, &model.stop_tokens, cache_bytes)
+            .with_prefix_cache(prefix_bytes)
     };
     let mut batch = new_batch();
     let mut texts = BTreeMap::new();
@@ -202,6 +213,11 @@ fn decode_step(
     texts: &mut BTreeMap<usize, Sequence>,
 ) -> Result<(), ModelError> {
     let tokens = batch.step()?;
+    for (number, cached_tokens) in batch.cache_hits() {
+        if let Some(text) = texts.get_mut(number) {
+            text.cached_tokens = *cached_tokens;
+        }
+    }
     for (number, logprobs) in batch.take_logprobs() {
         if let Some(text) = texts.get_mut(&number) {
             text.logprobs.push(logprobs);
@@ -228,13 +244,14 @@ impl Sequence {
         model: &ServedModel,
         token: Option<u32>,
     ) -> Result<CompletionEvent, ApiError> {
-        let choice = self.choice;
+        let Self { choice, cached_tokens, .. } = *self;
         let logprobs = mem::take(&mut self.logprobs);
         let Some(new) = token else {
             let is_full = self.count == self.max_tokens;
             let finish = Some(if is_full { FinishReason::Length } else { FinishReason::Stop });
             return Ok(CompletionEvent {
                 choice,
+                cached_tokens,
                 token,
                 text: self.text.finish(),
                 logprobs,
@@ -245,6 +262,6 @@ impl Sequence {
         let pushed = self.text.push(&model.codec, new);
         let (text, stopped) = pushed.map_err(|error| ApiError::internal(&error))?;
         let finish = stopped.then_some(FinishReason::Stop);
-        Ok(CompletionEvent { choice, token, text, logprobs, finish })
+        Ok(CompletionEvent { choice, cached_tokens, token, text, logprobs, finish })
     }
 }

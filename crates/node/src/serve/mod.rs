@@ -8,12 +8,14 @@
 //! * `messages` reads a chat; `unsupported` lists the features that are refused.
 //! * `engine` decodes with continuous batching; `completion_text` applies stop strings.
 //! * `response` builds the JSON or the event stream; `receipt` is its completion receipt.
+//! * `client_id` keeps the prefix caches of clients apart.
 //! * `logprobs` formats the scores of tokens.
 //! * `saved_completion` parses a saved response; `verify` replays it.
 //! * `federation` adds encrypted connections, the proxy, and payments in NEURO.
 
 mod access;
 mod api;
+mod client_id;
 mod completion_text;
 mod engine;
 mod error;

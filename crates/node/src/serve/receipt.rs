@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
-use neuroshard_train::model::{DecodingRequest, LogitBias, Sampling};
+use neuroshard_train::model::{CacheScope, DecodingRequest, LogitBias, Sampling};
 use serde::{Deserialize, Serialize};
 
 /// The `neuroshard` field of a response: everything that determines its text. A setting that is not
@@ -64,6 +64,7 @@ impl CompletionReceipt {
             max_tokens: choice.max_tokens.unwrap_or(self.max_tokens),
             logprobs: self.logprobs,
             prompt_logprobs: self.logprobs.filter(|_| self.echo),
+            scope: CacheScope::default(),
         })
     }
 

@@ -29,6 +29,8 @@ pub struct CompletionRequest {
     pub receipt: CompletionReceipt,
     /// The stop strings of the receipt, ready for matching.
     pub stop: StopStrings,
+    /// Divides the prefix cache of one client further, as in vLLM.
+    pub cache_salt: Option<String>,
     /// The fields that have no effect.
     pub ignored: BTreeSet<String>,
     /// Whether to respond with server-sent events.
@@ -89,6 +91,7 @@ impl CompletionRequest {
             endpoint,
             stop: StopStrings::new(&receipt.stop),
             receipt,
+            cache_salt: fields.take("cache_salt", "expected a string")?,
             stream: fields.flag("stream")?.unwrap_or(false),
             include_usage: fields.stream_options()?,
             ignored: fields.finish()?,

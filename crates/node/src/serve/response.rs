@@ -42,6 +42,7 @@ struct Choice {
     /// Scores that have not been sent. As JSON they would take many times the memory.
     logprobs: Vec<TokenLogprobs>,
     writer: LogprobsWriter,
+    cached_tokens: usize,
     finish: Option<FinishReason>,
 }
 
@@ -61,7 +62,7 @@ impl CompletionResponse {
         let choice = |ChoiceReceipt { prompt_tokens: prompt, .. }: &ChoiceReceipt| {
             let text = if receipt.echo { model.prompt_text(prompt)? } else { String::new() };
             let writer = LogprobsWriter::new(&model, endpoint, prompt, receipt.echo);
-            Ok(Choice { text, logprobs: Vec::new(), writer, finish: None })
+            Ok(Choice { text, logprobs: Vec::new(), writer, cached_tokens: 0, finish: None })
         };
         let choices = receipt.choices.iter().map(choice).collect::<Result<_, DataError>>()?;
         let kind = if request.endpoint == ApiEndpoint::Completions { "cmpl" } else { "chatcmpl" };
@@ -96,7 +97,7 @@ impl CompletionResponse {
             choices.push(value);
         }
         let mut whole = self.head(choices, "text_completion", "chat.completion");
-        whole["usage"] = json!(self.usage());
+        whole["usage"] = self.usage();
         self.add_receipt(&mut whole);
         Ok(whole)
     }
@@ -148,7 +149,7 @@ impl CompletionResponse {
         }
         if self.request.include_usage {
             let mut usage = self.head(Vec::new(), "text_completion", "chat.completion.chunk");
-            usage["usage"] = json!(self.usage());
+            usage["usage"] = self.usage();
             parts.push(usage);
         }
         if let Some(last) = parts.last_mut() {
@@ -159,6 +160,7 @@ impl CompletionResponse {
 
     fn add(&mut self, event: CompletionEvent) {
         let choice = &mut self.choices[event.choice];
+        choice.cached_tokens = event.cached_tokens;
         choice.logprobs.extend(event.logprobs);
         self.request.receipt.choices[event.choice].output_tokens.extend(event.token);
         if let Some(charge) = &mut self.charge {
@@ -210,8 +212,14 @@ impl CompletionResponse {
         })
     }
 
-    fn usage(&self) -> Usage {
-        Usage::from_choices(&self.request.receipt.choices)
+    fn usage(&self) -> Value {
+        let receipts = &self.request.receipt.choices;
+        let mut prompts = Vec::from_iter(receipts.iter().zip(&self.choices));
+        prompts.dedup_by_key(|(receipt, _)| &receipt.prompt_tokens);
+        let cached_tokens: usize = prompts.iter().map(|(_, choice)| choice.cached_tokens).sum();
+        let mut usage = json!(Usage::from_choices(receipts));
+        usage["prompt_tokens_details"] = json!({ "cached_tokens": cached_tokens });
+        usage
     }
 
     /// Adds the receipt and the list of ignored fields to a response, or to its last event.

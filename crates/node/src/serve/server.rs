@@ -21,6 +21,8 @@ pub struct ServerOptions {
     pub max_completions: usize,
     /// The memory budget of the KV cache.
     pub cache_bytes: u64,
+    /// How much of it may hold finished sequences, for later prompts that begin with them.
+    pub prefix_cache_bytes: u64,
     /// Which host names and web pages are allowed.
     pub access: AccessPolicy,
     /// Billing for remote clients. `None`: free.
@@ -43,7 +45,7 @@ impl Server {
     pub fn start(model: ServedModel, options: ServerOptions) -> io::Result<Self> {
         let runtime = new_runtime()?;
         let model = Arc::new(model);
-        let engine = Engine::start(model.clone(), options.max_completions, options.cache_bytes)?;
+        let engine = Engine::start(model.clone(), &options)?;
         Ok(Self { runtime, api: Arc::new(Api::new(model, engine, options)) })
     }
 

@@ -46,5 +46,6 @@ const OFF_IF_EMPTY: &str = "prompt messages echo suffix audio web_search_options
     guided_choice guided_grammar min_tokens min_length min_new_tokens \
     stop_token_ids include_stop_str_in_output allowed_token_ids bad_words bad_words_ids \
     banned_strings custom_token_bans suppress_tokens sequence_bias no_repeat_ngram_size \
+    begin_suppress_tokens forced_bos_token_id forced_eos_token_id stop_strings \
     use_beam_search penalty_alpha negative_prompt mirostat mirostat_mode top_a epsilon_cutoff \
     eta_cutoff dynamic_temperature dynatemp_range smoothing_factor dry_multiplier xtc_probability";

@@ -11,8 +11,11 @@ use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::{DType, HostBuffer, Mem, MemMut, Shape, View, ViewMut};
 use rayon::prelude::*;
 
+use super::layout::CheckpointLayout;
 use super::slice::view_of;
-use super::{Contents, Error, Retention, TensorGroup, TensorSlice, write};
+use super::stream::stream_slices;
+use super::write::{SliceSource, write_from};
+use super::{Contents, Error, Retention, TensorGroup, TensorSlice};
 use crate::collective::{Communicator, run_on_rank_zero};
 
 /// Writes checkpoints on a background thread, from a copy of this rank's slices and over its own
@@ -96,6 +99,19 @@ impl BackgroundWriter {
         let thread = Builder::new().name("checkpoint".into()).spawn(job);
         self.running = Some(thread.map_err(Error::io("start a thread for", &self.checkpoints))?);
         Ok(before)
+    }
+
+    /// Writes `contents` on the calling thread and without a copy, for ranks that have no memory
+    /// for one. No checkpoint may be in flight. `checksum` is as in [`Self::start`].
+    pub fn write_synchronously(
+        &self,
+        kernels: &dyn Kernels,
+        contents: &Contents<'_>,
+        checksum: Option<u64>,
+    ) -> Result<WrittenCheckpoint, Error> {
+        let source: SliceSource<'_> =
+            Box::new(|sink| stream_slices(kernels, &contents.slices, sink));
+        write_and_prune(source, &self.checkpoints, contents, self.retention, checksum, &*self.comm)
     }
 
     /// Whether no write is in flight on this rank. Ranks finish at different times, so they must
@@ -192,20 +208,34 @@ impl CopiedContents {
             contents.slices.push(TensorSlice { group, name, shape, first, view });
             rest = next;
         }
-        // The caller repeats a failed checkpoint as a whole, with a newer state.
-        let (path, hash) = files::without_retries(|| {
-            if comm.rank() == 0 {
-                // What a failed one has left. If this fails, so will the write.
-                _ = super::remove_unfinished(checkpoints);
-            }
-            write::write_after(self.outcome, checkpoints, &contents, checksum, comm)
-        })?;
-        run_on_rank_zero(comm, || {
-            files::optional(checkpoints, || retention.prune(checkpoints));
-            Ok::<_, Error>(())
-        })?;
-        Ok(WrittenCheckpoint { step: contents.progress.step, path, hash })
+        let source: SliceSource<'_> =
+            Box::new(|sink| self.outcome.and_then(|()| sink(&contents.slices)));
+        write_and_prune(source, checkpoints, &contents, retention, checksum, comm)
     }
+}
+
+fn write_and_prune(
+    source: SliceSource<'_>,
+    checkpoints: &Path,
+    contents: &Contents<'_>,
+    retention: Retention,
+    checksum: Option<u64>,
+    comm: &dyn Communicator,
+) -> Result<WrittenCheckpoint, Error> {
+    let layout = CheckpointLayout::new(&contents.table)?;
+    // The caller repeats a failed checkpoint as a whole, with a newer state.
+    let (path, hash) = files::without_retries(|| {
+        if comm.rank() == 0 {
+            // What a failed one has left. If this fails, so will the write.
+            _ = super::remove_unfinished(checkpoints);
+        }
+        write_from(source, checkpoints, contents, checksum, &layout, comm)
+    })?;
+    run_on_rank_zero(comm, || {
+        files::optional(checkpoints, || retention.prune(checkpoints));
+        Ok::<_, Error>(())
+    })?;
+    Ok(WrittenCheckpoint { step: contents.progress.step, path, hash })
 }
 
 /// Copies slices into `room`, back to back.

@@ -124,6 +124,7 @@ mod tests {
         file.write_all(&bytes).unwrap();
         let tree = Tree::new();
         let file = file.into();
+        let dtype = super::super::StoredDtype::F32;
         // No split, splits at odd offsets, and one next to a batch boundary.
         for cut in [0, slice, 7 * slice, BATCH_BYTES - slice, BATCH_BYTES + slice] {
             let mut slices = Vec::new();
@@ -131,7 +132,7 @@ mod tests {
             for (tensor, &total) in totals.iter().enumerate() {
                 let cut = if cut < total { cut } else { 0 };
                 for (first, end) in [(0, cut), (cut, total)].into_iter().filter(|(a, b)| a < b) {
-                    let span = FileSpan { file: &file, at: at + first, len: end - first };
+                    let span = FileSpan { file: &file, dtype, at: at + first, len: end - first };
                     slices.push(Block { tensor, total, first, span });
                 }
                 at += total;
@@ -147,7 +148,7 @@ mod tests {
             }
             assert_eq!(found.len(), totals.len());
         }
-        let span = FileSpan { file: &file, at: len - slice, len: 2 * slice };
+        let span = FileSpan { file: &file, dtype, at: len - slice, len: 2 * slice };
         let beyond = vec![Block { tensor: 0, total: 2 * slice, first: 0, span }];
         let failed = |_, e| Error::io("read", "x".as_ref())(e);
         assert!(matches!(read(&tree, beyond, failed), Err(Error::Io { .. })));

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::span::{FileSpan, ZeroSpan};
 use super::subtree::{Duplicates, Tree};
-use super::{Error, TensorSlice, TensorSpec, slice};
+use super::{Error, StoredDtype, TensorSlice, TensorSpec, slice};
 use crate::collective::Communicator;
 
 /// The state of a run apart from its tensors.
@@ -97,7 +97,7 @@ pub(super) fn combine(progress: &Progress, table: &[TensorSpec], hashes: &[Hash]
 /// [`hash_bytes`] of `len` bytes of `file` from `start`: pieces are read and hashed on all threads
 /// of the current pool, through buffers that stay in cache.
 pub fn hash_range(file: &StoredFile, start: u64, len: u64) -> io::Result<Hash> {
-    Tree::new().root(FileSpan { file, at: start, len })
+    Tree::new().root(FileSpan { file, at: start, dtype: StoredDtype::F32, len })
 }
 
 /// The hashes of tensors of zeros. Each size is hashed once, without allocating it.

@@ -1,6 +1,6 @@
 //! The offset of every tensor in the two files. It depends on the tensor table, not on the ranks.
 
-use super::{Error, TensorGroup, TensorSpec};
+use super::{Error, StoredDtype, TensorGroup, TensorSpec};
 
 #[derive(Debug)]
 pub(super) struct CheckpointLayout {
@@ -8,8 +8,9 @@ pub(super) struct CheckpointLayout {
     pub files: Vec<FileLayout>,
     /// The byte offset of each tensor of the table in its file, if it is stored.
     pub offsets: Vec<u64>,
-    /// Bytes of each tensor of the table.
+    /// Bytes of each tensor of the table, as f32.
     pub sizes: Vec<u64>,
+    pub dtypes: Vec<StoredDtype>,
 }
 
 /// One safetensors file.
@@ -24,8 +25,13 @@ pub(super) struct FileLayout {
 impl CheckpointLayout {
     /// The layout that the safetensors library gives to these tensors: by name.
     pub fn new(table: &[TensorSpec]) -> Result<Self, Error> {
+        Self::with_dtypes(table, vec![StoredDtype::F32; table.len()])
+    }
+
+    /// The same with a type for each tensor. Those of f32 come first, so that all are aligned.
+    pub fn with_dtypes(table: &[TensorSpec], dtypes: Vec<StoredDtype>) -> Result<Self, Error> {
         let sizes: Vec<u64> = table.iter().map(|row| row.shape.len() as u64 * 4).collect();
-        let mut layout = Self { files: Vec::new(), offsets: vec![0; table.len()], sizes };
+        let mut layout = Self { files: Vec::new(), offsets: vec![0; table.len()], sizes, dtypes };
         for name in [TensorGroup::Weights.file(), TensorGroup::FirstMoments.file()] {
             let file = layout.place(name, table)?;
             layout.files.push(file);
@@ -40,14 +46,15 @@ impl CheckpointLayout {
             .map(|i| (table[i].group.key(&table[i].name), i))
             .collect();
         inside.sort();
+        inside.sort_by_key(|&(_, i)| self.dtypes[i] != StoredDtype::F32);
         let mut entries = Vec::new();
         let mut end = 0usize;
         for (key, i) in inside {
             let start = end;
-            end += self.sizes[i] as usize;
+            end += self.dtypes[i].stored_bytes(self.sizes[i]) as usize;
             self.offsets[i] = start as u64;
             let shape = table[i].shape.to_vec();
-            let dtype = safetensors::Dtype::F32;
+            let dtype = self.dtypes[i].to_safetensors();
             let data_offsets = (start, end);
             entries.push((key, safetensors::tensor::TensorInfo { dtype, shape, data_offsets }));
         }

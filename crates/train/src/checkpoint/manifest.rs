@@ -9,14 +9,14 @@ use serde::{Deserialize, Serialize};
 
 use super::digest::ARITHMETIC;
 use super::seal::{UNSEALED, is_seal_valid, seal};
-use super::{Error, Progress, TensorGroup};
+use super::{Error, Progress, StoredDtype, TensorGroup};
 
 /// The value of the `format` field.
 pub const FORMAT: &str = "neuroshard checkpoint";
 
-/// The newest version. Version 2 may list tensors of zeros without storing them. A checkpoint that
-/// stores all its tensors is written as version 1, which older programs can read.
-pub const VERSION: u64 = 2;
+/// The newest version. Version 2 may omit second moments that are zero. Version 3 may omit first
+/// moments too, and store 16-bit types. A checkpoint has the oldest version that can describe it.
+pub const VERSION: u64 = 3;
 
 /// Contents of `manifest.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -68,18 +68,26 @@ pub struct TensorEntry {
     pub group: TensorGroup,
     /// The weight's name.
     pub name: String,
-    /// Element type; `f32`.
-    pub dtype: String,
+    pub dtype: StoredDtype,
     pub shape: Vec<usize>,
     /// Its byte offset in the file. `None`: it is all zeros, and not stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset: Option<u64>,
-    /// BLAKE3 of its bytes.
+    /// BLAKE3 of its bytes as f32.
     pub hash: Hash,
 }
 
 impl TensorEntry {
-    /// Its size in bytes; `None` on overflow.
+    /// The oldest version of the format that allows it.
+    pub(super) fn min_version(&self) -> u64 {
+        match (self.dtype, self.offset, self.group) {
+            (StoredDtype::F32, Some(_), _) => 1,
+            (StoredDtype::F32, None, TensorGroup::SecondMoments) => 2,
+            _ => 3,
+        }
+    }
+
+    /// Its size in bytes as f32; `None` on overflow.
     pub fn size_bytes(&self) -> Option<u64> {
         let count = self.shape.iter().try_fold(4u64, |n, &d| n.checked_mul(d as u64))?;
         (count <= isize::MAX as u64 / 8).then_some(count)

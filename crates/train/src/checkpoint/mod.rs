@@ -5,8 +5,9 @@
 //! written under a temporary name, synced and renamed, and BLAKE3 hashes cover every byte. Input is
 //! untrusted: sizes, offsets and shapes are bounded before memory is allocated.
 //!
-//! Tensors that are always zero (the second moments of Muon's matrices) are only listed in the
-//! manifest.
+//! Moments that are known to be zero (the second of Muon's matrices, and all of an import) are only
+//! listed in the manifest. An import's weights may be stored in 16 bits. Readers and hashes always
+//! see f32.
 //!
 //! All ranks write and read together, each its own slices. The bytes on disk do not depend on who
 //! wrote them, so a run can resume with any number of ranks (resharding).
@@ -15,6 +16,7 @@ mod background;
 mod blocks;
 mod digest;
 mod dir;
+mod dtype;
 mod error;
 mod flush;
 mod layout;
@@ -25,6 +27,7 @@ mod roots;
 mod seal;
 mod slice;
 mod span;
+mod stream;
 mod subtree;
 mod verify;
 mod wire;
@@ -34,6 +37,7 @@ pub use background::BackgroundWriter;
 pub(crate) use background::WrittenCheckpoint;
 pub use digest::{ARITHMETIC, Progress, ZeroHashes, hash_bytes, hash_range, state_hash};
 pub use dir::{find_latest, list_steps, path_for_step, remove_unfinished};
+pub use dtype::StoredDtype;
 pub use error::Error;
 pub use manifest::{Manifest, VERSION};
 use neuroshard_base::crypto::Hash;
@@ -42,6 +46,7 @@ pub use read::SavedCheckpoint;
 pub use retention::Retention;
 pub(crate) use roots::{StateRoots, state_roots};
 pub use seal::{UNSEALED, seal};
+pub use stream::{write_from_device, write_weights};
 pub use write::{Attachment, Contents, write};
 
 /// The files of a checkpoint without attachments: the manifest, the weights, and both moments.
@@ -91,7 +96,7 @@ pub struct TensorSpec {
     pub name: String,
     /// The shape of the full tensor.
     pub shape: Shape,
-    /// The hash of a tensor that is always zero. It is part of the state's hashes like any other,
+    /// The hash of a moment that is all zeros. It is part of the state's hashes like any other,
     /// but no rank has a slice of it and no file stores it.
     pub zeros: Option<Hash>,
 }

@@ -180,16 +180,16 @@ impl SavedCheckpoint {
             let is_there = match (entry.offset, entry.size_bytes()) {
                 (_, None) => false,
                 (Some(offset), Some(size)) => {
+                    let size = entry.dtype.stored_bytes(size);
                     !self.has(entry.group) || left.remove(&key) == Some((offset, size))
                 }
                 // The stored weight bounds the size of its moments.
                 (None, Some(_)) => {
-                    self.manifest.version > 1
-                        && entry.group == TensorGroup::SecondMoments
+                    entry.group != TensorGroup::Weights
                         && shapes.get(&entry.name) == Some(&&entry.shape)
                 }
             };
-            if entry.dtype != "f32" || entry.shape.len() > 4 || !is_there {
+            if entry.min_version() > self.manifest.version || entry.shape.len() > 4 || !is_there {
                 let path = self.path.join(entry.group.file());
                 let why = format!("tensor {key} is not where the manifest says");
                 return Err(Error::Malformed { path, why });

@@ -1,12 +1,14 @@
 //! Splittable byte ranges in memory or in a file, which fuse hashing with reading and writing.
 //!
 //! Reading, writing and hashing go over the bytes once, piece by piece, while a piece is in cache.
+//! Lengths count the bytes in memory, of which a file may store half.
 
 use std::cell::RefCell;
 use std::io;
 
 use neuroshard_base::files::StoredFile;
 
+use super::StoredDtype;
 use super::blocks::FileBacked;
 use super::flush::Flush;
 
@@ -66,6 +68,7 @@ pub(super) struct WriteSpan<'a> {
     pub file: &'a StoredFile,
     /// The file offset.
     pub at: u64,
+    pub dtype: StoredDtype,
     pub flush: &'a Flush,
 }
 
@@ -78,12 +81,16 @@ impl Span for WriteSpan<'_> {
 
     fn split_at(self, at: u64) -> (Self, Self) {
         let (a, b) = self.bytes.split_at(at as usize);
-        (Self { bytes: a, ..self }, Self { bytes: b, at: self.at + at, ..self })
+        (
+            Self { bytes: a, ..self },
+            Self { bytes: b, at: self.at + self.dtype.stored_bytes(at), ..self },
+        )
     }
 
     fn visit<R>(self, look: impl FnOnce(&[u8]) -> R) -> io::Result<R> {
-        self.file.write_all_at(self.bytes, self.at)?;
-        self.flush.add_written(self.bytes.len() as u64);
+        let stored = self.dtype.encode(self.bytes);
+        self.file.write_all_at(&stored, self.at)?;
+        self.flush.add_written(stored.len() as u64);
         Ok(look(self.bytes))
     }
 }
@@ -94,6 +101,7 @@ pub(super) struct ReadSpan<'a> {
     pub file: &'a StoredFile,
     /// The file offset.
     pub at: u64,
+    pub dtype: StoredDtype,
 }
 
 impl Span for ReadSpan<'_> {
@@ -105,12 +113,12 @@ impl Span for ReadSpan<'_> {
 
     fn split_at(self, at: u64) -> (Self, Self) {
         let (a, b) = self.bytes.split_at_mut(at as usize);
-        let rest = Self { bytes: b, file: self.file, at: self.at + at };
-        (Self { bytes: a, file: self.file, at: self.at }, rest)
+        let rest = Self { bytes: b, at: self.at + self.dtype.stored_bytes(at), ..self };
+        (Self { bytes: a, ..self }, rest)
     }
 
     fn visit<R>(self, look: impl FnOnce(&[u8]) -> R) -> io::Result<R> {
-        self.file.read_exact_at(self.bytes, self.at)?;
+        self.dtype.read(self.file, self.at, self.bytes)?;
         Ok(look(self.bytes))
     }
 }
@@ -126,6 +134,7 @@ pub(super) struct FileSpan<'a> {
     pub file: &'a StoredFile,
     /// The file offset.
     pub at: u64,
+    pub dtype: StoredDtype,
     pub len: u64,
 }
 
@@ -137,7 +146,7 @@ impl Span for FileSpan<'_> {
     }
 
     fn split_at(self, at: u64) -> (Self, Self) {
-        let rest = Self { at: self.at + at, len: self.len - at, ..self };
+        let rest = Self { at: self.at + self.dtype.stored_bytes(at), len: self.len - at, ..self };
         (Self { len: at, ..self }, rest)
     }
 
@@ -148,7 +157,7 @@ impl Span for FileSpan<'_> {
         PIECE.with_borrow_mut(|piece| {
             piece.resize(CACHED_BYTES as usize, 0);
             let piece = &mut piece[..self.len as usize];
-            self.file.read_exact_at(piece, self.at)?;
+            self.dtype.read(self.file, self.at, piece)?;
             Ok(look(piece))
         })
     }

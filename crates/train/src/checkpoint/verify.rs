@@ -50,8 +50,9 @@ impl SavedCheckpoint {
         };
         let (path, file) = self.file(group)?;
         let bytes: &mut [u8] = bytemuck::cast_slice_mut(values);
-        match self.manifest().tensors[tensor].offset {
-            Some(offset) => file.read_exact_at(bytes, offset).map_err(Error::io("read", &path))?,
+        let entry = &self.manifest().tensors[tensor];
+        match entry.offset {
+            Some(at) => entry.dtype.read(file, at, bytes).map_err(Error::io("read", &path))?,
             None => bytes.fill(0),
         }
         self.compare(tensor, digest::hash_bytes(bytes))
@@ -98,6 +99,7 @@ impl SavedCheckpoint {
         tree: &Tree,
         targets: Vec<TensorSliceMut<'_>>,
     ) -> Result<Vec<HashPiece>, Error> {
+        let targets = self.fill_zeros(kernels, targets)?;
         let index = Index::new(self.table());
         let (here, there): (Vec<_>, Vec<_>) =
             targets.into_iter().partition(|target| target.view.as_view().host_bytes().is_some());
@@ -116,6 +118,34 @@ impl SavedCheckpoint {
             self.compare(p.tensor as usize, Hash(p.value))?;
         }
         Ok(parts)
+    }
+
+    /// Fills and verifies the targets whose tensors are not stored, and returns the others.
+    fn fill_zeros<'a>(
+        &self,
+        kernels: &dyn Kernels,
+        targets: Vec<TensorSliceMut<'a>>,
+    ) -> Result<Vec<TensorSliceMut<'a>>, Error> {
+        let mut hashes = digest::ZeroHashes::default();
+        let mut stored = Vec::new();
+        for target in targets {
+            let is_omitted = |row: &TensorSpec| {
+                row.zeros.is_some()
+                    && (row.group, &row.name, row.shape)
+                        == (target.group, &target.name, target.shape)
+            };
+            let Some(tensor) = self.table().iter().position(is_omitted) else {
+                stored.push(target);
+                continue;
+            };
+            self.compare(tensor, hashes.get(target.shape.len()))?;
+            if target.view.as_view().host_bytes().is_some() {
+                target.view.host::<f32>().ok_or(Error::NotHostF32 { name: target.name })?.fill(0.0);
+            } else {
+                elementwise::fill(kernels, target.view, 0.0)?;
+            }
+        }
+        Ok(stored)
     }
 
     /// Reads a device target through host memory.
@@ -155,8 +185,9 @@ impl SavedCheckpoint {
         let (_, file) = self.file(group)?;
         let total = self.size_of(tensor);
         let first = first as u64 * 4;
-        let at = offset + first;
-        Ok(Some(Block { tensor, total, first, span: ReadSpan { bytes, file, at } }))
+        let dtype = self.manifest().tensors[tensor].dtype;
+        let at = offset + dtype.stored_bytes(first);
+        Ok(Some(Block { tensor, total, first, span: ReadSpan { bytes, file, at, dtype } }))
     }
 
     /// Hashes share `rank` of `ranks` of the bytes on disk.
@@ -178,7 +209,8 @@ impl SavedCheckpoint {
             let entry = &self.manifest().tensors[tensor];
             if let Some(offset) = entry.offset.filter(|_| first < end) {
                 let (_, file) = self.file(entry.group)?;
-                let span = FileSpan { file, at: offset + first, len: end - first };
+                let at = offset + entry.dtype.stored_bytes(first);
+                let span = FileSpan { file, at, dtype: entry.dtype, len: end - first };
                 slices.push(Block { tensor, total, first, span });
             }
             base += u128::from(total);

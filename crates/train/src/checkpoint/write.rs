@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use super::digest::{self, ARITHMETIC};
 use super::flush::{self, Flush};
 use super::layout::{CheckpointLayout, FileLayout};
-use super::manifest::{FORMAT, FileEntry, Manifest, TensorEntry, VERSION};
+use super::manifest::{FORMAT, FileEntry, Manifest, TensorEntry};
 use super::span::WriteSpan;
 use super::subtree::{Duplicates, HashPiece, Tree};
 use super::{Error, Progress, TensorSlice, TensorSpec, dir, manifest, slice};
@@ -59,27 +59,33 @@ pub fn write(
     contents: &Contents<'_>,
     comm: &dyn Communicator,
 ) -> Result<(PathBuf, Hash), Error> {
-    write_after(Ok(()), checkpoints, contents, None, comm)
+    let layout = CheckpointLayout::new(&contents.table)?;
+    write_from(Box::new(|sink| sink(&contents.slices)), checkpoints, contents, None, &layout, comm)
 }
 
-/// [`write()`] for a rank that may already have failed, in which case all ranks fail together.
-/// Nothing is committed unless the slices still have `checksum` once they are written.
-pub(super) fn write_after(
-    before: Result<(), Error>,
+/// Writes some slices that are in host memory.
+pub(super) type SliceSink<'a> = &'a mut dyn FnMut(&[TensorSlice<'_>]) -> Result<(), Error>;
+/// Passes each of a rank's slices to a sink once.
+pub(super) type SliceSource<'a> = Box<dyn FnOnce(SliceSink<'_>) -> Result<(), Error> + 'a>;
+
+/// [`write()`] with the slices of `source`. If that fails, all ranks fail together. Nothing is
+/// committed unless the slices still have `checksum` once they are written.
+pub(super) fn write_from(
+    source: SliceSource<'_>,
     checkpoints: &Path,
     contents: &Contents<'_>,
     checksum: Option<u64>,
+    layout: &CheckpointLayout,
     comm: &dyn Communicator,
 ) -> Result<(PathBuf, Hash), Error> {
-    let layout = CheckpointLayout::new(&contents.table)?;
     let mut made = None;
     let begun = run_on_rank_zero(comm, || {
-        let name = begin(checkpoints, contents.progress.step, &layout)?;
+        let name = begin(checkpoints, contents.progress.step, layout)?;
         made = Some(checkpoints.join(&name));
         Ok(name)
     });
     let written = begun.and_then(|name| {
-        finish(before, checkpoints, &checkpoints.join(name), contents, checksum, &layout, comm)
+        finish(source, checkpoints, &checkpoints.join(name), contents, checksum, layout, comm)
     });
     if let (Err(_), Some(unfinished)) = (&written, made) {
         // The error that matters is the first one.
@@ -125,7 +131,7 @@ fn reserve(dir: &Path, layout: &FileLayout) -> Result<(), Error> {
 
 /// Fills the files on all ranks and publishes the directory.
 fn finish(
-    before: Result<(), Error>,
+    source: SliceSource<'_>,
     checkpoints: &Path,
     unfinished: &Path,
     contents: &Contents<'_>,
@@ -135,11 +141,21 @@ fn finish(
 ) -> Result<(PathBuf, Hash), Error> {
     let tree = Tree::new();
     let table = &contents.table;
-    let mine =
-        before.and_then(|()| write_slices(&comm.storage(), unfinished, contents, layout, &tree));
+    let mut found = 0;
+    let summing_source: SliceSource<'_> = Box::new(|sink| {
+        source(&mut |slices| {
+            sink(slices)?;
+            if checksum.is_some() {
+                let sums = slices.iter().filter_map(|slice| slice.view.host()).map(host_checksum);
+                found = sums.fold(found, u64::wrapping_add);
+            }
+            Ok(())
+        })
+    });
+    let mine = write_slices(summing_source, &comm.storage(), unfinished, table, layout, &tree);
     let hashes = slice::hashes(&tree, table, mine, Duplicates::Refused, comm)?;
     let hashes = slice::all(table, hashes)?;
-    checksum.map_or(Ok(()), |checksum| verify_slices(contents, checksum, comm))?;
+    checksum.map_or(Ok(()), |expected| compare_checksums(found, expected, comm))?;
     let hash = digest::combine(&contents.progress, table, &hashes);
     let path = dir::path_for_step(checkpoints, contents.progress.step);
     run_on_rank_zero(comm, || -> Result<(), Error> {
@@ -156,28 +172,23 @@ fn finish(
     Ok((path, hash))
 }
 
-/// Fails on all ranks if the slices of any, which are in host memory, lack their `checksum`.
-fn verify_slices(
-    contents: &Contents<'_>,
-    checksum: u64,
-    comm: &dyn Communicator,
-) -> Result<(), Error> {
-    let sums = contents.slices.iter().filter_map(|slice| slice.view.host()).map(host_checksum);
+/// Fails on all ranks if the checksum that any has `found` is not the one that it `expected`.
+fn compare_checksums(found: u64, expected: u64, comm: &dyn Communicator) -> Result<(), Error> {
     let mut all = vec![0; comm.size()];
-    comm.all_gather(&[u8::from(sums.fold(0, u64::wrapping_add) != checksum)], &mut all)?;
+    comm.all_gather(&[u8::from(found != expected)], &mut all)?;
     let ranks: Vec<_> = (0..all.len()).filter(|&rank| all[rank] != 0).collect();
     if ranks.is_empty() { Ok(()) } else { Err(Error::CorruptedCopy { ranks }) }
 }
 
 /// Writes and syncs this rank's slices, and returns their hash pieces.
 fn write_slices(
+    source: SliceSource<'_>,
     storage: &Storage,
     dir: &Path,
-    contents: &Contents<'_>,
+    table: &[TensorSpec],
     layout: &CheckpointLayout,
     tree: &Tree,
 ) -> Result<Vec<HashPiece>, Error> {
-    let table = &contents.table;
     let mut files = Vec::new();
     for file in &layout.files {
         let path = dir.join(file.name);
@@ -190,17 +201,23 @@ fn write_slices(
     }
     let local = Vec::from_iter(files.iter().filter_map(|(_, _, file)| file.local()));
     let open: Vec<&File> = local.iter().map(AsRef::as_ref).collect();
-    let write = |flush: &Flush| {
-        slice::pieces_of(table, &contents.slices, |i, first, bytes| {
+    let write = |flush: &Flush, slices: &[TensorSlice<'_>]| {
+        slice::pieces_of(table, slices, |i, first, bytes| {
             let name = table[i].group.file();
             let Some((_, path, file)) = files.iter().find(|f| f.0 == name) else {
                 return Err(Error::NotACheckpoint { path: dir.join(name) });
             };
-            let span = WriteSpan { bytes, file, at: layout.offsets[i] + first, flush };
+            let dtype = layout.dtypes[i];
+            let at = layout.offsets[i] + dtype.stored_bytes(first);
+            let span = WriteSpan { bytes, file, at, dtype, flush };
             tree.pieces(i as u32, layout.sizes[i], first, span).map_err(Error::io("write", path))
         })
     };
-    flush::write_and_flush(&open, write, Error::io("sync", dir))
+    let mut pieces = Vec::new();
+    let write_all =
+        |flush: &Flush| source(&mut |slices| write(flush, slices).map(|new| pieces.extend(new)));
+    flush::write_and_flush(&open, write_all, Error::io("sync", dir))?;
+    Ok(pieces)
 }
 
 /// Writes the attachments, then the manifest.
@@ -222,19 +239,20 @@ fn describe(
         let name = attachment.name.clone();
         files.push(FileEntry { name, size_bytes, head_bytes: size_bytes, head_hash });
     }
-    let rows = contents.table.iter().zip(&layout.offsets).zip(hashes);
-    let tensors = rows.map(|((row, &offset), &hash)| TensorEntry {
+    let rows = contents.table.iter().zip(hashes).enumerate();
+    let tensors = rows.map(|(i, (row, &hash))| TensorEntry {
         group: row.group,
         name: row.name.clone(),
-        dtype: "f32".into(),
+        dtype: layout.dtypes[i],
         shape: row.shape.to_vec(),
-        offset: row.zeros.is_none().then_some(offset),
+        offset: row.zeros.is_none().then_some(layout.offsets[i]),
         hash,
     });
+    let tensors: Vec<_> = tensors.collect();
     let manifest = Manifest {
         seal: String::new(),
         format: FORMAT.into(),
-        version: if contents.table.iter().any(|row| row.zeros.is_some()) { VERSION } else { 1 },
+        version: tensors.iter().map(TensorEntry::min_version).fold(1, u64::max),
         arithmetic: ARITHMETIC,
         state_hash,
         progress: contents.progress.clone(),
@@ -243,7 +261,7 @@ fn describe(
         model: contents.model.clone(),
         config: contents.config.clone(),
         files,
-        tensors: tensors.collect(),
+        tensors,
     };
     Ok(files::write_new(&dir.join(manifest::FILE), &[manifest.sealed_text().as_bytes()])?)
 }

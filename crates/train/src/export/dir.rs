@@ -94,7 +94,15 @@ impl HfDir {
 
     /// The files that describe the model and that this program does not need.
     pub fn kept_files(&self) -> Result<KeptFiles, Error> {
-        KeptFiles::read(&self.dir)
+        let mut kept = KeptFiles::read(&self.dir)?;
+        for name in neuroshard_base::files::list_names(&self.dir)? {
+            let is_read = self.tensors.values().any(|tensor| tensor.file == name);
+            if name.ends_with(".safetensors") && !name.starts_with('.') && !is_read {
+                kept.left_out.push(format!("{name} (weights that are not the model's)"));
+            }
+        }
+        kept.left_out.sort();
+        Ok(kept)
     }
 
     /// Reads the values of `weight`, one of [`Self::weights`]. bf16 and f16 are converted to f32

@@ -3,8 +3,11 @@
 use std::path::Path;
 
 use half::{bf16, f16};
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::tensor::DType;
 
 use super::Error;
+use crate::model::{Dims, compute_dtype, is_embedding, is_vector};
 
 /// The number format of exported weights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +40,20 @@ impl ExportDtype {
             Self::F16 => values.iter().flat_map(|&x| f16::from_f32(x).to_le_bytes()).collect(),
             _ => values.chunks(Q8_BLOCK).flat_map(quantize).collect(),
         })
+    }
+}
+
+/// Rounds the master weight `name` to bf16 if the forward pass of `precision` does.
+///
+/// A short fine-tune moves most weights by less than one step of bf16. The master weights have
+/// those changes, so they are another model than the one that was evaluated.
+pub fn round_as_computed(precision: Precision, dims: &Dims, name: &str, values: &mut [f32]) {
+    let is_multiplied = !is_vector(name) && (dims.tied || !is_embedding(name));
+    let matmul_rounds = is_multiplied && precision != Precision::F32;
+    if matmul_rounds || compute_dtype(precision, name) == DType::Bf16 {
+        for value in values {
+            *value = bf16::from_f32(*value).to_f32();
+        }
     }
 }
 

@@ -4,6 +4,8 @@
 use std::fs;
 use std::path::Path;
 
+use neuroshard_data::{ADDED_TOKENS, CHAT_TEMPLATE, SETTINGS_FILES};
+
 use super::Error;
 use super::header::read_bounded;
 use super::tokenizer::TOKENIZER_FILE;
@@ -24,6 +26,13 @@ impl KeptFile {
         } else {
             self.name.clone()
         }
+    }
+
+    /// Whether it may hold settings for other programs, which this one does not follow.
+    pub fn is_unused_setting(&self) -> bool {
+        let name = &self.name[..];
+        let is_understood = SETTINGS_FILES.contains(&name) || UNDERSTOOD.contains(&name);
+        !is_understood && (name.ends_with(".json") || name.ends_with(".jinja"))
     }
 
     /// The file named `checkpoint_name` in a checkpoint.
@@ -117,6 +126,8 @@ fn is_description(name: &str) -> bool {
         && (text || is_notice)
 }
 
+/// Besides [`SETTINGS_FILES`]. `vocab.json` repeats a part of the tokenizer.
+const UNDERSTOOD: [&str; 4] = [TOKENIZER_FILE, ADDED_TOKENS, CHAT_TEMPLATE, "vocab.json"];
 /// The prefix, in a checkpoint, of a file whose own name is reserved there.
 const PREFIX: &str = "hf-";
 /// Such files. The tokenizer in a checkpoint is the one that is used.

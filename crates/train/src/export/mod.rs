@@ -25,12 +25,12 @@ mod write;
 pub(crate) use config::trained_context;
 pub use config::{CONFIG_FILE, HfConfig};
 pub use dir::HfDir;
-pub use dtype::ExportDtype;
+pub use dtype::{ExportDtype, round_as_computed};
 pub use error::Error;
 pub use gguf::{GgufContents, write_gguf};
 pub use kept::{KeptFile, KeptFiles};
 pub use tensors::{Weight, weights};
 pub use tokenizer::{
-    GENERATION_CONFIG, TOKENIZER_FILE, TextFiles, end_tokens, synthetic_tokenizer,
+    BosToken, GENERATION_CONFIG, TOKENIZER_FILE, TextFiles, end_tokens, synthetic_tokenizer,
 };
 pub use write::{Contents, DEFAULT_FILE_BYTES, ExportSummary, stage, write};

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::slice;
 
-use neuroshard_data::{SyntheticLanguage, Tokenizer};
+use neuroshard_data::{SyntheticLanguage, TOKENIZER_CONFIG, Tokenizer};
 use serde_json::{Value, json};
+
+use super::kept::{self, KeptFile};
 
 /// The tokenizer files of a Hugging Face directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,6 +17,15 @@ pub struct TextFiles {
     pub eos_token: u32,
     /// Its text, if the file has it as a special token.
     pub eos_text: Option<String>,
+    /// The token that the tokenizer puts before every text, if any.
+    pub bos: Option<BosToken>,
+}
+
+/// The token that begins a text.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BosToken {
+    pub id: u32,
+    pub text: String,
 }
 
 impl TextFiles {
@@ -22,14 +33,15 @@ impl TextFiles {
     pub fn from_tokenizer(tokenizer: &Tokenizer) -> Self {
         let eos_token = tokenizer.end_of_text();
         let eos_text = tokenizer.token_text(eos_token);
-        let tokenizer = tokenizer.json().to_vec();
-        Self { tokenizer, eos_token, eos_text }
+        let first = tokenizer.bos().first();
+        let bos = first.and_then(|&id| Some(BosToken { id, text: tokenizer.token_text(id)? }));
+        Self { tokenizer: tokenizer.json().to_vec(), eos_token, eos_text, bos }
     }
 
     /// The files for the synthetic language, for a model with `vocab` tokens.
     pub fn from_language(language: &SyntheticLanguage, vocab: usize) -> Self {
         let tokenizer = synthetic_tokenizer(language, vocab).into_bytes();
-        Self { tokenizer, eos_token: SyntheticLanguage::END, eos_text: None }
+        Self { tokenizer, eos_token: SyntheticLanguage::END, eos_text: None, bos: None }
     }
 }
 
@@ -85,33 +97,46 @@ fn decoder(words: &[String]) -> Value {
 
 /// The text of `tokenizer_config.json`. `end` is the text of the token between documents.
 /// `positions` is the largest sequence length of the model, in tokens.
-pub(super) fn tokenizer_config(end: Option<&str>, positions: usize) -> String {
+pub(super) fn tokenizer_config(
+    bos: Option<&BosToken>,
+    end: Option<&str>,
+    positions: usize,
+) -> String {
     let mut config = json!({
         // The generic class uses only the file. The tokenizer class of other Llamas would change
         // it.
         "tokenizer_class": "PreTrainedTokenizerFast",
         "model_max_length": positions,
         "clean_up_tokenization_spaces": false,
-        "add_bos_token": false,
+        "add_bos_token": bos.is_some(),
         "add_eos_token": false,
     });
     if let Some(end) = end {
-        for key in ["bos_token", "eos_token"] {
-            config[key] = end.into();
+        config["bos_token"] = bos.map_or(end, |bos| &bos.text).into();
+        config["eos_token"] = end.into();
+    }
+    format!("{config:#}\n")
+}
+
+/// The text of `generation_config.json`, with the special tokens of the text of a `config.json`.
+pub(super) fn generation_config(model_config: &str) -> String {
+    let model_config: Value = serde_json::from_str(model_config).unwrap_or_default();
+    let mut config = json!({ "_from_model_config": true });
+    for key in ["bos_token_id", "eos_token_id", "pad_token_id"] {
+        if !model_config[key].is_null() {
+            config[key] = model_config[key].clone();
         }
     }
     format!("{config:#}\n")
 }
 
-/// The text of `generation_config.json`.
-pub(super) fn generation_config(end: Option<u32>) -> String {
-    let mut config = json!({ "_from_model_config": true });
-    if let Some(end) = end {
-        for key in ["bos_token_id", "eos_token_id"] {
-            config[key] = end.into();
-        }
-    }
-    format!("{config:#}\n")
+/// The ID in the `tokenizer` file of the `bos_token` that a chat template gets from `kept`.
+pub(super) fn template_bos(tokenizer: &[u8], kept: &[KeptFile]) -> Option<u32> {
+    let config: Value = serde_json::from_slice(kept::find(kept, TOKENIZER_CONFIG)?).ok()?;
+    let text = config["bos_token"].as_str().or(config["bos_token"]["content"].as_str())?;
+    let tokenizer: Value = serde_json::from_slice(tokenizer).ok()?;
+    let token = tokenizer["added_tokens"].as_array()?.iter().find(|it| it["content"] == text)?;
+    token["id"].as_u64()?.try_into().ok()
 }
 
 /// The tokens that end a text, as a `generation_config.json` lists them.

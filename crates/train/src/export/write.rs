@@ -8,12 +8,15 @@ use std::path::Path;
 use neuroshard_base::files::{self, StagedDir};
 use neuroshard_data::TOKENIZER_CONFIG;
 use safetensors::Dtype;
+use serde_json::{Map, Value};
 
 use super::config::{CONFIG_FILE, HfConfig};
 use super::kept::{self, KeptFile};
 use super::shards::{INDEX_FILE, ShardLayout};
 use super::tensors::{HfTensor, Weight, weights};
-use super::tokenizer::{GENERATION_CONFIG, TOKENIZER_FILE, generation_config, tokenizer_config};
+use super::tokenizer::{
+    BosToken, GENERATION_CONFIG, TOKENIZER_FILE, generation_config, template_bos, tokenizer_config,
+};
 use super::{Error, ExportDtype};
 
 /// The contents of the directory, except for the weights.
@@ -24,6 +27,8 @@ pub struct Contents<'a> {
     pub tokenizer: &'a [u8],
     /// The text of the token that ends a document, if there is one.
     pub eos_text: Option<&'a str>,
+    /// The token that the tokenizer puts before every text, if any.
+    pub bos: Option<&'a BosToken>,
     /// The files kept from the import, which are written back.
     pub kept: &'a [KeptFile],
     /// The number format of its weights.
@@ -113,10 +118,14 @@ fn write_descriptions(
 ) -> Result<(), Error> {
     let model = contents.model;
     let kept = contents.kept;
+    let bos = contents.bos;
+    let bos_id = bos.map(|bos| bos.id).or_else(|| template_bos(contents.tokenizer, kept));
+    let original = kept::find(kept, CONFIG_FILE).unwrap_or(b"{}");
+    let config = model.to_json(dtype, Some(&with_default(original, "bos_token_id", bos_id)));
     let own = [
         (TOKENIZER_FILE, contents.tokenizer.to_vec()),
-        (TOKENIZER_CONFIG, tokenizer_config(contents.eos_text, model.positions).into_bytes()),
-        (GENERATION_CONFIG, generation_config(model.eos_token).into_bytes()),
+        (TOKENIZER_CONFIG, tokenizer_config(bos, contents.eos_text, model.positions).into_bytes()),
+        (GENERATION_CONFIG, generation_config(&config).into_bytes()),
     ];
     // An empty file marks a directory that had no tokenizer.
     let has_tokenizer = kept::find(kept, TOKENIZER_FILE).is_none_or(|bytes| !bytes.is_empty());
@@ -127,11 +136,30 @@ fn write_descriptions(
     }
     for file in kept.iter().filter(|file| file.name != CONFIG_FILE) {
         if has_tokenizer || file.name != TOKENIZER_FILE {
-            staging.write(&file.name, &file.bytes)?;
+            // The files that come from a dataset name only its end tokens.
+            let bytes = match (&file.name[..], bos) {
+                (TOKENIZER_CONFIG, Some(bos)) => {
+                    with_default(&file.bytes, "bos_token", Some(&*bos.text))
+                }
+                (GENERATION_CONFIG, _) => with_default(&file.bytes, "bos_token_id", bos_id),
+                _ => file.bytes.clone(),
+            };
+            staging.write(&file.name, &bytes)?;
         }
     }
-    let config = model.to_json(dtype, kept::find(kept, CONFIG_FILE));
+
     Ok(staging.write(CONFIG_FILE, config.as_bytes())?)
+}
+
+/// The JSON object `json` with `key` set to `value`. It is unchanged if it has that key.
+fn with_default(json: &[u8], key: &str, value: Option<impl Into<Value>>) -> Vec<u8> {
+    match (serde_json::from_slice::<Map<String, Value>>(json), value) {
+        (Ok(mut object), Some(value)) if !object.contains_key(key) => {
+            object.insert(key.into(), value.into());
+            format!("{:#}\n", Value::Object(object)).into_bytes()
+        }
+        _ => json.to_vec(),
+    }
 }
 
 /// Gets each of `weights` from `fill`, and calls `visit` with the values of its tensors, in order.

@@ -11,6 +11,7 @@ use neuroshard_base::rng::{Address, Purpose};
 use neuroshard_kernels::ops::{Kernels, run_in_pool};
 use rayon::prelude::*;
 
+use super::prefix_cache::{CacheScope, CachedPrefix, PrefixCache};
 use super::{
     KvCache, LogitBias, ModelError, NewTokens, PackedModel, Sampling, TokenLogprobs, sample_token,
 };
@@ -32,6 +33,8 @@ pub struct DecodingRequest {
     pub logprobs: Option<usize>,
     /// The same for every token of the prompt but the first.
     pub prompt_logprobs: Option<usize>,
+    /// Whose prefills it may reuse. It does not affect the completion.
+    pub scope: CacheScope,
 }
 
 impl DecodingRequest {
@@ -48,6 +51,20 @@ impl DecodingRequest {
     fn positions(&self) -> usize {
         self.prompt.len().saturating_add(self.max_tokens)
     }
+
+    /// The capacity for its KV cache when that has `tokens`. Most chats allow a whole context and
+    /// use little of it, so the cache grows as it fills.
+    fn capacity(&self, tokens: usize) -> usize {
+        (tokens + 1).next_multiple_of(GROWTH_TOKENS).min(self.positions())
+    }
+
+    /// The tokens that may come from the prefix cache: those whose logits are not needed.
+    fn reusable_prefix(&self) -> &[u32] {
+        match self.prompt.split_last() {
+            Some((_, before)) if self.prompt_logprobs.is_none() => before,
+            _ => &[],
+        }
+    }
 }
 
 /// The active and the waiting requests, each identified by a number that the caller chooses.
@@ -56,12 +73,15 @@ pub struct DecodingBatch<'a> {
     model: &'a PackedModel,
     /// The tokens that end a text. They are not part of it.
     stop_tokens: &'a [u32],
-    /// The memory budget for all KV caches.
+    /// The memory budget for all KV caches. `prefixes` gets what the active requests leave.
     cache_bytes: u64,
+    prefixes: PrefixCache<'a>,
     waiting: VecDeque<(usize, DecodingRequest)>,
     active: Vec<ActiveSequence>,
     /// The scores of the last step.
     logprobs: Vec<(usize, TokenLogprobs)>,
+    /// See [`Self::cache_hits`].
+    cache_hits: Vec<(usize, usize)>,
 }
 
 /// A sequence that is being prefilled or decoded.
@@ -69,6 +89,8 @@ struct ActiveSequence {
     /// One request, or several that share a prompt until its prefill is done.
     requests: Vec<(usize, DecodingRequest)>,
     sequence: KvCache,
+    /// The tokens that came from the prefix cache.
+    cached_tokens: usize,
     /// Tokens that the model has not seen yet.
     new: Vec<u32>,
     /// The tokens after the prompt.
@@ -80,6 +102,14 @@ impl ActiveSequence {
     fn prompt_logprobs(&self) -> Option<usize> {
         self.requests[0].1.prompt_logprobs.filter(|_| self.new.len() > 1)
     }
+
+    /// What it has computed, for the prefix cache.
+    fn into_prefix(mut self) -> CachedPrefix {
+        let (_, DecodingRequest { prompt: mut tokens, scope, .. }) = self.requests.swap_remove(0);
+        tokens.extend(self.output);
+        tokens.truncate(self.sequence.position());
+        CachedPrefix { scope, tokens, sequence: self.sequence }
+    }
 }
 
 impl<'a> DecodingBatch<'a> {
@@ -90,13 +120,31 @@ impl<'a> DecodingBatch<'a> {
         stop_tokens: &'a [u32],
         cache_bytes: u64,
     ) -> Self {
-        let waiting = VecDeque::new();
-        let active = Vec::new();
-        Self { kernels, model, stop_tokens, cache_bytes, waiting, active, logprobs: Vec::new() }
+        Self {
+            kernels,
+            model,
+            stop_tokens,
+            cache_bytes,
+            prefixes: PrefixCache::new(model, 0),
+            waiting: VecDeque::new(),
+            active: Vec::new(),
+            logprobs: Vec::new(),
+            cache_hits: Vec::new(),
+        }
+    }
+
+    /// Keeps up to `max_bytes` of finished sequences for later prompts of the same [`CacheScope`].
+    /// They count against the batch's budget, and are evicted when requests need it.
+    pub fn with_prefix_cache(self, max_bytes: u64) -> Self {
+        Self { prefixes: PrefixCache::new(self.model, max_bytes), ..self }
     }
 
     /// Queues a request. Requests are admitted in order, as memory allows.
     pub fn add(&mut self, text: usize, request: DecodingRequest) -> Result<(), ModelError> {
+        let room = self.model.context.positions();
+        if request.positions() > room {
+            return Err(ModelError::TooLong { tokens: request.positions(), room });
+        }
         let needed_bytes = self.size_bytes(&request);
         if needed_bytes > self.cache_bytes {
             let tokens = request.positions();
@@ -110,10 +158,14 @@ impl<'a> DecodingBatch<'a> {
     /// Cancels the requests for which `keep` is false.
     pub fn retain(&mut self, keep: impl Fn(usize) -> bool) {
         self.waiting.retain(|(text, _)| keep(*text));
+        let is_cancelled =
+            |active: &mut ActiveSequence| !active.requests.iter().any(|(text, _)| keep(*text));
+        for cancelled in self.active.extract_if(.., is_cancelled) {
+            self.prefixes.insert(cancelled.into_prefix());
+        }
         for active in &mut self.active {
             active.requests.retain(|(text, _)| keep(*text));
         }
-        self.active.retain(|active| !active.requests.is_empty());
     }
 
     /// Whether there are no requests.
@@ -129,7 +181,10 @@ impl<'a> DecodingBatch<'a> {
         let is_scored = |text: &mut ActiveSequence| text.prompt_logprobs().is_none();
         let mut active = self.active.extract_if(.., is_scored).collect::<Vec<_>>();
         let mut new = Vec::with_capacity(active.len());
-        for ActiveSequence { sequence, new: tokens, .. } in &mut active {
+        for ActiveSequence { sequence, new: tokens, requests, .. } in &mut active {
+            if sequence.position() == sequence.room {
+                sequence.set_capacity(self.kernels, requests[0].1.capacity(sequence.room))?;
+            }
             let count = tokens.len().min(room.max(1));
             room = room.saturating_sub(count);
             new.push(NewTokens { sequence, tokens: &tokens[..count] });
@@ -149,8 +204,8 @@ impl<'a> DecodingBatch<'a> {
                 let requests = text.requests.pop().into_iter().collect();
                 let new = Vec::new();
                 let sequence = text.sequence.duplicate(self.kernels)?;
-                texts
-                    .push((ActiveSequence { requests, sequence, new, output: Vec::new() }, logits));
+                let twin = ActiveSequence { requests, sequence, new, output: Vec::new(), ..text };
+                texts.push((twin, logits));
             }
             texts.push((text, logits));
         }
@@ -169,6 +224,7 @@ impl<'a> DecodingBatch<'a> {
                 self.grow(text, token, &mut chosen);
             } else {
                 chosen.push((number, None));
+                self.prefixes.insert(text.into_prefix());
             }
         }
         Ok(chosen)
@@ -178,6 +234,12 @@ impl<'a> DecodingBatch<'a> {
     /// one too.
     pub fn take_logprobs(&mut self) -> Vec<(usize, TokenLogprobs)> {
         std::mem::take(&mut self.logprobs)
+    }
+
+    /// The requests that the last step admitted, each with the number of its prompt's tokens that
+    /// came from the prefix cache.
+    pub fn cache_hits(&self) -> &[(usize, usize)] {
+        &self.cache_hits
     }
 
     /// Prefills and scores the next tokens of the prompts that ask for it, and returns their
@@ -206,6 +268,7 @@ impl<'a> DecodingBatch<'a> {
 
     /// Admits waiting requests while there is room.
     fn admit_requests(&mut self) -> Result<(), ModelError> {
+        self.cache_hits.clear();
         let begun = self.active.iter().flat_map(|text| &text.requests);
         let mut count = 0;
         let mut used_bytes = 0;
@@ -220,20 +283,33 @@ impl<'a> DecodingBatch<'a> {
                 break;
             }
             count += 1;
+            let spare_bytes = self.cache_bytes - used_bytes;
             let is_twin = |last: &&mut ActiveSequence| {
                 let (_, twin) = &last.requests[0];
-                last.sequence.position() == 0
+                last.sequence.position() == last.cached_tokens
+                    && twin.scope == request.scope
                     && (&twin.prompt, twin.max_tokens) == (&request.prompt, request.max_tokens)
                     && twin.prompt_logprobs == request.prompt_logprobs
             };
             if let Some(last) = self.active.last_mut().filter(is_twin) {
+                self.prefixes.evict_to(spare_bytes);
+                self.cache_hits.push((text, last.cached_tokens));
                 last.requests.push((text, request));
                 continue;
             }
-            let sequence = KvCache::new(self.kernels, self.model, request.positions())?;
-            let new = request.prompt.clone();
+            let sequence = self.prefixes.start_sequence(
+                self.kernels,
+                request.scope,
+                request.reusable_prefix(),
+                request.capacity(request.prompt.len()),
+                spare_bytes,
+            )?;
+            let cached_tokens = sequence.position();
+            self.cache_hits.push((text, cached_tokens));
+            let new = request.prompt[cached_tokens..].to_vec();
             let requests = vec![(text, request)];
-            self.active.push(ActiveSequence { requests, sequence, new, output: Vec::new() });
+            let output = Vec::new();
+            self.active.push(ActiveSequence { requests, sequence, cached_tokens, new, output });
         }
         Ok(())
     }
@@ -253,6 +329,7 @@ impl<'a> DecodingBatch<'a> {
         }
         if stops || text.output.len() >= request.max_tokens {
             chosen.push((*number, None));
+            self.prefixes.insert(text.into_prefix());
         } else {
             text.new = vec![token];
             self.active.push(text);
@@ -264,6 +341,8 @@ impl<'a> DecodingBatch<'a> {
     }
 }
 
+/// A KV cache grows by this many tokens. The copy costs about as much as attending to it once.
+const GROWTH_TOKENS: usize = 256;
 /// Larger batches do not make the matmuls faster.
 const MAX_BATCH_SIZE: usize = 32;
 /// The token budget of a step, so that a long prefill does not stall the other requests.

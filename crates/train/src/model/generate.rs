@@ -71,16 +71,44 @@ impl KvCache {
 
     /// A copy with the same capacity, so that several completions can share one prefill.
     pub fn duplicate(&self, kernels: &dyn Kernels) -> Result<Self, ModelError> {
-        let copy = |cache: &Tensor| {
-            let mut copy = kernels.zeros(cache.dtype(), &cache.shape())?;
-            let rows = 0..self.position;
-            let to = copy.view_mut().rows(rows.clone());
-            elementwise::copy(kernels, to, cache.view().rows(rows))?;
-            Ok(copy)
-        };
-        let cache = self.cache.iter().map(copy).collect::<Result<_, OpError>>();
-        let cache = cache.with_context(|| "key/value cache".into())?;
-        Ok(Self { cache, remote: self.remote.duplicate(), ..*self })
+        self.copy_prefix(kernels, self.position, self.room)
+    }
+
+    /// A copy of the first `position` tokens, with room for `room`.
+    pub(super) fn copy_prefix(
+        &self,
+        kernels: &dyn Kernels,
+        position: usize,
+        room: usize,
+    ) -> Result<Self, ModelError> {
+        let cache = self.cache.iter().map(|cache| copy_rows(kernels, cache, position, room));
+        let cache = cache.collect::<Result<_, _>>().with_context(|| "key/value cache".into())?;
+        let mut remote = self.remote.duplicate();
+        remote.truncate(position);
+        Ok(Self { cache, position, room, remote })
+    }
+
+    /// Forgets all but the first `position` tokens.
+    pub(super) fn truncate(&mut self, position: usize) {
+        self.position = self.position.min(position);
+        self.remote.truncate(position);
+    }
+
+    /// Reallocates it, one layer at a time, for `room` tokens: at least as many as it has.
+    pub(super) fn set_capacity(
+        &mut self,
+        kernels: &dyn Kernels,
+        room: usize,
+    ) -> Result<(), ModelError> {
+        if room == self.room {
+            return Ok(());
+        }
+        for cache in &mut self.cache {
+            *cache = copy_rows(kernels, cache, self.position, room)
+                .with_context(|| "key/value cache".into())?;
+        }
+        self.room = room;
+        Ok(())
     }
 
     /// Number of tokens so far.
@@ -146,6 +174,18 @@ impl PackedModel {
         }
         Ok(logits)
     }
+}
+
+/// A tensor of `capacity` rows that begins with the first `rows` of `from`.
+fn copy_rows(
+    kernels: &dyn Kernels,
+    from: &Tensor,
+    rows: usize,
+    capacity: usize,
+) -> Result<Tensor, OpError> {
+    let mut to = kernels.zeros(from.dtype(), &[capacity, from.shape()[1]])?;
+    elementwise::copy(kernels, to.view_mut().rows(0..rows), from.view().rows(0..rows))?;
+    Ok(to)
 }
 
 /// The tensors of one block in a [`KvCache`].

@@ -22,6 +22,7 @@ mod packed;
 mod params;
 mod pass;
 mod pipeline;
+mod prefix_cache;
 mod program;
 mod qkv;
 mod rope_scaling;
@@ -51,6 +52,7 @@ pub use params::{
 pub(crate) use pass::ModelContext;
 pub use pass::rotary_tables;
 pub use pipeline::{DecodingPipeline, DecodingStage, StageBatch, StageRing, WeightReader};
+pub use prefix_cache::CacheScope;
 pub use program::{BackwardOp, ModelProgram, Op, OpGradient, OpKind, OpList, ValueId, WeightId};
 pub use rope_scaling::RopeScaling;
 pub(crate) use sampling::sample_token;

@@ -50,6 +50,8 @@ pub struct TrainingJob {
 pub enum HostState {
     /// A copy of its weights and moments, from which checkpoints are written.
     CheckpointCopy,
+    /// Nothing: training pauses while a checkpoint is written.
+    NoCheckpointCopy,
     /// Its slice of the outer state. A member of a federation writes no checkpoints.
     OuterState {
         /// The size of the whole outer state, which all ranks divide evenly.
@@ -395,6 +397,7 @@ impl RankMemory {
             HostState::CheckpointCopy => {
                 self.checkpoint = bytes(all.slices(ranks) + moments(ranks))
             }
+            HostState::NoCheckpointCopy => {}
             HostState::OuterState { bytes_per_parameter } => {
                 let model = RankPosition::single_rank(&job.dims);
                 let parameters = Buckets::new(&job.dims, &model, TensorKind::Weights).elements();

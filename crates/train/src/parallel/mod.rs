@@ -38,7 +38,7 @@ pub use memory::{HostState, RankMemory, RankPosition, TrainingJob};
 pub use mesh::{Mesh, can_divide_shards, data_parallel_size};
 pub(crate) use pipeline::micro_batches_ahead;
 pub use pipeline::{MachineProfile, Pipeline};
-pub use placement::{Placement, PlacementInput, StageCosts, place};
+pub use placement::{Placement, PlacementInput, SaveMode, StageCosts, place};
 pub use remedy::{DoesNotFit, Remedy};
 pub use search::{FastestPlacement, find_fastest};
 pub use tree::tree_sum;

@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::activations::JobActivations;
 use super::budget::MemoryBudget;
-use super::memory::{RankMemory, RankPosition, TrainingJob};
+use super::memory::{HostState, RankMemory, RankPosition, TrainingJob};
 use super::mesh::{MeshError, data_parallel_size};
 use super::remedy::{self, DoesNotFit};
 use crate::model::{ActivationMode, WeightSizes};
@@ -42,6 +42,18 @@ pub struct Placement {
     pub memory: Vec<RankMemory>,
     /// The smallest memory among the ranks of each stage.
     pub available: Vec<MemoryBudget>,
+    /// The same on all ranks.
+    pub save_mode: SaveMode,
+}
+
+/// How a run writes its checkpoints. The files are the same either way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SaveMode {
+    /// From a copy of the state, while training continues.
+    Background,
+    /// From the state itself, while training pauses.
+    Synchronous,
 }
 
 impl Placement {
@@ -76,6 +88,22 @@ impl PlacementInput {
         data_parallel_size(budgets.len(), stages, job.shards)?;
         let budgets = budgets.into_iter().map(Into::into).collect();
         Ok(Self { job, stages, budgets, speeds: Vec::new() })
+    }
+
+    /// Gives up the checkpoint copy if the job does not fit with it.
+    pub fn with_save_mode_that_fits(mut self) -> Self {
+        if self.job.host_state == HostState::CheckpointCopy && self.fitting().is_none() {
+            self.job.host_state = HostState::NoCheckpointCopy;
+        }
+        self
+    }
+
+    pub(super) fn save_mode(&self) -> SaveMode {
+        if self.job.host_state == HostState::NoCheckpointCopy {
+            SaveMode::Synchronous
+        } else {
+            SaveMode::Background
+        }
     }
 
     /// Number of ranks that share a stage.
@@ -161,6 +189,7 @@ impl PlacementInput {
             memory: memory.collect(),
             dp_size: self.dp_size(),
             available,
+            save_mode: self.save_mode(),
         }
     }
 }

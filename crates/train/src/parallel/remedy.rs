@@ -56,8 +56,10 @@ impl fmt::Display for DoesNotFit {
         }
         write!(f, "without changes, every rank needs {}", format_bytes(self.needed_bytes))?;
         if self.table.has_gpus() {
-            let host = self.table.memory.iter().map(RankMemory::on_host).max().unwrap_or(0);
-            write!(f, " on its GPU and {} on its host", format_bytes(host))?;
+            write!(f, " on its GPU")?;
+            if let Some(host @ 1..) = self.table.memory.iter().map(RankMemory::on_host).max() {
+                write!(f, " and {} on its host", format_bytes(host))?;
+            }
         }
         Ok(())
     }
@@ -70,6 +72,7 @@ pub(super) fn explain(input: &PlacementInput) -> DoesNotFit {
         dp_size: input.dp_size(),
         memory: Vec::new(),
         available: Vec::new(),
+        save_mode: input.save_mode(),
     });
     let mut remedies = fastest(input, 1);
     // If no change is enough for these ranks, try more ranks with the smallest memory of these.

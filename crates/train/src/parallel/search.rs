@@ -31,7 +31,8 @@ pub struct FastestPlacement {
 }
 
 /// Finds the placement with the shortest step among `stages` and `zeros`. If two are equal, the
-/// earlier one wins. Skips numbers of stages that do not match the ranks.
+/// earlier one wins. Skips numbers of stages that do not match the ranks. It saves synchronously
+/// only if all do, because the speed of the disk is unknown.
 pub fn find_fastest(
     job: &TrainingJob,
     budgets: &[impl Into<MemoryBudget> + Clone],
@@ -46,7 +47,7 @@ pub fn find_fastest(
         for &zero in zeros {
             let job = TrainingJob { zero, ..job.clone() };
             let input = match PlacementInput::new(job, stages, budgets.to_vec()) {
-                Ok(input) => input,
+                Ok(input) => input.with_save_mode_that_fits(),
                 Err(why) => {
                     invalid.get_or_insert(why);
                     continue;
@@ -57,7 +58,8 @@ pub fn find_fastest(
                 continue;
             };
             let forecast = Forecast::new(&input, &placement, machine);
-            if best.as_ref().is_none_or(|best| forecast.step_s < best.forecast.step_s) {
+            let cost = (placement.save_mode, forecast.step_s);
+            if best.as_ref().is_none_or(|it| cost < (it.placement.save_mode, it.forecast.step_s)) {
                 best = Some(FastestPlacement { input, placement, forecast });
             }
         }

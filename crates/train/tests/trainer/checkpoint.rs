@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::tensor::{DType, Shape, Tensor, View};
+use neuroshard_kernels::tensor::{DType, Shape, Tensor, View, ViewMut};
 use neuroshard_train::checkpoint;
 use neuroshard_train::checkpoint::{
     Attachment, Contents, Error, Progress, SavedCheckpoint, TensorGroup, TensorSlice,
@@ -291,12 +291,57 @@ fn omitted_zero_tensors_hash_like_stored_ones() {
 }
 
 #[test]
+fn compact_weights_read_and_hash_like_f32() {
+    let in_bf16: fn(usize) -> f32 = |i| (i % 251) as f32 * -65536.0;
+    let in_f16: fn(usize) -> f32 = |i| (i % 2039) as f32;
+    let in_f32: fn(usize) -> f32 = |i| if i == 90_000 { 0.1 } else { 1.0 };
+    for (value, bytes) in [(in_bf16, 2), (in_f16, 2), (in_f32, 4)] {
+        let mut state = State::at(0);
+        for (group, _, tensor) in &mut state.tensors {
+            for (i, x) in tensor.host_mut::<f32>().iter_mut().enumerate() {
+                *x = if *group == TensorGroup::Weights { value(i) } else { 0.0 };
+            }
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let (path, expected) = state.write(dir.path());
+        let contents = Contents { slices: Vec::new(), ..state.contents() };
+        let written = checkpoint::write_weights(dir.path(), contents, |_, values| {
+            values.copy_from_slice(&Vec::from_iter((0..values.len()).map(value)));
+            Ok::<_, Error>(())
+        });
+        let saved = SavedCheckpoint::open(&path).unwrap();
+        assert_eq!([written.unwrap(), saved.verify(&*single_rank()).unwrap()], [expected; 2]);
+        let size: u64 = saved.manifest().files.iter().map(|file| file.size_bytes).sum();
+        assert_eq!(size / 90_900, bytes);
+
+        // In slices, as ranks read it.
+        let mut read = State::empty();
+        let mut targets = Vec::new();
+        for (group, name, tensor) in &mut read.tensors {
+            let shape = tensor.shape();
+            for (index, part) in tensor.host_mut::<f32>().chunks_mut(3 * 4096).enumerate() {
+                let len = part.len();
+                let slice =
+                    TensorSliceMut::whole(*group, name.clone(), ViewMut::from_slice(part, &[len]));
+                targets.push(TensorSliceMut { shape, first: index * 3 * 4096, ..slice });
+            }
+        }
+        saved.read_into(&kernels(), targets, &*single_rank()).unwrap();
+        assert_eq!(read.write(&dir.path().join("again")).1, expected);
+
+        let file = fs::File::options().write(true).open(path.join("weights.safetensors"));
+        file.unwrap().write_all_at(&[0x55], 100_001).unwrap();
+        assert!(refused(&path).contains("block.weight"));
+    }
+}
+
+#[test]
 fn unsupported_version_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (path, _) = State::at(3).write(dir.path());
-    forge(&path, "\"version\": 1", "\"version\": 3");
+    forge(&path, "\"version\": 1", "\"version\": 4");
     let text = refused(&path);
-    assert!(text.contains("version 3") && text.contains("newer one"), "{text}");
+    assert!(text.contains("version 4") && text.contains("newer one"), "{text}");
 }
 
 #[test]

@@ -572,6 +572,8 @@ fn corrupted_staging_copy_is_never_committed() {
             BackgroundWriter::new(dir.path(), retention, comm.split(0).unwrap()).unwrap();
         let state = State::at(1);
         let contents = state.contents(state.slices(Way { ranks: 2, stages: 1 }, comm.rank()));
+        let written = background.write_synchronously(&kernels(), &contents, Some(1));
+        assert!(matches!(written, Err(checkpoint::Error::CorruptedCopy { .. })));
         background.start(&kernels(), contents, Some(1)).unwrap();
         assert!(matches!(background.wait(), Err(checkpoint::Error::CorruptedCopy { .. })));
     });

@@ -24,6 +24,7 @@ use super::{CustomerKey, close};
 use crate::http;
 use crate::p2p::{PeerAddress, StreamConnector};
 use crate::serve::api::{EVENT_STREAM, JSON, error_response, read_body, response};
+use crate::serve::client_id::{CLIENT_ID_HEADER, ClientIds};
 use crate::serve::server::{LIMITS, new_runtime, wait_until};
 use crate::serve::{AccessPolicy, ApiError};
 
@@ -52,6 +53,7 @@ pub struct Proxy {
 struct RemoteServer {
     id: PeerId,
     connector: StreamConnector,
+    clients: ClientIds,
     payer: Option<SigningKey>,
 }
 
@@ -63,7 +65,8 @@ impl Proxy {
         let key = SigningKey::generate()?;
         let connector = runtime.block_on(StreamConnector::bind(server, &key));
         let connector = connector.map_err(io::Error::other)?;
-        let server = RemoteServer { id: server.peer, connector, payer };
+        let server =
+            RemoteServer { id: server.peer, connector, clients: ClientIds::default(), payer };
         Ok(Self { runtime, server: Arc::new(server) })
     }
 
@@ -119,10 +122,12 @@ impl Drop for Proxy {
 
 impl RemoteServer {
     async fn forward(&self, request: Request<Incoming>) -> Result<Response<Incoming>, ApiError> {
+        let client = self.clients.identify(&request);
         let (head, body) = request.into_parts();
         let mut passed = Request::new(Full::new(read_body(body).await?));
         *passed.method_mut() = head.method;
         *passed.uri_mut() = head.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
+        passed.headers_mut().insert(CLIENT_ID_HEADER, client.into());
         if let Some(key) = self.api_key(head.headers.get(AUTHORIZATION))? {
             passed.headers_mut().insert(AUTHORIZATION, key);
         }

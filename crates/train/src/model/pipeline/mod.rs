@@ -62,6 +62,11 @@ impl RemoteSequence {
     pub fn duplicate(&self) -> Self {
         Self { tokens: self.tokens.clone(), session: Weak::new(), id: 0 }
     }
+
+    /// Keeps the first `len` tokens. The stages learn of it with the next batch.
+    pub fn truncate(&mut self, len: usize) {
+        self.tokens.truncate(len);
+    }
 }
 
 impl Drop for RemoteSequence {
@@ -162,14 +167,16 @@ impl DecodingPipeline {
             if remote.session.as_ptr() != Arc::as_ptr(session) {
                 remote.session = Arc::downgrade(session);
                 remote.id = session.next_id.fetch_add(1, Ordering::Relaxed);
-                for earlier in remote.tokens.chunks(MAX_ROWS) {
-                    let piece = StagePiece { id: remote.id, rows: earlier.len(), room };
+                for (index, earlier) in remote.tokens.chunks(MAX_ROWS).enumerate() {
+                    let position = index * MAX_ROWS;
+                    let piece = StagePiece { id: remote.id, position, rows: earlier.len(), room };
                     if pass(vec![piece], earlier)?.is_none() {
                         return Ok(None);
                     }
                 }
             }
-            batch.push(StagePiece { id: remote.id, rows: tokens.len(), room });
+            let position = remote.tokens.len();
+            batch.push(StagePiece { id: remote.id, position, rows: tokens.len(), room });
         }
         pass(batch, tokens)
     }

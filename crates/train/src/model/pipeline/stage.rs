@@ -32,6 +32,8 @@ pub struct StageBatch {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct StagePiece {
     pub id: u64,
+    /// The position of its first row. Later tokens in its cache are discarded.
+    pub position: usize,
     /// Its consecutive rows of the hidden states.
     pub rows: usize,
     /// The capacity of its cache, in tokens.
@@ -106,7 +108,15 @@ impl DecodingStage {
         let mut caches = Vec::new();
         for piece in &batch.pieces {
             let known = self.caches.remove(&piece.id);
-            caches.push(known.map_or_else(|| KvCache::new(kernels, &self.model, piece.room), Ok)?);
+            let new = || KvCache::new(kernels, &self.model, piece.room);
+            let mut cache = known.map_or_else(new, Ok)?;
+            let capacities = piece.position..=self.model.context.positions();
+            if piece.position > cache.position || !capacities.contains(&piece.room) {
+                return Err(ModelError::MalformedBatch);
+            }
+            cache.truncate(piece.position);
+            cache.set_capacity(kernels, piece.room)?;
+            caches.push(cache);
         }
         let mut pieces = Vec::new();
         let mut end = 0;

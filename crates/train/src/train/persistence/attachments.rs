@@ -56,7 +56,10 @@ pub fn merge(own: &mut Vec<Attachment>, mut inherited: Vec<Attachment>) {
         config.extend(settings);
         replace(&mut inherited, TOKENIZER_CONFIG, config);
     }
-    let stop_tokens = |files| find(files, GENERATION_CONFIG).map_or_else(Vec::new, end_tokens);
+    let stop_tokens = |files| {
+        let settings = find(files, GENERATION_CONFIG).or(find(files, CONFIG_FILE));
+        settings.map_or_else(Vec::new, end_tokens)
+    };
     let mut stops = stop_tokens(&inherited);
     let mut new = stop_tokens(own);
     new.retain(|token| !stops.contains(token));

@@ -8,6 +8,7 @@ use std::thread::{Builder, JoinHandle};
 
 use neuroshard_base::{error_chain, files};
 use neuroshard_data::Dataset;
+use neuroshard_kernels::ops::Precision;
 
 use super::resume::{expected_weights, saved_dims};
 use crate::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
@@ -26,6 +27,8 @@ pub struct ExportOptions {
     pub text: TextFiles,
     /// The number format of the weights.
     pub dtype: ExportDtype,
+    /// The profile whose rounding the weights get first. `F32` leaves the master weights.
+    pub precision: Precision,
     /// The maximum bytes of tensors per file.
     pub max_file_bytes: u64,
     /// Cancels the export with an error.
@@ -53,6 +56,7 @@ pub fn export_checkpoint(
         },
         tokenizer: &text.tokenizer,
         eos_text: text.eos_text.as_deref(),
+        bos: text.bos.as_ref(),
         kept: &kept,
         dtype: options.dtype,
         max_file_bytes: options.max_file_bytes,
@@ -61,7 +65,9 @@ pub fn export_checkpoint(
         if options.stop.is_requested() {
             return Err("the run was asked to stop".into());
         }
-        Ok(saved.read_tensor(TensorGroup::Weights, &weight.name, values)?)
+        saved.read_tensor(TensorGroup::Weights, &weight.name, values)?;
+        export::round_as_computed(options.precision, &dims, &weight.name, values);
+        Ok(())
     };
     Ok(export::write(out, &contents, &mut fill)?)
 }
@@ -104,7 +110,9 @@ impl Exporter {
         }
         let dtype = ExportDtype::F32;
         let max_file_bytes = export::DEFAULT_FILE_BYTES;
-        let options = ExportOptions { text, dtype, max_file_bytes, stop: setup.stop.clone() };
+        let precision = setup.plan.precision;
+        let options =
+            ExportOptions { text, dtype, precision, max_file_bytes, stop: setup.stop.clone() };
         let every = export_every;
         let last = stop_after;
         let keep = keep_exports;

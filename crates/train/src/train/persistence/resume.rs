@@ -4,7 +4,6 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_kernels::ops::elementwise;
 use neuroshard_kernels::tensor::Shape;
 
 use crate::checkpoint;
@@ -92,26 +91,18 @@ impl Trainer {
     }
 
     /// Writes a checkpoint that also holds the caller's tensors `table`, of which this rank has
-    /// `slices`, and returns its state hash. GPU tensors are staged on the host. Collective.
+    /// `slices`, and returns its state hash. Collective.
     pub fn write_checkpoint_with(
         &self,
         checkpoints: &Path,
         table: Vec<TensorSpec>,
         slices: Vec<TensorSlice<'_>>,
     ) -> Result<Hash, Error> {
-        let mut staged = Vec::new();
         let mut contents = self.contents("", &[]);
         contents.table.extend(table);
         contents.slices.extend(slices);
-        for (index, slice) in contents.slices.iter().enumerate() {
-            if slice.view.host_bytes().is_none() {
-                staged.push((index, elementwise::to_host(self.kernels(), slice.view)?));
-            }
-        }
-        for (index, copy) in &staged {
-            contents.slices[*index].view = copy.view();
-        }
-        Ok(checkpoint::write(checkpoints, &contents, self.mesh.world().as_ref())?.1)
+        let world = self.mesh.world().as_ref();
+        Ok(checkpoint::write_from_device(self.kernels(), checkpoints, &contents, world)?.1)
     }
 
     /// Hash of the whole training state: weights, moments, data cursor, step, random numbers.

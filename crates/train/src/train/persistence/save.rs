@@ -1,4 +1,4 @@
-//! Asynchronous checkpointing: one checkpoint at a time is written while training continues.
+//! Saves one checkpoint at a time: while training continues, if there is memory for a copy.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use neuroshard_base::limits;
 use super::hugging_face::Exporter;
 use crate::checkpoint::{self, BackgroundWriter, WrittenCheckpoint};
 use crate::collective::{Communicator, agree};
+use crate::parallel::SaveMode;
 use crate::train::communication::timeouts::Timeouts;
 
 use crate::train::observer::{Observer, TrainEvent};
@@ -45,8 +46,8 @@ struct SaveFailure {
 }
 
 impl Saver {
-    /// `saved` is the existing checkpoint, if any. Allocates staging copies of `trainer`'s state.
-    /// Collective.
+    /// `saved` is the existing checkpoint, if any. Allocates staging copies of `trainer`'s state,
+    /// unless the plan saves synchronously. Collective.
     pub fn new(
         setup: &RunSetup<'_>,
         trainer: &Trainer,
@@ -58,7 +59,9 @@ impl Saver {
         comm.set_timeout(timeouts.disk_timeout());
         let retention = setup.retention();
         let mut background = BackgroundWriter::new(&setup.dir.checkpoints(), retention, comm)?;
-        background.reserve(&trainer.contents(&setup.config, &setup.attachments).slices);
+        if setup.plan.save_mode == SaveMode::Background {
+            background.reserve(&trainer.contents(&setup.config, &setup.attachments).slices);
+        }
         let exporter = agree(setup.mesh.world().as_ref(), Exporter::new(setup, saved.as_ref()))?;
         let exporting = setup.plan.train.export_every > 0;
         let exporting = exporting.then(|| setup.mesh.world().clone());
@@ -90,6 +93,14 @@ impl Saver {
         let checksum = trainer.state.checksum.value(trainer.kernels.as_ref())?;
         let contents = trainer.contents(&setup.config, &setup.attachments);
         self.wait(timeouts, observer)?;
+        if setup.plan.save_mode == SaveMode::Synchronous {
+            self.begun = Some((step, Instant::now()));
+            let written =
+                self.background.write_synchronously(trainer.kernels(), &contents, Some(checksum));
+            // The period counts from here, so that a slow disk leaves time to train.
+            self.last_start = Instant::now();
+            return self.note(written.map(Some), timeouts, observer);
+        }
         self.background.start(trainer.kernels(), contents, Some(checksum))?;
         self.last_start = Instant::now();
         self.begun = Some((step, self.last_start));

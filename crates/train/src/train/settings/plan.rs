@@ -54,6 +54,8 @@ pub struct Plan {
     pub tokens_per_step: u64,
     /// See [`parallel::TrainingJob::pipeline_slack`]. It does not affect results.
     pub pipeline_slack: f64,
+    /// How checkpoints are written, as the placement decides. It does not affect results.
+    pub save_mode: parallel::SaveMode,
     /// The checkpoint of another run that this one started from.
     pub parent: Option<Parent>,
     /// The growth from the parent's model, if that was smaller.
@@ -97,6 +99,7 @@ impl Plan {
             grad_accum_steps: train.batch_sequences / train.micro_batch_sequences,
             tokens_per_step: (train.batch_sequences * train.seq_len) as u64,
             pipeline_slack: 0.0,
+            save_mode: parallel::SaveMode::Background,
             parent: None,
             growth: None,
             hash: hash_settings(&hashed_settings),

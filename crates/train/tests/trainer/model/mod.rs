@@ -2,6 +2,7 @@
 
 mod growth;
 mod pipeline;
+mod prefix_cache;
 
 use neuroshard_base::rng;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};

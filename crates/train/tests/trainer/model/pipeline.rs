@@ -102,6 +102,10 @@ fn check(dims: Dims, precision: Precision) {
         pipeline.set_ring(Some(ring(&[0, 1, 2, 3], lifetime, Some(second))));
         assert_eq!(decode(&cpu, &model), expected, "{precision:?}, failure at batch {lifetime}");
         assert!(third.stages.lock().unwrap().iter().all(|stage| stage.sequences() == 1));
+
+        let successor = ring(&[0, 2, 3], usize::MAX, None);
+        pipeline.set_ring(Some(ring(&[0, 1, 3], lifetime, Some(successor))));
+        super::prefix_cache::check_turns(&cpu, &model);
     }
     pipeline.set_ring(None);
 }

@@ -1,0 +1,42 @@
+//! Tells clients apart, so that the prefix cache reveals nothing about another client's prompts.
+
+use std::hash::{BuildHasher, RandomState};
+
+use hyper::Request;
+use neuroshard_train::model::CacheScope;
+
+use crate::http::ClientAddress;
+
+/// Derives pseudonyms for clients. The hash has a random key, so they reveal no API key, and
+/// nobody can construct a collision.
+#[derive(Debug, Default)]
+pub struct ClientIds(RandomState);
+
+impl ClientIds {
+    /// The pseudonym of the sender of `request`.
+    pub fn identify<B>(&self, request: &Request<B>) -> u64 {
+        let headers = request.headers();
+        if let Some(ClientAddress(address)) = request.extensions().get() {
+            // A free server accepts any key, and strangers choose the same placeholders.
+            let values = IDENTIFYING_HEADERS.map(|name| Vec::from_iter(headers.get_all(name)));
+            return self.0.hash_one((address.ip(), values));
+        }
+        // The request came through a proxy, which drops keys, or signs a new one each time.
+        match headers.get(CLIENT_ID_HEADER) {
+            Some(pseudonym) => self.0.hash_one((CLIENT_ID_HEADER, pseudonym)),
+            // A new client every time.
+            None => RandomState::new().hash_one(CLIENT_ID_HEADER),
+        }
+    }
+
+    /// The part of the prefix cache for the requests of `client` that have this `cache_salt`.
+    pub fn cache_scope(&self, client: u64, salt: Option<&str>) -> CacheScope {
+        CacheScope(self.0.hash_one((client, salt)))
+    }
+}
+
+/// Carries a proxy's pseudonym for its client. Only encrypted connections may use it.
+pub const CLIENT_ID_HEADER: &str = "x-neuroshard-client";
+/// API keys, and the client's address behind a reverse proxy.
+const IDENTIFYING_HEADERS: [&str; 5] =
+    ["authorization", "api-key", "x-api-key", "forwarded", "x-forwarded-for"];
