@@ -8,7 +8,7 @@ use neuroshard_data::{ChatMessage, ChatTemplate, Dataset, Loader, Manifest, Text
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_train::model::{Dims, PackedModel};
-use neuroshard_train::parallel::{SaveMode, Placement, RankMemory, RankPosition, TrainingJob};
+use neuroshard_train::parallel::{Placement, RankMemory, RankPosition, SaveMode, TrainingJob};
 use neuroshard_train::train::{Plan, PrivacyConfig, Trainer};
 
 use super::Failure;

@@ -81,7 +81,7 @@ fn fine_tuning_inherits_neither_moments_nor_loss_spike_statistics() {
     let guard = ["train.guard_deviations=0.001", "train.guard_after=2", "optim.kind=adamw"];
     let temp = pretrained(&guard);
     let dir = temp.path();
-    run_in(dir, &["export", "r", "--hf", "hf"]).ok();
+    run_in(dir, &["export", "r", "--hf", "hf", "--master-weights"]).ok();
     // The same weights, without the state of an optimizer.
     let same = ["--set=optim.embedding_scale=2", "--set=numerics.profile=grid"];
     run_in(dir, &[&["import", "--hf", "hf", "--out", "base"][..], &same].concat()).ok();

@@ -3,7 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use crate::process::{neuroshard, run_in, train};
+use crate::process::{neuroshard, train};
+use crate::starts::run_in;
 
 /// The hashes of a checkpoint's weights, by name.
 fn weights(run: &Path) -> Vec<(String, String)> {

@@ -41,7 +41,7 @@ impl Model {
 
     /// Runs a command in its directory.
     fn run(&self, command: &str) -> crate::process::Ran {
-        crate::process::run_in(self.temp.path(), &Vec::from_iter(command.split(' ')))
+        crate::starts::run_in(self.temp.path(), &Vec::from_iter(command.split(' ')))
     }
 
     /// Appends a token to the directory's tokenizer.

@@ -38,8 +38,8 @@ fn check_isolation(server: &Server) {
 
 #[test]
 fn hits_are_private_and_leave_tokens_and_receipts_unchanged() {
-    let server = Server::start(Path::new(RUN), &[]);
-    let uncached = Server::start(Path::new(RUN), &["--prefix-cache=0"]);
+    let server = Server::start(Path::new(RUN), &["--context=64"]);
+    let uncached = Server::start(Path::new(RUN), &["--context=64", "--prefix-cache=0"]);
     check_isolation(&server);
     for (body, hits) in [(json!({}), 4), (json!({"n": 3}), 4), (json!({"echo": true}), 0)] {
         let (cached, expected) = ask(&uncached, "", body.clone());

@@ -198,7 +198,7 @@ fn the_server_learns_who_pays_and_nothing_else() {
         let names =
             headers.iter().map(|(name, _)| &name[..]).filter(|name| *name != "authorization");
         assert_eq!(names.collect::<Vec<_>>(), ["x-neuroshard-client", "host", "content-length"]);
-assert!(headers[0].1.parse::<u64>().is_ok(), "a pseudonym for the prefix cache");
+        assert!(headers[0].1.parse::<u64>().is_ok(), "a pseudonym for the prefix cache");
         headers.into_iter().find(|(name, _)| name == "authorization").map(|(_, value)| value)
     };
     let paying = Server::start_command(&["proxy", &place, "--node", dir]);
