@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::files::ScratchDir;
 use neuroshard_base::shell::quote;
+use neuroshard_kernels::ops::Precision;
 use neuroshard_train::export;
 use neuroshard_train::export::{ExportDtype, ExportSummary};
 
@@ -26,11 +27,15 @@ pub struct Args {
     gguf: Option<PathBuf>,
     /// Write only the LoRA adapter, for PEFT. --hf and --gguf merge it into the model.
     #[arg(long, value_name = "DIR", group = "format",
-          conflicts_with_all = ["dtype", "max_file_bytes"])]
+          conflicts_with_all = ["dtype", "master_weights", "max_file_bytes"])]
     adapter: Option<PathBuf>,
     /// Data type of the weights. Default: f32 for --hf, f16 for --gguf.
     #[arg(long, value_enum)]
     dtype: Option<Dtype>,
+    /// Export the optimizer's f32 master weights, to train them further elsewhere. By default,
+    /// weights are rounded to bf16 wherever eval, generate and serve round them.
+    #[arg(long)]
+    master_weights: bool,
     /// Maximum bytes of weights per file. Larger models get several files and an index.
     #[arg(long, value_name = "BYTES", default_value_t = export::DEFAULT_FILE_BYTES,
           value_parser = clap::value_parser!(u64).range(1..))]
@@ -40,7 +45,7 @@ pub struct Args {
 /// Number formats for weights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Dtype {
-    /// Lossless.
+    /// No further rounding.
     F32,
     /// Half the size.
     Bf16,
@@ -60,9 +65,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             Dtype::F16 => ExportDtype::F16,
             Dtype::Q8_0 => ExportDtype::Q8_0,
         };
+    let precision = if args.master_weights { Precision::F32 } else { model.precision() };
     if let Some(dir) = &args.hf {
-        let (summary, tokenizer) = model.export(dir, dtype, args.max_file_bytes)?;
-        print_summary(&model, &source, summary, out)?;
+        let (summary, tokenizer) = model.export(dir, dtype, precision, args.max_file_bytes)?;
+        print_summary(&model, &source, summary, precision, out)?;
         print_directory(dir, tokenizer, out)?;
     }
     if let Some(dir) = &args.adapter {
@@ -76,7 +82,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         out.line(format_args!("load it     peft.PeftModel.from_pretrained(base_model, {dir:?})"))?;
     }
     if let Some(file) = &args.gguf {
-        print_summary(&model, &source, model.export_gguf(file, dtype)?, out)?;
+        let summary = model.export_gguf(file, dtype, precision)?;
+        print_summary(&model, &source, summary, precision, out)?;
         out.line(format_args!("file        {}", file.display()))?;
         let command = format!("llama-server -m {}", quote(file));
         next_commands(out, &[("try it", command)])?;
@@ -88,6 +95,7 @@ fn print_summary(
     model: &Model,
     source: &str,
     summary: ExportSummary,
+    precision: Precision,
     out: &mut Stdout,
 ) -> Result<(), Failure> {
     let ExportSummary { files, tensors, tensor_bytes } = summary;
@@ -98,6 +106,12 @@ fn print_summary(
         tensor_bytes as f64 / 1e6,
         if files == 1 { "" } else { "s" },
     ))?;
+    if precision != model.precision() {
+        out.line("values      f32 master weights; eval, generate and serve round them to bf16")?;
+    } else if precision != Precision::F32 {
+        out.line("values      matrices rounded to bf16, as in eval, generate and serve")?;
+        out.line("            (--master-weights exports them unrounded)")?;
+    }
     Ok(())
 }
 

@@ -75,7 +75,7 @@ fn fit_overlap(genesis: &mut Genesis, given: &BTreeSet<String>) {
 /// momentum (docs/results/speedup.md).
 fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
     let (Ok(dims), Ok(outer)) = (genesis.model.dims(), genesis.outer_settings()) else { return };
-    if genesis.privacy.is_on() {
+    if genesis.privacy.is_on() && dims.lora.is_none() {
         return;
     }
     let is_open = |key: &str| !given.contains(&format!("optim.{key}"));

@@ -141,10 +141,10 @@ impl RunConfig {
     }
 
     /// Tunes the unset optimizer settings to the run. A private run keeps the fixed defaults, which
-    /// docs/how-to/differential-privacy.md evaluates.
+    /// docs/how-to/differential-privacy.md evaluates, unless it trains a LoRA adapter.
     pub fn fit_optimizer(&mut self) {
-        if let (Some(keys), Ok(dims), false) =
-            (&self.open.optim_keys, self.model.dims(), self.privacy.is_on())
+        if let (Some(keys), Ok(dims)) = (&self.open.optim_keys, self.model.dims())
+            && (!self.privacy.is_on() || dims.lora.is_some())
         {
             let is_open = |key: &str| !keys.contains(&format!("optim.{key}"));
             let grown = self

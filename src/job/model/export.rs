@@ -3,8 +3,10 @@
 use std::path::Path;
 
 use neuroshard_data::TextCodec;
+use neuroshard_kernels::ops::Precision;
 use neuroshard_train::export::{
-    ExportDtype, ExportSummary, GgufContents, TOKENIZER_FILE, TextFiles, Weight, write_gguf,
+    ExportDtype, ExportSummary, GgufContents, TOKENIZER_FILE, TextFiles, Weight, round_as_computed,
+    write_gguf,
 };
 use neuroshard_train::train::{ExportOptions, StopSignal, export_adapter, export_checkpoint};
 
@@ -26,11 +28,17 @@ impl Model {
         Ok(export_adapter(&self.checkpoint, dir)?)
     }
 
+    /// The profile whose rounding makes an export the model that this one computes.
+    pub(crate) fn precision(&self) -> Precision {
+        self.config.numerics.precision()
+    }
+
     /// Writes the model to the GGUF file `path`, which must not exist.
     pub(crate) fn export_gguf(
         &self,
         path: &Path,
         dtype: ExportDtype,
+        precision: Precision,
     ) -> Result<ExportSummary, ModelError> {
         let tokenizer = self.codec()?.tokenizer();
         let template = self.chat_template()?;
@@ -43,8 +51,11 @@ impl Model {
             stop_tokens: &self.stop_tokens()?,
             dtype,
         };
-        let mut fill =
-            |weight: &Weight, values: &mut [f32]| Ok(self.weights().fill(&weight.name, values)?);
+        let mut fill = |weight: &Weight, values: &mut [f32]| {
+            self.weights().fill(&weight.name, values)?;
+            round_as_computed(precision, &self.dims, &weight.name, values);
+            Ok(())
+        };
         Ok(write_gguf(path, &contents, &mut fill).map_err(neuroshard_train::train::Error::from)?)
     }
 
@@ -54,6 +65,7 @@ impl Model {
         &self,
         dir: &Path,
         dtype: ExportDtype,
+        precision: Precision,
         max_file_bytes: u64,
     ) -> Result<(ExportSummary, ExportedTokenizer), ModelError> {
         let (text, tokenizer) = match self.read_codec()? {
@@ -64,7 +76,8 @@ impl Model {
                 (TextFiles::from_language(&language, self.dims.vocab), ExportedTokenizer::Synthetic)
             }
         };
-        let options = ExportOptions { text, dtype, max_file_bytes, stop: StopSignal::new() };
+        let options =
+            ExportOptions { text, dtype, precision, max_file_bytes, stop: StopSignal::new() };
         let mut fill =
             |weight: &Weight, values: &mut [f32]| Ok(self.weights().fill(&weight.name, values)?);
         let summary = export_checkpoint(&self.checkpoint, &options, &mut fill, dir)?;

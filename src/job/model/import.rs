@@ -38,6 +38,8 @@ pub struct ImportSummary {
     /// Whether the run can read and write text.
     pub has_tokenizer: bool,
     pub kept_files: usize,
+    /// Those of them that may be settings, but have no effect here.
+    pub unused_files: Vec<String>,
     pub left_out: Vec<String>,
     pub state_hash: Hash,
 }
@@ -68,8 +70,6 @@ pub enum ImportError {
     OtherTokenizer(PathBuf, PathBuf),
     #[error(transparent)]
     Source(#[from] export::Error),
-    #[error(transparent)]
-    Json(#[from] serde_json::Error),
     #[error("{0}")]
     Job(#[from] Error),
 }
@@ -90,6 +90,8 @@ impl Import<'_> {
         let mut plan = plan_for(&config, &dataset)?;
         let (json, tokenizer) = self.tokenizer(&source, &dataset)?;
         let KeptFiles { files, left_out } = self.kept_files(&source, &dataset)?;
+        let unused = files.iter().filter(|file| file.is_unused_setting());
+        let unused_files = unused.map(|file| file.name.clone()).collect();
         let json = json.map(|bytes| Attachment { name: TOKENIZER_FILE.into(), bytes });
         let kept = files.into_iter();
         let kept = kept.map(|f| Attachment { name: f.checkpoint_name(), bytes: f.bytes });
@@ -120,6 +122,7 @@ impl Import<'_> {
             tokenizer,
             has_tokenizer,
             kept_files,
+            unused_files,
             left_out,
             state_hash,
         })
@@ -176,7 +179,7 @@ impl Import<'_> {
             return Ok((None, "the synthetic language's".into()));
         }
         let tokenizer =
-            Tokenizer::from_json(&path, bytes).map_err(ImportError::InvalidTokenizer)?;
+            Tokenizer::from_pretrained_json(&path, bytes).map_err(ImportError::InvalidTokenizer)?;
         let description = check_rows(&path, &tokenizer, vocab)?;
         match corpus {
             Some(corpus) if !corpus.tokenizer().extends(&tokenizer) => {

@@ -5,12 +5,9 @@ use std::path::Path;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_kernels::tensor::{DType, Tensor};
-use neuroshard_train::checkpoint::{
-    Attachment, Contents, Progress, SavedCheckpoint, TensorGroup, TensorSlice,
-};
+use neuroshard_train::checkpoint;
+use neuroshard_train::checkpoint::{Attachment, Contents, Progress, SavedCheckpoint};
 use neuroshard_train::train::{LossSpikeDetector, Plan, state_table};
-use neuroshard_train::{checkpoint, collective};
 
 use crate::job::Error;
 
@@ -37,32 +34,12 @@ pub fn write_step_zero(
     plan: &Plan,
     attachments: Vec<Attachment>,
 ) -> Result<Hash, Error> {
-    let mut tensors = Vec::new();
-    for (name, shape) in plan.dims.trainable_shapes() {
-        let mut tensor = Tensor::zeros(DType::F32, &shape);
-        read(&name, tensor.host_mut())?;
-        tensors.push(tensor);
-    }
-    // One buffer of zeros is used for all moments.
-    let largest = tensors.iter().map(|t| t.shape().len()).max().unwrap_or(0);
-    let zeros = Tensor::zeros(DType::F32, &[largest]);
-    let table = state_table(plan);
-    let mut slices = Vec::new();
-    // Each group lists all weights, in the same order.
-    for (row, tensor) in table.iter().zip(tensors.iter().cycle()) {
-        let view = match row.group {
-            TensorGroup::Weights => tensor.view(),
-            _ if row.zeros.is_some() => continue,
-            _ => zeros.view().rows(0..row.shape.len()).reshape(&row.shape),
-        };
-        slices.push(TensorSlice::whole(row.group, row.name.clone(), view));
-    }
     let guard =
         LossSpikeDetector::new(plan.train.guard_deviations, plan.train.guard_after).to_words();
     let contents = Contents {
         progress: Progress { step: 0, next_sequence: 0, seed: plan.seed, guard },
-        table,
-        slices,
+        table: state_table(plan),
+        slices: Vec::new(),
         plan_hash: plan.hash,
         plan: plan.hashed_settings.clone(),
         model: serde_json::to_value(plan.dims).unwrap_or_default(),
@@ -70,6 +47,5 @@ pub fn write_step_zero(
         attachments,
     };
     let checkpoints = RunDir::new(dir).checkpoints();
-    let written = checkpoint::write(&checkpoints, &contents, collective::single_rank().as_ref());
-    Ok(written?.1)
+    checkpoint::write_weights(&checkpoints, contents, read)
 }

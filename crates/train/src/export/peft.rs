@@ -200,7 +200,7 @@ fn transpose(values: &[f32], columns: usize) -> Vec<f32> {
 }
 
 pub(super) const ADAPTER_CONFIG: &str = "adapter_config.json";
-const ADAPTER_WEIGHTS: &str = "adapter_model.safetensors";
+pub(super) const ADAPTER_WEIGHTS: &str = "adapter_model.safetensors";
 /// In the order of [`LORA_FACTORS`].
 const MODULES: [(&str, &str); 7] = [
     ("self_attn", "q_proj"),

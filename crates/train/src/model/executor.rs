@@ -75,8 +75,8 @@ impl<'a> Executor<'a> {
         let workspace = Workspace::new(pass.kernels, storage, frames.get(&pass, layer));
         let lora = scratch.lora.as_mut();
         let qkv = &mut scratch.qkv;
-let documents = &acts.documents;
-Self { pass, workspace, lm_head, qkv, lora, sums, layer, frames, documents }
+        let documents = &acts.documents;
+        Self { pass, workspace, lm_head, qkv, lora, sums, layer, frames, documents }
     }
 
     /// Continues with block `layer`, or with the head if that is the number of blocks.
