@@ -17,6 +17,13 @@ CHATS = [
 ]
 TOOLS = [{"type": "function", "function": {"name": "add", "description": "a < b & é", "parameters": {
     "type": "object", "properties": {"a": {"type": "number", "default": 1.5}}, "required": []}}}]
+TOOL_CHAT = [
+    {"role": "user", "name": "Ann", "content": [{"type": "text", "text": "one"}, {"type": "text", "text": "two"}]},
+    {"role": "assistant", "content": None, "thinking": "so", "tool_calls": [{"type": "function", "function": {
+        "arguments": {"z": [1e-5, 2.0, 1e16], "name": None, "a": {"type": True, "b": "é<"}}, "name": "add"}}]},
+    {"tool_call_id": "1", "content": "3", "role": "tool"},
+    {"role": "assistant", "content": "three"},
+]
 
 inner = Tokenizer(models.BPE())
 inner.pre_tokenizer, inner.decoder = pre_tokenizers.ByteLevel(add_prefix_space=False), decoders.ByteLevel()
@@ -32,9 +39,9 @@ tokenizer = PreTrainedTokenizerFast(tokenizer_object=inner, bos_token="<|bos|>",
 lines = [{"text": text, "tokens": tokenizer(text).input_ids,
           "split": tokenizer(text, split_special_tokens=True).input_ids} for text in PROMPTS]
 for file in sorted(FOLDER.glob("*.jinja")):
-    for chat in CHATS:
-        messages = [{"role": role, "content": content} for role, content in chat]
-        line = {"template": file.name, "messages": chat}
+    plain = [[{"role": role, "content": content} for role, content in chat] for chat in CHATS]
+    for messages in [TOOL_CHAT] if file.stem == "tools" else plain:
+        line = {"template": file.name, "messages": messages}
 
         def apply(messages, **options):
             return tokenizer.apply_chat_template(messages, chat_template=file.read_text(), return_dict=True,

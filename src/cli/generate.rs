@@ -193,11 +193,13 @@ impl Args {
                 if is_plain { TextCodec::encode_plain_prompt } else { TextCodec::encode_prompt };
             return Ok(encode(model.codec()?, prompt)?);
         };
-        let message =
-            |role: &str, text: &str| ChatMessage { role: role.into(), content: text.into() };
-        let system = self.system.iter().map(|text| message("system", text));
-        let messages: Vec<_> = system.chain([message("user", prompt)]).collect();
-        Ok(template.prompt(model.codec()?, &messages, None)?)
+        let system = self.system.iter().map(|text| ChatMessage::new("system", text));
+        let messages: Vec<_> = system.chain([ChatMessage::new("user", prompt)]).collect();
+        let prompt = template.prompt(model.codec()?, &messages.into())?;
+        if self.system.is_some() && prompt.omitted.contains("messages[0]") {
+            tracing::warn!("the chat template drops --system; put its text into the prompt");
+        }
+        Ok(prompt.tokens)
     }
 
     fn read_prompts(&self) -> Result<Vec<String>, Failure> {

@@ -36,6 +36,19 @@ impl Stdout {
     /// Prints a part of a line immediately.
     pub fn print(&mut self, text: &str) -> Result<(), Failure> {
         let text = if self.on_terminal { &printable(text) } else { text };
+        self.write(text)
+    }
+
+    /// Prints a part of a line in green, or in double brackets where there is no color.
+    pub fn print_highlighted(&mut self, text: &str) -> Result<(), Failure> {
+        if self.on_terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()) {
+            self.write(&format!("\x1b[1;32m{}\x1b[0m", printable(text)))
+        } else {
+            self.print(&format!("[[{text}]]"))
+        }
+    }
+
+    fn write(&mut self, text: &str) -> Result<(), Failure> {
         let write =
             |out: &mut io::Stdout| out.write_all(text.as_bytes()).and_then(|()| out.flush());
         let written = self.out.as_mut().map_or(Ok(()), write);

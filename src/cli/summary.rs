@@ -333,10 +333,10 @@ pub fn sample_lines(trainer: &Trainer, dataset: &Dataset) -> Result<Vec<String>,
         && let Some(template) = ChatTemplate::next_to(&chats.dir().join(Manifest::TOKENIZER_FILE))?
     {
         let codec = TextCodec::Tokenizer(Box::new(chats.tokenizer().clone()));
-        let greeting = ChatMessage { role: "user".into(), content: "Hello!".into() };
+        let greeting = ChatMessage::new("user", "Hello!");
         stop = dataset.stop_tokens();
-        text = format!("> {}\n", greeting.content);
-        prompt = template.prompt(&codec, &[greeting], None)?;
+        text = format!("> {}\n", greeting.content());
+        prompt = template.prompt(&codec, &vec![greeting].into())?.tokens;
         prompt.drain(..prompt.len().saturating_sub(seq_len - seq_len / 4));
     }
     let max_tokens = SAMPLE_TOKENS.min(seq_len.saturating_sub(prompt.len()));

@@ -352,6 +352,9 @@ fn fit_privacy(start: &Start, config: &mut RunConfig, dataset: &Dataset) -> Resu
         let reason = "private training samples all sequences alike; prepare one dataset of them";
         return Err(Error::invalid("data.mixture", reason));
     }
+    if let Some(problem) = dataset.corpus().and_then(|it| it.manifest().split_chats()) {
+        return Err(Error::invalid("data.dir", problem));
+    }
     start.fit_noise(config, dataset)?;
     // Duplicated text is less private than epsilon implies.
     if start.is_new()

@@ -69,8 +69,7 @@ fn every_layout_yields_whole_chats_with_loss_only_on_replies() {
         |q, a| json!({"prompt": q, "response": a, "system": null}),
         |q, a| json!({"prompt": [{"role": "user", "content": q}], "completion": a}),
         |q, a| {
-            let parts =
-                json!([{"type": "text", "text": &q[..2]}, {"type": "text", "text": &q[2..]}]);
+            let parts = json!([{"type": "text", "text": q}]);
             json!({"messages": [{"role": "user", "content": parts}, messages(q, a)["messages"][1]]})
         },
     ];
@@ -82,7 +81,7 @@ fn every_layout_yields_whole_chats_with_loss_only_on_replies() {
         assert_eq!(blocks(&dir.join("out")), want, "{input}");
     }
 
-    // A text field keeps its meaning, unless chats are asked for.
+    // A text field is read only if it is asked for.
     let alpaca: fn(&str, &str) -> Value = |q, a| {
         json!({
             "system_prompt": "s", "instruction": q, "input": "", "context": "x", "output": a,
@@ -90,9 +89,9 @@ fn every_layout_yields_whole_chats_with_loss_only_on_replies() {
         })
     };
     write_records(&dir.join("alpaca.jsonl"), 60, alpaca);
-    prepare(dir, "alpaca.jsonl", &["--block-tokens=9"]).ok();
+    prepare(dir, "alpaca.jsonl", &["--field=text", "--block-tokens=9"]).ok();
     assert!(!Manifest::load(&dir.join("out")).unwrap().is_masked());
-    let said = prepare(dir, "alpaca.jsonl", &["--chat"]).ok().stdout;
+    let said = prepare(dir, "alpaca.jsonl", &[]).ok().stdout;
     assert!(said.contains("packed for train.seq_len = 256"), "{said}");
     let first = "<system\ns>\n<user\nsay 0\n\nx>\n<assistant\n[it is 0>]\n<system";
     assert!(blocks(&dir.join("out"))[0].starts_with(first));
@@ -117,13 +116,13 @@ fn malformed_and_overlong_chats_are_reported() {
         (after_answer(json!({"role": "user", "content": [{"image": 1}]})), "must be a string"),
         (
             after_answer(json!({"role": "assistant", "tool_calls": [1]})),
-            "tool_calls\": not supported",
+            "tool_calls\": each call needs",
         ),
         (after_answer(json!({"role": "system", "content": "a"})), "the system speaks first"),
         (json!({"messages": "hello"}), "must be a list"),
         (json!({"messages": []}), "no answer"),
         (json!({"instruction": "a"}), "\"completion\": missing"),
-        (json!({"prompt": "a", "completion": "b", "label": false}), "\"label\": not supported"),
+        (json!({"prompt": "a", "completion": "b", "label": false}), "\"label\": the record is"),
         (messages(&"x".repeat(70), "a"), "raise --seq-len"),
     ];
     let mut text: String = bad.iter().map(|(record, _)| format!("{record}\n")).collect();

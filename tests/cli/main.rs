@@ -9,6 +9,7 @@ mod bench;
 mod billing;
 #[path = "../support/chats.rs"]
 mod chat_data;
+mod chat_messages;
 mod chat_templates;
 mod chats;
 mod commands;

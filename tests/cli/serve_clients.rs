@@ -348,7 +348,9 @@ fn fields_of_other_servers_are_accepted_unless_they_change_the_result() {
 fn offered_tools_reach_the_template() {
     let fixture = Fixture::new();
     let template = "{% for tool in tools or [] %}[{{ tool.function.name }}]{% endfor %}\
-                    {{ messages[0].content }}{{ '!' if enable_thinking is false }}";
+                    {{ messages[0].content }}{{ '!' if enable_thinking is false }}\
+                    {% for call in messages[-1].tool_calls %}{{ call.function.name }}\
+                    {{ call.function.arguments | tojson }}{% endfor %}";
     let run = fixture.import("tools", &[("chat_template.jinja", Some(template.into()))]);
     let server = Server::start(Path::new(&run), &["--context", "40"]);
     let model = Model::open(&run).unwrap();
@@ -356,7 +358,13 @@ fn offered_tools_reach_the_template() {
         "messages": [{ "role": "user", "content": "page" }], "max_tokens": 1,
         "tools": [{ "type": "function", "function": { "name": "clock" } }],
     });
+    let call = json!({ "id": "1", "function": { "name": "f", "arguments": r#"{"z":1,"a":2}"# } });
+    let history = json!([
+        { "role": "user", "content": [{ "text": "a" }, { "text": "b" }] },
+        { "role": "assistant", "content": null, "tool_calls": [call] },
+    ]);
     for (more, prompt) in [
+        (json!({ "messages": history }), "[clock]a\nbf{\"z\": 1, \"a\": 2}"),
         (json!({}), "[clock]page"),
         (json!({ "tool_choice": "auto" }), "[clock]page"),
         (json!({ "tool_choice": "none", "logit_bias": [[5, false]] }), "page"),

@@ -25,6 +25,7 @@ import yaml
 from lm_eval.tasks import TaskManager
 
 from program import CORPUS, PROGRAM, neuroshard, server, settings
+from tool_calls_check import check_tool_calls
 
 # Tokens per window. local-completions keeps two of its `max_length` in reserve.
 WINDOW = 128
@@ -151,6 +152,7 @@ def main():
         try_client(f"{origin}/v1")
     for name in ("chat", "text"):
         neuroshard("audit", "completion", WORK / f"response-{name}.json", "--model", model)
+    check_tool_calls()
     print("all agree")
 
 

@@ -15,9 +15,12 @@ mod storage;
 mod synthetic;
 mod tokenization;
 
-pub use chat::{CHAT_TEMPLATE, ChatMessage, ChatTemplate, run_template_worker};
+pub use chat::{
+    CHAT_TEMPLATE, Chat, ChatExamples, ChatMessage, ChatPrompt, ChatTemplate, InvalidChat,
+    OrderedJson, ToolCall, ToolCallFormat, run_template_worker,
+};
 pub use error::DataError;
-pub use input::{DEFAULT_FIELD, NamedSplit, is_prepared};
+pub use input::{CHAT_FIELDS, DEFAULT_FIELD, NamedSplit, RecordReport, is_prepared};
 pub use loading::batch::Batch;
 pub use loading::corpus::Corpus;
 pub use loading::eval_data::EvalData;

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 use neuroshard_data as data;
 use neuroshard_data::{
-    Manifest, MaxBadRecords, NamedSplit, Options, PrepareProgress, PrepareStage,
+    Manifest, MaxBadRecords, NamedSplit, Options, PrepareProgress, PrepareStage, RecordReport,
 };
 use neuroshard_train::train;
 
@@ -49,15 +49,16 @@ pub struct Args {
     /// for untrusted text. Chat messages are always read this way.
     #[arg(long)]
     split_special_tokens: bool,
-    /// The JSON field that contains the text. Use dots for a nested field: meta.body.
-    #[arg(long, value_name = "NAME", default_value_t = Options::default().field)]
-    field: String,
-    /// The Parquet, CSV or TSV column that contains the text.
-    #[arg(long, value_name = "NAME", default_value_t = Options::default().column)]
-    column: String,
-    /// Read records as chats even if they have a text field. Without one, `messages`,
-    /// `conversations` and instruction records are chats anyway. Chats need a --tokenizer with a
-    /// chat template, and only their answers count in the loss.
+    /// Read this JSON field as plain text, even if the records are chats. Use dots for a nested
+    /// field: meta.body. Default: text.
+    #[arg(long, value_name = "NAME")]
+    field: Option<String>,
+    /// Read this Parquet, CSV or TSV column as plain text. Default: text.
+    #[arg(long, value_name = "NAME")]
+    column: Option<String>,
+    /// Insist that all records are chats. `messages`, `conversations` and instruction records are
+    /// recognized anyway. Chats need a --tokenizer with a chat template, and only their answers
+    /// count in the loss.
     #[arg(long)]
     chat: bool,
     /// The train.seq_len to prepare for. Chats are packed into sequences of this length, and longer
@@ -117,9 +118,14 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         end_token: args.end_token.clone(),
         chat_template: args.chat_template.clone(),
         split_special_tokens: args.split_special_tokens,
-        field: args.field.clone(),
-        column: args.column.clone(),
+        field: args.field.clone().unwrap_or(data::DEFAULT_FIELD.into()),
+        column: args.column.clone().unwrap_or(data::DEFAULT_FIELD.into()),
         chat: args.chat,
+        plain_text: args
+            .field
+            .iter()
+            .chain(&args.column)
+            .any(|name| !data::CHAT_FIELDS.contains(&&name[..])),
         max_bad_records: args.max_bad_records.unwrap_or_default(),
         licence: args.licence.clone(),
         source: args.source.clone(),
@@ -134,7 +140,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     };
     let display = PrepareDisplay::start();
     let manifest = data::prepare(&args.inputs, &args.out, &options, &|it| display.show(it))?;
+    let records = display.printer.records.get().cloned().unwrap_or_default();
     drop(display);
+    print_records(&records, out)?;
     print_result(&manifest, &args.out, out)?;
     Ok(CommandStatus::Done)
 }
@@ -149,7 +157,12 @@ pub struct PrepareDisplay {
 impl PrepareDisplay {
     pub fn start() -> Self {
         let current = Mutex::new(("starting", None));
-        let printer = Arc::new(Printer { bar: bytes_bar(), begun: Instant::now(), current });
+        let printer = Arc::new(Printer {
+            bar: bytes_bar(),
+            begun: Instant::now(),
+            current,
+            records: OnceLock::new(),
+        });
         let (running, ended) = mpsc::channel();
         if printer.bar.is_none() {
             // Also while a step reports nothing for minutes.
@@ -178,6 +191,8 @@ struct Printer {
     begun: Instant,
     /// The current phase and its progress.
     current: Mutex<(&'static str, Option<(u64, u64)>)>,
+    /// Kept for the summary.
+    records: OnceLock<RecordReport>,
 }
 
 impl Printer {
@@ -186,6 +201,10 @@ impl Printer {
         let total = progress.total_bytes;
         let current = match progress.stage {
             PrepareStage::LeftOut(left_out) => return self.line(&left_out.to_string()),
+            PrepareStage::Records(report) => {
+                _ = self.records.set(report);
+                return;
+            }
             PrepareStage::Resumed => {
                 return self.line(&format!(
                     "resuming an interrupted preparation: keeping {:.1} MB of tokens",
@@ -241,6 +260,41 @@ impl Printer {
 
 fn megabytes(bytes: u64) -> f64 {
     bytes as f64 / 1e6
+}
+
+/// Prints the first chat with its loss mask, and the fields that were not used.
+fn print_records(report: &RecordReport, out: &mut Stdout) -> Result<(), Failure> {
+    if !report.first_chat.is_empty() {
+        out.print("first chat   only ")?;
+        out.print_highlighted("this")?;
+        out.print(" counts in the loss:\n    ")?;
+        for (text, is_target) in &report.first_chat {
+            let text = printable(&shorten(text)).replace('\n', "\n    ");
+            if *is_target { out.print_highlighted(&text)? } else { out.print(&text)? }
+        }
+        out.line("")?;
+    }
+    if report.split_chats > 0 {
+        out.line(format_args!(
+            "split        {} chats into several examples, since the template rewrites earlier turns",
+            report.split_chats
+        ))?;
+    }
+    if !report.unused_fields.is_empty() {
+        let names: Vec<_> = report.unused_fields.iter().map(|name| format!("{name:?}")).collect();
+        out.line(format_args!("not used     {}", names.join(", ")))?;
+    }
+    Ok(())
+}
+
+/// Omits the middle of a long text.
+fn shorten(text: &str) -> String {
+    if text.len() <= 3 * SHOWN_BYTES {
+        return text.into();
+    }
+    let start = &text[..text.floor_char_boundary(SHOWN_BYTES)];
+    let end = &text[text.floor_char_boundary(text.len() - SHOWN_BYTES)..];
+    format!("{start} ... {end}")
 }
 
 /// Prints a summary of the dataset, and the command that trains on it.
@@ -312,3 +366,5 @@ fn train_command(manifest: &Manifest, dir: &Path) -> String {
 
 /// The interval between progress lines without a terminal.
 const TIME_PER_LINE: Duration = Duration::from_secs(10);
+/// How much is shown of each end of a long message.
+const SHOWN_BYTES: usize = 200;

@@ -65,6 +65,11 @@ impl FederatedJob {
             config.privacy = genesis.privacy;
         }
         let dataset = Arc::new(Dataset::open(&config.data, self.plan.dims.vocab)?);
+        if genesis.privacy.is_on()
+            && let Some(problem) = dataset.corpus().and_then(|it| it.manifest().split_chats())
+        {
+            return Err(Error::invalid("--private-text", problem));
+        }
         let tokenizer = |data: &Dataset| data.corpus().map(|corpus| corpus.manifest().tokenizer);
         if tokenizer(&dataset) != tokenizer(&self.dataset) {
             let public = self.dataset.corpus().ok_or(FederationError::SyntheticData)?;

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{ChatTemplate, MAX_FILE_BYTES, read_variables, sample_chat};
 use crate::storage::shard::read_bounded;
-use crate::{DataError, Tokenizer};
+use crate::{ChatMessage, DataError, MASKED, OrderedJson, Tokenizer};
 
 impl ChatTemplate {
     /// Attaches the template `choice`, which is `chatml` or a Jinja file, to the tokenizer from the
@@ -35,9 +35,10 @@ impl ChatTemplate {
         variables.insert("eos_token".into(), text(eos));
         let template = Self::new(choice.into(), &source, variables);
         // A template may assemble tokens from roles. Not every one accepts a system message.
-        let mut written =
-            source + &template.render(&sample_chat("user assistant"), None, true)?.text;
-        let with_system = template.render(&sample_chat("system user assistant"), None, false);
+        let mut written = source
+            + &template.render(&sample_chat("user assistant"), &OrderedJson::Null, true)?.text;
+        let with_system =
+            template.render(&sample_chat("system user assistant"), &OrderedJson::Null, false);
         written += &with_system.unwrap_or_default().text;
         let is_name = |name: &&str| name.chars().all(|c| c.is_alphanumeric() || "_-".contains(c));
         let names = written.split("<|").skip(1).filter_map(|rest| Some(rest.split_once("|>")?.0));
@@ -62,9 +63,10 @@ impl ChatTemplate {
                 { "name": "tool_use", "template": tool_use.source() },
             ]),
         };
-        let (tokens, mask) = self.conversation(tokenizer, &sample_chat("user assistant"))?;
-        let reply = tokens.iter().zip(mask).filter(|(_, is_assistant)| *is_assistant);
-        let mut texts = reply.rev().filter_map(|(&token, _)| tokenizer.token_text(token));
+        let sample = vec![ChatMessage::new("user", "1"), ChatMessage::new("assistant", "2")];
+        let tokens = self.examples(tokenizer, &sample.into(), usize::MAX)?.sequences.concat();
+        let reply = tokens.into_iter().filter(|token| token & MASKED == 0);
+        let mut texts = reply.rev().filter_map(|token| tokenizer.token_text(token));
         let is_marker = &|text: &str| self.is_role_marker(text);
         match texts.find(|text| !tokenizer.special_tokens().find(text, &[], is_marker).is_empty()) {
             Some(text) => config["eot_token"] = text.into(),

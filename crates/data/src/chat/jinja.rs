@@ -1,7 +1,7 @@
 //! minijinja, configured like the Jinja environment of transformers.
 
 use minijinja::syntax::SyntaxConfig;
-use minijinja::value::{Kwargs, Serde, ValueKind};
+use minijinja::value::{Kwargs, ValueKind};
 use minijinja::{Environment, Error, ErrorKind, State, Value};
 use minijinja_contrib::pycompat;
 use serde::{Deserialize, Serialize};
@@ -55,10 +55,10 @@ pub(super) fn compile(source: &str) -> Result<Environment<'static>, RenderError>
 
 /// Renders the template with the variables in the JSON object `context`.
 pub(super) fn render(env: &Environment<'_>, context: &str) -> Result<String, RenderError> {
-    let variables = serde_json::from_str(context);
+    let variables = serde_json::from_str::<Value>(context);
     let variables =
         variables.map_err(|e| Error::new(ErrorKind::InvalidOperation, e.to_string()))?;
-    let text = env.get_template(NAME)?.render(from_json(&variables))?;
+    let text = env.get_template(NAME)?.render(variables)?;
     // Tokenizing takes a hundred times the memory of the text.
     if text.len() > MAX_OWN_BYTES + 4 * context.len() {
         let reason = format!("writes {} bytes; fix or replace the template", text.len());
@@ -80,19 +80,6 @@ fn rewrite_generation_tags(source: &str) -> String {
     tags.collect::<Vec<_>>().join("{%")
 }
 
-/// `serde_json` sorts keys, so this restores the order that messages and tools usually have.
-fn from_json(json: &serde_json::Value) -> Value {
-    match json {
-        serde_json::Value::Array(items) => items.iter().map(from_json).collect(),
-        serde_json::Value::Object(fields) => {
-            let mut fields: Vec<_> = fields.iter().collect();
-            fields.sort_by_key(|(key, _)| KEY_ORDER.iter().take_while(|k| *k != key).count());
-            Value::from_pairs(fields.into_iter().map(|(key, value)| (key, from_json(value))))
-        }
-        scalar => Serde(scalar).into(),
-    }
-}
-
 /// Python's `json.dumps`, with the defaults of transformers: unlike Jinja's, it escapes no HTML.
 fn to_json(state: &State, value: &Value, options: Kwargs) -> Result<String, Error> {
     let indent: Option<u8> = options.get("indent")?;
@@ -104,14 +91,25 @@ fn to_json(state: &State, value: &Value, options: Kwargs) -> Result<String, Erro
     let ensure_ascii = options.get::<Option<bool>>("ensure_ascii")? == Some(true);
     options.assert_all_used()?;
     let json = JsonStyle { indent, comma, colon, sort_keys }.write(state, value, 0)?;
-    if !ensure_ascii {
-        return Ok(json);
-    }
+    Ok(if ensure_ascii { to_ascii(&json) } else { json })
+}
+
+/// Escapes all other characters of JSON, except for marks.
+pub(super) fn to_ascii(json: &str) -> String {
     let escape = |unit: u16| match char::from_u32(unit.into()) {
         Some(c @ ('\0'..'\x7f' | marks::OPEN | marks::CLOSE)) => c.to_string(),
         _ => format!("\\u{unit:04x}"),
     };
-    Ok(json.encode_utf16().map(escape).collect())
+    json.encode_utf16().map(escape).collect()
+}
+
+/// Python's `repr`. Rust switches to an exponent at the same sizes, but writes `1e-5` for `1e-05`.
+fn python_float(number: f64) -> String {
+    let text = format!("{number:?}");
+    match text.split_once('e').map(|(digits, exponent)| (digits, exponent.parse::<i32>())) {
+        Some((digits, Ok(exponent))) => format!("{digits}e{exponent:+03}"),
+        _ => text,
+    }
 }
 
 struct JsonStyle {
@@ -126,6 +124,9 @@ impl JsonStyle {
         let invalid = |why: String| Error::new(ErrorKind::InvalidOperation, why);
         let (open, close) = match value.kind() {
             _ if depth > MAX_JSON_DEPTH => return Err(invalid("nested too deeply".into())),
+            ValueKind::Number if !value.is_integer() => {
+                return f64::try_from(value.clone()).map(python_float);
+            }
             ValueKind::Map => ('{', '}'),
             ValueKind::Seq | ValueKind::Iterable => ('[', ']'),
             _ => return serde_json::to_string(value).map_err(|e| invalid(e.to_string())),
@@ -172,4 +173,3 @@ const FUEL: u64 = 1_000_000;
 const MAX_OWN_BYTES: usize = 1 << 20;
 const MAX_DETAIL_CHARS: usize = 300;
 const MAX_JSON_DEPTH: usize = 128;
-const KEY_ORDER: [&str; 6] = ["role", "type", "name", "description", "parameters", "properties"];

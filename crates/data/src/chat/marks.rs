@@ -9,8 +9,7 @@ use std::collections::BTreeSet;
 use std::iter;
 use std::ops::Range;
 
-use serde_json::Value;
-
+use super::json::OrderedJson as Json;
 use crate::tokenization::special_tokens::{AlsoSpecial, TokenSpan};
 use crate::{DataError, Tokenizer};
 
@@ -47,6 +46,16 @@ impl Rendered {
             parsed.text.push_str(text);
         }
         parsed
+    }
+
+    /// The first `cut` bytes of this text, followed by `other` from byte `resume` on.
+    pub fn splice(mut self, cut: usize, other: &Self, resume: usize) -> Self {
+        self.text.truncate(cut);
+        self.text += &other.text[resume..];
+        self.plain.retain(|&at| at < cut);
+        let later = other.plain.iter().filter(|&&at| at >= resume);
+        self.plain.extend(later.map(|at| at - resume + cut));
+        Self { text: self.text, plain: self.plain, ..Self::default() }
     }
 
     /// The special tokens that the template itself wrote.
@@ -115,16 +124,23 @@ fn tag(text: &str) -> Option<&str> {
 }
 
 /// Applies `escape` to every key and string.
-pub(super) fn escape_json(escape: &impl Fn(&str) -> String, value: &Value) -> Value {
+pub(super) fn escape_json(escape: &impl Fn(&str) -> String, value: &Json) -> Json {
     let inner = |value| escape_json(escape, value);
     // Some templates write a key as a tag, which would make `<|im_end|>` of `|im_end|`.
     let key = |key| escape(key).replace('|', &format!("{OPEN}{}{CLOSE}", u32::from('|')));
     match value {
-        Value::String(string) => escape(string).into(),
-        Value::Array(items) => items.iter().map(inner).collect(),
-        Value::Object(fields) => fields.iter().map(|(k, v)| (key(k), inner(v))).collect(),
+        Json::String(string) => Json::String(escape(string)),
+        Json::Array(items) => Json::Array(items.iter().map(inner).collect()),
+        Json::Object(fields) => {
+            Json::Object(fields.iter().map(|(k, v)| (key(k), inner(v))).collect())
+        }
         other => other.clone(),
     }
+}
+
+/// Hides an ASCII tag from the template, with an empty mark inside it.
+pub(super) fn hide_tag(text: &str, tag: &str) -> String {
+    text.replace(tag, &format!("{}{OPEN}{CLOSE}{}", &tag[..1], &tag[1..]))
 }
 
 /// Marks the text of a `{% generation %}` block.

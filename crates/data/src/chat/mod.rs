@@ -3,34 +3,43 @@
 //!
 //! * `jinja` sets up the template engine; `sandbox` runs it in a process with resource limits.
 //! * `marks` tells the template's special tokens from those written in messages.
-//! * `mask` finds the assistant's part of a conversation.
+//! * `message` is the type of training and serving alike; `switches` reads its weight in the loss.
+//! * `capabilities` converts a message for a template; `renderer` does so for a chat.
+//! * `reply` puts an answer after its prompt; `examples` joins those, and masks the rest.
+//! * `tool_calls` parses a model's calls.
 //! * `attach` attaches a template to a model that has none.
 
 mod attach;
+mod capabilities;
+mod examples;
 mod jinja;
+mod json;
 mod marks;
-mod mask;
+pub(crate) mod message;
+mod renderer;
+mod reply;
 mod sandbox;
+pub(crate) mod switches;
+mod tool_calls;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use capabilities::Capabilities;
+pub use examples::ChatExamples;
+pub use json::OrderedJson;
 use marks::Rendered;
+pub use message::{Chat, ChatMessage, InvalidChat, ToolCall};
+use renderer::Renderer;
 use sandbox::Sandbox;
 pub use sandbox::run_template_worker;
-use serde_json::{Map, Value, json};
+use serde_json::Value;
+pub use tool_calls::ToolCallFormat;
 
 use super::storage::shard::read_bounded;
+use super::tokenization::special_tokens::TokenSpan;
 use super::{DataError, TOKENIZER_CONFIG, TextCodec, Tokenizer};
-
-/// A message of a chat.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct ChatMessage {
-    /// Usually `system`, `user` or `assistant`.
-    pub role: String,
-    pub content: String,
-}
 
 /// A model's chat template. It is untrusted: errors in it surface when it is applied.
 #[derive(Clone, Debug)]
@@ -42,10 +51,25 @@ pub struct ChatTemplate {
     tool_use: Option<Arc<Sandbox>>,
     /// `bos_token`, `eos_token` and the like.
     variables: BTreeMap<String, String>,
-    /// See [`Self::with_options`].
-    options: Map<String, Value>,
+    probed: Arc<Probed>,
+}
+
+/// What a template does with samples, found on first use.
+#[derive(Debug, Default)]
+struct Probed {
     /// What it renders for chats with every role.
-    sample_text: Arc<OnceLock<String>>,
+    sample_text: OnceLock<String>,
+    /// For chats without tools, and with them.
+    capabilities: [OnceLock<Capabilities>; 2],
+    tool_call_format: OnceLock<Option<ToolCallFormat>>,
+}
+
+/// The prompt for the assistant's next message.
+#[derive(Debug)]
+pub struct ChatPrompt {
+    pub tokens: Vec<u32>,
+    /// What the template omitted: a message as `messages[2]`, a field as `messages[].name`.
+    pub omitted: BTreeSet<String>,
 }
 
 impl ChatTemplate {
@@ -90,14 +114,12 @@ impl ChatTemplate {
     }
 
     fn new(path: PathBuf, source: &str, variables: BTreeMap<String, String>) -> Self {
-        let (options, sample_text) = Default::default();
         Self {
             path,
             default: Sandbox::new(source),
             tool_use: None,
             variables,
-            options,
-            sample_text,
+            probed: Arc::default(),
         }
     }
 
@@ -111,12 +133,6 @@ impl ChatTemplate {
         matches!(error, DataError::Template { reason, .. } if reason == jinja::TOO_EXPENSIVE)
     }
 
-    /// This template with further variables, such as Qwen 3's `enable_thinking`. They are not
-    /// escaped, so they must not contain untrusted text.
-    pub fn with_options(&self, options: Map<String, Value>) -> Self {
-        Self { options, ..self.clone() }
-    }
-
     /// The Jinja source.
     pub fn source(&self) -> &str {
         self.default.source()
@@ -127,86 +143,73 @@ impl ChatTemplate {
         self.tool_use.is_some() || self.source().contains("tools")
     }
 
-    /// The prompt for the assistant's next message. Special tokens in `messages` and `tools` stay
-    /// plain text.
-    pub fn prompt(
-        &self,
-        codec: &TextCodec,
-        messages: &[ChatMessage],
-        tools: Option<&Value>,
-    ) -> Result<Vec<u32>, DataError> {
+    /// The prompt for the assistant's next message. Special tokens in `chat` stay plain text.
+    pub fn prompt(&self, codec: &TextCodec, chat: &Chat) -> Result<ChatPrompt, DataError> {
         let tokenizer = codec.tokenizer().ok_or_else(|| {
             self.error(None, "the model has no tokenizer.json; import it with one".into())
         })?;
-        let is_marker = &|text: &str| self.is_role_marker(text);
-        // Templates print tools in many ways, of which some would spell out the marks.
-        let escape = |text: &str| marks::escape(tokenizer, is_marker, None, text);
-        let tools = tools.map(|tools| marks::escape_json(&escape, tools));
-        let rendered = self.render(&self.escape(tokenizer, messages), tools, true)?;
-        tokenizer.encode_around(&rendered.text, &rendered.fixed_tokens(tokenizer, is_marker)?)
+        let renderer = Renderer::new(self, tokenizer, chat);
+        let prompt = renderer.prompt(&renderer.messages)?;
+        let mut omitted = renderer.unused_fields(&prompt.text, |it| renderer.prompt(it));
+        let dropped = renderer.dropped_messages(chat.messages.len());
+        omitted.extend(dropped.iter().map(|index| format!("messages[{index}]")));
+        // Templates that drop reasoning begin with the oldest.
+        if let Some(oldest) = chat.messages.iter().find(|it| !it.reasoning.is_empty())
+            && !renderer::shows(&prompt.text, &oldest.reasoning)
+        {
+            let field = oldest.written.find(&message::REASONING_FIELDS);
+            omitted.insert(format!("messages[].{}", field.map_or("reasoning", |(name, _)| name)));
+        }
+        let fixed = self.fixed_tokens(tokenizer, &prompt)?;
+        Ok(ChatPrompt { tokens: tokenizer.encode_around(&prompt.text, &fixed)?, omitted })
     }
 
-    /// The tokens of a whole chat, and for each whether it is the assistant's, including the token
-    /// that ends its turn. Special tokens in `messages` stay plain text.
-    pub fn conversation(
+    fn special_tokens(&self, tokenizer: &Tokenizer, rendered: &Rendered) -> Vec<TokenSpan> {
+        rendered.special_tokens(tokenizer, &|text| self.is_role_marker(text))
+    }
+
+    fn fixed_tokens(
         &self,
         tokenizer: &Tokenizer,
-        messages: &[ChatMessage],
-    ) -> Result<(Vec<u32>, Vec<bool>), DataError> {
-        let is_marker = &|text: &str| self.is_role_marker(text);
-        let messages = self.escape(tokenizer, messages);
-        let rendered = self.render(&messages, None, false)?;
-        let special = rendered.special_tokens(tokenizer, is_marker);
-        let turns = mask::assistant_spans(self, &messages, &rendered, &special)?;
-        let fixed = rendered.fixed_tokens(tokenizer, is_marker)?;
-        let tokens = tokenizer.encode_with_spans(&rendered.text, &fixed)?;
-        let is_assistant = |span: &std::ops::Range<usize>| {
-            let next = turns.get(turns.partition_point(|turn| turn.end <= span.start));
-            next.is_some_and(|turn| turn.start < span.end)
-        };
-        Ok(tokens.iter().map(|(token, span)| (*token, is_assistant(span))).unzip())
-    }
-
-    fn escape(&self, tokenizer: &Tokenizer, messages: &[ChatMessage]) -> Vec<ChatMessage> {
-        let mut tags = marks::tags_in(self.source());
-        tags.extend(self.tool_use.iter().flat_map(|it| marks::tags_in(it.source())));
-        let is_marker = &|text: &str| self.is_role_marker(text);
-        let escape = |text| marks::escape(tokenizer, is_marker, Some(&tags), text);
-        let escaped = messages.iter().map(|it| (escape(&it.role), escape(&it.content)));
-        escaped.map(|(role, content)| ChatMessage { role, content }).collect()
+        rendered: &Rendered,
+    ) -> Result<Vec<TokenSpan>, DataError> {
+        rendered.fixed_tokens(tokenizer, &|text| self.is_role_marker(text))
     }
 
     /// Whether the template delimits turns with this added token. Some tokenizers, such as
     /// DeepSeek's, do not mark those as special. Reasoning tags belong to the messages.
     fn is_role_marker(&self, text: &str) -> bool {
-        let render = |roles| {
-            self.with_options(Map::new()).render(&sample_chat(roles), None, false).map(|it| it.text)
-        };
+        let render =
+            |roles| self.render(&sample_chat(roles), &OrderedJson::Null, false).map(|it| it.text);
         // Not every template accepts every role.
         let chats = ["user assistant user", "system user assistant", "user assistant tool"];
         let sample = || chats.into_iter().flat_map(render).collect();
         let is_tag = text.len() > 1 && text.starts_with(|c: char| c.is_ascii_punctuation());
-        is_tag && !text.contains("think") && self.sample_text.get_or_init(sample).contains(text)
+        is_tag
+            && !text.contains("think")
+            && self.probed.sample_text.get_or_init(sample).contains(text)
     }
 
-    /// Runs the template on escaped messages.
+    /// Runs the template on escaped messages and variables, of which one may be `tools`.
     fn render(
         &self,
-        messages: &[ChatMessage],
-        tools: Option<Value>,
+        messages: &[OrderedJson],
+        variables: &OrderedJson,
         add_generation_prompt: bool,
     ) -> Result<Rendered, DataError> {
-        let sandbox = self.tool_use.as_ref().filter(|_| tools.is_some()).unwrap_or(&self.default);
-        let mut context = json!(self.options);
+        let has_tools = !variables["tools"].is_null();
+        let sandbox = self.tool_use.as_ref().filter(|_| has_tools).unwrap_or(&self.default);
+        let mut context = variables.clone();
         for (name, text) in &self.variables {
-            context[name] = json!(text);
+            context.set(name, text[..].into());
         }
-        context["messages"] =
-            messages.iter().map(|m| json!({ "role": m.role, "content": m.content })).collect();
-        context["tools"] = tools.unwrap_or_default();
-        context["documents"] = Value::Null;
-        context["add_generation_prompt"] = add_generation_prompt.into();
-        match sandbox.render(&context.to_string()) {
+        // transformers always defines these.
+        for name in ["tools", "documents"] {
+            context.set(name, variables[name].clone());
+        }
+        context.set("messages", OrderedJson::Array(messages.to_vec()));
+        context.set("add_generation_prompt", OrderedJson::Bool(add_generation_prompt));
+        match sandbox.render(&serde_json::to_string(&context).unwrap_or_default()) {
             Ok(text) => Ok(Rendered::parse(&text)),
             Err(failure) => Err(self.error(failure.line, failure.reason)),
         }
@@ -218,8 +221,10 @@ impl ChatTemplate {
 }
 
 /// A chat with one message for each word of `roles`.
-fn sample_chat(roles: &str) -> Vec<ChatMessage> {
-    roles.split(' ').map(|role| ChatMessage { role: role.into(), content: "a".into() }).collect()
+fn sample_chat(roles: &str) -> Vec<OrderedJson> {
+    let message =
+        |role: &str| OrderedJson::object([("role", role.into()), ("content", "a".into())]);
+    roles.split(' ').map(message).collect()
 }
 
 /// The special tokens that the config files name, such as `bos_token`.

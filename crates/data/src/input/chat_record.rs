@@ -1,151 +1,172 @@
-//! The messages of a chat or instruction record, in the layouts of docs/reference/datasets.md,
-//! section 10.
+//! The chat in a record, in the layouts of docs/reference/datasets.md, section 10.
 
-use serde_json::Value;
+use crate::chat::message::{MEDIA_FIELDS, MISSING, reject_media, with_function};
+use crate::chat::switches;
+use crate::{Chat, ChatMessage, InvalidChat, OrderedJson as Json};
 
-use crate::ChatMessage;
-
-/// Why a record is not a chat that can be trained on.
-#[derive(Debug, thiserror::Error)]
-#[error("field {field:?}: {reason}")]
-pub struct InvalidChat {
-    field: String,
-    reason: String,
-}
-
-/// Whether a record that `has` some fields is a chat.
+/// Whether a record that `has` some fields is a chat, or a preference pair that [`parse`] refuses.
 pub fn is_chat(has: impl Fn(&str) -> bool) -> bool {
-    [&LISTS[..], &QUESTIONS].concat().into_iter().any(&has)
-        && [&LISTS[..], &ANSWERS].concat().into_iter().any(&has)
+    let has_any = |names: &[&str]| names.iter().any(|name| has(name));
+    has_any(&CHAT_FIELDS)
+        || has_any(&QUESTIONS) && has_any(&ANSWERS)
+        || has_any(&CHOSEN) && has_any(&REJECTED)
 }
 
 /// Whether [`parse`] looks at this field of a record.
 pub fn is_chat_field(name: &str) -> bool {
-    [&LISTS[..], &QUESTIONS, &INPUTS, &ANSWERS, &SYSTEM, &UNSUPPORTED, &SWITCHES]
-        .concat()
-        .contains(&name)
+    let groups = [
+        &CHAT_FIELDS[..],
+        &QUESTIONS,
+        &INPUTS,
+        &ANSWERS,
+        &SYSTEM,
+        &TOOLS,
+        &REJECTED,
+        &MEDIA_FIELDS,
+        &["history", "documents", "chat_template_kwargs"],
+    ];
+    groups.iter().any(|group| group.contains(&name)) || switches::is_switch(name, &Json::Bool(true))
 }
 
-/// The messages of a record. At least one is the assistant's.
-pub fn parse(record: &Value) -> Result<Vec<ChatMessage>, InvalidChat> {
-    check_supported(record, "")?;
-    let mut messages = Vec::new();
-    let last_field = if let Some((field, list)) = find(record, &LISTS) {
-        messages = list_of_messages(field, list)?;
-        field
-    } else {
-        let missing = "missing; a chat needs \"messages\" or \"conversations\", or a \"prompt\" or \
-                       \"instruction\" with its answer";
-        let question = find(record, &QUESTIONS).ok_or_else(|| invalid(LISTS[0], missing))?;
-        let missing = "missing; give the answer in it, or in \"output\" or \"response\"";
-        let answer = find(record, &ANSWERS).ok_or_else(|| invalid(ANSWERS[0], missing))?;
-        for (role, (field, value)) in [("user", question), ("assistant", answer)] {
-            if value.is_array() {
-                messages.extend(list_of_messages(field, value)?);
-                continue;
-            }
-            let mut content = text(field, value)?;
-            if let Some((field, input)) = find_nonempty(record, &INPUTS).filter(|_| role == "user")
-            {
-                content = format!("{content}\n\n{}", text(field, input)?);
-            }
-            messages.push(ChatMessage { role: role.into(), content });
-        }
-        answer.0
+/// The chat of a record, in which at least one answer counts, and the fields that it does not use.
+pub fn parse(mut record: Json) -> Result<(Chat, Vec<String>), InvalidChat> {
+    check_supported(&record)?;
+    let (field, mut messages) = match take(&mut record, &CHAT_FIELDS) {
+        Some((field, list)) => (field, list_of_messages(field, &list.unquoted())?),
+        None => question_and_answer(&mut record)?,
     };
-    if !messages.iter().any(|it| it.role == "assistant" && !it.content.is_empty()) {
-        return Err(invalid(last_field, "no answer of the assistant to learn from; add one"));
+    let has_output = |it: &ChatMessage| !it.content_with_calls().is_empty();
+    if !messages.iter().any(|message| message.is_trained && has_output(message)) {
+        let reason = "no answer of the assistant to learn from; add one, or switch one on";
+        return Err(InvalidChat::new(field, reason));
     }
-    if let Some((field, system)) = find_nonempty(record, &SYSTEM)
-        && messages[0].role != "system"
+    if messages[0].role != "system"
+        && let Some((field, system)) = take(&mut record, &SYSTEM).filter(|it| !it.1.is_empty())
     {
-        let content = text(field, system)?;
-        messages.insert(0, ChatMessage { role: "system".into(), content });
+        messages.insert(0, message("system", field, system)?);
+    }
+    let mut chat = Chat::from(messages);
+    if let Some((field, tools)) = take(&mut record, &TOOLS).filter(|it| !it.1.is_empty()) {
+        let invalid = || InvalidChat::new(field, "must be a list of the functions' JSON schemas");
+        for tool in tools.unquoted().as_array().ok_or_else(invalid)? {
+            let tool = Some(tool.unquoted()).filter(Json::is_object).ok_or_else(invalid)?;
+            chat.tools.push(with_function(tool));
+        }
+    }
+    if record["chat_template_kwargs"].unquoted().is_object() {
+        chat.variables = record.take("chat_template_kwargs").unquoted();
+    }
+    if !record["documents"].is_empty() {
+        chat.variables.set("documents", record.take("documents").unquoted());
+    }
+    // Many datasets repeat the first question in a column.
+    let is_copy = |value: &Json| {
+        value.as_str().is_some_and(|text| chat.messages.iter().any(|it| it.parts == [text]))
+    };
+    record.retain(|name, value| {
+        let is_layout_copy = is_chat_field(name) && is_copy(value);
+        !(value.is_empty() || switches::is_switch(name, value) || is_layout_copy)
+    });
+    Ok((chat, record.fields().iter().map(|(name, _)| name.clone()).collect()))
+}
+
+/// Rejects a record that would teach something other than what it means.
+fn check_supported(record: &Json) -> Result<(), InvalidChat> {
+    if let Some((field, _)) = record.find(&REJECTED) {
+        let reason = "this is a preference pair, and preference training such as DPO is not \
+                      supported; to train on the chosen answer, keep only that, as \"completion\" \
+                      or in \"messages\"";
+        return Err(InvalidChat::new(field, reason));
+    }
+    for (name, value) in record.fields().iter().filter(|it| switches::is_switch(&it.0, &it.1)) {
+        if switches::read(&Json::object([(name, value.clone())]))? == Some(false) {
+            let reason = "the record is switched off, or is a negative example of preference \
+                          data; remove it";
+            return Err(InvalidChat::new(name, reason));
+        }
+    }
+    reject_media(record)
+}
+
+/// The messages of an instruction record, and the field of its answer.
+fn question_and_answer(record: &mut Json) -> Result<(&'static str, Vec<ChatMessage>), InvalidChat> {
+    let missing = "missing; a chat needs \"messages\" or \"conversations\", or a \"prompt\" or \
+                   \"instruction\" with its answer";
+    let (field, mut question) =
+        take(record, &QUESTIONS).ok_or_else(|| InvalidChat::new(CHAT_FIELDS[0], missing))?;
+    if let Json::String(text) = &mut question
+        && let Some((field, input)) = take(record, &INPUTS).filter(|it| !it.1.is_empty())
+    {
+        *text += &format!("\n\n{}", message("user", field, input)?.content());
+    }
+    let mut messages = history(&record.take("history").unquoted())?;
+    for message in one_or_more("user", field, question)? {
+        messages.push(message.masked());
+    }
+    let missing = "missing; give the answer in it, or in \"output\" or \"response\"";
+    let (field, answer) =
+        take(record, &ANSWERS).ok_or_else(|| InvalidChat::new(ANSWERS[0], missing))?;
+    if field == "completion" {
+        messages = messages.into_iter().map(ChatMessage::masked).collect();
+    }
+    messages.extend(one_or_more("assistant", field, answer)?);
+    Ok((field, messages))
+}
+
+/// LLaMA-Factory's earlier turns, whose answers count as they do there.
+fn history(pairs: &Json) -> Result<Vec<ChatMessage>, InvalidChat> {
+    let invalid = || InvalidChat::new("history", "must be a list of [question, answer] pairs");
+    let mut messages = Vec::new();
+    if pairs.is_empty() {
+        return Ok(messages);
+    }
+    for pair in pairs.as_array().ok_or_else(invalid)? {
+        let Some([question, answer]) = pair.as_array() else { return Err(invalid()) };
+        messages.push(message("user", "history", question.clone())?);
+        messages.push(message("assistant", "history", answer.clone())?);
     }
     Ok(messages)
 }
 
-fn list_of_messages(field: &str, list: &Value) -> Result<Vec<ChatMessage>, InvalidChat> {
-    let list = list.as_array().ok_or_else(|| invalid(field, "must be a list of messages"))?;
-    let parse_message = |(index, message): (usize, &Value)| {
-        let place = format!("{field}[{index}].");
-        check_supported(message, &place)?;
-        let get = |names: &[&'static str; 2]| {
-            let missing = || invalid(&format!("{place}{}", names[0]), "missing; add it");
-            let (name, value) = find(message, names).ok_or_else(missing)?;
-            Ok((format!("{place}{name}"), value))
-        };
-        let (field, role) = get(&["role", "from"])?;
-        let role = match &text(&field, role)?.to_lowercase()[..] {
-            "system" | "developer" => "system",
-            "user" | "human" => "user",
-            "assistant" | "gpt" => "assistant",
-            other => {
-                let reason = format!("unknown role {other:?}; use system, user or assistant");
-                return Err(invalid(&field, &reason));
-            }
-        };
-        let (field, content) = get(&["content", "value"])?;
-        Ok(ChatMessage { role: role.into(), content: text(&field, content)? })
-    };
-    list.iter().enumerate().map(parse_message).collect()
+/// A list of messages, or the text of one with this `role`.
+fn one_or_more(role: &str, field: &str, value: Json) -> Result<Vec<ChatMessage>, InvalidChat> {
+    match value {
+        Json::Array(_) => list_of_messages(field, &value),
+        _ => Ok(vec![message(role, field, value)?]),
+    }
 }
 
-/// A string, or the joined texts of a list of parts.
-fn text(field: &str, value: &Value) -> Result<String, InvalidChat> {
-    let text = match value {
-        Value::Array(parts) => parts.iter().map(|part| part["text"].as_str()).collect(),
-        _ => value.as_str().map(str::to_owned),
-    };
-    text.ok_or_else(|| invalid(field, "must be a string, or a list of parts that have a \"text\""))
+fn list_of_messages(field: &str, list: &Json) -> Result<Vec<ChatMessage>, InvalidChat> {
+    let list = list.as_array();
+    let list = list.ok_or_else(|| InvalidChat::new(field, "must be a list of messages"))?;
+    let messages = ChatMessage::parse_list(field, list)?;
+    // A client may send such a message, but training on it would teach silence.
+    let is_blank = |it: &ChatMessage| it.parts.is_empty() && it.tool_calls.is_empty();
+    match messages.iter().position(|message| message.is_trained && is_blank(message)) {
+        Some(index) => Err(InvalidChat::new(&format!("{field}[{index}].content"), MISSING)),
+        None => Ok(messages),
+    }
 }
 
-/// Rejects what would change the meaning of a chat if it were dropped silently.
-fn check_supported(object: &Value, place: &str) -> Result<(), InvalidChat> {
-    let unsupported = UNSUPPORTED.into_iter().find(|&name| !is_empty(&object[name]));
-    let is_off = |name: &&str| object[name] == false || object[name].as_f64() == Some(0.0);
-    // A numeric label is usually a class.
-    let off = SWITCHES.into_iter().filter(is_off).find(|&it| it != "label" || object[it] == false);
-    let reason = "not supported; write the chat as plain system, user and assistant messages";
-    unsupported.or(off).map_or(Ok(()), |name| Err(invalid(&format!("{place}{name}"), reason)))
+fn message(role: &str, field: &str, content: Json) -> Result<ChatMessage, InvalidChat> {
+    let parsed = ChatMessage::parse(&Json::object([("role", role.into()), ("content", content)]));
+    parsed.map_err(|error| InvalidChat { field: field.into(), ..error })
 }
 
-/// The first of `names` that is not null.
-fn find<'a>(object: &'a Value, names: &[&'static str]) -> Option<(&'static str, &'a Value)> {
-    names.iter().map(|&name| (name, &object[name])).find(|(_, value)| !value.is_null())
-}
-
-fn find_nonempty<'a>(
-    object: &'a Value,
-    names: &[&'static str],
-) -> Option<(&'static str, &'a Value)> {
-    names.iter().map(|&name| (name, &object[name])).find(|(_, value)| !is_empty(value))
-}
-
-fn is_empty(value: &Value) -> bool {
-    value.is_null() || value == "" || value.as_array().is_some_and(Vec::is_empty)
-}
-
-fn invalid(field: &str, reason: &str) -> InvalidChat {
-    InvalidChat { field: field.into(), reason: reason.into() }
+/// Removes the first of `names` that is not empty, or else the first that is not null.
+fn take(record: &mut Json, names: &[&'static str]) -> Option<(&'static str, Json)> {
+    let present = names.iter().copied().find(|&name| !record[name].is_null());
+    let name = record.find(names).map(|(name, _)| name).or(present)?;
+    Some((name, record.take(name)))
 }
 
 /// The fields that hold a whole chat.
-pub const LISTS: [&str; 3] = ["messages", "conversations", "conversation"];
+pub const CHAT_FIELDS: [&str; 3] = ["messages", "conversations", "conversation"];
 const QUESTIONS: [&str; 2] = ["instruction", "prompt"];
 const INPUTS: [&str; 2] = ["input", "context"];
 const ANSWERS: [&str; 3] = ["completion", "output", "response"];
 const SYSTEM: [&str; 2] = ["system", "system_prompt"];
-const UNSUPPORTED: [&str; 9] = [
-    "tools",
-    "tool_calls",
-    "functions",
-    "function_call",
-    "history",
-    "image",
-    "images",
-    "audio",
-    "reasoning_content",
-];
-/// If one of these is false or 0, the answer is not meant to be learned.
-const SWITCHES: [&str; 4] = ["weight", "loss", "train", "label"];
+const TOOLS: [&str; 2] = ["tools", "functions"];
+const CHOSEN: [&str; 3] = ["chosen", "chosen_response", "preferred_output"];
+const REJECTED: [&str; 4] =
+    ["rejected", "rejected_response", "rejected_messages", "non_preferred_output"];

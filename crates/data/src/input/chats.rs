@@ -2,18 +2,22 @@
 //!
 //! Both passes of a preparation tokenize, because only the template can detect a bad record.
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use rayon::prelude::*;
-use serde_json::Value;
 
-use super::chat_record::{self, InvalidChat, LISTS};
-use super::json_field::{extract_field, parse_record};
-use super::{BadRecord, DEFAULT_FIELD, FileKind, Input, Item, Visit, json, parquet_file};
-use crate::storage::provenance::FilterEntry;
-use crate::{ChatTemplate, DataError, MASKED, Options, Tokenizer};
+use super::json_field::parse_record;
+use super::{
+    BadRecord, DEFAULT_FIELD, FileKind, Input, Item, RecordReport, Visit, chat_record, csv_file,
+    fields, json, parquet_file,
+};
+use crate::storage::provenance::{FilterEntry, SPLIT_CHATS};
+use crate::{
+    ChatExamples, ChatTemplate, DataError, InvalidChat, MASKED, Options, OrderedJson, Tokenizer,
+};
 
 /// Renders and tokenizes chats.
 #[derive(Debug)]
@@ -25,6 +29,9 @@ pub struct ChatEncoder {
     /// The tokens of the longest chat so far, after truncation.
     longest: AtomicU64,
     truncated: AtomicU64,
+    /// The input whose first chat is shown.
+    first_input: PathBuf,
+    report: Mutex<RecordReport>,
 }
 
 /// Why a record yields no training tokens.
@@ -50,14 +57,18 @@ impl ChatEncoder {
         tokenizer: Option<&Tokenizer>,
         template: Option<ChatTemplate>,
     ) -> Result<Option<Self>, DataError> {
+        let beside = || options.tokenizer.as_deref().map(ChatTemplate::next_to).transpose();
+        let has_template = template.is_some()
+            || tokenizer.is_some_and(|it| it.template().is_some())
+            || !matches!(beside(), Ok(None | Some(None)));
         let (chats, others): (Vec<_>, Vec<_>) =
-            inputs.par_iter().partition(|input| input.has_chats(options));
+            inputs.par_iter().partition(|input| input.has_chats(options, has_template));
         let fail = |input: &Input, reason: &str| {
             Err(DataError::Input { path: input.path.clone(), reason: reason.into() })
         };
         let first = match (chats.first(), others.first()) {
             (_, Some(other)) if options.chat => {
-                return fail(other, "--chat reads only JSON and Parquet");
+                return fail(other, "--chat reads only JSON, Parquet and CSV");
             }
             (Some(first), Some(other)) => {
                 let reason = format!(
@@ -75,11 +86,10 @@ impl ChatEncoder {
                 "has chats; add --tokenizer with the tokenizer.json of the model to fine-tune";
             return fail(first, reason);
         };
-        if tokenizer.template().is_none() {
-            let beside = options.tokenizer.as_deref().map(ChatTemplate::next_to).transpose()?;
-            if let Some(template) = template.or(beside.flatten()) {
-                tokenizer = tokenizer.with_template(template)?;
-            }
+        if tokenizer.template().is_none()
+            && let Some(template) = template.or(beside()?.flatten())
+        {
+            tokenizer = tokenizer.with_template(template)?;
         }
         let Some(template) = tokenizer.template().cloned() else {
             let reason = "has chats, but the tokenizer has no chat template; prepare them with \
@@ -88,8 +98,17 @@ impl ChatEncoder {
         };
         let of_seq_len = (options.seq_len > 0).then(|| options.seq_len.saturating_add(1));
         let block_tokens = options.block_tokens.or(of_seq_len);
-        let (longest, truncated) = Default::default();
-        Ok(Some(Self { tokenizer, template, block_tokens, longest, truncated }))
+        let first_input = first.path.clone();
+        let (longest, truncated, report) = Default::default();
+        Ok(Some(Self {
+            tokenizer,
+            template,
+            block_tokens,
+            longest,
+            truncated,
+            first_input,
+            report,
+        }))
     }
 
     /// The tokenizer with the template, which a dataset passes on to the models trained on it.
@@ -109,17 +128,30 @@ impl ChatEncoder {
         FilterEntry { name, version: 1, dropped: self.truncated.load(Relaxed) }
     }
 
-    /// Calls `visit` with one [`Item::Tokens`] and one [`Item::End`] for each chat of `input`.
+    /// The manifest's entry that marks a dataset in which a chat can be several documents.
+    pub fn splitting(&self) -> Option<FilterEntry> {
+        let entry = FilterEntry { name: SPLIT_CHATS.into(), version: 1, dropped: 0 };
+        (self.lock_report().split_chats > 0).then_some(entry)
+    }
+
+    /// The report on the chats read so far. Logs its warnings.
+    pub fn report(&self) -> RecordReport {
+        let report = self.lock_report().clone();
+        report.warn();
+        report
+    }
+
+    /// Calls `visit` with one [`Item::Tokens`] and one [`Item::End`] for each example of `input`.
     pub(super) fn read(&self, input: &Input, visit: Visit<'_>) -> Result<(), DataError> {
         let row = if input.kind == FileKind::Parquet { "row" } else { "line" };
-        let mut flush = |records: Vec<Result<(u64, Value), BadRecord>>| {
-            let encode = |record: Result<(u64, Value), BadRecord>| {
+        let mut flush = |records: Vec<Result<(u64, OrderedJson), BadRecord>>| {
+            let encode = |record: Result<(u64, OrderedJson), BadRecord>| {
                 let (number, record) = match record {
                     Ok(record) => record,
                     Err(bad) => return Ok(Err(bad)),
                 };
                 let bad = |error: ChatError| BadRecord::new(row, number, error.to_string());
-                match self.encode(&record) {
+                match self.encode(record) {
                     // Skipping such records would cost seconds each.
                     Err(ChatError::Template(error)) if ChatTemplate::is_over_limits(&error) => {
                         Err(bad(error.into()).into_error(&input.path))
@@ -127,11 +159,10 @@ impl ChatEncoder {
                     encoded => Ok(encoded.map_err(bad)),
                 }
             };
-            for tokens in records.into_par_iter().map(encode).collect::<Result<Vec<_>, _>>()? {
-                let is_chat = tokens.is_ok();
-                visit(tokens.map(Item::Tokens))?;
-                if is_chat {
-                    visit(Ok(Item::End))?;
+            for chat in records.into_par_iter().map(encode).collect::<Result<Vec<_>, _>>()? {
+                match chat {
+                    Ok(examples) => self.emit(input, examples, visit)?,
+                    Err(bad) => visit(Err(bad))?,
                 }
             }
             Ok(())
@@ -142,8 +173,12 @@ impl ChatEncoder {
             if records.len() < BATCH_RECORDS { Ok(()) } else { flush(std::mem::take(&mut records)) }
         };
         if input.kind == FileKind::Parquet {
+            let columns = input.field_names().into_iter();
+            self.lock_report().add_unused(columns.filter(|it| !chat_record::is_chat_field(it)));
             let mut push_row = |number, record| push(Ok((number, record)));
             parquet_file::read_rows(&input.path, chat_record::is_chat_field, &mut push_row)?;
+        } else if input.kind == FileKind::Csv {
+            csv_file::read_rows(&input.path, input.open_text()?, push)?;
         } else {
             json::read_records(&input.path, input.open_text()?, &mut |record| {
                 push(record.and_then(|(number, text)| match parse_record(text) {
@@ -155,67 +190,90 @@ impl ChatEncoder {
         flush(records)
     }
 
-    /// The tokens of a record with their [`MASKED`] flags, truncated to a sequence.
-    fn encode(&self, record: &Value) -> Result<Vec<u32>, ChatError> {
-        let messages = chat_record::parse(record)?;
-        let (mut tokens, is_answer) = self.template.conversation(&self.tokenizer, &messages)?;
-        for (i, (token, is_answer)) in tokens.iter_mut().zip(is_answer).enumerate() {
-            // Another chat comes before the first token.
-            *token |= if is_answer && i > 0 { 0 } else { MASKED };
+    /// Adds a chat to the report, and visits its examples.
+    fn emit(
+        &self,
+        input: &Input,
+        examples: ChatExamples,
+        visit: Visit<'_>,
+    ) -> Result<(), DataError> {
+        let ChatExamples { sequences, unused_fields, warnings } = examples;
+        let mut report = self.lock_report();
+        report.add_unused(unused_fields);
+        report.split_chats += u64::from(sequences.len() > 1);
+        for warning in warnings {
+            *report.warnings.entry(warning).or_default() += 1;
         }
+        if report.first_chat.is_empty() && input.path == self.first_input {
+            for run in sequences[0].chunk_by(|a, b| a & MASKED == b & MASKED) {
+                let tokens: Vec<_> = run.iter().map(|token| token & !MASKED).collect();
+                report.first_chat.push((self.tokenizer.decode(&tokens)?, run[0] & MASKED == 0));
+            }
+        }
+        drop(report);
+        for tokens in sequences {
+            visit(Ok(Item::Tokens(tokens)))?;
+            visit(Ok(Item::End))?;
+        }
+        Ok(())
+    }
+
+    fn lock_report(&self) -> MutexGuard<'_, RecordReport> {
+        self.report.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The examples of a record, at least one, each truncated to a sequence.
+    fn encode(&self, record: OrderedJson) -> Result<ChatExamples, ChatError> {
+        let (chat, unused_fields) = chat_record::parse(record)?;
         let limit = self.block_tokens.map_or(MAX_SEQ_LEN, |block| block - 1);
-        let is_truncated = tokens.len() as u64 > limit;
-        tokens.truncate(limit as usize);
-        if tokens.iter().all(|token| token & MASKED != 0) {
-            return Err(ChatError::LateAnswer(limit));
+        let mut examples = self.template.examples(&self.tokenizer, &chat, limit as usize)?;
+        examples.unused_fields.extend(unused_fields);
+        let sequences = &mut examples.sequences;
+        let is_truncated = sequences.iter().any(|tokens| tokens.len() as u64 > limit);
+        for tokens in sequences.iter_mut() {
+            tokens.truncate(limit as usize);
+            // Nothing of the chat comes before its first token.
+            if let Some(first) = tokens.first_mut() {
+                *first |= MASKED;
+            }
         }
+        sequences.retain(|tokens| tokens.iter().any(|token| token & MASKED == 0));
+        let longest = sequences.iter().map(Vec::len).max().ok_or(ChatError::LateAnswer(limit))?;
         self.truncated.fetch_add(u64::from(is_truncated), Relaxed);
-        self.longest.fetch_max(tokens.len() as u64, Relaxed);
-        Ok(tokens)
+        self.longest.fetch_max(longest as u64, Relaxed);
+        Ok(examples)
     }
 }
 
 impl Input {
-    /// Whether its records are read as chats. Read errors are reported later.
-    fn has_chats(&self, options: &Options) -> bool {
-        match self.kind {
-            FileKind::Json | FileKind::Parquet if options.chat => true,
-            FileKind::Json => {
-                self.open_text().is_ok_and(|source| starts_with_chats(source, &options.field))
-            }
-            FileKind::Parquet if may_be_chat(&options.column) => {
-                let columns = parquet_file::column_paths(&self.path).unwrap_or_default();
-                let has = |name: &str| columns.iter().any(|it| it.split('.').next() == Some(name));
-                !columns.contains(&options.column) && chat_record::is_chat(has)
-            }
-            _ => false,
+    /// Whether its records are read as chats. Warns if they are not, against the likely intent.
+    fn has_chats(&self, options: &Options, has_template: bool) -> bool {
+        let wanted = match self.kind {
+            FileKind::Txt | FileKind::Bin(_) => return false,
+            _ if options.chat => return true,
+            _ if options.plain_text => return false,
+            FileKind::Json => &options.field,
+            FileKind::Parquet | FileKind::Csv => &options.column,
+        };
+        let names = self.field_names();
+        let are_chats = fields::are_chats(&names, wanted);
+        if are_chats && (has_template || !names.contains(DEFAULT_FIELD)) {
+            return true;
         }
+        let why = if are_chats {
+            "there is no chat template for its chats; add --tokenizer and --chat-template"
+        } else if options.chat_template.is_some() {
+            "it has no chats for --chat-template; write them as \"messages\""
+        } else {
+            return false;
+        };
+        tracing::warn!(
+            "{}: {wanted:?} is read as plain text without a loss mask, since {why}, or confirm \
+             with --field {wanted}",
+            self.name
+        );
+        false
     }
-}
-
-/// Whether the first JSON records are chats, and none of them has a text in `field`.
-pub(super) fn starts_with_chats(source: impl std::io::Read, field: &str) -> bool {
-    if !may_be_chat(field) {
-        return false;
-    }
-    let mut seen = 0;
-    let mut has_chat = false;
-    let mut has_text = false;
-    let _ = json::read_records(Path::new(""), source, &mut |record| {
-        if let Ok((_, text)) = record {
-            has_text = extract_field(text, field).is_ok();
-            let is_chat = |record: Value| chat_record::is_chat(|name| record.get(name).is_some());
-            has_chat |= !has_text && parse_record(text).is_ok_and(is_chat);
-        }
-        seen += 1;
-        if has_text || seen == FIRST_RECORDS { Err(DataError::Stopped) } else { Ok(()) }
-    });
-    has_chat && !has_text
-}
-
-/// Whether asking for this field or column allows for chats.
-fn may_be_chat(name: &str) -> bool {
-    name == DEFAULT_FIELD || LISTS.contains(&name)
 }
 
 /// The range of the sequence length that follows from the chats.
@@ -223,5 +281,3 @@ const MIN_SEQ_LEN: u64 = 256;
 const MAX_SEQ_LEN: u64 = 2048;
 /// Records that are tokenized in parallel.
 const BATCH_RECORDS: usize = 128;
-/// Records that decide whether a file has chats.
-const FIRST_RECORDS: usize = 100;

@@ -9,20 +9,14 @@ use std::rc::Rc;
 use csv::{ByteRecord, ErrorKind, Position, ReaderBuilder};
 
 use super::{BadRecord, Missing, Visit, end_at_damage, read_start, visit_document};
-use crate::DataError;
+use crate::{DataError, OrderedJson};
 
 /// Finds the column and the delimiter in the header of a file that begins with `start`. The error
 /// lists the available columns.
 pub(super) fn find_column(start: &[u8], column: &str) -> Result<(u8, usize), Missing> {
     let mut known = Vec::new();
     for delimiter in DELIMITERS {
-        let mut reader =
-            ReaderBuilder::new().delimiter(delimiter).has_headers(false).from_reader(start);
-        let mut first = ByteRecord::new();
-        // Reading from memory does not fail. An empty file has no columns.
-        let _ = reader.read_byte_record(&mut first);
-        let names: Vec<_> =
-            first.iter().map(|name| String::from_utf8_lossy(name).trim().to_owned()).collect();
+        let names = column_names(start, delimiter);
         if let Some(index) = names.iter().position(|name| name == column) {
             return Ok((delimiter, index));
         }
@@ -31,6 +25,27 @@ pub(super) fn find_column(start: &[u8], column: &str) -> Result<(u8, usize), Mis
         }
     }
     Err(Missing { what: "column", name: column.into(), known })
+}
+
+/// The names of the columns. None if the file cannot be read.
+pub(super) fn header(mut source: impl Read) -> Vec<String> {
+    let start = read_start(Path::new(""), &mut source, START_BYTES).unwrap_or_default();
+    column_names(&start, likely_delimiter(&start))
+}
+
+/// The delimiter that yields the most columns.
+fn likely_delimiter(start: &[u8]) -> u8 {
+    let columns = |&delimiter: &u8| column_names(start, delimiter).len();
+    DELIMITERS.into_iter().rev().max_by_key(columns).unwrap_or(b',')
+}
+
+fn column_names(start: &[u8], delimiter: u8) -> Vec<String> {
+    let mut reader =
+        ReaderBuilder::new().delimiter(delimiter).has_headers(false).from_reader(start);
+    let mut first = ByteRecord::new();
+    // Reading from memory does not fail. An empty file has no columns.
+    let _ = reader.read_byte_record(&mut first);
+    first.iter().map(|name| String::from_utf8_lossy(name).trim().to_owned()).collect()
 }
 
 /// Reads the texts of `column`.
@@ -43,6 +58,47 @@ pub fn read(
     let start = read_start(path, &mut source, START_BYTES)?;
     let (delimiter, index) = find_column(&start, column)
         .map_err(|e| DataError::Input { path: path.to_path_buf(), reason: e.to_string() })?;
+    read_lines(path, start, source, delimiter, |row| {
+        let text = row.and_then(|(line, row)| cell(line, row.get(index).unwrap_or_default()));
+        match text {
+            Ok(text) => visit_document(path, text, visit),
+            Err(bad) => visit(Err(bad)),
+        }
+    })
+}
+
+/// Calls `visit` with the line of each row, and an object of its cells.
+pub fn read_rows(
+    path: &Path,
+    mut source: impl Read,
+    mut visit: impl FnMut(Result<(u64, OrderedJson), BadRecord>) -> Result<(), DataError>,
+) -> Result<(), DataError> {
+    let start = read_start(path, &mut source, START_BYTES)?;
+    let delimiter = likely_delimiter(&start);
+    let names = column_names(&start, delimiter);
+    read_lines(path, start, source, delimiter, |row| {
+        visit(row.and_then(|(line, row)| {
+            let mut object = OrderedJson::Null;
+            for (name, bytes) in names.iter().zip(row) {
+                object.set(name, OrderedJson::String(cell(line, bytes)?));
+            }
+            Ok((line, object))
+        }))
+    })
+}
+
+fn cell(line: u64, bytes: &[u8]) -> Result<String, BadRecord> {
+    String::from_utf8(bytes.into()).map_err(|_| BadRecord::new("line", line, "not UTF-8"))
+}
+
+/// Calls `visit` with each row after the header, and its line. `source` continues `start`.
+fn read_lines(
+    path: &Path,
+    start: Vec<u8>,
+    source: impl Read,
+    delimiter: u8,
+    mut visit: impl FnMut(Result<(u64, &ByteRecord), BadRecord>) -> Result<(), DataError>,
+) -> Result<(), DataError> {
     let delimiter = if is_tsv_of_one_column(path, &start) { b'\t' } else { delimiter };
     let has_quoting = delimiter != b'\t' || !has_literal_quotes(&start);
     let left = Rc::new(Cell::new(MAX_ROW_BYTES));
@@ -56,14 +112,7 @@ pub fn read(
         let line = |position: Option<&Position>| position.map_or(begins, Position::line);
         match reader.read_byte_record(&mut row) {
             Ok(false) => return Ok(()),
-            Ok(true) => {
-                let text = std::str::from_utf8(row.get(index).unwrap_or_default());
-                let bad = |reason: &str| BadRecord::new("line", line(row.position()), reason);
-                match text {
-                    Ok(text) => visit_document(path, text.to_owned(), visit)?,
-                    Err(_) => visit(Err(bad("not UTF-8")))?,
-                }
-            }
+            Ok(true) => visit(Ok((line(row.position()), &row)))?,
             Err(error) => match error.into_kind() {
                 ErrorKind::Io(_) if left.get() == 0 => {
                     let reason = format!(

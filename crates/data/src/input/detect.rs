@@ -4,8 +4,8 @@ use std::io::Read;
 use std::path::Path;
 
 use super::bin::{TokenFormat, headerless_fault};
-use super::chats::starts_with_chats;
 use super::csv_file::find_column;
+use super::fields::{are_chats, json_field_names};
 use super::megatron_index::MEGATRON_MAGIC;
 use super::{Compression, FileKind, NamedSplit, ReadOptions, decompress, encoding, json};
 use crate::DataError;
@@ -132,7 +132,7 @@ fn detect_contents(
     let kind = match &ending.name[..] {
         "jsonl" | "ndjson" => FileKind::Json,
         "json" => match records {
-            Records::Absent(_) if starts_with_chats(&text[..], read_options.field) => {
+            Records::Absent(_) if are_chats(&json_field_names(&text[..]), read_options.field) => {
                 FileKind::Json
             }
             Records::Absent(reason) => return Detected::WithoutText(format!("JSON: {reason}")),
@@ -140,6 +140,11 @@ fn detect_contents(
         },
         "csv" | "tsv" | "tab" | "psv" => match find_column(&text, read_options.column) {
             Ok(_) => FileKind::Csv,
+            Err(missing)
+                if are_chats(&missing.known.iter().cloned().collect(), read_options.column) =>
+            {
+                FileKind::Csv
+            }
             Err(reason) => return Detected::WithoutText(format!("a table: {reason}")),
         },
         _ if records == Records::Present => FileKind::Json,

@@ -3,7 +3,10 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Unexpected, Visitor};
+use serde::de::{
+    DeserializeOwned, DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Unexpected,
+    Visitor,
+};
 use serde_json::Value;
 use serde_json::error::Category;
 
@@ -44,7 +47,7 @@ pub(super) fn extract_field(record: &str, field: &str) -> Result<String, FieldEr
 }
 
 /// A whole record.
-pub(super) fn parse_record(record: &str) -> Result<Value, FieldError> {
+pub(super) fn parse_record<T: DeserializeOwned>(record: &str) -> Result<T, FieldError> {
     let parsed = serde_json::from_str(record).or_else(|_| serde_json::from_str(&repair(record)));
     parsed.map_err(|e| describe(&e, ""))
 }

@@ -7,12 +7,14 @@ mod csv_file;
 mod decompress;
 mod detect;
 mod encoding;
+mod fields;
 mod find;
 mod json;
 mod json_field;
 mod megatron_index;
 mod packed_pages;
 mod parquet_file;
+mod report;
 mod split_names;
 mod token_check;
 
@@ -21,11 +23,13 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use bin::TokenFormat;
+pub use chat_record::CHAT_FIELDS;
 pub(super) use chats::ChatEncoder;
 pub(super) use decompress::is_damage;
 pub use find::is_prepared;
 pub(super) use find::{FoundInputs, Importance, PassedOver, find_inputs};
 use neuroshard_base::nearest::nearest;
+pub use report::RecordReport;
 pub use split_names::NamedSplit;
 pub(super) use split_names::assign_splits;
 pub(super) use token_check::warn_of_foreign_tokens;

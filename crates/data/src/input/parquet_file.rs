@@ -1,5 +1,6 @@
 //! Parquet input: reads a string column page by page, or some columns as JSON rows.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -17,11 +18,10 @@ use parquet::file::serialized_reader::{SerializedFileReader, SerializedPageReade
 use parquet::record::Field;
 use parquet::record::reader::RowIter;
 use parquet::schema::types::Type as SchemaType;
-use serde_json::Value;
 
 use super::packed_pages::PackedPages;
 use super::{BadRecord, Missing, Visit, visit_document};
-use crate::DataError;
+use crate::{DataError, OrderedJson as Json};
 
 /// Reads the texts of `column`. A null is an empty text.
 pub fn read(path: &Path, column: &str, visit: Visit<'_>) -> Result<(), DataError> {
@@ -70,18 +70,19 @@ pub fn read(path: &Path, column: &str, visit: Visit<'_>) -> Result<(), DataError
     Ok(())
 }
 
-/// The dotted paths of the leaf columns.
-pub fn column_paths(path: &Path) -> Result<Vec<String>, DataError> {
+/// The names of the top-level columns.
+pub fn column_names(path: &Path) -> Result<BTreeSet<String>, DataError> {
     let (_, reader) = open(path)?;
-    let columns = reader.metadata().file_metadata().schema_descr().columns();
-    Ok(columns.iter().map(|column| column.path().string()).collect())
+    let schema = reader.metadata().file_metadata().schema();
+    let columns = if schema.is_group() { schema.get_fields() } else { &[] };
+    Ok(columns.iter().map(|column| column.name().to_owned()).collect())
 }
 
 /// Calls `visit` with the number of each row, and an object of its columns that are `wanted`.
 pub fn read_rows(
     path: &Path,
     wanted: fn(&str) -> bool,
-    visit: &mut dyn FnMut(u64, Value) -> Result<(), DataError>,
+    visit: &mut dyn FnMut(u64, Json) -> Result<(), DataError>,
 ) -> Result<(), DataError> {
     let damaged = |e| damaged(path, e);
     let (file, reader) = open(path)?;
@@ -102,14 +103,24 @@ pub fn read_rows(
     Ok(())
 }
 
-/// Any value but a string, a list or a struct becomes a number.
-fn to_json(field: &Field) -> Value {
+/// Values that JSON lacks, such as dates, become strings.
+fn to_json(field: &Field) -> Json {
     match field {
-        Field::Null => Value::Null,
         Field::Str(text) => text[..].into(),
-        Field::ListInternal(list) => list.elements().iter().map(to_json).collect(),
-        Field::Group(row) => row.get_column_iter().map(|(k, v)| (k.clone(), to_json(v))).collect(),
-        other => other.to_string().parse::<f64>().unwrap_or(1.0).into(),
+        Field::ListInternal(list) => Json::Array(list.elements().iter().map(to_json).collect()),
+        Field::MapInternal(map) => {
+            let entries = map.entries().iter();
+            Json::Object(entries.map(|(k, v)| (to_json(k).to_text(), to_json(v))).collect())
+        }
+        // A struct has the fields of all rows, such as the arguments of every function.
+        Field::Group(row) => {
+            let fields = row.get_column_iter().filter(|(_, value)| **value != Field::Null);
+            Json::Object(fields.map(|(k, v)| (k.clone(), to_json(v))).collect())
+        }
+        other => {
+            let text = other.to_string();
+            serde_json::from_str(&text).unwrap_or(Json::String(text))
+        }
     }
 }
 

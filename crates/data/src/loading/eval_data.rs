@@ -154,7 +154,13 @@ impl<'a> EvalData<'a> {
             Source::Synthetic(dataset) => (0..dataset.num_heldout(seq_len)?).try_for_each(|i| {
                 cutter.push(&dataset.heldout_sequence(i, seq_len)?).and_then(|()| cutter.finish())
             }),
-            Source::Files(files) => cutter.read_files(files, &mut bad),
+            Source::Files(files) => {
+                let ended = cutter.read_files(files, &mut bad);
+                if let Some(chats) = &files.chats {
+                    chats.report();
+                }
+                ended
+            }
         };
         match ended {
             Ok(()) | Err(DataError::Stopped) => failure.map_or(Ok((count, bad)), Err),

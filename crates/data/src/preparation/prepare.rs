@@ -27,7 +27,7 @@ use crate::storage::manifest::{Manifest, token_bytes};
 use crate::storage::provenance::{FilterEntry, InputEntry, Origin, provenance_hash};
 use crate::tokenization::end_token::TOKENIZER_CONFIG;
 use crate::tokenization::tokenizer::{MAX_VOCAB, MIN_VOCAB, Tokenizer};
-use crate::{ChatTemplate, DataError};
+use crate::{ChatTemplate, DataError, RecordReport};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
@@ -45,8 +45,10 @@ pub struct Options {
     pub field: String,
     /// The column of Parquet and CSV that holds the text. Default `text`.
     pub column: String,
-    /// Reads records as chats even if they have a text. Default false.
+    /// Reads records as chats even if the first ones are not. Default false.
     pub chat: bool,
+    /// Reads `field` or `column` as plain text even if the records are chats. Default false.
+    pub plain_text: bool,
     /// The maximum number of unreadable records to skip.
     pub max_bad_records: MaxBadRecords,
     /// The licence of all inputs, for the manifest. Default empty.
@@ -90,6 +92,7 @@ impl Default for Options {
             field: DEFAULT_FIELD.into(),
             column: DEFAULT_FIELD.into(),
             chat: false,
+            plain_text: false,
             max_bad_records: MaxBadRecords::Few,
             licence: String::new(),
             source: String::new(),
@@ -112,6 +115,8 @@ pub enum PrepareStage {
     Check,
     /// Reported once after the check if any input was skipped.
     LeftOut(LeftOut),
+    /// Reported once after the check.
+    Records(RecordReport),
     /// Reported once when an interrupted preparation continues. The bytes are of tokens that are
     /// kept.
     Resumed,
@@ -318,6 +323,9 @@ fn describe(
     let mut filters = vec![filter("empty", scan.empty), filter("exact-duplicate", scan.duplicates)];
     filters.extend(left_out.filters());
     filters.extend(read_options.chats.map(ChatEncoder::truncation));
+    filters.extend(read_options.chats.and_then(ChatEncoder::splitting));
+    let stage = PrepareStage::Records(RecordReport::after_scan(&inputs, read_options));
+    progress(PrepareProgress { stage, done_bytes: total_bytes, total_bytes });
     let mut described =
         Described { inputs: vec![], found: vec![], filters, entries: vec![], left_out };
     for ((input, found), stated) in inputs.into_iter().zip(scan.inputs).zip(attributions) {

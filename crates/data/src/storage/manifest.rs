@@ -102,6 +102,15 @@ impl Manifest {
         self.inputs.iter().flat_map(|input| &input.origin).any(|it| it.kind.ends_with(CHAT_SUFFIX))
     }
 
+    /// The problem for differential privacy and its remedy, if some chat became several documents.
+    pub fn split_chats(&self) -> Option<&'static str> {
+        let mut filters = self.filters.iter().flatten();
+        filters.any(|filter| filter.name == super::provenance::SPLIT_CHATS).then_some(
+            "some chats were split into several examples, so epsilon would not cover a whole chat; \
+             keep one answer per chat switched on, or use a template that keeps earlier turns",
+        )
+    }
+
     /// The default length of a run on chats: two epochs, as for SmolLM2 (arXiv:2502.02737).
     pub fn fine_tuning_tokens(&self) -> u64 {
         2 * self.tokens.saturating_sub(self.split.validation_tokens + self.split.test_tokens)

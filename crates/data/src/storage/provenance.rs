@@ -44,6 +44,9 @@ pub struct Origin {
 /// The end of [`Origin::kind`] for an input of chats.
 pub(crate) const CHAT_SUFFIX: &str = "+chat";
 
+/// The name of the [`FilterEntry`] of a dataset in which a chat can be several documents.
+pub(crate) const SPLIT_CHATS: &str = "chats split into several examples";
+
 /// A rule that removed documents.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -3,7 +3,7 @@
 use std::mem;
 use std::sync::Arc;
 
-use neuroshard_data::{DataError, TextCodec, TextStream};
+use neuroshard_data::{DataError, TextCodec, TextStream, ToolCall};
 
 /// Why a completion ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,6 +12,8 @@ pub enum FinishReason {
     Stop,
     /// It reached `max_tokens`.
     Length,
+    /// It stopped after calling tools.
+    ToolCalls,
 }
 
 impl FinishReason {
@@ -20,7 +22,13 @@ impl FinishReason {
         match self {
             Self::Stop => "stop",
             Self::Length => "length",
+            Self::ToolCalls => "tool_calls",
         }
+    }
+
+    /// The reason for a completion that has these calls.
+    pub fn with_calls(self, calls: &[ToolCall]) -> Self {
+        if self == Self::Stop && !calls.is_empty() { Self::ToolCalls } else { self }
     }
 }
 

@@ -29,6 +29,8 @@ pub enum Error {
     /// Clients could show something other than the text that a replay checks.
     #[error("no server of NeuroShard sends {0}; the response is forged or was edited")]
     Ambiguous(String),
+    #[error("its tool calls are not in the format of this model's chat template; use the server's")]
+    ToolCallFormat,
     /// A choice has this implausible index.
     #[error("choices: the index {0} is too large")]
     ChoiceIndex(usize),

@@ -4,13 +4,12 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use hyper::StatusCode;
-use neuroshard_data::{ChatMessage, ChatTemplate, TextCodec};
+use neuroshard_data::{Chat, ChatMessage, ChatTemplate, OrderedJson, TextCodec};
 use neuroshard_train::model::{LogitBias, Sampling};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::messages::read_message;
 use super::unsupported::is_unsupported;
 use super::{ApiError, ServedModel};
 
@@ -31,7 +30,7 @@ pub struct Fields {
     /// The names that were asked for.
     supported: Vec<&'static str>,
     /// Fields that were accepted, but have no effect.
-    ignored: BTreeSet<String>,
+    pub ignored: BTreeSet<String>,
 }
 
 impl Fields {
@@ -192,46 +191,47 @@ impl Fields {
         })
     }
 
-    /// At least one message.
-    pub fn messages(&mut self, model: &ServedModel) -> Result<Vec<ChatMessage>, ApiError> {
+    /// The messages, at least one, with the tools and the template's variables. They are read from
+    /// the `body` again, because the template must see their keys in the client's order.
+    pub fn chat(&mut self, body: &[u8], model: &ServedModel) -> Result<Chat, ApiError> {
         let wanted = "expected a list of messages, each with `role` and `content`";
-        let messages =
-            self.take::<Vec<Map<String, Value>>>("messages", wanted)?.unwrap_or_default();
-        if messages.is_empty() {
+        if self.take::<Vec<Map<String, Value>>>("messages", wanted)?.is_none_or(|it| it.is_empty())
+        {
             return Err(ApiError::wrong_field("messages", wanted));
         }
-        let messages = messages.into_iter().enumerate();
-        let messages = messages.map(|(i, message)| read_message(i, message, &mut self.ignored));
-        let messages = messages.collect::<Result<Vec<_>, _>>()?;
-        let bytes = messages.iter().map(|message| message.content.len()).sum();
-        check_length("messages", bytes, model).map(|()| messages)
+        let body: OrderedJson = serde_json::from_slice(body).unwrap_or_default();
+        let list = |name: &str| {
+            check_length(name, body[name].to_string().len(), model)?;
+            Ok::<_, ApiError>(body[name].as_array().unwrap_or_default())
+        };
+        let messages = ChatMessage::parse_list("messages", list("messages")?);
+        let messages = messages.map_err(|it| ApiError::wrong_field(&it.field, it.reason))?;
+        let tools = if self.offers_tools(model)? { list("tools")?.to_vec() } else { Vec::new() };
+        self.check_template_variables()?;
+        Ok(Chat { messages, tools, variables: body["chat_template_kwargs"].clone() })
     }
 
-    /// The tools that the model may call. They stay unread if its template has no place for them.
-    pub fn tools(&mut self, model: &ServedModel) -> Result<Option<Value>, ApiError> {
+    /// Whether the model may call tools. They stay unread if its template has no place for them.
+    fn offers_tools(&mut self, model: &ServedModel) -> Result<bool, ApiError> {
         if !model.chat.as_ref().is_some_and(ChatTemplate::uses_tools) {
-            return Ok(None);
+            return Ok(false);
         }
         let tools = self.take::<Vec<Map<String, Value>>>("tools", "expected a list of objects")?;
         // Any other choice but "auto" is refused later.
         let may_call = self.unread.get("tool_choice").is_none_or(|choice| choice != "none");
         self.unread.retain(|name, value| name != "tool_choice" || is_unsupported(name, value));
-        let Some(tools) = tools.filter(|tools| may_call && !tools.is_empty()).map(Value::from)
-        else {
-            return Ok(None);
-        };
-        check_length("tools", tools.to_string().len(), model).map(|()| Some(tools))
+        Ok(may_call && tools.is_some())
     }
 
     /// Variables for the chat template. Of texts, only plain words: these cannot forge a turn.
-    pub fn template_options(&mut self) -> Result<Map<String, Value>, ApiError> {
+    fn check_template_variables(&mut self) -> Result<(), ApiError> {
         let name = "chat_template_kwargs";
         let wanted = "expected booleans, numbers or words by name";
-        let options: Map<_, _> = self.take(name, wanted)?.unwrap_or_default();
+        let options: Map<String, Value> = self.take(name, wanted)?.unwrap_or_default();
         let is_word = |text: &str| text.len() <= 32 && text.chars().all(char::is_alphanumeric);
         let is_plain = |it: &Value| it.as_str().map_or(!it.is_array() && !it.is_object(), is_word);
         let is_valid = options.values().all(is_plain);
-        if is_valid { Ok(options) } else { Err(ApiError::wrong_field(name, wanted)) }
+        if is_valid { Ok(()) } else { Err(ApiError::wrong_field(name, wanted)) }
     }
 
     /// The client's cap on the length of a completion. -1 means as many tokens as fit.

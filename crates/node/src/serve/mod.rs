@@ -5,7 +5,7 @@
 //!
 //! * `server` accepts connections; `access` decides which hosts and web pages may use it.
 //! * `api` routes requests; `request` and `fields` parse them.
-//! * `messages` reads a chat; `unsupported` lists the features that are refused.
+//! * `unsupported` lists the features that are refused.
 //! * `engine` decodes with continuous batching; `completion_text` applies stop strings.
 //! * `response` builds the JSON or the event stream; `receipt` is its completion receipt.
 //! * `logprobs` formats the scores of tokens.
@@ -21,7 +21,6 @@ mod error;
 pub mod federation;
 mod fields;
 mod logprobs;
-mod messages;
 mod model;
 mod receipt;
 mod request;

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
-use neuroshard_data::{ChatMessage, ChatTemplate, DataError, TextCodec};
+use neuroshard_data::{
+    Chat, ChatMessage, ChatPrompt, ChatTemplate, DataError, TextCodec, ToolCallFormat,
+};
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::model::{Dims, PackedModel, Sampling};
 
@@ -28,19 +30,23 @@ pub struct ServedModel {
 }
 
 impl ServedModel {
-    /// The prompt for the reply to `messages`. A base model gets one line per message, and
+    /// The prompt for the reply to `chat`. A base model gets one line per message, and
     /// continues the last one.
-    pub(super) fn chat_prompt(
-        &self,
-        messages: &[ChatMessage],
-        tools: Option<&serde_json::Value>,
-        options: serde_json::Map<String, serde_json::Value>,
-    ) -> Result<Vec<u32>, DataError> {
+    pub(super) fn chat_prompt(&self, chat: &Chat) -> Result<ChatPrompt, DataError> {
         if let Some(template) = &self.chat {
-            return template.with_options(options).prompt(&self.codec, messages, tools);
+            return template.prompt(&self.codec, chat);
         }
-        let lines: Vec<_> = messages.iter().map(|message| &message.content[..]).collect();
-        self.codec.encode_plain_prompt(&lines.join("\n"))
+        let lines: Vec<_> = chat.messages.iter().map(ChatMessage::content_with_calls).collect();
+        let fields = chat.messages.iter().flat_map(ChatMessage::other_fields);
+        Ok(ChatPrompt {
+            tokens: self.codec.encode_plain_prompt(&lines.join("\n"))?,
+            omitted: fields.map(|name| format!("messages[].{name}")).collect(),
+        })
+    }
+
+    /// How the model writes tool calls, if its template shows that.
+    pub(super) fn tool_call_format(&self) -> Option<&ToolCallFormat> {
+        self.chat.as_ref()?.tool_call_format(self.codec.tokenizer()?)
     }
 
     /// The text of a prompt.

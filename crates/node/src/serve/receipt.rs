@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
+use neuroshard_data::ToolCallFormat;
 use neuroshard_train::model::{DecodingRequest, LogitBias, Sampling};
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +28,9 @@ pub struct CompletionReceipt {
     pub stop: Vec<String>,
     /// Whether the text begins with the prompt.
     pub echo: bool,
+    /// How tool calls were taken out of the text, if the request offered tools.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tool_call_format: Option<ToolCallFormat>,
     /// In the order of the response.
     pub choices: Vec<ChoiceReceipt>,
     /// The server's signature, which makes a false completion evidence of fraud.

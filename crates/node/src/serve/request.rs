@@ -6,6 +6,7 @@ use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 
 use hyper::StatusCode;
+use neuroshard_data::Chat;
 
 use super::completion_text::StopStrings;
 use super::fields::Fields;
@@ -51,7 +52,8 @@ impl CompletionRequest {
         let is_chat = endpoint == ApiEndpoint::ChatCompletions;
         let default_tokens = if is_chat { usize::MAX } else { DEFAULT_TOKENS };
         let max_tokens = fields.max_tokens()?.unwrap_or(default_tokens);
-        let prompts = read_prompts(&mut fields, endpoint, max_tokens, model)?;
+        let chat = is_chat.then(|| fields.chat(body, model)).transpose()?;
+        let prompts = read_prompts(&mut fields, chat.as_ref(), max_tokens, model)?;
         let room = |prompt: &Vec<u32>| (model.context - prompt.len()).min(max_tokens);
         let max_tokens = prompts.iter().map(room).max().unwrap_or(0);
         let count = fields.choices_per_prompt()?;
@@ -72,6 +74,7 @@ impl CompletionRequest {
                 max_tokens: Some(room(prompt)).filter(|&room| room < max_tokens),
             })
         });
+        let has_tools = chat.is_some_and(|chat| !chat.tools.is_empty());
         let receipt = CompletionReceipt {
             version: CompletionReceipt::VERSION,
             model: model.hash,
@@ -81,6 +84,7 @@ impl CompletionRequest {
             max_tokens,
             stop: fields.stop()?,
             echo: !is_chat && fields.flag("echo")?.unwrap_or(false),
+            tool_call_format: if has_tools { model.tool_call_format().cloned() } else { None },
             choices: choices.collect(),
             signature: None,
         };
@@ -109,17 +113,17 @@ impl CompletionRequest {
 /// The prompts. Each has a token, and leaves room for another unless `max_tokens` is 0.
 fn read_prompts(
     fields: &mut Fields,
-    endpoint: ApiEndpoint,
+    chat: Option<&Chat>,
     max_tokens: usize,
     model: &ServedModel,
 ) -> Result<Vec<Vec<u32>>, ApiError> {
-    let (field, mut prompts) = match endpoint {
-        ApiEndpoint::Completions => ("prompt", fields.prompts(model)?),
-        ApiEndpoint::ChatCompletions => {
-            let messages = fields.messages(model)?;
-            let tools = fields.tools(model)?;
-            let prompt = model.chat_prompt(&messages, tools.as_ref(), fields.template_options()?);
-            ("messages", vec![prompt.map_err(|error| ApiError::wrong_field("messages", error))?])
+    let (field, mut prompts) = match chat {
+        None => ("prompt", fields.prompts(model)?),
+        Some(chat) => {
+            let prompt = model.chat_prompt(chat);
+            let prompt = prompt.map_err(|error| ApiError::wrong_field("messages", error))?;
+            fields.ignored.extend(prompt.omitted);
+            ("messages", vec![prompt.tokens])
         }
     };
     let vocab = model.packed.vocab();

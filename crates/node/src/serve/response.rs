@@ -11,7 +11,7 @@ use std::time::SystemTime;
 
 use hyper::body::{Body, Bytes, Frame, SizeHint};
 use neuroshard_base::crypto::SigningKey;
-use neuroshard_data::DataError;
+use neuroshard_data::{DataError, ToolCall};
 use neuroshard_train::model::TokenLogprobs;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
@@ -38,11 +38,29 @@ pub struct CompletionResponse {
 
 /// One completion of the response.
 struct Choice {
+    /// Once it has finished, without the calls.
     text: String,
+    /// The bytes of `text` that have been streamed.
+    sent_bytes: usize,
+    tool_calls: Vec<ToolCall>,
     /// Scores that have not been sent. As JSON they would take many times the memory.
     logprobs: Vec<TokenLogprobs>,
     writer: LogprobsWriter,
     finish: Option<FinishReason>,
+}
+
+impl Choice {
+    /// The whole message of a chat.
+    fn message(&self) -> Value {
+        let mut message = json!({ "role": "assistant", "content": self.text, "refusal": null });
+        if !self.tool_calls.is_empty() {
+            message["tool_calls"] = self.tool_calls.iter().map(tool_call_json).collect();
+            if self.text.is_empty() {
+                message["content"] = Value::Null;
+            }
+        }
+        message
+    }
 }
 
 impl CompletionResponse {
@@ -61,7 +79,14 @@ impl CompletionResponse {
         let choice = |ChoiceReceipt { prompt_tokens: prompt, .. }: &ChoiceReceipt| {
             let text = if receipt.echo { model.prompt_text(prompt)? } else { String::new() };
             let writer = LogprobsWriter::new(&model, endpoint, prompt, receipt.echo);
-            Ok(Choice { text, logprobs: Vec::new(), writer, finish: None })
+            Ok(Choice {
+                sent_bytes: text.len(),
+                text,
+                tool_calls: Vec::new(),
+                logprobs: Vec::new(),
+                writer,
+                finish: None,
+            })
         };
         let choices = receipt.choices.iter().map(choice).collect::<Result<_, DataError>>()?;
         let kind = if request.endpoint == ApiEndpoint::Completions { "cmpl" } else { "chatcmpl" };
@@ -88,10 +113,7 @@ impl CompletionResponse {
             let choice = &self.choices[index];
             match self.request.endpoint {
                 ApiEndpoint::Completions => value["text"] = json!(choice.text),
-                ApiEndpoint::ChatCompletions => {
-                    value["message"] =
-                        json!({ "role": "assistant", "content": choice.text, "refusal": null });
-                }
+                ApiEndpoint::ChatCompletions => value["message"] = choice.message(),
             }
             choices.push(value);
         }
@@ -126,12 +148,13 @@ impl CompletionResponse {
     /// Applies an event and returns it as server-sent events.
     fn advance(&mut self, new: CompletionEvent) -> Result<String, ApiError> {
         let choice = new.choice;
-        let text = new.text.clone();
-        let finish = new.finish;
+        let has_logprobs = !new.logprobs.is_empty();
+        self.add(new);
+        let text = self.take_text(choice);
+        let finish = self.choices[choice].finish;
         // An echoed prompt of one token has no score, but an entry in `logprobs`.
         let is_only_echo = self.request.receipt.echo && self.request.receipt.max_tokens == 0;
-        let is_empty = text.is_empty() && new.logprobs.is_empty() && !is_only_echo;
-        self.add(new);
+        let is_empty = text.is_empty() && !has_logprobs && !is_only_echo;
         let mut parts = Vec::new();
         let is_chat = self.request.endpoint == ApiEndpoint::ChatCompletions;
         if !is_empty {
@@ -139,6 +162,11 @@ impl CompletionResponse {
             let mut part = self.part(choice, text, None);
             part["choices"][0]["logprobs"] = self.take_logprobs(choice)?;
             parts.push(part);
+        }
+        for (index, call) in self.choices[choice].tool_calls.iter().enumerate() {
+            let mut call = tool_call_json(call);
+            call["index"] = index.into();
+            parts.push(self.part(choice, json!({ "tool_calls": [call] }), None));
         }
         if finish.is_some() {
             parts.push(self.part(choice, if is_chat { json!({}) } else { json!("") }, finish));
@@ -165,7 +193,22 @@ impl CompletionResponse {
             charge(u64::from(event.token.is_some()));
         }
         choice.text.push_str(&event.text);
-        choice.finish = event.finish;
+        if event.finish.is_some()
+            && let Some(format) = &self.request.receipt.tool_call_format
+        {
+            (choice.text, choice.tool_calls) = format.parse(&choice.text);
+        }
+        choice.finish = event.finish.map(|reason| reason.with_calls(&choice.tool_calls));
+    }
+
+    /// The text of a choice that has not been streamed, up to where a tool call may begin.
+    fn take_text(&mut self, index: usize) -> String {
+        let Choice { text, sent_bytes, finish, .. } = &mut self.choices[index];
+        let end = match &self.request.receipt.tool_call_format {
+            Some(format) if finish.is_none() => format.certain_text(text, *sent_bytes),
+            _ => text.len(),
+        };
+        text[mem::replace(sent_bytes, end)..end].to_owned()
     }
 
     /// The `logprobs` field of a choice, with the scores that have not been sent.
@@ -303,6 +346,13 @@ impl Drop for EventStream {
             self.response.add(event);
         }
     }
+}
+
+/// A call with a new id. Clients send that back, and Mistral's templates want nine characters.
+fn tool_call_json(call: &ToolCall) -> Value {
+    let id = format!("{:09x}", RandomState::new().hash_one(&call.name) >> 28);
+    let function = json!({ "name": call.name, "arguments": call.arguments.to_text() });
+    json!({ "id": id, "type": "function", "function": function })
 }
 
 fn event(value: &Value) -> String {

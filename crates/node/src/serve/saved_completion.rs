@@ -27,7 +27,9 @@ pub struct SavedCompletion {
 pub struct ShownChoice {
     /// The text, or the content of the message.
     pub text: String,
-    /// `stop` or `length`.
+    /// The name and the arguments of each call.
+    pub tool_calls: Vec<[String; 2]>,
+    /// `stop`, `length` or `tool_calls`.
     pub finish_reason: String,
     /// The lists in `logprobs` that are not empty, by name.
     pub logprobs: BTreeMap<String, Vec<Value>>,
@@ -38,6 +40,25 @@ impl ShownChoice {
     pub(super) fn endpoint(&self) -> ApiEndpoint {
         let is_chat = self.logprobs.contains_key("content");
         if is_chat { ApiEndpoint::ChatCompletions } else { ApiEndpoint::Completions }
+    }
+
+    /// Appends the `tool_calls` of a message or of a chunk. Each must be whole, since a client
+    /// would join two that have the same index.
+    fn add_tool_calls(&mut self, calls: &Value, is_stream: bool) -> Result<(), Error> {
+        if calls.is_null() {
+            return Ok(());
+        }
+        let malformed = || Error::Ambiguous("malformed `tool_calls`".into());
+        for call in calls.as_array().ok_or_else(malformed)? {
+            expect_only(call, &["index", "id", "type", "function"])?;
+            expect_only(&call["function"], &["name", "arguments"])?;
+            if call["type"] != "function" || is_stream && call["index"] != self.tool_calls.len() {
+                return Err(malformed());
+            }
+            let text = |name: &str| call["function"][name].as_str().ok_or_else(malformed);
+            self.tool_calls.push([text("name")?.into(), text("arguments")?.into()]);
+        }
+        Ok(())
     }
 
     /// Appends the `logprobs` of a response or of a chunk.
@@ -108,6 +129,7 @@ impl SavedCompletion {
                     return Err(Error::Ambiguous("both text and chat messages".into()));
                 }
                 shown[index].text.push_str(text);
+                shown[index].add_tool_calls(&choice[field]["tool_calls"], is_stream)?;
                 shown[index].add_logprobs(&choice["logprobs"]);
                 shown[index].finish_reason.push_str(choice["finish_reason"].as_str().unwrap_or(""));
             }
@@ -147,15 +169,10 @@ fn stream_events(text: &str) -> Result<Vec<&str>, Error> {
 /// The field of a choice that has its text, and that text. Nothing else that a client would show
 /// may be there, because the replay would not cover it.
 fn choice_text(choice: &Value, is_stream: bool) -> Result<(&'static str, &str), Error> {
-    let expect_only = |object: &Value, known: &[&str]| {
-        let mut fields = object.as_object().into_iter().flatten();
-        let other = fields.find(|(name, value)| !known.contains(&&name[..]) && !is_empty(value));
-        other.map_or(Ok(()), |(name, _)| Err(Error::Ambiguous(format!("the field {name:.40?}"))))
-    };
     let chat = if is_stream { "delta" } else { "message" };
     let field = if choice[chat].is_null() { "text" } else { chat };
     expect_only(choice, &["index", "finish_reason", "logprobs", field])?;
-    expect_only(&choice[chat], &["role", "content"])?;
+    expect_only(&choice[chat], &["role", "content", "tool_calls"])?;
     let role = &choice[chat]["role"];
     match if choice[chat].is_object() { &choice[chat]["content"] } else { &choice["text"] } {
         _ if !role.is_null() && role != "assistant" => Err(Error::Ambiguous("another role".into())),
@@ -163,6 +180,12 @@ fn choice_text(choice: &Value, is_stream: bool) -> Result<(&'static str, &str), 
         Value::Null if choice[field].is_object() => Ok((field, "")),
         _ => Err(Error::Ambiguous(format!("a `{field}` that is not text"))),
     }
+}
+
+fn expect_only(object: &Value, known: &[&str]) -> Result<(), Error> {
+    let mut fields = object.as_object().into_iter().flatten();
+    let other = fields.find(|(name, value)| !known.contains(&&name[..]) && !is_empty(value));
+    other.map_or(Ok(()), |(name, _)| Err(Error::Ambiguous(format!("the field {name:.40?}"))))
 }
 
 fn read_receipt(value: Value) -> Result<CompletionReceipt, Error> {

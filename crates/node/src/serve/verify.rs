@@ -3,6 +3,7 @@
 //! All tokens are known, so they are processed many at a time, as in prefill. The logits are
 //! bitwise identical to those of token-by-token decoding (docs/reference/arithmetic.md, section 7).
 
+use neuroshard_data::ToolCallFormat;
 use neuroshard_kernels::ops::run_in_pool;
 use neuroshard_train::model::{DecodingRequest, KvCache, NewTokens, TokenLogprobs};
 use rayon::prelude::*;
@@ -52,6 +53,11 @@ pub fn verify(
     if saved.receipt.model != model.hash {
         return Err(Error::OtherModel { claimed: saved.receipt.model, own: model.hash });
     }
+    // With delimiters of its own choice, a server could hide any text.
+    let format = saved.receipt.tool_call_format.as_ref();
+    if format.is_some() && format != model.tool_call_format() {
+        return Err(Error::ToolCallFormat);
+    }
     let stop = StopStrings::new(&saved.receipt.stop);
     for (choice, (shown, request)) in saved.shown.iter().zip(saved.receipt.requests()).enumerate() {
         let computed = match compute(saved, choice, &request, stop.clone(), model)? {
@@ -87,7 +93,9 @@ fn compare(choice: usize, shown: &ShownChoice, own: &ShownChoice) -> Option<Comp
         let text = |list: &[Value]| list.get(i).map_or("nothing".into(), Value::to_string);
         mismatch(&format!("logprobs.{}[{i}]", name.escape_debug()), &text(claimed), &text(computed))
     };
+    let calls = |choice: &ShownChoice| format!("{:?}", choice.tool_calls);
     mismatch("text", &shown.text, &own.text)
+        .or_else(|| mismatch("tool_calls", &calls(shown), &calls(own)))
         .or_else(|| mismatch("finish_reason", &shown.finish_reason, &own.finish_reason))
         .or_else(|| own.logprobs.keys().chain(shown.logprobs.keys()).find_map(logprobs))
 }
@@ -144,14 +152,24 @@ fn compute(
         };
     }
     shown.push_str(&text.finish());
-    let finish_reason = end.map_or("", FinishReason::name).to_owned();
-    let mut computed = ShownChoice { text: shown, finish_reason, ..ShownChoice::default() };
+    let mut computed = show(shown, end, receipt.tool_call_format.as_ref());
     if request.logprobs.is_some() {
         let endpoint = saved.shown[choice].endpoint();
         let mut writer = LogprobsWriter::new(model, endpoint, prompt, receipt.echo);
         computed.add_logprobs(&writer.write(codec, &logprobs)?);
     }
     Ok(Ok(computed))
+}
+
+/// What a client is shown of a completion with this text, but for the scores.
+fn show(text: String, end: Option<FinishReason>, format: Option<&ToolCallFormat>) -> ShownChoice {
+    let (text, calls) = match format {
+        Some(format) => format.parse(&text),
+        None => (text, Vec::new()),
+    };
+    let finish_reason = end.map_or("", |end| end.with_calls(&calls).name()).to_owned();
+    let tool_calls = calls.into_iter().map(|call| [call.name, call.arguments.to_text()]).collect();
+    ShownChoice { text, tool_calls, finish_reason, ..ShownChoice::default() }
 }
 
 fn is_valid_prompt(prompt: &[u32], vocab: usize) -> bool {

@@ -223,9 +223,10 @@ fn chat_template(path: &Path) -> Outcome {
     static TOKENIZER: LazyLock<Tokenizer> = LazyLock::new(|| {
         Tokenizer::load_with_end("tests/golden/chat/tokenizer.json".as_ref(), "<|eos|>").unwrap()
     });
-    let message = |role: &str| ChatMessage { role: role.into(), content: "ä <|end|>".into() };
+    let message = |role: &str| ChatMessage::new(role, "ä <|end|>");
     let template = ChatTemplate::next_to(path)?.ok_or("no template")?;
-    Ok(template.conversation(&TOKENIZER, &["user", "assistant"].map(message)).map(drop)?)
+    let chat = Vec::from(["user", "assistant"].map(message)).into();
+    Ok(template.examples(&TOKENIZER, &chat, usize::MAX).map(drop)?)
 }
 
 /// The file lacks the checksum.

@@ -1,0 +1,127 @@
+//! A chat that is ready for one template, and what the template omits of it.
+
+use std::collections::BTreeSet;
+
+use super::capabilities::Capabilities;
+use super::json::OrderedJson as Json;
+use super::marks::{self, Rendered};
+use super::message::REASONING_FIELDS;
+use super::{Chat, ChatMessage, ChatTemplate};
+use crate::{DataError, Tokenizer};
+
+/// Renders a chat, its prefixes, and variants of them.
+pub(super) struct Renderer<'a> {
+    pub template: &'a ChatTemplate,
+    pub tokenizer: &'a Tokenizer,
+    pub capabilities: &'a Capabilities,
+    pub chat: &'a Chat,
+    /// The chat's messages, converted and escaped.
+    pub messages: Vec<Json>,
+    /// Its tools and variables, escaped.
+    variables: Json,
+}
+
+impl<'a> Renderer<'a> {
+    pub fn new(template: &'a ChatTemplate, tokenizer: &'a Tokenizer, chat: &'a Chat) -> Self {
+        let capabilities = template.probed.capabilities[usize::from(!chat.tools.is_empty())]
+            .get_or_init(|| Capabilities::probe(template, tokenizer, &chat.tools));
+        let mut tags = marks::tags_in(template.source());
+        tags.extend(template.tool_use.iter().flat_map(|it| marks::tags_in(it.source())));
+        let is_marker = &|text: &str| template.is_role_marker(text);
+        let escape = |text: &str| marks::escape(tokenizer, is_marker, Some(&tags), text);
+        let convert = |message| marks::escape_json(&escape, &capabilities.convert(message));
+        let messages = chat.messages.iter().map(convert).collect();
+        let mut variables = marks::escape_json(&escape, &chat.variables);
+        // Templates print tools in many ways, of which some would spell out the marks.
+        let escape = |text: &str| marks::escape(tokenizer, is_marker, None, text);
+        let tools = marks::escape_json(&escape, &Json::Array(chat.tools.clone()));
+        variables.set("tools", if tools.is_empty() { Json::Null } else { tools });
+        Self { template, tokenizer, capabilities, chat, messages, variables }
+    }
+
+    /// The text of a chat that ends with `messages`.
+    pub fn finished(&self, messages: &[Json]) -> Result<Rendered, DataError> {
+        self.template.render(messages, &self.variables, false)
+    }
+
+    /// The text that asks for the answer to `messages`.
+    pub fn prompt(&self, messages: &[Json]) -> Result<Rendered, DataError> {
+        self.template.render(messages, &self.variables, true)
+    }
+
+    /// Whether the prompt after the first `count` messages depends on a variable.
+    pub fn uses_variable(&self, name: &str, count: usize) -> Result<bool, DataError> {
+        let messages = &self.messages[..count];
+        let with = self.prompt(messages)?;
+        let mut others = self.variables.clone();
+        others.take(name);
+        let without = self.template.render(messages, &others, true);
+        Ok(!without.is_ok_and(|without| without.text == with.text))
+    }
+
+    /// The indices of the messages among the first `count` whose end is not in their prompt.
+    /// Searching for the text would not do: a tool's result may be a single digit.
+    pub fn dropped_messages(&self, count: usize) -> Vec<usize> {
+        let has_text = |&index: &usize| !self.chat.messages[index].content().trim().is_empty();
+        let mut marked = self.messages[..count].to_vec();
+        for index in (0..count).filter(has_text) {
+            edit_content(&mut marked[index], |text| marks::message_end(index, text));
+        }
+        // A template that fails on the marks does look at the text.
+        let Ok(prompt) = self.prompt(&marked) else { return Vec::new() };
+        let printed: BTreeSet<_> = prompt.message_ends.iter().map(|&(index, _)| index).collect();
+        (0..count).filter(has_text).filter(|index| !printed.contains(index)).collect()
+    }
+
+    /// The fields of messages without which `render` still returns `text`, as `messages[].NAME`.
+    /// Reasoning has several names, so callers look for its text instead.
+    pub fn unused_fields(
+        &self,
+        text: &str,
+        render: impl Fn(&[Json]) -> Result<Rendered, DataError>,
+    ) -> BTreeSet<String> {
+        let names = self.chat.messages.iter().flat_map(ChatMessage::other_fields);
+        let mut names: BTreeSet<_> = names.filter(|it| !REASONING_FIELDS.contains(it)).collect();
+        let has_effect = |name: &&str| {
+            let mut messages = self.messages.clone();
+            for message in &mut messages {
+                message.take(name);
+            }
+            !render(&messages).is_ok_and(|without| without.text == text)
+        };
+        let used: Vec<_> = names.iter().copied().take(MAX_TESTED).filter(has_effect).collect();
+        names.retain(|name| !used.contains(name));
+        names.into_iter().map(|name| format!("messages[].{name}")).collect()
+    }
+}
+
+/// Replaces the text of a converted message, or that of each of its parts.
+pub(super) fn edit_content(message: &mut Json, edit: impl Fn(&str) -> String) {
+    let mut content = message["content"].clone();
+    match &mut content {
+        Json::String(text) => *text = edit(text),
+        Json::Array(parts) => {
+            for part in parts {
+                part.set("text", Json::String(edit(&part["text"].to_text())));
+            }
+        }
+        _ => {}
+    }
+    message.set("content", content);
+}
+
+/// Whether `output` has `text`, verbatim or as a JSON string, but for white space.
+pub(super) fn shows(output: &str, text: &str) -> bool {
+    let text = text.trim();
+    if output.contains(text) {
+        return true;
+    }
+    let compact = |text: &str| text.split_whitespace().collect::<String>();
+    let quoted = Json::from(text).to_string();
+    let quoted = &quoted[1..quoted.len() - 1];
+    let output = compact(output);
+    [text, quoted, &super::jinja::to_ascii(quoted)].iter().any(|it| output.contains(&compact(it)))
+}
+
+/// Each field costs a rendering, and a client chooses how many there are.
+const MAX_TESTED: usize = 8;

@@ -1,0 +1,48 @@
+//! The fields of an input's records, which decide whether it has chats or plain text.
+
+use std::collections::BTreeSet;
+use std::io::Read;
+use std::path::Path;
+
+use super::chat_record::{self, CHAT_FIELDS};
+use super::json_field::parse_record;
+use super::{DEFAULT_FIELD, FileKind, Input, csv_file, json, parquet_file};
+use crate::{DataError, OrderedJson};
+
+impl Input {
+    /// The columns of a table, or the fields of the first JSON records. Read errors are reported
+    /// later.
+    pub(super) fn field_names(&self) -> BTreeSet<String> {
+        let names = match self.kind {
+            FileKind::Json => self.open_text().map(json_field_names),
+            FileKind::Csv => self.open_text().map(|it| BTreeSet::from_iter(csv_file::header(it))),
+            FileKind::Parquet => parquet_file::column_names(&self.path),
+            FileKind::Txt | FileKind::Bin(_) => Ok(BTreeSet::new()),
+        };
+        names.unwrap_or_default()
+    }
+}
+
+/// The fields that have a value in any of the first records.
+pub(super) fn json_field_names(source: impl Read) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    let mut seen = 0;
+    let _ = json::read_records(Path::new(""), source, &mut |record| {
+        if let Some(Ok(record)) = record.ok().map(|(_, text)| parse_record::<OrderedJson>(text)) {
+            let fields = record.fields().iter().filter(|(_, value)| !value.is_null());
+            names.extend(fields.map(|(name, _)| name.clone()));
+        }
+        seen += 1;
+        if seen == FIRST_RECORDS { Err(DataError::Stopped) } else { Ok(()) }
+    });
+    names
+}
+
+/// Whether records with these fields are chats, given the field or column that was asked for.
+pub(super) fn are_chats(names: &BTreeSet<String>, wanted: &str) -> bool {
+    (wanted == DEFAULT_FIELD || CHAT_FIELDS.contains(&wanted))
+        && chat_record::is_chat(|name| names.contains(name))
+}
+
+/// Records that decide whether a file has chats.
+const FIRST_RECORDS: usize = 100;

@@ -1,0 +1,253 @@
+//! Messages with parts, reasoning, calls and weights: what reaches the loss and the prompt.
+
+use std::fs;
+
+use neuroshard_data::{Chat, ChatMessage, ChatTemplate, DataError, MASKED, OrderedJson};
+use serde_json::{Value, json};
+
+use crate::chat_data::{prepare_chats, write_records};
+use crate::chat_templates::{codec, template};
+use crate::starts::{run_in, train_args};
+
+/// A template that prints `turn` for each message `m`, and ends its prompt with `opening`.
+fn turns(turn: &str, opening: &str) -> ChatTemplate {
+    template(&format!(
+        "{{% for m in messages %}}<|start|>{turn}<|end|>{{% endfor %}}\
+         {{% if add_generation_prompt %}}<|start|>{opening}{{% endif %}}"
+    ))
+}
+
+fn chat(messages: Value) -> Chat {
+    let list: Vec<OrderedJson> = serde_json::from_value(messages).unwrap();
+    ChatMessage::parse_list("messages", &list).unwrap().into()
+}
+
+fn user(text: &str) -> Value {
+    json!({"role": "user", "content": text})
+}
+
+fn assistant(text: &str) -> Value {
+    json!({"role": "assistant", "content": text})
+}
+
+fn with(mut message: Value, name: &str, value: impl Into<Value>) -> Value {
+    message[name] = value.into();
+    message
+}
+
+fn call() -> Value {
+    let function = json!({"name": "f", "arguments": r#"{"z": "<|end|>", "a": 1}"#});
+    json!({"role": "assistant", "content": null, "tool_calls": [{"function": function}]})
+}
+
+/// The text, with `^` and `$` for the special tokens that delimit turns.
+fn decode(tokens: &[u32]) -> String {
+    let codec = codec();
+    let text = |token: &u32| match token & !MASKED {
+        2 => "^".into(),
+        3 => "$".into(),
+        token => codec.decode(&[token]).unwrap(),
+    };
+    tokens.iter().map(text).collect()
+}
+
+/// The examples of a chat, with the targets in brackets.
+fn examples(template: &ChatTemplate, messages: Value) -> Result<Vec<String>, DataError> {
+    let found = template.examples(codec().tokenizer().unwrap(), &chat(messages), usize::MAX)?;
+    let run = |it: &[u32]| if it[0] < MASKED { format!("[{}]", decode(it)) } else { decode(it) };
+    let text = |it: &Vec<u32>| it.chunk_by(|a, b| a & MASKED == b & MASKED).map(run).collect();
+    Ok(found.sequences.iter().map(text).collect())
+}
+
+const TEXT: &str = "{{ m.content }}";
+
+#[test]
+fn turns_and_their_parts_can_be_switched_off() {
+    let marked = "{% if m.role == 'user' %}Q{% else %}\
+                  {% generation %}{{ m.content }}{% endgeneration %}{% endif %}";
+    let span = |from, to, on| json!({"begin_offset": from, "end_offset": to, "train": on});
+    for (name, value) in [
+        ("weight", json!(0)),
+        ("loss_weight", json!(0.0)),
+        ("training", json!(false)),
+        ("loss", json!("False")),
+        ("masked", json!(true)),
+        ("train_detail", json!([span(0, 1, false)])),
+    ] {
+        let list =
+            json!([user("Q"), with(assistant("NO"), name, value), user("Q"), assistant("A")]);
+        assert_eq!(examples(&turns(TEXT, ""), list.clone()).unwrap(), ["^Q$^NO$^Q$^[A$]"]);
+        assert_eq!(examples(&turns(marked, ""), list).unwrap(), ["^Q$^NO$^Q$^[A]$"]);
+    }
+    for (name, value, want) in [
+        ("train_detail", json!([span(0, 1, false), span(2, 3, true)]), "^Q$^A[BC]D[$]"),
+        ("content", json!([{"text": "A", "train": false}, {"text": "B"}]), "^Q$^A\n[B$]"),
+    ] {
+        let list = json!([user("Q"), with(assistant("\u{a0}ABCD"), name, value)]);
+        assert_eq!(examples(&turns("{{ m.content | trim }}", ""), list).unwrap(), [want]);
+    }
+}
+
+#[test]
+fn reasoning_is_trained_on_wherever_the_template_wants_it() {
+    let cutting = "{{ m.content.split('</think>')[-1] }}";
+    for name in ["reasoning_content", "reasoning", "thinking"] {
+        for (turn, opening, want) in [
+            ("{{ m.thinking }}{{ m.content }}", "", "^Q$^[RA$]"),
+            (cutting, "", "^Q$^[<think>\nR\n</think>\n\nA$]"),
+            (cutting, "<think>\n", "^Q$^<think>\n[R\n</think>\n\nA$]"),
+        ] {
+            let list = json!([user("Q"), with(assistant("A"), name, "R")]);
+            assert_eq!(examples(&turns(turn, opening), list).unwrap(), [want]);
+        }
+    }
+    let list =
+        json!([user("Q"), assistant("<think>R</think>A"), user("P"), assistant("S</think>B")]);
+    let want = ["^Q$^<think>\n[R</think>A$]", "^Q$^A$^P$^<think>\n[S</think>B$]"];
+    assert_eq!(examples(&turns(cutting, "<think>\n"), list).unwrap(), want);
+
+    // As in Qwen 3. Without reasoning nothing is lost, so the chat stays whole.
+    let last_only = "{% if loop.last and m.role == 'assistant' %}\
+                     <think>{{ m.reasoning }}</think>{% endif %}{{ m.content }}";
+    let list =
+        |it| json!([user("Q"), with(assistant("A"), "thinking", it), user("P"), assistant("B")]);
+    let found = |reasoning| examples(&turns(last_only, ""), list(reasoning)).unwrap();
+    assert_eq!(found("R"), ["^Q$^[<think>R</think>A$]", "^Q$^A$^P$^[<think></think>B$]"]);
+    assert_eq!(found(""), ["^Q$^[A$]^P$^[<think></think>B$]"]);
+}
+
+#[test]
+fn what_a_template_drops_is_restored_refused_or_reported() {
+    let system = json!({"role": "system", "content": "S"});
+    let only_in_prompt = "{{ messages[0].content if loop.last and m.role == 'user' }}\
+                          {{ m.content if m.role != 'system' }}";
+    let list = json!([system, user("Q"), assistant("A"), user("P"), assistant("B")]);
+    let want = ["^$^SQ$^[A$]", "^$^Q$^A$^SP$^[B$]"];
+    assert_eq!(examples(&turns(only_in_prompt, ""), list).unwrap(), want);
+
+    let strict = turns("{{ m.content[:9] if m.role in ['user', 'assistant'] }}", "");
+    let result = json!({"role": "tool", "content": "Q"});
+    for (list, words) in [
+        (json!([system, user("S"), assistant("A")]), "message 0, of the role system"),
+        (json!([user("Q"), result, assistant("A")]), "message 1, of the role tool"),
+        (json!([user("Q"), with(assistant("A"), "thinking", "R")]), "the reasoning of message 1"),
+        (json!([user("Q"), assistant("A long answer")]), "the text of message 1"),
+        (json!([user("Q"), call()]), "no format for \"tool_calls\""),
+    ] {
+        let error = examples(&strict, list).unwrap_err().to_string();
+        assert!(error.contains(words), "{error}");
+    }
+    let list = json!([system, with(user("Q"), "name", "N"), with(assistant("A"), "thinking", "R")]);
+    let omitted = Vec::from_iter(strict.prompt(&codec(), &chat(list)).unwrap().omitted);
+    assert_eq!(omitted, ["messages[0]", "messages[].name", "messages[].thinking"]);
+
+    let chat = chat(json!([user("Q"), assistant("A")]));
+    for template in [turns(TEXT, "<think>"), turns("{{ m.content.replace('Q', 'P') }}", "")] {
+        let found = template.examples(codec().tokenizer().unwrap(), &chat, usize::MAX).unwrap();
+        assert_eq!(found.warnings.len(), 1, "{found:?}");
+    }
+}
+
+#[test]
+fn calls_and_parts_take_the_form_that_the_template_needs() {
+    let list = json!([with(user(""), "content", json!([{"text": "P"}, {"text": "Q"}])), call()]);
+    for (content, arguments) in [
+        ("'' + m.content", "c.function.arguments | tojson"),
+        ("m.content", "'' + c.function.arguments"),
+        ("m.content or ''", "c.function.arguments"),
+        ("m.content | map(attribute='text') | join('\\n')", "c.function.arguments | tojson"),
+    ] {
+        let turn = format!(
+            "{{{{ {content} }}}}{{% for c in m.tool_calls %}}\
+             {{{{ c.function.name }}}}{{{{ {arguments} }}}}{{% endfor %}}"
+        );
+        let want = "^P\nQ$^[f{\"z\": \"<|end|>\", \"a\": 1}$]";
+        assert_eq!(examples(&turns(&turn, ""), list.clone()).unwrap(), [want], "{turn}");
+    }
+}
+
+#[test]
+fn calls_are_parsed_in_the_format_of_the_template() {
+    let arguments = r#"{"z": "é</call>", "a": [1]}"#;
+    let object = format!(r#"{{"name": "f", "arguments": {arguments}}}"#);
+    let each = |call: &str| format!("{{% for c in m.tool_calls %}}{call}{{% endfor %}}");
+    let list = "{% if m.tool_calls %}[CALLS] {{ m.tool_calls | map(attribute='function') | list \
+                | tojson }}{% endif %}";
+    let named = "<f={{ c.function.name }}>{{ c.function.arguments | tojson }}";
+    let json = "{{ c.function | tojson }}";
+    for (turn, text, calls) in [
+        (
+            each(&format!("<call>{json}</call>")),
+            "a <c",
+            format!("<call>\n{object}\n</call>\n").repeat(2),
+        ),
+        (each(named), "é", format!("<f=f>{arguments}").repeat(2)),
+        (each(json), "", object.repeat(2)),
+        (list.into(), "<think>a</think>", format!("[CALLS][{object}, {object}]")),
+    ] {
+        let template = turns(&format!("{TEXT}{turn}"), "");
+        let format = template.tool_call_format(codec().tokenizer().unwrap()).expect(&turn);
+        let answer = format!("{text}\n{calls}");
+        let (content, found) = format.parse(&answer);
+        assert_eq!((&content[..], found.len()), (text, 2), "{turn}");
+        assert!(found.iter().all(|it| it.name == "f" && it.arguments.to_text() == arguments));
+        // A stream sends all of the text, and nothing of a call.
+        let mut sent = 0;
+        for (end, _) in answer.char_indices() {
+            sent = format.certain_text(&answer[..end], sent);
+        }
+        assert_eq!(sent, text.len(), "{turn}");
+        let considered = format!("<think>{calls}</think>no");
+        for other in [&calls.replace("[1]", "[1"), &considered, r#"{"name": "Ann"}"#] {
+            assert_eq!(format.parse(other).0, other);
+        }
+    }
+}
+
+#[test]
+fn prepare_shows_the_mask_and_names_what_it_does_not_use() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    prepare_chats(dir);
+    let prepare = |args: &[&str]| {
+        _ = fs::remove_dir_all(dir.join("out"));
+        let fixed = ["data", "prepare", "--out=out", "--seq-len=64"];
+        run_in(dir, &[&fixed, args, &["--tokenizer=model/tokenizer.json"]].concat())
+    };
+    let prepare_records = |record: &dyn Fn(&str) -> Value| {
+        write_records(&dir.join("in.jsonl"), 40, |question, _| record(question));
+        prepare(&["in.jsonl"])
+    };
+    let prompt = |question: &str| json!([user(question), assistant("POOR"), user("again")]);
+    let ran = prepare_records(&|q| json!({"id": 1, "prompt": prompt(q), "completion": "A"})).ok();
+    for words in ["    POOR<|im_end|>\n", "[[A<|im_end|>]]", "not used     \"id\"\n"] {
+        assert!(ran.stdout.contains(words) && !ran.stderr.contains("warning"), "{}", ran.stdout);
+    }
+    let answer = with(assistant("A"), "skip", true);
+    let said = prepare_records(&|q| json!({"messages": [user(q), answer], "cot": "R"})).ok().stderr;
+    assert!(said.contains("warning") && said.contains(r#""cot", "messages[].skip""#), "{said}");
+    let ran =
+        prepare_records(&|q| json!({"instruction": q, "output": "A", "history": [["P", "B"]]}));
+    assert!(ran.ok().stdout.contains("[[B<|im_end|>]]"));
+    prepare_records(&|q| json!({"prompt": q, "chosen": "A", "rejected": "B"}))
+        .refused(1, &["preference pair"]);
+    prepare_records(&|q| json!({"prompt": q, "completion": "A", "tools": [{"name": "f"}]}))
+        .refused(1, &["drops the list of \"tools\""]);
+    prepare_records(&|q| json!({"messages": [user(q), with(assistant("A"), "weight", 0.5)]}))
+        .refused(1, &["messages[1].weight"]);
+
+    let rows: String = (0..40).map(|i| format!("Q{i},A,Q{i} A\n")).collect();
+    fs::write(dir.join("in.csv"), format!("instruction,output,text\n{rows}")).unwrap();
+    assert!(prepare(&["in.csv"]).ok().stdout.contains("[[A<|im_end|>]]"));
+    let said = prepare(&["in.csv", "--column=text"]).ok().stdout;
+    assert!(said.contains(r#"not used     "instruction", "output""#), "{said}");
+
+    // A chat in several examples would count as several units of privacy.
+    let rewriting = "{% for m in messages %}{{ m.content }}<|im_end|>{% endfor %}\
+                    {{ '>' if add_generation_prompt }}";
+    fs::write(dir.join("model/chat_template.jinja"), rewriting).unwrap();
+    let ran = prepare_records(&|q| json!({"instruction": q, "output": "A", "history": [[q, "B"]]}));
+    assert!(ran.ok().stdout.contains("split        40 chats"));
+    let private = ["data.dir=out", "train.seq_len=64", "privacy.noise=1"];
+    run_in(dir, &train_args(&["private"], &private)).refused(1, &["several examples"]);
+}
