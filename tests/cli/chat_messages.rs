@@ -63,7 +63,7 @@ const TEXT: &str = "{{ m.content }}";
 
 #[test]
 fn turns_and_their_parts_can_be_switched_off() {
-    let marked = "{% if m.role == 'user' %}Q{% else %}\
+    let marked = "{% if m.role == 'user' %}{{ m.content }}{% else %}\
                   {% generation %}{{ m.content }}{% endgeneration %}{% endif %}";
     let span = |from, to, on| json!({"begin_offset": from, "end_offset": to, "train": on});
     for (name, value) in [
@@ -106,6 +106,10 @@ fn reasoning_is_trained_on_wherever_the_template_wants_it() {
     let want = ["^Q$^<think>\n[R</think>A$]", "^Q$^A$^P$^<think>\n[S</think>B$]"];
     assert_eq!(examples(&turns(cutting, "<think>\n"), list).unwrap(), want);
 
+    let own_block = "{{ '<think>' ~ m.reasoning ~ '</think>' if loop.index == 2 }}{{ m.content }}";
+    let list = json!([user("Q"), assistant("<think>R</think>A")]);
+    assert_eq!(examples(&turns(own_block, ""), list).unwrap(), ["^Q$^[<think>R</think>A$]"]);
+
     // As in Qwen 3. Without reasoning nothing is lost, so the chat stays whole.
     let last_only = "{% if loop.last and m.role == 'assistant' %}\
                      <think>{{ m.reasoning }}</think>{% endif %}{{ m.content }}";
@@ -142,7 +146,10 @@ fn what_a_template_drops_is_restored_refused_or_reported() {
     assert_eq!(omitted, ["messages[0]", "messages[].name", "messages[].thinking"]);
 
     let chat = chat(json!([user("Q"), assistant("A")]));
-    for template in [turns(TEXT, "<think>"), turns("{{ m.content.replace('Q', 'P') }}", "")] {
+    let unmarked = turns("{% generation %}:{% endgeneration %}{{ m.content }}", "");
+    for template in
+        [turns(TEXT, "<think>"), unmarked, turns("{{ m.content.replace('Q', 'P') }}", "")]
+    {
         let found = template.examples(codec().tokenizer().unwrap(), &chat, usize::MAX).unwrap();
         assert_eq!(found.warnings.len(), 1, "{found:?}");
     }
@@ -236,7 +243,7 @@ fn prepare_shows_the_mask_and_names_what_it_does_not_use() {
     prepare_records(&|q| json!({"messages": [user(q), with(assistant("A"), "weight", 0.5)]}))
         .refused(1, &["messages[1].weight"]);
 
-    let rows: String = (0..40).map(|i| format!("Q{i},A,Q{i} A\n")).collect();
+    let rows: String = (0..40).map(|i| format!("Q{i},A,Q{i:080} A\n")).collect();
     fs::write(dir.join("in.csv"), format!("instruction,output,text\n{rows}")).unwrap();
     assert!(prepare(&["in.csv"]).ok().stdout.contains("[[A<|im_end|>]]"));
     let said = prepare(&["in.csv", "--column=text"]).ok().stdout;

@@ -17,7 +17,8 @@ from program import PROGRAM, neuroshard, server, settings
 
 TEMPLATE = """{% for tool in tools or [] %}{{ tool.function.name }};{% endfor %}
 {% for m in messages %}<|im_start|>{{ m.role }}:{{ m.content }}{% for call in m.tool_calls %}
-<tool_call>{{ call.function | tojson }}</tool_call>{% endfor %}<|im_end|>{% endfor %}
+<tool_call>{{ dict(name=call.function.name, arguments=call.function.arguments) | tojson }}</tool_call>{% endfor %}
+<|im_end|>{% endfor %}
 {{ '<|im_start|>assistant:' if add_generation_prompt }}"""
 TOOLS = [{"type": "function", "function": {"name": name}} for name in ("weather", "clock")]
 CALLS = [("weather", '{"town": "Oslo", "day": 1}'), ("clock", "{}")]

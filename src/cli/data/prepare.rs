@@ -276,7 +276,7 @@ fn print_records(report: &RecordReport, out: &mut Stdout) -> Result<(), Failure>
     }
     if report.split_chats > 0 {
         out.line(format_args!(
-            "split        {} chats into several examples, since the template rewrites earlier turns",
+            "split        {} chats into several examples: the template rewrites earlier turns",
             report.split_chats
         ))?;
     }

@@ -18,6 +18,8 @@ pub(super) struct Capabilities {
     roles_with_parts: Vec<&'static str>,
     /// The fields that it prints as reasoning.
     reasoning_fields: Vec<&'static str>,
+    /// Whether it would put an empty reasoning block before one that the text has.
+    needs_reasoning_field: bool,
     /// Whether it knows reasoning between tags in the text.
     has_think_tags: bool,
     /// The values of `content` with which it prints calls: the empty text, null, both or neither.
@@ -45,9 +47,7 @@ impl Capabilities {
             };
             let roles = ["system", "user", "assistant"];
             let roles = &roles[usize::from(*role != "system")..];
-            let text = render(&Vec::from_iter(roles.iter().copied().map(message)));
-            // Not the list as Python prints it.
-            text.contains(SAMPLE) && !text.contains(&format!("'{SAMPLE}'"))
+            has_sample(&render(&Vec::from_iter(roles.iter().copied().map(message))))
         };
         let mut found = Self {
             roles_with_parts: ["system", "user", "assistant"].into(),
@@ -60,21 +60,29 @@ impl Capabilities {
             render(&[found.convert(&ChatMessage::new("user", "a")), found.convert(answer)])
         };
         let plain = ChatMessage::new("assistant", SAMPLE);
-        found.needs_parts = !reply(&found, &plain).contains(SAMPLE)
-            && reply(&Self { needs_parts: true, ..Self::default() }, &plain).contains(SAMPLE);
+        found.needs_parts = !has_sample(&reply(&found, &plain))
+            && has_sample(&reply(&Self { needs_parts: true, ..Self::default() }, &plain));
         if let Some((_, ending)) = reply(&found, &plain).rsplit_once(SAMPLE) {
             let special = template.special_tokens(tokenizer, &Rendered::parse(ending));
             found.ending = ending[special.first().map_or(0, |(_, span)| span.start)..].into();
         }
-        for field in REASONING_FIELDS {
-            let written = Json::object([(field, SAMPLE.into())]);
-            let answer = ChatMessage { written, ..ChatMessage::new("assistant", "a") };
-            if reply(&found, &answer).contains(SAMPLE) {
-                found.reasoning_fields.push(field);
-            }
-        }
+        let so_far = found.clone();
+        found.probe_reasoning(|answer| reply(&so_far, answer));
         found.probe_calls(|trial| reply(trial, &sample_calls(1)));
         found
+    }
+
+    /// `render` applies the template to an answer.
+    fn probe_reasoning(&mut self, render: impl Fn(&ChatMessage) -> String) {
+        for field in REASONING_FIELDS {
+            let written = Json::object([(field, SAMPLE.into())]);
+            if has_sample(&render(&ChatMessage { written, ..ChatMessage::new("assistant", "a") })) {
+                self.reasoning_fields.push(field);
+            }
+        }
+        let tagged = render(&ChatMessage::new("assistant", "<think>a</think>a"));
+        self.needs_reasoning_field =
+            !self.reasoning_fields.is_empty() && tagged.matches(END_THINK).count() > 1;
     }
 
     /// `render` applies the template to a call that is converted for the given capabilities.
@@ -112,7 +120,16 @@ impl Capabilities {
         if has_calls && !self.prints_calls() {
             parts = vec![message.content_with_calls()];
         }
-        let reasoning = &message.reasoning[..];
+        let mut reasoning = &message.reasoning[..];
+        let tagged = parts.join("\n");
+        if self.needs_reasoning_field
+            && message.role == "assistant"
+            && reasoning.is_empty()
+            && let Some((inside, text)) = tagged.split_once(END_THINK)
+        {
+            reasoning = inside.trim_start().trim_start_matches(THINK).trim();
+            parts = vec![text.trim_start().into()];
+        }
         if !reasoning.is_empty() && self.reasoning_fields.is_empty() && self.has_think_tags {
             json.retain(|name, _| !REASONING_FIELDS.contains(&name));
             let reasoning = reasoning.trim();
@@ -160,6 +177,11 @@ impl Capabilities {
         }
         json
     }
+}
+
+/// Whether `text` has the sample, other than in a list of parts that was printed as such.
+fn has_sample(text: &str) -> bool {
+    text.contains(SAMPLE) && !text.contains(&format!("'{SAMPLE}'"))
 }
 
 fn text_parts(parts: &[String]) -> Json {

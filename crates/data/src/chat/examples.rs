@@ -10,7 +10,7 @@ use std::ops::Range;
 use super::marks::Rendered;
 use super::message::END_THINK;
 use super::renderer::{Renderer, shows};
-use super::reply::Reply;
+use super::reply::{Reply, missing_part};
 use super::{Chat, ChatMessage, ChatTemplate};
 use crate::{DataError, MASKED, Tokenizer};
 
@@ -66,6 +66,9 @@ impl ChatTemplate {
         }
         for example in examples.iter().rev().filter(|example| !example.answers.is_empty()) {
             found.sequences.push(example.tokens(&renderer)?);
+            if example.has_unmarked_answer() {
+                found.warnings.insert(NOT_MARKED);
+            }
         }
         Ok(found)
     }
@@ -87,6 +90,18 @@ impl<'a> Example<'a> {
         };
         self.answers.push((message, reply.answer.start..reply.answer.start + text.len()));
         true
+    }
+
+    /// Whether the template has `{% generation %}` blocks, and they miss a part of an answer.
+    fn has_unmarked_answer(&self) -> bool {
+        let Rendered { text, generated, .. } = &self.rendered;
+        !generated.is_empty()
+            && self.answers.iter().any(|(message, answer)| {
+                let blocks =
+                    generated.iter().filter(|it| it.start < answer.end && answer.start < it.end);
+                let marked: String = blocks.map(|block| &text[block.clone()]).collect();
+                missing_part(message, &marked).is_some()
+            })
     }
 
     fn tokens(&self, renderer: &Renderer<'_>) -> Result<Vec<u32>, DataError> {
@@ -208,6 +223,8 @@ fn check_context(
 const OTHER_HEADER: &str = "an answer does not begin as the template's generation prompt does, \
     usually because only one of them has reasoning; set \"enable_thinking\" in the record's \
     \"chat_template_kwargs\" as it will be at inference, or add the reasoning";
+const NOT_MARKED: &str = "a part of an answer is outside the template's {% generation %} blocks, \
+    and does not count in the loss; widen or remove the blocks";
 const NO_ARGUMENTS: &str =
     "the template omits arguments of a tool call; use a --chat-template that prints them";
 const CHANGED_CONTEXT: &str = "the template changes or omits text before an answer, as it will at \

@@ -168,7 +168,10 @@ impl ChatMessage {
 
     /// Returns the switch of each text part.
     fn read_content(&mut self) -> Result<Vec<Option<bool>>, InvalidChat> {
-        let is_part = |part: &Json| part["type"].as_str().is_some() && !part["text"].is_null();
+        let is_part = |part: &Json| {
+            let kind = part["type"].as_str().unwrap_or_default();
+            kind.ends_with("text") && !part["text"].is_null() || kind.starts_with("image")
+        };
         let content = &self.written["content"];
         let mut part_switches = Vec::new();
         match content {

@@ -150,7 +150,10 @@ fn answer_start(message: &ChatMessage, header: &str, turn: &str) -> (usize, bool
 }
 
 /// The part of `message` that its rendering `answer` lacks, and the remedy.
-fn missing_part(message: &ChatMessage, answer: &str) -> Option<(&'static str, &'static str)> {
+pub(super) fn missing_part(
+    message: &ChatMessage,
+    answer: &str,
+) -> Option<(&'static str, &'static str)> {
     let pieces = message.parts.iter().flat_map(|part| part.split(END_THINK));
     let mut pieces = pieces.flat_map(|piece| piece.split(THINK));
     let has_all_calls = |name: &str| {

@@ -65,7 +65,7 @@ pub fn parse(mut record: Json) -> Result<(Chat, Vec<String>), InvalidChat> {
     };
     record.retain(|name, value| {
         let is_layout_copy = is_chat_field(name) && is_copy(value);
-        !(value.is_empty() || switches::is_switch(name, value) || is_layout_copy)
+        !(value.is_empty() || record_switch(name, value).is_some() || is_layout_copy)
     });
     Ok((chat, record.fields().iter().map(|(name, _)| name.clone()).collect()))
 }
@@ -78,14 +78,20 @@ fn check_supported(record: &Json) -> Result<(), InvalidChat> {
                       or in \"messages\"";
         return Err(InvalidChat::new(field, reason));
     }
-    for (name, value) in record.fields().iter().filter(|it| switches::is_switch(&it.0, &it.1)) {
-        if switches::read(&Json::object([(name, value.clone())]))? == Some(false) {
+    for (name, value) in record.fields() {
+        if record_switch(name, value) == Some(false) {
             let reason = "the record is switched off, or is a negative example of preference \
                           data; remove it";
             return Err(InvalidChat::new(name, reason));
         }
     }
     reject_media(record)
+}
+
+/// Whether this field switches the record on or off. A score, such as a `loss` of 2.3, does not.
+fn record_switch(name: &str, value: &Json) -> Option<bool> {
+    let field = switches::is_switch(name, value).then(|| Json::object([(name, value.clone())]))?;
+    switches::read(&field).ok()?
 }
 
 /// The messages of an instruction record, and the field of its answer.

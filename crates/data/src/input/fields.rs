@@ -1,13 +1,15 @@
 //! The fields of an input's records, which decide whether it has chats or plain text.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::path::Path;
+
+use serde::de::IgnoredAny;
 
 use super::chat_record::{self, CHAT_FIELDS};
 use super::json_field::parse_record;
 use super::{DEFAULT_FIELD, FileKind, Input, csv_file, json, parquet_file};
-use crate::{DataError, OrderedJson};
+use crate::DataError;
 
 impl Input {
     /// The columns of a table, or the fields of the first JSON records. Read errors are reported
@@ -27,13 +29,17 @@ impl Input {
 pub(super) fn json_field_names(source: impl Read) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let mut seen = 0;
+    let mut bytes = 0;
     let _ = json::read_records(Path::new(""), source, &mut |record| {
-        if let Some(Ok(record)) = record.ok().map(|(_, text)| parse_record::<OrderedJson>(text)) {
-            let fields = record.fields().iter().filter(|(_, value)| !value.is_null());
-            names.extend(fields.map(|(name, _)| name.clone()));
+        if let Ok((_, text)) = record {
+            // The values are skipped, since a record may be a whole book.
+            let fields: BTreeMap<String, Option<IgnoredAny>> =
+                parse_record(text).unwrap_or_default();
+            names.extend(fields.into_iter().filter_map(|(name, value)| value.map(|_| name)));
+            bytes += text.len();
         }
         seen += 1;
-        if seen == FIRST_RECORDS { Err(DataError::Stopped) } else { Ok(()) }
+        if seen == FIRST_RECORDS || bytes > FIRST_BYTES { Err(DataError::Stopped) } else { Ok(()) }
     });
     names
 }
@@ -46,3 +52,4 @@ pub(super) fn are_chats(names: &BTreeSet<String>, wanted: &str) -> bool {
 
 /// Records that decide whether a file has chats.
 const FIRST_RECORDS: usize = 100;
+const FIRST_BYTES: usize = 1 << 20;

@@ -210,3 +210,15 @@ fn next_batch(
 
 /// Number of rows in memory at the same time.
 const BATCH_ROWS: usize = 256;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A `false` switches a turn off, and a template prints an integer without a point.
+    #[test]
+    fn scalars_keep_their_types() {
+        let fields = [Field::Bool(false), Field::Long(3), Field::Double(0.5), Field::Null];
+        assert_eq!(fields.map(|field| to_json(&field).to_string()), ["false", "3", "0.5", "null"]);
+    }
+}
