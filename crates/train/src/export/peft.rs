@@ -34,8 +34,7 @@ impl PeftAdapter {
     /// If it is damaged, belongs to another model, or is anything but plain LoRA of block matrices.
     pub fn open(dir: &Path, dims: &Dims) -> Result<Self, Error> {
         let config = dir.join(ADAPTER_CONFIG);
-        let lora = parse_config(&header::read_bounded(&config, MAX_CONFIG_BYTES)?);
-        let lora = lora.map_err(|what| Error::rejected(&config, what, MERGE))?;
+        let lora = read_config(&config)?;
         let dims = Dims { lora: Some(lora), ..*dims };
         dims.validate().map_err(|errors| Error::rejected(&config, errors.to_string(), MERGE))?;
         let file = dir.join(ADAPTER_WEIGHTS);
@@ -145,8 +144,11 @@ fn write_files(
 }
 
 /// Reads rank and scale. PEFT keeps gaining variants, so any unknown key that is set is an error.
-fn parse_config(json: &[u8]) -> Result<Lora, String> {
-    let config: Map<_, _> = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+fn read_config(path: &Path) -> Result<Lora, Error> {
+    let rejected = |what: &str| Error::rejected(path, what, MERGE);
+    let json = header::read_bounded(path, MAX_CONFIG_BYTES)?;
+    let config: Map<_, _> =
+        serde_json::from_slice(&json).map_err(|error| rejected(&error.to_string()))?;
     for (key, value) in &config {
         let is_plain = match key.as_str() {
             "peft_type" => value == "LORA",
@@ -157,12 +159,13 @@ fn parse_config(json: &[u8]) -> Result<Lora, String> {
             _ => [json!(null), json!(false), json!([]), json!({})].contains(value),
         };
         if !is_plain {
-            return Err(format!("{key}: {value} is not supported in an adapter"));
+            return Err(rejected(&format!("{key}: {value} is not supported in an adapter")));
         }
     }
-    let rank = config.get("r").and_then(Value::as_u64).ok_or("r is not a whole number")?;
+    let rank = config.get("r").and_then(Value::as_u64);
+    let rank = rank.ok_or_else(|| rejected("r is not a whole number"))?;
     let alpha = config.get("lora_alpha").and_then(Value::as_f64);
-    let mut alpha = alpha.ok_or("lora_alpha is not a number")?;
+    let mut alpha = alpha.ok_or_else(|| rejected("lora_alpha is not a number"))?;
     if config.get("use_rslora").is_some_and(|it| it == true) {
         // Its scale is alpha / sqrt(r).
         alpha *= (rank as f64).sqrt();

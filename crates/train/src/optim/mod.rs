@@ -200,9 +200,6 @@ impl Config {
                 format!("{factor} is not a positive number up to {MAX_FACTOR}"),
             );
         }
-        if let Some(factor) = self.lora_a_lr_factor.filter(|it| !(0.0..=1.0).contains(it)) {
-            errors.push("optim.lora_a_lr_factor", format!("{factor} is not between 0 and 1"));
-        }
         if let Some(steps) = self.newton_schulz_steps {
             errors.require(
                 steps == self.newton_schulz().steps(),

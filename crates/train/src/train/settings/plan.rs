@@ -208,6 +208,10 @@ impl PlanSections<'_> {
 
     fn check_lora(&self, errors: &mut ValidationErrors) {
         if self.model.lora_rank.unwrap_or(0) > 0 {
+            if let Some(factor) = self.optim.lora_a_lr_factor.filter(|it| !(0.0..=1.0).contains(it))
+            {
+                errors.push("optim.lora_a_lr_factor", format!("{factor} is not between 0 and 1"));
+            }
             let is_adamw = self.optim.kind == optim::InnerOptimizer::AdamW;
             errors.require(is_adamw, "optim.kind", "LoRA adapters are trained with \"adamw\"");
         } else if self.optim.lora_a_lr_factor.is_some() {
