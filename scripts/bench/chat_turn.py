@@ -6,6 +6,7 @@
 MODEL_FOLDER has a Hugging Face chat model, and NEUROSHARD_BIN names the program. Each round starts a new chat
 about a long text on every server in turn, and then asks a short question. All generate the same number of tokens.
 CPU-seconds of servers with one thread depend little on other load; the table has their medians.
+Build llama.cpp for this CPU: some packages, such as conda-forge's, use only SSE3.
 """
 
 import argparse

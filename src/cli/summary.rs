@@ -327,8 +327,11 @@ fn print_sample(trainer: &Trainer, dataset: &Dataset, out: &mut Stdout) -> Resul
 }
 
 /// A sample from the model, with a fixed seed: the start of a document or, after training on chats,
-/// a reply. Empty if this rank does not hold the whole model.
+/// a reply. Empty if this rank does not hold the whole model, or has no memory to copy it.
 pub fn sample_lines(trainer: &Trainer, dataset: &Dataset) -> Result<Vec<String>, Failure> {
+    if trainer.plan().save_mode == SaveMode::Synchronous {
+        return Ok(Vec::new());
+    }
     let Some(model) = trainer.model()? else { return Ok(Vec::new()) };
     let kernels = trainer.kernels();
     let seq_len = trainer.plan().train.seq_len;
