@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use neuroshard_base::files::Storage;
 use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
-use neuroshard_train::train::{Parent, PrivacyStatement};
+use neuroshard_train::train::{BaseModel, Parent, PrivacyStatement, saved_dims};
 use neuroshard_train::{checkpoint, collective};
 use serde_json::json;
 
@@ -120,5 +121,21 @@ fn verify(dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
             }
         }
     }
-    first.map_or(Ok(()), |error| Err(error.into()))
+    match (first, paths.last()) {
+        (Some(error), _) => Err(error.into()),
+        (None, Some(path)) => verify_base_model(path, out),
+        (None, None) => Ok(()),
+    }
+}
+
+/// Verifies the frozen weights of `checkpoint`, if it is a LoRA adapter.
+fn verify_base_model(checkpoint: &Path, out: &mut Stdout) -> Result<(), Failure> {
+    let path = BaseModel::path_for(checkpoint);
+    if let Ok(dims) = saved_dims(&SavedCheckpoint::open(checkpoint)?)
+        && let Some(base) = BaseModel::open(&Storage::Shared, &path, &dims)?
+    {
+        base.verify()?;
+        out.line(format_args!("{}: whole", path.display()))?;
+    }
+    Ok(())
 }

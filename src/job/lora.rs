@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_data::{Dataset, Tokenizer};
 use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_train::model::Dims;
 
@@ -47,4 +48,23 @@ pub(super) fn check_run(start: &Start) -> Result<(), Error> {
     Err(Error::invalid("model.lora_rank", reason))
 }
 
+/// Warns if the tokenizer of `dataset` has other tokens than the one in the file `tokenizer`.
+pub(super) fn warn_of_new_tokens(tokenizer: &Path, dataset: &Dataset) {
+    let (Ok(known), Some(corpus)) = (Tokenizer::load_pretrained(tokenizer, None), dataset.corpus())
+    else {
+        return;
+    };
+    let new = corpus.tokenizer();
+    let mut tokens = 0..new.vocab_size() as u32;
+    if let Some(token) = tokens.find(|&it| new.token_text(it) != known.token_text(it)) {
+        tracing::warn!(
+            "the dataset has tokens that the model does not know, such as {:?}, and LoRA does not \
+             train their embeddings; use the model's own chat template, or fine-tune all weights",
+            new.token_text(token).unwrap_or_default()
+        );
+    }
+}
+
+/// Marks a federation's model whose initial weights include an earlier adapter.
+pub(super) const MERGED_ADAPTER_FILE: &str = "merged_adapter.txt";
 const FROZEN: &str = "a model with LoRA is frozen, and cannot change its size";

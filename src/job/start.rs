@@ -133,7 +133,9 @@ impl Start {
         let then: Result<Dims, _> = serde_json::from_value(manifest.model.clone());
         let remedy = if PrivacyStatement::is_in(manifest) {
             ": the noise of a private run is calibrated to its settings".to_owned()
-        } else if then.is_ok_and(|then| then.has_shape_of(&plan.dims)) {
+        } else if then.is_ok_and(|then| {
+            then.has_shape_of(&plan.dims) && then.lora.is_none_or(|it| Some(it) == plan.dims.lora)
+        }) {
             format!(", or continue as a new run:\n  {}", self.command_to_branch(manifest))
         } else {
             ", or start a new run in another directory".to_owned()

@@ -307,6 +307,9 @@ pub(super) fn open_dataset(
         && !matches!(config.data.storage, Storage::Remote(_))
     {
         check_tokenizer_of(checkpoint, &dataset, dir)?;
+        if config.model.dims()?.lora.is_some() && collective::is_rank_zero() {
+            super::lora::warn_of_new_tokens(&checkpoint.join(super::TOKENIZER_FILE), &dataset);
+        }
     }
     check_vocab(vocab, &dataset)?;
     Corpus::expect_one_template(dataset.corpora())?;

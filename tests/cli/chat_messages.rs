@@ -258,3 +258,18 @@ fn prepare_shows_the_mask_and_names_what_it_does_not_use() {
     let private = ["data.dir=out", "train.seq_len=64", "privacy.noise=1"];
     run_in(dir, &train_args(&["private"], &private)).refused(1, &["several examples"]);
 }
+
+#[test]
+fn unused_fields_of_parts_and_calls_are_reported() {
+    let answer = with(assistant(""), "content", json!([{"text": "A", "learn": false}]));
+    let mut call = call();
+    call["tool_calls"][0]["weight"] = json!(0);
+    let turn = "{{ m.content or '' }}{% for c in m.tool_calls %}\
+                {{ c.function.name }}{{ c.function.arguments | tojson }}{% endfor %}";
+    let chat = chat(json!([user("Q"), answer, user("Q"), call]));
+    let found = turns(turn, "").examples(codec().tokenizer().unwrap(), &chat, usize::MAX).unwrap();
+    assert_eq!(
+        Vec::from_iter(found.unused_fields),
+        ["messages[].content[].learn", "messages[].tool_calls[].weight"]
+    );
+}

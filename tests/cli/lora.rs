@@ -53,6 +53,14 @@ fn exports_and_imports_preserve_the_model() {
     };
     check("whole", "merged");
     check("apart", "base --adapter peft");
+    // Only the adapter has the chat template.
+    run(dir, "generate apart --chat --prompt a --tokens 1").ok();
+    assert!(
+        run(dir, "import --hf merged --adapter peft --out twice")
+            .ok()
+            .stderr
+            .contains("trained on other weights")
+    );
     for file in ["adapter_config.json", "adapter_model.safetensors"] {
         fs::copy(dir.join("peft").join(file), dir.join("base").join(file)).unwrap();
     }
@@ -66,6 +74,7 @@ fn exports_and_imports_preserve_the_model() {
         ("use_dora", json!(true), "use_dora"),
         ("alpha_pattern", json!({"q_proj": 1}), "alpha_pattern"),
         ("init_lora_weights", json!("pissa"), "pissa"),
+        ("target_modules", json!(["q_proj"]), "down_proj"),
         ("r", json!(3), "q_proj.lora_A"),
         ("r", json!(u64::MAX), "lora_rank"),
     ] {
@@ -100,4 +109,25 @@ fn lora_mistakes_name_their_remedy() {
     fs::remove_dir_all(&base).unwrap();
     fs::rename(dir.join("r/checkpoints/00000002"), &base).unwrap();
     run(dir, "eval tuned").ok();
+    let weights = base.join(neuroshard_train::checkpoint::TensorGroup::Weights.file());
+    let mut bytes = fs::read(&weights).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(weights, bytes).unwrap();
+    run(dir, "checkpoint verify tuned").refused(1, &["is damaged", "copy its checkpoint"]);
+}
+
+#[test]
+fn a_private_adapter_keeps_its_privacy_statement() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    run(dir, &format!("train tuned {TUNE} --set privacy.noise=1 --set train.batch_sequences=4"))
+        .ok();
+    for command in [
+        "export r --hf base",
+        "export tuned --adapter peft",
+        "import --hf base --adapter peft --out again",
+    ] {
+        run(dir, command).ok();
+    }
+    assert!(run(dir, "checkpoint show again").ok().stdout.contains("epsilon"));
 }

@@ -172,6 +172,13 @@ impl GenesisConfig {
             tokens.filter(|tokens| (1.0..=1e18).contains(tokens)),
             inner_steps.filter(|steps| (1..=MAX_ROUND_STEPS).contains(steps)),
         )?;
+        let was_lora = settings.model.lora_rank.unwrap_or(0) > 0;
+        if self.given("model", "lora_rank")?.is_some_and(|rank| (rank != "0") != was_lora)
+            && self.given("optim", "lr")?.is_none()
+        {
+            let reason = "LoRA takes about ten times the rate of full fine-tuning; set a new one";
+            return Err(Error::invalid("optim.lr", reason));
+        }
         let invalid = |error| Error::invalid("--continue", error);
         let mut tables = toml::Table::try_from(settings).map_err(invalid)?;
         tables.remove("members");

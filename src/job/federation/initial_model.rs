@@ -18,6 +18,7 @@ use neuroshard_train::train::{self, PrivacyStatement};
 
 use super::FederationError;
 use crate::job::inherit::{DERIVED, derived_keys};
+use crate::job::lora::MERGED_ADAPTER_FILE;
 use crate::job::model::check_tokenizer_of;
 use crate::job::{Error, Model, TOKENIZER_FILE, open_device};
 
@@ -184,6 +185,15 @@ impl InitialModel {
             }
         };
         kept.retain(|file| file.name != TOKENIZER_FILE);
+        let had_adapter = match &self.source {
+            Source::Run(model) => model.dims().lora.is_some(),
+            Source::Snapshot(_, _, frozen) => frozen.is_some(),
+            Source::HuggingFace(_) => false,
+        };
+        if had_adapter && kept.iter().all(|file| file.name != MERGED_ADAPTER_FILE) {
+            let bytes = b"The base model includes an earlier LoRA adapter.\n".to_vec();
+            kept.push(Attachment { name: MERGED_ADAPTER_FILE.into(), bytes });
+        }
         if let Source::Run(model) = &self.source {
             train::keep_context(&mut kept, model.context_length()?, genesis.train.seq_len);
         }

@@ -11,6 +11,7 @@ use neuroshard_train::export::{
 use neuroshard_train::train::{ExportOptions, StopSignal, export_adapter, export_checkpoint};
 
 use super::{Model, ModelError};
+use crate::job::lora::MERGED_ADAPTER_FILE;
 
 /// Which tokenizer an export contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +26,12 @@ pub enum ExportedTokenizer {
 impl Model {
     /// Writes the LoRA adapter to `dir`, which must be empty or not exist.
     pub(crate) fn export_adapter(&self, dir: &Path) -> Result<ExportSummary, ModelError> {
+        if self.checkpoint.manifest().file(MERGED_ADAPTER_FILE).is_some() {
+            tracing::warn!(
+                "an earlier adapter was merged into the base model, so this one does not fit the \
+                 original model; use `export --hf`"
+            );
+        }
         Ok(export_adapter(&self.checkpoint, dir)?)
     }
 

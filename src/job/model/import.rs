@@ -79,10 +79,9 @@ impl Import<'_> {
     pub fn run(&self) -> Result<ImportSummary, ImportError> {
         // First, so that an occupied output directory is reported at once.
         let staging = export::stage(self.out)?;
-        let source = HfDir::open(self.source)?;
+        let mut source = HfDir::open(self.source)?;
         let dims = source.model().dims;
-        let adapter = self.adapter.or(PeftAdapter::is_in(self.source).then_some(self.source));
-        let adapter = adapter.map(|dir| PeftAdapter::open(dir, &dims)).transpose()?;
+        let adapter = self.open_adapter(&mut source)?;
         let dims = Dims { lora: adapter.as_ref().map(|it| it.lora), ..dims };
         let mut config = self.run_config(&dims, source.model().positions)?;
         let dataset = Dataset::open(&config.data, dims.vocab).map_err(Error::from)?;
@@ -102,7 +101,10 @@ impl Import<'_> {
             Ok(source.read_named(name, values).map_err(train::Error::from)?)
         };
         if plan.dims.lora.is_some() {
-            config.model.lora_base = Some(write_base(&read_model, staging.dir(), &plan)?);
+            let base = write_base(&read_model, staging.dir(), &plan)?;
+            if config.model.lora_base.replace(base).is_some_and(|trained_on| trained_on != base) {
+                tracing::warn!("{}: {OTHER_BASE}", self.source.display());
+            }
             plan = plan_for(&config, &dataset)?;
         }
         let read = |name: &str, values: &mut [f32]| match plan.dims.lora {
@@ -128,6 +130,32 @@ impl Import<'_> {
         })
     }
 
+    /// The adapter, if there is one. Its side files replace those of `source`.
+    fn open_adapter(&self, source: &mut HfDir) -> Result<Option<PeftAdapter>, ImportError> {
+        let dims = source.model().dims;
+        let Some(dir) = self.adapter else {
+            return Ok(PeftAdapter::is_in(self.source)
+                .then(|| PeftAdapter::open(self.source, &dims))
+                .transpose()?);
+        };
+        let adapter = PeftAdapter::open(dir, &dims)?;
+        source.overlay_side_files(dir);
+        let [own, of_base] = [dir, self.source].map(|dir| dir.join(TOKENIZER_FILE));
+        let load =
+            |path| Tokenizer::load_pretrained(path, None).map_err(ImportError::InvalidTokenizer);
+        if !self.no_tokenizer
+            && own.exists()
+            && of_base.exists()
+            && !load(&own)?.extends(&load(&of_base)?)
+        {
+            tracing::warn!(
+                "{} is used, but differs from that of --hf; is that its base model?",
+                own.display()
+            );
+        }
+        Ok(Some(adapter))
+    }
+
     /// The run's settings: the imported architecture, and everything else from the config file.
     fn run_config(&self, dims: &Dims, positions: usize) -> Result<RunConfig, ImportError> {
         if let Some(set) = self.overrides.iter().find(|set| crate::job::changes_model(set)) {
@@ -146,11 +174,8 @@ impl Import<'_> {
             config.model.lora_rank = lora_rank;
             config.model.lora_alpha = lora_alpha;
         } else if lora_rank.is_some() {
-            return Err(Error::invalid(
-                "model.lora_rank",
-                "the adapter determines it; leave it out",
-            )
-            .into());
+            let reason = "the adapter determines it; leave it out";
+            return Err(Error::invalid("model.lora_rank", reason).into());
         }
         config.fit_to_chats(true);
         Ok(config.with_absolute_paths())
@@ -230,3 +255,6 @@ fn read_factor(
     model::fill_initial_weight(&plan.dims, plan.initialization(), name, 0, values);
     Ok(adapter.map_or(Ok(()), |it| it.read(name, values)).map_err(train::Error::from)?)
 }
+
+const OTHER_BASE: &str = "the adapter was trained on other weights; unless these are a rounded \
+    copy of them, use its own base model, or its run's merged export";

@@ -206,6 +206,12 @@ fn check_context(
     if !variables["documents"].is_empty() && !renderer.uses_variable("documents", index)? {
         found.unused_fields.insert("documents".into());
     }
+    // A variable with its default value has no effect either, so this looks for its name.
+    for (name, _) in variables.fields().iter().filter(|(name, _)| name != "documents") {
+        if !renderer.template.source().contains(name) {
+            found.unused_fields.insert(format!("chat_template_kwargs.{name}"));
+        }
+    }
     for message in &messages[..index] {
         let is_answer = message.role == "assistant";
         let is_shown = |part: &String| match part.rsplit_once(END_THINK) {

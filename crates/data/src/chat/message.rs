@@ -35,6 +35,8 @@ pub struct ChatMessage {
     pub(crate) is_trained: bool,
     /// The bytes of [`Self::content`] that do not count in the loss, although the turn does.
     pub(crate) masked: Vec<Range<usize>>,
+    /// The fields of its parts and calls that have no effect, such as `content[].score`.
+    pub(super) ignored: Vec<String>,
     /// The message as written, for the order of its keys and for fields that only a template knows.
     pub(super) written: Json,
 }
@@ -145,6 +147,11 @@ impl ChatMessage {
         if let Some((name, reasoning)) = message.written.find(&REASONING_FIELDS) {
             let reasoning = reasoning.as_str();
             message.reasoning += reasoning.ok_or_else(|| InvalidChat::new(name, "must be text"))?;
+            let differs = |other: &&str| {
+                !message.written[*other].is_empty()
+                    && message.written[*other] != message.written[name]
+            };
+            message.ignored.extend(REASONING_FIELDS.into_iter().filter(differs).map(String::from));
         }
         switches::apply(&mut message, &part_switches)?;
         Ok(message)
@@ -158,6 +165,12 @@ impl ChatMessage {
         for call in calls.as_array().unwrap_or(std::slice::from_ref(&calls)) {
             let reason = "each call needs a function with a \"name\" and \"arguments\"";
             let call = ToolCall::parse(call).ok_or_else(|| InvalidChat::new(name, reason))?;
+            let is_read = |key: &str, _: &Json| {
+                ["id", "index", "type", "function", "name", "arguments"].contains(&key)
+            };
+            for object in [&call.written, &call.written["function"]] {
+                self.ignored.extend(unread_fields("tool_calls", object, is_read));
+            }
             self.tool_calls.push(call);
         }
         if name != "tool_calls" || self.tool_calls.is_empty() {
@@ -184,7 +197,16 @@ impl ChatMessage {
                         part.find(&["thinking", "reasoning", "refusal", "value", "content"]);
                     let text = part.as_str().or(part["text"].as_str());
                     let text = text.or(field.and_then(|(_, text)| text.as_str()));
-                    match (part["type"].as_str().unwrap_or("text"), text) {
+                    let kind = part["type"].as_str().unwrap_or("text");
+                    reject_media(part).map_err(|_| InvalidChat::new("content", TEXT_ONLY))?;
+                    let has_switch = self.role == "assistant" && !REASONING_FIELDS.contains(&kind);
+                    let is_read = |key: &str, value: &Json| {
+                        key == "type"
+                            || value.as_str() == text
+                            || has_switch && switches::is_switch(key, value)
+                    };
+                    self.ignored.extend(unread_fields("content", part, is_read));
+                    match (kind, text) {
                         ("thinking" | "reasoning", Some(text)) => self.reasoning += text,
                         ("text" | "input_text" | "output_text" | "refusal", Some(text)) => {
                             self.parts.push(text.into());
@@ -223,6 +245,13 @@ impl ToolCall {
     }
 }
 
+/// The fields of an `item` of `list` that have a value, but are not read.
+fn unread_fields(list: &str, item: &Json, is_read: impl Fn(&str, &Json) -> bool) -> Vec<String> {
+    let unread =
+        item.fields().iter().filter(|(key, value)| !value.is_empty() && !is_read(key, value));
+    unread.map(|(key, _)| format!("{list}[].{key}")).collect()
+}
+
 /// Wraps a bare function, in a call or in a tool's schema, as templates expect it.
 pub(crate) fn with_function(mut json: Json) -> Json {
     if json["function"].is_object() {
@@ -259,7 +288,7 @@ fn standard_role(role: &str) -> Result<&'static str, InvalidChat> {
 pub(crate) const MEDIA_FIELDS: [&str; 6] =
     ["image", "images", "audio", "audios", "video", "videos"];
 pub(super) const REASONING_FIELDS: [&str; 3] = ["reasoning_content", "reasoning", "thinking"];
-pub(super) const ARGUMENT_FIELDS: [&str; 3] = ["arguments", "parameters", "args"];
+pub(super) const ARGUMENT_FIELDS: [&str; 4] = ["arguments", "parameters", "args", "input"];
 pub(super) const THINK: &str = "<think>";
 pub(super) const END_THINK: &str = "</think>";
 pub(crate) const MISSING: &str = "missing; add it";

@@ -91,6 +91,7 @@ impl<'a> Renderer<'a> {
         };
         let used: Vec<_> = names.iter().copied().take(MAX_TESTED).filter(has_effect).collect();
         names.retain(|name| !used.contains(name));
+        names.extend(self.chat.messages.iter().flat_map(|it| &it.ignored).map(String::as_str));
         names.into_iter().map(|name| format!("messages[].{name}")).collect()
     }
 }

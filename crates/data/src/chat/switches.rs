@@ -61,7 +61,9 @@ pub(super) fn apply(message: &mut ChatMessage, parts: &[Option<bool>]) -> Result
         message.written.take(name);
     }
     let masked_bytes: usize = message.masked.iter().map(Range::len).sum();
-    let is_all_masked = masked_bytes >= content.len().max(1) && message.tool_calls.is_empty();
+    let is_all_masked = masked_bytes >= content.len().max(1)
+        && message.tool_calls.is_empty()
+        && message.reasoning.is_empty();
     message.is_trained = switch != Some(false) && !is_all_masked;
     Ok(())
 }

@@ -35,7 +35,7 @@ pub fn parse(mut record: Json) -> Result<(Chat, Vec<String>), InvalidChat> {
         Some((field, list)) => (field, list_of_messages(field, &list.unquoted())?),
         None => question_and_answer(&mut record)?,
     };
-    let has_output = |it: &ChatMessage| !it.content_with_calls().is_empty();
+    let has_output = |it: &ChatMessage| !it.content_with_calls().trim().is_empty();
     if !messages.iter().any(|message| message.is_trained && has_output(message)) {
         let reason = "no answer of the assistant to learn from; add one, or switch one on";
         return Err(InvalidChat::new(field, reason));
@@ -147,7 +147,7 @@ fn list_of_messages(field: &str, list: &Json) -> Result<Vec<ChatMessage>, Invali
     let list = list.ok_or_else(|| InvalidChat::new(field, "must be a list of messages"))?;
     let messages = ChatMessage::parse_list(field, list)?;
     // A client may send such a message, but training on it would teach silence.
-    let is_blank = |it: &ChatMessage| it.parts.is_empty() && it.tool_calls.is_empty();
+    let is_blank = |it: &ChatMessage| it.content().trim().is_empty() && it.tool_calls.is_empty();
     match messages.iter().position(|message| message.is_trained && is_blank(message)) {
         Some(index) => Err(InvalidChat::new(&format!("{field}[{index}].content"), MISSING)),
         None => Ok(messages),

@@ -208,6 +208,10 @@ impl Fields {
         let messages = messages.map_err(|it| ApiError::wrong_field(&it.field, it.reason))?;
         let tools = if self.offers_tools(model)? { list("tools")?.to_vec() } else { Vec::new() };
         self.check_template_variables()?;
+        // Every rendering copies them.
+        if body["chat_template_kwargs"].to_string().len() > 4096 {
+            return Err(ApiError::wrong_field("chat_template_kwargs", "at most 4096 bytes"));
+        }
         Ok(Chat { messages, tools, variables: body["chat_template_kwargs"].clone() })
     }
 

@@ -22,6 +22,8 @@ use super::tokenizer::TOKENIZER_FILE;
 #[derive(Debug)]
 pub struct HfDir {
     dir: PathBuf,
+    /// A directory whose tokenizer and other files take precedence.
+    overlay: Option<PathBuf>,
     model: HfConfig,
     weights: Vec<Weight>,
     tensors: BTreeMap<String, TensorLocation>,
@@ -62,9 +64,15 @@ impl HfDir {
             return Err(Error::rejected(&path, what, OTHER_MODEL));
         }
         let weights = weights(&model.dims);
-        let this = Self { dir: dir.to_owned(), model, weights, tensors };
+        let this = Self { dir: dir.to_owned(), overlay: None, model, weights, tensors };
         this.check_tensors()?;
         Ok(this)
+    }
+
+    /// Prefers the tokenizer, the chat template and the other side files in `dir` to its own. An
+    /// adapter has those that it was trained with.
+    pub fn overlay_side_files(&mut self, dir: &Path) {
+        self.overlay = Some(dir.to_owned());
     }
 
     pub fn model(&self) -> &HfConfig {
@@ -87,7 +95,8 @@ impl HfDir {
 
     /// Path and bytes of its `tokenizer.json`. `None` if it has none.
     pub fn tokenizer(&self) -> Result<Option<(PathBuf, Vec<u8>)>, Error> {
-        let path = self.dir.join(TOKENIZER_FILE);
+        let overlay = self.overlay.as_ref().filter(|dir| dir.join(TOKENIZER_FILE).exists());
+        let path = overlay.unwrap_or(&self.dir).join(TOKENIZER_FILE);
         match header::read_bounded(&path, MAX_TOKENIZER_BYTES) {
             Ok(bytes) => Ok(Some((path, bytes))),
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -100,10 +109,15 @@ impl HfDir {
         let mut kept = KeptFiles::read(&self.dir)?;
         for name in neuroshard_base::files::list_names(&self.dir)? {
             let is_read = self.tensors.values().any(|tensor| tensor.file == name)
-                || name == super::peft::ADAPTER_WEIGHTS && super::PeftAdapter::is_in(&self.dir);
+                || name == super::peft::ADAPTER_WEIGHTS
+                    && self.overlay.is_none()
+                    && super::PeftAdapter::is_in(&self.dir);
             if name.ends_with(".safetensors") && !name.starts_with('.') && !is_read {
                 kept.left_out.push(format!("{name} (weights that are not the model's)"));
             }
+        }
+        if let Some(dir) = &self.overlay {
+            kept.overlay(KeptFiles::read(dir)?);
         }
         kept.left_out.sort();
         Ok(kept)

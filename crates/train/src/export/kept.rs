@@ -52,6 +52,20 @@ pub struct KeptFiles {
 }
 
 impl KeptFiles {
+    /// Adds the files of an adapter, in place of those of the same names.
+    pub(super) fn overlay(&mut self, mut adapter: Self) {
+        adapter.files.retain(|file| file.name != super::CONFIG_FILE);
+        let settings = find(&adapter.files, neuroshard_data::TOKENIZER_CONFIG).unwrap_or_default();
+        let settings: serde_json::Value = serde_json::from_slice(settings).unwrap_or_default();
+        if !settings["chat_template"].is_null() {
+            // A template in a file of its own would take precedence.
+            self.files.retain(|file| file.name != CHAT_TEMPLATE);
+        }
+        self.files.retain(|file| find(&adapter.files, &file.name).is_none());
+        self.files.extend(adapter.files);
+        self.left_out.extend(adapter.left_out);
+    }
+
     /// Reads the auxiliary files of `dir`, skipping code, weights and subdirectories.
     pub(super) fn read(dir: &Path) -> Result<Self, Error> {
         let entries = fs::read_dir(dir).map_err(Error::io("read", dir))?;
@@ -66,7 +80,7 @@ impl KeptFiles {
         for name in names {
             let path = dir.join(&name);
             let is_model = name == TOKENIZER_FILE
-                || name == super::peft::ADAPTER_CONFIG
+                || [super::peft::ADAPTER_CONFIG, super::peft::BASE_HASH].contains(&&name[..])
                 || name.ends_with(".safetensors")
                 || name.ends_with(".safetensors.index.json");
             if is_model || name.starts_with('.') {

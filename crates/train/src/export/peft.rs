@@ -15,7 +15,7 @@ use crate::model::{Dims, LORA_FACTORS, Lora, is_lora_a};
 /// An adapter that fits a model. The values of its tensors have not been checked yet.
 #[derive(Debug)]
 pub struct PeftAdapter {
-    /// Its rank and scale.
+    /// Its rank and scale, and the hash of its base model if this program exported it.
     pub lora: Lora,
     file: PathBuf,
     /// By our names.
@@ -34,7 +34,9 @@ impl PeftAdapter {
     /// If it is damaged, belongs to another model, or is anything but plain LoRA of block matrices.
     pub fn open(dir: &Path, dims: &Dims) -> Result<Self, Error> {
         let config = dir.join(ADAPTER_CONFIG);
-        let lora = read_config(&config)?;
+        let (mut lora, targets) = read_config(&config)?;
+        let base = header::read_bounded(&dir.join(BASE_HASH), MAX_CONFIG_BYTES).unwrap_or_default();
+        lora.base = String::from_utf8_lossy(&base).trim().parse().ok();
         let dims = Dims { lora: Some(lora), ..*dims };
         dims.validate().map_err(|errors| Error::rejected(&config, errors.to_string(), MERGE))?;
         let file = dir.join(ADAPTER_WEIGHTS);
@@ -46,7 +48,11 @@ impl PeftAdapter {
         let mut left = header::read(&file)?;
         let mut tensors = BTreeMap::new();
         for pair in factors(&dims).chunks(2) {
-            if pair.iter().all(|factor| !left.contains_key(&factor.peft_name)) {
+            // Tensors that are not targeted remain, and are rejected: PEFT would ignore them.
+            let is_here = |target: &String| pair[0].peft_name.contains(&format!(".{target}.lora_"));
+            if targets.as_ref().is_some_and(|all| !all.iter().any(is_here))
+                || pair.iter().all(|factor| !left.contains_key(&factor.peft_name))
+            {
                 continue;
             }
             for PeftFactor { name, peft_name, shape } in pair {
@@ -59,7 +65,7 @@ impl PeftAdapter {
             }
         }
         let what = match left.keys().next() {
-            Some(name) => format!("tensor {name} is not a LoRA factor of this model's blocks"),
+            Some(name) => format!("tensor {name} is not a LoRA factor of a targeted block matrix"),
             None if tensors.is_empty() => "it has no tensors".to_owned(),
             None => return Ok(Self { lora, file, tensors }),
         };
@@ -137,14 +143,18 @@ fn write_files(
     let staging = stage(out)?;
     staging.write(ADAPTER_WEIGHTS, &bytes)?;
     staging.write(ADAPTER_CONFIG, format!("{config:#}\n").as_bytes())?;
-    for file in files {
+    if let Some(base) = lora.base {
+        staging.write(BASE_HASH, format!("{base}\n").as_bytes())?;
+    }
+    for file in files.iter().filter(|file| !file.bytes.is_empty()) {
         staging.write(&file.name, &file.bytes)?;
     }
     Ok(staging.publish()?)
 }
 
-/// Reads rank and scale. PEFT keeps gaining variants, so any unknown key that is set is an error.
-fn read_config(path: &Path) -> Result<Lora, Error> {
+/// Reads rank and scale, and the targeted modules unless they are a pattern. PEFT keeps gaining
+/// variants, so any unknown key that is set is an error.
+fn read_config(path: &Path) -> Result<(Lora, Option<Vec<String>>), Error> {
     let rejected = |what: &str| Error::rejected(path, what, MERGE);
     let json = header::read_bounded(path, MAX_CONFIG_BYTES)?;
     let config: Map<_, _> =
@@ -170,7 +180,9 @@ fn read_config(path: &Path) -> Result<Lora, Error> {
         // Its scale is alpha / sqrt(r).
         alpha *= (rank as f64).sqrt();
     }
-    Ok(Lora { rank: rank as usize, alpha, base: None })
+    let targets =
+        config.get("target_modules").and_then(|it| serde_json::from_value(it.clone()).ok());
+    Ok((Lora { rank: rank as usize, alpha, base: None }, targets))
 }
 
 /// One tensor of an adapter.
@@ -204,6 +216,8 @@ fn transpose(values: &[f32], columns: usize) -> Vec<f32> {
 
 pub(super) const ADAPTER_CONFIG: &str = "adapter_config.json";
 pub(super) const ADAPTER_WEIGHTS: &str = "adapter_model.safetensors";
+/// Not a key of the config, because PEFT warns of unknown ones.
+pub(super) const BASE_HASH: &str = "base_model_hash.txt";
 /// In the order of [`LORA_FACTORS`].
 const MODULES: [(&str, &str); 7] = [
     ("self_attn", "q_proj"),

@@ -13,7 +13,7 @@ use neuroshard_kernels::ops::{Kernels, OpError, Precision, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor};
 
 use super::resume::{expected_weights, saved_dims};
-use crate::checkpoint::{SavedCheckpoint, TensorGroup};
+use crate::checkpoint::{self, SavedCheckpoint, TensorGroup};
 use crate::model::{Bucket, Dims, TiedHead, frozen_dtype, merge_adapter};
 use crate::train::{Error, Trainer};
 
@@ -49,6 +49,28 @@ impl BaseModel {
         Ok(Some(Self { saved, dims: *dims }))
     }
 
+    /// Reads and hashes all weights.
+    ///
+    /// # Errors
+    /// [`Error::NoBaseModel`] if one is damaged.
+    pub fn verify(&self) -> Result<(), Error> {
+        for (name, shape) in expected_weights(&self.dims.without_lora()) {
+            self.read(&name, &mut vec![0.0; shape.len()])?;
+        }
+        Ok(())
+    }
+
+    fn read(&self, name: &str, values: &mut [f32]) -> Result<(), Error> {
+        self.saved.read_tensor(TensorGroup::Weights, name, values).map_err(|error| match error {
+            // The usual remedy, an earlier checkpoint, does not exist.
+            checkpoint::Error::Corrupt { .. } => Error::NoBaseModel {
+                path: self.saved.path().into(),
+                why: format!("its {name} is damaged"),
+            },
+            error => error.into(),
+        })
+    }
+
     /// Reads and verifies the weight `name`, and merges the checkpoint `adapter` into it, as
     /// training in `precision` does.
     ///
@@ -62,7 +84,7 @@ impl BaseModel {
         name: &str,
         values: &mut [f32],
     ) -> Result<(), Error> {
-        self.saved.read_tensor(TensorGroup::Weights, name, values)?;
+        self.read(name, values)?;
         merge_adapter(kernels, &self.dims, precision, name, values, |factor, values| {
             Ok(adapter.read_tensor(TensorGroup::Weights, factor, values)?)
         })
@@ -98,8 +120,8 @@ impl Trainer {
     pub fn load_base_of_run(&mut self, dir: &RunDir) -> Result<(), Error> {
         let storage = self.mesh.world().storage();
         let base = BaseModel::open(&storage, &dir.lora_base(), &self.plan.dims)?;
-        let Some(BaseModel { saved, .. }) = base else { return Ok(()) };
-        self.load_base(|name, values| Ok(saved.read_tensor(TensorGroup::Weights, name, values)?))
+        let Some(base) = base else { return Ok(()) };
+        self.load_base(|name, values| base.read(name, values))
     }
 
     /// Loads this stage's frozen weights, one at a time. `read` supplies a weight by name. A plan
