@@ -120,7 +120,9 @@ fn neuroshard(documented: &[String]) -> Result {
 /// Replaces sizes with small ones, and placeholders with real values.
 fn shrink(documented: &[String]) -> Result<Arguments> {
     // Documented audits name steps of a run with receipts, so that run keeps its length.
-    let keeps_steps = documented.iter().any(|word| word == "--receipts");
+    // So does a genesis from a model, whose steps must stay a multiple of its round.
+    let has = |wanted: &str| documented.iter().any(|word| word == wanted);
+    let keeps_steps = has("--receipts") || (has("genesis") && has("--from"));
     let mut member_dir = "member";
     let mut flag = "";
     let mut shrunk = Vec::new();
