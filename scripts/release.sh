@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Builds the release archives for Linux into target/dist, with their checksums. Runs on x86-64.
+# Builds the release archives and wheels for Linux into target/dist, with their checksums. Runs on x86-64.
 #
 #   scripts/release.sh [x86_64] [aarch64]     # default: both; each takes about 20 minutes of CPU time
 #
 # The program is linked against glibc 2.28 (RHEL and Rocky 8), and must train a model with that glibc, on Arm under
-# qemu-user. The C compilers and sysroots come from conda-forge, so micromamba is needed besides Rust.
+# qemu-user. The C compilers and sysroots come from conda-forge, so micromamba is needed besides Rust and Python.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/requirements.sh
@@ -23,7 +23,8 @@ require_cc
 CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 # Flags such as -C target-cpu=native would tie the program to this machine.
 unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS RUSTC_WORKSPACE_WRAPPER CFLAGS
-export CARGO_TARGET_DIR CARGO_PROFILE_RELEASE_STRIP=true
+SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}
+export SOURCE_DATE_EPOCH CARGO_TARGET_DIR CARGO_PROFILE_RELEASE_STRIP=true
 dist=$CARGO_TARGET_DIR/dist
 version=$(sed -n '0,/^version = /s/^version = "\(.*\)"/\1/p' Cargo.toml)
 work=$(mktemp -d)
@@ -97,9 +98,9 @@ pack() {
   run completions zsh >"$root/share/zsh/site-functions/_neuroshard"
   run completions fish >"$root/share/fish/vendor_completions.d/neuroshard.fish"
   tar -C "$work" --sort=name --owner=0 --group=0 --numeric-owner --mode=u+w,go-w,a+rX \
-    --mtime="@${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}" -c "$name" |
-    gzip -n >"$dist/$name.tar.gz"
+    --mtime="@$SOURCE_DATE_EPOCH" -c "$name" | gzip -n >"$dist/$name.tar.gz"
   (cd "$dist" && sha256sum "$name.tar.gz" >"$name.tar.gz.sha256" && du -h "$PWD/$name.tar.gz")
+  scripts/wheel.sh "$root" "$version" "manylinux_${GLIBC/./_}_$arch" "$dist"
 }
 
 for arch in "$@"; do

@@ -1,4 +1,4 @@
-# A tag such as v1.0.0 builds the archives and attaches them to a draft release.
+# A tag such as v1.0.0 builds the archives and wheels, signs them, and attaches them to a draft release.
 name: Release
 
 on:
@@ -35,11 +35,19 @@ jobs:
     runs-on: ubuntu-24.04
     permissions:
       contents: write
+      # For keyless signing. The build job runs the dependencies' build scripts, so it gets neither.
+      id-token: write
+      attestations: write
     steps:
       - uses: actions/download-artifact@v4
         with:
           name: archives
       - run: sha256sum --check ./*.sha256
+      - uses: actions/attest-build-provenance@v2
+        with:
+          subject-path: |
+            neuroshard-*.tar.gz
+            neuroshard-*.whl
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." ./neuroshard-*
         env:
           GH_TOKEN: ${{ github.token }}
