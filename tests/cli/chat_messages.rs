@@ -242,6 +242,14 @@ fn prepare_shows_the_mask_and_names_what_it_does_not_use() {
         .refused(1, &["drops the list of \"tools\""]);
     prepare_records(&|q| json!({"messages": [user(q), with(assistant("A"), "weight", 0.5)]}))
         .refused(1, &["messages[1].weight"]);
+    prepare_records(&|q| json!({"instruction": q, "output": "A", "history": [["P", ""]]}))
+        .refused(1, &["blank answer"]);
+    prepare_records(&|q| json!({"prompt": [user(q), assistant(""), user(q)], "completion": "A"}))
+        .ok();
+    let parts = json!([{"type": "thinking", "thinking": "R", "train": false}, {"text": "A"}]);
+    let answer = with(assistant(""), "content", parts);
+    prepare_records(&|q| json!({"messages": [user(q), answer]}))
+        .refused(1, &["reasoning cannot be switched off"]);
 
     let rows: String = (0..40).map(|i| format!("Q{i},A,Q{i:080} A\n")).collect();
     fs::write(dir.join("in.csv"), format!("instruction,output,text\n{rows}")).unwrap();
@@ -264,12 +272,15 @@ fn unused_fields_of_parts_and_calls_are_reported() {
     let answer = with(assistant(""), "content", json!([{"text": "A", "learn": false}]));
     let mut call = call();
     call["tool_calls"][0]["weight"] = json!(0);
+    call["tool_calls"][0]["arguments"] = json!("outside");
+    call["tool_calls"][0]["function"]["input"] = json!("second");
     let turn = "{{ m.content or '' }}{% for c in m.tool_calls %}\
                 {{ c.function.name }}{{ c.function.arguments | tojson }}{% endfor %}";
     let chat = chat(json!([user("Q"), answer, user("Q"), call]));
     let found = turns(turn, "").examples(codec().tokenizer().unwrap(), &chat, usize::MAX).unwrap();
     assert_eq!(
         Vec::from_iter(found.unused_fields),
-        ["messages[].content[].learn", "messages[].tool_calls[].weight"]
+        ["content[].learn", "tool_calls[].arguments", "tool_calls[].input", "tool_calls[].weight"]
+            .map(|field| format!("messages[].{field}"))
     );
 }

@@ -130,4 +130,8 @@ fn a_private_adapter_keeps_its_privacy_statement() {
         run(dir, command).ok();
     }
     assert!(run(dir, "checkpoint show again").ok().stdout.contains("epsilon"));
+    run(dir, "import --hf base --adapter peft --out bare --no-tokenizer --set data.dir=chats").ok();
+    assert!(run(dir, "checkpoint show bare").ok().stdout.contains("epsilon"));
+    run(dir, "export tuned --hf private").ok();
+    run(dir, "import --hf private --adapter peft --out never").refused(1, &["privacy budget"]);
 }

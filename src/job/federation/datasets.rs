@@ -62,6 +62,11 @@ pub fn set_dataset(
     let vocab = genesis.model.dims()?.vocab;
     let dataset = Dataset::open(&genesis.data, vocab)?;
     model.map_or(Ok(()), |model| model.check_dataset(&dataset))?;
+    if let Some(tokenizer) = model.and_then(|model| model.tokenizer.as_deref())
+        && genesis.model.dims()?.lora.is_some()
+    {
+        crate::job::lora::warn_of_new_tokens(tokenizer, &dataset);
+    }
     check_vocab(vocab, &dataset)?;
     genesis.federation.dataset = Some(dataset.hash());
     genesis.federation.data_bundle = match (dataset.corpus(), node) {

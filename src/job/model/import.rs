@@ -8,12 +8,13 @@ use neuroshard_data::{DataError, Dataset, Tokenizer};
 use neuroshard_train::checkpoint::Attachment;
 use neuroshard_train::export::{HfDir, KeptFile, KeptFiles, PeftAdapter};
 use neuroshard_train::model::Dims;
-use neuroshard_train::train::{self, Plan, keep_context};
+use neuroshard_train::train::{self, Plan, PrivacyStatement, keep_context};
 use neuroshard_train::{export, model};
 
 use super::initial_state::{write_base, write_step_zero};
 use crate::config::RunConfig;
 use crate::job::inherit::derived_comment;
+use crate::job::lora::warn_of_new_tokens;
 use crate::job::{BEGAN_FROM, Error, TOKENIZER_FILE, check_vocab, plan_for};
 
 /// What to import, and the settings for training it further.
@@ -101,6 +102,7 @@ impl Import<'_> {
             Ok(source.read_named(name, values).map_err(train::Error::from)?)
         };
         if plan.dims.lora.is_some() {
+            warn_of_new_tokens(&self.source.join(TOKENIZER_FILE), &dataset);
             let base = write_base(&read_model, staging.dir(), &plan)?;
             if config.model.lora_base.replace(base).is_some_and(|trained_on| trained_on != base) {
                 tracing::warn!("{}: {OTHER_BASE}", self.source.display());
@@ -139,6 +141,13 @@ impl Import<'_> {
                 .transpose()?);
         };
         let adapter = PeftAdapter::open(dir, &dims)?;
+        if dir.canonicalize().ok() == self.source.canonicalize().ok() {
+            return Ok(Some(adapter));
+        }
+        // Neither one's privacy statement would hold for the combination.
+        if self.source.join(PrivacyStatement::FILE).exists() {
+            return Err(Error::PrivateParent(self.source.to_owned()).into());
+        }
         source.overlay_side_files(dir);
         let [own, of_base] = [dir, self.source].map(|dir| dir.join(TOKENIZER_FILE));
         let load =
@@ -216,12 +225,11 @@ impl Import<'_> {
 
     /// The auxiliary files that an export writes back.
     fn kept_files(&self, source: &HfDir, dataset: &Dataset) -> Result<KeptFiles, ImportError> {
-        if self.no_tokenizer && dataset.corpus().is_some() {
-            // They describe other tokens than the dataset's.
-            return Ok(KeptFiles::default());
-        }
         let mut kept = source.kept_files()?;
-        if self.no_tokenizer {
+        if self.no_tokenizer && dataset.corpus().is_some() {
+            // The others describe other tokens than the dataset's.
+            kept.files.retain(|file| file.is_notice() || file.name == PrivacyStatement::FILE);
+        } else if self.no_tokenizer {
             // Without this marker, the model would pass for one of the synthetic language.
             let bytes = source.tokenizer()?.map_or_else(Vec::new, |(_, bytes)| bytes);
             kept.files.push(KeptFile { name: export::TOKENIZER_FILE.into(), bytes });

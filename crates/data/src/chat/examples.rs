@@ -207,8 +207,10 @@ fn check_context(
         found.unused_fields.insert("documents".into());
     }
     // A variable with its default value has no effect either, so this looks for its name.
-    for (name, _) in variables.fields().iter().filter(|(name, _)| name != "documents") {
-        if !renderer.template.source().contains(name) {
+    for (name, value) in variables.fields().iter().filter(|(name, _)| name != "documents") {
+        let mut words =
+            renderer.template.source().split(|c: char| !c.is_alphanumeric() && c != '_');
+        if !value.is_null() && !words.any(|word| word == name) {
             found.unused_fields.insert(format!("chat_template_kwargs.{name}"));
         }
     }

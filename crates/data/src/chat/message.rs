@@ -116,6 +116,18 @@ impl ChatMessage {
         Self { is_trained: false, ..self }
     }
 
+    /// Whether training on it would teach more than a blank answer.
+    pub(crate) fn has_targets(&self) -> bool {
+        let mut unmasked = self.content().into_bytes();
+        for span in &self.masked {
+            unmasked[span.clone()].fill(b' ');
+        }
+        let only_reasoning_counts = !self.masked.is_empty() && !self.reasoning.is_empty();
+        only_reasoning_counts
+            || !self.tool_calls.is_empty()
+            || !String::from_utf8_lossy(&unmasked).trim().is_empty()
+    }
+
     /// Whether it has reasoning, in a field or between tags.
     pub(super) fn has_reasoning(&self) -> bool {
         !self.reasoning.is_empty() || self.parts.iter().any(|part| part.contains(END_THINK))
@@ -165,11 +177,12 @@ impl ChatMessage {
         for call in calls.as_array().unwrap_or(std::slice::from_ref(&calls)) {
             let reason = "each call needs a function with a \"name\" and \"arguments\"";
             let call = ToolCall::parse(call).ok_or_else(|| InvalidChat::new(name, reason))?;
-            let is_read = |key: &str, _: &Json| {
-                ["id", "index", "type", "function", "name", "arguments"].contains(&key)
-            };
-            for object in [&call.written, &call.written["function"]] {
-                self.ignored.extend(unread_fields("tool_calls", object, is_read));
+            for (object, read) in [
+                (&call.written, &["id", "index", "type", "function"][..]),
+                (&call.written["function"], &["index", "name", "arguments"]),
+            ] {
+                let unread = unread_fields("tool_calls", object, |key, _| read.contains(&key));
+                self.ignored.extend(unread);
             }
             self.tool_calls.push(call);
         }
@@ -207,6 +220,11 @@ impl ChatMessage {
                     };
                     self.ignored.extend(unread_fields("content", part, is_read));
                     match (kind, text) {
+                        ("thinking" | "reasoning", _) if switches::read(part)? == Some(false) => {
+                            let reason = "reasoning cannot be switched off by itself; move the \
+                                          switch to its message";
+                            return Err(InvalidChat::new("content", reason));
+                        }
                         ("thinking" | "reasoning", Some(text)) => self.reasoning += text,
                         ("text" | "input_text" | "output_text" | "refusal", Some(text)) => {
                             self.parts.push(text.into());
@@ -235,7 +253,10 @@ impl ToolCall {
         let key = ARGUMENT_FIELDS.into_iter().find(|&key| !function[key].is_empty());
         let arguments = key.map_or(Json::object([]), |key| function[key].unquoted());
         let name = function["name"].as_str()?.to_owned();
-        function.retain(|key, _| !ARGUMENT_FIELDS[1..].contains(&key));
+        // A second set of arguments stays, and is reported as unused.
+        function.retain(|field, value| {
+            !ARGUMENT_FIELDS[1..].contains(&field) || Some(field) != key && !value.is_empty()
+        });
         written.set("function", function);
         Some(Self { name, arguments, written })
     }
@@ -291,6 +312,6 @@ pub(super) const REASONING_FIELDS: [&str; 3] = ["reasoning_content", "reasoning"
 pub(super) const ARGUMENT_FIELDS: [&str; 4] = ["arguments", "parameters", "args", "input"];
 pub(super) const THINK: &str = "<think>";
 pub(super) const END_THINK: &str = "</think>";
-pub(crate) const MISSING: &str = "missing; add it";
+const MISSING: &str = "missing; add it";
 const TEXT_ONLY: &str = "must be a string or a list of text parts; images and audio are not \
                          supported, and calls belong in \"tool_calls\"";

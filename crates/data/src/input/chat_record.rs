@@ -1,6 +1,6 @@
 //! The chat in a record, in the layouts of docs/reference/datasets.md, section 10.
 
-use crate::chat::message::{MEDIA_FIELDS, MISSING, reject_media, with_function};
+use crate::chat::message::{MEDIA_FIELDS, reject_media, with_function};
 use crate::chat::switches;
 use crate::{Chat, ChatMessage, InvalidChat, OrderedJson as Json};
 
@@ -35,10 +35,14 @@ pub fn parse(mut record: Json) -> Result<(Chat, Vec<String>), InvalidChat> {
         Some((field, list)) => (field, list_of_messages(field, &list.unquoted())?),
         None => question_and_answer(&mut record)?,
     };
-    let has_output = |it: &ChatMessage| !it.content_with_calls().trim().is_empty();
-    if !messages.iter().any(|message| message.is_trained && has_output(message)) {
+    if !messages.iter().any(|message| message.is_trained && message.has_targets()) {
         let reason = "no answer of the assistant to learn from; add one, or switch one on";
         return Err(InvalidChat::new(field, reason));
+    }
+    // A client may send such a message, but training on it would teach silence.
+    if let Some(index) = messages.iter().position(|it| it.is_trained && !it.has_targets()) {
+        let reason = format!("message {index} of the chat is a blank answer; remove it");
+        return Err(InvalidChat::new(field, &reason));
     }
     if messages[0].role != "system"
         && let Some((field, system)) = take(&mut record, &SYSTEM).filter(|it| !it.1.is_empty())
@@ -145,13 +149,7 @@ fn one_or_more(role: &str, field: &str, value: Json) -> Result<Vec<ChatMessage>,
 fn list_of_messages(field: &str, list: &Json) -> Result<Vec<ChatMessage>, InvalidChat> {
     let list = list.as_array();
     let list = list.ok_or_else(|| InvalidChat::new(field, "must be a list of messages"))?;
-    let messages = ChatMessage::parse_list(field, list)?;
-    // A client may send such a message, but training on it would teach silence.
-    let is_blank = |it: &ChatMessage| it.content().trim().is_empty() && it.tool_calls.is_empty();
-    match messages.iter().position(|message| message.is_trained && is_blank(message)) {
-        Some(index) => Err(InvalidChat::new(&format!("{field}[{index}].content"), MISSING)),
-        None => Ok(messages),
-    }
+    ChatMessage::parse_list(field, list)
 }
 
 fn message(role: &str, field: &str, content: Json) -> Result<ChatMessage, InvalidChat> {

@@ -260,8 +260,9 @@ impl Input {
         if are_chats && (has_template || !names.contains(DEFAULT_FIELD)) {
             return true;
         }
-        let is_answer =
-            |name: &str| ["answer", "output", "response"].contains(&&*name.to_lowercase());
+        let is_answer = |name: &str| {
+            ["answer", "completion", "output", "response"].contains(&&*name.to_lowercase())
+        };
         let why = if are_chats {
             "there is no chat template for its chats; add --tokenizer and --chat-template"
         } else if has_template && names.iter().any(|name| is_answer(name)) && names.contains(wanted)

@@ -4,7 +4,8 @@
 use std::fs;
 use std::path::Path;
 
-use neuroshard_data::{ADDED_TOKENS, CHAT_TEMPLATE, SETTINGS_FILES};
+use neuroshard_data::{ADDED_TOKENS, CHAT_TEMPLATE, SETTINGS_FILES, TOKENIZER_CONFIG};
+use serde_json::Value;
 
 use super::Error;
 use super::header::read_bounded;
@@ -30,9 +31,16 @@ impl KeptFile {
 
     /// Whether it may hold settings for other programs, which this one does not follow.
     pub fn is_unused_setting(&self) -> bool {
-        let name = &self.name[..];
-        let is_understood = SETTINGS_FILES.contains(&name) || UNDERSTOOD.contains(&name);
-        !is_understood && (name.ends_with(".json") || name.ends_with(".jinja"))
+        !self.is_understood() && (self.name.ends_with(".json") || self.name.ends_with(".jinja"))
+    }
+
+    /// Whether it is a license or another legal notice.
+    pub fn is_notice(&self) -> bool {
+        is_notice(&self.name)
+    }
+
+    fn is_understood(&self) -> bool {
+        SETTINGS_FILES.contains(&&self.name[..]) || UNDERSTOOD.contains(&&self.name[..])
     }
 
     /// The file named `checkpoint_name` in a checkpoint.
@@ -52,18 +60,33 @@ pub struct KeptFiles {
 }
 
 impl KeptFiles {
-    /// Adds the files of an adapter, in place of those of the same names.
-    pub(super) fn overlay(&mut self, mut adapter: Self) {
-        adapter.files.retain(|file| file.name != super::CONFIG_FILE);
-        let settings = find(&adapter.files, neuroshard_data::TOKENIZER_CONFIG).unwrap_or_default();
-        let settings: serde_json::Value = serde_json::from_slice(settings).unwrap_or_default();
+    /// Adds the files of an adapter. Only those about tokens and chats replace the model's.
+    pub(super) fn overlay(&mut self, adapter: Self) {
+        for mut file in adapter.files.iter().filter(|it| it.name != super::CONFIG_FILE).cloned() {
+            if file.name == TOKENIZER_CONFIG && find(&adapter.files, CHAT_TEMPLATE).is_none() {
+                self.resolve_template(&mut file.bytes);
+            }
+            match self.files.iter_mut().find(|own| own.name == file.name) {
+                None => self.files.push(file),
+                Some(own) if file.is_understood() || *own == file => *own = file,
+                Some(_) => self.left_out.push(format!("{} (the adapter's)", file.name)),
+            }
+        }
+        self.left_out.extend(adapter.left_out);
+    }
+
+    /// Makes the template in an adapter's `tokenizer_config` win, or else copies the model's there.
+    fn resolve_template(&mut self, tokenizer_config: &mut Vec<u8>) {
+        let parse = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).unwrap_or_default();
+        let mut settings = parse(tokenizer_config);
+        let own = parse(find(&self.files, TOKENIZER_CONFIG).unwrap_or_default());
         if !settings["chat_template"].is_null() {
             // A template in a file of its own would take precedence.
             self.files.retain(|file| file.name != CHAT_TEMPLATE);
+        } else if settings.is_object() && !own["chat_template"].is_null() {
+            settings["chat_template"] = own["chat_template"].clone();
+            *tokenizer_config = format!("{settings:#}\n").into_bytes();
         }
-        self.files.retain(|file| find(&adapter.files, &file.name).is_none());
-        self.files.extend(adapter.files);
-        self.left_out.extend(adapter.left_out);
     }
 
     /// Reads the auxiliary files of `dir`, skipping code, weights and subdirectories.
@@ -131,14 +154,17 @@ fn belongs_to(dir: &Path, file: &Path) -> bool {
 /// Whether a file of this name only describes a model: no code and no weights.
 fn is_description(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "._-+ ".contains(c);
-    let stem = name.split('.').next().unwrap_or_default();
     let text = [".json", ".jinja", ".txt", ".md", ".model"].iter().any(|end| name.ends_with(end));
-    let is_notice = ["LICENSE", "LICENCE", "NOTICE", "COPYING"].contains(&stem);
     name.len() <= MAX_NAME_BYTES
         && name.chars().all(plain)
         && !name.starts_with(PREFIX)
         && !name.ends_with(".index.json")
-        && (text || is_notice)
+        && (text || is_notice(name))
+}
+
+fn is_notice(name: &str) -> bool {
+    let stem = name.split('.').next().unwrap_or_default();
+    ["LICENSE", "LICENCE", "NOTICE", "COPYING"].contains(&stem)
 }
 
 /// Besides [`SETTINGS_FILES`]. `vocab.json` repeats a part of the tokenizer.
@@ -187,6 +213,23 @@ mod tests {
             assert_ne!(name, "manifest.json");
             assert_eq!(KeptFile::from_checkpoint(&name, file.bytes.clone()), file);
         }
+    }
+
+    #[test]
+    fn an_adapter_loses_neither_the_models_license_nor_its_template() {
+        let files = |license: &str, settings: &str| KeptFiles {
+            files: vec![
+                KeptFile { name: "LICENSE".into(), bytes: license.into() },
+                KeptFile { name: TOKENIZER_CONFIG.into(), bytes: settings.into() },
+            ],
+            left_out: Vec::new(),
+        };
+        let mut kept = files("model", r#"{"chat_template": "T", "eos_token": "a"}"#);
+        kept.overlay(files("adapter", r#"{"eos_token": "b"}"#));
+        assert_eq!(kept.files[0].bytes, b"model");
+        assert_eq!(kept.left_out, ["LICENSE (the adapter's)"]);
+        let settings: Value = serde_json::from_slice(&kept.files[1].bytes).unwrap();
+        assert_eq!(settings, serde_json::json!({"chat_template": "T", "eos_token": "b"}));
     }
 
     #[test]

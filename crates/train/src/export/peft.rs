@@ -164,7 +164,9 @@ fn read_config(path: &Path) -> Result<(Lora, Option<Vec<String>>), Error> {
             "peft_type" => value == "LORA",
             "bias" => value == "none",
             // Others, such as PiSSA, also change the base model.
-            "init_lora_weights" => value.is_boolean() || value == "gaussian",
+            "init_lora_weights" => {
+                value.is_boolean() || value == "gaussian" || value == "orthogonal"
+            }
             key if SUPPORTED_KEYS.contains(&key) => true,
             _ => [json!(null), json!(false), json!([]), json!({})].contains(value),
         };

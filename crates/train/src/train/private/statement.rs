@@ -15,14 +15,17 @@ pub struct PrivacyStatement {
 }
 
 impl PrivacyStatement {
+    /// Its file in a checkpoint or an export.
+    pub const FILE: &str = "privacy.json";
+
     /// Whether the model of a checkpoint has one. An imported model keeps it.
     pub fn is_in(manifest: &Manifest) -> bool {
-        manifest.file(FILE).is_some()
+        manifest.file(Self::FILE).is_some()
     }
 
     /// The statement of a checkpoint. `None` if its run was not private.
     pub fn from_checkpoint(saved: &SavedCheckpoint) -> Result<Option<Self>, Error> {
-        let bytes = saved.attachment(FILE)?;
+        let bytes = saved.attachment(Self::FILE)?;
         Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
     }
 
@@ -31,9 +34,7 @@ impl PrivacyStatement {
         let Ok(bytes) = serde_json::to_vec(self) else {
             unreachable!("two numbers serialize to JSON")
         };
-        files.retain(|file| file.name != FILE);
-        files.push(Attachment { name: FILE.into(), bytes });
+        files.retain(|file| file.name != Self::FILE);
+        files.push(Attachment { name: Self::FILE.into(), bytes });
     }
 }
-
-const FILE: &str = "privacy.json";
