@@ -264,12 +264,16 @@ mod tests {
     fn every_key_changes_the_hash_of_the_job_or_is_listed() {
         let mut keys = Vec::new();
         for section in RUN_SECTIONS {
-            let base = if section.name() == "privacy" { PRIVATE } else { BASE };
-            let base: Vec<String> = base.iter().map(|set| (*set).to_owned()).collect();
-            let defaults = job_hash(&base);
             let schema = section.schema().to_value();
             for name in section.keys() {
                 let key = format!("{}.{name}", section.name());
+                let base = match section.name() {
+                    "privacy" => PRIVATE,
+                    _ if name.starts_with("lora_") => LORA,
+                    _ => BASE,
+                };
+                let base: Vec<String> = base.iter().map(|set| (*set).to_owned()).collect();
+                let defaults = job_hash(&base);
                 let words = Key::from_schema(&schema["properties"][name]).words;
                 let values = words.iter().map(|(word, _)| word.as_str()).chain(VALUES);
                 let sets = values.map(|value| [&base[..], &[format!("{key}={value}")]].concat());
@@ -304,8 +308,11 @@ mod tests {
     /// A private run cannot grow.
     const PRIVATE: &[&str] = &["numerics.profile=tc", "privacy.noise=2", "privacy.update_noise=3"];
 
+    const LORA: &[&str] = &["model.lora_rank=4"];
+
     /// For any key, at least one of these is valid and not the default.
-    const VALUES: [&str; 16] = [
+    const VALUES: [&str; 17] = [
+        "'abababababababababababababababababababababababababababababababab'",
         "512",
         "true",
         "false",
