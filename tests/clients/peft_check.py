@@ -21,6 +21,7 @@ from transformers import AutoModelForCausalLM
 from program import CORPUS, neuroshard, settings
 
 SEQ_LEN, STEPS, LR, TOLERANCE = 32, 10, 3e-4, 1e-4
+FAILURES = []
 TEXT = ("The lighthouse keeper counted the ships that passed each night, and wrote their names into a book that nobody read. "
         "In winter there were few, so he invented some, and gave them cargoes of oranges, clocks and salt. One morning "
         "a letter came from the harbor master, who wished to know why none of these vessels had ever paid its dues.")
@@ -75,7 +76,8 @@ def peft_losses(model, batch):
 def compare(what, ours, theirs):
     worst = max(abs(a - b) for a, b in zip(ours, theirs, strict=True))
     print(f"{what}: the losses differ by at most {worst:.1e}")
-    assert worst < TOLERANCE, (ours, theirs)
+    if not all(abs(a - b) < TOLERANCE for a, b in zip(ours, theirs)):
+        FAILURES.append((what, ours, theirs))
 
 
 def main(work):
@@ -111,3 +113,4 @@ def main(work):
 
 with tempfile.TemporaryDirectory() as temp:
     main(Path(temp))
+assert not FAILURES, FAILURES
