@@ -11,11 +11,8 @@ use crate::job::{Model, ModelOptions};
 #[derive(Clone, Debug, clap::Args)]
 pub struct ModelArgs {
     /// A checkpoint, or a run directory for its latest complete checkpoint.
-    #[arg(value_name = "RUN", required_unless_present = "checkpoint")]
-    run: Option<PathBuf>,
-    /// Same as RUN.
-    #[arg(long, value_name = "RUN", conflicts_with = "run")]
-    checkpoint: Option<PathBuf>,
+    #[arg(value_name = "RUN")]
+    run: PathBuf,
     #[command(flatten)]
     pub device: InferenceDeviceArgs,
 }
@@ -23,8 +20,7 @@ pub struct ModelArgs {
 impl ModelArgs {
     /// Opens the model for sequences of up to `context` tokens, if that is known.
     pub fn open(&self, context: Option<usize>) -> Result<Model, Failure> {
-        let path = self.run.as_ref().or(self.checkpoint.as_ref()).ok_or("RUN is required")?;
-        Ok(Model::open_with(path, &ModelOptions { context, ..self.device.model_options() })?)
+        Ok(Model::open_with(&self.run, &ModelOptions { context, ..self.device.model_options() })?)
     }
 }
 

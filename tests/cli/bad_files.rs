@@ -95,10 +95,9 @@ fn corrupt_checkpoints_are_reported_and_never_used() {
         fs::write(&path, &good[..good.len() / 2]).unwrap();
         neuroshard(&["checkpoint", "verify", dir]).refused(1, &[name]);
         if name != "optimizer.safetensors" {
-            neuroshard(&["eval", "--checkpoint", dir]).refused(1, &[name]);
-            neuroshard(&["checkpoint", "logits", "--checkpoint", dir, "--tokens", "1"])
-                .refused(1, &[name]);
-            neuroshard(&["generate", "--checkpoint", dir]).refused(1, &[name]);
+            neuroshard(&["eval", dir]).refused(1, &[name]);
+            neuroshard(&["checkpoint", "logits", dir, "--tokens", "1"]).refused(1, &[name]);
+            neuroshard(&["generate", dir]).refused(1, &[name]);
         }
         fs::remove_file(&path).unwrap();
         neuroshard(&["checkpoint", "verify", dir]).refused(1, &[name]);
@@ -109,11 +108,9 @@ fn corrupt_checkpoints_are_reported_and_never_used() {
     let path = checkpoint.join("weights.safetensors");
     let good = fs::read(&path).unwrap();
     fs::write(&path, [&u64::MAX.to_le_bytes()[..], &good[8..]].concat()).unwrap();
-    neuroshard(&["eval", "--checkpoint", dir]).refused(1, &["weights.safetensors"]);
+    neuroshard(&["eval", dir]).refused(1, &["weights.safetensors"]);
     fs::write(&path, good).unwrap();
-    neuroshard(&["checkpoint", "logits", "--checkpoint", dir, "--tokens", "1,64"])
-        .refused(1, &["64"]);
-    neuroshard(&["checkpoint", "logits", "--checkpoint", dir, "--tokens", "one"])
-        .refused(2, &["one"]);
-    neuroshard(&["eval", "--checkpoint", "/nonexistent"]).refused(1, &["/nonexistent"]);
+    neuroshard(&["checkpoint", "logits", dir, "--tokens", "1,64"]).refused(1, &["64"]);
+    neuroshard(&["checkpoint", "logits", dir, "--tokens", "one"]).refused(2, &["one"]);
+    neuroshard(&["eval", "/nonexistent"]).refused(1, &["/nonexistent"]);
 }

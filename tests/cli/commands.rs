@@ -68,28 +68,28 @@ fn the_commands_succeed(profile: &str) {
     let json = |args: &[&str]| -> serde_json::Value {
         serde_json::from_str(&neuroshard(args).ok().stdout).unwrap()
     };
-    let eval = json(&["eval", "--checkpoint", run, "--json", "--sequences", "3"]);
+    let eval = json(&["eval", run, "--json", "--sequences", "3"]);
     let loss = eval["loss"].as_f64().unwrap();
     let perplexity = eval["perplexity"].as_f64().unwrap();
     assert!((perplexity.ln() - loss).abs() < 1e-9 && (1.0..5.0).contains(&loss), "{eval}");
     // Each command prints the arithmetic of its result.
     let arithmetic = if profile == "tc" { "tc (tensor core hopper)" } else { profile };
     assert_eq!(eval["profile"], arithmetic);
-    let spoken = neuroshard(&["eval", "--checkpoint", run, "--sequences", "1"]).ok().stdout;
+    let spoken = neuroshard(&["eval", run, "--sequences", "1"]).ok().stdout;
     assert!(spoken.contains(&format!("profile      {arithmetic} on cpu")), "{spoken}");
-    let spoken = neuroshard(&["generate", "--checkpoint", run, "--tokens", "1"]).ok().stderr;
+    let spoken = neuroshard(&["generate", run, "--tokens", "1"]).ok().stderr;
     assert!(spoken.contains(&format!("profile {arithmetic} on cpu")), "{spoken}");
     let device = std::fs::read_to_string(dir.join("device.json")).unwrap();
     let device: serde_json::Value = serde_json::from_str(&device).unwrap();
     assert!(device["device"].as_str().unwrap().starts_with("cpu "), "{device}");
     assert_eq!(device["profile"], profile);
-    let logits = json(&["checkpoint", "logits", "--checkpoint", run, "--tokens", "1,2,3"]);
+    let logits = json(&["checkpoint", "logits", run, "--tokens", "1,2,3"]);
     let rows = logits["logits"].as_array().unwrap();
     assert_eq!((rows.len(), rows[0].as_array().unwrap().len()), (3, 64));
-    let last = json(&["checkpoint", "logits", "--checkpoint", run, "--tokens", "1,2,3", "--last"]);
+    let last = json(&["checkpoint", "logits", run, "--tokens", "1,2,3", "--last"]);
     assert_eq!(last["logits"].as_array().unwrap().last(), rows.last());
     let text = |args: &[&str]| {
-        let args = [&["generate", "--checkpoint", run, "--tokens", "8"], args].concat();
+        let args = [&["generate", run, "--tokens", "8"], args].concat();
         neuroshard(&args).ok().stdout
     };
     assert_eq!(text(&["--seed", "4"]), text(&["--seed", "4"]));

@@ -19,11 +19,8 @@ fn weights(run: &Path) -> Vec<(String, String)> {
 /// The output of a run's model.
 fn says(run: &Path, prompt: &str) -> (String, String) {
     let run = run.to_str().unwrap();
-    let logits =
-        neuroshard(&["checkpoint", "logits", "--checkpoint", run, "--tokens", "5,1,9,2,0"])
-            .ok()
-            .stdout;
-    let text = ["generate", "--checkpoint", run, "--tokens", "9", "--seed", "3"];
+    let logits = neuroshard(&["checkpoint", "logits", run, "--tokens", "5,1,9,2,0"]).ok().stdout;
+    let text = ["generate", run, "--tokens", "9", "--seed", "3"];
     (logits, neuroshard(&[&text[..], &["--prompt", prompt]].concat()).ok().stdout)
 }
 
@@ -143,7 +140,7 @@ fn training_continues_from_an_imported_model() {
     neuroshard(&[&["import", "--hf", &hf, "--out", &back][..], &sets].concat()).ok();
     assert_eq!(says(Path::new(&run), "page 7"), says(Path::new(&back), "page 7"));
     let eval = |run: &str| {
-        let args = ["eval", "--checkpoint", run, "--json", "--sequences", "4"];
+        let args = ["eval", run, "--json", "--sequences", "4"];
         let said: serde_json::Value = serde_json::from_str(&neuroshard(&args).ok().stdout).unwrap();
         said["loss"].as_f64().unwrap()
     };

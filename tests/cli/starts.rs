@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::process::{Ran, metrics, neuroshard, shell, state_hash, train};
+use crate::process::{Ran, metrics, shell, state_hash, train};
 
 /// Runs the program in `dir`.
 pub fn run_in(dir: &Path, args: &[&str]) -> Ran {
@@ -233,23 +233,5 @@ fn a_new_run_with_another_optimizer_chooses_its_learning_rate() {
         let kept = fs::read_to_string(dir.join(&kind).join("config.toml")).unwrap();
         assert_eq!(kept.contains("lr = 0.123\n"), keeps, "{kept}");
         assert_eq!(kept.contains("0.999"), !keeps, "betas: {kept}");
-    }
-}
-
-#[test]
-fn the_run_is_a_positional_argument() {
-    let temp = tempfile::tempdir().unwrap();
-    let dir = temp.path().join("run");
-    train(&dir, &["train.steps=2"]).ok();
-    let run = dir.to_str().unwrap();
-    for args in [
-        &["eval"][..],
-        &["generate", "--tokens", "2"],
-        &["checkpoint", "logits", "--tokens", "1,2"],
-    ] {
-        let named = neuroshard(&[args, &[run]].concat()).ok();
-        let flagged = neuroshard(&[args, &["--checkpoint", run]].concat()).ok();
-        assert_eq!(named.stdout, flagged.stdout);
-        neuroshard(&[args, &[run, "--checkpoint", run]].concat()).refused(2, &["--checkpoint"]);
     }
 }

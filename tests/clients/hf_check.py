@@ -74,7 +74,7 @@ def compare(run, folder, prompts=()):
 
 def compare_logits(run, model, tokens):
     listed = ",".join(map(str, tokens[0].tolist()))
-    reply = json.loads(neuroshard("checkpoint", "logits", "--checkpoint", run, "--tokens", listed))
+    reply = json.loads(neuroshard("checkpoint", "logits", run, "--tokens", listed))
     ours = torch.tensor(reply["logits"], dtype=torch.float64)
     theirs = model(input_ids=tokens).logits[0].double()
     assert ours.shape == theirs.shape, (ours.shape, theirs.shape)
@@ -89,7 +89,7 @@ def compare_greedy_text(run, model, tokenizer, prompt):
     tokens = tokenizer(prompt)["input_ids"]
     assert tokenizer.decode(tokens) == prompt, (prompt, tokens, tokenizer.decode(tokens))
     new = min(24, model.config.max_position_embeddings - len(tokens))
-    ours = neuroshard("generate", "--checkpoint", run, "--greedy", "--tokens", new, "--prompt", prompt)
+    ours = neuroshard("generate", run, "--greedy", "--tokens", new, "--prompt", prompt)
     given = torch.tensor([tokens])
     made = model.generate(given, attention_mask=torch.ones_like(given), do_sample=False, max_new_tokens=new,
                           pad_token_id=0)
@@ -121,7 +121,7 @@ def compare_loss(run, folder, path):
 def check_synthetic_language(temp):
     print("synthetic language, untied, f32, one file")
     run = train(temp / "words", "train.steps=30 model.vocab=512")
-    prompt = neuroshard("generate", "--checkpoint", run, "--tokens", 12, "--temperature", 1).rstrip("\n")
+    prompt = neuroshard("generate", run, "--tokens", 12, "--temperature", 1).rstrip("\n")
     compare(run, export(run, "words-hf"), [prompt])
 
 
