@@ -19,12 +19,9 @@ pub enum Command {
     Show {
         /// A checkpoint, or a run directory for its latest complete checkpoint.
         dir: PathBuf,
-        /// Print JSON.
+        /// Print the manifest as JSON, with the shape and hash of every tensor.
         #[arg(long)]
         json: bool,
-        /// Also list every tensor.
-        #[arg(long)]
-        tensors: bool,
     },
     /// Hash the training state from the bytes on disk: weights, optimizer moments, data position,
     /// step and RNG state.
@@ -43,11 +40,11 @@ pub enum Command {
 
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
-        Command::Show { dir, json: true, .. } => {
+        Command::Show { dir, json: true } => {
             let saved = find_checkpoint(dir)?;
             out.json(&serde_json::to_value(saved.manifest())?)?;
         }
-        Command::Show { dir, tensors, .. } => show(&find_checkpoint(dir)?, *tensors, out)?,
+        Command::Show { dir, json: false } => show(&find_checkpoint(dir)?, out)?,
         Command::Hash { dir } => {
             out.line(find_checkpoint(dir)?.verify(collective::single_rank().as_ref())?)?
         }
@@ -57,7 +54,7 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
     Ok(CommandStatus::Done)
 }
 
-fn show(saved: &SavedCheckpoint, tensors: bool, out: &mut Stdout) -> Result<(), Failure> {
+fn show(saved: &SavedCheckpoint, out: &mut Stdout) -> Result<(), Failure> {
     let manifest = saved.manifest();
     let progress = &manifest.progress;
     let weights: u64 = manifest
@@ -92,10 +89,6 @@ fn show(saved: &SavedCheckpoint, tensors: bool, out: &mut Stdout) -> Result<(), 
         out.line(format_args!("privacy         epsilon {epsilon}, delta {delta:.1e}"))?;
     }
     out.line(format_args!("model           {}", json!(manifest.model)))?;
-    for entry in manifest.tensors.iter().filter(|_| tensors) {
-        let key = entry.group.key(&entry.name);
-        out.line(format_args!("  {key} {:?} {}", entry.shape, entry.hash))?;
-    }
     Ok(())
 }
 

@@ -13,16 +13,12 @@ pub struct Args {
     /// The input as comma-separated token IDs, such as 1,2,3.
     #[arg(long, value_name = "TOKENS", value_delimiter = ',', required = true)]
     tokens: Vec<u32>,
-    /// Print only the logits after the last token.
-    #[arg(long)]
-    last: bool,
 }
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut model = args.model.open(None)?;
     let logits = model.logits(&args.tokens)?;
     let rows: Vec<&[f32]> = logits.chunks(model.dims().vocab).collect();
-    let rows = if args.last { &rows[rows.len() - 1..] } else { &rows[..] };
     // The shortest decimals that round-trip to the same f32.
     out.line(json!({ "tokens": args.tokens, "logits": rows }))?;
     Ok(CommandStatus::Done)

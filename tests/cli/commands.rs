@@ -86,8 +86,6 @@ fn the_commands_succeed(profile: &str) {
     let logits = json(&["checkpoint", "logits", run, "--tokens", "1,2,3"]);
     let rows = logits["logits"].as_array().unwrap();
     assert_eq!((rows.len(), rows[0].as_array().unwrap().len()), (3, 64));
-    let last = json(&["checkpoint", "logits", run, "--tokens", "1,2,3", "--last"]);
-    assert_eq!(last["logits"].as_array().unwrap().last(), rows.last());
     let text = |args: &[&str]| {
         let args = [&["generate", run, "--tokens", "8"], args].concat();
         neuroshard(&args).ok().stdout

@@ -94,7 +94,7 @@ fn muon_runs_of_both_versions_continue_and_pass_their_audit() {
         assert!(ran.stdout.contains(end), "{version}: {}", ran.stdout);
         neuroshard(&["audit", run, "--all"]).ok();
         neuroshard(&["checkpoint", "verify", run]).ok();
-        let shown = neuroshard(&["checkpoint", "show", run, "--tensors"]).ok().stdout;
+        let shown = neuroshard(&["checkpoint", "show", run]).ok().stdout;
         assert!(shown.contains("version 2,"), "{shown}");
     }
 }

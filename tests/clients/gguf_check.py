@@ -69,7 +69,7 @@ def ours(model, has_template):
     prompts = []
     for reply in replies:
         tokens, choice = read(reply), reply["choices"][0]
-        logits = json.loads(run(PROGRAM, "checkpoint", "logits", model, "--last", "--tokens", ",".join(map(str, tokens))))["logits"][0]
+        logits = json.loads(run(PROGRAM, "checkpoint", "logits", model, "--tokens", ",".join(map(str, tokens))))["logits"][-1]
         total = math.log(sum(map(math.exp, logits)))
         prompts.append((tokens, choice.get("message", {}).get("content", choice.get("text")), [x - total for x in logits]))
     return texts, prompts
