@@ -47,9 +47,6 @@ pub struct Args {
     /// ZeRO stage, or `auto` for the fastest. Default: parallel.zero.
     #[arg(long, value_name = "auto|0..3")]
     zero: Option<String>,
-    /// Micro-batch size in sequences. Default: train.micro_batch_sequences.
-    #[arg(long, value_name = "SEQUENCES")]
-    micro_batch: Option<usize>,
     /// Bandwidth between ranks on different hosts, in GB/s.
     #[arg(long, value_name = "GB/S", default_value_t = 45.0, value_parser = positive)]
     bandwidth: f64,
@@ -60,9 +57,6 @@ pub struct Args {
     /// Number of ranks on a host. Default: all, or 8 with --memory.
     #[arg(long, value_name = "RANKS")]
     host_ranks: Option<NonZeroUsize>,
-    /// Message latency, in microseconds.
-    #[arg(long, value_name = "US", default_value_t = 10.0, value_parser = positive)]
-    latency: f64,
     /// End-to-end training throughput per rank, in TFLOP/s. Default: measured, or with --memory
     /// an estimate for an H100: 500 in the tc profile, less in grid, and a sixtieth in the others.
     #[arg(long, value_name = "TFLOP/S", value_parser = positive)]
@@ -83,9 +77,7 @@ The first plans for this machine, the second for a GPU cluster. Neither starts a
 docs/reference/cost-model.md has the formulas and example forecasts.";
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let mut overrides = args.model.overrides();
-    overrides.extend(args.micro_batch.map(|n| format!("train.micro_batch_sequences={n}")));
-    let mut config = RunConfig::load(args.model.config.as_deref(), &overrides)?;
+    let mut config = RunConfig::load(args.model.config.as_deref(), &args.model.overrides())?;
     let kernels = match args.memory {
         Some(_) => None,
         None => Some(device::open(&config.device)?),
@@ -178,7 +170,6 @@ impl Args {
         Ok(MachineSpeeds {
             network_bytes_per_s: self.bandwidth * 1e9,
             host_bytes_per_s: flag_or(self.host_bandwidth, 1e9, machine.host_bytes_per_s),
-            latency_s: self.latency * 1e-6,
             host_ranks: self.host_ranks.map_or(machine.host_ranks, usize::from),
             ..machine
         })
@@ -193,7 +184,6 @@ impl Args {
         let chosen = [
             self.stages.as_ref().map(|_| format!("parallel.stages={}", input.stages)),
             self.zero.as_ref().map(|_| format!("parallel.zero={}", u8::from(input.job.zero))),
-            self.micro_batch.map(|size| format!("train.micro_batch_sequences={size}")),
         ];
         for set in self.model.overrides().into_iter().chain(chosen.into_iter().flatten()) {
             words.extend(["--set".to_owned(), set]);

@@ -26,7 +26,6 @@ const INEFFECTIVE: &[(&str, &str, &str)] = &[
     ("model", "preset", "model.preset"),
     ("plan", "preset", "model.preset"),
     ("plan", "memory", "parallel.memory_gib"),
-    ("plan", "micro_batch", "train.micro_batch_sequences"),
     ("plan", "stages", "parallel.stages"),
     ("plan", "zero", "parallel.zero"),
     ("simulate", "", SINGLE_RUN),

@@ -17,8 +17,8 @@ fn every_preset_is_planned_before_anything_is_allocated() {
             "auto",
             "--zero",
             "auto",
-            "--micro-batch",
-            "1",
+            "--set",
+            "train.micro_batch_sequences=1",
             "--json",
             "--set",
             "parallel.shards=1024",
@@ -112,7 +112,7 @@ fn a_run_without_memory_for_the_copy_saves_the_same_state_synchronously() {
 
 #[test]
 fn a_remedy_that_changes_results_says_so() {
-    let plan = "plan --preset 125m --ranks 1 --memory 6GiB --micro-batch 16 \
+    let plan = "plan --preset 125m --ranks 1 --memory 6GiB --set train.micro_batch_sequences=16 \
                 --set train.seq_len=1024 \
                 --set parallel.shards=1 --set numerics.profile=tc";
     let ran = neuroshard(&plan.split_whitespace().collect::<Vec<_>>());

@@ -32,7 +32,6 @@ fn a_setting_without_effect_is_rejected() {
         ("model --preset 1b", "model.preset=3b", "together with --preset"),
         ("plan --preset 1b", "model.preset=3b", "together with --preset"),
         ("plan --memory 1GiB", "parallel.memory_gib=[2]", "together with --memory"),
-        ("plan --micro-batch 1", "train.micro_batch_sequences=2", "together with --micro-batch"),
         ("plan --stages 1", "parallel.stages=2", "together with --stages"),
         ("plan --zero 1", "parallel.zero=2", "together with --zero"),
         ("simulate s.toml", "train.eval_every=5", "in `neuroshard simulate`"),
@@ -56,8 +55,8 @@ fn a_setting_without_effect_is_rejected() {
 #[test]
 fn plan_suggests_the_layout_that_it_planned() {
     let temp = tempfile::tempdir().unwrap();
-    let plan = "plan --ranks 2 --stages 2 --zero 0 --micro-batch 1 --flops 1 --memory-bandwidth 1";
-    let layout = "parallel.stages=2 --set parallel.zero=0 --set train.micro_batch_sequences=1";
+    let plan = "plan --ranks 2 --stages 2 --zero 0 --flops 1 --memory-bandwidth 1";
+    let layout = "parallel.stages=2 --set parallel.zero=0";
     let printed = run(temp.path(), plan).ok().stdout;
     assert!(printed.contains(layout), "{printed}");
 }
