@@ -21,7 +21,7 @@ use crate::job::COUNTS_VARIABLE;
 pub struct Args {
     #[command(flatten)]
     common: Common,
-    /// Benchmark the shapes of these presets. Default: the model of the config file.
+    /// Benchmark the shapes of these presets. Default: nano, or the model of --set.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     model: Vec<String>,
     /// Tokens per call. Default: 2048 on a CPU, 16384 on a GPU, and 256 if work is counted.

@@ -6,7 +6,6 @@ mod kernels;
 mod sweep;
 mod tensor_core;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use neuroshard_kernels::backend;
@@ -43,9 +42,6 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
 /// The flags that select the device.
 #[derive(Clone, Debug, clap::Args)]
 struct Settings {
-    /// Read [device], [numerics] and, for `kernels`, [model] from this config file.
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
     /// Override a setting, such as device.kind=cuda or numerics.tensor_core=ampere. Can be
     /// repeated.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
@@ -54,7 +50,7 @@ struct Settings {
 
 impl Settings {
     fn load(&self) -> Result<RunConfig, Failure> {
-        let mut config = RunConfig::load(self.config.as_deref(), &self.overrides)?;
+        let mut config = RunConfig::load(None, &self.overrides)?;
         config.device = config.device.resolve();
         // These commands are the way to examine a GPU that fails its self-test.
         config.device.self_test.get_or_insert(false);
@@ -89,7 +85,7 @@ struct Common {
 }
 
 impl Common {
-    /// The chosen profiles, with the tensor core that the config file names.
+    /// The chosen profiles, with the tensor core of the settings.
     fn precisions(&self, config: &RunConfig) -> Result<Vec<Precision>, Failure> {
         let precision = |name: &String| {
             let profiles = [Profile::F32, Profile::Bf16, Profile::Tc, Profile::Grid];
@@ -106,7 +102,7 @@ impl Common {
     }
 }
 
-/// The models with these names, or the model of the config file.
+/// The models with these names, or the model of the settings.
 fn models(names: &[String], config: &RunConfig) -> Result<Vec<(String, model::Dims)>, Failure> {
     let dims = |config: &model::Config| config.dims().map_err(Failure::from);
     if names.is_empty() {
