@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use neuroshard_kernels::backend::{self, DeviceKind};
 
 use super::Failure;
-use super::device::DeviceArgs;
 use crate::job::{Model, ModelOptions};
 
 #[derive(Clone, Debug, clap::Args)]
@@ -31,15 +30,26 @@ pub struct InferenceDeviceArgs {
     /// profile and hold the model, and otherwise says why not. Does not affect results.
     #[arg(long, value_name = "DEVICE", default_value = "auto", value_parser = parse_device)]
     device: (DeviceKind, Option<usize>),
-    #[command(flatten)]
-    cpu: DeviceArgs,
+    /// CPU instruction set: auto (the fastest), portable, avx2, avx512, avx512bf16, amx or
+    /// neon. Does not affect results.
+    #[arg(long, value_name = "NAME", default_value = "auto")]
+    level: String,
+    /// Number of threads; 0 uses one per core. Does not affect results.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    threads: usize,
 }
 
 impl InferenceDeviceArgs {
     /// The latest checkpoint on this device.
     pub fn model_options(&self) -> ModelOptions {
         let (kind, index) = self.device;
-        let device = backend::Config { kind, index, ..self.cpu.config(self.cpu.threads) };
+        let device = backend::Config {
+            kind,
+            index,
+            level: self.level.clone(),
+            threads: self.threads,
+            ..backend::Config::cpu()
+        };
         ModelOptions { device, ..ModelOptions::default() }
     }
 }

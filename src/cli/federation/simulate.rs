@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::builder::RangedU64ValueParser;
 use neuroshard_diloco::aggregate::MAX_PEERS;
 use neuroshard_diloco::simulate::{GridAxis, Record, Scenario, expand, simulate};
+use neuroshard_kernels::backend;
 
 use super::speedup;
 use crate::cli::output::Stdout;
@@ -45,8 +46,9 @@ pub struct Args {
     /// Repeat every run with each of these seeds instead of the file's. --speedup averages them.
     #[arg(long, value_name = "SEED,SEED...", value_delimiter = ',')]
     seeds: Vec<u64>,
-    #[command(flatten)]
-    device: device::DeviceArgs,
+    /// Number of threads; 0 uses one per core. Does not affect results.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    threads: usize,
 }
 
 const EXAMPLES: &str = "\
@@ -59,7 +61,8 @@ Examples:
 /// Runs the command. A run that fails, for example by diverging, does not end a sweep.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut runs = args.runs()?;
-    let kernels = device::open(&args.device.config(args.device.threads))?;
+    let kernels =
+        device::open(&backend::Config { threads: args.threads, ..backend::Config::cpu() })?;
     if args.speedup {
         let scenarios: Vec<_> = runs.into_iter().map(|(_, scenario)| scenario).collect();
         let format = if args.json { speedup::Format::Json } else { speedup::Format::Text };

@@ -47,7 +47,7 @@ pub struct Args {
     /// fewer_steps, same_batch, false_step, forged_loss, forged_moments,
     /// false_accusation or sleeping_auditor. Fraud followed by silence or by a concession in the
     /// dispute: staller or conceder.
-    #[arg(long, value_name = "KIND", default_value = DEFAULT_ATTACK, alias = "attack")]
+    #[arg(long, value_name = "KIND", default_value = DEFAULT_ATTACK)]
     pub lie: MemberAttack,
     /// Total running time, including startup and shutdown. Open audits may add half a minute.
     /// Audits are random, so the time doubles at most if a Byzantine member is not removed by then.
