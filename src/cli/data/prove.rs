@@ -24,9 +24,6 @@ pub struct ProveArgs {
     /// Sequence length in tokens (train.seq_len of the run).
     #[arg(long, value_name = "TOKENS")]
     seq_len: u32,
-    /// Index into the held-out sequences instead.
-    #[arg(long, action = ArgAction::SetTrue)]
-    heldout: bool,
     /// The output file, which must not exist.
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
@@ -34,8 +31,7 @@ pub struct ProveArgs {
 
 pub fn prove(args: &ProveArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let corpus = Corpus::open(&args.dir)?;
-    let part = if args.heldout { Subset::HeldOut } else { Subset::Training };
-    let proof = corpus.prove(part, args.sequence, args.seq_len)?;
+    let proof = corpus.prove(Subset::Training, args.sequence, args.seq_len)?;
     files::write_new(&args.out, &[&proof]).map_err(DataError::from)?;
     let manifest = corpus.manifest();
     let tokens = (u64::from(args.seq_len) + 1) * u64::from(manifest.token_bytes);
