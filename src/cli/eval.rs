@@ -33,7 +33,7 @@ pub struct Args {
     #[arg(long, value_name = "TOKENS")]
     seq_len: Option<usize>,
     /// The JSON field or table column that contains the text. Default: text.
-    #[arg(long, visible_alias = "column", value_name = "NAME", requires = "input")]
+    #[arg(long, value_name = "NAME", requires = "input")]
     field: Option<String>,
     /// Skip at most this many unreadable records, as in `data prepare`.
     #[arg(long, value_name = "N|P%", requires = "input")]

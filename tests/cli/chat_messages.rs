@@ -254,7 +254,7 @@ fn prepare_shows_the_mask_and_names_what_it_does_not_use() {
     let rows: String = (0..40).map(|i| format!("Q{i},A,Q{i:080} A\n")).collect();
     fs::write(dir.join("in.csv"), format!("instruction,output,text\n{rows}")).unwrap();
     assert!(prepare(&["in.csv"]).ok().stdout.contains("[[A<|im_end|>]]"));
-    let said = prepare(&["in.csv", "--column=text"]).ok().stdout;
+    let said = prepare(&["in.csv", "--field=text"]).ok().stdout;
     assert!(said.contains(r#"not used     "instruction", "output""#), "{said}");
 
     // A chat in several examples would count as several units of privacy.

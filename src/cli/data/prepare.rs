@@ -49,13 +49,10 @@ pub struct Args {
     /// for untrusted text. Chat messages are always read this way.
     #[arg(long)]
     split_special_tokens: bool,
-    /// Read this JSON field as plain text, even if the records are chats. Use dots for a nested
-    /// field: meta.body. Default: text.
+    /// Read this JSON field or table column as plain text, even if the records are chats. Use dots
+    /// for a nested field: meta.body. Default: text.
     #[arg(long, value_name = "NAME")]
     field: Option<String>,
-    /// Read this Parquet, CSV or TSV column as plain text. Default: text.
-    #[arg(long, value_name = "NAME")]
-    column: Option<String>,
     /// Insist that all records are chats. `messages`, `conversations` and instruction records are
     /// recognized anyway. Chats need a --tokenizer with a chat template, and only their answers
     /// count in the loss.
@@ -123,13 +120,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         chat_template: args.chat_template.clone(),
         split_special_tokens: args.split_special_tokens,
         field: args.field.clone().unwrap_or(data::DEFAULT_FIELD.into()),
-        column: args.column.clone().unwrap_or(data::DEFAULT_FIELD.into()),
         chat: args.chat,
-        plain_text: args
-            .field
-            .iter()
-            .chain(&args.column)
-            .any(|name| !data::CHAT_FIELDS.contains(&&name[..])),
+        plain_text: args.field.as_deref().is_some_and(|name| !data::CHAT_FIELDS.contains(&name)),
         max_bad_records: args.max_bad_records.unwrap_or_default(),
         licence: args.licence.clone(),
         source: args.source.clone(),

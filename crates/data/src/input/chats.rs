@@ -252,8 +252,7 @@ impl Input {
             FileKind::Txt | FileKind::Bin(_) => return false,
             _ if options.chat => return true,
             _ if options.plain_text => return false,
-            FileKind::Json => &options.field,
-            FileKind::Parquet | FileKind::Csv => &options.column,
+            FileKind::Json | FileKind::Parquet | FileKind::Csv => &options.field,
         };
         let names = self.field_names();
         let are_chats = fields::are_chats(&names, wanted);

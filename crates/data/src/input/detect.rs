@@ -138,10 +138,10 @@ fn detect_contents(
             Records::Absent(reason) => return Detected::WithoutText(format!("JSON: {reason}")),
             Records::Present | Records::Unknown => FileKind::Json,
         },
-        "csv" | "tsv" | "tab" | "psv" => match find_column(&text, read_options.column) {
+        "csv" | "tsv" | "tab" | "psv" => match find_column(&text, read_options.field) {
             Ok(_) => FileKind::Csv,
             Err(missing)
-                if are_chats(&missing.known.iter().cloned().collect(), read_options.column) =>
+                if are_chats(&missing.known.iter().cloned().collect(), read_options.field) =>
             {
                 FileKind::Csv
             }

@@ -76,7 +76,7 @@ pub fn find_inputs(
     }
     let FoundInputs { inputs, passed_over } = &finder.found;
     // A field or column was named, probably with a typo.
-    let is_named = [read_options.field, read_options.column].iter().any(|n| *n != DEFAULT_FIELD);
+    let is_named = read_options.field != DEFAULT_FIELD;
     let is_found =
         inputs.iter().any(|input| !matches!(input.kind, FileKind::Txt | FileKind::Bin(_)));
     if let Some((path, reason)) = finder.without_text

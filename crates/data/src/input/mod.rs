@@ -132,10 +132,8 @@ pub(super) type Visit<'a> = &'a mut dyn FnMut(Result<Item, BadRecord>) -> Result
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReadOptions<'a> {
-    /// The field of JSON lines that holds the text.
+    /// The JSON field or table column that holds the text.
     pub field: &'a str,
-    /// The column of Parquet that holds the text.
-    pub column: &'a str,
     /// For token files: the separator of documents, and the size of the vocabulary. `None` without
     /// a tokenizer.
     pub tokens: Option<(u32, usize)>,
@@ -145,7 +143,7 @@ pub(super) struct ReadOptions<'a> {
 
 impl Default for ReadOptions<'_> {
     fn default() -> Self {
-        Self { field: DEFAULT_FIELD, column: DEFAULT_FIELD, tokens: None, chats: None }
+        Self { field: DEFAULT_FIELD, tokens: None, chats: None }
     }
 }
 
@@ -177,8 +175,7 @@ impl Input {
     pub fn field_name(&self, read_options: &ReadOptions<'_>) -> String {
         match self.kind {
             _ if read_options.chats.is_some() => String::new(),
-            FileKind::Json => read_options.field.to_owned(),
-            FileKind::Parquet | FileKind::Csv => read_options.column.to_owned(),
+            FileKind::Json | FileKind::Parquet | FileKind::Csv => read_options.field.to_owned(),
             FileKind::Txt | FileKind::Bin(_) => String::new(),
         }
     }
@@ -199,8 +196,8 @@ impl Input {
                 visit(Ok(Item::End))
             }
             FileKind::Json => json::read(&self.path, open_text()?, read_options.field, visit),
-            FileKind::Csv => csv_file::read(&self.path, open_text()?, read_options.column, visit),
-            FileKind::Parquet => parquet_file::read(&self.path, read_options.column, visit),
+            FileKind::Csv => csv_file::read(&self.path, open_text()?, read_options.field, visit),
+            FileKind::Parquet => parquet_file::read(&self.path, read_options.field, visit),
             FileKind::Bin(format) => bin::read(&self.path, format, read_options.tokens, visit),
         }
     }
@@ -259,7 +256,7 @@ impl std::fmt::Display for Missing {
         let same = all().find(|known| last(known) == name.to_lowercase());
         let near = same.or_else(|| nearest(name, all()));
         let hint = near.map(|near| format!("; did you mean {near:?}?")).unwrap_or_default();
-        write!(f, "no {what} {name:?}; it has {listed}{more} (--{what} names one{hint})")
+        write!(f, "no {what} {name:?}; it has {listed}{more} (--field names one{hint})")
     }
 }
 

@@ -99,7 +99,7 @@ impl<'a> EvalData<'a> {
         max_bad_records: MaxBadRecords,
     ) -> Result<Self, DataError> {
         let tokens = Some((tokenizer.end_of_text(), tokenizer.vocab_size()));
-        let options = ReadOptions { field, column: field, tokens, chats: None };
+        let options = ReadOptions { field, tokens, chats: None };
         let FoundInputs { mut inputs, passed_over } = find_inputs(&[path.to_owned()], &options)?;
         assign_splits(&mut inputs);
         let (inputs, others): (Vec<_>, Vec<_>) =
@@ -119,10 +119,9 @@ impl<'a> EvalData<'a> {
             description += &format!(" ({})", names(&inputs));
         }
         // No chat is truncated.
-        let column = field.into();
         let field = field.into();
         let seq_len = u64::MAX;
-        let whole = Options { field, column, seq_len, ..Options::default() };
+        let whole = Options { field, seq_len, ..Options::default() };
         let chats = ChatEncoder::for_inputs(&inputs, &whole, Some(tokenizer), template)?;
         let has_chats = chats.is_some();
         if has_chats {

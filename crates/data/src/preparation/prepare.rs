@@ -41,13 +41,11 @@ pub struct Options {
     pub chat_template: Option<PathBuf>,
     /// Whether special tokens in the text are spelled out instead of parsed. Default false.
     pub split_special_tokens: bool,
-    /// The field of JSON that holds the text, such as `text`, which is the default, or `meta.body`.
+    /// The JSON field or table column that holds the text, such as `meta.body`. Default `text`.
     pub field: String,
-    /// The column of Parquet and CSV that holds the text. Default `text`.
-    pub column: String,
     /// Reads records as chats even if the first ones are not. Default false.
     pub chat: bool,
-    /// Reads `field` or `column` as plain text even if the records are chats. Default false.
+    /// Reads `field` as plain text even if the records are chats. Default false.
     pub plain_text: bool,
     /// The maximum number of unreadable records to skip.
     pub max_bad_records: MaxBadRecords,
@@ -79,7 +77,7 @@ pub struct Options {
 impl Options {
     fn read_options(&self, tokenizer: Option<&Tokenizer>) -> ReadOptions<'_> {
         let tokens = tokenizer.map(|it| (it.end_of_text(), it.vocab_size()));
-        ReadOptions { field: &self.field, column: &self.column, tokens, chats: None }
+        ReadOptions { field: &self.field, tokens, chats: None }
     }
 }
 
@@ -92,7 +90,6 @@ impl Default for Options {
             chat_template: None,
             split_special_tokens: false,
             field: DEFAULT_FIELD.into(),
-            column: DEFAULT_FIELD.into(),
             chat: false,
             plain_text: false,
             max_bad_records: MaxBadRecords::Few,

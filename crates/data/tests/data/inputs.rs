@@ -281,12 +281,12 @@ fn invalid_inputs_are_reported() {
     let whole = fs::read(&path).unwrap();
     check("p1.parquet", &whole[..whole.len() / 2], &["truncated"]);
     check("p2.parquet", b"PAR1", &["truncated"]);
-    let column = Options { column: "body".into(), ..options(base.tokenizer()) };
+    let column = Options { field: "body".into(), ..options(base.tokenizer()) };
     let error = prepare(std::slice::from_ref(&path), &base.path("o"), &column, &|_| {})
         .unwrap_err()
         .to_string();
     assert!(error.contains("\"body\"") && error.contains("\"id\", \"text\""), "{error}");
-    let column = Options { column: "id".into(), ..options(base.tokenizer()) };
+    let column = Options { field: "id".into(), ..options(base.tokenizer()) };
     let error = prepare(&[path], &base.path("o"), &column, &|_| {}).unwrap_err().to_string();
     assert!(error.contains("\"id\" is not a string column"), "{error}");
 }
