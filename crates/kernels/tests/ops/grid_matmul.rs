@@ -21,6 +21,7 @@ const EXTENTS: &[[usize; 3]] = &[
     [5, 7, 3],      // odd, less than a vector
     [2, 258, 20],   // two rows
     [19, 70, 37],   // several tiles in both directions, small enough to emulate VNNI
+    [18, 65, 64],   // whole AVX2 tiles, one of them across two panels
     [32, 256, 48],  // a whole group, whole panels
     [37, 515, 18],  // more than two groups, rows that split a pair
     [261, 34, 258], // two groups in both gradients

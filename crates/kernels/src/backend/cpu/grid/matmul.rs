@@ -260,7 +260,15 @@ unsafe fn narrow_rows<V: Lanes>(
     for row in rows.clone() {
         let from = &sums[(row - rows.start) * stride..][..count];
         // SAFETY: by this function's contract.
-        unsafe { convert::<V, _, _>(out.row(row, columns.start, count), from) };
+        unsafe {
+            let to = out.row(row, columns.start, count);
+            // A row of a block is too short for the hardware prefetcher.
+            let ahead = to.as_ptr().wrapping_add(2 * out.width()).cast::<f32>();
+            for line in 0..count / (2 * LINE) {
+                V::prefetch(ahead.wrapping_add(line * LINE));
+            }
+            convert::<V, _, _>(to, from);
+        }
     }
 }
 

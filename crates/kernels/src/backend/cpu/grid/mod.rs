@@ -6,6 +6,8 @@
 #[cfg(target_arch = "x86_64")]
 pub(super) mod amx;
 pub(super) mod attention;
+#[cfg(target_arch = "x86_64")]
+mod avx2;
 mod layout;
 pub(super) mod matmul;
 mod multiply;

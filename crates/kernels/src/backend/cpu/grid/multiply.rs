@@ -7,6 +7,8 @@ use std::ops::Range;
 
 use super::layout::{OperandSide, PANEL, PackedGroup, PanelRow, UNROLL};
 use crate::backend::cpu::lanes::Lanes;
+#[cfg(target_arch = "x86_64")]
+use crate::backend::cpu::level::Isa;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::matmul::prefetch::Prefetcher;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
@@ -79,7 +81,13 @@ pub(super) fn multiply_prefetching(
         // SAFETY: the features were detected, and the product fits.
         return unsafe { with_vnni(product) };
     }
-    at_level!(level, without_vnni(product: &GroupProduct<'_>));
+    let first_column = match level.0 {
+        #[cfg(target_arch = "x86_64")]
+        // SAFETY: the features were detected.
+        Isa::Avx2 if a.lines >= PANEL => unsafe { super::avx2::multiply_whole_tiles(product) },
+        _ => 0,
+    };
+    at_level!(level, without_vnni(product: &GroupProduct<'_>, first_column: usize));
 }
 
 /// A product that fits its output.
@@ -97,30 +105,32 @@ pub(super) struct GroupProduct<'a> {
 #[target_feature(enable = "avx2,fma,avx512f,avx512bw,avx512dq,avx512vl,avx512vnni")]
 unsafe fn with_vnni(product: &GroupProduct<'_>) {
     // SAFETY: by this function's contract.
-    unsafe { product.run::<crate::backend::cpu::lanes::Avx512, true>() }
+    unsafe { product.run::<crate::backend::cpu::lanes::Avx512, true>(0) }
 }
 
 /// # Safety
 /// `V`'s instruction set is available.
 #[inline(always)]
-unsafe fn without_vnni<V: Lanes>(product: &GroupProduct<'_>) {
+unsafe fn without_vnni<V: Lanes>(product: &GroupProduct<'_>, first_column: usize) {
     // SAFETY: by this function's contract.
-    unsafe { product.run::<V, false>() }
+    unsafe { product.run::<V, false>(first_column) }
 }
 
 impl GroupProduct<'_> {
+    /// Computes the outputs from `first_column` on, which is a multiple of two vectors.
+    ///
     /// # Safety
     /// `V`'s instruction set is available, and VNNI if it is asked for.
     #[inline(always)]
-    unsafe fn run<V: Lanes, const VNNI: bool>(&self) {
+    unsafe fn run<V: Lanes, const VNNI: bool>(&self, first_column: usize) {
         // SAFETY: by this function's contract. The sums take half the registers.
         unsafe {
             match self.a.lines {
-                1 => self.tiles::<V, VNNI, 1, true>(),
-                2 => self.tiles::<V, VNNI, 2, true>(),
-                3..=16 => self.tiles::<V, VNNI, 4, true>(),
-                _ if const { V::LEN == 16 } => self.tiles::<V, VNNI, 8, false>(),
-                _ => self.tiles::<V, VNNI, 4, false>(),
+                1 => self.tiles::<V, VNNI, 1, true>(first_column),
+                2 => self.tiles::<V, VNNI, 2, true>(first_column),
+                3..=16 => self.tiles::<V, VNNI, 4, true>(first_column),
+                _ if const { V::LEN == 16 } => self.tiles::<V, VNNI, 8, false>(first_column),
+                _ => self.tiles::<V, VNNI, 4, false>(first_column),
             }
         }
     }
@@ -131,14 +141,17 @@ impl GroupProduct<'_> {
     /// # Safety
     /// As [`Self::run`]. `ROWS` divides `V::LEN`.
     #[inline(always)]
-    unsafe fn tiles<V: Lanes, const VNNI: bool, const ROWS: usize, const FEW: bool>(&self) {
+    unsafe fn tiles<V: Lanes, const VNNI: bool, const ROWS: usize, const FEW: bool>(
+        &self,
+        first_column: usize,
+    ) {
         let Self { a, b, .. } = self;
         let depth = a.depth.min(b.depth);
         let row_tiles = a.lines.div_ceil(ROWS);
         let panels = 2 * V::LEN / PANEL;
         let share = PANEL.div_ceil(row_tiles);
         let mut next = self.next;
-        for j in 0..b.lines.div_ceil(2 * V::LEN) {
+        for j in first_column / (2 * V::LEN)..b.lines.div_ceil(2 * V::LEN) {
             let column = j * 2 * V::LEN;
             let has_second = column + V::LEN < b.lines;
             let second = if has_second { column + V::LEN } else { column };
