@@ -41,6 +41,9 @@ impl JobConfig {
         parent.model.vocab = Some(dims.vocab);
         let done = manifest.progress.step;
         let derived = derived_keys(manifest);
+        if done == 0 && manifest.config.lines().any(|line| line == INFERENCE_PROFILE) {
+            parent.numerics.profile = train::Profile::Grid;
+        }
         let mut dropped = self.not_inherited(&parent, &derived)?;
         let load = |parent: &RunConfig, dropped: &[&str]| {
             // A planned growth refers to the parent's model and steps.
@@ -152,6 +155,10 @@ pub(super) fn derived_keys(manifest: &Manifest) -> Vec<&'static str> {
 
 /// The start of [`derived_comment`].
 pub(super) const DERIVED: &str = "# Not set explicitly: ";
+/// Marks an import whose profile was not set explicitly. It has `bf16`, which multiplies the
+/// published weights unchanged, but training is faster in the default of new runs.
+pub(super) const INFERENCE_PROFILE: &str =
+    "# Runs that start from this one do not inherit numerics.profile.";
 /// Settings that are fitted to one training job.
 const DERIVABLE: [&str; 12] = [
     "optim.betas",

@@ -13,7 +13,7 @@ use neuroshard_train::{export, model};
 
 use super::initial_state::{write_base, write_step_zero};
 use crate::config::RunConfig;
-use crate::job::inherit::derived_comment;
+use crate::job::inherit::{INFERENCE_PROFILE, derived_comment};
 use crate::job::lora::warn_of_new_tokens;
 use crate::job::{BEGAN_FROM, Error, TOKENIZER_FILE, check_vocab, plan_for};
 
@@ -113,7 +113,7 @@ impl Import<'_> {
             Some(_) => read_factor(&plan, adapter.as_ref(), name, values),
             None => read_model(name, values),
         };
-        let toml = derived_comment(&config, &[]) + &config.to_toml().map_err(Error::from)?;
+        let toml = config_comments(&config) + &config.to_toml().map_err(Error::from)?;
         let state_hash = write_step_zero(&read, staging.dir(), &toml, &plan, attachments)?;
         let text = format!("{BEGAN_FROM}the import of {:?}.\n{toml}", self.source);
         let written = staging.write("config.toml", text.as_bytes());
@@ -236,6 +236,15 @@ impl Import<'_> {
         }
         Ok(kept)
     }
+}
+
+/// The comments that tell later runs which settings of `config` were not set explicitly.
+fn config_comments(config: &RunConfig) -> String {
+    let derived = derived_comment(config, &[]);
+    if config.given.contains("numerics.profile") {
+        return derived;
+    }
+    format!("{derived}{INFERENCE_PROFILE}\n")
 }
 
 /// Checks that the model has an embedding for every token of ordinary text. Returns a description.
