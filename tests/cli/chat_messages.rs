@@ -268,6 +268,15 @@ fn prepare_shows_the_mask_and_names_what_it_does_not_use() {
 }
 
 #[test]
+fn template_variables_that_rendering_overwrites_are_reported() {
+    let mut chat = chat(json!([user("Q"), assistant("A")]));
+    chat.variables = serde_json::from_str(r#"{"messages": 1, "mood": "calm"}"#).unwrap();
+    let template = turns("{{ m.content }}{{ mood }}", "");
+    let found = template.examples(codec().tokenizer().unwrap(), &chat, usize::MAX).unwrap();
+    assert_eq!(Vec::from_iter(found.unused_fields), ["chat_template_kwargs.messages"]);
+}
+
+#[test]
 fn unused_fields_of_parts_and_calls_are_reported() {
     let answer = with(assistant(""), "content", json!([{"text": "A", "learn": false}]));
     let mut call = call();

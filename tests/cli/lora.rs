@@ -75,6 +75,10 @@ fn exports_and_imports_preserve_the_model() {
         ("alpha_pattern", json!({"q_proj": 1}), "alpha_pattern"),
         ("init_lora_weights", json!("pissa"), "pissa"),
         ("target_modules", json!(["q_proj"]), "down_proj"),
+        ("target_modules", json!(r".*\.(?!up)\w+_proj"), "up_proj"),
+        ("target_modules", json!("("), "target_modules"),
+        ("exclude_modules", json!(["v_proj"]), "v_proj"),
+        ("layers_to_transform", json!(1), "layers.0"),
         ("r", json!(3), "q_proj.lora_A"),
         ("r", json!(u64::MAX), "lora_rank"),
     ] {
@@ -82,6 +86,24 @@ fn exports_and_imports_preserve_the_model() {
         config[key] = value;
         fs::write(&path, config.to_string()).unwrap();
         run(dir, "import --hf base --out never").refused(1, &[words]);
+    }
+}
+
+#[test]
+fn fine_tuning_an_import_uses_grid_unless_a_profile_was_set() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    run(dir, "export r --hf base").ok();
+    let bf16 = " --set numerics.profile=bf16";
+    let cases = [("", "", "grid"), (bf16, "", "bf16"), ("", bf16, "bf16")];
+    for (case, (at_import, at_training, expected)) in cases.into_iter().enumerate() {
+        run(dir, &format!("import --hf base --out i{case}{at_import}")).ok();
+        let tune = TUNE.replace("--from r", &format!("--from i{case}"));
+        run(dir, &format!("train t{case} {tune}{at_training}")).ok();
+        for (run, profile) in [("i", "bf16"), ("t", expected)] {
+            let config = fs::read_to_string(dir.join(format!("{run}{case}/config.toml"))).unwrap();
+            assert!(config.contains(&format!("profile = \"{profile}\"")), "{run}{case}: {config}");
+        }
     }
 }
 

@@ -210,7 +210,8 @@ fn check_context(
     for (name, value) in variables.fields().iter().filter(|(name, _)| name != "documents") {
         let mut words =
             renderer.template.source().split(|c: char| !c.is_alphanumeric() && c != '_');
-        if !value.is_null() && !words.any(|word| word == name) {
+        let is_used = !renderer.template.is_reserved(name) && words.any(|word| word == name);
+        if !value.is_null() && !is_used {
             found.unused_fields.insert(format!("chat_template_kwargs.{name}"));
         }
     }

@@ -190,6 +190,12 @@ impl ChatTemplate {
             && self.probed.sample_text.get_or_init(sample).contains(text)
     }
 
+    /// Whether rendering overwrites the variable `name`, so that a chat cannot set it.
+    fn is_reserved(&self, name: &str) -> bool {
+        ["messages", "tools", "add_generation_prompt"].contains(&name)
+            || self.variables.contains_key(name)
+    }
+
     /// Runs the template on escaped messages and variables, of which one may be `tools`.
     fn render(
         &self,

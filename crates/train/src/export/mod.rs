@@ -16,6 +16,7 @@ mod header;
 mod kept;
 mod model_type;
 mod peft;
+mod peft_targets;
 mod rope;
 mod shards;
 mod tensors;

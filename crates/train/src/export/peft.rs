@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 
 use super::dir::{float_name, read_floats};
 use super::header::{self, TensorEntry};
+use super::peft_targets::PeftTargets;
 use super::{Error, ExportSummary, KeptFile, stage};
 use crate::model::{Dims, LORA_FACTORS, Lora, is_lora_a};
 
@@ -47,15 +48,17 @@ impl PeftAdapter {
         }
         let mut left = header::read(&file)?;
         let mut tensors = BTreeMap::new();
-        for pair in factors(&dims).chunks(2) {
+        for (index, pair) in factors(&dims).chunks(2).enumerate() {
+            let layer = index / MODULES.len();
             // Tensors that are not targeted remain, and are rejected: PEFT would ignore them.
-            let is_here = |target: &String| pair[0].peft_name.contains(&format!(".{target}.lora_"));
-            if targets.as_ref().is_some_and(|all| !all.iter().any(is_here))
+            if !targets
+                .contains(layer, &pair[0].module)
+                .map_err(|why| Error::rejected(&config, why, MERGE))?
                 || pair.iter().all(|factor| !left.contains_key(&factor.peft_name))
             {
                 continue;
             }
-            for PeftFactor { name, peft_name, shape } in pair {
+            for PeftFactor { name, peft_name, shape, .. } in pair {
                 let fits = |it: &TensorEntry| it.shape == shape && float_name(it.dtype).is_some();
                 let Some(entry) = left.remove(peft_name).filter(fits) else {
                     let what = format!("no tensor {peft_name} of floats with the shape {shape:?}");
@@ -152,9 +155,9 @@ fn write_files(
     Ok(staging.publish()?)
 }
 
-/// Reads rank and scale, and the targeted modules unless they are a pattern. PEFT keeps gaining
-/// variants, so any unknown key that is set is an error.
-fn read_config(path: &Path) -> Result<(Lora, Option<Vec<String>>), Error> {
+/// Reads rank, scale and the targeted modules. PEFT keeps gaining variants, so any unknown key
+/// that is set is an error.
+fn read_config(path: &Path) -> Result<(Lora, PeftTargets), Error> {
     let rejected = |what: &str| Error::rejected(path, what, MERGE);
     let json = header::read_bounded(path, MAX_CONFIG_BYTES)?;
     let config: Map<_, _> =
@@ -182,14 +185,15 @@ fn read_config(path: &Path) -> Result<(Lora, Option<Vec<String>>), Error> {
         // Its scale is alpha / sqrt(r).
         alpha *= (rank as f64).sqrt();
     }
-    let targets =
-        config.get("target_modules").and_then(|it| serde_json::from_value(it.clone()).ok());
+    let targets = PeftTargets::from_config(&config).map_err(|why| rejected(&why))?;
     Ok((Lora { rank: rank as usize, alpha, base: None }, targets))
 }
 
 /// One tensor of an adapter.
 struct PeftFactor {
     name: String,
+    /// Such as `model.layers.0.mlp.up_proj`.
+    module: String,
     peft_name: String,
     /// In PEFT, which does not transpose B.
     shape: [usize; 2],
@@ -204,9 +208,9 @@ fn factors(dims: &Dims) -> Vec<PeftFactor> {
             true => ('A', [shape[0], shape[1]]),
             false => ('B', [shape[1], shape[0]]),
         };
-        let peft_name =
-            format!("base_model.model.model.layers.{layer}.{part}.{module}.lora_{letter}.weight");
-        PeftFactor { name, peft_name, shape }
+        let module = format!("model.layers.{layer}.{part}.{module}");
+        let peft_name = format!("base_model.model.{module}.lora_{letter}.weight");
+        PeftFactor { name, module, peft_name, shape }
     };
     dims.trainable_shapes().into_iter().enumerate().map(factor).collect()
 }
@@ -230,7 +234,7 @@ const MODULES: [(&str, &str); 7] = [
     ("mlp", "up_proj"),
     ("mlp", "down_proj"),
 ];
-/// Keys that are read, that the names of the tensors imply, or that do not affect inference.
+/// Keys that are read, or that do not affect inference.
 const SUPPORTED_KEYS: &[&str] = &[
     "r",
     "lora_alpha",
