@@ -226,6 +226,7 @@ def main():
     parser.add_argument("--model", default="nano", choices=["nano", "tiny"], help="the peers are tuned for nano only")
     parser.add_argument("--tokens", type=float, default=8e5, help="length of our run that sets the target")
     parser.add_argument("--threads", type=int, default=len(os.sched_getaffinity(0)))
+    parser.add_argument("--peers", nargs="+", choices=PEERS, default=list(PEERS), help="PyTorch's optimizers; default: both")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--set", action="append", default=[], metavar="PEER.KEY=VALUE", help="such as adamw.lr=2e-3")
     parser.add_argument("--ours", action="append", default=[], metavar="SECTION.KEY=VALUE", help="for tuning: a setting of ours")
@@ -249,7 +250,7 @@ def main():
             return print(json.dumps(train(args, corpus, tokens, args.only)))
         runs = [train(args, corpus, tokens // part, "ours") for part in (2, 1)]
         target, sides = runs[-1]["bits_per_byte"], {"ours": {"runs": runs, "needed": runs[-1]}}
-        for side in PEERS:
+        for side in args.peers:
             sides[side] = enclose(target, tokens, lambda tokens: train(args, corpus, tokens, side))
     title = f"{args.model} to {target:.3f} bits per byte: {cpu()[0]}, {args.threads} threads, PyTorch in {'bf16' if HAS_BF16 else 'f32'}"
     result = {"title": title, "target": target, "peers": PEERS, "sides": sides}

@@ -1,9 +1,10 @@
 """Compares LoRA with Hugging Face's PEFT in f32: ten training steps, and adapters in both directions.
 
     scripts/test.sh peft
-    NEUROSHARD_BIN=PROGRAM python3 tests/clients/peft_check.py MODEL_FOLDER
+    NEUROSHARD_BIN=PROGRAM python3 tests/clients/peft_check.py MODEL_FOLDER [--sequential-head]
 
-Without a folder it uses a small model of its own.
+Without a folder it uses a small model of its own. With a large vocabulary, the order in which the LM head's input
+gradient is summed shows in the losses. --sequential-head makes PyTorch use our order.
 """
 
 import json
@@ -73,6 +74,22 @@ def peft_losses(model, batch):
         yield loss.item()
 
 
+class SequentialHead(torch.autograd.Function):
+    """A frozen LM head whose input gradient is one f32 chain over the vocabulary."""
+
+    @staticmethod
+    def forward(context, hidden, weight):
+        context.weight = weight
+        return hidden @ weight.T
+
+    @staticmethod
+    def backward(context, dlogits):
+        total = torch.zeros(*dlogits.shape[:-1], context.weight.shape[1])
+        for column, row in zip(dlogits.split(1, dim=-1), context.weight):
+            total.addcmul_(column, row)
+        return total, None
+
+
 def compare(what, ours, theirs):
     worst = max(abs(a - b) for a, b in zip(ours, theirs, strict=True))
     print(f"{what}: the losses differ by at most {worst:.1e}")
@@ -94,6 +111,9 @@ def main(work):
 
     model = get_peft_model(load(), LoraConfig(r=16, lora_alpha=32, target_modules="all-linear"))
     model.save_pretrained(work / "new")
+    if "--sequential-head" in sys.argv[2:]:
+        head = model.get_output_embeddings()
+        head.forward = lambda hidden: SequentialHead.apply(hidden, head.weight)
     ours = our_losses(work, "new", folder, batch, STEPS)
     assert ours[-1] < ours[0] - 100 * TOLERANCE, ours
     compare(f"{STEPS} steps, from {ours[0]:.4f} to {ours[-1]:.4f}", ours, list(peft_losses(model, batch)))
