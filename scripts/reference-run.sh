@@ -30,7 +30,7 @@ if [[ ${1:-} = short && $# -le 2 ]]; then
   books=("$project"/docs/{reference/arithmetic,reference/datasets,explanation/design-decisions,reference/cost-model}.md)
   MINUTES=0 DELAY_MS=1 SCRIPTS=$project/slurm vocab=320 seq_len=16 questions=4 tuning_steps=600 tuning_lr=0.005
   SETTINGS+=" model.width=32 model.layers=4 model.heads=2 model.kv_heads=1 model.ffn=64 train.batch_sequences=2
-    train.steps=1000000 train.eval_sequences=2 optim.kind=adamw outer.inner_steps=4 outer.momentum=0.9 federation.round_s=1
+    train.steps=1000000 train.eval_sequences=2 optim.kind=adamw outer.inner_steps=4 outer.momentum=0.9 federation.round_s=15
     federation.growth_rounds=2 federation.span_steps=12 federation.audit_percent=25 federation.draw_window_s=2"
 elif [ $# -ge 6 ]; then
   dir=$(realpath "$2") && mkdir "$dir" "$dir/release"

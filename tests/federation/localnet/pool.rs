@@ -24,7 +24,8 @@ const SETTINGS: &[&str] = &[
     "train.eval_sequences=2",
     "outer.inner_steps=2",
     "federation.span_steps=4",
-    "federation.round_s=1",
+    // The model grows only if every member could train two batches per step in this time.
+    "federation.round_s=20",
     "federation.growth_rounds=1",
     "federation.draw_window_s=1",
 ];
