@@ -96,7 +96,7 @@ const AFTER_HELP: &str = "\
 Creates a run at step 0. Use it with generate, eval, serve and export, or train it further, with a
 fresh optimizer state and the settings given here:
 
-  neuroshard train --resume --set run.dir=RUN
+  neuroshard train NEW --from RUN
 
 Auxiliary files (chat template, generation config, license) are kept and written back on export.
 Code and pickles are never read. If the model has an unsupported feature (another architecture,

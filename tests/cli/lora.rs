@@ -75,8 +75,8 @@ fn exports_and_imports_preserve_the_model() {
         ("alpha_pattern", json!({"q_proj": 1}), "alpha_pattern"),
         ("init_lora_weights", json!("pissa"), "pissa"),
         ("target_modules", json!(["q_proj"]), "down_proj"),
-        ("target_modules", json!(r".*\.(?!up)\w+_proj"), "up_proj"),
-        ("target_modules", json!("("), "target_modules"),
+        ("target_modules", json!(r".*\.[^u]\w*_proj"), "up_proj"),
+        ("target_modules", json!([1]), "target_modules"),
         ("exclude_modules", json!(["v_proj"]), "v_proj"),
         ("layers_to_transform", json!(1), "layers.0"),
         ("r", json!(3), "q_proj.lora_A"),
@@ -105,6 +105,15 @@ fn fine_tuning_an_import_uses_grid_unless_a_profile_was_set() {
             assert!(config.contains(&format!("profile = \"{profile}\"")), "{run}{case}: {config}");
         }
     }
+}
+
+#[test]
+fn an_import_with_heads_too_wide_for_grid_is_fine_tuned_in_bf16() {
+    let temp = pretrained(&["numerics.profile=bf16", "model.head_dim=288"]);
+    let dir = temp.path();
+    run(dir, "export r --hf base").ok();
+    run(dir, "import --hf base --out wide").ok();
+    run(dir, &format!("train tuned {}", TUNE.replace("--from r", "--from wide"))).ok();
 }
 
 #[test]

@@ -51,9 +51,7 @@ impl PeftAdapter {
         for (index, pair) in factors(&dims).chunks(2).enumerate() {
             let layer = index / MODULES.len();
             // Tensors that are not targeted remain, and are rejected: PEFT would ignore them.
-            if !targets
-                .contains(layer, &pair[0].module)
-                .map_err(|why| Error::rejected(&config, why, MERGE))?
+            if !targets.contains(layer, &pair[0].module)
                 || pair.iter().all(|factor| !left.contains_key(&factor.peft_name))
             {
                 continue;

@@ -1,6 +1,6 @@
 //! Which modules the config of a PEFT adapter targets. PEFT ignores the tensors of all others.
 
-use fancy_regex::Regex;
+use regex::bytes::{Regex, RegexBuilder};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -8,8 +8,8 @@ use serde_json::{Map, Value};
 pub(super) struct PeftTargets {
     included: Modules,
     excluded: Modules,
-    /// `None` means all layers.
-    layers: Option<Vec<usize>>,
+    /// Empty means all layers.
+    layers: Vec<i64>,
 }
 
 enum Modules {
@@ -17,16 +17,14 @@ enum Modules {
     Names(Vec<String>),
     /// Matches whole names.
     Pattern(Regex),
+    /// A pattern that is too large, or needs Python's engine. The adapter's tensors then decide.
+    Unknown,
 }
 
 impl PeftTargets {
     /// Reads the keys of an `adapter_config.json`. An error names the invalid one.
     pub fn from_config(config: &Map<String, Value>) -> Result<Self, String> {
-        let mut layers = Some(list(config, "layers_to_transform")?).filter(|it| !it.is_empty());
-        let containers: Vec<String> = list(config, "layers_pattern")?;
-        if !containers.is_empty() && !containers.iter().any(|name| name == "layers") {
-            layers = layers.map(|_| Vec::new());
-        }
+        let layers = list(config, "layers_to_transform")?;
         let included = match config.get("target_modules").unwrap_or(&Value::Null) {
             // PEFT's default for every architecture that we import.
             Value::Null => Modules::Names(vec!["q_proj".into(), "v_proj".into()]),
@@ -35,16 +33,18 @@ impl PeftTargets {
         Ok(Self { included, excluded: Modules::read(config, "exclude_modules")?, layers })
     }
 
-    /// Whether `module` of block `layer` is adapted. Fails if a pattern backtracks too much.
-    pub fn contains(&self, layer: usize, module: &str) -> Result<bool, String> {
+    /// Whether `module` of block `layer` is adapted.
+    pub fn contains(&self, layer: usize, module: &str) -> bool {
         // The layers restrict only partial names.
-        let is_in_layers = match (&self.included, &self.layers) {
-            (Modules::Names(names), Some(layers)) => {
-                layers.contains(&layer) || names.iter().any(|name| name == module)
+        let is_in_layers = match &self.included {
+            Modules::Names(names) if !self.layers.is_empty() => {
+                self.layers.contains(&(layer as i64)) || names.iter().any(|name| name == module)
             }
             _ => true,
         };
-        Ok(is_in_layers && self.included.contains(module)? && !self.excluded.contains(module)?)
+        is_in_layers
+            && self.included.contains(module) != Some(false)
+            && self.excluded.contains(module) != Some(true)
     }
 }
 
@@ -53,20 +53,33 @@ impl Modules {
         let pattern = match config.get(key).and_then(Value::as_str) {
             None => return list(config, key).map(Self::Names),
             Some("all-linear") => ".*",
-            Some(pattern) if pattern.len() <= MAX_PATTERN_BYTES => pattern,
-            Some(_) => return Err(format!("{key} is longer than {MAX_PATTERN_BYTES} bytes")),
+            Some(pattern) => pattern,
         };
-        let regex = Regex::new(&format!("^(?:{pattern})$"));
-        regex.map(Self::Pattern).map_err(|error| format!("{key}: {error}"))
+        let compile = |pattern: &str| {
+            let mut builder = RegexBuilder::new(pattern);
+            builder.unicode(false).size_limit(MAX_COMPILED_BYTES);
+            (pattern.len() <= MAX_PATTERN_BYTES).then(|| builder.build().ok()).flatten()
+        };
+        // First by itself, because unbalanced parentheses would escape the anchors.
+        let Some(regex) = compile(pattern).and_then(|_| compile(&format!("^(?:{pattern})$")))
+        else {
+            tracing::warn!(
+                "cannot evaluate the adapter's pattern in {key}, so it excludes no tensors; that \
+                 differs from PEFT only if the pattern was edited after saving"
+            );
+            return Ok(Self::Unknown);
+        };
+        Ok(Self::Pattern(regex))
     }
 
-    fn contains(&self, module: &str) -> Result<bool, String> {
+    fn contains(&self, module: &str) -> Option<bool> {
         match self {
             Self::Names(names) => {
                 let mut prefixes = names.iter().filter_map(|name| module.strip_suffix(name));
-                Ok(prefixes.any(|prefix| prefix.is_empty() || prefix.ends_with('.')))
+                Some(prefixes.any(|prefix| prefix.is_empty() || prefix.ends_with('.')))
             }
-            Self::Pattern(regex) => regex.is_match(module).map_err(|why| format!("{regex}: {why}")),
+            Self::Pattern(regex) => Some(regex.is_match(module.as_bytes())),
+            Self::Unknown => None,
         }
     }
 }
@@ -85,7 +98,9 @@ fn list<'a, T: Deserialize<'a>>(
 }
 
 /// Bounds the time and memory to compile a pattern.
-const MAX_PATTERN_BYTES: usize = 2048;
+const MAX_PATTERN_BYTES: usize = 8 << 10;
+/// Bounds the time to match one.
+const MAX_COMPILED_BYTES: usize = 256 << 10;
 
 #[cfg(test)]
 mod tests {
@@ -104,12 +119,15 @@ mod tests {
             (json!({"target_modules": "up_proj"}), false),
             (json!({"target_modules": "^(?!.*vision).*(q|up)_proj"}), true),
             (json!({"target_modules": ["up_proj"], "exclude_modules": ".*mlp.*"}), false),
-            (json!({"target_modules": ["up_proj"], "layers_to_transform": [0, 1]}), true),
+            (json!({"target_modules": ["up_proj"], "layers_to_transform": [-1, 1]}), true),
+            (json!({"target_modules": "((?=.)){4000000000}"}), true),
+            (json!({"target_modules": ".*", "exclude_modules": "(.?){999}{999}"}), true),
+            (json!({"target_modules": ".*", "exclude_modules": "x)|(.*"}), true),
             (json!({"target_modules": ["up_proj"], "layers_to_transform": 0}), false),
             (json!({"target_modules": [module], "layers_to_transform": 0}), true),
         ] {
             let targets = PeftTargets::from_config(config.as_object().unwrap()).unwrap();
-            assert_eq!(targets.contains(1, module), Ok(expected), "{config}");
+            assert_eq!(targets.contains(1, module), expected, "{config}");
         }
     }
 }

@@ -15,6 +15,7 @@ use crate::backend::cpu::lanes::{Avx2, Lanes};
 #[target_feature(enable = "avx2,fma")]
 pub(super) fn multiply_whole_tiles(product: &GroupProduct<'_>) -> usize {
     let GroupProduct { a, b, .. } = product;
+    assert!(a.depth.min(b.depth) > UNROLL, "a group is not empty");
     let mut next = product.next;
     let whole_rows = a.lines / ROWS * ROWS;
     for j in 0..b.lines / COLUMNS {
