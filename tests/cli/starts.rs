@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::process::{Ran, metrics, shell, state_hash, train};
+use crate::process::{Ran, metrics, shell, state_hash};
 
 /// Runs the program in `dir`.
 pub fn run_in(dir: &Path, args: &[&str]) -> Ran {
