@@ -310,10 +310,14 @@ fn duplicate_key(lab: &Lab) {
     for copied in ["member/key", "member/."] {
         fs::remove_dir_all(SPARE.path("member")).unwrap();
         fs::create_dir(SPARE.path("member")).unwrap();
-        // As a crash would leave it.
-        lab.signal(BERN, Node, Signal::STOP);
+        // As a crash would leave it. Both processes rename files in it.
+        let signal_both = |signal| {
+            lab.signal(BERN, Node, signal);
+            lab.signal(BERN, Trainer, signal);
+        };
+        signal_both(Signal::STOP);
         copy(&BERN.path(copied), &SPARE.path("member"));
-        lab.signal(BERN, Node, Signal::CONT);
+        signal_both(Signal::CONT);
         copy(&BERN.path(GENESIS), &SPARE.path(GENESIS));
         lab.start(SPARE, Node, START_NODE);
         assert_eq!(lab.wait_for_exit(40, SPARE, Node).code(), Some(1), "{copied}");
