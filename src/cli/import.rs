@@ -96,7 +96,8 @@ const AFTER_HELP: &str = "\
 Creates a run at step 0. Use it with generate, eval, serve and export, or train it further, with a
 fresh optimizer state and the settings given here:
 
-  neuroshard train NEW --from RUN
+  neuroshard import --hf smol --out runs/pretrained
+  neuroshard train runs/further --from runs/pretrained --set data.dir=data/smol
 
 Auxiliary files (chat template, generation config, license) are kept and written back on export.
 Code and pickles are never read. If the model has an unsupported feature (another architecture,

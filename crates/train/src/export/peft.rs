@@ -183,7 +183,7 @@ fn read_config(path: &Path) -> Result<(Lora, PeftTargets), Error> {
         // Its scale is alpha / sqrt(r).
         alpha *= (rank as f64).sqrt();
     }
-    let targets = PeftTargets::from_config(&config).map_err(|why| rejected(&why))?;
+    let targets = PeftTargets::from_config(&config).map_err(|why| rejected(&why.to_string()))?;
     Ok((Lora { rank: rank as usize, alpha, base: None }, targets))
 }
 

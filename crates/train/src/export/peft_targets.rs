@@ -12,6 +12,11 @@ pub(super) struct PeftTargets {
     layers: Vec<i64>,
 }
 
+/// A key whose value has the wrong type.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}: {1}")]
+pub(super) struct InvalidTargets(&'static str, serde_json::Error);
+
 enum Modules {
     /// Whole names, or their last components.
     Names(Vec<String>),
@@ -22,8 +27,8 @@ enum Modules {
 }
 
 impl PeftTargets {
-    /// Reads the keys of an `adapter_config.json`. An error names the invalid one.
-    pub fn from_config(config: &Map<String, Value>) -> Result<Self, String> {
+    /// Reads the keys of an `adapter_config.json`.
+    pub fn from_config(config: &Map<String, Value>) -> Result<Self, InvalidTargets> {
         let layers = list(config, "layers_to_transform")?;
         let included = match config.get("target_modules").unwrap_or(&Value::Null) {
             // PEFT's default for every architecture that we import.
@@ -49,7 +54,7 @@ impl PeftTargets {
 }
 
 impl Modules {
-    fn read(config: &Map<String, Value>, key: &str) -> Result<Self, String> {
+    fn read(config: &Map<String, Value>, key: &'static str) -> Result<Self, InvalidTargets> {
         let pattern = match config.get(key).and_then(Value::as_str) {
             None => return list(config, key).map(Self::Names),
             Some("all-linear") => ".*",
@@ -87,14 +92,14 @@ impl Modules {
 /// The value of `key`, which may be a list, a single item, or absent.
 fn list<'a, T: Deserialize<'a>>(
     config: &'a Map<String, Value>,
-    key: &str,
-) -> Result<Vec<T>, String> {
+    key: &'static str,
+) -> Result<Vec<T>, InvalidTargets> {
     let items = match config.get(key) {
         None | Some(Value::Null) => &[],
         Some(Value::Array(items)) => &items[..],
         Some(item) => std::slice::from_ref(item),
     };
-    items.iter().map(|item| T::deserialize(item).map_err(|why| format!("{key}: {why}"))).collect()
+    items.iter().map(|item| T::deserialize(item).map_err(|why| InvalidTargets(key, why))).collect()
 }
 
 /// Bounds the time and memory to compile a pattern.
