@@ -76,7 +76,7 @@ def bits(args):
 def compare_losses(args, held_out_loss):
     """Whether the mean excess of `held_out_loss(profile, seed)` over bf16 is within the limit."""
     gaps = []
-    for seed in range(1, args.seeds + 1):
+    for seed in range(args.first_seed, args.seeds + 1):
         grid = held_out_loss("grid", seed)
         bf16 = held_out_loss("bf16", seed)
         gaps.append(grid - bf16)
@@ -122,16 +122,20 @@ def main():
     for size, full in FULL_SIZES.items():
         parser.add_argument("--" + size.replace("_", "-"), type=int, default=full,
                             help=f"default: {full}")
+    parser.add_argument("--first-seed", type=int, default=1, help="skip the seeds before it")
     parser.add_argument("--width", type=int, default=0, help="bits: one layer of this width")
     parser.add_argument("--threads", type=int, default=0, help="default: one per core")
     args = parser.parse_args()
+    if args.first_seed > args.seeds:
+        parser.error("--first-seed must be at most --seeds")
     args.work.mkdir(parents=True, exist_ok=True)
     try:
         is_within = gates[args.gate](args)
     except subprocess.CalledProcessError as error:
         sys.exit(f"{' '.join(map(str, error.cmd))} failed:\n{error.stderr}")
     print("within the limits" if is_within else "OUTSIDE the limits")
-    if args.width or any(getattr(args, size) < full for size, full in FULL_SIZES.items()):
+    is_smaller = any(getattr(args, size) < full for size, full in FULL_SIZES.items())
+    if args.width or args.first_seed > 1 or is_smaller:
         print("This run was reduced, so it cannot pass the gate.")
     sys.exit(0 if is_within else 1)
 
