@@ -137,7 +137,7 @@ impl Cell<'_> {
         let dims = &plan.dims;
         let queries = plan.dims.heads_width();
         let keys = dims.kv_heads * dims.head_dim;
-        self.add("the gradient of attention", qkv.format, move |io, window| {
+        self.add(ATTENTION_BACKWARD, qkv.format, move |io, window| {
             let Range { start, end } = window.columns;
             // Whether it is within the queries, the keys or the values, and of which groups.
             let (part, groups) = match [queries, queries + keys] {
@@ -179,3 +179,6 @@ impl Cell<'_> {
         })
     }
 }
+
+/// The name of the operation with the largest proofs.
+pub(crate) const ATTENTION_BACKWARD: &str = "the gradient of attention";

@@ -29,6 +29,7 @@ mod trainer_state;
 mod turn;
 mod value;
 
+pub(crate) use attention::ATTENTION_BACKWARD;
 pub use error::Error;
 pub(crate) use interpreter::INTERPRETER_TIMEOUT;
 pub use interpreter::{Interpreter, InterpreterSetup, OperationId};

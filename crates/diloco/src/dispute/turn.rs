@@ -3,7 +3,7 @@
 use neuroshard_base::crypto::Hash;
 use neuroshard_protocol::Transcript;
 
-use super::bisection::Disputed;
+use super::bisection::{Disputed, Level};
 use super::cell::Operands;
 use super::proof::Witness;
 use super::{Error, FraudProof, Interpreter, TraceProgram};
@@ -17,6 +17,7 @@ pub struct Turn<'a> {
     disputed: Disputed,
     /// The author's answer, if the challenger is to move.
     answer: Option<&'a [Hash]>,
+    is_bluffing: bool,
 }
 
 /// What a party must replay for a [`Turn`].
@@ -55,7 +56,12 @@ impl<'a> Turn<'a> {
         if answer.is_some() == (transcript.answers.len() == transcript.selections.len()) {
             return Err(Error::Inconsistent);
         }
-        Ok(Self { transcript, program, disputed, answer })
+        Ok(Self { transcript, program, disputed, answer, is_bluffing: false })
+    }
+
+    /// For a Byzantine author: a list of states ends in the disputed hash, whatever was computed.
+    pub(crate) fn bluffing(self) -> Self {
+        Self { is_bluffing: matches!(self.disputed.level, Level::Stages | Level::Cells), ..self }
     }
 
     pub fn need(&self) -> Need {
@@ -74,7 +80,7 @@ impl<'a> Turn<'a> {
     /// [`Error::NoDifference`] if it shows that the challenge was wrong.
     pub fn play(self, genesis: &Genesis, replayed: Replayed<'_>) -> Result<NextMove, Error> {
         let kernels = if let Replayed::State(it) = &replayed { Some(it.kernels()) } else { None };
-        let Self { transcript, program, disputed, answer } = self;
+        let Self { transcript, program, disputed, answer, is_bluffing } = self;
         let prove = |witness| {
             let proof = FraudProof::new(genesis, transcript, witness);
             // A proof that does not hold would get this member slashed.
@@ -86,7 +92,7 @@ impl<'a> Turn<'a> {
             }
             Ok(NextMove::Prove(Box::new(proof)))
         };
-        let (own, interpreter) = match (replayed, answer) {
+        let (mut own, interpreter) = match (replayed, answer) {
             (Replayed::Hashes(hashes), _) => (hashes, None),
             (Replayed::State(mut it), _) => (it.answer(&disputed)?, Some(it)),
             // The challenger has selected a leaf instead of proving it wrong.
@@ -97,6 +103,9 @@ impl<'a> Turn<'a> {
             (Replayed::Nothing, Some(_)) => return prove(Witness::default()),
         };
         let Some(answer) = answer else {
+            if let Some(last) = own.last_mut().filter(|_| is_bluffing) {
+                *last = disputed.claimed;
+            }
             return disputed
                 .is_consistent(&own)
                 .then_some(NextMove::Answer(own))

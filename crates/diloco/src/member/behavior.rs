@@ -32,18 +32,19 @@ pub trait Behavior {
         None
     }
 
-    /// How to go on as an author whose replay contradicts its receipt. `None`: concede.
-    fn bluff(&self) -> Option<&dyn Bluff> {
+    /// How to falsify an answer as the author. `is_contradicted` says whether the replay has
+    /// reached the receipt, and differs from it. `None`: answer truthfully, or else concede.
+    fn bluff(&self, is_contradicted: bool) -> Option<&dyn Bluff> {
         None
     }
 }
 
 /// Falsifies the trace of an author that defends a false receipt.
 pub trait Bluff {
-    /// Called with the state hashes that the author is asked for, if these include the last.
-    fn forge_hashes(&self, program: &TraceProgram, hashes: &mut [Hash]);
+    /// Called with each state hash that the author is asked for, and the stages before that state.
+    fn forge_hash(&self, program: &TraceProgram, stages: usize, hash: &mut Hash);
 
-    /// Called on rank 0 with the output of every operation of the last stage.
+    /// Called on rank 0 with the output of every operation of the disputed stage.
     fn forge_output(&self, program: &TraceProgram, id: OperationId, output: &mut Tensor);
 }
 

@@ -14,7 +14,7 @@ use neuroshard_protocol::{Action, AuditFinding, Receipt, RoundPlan, Transcript};
 use super::engine::blob_ref;
 use super::{Behavior, Bluff, Error, MoveOutcome, OutgoingUpdate, ReplayOutcome};
 use crate::diloco::{Cluster, StepAssignment};
-use crate::dispute::{OperationId, TraceProgram};
+use crate::dispute::{ATTENTION_BACKWARD, OperationId, TraceProgram};
 use crate::genesis::Genesis;
 use crate::simulate::attack::{AttackKind, UpdateForger, updates_in};
 
@@ -67,6 +67,9 @@ pub enum TrainingAttack {
     ForgedLoss,
     /// It resets its optimizer moments in every round.
     ForgedMoments,
+    /// It takes a false step. In a dispute it forges attention's backward pass in the last inner
+    /// step, so the challenger must interpret a whole step and publish one of the largest proofs.
+    ForgedTrace,
     /// It accuses every member that it audits, and ends the dispute with an invalid fraud proof.
     FalseAccusation,
     /// It approves every update without replaying it.
@@ -79,12 +82,13 @@ pub enum TrainingAttack {
 }
 
 impl TrainingAttack {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::FewerSteps,
         Self::SameBatch,
         Self::FalseStep,
         Self::ForgedLoss,
         Self::ForgedMoments,
+        Self::ForgedTrace,
         Self::FalseAccusation,
         Self::SleepingAuditor,
         Self::Staller,
@@ -98,6 +102,7 @@ impl TrainingAttack {
             Self::FalseStep => "false_step",
             Self::ForgedLoss => "forged_loss",
             Self::ForgedMoments => "forged_moments",
+            Self::ForgedTrace => "forged_trace",
             Self::FalseAccusation => "false_accusation",
             Self::SleepingAuditor => "sleeping_auditor",
             Self::Staller => "staller",
@@ -171,7 +176,10 @@ impl Behavior for Byzantine {
             }
             Some(TrainingAttack::FewerSteps) if step == 0 => cluster.skip(plan.steps / 2),
             Some(
-                TrainingAttack::FalseStep | TrainingAttack::Staller | TrainingAttack::Conceder,
+                TrainingAttack::FalseStep
+                | TrainingAttack::ForgedTrace
+                | TrainingAttack::Staller
+                | TrainingAttack::Conceder,
             ) if step == plan.steps / 2 => {
                 let partition = cluster.partition().clone();
                 let mut weights = partition.read(cluster.inner())?;
@@ -223,23 +231,41 @@ impl Behavior for Byzantine {
         }
     }
 
-    fn bluff(&self) -> Option<&dyn Bluff> {
-        let concedes = self.training_attack() == Some(TrainingAttack::Conceder);
-        (!concedes).then_some(self)
+    fn bluff(&self, is_contradicted: bool) -> Option<&dyn Bluff> {
+        match self.training_attack() {
+            Some(TrainingAttack::Conceder) => None,
+            Some(TrainingAttack::ForgedTrace) => Some(&ForgeAttention),
+            _ => is_contradicted.then_some(&ForgeResult),
+        }
     }
 }
 
-/// Tells the truth up to the very last operation, whose output it replaces with its receipt. This
-/// is the only way to answer for a false receipt without being provably wrong at once.
-impl Bluff for Byzantine {
-    fn forge_hashes(&self, program: &TraceProgram, hashes: &mut [Hash]) {
-        if let Some(last) = hashes.last_mut() {
-            *last = program.final_hash(program.claim());
+/// Tells the truth up to the very last operation, whose output it replaces with its receipt.
+struct ForgeResult;
+
+impl Bluff for ForgeResult {
+    fn forge_hash(&self, _: &TraceProgram, _: usize, _: &mut Hash) {}
+
+    fn forge_output(&self, program: &TraceProgram, id: OperationId, output: &mut Tensor) {
+        program.substitute_claim(id, output);
+    }
+}
+
+/// Tells the truth up to the last inner step, in which it zeroes the gradients of attention.
+struct ForgeAttention;
+
+impl Bluff for ForgeAttention {
+    fn forge_hash(&self, program: &TraceProgram, stages: usize, hash: &mut Hash) {
+        // Only the encoding of the update follows that step.
+        if stages + 1 == program.stages() {
+            hash.0[0] ^= 1;
         }
     }
 
     fn forge_output(&self, program: &TraceProgram, id: OperationId, output: &mut Tensor) {
-        program.substitute_claim(id, output);
+        if program.operations(id.stage, id.cell)[id.operation] == ATTENTION_BACKWARD {
+            *output = Tensor::zeros(output.dtype(), &output.shape());
+        }
     }
 }
 

@@ -131,15 +131,14 @@ impl SpanEngine<'_> {
         if let Some(attempt) = cut_short {
             return Ok(attempt);
         }
-        let mut bluff = None;
         let is_false = |result: &WorkResult| replay.is_author && result != program.claim();
-        if let Some(result) = replay.result.take().filter(is_false) {
-            bluff = behavior.bluff();
-            if bluff.is_none() {
-                let round = transcript.id.span.first + transcript.rounds.len() as u64 - 1;
-                return Ok(Attempt::OtherResult { round, result });
-            }
+        let contradiction = replay.result.take().filter(is_false);
+        let bluff = behavior.bluff(contradiction.is_some()).filter(|_| replay.is_author);
+        if let (Some(result), None) = (contradiction, bluff) {
+            let round = transcript.id.span.first + transcript.rounds.len() as u64 - 1;
+            return Ok(Attempt::OtherResult { round, result });
         }
+        let turn = if bluff.is_some() { turn.bluffing() } else { turn };
         self.decide_on_rank_zero(order, turn, replay, bluff, proceed)
     }
 
@@ -154,8 +153,10 @@ impl SpanEngine<'_> {
     ) -> Result<Attempt, Error> {
         let Replay { program, need, trace, state, .. } = replay;
         let mut hashes = trace.hashes;
-        if let Some(bluff) = bluff {
-            bluff.forge_hashes(program, &mut hashes);
+        if let (Some(bluff), Need::Hashes(all)) = (bluff, &need) {
+            for (stages, hash) in all.iter().zip(&mut hashes) {
+                bluff.forge_hash(program, *stages, hash);
+            }
         }
         // The interpreter needs the trainer's memory.
         let inputs = matches!(need, Need::State(_)).then(|| self.release_trainer());
