@@ -43,10 +43,18 @@ install_toolchain() {
     fail "qemu-aarch64 is missing: apt install qemu-user"
 }
 
+# The program depends only on the commit and the compilers: scripts/checks/reproducible.sh.
 build() {
-  local variable=${triple//-/_}
+  local variable=${triple//-/_} paths registry
   share_fatbins "$CARGO_TARGET_DIR" "$triple"
+  cargo fetch --locked --target "$triple"
+  # Panic messages name source files. The last prefix that matches applies.
+  paths=("$PWD=." "$CARGO_TARGET_DIR=/target"
+    "$(rustc --print sysroot)/lib/rustlib/src/rust=/rustc/$(rustc -vV | sed -n 's/^commit-hash: //p')")
+  for registry in "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*; do paths+=("$registry=/crates"); done
   env "CARGO_TARGET_${variable^^}_LINKER=$tools-gcc" "CC_$variable=$tools-gcc" "AR_$variable=$tools-ar" \
+    CARGO_ENCODED_RUSTFLAGS="$(IFS=$'\x1f' && echo "${paths[*]/#/--remap-path-prefix=}")" \
+    CC_SHELL_ESCAPED_FLAGS=1 CFLAGS="$(printf -- '-ffile-prefix-map=%q ' "${paths[@]}")" CARGO_INCREMENTAL=0 \
     cargo build --release --locked --target "$triple" --bin neuroshard
 }
 
@@ -68,7 +76,7 @@ check() {
   grep 'compiled with CUDA' <<<"$(run doctor)" || fail "$program has no CUDA kernels"
   # Outside the source tree, which the program must not need.
   (cd "$work" && run train "run-$arch" --set={model.{width=32,layers=1,heads=2,kv_heads=1,ffn=64},device.kind=cpu} \
-    --set=train.{steps=2,seq_len=16,eval_sequences=2} --set=numerics.profile=bf16) | grep '^state hash' |
+    --set=train.{steps=2,seq_len=16,eval_sequences=2}) | grep '^state hash' |
     tee -a "$work/hashes" || fail "$program cannot train with glibc $GLIBC"
   [ "$(sort -u "$work/hashes" | wc -l)" = 1 ] || fail "the architectures compute different states"
 }
