@@ -18,8 +18,10 @@ impl Cell<'_> {
         let copy =
             self.add(format!("its copy of the frozen {name}"), *format, move |io, window| {
                 let held = Window::new(window.rows.clone(), 0..format.columns);
-                let rows = io.frozen_weights(name, format.elements_in(&window.rows))?;
-                Ok(crop(&Tensor::from_slice(&rows, &held.shape()), &held, window))
+                let elements = format.elements_in(&window.rows);
+                // An embedding can take gigabytes, so at most two copies exist at a time.
+                let rows = Tensor::from_slice(&io.frozen_weights(name, elements)?, &held.shape());
+                Ok(if held == *window { rows } else { crop(&rows, &held, window) })
             });
         self.cast(copy, frozen_dtype(program.plan.precision, name))
     }

@@ -8,7 +8,7 @@ use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_data::Batch;
 use neuroshard_diloco::genesis::{Genesis, NodeFootprint, TrafficForecast};
 use neuroshard_kernels::backend;
-use neuroshard_kernels::ops::Kernels;
+use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_node::node::{JoinError, Readiness, VolunteerOffer, Welcome};
 use neuroshard_protocol::{MAX_MEMBERS, MAX_ROUND_STEPS, StorageBounds};
 use neuroshard_train::parallel::{Mesh, RankMemory, RankPosition};
@@ -68,6 +68,7 @@ impl Costs {
                 .dims
                 .trainable_parameters()
                 .saturating_mul(per_parameter)
+                .saturating_add(frozen_dispute_bytes(&plan))
                 .saturating_add(node.memory_bytes),
             disk_bytes: files.saturating_add(files / 4),
             download_bytes: inputs.saturating_add(traffic.snapshot_bytes),
@@ -171,6 +172,25 @@ impl Costs {
     }
 }
 
+/// The memory of a dispute's largest cell with LoRA. Unlike the state between cells, it follows the
+/// base model and not the adapter.
+fn frozen_dispute_bytes(plan: &Plan) -> u64 {
+    let dims = &plan.dims;
+    if dims.lora.is_none() {
+        return 0;
+    }
+    let is_grid = plan.precision == Precision::Grid;
+    let sequences = if is_grid { 1 } else { plan.train.micro_batch_sequences };
+    let product = |all: &[usize]| all.iter().fold(1_u64, |a, b| a.saturating_mul(*b as u64));
+    let logit_bytes = plan.precision.activation_dtype().size_bytes();
+    // The logits, their gradients, and a copy.
+    let logits = product(&[3 * logit_bytes, sequences, plan.train.seq_len, dims.vocab]);
+    let head = product(&[DISPUTE_BYTES_PER_HEAD_WEIGHT, dims.vocab, dims.width]);
+    let block_rows = dims.qkv_width() + dims.heads_width() + 3 * dims.ffn;
+    let block = product(&[DISPUTE_BYTES_PER_BLOCK_WEIGHT, block_rows, dims.width]);
+    block.max(head.saturating_add(logits))
+}
+
 fn fits(needed: u64, limit: u64, remedy: &'static str) -> Readiness {
     let size = |bytes| format_si(bytes as f64, "B");
     let what = format!("needs {}, may use {}", size(needed), size(limit));
@@ -179,7 +199,30 @@ fn fits(needed: u64, limit: u64, remedy: &'static str) -> Readiness {
 
 /// The values of a disputed step (docs/reference/disputes.md).
 const DISPUTE_BYTES_PER_PARAMETER: u64 = 40;
+/// The copies of a frozen LM head or embedding in its cell.
+const DISPUTE_BYTES_PER_HEAD_WEIGHT: usize = 10;
+/// The same for a block, whose cell also keeps each step of the merge with its adapter.
+const DISPUTE_BYTES_PER_BLOCK_WEIGHT: usize = 24;
 /// The recent blocks, and the logs.
 const CHAIN_BYTES: u64 = 256 << 20;
 /// The first one also touches the memory for the first time.
 const TRIAL_STEPS: usize = 2;
+
+#[cfg(test)]
+mod tests {
+    use neuroshard_train::optim::InnerOptimizer;
+
+    use super::*;
+
+    #[test]
+    fn a_dispute_about_an_adapter_has_room_for_the_frozen_embedding() {
+        let mut genesis = Genesis::default();
+        genesis.model.vocab = Some(1 << 16);
+        genesis.optim.kind = InnerOptimizer::AdamW;
+        assert_eq!(frozen_dispute_bytes(&genesis.member_plan(0).unwrap()), 0);
+        genesis.model.lora_rank = Some(1);
+        let plan = genesis.member_plan(0).unwrap();
+        let embedding_bytes = 4 * (plan.dims.vocab * plan.dims.width) as u64;
+        assert!(frozen_dispute_bytes(&plan) > 2 * embedding_bytes);
+    }
+}
