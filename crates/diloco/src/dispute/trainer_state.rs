@@ -5,7 +5,7 @@ use neuroshard_train::checkpoint::TensorGroup;
 use neuroshard_train::collective::{
     Communicator, Error as CommError, RankFailure, merge_outcomes, run_on_rank_zero,
 };
-use neuroshard_train::parallel::available_bytes;
+use neuroshard_train::parallel::allocatable_bytes;
 use neuroshard_train::train::{self, Trainer};
 
 use super::{Error, Slot, SpanProgress, TraceProgram, TraceState};
@@ -110,7 +110,7 @@ impl TraceState {
     ) -> Result<Option<Self>, E> {
         let mut state = None;
         run_on_rank_zero::<_, E>(world, || {
-            let is_large = available_bytes().is_some_and(|free| free / 2 < program.state_bytes());
+            let is_large = allocatable_bytes().is_some_and(|free| free / 2 < program.state_bytes());
             let name = format!("neuroshard-trace-{}", std::process::id());
             state = Some(Self::new(program, is_large.then(|| std::env::temp_dir().join(name)))?);
             Ok(())

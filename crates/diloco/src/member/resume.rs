@@ -14,7 +14,7 @@ use neuroshard_base::files;
 use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_protocol::{RoundPlan, SpanId, Transcript};
 use neuroshard_train::checkpoint::{self, SavedCheckpoint};
-use neuroshard_train::parallel::available_bytes;
+use neuroshard_train::parallel::allocatable_bytes;
 use neuroshard_train::train::{self, StopReasons};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -197,7 +197,7 @@ impl SpanEngine<'_> {
         let hosts = self.world().size().div_ceil(GPUS_PER_HOST) as u64;
         let staged_bytes = STATE_BYTES * trainer.plan().dims.trainable_parameters() / hosts;
         let lacks_memory = trainer.kernels().memory().is_some()
-            && available_bytes().is_some_and(|free| free < staged_bytes);
+            && allocatable_bytes().is_some_and(|free| free < staged_bytes);
         if from_all_ranks(self.world(), lacks_memory, |a, b| a || b)? {
             self.warn(CANNOT_SAVE, &format!("it needs {} MiB of host memory", staged_bytes >> 20));
             return Ok(None);

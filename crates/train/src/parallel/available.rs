@@ -55,9 +55,20 @@ fn gather_shares(world: &dyn Communicator, place: &str, free: u64) -> Result<Vec
 
 /// Remaining address space in bytes, if limited (`ulimit -v`), as on many login nodes.
 fn address_space_left() -> Option<u64> {
-    let limit = getrlimit(Resource::As).current?;
-    let used = bytes_in(&fs::read_to_string("/proc/self/status").ok()?, "VmSize:")?;
+    left_below(getrlimit(Resource::As).current, "VmSize:")
+}
+
+/// What this process has left of a `limit` on the size with this `label` in its status.
+fn left_below(limit: Option<u64>, label: &str) -> Option<u64> {
+    let limit = limit?;
+    let used = bytes_in(&fs::read_to_string("/proc/self/status").ok()?, label)?;
     Some(limit.saturating_sub(used))
+}
+
+/// Like [`available_bytes`], and also within this process's own limits: `ulimit -v` and `-d`.
+pub fn allocatable_bytes() -> Option<u64> {
+    let data_left = left_below(getrlimit(Resource::Data).current, "VmData:");
+    [available_bytes(), address_space_left(), data_left].into_iter().flatten().min()
 }
 
 /// Free host memory within this process's cgroup limits, in bytes. `None` if unknown.
@@ -199,6 +210,13 @@ mod tests {
         let ranks = [(a, 900), (a, 1000), (b, 400), (a, 950)];
         assert_eq!(shares(&ranks), [300, 300, 400, 300]);
         assert_eq!(shares(&[(a, u64::MAX), (a, u64::MAX)]), [u64::MAX; 2]);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_limit_on_data_counts_what_is_in_use() {
+        assert_eq!(left_below(None, "VmData:"), None);
+        assert_eq!(left_below(Some(1), "VmData:"), Some(0));
     }
 
     #[test]

@@ -28,7 +28,7 @@ mod tree;
 mod wave;
 mod zero;
 
-pub use available::{available_bytes, memory_of_ranks, total_bytes};
+pub use available::{allocatable_bytes, available_bytes, memory_of_ranks, total_bytes};
 pub use budget::MemoryBudget;
 pub(crate) use config::DEFAULT_SHARDS;
 pub use config::{Config, Zero};
