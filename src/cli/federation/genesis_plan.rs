@@ -8,6 +8,7 @@ use neuroshard_diloco::aggregate::MAX_PEERS;
 use neuroshard_diloco::genesis::{
     Genesis, GenesisMember, NodeFootprint, TrafficForecast, UpdateFormat,
 };
+use neuroshard_diloco::history::frozen_file_bytes;
 use neuroshard_protocol::{Amount, Rules, StorageBounds};
 use serde::Serialize;
 use serde_json::json;
@@ -87,6 +88,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
         out.line(row(columns.chain(seconds.into_iter().map(format_duration))))?;
     }
     print_formulas(&rules, out)?;
+    let frozen = frozen_file_bytes(&genesis.model.dims()?);
+    if frozen > 0 {
+        out.line(format_args!("            both also have {} of frozen weights", bytes(frozen)))?;
+    }
     print_audits(&genesis, out)?;
     out.line("\nThe rounds are those of --config and --set; --mbit does not choose them.")
 }
@@ -116,6 +121,11 @@ impl Args {
         let largest = genesis.max_growths();
         let max_update = format.max_update_bytes().last().copied().unwrap_or(0);
         let max_snapshot = format.snapshot_bytes(largest);
+        let footprint = |bounds, members, update_bytes, snapshot_bytes| {
+            let mut node = NodeFootprint::new(bounds, members, update_bytes, snapshot_bytes);
+            node.disk_bytes = node.disk_bytes.saturating_add(frozen_file_bytes(format.dims(0)));
+            node
+        };
         let row = |&members: &u64| {
             let traffic = TrafficForecast { members, ..traffic };
             let usual = StorageBounds::usual(rules, &rules.first_epoch, members);
@@ -123,13 +133,8 @@ impl Args {
             PlanRow {
                 members,
                 round_bytes: traffic.round_bytes(),
-                usual: NodeFootprint::new(
-                    usual,
-                    members,
-                    traffic.update_bytes,
-                    traffic.snapshot_bytes,
-                ),
-                worst: NodeFootprint::new(worst, members, max_update, max_snapshot),
+                usual: footprint(usual, members, traffic.update_bytes, traffic.snapshot_bytes),
+                worst: footprint(worst, members, max_update, max_snapshot),
                 seconds: self.mbit.iter().map(|mbit| traffic.transfer_s(mbit * 1e6)).collect(),
             }
         };

@@ -24,7 +24,9 @@ mod snapshot;
 pub use bundle::{Bundle, BundleFile, BundleState};
 pub use directory::History;
 pub use error::Error;
-pub use initial_weights::{InitialOpening, InitialWeights, WEIGHTS_FILE, write_initial_weights};
+pub use initial_weights::{
+    InitialOpening, InitialWeights, WEIGHTS_FILE, frozen_file_bytes, write_initial_weights,
+};
 pub use opening::{OuterOpening, OuterReader};
 pub use outer_model::OuterModel;
 pub(crate) use outer_model::SlabHashes;

@@ -7,6 +7,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_data::Batch;
 use neuroshard_diloco::genesis::{Genesis, NodeFootprint, TrafficForecast};
+use neuroshard_diloco::history::frozen_file_bytes;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_node::node::{JoinError, Readiness, VolunteerOffer, Welcome};
@@ -56,8 +57,7 @@ impl Costs {
         let node =
             NodeFootprint::new(stored, members, traffic.update_bytes, traffic.snapshot_bytes);
         let per_parameter = genesis.outer_bytes_per_parameter()? + DISPUTE_BYTES_PER_PARAMETER;
-        let frozen = genesis.frozen_weights().map_or(0, |_| 4 * plan.dims.parameters());
-        let inputs = offer.dataset_bytes.saturating_add(frozen);
+        let inputs = offer.dataset_bytes.saturating_add(frozen_file_bytes(&plan.dims));
         let files = node.disk_bytes.saturating_add(inputs).saturating_add(CHAIN_BYTES);
         Ok(Self {
             name: genesis.federation.name.clone(),

@@ -7,6 +7,7 @@ use std::path::Path;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files::free_bytes;
 use neuroshard_diloco::genesis::{Genesis, NodeFootprint, UpdateFormat};
+use neuroshard_diloco::history::frozen_file_bytes;
 use neuroshard_protocol::StorageBounds;
 
 use crate::node::unix_time;
@@ -43,14 +44,15 @@ impl Readiness {
         size: usize,
     ) -> io::Result<Self> {
         let free = free_bytes(dir)?;
-        let needed = needed_disk_bytes(genesis, format, size);
+        let frozen = frozen_file_bytes(format.dims(size));
+        let needed = needed_disk_bytes(genesis, format, size).saturating_add(frozen);
         let what = format!("{} free, about {} needed", gib(free), gib(needed));
         let remedy = "free up space, or choose another disk with --dir";
         Ok(if free >= needed { Self::Good(what) } else { Self::Bad(what, remedy) })
     }
 }
 
-/// The disk space that a node usually needs without datasets, after `size` growths.
+/// The disk space that a node usually needs without bundles, after `size` growths.
 pub fn needed_disk_bytes(genesis: &Genesis, format: &UpdateFormat, size: usize) -> u64 {
     let updates = format.max_update_bytes();
     // The bounds do not depend on the initial state.

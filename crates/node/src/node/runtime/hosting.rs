@@ -4,6 +4,8 @@
 use std::time::Duration;
 
 use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_diloco::genesis::UpdateFormat;
+use neuroshard_diloco::history::frozen_file_bytes;
 use neuroshard_protocol::participant::may_volunteer;
 use neuroshard_protocol::{Amount, PlaceApplication};
 
@@ -28,12 +30,12 @@ impl Node {
         *codes = JoinCodes::new(&self.dir).ids();
         line.prune(codes, |key| ledger.members().contains_key(key), now);
         let applicants = Vec::from_iter(line.online(now).take(places.into()).cloned());
-        let snapshot_bytes = self.format.snapshot_bytes(ledger.epoch().model_size.into());
-        let bytes = snapshot_bytes.saturating_add(self.bundles.dataset_bytes(ledger));
+        let size = ledger.epoch().model_size.into();
+        let time = download_time(&self.format, size, self.bundles.dataset_bytes(ledger));
         let policy = &mut self.inventory.policy;
         self.has_changed |= policy.applicants != applicants;
         policy.applicants = applicants;
-        policy.download_time = START_TIME + Duration::from_secs(bytes / SLOW_BYTES_PER_SECOND);
+        policy.download_time = time;
     }
 
     pub(super) fn offer(&self, applicant: PeerId) -> VolunteerOffer {
@@ -91,6 +93,29 @@ impl Node {
     }
 }
 
+/// How long a new volunteer may miss rounds, if the model has grown `size` times.
+fn download_time(format: &UpdateFormat, size: usize, dataset_bytes: u64) -> Duration {
+    let inputs = dataset_bytes.saturating_add(frozen_file_bytes(format.dims(size)));
+    let bytes = inputs.saturating_add(format.snapshot_bytes(size));
+    START_TIME + Duration::from_secs(bytes / SLOW_BYTES_PER_SECOND)
+}
+
 /// A new volunteer has this long to start, plus the time of its download at 8 Mbit/s.
 const START_TIME: Duration = Duration::from_secs(30);
 const SLOW_BYTES_PER_SECOND: u64 = 1_000_000;
+
+#[cfg(test)]
+mod tests {
+    use neuroshard_diloco::genesis::Genesis;
+
+    use super::*;
+
+    #[test]
+    fn a_volunteer_has_time_to_download_the_frozen_weights() {
+        let mut genesis = Genesis::default();
+        genesis.model.lora_rank = Some(1);
+        let format = UpdateFormat::new(&genesis).unwrap();
+        let seconds = 4 * format.dims(0).parameters() / SLOW_BYTES_PER_SECOND;
+        assert!(download_time(&format, 0, 0) >= START_TIME + Duration::from_secs(seconds));
+    }
+}
