@@ -45,6 +45,8 @@ impl Genesis {
         errors.require(self.data.mixture.is_empty(), "data.mixture", reason);
         let reason = "members do not share these directories; use `neuroshard eval --data`";
         errors.require(self.data.validation.is_empty(), "data.validation", reason);
+        let reason = "federation.initial_weights names a federation's base model; remove this";
+        errors.require(self.model.lora_base.is_none(), "model.lora_base", reason);
         let reason = "the file exceeds the 1 MiB that a fraud proof can carry; drop small balances";
         errors.require(self.to_toml().len() <= Self::MAX_BYTES, "balances", reason);
         errors.into_result()
@@ -117,7 +119,11 @@ mod tests {
     #[test]
     fn settings_that_the_protocol_cannot_honor_are_rejected() {
         type Change = fn(&mut Genesis);
-        let changes: [(&str, Change); 14] = [
+        let changes: [(&str, Change); 15] = [
+            ("model.lora_base: federation", |g| {
+                g.model.lora_rank = Some(2);
+                g.model.lora_base = Some(Hash([1; 32]));
+            }),
             ("federation.span_steps: 0", |g| g.federation.span_steps = 0),
             ("federation.snapshot_rounds: 5000", |g| g.federation.snapshot_rounds = 5000),
             ("federation.draw_window_s: 60", |g| g.federation.audit_window_s = 59),
