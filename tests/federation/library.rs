@@ -426,6 +426,7 @@ fn members_train_and_audit_a_lora_adapter() {
     founders.config.founder = founder(&founders.dirs[0], Some(founders.path("base")));
     let nodes = founders.start(&[
         "model.lora_rank=2",
+        "optim.lora_a_lr_factor=1",
         "train.steps=24",
         "federation.audit_percent=100",
         "federation.span_steps=4",
@@ -456,12 +457,15 @@ fn members_train_and_audit_a_lora_adapter() {
 
     // A successor freezes the merged weights of the last snapshot.
     let next = NodeDir::new(founders.path("next"));
-    let successor = GenesisConfig {
-        founder: founder(&next, None),
+    let successor = |dir: &NodeDir| GenesisConfig {
+        founder: founder(dir, None),
         predecessor: Some(Predecessor::open(second).unwrap()),
         ..GenesisConfig::default()
     };
-    successor.set("federation.tokens", 1000).create(&founders.path("next.toml"), |_| ()).unwrap();
+    let full = successor(&NodeDir::new(founders.path("full"))).set("model.lora_rank", 0);
+    for (config, file) in [(successor(&next), "a.toml"), (full.set("optim.lr", 0.01), "b.toml")] {
+        config.set("federation.tokens", 1000).create(&founders.path(file), |_| ()).unwrap();
+    }
     next.write_model(&founders.path("continued")).unwrap();
     let distance = |name| -> f32 {
         logits("continued").iter().zip(logits(name)).map(|(a, b)| (a - b).abs()).sum()

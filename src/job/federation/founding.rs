@@ -168,14 +168,16 @@ impl GenesisConfig {
         }
         let tokens = self.given("federation", "tokens")?.and_then(|text| text.parse().ok());
         let inner_steps = self.given("outer", "inner_steps")?.and_then(|text| text.parse().ok());
-        let settings = predecessor.settings(
+        let mut settings = predecessor.settings(
             tokens.filter(|tokens| (1.0..=1e18).contains(tokens)),
             inner_steps.filter(|steps| (1..=MAX_ROUND_STEPS).contains(steps)),
         )?;
         let was_lora = settings.model.lora_rank.unwrap_or(0) > 0;
-        if self.given("model", "lora_rank")?.is_some_and(|rank| (rank != "0") != was_lora)
-            && self.given("optim", "lr")?.is_none()
-        {
+        let is_lora = self.given("model", "lora_rank")?.map_or(was_lora, |rank| rank != "0");
+        if !is_lora {
+            settings.optim.lora_a_lr_factor = None;
+        }
+        if is_lora != was_lora && self.given("optim", "lr")?.is_none() {
             let reason = "LoRA takes about ten times the rate of full fine-tuning; set a new one";
             return Err(Error::invalid("optim.lr", reason));
         }
