@@ -11,9 +11,9 @@ use hyper::header::{
 use hyper::{Method, Request, Response, StatusCode};
 use neuroshard_base::crypto::SigningKey;
 use serde_json::{Value, json};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use super::blocking::{BLOCKING_THREADS, BlockingQueue};
 use super::client_id::ClientIds;
 use super::engine::Engine;
 use super::request::{ApiEndpoint, CompletionRequest, check_name};
@@ -38,6 +38,7 @@ pub type Charge = Box<dyn FnMut(u64) + Send + Sync>;
 pub struct Api {
     model: Arc<ServedModel>,
     engine: Engine,
+    blocking: BlockingQueue,
     clients: ClientIds,
     max_completions: usize,
     access: AccessPolicy,
@@ -52,6 +53,7 @@ impl Api {
         Self {
             model,
             engine,
+            blocking: BlockingQueue::new(BLOCKING_THREADS),
             clients: ClientIds::default(),
             max_completions,
             access,
@@ -104,22 +106,19 @@ impl Api {
         let payer = self.find_payer(&request);
         if let Some((billing, key)) = payer.clone() {
             // Check the balance before reading the body, which may be long.
-            let checked = spawn_blocking(move || billing.check(&key)).await;
-            checked.map_err(|error| ApiError::internal(&error))??;
+            self.blocking.run(move || billing.check(&key)).await?;
         }
         let body = read_body(request.into_body()).await?;
         let model = self.model.clone();
         let limit = self.max_completions;
         // Tokenizing a long prompt must not block other requests.
-        let parsed =
-            spawn_blocking(move || CompletionRequest::parse(endpoint, &body, &model, limit)).await;
-        let request = parsed.map_err(|error| ApiError::internal(&error))??;
+        let parse = move || CompletionRequest::parse(endpoint, &body, &model, limit);
+        let request = self.blocking.run(parse).await?;
         let permits = self.engine.admit(&request)?;
         let charge = match payer {
             Some((billing, key)) => {
                 let tokens = request.max_total_tokens();
-                let reserved = spawn_blocking(move || billing.charge(&key, tokens)).await;
-                Some(reserved.map_err(|error| ApiError::internal(&error))??)
+                Some(self.blocking.run(move || billing.charge(&key, tokens)).await?)
             }
             None => None,
         };

@@ -15,6 +15,7 @@
 
 mod access;
 mod api;
+mod blocking;
 mod client_id;
 mod completion_text;
 mod engine;

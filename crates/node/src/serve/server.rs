@@ -10,6 +10,7 @@ use tokio::runtime::Runtime;
 use tokio::time::sleep;
 
 use super::api::Api;
+use super::blocking::BLOCKING_THREADS;
 use super::engine::Engine;
 use super::{AccessPolicy, Billing, ServedModel};
 use crate::http;
@@ -73,8 +74,7 @@ impl Server {
 /// An async runtime with few threads.
 pub fn new_runtime() -> io::Result<Runtime> {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    // The blocking threads tokenize.
-    runtime.worker_threads(1).max_blocking_threads(2).enable_all().build()
+    runtime.worker_threads(1).max_blocking_threads(BLOCKING_THREADS).enable_all().build()
 }
 
 /// Waits until `stop` is true.
