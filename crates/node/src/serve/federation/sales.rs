@@ -153,7 +153,10 @@ impl Sales {
         let reserved = self.cost(tokens);
         let (customer, mut book) = self.find(key, reserved)?;
         book.customers.entry(customer.clone()).or_default().used += reserved;
-        self.save(&book).map_err(|error| ApiError::internal(&error))?;
+        if let Err(error) = self.save(&book) {
+            book.customers.entry(customer).or_default().used -= reserved;
+            return Err(ApiError::internal(&error));
+        }
         Ok(Reservation { sales: self.clone(), customer, reserved, tokens: 0 })
     }
 
@@ -354,6 +357,23 @@ mod tests {
         let sales = open().unwrap();
         assert!(sales.reserve(&key, 91).is_err(), "a payment counts twice");
         assert!(sales.reserve(&key, 90).is_ok());
+    }
+
+    #[test]
+    fn a_reservation_that_cannot_be_saved_costs_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let payer = SigningKey::from_secret(&[1; 32]);
+        let id = payer.public_key();
+        let seller = PeerId::from_index(1);
+        let key = CustomerKey::new(&payer, seller, u64::MAX).to_text();
+        let paid = AtomicU64::new(0);
+        let find = Box::new(move || Ok(account(0, id, paid.swap(100, Ordering::Relaxed))));
+        let sales = Arc::new(Sales::open(dir.path(), seller, Amount(1000), find).unwrap());
+        std::fs::remove_file(&sales.path).unwrap();
+        std::fs::create_dir(&sales.path).unwrap();
+        let error = sales.reserve(&key, 60).err().unwrap();
+        assert_eq!(error.status, StatusCode::INTERNAL_SERVER_ERROR);
+        assert_eq!(sales.book().free(&id.to_string()), 100);
     }
 
     #[test]
