@@ -62,12 +62,17 @@ impl ShownChoice {
     }
 
     /// Appends the `logprobs` of a response or of a chunk.
-    pub(super) fn add_logprobs(&mut self, logprobs: &Value) {
+    pub(super) fn add_logprobs(&mut self, logprobs: &Value) -> Result<(), Error> {
+        if !logprobs.is_object() && !logprobs.is_null() {
+            return Err(Error::Ambiguous("malformed `logprobs`".into()));
+        }
         for (name, list) in logprobs.as_object().into_iter().flatten() {
-            if let Some(list) = list.as_array().filter(|list| !list.is_empty()) {
+            let list = list_items(name, list)?;
+            if !list.is_empty() {
                 self.logprobs.entry(name.clone()).or_default().extend_from_slice(list);
             }
         }
+        Ok(())
     }
 }
 
@@ -113,7 +118,7 @@ impl SavedCompletion {
             if let Some(error) = part.get("error") {
                 return Err(Error::ServerError(error["message"].clone()));
             }
-            for (place, choice) in part["choices"].as_array().into_iter().flatten().enumerate() {
+            for (place, choice) in list_items("choices", &part["choices"])?.iter().enumerate() {
                 let no_index = || Error::Ambiguous("a choice without an index".into());
                 let index = choice["index"].as_u64().ok_or_else(no_index)? as usize;
                 if index >= MAX_CHOICES {
@@ -130,7 +135,7 @@ impl SavedCompletion {
                 }
                 shown[index].text.push_str(text);
                 shown[index].add_tool_calls(&choice[field]["tool_calls"], is_stream)?;
-                shown[index].add_logprobs(&choice["logprobs"]);
+                shown[index].add_logprobs(&choice["logprobs"])?;
                 shown[index].finish_reason.push_str(choice["finish_reason"].as_str().unwrap_or(""));
             }
             if !part["usage"].is_null() {
@@ -162,8 +167,30 @@ fn stream_events(text: &str) -> Result<Vec<&str>, Error> {
     if lines.clone().any(|line| line.starts_with("event:")) {
         return Err(Error::Ambiguous("a named event".into()));
     }
-    let events = lines.filter_map(|line| line.strip_prefix("data:")).map(str::trim);
-    Ok(events.take_while(|event| *event != "[DONE]").collect())
+    let events = lines.clone().filter_map(|line| line.strip_prefix("data:")).map(str::trim);
+    let mut events = Vec::from_iter(events);
+    // Lenient clients trim lines, or take any JSON that they find.
+    let mut others = lines.filter(|line| !line.starts_with("data:"));
+    if !events.is_empty() && others.any(|line| line.contains('{')) {
+        return Err(Error::Ambiguous("JSON outside of an event".into()));
+    }
+    if events.last() == Some(&"[DONE]") {
+        events.pop();
+    }
+    // Some clients stop there, and others read on.
+    if events.contains(&"[DONE]") {
+        return Err(Error::Ambiguous("an event after [DONE]".into()));
+    }
+    Ok(events)
+}
+
+/// The items of a list that may be absent. JavaScript would also index an object with the key "0".
+fn list_items<'a>(name: &str, value: &'a Value) -> Result<&'a [Value], Error> {
+    match value {
+        Value::Null => Ok(&[]),
+        Value::Array(items) => Ok(items),
+        _ => Err(Error::Ambiguous(format!("a field {name:.40?} that is not a list"))),
+    }
 }
 
 /// The field of a choice that has its text, and that text. Nothing else that a client would show
@@ -256,7 +283,11 @@ mod tests {
             (r#"{"choices":[{"index":0,"message":{"role":"system"}}]}"#, "another role"),
             (r#"{"choices":[{"index":0,"text":"a"},{"index":0,"text":"b"}]}"#, "out of order"),
             (":\rdata: {\"usage\":1}\r\r\ndata: {}", "`usage`"),
-            ("data: {}\n\ndata: [DONE]\n\ndata: {\"usage\":1}", "no field `neuroshard`"),
+            ("data: {}\n\ndata: [DONE]\n\ndata: {\"usage\":1}", "after [DONE]"),
+            (" data: {}\n\ndata: {}", "outside of an event"),
+            ("{}\ndata: {}", "outside of an event"),
+            (r#"data: {"choices":{"0":{"index":0,"text":"a"}}}"#, "not a list"),
+            (r#"{"choices":[{"index":0,"text":"","logprobs":{"tokens":"a"}}]}"#, "not a list"),
             ("event: other\ndata: {}", "named event"),
             (
                 "data: {\"choices\":[{\"index\":0,\"text\":\"a\"}]}\n\n\

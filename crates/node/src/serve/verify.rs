@@ -156,7 +156,7 @@ fn compute(
     if request.logprobs.is_some() {
         let endpoint = saved.shown[choice].endpoint();
         let mut writer = LogprobsWriter::new(model, endpoint, prompt, receipt.echo);
-        computed.add_logprobs(&writer.write(codec, &logprobs)?);
+        computed.add_logprobs(&writer.write(codec, &logprobs)?)?;
     }
     Ok(Ok(computed))
 }
