@@ -306,6 +306,8 @@ fn fields_of_other_servers_are_accepted_unless_they_change_the_result() {
     let reply =
         server.ask(CHAT, &with(&base, json!({ "messages": messages, "tools": tools, "x": 0 })));
     assert_eq!(reply["ignored_fields"], json!(["messages[].id", "tools", "x"]));
+    let reply = server.ask(CHAT, &with(&base, json!({ "chat_template_kwargs": { "y": 0 } })));
+    assert_eq!(reply["ignored_fields"], json!(["chat_template_kwargs.y"]));
 
     let call = json!({ "id": "1", "function": { "name": "clock", "arguments": "{}" } });
     let messages = json!([
@@ -373,6 +375,11 @@ fn offered_tools_reach_the_template() {
         let reply = server.ask(CHAT, &with(&base, more));
         assert_eq!(tokens(&reply, 0, "prompt_tokens"), model.encode(prompt).unwrap());
         assert!(reply.get("ignored_fields").is_none());
+    }
+    for name in ["tools", "add_generation_prompt", "enable_thinkin"] {
+        let more = json!({ "chat_template_kwargs": { name: false } });
+        let reply = server.ask(CHAT, &with(&base, more));
+        assert_eq!(reply["ignored_fields"], json!([format!("chat_template_kwargs.{name}")]));
     }
     for (name, value) in [("tool_choice", json!("required")), ("tools", json!([7]))] {
         let (code, reply) = server.post(CHAT, &with(&base, json!({ name: value })));

@@ -206,15 +206,9 @@ fn check_context(
     if !variables["documents"].is_empty() && !renderer.uses_variable("documents", index)? {
         found.unused_fields.insert("documents".into());
     }
-    // A variable with its default value has no effect either, so this looks for its name.
-    for (name, value) in variables.fields().iter().filter(|(name, _)| name != "documents") {
-        let mut words =
-            renderer.template.source().split(|c: char| !c.is_alphanumeric() && c != '_');
-        let is_used = !renderer.template.is_reserved(name) && words.any(|word| word == name);
-        if !value.is_null() && !is_used {
-            found.unused_fields.insert(format!("chat_template_kwargs.{name}"));
-        }
-    }
+    let is_read =
+        |name: &str| name == "documents" || renderer.template.reads_variable(renderer.chat, name);
+    found.unused_fields.extend(renderer.chat.unused_variables(is_read));
     for message in &messages[..index] {
         let is_answer = message.role == "assistant";
         let is_shown = |part: &String| match part.rsplit_once(END_THINK) {

@@ -15,6 +15,15 @@ pub struct Chat {
     pub variables: Json,
 }
 
+impl Chat {
+    /// The variables that are set but not read, as `chat_template_kwargs.NAME`.
+    pub fn unused_variables(&self, is_read: impl Fn(&str) -> bool) -> Vec<String> {
+        let fields = self.variables.fields().iter();
+        let unused = fields.filter(|(name, value)| !value.is_null() && !is_read(name));
+        unused.map(|(name, _)| format!("chat_template_kwargs.{name}")).collect()
+    }
+}
+
 impl From<Vec<ChatMessage>> for Chat {
     fn from(messages: Vec<ChatMessage>) -> Self {
         Self { messages, ..Self::default() }

@@ -68,7 +68,8 @@ struct Probed {
 #[derive(Debug)]
 pub struct ChatPrompt {
     pub tokens: Vec<u32>,
-    /// What the template omitted: a message as `messages[2]`, a field as `messages[].name`.
+    /// What the template omitted: a message as `messages[2]`, a field as `messages[].name`, a
+    /// variable as `chat_template_kwargs.name`.
     pub omitted: BTreeSet<String>,
 }
 
@@ -153,6 +154,7 @@ impl ChatTemplate {
         let mut omitted = renderer.unused_fields(&prompt.text, |it| renderer.prompt(it));
         let dropped = renderer.dropped_messages(chat.messages.len());
         omitted.extend(dropped.iter().map(|index| format!("messages[{index}]")));
+        omitted.extend(chat.unused_variables(|name| self.reads_variable(chat, name)));
         // Templates that drop reasoning begin with the oldest.
         if let Some(oldest) = chat.messages.iter().find(|it| !it.reasoning.is_empty())
             && !renderer::shows(&prompt.text, &oldest.reasoning)
@@ -190,10 +192,18 @@ impl ChatTemplate {
             && self.probed.sample_text.get_or_init(sample).contains(text)
     }
 
-    /// Whether rendering overwrites the variable `name`, so that a chat cannot set it.
-    fn is_reserved(&self, name: &str) -> bool {
-        ["messages", "tools", "add_generation_prompt"].contains(&name)
-            || self.variables.contains_key(name)
+    /// Whether the variable `name` of `chat` can have an effect. One with its default value changes
+    /// nothing either, so this looks for its name, unless rendering overwrites it.
+    fn reads_variable(&self, chat: &Chat, name: &str) -> bool {
+        let is_reserved = ["messages", "tools", "add_generation_prompt"].contains(&name)
+            || self.variables.contains_key(name);
+        let source = self.sandbox(!chat.tools.is_empty()).source();
+        let mut words = source.split(|c: char| !c.is_alphanumeric() && c != '_');
+        !is_reserved && words.any(|word| word == name)
+    }
+
+    fn sandbox(&self, has_tools: bool) -> &Arc<Sandbox> {
+        self.tool_use.as_ref().filter(|_| has_tools).unwrap_or(&self.default)
     }
 
     /// Runs the template on escaped messages and variables, of which one may be `tools`.
@@ -203,8 +213,7 @@ impl ChatTemplate {
         variables: &OrderedJson,
         add_generation_prompt: bool,
     ) -> Result<Rendered, DataError> {
-        let has_tools = !variables["tools"].is_null();
-        let sandbox = self.tool_use.as_ref().filter(|_| has_tools).unwrap_or(&self.default);
+        let sandbox = self.sandbox(!variables["tools"].is_null());
         let mut context = variables.clone();
         for (name, text) in &self.variables {
             context.set(name, text[..].into());

@@ -38,9 +38,10 @@ impl ServedModel {
         }
         let lines: Vec<_> = chat.messages.iter().map(ChatMessage::content_with_calls).collect();
         let fields = chat.messages.iter().flat_map(ChatMessage::other_fields);
+        let fields = fields.map(|name| format!("messages[].{name}"));
         Ok(ChatPrompt {
             tokens: self.codec.encode_plain_prompt(&lines.join("\n"))?,
-            omitted: fields.map(|name| format!("messages[].{name}")).collect(),
+            omitted: fields.chain(chat.unused_variables(|_| false)).collect(),
         })
     }
 
