@@ -72,6 +72,7 @@ fn exports_and_imports_preserve_the_model() {
     let config: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
     for (key, value, words) in [
         ("use_dora", json!(true), "use_dora"),
+        ("use_rslora", json!(1), "use_rslora"),
         ("alpha_pattern", json!({"q_proj": 1}), "alpha_pattern"),
         ("init_lora_weights", json!("pissa"), "pissa"),
         ("target_modules", json!(["q_proj"]), "down_proj"),

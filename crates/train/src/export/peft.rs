@@ -164,6 +164,8 @@ fn read_config(path: &Path) -> Result<(Lora, PeftTargets), Error> {
         let is_plain = match key.as_str() {
             "peft_type" => value == "LORA",
             "bias" => value == "none",
+            // Python would take 1 or "false" for true.
+            "use_rslora" => value.is_boolean() || value.is_null(),
             // Others, such as PiSSA, also change the base model.
             "init_lora_weights" => {
                 value.is_boolean() || value == "gaussian" || value == "orthogonal"
@@ -236,7 +238,6 @@ const MODULES: [(&str, &str); 7] = [
 const SUPPORTED_KEYS: &[&str] = &[
     "r",
     "lora_alpha",
-    "use_rslora",
     "target_modules",
     "exclude_modules",
     "layers_to_transform",

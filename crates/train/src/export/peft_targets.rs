@@ -4,12 +4,15 @@ use regex::bytes::{Regex, RegexBuilder};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-/// The selection of `target_modules`, `exclude_modules` and `layers_to_transform`.
+/// The selection of `target_modules`, `exclude_modules`, `layers_to_transform` and
+/// `layers_pattern`.
 pub(super) struct PeftTargets {
     included: Modules,
     excluded: Modules,
     /// Empty means all layers.
     layers: Vec<i64>,
+    /// The modules in whose names `layers_pattern` finds the index of a layer.
+    indexed: Modules,
 }
 
 /// A key whose value has the wrong type.
@@ -35,7 +38,8 @@ impl PeftTargets {
             Value::Null => Modules::Names(vec!["q_proj".into(), "v_proj".into()]),
             _ => Modules::read(config, "target_modules")?,
         };
-        Ok(Self { included, excluded: Modules::read(config, "exclude_modules")?, layers })
+        let excluded = Modules::read(config, "exclude_modules")?;
+        Ok(Self { included, excluded, layers, indexed: Modules::read_indexed(config)? })
     }
 
     /// Whether `module` of block `layer` is adapted.
@@ -43,7 +47,9 @@ impl PeftTargets {
         // The layers restrict only partial names.
         let is_in_layers = match &self.included {
             Modules::Names(names) if !self.layers.is_empty() => {
-                self.layers.contains(&(layer as i64)) || names.iter().any(|name| name == module)
+                self.layers.contains(&(layer as i64))
+                    && self.indexed.contains(module) != Some(false)
+                    || names.iter().any(|name| name == module)
             }
             _ => true,
         };
@@ -60,6 +66,21 @@ impl Modules {
             Some("all-linear") => ".*",
             Some(pattern) => pattern,
         };
+        Ok(Self::from_pattern(key, pattern))
+    }
+
+    fn read_indexed(config: &Map<String, Value>) -> Result<Self, InvalidTargets> {
+        let key = "layers_pattern";
+        let mut names: Vec<String> = list(config, key)?;
+        if names.iter().all(String::is_empty) {
+            names = vec!["[^.]*".into()];
+        }
+        // As in PEFT, a name is inserted without parentheses.
+        let patterns = names.iter().map(|name| format!(r"(?:.*\.)?{name}\.\d+\..*"));
+        Ok(Self::from_pattern(key, &Vec::from_iter(patterns).join("|")))
+    }
+
+    fn from_pattern(key: &str, pattern: &str) -> Self {
         let compile = |pattern: &str| {
             let mut builder = RegexBuilder::new(pattern);
             builder.unicode(false).size_limit(MAX_COMPILED_BYTES);
@@ -72,9 +93,9 @@ impl Modules {
                 "cannot evaluate the adapter's pattern in {key}, so it excludes no tensors; that \
                  differs from PEFT only if the pattern was edited after saving"
             );
-            return Ok(Self::Unknown);
+            return Self::Unknown;
         };
-        Ok(Self::Pattern(regex))
+        Self::Pattern(regex)
     }
 
     fn contains(&self, module: &str) -> Option<bool> {
@@ -112,6 +133,22 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn layers_count_only_where_their_pattern_matches() {
+        for (pattern, expected) in [
+            (json!(""), true),
+            (json!("layers"), true),
+            (json!(["h", "model.lay.*"]), true),
+            (json!("h"), false),
+            (json!(["ayers", "mlp"]), false),
+        ] {
+            let config = json!({"layers_to_transform": 1, "layers_pattern": pattern});
+            let targets = PeftTargets::from_config(config.as_object().unwrap()).unwrap();
+            let is_adapted = targets.contains(1, "model.layers.1.self_attn.q_proj");
+            assert_eq!(is_adapted, expected, "{config}");
+        }
+    }
 
     #[test]
     fn names_patterns_and_layers_select_modules() {
