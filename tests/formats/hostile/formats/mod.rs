@@ -3,7 +3,9 @@
 //! shares this.
 
 pub mod federation;
+mod models;
 pub mod network;
+mod volunteers;
 
 use std::fs;
 use std::path::Path;
@@ -34,6 +36,9 @@ pub const GOLDEN: &str = "tests/golden/formats";
 static CPU: LazyLock<Arc<dyn Kernels>> = LazyLock::new(|| {
     backend::select(&backend::Config { threads: 1, ..backend::Config::cpu() }).unwrap()
 });
+static TOKENIZER: LazyLock<Tokenizer> = LazyLock::new(|| {
+    Tokenizer::load_with_end("tests/golden/chat/tokenizer.json".as_ref(), "<|eos|>").unwrap()
+});
 
 /// One file of a directory that is otherwise valid.
 pub struct Format {
@@ -43,7 +48,11 @@ pub struct Format {
 }
 
 pub const FORMATS: &[Format] = &[
+    Format { path: "adapter/adapter_config.json", read: models::adapter },
+    Format { path: "adapter/adapter_model.safetensors", read: models::adapter },
     Format { path: "chat-config/tokenizer_config.json", read: chat_template },
+    Format { path: "chat-tools/answer.txt", read: models::tool_calls },
+    Format { path: "chat-tools/chat_template.jinja", read: models::tool_call_format },
     Format { path: "chat/chat_template.jinja", read: chat_template },
     Format { path: "checkpoint/manifest.json", read: checkpoint },
     Format { path: "checkpoint/weights.safetensors", read: checkpoint },
@@ -52,11 +61,17 @@ pub const FORMATS: &[Format] = &[
     Format { path: "dataset/shard-000000.tokens", read: dataset },
     Format { path: "dataset/tokenizer.json", read: tokenizer },
     Format { path: "dispute/transcript", read: federation::transcript },
+    Format { path: "hf-added/tokenizer.json", read: models::side_files },
+    Format { path: "hf-added/tokenizer_config.json", read: models::side_files },
+    Format { path: "hf-legacy/added_tokens.json", read: models::side_files },
+    Format { path: "hf-legacy/generation_config.json", read: models::generation_config },
+    Format { path: "hf-legacy/special_tokens_map.json", read: models::side_files },
     Format { path: "hf-shards/model.safetensors.index.json", read: hugging_face },
     Format { path: "hf/config.json", read: hugging_face },
     Format { path: "hf/model.safetensors", read: hugging_face },
     Format { path: "history/rounds/000000000002", read: federation::round },
     Format { path: "history/snapshots/000000000002", read: federation::snapshot },
+    Format { path: "input/chat-layouts.json", read: input },
     Format { path: "input/chats.jsonl", read: input },
     Format { path: "input/chats.parquet", read: input },
     Format { path: "input/llmc.bin", read: input },
@@ -81,6 +96,7 @@ pub const FORMATS: &[Format] = &[
     Format { path: "peer/fraud.proof", read: fraud_proof },
     Format { path: "peer/genesis.toml", read: |path| read_genesis(path).map(drop) },
     Format { path: "peer/receipts.jsonl", read: |path| Ok(Receipts::read(path).map(drop)?) },
+    Format { path: "pool/batches.json", read: models::stage_batches },
     Format { path: "pool/commands.jsonl", read: network::pool_messages::<wire::Command> },
     Format { path: "pool/file-answers.jsonl", read: network::pool_messages::<network::FileAnswer> },
     Format { path: "pool/file-requests.jsonl", read: network::file_requests },
@@ -97,6 +113,9 @@ pub const FORMATS: &[Format] = &[
     Format { path: "serve/completion.json", read: network::saved_completion },
     Format { path: "serve/customer-key", read: network::customer_key },
     Format { path: "serve/model.json", read: network::server_description },
+    Format { path: "volunteer/address", read: volunteers::address },
+    Format { path: "volunteer/application", read: volunteers::application },
+    Format { path: "volunteer/progress", read: volunteers::progress },
 ];
 
 /// Writes a valid file of each format below `root`. Must run in the project's directory.
@@ -148,6 +167,24 @@ pub fn write_examples(root: &Path) {
     write("peer/genesis.toml", federation::PROOF.genesis.to_toml().as_bytes());
     write("dispute/transcript", &borsh::to_vec(&federation::PROOF.transcript).unwrap());
     write("node/ledger", &federation::example_ledger());
+    write_model_examples(root, &write);
+    for (path, bytes) in volunteers::examples() {
+        write(path, &bytes);
+    }
+}
+
+fn write_model_examples(root: &Path, write: &dyn Fn(&str, &[u8])) {
+    models::write_example_adapter(&root.join("adapter"));
+    for (path, text) in models::EXAMPLES {
+        write(path, text.as_bytes());
+    }
+    for (from, to) in [
+        ("tools.jinja", "chat-tools/chat_template.jinja"),
+        ("tokenizer.json", "hf-added/tokenizer.json"),
+        ("tokenizer.json", "hf-legacy/tokenizer.json"),
+    ] {
+        write(to, &fs::read(Path::new("tests/golden/chat").join(from)).unwrap());
+    }
 }
 
 fn copy_dir(from: &Path, to: &Path) {
@@ -220,9 +257,6 @@ fn input(path: &Path) -> Outcome {
 
 /// Runs without the worker process, so that the fuzzer sees the template engine.
 fn chat_template(path: &Path) -> Outcome {
-    static TOKENIZER: LazyLock<Tokenizer> = LazyLock::new(|| {
-        Tokenizer::load_with_end("tests/golden/chat/tokenizer.json".as_ref(), "<|eos|>").unwrap()
-    });
     let message = |role: &str| ChatMessage::new(role, "ä <|end|>");
     let template = ChatTemplate::next_to(path)?.ok_or("no template")?;
     let chat = Vec::from(["user", "assistant"].map(message)).into();

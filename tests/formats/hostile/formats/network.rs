@@ -34,7 +34,7 @@ static MODEL: LazyLock<ServedModel> =
     LazyLock::new(|| Model::open("tests/golden/run-version-1").unwrap().load_served(64).unwrap());
 
 /// Signatures cover encodings, so a value must have only one.
-fn decode<T: BorshDeserialize + BorshSerialize>(bytes: &[u8]) -> io::Result<T> {
+pub fn decode<T: BorshDeserialize + BorshSerialize>(bytes: &[u8]) -> io::Result<T> {
     borsh::from_slice(bytes).inspect(|value| assert_eq!(borsh::to_vec(value).unwrap(), bytes))
 }
 

@@ -1,0 +1,137 @@
+//! Readers of adapters, of a model's side files, of its answers, and of a pool's batches.
+
+use std::fs;
+use std::path::Path;
+use std::sync::LazyLock;
+
+use neuroshard_data::{ChatTemplate, Tokenizer, ToolCallFormat};
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::tensor::{DType, Tensor};
+use neuroshard_node::serve::read_generation_config;
+use neuroshard_train::export::{self, HfDir, PeftAdapter, end_tokens, write_adapter};
+use neuroshard_train::model::{DecodingStage, Dims, Lora, ModelError, StageBatch};
+use serde_json::json;
+
+use super::{CPU, Outcome, TOKENIZER, dir_of, ensure};
+
+static DIMS: LazyLock<Dims> = LazyLock::new(|| {
+    HfDir::open(Path::new("tests/golden/hf-architectures/llama3")).unwrap().model().dims
+});
+
+/// The examples that are text, by path.
+pub const EXAMPLES: &[(&str, &str)] = &[
+    (
+        "adapter/adapter_config.json",
+        r#"{"peft_type": "LORA", "r": 2, "lora_alpha": 4, "use_rslora": true, "bias": "none",
+        "target_modules": ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj",
+        "down_proj"], "exclude_modules": ".*(vision|head)\\w{0,2}", "layers_to_transform": [0, 1],
+        "layers_pattern": "layers"}"#,
+    ),
+    (
+        "chat-tools/answer.txt",
+        r#"<think>é</think> {"name": "f", "parameters": {"a": [1]}} <f=g>{"b": null}
+        <call> {"name": "f", "arguments": "{}"}, {"name": "g"} </call> a"#,
+    ),
+    (
+        "hf-added/tokenizer_config.json",
+        r#"{"eos_token": "<|eos|>", "add_bos_token": true,
+        "added_tokens_decoder": {"292": {"content": "<new>", "special": true, "lstrip": true}}}"#,
+    ),
+    ("hf-legacy/added_tokens.json", r#"{"<new>": 292}"#),
+    (
+        "hf-legacy/generation_config.json",
+        r#"{"eos_token_id": [1, 3], "do_sample": true, "top_k": 20, "repetition_penalty": 1.1}"#,
+    ),
+    (
+        "hf-legacy/special_tokens_map.json",
+        r#"{"eos_token": {"content": "<|eos|>"}, "additional_special_tokens": ["<new>"]}"#,
+    ),
+    (
+        // The last record is parsed and then skipped, because the template prints no calls.
+        "input/chat-layouts.json",
+        r#"[{"system": "a", "history": [["b", "c"]], "instruction": "d", "output": "e"},
+        {"chat_template_kwargs": {"x": 1}, "conversations": [{"from": "human", "value": "a"},
+        {"role": "tool", "content": {"a": 1}},
+        {"role": "assistant", "content": [{"text": "bcd"}, {"text": "e", "train": false}],
+        "train_detail": [{"begin_offset": 1, "end_offset": 4, "train": true}]}]},
+        {"tools": [{"name": "f"}], "prompt": "a", "completion": [{"role": "assistant",
+        "tool_calls": [{"function": {"name": "f", "arguments": "{}"}}]}]}]"#,
+    ),
+    (
+        "pool/batches.json",
+        r#"[{"ended": [], "pieces": [{"id": 0, "position": 0, "rows": 3, "room": 4}]},
+        {"ended": [7], "pieces": [{"id": 0, "position": 2, "rows": 1, "room": 8},
+        {"id": 1, "position": 0, "rows": 2, "room": 2}]}]"#,
+    ),
+];
+
+pub fn write_example_adapter(dir: &Path) {
+    // The fuzzer reuses its directory.
+    _ = fs::remove_dir_all(dir);
+    let dims = Dims { lora: Some(Lora { rank: 2, alpha: 4.0, base: None }), ..*DIMS };
+    write_adapter(dir, &dims, &[], |_, _| Ok::<_, export::Error>(())).unwrap();
+}
+
+pub fn adapter(path: &Path) -> Outcome {
+    let adapter = PeftAdapter::open(dir_of(path), &DIMS)?;
+    let dims = Dims { lora: Some(adapter.lora), ..*DIMS };
+    for (name, shape) in dims.trainable_shapes() {
+        adapter.read(&name, &mut vec![0.0; shape.iter().product()])?;
+    }
+    Ok(())
+}
+
+pub fn side_files(path: &Path) -> Outcome {
+    let tokenizer = Tokenizer::load_pretrained(&path.with_file_name("tokenizer.json"), None)?;
+    ensure(tokenizer.encode_special("a <new>")?.contains(&292))
+}
+
+pub fn generation_config(path: &Path) -> Outcome {
+    let json = fs::read(path)?;
+    let tokens = end_tokens(&json);
+    side_files(path)?;
+    ensure(read_generation_config(&json)?.is_some() && !tokens.is_empty())
+}
+
+pub fn tool_call_format(path: &Path) -> Outcome {
+    let template = ChatTemplate::next_to(path)?.ok_or("no template")?;
+    ensure(template.tool_call_format(&TOKENIZER).is_some())
+}
+
+/// A client can make a model write anything. What was streamed must begin the final text.
+pub fn tool_calls(path: &Path) -> Outcome {
+    let answer = fs::read_to_string(path)?;
+    // Trailing white space is scanned again for every character.
+    ensure(answer.len() <= 2048)?;
+    let mut calls = Vec::new();
+    for format in [
+        json!({"open": "", "separator": "", "close": ""}),
+        json!({"open": "<f=", "after_name": ">", "separator": "<f=", "close": ""}),
+        json!({"open": "<call>", "separator": ",", "close": "</call>"}),
+    ] {
+        let format: ToolCallFormat = serde_json::from_value(format)?;
+        let (text, found) = format.parse(&answer);
+        let mut sent = 0;
+        for (at, character) in answer.char_indices() {
+            let certain = format.certain_text(&answer[..at + character.len_utf8()], sent);
+            assert!(certain >= sent && text.starts_with(&answer[..certain]));
+            sent = certain;
+        }
+        calls.push(found.len());
+    }
+    ensure(calls == [1, 1, 2])
+}
+
+/// The descriptions of the batches that a serving stage receives. Each comes with three rows.
+pub fn stage_batches(path: &Path) -> Outcome {
+    let batches: Vec<StageBatch> = serde_json::from_slice(&fs::read(path)?)?;
+    let kernels = CPU.as_ref();
+    let read = |_: &str, shape: &[usize]| Ok::<_, ModelError>(Tensor::zeros(DType::F32, shape));
+    let mut stage = DecodingStage::new(kernels, *DIMS, Precision::F32, 16)?;
+    stage.load(kernels, 0..1, &read)?;
+    for mut batch in batches {
+        batch.hidden = vec![0; 3 * DIMS.width * size_of::<f32>()];
+        stage.forward(kernels, &mut batch)?;
+    }
+    Ok(())
+}
