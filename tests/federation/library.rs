@@ -269,6 +269,9 @@ fn ballots_and_invitations_tell_their_effect_on_the_fault_tolerance() {
         draft(trainer, "m2", Some(1)),
         FederationError::CannotAmend(RefusalReason::NoVotes)
     );
+    let pay = Changes::default().set("economy.dataset_percent", 20);
+    let ballot = first.draft_proposal(&pay, &StopSignal::new(), |_| ()).unwrap();
+    assert_eq!(ballot.risks, ["changes rewards or fees"]);
     assert_eq!(first.agenda().unwrap().proposals, [], "a draft signs nothing");
 
     // The fourth trainer raises f to a third, so rounds need more of them.

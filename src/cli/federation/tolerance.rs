@@ -10,8 +10,8 @@ use crate::job::federation::{FaultTolerance, ToleranceChange};
 #[derive(Debug, clap::Args)]
 pub struct ConsentArgs {
     /// Proceed without asking, even if the federation would then survive fewer faults, or a
-    /// vote is for a new key, other votes, fewer audits, a lower f or a rollback. Without a
-    /// terminal, these need this flag.
+    /// vote is for a new key, other votes, fewer audits, a lower f, other rewards, a change to a
+    /// dataset in use, or a rollback. Without a terminal, these need this flag.
     #[arg(long)]
     yes: bool,
 }

@@ -93,7 +93,16 @@ impl<'a> LedgerView<'a> {
     pub fn describe(&self, amendment: &Amendment) -> Vec<String> {
         // Members choose their names, so a name alone could be another's.
         let name = |id: &PeerId| format!("{} (key {:.16})", self.names.name(id), id.to_string());
-        amendment.describe(&self.ledger, &name)
+        let mut lines = amendment.describe(&self.ledger, &name);
+        let Some(next) = &amendment.sources else { return lines };
+        for source in self.ledger.sources() {
+            if next.iter().all(|kept| kept.bundle != source.bundle) {
+                let hash = source.bundle.hash.to_string();
+                let contributor = self.names.seat_name(&self.ledger, source.contributor);
+                lines.push(format!("remove the dataset {hash:.32} of {contributor}"));
+            }
+        }
+        lines
     }
 
     /// The effect of an amendment on the fault tolerance. Fails if the amendment is invalid.

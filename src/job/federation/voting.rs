@@ -290,6 +290,12 @@ fn risks(ledger: &Ledger, amendment: &Amendment) -> Vec<&'static str> {
         .epoch_after(amendment)
         .is_ok_and(|next| next.members.total_places() > epoch.members.total_places());
     let raises_cap = amendment.volunteer_percent > Some(DEFAULT_VOLUNTEER_PERCENT);
+    // These two replace a whole value, so an older proposal can undo one that was accepted since.
+    let changes_dataset = amendment
+        .sources
+        .as_ref()
+        .is_some_and(|next| ledger.sources().iter().any(|source| !next.contains(source)));
+    let changes_economy = amendment.economy.is_some_and(|next| next != epoch.economy);
     let risks = [
         (opens_places, "lets strangers train the model, who could plant a backdoor"),
         (raises_cap, "gives volunteers more weight than aggregation is sure to tolerate"),
@@ -297,6 +303,8 @@ fn risks(ledger: &Ledger, amendment: &Amendment) -> Vec<&'static str> {
         (changes_votes, "grants or changes votes"),
         (lowers_audits, "lowers the audit rate"),
         (lowers_f, "lowers the Byzantine fraction"),
+        (changes_dataset, "removes a dataset or changes its weight or contributor"),
+        (changes_economy, "changes rewards or fees"),
         (amendment.rollback.is_some(), "rolls the model back"),
     ];
     risks.into_iter().filter_map(|(applies, risk)| applies.then_some(risk)).collect()

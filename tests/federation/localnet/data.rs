@@ -135,6 +135,8 @@ fn contribute_text(federation: &Federation) {
         this.shows(1, |status| status.own().is_some_and(|own| own.votes == 1))
     });
     refused(&[&propose[..], &[&text, "--weight=0"]].concat(), "is not in the mixture");
+    let third = federation.write_text("third.txt", ["u ", "v ", "w "]);
+    let older = ok(&["node", "propose", "--dir", &founder, "--data", &third]);
     let bundles = |index| federation.history(index).bundles().unwrap().len();
     let before = bundles(0);
     let proposed = ok(&[&propose[..], &[&text, "--weight=3"]].concat());
@@ -144,6 +146,11 @@ fn contribute_text(federation: &Federation) {
     let id = proposed.split_whitespace().last().unwrap();
     assert!(ok(&["node", "vote", "--dir", &founder, id]).contains("accepted"));
     assert_eq!(bundles(0), before + 1);
+
+    // The older proposal lacks the text that has just been accepted.
+    let vote = ["node", "vote", "--dir", &invitee, older.split_whitespace().last().unwrap()];
+    federation.wait("the removal is listed", |_| ok(&vote[..4]).contains("remove the dataset"));
+    refused(&vote, "this amendment removes a dataset");
 
     let history = federation.history(0);
     let first_mixed = || {
