@@ -42,7 +42,8 @@ pub enum FederationError {
     /// The genesis file does not list the node.
     #[error(
         "the genesis file has no member with the key {key} of {dir}; add it with `genesis new`, or \
-         ask a member for an invitation if the federation is already running"
+         ask a member for an invitation if the federation is already running. For a successor, \
+         pass --continue OLD_DIR and a new --dir"
     )]
     NotAFounder {
         /// The node's public key.

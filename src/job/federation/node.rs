@@ -331,6 +331,16 @@ impl NodeConfig {
         let genesis = self.with_data(read_genesis(file)?)?;
         let key = self.dir.create_key()?;
         if genesis.members.iter().all(|member| member.key != key) {
+            if let Some(previous) = &self.previous_dir
+                && previous.signing_key()?.public_key() != key
+            {
+                let reason = format!(
+                    "{} has another key already, which the genesis file does not list; name a \
+                     new --dir",
+                    self.dir.path().display()
+                );
+                return Err(Error::invalid("--continue", reason));
+            }
             return Err(FederationError::NotAFounder { key, dir: self.dir.path().into() }.into());
         }
         if let Some(previous) = &self.previous_dir {

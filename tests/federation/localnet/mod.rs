@@ -348,6 +348,8 @@ fn a_node_refuses_foreign_directories_and_genesis_files() {
     refused(&["train", "--node", &empty], "has no node; start one with");
     let stranger = federation.path(1).display().to_string();
     refused(&["node", "--dir", &stranger, "--genesis", &genesis], "has no member with the key");
+    let continued = ["node", "--dir", &stranger, "--genesis", &genesis, "--continue", &dir];
+    refused(&continued, "has another key already");
 
     // A single member is a valid federation.
     federation.start_node(0);
