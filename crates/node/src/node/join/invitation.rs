@@ -78,9 +78,12 @@ impl Invitation {
         digits.bytes().take_while(u8::is_ascii_alphanumeric).count() > 32
     }
 
-    /// Parses an invitation, ignoring whitespace. Also returns the inviting member.
+    /// Parses an invitation, ignoring whitespace and the lines before it, such as the notes that
+    /// `node invite` prints. Also returns the inviting member.
     pub fn from_text(text: &str) -> Result<(Self, PeerId), InvitationError> {
-        let text: String = text.chars().filter(|c| !c.is_whitespace()).take(MAX_CHARS).collect();
+        let lines = text.lines().skip_while(|line| !line.trim_start().starts_with(PREFIX));
+        let text: String =
+            lines.flat_map(str::chars).filter(|c| !c.is_whitespace()).take(MAX_CHARS).collect();
         let digits = text.strip_prefix(PREFIX).ok_or(InvitationError::Other)?.to_uppercase();
         let bytes = BASE32_NOPAD.decode(digits.as_bytes());
         let signed =
@@ -127,7 +130,7 @@ mod tests {
             pass: Some(RelayPass::new(&key, Hash([1; 32]), 1 << 40)),
         };
         let text = invitation.to_text(&key);
-        let wrapped = format!(" {}\n{} ", &text[..80], &text[80..]);
+        let wrapped = format!("fault tolerance\n {}\n{} ", &text[..80], &text[80..]);
         assert_eq!(Invitation::from_text(&wrapped), Ok((invitation, key.public_key())));
         for at in PREFIX.len()..text.len() {
             let mut changed = text.clone().into_bytes();
