@@ -219,7 +219,7 @@ fn check_dir_name(dir: &Path) -> Result<(), Error> {
     } else if dir.starts_with("~") {
         "is not expanded; write the whole path, without ~"
     } else if dir.is_file() {
-        "is a file; name a directory for the run"
+        "is a file; name a directory for the run, and pass a config file with --config"
     } else {
         return Ok(());
     };

@@ -33,7 +33,8 @@ fn a_wrong_dir_is_distinguished_from_a_damaged_one() {
         on("runs").refused(1, &["runs is not a run", "runs/books"]);
         on("runs/new").refused(1, &["no checkpoint yet", "train runs/new --resume"]);
     }
-    run_in(dir, &["train", "text.txt"]).refused(1, &["text.txt is a file", "name a directory"]);
+    run_in(dir, &["train", "text.txt"])
+        .refused(1, &["text.txt is a file", "name a directory", "--config"]);
     let ran = run_in(dir, &["report", "runs/boks"]);
     ran.refused(1, &["no such directory runs/boks", "did you mean runs/books?"]);
 }

@@ -196,6 +196,7 @@ fn invalid_amendments_are_refused() {
     let dir = &founders.dirs[0];
     let set = |key, value| propose(dir, Changes::default().set(key, value));
     assert_invalid(set("model.width", "8"), "only these can be amended");
+    assert_invalid(set("train.tokens", "1e9"), "is federation.tokens");
     assert_invalid(set("optim.lr", "fast"), "optim.lr: expected a number");
     assert_refused!(
         propose(dir, Changes::default()),

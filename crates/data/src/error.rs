@@ -107,7 +107,7 @@ pub enum DataError {
     /// There are too few tokens for training and held-out data.
     #[error(
         "the training text has {tokens} tokens, but at least two blocks of {block_tokens} are \
-         needed; add text or lower --block-tokens"
+         needed; add text, or lower --block-tokens of `data prepare`"
     )]
     TooLittleText { tokens: u64, block_tokens: u64 },
     /// The sequences are longer than the blocks of the corpus.

@@ -124,7 +124,7 @@ fn add_setting(amendment: &mut Amendment, setting: &str, ledger: &Ledger) -> Res
             amendment.byzantine_fraction = Some(ByzantineFraction(units.round() as u16));
         }
         "volunteers.percent" => amendment.volunteer_percent = Some(setting.parse("10 to 90")?),
-        "train.steps" => {
+        "train.steps" | "train.tokens" => {
             let reason = "the length of a running federation is federation.tokens";
             return Err(Error::invalid(key, reason));
         }

@@ -26,7 +26,8 @@ pub enum FederationError {
     /// This directory has no genesis file.
     #[error(
         "{0} has no node; start one with `neuroshard node --dir {dir} --genesis FILE`, or with \
-         `--join FILE` (an invitation) in place of `--genesis`",
+         `--join FILE` (an invitation) in place of `--genesis`. If one is joining, it has not been \
+         admitted yet; see its output",
         dir = quote(.0)
     )]
     NoNode(PathBuf),
@@ -118,7 +119,7 @@ pub enum FederationError {
     )]
     BackedByPolicy,
     /// No member backs an amendment with this ID.
-    #[error("no open proposal has the ID {0}; omit the ID to list them")]
+    #[error("no open proposal has the ID {0}; give all 32 digits, or omit the ID to list them")]
     UnknownProposal(String),
     /// The federation has changed before the vote could count.
     #[error("another amendment was accepted first; check with `node vote`, and try again")]

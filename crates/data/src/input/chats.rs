@@ -93,7 +93,7 @@ impl ChatEncoder {
         }
         let Some(template) = tokenizer.template().cloned() else {
             let reason = "has chats, but the tokenizer has no chat template; prepare them with \
-                          --chat-template chatml, or with a Jinja file";
+                          `data prepare --chat-template chatml`, or with a Jinja file";
             return fail(first, reason);
         };
         let of_seq_len = (options.seq_len > 0).then(|| options.seq_len.saturating_add(1));
