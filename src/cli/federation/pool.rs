@@ -9,7 +9,8 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_node::node::{BindAddress, NetworkOptions, unix_time};
 use neuroshard_node::pool::{
-    MachineEnding, MachineId, OperatorRequest, PoolEvent, PoolInvitation, PoolRecords,
+    MIN_MACHINE_BYTES, MachineEnding, MachineId, OperatorRequest, PoolEvent, PoolInvitation,
+    PoolRecords,
 };
 
 use crate::cli::output::{Stdout, print_to_stderr};
@@ -308,11 +309,9 @@ fn print_event(event: PoolEvent) {
 }
 
 fn parse_memory(text: &str) -> Result<u64, Failure> {
-    let bytes = parse_size(text).filter(|bytes| (MIN_BYTES..1 << 50).contains(bytes));
+    let bytes = parse_size(text).filter(|bytes| (MIN_MACHINE_BYTES..1 << 50).contains(bytes));
     Ok(bytes.ok_or("expected a size of at least 48MiB, with MiB, GiB, MB or GB")?)
 }
 
-/// The network's buffers and the program itself.
-const MIN_BYTES: u64 = 48 << 20;
 /// After those of a node and its dashboard.
 const DEFAULT_PORT: &str = "4921";

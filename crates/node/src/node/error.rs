@@ -100,6 +100,9 @@ pub enum Error {
     /// The name of a join code is not a file name.
     #[error("the name of a code has 1 to 64 letters, digits, `-`, `_` and `.`")]
     CodeName,
+    /// No join code has this name.
+    #[error("no join address is named {0:?}; the default name is `public`")]
+    UnknownCode(String),
     /// An invitation would grant nothing.
     #[error("an invitation must grant at least one vote or one batch")]
     EmptyGrant,

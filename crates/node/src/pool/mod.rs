@@ -71,6 +71,8 @@ pub type PoolObserver = Arc<dyn Fn(PoolEvent) + Send + Sync>;
 
 /// The memory that a machine reserves for QUIC's buffers and for file transfers.
 pub const NETWORK_BYTES: u64 = 32 << 20;
+/// The smallest memory budget of a machine: the network's buffers and the program itself.
+pub const MIN_MACHINE_BYTES: u64 = 48 << 20;
 
 /// A machine that is silent for two thirds of this is lost.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);

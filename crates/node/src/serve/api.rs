@@ -117,6 +117,8 @@ impl Api {
         let permits = self.engine.admit(&request)?;
         let charge = match payer {
             Some((billing, key)) => {
+                // The prompt is billed at once, so a customer must not wait for a broken server.
+                self.engine.check()?;
                 let tokens = request.max_total_tokens();
                 Some(self.blocking.run(move || billing.charge(&key, tokens)).await?)
             }

@@ -207,6 +207,9 @@ impl NodeStatus {
         let is_needed = (has_batches && !is_over) || self.audits.own_pending > 0;
         match (self.has_trainer, is_needed) {
             (true, _) => trainer("running"),
+            (false, false) if self.audits.answer_seconds.is_some() && !is_over => {
+                trainer("not running").detail("it must answer if a last span is challenged")
+            }
             (false, false) if is_over => trainer("done"),
             (false, false) => trainer("not needed").detail("this member has no batches"),
             (false, true) if self.audits.due_moves > 0 => trainer("needed for a dispute")

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_kernels::ops::Precision;
-use neuroshard_node::pool::{Candidate, NETWORK_BYTES};
+use neuroshard_node::pool::{Candidate, MIN_MACHINE_BYTES, NETWORK_BYTES};
 use neuroshard_train::model::{BlockParams, Dims};
 
 use crate::job::Error;
@@ -120,7 +120,7 @@ impl ServingCosts {
 
 /// What `--memory` must be for a budget of `bytes`.
 fn mib(bytes: u64) -> u64 {
-    (bytes + NETWORK_BYTES).div_ceil(1 << 20)
+    (bytes + NETWORK_BYTES).max(MIN_MACHINE_BYTES).div_ceil(1 << 20)
 }
 
 /// The most rows of a batch.
