@@ -1,25 +1,20 @@
 #!/usr/bin/env bash
-# The reference run: a federation trains a model from scratch, which is then audited, fine-tuned, scored and exported.
+# The reference run: a federation adapts a pretrained model to books with LoRA. The result is audited, served, exported and scored.
 #
-#     scripts/reference-run.sh ARCHIVE DIR BOOK.txt...    ARCHIVE is from scripts/release.sh; four books or more
-#     scripts/reference-run.sh short [DIR]                the same events with a toy model, as in scripts/test.sh
+#     scripts/reference-run.sh ARCHIVE MODEL DIR BOOK.txt...
+#     scripts/reference-run.sh short [DIR]                      the same events with a toy model, as in scripts/test.sh
 #
-# Bern and Jena each have a login node behind a firewall, and a real Slurm with two compute nodes. A club trains with a pool
-# of two machines, one behind NAT. Mallory turns Byzantine. Links have 100 Mbit/s, and the books are divided among the four.
+# ARCHIVE is from scripts/release.sh, and MODEL a Hugging Face directory in bf16, such as SmolLM2-135M. Four books or more are
+# divided among the members. Bern has one machine and hosts two volunteers. Jena has a real Slurm with two compute nodes behind a
+# firewall. A club has a pool of two machines, one behind NAT. Mallory turns Byzantine. Links have 100 Mbit/s.
 # tests/federation/lab/reference_run.rs lists the events, and docs/results/reference-run.md has a result.
-# Afterwards one trainer gets all books and as many tokens.
 #
-# MINUTES (60) is how long the federation trains; the rest takes about half as long again. MODEL (nano) is the initial preset,
-# and ROUND_S (40) the target round time, in which each member must manage its 20 batches of 512 tokens for the model to grow.
-# Needs root. The new directory DIR keeps everything, including loss.svg and, with Chromium, pictures of the dashboard.
+# MINUTES (30) is the least time for which the federation trains. SERVER_MEMORY (500MB) is the budget of each pool machine for
+# serving, and must be too small for the whole model. Needs root. The new directory DIR keeps everything.
 set -euo pipefail
 project=$(realpath "$(dirname "$0")/..")
 . "$project/scripts/requirements.sh"
 
-# The members vote on the end when the time is nearly up, so `train.steps` is only an upper bound.
-# The default outer momentum would take 500 rounds to rise, so it is set.
-SETTINGS="optim.schedule=wsd optim.warmup_steps=20 model.cut_every=1 parallel.shards=2 codec.kind=sign
-  numerics.profile=bf16 federation.max_growths=1 federation.snapshot_rounds=4"
 if [[ ${1:-} = short && $# -le 2 ]]; then
   if [ $# = 2 ]; then
     dir=$(realpath "$2") && mkdir "$dir"
@@ -28,20 +23,16 @@ if [[ ${1:-} = short && $# -le 2 ]]; then
     trap 'rm -rf "$dir"' EXIT
   fi
   books=("$project"/docs/{reference/arithmetic,reference/datasets,explanation/design-decisions,reference/cost-model}.md)
-  MINUTES=0 DELAY_MS=1 SCRIPTS=$project/slurm vocab=320 seq_len=16 questions=4 tuning_steps=600 tuning_lr=0.005
-  SETTINGS+=" model.width=32 model.layers=4 model.heads=2 model.kv_heads=1 model.ffn=64 train.batch_sequences=2
-    train.steps=1000000 train.eval_sequences=2 optim.kind=adamw outer.inner_steps=4 outer.momentum=0.9 federation.round_s=15
-    federation.growth_rounds=2 federation.span_steps=12 federation.audit_percent=25 federation.draw_window_s=2"
-elif [ $# -ge 6 ]; then
-  dir=$(realpath "$2") && mkdir "$dir" "$dir/release"
+  MINUTES=0 DELAY_MS=1 SERVER_MEMORY=48MiB SERVER_CONTEXT=4096 SCRIPTS=$project/slurm passages=2 seq_len=16 rank=4
+  SETTINGS="train.steps=1000000 optim.lr=0.003 federation.draw_window_s=2"
+elif [ $# -ge 7 ]; then
+  dir=$(realpath "$3") && mkdir "$dir" "$dir/release"
   tar -xf "$1" -C "$dir/release" --strip-components=1
-  books=("${@:3}")
-  : "${MINUTES:=60}" "${ROUND_S:=40}"
-  NEUROSHARD=$dir/release/bin/neuroshard DELAY_MS=10 SCRIPTS=$dir/release/slurm
-  vocab=4096 seq_len=128 questions=200 tuning_steps=300 tuning_lr=0.001
-  SETTINGS+=" model.preset=${MODEL:-nano} train.batch_sequences=4 optim.kind=muon optim.newton_schulz_steps=2
-    train.steps=10000 outer.inner_steps=10 outer.momentum=0.5 federation.round_s=$ROUND_S federation.growth_rounds=4
-    federation.span_steps=50 federation.audit_percent=5 federation.draw_window_s=$ROUND_S"
+  ln -s "$(realpath -e "$2")" "$dir/pretrained"
+  books=("${@:4}")
+  : "${MINUTES:=30}" "${SERVER_MEMORY:=500MB}"
+  NEUROSHARD=$dir/release/bin/neuroshard DELAY_MS=10 SERVER_CONTEXT=256 SCRIPTS=$dir/release/slurm passages=24 seq_len=64 rank=16
+  SETTINGS="train.steps=1000 federation.draw_window_s=20"
   # The lab runs as root, and Chromium then starts only without its sandbox.
   ! command -v chromium >/dev/null || export SCREENSHOT="timeout 60 chromium --headless --no-sandbox --no-proxy-server
     --disable-gpu --disable-background-networking --hide-scrollbars --user-data-dir=browser --window-size=1200,1500"
@@ -49,15 +40,18 @@ else
   sed -n '2,/^set /s/^# \?//p' "$0"
   exit 2
 fi
-SETTINGS+=" model.vocab=$vocab train.seq_len=$seq_len"
-members=(bern jena club mallory)
-python3 "$project/scripts/lab/reference_data.py" "$dir" $questions "${members[*]}" "${books[@]}"
+# All sites share one machine, so batches, rounds and spans are far below the defaults. The members vote on the end when the time
+# is nearly up, so `train.steps` is only an upper bound.
+inner_steps=4
+job=("model.lora_rank=$rank" "train.seq_len=$seq_len" train.batch_sequences=2 train.eval_sequences=2 parallel.shards=2)
+SETTINGS+=" ${job[*]} model.cut_every=1 optim.schedule=wsd optim.warmup_steps=$inner_steps outer.inner_steps=$inner_steps
+  federation.span_steps=$((2 * inner_steps)) federation.audit_percent=25"
+python3 "$project/scripts/lab/reference_data.py" "$dir" $passages "bern jena club mallory" "${books[@]}"
 
 [ -z "${NEUROSHARD:-}" ] || NEUROSHARD=$(realpath "$NEUROSHARD")
 cd "$project"
 require slurm network firewalls || exit 0
 require python-clients || true
-require llama-cpp || true
 lab_programs
 [ -n "${NETSIM:-}" ] || cargo build --locked --example netsim
 cd "$dir"
@@ -68,11 +62,21 @@ neuroshard() { "$NEUROSHARD" "$@"; }
 logged() { "${@:2}" >"$1.log" 2>&1 || { cat "$1.log" >&2; fail "${*:2}"; }; }
 field() { python3 -c 'import json, sys; print(json.load(sys.stdin)[sys.argv[1]])' "$1"; }
 
+scored=(pretrained exported)
+if [ "$1" = short ]; then
+  logged toy neuroshard data prepare "$project/LICENSE" --out data/toy --vocab-size 320
+  logged toy neuroshard train toy --set=model.{width=32,layers=4,heads=2,kv_heads=1,ffn=64,vocab=320} \
+    --set={data.dir=data/toy,train.{steps=30,seq_len=$seq_len,batch_sequences=8,eval_sequences=2}}
+  logged toy neuroshard export toy --hf pretrained --dtype bf16
+  scored=(exported)
+fi
+
 echo "== the federation"
-logged prepare neuroshard data prepare books/bern --out data/bern --vocab-size $vocab
-# Ranks talk over sockets: those of MPI would busy-wait, and all sites share this machine.
-export MINUTES DELAY_MS SETTINGS SCRIPTS LAUNCH=plain SETS=parallel.oversubscribe=true NETLAB_SECS=$((1200 + 120 * MINUTES))
-"$project"/tests/lab/netlab.sh 5 "$project"/tests/lab/scenario.sh lab::reference_run::from_genesis_to_archive "$dir"
+logged prepare neuroshard data prepare books/bern --out data/bern --tokenizer pretrained/tokenizer.json
+# Ranks talk over sockets: those of MPI would busy-wait.
+export MINUTES DELAY_MS SERVER_MEMORY SERVER_CONTEXT SETTINGS SCRIPTS LAUNCH=plain SETS=parallel.oversubscribe=true
+NETLAB_SECS=$((1200 + 240 * MINUTES)) python3 "$project"/scripts/lab/usage.py \
+  "$project"/tests/lab/netlab.sh 6 "$project"/tests/lab/scenario.sh lab::reference_run::from_genesis_to_archive "$dir"
 
 echo "== an outsider checks the archive, after all nodes have stopped"
 neuroshard ledger verify archive/chain --genesis archive/genesis.toml
@@ -81,42 +85,22 @@ for member in bern jena club; do
   neuroshard audit federation archive --member $member --sample 1 | grep ^equal
 done
 
-tokens=$(field counted_tokens <bern/member/status.json)
-echo "== one trainer with the final model, the same mixture and $tokens tokens"
-mixture=
-for member in "${members[@]}"; do
-  [ -d "data/$member" ] ||
-    logged prepare neuroshard data prepare "books/$member" --out "data/$member" --tokenizer data/bern/tokenizer.json
-  mixture+="{ dir = 'data/$member', weight = 1 },"
-done
-sed -n '/^\[model]/,/^$/{/^cut_every/!p}' federated/config.toml >single.toml
-logged single neuroshard train single --config single.toml --set "data.mixture=[$mixture]" \
-  --set=train.{tokens="$tokens",seq_len=$seq_len}
-for run in federated single; do
-  neuroshard eval $run heldout --json >$run.json
+# A round that an amendment has closed has no loss.
+steps=$((inner_steps * $(grep '"kind":"step"' bern/member/metrics.jsonl | grep -vc '"loss":null')))
+echo "== Bern alone, with its own books, the default optimizer and as many steps: $steps"
+logged import neuroshard import --hf pretrained --out base
+logged alone neuroshard train alone --from base "${job[@]/#/--set=}" --set={data.dir=data/bern,train.steps=$steps}
+for run in base alone federated; do
+  neuroshard eval $run heldout.jsonl --seq-len $seq_len --json >$run.json
   printf '%-10s %.4f nats per token, %.4f bits per byte\n' $run "$(field loss <$run.json)" "$(field bits_per_byte <$run.json)"
 done
-awk "BEGIN { exit !($(field loss <federated.json) < log($vocab) - 1) }" || fail "the federation has learned nothing"
-logged report neuroshard report bern/member single --svg loss.svg --title "The federation and a single trainer"
-neuroshard generate federated --prompt "It was" --tokens $((seq_len / 3)) --samples 3
+awk "BEGIN { exit !($(field loss <federated.json) < $(field loss <base.json) - 0.02) }" || fail "the federation has learned nothing"
 
-echo "== instruction tuning"
-logged prepare neuroshard data prepare chats --out data/chats --tokenizer data/bern/tokenizer.json --chat-template chatml
-logged chat neuroshard train chat --from federated --set data.dir=data/chats \
-  --set=train.{steps=$tuning_steps,batch_sequences=4} --set optim.lr=$tuning_lr
-answer=$(neuroshard generate chat --chat --prompt "$(<question.txt)" --greedy --tokens 16 2>/dev/null)
-printf '%s\n%s\n' "$(<question.txt)" "$answer"
-[[ $answer = "It is from "* ]] || fail "the model has not learned the format"
-if command -v llama-completion >/dev/null; then
-  logged export neuroshard export chat --gguf chat.gguf --dtype f32
-  llama-completion --model chat.gguf --jinja --single-turn --temp 0 --predict 16 --threads 1 \
-    --prompt "$(<question.txt)" </dev/null >llama.txt 2>llama.log && grep "It is from " llama.txt ||
-    fail "llama.cpp does not answer: $(tail llama.txt llama.log)"
-fi
-if command -v lm_eval >/dev/null; then
-  "$NEUROSHARD" serve chat --with-parent --address 127.0.0.1:0 >serve.log 2>&1 &
-  until url=$(grep -osm1 'http://127.0.0.1:[0-9]*' serve.log); do kill -0 $! && sleep 0.1 || fail "$(<serve.log)"; done
-  HF_HOME=$dir/cache HF_DATASETS_OFFLINE=1 no_proxy=127.0.0.1 logged lm_eval lm_eval --model local-chat-completions \
-    --apply_chat_template --tasks which_book.yaml --model_args "model=chat,base_url=$url/v1/chat/completions"
-  grep '^|which_book.*exact_match' lm_eval.log
-fi
+echo "== the export in transformers, scored by lm-evaluation-harness"
+logged export neuroshard export federated --hf exported
+command -v lm_eval >/dev/null || exit 0
+for model in "${scored[@]}"; do
+  HF_HOME=$dir/cache HF_DATASETS_OFFLINE=1 logged "lm_eval-$model" lm_eval --model hf --device cpu --batch_size 8 \
+    --tasks heldout.yaml --model_args "pretrained=$model,dtype=float32"
+  grep -H '^|heldout.*bits_per_byte' "lm_eval-$model.log"
+done

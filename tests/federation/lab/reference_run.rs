@@ -1,5 +1,5 @@
 //! The federation of the reference run, with the commands of docs/how-to/start-a-federation.md,
-//! docs/how-to/join-a-federation.md, docs/how-to/train-on-a-pool.md,
+//! docs/how-to/join-a-federation.md, docs/how-to/train-on-a-pool.md, docs/how-to/volunteer.md,
 //! docs/explanation/rewards-and-penalties.md and docs/how-to/serve-a-model.md.
 //! scripts/reference-run.sh describes the sites and the options.
 
@@ -12,6 +12,7 @@ use std::{env, fs, thread};
 use neuroshard::config::{ScenarioFile, load_genesis};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::spool::IncidentKind;
 use neuroshard_node::node::{NodePhase, NodeStatus};
 use neuroshard_node::pool::NETWORK_BYTES;
 use neuroshard_protocol::Amount;
@@ -28,6 +29,9 @@ const JENA: Site = Site { name: "jena", host: "n2" };
 const CLUB: Site = Site { name: "club", host: "n3" };
 const MALLORY: Site = Site { name: "mallory", host: "n4" };
 const LAPTOP: Site = Site { name: "laptop", host: "laptop" };
+/// Volunteers, who take turns in one place.
+const ADA: Site = Site { name: "ada", host: "ada" };
+const BOB: Site = Site { name: "bob", host: "n6" };
 const MEMBERS: [Site; 4] = [BERN, JENA, CLUB, MALLORY];
 const HONEST: [Site; 3] = [BERN, JENA, CLUB];
 
@@ -36,18 +40,21 @@ type Event = (u32, &'static str, fn(&Scenario));
 
 /// Each event depends on those before it.
 const EVENTS: &[Event] = &[
-    (0, "two clusters with firewalls, and a laptop behind NAT", Scenario::sites),
-    (0, "genesis, with Bern's books", Scenario::genesis),
+    (0, "a cluster with a firewall, and two machines behind NAT", Scenario::sites),
+    (0, "genesis, with the pretrained model and Bern's books", Scenario::genesis),
     (0, "the others contribute their books", Scenario::contributions),
     (0, "three trainers start, and Jena's job is queued", Scenario::trainers),
-    (5, "Jena's job starts", Scenario::queue),
-    (5, "the model grows, and needs both machines of the pool", Scenario::growth),
-    (30, "Jena's job is preempted", Scenario::preemption),
-    (35, "Jena's job runs again", Scenario::queue),
-    (45, "Mallory poisons her updates, and is slashed and removed", Scenario::fraud),
+    (0, "Jena's job starts", Scenario::queue),
+    (5, "Bern opens a place for volunteers", Scenario::hosting),
+    (5, "Ada volunteers, and leaves", |scenario| scenario.volunteer(ADA, Signal::INT)),
+    (20, "Jena's job is preempted", Scenario::preemption),
+    (20, "Jena's job runs again", Scenario::queue),
+    (30, "a bit flips in Bern's trainer", Scenario::bit_flip),
+    (35, "Bob volunteers, and loses power", |scenario| scenario.volunteer(BOB, Signal::KILL)),
+    (50, "Mallory cheats, loses a dispute and is removed", Scenario::fraud),
     (65, "the members lower the learning rate", Scenario::learning_rate),
     (80, "the members set the end of the run, and reach it", Scenario::finish),
-    (0, "the club buys a completion, and verifies it", Scenario::purchase),
+    (0, "the pool serves the model; Bern buys a completion and verifies it", Scenario::purchase),
     (0, "the club leaves with its NEURO", Scenario::farewell),
     (0, "the supply adds up to the atom; Bern publishes its archive", Scenario::archive),
 ];
@@ -56,7 +63,7 @@ const EVENTS: &[Event] = &[
 #[ignore = "needs the network lab and Slurm: scripts/reference-run.sh"]
 fn from_genesis_to_archive() {
     let total = Duration::from_secs(60 * option("MINUTES").parse::<u64>().unwrap());
-    let lab = Lab::new(&[&MEMBERS[..], &[LAPTOP]].concat());
+    let lab = Lab::new(&[&MEMBERS[..], &[LAPTOP, ADA, BOB]].concat());
     let scenario = Scenario { lab, total };
     let begun = Instant::now();
     for (percent, what, event) in EVENTS {
@@ -74,23 +81,24 @@ struct Scenario {
 
 impl Scenario {
     fn sites(&self) {
-        add_site(&["add_university", "bern", "n1", "10.77.1", "slurm-bern", "4919, 8000"]);
         add_site(&["add_university", "jena", "n2", "10.77.2", "slurm-jena", "4919"]);
         add_site(&["add_home", "laptop", "n5", "10.77.3"]);
+        add_site(&["add_host", "ada", "10.77.3.2", "n5"]);
+        ADA.run(&["ip", "route", "add", "default", "via", "10.77.3.254"]);
         switch(&["set", "all", &format!("delay={}", option("DELAY_MS")), "rate=100"]);
         assert_eq!(probe("laptop", "10.77.0.4"), Probe::Refused);
-        assert_eq!(probe("n4", "10.77.0.1"), Probe::Dropped);
-        assert_eq!(probe("bern1", "10.77.0.2"), Probe::Unreachable);
+        assert_eq!(probe("n4", "10.77.0.2"), Probe::Dropped);
+        assert_eq!(probe("jena1", "10.77.0.1"), Probe::Unreachable);
     }
 
     fn genesis(&self) {
-        let options = ["--dir=member", "--data=../data/bern"].map(str::to_owned);
+        let options =
+            ["--dir=member", "--from=../pretrained", "--data=../data/bern"].map(str::to_owned);
         let settings = option("SETTINGS");
         let settings = Vec::from_iter(settings.split_whitespace());
         println!("{}", create_genesis(&MEMBERS, &settings, &options));
         for site in MEMBERS {
             let mut node = vec!["node", "--dir", "member", "--genesis", GENESIS];
-            node.push("--auto-back=growth");
             if site == BERN {
                 node.push("--archive");
             }
@@ -109,19 +117,24 @@ impl Scenario {
 
     fn trainers(&self) {
         occupy(JENA);
-        submit_trainer(BERN);
         submit_trainer(JENA);
+        self.start_trainer(BERN, &[]);
         self.start_trainer(MALLORY, &[]);
-        let memory = format!("--memory={}MB", memory_for_initial_model() as f64 / 1e6);
-        self.start_trainer(CLUB, &["--pool", "--advertise=10.77.0.3:4921", &memory]);
-        let invitation = CLUB.path("member/trainer/pool/invitation");
-        self.wait("the pool invites", || invitation.exists());
-        copy(&invitation, &LAPTOP.path("invitation"));
-        self.lab.start(
-            LAPTOP,
-            PoolMachine,
-            &["pool", "join", "invitation", "--threads=1", &memory],
-        );
+        self.start_trainer(CLUB, &["--pool", POOL_ADDRESS, &too_little_memory()]);
+        self.join_pool("member/trainer/pool/invitation", &too_little_memory());
+        self.wait_until_counted(CLUB, BERN);
+        let pool = self.lab.status(CLUB).pool.unwrap();
+        assert_eq!(pool.machines.iter().filter(|machine| !machine.layers.is_empty()).count(), 2);
+        self.screenshot(CLUB, "pool");
+    }
+
+    /// The laptop computes with the portable kernels, and all other machines with SIMD kernels.
+    fn join_pool(&self, invitation: &str, memory: &str) {
+        self.wait("the pool invites", || CLUB.path(invitation).exists());
+        copy(&CLUB.path(invitation), &LAPTOP.path("invitation"));
+        let device = ["--threads=1", "--set=device.kind=cpu", "--set=device.level=portable"];
+        let join = [&["pool", "join", "invitation", memory][..], &device].concat();
+        self.lab.start(LAPTOP, PoolMachine, &join);
     }
 
     /// Ends the job that keeps Jena's trainer in the queue.
@@ -137,16 +150,40 @@ impl Scenario {
         self.wait_until_counted(JENA, BERN);
     }
 
-    fn growth(&self) {
-        let grown = genesis().model_sizes().unwrap()[1].parameters();
-        self.wait("both machines have layers of the larger model", || {
-            self.lab.status(CLUB).pool.is_some_and(|pool| {
-                let stages = pool.machines.iter().filter(|machine| !machine.layers.is_empty());
-                pool.parameters == grown && stages.count() == 2
-            })
+    fn hosting(&self) {
+        self.approve(BERN, &BERN.neuroshard(&["node", "host", "--dir=member", "--yes"]));
+    }
+
+    /// A volunteer trains until two of its updates have counted, and is then stopped by `signal`.
+    fn volunteer(&self, site: Site, signal: Signal) {
+        let printed = BERN.neuroshard(&["node", "host", "--dir=member"]);
+        let address = printed.split_whitespace().last().unwrap().trim_matches('\'');
+        // All sites share this machine's cores, so a lower priority would starve it.
+        let volunteer = ["volunteer", address, "--dir=member", "--threads=1", "--nice=0"];
+        self.lab.start(site, Node, &volunteer);
+        self.wait("two of its updates count", || {
+            assert_eq!(self.lab.exit_status(site, Node), None);
+            site.status().is_some_and(|status| status.contribution.updates >= 2)
         });
-        self.wait_until_counted(CLUB, BERN);
-        self.screenshot(CLUB, "pool");
+        assert_eq!(self.lab.stop(site, Node, signal).success(), signal == Signal::INT);
+    }
+
+    /// Corrupts a frozen weight in the memory of the running process.
+    fn bit_flip(&self) {
+        let pid = self.lab.processes.borrow()[&(BERN, Trainer)].0.id().to_string();
+        let mut flip = Command::new("python3");
+        flip.arg(project("scripts/lab/flip_bit.py")).args([&pid, "pretrained/model.safetensors"]);
+        // The trainer may reload its weights before it next uses them.
+        let incident = self.lab.wait_for(self.patience(), "Bern reports the fault", || {
+            let incident = self.lab.status(BERN).incident;
+            if incident.is_none() {
+                succeed(&mut flip);
+                self.wait_until_counted(BERN, JENA);
+            }
+            incident
+        });
+        println!("{}", incident.text);
+        assert_eq!(incident.kind, IncidentKind::Fault);
     }
 
     fn preemption(&self) {
@@ -161,44 +198,25 @@ impl Scenario {
             ledger.member(key).is_some_and(|member| member.deposit.0 > 0)
         });
         self.lab.stop(MALLORY, Trainer, Signal::TERM);
-        self.start_trainer(MALLORY, &["--lie=sign_flip"]);
-        let is_raised = self.raise_audit_rate(key);
-        let after = self.wait_for_ledger("Mallory is removed", |it| it.member(key).is_none());
+        self.start_trainer(MALLORY, &["--lie=forged_trace"]);
+        self.wait("Mallory is challenged", || {
+            let NodeStatus { audits, convictions, .. } = self.lab.status(BERN);
+            audits.open.iter().any(|audit| !audit.disputes.is_empty()) || !convictions.is_empty()
+        });
+        let challenged = Instant::now();
         let lost = self.lab.wait_for(self.patience(), "Bern reports the slashing", || {
             Some(self.lab.status(BERN).convictions.pop()?.lost.0)
         });
+        println!("the dispute took {} s", challenged.elapsed().as_secs());
+        let after = self.wait_for_ledger("Mallory is removed", |it| it.member(key).is_none());
         let burnt = after.supply.burnt.0 - before.supply.burnt.0;
         assert!(lost > 0 && burnt >= lost - lost / 10, "{burnt} of {lost} atoms were burnt");
-        if is_raised {
-            self.set_audit_percent(genesis().audit_percent());
-        }
         let proof = self.lab.wait_for(self.patience(), "Jena has the proof", || {
             self.lab.status(JENA).convictions.pop()?.proof
         });
+        assert!(proof.finding.contains("the gradient of attention"), "{}", proof.finding);
         copy(&JENA.path(&proof.path), "fraud.proof".as_ref());
         self.lab.wait_for_exit(self.patience(), MALLORY, Trainer);
-    }
-
-    /// When a member's updates stand out, the others vote to audit every span, unless the lottery
-    /// has already drawn one of its own. Returns whether they did.
-    fn raise_audit_rate(&self, suspect: PeerId) -> bool {
-        let since = self.lab.status(BERN).round + 1;
-        let status = self.lab.wait_for(self.patience(), "the attack is noticed", || {
-            let status = self.lab.status(BERN);
-            let recent = status.rounds.iter().filter(|done| done.round >= since);
-            let is_outlier = recent.flat_map(|done| &done.refused).any(|(id, _)| *id == suspect);
-            (is_outlier || !status.convictions.is_empty()).then_some(status)
-        });
-        let is_drawn = status.audits.open.iter().any(|audit| audit.span.author == suspect);
-        if is_drawn || !status.convictions.is_empty() {
-            return false;
-        }
-        self.set_audit_percent(100);
-        true
-    }
-
-    fn set_audit_percent(&self, percent: u8) {
-        self.amend(BERN, &format!("--set=federation.audit_percent={percent}"));
     }
 
     fn learning_rate(&self) {
@@ -225,33 +243,44 @@ impl Scenario {
         let NodeStatus { round, height, outer_state, convictions, .. } = self.lab.status(BERN);
         println!("{round} rounds, {height} blocks, weights {}", outer_state.unwrap());
         assert!(convictions.iter().all(|it| it.name == MALLORY.name), "{convictions:?}");
-        assert!(self.lab.wait_for_exit(20, CLUB, Trainer).success());
-        assert!(self.lab.wait_for_exit(20, LAPTOP, PoolMachine).success());
-        for site in [BERN, JENA] {
-            self.wait("the job ends", || job_has(site, "JobState", |state| state == "COMPLETED"));
+        for (site, role) in [(BERN, Trainer), (CLUB, Trainer), (LAPTOP, PoolMachine)] {
+            assert!(self.lab.wait_for_exit(self.patience(), site, role).success());
         }
+        self.wait("the job ends", || job_has(JENA, "JobState", |state| state == "COMPLETED"));
     }
 
     fn purchase(&self) {
-        let key = BERN.key().to_string();
-        BERN.neuroshard(&["node", "model", "--dir", "member", "--out", "sold"]);
-        copy(&BERN.path("sold"), &CLUB.path("sold"));
-        let serve = ["serve", "sold", "--encrypted", "0.0.0.0:8000", "--price", "0.002"];
-        self.start_serving(BERN, Server, &serve);
-        self.start_serving(CLUB, Proxy, &["proxy", &format!("{key}@10.77.0.1:8000")]);
-        assert_eq!(request_completion(), "402");
-        // After a short run, all of its pay is in its deposit until the last span has settled.
-        let club = CLUB.key();
-        self.wait("the club's deposit is paid out", || {
-            Ledger::show(CLUB).is_some_and(|it| it.member(club).unwrap().deposit.0 == 0)
+        let key = CLUB.key().to_string();
+        for site in [BERN, CLUB] {
+            site.neuroshard(&["node", "model", "--dir", "member", "--out", "model"]);
+        }
+        let memory = format!("--memory={}", option("SERVER_MEMORY"));
+        let context = format!("--context={}", option("SERVER_CONTEXT"));
+        let serve = ["serve", "model", "--encrypted=0.0.0.0:8000", "--price=0.002", &context];
+        self.start_serving(
+            CLUB,
+            Server,
+            &[&serve[..], &["--pool", POOL_ADDRESS, &memory]].concat(),
+        );
+        self.join_pool("serving-pool/invitation", &memory);
+        self.wait("the laptop has layers", || {
+            let log = CLUB.log(Server);
+            log.contains("are loaded") && log.contains(LAPTOP.name)
         });
-        CLUB.neuroshard(&["ledger", "transfer", "--dir", "member", "--to", "bern", "0.001"]);
-        self.lab.wait(10, "the payment arrives", || request_completion() == "200");
-        let verified = CLUB.neuroshard(&["audit", "completion", COMPLETION, "--model", "sold"]);
+        self.start_serving(BERN, Proxy, &["proxy", &format!("{key}@10.77.0.3:8000")]);
+        assert_eq!(request_completion(), "402");
+        // After a short run, all pay is in the deposits until the last span has settled.
+        self.wait_for_ledger("the deposits are paid out", |ledger| {
+            ledger.members.iter().all(|member| member.deposit.0 == 0)
+        });
+        BERN.neuroshard(&["ledger", "transfer", "--dir", "member", "--to", "club", "0.001"]);
+        self.wait("the payment arrives", || request_completion() == "200");
+        let verified = BERN.neuroshard(&["audit", "completion", COMPLETION, "--model", "model"]);
         let is_signer = |line: &str| line.starts_with("signed by") && line.contains(&key);
         assert!(verified.lines().any(is_signer), "{verified}");
-        self.lab.stop(CLUB, Proxy, Signal::TERM);
-        self.lab.stop(BERN, Server, Signal::TERM);
+        for (site, role) in [(BERN, Proxy), (LAPTOP, PoolMachine), (CLUB, Server)] {
+            self.lab.stop(site, role, Signal::TERM);
+        }
     }
 
     fn farewell(&self) {
@@ -272,6 +301,9 @@ impl Scenario {
         let liquid: u64 = accounts.iter().map(|account| account.balance.0).sum();
         let deposited: u64 = members.iter().map(|member| member.deposit.0).sum();
         assert_eq!(supply.minted.0, liquid + deposited + supply.burnt.0);
+        for key in [ADA, BOB].map(Site::key) {
+            assert!(accounts.iter().any(|it| it.key == key && it.balance.0 > 0), "{key} is unpaid");
+        }
         copy(&BERN.path("member/spool/history"), "archive".as_ref());
         copy(&BERN.path(GENESIS), "archive/genesis.toml".as_ref());
         BERN.neuroshard(&["ledger", "export", "--dir", "member", "--out", "../archive/chain"]);
@@ -280,7 +312,11 @@ impl Scenario {
 
     /// One member proposes a change, and the honest ones vote for it.
     fn amend(&self, proposer: Site, change: &str) {
-        let proposed = proposer.neuroshard(&["node", "propose", "--dir", "member", change]);
+        self.approve(proposer, &proposer.neuroshard(&["node", "propose", "--dir=member", change]));
+    }
+
+    /// The other honest members vote for the proposal that a command has printed.
+    fn approve(&self, proposer: Site, proposed: &str) {
         let id = proposed.lines().find_map(|line| line.strip_prefix("proposal ")).unwrap();
         let vote = ["node", "vote", "--dir", "member", id];
         let is_open = |site: Site| site.neuroshard(&vote[..4]).contains(id);
@@ -335,7 +371,7 @@ impl Scenario {
     #[track_caller]
     fn start_serving(&self, site: Site, role: Role, args: &[&str]) {
         self.lab.start(site, role, &[args, &["--node", "member"]].concat());
-        self.lab.wait(10, &format!("the {role:?} listens"), || {
+        self.wait(&format!("the {role:?} listens"), || {
             site.log(role).lines().any(|line| line.starts_with("serves"))
         });
     }
@@ -389,12 +425,14 @@ fn genesis() -> Genesis {
     load_genesis(&ScenarioFile::from_text(GENESIS, &text), &[]).unwrap()
 }
 
-/// The bytes with which one pool machine trains the initial model, on several batches per step.
-fn memory_for_initial_model() -> u64 {
+const POOL_ADDRESS: &str = "--advertise=10.77.0.3:4921";
+
+/// The flag for a budget with which one pool machine just fails to train the model.
+fn too_little_memory() -> String {
     let host_state = HostState::StageOuterState(genesis().outer_bytes_per_parameter().unwrap());
     let job = TrainingJob { host_state, ..genesis().member_job().unwrap() };
     let memory = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims));
-    memory.total() + memory.gradients + NETWORK_BYTES
+    format!("--memory={}MB", (memory.total() - memory.frozen / 20 + NETWORK_BYTES) as f64 / 1e6)
 }
 
 fn project(path: &str) -> PathBuf {
@@ -414,7 +452,7 @@ const JOB: &str = "job";
 /// Submits a university's trainer, with one rank on each of its compute nodes.
 fn submit_trainer(site: Site) {
     let script = format!("{}/trainer.sbatch", option("SCRIPTS"));
-    let sbatch = ["sbatch", "--parsable", "-N2", "-c1", "--exclusive", "-t40", "-otrainer.log"];
+    let sbatch = ["sbatch", "--parsable", "-N2", "-c1", "--exclusive", "-t60", "-otrainer.log"];
     let job = site.run(&[&sbatch[..], &[&script, "member"]].concat());
     fs::write(site.path(JOB), job).unwrap();
 }
@@ -439,10 +477,10 @@ fn job_has(site: Site, field: &str, test: impl Fn(&str) -> bool) -> bool {
 /// The file with the last response to [`request_completion`].
 const COMPLETION: &str = "completion.json";
 
-/// Sends a request through the club's proxy. Returns the HTTP status code.
+/// Sends a request through Bern's proxy. Returns the HTTP status code.
 fn request_completion() -> String {
     let curl = ["curl", "-s", "--noproxy", "*", "-o", COMPLETION, "-w", "%{http_code}"];
     let body = r#"{"prompt": "It was", "max_tokens": 8}"#;
     let request = ["http://127.0.0.1:8000/v1/completions", "-d", body];
-    String::from_utf8(CLUB.output(&[&curl[..], &request].concat()).stdout).unwrap()
+    String::from_utf8(BERN.output(&[&curl[..], &request].concat()).stdout).unwrap()
 }

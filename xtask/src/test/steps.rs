@@ -44,7 +44,7 @@ pub static STEPS: &[Step] = &[
     Step::lab("lab-campus", "a federation behind proxies and relays", &["scripts/lab/campus.sh"])
         .uses(&["network", "firewalls"]),
     Step::lab("lab-reference-run", "a short reference run", &["scripts/reference-run.sh", "short"])
-        .uses(&["slurm", "network", "firewalls", "python-clients", "llama-cpp"]),
+        .uses(&["slurm", "network", "firewalls", "python-clients"]),
     Step::function("lab-slow-links", "a federation on slow links", actions::slow_links)
         .slot(Slot::Lane("labs")).uses(&["network"]),
     Step::lab("lab-pool", "a pool behind NATs", &["scripts/lab/pool.sh"])
