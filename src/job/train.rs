@@ -345,10 +345,6 @@ fn open_validation(
 
 /// Checks the `[privacy]` settings, and calibrates the noise.
 fn fit_privacy(start: &Start, config: &mut RunConfig, dataset: &Dataset) -> Result<(), Error> {
-    if config.privacy.update_noise.is_some() {
-        let reason = "only members of a federation send updates; leave it out";
-        return Err(Error::invalid("privacy.update_noise", reason));
-    }
     if !config.privacy.is_on() {
         return Ok(());
     }

@@ -211,9 +211,6 @@ fn defaults_adapt_to_explicit_settings() {
     assert!(short.contains("0.999") && new(&large).1.contains("0.9938"), "{short}");
     new(&["--mbit=0", "--tokens-per-s=1"]).0.refused(2, &["--mbit", "use a number above 0"]);
     new(&["--set=train.tokens=0"]).0.refused(1, &["train.tokens"]);
-    let private =
-        ["--set=members.0.private=true", "--set=privacy.epsilon=8", "--set=privacy.update_noise=1"];
-    assert!(new(&private).0.ok().stderr.contains("cancels out among 3934656 private members"));
     new(&["--mbit=1"]).0.refused(2, &["--tokens-per-s"]);
 }
 

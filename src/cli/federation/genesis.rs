@@ -255,8 +255,7 @@ fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     show_training(genesis, out)?;
     show_protocol(genesis, out)?;
     show_membership(genesis, out)?;
-    show_members(genesis, out)?;
-    show_update_noise(genesis, genesis.model.dims()?.trainable_parameters(), out)
+    show_members(genesis, out)
 }
 
 /// Prints the arithmetic and the devices that it admits, because no amendment can change it.
@@ -395,26 +394,6 @@ fn needed_nodes(genesis: &Genesis) -> String {
     }
 }
 
-fn show_update_noise(genesis: &Genesis, parameters: u64, out: &mut Stdout) -> Result<(), Failure> {
-    let Some(noise) = genesis.privacy.update_noise() else { return Ok(()) };
-    let delta = genesis.privacy.delta.unwrap_or(WHOLE_TEXT_DELTA);
-    let epsilon = (noise.epsilon(genesis.rounds(), delta)? * 100.0).ceil() / 100.0;
-    out.line(format_args!(
-        "updates     of private members have noise: epsilon {epsilon} for a \
-        whole text, delta {delta:e}"
-    ))?;
-    let needed = noise.members_needed(parameters);
-    let private = genesis.private_members().len();
-    if needed > private as f64 {
-        tracing::warn!(
-            "privacy.update_noise: such noise cancels out among {needed} private members, but this \
-             federation has {private}, so the model would learn nothing from them. Remove it: \
-             single sequences are protected without it"
-        );
-    }
-    Ok(())
-}
-
 fn show_growth(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     let job = genesis.member_job()?;
     let sizes = genesis.model_sizes()?;
@@ -430,6 +409,3 @@ fn show_growth(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     }
     Ok(())
 }
-
-/// The delta at which a whole dataset's epsilon is shown, if the genesis file sets none.
-const WHOLE_TEXT_DELTA: f64 = 1e-6;

@@ -306,7 +306,7 @@ mod tests {
     ];
 
     /// A private run cannot grow.
-    const PRIVATE: &[&str] = &["numerics.profile=tc", "privacy.noise=2", "privacy.update_noise=3"];
+    const PRIVATE: &[&str] = &["numerics.profile=tc", "privacy.noise=2"];
 
     const LORA: &[&str] = &["model.lora_rank=4"];
 

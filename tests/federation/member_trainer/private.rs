@@ -74,9 +74,9 @@ fn a_private_member_stops_at_its_budget_and_cannot_be_replayed() {
 }
 
 #[test]
-fn a_noisy_update_depends_on_the_secret_but_not_on_the_ranks() {
+fn a_private_update_depends_on_the_secret_but_not_on_the_ranks() {
     let texts = Texts::new();
-    let federation = texts.member(&["privacy.update_noise=10", "privacy.update_clip=0.1"]);
+    let federation = texts.member(&[]);
     let update = |secret: u8, ranks: &str| {
         let member = federation.twin();
         let dir = member.dir().join("trainer");

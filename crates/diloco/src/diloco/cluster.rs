@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash, PeerId, ResumableHasher, SigningKey};
 use neuroshard_data::Loader;
-use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
+use neuroshard_kernels::ops::elementwise;
 use neuroshard_kernels::tensor::{DType, Shape, Tensor, ViewMut};
 use neuroshard_protocol::{SchedulePosition, SpanId};
 use neuroshard_train::checkpoint::{
@@ -120,15 +120,24 @@ impl<I: InnerTrainer> Cluster<I> {
     /// Encodes this rank's part of the update of `round`, one slab at a time. The parts of all
     /// ranks, in order, are the update. Collective, but [`Error::NonFinite`] is this rank's alone.
     pub fn contribute(&mut self, round: u64, outer: &OuterState) -> Result<Vec<u8>, Error> {
-        let mut encoder = self.encoder(round);
-        let Self { anchor, trainer, partition, .. } = self;
-        anchor
-            .advance(trainer, partition, &outer.weights, |it| encoder.add(trainer.kernels(), it))?;
-        encoder.bytes.ok_or(Error::NonFinite { round })
+        let id = self.update_id(round);
+        let Self { anchor, trainer, partition, codec, .. } = self;
+        let header = || codec::header(codec.as_ref(), &partition.layout, &id);
+        // Becomes `None` after a value that is not finite.
+        let mut update = Some(if trainer.place().rank == 0 { header() } else { Vec::new() });
+        anchor.advance(trainer, partition, &outer.weights, |slab| {
+            let Some(bytes) = &mut update else { return Ok(()) };
+            match codec::encode_tensor(trainer.kernels(), codec.as_ref(), slab)? {
+                Some(blocks) => bytes.extend(blocks),
+                None => update = None,
+            }
+            Ok(())
+        })?;
+        update.ok_or(Error::NonFinite { round })
     }
 
-    /// This rank's slice of the pseudo-gradient: outer minus local weights. With
-    /// [`Self::contribute_delta`] it replaces [`Self::contribute`], for callers that change it.
+    /// This rank's slice of the pseudo-gradient: outer minus local weights. It replaces
+    /// [`Self::contribute`], for callers that change it.
     /// They get no error feedback: the anchor becomes the local weights. Collective.
     pub fn pseudo_gradient(&mut self, outer: &OuterState) -> Result<Vec<f32>, Error> {
         let mut slice = Vec::with_capacity(outer.weights.len());
@@ -139,24 +148,6 @@ impl<I: InnerTrainer> Cluster<I> {
             elementwise::fill(kernels, delta, -0.0)
         })?;
         Ok(slice)
-    }
-
-    /// Like [`Self::contribute`], from this rank's slice of a pseudo-gradient.
-    pub fn contribute_delta(&self, round: u64, delta: &mut [f32]) -> Result<Vec<u8>, Error> {
-        let mut encoder = self.encoder(round);
-        for (_, own) in self.partition.owned_slabs(self.trainer.place()) {
-            let slab = ViewMut::from_slice(&mut delta[own.clone()], &[own.len()]);
-            encoder.add(self.trainer.kernels(), slab).map_err(train::Error::from)?;
-        }
-        encoder.bytes.ok_or(Error::NonFinite { round })
-    }
-
-    fn encoder(&self, round: u64) -> Encoder {
-        let codec = self.codec.clone();
-        let id = self.update_id(round);
-        let header = || codec::header(codec.as_ref(), &self.partition.layout, &id);
-        let bytes = Some(if self.trainer.place().rank == 0 { header() } else { Vec::new() });
-        Encoder { codec, bytes }
     }
 
     /// Follows the outer step that has just been taken: `local = outer + (local - anchor)`.
@@ -378,22 +369,3 @@ fn anchor_name(slab: usize) -> String {
 
 /// The tag of the messages with anchors.
 const TAG: u32 = 3_992;
-
-/// Appends slabs to an update.
-struct Encoder {
-    codec: Arc<dyn Codec>,
-    /// `None` after a value that is not finite.
-    bytes: Option<Vec<u8>>,
-}
-
-impl Encoder {
-    /// Encodes `values`, and replaces them by the quantization error.
-    fn add(&mut self, kernels: &dyn Kernels, values: ViewMut<'_>) -> Result<(), OpError> {
-        let Some(bytes) = &mut self.bytes else { return Ok(()) };
-        match codec::encode_tensor(kernels, self.codec.as_ref(), values)? {
-            Some(blocks) => bytes.extend(blocks),
-            None => self.bytes = None,
-        }
-        Ok(())
-    }
-}

@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn settings_that_the_protocol_cannot_honor_are_rejected() {
         type Change = fn(&mut Genesis);
-        let changes: [(&str, Change); 15] = [
+        let changes: [(&str, Change); 13] = [
             ("model.lora_base: federation", |g| {
                 g.model.lora_rank = Some(2);
                 g.model.lora_base = Some(Hash([1; 32]));
@@ -131,8 +131,6 @@ mod tests {
             ("byzantine_fraction: 0.4", |g| g.federation.byzantine_fraction = Some(0.4)),
             ("byzantine_fraction: -1", |g| g.federation.byzantine_fraction = Some(-1.0)),
             ("aggregate.clip", |g| g.aggregate.clip = Clip::None),
-            ("privacy.update_noise: must be", |g| private(g).update_noise = Some(1e300)),
-            ("set privacy.update_noise too", |g| private(g).update_clip = Some(1.0)),
             ("privacy.noise: must be", |g| private(g).noise = Some(0.0)),
             ("privacy.clip: must be", |g| private(g).clip = Some(0.0)),
             ("the sum of the balances", |g| {

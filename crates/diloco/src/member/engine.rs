@@ -25,7 +25,7 @@ use super::rank_zero::concatenate;
 use super::resume::ReplayStore;
 use super::{Behavior, Error, JobSource, JobSpec, MemberJob, from_rank_zero};
 use crate::codec::Codec;
-use crate::diloco::{Cluster, ClusterSetup, OuterState, RankPlace, Settings, StepAssignment};
+use crate::diloco::{Cluster, ClusterSetup, OuterState, Settings, StepAssignment};
 use crate::genesis::Genesis;
 use crate::history::{History, OuterSetup};
 use crate::{diloco, history};
@@ -338,11 +338,7 @@ impl Worker<'_> {
         world: &dyn Communicator,
     ) -> Result<Advance, Error> {
         let round = run.work.plan.round;
-        let part = match self.seeded.as_ref().is_some_and(PrivateTraining::has_update_noise) {
-            true => self.contribute_with_noise(round, outer, world),
-            false => self.cluster.contribute(round, outer),
-        };
-        let part = match part {
+        let part = match self.cluster.contribute(round, outer) {
             Err(diloco::Error::NonFinite { .. }) => None,
             part => Some(part?),
         };
@@ -352,30 +348,6 @@ impl Worker<'_> {
         };
         let update = from_rank_zero(world, || Ok(blob_ref(&bytes)))?;
         Ok(Advance::Done(self.result(run, update), bytes))
-    }
-
-    /// The noise depends on the whole pseudo-gradient, so every rank needs memory for all of it.
-    fn contribute_with_noise(
-        &mut self,
-        round: u64,
-        outer: &OuterState,
-        world: &dyn Communicator,
-    ) -> Result<Vec<u8>, diloco::Error> {
-        let own = self.cluster.pseudo_gradient(outer)?;
-        let partition = self.cluster.partition();
-        let ranks = world.size();
-        let slice = |rank| partition.owned_elements(RankPlace { rank, ranks });
-        let mut delta = vec![0.0; partition.layout.elements()];
-        let mine = slice(world.rank());
-        delta[mine.clone()].copy_from_slice(&own);
-        for rank in 0..ranks {
-            let bytes = bytemuck::cast_slice_mut(&mut delta[slice(rank)]);
-            world.broadcast(rank, bytes).map_err(train::Error::from)?;
-        }
-        if let Some(private) = &self.seeded {
-            private.add_update_noise(self.cluster.steps_done(), &mut delta);
-        }
-        self.cluster.contribute_delta(round, &mut delta[mine])
     }
 
     /// What the receipt says. Steps that were not taken repeat the last loss.

@@ -44,14 +44,10 @@ impl MemberTrainer<'_> {
         self.setup.is_private && self.engine.setup.genesis.privacy.is_on()
     }
 
-    /// A privacy budget covers the run's first `train.steps` inner steps, and with update noise as
-    /// many rounds as these were at genesis. No amendment changes that.
+    /// A privacy budget covers the run's first `train.steps` inner steps. No amendment changes that.
     fn has_budget(&self, WorkAssignment { plan, .. }: &WorkAssignment) -> bool {
         let genesis = self.engine.setup.genesis;
-        let rounds = genesis.train.steps / genesis.outer.inner_steps;
-        !self.has_differential_privacy()
-            || (plan.first_step + plan.steps <= genesis.train.steps
-                && (genesis.privacy.update_noise.is_none() || plan.round < rounds))
+        !self.has_differential_privacy() || plan.first_step + plan.steps <= genesis.train.steps
     }
 
     /// Restarts from the outer state before the open round, if there is work in that.

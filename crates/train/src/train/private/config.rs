@@ -4,7 +4,6 @@ use neuroshard_base::validation::ValidationErrors;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::UpdateNoise;
 use crate::train;
 
 /// `[privacy]`: differentially private run (DP-SGD), with one chat, or one sequence of text, as the
@@ -27,26 +26,11 @@ pub struct PrivacyConfig {
     /// `epsilon` requires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub noise: Option<f64>,
-    /// Genesis files only: private members also add noise to their updates, with this standard
-    /// deviation in units of `update_clip`. It protects a member's whole dataset, but is only
-    /// useful with many thousands of members. Default: none.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub update_noise: Option<f64>,
-    /// With `update_noise`: the clipping norm for a pseudo-gradient. Default: 1.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub update_clip: Option<f64>,
 }
 
 impl PrivacyConfig {
     /// No differential privacy.
-    pub const OFF: Self = Self {
-        epsilon: None,
-        delta: None,
-        clip: None,
-        noise: None,
-        update_noise: None,
-        update_clip: None,
-    };
+    pub const OFF: Self = Self { epsilon: None, delta: None, clip: None, noise: None };
 
     /// Whether the run is private.
     pub fn is_on(&self) -> bool {
@@ -63,11 +47,6 @@ impl PrivacyConfig {
         self.clip.unwrap_or(1.0)
     }
 
-    /// The noise on the updates of private members, if they have any.
-    pub fn update_noise(&self) -> Option<UpdateNoise> {
-        Some(UpdateNoise { noise: self.update_noise?, clip: self.update_clip.unwrap_or(1.0) })
-    }
-
     /// The value of `delta` for a dataset of this many training sequences.
     pub fn delta(&self, sequences: u64) -> f64 {
         self.delta.unwrap_or(0.1 / sequences.max(1) as f64)
@@ -82,15 +61,6 @@ impl PrivacyConfig {
         check(is_positive(self.epsilon), "epsilon", "must be a number above 0");
         check(is_positive(self.noise), "noise", "must be a number above 0");
         check(is_positive(self.clip), "clip", "must be a number above 0");
-        // Their product must be far from the limits of f32.
-        let is_usable = |value: Option<f64>| value.is_none_or(|x| (1e-6..=1e6).contains(&x));
-        check(is_usable(self.update_noise), "update_noise", "must be a number from 1e-6 to 1e6");
-        check(is_usable(self.update_clip), "update_clip", "must be a number from 1e-6 to 1e6");
-        check(
-            self.update_clip.is_none() || self.update_noise.is_some(),
-            "update_clip",
-            "it hides nothing by itself; set privacy.update_noise too",
-        );
         check(
             self.delta.is_none_or(|delta| delta > 0.0 && delta < 1.0),
             "delta",

@@ -23,7 +23,6 @@ mod secret;
 mod statement;
 mod step;
 mod training;
-mod update_noise;
 
 pub(super) use clipping::{Clipping, ClippingPass};
 pub use config::PrivacyConfig;
@@ -33,4 +32,3 @@ pub use sampling::PoissonSampler;
 pub use statement::PrivacyStatement;
 pub use step::PrivateBatch;
 pub use training::PrivateTraining;
-pub use update_noise::UpdateNoise;

@@ -3,7 +3,7 @@
 use neuroshard_base::crypto::Hash;
 use neuroshard_data::Loader;
 
-use super::{PoissonSampler, PrivacySecret, PrivacyStatement, PrivateBatch, UpdateNoise};
+use super::{PoissonSampler, PrivacySecret, PrivacyStatement, PrivateBatch};
 use crate::privacy;
 use crate::privacy::DpSgd;
 use crate::train::{Error, Plan, StepOutcome, StopReasons, Trainer};
@@ -17,7 +17,6 @@ pub struct PrivateTraining {
     begins: u64,
     noise: f64,
     delta: f64,
-    update_noise: Option<UpdateNoise>,
 }
 
 impl PrivateTraining {
@@ -31,7 +30,6 @@ impl PrivateTraining {
             begins: plan.parent.map_or(0, |parent| parent.step),
             noise: plan.privacy.noise.unwrap_or(0.0),
             delta: plan.privacy.delta(sequences),
-            update_noise: plan.privacy.update_noise(),
         }
     }
 
@@ -61,19 +59,6 @@ impl PrivateTraining {
     pub fn statement(&self, step: u64) -> PrivacyStatement {
         let epsilon = Some(self.epsilon_after(step)).filter(|epsilon| epsilon.is_finite());
         PrivacyStatement { epsilon, delta: self.delta }
-    }
-
-    /// Whether [`Self::add_update_noise`] does anything.
-    pub fn has_update_noise(&self) -> bool {
-        self.update_noise.is_some()
-    }
-
-    /// Adds noise, if configured, to the flat pseudo-gradient `delta` of the round that ends with
-    /// `step`.
-    pub fn add_update_noise(&self, step: u64, delta: &mut [f32]) {
-        if let Some(noise) = self.update_noise {
-            noise.apply(&self.secret, step, delta);
-        }
     }
 
     /// The next step, on sequences of `loader`. `stop` is sent to all ranks. Collective.
