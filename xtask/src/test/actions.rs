@@ -59,19 +59,21 @@ pub fn slow_links() -> Result {
 }
 
 pub fn end_to_end_tests() -> Result {
-    nextest("package(=neuroshard)")
+    // Many of these mostly wait for timers.
+    nextest("package(=neuroshard)", 1)
 }
 
 pub fn crate_tests() -> Result {
-    nextest("not package(=neuroshard)")
+    nextest("not package(=neuroshard)", 0)
 }
 
 pub fn quick_tests() -> Result {
-    nextest("not kind(test) or binary(=ops)")
+    nextest("not kind(test) or binary(=ops)", 0)
 }
 
-/// Runs the tests that match a nextest filterset, and fails if there are none.
-fn nextest(filter: &str) -> Result {
+/// Runs the tests that match a nextest filterset, and fails if there are none. It runs one per
+/// core at a time, plus `extra_threads`.
+fn nextest(filter: &str, extra_threads: usize) -> Result {
     // Skipping all tests is no option, even on a developer's machine.
     tools::install("cargo-nextest")?;
     let mut filter = format!("({filter})");
@@ -83,6 +85,8 @@ fn nextest(filter: &str) -> Result {
     let profile = if workspace::is_full_run() { "full" } else { "default" };
     let mut nextest = cmd!("cargo", "nextest", "run", "--locked", "--workspace", "-E", filter);
     nextest.args(["--profile", profile, "--no-tests=fail", "--no-fail-fast", "--retries=0"]);
+    let threads = std::thread::available_parallelism()?.get() + extra_threads;
+    nextest.arg(format!("--test-threads={threads}"));
     // The output of passing tests has their skips.
     nextest.args(["--status-level=pass", "--success-output=immediate", "--failure-output=final"]);
     if env::var_os("NEUROSHARD_NCCL").is_none() && tools::nccl_library().is_file() {
