@@ -29,7 +29,7 @@ fn stage_hashes(
     };
     let Span { loader, history, .. } = span;
     let setup = InterpreterSetup { program, kernels, loader, history, snapshot: 0, inspect };
-    let state = TraceState::new(program, Some(span._temp.path().join("scratch"))).unwrap();
+    let state = TraceState::new(program, Some(span._temp.path().to_owned())).unwrap();
     let mut interpreter = Interpreter::new(setup, state);
     (0..program.stages()).map(|stage| interpreter.run_stage(stage).unwrap()).collect()
 }

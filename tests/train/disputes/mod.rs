@@ -412,7 +412,7 @@ impl Span {
         let history = &self.history;
         let setup =
             InterpreterSetup { program, kernels: cpu(), loader, history, snapshot: 0, inspect };
-        let state = TraceState::new(program, Some(self._temp.path().join("scratch")))?;
+        let state = TraceState::new(program, Some(self._temp.path().to_owned()))?;
         let mut interpreter = Interpreter::new(setup, state);
         let hashes =
             (0..stages).map(|stage| interpreter.run_stage(stage)).collect::<Result<_, _>>()?;

@@ -68,7 +68,7 @@ impl ScratchDir {
         let mut number = 0u64;
         loop {
             let path = temporary.join(format!("neuroshard-{process}-{number}"));
-            match retry(&path, || fs::create_dir(&path)) {
+            match retry(&path, || DirBuilder::new().mode(0o700).create(&path)) {
                 Ok(()) => return Ok(Self { path }),
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => number += 1,
                 Err(e) => return Err(Error::new("create", &path)(e)),
@@ -263,6 +263,16 @@ mod tests {
         fs::write(paths[1].join("a"), b"b").unwrap();
         drop(all);
         assert!(!paths.iter().any(|path| path.exists()));
+    }
+
+    #[test]
+    fn a_scratch_dir_is_new_and_private() {
+        let temp = tempfile::tempdir().unwrap();
+        let planted = ScratchDir::create_in(temp.path()).unwrap().path().to_owned();
+        std::os::unix::fs::symlink(temp.path(), &planted).unwrap();
+        let scratch = ScratchDir::create_in(temp.path()).unwrap();
+        assert_ne!(scratch.path(), planted);
+        assert_eq!(metadata(scratch.path()).unwrap().mode() & 0o077, 0);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 
 use neuroshard_base::crypto::{Domain, Hash};
-use neuroshard_base::files;
+use neuroshard_base::files::{self, ScratchDir};
 use neuroshard_kernels::tensor::Tensor;
 use neuroshard_protocol::WorkResult;
 
@@ -21,7 +21,7 @@ use super::{Error, tiles};
 pub struct TraceState {
     slots: Vec<Option<Entry>>,
     /// The directory for large values, if they do not fit in memory.
-    scratch: Option<PathBuf>,
+    scratch: Option<ScratchDir>,
 }
 
 #[derive(Debug)]
@@ -38,12 +38,13 @@ struct Entry {
 pub(super) const EMPTY: Hash = Hash([0; 32]);
 
 impl TraceState {
-    /// The state before the first stage. Values over a megabyte are kept in `scratch`, if given: a
-    /// directory that this creates, and removes when it is dropped.
-    pub fn new(program: &TraceProgram, scratch: Option<PathBuf>) -> Result<Self, Error> {
-        if let Some(dir) = &scratch {
+    /// The state before the first stage. Values over a megabyte are kept in a private directory
+    /// within `temp_dir`, if that is given.
+    pub fn new(program: &TraceProgram, temp_dir: Option<PathBuf>) -> Result<Self, Error> {
+        if let Some(dir) = &temp_dir {
             files::create_dir(dir, 0o700)?;
         }
+        let scratch = temp_dir.as_deref().map(ScratchDir::create_in).transpose()?;
         Ok(Self { slots: (0..program.slots()).map(|_| None).collect(), scratch })
     }
 
@@ -153,15 +154,7 @@ impl TraceState {
     }
 
     fn path(&self, slot: usize) -> Option<PathBuf> {
-        self.scratch.as_ref().map(|dir| dir.join(slot.to_string()))
-    }
-}
-
-impl Drop for TraceState {
-    fn drop(&mut self) {
-        if let Some(dir) = &self.scratch {
-            _ = fs::remove_dir_all(dir);
-        }
+        self.scratch.as_ref().map(|dir| dir.path().join(slot.to_string()))
     }
 }
 

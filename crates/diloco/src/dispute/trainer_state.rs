@@ -111,8 +111,7 @@ impl TraceState {
         let mut state = None;
         run_on_rank_zero::<_, E>(world, || {
             let is_large = allocatable_bytes().is_some_and(|free| free / 2 < program.state_bytes());
-            let name = format!("neuroshard-trace-{}", std::process::id());
-            state = Some(Self::new(program, is_large.then(|| std::env::temp_dir().join(name)))?);
+            state = Some(Self::new(program, is_large.then(std::env::temp_dir))?);
             Ok(())
         })?;
         Ok(state)
