@@ -13,12 +13,13 @@ use neuroshard_diloco::member::{
 };
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_protocol::DataSource;
-use neuroshard_train::parallel::{HostState, MemoryBudget, Placement};
+use neuroshard_train::parallel::{HostState, MemoryBudget, Placement, allocatable_bytes};
 use neuroshard_train::train;
 use neuroshard_train::train::{
     Plan, PrivacySecret, PrivateTraining, StopSignal, Timeouts, Trainer,
 };
 
+use super::dispute_memory::dispute_memory_warning;
 use super::{FederatedJob, FederationError, with_local_data};
 use crate::config::RunConfig;
 use crate::job::{
@@ -142,6 +143,17 @@ impl<'a> JobCatalog<'a> {
     pub fn warn_of_unused_tensor_cores(&self) {
         if self.has_gpus && self.rank.is_rank_zero() {
             warn_of_reference_profile(self.public.plan().precision);
+        }
+    }
+
+    /// Warns if rank 0 has too little memory for a dispute. Call it before a trainer is allocated,
+    /// because a dispute releases that.
+    pub fn warn_of_dispute_memory(&self) {
+        if self.rank.is_rank_zero()
+            && let (Ok(plan), Some(free)) = (self.genesis.member_plan(0), allocatable_bytes())
+            && let Some(warning) = dispute_memory_warning(&plan, free)
+        {
+            tracing::warn!("{warning}");
         }
     }
 

@@ -25,6 +25,7 @@ mod chain;
 mod changes;
 mod contribution;
 mod datasets;
+mod dispute_memory;
 mod error;
 mod founding;
 mod fraud_proof;

@@ -9,13 +9,14 @@ use neuroshard_data::Batch;
 use neuroshard_diloco::genesis::{Genesis, NodeFootprint, TrafficForecast};
 use neuroshard_diloco::history::frozen_file_bytes;
 use neuroshard_kernels::backend;
-use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_kernels::ops::Kernels;
 use neuroshard_node::node::{JoinError, Readiness, VolunteerOffer, Welcome};
 use neuroshard_protocol::{MAX_MEMBERS, MAX_ROUND_STEPS, StorageBounds};
 use neuroshard_train::parallel::{Mesh, RankMemory, RankPosition};
 use neuroshard_train::train::{self, Plan, StopReasons, Trainer};
 
 use super::ResourceLimits;
+use crate::job::federation::dispute_memory::dispute_bytes;
 use crate::job::{Error, check_device, open_device};
 
 /// A forecast from the genesis file and the host's offer, with all places taken.
@@ -56,7 +57,7 @@ impl Costs {
         let stored = StorageBounds::usual(&rules, &rules.first_epoch, members);
         let node =
             NodeFootprint::new(stored, members, traffic.update_bytes, traffic.snapshot_bytes);
-        let per_parameter = genesis.outer_bytes_per_parameter()? + DISPUTE_BYTES_PER_PARAMETER;
+        let per_parameter = genesis.outer_bytes_per_parameter()?;
         let inputs = offer.dataset_bytes.saturating_add(frozen_file_bytes(&plan.dims));
         let files = node.disk_bytes.saturating_add(inputs).saturating_add(CHAIN_BYTES);
         Ok(Self {
@@ -68,7 +69,7 @@ impl Costs {
                 .dims
                 .trainable_parameters()
                 .saturating_mul(per_parameter)
-                .saturating_add(frozen_dispute_bytes(&plan))
+                .saturating_add(dispute_bytes(&plan))
                 .saturating_add(node.memory_bytes),
             disk_bytes: files.saturating_add(files / 4),
             download_bytes: inputs.saturating_add(traffic.snapshot_bytes),
@@ -172,57 +173,13 @@ impl Costs {
     }
 }
 
-/// The memory of a dispute's largest cell with LoRA. Unlike the state between cells, it follows the
-/// base model and not the adapter.
-fn frozen_dispute_bytes(plan: &Plan) -> u64 {
-    let dims = &plan.dims;
-    if dims.lora.is_none() {
-        return 0;
-    }
-    let is_grid = plan.precision == Precision::Grid;
-    let sequences = if is_grid { 1 } else { plan.train.micro_batch_sequences };
-    let product = |all: &[usize]| all.iter().fold(1_u64, |a, b| a.saturating_mul(*b as u64));
-    let logit_bytes = plan.precision.activation_dtype().size_bytes();
-    // The logits, their gradients, and a copy.
-    let logits = product(&[3 * logit_bytes, sequences, plan.train.seq_len, dims.vocab]);
-    let head = product(&[DISPUTE_BYTES_PER_HEAD_WEIGHT, dims.vocab, dims.width]);
-    let block_rows = dims.qkv_width() + dims.heads_width() + 3 * dims.ffn;
-    let block = product(&[DISPUTE_BYTES_PER_BLOCK_WEIGHT, block_rows, dims.width]);
-    block.max(head.saturating_add(logits))
-}
-
 fn fits(needed: u64, limit: u64, remedy: &'static str) -> Readiness {
     let size = |bytes| format_si(bytes as f64, "B");
     let what = format!("needs {}, may use {}", size(needed), size(limit));
     if needed <= limit { Readiness::Good(what) } else { Readiness::Bad(what, remedy) }
 }
 
-/// The values of a disputed step (docs/reference/disputes.md).
-const DISPUTE_BYTES_PER_PARAMETER: u64 = 40;
-/// The copies of a frozen LM head or embedding in its cell.
-const DISPUTE_BYTES_PER_HEAD_WEIGHT: usize = 10;
-/// The same for a block, whose cell also keeps each step of the merge with its adapter.
-const DISPUTE_BYTES_PER_BLOCK_WEIGHT: usize = 24;
 /// The recent blocks, and the logs.
 const CHAIN_BYTES: u64 = 256 << 20;
 /// The first one also touches the memory for the first time.
 const TRIAL_STEPS: usize = 2;
-
-#[cfg(test)]
-mod tests {
-    use neuroshard_train::optim::InnerOptimizer;
-
-    use super::*;
-
-    #[test]
-    fn a_dispute_about_an_adapter_has_room_for_the_frozen_embedding() {
-        let mut genesis = Genesis::default();
-        genesis.model.vocab = Some(1 << 16);
-        genesis.optim.kind = InnerOptimizer::AdamW;
-        assert_eq!(frozen_dispute_bytes(&genesis.member_plan(0).unwrap()), 0);
-        genesis.model.lora_rank = Some(1);
-        let plan = genesis.member_plan(0).unwrap();
-        let embedding_bytes = 4 * (plan.dims.vocab * plan.dims.width) as u64;
-        assert!(frozen_dispute_bytes(&plan) > 2 * embedding_bytes);
-    }
-}

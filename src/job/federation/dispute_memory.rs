@@ -1,0 +1,74 @@
+//! The host memory that rank 0 needs for a move in a dispute.
+
+use neuroshard_base::plot::format_bytes;
+use neuroshard_kernels::ops::Precision;
+use neuroshard_train::train::Plan;
+
+/// The memory of a disputed step, if nothing spills to disk.
+pub(super) fn dispute_bytes(plan: &Plan) -> u64 {
+    let state = plan.dims.trainable_parameters().saturating_mul(DISPUTE_BYTES_PER_PARAMETER);
+    state.saturating_add(frozen_dispute_bytes(plan))
+}
+
+/// A warning if `free_bytes` are too few for a dispute with LoRA, little of which can spill.
+pub(super) fn dispute_memory_warning(plan: &Plan, free_bytes: u64) -> Option<String> {
+    let needed = dispute_bytes(plan);
+    (plan.dims.lora.is_some() && free_bytes < needed).then(|| {
+        format!(
+            "a dispute needs up to {} of host memory on rank 0, but only {} are free. A member \
+             that cannot move is slashed; give this job more memory, or run an auditor job on a \
+             larger machine when a dispute opens",
+            format_bytes(needed),
+            format_bytes(free_bytes)
+        )
+    })
+}
+
+/// The memory of a dispute's largest cell with LoRA. Unlike the state between cells, it follows the
+/// base model and not the adapter.
+fn frozen_dispute_bytes(plan: &Plan) -> u64 {
+    let dims = &plan.dims;
+    if dims.lora.is_none() {
+        return 0;
+    }
+    let is_grid = plan.precision == Precision::Grid;
+    let sequences = if is_grid { 1 } else { plan.train.micro_batch_sequences };
+    let product = |all: &[usize]| all.iter().fold(1_u64, |a, b| a.saturating_mul(*b as u64));
+    let logit_bytes = plan.precision.activation_dtype().size_bytes();
+    // The logits, their gradients, and a copy.
+    let logits = product(&[3 * logit_bytes, sequences, plan.train.seq_len, dims.vocab]);
+    let head = product(&[DISPUTE_BYTES_PER_HEAD_WEIGHT, dims.vocab, dims.width]);
+    let block_rows = dims.qkv_width() + dims.heads_width() + 3 * dims.ffn;
+    let block = product(&[DISPUTE_BYTES_PER_BLOCK_WEIGHT, block_rows, dims.width]);
+    block.max(head.saturating_add(logits))
+}
+
+/// The values of a disputed step (docs/reference/disputes.md).
+const DISPUTE_BYTES_PER_PARAMETER: u64 = 40;
+/// The copies of a frozen LM head or embedding in its cell.
+const DISPUTE_BYTES_PER_HEAD_WEIGHT: usize = 10;
+/// The same for a block, whose cell also keeps each step of the merge with its adapter.
+const DISPUTE_BYTES_PER_BLOCK_WEIGHT: usize = 24;
+
+#[cfg(test)]
+mod tests {
+    use neuroshard_diloco::genesis::Genesis;
+    use neuroshard_train::optim::InnerOptimizer;
+
+    use super::*;
+
+    #[test]
+    fn a_dispute_about_an_adapter_has_room_for_the_frozen_embedding() {
+        let mut genesis = Genesis::default();
+        genesis.model.vocab = Some(1 << 16);
+        genesis.optim.kind = InnerOptimizer::AdamW;
+        assert_eq!(frozen_dispute_bytes(&genesis.member_plan(0).unwrap()), 0);
+        assert_eq!(dispute_memory_warning(&genesis.member_plan(0).unwrap(), 0), None);
+        genesis.model.lora_rank = Some(1);
+        let plan = genesis.member_plan(0).unwrap();
+        let embedding_bytes = 4 * (plan.dims.vocab * plan.dims.width) as u64;
+        assert!(frozen_dispute_bytes(&plan) > 2 * embedding_bytes);
+        assert!(dispute_memory_warning(&plan, 2 * embedding_bytes).is_some());
+        assert_eq!(dispute_memory_warning(&plan, dispute_bytes(&plan)), None);
+    }
+}
