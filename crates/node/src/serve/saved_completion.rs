@@ -118,6 +118,7 @@ impl SavedCompletion {
             if let Some(error) = part.get("error") {
                 return Err(Error::ServerError(error["message"].clone()));
             }
+            expect_lowercase_names(&part)?;
             for (place, choice) in list_items("choices", &part["choices"])?.iter().enumerate() {
                 let no_index = || Error::Ambiguous("a choice without an index".into());
                 let index = choice["index"].as_u64().ok_or_else(no_index)? as usize;
@@ -167,8 +168,9 @@ fn stream_events(text: &str) -> Result<Vec<&str>, Error> {
     if lines.clone().any(|line| line.starts_with("event:")) {
         return Err(Error::Ambiguous("a named event".into()));
     }
-    let events = lines.clone().filter_map(|line| line.strip_prefix("data:")).map(str::trim);
-    let mut events = Vec::from_iter(events);
+    let events = lines.clone().filter_map(|line| line.strip_prefix("data:"));
+    // Other whitespace is not JSON, and lenient clients skip an event that they cannot parse.
+    let mut events = Vec::from_iter(events.map(|event| event.trim_matches([' ', '\t'])));
     // Lenient clients trim lines, or take any JSON that they find.
     let mut others = lines.filter(|line| !line.starts_with("data:"));
     if !events.is_empty() && others.any(|line| line.contains('{')) {
@@ -209,7 +211,15 @@ fn choice_text(choice: &Value, is_stream: bool) -> Result<(&'static str, &str), 
     }
 }
 
+/// Go matches names by Unicode case folding, and so would read `Choices` as `choices`.
+fn expect_lowercase_names(object: &Value) -> Result<(), Error> {
+    let mut names = object.as_object().into_iter().flat_map(|fields| fields.keys());
+    let other = names.find(|name| !name.is_ascii() || name.contains(char::is_uppercase));
+    other.map_or(Ok(()), |name| Err(Error::Ambiguous(format!("the field {name:.40?}"))))
+}
+
 fn expect_only(object: &Value, known: &[&str]) -> Result<(), Error> {
+    expect_lowercase_names(object)?;
     let mut fields = object.as_object().into_iter().flatten();
     let other = fields.find(|(name, value)| !known.contains(&&name[..]) && !is_empty(value));
     other.map_or(Ok(()), |(name, _)| Err(Error::Ambiguous(format!("the field {name:.40?}"))))
@@ -288,6 +298,10 @@ mod tests {
             ("{}\ndata: {}", "outside of an event"),
             (r#"data: {"choices":{"0":{"index":0,"text":"a"}}}"#, "not a list"),
             (r#"{"choices":[{"index":0,"text":"","logprobs":{"tokens":"a"}}]}"#, "not a list"),
+            (r#"data: {"Choices":[{"index":0,"text":"a"}]}"#, "the field"),
+            (r#"data: {"choice\u017f":[{"index":0,"text":"a"}]}"#, "the field"),
+            (r#"{"choices":[{"index":0,"text":"a","Text":""}]}"#, "the field"),
+            ("data: \u{a0}{}", "not JSON"),
             ("event: other\ndata: {}", "named event"),
             (
                 "data: {\"choices\":[{\"index\":0,\"text\":\"a\"}]}\n\n\
