@@ -233,6 +233,13 @@ pub fn print_model(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
         dims.layers,
         dims.vocab
     ))?;
+    if let Some(lora) = dims.lora {
+        out.line(format_args!(
+            "            frozen; members train a LoRA adapter of rank {}, with {:.2}M parameters",
+            lora.rank,
+            dims.trainable_parameters() as f64 / 1e6
+        ))?;
+    }
     show_growth(genesis, out)?;
     out.line(format_args!(
         "rounds      {} if all take part, each of {} inner steps of {} tokens per batch",

@@ -8,7 +8,7 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node;
 use neuroshard_protocol::participant::Policy;
 use neuroshard_protocol::{
-    Amendment, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, DataSource, Ledger, Payload,
+    Amendment, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, DataSource, Economy, Ledger, Payload,
     RULES_VERSION, Seat, Transaction,
 };
 use neuroshard_train::train::StopSignal;
@@ -40,6 +40,7 @@ pub struct Ballot {
     epoch: u64,
     /// The data mixture of that epoch.
     sources: Vec<DataSource>,
+    economy: Economy,
 }
 
 /// The state of an amendment after this member's vote.
@@ -242,8 +243,10 @@ impl Ballot {
         let tolerance = view.tolerance_change(amendment)?;
         let is_riskier = tolerance != self.tolerance && tolerance.is_some_and(|it| it.is_worse);
         let undoes_mixture = amendment.sources.is_some() && view.ledger.sources() != self.sources;
+        let undoes_economy =
+            amendment.economy.is_some() && view.ledger.epoch().economy != self.economy;
         let has_new_risk = risks(&view.ledger, amendment).iter().any(|it| !self.risks.contains(it));
-        if is_riskier || undoes_mixture || has_new_risk {
+        if is_riskier || undoes_mixture || undoes_economy || has_new_risk {
             return Err(FederationError::Superseded.into());
         }
         Ok(())
@@ -274,6 +277,7 @@ impl Ballot {
             amendment: None,
             epoch: view.ledger.epoch().number,
             sources: view.ledger.sources().to_vec(),
+            economy: view.ledger.epoch().economy,
         }
     }
 }

@@ -105,10 +105,10 @@ impl fmt::Display for Usage {
 impl SavedCompletion {
     /// Reads a response: its JSON, or the server-sent events of a stream.
     pub fn parse(text: &str) -> Result<Self, Error> {
-        let events = stream_events(text)?;
-        let is_stream = !events.is_empty();
+        let text = &text.trim_start_matches('\u{feff}').replace("\r\n", "\n")[..];
+        let is_stream = text.starts_with("data:");
         let mut text_field = None;
-        let parts = if is_stream { events } else { vec![text] };
+        let parts = if is_stream { stream_events(text)? } else { vec![text] };
         let mut receipt = None;
         let mut shown = Vec::<ShownChoice>::new();
         let mut usage = None;
@@ -118,7 +118,7 @@ impl SavedCompletion {
             if let Some(error) = part.get("error") {
                 return Err(Error::ServerError(error["message"].clone()));
             }
-            expect_lowercase_names(&part)?;
+            expect_only(&part, RESPONSE_FIELDS)?;
             for (place, choice) in list_items("choices", &part["choices"])?.iter().enumerate() {
                 let no_index = || Error::Ambiguous("a choice without an index".into());
                 let index = choice["index"].as_u64().ok_or_else(no_index)? as usize;
@@ -161,29 +161,14 @@ impl SavedCompletion {
     }
 }
 
-/// The data of the server-sent events that a client reads. None if `text` is not a stream.
+/// The data of each server-sent event. Clients disagree about the rest of the SSE standard, so this
+/// accepts only what the server writes: one `data` line per event, and `[DONE]` only at the end.
 fn stream_events(text: &str) -> Result<Vec<&str>, Error> {
-    // By the SSE standard, a carriage return alone also ends a line.
-    let lines = text.trim_start_matches('\u{feff}').split(['\r', '\n']);
-    if lines.clone().any(|line| line.starts_with("event:")) {
-        return Err(Error::Ambiguous("a named event".into()));
-    }
-    let events = lines.clone().filter_map(|line| line.strip_prefix("data:"));
-    // Other whitespace is not JSON, and lenient clients skip an event that they cannot parse.
-    let mut events = Vec::from_iter(events.map(|event| event.trim_matches([' ', '\t'])));
-    // Lenient clients trim lines, or take any JSON that they find.
-    let mut others = lines.filter(|line| !line.starts_with("data:"));
-    if !events.is_empty() && others.any(|line| line.contains('{')) {
-        return Err(Error::Ambiguous("JSON outside of an event".into()));
-    }
-    if events.last() == Some(&"[DONE]") {
-        events.pop();
-    }
-    // Some clients stop there, and others read on.
-    if events.contains(&"[DONE]") {
-        return Err(Error::Ambiguous("an event after [DONE]".into()));
-    }
-    Ok(events)
+    let text = text.trim_end_matches('\n');
+    let events = text.strip_suffix("\n\ndata: [DONE]").unwrap_or(text).split("\n\n");
+    let data = events.map(|it| it.strip_prefix("data: ").filter(|it| !it.contains(['\r', '\n'])));
+    let data = data.collect::<Option<_>>();
+    data.ok_or_else(|| Error::Ambiguous("an event that is not one `data` line".into()))
 }
 
 /// The items of a list that may be absent. JavaScript would also index an object with the key "0".
@@ -211,17 +196,15 @@ fn choice_text(choice: &Value, is_stream: bool) -> Result<(&'static str, &str), 
     }
 }
 
-/// Go matches names by Unicode case folding, and so would read `Choices` as `choices`.
-fn expect_lowercase_names(object: &Value) -> Result<(), Error> {
-    let mut names = object.as_object().into_iter().flat_map(|fields| fields.keys());
-    let other = names.find(|name| !name.is_ascii() || name.contains(char::is_uppercase));
-    other.map_or(Ok(()), |name| Err(Error::Ambiguous(format!("the field {name:.40?}"))))
-}
-
+/// Clients add empty fields when they save a response. Those must be in lower case, because Go
+/// would let an empty `Text` overwrite `text`.
 fn expect_only(object: &Value, known: &[&str]) -> Result<(), Error> {
-    expect_lowercase_names(object)?;
+    let is_harmless = |name: &str, value| {
+        is_empty(value) && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
+    };
     let mut fields = object.as_object().into_iter().flatten();
-    let other = fields.find(|(name, value)| !known.contains(&&name[..]) && !is_empty(value));
+    let other =
+        fields.find(|(name, value)| !known.contains(&&name[..]) && !is_harmless(name, *value));
     other.map_or(Ok(()), |(name, _)| Err(Error::Ambiguous(format!("the field {name:.40?}"))))
 }
 
@@ -237,6 +220,17 @@ fn read_receipt(value: Value) -> Result<CompletionReceipt, Error> {
     serde_json::from_value(value).map_err(|error| Error::Json("`neuroshard`", error))
 }
 
+const RESPONSE_FIELDS: &[&str] = &[
+    "id",
+    "object",
+    "created",
+    "model",
+    "system_fingerprint",
+    "choices",
+    "usage",
+    "neuroshard",
+    "ignored_fields",
+];
 /// No server returns more choices for one request.
 const MAX_CHOICES: usize = 1 << 16;
 
@@ -292,17 +286,21 @@ mod tests {
             (r#"{"choices":[{"index":0,"message":{"tool_calls":[1]}}]}"#, "tool_calls"),
             (r#"{"choices":[{"index":0,"message":{"role":"system"}}]}"#, "another role"),
             (r#"{"choices":[{"index":0,"text":"a"},{"index":0,"text":"b"}]}"#, "out of order"),
-            (":\rdata: {\"usage\":1}\r\r\ndata: {}", "`usage`"),
-            ("data: {}\n\ndata: [DONE]\n\ndata: {\"usage\":1}", "after [DONE]"),
-            (" data: {}\n\ndata: {}", "outside of an event"),
-            ("{}\ndata: {}", "outside of an event"),
+            (":\rdata: {\"usage\":1}\r\r\ndata: {}", "not JSON"),
+            ("data: {}\n\ndata: [DONE]\n\ndata: {\"usage\":1}", "not JSON"),
+            (" data: {}\n\ndata: {}", "not JSON"),
+            ("{}\ndata: {}", "not JSON"),
+            ("data: {}\ndata: {}", "one `data` line"),
+            ("data: {\r}", "one `data` line"),
+            ("data: {}\n\n{}", "one `data` line"),
+            (r#"{"output_text":"a"}"#, "the field"),
             (r#"data: {"choices":{"0":{"index":0,"text":"a"}}}"#, "not a list"),
             (r#"{"choices":[{"index":0,"text":"","logprobs":{"tokens":"a"}}]}"#, "not a list"),
             (r#"data: {"Choices":[{"index":0,"text":"a"}]}"#, "the field"),
             (r#"data: {"choice\u017f":[{"index":0,"text":"a"}]}"#, "the field"),
             (r#"{"choices":[{"index":0,"text":"a","Text":""}]}"#, "the field"),
             ("data: \u{a0}{}", "not JSON"),
-            ("event: other\ndata: {}", "named event"),
+            ("data: {}\n\nevent: other\ndata: {}", "one `data` line"),
             (
                 "data: {\"choices\":[{\"index\":0,\"text\":\"a\"}]}\n\n\
                  data: {\"choices\":[{\"index\":0,\"delta\":{}}]}",
