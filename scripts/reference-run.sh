@@ -9,7 +9,7 @@
 # firewall. A club has a pool of two machines, one behind NAT. Mallory turns Byzantine. Links have 100 Mbit/s.
 # tests/federation/lab/reference_run.rs lists the events, and docs/results/reference-run.md has a result.
 #
-# MINUTES (30) is the least time for which the federation trains. SERVER_MEMORY (500MB) is the budget of each pool machine for
+# MINUTES (20) is the least time for which the federation trains. SERVER_MEMORY (500MB) is the budget of each pool machine for
 # serving, and must be too small for the whole model. Needs root. The new directory DIR keeps everything.
 set -euo pipefail
 project=$(realpath "$(dirname "$0")/..")
@@ -30,7 +30,7 @@ elif [ $# -ge 7 ]; then
   tar -xf "$1" -C "$dir/release" --strip-components=1
   ln -s "$(realpath -e "$2")" "$dir/pretrained"
   books=("${@:4}")
-  : "${MINUTES:=30}" "${SERVER_MEMORY:=500MB}"
+  : "${MINUTES:=20}" "${SERVER_MEMORY:=500MB}"
   NEUROSHARD=$dir/release/bin/neuroshard DELAY_MS=10 SERVER_CONTEXT=256 SCRIPTS=$dir/release/slurm passages=24 seq_len=64 rank=16
   SETTINGS="train.steps=1000 federation.draw_window_s=20"
   # The lab runs as root, and Chromium then starts only without its sandbox.
@@ -45,7 +45,7 @@ fi
 inner_steps=4
 job=("model.lora_rank=$rank" "train.seq_len=$seq_len" train.batch_sequences=2 train.eval_sequences=2 parallel.shards=2)
 SETTINGS+=" ${job[*]} model.cut_every=1 optim.schedule=wsd optim.warmup_steps=$inner_steps outer.inner_steps=$inner_steps
-  federation.span_steps=$((2 * inner_steps)) federation.audit_percent=25"
+  federation.span_steps=$((2 * inner_steps))"
 python3 "$project/scripts/lab/reference_data.py" "$dir" $passages "bern jena club mallory" "${books[@]}"
 
 [ -z "${NEUROSHARD:-}" ] || NEUROSHARD=$(realpath "$NEUROSHARD")

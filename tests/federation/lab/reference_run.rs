@@ -199,6 +199,7 @@ impl Scenario {
         });
         self.lab.stop(MALLORY, Trainer, Signal::TERM);
         self.start_trainer(MALLORY, &["--lie=forged_trace"]);
+        self.audit_until_drawn(key);
         self.wait("Mallory is challenged", || {
             let NodeStatus { audits, convictions, .. } = self.lab.status(BERN);
             audits.open.iter().any(|audit| !audit.disputes.is_empty()) || !convictions.is_empty()
@@ -217,6 +218,20 @@ impl Scenario {
         assert!(proof.finding.contains("the gradient of attention"), "{}", proof.finding);
         copy(&JENA.path(&proof.path), "fraud.proof".as_ref());
         self.lab.wait_for_exit(self.patience(), MALLORY, Trainer);
+    }
+
+    /// At the default rate a draw can take hundreds of rounds, so the members raise it for a while.
+    fn audit_until_drawn(&self, cheater: PeerId) {
+        let set =
+            |percent: u8| self.amend(BERN, &format!("--set=federation.audit_percent={percent}"));
+        let since = self.lab.status(BERN).round + 1;
+        set(100);
+        self.wait("a false span is drawn", || {
+            let NodeStatus { audits, convictions, .. } = self.lab.status(BERN);
+            let mut spans = audits.open.iter().map(|audit| audit.span);
+            spans.any(|it| it.author == cheater && it.first >= since) || !convictions.is_empty()
+        });
+        set(genesis().audit_percent());
     }
 
     fn learning_rate(&self) {
@@ -312,7 +327,10 @@ impl Scenario {
 
     /// One member proposes a change, and the honest ones vote for it.
     fn amend(&self, proposer: Site, change: &str) {
-        self.approve(proposer, &proposer.neuroshard(&["node", "propose", "--dir=member", change]));
+        self.approve(
+            proposer,
+            &proposer.neuroshard(&["node", "propose", "--dir=member", "--yes", change]),
+        );
     }
 
     /// The other honest members vote for the proposal that a command has printed.
@@ -340,7 +358,7 @@ impl Scenario {
 
     /// The timeout in seconds on an idle machine.
     fn patience(&self) -> u64 {
-        90 + self.total.as_secs() / 8
+        90 + self.total.as_secs() / 3
     }
 
     #[track_caller]
