@@ -104,9 +104,15 @@ impl History {
             if next == round || !proceed() {
                 return Ok(next == round);
             }
-            let closed = self.require_closed(next)?;
-            let model = slot.take().filter(|_| !closed.grows);
-            *slot = model.map(|model| model.apply(&closed, &locate)).transpose()?;
+            let stepped = self.require_closed(next).and_then(|closed| {
+                let model = slot.take().filter(|_| !closed.grows);
+                model.map(|model| model.apply(&closed, &locate)).transpose()
+            });
+            match stepped {
+                // Nothing pins the rounds before the snapshot, so the node may be pruning them.
+                Err(error) if error.is_missing() && next < snapshot => break,
+                stepped => *slot = stepped?,
+            }
         }
         *slot = None;
         *slot = OuterModel::load(self.replay(setup, rounds, place)?, place, proceed)?;

@@ -246,6 +246,18 @@ fn an_empty_round_keeps_the_weights_and_the_momentum() {
 }
 
 #[test]
+fn a_rank_loads_the_snapshot_if_the_updates_before_it_were_pruned() {
+    let mut run = Run::new(64, |_| ());
+    run.close();
+    run.close();
+    run.stream(0, 2).unwrap();
+    let mut slot = Some(run.history.load(&run.setup, 0..1).unwrap());
+    fs::remove_dir_all(run.history.update_path(Hash([0; 32])).parent().unwrap()).unwrap();
+    run.history.catch_up(&run.setup, &mut slot, RankPlace::SINGLE, 2..2, &|| true).unwrap();
+    assert!(slot.is_some_and(|model| *model.slice() == run.expected));
+}
+
+#[test]
 fn a_rollback_restores_a_smaller_model() {
     let mut run = Run::new(64, |it| it.federation.max_growths = Some(1));
     run.close();
