@@ -5,6 +5,7 @@
 
 mod campus;
 mod four_members;
+mod ledger;
 mod open_network;
 mod reference_run;
 mod slow_links;

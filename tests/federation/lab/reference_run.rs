@@ -15,12 +15,11 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::spool::IncidentKind;
 use neuroshard_node::node::{NodePhase, NodeStatus};
 use neuroshard_node::pool::NETWORK_BYTES;
-use neuroshard_protocol::Amount;
 use neuroshard_train::parallel::{HostState, RankMemory, RankPosition, TrainingJob};
 use rustix::process::Signal;
-use serde::Deserialize;
 
 use super::Role::{self, Node, PoolMachine, Proxy, Server, Trainer};
+use super::ledger::{Account, Ledger};
 use super::{GENESIS, Lab, Probe, Site, copy, create_genesis, probe, succeed, switch};
 
 const BERN: Site = Site { name: "bern", host: "n1" };
@@ -392,45 +391,6 @@ impl Scenario {
         self.wait(&format!("the {role:?} listens"), || {
             site.log(role).lines().any(|line| line.starts_with("serves"))
         });
-    }
-}
-
-/// The output of `ledger show --json`, as far as the scenario reads it.
-#[derive(Deserialize)]
-struct Ledger {
-    supply: Supply,
-    members: Vec<Member>,
-    accounts: Vec<Account>,
-}
-
-#[derive(Deserialize)]
-struct Supply {
-    minted: Amount,
-    burnt: Amount,
-}
-
-#[derive(Deserialize)]
-struct Member {
-    key: PeerId,
-    deposit: Amount,
-    balance: Amount,
-}
-
-#[derive(Deserialize)]
-struct Account {
-    key: PeerId,
-    balance: Amount,
-}
-
-impl Ledger {
-    /// `None` if the node does not respond.
-    fn show(site: Site) -> Option<Self> {
-        let output = site.output(&["neuroshard", "ledger", "show", "--dir", "member", "--json"]);
-        output.status.success().then(|| serde_json::from_slice(&output.stdout).unwrap())
-    }
-
-    fn member(&self, key: PeerId) -> Option<&Member> {
-        self.members.iter().find(|member| member.key == key)
     }
 }
 
