@@ -62,13 +62,13 @@ neuroshard() { "$NEUROSHARD" "$@"; }
 logged() { "${@:2}" >"$1.log" 2>&1 || { cat "$1.log" >&2; fail "${*:2}"; }; }
 field() { python3 -c 'import json, sys; print(json.load(sys.stdin)[sys.argv[1]])' "$1"; }
 
-scored=(pretrained exported)
+scored=(base alone federated)
 if [ "$1" = short ]; then
   logged toy neuroshard data prepare "$project/LICENSE" --out data/toy --vocab-size 320
   logged toy neuroshard train toy --set=model.{width=32,layers=4,heads=2,kv_heads=1,ffn=64,vocab=320} \
     --set={data.dir=data/toy,train.{steps=30,seq_len=$seq_len,batch_sequences=8,eval_sequences=2}}
   logged toy neuroshard export toy --hf pretrained --dtype bf16
-  scored=(exported)
+  scored=(federated)
 fi
 
 echo "== the federation"
@@ -97,10 +97,10 @@ done
 awk "BEGIN { exit !($(field loss <federated.json) < $(field loss <base.json) - 0.02) }" || fail "the federation has learned nothing"
 
 echo "== the export in transformers, scored by lm-evaluation-harness"
-logged export neuroshard export federated --hf exported
 command -v lm_eval >/dev/null || exit 0
 for model in "${scored[@]}"; do
+  logged export neuroshard export "$model" --hf "$model-hf"
   HF_HOME=$dir/cache HF_DATASETS_OFFLINE=1 logged "lm_eval-$model" lm_eval --model hf --device cpu --batch_size 8 \
-    --tasks heldout.yaml --model_args "pretrained=$model,dtype=float32"
+    --tasks heldout.yaml --model_args "pretrained=$model-hf,dtype=float32"
   grep -H '^|heldout.*bits_per_byte' "lm_eval-$model.log"
 done
