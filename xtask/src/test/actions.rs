@@ -59,21 +59,19 @@ pub fn slow_links() -> Result {
 }
 
 pub fn end_to_end_tests() -> Result {
-    // Many of these mostly wait for timers.
-    nextest("package(=neuroshard)", 1)
+    nextest("package(=neuroshard)")
 }
 
 pub fn crate_tests() -> Result {
-    nextest("not package(=neuroshard)", 0)
+    nextest("not package(=neuroshard)")
 }
 
 pub fn quick_tests() -> Result {
-    nextest("not kind(test) or binary(=ops)", 0)
+    nextest("not kind(test) or binary(=ops)")
 }
 
-/// Runs the tests that match a nextest filterset, and fails if there are none. It runs one per
-/// core at a time, plus `extra_threads`.
-fn nextest(filter: &str, extra_threads: usize) -> Result {
+/// Runs the tests that match a nextest filterset, and fails if there are none.
+fn nextest(filter: &str) -> Result {
     // Skipping all tests is no option, even on a developer's machine.
     tools::install("cargo-nextest")?;
     let mut filter = format!("({filter})");
@@ -85,8 +83,6 @@ fn nextest(filter: &str, extra_threads: usize) -> Result {
     let profile = if workspace::is_full_run() { "full" } else { "default" };
     let mut nextest = cmd!("cargo", "nextest", "run", "--locked", "--workspace", "-E", filter);
     nextest.args(["--profile", profile, "--no-tests=fail", "--no-fail-fast", "--retries=0"]);
-    let threads = std::thread::available_parallelism()?.get() + extra_threads;
-    nextest.arg(format!("--test-threads={threads}"));
     // The output of passing tests has their skips.
     nextest.args(["--status-level=pass", "--success-output=immediate", "--failure-output=final"]);
     if env::var_os("NEUROSHARD_NCCL").is_none() && tools::nccl_library().is_file() {
