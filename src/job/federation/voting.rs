@@ -168,7 +168,13 @@ impl NodeDir {
             is_backed: false,
             height,
         };
-        Ok(Withdrawal::Vote(self.submit(&self.signing_key()?, payload)?))
+        let height = self.submit(&self.signing_key()?, payload).or_else(|error| {
+            // The node withdraws its backing of a cancelled invitation too, and may be faster.
+            let view = LedgerView::open(self)?;
+            let is_backed = view.find(id).is_some_and(|it| it.backers.contains(&seat));
+            if is_backed { Err(error) } else { Ok(view.ledger.height()) }
+        })?;
+        Ok(Withdrawal::Vote(height))
     }
 }
 
