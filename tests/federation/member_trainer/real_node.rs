@@ -40,19 +40,19 @@ fn the_model_of_a_real_node_grows_and_training_resumes_after_a_restart() {
         "federation.span_steps=6",
     ];
     let member = Member::new(&[&sets[..], &["federation.max_growths=2"]].concat());
-    let grown = |times: usize| {
+    // A killed node may lose the growth itself from its status, so this looks for a later update.
+    let grown = |times: u8, after: u64| {
         let done = NodeStatus::read(&member.dir())?.rounds;
-        let growths: Vec<_> = done.iter().filter(|done| done.grown_to.is_some()).collect();
-        let last = growths.get(times - 1)?.round;
-        // The trainer has an update of the larger model.
-        done.iter().any(|done| done.round > last && !done.counted.is_empty()).then_some(last)
+        let mut counted = done.iter().filter(|done| done.round > after && !done.counted.is_empty());
+        Some(counted.find(|done| done.own.is_some_and(|own| own.model_size >= times))?.round)
     };
     let (node, trainer) = start(&member, 1);
-    let first = member.wait("the first growth", || grown(1));
+    member.wait("the first growth", || grown(1, 0));
     stop(trainer, Signal::TERM);
     stop(vec![node], Signal::KILL);
+    let killed_in = NodeStatus::read(&member.dir()).unwrap().round;
     let (_node, _trainer) = start(&member, 1);
-    assert!(member.wait("the second growth", || grown(2)) > first);
+    member.wait("the second growth", || grown(2, killed_in));
 }
 
 #[test]
