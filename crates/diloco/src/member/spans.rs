@@ -44,7 +44,7 @@ impl MemberTrainer<'_> {
         self.setup.is_private && self.engine.setup.genesis.privacy.is_on()
     }
 
-    /// A privacy budget covers the run's first `train.steps` inner steps. No amendment changes that.
+    /// A privacy budget covers the run's first `train.steps` inner steps, despite amendments.
     fn has_budget(&self, WorkAssignment { plan, .. }: &WorkAssignment) -> bool {
         let genesis = self.engine.setup.genesis;
         !self.has_differential_privacy() || plan.first_step + plan.steps <= genesis.train.steps

@@ -107,7 +107,7 @@ impl JoinCodes {
     /// Revokes a code. Its applicants leave the line; seated volunteers keep their places.
     pub fn revoke(&self, name: &str) -> Result<(), Error> {
         let path = self.path(name)?;
-        if !path.exists() {
+        if !files::exists(&path) {
             return Err(Error::UnknownCode(name.into()));
         }
         Ok(std::fs::remove_file(&path).map_err(files::Error::new("remove", &path))?)

@@ -47,7 +47,7 @@ impl NodeStatus {
             it.kind != IncidentKind::NonFinite && self.time.saturating_sub(it.time) < NOTICE_SECONDS
         })?;
         let fact = Fact::new("self-check", format!("failed in round {}", incident.round));
-        let detail = format!("{}; that work was withheld. Have the machine tested", incident.text);
+        let detail = format!("{}; have the machine tested. That work was withheld", incident.text);
         Some(fact.detail(detail).at(incident.time).with_severity(Severity::Warning))
     }
 
