@@ -79,7 +79,8 @@ for module in $MODULES; do
 done
 
 # Open MPI's mpirun kills ranks one second after SIGTERM. This gives them time for a checkpoint.
-export OMPI_MCA_odls_base_sigkill_timeout=60 PRTE_MCA_odls_base_sigkill_timeout=60
+export OMPI_MCA_odls_base_sigkill_timeout=${OMPI_MCA_odls_base_sigkill_timeout:-60}
+export PRTE_MCA_odls_base_sigkill_timeout=$OMPI_MCA_odls_base_sigkill_timeout
 
 # The command that every rank runs.
 command=("$NEUROSHARD" train)

@@ -124,9 +124,10 @@ rank_killed() {
 }
 
 # An MPI launcher kills the other ranks about a second later, often before they notice anything. Freezing them
-# makes that certain.
+# makes that certain. mpirun may sleep twice for its grace period, which the job script would raise to a minute.
 mpi_rank_killed() {
   local job
+  local -x OMPI_MCA_odls_base_sigkill_timeout=1
   start_victim "$1" && signal_rank STOP 0 && signal_rank STOP 1 && signal_rank STOP 3 && signal_rank KILL 2 &&
     fails_and_names_rank_2
 }
