@@ -145,8 +145,8 @@ impl Drop for Mpi {
         if let Some(owner) = owner
             && owner.thread().id() != thread::current().id()
         {
-            // All ranks have said goodbye or will be killed. MPICH 4.0 over UCX sometimes hangs in
-            // Finalize, with one rank waiting for a peer that no longer responds.
+            // All ranks have said goodbye or will be killed. Finalize can still hang if a rank
+            // stalls for longer than the owner's `QUIET_PERIOD`.
             let asked = Instant::now();
             while !owner.is_finished() && asked.elapsed() < END_TIMEOUT {
                 thread::sleep(Duration::from_millis(1));

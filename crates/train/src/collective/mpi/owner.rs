@@ -175,6 +175,9 @@ impl<C: Calls> Owner<C> {
             std::mem::forget(self);
             return Ok(());
         }
+        if self.size > 1 {
+            thread::sleep(QUIET_PERIOD);
+        }
         self.calls.finalize().map_err(|error| error.during("MPI_Finalize"))
     }
 }
@@ -223,6 +226,10 @@ const GOODBYE: u32 = 0;
 const GOODBYE_CHECK: Duration = Duration::from_millis(20);
 /// How long a message may remain in flight after its sender has exited.
 const GRACE: Duration = Duration::from_secs(2);
+/// Lets every rank stop polling before any finalizes. Over UCX, a rank that still polls serves its
+/// peer's disconnect, and that peer then blocks in a PMI barrier without serving the reverse one
+/// (<https://github.com/pmodels/mpich/pull/6596>). With MPICH 4.0, one run in four hung.
+const QUIET_PERIOD: Duration = Duration::from_millis(250);
 /// Polls before the first sleep.
 const YIELDS: u32 = 50;
 const SHORTEST_PAUSE: Duration = Duration::from_micros(20);
