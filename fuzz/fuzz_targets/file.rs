@@ -5,13 +5,14 @@
 
 #[path = "../../tests/formats/hostile/formats/mod.rs"]
 mod formats;
+mod mutate;
 
 use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::{env, fs, panic, process};
 
 use formats::{FORMATS, Format, write_examples};
-use libfuzzer_sys::fuzz_target;
+use libfuzzer_sys::{fuzz_mutator, fuzz_target, fuzzer_mutate};
 
 static TARGET: LazyLock<(&Format, PathBuf)> = LazyLock::new(|| {
     let root = PathBuf::from(env::var("FUZZ_DIR").expect("FUZZ_DIR"));
@@ -31,4 +32,15 @@ fuzz_target!(init: LazyLock::force(&TARGET), |bytes: &[u8]| {
     let (format, path) = &*TARGET;
     fs::write(path, bytes).expect("FUZZ_DIR is writable");
     _ = (format.read)(path).map_err(|error| error.to_string());
+});
+
+fuzz_mutator!(|buffer: &mut [u8], size: usize, max_size: usize, seed: u32| {
+    let rng = &mut fastrand::Rng::with_seed(seed.into());
+    match rng.bool().then(|| mutate::structured(&buffer[..size], rng)).flatten() {
+        Some(bytes) if bytes.len() <= max_size => {
+            buffer[..bytes.len()].copy_from_slice(&bytes);
+            bytes.len()
+        }
+        _ => fuzzer_mutate(buffer, size, max_size),
+    }
 });

@@ -9,10 +9,8 @@ require_cxx
 
 # The same versions of all crates as in the program.
 cp Cargo.lock fuzz/
-# With --target, macros and build scripts do not get the counters.
 host=$(rustc -vV | sed -n 's/^host: //p')
-counters=(level=3 inline-8bit-counters pc-table trace-compares)
-RUSTC_WORKSPACE_WRAPPER='' RUSTFLAGS="-Cpasses=sancov-module ${counters[*]/#/-Cllvm-args=-sanitizer-coverage-}" \
+RUSTC_WORKSPACE_WRAPPER='' RUSTC_WRAPPER=$PWD/fuzz/rustc.sh \
   cargo build --manifest-path fuzz/Cargo.toml --target "$host" --target-dir $out
 
 # Older golden messages have a quorum's signatures on a block that is invalid now, which rightly stops a replica.
@@ -28,7 +26,7 @@ failed=0
 fuzz() {
   [[ $2 =~ $pattern ]] || return 0
   if "$out/$host/debug/$1" "$out/corpus/$2" -artifact_prefix="$out/$2-" -max_total_time="$seconds" \
-    -max_len=65536 -timeout=10 -rss_limit_mb=2048 >"$out/$2.log" 2>&1; then
+    -max_len=65536 -len_control=100 -timeout=10 -rss_limit_mb=2048 >"$out/$2.log" 2>&1; then
     echo "ok      $2: $(tail -n 1 "$out/$2.log")"
   else
     echo "FAILED  $2: see $out/$2.log"
@@ -37,7 +35,8 @@ fuzz() {
 }
 for target in block update message; do fuzz $target $target; done
 
-FUZZ_DIR=$(mktemp -d)
+# Every input is written to a file.
+FUZZ_DIR=$(mktemp -d -p /dev/shm 2>/dev/null || mktemp -d)
 export FUZZ_DIR
 trap 'rm -rf "$FUZZ_DIR"' EXIT
 formats=$("$out/$host/debug/file" 2>$out/examples.log)
