@@ -4,17 +4,18 @@ use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
+use borsh::BorshDeserialize;
 use neuroshard::job::{ChainError, verify_chain};
-use neuroshard_base::crypto::{Hash, SigningKey};
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_diloco::dispute::{FraudProof, TraceProgram, Turn};
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_diloco::history::{History, OuterSetup, ReplayInputs};
+use neuroshard_diloco::history::{History, OuterOpening, OuterReader, OuterSetup, ReplayInputs};
 use neuroshard_node::node::ChainFile;
 use neuroshard_protocol::{
-    Action, Block, CertifiedLedger, Ledger, Move, Payload, Rules, Transaction,
+    Action, BlobRef, Block, CertifiedLedger, Ledger, Move, Payload, Rules, Transaction,
 };
 
-use super::{CPU, GOLDEN, Outcome, dir_of, read_genesis};
+use super::{CPU, GOLDEN, Outcome, dir_of, ensure, read_genesis};
 
 pub static GENESIS: LazyLock<Genesis> = LazyLock::new(|| golden_genesis("node"));
 pub static FEDERATION: LazyLock<Hash> = LazyLock::new(|| GENESIS.hash());
@@ -25,6 +26,22 @@ static RULES: LazyLock<Rules> = LazyLock::new(|| {
 pub static PROOF: LazyLock<FraudProof> = LazyLock::new(|| {
     FraudProof::from_bytes(&fs::read("tests/golden/fraud.proof").unwrap()).unwrap()
 });
+static HISTORY: LazyLock<History> =
+    LazyLock::new(|| History::new(&Path::new(GOLDEN).join("history")));
+
+/// The ID of a block, and its statements with their signers.
+type UnsignedBlock = (Hash, Vec<(PeerId, Payload)>);
+
+/// The examples, by path.
+pub fn examples() -> [(&'static str, Vec<u8>); 3] {
+    let opening = OuterReader::new(&SETUP, &HISTORY, 2, 2).unwrap().open(0, 0..4).unwrap();
+    let update = HISTORY.require_closed(2).unwrap().updates[0].receipt.result.update;
+    [
+        ("dispute/outer-opening", borsh::to_vec(&opening).unwrap()),
+        ("history/update", fs::read(HISTORY.update_path(update.hash)).unwrap()),
+        ("node/statements", example_statements()),
+    ]
+}
 
 fn golden_genesis(dir: &str) -> Genesis {
     read_genesis(&Path::new(GOLDEN).join(dir).join("genesis.toml")).unwrap()
@@ -84,12 +101,19 @@ pub fn initial_weights(path: &Path) -> Outcome {
     Ok(SETUP.stream(inputs, None).map(drop)?)
 }
 
-/// The moves of a dispute, as a party and a judge read them. An attacker can sign them.
+/// The moves of a dispute, as a party and a judge read them.
 pub fn transcript(path: &Path) -> Outcome {
     let mut proof = PROOF.clone();
     let FraudProof { genesis, transcript, .. } = &mut proof;
     *transcript = borsh::from_slice(&fs::read(path)?)?;
     Turn::new(&TraceProgram::new(genesis, transcript)?, transcript)?.need();
+    sign_and_verify(proof)
+}
+
+/// An attacker can sign a proof against its own key, in a federation of its own.
+pub fn sign_and_verify(mut proof: FraudProof) -> Outcome {
+    let FraudProof { genesis, transcript, .. } = &mut proof;
+    _ = transcript.signer(genesis.hash());
     let answer = transcript.answers.pop().ok_or("no answer")?;
     let action = Action::Answer(answer.clone());
     let payload = Payload::Move(Move { dispute: transcript.id, after: transcript.hash(), action });
@@ -97,4 +121,74 @@ pub fn transcript(path: &Path) -> Outcome {
     transcript.answers.push(answer);
     transcript.signature = Some(signed.signature);
     Ok(proof.verify(CPU.clone()).map(drop)?)
+}
+
+/// What a judge and a joining node derive from a genesis file.
+pub fn genesis(path: &Path) -> Outcome {
+    let genesis = read_genesis(path)?;
+    let mut proof = PROOF.clone();
+    proof.genesis = genesis.clone();
+    _ = sign_and_verify(proof);
+    genesis.validate()?;
+    let setup = OuterSetup::new(&genesis, &genesis.member_plan(0)?)?;
+    let rules = genesis.rules(setup.format().initial_state(), &setup.format().max_update_bytes());
+    _ = (Ledger::new(&rules).root(), FraudProof::max_bytes(&genesis));
+    Ok(())
+}
+
+pub fn outer_opening(path: &Path) -> Outcome {
+    static STATE: LazyLock<Hash> = LazyLock::new(|| {
+        let snapshot = &HISTORY.snapshot_path(2);
+        let inputs = ReplayInputs { first: 2, snapshot, rounds: &[], locate: &|_| "".into() };
+        SETUP.stream(inputs, None).unwrap().hashes[0]
+    });
+    let opening: OuterOpening = borsh::from_slice(&fs::read(path)?)?;
+    ensure(opening.verify(&SETUP, 2, 0, *STATE, 0, 0..4).is_some())
+}
+
+/// An update that a round has accepted, through aggregation and the outer step.
+pub fn update(path: &Path) -> Outcome {
+    let bytes = fs::read(path)?;
+    let own = BlobRef { hash: Hash(blake3::hash(&bytes).into()), size_bytes: bytes.len() as u64 };
+    let mut round = HISTORY.require_closed(2)?;
+    round.updates[0].receipt.result.update = own;
+    let locate =
+        &|blob: BlobRef| if blob == own { path.to_owned() } else { HISTORY.update_path(blob.hash) };
+    let snapshot = &HISTORY.snapshot_path(2);
+    SETUP.stream(ReplayInputs { first: 2, snapshot, rounds: &[round], locate }, None)?;
+    Ok(())
+}
+
+/// The blocks of the golden chain, and then one with each kind of transaction.
+fn example_statements() -> Vec<u8> {
+    let mut chain = ChainFile::open(&Path::new(GOLDEN).join("node/chain")).unwrap();
+    let mut blocks = Vec::<UnsignedBlock>::new();
+    while let Some((block, _)) = chain.next_block().unwrap() {
+        let statements = block.transactions.iter().map(|it| (it.member(), it.payload.clone()));
+        blocks.push((block.id(), statements.collect()));
+    }
+    let golden = fs::read_to_string("tests/golden/protocol.txt").unwrap();
+    for line in golden.lines().filter(|line| line.starts_with("transaction.")) {
+        let digits = line.split_once(' ').unwrap().1;
+        let byte = |at: usize| u8::from_str_radix(&digits[at..at + 2], 16).unwrap();
+        let bytes = Vec::from_iter((0..digits.len()).step_by(2).map(byte));
+        let transaction: Transaction = borsh::from_slice(&bytes).unwrap();
+        blocks.push((Hash([0; 32]), vec![(GENESIS.members[0].key, transaction.payload)]));
+    }
+    blocks.iter().flat_map(|block| borsh::to_vec(block).unwrap()).collect()
+}
+
+/// Blocks without signatures, because members can sign anything. The supply must be conserved.
+pub fn statements(path: &Path) -> Outcome {
+    let mut bytes = &fs::read(path)?[..];
+    let mut ledger = Ledger::new(&RULES);
+    while !bytes.is_empty() {
+        let (id, statements) = UnsignedBlock::deserialize(&mut bytes)?;
+        ledger.check_version()?;
+        ledger.apply_unsigned(id, statements.iter().map(|(signer, payload)| (*signer, payload)));
+        let supply = ledger.supply();
+        assert_eq!(supply.minted, supply.liquid + supply.deposited + supply.burnt);
+    }
+    Ledger::from_snapshot(&ledger.to_snapshot(), ledger.root()).unwrap();
+    ensure(ledger.open_round() >= 4)
 }

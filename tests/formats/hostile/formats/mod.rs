@@ -2,9 +2,11 @@
 //! Whatever their bytes, a reader must not panic, hang or exhaust memory. fuzz/fuzz_targets/file.rs
 //! shares this.
 
+mod datasets;
 pub mod federation;
 mod models;
 pub mod network;
+mod runs;
 mod volunteers;
 
 use std::fs;
@@ -12,10 +14,11 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use neuroshard::config::{ScenarioFile, load_genesis};
+use neuroshard::job::{Model, ModelOptions};
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_data::{
-    ChatMessage, ChatTemplate, Corpus, DataError, EvalData, MaxBadRecords, Subset, Tokenizer,
-    check_proof,
+    ChatMessage, ChatTemplate, Corpus, DataError, EvalData, MaxBadRecords, Subset, TextCodec,
+    TextStream, Tokenizer, check_proof,
 };
 use neuroshard_diloco::dispute::FraudProof;
 use neuroshard_diloco::genesis::Genesis;
@@ -57,12 +60,18 @@ pub const FORMATS: &[Format] = &[
     Format { path: "checkpoint/manifest.json", read: checkpoint },
     Format { path: "checkpoint/weights.safetensors", read: checkpoint },
     Format { path: "cluster/handshake", read: network::cluster_handshake },
-    Format { path: "dataset/manifest.json", read: dataset },
-    Format { path: "dataset/shard-000000.tokens", read: dataset },
+    Format { path: "dataset-chats/tokens", read: datasets::chat_tokens },
+    Format { path: "dataset/manifest.json", read: datasets::manifest },
+    Format { path: "dataset/shard-000000.tokens", read: datasets::load },
     Format { path: "dataset/tokenizer.json", read: tokenizer },
+    Format { path: "dispute/outer-opening", read: federation::outer_opening },
+    Format { path: "dispute/sequence-opening", read: datasets::sequence_opening },
     Format { path: "dispute/transcript", read: federation::transcript },
     Format { path: "hf-added/tokenizer.json", read: models::side_files },
     Format { path: "hf-added/tokenizer_config.json", read: models::side_files },
+    Format { path: "hf-export/config.json", read: models::export_again },
+    Format { path: "hf-export/tokenizer.json", read: models::export_gguf },
+    Format { path: "hf-export/tokenizer_config.json", read: models::export_again },
     Format { path: "hf-legacy/added_tokens.json", read: models::side_files },
     Format { path: "hf-legacy/generation_config.json", read: models::generation_config },
     Format { path: "hf-legacy/special_tokens_map.json", read: models::side_files },
@@ -71,6 +80,7 @@ pub const FORMATS: &[Format] = &[
     Format { path: "hf/model.safetensors", read: hugging_face },
     Format { path: "history/rounds/000000000002", read: federation::round },
     Format { path: "history/snapshots/000000000002", read: federation::snapshot },
+    Format { path: "history/update", read: federation::update },
     Format { path: "input/chat-layouts.json", read: input },
     Format { path: "input/chats.jsonl", read: input },
     Format { path: "input/chats.parquet", read: input },
@@ -78,14 +88,17 @@ pub const FORMATS: &[Format] = &[
     Format { path: "input/megatron.idx", read: |path| input(&path.with_extension("bin")) },
     Format { path: "input/text.csv", read: input },
     Format { path: "input/text.json", read: input },
+    Format { path: "input/text.jsonl.gz", read: input },
     Format { path: "input/text.parquet", read: input },
     Format { path: "input/text.txt.zst", read: input },
+    Format { path: "input/utf-16.txt", read: input },
     Format { path: "node/admissions", read: network::admissions },
     Format { path: "node/chain", read: federation::chain },
     Format { path: "node/contacts", read: network::contacts },
     Format { path: "node/invitation", read: network::node_invitation },
     Format { path: "node/ledger", read: federation::ledger },
     Format { path: "node/requests", read: network::node_requests },
+    Format { path: "node/statements", read: federation::statements },
     Format { path: "node/welcome", read: network::welcome },
     Format { path: "p2p/addresses", read: network::addresses },
     Format { path: "p2p/blob-range", read: network::blob_range },
@@ -94,7 +107,7 @@ pub const FORMATS: &[Format] = &[
     Format { path: "peer/bundle", read: |path| Ok(Bundle::parse(&fs::read(path)?).map(drop)?) },
     Format { path: "peer/data.proof", read: |path| Ok(check_proof(&fs::read(path)?).map(drop)?) },
     Format { path: "peer/fraud.proof", read: fraud_proof },
-    Format { path: "peer/genesis.toml", read: |path| read_genesis(path).map(drop) },
+    Format { path: "peer/genesis.toml", read: federation::genesis },
     Format { path: "peer/receipts.jsonl", read: |path| Ok(Receipts::read(path).map(drop)?) },
     Format { path: "pool/batches.json", read: models::stage_batches },
     Format { path: "pool/commands.jsonl", read: network::pool_messages::<wire::Command> },
@@ -107,12 +120,16 @@ pub const FORMATS: &[Format] = &[
     Format { path: "pool/task.json", read: network::pool_task },
     Format { path: "pool/version.jsonl", read: network::pool_messages::<wire::Version> },
     Format { path: "pretrained/weights.f32", read: federation::initial_weights },
+    Format { path: "run/config.toml", read: runs::config },
+    Format { path: "run/metrics.jsonl", read: runs::report },
+    Format { path: "run/receipts.jsonl", read: runs::receipts },
     Format { path: "serve/chat-request.json", read: network::chat_request },
     Format { path: "serve/chat.sse", read: network::saved_completion },
     Format { path: "serve/completion-request.json", read: network::completion_request },
     Format { path: "serve/completion.json", read: network::saved_completion },
     Format { path: "serve/customer-key", read: network::customer_key },
     Format { path: "serve/model.json", read: network::server_description },
+    Format { path: "serve/tool-request.json", read: network::tool_request },
     Format { path: "volunteer/address", read: volunteers::address },
     Format { path: "volunteer/application", read: volunteers::application },
     Format { path: "volunteer/progress", read: volunteers::progress },
@@ -131,10 +148,14 @@ pub fn write_examples(root: &Path) {
         ("muon-version-2/checkpoints/00000004", "checkpoint"),
         ("run-version-1/data", "dataset"),
         ("hf-architectures/llama3", "hf"),
+        ("hf-architectures/llama3", "hf-export"),
+        ("muon-version-2", "run"),
+        ("run-version-1/data", "dataset-chats"),
         ("hf-folder", "hf-shards"),
     ] {
         copy_dir(&golden.join(from), &root.join(to));
     }
+    copy("run-version-1/data/tokenizer.json", "hf-export/tokenizer.json");
     copy("chat/headers.jinja", "chat/chat_template.jinja");
     let config = br#"{"eos_token": {"content": "<|end|>"}, "chat_template": [{"name": "default",
         "template": "{% for m in messages %}{{ m.content | tojson + eos_token }}{% endfor %}"}]}"#;
@@ -143,18 +164,7 @@ pub fn write_examples(root: &Path) {
     copy("muon-version-2/receipts.jsonl", "peer/receipts.jsonl");
     copy("chats.parquet", "input/chats.parquet");
     copy("zstd-2.parquet", "input/text.parquet");
-    let chat =
-        br#"{"messages":[{"role":"user","content":"a"},{"role":"assistant","content":"b"}]}"#;
-    write("input/chats.jsonl", chat);
-    write("input/text.csv", b"id,text\n1,\"a, \"\"b\"\"\"\n2,c\n");
-    write("input/text.json", br#"[{"text":"a\u00e4"},{"text":"b","meta":[1]}]"#);
-    write("input/text.txt.zst", b"\x28\xb5\x2f\xfd\x20\x05\x29\0\0words");
-    let header = [20240520, 1, 2].map(i32::to_le_bytes).concat();
-    write("input/llmc.bin", &[&header[..], &[0; 1012], b"a\0b\0"].concat());
-    write("input/megatron.bin", b"a\0b\0");
-    let [zero, one, two] = [0, 1, 2].map(u64::to_le_bytes);
-    let index = [&b"MMIDIDX\0\0"[..], &one, &[8], &one, &two, &two[..4], &zero, &zero, &one];
-    write("input/megatron.idx", &index.concat());
+    write_input_examples(&write);
 
     let corpus = Corpus::open(&root.join("dataset")).unwrap();
     write(
@@ -168,9 +178,32 @@ pub fn write_examples(root: &Path) {
     write("dispute/transcript", &borsh::to_vec(&federation::PROOF.transcript).unwrap());
     write("node/ledger", &federation::example_ledger());
     write_model_examples(root, &write);
-    for (path, bytes) in volunteers::examples() {
+    let examples = volunteers::examples().into_iter().chain(datasets::examples());
+    for (path, bytes) in examples.chain(federation::examples()) {
         write(path, &bytes);
     }
+}
+
+fn write_input_examples(write: &dyn Fn(&str, &[u8])) {
+    let chat =
+        br#"{"messages":[{"role":"user","content":"a"},{"role":"assistant","content":"b"}]}"#;
+    write("input/chats.jsonl", chat);
+    write("input/text.csv", b"id,text\n1,\"a, \"\"b\"\"\"\n2,c\n");
+    write("input/text.json", br#"[{"text":"a\u00e4"},{"text":"b","meta":[1]}]"#);
+    write("input/text.txt.zst", b"\x28\xb5\x2f\xfd\x20\x05\x29\0\0words");
+    let header = [20240520, 1, 2].map(i32::to_le_bytes).concat();
+    write("input/llmc.bin", &[&header[..], &[0; 1012], b"a\0b\0"].concat());
+    write("input/megatron.bin", b"a\0b\0");
+    let [zero, one, two] = [0, 1, 2].map(u64::to_le_bytes);
+    let index = [&b"MMIDIDX\0\0"[..], &one, &[8], &one, &two, &two[..4], &zero, &zero, &one];
+    write("input/megatron.idx", &index.concat());
+    let gzip = [
+        &b"\x1f\x8b\x08\0\0\0\0\0\x04\x03\x01\x0c\0\xf3\xff"[..],
+        br#"{"text":"a"}"#,
+        b"\x8e\xc3\xe4\x15\x0c\0\0\0",
+    ];
+    write("input/text.jsonl.gz", &gzip.concat());
+    write("input/utf-16.txt", b"\xff\xfea\0\r\0\n\0\x3d\xd8\0\xde");
 }
 
 fn write_model_examples(root: &Path, write: &dyn Fn(&str, &[u8])) {
@@ -216,18 +249,23 @@ fn checkpoint(path: &Path) -> Outcome {
     let old = text.split('"').skip_while(|word| *word != "seal").nth(2).ok_or("no seal")?;
     fs::write(&manifest, seal(&text.replacen(old, UNSEALED, 1)))?;
     SavedCheckpoint::open(dir_of(path))?.verify(single_rank().as_ref())?;
-    Ok(())
-}
-
-fn dataset(path: &Path) -> Outcome {
-    let corpus = Corpus::open(dir_of(path))?;
-    corpus.verify(&|_| ())?;
-    Ok(corpus.prove(Subset::Training, 0, 8).map(drop)?)
+    let mut options = ModelOptions::default();
+    options.device.threads = 1;
+    Ok(Model::open_with(dir_of(path), &options)?.load_served(8).map(drop)?)
 }
 
 fn tokenizer(path: &Path) -> Outcome {
     let tokenizer = Tokenizer::load(path)?;
-    Ok(tokenizer.decode(&tokenizer.encode_special("It was 3 °C.<|endoftext|>\n")?).map(drop)?)
+    let tokens = tokenizer.encode_special("It was 3 °C.<|endoftext|>\n")?;
+    tokenizer.decode(&tokens)?;
+    let codec = TextCodec::Tokenizer(Box::new(tokenizer));
+    let mut stream = TextStream::new(&codec, &tokens)?;
+    // A model can sample any token.
+    for token in tokens.into_iter().chain((0..257).step_by(16)) {
+        _ = codec.tokenizer().map(|tokenizer| tokenizer.token_bytes(token));
+        stream.push(&codec, token)?;
+    }
+    Ok(())
 }
 
 fn hugging_face(path: &Path) -> Outcome {
@@ -265,7 +303,7 @@ fn chat_template(path: &Path) -> Outcome {
 
 /// The file lacks the checksum.
 fn fraud_proof(path: &Path) -> Outcome {
-    Ok(FraudProof::from_bytes(&with_checksum(&fs::read(path)?))?.verify(CPU.clone()).map(drop)?)
+    federation::sign_and_verify(FraudProof::from_bytes(&with_checksum(&fs::read(path)?))?)
 }
 
 /// An attacker can compute the checksum of a dispute's file too.

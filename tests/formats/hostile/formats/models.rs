@@ -8,7 +8,7 @@ use neuroshard_data::{ChatTemplate, Tokenizer, ToolCallFormat};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_node::serve::read_generation_config;
-use neuroshard_train::export::{self, HfDir, PeftAdapter, end_tokens, write_adapter};
+use neuroshard_train::export::{self, ExportDtype, HfDir, PeftAdapter, end_tokens, write_adapter};
 use neuroshard_train::model::{DecodingStage, Dims, Lora, ModelError, StageBatch};
 use serde_json::json;
 
@@ -37,6 +37,11 @@ pub const EXAMPLES: &[(&str, &str)] = &[
         r#"{"eos_token": "<|eos|>", "add_bos_token": true,
         "added_tokens_decoder": {"292": {"content": "<new>", "special": true, "lstrip": true}}}"#,
     ),
+    (
+        "hf-export/tokenizer_config.json",
+        r#"{"bos_token": {"content": "<|endoftext|>"}, "eos_token": "<|endoftext|>",
+        "chat_template": "{{ bos_token }}{{ messages[0].content }}"}"#,
+    ),
     ("hf-legacy/added_tokens.json", r#"{"<new>": 292}"#),
     (
         "hf-legacy/generation_config.json",
@@ -63,6 +68,15 @@ pub const EXAMPLES: &[(&str, &str)] = &[
         {"ended": [7], "pieces": [{"id": 0, "position": 2, "rows": 1, "room": 8},
         {"id": 1, "position": 0, "rows": 2, "room": 2}]}]"#,
     ),
+    (
+        "serve/tool-request.json",
+        r#"{"tools": [{"type": "function", "function": {"name": "f", "parameters": {}}}],
+        "tool_choice": "auto", "chat_template_kwargs": {"suffix": "x"}, "max_tokens": 1,
+        "messages": [{"role": "user", "content": [{"type": "text", "text": "<|endoftext|>"}]},
+        {"role": "assistant", "content": null, "reasoning_content": "a",
+        "tool_calls": [{"id": "1", "function": {"name": "f", "arguments": "{\"b\": 1}"}}]},
+        {"role": "tool", "tool_call_id": "1", "content": "c"}]}"#,
+    ),
 ];
 
 pub fn write_example_adapter(dir: &Path) {
@@ -78,6 +92,40 @@ pub fn adapter(path: &Path) -> Outcome {
     for (name, shape) in dims.trainable_shapes() {
         adapter.read(&name, &mut vec![0.0; shape.iter().product()])?;
     }
+    Ok(())
+}
+
+/// An export parses and edits the files that were kept from the import.
+pub fn export_again(path: &Path) -> Outcome {
+    let out = path.with_file_name("out");
+    _ = fs::remove_dir_all(&out);
+    let model = HfDir::open(dir_of(path))?;
+    let contents = export::Contents {
+        model: model.model(),
+        tokenizer: &fs::read(path.with_file_name("tokenizer.json"))?,
+        eos_text: None,
+        bos: None,
+        kept: &model.kept_files()?.files,
+        dtype: ExportDtype::F32,
+        max_file_bytes: export::DEFAULT_FILE_BYTES,
+    };
+    export::write(&out, &contents, &mut |_, _| Ok(()))?;
+    Ok(())
+}
+
+pub fn export_gguf(path: &Path) -> Outcome {
+    let out = path.with_file_name("out.gguf");
+    _ = fs::remove_file(&out);
+    let contents = export::GgufContents {
+        name: "model",
+        dims: &Dims { vocab: 260, ..*DIMS },
+        positions: 64,
+        tokenizer: &Tokenizer::load(path)?,
+        template: None,
+        stop_tokens: &[1],
+        dtype: ExportDtype::F32,
+    };
+    export::write_gguf(&out, &contents, &mut |_, _| Ok(()))?;
     Ok(())
 }
 

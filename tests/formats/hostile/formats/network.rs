@@ -10,6 +10,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard::job::{Model, PoolTask};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
+use neuroshard_data::{ChatTemplate, DataError};
 use neuroshard_node::node::{
     AdmissionProgress, AdmissionRefusal, Invitation, NodeRequest, Readiness, SignedContact, Welcome,
 };
@@ -197,6 +198,22 @@ pub fn completion_request(path: &Path) -> Outcome {
 pub fn chat_request(path: &Path) -> Outcome {
     let body = fs::read(path)?;
     Ok(CompletionRequest::parse(ApiEndpoint::ChatCompletions, &body, &MODEL, 8).map(drop)?)
+}
+
+/// A request to a model with a chat template.
+pub fn tool_request(path: &Path) -> Outcome {
+    static CHAT_MODEL: LazyLock<ServedModel> = LazyLock::new(|| {
+        let source = b"{{ tools | tojson if tools }}{% for m in messages %}{{ m.role }}:\
+            {{ m.reasoning_content }}{{ m.content }}{% for c in m.tool_calls %}\
+            <call>{{ c.function | tojson }}</call>{% endfor %}<|endoftext|>{% endfor %}\
+            {% if add_generation_prompt %}assistant:{{ suffix }}{% endif %}";
+        let read = |name: &str| Ok::<_, DataError>(name.ends_with(".jinja").then(|| source.into()));
+        let run = Path::new("tests/golden/run-version-1");
+        let chat = ChatTemplate::from_files(run, read).unwrap();
+        ServedModel { chat, ..Model::open(run).unwrap().load_served(512).unwrap() }
+    });
+    let body = fs::read(path)?;
+    Ok(CompletionRequest::parse(ApiEndpoint::ChatCompletions, &body, &CHAT_MODEL, 8).map(drop)?)
 }
 
 /// The signature is checked last, because an attacker can sign too.

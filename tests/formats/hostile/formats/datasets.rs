@@ -1,0 +1,83 @@
+//! Readers of prepared datasets, whose author can compute all of their hashes.
+
+use std::fs;
+use std::path::Path;
+use std::sync::{Arc, LazyLock};
+
+use neuroshard_base::crypto::{ByteTree, Domain};
+use neuroshard_data::{Corpus, Loader, MASKED, Manifest, Subset, verify_tokens};
+use neuroshard_diloco::history::SequenceOpening;
+
+use super::federation::GENESIS;
+use super::{Outcome, dir_of, ensure};
+
+const DATASET: &str = "tests/golden/run-version-1/data";
+
+static MANIFEST: LazyLock<Manifest> = LazyLock::new(|| Manifest::load(DATASET.as_ref()).unwrap());
+
+/// The examples, by path.
+pub fn examples() -> [(&'static str, Vec<u8>); 2] {
+    let tokens = [MASKED | 1, 2, 3, 0].map(u32::to_le_bytes).concat().repeat(256);
+    let dataset = Arc::new(Corpus::open(DATASET.as_ref()).unwrap().into());
+    let loader = Loader::new(dataset, GENESIS.federation.seed, GENESIS.train.seq_len, 1).unwrap();
+    let opening = borsh::to_vec(&SequenceOpening::new(&loader, 0, 0).unwrap()).unwrap();
+    [("dataset-chats/tokens", tokens), ("dispute/sequence-opening", opening)]
+}
+
+/// Verifies the dataset that contains `path`, and uses it as a trainer and a judge do.
+pub fn load(path: &Path) -> Outcome {
+    let corpus = Corpus::open(dir_of(path))?;
+    // A trainer verifies only what it reads.
+    _ = corpus.unmasked_tokens();
+    corpus.verify(&|_| ())?;
+    corpus.prove(Subset::Training, 0, 8)?;
+    let sources = [(corpus.manifest().clone(), 1)];
+    let loader = Loader::new(Arc::new(corpus.into()), 1, 8, 4)?;
+    loader.batch(0)?;
+    loader.dataset().heldout_bytes(loader.num_heldout().min(2), 8)?;
+    ensure(verify_tokens(&sources, 1, 8, 0, &loader.open_tokens(0, 0)?).is_some())
+}
+
+pub fn manifest(path: &Path) -> Outcome {
+    _ = Manifest::load(dir_of(path));
+    let manifest: Manifest = serde_json::from_slice(&fs::read(path)?)?;
+    // The parser checks this before it computes the root.
+    ensure(manifest.shards.iter().all(|shard| shard.tokens <= 1 << 40))?;
+    save_with_root(manifest, dir_of(path))?;
+    // A judge has no shards that would bound the numbers.
+    let manifest = Manifest::load(dir_of(path))?;
+    _ = (manifest.fine_tuning_tokens(), manifest.cut_chats(8));
+    _ = verify_tokens(&[(manifest, 3), (MANIFEST.clone(), 1)], 1, 8, 0, &[]);
+    load(path)
+}
+
+/// The tokens of packed chats with their loss masks, without the shard around them.
+pub fn chat_tokens(path: &Path) -> Outcome {
+    let payload = fs::read(path)?;
+    let tokens = payload.len() as u64 / 4;
+    ensure(tokens > 0)?;
+    let tree = ByteTree::new(Domain::TokenShard);
+    let values = tree.group_values(&payload);
+    let hash = tree.root(&values).ok_or("no root")?;
+    let header = borsh::to_vec(&(*b"NSTOKENS", 2u32, 4u32, tokens, hash, 0u64))?;
+    let mut manifest = Manifest { tokens, token_bytes: 4, separator: Some(0), ..MANIFEST.clone() };
+    manifest.inputs[0].origin.as_mut().unwrap().kind = "jsonl+chat".into();
+    let shard = &mut manifest.shards[0];
+    shard.tokens = tokens;
+    shard.hash = hash;
+    fs::write(path.with_file_name(&shard.file), [header, payload, values.concat()].concat())?;
+    save_with_root(manifest, dir_of(path))?;
+    load(path)
+}
+
+fn save_with_root(mut manifest: Manifest, dir: &Path) -> Outcome {
+    manifest.root = manifest.root.and(manifest.compute_root());
+    Ok(fs::write(dir.join(Manifest::FILE), serde_json::to_vec(&manifest)?)?)
+}
+
+pub fn sequence_opening(path: &Path) -> Outcome {
+    let opening: SequenceOpening = borsh::from_slice(&fs::read(path)?)?;
+    let mut genesis = GENESIS.clone();
+    genesis.federation.dataset = Some(MANIFEST.dataset_hash());
+    ensure(opening.verify(&genesis, &[], 0, 0).is_some())
+}
