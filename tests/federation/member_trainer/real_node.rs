@@ -40,7 +40,7 @@ fn the_model_of_a_real_node_grows_and_training_resumes_after_a_restart() {
         "federation.span_steps=6",
     ];
     let member = Member::new(&[&sets[..], &["federation.max_growths=2"]].concat());
-    // A killed node may lose the growth itself from its status, so this looks for a later update.
+    // The trainer has an update of the larger model.
     let grown = |times: u8, after: u64| {
         let done = NodeStatus::read(&member.dir())?.rounds;
         let mut counted = done.iter().filter(|done| done.round > after && !done.counted.is_empty());
@@ -61,9 +61,12 @@ fn a_single_node_survives_a_kill_and_rebuilds_corrupt_files() {
     let history = member.spool.history();
     let newest = || history.snapshots().unwrap().pop();
     let (node, trainer) = start(&member, 1);
-    let before = member.wait("two snapshots", || newest().filter(|next| *next >= 4));
+    let stale = member.wait("a status", || NodeStatus::read(&member.dir()));
+    let before = member.wait("two snapshots", || newest().filter(|next| *next >= stale.round + 4));
     stop(vec![node], Signal::KILL);
     stop(trainer, Signal::KILL);
+    // The status is saved periodically, so it can be older than the chain.
+    stale.write(&member.dir()).unwrap();
     let path = history.snapshot_path(newest().unwrap());
     let mut bytes = fs::read(&path).unwrap();
     bytes[100] ^= 1;
@@ -78,4 +81,9 @@ fn a_single_node_survives_a_kill_and_rebuilds_corrupt_files() {
         }
         newest().filter(|next| *next >= before + 8)
     });
+    let status = member.wait("a newer status", || {
+        NodeStatus::read(&member.dir()).filter(|status| status.round > before)
+    });
+    let rounds = Vec::from_iter(status.rounds.iter().map(|done| done.round));
+    assert_eq!(rounds, Vec::from_iter(0..status.round));
 }

@@ -97,6 +97,7 @@ impl Node {
         self.spool.write_member(self.replica.id())?;
         self.publish_members()?;
         self.update_line();
+        self.reporter.recover_rounds(&self.replica);
         let effects = self.replica.start(Duration::ZERO, log)?;
         self.perform(effects)?;
         Ok(self)

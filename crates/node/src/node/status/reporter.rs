@@ -63,6 +63,8 @@ pub(crate) struct Reporter {
     started: u64,
     page: Option<SocketAddr>,
     pub rounds: RoundLog,
+    /// The open round of the status that was found at startup.
+    saved_round: Option<u64>,
     pub incident: Option<TrainerIncident>,
     losses: LossStatus,
     speeds: Speeds,
@@ -102,6 +104,7 @@ impl Reporter {
     ) -> Self {
         let federation = genesis.hash();
         let earlier = NodeStatus::read(&dir).filter(|status| status.federation == federation);
+        let saved_round = earlier.as_ref().map(|status| status.round);
         let convictions = earlier.iter().flat_map(|status| &status.convictions);
         // The member list no longer has those who were removed.
         let convicted: Vec<_> = convictions.map(|it| (it.id, it.name.clone())).collect();
@@ -128,6 +131,7 @@ impl Reporter {
             started: unix_time(),
             page: None,
             rounds: RoundLog::new(rounds, contribution),
+            saved_round,
             speeds: Speeds::default(),
             incident: None,
             losses,
@@ -232,6 +236,14 @@ impl Reporter {
             }
             LedgerEvent::RolledBack { cancelled, .. } => self.losses.since = cancelled + 1,
             _ => {}
+        }
+    }
+
+    /// Adds the rounds that closed between the last saved status and a crash.
+    pub fn recover_rounds(&mut self, replica: &Replica<Tendermint>) {
+        let Some(first) = self.saved_round else { return };
+        for (round, _) in replica.ledger().rounds().iter().filter(|(round, _)| *round >= first) {
+            self.add_round(replica, round);
         }
     }
 
