@@ -214,9 +214,10 @@ fn invalid_amendments_are_refused() {
         propose(dir, Changes { rules_version: Some(RULES_VERSION + 1), ..Changes::default() }),
         FederationError::UnknownRules(_)
     );
+    assert_invalid(propose(dir, Changes { rollback: Some(1), ..Changes::default() }), "future");
     assert_refused!(
-        propose(dir, Changes { rollback: Some(1), ..Changes::default() }),
-        FederationError::NoRestorePoint { round: 1, oldest: None }
+        propose(dir, Changes { rollback: Some(0), ..Changes::default() }),
+        FederationError::NoRestorePoint { round: 0, oldest: None }
     );
     assert_refused!(
         propose(dir, Changes { data: Some(("text".into(), 1)), ..Changes::default() }),

@@ -99,10 +99,15 @@ fn next_size(ledger: &Ledger) -> Result<u8, Error> {
 }
 
 /// The newest restore point at or before `round` whose file this node can serve.
-fn restore_point(view: &LedgerView<'_>, round: u64) -> Result<u64, FederationError> {
+fn restore_point(view: &LedgerView<'_>, round: u64) -> Result<u64, Error> {
+    let open = view.ledger.open_round();
+    if round > open {
+        let reason = format!("round {round} is in the future; this node is in round {open}");
+        return Err(Error::invalid("--rollback", reason));
+    }
     let points = view.stored_restore_points();
     let found = points.iter().copied().rfind(|point| *point <= round);
-    found.ok_or(FederationError::NoRestorePoint { round, oldest: points.first().copied() })
+    Ok(found.ok_or(FederationError::NoRestorePoint { round, oldest: points.first().copied() })?)
 }
 
 /// Adds `key=value` to an amendment.

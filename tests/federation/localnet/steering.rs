@@ -91,7 +91,8 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
     // Rounds become shorter than the overlap, and then everything runs on through a rollback.
     federation.amend(&["--set=optim.lr=0.0005", "--set=outer.inner_steps=2"]);
     federation.wait_for_rounds(0, 5);
-    federation.amend(&["--rollback=1000000"]);
+    let open = read_ledger(&federation.path(0)).unwrap().open_round();
+    federation.amend(&[&format!("--rollback={open}")]);
     for index in 0..2 {
         federation.wait_until_counted(index);
     }
