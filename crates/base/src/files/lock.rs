@@ -13,6 +13,8 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -27,6 +29,7 @@ use super::{Error, NO_LINK, kept, list_names, retry, without_retries};
 pub struct DirLock {
     file: File,
     path: PathBuf,
+    is_removable: Arc<AtomicBool>,
     /// Dropping the sender ends the thread.
     renewal: Option<(Sender<()>, JoinHandle<()>)>,
 }
@@ -65,6 +68,11 @@ impl DirLock {
             }
             thread::sleep(POLL_PERIOD);
         }
+    }
+
+    /// Lets another process remove the directory: a deleted lock file is then not restored.
+    pub fn allow_removal(&self) {
+        self.is_removable.store(true, Ordering::Relaxed);
     }
 
     /// The lock file, which outlives the lock.
@@ -106,13 +114,17 @@ impl DirLock {
         let first = file.try_clone()?;
         let (stop, stopped) = mpsc::channel();
         let dir = dir.to_owned();
+        let is_removable = Arc::new(AtomicBool::new(false));
+        let may_vanish = is_removable.clone();
         let renew = move || {
             let mut count = 0;
             let mut restored = None;
             while stopped.recv_timeout(RENEWAL_PERIOD) == Err(RecvTimeoutError::Timeout) {
                 count += 1;
                 let own = restored.as_ref().unwrap_or(&first);
-                restored = without_retries(|| renew(&dir, generation, own, count)).or(restored);
+                let restores = !may_vanish.load(Ordering::Relaxed);
+                restored =
+                    without_retries(|| renew(&dir, generation, own, count, restores)).or(restored);
             }
             if let Some(file) = restored {
                 _ = file.write_all_at(RELEASED.as_bytes(), 0);
@@ -120,7 +132,7 @@ impl DirLock {
         };
         let thread = thread::Builder::new().name("lock".into()).spawn(renew);
         let thread = thread.inspect_err(|_| _ = fs::remove_file(&path))?;
-        Ok(Self { file, path, renewal: Some((stop, thread)) })
+        Ok(Self { file, path, is_removable, renewal: Some((stop, thread)) })
     }
 }
 
@@ -146,8 +158,8 @@ fn create_record(path: &Path) -> io::Result<File> {
 }
 
 /// Writes the next count, or exits the process if another has taken over. All writers are
-/// crash-safe, but two at once are not. Returns the new lock file if the old one was purged.
-fn renew(dir: &Path, generation: u64, own: &File, count: u64) -> Option<File> {
+/// crash-safe, but two at once are not. Returns the new lock file if it `restores` a purged one.
+fn renew(dir: &Path, generation: u64, own: &File, count: u64, restores: bool) -> Option<File> {
     let path = lock_path(dir, generation);
     if is_replaced(&path, own) {
         exit_after_takeover(dir);
@@ -162,7 +174,10 @@ fn renew(dir: &Path, generation: u64, own: &File, count: u64) -> Option<File> {
     if generations(dir).ok()?.any(|other| other > generation || is_purged && is_held(other)) {
         exit_after_takeover(dir);
     }
-    is_purged.then(|| create_record(&path))?.ok().inspect(|_| kept::warn_restored(&path))
+    (is_purged && restores)
+        .then(|| create_record(&path))?
+        .ok()
+        .inspect(|_| kept::warn_restored(&path))
 }
 
 /// Whether a contender has created `path` anew, after a purge of the `own` file.
@@ -283,6 +298,23 @@ mod tests {
         let _second = take().unwrap();
         assert_eq!(list_names(temp.path()).unwrap(), [".lock-2"]);
         assert!(DirLock::take(&temp.path().join("missing")).is_err());
+    }
+
+    #[test]
+    fn a_deleted_lock_is_restored_unless_its_dir_may_be_removed() {
+        let dirs = [0; 2].map(|_| tempfile::tempdir().unwrap());
+        let [removable, kept] =
+            dirs.each_ref().map(|it| DirLock::take(it.path()).unwrap().unwrap());
+        removable.allow_removal();
+        fs::remove_file(removable.path()).unwrap();
+        fs::remove_file(kept.path()).unwrap();
+        let started = Instant::now();
+        while !kept.path().exists() {
+            assert!(started.elapsed() < LEASE, "the lock was not restored");
+            thread::sleep(POLL_PERIOD);
+        }
+        thread::sleep(POLL_PERIOD);
+        assert!(!removable.path().exists());
     }
 
     #[test]

@@ -47,6 +47,7 @@ impl Spool {
             };
             // Its previous holder may have finished since the list was read.
             if let (Ok(lock), false) = (lock, self.is_done(&order)?) {
+                lock.allow_removal();
                 return Ok(Some(ClaimedAudit { order, _lock: lock }));
             }
         }
