@@ -173,6 +173,19 @@ fn a_rejected_genesis_new_leaves_no_files() {
 }
 
 #[test]
+fn founding_asks_for_a_founder_and_warns_of_many_epochs() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let new = ["genesis", "new", "f.toml"];
+    run_in(dir, &new).refused(2, &["--dir", "--member"]);
+    let words = Vec::from_iter((1..=3000).map(|number| format!("word{number} ")));
+    fs::write(dir.join("text.txt"), words.concat()).unwrap();
+    let flags = ["--dir=a", "--data=text.txt", "--set=train.seq_len=16"];
+    let warnings = run_in(dir, &[new, flags].concat()).ok().stderr;
+    assert!(warnings.contains("epochs of the dataset"), "{warnings}");
+}
+
+#[test]
 fn defaults_adapt_to_explicit_settings() {
     let temp = tempfile::tempdir().unwrap();
     let new = pair_in(temp.path());

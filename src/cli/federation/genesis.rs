@@ -52,13 +52,14 @@ unless --member lists your key: --set members.1.votes=0 --set members.1.batches=
 
 For a successor of the federation in the directory bern, with bern and jena as its members, pass
 --continue bern --dir bern-next --member jena")]
+#[command(group = clap::ArgGroup::new("founders").required(true).multiple(true))]
 pub struct NewArgs {
     /// The file to write.
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// The directory of your own node. It gets a key, the genesis file, the dataset and the initial
     /// weights, and the other members fetch the last two from it.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", group = "founders")]
     dir: Option<PathBuf>,
     /// Your name as a member, unless --member lists your key. Default: that of --dir.
     #[arg(long, value_name = "NAME", requires = "dir")]
@@ -83,7 +84,7 @@ pub struct NewArgs {
     /// A founding member: its name, its node's public key, and its host name or public address
     /// with the port. Append `,tcp://HOST:PORT` if it runs a relay. Can be repeated. With
     /// --continue, NAME or NAME@HOST:PORT is enough for an old member, which keeps its grant.
-    #[arg(long = "member", value_name = "NAME=KEY@HOST:PORT", required_unless_present = "dir")]
+    #[arg(long = "member", value_name = "NAME=KEY@HOST:PORT", group = "founders")]
     members: Vec<String>,
     /// A founder's training speed, in any unit. The grants of batches are then proportional to it.
     /// Give it for all members or none; default: one batch each.

@@ -256,8 +256,8 @@ impl GenesisConfig {
                 if let Some(problem) = manifest.cut_chats(genesis.train.seq_len) {
                     return Err(ValidationErrors::single(dir.display(), problem).into());
                 }
-                warn_of_epochs(&genesis, manifest.tokens);
             }
+            warn_of_epochs(&genesis, manifest.tokens);
         }
         genesis.data.dir = dataset;
         set_dataset(&mut genesis, model, node)?;
@@ -391,13 +391,13 @@ fn set_batches(members: &mut [GenesisMember], speeds: &[(String, f64)]) -> Resul
     Ok(())
 }
 
-/// A single round may be too long for a few chats.
-fn warn_of_epochs(genesis: &Genesis, chat_tokens: u64) {
+/// The default budget ignores the size of a text, and one round may be too long for a few chats.
+fn warn_of_epochs(genesis: &Genesis, dataset_tokens: u64) {
     let tokens = genesis.total_batches() as f64 * genesis.tokens_per_batch() as f64;
-    let epochs = tokens / chat_tokens as f64;
+    let epochs = tokens / dataset_tokens as f64;
     if epochs > 10.0 {
         tracing::warn!(
-            "this is {epochs:.0} epochs of the chats, so the model will memorize them; unless \
+            "this is {epochs:.0} epochs of the dataset, so the model will memorize it; unless \
              members bring more, lower train.steps, train.batch_sequences or outer.inner_steps"
         );
     }
