@@ -290,6 +290,23 @@ fn ballots_and_invitations_tell_their_effect_on_the_fault_tolerance() {
 }
 
 #[test]
+fn a_ballot_cannot_undo_a_reward_that_was_accepted_after_its_draft() {
+    let founders = Founders::new(1);
+    let _nodes = founders.start(&[]);
+    let draft = |key: &str, value: &str| {
+        let changes = Changes::default().set(key, value);
+        founders.dirs[0].draft_proposal(&changes, &StopSignal::new(), |_| ()).unwrap()
+    };
+    let [first, stale] = ["20", "30"].map(|percent| draft("economy.dataset_percent", percent));
+    let [before, after] = ["0.0002", "0.0001"].map(|lr| draft("optim.lr", lr));
+    // Amendments of different settings do not supersede each other.
+    for ballot in [before, first, after] {
+        assert!(ballot.cast().unwrap().is_accepted());
+    }
+    assert_refused!(stale.cast(), FederationError::Superseded);
+}
+
+#[test]
 fn unclipped_aggregation_cannot_be_amended_to_distrust_updates() {
     let founders = Founders::new(3);
     let _nodes = founders.start(&["federation.byzantine_fraction=0", "aggregate.clip=none"]);
