@@ -18,7 +18,7 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_base::error_chain::one_line;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Peer;
 use super::blobs::BlobProvider;
@@ -176,7 +176,21 @@ async fn send(connection: &Connection, message: &[u8]) -> Result<(), WriteError>
 }
 
 /// Passes the messages of a connection to the inbox and serves small blobs over it, until it ends.
+///
+/// A closed connection keeps its buffers while it is read. Without a deadline, a peer whose
+/// messages have to wait could pile up such connections.
 async fn receive(messages: &Arc<Messages>, peer: &Arc<Peer>, connection: Connection) {
+    let deadline = async {
+        connection.closed().await;
+        sleep(DRAIN_TIMEOUT).await;
+    };
+    tokio::select! {
+        () = receive_all(messages, peer, connection.clone()) => {}
+        () = deadline => {}
+    }
+}
+
+async fn receive_all(messages: &Arc<Messages>, peer: &Arc<Peer>, connection: Connection) {
     let Some(attached) = peer.attach(&connection) else { return };
     let slots = Arc::new(Semaphore::new(MESSAGES_AT_ONCE));
     let mut reading = JoinSet::new();
@@ -252,6 +266,8 @@ const PART_BYTES: usize = 16 << 10;
 /// What a guest is charged for a message besides its bytes.
 const MESSAGE_COST_BYTES: usize = 256;
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the messages of a closed connection may wait for the rate limits and the inbox.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 /// Concurrent incoming messages per connection, which bounds their memory.

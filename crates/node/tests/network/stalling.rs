@@ -13,7 +13,7 @@ use neuroshard_node::p2p::{IncomingRequest, RequestError};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use super::{MIB, Node, address_of, blob, connect, protocol, raw_endpoint};
+use super::{MIB, Node, address_of, blob, connect, protocol, raw_endpoint, wait_until};
 
 /// An endpoint that takes only a kilobyte of each response until it reads.
 async fn slow_reader(number: u8) -> Endpoint {
@@ -86,6 +86,27 @@ async fn idle_strangers_cannot_lock_out_an_applicant() {
         idle.push(connect(&hostile, &server, &protocol("requests")).await);
     }
     assert_eq!(applicant.network.ask(&server.network.address(), b"?", 1).await, Ok(vec![7]));
+}
+
+/// Otherwise a volunteer could leave a full receive window behind with every reconnection.
+#[tokio::test]
+async fn a_closed_connection_does_not_keep_its_backlog() {
+    let mut node = Node::start_with(1, |config| config.inbox_messages = 1).await;
+    let hostile = raw_endpoint(2, &[]).await;
+    let id = address_of(&hostile).peer;
+    node.network.set_members(&[address_of(&hostile)]);
+    let connection = connect(&hostile, &node, &protocol("messages")).await.unwrap();
+    for _ in 0..4 {
+        let mut stream = connection.open_uni().await.unwrap();
+        stream.write_all(&[7]).await.unwrap();
+        stream.finish().unwrap();
+    }
+    wait_until("all have arrived", || node.peer(id).received_bytes == 4).await;
+    connection.close(VarInt::from_u32(0), b"");
+    wait_until("it is closed", || node.peer(id).connected_since.is_none()).await;
+    sleep(Duration::from_secs(2)).await;
+    node.next_message().await;
+    assert!(timeout(Duration::from_millis(100), node.received.recv()).await.is_err());
 }
 
 /// State sync asks one member at a time, so a response without an end would stop it for good.
