@@ -51,11 +51,9 @@ pub fn print_to_stderr(last_line: LastLine) {
 fn filter() -> EnvFilter {
     match env::var("RUST_LOG") {
         Ok(directives) if !directives.trim().is_empty() => EnvFilter::new(directives),
-        // The transport warns about every lost or unknown peer; the node itself reports who is
-        // missing.
-        _ if collective::is_rank_zero() => EnvFilter::new("warn,iroh=error"),
+        _ if collective::is_rank_zero() => EnvFilter::new(DEFAULT_FILTER),
         // All ranks have the same kind of device, so rank 0 warns for all.
-        _ => EnvFilter::new(format!("warn,{}=error", backend::LOG_TARGET)),
+        _ => EnvFilter::new(format!("{DEFAULT_FILTER},{}=error", backend::LOG_TARGET)),
     }
 }
 
@@ -105,9 +103,27 @@ where
     }
 }
 
+/// The transport warns about every lost or unknown peer; the node itself reports who is missing.
+/// The consensus engine warns about every invalid message, with which a peer could fill the disk.
+const DEFAULT_FILTER: &str = "warn,iroh=error,arc_malachitebft=error";
 /// Moves to the start of the line and clears it.
 const CLEAR_LINE: &str = "\r\x1b[K";
 /// A log repeats a warning at most this often.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 /// The number of warnings remembered for deduplication.
 const MAX_REMEMBERED: usize = 1000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_consensus_messages_are_not_logged() {
+        const ENGINE: &str = "arc_malachitebft_core_consensus::handle::vote";
+        let subscriber = tracing_subscriber::fmt().with_env_filter(DEFAULT_FILTER).finish();
+        tracing::subscriber::with_default(subscriber, || {
+            assert!(tracing::enabled!(Level::WARN));
+            assert!(!tracing::enabled!(target: ENGINE, Level::WARN));
+        });
+    }
+}
