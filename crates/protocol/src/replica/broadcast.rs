@@ -89,8 +89,7 @@ impl<O: Consensus> Replica<O> {
         let next = peers.min_by_key(|peer| (*peer <= self.gossiped_to, *peer));
         self.gossiped_to = next.unwrap_or(id);
         // A volunteer's messages are rate-limited, so a flood of others would delay its own.
-        let others =
-            others.filter(|_| !ledger.members().by_key(&id).is_some_and(|it| it.is_volunteer()));
+        let others = others.filter(|_| !self.is_volunteer(&id));
         let gossip = next.zip(others).map(|(to, message)| ReplicaEffect::Send(to, message));
         own.map(ReplicaEffect::Broadcast).into_iter().chain(gossip).collect()
     }

@@ -50,10 +50,11 @@ impl<O: Consensus> Replica<O> {
         wrapped
     }
 
-    /// Relays a message of `from`.
+    /// Relays a message of `from`. A volunteer relays nothing: the receiver would charge that to
+    /// its rate limit, and its own statements would wait for minutes.
     pub(super) fn pass_on(&self, from: PeerId, to: PeerId, message: Vec<u8>) -> Vec<ReplicaEffect> {
         let is_other = to != self.id() && to != from && self.is_member(&to);
-        match is_other && self.may_pass_on(from, &message) {
+        match is_other && !self.is_volunteer(&self.id()) && self.may_pass_on(from, &message) {
             true => vec![ReplicaEffect::Forward { from, to, message }],
             false => Vec::new(),
         }
@@ -65,7 +66,8 @@ impl<O: Consensus> Replica<O> {
         match Message::decode(message) {
             // Their sender is irrelevant.
             Some(Message::Transactions(_)) => true,
-            Some(Message::Consensus { height, message }) => {
+            // The receiver starts a height for any vote that a validator delivers.
+            Some(Message::Consensus { height, message }) if !self.is_volunteer(&from) => {
                 vote_of(&message).is_some_and(|signed| {
                     // Votes for the far future would only cost bandwidth.
                     height <= ledger.height().saturating_add(MAX_HEIGHTS_AHEAD)
@@ -85,10 +87,14 @@ impl<O: Consensus> Replica<O> {
         self.ledger().members().contains_key(id)
     }
 
+    pub(super) fn is_volunteer(&self, id: &PeerId) -> bool {
+        self.ledger().members().by_key(id).is_some_and(|member| member.is_volunteer())
+    }
+
     /// Handles a member's report that it has no connection to `to`.
     pub(super) fn hear_separated(&mut self, now: Duration, from: PeerId, to: PeerId) {
-        // Bounds the memory that an attacker can use.
-        if self.is_member(&from) && self.is_member(&to) {
+        // Bounds the memory that an attacker can use, also with ever new keys of volunteers.
+        if self.chain.is_validator(&from) && self.chain.is_validator(&to) {
             self.forwarding.separated.insert((from, to), now + SEPARATED_TIME);
         }
     }

@@ -23,7 +23,7 @@ mod properties;
 mod rollbacks;
 mod rounds;
 mod tolerance;
-mod volunteers;
+pub mod volunteers;
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::{

@@ -24,7 +24,7 @@ fn hosting() -> Rules {
 }
 
 /// Round 1, with member 4 on the first place of member 0. Member 1 wins the lot for its first span.
-fn seated() -> Federation {
+pub fn seated() -> Federation {
     let mut f = Federation::with_draws(&hosting(), &[(1, 4, 1)]);
     f.block([f.host(0, &[(0, 4)], &[])]);
     f.round(&ALL);

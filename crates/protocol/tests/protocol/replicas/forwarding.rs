@@ -1,16 +1,19 @@
 //! Members without a direct connection communicate through relays.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_base::crypto::{PeerId, SigningKey};
+use neuroshard_protocol::consensus::{Application, Consensus, Effect, Tendermint};
 use neuroshard_protocol::replica::ReplicaEffect;
-use neuroshard_protocol::{Amendment, Payload, Seat, Transaction};
+use neuroshard_protocol::{Amendment, Block, Payload, Seat, Transaction, Validator};
 
 use super::member::Member;
 use super::state_sync::{history, replica};
 use super::{HONEST, SECOND, check, federation, run_to};
-use crate::federation::GENESIS;
+use crate::federation::{GENESIS, key};
+use crate::ledger::volunteers::seated;
 use crate::network::Network;
 
 /// Two members have no connection, and know that.
@@ -154,4 +157,43 @@ fn a_forwarded_vote_is_no_reason_to_request_blocks_from_the_forwarder() {
     };
     assert!(!is_asked((signer + 2) % 4));
     assert!(is_asked(signer));
+}
+
+struct FixedBlock(Block);
+
+impl Application for FixedBlock {
+    fn build(&mut self) -> Block {
+        self.0.clone()
+    }
+
+    fn check(&mut self, _: &Block) -> bool {
+        true
+    }
+}
+
+#[test]
+fn a_volunteer_forwards_nothing_and_its_votes_are_not_forwarded() {
+    let f = seated();
+    let volunteer = 4;
+    let is_forwarded = |from: usize, by: usize, message: &[u8]| {
+        let wrapped = borsh::to_vec(&(5u8, f.id(0), message)).unwrap();
+        let effects = replica(by as u8, f.ledger.clone()).receive(SECOND, f.id(from), &wrapped);
+        !effects.unwrap().is_empty()
+    };
+    let statements = borsh::to_vec(&(1u8, Vec::<Transaction>::new())).unwrap();
+    assert!(is_forwarded(volunteer, 1, &statements) && !is_forwarded(1, volunteer, &statements));
+
+    let height = f.ledger.next_height();
+    let vote = |member: usize| {
+        let mut engine = Tendermint::new(Arc::new(key(member)), f.ledger.rules().federation);
+        let alone = [Validator { id: f.id(member), votes: 1 }];
+        let mut block = FixedBlock(f.ledger.next_block([]));
+        let effects = engine.start_height(height, &alone, &[], &mut block).unwrap();
+        let signed = effects.into_iter().find_map(|effect| match effect {
+            Effect::Broadcast(message) => Some(message),
+            _ => None,
+        });
+        borsh::to_vec(&(0u8, height, signed.unwrap())).unwrap()
+    };
+    assert!(is_forwarded(2, 1, &vote(2)) && !is_forwarded(volunteer, 1, &vote(volunteer)));
 }
