@@ -13,7 +13,7 @@ use neuroshard_base::crypto::PeerId;
 
 use super::message::Message;
 use super::{Outcome, Replica, ReplicaEffect};
-use crate::consensus::{Consensus, proposer_index};
+use crate::consensus::{Consensus, proposer_index, verify_certificate};
 use crate::{Block, Member, Members};
 
 /// The most blocks in a request. Full ones take half of the sender's message queue.
@@ -184,6 +184,12 @@ impl<O: Consensus> Replica<O> {
                 return Ok(effects);
             };
             if !self.is_deciding {
+                // Otherwise a volunteer could have empty blocks decided without a pause.
+                let federation = self.ledger().rules().federation;
+                let validators = self.ledger().members().validators();
+                if verify_certificate(federation, &block, &certificate, &validators).is_err() {
+                    continue;
+                }
                 effects.extend(self.start_height(now, &[])?);
             }
             // The validators may have decided while the height started.

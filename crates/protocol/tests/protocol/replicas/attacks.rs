@@ -146,6 +146,16 @@ fn members_without_votes_cannot_hold_back_a_block_request_to_a_validator() {
     assert_eq!([3, 4, 1, 2].map(is_asked), [true, false, true, true]);
 }
 
+#[test]
+fn a_forged_block_starts_no_height() {
+    let f = Federation::new(&rules_with(&[1, 1, 1, 0].map(|votes| grant(votes, 1))));
+    let mut idle = replica(0, f.ledger.clone());
+    assert!(has_request(&idle.receive(SECOND, f.id(3), &height(100)).unwrap()));
+    let forged = decided_message(f.ledger.next_block([]), Vec::new());
+    assert_eq!(idle.receive(SECOND, f.id(3), &forged).unwrap(), []);
+    assert!(!idle.is_deciding());
+}
+
 /// Each request reserves a buffer for unverified blocks, and a member can have many former keys.
 #[test]
 fn only_current_members_are_asked_for_blocks() {
