@@ -146,12 +146,13 @@ impl<'a> JobCatalog<'a> {
         }
     }
 
-    /// Warns if rank 0 has too little memory for a dispute. Call it before a trainer is allocated,
-    /// because a dispute releases that.
-    pub fn warn_of_dispute_memory(&self) {
+    /// Warns if rank 0 has too little memory or disk for a dispute about the model at `size`. Call
+    /// it before a trainer is allocated, because a dispute releases that.
+    pub fn warn_of_dispute_memory(&self, size: u8) {
+        let temp_bytes = || files::free_bytes(&std::env::temp_dir()).unwrap_or(u64::MAX);
         if self.rank.is_rank_zero()
-            && let (Ok(plan), Some(free)) = (self.genesis.member_plan(0), allocatable_bytes())
-            && let Some(warning) = dispute_memory_warning(&plan, free)
+            && let (Ok(plan), Some(free)) = (self.genesis.member_plan(size), allocatable_bytes())
+            && let Some(warning) = dispute_memory_warning(&plan, free, temp_bytes())
         {
             tracing::warn!("{warning}");
         }

@@ -10,16 +10,41 @@ pub(super) fn dispute_bytes(plan: &Plan) -> u64 {
     state.saturating_add(frozen_dispute_bytes(plan))
 }
 
-/// A warning if `free_bytes` are too few for a dispute with LoRA, little of which can spill.
-pub(super) fn dispute_memory_warning(plan: &Plan, free_bytes: u64) -> Option<String> {
+/// A warning if a dispute fits neither in `free_bytes` of memory, nor in `temp_bytes` of the
+/// temporary directory. With LoRA, little of it can spill.
+pub(super) fn dispute_memory_warning(
+    plan: &Plan,
+    free_bytes: u64,
+    temp_bytes: u64,
+) -> Option<String> {
     let needed = dispute_bytes(plan);
-    (plan.dims.lora.is_some() && free_bytes < needed).then(|| {
+    let (place, free, remedy) = match plan.dims.lora {
+        Some(_) => ("of host memory", free_bytes, "give this job more memory"),
+        // The state spills if it would take more than half of the free memory.
+        None if free_bytes / 2 < needed => {
+            ("in $TMPDIR", temp_bytes, "set $TMPDIR to a larger disk")
+        }
+        None => return None,
+    };
+    (free < needed).then(|| {
         format!(
-            "a dispute needs up to {} of host memory on rank 0, but only {} are free. A member \
-             that cannot move is slashed; give this job more memory, or run an auditor job on a \
-             larger machine when a dispute opens",
+            "a dispute needs up to {} {place} on rank 0, but only {} are free. A member that \
+             cannot move is slashed; {remedy}, {AUDITOR_REMEDY}",
             format_bytes(needed),
-            format_bytes(free_bytes)
+            format_bytes(free)
+        )
+    })
+}
+
+/// A warning if a dispute may exceed the host memory that a pool's leader offers.
+pub(super) fn leader_budget_warning(plan: &Plan, budget_bytes: u64) -> Option<String> {
+    let needed = dispute_bytes(plan);
+    let place = if plan.dims.lora.is_some() { "memory" } else { "disk space in $TMPDIR" };
+    (budget_bytes < needed).then(|| {
+        format!(
+            "in a dispute, the leader alone needs up to {}, whatever --memory says. A member that \
+             cannot move is slashed; keep that much {place} free, {AUDITOR_REMEDY}",
+            format_bytes(needed)
         )
     })
 }
@@ -43,6 +68,7 @@ fn frozen_dispute_bytes(plan: &Plan) -> u64 {
     block.max(head.saturating_add(logits))
 }
 
+const AUDITOR_REMEDY: &str = "or run an auditor job on a larger machine when a dispute opens";
 /// The values of a disputed step (docs/reference/disputes.md).
 const DISPUTE_BYTES_PER_PARAMETER: u64 = 40;
 /// The copies of a frozen LM head or embedding in its cell.
@@ -63,12 +89,25 @@ mod tests {
         genesis.model.vocab = Some(1 << 16);
         genesis.optim.kind = InnerOptimizer::AdamW;
         assert_eq!(frozen_dispute_bytes(&genesis.member_plan(0).unwrap()), 0);
-        assert_eq!(dispute_memory_warning(&genesis.member_plan(0).unwrap(), 0), None);
         genesis.model.lora_rank = Some(1);
         let plan = genesis.member_plan(0).unwrap();
         let embedding_bytes = 4 * (plan.dims.vocab * plan.dims.width) as u64;
         assert!(frozen_dispute_bytes(&plan) > 2 * embedding_bytes);
-        assert!(dispute_memory_warning(&plan, 2 * embedding_bytes).is_some());
-        assert_eq!(dispute_memory_warning(&plan, dispute_bytes(&plan)), None);
+        assert!(dispute_memory_warning(&plan, 2 * embedding_bytes, u64::MAX).is_some());
+        assert_eq!(dispute_memory_warning(&plan, dispute_bytes(&plan), 0), None);
+    }
+
+    #[test]
+    fn a_small_leader_is_told_where_a_dispute_spills() {
+        let mut genesis = Genesis::default();
+        genesis.model.vocab = Some(1 << 16);
+        genesis.optim.kind = InnerOptimizer::AdamW;
+        let plan = genesis.member_plan(0).unwrap();
+        let needed = dispute_bytes(&plan);
+        assert!(leader_budget_warning(&plan, needed - 1).unwrap().contains("$TMPDIR"));
+        assert_eq!(leader_budget_warning(&plan, needed), None);
+        assert!(dispute_memory_warning(&plan, needed, needed - 1).unwrap().contains("$TMPDIR"));
+        assert_eq!(dispute_memory_warning(&plan, 0, needed), None);
+        assert_eq!(dispute_memory_warning(&plan, 2 * needed, 0), None);
     }
 }

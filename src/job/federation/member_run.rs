@@ -164,7 +164,7 @@ impl MemberRun {
         // Ranks that cannot compute the federation's job end here, before they claim any work.
         let max_batches = rank.agree(self.max_batches(&catalog, spec, report))?;
         catalog.warn_of_unused_tensor_cores();
-        catalog.warn_of_dispute_memory();
+        catalog.warn_of_dispute_memory(catalog.largest_size(spec));
         report(MemberEvent::Arithmetic(genesis.numerics.precision().describe()));
         let byzantine = |attack| Byzantine::new(attack, genesis, peer, self.dir.join(BLOBS));
         let byzantine = self.attack.map(byzantine);

@@ -19,6 +19,7 @@ use super::leader::{Demand, PoolLeader};
 use super::sizes::ModelSizes;
 use super::{Task, TaskKind};
 use crate::config::RunConfig;
+use crate::job::federation::dispute_memory::leader_budget_warning;
 use crate::job::federation::{
     FederatedJob, FederationError, MemberEvent, MemberRun, with_local_data,
 };
@@ -148,6 +149,7 @@ impl PoolLeader {
             return Err(FederationError::Unsupported(precision.describe()).into());
         }
         let mut member = MemberRun { config: for_pool(&member.config)?, ..member.clone() };
+        self.warn_of_disputes(&member);
         let spool = Spool::open(&member.dir.join(SPOOL))?;
         if let Err(ending) = member.await_node(&spool, &Rank::default(), report)? {
             return Ok(ending);
@@ -185,6 +187,17 @@ impl PoolLeader {
             self.leader.finish(None);
         }
         Ok(ending.unwrap_or(MemberEnding::Stopped(self.stop.reasons())))
+    }
+
+    /// No placement can make room for a dispute, since the leader first releases its layers anyway.
+    fn warn_of_disputes(&self, member: &MemberRun) {
+        let budget = self.local.offer.budget;
+        let host_bytes = budget.host_bytes.unwrap_or(budget.bytes);
+        if let Ok(plan) = member.genesis.member_plan(0)
+            && let Some(warning) = leader_budget_warning(&plan, host_bytes)
+        {
+            tracing::warn!("{warning}");
+        }
     }
 }
 
