@@ -211,8 +211,13 @@ impl Communicator for Group {
         self.split_into(color, self.world.clone())
     }
 
-    fn split_with_own_timeout(&self, color: usize) -> Result<Arc<dyn Communicator>, Error> {
-        self.split_into(color, Arc::new(self.world.with_own_timeout()))
+    fn duplicate(&self) -> Result<Arc<dyn Communicator>, Error> {
+        let group = self.split_into(0, Arc::new(self.world.with_own_timeout()))?;
+        // Otherwise a pool's leader could make another machine rank 0, which changes local files.
+        if group.size() != self.size() {
+            return Err(Error::Group { what: "a rank has not joined a group of all ranks".into() });
+        }
+        Ok(group)
     }
 
     fn timeout(&self) -> Duration {

@@ -143,9 +143,9 @@ pub trait Communicator: Debug + Send + Sync {
     /// Creates a new group of the ranks that give the same `color`, in rank order. A rank must not
     /// split groups from two threads at once. The new groups may be used at the same time.
     fn split(&self, color: usize) -> Result<Arc<dyn Communicator>, Error>;
-    /// Like [`Self::split`], but the new group has its own timeout, for work that takes longer or
-    /// shorter.
-    fn split_with_own_timeout(&self, color: usize) -> Result<Arc<dyn Communicator>, Error>;
+    /// A new group of the same ranks with its own timeout, for work that takes longer or shorter.
+    /// Collective.
+    fn duplicate(&self) -> Result<Arc<dyn Communicator>, Error>;
     /// How long a rank may take to respond.
     fn timeout(&self) -> Duration;
     /// Sets the timeout of this group and of the groups split from it.

@@ -88,8 +88,8 @@ impl Communicator for OnDevices {
         self.comm.split(color)
     }
 
-    fn split_with_own_timeout(&self, color: usize) -> Result<Arc<dyn Communicator>, Error> {
-        self.comm.split_with_own_timeout(color)
+    fn duplicate(&self) -> Result<Arc<dyn Communicator>, Error> {
+        self.comm.duplicate()
     }
 
     fn timeout(&self) -> Duration {

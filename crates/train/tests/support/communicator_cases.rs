@@ -22,6 +22,7 @@ pub const ALL: &[(&str, Case)] = &[
     ("a_barrier_waits_for_all", a_barrier_waits_for_all),
     ("messages_keep_their_order_and_tags", messages_keep_their_order_and_tags),
     ("groups_split", groups_split),
+    ("a_duplicate_has_all_ranks", a_duplicate_has_all_ranks),
     ("groups_work_at_the_same_time", groups_work_at_the_same_time),
     ("a_comm_thread_sums_at_the_same_time", a_comm_thread_sums_at_the_same_time),
     ("invalid_arguments_are_rejected", invalid_arguments_are_rejected),
@@ -209,6 +210,17 @@ fn groups_split(comm: &Arc<dyn Communicator>) {
         again.all_reduce(&mut sum).unwrap();
         assert_eq!(sum, [again.size() as f32]);
     }
+}
+
+fn a_duplicate_has_all_ranks(comm: &Arc<dyn Communicator>) {
+    let duplicate = comm.duplicate().unwrap();
+    assert_eq!(duplicate.rank(), comm.rank());
+    if comm.rank() == 0 {
+        comm.split(1).unwrap();
+    } else {
+        assert!(comm.duplicate().is_err());
+    }
+    duplicate.barrier().unwrap();
 }
 
 fn groups_work_at_the_same_time(comm: &Arc<dyn Communicator>) {

@@ -55,7 +55,7 @@ impl Saver {
         saved: Option<(u64, PathBuf)>,
     ) -> Result<Self, Error> {
         // Disk I/O has its own timeout, independent of the steps'.
-        let comm = setup.mesh.world().split_with_own_timeout(0)?;
+        let comm = setup.mesh.world().duplicate()?;
         comm.set_timeout(timeouts.disk_timeout());
         let retention = setup.retention();
         let mut background = BackgroundWriter::new(&setup.dir.checkpoints(), retention, comm)?;
