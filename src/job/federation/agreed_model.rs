@@ -92,8 +92,9 @@ impl AgreedModel {
         }
         if dims.lora.is_some() {
             let frozen = self.frozen.insert(history.frozen_weights(&self.outer)?);
-            self.trainer
-                .load_base(|name, values| frozen.read(name, 0, values).map_err(Error::from))?;
+            self.trainer.load_base(|name, first, values| {
+                frozen.read(name, first, values).map_err(Error::from)
+            })?;
         }
         outer.partition().write(&mut self.trainer, &outer.slice().weights)?;
         self.rounds = outer.next();

@@ -147,3 +147,22 @@ fn a_bit_flip_in_frozen_weights_is_detected() {
         assert!(matches!(trainer.verify_state(), Err(Error::Hardware(_))));
     });
 }
+
+#[test]
+fn a_frozen_embedding_is_loaded_in_parts() {
+    let sets = [LORA, &["model.vocab=24000", "numerics.profile=f32"]].concat();
+    on_mesh(&case(1, 1, &sets), None, |trainer, _, _| {
+        let elements = 24_000 * 48;
+        let read = |_: &str, first: usize, values: &mut [f32]| {
+            assert!(values.len() < elements);
+            for (index, value) in values.iter_mut().enumerate() {
+                *value = (first + index) as f32;
+            }
+            Ok::<_, Error>(())
+        };
+        trainer.load_base(read).unwrap();
+        let frozen = trainer.resident_tensors().into_iter().rfind(|it| it.0 == "embedding");
+        let values = frozen.unwrap().1.host_mut::<f32>();
+        assert!(values.iter().copied().eq((0..elements).map(|index| index as f32)));
+    });
+}

@@ -225,7 +225,7 @@ impl<'a> SpanEngine<'a> {
         let EngineSetup { history, outer, .. } = &self.setup;
         let failed = |error| HistoryFailure::new(error).into_error(round);
         let loaded = history.frozen_weights(outer).map_err(failed).and_then(|file| {
-            trainer.load_base(|name, values| file.read(name, 0, values).map_err(failed))
+            trainer.load_base(|name, first, values| file.read(name, first, values).map_err(failed))
         });
         neuroshard_train::collective::agree(self.world(), loaded)
     }

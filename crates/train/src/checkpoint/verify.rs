@@ -1,6 +1,6 @@
 //! Reading and verifying the tensors of a checkpoint, by all ranks together.
 
-use neuroshard_base::crypto::Hash;
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::Tensor;
 
@@ -48,14 +48,45 @@ impl SavedCheckpoint {
             let what = format!("no {} of {} elements", group.key(name), values.len());
             return Err(Error::Mismatch { path: self.path().to_owned(), what });
         };
-        let (path, file) = self.file(group)?;
-        let bytes: &mut [u8] = bytemuck::cast_slice_mut(values);
+        self.read_elements(tensor, 0, values)?;
+        self.compare(tensor, digest::hash_bytes(bytemuck::cast_slice(values)))
+    }
+
+    /// Like [`Self::read_tensor`] in parts. The returned function takes a weight's name, the first
+    /// element of a part, and its buffer. Read all parts in order: the last verifies the tensor.
+    pub fn part_reader(
+        &self,
+        group: TensorGroup,
+    ) -> impl FnMut(&str, usize, &mut [f32]) -> Result<(), Error> {
+        let mut hasher = Hasher::new(Domain::CheckpointData);
+        move |name: &str, first: usize, values: &mut [f32]| {
+            let end = first + values.len();
+            let has_part =
+                |row: &TensorSpec| row.group == group && row.name == name && end <= row.shape.len();
+            let Some(tensor) = self.table().iter().position(has_part) else {
+                let what = format!("no {} of at least {end} elements", group.key(name));
+                return Err(Error::Mismatch { path: self.path().to_owned(), what });
+            };
+            if first == 0 {
+                hasher = Hasher::new(Domain::CheckpointData);
+            }
+            self.read_elements(tensor, first, values)?;
+            hasher.update_rayon(bytemuck::cast_slice(values));
+            let is_last = end == self.table()[tensor].shape.len();
+            if is_last { self.compare(tensor, hasher.finish()) } else { Ok(()) }
+        }
+    }
+
+    /// Reads a tensor of the table from its element `first` on, without verifying it.
+    fn read_elements(&self, tensor: usize, first: usize, values: &mut [f32]) -> Result<(), Error> {
         let entry = &self.manifest().tensors[tensor];
-        match entry.offset {
+        let (path, file) = self.file(entry.group)?;
+        let bytes: &mut [u8] = bytemuck::cast_slice_mut(values);
+        match entry.offset.map(|at| at + entry.dtype.stored_bytes(4 * first as u64)) {
             Some(at) => entry.dtype.read(file, at, bytes).map_err(Error::io("read", &path))?,
             None => bytes.fill(0),
         }
-        self.compare(tensor, digest::hash_bytes(bytes))
+        Ok(())
     }
 
     /// Reads and hashes every tensor, each rank its share of the bytes; the state hash, computed

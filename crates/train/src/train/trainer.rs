@@ -73,8 +73,8 @@ impl Trainer {
         let mut trainer = Self::filled(kernels, plan, mesh, layers, Fill::Random)?;
         trainer.reset_checksum()?;
         if plan.dims.lora.is_some_and(|lora| lora.base.is_none()) {
-            trainer.load_base(|name, values| {
-                fill_initial_weight(&plan.dims, plan.initialization(), name, 0, values);
+            trainer.load_base(|name, first, values| {
+                fill_initial_weight(&plan.dims, plan.initialization(), name, first, values);
                 Ok::<_, Error>(())
             })?;
         }

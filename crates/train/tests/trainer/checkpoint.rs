@@ -494,3 +494,17 @@ fn state_hash_covers_every_part_of_the_state() {
         assert_ne!(base, other);
     }
 }
+
+#[test]
+fn the_last_part_verifies_a_tensor() {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, _) = State::at(4).write(dir.path());
+    let saved = SavedCheckpoint::open(&path).unwrap();
+    let row = saved.table().iter().find(|row| row.name == "block.weight").unwrap();
+    let mut values = vec![0.0; row.shape.len()];
+    let mut read = saved.part_reader(row.group);
+    for (first, is_complete) in [(4, false), (3, true)] {
+        read(&row.name, 0, &mut values[..3]).unwrap();
+        assert_eq!(read(&row.name, first, &mut values[first..]).is_ok(), is_complete);
+    }
+}

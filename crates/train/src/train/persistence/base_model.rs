@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::error_chain;
 use neuroshard_base::files::{self, StagedDir, Storage};
 use neuroshard_base::metrics::RunDir;
-use neuroshard_kernels::ops::{Kernels, OpError, Precision, elementwise};
+use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor};
 
 use super::resume::{expected_weights, saved_dims};
@@ -61,14 +61,19 @@ impl BaseModel {
     }
 
     fn read(&self, name: &str, values: &mut [f32]) -> Result<(), Error> {
-        self.saved.read_tensor(TensorGroup::Weights, name, values).map_err(|error| match error {
+        let read = self.saved.read_tensor(TensorGroup::Weights, name, values);
+        read.map_err(|error| self.read_error(name, error))
+    }
+
+    fn read_error(&self, name: &str, error: checkpoint::Error) -> Error {
+        match error {
             // The usual remedy, an earlier checkpoint, does not exist.
             checkpoint::Error::Corrupt { .. } => Error::NoBaseModel {
                 path: self.saved.path().into(),
                 why: format!("its {name} is damaged"),
             },
             error => error.into(),
-        })
+        }
     }
 
     /// Reads and verifies the weight `name`, and merges the checkpoint `adapter` into it, as
@@ -121,45 +126,56 @@ impl Trainer {
         let storage = self.mesh.world().storage();
         let base = BaseModel::open(&storage, &dir.lora_base(), &self.plan.dims)?;
         let Some(base) = base else { return Ok(()) };
-        self.load_base(|name, values| base.read(name, values))
+        let mut read = base.saved.part_reader(TensorGroup::Weights);
+        self.load_base(|name, first, values| {
+            read(name, first, values).map_err(|error| base.read_error(name, error))
+        })
     }
 
-    /// Loads this stage's frozen weights, one at a time. `read` supplies a weight by name. A plan
-    /// with an adapter needs this before its first pass.
+    /// Loads this stage's frozen weights. `read` supplies the consecutive parts of each, given its
+    /// name and the part's first element. A plan with an adapter needs this before its first pass.
     ///
     /// # Errors
     /// Those of `read`, and if the device has too little memory.
     pub fn load_base<E: From<Error>>(
         &mut self,
-        read: impl Fn(&str, &mut [f32]) -> Result<(), E>,
+        mut read: impl FnMut(&str, usize, &mut [f32]) -> Result<(), E>,
     ) -> Result<(), E> {
         let dims = self.plan.dims.without_lora();
         let layout = self.state.layout;
         let head = if layout.has_embedding() { TiedHead::Shared } else { TiedHead::Separate };
         self.state.frozen = None;
-        let load = |name: &str, shape: Vec<usize>| -> Result<Tensor, E> {
+        let mut load = |name: &str, shape: Vec<usize>| -> Result<Tensor, E> {
             let name = if dims.tied && name == "lm_head" { "embedding" } else { name };
-            let mut host = Tensor::zeros(DType::F32, &shape);
-            read(name, host.host_mut())?;
             let dtype = frozen_dtype(self.plan.precision, name);
-            Ok(upload(self.kernels(), &host, dtype).map_err(Error::from)?)
+            upload(self.kernels(), dtype, &shape, |first, values| read(name, first, values))
         };
         let buckets = Bucket::shapes(&dims, layout.layers(), head).into_iter();
-        self.state.frozen = Some(buckets.map(|it| it.try_map(load)).collect::<Result<_, _>>()?);
+        self.state.frozen =
+            Some(buckets.map(|it| it.try_map(&mut load)).collect::<Result<_, _>>()?);
         Ok(self.reset_frozen_checksum()?)
     }
 }
 
-/// `host` on the device, as `dtype`. It goes in parts, so that the device needs no f32 copy.
-fn upload(kernels: &dyn Kernels, host: &Tensor, dtype: DType) -> Result<Tensor, OpError> {
-    let mut tensor = kernels.zeros(dtype, &host.shape())?;
-    let rows = host.shape()[0];
-    for first in (0..rows).step_by(UPLOAD_ROWS) {
-        let part = first..rows.min(first + UPLOAD_ROWS);
-        let staged = elementwise::to_device(kernels, host.view().rows(part.clone()))?;
-        elementwise::convert(kernels, tensor.view_mut().rows(part), staged.view())?;
+/// A tensor on the device, from the parts that `read` supplies. No memory forecast has room for an
+/// f32 copy of a whole embedding.
+fn upload<E: From<Error>>(
+    kernels: &dyn Kernels,
+    dtype: DType,
+    shape: &[usize],
+    mut read: impl FnMut(usize, &mut [f32]) -> Result<(), E>,
+) -> Result<Tensor, E> {
+    let mut tensor = kernels.zeros(dtype, shape).map_err(Error::from)?;
+    let columns: usize = shape[1..].iter().product();
+    let part_rows = PART_ELEMENTS.div_ceil(columns);
+    for first in (0..shape[0]).step_by(part_rows) {
+        let part = tensor.view_mut().rows(first..shape[0].min(first + part_rows));
+        let mut host = Tensor::zeros(DType::F32, &part.shape());
+        read(first * columns, host.host_mut())?;
+        let staged = elementwise::to_device(kernels, host.view()).map_err(Error::from)?;
+        elementwise::convert(kernels, part, staged.view()).map_err(Error::from)?;
     }
     Ok(tensor)
 }
 
-const UPLOAD_ROWS: usize = 512;
+const PART_ELEMENTS: usize = 1 << 20;
