@@ -26,7 +26,7 @@ use crate::{DataError, TOKENIZER_CONFIG};
 pub struct Corpus {
     dir: PathBuf,
     manifest: Manifest,
-    tokenizer: Tokenizer,
+    tokenizer: Arc<Tokenizer>,
     /// Its `tokenizer_config.json`, if that has a chat template.
     chat_settings: Option<serde_json::Value>,
     split: Split,
@@ -111,7 +111,7 @@ impl Corpus {
         Ok(Self {
             dir: dir.to_path_buf(),
             manifest,
-            tokenizer,
+            tokenizer: Arc::new(tokenizer),
             chat_settings,
             split,
             shards: Vec::new(),
@@ -191,6 +191,16 @@ impl Corpus {
             quote(other.dir.join(Manifest::TOKENIZER_FILE))
         );
         Err(DataError::Input { path: self.dir.clone(), reason })
+    }
+
+    /// Like [`Self::expect_tokenizer_of`], and frees its own if the files are identical. A parsed
+    /// tokenizer can take tens of megabytes.
+    pub(crate) fn share_tokenizer_of(&mut self, other: &Self) -> Result<(), DataError> {
+        self.expect_tokenizer_of(other)?;
+        if self.tokenizer.hash() == other.tokenizer.hash() {
+            self.tokenizer = other.tokenizer.clone();
+        }
+        Ok(())
     }
 
     /// Checks that all of `corpora` that have a chat template have the same.

@@ -25,8 +25,8 @@ pub fn open_validation_sets(
         let Some(trained) = training.corpus() else {
             return invalid("data.validation needs a run on a dataset; set data.dir".into());
         };
-        let corpus = Corpus::open_in(&config.storage, dir)?;
-        if let Err(DataError::Input { reason, .. }) = corpus.expect_tokenizer_of(trained) {
+        let mut corpus = Corpus::open_in(&config.storage, dir)?;
+        if let Err(DataError::Input { reason, .. }) = corpus.share_tokenizer_of(trained) {
             return invalid(format!("{reason}, or remove it from data.validation"));
         }
         if let Some(problem) = corpus.manifest().cut_chats(seq_len) {
