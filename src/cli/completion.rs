@@ -73,6 +73,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         let limit = limits.fold(saved.receipt.max_tokens, usize::min);
         let stop = shortened(&format!("{:?}", saved.receipt.stop));
         out.line(format_args!("max_tokens {limit}, stop {stop}"))?;
+        if saved.receipt.echo {
+            out.line(format_args!("echo       the text begins with the prompt"))?;
+        }
         if !saved.receipt.logit_bias.is_empty() {
             out.line(format_args!("logit_bias {}", json!(saved.receipt.logit_bias)))?;
         }

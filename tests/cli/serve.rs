@@ -201,7 +201,9 @@ fn completions_match_generate_and_can_be_verified() {
     forged("/usage/completion_tokens", json!(1000)).refused(1, &[]);
     forged("/neuroshard/choices/0/seed", json!(4)).refused(1, &[]);
     forged("/neuroshard/choices/0/prompt_tokens", json!([])).refused(2, &["prompt_tokens"]);
-    let found = verify(&stream.replacen("\"content\":\"", "\"content\":\"x", 2), &run);
+    let (role, rest) = stream.split_once("\n\n").unwrap();
+    let rest = rest.replacen("\"content\":\"", "\"content\":\"x", 1);
+    let found = verify(&format!("{role}\n\n{rest}"), &run);
     assert!(found.refused(1, &[]).stdout.contains("choices[0].text"));
 }
 

@@ -10,7 +10,7 @@
 //! * `response` builds the JSON or the event stream; `receipt` is its completion receipt.
 //! * `client_id` keeps the prefix caches of clients apart.
 //! * `logprobs` formats the scores of tokens.
-//! * `saved_completion` parses a saved response; `verify` replays it.
+//! * `saved_completion` parses a saved response; `saved_layout` checks it; `verify` replays it.
 //! * `federation` adds encrypted connections, the proxy, and payments in NEURO.
 
 mod access;
@@ -29,6 +29,7 @@ mod receipt;
 mod request;
 mod response;
 mod saved_completion;
+mod saved_layout;
 mod server;
 mod unsupported;
 mod verify;

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::fields::MAX_TOP_LOGPROBS;
 use super::request::ApiEndpoint;
-use super::unsupported::is_empty;
+use super::saved_layout::{LayoutCheck, expect_only, require};
 use super::{ChoiceReceipt, CompletionReceipt, Error};
 
 /// A response, as the client received it.
@@ -105,16 +105,19 @@ impl fmt::Display for Usage {
 impl SavedCompletion {
     /// Reads a response: its JSON, or the server-sent events of a stream.
     pub fn parse(text: &str) -> Result<Self, Error> {
-        let text = &text.trim_start_matches('\u{feff}').replace("\r\n", "\n")[..];
+        let text = &text.replace("\r\n", "\n")[..];
         let is_stream = text.starts_with("data:");
         let mut text_field = None;
-        let parts = if is_stream { stream_events(text)? } else { vec![text] };
+        // In a stream, a byte order mark would hide the first event from some clients.
+        let whole = text.trim_start_matches('\u{feff}');
+        let parts = if is_stream { stream_events(text)? } else { vec![whole] };
+        let mut layout = LayoutCheck::default();
         let mut receipt = None;
         let mut shown = Vec::<ShownChoice>::new();
         let mut usage = None;
-        for part in parts {
+        for json in parts {
             let mut part: Value =
-                serde_json::from_str(part).map_err(|error| Error::Json("not JSON", error))?;
+                serde_json::from_str(json).map_err(|error| Error::Json("not JSON", error))?;
             if let Some(error) = part.get("error") {
                 return Err(Error::ServerError(error["message"].clone()));
             }
@@ -139,6 +142,7 @@ impl SavedCompletion {
                 shown[index].add_logprobs(&choice["logprobs"])?;
                 shown[index].finish_reason.push_str(choice["finish_reason"].as_str().unwrap_or(""));
             }
+            layout.check(json, &part, is_stream)?;
             if !part["usage"].is_null() {
                 let read = serde_json::from_value(part["usage"].take());
                 usage = Some(read.map_err(|error| Error::Json("`usage`", error))?);
@@ -151,6 +155,9 @@ impl SavedCompletion {
         if shown.is_empty() || receipt.choices.len() != shown.len() {
             return Err(Error::ChoiceCount);
         }
+        // The server could pass off a prompt of its own as the model's answer or call.
+        let is_plain = text_field == Some("text") && receipt.tool_call_format.is_none();
+        require(is_plain || !receipt.echo, "a chat with `echo`")?;
         Ok(Self { receipt, shown, usage })
     }
 
@@ -194,18 +201,6 @@ fn choice_text(choice: &Value, is_stream: bool) -> Result<(&'static str, &str), 
         Value::Null if choice[field].is_object() => Ok((field, "")),
         _ => Err(Error::Ambiguous(format!("a `{field}` that is not text"))),
     }
-}
-
-/// Clients add empty fields when they save a response. Those must be in lower case, because Go
-/// would let an empty `Text` overwrite `text`.
-fn expect_only(object: &Value, known: &[&str]) -> Result<(), Error> {
-    let is_harmless = |name: &str, value| {
-        is_empty(value) && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
-    };
-    let mut fields = object.as_object().into_iter().flatten();
-    let other =
-        fields.find(|(name, value)| !known.contains(&&name[..]) && !is_harmless(name, *value));
-    other.map_or(Ok(()), |(name, _)| Err(Error::Ambiguous(format!("the field {name:.40?}"))))
 }
 
 fn read_receipt(value: Value) -> Result<CompletionReceipt, Error> {
