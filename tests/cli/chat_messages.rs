@@ -212,6 +212,24 @@ fn calls_are_parsed_in_the_format_of_the_template() {
 }
 
 #[test]
+fn calls_keep_integers_beyond_64_bits() {
+    for number in ["18446744073709551617", "-9223372036854775809"] {
+        let arguments = format!(r#"{{"wei": [{number}]}}"#);
+        let bare = format!(r#"{{"id": 1, "args": {arguments} , "name": "f"}}"#);
+        for (after_name, call) in [
+            (Some(">"), format!("f> {arguments}")),
+            (None, format!(r#"{{"function": {bare}}}"#)),
+            (None, json!({"name": "f", "arguments": arguments}).to_string()),
+            (None, bare),
+        ] {
+            let json = json!({"open": "<", "after_name": after_name, "separator": "", "close": ""});
+            let format: neuroshard_data::ToolCallFormat = serde_json::from_value(json).unwrap();
+            assert_eq!(format.parse(&format!("<{call} a")).1[0].arguments.to_text(), arguments);
+        }
+    }
+}
+
+#[test]
 fn prepare_shows_the_mask_and_names_what_it_does_not_use() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();

@@ -54,7 +54,7 @@ pub struct ChatMessage {
 #[derive(Clone, Debug)]
 pub struct ToolCall {
     pub name: String,
-    /// An object, or else the text that a model wrote in place of one.
+    /// An object, or else the text that a model wrote, if that is none or would lose digits.
     pub arguments: Json,
     /// The call as written, in OpenAI's layout.
     pub(super) written: Json,

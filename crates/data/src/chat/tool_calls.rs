@@ -111,7 +111,10 @@ impl ToolCallFormat {
     fn parse_call<'a>(&self, text: &'a str) -> Option<(ToolCall, &'a str)> {
         let Some(after_name) = &self.after_name else {
             let (object, rest) = leading_object(text)?;
-            let call = ToolCall::parse(&object).filter(|call| call.arguments.is_object())?;
+            let mut call = ToolCall::parse(&object).filter(|call| call.arguments.is_object())?;
+            if may_be_rounded(&call.arguments) {
+                call.arguments = verbatim_arguments(text)?;
+            }
             // Without delimiters, an answer in JSON must not pass for a call by having a name.
             let has_arguments = ARGUMENT_FIELDS.iter().any(|&key| !object[key].is_null());
             return (has_arguments || !self.open.is_empty()).then_some((call, rest));
@@ -119,7 +122,11 @@ impl ToolCallFormat {
         let text = text.trim_start();
         let length = text.find(|c: char| !c.is_alphanumeric() && !"_-.".contains(c))?;
         let (name, rest) = text.split_at(length);
-        let (arguments, rest) = leading_object(skip(rest, after_name)?)?;
+        let source = skip(rest, after_name)?;
+        let (mut arguments, rest) = leading_object(source)?;
+        if may_be_rounded(&arguments) {
+            arguments = source.strip_suffix(rest)?.trim_start().into();
+        }
         (!name.is_empty()).then(|| (ToolCall::new(name, arguments), rest))
     }
 
@@ -152,7 +159,46 @@ fn skip<'a>(text: &'a str, delimiter: &str) -> Option<&'a str> {
 
 /// The JSON object with which `text` begins, and the rest.
 fn leading_object(text: &str) -> Option<(Json, &str)> {
+    leading_value(text).filter(|(value, _)| value.is_object())
+}
+
+fn leading_value(text: &str) -> Option<(Json, &str)> {
     let mut values = serde_json::Deserializer::from_str(text).into_iter::<Json>();
-    let object = values.next()?.ok().filter(Json::is_object)?;
-    Some((object, &text[values.byte_offset()..]))
+    let value = values.next()?.ok()?;
+    Some((value, &text[values.byte_offset()..]))
+}
+
+/// Whether it has a number that may have been an integer beyond 64 bits, which parses as a float.
+fn may_be_rounded(json: &Json) -> bool {
+    match json {
+        Json::Number(number) => {
+            number.is_f64() && number.as_f64().is_some_and(|it| it.abs() >= i64::MAX as f64)
+        }
+        Json::Array(items) => items.iter().any(may_be_rounded),
+        other => other.fields().iter().any(|(_, value)| may_be_rounded(value)),
+    }
+}
+
+/// The arguments of the call with which `text` begins, as a string of what the model wrote.
+fn verbatim_arguments(text: &str) -> Option<Json> {
+    let function = find_field(text, "function").filter(|(value, _)| value.is_object());
+    let function = function.map_or(text, |(_, source)| source);
+    let mut fields = ARGUMENT_FIELDS.into_iter().filter_map(|name| find_field(function, name));
+    let (value, source) = fields.find(|(value, _)| !value.is_empty())?;
+    Some(value.as_str().unwrap_or(source).into())
+}
+
+/// The value and the source text of the last field `name` in the object with which `text` begins.
+fn find_field<'a>(text: &'a str, name: &str) -> Option<(Json, &'a str)> {
+    let mut found = None;
+    let mut next = skip(text, "{");
+    while let Some((key, rest)) = next.and_then(leading_value) {
+        let source = skip(rest, ":")?;
+        let (value, rest) = leading_value(source)?;
+        if key.as_str() == Some(name) {
+            found = Some((value, source.strip_suffix(rest)?.trim_start()));
+        }
+        next = skip(rest, ",");
+    }
+    found
 }
