@@ -1,13 +1,18 @@
 //! A paid server bills what it has computed, and reports what it has billed.
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
 use neuroshard::job::Model;
-use neuroshard_node::serve::{AccessPolicy, ApiError, Billing, Charge, Server, ServerOptions};
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::tensor::{DType, Tensor};
+use neuroshard_node::serve::{
+    AccessPolicy, ApiError, Billing, Charge, ServedModel, Server, ServerOptions,
+};
+use neuroshard_train::model::{ModelError, PackedModel};
 use serde_json::{Value, json};
 
 /// Returns the billed amounts of each request.
@@ -27,9 +32,7 @@ impl Billing for Bills {
     fn describe(&self, _: &mut Value) {}
 }
 
-#[test]
-fn a_client_that_never_reads_pays_the_reported_usage_too() {
-    let model = Model::open("tests/golden/run-version-1").unwrap().load_served(256).unwrap();
+fn start_server(model: ServedModel) -> (SocketAddr, Receiver<Receiver<u64>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (sender, bills) = channel();
     let options = ServerOptions {
@@ -44,11 +47,23 @@ fn a_client_that_never_reads_pays_the_reported_usage_too() {
     let address = listener.local_addr().unwrap();
     listener.set_nonblocking(true).unwrap();
     thread::spawn(|| Server::start(model, options).unwrap().run(listener, || false));
+    (address, bills)
+}
+
+fn send_request(address: SocketAddr, body: &Value) -> TcpStream {
+    let mut stream = TcpStream::connect(address).unwrap();
+    let body = body.to_string();
+    let head = "POST /v1/completions HTTP/1.1\r\nHost: localhost\r\nConnection: close";
+    write!(stream, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+    stream
+}
+
+#[test]
+fn a_client_that_never_reads_pays_the_reported_usage_too() {
+    let model = Model::open("tests/golden/run-version-1").unwrap().load_served(256).unwrap();
+    let (address, bills) = start_server(model);
     let post = |body: &Value| {
-        let mut stream = TcpStream::connect(address).unwrap();
-        let body = body.to_string();
-        let head = "POST /v1/completions HTTP/1.1\r\nHost: localhost\r\nConnection: close";
-        write!(stream, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+        let mut stream = send_request(address, body);
         stream.read_exact(&mut [0]).unwrap();
         (stream, bills.try_recv().expect("the request is accepted"))
     };
@@ -68,4 +83,21 @@ fn a_client_that_never_reads_pays_the_reported_usage_too() {
     for bill in [first_bill, second_bill] {
         assert_eq!(bill.iter().sum::<u64>(), response["usage"]["total_tokens"]);
     }
+}
+
+#[test]
+fn a_pool_without_its_layers_bills_nothing() {
+    let model = Model::open("tests/golden/run-version-1").unwrap();
+    let mut served = model.load_served(8).unwrap();
+    let read = |_: &str, shape: &[usize]| Ok::<_, ModelError>(Tensor::zeros(DType::F32, shape));
+    let kernels = served.kernels.as_ref();
+    served.packed =
+        PackedModel::with_pipeline(kernels, *model.dims(), Precision::F32, 8, &read).unwrap();
+    let (address, bills) = start_server(served);
+    // A stream that was accepted would send its status without waiting for the pool.
+    let body = json!({ "prompt": "a", "max_tokens": 1, "echo": true, "stream": true });
+    let mut status = [0; 12];
+    send_request(address, &body).read_exact(&mut status).unwrap();
+    assert_eq!(&status, b"HTTP/1.1 503");
+    assert!(bills.try_recv().is_err());
 }
