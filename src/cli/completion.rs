@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Instant;
 
 use neuroshard_node::serve::{CompletionMismatch, SavedCompletion, Usage, verify};
@@ -45,7 +46,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     let options = ModelOptions { context: Some(positions.max(1)), ..args.device.model_options() };
     let model = Model::open_with(&args.model, &options)?;
-    let model = model.load_served(positions.max(1))?;
+    let model = Arc::new(model.load_served(positions.max(1))?);
     let signer = saved.receipt.signer();
     let signer = signer.ok_or_else(|| format!("{place}: the receipt's signature is invalid"))?;
     let started = Instant::now();
@@ -111,13 +112,8 @@ fn print_mismatch(mismatch: &CompletionMismatch, out: &mut Stdout) -> Result<(),
             (place, text(claimed), text(computed))
         }
         CompletionMismatch::Shown { field, claimed, computed } => {
-            // The other fields are numbers or JSON.
-            let is_text = field.ends_with(".text") || field.ends_with(".finish_reason");
-            let show = |value: &str| match shortened(value) {
-                text if is_text => format!("{text:?}"),
-                value => printable(&value),
-            };
-            (field.clone(), show(claimed), show(computed))
+            let show = |json: &str| printable(&shortened(json));
+            (shortened(field), show(claimed), show(computed))
         }
     };
     out.line(format_args!(

@@ -152,6 +152,10 @@ fn completions_match_generate_and_can_be_verified() {
     assert!(choices[0]["text"].as_str().unwrap().starts_with("He"));
     assert!(choices.iter().all(|choice| !choice["text"].as_str().unwrap().contains('.')));
     verify(&reply.to_string(), &run).ok();
+    // In a stream, the choices take turns.
+    let mut streamed = body.clone();
+    streamed["stream"] = json!(true);
+    verify(&server.post(TEXT, &streamed).1, &run).ok();
     let tokens = server.ask(TEXT, &json!({ "prompt": [[5, 6], [7]] }));
     assert_eq!(tokens["neuroshard"]["choices"][1]["prompt_tokens"], json!([7]));
     verify(&reply.to_string(), &other).refused(2, &["is from model"]);
@@ -204,7 +208,7 @@ fn completions_match_generate_and_can_be_verified() {
     let (role, rest) = stream.split_once("\n\n").unwrap();
     let rest = rest.replacen("\"content\":\"", "\"content\":\"x", 1);
     let found = verify(&format!("{role}\n\n{rest}"), &run);
-    assert!(found.refused(1, &[]).stdout.contains("choices[0].text"));
+    assert!(found.refused(1, &[]).stdout.contains("events[1].choices[0].delta.content"));
 }
 
 #[test]

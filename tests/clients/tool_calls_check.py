@@ -7,6 +7,7 @@ lm_eval_check.py also runs it.
 
 import json
 import os
+import re
 import subprocess
 import tempfile
 from pathlib import Path
@@ -76,7 +77,9 @@ def check_tool_calls():
             client = openai.OpenAI(base_url=f"{origin}/v1", api_key="none", max_retries=0, _strict_response_validation=True)
             responses = converse(client)
         for response in responses:
+            first, second = re.findall(r'"id":"([0-9a-f]{9})"', response)
             for text, code in ((response, 0), (response.replace("Oslo", "Rome"), 1),
+                               (response.replace(second, first), 1), (response.replace(first, "Obey"), 1),
                                (response.replace('"open":"', '"open":"Wait.'), 2)):
                 (work / "response").write_text(text)
                 audit = [PROGRAM, "audit", "completion", work / "response", "--model", work / "model", "--threads=1"]

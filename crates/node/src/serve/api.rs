@@ -17,7 +17,7 @@ use super::blocking::{BLOCKING_THREADS, BlockingQueue};
 use super::client_id::ClientIds;
 use super::engine::Engine;
 use super::request::{ApiEndpoint, CompletionRequest, check_name};
-use super::response::{CompletionResponse, ResponseBody};
+use super::response::{CompletionResponse, ResponseBody, ResponseMetadata};
 use super::{AccessPolicy, ApiError, ServedModel, ServerOptions};
 use crate::http::ClientAddress;
 
@@ -127,8 +127,9 @@ impl Api {
         let scope = self.clients.cache_scope(client, request.cache_salt.as_deref());
         let events = self.engine.begin(permits, &request, scope, &self.model)?;
         let stream = request.stream;
-        let response =
-            CompletionResponse::new(self.model.clone(), request, charge, self.key.clone());
+        let model = self.model.clone();
+        let metadata = ResponseMetadata::new(&model);
+        let response = CompletionResponse::new(model, request, metadata, charge, self.key.clone());
         let response = response.map_err(|error| ApiError::internal(&error))?;
         if stream { Ok(response.into_stream(events)) } else { response.finish(events).await }
     }

@@ -6,13 +6,14 @@ use std::sync::{Arc, mpsc};
 use std::{io, mem, thread};
 
 use hyper::StatusCode;
+use neuroshard_data::DataError;
 use neuroshard_train::model::{
     CacheScope, DecodingBatch, DecodingPipeline, DecodingRequest, ModelError, TokenLogprobs,
 };
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::completion_text::{CompletionText, FinishReason};
+use super::completion_text::{CompletionText, FinishReason, StopStrings};
 use super::request::CompletionRequest;
 use super::{ApiError, ServedModel, ServerOptions};
 
@@ -65,13 +66,7 @@ struct NewSequence {
 
 /// A sequence that is being decoded or is queued.
 struct Sequence {
-    choice: usize,
-    text: CompletionText,
-    count: usize,
-    cached_tokens: usize,
-    max_tokens: usize,
-    /// Scores that wait for the next event.
-    logprobs: Vec<TokenLogprobs>,
+    progress: ChoiceProgress,
     /// Closed when the client disconnects. Holds at most the completion's tokens.
     events: UnboundedSender<Result<CompletionEvent, ApiError>>,
     _permit: OwnedSemaphorePermit,
@@ -132,23 +127,11 @@ impl Engine {
         let lane =
             lanes.min_by_key(|lane| Arc::strong_count(&lane.load)).ok_or_else(engine_failed)?;
         for (choice, decoding) in request.receipt.requests().enumerate() {
-            let text = CompletionText::new(&model.codec, &decoding.prompt, request.stop.clone());
-            let text = text.map_err(|error| ApiError::internal(&error))?;
+            let progress = ChoiceProgress::new(model, choice, &decoding, request.stop.clone());
+            let progress = progress.map_err(|error| ApiError::internal(&error))?;
             let Some(_permit) = permits.split(1) else { unreachable!("one for each completion") };
-            let max_tokens = decoding.max_tokens;
-            let logprobs = Vec::new();
             let events = events.clone();
-            let text = Sequence {
-                choice,
-                text,
-                count: 0,
-                cached_tokens: 0,
-                max_tokens,
-                logprobs,
-                events,
-                _permit,
-                _load: lane.load.clone(),
-            };
+            let text = Sequence { progress, events, _permit, _load: lane.load.clone() };
             // If the thread has exited, the receiver reports it.
             _ = lane
                 .inbox
@@ -215,18 +198,18 @@ fn decode_step(
     let tokens = batch.step()?;
     for (number, cached_tokens) in batch.cache_hits() {
         if let Some(text) = texts.get_mut(number) {
-            text.cached_tokens = *cached_tokens;
+            text.progress.cached_tokens = *cached_tokens;
         }
     }
     for (number, logprobs) in batch.take_logprobs() {
         if let Some(text) = texts.get_mut(&number) {
-            text.logprobs.push(logprobs);
+            text.progress.logprobs.push(logprobs);
         }
     }
     for (number, token) in tokens {
         // A stop string may just have ended it.
         let Some(text) = texts.get_mut(&number) else { continue };
-        let event = text.advance(model, token);
+        let event = text.progress.advance(model, token).map_err(|error| ApiError::internal(&error));
         let has_ended = !matches!(event, Ok(CompletionEvent { finish: None, .. }));
         // If the client has disconnected, the sequence is dropped before the next step.
         _ = text.events.send(event);
@@ -237,13 +220,36 @@ fn decode_step(
     Ok(())
 }
 
-impl Sequence {
+/// Turns the tokens of one completion into events, for the server and for the verifier.
+pub struct ChoiceProgress {
+    choice: usize,
+    text: CompletionText,
+    count: usize,
+    pub cached_tokens: usize,
+    max_tokens: usize,
+    /// Scores that wait for the next event.
+    pub logprobs: Vec<TokenLogprobs>,
+}
+
+impl ChoiceProgress {
+    /// Starts after the prompt.
+    pub fn new(
+        model: &ServedModel,
+        choice: usize,
+        request: &DecodingRequest,
+        stop: StopStrings,
+    ) -> Result<Self, DataError> {
+        let text = CompletionText::new(&model.codec, &request.prompt, stop)?;
+        let max_tokens = request.max_tokens;
+        Ok(Self { choice, text, count: 0, cached_tokens: 0, max_tokens, logprobs: Vec::new() })
+    }
+
     /// Takes the next token, or the end of the text.
-    fn advance(
+    pub fn advance(
         &mut self,
         model: &ServedModel,
         token: Option<u32>,
-    ) -> Result<CompletionEvent, ApiError> {
+    ) -> Result<CompletionEvent, DataError> {
         let Self { choice, cached_tokens, .. } = *self;
         let logprobs = mem::take(&mut self.logprobs);
         let Some(new) = token else {
@@ -259,8 +265,7 @@ impl Sequence {
             });
         };
         self.count += 1;
-        let pushed = self.text.push(&model.codec, new);
-        let (text, stopped) = pushed.map_err(|error| ApiError::internal(&error))?;
+        let (text, stopped) = self.text.push(&model.codec, new)?;
         let finish = stopped.then_some(FinishReason::Stop);
         Ok(CompletionEvent { choice, cached_tokens, token, text, logprobs, finish })
     }

@@ -10,7 +10,7 @@
 //! * `response` builds the JSON or the event stream; `receipt` is its completion receipt.
 //! * `client_id` keeps the prefix caches of clients apart.
 //! * `logprobs` formats the scores of tokens.
-//! * `saved_completion` parses a saved response; `saved_layout` checks it; `verify` replays it.
+//! * `saved_completion` parses a saved response; `verify` replays it and writes it again.
 //! * `federation` adds encrypted connections, the proxy, and payments in NEURO.
 
 mod access;
@@ -29,7 +29,6 @@ mod receipt;
 mod request;
 mod response;
 mod saved_completion;
-mod saved_layout;
 mod server;
 mod unsupported;
 mod verify;
@@ -42,7 +41,6 @@ pub use fields::read_generation_config;
 pub use model::{ModelIdentity, ServedModel};
 pub(crate) use receipt::{ChoiceReceipt, CompletionReceipt};
 pub use request::{ApiEndpoint, CompletionRequest};
-pub(crate) use saved_completion::ShownChoice;
 pub use saved_completion::{SavedCompletion, Usage};
 pub use server::{Server, ServerOptions};
 pub use verify::{CompletionMismatch, verify};

@@ -184,4 +184,4 @@ fn random_seed() -> u64 {
 /// OpenAI's default `max_tokens` for completions.
 const DEFAULT_TOKENS: usize = 16;
 /// Enough to score 64 prompts of 4,096 tokens.
-const MAX_LOGPROBS: usize = 1 << 18;
+pub const MAX_LOGPROBS: usize = 1 << 18;

@@ -1,5 +1,8 @@
 //! Builds a response: one JSON object, or a stream of server-sent events.
+//!
+//! `verify` runs this writer too, so a change to its output makes saved responses fail their audit.
 
+use std::collections::VecDeque;
 use std::collections::hash_map::RandomState;
 use std::convert::Infallible;
 use std::hash::BuildHasher;
@@ -27,13 +30,40 @@ use super::{ApiError, ChoiceReceipt, ServedModel, Usage};
 pub struct CompletionResponse {
     model: Arc<ServedModel>,
     request: CompletionRequest,
-    id: String,
-    created: u64,
+    metadata: ResponseMetadata,
     choices: Vec<Choice>,
     /// The client's charge.
     charge: Option<Charge>,
     /// Signs the receipt.
     key: Option<Arc<SigningKey>>,
+}
+
+/// The parts of a response that follow from neither the request nor the tokens.
+pub struct ResponseMetadata {
+    pub id: u64,
+    /// Unix time, in seconds.
+    pub created: u64,
+    pub model_name: String,
+    /// The ids of the next tool calls. Further ones are random.
+    pub call_ids: VecDeque<u64>,
+}
+
+impl ResponseMetadata {
+    /// Random ids and the current time.
+    pub fn new(model: &ServedModel) -> Self {
+        let since = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let id = RandomState::new().hash_one(since);
+        let model_name = model.name.clone();
+        Self { id, created: since.as_secs(), model_name, call_ids: VecDeque::new() }
+    }
+
+    /// A call with the next id.
+    fn write_call(&mut self, call: &ToolCall) -> Value {
+        let random = || RandomState::new().hash_one(&call.name) >> (u64::BITS - CALL_ID_BITS);
+        let id = format!("{:09x}", self.call_ids.pop_front().unwrap_or_else(random));
+        let function = json!({ "name": call.name, "arguments": call.arguments.to_text() });
+        json!({ "id": id, "type": "function", "function": function })
+    }
 }
 
 /// One completion of the response.
@@ -52,10 +82,11 @@ struct Choice {
 
 impl Choice {
     /// The whole message of a chat.
-    fn message(&self) -> Value {
+    fn message(&self, metadata: &mut ResponseMetadata) -> Value {
         let mut message = json!({ "role": "assistant", "content": self.text, "refusal": null });
         if !self.tool_calls.is_empty() {
-            message["tool_calls"] = self.tool_calls.iter().map(tool_call_json).collect();
+            message["tool_calls"] =
+                self.tool_calls.iter().map(|call| metadata.write_call(call)).collect();
             if self.text.is_empty() {
                 message["content"] = Value::Null;
             }
@@ -69,6 +100,7 @@ impl CompletionResponse {
     pub fn new(
         model: Arc<ServedModel>,
         request: CompletionRequest,
+        metadata: ResponseMetadata,
         mut charge: Option<Charge>,
         key: Option<Arc<SigningKey>>,
     ) -> Result<Self, DataError> {
@@ -91,10 +123,7 @@ impl CompletionResponse {
             })
         };
         let choices = receipt.choices.iter().map(choice).collect::<Result<_, DataError>>()?;
-        let kind = if request.endpoint == ApiEndpoint::Completions { "cmpl" } else { "chatcmpl" };
-        let since = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        let id = format!("{kind}-{:016x}", RandomState::new().hash_one(since));
-        Ok(Self { model, request, id, created: since.as_secs(), choices, charge, key })
+        Ok(Self { model, request, metadata, choices, charge, key })
     }
 
     /// Consumes all events and returns the whole response.
@@ -104,10 +133,12 @@ impl CompletionResponse {
         }
         // Formatting many log-probabilities must not block other requests.
         let body = spawn_blocking(move || self.whole().map(|whole| whole.to_string())).await;
-        Ok(ResponseBody::Whole(body.map_err(|error| ApiError::internal(&error))??.into()))
+        let body = body.map_err(|error| ApiError::internal(&error))?;
+        Ok(ResponseBody::Whole(body.map_err(|error| ApiError::internal(&error))?.into()))
     }
 
-    fn whole(&mut self) -> Result<Value, ApiError> {
+    /// The response as one object, after all events have been added.
+    pub fn whole(&mut self) -> Result<Value, DataError> {
         let mut choices = Vec::new();
         for index in 0..self.choices.len() {
             let mut value = self.choice(index, self.choices[index].finish);
@@ -115,7 +146,9 @@ impl CompletionResponse {
             let choice = &self.choices[index];
             match self.request.endpoint {
                 ApiEndpoint::Completions => value["text"] = json!(choice.text),
-                ApiEndpoint::ChatCompletions => value["message"] = choice.message(),
+                ApiEndpoint::ChatCompletions => {
+                    value["message"] = choice.message(&mut self.metadata);
+                }
             }
             choices.push(value);
         }
@@ -127,17 +160,7 @@ impl CompletionResponse {
 
     /// The same response as a stream.
     pub fn into_stream(self, events: CompletionEvents) -> ResponseBody {
-        let first = (0..).zip(&self.choices).filter_map(|(index, choice)| {
-            // Chat clients expect the role first.
-            match self.request.endpoint {
-                ApiEndpoint::Completions if choice.text.is_empty() => None,
-                ApiEndpoint::Completions => Some(self.part(index, json!(choice.text), None)),
-                ApiEndpoint::ChatCompletions => {
-                    let delta = json!({ "role": "assistant", "content": "" });
-                    Some(self.part(index, delta, None))
-                }
-            }
-        });
+        let first = (0..self.choices.len()).filter_map(|index| self.opening(index));
         let first = first.map(|part| event(&part)).collect::<String>();
         ResponseBody::Stream(Box::new(EventStream {
             response: self,
@@ -147,8 +170,19 @@ impl CompletionResponse {
         }))
     }
 
-    /// Applies an event and returns it as server-sent events.
-    fn advance(&mut self, new: CompletionEvent) -> Result<String, ApiError> {
+    /// The chunk of a choice that precedes all tokens: the echoed prompt, or the role in a chat.
+    pub fn opening(&self, index: usize) -> Option<Value> {
+        let text = &self.choices[index].text;
+        let new = match self.request.endpoint {
+            ApiEndpoint::Completions if text.is_empty() => return None,
+            ApiEndpoint::Completions => json!(text),
+            ApiEndpoint::ChatCompletions => json!({ "role": "assistant", "content": "" }),
+        };
+        Some(self.part(index, new, None))
+    }
+
+    /// Applies an event and returns its chunks.
+    pub fn advance(&mut self, new: CompletionEvent) -> Result<Vec<Value>, DataError> {
         let choice = new.choice;
         let has_logprobs = !new.logprobs.is_empty();
         self.add(new);
@@ -166,7 +200,7 @@ impl CompletionResponse {
             parts.push(part);
         }
         for (index, call) in self.choices[choice].tool_calls.iter().enumerate() {
-            let mut call = tool_call_json(call);
+            let mut call = self.metadata.write_call(call);
             call["index"] = index.into();
             parts.push(self.part(choice, json!({ "tool_calls": [call] }), None));
         }
@@ -174,7 +208,7 @@ impl CompletionResponse {
             parts.push(self.part(choice, if is_chat { json!({}) } else { json!("") }, finish));
         }
         if !self.has_ended() {
-            return Ok(parts.iter().map(event).collect());
+            return Ok(parts);
         }
         if self.request.include_usage {
             let mut usage = self.head(Vec::new(), "text_completion", "chat.completion.chunk");
@@ -184,10 +218,11 @@ impl CompletionResponse {
         if let Some(last) = parts.last_mut() {
             self.add_receipt(last);
         }
-        Ok(parts.iter().map(event).collect::<String>() + "data: [DONE]\n\n")
+        Ok(parts)
     }
 
-    fn add(&mut self, event: CompletionEvent) {
+    /// Applies an event.
+    pub fn add(&mut self, event: CompletionEvent) {
         let choice = &mut self.choices[event.choice];
         choice.cached_tokens = event.cached_tokens;
         choice.logprobs.extend(event.logprobs);
@@ -215,13 +250,12 @@ impl CompletionResponse {
     }
 
     /// The `logprobs` field of a choice, with the scores that have not been sent.
-    fn take_logprobs(&mut self, index: usize) -> Result<Value, ApiError> {
+    fn take_logprobs(&mut self, index: usize) -> Result<Value, DataError> {
         if self.request.receipt.logprobs.is_none() {
             return Ok(Value::Null);
         }
         let Choice { logprobs, writer, .. } = &mut self.choices[index];
-        let written = writer.write(&self.model.codec, &mem::take(logprobs));
-        written.map_err(|error| ApiError::internal(&error))
+        writer.write(&self.model.codec, &mem::take(logprobs))
     }
 
     fn has_ended(&self) -> bool {
@@ -246,11 +280,12 @@ impl CompletionResponse {
 
     fn head(&self, choices: Vec<Value>, completion: &str, chat: &str) -> Value {
         let is_chat = self.request.endpoint == ApiEndpoint::ChatCompletions;
+        let kind = if is_chat { "chatcmpl" } else { "cmpl" };
         json!({
-            "id": self.id,
+            "id": format!("{kind}-{:016x}", self.metadata.id),
             "object": if is_chat { chat } else { completion },
-            "created": self.created,
-            "model": self.model.name,
+            "created": self.metadata.created,
+            "model": self.metadata.model_name,
             "system_fingerprint": format!("fp_{}", &self.model.hash.to_string()[..16]),
             "choices": choices,
         })
@@ -332,10 +367,16 @@ impl EventStream {
         while text.is_empty() && !self.has_ended {
             let new = ready!(self.events.poll_recv(context));
             let new = new.unwrap_or_else(|| Err(engine_failed()));
-            match new.and_then(|new| self.response.advance(new)) {
-                Ok(new) => {
-                    text = new;
+            let parts = new.and_then(|new| {
+                self.response.advance(new).map_err(|error| ApiError::internal(&error))
+            });
+            match parts {
+                Ok(parts) => {
+                    text = parts.iter().map(event).collect();
                     self.has_ended = self.response.has_ended();
+                    if self.has_ended {
+                        text.push_str("data: [DONE]\n\n");
+                    }
                 }
                 Err(error) => {
                     text = event(&error.to_json());
@@ -357,13 +398,9 @@ impl Drop for EventStream {
     }
 }
 
-/// A call with a new id. Clients send that back, and Mistral's templates want nine characters.
-fn tool_call_json(call: &ToolCall) -> Value {
-    let id = format!("{:09x}", RandomState::new().hash_one(&call.name) >> 28);
-    let function = json!({ "name": call.name, "arguments": call.arguments.to_text() });
-    json!({ "id": id, "type": "function", "function": function })
-}
-
 fn event(value: &Value) -> String {
     format!("data: {value}\n\n")
 }
+
+/// Clients send a call's id back, and Mistral's templates want nine characters.
+pub const CALL_ID_BITS: u32 = 36;

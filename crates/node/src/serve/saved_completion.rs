@@ -1,14 +1,17 @@
-//! Parses a response that a client has saved.
+//! Parses a response that a client has saved, and reads what the server was free to choose.
+//!
+//! A malformed value is read as a default. `verify` then writes that, and reports the difference.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde::Serialize;
+use serde_json::{Value, json};
 
+use super::completion_text::StopStrings;
 use super::fields::MAX_TOP_LOGPROBS;
-use super::request::ApiEndpoint;
-use super::saved_layout::{LayoutCheck, expect_only, require};
+use super::request::{ApiEndpoint, CompletionRequest, MAX_LOGPROBS};
+use super::response::{CALL_ID_BITS, ResponseMetadata};
 use super::{ChoiceReceipt, CompletionReceipt, Error};
 
 /// A response, as the client received it.
@@ -16,67 +19,13 @@ use super::{ChoiceReceipt, CompletionReceipt, Error};
 pub struct SavedCompletion {
     /// What a replay needs.
     pub receipt: CompletionReceipt,
-    /// What the client sees.
-    pub shown: Vec<ShownChoice>,
-    /// The token counts, if the response has them.
-    pub usage: Option<Usage>,
+    /// The whole response, or the events of a stream. Never empty.
+    pub(super) parts: Vec<Value>,
+    pub(super) is_stream: bool,
+    endpoint: ApiEndpoint,
 }
 
-/// The visible part of one completion.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ShownChoice {
-    /// The text, or the content of the message.
-    pub text: String,
-    /// The name and the arguments of each call.
-    pub tool_calls: Vec<[String; 2]>,
-    /// `stop`, `length` or `tool_calls`.
-    pub finish_reason: String,
-    /// The lists in `logprobs` that are not empty, by name.
-    pub logprobs: BTreeMap<String, Vec<Value>>,
-}
-
-impl ShownChoice {
-    /// The endpoint whose format the `logprobs` have.
-    pub(super) fn endpoint(&self) -> ApiEndpoint {
-        let is_chat = self.logprobs.contains_key("content");
-        if is_chat { ApiEndpoint::ChatCompletions } else { ApiEndpoint::Completions }
-    }
-
-    /// Appends the `tool_calls` of a message or of a chunk. Each must be whole, since a client
-    /// would join two that have the same index.
-    fn add_tool_calls(&mut self, calls: &Value, is_stream: bool) -> Result<(), Error> {
-        if calls.is_null() {
-            return Ok(());
-        }
-        let malformed = || Error::Ambiguous("malformed `tool_calls`".into());
-        for call in calls.as_array().ok_or_else(malformed)? {
-            expect_only(call, &["index", "id", "type", "function"])?;
-            expect_only(&call["function"], &["name", "arguments"])?;
-            if call["type"] != "function" || is_stream && call["index"] != self.tool_calls.len() {
-                return Err(malformed());
-            }
-            let text = |name: &str| call["function"][name].as_str().ok_or_else(malformed);
-            self.tool_calls.push([text("name")?.into(), text("arguments")?.into()]);
-        }
-        Ok(())
-    }
-
-    /// Appends the `logprobs` of a response or of a chunk.
-    pub(super) fn add_logprobs(&mut self, logprobs: &Value) -> Result<(), Error> {
-        if !logprobs.is_object() && !logprobs.is_null() {
-            return Err(Error::Ambiguous("malformed `logprobs`".into()));
-        }
-        for (name, list) in logprobs.as_object().into_iter().flatten() {
-            let list = list_items(name, list)?;
-            if !list.is_empty() {
-                self.logprobs.entry(name.clone()).or_default().extend_from_slice(list);
-            }
-        }
-        Ok(())
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Usage {
     /// The prompt tokens. A prompt with several completions counts once.
     pub prompt_tokens: usize,
@@ -105,60 +54,28 @@ impl fmt::Display for Usage {
 impl SavedCompletion {
     /// Reads a response: its JSON, or the server-sent events of a stream.
     pub fn parse(text: &str) -> Result<Self, Error> {
-        let text = &text.replace("\r\n", "\n")[..];
         let is_stream = text.starts_with("data:");
-        let mut text_field = None;
         // In a stream, a byte order mark would hide the first event from some clients.
         let whole = text.trim_start_matches('\u{feff}');
-        let parts = if is_stream { stream_events(text)? } else { vec![whole] };
-        let mut layout = LayoutCheck::default();
-        let mut receipt = None;
-        let mut shown = Vec::<ShownChoice>::new();
-        let mut usage = None;
-        for json in parts {
-            let mut part: Value =
-                serde_json::from_str(json).map_err(|error| Error::Json("not JSON", error))?;
-            if let Some(error) = part.get("error") {
-                return Err(Error::ServerError(error["message"].clone()));
-            }
-            expect_only(&part, RESPONSE_FIELDS)?;
-            for (place, choice) in list_items("choices", &part["choices"])?.iter().enumerate() {
-                let no_index = || Error::Ambiguous("a choice without an index".into());
-                let index = choice["index"].as_u64().ok_or_else(no_index)? as usize;
-                if index >= MAX_CHOICES {
-                    return Err(Error::ChoiceIndex(index));
-                }
-                // In a stream, choices may first appear out of order.
-                shown.resize(shown.len().max(index + 1), ShownChoice::default());
-                let (field, text) = choice_text(choice, is_stream)?;
-                if index != if is_stream && place == 0 { index } else { place } {
-                    return Err(Error::Ambiguous("a choice out of order".into()));
-                }
-                if *text_field.get_or_insert(field) != field {
-                    return Err(Error::Ambiguous("both text and chat messages".into()));
-                }
-                shown[index].text.push_str(text);
-                shown[index].add_tool_calls(&choice[field]["tool_calls"], is_stream)?;
-                shown[index].add_logprobs(&choice["logprobs"])?;
-                shown[index].finish_reason.push_str(choice["finish_reason"].as_str().unwrap_or(""));
-            }
-            layout.check(json, &part, is_stream)?;
-            if !part["usage"].is_null() {
-                let read = serde_json::from_value(part["usage"].take());
-                usage = Some(read.map_err(|error| Error::Json("`usage`", error))?);
-            }
-            if !part["neuroshard"].is_null() {
-                receipt = Some(read_receipt(part["neuroshard"].take())?);
-            }
+        let mut texts = if is_stream { stream_events(text)? } else { vec![whole] };
+        let is_complete = !is_stream || texts.pop_if(|last| *last == "[DONE]").is_some();
+        let mut parts = texts.into_iter().map(parse_part).collect::<Result<Vec<_>, _>>()?;
+        let last = parts.last_mut().ok_or(Error::NoReceipt)?;
+        let receipt = read_receipt(&last["neuroshard"])?;
+        require(is_complete, "a stream without `[DONE]`")?;
+        let endpoint = if last["object"] == "text_completion" {
+            require(receipt.tool_call_format.is_none(), "tool calls outside a chat")?;
+            ApiEndpoint::Completions
+        } else {
+            // The server could pass off a prompt of its own as the model's answer or call.
+            require(!receipt.echo, "a chat with `echo`")?;
+            ApiEndpoint::ChatCompletions
+        };
+        // Servers from before the prefix cache did not write this.
+        if last["usage"].is_object() && last["usage"]["prompt_tokens_details"].is_null() {
+            last["usage"]["prompt_tokens_details"] = json!({ "cached_tokens": 0 });
         }
-        let receipt = receipt.ok_or(Error::NoReceipt)?;
-        if shown.is_empty() || receipt.choices.len() != shown.len() {
-            return Err(Error::ChoiceCount);
-        }
-        // The server could pass off a prompt of its own as the model's answer or call.
-        let is_plain = text_field == Some("text") && receipt.tool_call_format.is_none();
-        require(is_plain || !receipt.echo, "a chat with `echo`")?;
-        Ok(Self { receipt, shown, usage })
+        Ok(Self { receipt, parts, is_stream, endpoint })
     }
 
     /// The length of the longest prompt plus completion, in tokens.
@@ -166,68 +83,124 @@ impl SavedCompletion {
         let count = |c: &ChoiceReceipt| c.prompt_tokens.len() + c.output_tokens.len();
         self.receipt.choices.iter().map(count).max().unwrap_or(0)
     }
+
+    /// The request that this responds to. Its receipt keeps the signature.
+    pub(super) fn request(&self) -> CompletionRequest {
+        let mut receipt = self.receipt.clone();
+        for choice in &mut receipt.choices {
+            choice.output_tokens.clear();
+        }
+        let ignored = items(&self.last()["ignored_fields"]).iter().filter_map(Value::as_str);
+        CompletionRequest {
+            endpoint: self.endpoint,
+            stop: StopStrings::new(&receipt.stop),
+            receipt,
+            cache_salt: None,
+            ignored: ignored.map(str::to_owned).collect(),
+            stream: self.is_stream,
+            include_usage: !self.last()["usage"].is_null(),
+        }
+    }
+
+    /// Ids are read as numbers, so they cannot carry text into the client's next prompt.
+    pub(super) fn metadata(&self) -> ResponseMetadata {
+        let message = if self.is_stream { "delta" } else { "message" };
+        let choices = self.parts.iter().flat_map(|part| items(&part["choices"]));
+        let calls = choices.flat_map(|choice| items(&choice[message]["tool_calls"]));
+        let mut seen = BTreeSet::new();
+        let is_valid = |id: &u64| (*id >> CALL_ID_BITS) == 0 && seen.insert(*id);
+        let call_ids = calls.filter_map(read_id).filter(is_valid).collect();
+        let last = self.last();
+        ResponseMetadata {
+            id: read_id(last).unwrap_or(0),
+            created: last["created"].as_u64().unwrap_or(0),
+            model_name: last["model"].as_str().unwrap_or_default().to_owned(),
+            call_ids,
+        }
+    }
+
+    /// The tokens of all prompts that the server says came from its prefix cache.
+    pub(super) fn cached_tokens(&self) -> usize {
+        let details = &self.last()["usage"]["prompt_tokens_details"];
+        details["cached_tokens"].as_u64().unwrap_or(0) as usize
+    }
+
+    fn last(&self) -> &Value {
+        &self.parts[self.parts.len() - 1]
+    }
 }
 
 /// The data of each server-sent event. Clients disagree about the rest of the SSE standard, so this
-/// accepts only what the server writes: one `data` line per event, and `[DONE]` only at the end.
+/// accepts only one `data` line per event, and one kind of line ending.
 fn stream_events(text: &str) -> Result<Vec<&str>, Error> {
-    let text = text.trim_end_matches('\n');
-    let events = text.strip_suffix("\n\ndata: [DONE]").unwrap_or(text).split("\n\n");
+    let text = text.trim_end_matches(['\r', '\n']);
+    let events = text.split(if text.contains('\r') { "\r\n\r\n" } else { "\n\n" });
     let data = events.map(|it| it.strip_prefix("data: ").filter(|it| !it.contains(['\r', '\n'])));
     let data = data.collect::<Option<_>>();
-    data.ok_or_else(|| Error::Ambiguous("an event that is not one `data` line".into()))
+    data.ok_or(Error::Ambiguous("an event that is not one `data` line"))
 }
 
-/// The items of a list that may be absent. JavaScript would also index an object with the key "0".
-fn list_items<'a>(name: &str, value: &'a Value) -> Result<&'a [Value], Error> {
-    match value {
-        Value::Null => Ok(&[]),
-        Value::Array(items) => Ok(items),
-        _ => Err(Error::Ambiguous(format!("a field {name:.40?} that is not a list"))),
+/// Parses a whole response or one event. Parsers disagree about duplicate keys.
+fn parse_part(text: &str) -> Result<Value, Error> {
+    let part: Value = serde_json::from_str(text).map_err(|error| Error::Json("not JSON", error))?;
+    if let Some(error) = part.get("error") {
+        return Err(Error::ServerError(error["message"].clone()));
     }
+    require(count_keys(text) == count_keys(&part.to_string()), "a duplicate key")?;
+    Ok(part)
 }
 
-/// The field of a choice that has its text, and that text. Nothing else that a client would show
-/// may be there, because the replay would not cover it.
-fn choice_text(choice: &Value, is_stream: bool) -> Result<(&'static str, &str), Error> {
-    let chat = if is_stream { "delta" } else { "message" };
-    let field = if choice[chat].is_null() { "text" } else { chat };
-    expect_only(choice, &["index", "finish_reason", "logprobs", field])?;
-    expect_only(&choice[chat], &["role", "content", "tool_calls"])?;
-    let role = &choice[chat]["role"];
-    match if choice[chat].is_object() { &choice[chat]["content"] } else { &choice["text"] } {
-        _ if !role.is_null() && role != "assistant" => Err(Error::Ambiguous("another role".into())),
-        Value::String(text) => Ok((field, text)),
-        Value::Null if choice[field].is_object() => Ok((field, "")),
-        _ => Err(Error::Ambiguous(format!("a `{field}` that is not text"))),
+/// The number of keys in valid JSON, which is that of the colons outside strings.
+fn count_keys(json: &str) -> usize {
+    let mut count = 0;
+    let mut is_in_string = false;
+    let mut bytes = json.bytes();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => is_in_string = !is_in_string,
+            b':' if !is_in_string => count += 1,
+            _ => {}
+        }
     }
+    count
 }
 
-fn read_receipt(value: Value) -> Result<CompletionReceipt, Error> {
+fn read_receipt(value: &Value) -> Result<CompletionReceipt, Error> {
+    if value.is_null() {
+        return Err(Error::NoReceipt);
+    }
     let version = value["version"].clone();
     if version != CompletionReceipt::VERSION {
         return Err(Error::Version(version));
     }
-    // A replay keeps this many scores per token in memory.
-    if let Some(top) = value["logprobs"].as_u64().filter(|&top| top > MAX_TOP_LOGPROBS as u64) {
-        return Err(Error::Logprobs(top));
+    let receipt = serde_json::from_value::<CompletionReceipt>(value.clone());
+    let receipt = receipt.map_err(|error| Error::Json("`neuroshard`", error))?;
+    require(!receipt.choices.is_empty(), "a receipt without choices")?;
+    // A replay keeps all scores in memory.
+    if let Some(top) = receipt.logprobs {
+        let echo = usize::from(receipt.echo);
+        let scored = |it: &ChoiceReceipt| echo * it.prompt_tokens.len() + it.output_tokens.len();
+        let tokens: usize = receipt.choices.iter().map(scored).sum();
+        let fits = top <= MAX_TOP_LOGPROBS as usize && tokens * top.max(1) <= MAX_LOGPROBS;
+        require(fits, "so many `logprobs`")?;
     }
-    serde_json::from_value(value).map_err(|error| Error::Json("`neuroshard`", error))
+    Ok(receipt)
 }
 
-const RESPONSE_FIELDS: &[&str] = &[
-    "id",
-    "object",
-    "created",
-    "model",
-    "system_fingerprint",
-    "choices",
-    "usage",
-    "neuroshard",
-    "ignored_fields",
-];
-/// No server returns more choices for one request.
-const MAX_CHOICES: usize = 1 << 16;
+/// Refuses a response for having `what`, unless the condition holds.
+fn require(holds: bool, what: &'static str) -> Result<(), Error> {
+    if holds { Ok(()) } else { Err(Error::Ambiguous(what)) }
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[][..], Vec::as_slice)
+}
+
+/// The hexadecimal number that ends the `id` of a response or of a call.
+fn read_id(object: &Value) -> Option<u64> {
+    u64::from_str_radix(object["id"].as_str()?.rsplit('-').next()?, 16).ok()
+}
 
 #[cfg(test)]
 mod tests {
@@ -241,23 +214,9 @@ mod tests {
             "choices":[{"seed":1,"prompt_tokens":[1],"output_tokens":[2,3]}]}"#
             .replace("\"00\"", &format!("\"{}\"", "0".repeat(64)))
             .replace('\n', "");
-        let whole = format!(
-            r#"{{"choices":[{{"index":0,"message":{{"content":"ab"}},
-            "finish_reason":"stop"}}],{receipt}}}"#
-        );
-        let stream = format!(
-            "data: {{\"choices\":[{{\"index\":0,\"delta\":{{\"content\":\"a\"}}}}]}}\n\n\
-             data: {{\"choices\":[{{\"index\":0,\"delta\":{{\"content\":\"b\"}}}}]}}\r\n\r\n\
-             data: {{\"choices\":[{{\"index\":0,\"delta\":{{}},\
-             \"finish_reason\":\"stop\"}}],{receipt}}}\n\n\
-             data: [DONE]\n\n"
-        );
-        let whole = SavedCompletion::parse(&whole).unwrap();
-        let stream = SavedCompletion::parse(&stream).unwrap();
-        assert_eq!((&whole.shown, &whole.receipt), (&stream.shown, &stream.receipt));
-        let text = "ab".into();
-        let finish_reason = "stop".into();
-        assert_eq!(whole.shown, [ShownChoice { text, finish_reason, ..ShownChoice::default() }]);
+        let whole = SavedCompletion::parse(&format!("{{{receipt}}}")).unwrap();
+        let stream = format!("data: {{}}\r\n\r\ndata: {{{receipt}}}\r\n\r\ndata: [DONE]\r\n");
+        assert_eq!(whole.receipt, SavedCompletion::parse(&stream).unwrap().receipt);
         // The signature covers this text, so it must not gain the settings that were added later.
         let written = format!("\"neuroshard\":{}", serde_json::to_string(&whole.receipt).unwrap());
         assert_eq!(written, receipt.replace(' ', ""));
@@ -270,17 +229,8 @@ mod tests {
             ("", "not JSON"),
             ("{}", "no field `neuroshard`"),
             (r#"{"error":{"message":"too long"}}"#, "too long"),
-            (r#"{"choices":[{"index":99999}]}"#, "index 99999"),
             (r#"{"neuroshard":{"version":9}}"#, "version 9"),
             (r#"{"neuroshard":{"version":1}}"#, "missing field"),
-            (r#"{"neuroshard":{"version":1,"logprobs":21}}"#, "21 alternatives"),
-            (r#"{"usage":1}"#, "`usage`"),
-            // A client would show something that the replay does not cover.
-            (r#"{"choices":[{"index":0,"text":"a","message":{"content":"b"}}]}"#, "\"text\""),
-            (r#"{"choices":[{"index":0,"message":{"content":["b"]}}]}"#, "not text"),
-            (r#"{"choices":[{"index":0,"message":{"tool_calls":[1]}}]}"#, "tool_calls"),
-            (r#"{"choices":[{"index":0,"message":{"role":"system"}}]}"#, "another role"),
-            (r#"{"choices":[{"index":0,"text":"a"},{"index":0,"text":"b"}]}"#, "out of order"),
             (":\rdata: {\"usage\":1}\r\r\ndata: {}", "not JSON"),
             ("data: {}\n\ndata: [DONE]\n\ndata: {\"usage\":1}", "not JSON"),
             (" data: {}\n\ndata: {}", "not JSON"),
@@ -288,19 +238,10 @@ mod tests {
             ("data: {}\ndata: {}", "one `data` line"),
             ("data: {\r}", "one `data` line"),
             ("data: {}\n\n{}", "one `data` line"),
-            (r#"{"output_text":"a"}"#, "the field"),
-            (r#"data: {"choices":{"0":{"index":0,"text":"a"}}}"#, "not a list"),
-            (r#"{"choices":[{"index":0,"text":"","logprobs":{"tokens":"a"}}]}"#, "not a list"),
-            (r#"data: {"Choices":[{"index":0,"text":"a"}]}"#, "the field"),
-            (r#"data: {"choice\u017f":[{"index":0,"text":"a"}]}"#, "the field"),
-            (r#"{"choices":[{"index":0,"text":"a","Text":""}]}"#, "the field"),
             ("data: \u{a0}{}", "not JSON"),
             ("data: {}\n\nevent: other\ndata: {}", "one `data` line"),
-            (
-                "data: {\"choices\":[{\"index\":0,\"text\":\"a\"}]}\n\n\
-                 data: {\"choices\":[{\"index\":0,\"delta\":{}}]}",
-                "both text and chat",
-            ),
+            ("data: {}\r\n\r\ndata: {}\n\ndata: {}", "one `data` line"),
+            ("data: [DONE]", "no field `neuroshard`"),
         ] {
             let error = SavedCompletion::parse(text).unwrap_err().to_string();
             assert!(error.contains(why), "{text}: {error}");

@@ -17,7 +17,7 @@ pub fn is_unsupported(name: &str, value: &Value) -> bool {
 }
 
 /// Whether a value is null, false, zero or empty.
-pub fn is_empty(value: &Value) -> bool {
+fn is_empty(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::Bool(flag) => !flag,

@@ -1,18 +1,26 @@
 //! Verifies a completion by replaying it.
 //!
+//! Invariant: a response verifies only if it equals, as JSON, what the server's own writer makes of
+//! the replayed tokens. No text, call, score or chunk boundary is read from the response, so a
+//! client sees what an honest server would have shown it. The writer takes only the receipt, the
+//! metadata that `saved_completion` reads, and the order in which the choices of a stream advance.
+//! The one exception is the null fields that SDKs add when they save a whole response.
+//!
 //! All tokens are known, so they are processed many at a time, as in prefill. The logits are
 //! bitwise identical to those of token-by-token decoding (docs/reference/arithmetic.md, section 7).
 
-use neuroshard_data::ToolCallFormat;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
 use neuroshard_kernels::ops::run_in_pool;
 use neuroshard_train::model::{DecodingRequest, KvCache, NewTokens, TokenLogprobs};
 use rayon::prelude::*;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::completion_text::{CompletionText, FinishReason, StopStrings};
-use super::logprobs::LogprobsWriter;
-use super::{Error, SavedCompletion, ServedModel, ShownChoice, Usage};
+use super::engine::{ChoiceProgress, CompletionEvent};
+use super::response::CompletionResponse;
+use super::{Error, SavedCompletion, ServedModel};
 
 /// Where a completion differs from its replay.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -35,9 +43,9 @@ pub enum CompletionMismatch {
     },
     /// The tokens are right, but the client was shown something else.
     Shown {
-        /// The field of the response.
+        /// The path of the field, such as `choices[0].text` or `events[2].id`.
         field: String,
-        /// Its value.
+        /// Its value as JSON, or `nothing`.
         claimed: String,
         /// The value that follows from the tokens.
         computed: String,
@@ -48,7 +56,7 @@ pub enum CompletionMismatch {
 /// is no verdict.
 pub fn verify(
     saved: &SavedCompletion,
-    model: &ServedModel,
+    model: &Arc<ServedModel>,
 ) -> Result<Option<CompletionMismatch>, Error> {
     if saved.receipt.model != model.hash {
         return Err(Error::OtherModel { claimed: saved.receipt.model, own: model.hash });
@@ -58,74 +66,124 @@ pub fn verify(
     if format.is_some() && format != model.tool_call_format() {
         return Err(Error::ToolCallFormat);
     }
-    let stop = StopStrings::new(&saved.receipt.stop);
-    for (choice, (shown, request)) in saved.shown.iter().zip(saved.receipt.requests()).enumerate() {
-        let computed = match compute(saved, choice, &request, stop.clone(), model)? {
-            Ok(computed) => computed,
+    let request = saved.request();
+    let mut choices = Vec::new();
+    for (choice, decoding) in saved.receipt.requests().enumerate() {
+        if !is_valid_prompt(&decoding.prompt, model.packed.vocab()) {
+            return Err(Error::Prompt { choice });
+        }
+        let mut progress = ChoiceProgress::new(model, choice, &decoding, request.stop.clone())?;
+        // A response shows only the sum.
+        progress.cached_tokens = if choice == 0 { saved.cached_tokens() } else { 0 };
+        match replay_events(saved, choice, &decoding, progress, model)? {
+            Ok(events) => choices.push(events),
             Err(mismatch) => return Ok(Some(mismatch)),
-        };
-        if let Some(mismatch) = compare(choice, shown, &computed) {
-            return Ok(Some(mismatch));
         }
     }
-    let usage = Usage::from_choices(&saved.receipt.choices);
-    Ok(saved.usage.filter(|claimed| *claimed != usage).map(|claimed| CompletionMismatch::Shown {
-        field: "usage".into(),
-        claimed: claimed.to_string(),
-        computed: usage.to_string(),
-    }))
+    let mut response =
+        CompletionResponse::new(model.clone(), request, saved.metadata(), None, None)?;
+    if saved.is_stream {
+        return compare_stream(&saved.parts, response, &mut choices);
+    }
+    for event in choices.into_iter().flatten() {
+        response.add(event);
+    }
+    let whole = response.whole()?;
+    Ok(compare("", saved.parts.first(), Some(&whole)))
 }
 
-/// The first field of a choice that differs.
-fn compare(choice: usize, shown: &ShownChoice, own: &ShownChoice) -> Option<CompletionMismatch> {
-    let mismatch = |field: &str, claimed: &str, computed: &str| {
-        (claimed != computed).then(|| CompletionMismatch::Shown {
-            field: format!("choices[{choice}].{field}"),
-            claimed: claimed.into(),
-            computed: computed.into(),
-        })
-    };
-    let logprobs = |name: &String| {
-        let lists = [shown, own].map(|it| it.logprobs.get(name).map_or(&[][..], Vec::as_slice));
-        let [claimed, computed] = lists;
-        let i =
-            (0..claimed.len().max(computed.len())).find(|&i| claimed.get(i) != computed.get(i))?;
-        let text = |list: &[Value]| list.get(i).map_or("nothing".into(), Value::to_string);
-        mismatch(&format!("logprobs.{}[{i}]", name.escape_debug()), &text(claimed), &text(computed))
-    };
-    let calls = |choice: &ShownChoice| format!("{:?}", choice.tool_calls);
-    mismatch("text", &shown.text, &own.text)
-        .or_else(|| mismatch("tool_calls", &calls(shown), &calls(own)))
-        .or_else(|| mismatch("finish_reason", &shown.finish_reason, &own.finish_reason))
-        .or_else(|| own.logprobs.keys().chain(shown.logprobs.keys()).find_map(logprobs))
+/// Writes the events of all `choices` as a stream, up to its first difference from `saved`.
+fn compare_stream(
+    saved: &[Value],
+    mut response: CompletionResponse,
+    choices: &mut [VecDeque<CompletionEvent>],
+) -> Result<Option<CompletionMismatch>, Error> {
+    let compare_at =
+        |at: usize, own: Option<&Value>| compare(&format!("events[{at}]"), saved.get(at), own);
+    let mut unopened = 0..choices.len();
+    let mut at = 0;
+    loop {
+        let parts: Vec<Value> = if let Some(choice) = unopened.next() {
+            response.opening(choice).into_iter().collect()
+        } else if let Some(event) = next_event(choices, saved.get(at)) {
+            response.advance(event)?
+        } else {
+            return Ok(compare_at(at, None));
+        };
+        for part in &parts {
+            if let Some(mismatch) = compare_at(at, Some(part)) {
+                return Ok(Some(mismatch));
+            }
+            at += 1;
+        }
+    }
 }
 
-/// What the client should have been shown, or the first token that differs.
-fn compute(
+/// The next event of the choice that `chunk` names, or else of any that has not ended.
+fn next_event(
+    choices: &mut [VecDeque<CompletionEvent>],
+    chunk: Option<&Value>,
+) -> Option<CompletionEvent> {
+    let index = chunk.and_then(|chunk| chunk["choices"][0]["index"].as_u64());
+    let named = index.and_then(|index| choices.get_mut(index as usize)?.pop_front());
+    named.or_else(|| choices.iter_mut().find_map(VecDeque::pop_front))
+}
+
+/// The first difference at or below `path`.
+fn compare(path: &str, saved: Option<&Value>, own: Option<&Value>) -> Option<CompletionMismatch> {
+    match (saved, own) {
+        _ if saved == own => None,
+        (Some(Value::Object(saved)), Some(Value::Object(own))) => {
+            let added = saved.iter().filter(|(name, value)| {
+                !own.contains_key(name.as_str()) && !is_added_by_sdk(path, name, value)
+            });
+            own.iter().chain(added).find_map(|(name, _)| {
+                let path = format!("{path}.{}", name.escape_debug());
+                compare(&path, saved.get(name), own.get(name))
+            })
+        }
+        (Some(Value::Array(saved)), Some(Value::Array(own))) => {
+            let mut indices = 0..saved.len().max(own.len());
+            indices.find_map(|i| compare(&format!("{path}[{i}]"), saved.get(i), own.get(i)))
+        }
+        // JavaScript saves 1.0 as 1.
+        (Some(saved), Some(own)) if own.is_f64() && saved.as_f64() == own.as_f64() => None,
+        _ => {
+            let [claimed, computed] =
+                [saved, own].map(|it| it.map_or("nothing".to_owned(), Value::to_string));
+            let field = path.trim_start_matches('.').to_owned();
+            Some(CompletionMismatch::Shown { field, claimed, computed })
+        }
+    }
+}
+
+/// SDKs add null fields when they save a whole response. Such a field must not pass for a token in
+/// `logprobs`, for another format's text, or for a real field in Go, which ignores case.
+fn is_added_by_sdk(path: &str, name: &str, value: &Value) -> bool {
+    value.is_null()
+        && !path.starts_with("events")
+        && !path.contains(".logprobs.")
+        && !["text", "message", "delta"].contains(&name)
+        && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
+}
+
+/// The events that the engine sends for a choice, or the first token that differs.
+fn replay_events(
     saved: &SavedCompletion,
     choice: usize,
     request: &DecodingRequest,
-    stop: StopStrings,
+    mut progress: ChoiceProgress,
     model: &ServedModel,
-) -> Result<Result<ShownChoice, CompletionMismatch>, Error> {
-    let receipt = &saved.receipt;
+) -> Result<Result<VecDeque<CompletionEvent>, CompletionMismatch>, Error> {
     let codec = &model.codec;
-    let prompt = &request.prompt;
-    let output = &receipt.choices[choice].output_tokens;
-    if !is_valid_prompt(prompt, model.packed.vocab()) {
-        return Err(Error::Prompt { choice });
-    }
-    let mut text = CompletionText::new(codec, prompt, stop)?;
-    let mut shown = if receipt.echo { model.prompt_text(prompt)? } else { String::new() };
-    let mut end = (request.max_tokens == 0).then_some(FinishReason::Length);
-    let Replay { tokens, mut logprobs } = replay(request, output, model)?;
-    for (position, token) in tokens.into_iter().enumerate() {
-        if end.is_some() {
-            // The server never sampled this token.
-            logprobs.pop();
-        }
-        // A finished completion has no more tokens.
-        let computed = (end.is_none() && !model.stop_tokens.contains(&token)).then_some(token);
+    let output = &saved.receipt.choices[choice].output_tokens;
+    let Replay { prompt_logprobs, samples } = replay(request, output, model)?;
+    progress.logprobs = prompt_logprobs;
+    let mut events = VecDeque::<CompletionEvent>::new();
+    for (position, (token, logprobs)) in samples.into_iter().enumerate() {
+        let has_ended = events.back().is_some_and(|event| event.finish.is_some());
+        let is_sampled = !has_ended && position < request.max_tokens;
+        let computed = (is_sampled && !model.stop_tokens.contains(&token)).then_some(token);
         let claimed = output.get(position).copied();
         if claimed != computed {
             let text_of =
@@ -139,37 +197,12 @@ fn compute(
                 computed: text_of(computed)?,
             }));
         }
-        let Some(token) = claimed else {
-            end = end.or(Some(FinishReason::Stop));
-            continue;
-        };
-        let (new, stopped) = text.push(codec, token)?;
-        shown.push_str(&new);
-        end = if stopped {
-            Some(FinishReason::Stop)
-        } else {
-            (position + 1 == request.max_tokens).then_some(FinishReason::Length)
-        };
+        if !has_ended {
+            progress.logprobs.extend(logprobs.filter(|_| is_sampled));
+            events.push_back(progress.advance(model, computed)?);
+        }
     }
-    shown.push_str(&text.finish());
-    let mut computed = show(shown, end, receipt.tool_call_format.as_ref());
-    if request.logprobs.is_some() {
-        let endpoint = saved.shown[choice].endpoint();
-        let mut writer = LogprobsWriter::new(model, endpoint, prompt, receipt.echo);
-        computed.add_logprobs(&writer.write(codec, &logprobs)?)?;
-    }
-    Ok(Ok(computed))
-}
-
-/// What a client is shown of a completion with this text, but for the scores.
-fn show(text: String, end: Option<FinishReason>, format: Option<&ToolCallFormat>) -> ShownChoice {
-    let (text, calls) = match format {
-        Some(format) => format.parse(&text),
-        None => (text, Vec::new()),
-    };
-    let finish_reason = end.map_or("", |end| end.with_calls(&calls).name()).to_owned();
-    let tool_calls = calls.into_iter().map(|call| [call.name, call.arguments.to_text()]).collect();
-    ShownChoice { text, tool_calls, finish_reason, ..ShownChoice::default() }
+    Ok(Ok(events))
 }
 
 fn is_valid_prompt(prompt: &[u32], vocab: usize) -> bool {
@@ -178,10 +211,10 @@ fn is_valid_prompt(prompt: &[u32], vocab: usize) -> bool {
 
 /// What the model computes for a given completion.
 struct Replay {
-    /// The token that it samples at each position of the completion, and after it.
-    tokens: Vec<u32>,
-    /// The requested scores: of the prompt, then of `tokens`.
-    logprobs: Vec<TokenLogprobs>,
+    /// The scores of the prompt, if they were requested.
+    prompt_logprobs: Vec<TokenLogprobs>,
+    /// The token that it samples at each position of the completion and after it, with its scores.
+    samples: Vec<(u32, Option<TokenLogprobs>)>,
 }
 
 fn replay(request: &DecodingRequest, output: &[u32], model: &ServedModel) -> Result<Replay, Error> {
@@ -196,7 +229,7 @@ fn replay(request: &DecodingRequest, output: &[u32], model: &ServedModel) -> Res
     if first > 0 {
         model.packed.append(kernels, &mut [NewTokens { sequence, tokens: &tokens[..first] }])?;
     }
-    let mut replay = Replay { tokens: Vec::new(), logprobs: Vec::new() };
+    let mut replay = Replay { prompt_logprobs: Vec::new(), samples: Vec::new() };
     for tokens in tokens[first..].chunks(ROWS) {
         let next = sequence.position() + 1;
         let logits =
@@ -210,8 +243,10 @@ fn replay(request: &DecodingRequest, output: &[u32], model: &ServedModel) -> Res
         };
         let rows = || logits.par_chunks(vocab).enumerate().map(compute).collect::<Vec<_>>();
         for (token, logprobs) in run_in_pool(kernels, rows) {
-            replay.tokens.extend(token);
-            replay.logprobs.extend(logprobs);
+            match token {
+                Some(token) => replay.samples.push((token, logprobs)),
+                None => replay.prompt_logprobs.extend(logprobs),
+            }
         }
     }
     Ok(replay)

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::future::ready;
 use std::io;
 use std::path::Path;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard::job::{Model, PoolTask};
@@ -31,8 +31,9 @@ pub type FileAnswer = Result<u64, FileFailure>;
 
 static RUNTIME: LazyLock<Runtime> =
     LazyLock::new(|| Builder::new_current_thread().enable_time().build().unwrap());
-static MODEL: LazyLock<ServedModel> =
-    LazyLock::new(|| Model::open("tests/golden/run-version-1").unwrap().load_served(64).unwrap());
+pub static MODEL: LazyLock<Arc<ServedModel>> = LazyLock::new(|| {
+    Arc::new(Model::open("tests/golden/run-version-1").unwrap().load_served(64).unwrap())
+});
 
 /// Signatures cover encodings, so a value must have only one.
 pub fn decode<T: BorshDeserialize + BorshSerialize>(bytes: &[u8]) -> io::Result<T> {
