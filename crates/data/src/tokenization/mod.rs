@@ -3,6 +3,7 @@
 pub(crate) mod end_token;
 pub(crate) mod side_files;
 pub(crate) mod special_tokens;
+mod supported;
 pub(crate) mod text_codec;
 pub(crate) mod tokenizer;
 pub(crate) mod tokenizer_training;

@@ -9,15 +9,12 @@ use std::path::Path;
 use neuroshard_base::crypto::{Domain, Hash};
 use rayon::prelude::*;
 use serde_json::Value;
-use tokenizers::{
-    ModelWrapper, NormalizedString, Normalizer, NormalizerWrapper, PaddingParams,
-    PostProcessorWrapper,
-};
+use tokenizers::{NormalizedString, Normalizer};
 
 use super::special_tokens::{SpecialTokens, TokenSpan, leading_tokens, replace_rarest};
 use crate::preparation::text::Pieces;
 use crate::storage::shard::read_bounded;
-use crate::tokenization::end_token;
+use crate::tokenization::{end_token, supported};
 use crate::{ChatTemplate, DataError, MASKED};
 
 /// The token between documents.
@@ -64,17 +61,10 @@ impl Tokenizer {
         find_end: impl FnOnce(&tokenizers::Tokenizer) -> Result<u32, Unusable>,
     ) -> Result<Self, DataError> {
         let fail = |e: Unusable| DataError::Tokenizer { path: path.into(), reason: e.to_string() };
-        let whole = serde_json::from_slice(&json).map_err(|e| fail(Unusable::Parse(e.into())))?;
-        check_json(&whole).map_err(fail)?;
+        let whole: Value =
+            serde_json::from_slice(&json).map_err(|e| fail(Unusable::Parse(e.into())))?;
         let bos = leading_tokens(&whole["post_processor"]);
-        drop(whole);
-        // Not `from_bytes`, which is generic and would compile the library's parser a second time.
-        let parsed = str::from_utf8(&json).map_err(Into::into).and_then(str::parse);
-        let mut inner: tokenizers::Tokenizer = parsed.map_err(|e| fail(Unusable::Parse(e)))?;
-        check_model(inner.get_model()).map_err(fail)?;
-        inner.with_truncation(None).map_err(|e| fail(Unusable::Parse(e)))?;
-        inner.with_padding(None::<PaddingParams>);
-        inner.with_post_processor(None::<PostProcessorWrapper>);
+        let mut inner = supported::build(whole).map_err(fail)?;
         inner.set_encode_special_tokens(true);
         let end_of_text = find_end(&inner).map_err(fail)?;
         let largest = inner.get_vocab(true).into_values().max().unwrap_or(0);
@@ -106,11 +96,10 @@ impl Tokenizer {
     }
 
     /// The text after the tokenizer's Unicode normalization (NFC in Qwen's), which preserves
-    /// meaning. Other normalizers are not applied.
+    /// meaning.
     fn normalized(&self, text: &str) -> tokenizers::Result<String> {
         let mut text = NormalizedString::from(text);
-        let normalizer = self.inner.get_normalizer();
-        if let Some(normalizer) = normalizer.filter(|normalizer| is_unicode_form(normalizer)) {
+        if let Some(normalizer) = self.inner.get_normalizer() {
             normalizer.normalize(&mut text)?;
         }
         Ok(text.get().to_owned())
@@ -357,14 +346,17 @@ pub(crate) enum Unusable {
     Model(&'static str),
     #[error("has dropout, so tokenization is not deterministic; set it to null")]
     Dropout,
-    #[error("has a Precompiled normalizer; a byte-level BPE is needed")]
-    Precompiled,
+    #[error(
+        "its {0} has the unsupported or repeated step {1:?}; a byte-level BPE that round-trips \
+         every text is needed"
+    )]
+    Step(&'static str, String),
     #[error("its post_processor adds unknown tokens, or too many; set it to null")]
     PostProcessor,
     #[error("token {0}: at most {MAX_VOCAB} are supported")]
     TooLarge(u32),
     #[error(
-        "does not round-trip every text: it changes letters or spaces (see its normalizer and \
+        "does not round-trip every text: it changes letters or spaces (see its \
          add_prefix_space), or lacks bytes; a byte-level BPE is needed"
     )]
     Lossy,
@@ -379,50 +371,10 @@ pub(crate) enum Unusable {
     Settings(&'static str, serde_json::Error),
 }
 
-/// Checks that the model's type is byte-level BPE.
-fn check_model(model: &ModelWrapper) -> Result<(), Unusable> {
-    let other = match model {
-        ModelWrapper::BPE(bpe) if bpe.dropout.is_some_and(|p| p != 0.0) => {
-            return Err(Unusable::Dropout);
-        }
-        ModelWrapper::BPE(bpe) if bpe.byte_fallback => {
-            "SentencePiece BPE (as in Llama 2 and Gemma)"
-        }
-        ModelWrapper::BPE(_) => return Ok(()),
-        ModelWrapper::WordPiece(_) => "WordPiece (as in BERT)",
-        ModelWrapper::WordLevel(_) => "WordLevel",
-        ModelWrapper::Unigram(_) => "Unigram (as in T5)",
-    };
-    Err(Unusable::Model(other))
-}
-
-/// Whether a normalizer only applies Unicode normalization.
-fn is_unicode_form(normalizer: &NormalizerWrapper) -> bool {
-    match normalizer {
-        NormalizerWrapper::NFC(_)
-        | NormalizerWrapper::NFD(_)
-        | NormalizerWrapper::NFKC(_)
-        | NormalizerWrapper::NFKD(_) => true,
-        NormalizerWrapper::Sequence(all) => all.as_ref().iter().all(is_unicode_form),
-        _ => false,
-    }
-}
-
-/// Rejects files that would make the crate panic: those with the tables of a `Precompiled`
-/// normalizer, which no byte-level tokenizer has.
-fn check_json(whole: &Value) -> Result<(), Unusable> {
-    let mut parts = vec![&whole["normalizer"]];
-    while let Some(part) = parts.pop() {
-        if part["type"] == "Precompiled" || part.get("precompiled_charsmap").is_some() {
-            return Err(Unusable::Precompiled);
-        }
-        parts.extend(part["normalizers"].as_array().into_iter().flatten());
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn from_json(json: &[u8]) -> Result<Tokenizer, DataError> {
@@ -449,17 +401,28 @@ mod tests {
     }
 
     #[test]
-    fn unchecked_precompiled_charsmaps_are_rejected() {
+    fn components_that_panic_or_expand_the_text_never_reach_the_crate() {
         let text = ["some words, ".repeat(9)];
         let trained = Tokenizer::train(Path::new("t"), 270, text.into_iter(), 1, || {}).unwrap();
-        let mut whole: Value = serde_json::from_slice(trained.json()).unwrap();
-        let table = serde_json::json!({ "type": "Precompiled", "precompiled_charsmap": "AAAA" });
-        for normalizer in
-            [table.clone(), serde_json::json!({ "type": "Sequence", "normalizers": [table] })]
-        {
-            whole["normalizer"] = normalizer;
-            let error = from_json(&serde_json::to_vec(&whole).unwrap()).unwrap_err().to_string();
-            assert!(error.contains("Precompiled"), "{error}");
+        let good: Value = serde_json::from_slice(trained.json()).unwrap();
+        let table = json!({ "type": "Precompiled", "precompiled_charsmap": "AAAA" });
+        let mut model = good["model"].clone();
+        model["continuing_subword_prefix"] = "####".into();
+        let twice = [&good["pre_tokenizer"]; 2];
+        for (field, value, why) in [
+            ("normalizer", table.clone(), "Precompiled"),
+            ("normalizer", json!({ "type": "Sequence", "normalizers": [table] }), "Precompiled"),
+            ("pre_tokenizer", json!({ "type": "FixedLength", "length": 0 }), "FixedLength"),
+            ("pre_tokenizer", json!({ "type": "Sequence", "pretokenizers": twice }), "repeated"),
+            ("decoder", json!({ "type": "Strip", "content": "A", "start": 1, "stop": 9 }), "Strip"),
+            ("model", model, "word markers"),
+        ] {
+            let overridden = format!("{{{field:?}:{value},{}", &good.to_string()[1..]);
+            assert!(from_json(overridden.as_bytes()).unwrap().is_equivalent(&trained));
+            let mut bad = good.clone();
+            bad[field] = value;
+            let error = from_json(bad.to_string().as_bytes()).unwrap_err().to_string();
+            assert!(error.contains(why), "{error}");
         }
     }
 }

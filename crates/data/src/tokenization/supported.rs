@@ -1,0 +1,66 @@
+//! The subset of `tokenizer.json` that byte-level BPE tokenizers use.
+//!
+//! The `tokenizers` crate trusts its file: other components can panic, or expand a text without
+//! bound. So the crate sees only what has passed this allowlist.
+
+use serde_json::Value;
+
+use super::tokenizer::Unusable;
+
+/// Builds the tokenizer without truncation, padding and post-processor. Its normalizer, if any,
+/// applies only Unicode normalization.
+pub(super) fn build(mut whole: Value) -> Result<tokenizers::Tokenizer, Unusable> {
+    check_model(&whole["model"])?;
+    for (stage, list, allowed) in STAGES {
+        let mut steps = vec![&whole[stage]];
+        let mut byte_levels = 0;
+        while let Some(step) = steps.pop() {
+            let kind = step["type"].as_str().unwrap_or_default();
+            // Each one can double the length of the text.
+            byte_levels += usize::from(kind == "ByteLevel");
+            match step[list].as_array() {
+                Some(inner) if kind == "Sequence" => steps.extend(inner),
+                _ if step.is_null() || allowed.contains(&kind) && byte_levels <= 1 => {}
+                _ => return Err(Unusable::Step(stage, kind.chars().take(40).collect())),
+            }
+        }
+    }
+    for unused in ["truncation", "padding", "post_processor"] {
+        whole[unused] = Value::Null;
+    }
+    whole["model"]["type"] = "BPE".into();
+    // Not the file's own text, in which a duplicate key could hide a component from the checks.
+    let text = whole.to_string();
+    drop(whole);
+    text.parse().map_err(Unusable::Parse)
+}
+
+fn check_model(model: &Value) -> Result<(), Unusable> {
+    let is_set = |field: &str| model[field].as_str().is_some_and(|text| !text.is_empty());
+    // Old files, such as GPT-2's, do not name the type.
+    let other = match model["type"].as_str().or(model.get("merges").map(|_| "BPE")) {
+        Some("BPE") if model["dropout"].as_f64().is_some_and(|p| p != 0.0) => {
+            return Err(Unusable::Dropout);
+        }
+        Some("BPE") if model["byte_fallback"] == true => {
+            "SentencePiece BPE (as in Llama 2 and Gemma)"
+        }
+        Some("BPE") if is_set("continuing_subword_prefix") || is_set("end_of_word_suffix") => {
+            "BPE with word markers (as in CLIP)"
+        }
+        Some("BPE") => return Ok(()),
+        Some("WordPiece") => "WordPiece (as in BERT)",
+        Some("WordLevel") => "WordLevel",
+        Some("Unigram") => "Unigram (as in T5)",
+        _ if model.is_object() => "not BPE",
+        _ => return Err(Unusable::Parse("it has no model".into())),
+    };
+    Err(Unusable::Model(other))
+}
+
+/// Each stage, the field that lists the steps of its `Sequence`, and the allowed steps.
+const STAGES: [(&str, &str, &[&str]); 3] = [
+    ("normalizer", "normalizers", &["NFC", "NFD", "NFKC", "NFKD"]),
+    ("pre_tokenizer", "pretokenizers", &["ByteLevel", "Split", "Digits", "Punctuation"]),
+    ("decoder", "decoders", &["ByteLevel"]),
+];
