@@ -43,7 +43,9 @@ impl AxisRange {
             }
             _ => (low - 0.02 * (high - low), high + 0.02 * (high - low)),
         };
-        Self { low, high, is_log }
+        // The margin can overflow, or underflow to zero, and there would be no end to the ticks.
+        let least = if is_log { 0f64.next_up() } else { f64::MIN };
+        Self { low: low.max(least), high: high.min(f64::MAX), is_log }
     }
 
     /// The position of `x`: 0 at `low`, 1 at `high`. `None` if `x` cannot be shown.
@@ -166,10 +168,12 @@ mod tests {
             ticks(Scale::LogIfPositive, &[1e-4, 1e-2]),
             ["1e-4", "2e-4", "5e-4", "0.001", "0.002", "0.005", "0.01"]
         );
-        for values in [&[][..], &[5.0], &[0.0], &[f64::NAN], &[-3.0, -3.0], &[1e-300, 1e300]] {
+        for values in [&[][..], &[5.0], &[0.0], &[f64::NAN], &[-3.0, -3.0], &[5e-324, 1e308]] {
             for scale in [Scale::Linear, Scale::LogIfPositive, Scale::Auto] {
                 let range = AxisRange::from_values(scale, values.iter().copied());
                 assert!(range.low < range.high, "{values:?} {scale:?} {range:?}");
+                assert_eq!(range.position(range.low), Some(0.0), "{range:?}");
+                assert!(range.high.is_finite(), "{range:?}");
                 let all = range.ticks(5);
                 assert!(all.len() <= 44, "{values:?} {scale:?}: {all:?}");
             }
