@@ -76,7 +76,10 @@ pub fn example_ledger() -> Vec<u8> {
 pub fn ledger(path: &Path) -> Outcome {
     let (ledger, block, certificate): (Ledger, Block, _) = borsh::from_slice(&fs::read(path)?)?;
     let block = Block { ledger: ledger.root(), ..block };
-    _ = ledger.apply(&block);
+    // Both readers compare the rules with the genesis file before they apply a block.
+    if ledger.rules() == Ledger::new(&RULES).rules() {
+        _ = ledger.apply(&block);
+    }
     let offered = CertifiedLedger { snapshot: ledger.to_snapshot(), block, certificate };
     Ok(offered.verify(&RULES, &RULES.first_epoch.members.validators()).map(drop)?)
 }
@@ -132,7 +135,8 @@ pub fn genesis(path: &Path) -> Outcome {
     genesis.validate()?;
     let setup = OuterSetup::new(&genesis, &genesis.member_plan(0)?)?;
     let rules = genesis.rules(setup.format().initial_state(), &setup.format().max_update_bytes());
-    _ = (Ledger::new(&rules).root(), FraudProof::max_bytes(&genesis));
+    let ledger = Ledger::new(&rules);
+    _ = (ledger.apply(&ledger.next_block([])), FraudProof::max_bytes(&genesis));
     Ok(())
 }
 
