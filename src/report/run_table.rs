@@ -120,12 +120,14 @@ fn tokens(run: &TrainingRun) -> Option<f64> {
 /// The tokens of the steps with a duration. A node has none for rounds that it did not see live.
 fn timed_tokens(run: &TrainingRun) -> Option<f64> {
     let mut before = 0;
-    let mut timed = 0;
+    let mut timed = 0.0;
     for (step, _) in &run.steps.steps {
-        timed += if step.step_ms.is_nan() { 0 } else { step.tokens.saturating_sub(before) };
+        if !step.step_ms.is_nan() {
+            timed += step.tokens.saturating_sub(before) as f64;
+        }
         before = step.tokens;
     }
-    (timed > 0).then_some(timed as f64)
+    (timed > 0.0).then_some(timed)
 }
 
 fn seconds(run: &TrainingRun) -> Option<f64> {

@@ -200,6 +200,16 @@ fn empty_and_incomplete_dirs_are_reported() {
 }
 
 #[test]
+fn extreme_metrics_neither_hang_nor_overflow() {
+    let temp = tempfile::tempdir().unwrap();
+    let lines = [(u64::MAX, 1e308), (0, 1.0), (u64::MAX, 5e-324)].map(|(tokens, loss)| {
+        format!(r#"{{"kind":"step","step":1,"loss":{loss:e},"tokens":{tokens},"step_ms":1}}"#)
+    });
+    fs::write(temp.path().join("metrics.jsonl"), lines.join("\n") + "\n").unwrap();
+    assert!(page(&[temp.path().into()]).contains("<svg"));
+}
+
+#[test]
 fn long_runs_make_short_pages() {
     let dir = tempfile::tempdir().unwrap();
     training(dir.path(), "long", 100_000);
