@@ -11,6 +11,7 @@ use neuroshard_diloco::history::{History, OuterSetup};
 use neuroshard_diloco::member::{
     BegunRounds, EngineSetup, JobFailure, JobSource, JobSpec, MemberJob, SpanEngine,
 };
+use neuroshard_kernels::backend::malloc;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_protocol::DataSource;
 use neuroshard_train::parallel::{HostState, MemoryBudget, Placement, allocatable_bytes};
@@ -225,6 +226,8 @@ impl<'a> JobCatalog<'a> {
             loader = self.rank.agree(job.on_mixture(&self.history, sources))?.loader;
         }
         let layers = placement.stages[mesh.stage()].clone();
+        // The previous trainer's pages would otherwise add to this one's.
+        malloc::release_free_pages();
         let trainer = Trainer::with_zero_weights(self.kernels.clone(), &plan, mesh, layers);
         let trainer = self.rank.agree(trainer)?;
         Ok(MemberJob { trainer, loader, private: job.private.as_ref() })

@@ -1,4 +1,4 @@
-//! The allocator under a limit on address space (`ulimit -v`).
+//! The allocator under limits on memory and on address space (`ulimit -v`).
 
 #![allow(unsafe_code, reason = "calls glibc, and installs a signal handler")]
 
@@ -23,6 +23,18 @@ pub fn limit_arenas(limit_bytes: u64) {
 /// Other allocators reserve little.
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
 pub fn limit_arenas(_limit_bytes: u64) {}
+
+/// Returns the heap's free pages to the system. glibc keeps those between live allocations.
+pub fn release_free_pages() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    {
+        // SAFETY: this is its signature in malloc.h. It takes no pointers, and locks the allocator.
+        unsafe extern "C" {
+            safe fn malloc_trim(padding: usize) -> std::ffi::c_int;
+        }
+        malloc_trim(0);
+    }
+}
 
 /// Prints `message` and exits with `code` when the process aborts, as a failed allocation makes it.
 pub fn exit_on_abort(message: &'static str, code: i32) {
