@@ -4,7 +4,7 @@
 //! the replayed tokens. No text, call, score or chunk boundary is read from the response, so a
 //! client sees what an honest server would have shown it. The writer takes only the receipt, the
 //! metadata that `saved_completion` reads, and the order in which the choices of a stream advance.
-//! The one exception is the null fields that SDKs add when they save a whole response.
+//! The one exception is the null fields that SDKs add or drop when they save a whole response.
 //!
 //! All tokens are known, so they are processed many at a time, as in prefill. The logits are
 //! bitwise identical to those of token-by-token decoding (docs/reference/arithmetic.md, section 7).
@@ -137,7 +137,10 @@ fn compare(path: &str, saved: Option<&Value>, own: Option<&Value>) -> Option<Com
             let added = saved.iter().filter(|(name, value)| {
                 !own.contains_key(name.as_str()) && !is_added_by_sdk(path, name, value)
             });
-            own.iter().chain(added).find_map(|(name, _)| {
+            let kept = own.iter().filter(|(name, value)| {
+                saved.contains_key(name.as_str()) || !value.is_null() || path.starts_with("events")
+            });
+            kept.chain(added).find_map(|(name, _)| {
                 let path = format!("{path}.{}", name.escape_debug());
                 compare(&path, saved.get(name), own.get(name))
             })
@@ -254,3 +257,20 @@ fn replay(request: &DecodingRequest, output: &[u32], model: &ServedModel) -> Res
 
 /// Rows of logits per forward pass. More would take memory without being faster.
 const ROWS: usize = 256;
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_the_null_fields_of_a_whole_response_may_be_dropped() {
+        let own = json!({ "content": "a", "refusal": null });
+        let is_equal = |path: &str, saved: Value| compare(path, Some(&saved), Some(&own)).is_none();
+        assert!(is_equal("", json!({ "content": "a" })));
+        assert!(!is_equal("events[0]", json!({ "content": "a" })));
+        assert!(!is_equal("", json!({ "refusal": null })));
+        assert!(!is_equal("", json!({ "content": "a", "refusal": "b" })));
+    }
+}
