@@ -7,6 +7,8 @@ use aho_corasick::{AhoCorasick, Anchored, BuildError, Input, MatchKind, StartKin
 use serde_json::Value;
 use tokenizers::AddedToken;
 
+use super::tokenizer::MAX_BOS_TOKENS;
+
 /// A token, and the bytes of the text that it stands for.
 pub(crate) type TokenSpan = (u32, Range<usize>);
 
@@ -78,15 +80,18 @@ impl SpecialTokens {
 
 /// The tokens that the `post_processor` of a `tokenizer.json` puts before a text: BOS, or none.
 pub(crate) fn leading_tokens(processor: &Value) -> Vec<u32> {
-    let list = |value: &Value| value.as_array().cloned().unwrap_or_default().into_iter();
-    let id = |value: Value| u32::try_from(value.as_u64()?).ok();
+    fn list(value: &Value) -> std::slice::Iter<'_, Value> {
+        value.as_array().map_or(&[][..], Vec::as_slice).iter()
+    }
+    let id = |value: &Value| u32::try_from(value.as_u64()?).ok();
     match processor["type"].as_str() {
-        Some("Sequence") => {
-            list(&processor["processors"]).rev().flat_map(|inner| leading_tokens(&inner)).collect()
-        }
+        Some("Sequence") => list(&processor["processors"]).rev().flat_map(leading_tokens).collect(),
         Some("TemplateProcessing") => list(&processor["single"])
             .map_while(|piece| Some(piece["SpecialToken"]["id"].as_str()?.to_owned()))
-            .flat_map(|name| list(&processor["special_tokens"][name]["ids"]))
+            // Every piece may name the same long list. One token too many gets it rejected.
+            .flat_map(|name| {
+                list(&processor["special_tokens"][name]["ids"]).take(MAX_BOS_TOKENS + 1)
+            })
             .filter_map(id)
             .collect(),
         _ => list(&processor["cls"]).filter_map(id).collect(),

@@ -1,7 +1,8 @@
 //! The subset of `tokenizer.json` that byte-level BPE tokenizers use.
 //!
 //! The `tokenizers` crate trusts its file: other components can panic, or expand a text without
-//! bound. So the crate sees only what has passed this allowlist.
+//! bound. So the crate sees only what has passed this allowlist. The regular expression of a
+//! `Split` is not checked, and can take any time and memory.
 
 use serde_json::Value;
 
@@ -11,6 +12,7 @@ use super::tokenizer::Unusable;
 /// applies only Unicode normalization.
 pub(super) fn build(mut whole: Value) -> Result<tokenizers::Tokenizer, Unusable> {
     check_model(&whole["model"])?;
+    check_added_tokens(whole["added_tokens"].as_array().map_or(&[][..], Vec::as_slice))?;
     for (stage, list, allowed) in STAGES {
         let mut steps = vec![&whole[stage]];
         let mut byte_levels = 0;
@@ -58,6 +60,22 @@ fn check_model(model: &Value) -> Result<(), Unusable> {
     Err(Unusable::Model(other))
 }
 
+fn check_added_tokens(tokens: &[Value]) -> Result<(), Unusable> {
+    let strips = tokens.iter().any(|token| token["rstrip"] == true && token["special"] != true);
+    for text in tokens.iter().filter_map(|token| token["content"].as_str()) {
+        if text.len() > MAX_ADDED_TOKEN_BYTES {
+            return Err(Unusable::LongToken);
+        }
+        // The crate would match it inside the stripped text, and repeat that text or panic.
+        if strips && text.trim().is_empty() {
+            return Err(Unusable::StrippedToken);
+        }
+    }
+    Ok(())
+}
+
+/// The time to build a matcher is quadratic in this.
+pub(super) const MAX_ADDED_TOKEN_BYTES: usize = 256;
 /// Each stage, the field that lists the steps of its `Sequence`, and the allowed steps.
 const STAGES: [(&str, &str, &[&str]); 3] = [
     ("normalizer", "normalizers", &["NFC", "NFD", "NFKC", "NFKD"]),

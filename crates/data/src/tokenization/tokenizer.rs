@@ -12,6 +12,7 @@ use serde_json::Value;
 use tokenizers::{NormalizedString, Normalizer};
 
 use super::special_tokens::{SpecialTokens, TokenSpan, leading_tokens, replace_rarest};
+use super::supported::MAX_ADDED_TOKEN_BYTES;
 use crate::preparation::text::Pieces;
 use crate::storage::shard::read_bounded;
 use crate::tokenization::{end_token, supported};
@@ -334,7 +335,7 @@ pub(crate) const MIN_VOCAB: usize = 257;
 /// The maximum number of tokens a vocabulary may have.
 pub(crate) const MAX_VOCAB: usize = 1 << 24;
 const MAX_NEW_TOKENS: usize = 64;
-const MAX_BOS_TOKENS: usize = 8;
+pub(super) const MAX_BOS_TOKENS: usize = 8;
 pub(super) const MAX_FILE_BYTES: u64 = 256 << 20;
 
 /// Why a `tokenizer.json` cannot be used.
@@ -353,6 +354,10 @@ pub(crate) enum Unusable {
     Step(&'static str, String),
     #[error("its post_processor adds unknown tokens, or too many; set it to null")]
     PostProcessor,
+    #[error("has an added token of more than {MAX_ADDED_TOKEN_BYTES} bytes; remove it")]
+    LongToken,
+    #[error("has an added token of white space, which rstrip would overlap; set rstrip to false")]
+    StrippedToken,
     #[error("token {0}: at most {MAX_VOCAB} are supported")]
     TooLarge(u32),
     #[error(
@@ -401,6 +406,15 @@ mod tests {
     }
 
     #[test]
+    fn a_template_cannot_multiply_its_tokens() {
+        let single = vec![json!({ "SpecialToken": { "id": "a" } }); 2];
+        let ids = vec![1; 100];
+        let mut processor = json!({ "type": "TemplateProcessing", "single": single });
+        processor["special_tokens"] = json!({ "a": { "ids": ids } });
+        assert_eq!(leading_tokens(&processor).len(), 2 * (MAX_BOS_TOKENS + 1));
+    }
+
+    #[test]
     fn components_that_panic_or_expand_the_text_never_reach_the_crate() {
         let text = ["some words, ".repeat(9)];
         let trained = Tokenizer::train(Path::new("t"), 270, text.into_iter(), 1, || {}).unwrap();
@@ -416,6 +430,8 @@ mod tests {
             ("pre_tokenizer", json!({ "type": "Sequence", "pretokenizers": twice }), "repeated"),
             ("decoder", json!({ "type": "Strip", "content": "A", "start": 1, "stop": 9 }), "Strip"),
             ("model", model, "word markers"),
+            ("added_tokens", json!([{ "content": "a".repeat(257) }]), "256 bytes"),
+            ("added_tokens", json!([{ "content": " ", "rstrip": true }]), "would overlap"),
         ] {
             let overridden = format!("{{{field:?}:{value},{}", &good.to_string()[1..]);
             assert!(from_json(overridden.as_bytes()).unwrap().is_equivalent(&trained));
