@@ -85,5 +85,6 @@ fn a_single_node_survives_a_kill_and_rebuilds_corrupt_files() {
         NodeStatus::read(&member.dir()).filter(|status| status.round > before)
     });
     let rounds = Vec::from_iter(status.rounds.iter().map(|done| done.round));
-    assert_eq!(rounds, Vec::from_iter(0..status.round));
+    // The status keeps 256 rounds.
+    assert_eq!(rounds, Vec::from_iter(status.round.saturating_sub(256)..status.round));
 }

@@ -185,8 +185,9 @@ async fn receive(messages: &Arc<Messages>, peer: &Arc<Peer>, connection: Connect
         sleep(DRAIN_TIMEOUT).await;
     };
     tokio::select! {
-        () = receive_all(messages, peer, connection.clone()) => {}
+        biased;
         () = deadline => {}
+        () = receive_all(messages, peer, connection.clone()) => {}
     }
 }
 
