@@ -16,13 +16,16 @@ pub(super) fn build(mut whole: Value) -> Result<tokenizers::Tokenizer, Unusable>
     for (stage, list, allowed) in STAGES {
         let mut steps = vec![&whole[stage]];
         let mut byte_levels = 0;
+        let mut count = 0;
         while let Some(step) = steps.pop() {
             let kind = step["type"].as_str().unwrap_or_default();
             // Each one can double the length of the text.
             byte_levels += usize::from(kind == "ByteLevel");
+            count += 1;
+            let is_bounded = byte_levels <= 1 && count <= MAX_STEPS;
             match step[list].as_array() {
                 Some(inner) if kind == "Sequence" => steps.extend(inner),
-                _ if step.is_null() || allowed.contains(&kind) && byte_levels <= 1 => {}
+                _ if step.is_null() || allowed.contains(&kind) && is_bounded => {}
                 _ => return Err(Unusable::Step(stage, kind.chars().take(40).collect())),
             }
         }
@@ -76,6 +79,8 @@ fn check_added_tokens(tokens: &[Value]) -> Result<(), Unusable> {
 
 /// The time to build a matcher is quadratic in this.
 pub(super) const MAX_ADDED_TOKEN_BYTES: usize = 256;
+/// Per stage. Every step is a pass over each text, and over each added token.
+const MAX_STEPS: usize = 16;
 /// Each stage, the field that lists the steps of its `Sequence`, and the allowed steps.
 const STAGES: [(&str, &str, &[&str]); 3] = [
     ("normalizer", "normalizers", &["NFC", "NFD", "NFKC", "NFKD"]),

@@ -423,9 +423,11 @@ mod tests {
         let mut model = good["model"].clone();
         model["continuing_subword_prefix"] = "####".into();
         let twice = [&good["pre_tokenizer"]; 2];
+        let many = vec![json!({ "type": "NFC" }); 100];
         for (field, value, why) in [
             ("normalizer", table.clone(), "Precompiled"),
             ("normalizer", json!({ "type": "Sequence", "normalizers": [table] }), "Precompiled"),
+            ("normalizer", json!({ "type": "Sequence", "normalizers": many }), "repeated"),
             ("pre_tokenizer", json!({ "type": "FixedLength", "length": 0 }), "FixedLength"),
             ("pre_tokenizer", json!({ "type": "Sequence", "pretokenizers": twice }), "repeated"),
             ("decoder", json!({ "type": "Strip", "content": "A", "start": 1, "stop": 9 }), "Strip"),
