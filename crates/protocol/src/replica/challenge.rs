@@ -32,7 +32,9 @@ impl<O: Consensus> Replica<O> {
         from: PeerId,
         challenge: Hash,
     ) -> Vec<ReplicaEffect> {
-        if forwarder != from && !self.is_member(&from) {
+        // A volunteer's height counts for nothing, and the forwarder would charge the response to
+        // the volunteer's rate limit.
+        if forwarder != from && (!self.is_member(&from) || self.is_volunteer(&self.id())) {
             return Vec::new();
         }
         let height = self.ledger().height();

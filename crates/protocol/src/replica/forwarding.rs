@@ -63,11 +63,13 @@ impl<O: Consensus> Replica<O> {
     /// Whether a member may deliver this message of `from` as if it were its own.
     fn may_pass_on(&self, from: PeerId, message: &[u8]) -> bool {
         let ledger = self.ledger();
+        // A volunteer that has just left is still connected, but no longer a member.
+        let is_invited = self.is_member(&from) && !self.is_volunteer(&from);
         match Message::decode(message) {
             // Their sender is irrelevant.
             Some(Message::Transactions(_)) => true,
             // The receiver starts a height for any vote that a validator delivers.
-            Some(Message::Consensus { height, message }) if !self.is_volunteer(&from) => {
+            Some(Message::Consensus { height, message }) if is_invited => {
                 vote_of(&message).is_some_and(|signed| {
                     // Votes for the far future would only cost bandwidth.
                     height <= ledger.height().saturating_add(MAX_HEIGHTS_AHEAD)

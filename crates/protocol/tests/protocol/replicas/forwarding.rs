@@ -196,4 +196,18 @@ fn a_volunteer_forwards_nothing_and_its_votes_are_not_forwarded() {
         borsh::to_vec(&(0u8, height, signed.unwrap())).unwrap()
     };
     assert!(is_forwarded(2, 1, &vote(2)) && !is_forwarded(volunteer, 1, &vote(volunteer)));
+    let former_member = 5;
+    assert!(!is_forwarded(former_member, 1, &vote(former_member)));
+}
+
+#[test]
+fn a_volunteer_answers_only_direct_challenges() {
+    let f = seated();
+    let volunteer = 4;
+    let challenge = borsh::to_vec(&(6u8, f.id(2), [9u8; 32])).unwrap();
+    let answers = |member: u8, sender: usize| {
+        let effects = replica(member, f.ledger.clone()).receive(SECOND, f.id(sender), &challenge);
+        !effects.unwrap().is_empty()
+    };
+    assert!(answers(0, 1) && answers(volunteer, 2) && !answers(volunteer, 1));
 }
