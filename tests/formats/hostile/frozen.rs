@@ -1,25 +1,23 @@
 //! This program must write the files in tests/golden/formats: see tests/golden/README.md.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::Command;
-use std::time::Instant;
 
 use borsh::BorshSerialize;
 use neuroshard::job::{ChainError, verify_chain};
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::history::{History, ReplayInputs};
-use neuroshard_diloco::spool::{Spool, TrainerMonitor};
 use neuroshard_node::node::{
-    AdmissionProgress, AdmissionRefusal, ChainFile, NodeRequest, SignedContact, VolunteerOffer,
-    Welcome,
+    AdmissionProgress, AdmissionRefusal, ChainFile, LineProgress, NodeRequest, SignedContact,
+    VolunteerOffer, Welcome,
 };
 use neuroshard_protocol::{Amendment, Amount, BlobRef, Grant, Validator};
 
 use super::formats::federation::{GENESIS, SETUP};
-use super::formats::{GOLDEN, write_examples};
+use super::formats::{GOLDEN, volunteers, write_examples};
 
 fn golden(path: &str) -> Vec<u8> {
     fs::read(Path::new(GOLDEN).join(path)).unwrap()
@@ -118,26 +116,16 @@ fn chain_transaction_and_bundle_encodings_are_stable() {
     assert!(fs::read(dir.join("new-transaction")).unwrap() == golden("node/transaction"));
 }
 
-/// A queued trainer may be from an older release than its node.
 #[test]
-fn spool_format_is_stable() {
-    let root = tempfile::tempdir().unwrap();
-    write_examples(root.path());
-    let [old, new] = ["spool", "new"].map(|name| Spool::open(&root.path().join(name)).unwrap());
-    new.write_member(old.member().unwrap()).unwrap();
-    new.write_training_order(old.training_order().unwrap().as_ref()).unwrap();
-    new.write_evaluation(&old.evaluation().unwrap());
-    new.write_pool_status(old.pool_status().unwrap().as_ref()).unwrap();
-    let mut update = old.open_update().unwrap().unwrap();
-    let mut bytes = Vec::new();
-    update.bytes.read_to_end(&mut bytes).unwrap();
-    new.write_update(&update.receipt, update.work, &bytes).unwrap();
-    for name in ["member", "training.json", "evaluation.json", "pool.json", "update"] {
-        let written = fs::read(root.path().join("new").join(name)).unwrap();
-        assert!(written == golden(&format!("spool/{name}")), "{name}");
+fn volunteer_encodings_are_stable() {
+    use LineProgress::*;
+
+    for (path, bytes) in volunteers::examples() {
+        assert_eq!(bytes, golden(path), "{path}");
     }
-    assert_eq!(old.moves().unwrap().len(), 1);
-    assert!(TrainerMonitor::default().poll(&old, Instant::now()).unwrap());
+    let progress = [Seated, Waiting { position: 1, places: 2 }, Full, Finished, Next];
+    let expected: [&[u8]; 5] = [&[0], &[1, 1, 0, 2, 0], &[2], &[3], &[4]];
+    assert_eq!(progress.map(|it| borsh::to_vec(&it).unwrap()), expected);
 }
 
 #[test]

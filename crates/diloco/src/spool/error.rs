@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use neuroshard_base::files;
 use neuroshard_base::shell::quote;
 
+use super::VERSION;
 use crate::history;
 
 #[derive(Debug, thiserror::Error)]
@@ -30,6 +31,13 @@ pub enum Error {
         /// For `chmod`.
         change: &'static str,
     },
+    /// The node is from a release with another spool format.
+    #[error(
+        "{} has spool version {found}, but this program reads version {VERSION}; use the release \
+         that last ran its node",
+        .path.display()
+    )]
+    Version { path: PathBuf, found: u32 },
     /// The node's history cannot be opened.
     #[error(transparent)]
     History(#[from] history::Error),

@@ -50,7 +50,10 @@ impl Spool {
     pub const HISTORY: &str = "history";
 
     /// Opens or creates the spool in `dir`. Only its owner can access a new one.
+    ///
+    /// Fails with [`Error::Version`] if a node has marked it with another format version.
     pub fn open(dir: &Path) -> Result<Self, Error> {
+        check_version(dir)?;
         files::create_dir(&dir.join(AUDITS), OWNER_ONLY)?;
         let history = History::create(&dir.join(Self::HISTORY))?;
         let spool = Self { dir: dir.to_owned(), history, refreshed: Arc::default() };
@@ -99,13 +102,15 @@ impl Spool {
         taken.map_err(|held| Error::InUse { path: self.dir.clone(), owner: held.owner })
     }
 
-    /// Writes the key of the member that the trainer works for.
+    /// Writes the format version, and the key of the member that the trainer works for.
     pub fn write_member(&self, member: PeerId) -> Result<(), Error> {
         // It may have been a member before.
         files::remove_file(&self.dir.join(NO_MEMBER))?;
-        let path = self.dir.join(MEMBER);
-        files::replace(&path, member.to_string().as_bytes())?;
-        files::keep(&path);
+        for (name, text) in [(VERSION_FILE, VERSION.to_string()), (MEMBER, member.to_string())] {
+            let path = self.dir.join(name);
+            files::replace(&path, text.as_bytes())?;
+            files::keep(&path);
+        }
         Ok(())
     }
 
@@ -154,6 +159,8 @@ impl Spool {
 
     fn read_orders<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
         self.refresh(&self.dir);
+        // The node may have been upgraded while its trainer runs.
+        check_version(&self.dir)?;
         let orders = read_limited_json(&self.dir.join(name), MAX_ORDERS_BYTES)?;
         for dir in self.history.parts().iter() {
             self.refresh(dir);
@@ -170,6 +177,15 @@ impl Spool {
         }
         last.insert(dir.to_owned(), Instant::now());
         touch(dir);
+    }
+}
+
+/// Refuses a spool of another format version. Its orders would look damaged, so a trainer would
+/// idle without a message until a dispute times out.
+fn check_version(dir: &Path) -> Result<(), Error> {
+    match read_json(&dir.join(VERSION_FILE))? {
+        Some(found) if found != VERSION => Err(Error::Version { path: dir.to_owned(), found }),
+        _ => Ok(()),
     }
 }
 
@@ -199,6 +215,9 @@ fn read_limited_json<T: DeserializeOwned>(path: &Path, max_bytes: u64) -> Result
     Ok(files::read_start(path, max_bytes)?.and_then(|text| serde_json::from_slice(&text).ok()))
 }
 
+/// The format version of the spool's files (docs/reference/compatibility.md).
+const VERSION: u32 = 1;
+const VERSION_FILE: &str = "version";
 /// Holds a directory for each audit and each dispute, with its lock and its result.
 const AUDITS: &str = "audits";
 const EVALUATION: &str = "evaluation.json";
@@ -280,6 +299,23 @@ mod tests {
         for (seconds, is_alive) in [(1, true), (15, true), (25, false)] {
             let found = monitor.poll(&spool, now + Duration::from_secs(seconds)).unwrap();
             assert_eq!((found, monitor.is_alive()), (is_alive, is_alive));
+        }
+    }
+
+    #[test]
+    fn a_spool_of_another_version_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let spool = Spool::open(dir.path()).unwrap();
+        spool.write_member(PeerId([7; 32])).unwrap();
+        Spool::open(dir.path()).unwrap();
+        fs::write(dir.path().join(VERSION_FILE), "2").unwrap();
+        let errors = [
+            Spool::open(dir.path()).unwrap_err(),
+            spool.training_order().unwrap_err(),
+            spool.pending_audits().unwrap_err(),
+        ];
+        for error in errors {
+            assert!(matches!(error, Error::Version { found: 2, .. }), "{error}");
         }
     }
 

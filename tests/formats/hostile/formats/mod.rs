@@ -7,7 +7,7 @@ pub mod federation;
 mod models;
 pub mod network;
 mod runs;
-mod volunteers;
+pub mod volunteers;
 
 use std::fs;
 use std::path::Path;
