@@ -1,5 +1,5 @@
 //! Runs from older versions: unless their arithmetic has changed, their job hashes are unchanged,
-//! and they resume.
+//! and they resume and pass their audits.
 
 use std::fs;
 use std::path::Path;
@@ -96,6 +96,48 @@ fn muon_runs_of_both_versions_continue_and_pass_their_audit() {
         neuroshard(&["checkpoint", "verify", run]).ok();
         let shown = neuroshard(&["checkpoint", "show", run]).ok().stdout;
         assert!(shown.contains("version 2,"), "{shown}");
+    }
+}
+
+/// It has an imported checkpoint, frozen weights, an adapter, and packed chats with their masks.
+#[test]
+fn a_lora_run_of_release_1_0_continues_and_passes_its_audit() {
+    let end = "state hash      1cbb7d6e6b293c151447fb42c1782563f95196393f885bc8da47429005a67944";
+    let temp = tempfile::tempdir().unwrap();
+    copy(&Path::new(RUN).with_file_name("lora-version-3"), temp.path());
+    let run = temp.path().to_str().unwrap();
+    neuroshard(&["data", "verify", &format!("{run}/data")]).ok();
+    neuroshard(&["checkpoint", "verify", &format!("{run}/imported")]).ok();
+    let data = format!("--set=data.dir={run}/data");
+    let ran = neuroshard(&["train", run, "--resume", "--set=train.stop_after=0", &data]).ok();
+    assert!(ran.stdout.contains(end), "{}", ran.stdout);
+    neuroshard(&["audit", run, "--all"]).ok();
+}
+
+/// A whole federation with a growth, a volunteer and a dispute. Its audit checks every block and
+/// certificate, and repeats every inner step, encoding and outer step bit for bit.
+#[test]
+fn an_archive_of_release_1_0_keeps_its_verdicts() {
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/archive");
+    let [chain, genesis] = ["chain", "genesis.toml"].map(|name| format!("{archive}/{name}"));
+    let verified = neuroshard(&["ledger", "verify", &chain, "--genesis", &genesis]).ok().stdout;
+    for fact in [
+        "8e0eab989d56b89661ff66e57e45a3b6cfc77536cfac9eaad770a09ab000ea1a",
+        "david for round 0: it miscomputed the gradient of attention",
+    ] {
+        assert!(verified.contains(fact), "{verified}");
+    }
+
+    let audit = neuroshard(&["audit", "federation", archive, "--all", "--json"]).refused(1, &[]);
+    let audit: serde_json::Value = serde_json::from_str(&audit.stdout).unwrap();
+    assert_eq!(audit["chain"]["confirmed"], 25);
+    let spans = audit["spans"].as_array().unwrap();
+    assert_eq!(spans.len(), 43);
+    for span in spans {
+        match span["member"] == "david" {
+            true => assert!(span["replay"]["different"].is_object(), "{span}"),
+            false => assert_eq!(span["replay"], "equal", "{span}"),
+        }
     }
 }
 

@@ -164,6 +164,25 @@ mod tests {
 
     const EXPIRES: u64 = 100;
 
+    #[test]
+    fn records_keep_their_version_4_encoding() {
+        let dir = tempfile::tempdir().unwrap();
+        let invitations = Invitations::open(dir.path()).unwrap();
+        let grant = Grant { votes: 2, batches: 3, is_private: true, places: 4 };
+        let record = InvitationRecord {
+            expires: EXPIRES,
+            grant,
+            only_for: None,
+            used_by: Some(PeerId([5; 32])),
+            is_closed: true,
+        };
+        let id = invitations.create(&record).unwrap();
+        let version_and_expiry = [4, 0, 0, 0, 100, 0, 0, 0, 0, 0, 0, 0];
+        let grant = [2, 0, 0, 0, 3, 0, 1, 4, 0];
+        let expected = [&version_and_expiry[..], &grant, &[0, 1], &[5; 32], &[1]].concat();
+        assert_eq!(fs::read(invitations.path(id)).unwrap(), expected);
+    }
+
     /// The first of three founders, with an invitation that `key(9)` has used.
     struct Inviter {
         ledger: Ledger,

@@ -360,6 +360,14 @@ mod tests {
     }
 
     #[test]
+    fn accounts_keep_their_version_2_encoding() {
+        let text = r#"{"version":2,"seat":3,"customers":{"payer":{"paid":100,"used":60}}}"#;
+        let book: Book = serde_json::from_str(text).unwrap();
+        assert_eq!((book.version, book.seat, book.free("payer")), (VERSION, Seat(3), 40));
+        assert_eq!(serde_json::to_string(&book).unwrap(), text);
+    }
+
+    #[test]
     fn a_reservation_that_cannot_be_saved_costs_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let payer = SigningKey::from_secret(&[1; 32]);

@@ -17,6 +17,7 @@ mod invariants;
 mod links;
 mod node;
 mod proposer;
+mod recordings;
 mod recovery;
 mod routing;
 mod scenario;

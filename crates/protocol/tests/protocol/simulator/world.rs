@@ -502,6 +502,6 @@ impl World {
 }
 
 /// The name of a payload's or an event's variant.
-fn kind(value: &impl Debug) -> String {
+pub fn kind(value: &impl Debug) -> String {
     format!("{value:?}").chars().take_while(char::is_ascii_alphabetic).collect()
 }
