@@ -10,6 +10,7 @@ require_cxx
 # The same versions of all crates as in the program.
 cp Cargo.lock fuzz/
 host=$(rustc -vV | sed -n 's/^host: //p')
+CARGO_TARGET_DIR=$out share_fatbins "$PWD/target" "$host"
 RUSTC_WORKSPACE_WRAPPER='' RUSTC_WRAPPER=$PWD/fuzz/rustc.sh \
   cargo build --manifest-path fuzz/Cargo.toml --target "$host" --target-dir $out
 
