@@ -209,10 +209,12 @@ impl Host {
     fn relay(&mut self, vote: &SignedEngineVote) {
         let Some(validators) = &self.validators else { return };
         let signer = vote.message.validator.0;
-        if signer == self.id {
+        let members = validators.members();
+        // Otherwise a hostile validator's votes could use up a volunteer's rate limit.
+        let is_validator = members.iter().any(|member| member.id == self.id);
+        if signer == self.id || !is_validator {
             return;
         }
-        let members = validators.members();
         let draw = Hash::digest(Domain::Vote, &encode(&(self.relay_secret, vote.signature)));
         if u32::from(draw.0[2]) % pace_factor(members.len()) != 0 {
             return;

@@ -6,6 +6,7 @@
 //! third are such members, and one of those is honest. So a member that is at most one block behind
 //! all of them has S - 3, and starts at S - 2 or later. It abstains at that height and the next
 //! three. Only responses to its challenge count, because an announcement may predate its vote.
+//! Members that abstain themselves do not respond, because they too have forgotten S - 2.
 //!
 //! Where no block can be decided without it, as in a federation of three, those blocks never
 //! come. Its operator must then accept the risk. Asking the others whether it has voted is not

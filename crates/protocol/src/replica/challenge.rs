@@ -32,6 +32,10 @@ impl<O: Consensus> Replica<O> {
         from: PeerId,
         challenge: Hash,
     ) -> Vec<ReplicaEffect> {
+        // A member that has lost its files has forgotten its height, so it is no witness of it.
+        if !self.is_voting() {
+            return Vec::new();
+        }
         // A volunteer's height counts for nothing, and the forwarder would charge the response to
         // the volunteer's rate limit.
         if forwarder != from && (!self.is_member(&from) || self.is_volunteer(&self.id())) {

@@ -12,7 +12,7 @@ use neuroshard_protocol::{Amendment, Block, Payload, Seat, Transaction, Validato
 use super::member::Member;
 use super::state_sync::{history, replica};
 use super::{HONEST, SECOND, check, federation, run_to};
-use crate::federation::{GENESIS, key};
+use crate::federation::{Federation, GENESIS, key};
 use crate::ledger::volunteers::seated;
 use crate::network::Network;
 
@@ -171,6 +171,34 @@ impl Application for FixedBlock {
     }
 }
 
+/// A member's prevote for the next block, whether or not it has votes.
+fn first_vote(f: &Federation, member: usize) -> Vec<u8> {
+    let height = f.ledger.next_height();
+    let mut engine = Tendermint::new(Arc::new(key(member)), f.ledger.rules().federation);
+    let alone = [Validator { id: f.id(member), votes: 1 }];
+    let mut block = FixedBlock(f.ledger.next_block([]));
+    let effects = engine.start_height(height, &alone, &[], &mut block).unwrap();
+    let signed = effects.into_iter().find_map(|effect| match effect {
+        // Its proposal comes first, with the tag 0.
+        Effect::Broadcast(message) if message[0] == 1 => Some(message),
+        _ => None,
+    });
+    borsh::to_vec(&(0u8, height, signed.unwrap())).unwrap()
+}
+
+/// A hostile validator could fill a volunteer's rate limit with its own votes.
+#[test]
+fn only_validators_relay_votes() {
+    let f = seated();
+    let volunteer = 4;
+    let vote = first_vote(&f, 2);
+    let relays = |member: u8| {
+        let effects = replica(member, f.ledger.clone()).receive(SECOND, f.id(2), &vote).unwrap();
+        effects.iter().any(|it| matches!(it, ReplicaEffect::Send(_, sent) if *sent == vote))
+    };
+    assert!(relays(1) && !relays(volunteer));
+}
+
 #[test]
 fn a_volunteer_forwards_nothing_and_its_votes_are_not_forwarded() {
     let f = seated();
@@ -183,18 +211,7 @@ fn a_volunteer_forwards_nothing_and_its_votes_are_not_forwarded() {
     let statements = borsh::to_vec(&(1u8, Vec::<Transaction>::new())).unwrap();
     assert!(is_forwarded(volunteer, 1, &statements) && !is_forwarded(1, volunteer, &statements));
 
-    let height = f.ledger.next_height();
-    let vote = |member: usize| {
-        let mut engine = Tendermint::new(Arc::new(key(member)), f.ledger.rules().federation);
-        let alone = [Validator { id: f.id(member), votes: 1 }];
-        let mut block = FixedBlock(f.ledger.next_block([]));
-        let effects = engine.start_height(height, &alone, &[], &mut block).unwrap();
-        let signed = effects.into_iter().find_map(|effect| match effect {
-            Effect::Broadcast(message) => Some(message),
-            _ => None,
-        });
-        borsh::to_vec(&(0u8, height, signed.unwrap())).unwrap()
-    };
+    let vote = |member| first_vote(&f, member);
     assert!(is_forwarded(2, 1, &vote(2)) && !is_forwarded(volunteer, 1, &vote(volunteer)));
     let former_member = 5;
     assert!(!is_forwarded(former_member, 1, &vote(former_member)));

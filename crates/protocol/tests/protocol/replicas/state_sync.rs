@@ -128,3 +128,15 @@ fn a_liar_and_a_straggler_do_not_make_a_member_without_its_files_vote_on_old_blo
         assert!(!wiped.is_voting());
     }
 }
+
+/// It has forgotten its height, so with a liar it could make another such member vote too early.
+#[test]
+fn a_member_without_its_files_answers_no_challenge() {
+    let (_, ledgers) = history();
+    let key = Arc::new(SigningKey::from_secret(&[1; 32]));
+    let consensus = Tendermint::new(key.clone(), GENESIS);
+    let mut wiped = Replica::new(key, consensus, ledgers[0].clone(), None, Pace::default());
+    let asker = replica(1, ledgers[0].clone()).id();
+    let challenge = borsh::to_vec(&(6u8, asker, Hash([9; 32]))).unwrap();
+    assert!(wiped.receive(SECOND, asker, &challenge).unwrap().is_empty());
+}
