@@ -83,6 +83,19 @@ pub fn set_dataset(
     Ok(())
 }
 
+/// Checks that a federation which trains on text has committed to it. Otherwise no fraud proof can
+/// open a token, so a cheater could steer any dispute there and have its challenger slashed (I1).
+pub(super) fn check_dataset_is_named(genesis: &Genesis) -> Result<(), Error> {
+    let federation = &genesis.federation;
+    let is_named = federation.dataset.is_some() || federation.data_bundle.is_some();
+    if genesis.data.dir.is_some() && !is_named {
+        let reason = "is not set, so no fraud proof about the text in data.dir could be checked; \
+            write the genesis file with `neuroshard genesis new --data DIR`";
+        return Err(Error::invalid("federation.dataset", reason));
+    }
+    Ok(())
+}
+
 /// Checks what depends on all datasets of a mixture together.
 pub fn check_mixture(history: &History, sources: &[DataSource]) -> Result<(), Error> {
     let dirs = sources.iter().map(|it| history.bundle_dir(it.bundle));

@@ -98,7 +98,7 @@ impl NodeDir {
         let genesis = self.genesis()?;
         if genesis.data.dir.is_some() && genesis.federation.data_bundle.is_none() {
             let reason = "is not set, so volunteers could not download the dataset; found the \
-                federation with `genesis new` or `localnet --volunteers`";
+                federation with `genesis new`";
             return Err(Error::invalid("federation.data_bundle", reason));
         }
         node::access::deny_writes_by_others();

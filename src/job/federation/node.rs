@@ -19,6 +19,7 @@ use neuroshard_protocol::Grant;
 use neuroshard_protocol::replica::Pace;
 use neuroshard_train::train::StopSignal;
 
+use super::datasets::check_dataset_is_named;
 use super::joining::Joiner;
 use super::names::check_name;
 use super::{FederatedJob, FederationError, NodeDir, Predecessor, read_genesis, verifier_kernels};
@@ -370,6 +371,7 @@ impl NodeConfig {
     ) -> Result<NodeSetup, Error> {
         let dir = self.dir.path();
         let genesis = self.with_data(genesis)?;
+        check_dataset_is_named(&genesis)?;
         if self.data.is_some() {
             // Fail now, not after the trainer's job has waited in its queue.
             FederatedJob::open(&genesis)?;

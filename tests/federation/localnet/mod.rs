@@ -366,6 +366,12 @@ fn a_node_refuses_foreign_directories_and_genesis_files() {
     let other = federation.temp.path().join("other.toml").display().to_string();
     fs::write(&other, text.replace("seed = 1", "seed = 2")).unwrap();
     refused(&["node", "--dir", &dir, "--genesis", &other], "belongs to another federation");
+
+    let mut unnamed: toml::Table = text.parse().unwrap();
+    unnamed["federation"].as_table_mut().unwrap().remove("dataset").unwrap();
+    unnamed["data"].as_table_mut().unwrap().insert("dir".into(), "books".into());
+    fs::write(&other, unnamed.to_string()).unwrap();
+    refused(&["node", "--dir", &dir, "--genesis", &other], "no fraud proof about the text");
 }
 
 #[test]

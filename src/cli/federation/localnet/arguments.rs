@@ -210,8 +210,8 @@ impl Args {
         self.check(&genesis)?;
         check_memory(&genesis)?;
         FederatedJob::open(&genesis)?;
-        if self.volunteers.is_some() {
-            // They download the dataset by its hash.
+        if genesis.data.dir.is_some() || self.volunteers.is_some() {
+            // Fraud proofs and the volunteers' downloads name the dataset by its hash.
             set_dataset(&mut genesis, None, None)?;
         }
         for member in &mut genesis.members {
