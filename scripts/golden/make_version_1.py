@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes tests/golden/archive and tests/golden/lora-version-3: scripts/golden/make_version_1.py PROGRAM
+"""Writes archive, lora-version-3 and private-run in tests/golden: scripts/golden/make_version_1.py PROGRAM
 
 They show what release 1.0.0 wrote, so a later release adds its own files instead of replacing them. This takes a minute.
 Timing and throwaway keys decide what the archive contains, so no two runs write the same bytes.
@@ -47,6 +47,11 @@ def replace(source, target):
     shutil.copytree(source, target, ignore=TRANSIENT)
 
 
+def print_final_hash(work, name):
+    printed = run(work, f"train {name} --resume --set train.stop_after=0")
+    print(name, *(line for line in printed.splitlines() if line.startswith("state hash")))
+
+
 def prepare_chats(work):
     """Packed chats, which have both a loss mask and document masking."""
     with open(work / "chats.jsonl", "w") as file:
@@ -59,7 +64,7 @@ def prepare_chats(work):
 
 
 def write_lora_run(work):
-    """An adapter of an imported model, stopped after step 4 of 8. Prints the hash that it would end with."""
+    """An adapter of an imported model, stopped after step 4 of 8."""
     (work / "base.toml").write_text(SETTINGS)
     run(work, "train base --config base.toml")
     run(work, "export base --hf hf")
@@ -70,8 +75,16 @@ def write_lora_run(work):
     replace(work / "run", target)
     for name in "data", "imported":
         replace(work / name, target / name)
-    printed = run(work, "train run --resume --set train.stop_after=0")
-    print(*(line for line in printed.splitlines() if line.startswith("state hash")))
+    print_final_hash(work, "run")
+
+
+def write_private_run(work):
+    """DP-SGD on synthetic text, stopped after step 4 of 8."""
+    run(work, "train private --set model.width=8 --set model.layers=1 --set model.heads=2 --set model.kv_heads=1 --set model.ffn=8 "
+        "--set model.vocab=32 --set privacy.epsilon=8 --set train.steps=8 --set train.stop_after=4 --set train.seq_len=8 "
+        "--set train.batch_sequences=4 --set train.eval_sequences=2")
+    replace(work / "private", GOLDEN / "private-run")
+    print_final_hash(work, "private")
 
 
 def write_archive(work):
@@ -90,4 +103,5 @@ def write_archive(work):
 with tempfile.TemporaryDirectory() as temporary:
     prepare_chats(pathlib.Path(temporary))
     write_lora_run(pathlib.Path(temporary))
+    write_private_run(pathlib.Path(temporary))
     write_archive(pathlib.Path(temporary))

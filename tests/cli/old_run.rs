@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use crate::process::neuroshard;
 
@@ -139,6 +140,35 @@ fn an_archive_of_release_1_0_keeps_its_verdicts() {
             false => assert_eq!(span["replay"], "equal", "{span}"),
         }
     }
+}
+
+#[test]
+fn an_archives_host_can_neither_rename_a_cheater_unnoticed_nor_block_the_audit() {
+    let temp = tempfile::tempdir().unwrap();
+    copy(&Path::new(RUN).with_file_name("archive"), temp.path());
+    let archive = temp.path().to_str().unwrap();
+    let genesis = temp.path().join("genesis.toml");
+    let text = fs::read_to_string(&genesis).unwrap();
+    fs::write(&genesis, text.replace("david", "doris")).unwrap();
+    let list = ["audit", "federation", archive, "--list"];
+    let listed = neuroshard(&list).ok().stdout;
+    assert!(listed.contains("doris ca48be6f; only the keys are verified"), "{listed}");
+
+    let record = temp.path().join("rounds/000000000004");
+    fs::remove_file(&record).unwrap();
+    assert!(Command::new("mkfifo").arg(&record).status().unwrap().success());
+    neuroshard(&list).refused(2, &["000000000004 is not a regular file"]);
+}
+
+/// Its noise and its batches are derived from its secret.
+#[test]
+fn a_private_run_of_release_1_0_continues() {
+    let end = "state hash      7f06882ae36d0e39af2be5e3382611f86f36a816e146b9157d24f9c879719b4d";
+    let temp = tempfile::tempdir().unwrap();
+    copy(&Path::new(RUN).with_file_name("private-run"), temp.path());
+    let run = temp.path().to_str().unwrap();
+    let ran = neuroshard(&["train", run, "--resume", "--set=train.stop_after=0"]).ok();
+    assert!(ran.stdout.contains(end), "{}", ran.stdout);
 }
 
 #[test]

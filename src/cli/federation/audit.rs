@@ -8,8 +8,9 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_protocol::{Seat, Seats};
 use serde_json::json;
+use walkdir::WalkDir;
 
-use crate::cli::output::Stdout;
+use crate::cli::output::{Stdout, printable};
 use crate::cli::progress::SlowNotice;
 use crate::cli::{CommandStatus, Failure, ranks};
 use crate::config::RunConfig;
@@ -26,7 +27,8 @@ pub struct ArchiveArgs {
     /// `neuroshard node --archive`. It may be running.
     #[arg(value_name = "ARCHIVE")]
     archive: PathBuf,
-    /// The genesis file that you trust. Default: ARCHIVE/genesis.toml, whose hash is printed.
+    /// The genesis file that you trust. Default: ARCHIVE/genesis.toml, whose hash is printed. That
+    /// hash does not cover the founders' names.
     #[arg(long, value_name = "FILE")]
     genesis: Option<PathBuf>,
     /// The chain to verify the archive against, from `neuroshard ledger export`. Default: the
@@ -117,10 +119,13 @@ pub fn run(args: &ArchiveArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
 impl ArchiveArgs {
     fn history(&self) -> Result<History, Failure> {
         let candidates = [History::new(&self.archive), node_history(&self.archive)];
-        candidates.into_iter().find(|history| History::is_in(history.dir())).ok_or_else(|| {
+        let Some(history) = candidates.into_iter().find(|it| History::is_in(it.dir())) else {
             let dir = self.archive.display();
-            format!("{dir} is neither a node's directory nor a copy of its spool/history").into()
-        })
+            let what = "is neither a node's directory nor a copy of its spool/history";
+            return Err(format!("{dir} {what}").into());
+        };
+        check_regular_files(history.dir())?;
+        Ok(history)
     }
 
     fn genesis(&self) -> Result<Genesis, Failure> {
@@ -173,6 +178,27 @@ impl ArchiveArgs {
     }
 }
 
+/// A third party's tar file can contain a FIFO, which would block its reader for good.
+fn check_regular_files(history: &Path) -> Result<(), Failure> {
+    // The files of a bundle are the deepest. A running node may remove any entry meanwhile.
+    for entry in WalkDir::new(history).follow_links(true).max_depth(3).into_iter().flatten() {
+        if !entry.file_type().is_file() && !entry.file_type().is_dir() {
+            let path = printable(&entry.path().to_string_lossy());
+            return Err(format!("{path} is not a regular file; remove it").into());
+        }
+    }
+    Ok(())
+}
+
+/// A line with the founders' keys, for a genesis file that the user has not vouched for. Whoever
+/// supplied it can swap their names without changing the federation's hash.
+pub(super) fn unverified_names(genesis: &Genesis) -> String {
+    let founders =
+        genesis.members.iter().map(|it| format!("{} {:.8}", it.name, it.key.to_string()));
+    let founders = printable(&Vec::from_iter(founders).join(", "));
+    format!("founders    {founders}; only the keys are verified without --genesis")
+}
+
 /// The seat of the one author of `spans` that has this name, or a key that begins with it.
 fn author_seat(member: &str, spans: &[ArchivedSpan], genesis: &Genesis) -> Option<Seat> {
     let founder = genesis.members.iter().position(|founder| founder.name == member);
@@ -201,6 +227,9 @@ impl Report<'_> {
         let Archive { rounds, spans, gaps, chain } = self.archive;
         let genesis = self.genesis;
         self.line(format!("federation  {} ({})", genesis.hash(), genesis.federation.name), out)?;
+        if self.args.genesis.is_none() {
+            self.line(unverified_names(genesis), out)?;
+        }
         let dir = history.dir().display();
         let spans = spans.len();
         self.line(format!("archive     {dir}: {rounds} rounds, {spans} spans"), out)?;

@@ -66,7 +66,8 @@ pub enum Error {
     },
     /// A bundle is not in the history.
     #[error(
-        "{} is not here yet ({}); the node fetches it from the other members while it runs",
+        "{} is not here yet ({}); the node fetches it from the other members while it runs, and \
+         an archive must include it with its hidden files",
         .0.display(), .1
     )]
     NotFetched(PathBuf, super::BundleState),

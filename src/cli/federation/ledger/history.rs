@@ -13,6 +13,7 @@ use neuroshard_protocol::{Amount, Block, Ledger, LedgerEvent, Payload, Recipient
 use serde_json::json;
 
 use super::Names;
+use crate::cli::federation::audit::unverified_names;
 use crate::cli::output::{Stdout, printable};
 use crate::cli::{CommandStatus, Failure};
 use crate::config::{ScenarioFile, load_genesis};
@@ -218,6 +219,9 @@ pub fn verify(args: &ChainCheckArgs, out: &mut Stdout) -> Result<CommandStatus, 
     })?;
     let seconds = begun.elapsed().as_secs_f64();
     out.line(format_args!("federation  {federation}"))?;
+    if args.genesis.is_none() {
+        out.line(unverified_names(&genesis))?;
+    }
     out.line(format_args!(
         "verified    blocks {} to {}, {transactions} transactions in {seconds:.2} s",
         first + 1,
