@@ -78,6 +78,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_record_keeps_its_encoding() {
+        let dir = tempfile::tempdir().unwrap();
+        let [training, update] = [1, 2].map(|byte| Hash([byte; 32]));
+        BegunRounds::open(dir.path(), training).unwrap().release(0, update).unwrap();
+        let text = fs::read_to_string(dir.path().join("privacy-rounds.json")).unwrap();
+        assert_eq!(text, format!(r#"{{"training":"{training}","round":0,"update":"{update}"}}"#));
+    }
+
+    #[test]
     fn a_round_has_only_one_update() {
         let dir = tempfile::tempdir().unwrap();
         let [training, one, other] = [1, 2, 3].map(|byte| Hash([byte; 32]));

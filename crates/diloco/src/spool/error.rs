@@ -33,11 +33,11 @@ pub enum Error {
     },
     /// The node is from a release with another spool format.
     #[error(
-        "{} has spool version {found}, but this program reads version {VERSION}; use the release \
-         that last ran its node",
+        "{} says {found:?}, but this program reads spool version {VERSION}; use the release that \
+         last ran the node",
         .path.display()
     )]
-    Version { path: PathBuf, found: u32 },
+    Version { path: PathBuf, found: String },
     /// The node's history cannot be opened.
     #[error(transparent)]
     History(#[from] history::Error),

@@ -106,7 +106,7 @@ impl Spool {
     pub fn write_member(&self, member: PeerId) -> Result<(), Error> {
         // It may have been a member before.
         files::remove_file(&self.dir.join(NO_MEMBER))?;
-        for (name, text) in [(VERSION_FILE, VERSION.to_string()), (MEMBER, member.to_string())] {
+        for (name, text) in [(VERSION_FILE, VERSION), (MEMBER, &member.to_string())] {
             let path = self.dir.join(name);
             files::replace(&path, text.as_bytes())?;
             files::keep(&path);
@@ -183,9 +183,12 @@ impl Spool {
 /// Refuses a spool of another format version. Its orders would look damaged, so a trainer would
 /// idle without a message until a dispute times out.
 fn check_version(dir: &Path) -> Result<(), Error> {
-    match read_json(&dir.join(VERSION_FILE))? {
-        Some(found) if found != VERSION => Err(Error::Version { path: dir.to_owned(), found }),
-        _ => Ok(()),
+    let path = dir.join(VERSION_FILE);
+    let bytes = files::read_start(&path, MAX_VERSION_BYTES)?.unwrap_or_default();
+    match String::from_utf8_lossy(&bytes).trim() {
+        // No node has started yet, or it will replace the damaged file.
+        "" | VERSION => Ok(()),
+        found => Err(Error::Version { path, found: found.to_owned() }),
     }
 }
 
@@ -216,7 +219,8 @@ fn read_limited_json<T: DeserializeOwned>(path: &Path, max_bytes: u64) -> Result
 }
 
 /// The format version of the spool's files (docs/reference/compatibility.md).
-const VERSION: u32 = 1;
+const VERSION: &str = "1";
+const MAX_VERSION_BYTES: u64 = 32;
 const VERSION_FILE: &str = "version";
 /// Holds a directory for each audit and each dispute, with its lock and its result.
 const AUDITS: &str = "audits";
@@ -308,14 +312,14 @@ mod tests {
         let spool = Spool::open(dir.path()).unwrap();
         spool.write_member(PeerId([7; 32])).unwrap();
         Spool::open(dir.path()).unwrap();
-        fs::write(dir.path().join(VERSION_FILE), "2").unwrap();
+        fs::write(dir.path().join(VERSION_FILE), "1.1").unwrap();
         let errors = [
             Spool::open(dir.path()).unwrap_err(),
             spool.training_order().unwrap_err(),
             spool.pending_audits().unwrap_err(),
         ];
         for error in errors {
-            assert!(matches!(error, Error::Version { found: 2, .. }), "{error}");
+            assert!(matches!(&error, Error::Version { found, .. } if found == "1.1"), "{error}");
         }
     }
 

@@ -100,3 +100,18 @@ impl Timer {
         Timeout::new(Round::new(self.round), kind)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// tests/golden/consensus-log.txt has the entries of a height without timeouts.
+    #[test]
+    fn timers_keep_their_encoding() {
+        let kinds = [TimerKind::Propose, TimerKind::Prevote, TimerKind::Precommit];
+        for (tag, kind) in (0..).zip(kinds) {
+            let entry = LogEntry::Timer(Timer { height: 7, round: 9, kind });
+            assert_eq!(entry.encode(), [4, 7, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, tag]);
+        }
+    }
+}

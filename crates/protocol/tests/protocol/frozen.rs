@@ -1,7 +1,7 @@
 //! The wire format of version 3. A failure here means incompatibility with such nodes: see
 //! tests/golden/README.md.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
@@ -95,12 +95,21 @@ pub fn payloads(f: &Federation) -> Vec<(&'static str, Payload)> {
     ]
 }
 
-/// Four replicas decide the next block. Returns their messages, the block and its certificate.
-fn decide(f: &Federation) -> (Vec<Vec<u8>>, Block, Vec<u8>) {
+/// How four replicas have decided a block.
+struct Decision {
+    messages: Vec<Vec<u8>>,
+    /// The entries of all their consensus logs.
+    log: BTreeSet<Vec<u8>>,
+    block: Block,
+    certificate: Vec<u8>,
+}
+
+fn decide(f: &Federation) -> Decision {
     let now = Duration::from_secs(1);
     let mut replicas: Vec<_> = (0..4).map(hostile::replica).collect();
     let mut effects = VecDeque::new();
     let mut messages = Vec::new();
+    let mut log = BTreeSet::new();
     replicas[0].set_challenge(hash(5));
     for (member, replica) in replicas.iter_mut().enumerate() {
         let announced = replica.timer(now, ReplicaTimer::Announce).unwrap();
@@ -118,25 +127,31 @@ fn decide(f: &Federation) -> (Vec<Vec<u8>>, Block, Vec<u8>) {
                 }
                 messages.push(message);
             }
+            (_, ReplicaEffect::AppendLog(entry)) => _ = log.insert(entry),
             (_, ReplicaEffect::Store { block, certificate }) => {
-                return (messages, block, certificate);
+                return Decision { messages, log, block, certificate };
             }
             _ => {}
         }
     }
 }
 
-/// The text of the golden file, as this program writes it.
-fn written() -> String {
+fn before_decision() -> Federation {
     let mut f = Federation::new(&rules(4));
     f.ledger = hostile::replica(0).ledger().clone();
+    f
+}
+
+/// The text of the golden file, as this program writes it.
+fn written() -> String {
+    let f = before_decision();
     let mut text = String::new();
     let mut add =
         |name: &str, bytes: Vec<u8>| text += &format!("{name} {}\n", HEXLOWER.encode(&bytes));
     for (name, payload) in payloads(&f) {
         add(&format!("transaction.{name}"), borsh::to_vec(&f.sign((1, payload))).unwrap());
     }
-    let (mut messages, block, certificate) = decide(&f);
+    let Decision { mut messages, block, certificate, .. } = decide(&f);
     messages
         .extend([decided_message(block.clone(), certificate.clone()), separated_message(f.id(2))]);
     messages.sort();
@@ -159,6 +174,18 @@ fn messages_keep_their_version_3_encoding() {
         panic!("the protocol has changed: diff tests/golden/protocol.txt {path}");
     }
     assert!(golden().any(|(_, bytes)| hostile::ledger(&bytes)));
+}
+
+/// A node that is upgraded in the middle of a height replays the log of the older release.
+#[test]
+fn the_consensus_log_keeps_its_encoding() {
+    let log = decide(&before_decision()).log;
+    let text = String::from_iter(log.iter().map(|entry| HEXLOWER.encode(entry) + "\n"));
+    let path = concat!(env!("CARGO_TARGET_TMPDIR"), "/consensus-log.txt");
+    if text != include_str!("../../../../tests/golden/consensus-log.txt") {
+        std::fs::write(path, text).unwrap();
+        panic!("the log has changed: diff tests/golden/consensus-log.txt {path}");
+    }
 }
 
 /// The messages of a starting replica, which a decision does not need.

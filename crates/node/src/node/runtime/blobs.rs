@@ -155,6 +155,16 @@ mod tests {
 
     use super::*;
 
+    /// An index that cannot be read is replaced, so a change would go unnoticed.
+    #[test]
+    fn the_index_keeps_its_encoding() {
+        let blob = serde_json::json!({ "hash": Hash([1; 32]), "size_bytes": 2 });
+        let update = serde_json::json!({ "round": 3, "author": PeerId([4; 32]), "blob": blob });
+        let file = serde_json::json!({ "snapshots": { "5": blob }, "own_updates": [update] });
+        let index: BlobIndex = serde_json::from_str(&file.to_string()).unwrap();
+        assert_eq!(serde_json::to_value(index).unwrap(), file);
+    }
+
     #[test]
     fn all_valid_own_updates_of_a_round_survive_a_restart() {
         let key = |author, byte| {

@@ -110,6 +110,21 @@ mod tests {
     use super::*;
     use crate::node::test_ledger::{back, founded, key};
 
+    /// A file that cannot be read is ignored, so a change would go unnoticed.
+    #[test]
+    fn the_file_keeps_its_encoding() {
+        let dir = tempfile::tempdir().unwrap();
+        // Votes, batches, whether it is private, and places.
+        let grant = (4u32, 5u16, false, 6u16);
+        let member = (2u32, key(1), 3u64, grant, None::<u8>);
+        let bytes = encode(&(member, 7u64, 8u64));
+        files::replace(&dir.path().join("handover"), &bytes).unwrap();
+        let read = Handover::read(dir.path(), key(1)).unwrap().unwrap();
+        assert_eq!((read.member.seat, read.member.key_epoch), (Seat(2), 3));
+        assert_eq!((read.height, read.epoch), (7, 8));
+        assert_eq!(encode(&read), bytes);
+    }
+
     #[test]
     fn a_successor_is_awaited_only_if_all_others_could_be_hostile() {
         for (votes, recipients) in [(1, vec![key(1)]), (2, vec![key(7), key(1)])] {
