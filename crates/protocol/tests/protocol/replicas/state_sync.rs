@@ -62,7 +62,7 @@ fn only_a_ledger_signed_by_known_members_is_trusted() {
 
 pub fn replica(index: u8, ledger: Ledger) -> Replica<Tendermint> {
     let key = Arc::new(SigningKey::from_secret(&[index + 1; 32]));
-    let consensus = Tendermint::new(key.clone(), GENESIS);
+    let consensus = Tendermint::new(key.clone(), ledger.rules().federation);
     let mut replica = Replica::new(key, consensus, ledger, Some(0), Pace::default());
     replica.start(Duration::ZERO, &[]).unwrap();
     replica
