@@ -34,6 +34,17 @@ fn an_invalid_member_is_rejected_with_a_remedy() {
         .refused(1, &["first run without it"]);
 }
 
+#[test]
+fn a_manifest_that_is_too_large_for_a_fraud_proof_is_refused() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    fs::write(dir.join("text.txt"), "a b c d ".repeat(3000)).unwrap();
+    run_in(dir, &["data", "prepare", "text.txt", "--out=data", "--vocab-size=260"]).ok();
+    let path = dir.join("data/manifest.json");
+    fs::write(&path, fs::read_to_string(&path).unwrap() + &" ".repeat(32 << 20)).unwrap();
+    pair_in(dir)(&["--data=data"]).0.refused(1, &["too many for a fraud proof"]);
+}
+
 /// A function that runs `genesis new` for two members, and returns the text of its file.
 fn pair_in(dir: &Path) -> impl Fn(&[&str]) -> (Ran, String) {
     let member = |name: &str, port: u16| {

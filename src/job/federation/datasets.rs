@@ -68,6 +68,9 @@ pub fn set_dataset(
         crate::job::lora::warn_of_new_tokens(tokenizer, &dataset);
     }
     check_vocab(vocab, &dataset)?;
+    if let Some(corpus) = dataset.corpus() {
+        check_manifest_bytes(manifest_bytes(corpus.dir()))?;
+    }
     genesis.federation.dataset = Some(dataset.hash());
     genesis.federation.data_bundle = match (dataset.corpus(), node) {
         (None, _) => None,
@@ -87,9 +90,9 @@ pub fn set_dataset(
 /// open a token, so a cheater could steer any dispute there and have its challenger slashed (I1).
 pub(super) fn check_dataset_is_named(genesis: &Genesis) -> Result<(), Error> {
     let federation = &genesis.federation;
-    let is_named = federation.dataset.is_some() || federation.data_bundle.is_some();
-    if genesis.data.dir.is_some() && !is_named {
-        let reason = "is not set, so no fraud proof about the text in data.dir could be checked; \
+    let has_text = genesis.data.dir.is_some() || federation.data_bundle.is_some();
+    if has_text && federation.dataset.is_none() {
+        let reason = "is not set, so no fraud proof about the text could be checked; \
             write the genesis file with `neuroshard genesis new --data DIR`";
         return Err(Error::invalid("federation.dataset", reason));
     }
@@ -103,18 +106,24 @@ pub fn check_mixture(history: &History, sources: &[DataSource]) -> Result<(), Er
     let mut bytes: u64 = sources.iter().map(|it| it.bundle.size_bytes).sum();
     for dir in dirs {
         shards += Manifest::load(&dir)?.shards.len();
-        bytes += dir.join(Manifest::FILE).metadata().map_or(0, |file| file.len());
+        bytes += manifest_bytes(&dir);
     }
-    if bytes > MAX_MIXTURE_MANIFEST_BYTES {
-        let why = "too many for a fraud proof; prepare datasets from fewer files";
-        return Err(Error::invalid(
-            "data",
-            format!("the mixture's manifests have {bytes} bytes, {why}"),
-        ));
-    }
+    check_manifest_bytes(bytes)?;
     if shards > MAX_MIXTURE_SHARDS {
         let most = format!("at most {MAX_MIXTURE_SHARDS} are possible; prepare larger ones");
         return Err(Error::invalid("data", format!("the mixture has {shards} shards, but {most}")));
+    }
+    Ok(())
+}
+
+fn manifest_bytes(dataset: &Path) -> u64 {
+    dataset.join(Manifest::FILE).metadata().map_or(0, |file| file.len())
+}
+
+fn check_manifest_bytes(bytes: u64) -> Result<(), Error> {
+    if bytes > MAX_MIXTURE_MANIFEST_BYTES {
+        let why = "too many for a fraud proof; prepare datasets from fewer files";
+        return Err(Error::invalid("data", format!("the manifests have {bytes} bytes, {why}")));
     }
     Ok(())
 }
