@@ -1,12 +1,13 @@
 //! How long a member that lost its files abstains from voting.
 //!
-//! A new vote could conflict with one that it has forgotten. Let S be the last height at which it
-//! may have voted. It then knew that S - 1 was decided, by more than two thirds of the votes, whose
-//! members knew S - 2. Among any other members with more than two thirds of the votes, more than a
-//! third are such members, and one of those is honest. So a member that is at most one block behind
-//! all of them has S - 3, and starts at S - 2 or later. It abstains at that height and the next
-//! three. Only responses to its challenge count, because an announcement may predate its vote.
-//! Members that abstain themselves do not respond, because they too have forgotten S - 2.
+//! A new vote could conflict with one that it has forgotten. So it waits for evidence that some
+//! block N was still undecided when it started, because then it has not voted beyond N.
+//!
+//! The evidence is that other validators of N, with more than two thirds of its votes, have since
+//! reported heights below N - 1. Had N been decided, an honest one of them would have precommitted
+//! it, and so have had N - 1. This uses only the validators of N, so they may change at any time.
+//! Only responses to its challenge count, because an announcement may predate its vote. Members
+//! that abstain themselves do not respond, because they have forgotten their heights.
 //!
 //! Where no block can be decided without it, as in a federation of three, those blocks never
 //! come. Its operator must then accept the risk. Asking the others whether it has voted is not
@@ -38,16 +39,15 @@ impl Abstention {
         self.heights.entry(member).or_insert(height);
     }
 
-    /// Whether others with more than two thirds of the votes were at most one block past `ledger`.
-    pub fn is_level(&self, ledger: &Ledger) -> bool {
-        let next = ledger.height().saturating_add(1);
-        let is_level = |key| self.heights.get(&key).is_some_and(|height| *height <= next);
-        ledger.members().has_two_thirds(|member| is_level(member.key))
+    /// Whether the responses show that the block after `ledger` was undecided at this start.
+    pub fn was_next_undecided(&self, ledger: &Ledger) -> bool {
+        let was_behind = |key| self.heights.get(&key).is_some_and(|it| *it < ledger.height());
+        ledger.members().has_two_thirds(|member| was_behind(member.key))
     }
 
     /// Starts `height`. Returns the first voting height, if that is determined now.
-    pub fn begin(&mut self, height: u64, is_level: bool) -> Option<u64> {
-        if self.votes_from.is_some() || !is_level {
+    pub fn begin(&mut self, height: u64, was_undecided: bool) -> Option<u64> {
+        if self.votes_from.is_some() || !was_undecided {
             return None;
         }
         self.votes_from = Some(height.saturating_add(PASSED_BLOCKS));
@@ -77,20 +77,20 @@ impl Abstention {
     }
 }
 
-/// Blocks for which the member abstains.
-const PASSED_BLOCKS: u64 = 4;
+/// The block in which the member may have voted, and one more for [`Abstention::check`].
+const PASSED_BLOCKS: u64 = 2;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_member_that_lost_its_files_abstains_for_four_blocks() {
+    fn a_member_that_lost_its_files_abstains_for_two_more_blocks() {
         let mut abstention = Abstention::new(None);
         assert_eq!((abstention.begin(1, false), abstention.votes(1)), (None, false));
-        assert_eq!((abstention.begin(70, true), abstention.votes(70)), (Some(74), false));
-        assert_eq!((abstention.begin(71, true), abstention.votes(73)), (None, false));
-        assert!(abstention.votes(74));
+        assert_eq!((abstention.begin(70, true), abstention.votes(70)), (Some(72), false));
+        assert_eq!((abstention.begin(71, true), abstention.votes(71)), (None, false));
+        assert!(abstention.votes(72));
         // A restart resumes from the stored height.
         assert!(!Abstention::new(Some(73)).votes(72));
         assert!(Abstention::new(Some(0)).votes(1));

@@ -331,7 +331,7 @@ impl<O: Consensus> Replica<O> {
         let height = ledger.height().saturating_add(1);
         let validators = ledger.members().validators();
         self.ordered_height = height;
-        let begins = self.abstention.begin(height, self.abstention.is_level(ledger));
+        let begins = self.abstention.begin(height, self.abstention.was_next_undecided(ledger));
         self.consensus.set_voting(self.abstention.votes(height));
         let effects = self.consensus.start_height(height, &validators, log, &mut self.chain)?;
         let mut all: Vec<_> = begins.map(ReplicaEffect::VoteFrom).into_iter().collect();

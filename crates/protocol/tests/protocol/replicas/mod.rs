@@ -206,7 +206,7 @@ fn a_member_without_its_files_does_not_vote_twice_and_one_that_does_is_slashed()
     assert!((0..200).any(|seed| lose_a_disk(seed, Some(0))));
 }
 
-/// No block can be decided without it, so it cannot abstain for four. Nor can it trust the others
+/// No block can be decided without it, so its abstention cannot end. Nor can it trust the others
 /// that it has not voted.
 #[test]
 fn a_member_of_three_that_lost_its_directory_votes_only_when_its_operator_says_so() {

@@ -6,13 +6,17 @@ use std::time::Duration;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_protocol::consensus::Tendermint;
 use neuroshard_protocol::replica::{Pace, Replica, ReplicaEffect, ReplicaTimer, decided_message};
-use neuroshard_protocol::{Block, CertifiedLedger, CertifiedLedgerError, Ledger, Validator};
+use neuroshard_protocol::{
+    Amendment, Block, CertifiedLedger, CertifiedLedgerError, Ledger, Validator,
+};
 
 use super::block_sync::request_in;
 use super::{HONEST, SECOND, federation, run_to};
-use crate::federation::GENESIS;
+use crate::federation::{Federation, grant, key, rules};
 
 pub type Chain = Vec<(Block, Vec<u8>)>;
+
+const NONCE: Hash = Hash([9; 32]);
 
 /// The blocks of four members that have done some rounds, and the ledger after each block.
 pub fn history() -> (Chain, Vec<Ledger>) {
@@ -104,39 +108,74 @@ fn a_replica_resumes_from_a_later_ledger() {
     assert_eq!(behind.ledger(), &ledgers[last]);
 }
 
+/// The first member, after it has lost its files.
+fn wiped(ledger: &Ledger) -> Replica<Tendermint> {
+    let key = Arc::new(key(0));
+    let consensus = Tendermint::new(key.clone(), ledger.rules().federation);
+    let mut wiped = Replica::new(key, consensus, ledger.clone(), None, Pace::default());
+    wiped.set_challenge(NONCE);
+    wiped
+}
+
+fn challenge_of(member: PeerId) -> Vec<u8> {
+    borsh::to_vec(&(6u8, member, NONCE)).unwrap()
+}
+
+fn answer_challenge(wiped: &mut Replica<Tendermint>, member: u8, ledger: &Ledger) {
+    let mut other = replica(member, ledger.clone());
+    let effects = other.receive(SECOND, wiped.id(), &challenge_of(wiped.id())).unwrap();
+    let [ReplicaEffect::Send(_, response)] = &effects[..] else { panic!("{effects:?}") };
+    wiped.receive(SECOND, other.id(), response).unwrap();
+}
+
+/// Returns whether the ledger has settled when the member may vote again.
+fn adopt(wiped: &mut Replica<Tendermint>, ledger: &Ledger) -> bool {
+    let effects = wiped.adopt(SECOND, ledger.clone()).unwrap();
+    effects.iter().any(|it| matches!(it, ReplicaEffect::VoteFrom(_)))
+}
+
 /// One of four members is ahead, one lags and one lies, also by reflecting the challenge.
 #[test]
 fn a_liar_and_a_straggler_do_not_make_a_member_without_its_files_vote_on_old_blocks() {
-    let (chain, ledgers) = history();
-    let key = Arc::new(SigningKey::from_secret(&[1; 32]));
-    let nonce = Hash([9; 32]);
-    let consensus = Tendermint::new(key.clone(), GENESIS);
-    let mut wiped = Replica::new(key, consensus, ledgers[0].clone(), None, Pace::default());
-    wiped.set_challenge(nonce);
-    let challenge = borsh::to_vec(&(6u8, wiped.id(), nonce)).unwrap();
-    let last = chain.len();
-    for (index, height) in [(0, 0), (1, last), (2, 0), (3, 0)] {
-        let mut other = replica(index, ledgers[height].clone());
-        let effects = other.receive(SECOND, wiped.id(), &challenge).unwrap();
-        let [ReplicaEffect::Send(_, response)] = &effects[..] else { panic!("{effects:?}") };
-        wiped.receive(SECOND, other.id(), response).unwrap();
+    let (_, ledgers) = history();
+    let mut wiped = wiped(&ledgers[0]);
+    let ahead = ledgers.len() - 3;
+    for (member, height) in [(0, 0), (1, ahead), (2, 0), (3, 0)] {
+        answer_challenge(&mut wiped, member, &ledgers[height]);
     }
     for ledger in &ledgers[1..] {
-        let effects = wiped.adopt(SECOND, ledger.clone()).unwrap();
-        let is_settled = effects.iter().any(|it| matches!(it, ReplicaEffect::VoteFrom(_)));
-        assert_eq!(is_settled, ledger.height() + 1 == last as u64);
+        assert_eq!(adopt(&mut wiped, ledger), ledger.height() == ahead as u64 + 1);
         assert!(!wiped.is_voting());
     }
+}
+
+/// The other founders are cut off, and a new validator has gone on with the member.
+#[test]
+fn validators_that_have_become_a_minority_cannot_end_an_abstention() {
+    let mut f = Federation::new(&rules(4));
+    let mut wiped = wiped(&f.ledger);
+    f.block([]);
+    let join = Amendment { join: [(f.id(4), grant(6, 1))].into(), ..Amendment::default() };
+    f.each(&[0, 1], |f, member| f.back(member, &join));
+    for member in 1..4 {
+        answer_challenge(&mut wiped, member, &f.ledger);
+    }
+    assert!(!adopt(&mut wiped, &f.ledger));
+    f.amend(&join);
+    for _ in 0..8 {
+        assert!(!adopt(&mut wiped, &f.ledger));
+        f.block([]);
+    }
+    answer_challenge(&mut wiped, 4, &f.ledger);
+    assert!(!adopt(&mut wiped, &f.ledger));
+    f.block([]);
+    assert!(adopt(&mut wiped, &f.ledger));
 }
 
 /// It has forgotten its height, so with a liar it could make another such member vote too early.
 #[test]
 fn a_member_without_its_files_answers_no_challenge() {
-    let (_, ledgers) = history();
-    let key = Arc::new(SigningKey::from_secret(&[1; 32]));
-    let consensus = Tendermint::new(key.clone(), GENESIS);
-    let mut wiped = Replica::new(key, consensus, ledgers[0].clone(), None, Pace::default());
-    let asker = replica(1, ledgers[0].clone()).id();
-    let challenge = borsh::to_vec(&(6u8, asker, Hash([9; 32]))).unwrap();
-    assert!(wiped.receive(SECOND, asker, &challenge).unwrap().is_empty());
+    let f = Federation::new(&rules(4));
+    let effects = wiped(&f.ledger).receive(SECOND, f.id(1), &challenge_of(f.id(1))).unwrap();
+    assert!(effects.is_empty());
 }
