@@ -143,6 +143,13 @@ pub enum Error {
         doing: &'static str,
         source: Box<redb::Error>,
     },
+    /// A later release has written the database.
+    #[error(
+        "{} has schema version {found}, which this program cannot read; use the release that last \
+         ran in this directory, or a later one",
+        .path.display()
+    )]
+    UnknownSchema { path: PathBuf, found: u32 },
     /// A file of the node is corrupt.
     #[error("the node's database is corrupt; {NEW_DIR}")]
     Damaged { source: io::Error },

@@ -16,6 +16,8 @@ use super::Error;
 use super::database_file::open_database;
 use super::request::encode;
 
+/// The version of the other tables. A database without an entry has the first.
+const SCHEMA: TableDefinition<'_, (), u32> = TableDefinition::new("schema");
 /// Blocks with their certificates, by height.
 const BLOCKS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("blocks");
 /// The log of the height after the last block, in the order of the entries.
@@ -59,8 +61,12 @@ impl Store {
         })?;
         let store =
             Self { database: Arc::new(database), log: Vec::new(), kept_blocks: KEPT_BLOCKS };
+        if let Some(found) = store.schema_version()?.filter(|found| *found != SCHEMA_VERSION) {
+            return Err(Error::UnknownSchema { path: path.to_owned(), found });
+        }
         // Readers expect that every table exists.
         store.write(|transaction| {
+            transaction.open_table(SCHEMA)?.insert((), SCHEMA_VERSION)?;
             transaction.open_table(BLOCKS)?;
             transaction.open_table(LOG)?;
             transaction.open_table(LEDGERS)?;
@@ -68,6 +74,13 @@ impl Store {
             Ok(())
         })?;
         Ok(store)
+    }
+
+    fn schema_version(&self) -> Result<Option<u32>, Error> {
+        self.chain()?.read(|transaction| match transaction.open_table(SCHEMA) {
+            Err(redb::TableError::TableDoesNotExist(_)) => Ok(None),
+            table => Ok(table?.get(())?.map(|version| version.value())),
+        })
     }
 
     /// Opens the database and recovers the node's state. `first` is the genesis ledger.
@@ -296,6 +309,8 @@ pub(super) fn decode<T: BorshDeserialize>(bytes: &[u8]) -> Result<T, Error> {
     borsh::from_slice(bytes).map_err(|source| Error::Damaged { source })
 }
 
+/// A node that misread the consensus log of a later release could vote twice, and be slashed.
+const SCHEMA_VERSION: u32 = 1;
 /// Old blocks are read only for block sync. Without a bound, the cache grows with the chain.
 const CACHE_BYTES: usize = 8 << 20;
 /// A restart replays about this many blocks.
@@ -340,6 +355,22 @@ mod tests {
         assert_eq!(restored.votes_from, None);
         store.set_votes_from(71).unwrap();
         assert_eq!(store.restore().unwrap().votes_from, Some(71));
+    }
+
+    #[test]
+    fn a_database_of_a_later_release_is_refused_and_keeps_its_version() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("chain");
+        let store = Store::open(&path).unwrap();
+        assert_eq!(store.schema_version().unwrap(), Some(1));
+        let upgrade = store.write(|transaction| {
+            transaction.open_table(SCHEMA)?.insert((), 2)?;
+            Ok(())
+        });
+        upgrade.unwrap();
+        drop(store);
+        assert!(matches!(Store::load(&path, &first()), Err(Error::UnknownSchema { found: 2, .. })));
+        assert!(matches!(Store::open(&path), Err(Error::UnknownSchema { found: 2, .. })));
     }
 
     #[test]
