@@ -14,7 +14,7 @@ use neuroshard_protocol::{BlobRef, Ledger, LedgerEvent, Seat, SpanId};
 use serde::{Deserialize, Serialize};
 
 use super::chain::seat_name;
-use super::{FederationError, node_history, verify_chain};
+use super::{ChainError, FederationError, node_history, verify_chain};
 use crate::job::Error;
 
 /// What a history directory holds.
@@ -200,8 +200,9 @@ impl ArchivedSpan {
         if let Some(id) = initial.or(genesis.frozen_weights()) {
             let bundle = history.open_bundle(id)?;
             let file = bundle.files().iter().find(|file| file.name == WEIGHTS_FILE);
-            let blob = file.ok_or(history::Error::InvalidIndex)?.blob;
-            check_file(&history.bundle_dir(id).join(WEIGHTS_FILE), blob)?;
+            let path = history.bundle_dir(id).join(WEIGHTS_FILE);
+            let Some(file) = file else { return Err(history::Error::Missing { path }.into()) };
+            check_file(&path, file.blob)?;
         }
         match (self.snapshot, self.snapshot_blob, initial) {
             (Some(snapshot), Some(blob), None) => {
@@ -231,7 +232,7 @@ fn compare(
     genesis: &Genesis,
     path: &Path,
 ) -> Result<ChainCoverage, FederationError> {
-    let mut chain = ChainFile::open(path).map_err(super::ChainError::from)?;
+    let mut chain = ChainFile::open(path).map_err(ChainError::from)?;
     let base = chain.base.height();
     let first = chain.base.open_round();
     let visit = |_: &_, events: &[LedgerEvent], ledger: &Ledger| {
@@ -258,7 +259,12 @@ fn compare(
         }
         Ok(())
     };
-    let ledger = verify_chain(&mut chain, genesis, visit)?;
+    let ledger = verify_chain(&mut chain, genesis, visit).map_err(|error| match error {
+        FederationError::Chain(source) if !matches!(source, ChainError::File(_)) => {
+            FederationError::InvalidChain(path.to_owned(), source)
+        }
+        other => other,
+    })?;
     let height = ledger.height();
     let root = ledger.root();
     let closed = ledger.open_round();

@@ -163,7 +163,7 @@ pub enum FederationError {
     /// The local dataset is not the federation's.
     #[error(
         "the local dataset has the hash {found}, but the federation trains on {expected}; leave \
-         out --data or data.dir, and the node fetches that from the other members"
+         out --data and any data.* setting, and the node provides the federation's dataset"
     )]
     OtherDataset {
         /// Hash of the local dataset.
@@ -226,6 +226,9 @@ pub enum FederationError {
     /// The chain of an archive is not valid.
     #[error(transparent)]
     Chain(#[from] ChainError),
+    /// This chain file can be read, but fails verification.
+    #[error("{}: {}", .0.display(), .1)]
+    InvalidChain(PathBuf, ChainError),
     /// A file of an archive differs from what the members have committed.
     #[error(
         "{} contradicts the chain, so this archive is damaged or forged; use another member's",

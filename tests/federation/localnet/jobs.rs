@@ -113,6 +113,9 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
     };
     audit(&["--round=5"], 0, &["NOT VERIFIED", "1 equal"]);
 
+    let foreign = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/formats/node/chain");
+    audit(&["--round=5", "--chain", foreign], 2, &["node/chain: this is not the chain of"]);
+
     // Damage is never blamed on a member.
     let flip = |path: &Path| {
         let mut bytes = fs::read(path).unwrap();
