@@ -40,9 +40,14 @@ fn a_manifest_that_is_too_large_for_a_fraud_proof_is_refused() {
     let dir = temp.path();
     fs::write(dir.join("text.txt"), "a b c d ".repeat(3000)).unwrap();
     run_in(dir, &["data", "prepare", "text.txt", "--out=data", "--vocab-size=260"]).ok();
+    let new = pair_in(dir);
+    new(&["--data=data"]).0.ok();
     let path = dir.join("data/manifest.json");
     fs::write(&path, fs::read_to_string(&path).unwrap() + &" ".repeat(32 << 20)).unwrap();
-    pair_in(dir)(&["--data=data"]).0.refused(1, &["too many for a fraud proof"]);
+    // A member cannot rely on the check of whoever wrote the genesis file.
+    run_in(dir, &["node", "--dir=bern", "--genesis=f.toml", "--data=data"])
+        .refused(1, &["too many for a fraud proof"]);
+    new(&["--data=data"]).0.refused(1, &["too many for a fraud proof"]);
 }
 
 /// A function that runs `genesis new` for two members, and returns the text of its file.

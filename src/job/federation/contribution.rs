@@ -129,13 +129,14 @@ impl MixtureFiles<'_> {
             (Some(index), 0) => _ = sources.remove(index),
             (Some(index), _) => sources[index].weight = weight,
         }
-        check_mixture(&history, &sources)?;
+        check_mixture(&genesis, &history, &sources)?;
         Ok(sources)
     }
 
     /// Has the node fetch and verify the datasets of a mixture, and waits for that.
     pub fn fetch_all(&self, sources: &[DataSource]) -> Result<(), Error> {
-        let federation = self.dir.genesis()?.federation;
+        let genesis = self.dir.genesis()?;
+        let federation = &genesis.federation;
         for &DataSource { bundle, .. } in sources {
             federation.data_bundle.ok_or(FederationError::NoSharedDataset)?;
             // The node has these without having checked them as datasets.
@@ -145,7 +146,7 @@ impl MixtureFiles<'_> {
             }
             self.fetch(bundle)?;
         }
-        check_mixture(&node_history(self.dir.path()), sources)
+        check_mixture(&genesis, &node_history(self.dir.path()), sources)
     }
 
     fn fetch(&self, bundle: BlobRef) -> Result<(), Error> {

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
-use neuroshard_data::{self as data, Dataset, Manifest};
+use neuroshard_data::{self as data, Dataset, Loader, Manifest};
+use neuroshard_diloco::dispute::FraudProof;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_diloco::history::{Bundle, History};
+use neuroshard_diloco::history::{Bundle, History, SequenceOpening};
 use neuroshard_protocol::{BlobRef, DataSource};
 
 use super::{InitialModel, node_history};
@@ -69,7 +70,7 @@ pub fn set_dataset(
     }
     check_vocab(vocab, &dataset)?;
     if let Some(corpus) = dataset.corpus() {
-        check_manifest_bytes(manifest_bytes(corpus.dir()))?;
+        check_manifest_bytes(genesis, manifest_bytes(corpus.dir()))?;
     }
     genesis.federation.dataset = Some(dataset.hash());
     genesis.federation.data_bundle = match (dataset.corpus(), node) {
@@ -89,9 +90,7 @@ pub fn set_dataset(
 /// Checks that a federation which trains on text has committed to it. Otherwise no fraud proof can
 /// open a token, so a cheater could steer any dispute there and have its challenger slashed (I1).
 pub(super) fn check_dataset_is_named(genesis: &Genesis) -> Result<(), Error> {
-    let federation = &genesis.federation;
-    let has_text = genesis.data.dir.is_some() || federation.data_bundle.is_some();
-    if has_text && federation.dataset.is_none() {
+    if genesis.dataset_hash().is_none() {
         let reason = "is not set, so no fraud proof about the text could be checked; \
             write the genesis file with `neuroshard genesis new --data DIR`";
         return Err(Error::invalid("federation.dataset", reason));
@@ -99,8 +98,26 @@ pub(super) fn check_dataset_is_named(genesis: &Genesis) -> Result<(), Error> {
     Ok(())
 }
 
+/// Rehearses a fraud proof about the genesis dataset: the judge must accept the opening of the
+/// first sequence, and a proof must have room for it. A cheater would steer every dispute to a
+/// token that its challenger cannot open (I1). This reads one or two shards.
+pub(super) fn check_tokens_are_provable(genesis: &Genesis, loader: &Loader) -> Result<(), Error> {
+    let opening = SequenceOpening::new(loader, 0, 0)?;
+    check_manifest_bytes(genesis, opening.manifest_bytes())?;
+    if opening.verify(genesis, &[], 0, 0) != Some(loader.sequences(0, 0, 1)?) {
+        let reason = "no fraud proof about these tokens could be checked; leave out the data.* \
+            settings, or found the federation with `neuroshard genesis new --data DIR`";
+        return Err(Error::invalid("data", reason));
+    }
+    Ok(())
+}
+
 /// Checks what depends on all datasets of a mixture together.
-pub fn check_mixture(history: &History, sources: &[DataSource]) -> Result<(), Error> {
+pub fn check_mixture(
+    genesis: &Genesis,
+    history: &History,
+    sources: &[DataSource],
+) -> Result<(), Error> {
     let dirs = sources.iter().map(|it| history.bundle_dir(it.bundle));
     let mut shards = 0;
     let mut bytes: u64 = sources.iter().map(|it| it.bundle.size_bytes).sum();
@@ -108,7 +125,7 @@ pub fn check_mixture(history: &History, sources: &[DataSource]) -> Result<(), Er
         shards += Manifest::load(&dir)?.shards.len();
         bytes += manifest_bytes(&dir);
     }
-    check_manifest_bytes(bytes)?;
+    check_manifest_bytes(genesis, bytes)?;
     if shards > MAX_MIXTURE_SHARDS {
         let most = format!("at most {MAX_MIXTURE_SHARDS} are possible; prepare larger ones");
         return Err(Error::invalid("data", format!("the mixture has {shards} shards, but {most}")));
@@ -120,8 +137,8 @@ fn manifest_bytes(dataset: &Path) -> u64 {
     dataset.join(Manifest::FILE).metadata().map_or(0, |file| file.len())
 }
 
-fn check_manifest_bytes(bytes: u64) -> Result<(), Error> {
-    if bytes > MAX_MIXTURE_MANIFEST_BYTES {
+fn check_manifest_bytes(genesis: &Genesis, bytes: u64) -> Result<(), Error> {
+    if bytes > FraudProof::max_manifest_bytes(genesis) {
         let why = "too many for a fraud proof; prepare datasets from fewer files";
         return Err(Error::invalid("data", format!("the manifests have {bytes} bytes, {why}")));
     }
@@ -130,6 +147,3 @@ fn check_manifest_bytes(bytes: u64) -> Result<(), Error> {
 
 /// A trainer maps every shard of a mixture, and Linux allows a process 65,530 mappings.
 const MAX_MIXTURE_SHARDS: usize = 50_000;
-/// A fraud proof about tokens has them once per sequence. If that proof could not be published, a
-/// cheater would steer every dispute to it.
-const MAX_MIXTURE_MANIFEST_BYTES: u64 = 32 << 20;

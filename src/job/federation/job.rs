@@ -14,6 +14,7 @@ use neuroshard_train::train::{Plan, PrivateTraining, Trainer};
 use neuroshard_train::{model, train};
 
 use super::FederationError;
+use super::datasets::check_tokens_are_provable;
 use crate::config::RunConfig;
 use crate::job::{Error, check_vocab, open_device, plan_for};
 
@@ -37,12 +38,16 @@ impl FederatedJob {
     pub fn with_settings(genesis: &Genesis, config: &RunConfig) -> Result<Self, Error> {
         let dims = genesis.model.dims()?;
         let dataset = Arc::new(Dataset::open(&config.data, dims.vocab)?);
-        if let Some(expected) = genesis.federation.dataset.filter(|hash| *hash != dataset.hash()) {
+        if let Some(expected) = genesis.dataset_hash().filter(|hash| *hash != dataset.hash()) {
             return Err(FederationError::OtherDataset { found: dataset.hash(), expected }.into());
         }
         check_vocab(dims.vocab, &dataset)?;
         let plan = Self::check_settings(genesis, config, dataset.hash())?;
         let loader = plan.loader(dataset.clone())?;
+        // Nodes refuse a genesis file without a hash, and in a pool only the leader has the shards.
+        if genesis.dataset_hash().is_some() && !config.data.storage.is_remote() {
+            check_tokens_are_provable(genesis, &loader)?;
+        }
         Ok(Self { config: config.clone(), plan, dataset, loader, private: None })
     }
 
@@ -160,9 +165,60 @@ pub fn federation_settings(genesis: &Genesis, dir: &Path) -> RunConfig {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::path::PathBuf;
+
+    use neuroshard_data::Options;
     use neuroshard_train::train::Profile;
 
     use super::*;
+
+    fn refusal(genesis: &Genesis, config: &RunConfig) -> String {
+        FederatedJob::with_settings(genesis, config).err().unwrap().to_string()
+    }
+
+    /// Prepares some numbers, from `first` on.
+    fn prepare(dir: &Path, first: u64, tokenizer: Option<PathBuf>) -> PathBuf {
+        let text = dir.join(format!("{first}.txt"));
+        let out = text.with_extension("");
+        fs::write(&text, String::from_iter((first..20_000).map(|n| format!("{n}\n")))).unwrap();
+        let options = Options { vocab_size: 270, tokenizer, ..Options::default() };
+        neuroshard_data::prepare(&[text], &out, &options, &|_| {}).unwrap();
+        out
+    }
+
+    #[test]
+    fn data_that_a_fraud_proof_cannot_open_is_refused() {
+        let temp = tempfile::tempdir().unwrap();
+        let text = prepare(temp.path(), 0, None);
+        let other = prepare(temp.path(), 1, Some(text.join(Manifest::TOKENIZER_FILE)));
+        let mut genesis = Genesis::default();
+        genesis.model.vocab = Some(270);
+        genesis.train.seq_len = 2;
+        let hash = |config: &RunConfig| Some(Dataset::open(&config.data, 270).unwrap().hash());
+
+        // Without a hash, the judge assumes the synthetic language of the genesis file.
+        let mut config = federation_settings(&genesis, Path::new("member"));
+        config.data.synthetic_seed += 1;
+        assert!(refusal(&genesis, &config).contains("but the federation trains on"));
+        config.data = neuroshard_data::Config { dir: Some(text.clone()), ..genesis.data.clone() };
+        assert!(refusal(&genesis, &config).contains("but the federation trains on"));
+
+        // A tile covers eight of these sequences, and each opening has the manifest.
+        genesis.federation.dataset = hash(&config);
+        FederatedJob::with_settings(&genesis, &config).unwrap();
+        let path = text.join(Manifest::FILE);
+        let manifest = fs::read_to_string(&path).unwrap();
+        fs::write(&path, manifest.clone() + &" ".repeat(16 << 20)).unwrap();
+        assert!(refusal(&genesis, &config).contains("too many for a fraud proof"));
+        fs::write(&path, manifest).unwrap();
+
+        // The judge learns of a mixture only from the ledger.
+        config.data.dir = None;
+        config.data.mixture = [text, other].map(|dir| WeightedDir { dir, weight: 1 }).into();
+        genesis.federation.dataset = hash(&config);
+        assert!(refusal(&genesis, &config).contains("no fraud proof about these tokens"));
+    }
 
     /// Otherwise a fraud proof could convict an honest member.
     #[test]
@@ -185,9 +241,6 @@ mod tests {
         assert!(on_gpus.train.micro_batch_sequences > job.plan().train.micro_batch_sequences);
         assert_eq!(on_gpus.hash, job.plan().hash);
 
-        let refusal = |genesis: &Genesis, config: &RunConfig| {
-            FederatedJob::with_settings(genesis, config).err().unwrap().to_string()
-        };
         config.numerics.profile = Profile::Tc;
         assert!(refusal(&genesis, &config).contains("numerics.profile"));
         genesis.numerics.profile = Profile::Tc;

@@ -81,6 +81,14 @@ impl FraudProof {
         (128 << 20) + 256 * longest.max(dims.width as u64) + 32 * (seq_len + 16) * qkv
     }
 
+    /// The most bytes of dataset manifests with which a proof stays within [`Self::max_bytes`]:
+    /// 32 MiB, or less if sequences are shorter than 8 tokens.
+    pub fn max_manifest_bytes(genesis: &Genesis) -> u64 {
+        // A proof repeats them for each sequence that a tile of 16 tokens touches.
+        let sequences = 1 + 15_usize.div_ceil(genesis.train.seq_len.clamp(1, 8));
+        (96 << 20) / sequences as u64
+    }
+
     /// Serializes the proof as a file.
     pub fn to_bytes(&self) -> Vec<u8> {
         let Self { genesis, transcript, witness } = self.clone();

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_base::shell::quote;
 use neuroshard_data::{
@@ -58,13 +59,25 @@ impl Genesis {
         Dataset::from(corpus).num_train_sequences(self.train.seq_len).map(drop)
     }
 
+    /// The hash of the dataset against which fraud proofs are judged. A genesis file that names no
+    /// text implies the synthetic language. `None` if it names text without its hash.
+    pub fn dataset_hash(&self) -> Option<Hash> {
+        let has_text = self.federation.data_bundle.is_some() || self.data.dir.is_some();
+        match self.federation.dataset {
+            None if !has_text => self.synthetic_hash(),
+            named => named,
+        }
+    }
+
     /// Whether the genesis dataset is the synthetic language.
     pub(crate) fn has_synthetic_data(&self) -> bool {
-        let Some(hash) = self.federation.dataset else {
-            return self.federation.data_bundle.is_none() && self.data.dir.is_none();
-        };
-        let seed = self.data.synthetic_seed;
-        self.model.dims().is_ok_and(|dims| hash == SyntheticLanguage::hash_of(dims.vocab, seed))
+        self.synthetic_hash().is_some_and(|hash| self.dataset_hash() == Some(hash))
+    }
+
+    /// `None` if the model is invalid.
+    fn synthetic_hash(&self) -> Option<Hash> {
+        let vocab = self.model.dims().ok()?.vocab;
+        Some(SyntheticLanguage::hash_of(vocab, self.data.synthetic_seed))
     }
 
     /// Whether this is the manifest of the genesis dataset, as far as the genesis file tells.

@@ -43,6 +43,11 @@ impl Genesis {
         errors.require(is_plain_name(name), "federation.name", reason);
         let reason = "a federation starts with one dataset; add more with `node propose --data`";
         errors.require(self.data.mixture.is_empty(), "data.mixture", reason);
+        // Nodes fetch the model's bundles without checking them as datasets.
+        let data = self.federation.data_bundle;
+        let model = [self.federation.initial_weights, self.federation.model_files];
+        let reason = "names the initial model; write the file with `neuroshard genesis new`";
+        errors.require(data.is_none() || !model.contains(&data), "federation.data_bundle", reason);
         let reason = "members do not share these directories; use `neuroshard eval --data`";
         errors.require(self.data.validation.is_empty(), "data.validation", reason);
         let reason = "federation.initial_weights names a federation's base model; remove this";

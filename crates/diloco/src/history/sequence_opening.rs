@@ -36,12 +36,18 @@ impl SequenceOpening {
             let path = corpus.dir().join(Manifest::FILE);
             let manifest = files::retry(&path, || fs::read(&path))
                 .map_err(|source| DataError::Read { path, source })?;
-            let index = files::read(&corpus.dir().join(INDEX_FILE))?.unwrap_or_default();
-            Ok(DatasetFiles { manifest, index })
+            // In an operator's own copy, nothing has checked this file.
+            let index = files::read_start(&corpus.dir().join(INDEX_FILE), Bundle::MAX_INDEX_BYTES)?;
+            Ok(DatasetFiles { manifest, index: index.unwrap_or_default() })
         };
         let datasets = loader.corpora().into_iter().map(read_files);
         let datasets = datasets.collect::<Result<_, DataError>>()?;
         Ok(Self { datasets, tokens: loader.open_tokens(step, index)? })
+    }
+
+    /// The size of its manifests and bundle indexes, which is the same for every sequence.
+    pub fn manifest_bytes(&self) -> u64 {
+        self.datasets.iter().map(|files| (files.manifest.len() + files.index.len()) as u64).sum()
     }
 
     /// Sequence `index` of the loader's `step`, if this is its opening. `sources` are those of the

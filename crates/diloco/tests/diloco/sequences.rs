@@ -3,12 +3,13 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::crypto::Hash;
 use neuroshard_data::{
     self, Dataset, Loader, Manifest, Options, WeightedDir, prepare, verify_tokens,
 };
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::{Bundle, History, SequenceOpening};
-use neuroshard_protocol::{DataSource, Seat};
+use neuroshard_protocol::{BlobRef, DataSource, Seat};
 
 use crate::mutations::assert_binding;
 
@@ -80,6 +81,28 @@ fn sequences_of_the_genesis_dataset_are_opened() {
         let slices = loader.open_tokens(step, 0).unwrap();
         assert_eq!(verify_tokens(&[(manifest.clone(), 1)], 9, 30, 6 * step, &slices), None);
     }
+}
+
+#[test]
+fn a_stray_index_file_cannot_inflate_an_opening() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = text(temp.path());
+    fs::File::create(dir.join(".index")).unwrap().set_len(256 << 20).unwrap();
+    let mut genesis = genesis();
+    genesis.federation.dataset = Some(Manifest::load(&dir).unwrap().dataset_hash());
+    genesis.data.dir = Some(dir);
+    let opening = SequenceOpening::new(&loader(&genesis, &genesis.data), 0, 0).unwrap();
+    assert!(opening.manifest_bytes() < 5 << 20);
+    assert!(opening.verify(&genesis, &[], 0, 0).is_some());
+}
+
+#[test]
+fn the_initial_model_cannot_be_the_dataset() {
+    let mut genesis = genesis();
+    let bundle = Some(BlobRef { hash: Hash([1; 32]), size_bytes: 100 });
+    genesis.federation.data_bundle = bundle;
+    genesis.federation.model_files = bundle;
+    assert!(genesis.validate().unwrap_err().to_string().contains("names the initial model"));
 }
 
 #[test]
