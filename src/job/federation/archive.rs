@@ -201,7 +201,10 @@ impl ArchivedSpan {
             let bundle = history.open_bundle(id)?;
             let file = bundle.files().iter().find(|file| file.name == WEIGHTS_FILE);
             let path = history.bundle_dir(id).join(WEIGHTS_FILE);
-            let Some(file) = file else { return Err(history::Error::Missing { path }.into()) };
+            let Some(file) = file else {
+                let reason = format!("its bundle does not list {}", path.display());
+                return Err(Error::invalid("federation.initial_weights", reason));
+            };
             check_file(&path, file.blob)?;
         }
         match (self.snapshot, self.snapshot_blob, initial) {
@@ -261,7 +264,7 @@ fn compare(
     };
     let ledger = verify_chain(&mut chain, genesis, visit).map_err(|error| match error {
         FederationError::Chain(source) if !matches!(source, ChainError::File(_)) => {
-            FederationError::InvalidChain(path.to_owned(), source)
+            FederationError::InvalidChain(path.to_owned(), Box::new(source))
         }
         other => other,
     })?;

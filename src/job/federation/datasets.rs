@@ -70,7 +70,8 @@ pub fn set_dataset(
     }
     check_vocab(vocab, &dataset)?;
     if let Some(corpus) = dataset.corpus() {
-        check_manifest_bytes(genesis, manifest_bytes(corpus.dir()))?;
+        // With room for the index of its bundle, which takes long to compute.
+        check_manifest_bytes(genesis, manifest_bytes(corpus.dir()) + Bundle::MAX_INDEX_BYTES)?;
     }
     genesis.federation.dataset = Some(dataset.hash());
     genesis.federation.data_bundle = match (dataset.corpus(), node) {
@@ -100,7 +101,7 @@ pub(super) fn check_dataset_is_named(genesis: &Genesis) -> Result<(), Error> {
 
 /// Rehearses a fraud proof about the genesis dataset: the judge must accept the opening of the
 /// first sequence, and a proof must have room for it. A cheater would steer every dispute to a
-/// token that its challenger cannot open (I1). This reads one or two shards.
+/// token that its challenger cannot open (I1).
 pub(super) fn check_tokens_are_provable(genesis: &Genesis, loader: &Loader) -> Result<(), Error> {
     let opening = SequenceOpening::new(loader, 0, 0)?;
     check_manifest_bytes(genesis, opening.manifest_bytes())?;
@@ -140,7 +141,7 @@ fn manifest_bytes(dataset: &Path) -> u64 {
 fn check_manifest_bytes(genesis: &Genesis, bytes: u64) -> Result<(), Error> {
     if bytes > FraudProof::max_manifest_bytes(genesis) {
         let why = "too many for a fraud proof; prepare datasets from fewer files";
-        return Err(Error::invalid("data", format!("the manifests have {bytes} bytes, {why}")));
+        return Err(Error::invalid("data", format!("the manifests need {bytes} bytes, {why}")));
     }
     Ok(())
 }

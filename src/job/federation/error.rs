@@ -228,7 +228,7 @@ pub enum FederationError {
     Chain(#[from] ChainError),
     /// This chain file can be read, but fails verification.
     #[error("{}: {}", .0.display(), .1)]
-    InvalidChain(PathBuf, ChainError),
+    InvalidChain(PathBuf, Box<ChainError>),
     /// A file of an archive differs from what the members have committed.
     #[error(
         "{} contradicts the chain, so this archive is damaged or forged; use another member's",
