@@ -67,6 +67,19 @@ impl ByteSlice {
         Ok(Self { data, siblings })
     }
 
+    /// Like [`Self::read`], given the `values` of the groups of `bytes`. It reads only the groups
+    /// that contain `part`.
+    pub fn from_groups(
+        tree: &ByteTree,
+        bytes: &[u8],
+        values: &[[u8; 32]],
+        part: &Range<u64>,
+    ) -> Self {
+        let slice = ByteTree::slice_range(part, bytes.len() as u64);
+        let data = bytes[slice.start as usize..slice.end as usize].to_vec();
+        Self { data, siblings: tree.prove(bytes, values, &slice) }
+    }
+
     /// The bytes `part` of the string with this `hash`, if this is their opening. The caller must
     /// authenticate `len`, as for [`ByteTree::slice_root`].
     pub fn verify(
@@ -216,7 +229,9 @@ impl ByteTree {
 
     /// The value of a node of the tree over `bytes`. The node must not be the root.
     fn node(&self, bytes: &[u8], values: &[[u8; 32]], node: &Range<u64>) -> ChainingValue {
-        if node.end - node.start < GROUP_BYTES {
+        // The last group may be short, but has a value too.
+        let group = Self::group_range(node.start / GROUP_BYTES, bytes.len() as u64);
+        if node.end - node.start < group.end - group.start {
             let part = &bytes[node.start as usize..node.end as usize];
             return self.subtree(node.start, part, bytes.len() as u64);
         }

@@ -30,9 +30,14 @@ impl Loader {
         let open = |(shard, part): (usize, Range<u64>)| {
             let tree = ByteTree::new(Domain::TokenShard);
             let shard = &corpus.shards()[shard];
-            let slice =
-                ByteSlice::read(&tree, shard.payload(), shard.payload().len() as u64, &part);
-            slice.map_err(DataError::read(shard.path()))
+            let payload = shard.payload();
+            // Only what the loader has just verified may go into a proof: these groups and the
+            // values of the others, or in version 1 the whole shard.
+            match shard.values() {
+                [] => ByteSlice::read(&tree, payload, payload.len() as u64, &part)
+                    .map_err(DataError::read(shard.path())),
+                values => Ok(ByteSlice::from_groups(&tree, payload, values, &part)),
+            }
         };
         parts(corpus.manifest(), start..start + self.seq_len() as u64 + 1).map(open).collect()
     }

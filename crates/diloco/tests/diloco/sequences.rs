@@ -97,6 +97,37 @@ fn a_stray_index_file_cannot_inflate_an_opening() {
 }
 
 #[test]
+fn damage_in_unread_groups_does_not_spoil_an_opening() {
+    let temp = tempfile::tempdir().unwrap();
+    let input = temp.path().join("text.txt");
+    let dir = temp.path().join("data");
+    fs::write(&input, "the quick brown fox jumps over a lazy dog\n".repeat(25_000)).unwrap();
+    // The loader verifies a shard of up to 64 groups as a whole. The 65th is short, and a sibling
+    // on the path to each of the others.
+    let options = Options { vocab_size: 260, shard_tokens: (1 << 19) + 100, ..Options::default() };
+    prepare(&[input], &dir, &options, &|_| {}).unwrap();
+    let manifest = Manifest::load(&dir).unwrap();
+    assert_eq!(manifest.shards[0].tokens, options.shard_tokens);
+    let shard = dir.join(&manifest.shards[0].file);
+    let mut bytes = fs::read(&shard).unwrap();
+    let last_token = bytes.len() - 65 * 32 - 2;
+    bytes[last_token] ^= 1;
+    fs::remove_file(&shard).unwrap();
+    fs::write(&shard, bytes).unwrap();
+
+    let mut genesis = genesis();
+    genesis.federation.dataset = Some(manifest.dataset_hash());
+    assert!(genesis.check_dataset(&dir, None).is_err());
+    genesis.data.dir = Some(dir);
+    let loader = loader(&genesis, &genesis.data);
+    for step in 0..20 {
+        let opening = SequenceOpening::new(&loader, step, 0).unwrap();
+        let expected = loader.sequences(step, 0, 1).unwrap();
+        assert_eq!(opening.verify(&genesis, &[], step, 0), Some(expected));
+    }
+}
+
+#[test]
 fn the_initial_model_cannot_be_the_dataset() {
     let mut genesis = genesis();
     let bundle = Some(BlobRef { hash: Hash([1; 32]), size_bytes: 100 });
