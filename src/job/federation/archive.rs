@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files::{self, ScratchDir};
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_diloco::history::{self, History, WEIGHTS_FILE};
+use neuroshard_diloco::history::{History, WEIGHTS_FILE};
 use neuroshard_node::node::{self, ChainFile, NodeStatus};
 use neuroshard_protocol::{BlobRef, Ledger, LedgerEvent, Seat, SpanId};
 use serde::{Deserialize, Serialize};
