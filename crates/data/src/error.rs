@@ -139,7 +139,8 @@ pub enum DataError {
     Manifest { path: PathBuf, reason: String },
     /// The shard does not match the manifest.
     #[error(
-        "shard {}: {reason}{}; restore the file, or prepare the data again",
+        "shard {}: {reason}{}; restore the file, or prepare the data again (in a node's spool, \
+         delete the file, and the node fetches it from another member)",
         path.display(), place(bytes)
     )]
     Shard {

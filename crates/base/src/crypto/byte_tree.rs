@@ -80,6 +80,16 @@ impl ByteSlice {
         Self { data, siblings: tree.prove(bytes, values, &slice) }
     }
 
+    /// The bytes of its chunks, unverified.
+    pub fn data(&self) -> &[u8] {
+        &self.data
+    }
+
+    /// The siblings, in the order that [`ByteTree::slice_root`] expects.
+    pub fn siblings(&self) -> &[[u8; 32]] {
+        &self.siblings
+    }
+
     /// The bytes `part` of the string with this `hash`, if this is their opening. The caller must
     /// authenticate `len`, as for [`ByteTree::slice_root`].
     pub fn verify(

@@ -21,7 +21,7 @@ use crate::tokenization::tokenizer::Tokenizer;
 use crate::{DataError, TOKENIZER_CONFIG};
 
 /// A prepared directory. Opening it checks headers and lengths. The tokens of a shard are checked
-/// when they are first read.
+/// whenever they are read.
 #[derive(Debug)]
 pub struct Corpus {
     dir: PathBuf,
@@ -148,7 +148,7 @@ impl Corpus {
     pub fn verify(&self, progress: &(dyn Fn(u64) + Sync)) -> Result<(), DataError> {
         let first = self.shards.par_iter().find_map_first(|shard| {
             let failed = shard.verify().err();
-            progress(shard.payload().len() as u64);
+            progress(shard.tokens() * u64::from(self.manifest.token_bytes));
             failed
         });
         first.map_or(Ok(()), Err)
@@ -226,7 +226,7 @@ impl Corpus {
         if self.manifest.root.is_none() {
             return Err(fail("version 1 has no root, which a proof needs".into()));
         }
-        let proof = proof::prove(self, subset, index, seq_len).ok_or_else(|| {
+        let proof = proof::prove(self, subset, index, seq_len)?.ok_or_else(|| {
             let split = &self.split;
             let max = split.max_seq_len();
             if seq_len == 0 || u64::from(seq_len) > max {
@@ -239,15 +239,9 @@ impl Corpus {
             };
             DataError::NoSuchSequence { part, index, count }
         })?;
-        // If bytes have changed, the proof leads to a different root. Then the verification finds
-        // them.
-        match proof::check_proof(&proof) {
-            Ok(proven) if Some(proven.root) == self.manifest.root => Ok(proof),
-            _ => {
-                self.verify(&|_| {})?;
-                Err(fail("it changed while it was read".into()))
-            }
-        }
+        // Hashes do not show that the dataset's author kept to the vocabulary.
+        proof::check_proof(&proof).map_err(|error| fail(error.to_string()))?;
+        Ok(proof)
     }
 
     /// The same tokens with [`Split::for_validation`].

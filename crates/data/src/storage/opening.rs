@@ -27,18 +27,7 @@ impl Loader {
         let (source, index) = self.source_at(step, i)?;
         let Some(&corpus) = self.corpora().get(source) else { return Ok(Vec::new()) };
         let start = corpus.split().train_start(index, self.seq_len() as u64);
-        let open = |(shard, part): (usize, Range<u64>)| {
-            let tree = ByteTree::new(Domain::TokenShard);
-            let shard = &corpus.shards()[shard];
-            let payload = shard.payload();
-            // Only what the loader has just verified may go into a proof: these groups and the
-            // values of the others, or in version 1 the whole shard.
-            match shard.values() {
-                [] => ByteSlice::read(&tree, payload, payload.len() as u64, &part)
-                    .map_err(DataError::read(shard.path())),
-                values => Ok(ByteSlice::from_groups(&tree, payload, values, &part)),
-            }
-        };
+        let open = |(shard, part): (usize, Range<u64>)| corpus.shards()[shard].open_part(&part);
         parts(corpus.manifest(), start..start + self.seq_len() as u64 + 1).map(open).collect()
     }
 }

@@ -11,6 +11,7 @@ use super::documents::{mark_documents, separator_bytes};
 use super::facts::{Facts, shard_leaf};
 use super::manifest::{MAX_SHARDS, MAX_TOKENS, token_bytes};
 use super::shard::MASKED;
+use crate::DataError;
 use crate::loading::corpus::Corpus;
 use crate::preparation::split::Split;
 use crate::tokenization::tokenizer::MAX_VOCAB;
@@ -46,10 +47,15 @@ pub const MAX_PROOF_BYTES: u64 = 80 << 20;
 
 /// Proves that a corpus of version 2 contains sequence `index` of `subset`, with `seq_len`
 /// predictions. `None` if the sequence does not exist.
-pub(crate) fn prove(corpus: &Corpus, subset: Subset, index: u64, seq_len: u32) -> Option<Vec<u8>> {
+pub(crate) fn prove(
+    corpus: &Corpus,
+    subset: Subset,
+    index: u64,
+    seq_len: u32,
+) -> Result<Option<Vec<u8>>, DataError> {
     let manifest = corpus.manifest();
     let facts = manifest.facts();
-    let (range, _) = sequence_range(&facts, subset, index, seq_len)?;
+    let Some((range, _)) = sequence_range(&facts, subset, index, seq_len) else { return Ok(None) };
     let leaves = manifest.shard_leaves();
     let mut out = MAGIC.to_vec();
     out.extend(facts.bytes());
@@ -65,20 +71,19 @@ pub(crate) fn prove(corpus: &Corpus, subset: Subset, index: u64, seq_len: u32) -
         let end = start + shard.tokens();
         if start < range.end && range.start < end {
             let bytes = bytes_in_shard(&range, start, end, u64::from(facts.token_bytes));
-            let slice = ByteTree::slice_range(&bytes, shard.payload().len() as u64);
+            let slice = shard.open_part(&bytes)?;
             out.extend((i as u64).to_le_bytes());
             out.extend(start.to_le_bytes());
             out.extend(shard.tokens().to_le_bytes());
-            out.extend(&shard.payload()[slice.start as usize..slice.end as usize]);
-            let tree = ByteTree::new(Domain::TokenShard);
-            out.extend(tree.prove(shard.payload(), shard.values(), &slice).as_flattened());
-            for hash in &merkle::prove(&leaves, i)? {
+            out.extend(slice.data());
+            out.extend(slice.siblings().as_flattened());
+            for hash in merkle::prove(&leaves, i).iter().flatten() {
                 out.extend(hash.as_bytes());
             }
         }
         start = end;
     }
-    Some(out)
+    Ok(Some(out))
 }
 
 /// Checks a proof. Its result is true for the dataset with the returned root, and for no other.

@@ -29,7 +29,7 @@ fn text(seed: u64, words: u64) -> String {
     text
 }
 
-fn prepared() -> (TempDir, PathBuf) {
+pub(crate) fn prepared() -> (TempDir, PathBuf) {
     let dir = TempDir::new().unwrap();
     let input = dir.path().join("texts");
     fs::create_dir(&input).unwrap();
@@ -103,7 +103,7 @@ fn every_flipped_bit_is_found_and_located() {
 }
 
 /// Converts a dataset to version 1, as earlier releases wrote it.
-fn downgrade(dir: &Path) {
+pub(crate) fn downgrade(dir: &Path) {
     let path = dir.join(Manifest::FILE);
     let mut json: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
     json["version"] = 1.into();

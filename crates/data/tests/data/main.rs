@@ -1,5 +1,6 @@
 //! Datasets: input formats, preparation, loading, and integrity proofs.
 
+mod changing_shards;
 mod datasets;
 mod inputs;
 mod integrity;
