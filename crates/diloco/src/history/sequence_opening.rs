@@ -1,6 +1,7 @@
 //! Openings of training sequences, which a verifier checks without the dataset.
 
 use std::fs;
+use std::path::Path;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::ByteSlice;
@@ -36,9 +37,7 @@ impl SequenceOpening {
             let path = corpus.dir().join(Manifest::FILE);
             let manifest = files::retry(&path, || fs::read(&path))
                 .map_err(|source| DataError::Read { path, source })?;
-            // In an operator's own copy, nothing has checked this file.
-            let index = files::read_start(&corpus.dir().join(INDEX_FILE), Bundle::MAX_INDEX_BYTES)?;
-            Ok(DatasetFiles { manifest, index: index.unwrap_or_default() })
+            Ok(DatasetFiles { manifest, index: read_index(corpus.dir())? })
         };
         let datasets = loader.corpora().into_iter().map(read_files);
         let datasets = datasets.collect::<Result<_, DataError>>()?;
@@ -100,6 +99,17 @@ impl DatasetFiles {
     fn parse(&self) -> Option<Manifest> {
         Manifest::parse(&self.manifest, Manifest::FILE.as_ref()).ok()
     }
+}
+
+/// The index of the bundle in `dir`, or nothing. In an operator's own copy, this name can belong to
+/// anything, such as a huge file or a FIFO.
+fn read_index(dir: &Path) -> Result<Vec<u8>, DataError> {
+    let path = dir.join(INDEX_FILE);
+    if files::metadata(&path).is_ok_and(|entry| !entry.is_file()) {
+        return Ok(Vec::new());
+    }
+    let index = files::read_start(&path, Bundle::MAX_INDEX_BYTES);
+    Ok(index.map_err(|error| DataError::Read { path, source: error.source })?.unwrap_or_default())
 }
 
 /// `None` unless the genesis dataset is the synthetic language.

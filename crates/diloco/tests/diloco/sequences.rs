@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_data::{
@@ -84,16 +85,26 @@ fn sequences_of_the_genesis_dataset_are_opened() {
 }
 
 #[test]
-fn a_stray_index_file_cannot_inflate_an_opening() {
+fn a_stray_index_cannot_inflate_or_block_an_opening() {
     let temp = tempfile::tempdir().unwrap();
     let dir = text(temp.path());
-    fs::File::create(dir.join(".index")).unwrap().set_len(256 << 20).unwrap();
+    let index = dir.join(".index");
     let mut genesis = genesis();
     genesis.federation.dataset = Some(Manifest::load(&dir).unwrap().dataset_hash());
     genesis.data.dir = Some(dir);
-    let opening = SequenceOpening::new(&loader(&genesis, &genesis.data), 0, 0).unwrap();
-    assert!(opening.manifest_bytes() < 5 << 20);
-    assert!(opening.verify(&genesis, &[], 0, 0).is_some());
+    let assert_opens = || {
+        let opening = SequenceOpening::new(&loader(&genesis, &genesis.data), 0, 0).unwrap();
+        assert!(opening.manifest_bytes() < 5 << 20);
+        assert!(opening.verify(&genesis, &[], 0, 0).is_some());
+    };
+    fs::File::create(&index).unwrap().set_len(256 << 20).unwrap();
+    assert_opens();
+    fs::remove_file(&index).unwrap();
+    fs::create_dir(&index).unwrap();
+    assert_opens();
+    fs::remove_dir(&index).unwrap();
+    assert!(Command::new("mkfifo").arg(&index).status().unwrap().success());
+    assert_opens();
 }
 
 #[test]
