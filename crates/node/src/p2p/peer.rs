@@ -220,13 +220,17 @@ impl Peer {
     }
 
     pub(super) fn info(&self) -> PeerInfo {
-        let current = self.current.borrow().clone().filter(is_open);
+        let current = self.current.borrow().clone();
         let route = |address: &TransportAddr| match address {
             TransportAddr::Ip(address) => Some(Route::Direct(*address)),
             TransportAddr::Custom(path) => Some(Route::Relay(RelayPath::from_address(path)?.relay)),
             _ => None,
         };
-        let path = current.and_then(|it| path_in_use(&it, |address, rtt| (route(address), rtt)));
+        let open = current.as_ref().filter(|connection| is_open(connection));
+        let path = open.and_then(|it| path_in_use(it, |address, rtt| (route(address), rtt)));
+        // The connection's task records this only when it next runs. Read after the path, so that
+        // a lost route always comes with its cause.
+        let error = current.as_ref().and_then(close_error);
         let connections = lock(&self.connections);
         PeerInfo {
             route: path.and_then(|(route, _)| route),
@@ -236,7 +240,7 @@ impl Peer {
             received_bytes: self.received_bytes.load(Ordering::Relaxed),
             sent_bytes: self.sent_bytes.load(Ordering::Relaxed),
             dropped_messages: self.queue.dropped(),
-            last_error: connections.last_error.clone(),
+            last_error: error.or_else(|| connections.last_error.clone()),
             release: connections.release.clone(),
         }
     }
@@ -250,7 +254,7 @@ pub(super) struct Attached<'a> {
 
 impl Drop for Attached<'_> {
     fn drop(&mut self) {
-        let reason = self.connection.close_reason();
+        let error = close_error(&self.connection);
         CloseReason::SHUTDOWN.close(&self.connection);
         let mut connections = lock(&self.peer.connections);
         let id = self.connection.stable_id();
@@ -259,9 +263,7 @@ impl Drop for Attached<'_> {
         if newest.is_none() {
             connections.connected_since = None;
         }
-        // If this node closed it, the reason is already there.
-        if let Some(reason) = reason.filter(|reason| *reason != ConnectionError::LocallyClosed) {
-            let error = printable(&describe(&reason));
+        if let Some(error) = error {
             tracing::debug!("peer {}: {error}", self.peer.id);
             connections.last_error = Some(error);
         }
@@ -271,6 +273,12 @@ impl Drop for Attached<'_> {
 
 pub(super) fn is_open(connection: &Connection) -> bool {
     connection.close_reason().is_none()
+}
+
+/// Why a connection has ended, unless this node closed it and so has recorded its own reason.
+fn close_error(connection: &Connection) -> Option<String> {
+    let reason = connection.close_reason().filter(|it| *it != ConnectionError::LocallyClosed)?;
+    Some(printable(&describe(&reason)))
 }
 
 /// Why a connection has ended, for the dashboard.

@@ -162,17 +162,18 @@ async fn five_nodes_transfer_messages_and_a_blob() {
         assert!(nodes[i].network.blobs().read(hash).unwrap().unwrap() == bytes);
         assert_eq!(nodes[i].network.blobs().total_bytes(), bytes.len() as u64);
     }
-    let info = nodes[1].peer(ids[0]);
+    let mut info = nodes[1].peer(ids[0]);
     assert!(info.route.is_some() && info.round_trip.is_some() && info.connected_since.is_some());
     assert!(info.received_bytes > 32);
 
     let leaving = nodes.remove(0);
     leaving.network.shutdown().await.unwrap();
-    wait_until("the others know", || nodes[0].peer(ids[0]).route.is_none()).await;
-    assert_eq!(
-        nodes[0].peer(ids[0]).last_error.unwrap(),
-        "closed by the peer: the node is shutting down"
-    );
+    wait_until("the others know", || {
+        info = nodes[0].peer(ids[0]);
+        info.route.is_none()
+    })
+    .await;
+    assert_eq!(info.last_error.unwrap(), "closed by the peer: the node is shutting down");
 }
 
 /// A node that can die silently.

@@ -295,10 +295,11 @@ impl Fetch {
         let written = range.clone();
         let decoded = spawn_blocking(move || partial.file.decode(&written, &encoded)).await;
         decoded.map_err(|e| DecodeFailure::Disk(e.into()))??;
+        // Locked first, so that whoever sees a complete schedule gets a complete report.
+        let mut state = self.state();
         if self.schedule().finish(&range) {
             let missing_bytes = self.schedule().missing_bytes();
             self.provider.store.set_missing_bytes((self.hash(), self.size_bytes()), missing_bytes);
-            let mut state = self.state();
             let bytes = range.end - range.start;
             *state.report.received_bytes.entry(peer.id).or_default() += bytes;
             if let Some(source) = state.sources.iter_mut().find(|source| source.id == peer.id) {
