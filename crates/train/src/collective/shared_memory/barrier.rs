@@ -150,24 +150,21 @@ impl HostBarrier {
 
     /// Fails if a rank has failed or can no longer arrive.
     fn anybody_missing(&self, region: &Region, call: &Call, meeting: u32) -> Result<(), Error> {
-        for (rank, number) in self.ranks.iter().enumerate() {
-            if let Some(failure) = failure(region, rank) {
-                return Err(failure.into_error(*number, &load(&region.slot(rank).failed), call));
-            }
-        }
-        for rank in self.awaited(region) {
+        // A rank arrives, fails and leaves in this order, so these are read in the opposite one.
+        let gone = self.awaited(region).into_iter().find(|&rank| {
             let slot = region.slot(rank);
             let pid = slot.pid.load(Ordering::Relaxed);
             let start = slot.start.load(Ordering::Relaxed);
-            let left = slot.left.load(Ordering::Acquire) != 0;
             let dead = pid != std::process::id() && start != 0 && start_of(pid) != Some(start);
-            // The rank may have arrived, and then exited, since this rank read the number.
-            let held = region.shared().meeting.load(Ordering::SeqCst) != meeting;
-            if (left || dead) && !held {
-                return Err(Error::Lost { rank: self.ranks[rank] });
-            }
+            dead || slot.left.load(Ordering::Acquire) != 0
+        });
+        let failed = self.ranks.iter().enumerate().find_map(|(rank, number)| {
+            Some(failure(region, rank)?.into_error(*number, &load(&region.slot(rank).failed), call))
+        });
+        if region.shared().meeting.load(Ordering::SeqCst) != meeting {
+            return Ok(());
         }
-        Ok(())
+        failed.or(gone.map(|rank| Error::Lost { rank: self.ranks[rank] })).map_or(Ok(()), Err)
     }
 
     /// The ranks that have not arrived. If all have arrived, one stopped just before it changed the
