@@ -171,10 +171,11 @@ fn print_audits(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
         return out.line("audits      none");
     }
     out.line(format_args!(
-        "audits      replays add {:.1}% to the compute of {} spans; a member's audit rate falls \
+        "audits      replays add {:.1}% to the compute of {} span{}; a member's audit rate falls \
          from {:.0}% to {percent}%",
         100.0 * audited_share(genesis),
         spans(genesis),
+        if spans(genesis) == 1 { "" } else { "s" },
         100.0 * audit_rate(genesis, 0)
     ))
 }

@@ -13,7 +13,10 @@ pub enum ChainError {
     #[error(transparent)]
     File(#[from] ChainFileError),
     /// The chain belongs to the federation with this hash.
-    #[error("this is not the chain of federation {0}; use the genesis file that belongs to it")]
+    #[error(
+        "this is not the chain of federation {0}; use the chain's own genesis file, or export \
+         this federation's chain"
+    )]
     OtherFederation(Hash),
     /// Its first ledger is not the initial one.
     #[error("the chain does not begin as its genesis file says")]

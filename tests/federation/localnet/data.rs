@@ -222,6 +222,13 @@ fn nodes_use_a_local_copy_repair_damage_and_refuse_a_hostile_dataset() {
     federation.wait("the trainer says why it waits", |this| {
         this.logs().contains("waiting for the node to fetch the dataset")
     });
+    let copied_shard = copy.join("shard-000001.tokens");
+    let original = fs::read(&copied_shard).unwrap();
+    fs::write(&copied_shard, vec![0; original.len()]).unwrap();
+    federation.start_node_with(0, &["--data", copy.to_str().unwrap()]);
+    federation.wait_for_log("node.log", 0, "is not an exact copy of the dataset");
+    federation.nodes[0] = None;
+    fs::write(&copied_shard, &original).unwrap();
     federation.start_node_with(0, &["--data", copy.to_str().unwrap()]);
     federation.wait_until_counted(1);
 
@@ -232,7 +239,6 @@ fn nodes_use_a_local_copy_repair_damage_and_refuse_a_hostile_dataset() {
     // Through its hard link, this damages the blob too.
     fs::write(&shard, "damaged").unwrap();
     federation.start_node(1);
-    let original = fs::read(copy.join("shard-000001.tokens")).unwrap();
     federation.wait("the repair", |_| fs::read(&shard).is_ok_and(|bytes| bytes == original));
 
     // A Byzantine member skips the checks of `node propose`.

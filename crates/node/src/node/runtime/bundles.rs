@@ -292,6 +292,14 @@ impl Transfer {
             && let Ok(bundle) = Bundle::from_dataset(dir, &manifest)
         {
             blobs.add_bytes(&bundle.to_bytes())?;
+            if bundle.id() != id {
+                tracing::warn!(
+                    "{0} is not an exact copy of {1}, so another member must provide the files \
+                     that differ; check it with `neuroshard data verify {0}`",
+                    dir.display(),
+                    self.name()
+                );
+            }
         }
         Ok(false)
     }
