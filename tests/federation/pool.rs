@@ -157,7 +157,7 @@ fn machines_join_and_leave_and_the_result_matches_one_machine() {
     let c = pool.join("c");
     pool.progresses();
     c.signal(Signal::STOP);
-    let _d = pool.join("d");
+    let d = pool.join("d");
     pool.wait("leader", "c has left", 1);
     pool.progresses();
     c.signal(Signal::CONT);
@@ -166,6 +166,8 @@ fn machines_join_and_leave_and_the_result_matches_one_machine() {
     // The machines survive a restart of the leader.
     leader.signal(Signal::TERM);
     assert_eq!(pool.exit_code(leader), 85);
+    // With a spare, the run could end before `a` is back.
+    drop(d);
     let stop = newest(&run).progress.step + 7;
     let leader = pool.lead(&format!("--resume --set train.stop_after={stop}"));
     assert_eq!([leader, a].map(|it| pool.exit_code(it)), [0, 0]);
@@ -326,6 +328,10 @@ fn a_flapping_machine_is_quarantined_and_an_operator_removes_another() {
     assert_eq!(pool.exit_code(a), 1);
     pool.progresses();
     assert_eq!(operate("pool remove ../leader/run a --undo"), 0);
+    pool.poll("readmission", || {
+        let mut files = fs::read_dir(pool.path("leader", "run.pool")).unwrap().flatten();
+        files.all(|it| !it.file_name().to_string_lossy().ends_with(".readmit")).then_some(())
+    });
     let _a = pool.join("a");
     pool.wait("leader", "a has joined", 2);
     let log = pool.log("leader");

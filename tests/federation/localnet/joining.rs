@@ -217,7 +217,8 @@ fn a_node_catches_up_after_a_long_absence() {
     }
     federation.start_node(3);
     federation.wait_for_rounds(3, 2);
-    assert!(federation.logs().contains("is damaged"), "{}", federation.logs());
+    let log = federation.path(3).join("node.log");
+    federation.wait("the warning", |_| fs::read_to_string(&log).unwrap().contains("is damaged"));
 
     // A member can learn the current validators from an invitation, which gives it no second seat.
     federation.nodes[3] = None;

@@ -23,7 +23,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_node::node::{NodeStatus, RoundWait};
+use neuroshard_node::node::{NodeStatus, RoundWait, read_ledger};
 use rustix::process::Signal;
 
 use crate::program::{Process, TIMEOUT, ok, program};
@@ -320,7 +320,8 @@ fn without_half_of_the_members_nothing_is_decided() {
     federation.wait_for_rounds(0, 1);
     federation.nodes[2] = None;
     federation.nodes[3] = None;
-    let begin = federation.next(0);
+    // The status file may predate their end.
+    let begin = read_ledger(&federation.path(0)).unwrap().open_round();
     let height = |this: &Federation| {
         let status = NodeStatus::read(&this.path(0)).unwrap();
         (status.time, status.height)

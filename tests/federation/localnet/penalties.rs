@@ -78,7 +78,7 @@ fn a_fraud_proof_removes_a_lazy_member_and_the_others_continue() {
 
 #[test]
 fn a_false_accuser_is_slashed_and_removed() {
-    let federation = Federation::with_attacker(12, 2, "false_accusation", &[]);
+    let federation = Federation::with_attacker(15, 2, "false_accusation", &[]);
     assert_eq!(offences(&federation.wait_for_removal()), [(Offence::FalseChallenge, false)]);
     assert!(!federation.path(0).join("proofs").exists());
 }
@@ -98,7 +98,10 @@ fn a_staller_loses_its_weight_and_then_times_out() {
     federation.wait("the node asks its operator", |this| {
         has_choices(&fs::read_to_string(this.path(0).join("node.log")).unwrap())
     });
-    assert!(has_choices(&ok(&["node", "status", "--dir", &federation.dir(0)])));
+    // The status file is written after the log.
+    federation.wait("its status asks too", |this| {
+        has_choices(&ok(&["node", "status", "--dir", &this.dir(0)]))
+    });
     let status = NodeStatus::read(&federation.path(0)).unwrap();
     assert!(status.proposals.is_empty() && !status.is_removed(staller));
     federation.pass_amendment(&[0, 1], &["--remove", "m1"]);

@@ -233,6 +233,12 @@ fn rank_as_a_process() {
     let world = &job.world;
     let last = job.world.size() - 1;
     world.barrier().unwrap();
+    // The last rank must not end the job while another is still in the barrier.
+    if world.rank() == last {
+        (0..last).for_each(|rank| drop(world.receive(rank, 4, 1).wait(LONG).unwrap()));
+    } else {
+        drop(world.send(last, 4, vec![0]));
+    }
     println!("up, {} ranks over {}", world.size(), job.transport);
     if world.rank() == last {
         match mode.as_str() {
