@@ -224,7 +224,9 @@ fn nodes_use_a_local_copy_repair_damage_and_refuse_a_hostile_dataset() {
     });
     let copied_shard = copy.join("shard-000001.tokens");
     let original = fs::read(&copied_shard).unwrap();
-    fs::write(&copied_shard, vec![0; original.len()]).unwrap();
+    let mut damaged = original.clone();
+    damaged[original.len() / 2] ^= 1;
+    fs::write(&copied_shard, damaged).unwrap();
     federation.start_node_with(0, &["--data", copy.to_str().unwrap()]);
     federation.wait_for_log("node.log", 0, "is not an exact copy of the dataset");
     federation.nodes[0] = None;

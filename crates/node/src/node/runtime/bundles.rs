@@ -16,6 +16,7 @@ use std::time::Duration;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files::{self, free_bytes};
 use neuroshard_base::plot::format_si;
+use neuroshard_base::shell::quote;
 use neuroshard_data::{DataError, Manifest};
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
 use neuroshard_diloco::history::{self, Bundle, BundleFile, BundleState, History, verify_blob};
@@ -296,7 +297,7 @@ impl Transfer {
                 tracing::warn!(
                     "{0} is not an exact copy of {1}, so another member must provide the files \
                      that differ; check it with `neuroshard data verify {0}`",
-                    dir.display(),
+                    quote(dir),
                     self.name()
                 );
             }
