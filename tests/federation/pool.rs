@@ -351,7 +351,17 @@ fn a_slow_machine_is_named_and_loses_its_layers() {
         pool.log("leader").contains("pool  hot is ").then_some(())
     });
     assert!(pool.log("leader").contains("times as slow as it was"), "{}", pool.log("leader"));
-    // At the same speed, a pipeline would keep it.
+    // At the same speed, a pipeline would keep it. But a spare is measured once, when it joins, and
+    // other tests can make it look slower still. Then the leader is right, and another one joins.
+    for name in ["first", "second"] {
+        let _spare = pool.join_with(name, "200MiB");
+        let deadline = Instant::now() + Duration::from_secs(10);
+        let is_replaced = || pool.log("leader").contains("hot is spare");
+        pool.poll("decision", || (is_replaced() || Instant::now() > deadline).then_some(()));
+        if is_replaced() {
+            return;
+        }
+    }
     let _spare = pool.join_with("spare", "200MiB");
     pool.wait("leader", "hot is spare", 1);
 }

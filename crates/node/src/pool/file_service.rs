@@ -168,13 +168,13 @@ impl FileClient {
             let started = Instant::now();
             self.transfer(None, 0, sent, wanted).map(|_| started.elapsed().as_secs_f64())
         };
-        let best = |sent: &[u8], wanted: &mut [u8]| {
-            // The first transfer includes QUIC's slow start.
-            (0..2).try_fold(f64::MAX, |best, _| time(sent, wanted).map(|it| it.min(best)))
+        let best = |samples: usize, sent: &[u8], wanted: &mut [u8]| {
+            (0..samples).try_fold(f64::MAX, |best, _| time(sent, wanted).map(|it| it.min(best)))
         };
-        let round_trip = best(&[], &mut [])?;
+        let round_trip = best(ROUND_TRIP_SAMPLES, &[], &mut [])?;
         let mut probe = vec![0; PROBE_BYTES];
-        let slower = best(&probe, &mut [])?.max(best(&[], &mut probe)?);
+        // The first transfer includes QUIC's slow start.
+        let slower = best(2, &probe, &mut [])?.max(best(2, &[], &mut probe)?);
         Ok((round_trip / 2.0, PROBE_BYTES as f64 / (slower - round_trip).max(slower / 4.0)))
     }
 
@@ -242,3 +242,5 @@ impl RemoteFiles for FileClient {
 /// The concurrent pieces of one read or write.
 const REQUESTS_IN_FLIGHT: usize = 4;
 const PROBE_BYTES: usize = 2 << 20;
+/// A link is measured only once, so a scheduling delay must not pass for its latency.
+const ROUND_TRIP_SAMPLES: usize = 8;

@@ -303,3 +303,12 @@ fn a_rollback_reaches_the_backups_of_a_machine_that_was_away() {
     });
     assert_eq!(copies.map(|copy| copy.exists()), [true, false, true]);
 }
+
+#[test]
+fn a_slow_machine_is_planned_at_its_reduced_speed() {
+    let id = SigningKey::from_secret(&[1; 32]).public_key();
+    let machine = Candidate::new(id, offer(), 0.001, 1e7);
+    let mut roster = leader::Roster::default();
+    roster.record(machine.offer.identity).slow_down(4.0, unix_time_s());
+    assert_eq!(roster.assess(&machine).unwrap().profile.flops_per_s as u64, 250_000_000);
+}
