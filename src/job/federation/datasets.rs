@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use neuroshard_data::{self as data, Dataset, Loader, Manifest};
+use neuroshard_data::{self as data, DataError, Dataset, Loader, Manifest};
 use neuroshard_diloco::dispute::FraudProof;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{Bundle, History, SequenceOpening};
 use neuroshard_protocol::{BlobRef, DataSource};
 
-use super::{InitialModel, node_history};
+use super::{FederatedJob, InitialModel, node_history};
 use crate::job::{Error, check_vocab};
 
 /// The bundle of the genesis dataset, if neither `history` nor `local` has that dataset.
@@ -32,6 +32,20 @@ pub fn with_local_data(genesis: &Genesis, history: &History) -> Result<Genesis, 
         genesis.data.dir = Some(history.bundle_dir(id));
     }
     Ok(genesis)
+}
+
+/// Checks that a trainer could use the operator's copy of the genesis dataset. Once the `node` has
+/// its own, a damaged shard must not keep it from restarting: it may owe a move in a dispute.
+pub(super) fn check_local_copy(genesis: &Genesis, node: &Path) -> Result<(), Error> {
+    let bundle = genesis.federation.data_bundle;
+    let has_own_copy = bundle.is_some_and(|id| node_history(node).has_bundle(id));
+    match FederatedJob::open(genesis) {
+        Err(Error::Data(DataError::Shard { path, reason, .. })) if has_own_copy => {
+            tracing::warn!("shard {}: {reason}; using the node's own copy", path.display());
+            Ok(())
+        }
+        opened => opened.map(drop),
+    }
 }
 
 /// Verifies the prepared dataset in `dir` and adds it to `history`, from where the node serves it.

@@ -19,10 +19,10 @@ use neuroshard_protocol::Grant;
 use neuroshard_protocol::replica::Pace;
 use neuroshard_train::train::StopSignal;
 
-use super::datasets::check_dataset_is_named;
+use super::datasets::{check_dataset_is_named, check_local_copy};
 use super::joining::Joiner;
 use super::names::check_name;
-use super::{FederatedJob, FederationError, NodeDir, Predecessor, read_genesis, verifier_kernels};
+use super::{FederationError, NodeDir, Predecessor, read_genesis, verifier_kernels};
 use crate::job::Error;
 
 /// How a [`Node`] starts: the arguments of `neuroshard node`.
@@ -374,7 +374,7 @@ impl NodeConfig {
         check_dataset_is_named(&genesis)?;
         if self.data.is_some() {
             // Fail now, not after the trainer's job has waited in its queue.
-            FederatedJob::open(&genesis)?;
+            check_local_copy(&genesis, dir)?;
         }
         let is_given = matches!(self.entry, Some(NodeEntry::Genesis(_)));
         node::check_directory(dir, (!is_given).then(|| genesis.hash()))?;

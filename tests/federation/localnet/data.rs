@@ -201,6 +201,25 @@ fn export_and_continue(federation: &Federation) {
     assert_eq!(federation.logits("next-start"), federation.logits("end"));
 }
 
+/// Restarts the first node with `--data copy`, damaged before and after the node has verified it.
+fn start_with_a_damaged_copy(federation: &mut Federation, copy: &Path) {
+    let shard = copy.join("shard-000001.tokens");
+    let original = fs::read(&shard).unwrap();
+    let mut flipped = original.clone();
+    flipped[original.len() / 2] ^= 1;
+    for (bytes, message) in [
+        (flipped, "is not an exact copy of the dataset"),
+        (original, "this node has verified the dataset"),
+        (Vec::new(), "using the node's own copy"),
+    ] {
+        federation.nodes[0] = None;
+        // A new file, which is not linked to the node's.
+        fs::remove_file(&shard).and_then(|()| fs::write(&shard, bytes)).unwrap();
+        federation.start_node_with(0, &["--data", copy.to_str().unwrap()]);
+        federation.wait_for_log("node.log", 0, message);
+    }
+}
+
 #[test]
 fn nodes_use_a_local_copy_repair_damage_and_refuse_a_hostile_dataset() {
     let temp = tempfile::tempdir().unwrap();
@@ -222,16 +241,8 @@ fn nodes_use_a_local_copy_repair_damage_and_refuse_a_hostile_dataset() {
     federation.wait("the trainer says why it waits", |this| {
         this.logs().contains("waiting for the node to fetch the dataset")
     });
-    let copied_shard = copy.join("shard-000001.tokens");
-    let original = fs::read(&copied_shard).unwrap();
-    let mut damaged = original.clone();
-    damaged[original.len() / 2] ^= 1;
-    fs::write(&copied_shard, damaged).unwrap();
-    federation.start_node_with(0, &["--data", copy.to_str().unwrap()]);
-    federation.wait_for_log("node.log", 0, "is not an exact copy of the dataset");
-    federation.nodes[0] = None;
-    fs::write(&copied_shard, &original).unwrap();
-    federation.start_node_with(0, &["--data", copy.to_str().unwrap()]);
+    let original = fs::read(copy.join("shard-000001.tokens")).unwrap();
+    start_with_a_damaged_copy(&mut federation, &copy);
     federation.wait_until_counted(1);
 
     let history = federation.history(1);
