@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use neuroshard_data::{self as data, DataError, Dataset, Loader, Manifest};
+use neuroshard_data::{self as data, Dataset, Loader, Manifest};
 use neuroshard_diloco::dispute::FraudProof;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{Bundle, History, SequenceOpening};
@@ -35,13 +35,13 @@ pub fn with_local_data(genesis: &Genesis, history: &History) -> Result<Genesis, 
 }
 
 /// Checks that a trainer could use the operator's copy of the genesis dataset. Once the `node` has
-/// its own, a damaged shard must not keep it from restarting: it may owe a move in a dispute.
+/// its own, a damaged or purged copy must not keep it from restarting: it may owe a dispute move.
 pub(super) fn check_local_copy(genesis: &Genesis, node: &Path) -> Result<(), Error> {
     let bundle = genesis.federation.data_bundle;
     let has_own_copy = bundle.is_some_and(|id| node_history(node).has_bundle(id));
     match FederatedJob::open(genesis) {
-        Err(Error::Data(DataError::Shard { path, reason, .. })) if has_own_copy => {
-            tracing::warn!("shard {}: {reason}; using the node's own copy", path.display());
+        Err(Error::Data(error)) if has_own_copy => {
+            tracing::warn!("--data is unusable; using the node's own copy of the dataset: {error}");
             Ok(())
         }
         opened => opened.map(drop),

@@ -218,6 +218,16 @@ fn start_with_a_damaged_copy(federation: &mut Federation, copy: &Path) {
         federation.start_node_with(0, &["--data", copy.to_str().unwrap()]);
         federation.wait_for_log("node.log", 0, message);
     }
+    // A scratch filesystem purges old files.
+    for (file, message) in [
+        (shard, "using the node's own copy of the dataset: cannot read"),
+        (copy.join(Manifest::FILE), "no prepared data here"),
+    ] {
+        federation.nodes[0] = None;
+        fs::remove_file(file).unwrap();
+        federation.start_node_with(0, &["--data", copy.to_str().unwrap()]);
+        federation.wait_for_log("node.log", 0, message);
+    }
 }
 
 #[test]
