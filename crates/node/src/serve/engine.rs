@@ -67,10 +67,24 @@ struct NewSequence {
 /// A sequence that is being decoded or is queued.
 struct Sequence {
     progress: ChoiceProgress,
+    slot: Slot,
+}
+
+/// A sequence's share of the server's capacity, and the channel to its client.
+struct Slot {
     /// Closed when the client disconnects. Holds at most the completion's tokens.
     events: UnboundedSender<Result<CompletionEvent, ApiError>>,
-    _permit: OwnedSemaphorePermit,
-    _load: Arc<()>,
+    permit: OwnedSemaphorePermit,
+    load: Arc<()>,
+}
+
+impl Slot {
+    /// Sends the last event. The capacity is released first, so that a client which stays within
+    /// the limit is never refused because of a completion that it has already received.
+    fn finish(self, event: Result<CompletionEvent, ApiError>) {
+        drop((self.permit, self.load));
+        _ = self.events.send(event);
+    }
 }
 
 impl Engine {
@@ -129,9 +143,9 @@ impl Engine {
         for (choice, decoding) in request.receipt.requests().enumerate() {
             let progress = ChoiceProgress::new(model, choice, &decoding, request.stop.clone());
             let progress = progress.map_err(|error| ApiError::internal(&error))?;
-            let Some(_permit) = permits.split(1) else { unreachable!("one for each completion") };
-            let events = events.clone();
-            let text = Sequence { progress, events, _permit, _load: lane.load.clone() };
+            let Some(permit) = permits.split(1) else { unreachable!("one for each completion") };
+            let slot = Slot { events: events.clone(), permit, load: lane.load.clone() };
+            let text = Sequence { progress, slot };
             // If the thread has exited, the receiver reports it.
             _ = lane
                 .inbox
@@ -170,11 +184,11 @@ fn run_engine(
                 Ok(()) => _ = texts.insert(next, text),
                 Err(error) => {
                     let error = ApiError::new(StatusCode::BAD_REQUEST, error.to_string());
-                    _ = text.events.send(Err(error));
+                    text.slot.finish(Err(error));
                 }
             }
         }
-        texts.retain(|_, text| !text.events.is_closed());
+        texts.retain(|_, text| !text.slot.events.is_closed());
         batch.retain(|text| texts.contains_key(&text));
         if texts.is_empty() {
             continue;
@@ -182,7 +196,7 @@ fn run_engine(
         if let Err(error) = decode_step(model, &mut batch, &mut texts) {
             let error = ApiError::internal(&error);
             for text in mem::take(&mut texts).into_values() {
-                _ = text.events.send(Err(error.clone()));
+                text.slot.finish(Err(error.clone()));
             }
             batch = new_batch();
         }
@@ -210,11 +224,11 @@ fn decode_step(
         // A stop string may just have ended it.
         let Some(text) = texts.get_mut(&number) else { continue };
         let event = text.progress.advance(model, token).map_err(|error| ApiError::internal(&error));
-        let has_ended = !matches!(event, Ok(CompletionEvent { finish: None, .. }));
-        // If the client has disconnected, the sequence is dropped before the next step.
-        _ = text.events.send(event);
-        if has_ended {
-            texts.remove(&number);
+        if matches!(event, Ok(CompletionEvent { finish: None, .. })) {
+            // If the client has disconnected, the sequence is dropped before the next step.
+            _ = text.slot.events.send(event);
+        } else if let Some(text) = texts.remove(&number) {
+            text.slot.finish(event);
         }
     }
     Ok(())
@@ -268,5 +282,37 @@ impl ChoiceProgress {
         let (text, stopped) = self.text.push(&model.codec, new)?;
         let finish = stopped.then_some(FinishReason::Stop);
         Ok(CompletionEvent { choice, cached_tokens, token, text, logprobs, finish })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::OnceLock;
+    use std::task::{Context, Wake, Waker};
+
+    use super::*;
+
+    /// Records the free capacity at the moment when it is woken.
+    struct Client {
+        permits: Arc<Semaphore>,
+        available: OnceLock<usize>,
+    }
+
+    impl Wake for Client {
+        fn wake(self: Arc<Self>) {
+            self.available.get_or_init(|| self.permits.available_permits());
+        }
+    }
+
+    #[test]
+    fn capacity_is_released_before_the_last_event() {
+        let permits = Arc::new(Semaphore::new(1));
+        let permit = permits.clone().try_acquire_owned().unwrap();
+        let (events, mut received) = unbounded_channel();
+        let client = Arc::new(Client { permits, available: OnceLock::new() });
+        let waker = Waker::from(client.clone());
+        assert!(received.poll_recv(&mut Context::from_waker(&waker)).is_pending());
+        Slot { events, permit, load: Arc::default() }.finish(Err(engine_failed()));
+        assert_eq!(client.available.get(), Some(&1));
     }
 }
