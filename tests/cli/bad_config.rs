@@ -61,7 +61,9 @@ fn each_invalid_value_is_reported() {
         let started = std::time::Instant::now();
         let sets = Vec::from_iter(set.split(' '));
         let ran = train(&temp.path().join("run"), &sets).refused(1, words);
-        assert!(ran.stderr.starts_with("error: "), "{}", ran.stderr);
+        // On a busy machine, a progress notice may come first.
+        let first = ran.stderr.lines().find(|line| !line.ends_with(" ..."));
+        assert!(first.is_some_and(|line| line.starts_with("error: ")), "{}", ran.stderr);
         assert!(started.elapsed().as_secs() < 20, "{set}");
         assert!(!temp.path().join("run/checkpoints").exists(), "{set}");
     }

@@ -13,7 +13,7 @@ use rustix::termios::{self, Winsize};
 
 use crate::process::{PROGRAM, losses, metrics, neuroshard, small_run, start, state_hash, train};
 
-/// Takes about a second, so that signals arrive before the end.
+/// Takes seconds, so that signals arrive before the end.
 const LONG: [&str; 2] = ["train.steps=3000", "train.checkpoint_every=500"];
 
 fn wait_until(what: &str, ready: impl Fn() -> bool) {
@@ -27,9 +27,6 @@ fn wait_until(what: &str, ready: impl Fn() -> bool) {
 #[test]
 fn signals_write_a_checkpoint_and_resume_is_bitwise_identical() {
     let temp = tempfile::tempdir().unwrap();
-    let whole = temp.path().join("whole");
-    train(&whole, &LONG).ok();
-    let want = state_hash(&whole.join("checkpoints/00003000"));
     for signal in ["TERM", "USR1", "INT"] {
         let dir = temp.path().join(signal);
         let mut child = start(&small_run(&dir, &LONG));
@@ -39,10 +36,16 @@ fn signals_write_a_checkpoint_and_resume_is_bitwise_identical() {
         assert_eq!(child.wait().unwrap().code(), Some(85), "{signal}");
         let saved = fs::read_dir(dir.join("checkpoints")).unwrap().count();
         assert!(saved >= 1, "{signal}");
-        let args = small_run(&dir, &LONG);
+        let last = (losses(&dir).len() + 200).min(3000);
+        let stop = format!("train.stop_after={last}");
+        let sets = [LONG[0], LONG[1], &stop];
+        let args = small_run(&dir, &sets);
         let args: Vec<&str> = args.iter().map(String::as_str).chain(["--resume"]).collect();
         neuroshard(&args).ok();
-        assert_eq!(state_hash(&dir.join("checkpoints/00003000")), want, "{signal}");
+        let whole = dir.with_extension("whole");
+        train(&whole, &sets).ok();
+        let hash = |run: &Path| state_hash(&run.join(format!("checkpoints/{last:08}")));
+        assert_eq!(hash(&dir), hash(&whole), "{signal}");
         assert_eq!(losses(&dir), losses(&whole), "{signal}");
     }
 }

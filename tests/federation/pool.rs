@@ -353,8 +353,9 @@ fn a_slow_machine_is_named_and_loses_its_layers() {
     assert!(pool.log("leader").contains("times as slow as it was"), "{}", pool.log("leader"));
     // At the same speed, a pipeline would keep it. But a spare is measured once, when it joins, and
     // other tests can make it look slower still. Then the leader is right, and another one joins.
+    let mut spares = Vec::new();
     for name in ["first", "second"] {
-        let _spare = pool.join_with(name, "200MiB");
+        spares.push(pool.join_with(name, "200MiB"));
         let deadline = Instant::now() + Duration::from_secs(10);
         let is_replaced = || pool.log("leader").contains("hot is spare");
         pool.poll("decision", || (is_replaced() || Instant::now() > deadline).then_some(()));
@@ -457,8 +458,9 @@ fn a_pool_trains_and_serves_a_lora_adapter() {
     // The adapter is large, so that it needs several machines.
     let lora = "--from base --set model.lora_rank=40";
     let leader = pool.lead(&format!("{lora} --config run.toml"));
-    let machines = ["a", "b", "c", "d"].map(|name| pool.join(name));
+    let a = pool.join("a");
     pool.wait("leader", "do not fit on 2 machines", 1);
+    let machines = (a, ["b", "c", "d"].map(|name| pool.join(name)));
     pool.progresses();
     leader.signal(Signal::TERM);
     assert_eq!(pool.exit_code(leader), 85);
