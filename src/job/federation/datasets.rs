@@ -41,7 +41,10 @@ pub(super) fn check_local_copy(genesis: &Genesis, node: &Path) -> Result<(), Err
     let has_own_copy = bundle.is_some_and(|id| node_history(node).has_bundle(id));
     match FederatedJob::open(genesis) {
         Err(Error::Data(error)) if has_own_copy => {
-            tracing::warn!("--data is unusable; using the node's own copy of the dataset: {error}");
+            tracing::warn!(
+                "--data is unusable and can be left out; using the node's own copy of the \
+                 dataset: {error}"
+            );
             Ok(())
         }
         opened => opened.map(drop),
