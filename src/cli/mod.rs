@@ -175,7 +175,7 @@ type Failure = Box<dyn Error + Send + Sync>;
 
 /// Runs the command line of this process.
 pub fn run() -> ExitCode {
-    if neuroshard_data::run_template_worker() {
+    if neuroshard_data::run_worker() {
         return ExitCode::SUCCESS;
     }
     let matches = help::grouped(Cli::command()).try_get_matches();

@@ -38,6 +38,8 @@ mod mistakes;
 mod mixture;
 mod model_handle;
 mod old_run;
+#[cfg(target_os = "linux")]
+mod parquet_bombs;
 mod plan;
 mod prefix_cache;
 mod prepare;

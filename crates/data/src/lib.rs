@@ -14,10 +14,11 @@ mod preparation;
 mod storage;
 mod synthetic;
 mod tokenization;
+mod worker;
 
 pub use chat::{
     CHAT_TEMPLATE, Chat, ChatExamples, ChatMessage, ChatPrompt, ChatTemplate, InvalidChat,
-    OrderedJson, ToolCall, ToolCallFormat, run_template_worker,
+    OrderedJson, ToolCall, ToolCallFormat,
 };
 pub use error::DataError;
 pub use input::{CHAT_FIELDS, DEFAULT_FIELD, NamedSplit, RecordReport, is_prepared};
@@ -44,3 +45,20 @@ pub use tokenization::side_files::ADDED_TOKENS;
 pub use tokenization::text_codec::{TextCodec, TextStream};
 pub(crate) use tokenization::tokenizer::END_OF_TEXT;
 pub use tokenization::tokenizer::Tokenizer;
+
+/// Call this first in `main`. If the process was started as a worker for a chat template or a
+/// Parquet file, does its work and returns true. Otherwise, records that this executable can be
+/// one. Without this call, both are processed in the calling process, without resource limits.
+pub fn run_worker() -> bool {
+    let work = match std::env::args_os().nth(1).unwrap_or_default().to_str() {
+        Some(chat::TEMPLATE_WORKER) => chat::run_template_worker,
+        Some(input::PARQUET_WORKER) => input::run_parquet_worker,
+        _ => {
+            worker::Worker::register_program();
+            return false;
+        }
+    };
+    // The parent reports failures.
+    _ = work();
+    true
+}

@@ -102,6 +102,17 @@ impl OrderedJson {
         }
     }
 
+    /// The approximate size of the value in memory.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let heap = match self {
+            Self::Null | Self::Bool(_) | Self::Number(_) => 0,
+            Self::String(text) => text.len(),
+            Self::Array(items) => items.iter().map(Self::memory_bytes).sum(),
+            Self::Object(fields) => fields.iter().map(|(k, v)| k.len() + v.memory_bytes()).sum(),
+        };
+        size_of::<Self>() + heap
+    }
+
     /// A string itself, or the JSON of any other value.
     pub fn to_text(&self) -> String {
         self.as_str().map_or_else(|| self.to_string(), str::to_owned)

@@ -33,7 +33,7 @@ use marks::Rendered;
 pub use message::{Chat, ChatMessage, InvalidChat, ToolCall};
 use renderer::Renderer;
 use sandbox::Sandbox;
-pub use sandbox::run_template_worker;
+pub(crate) use sandbox::{TEMPLATE_WORKER, run_template_worker};
 use serde_json::Value;
 pub use tool_calls::ToolCallFormat;
 

@@ -61,12 +61,13 @@ impl ChatEncoder {
         let has_template = template.is_some()
             || tokenizer.is_some_and(|it| it.template().is_some())
             || !matches!(beside(), Ok(None | Some(None)));
-        let (chats, others): (Vec<_>, Vec<_>) =
-            inputs.par_iter().partition(|input| input.has_chats(options, has_template));
+        let is_chat = inputs.par_iter().map(|input| input.has_chats(options, has_template));
+        let is_chat: Vec<bool> = is_chat.collect::<Result<_, _>>()?;
+        let first_with = |chats| is_chat.iter().position(|&it| it == chats).map(|at| &inputs[at]);
         let fail = |input: &Input, reason: &str| {
             Err(DataError::Input { path: input.path.clone(), reason: reason.into() })
         };
-        let first = match (chats.first(), others.first()) {
+        let first = match (first_with(true), first_with(false)) {
             (_, Some(other)) if options.chat => {
                 return fail(other, "--chat reads only JSON, Parquet and CSV");
             }
@@ -168,15 +169,20 @@ impl ChatEncoder {
             Ok(())
         };
         let mut records = Vec::new();
-        let mut push = |record| {
+        let mut bytes = 0;
+        let mut push = |record: Result<(u64, OrderedJson), BadRecord>| {
+            bytes += record.as_ref().map_or(0, |(_, chat)| chat.memory_bytes());
             records.push(record);
-            if records.len() < BATCH_RECORDS { Ok(()) } else { flush(std::mem::take(&mut records)) }
+            if records.len() < BATCH_RECORDS && bytes < BATCH_BYTES {
+                return Ok(());
+            }
+            bytes = 0;
+            flush(std::mem::take(&mut records))
         };
         if input.kind == FileKind::Parquet {
-            let columns = input.field_names().into_iter();
+            let columns = input.field_names()?.into_iter();
             self.lock_report().add_unused(columns.filter(|it| !chat_record::is_chat_field(it)));
-            let mut push_row = |number, record| push(Ok((number, record)));
-            parquet_file::read_rows(&input.path, chat_record::is_chat_field, &mut push_row)?;
+            parquet_file::read_chats(&input.path, push)?;
         } else if input.kind == FileKind::Csv {
             csv_file::read_rows(&input.path, input.open_text()?, push)?;
         } else {
@@ -247,17 +253,17 @@ impl ChatEncoder {
 
 impl Input {
     /// Whether its records are read as chats. Warns if they are not, against the likely intent.
-    fn has_chats(&self, options: &Options, has_template: bool) -> bool {
+    fn has_chats(&self, options: &Options, has_template: bool) -> Result<bool, DataError> {
         let wanted = match self.kind {
-            FileKind::Txt | FileKind::Bin(_) => return false,
-            _ if options.chat => return true,
-            _ if options.plain_text => return false,
+            FileKind::Txt | FileKind::Bin(_) => return Ok(false),
+            _ if options.chat => return Ok(true),
+            _ if options.plain_text => return Ok(false),
             FileKind::Json | FileKind::Parquet | FileKind::Csv => &options.field,
         };
-        let names = self.field_names();
+        let names = self.field_names()?;
         let are_chats = fields::are_chats(&names, wanted);
         if are_chats && (has_template || !names.contains(DEFAULT_FIELD)) {
-            return true;
+            return Ok(true);
         }
         let is_answer = |name: &str| {
             ["answer", "completion", "output", "response"].contains(&&*name.to_lowercase())
@@ -270,14 +276,14 @@ impl Input {
         } else if options.chat_template.is_some() {
             "it has no chats for --chat-template; write them as \"messages\""
         } else {
-            return false;
+            return Ok(false);
         };
         tracing::warn!(
             "{}: {wanted:?} is read as plain text without a loss mask, since {why}, or confirm \
              with --field {wanted}",
             self.name
         );
-        false
+        Ok(false)
     }
 }
 
@@ -286,3 +292,5 @@ const MIN_SEQ_LEN: u64 = 256;
 const MAX_SEQ_LEN: u64 = 2048;
 /// Records that are tokenized in parallel.
 const BATCH_RECORDS: usize = 128;
+/// The memory at which a batch of large records ends early.
+const BATCH_BYTES: usize = 16 << 20;

@@ -8,20 +8,24 @@ use serde::de::IgnoredAny;
 
 use super::chat_record::{self, CHAT_FIELDS};
 use super::json_field::parse_record;
-use super::{DEFAULT_FIELD, FileKind, Input, csv_file, json, parquet_file};
+use super::{DEFAULT_FIELD, FileKind, Input, csv_file, is_damage, json, parquet_file};
 use crate::DataError;
 
 impl Input {
-    /// The columns of a table, or the fields of the first JSON records. Read errors are reported
-    /// later.
-    pub(super) fn field_names(&self) -> BTreeSet<String> {
+    /// The columns of a table, or the fields of the first JSON records. Corruption is reported
+    /// later, when the records are read.
+    pub(super) fn field_names(&self) -> Result<BTreeSet<String>, DataError> {
         let names = match self.kind {
             FileKind::Json => self.open_text().map(json_field_names),
             FileKind::Csv => self.open_text().map(|it| BTreeSet::from_iter(csv_file::header(it))),
             FileKind::Parquet => parquet_file::column_names(&self.path),
             FileKind::Txt | FileKind::Bin(_) => Ok(BTreeSet::new()),
         };
-        names.unwrap_or_default()
+        match &names {
+            // It may not recur, and chats would then be read as plain text.
+            Err(DataError::Read { source, .. }) if !is_damage(source) => names,
+            _ => Ok(names.unwrap_or_default()),
+        }
     }
 }
 

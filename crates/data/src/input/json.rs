@@ -209,7 +209,7 @@ impl ValueFinder {
 }
 
 /// The longest record in bytes. A record is kept in memory.
-const MAX_RECORD_BYTES: u64 = 64 << 20;
+pub(super) const MAX_RECORD_BYTES: u64 = 64 << 20;
 /// Bytes sampled to detect the layout of the objects.
 const START_BYTES: u64 = 4096;
 

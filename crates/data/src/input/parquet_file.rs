@@ -1,224 +1,175 @@
-//! Parquet input: reads a string column page by page, or some columns as JSON rows.
+//! Parquet input, decoded in a worker process.
+//!
+//! The parquet crate trusts the counts in a file, so 200 bytes can make it allocate 64 GiB. The
+//! worker gets the file as its standard input and a [`Query`] as its argument, and writes
+//! [`Frame`]s.
 
 use std::collections::BTreeSet;
+use std::env;
 use std::fs::File;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::io::{self, BufWriter, Write};
+use std::os::fd::AsFd;
 use std::path::Path;
-use std::sync::Arc;
 
-use parquet::basic::{Compression, Type};
-use parquet::bloom_filter::Sbbf;
-use parquet::column::page::PageReader;
-use parquet::column::reader::{ColumnReaderImpl, get_column_reader, get_typed_column_reader};
-use parquet::data_type::{ByteArray, ByteArrayType};
-use parquet::errors::ParquetError;
-use parquet::file::metadata::{ColumnChunkMetaData, RowGroupMetaData};
-use parquet::file::reader::{FileReader, RowGroupReader};
-use parquet::file::serialized_reader::{SerializedFileReader, SerializedPageReader};
-use parquet::record::Field;
-use parquet::record::reader::RowIter;
-use parquet::schema::types::Type as SchemaType;
+use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::packed_pages::PackedPages;
-use super::{BadRecord, Missing, Visit, visit_document};
-use crate::{DataError, OrderedJson as Json};
+use super::json::MAX_RECORD_BYTES;
+use super::parquet_decoder::{DecodeError, Query, decode};
+use super::{BadRecord, Visit, visit_document};
+use crate::worker::{self, Worker};
+use crate::{DataError, OrderedJson};
 
 /// Reads the texts of `column`. A null is an empty text.
-pub fn read(path: &Path, column: &str, visit: Visit<'_>) -> Result<(), DataError> {
-    let fail = |reason: String| DataError::Input { path: path.to_path_buf(), reason };
-    let damaged = |e| damaged(path, e);
-    let (pages, reader) = open(path)?;
-    let metadata = reader.metadata();
-    let columns = metadata.file_metadata().schema_descr().columns();
-    let Some(index) = columns.iter().position(|c| c.path().string() == column) else {
-        let known = columns.iter().map(|c| c.path().string()).collect();
-        return Err(fail(Missing { what: "column", name: column.into(), known }.to_string()));
-    };
-    let description = &columns[index];
-    if description.physical_type() != Type::BYTE_ARRAY || description.max_rep_level() > 0 {
-        return Err(fail(format!("column {column:?} is not a string column")));
-    }
-    let mut row = 0;
-    for group in metadata.row_groups() {
-        let rows = usize::try_from(group.num_rows())
-            .map_err(|_| fail(format!("a group of {} rows", group.num_rows())))?;
-        let chunk = group.column(index);
-        let pages = catch_panic(|| page_reader(&pages, chunk, rows)).map_err(damaged)?;
-        let values = catch_panic(|| Ok(get_column_reader(description.clone(), pages)));
-        let mut values = get_typed_column_reader::<ByteArrayType>(values.map_err(damaged)?);
-        let end = row + rows as u64;
-        while row < end {
-            let batch = catch_panic(|| next_batch(&mut values, description.max_def_level()));
-            let batch = batch.map_err(damaged)?;
-            if batch.is_empty() {
-                return Err(fail(format!("corrupt: its rows end at {row} of {end}")));
-            }
-            for value in batch {
-                let bytes = value.as_ref().map_or(&[][..], ByteArray::data);
-                match std::str::from_utf8(bytes) {
-                    Ok(text) => visit_document(path, text.to_owned(), visit)?,
-                    Err(e) => {
-                        let at = e.valid_up_to();
-                        let reason = format!("not UTF-8: invalid byte at offset {at} of the text");
-                        visit(Err(BadRecord::new("row", row, reason)))?;
-                    }
-                }
-                row += 1;
-            }
+pub(super) fn read(path: &Path, column: &str, visit: Visit<'_>) -> Result<(), DataError> {
+    let query = Query::Texts(column.into());
+    for_each_record(path, &query, |row, bytes| match String::from_utf8(bytes) {
+        Ok(text) => visit_document(path, text, visit),
+        Err(error) => {
+            let at = error.utf8_error().valid_up_to();
+            let reason = format!("not UTF-8: invalid byte at offset {at} of the text");
+            visit(Err(BadRecord::new("row", row, reason)))
         }
-    }
-    Ok(())
+    })
 }
 
 /// The names of the top-level columns.
-pub fn column_names(path: &Path) -> Result<BTreeSet<String>, DataError> {
-    let (_, reader) = open(path)?;
-    let schema = reader.metadata().file_metadata().schema();
-    let columns = if schema.is_group() { schema.get_fields() } else { &[] };
-    Ok(columns.iter().map(|column| column.name().to_owned()).collect())
+pub(super) fn column_names(path: &Path) -> Result<BTreeSet<String>, DataError> {
+    let mut names = BTreeSet::new();
+    for_each_record(path, &Query::ColumnNames, |_, name| {
+        names.insert(String::from_utf8_lossy(&name).into_owned());
+        Ok(())
+    })?;
+    Ok(names)
 }
 
-/// Calls `visit` with the number of each row, and an object of its columns that are `wanted`.
-pub fn read_rows(
+/// Calls `visit` with the number of each row, and an object of its chat columns.
+pub(super) fn read_chats(
     path: &Path,
-    wanted: fn(&str) -> bool,
-    visit: &mut dyn FnMut(u64, Json) -> Result<(), DataError>,
+    mut visit: impl FnMut(Result<(u64, OrderedJson), BadRecord>) -> Result<(), DataError>,
 ) -> Result<(), DataError> {
-    let damaged = |e| damaged(path, e);
-    let (file, reader) = open(path)?;
-    let schema = reader.metadata().file_metadata().schema();
-    let fields = schema.get_fields().iter().filter(|field| wanted(field.name())).cloned();
-    let projection = SchemaType::group_type_builder(schema.name()).with_fields(fields.collect());
-    let projection = projection.build().map_err(damaged)?;
-    let mut number = 0;
-    for metadata in reader.metadata().row_groups() {
-        let group = RowGroup { file: &file, metadata };
-        let mut rows =
-            catch_panic(|| group.get_row_iter(Some(projection.clone()))).map_err(damaged)?;
-        while let Some(row) = catch_panic(|| rows.next().transpose()).map_err(damaged)? {
-            visit(number, to_json(&Field::Group(row)))?;
-            number += 1;
-        }
-    }
-    Ok(())
+    for_each_record(path, &Query::Chats, |row, json| {
+        let chat = if json.len() as u64 > MAX_RECORD_BYTES {
+            Err(format!("longer than {MAX_RECORD_BYTES} bytes as JSON; split the chat"))
+        } else {
+            serde_json::from_slice(&json).map_err(|error| format!("as JSON: {error}"))
+        };
+        visit(chat.map(|chat| (row, chat)).map_err(|reason| BadRecord::new("row", row, reason)))
+    })
 }
 
-/// Values that JSON lacks, such as dates, become strings.
-fn to_json(field: &Field) -> Json {
-    match field {
-        Field::Str(text) => text[..].into(),
-        Field::ListInternal(list) => Json::Array(list.elements().iter().map(to_json).collect()),
-        Field::MapInternal(map) => {
-            let entries = map.entries().iter();
-            Json::Object(entries.map(|(k, v)| (to_json(k).to_text(), to_json(v))).collect())
-        }
-        // A struct has the fields of all rows, such as the arguments of every function.
-        Field::Group(row) => {
-            let fields = row.get_column_iter().filter(|(_, value)| **value != Field::Null);
-            Json::Object(fields.map(|(k, v)| (k.clone(), to_json(v))).collect())
-        }
-        other => {
-            let text = other.to_string();
-            serde_json::from_str(&text).unwrap_or(Json::String(text))
-        }
-    }
+/// The output of a worker.
+#[derive(BorshSerialize, BorshDeserialize)]
+enum Frame {
+    Record(Vec<u8>),
+    /// Why the rest of the file cannot be read.
+    Invalid(String),
+    /// Distinguishes the end of the file from the death of the worker.
+    End,
 }
 
-/// A row group that reads its pages with [`page_reader`].
-struct RowGroup<'a> {
-    file: &'a Arc<File>,
-    metadata: &'a RowGroupMetaData,
-}
-
-impl RowGroupReader for RowGroup<'_> {
-    fn metadata(&self) -> &RowGroupMetaData {
-        self.metadata
-    }
-    fn num_columns(&self) -> usize {
-        self.metadata.num_columns()
-    }
-    fn get_column_page_reader(&self, i: usize) -> Result<Box<dyn PageReader>, ParquetError> {
-        page_reader(self.file, self.metadata.column(i), self.metadata.num_rows().try_into()?)
-    }
-    fn get_column_bloom_filter(&self, _: usize) -> Option<&Sbbf> {
-        None
-    }
-    fn get_row_iter(&self, projection: Option<SchemaType>) -> Result<RowIter<'_>, ParquetError> {
-        RowIter::from_row_group(projection, self)
-    }
-}
-
-/// The file for reading pages, and its metadata.
-fn open(path: &Path) -> Result<(Arc<File>, SerializedFileReader<File>), DataError> {
+/// Calls `visit` with the index and the bytes of each record.
+fn for_each_record(
+    path: &Path,
+    query: &Query,
+    mut visit: impl FnMut(u64, Vec<u8>) -> Result<(), DataError>,
+) -> Result<(), DataError> {
+    let invalid = |reason| DataError::Input { path: path.to_path_buf(), reason };
     let file = File::open(path).map_err(DataError::read(path))?;
-    let pages = Arc::new(file.try_clone().map_err(DataError::read(path))?);
-    Ok((pages, catch_panic(|| SerializedFileReader::new(file)).map_err(|e| damaged(path, e))?))
-}
-
-fn damaged(path: &Path, error: ParquetError) -> DataError {
-    let reason = match error {
-        ParquetError::NYI(reason) => reason,
-        error => format!("corrupt or truncated: {error}"),
+    let mut records = 0;
+    let mut emit = |record| {
+        records += 1;
+        visit(records - 1, record)
     };
-    DataError::Input { path: path.to_path_buf(), reason }
-}
-
-/// Opens a column of one row group.
-fn page_reader(
-    file: &Arc<File>,
-    column: &ColumnChunkMetaData,
-    rows: usize,
-) -> Result<Box<dyn PageReader>, ParquetError> {
-    let pages: Box<dyn PageReader> = match column.compression() {
-        Compression::UNCOMPRESSED | Compression::SNAPPY => {
-            Box::new(SerializedPageReader::new(file.clone(), column, rows, None)?)
-        }
-        Compression::ZSTD(_) | Compression::GZIP(_) => {
-            Box::new(PackedPages::new(file.clone(), column, rows)?)
-        }
-        codec => {
-            return Err(ParquetError::NYI(format!(
-                "compressed with {codec}; write it again with snappy, gzip, zstd or none"
-            )));
-        }
+    let worker = start_worker(&file, query).unwrap_or_else(|error| {
+        // A login node may have no process to spare.
+        tracing::warn!("{}: decoded without resource limits: no worker: {error}", path.display());
+        None
+    });
+    let Some(mut worker) = worker else {
+        return decode(file, query, &mut emit).map_err(|error| match error {
+            DecodeError::Invalid(reason) => invalid(reason),
+            DecodeError::Emit(error) => error,
+        });
     };
-    Ok(pages)
-}
-
-/// Converts a panic of the parquet crate to an error. Some damaged files cause one (an assertion on
-/// the lengths of a page). Nothing that the crate was reading is used afterwards.
-fn catch_panic<T>(read: impl FnOnce() -> Result<T, ParquetError>) -> Result<T, ParquetError> {
-    let panicked = |_| Err(ParquetError::General("its lengths are inconsistent".into()));
-    catch_unwind(AssertUnwindSafe(read)).unwrap_or_else(panicked)
-}
-
-/// The next rows. Empty at the end.
-fn next_batch(
-    values: &mut ColumnReaderImpl<ByteArrayType>,
-    max_level: i16,
-) -> Result<Vec<Option<ByteArray>>, ParquetError> {
-    let mut levels = Vec::new();
-    let mut texts = Vec::new();
-    let wanted = if max_level > 0 { Some(&mut levels) } else { None };
-    values.read_records(BATCH_ROWS, wanted, None, &mut texts)?;
-    let mut texts = texts.into_iter();
-    if max_level == 0 {
-        return Ok(texts.map(Some).collect());
-    }
-    Ok(levels.into_iter().map(|l| if l == max_level { texts.next() } else { None }).collect())
-}
-
-/// Number of rows in memory at the same time.
-const BATCH_ROWS: usize = 256;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A `false` switches a turn off, and a template prints an integer without a point.
-    #[test]
-    fn scalars_keep_their_types() {
-        let fields = [Field::Bool(false), Field::Long(3), Field::Double(0.5), Field::Null];
-        assert_eq!(fields.map(|field| to_json(&field).to_string()), ["false", "3", "0.5", "null"]);
+    loop {
+        match Frame::deserialize_reader(&mut worker.output) {
+            Ok(Frame::Record(record)) => emit(record)?,
+            Ok(Frame::Invalid(reason)) => return Err(invalid(reason)),
+            Ok(Frame::End) => return Ok(()),
+            Err(_) => return Err(worker_died(path)),
+        }
     }
 }
+
+/// `None` if this executable cannot be a worker.
+fn start_worker(file: &File, query: &Query) -> io::Result<Option<Worker>> {
+    let Some(program) = Worker::program() else { return Ok(None) };
+    let args = [PARQUET_WORKER, &serde_json::to_string(query)?];
+    Worker::start(program, &args, file.try_clone()?.into()).map(Some)
+}
+
+/// A read error, which `--max-bad-records` cannot skip: a dataset must not depend on the speed of
+/// the machine or on its OOM killer.
+fn worker_died(path: &Path) -> DataError {
+    DataError::read(path)(io::Error::other(format!(
+        "the Parquet decoder crashed or exceeded its limits on CPU time or memory ({} GiB); remove \
+         the file if it is corrupt, or else convert it to JSON lines",
+        MAX_MEMORY_BYTES >> 30
+    )))
+}
+
+/// The main function of a worker.
+pub fn run_parquet_worker() -> io::Result<()> {
+    // A busy decoder would not notice its closed pipe. The signal follows the spawning thread,
+    // which waits in `for_each_record`.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL));
+    let query = serde_json::from_str(&env::args().nth(2).unwrap_or_default())?;
+    let file = File::from(io::stdin().as_fd().try_clone_to_owned()?);
+    worker::limit_memory(MAX_MEMORY_BYTES);
+    let mut budget = CpuBudget::default();
+    budget.credit(file.metadata()?.len());
+    // `Stdout` would split the writes at newlines.
+    let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    let mut output = BufWriter::with_capacity(PIPE_BYTES, output);
+    let mut emit = |record: Vec<u8>| {
+        budget.credit(record.len() as u64);
+        Frame::Record(record).serialize(&mut output)
+    };
+    let last = match decode(file, &query, &mut emit) {
+        Ok(()) => Frame::End,
+        Err(DecodeError::Invalid(reason)) => Frame::Invalid(reason),
+        Err(DecodeError::Emit(error)) => return Err(error),
+    };
+    last.serialize(&mut output)?;
+    output.flush()
+}
+
+/// Keeps a worker's CPU time linear in the size of its input and output. The input alone is no
+/// measure, because chats that share their tools compress by orders of magnitude.
+#[derive(Default)]
+struct CpuBudget {
+    bytes: u64,
+    seconds: u64,
+}
+
+impl CpuBudget {
+    fn credit(&mut self, bytes: u64) {
+        self.bytes += bytes;
+        let seconds = BASE_CPU_S + self.bytes / MIN_BYTES_PER_S;
+        if seconds > self.seconds {
+            self.seconds = seconds;
+            worker::limit_cpu(seconds);
+        }
+    }
+}
+
+/// The first argument of a worker.
+pub const PARQUET_WORKER: &str = "--parquet-worker";
+/// Room for a page of 2 GiB, the largest of the format, next to its compressed bytes.
+const MAX_MEMORY_BYTES: u64 = 4 << 30;
+const BASE_CPU_S: u64 = 5;
+/// The slowest tolerated decoding. Real text decodes at megabytes per second.
+const MIN_BYTES_PER_S: u64 = 20_000;
+/// The capacity of a pipe on Linux.
+const PIPE_BYTES: usize = 64 << 10;

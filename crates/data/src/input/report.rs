@@ -29,7 +29,7 @@ impl RecordReport {
         let unused = inputs.par_iter().flat_map_iter(|input| {
             let used = input.field_name(&options);
             let is_used = move |name: &str| name == used || used.split('.').next() == Some(name);
-            input.field_names().into_iter().filter(move |name| !is_used(name))
+            input.field_names().unwrap_or_default().into_iter().filter(move |name| !is_used(name))
         });
         let mut report = Self::default();
         report.add_unused(unused.collect::<BTreeSet<_>>());
