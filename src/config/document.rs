@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use neuroshard_base::bounded_toml::{self, InvalidToml};
 use serde::Deserialize;
 use serde::de::IntoDeserializer;
 use toml::de::{DeTable, DeValue};
@@ -68,11 +69,17 @@ pub fn changes(old: &str, new: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<St
 impl Document {
     /// Parses the text of the file called `place`.
     pub fn parse(place: &str, text: &str) -> Result<Self, Error> {
-        let table = DeTable::parse(text).map_err(|e| syntax(place, text, &e))?;
+        bounded_toml::check(text).map_err(|InvalidToml { line, reason }| Error::Syntax {
+            place: place.to_owned(),
+            line,
+            why: reason,
+        })?;
+        let lines = &LineIndex::new(text);
+        let table = DeTable::parse(text).map_err(|e| syntax(place, lines, &e))?;
         let mut entries = BTreeMap::new();
-        let mut read = Reader { place, text, entries: &mut entries };
+        let mut read = Reader { place, lines, entries: &mut entries };
         for (name, value) in table.into_inner() {
-            let line = line_of(text, &name.span());
+            let line = lines.line_of(&name.span());
             let name = name.into_inner();
             match value.get_ref() {
                 DeValue::Array(all) if is_list_of_tables(all) => {
@@ -198,7 +205,7 @@ impl Document {
 /// Collects the values of a file.
 struct Reader<'a> {
     place: &'a str,
-    text: &'a str,
+    lines: &'a LineIndex,
     entries: &'a mut BTreeMap<(String, String), Entry>,
 }
 
@@ -211,7 +218,7 @@ impl Reader<'_> {
         value: Spanned<DeValue<'_>>,
     ) -> Result<(), Error> {
         if !matches!(value.get_ref(), DeValue::Table(_)) {
-            let value = plain(self.place, self.text, value)?;
+            let value = plain(self.place, self.lines, value)?;
             let entry = Entry { value, origin: ValueOrigin::Line(line) };
             self.entries.insert((name, String::new()), entry);
             return Ok(());
@@ -224,8 +231,8 @@ impl Reader<'_> {
             self.entries.insert((name.clone(), String::new()), entry);
         }
         for (key, value) in keys {
-            let origin = ValueOrigin::Line(line_of(self.text, &key.span()));
-            let entry = Entry { value: plain(self.place, self.text, value)?, origin };
+            let origin = ValueOrigin::Line(self.lines.line_of(&key.span()));
+            let entry = Entry { value: plain(self.place, self.lines, value)?, origin };
             self.entries.insert((name.clone(), key.into_inner().into_owned()), entry);
         }
         Ok(())
@@ -266,28 +273,38 @@ fn is_list_of_tables(all: &[Spanned<DeValue<'_>>]) -> bool {
 
 /// The text after `--set key=`: a TOML value if it is one, else a string.
 fn value_of(text: &str) -> Value {
-    let parsed = toml::de::ValueDeserializer::parse(text).and_then(Value::deserialize);
-    parsed.unwrap_or_else(|_| Value::String(text.to_owned()))
+    let parse = |()| toml::de::ValueDeserializer::parse(text).and_then(Value::deserialize).ok();
+    let parsed = bounded_toml::check(&format!("key = {text}")).ok().and_then(parse);
+    parsed.unwrap_or_else(|| Value::String(text.to_owned()))
 }
 
 /// Strips the source spans from a value.
-fn plain(place: &str, text: &str, value: Spanned<DeValue<'_>>) -> Result<Value, Error> {
+fn plain(place: &str, lines: &LineIndex, value: Spanned<DeValue<'_>>) -> Result<Value, Error> {
     let span = value.span();
     Value::deserialize(value.into_deserializer()).map_err(|e| Error::Syntax {
         place: place.to_owned(),
-        line: line_of(text, &span),
+        line: lines.line_of(&span),
         why: first_line(e.message()),
     })
 }
 
-fn syntax(place: &str, text: &str, error: &toml::de::Error) -> Error {
-    let line = error.span().map_or(1, |span| line_of(text, &span));
+fn syntax(place: &str, lines: &LineIndex, error: &toml::de::Error) -> Error {
+    let line = error.span().map_or(1, |span| lines.line_of(&span));
     Error::Syntax { place: place.to_owned(), line, why: error.message().replace('\n', "; ") }
 }
 
-/// Line of a position, from 1.
-fn line_of(text: &str, span: &Range<usize>) -> usize {
-    1 + text.bytes().take(span.start).filter(|&b| b == b'\n').count()
+/// The offsets of a text's newlines.
+struct LineIndex(Vec<usize>);
+
+impl LineIndex {
+    fn new(text: &str) -> Self {
+        Self(text.match_indices('\n').map(|(at, _)| at).collect())
+    }
+
+    /// Line of a position, from 1.
+    fn line_of(&self, span: &Range<usize>) -> usize {
+        1 + self.0.partition_point(|&at| at < span.start)
+    }
 }
 
 /// Parser errors span several lines; a diagnostic has one.

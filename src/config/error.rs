@@ -51,9 +51,15 @@ impl Error {
 
 /// Formats one diagnostic per line.
 fn listed(diagnostics: &[Diagnostic]) -> String {
-    let lines: Vec<_> = diagnostics.iter().map(Diagnostic::to_string).collect();
-    match lines.len() {
+    let mut lines: Vec<_> =
+        diagnostics.iter().take(MAX_LISTED).map(Diagnostic::to_string).collect();
+    if diagnostics.len() > MAX_LISTED {
+        lines.push(format!("and {} more", diagnostics.len() - MAX_LISTED));
+    }
+    match diagnostics.len() {
         1 => lines.concat(),
         n => format!("{n} errors in the configuration\n  {}", lines.join("\n  ")),
     }
 }
+
+const MAX_LISTED: usize = 100;

@@ -20,6 +20,7 @@ mod scenario;
 mod sections;
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::Path;
 
 use document::Document;
@@ -225,7 +226,13 @@ fn read(path: &Path) -> Result<String, Error> {
         let why = format!("{size_bytes} bytes; a config file may have at most {MAX_BYTES}");
         return Err(Error::invalid_file(&path.display().to_string(), why));
     }
-    files::read_to_string(path).map_err(failed)
+    read_text(path).map_err(failed)
+}
+
+/// The text of a config or genesis file, if it is within the size limit.
+pub(crate) fn read_text(path: &Path) -> io::Result<String> {
+    String::from_utf8(files::read_bounded(path, MAX_BYTES)?)
+        .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "not valid UTF-8"))
 }
 
 /// The size limit of a config file.

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use neuroshard_base::bounded_toml;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data as data;
 use neuroshard_diloco::simulate::Scenario;
@@ -51,7 +52,7 @@ impl ScenarioFile {
 
     /// Whether it has a table that only genesis files have.
     pub fn is_genesis(&self) -> bool {
-        let table = self.text.parse::<toml::Table>().unwrap_or_default();
+        let table: toml::Table = bounded_toml::from_str(&self.text).unwrap_or_default();
         table.contains_key("federation") || table.contains_key("members")
     }
 

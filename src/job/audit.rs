@@ -1,10 +1,10 @@
 //! [`Audit`]: replays segments of a run and compares them with its receipts.
 
+use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::ops::{ControlFlow, RangeInclusive};
 use std::path::Path;
 use std::sync::Arc;
-use std::{fmt, fs};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
@@ -21,7 +21,7 @@ use neuroshard_train::train::{Parent, Plan, Receipts, StopReasons, Trainer};
 use neuroshard_train::{audit, parallel};
 
 use super::{Error, Rank, check_device, place_layers, plan_for};
-use crate::config::RunConfig;
+use crate::config::{RunConfig, read_text};
 
 /// An audit of a run that was trained with receipts, ready to [`replay`](Self::replay).
 #[derive(Debug)]
@@ -215,7 +215,7 @@ fn read_run(run: &Path, published: Option<Hash>) -> Result<(Receipts, RunConfig)
         return Err(audit::Error::NoSegments(audit::receipts_file(run)).into());
     }
     let path = RunDir::new(run).config();
-    let text = fs::read_to_string(&path).map_err(files::Error::new("read", &path))?;
+    let text = read_text(&path).map_err(files::Error::new("read", &path))?;
     let mut config = RunConfig::from_text(&path.display().to_string(), &text, &[])?;
     config.find_inputs(run);
     Ok((receipts, config))

@@ -13,7 +13,7 @@ use super::inherit::{Inherited, derived_comment};
 use super::model::{explain, run_of, similar_run};
 use super::start::{FirstState, Start, newest_checkpoint};
 use super::{BEGAN_FROM, Error, lora};
-use crate::config::RunConfig;
+use crate::config::{RunConfig, read_text};
 
 /// Which run a [`Job`](super::Job) trains, and with which settings: the arguments of
 /// `neuroshard train`. docs/reference/configuration.md lists all settings.
@@ -140,7 +140,7 @@ impl JobConfig {
     fn resumed_run(&self, dir: &RunDir) -> Result<Start, Error> {
         let newest = newest_checkpoint(dir.path())?.map(|(_, manifest)| Box::new(manifest));
         let path = dir.config();
-        let text = match (files::read_to_string(&path), &newest) {
+        let text = match (read_text(&path), &newest) {
             (Err(_), Some(manifest)) => manifest.config.clone(),
             (text, _) => text.map_err(files::Error::new("read", &path))?,
         };

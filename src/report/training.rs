@@ -1,8 +1,9 @@
 //! The training section of the report.
 
-use std::fs;
 use std::path::Path;
 
+use neuroshard_base::bounded_toml;
+use neuroshard_base::files::check_link;
 use neuroshard_base::metrics::{EvalRecord, RunDir, StepRecord};
 use neuroshard_base::plot::{Axis, Chart, Scale, Series};
 use rayon::prelude::*;
@@ -42,9 +43,10 @@ impl TrainingRun {
         let is_member = dir.is_member();
         let path = if is_member { dir.genesis() } else { dir.config() };
         let file = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let text = fs::read_to_string(path);
+        let text = check_link(&path).and_then(|()| crate::config::read_text(&path));
         let table = text.as_ref().map_err(ToString::to_string);
-        let table = table.and_then(|t| t.parse::<Table>().map_err(|e| e.message().to_owned()));
+        let table = table
+            .and_then(|t| bounded_toml::from_str::<Table>(t).map_err(|e| e.message().to_owned()));
         let settings = match table {
             Ok(table) => difference::flatten(&table),
             Err(why) => {

@@ -295,3 +295,56 @@ fn a_special_token_without_an_embedding_is_explained() {
     ok(&format!("{prepare} --out=spelled --split-special-tokens"));
     ok("eval run spelled");
 }
+
+/// The worker dies in a probe, whose failures are otherwise ignored, or in one file's record.
+#[test]
+fn death_of_a_template_worker_cannot_be_skipped() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    prepare_chats(dir);
+    fs::write(dir.join("other.jsonl"), r#"{"prompt": "crash", "completion": "a"}"#).unwrap();
+    let path = dir.join("model/chat_template.jinja");
+    let template = fs::read_to_string(&path).unwrap();
+    let crash = "{% set n = namespace(v=1) %}\
+                 {% for i in range(90000) %}{% set n.v = [n.v] %}{% endfor %}{{ n.v }}";
+    for condition in ["enable_thinking", "messages[0].content == 'crash'"] {
+        fs::write(&path, format!("{{% if {condition} %}}{crash}{{% endif %}}{template}")).unwrap();
+        prepare(dir, "chats.jsonl", &["other.jsonl", "--max-bad-records=5"])
+            .refused(1, &["process died"]);
+    }
+}
+
+#[test]
+fn bytes_that_the_vocabulary_lacks_cause_a_warning() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    prepare_chats(dir);
+    let path = dir.join("model/tokenizer.json");
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace(r#""~":"#, r#""~~":"#)).unwrap();
+    for (word, is_lossy) in [("ab ", false), ("a~b ", true)] {
+        fs::write(dir.join("words.txt"), word.repeat(5000)).unwrap();
+        let ran = prepare(dir, "words.txt", &["--block-tokens=65"]).ok();
+        assert_eq!(ran.stderr.contains("drops or replaces"), is_lossy, "{}", ran.stderr);
+    }
+}
+
+#[test]
+fn side_files_cannot_link_to_secrets() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    prepare_chats(dir);
+    fs::write(dir.join("secret"), r#"{"access_token": "password"}"#).unwrap();
+    let link = |name: &str| {
+        _ = fs::remove_file(dir.join(name));
+        std::os::unix::fs::symlink("../secret", dir.join(name)).unwrap();
+    };
+    for name in ["special_tokens_map.json", "added_tokens.json", "chat_template.jinja"] {
+        link(&format!("model/{name}"));
+        prepare(dir, "chats.jsonl", &[]).refused(1, &[name, "a link out of the directory"]);
+        fs::remove_file(dir.join("model").join(name)).unwrap();
+    }
+    // A federation would publish this file of a dataset.
+    link("plain/tokenizer_config.json");
+    run_in(dir, &["genesis", "new", "g.toml", "--dir=node", "--data=plain"])
+        .refused(1, &["a link out of the directory"]);
+}

@@ -200,3 +200,17 @@ fn a_bad_dir_leaves_nothing_behind() {
     neuroshard(&["import", "--hf", &run, "--out", &x]).refused(1, &[&run, "no config.json"]);
     neuroshard(&["export", &hf, "--hf", &x]).refused(1, &[&hf]);
 }
+
+#[test]
+fn symlinked_secret_is_not_exported_as_the_tokenizer() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    train(&dir.join("run"), &["train.steps=1"]).ok();
+    run_in(dir, &["export", "run", "--hf", "hf"]).ok();
+    fs::write(dir.join("secret"), "password").unwrap();
+    fs::remove_file(dir.join("hf/tokenizer.json")).unwrap();
+    std::os::unix::fs::symlink("../secret", dir.join("hf/tokenizer.json")).unwrap();
+    run_in(dir, &["import", "--hf", "hf", "--out", "imported", "--no-tokenizer"]).ok();
+    run_in(dir, &["export", "imported", "--hf", "exported"]).ok();
+    assert!(!dir.join("exported/tokenizer.json").exists());
+}

@@ -144,20 +144,38 @@ fn stack_overflow_in_the_schema_stops_format_detection() {
     shell(script, &[dir.path().to_str().unwrap(), chats]).refused(1, &OVER_LIMITS);
 }
 
-#[test]
-fn cpu_limit_grows_with_the_decoded_bytes() {
+/// The CPU limit of a worker that has decoded half of `rows` rows of 1 kB, in seconds.
+fn cpu_limit_halfway(rows: u64) -> u64 {
     let input = tempfile::NamedTempFile::new().unwrap();
-    let page = data_page(4000, PLAIN, length_prefixed(&[b'a'; 1000]).repeat(4000));
-    fs::write(&input, table(&[text_column(REQUIRED)], 4000, &page)).unwrap();
+    let page = data_page(rows, PLAIN, length_prefixed(&[b'a'; 1000]).repeat(rows as usize));
+    fs::write(&input, table(&[text_column(REQUIRED)], rows, &page)).unwrap();
     let mut command = program(&["--parquet-worker", r#"{"Texts":"text"}"#]);
     command.stdin(File::open(&input).unwrap()).stdout(Stdio::piped());
     let mut worker = command.spawn().unwrap();
-    worker.stdout.as_mut().unwrap().read_exact(&mut vec![0; 2_000_000]).unwrap();
+    worker.stdout.as_mut().unwrap().read_exact(&mut vec![0; 500 * rows as usize]).unwrap();
     let limits = fs::read_to_string(format!("/proc/{}/limits", worker.id())).unwrap();
     assert!(worker.wait_with_output().unwrap().status.success());
     let limit = limits.split_once("Max cpu time").unwrap().1.split_whitespace().next().unwrap();
-    // 205 s for the file, and about 100 s for the first half of its records.
-    assert!((300..405).contains(&limit.parse::<u64>().unwrap()), "{limits}");
+    limit.parse().unwrap()
+}
+
+#[test]
+fn cpu_limit_grows_with_the_decoded_bytes_but_cannot_be_saved_up() {
+    // 55 s for the file, and about 25 s for the first half of its records.
+    assert!((79..105).contains(&cpu_limit_halfway(1000)));
+    assert!((120..130).contains(&cpu_limit_halfway(4000)));
+}
+
+#[test]
+fn row_counts_and_page_checksums_are_verified() {
+    let body = length_prefixed(b"text").repeat(300);
+    let size = || int(body.len() as u64);
+    let header = record([(1, int(300)), (2, int(PLAIN)), (3, int(RLE)), (4, int(RLE))]);
+    let header = record([(1, int(0)), (2, size()), (3, size()), (4, int(1)), (5, header)]);
+    let wrong_crc = table(&[text_column(REQUIRED)], 300, &[header.1, body.clone()].concat());
+    prepare(&wrong_crc, "0").refused(1, &["bomb.parquet", "checksum"]);
+    let extra_rows = table(&[text_column(REQUIRED)], 256, &data_page(300, PLAIN, body));
+    prepare(&extra_rows, "0").refused(1, &["bomb.parquet", "256 rows"]);
 }
 
 #[test]

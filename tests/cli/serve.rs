@@ -243,6 +243,9 @@ fn bad_requests_get_errors_and_do_not_affect_others() {
         (r#"{"temperature": -0.1}"#, "400", "`temperature`"),
         (r#"{"seed": "1"}"#, "400", "`seed`"),
         (r#"{"n": 4}"#, "400", "4 completions"),
+        // Tokenizing these would fail with another message.
+        (&json!({ "prompt": vec!["photosynthesis"; 5] }).to_string(), "400", "5 completions"),
+        (&json!({ "stop": vec!["a"; 40_000] }).to_string(), "400", "`stop`"),
         (r#"{"n": 1000000000}"#, "400", "`n`"),
         (r#"{"stop": ["a", 1]}"#, "400", "`stop`"),
         (r#"{"logprobs": -1}"#, "400", "`logprobs`"),

@@ -3,7 +3,8 @@
 //! and then train another model under other rules.
 
 use neuroshard::config::{ScenarioFile, load_genesis};
-use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::crypto::{Domain, Hash, PeerId};
+use neuroshard_diloco::dispute::FraudProof;
 use neuroshard_protocol::Ledger;
 use neuroshard_train::model::PRESETS;
 
@@ -31,4 +32,29 @@ fn identities(preset: &str) -> String {
 fn presets_and_absent_keys_keep_their_meaning() {
     let written = Vec::from_iter(PRESETS.iter().map(|preset| identities(preset.name)));
     assert_eq!(written.join("\n"), GOLDEN.trim_end());
+}
+
+/// The golden fraud proof with an edited genesis, and a valid checksum.
+fn proof_with_genesis(edit: impl Fn(&str) -> String) -> Vec<u8> {
+    let golden = include_bytes!("../golden/fraud.proof");
+    let tag_len = 1 + golden.iter().position(|&byte| byte == b'\n').unwrap();
+    let (tag, mut rest) = golden[..golden.len() - 32].split_at(tag_len);
+    let genesis: String = borsh::BorshDeserialize::deserialize(&mut rest).unwrap();
+    let mut bytes = [tag, &borsh::to_vec(&edit(&genesis)).unwrap(), rest].concat();
+    bytes.extend(Hash::digest(Domain::Dispute, &bytes).0);
+    bytes
+}
+
+/// Every node parses a challenger's proof, on a thread with as little stack as this test's.
+#[test]
+fn hostile_genesis_in_a_fraud_proof_is_rejected() {
+    assert!(FraudProof::from_bytes(&proof_with_genesis(str::to_owned)).is_ok());
+    for depth in [8, 79] {
+        let nested = format!("{}a={{", "a.".repeat(depth - 1)).repeat(depth) + &"}".repeat(depth);
+        let text = format!("[federation.data_bundle]\n{nested}");
+        assert!(FraudProof::from_bytes(&proof_with_genesis(|_| text.clone())).is_err());
+        assert!(load_genesis(&ScenarioFile::from_text("genesis", &text), &[]).is_err());
+    }
+    let with_addresses = |text: &str| text.replace("addresses = []", r#"addresses = ["a:1"]"#);
+    assert!(FraudProof::from_bytes(&proof_with_genesis(with_addresses)).is_err());
 }

@@ -19,6 +19,16 @@ pub fn one_line(error: &dyn Error) -> String {
     messages(error).join(": ")
 }
 
+/// Bounds a message that quotes untrusted input: keeps `max_chars` characters, half from each end.
+pub fn abbreviate(text: &str, max_chars: usize) -> String {
+    if text.chars().nth(max_chars).is_none() {
+        return text.into();
+    }
+    let head: usize = text.chars().take(max_chars / 2).map(char::len_utf8).sum();
+    let tail: usize = text.chars().rev().take(max_chars / 2).map(char::len_utf8).sum();
+    format!("{}...{}", &text[..head], &text[text.len() - tail..])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -36,5 +46,10 @@ mod tests {
         let error =
             chain.into_iter().fold(None, |source, text| Some(Box::new(Link { text, source })));
         assert_eq!(one_line(&error.unwrap()), "step 3: cannot write a: no space");
+    }
+
+    #[test]
+    fn abbreviation_keeps_both_ends() {
+        assert_eq!(["aé日b", "aéxyzw日b"].map(|text| abbreviate(text, 4)), ["aé日b", "aé...日b"]);
     }
 }

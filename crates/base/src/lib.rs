@@ -4,6 +4,7 @@
 //! It knows nothing about tensors, models or the ledger, and opens no network connection.
 
 pub mod address;
+pub mod bounded_toml;
 pub mod crypto;
 pub mod error_chain;
 pub mod files;

@@ -11,6 +11,7 @@ use std::sync::OnceLock;
 use std::{env, fs};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::time::{ClockId, clock_gettime};
 
 /// A running worker. Dropping it kills the process.
 #[derive(Debug)]
@@ -67,6 +68,11 @@ pub(crate) fn limit_memory(bytes: u64) {
 /// the load of the machine.
 pub(crate) fn limit_cpu(seconds: u64) {
     limit(Resource::Cpu, seconds);
+}
+
+/// The CPU time that this process has used, in whole seconds.
+pub(crate) fn used_cpu_s() -> u64 {
+    clock_gettime(ClockId::ProcessCPUTime).tv_sec.unsigned_abs()
 }
 
 /// Sets a soft limit, at most to the hard one.

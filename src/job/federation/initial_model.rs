@@ -12,7 +12,7 @@ use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_protocol::BlobRef;
 use neuroshard_train::checkpoint::Attachment;
-use neuroshard_train::export::{CONFIG_FILE, HfDir, PeftAdapter};
+use neuroshard_train::export::{CONFIG_FILE, HfDir, KeptFile, PeftAdapter};
 use neuroshard_train::model::{self, Dims};
 use neuroshard_train::train::{self, PrivacyStatement};
 
@@ -184,7 +184,9 @@ impl InitialModel {
                 kept.map(|it| Attachment { name: it.checkpoint_name(), bytes: it.bytes }).collect()
             }
         };
-        kept.retain(|file| file.name != TOKENIZER_FILE);
+        // A checkpoint may come from a stranger, and members must not receive its code.
+        let is_description = |name: &str| KeptFile::from_checkpoint(name, Vec::new()).is_some();
+        kept.retain(|file| file.name != TOKENIZER_FILE && is_description(&file.name));
         let had_adapter = match &self.source {
             Source::Run(model) => model.dims().lora.is_some(),
             Source::Snapshot(_, _, frozen) => frozen.is_some(),

@@ -6,7 +6,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::shell::quote;
 use neuroshard_data::{DataError, Dataset, Tokenizer};
 use neuroshard_train::checkpoint::Attachment;
-use neuroshard_train::export::{HfDir, KeptFile, KeptFiles, PeftAdapter};
+use neuroshard_train::export::{HfDir, KeptFiles, PeftAdapter};
 use neuroshard_train::model::Dims;
 use neuroshard_train::train::{self, Plan, PrivacyStatement, keep_context};
 use neuroshard_train::{export, model};
@@ -231,8 +231,7 @@ impl Import<'_> {
             kept.files.retain(|file| file.is_notice() || file.name == PrivacyStatement::FILE);
         } else if self.no_tokenizer {
             // Without this marker, the model would pass for one of the synthetic language.
-            let bytes = source.tokenizer()?.map_or_else(Vec::new, |(_, bytes)| bytes);
-            kept.files.push(KeptFile { name: export::TOKENIZER_FILE.into(), bytes });
+            kept.files.push(source.kept_tokenizer()?);
         }
         Ok(kept)
     }

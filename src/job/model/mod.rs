@@ -200,7 +200,8 @@ impl Model {
     fn read_codec(&self) -> Result<TextCodec, ModelError> {
         if let Some(json) = self.checkpoint.attachment(TOKENIZER_FILE)? {
             let path = self.path().join(TOKENIZER_FILE);
-            return Ok(TextCodec::Tokenizer(Box::new(Tokenizer::from_json(&path, json)?)));
+            let read = |name: &str| Ok::<_, ModelError>(self.checkpoint.attachment(name)?);
+            return Ok(TextCodec::Tokenizer(Box::new(Tokenizer::from_files(&path, json, read)?)));
         }
         let synthetic_seed = self.config.data.synthetic_seed;
         let synthetic = neuroshard_data::Config { synthetic_seed, ..Default::default() };

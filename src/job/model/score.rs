@@ -79,7 +79,8 @@ pub fn check_tokenizer_of(
         }
         return Err(ModelError::SyntheticVocabulary(dir.to_owned(), checkpoint.to_owned()));
     };
-    let ours = Tokenizer::from_json(&checkpoint.join(TOKENIZER_FILE), json)?;
+    let read = |name: &str| Ok::<_, ModelError>(saved.attachment(name)?);
+    let ours = Tokenizer::from_files(&checkpoint.join(TOKENIZER_FILE), json, read)?;
     let corpus = dataset.corpus().filter(|corpus| corpus.tokenizer().extends(&ours));
     let corpus = corpus.ok_or_else(|| ModelError::OtherTokenizer(dir.to_owned()))?;
     let end = corpus.tokenizer().end_of_text();

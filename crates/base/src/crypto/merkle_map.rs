@@ -128,6 +128,17 @@ impl<V: BorshSerialize> Node<V> {
     }
 }
 
+/// The tree of `entries`, whose keys ascend. This takes two hashes per entry, whereas inserting
+/// keys that an attacker has chosen takes up to 256.
+fn build<V: BorshSerialize + Clone>(entries: &[([u8; 32], V)]) -> Option<Arc<Node<V>>> {
+    let (first, value) = entries.first()?;
+    let Some(bit) = first_difference(first, &entries.last()?.0) else {
+        return Some(Node::leaf(*first, value.clone()));
+    };
+    let (zero, one) = entries.split_at(entries.partition_point(|(key, _)| !is_set(key, bit)));
+    Some(Node::branch(bit, [build(zero)?, build(one)?]))
+}
+
 /// Inserts a leaf whose key first differs from the nearest key in bit `differs`.
 fn insert<V: BorshSerialize>(
     node: &Arc<Node<V>>,
@@ -203,17 +214,15 @@ impl<V: BorshSerialize + Clone> BorshSerialize for MerkleMap<V> {
 
 impl<V: BorshSerialize + BorshDeserialize + Clone> BorshDeserialize for MerkleMap<V> {
     fn deserialize_reader<R: io::Read>(reader: &mut R) -> io::Result<Self> {
-        let mut map = Self::default();
-        let mut last = None;
+        let mut entries: Vec<([u8; 32], V)> = Vec::new();
         for _ in 0..u64::deserialize_reader(reader)? {
             let (key, value) = <([u8; 32], V)>::deserialize_reader(reader)?;
-            if last.is_some_and(|last| last >= key) {
+            if entries.last().is_some_and(|(last, _)| *last >= key) {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "keys do not ascend"));
             }
-            last = Some(key);
-            map.insert(key, value);
+            entries.push((key, value));
         }
-        Ok(map)
+        Ok(Self { root: build(&entries), len: entries.len() })
     }
 }
 
@@ -282,5 +291,18 @@ mod tests {
         assert!(borsh::from_slice::<MerkleMap<u16>>(&bytes).is_err(), "a duplicate key");
         // An oversized count allocates nothing.
         assert!(borsh::from_slice::<MerkleMap<u16>>(&[255; 8]).is_err());
+    }
+
+    #[test]
+    fn deepest_tree_round_trips() {
+        let mut map = MerkleMap::default();
+        let mut key = [0; 32];
+        map.insert(key, 0);
+        for bit in 0..=255u8 {
+            key[usize::from(bit / 8)] |= 0x80 >> (bit % 8);
+            map.insert(key, bit);
+        }
+        let decoded: MerkleMap<u8> = borsh::from_slice(&borsh::to_vec(&map).unwrap()).unwrap();
+        assert_eq!((decoded.root(), decoded.len()), (map.root(), 257));
     }
 }

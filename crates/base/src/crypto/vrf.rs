@@ -36,7 +36,9 @@ impl VrfProof {
         // A key of small order could prove any output (RFC 9381, section 5.4.5).
         ed25519_dalek::VerifyingKey::from_bytes(&signer.0).ok().filter(|key| !key.is_weak())?;
         let key = EdVrfEdwards25519TaiPublicKey::from_slice(&signer.0).ok()?;
-        let output = key.verify(input, EdVrfProof::decode_pi(&self.0).ok()?).ok()?;
+        // The crate reduces a scalar that section 5.4.4 says to reject.
+        let proof = EdVrfProof::decode_pi(&self.0).ok().filter(|it| it.encode_to_pi() == self.0)?;
+        let output = key.verify(input, proof).ok()?;
         Some(Hash(*output.first_chunk()?))
     }
 }
@@ -63,5 +65,20 @@ mod tests {
             forged.0[byte] ^= 1;
             assert_eq!(forged.verify(&key.public_key(), b""), None, "byte {byte}");
         }
+    }
+
+    #[test]
+    fn unreduced_scalar_is_rejected() {
+        let group_order = "edd3f55c1a631258d69cf7a2def9de1400000000000000000000000000000010";
+        let key = SigningKey::from_secret(&[1; 32]);
+        let (original, _) = VrfProof::new(&key, b"");
+        let mut proof = original;
+        let mut sum = 0;
+        for (byte, addend) in proof.0[48..].iter_mut().zip(group_order.parse::<Hash>().unwrap().0) {
+            sum = (sum >> 8) + u16::from(*byte) + u16::from(addend);
+            *byte = sum as u8;
+        }
+        assert_eq!(EdVrfProof::decode_pi(&proof.0).unwrap().encode_to_pi(), original.0);
+        assert_eq!(proof.verify(&key.public_key(), b""), None);
     }
 }

@@ -9,6 +9,7 @@
 mod dir;
 mod journaled;
 mod kept;
+mod links;
 mod lock;
 mod retry;
 mod storage;
@@ -27,6 +28,7 @@ pub use dir::{
 };
 pub use journaled::{AppendFile, JournaledFile};
 pub use kept::{keep, restore_kept};
+pub use links::{check_link, is_outside_link};
 pub use lock::DirLock;
 pub use retry::{
     FileBackoff, are_retries_enabled, enable_retries, is_transient, optional, retry,
@@ -90,6 +92,28 @@ pub fn read_start(path: &Path, max_bytes: u64) -> Result<Option<Vec<u8>>, Error>
 /// Like [`fs::read_to_string`].
 pub fn read_to_string(path: &Path) -> io::Result<String> {
     retry(path, || fs::read_to_string(path))
+}
+
+/// Reads a whole file. Fails with [`io::ErrorKind::FileTooLarge`] beyond `max_bytes`, even if its
+/// metadata has no size, as for a symlink to `/dev/zero`.
+pub fn read_bounded(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    retry(path, || {
+        bytes.clear();
+        File::open(path)?.take(max_bytes + 1).read_to_end(&mut bytes)
+    })?;
+    if bytes.len() as u64 > max_bytes {
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("over {max_bytes} bytes")));
+    }
+    Ok(bytes)
+}
+
+/// Like [`File::open`], but rejects a FIFO or a device, which could block forever. Not retried.
+pub fn open_regular(path: &Path) -> io::Result<File> {
+    if !fs::metadata(path)?.is_file() {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
+    }
+    File::open(path)
 }
 
 /// Removes a file that may not exist.
@@ -280,5 +304,12 @@ mod tests {
         drop(socket);
         fs::remove_file(dir.path().join("s")).unwrap();
         assert_eq!(list_names(dir.path()).unwrap().len(), 3);
+    }
+
+    #[test]
+    fn endless_files_are_rejected() {
+        let zeros = Path::new("/dev/zero");
+        assert_eq!(read_bounded(zeros, 100).unwrap_err().kind(), io::ErrorKind::FileTooLarge);
+        assert_eq!(Storage::Shared.open(zeros).unwrap_err().to_string(), "not a regular file");
     }
 }

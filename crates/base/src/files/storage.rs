@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
-use super::{locked, retry};
+use super::{locked, open_regular, retry};
 
 /// How a rank reaches the files of its job: datasets, checkpoints and a federation's history.
 #[derive(Clone, Debug, Default)]
@@ -171,7 +171,7 @@ impl StoredFile {
 
 impl ReadOnlyFile {
     fn open(path: &Path) -> io::Result<Self> {
-        let file = File::open(path)?;
+        let file = open_regular(path)?;
         let found = file.metadata()?;
         let file = Mutex::new(Arc::new(file));
         Ok(Self {

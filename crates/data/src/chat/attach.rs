@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
+use neuroshard_base::files::read_bounded;
 use serde_json::{Value, json};
 
 use super::{ChatTemplate, MAX_FILE_BYTES, read_variables, sample_chat};
-use crate::storage::shard::read_bounded;
 use crate::{ChatMessage, DataError, MASKED, OrderedJson, Tokenizer};
 
 impl ChatTemplate {
@@ -20,7 +20,10 @@ impl ChatTemplate {
             Some("chatml") if tokenizer.bos().is_empty() => CHATML.into(),
             // llama.cpp adds BOS to every prompt, so training must see it too.
             Some("chatml") => format!("{{{{ bos_token }}}}{CHATML}"),
-            _ => String::from_utf8(read_bounded(choice, MAX_FILE_BYTES)?).map_err(|e| {
+            _ => String::from_utf8(
+                read_bounded(choice, MAX_FILE_BYTES).map_err(DataError::read(choice))?,
+            )
+            .map_err(|e| {
                 let offset = e.utf8_error().valid_up_to() as u64;
                 DataError::InvalidUtf8 { path: choice.into(), offset }
             })?,

@@ -26,7 +26,7 @@ pub struct ChatExamples {
 }
 
 impl ChatTemplate {
-    /// The examples of `chat`. Answers that begin after `max_tokens` may be masked or missing.
+    /// The examples of `chat`. What follows their first `max_tokens` + 1 may be masked or missing.
     /// Special tokens in the chat stay plain text.
     ///
     /// Fails if the template rejects the chat, or drops a message, a tool or a part of an answer.
@@ -65,7 +65,7 @@ impl ChatTemplate {
             }
         }
         for example in examples.iter().rev().filter(|example| !example.answers.is_empty()) {
-            found.sequences.push(example.tokens(&renderer)?);
+            found.sequences.push(example.tokens(&renderer, max_tokens)?);
             if example.has_unmarked_answer() {
                 found.warnings.insert(NOT_MARKED);
             }
@@ -104,7 +104,7 @@ impl<'a> Example<'a> {
             })
     }
 
-    fn tokens(&self, renderer: &Renderer<'_>) -> Result<Vec<u32>, DataError> {
+    fn tokens(&self, renderer: &Renderer<'_>, max_tokens: usize) -> Result<Vec<u32>, DataError> {
         let Renderer { template, tokenizer, .. } = renderer;
         let Rendered { text, generated, .. } = &self.rendered;
         let special = template.special_tokens(tokenizer, &self.rendered);
@@ -130,7 +130,7 @@ impl<'a> Example<'a> {
         }
         let fixed = template.fixed_tokens(tokenizer, &self.rendered)?;
         let mut tokens = Vec::new();
-        for (token, span) in tokenizer.encode_with_spans(text, &fixed)? {
+        for (token, span) in tokenizer.encode_with_spans(text, &fixed, max_tokens)? {
             // The later tokens of a character that was split have no bytes of their own.
             let bytes = span.start.min(span.end.saturating_sub(1))..span.end;
             tokens.push(if is_target[bytes].contains(&true) { token } else { token | MASKED });
@@ -169,13 +169,18 @@ fn render_replies(
         // The work is quadratic in the number of answers, so it stops where truncation begins.
         let is_beyond = (replies.len() + 1).is_multiple_of(ANSWERS_PER_LENGTH_CHECK)
             && reply.prompt().len() > max_tokens
-            && renderer.tokenizer.encode_special(reply.prompt())?.len() > max_tokens;
+            && has_more_tokens(renderer.tokenizer, reply.prompt(), max_tokens)?;
         replies.push((index, reply));
         if is_beyond {
             break;
         }
     }
     Ok(replies)
+}
+
+fn has_more_tokens(tokenizer: &Tokenizer, text: &str, limit: usize) -> Result<bool, DataError> {
+    let special = tokenizer.special_tokens().find(text, &[], &|_| false);
+    Ok(tokenizer.encode_with_spans(text, &special, limit)?.len() > limit)
 }
 
 /// Checks that the `prompt` for message `index` shows everything that the answer may rest on.

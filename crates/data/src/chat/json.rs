@@ -214,15 +214,22 @@ impl<'de> Visitor<'de> for JsonVisitor {
 
     /// As in Python, a repeated key has its first place and its last value.
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<OrderedJson, A::Error> {
+        std::iter::from_fn(|| map.next_entry::<String, OrderedJson>().transpose()).collect()
+    }
+}
+
+/// An object. As in Python, a repeated key keeps its first position and its last value.
+impl FromIterator<(String, Self)> for OrderedJson {
+    fn from_iter<I: IntoIterator<Item = (String, Self)>>(entries: I) -> Self {
         let mut fields = Vec::new();
         let mut places = HashMap::new();
-        while let Some((key, value)) = map.next_entry::<String, OrderedJson>()? {
+        for (key, value) in entries {
             let place = *places.entry(key.clone()).or_insert(fields.len());
             match fields.get_mut(place) {
                 Some(field) => *field = (key, value),
                 None => fields.push((key, value)),
             }
         }
-        Ok(OrderedJson::Object(fields))
+        Self::Object(fields)
     }
 }

@@ -37,7 +37,7 @@ pub(crate) use sandbox::{TEMPLATE_WORKER, run_template_worker};
 use serde_json::Value;
 pub use tool_calls::ToolCallFormat;
 
-use super::storage::shard::read_bounded;
+use super::tokenization::end_token::read_side_file;
 use super::tokenization::special_tokens::TokenSpan;
 use super::{DataError, TOKENIZER_CONFIG, TextCodec, Tokenizer};
 
@@ -80,10 +80,7 @@ impl ChatTemplate {
     }
 
     fn reader(tokenizer_json: &Path) -> impl Fn(&str) -> Result<Option<Vec<u8>>, DataError> {
-        |name| {
-            let path = tokenizer_json.with_file_name(name);
-            path.is_file().then(|| read_bounded(&path, MAX_FILE_BYTES)).transpose()
-        }
+        |name| read_side_file(tokenizer_json, name)
     }
 
     /// The template in the Hugging Face files that `read` returns by name. Errors locate them next
@@ -132,6 +129,12 @@ impl ChatTemplate {
     /// Whether `error` reports that a template exceeded its time or memory limit.
     pub fn is_over_limits(error: &DataError) -> bool {
         matches!(error, DataError::Template { reason, .. } if reason == jinja::TOO_EXPENSIVE)
+    }
+
+    /// Whether a rendering has failed for a reason that may depend on the machine. Later results
+    /// may then differ too, because probes treat a failure as a missing capability.
+    pub(crate) fn has_lost_worker(&self) -> bool {
+        self.default.has_lost_worker() || self.tool_use.iter().any(|it| it.has_lost_worker())
     }
 
     /// The Jinja source.

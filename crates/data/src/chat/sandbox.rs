@@ -8,9 +8,8 @@
 use std::io::{self, BufRead, Write};
 use std::path::Path;
 use std::process::Stdio;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-
-use rustix::time::{ClockId, clock_gettime};
 
 use super::jinja::{self, RenderError, TOO_EXPENSIVE};
 use crate::worker::{self, Worker};
@@ -20,15 +19,25 @@ use crate::worker::{self, Worker};
 pub(super) struct Sandbox {
     source: String,
     workers: [Mutex<Option<Worker>>; MAX_WORKERS],
+    has_lost_worker: AtomicBool,
 }
 
 impl Sandbox {
     pub fn new(source: &str) -> Arc<Self> {
-        Arc::new(Self { source: source.into(), workers: Default::default() })
+        Arc::new(Self {
+            source: source.into(),
+            workers: Default::default(),
+            has_lost_worker: false.into(),
+        })
     }
 
     pub fn source(&self) -> &str {
         &self.source
+    }
+
+    /// Whether a worker has ever died or failed to start.
+    pub fn has_lost_worker(&self) -> bool {
+        self.has_lost_worker.load(Ordering::Relaxed)
     }
 
     /// Renders the template with the variables in `context`, a JSON object on one line.
@@ -40,7 +49,10 @@ impl Sandbox {
         let idle = self.workers.iter().find_map(|slot| slot.try_lock().ok());
         let busy = &self.workers[context.len() % MAX_WORKERS];
         let mut slot = idle.unwrap_or_else(|| busy.lock().unwrap_or_else(PoisonError::into_inner));
-        let failed = |reason| RenderError { line: None, reason };
+        let failed = |reason| {
+            self.has_lost_worker.store(true, Ordering::Relaxed);
+            RenderError { line: None, reason }
+        };
         let worker = slot.take().map_or_else(|| start_worker(program, &self.source), Ok);
         let mut worker =
             worker.map_err(|e| failed(format!("cannot start a process for it: {e}")))?;
@@ -71,8 +83,7 @@ pub fn run_template_worker() -> io::Result<()> {
     let source: String = serde_json::from_str(&lines.next().transpose()?.unwrap_or_default())?;
     let mut compiled = None;
     for context in lines {
-        let used_s = clock_gettime(ClockId::ProcessCPUTime).tv_sec.unsigned_abs();
-        worker::limit_cpu(used_s + 1 + MAX_CPU_S);
+        worker::limit_cpu(worker::used_cpu_s() + 1 + MAX_CPU_S);
         let result = match compiled.get_or_insert_with(|| jinja::compile(&source)) {
             Ok(env) => jinja::render(env, &context?),
             Err(error) => Err(error.clone()),

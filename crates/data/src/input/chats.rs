@@ -160,7 +160,11 @@ impl ChatEncoder {
                     encoded => Ok(encoded.map_err(bad)),
                 }
             };
-            for chat in records.into_par_iter().map(encode).collect::<Result<Vec<_>, _>>()? {
+            let chats: Result<Vec<_>, _> = records.into_par_iter().map(encode).collect();
+            if self.template.has_lost_worker() {
+                return Err(worker_lost(input, chats.err()));
+            }
+            for chat in chats? {
                 match chat {
                     Ok(examples) => self.emit(input, examples, visit)?,
                     Err(bad) => visit(Err(bad))?,
@@ -285,6 +289,17 @@ impl Input {
         );
         Ok(false)
     }
+}
+
+/// A read error, which `--max-bad-records` cannot skip: a dataset must not depend on the speed of
+/// the machine or on its OOM killer.
+fn worker_lost(input: &Input, cause: Option<DataError>) -> DataError {
+    let cause = match cause {
+        Some(DataError::Row { row, number, reason, .. }) => format!("{row} {number}: {reason}"),
+        _ => "check the template, and the machine's limits on memory and processes".into(),
+    };
+    let reason = format!("the chat template's process died or could not start; {cause}");
+    DataError::read(&input.path)(std::io::Error::other(reason))
 }
 
 /// The range of the sequence length that follows from the chats.

@@ -8,6 +8,7 @@ use std::rc::Rc;
 
 use csv::{ByteRecord, ErrorKind, Position, ReaderBuilder};
 
+use super::guards::{Guarded, QuoteGuard};
 use super::{BadRecord, Missing, Visit, end_at_damage, read_start, visit_document};
 use crate::{DataError, OrderedJson};
 
@@ -78,11 +79,10 @@ pub fn read_rows(
     let names = column_names(&start, delimiter);
     read_lines(path, start, source, delimiter, |row| {
         visit(row.and_then(|(line, row)| {
-            let mut object = OrderedJson::Null;
-            for (name, bytes) in names.iter().zip(row) {
-                object.set(name, OrderedJson::String(cell(line, bytes)?));
-            }
-            Ok((line, object))
+            let field = |(name, bytes): (&String, &[u8])| {
+                Ok((name.clone(), OrderedJson::String(cell(line, bytes)?)))
+            };
+            Ok((line, names.iter().zip(row).map(field).collect::<Result<_, BadRecord>>()?))
         }))
     })
 }
@@ -102,7 +102,11 @@ fn read_lines(
     let delimiter = if is_tsv_of_one_column(path, &start) { b'\t' } else { delimiter };
     let has_quoting = delimiter != b'\t' || !has_literal_quotes(&start);
     let left = Rc::new(Cell::new(MAX_ROW_BYTES));
-    let source = BoundedReader { source: Cursor::new(start).chain(source), left: left.clone() };
+    let mut source: Box<dyn Read> = Box::new(Cursor::new(start).chain(source));
+    if has_quoting {
+        source = Box::new(Guarded::new(source, QuoteGuard::new(delimiter)));
+    }
+    let source = BoundedReader { source, left: left.clone() };
     let mut reader =
         ReaderBuilder::new().delimiter(delimiter).quoting(has_quoting).from_reader(source);
     let mut row = ByteRecord::new();
@@ -127,7 +131,9 @@ fn read_lines(
                         "{len} values in {expected_len} columns; a field that contains the \
                          delimiter needs quotes"
                     );
-                    visit(Err(BadRecord::new("line", line(pos.as_ref()), reason)))?;
+                    let bad = BadRecord::new("line", line(pos.as_ref()), reason);
+                    let loses_rest = reader.position().line() - begins > MAX_SKIPPED_LINES;
+                    visit(Err(BadRecord { loses_rest, ..bad }))?;
                 }
                 other => {
                     let reason = format!("not a row: {other:?}");
@@ -204,6 +210,8 @@ impl<R: Read> Read for BoundedReader<R> {
 const DELIMITERS: [u8; 4] = *b",\t;|";
 /// The longest row. It is kept in memory.
 const MAX_ROW_BYTES: u64 = 64 << 20;
+/// A malformed row with more lines is probably many rows between two stray quotes.
+const MAX_SKIPPED_LINES: u64 = 100;
 /// Bytes sampled to detect the table's dialect.
 const START_BYTES: u64 = 1 << 20;
 

@@ -30,13 +30,10 @@ pub fn open(path: &Path, compression: Compression) -> Result<Box<dyn Read + Send
     })
 }
 
-/// The compressed stream is corrupt from here on. Earlier data is valid.
+/// Why the rest of a stream cannot be read.
 #[derive(Clone, Debug, Error)]
-#[error("its {format} stream is corrupt or truncated here, and the rest is lost: {reason}")]
-struct Damage {
-    format: &'static str,
-    reason: String,
-}
+#[error("{0}")]
+pub struct Damage(pub String);
 
 /// Whether the error is file corruption rather than an I/O failure.
 pub fn is_damage(error: &io::Error) -> bool {
@@ -62,7 +59,11 @@ impl<R: Read> Read for Decoder<R> {
             {
                 return e;
             }
-            let damage = Damage { format: self.format, reason: e.to_string() };
+            let damage = Damage(format!(
+                "its {} stream is corrupt or truncated here, and the rest is lost: {e}; unless it \
+                 is only truncated, earlier records may be wrong too",
+                self.format
+            ));
             io::Error::other(self.damage.insert(damage).clone())
         })
     }
@@ -86,12 +87,14 @@ pub struct ZstdFrames<R> {
     decoder: FrameDecoder,
     /// A frame has started, and its end was not checked yet.
     in_frame: bool,
+    /// The bytes that this frame has yielded.
+    frame_bytes: u64,
 }
 
 impl<R: BufRead> ZstdFrames<R> {
     /// The contents of all frames of `source`.
     pub fn new(source: R) -> Self {
-        Self { source, decoder: FrameDecoder::new(), in_frame: false }
+        Self { source, decoder: FrameDecoder::new(), in_frame: false, frame_bytes: 0 }
     }
 
     /// Starts the next frame. Returns false at the end of the source.
@@ -134,6 +137,10 @@ impl<R: BufRead> ZstdFrames<R> {
 
     fn end(&mut self) -> io::Result<()> {
         self.in_frame = false;
+        // The size is 0 if the header omits it.
+        if ![0, std::mem::take(&mut self.frame_bytes)].contains(&self.decoder.content_size()) {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "its size does not match"));
+        }
         let expected = self.decoder.get_checksum_from_data();
         let computed = self.decoder.get_calculated_checksum();
         match (expected, computed) {
@@ -160,6 +167,7 @@ impl<R: BufRead> Read for ZstdFrames<R> {
             }
             let got = self.decoder.read(out)?;
             if got > 0 {
+                self.frame_bytes += got as u64;
                 return Ok(got);
             }
             if self.decoder.is_finished() {
@@ -198,5 +206,14 @@ mod tests {
             assert!(unpack(&packed[..cut]).is_err(), "{cut}");
         }
         assert!(unpack(b"no zstd at all").is_err());
+    }
+
+    #[test]
+    fn frame_must_have_its_declared_size() {
+        // Magic, a single segment of `size` bytes, and a last raw block of two bytes.
+        let frame = |size| [0x28, 0xb5, 0x2f, 0xfd, 0x20, size, 0x11, 0, 0, b'a', b'b'];
+        let read =
+            |size| ZstdFrames::new(&frame(size).repeat(2)[..]).read_to_end(&mut Vec::new()).ok();
+        assert_eq!([read(2), read(4)], [Some(4), None]);
     }
 }

@@ -6,7 +6,9 @@
 use std::io::{BufRead, BufReader, Cursor, Read};
 use std::path::Path;
 
-use super::json_field::extract_field;
+use serde::de::IgnoredAny;
+
+use super::json_field::{extract_field, parse_record};
 use super::{BadRecord, Visit, end_at_damage, read_start, visit_document};
 use crate::DataError;
 
@@ -97,9 +99,13 @@ fn read_lines(
 
 /// Visits a record, unless it is blank.
 fn visit_record(number: u64, record: &str, visit: VisitRecord<'_>) -> Result<(), DataError> {
-    // Concatenated files may have a byte order mark in the middle.
-    let record = record.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
+    let record = trim(record);
     if record.is_empty() { Ok(()) } else { visit(Ok((number, record))) }
+}
+
+/// Concatenated files may have a byte order mark in the middle.
+fn trim(record: &str) -> &str {
+    record.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
 }
 
 /// Reads objects wherever they are: over several lines, and in arrays.
@@ -125,8 +131,16 @@ fn read_values(
             }
             let value = std::mem::take(&mut finder.value);
             let number = finder.first_line;
-            longest = longest.max(value.len());
             let bad = |reason| BadRecord::new("line", number, reason);
+            // Two stray quotes join all records between them.
+            if value.len() > MAX_SKIPPED_BYTES.max(2 * longest)
+                && let Err(e) = parse_record::<IgnoredAny>(trim(&String::from_utf8_lossy(&value)))
+            {
+                let reason = format!("{e}; the value extends to line {}", finder.line);
+                visit(Err(BadRecord { loses_rest: true, ..bad(reason) }))?;
+                continue;
+            }
+            longest = longest.max(value.len());
             match std::str::from_utf8(&value) {
                 Ok(text) => visit_record(number, text, visit)?,
                 Err(e) => {
@@ -146,8 +160,9 @@ fn read_values(
         _ => "truncated, or a quote or bracket is missing: the value that begins here does not end",
     };
     let bad = BadRecord::new("line", finder.place(), reason);
-    // A record longer than all others is really many records.
-    visit(Err(BadRecord { loses_rest: finder.value.len() > longest, ..bad }))
+    // Only short junk after complete values, such as a semicolon, hides no records.
+    let loses_rest = finder.open_arrays > 0 || finder.depth > 0 || finder.value.len() > longest;
+    visit(Err(BadRecord { loses_rest, ..bad }))
 }
 
 /// Finds the values in a stream of JSON, looking only at quotes and brackets.
@@ -210,6 +225,8 @@ impl ValueFinder {
 
 /// The longest record in bytes. A record is kept in memory.
 pub(super) const MAX_RECORD_BYTES: u64 = 64 << 20;
+/// A malformed value of up to this size counts as one record, however short the others are.
+const MAX_SKIPPED_BYTES: usize = 1024;
 /// Bytes sampled to detect the layout of the objects.
 const START_BYTES: u64 = 4096;
 
@@ -316,5 +333,13 @@ mod tests {
             read_all(format!("{{\"text\": \"{long}\"}}\n{{\"text\": \"b\"}}").as_bytes()).unwrap();
         assert_eq!((&texts[..], bad.len()), (&["b".to_owned()][..], 1));
         assert!(bad[0].reason.contains("longer than"), "{bad:?}");
+    }
+
+    #[test]
+    fn byte_order_marks_and_trailing_junk_lose_no_records() {
+        let record = |len| format!("{{\n\"text\": \"{}\"}}", "a".repeat(len));
+        let (texts, bad) =
+            read_all(format!("{}\u{feff}{};", record(1), record(5000)).as_bytes()).unwrap();
+        assert!(texts.len() == 2 && bad.len() == 1 && !bad[0].loses_rest, "{bad:?}");
     }
 }

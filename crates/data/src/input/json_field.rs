@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
+use neuroshard_base::error_chain::abbreviate;
 use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Unexpected,
     Visitor,
@@ -10,7 +11,7 @@ use serde::de::{
 use serde_json::Value;
 use serde_json::error::Category;
 
-use super::Missing;
+use super::{MAX_NAME_CHARS, Missing};
 
 /// Why a record has no text.
 #[derive(Debug, thiserror::Error)]
@@ -124,13 +125,20 @@ fn half_character(rest: &[u8]) -> (usize, Option<String>) {
 /// Python's literals for non-finite numbers, longest first.
 const NUMBERS: [&str; 3] = ["-Infinity", "Infinity", "NaN"];
 
+/// The most names among which an error looks for a misspelled one.
+const MAX_CANDIDATES: usize = 1000;
+
 /// The field names of an object. Fields of objects within it are named as `--field` takes them.
 fn names(record: &str) -> Vec<String> {
     fn add(object: &serde_json::Map<String, Value>, before: &str, names: &mut Vec<String>) {
         for (key, value) in object {
+            if names.len() == MAX_CANDIDATES {
+                return;
+            }
+            let name = abbreviate(&format!("{before}{key}"), MAX_NAME_CHARS);
             match value {
-                Value::Object(inner) => add(inner, &format!("{before}{key}."), names),
-                _ => names.push(format!("{before}{key}")),
+                Value::Object(inner) => add(inner, &format!("{name}."), names),
+                _ => names.push(name),
             }
         }
     }
@@ -257,5 +265,12 @@ mod tests {
         check(r#"{"text": "\ud8"}"#, "not JSON");
         check(r#"["text"]"#, "an object");
         check("3", "an object");
+    }
+
+    #[test]
+    fn listed_names_are_bounded() {
+        let leaves: Value = (0..2000).map(|i| (i.to_string(), i)).collect();
+        let names = names(&format!("{{{:?}: {leaves}}}", "a".repeat(10_000)));
+        assert!(names.concat().len() < 300_000);
     }
 }

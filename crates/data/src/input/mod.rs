@@ -9,6 +9,7 @@ mod detect;
 mod encoding;
 mod fields;
 mod find;
+mod guards;
 mod json;
 mod json_field;
 mod megatron_index;
@@ -29,6 +30,8 @@ pub(super) use chats::ChatEncoder;
 pub(super) use decompress::is_damage;
 pub use find::is_prepared;
 pub(super) use find::{FoundInputs, Importance, PassedOver, find_inputs};
+use guards::{Guarded, HoleGuard};
+use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::nearest::nearest;
 pub(super) use parquet_file::{PARQUET_WORKER, run_parquet_worker};
 pub use report::RecordReport;
@@ -112,14 +115,19 @@ pub(super) struct BadRecord {
     pub row: &'static str,
     pub number: u64,
     pub reason: String,
-    /// Whether the rest of the file, an unknown number of records, is lost too.
+    /// Whether an unknown number of records is lost too, usually the rest of the file.
     pub loses_rest: bool,
 }
 
 impl BadRecord {
     /// A bad record that does not affect the rest of the file.
     fn new(row: &'static str, number: u64, reason: impl Into<String>) -> Self {
-        Self { row, number, reason: reason.into(), loses_rest: false }
+        Self {
+            row,
+            number,
+            reason: abbreviate(&reason.into(), MAX_REASON_CHARS),
+            loses_rest: false,
+        }
     }
 
     /// The error for this record of `path`.
@@ -205,14 +213,24 @@ impl Input {
     }
 
     /// The contents, decompressed and in UTF-8.
-    fn open_text(&self) -> Result<impl Read, DataError> {
+    fn open_text(&self) -> Result<Box<dyn Read>, DataError> {
         let source = decompress::open(&self.path, self.compression)?;
-        encoding::decode(source).map_err(DataError::read(&self.path))
+        let text = encoding::decode(source).map_err(DataError::read(&self.path))?;
+        Ok(match self.kind {
+            // `Pieces` has a stricter check.
+            FileKind::Txt => Box::new(text),
+            _ => Box::new(Guarded::new(text, HoleGuard::default())),
+        })
     }
 }
 
-/// Visits the data before the corruption in a compressed file, then one bad record for the rest.
-/// Other errors are returned.
+/// The most records that a file may have: 100 per byte, about the density of identical JSON lines
+/// under gzip. Other encodings fit billions in a few bytes, and each costs time and memory.
+pub(super) fn max_records(file_bytes: u64) -> u64 {
+    file_bytes.saturating_mul(100).max(1 << 20)
+}
+
+/// Visits one bad record for the rest of a corrupt file. Other errors are returned.
 fn end_at_damage<T>(
     path: &Path,
     line: u64,
@@ -249,7 +267,11 @@ impl std::fmt::Display for Missing {
         if known.is_empty() {
             return write!(f, "no {what} {name:?}; it has none");
         }
-        let listed: Vec<_> = known.iter().take(MAX_NAMES).map(|name| format!("{name:?}")).collect();
+        let listed: Vec<_> = known
+            .iter()
+            .take(MAX_NAMES)
+            .map(|name| format!("{:?}", abbreviate(name, MAX_NAME_CHARS)))
+            .collect();
         let listed = listed.join(", ");
         let more = if known.len() > MAX_NAMES { " and more" } else { "" };
         let all = || known.iter().map(|known| &known[..]);
@@ -264,6 +286,9 @@ impl std::fmt::Display for Missing {
 
 /// The maximum number of names in an error message.
 const MAX_NAMES: usize = 20;
+const MAX_NAME_CHARS: usize = 200;
+/// A reason may quote its record.
+const MAX_REASON_CHARS: usize = 1000;
 /// The default field and column.
 pub const DEFAULT_FIELD: &str = "text";
 

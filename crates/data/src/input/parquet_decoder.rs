@@ -20,9 +20,9 @@ use parquet::record::reader::RowIter;
 use parquet::schema::types::Type as SchemaType;
 use serde::{Deserialize, Serialize};
 
-use super::Missing;
 use super::chat_record::is_chat_field;
 use super::packed_pages::PackedPages;
+use super::{Missing, max_records};
 use crate::OrderedJson as Json;
 
 /// The records to extract from a file.
@@ -69,7 +69,7 @@ pub fn decode<E>(file: File, query: &Query, emit: Emit<'_, E>) -> Result<(), Dec
     }
 }
 
-/// Run-length encoding fits billions of rows in a few bytes, and each costs the consumer memory.
+/// Applies [`max_records`] before any row is decoded.
 fn check_row_count<E>(metadata: &ParquetMetaData, file_bytes: u64) -> Result<(), DecodeError<E>> {
     let fail = |reason| Err(DecodeError::Invalid(reason));
     let mut total = 0u64;
@@ -77,7 +77,12 @@ fn check_row_count<E>(metadata: &ParquetMetaData, file_bytes: u64) -> Result<(),
         let Ok(rows) = u64::try_from(rows) else { return fail(format!("a group of {rows} rows")) };
         total = total.saturating_add(rows);
     }
-    let limit = file_bytes.saturating_mul(MAX_ROWS_PER_BYTE).max(ALWAYS_ALLOWED_ROWS);
+    // Some old writers leave the file's own count at zero.
+    let declared = metadata.file_metadata().num_rows();
+    if i128::from(total) < declared.into() {
+        return fail(format!("corrupt: its row groups have {total} of its {declared} rows"));
+    }
+    let limit = max_records(file_bytes);
     if total > limit {
         return fail(format!(
             "has {total} rows in {file_bytes} bytes, more than the limit of {limit}; if it is not \
@@ -114,16 +119,19 @@ fn decode_texts<E>(
         let values = catch_panic(|| Ok(get_column_reader(description.clone(), pages)))?;
         let mut values = get_typed_column_reader::<ByteArrayType>(values);
         let end = row + metadata.num_rows();
-        while row < end {
+        while row <= end {
             let batch = catch_panic(|| next_batch(&mut values, description.max_def_level()))?;
             if batch.is_empty() {
-                return fail(format!("corrupt: its rows end at {row} of {end}"));
+                break;
             }
             for value in batch {
                 let text = value.map(|text| text.data().to_vec()).unwrap_or_default();
                 emit(text).map_err(DecodeError::Emit)?;
                 row += 1;
             }
+        }
+        if row != end {
+            return fail(format!("corrupt: its pages do not have the {end} rows that it declares"));
         }
     }
     Ok(())
@@ -241,9 +249,6 @@ fn next_batch(
 
 /// Number of rows in memory at the same time.
 const BATCH_ROWS: usize = 256;
-/// About the density of identical JSON lines under gzip.
-const MAX_ROWS_PER_BYTE: u64 = 100;
-const ALWAYS_ALLOWED_ROWS: u64 = 1 << 20;
 
 #[cfg(test)]
 mod tests {

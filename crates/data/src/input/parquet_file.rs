@@ -133,7 +133,7 @@ pub fn run_parquet_worker() -> io::Result<()> {
     let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     let mut output = BufWriter::with_capacity(PIPE_BYTES, output);
     let mut emit = |record: Vec<u8>| {
-        budget.credit(record.len() as u64);
+        budget.credit(record.len().max(1) as u64);
         Frame::Record(record).serialize(&mut output)
     };
     let last = match decode(file, &query, &mut emit) {
@@ -159,7 +159,7 @@ impl CpuBudget {
         let seconds = BASE_CPU_S + self.bytes / MIN_BYTES_PER_S;
         if seconds > self.seconds {
             self.seconds = seconds;
-            worker::limit_cpu(seconds);
+            worker::limit_cpu(seconds.min(worker::used_cpu_s() + MAX_UNSPENT_CPU_S));
         }
     }
 }
@@ -169,6 +169,8 @@ pub const PARQUET_WORKER: &str = "--parquet-worker";
 /// Room for a page of 2 GiB, the largest of the format, next to its compressed bytes.
 const MAX_MEMORY_BYTES: u64 = 4 << 30;
 const BASE_CPU_S: u64 = 5;
+/// Enough for the largest page. Otherwise cheap records would pay for hours in one expensive one.
+const MAX_UNSPENT_CPU_S: u64 = 120;
 /// The slowest tolerated decoding. Real text decodes at megabytes per second.
 const MIN_BYTES_PER_S: u64 = 20_000;
 /// The capacity of a pipe on Linux.

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::bounded_toml;
+use neuroshard_base::files::read_bounded;
 use serde::Deserialize;
 
 use crate::DataError;
-use crate::storage::shard::read_bounded;
 
 /// Licence and source of an input.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -32,9 +33,10 @@ impl Attributions {
             return Ok(Self { path: PathBuf::new(), by_name: BTreeMap::new(), fallback });
         };
         let fail = |reason| DataError::Input { path: path.to_path_buf(), reason };
-        let text = String::from_utf8(read_bounded(path, MAX_FILE_BYTES)?)
-            .map_err(|e| fail(format!("not UTF-8: {e}")))?;
-        let by_name = toml::from_str(&text).map_err(|e| fail(e.to_string()))?;
+        let text =
+            String::from_utf8(read_bounded(path, MAX_FILE_BYTES).map_err(DataError::read(path))?)
+                .map_err(|e| fail(format!("not UTF-8: {e}")))?;
+        let by_name = bounded_toml::from_str(&text).map_err(|e| fail(e.to_string()))?;
         Ok(Self { path: path.to_path_buf(), by_name, fallback })
     }
 

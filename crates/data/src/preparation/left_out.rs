@@ -79,6 +79,9 @@ impl LeftOut {
         if more > 0 {
             text += &format!("\n  and {more} more");
         }
+        if self.lost_parts > 0 {
+            text += "\n  (the lost part of a file counts as one record, however many it had)";
+        }
         text
     }
 

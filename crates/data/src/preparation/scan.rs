@@ -11,7 +11,7 @@ use rayon::prelude::*;
 
 use super::left_out::LeftOut;
 use crate::DataError;
-use crate::input::{BadRecord, FileKind, Input, Item, ReadOptions, is_damage};
+use crate::input::{BadRecord, FileKind, Input, Item, ReadOptions, is_damage, max_records};
 
 /// The result for one input.
 #[derive(Debug)]
@@ -183,7 +183,7 @@ struct ReadInput {
     /// Number of records that cannot be read.
     bad_records: u64,
     first_bad: Vec<BadRecord>,
-    /// Whether the last one represents the rest of the file.
+    /// Whether one of them represents an unknown number of records.
     loses_rest: bool,
 }
 
@@ -203,6 +203,7 @@ fn read(
     let mut first_bad = Vec::new();
     let mut loses_rest = false;
     input.read(read_options, &mut |item| {
+        check_record_count(input, keys.len() as u64 + bad_records, file_bytes)?;
         let item = match item {
             Ok(item) => item,
             Err(record) => {
@@ -260,6 +261,18 @@ impl DocumentHasher {
         let key = self.hasher.finish().as_bytes().first_chunk().copied();
         key.filter(|_| !self.is_empty)
     }
+}
+
+/// Fails if the file may not have more records than it has had.
+fn check_record_count(input: &Input, records: u64, file_bytes: u64) -> Result<(), DataError> {
+    if records < max_records(file_bytes) {
+        return Ok(());
+    }
+    let reason = format!(
+        "has more than {records} records in {file_bytes} bytes; if it is not a decompression \
+         bomb, unpack it first"
+    );
+    Err(DataError::Input { path: input.path.clone(), reason })
 }
 
 /// Fails if a document is due (`is_time`) and there is none.

@@ -5,6 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher, PeerId, PeerSignature, SigningKey, merkle};
+use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
 use serde::{Deserialize, Serialize};
 
@@ -82,7 +83,14 @@ impl Manifest {
 
     /// Parses and checks a manifest. Errors name `path`.
     pub fn parse(bytes: &[u8], path: &Path) -> Result<Self, DataError> {
-        let fail = |reason| DataError::Manifest { path: path.into(), reason };
+        let fail = |reason: String| DataError::Manifest {
+            path: path.into(),
+            reason: abbreviate(&reason, 1000),
+        };
+        // A proof can embed a larger one than any dataset may have.
+        if bytes.len() as u64 > MAX_FILE_BYTES {
+            return Err(fail(format!("over {MAX_FILE_BYTES} bytes")));
+        }
         // Check the version first: other versions have other fields.
         let version: Version =
             serde_json::from_slice(bytes).map_err(|e| fail(format!("not a manifest: {e}")))?;

@@ -381,19 +381,11 @@ pub(crate) fn decode_tokens(bytes: &[u8], out: &mut [u32]) {
     }
 }
 
-/// Reads a whole file. An error if it has more than `limit` bytes.
+/// Reads a whole regular file. An error if it has more than `limit` bytes.
 pub(crate) fn read_bounded(path: &Path, limit: u64) -> Result<Vec<u8>, DataError> {
-    let mut bytes = Vec::new();
-    let read = || {
-        bytes.clear();
-        File::open(path)?.take(limit + 1).read_to_end(&mut bytes)
-    };
-    files::retry(path, read).map_err(DataError::read(path))?;
-    if bytes.len() as u64 > limit {
-        let source = io::Error::new(io::ErrorKind::FileTooLarge, format!("over {limit} bytes"));
-        return Err(DataError::Read { path: path.to_path_buf(), source });
-    }
-    Ok(bytes)
+    // A FIFO in an unpacked archive would block forever.
+    files::retry(path, || files::open_regular(path)).map_err(DataError::read(path))?;
+    files::read_bounded(path, limit).map_err(DataError::read(path))
 }
 
 const CHANGED: &str = "corrupt: its hash does not match";

@@ -9,7 +9,7 @@ use neuroshard_base::files;
 use serde_json::{Value, json};
 use tokenizers::Tokenizer;
 
-use super::tokenizer::Unusable;
+use super::unusable::Unusable;
 use crate::DataError;
 use crate::storage::shard::read_bounded;
 
@@ -20,17 +20,28 @@ pub(crate) type SettingsFile = (&'static str, Vec<u8>);
 pub(crate) fn read_settings(tokenizer: &Path) -> Result<Vec<SettingsFile>, DataError> {
     let mut found = Vec::new();
     for name in SETTINGS_FILES {
-        let path = tokenizer.with_file_name(name);
-        if files::metadata(&path).map_or_else(|it| files::is_transient(&it), |it| it.is_file()) {
-            found.push((name, read_bounded(&path, MAX_FILE_BYTES)?));
-        }
+        found.extend(read_side_file(tokenizer, name)?.map(|bytes| (name, bytes)));
     }
     Ok(found)
+}
+
+/// Reads the file `name` next to `tokenizer`, if there is one. Its contents may get published, so
+/// it must not be a link to an unrelated file.
+pub(crate) fn read_side_file(tokenizer: &Path, name: &str) -> Result<Option<Vec<u8>>, DataError> {
+    let path = tokenizer.with_file_name(name);
+    if !files::metadata(&path).map_or_else(|it| files::is_transient(&it), |it| it.is_file()) {
+        return Ok(None);
+    }
+    files::check_link(&path).map_err(DataError::read(&path))?;
+    read_bounded(&path, MAX_FILE_BYTES).map(Some)
 }
 
 /// The end-of-document token. If none is known, the error names the remedy.
 pub(crate) fn find(tokenizer: &Tokenizer, settings: &[SettingsFile]) -> Result<u32, Unusable> {
     for (name, bytes) in settings {
+        if bytes.len() as u64 > MAX_FILE_BYTES {
+            return Err(Unusable::LargeSettings(name));
+        }
         let value: Value =
             serde_json::from_slice(bytes).map_err(|e| Unusable::Settings(name, e))?;
         if let Some(token) = named_in(tokenizer, &value) {
@@ -95,6 +106,6 @@ const NAMES: &[&str] = &[crate::END_OF_TEXT, "<|end_of_text|>", "<|eot_id|>", "<
 /// The letters in the names of others, such as `<｜end▁of▁sentence｜>`, `[EOS]` and `<EOT>`.
 const LETTERS: &[&str] = &["endoftext", "endofsentence", "endofdocument", "eos", "eod", "eot"];
 /// The largest known file of this kind has 1.2 MB. Parsing can take 75 times the size.
-pub(super) const MAX_FILE_BYTES: u64 = 4 << 20;
+const MAX_FILE_BYTES: u64 = 4 << 20;
 /// The maximum number of special tokens in an error.
 const MAX_SHOWN: usize = 12;

@@ -5,5 +5,7 @@ pub(crate) mod side_files;
 pub(crate) mod special_tokens;
 mod supported;
 pub(crate) mod text_codec;
+mod token_lengths;
 pub(crate) mod tokenizer;
 pub(crate) mod tokenizer_training;
+mod unusable;

@@ -10,7 +10,8 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::end_token::{self, SETTINGS_FILES, TOKENIZER_CONFIG};
-use super::tokenizer::{MAX_FILE_BYTES, Unusable};
+use super::tokenizer::MAX_FILE_BYTES;
+use super::unusable::Unusable;
 use crate::storage::shard::read_bounded;
 use crate::{CHAT_TEMPLATE, DataError, Manifest, Tokenizer};
 
@@ -68,11 +69,9 @@ struct ListedToken<'a> {
 impl<'a> SideFiles<'a> {
     fn read(tokenizer_path: &'a Path) -> Result<Self, DataError> {
         let read = |name| {
-            let path = tokenizer_path.with_file_name(name);
-            if !path.is_file() {
+            let Some(bytes) = end_token::read_side_file(tokenizer_path, name)? else {
                 return Ok(Value::Null);
-            }
-            let bytes = read_bounded(&path, end_token::MAX_FILE_BYTES)?;
+            };
             serde_json::from_slice(&bytes).map_err(|error| {
                 let reason = Unusable::Settings(name, error).to_string();
                 DataError::Tokenizer { path: tokenizer_path.into(), reason }

@@ -6,7 +6,7 @@
 
 use serde_json::Value;
 
-use super::tokenizer::Unusable;
+use super::unusable::Unusable;
 
 /// Builds the tokenizer without truncation, padding and post-processor. Its normalizer, if any,
 /// applies only Unicode normalization.
@@ -41,6 +41,10 @@ pub(super) fn build(mut whole: Value) -> Result<tokenizers::Tokenizer, Unusable>
 }
 
 fn check_model(model: &Value) -> Result<(), Unusable> {
+    // The crate copies it for every unknown byte.
+    if model["unk_token"].as_str().is_some_and(|text| text.len() > MAX_ADDED_TOKEN_BYTES) {
+        return Err(Unusable::LongToken);
+    }
     let is_set = |field: &str| model[field].as_str().is_some_and(|text| !text.is_empty());
     // Old files, such as GPT-2's, do not name the type.
     let other = match model["type"].as_str().or(model.get("merges").map(|_| "BPE")) {

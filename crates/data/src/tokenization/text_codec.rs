@@ -91,7 +91,7 @@ impl TextStream {
             [token] if *token == codec.eos_token() => Vec::new(),
             _ => prompt[prompt.len().saturating_sub(MAX_RECENT)..].to_vec(),
         };
-        let certain = certain_part(codec.decode(&recent)?);
+        let certain = certain_part(codec, &recent, codec.decode(&recent)?);
         Ok(Self { recent, certain })
     }
 
@@ -99,8 +99,9 @@ impl TextStream {
     pub fn push(&mut self, codec: &TextCodec, token: u32) -> Result<String, DataError> {
         self.recent.push(token);
         let now = codec.decode(&self.recent)?;
-        let is_whole = !now.ends_with(char::REPLACEMENT_CHARACTER);
-        let now = certain_part(now);
+        let whole_len = now.len();
+        let now = certain_part(codec, &self.recent, now);
+        let is_whole = now.len() == whole_len;
         let Some(new) = now.strip_prefix(self.certain.as_str()).map(str::to_owned) else {
             return Ok(String::new());
         };
@@ -113,8 +114,25 @@ impl TextStream {
     }
 }
 
-fn certain_part(mut text: String) -> String {
-    text.truncate(text.trim_end_matches(char::REPLACEMENT_CHARACTER).len());
+/// The `text` of `tokens`, without the replacement characters for invalid or incomplete UTF-8 at
+/// its end. Only the bytes distinguish those from a literal U+FFFD.
+fn certain_part(codec: &TextCodec, tokens: &[u32], mut text: String) -> String {
+    if text.ends_with(char::REPLACEMENT_CHARACTER)
+        && let Some(tokenizer) = codec.tokenizer()
+    {
+        let bytes: Vec<_> = tokens.iter().flat_map(|&token| tokenizer.token_bytes(token)).collect();
+        let mut replaced = 0;
+        for chunk in bytes.utf8_chunks() {
+            if !chunk.valid().is_empty() {
+                replaced = 0;
+            }
+            replaced += usize::from(!chunk.invalid().is_empty());
+        }
+        while replaced > 0 && text.ends_with(char::REPLACEMENT_CHARACTER) {
+            text.pop();
+            replaced -= 1;
+        }
+    }
     text
 }
 
@@ -152,5 +170,7 @@ mod tests {
         let codec = TextCodec::Tokenizer(Box::new(tokenizer));
         let text = "é日本 😀, it's \u{fffd} 12!\n".repeat(40);
         check(&codec, &codec.encode(&text).unwrap(), &[0, 2, 8, 30]);
+        // A prompt or a completion may end with a literal replacement character.
+        check(&codec, &codec.encode("a\u{fffd}b\u{fffd}").unwrap(), &[0, 4]);
     }
 }

@@ -1,18 +1,22 @@
 //! Byte-level BPE tokenization, using the `tokenizers` crate and its file format.
 //!
 //! Any text can be encoded, and decoding restores the same bytes (after Unicode normalization, for
-//! some tokenizers); this is checked on load. [`Tokenizer::encode`] treats special tokens in the
-//! text as plain text; [`Tokenizer::encode_special`] parses them.
+//! some tokenizers). Loading checks this on a sample, and encoding warns of dropped bytes.
+//! [`Tokenizer::encode`] treats special tokens in the text as plain text;
+//! [`Tokenizer::encode_special`] parses them.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
+use std::sync::Once;
 
 use neuroshard_base::crypto::{Domain, Hash};
 use rayon::prelude::*;
 use serde_json::Value;
-use tokenizers::{NormalizedString, Normalizer};
+use tokenizers::{Encoding, NormalizedString, Normalizer};
 
 use super::special_tokens::{SpecialTokens, TokenSpan, leading_tokens, replace_rarest};
-use super::supported::MAX_ADDED_TOKEN_BYTES;
+use super::token_lengths::TokenLengths;
+use super::unusable::Unusable;
 use crate::preparation::text::Pieces;
 use crate::storage::shard::read_bounded;
 use crate::tokenization::{end_token, supported};
@@ -27,7 +31,7 @@ pub struct Tokenizer {
     inner: tokenizers::Tokenizer,
     json: Vec<u8>,
     hash: Hash,
-    vocab_size: usize,
+    lengths: TokenLengths,
     end_of_text: u32,
     bos: Vec<u32>,
     special: SpecialTokens,
@@ -56,6 +60,20 @@ impl Tokenizer {
         Self::build(path, json, |inner| end_token::find(inner, &settings))
     }
 
+    /// Like [`Self::from_json`], with the side files that `read` returns by name, such as the
+    /// verified attachments of a checkpoint.
+    pub fn from_files<E: From<DataError>>(
+        path: &Path,
+        json: Vec<u8>,
+        read: impl Fn(&str) -> Result<Option<Vec<u8>>, E>,
+    ) -> Result<Self, E> {
+        let mut settings = Vec::new();
+        for name in end_token::SETTINGS_FILES {
+            settings.extend(read(name)?.map(|bytes| (name, bytes)));
+        }
+        Ok(Self::build(path, json, |inner| end_token::find(inner, &settings))?)
+    }
+
     pub(crate) fn build(
         path: &Path,
         json: Vec<u8>,
@@ -68,21 +86,19 @@ impl Tokenizer {
         let mut inner = supported::build(whole).map_err(fail)?;
         inner.set_encode_special_tokens(true);
         let end_of_text = find_end(&inner).map_err(fail)?;
-        let largest = inner.get_vocab(true).into_values().max().unwrap_or(0);
-        if largest >= MAX_VOCAB as u32 {
-            return Err(fail(Unusable::TooLarge(largest)));
-        }
-        if bos.len() > MAX_BOS_TOKENS || bos.iter().any(|&token| token > largest) {
+        let lengths = TokenLengths::new(&inner).map_err(fail)?;
+        if bos.len() > MAX_BOS_TOKENS
+            || bos.iter().any(|&token| token as usize >= lengths.vocab_size())
+        {
             return Err(fail(Unusable::PostProcessor));
         }
         let hash = Hash::digest(Domain::Tokenizer, &json);
-        let vocab_size = largest as usize + 1;
         let special = SpecialTokens::new(&inner).map_err(|e| fail(Unusable::Parse(e.into())))?;
         let tokenizer = Self {
             inner,
             json,
             hash,
-            vocab_size,
+            lengths,
             end_of_text,
             bos,
             special,
@@ -171,7 +187,7 @@ impl Tokenizer {
 
     /// One more than the largest token.
     pub fn vocab_size(&self) -> usize {
-        self.vocab_size
+        self.lengths.vocab_size()
     }
 
     /// The token that ends a document.
@@ -255,8 +271,34 @@ impl Tokenizer {
     }
 
     fn encode_plain(&self, piece: &str) -> Result<Vec<u32>, DataError> {
-        let encoded = self.inner.encode_fast(piece, false);
-        Ok(encoded.map_err(failed)?.get_ids().to_vec())
+        Ok(self.checked(piece, || self.inner.encode_fast(piece, false))?.get_ids().to_vec())
+    }
+
+    /// Runs the crate's encoder on `text`. Some regular expressions make it panic, and it silently
+    /// drops the bytes that a vocabulary lacks: in SmolLM2's, six control characters among others.
+    fn checked(
+        &self,
+        text: &str,
+        encode: impl FnOnce() -> tokenizers::Result<Encoding>,
+    ) -> Result<Encoding, DataError> {
+        static WARNED: Once = Once::new();
+        let panicked = |_| Err("crashed on this text; check its regular expressions".into());
+        let encoding =
+            catch_unwind(AssertUnwindSafe(encode)).unwrap_or_else(panicked).map_err(failed)?;
+        let bytes = self.lengths.text_bytes(encoding.get_ids());
+        if bytes != text.len() && bytes != self.normalized(text).map_err(failed)?.len() {
+            WARNED.call_once(|| {
+                let decoded = self.decode(encoding.get_ids()).unwrap_or_default();
+                let same = text.chars().zip(decoded.chars()).take_while(|(a, b)| a == b).count();
+                let sample: String = text.chars().skip(same).take(20).collect();
+                tracing::warn!(
+                    "the tokenizer drops or replaces parts of the text, as it does in \
+                     transformers, such as the start of {sample:?}; if they matter, use a \
+                     tokenizer that covers all bytes"
+                );
+            });
+        }
+        Ok(encoding)
     }
 
     /// Like [`Self::encode`], but special tokens in the text become those tokens.
@@ -273,19 +315,32 @@ impl Tokenizer {
         encode_between(text, special, |plain| self.encode(plain))
     }
 
-    /// Like [`Self::encode_around`], with the bytes of each token, on this thread.
+    /// Like [`Self::encode_around`], with the bytes of each token, on this thread. Stops soon after
+    /// it has more than `max_tokens`, since encoding takes hundreds of bytes per byte of text.
     pub(crate) fn encode_with_spans(
         &self,
         text: &str,
         special: &[TokenSpan],
+        max_tokens: usize,
     ) -> Result<Vec<TokenSpan>, DataError> {
         let mut tokens = Vec::new();
         let mut from = 0;
         for next in special.iter().map(Some).chain([None]) {
             let plain = &text[from..next.map_or(text.len(), |(_, span)| span.start)];
-            let plain = self.inner.encode(plain, false).map_err(failed)?;
-            let spans = plain.get_offsets().iter().map(|(start, end)| from + start..from + end);
-            tokens.extend(plain.get_ids().iter().copied().zip(spans).chain(next.cloned()));
+            let mut pieces = Pieces::from_text(Path::new("the text"), plain);
+            while tokens.len() <= max_tokens
+                && let Some(piece) = pieces.next_piece()?
+            {
+                let encoded = self.checked(&piece, || self.inner.encode(&piece[..], false))?;
+                let spans =
+                    encoded.get_offsets().iter().map(|(start, end)| from + start..from + end);
+                tokens.extend(encoded.get_ids().iter().copied().zip(spans));
+                from += piece.len();
+            }
+            if tokens.len() > max_tokens {
+                break;
+            }
+            tokens.extend(next.cloned());
             from = next.map_or(from, |(_, span)| span.end);
         }
         Ok(tokens)
@@ -337,44 +392,6 @@ pub(crate) const MAX_VOCAB: usize = 1 << 24;
 const MAX_NEW_TOKENS: usize = 64;
 pub(super) const MAX_BOS_TOKENS: usize = 8;
 pub(super) const MAX_FILE_BYTES: u64 = 256 << 20;
-
-/// Why a `tokenizer.json` cannot be used.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Unusable {
-    #[error("not a tokenizer.json: {0}")]
-    Parse(tokenizers::Error),
-    #[error("is {0}; only byte-level BPE is supported (as in GPT-2, Llama 3 and Qwen)")]
-    Model(&'static str),
-    #[error("has dropout, so tokenization is not deterministic; set it to null")]
-    Dropout,
-    #[error(
-        "its {0} has the unsupported or repeated step {1:?}; a byte-level BPE that round-trips \
-         every text is needed"
-    )]
-    Step(&'static str, String),
-    #[error("its post_processor adds unknown tokens, or too many; set it to null")]
-    PostProcessor,
-    #[error("has an added token of more than {MAX_ADDED_TOKEN_BYTES} bytes; remove it")]
-    LongToken,
-    #[error("has an added token of white space, which rstrip would overlap; set rstrip to false")]
-    StrippedToken,
-    #[error("token {0}: at most {MAX_VOCAB} are supported")]
-    TooLarge(u32),
-    #[error(
-        "does not round-trip every text: it changes letters or spaces (see its \
-         add_prefix_space), or lacks bytes; a byte-level BPE is needed"
-    )]
-    Lossy,
-    #[error("has no token {0:?} (--end-token)")]
-    NoSuchToken(String),
-    #[error(
-        "has no known end-of-document token; name one with data prepare --end-token TEXT, or as \
-         eos_token in a tokenizer_config.json next to the file. Its special tokens: {0:?}"
-    )]
-    NoEndToken(Vec<String>),
-    #[error("{0} next to it is not valid JSON: {1}; restore it")]
-    Settings(&'static str, serde_json::Error),
-}
 
 #[cfg(test)]
 mod tests {
@@ -442,5 +459,40 @@ mod tests {
             let error = from_json(bad.to_string().as_bytes()).unwrap_err().to_string();
             assert!(error.contains(why), "{error}");
         }
+    }
+
+    /// A tokenizer with one token per byte, after `edit` has changed its file.
+    fn edited(edit: impl FnOnce(&mut Value)) -> Result<Tokenizer, DataError> {
+        let trained = Tokenizer::train(Path::new("t"), 257, [String::new()].into_iter(), 1, || {})?;
+        let mut json = serde_json::from_slice(trained.json()).unwrap();
+        edit(&mut json);
+        from_json(json.to_string().as_bytes())
+    }
+
+    #[test]
+    fn duplicate_ids_and_long_unk_tokens_are_rejected() {
+        let error = edited(|json| json["model"]["vocab"]["zz"] = 7.into()).unwrap_err();
+        assert!(error.to_string().contains("the ID 7"), "{error}");
+        assert!(edited(|json| json["model"]["unk_token"] = "a".repeat(257).into()).is_err());
+    }
+
+    #[test]
+    fn panicking_regex_is_an_error() {
+        let pattern = json!({ "Regex": r"(?:(z\1?)e)+" });
+        let split =
+            json!({ "type": "Split", "pattern": pattern, "behavior": "Isolated", "invert": false });
+        let tokenizer = edited(|json| {
+            let steps = [split, json["pre_tokenizer"].take()];
+            json["pre_tokenizer"] = json!({ "type": "Sequence", "pretokenizers": steps });
+        });
+        assert!(tokenizer.unwrap().encode("zezebra").is_err());
+    }
+
+    #[test]
+    fn spans_continue_across_pieces_and_stop_after_the_limit() {
+        let text = "word ".repeat(100_000);
+        let tokens = edited(|_| {}).unwrap().encode_with_spans(&text, &[], 70_000).unwrap();
+        assert!((70_001..140_000).contains(&tokens.len()), "{}", tokens.len());
+        assert!(tokens.iter().enumerate().all(|(at, (_, span))| *span == (at..at + 1)));
     }
 }

@@ -446,6 +446,34 @@ fn records_before_corruption_are_usable() {
     assert!((10..base.manifest.documents).contains(&manifest.documents), "{}", manifest.documents);
 }
 
+#[test]
+fn corruption_that_hides_many_records_is_not_skipped_by_default() {
+    let base = Base::new();
+    let rows: String = (0..500).map(|i| format!("row {i},note\n")).collect();
+    let lines: String = (0..500).map(|i| format!("{{\"text\": \"row {i}\"}}\n")).collect();
+    let items = lines.replace('\n', ",\n");
+    let stray = r#"{"text": "5" tall"}"#;
+    let hole = "\0".repeat(4096);
+    for (name, text, reason) in [
+        ("open.csv", format!("text,note\n{rows}a,\"b\n{rows}"), "line 502: truncated, or a quote"),
+        ("stray.csv", format!("text,note\n{rows}a,\"b\n{rows}c,\"d\"\n"), "line 502: a quote"),
+        ("inch.csv", format!("text,note\n{rows}\"a,b\n{rows}c,5\"\n"), "line 502: 1 values"),
+        ("cut.json", format!("[{items}{{\"te"), "line 501: truncated"),
+        ("stray.json", format!("[{items}{stray},{items}{stray}]"), "extends to line 1001"),
+        ("hole.jsonl", format!("{}{hole}{lines}", lines.repeat(10)), "line 5001: a block of NUL"),
+        ("hole.csv", format!("text,note\n{}{hole}", rows.repeat(20)), "a block of NUL"),
+    ] {
+        let error = base.refused(name, text.as_bytes());
+        assert!(error.contains(reason) && error.contains("--max-bad-records 1"), "{error}");
+    }
+}
+
+#[test]
+fn compressed_records_are_limited_in_number() {
+    let frame = zst(&b"{\"text\":\"\"}\n".repeat(1_100_000));
+    assert!(Base::new().refused("bomb.jsonl.zst", &frame).contains("decompression bomb"));
+}
+
 /// Text without whitespace takes no longer than other text, and `tokenizer.json` is self-contained:
 /// the `tokenizers` crate yields the same tokens.
 #[test]

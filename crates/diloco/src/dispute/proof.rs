@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::bounded_toml;
 use neuroshard_base::crypto::{Domain, Hash, PeerId};
 use neuroshard_data::Batch;
 use neuroshard_kernels::ops::Kernels;
@@ -107,8 +108,11 @@ impl FraudProof {
         }
         let ProofFile { genesis: text, transcript, witness } =
             borsh::from_slice(contents).map_err(|_| Error::Invalid("the file is malformed"))?;
-        let parsed = (text.len() <= Genesis::MAX_BYTES).then(|| toml::from_str::<Genesis>(&text));
-        let genesis = parsed.and_then(Result::ok).filter(|genesis| genesis.to_toml() == text);
+        let parsed =
+            (text.len() <= Genesis::MAX_BYTES).then(|| bounded_toml::from_str::<Genesis>(&text));
+        // The hash omits addresses, so a challenger could add any number to the true genesis.
+        let is_canonical = |genesis: &Genesis| genesis.without_locations().to_toml() == text;
+        let genesis = parsed.and_then(Result::ok).filter(is_canonical);
         let genesis = genesis.ok_or(Error::Invalid("its genesis file is malformed"))?;
         Ok(Self { genesis, transcript, witness })
     }

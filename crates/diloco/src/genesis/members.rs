@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
+use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_protocol::{Grant, MAX_BATCHES, Members};
 use schemars::JsonSchema;
@@ -112,8 +113,9 @@ impl Genesis {
         }
         let mut seen = BTreeSet::new();
         for member in &self.members {
-            let name = &member.name;
-            for text in member.addresses.iter().chain([name]) {
+            // Every invalid address repeats it.
+            let name = abbreviate(&member.name, 64);
+            for text in member.addresses.iter().chain([&member.name]) {
                 let reason = format!("two members share {text:?}; each needs its own");
                 errors.require(seen.insert(text), "members", reason);
             }
@@ -165,5 +167,13 @@ mod tests {
             let errors = wrong.validate().unwrap_err().to_string();
             assert!(errors.contains(words), "no {words} in {errors}");
         }
+    }
+
+    #[test]
+    fn errors_do_not_multiply_a_long_name() {
+        let mut genesis = genesis();
+        genesis.members[0].name = "a".repeat(100_000);
+        genesis.members[0].addresses = (0..10).map(|i| format!("@@ {i}")).collect();
+        assert!(genesis.validate_members().unwrap_err().to_string().len() < 10_000);
     }
 }

@@ -6,6 +6,7 @@
 use std::fs;
 use std::path::Path;
 
+use neuroshard_base::bounded_toml;
 use neuroshard_base::crypto::{Domain, Hash};
 use serde::{Deserialize, Serialize};
 
@@ -133,7 +134,7 @@ impl Tuning {
 
     /// Parses the text of a file.
     pub fn from_toml(text: &str) -> Result<Self, TuningError> {
-        let tuning: Self = toml::from_str(text).map_err(TuningError::Syntax)?;
+        let tuning: Self = bounded_toml::from_str(text).map_err(TuningError::Syntax)?;
         for param in LAUNCH_PARAMS {
             let value = tuning.launch.get(param.key).unwrap_or_default();
             if !param.values.contains(&value) {

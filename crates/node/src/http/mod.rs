@@ -12,6 +12,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
+use http_body_util::{BodyExt, Limited};
 use hyper::body::{Body, Bytes, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -21,6 +22,20 @@ pub(crate) use origin::{is_address, is_same_origin};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
+
+/// Reads a body of at most `max_bytes`. Unlike `collect`, this copies each frame, since a frame of
+/// one byte can keep a whole read buffer alive.
+pub(crate) async fn collect_body(
+    body: Incoming,
+    max_bytes: usize,
+) -> Result<Bytes, Box<dyn Error + Send + Sync>> {
+    let mut body = Limited::new(body, max_bytes);
+    let mut bytes = Vec::new();
+    while let Some(frame) = body.frame().await {
+        bytes.extend_from_slice(&frame?.into_data().unwrap_or_default());
+    }
+    Ok(bytes.into())
+}
 
 /// Bounds for the requests of a server.
 #[derive(Clone, Copy, Debug)]

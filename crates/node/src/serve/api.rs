@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use http_body_util::{BodyExt, LengthLimitError, Limited};
+use http_body_util::LengthLimitError;
 use hyper::body::{Body, Bytes, Incoming};
 use hyper::header::{
     ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, FORWARDED, HeaderValue, RETRY_AFTER,
@@ -19,7 +19,7 @@ use super::engine::Engine;
 use super::request::{ApiEndpoint, CompletionRequest, check_name};
 use super::response::{CompletionResponse, ResponseBody, ResponseMetadata};
 use super::{AccessPolicy, ApiError, ServedModel, ServerOptions};
-use crate::http::ClientAddress;
+use crate::http::{ClientAddress, collect_body};
 
 /// Bills completions to the client that an API key identifies.
 pub trait Billing: Send + Sync {
@@ -186,12 +186,12 @@ pub async fn read_body(body: Incoming) -> Result<Bytes, ApiError> {
     if body.size_hint().lower() > MAX_BODY_BYTES as u64 {
         return Err(too_long());
     }
-    let body = timeout(BODY_TIMEOUT, Limited::new(body, MAX_BODY_BYTES).collect()).await;
+    let body = timeout(BODY_TIMEOUT, collect_body(body, MAX_BODY_BYTES)).await;
     let Ok(body) = body else {
         return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the body"));
     };
     match body {
-        Ok(body) => Ok(body.to_bytes()),
+        Ok(body) => Ok(body),
         Err(error) if error.is::<LengthLimitError>() => Err(too_long()),
         Err(error) => Err(ApiError::new(StatusCode::BAD_REQUEST, format!("the body: {error}"))),
     }

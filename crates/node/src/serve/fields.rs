@@ -173,6 +173,12 @@ impl Fields {
         Ok(seed.filter(|&seed| seed != -1).map(i64::cast_unsigned))
     }
 
+    /// The number of prompts, without tokenizing them.
+    pub fn prompt_count(&self) -> usize {
+        let list = self.unread.get("prompt").and_then(Value::as_array);
+        list.filter(|list| !list.iter().all(Value::is_number)).map_or(1, Vec::len)
+    }
+
     /// A string, a list of strings, a list of tokens, or a list of token lists.
     pub fn prompts(&mut self, model: &ServedModel) -> Result<Vec<Vec<u32>>, ApiError> {
         let is_plain = self.flag("split_special_tokens")? == Some(true);
@@ -250,14 +256,17 @@ impl Fields {
     /// The stop strings. Empty ones are dropped.
     pub fn stop(&mut self) -> Result<Vec<String>, ApiError> {
         let name = self.choose_alias(&["stop", "stop_sequences", "stopping_strings"]);
-        let wanted = format!("expected one or more strings of at most {MAX_STOP_BYTES} bytes");
+        let wanted =
+            format!("expected up to {MAX_LIST_ITEMS} strings of at most {MAX_STOP_BYTES} bytes");
         let mut stop = match self.take(name, &wanted)? {
             None => Vec::new(),
             Some(Strings::One(text)) => vec![text],
             Some(Strings::Many(texts)) => texts,
         };
         stop.retain(|text| !text.is_empty());
-        let is_valid = stop.iter().all(|text| text.len() <= MAX_STOP_BYTES);
+        stop.shrink_to_fit();
+        let is_valid =
+            stop.len() <= MAX_LIST_ITEMS && stop.iter().all(|text| text.len() <= MAX_STOP_BYTES);
         if is_valid { Ok(stop) } else { Err(ApiError::wrong_field(name, wanted)) }
     }
 
@@ -279,6 +288,10 @@ impl Fields {
     /// Refuses the remaining fields that are known to change a completion, and misspellings of
     /// supported ones. Returns the names of the others, which the response reports as ignored.
     pub fn finish(mut self) -> Result<BTreeSet<String>, ApiError> {
+        if self.unread.len() + self.ignored.len() > MAX_LIST_ITEMS {
+            let why = format!("more than {MAX_LIST_ITEMS} fields have no effect; omit them");
+            return Err(ApiError::new(StatusCode::BAD_REQUEST, why));
+        }
         let letters = |name: &str| name.replace(['_', '-'], "").to_ascii_lowercase();
         let supported = self.supported.iter().map(|name| (letters(name), name)).collect::<Vec<_>>();
         for (name, value) in self.unread {
@@ -337,6 +350,8 @@ fn check_length(field: &str, bytes: usize, model: &ServedModel) -> Result<(), Ap
 const MAX_TOKEN_BYTES: usize = 256;
 /// Bounds the text that is held back, and searched again after each token.
 const MAX_STOP_BYTES: usize = 1000;
+/// For lists that a running request keeps. Short strings take many times their size in the body.
+const MAX_LIST_ITEMS: usize = 1 << 15;
 /// A bias that no logit or temperature outweighs. JSON has no infinity.
 const BANNED: f64 = -1e9;
 /// OpenAI's bounds.

@@ -54,20 +54,21 @@ impl CompletionRequest {
         let is_chat = endpoint == ApiEndpoint::ChatCompletions;
         let default_tokens = if is_chat { usize::MAX } else { DEFAULT_TOKENS };
         let max_tokens = fields.max_tokens()?.unwrap_or(default_tokens);
-        let chat = is_chat.then(|| fields.chat(body, model)).transpose()?;
-        let prompts = read_prompts(&mut fields, chat.as_ref(), max_tokens, model)?;
-        let room = |prompt: &Vec<u32>| (model.context - prompt.len()).min(max_tokens);
-        let max_tokens = prompts.iter().map(room).max().unwrap_or(0);
         let count = fields.choices_per_prompt()?;
         let seed = fields.seed()?.unwrap_or_else(random_seed);
-        // Check the size before each choice gets a copy of its prompt.
-        let total = prompts.len().saturating_mul(count as usize);
+        // Check the size before the prompts are tokenized and copied.
+        let prompt_count = if is_chat { 1 } else { fields.prompt_count() };
+        let total = prompt_count.saturating_mul(count as usize);
         if total > max_completions {
             let message = format!(
                 "{total} completions are too many; this server's limit is {max_completions}"
             );
             return Err(ApiError::new(StatusCode::BAD_REQUEST, message));
         }
+        let chat = is_chat.then(|| fields.chat(body, model)).transpose()?;
+        let prompts = read_prompts(&mut fields, chat.as_ref(), max_tokens, model)?;
+        let room = |prompt: &Vec<u32>| (model.context - prompt.len()).min(max_tokens);
+        let max_tokens = prompts.iter().map(room).max().unwrap_or(0);
         let choices = prompts.iter().flat_map(|prompt| {
             (0..count).map(move |i| ChoiceReceipt {
                 seed: seed.wrapping_add(i),

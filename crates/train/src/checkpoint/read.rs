@@ -1,6 +1,6 @@
 //! Opens a checkpoint as untrusted input: it may be corrupt, foreign or malicious.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files::{Storage, StoredFile};
@@ -37,6 +37,7 @@ impl SavedCheckpoint {
     /// Like [`Self::open_groups`], for a checkpoint in `storage`.
     pub fn open_in(storage: &Storage, path: &Path, groups: &[TensorGroup]) -> Result<Self, Error> {
         let manifest = Manifest::read_in(storage, path)?;
+        check_file_list(path, &manifest.files)?;
         let is_file_of =
             |groups: &[TensorGroup], name: &str| groups.iter().any(|g| g.file() == name);
         let mut files = BTreeMap::new();
@@ -205,6 +206,21 @@ impl SavedCheckpoint {
     }
 }
 
+/// Bounds the cost of reading all attachments, which may be links to one file.
+fn check_file_list(dir: &Path, files: &[FileEntry]) -> Result<(), Error> {
+    let names: BTreeSet<_> = files.iter().map(|file| &file.name).collect();
+    // An attachment is all head.
+    let bytes = files.iter().fold(0u64, |sum, file| sum.saturating_add(file.head_bytes));
+    let why = if names.len() < files.len() {
+        "a file is listed twice".into()
+    } else if files.len() > MAX_FILES || bytes > MAX_TOTAL_BYTES {
+        format!("more than {MAX_FILES} attachments, or more than {MAX_TOTAL_BYTES} bytes of them")
+    } else {
+        return Ok(());
+    };
+    Err(Error::Malformed { path: dir.join(super::manifest::FILE), why })
+}
+
 /// Opens one file of a checkpoint and checks its length and the hash of its head.
 fn open_file(storage: &Storage, dir: &Path, entry: &FileEntry) -> Result<StoredFile, Error> {
     let plain = !entry.name.is_empty() && !entry.name.contains(['/', '\\', '\0']);
@@ -271,3 +287,6 @@ const MAX_HEADER_BYTES: u64 = 64 << 20;
 
 /// A tokenizer has a few MB.
 const MAX_ATTACHMENT_BYTES: u64 = 256 << 20;
+/// Well above what an import keeps of a model and its adapter.
+const MAX_FILES: usize = 512;
+const MAX_TOTAL_BYTES: u64 = 1 << 30;

@@ -7,12 +7,13 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use half::{bf16, f16};
+use neuroshard_base::files::is_outside_link;
 use safetensors::Dtype;
 
 use super::Error;
 use super::config::{CONFIG_FILE, HfConfig};
 use super::header::{self, TensorEntry};
-use super::kept::KeptFiles;
+use super::kept::{KeptFile, KeptFiles};
 use super::shards::{INDEX_FILE, SINGLE_FILE};
 use super::tensors::{EMBEDDING, LM_HEAD, Weight, weights};
 use super::tokenizer::TOKENIZER_FILE;
@@ -102,6 +103,20 @@ impl HfDir {
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Its `tokenizer.json`, to be exported again without being parsed. The file is empty if there
+    /// is none, or if it is a link out of the directory.
+    pub fn kept_tokenizer(&self) -> Result<KeptFile, Error> {
+        let bytes = match self.tokenizer()? {
+            Some((path, bytes)) if !is_outside_link(&path) => bytes,
+            Some((path, _)) => {
+                tracing::warn!("left out {}: a link out of the directory", path.display());
+                Vec::new()
+            }
+            None => Vec::new(),
+        };
+        Ok(KeptFile { name: TOKENIZER_FILE.into(), bytes })
     }
 
     /// The files that describe the model and that this program does not need.

@@ -1,11 +1,11 @@
 //! Reads the header of a safetensors file, and checks it against the file.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::{fmt, io};
 
+use neuroshard_base::files;
 use safetensors::tensor::{Metadata, TensorInfo};
 use serde::Deserialize;
 use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
@@ -25,7 +25,7 @@ pub(super) struct TensorEntry {
 /// exactly.
 pub(super) fn read(path: &Path) -> Result<BTreeMap<String, TensorEntry>, Error> {
     let rejected = |what: String| Error::rejected(path, what, DAMAGED);
-    let file = File::open(path).map_err(Error::io("open", path))?;
+    let file = files::open_regular(path).map_err(Error::io("open", path))?;
     let size_bytes = file.metadata().map_err(Error::io("inspect", path))?.len();
     let mut length = [0; 8];
     if size_bytes < 8 {
@@ -90,7 +90,7 @@ pub(super) fn read_index(path: &Path) -> Result<BTreeMap<String, String>, Error>
 
 /// Reads a file. An error if it has more than `max_bytes` bytes.
 pub(super) fn read_bounded(path: &Path, max_bytes: u64) -> Result<Vec<u8>, Error> {
-    let file = File::open(path).map_err(Error::io("open", path))?;
+    let file = files::open_regular(path).map_err(Error::io("open", path))?;
     let mut bytes = Vec::new();
     let mut limited = io::Read::take(file, max_bytes + 1);
     io::Read::read_to_end(&mut limited, &mut bytes).map_err(Error::io("read", path))?;

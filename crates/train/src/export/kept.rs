@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::Path;
 
+use neuroshard_base::files::is_outside_link;
 use neuroshard_data::{ADDED_TOKENS, CHAT_TEMPLATE, SETTINGS_FILES, TOKENIZER_CONFIG};
 use serde_json::Value;
 
@@ -43,10 +44,12 @@ impl KeptFile {
         SETTINGS_FILES.contains(&&self.name[..]) || UNDERSTOOD.contains(&&self.name[..])
     }
 
-    /// The file named `checkpoint_name` in a checkpoint.
-    pub fn from_checkpoint(checkpoint_name: &str, bytes: Vec<u8>) -> Self {
-        let name = checkpoint_name.strip_prefix(PREFIX).unwrap_or(checkpoint_name);
-        Self { name: name.to_owned(), bytes }
+    /// The file named `checkpoint_name` in a checkpoint. `None` if an import would not keep it: a
+    /// checkpoint may come from a stranger, and an export must not pass on code.
+    pub fn from_checkpoint(checkpoint_name: &str, bytes: Vec<u8>) -> Option<Self> {
+        let name = checkpoint_name.strip_prefix(PREFIX).filter(|name| RENAMED.contains(name));
+        let name = name.unwrap_or(checkpoint_name);
+        is_description(name).then(|| Self { name: name.to_owned(), bytes })
     }
 }
 
@@ -103,7 +106,7 @@ impl KeptFiles {
         for name in names {
             let path = dir.join(&name);
             let is_model = name == TOKENIZER_FILE
-                || [super::peft::ADAPTER_CONFIG, super::peft::BASE_HASH].contains(&&name[..])
+                || ADAPTER_FILES.contains(&&name[..])
                 || name.ends_with(".safetensors")
                 || name.ends_with(".safetensors.index.json");
             if is_model || name.starts_with('.') {
@@ -117,7 +120,7 @@ impl KeptFiles {
                 }
             };
             let why = match () {
-                () if !belongs_to(dir, &path) => Some("a link out of the directory"),
+                () if is_outside_link(&path) => Some("a link out of the directory"),
                 () if !is_description(&name) => Some("code, weights, or of unknown kind"),
                 () if total_bytes + size_bytes > MAX_BYTES => Some("too large"),
                 () if kept.files.len() == MAX_FILES => Some("too many files"),
@@ -141,16 +144,6 @@ pub(super) fn find<'a>(files: &'a [KeptFile], name: &str) -> Option<&'a [u8]> {
     files.iter().find(|file| file.name == name).map(|file| &file.bytes[..])
 }
 
-/// Whether a file is really in `dir`, or in the Hub cache, which symlinks to its own blobs.
-/// Otherwise an attacker could symlink a license to the importer's secrets and wait for an export.
-fn belongs_to(dir: &Path, file: &Path) -> bool {
-    let (Ok(dir), Ok(file)) = (fs::canonicalize(dir), fs::canonicalize(file)) else { return false };
-    // `snapshots/REVISION/NAME` is a link to `blobs/HASH`.
-    let snapshots = dir.parent().filter(|parent| parent.ends_with("snapshots"));
-    let blobs = snapshots.and_then(Path::parent).map(|cache| cache.join("blobs"));
-    file.starts_with(&dir) || blobs.is_some_and(|blobs| file.starts_with(blobs))
-}
-
 /// Whether a file of this name only describes a model: no code and no weights.
 fn is_description(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "._-+ ".contains(c);
@@ -158,17 +151,25 @@ fn is_description(name: &str) -> bool {
     name.len() <= MAX_NAME_BYTES
         && name.chars().all(plain)
         && !name.starts_with(PREFIX)
+        && !name.starts_with('.')
+        && !ADAPTER_FILES.contains(&name)
         && !name.ends_with(".index.json")
         && (text || is_notice(name))
 }
 
 fn is_notice(name: &str) -> bool {
     let stem = name.split('.').next().unwrap_or_default();
-    ["LICENSE", "LICENCE", "NOTICE", "COPYING"].contains(&stem)
+    let last = name.rsplit('.').next().unwrap_or_default();
+    // As in `LICENSE`, `LICENSE.MIT` and `LICENSE.Apache-2.0`, but not `LICENSE.py`.
+    let is_document = !last.starts_with(char::is_lowercase)
+        || ["txt", "md", "rst", "pdf", "html"].contains(&last);
+    is_document && ["LICENSE", "LICENCE", "NOTICE", "COPYING"].contains(&stem)
 }
 
 /// Besides [`SETTINGS_FILES`]. `vocab.json` repeats a part of the tokenizer.
 const UNDERSTOOD: [&str; 4] = [TOKENIZER_FILE, ADDED_TOKENS, CHAT_TEMPLATE, "vocab.json"];
+/// These make transformers load another model.
+const ADAPTER_FILES: [&str; 2] = [super::peft::ADAPTER_CONFIG, super::peft::BASE_HASH];
 /// The prefix, in a checkpoint, of a file whose own name is reserved there.
 const PREFIX: &str = "hf-";
 /// Such files. The tokenizer in a checkpoint is the one that is used.
@@ -211,7 +212,7 @@ mod tests {
         for file in kept.files {
             let name = file.checkpoint_name();
             assert_ne!(name, "manifest.json");
-            assert_eq!(KeptFile::from_checkpoint(&name, file.bytes.clone()), file);
+            assert_eq!(KeptFile::from_checkpoint(&name, file.bytes.clone()), Some(file));
         }
     }
 
@@ -247,10 +248,22 @@ mod tests {
         symlink(&secret, dir.join("LICENSE")).unwrap();
         symlink("../../../secret", dir.join("README.md")).unwrap();
         symlink("../../blobs/../../secret", dir.join("merges.txt")).unwrap();
+        fs::create_dir(dir.join(".git")).unwrap();
+        fs::write(dir.join(".git/config"), "secret").unwrap();
+        symlink(".git/config", dir.join("NOTICE")).unwrap();
         let kept = KeptFiles::read(&dir).unwrap();
         let names: Vec<_> = kept.files.iter().map(|file| &file.name[..]).collect();
         assert_eq!(names, ["config.json", "generation_config.json"]);
         assert_eq!(kept.left_out[0], "LICENSE (a link out of the directory)");
-        assert_eq!(kept.left_out.len(), 3);
+        assert_eq!(kept.left_out.len(), 4);
+    }
+
+    #[test]
+    fn code_in_a_checkpoint_is_not_exported() {
+        for name in
+            ["transformers.py", "LICENSE.py", "NOTICE.so", "hf-.envrc", "adapter_config.json"]
+        {
+            assert_eq!(KeptFile::from_checkpoint(name, Vec::new()), None, "{name}");
+        }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::files::check_link;
 use safetensors::Dtype;
 use safetensors::tensor::TensorView;
 use serde_json::{Map, Value, json};
@@ -36,7 +37,9 @@ impl PeftAdapter {
     pub fn open(dir: &Path, dims: &Dims) -> Result<Self, Error> {
         let config = dir.join(ADAPTER_CONFIG);
         let (mut lora, targets) = read_config(&config)?;
-        let base = header::read_bounded(&dir.join(BASE_HASH), MAX_CONFIG_BYTES).unwrap_or_default();
+        let base_path = dir.join(BASE_HASH);
+        check_link(&base_path).map_err(Error::io("read", &base_path))?;
+        let base = header::read_bounded(&base_path, MAX_CONFIG_BYTES).unwrap_or_default();
         lora.base = String::from_utf8_lossy(&base).trim().parse().ok();
         let dims = Dims { lora: Some(lora), ..*dims };
         dims.validate().map_err(|errors| Error::rejected(&config, errors.to_string(), MERGE))?;

@@ -248,6 +248,16 @@ fn forged_manifests_are_rejected() {
 }
 
 #[test]
+fn repeated_attachments_are_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, _) = State::at(3).write(dir.path());
+    let saved = SavedCheckpoint::open(&path).unwrap();
+    let entry = serde_json::to_string(saved.manifest().file("tokenizer.json").unwrap()).unwrap();
+    forge(&path, "\"files\": [", &format!("\"files\": [{entry},"));
+    assert!(refused(&path).contains("listed twice"));
+}
+
+#[test]
 fn omitted_zero_tensors_hash_like_stored_ones() {
     let mut state = State::at(3);
     let row = table().len() - 2;

@@ -7,7 +7,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use http_body_util::{BodyExt, Either, Full, Limited};
+use http_body_util::{Either, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::handshake;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER};
@@ -179,9 +179,9 @@ impl RemoteServer {
         }
         let mut request = Request::new(Full::default());
         *request.uri_mut() = Uri::from_static("/v1/models");
-        let body = Limited::new(self.send(request).await?.into_body(), MAX_DESCRIPTION_BYTES);
-        let body = body.collect().await.map_err(|error| bad_gateway(&one_line(&*error)))?;
-        let models = serde_json::from_slice::<Models>(&body.to_bytes());
+        let body = http::collect_body(self.send(request).await?.into_body(), MAX_DESCRIPTION_BYTES);
+        let body = body.await.map_err(|error| bad_gateway(&one_line(&*error)))?;
+        let models = serde_json::from_slice::<Models>(&body);
         let Models { data: [model] } = models.map_err(|error| bad_gateway(&one_line(&error)))?;
         Ok(model)
     }

@@ -16,6 +16,7 @@ use crate::export;
 use crate::export::{Contents, ExportDtype, ExportSummary, HfConfig, KeptFile, TextFiles, Weight};
 use crate::model::Dims;
 use crate::train::observer::{Observer, TrainEvent};
+use crate::train::private::SECRET_NAME_FILE;
 use crate::train::settings::setup::RunSetup;
 use crate::train::signals::StopSignal;
 use crate::train::{Config, Error, context_length};
@@ -46,9 +47,7 @@ pub fn export_checkpoint(
 ) -> Result<ExportSummary, Error> {
     let dims = saved_dims(saved)?;
     saved.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims))?;
-    let kept = saved.attachments()?.into_iter().filter(|file| file.name != export::TOKENIZER_FILE);
-    let kept: Vec<_> =
-        kept.map(|Attachment { name, bytes }| KeptFile::from_checkpoint(&name, bytes)).collect();
+    let kept = kept_files(saved, export::TOKENIZER_FILE)?;
     let text = &options.text;
     let contents = Contents {
         model: &HfConfig {
@@ -80,12 +79,23 @@ pub fn export_adapter(saved: &SavedCheckpoint, out: &Path) -> Result<ExportSumma
     let dims = saved_dims(saved)?;
     saved.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims))?;
     // With a config, transformers would look for the base model's weights in `out`.
-    let files = saved.attachments()?.into_iter().filter(|file| file.name != export::CONFIG_FILE);
-    let files: Vec<_> =
-        files.map(|Attachment { name, bytes }| KeptFile::from_checkpoint(&name, bytes)).collect();
+    let files = kept_files(saved, export::CONFIG_FILE)?;
     export::write_adapter(out, &dims, &files, |name, values| {
         Ok(saved.read_tensor(TensorGroup::Weights, name, values)?)
     })
+}
+
+/// The attachments of `saved` that an export writes, without the one named `omitted`.
+fn kept_files(saved: &SavedCheckpoint, omitted: &str) -> Result<Vec<KeptFile>, Error> {
+    let mut kept = Vec::new();
+    for Attachment { name, bytes } in saved.attachments()? {
+        match KeptFile::from_checkpoint(&name, bytes) {
+            _ if name == omitted || name == SECRET_NAME_FILE => {}
+            Some(file) => kept.push(file),
+            None => tracing::warn!("not exported: {name:?} (code, weights, or of unknown kind)"),
+        }
+    }
+    Ok(kept)
 }
 
 /// The tokenizer of `dataset`, for a model with dimensions `dims`.

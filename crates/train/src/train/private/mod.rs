@@ -27,7 +27,7 @@ mod training;
 pub(super) use clipping::{Clipping, ClippingPass};
 pub use config::PrivacyConfig;
 pub use noise::PrivacySecret;
-pub(super) use run::open_private;
+pub(super) use run::{SECRET_NAME_FILE, open_private};
 pub use sampling::PoissonSampler;
 pub use statement::PrivacyStatement;
 pub use step::PrivateBatch;

@@ -21,15 +21,15 @@ pub(in crate::train) fn open_private(
     })?;
     // Checkpoints identify their secret without revealing it.
     let name = secret.name().to_string().into_bytes();
-    let known = setup.attachments.iter().find(|file| file.name == NAME_FILE);
+    let known = setup.attachments.iter().find(|file| file.name == SECRET_NAME_FILE);
     match known.map(|file| file.bytes == name) {
         Some(true) => {}
         Some(false) => return Err(Error::NoPrivacySecret { path }),
-        None => setup.attachments.push(Attachment { name: NAME_FILE.into(), bytes: name }),
+        None => setup.attachments.push(Attachment { name: SECRET_NAME_FILE.into(), bytes: name }),
     }
     let units = setup.loader.dataset().num_privacy_units(plan.train.seq_len)?;
     Ok(Some(PrivateTraining::new(secret, plan, units)))
 }
 
 /// The file with the name of the secret, in a checkpoint.
-const NAME_FILE: &str = "privacy-secret-name";
+pub const SECRET_NAME_FILE: &str = "privacy-secret-name";
