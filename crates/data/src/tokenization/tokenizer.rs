@@ -290,11 +290,12 @@ impl Tokenizer {
             WARNED.call_once(|| {
                 let decoded = self.decode(encoding.get_ids()).unwrap_or_default();
                 let same = text.chars().zip(decoded.chars()).take_while(|(a, b)| a == b).count();
-                let sample: String = text.chars().skip(same).take(20).collect();
+                // Only one character, because the text may be private.
+                let sample = text.chars().nth(same).unwrap_or_default();
                 tracing::warn!(
                     "the tokenizer drops or replaces parts of the text, as it does in \
-                     transformers, such as the start of {sample:?}; if they matter, use a \
-                     tokenizer that covers all bytes"
+                     transformers, such as {sample:?}; if they matter, use a tokenizer that \
+                     covers all bytes"
                 );
             });
         }
