@@ -21,6 +21,11 @@ thread_local! {
 
 fuzz_target!(|bytes: &[u8]| {
     REPLICA.with_borrow_mut(|replica| hostile::message(replica, bytes));
+    if let Some(signed) = hostile::signed(bytes) {
+        REPLICA.with_borrow_mut(|replica| hostile::message(replica, &signed));
+        // The other replica soon decides the seeds' block, and then ignores their height.
+        hostile::message(&mut hostile::replica(0), &signed);
+    }
     if hostile::ledger(bytes) {
         // The members have signed only the ledger in the seed corpus.
         let offered: CertifiedLedger = borsh::from_slice(bytes).expect("it was read");

@@ -69,6 +69,11 @@ pub fn changes(old: &str, new: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<St
 impl Document {
     /// Parses the text of the file called `place`.
     pub fn parse(place: &str, text: &str) -> Result<Self, Error> {
+        // A checkpoint's manifest can embed a larger config than a file may hold.
+        if text.len() as u64 > super::MAX_BYTES {
+            let why = format!("a config may have at most {} bytes", super::MAX_BYTES);
+            return Err(Error::Syntax { place: place.to_owned(), line: 1, why });
+        }
         bounded_toml::check(text).map_err(|InvalidToml { line, reason }| Error::Syntax {
             place: place.to_owned(),
             line,

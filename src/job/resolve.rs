@@ -138,6 +138,7 @@ impl JobConfig {
     }
 
     fn resumed_run(&self, dir: &RunDir) -> Result<Start, Error> {
+        dir.reject_links()?;
         let newest = newest_checkpoint(dir.path())?.map(|(_, manifest)| Box::new(manifest));
         let path = dir.config();
         let text = match (read_text(&path), &newest) {

@@ -11,7 +11,7 @@ pub(super) type FlatSettings = BTreeMap<String, String>;
 pub(super) fn flatten(table: &Table) -> FlatSettings {
     let mut out = FlatSettings::new();
     for (key, value) in table {
-        add(key, value, 0, &mut out);
+        add(key, value, &mut out);
     }
     if out.contains_key("optim.betas") {
         // A complete file names only other optimizers.
@@ -20,18 +20,18 @@ pub(super) fn flatten(table: &Table) -> FlatSettings {
     out
 }
 
-fn add(key: &str, value: &Value, depth: usize, out: &mut FlatSettings) {
+fn add(key: &str, value: &Value, out: &mut FlatSettings) {
     let below = |name: &str| format!("{key}.{name}");
     match value {
-        Value::Table(table) if depth < MAX_DEPTH => {
+        Value::Table(table) if key.len() < MAX_KEY_BYTES => {
             for (name, value) in table.iter() {
-                add(&below(name), value, depth + 1, out);
+                add(&below(name), value, out);
             }
         }
-        Value::Array(all) if depth < MAX_DEPTH && all.iter().any(Value::is_table) => {
+        Value::Array(all) if key.len() < MAX_KEY_BYTES && all.iter().any(Value::is_table) => {
             let numbered = all.iter().enumerate();
             for (i, value) in numbered {
-                add(&below(&i.to_string()), value, depth + 1, out);
+                add(&below(&i.to_string()), value, out);
             }
         }
         Value::String(text) => {
@@ -78,8 +78,8 @@ fn short(key: &str) -> &str {
 /// The placeholder for a missing value.
 pub(super) const NONE: &str = "–";
 
-/// Deeper tables are shown as text.
-const MAX_DEPTH: usize = 16;
+/// A table with a longer key is shown as text, because each of its values would repeat the key.
+const MAX_KEY_BYTES: usize = 128;
 
 #[cfg(test)]
 mod tests {
@@ -99,5 +99,11 @@ mod tests {
         assert_eq!(label(&b, &["c.0.n".into(), "c.1.n".into()]), "c.0.n=2 c.1.n=4");
         assert_eq!((short("codec.kind"), short("seed")), ("codec", "seed"));
         assert!(varying(&[&a]).is_empty() && varying(&[]).is_empty());
+    }
+
+    #[test]
+    fn long_keys_are_not_repeated() {
+        let count = |key: &str| flatten(&format!("{key} = [{{}}, 1, 2, 3]").parse().unwrap()).len();
+        assert_eq!((count("k"), count(&"k".repeat(512))), (3, 1));
     }
 }

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
+use neuroshard_base::files::check_link;
 use rayon::prelude::*;
 use serde::de::DeserializeOwned;
 
@@ -23,6 +24,8 @@ pub(super) struct JsonLines<T> {
 impl<T: DeserializeOwned + Send> JsonLines<T> {
     /// Reads the file at `path` piece by piece; lines are parsed by all threads.
     pub fn read(path: &Path) -> Result<Self, Error> {
+        // The report quotes the first invalid line.
+        check_link(path).map_err(Error::read(path))?;
         let mut file = File::open(path).map_err(Error::read(path))?;
         let mut all = Self { rows: Vec::new(), unreadable: 0, first_unreadable: None };
         let mut buffer = Vec::new();

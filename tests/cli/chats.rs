@@ -340,11 +340,11 @@ fn side_files_cannot_link_to_secrets() {
     };
     for name in ["special_tokens_map.json", "added_tokens.json", "chat_template.jinja"] {
         link(&format!("model/{name}"));
-        prepare(dir, "chats.jsonl", &[]).refused(1, &[name, "a link out of the directory"]);
+        prepare(dir, "chats.jsonl", &[]).refused(1, &[name, "an untrusted symlink"]);
         fs::remove_file(dir.join("model").join(name)).unwrap();
     }
     // A federation would publish this file of a dataset.
     link("plain/tokenizer_config.json");
     run_in(dir, &["genesis", "new", "g.toml", "--dir=node", "--data=plain"])
-        .refused(1, &["a link out of the directory"]);
+        .refused(1, &["an untrusted symlink"]);
 }

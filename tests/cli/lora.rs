@@ -10,9 +10,9 @@ use crate::fine_tuning::pretrained;
 use crate::process::{Ran, state_hash};
 use crate::starts::run_in;
 
-const TUNE: &str = "--from r --set model.lora_rank=4 --set data.dir=chats --set train.steps=6";
+pub const TUNE: &str = "--from r --set model.lora_rank=4 --set data.dir=chats --set train.steps=6";
 
-fn run(dir: &Path, command: &str) -> Ran {
+pub fn run(dir: &Path, command: &str) -> Ran {
     run_in(dir, &Vec::from_iter(command.split(' ')))
 }
 

@@ -25,6 +25,7 @@ mod full_disk;
 mod generate;
 mod gguf;
 mod grow;
+mod hostile_dirs;
 mod hugging_face;
 mod hugging_face_files;
 mod interrupted;

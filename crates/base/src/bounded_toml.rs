@@ -29,12 +29,18 @@ pub fn from_str<T: DeserializeOwned>(text: &str) -> Result<T, toml::de::Error> {
 /// Checks that the toml crate can safely build a tree of `text`.
 ///
 /// # Errors
-/// If it exceeds a limit on depth or keys. Structural errors are rejected here too, because the
-/// crate builds a tree even then, and its error recovery need not respect these limits.
+/// If it exceeds a limit on depth, keys or values. Structural errors are rejected here too, because
+/// the crate builds a tree even then, and its error recovery need not respect these limits.
 pub fn check(text: &str) -> Result<(), InvalidToml> {
     let first_error = OnceCell::new();
     let keys_left = (text.len() / MIN_BYTES_PER_KEY).max(ALWAYS_ALLOWED_KEYS);
-    let mut limits = Limits { first_error: &first_error, depth: 0, key_parts: 0, keys_left };
+    let mut limits = Limits {
+        first_error: &first_error,
+        depth: 0,
+        key_parts: 0,
+        keys_left,
+        values_left: keys_left,
+    };
     let tokens = Source::new(text).lex().into_vec();
     parse_document(&tokens, &mut limits, &mut |error: ParseError| _ = first_error.set(error));
     let Some(error) = first_error.get() else { return Ok(()) };
@@ -51,6 +57,8 @@ struct Limits<'a> {
     /// The parts of the current dotted key.
     key_parts: i64,
     keys_left: usize,
+    /// Counted separately, because the elements of an array have no keys.
+    values_left: usize,
 }
 
 impl Limits<'_> {
@@ -58,9 +66,17 @@ impl Limits<'_> {
         _ = self.first_error.set(ParseError::new(reason).with_unexpected(span));
     }
 
+    fn count_value(&mut self, span: Span) {
+        match self.values_left.checked_sub(1) {
+            Some(left) => self.values_left = left,
+            None => self.reject(span, "too many values for a file of this size".into()),
+        }
+    }
+
     /// Whether the parser may recurse. It never may after an error: recovery can close values that
     /// were never opened, which defeats any count of the depth, including the crate's own.
     fn enter(&mut self, span: Span) -> bool {
+        self.count_value(span);
         self.depth += 1;
         if self.depth > MAX_DEPTH {
             self.reject(span, format!("values may be nested at most {MAX_DEPTH} deep"));
@@ -95,6 +111,9 @@ impl EventReceiver for Limits<'_> {
                 format!("a key may have at most {MAX_DEPTH} parts of {MAX_KEY_BYTES} bytes");
             self.reject(span, reason);
         }
+    }
+    fn scalar(&mut self, span: Span, _: Option<Encoding>, _: &mut dyn ErrorSink) {
+        self.count_value(span);
     }
     fn key_val_sep(&mut self, _: Span, _: &mut dyn ErrorSink) {
         self.key_parts = 0;
@@ -172,5 +191,14 @@ mod tests {
     fn missing_and_dense_keys_are_rejected() {
         assert!(check("[").is_err() && check("'' = 1").is_ok());
         assert!(check(&format!("a=[{}]", "{a.a.a.a.a.a.a.a=1},".repeat(9000))).is_err());
+    }
+
+    #[test]
+    fn dense_arrays_are_rejected() {
+        for element in ["1,", "{},", "[],"] {
+            let array = |len| format!("a=[{}]", element.repeat(len));
+            check(&array(60_000)).unwrap();
+            assert!(check(&array(70_000)).unwrap_err().reason.contains("too many values"));
+        }
     }
 }

@@ -185,8 +185,12 @@ impl InitialModel {
             }
         };
         // A checkpoint may come from a stranger, and members must not receive its code.
-        let is_description = |name: &str| KeptFile::from_checkpoint(name, Vec::new()).is_some();
-        kept.retain(|file| file.name != TOKENIZER_FILE && is_description(&file.name));
+        let is_code =
+            |file: &mut Attachment| KeptFile::from_checkpoint(&file.name, Vec::new()).is_none();
+        for Attachment { name, .. } in kept.extract_if(.., is_code) {
+            tracing::warn!("left out of the model: {name:?} (code, weights, or of unknown kind)");
+        }
+        kept.retain(|file| file.name != TOKENIZER_FILE);
         let had_adapter = match &self.source {
             Source::Run(model) => model.dims().lora.is_some(),
             Source::Snapshot(_, _, frozen) => frozen.is_some(),

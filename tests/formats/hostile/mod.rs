@@ -19,6 +19,18 @@ fn every_example_is_valid() {
     }
 }
 
+/// A mutation that fails a hash check tests nothing behind it.
+#[test]
+fn mutated_checkpoint_header_reaches_its_parser() {
+    let root = tempfile::tempdir().unwrap();
+    write_examples(root.path());
+    let path = "checkpoint/weights.safetensors";
+    let format = FORMATS.iter().find(|format| format.path == path).unwrap();
+    std::fs::write(root.path().join(path), b"\x01\0\0\0\0\0\0\0{").unwrap();
+    let error = (format.read)(&root.path().join(path)).unwrap_err().to_string();
+    assert!(error.contains("not a safetensors header"), "{error}");
+}
+
 #[test]
 fn empty_messages_count_against_the_memory_of_a_pools_rank() {
     let error = receive_streams(std::iter::repeat_n(&[0; 12][..], 100_000), &Mailbox::new(0));

@@ -21,10 +21,19 @@ impl StagedDir {
         let out = &follow_link(out);
         let mut name = OsString::from(".");
         name.push(out.file_name().unwrap_or_default());
-        name.push(format!(".partial-{}", std::process::id()));
+        name.push(format!("{STAGED}{}", std::process::id()));
         let dir = out.with_file_name(name);
+        super::reject_link(&dir).map_err(Error::new("create", &dir))?;
         create_dir(&dir, 0o777)?;
         Ok(Self { dir, out: out.to_owned() })
+    }
+
+    /// Removes what crashes have left of staged and retired directories in `parent`.
+    pub fn remove_leftovers(parent: &Path) -> Result<(), Error> {
+        let mut names = list_names(parent)?;
+        names.retain(|name| name.starts_with('.') && name.contains(STAGED));
+        names.iter().try_for_each(|name| remove_dir(&parent.join(name)))?;
+        remove_unfinished(parent, "")
     }
 
     /// The staging path.
@@ -222,6 +231,8 @@ pub(super) fn parent(path: &Path) -> &Path {
 
 /// The name prefix of directories that are being written or removed.
 const UNFINISHED: &str = ".unfinished-";
+/// Separates the destination's name from the process ID in the name of a [`StagedDir`].
+const STAGED: &str = ".partial-";
 
 #[cfg(test)]
 mod tests {
@@ -298,5 +309,18 @@ mod tests {
         retire_dir(&path).unwrap();
         assert!(list_names(dir).unwrap().is_empty());
         assert!(list_names(&path).unwrap().is_empty());
+    }
+
+    #[test]
+    fn staging_touches_only_its_own_directories() {
+        let temp = tempfile::tempdir().unwrap();
+        let [out, other] = ["out", ".ssh"].map(|name| temp.path().join(name));
+        fs::create_dir(&other).unwrap();
+        let staging = StagedDir::create(&out).unwrap().dir().to_owned();
+        std::os::unix::fs::symlink(&other, staging).unwrap();
+        assert!(StagedDir::create(&out).is_err());
+        fs::create_dir(unfinished_path(temp.path(), "old")).unwrap();
+        StagedDir::remove_leftovers(temp.path()).unwrap();
+        assert_eq!(list_names(temp.path()).unwrap(), [".ssh"]);
     }
 }

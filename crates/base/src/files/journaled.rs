@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::dir::parent;
 use super::kept::warn_restored;
-use super::{NO_LINK, draft_path, exists, optional, retry, sync_dir};
+use super::{NO_LINK, draft_path, exists, optional, reject_link, retry, sync_dir};
 
 /// A file that keeps its changes in memory until they are synced. After any error it opens the
 /// file again and repeats them all, so a sync that succeeds after a failed one is still durable.
@@ -143,8 +143,9 @@ pub struct AppendFile {
 }
 
 impl AppendFile {
-    /// Opens or creates the file at `path`, and truncates it to `size_bytes`.
+    /// Opens or creates the file at `path`, and truncates it to `size_bytes`. Fails on a symlink.
     pub fn open(path: &Path, size_bytes: u64) -> io::Result<Self> {
+        reject_link(path)?;
         let mut file = JournaledFile::open(path)?;
         file.resize(size_bytes);
         file.flush()?;
@@ -232,5 +233,13 @@ mod tests {
         log.append(b"three");
         assert!(log.sync().is_err());
         assert_eq!(fs::read(&path).unwrap(), b"backup");
+    }
+
+    #[test]
+    fn log_is_not_written_through_a_symlink() {
+        let temp = tempfile::tempdir().unwrap();
+        let [log, target] = ["log", "target"].map(|name| temp.path().join(name));
+        std::os::unix::fs::symlink(&target, &log).unwrap();
+        assert!(AppendFile::open(&log, 0).is_err() && !target.exists());
     }
 }

@@ -20,7 +20,8 @@ struct KeptEntry {
 }
 
 /// Remembers a small file as it is now, or a directory without its entries, to restore it if it
-/// disappears. Does nothing if it is absent, or unless [retries](super::enable_retries) are on.
+/// disappears. Does nothing if it is absent or a symlink to a file, or unless
+/// [retries](super::enable_retries) are on.
 pub fn keep(path: &Path) {
     if are_retries_enabled()
         && let Some(entry) = KeptEntry::read(path)
@@ -58,6 +59,10 @@ pub(super) fn warn_restored(path: &Path) {
 impl KeptEntry {
     fn read(path: &Path) -> Option<Self> {
         let found = metadata(path).ok()?;
+        // Restoring a symlink as a file would copy its target, which may be a secret.
+        if !found.is_dir() && path.is_symlink() {
+            return None;
+        }
         let contents = if found.is_dir() { None } else { Some(read(path).ok()??) };
         Some(Self { permissions: found.permissions(), contents })
     }

@@ -1,12 +1,13 @@
 //! Symlinks in a stranger's directory. One may point at the reader's secrets, in the hope that they
-//! end up in an export, a report or a federation's bundle.
+//! end up in an export, a report or a federation's bundle, or at a file that is to be destroyed.
 
 use std::path::Path;
 use std::{fs, io};
 
-/// Whether `path` is a symlink to anything but a visible file within its own directory, or a blob
-/// of the Hub cache or of git-annex. A dangling link is not: reading it reports that.
-pub fn is_outside_link(path: &Path) -> bool {
+/// Whether `path` is a symlink to anything but a blob of the Hub cache or of git-annex. Even a
+/// sibling is untrusted, since the reader may create a key there. A dangling link is not: reading
+/// it reports that.
+pub fn is_untrusted_link(path: &Path) -> bool {
     if !path.is_symlink() {
         return false;
     }
@@ -16,21 +17,37 @@ pub fn is_outside_link(path: &Path) -> bool {
     };
     // `MODEL/snapshots/REVISION/NAME` leads into `MODEL/blobs`, or into the `blobs` of all models.
     let caches = dir.ancestors().skip_while(|it| !it.ends_with("snapshots")).skip(1).take(2);
-    let blobs: Vec<_> = caches.map(|cache| cache.join("blobs")).collect();
-    // A clone's `.git/config` may hold an access token.
-    let is_visible = |path: &Path| path.iter().all(|it| !it.as_encoded_bytes().starts_with(b"."));
-    let mut roots = blobs.into_iter().chain([dir.join(".git/annex/objects"), dir]);
-    !roots.any(|root| target.strip_prefix(root).is_ok_and(is_visible))
+    let mut stores =
+        caches.map(|cache| cache.join("blobs")).chain([dir.join(".git/annex/objects")]);
+    !(is_named_by_hash(&target) && stores.any(|store| target.starts_with(store)))
 }
 
-/// Fails if `path` [is a link out of its directory](is_outside_link).
+/// Checks a file that is about to be read. Fails if it [is untrusted](is_untrusted_link).
 pub fn check_link(path: &Path) -> io::Result<()> {
-    if is_outside_link(path) {
-        let why = "a link out of the directory; if its target is no secret, replace it with a copy";
+    if is_untrusted_link(path) {
+        let why = "an untrusted symlink; if its target is no secret, replace it with a copy";
         return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
     }
     Ok(())
 }
+
+/// Checks a path that is about to be modified in place. Fails if it is any symlink, even a dangling
+/// one. This stops links that came with a directory, not a user who plants them concurrently.
+pub fn reject_link(path: &Path) -> io::Result<()> {
+    if path.is_symlink() {
+        let why = "a symlink, whose target could be damaged; remove it, or replace it with a copy";
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+    }
+    Ok(())
+}
+
+fn is_named_by_hash(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+    name.split(|byte| !byte.is_ascii_hexdigit()).any(|digits| digits.len() >= MIN_HASH_DIGITS)
+}
+
+/// MD5, the shortest hash of git-annex.
+const MIN_HASH_DIGITS: usize = 32;
 
 #[cfg(test)]
 mod tests {
@@ -39,19 +56,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_may_lead_only_to_visible_siblings_and_blobs() {
+    fn links_may_lead_only_to_blobs() {
         for (link, target, is_allowed) in [
-            ("m/a", "m/b", true),
-            ("m/a", "m/.git/annex/objects/x/b", true),
-            ("m/snapshots/1/sub/a", "m/blobs/b", true),
-            ("m/snapshots/1/a", "blobs/00/b", true),
+            ("m/a", "m/.git/annex/objects/x/MD5E-s1--HASH.json", true),
+            ("m/snapshots/1/sub/a", "m/blobs/HASH", true),
+            ("m/snapshots/1/a", "blobs/00/HASH", true),
+            ("m/a", "m/HASH", false),
+            ("m/a", "m/founder/key", false),
             ("m/a", "a", false),
             ("m/a", "m/.env", false),
-            ("m/a", "blobs/b", false),
+            ("m/a", "blobs/HASH", false),
+            ("m/snapshots/1/a", "blobs/founder/key", false),
             ("m/snapshots/1/a", "token", false),
         ] {
             let temp = tempfile::tempdir().unwrap();
-            let [link, target] = [link, target].map(|name| temp.path().join(name));
+            let target = target.replace("HASH", &"0f".repeat(16));
+            let [link, target] = [link, &target].map(|name| temp.path().join(name));
             for path in [&link, &target] {
                 fs::create_dir_all(path.parent().unwrap()).unwrap();
             }

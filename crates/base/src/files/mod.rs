@@ -28,7 +28,7 @@ pub use dir::{
 };
 pub use journaled::{AppendFile, JournaledFile};
 pub use kept::{keep, restore_kept};
-pub use links::{check_link, is_outside_link};
+pub use links::{check_link, is_untrusted_link, reject_link};
 pub use lock::DirLock;
 pub use retry::{
     FileBackoff, are_retries_enabled, enable_retries, is_transient, optional, retry,
@@ -97,10 +97,23 @@ pub fn read_to_string(path: &Path) -> io::Result<String> {
 /// Reads a whole file. Fails with [`io::ErrorKind::FileTooLarge`] beyond `max_bytes`, even if its
 /// metadata has no size, as for a symlink to `/dev/zero`.
 pub fn read_bounded(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+    read_bounded_with(path, max_bytes, |path| File::open(path))
+}
+
+/// Like [`read_bounded`], but with [`open_regular`]: an unpacked archive can contain a FIFO.
+pub fn read_regular(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+    read_bounded_with(path, max_bytes, open_regular)
+}
+
+fn read_bounded_with(
+    path: &Path,
+    max_bytes: u64,
+    open: fn(&Path) -> io::Result<File>,
+) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     retry(path, || {
         bytes.clear();
-        File::open(path)?.take(max_bytes + 1).read_to_end(&mut bytes)
+        open(path)?.take(max_bytes + 1).read_to_end(&mut bytes)
     })?;
     if bytes.len() as u64 > max_bytes {
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("over {max_bytes} bytes")));

@@ -90,6 +90,17 @@ impl RunDir {
         visible_names(&self.path).find(|name| !left_by_a_start(name))
     }
 
+    /// Fails if an entry that training modifies is a symlink, because the run may be a stranger's.
+    /// Only `checkpoints` may be one: it is often on another disk, and a run does not resume if the
+    /// checkpoints there are another job's.
+    pub fn reject_links(&self) -> Result<(), files::Error> {
+        for path in [self.config(), self.device(), self.metrics(), self.receipts(), self.exports()]
+        {
+            files::reject_link(&path).map_err(files::Error::new("use", &path))?;
+        }
+        Ok(())
+    }
+
     /// Writes the settings.
     pub fn write_config(&self, text: &str) -> Result<(), files::Error> {
         files::replace(&self.config(), text.as_bytes())

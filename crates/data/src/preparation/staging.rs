@@ -62,7 +62,13 @@ impl Staging {
         name.push(out.file_name().unwrap_or_default());
         name.push(".partial");
         let dir = out.with_file_name(name);
+        // The output may be in a stranger's directory, so these may not be our leftovers.
+        let reject_link = |path: &Path| files::reject_link(path).map_err(DataError::write(path));
+        reject_link(&dir)?;
         fs::create_dir_all(&dir).map_err(DataError::write(&dir))?;
+        for name in files::list_names(&dir)? {
+            reject_link(&dir.join(name))?;
+        }
         let lock = DirLock::take(&dir)?.map_err(|_| DataError::Busy { path: dir.clone() })?;
         let lock = Some(lock);
         let staging = Self { dir, lock };

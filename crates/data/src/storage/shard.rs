@@ -383,9 +383,7 @@ pub(crate) fn decode_tokens(bytes: &[u8], out: &mut [u32]) {
 
 /// Reads a whole regular file. An error if it has more than `limit` bytes.
 pub(crate) fn read_bounded(path: &Path, limit: u64) -> Result<Vec<u8>, DataError> {
-    // A FIFO in an unpacked archive would block forever.
-    files::retry(path, || files::open_regular(path)).map_err(DataError::read(path))?;
-    files::read_bounded(path, limit).map_err(DataError::read(path))
+    files::read_regular(path, limit).map_err(DataError::read(path))
 }
 
 const CHANGED: &str = "corrupt: its hash does not match";

@@ -26,9 +26,9 @@ use tokio::time::{sleep, timeout};
 /// Reads a body of at most `max_bytes`. Unlike `collect`, this copies each frame, since a frame of
 /// one byte can keep a whole read buffer alive.
 pub(crate) async fn collect_body(
-    body: Incoming,
+    body: impl Body<Data = Bytes, Error: Into<BoxError>> + Unpin,
     max_bytes: usize,
-) -> Result<Bytes, Box<dyn Error + Send + Sync>> {
+) -> Result<Bytes, BoxError> {
     let mut body = Limited::new(body, max_bytes);
     let mut bytes = Vec::new();
     while let Some(frame) = body.frame().await {
@@ -121,3 +121,18 @@ type BoxError = Box<dyn Error + Send + Sync>;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_HEADER_BYTES: usize = 16 << 10;
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn collected_body_does_not_pin_the_read_buffer() {
+        let buffer = Bytes::from(vec![7; 1 << 16]);
+        let frame = || http_body_util::Full::new(buffer.slice(..2));
+        let body = collect_body(frame(), 2).await.unwrap();
+        assert!(buffer.is_unique());
+        assert_eq!(body[..], [7, 7]);
+        assert!(collect_body(frame(), 1).await.is_err());
+    }
+}

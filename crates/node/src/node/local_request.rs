@@ -103,6 +103,8 @@ fn open_store(dir: &Path) -> Result<Option<(Store, DirLock)>, Error> {
         return Err(Error::NotStarted);
     }
     let Ok(lock) = DirLock::take(dir)? else { return Ok(None) };
+    // Opening modifies the database, and an archive may link to that of the auditor's own node.
+    files::reject_link(&path).map_err(files::Error::new("open", &path))?;
     match Store::open(&path) {
         Err(Error::InUse { .. }) => Ok(None),
         opened => Ok(Some((opened?, lock))),
@@ -162,3 +164,18 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// Blocks commit within seconds if a quorum is online.
 const USUAL_WAIT: Duration = Duration::from_secs(8);
 const LONGEST_WAIT: Duration = Duration::from_secs(120);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn symlinked_database_is_not_opened() {
+        let temp = tempfile::tempdir().unwrap();
+        let target = temp.path().join("target");
+        std::fs::write(&target, "").unwrap();
+        std::os::unix::fs::symlink(&target, database(temp.path())).unwrap();
+        assert!(open_store(temp.path()).is_err());
+        assert_eq!(target.metadata().unwrap().len(), 0);
+    }
+}

@@ -18,9 +18,9 @@ pub const INCOMPATIBLE: &str = "it has another";
 /// The release of this program.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-/// Answers on [`IDENTIFY_PROTOCOL`] by closing the connection, so a stranger occupies nothing.
+/// Answers the identify protocol by closing the connection, so a stranger occupies nothing.
 #[derive(Clone, Debug)]
-pub(super) struct NodeIdentity {
+pub struct NodeIdentity {
     /// Only a prefix of the genesis hash: all of it would let a stranger send requests.
     federation: String,
 }
@@ -39,7 +39,7 @@ impl NodeIdentity {
     }
 
     /// Why a connection has failed. If the peer has refused the protocol, asks what it runs.
-    pub async fn explain(
+    pub(super) async fn explain(
         &self,
         error: &ConnectError,
         endpoint: &Endpoint,
@@ -60,7 +60,7 @@ impl NodeIdentity {
     }
 
     /// How a peer's identity differs from this one. Later releases may append fields.
-    fn compare(&self, identity: &str) -> Option<String> {
+    pub fn compare(&self, identity: &str) -> Option<String> {
         let mut fields = identity.split(' ');
         let release = plain_word(fields.next()?)?;
         let version: u32 = fields.next()?.parse().ok()?;

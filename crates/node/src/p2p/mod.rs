@@ -48,7 +48,7 @@ use endpoint::{
     protocol_name,
 };
 use exposure::Exposure;
-use identify::NodeIdentity;
+pub use identify::NodeIdentity;
 pub(crate) use identify::{INCOMPATIBLE, RELEASE};
 use iroh::Endpoint;
 use iroh::protocol::Router;

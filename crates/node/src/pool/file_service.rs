@@ -103,6 +103,7 @@ impl FileAccess {
         if !is_open {
             return Err(io::Error::other("the pool's leader does not serve this file"));
         }
+        files::check_link(path)?;
         OpenOptions::new().read(true).write(writes).open(path)
     }
 }

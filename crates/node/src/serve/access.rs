@@ -22,7 +22,7 @@ pub struct AccessPolicy {
 
 impl AccessPolicy {
     /// The response to a request that goes no further: a refusal, or a CORS preflight.
-    pub(super) fn intercept<B>(&self, request: &Request<B>) -> Option<Response<Bytes>> {
+    pub fn intercept<B>(&self, request: &Request<B>) -> Option<Response<Bytes>> {
         let headers = request.headers();
         let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or("");
         let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
@@ -42,7 +42,7 @@ impl AccessPolicy {
     }
 
     /// The headers that let an allowed page send a request and read the response, even an error.
-    pub(super) fn cors_headers(&self, request: &HeaderMap) -> HeaderMap {
+    pub fn cors_headers(&self, request: &HeaderMap) -> HeaderMap {
         let Some(origin) = self.allowed_origin(request) else { return HeaderMap::new() };
         let mut headers = HeaderMap::from_iter([
             (ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone()),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_protocol::CertifiedLedger;
-use neuroshard_protocol::consensus::Tendermint;
+use neuroshard_protocol::consensus::{SignedVote, Tendermint, vote_of};
 use neuroshard_protocol::replica::{Pace, Replica, ReplicaEffect};
 
 use crate::federation::{ALL, Federation, GENESIS, key, rules};
@@ -35,6 +35,17 @@ pub fn message(replica: &mut Replica<Tendermint>, bytes: &[u8]) {
         _ => 0,
     };
     assert!(effects.iter().map(bytes_of).sum::<usize>() <= (4 << 20) + 2 * bytes.len());
+}
+
+/// The message with a valid signature, if it is a vote or a proposal of the Byzantine member. That
+/// is the proposer of the golden messages.
+pub fn signed(bytes: &[u8]) -> Option<Vec<u8>> {
+    let (tag, height, mut inner): (u8, u64, Vec<u8>) = borsh::from_slice(bytes).ok()?;
+    let byzantine = key(2);
+    let vote = vote_of(&inner).filter(|it| it.signature.signer == byzantine.public_key())?.vote;
+    *inner.last_chunk_mut()? = SignedVote::new(&byzantine, GENESIS, vote).signature.signature.0;
+    assert!(vote_of(&inner).is_some_and(|vote| vote.verify(GENESIS)));
+    borsh::to_vec(&(tag, height, inner)).ok()
 }
 
 /// Feeds the bytes as an offered ledger. Returns whether it is accepted.

@@ -145,10 +145,20 @@ fn mutated_messages_and_ledgers_are_refused() {
             replica = hostile::replica(0);
         }
         hostile::message(&mut replica, &bytes);
+        if let Some(signed) = hostile::signed(&bytes) {
+            hostile::message(&mut replica, &signed);
+        }
         if hostile::ledger(&bytes) {
             assert!(frozen::golden().any(|whole| whole == (name, bytes.clone())));
         }
     }
+}
+
+#[test]
+fn golden_proposal_and_votes_of_the_byzantine_member_can_be_signed_again() {
+    let signed =
+        frozen::golden().filter(|(_, bytes)| hostile::signed(bytes).as_ref() == Some(bytes));
+    assert_eq!(signed.count(), 3);
 }
 
 /// A member can sign anything, so these pass the check of the signature.

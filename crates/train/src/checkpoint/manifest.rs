@@ -145,6 +145,15 @@ impl Manifest {
         Ok(manifest)
     }
 
+    /// The names of the manifest, the weights and the attachments. Copy only these: no hash covers
+    /// an unlisted file, so it may be a symlink to a secret.
+    pub fn model_files(&self) -> impl Iterator<Item = &str> {
+        let moments =
+            [TensorGroup::FirstMoments, TensorGroup::SecondMoments].map(TensorGroup::file);
+        let names = self.files.iter().map(|file| file.name.as_str());
+        names.filter(move |name| !moments.contains(name)).chain([FILE])
+    }
+
     /// The entry of file `name`.
     pub fn file(&self, name: &str) -> Option<&FileEntry> {
         self.files.iter().find(|f| f.name == name)

@@ -206,13 +206,19 @@ impl SavedCheckpoint {
     }
 }
 
-/// Bounds the cost of reading all attachments, which may be links to one file.
+/// Checks that attachments are hashed, and bounds their total size: all may be links to one file.
 fn check_file_list(dir: &Path, files: &[FileEntry]) -> Result<(), Error> {
     let names: BTreeSet<_> = files.iter().map(|file| &file.name).collect();
-    // An attachment is all head.
+    // An attachment must be all head. Otherwise it could link to any secret of a known size.
+    let is_unhashed = |file: &&FileEntry| {
+        file.head_bytes < file.size_bytes
+            && TensorGroup::ALL.iter().all(|group| group.file() != file.name)
+    };
     let bytes = files.iter().fold(0u64, |sum, file| sum.saturating_add(file.head_bytes));
     let why = if names.len() < files.len() {
         "a file is listed twice".into()
+    } else if let Some(file) = files.iter().find(is_unhashed) {
+        format!("the hash of {:?} covers only a part of it", file.name)
     } else if files.len() > MAX_FILES || bytes > MAX_TOTAL_BYTES {
         format!("more than {MAX_FILES} attachments, or more than {MAX_TOTAL_BYTES} bytes of them")
     } else {

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use half::{bf16, f16};
-use neuroshard_base::files::is_outside_link;
+use neuroshard_base::files::is_untrusted_link;
 use safetensors::Dtype;
 
 use super::Error;
@@ -106,12 +106,12 @@ impl HfDir {
     }
 
     /// Its `tokenizer.json`, to be exported again without being parsed. The file is empty if there
-    /// is none, or if it is a link out of the directory.
+    /// is none, or if it is an untrusted symlink.
     pub fn kept_tokenizer(&self) -> Result<KeptFile, Error> {
         let bytes = match self.tokenizer()? {
-            Some((path, bytes)) if !is_outside_link(&path) => bytes,
+            Some((path, bytes)) if !is_untrusted_link(&path) => bytes,
             Some((path, _)) => {
-                tracing::warn!("left out {}: a link out of the directory", path.display());
+                tracing::warn!("left out {}: an untrusted symlink", path.display());
                 Vec::new()
             }
             None => Vec::new(),

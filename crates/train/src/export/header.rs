@@ -90,15 +90,13 @@ pub(super) fn read_index(path: &Path) -> Result<BTreeMap<String, String>, Error>
 
 /// Reads a file. An error if it has more than `max_bytes` bytes.
 pub(super) fn read_bounded(path: &Path, max_bytes: u64) -> Result<Vec<u8>, Error> {
-    let file = files::open_regular(path).map_err(Error::io("open", path))?;
-    let mut bytes = Vec::new();
-    let mut limited = io::Read::take(file, max_bytes + 1);
-    io::Read::read_to_end(&mut limited, &mut bytes).map_err(Error::io("read", path))?;
-    if bytes.len() as u64 > max_bytes {
-        let what = format!("more than {max_bytes} bytes");
-        return Err(Error::rejected(path, what, "no valid file is this large; restore it"));
-    }
-    Ok(bytes)
+    files::read_regular(path, max_bytes).map_err(|error| match error.kind() {
+        io::ErrorKind::FileTooLarge => {
+            let what = format!("more than {max_bytes} bytes");
+            Error::rejected(path, what, "no valid file is this large; restore it")
+        }
+        _ => Error::io("read", path)(error),
+    })
 }
 
 #[derive(Deserialize)]

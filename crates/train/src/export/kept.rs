@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-use neuroshard_base::files::is_outside_link;
+use neuroshard_base::files::is_untrusted_link;
 use neuroshard_data::{ADDED_TOKENS, CHAT_TEMPLATE, SETTINGS_FILES, TOKENIZER_CONFIG};
 use serde_json::Value;
 
@@ -120,7 +120,7 @@ impl KeptFiles {
                 }
             };
             let why = match () {
-                () if is_outside_link(&path) => Some("a link out of the directory"),
+                () if is_untrusted_link(&path) => Some("an untrusted symlink"),
                 () if !is_description(&name) => Some("code, weights, or of unknown kind"),
                 () if total_bytes + size_bytes > MAX_BYTES => Some("too large"),
                 () if kept.files.len() == MAX_FILES => Some("too many files"),
@@ -241,9 +241,10 @@ mod tests {
         let dir = cache.join("snapshots/1");
         fs::create_dir_all(&dir).unwrap();
         fs::create_dir(cache.join("blobs")).unwrap();
-        fs::write(cache.join("blobs/a"), "{}").unwrap();
+        let blob = format!("../../blobs/{}", "a".repeat(40));
+        fs::write(dir.join(&blob), "{}").unwrap();
         fs::write(&secret, "secret").unwrap();
-        symlink("../../blobs/a", dir.join("config.json")).unwrap();
+        symlink(blob, dir.join("config.json")).unwrap();
         symlink("config.json", dir.join("generation_config.json")).unwrap();
         symlink(&secret, dir.join("LICENSE")).unwrap();
         symlink("../../../secret", dir.join("README.md")).unwrap();
@@ -254,7 +255,7 @@ mod tests {
         let kept = KeptFiles::read(&dir).unwrap();
         let names: Vec<_> = kept.files.iter().map(|file| &file.name[..]).collect();
         assert_eq!(names, ["config.json", "generation_config.json"]);
-        assert_eq!(kept.left_out[0], "LICENSE (a link out of the directory)");
+        assert_eq!(kept.left_out[0], "LICENSE (an untrusted symlink)");
         assert_eq!(kept.left_out.len(), 4);
     }
 

@@ -57,7 +57,7 @@ pub use persistence::attachments::{context_length, keep_context, merge as merge_
 pub use persistence::base_model::BaseModel;
 pub use persistence::hugging_face::{ExportOptions, export_adapter, export_checkpoint};
 pub use persistence::parent::Parent;
-pub use persistence::receipts::{Receipts, SegmentReceipt};
+pub use persistence::receipts::{ReceiptHead, Receipts, SegmentReceipt};
 pub use persistence::resume::{expected_weights, saved_dims, state_table};
 pub use persistence::run_dir::check_unused;
 pub use private::{
@@ -66,7 +66,7 @@ pub use private::{
 pub use run::{RunEnding, RunOutcome, run};
 pub use settings::config::{Config, Numerics, Profile, Run};
 pub use settings::growth_config::GrowthConfig;
-pub use settings::identity::{NOT_PART_OF_THE_JOB, is_part_of_job};
+pub use settings::identity::{NOT_PART_OF_THE_JOB, hash_settings, is_part_of_job};
 pub use settings::plan::{MAX_STEPS, Plan, PlanSections, default_micro_batch, gpu_micro_batch};
 pub use settings::setup::{RunSetup, StartMode};
 pub use signals::{StopReasons, StopSignal};

@@ -258,6 +258,19 @@ fn repeated_attachments_are_rejected() {
 }
 
 #[test]
+fn unhashed_attachments_are_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, _) = State::at(3).write(dir.path());
+    fs::write(path.join("notes.txt"), "secret").unwrap();
+    let hash = neuroshard_train::checkpoint::hash_bytes(&[]);
+    let entry = serde_json::json!({
+        "name": "notes.txt", "size_bytes": 6, "head_bytes": 0, "head_hash": hash
+    });
+    forge(&path, "\"files\": [", &format!("\"files\": [{entry},"));
+    assert!(refused(&path).contains("covers only a part"));
+}
+
+#[test]
 fn omitted_zero_tensors_hash_like_stored_ones() {
     let mut state = State::at(3);
     let row = table().len() - 2;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use neuroshard_base::crypto::{ByteTree, Domain};
-use neuroshard_data::{Corpus, Loader, MASKED, Manifest, Subset, verify_tokens};
+use neuroshard_data::{Corpus, Loader, MASKED, Manifest, Shard, Subset, verify_tokens};
 use neuroshard_diloco::history::SequenceOpening;
 
 use super::federation::GENESIS;
@@ -25,7 +25,7 @@ pub fn examples() -> [(&'static str, Vec<u8>); 2] {
 }
 
 /// Verifies the dataset that contains `path`, and uses it as a trainer and a judge do.
-pub fn load(path: &Path) -> Outcome {
+fn load(path: &Path) -> Outcome {
     let corpus = Corpus::open(dir_of(path))?;
     // A trainer verifies only what it reads.
     _ = corpus.unmasked_tokens();
@@ -36,6 +36,15 @@ pub fn load(path: &Path) -> Outcome {
     loader.batch(0)?;
     loader.dataset().heldout_bytes(loader.num_heldout().min(2), 8)?;
     ensure(verify_tokens(&sources, 1, 8, 0, &loader.open_tokens(0, 0)?).is_some())
+}
+
+/// A shard without its manifest, which would reject nearly every mutated header.
+pub fn shard(path: &Path) -> Outcome {
+    let shard = Shard::open(path)?;
+    for start in [0, shard.tokens().saturating_sub(2)] {
+        _ = shard.read(start, &mut [0; 2], 256);
+    }
+    Ok(shard.verify()?)
 }
 
 pub fn manifest(path: &Path) -> Outcome {

@@ -9,7 +9,10 @@ use neuroshard::job::{ChainError, verify_chain};
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_diloco::dispute::{FraudProof, TraceProgram, Turn};
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_diloco::history::{History, OuterOpening, OuterReader, OuterSetup, ReplayInputs};
+use neuroshard_diloco::history::{
+    self, Bundle, History, InitialOpening, OuterOpening, OuterReader, OuterSetup, ReplayInputs,
+    WEIGHTS_FILE,
+};
 use neuroshard_node::node::ChainFile;
 use neuroshard_protocol::{
     Action, BlobRef, Block, CertifiedLedger, Ledger, Move, Payload, Rules, Transaction,
@@ -20,6 +23,8 @@ use super::{CPU, GOLDEN, Outcome, dir_of, ensure, read_genesis};
 pub static GENESIS: LazyLock<Genesis> = LazyLock::new(|| golden_genesis("node"));
 pub static FEDERATION: LazyLock<Hash> = LazyLock::new(|| GENESIS.hash());
 pub static SETUP: LazyLock<OuterSetup> = LazyLock::new(|| outer_setup(&GENESIS));
+static PRETRAINED: LazyLock<OuterSetup> =
+    LazyLock::new(|| outer_setup(&golden_genesis("pretrained")));
 static RULES: LazyLock<Rules> = LazyLock::new(|| {
     GENESIS.rules(SETUP.format().initial_state(), &SETUP.format().max_update_bytes())
 });
@@ -98,10 +103,22 @@ pub fn round(path: &Path) -> Outcome {
 }
 
 pub fn initial_weights(path: &Path) -> Outcome {
-    static SETUP: LazyLock<OuterSetup> =
-        LazyLock::new(|| outer_setup(&golden_genesis("pretrained")));
     let inputs = ReplayInputs { first: 0, snapshot: path, rounds: &[], locate: &|_| "".into() };
-    Ok(SETUP.stream(inputs, None).map(drop)?)
+    Ok(PRETRAINED.stream(inputs, None).map(drop)?)
+}
+
+/// Opens the first weights of the file in `dir`, and leaves a history there.
+pub fn example_initial_opening(dir: &Path) -> Vec<u8> {
+    let history = History::new(&dir.join("history"));
+    let bundle = Bundle::from_files(dir, vec![WEIGHTS_FILE.into()]).unwrap();
+    history.add_bundle::<history::Error>(&bundle, |file| dir.join(&file.name), |_| Ok(())).unwrap();
+    borsh::to_vec(&InitialOpening::new(&PRETRAINED, &history, "blocks.0.qkv", 0..4).unwrap())
+        .unwrap()
+}
+
+pub fn initial_opening(path: &Path) -> Outcome {
+    let opening: InitialOpening = borsh::from_slice(&fs::read(path)?)?;
+    ensure(opening.verify(&PRETRAINED, "blocks.0.qkv", 0..4).is_some())
 }
 
 /// The moves of a dispute, as a party and a judge read them.

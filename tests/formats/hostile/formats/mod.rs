@@ -2,6 +2,7 @@
 //! Whatever their bytes, a reader must not panic, hang or exhaust memory. fuzz/fuzz_targets/file.rs
 //! shares this.
 
+mod checkpoints;
 mod datasets;
 pub mod federation;
 mod models;
@@ -14,7 +15,6 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use neuroshard::config::{ScenarioFile, load_genesis};
-use neuroshard::job::{Model, ModelOptions};
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_data::{
     ChatMessage, ChatTemplate, Corpus, DataError, EvalData, MaxBadRecords, Subset, TextCodec,
@@ -26,10 +26,7 @@ use neuroshard_diloco::history::Bundle;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_node::pool::wire;
-use neuroshard_train::checkpoint::{SavedCheckpoint, UNSEALED, seal};
-use neuroshard_train::collective::single_rank;
 use neuroshard_train::export::HfDir;
-use neuroshard_train::train::Receipts;
 
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
@@ -57,13 +54,14 @@ pub const FORMATS: &[Format] = &[
     Format { path: "chat-tools/answer.txt", read: models::tool_calls },
     Format { path: "chat-tools/chat_template.jinja", read: models::tool_call_format },
     Format { path: "chat/chat_template.jinja", read: chat_template },
-    Format { path: "checkpoint/manifest.json", read: checkpoint },
-    Format { path: "checkpoint/weights.safetensors", read: checkpoint },
+    Format { path: "checkpoint/manifest.json", read: checkpoints::manifest },
+    Format { path: "checkpoint/weights.safetensors", read: checkpoints::weights },
     Format { path: "cluster/handshake", read: network::cluster_handshake },
     Format { path: "dataset-chats/tokens", read: datasets::chat_tokens },
     Format { path: "dataset/manifest.json", read: datasets::manifest },
-    Format { path: "dataset/shard-000000.tokens", read: datasets::load },
+    Format { path: "dataset/shard-000000.tokens", read: datasets::shard },
     Format { path: "dataset/tokenizer.json", read: tokenizer },
+    Format { path: "dispute/initial-opening", read: federation::initial_opening },
     Format { path: "dispute/outer-opening", read: federation::outer_opening },
     Format { path: "dispute/sequence-opening", read: datasets::sequence_opening },
     Format { path: "dispute/transcript", read: federation::transcript },
@@ -102,13 +100,13 @@ pub const FORMATS: &[Format] = &[
     Format { path: "node/welcome", read: network::welcome },
     Format { path: "p2p/addresses", read: network::addresses },
     Format { path: "p2p/blob-range", read: network::blob_range },
+    Format { path: "p2p/identity", read: network::identity },
     Format { path: "p2p/proxy-response", read: network::proxy_response },
     Format { path: "p2p/relay", read: network::relay },
     Format { path: "peer/bundle", read: |path| Ok(Bundle::parse(&fs::read(path)?).map(drop)?) },
     Format { path: "peer/data.proof", read: |path| Ok(check_proof(&fs::read(path)?).map(drop)?) },
     Format { path: "peer/fraud.proof", read: fraud_proof },
     Format { path: "peer/genesis.toml", read: federation::genesis },
-    Format { path: "peer/receipts.jsonl", read: |path| Ok(Receipts::read(path).map(drop)?) },
     Format { path: "pool/batches.json", read: models::stage_batches },
     Format { path: "pool/commands.jsonl", read: network::pool_messages::<wire::Command> },
     Format { path: "pool/file-answers.jsonl", read: network::pool_messages::<network::FileAnswer> },
@@ -128,6 +126,7 @@ pub const FORMATS: &[Format] = &[
     Format { path: "serve/completion-request.json", read: network::completion_request },
     Format { path: "serve/completion.json", read: network::saved_completion },
     Format { path: "serve/customer-key", read: network::customer_key },
+    Format { path: "serve/headers", read: network::headers },
     Format { path: "serve/model.json", read: network::server_description },
     Format { path: "serve/tool-request.json", read: network::tool_request },
     Format { path: "volunteer/address", read: volunteers::address },
@@ -161,7 +160,6 @@ pub fn write_examples(root: &Path) {
         "template": "{% for m in messages %}{{ m.content | tojson + eos_token }}{% endfor %}"}]}"#;
     write("chat/tokenizer_config.json", config);
     write("chat-config/tokenizer_config.json", config);
-    copy("muon-version-2/receipts.jsonl", "peer/receipts.jsonl");
     copy("chats.parquet", "input/chats.parquet");
     copy("zstd-2.parquet", "input/text.parquet");
     write_input_examples(&write);
@@ -177,6 +175,13 @@ pub fn write_examples(root: &Path) {
     write("peer/genesis.toml", federation::PROOF.genesis.to_toml().as_bytes());
     write("dispute/transcript", &borsh::to_vec(&federation::PROOF.transcript).unwrap());
     write("node/ledger", &federation::example_ledger());
+    write(
+        "dispute/initial-opening",
+        &federation::example_initial_opening(&root.join("pretrained")),
+    );
+    write("p2p/identity", b"1.0.0 1 0123abcd");
+    write("serve/headers", b"host:[::1]:80\norigin:http://page\naccess-control-request-headers:a");
+    checkpoints::add_parent(&root.join("checkpoint"));
     write_model_examples(root, &write);
     let examples = volunteers::examples().into_iter().chain(datasets::examples());
     for (path, bytes) in examples.chain(federation::examples()) {
@@ -240,18 +245,6 @@ fn ensure(holds: bool) -> Outcome {
 
 fn dir_of(path: &Path) -> &Path {
     path.parent().unwrap()
-}
-
-/// An attacker can compute a seal too.
-fn checkpoint(path: &Path) -> Outcome {
-    let manifest = path.with_file_name("manifest.json");
-    let text = fs::read_to_string(&manifest)?;
-    let old = text.split('"').skip_while(|word| *word != "seal").nth(2).ok_or("no seal")?;
-    fs::write(&manifest, seal(&text.replacen(old, UNSEALED, 1)))?;
-    SavedCheckpoint::open(dir_of(path))?.verify(single_rank().as_ref())?;
-    let mut options = ModelOptions::default();
-    options.device.threads = 1;
-    Ok(Model::open_with(dir_of(path), &options)?.load_served(8).map(drop)?)
 }
 
 fn tokenizer(path: &Path) -> Outcome {

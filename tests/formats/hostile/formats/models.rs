@@ -137,8 +137,9 @@ pub fn side_files(path: &Path) -> Outcome {
 pub fn generation_config(path: &Path) -> Outcome {
     let json = fs::read(path)?;
     let tokens = end_tokens(&json);
+    let defaults = read_generation_config(&json);
     side_files(path)?;
-    ensure(read_generation_config(&json)?.is_some() && !tokens.is_empty())
+    ensure(defaults?.is_some() && !tokens.is_empty())
 }
 
 pub fn tool_call_format(path: &Path) -> Outcome {

@@ -14,10 +14,14 @@ use neuroshard_data::{ChatTemplate, DataError};
 use neuroshard_node::node::{
     AdmissionProgress, AdmissionRefusal, Invitation, NodeRequest, Readiness, SignedContact, Welcome,
 };
-use neuroshard_node::p2p::{RangeRequest, RelayPass, Switch, VerifiedFile, read_proxy_response};
+use neuroshard_node::p2p::{
+    NodeIdentity, RangeRequest, RelayPass, Switch, VerifiedFile, read_proxy_response,
+};
 use neuroshard_node::pool::{self, FileAccess, FileFailure, PoolInvitation, wire};
 use neuroshard_node::serve::federation::{CustomerKey, ServerDescription};
-use neuroshard_node::serve::{self, ApiEndpoint, CompletionRequest, SavedCompletion, ServedModel};
+use neuroshard_node::serve::{
+    self, AccessPolicy, ApiEndpoint, CompletionRequest, SavedCompletion, ServedModel,
+};
 use neuroshard_train::collective::Mailbox;
 use neuroshard_train::collective::socket::handshake::{Hello, Reply};
 use serde::Serialize;
@@ -115,6 +119,29 @@ pub fn relay(path: &Path) -> Outcome {
     let stream = tokio::io::join(bytes, tokio::io::sink());
     RUNTIME.block_on(switch.run_client(client, pass.clone(), stream));
     ensure(pass.is_some() && packets.try_recv()?.1 == b"packet")
+}
+
+/// What a peer says about its release. The operator's terminal shows the result.
+pub fn identity(path: &Path) -> Outcome {
+    let shown =
+        NodeIdentity::new(*FEDERATION).compare(&fs::read_to_string(path)?).ok_or("malformed")?;
+    assert!(!shown.contains(char::is_control));
+    Ok(())
+}
+
+/// The headers of an HTTP request, one per line.
+pub fn headers(path: &Path) -> Outcome {
+    let mut request = hyper::Request::builder();
+    for line in fs::read_to_string(path)?.lines() {
+        let (name, value) = line.split_once(':').ok_or("no colon")?;
+        request = request.header(name, value);
+    }
+    let request = request.body(())?;
+    let policy =
+        AccessPolicy { host_names: vec!["lab".into()], origins: vec!["http://page".into()] };
+    let cors = policy.cors_headers(request.headers());
+    assert!(cors.get("access-control-allow-origin").is_none_or(|origin| origin == "http://page"));
+    ensure(policy.intercept(&request).is_none() && !cors.is_empty())
 }
 
 pub fn proxy_response(path: &Path) -> Outcome {

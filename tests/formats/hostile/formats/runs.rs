@@ -5,7 +5,7 @@ use std::path::Path;
 
 use neuroshard::job::{Audit, AuditOptions, Segments};
 use neuroshard::report::{diagnose, render_html};
-use neuroshard_train::train::{Receipts, SegmentReceipt};
+use neuroshard_train::train::{ReceiptHead, Receipts, SegmentReceipt, hash_settings};
 
 use super::{Outcome, dir_of, ensure};
 
@@ -20,13 +20,16 @@ pub fn config(path: &Path) -> Outcome {
     open_audit(path).map(drop)
 }
 
-/// An attacker can compute the hash chain too.
+/// Reads the bytes as they are, and then with the hashes that an attacker could compute.
 pub fn receipts(path: &Path) -> Outcome {
+    _ = Receipts::read(path);
     let text = fs::read_to_string(path)?;
     let (head, segments) = text.split_once('\n').ok_or("no head")?;
-    fs::write(path, format!("{head}\n"))?;
-    let mut chain = Receipts::read(path)?.chain();
-    let mut lines = vec![head.to_owned()];
+    let mut head: ReceiptHead = serde_json::from_str(head)?;
+    head.plan_hash = hash_settings(&head.plan);
+    head.chain = head.expected_chain();
+    let mut chain = head.chain;
+    let mut lines = vec![serde_json::to_string(&head)?];
     for line in segments.lines() {
         let segment = serde_json::from_str::<SegmentReceipt>(line)?.chained(chain);
         chain = segment.chain;

@@ -101,15 +101,14 @@ impl BaseModel {
 pub(super) fn link_base(parent: &SavedCheckpoint, dir: &RunDir) -> Result<(), Error> {
     let inherited = BaseModel::path_for(parent.path());
     let inherited = BaseModel::open(&Storage::Shared, &inherited, &saved_dims(parent)?)?;
-    let source = inherited.as_ref().map_or(parent, |base| &base.saved).path();
+    let source = inherited.as_ref().map_or(parent, |base| &base.saved);
     // An earlier start may have been interrupted.
     files::remove_dir(&dir.lora_base())?;
     let staged = StagedDir::create(&dir.lora_base())?;
-    let moments = [TensorGroup::FirstMoments, TensorGroup::SecondMoments].map(TensorGroup::file);
-    for name in files::list_names(source)? {
-        let from = files::follow_link(&source.join(&name));
-        let to = staged.dir().join(&name);
-        if from.is_file() && !moments.contains(&&name[..]) && fs::hard_link(&from, &to).is_err() {
+    for name in source.manifest().model_files() {
+        let from = files::follow_link(&source.path().join(name));
+        let to = staged.dir().join(name);
+        if fs::hard_link(&from, &to).is_err() {
             let copy = || fs::copy(&from, &to).and_then(|_| File::open(&to)?.sync_all());
             files::retry(&to, copy).map_err(files::Error::new("write", &to))?;
         }

@@ -131,9 +131,7 @@ impl Exporter {
         let text = text_files(setup.loader.dataset(), &setup.plan.dims);
         let Some(text) = text else { return Ok(None) };
         let dir = setup.dir.exports();
-        for name in files::list_names(&dir)?.iter().filter(|name| name.starts_with('.')) {
-            files::remove_dir(&dir.join(name))?;
-        }
+        files::StagedDir::remove_leftovers(&dir)?;
         let dtype = ExportDtype::F32;
         let max_file_bytes = export::DEFAULT_FILE_BYTES;
         let precision = setup.plan.precision;

@@ -36,14 +36,17 @@ impl Parent {
         let same_order = ORDER_OF_DATA.iter().all(|key| then.get(*key) == now.get(*key));
         let progress = &manifest.progress;
         let number = |key| then.get(key).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
-        let tokens_per_step = number("train.batch_sequences") * number("train.seq_len");
+        // A stranger's manifest can hold any numbers.
+        let tokens_per_step =
+            number("train.batch_sequences").saturating_mul(number("train.seq_len"));
         let (before, tokens) = Self::from_settings(then).map_or((0, 0), |p| (p.step, p.tokens));
+        let own_tokens = progress.step.saturating_sub(before).saturating_mul(tokens_per_step);
         Self {
             plan: manifest.plan_hash,
             state: manifest.state_hash,
             step: progress.step,
             next_sequence: if same_order { progress.next_sequence } else { 0 },
-            tokens: tokens + (progress.step.saturating_sub(before)) * tokens_per_step,
+            tokens: tokens.saturating_add(own_tokens),
             model: serde_json::from_value(manifest.model.clone())
                 .ok()
                 .filter(|model: &Dims| !model.has_shape_of(&plan.dims)),

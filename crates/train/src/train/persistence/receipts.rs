@@ -91,7 +91,8 @@ impl ReceiptHead {
         head
     }
 
-    fn expected_chain(&self) -> Hash {
+    /// The value of [`Self::chain`] that matches the other fields.
+    pub fn expected_chain(&self) -> Hash {
         let mut hasher = Hasher::new(Domain::SegmentReceipt);
         hasher.update(&self.arithmetic.to_le_bytes()).update(&self.step.to_le_bytes());
         hasher.update(self.state.root().as_bytes()).update(self.plan_hash.as_bytes());

@@ -102,7 +102,7 @@ fn is_covered(key: &str, value: &str, profile: Profile) -> bool {
 }
 
 /// The hash of settings: each key and value, with its length as u64 before it.
-pub(crate) fn hash_settings(settings: &BTreeMap<String, String>) -> Hash {
+pub fn hash_settings(settings: &BTreeMap<String, String>) -> Hash {
     let mut hasher = Hasher::new(Domain::Plan);
     for text in settings.iter().flat_map(|(key, value)| [key, value]) {
         hasher.update(&(text.len() as u64).to_le_bytes()).update(text.as_bytes());

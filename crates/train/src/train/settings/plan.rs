@@ -149,7 +149,7 @@ impl Plan {
     /// Tokens trained on in `steps` steps, those of parents included.
     pub fn tokens(&self, steps: u64) -> u64 {
         let (before, tokens) = self.parent.map_or((0, 0), |p| (p.step, p.tokens));
-        tokens + steps.saturating_sub(before) * self.tokens_per_step
+        tokens.saturating_add(steps.saturating_sub(before).saturating_mul(self.tokens_per_step))
     }
 
     /// The job's demands on ranks, for memory and time predictions.

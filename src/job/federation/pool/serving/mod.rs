@@ -74,7 +74,7 @@ impl<'a> ServingPool<'a> {
         let pipeline = packed.pipeline().cloned().unwrap_or_default();
         let cache_bytes = KvCache::size_bytes(&packed, tokens);
         let served = model.served(packed, context)?;
-        let checkpoint = pin_checkpoint(model.path(), &pool.dir.join(PINNED))?;
+        let checkpoint = pin_checkpoint(model, &pool.dir.join(PINNED))?;
         let base = BaseModel::path_for(model.path());
         pool.leader.set_access(FileAccess {
             readable: vec![checkpoint.clone(), base.clone()],
@@ -183,11 +183,12 @@ impl<'a> ServingPool<'a> {
 
 /// Hard-links a checkpoint's files into `pinned`, because spares need them after a running trainer
 /// has pruned it. Returns the directory to serve.
-fn pin_checkpoint(checkpoint: &Path, pinned: &Path) -> Result<PathBuf, Error> {
+fn pin_checkpoint(model: &Model, pinned: &Path) -> Result<PathBuf, Error> {
+    let checkpoint = model.path();
     files::remove_dir(pinned)?;
     files::create_dir(pinned, 0o700)?;
-    for name in files::list_names(checkpoint)? {
-        let source = files::follow_link(&checkpoint.join(&name));
+    for name in model.checkpoint.manifest().model_files() {
+        let source = files::follow_link(&checkpoint.join(name));
         if source.is_file()
             && let Err(why) = fs::hard_link(source, pinned.join(name))
         {

@@ -1,0 +1,146 @@
+//! A stranger's directory must not make a command read or destroy the user's other files.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use neuroshard_train::checkpoint::{UNSEALED, hash_bytes, list_steps, path_for_step, seal};
+use serde_json::{Value, json};
+use walkdir::WalkDir;
+
+use crate::fine_tuning::pretrained;
+use crate::lora::{TUNE, run};
+use crate::process::train;
+
+/// Valid TOML, so that no parser stops before it can leak.
+const SECRET: &str = "# hunter2\n";
+
+/// Makes `name` a symlink to `home/secret` while `attack` runs. The secret must survive that, and
+/// must not be copied anywhere in `dir`.
+fn with_link<T>(dir: &Path, name: impl AsRef<Path>, attack: impl FnOnce() -> T) {
+    let secret = dir.join("home/secret");
+    let link = dir.join(name);
+    for path in [&secret, &link] {
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+    }
+    fs::write(&secret, SECRET).unwrap();
+    _ = fs::remove_file(&link);
+    symlink(&secret, &link).unwrap();
+    attack();
+    assert_eq!(files_containing(dir, SECRET.trim()), [secret]);
+    _ = fs::remove_file(link);
+}
+
+fn files_containing(dir: &Path, text: &str) -> Vec<PathBuf> {
+    let entries = WalkDir::new(dir).into_iter().map(Result::unwrap);
+    let files = entries.filter(|it| it.file_type().is_file()).map(|it| it.into_path());
+    files.filter(|path| String::from_utf8_lossy(&fs::read(path).unwrap()).contains(text)).collect()
+}
+
+/// The last checkpoint of the run `r`.
+fn checkpoint(dir: &Path) -> PathBuf {
+    let checkpoints = dir.join("r/checkpoints");
+    path_for_step(&checkpoints, list_steps(&checkpoints).unwrap().into_iter().max().unwrap())
+}
+
+/// Edits the manifest of that checkpoint, and seals it again.
+fn forge(dir: &Path, edit: impl FnOnce(&mut Value)) {
+    let path = checkpoint(dir).join("manifest.json");
+    let mut manifest: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    edit(&mut manifest);
+    manifest["seal"] = UNSEALED.into();
+    fs::write(path, seal(&manifest.to_string())).unwrap();
+}
+
+#[test]
+fn resume_and_report_do_not_follow_symlinks() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    train(&dir.join("r"), &["train.steps=6", "train.stop_after=1"]).ok();
+    let resume = || run(dir, "train r --resume --receipts --set train.stop_after=0");
+    with_link(dir, "r/config.toml", || {
+        run(dir, "report r --out report.html").ok();
+        resume().refused(1, &["config.toml", "symlink"])
+    });
+    with_link(dir, "r/metrics.jsonl", || {
+        run(dir, "report r --out report.html").refused(1, &["metrics.jsonl", "symlink"]);
+        resume().refused(1, &["metrics.jsonl", "symlink"])
+    });
+    for name in ["r/receipts.jsonl", "r/exports"] {
+        with_link(dir, name, || resume().refused(1, &[name, "symlink"]));
+    }
+    // Pruning the checkpoint leaves this link dangling, as if the file had been purged.
+    let pruned = checkpoint(dir).join("link");
+    symlink(&pruned, dir.join("r/privacy-secret")).unwrap();
+    let sets =
+        "--set train.stop_after=0 --set train.checkpoint_every=1 --set train.keep_checkpoints=1";
+    with_link(dir, &pruned, || run(dir, &format!("train r --resume {sets}")).ok());
+    assert!(!pruned.parent().unwrap().exists());
+}
+
+#[test]
+fn planted_staging_directory_is_rejected() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    fs::write(dir.join("text.txt"), "some words ".repeat(1000)).unwrap();
+    symlink("home", dir.join(".b.partial")).unwrap();
+    with_link(dir, ".a.partial/journal", || {
+        for out in ["a", "b"] {
+            run(dir, &format!("data prepare text.txt --out {out}"))
+                .refused(1, &[".partial", "symlink"]);
+        }
+    });
+}
+
+#[test]
+fn unlisted_files_and_adapters_do_not_leak_secrets() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    with_link(dir, checkpoint(dir).join("generation_config.json"), || {
+        run(dir, &format!("train tuned {TUNE}")).ok();
+        run(dir, "export r --hf base").ok();
+        run(dir, "export tuned --adapter peft").ok()
+    });
+    let import = |out| run(dir, &format!("import --hf base --adapter peft --out {out}"));
+    with_link(dir, "peft/LICENSE", || import("a").ok());
+    with_link(dir, "peft/base_model_hash.txt", || import("b").refused(1, &["symlink"]));
+}
+
+#[test]
+fn bundle_contains_neither_code_nor_the_founders_key() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    let code = "import os";
+    fs::write(checkpoint(dir).join("model.py"), code).unwrap();
+    let entry = json!({
+        "name": "model.py",
+        "size_bytes": code.len(),
+        "head_bytes": code.len(),
+        "head_hash": hash_bytes(code.as_bytes()),
+    });
+    forge(dir, |manifest| manifest["files"].as_array_mut().unwrap().push(entry));
+    assert!(
+        run(dir, "genesis new a.toml --dir a --from r --data text")
+            .ok()
+            .stderr
+            .contains("model.py")
+    );
+    assert!(files_containing(&dir.join("a"), code).is_empty());
+
+    run(dir, "export r --hf hf").ok();
+    symlink("founder/key", dir.join("hf/NOTICE")).unwrap();
+    run(dir, "genesis new b.toml --dir hf/founder --from hf --data text").ok();
+    let key = dir.join("hf/founder/key");
+    assert_eq!(files_containing(dir, &String::from_utf8_lossy(&fs::read(&key).unwrap())), [key]);
+}
+
+#[test]
+fn forged_token_counts_saturate_and_huge_configs_are_rejected() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    train(&dir.join("r"), &["train.steps=2"]).ok();
+    forge(dir, |manifest| manifest["plan"]["train.batch_sequences"] = u64::MAX.to_string().into());
+    run(dir, "train child --from r --set train.steps=3").ok();
+    forge(dir, |manifest| manifest["config"] = "#".repeat(2 << 20).into());
+    run(dir, "generate r").refused(1, &["at most 1048576 bytes"]);
+}
