@@ -78,6 +78,21 @@ fn resume_and_report_do_not_follow_symlinks() {
     assert!(!pruned.parent().unwrap().exists());
 }
 
+/// Retention would take directories that are named by date for old checkpoints.
+#[test]
+fn linked_checkpoint_directory_is_rejected() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    fs::create_dir(dir.join("new")).unwrap();
+    train(&dir.join("r"), &["train.steps=2", "train.stop_after=1"]).ok();
+    fs::rename(dir.join("r/checkpoints"), dir.join("home")).unwrap();
+    symlink("../home", dir.join("r/checkpoints")).unwrap();
+    run(dir, "train r --resume").refused(1, &["r/checkpoints", "symlink to", "../home"]);
+    // This link dangles until the run has started.
+    symlink("lora-base/../../home", dir.join("new/checkpoints")).unwrap();
+    train(&dir.join("new"), &[]).refused(1, &["new/checkpoints", "symlink to"]);
+}
+
 #[test]
 fn planted_staging_directory_is_rejected() {
     let temp = tempfile::tempdir().unwrap();

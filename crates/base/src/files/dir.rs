@@ -23,7 +23,8 @@ impl StagedDir {
         name.push(out.file_name().unwrap_or_default());
         name.push(format!("{STAGED}{}", std::process::id()));
         let dir = out.with_file_name(name);
-        super::reject_link(&dir).map_err(Error::new("create", &dir))?;
+        // The name is predictable, so it may be a planted symlink, or hold some.
+        remove_dir(&dir)?;
         create_dir(&dir, 0o777)?;
         Ok(Self { dir, out: out.to_owned() })
     }
@@ -317,8 +318,13 @@ mod tests {
         let [out, other] = ["out", ".ssh"].map(|name| temp.path().join(name));
         fs::create_dir(&other).unwrap();
         let staging = StagedDir::create(&out).unwrap().dir().to_owned();
-        std::os::unix::fs::symlink(&other, staging).unwrap();
-        assert!(StagedDir::create(&out).is_err());
+        for link in [staging.clone(), staging.join("a")] {
+            fs::create_dir_all(link.parent().unwrap()).unwrap();
+            std::os::unix::fs::symlink(&other, &link).unwrap();
+            let _staged = StagedDir::create(&out).unwrap();
+            assert!(!link.is_symlink());
+        }
+        fs::create_dir(staging).unwrap();
         fs::create_dir(unfinished_path(temp.path(), "old")).unwrap();
         StagedDir::remove_leftovers(temp.path()).unwrap();
         assert_eq!(list_names(temp.path()).unwrap(), [".ssh"]);

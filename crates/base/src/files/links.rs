@@ -34,8 +34,11 @@ pub fn check_link(path: &Path) -> io::Result<()> {
 /// Checks a path that is about to be modified in place. Fails if it is any symlink, even a dangling
 /// one. This stops links that came with a directory, not a user who plants them concurrently.
 pub fn reject_link(path: &Path) -> io::Result<()> {
-    if path.is_symlink() {
-        let why = "a symlink, whose target could be damaged; remove it, or replace it with a copy";
+    if let Ok(target) = fs::read_link(path) {
+        let why = format!(
+            "a symlink to {target:?}, which could be damaged; remove it. To use another disk, link \
+             the whole directory instead"
+        );
         return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
     }
     Ok(())

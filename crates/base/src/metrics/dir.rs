@@ -91,11 +91,11 @@ impl RunDir {
     }
 
     /// Fails if an entry that training modifies is a symlink, because the run may be a stranger's.
-    /// Only `checkpoints` may be one: it is often on another disk, and a run does not resume if the
-    /// checkpoints there are another job's.
+    /// The run directory itself may be one.
     pub fn reject_links(&self) -> Result<(), files::Error> {
-        for path in [self.config(), self.device(), self.metrics(), self.receipts(), self.exports()]
-        {
+        let written = [self.config(), self.device(), self.metrics(), self.receipts()];
+        let pruned = [self.checkpoints(), self.exports()];
+        for path in written.into_iter().chain(pruned) {
             files::reject_link(&path).map_err(files::Error::new("use", &path))?;
         }
         Ok(())

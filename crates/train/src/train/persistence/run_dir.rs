@@ -117,6 +117,7 @@ fn grow(setup: &RunSetup<'_>, saved: &SavedCheckpoint) -> Result<SavedCheckpoint
 
 /// Checks that a new run may use `dir`: it must not hold a run, or anything else.
 pub fn check_unused(dir: &RunDir) -> Result<(), Error> {
+    dir.reject_links()?;
     let path = dir.path().to_owned();
     if dir.has_run() {
         return Err(Error::RunExists { path });
