@@ -94,6 +94,22 @@ fn linked_checkpoint_directory_is_rejected() {
 }
 
 #[test]
+fn pool_rejects_linked_files_before_it_starts() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    let moved = dir.join("moved");
+    for link in [dir.join("text/shard-000000.tokens"), checkpoint(dir).join("manifest.json")] {
+        fs::rename(&link, &moved).unwrap();
+        symlink(&moved, &link).unwrap();
+        let train = "train new --from r --set data.dir=text --set train.steps=1";
+        let name = link.file_name().unwrap().to_str().unwrap();
+        let ran = run(dir, &format!("{train} --pool --listen 127.0.0.1:0"));
+        ran.refused(1, &[name, "symlink"]);
+        fs::rename(&moved, &link).unwrap();
+    }
+}
+
+#[test]
 fn planted_staging_directory_is_rejected() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();

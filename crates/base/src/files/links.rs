@@ -36,8 +36,8 @@ pub fn check_link(path: &Path) -> io::Result<()> {
 pub fn reject_link(path: &Path) -> io::Result<()> {
     if let Ok(target) = fs::read_link(path) {
         let why = format!(
-            "a symlink to {target:?}, which could be damaged; remove it. To use another disk, link \
-             the whole directory instead"
+            "a symlink to {target:?}, which this command would modify. If you made the link, move \
+             its target into its place; to use another disk, link the directory that contains it"
         );
         return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
     }

@@ -18,7 +18,8 @@ use super::lock;
 use super::wire::{self, Close, MAX_BYTES};
 use crate::p2p::Channel;
 
-/// The files that the leader serves.
+/// The files that the leader serves. Symlinks are followed above these paths, but not at or below
+/// them, because they may come from a stranger.
 #[derive(Clone, Debug, Default)]
 pub struct FileAccess {
     /// The files, and the directories with files, that may be read.
@@ -73,6 +74,14 @@ impl LeaderFileError {
 }
 
 impl FileAccess {
+    /// Fails if a listed path is a symlink. Machines would retry it as if in an outage.
+    pub fn check_links(&self) -> Result<(), files::Error> {
+        for path in &self.readable {
+            files::check_link(path).map_err(files::Error::new("serve", path))?;
+        }
+        Ok(())
+    }
+
     /// Writes `sent` or reads `wanted` bytes. Returns them, and the size of the file.
     fn execute(&self, request: &FileRequest, sent: &[u8]) -> io::Result<(u64, Vec<u8>)> {
         let mut bytes = vec![0; request.wanted];
@@ -88,23 +97,25 @@ impl FileAccess {
     }
 
     fn open(&self, path: &Path, writes: bool) -> io::Result<File> {
-        let is_in = |dir: &PathBuf| {
-            let is_plain =
-                |rest: &Path| rest.components().all(|it| matches!(it, Component::Normal(_)));
-            path.strip_prefix(dir).is_ok_and(is_plain)
+        let roots = match writes {
+            true if path.parent().is_some_and(files::is_unfinished) => self.checkpoints.as_slice(),
+            true => &[],
+            false => self.readable.as_slice(),
         };
-        let is_open = match writes {
-            true => {
-                self.checkpoints.iter().any(is_in)
-                    && path.parent().is_some_and(files::is_unfinished)
-            }
-            false => self.readable.iter().any(is_in),
-        };
-        if !is_open {
+        let is_plain = |rest: &Path| rest.components().all(|it| matches!(it, Component::Normal(_)));
+        let Some(root) = roots.iter().find(|root| path.strip_prefix(root).is_ok_and(is_plain))
+        else {
             return Err(io::Error::other("the pool's leader does not serve this file"));
+        };
+        let mut prefix = root.clone();
+        files::check_link(&prefix)?;
+        for name in path.iter().skip(root.iter().count()) {
+            // Stopping at the first missing directory bounds the work for a very long path.
+            prefix.metadata()?;
+            prefix.push(name);
+            files::check_link(&prefix)?;
         }
-        files::check_link(path)?;
-        OpenOptions::new().read(true).write(writes).open(path)
+        OpenOptions::new().read(true).write(writes).open(prefix)
     }
 }
 
@@ -245,3 +256,38 @@ const REQUESTS_IN_FLIGHT: usize = 4;
 const PROBE_BYTES: usize = 2 << 20;
 /// A link is measured only once, so a scheduling delay must not pass for its latency.
 const ROUND_TRIP_SAMPLES: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn symlinks_are_followed_only_above_a_served_path() {
+        let temp = tempfile::tempdir().unwrap();
+        let at = |name: &str| temp.path().join(name);
+        for dir in ["home", "run"] {
+            fs::create_dir(at(dir)).unwrap();
+        }
+        fs::write(at("home/key"), "secret").unwrap();
+        symlink("../home/key", at("run/file")).unwrap();
+        let unfinished = files::unfinished_path(&at("run"), "00000001");
+        for link in [&at("run/dir"), &at("base"), &unfinished] {
+            symlink(at("home"), link).unwrap();
+        }
+        let access =
+            FileAccess { readable: vec![at("run"), at("base")], checkpoints: Some(at("run")) };
+        for name in ["run/file", "run/dir/key", "run/dir/./key", "run//dir/", "base/key"] {
+            let error = access.open(&at(name), false).expect_err(name);
+            assert!(error.to_string().contains("symlink"), "{name}: {error}");
+        }
+        access.open(&unfinished.join("key"), true).unwrap_err();
+        assert_eq!(access.check_links().unwrap_err().path, at("base"));
+
+        let access = FileAccess { readable: vec![at("base/key")], checkpoints: None };
+        access.check_links().unwrap();
+        access.open(&at("base/key"), false).unwrap();
+    }
+}

@@ -11,7 +11,7 @@ use neuroshard_diloco::member::{MemberEnding, TrainerRole, TrainingEvent};
 use neuroshard_diloco::spool::Spool;
 use neuroshard_node::node::SPOOL;
 use neuroshard_node::pool::FileAccess;
-use neuroshard_train::checkpoint::{self, Retention};
+use neuroshard_train::checkpoint::{self, Retention, SavedCheckpoint, TensorGroup};
 use neuroshard_train::parallel::{HostState, TrainingJob, Zero};
 use neuroshard_train::train::{RunEnding, TrainEvent};
 
@@ -120,13 +120,15 @@ impl PoolLeader {
         readable.push(checkpoints.clone());
         readable.push(RunDir::new(&config.run.dir).lora_base());
         if let StateSource::Parent(path) = &source {
-            readable.push(path.clone());
+            readable.extend(checkpoint_files(path)?);
         }
+        let access = FileAccess { readable, checkpoints: Some(checkpoints) };
+        access.check_links()?;
         let demand = Demand {
             task: Task::new(config, TaskKind::Run(source)),
             sizes: ModelSizes(vec![plan.job()]),
             precision: config.numerics.precision(),
-            access: FileAccess { readable, checkpoints: Some(checkpoints) },
+            access,
             spool: None,
             is_trainer: true,
             deadline: deadline(config.train.wall_clock_s, started),
@@ -215,6 +217,8 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
     let dir = dir.clone();
     // For the checkpoints of replays.
     readable.push(spool.audits_dir());
+    let access = FileAccess { readable, checkpoints: Some(spool.audits_dir()) };
+    access.check_links()?;
     let genesis = Box::new(genesis.clone());
     let idle = *idle;
     // An auditor has no patience for idling, but must wait for its machines if it has work.
@@ -226,7 +230,7 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
         task: Task::new(config, kind),
         sizes,
         precision: config.numerics.precision(),
-        access: FileAccess { readable, checkpoints: Some(spool.audits_dir()) },
+        access,
         spool: Some(spool.clone()),
         is_trainer: *role == TrainerRole::Trainer,
         deadline: idle_end.into_iter().chain(deadline(config.train.wall_clock_s, *started)).min(),
@@ -257,6 +261,14 @@ fn data_files(config: &RunConfig) -> Result<Vec<PathBuf>, Error> {
         files.extend(Manifest::load(dir)?.file_names().map(|name| dir.join(name)));
     }
     Ok(files)
+}
+
+/// The files of the checkpoint in `dir`, without anything else that came with it.
+pub(super) fn checkpoint_files(dir: &Path) -> Result<Vec<PathBuf>, Error> {
+    // Opening it rejects names that leave the directory.
+    let saved = SavedCheckpoint::open_groups(dir, &[TensorGroup::Weights])?;
+    let listed = saved.manifest().files.iter().map(|file| file.name.as_str());
+    Ok(listed.chain(checkpoint::FILES).map(|name| dir.join(name)).collect())
 }
 
 fn warn_of_traffic(TrainingJob { dims, .. }: &TrainingJob) {

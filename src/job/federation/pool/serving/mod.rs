@@ -26,6 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::leader::POLL_PERIOD;
 use super::sizes::{avoid_quarantined, ids};
+use super::workloads::checkpoint_files;
 use super::{PoolLeader, Task, TaskKind};
 use crate::job::federation::FederationError;
 use crate::job::{Error, Model};
@@ -76,10 +77,13 @@ impl<'a> ServingPool<'a> {
         let served = model.served(packed, context)?;
         let checkpoint = pin_checkpoint(model, &pool.dir.join(PINNED))?;
         let base = BaseModel::path_for(model.path());
-        pool.leader.set_access(FileAccess {
-            readable: vec![checkpoint.clone(), base.clone()],
-            checkpoints: None,
-        });
+        let mut readable = checkpoint_files(&checkpoint)?;
+        if model.dims().lora.is_some() {
+            readable.extend(checkpoint_files(&base)?);
+        }
+        let access = FileAccess { readable, checkpoints: None };
+        access.check_links()?;
+        pool.leader.set_access(access);
         let task =
             ServingTask { checkpoint, base, model: served.hash, context, layers: Vec::new() };
         let own = Arc::new(Mutex::new(HeldStage::new(model.kernels.clone())));
