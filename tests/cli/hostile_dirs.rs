@@ -93,6 +93,21 @@ fn linked_checkpoint_directory_is_rejected() {
     train(&dir.join("new"), &[]).refused(1, &["new/checkpoints", "symlink to"]);
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn empty_attachment_cannot_link_to_the_environment() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    symlink("/proc/self/environ", checkpoint(dir).join("notes")).unwrap();
+    let entry =
+        json!({"name": "notes", "size_bytes": 0, "head_bytes": 0, "head_hash": hash_bytes(&[])});
+    forge(dir, |manifest| manifest["files"].as_array_mut().unwrap().push(entry));
+    let ran = run(dir, &format!("train tuned {TUNE}"));
+    assert!(!dir.join("tuned/lora-base/notes").exists());
+    ran.refused(1, &["notes", "symlink"]);
+}
+
+#[cfg(feature = "federation")]
 #[test]
 fn pool_rejects_linked_files_before_it_starts() {
     let temp = pretrained(&[]);

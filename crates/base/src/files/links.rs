@@ -1,34 +1,41 @@
 //! Symlinks in a stranger's directory. One may point at the reader's secrets, in the hope that they
 //! end up in an export, a report or a federation's bundle, or at a file that is to be destroyed.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 /// Whether `path` is a symlink to anything but a blob of the Hub cache or of git-annex. Even a
 /// sibling is untrusted, since the reader may create a key there. A dangling link is not: reading
 /// it reports that.
 pub fn is_untrusted_link(path: &Path) -> bool {
-    if !path.is_symlink() {
-        return false;
-    }
-    let (dir, target) = match [&path.with_file_name("."), path].map(fs::canonicalize) {
-        [Ok(dir), Ok(target)] => (dir, target),
-        _ => return path.exists(),
-    };
-    // `MODEL/snapshots/REVISION/NAME` leads into `MODEL/blobs`, or into the `blobs` of all models.
-    let caches = dir.ancestors().skip_while(|it| !it.ends_with("snapshots")).skip(1).take(2);
-    let mut stores =
-        caches.map(|cache| cache.join("blobs")).chain([dir.join(".git/annex/objects")]);
-    !(is_named_by_hash(&target) && stores.any(|store| target.starts_with(store)))
+    check_link(path).is_err()
 }
 
 /// Checks a file that is about to be read. Fails if it [is untrusted](is_untrusted_link).
 pub fn check_link(path: &Path) -> io::Result<()> {
-    if is_untrusted_link(path) {
-        let why = "an untrusted symlink; if its target is no secret, replace it with a copy";
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+    match resolve_trusted_link(path) {
+        Err(error) if path.exists() => Err(error),
+        _ => Ok(()),
     }
-    Ok(())
+}
+
+/// Returns `path`, or its target if it is a trusted symlink. Unlike [`check_link`], this also fails
+/// for a dangling link, whose target could appear before it is opened.
+pub fn resolve_trusted_link(path: &Path) -> io::Result<PathBuf> {
+    if !path.is_symlink() {
+        return Ok(path.to_owned());
+    }
+    let dir = fs::canonicalize(path.with_file_name("."))?;
+    let target = fs::canonicalize(path)?;
+    // `MODEL/snapshots/REVISION/NAME` leads into `MODEL/blobs`, or into the `blobs` of all models.
+    let caches = dir.ancestors().skip_while(|it| !it.ends_with("snapshots")).skip(1).take(2);
+    let mut stores =
+        caches.map(|cache| cache.join("blobs")).chain([dir.join(".git/annex/objects")]);
+    if is_named_by_hash(&target) && stores.any(|store| target.starts_with(store)) {
+        return Ok(target);
+    }
+    let why = "an untrusted symlink; if its target is no secret, replace it with a copy";
+    Err(io::Error::new(io::ErrorKind::InvalidInput, why))
 }
 
 /// Checks a path that is about to be modified in place. Fails if it is any symlink, even a dangling
@@ -57,6 +64,15 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+
+    #[test]
+    fn dangling_link_does_not_resolve() {
+        let temp = tempfile::tempdir().unwrap();
+        let link = temp.path().join("link");
+        symlink("absent", &link).unwrap();
+        check_link(&link).unwrap();
+        assert_eq!(resolve_trusted_link(&link).unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
 
     #[test]
     fn links_may_lead_only_to_blobs() {

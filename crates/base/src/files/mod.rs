@@ -28,7 +28,7 @@ pub use dir::{
 };
 pub use journaled::{AppendFile, JournaledFile};
 pub use kept::{keep, restore_kept};
-pub use links::{check_link, is_untrusted_link, reject_link};
+pub use links::{check_link, is_untrusted_link, reject_link, resolve_trusted_link};
 pub use lock::DirLock;
 pub use retry::{
     FileBackoff, are_retries_enabled, enable_retries, is_transient, optional, retry,

@@ -107,13 +107,11 @@ impl FileAccess {
         else {
             return Err(io::Error::other("the pool's leader does not serve this file"));
         };
-        let mut prefix = root.clone();
-        files::check_link(&prefix)?;
+        let mut prefix = files::resolve_trusted_link(root)?;
         for name in path.iter().skip(root.iter().count()) {
             // Stopping at the first missing directory bounds the work for a very long path.
             prefix.metadata()?;
-            prefix.push(name);
-            files::check_link(&prefix)?;
+            prefix = files::resolve_trusted_link(&prefix.join(name))?;
         }
         OpenOptions::new().read(true).write(writes).open(prefix)
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::files::{Storage, StoredFile};
+use neuroshard_base::files::{Storage, StoredFile, check_link};
 use neuroshard_kernels::tensor::Shape;
 
 use super::manifest::{FileEntry, Manifest, TensorEntry};
@@ -239,6 +239,10 @@ fn open_file(storage: &Storage, dir: &Path, entry: &FileEntry) -> Result<StoredF
     let got = file.size_bytes().map_err(Error::io("inspect", &path))?;
     if got != entry.size_bytes {
         return Err(Error::WrongSize { path, want: entry.size_bytes, got });
+    }
+    if got == 0 {
+        // Files in /proc claim to be empty, so the hash would not cover what a copy reads.
+        check_link(&path).map_err(Error::io("open", &path))?;
     }
     if entry.head_bytes > entry.size_bytes {
         let why = "its header is longer than the file".into();
