@@ -116,7 +116,7 @@ fn pool_rejects_linked_files_before_it_starts() {
     for link in [dir.join("text/shard-000000.tokens"), checkpoint(dir).join("manifest.json")] {
         fs::rename(&link, &moved).unwrap();
         symlink(&moved, &link).unwrap();
-        let train = "train new --from r --set data.dir=text --set train.steps=1";
+        let train = "train new --from r --set data.dir=text --set train.steps=3";
         let name = link.file_name().unwrap().to_str().unwrap();
         let ran = run(dir, &format!("{train} --pool --listen 127.0.0.1:0"));
         ran.refused(1, &[name, "symlink"]);
