@@ -107,6 +107,52 @@ fn empty_attachment_cannot_link_to_the_environment() {
     ran.refused(1, &["notes", "symlink"]);
 }
 
+/// A relative symlink would have another target in `lora-base`.
+#[cfg(target_os = "linux")]
+#[test]
+fn lora_base_links_the_verified_file_instead_of_its_symlink() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    fs::write(dir.join("secret"), SECRET).unwrap();
+    // Together the two halves exceed PATH_MAX, so the file opens but has no canonical path.
+    let half = vec!["d".repeat(200); 12].join("/");
+    fs::create_dir_all(dir.join(&half)).unwrap();
+    symlink(&half, dir.join("short")).unwrap();
+    let decoy = dir.join("short").join(&half).join("decoy");
+    fs::create_dir_all(decoy.parent().unwrap()).unwrap();
+    fs::write(&decoy, "x").unwrap();
+    symlink(&decoy, dir.join("r/secret")).unwrap();
+    symlink("../../secret", checkpoint(dir).join("notes")).unwrap();
+    let entry =
+        json!({"name": "notes", "size_bytes": 1, "head_bytes": 1, "head_hash": hash_bytes(b"x")});
+    forge(dir, |manifest| manifest["files"].as_array_mut().unwrap().push(entry));
+    let ran = run(dir, &format!("train tuned {TUNE}"));
+    assert_eq!(fs::read_to_string(dir.join("tuned/lora-base/notes")).unwrap(), "x");
+    ran.ok();
+}
+
+#[test]
+fn linked_private_weights_are_neither_adopted_nor_served() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    let weights = checkpoint(dir).join("weights.safetensors");
+    let private = dir.join("private");
+    fs::rename(&weights, &private).unwrap();
+    symlink(&private, &weights).unwrap();
+    let original = fs::read(&private).unwrap();
+    let mut other = original.clone();
+    *other.last_mut().unwrap() ^= 1;
+    fs::write(&private, other).unwrap();
+    let ran = run(dir, &format!("train tuned {TUNE}"));
+    assert!(!dir.join("tuned/lora-base").exists());
+    ran.refused(1, &["weights.safetensors"]);
+    if cfg!(feature = "federation") {
+        fs::write(&private, original).unwrap();
+        run(dir, "serve r --address 127.0.0.1:0 --pool --pool-dir pool --listen 127.0.0.1:0")
+            .refused(1, &["weights.safetensors", "symlink"]);
+    }
+}
+
 #[cfg(feature = "federation")]
 #[test]
 fn pool_rejects_linked_files_before_it_starts() {

@@ -2,14 +2,17 @@
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
-use std::fs::{File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
-use super::{locked, open_regular, retry};
+use rustix::fs::{AtFlags, CWD, linkat};
+
+use super::{if_found, locked, open_regular, retry};
 
 /// How a rank reaches the files of its job: datasets, checkpoints and a federation's history.
 #[derive(Clone, Debug, Default)]
@@ -53,6 +56,10 @@ struct ReadOnlyFile {
     file: Mutex<Arc<File>>,
     size_bytes: u64,
     modified: SystemTime,
+    /// Its read and write permissions.
+    mode: u32,
+    /// Another user can forge a size and a time, but not this. Inode numbers may not be stable.
+    owner: u32,
 }
 
 #[derive(Debug)]
@@ -167,6 +174,48 @@ impl StoredFile {
             Place::Remote(file) => file.files.write(&file.path, offset, bytes),
         }
     }
+
+    /// Creates the hard link `to`, which is never a symlink. On Linux it links the open file, even
+    /// if its path now leads elsewhere.
+    ///
+    /// # Errors
+    /// If `to` exists or is on another file system, or this file is deleted, remote or writable.
+    pub fn hard_link(&self, to: &Path) -> io::Result<()> {
+        let source = self.read_only()?;
+        let file = locked(&source.file);
+        let from = if cfg!(target_os = "linux") {
+            format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+        } else {
+            source.path.clone()
+        };
+        Ok(linkat(CWD, &from, CWD, to, AtFlags::SYMLINK_FOLLOW)?)
+    }
+
+    /// Replaces `to` with a synced copy of the open file, without widening its permissions.
+    ///
+    /// # Errors
+    /// If a read or write fails, or this file is remote or writable.
+    pub fn copy(&self, to: &Path) -> io::Result<()> {
+        let source = self.read_only()?;
+        // Truncating `to` would write through a link.
+        if_found(fs::remove_file(to))?;
+        let copy = OpenOptions::new().write(true).create_new(true).mode(source.mode).open(to)?;
+        let mut buffer = vec![0; COPY_BYTES];
+        for offset in (0..source.size_bytes).step_by(COPY_BYTES) {
+            let chunk = &mut buffer[..COPY_BYTES.min((source.size_bytes - offset) as usize)];
+            // Within the caller's `retry`, `read` makes one attempt and would keep a stale handle.
+            source.read(chunk, offset).inspect_err(|_| _ = source.reopen())?;
+            copy.write_all_at(chunk, offset)?;
+        }
+        copy.sync_all()
+    }
+
+    fn read_only(&self) -> io::Result<&ReadOnlyFile> {
+        match &*self.0 {
+            Place::ReadOnly(file) => Ok(file),
+            _ => Err(io::ErrorKind::Unsupported.into()),
+        }
+    }
 }
 
 impl ReadOnlyFile {
@@ -179,6 +228,8 @@ impl ReadOnlyFile {
             file,
             size_bytes: found.len(),
             modified: found.modified()?,
+            mode: found.mode() & 0o666,
+            owner: found.uid(),
         })
     }
 
@@ -195,7 +246,10 @@ impl ReadOnlyFile {
 
     fn reopen(&self) -> io::Result<()> {
         let new = Self::open(&self.path)?;
-        if new.size_bytes != self.size_bytes || new.modified != self.modified {
+        if new.size_bytes != self.size_bytes
+            || new.modified != self.modified
+            || new.owner != self.owner
+        {
             return Err(io::Error::new(
                 io::ErrorKind::NotFound,
                 "it was replaced while it was read",
@@ -238,9 +292,12 @@ impl RemoteFile {
 const WINDOW_BYTES: u64 = 512 << 10;
 /// Threads that decode neighbouring blocks read on both sides of a window's end.
 const WINDOWS: usize = 2;
+/// The default stripe size of Lustre.
+const COPY_BYTES: usize = 1 << 20;
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::{PermissionsExt, symlink};
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
@@ -261,6 +318,43 @@ mod tests {
         fn write(&self, _: &Path, _: u64, _: &[u8]) -> io::Result<()> {
             unreachable!("the test only reads")
         }
+    }
+
+    #[test]
+    fn links_and_copies_ignore_a_swapped_path() {
+        let temp = tempfile::tempdir().unwrap();
+        let [path, moved, secret, link, copy] =
+            ["path", "moved", "secret", "link", "copy"].map(|name| temp.path().join(name));
+        let bytes: Vec<u8> = (0..2 * COPY_BYTES + 777).map(|i| (i % 251) as u8).collect();
+        fs::write(&path, &bytes).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o4700)).unwrap();
+        fs::write(&secret, "secret").unwrap();
+        let file = Storage::Shared.open(&path).unwrap();
+        fs::rename(&path, &moved).unwrap();
+        symlink(&secret, &path).unwrap();
+        symlink(&secret, &copy).unwrap();
+
+        file.copy(&copy).unwrap();
+        assert!(fs::read(&copy).unwrap() == bytes);
+        assert_eq!(copy.metadata().unwrap().mode() & 0o7777, 0o600);
+        assert_eq!(fs::read(&secret).unwrap(), b"secret");
+        if cfg!(target_os = "linux") {
+            file.hard_link(&link).unwrap();
+            assert_eq!(link.symlink_metadata().unwrap().ino(), moved.metadata().unwrap().ino());
+        }
+    }
+
+    #[test]
+    fn failed_copy_renews_the_source_handle() {
+        let temp = tempfile::tempdir().unwrap();
+        let [path, copy] = ["path", "copy"].map(|name| temp.path().join(name));
+        fs::write(&path, "weights").unwrap();
+        let file = Storage::Shared.open(&path).unwrap();
+        let unreadable = OpenOptions::new().write(true).open(&path).unwrap();
+        *locked(&file.read_only().unwrap().file) = Arc::new(unreadable);
+        file.copy(&copy).unwrap_err();
+        file.copy(&copy).unwrap();
+        assert_eq!(fs::read(&copy).unwrap(), b"weights");
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::files::Storage;
+use neuroshard_base::files::{Storage, StoredFile};
 use serde::{Deserialize, Serialize};
 
 use super::digest::ARITHMETIC;
@@ -110,6 +110,11 @@ impl Manifest {
 
     /// Like [`Self::read`], for a checkpoint in `storage`.
     pub fn read_in(storage: &Storage, dir: &Path) -> Result<Self, Error> {
+        Self::open_in(storage, dir).map(|(manifest, _)| manifest)
+    }
+
+    /// Like [`Self::read_in`], but also returns the open file.
+    pub(super) fn open_in(storage: &Storage, dir: &Path) -> Result<(Self, StoredFile), Error> {
         let path = dir.join(FILE);
         let malformed = |why: String| Error::Malformed { path: path.clone(), why };
         let file = match storage.open(&path) {
@@ -142,16 +147,7 @@ impl Manifest {
                 manifest.arithmetic
             )));
         }
-        Ok(manifest)
-    }
-
-    /// The names of the manifest, the weights and the attachments. Copy only these: no hash covers
-    /// an unlisted file, so it may be a symlink to a secret.
-    pub fn model_files(&self) -> impl Iterator<Item = &str> {
-        let moments =
-            [TensorGroup::FirstMoments, TensorGroup::SecondMoments].map(TensorGroup::file);
-        let names = self.files.iter().map(|file| file.name.as_str());
-        names.filter(move |name| !moments.contains(name)).chain([FILE])
+        Ok((manifest, file))
     }
 
     /// The entry of file `name`.

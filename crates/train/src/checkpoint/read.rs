@@ -15,6 +15,7 @@ use crate::collective::{Communicator, agree_after_io, run_on_rank_zero};
 pub struct SavedCheckpoint {
     path: PathBuf,
     manifest: Manifest,
+    manifest_file: StoredFile,
     /// The manifest's tensors.
     table: Vec<TensorSpec>,
     /// The groups whose files are open.
@@ -36,7 +37,7 @@ impl SavedCheckpoint {
 
     /// Like [`Self::open_groups`], for a checkpoint in `storage`.
     pub fn open_in(storage: &Storage, path: &Path, groups: &[TensorGroup]) -> Result<Self, Error> {
-        let manifest = Manifest::read_in(storage, path)?;
+        let (manifest, manifest_file) = Manifest::open_in(storage, path)?;
         check_file_list(path, &manifest.files)?;
         let is_file_of =
             |groups: &[TensorGroup], name: &str| groups.iter().any(|g| g.file() == name);
@@ -49,7 +50,7 @@ impl SavedCheckpoint {
         let path = path.to_owned();
         let table = Vec::new();
         let groups = groups.to_vec();
-        let mut saved = Self { path, manifest, table, groups, files };
+        let mut saved = Self { path, manifest, manifest_file, table, groups, files };
         saved.check_layout()?;
         let row = |entry: &TensorEntry| TensorSpec {
             group: entry.group,
@@ -98,6 +99,17 @@ impl SavedCheckpoint {
 
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
+    }
+
+    /// The open manifest, weights and attachments, with their names. Link or copy only these: a
+    /// path in the directory may lead to a secret instead of the file that was checked.
+    pub fn model_files(&self) -> impl Iterator<Item = (&str, &StoredFile)> {
+        let moments =
+            [TensorGroup::FirstMoments, TensorGroup::SecondMoments].map(TensorGroup::file);
+        let files = self.files.iter().map(|(name, file)| (name.as_str(), file));
+        files
+            .filter(move |(name, _)| !moments.contains(name))
+            .chain([(super::manifest::FILE, &self.manifest_file)])
     }
 
     /// Checks that the tensors of `groups` match the parameters `expected`. This is cheap; call it
@@ -241,7 +253,7 @@ fn open_file(storage: &Storage, dir: &Path, entry: &FileEntry) -> Result<StoredF
         return Err(Error::WrongSize { path, want: entry.size_bytes, got });
     }
     if got == 0 {
-        // Files in /proc claim to be empty, so the hash would not cover what a copy reads.
+        // Anyone knows this hash, and the target may be in /proc or be filled later.
         check_link(&path).map_err(Error::io("open", &path))?;
     }
     if entry.head_bytes > entry.size_bytes {

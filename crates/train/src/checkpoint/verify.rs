@@ -77,6 +77,26 @@ impl SavedCheckpoint {
         }
     }
 
+    /// Reads and hashes all weights on this rank alone, in bounded memory.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] if one differs from the manifest, or the error of a failed read.
+    pub(crate) fn verify_weights(&self) -> Result<(), Error> {
+        const PART_ELEMENTS: usize = 1 << 20;
+        let mut buffer = vec![0.0; PART_ELEMENTS];
+        let rows = self.table().iter().enumerate();
+        for (tensor, row) in rows.filter(|(_, row)| row.group == TensorGroup::Weights) {
+            let mut hasher = Hasher::new(Domain::CheckpointData);
+            for first in (0..row.shape.len()).step_by(PART_ELEMENTS) {
+                let part = &mut buffer[..PART_ELEMENTS.min(row.shape.len() - first)];
+                self.read_elements(tensor, first, part)?;
+                hasher.update_rayon(bytemuck::cast_slice(part));
+            }
+            self.compare(tensor, hasher.finish())?;
+        }
+        Ok(())
+    }
+
     /// Reads a tensor of the table from its element `first` on, without verifying it.
     fn read_elements(&self, tensor: usize, first: usize, values: &mut [f32]) -> Result<(), Error> {
         let entry = &self.manifest().tensors[tensor];

@@ -3,7 +3,6 @@
 //! Its checkpoints hold only the adapter. The base model's weights are hard-linked into the run
 //! directory once, so they take no space, and outlast the run that they came from.
 
-use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::error_chain;
@@ -102,15 +101,15 @@ pub(super) fn link_base(parent: &SavedCheckpoint, dir: &RunDir) -> Result<(), Er
     let inherited = BaseModel::path_for(parent.path());
     let inherited = BaseModel::open(&Storage::Shared, &inherited, &saved_dims(parent)?)?;
     let source = inherited.as_ref().map_or(parent, |base| &base.saved);
+    // Opening checks only the header, which any private model of this shape would match.
+    source.verify_weights()?;
     // An earlier start may have been interrupted.
     files::remove_dir(&dir.lora_base())?;
     let staged = StagedDir::create(&dir.lora_base())?;
-    for name in source.manifest().model_files() {
-        let from = files::follow_link(&source.path().join(name));
+    for (name, file) in source.model_files() {
         let to = staged.dir().join(name);
-        if fs::hard_link(&from, &to).is_err() {
-            let copy = || fs::copy(&from, &to).and_then(|_| File::open(&to)?.sync_all());
-            files::retry(&to, copy).map_err(files::Error::new("write", &to))?;
+        if file.hard_link(&to).is_err() {
+            files::retry(&to, || file.copy(&to)).map_err(files::Error::new("write", &to))?;
         }
     }
     Ok(staged.publish()?)

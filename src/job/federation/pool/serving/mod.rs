@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::{fs, thread};
+use std::thread;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
@@ -189,13 +189,12 @@ impl<'a> ServingPool<'a> {
 /// has pruned it. Returns the directory to serve.
 fn pin_checkpoint(model: &Model, pinned: &Path) -> Result<PathBuf, Error> {
     let checkpoint = model.path();
+    // Once pinned, the target of a symlink would pass for a regular file.
+    FileAccess { readable: checkpoint_files(checkpoint)?, checkpoints: None }.check_links()?;
     files::remove_dir(pinned)?;
     files::create_dir(pinned, 0o700)?;
-    for name in model.checkpoint.manifest().model_files() {
-        let source = files::follow_link(&checkpoint.join(name));
-        if source.is_file()
-            && let Err(why) = fs::hard_link(source, pinned.join(name))
-        {
+    for (name, file) in model.checkpoint.model_files() {
+        if let Err(why) = file.hard_link(&pinned.join(name)) {
             tracing::warn!(
                 "cannot link {} into --pool-dir ({why}); it must stay while the pool serves",
                 checkpoint.display()
