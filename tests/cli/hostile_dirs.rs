@@ -132,6 +132,35 @@ fn lora_base_links_the_verified_file_instead_of_its_symlink() {
 }
 
 #[test]
+fn unhashed_header_is_rejected() {
+    let temp = pretrained(&[]);
+    forge(temp.path(), |manifest| {
+        manifest["files"][0]["head_bytes"] = 0.into();
+        manifest["files"][0]["head_hash"] = json!(hash_bytes(&[]));
+    });
+    run(temp.path(), "checkpoint verify r").refused(1, &["only a part of its header"]);
+}
+
+#[test]
+fn tensors_must_be_in_the_file_of_their_group() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    let names = ["weights.safetensors", "optimizer.safetensors"];
+    let [weights, optimizer] = names.map(|name| checkpoint(dir).join(name));
+    let moments = fs::read(&optimizer).unwrap();
+    fs::rename(&weights, &optimizer).unwrap();
+    fs::write(&weights, moments).unwrap();
+    forge(dir, |manifest| {
+        for file in manifest["files"].as_array_mut().unwrap() {
+            if let Some(index) = names.iter().position(|name| file["name"] == *name) {
+                file["name"] = names[1 - index].into();
+            }
+        }
+    });
+    run(dir, "checkpoint verify r").refused(1, &["is not where the manifest says"]);
+}
+
+#[test]
 fn linked_private_weights_are_neither_adopted_nor_served() {
     let temp = pretrained(&[]);
     let dir = temp.path();

@@ -184,7 +184,10 @@ impl SavedCheckpoint {
         let mut left = BTreeMap::new();
         for group in &self.groups {
             let (path, file) = self.file(*group)?;
-            left.extend(offsets(&path, file)?);
+            let hashed_bytes = self.manifest.file(group.file()).map_or(0, |it| it.head_bytes);
+            for (key, range) in offsets(&path, file, hashed_bytes)? {
+                left.insert((group.file(), key), range);
+            }
         }
         let weights = self.manifest.tensors.iter().filter(|t| t.group == TensorGroup::Weights);
         let shapes: BTreeMap<_, _> = weights.map(|entry| (&entry.name, &entry.shape)).collect();
@@ -194,7 +197,8 @@ impl SavedCheckpoint {
                 (_, None) => false,
                 (Some(offset), Some(size)) => {
                     let size = entry.dtype.stored_bytes(size);
-                    !self.has(entry.group) || left.remove(&key) == Some((offset, size))
+                    !self.has(entry.group)
+                        || left.remove(&(entry.group.file(), key.clone())) == Some((offset, size))
                 }
                 // The stored weight bounds the size of its moments.
                 (None, Some(_)) => {
@@ -210,8 +214,8 @@ impl SavedCheckpoint {
         }
         match left.into_keys().next() {
             None => Ok(()),
-            Some(key) => Err(Error::Malformed {
-                path: self.path.clone(),
+            Some((file, key)) => Err(Error::Malformed {
+                path: self.path.join(file),
                 why: format!("tensor {key} is not in the manifest"),
             }),
         }
@@ -267,10 +271,19 @@ fn open_file(storage: &Storage, dir: &Path, entry: &FileEntry) -> Result<StoredF
     Ok(file)
 }
 
-/// Offset in the file and size of every tensor of a safetensors file, in bytes, by name.
-fn offsets(path: &Path, file: &StoredFile) -> Result<BTreeMap<String, (u64, u64)>, Error> {
+/// Offset in the file and size of every tensor of a safetensors file, in bytes, by name. Fails
+/// unless the header lies within the first `hashed_bytes`.
+fn offsets(
+    path: &Path,
+    file: &StoredFile,
+    hashed_bytes: u64,
+) -> Result<BTreeMap<String, (u64, u64)>, Error> {
     let size_bytes = file.size_bytes().map_err(Error::io("inspect", path))?;
     let (head_bytes, metadata) = header(path, file, size_bytes)?;
+    if hashed_bytes < head_bytes {
+        let why = "the manifest's hash covers only a part of its header".into();
+        return Err(Error::Malformed { path: path.to_owned(), why });
+    }
     let place = |(name, info): (String, &safetensors::tensor::TensorInfo)| {
         let (start, end) = info.data_offsets;
         (name, (head_bytes + start as u64, (end - start) as u64))
