@@ -27,7 +27,6 @@ for argument in "$@"; do
   fi
 done
 
-# A lighter build than --release, which trains faster but takes longer to compile.
-cargo build --profile quickstart --locked
+cargo build --locked
 echo "Ctrl-C stops all members; ./scripts/quickstart.sh --resume continues"
-exec "${CARGO_TARGET_DIR:-target}"/quickstart/neuroshard localnet --dir "$dir" "${arguments[@]}"
+exec "${CARGO_TARGET_DIR:-target}"/debug/neuroshard localnet --dir "$dir" "${arguments[@]}"
