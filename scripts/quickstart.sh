@@ -3,8 +3,8 @@
 # Byzantine: its updates are rejected, and an auditor challenges one of its spans and wins the dispute with a fraud proof.
 # It is slashed and suspended, and the other nodes vote to remove it. `neuroshard audit verify FILE` checks the proof
 # offline; its path is printed at the end. With --lie staller or --lie conceder, the member avoids the proof instead.
-# After the build it takes three minutes, or up to six if the audit lottery is slow to draw that member. It prints samples
-# from the model before, during and after training.
+# It ends soon after the removal, about a minute after the build, and prints samples from the model before and after
+# training. With --minutes 5, it trains on until the model writes readable stories.
 #
 #   scripts/quickstart.sh [--resume] [ARGUMENTS of `neuroshard localnet`]
 #
@@ -27,6 +27,7 @@ for argument in "$@"; do
   fi
 done
 
-cargo build --locked
+# scripts/test.sh reuses this build. A first build is faster without incremental state.
+CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} cargo build --locked
 echo "Ctrl-C stops all members; ./scripts/quickstart.sh --resume continues"
 exec "${CARGO_TARGET_DIR:-target}"/debug/neuroshard localnet --dir "$dir" "${arguments[@]}"

@@ -22,7 +22,7 @@ require_cc
 [ -n "${NVCC:-}" ] || scripts/setup-cuda.sh
 CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 # Flags such as -C target-cpu=native would tie the program to this machine.
-unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS RUSTC_WORKSPACE_WRAPPER CFLAGS
+unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS RUSTC_WRAPPER RUSTC_WORKSPACE_WRAPPER CFLAGS
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}
 export SOURCE_DATE_EPOCH CARGO_TARGET_DIR CARGO_PROFILE_RELEASE_STRIP=true
 dist=$CARGO_TARGET_DIR/dist

@@ -30,7 +30,7 @@ fi
 require_rust_targets $LINUX $MACOS || skip_all "rustup target add $LINUX $MACOS"
 
 export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc QEMU_LD_PREFIX=/usr/aarch64-linux-gnu
-export RUSTC_WORKSPACE_WRAPPER=$wrapper CARGO_PROFILE_DEV_DEBUG=0
+export RUSTC_WRAPPER=$wrapper
 # The numerical crates are compiled as in a release, because their machine code is under test.
 AS_RELEASE=(--config=profile.dev.package.neuroshard-{kernels,train,diloco}.{opt-level=3,debug-assertions=false,overflow-checks=false}
   --config=profile.dev.package.neuroshard-{kernels,train,diloco}.{incremental=false,codegen-units=16})

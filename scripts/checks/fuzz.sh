@@ -11,7 +11,7 @@ require_cxx
 cp Cargo.lock fuzz/
 host=$(rustc -vV | sed -n 's/^host: //p')
 CARGO_TARGET_DIR=$out share_fatbins "$PWD/target" "$host"
-RUSTC_WORKSPACE_WRAPPER='' RUSTC_WRAPPER=$PWD/fuzz/rustc.sh \
+RUSTC_WRAPPER=$PWD/fuzz/rustc.sh \
   cargo build --manifest-path fuzz/Cargo.toml --target "$host" --target-dir $out
 
 # Older golden messages have a quorum's signatures on a block that is invalid now, which rightly stops a replica.

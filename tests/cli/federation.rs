@@ -1,9 +1,13 @@
 //! Setup mistakes in a federation: the error names the remedy, and nothing is left on disk.
 
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::path::Path;
+use std::process::{Command, Stdio};
 
-use crate::process::{Ran, neuroshard};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::process::{PROGRAM, Ran, neuroshard};
 use crate::starts::run_in;
 
 /// Writes a genesis file for one member.
@@ -313,6 +317,27 @@ fn a_localnet_ends_with_its_run_and_restarts_without_its_attacker() {
     assert!(printed.contains("removed        david"), "{printed}");
     assert!(printed.contains("all 3 members"), "{printed}");
     assert!(Path::new(proof).exists(), "the node restores the file");
+}
+
+#[test]
+fn a_localnet_that_is_stopped_during_a_dispute_says_so() {
+    let temp = tempfile::tempdir().unwrap();
+    let mut localnet = Command::new(PROGRAM);
+    localnet.args(["localnet", "--lie=staller", "--dir"]).arg(temp.path().join("f"));
+    // A staller never answers, and with this window it does not time out either.
+    localnet.args(small_settings("federation.audit_window_s=600"));
+    let mut localnet = localnet.stdout(Stdio::piped()).spawn().unwrap();
+    let mut printed = String::new();
+    for line in BufReader::new(localnet.stdout.take().unwrap()).lines().map(Result::unwrap) {
+        if line.contains("david must move within") {
+            kill_process(Pid::from_child(&localnet), Signal::TERM).unwrap();
+        }
+        printed += &format!("{line}\n");
+    }
+    assert!(localnet.wait().unwrap().success(), "{printed}");
+    for words in ["\nopen dispute ", "has challenged david's span", "\nnot removed    david"] {
+        assert!(printed.contains(words), "no `{words}` in {printed}");
+    }
 }
 
 /// Checks `audit verify` on a proof of the localnet in `dir/f`. Returns what the proof shows.

@@ -34,11 +34,7 @@ const TASKS: &[Task] = &[
         run: test::run_step,
     },
     Task { name: "require", help: "install the named tools if they are missing", run: tools::run },
-    Task {
-        name: "path",
-        help: "print this program's path, for RUSTC_WORKSPACE_WRAPPER",
-        run: path,
-    },
+    Task { name: "path", help: "print this program's path, for RUSTC_WRAPPER", run: path },
     // Checks that are steps of `test`.
     Task { name: "check-docs", help: "run every documented command", run: docs::commands::run },
     Task { name: "check-guide", help: "follow the tutorial", run: docs::guide::run },
@@ -82,7 +78,7 @@ fn dispatch(arguments: &[String]) -> Result {
     let Some((name, arguments)) = arguments.split_first() else {
         return help(&[]);
     };
-    if wrapper::is_rustc(name) {
+    if wrapper::is_compiler(name) {
         return wrapper::run(name, arguments);
     }
     let Some(task) = TASKS.iter().find(|task| task.name == name) else {

@@ -153,7 +153,7 @@ fn rust_program(name: &str, version: &str) -> Result {
     println!("conda-forge is not available, so {name} is compiled from source");
     let prefix = dir().join(name);
     let mut install = cmd!("cargo", "install", "--locked", "--debug", "--version", version, name);
-    install.env_remove("RUSTC_WORKSPACE_WRAPPER").env_remove("CARGO_TARGET_DIR");
+    install.env_remove("CARGO_TARGET_DIR");
     install.arg("--root").arg(&prefix).read()?;
     expose(name, &prefix.join("bin").join(name))
 }

@@ -15,7 +15,7 @@ use crate::{Result, workspace};
 
 /// Commands that are not run, and why. The check fails if no page has one of them any more.
 const NOT_RUN: &[(&str, &str)] = &[
-    ("scripts/quickstart.sh", "it builds, and trains for three minutes"),
+    ("scripts/quickstart.sh", "it builds, and trains for minutes"),
     ("scripts/test.sh", "it runs this check"),
     ("scripts/setup-cuda.sh", "it installs a compiler; test.sh runs it"),
     ("bin/cargo", "it builds; test.sh does that"),

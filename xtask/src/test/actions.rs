@@ -11,6 +11,12 @@ use crate::{Result, tools, workspace};
 /// Tells the `tools` step what the selected steps need, as names separated by spaces.
 pub const TOOLS_VARIABLE: &str = "XTASK_TOOLS";
 
+#[rustfmt::skip]
+pub const CLIPPY: &[&str] =
+    &["cargo", "clippy", "--locked", "--workspace", "--all-targets", "--", "-Dwarnings"];
+#[rustfmt::skip]
+pub const CLIPPY_WITHOUT_FEDERATION: &[&str] =
+    &["cargo", "clippy", "--locked", "-pneuroshard", "--no-default-features", "--", "-Dwarnings"];
 pub const DOCTESTS: &[&str] =
     &["cargo", "test", "--locked", "--workspace", "--doc", "--no-fail-fast"];
 pub const HF_CHECK: &[&str] = &["clients-python", "tests/clients/hf_check.py"];
@@ -47,6 +53,12 @@ pub fn cargo_deny() -> Result {
     deny.run()
 }
 
+/// Documents every library into `target/doc`, with warnings denied.
+pub fn rustdoc() -> Result {
+    let mut doc = cmd!("cargo", "doc", "--locked", "--workspace", "--lib", "--no-deps");
+    doc.env("RUSTDOCFLAGS", "-Dwarnings").run()
+}
+
 pub fn book() -> Result {
     cmd!("mdbook", "build", "docs").run()?;
     cmd!("python3", "docs/tools/check_links.py", "target/book").run()
@@ -64,10 +76,6 @@ pub fn end_to_end_tests() -> Result {
 
 pub fn crate_tests() -> Result {
     nextest("not package(=neuroshard)")
-}
-
-pub fn quick_tests() -> Result {
-    nextest("not kind(test) or binary(=ops)")
 }
 
 /// Runs the tests that match a nextest filterset, and fails if there are none.
@@ -124,32 +132,6 @@ pub fn examples() -> Result {
         };
         println!("-- {}", example.name);
         command.run()?;
-    }
-    Ok(())
-}
-
-/// Checks that a run reaches the same state on one rank and on two.
-pub fn small_training() -> Result {
-    let settings = "model.width=24 model.layers=2 model.heads=3 model.kv_heads=1 model.ffn=32 \
-                    model.vocab=64 train.seq_len=16 train.batch_sequences=8 train.steps=50 \
-                    train.eval_every=0 train.eval_sequences=2 device.threads=1 \
-                    parallel.oversubscribe=true parallel.compare_every=5";
-    let program = workspace::program()?;
-    let temp = TempDir::new()?;
-    let state_hash = |ranks: &str| -> Result<String> {
-        let run = temp.path().join(ranks);
-        let sets = settings.split(' ').map(|setting| format!("--set={setting}"));
-        cmd!(&program, "train", &run, "--ranks", ranks).args(sets).run()?;
-        let output =
-            cmd!(&program, "checkpoint", "hash", run.join("checkpoints/00000050")).read()?;
-        let hash = output.split(|c: char| !c.is_ascii_hexdigit()).find(|word| word.len() == 64);
-        Ok(hash.ok_or(format!("no state hash in: {output}"))?.to_owned())
-    };
-    let one = state_hash("1")?;
-    let two = state_hash("2")?;
-    println!("one rank: {one}\ntwo ranks: {two}");
-    if one != two {
-        return Err("the state hashes differ".into());
     }
     Ok(())
 }

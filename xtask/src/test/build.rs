@@ -1,6 +1,5 @@
-//! The one build that all checks share, and what it produced.
+//! The build that the steps of `--all` share, and what it produced.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::symlink;
@@ -10,7 +9,7 @@ use std::process::{Command, Stdio};
 use serde_json::Value;
 
 use crate::process::{cmd, read_file};
-use crate::{Result, tools, workspace};
+use crate::{Result, workspace};
 
 /// Returns the directory in which scripts find each integration test's binary by its name.
 pub fn test_binary_dir() -> PathBuf {
@@ -23,7 +22,6 @@ fn messages_file() -> PathBuf {
 
 /// Builds every target of the workspace.
 pub fn build() -> Result {
-    tools::require(&["clippy"]);
     let dir = test_binary_dir();
     if dir.exists() {
         fs::remove_dir_all(&dir)?;
@@ -37,29 +35,10 @@ pub fn build() -> Result {
     Ok(fs::write(messages_file(), serde_json::to_string(&build.messages)?)?)
 }
 
-/// Fails if rustc or clippy warned during the build. Cargo repeats the warnings of fresh targets.
-pub fn deny_warnings() -> Result {
-    let build = Build::load()?;
-    for (library, _) in build.libraries() {
-        if !build.test_binaries().any(|binary| binary.kind == "lib" && binary.name == library) {
-            return Err(format!("clippy cannot see {library}, which has `test = false`").into());
-        }
-    }
-    let warnings: BTreeSet<_> =
-        build.messages.iter().filter_map(|message| diagnostic(message, "warning")).collect();
-    for warning in &warnings {
-        print!("{warning}");
-    }
-    if !warnings.is_empty() {
-        return Err(format!("{} warnings", warnings.len()).into());
-    }
-    Ok(())
-}
-
-/// Returns the text of a compiler message whose level starts with `level`.
-fn diagnostic<'a>(message: &'a Value, level: &str) -> Option<&'a str> {
+/// Returns the text of a compiler message, if it is an error.
+fn compiler_error(message: &Value) -> Option<&str> {
     let diagnostic = &message["message"];
-    diagnostic["level"].as_str().filter(|found| found.starts_with(level))?;
+    diagnostic["level"].as_str().filter(|level| level.starts_with("error"))?;
     diagnostic["rendered"].as_str()
 }
 
@@ -96,7 +75,7 @@ impl Build {
         let mut messages = Vec::new();
         for line in BufReader::new(child.stdout.take().ok_or("cargo has no stdout")?).lines() {
             let message = serde_json::from_str(&line?)?;
-            if let Some(error) = diagnostic(&message, "error") {
+            if let Some(error) = compiler_error(&message) {
                 eprint!("{error}");
             }
             messages.push(message);
@@ -126,19 +105,6 @@ impl Build {
     /// Returns the `OUT_DIR` of every build script.
     pub fn out_dirs(&self) -> impl Iterator<Item = &Path> {
         self.messages.iter().filter_map(|message| message["out_dir"].as_str()).map(Path::new)
-    }
-
-    /// Returns the `.rmeta` files of the workspace's libraries, by crate name.
-    pub fn libraries(&self) -> impl Iterator<Item = (&str, &Path)> {
-        self.messages.iter().filter_map(|message| {
-            message["package_id"].as_str().filter(|id| id.starts_with("path+"))?;
-            if message["target"]["kind"][0] != "lib" || message["profile"]["test"] != false {
-                return None;
-            }
-            let mut files = message["filenames"].as_array()?.iter().filter_map(Value::as_str);
-            let rmeta = files.find(|file| file.ends_with(".rmeta"))?;
-            Some((message["target"]["name"].as_str()?, Path::new(rmeta)))
-        })
     }
 
     /// Returns the binaries of unit tests and integration tests.

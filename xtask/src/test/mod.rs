@@ -1,8 +1,8 @@
 //! `cargo xtask test`: runs the checks in parallel and reports what failed and what was skipped.
 
 mod actions;
+mod basic;
 pub mod build;
-mod replay;
 mod report;
 mod schedule;
 mod steps;
@@ -15,28 +15,28 @@ use std::time::SystemTime;
 use std::{env, fs};
 
 use self::report::Report;
-use self::steps::{STEPS, Step};
+use self::steps::{STEPS, Slot, Step, Tier};
 use crate::skips::Policy;
 use crate::{Result, workspace};
 
 const USAGE: &str = "\
-Usage: scripts/test.sh [quick | STEP...] [OPTIONS]     (or: cargo xtask test ...)
+Usage: scripts/test.sh [--all | --full | STEP...] [OPTIONS]     (or: cargo xtask test ...)
 
-Without arguments, runs every step with a random sample of the long sweeps. Missing tools are
-installed. The logs are in target/steps.
+Without arguments, tests every crate and runs one end-to-end case of each main system. That needs
+only Rust and a C compiler. The logs are in target/steps.
 
-  quick        run formatting, clippy, unit tests, operations and one small training
+  --all        run everything that CI runs, with a random sample of the long sweeps. This installs
+               the tools that are missing, and the network labs need root
+  --full       also run the complete sweeps, fuzzing, Arm under qemu and the GPU check's dry run
   STEP...      run only these steps and their prerequisites
   --skip STEP  leave a step out, even if another needs it
   --list       list the steps that would run
-  --full       run the complete sweeps, and also fuzzing, Arm under qemu and the GPU check's dry run
   --seed N     repeat the sample of an earlier run
   --strict     fail on any skip that is not listed in .ci/allowed-skips.txt, as CI does";
 
 #[derive(Default)]
 struct Options {
-    quick: bool,
-    full: bool,
+    tier: Tier,
     strict: bool,
     list: bool,
     seed: Option<u64>,
@@ -51,8 +51,8 @@ impl Options {
         while let Some(argument) = arguments.next() {
             let mut value = || arguments.next().ok_or(format!("{argument} needs a value"));
             match argument.as_str() {
-                "quick" => options.quick = true,
-                "--full" => options.full = true,
+                "--all" => options.tier = options.tier.max(Tier::All),
+                "--full" => options.tier = Tier::Full,
                 "--strict" => options.strict = true,
                 "--list" => options.list = true,
                 "--seed" => {
@@ -77,11 +77,11 @@ impl Options {
                 wanted.extend(steps::find(name)?.after);
             }
         }
-        if self.quick {
-            names.extend(steps::QUICK);
-        } else if self.only.is_empty() {
-            let in_run = |step: &&Step| step.is_in_complete_run(self.full, self.skipped.is_empty());
-            names.extend(STEPS.iter().filter(in_run).map(|step| step.name));
+        if self.only.is_empty() {
+            // The search for unrun tests makes sense only if no step is left out.
+            let applies = |step: &&Step| step.slot != Slot::Last || self.skipped.is_empty();
+            let steps = STEPS.iter().filter(|step| step.is_in(self.tier)).filter(applies);
+            names.extend(steps.map(|step| step.name));
         }
         names.retain(|name| !self.skipped.contains(name));
         if names.is_empty() {
@@ -107,7 +107,12 @@ pub fn run(arguments: &[String]) -> Result {
     }
     let policy = if options.strict { Policy::strict()? } else { Policy::Lenient };
     let seed = options.seed.unwrap_or(SystemTime::UNIX_EPOCH.elapsed()?.subsec_micros().into());
-    println!("the seed of the samples is {seed} (--seed {seed} repeats them)");
+    let is_basic = options.tier == Tier::Basic && options.only.is_empty();
+    if is_basic {
+        println!("{}", basic::INTRODUCTION);
+    } else {
+        println!("the seed of the samples is {seed} (--seed {seed} repeats them)");
+    }
     if log_dir().exists() {
         fs::remove_dir_all(log_dir())?;
     }
@@ -116,6 +121,9 @@ pub fn run(arguments: &[String]) -> Result {
     let mut report = Report::new(policy);
     schedule::run(&steps, &environment(&options, &steps, seed)?, &mut report)?;
     print!("{}", report.summary());
+    if is_basic {
+        println!("\n{}", basic::WHAT_ALL_ADDS);
+    }
     if !report.has_passed() {
         // An error message would follow the summary's last line, which is for machines.
         std::process::exit(1);
@@ -139,7 +147,8 @@ fn environment(options: &Options, steps: &[&Step], seed: u64) -> Result<Environm
     let tools: Vec<_> = steps.iter().flat_map(|step| step.tools).copied().collect();
     let mut variables: Environment = vec![
         ("XTASK", xtask.clone().into()),
-        ("RUSTC_WORKSPACE_WRAPPER", xtask.into()),
+        // Another wrapper, such as sccache, stays. The tests then take longer to compile.
+        ("RUSTC_WRAPPER", env::var_os("RUSTC_WRAPPER").unwrap_or(xtask.into())),
         (actions::TOOLS_VARIABLE, tools.join(" ").into()),
         ("NEUROSHARD", debug.join("neuroshard").into()),
         ("NEUROSHARD_BIN", debug.join("neuroshard").into()),
@@ -151,7 +160,7 @@ fn environment(options: &Options, steps: &[&Step], seed: u64) -> Result<Environm
         ("CUDA_VISIBLE_DEVICES", "".into()),
         ("CARGO_TERM_COLOR", "never".into()),
     ];
-    if options.full {
+    if options.tier == Tier::Full {
         variables.push(("NEUROSHARD_TEST_FULL", "1".into()));
     }
     Ok(variables)
@@ -193,15 +202,20 @@ mod tests {
 
     #[test]
     fn only_complete_runs_look_for_unrun_tests() {
-        assert!(select("--strict").unwrap().contains(&"unrun-tests"));
+        assert!(select("--all --strict").unwrap().contains(&"unrun-tests"));
         assert!(select("--full").unwrap().contains(&"unrun-tests"));
-        assert!(!select("quick").unwrap().contains(&"unrun-tests"));
-        assert!(!select("--skip emulator").unwrap().contains(&"unrun-tests"));
+        assert!(!select("").unwrap().contains(&"unrun-tests"));
+        assert!(!select("--all --skip emulator").unwrap().contains(&"unrun-tests"));
+    }
+
+    #[test]
+    fn the_default_is_the_basic_tier() {
+        assert_eq!(select("").unwrap(), ["basic-build", "smoke-tests", "basic-tests"]);
     }
 
     #[test]
     fn a_full_run_adds_steps() {
-        let normal = select("").unwrap();
+        let normal = select("--all").unwrap();
         let full = select("--full").unwrap();
         assert!(normal.iter().all(|step| full.contains(step)));
         assert!(full.contains(&"fuzz") && !normal.contains(&"fuzz"));

@@ -54,11 +54,12 @@ impl Entry {
         }
     }
 
-    /// A nextest step counts as its tests, any other step as one, and each skip as one more.
+    /// A step that runs Rust tests counts as those, any other as one, and each skip as one more.
     fn counts(&self) -> Counts {
+        let log = &self.outcome.log;
         let mut counts = match self.outcome.exit {
             Exit::Blocked => Counts { skipped: 1, ..Counts::default() },
-            _ => nextest_counts(&self.outcome.log).unwrap_or_default(),
+            _ => nextest_counts(log).unwrap_or_else(|| libtest_counts(log)),
         };
         let has_skips = !self.allowed.is_empty() || !self.forbidden.is_empty();
         match self.outcome.exit {
@@ -92,6 +93,17 @@ fn nextest_counts(log: &str) -> Option<Counts> {
     let number = |text: &str| text.split([' ', '/']).next()?.parse::<usize>().ok();
     let passed = number(results)?;
     Some(Counts { passed, failed: number(total)?.saturating_sub(passed), skipped: 0 })
+}
+
+/// Adds up libtest's lines `test result: ok. 2 passed; 0 failed; ...`, one for each test binary.
+fn libtest_counts(log: &str) -> Counts {
+    let mut counts = Counts::default();
+    for line in log.lines().filter_map(|line| line.strip_prefix("test result: ")) {
+        let mut numbers = line.split(' ').filter_map(|word| word.parse::<usize>().ok());
+        counts.passed += numbers.next().unwrap_or(0);
+        counts.failed += numbers.next().unwrap_or(0);
+    }
+    counts
 }
 
 /// Returns the part of a log that explains a failure. nextest prints failures after its summary.
@@ -232,6 +244,13 @@ mod tests {
                    1 timed out, 40 skipped\n";
         assert_eq!(judge(strict(), Exit::Failure, log).1, "9 passed, 3 failed, 0 skipped");
         assert_eq!(judge(strict(), Exit::Success, "done").1, "1 passed, 0 failed, 0 skipped");
+    }
+
+    #[test]
+    fn cargo_test_steps_count_the_tests_of_all_binaries() {
+        let log = "test result: ok. 7 passed; 0 failed; 1 ignored; 0 measured\n\
+                   test result: FAILED. 3 passed; 2 failed; 0 ignored; 0 measured\n";
+        assert_eq!(judge(strict(), Exit::Failure, log).1, "10 passed, 2 failed, 0 skipped");
     }
 
     #[test]

@@ -1,15 +1,12 @@
 //! The list of steps. The scheduler starts them in this order, so long ones come first.
 
-use super::{actions, build, replay, unrun};
+use super::{actions, basic, build, unrun};
 use crate::process::{Run, cmd};
 use crate::{Result, cuda, docs, tools};
 
 /// The test binaries that the `emulator` step runs instead of nextest. It checks that they
 /// execute every kernel.
 pub const EMULATOR_BINARIES: &[&str] = &["cuda", "gpu"];
-
-/// The steps of `scripts/test.sh quick`.
-pub const QUICK: &[&str] = &["format", "build", "clippy", "quick-tests", "small-training"];
 
 const BUILT: &[&str] = &["build"];
 const BUILT_WITH_TOOLS: &[&str] = &["build", "tools"];
@@ -18,9 +15,16 @@ const BUILT_WITH_EMULATOR: &[&str] = &["build", "tools", "emulator-build"];
 /// Every step.
 #[rustfmt::skip]
 pub static STEPS: &[Step] = &[
+    Step::function("basic-build", "compile the program and the basic tests", basic::build)
+        .after(&[]).tier(Tier::Basic),
+    Step::function("smoke-tests", "one end-to-end case of each main system", basic::smoke_tests)
+        .after(&["basic-build"]).slot(Slot::Lane("smoke")).tier(Tier::Basic),
+    Step::function("basic-tests", "the quick tests of every crate", basic::crate_tests)
+        .after(&["basic-build"]).tier(Tier::Basic),
+
     // While cargo builds.
     Step::function("cuda-compiler", "install NVIDIA's compiler", actions::cuda_compiler).after(&[]),
-    Step::function("build", "compile every target, through clippy", build::build)
+    Step::function("build", "compile every target", build::build)
         .after(&["cuda-compiler"]),
     Step::function("emulator-build", "compile the GPU emulator", cuda::emulator::build)
         .after(&["cuda-compiler"]),
@@ -32,7 +36,6 @@ pub static STEPS: &[Step] = &[
         .after(&[]).needs(&["cargo-deny"]),
     Step::function("book", "build the book and check its links", actions::book)
         .after(&[]).needs(&["mdbook"]),
-    Step::function("clippy", "no warnings from rustc or clippy", build::deny_warnings),
 
     Step::lab("lab-slurm", "job scripts under a real Slurm", &["scripts/lab/slurm.sh"])
         .uses(&["slurm"]),
@@ -58,7 +61,7 @@ pub static STEPS: &[Step] = &[
     Step::function("guide", "the tutorial, block by block", || docs::guide::run(&[]))
         .uses(&["python-clients", "llama-cpp"]),
     Step::command("gpu-check", "the check of GPU machines, on the CPU", actions::GPU_CHECK)
-        .only_in(RunKind::Full),
+        .tier(Tier::Full),
     Step::command("transformers", "exports in Hugging Face's transformers", actions::HF_CHECK)
         .needs(&["python-clients"]),
     Step::command("peft", "LoRA against Hugging Face's PEFT", actions::PEFT_CHECK)
@@ -75,8 +78,6 @@ pub static STEPS: &[Step] = &[
     // With a thread for each core, these fill the gaps that the remaining steps leave.
     Step::function("crate-tests", "tests of the other packages", actions::crate_tests)
         .uses(&["cargo-nextest", "mpi", "nccl"]),
-    Step::function("no-default-features", "the library without federation", replay::check_minimal),
-    Step::function("rustdoc", "API documentation without warnings", replay::rustdoc),
     Step::command("doctests", "examples in doc comments", actions::DOCTESTS),
     Step::function("examples", "the programs in examples/", actions::examples),
     Step::function("benchmarks", "every benchmark, once", actions::benchmarks),
@@ -87,16 +88,16 @@ pub static STEPS: &[Step] = &[
         .uses(&["cutlass"]),
     Step::command("deploy", "workflows and deployment files", &["scripts/checks/deploy.sh"])
         .uses(&["shellcheck", "actionlint", "systemd"]),
+    // These hold cargo's lock for minutes, so they start after the steps that need it briefly.
+    Step::command("clippy", "no warnings from rustc or clippy", actions::CLIPPY).needs(&["clippy"]),
+    Step::function("rustdoc", "API documentation without warnings", actions::rustdoc),
+    Step::command("no-default-features", "no federation", actions::CLIPPY_WITHOUT_FEDERATION)
+        .needs(&["clippy"]),
     Step::command("arm", "Arm under qemu, and a macOS type check", &["scripts/checks/arm.sh"])
-        .slot(Slot::AllCores).only_in(RunKind::Full),
+        .slot(Slot::AllCores).tier(Tier::Full),
     Step::command("fuzz", "fuzz the parsers", &["scripts/checks/fuzz.sh", "120"])
-        .slot(Slot::AllCores).only_in(RunKind::Full),
+        .slot(Slot::AllCores).tier(Tier::Full),
     Step::function("unrun-tests", "find tests that no step ran", unrun::report).slot(Slot::Last),
-
-    Step::function("quick-tests", "unit tests and operations", actions::quick_tests)
-        .uses(&["cargo-nextest"]).only_in(RunKind::Quick),
-    Step::function("small-training", "one rank and two ranks agree", actions::small_training)
-        .only_in(RunKind::Quick),
 ];
 
 /// Looks a step up by name.
@@ -118,10 +119,15 @@ pub enum Slot {
     Last,
 }
 
-/// A kind of run that has steps of its own.
-#[derive(Clone, Copy, PartialEq)]
-enum RunKind {
-    Quick,
+/// How much a run checks, if no steps are named.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Tier {
+    /// `scripts/test.sh`, which needs nothing but Rust and a C compiler.
+    #[default]
+    Basic,
+    /// `--all`, which is what CI runs. Its steps include the tests of the basic tier.
+    All,
+    /// `--full`: also the steps that take too long for every commit.
     Full,
 }
 
@@ -143,7 +149,8 @@ pub struct Step {
     pub slot: Slot,
     /// Whether the whole step is skipped if one of its tools is missing.
     needs_all_tools: bool,
-    only_in: Option<RunKind>,
+    /// The lowest tier that runs it.
+    tier: Tier,
     action: Action,
 }
 
@@ -157,7 +164,7 @@ impl Step {
             tools: &[],
             slot: Slot::Core,
             needs_all_tools: false,
-            only_in: None,
+            tier: Tier::All,
             action,
         }
     }
@@ -182,8 +189,8 @@ impl Step {
         Self { slot, ..self }
     }
 
-    const fn only_in(self, run: RunKind) -> Self {
-        Self { only_in: Some(run), ..self }
+    const fn tier(self, tier: Tier) -> Self {
+        Self { tier, ..self }
     }
 
     /// Names tools that the step asks for itself, or can partly do without. It waits for them.
@@ -196,13 +203,11 @@ impl Step {
         Self { tools, needs_all_tools: true, ..self }
     }
 
-    /// Returns whether the step belongs to a run without named steps. The search for unrun tests
-    /// makes sense only if `has_all_steps`.
-    pub fn is_in_complete_run(&self, is_full: bool, has_all_steps: bool) -> bool {
-        match self.only_in {
-            Some(RunKind::Quick) => false,
-            Some(RunKind::Full) => is_full,
-            None => has_all_steps || self.slot != Slot::Last,
+    /// Returns whether a run of `tier` includes the step.
+    pub fn is_in(&self, tier: Tier) -> bool {
+        match self.tier {
+            Tier::Basic => tier == Tier::Basic,
+            lowest => tier >= lowest,
         }
     }
 
@@ -230,7 +235,14 @@ mod tests {
             assert!(!is_earlier(&step.name), "{}", step.name);
             assert!(step.after.iter().all(is_earlier), "{}", step.name);
         }
-        assert!(QUICK.iter().all(|name| find(name).is_ok()));
+    }
+
+    #[test]
+    fn the_basic_tier_installs_nothing() {
+        for step in STEPS.iter().filter(|step| step.is_in(Tier::Basic)) {
+            assert!(step.tools.is_empty(), "{}", step.name);
+            assert!(step.after.iter().all(|name| find(name).unwrap().is_in(Tier::Basic)));
+        }
     }
 
     #[test]

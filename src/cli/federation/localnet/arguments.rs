@@ -24,7 +24,7 @@ use crate::job::federation::{FederatedJob, NodeDir, read_genesis, set_dataset, w
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  neuroshard localnet --members 4 --liars 1 --minutes 3
+  neuroshard localnet --members 4 --liars 1
   neuroshard localnet --lie staller --minutes 2
 Each member runs a node process and a trainer process. The nodes talk over QUIC and reach consensus
 on every round. If you kill one of these processes, the others carry on, and it is restarted a few
@@ -50,9 +50,10 @@ pub struct Args {
     #[arg(long, value_name = "KIND", default_value = DEFAULT_ATTACK)]
     pub lie: MemberAttack,
     /// Total running time, including startup and shutdown. Open audits may add half a minute.
-    /// Audits are random, so the time doubles at most if a Byzantine member is not removed by then.
-    #[arg(long, value_name = "MINUTES", default_value = DEFAULT_MINUTES, value_parser = positive)]
-    pub minutes: f64,
+    /// Default: until the Byzantine members are removed, which is given six minutes at most, or
+    /// three minutes if there are none.
+    #[arg(long, value_name = "MINUTES", value_parser = positive)]
+    pub minutes: Option<f64>,
     /// Directory for the members: a new or empty one, or that of an earlier `localnet` to resume.
     /// Default: a new one in runs/.
     #[arg(long, value_name = "DIR")]
@@ -161,11 +162,13 @@ impl Args {
         for (flag, choice, default) in [
             ("--liars", self.byzantine.to_string(), DEFAULT_BYZANTINE),
             ("--lie", self.lie.name().to_owned(), DEFAULT_ATTACK),
-            ("--minutes", self.minutes.to_string(), DEFAULT_MINUTES),
         ] {
             if choice != default {
                 words.extend([flag.to_owned(), choice]);
             }
+        }
+        if let Some(minutes) = self.minutes {
+            words.extend(["--minutes".to_owned(), minutes.to_string()]);
         }
         if self.pool {
             words.push("--pool".to_owned());
@@ -319,7 +322,7 @@ fn name(index: usize) -> String {
 const SETTINGS: &str = include_str!("settings.toml");
 const DEMO_MODEL: &str = include_str!("demo_model.toml");
 const POOL_SETTINGS: &str = include_str!("pool.toml");
-/// Enough for hours; `--minutes` ends the demo.
+/// Enough for hours; the clock ends the demo.
 const DEMO_ROUNDS: u64 = 10_000;
 /// Keys that would have no effect with [`SETTINGS`], and the default that each implies instead.
 const IMPLIED: [(&str, &str); 2] =
@@ -340,7 +343,6 @@ const DEFAULT_MEMBERS: usize = 4;
 const POOL_MEMBERS: usize = 2;
 const DEFAULT_BYZANTINE: &str = "1";
 const DEFAULT_ATTACK: &str = "sign_flip";
-const DEFAULT_MINUTES: &str = "3";
 /// Each member runs two processes on this machine.
 const MOST_MEMBERS: u64 = 64;
 

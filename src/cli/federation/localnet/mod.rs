@@ -5,6 +5,7 @@ mod member;
 mod outcome;
 mod pools;
 mod progress;
+mod schedule;
 mod volunteers;
 
 use std::path::{Path, PathBuf};
@@ -24,6 +25,7 @@ use neuroshard_train::train::StopSignal;
 use outcome::Outcome;
 use pools::Pools;
 use progress::RoundPrinter;
+use schedule::Schedule;
 use volunteers::Volunteers;
 
 use super::genesis;
@@ -59,15 +61,17 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         _ => "sample",
     };
     print_sample(before, &model, out)?;
-    let attackers = detectable_attackers(&genesis, honest, args.lie);
-    let mut times = Times::new(started, begun, args.minutes, attackers);
+    let mut attackers = detectable_attackers(&genesis, honest, args.lie);
+    attackers.retain(|key| members.iter().any(|member| member.id == *key));
+    let schedule = Schedule::new(begun, args.minutes, attackers.len());
+    let mut demo = Demo { started, attackers, schedule };
     let mut volunteers = args.volunteers.map(|count| Volunteers::new(&dir, count));
     let last = watch(
         &mut members,
         &mut model,
         pools.as_mut(),
         volunteers.as_mut(),
-        &mut times,
+        &mut demo,
         &stop,
         out,
     )?;
@@ -80,7 +84,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     };
     let dirs: Vec<_> = members.iter().filter(is_present).map(|member| member.dir.clone()).collect();
     Member::stop_all(members);
-    let outcome = Outcome::find(&dirs, model, pools, volunteers.as_ref())?;
+    let outcome = Outcome::find(&dirs, &demo.attackers, model, pools, volunteers.as_ref())?;
     outcome.print(&dir, args.command(&dir), args.json, out)
 }
 
@@ -120,49 +124,13 @@ fn remaining_members(genesis: &Genesis, dir: &Path) -> Vec<usize> {
     (0..genesis.members.len()).filter(|&i| i == 0 || !is_removed(genesis.members[i].key)).collect()
 }
 
-struct Times {
+/// What `watch` knows about the demo.
+struct Demo {
     /// Unix time at which the members started.
     started: u64,
-    /// When to print the next generated sample.
-    middle: Instant,
-    /// When to stop the members, unless audits are open.
-    end: Instant,
-    /// How much longer they may run while an attacker is a member. `None` once that has begun.
-    overtime: Option<Duration>,
+    /// The Byzantine members that an audit can expose.
     attackers: Vec<PeerId>,
-}
-
-impl Times {
-    fn new(started: u64, begun: Instant, minutes: f64, attackers: Vec<PeerId>) -> Self {
-        let time = Duration::from_secs_f64(minutes * 60.0);
-        Self {
-            started,
-            middle: begun + time / 3,
-            // The final report takes a few seconds.
-            end: begun + time.saturating_sub(END_TIME.min(time / 10)),
-            overtime: Some(time),
-            attackers,
-        }
-    }
-
-    /// Postpones the end until the attackers are removed, because the audit lottery can be slow.
-    fn follow(&mut self, status: &NodeStatus, out: &mut Stdout) -> Result<(), Failure> {
-        let now = Instant::now();
-        match (self.attackers.iter().find(|key| !status.is_removed(**key)), self.overtime) {
-            (Some(attacker), Some(overtime)) if now >= self.end => {
-                self.end += overtime;
-                self.overtime = None;
-                out.line(format_args!(
-                    "overtime    {} is still a member; continuing for up to {}, or until Ctrl-C",
-                    status.name(attacker),
-                    format_duration(overtime.as_secs_f64())
-                ))?;
-            }
-            (None, None) => self.end = self.end.min(now),
-            _ => {}
-        }
-        Ok(())
-    }
+    schedule: Schedule,
 }
 
 /// The keys of the Byzantine members that an audit will expose sooner or later.
@@ -183,33 +151,33 @@ fn watch(
     model: &mut AgreedModel,
     mut pools: Option<&mut Pools>,
     mut volunteers: Option<&mut Volunteers>,
-    times: &mut Times,
+    demo: &mut Demo,
     stop: &StopSignal,
     out: &mut Stdout,
 ) -> Result<Option<NodeStatus>, Failure> {
-    let mut printer = RoundPrinter::new(NodeStatus::read(&members[0].dir), times.started);
+    let mut printer = RoundPrinter::new(NodeStatus::read(&members[0].dir), demo.started);
     let mut last = None::<NodeStatus>;
     let mut is_middle_over = false;
     let mut last_round = None;
     let mut voted_out = Vec::new();
-    while Instant::now() < times.end + SETTLE_TIME && !stop.is_requested() {
+    while !demo.schedule.is_overdue(Instant::now()) && !stop.is_requested() {
         sleep(POLL_PERIOD);
         let is_member = |member: &Member| !last.as_ref().is_some_and(|it| it.is_removed(member.id));
         for member in members.iter_mut().filter(|member| is_member(member)) {
             member.supervise(out)?;
             if let Some(pools) = &pools {
-                pools.extend(member, times.started, out)?;
+                pools.extend(member, demo.started, out)?;
             }
         }
         // Every node sees the same events, so use the first one that is running.
         let remaining = members.iter().filter(|member| is_member(member));
-        let observed = remaining.clone().find_map(|it| Some((it, it.status(times.started)?)));
+        let observed = remaining.clone().find_map(|it| Some((it, it.status(demo.started)?)));
         let Some((observer, status)) = observed else { continue };
         printer.print(&status, out)?;
-        let mut undecided = times.attackers.iter().filter(|key| !voted_out.contains(*key));
+        let mut undecided = demo.attackers.iter().filter(|key| !voted_out.contains(*key));
         if let Some(&staller) = undecided.find(|key| has_timed_out(&status, key)) {
             voted_out.push(staller);
-            let honest = remaining.clone().filter(|it| !times.attackers.contains(&it.id));
+            let honest = remaining.clone().filter(|it| !demo.attackers.contains(&it.id));
             vote_for_removal(honest, staller, &status, stop, out)?;
         }
         if let Some(pools) = &mut pools {
@@ -218,14 +186,15 @@ fn watch(
         if let Some(volunteers) = &mut volunteers {
             volunteers.follow(members, &status, out)?;
         }
-        let mut is_over = status.phase == NodePhase::Finished && have_finished(remaining, times);
-        times.follow(&status, out)?;
-        if Instant::now() >= times.end {
-            // Training continues, so wait only for the spans that have already ended.
+        let mut is_over = status.phase == NodePhase::Finished && have_finished(remaining, demo);
+        let now = Instant::now();
+        if demo.attackers.iter().all(|key| status.is_removed(*key)) {
+            demo.schedule.note_removal(now);
+        }
+        if demo.schedule.is_due(now) {
             let last_round = *last_round.get_or_insert(status.round);
-            is_over |= status.phase != NodePhase::Auditing
-                && status.audits.open.iter().all(|audit| audit.end > last_round);
-        } else if !is_middle_over && Instant::now() >= times.middle && status.next_round > 0 {
+            is_over |= !demo.schedule.awaits_audits() || are_audits_over(&status, last_round);
+        } else if !is_middle_over && now >= demo.schedule.sample && status.next_round > 0 {
             is_middle_over = true;
             model.read(&observer.dir)?;
             print_sample("sample", model, out)?;
@@ -239,10 +208,15 @@ fn watch(
     Ok(last)
 }
 
-fn have_finished<'a>(mut members: impl Iterator<Item = &'a Member>, times: &Times) -> bool {
-    members.all(|member| {
-        member.status(times.started).is_some_and(|it| it.phase == NodePhase::Finished)
-    })
+/// Training continues meanwhile, so only the spans that ended by `last_round` count.
+fn are_audits_over(status: &NodeStatus, last_round: u64) -> bool {
+    status.phase != NodePhase::Auditing
+        && status.audits.open.iter().all(|audit| audit.end > last_round)
+}
+
+fn have_finished<'a>(mut members: impl Iterator<Item = &'a Member>, demo: &Demo) -> bool {
+    members
+        .all(|member| member.status(demo.started).is_some_and(|it| it.phase == NodePhase::Finished))
 }
 
 /// Whether a member is suspended for a timeout.
@@ -361,10 +335,6 @@ fn print_sample(what: &str, model: &AgreedModel, out: &mut Stdout) -> Result<(),
 }
 
 const POLL_PERIOD: Duration = Duration::from_millis(250);
-/// Time for stopping, evaluating and writing the model.
-const END_TIME: Duration = Duration::from_secs(10);
-/// How much longer the members run while audits are open.
-const SETTLE_TIME: Duration = Duration::from_secs(30);
 
 #[cfg(test)]
 mod tests {

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::crypto::Hash;
+use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
 use neuroshard_node::node::{
     ConvictionStatus, KeptProof, MemberStatus, NodeStatus, RoundWait, Standing, round_amount,
 };
 use neuroshard_protocol::Amount;
 use neuroshard_train::train::{Evaluation, StopSignal};
+use serde::Serialize;
 use serde_json::json;
 
 use super::pools::Pools;
@@ -30,6 +31,10 @@ pub struct Outcome {
     attestations: u64,
     /// The slashings, oldest first.
     convictions: Vec<ConvictionStatus>,
+    /// The disputes that were undecided at the end.
+    open_disputes: Vec<Undecided>,
+    /// The names of the Byzantine members that were not removed.
+    remaining_attackers: Vec<String>,
     /// How often the updates of a member were rejected.
     refused: BTreeMap<String, u64>,
     members: Vec<MemberStatus>,
@@ -39,10 +44,36 @@ pub struct Outcome {
     volunteers: Option<VolunteerSummary>,
 }
 
+/// A dispute without a verdict.
+#[derive(Serialize)]
+struct Undecided {
+    challenger: String,
+    author: String,
+    /// The first round of the challenged span.
+    round: u64,
+}
+
+impl Undecided {
+    fn list(status: &NodeStatus) -> Vec<Self> {
+        let mut disputes = Vec::new();
+        for audit in &status.audits.open {
+            for dispute in &audit.disputes {
+                disputes.push(Self {
+                    challenger: status.name(&dispute.challenger),
+                    author: status.name(&audit.span.author),
+                    round: audit.span.first,
+                });
+            }
+        }
+        disputes
+    }
+}
+
 impl Outcome {
     /// Reads the state of the nodes in `dirs`, and evaluates the first node's model.
     pub fn find(
         dirs: &[PathBuf],
+        attackers: &[PeerId],
         mut model: AgreedModel,
         pools: Option<Pools>,
         volunteers: Option<&Volunteers>,
@@ -64,7 +95,10 @@ impl Outcome {
         };
         let states = statuses.iter().zip(dirs).map(state).collect();
         let mut refused = BTreeMap::new();
+        let mut remaining_attackers = Vec::new();
         if let Some(first) = first {
+            let remaining = attackers.iter().filter(|key| !first.is_removed(**key));
+            remaining_attackers.extend(remaining.map(|key| first.name(key)));
             for (id, _) in first.rounds.iter().flat_map(|done| &done.refused) {
                 *refused.entry(first.name(id)).or_insert(0) += 1;
             }
@@ -77,6 +111,8 @@ impl Outcome {
             states,
             attestations,
             convictions,
+            open_disputes: first.map_or_else(Vec::new, Undecided::list),
+            remaining_attackers,
             refused,
             members,
             model,
@@ -124,6 +160,7 @@ impl Outcome {
             pools.print(self.model.job.plan().dims, out)?;
         }
         self.print_members(out)?;
+        self.print_unfinished(out)?;
         let n = known.len();
         out.line(match (hash, agree) {
             (Some(hash), true) => {
@@ -192,6 +229,23 @@ impl Outcome {
         Ok(())
     }
 
+    /// Says what the demo was stopped before, lest it look as if a cheater had got away.
+    fn print_unfinished(&self, out: &mut Stdout) -> Result<(), Failure> {
+        for Undecided { challenger, author, round } in &self.open_disputes {
+            out.line(format_args!(
+                "open dispute   {challenger} has challenged {author}'s span from round {round}, \
+                 and there is no verdict yet"
+            ))?;
+        }
+        let remedy = if self.is_finished { "" } else { "; resume training to see it removed" };
+        for name in &self.remaining_attackers {
+            out.line(format_args!(
+                "not removed    {name} is Byzantine, and still a member{remedy}"
+            ))?;
+        }
+        Ok(())
+    }
+
     /// An amount for each member, by name.
     fn amounts(&self, amount: impl Fn(&MemberStatus) -> Amount) -> BTreeMap<&str, Amount> {
         self.members.iter().map(|member| (member.name.as_str(), amount(member))).collect()
@@ -223,6 +277,7 @@ impl Outcome {
                 "standing": self.standing_after(index),
                 "fraud_proof": conviction.proof.as_ref().map(|proof| &proof.path),
             })).collect::<Vec<_>>(),
+            "open_disputes": self.open_disputes,
             "attestations": self.attestations,
             "earned": self.amounts(|member| member.funds.total()),
             "deposits": self.amounts(|member| member.funds.deposit),
