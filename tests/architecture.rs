@@ -29,8 +29,6 @@ const CFG: &[&str] = &[
     "crates/train/src/collective/",
     // The boundaries of the feature `federation`.
     "crates/base/src/crypto/mod.rs",
-    "crates/node/src/lib.rs",
-    "crates/node/src/serve/mod.rs",
     "src/cli/bench/mod.rs",
     "src/cli/export.rs",
     "src/cli/help.rs",
@@ -308,6 +306,7 @@ fn long_running_code_retries_file_errors() {
         "crates/diloco/src/member/",
         "crates/diloco/src/spool/",
         "crates/node/src/",
+        "crates/serve/src/",
         "crates/train/src/checkpoint/",
         "crates/train/src/train/",
     ];

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_train::audit::receipts_file;
+use neuroshard_train::run_audit::receipts_file;
 use serde_json::json;
 
 use super::output::Stdout;
 use super::progress::SlowNotice;
-use super::receipt::uncovered;
+use super::segment_receipts::uncovered;
 use super::{CommandStatus, Failure, ranks};
 use crate::job::{Audit, AuditOptions, AuditReport, Finding, Rank, Segments};
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use neuroshard_node::serve::{CompletionMismatch, SavedCompletion, Usage, verify};
+use neuroshard_serve::{CompletionMismatch, SavedCompletion, Usage, verify};
 use serde_json::json;
 
 use super::model_args::InferenceDeviceArgs;

@@ -31,8 +31,8 @@ mod plan;
 mod privacy;
 mod progress;
 mod ranks;
-mod receipt;
 mod report;
+mod segment_receipts;
 mod serve;
 mod settings;
 mod shell;
@@ -129,7 +129,7 @@ struct AuditArgs {
 enum AuditCommand {
     /// Verify a run's receipt log, without replaying any step.
     #[command(subcommand)]
-    Receipts(receipt::Command),
+    Receipts(segment_receipts::Command),
     /// Replay a completion from `serve` and compare every token.
     Completion(completion::Args),
     /// Replay spans of a federation from an archive, offline.
@@ -143,7 +143,9 @@ enum AuditCommand {
 impl AuditArgs {
     fn run(self, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         exit_with_verdict(match (self.command, self.replay) {
-            (Some(AuditCommand::Receipts(command)), _) => return receipt::run(&command, out),
+            (Some(AuditCommand::Receipts(command)), _) => {
+                return segment_receipts::run(&command, out);
+            }
             (Some(AuditCommand::Completion(args)), _) => completion::run(&args, out),
             #[cfg(feature = "federation")]
             (Some(AuditCommand::Federation(args)), _) => federation::audit::run(&args, out),

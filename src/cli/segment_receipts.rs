@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_train::audit::{CheckpointStatus, Mismatch, SavedStates, read_receipts};
+use neuroshard_train::run_audit::{CheckpointStatus, Mismatch, SavedStates, read_receipts};
 use neuroshard_train::train::{Parent, Receipts};
 
 use super::output::Stdout;

@@ -2,8 +2,7 @@
 
 use std::net::{SocketAddr, TcpListener};
 
-use neuroshard_node::http;
-use neuroshard_node::serve::{AccessPolicy, ServedModel, Server, ServerOptions, parse_origin};
+use neuroshard_serve::{AccessPolicy, ServedModel, Server, ServerOptions, http, parse_origin};
 use neuroshard_train::train::StopSignal;
 
 use super::model_args::ModelArgs;

@@ -10,7 +10,7 @@ use neuroshard_data::DataError;
 use neuroshard_kernels::backend;
 use neuroshard_train::collective::RankFailure;
 use neuroshard_train::parallel::DoesNotFit;
-use neuroshard_train::{audit, checkpoint, collective, train};
+use neuroshard_train::{checkpoint, collective, run_audit, train};
 
 use super::ModelError;
 use super::model::did_you_mean;
@@ -80,7 +80,7 @@ pub enum Error {
     Model(#[from] ModelError),
     /// The run cannot be audited.
     #[error(transparent)]
-    Audit(#[from] audit::Error),
+    Audit(#[from] run_audit::Error),
     /// The device is not available.
     #[error(transparent)]
     Device(#[from] backend::Unavailable),

@@ -9,7 +9,6 @@
 //! `train.rs` (device, dataset, plan, placement).
 
 mod arithmetic;
-mod audit;
 mod device;
 mod error;
 #[cfg(feature = "federation")]
@@ -20,6 +19,7 @@ mod lora;
 mod model;
 mod ranks;
 mod resolve;
+mod run_audit;
 mod self_test;
 mod setup;
 mod speed;
@@ -30,7 +30,6 @@ pub(crate) use arithmetic::{
     any_rank_has_gpu, check_device, check_head_dim, choose_gpu_arithmetic, native_tensor_core,
     warn_of_reference_profile,
 };
-pub use audit::{Audit, AuditOptions, AuditReport, Finding};
 pub(crate) use device::open_device;
 pub(crate) use error::Blame;
 pub use error::Error;
@@ -52,16 +51,17 @@ pub use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
 pub use neuroshard_base::validation::{InvalidSetting, ValidationErrors};
 pub use neuroshard_data::{MaxBadRecords, NamedSplit};
 pub use neuroshard_kernels::backend::{Config as DeviceConfig, DeviceKind};
-pub use neuroshard_train::audit::{
+pub use neuroshard_train::model::{DecodingRequest, Dims, Sampling};
+pub use neuroshard_train::run_audit::{
     Error as AuditError, FalseCheckpoint, Mismatch, SegmentAudit, Segments,
 };
-pub use neuroshard_train::model::{DecodingRequest, Dims, Sampling};
 pub use neuroshard_train::train::{
     Error as TrainError, Evaluation, Plan, RunEnding, StopReasons, StopSignal, TrainEvent,
 };
 pub(crate) use ranks::PeakMemory;
 pub use ranks::{Rank, RankMesh};
 pub use resolve::{JobConfig, ResumeMode};
+pub use run_audit::{Audit, AuditOptions, AuditReport, Finding};
 pub(crate) use self_test::{COUNTS_VARIABLE, SelfTest};
 pub(crate) use setup::{
     attachments, check_vocab, deadline, memory_of_ranks, place_in_memory, place_layers, plan_for,

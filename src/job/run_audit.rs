@@ -13,12 +13,12 @@ use neuroshard_base::shell::quote;
 use neuroshard_data::{Batch, Dataset, Loader};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_train::audit::{
+use neuroshard_train::parallel::Mesh;
+use neuroshard_train::run_audit::{
     ChosenSegments, FalseCheckpoint, Mismatch, SavedStates, SegmentAudit, Segments,
 };
-use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{Parent, Plan, Receipts, StopReasons, Trainer};
-use neuroshard_train::{audit, parallel};
+use neuroshard_train::{parallel, run_audit};
 
 use super::{Error, Rank, check_device, place_layers, plan_for};
 use crate::config::{RunConfig, read_text};
@@ -156,7 +156,8 @@ impl Audit {
             })
         };
         let range = self.chosen.start.segment..=self.chosen.last;
-        let segments = audit::replay(&mut trainer, &self.loader, &self.receipts, range, run_step)?;
+        let segments =
+            run_audit::replay(&mut trainer, &self.loader, &self.receipts, range, run_step)?;
         let differing = segments.iter().find(|segment| !segment.differences.is_empty());
         let finding = finding.or_else(|| differing.cloned().map(Finding::Segment));
         let is_all = self.options.segments == Segments::All;
@@ -208,11 +209,11 @@ impl fmt::Display for Finding {
 /// Reads the receipts and the config of the run directory `run`.
 fn read_run(run: &Path, published: Option<Hash>) -> Result<(Receipts, RunConfig), Error> {
     if !run.is_dir() {
-        return Err(audit::Error::NotARun(run.to_owned()).into());
+        return Err(run_audit::Error::NotARun(run.to_owned()).into());
     }
-    let receipts = audit::read_receipts(run, published)?;
+    let receipts = run_audit::read_receipts(run, published)?;
     if receipts.segments.is_empty() {
-        return Err(audit::Error::NoSegments(audit::receipts_file(run)).into());
+        return Err(run_audit::Error::NoSegments(run_audit::receipts_file(run)).into());
     }
     let path = RunDir::new(run).config();
     let text = read_text(&path).map_err(files::Error::new("read", &path))?;
@@ -244,7 +245,7 @@ fn open_replay(config: &RunConfig, receipts: &Receipts) -> Result<(Plan, Loader)
     }
     let differences = plan.differences(&receipts.head.plan, receipts.head.plan_hash);
     if !differences.is_empty() {
-        return Err(audit::Error::OtherJob(differences).into());
+        return Err(run_audit::Error::OtherJob(differences).into());
     }
     let loader = plan.loader(dataset)?;
     Ok((plan, loader))

@@ -13,8 +13,9 @@ pub const CRATES: &[(&str, &[&str])] = &[
     ("data", &["base"]),
     ("diloco", &["base", "data", "kernels", "protocol", "train"]),
     ("kernels", &["base"]),
-    ("node", &["base", "data", "diloco", "kernels", "protocol", "train"]),
+    ("node", &["base", "data", "diloco", "kernels", "protocol", "serve", "train"]),
     ("protocol", &["base"]),
+    ("serve", &["base", "data", "kernels", "train"]),
     ("train", &["base", "data", "kernels"]),
 ];
 
@@ -84,17 +85,17 @@ fn crates_depend_only_on_those_below() {
 }
 
 #[test]
-fn only_the_node_has_an_async_runtime() {
+fn only_the_servers_have_an_async_runtime() {
     for (name, _) in CRATES {
         let has_tokio = dependencies(name).iter().any(|it| it == "tokio");
-        assert_eq!(has_tokio, *name == "node", "crates/{name}");
+        assert_eq!(has_tokio, ["node", "serve"].contains(name), "crates/{name}");
     }
     for path in sources("src", "rs") {
         assert!(!read(&path).contains("tokio::"), "{}", path.display());
     }
 }
 
-/// `data` and `protocol` are each one system. The other crates have several, as top-level modules.
+/// `data`, `protocol` and `serve` are each one system. The others have several top-level modules.
 #[test]
 fn modules_have_no_import_cycles() {
     let crates = ["base", "kernels", "train", "diloco", "node"];
@@ -109,6 +110,32 @@ fn modules_have_no_import_cycles() {
         assert!(imports.len() > 2, "{dir} has only {} modules", imports.len());
         assert_eq!(cyclic(imports), [""; 0], "modules of {dir} import each other");
     }
+}
+
+/// A part is a folder or a file directly in `job/federation`. Importing through the re-exports of
+/// its mod.rs would hide which part is used.
+#[test]
+fn parts_of_the_federation_api_have_no_import_cycles() {
+    const DIR: &str = "src/job/federation";
+    let mut imports = BTreeMap::<String, BTreeSet<String>>::new();
+    for path in sources(DIR, "rs") {
+        let relative = path.strip_prefix(DIR).unwrap().with_extension("");
+        let mut modules: Vec<_> = relative.iter().map(|it| it.to_str().unwrap()).collect();
+        modules.retain(|module| *module != "mod");
+        let Some(part) = modules.first() else { continue };
+        let text = read(&path);
+        let code = text.split("mod tests {").next().unwrap();
+        let used = imports.entry(part.to_string()).or_default();
+        used.extend(modules_after("crate::job::federation::", code));
+        used.extend(modules_after(&"super::".repeat(modules.len()), code));
+    }
+    assert!(imports.len() > 5, "{DIR} has only {} parts", imports.len());
+    for (part, used) in &imports {
+        for name in used {
+            assert!(imports.contains_key(name), "{part}: import `{name}` from its own part");
+        }
+    }
+    assert_eq!(cyclic(imports), [""; 0], "parts of {DIR} import each other");
 }
 
 #[test]

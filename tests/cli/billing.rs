@@ -9,7 +9,7 @@ use std::thread;
 use neuroshard::job::Model;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::{DType, Tensor};
-use neuroshard_node::serve::{
+use neuroshard_serve::{
     AccessPolicy, ApiError, Billing, Charge, ServedModel, Server, ServerOptions,
 };
 use neuroshard_train::model::{ModelError, PackedModel};

@@ -11,9 +11,9 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::{Request, Response};
 use neuroshard_base::crypto::{PeerId, SigningKey};
-use neuroshard_node::http;
+use neuroshard_node::billing::CustomerKey;
 use neuroshard_node::p2p::StreamListener;
-use neuroshard_node::serve::federation::CustomerKey;
+use neuroshard_serve::http;
 use serde_json::{Value, json};
 
 use crate::process::{neuroshard, train};

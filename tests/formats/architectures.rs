@@ -5,7 +5,7 @@ use std::path::Path;
 
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_kernels::ops::Precision;
-use neuroshard_node::serve::ModelIdentity;
+use neuroshard_serve::ModelIdentity;
 use neuroshard_train::export::{
     self, Contents, Error, ExportDtype, HfConfig, HfDir, KeptFile, Weight,
 };

@@ -92,7 +92,7 @@ impl ApiError {
     }
 
     /// An internal server error.
-    pub(super) fn internal(error: &(dyn std::error::Error + 'static)) -> Self {
+    pub fn internal(error: &(dyn std::error::Error + 'static)) -> Self {
         let message = neuroshard_base::error_chain::one_line(error);
         tracing::warn!("a request failed: {message}");
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)

@@ -11,7 +11,10 @@
 //! * `client_id` keeps the prefix caches of clients apart.
 //! * `logprobs` formats the scores of tokens.
 //! * `saved_completion` parses a saved response; `verify` replays it and writes it again.
-//! * `federation` adds encrypted connections, the proxy, and payments in NEURO.
+//! * [`http`] is the bounded HTTP server underneath, which a node's dashboard also uses.
+//!
+//! The server knows nothing about federations. Other crates attach payments through [`Billing`],
+//! an encrypted tunnel through [`Transport`], and a pool through the model in a [`ServedModel`].
 
 mod access;
 mod api;
@@ -20,9 +23,8 @@ mod client_id;
 mod completion_text;
 mod engine;
 mod error;
-#[cfg(feature = "federation")]
-pub mod federation;
 mod fields;
+pub mod http;
 mod logprobs;
 mod model;
 mod receipt;
@@ -30,11 +32,13 @@ mod request;
 mod response;
 mod saved_completion;
 mod server;
+mod transport;
 mod unsupported;
 mod verify;
 
 pub use access::{AccessPolicy, parse_origin};
-pub use api::{Billing, Charge};
+pub use api::{Billing, Charge, EVENT_STREAM, JSON, error_response, read_body, response};
+pub use client_id::{CLIENT_ID_HEADER, ClientIds};
 pub use engine::PIPELINE_LANES;
 pub use error::{ApiError, Error};
 pub use fields::read_generation_config;
@@ -42,5 +46,6 @@ pub use model::{ModelIdentity, ServedModel};
 pub(crate) use receipt::{ChoiceReceipt, CompletionReceipt};
 pub use request::{ApiEndpoint, CompletionRequest};
 pub use saved_completion::{SavedCompletion, Usage};
-pub use server::{Server, ServerOptions};
+pub use server::{LIMITS, Server, ServerOptions, new_runtime, wait_until};
+pub use transport::{ConnectionHandler, Transport};
 pub use verify::{CompletionMismatch, verify};

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::api::Api;
 use super::blocking::BLOCKING_THREADS;
 use super::engine::Engine;
-use super::{AccessPolicy, Billing, ServedModel};
+use super::{AccessPolicy, Billing, ConnectionHandler, ServedModel, Transport};
 use crate::http;
 use crate::http::Limits;
 
@@ -37,8 +37,8 @@ pub struct ServerOptions {
 
 /// A server that is ready to run.
 pub struct Server {
-    pub(super) runtime: Runtime,
-    pub(super) api: Arc<Api>,
+    runtime: Runtime,
+    api: Arc<Api>,
 }
 
 impl Server {
@@ -57,11 +57,37 @@ impl Server {
         outcome
     }
 
-    pub(super) async fn serve(
-        &self,
+    /// Like [`Self::run`], but also serves the connections of `transport`, and then closes it.
+    pub fn run_with(
+        self,
         listener: TcpListener,
+        transport: &impl Transport,
         stop: impl Fn() -> bool,
     ) -> io::Result<()> {
+        let handler = ConnectionHandler(self.api.clone());
+        let outcome = self.runtime.block_on(async {
+            let outcome = tokio::select! {
+                outcome = self.serve(listener, stop) => outcome,
+                error = transport.serve(LIMITS.connections, handler) => Err(error),
+            };
+            transport.close().await;
+            outcome
+        });
+        self.runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+        outcome
+    }
+
+    /// The runtime in which a [`Transport`] must open its sockets.
+    pub fn runtime(&self) -> &Runtime {
+        &self.runtime
+    }
+
+    /// The [key](ServerOptions::key) that signs completion receipts.
+    pub fn key(&self) -> Option<&SigningKey> {
+        self.api.key.as_deref()
+    }
+
+    async fn serve(&self, listener: TcpListener, stop: impl Fn() -> bool) -> io::Result<()> {
         let api = self.api.clone();
         let handle = move |request| api.clone().handle(request);
         tokio::select! {
@@ -91,4 +117,4 @@ const MAX_CONNECTIONS: usize = 256;
 /// OpenAI's clients do not wait longer.
 const MAX_DURATION: Duration = Duration::from_secs(600);
 const STOP_PERIOD: Duration = Duration::from_millis(50);
-pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,11 +1,10 @@
 //! Training within one cluster, whose ranks trust each other: the NeuroLLM [`model`], its
 //! optimizers, collectives and parallelism, checkpoints, the training loop ([`train`]),
-//! differential privacy, and the replay of a run against its receipts ([`audit`]).
+//! differential privacy, and the replay of a run against its receipts ([`run_audit`]).
 //!
 //! It knows nothing about federations, starts no async runtime, and computes through a
 //! `&dyn Kernels` instead of choosing a device. A result may not depend on the number of ranks.
 
-pub mod audit;
 pub mod bench;
 pub mod checkpoint;
 #[allow(unsafe_code, reason = "MPI, NCCL and shared memory; see collective/mod.rs")]
@@ -15,4 +14,5 @@ pub mod model;
 pub mod optim;
 pub mod parallel;
 pub mod privacy;
+pub mod run_audit;
 pub mod train;

@@ -4,11 +4,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use neuroshard_base::crypto::SigningKey;
-use neuroshard_node::http;
 use neuroshard_node::node::KEY_FILE;
 use neuroshard_node::p2p::PeerAddress;
-use neuroshard_node::serve::federation::Proxy;
-use neuroshard_node::serve::{AccessPolicy, parse_origin};
+use neuroshard_node::tunnel::Proxy;
+use neuroshard_serve::{AccessPolicy, http, parse_origin};
 use neuroshard_train::train::StopSignal;
 
 use crate::cli::output::{Stdout, print_to_stderr};

@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use neuroshard_base::crypto::SigningKey;
 use neuroshard_base::shell::quote;
+use neuroshard_node::billing::{FindPayments, Sales, SellerAccount};
 use neuroshard_node::node::{self, KEY_FILE};
 use neuroshard_node::p2p::PeerAddress;
-use neuroshard_node::serve::federation::{EncryptedServer, FindPayments, Sales, SellerAccount};
-use neuroshard_node::serve::{Server, ServerOptions};
+use neuroshard_node::tunnel::EncryptedServer;
 use neuroshard_protocol::Amount;
+use neuroshard_serve::{Server, ServerOptions};
 
 use crate::cli::Failure;
 use crate::cli::output::Stdout;

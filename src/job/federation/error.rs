@@ -5,12 +5,11 @@ use std::path::PathBuf;
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::shell::quote;
 use neuroshard_diloco::{diloco, history, member, spool};
-use neuroshard_node::node::{InvitationError, JoinError};
+use neuroshard_node::node::{ChainFileError, InvitationError, JoinError};
 use neuroshard_node::{node, pool};
-use neuroshard_protocol::{RULES_VERSION, RefusalReason};
+use neuroshard_protocol::{RULES_VERSION, Refusal, RefusalReason};
 use neuroshard_train::export;
 
-use super::ChainError;
 use crate::job::Error;
 
 /// Why a federation cannot be founded, or a member cannot join, run, train or vote.
@@ -254,6 +253,43 @@ pub enum FederationError {
     /// The trainer failed.
     #[error(transparent)]
     Member(#[from] member::Error),
+}
+
+/// Why a chain is not that of a federation.
+#[derive(Debug, thiserror::Error)]
+pub enum ChainError {
+    /// The file cannot be read.
+    #[error(transparent)]
+    File(#[from] ChainFileError),
+    /// The chain belongs to the federation with this hash.
+    #[error(
+        "this is not the chain of federation {0}; use the chain's own genesis file, or export \
+         this federation's chain"
+    )]
+    OtherFederation(Hash),
+    /// Its first ledger is not the initial one.
+    #[error("the chain does not begin as its genesis file says")]
+    OtherStart,
+    /// It begins after genesis, with a ledger that too few founders have signed.
+    #[error(
+        "the chain begins after block {0}, and too few of the founders' votes have signed its \
+         first ledger; get the whole chain from a node that runs with --archive"
+    )]
+    UnknownStart(u64),
+    /// A block lacks a valid commit certificate.
+    #[error("block {height} was not committed: {why}")]
+    NotCommitted {
+        /// The height of the block.
+        height: u64,
+        /// What is wrong with its certificate.
+        why: String,
+    },
+    /// A block breaks the rules.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// A block creates or destroys atoms.
+    #[error("block {0}: the supply is not conserved")]
+    Supply(u64),
 }
 
 impl From<node::Error> for Error {

@@ -16,58 +16,31 @@
 #![doc = include_str!("../../../examples/federation.rs")]
 //! ```
 
-mod agenda;
-mod agreed_model;
-mod archive;
-mod archive_audit;
-mod catalog;
-mod chain;
-mod changes;
-mod contribution;
-mod datasets;
-mod dispute_memory;
+// Each of these modules uses only those before it: `error`, `agreed`, `node_dir`, `governance`,
+// `founding`, `trainer`, `verification`, `node`, `pool`, `volunteer`. They import from each other
+// by name, and not through the re-exports below, so that a test can rule out cycles.
+mod agreed;
 mod error;
 mod founding;
-mod fraud_proof;
-mod inheritance;
-mod initial_model;
-mod inviting;
-mod job;
-mod joining;
-mod member_run;
-mod names;
+mod governance;
 mod node;
 mod node_dir;
 mod pool;
-mod predecessor;
-mod slashings;
-mod tolerance;
 mod trainer;
+mod verification;
 mod volunteer;
-mod voting;
 
-pub use agenda::{Agenda, OpenProposal};
-pub(crate) use agreed_model::{AgreedModel, node_history};
-pub(crate) use archive::{Archive, ArchivedSpan};
-pub(crate) use archive_audit::{ArchiveAudit, SpanVerdict};
-use chain::ChainError;
-#[doc(hidden)]
-pub use chain::verify_chain;
-pub use changes::Changes;
-pub use contribution::DatasetEvent;
-pub(crate) use datasets::set_dataset;
-use datasets::with_local_data;
+pub(crate) use agreed::{
+    AgreedModel, FederatedJob, federation_settings, node_history, set_dataset,
+};
 pub use error::FederationError;
 pub(crate) use founding::with_members;
-pub use founding::{Founder, GenesisConfig, SlowestMember};
-use fraud_proof::verifier_kernels;
-pub(crate) use fraud_proof::verify_proof_file;
-use initial_model::InitialModel;
-pub use inviting::InvitationConfig;
-pub(crate) use job::{FederatedJob, federation_settings};
-pub use member_run::MemberEvent;
-use member_run::MemberRun;
-pub(crate) use names::Names;
+pub use founding::{Founder, GenesisConfig, Predecessor, SlowestMember};
+pub(crate) use governance::Names;
+pub use governance::{
+    Agenda, Ballot, Changes, DatasetEvent, FaultTolerance, InvitationConfig, OpenProposal,
+    ToleranceChange, ToleratedFaults, VoteOutcome, Withdrawal,
+};
 pub use neuroshard_base::address::NodeAddress;
 pub use neuroshard_base::crypto::PeerId;
 pub use neuroshard_data::{LeftOut, PrepareProgress, PrepareStage};
@@ -84,14 +57,15 @@ pub(crate) use node_dir::{GENESIS_FILE, read_genesis};
 #[doc(hidden)]
 pub use pool::Task;
 pub(crate) use pool::{LocalMachine, MachineOptions, PoolLeader, ServingPool};
-pub use predecessor::Predecessor;
-pub(crate) use slashings::Slashings;
-pub use tolerance::{FaultTolerance, ToleranceChange, ToleratedFaults};
-pub use trainer::{IdleLimit, TrainerConfig, TrainerJob};
+pub use trainer::{IdleLimit, MemberEvent, TrainerConfig, TrainerJob};
+#[doc(hidden)]
+pub use verification::verify_chain;
+pub(crate) use verification::{
+    Archive, ArchiveAudit, ArchivedSpan, Slashings, SpanVerdict, verify_proof_file,
+};
 pub(crate) use volunteer::{
     Activity, Costs, ResourceLimits, VolunteerConfig, VolunteerEvent, volunteer,
 };
-pub use voting::{Ballot, VoteOutcome, Withdrawal};
 
 /// The errors within a [`FederationError`], and those of parsing an argument.
 pub mod errors {
@@ -117,7 +91,7 @@ pub mod errors {
     pub use neuroshard_train::collective::{Error as CollectiveError, RankFailure};
     pub use neuroshard_train::export::Error as ExportError;
 
-    pub use super::chain::ChainError;
+    pub use super::error::ChainError;
 }
 
 /// What [`NodeDir::status`] returns: the contents of `neuroshard node status --json`.

@@ -10,8 +10,9 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::{self, NodeStatus, StartCommands};
 use neuroshard_protocol::{Ledger, Payload, Transaction};
 
-use super::{AgreedModel, FederationError, node_history, with_local_data};
 use crate::config::{ScenarioFile, load_genesis};
+use crate::job::federation::agreed::{AgreedModel, node_history, with_local_data};
+use crate::job::federation::error::FederationError;
 use crate::job::{Error, command_line};
 
 /// The directory of a member's node: its key, its copy of the chain, and the spool of its trainer.

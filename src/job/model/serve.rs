@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use neuroshard_node::serve::{ModelIdentity, ServedModel, read_generation_config};
+use neuroshard_serve::{ModelIdentity, ServedModel, read_generation_config};
 use neuroshard_train::model::{PackedModel, Sampling};
 
 use super::{Model, ModelError, run_of};

@@ -1,6 +1,6 @@
 //! Responses that have the right tokens, but that a client would read differently.
 
-use neuroshard_node::serve::{SavedCompletion, verify};
+use neuroshard_serve::{SavedCompletion, verify};
 use serde_json::{Value, json};
 
 use super::formats::network::MODEL;

@@ -4,8 +4,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use data_encoding::BASE32_NOPAD;
 use hyper::StatusCode;
 use neuroshard_base::crypto::{Domain, PeerId, PeerSignature, SigningKey};
-
-use crate::serve::ApiError;
+use neuroshard_serve::ApiError;
 
 /// A bearer token for spending what one account has prepaid to one seller, and nothing else.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

@@ -16,11 +16,11 @@ use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_base::files::DirLock;
 use neuroshard_protocol::{Amount, Ledger, Seat};
+use neuroshard_serve::{ApiError, Billing, Charge};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::CustomerKey;
-use crate::serve::{ApiError, Billing, Charge};
 
 /// What the ledger says about a seller.
 #[derive(Clone, Debug, PartialEq, Eq)]

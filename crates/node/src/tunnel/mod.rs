@@ -1,26 +1,19 @@
-//! Serving within a federation: encrypted connections over QUIC, and payments in NEURO.
+//! Encrypted connections to an inference server, over QUIC.
 //!
-//! * `proxy` tunnels requests to an [`EncryptedServer`] on another machine.
-//! * `sales` bills completions; `customer_key` identifies the payer.
+//! A [`Proxy`] on the client's machine tunnels requests to an [`EncryptedServer`].
 
-mod customer_key;
 mod proxy;
-mod sales;
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
-pub use customer_key::CustomerKey;
 use neuroshard_base::crypto::SigningKey;
+use neuroshard_serve::{ConnectionHandler, Server, Transport};
 pub use proxy::{Proxy, ServerDescription};
-pub use sales::{FindPayments, Sales, SellerAccount};
-use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-use super::server::{LIMITS, SHUTDOWN_TIMEOUT, Server};
-use crate::http;
-use crate::p2p::{PeerAddress, SecureStream, StreamListener};
+use crate::p2p::{PeerAddress, StreamListener};
 
 /// A server that may also accept encrypted connections from a [`Proxy`].
 pub struct EncryptedServer {
@@ -33,8 +26,8 @@ impl EncryptedServer {
     pub fn bind(server: Server, address: Option<SocketAddr>) -> io::Result<Self> {
         let Some(address) = address else { return Ok(Self { server, port: None }) };
         let new_key = SigningKey::generate()?;
-        let key = server.api.key.as_deref().unwrap_or(&new_key);
-        let port = server.runtime.block_on(StreamListener::bind(address, key));
+        let key = server.key().unwrap_or(&new_key);
+        let port = server.runtime().block_on(StreamListener::bind(address, key));
         Ok(Self { port: Some(port.map_err(io::Error::other)?), server })
     }
 
@@ -45,30 +38,28 @@ impl EncryptedServer {
 
     /// Serves requests until `stop` returns true.
     pub fn run(self, listener: TcpListener, stop: impl Fn() -> bool) -> io::Result<()> {
-        let Self { server, port } = self;
-        let Some(port) = port else { return server.run(listener, stop) };
-        let api = server.api.clone();
-        let handle = move |stream: SecureStream| {
-            let api = api.clone();
-            http::serve_stream(stream, LIMITS.duration, move |request| api.clone().handle(request))
-        };
-        let outcome = server.runtime.block_on(async {
-            tokio::select! {
-                outcome = server.serve(listener, stop) => outcome,
-                () = port.serve(LIMITS.connections, handle) => {
-                    Err(io::Error::other("the encrypted port was closed"))
-                }
-            }
-        });
-        close(&server.runtime, port.close());
-        server.runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-        outcome
+        match &self.port {
+            Some(port) => self.server.run_with(listener, port, stop),
+            None => self.server.run(listener, stop),
+        }
+    }
+}
+
+impl Transport for StreamListener {
+    async fn serve(&self, max_connections: usize, handler: ConnectionHandler) -> io::Error {
+        let handle = move |stream| handler.clone().serve(stream);
+        StreamListener::serve(self, max_connections, handle).await;
+        io::Error::other("the encrypted port was closed")
+    }
+
+    async fn close(&self) {
+        wait_for_close(StreamListener::close(self)).await;
     }
 }
 
 /// Waits briefly for a port to close.
-fn close(runtime: &Runtime, closed: impl Future<Output = ()>) {
-    _ = runtime.block_on(async { timeout(CLOSE_TIMEOUT, closed).await });
+async fn wait_for_close(closed: impl Future<Output = ()>) {
+    _ = timeout(CLOSE_TIMEOUT, closed).await;
 }
 
 /// QUIC waits three seconds for a peer that has never responded.

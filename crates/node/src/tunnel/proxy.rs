@@ -16,17 +16,17 @@ use hyper_util::rt::TokioIo;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_protocol::{Amount, Seat};
+use neuroshard_serve::{
+    AccessPolicy, ApiError, CLIENT_ID_HEADER, ClientIds, EVENT_STREAM, JSON, LIMITS,
+    error_response, http, new_runtime, read_body, response, wait_until,
+};
 use serde::Deserialize;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-use super::{CustomerKey, close};
-use crate::http;
+use super::wait_for_close;
+use crate::billing::CustomerKey;
 use crate::p2p::{PeerAddress, StreamConnector};
-use crate::serve::api::{EVENT_STREAM, JSON, error_response, read_body, response};
-use crate::serve::client_id::{CLIENT_ID_HEADER, ClientIds};
-use crate::serve::server::{LIMITS, new_runtime, wait_until};
-use crate::serve::{AccessPolicy, ApiError};
 
 /// A server's description of its model.
 #[derive(Clone, Debug, Deserialize)]
@@ -116,7 +116,7 @@ impl Proxy {
 impl Drop for Proxy {
     fn drop(&mut self) {
         // Otherwise the server would wait for a timeout.
-        close(&self.runtime, self.server.connector.close());
+        self.runtime.block_on(wait_for_close(self.server.connector.close()));
     }
 }
 

@@ -18,14 +18,15 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
-pub(crate) use origin::{is_address, is_same_origin};
+pub use origin::is_address;
+pub(crate) use origin::is_same_origin;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 /// Reads a body of at most `max_bytes`. Unlike `collect`, this copies each frame, since a frame of
 /// one byte can keep a whole read buffer alive.
-pub(crate) async fn collect_body(
+pub async fn collect_body(
     body: impl Body<Data = Bytes, Error: Into<BoxError>> + Unpin,
     max_bytes: usize,
 ) -> Result<Bytes, BoxError> {

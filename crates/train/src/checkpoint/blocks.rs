@@ -6,7 +6,7 @@ use neuroshard_base::files::StoredFile;
 use rayon::prelude::*;
 
 use super::Error;
-use super::span::Span;
+use super::byte_range::Span;
 use super::subtree::{HashPiece, Tree};
 
 /// A span whose bytes are in a file.
@@ -108,8 +108,8 @@ mod tests {
     use std::io::Write;
 
     use super::super::SLICE_ELEMENTS;
+    use super::super::byte_range::FileSpan;
     use super::super::digest::hash_bytes;
-    use super::super::span::FileSpan;
     use super::super::subtree::Duplicates;
     use super::*;
 

@@ -15,7 +15,7 @@ use neuroshard_base::files::StoredFile;
 use neuroshard_kernels::ops::Kernels;
 use serde::{Deserialize, Serialize};
 
-use super::span::{FileSpan, ZeroSpan};
+use super::byte_range::{FileSpan, ZeroSpan};
 use super::subtree::{Duplicates, Tree};
 use super::{Error, StoredDtype, TensorSlice, TensorSpec, slice};
 use crate::collective::Communicator;

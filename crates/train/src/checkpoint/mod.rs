@@ -14,6 +14,7 @@
 
 mod background;
 mod blocks;
+mod byte_range;
 mod digest;
 mod dir;
 mod dtype;
@@ -26,7 +27,6 @@ mod retention;
 mod roots;
 mod seal;
 mod slice;
-mod span;
 mod stream;
 mod subtree;
 mod verify;

@@ -8,8 +8,8 @@ use neuroshard_kernels::ops::{Kernels, digest, elementwise};
 use neuroshard_kernels::tensor::{DType, HostBuffer, Mem, Shape, View};
 use rayon::prelude::*;
 
+use super::byte_range::MemorySpan;
 use super::digest::hash_bytes;
-use super::span::MemorySpan;
 use super::subtree::{Duplicates, HashPiece, MergeError, Tree};
 use super::{Error, SLICE_ELEMENTS, TensorGroup, TensorSlice, TensorSpec};
 use crate::collective::{Communicator, merge_outcomes};

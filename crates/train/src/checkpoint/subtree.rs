@@ -11,7 +11,7 @@ use blake3::hazmat::left_subtree_len;
 use neuroshard_base::crypto::{ByteTree, Domain, Hash};
 use rayon::prelude::*;
 
-use super::span::Span;
+use super::byte_range::Span;
 
 /// A subtree over a byte range of a tensor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,8 +163,8 @@ impl Tree {
 
 #[cfg(test)]
 mod tests {
+    use super::super::byte_range::MemorySpan;
     use super::super::digest::hash_bytes;
-    use super::super::span::MemorySpan;
     use super::*;
 
     const SLICE: usize = super::super::SLICE_ELEMENTS * 4;

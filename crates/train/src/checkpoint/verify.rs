@@ -5,8 +5,8 @@ use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::Tensor;
 
 use super::blocks::{self, Block, FileBacked};
+use super::byte_range::{FileSpan, ReadSpan};
 use super::slice::{self, Index};
-use super::span::{FileSpan, ReadSpan};
 use super::subtree::{Duplicates, HashPiece, Tree};
 use super::{
     Error, SLICE_ELEMENTS, SavedCheckpoint, TensorGroup, TensorSliceMut, TensorSpec, digest,

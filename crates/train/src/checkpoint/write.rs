@@ -12,11 +12,11 @@ use neuroshard_kernels::ops::digest::host_checksum;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
+use super::byte_range::WriteSpan;
 use super::digest::{self, ARITHMETIC};
 use super::flush::{self, Flush};
 use super::layout::{CheckpointLayout, FileLayout};
 use super::manifest::{FORMAT, FileEntry, Manifest, TensorEntry};
-use super::span::WriteSpan;
 use super::subtree::{Duplicates, HashPiece, Tree};
 use super::{Error, Progress, TensorSlice, TensorSpec, dir, manifest, slice};
 use crate::collective::{Communicator, run_on_rank_zero};

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
+use neuroshard_node::billing::CustomerKey;
 use neuroshard_node::node;
-use neuroshard_node::serve::federation::CustomerKey;
 use neuroshard_protocol::{Amount, Ledger, Payload, Recipient, Seat, Transaction};
 
 use super::{Names, NodeDir, print_committed, signing_key};

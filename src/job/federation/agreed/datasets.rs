@@ -8,11 +8,13 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{Bundle, History, SequenceOpening};
 use neuroshard_protocol::{BlobRef, DataSource};
 
-use super::{FederatedJob, InitialModel, node_history};
+use super::initial_model::InitialModel;
+use super::job::FederatedJob;
+use super::model::node_history;
 use crate::job::{Error, check_vocab};
 
 /// The bundle of the genesis dataset, if neither `history` nor `local` has that dataset.
-pub(super) fn missing_dataset(
+pub(crate) fn missing_dataset(
     genesis: &Genesis,
     history: &History,
     local: &data::Config,
@@ -36,7 +38,7 @@ pub fn with_local_data(genesis: &Genesis, history: &History) -> Result<Genesis, 
 
 /// Checks that a trainer could use the operator's copy of the genesis dataset. Once the `node` has
 /// its own, a damaged or purged copy must not keep it from restarting: it may owe a dispute move.
-pub(super) fn check_local_copy(genesis: &Genesis, node: &Path) -> Result<(), Error> {
+pub(crate) fn check_local_copy(genesis: &Genesis, node: &Path) -> Result<(), Error> {
     let bundle = genesis.federation.data_bundle;
     let has_own_copy = bundle.is_some_and(|id| node_history(node).has_bundle(id));
     match FederatedJob::open(genesis) {
@@ -107,7 +109,7 @@ pub fn set_dataset(
 
 /// Checks that a federation which trains on text has committed to it. Otherwise no fraud proof can
 /// open a token, so a cheater could steer any dispute there and have its challenger slashed (I1).
-pub(super) fn check_dataset_is_named(genesis: &Genesis) -> Result<(), Error> {
+pub(crate) fn check_dataset_is_named(genesis: &Genesis) -> Result<(), Error> {
     if genesis.dataset_hash().is_none() {
         let reason = "is not set, so no fraud proof about the text could be checked; \
             write the genesis file with `neuroshard genesis new --data DIR`";

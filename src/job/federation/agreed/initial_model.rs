@@ -16,7 +16,7 @@ use neuroshard_train::export::{CONFIG_FILE, HfDir, KeptFile, PeftAdapter};
 use neuroshard_train::model::{self, Dims};
 use neuroshard_train::train::{self, PrivacyStatement};
 
-use super::FederationError;
+use crate::job::federation::error::FederationError;
 use crate::job::inherit::{DERIVED, derived_keys};
 use crate::job::lora::MERGED_ADAPTER_FILE;
 use crate::job::model::check_tokenizer_of;
@@ -246,7 +246,7 @@ fn tokenizer_in(dir: &Path) -> Option<PathBuf> {
 }
 
 /// The files that came with the initial model, for a checkpoint of its successor.
-pub(super) fn model_files(genesis: &Genesis, history: &History) -> Result<Vec<Attachment>, Error> {
+pub(crate) fn model_files(genesis: &Genesis, history: &History) -> Result<Vec<Attachment>, Error> {
     let Some(id) = genesis.federation.model_files else { return Ok(Vec::new()) };
     let read = |name: &String| {
         let bytes = files::read(&history.bundle_dir(id).join(name))?.unwrap_or_default();

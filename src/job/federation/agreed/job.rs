@@ -13,9 +13,9 @@ use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{Plan, PrivateTraining, Trainer};
 use neuroshard_train::{model, train};
 
-use super::FederationError;
 use super::datasets::check_tokens_are_provable;
 use crate::config::RunConfig;
+use crate::job::federation::error::FederationError;
 use crate::job::{Error, check_vocab, open_device, plan_for};
 
 /// What the members of a federation train, on one dataset.

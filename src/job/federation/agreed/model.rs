@@ -17,7 +17,8 @@ use neuroshard_train::train::{EvalOutcome, Evaluation, StopSignal, Trainer};
 use neuroshard_train::{export, model, train};
 
 use super::initial_model::model_files;
-use super::{FederatedJob, FederationError, federation_settings};
+use super::job::{FederatedJob, federation_settings};
+use crate::job::federation::error::FederationError;
 use crate::job::model::initial_state::{write_base, write_step_zero};
 use crate::job::{Error, attachments, plan_for};
 

@@ -14,11 +14,13 @@ use neuroshard_node::node::{self, KEY_FILE, SPOOL};
 use neuroshard_protocol::{MAX_BATCHES, MAX_ROUND_STEPS};
 use neuroshard_train::model::Dims;
 
-use super::contribution::{DatasetEvent, DatasetObserver, PreparedText};
-use super::names::check_name;
-use super::{FederationError, InitialModel, NodeDir, Predecessor, node_history, set_dataset};
+use super::predecessor::Predecessor;
 use crate::config::{RunConfig, ScenarioFile, load_new_genesis};
 use crate::job::Error;
+use crate::job::federation::agreed::{InitialModel, node_history, set_dataset};
+use crate::job::federation::error::FederationError;
+use crate::job::federation::governance::{DatasetEvent, DatasetObserver, PreparedText, check_name};
+use crate::job::federation::node_dir::NodeDir;
 
 /// The members and settings of a new federation: the arguments of `neuroshard genesis new`.
 /// docs/reference/configuration.md lists all settings.
@@ -94,7 +96,7 @@ impl GenesisConfig {
     }
 
     /// Writes the genesis file to `path`, and returns the federation's identity. Every member then
-    /// starts its [`Node`](super::Node) with a copy of the file. `observer` sees the preparation of
+    /// starts its [`Node`](crate::job::federation::Node) with a copy of the file. `observer` sees the preparation of
     /// [`Self::data`]. After an error, neither the file nor a new directory is left.
     ///
     /// # Errors

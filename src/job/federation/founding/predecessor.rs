@@ -9,11 +9,14 @@ use neuroshard_node::node::MemberList;
 use neuroshard_protocol::{Amount, ByzantineFraction, DataSource, Ledger, Member, RestorePoint};
 use neuroshard_train::optim::{self, Schedule};
 
-use super::agenda::LedgerView;
 use super::inheritance::{balance_differences, grant_differences, largest_balances};
-use super::initial_model::{FrozenWeights, model_files};
-use super::{FederationError, InitialModel, Names, NodeDir, node_history, with_local_data};
 use crate::job::Error;
+use crate::job::federation::agreed::{
+    FrozenWeights, InitialModel, model_files, node_history, with_local_data,
+};
+use crate::job::federation::error::FederationError;
+use crate::job::federation::governance::{LedgerView, Names};
+use crate::job::federation::node_dir::NodeDir;
 
 /// The last agreed state of a federation, as one of its nodes knows it.
 ///
@@ -113,7 +116,7 @@ impl Predecessor {
 
     /// Warns of the balances and grants that `successor` has changed. That is no error, because its
     /// founder chooses the members, and may know later blocks than this node.
-    pub(super) fn warn_of_differences(&self, successor: &Genesis) -> Result<(), Error> {
+    pub(crate) fn warn_of_differences(&self, successor: &Genesis) -> Result<(), Error> {
         let own = self.dir.signing_key()?.public_key();
         let members = self.ledger.members().invited().filter(|member| !member.is_removed());
         let members = Vec::from_iter(members.map(|member| self.describe(member)));

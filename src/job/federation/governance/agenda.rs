@@ -4,8 +4,12 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::{Amendment, LearningRate, Ledger, Proposal, Seat};
 
-use super::{FaultTolerance, FederationError, Names, NodeDir, ToleranceChange, node_history};
+use super::names::Names;
+use super::tolerance::{FaultTolerance, ToleranceChange};
 use crate::job::Error;
+use crate::job::federation::agreed::node_history;
+use crate::job::federation::error::FederationError;
+use crate::job::federation::node_dir::NodeDir;
 
 /// The open proposals, and the configuration in force.
 #[derive(Clone, Debug, PartialEq)]
@@ -50,7 +54,7 @@ impl NodeDir {
 }
 
 /// A member's view of its federation after one block.
-pub(super) struct LedgerView<'a> {
+pub(crate) struct LedgerView<'a> {
     pub dir: &'a NodeDir,
     pub genesis: Genesis,
     pub ledger: Ledger,

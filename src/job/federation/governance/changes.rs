@@ -9,9 +9,9 @@ use neuroshard_protocol::{
     Amendment, ByzantineFraction, Economy, LearningRate, Ledger, MemberChange,
 };
 
-use super::FederationError;
 use super::agenda::LedgerView;
 use crate::job::Error;
+use crate::job::federation::error::FederationError;
 
 /// What an amendment changes: the arguments of `neuroshard node propose`. All parts take effect
 /// together. A member is given by its name, by its public key, or as `seat:N`.
@@ -40,7 +40,7 @@ pub struct Changes {
 
 impl Changes {
     /// Changes the setting `key`, such as `optim.lr`.
-    /// [`NodeDir::draft_proposal`](super::NodeDir::draft_proposal) validates it.
+    /// [`NodeDir::draft_proposal`](crate::job::federation::NodeDir::draft_proposal) validates it.
     #[must_use]
     pub fn set(mut self, key: &str, value: impl Display) -> Self {
         self.settings.push(format!("{key}={value}"));

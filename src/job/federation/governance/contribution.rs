@@ -12,9 +12,10 @@ use neuroshard_node::node::{self, NodeStatus, unix_time};
 use neuroshard_protocol::{BlobRef, DataSource, Seat};
 use neuroshard_train::train::StopSignal;
 
-use super::datasets::{add_dataset, check_mixture};
-use super::{FederationError, NodeDir, node_history};
 use crate::job::Error;
+use crate::job::federation::agreed::{add_dataset, check_mixture, node_history};
+use crate::job::federation::error::FederationError;
+use crate::job::federation::node_dir::NodeDir;
 
 /// Progress in preparing or downloading a dataset. Either can take hours.
 #[derive(Clone, Debug)]
@@ -35,10 +36,10 @@ pub enum DatasetEvent<'a> {
     Fetched(Hash, &'a Path),
 }
 
-pub(super) type DatasetObserver<'a> = &'a (dyn Fn(DatasetEvent<'_>) + Sync);
+pub(crate) type DatasetObserver<'a> = &'a (dyn Fn(DatasetEvent<'_>) + Sync);
 
 /// A prepared dataset. If it was prepared here, it is removed on drop.
-pub(super) struct PreparedText {
+pub(crate) struct PreparedText {
     pub dir: PathBuf,
     is_temporary: bool,
 }

@@ -6,8 +6,10 @@ use neuroshard_node::node::{self, InvitationTerms, JoinAddress, JoinCodes, Membe
 use neuroshard_protocol::Grant;
 
 use super::agenda::LedgerView;
-use super::{FederationError, NodeDir, ToleranceChange};
+use super::tolerance::ToleranceChange;
 use crate::job::Error;
+use crate::job::federation::error::FederationError;
+use crate::job::federation::node_dir::NodeDir;
 
 /// What an invitation offers: the arguments of `neuroshard node invite`.
 #[derive(Clone, Copy, Debug)]
@@ -65,7 +67,7 @@ impl NodeDir {
         Ok(change.map_err(|error| FederationError::CannotAmend(error.into()))?)
     }
 
-    /// Creates a single-use [invitation](super::NodeConfig::invitation). Check
+    /// Creates a single-use [invitation](crate::job::federation::NodeConfig::invitation). Check
     /// [`Self::tolerance_after_invitation`] first.
     ///
     /// # Errors
@@ -90,7 +92,7 @@ impl NodeDir {
     }
 
     /// The join address for `neuroshard volunteer`, with the revocable code of this name. Its users
-    /// wait until an amendment has granted this member [places](super::MemberChange::places).
+    /// wait until an amendment has granted this member [places](crate::job::federation::MemberChange::places).
     ///
     /// # Errors
     /// [`FederationError::Node`] if the name is invalid, or the node has never run.

@@ -7,8 +7,8 @@ use neuroshard_diloco::genesis::{Genesis, is_plain_name};
 use neuroshard_node::node::{MemberList, short_id};
 use neuroshard_protocol::{Ledger, Member, Seat};
 
-use super::FederationError;
 use crate::job::Error;
+use crate::job::federation::error::FederationError;
 
 /// The names of the members that a node knows.
 #[derive(Clone, Debug, Default)]
@@ -80,7 +80,7 @@ impl Names {
 }
 
 /// Checks the name of a new member, which appears in the logs of all others.
-pub(super) fn check_name(name: &str) -> Result<(), Error> {
+pub(crate) fn check_name(name: &str) -> Result<(), Error> {
     if is_plain_name(name) {
         return Ok(());
     }

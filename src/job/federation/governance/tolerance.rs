@@ -6,8 +6,8 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::{Amendment, Epoch, FaultMargin, Ledger, Member, RulesError, Seat};
 
-use super::read_genesis;
 use crate::job::Error;
+use crate::job::federation::node_dir::read_genesis;
 
 /// How many members may fail, whichever they are.
 #[derive(Clone, Debug, PartialEq, Eq)]

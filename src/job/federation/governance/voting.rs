@@ -13,13 +13,14 @@ use neuroshard_protocol::{
 };
 use neuroshard_train::train::StopSignal;
 
-use super::agenda::LedgerView;
-use super::contribution::MixtureFiles;
-use super::node_dir::retry_while_busy;
-use super::{
-    Changes, DatasetEvent, FederationError, NodeDir, OpenProposal, ToleranceChange, node_history,
-};
+use super::agenda::{LedgerView, OpenProposal};
+use super::changes::Changes;
+use super::contribution::{DatasetEvent, MixtureFiles};
+use super::tolerance::ToleranceChange;
 use crate::job::Error;
+use crate::job::federation::agreed::node_history;
+use crate::job::federation::error::FederationError;
+use crate::job::federation::node_dir::{NodeDir, retry_while_busy};
 
 /// A vote for a valid amendment that is not cast yet, so that its effects can be reviewed.
 #[derive(Clone, Debug)]

@@ -14,9 +14,11 @@ use neuroshard_node::node::{
 };
 use neuroshard_train::train::StopSignal;
 
-use super::{FederatedJob, FederationError, NodeConfig, NodeEvent};
+use super::process::{NodeConfig, NodeEvent};
 use crate::config::{ScenarioFile, load_genesis};
 use crate::job::Error;
+use crate::job::federation::agreed::FederatedJob;
+use crate::job::federation::error::FederationError;
 
 /// A node that may have to join before it can start. Its directory is locked.
 pub(super) struct Joiner<'a> {
@@ -125,7 +127,7 @@ impl Joiner<'_> {
 }
 
 /// The genesis file that a member sent, if it has the expected hash. `data` is a local dataset.
-pub(super) fn received_genesis(
+pub(crate) fn received_genesis(
     welcome: &Welcome,
     federation: Hash,
     data: Option<PathBuf>,

@@ -19,11 +19,14 @@ use neuroshard_protocol::Grant;
 use neuroshard_protocol::replica::Pace;
 use neuroshard_train::train::StopSignal;
 
-use super::datasets::{check_dataset_is_named, check_local_copy};
 use super::joining::Joiner;
-use super::names::check_name;
-use super::{FederationError, NodeDir, Predecessor, read_genesis, verifier_kernels};
 use crate::job::Error;
+use crate::job::federation::agreed::{check_dataset_is_named, check_local_copy};
+use crate::job::federation::error::FederationError;
+use crate::job::federation::founding::Predecessor;
+use crate::job::federation::governance::check_name;
+use crate::job::federation::node_dir::{NodeDir, read_genesis};
+use crate::job::federation::verification::verifier_kernels;
 
 /// How a [`Node`] starts: the arguments of `neuroshard node`.
 #[derive(Clone)]
@@ -165,7 +168,7 @@ pub struct NodeInfo {
 }
 
 /// A member's running node, which signs, takes part in consensus and exchanges updates. It does not
-/// train: a [`TrainerJob`](super::TrainerJob) does, in this process or in another.
+/// train: a [`TrainerJob`](crate::job::federation::TrainerJob) does, in this process or in another.
 ///
 /// The node runs on threads of its own. Dropping this handle stops it.
 #[derive(Debug)]
@@ -413,7 +416,7 @@ impl NodeConfig {
 
 impl NodeNetwork {
     /// These choices, and the remembered ones that they do not replace.
-    pub(super) fn resolve(&self, dir: &Path) -> Result<NetworkOptions, Error> {
+    pub(crate) fn resolve(&self, dir: &Path) -> Result<NetworkOptions, Error> {
         let mut options =
             if self.reset { NetworkOptions::default() } else { NetworkOptions::read(dir)? };
         options.listen = self.listen.or(options.listen);
@@ -468,7 +471,7 @@ fn bind_dashboard(options: &NetworkOptions, dir: &NodeDir) -> Option<PageServer>
 }
 
 const ARCHIVE_MARKER: &str = "archive";
-pub(super) const DASHBOARD_ADDRESS: SocketAddr =
+pub(crate) const DASHBOARD_ADDRESS: SocketAddr =
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4920);
 /// That of a main thread, because the event loop's state lives on the stack.
 const STACK_BYTES: usize = 8 << 20;

@@ -24,7 +24,7 @@ use super::machine::LocalMachine;
 use super::probe::{known_answer, probe_on};
 use super::recovery::failure;
 use super::sizes::{ModelSizes, avoid_quarantined, describe, ids};
-use crate::job::federation::FederationError;
+use crate::job::federation::error::FederationError;
 use crate::job::{Error, Rank};
 
 /// The first machine of a pool, which has the files and directs the others.

@@ -15,7 +15,7 @@ use neuroshard_train::train::{
 use neuroshard_train::{collective, model, optim, parallel, train};
 
 use crate::job::Error;
-use crate::job::federation::FederationError;
+use crate::job::federation::error::FederationError;
 
 /// Draws a seed, and computes its answer both with the leader's `kernels` and with the portable
 /// CPU kernels, so that a faulty leader does not condemn the others.

@@ -11,7 +11,7 @@ use neuroshard_train::train::{self, FaultKind, HardwareFault};
 
 use super::leader::{POLL_PERIOD, PoolLeader};
 use super::sizes::ids;
-use crate::job::federation::FederationError;
+use crate::job::federation::error::FederationError;
 use crate::job::{Blame, Error};
 
 impl PoolLeader {

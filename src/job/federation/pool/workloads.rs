@@ -19,10 +19,9 @@ use super::leader::{Demand, PoolLeader};
 use super::sizes::ModelSizes;
 use super::{Task, TaskKind};
 use crate::config::RunConfig;
-use crate::job::federation::dispute_memory::leader_budget_warning;
-use crate::job::federation::{
-    FederatedJob, FederationError, MemberEvent, MemberRun, with_local_data,
-};
+use crate::job::federation::agreed::{FederatedJob, with_local_data};
+use crate::job::federation::error::FederationError;
+use crate::job::federation::trainer::{MemberEvent, MemberRun, leader_budget_warning};
 use crate::job::setup::deadline;
 use crate::job::start::{Start, StateSource};
 use crate::job::train::open_dataset;

@@ -21,15 +21,16 @@ use neuroshard_train::train::{
 };
 
 use super::dispute_memory::dispute_memory_warning;
-use super::{FederatedJob, FederationError, with_local_data};
 use crate::config::RunConfig;
+use crate::job::federation::agreed::{FederatedJob, with_local_data};
+use crate::job::federation::error::FederationError;
 use crate::job::{
     Error, Rank, RankMesh, any_rank_has_gpu, check_head_dim, memory_of_ranks, place_in_memory,
     warn_of_reference_profile,
 };
 
 /// The jobs that these ranks can compute.
-pub(super) struct JobCatalog<'a> {
+pub(crate) struct JobCatalog<'a> {
     genesis: &'a Genesis,
     history: History,
     rank: &'a Rank,
@@ -272,7 +273,7 @@ mod tests {
 
     use super::*;
     use crate::config::{ScenarioFile, load_genesis};
-    use crate::job::federation::federation_settings;
+    use crate::job::federation::agreed::federation_settings;
 
     /// Reporting more would let the model grow beyond what its auditors can replay.
     #[test]

@@ -5,7 +5,7 @@ use neuroshard_kernels::ops::Precision;
 use neuroshard_train::train::Plan;
 
 /// The memory of a disputed step, if nothing spills to disk.
-pub(super) fn dispute_bytes(plan: &Plan) -> u64 {
+pub(crate) fn dispute_bytes(plan: &Plan) -> u64 {
     let state = plan.dims.trainable_parameters().saturating_mul(DISPUTE_BYTES_PER_PARAMETER);
     state.saturating_add(frozen_dispute_bytes(plan))
 }
@@ -37,7 +37,7 @@ pub(super) fn dispute_memory_warning(
 }
 
 /// A warning if a dispute may exceed the host memory that a pool's leader offers.
-pub(super) fn leader_budget_warning(plan: &Plan, budget_bytes: u64) -> Option<String> {
+pub(crate) fn leader_budget_warning(plan: &Plan, budget_bytes: u64) -> Option<String> {
     let needed = dispute_bytes(plan);
     let place = if plan.dims.lora.is_some() { "memory" } else { "disk space in $TMPDIR" };
     (budget_bytes < needed).then(|| {

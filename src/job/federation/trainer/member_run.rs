@@ -16,10 +16,10 @@ use neuroshard_node::node::{BLOBS, SPOOL};
 use neuroshard_protocol::{Grant, MAX_BATCHES};
 use neuroshard_train::train::{StopSignal, Timeouts};
 
-use super::FederationError;
 use super::catalog::{JobCatalog, PrivateMember};
-use super::datasets::missing_dataset;
 use crate::config::RunConfig;
+use crate::job::federation::agreed::missing_dataset;
+use crate::job::federation::error::FederationError;
 use crate::job::{Error, Rank, RankMesh, deadline};
 
 /// One invocation of a member's trainer or auditor job.
@@ -41,7 +41,7 @@ pub struct MemberRun {
     pub started: Instant,
 }
 
-/// What [`TrainerJob::train`](super::TrainerJob::train) reports to its observer.
+/// What [`TrainerJob::train`](crate::job::federation::TrainerJob::train) reports to its observer.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub enum MemberEvent<'a> {
@@ -90,7 +90,7 @@ impl MemberRun {
 
     /// Waits until the node has started and has the files. Returns the member, or why the trainer
     /// has given up. Collective.
-    pub(super) fn await_node(
+    pub(crate) fn await_node(
         &self,
         spool: &Spool,
         rank: &Rank,

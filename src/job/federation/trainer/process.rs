@@ -12,9 +12,10 @@ use neuroshard_node::node::KEY_FILE;
 use neuroshard_node::node::access::{self, AUDITOR, STATE};
 use neuroshard_train::train::StopSignal;
 
-use super::member_run::MemberRun;
-use super::{FederatedJob, MemberEvent, NodeDir, federation_settings};
+use super::member_run::{MemberEvent, MemberRun};
 use crate::config::RunConfig;
+use crate::job::federation::agreed::{FederatedJob, federation_settings};
+use crate::job::federation::node_dir::NodeDir;
 use crate::job::{Error, JobOptions, Rank};
 
 /// For which member a [`TrainerJob`] works, and how: the arguments of `neuroshard train --node`.
@@ -52,7 +53,7 @@ pub enum IdleLimit {
 
 /// One rank's part of a member's trainer, ready to [`train`](Self::train).
 ///
-/// It keeps no state, and talks to the member's [`Node`](super::Node) only through files. So it can
+/// It keeps no state, and talks to the member's [`Node`](crate::job::federation::Node) only through files. So it can
 /// be stopped at any time and opened again, also on other machines that see the directory.
 pub struct TrainerJob {
     pub(crate) run: MemberRun,
@@ -66,7 +67,7 @@ impl TrainerJob {
     /// If the directory is shared with a group, the process's umask gives that group access.
     ///
     /// # Errors
-    /// [`FederationError::NoNode`](super::FederationError::NoNode) before the node's first start;
+    /// [`FederationError::NoNode`](crate::job::federation::FederationError::NoNode) before the node's first start;
     /// [`Error::Config`] for invalid settings.
     pub fn open(config: &TrainerConfig, options: JobOptions) -> Result<Self, Error> {
         access::share_trainer_files(config.dir.path());
@@ -89,7 +90,7 @@ impl TrainerJob {
     /// limit is reached. An auditor job ends when no audit is left for it. Collective.
     ///
     /// # Errors
-    /// [`FederationError::OtherSettings`](super::FederationError::OtherSettings) if the member's
+    /// [`FederationError::OtherSettings`](crate::job::federation::FederationError::OtherSettings) if the member's
     /// settings would change results; others if the device or the dataset is unavailable, or the
     /// model does not fit in memory.
     pub fn train(self, mut observer: impl FnMut(MemberEvent<'_>)) -> Result<MemberEnding, Error> {

@@ -13,9 +13,10 @@ use neuroshard_node::node::{self, ChainFile, NodeStatus};
 use neuroshard_protocol::{BlobRef, Ledger, LedgerEvent, Seat, SpanId};
 use serde::{Deserialize, Serialize};
 
-use super::chain::seat_name;
-use super::{ChainError, FederationError, node_history, verify_chain};
+use super::chain::{seat_name, verify_chain};
 use crate::job::Error;
+use crate::job::federation::agreed::node_history;
+use crate::job::federation::error::{ChainError, FederationError};
 
 /// What a history directory holds.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -13,9 +13,9 @@ use neuroshard_train::train::{StopSignal, Timeouts};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::ArchivedSpan;
-use super::catalog::JobCatalog;
+use super::archive::ArchivedSpan;
 use crate::config::RunConfig;
+use crate::job::federation::trainer::JobCatalog;
 use crate::job::{Error, Rank};
 
 /// The devices and datasets for replaying the spans of one archive.

@@ -1,47 +1,12 @@
 //! Verifies an exported chain against a genesis file.
 
-use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_node::node::{ChainFile, ChainFileError};
+use neuroshard_node::node::ChainFile;
 use neuroshard_protocol::consensus::verify_certificate;
-use neuroshard_protocol::{Block, CertifiedLedger, Ledger, LedgerEvent, Refusal, Seat};
+use neuroshard_protocol::{Block, CertifiedLedger, Ledger, LedgerEvent, Seat};
 
-/// Why a chain is not that of a federation.
-#[derive(Debug, thiserror::Error)]
-pub enum ChainError {
-    /// The file cannot be read.
-    #[error(transparent)]
-    File(#[from] ChainFileError),
-    /// The chain belongs to the federation with this hash.
-    #[error(
-        "this is not the chain of federation {0}; use the chain's own genesis file, or export \
-         this federation's chain"
-    )]
-    OtherFederation(Hash),
-    /// Its first ledger is not the initial one.
-    #[error("the chain does not begin as its genesis file says")]
-    OtherStart,
-    /// It begins after genesis, with a ledger that too few founders have signed.
-    #[error(
-        "the chain begins after block {0}, and too few of the founders' votes have signed its \
-         first ledger; get the whole chain from a node that runs with --archive"
-    )]
-    UnknownStart(u64),
-    /// A block lacks a valid commit certificate.
-    #[error("block {height} was not committed: {why}")]
-    NotCommitted {
-        /// The height of the block.
-        height: u64,
-        /// What is wrong with its certificate.
-        why: String,
-    },
-    /// A block breaks the rules.
-    #[error(transparent)]
-    Refused(#[from] Refusal),
-    /// A block creates or destroys atoms.
-    #[error("block {0}: the supply is not conserved")]
-    Supply(u64),
-}
+use crate::job::federation::error::ChainError;
 
 /// Checks every certificate and applies every block. `visit` gets each block with its events and
 /// the ledger after it. Returns the last ledger. A first ledger above height 0 is verified as in

@@ -7,13 +7,14 @@ use std::time::Duration;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
 use neuroshard_node::node::{
-    self, Invitee, JoinError, LineProgress, TrustCheck, WaitingPage, Welcome, asking_interval,
+    self, Invitee, JoinError, LineProgress, Readiness, TrustCheck, WaitingPage, Welcome,
+    asking_interval,
 };
 
 use super::{Activity, Costs, Volunteer, VolunteerEvent};
 use crate::job::Error;
-use crate::job::federation::joining::received_genesis;
-use crate::job::federation::{FederationError, Readiness};
+use crate::job::federation::error::FederationError;
+use crate::job::federation::node::received_genesis;
 
 pub(super) struct Applicant<'a> {
     volunteer: &'a Volunteer<'a>,

@@ -16,7 +16,7 @@ use neuroshard_train::parallel::{Mesh, RankMemory, RankPosition};
 use neuroshard_train::train::{self, Plan, StopReasons, Trainer};
 
 use super::ResourceLimits;
-use crate::job::federation::dispute_memory::dispute_bytes;
+use crate::job::federation::trainer::dispute_bytes;
 use crate::job::{Error, check_device, open_device};
 
 /// A forecast from the genesis file and the host's offer, with all places taken.

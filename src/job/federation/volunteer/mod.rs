@@ -18,13 +18,14 @@ pub use costs::Costs;
 use neuroshard_base::files::{self, DirLock};
 use neuroshard_base::plot::format_si;
 use neuroshard_diloco::member::MemberAttack;
-use neuroshard_node::node::{self, FundsStatus, JoinAddress, round_amount};
+use neuroshard_node::node::{self, BindAddress, FundsStatus, JoinAddress, Readiness, round_amount};
 use neuroshard_protocol::Amount;
 use neuroshard_train::train::StopSignal;
 
-use super::node::DASHBOARD_ADDRESS;
-use super::{BindAddress, Dashboard, FederationError, NodeDir, NodeNetwork, Readiness};
 use crate::job::Error;
+use crate::job::federation::error::FederationError;
+use crate::job::federation::node::{DASHBOARD_ADDRESS, Dashboard, NodeNetwork};
+use crate::job::federation::node_dir::NodeDir;
 
 /// The arguments of `neuroshard volunteer`.
 pub struct VolunteerConfig {

@@ -10,15 +10,17 @@ use std::time::Duration;
 use neuroshard_base::plot::format_si;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::BundleState;
+use neuroshard_diloco::member::MemberEnding;
 use neuroshard_node::node::{self, NodePhase, NodeStatus, Severity, unix_time};
 use neuroshard_train::train::StopSignal;
 use walkdir::WalkDir;
 
 use super::{Activity, Volunteer, VolunteerEvent};
-use crate::job::federation::{
-    Ballot, FederationError, IdleLimit, MemberEnding, Node, NodeConfig, TrainerConfig, TrainerJob,
-    node_history,
-};
+use crate::job::federation::agreed::node_history;
+use crate::job::federation::error::FederationError;
+use crate::job::federation::governance::Ballot;
+use crate::job::federation::node::{Node, NodeConfig};
+use crate::job::federation::trainer::{IdleLimit, TrainerConfig, TrainerJob};
 use crate::job::{Error, JobOptions};
 
 impl Volunteer<'_> {

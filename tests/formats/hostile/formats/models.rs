@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use neuroshard_data::{ChatTemplate, Tokenizer, ToolCallFormat};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::{DType, Tensor};
-use neuroshard_node::serve::read_generation_config;
+use neuroshard_serve::read_generation_config;
 use neuroshard_train::export::{self, ExportDtype, HfDir, PeftAdapter, end_tokens, write_adapter};
 use neuroshard_train::model::{DecodingStage, Dims, Lora, ModelError, StageBatch};
 use serde_json::json;

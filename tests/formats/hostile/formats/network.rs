@@ -11,6 +11,7 @@ use neuroshard::job::{Model, PoolTask};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_data::{ChatTemplate, DataError};
+use neuroshard_node::billing::CustomerKey;
 use neuroshard_node::node::{
     AdmissionProgress, AdmissionRefusal, Invitation, NodeRequest, Readiness, SignedContact, Welcome,
 };
@@ -18,9 +19,9 @@ use neuroshard_node::p2p::{
     NodeIdentity, RangeRequest, RelayPass, Switch, VerifiedFile, read_proxy_response,
 };
 use neuroshard_node::pool::{self, FileAccess, FileFailure, PoolInvitation, wire};
-use neuroshard_node::serve::federation::{CustomerKey, ServerDescription};
-use neuroshard_node::serve::{
-    self, AccessPolicy, ApiEndpoint, CompletionRequest, SavedCompletion, ServedModel,
+use neuroshard_node::tunnel::ServerDescription;
+use neuroshard_serve::{
+    AccessPolicy, ApiEndpoint, CompletionRequest, SavedCompletion, ServedModel, verify,
 };
 use neuroshard_train::collective::Mailbox;
 use neuroshard_train::collective::socket::handshake::{Hello, Reply};
@@ -248,7 +249,7 @@ pub fn tool_request(path: &Path) -> Outcome {
 pub fn saved_completion(path: &Path) -> Outcome {
     let saved = SavedCompletion::parse(&fs::read_to_string(path)?)?;
     ensure(saved.positions() <= MODEL.context)?;
-    ensure(serve::verify(&saved, &MODEL)?.is_none() && saved.receipt.signer().is_some())
+    ensure(verify(&saved, &MODEL)?.is_none() && saved.receipt.signer().is_some())
 }
 
 pub fn customer_key(path: &Path) -> Outcome {

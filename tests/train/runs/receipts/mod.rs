@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use neuroshard_data::{Batch, Dataset, Loader};
 use neuroshard_kernels::backend;
-use neuroshard_train::audit;
-use neuroshard_train::audit::{Mismatch, ReplayStart, SegmentAudit};
 use neuroshard_train::parallel::Mesh;
+use neuroshard_train::run_audit;
+use neuroshard_train::run_audit::{Mismatch, ReplayStart, SegmentAudit};
 use neuroshard_train::train::{Plan, Receipts, SegmentReceipt, StartMode, StopReasons, Trainer};
 
 use crate::runs::{config, run};
@@ -44,8 +44,14 @@ impl Auditor {
             let go_on = &mut |trainer: &mut Trainer, batch: &Batch| {
                 trainer.step(batch, StopReasons::NONE).map(ControlFlow::Continue)
             };
-            audit::replay(&mut self.trainer, &self.loader, receipts, segments.0..=segments.1, go_on)
-                .unwrap()
+            run_audit::replay(
+                &mut self.trainer,
+                &self.loader,
+                receipts,
+                segments.0..=segments.1,
+                go_on,
+            )
+            .unwrap()
         };
         audits.pop().unwrap()
     }

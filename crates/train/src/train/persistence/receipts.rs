@@ -1,5 +1,5 @@
 //! `receipts.jsonl`, the receipt log: what a run claims to have computed. Anyone can replay part of
-//! it and compare (`audit`).
+//! it and compare (`run_audit`).
 //!
 //! The first line describes the job and the starting state. Each further line is the receipt of a
 //! *segment*: some steps, and the state at their end. Its `chain` field hashes the line and the

@@ -16,7 +16,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_node::pool::{Candidate, FailureOrigin, FileAccess, Formation, Incident};
-use neuroshard_node::serve::{PIPELINE_LANES, ServedModel};
+use neuroshard_serve::{PIPELINE_LANES, ServedModel};
 use neuroshard_train::model::{DecodingPipeline, KvCache, PackedModel, StageBatch, StageRing};
 use neuroshard_train::train::BaseModel;
 use placement::ServingCosts;
@@ -28,7 +28,7 @@ use super::leader::POLL_PERIOD;
 use super::sizes::{avoid_quarantined, ids};
 use super::workloads::checkpoint_files;
 use super::{PoolLeader, Task, TaskKind};
-use crate::job::federation::FederationError;
+use crate::job::federation::error::FederationError;
 use crate::job::{Error, Model};
 
 /// What the machines of a formation serve.

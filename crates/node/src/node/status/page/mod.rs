@@ -16,13 +16,13 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
+use neuroshard_serve::http;
+use neuroshard_serve::http::Limits;
 use routes::Site;
 use tokio::sync::watch;
 pub use waiting::WaitingPage;
 
 use super::curves::Curves;
-use crate::http;
-use crate::http::Limits;
 use crate::node::{NodeStatus, StartCommands};
 
 /// A node's dashboard server.

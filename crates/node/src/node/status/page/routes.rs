@@ -6,10 +6,10 @@ use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{ALLOW, HOST, HeaderName, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
+use neuroshard_serve::http::is_address;
 use tokio::sync::watch;
 
 use super::{content, metrics};
-use crate::http::is_address;
 use crate::node::status::curves::Curves;
 use crate::node::status::unix_time;
 use crate::node::{NodeStatus, StartCommands};

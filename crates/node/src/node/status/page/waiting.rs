@@ -7,12 +7,12 @@ use hyper::body::Incoming;
 use hyper::header::HOST;
 use hyper::{Request, StatusCode};
 use neuroshard_base::plot::escape_html;
+use neuroshard_serve::http::{self, Limits, is_address};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
 use super::routes::{HTML, respond};
 use super::{MAX_CONNECTIONS, MAX_DURATION, content};
-use crate::http::{self, Limits, is_address};
 
 /// Serves one line of text until it is dropped.
 #[derive(Debug)]

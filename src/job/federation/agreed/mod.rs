@@ -1,0 +1,18 @@
+//! What the members have agreed to train, and the model that has come of it so far.
+//!
+//! `job` opens the job of the genesis file, and `datasets` finds its data on this machine.
+//! `initial_model` is the trained model from which a federation may start, and `model` reads the
+//! current one from a node's history.
+
+mod datasets;
+mod initial_model;
+mod job;
+mod model;
+
+pub(crate) use datasets::{
+    add_dataset, check_dataset_is_named, check_local_copy, check_mixture, missing_dataset,
+    set_dataset, with_local_data,
+};
+pub(crate) use initial_model::{FrozenWeights, InitialModel, model_files};
+pub(crate) use job::{FederatedJob, federation_settings};
+pub(crate) use model::{AgreedModel, node_history};

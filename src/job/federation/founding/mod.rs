@@ -1,0 +1,12 @@
+//! Founds a federation, either from scratch or as the successor of one that has halted.
+//!
+//! `genesis` writes the genesis file. `predecessor` reads the halted federation, and `inheritance`
+//! derives the funds and grants that carry over.
+
+mod genesis;
+mod inheritance;
+mod predecessor;
+
+pub(crate) use genesis::with_members;
+pub use genesis::{Founder, GenesisConfig, SlowestMember};
+pub use predecessor::Predecessor;

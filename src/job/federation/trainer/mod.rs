@@ -1,0 +1,15 @@
+//! Runs a member's trainer, which trains its spans and audits those of the others.
+//!
+//! `process` is the public entry point, and `member_run` sets the trainer up on its ranks. `catalog`
+//! opens the job of any span, and `dispute_memory` predicts the memory that a dispute needs.
+
+mod catalog;
+mod dispute_memory;
+mod member_run;
+mod process;
+
+pub(crate) use catalog::JobCatalog;
+pub(crate) use dispute_memory::{dispute_bytes, leader_budget_warning};
+pub use member_run::MemberEvent;
+pub(crate) use member_run::MemberRun;
+pub use process::{IdleLimit, TrainerConfig, TrainerJob};
