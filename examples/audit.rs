@@ -2,11 +2,11 @@
 
 use std::process::ExitCode;
 
-use neuroshard::job::{Audit, AuditOptions, Error};
+use neuroshard::job::{Error, RunAudit, RunAuditOptions};
 
 fn main() -> Result<ExitCode, Error> {
     let dir = std::env::args().nth(1).unwrap_or_else(|| "runs/example".into());
-    let audit = Audit::open(dir, AuditOptions::default())?;
+    let audit = RunAudit::open(dir, RunAuditOptions::default())?;
     println!("replaying steps {:?}", audit.steps());
     let report = audit.replay()?;
     match &report.finding {

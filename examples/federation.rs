@@ -1,7 +1,7 @@
 //! Founds, amends and trains a federation of two: `cargo run --example federation -- DIR`.
 
 use neuroshard::job::federation::{
-    Changes, GenesisConfig, Node, NodeConfig, NodeDir, TrainerConfig, TrainerJob,
+    Changes, FederatedTrainer, GenesisConfig, Node, NodeConfig, NodeDir, TrainerConfig,
 };
 use neuroshard::job::{Error, JobOptions, StopSignal};
 
@@ -30,10 +30,10 @@ fn main() -> Result<(), Error> {
     let vote = ben.draft_vote(&proposal.id, &stop, |_| ())?.cast()?;
     println!("amendment {} accepted: {}", vote.id, vote.is_accepted());
 
-    let anna_job = TrainerJob::open(&TrainerConfig::new(&anna), JobOptions::default())?;
-    let ben_job = TrainerJob::open(&TrainerConfig::new(&ben), JobOptions::default())?;
-    let ben_thread = std::thread::spawn(|| ben_job.train(|_| ()));
-    anna_job.train(|_| ())?;
+    let anna_trainer = FederatedTrainer::open(&TrainerConfig::new(&anna), JobOptions::default())?;
+    let ben_trainer = FederatedTrainer::open(&TrainerConfig::new(&ben), JobOptions::default())?;
+    let ben_thread = std::thread::spawn(|| ben_trainer.train(|_| ()));
+    anna_trainer.train(|_| ())?;
     ben_thread.join().expect("ben's trainer panicked")?;
     let rounds = anna.write_model(format!("{root}/model").as_ref())?;
     println!("{root}/model has the weights after {rounds} rounds");

@@ -6,7 +6,7 @@
 //! tiny model on the built-in synthetic stories, audits the run and generates text:
 //!
 //! ```
-//! use neuroshard::job::{AuditOptions, GenerateOptions, Model};
+//! use neuroshard::job::{RunAuditOptions, GenerateOptions, Model};
 //! use neuroshard::job::{Job, JobConfig, JobEvent, JobOptions, TrainEvent};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -26,7 +26,7 @@
 //! assert_eq!(outcome.step, 4);
 //!
 //! // Replay a random segment, and compare its final state with the receipt.
-//! assert!(Job::audit(&dir, AuditOptions::default())?.passed());
+//! assert!(Job::audit_run(&dir, RunAuditOptions::default())?.passed());
 //!
 //! let options = GenerateOptions { max_tokens: 8, ..GenerateOptions::default() };
 //! println!("{}", Model::open(&dir)?.generate("", options)?.text);

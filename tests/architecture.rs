@@ -66,6 +66,7 @@ const MAX_TEST_LINES: usize = 800;
 const OLD_NAMES: &[(&str, &str)] = &[
     ("About", "UpdateId"),
     ("Along", "LineAttack"),
+    ("Audit", "RunAudit"),
     ("Beside", "CommStream"),
     ("Counter", "TreeSum"),
     ("Door", "CudaDevice"),
@@ -79,10 +80,13 @@ const OLD_NAMES: &[(&str, &str)] = &[
     ("Passing", "MicroBatchRunner"),
     ("Place", "the kind of position: RankPosition, Endpoint, GpuLocation"),
     ("model::Slot", "MicroBatchActivations"),
+    ("Receipt", "UpdateReceipt, SegmentReceipt or CompletionReceipt"),
     ("Sums", "GradAccumulator"),
     ("Tally", "what is counted"),
     ("Ticket", "PendingResult"),
     ("Told", "Reported"),
+    ("TrainerJob", "FederatedTrainer"),
+    ("TrainingJob", "JobShape"),
     ("Wish", "Preference"),
     ("beside", "new_stream"),
     ("enter", "run_in_pool"),
@@ -97,6 +101,22 @@ const OLD_NAMES: &[(&str, &str)] = &[
     ("together", "run_in_pool"),
     ("turn", "advance"),
     ("wait_for", "wait_event"),
+];
+
+/// Words with one meaning (docs/reference/glossary.md): the word, the code that deals with that
+/// meaning, and the qualifiers of which a type elsewhere needs one.
+const RESERVED_WORDS: &[(&str, &[&str], &[&str])] = &[
+    ("Audit", FEDERATION_CODE, &["Run", "Segment"]),
+    ("Job", &["crates/diloco/src/member/", "crates/train/src/parallel/", "src/job/"], &["Slurm"]),
+    ("Receipt", &[], &["Choice", "Completion", "Segment", "Update"]),
+    ("Span", FEDERATION_CODE, &[]),
+];
+const FEDERATION_CODE: &[&str] = &[
+    "crates/diloco/",
+    "crates/node/src/node/",
+    "crates/protocol/",
+    "src/cli/federation/",
+    "src/job/federation/",
 ];
 
 /// Public types whose name several modules have, because they are the same idea there.
@@ -258,6 +278,24 @@ fn old_names_stay_out() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn reserved_words_keep_their_meaning() {
+    let mut wrong = Vec::new();
+    for path in in_all_crates("src") {
+        for line in read(&path).lines().filter(|line| line.trim_start().starts_with("pub")) {
+            let Some((_, name)) = definition(line) else { continue };
+            for (word, places, qualifiers) in RESERVED_WORDS {
+                let Some((before, _)) = name.split_once(word) else { continue };
+                let is_qualified = qualifiers.iter().any(|qualifier| before.ends_with(qualifier));
+                if !is_qualified && !inside(&path, places) {
+                    wrong.push(format!("{}: `{name}`: qualify or avoid `{word}`", path.display()));
+                }
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "see docs/reference/glossary.md:\n{}", wrong.join("\n"));
 }
 
 #[test]

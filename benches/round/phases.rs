@@ -23,8 +23,8 @@ use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::{View, ViewMut};
 use neuroshard_node::p2p::BlobStore;
 use neuroshard_protocol::{
-    AcceptedUpdate, BlobRef, ClosedRound, DataShare, Receipt, RoundPlan, SchedulePosition, Seat,
-    SpanId, UpdateScale, WorkResult,
+    AcceptedUpdate, BlobRef, ClosedRound, DataShare, RoundPlan, SchedulePosition, Seat, SpanId,
+    UpdateReceipt, UpdateScale, WorkResult,
 };
 use neuroshard_train::model::Dims;
 use neuroshard_train::train::{self, WeightRange, peak_resident_bytes};
@@ -213,7 +213,7 @@ impl<'a> OverheadBench<'a> {
 }
 
 fn accepted(member: PeerId, round: u64, update: BlobRef) -> AcceptedUpdate {
-    let receipt = Receipt {
+    let receipt = UpdateReceipt {
         round,
         span_start: round,
         outer_state: Hash([0; 32]),

@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_train::run_audit::receipts_file;
+use neuroshard_train::run_audit::segment_receipts_file;
 use serde_json::json;
 
 use super::output::Stdout;
 use super::progress::SlowNotice;
 use super::segment_receipts::uncovered;
 use super::{CommandStatus, Failure, ranks};
-use crate::job::{Audit, AuditOptions, AuditReport, Finding, Rank, Segments};
+use crate::job::{Finding, Rank, RunAudit, RunAuditOptions, RunAuditReport, Segments};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -50,7 +50,7 @@ Exit codes: 0 the replay matches, 1 the run did not compute what it claims, 2 ca
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     // The ranks rendezvous in the working directory: the audited one may belong to another user.
     ranks::run(args.ranks, ".".as_ref(), out, |rank, out| {
-        let audit = Audit::open(&args.run, args.options(rank))?;
+        let audit = RunAudit::open(&args.run, args.options(rank))?;
         if !args.json {
             print_choice(args, &audit, out)?;
         }
@@ -67,9 +67,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 }
 
 impl Args {
-    fn options(&self, rank: &Rank) -> AuditOptions {
+    fn options(&self, rank: &Rank) -> RunAuditOptions {
         let unless_step = if self.all { Segments::All } else { Segments::Random };
-        AuditOptions {
+        RunAuditOptions {
             segments: self.step.map_or(unless_step, Segments::Step),
             overrides: self.overrides.clone(),
             published: self.chain,
@@ -79,10 +79,10 @@ impl Args {
 }
 
 /// Prints what will be replayed, and what the receipts do not cover.
-fn print_choice(args: &Args, audit: &Audit, out: &mut Stdout) -> Result<(), Failure> {
-    let Audit { receipts, chosen, kernels, .. } = audit;
+fn print_choice(args: &Args, audit: &RunAudit, out: &mut Stdout) -> Result<(), Failure> {
+    let RunAudit { receipts, chosen, kernels, .. } = audit;
     let all = receipts.segments.len();
-    let path = receipts_file(&args.run);
+    let path = segment_receipts_file(&args.run);
     let end = receipts.before(all).0;
     out.line(format_args!("receipts   {}: {all} segments up to step {end}", path.display()))?;
     if let Some(before) = uncovered(receipts) {
@@ -99,7 +99,11 @@ fn print_choice(args: &Args, audit: &Audit, out: &mut Stdout) -> Result<(), Fail
     out.line(format_args!("replaying  steps {first} to {last} on {}", kernels.describe()))
 }
 
-fn print_report(audit: &Audit, report: &AuditReport, out: &mut Stdout) -> Result<(), Failure> {
+fn print_report(
+    audit: &RunAudit,
+    report: &RunAuditReport,
+    out: &mut Stdout,
+) -> Result<(), Failure> {
     match &report.finding {
         None => out.line("equal      the whole state is bitwise identical")?,
         Some(finding) => out.line(format_args!("DIFFERENT  {finding}"))?,
@@ -114,7 +118,7 @@ fn print_report(audit: &Audit, report: &AuditReport, out: &mut Stdout) -> Result
     Ok(())
 }
 
-fn to_json(audit: &Audit, report: &AuditReport) -> serde_json::Value {
+fn to_json(audit: &RunAudit, report: &RunAuditReport) -> serde_json::Value {
     let from = audit.steps().start() - 1;
     match &report.finding {
         Some(Finding::Checkpoint(found)) => json!({ "equal": false, "false_checkpoint": found }),

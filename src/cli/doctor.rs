@@ -13,7 +13,7 @@ use neuroshard_train::collective::{mpi, nccl};
 use neuroshard_train::parallel;
 use neuroshard_train::parallel::{RankMemory, RankPosition};
 
-use super::model::job_from_config;
+use super::model::job_shape_from_config;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::{CommandStatus, Failure, device, machine};
@@ -76,7 +76,7 @@ fn find_device() -> Result<String, Failure> {
         Some(memory) => memory.free_bytes,
         None => parallel::available_bytes().unwrap_or(u64::MAX),
     };
-    let job = job_from_config(&RunConfig::load(None, &[])?)?;
+    let job = job_shape_from_config(&RunConfig::load(None, &[])?)?;
     let needed = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims)).total();
     if needed > free_bytes {
         let mib = |bytes: u64| bytes >> 20;

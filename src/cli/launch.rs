@@ -13,7 +13,7 @@ use super::output::Stdout;
 use super::settings::key_of;
 use super::{CommandStatus, Failure};
 use crate::config::RunConfig;
-use crate::launch::{JobArray, SlurmJob};
+use crate::launch::{SlurmJob, SlurmJobArray};
 use crate::{job, launch};
 
 #[derive(Debug, clap::Subcommand)]
@@ -204,7 +204,7 @@ fn check_run(args: &Args, config: &RunConfig, place: &str) -> Result<(), Failure
 }
 
 /// Reads the lines of `file`. Each one must be a valid run.
-fn job_array(args: &Args, file: &Path) -> Result<JobArray, Failure> {
+fn job_array(args: &Args, file: &Path) -> Result<SlurmJobArray, Failure> {
     let text = std::fs::read_to_string(file)
         .map_err(|error| format!("--array: cannot read {}: {error}", file.display()))?;
     let mut lines = 0;
@@ -227,7 +227,7 @@ fn job_array(args: &Args, file: &Path) -> Result<JobArray, Failure> {
     if lines == 0 {
         return Err(format!("--array: {} is empty; each line is one run", file.display()).into());
     }
-    Ok(JobArray { file: file.to_owned(), lines: 1..=lines })
+    Ok(SlurmJobArray { file: file.to_owned(), lines: 1..=lines })
 }
 
 /// Parses a node, task or GPU count.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use neuroshard_base::crypto::{Domain, Hasher};
 use neuroshard_train::model::{ActivationMode, PRESETS, Params};
-use neuroshard_train::parallel::{RankMemory, RankPosition, TrainingJob};
+use neuroshard_train::parallel::{JobShape, RankMemory, RankPosition};
 use neuroshard_train::train::Plan;
 
 use super::output::Stdout;
@@ -62,7 +62,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     ))?;
     out.line(format_args!("  {full:>16}  6 N + 12 L H D T: attention as if not causal (nanoGPT)"))?;
     out.line("  N: weights in matmuls, LM head included; forward and backward")?;
-    let job = job_from_config(&config)?;
+    let job = job_shape_from_config(&config)?;
     let kept =
         if job.activation_mode == ActivationMode::Recomputed { "recomputed" } else { "stored" };
     out.line("")?;
@@ -81,10 +81,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 }
 
 /// The resource requirements of a run with `config`, which do not depend on its dataset.
-pub fn job_from_config(config: &RunConfig) -> Result<TrainingJob, Failure> {
+pub fn job_shape_from_config(config: &RunConfig) -> Result<JobShape, Failure> {
     let any_data = Hasher::new(Domain::Plan).finish();
     let plan = Plan::new(&config.parts(), any_data)?;
-    Ok(plan.job())
+    Ok(plan.job_shape())
 }
 
 /// Prints tensor names and shapes. All blocks are identical, so only one is listed.

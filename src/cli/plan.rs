@@ -15,7 +15,7 @@ use neuroshard_train::parallel::{
 use neuroshard_train::train::Numerics;
 use serde_json::json;
 
-use super::model::job_from_config;
+use super::model::job_shape_from_config;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::summary::SYNCHRONOUS_SAVING;
@@ -88,7 +88,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     config.take_vocab_of_data()?;
     args.fit_to_ranks(&mut config);
-    let job = job_from_config(&config)?;
+    let job = job_shape_from_config(&config)?;
     let stages = args.stages(&config.parallel, job.dims.layers)?;
     let zeros = args.zeros(&config.parallel)?;
     let memory_bytes = args.memory_bytes(&config.parallel, &stages, kernels.as_deref())?;

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_train::run_audit::{CheckpointStatus, Mismatch, SavedStates, read_receipts};
-use neuroshard_train::train::{Parent, Receipts};
+use neuroshard_train::run_audit::{CheckpointStatus, Mismatch, SavedStates, read_segment_receipts};
+use neuroshard_train::train::{Parent, SegmentReceiptLog};
 
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
@@ -27,12 +27,12 @@ pub enum Command {
 
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
-        Command::Verify { run, chain } => verify(run, &read_receipts(run, *chain)?, out),
+        Command::Verify { run, chain } => verify(run, &read_segment_receipts(run, *chain)?, out),
     }
 }
 
 /// Describes the steps before the first receipt, if there are any.
-pub fn uncovered(receipts: &Receipts) -> Option<String> {
+pub fn uncovered(receipts: &SegmentReceiptLog) -> Option<String> {
     let head = &receipts.head;
     match (Parent::from_settings(&head.plan), head.step) {
         (Some(parent), _) => Some(format!(
@@ -44,7 +44,11 @@ pub fn uncovered(receipts: &Receipts) -> Option<String> {
     }
 }
 
-fn verify(run: &Path, receipts: &Receipts, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+fn verify(
+    run: &Path,
+    receipts: &SegmentReceiptLog,
+    out: &mut Stdout,
+) -> Result<CommandStatus, Failure> {
     let segments = receipts.segments.len();
     let first = receipts.head.step + 1;
     let last = receipts.before(segments).0;

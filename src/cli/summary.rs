@@ -8,11 +8,11 @@ use neuroshard_data::{ChatMessage, ChatTemplate, Dataset, Loader, Manifest, Text
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_train::model::{Dims, PackedModel};
-use neuroshard_train::parallel::{Placement, RankMemory, RankPosition, SaveMode, TrainingJob};
+use neuroshard_train::parallel::{JobShape, Placement, RankMemory, RankPosition, SaveMode};
 use neuroshard_train::train::{Plan, PrivacyConfig, Trainer};
 
 use super::Failure;
-use super::model::job_from_config;
+use super::model::job_shape_from_config;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use crate::config::RunConfig;
@@ -23,10 +23,10 @@ use crate::job::{
 
 /// Prints the sizes of a model before and after it grows.
 pub fn print_growth(then: &Dims, config: &RunConfig, out: &mut Stdout) -> Result<(), Failure> {
-    let job = job_from_config(config)?;
+    let job = job_shape_from_config(config)?;
     let now = &job.dims;
     let memory = |dims: &Dims| {
-        let job = TrainingJob { dims: *dims, ..job };
+        let job = JobShape { dims: *dims, ..job };
         RankMemory::predict(&job, &RankPosition::single_rank(dims)).total() >> 20
     };
     let flops = |dims: &Dims| dims.flops_per_token_strict(job.seq_len) as f64;

@@ -80,7 +80,7 @@ pub enum Error {
     Model(#[from] ModelError),
     /// The run cannot be audited.
     #[error(transparent)]
-    Audit(#[from] run_audit::Error),
+    RunAudit(#[from] run_audit::Error),
     /// The device is not available.
     #[error(transparent)]
     Device(#[from] backend::Unavailable),

@@ -1,7 +1,7 @@
 //! The library API: everything that the command line does, without flags or printing.
 //!
 //! * [`Job`] trains a run that a [`JobConfig`] describes, on one [`Rank`] or on many.
-//! * [`Audit`] replays segments of a run against its receipts.
+//! * [`RunAudit`] replays segments of a run against its receipts.
 //! * [`Model`] opens a checkpoint to generate and score text.
 //! * The module `federation` founds a federation, and runs and steers its members.
 //!
@@ -53,7 +53,7 @@ pub use neuroshard_data::{MaxBadRecords, NamedSplit};
 pub use neuroshard_kernels::backend::{Config as DeviceConfig, DeviceKind};
 pub use neuroshard_train::model::{DecodingRequest, Dims, Sampling};
 pub use neuroshard_train::run_audit::{
-    Error as AuditError, FalseCheckpoint, Mismatch, SegmentAudit, Segments,
+    Error as RunAuditError, FalseCheckpoint, Mismatch, SegmentAudit, Segments,
 };
 pub use neuroshard_train::train::{
     Error as TrainError, Evaluation, Plan, RunEnding, StopReasons, StopSignal, TrainEvent,
@@ -61,7 +61,7 @@ pub use neuroshard_train::train::{
 pub(crate) use ranks::PeakMemory;
 pub use ranks::{Rank, RankMesh};
 pub use resolve::{JobConfig, ResumeMode};
-pub use run_audit::{Audit, AuditOptions, AuditReport, Finding};
+pub use run_audit::{Finding, RunAudit, RunAuditOptions, RunAuditReport};
 pub(crate) use self_test::{COUNTS_VARIABLE, SelfTest};
 pub(crate) use setup::{
     attachments, check_vocab, deadline, memory_of_ranks, place_in_memory, place_layers, plan_for,

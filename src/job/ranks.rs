@@ -17,7 +17,7 @@ use neuroshard_train::collective::{
     BindPreference, Binding, Communicator, ConnectedRanks, CpuAssignment, Oversubscription,
     StartOptions,
 };
-use neuroshard_train::parallel::{HostState, Mesh, Pipeline, Placement, TrainingJob};
+use neuroshard_train::parallel::{HostState, JobShape, Mesh, Pipeline, Placement};
 use neuroshard_train::train::Plan;
 use neuroshard_train::{collective, train};
 
@@ -133,7 +133,7 @@ impl Rank {
                 format!("{} layers cannot be split over {stages} machines", plan.dims.layers);
             return Err(Error::invalid("--pool", reason));
         }
-        let placed = pool.pipeline.place(&TrainingJob { host_state, ..plan.job() });
+        let placed = pool.pipeline.place(&JobShape { host_state, ..plan.job_shape() });
         let placed = placed.map_err(Box::new)?;
         plan.pipeline_slack = placed.slack;
         Ok(Some(placed.placement))

@@ -1,4 +1,4 @@
-//! [`Audit`]: replays segments of a run and compares them with its receipts.
+//! [`RunAudit`]: replays segments of a run and compares them with its receipts.
 
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
@@ -17,7 +17,7 @@ use neuroshard_train::parallel::Mesh;
 use neuroshard_train::run_audit::{
     ChosenSegments, FalseCheckpoint, Mismatch, SavedStates, SegmentAudit, Segments,
 };
-use neuroshard_train::train::{Parent, Plan, Receipts, StopReasons, Trainer};
+use neuroshard_train::train::{Parent, Plan, SegmentReceiptLog, StopReasons, Trainer};
 use neuroshard_train::{parallel, run_audit};
 
 use super::{Error, Rank, check_device, place_layers, plan_for};
@@ -25,11 +25,11 @@ use crate::config::{RunConfig, read_text};
 
 /// An audit of a run that was trained with receipts, ready to [`replay`](Self::replay).
 #[derive(Debug)]
-pub struct Audit {
-    pub(crate) receipts: Receipts,
+pub struct RunAudit {
+    pub(crate) receipts: SegmentReceiptLog,
     pub(crate) chosen: ChosenSegments,
     pub(crate) kernels: Arc<dyn Kernels>,
-    options: AuditOptions,
+    options: RunAuditOptions,
     config: RunConfig,
     run: RunDir,
     plan: Plan,
@@ -38,9 +38,9 @@ pub struct Audit {
     layers: std::ops::Range<usize>,
 }
 
-/// What an [`Audit`] replays, and on what.
+/// What a [`RunAudit`] replays, and on what.
 #[derive(Clone, Debug, Default)]
-pub struct AuditOptions {
+pub struct RunAuditOptions {
     /// The segments to replay. Default: a random one.
     pub segments: Segments,
     /// `section.key=value` for settings that do not affect results, such as `device.kind=cuda`.
@@ -54,7 +54,7 @@ pub struct AuditOptions {
 /// The result of an audit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct AuditReport {
+pub struct RunAuditReport {
     /// The first difference; `None` if everything that was replayed is bitwise identical.
     pub finding: Option<Finding>,
     /// The starting state, as a segment without steps, and then the replayed segments.
@@ -72,14 +72,14 @@ pub enum Finding {
     Checkpoint(FalseCheckpoint),
 }
 
-impl Audit {
+impl RunAudit {
     /// Reads the receipts of the run directory `run`, chooses segments, and opens the device and
     /// the dataset. Collective.
     ///
     /// # Errors
-    /// [`Error::Audit`] if there are no receipts, they are for other settings, or no checkpoint is
+    /// [`Error::RunAudit`] if there are no receipts, they are for other settings, or no checkpoint is
     /// left to start from; others if the device or the dataset is unavailable.
-    pub fn open(run: impl AsRef<Path>, options: AuditOptions) -> Result<Self, Error> {
+    pub fn open(run: impl AsRef<Path>, options: RunAuditOptions) -> Result<Self, Error> {
         let run = run.as_ref();
         let rank = &options.rank;
         let checkpoints = RunDir::new(run).checkpoints();
@@ -140,8 +140,8 @@ impl Audit {
     ///
     /// # Errors
     /// If a step fails, or a checkpoint cannot be used. A difference is not an error: see
-    /// [`AuditReport::finding`].
-    pub fn replay(&self) -> Result<AuditReport, Error> {
+    /// [`RunAuditReport::finding`].
+    pub fn replay(&self) -> Result<RunAuditReport, Error> {
         let from = self.steps().start() - 1;
         let saved = SavedStates::list(&self.run.checkpoints())?;
         let mut trainer = self.trainer()?;
@@ -162,7 +162,7 @@ impl Audit {
         let finding = finding.or_else(|| differing.cloned().map(Finding::Segment));
         let is_all = self.options.segments == Segments::All;
         let unchecked_steps = if is_all { from - self.receipts.head.step } else { 0 };
-        Ok(AuditReport { finding, segments, unchecked_steps })
+        Ok(RunAuditReport { finding, segments, unchecked_steps })
     }
 
     /// A trainer with the state that the replay starts from.
@@ -180,7 +180,7 @@ impl Audit {
     }
 }
 
-impl AuditReport {
+impl RunAuditReport {
     /// Whether all requested segments were replayed and matched.
     pub fn passed(&self) -> bool {
         self.finding.is_none() && self.unchecked_steps == 0
@@ -207,13 +207,13 @@ impl fmt::Display for Finding {
 }
 
 /// Reads the receipts and the config of the run directory `run`.
-fn read_run(run: &Path, published: Option<Hash>) -> Result<(Receipts, RunConfig), Error> {
+fn read_run(run: &Path, published: Option<Hash>) -> Result<(SegmentReceiptLog, RunConfig), Error> {
     if !run.is_dir() {
         return Err(run_audit::Error::NotARun(run.to_owned()).into());
     }
-    let receipts = run_audit::read_receipts(run, published)?;
+    let receipts = run_audit::read_segment_receipts(run, published)?;
     if receipts.segments.is_empty() {
-        return Err(run_audit::Error::NoSegments(run_audit::receipts_file(run)).into());
+        return Err(run_audit::Error::NoSegments(run_audit::segment_receipts_file(run)).into());
     }
     let path = RunDir::new(run).config();
     let text = read_text(&path).map_err(files::Error::new("read", &path))?;
@@ -231,7 +231,7 @@ fn replay_config(run: &Path, mut own: RunConfig, overrides: &[String]) -> Result
 }
 
 /// Opens the dataset, and checks that `config` describes the job of the receipts.
-fn open_replay(config: &RunConfig, receipts: &Receipts) -> Result<(Plan, Loader), Error> {
+fn open_replay(config: &RunConfig, receipts: &SegmentReceiptLog) -> Result<(Plan, Loader), Error> {
     let dims = config.model.dims()?;
     if let Some(dir) = config.data.dirs().find(|dir| !dir.exists()) {
         let set = if config.data.dir.is_some() { "data.dir=DIR" } else { "data.mixture=[...]" };

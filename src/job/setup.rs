@@ -8,7 +8,7 @@ use neuroshard_train::checkpoint::Attachment;
 use neuroshard_train::export::GENERATION_CONFIG;
 use neuroshard_train::parallel;
 use neuroshard_train::parallel::{
-    HostState, MemoryBudget, Mesh, Placement, PlacementInput, TrainingJob,
+    HostState, JobShape, MemoryBudget, Mesh, Placement, PlacementInput,
 };
 use neuroshard_train::train::Plan;
 
@@ -71,7 +71,7 @@ pub fn place_in_memory(
     host_state: HostState,
     memory: Vec<MemoryBudget>,
 ) -> Result<Placement, Error> {
-    let job = TrainingJob { host_state, ..plan.job() };
+    let job = JobShape { host_state, ..plan.job_shape() };
     let input = PlacementInput::new(job, plan.parallel.stages, memory);
     let input = input.map_err(|reason| Error::invalid("parallel.stages", reason))?;
     Ok(parallel::place(&input.with_save_mode_that_fits()).map_err(Box::new)?)

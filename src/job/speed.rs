@@ -59,7 +59,8 @@ fn measure_steps(kernels: &Arc<dyn Kernels>, numerics: &Numerics) -> Result<f64,
     let mut chosen = None;
     for (preset, batch_sequences) in SHAPES {
         let plan = plan(preset, batch_sequences, numerics)?;
-        let flops = StageCosts::from_job(&plan.job()).stage(0, 1, plan.dims.layers) as f64;
+        let flops =
+            StageCosts::from_job_shape(&plan.job_shape()).stage(0, 1, plan.dims.layers) as f64;
         let flops = flops * plan.tokens_per_step as f64;
         if chosen.is_none() || flops <= most {
             chosen = Some((plan, flops));

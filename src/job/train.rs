@@ -23,7 +23,7 @@ use super::model::check_tokenizer_of;
 use super::ranks::{PeakMemory, RankDevice};
 use super::start::{FirstState, Start, newest_checkpoint};
 use super::{
-    Audit, AuditOptions, AuditReport, Error, JobConfig, Rank, RankMesh, any_rank_has_gpu,
+    Error, JobConfig, Rank, RankMesh, RunAudit, RunAuditOptions, RunAuditReport, any_rank_has_gpu,
     attachments, check_device, check_vocab, choose_gpu_arithmetic, deadline, native_tensor_core,
     place_layers, warn_of_reference_profile,
 };
@@ -222,12 +222,15 @@ impl Job {
         }
     }
 
-    /// Audits the run in the directory `run`: [`Audit::open`], then [`Audit::replay`]. Collective.
+    /// Audits the run in the directory `run`: [`RunAudit::open`], then [`RunAudit::replay`]. Collective.
     ///
     /// # Errors
-    /// Those of the two. A difference is not an error: see [`AuditReport::finding`].
-    pub fn audit(run: impl AsRef<Path>, options: AuditOptions) -> Result<AuditReport, Error> {
-        Audit::open(run, options)?.replay()
+    /// Those of the two. A difference is not an error: see [`RunAuditReport::finding`].
+    pub fn audit_run(
+        run: impl AsRef<Path>,
+        options: RunAuditOptions,
+    ) -> Result<RunAuditReport, Error> {
+        RunAudit::open(run, options)?.replay()
     }
 
     pub(super) fn setup(&self) -> Result<RunSetup<'_>, Error> {

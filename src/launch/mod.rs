@@ -5,7 +5,7 @@ mod slurm;
 use std::io;
 use std::process::ExitStatus;
 
-pub use slurm::{JobArray, SlurmJob, render_script};
+pub use slurm::{SlurmJob, SlurmJobArray, render_script};
 
 /// Why a job could not be written or submitted.
 #[derive(Debug, thiserror::Error)]

@@ -43,12 +43,12 @@ pub struct SlurmJob {
     /// Settings that override the config file, each `section.key=value`.
     pub overrides: Vec<String>,
     /// Starts one run for each line of a file.
-    pub job_array: Option<JobArray>,
+    pub job_array: Option<SlurmJobArray>,
 }
 
 /// A file that has the settings of one run on each line.
 #[derive(Clone, Debug)]
-pub struct JobArray {
+pub struct SlurmJobArray {
     pub file: PathBuf,
     /// The lines to run, counted from 1.
     pub lines: RangeInclusive<usize>,

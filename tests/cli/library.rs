@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use neuroshard::job::{
-    AuditError, AuditOptions, Error, Finding, Job, JobConfig, JobEvent, JobOptions, Mismatch, Rank,
-    ResumeMode, RunEnding, Segments, StopReasons, TrainError, TrainEvent,
+    Error, Finding, Job, JobConfig, JobEvent, JobOptions, Mismatch, Rank, ResumeMode,
+    RunAuditError, RunAuditOptions, RunEnding, Segments, StopReasons, TrainError, TrainEvent,
 };
 
 use crate::process::{small_run, state_hash, train};
@@ -73,8 +73,8 @@ fn a_stopped_job_resumes_and_passes_its_audit() {
     assert_eq!((stopped.ending, stopped.step), (RunEnding::Stopped(StopReasons::REQUESTED), 4));
     let resume = JobConfig { resume: ResumeMode::Always, ..JobConfig::new(&dir) };
     assert!(open(&resume).unwrap().train(|_| {}).unwrap().is_finished());
-    let all = AuditOptions { segments: Segments::All, ..AuditOptions::default() };
-    let report = Job::audit(&dir, all.clone()).unwrap();
+    let all = RunAuditOptions { segments: Segments::All, ..RunAuditOptions::default() };
+    let report = Job::audit_run(&dir, all.clone()).unwrap();
     assert!(report.passed() && report.segments.len() == 4, "{report:?}");
 
     // The final model is replaced by that of another run.
@@ -83,7 +83,7 @@ fn a_stopped_job_resumes_and_passes_its_audit() {
     let last = dir.join(forged.strip_prefix(&other).unwrap());
     fs::remove_dir_all(&last).unwrap();
     fs::rename(forged, &last).unwrap();
-    let report = Job::audit(&dir, all).unwrap();
+    let report = Job::audit_run(&dir, all).unwrap();
     let Some(Finding::Checkpoint(found)) = &report.finding else { panic!("{report:?}") };
     assert!(
         found.checkpoint == last && found.differences.contains(&Mismatch::Weights),
@@ -102,14 +102,14 @@ fn bad_input_gives_typed_errors() {
     assert!(matches!(open(&nowhere), Err(Error::Data(_))));
     let Err(Error::InvalidSettings(errors)) = Rank::threads(0) else { panic!("no error") };
     assert_eq!(errors.iter().count(), 1);
-    let audit = Job::audit(temp.path(), AuditOptions::default());
-    assert!(matches!(audit, Err(Error::Audit(AuditError::NoReceipts(_)))));
+    let audit = Job::audit_run(temp.path(), RunAuditOptions::default());
+    assert!(matches!(audit, Err(Error::RunAudit(RunAuditError::NoReceipts(_)))));
     assert!(!dir.exists());
 
     open(&config(&dir)).unwrap().train(|_| {}).unwrap();
     assert!(matches!(open(&config(&dir)), Err(Error::Train(TrainError::RunExists { .. }))));
     assert!(matches!(open(&resume.set("run.seed", 2)), Err(Error::SettingsChanged { .. })));
-    let beyond = AuditOptions { segments: Segments::Step(13), ..AuditOptions::default() };
-    let audit = Job::audit(&dir, beyond);
-    assert!(matches!(audit, Err(Error::Audit(AuditError::StepNotCovered(13, 1, 12)))));
+    let beyond = RunAuditOptions { segments: Segments::Step(13), ..RunAuditOptions::default() };
+    let audit = Job::audit_run(&dir, beyond);
+    assert!(matches!(audit, Err(Error::RunAudit(RunAuditError::StepNotCovered(13, 1, 12)))));
 }

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use neuroshard::job::federation::errors::{NodeError, RefusalReason};
 use neuroshard::job::federation::status::{NodeHealth, NodePhase, NodeStatus, unix_time};
 use neuroshard::job::federation::{
-    Changes, Dashboard, FederationError, Founder, GenesisConfig, IdleLimit, InvitationConfig,
-    MemberChange, MemberEnding, MemberEvent, Node, NodeConfig, NodeDir, NodeEvent, Predecessor,
-    RULES_VERSION, SlowestMember, TrainerConfig, TrainerJob, TrainingEvent, VoteOutcome,
-    Withdrawal,
+    Changes, Dashboard, FederatedTrainer, FederationError, Founder, GenesisConfig, IdleLimit,
+    InvitationConfig, MemberChange, MemberEnding, MemberEvent, Node, NodeConfig, NodeDir,
+    NodeEvent, Predecessor, RULES_VERSION, SlowestMember, TrainerConfig, TrainingEvent,
+    VoteOutcome, Withdrawal,
 };
 use neuroshard::job::{Error, Job, JobConfig, JobOptions, Model, StopReasons, StopSignal};
 use neuroshard_protocol::AuditFinding;
@@ -92,7 +92,7 @@ fn spawn_trainer(dir: &NodeDir, stop: &StopSignal) -> JoinHandle<(MemberEnding, 
     let mut config = TrainerConfig::new(dir).set("device.threads", 1);
     config.idle = IdleLimit::After(TIMEOUT);
     let options = JobOptions { stop: stop.clone(), ..JobOptions::default() };
-    let job = TrainerJob::open(&config, options).unwrap();
+    let job = FederatedTrainer::open(&config, options).unwrap();
     thread::spawn(move || {
         let mut counted = 0;
         let ending = job.train(|event| {
@@ -347,7 +347,7 @@ fn a_node_starts_only_in_its_own_directory_and_federation() {
     let dir = &founders.dirs[0];
     assert_refused!(dir.status(), FederationError::NoNode(_));
     assert_refused!(start(node_config(dir)), FederationError::NoNode(_));
-    let open_trainer = |config| TrainerJob::open(&config, JobOptions::default());
+    let open_trainer = |config| FederatedTrainer::open(&config, JobOptions::default());
     assert_refused!(open_trainer(TrainerConfig::new(dir)), FederationError::NoNode(_));
 
     let nodes = founders.start(&[]);
@@ -460,7 +460,7 @@ fn members_train_and_audit_a_lora_adapter() {
     let second = &founders.dirs[1];
     let config = TrainerConfig::new(second).set("device.threads", 1);
     let mut findings = Vec::new();
-    let trained = TrainerJob::open(&config, JobOptions::default()).unwrap().train(|event| {
+    let trained = FederatedTrainer::open(&config, JobOptions::default()).unwrap().train(|event| {
         if let MemberEvent::Training(TrainingEvent::Audited { finding, .. }) = event {
             findings.push(finding.clone());
         }

@@ -11,8 +11,8 @@ use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_diloco::spool::{IncidentKind, Spool, TrainerIncident, TrainerMonitor};
 use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_protocol::{
-    Action, AuditFinding, BlobRef, ClaimedRound, DisputeId, Move, Receipt, SpanId, Testimony,
-    Transcript,
+    Action, AuditFinding, BlobRef, ClaimedRound, DisputeId, Move, SpanId, Testimony, Transcript,
+    UpdateReceipt,
 };
 use tempfile::TempDir;
 use walkdir::WalkDir;
@@ -49,7 +49,7 @@ fn span(first: u64) -> SpanId {
 }
 
 /// One of each finding.
-fn testimonies(receipt: &Receipt) -> [Testimony; 2] {
+fn testimonies(receipt: &UpdateReceipt) -> [Testimony; 2] {
     let key = SigningKey::from_secret(&[7; 32]);
     let differs = AuditFinding::Differs { round: 5, result: receipt.result.clone() };
     [(2, AuditFinding::Correct), (4, differs)].map(|(first, finding)| {
@@ -73,7 +73,7 @@ fn moves() -> Vec<Move> {
 }
 
 /// An audit and a turn of a dispute, both pending.
-fn audit_orders(spool: &Spool, receipt: &Receipt) -> [AuditOrder; 2] {
+fn audit_orders(spool: &Spool, receipt: &UpdateReceipt) -> [AuditOrder; 2] {
     let work = spool.training_order().unwrap().unwrap().assignments.pop_first().unwrap().1;
     let transcript = Transcript {
         id: DisputeId { span: span(8), challenger: PeerId([3; 32]) },

@@ -43,7 +43,7 @@ fn train_within_prediction(sets: &[String]) -> (usize, Hash) {
         let batch = loader.batch(step).unwrap();
         trainer.step(&batch, StopReasons::NONE).unwrap();
     }
-    let job = plan.job();
+    let job = plan.job_shape();
     let position = RankPosition::single_rank(&plan.dims);
     let need = RankMemory::predict(&job, &position);
     let predicted = need.total() - need.on_host() - need.program - need.packing - need.evaluation;

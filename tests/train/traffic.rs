@@ -80,7 +80,7 @@ fn planned(sets: &[&str], ranks: usize) -> (RunConfig, Plan, Loader, PlacementIn
     let batch = plan.train.batch_sequences;
     let loader = Loader::new(dataset, plan.seed, seq_len, batch).unwrap();
     let memory = vec![u64::MAX; ranks];
-    let input = PlacementInput::new(plan.job(), plan.parallel.stages, memory).unwrap();
+    let input = PlacementInput::new(plan.job_shape(), plan.parallel.stages, memory).unwrap();
     let placement = place(&input).unwrap();
     (config, plan, loader, input, placement)
 }

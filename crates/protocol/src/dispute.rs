@@ -13,7 +13,7 @@ use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature};
 use serde::{Deserialize, Serialize};
 
 use super::transaction::encode;
-use super::{BlobRef, DataShare, Payload, Receipt, RoundPlan, SpanId, Transaction};
+use super::{BlobRef, DataShare, Payload, RoundPlan, SpanId, Transaction, UpdateReceipt};
 
 /// The most hashes in an answer. A power of two.
 pub const MAX_ANSWER_HASHES: usize = 2048;
@@ -48,7 +48,7 @@ pub struct ClaimedRound {
     /// The author's data.
     pub data: DataShare,
     /// The author's receipt.
-    pub receipt: Receipt,
+    pub receipt: UpdateReceipt,
 }
 
 /// A dispute so far: everything that the next move, or a judge, needs besides the genesis file.

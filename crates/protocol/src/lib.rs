@@ -64,8 +64,8 @@ pub use ledger::{
 pub(crate) use ledger::{MAX_ACCOUNTS, MAX_DISPUTES};
 pub use member::{Grant, Member, Members, Seat, Seats, Validator};
 pub use receipt::{
-    AcceptedUpdate, BATCH_WEIGHT, BlobRef, ClosedRound, DataShare, Receipt, RoundPlan,
-    SchedulePosition, UpdateScale, WorkResult,
+    AcceptedUpdate, BATCH_WEIGHT, BlobRef, ClosedRound, DataShare, RoundPlan, SchedulePosition,
+    UpdateReceipt, UpdateScale, WorkResult,
 };
 pub use rules::{
     GrowthRules, MAX_BATCHES, MAX_MEMBERS, MAX_MODEL_SIZES, MAX_ROUND_STEPS, MAX_SPAN_ROUNDS,

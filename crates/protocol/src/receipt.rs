@@ -135,7 +135,7 @@ pub struct WorkResult {
 
 /// An update receipt: a member's claim that its update results from the assigned training.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
-pub struct Receipt {
+pub struct UpdateReceipt {
     pub round: u64,
     /// The round at which the member last restarted from the outer weights.
     pub span_start: u64,
@@ -188,7 +188,7 @@ pub struct AcceptedUpdate {
     /// The data that the author was assigned.
     pub data: DataShare,
     /// The author's claim.
-    pub receipt: Receipt,
+    pub receipt: UpdateReceipt,
 }
 
 /// A factor from 0 to 1, in units of 1/255, that limits a member's drift

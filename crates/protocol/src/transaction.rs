@@ -7,8 +7,8 @@ use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey, V
 
 use super::consensus::convict;
 use super::{
-    Amendment, Amount, BlobRef, DisputeId, Move, PlaceApplication, Receipt, Seat, Seats,
-    SnapshotRef, SpanId, Testimony, UpdateScale, Window, signature_cache,
+    Amendment, Amount, BlobRef, DisputeId, Move, PlaceApplication, Seat, Seats, SnapshotRef,
+    SpanId, Testimony, UpdateReceipt, UpdateScale, Window, signature_cache,
 };
 
 /// The content of a transaction. The last two are payments, which any account can sign. The others
@@ -23,7 +23,7 @@ pub enum Payload {
         is_running: bool,
     },
     /// Publishes the member's update for the open round, or a late one for the previous round.
-    Receipt(Receipt),
+    Receipt(UpdateReceipt),
     /// The validator has the bytes of these updates, and they are well-formed.
     Held {
         round: u64,

@@ -10,7 +10,7 @@ use neuroshard_diloco::genesis::{Genesis, GenesisMember, RoundTimes};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_protocol::{Amount, ByzantineFraction, Grant};
 use neuroshard_train::model::Dims;
-use neuroshard_train::parallel::{RankMemory, RankPosition, TrainingJob};
+use neuroshard_train::parallel::{JobShape, RankMemory, RankPosition};
 
 use super::datasets::DatasetPrinter;
 use super::{genesis_plan, speedup, succession};
@@ -403,10 +403,10 @@ fn needed_nodes(genesis: &Genesis) -> String {
 }
 
 fn show_growth(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
-    let job = genesis.member_job()?;
+    let job = genesis.member_job_shape()?;
     let sizes = genesis.model_sizes()?;
     for dims in sizes.iter().skip(1) {
-        let job = TrainingJob { dims: *dims, ..job.clone() };
+        let job = JobShape { dims: *dims, ..job.clone() };
         let memory = RankMemory::predict(&job, &RankPosition::single_rank(dims)).total();
         out.line(format_args!(
             "may grow to {:.2}M parameters, {} layers; a trainer with one rank needs {} MiB",

@@ -16,7 +16,7 @@ use crate::cli::{CommandStatus, Failure, ranks};
 use crate::config::RunConfig;
 use crate::job;
 use crate::job::federation::{
-    IdleLimit, MemberEnding, NodeDir, TrainerConfig, TrainerJob, TrainerRole,
+    FederatedTrainer, IdleLimit, MemberEnding, NodeDir, TrainerConfig, TrainerRole,
 };
 use crate::job::{JobOptions, Rank};
 
@@ -88,7 +88,7 @@ impl MemberArgs {
         let is_idle = gave_up == Some(MemberEnding::Idle);
         let open = |rank: Rank| {
             let options = JobOptions { rank, stop: stop.clone(), started: Some(started) };
-            let mut job = TrainerJob::open(&config, options)?;
+            let mut job = FederatedTrainer::open(&config, options)?;
             job.run.attack = self.lie;
             let printer = MemberPrinter::new(dir, job.run.genesis.clone());
             Ok::<_, job::Error>((job, printer))

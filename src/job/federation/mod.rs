@@ -7,7 +7,7 @@
 //!   With a [`Predecessor`], it continues one that has lost its quorum.
 //! * A [`Ballot`] says what an amendment does to the [`FaultTolerance`], before it is cast.
 //! * [`Node`] runs a member's node in the background, and joins the federation if necessary.
-//! * [`TrainerJob`] trains and audits for a member, on one [`Rank`](super::Rank) or on many.
+//! * [`FederatedTrainer`] trains and audits for a member, on one [`Rank`](super::Rank) or on many.
 //!
 //! Errors are [`Error::Federation`](super::Error::Federation), or those of any other job. This is
 //! `examples/federation.rs`:
@@ -57,7 +57,7 @@ pub(crate) use node_dir::{GENESIS_FILE, read_genesis};
 #[doc(hidden)]
 pub use pool::Task;
 pub(crate) use pool::{LocalMachine, MachineOptions, PoolLeader, ServingPool};
-pub use trainer::{IdleLimit, MemberEvent, TrainerConfig, TrainerJob};
+pub use trainer::{FederatedTrainer, IdleLimit, MemberEvent, TrainerConfig};
 #[doc(hidden)]
 pub use verification::verify_chain;
 pub(crate) use verification::{

@@ -15,7 +15,7 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::spool::IncidentKind;
 use neuroshard_node::node::{NodePhase, NodeStatus};
 use neuroshard_node::pool::NETWORK_BYTES;
-use neuroshard_train::parallel::{HostState, RankMemory, RankPosition, TrainingJob};
+use neuroshard_train::parallel::{HostState, JobShape, RankMemory, RankPosition};
 use rustix::process::Signal;
 
 use super::Role::{self, Node, PoolMachine, Proxy, Server, Trainer};
@@ -408,7 +408,7 @@ const POOL_ADDRESS: &str = "--advertise=10.77.0.3:4921";
 /// The flag for a budget with which one pool machine just fails to train the model.
 fn too_little_memory() -> String {
     let host_state = HostState::StageOuterState(genesis().outer_bytes_per_parameter().unwrap());
-    let job = TrainingJob { host_state, ..genesis().member_job().unwrap() };
+    let job = JobShape { host_state, ..genesis().member_job_shape().unwrap() };
     let memory = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims));
     format!("--memory={}MB", (memory.total() - memory.frozen / 20 + NETWORK_BYTES) as f64 / 1e6)
 }

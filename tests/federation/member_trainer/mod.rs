@@ -29,8 +29,8 @@ use neuroshard_diloco::history::{OuterModel, OuterSetup, SnapshotWriter};
 use neuroshard_diloco::spool::{self, Spool};
 use neuroshard_protocol::participant::{AuditOrder, TrainingOrder, WorkAssignment};
 use neuroshard_protocol::{
-    AcceptedUpdate, AuditFinding, ClosedRound, DataShare, Grant, Receipt, RoundPlan,
-    SchedulePosition, Seat, SpanId, Testimony, UpdateScale,
+    AcceptedUpdate, AuditFinding, ClosedRound, DataShare, Grant, RoundPlan, SchedulePosition, Seat,
+    SpanId, Testimony, UpdateReceipt, UpdateScale,
 };
 use rustix::process::Signal;
 
@@ -91,7 +91,7 @@ struct Member {
     /// The rounds of the updates that have counted late.
     late: Vec<u64>,
     /// The member's accepted receipts.
-    receipts: Vec<Receipt>,
+    receipts: Vec<UpdateReceipt>,
 }
 
 impl Member {
@@ -371,7 +371,7 @@ impl Member {
 
     /// Orders an audit of every span so far, and returns the orders.
     fn order_audits(&self) -> Vec<AuditOrder> {
-        let order = |span: &[Receipt]| AuditOrder {
+        let order = |span: &[UpdateReceipt]| AuditOrder {
             span: SpanId { first: span[0].span_start, author: self.key },
             end: span[span.len() - 1].round + 1 + u64::from(self.late.contains(&span[0].round)),
             snapshot: Some(self.snapshot).filter(|at| *at <= span[0].span_start).unwrap_or(0),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::Hash;
 use neuroshard_diloco::spool::TrainerMonitor;
 use neuroshard_protocol::participant::AuditOrder;
-use neuroshard_protocol::{AuditFinding, Receipt};
+use neuroshard_protocol::{AuditFinding, UpdateReceipt};
 use rustix::process::Signal;
 
 use crate::member_trainer::{ADAMW, GROWING, MUON, Member, OVERLAP, THREE_BATCHES, refused, stop};
@@ -137,7 +137,7 @@ fn a_trainer_with_a_wrong_outer_state_reloads_and_replaces_its_receipt() {
     assert_eq!(member.update().receipt.outer_state, wrong.model.hash());
     member.take_snapshot();
     member.order(|_| ());
-    let is_right = |receipt: &Receipt| receipt.outer_state == member.model.hash();
+    let is_right = |receipt: &UpdateReceipt| receipt.outer_state == member.model.hash();
     member.wait("a new receipt", || member.spool.receipt().unwrap().filter(is_right));
     member.wait_for_words("reloading");
     member.round(2);
@@ -260,7 +260,7 @@ fn a_span_ends_if_a_move_becomes_due_before_its_first_receipt() {
 fn a_fast_trainer_keeps_to_its_grant_and_requests_more() {
     let member = Member::new(&["federation.round_s=3000"]);
     let _trainer = member.start_ranks(1, &[]);
-    let Receipt { batches, requested_batches, .. } = member.update().receipt;
+    let UpdateReceipt { batches, requested_batches, .. } = member.update().receipt;
     assert!(batches == 1 && requested_batches > 2, "{batches}, {requested_batches}");
 }
 

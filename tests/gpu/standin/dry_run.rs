@@ -59,7 +59,7 @@ fn dry_run(gpu: &Arc<dyn Kernels>, sets: &str) {
     for _ in 0..2 {
         trainer.step(&batch, StopReasons::NONE).unwrap_or_else(|error| panic!("{sets}: {error:?}"));
     }
-    let memory = RankMemory::predict(&plan.job(), &RankPosition::single_rank(&plan.dims));
+    let memory = RankMemory::predict(&plan.job_shape(), &RankPosition::single_rank(&plan.dims));
     let used = before - free_bytes();
     let predicted = memory.on_device();
     let is_close = used <= predicted && predicted <= used + used / 10 + (64 << 20);

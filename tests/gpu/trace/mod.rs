@@ -42,7 +42,8 @@ impl StepTrace {
         let config = RunConfig::load(None, &sets).unwrap().with_gpu_micro_batch();
         let plan = Plan::new(&config.parts(), Hash::digest(Domain::Plan, &[])).unwrap();
         let input =
-            PlacementInput::new(plan.job(), plan.parallel.stages, vec![u64::MAX; RANKS]).unwrap();
+            PlacementInput::new(plan.job_shape(), plan.parallel.stages, vec![u64::MAX; RANKS])
+                .unwrap();
         let placement = place(&input).unwrap();
         let forecast = Forecast::new(&input, &placement, &MachineSpeeds::GPU_CLUSTER);
         let ranks = thread::scope(|scope| {

@@ -33,8 +33,8 @@ use neuroshard_kernels::tensor::Tensor;
 use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_protocol::{
     AcceptedUpdate, Action, BlobRef, ClaimedRound, ClosedRound, DataShare, DisputeId, LearningRate,
-    Move, Payload, Receipt, RoundPlan, SchedulePosition, Seat, SpanId, Transaction, Transcript,
-    UpdateScale, WorkResult,
+    Move, Payload, RoundPlan, SchedulePosition, Seat, SpanId, Transaction, Transcript,
+    UpdateReceipt, UpdateScale, WorkResult,
 };
 use neuroshard_train::collective;
 use neuroshard_train::parallel::{Mesh, Zero};
@@ -299,7 +299,7 @@ impl Span {
             let update =
                 BlobRef { hash: Hash(blake3::hash(&bytes).into()), size_bytes: bytes.len() as u64 };
             let execution_key = Some(cluster.execution_key().public_key());
-            let receipt = Receipt {
+            let receipt = UpdateReceipt {
                 round: plan.round,
                 span_start: span.first,
                 outer_state: outer.hash(),
@@ -329,7 +329,7 @@ impl Span {
         })
     }
 
-    fn close(&self, spec: &RoundSpec, receipt: Option<Receipt>, bytes: &[u8]) {
+    fn close(&self, spec: &RoundSpec, receipt: Option<UpdateReceipt>, bytes: &[u8]) {
         let RoundSpec { ref plan, data, grows, .. } = *spec;
         let file = self._temp.path().join("update");
         fs::write(&file, bytes).unwrap();

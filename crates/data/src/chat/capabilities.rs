@@ -64,7 +64,7 @@ impl Capabilities {
             && has_sample(&reply(&Self { needs_parts: true, ..Self::default() }, &plain));
         if let Some((_, ending)) = reply(&found, &plain).rsplit_once(SAMPLE) {
             let special = template.special_tokens(tokenizer, &Rendered::parse(ending));
-            found.ending = ending[special.first().map_or(0, |(_, span)| span.start)..].into();
+            found.ending = ending[special.first().map_or(0, |(_, range)| range.start)..].into();
         }
         let so_far = found.clone();
         found.probe_reasoning(|answer| reply(&so_far, answer));

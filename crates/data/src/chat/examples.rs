@@ -110,9 +110,9 @@ impl<'a> Example<'a> {
         let special = template.special_tokens(tokenizer, &self.rendered);
         let mut is_target = vec![false; text.len()];
         for (message, answer) in &self.answers {
-            let next = special.get(special.partition_point(|(_, span)| span.start < answer.end));
+            let next = special.get(special.partition_point(|(_, range)| range.start < answer.end));
             let end_of_turn = next.filter(|(_, it)| text[answer.end..it.start].trim().is_empty());
-            let turn = answer.start..end_of_turn.map_or(answer.end, |(_, span)| span.end);
+            let turn = answer.start..end_of_turn.map_or(answer.end, |(_, range)| range.end);
             for block in generated.iter().filter(|it| it.start < turn.end && turn.start < it.end) {
                 is_target[block.clone()].fill(true);
             }
@@ -124,15 +124,15 @@ impl<'a> Example<'a> {
                               whole turn, or use another --chat-template";
                 template.error(None, reason.into())
             })?;
-            for span in masked {
-                is_target[answer.clone()][span].fill(false);
+            for range in masked {
+                is_target[answer.clone()][range].fill(false);
             }
         }
         let fixed = template.fixed_tokens(tokenizer, &self.rendered)?;
         let mut tokens = Vec::new();
-        for (token, span) in tokenizer.encode_with_spans(text, &fixed, max_tokens)? {
+        for (token, range) in tokenizer.encode_with_offsets(text, &fixed, max_tokens)? {
             // The later tokens of a character that was split have no bytes of their own.
-            let bytes = span.start.min(span.end.saturating_sub(1))..span.end;
+            let bytes = range.start.min(range.end.saturating_sub(1))..range.end;
             tokens.push(if is_target[bytes].contains(&true) { token } else { token | MASKED });
         }
         Ok(tokens)
@@ -149,7 +149,7 @@ fn masked_bytes(message: &ChatMessage, answer: &str) -> Option<Vec<Range<usize>>
     let start = answer.rfind(trimmed)?;
     let skipped = content.len() - content.trim_start().len();
     let shift = |at: usize| start + at.saturating_sub(skipped).min(trimmed.len());
-    Some(message.masked.iter().map(|span| shift(span.start)..shift(span.end)).collect())
+    Some(message.masked.iter().map(|range| shift(range.start)..shift(range.end)).collect())
 }
 
 /// The answers that count, each with the index of its message.
@@ -180,7 +180,7 @@ fn render_replies(
 
 fn has_more_tokens(tokenizer: &Tokenizer, text: &str, limit: usize) -> Result<bool, DataError> {
     let special = tokenizer.special_tokens().find(text, &[], &|_| false);
-    Ok(tokenizer.encode_with_spans(text, &special, limit)?.len() > limit)
+    Ok(tokenizer.encode_with_offsets(text, &special, limit)?.len() > limit)
 }
 
 /// Checks that the `prompt` for message `index` shows everything that the answer may rest on.

@@ -10,7 +10,7 @@ use std::iter;
 use std::ops::Range;
 
 use super::json::OrderedJson as Json;
-use crate::tokenization::special_tokens::{AlsoSpecial, TokenSpan};
+use crate::tokenization::special_tokens::{AlsoSpecial, LocatedToken};
 use crate::{DataError, Tokenizer};
 
 /// The output of a template, with its marks resolved. All offsets are in bytes.
@@ -59,7 +59,11 @@ impl Rendered {
     }
 
     /// The special tokens that the template itself wrote.
-    pub fn special_tokens(&self, tokenizer: &Tokenizer, also: AlsoSpecial<'_>) -> Vec<TokenSpan> {
+    pub fn special_tokens(
+        &self,
+        tokenizer: &Tokenizer,
+        also: AlsoSpecial<'_>,
+    ) -> Vec<LocatedToken> {
         tokenizer.special_tokens().find(&self.text, &self.plain, also)
     }
 
@@ -69,17 +73,17 @@ impl Rendered {
         &self,
         tokenizer: &Tokenizer,
         also: AlsoSpecial<'_>,
-    ) -> Result<Vec<TokenSpan>, DataError> {
+    ) -> Result<Vec<LocatedToken>, DataError> {
         let mut tokens = self.special_tokens(tokenizer, also);
         for &at in &self.plain {
             let added = tokenizer.special_tokens().at_start(&self.text[at..]);
             if added.is_some_and(|it| !it.special && also(&it.content)) {
                 let end = at + self.text[at..].chars().next().map_or(0, char::len_utf8);
-                let spans = iter::once(at..end).chain(iter::repeat(end..end));
-                tokens.extend(tokenizer.encode(&self.text[at..end])?.into_iter().zip(spans));
+                let ranges = iter::once(at..end).chain(iter::repeat(end..end));
+                tokens.extend(tokenizer.encode(&self.text[at..end])?.into_iter().zip(ranges));
             }
         }
-        tokens.sort_by_key(|(_, span)| (span.start, span.end));
+        tokens.sort_by_key(|(_, range)| (range.start, range.end));
         Ok(tokens)
     }
 }

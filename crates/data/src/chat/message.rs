@@ -128,8 +128,8 @@ impl ChatMessage {
     /// Whether training on it would teach more than a blank answer.
     pub(crate) fn has_targets(&self) -> bool {
         let mut unmasked = self.content().into_bytes();
-        for span in &self.masked {
-            unmasked[span.clone()].fill(b' ');
+        for range in &self.masked {
+            unmasked[range.clone()].fill(b' ');
         }
         let only_reasoning_counts = !self.masked.is_empty() && !self.reasoning.is_empty();
         only_reasoning_counts

@@ -38,7 +38,7 @@ use serde_json::Value;
 pub use tool_calls::ToolCallFormat;
 
 use super::tokenization::end_token::read_side_file;
-use super::tokenization::special_tokens::TokenSpan;
+use super::tokenization::special_tokens::LocatedToken;
 use super::{DataError, TOKENIZER_CONFIG, TextCodec, Tokenizer};
 
 /// A model's chat template. It is untrusted: errors in it surface when it is applied.
@@ -169,7 +169,7 @@ impl ChatTemplate {
         Ok(ChatPrompt { tokens: tokenizer.encode_around(&prompt.text, &fixed)?, omitted })
     }
 
-    fn special_tokens(&self, tokenizer: &Tokenizer, rendered: &Rendered) -> Vec<TokenSpan> {
+    fn special_tokens(&self, tokenizer: &Tokenizer, rendered: &Rendered) -> Vec<LocatedToken> {
         rendered.special_tokens(tokenizer, &|text| self.is_role_marker(text))
     }
 
@@ -177,7 +177,7 @@ impl ChatTemplate {
         &self,
         tokenizer: &Tokenizer,
         rendered: &Rendered,
-    ) -> Result<Vec<TokenSpan>, DataError> {
+    ) -> Result<Vec<LocatedToken>, DataError> {
         rendered.fixed_tokens(tokenizer, &|text| self.is_role_marker(text))
     }
 

@@ -93,8 +93,8 @@ fn answer_end(renderer: &Renderer<'_>, finished: &Rendered) -> usize {
     let answer = text.strip_suffix(&renderer.capabilities.ending).unwrap_or_else(|| {
         // A call may have an end token of its own.
         let last = renderer.template.special_tokens(renderer.tokenizer, finished).pop();
-        let last = last.filter(|(_, span)| text[span.end..].trim().is_empty());
-        &text[..last.map_or(text.len(), |(_, span)| span.start)]
+        let last = last.filter(|(_, range)| text[range.end..].trim().is_empty());
+        &text[..last.map_or(text.len(), |(_, range)| range.start)]
     });
     answer.trim_end().len()
 }

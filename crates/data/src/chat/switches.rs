@@ -53,10 +53,11 @@ pub(super) fn apply(message: &mut ChatMessage, parts: &[Option<bool>]) -> Result
         }
         start = end;
     }
-    if let Some((name, spans)) = message.written.find(&["train_detail", "training_detail"]) {
+    if let Some((name, ranges)) = message.written.find(&["train_detail", "training_detail"]) {
         let reason = "must list a \"begin_offset\", an \"end_offset\" and \"train\" for spans of \
                       the text, in order";
-        let masked = masked_spans(&content, spans).ok_or_else(|| InvalidChat::new(name, reason))?;
+        let masked =
+            masked_ranges(&content, ranges).ok_or_else(|| InvalidChat::new(name, reason))?;
         message.masked.extend(masked);
         message.written.take(name);
     }
@@ -68,28 +69,28 @@ pub(super) fn apply(message: &mut ChatMessage, parts: &[Option<bool>]) -> Result
     Ok(())
 }
 
-/// The bytes outside the trained spans of axolotl's `train_detail`, whose offsets count characters
+/// The bytes outside the trained ranges of axolotl's `train_detail`, whose offsets count characters
 /// and include the last one.
-fn masked_spans(content: &str, spans: &Json) -> Option<Vec<Range<usize>>> {
+fn masked_ranges(content: &str, ranges: &Json) -> Option<Vec<Range<usize>>> {
     let starts: Vec<_> = content.char_indices().map(|(at, _)| at).collect();
     let byte = |offset: f64| starts.get(offset as usize).copied().unwrap_or(content.len());
     let mut masked = Vec::new();
     let mut masked_from = 0;
     let mut previous_end = 0;
-    for span in spans.as_array()? {
-        let start = byte(span["begin_offset"].as_f64()?);
-        let end = byte(span["end_offset"].as_f64()? + 1.0);
+    for range in ranges.as_array()? {
+        let start = byte(range["begin_offset"].as_f64()?);
+        let end = byte(range["end_offset"].as_f64()? + 1.0);
         if start < previous_end || end <= start {
             return None;
         }
         previous_end = end;
-        if read(span).ok()?? {
+        if read(range).ok()?? {
             masked.push(masked_from..start);
             masked_from = end;
         }
     }
     masked.push(masked_from..content.len());
-    masked.retain(|span| !span.is_empty());
+    masked.retain(|range| !range.is_empty());
     Some(masked)
 }
 

@@ -17,7 +17,7 @@ use crate::tokenization::tokenizer::Tokenizer;
 
 /// The input and the options of the encoding.
 #[derive(Clone, Copy)]
-pub(crate) struct EncodeJob<'a> {
+pub(crate) struct EncodeTask<'a> {
     pub inputs: &'a [Input],
     pub found: &'a [ScannedInput],
     pub read_options: ReadOptions<'a>,
@@ -40,7 +40,7 @@ pub(crate) struct Encoded {
 
 /// Writes the shards after those in `finished`. The inputs are sorted by split.
 pub(crate) fn encode(
-    job: EncodeJob<'_>,
+    task: EncodeTask<'_>,
     staging: &Staging,
     finished: Vec<FinishedShard>,
 ) -> Result<Encoded, DataError> {
@@ -48,8 +48,8 @@ pub(crate) fn encode(
     let shards: Vec<_> = finished.into_iter().map(|f| f.shard).collect();
     let tokens = [shards.iter().map(|shard| shard.tokens).sum::<u64>().saturating_sub(skip), 0, 0];
     let split = NamedSplit::Train;
-    let mut encoder = Encoder { job, staging, items, tokens, skip, writer: None, shards, split };
-    let separator = match job.read_options.chats {
+    let mut encoder = Encoder { task, staging, items, tokens, skip, writer: None, shards, split };
+    let separator = match task.read_options.chats {
         Some(chats) => Some(encoder.write_chats(chats.block_tokens())?),
         None => encoder.write_text().map(|()| None)?,
     };
@@ -60,18 +60,20 @@ pub(crate) fn encode(
 
 /// Calls `visit` with all items but the first `skip`, while another thread reads the next ones.
 fn read_batches(
-    job: EncodeJob<'_>,
+    task: EncodeTask<'_>,
     skip: u64,
     visit: &mut dyn FnMut(&ItemBatch) -> Result<(), DataError>,
 ) -> Result<(), DataError> {
     thread::scope(|scope| {
         let (send, receive) = sync_channel(WAITING_BATCHES);
         scope.spawn(move || {
-            let mut batches = BatchSender::new(send, skip, job.tokenizer.bos());
+            let mut batches = BatchSender::new(send, skip, task.tokenizer.bos());
             let ended =
-                job.inputs.chunks(1).zip(job.found.chunks(1)).try_for_each(|(it, found)| {
+                task.inputs.chunks(1).zip(task.found.chunks(1)).try_for_each(|(it, found)| {
                     batches.begin_split(it[0].split)?;
-                    read_kept_documents(it, found, job.read_options, &mut |item| batches.push(item))
+                    read_kept_documents(it, found, task.read_options, &mut |item| {
+                        batches.push(item)
+                    })
                 });
             batches.end(ended);
         });
@@ -80,7 +82,7 @@ fn read_batches(
             let batch: ItemBatch = batch?;
             visit(&batch)?;
             done += batch.bytes;
-            (job.progress)(done);
+            (task.progress)(done);
         }
         Ok(())
     })
@@ -173,7 +175,7 @@ impl BatchSender {
 
 /// Writes the shards of a corpus into a directory.
 struct Encoder<'a> {
-    job: EncodeJob<'a>,
+    task: EncodeTask<'a>,
     staging: &'a Staging,
     /// Number of items that are completely written.
     items: u64,
@@ -189,8 +191,8 @@ struct Encoder<'a> {
 
 impl Encoder<'_> {
     fn write_text(&mut self) -> Result<(), DataError> {
-        let tokenizer = self.job.tokenizer;
-        read_batches(self.job, self.items, &mut |batch| {
+        let tokenizer = self.task.tokenizer;
+        read_batches(self.task, self.items, &mut |batch| {
             self.split = batch.split;
             let encoded = batch.items.par_iter().map(|item| item.encode(tokenizer));
             let encoded: Vec<_> = encoded.collect::<Result<_, _>>()?;
@@ -201,9 +203,9 @@ impl Encoder<'_> {
     /// Packs the chats of each split into whole blocks, and returns their separator. An item of the
     /// journal is a chat in the shuffled order, with the padding before it.
     fn write_chats(&mut self, block_tokens: u64) -> Result<u32, DataError> {
-        let tokenizer = self.job.tokenizer;
+        let tokenizer = self.task.tokenizer;
         let mut chats = ChatShuffler::create(self.staging.dir(), tokenizer.vocab_size())?;
-        read_batches(self.job, 0, &mut |batch| {
+        read_batches(self.task, 0, &mut |batch| {
             batch.items.iter().try_for_each(|item| match item {
                 Item::Tokens(chat) => chats.push(batch.split, chat),
                 _ => Ok(()),
@@ -213,7 +215,7 @@ impl Encoder<'_> {
         for split in NamedSplit::ALL {
             self.split = split;
             let mut position = if split.is_train() { self.items } else { 0 };
-            while let Some(mut chat) = chats.get(split, self.job.seed, position)? {
+            while let Some(mut chat) = chats.get(split, self.task.seed, position)? {
                 chat.push(separator);
                 let room = self.room_in_block(block_tokens);
                 if chat.len() > room {
@@ -241,17 +243,17 @@ impl Encoder<'_> {
                 none => {
                     let path = self.staging.dir().join(shard_name(self.shards.len()));
                     let width = token_bytes(
-                        self.job.tokenizer.vocab_size(),
-                        self.job.read_options.chats.is_some(),
+                        self.task.tokenizer.vocab_size(),
+                        self.task.read_options.chats.is_some(),
                     );
                     none.insert(ShardWriter::create(&path, width)?)
                 }
             };
-            let room = self.job.shard_tokens - writer.tokens();
+            let room = self.task.shard_tokens - writer.tokens();
             let take = usize::try_from(room).unwrap_or(usize::MAX).min(tokens.len() - at);
             writer.write(&tokens[at..at + take])?;
             at += take;
-            if writer.tokens() == self.job.shard_tokens {
+            if writer.tokens() == self.task.shard_tokens {
                 self.close_shard()?;
                 // A resumed preparation encodes the other splits again, to count their tokens.
                 if let Some(shard) = self.shards.last().filter(|_| self.split.is_train()) {

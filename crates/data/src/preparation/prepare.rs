@@ -14,7 +14,7 @@ use neuroshard_base::crypto::{Domain, Hash, Hasher, SigningKey};
 use neuroshard_base::files;
 
 use super::attribution::{Attribution, Attributions};
-use super::encode::{EncodeJob, Encoded, encode, read_kept_documents};
+use super::encode::{EncodeTask, Encoded, encode, read_kept_documents};
 use super::left_out::{LeftOut, MaxBadRecords};
 use super::scan::{ScannedInput, scan_inputs};
 use super::split::{Split, SplitRule};
@@ -191,7 +191,7 @@ pub fn prepare(
         (tokenizer, Vec::new())
     };
     let tokenizer = tokenizer.split_special_tokens(options.split_special_tokens);
-    let job = EncodeJob {
+    let task = EncodeTask {
         inputs: &inputs,
         found: &found,
         read_options,
@@ -200,7 +200,7 @@ pub fn prepare(
         seed: options.seed,
         progress: &|done_bytes| report(PrepareStage::Encode, done_bytes),
     };
-    let encoded = encode(job, &staging, finished)?;
+    let encoded = encode(task, &staging, finished)?;
     let manifest = manifest(options, &tokenizer, encoded, filters, entries, key.as_ref())?;
     manifest.save(staging.dir())?;
     staging.publish(out).map(|()| manifest)

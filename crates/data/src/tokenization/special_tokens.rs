@@ -10,7 +10,7 @@ use tokenizers::AddedToken;
 use super::tokenizer::MAX_BOS_TOKENS;
 
 /// A token, and the bytes of the text that it stands for.
-pub(crate) type TokenSpan = (u32, Range<usize>);
+pub(crate) type LocatedToken = (u32, Range<usize>);
 
 /// Decides from its text whether an added token counts as special, although it is not marked so.
 pub(crate) type AlsoSpecial<'a> = &'a dyn Fn(&str) -> bool;
@@ -55,9 +55,9 @@ impl SpecialTokens {
 
     /// The special tokens in `text`, with the white space that they absorb. A token that contains
     /// one of the ascending offsets `plain` is left as text.
-    pub fn find(&self, text: &str, plain: &[usize], also: AlsoSpecial<'_>) -> Vec<TokenSpan> {
+    pub fn find(&self, text: &str, plain: &[usize], also: AlsoSpecial<'_>) -> Vec<LocatedToken> {
         let is_word = |c: char| c.is_alphanumeric() || c == '_';
-        let mut spans: Vec<TokenSpan> = Vec::new();
+        let mut ranges: Vec<LocatedToken> = Vec::new();
         for found in self.matcher.find_iter(text) {
             let (id, token) = &self.added[found.pattern()];
             let before = &text[..found.start()];
@@ -65,16 +65,16 @@ impl SpecialTokens {
             let next_plain = plain.get(plain.partition_point(|&at| at < found.start()));
             let is_plain = next_plain.is_some_and(|&at| at < found.end())
                 || token.single_word && (before.ends_with(is_word) || after.starts_with(is_word));
-            let previous_end = spans.last().map_or(0, |(_, span)| span.end);
+            let previous_end = ranges.last().map_or(0, |(_, range)| range.end);
             if !(token.special || also(&token.content)) || is_plain || found.start() < previous_end
             {
                 continue;
             }
             let start = if token.lstrip { before.trim_end() } else { before }.len();
             let end = text.len() - if token.rstrip { after.trim_start() } else { after }.len();
-            spans.push((*id, start.max(previous_end)..end));
+            ranges.push((*id, start.max(previous_end)..end));
         }
-        spans
+        ranges
     }
 }
 

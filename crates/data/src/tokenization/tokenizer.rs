@@ -14,7 +14,7 @@ use rayon::prelude::*;
 use serde_json::Value;
 use tokenizers::{Encoding, NormalizedString, Normalizer};
 
-use super::special_tokens::{SpecialTokens, TokenSpan, leading_tokens, replace_rarest};
+use super::special_tokens::{LocatedToken, SpecialTokens, leading_tokens, replace_rarest};
 use super::token_lengths::TokenLengths;
 use super::unusable::Unusable;
 use crate::preparation::text::Pieces;
@@ -311,38 +311,38 @@ impl Tokenizer {
     pub(crate) fn encode_around(
         &self,
         text: &str,
-        special: &[TokenSpan],
+        special: &[LocatedToken],
     ) -> Result<Vec<u32>, DataError> {
         encode_between(text, special, |plain| self.encode(plain))
     }
 
     /// Like [`Self::encode_around`], with the bytes of each token, on this thread. Stops soon after
     /// it has more than `max_tokens`, since encoding takes hundreds of bytes per byte of text.
-    pub(crate) fn encode_with_spans(
+    pub(crate) fn encode_with_offsets(
         &self,
         text: &str,
-        special: &[TokenSpan],
+        special: &[LocatedToken],
         max_tokens: usize,
-    ) -> Result<Vec<TokenSpan>, DataError> {
+    ) -> Result<Vec<LocatedToken>, DataError> {
         let mut tokens = Vec::new();
         let mut from = 0;
         for next in special.iter().map(Some).chain([None]) {
-            let plain = &text[from..next.map_or(text.len(), |(_, span)| span.start)];
+            let plain = &text[from..next.map_or(text.len(), |(_, range)| range.start)];
             let mut pieces = Pieces::from_text(Path::new("the text"), plain);
             while tokens.len() <= max_tokens
                 && let Some(piece) = pieces.next_piece()?
             {
                 let encoded = self.checked(&piece, || self.inner.encode(&piece[..], false))?;
-                let spans =
+                let ranges =
                     encoded.get_offsets().iter().map(|(start, end)| from + start..from + end);
-                tokens.extend(encoded.get_ids().iter().copied().zip(spans));
+                tokens.extend(encoded.get_ids().iter().copied().zip(ranges));
                 from += piece.len();
             }
             if tokens.len() > max_tokens {
                 break;
             }
             tokens.extend(next.cloned());
-            from = next.map_or(from, |(_, span)| span.end);
+            from = next.map_or(from, |(_, range)| range.end);
         }
         Ok(tokens)
     }
@@ -366,14 +366,14 @@ impl Tokenizer {
 /// The `special` tokens of a text, and between them the tokens that `encode` returns.
 fn encode_between(
     text: &str,
-    special: &[TokenSpan],
+    special: &[LocatedToken],
     encode: impl Fn(&str) -> Result<Vec<u32>, DataError>,
 ) -> Result<Vec<u32>, DataError> {
     let mut tokens = Vec::new();
     let mut from = 0;
-    for (token, span) in special {
-        tokens.extend(encode(&text[from..span.start])?.into_iter().chain([*token]));
-        from = span.end;
+    for (token, range) in special {
+        tokens.extend(encode(&text[from..range.start])?.into_iter().chain([*token]));
+        from = range.end;
     }
     tokens.extend(encode(&text[from..])?);
     Ok(tokens)
@@ -490,10 +490,10 @@ mod tests {
     }
 
     #[test]
-    fn spans_continue_across_pieces_and_stop_after_the_limit() {
+    fn offsets_continue_across_pieces_and_stop_after_the_limit() {
         let text = "word ".repeat(100_000);
-        let tokens = edited(|_| {}).unwrap().encode_with_spans(&text, &[], 70_000).unwrap();
+        let tokens = edited(|_| {}).unwrap().encode_with_offsets(&text, &[], 70_000).unwrap();
         assert!((70_001..140_000).contains(&tokens.len()), "{}", tokens.len());
-        assert!(tokens.iter().enumerate().all(|(at, (_, span))| *span == (at..at + 1)));
+        assert!(tokens.iter().enumerate().all(|(at, (_, range))| *range == (at..at + 1)));
     }
 }

@@ -3,7 +3,7 @@
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_protocol::{MAX_SPAN_ROUNDS, StorageBounds};
-use neuroshard_train::parallel::{HostState, TrainingJob};
+use neuroshard_train::parallel::{HostState, JobShape};
 use serde::Serialize;
 
 use super::Genesis;
@@ -63,10 +63,10 @@ impl TrafficForecast {
 
 impl Genesis {
     /// A member's job at the initial model size, for memory forecasts.
-    pub fn member_job(&self) -> Result<TrainingJob, ValidationErrors> {
+    pub fn member_job_shape(&self) -> Result<JobShape, ValidationErrors> {
         let bytes_per_parameter = self.outer_bytes_per_parameter()?;
         let host_state = HostState::OuterState { bytes_per_parameter };
-        Ok(TrainingJob { host_state, ..self.plan(Hash([0; 32]))?.job() })
+        Ok(JobShape { host_state, ..self.plan(Hash([0; 32]))?.job_shape() })
     }
 
     /// The host memory that a trainer's ranks need together for the outer loop, in bytes per

@@ -2,7 +2,7 @@
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_kernels::tensor::Tensor;
-use neuroshard_protocol::{Receipt, RoundPlan, Transcript};
+use neuroshard_protocol::{RoundPlan, Transcript, UpdateReceipt};
 
 use super::{Error, MoveOutcome, ReplayOutcome};
 use crate::diloco::Cluster;
@@ -23,7 +23,7 @@ pub trait Behavior {
     }
 
     /// What to testify instead of replaying the span that begins with `first`.
-    fn outcome_without_replay(&self, first: &Receipt) -> Option<ReplayOutcome> {
+    fn outcome_without_replay(&self, first: &UpdateReceipt) -> Option<ReplayOutcome> {
         None
     }
 
@@ -55,7 +55,7 @@ pub struct OutgoingUpdate<'a> {
     pub cluster: &'a Cluster,
     /// Rank 0's slice of the outer weights.
     pub weights: &'a [f32],
-    pub receipt: Receipt,
+    pub receipt: UpdateReceipt,
     /// Its bytes, or `None` to publish nothing.
     pub bytes: Option<Vec<u8>>,
 }

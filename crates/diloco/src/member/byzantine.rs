@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_kernels::tensor::Tensor;
-use neuroshard_protocol::{Action, AuditFinding, Receipt, RoundPlan, Transcript};
+use neuroshard_protocol::{Action, AuditFinding, RoundPlan, Transcript, UpdateReceipt};
 
 use super::engine::blob_ref;
 use super::{Behavior, Bluff, Error, MoveOutcome, OutgoingUpdate, ReplayOutcome};
@@ -204,7 +204,7 @@ impl Behavior for Byzantine {
         Ok(())
     }
 
-    fn outcome_without_replay(&self, first: &Receipt) -> Option<ReplayOutcome> {
+    fn outcome_without_replay(&self, first: &UpdateReceipt) -> Option<ReplayOutcome> {
         // Without computing, it can only invent an execution key.
         let key = SigningKey::from_secret(first.result.update.hash.as_bytes());
         let finding = match self.training_attack()? {

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use neuroshard_base::crypto::SigningKey;
 use neuroshard_protocol::participant::{AuditOrder, WorkAssignment};
-use neuroshard_protocol::{AuditFinding, Receipt, SpanId, WorkResult};
+use neuroshard_protocol::{AuditFinding, SpanId, UpdateReceipt, WorkResult};
 use neuroshard_train::train::StopReasons;
 
 use super::engine::{Advance, RoundRun};
@@ -143,14 +143,14 @@ impl SpanEngine<'_> {
         &self,
         span: SpanId,
         round: u64,
-    ) -> Result<(WorkAssignment, Receipt), Error> {
+    ) -> Result<(WorkAssignment, UpdateReceipt), Error> {
         let claim = self.read_history(round, |history| {
             let closed = history.require_closed(round)?;
             let update = history.counted_update(&span.author, round)?;
             let work = |data| WorkAssignment { plan: closed.plan.clone(), data };
             Ok(update.map(|update| (work(update.data), update.receipt)))
         })?;
-        let belongs = |(work, receipt): &(WorkAssignment, Receipt)| {
+        let belongs = |(work, receipt): &(WorkAssignment, UpdateReceipt)| {
             receipt.span_start == span.first
                 && receipt.result.execution_key.is_some()
                 && work.plan.is_plausible()

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_protocol::participant::WorkAssignment;
-use neuroshard_protocol::{Grant, Receipt, SpanId, WorkResult};
+use neuroshard_protocol::{Grant, SpanId, UpdateReceipt, WorkResult};
 
 use super::engine::{Advance, RoundRun};
 use super::trainer::{Exit, Outstanding, Report};
@@ -318,7 +318,7 @@ impl MemberTrainer<'_> {
         let Some(outer_state) = self.engine.outer.hash_before(round) else {
             unreachable!("an update follows the previous outer step")
         };
-        let receipt = Receipt {
+        let receipt = UpdateReceipt {
             round,
             span_start: self.engine.cluster().span().first,
             outer_state,
@@ -359,10 +359,10 @@ impl MemberTrainer<'_> {
     /// Starts to write an update, on rank 0. Returns its receipt, unless it was withheld.
     fn release(
         &mut self,
-        receipt: Receipt,
+        receipt: UpdateReceipt,
         work: UpdateWork,
         bytes: Vec<u8>,
-    ) -> Result<Option<Receipt>, Error> {
+    ) -> Result<Option<UpdateReceipt>, Error> {
         let cluster = self.engine.cluster();
         let weights = &self.engine.outer.slice().weights;
         let mut update = OutgoingUpdate { cluster, weights, receipt, bytes: Some(bytes) };

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::participant::{AuditOrder, TrainingOrder};
-use neuroshard_protocol::{Receipt, RoundPlan};
+use neuroshard_protocol::{RoundPlan, UpdateReceipt};
 use neuroshard_train::train::StopReasons;
 use serde::{Deserialize, Serialize};
 
@@ -104,7 +104,7 @@ pub struct MemberTrainer<'a> {
 }
 
 pub(super) struct Outstanding {
-    pub receipt: Receipt,
+    pub receipt: UpdateReceipt,
     pub report: RoundReport,
 }
 

@@ -3,7 +3,7 @@
 
 use std::thread::{self, JoinHandle};
 
-use neuroshard_protocol::Receipt;
+use neuroshard_protocol::UpdateReceipt;
 
 use crate::spool::{Error, Spool, UpdateWork};
 
@@ -16,7 +16,7 @@ impl UpdateWriter {
     pub fn start(
         &mut self,
         spool: Spool,
-        receipt: Receipt,
+        receipt: UpdateReceipt,
         work: UpdateWork,
         bytes: Vec<u8>,
     ) -> Result<(), Error> {

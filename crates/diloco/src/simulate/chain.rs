@@ -7,7 +7,7 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::participant::UpdateKey;
 use neuroshard_protocol::quorum::has_two_thirds;
 use neuroshard_protocol::{
-    BlobRef, ClosedRound, Ledger, Member, Payload, Receipt, RoundPlan, Seat, SnapshotRef,
+    BlobRef, ClosedRound, Ledger, Member, Payload, RoundPlan, Seat, SnapshotRef, UpdateReceipt,
     UpdateScale, WorkResult,
 };
 
@@ -106,10 +106,10 @@ impl Chain {
         self.commit(&block);
     }
 
-    fn receipt(&self, author: usize, plan: &RoundPlan, size_bytes: u64) -> Receipt {
+    fn receipt(&self, author: usize, plan: &RoundPlan, size_bytes: u64) -> UpdateReceipt {
         let placeholder = self.ledger.rules().outer_state;
         let batches = self.member(author).grant.batches;
-        Receipt {
+        UpdateReceipt {
             round: plan.round,
             span_start: self.span_start(author),
             outer_state: placeholder,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::files;
-use neuroshard_protocol::Receipt;
+use neuroshard_protocol::UpdateReceipt;
 
 use super::{Error, Spool};
 
@@ -33,7 +33,7 @@ impl UpdateWork {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SpooledUpdate<Bytes = io::Take<BufReader<File>>> {
     /// The claim for the node to sign.
-    pub receipt: Receipt,
+    pub receipt: UpdateReceipt,
     /// The trainer's timings.
     pub work: UpdateWork,
     /// The update. Unless it is damaged, it has the hash and size in the receipt.
@@ -44,7 +44,7 @@ impl Spool {
     /// Hands the node an update, replacing the previous one.
     pub fn write_update(
         &self,
-        receipt: &Receipt,
+        receipt: &UpdateReceipt,
         work: UpdateWork,
         bytes: &[u8],
     ) -> Result<(), Error> {
@@ -55,7 +55,7 @@ impl Spool {
     }
 
     /// The receipt of the newest update. This is cheap enough for polling.
-    pub fn receipt(&self) -> Result<Option<Receipt>, Error> {
+    pub fn receipt(&self) -> Result<Option<UpdateReceipt>, Error> {
         Ok(self.open_update()?.map(|update| update.receipt))
     }
 
@@ -68,7 +68,7 @@ impl Spool {
                 return Ok(None);
             };
             let mut header = (&mut file).take(MAX_HEADER_BYTES);
-            let header = <([u8; 4], Receipt, UpdateWork)>::deserialize_reader(&mut header);
+            let header = <([u8; 4], UpdateReceipt, UpdateWork)>::deserialize_reader(&mut header);
             let (receipt, work) = match header {
                 Ok((FORMAT, receipt, work)) => (receipt, work),
                 Err(error) if files::is_transient(&error) => {

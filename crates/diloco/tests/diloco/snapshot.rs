@@ -15,8 +15,8 @@ use neuroshard_diloco::history::{
     WEIGHTS_FILE, write_initial_weights,
 };
 use neuroshard_protocol::{
-    AcceptedUpdate, BlobRef, ClosedRound, DataShare, Receipt, RoundPlan, SchedulePosition, Seat,
-    UpdateScale, WorkResult,
+    AcceptedUpdate, BlobRef, ClosedRound, DataShare, RoundPlan, SchedulePosition, Seat,
+    UpdateReceipt, UpdateScale, WorkResult,
 };
 use neuroshard_train::model::{self, GrownState, Growth};
 
@@ -126,7 +126,7 @@ impl Run {
         let hash = Hash(blake3::hash(&received.bytes).into());
         fs::write(self.temp.path().join(hash.to_string()), &received.bytes).unwrap();
         let update = BlobRef { hash, size_bytes: received.bytes.len() as u64 };
-        let receipt = Receipt {
+        let receipt = UpdateReceipt {
             round,
             span_start: 0,
             outer_state: hash,

@@ -8,7 +8,8 @@ use super::{Ledger, MAX_BACKINGS};
 use crate::signature_cache::verify_vrf;
 use crate::{
     Amendment, AuditFinding, ClaimedRound, DisputeId, Member, Move, MoveError, Party, Payload,
-    Receipt, Recipient, RoundPlan, RulesError, Seat, SpanId, Testimony, UpdateScale, WorkResult,
+    Recipient, RoundPlan, RulesError, Seat, SpanId, Testimony, UpdateReceipt, UpdateScale,
+    WorkResult,
 };
 
 pub(super) type Examined = Result<(), RefusalReason>;
@@ -91,8 +92,8 @@ impl Ledger {
         RefusalReason::unless_current("round", round, self.open_round())
     }
 
-    fn examine_receipt(&self, author: &Member, receipt: &Receipt) -> Examined {
-        let Receipt { round, span_start, batches, result, .. } = receipt;
+    fn examine_receipt(&self, author: &Member, receipt: &UpdateReceipt) -> Examined {
+        let UpdateReceipt { round, span_start, batches, result, .. } = receipt;
         if !self.accepts_late(author, receipt) {
             self.examine_open(*round)?;
         }
@@ -117,7 +118,7 @@ impl Ledger {
 
     /// Whether a receipt for the previous round can count in the open one. Missing a round has
     /// ended its author's span, so it must be a span of its own.
-    fn accepts_late(&self, author: &Member, receipt: &Receipt) -> bool {
+    fn accepts_late(&self, author: &Member, receipt: &UpdateReceipt) -> bool {
         self.late_round().is_some_and(|previous| {
             receipt.round == previous.plan.round
                 && receipt.span_start == receipt.round

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Policy;
 use crate::{
-    AcceptedUpdate, BlobRef, DataShare, DisputeId, Grant, Move, Payload, Receipt, RoundPlan,
-    SpanId, Testimony, Transcript, UpdateScale,
+    AcceptedUpdate, BlobRef, DataShare, DisputeId, Grant, Move, Payload, RoundPlan, SpanId,
+    Testimony, Transcript, UpdateReceipt, UpdateScale,
 };
 
 /// What a node has. The node keeps this up to date as its background work finishes.
@@ -24,7 +24,7 @@ pub struct Inventory {
     /// Which amendments the node backs without asking its operator.
     pub policy: Policy,
     /// The trainer's newest receipt, once its update is among `updates`.
-    pub receipt: Option<Receipt>,
+    pub receipt: Option<UpdateReceipt>,
     /// The updates that have been downloaded completely, or read from the spool.
     pub updates: BTreeMap<UpdateKey, StoredUpdate>,
     /// The node's votes for the updates of the open round that should not count in full.
@@ -56,7 +56,7 @@ pub struct UpdateKey {
 
 impl UpdateKey {
     /// The update that a member's receipt names.
-    pub fn new(author: PeerId, receipt: &Receipt) -> Self {
+    pub fn new(author: PeerId, receipt: &UpdateReceipt) -> Self {
         Self { round: receipt.round, author, blob: receipt.result.update }
     }
 
@@ -134,7 +134,7 @@ pub struct TrainingOrder {
     /// trains from whatever state the reload gives.
     pub supported_states: BTreeSet<Hash>,
     /// The member's receipt for `open`, if the ledger has one that cannot be replaced.
-    pub published: Option<Receipt>,
+    pub published: Option<UpdateReceipt>,
     /// The member's grant, which says whether it trains on private text.
     pub grant: Grant,
     /// Why the ledger would refuse a receipt that starts a span now, if it would.

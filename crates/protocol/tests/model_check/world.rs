@@ -8,8 +8,8 @@ use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::{
     Amount, AuditFinding, AuditLot, BlobRef, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT,
-    DataSource, Economy, Epoch, Grant, GrowthRules, Ledger, Members, Payload, RULES_VERSION,
-    Receipt, Rules, Seat, SnapshotRef, SpanId, Testimony, WorkResult,
+    DataSource, Economy, Epoch, Grant, GrowthRules, Ledger, Members, Payload, RULES_VERSION, Rules,
+    Seat, SnapshotRef, SpanId, Testimony, UpdateReceipt, WorkResult,
 };
 
 use crate::scope::{FAULTY, Letter, Scope, Seating, Ticket};
@@ -85,7 +85,7 @@ impl World {
     }
 
     pub fn receipt(&self, kind: Letter, round: u64, span_start: u64) -> Payload {
-        Payload::Receipt(Receipt {
+        Payload::Receipt(UpdateReceipt {
             round,
             span_start,
             outer_state: if kind == Letter::OtherState { OTHER_STATE } else { TRUE_STATE },

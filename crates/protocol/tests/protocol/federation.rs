@@ -8,8 +8,8 @@ use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::{
     Amendment, Amount, AuditFinding, AuditLot, BlobRef, ByzantineFraction,
     DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch, Grant, GrowthRules, Ledger, LedgerEvent, Member,
-    MemberChange, MemberFunds, Members, Offence, Payload, RULES_VERSION, Receipt, RefusalReason,
-    RoundPlan, Rules, Seat, SnapshotRef, SpanId, Supply, Testimony, Transaction, Window,
+    MemberChange, MemberFunds, Members, Offence, Payload, RULES_VERSION, RefusalReason, RoundPlan,
+    Rules, Seat, SnapshotRef, SpanId, Supply, Testimony, Transaction, UpdateReceipt, Window,
     WorkResult,
 };
 
@@ -115,7 +115,7 @@ pub fn compute(author: PeerId, plan: &RoundPlan, variant: u8) -> (WorkResult, Si
 }
 
 /// A receipt for the open round, with all granted batches. It is honest for `variant` 0.
-pub fn receipt(ledger: &Ledger, author: PeerId, variant: u8) -> Receipt {
+pub fn receipt(ledger: &Ledger, author: PeerId, variant: u8) -> UpdateReceipt {
     let round = ledger.open_round();
     let member = ledger.members().by_key(&author);
     let grant = member.map_or(grant(0, 1), |member| member.grant);
@@ -126,7 +126,7 @@ pub fn receipt(ledger: &Ledger, author: PeerId, variant: u8) -> Receipt {
         result.execution_key = None;
         result.epsilon_millionths = Some(1);
     }
-    Receipt {
+    UpdateReceipt {
         round,
         span_start: running.map_or(round, |(span, _)| span.first),
         outer_state: ledger.agreed_state(round).unwrap_or(state(round)),
@@ -299,7 +299,11 @@ impl Federation {
         self.receipt_with(member, |_| {})
     }
 
-    pub fn receipt_with(&self, member: usize, change: impl FnOnce(&mut Receipt)) -> Statement {
+    pub fn receipt_with(
+        &self,
+        member: usize,
+        change: impl FnOnce(&mut UpdateReceipt),
+    ) -> Statement {
         let mut receipt = receipt(&self.ledger, self.id(member), self.variants[member]);
         receipt.requested_batches = self.requested_batches[member];
         receipt.largest_size = self.largest_size[member];

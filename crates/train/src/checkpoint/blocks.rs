@@ -6,11 +6,11 @@ use neuroshard_base::files::StoredFile;
 use rayon::prelude::*;
 
 use super::Error;
-use super::byte_range::Span;
+use super::byte_range::ByteRange;
 use super::subtree::{HashPiece, Tree};
 
-/// A span whose bytes are in a file.
-pub(super) trait FileBacked: Span {
+/// A range whose bytes are in a file.
+pub(super) trait FileBacked: ByteRange {
     /// The file, and where its bytes start in it.
     fn location(&self) -> (&StoredFile, u64);
 }
@@ -21,9 +21,9 @@ pub(super) struct Block<S> {
     pub tensor: usize,
     /// Bytes of the whole tensor.
     pub total: u64,
-    /// The span's offset in the tensor.
+    /// The range's offset in the tensor.
     pub first: u64,
-    pub span: S,
+    pub range: S,
 }
 
 /// Reads and hashes `slices`, sorted by file and offset, in parallel. `failed` builds the error for
@@ -42,8 +42,8 @@ pub(super) fn read<S: FileBacked>(
         if let Some(next) = batches.peek() {
             prefetch(next);
         }
-        let one = |Block { tensor, total, first, span }: Block<S>| {
-            tree.pieces(tensor as u32, total, first, span).map_err(|e| failed(tensor, e))
+        let one = |Block { tensor, total, first, range }: Block<S>| {
+            tree.pieces(tensor as u32, total, first, range).map_err(|e| failed(tensor, e))
         };
         let found: Result<Vec<_>, Error> = batch.into_par_iter().map(one).collect();
         pieces.extend(found?.into_iter().flatten());
@@ -57,18 +57,18 @@ fn batches<S: FileBacked>(slices: Vec<Block<S>>) -> Vec<Vec<Block<S>>> {
     let mut batches = Vec::new();
     let mut batch = Vec::new();
     let mut batch_bytes = 0;
-    for Block { tensor, total, mut first, span } in slices {
-        let mut rest = Some(span);
-        while let Some(span) = rest.take() {
+    for Block { tensor, total, mut first, range } in slices {
+        let mut rest = Some(range);
+        while let Some(range) = rest.take() {
             let room = BATCH_BYTES - first % BATCH_BYTES;
-            let (span, next) = if span.len() > room {
-                let (span, next) = span.split_at(room);
-                (span, Some(next))
+            let (range, next) = if range.len() > room {
+                let (range, next) = range.split_at(room);
+                (range, Some(next))
             } else {
-                (span, None)
+                (range, None)
             };
-            let len = span.len();
-            batch.push(Block { tensor, total, first, span });
+            let len = range.len();
+            batch.push(Block { tensor, total, first, range });
             first += len;
             rest = next;
             batch_bytes += len;
@@ -85,9 +85,9 @@ fn batches<S: FileBacked>(slices: Vec<Block<S>>) -> Vec<Vec<Block<S>>> {
 /// Requests readahead for a batch, since the kernel does not detect concurrent sequential reads.
 fn prefetch<S: FileBacked>(batch: &[Block<S>]) {
     for block in batch {
-        let (file, at) = block.span.location();
+        let (file, at) = block.range.location();
         if let Some(file) = file.local() {
-            read_ahead(&file, at, block.span.len());
+            read_ahead(&file, at, block.range.len());
         }
     }
 }
@@ -108,7 +108,7 @@ mod tests {
     use std::io::Write;
 
     use super::super::SLICE_ELEMENTS;
-    use super::super::byte_range::FileSpan;
+    use super::super::byte_range::FileRange;
     use super::super::digest::hash_bytes;
     use super::super::subtree::Duplicates;
     use super::*;
@@ -132,8 +132,8 @@ mod tests {
             for (tensor, &total) in totals.iter().enumerate() {
                 let cut = if cut < total { cut } else { 0 };
                 for (first, end) in [(0, cut), (cut, total)].into_iter().filter(|(a, b)| a < b) {
-                    let span = FileSpan { file: &file, dtype, at: at + first, len: end - first };
-                    slices.push(Block { tensor, total, first, span });
+                    let range = FileRange { file: &file, dtype, at: at + first, len: end - first };
+                    slices.push(Block { tensor, total, first, range });
                 }
                 at += total;
             }
@@ -148,8 +148,8 @@ mod tests {
             }
             assert_eq!(found.len(), totals.len());
         }
-        let span = FileSpan { file: &file, dtype, at: len - slice, len: 2 * slice };
-        let beyond = vec![Block { tensor: 0, total: 2 * slice, first: 0, span }];
+        let range = FileRange { file: &file, dtype, at: len - slice, len: 2 * slice };
+        let beyond = vec![Block { tensor: 0, total: 2 * slice, first: 0, range }];
         let failed = |_, e| Error::io("read", "x".as_ref())(e);
         assert!(matches!(read(&tree, beyond, failed), Err(Error::Io { .. })));
     }

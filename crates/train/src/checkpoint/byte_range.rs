@@ -13,7 +13,7 @@ use super::blocks::FileBacked;
 use super::flush::Flush;
 
 /// A run of consecutive bytes.
-pub(super) trait Span: Sized + Send {
+pub(super) trait ByteRange: Sized + Send {
     /// Bytes brought into memory at a time: a power of two of BLAKE3 chunks.
     const PIECE_BYTES: u64;
     fn len(&self) -> u64;
@@ -24,9 +24,9 @@ pub(super) trait Span: Sized + Send {
 }
 
 /// Bytes that are in memory.
-pub(super) struct MemorySpan<'a>(pub &'a [u8]);
+pub(super) struct MemoryRange<'a>(pub &'a [u8]);
 
-impl Span for MemorySpan<'_> {
+impl ByteRange for MemoryRange<'_> {
     const PIECE_BYTES: u64 = CACHED_BYTES;
 
     fn len(&self) -> u64 {
@@ -44,9 +44,9 @@ impl Span for MemorySpan<'_> {
 }
 
 /// This many zero bytes.
-pub(super) struct ZeroSpan(pub u64);
+pub(super) struct ZeroRange(pub u64);
 
-impl Span for ZeroSpan {
+impl ByteRange for ZeroRange {
     const PIECE_BYTES: u64 = 64 << 10;
 
     fn len(&self) -> u64 {
@@ -63,7 +63,7 @@ impl Span for ZeroSpan {
 }
 
 /// Bytes to be written to a file.
-pub(super) struct WriteSpan<'a> {
+pub(super) struct WriteRange<'a> {
     pub bytes: &'a [u8],
     pub file: &'a StoredFile,
     /// The file offset.
@@ -72,7 +72,7 @@ pub(super) struct WriteSpan<'a> {
     pub flush: &'a Flush,
 }
 
-impl Span for WriteSpan<'_> {
+impl ByteRange for WriteRange<'_> {
     const PIECE_BYTES: u64 = TRANSFER_BYTES;
 
     fn len(&self) -> u64 {
@@ -96,7 +96,7 @@ impl Span for WriteSpan<'_> {
 }
 
 /// A buffer to be filled from a file.
-pub(super) struct ReadSpan<'a> {
+pub(super) struct ReadRange<'a> {
     pub bytes: &'a mut [u8],
     pub file: &'a StoredFile,
     /// The file offset.
@@ -104,7 +104,7 @@ pub(super) struct ReadSpan<'a> {
     pub dtype: StoredDtype,
 }
 
-impl Span for ReadSpan<'_> {
+impl ByteRange for ReadRange<'_> {
     const PIECE_BYTES: u64 = TRANSFER_BYTES;
 
     fn len(&self) -> u64 {
@@ -123,14 +123,14 @@ impl Span for ReadSpan<'_> {
     }
 }
 
-impl FileBacked for ReadSpan<'_> {
+impl FileBacked for ReadRange<'_> {
     fn location(&self) -> (&StoredFile, u64) {
         (self.file, self.at)
     }
 }
 
 /// A range of a file that is only hashed.
-pub(super) struct FileSpan<'a> {
+pub(super) struct FileRange<'a> {
     pub file: &'a StoredFile,
     /// The file offset.
     pub at: u64,
@@ -138,7 +138,7 @@ pub(super) struct FileSpan<'a> {
     pub len: u64,
 }
 
-impl Span for FileSpan<'_> {
+impl ByteRange for FileRange<'_> {
     const PIECE_BYTES: u64 = CACHED_BYTES;
 
     fn len(&self) -> u64 {
@@ -163,7 +163,7 @@ impl Span for FileSpan<'_> {
     }
 }
 
-impl FileBacked for FileSpan<'_> {
+impl FileBacked for FileRange<'_> {
     fn location(&self) -> (&StoredFile, u64) {
         (self.file, self.at)
     }

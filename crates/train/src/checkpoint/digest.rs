@@ -15,7 +15,7 @@ use neuroshard_base::files::StoredFile;
 use neuroshard_kernels::ops::Kernels;
 use serde::{Deserialize, Serialize};
 
-use super::byte_range::{FileSpan, ZeroSpan};
+use super::byte_range::{FileRange, ZeroRange};
 use super::subtree::{Duplicates, Tree};
 use super::{Error, StoredDtype, TensorSlice, TensorSpec, slice};
 use crate::collective::Communicator;
@@ -97,7 +97,7 @@ pub(super) fn combine(progress: &Progress, table: &[TensorSpec], hashes: &[Hash]
 /// [`hash_bytes`] of `len` bytes of `file` from `start`: pieces are read and hashed on all threads
 /// of the current pool, through buffers that stay in cache.
 pub fn hash_range(file: &StoredFile, start: u64, len: u64) -> io::Result<Hash> {
-    Tree::new().root(FileSpan { file, at: start, dtype: StoredDtype::F32, len })
+    Tree::new().root(FileRange { file, at: start, dtype: StoredDtype::F32, len })
 }
 
 /// The hashes of tensors of zeros. Each size is hashed once, without allocating it.
@@ -108,7 +108,7 @@ impl ZeroHashes {
     /// [`hash_bytes`] of `elements` zeros in f32.
     pub fn get(&mut self, elements: usize) -> Hash {
         *self.0.entry(elements).or_insert_with(|| {
-            match Tree::new().root(ZeroSpan(4 * elements as u64)) {
+            match Tree::new().root(ZeroRange(4 * elements as u64)) {
                 Ok(hash) => hash,
                 Err(_) => unreachable!("zeros need no I/O"),
             }

@@ -8,7 +8,7 @@ use neuroshard_kernels::ops::{Kernels, digest, elementwise};
 use neuroshard_kernels::tensor::{DType, HostBuffer, Mem, Shape, View};
 use rayon::prelude::*;
 
-use super::byte_range::MemorySpan;
+use super::byte_range::MemoryRange;
 use super::digest::hash_bytes;
 use super::subtree::{Duplicates, HashPiece, MergeError, Tree};
 use super::{Error, SLICE_ELEMENTS, TensorGroup, TensorSlice, TensorSpec};
@@ -90,7 +90,7 @@ pub(super) fn hash_slices(
     let hash = |slices: &[TensorSlice<'_>]| {
         pieces_of(table, slices, |i, first, bytes| {
             let total = table[i].shape.len() as u64 * 4;
-            tree.pieces(i as u32, total, first, MemorySpan(bytes))
+            tree.pieces(i as u32, total, first, MemoryRange(bytes))
                 .map_err(|_| Error::NotHostF32 { name: table[i].name.clone() })
         })
     };

@@ -11,7 +11,7 @@ use blake3::hazmat::left_subtree_len;
 use neuroshard_base::crypto::{ByteTree, Domain, Hash};
 use rayon::prelude::*;
 
-use super::byte_range::Span;
+use super::byte_range::ByteRange;
 
 /// A subtree over a byte range of a tensor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,30 +52,30 @@ impl Tree {
         Self(ByteTree::new(Domain::CheckpointData))
     }
 
-    /// The hash of a whole span, on all threads of the current pool.
-    pub fn root<S: Span>(&self, span: S) -> io::Result<Hash> {
-        self.subtree(0, span, true).map(Hash)
+    /// The hash of a whole range, on all threads of the current pool.
+    pub fn root<S: ByteRange>(&self, range: S) -> io::Result<Hash> {
+        self.subtree(0, range, true).map(Hash)
     }
 
-    /// The pieces of a span that begins at byte `first` of the `total` bytes of tensor `tensor`.
+    /// The pieces of a range that begins at byte `first` of the `total` bytes of tensor `tensor`.
     /// `first` and the end are multiples of [`SLICE_BYTES`], or the tensor's end.
-    pub fn pieces<S: Span>(
+    pub fn pieces<S: ByteRange>(
         &self,
         tensor: u32,
         total: u64,
         first: u64,
-        span: S,
+        range: S,
     ) -> io::Result<Vec<HashPiece>> {
-        if span.len() == total {
-            let value = self.root(span)?.0;
+        if range.len() == total {
+            let value = self.root(range)?.0;
             return Ok(vec![HashPiece { tensor, offset: 0, len: total, value }]);
         }
-        let ranges = ByteTree::cover(total, &(first..first + span.len()), true);
-        let mut parts = Vec::with_capacity(ranges.len());
-        let mut rest = span;
-        for range in ranges {
-            let (part, next) = rest.split_at(range.end - range.start);
-            parts.push((range.start, part));
+        let nodes = ByteTree::cover(total, &(first..first + range.len()), true);
+        let mut parts = Vec::with_capacity(nodes.len());
+        let mut rest = range;
+        for node in nodes {
+            let (part, next) = rest.split_at(node.end - node.start);
+            parts.push((node.start, part));
             rest = next;
         }
         let piece = |(offset, part): (u64, S)| {
@@ -145,14 +145,14 @@ impl Tree {
         }
     }
 
-    /// The chaining value of the subtree over `span` at byte `offset`; for the root, the hash.
-    /// Loads at most [`Span::PIECE_BYTES`] at a time on each thread.
-    fn subtree<S: Span>(&self, offset: u64, span: S, is_root: bool) -> io::Result<[u8; 32]> {
-        if span.len() <= S::PIECE_BYTES {
-            return span.visit(|bytes| self.0.leaf(offset, bytes, is_root));
+    /// The chaining value of the subtree over `range` at byte `offset`; for the root, the hash.
+    /// Loads at most [`ByteRange::PIECE_BYTES`] at a time on each thread.
+    fn subtree<S: ByteRange>(&self, offset: u64, range: S, is_root: bool) -> io::Result<[u8; 32]> {
+        if range.len() <= S::PIECE_BYTES {
+            return range.visit(|bytes| self.0.leaf(offset, bytes, is_root));
         }
-        let left_len = left_subtree_len(span.len());
-        let (left, right) = span.split_at(left_len);
+        let left_len = left_subtree_len(range.len());
+        let (left, right) = range.split_at(left_len);
         let (a, b) = rayon::join(
             || self.subtree(offset, left, false),
             || self.subtree(offset + left_len, right, false),
@@ -163,7 +163,7 @@ impl Tree {
 
 #[cfg(test)]
 mod tests {
-    use super::super::byte_range::MemorySpan;
+    use super::super::byte_range::MemoryRange;
     use super::super::digest::hash_bytes;
     use super::*;
 
@@ -180,8 +180,8 @@ mod tests {
         let mut pieces = Vec::new();
         for end in ends {
             if end > start {
-                let span = MemorySpan(&bytes[start..end]);
-                pieces.extend(tree.pieces(0, bytes.len() as u64, start as u64, span).unwrap());
+                let range = MemoryRange(&bytes[start..end]);
+                pieces.extend(tree.pieces(0, bytes.len() as u64, start as u64, range).unwrap());
             }
             start = end;
         }

@@ -5,7 +5,7 @@ use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::Tensor;
 
 use super::blocks::{self, Block, FileBacked};
-use super::byte_range::{FileSpan, ReadSpan};
+use super::byte_range::{FileRange, ReadRange};
 use super::slice::{self, Index};
 use super::subtree::{Duplicates, HashPiece, Tree};
 use super::{
@@ -220,7 +220,7 @@ impl SavedCheckpoint {
         &'a self,
         index: &Index<'_>,
         target: TensorSliceMut<'a>,
-    ) -> Result<Option<Block<ReadSpan<'a>>>, Error> {
+    ) -> Result<Option<Block<ReadRange<'a>>>, Error> {
         let TensorSliceMut { group, name, shape, first, view } = target;
         let stored = |i: usize| Some((i, self.manifest().tensors[i].offset?));
         let Some((tensor, offset)) = index.find(group, &name, &shape).and_then(stored) else {
@@ -238,7 +238,7 @@ impl SavedCheckpoint {
         let first = first as u64 * 4;
         let dtype = self.manifest().tensors[tensor].dtype;
         let at = offset + dtype.stored_bytes(first);
-        Ok(Some(Block { tensor, total, first, span: ReadSpan { bytes, file, at, dtype } }))
+        Ok(Some(Block { tensor, total, first, range: ReadRange { bytes, file, at, dtype } }))
     }
 
     /// Hashes share `rank` of `ranks` of the bytes on disk.
@@ -261,8 +261,8 @@ impl SavedCheckpoint {
             if let Some(offset) = entry.offset.filter(|_| first < end) {
                 let (_, file) = self.file(entry.group)?;
                 let at = offset + entry.dtype.stored_bytes(first);
-                let span = FileSpan { file, at, dtype: entry.dtype, len: end - first };
-                slices.push(Block { tensor, total, first, span });
+                let range = FileRange { file, at, dtype: entry.dtype, len: end - first };
+                slices.push(Block { tensor, total, first, range });
             }
             base += u128::from(total);
         }
@@ -276,7 +276,7 @@ impl SavedCheckpoint {
         mut slices: Vec<Block<S>>,
     ) -> Result<Vec<HashPiece>, Error> {
         let file = |tensor: usize| self.table()[tensor].group.file();
-        slices.sort_by_key(|slice| (file(slice.tensor), slice.span.location().1));
+        slices.sort_by_key(|slice| (file(slice.tensor), slice.range.location().1));
         let failed = |tensor, error| Error::io("read", &self.path().join(file(tensor)))(error);
         blocks::read(tree, slices, failed)
     }

@@ -12,7 +12,7 @@ use neuroshard_kernels::ops::digest::host_checksum;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
-use super::byte_range::WriteSpan;
+use super::byte_range::WriteRange;
 use super::digest::{self, ARITHMETIC};
 use super::flush::{self, Flush};
 use super::layout::{CheckpointLayout, FileLayout};
@@ -209,8 +209,8 @@ fn write_slices(
             };
             let dtype = layout.dtypes[i];
             let at = layout.offsets[i] + dtype.stored_bytes(first);
-            let span = WriteSpan { bytes, file, at, dtype, flush };
-            tree.pieces(i as u32, layout.sizes[i], first, span).map_err(Error::io("write", path))
+            let range = WriteRange { bytes, file, at, dtype, flush };
+            tree.pieces(i as u32, layout.sizes[i], first, range).map_err(Error::io("write", path))
         })
     };
     let mut pieces = Vec::new();

@@ -45,8 +45,9 @@ impl Config {
         match self.schedule {
             Schedule::Constant => self.lr,
             Schedule::Cosine => {
-                let span = steps.saturating_sub(self.warmup_end()).max(1);
-                let done = (step - self.warmup_end()).min(span) as f64 / span as f64;
+                let decay_length = steps.saturating_sub(self.warmup_end()).max(1);
+                let done =
+                    (step - self.warmup_end()).min(decay_length) as f64 / decay_length as f64;
                 let half = 0.5 * (1.0 + libm::cos(std::f64::consts::PI * done));
                 self.min_lr + (self.lr - self.min_lr) * half
             }

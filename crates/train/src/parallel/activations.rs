@@ -1,6 +1,6 @@
 //! Predicts the memory of a rank's activations.
 
-use super::memory::{RankPosition, TrainingJob};
+use super::memory::{JobShape, RankPosition};
 use super::pipeline::micro_batches_ahead;
 use crate::model::{ActivationMode, ActivationSizes};
 
@@ -14,13 +14,13 @@ pub(super) struct JobActivations {
 }
 
 impl JobActivations {
-    pub fn new(job: &TrainingJob) -> Self {
+    pub fn new(job: &JobShape) -> Self {
         let sequence = ActivationSizes::new(&job.dims, job.precision, 1, job.seq_len);
         Self { micro_batch: job.micro_batch_sizes(), sequence }
     }
 }
 
-impl TrainingJob {
+impl JobShape {
     pub(super) fn micro_batch_sizes(&self) -> ActivationSizes {
         ActivationSizes::new(&self.dims, self.precision, self.micro_batch_sequences, self.seq_len)
     }

@@ -259,7 +259,7 @@ impl<'a> Stage<'a> {
     }
 
     fn micro_batch_s(&self) -> f64 {
-        let costs = StageCosts::from_job(&self.input.job);
+        let costs = StageCosts::from_job_shape(&self.input.job);
         let flops = costs.stage(self.position.stage, self.position.stages, self.position.layers);
         let staged_bytes = 2.0 * self.boundaries() * self.input.job.stream_bytes() as f64;
         let staging_s = self.machine.staging_bytes_per_s.map_or(0.0, |rate| staged_bytes / rate);

@@ -2,10 +2,10 @@
 
 use neuroshard_kernels::ops::Precision;
 
-use super::memory::{Buckets, RankPosition, TensorKind, TrainingJob};
+use super::memory::{Buckets, JobShape, RankPosition, TensorKind};
 use crate::model::WeightSizes;
 
-impl TrainingJob {
+impl JobShape {
     /// Bytes of the frozen weights of a stage. 0 without LoRA.
     pub(super) fn frozen_bytes(&self, position: &RankPosition) -> u128 {
         if self.dims.lora.is_none() {

@@ -7,7 +7,7 @@ use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::DType;
 
 use super::config::Zero;
-use super::memory::{RankPosition, TrainingJob};
+use super::memory::{JobShape, RankPosition};
 use super::zero::BLOCK_ELEMENTS;
 use crate::model::{BlockMatrix, BlockParams, Dims};
 use crate::optim::{InnerOptimizer, Orthogonalizer};
@@ -74,7 +74,7 @@ pub(crate) fn direction_dtype(dims: &Dims, precision: Precision) -> DType {
 }
 
 /// Muon's FLOPs per step on the most loaded rank. 0 without Muon.
-pub(super) fn muon_flops(job: &TrainingJob, position: &RankPosition) -> u128 {
+pub(super) fn muon_flops(job: &JobShape, position: &RankPosition) -> u128 {
     if job.optimizer != InnerOptimizer::Muon {
         return 0;
     }
@@ -86,7 +86,7 @@ pub(super) fn muon_flops(job: &TrainingJob, position: &RankPosition) -> u128 {
 }
 
 /// Bytes of the directions of a stage, as they travel one way. 0 without Muon.
-pub(super) fn muon_traffic(job: &TrainingJob, position: &RankPosition) -> u128 {
+pub(super) fn muon_traffic(job: &JobShape, position: &RankPosition) -> u128 {
     if job.optimizer != InnerOptimizer::Muon {
         return 0;
     }
@@ -95,7 +95,7 @@ pub(super) fn muon_traffic(job: &TrainingJob, position: &RankPosition) -> u128 {
 }
 
 /// Muon's extra memory in bytes: directions, transfer buffers and the orthogonalizer's scratch.
-pub(super) fn muon_bytes(job: &TrainingJob, position: &RankPosition) -> u128 {
+pub(super) fn muon_bytes(job: &JobShape, position: &RankPosition) -> u128 {
     if job.optimizer != InnerOptimizer::Muon {
         return 0;
     }

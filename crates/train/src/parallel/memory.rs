@@ -16,7 +16,7 @@ use crate::optim::InnerOptimizer;
 
 /// What determines the memory of a run, for any number of ranks.
 #[derive(Clone, Debug, PartialEq)]
-pub struct TrainingJob {
+pub struct JobShape {
     /// The extents of the model.
     pub dims: Dims,
     /// Sequences in an optimizer step.
@@ -131,7 +131,7 @@ impl RankPosition {
     }
 }
 
-impl TrainingJob {
+impl JobShape {
     /// Number of micro-batches that each data-parallel rank computes in a step.
     pub fn micro_batches(&self, dp_size: usize) -> usize {
         (self.batch_sequences / (dp_size * self.micro_batch_sequences).max(1)).max(1)
@@ -271,13 +271,13 @@ impl Buckets {
 
 impl RankMemory {
     /// Predicts what a rank at `position` needs for `job`.
-    pub fn predict(job: &TrainingJob, position: &RankPosition) -> Self {
+    pub fn predict(job: &JobShape, position: &RankPosition) -> Self {
         Self::predict_with(job, position, &JobActivations::new(job))
     }
 
     /// Like [`Self::predict`], with `sizes` computed from `job` in advance.
     pub(super) fn predict_with(
-        job: &TrainingJob,
+        job: &JobShape,
         position: &RankPosition,
         sizes: &JobActivations,
     ) -> Self {
@@ -295,7 +295,7 @@ impl RankMemory {
         };
         memory.add_state(job, position, acts);
         if trains {
-            let alone = TrainingJob {
+            let alone = JobShape {
                 micro_batch_sequences: 1,
                 activation_mode: ActivationMode::ForwardOnly,
                 ..job.clone()
@@ -334,7 +334,7 @@ impl RankMemory {
     }
 
     /// Adds weights, gradients, moments, and the buffers for their communication.
-    fn add_state(&mut self, job: &TrainingJob, position: &RankPosition, acts: &ActivationSizes) {
+    fn add_state(&mut self, job: &JobShape, position: &RankPosition, acts: &ActivationSizes) {
         let ranks = position.dp_size;
         let buckets = |kind: TensorKind| Buckets::new(&job.dims, position, kind);
         let held = |buckets: &Buckets, from: Zero| {
@@ -386,7 +386,7 @@ impl RankMemory {
     }
 
     /// Adds the moments, Muon's memory, and the state on the host.
-    fn add_optimizer(&mut self, job: &TrainingJob, position: &RankPosition) {
+    fn add_optimizer(&mut self, job: &JobShape, position: &RankPosition) {
         let all = Buckets::new(&job.dims, position, TensorKind::Moments);
         let with_muon = |ranks| match job.optimizer {
             InnerOptimizer::AdamW => 0,

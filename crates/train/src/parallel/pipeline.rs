@@ -3,9 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    DoesNotFit, HostState, MemoryBudget, Placement, PlacementInput, StageCosts, TrainingJob,
-};
+use super::{DoesNotFit, HostState, JobShape, MemoryBudget, Placement, PlacementInput, StageCosts};
 
 /// What a machine offers to a pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -34,7 +32,7 @@ pub struct Pipeline {
 pub struct PipelinePlacement {
     /// The layers and the memory of each stage.
     pub placement: Placement,
-    /// See [`TrainingJob::pipeline_slack`].
+    /// See [`JobShape::pipeline_slack`].
     pub slack: f64,
     /// The predicted time of a step's forward and backward passes, in seconds.
     pub step_s: f64,
@@ -58,7 +56,7 @@ impl Pipeline {
 
     /// Places `job` with one stage on each machine, of which there must be at most as many as
     /// layers. Where memory is short, fewer micro-batches are in flight than would hide the links.
-    pub fn place(&self, job: &TrainingJob) -> Result<PipelinePlacement, DoesNotFit> {
+    pub fn place(&self, job: &JobShape) -> Result<PipelinePlacement, DoesNotFit> {
         let input = self.input(job, 0.0);
         // With one batch per step, a federation member could never qualify for a growth.
         let is_member = matches!(job.host_state, HostState::StageOuterState(_));
@@ -81,17 +79,17 @@ impl Pipeline {
     }
 
     /// The predicted step time in seconds of a placement that was made for other speeds.
-    pub fn step_s(&self, job: &TrainingJob, placed: PipelinePlacement) -> f64 {
+    pub fn step_s(&self, job: &JobShape, placed: PipelinePlacement) -> f64 {
         self.timed(job, placed.placement, placed.slack).step_s
     }
 
     /// Whether `job` fits.
-    pub fn fits(&self, job: &TrainingJob) -> bool {
+    pub fn fits(&self, job: &JobShape) -> bool {
         self.machines.len() <= job.dims.layers && self.input(job, 0.0).fitting().is_some()
     }
 
     /// Whether `job` fits with several batches per step.
-    pub fn fits_accumulation(&self, job: &TrainingJob) -> bool {
+    pub fn fits_accumulation(&self, job: &JobShape) -> bool {
         self.machines.len() <= job.dims.layers
             && self.input(job, 0.0).fitting_accumulation().is_some()
     }
@@ -103,8 +101,8 @@ impl Pipeline {
     /// last or the largest of them holding the LM head.
     pub fn select(
         machines: &[MachineProfile],
-        jobs: &[TrainingJob],
-        timed: &TrainingJob,
+        jobs: &[JobShape],
+        timed: &JobShape,
     ) -> Option<Vec<usize>> {
         let timed = candidates(machines).into_iter().filter_map(|order| {
             let pipeline = Self::from_order(machines, &order);
@@ -121,7 +119,7 @@ impl Pipeline {
 
     /// The memory of the smallest additional machine with which all `jobs` would fit, to a MiB.
     /// `None` if no machine helps, because the first is too small or every layer has its machine.
-    pub fn missing_bytes(machines: &[MachineProfile], jobs: &[TrainingJob]) -> Option<u64> {
+    pub fn missing_bytes(machines: &[MachineProfile], jobs: &[JobShape]) -> Option<u64> {
         let fits = |mib: u64| {
             let more = MachineProfile { budget: (mib << 20).into(), ..machines[0] };
             let machines = [machines, &[more]].concat();
@@ -145,9 +143,9 @@ impl Pipeline {
         Self::new(order.iter().map(|&index| machines[index]).collect())
     }
 
-    fn input(&self, job: &TrainingJob, pipeline_slack: f64) -> PlacementInput {
+    fn input(&self, job: &JobShape, pipeline_slack: f64) -> PlacementInput {
         PlacementInput {
-            job: TrainingJob { pipeline_slack, ..job.clone() },
+            job: JobShape { pipeline_slack, ..job.clone() },
             stages: self.machines.len(),
             budgets: self.machines.iter().map(|machine| machine.budget).collect(),
             speeds: self.machines.iter().map(|machine| machine.flops_per_s).collect(),
@@ -156,7 +154,7 @@ impl Pipeline {
 
     /// The first micro-batch takes a round trip through all stages. The others follow at the pace
     /// of the bottleneck, or of the round trip divided by the micro-batches in flight.
-    fn timed(&self, job: &TrainingJob, placement: Placement, slack: f64) -> PipelinePlacement {
+    fn timed(&self, job: &JobShape, placement: Placement, slack: f64) -> PipelinePlacement {
         let (period, hops) = self.times(job, &placement);
         let computing: f64 = self.compute_times(job, &placement).sum();
         let round_trip = computing + 2.0 * hops.iter().sum::<f64>();
@@ -167,7 +165,7 @@ impl Pipeline {
     }
 
     /// A micro-batch's seconds in the slowest stage or link, and on each hop.
-    fn times(&self, job: &TrainingJob, placement: &Placement) -> (f64, Vec<f64>) {
+    fn times(&self, job: &JobShape, placement: &Placement) -> (f64, Vec<f64>) {
         let transfer = |(two, before): (&[MachineProfile], &std::ops::Range<usize>)| {
             let bytes = job.boundary_bytes(job.dims.is_cut(before.end)) as f64;
             bytes / two[0].bytes_per_s.min(two[1].bytes_per_s)
@@ -181,8 +179,8 @@ impl Pipeline {
         (period, transfers.iter().zip(&self.latencies_s).map(|(a, b)| a + b).collect())
     }
 
-    fn compute_times(&self, job: &TrainingJob, placed: &Placement) -> impl Iterator<Item = f64> {
-        let costs = StageCosts::from_job(job);
+    fn compute_times(&self, job: &JobShape, placed: &Placement) -> impl Iterator<Item = f64> {
+        let costs = StageCosts::from_job_shape(job);
         let stages = self.machines.len();
         placed.stages.iter().zip(&self.machines).enumerate().map(move |(stage, (layers, it))| {
             (costs.stage(stage, stages, layers.len()) * job.rows()) as f64 / it.flops_per_s

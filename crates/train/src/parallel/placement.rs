@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::activations::JobActivations;
 use super::budget::MemoryBudget;
-use super::memory::{HostState, RankMemory, RankPosition, TrainingJob};
+use super::memory::{HostState, JobShape, RankMemory, RankPosition};
 use super::mesh::{MeshError, data_parallel_size};
 use super::remedy::{self, DoesNotFit};
 use crate::model::{ActivationMode, WeightSizes};
@@ -21,7 +21,7 @@ use crate::model::{ActivationMode, WeightSizes};
 /// A job and its ranks.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PlacementInput {
-    pub job: TrainingJob,
+    pub job: JobShape,
     /// Number of stages. It divides the number of ranks.
     pub stages: usize,
     /// Memory that each rank may use, by world rank.
@@ -78,7 +78,7 @@ impl PlacementInput {
     /// A job for ranks with these `budgets`, in `stages` stages. An error if the numbers do not
     /// match.
     pub fn new(
-        job: TrainingJob,
+        job: JobShape,
         stages: usize,
         budgets: Vec<impl Into<MemoryBudget>>,
     ) -> Result<Self, MeshError> {
@@ -196,7 +196,7 @@ impl PlacementInput {
 
 /// Number of layers for each stage, up to its entry in `caps`, so that the slowest stage is as fast
 /// as possible. All stages begin at multiples of `unit`. `None` if the layers do not fit.
-fn balanced(job: &TrainingJob, caps: &[usize], speeds: &[f64], unit: usize) -> Option<Vec<usize>> {
+fn balanced(job: &JobShape, caps: &[usize], speeds: &[f64], unit: usize) -> Option<Vec<usize>> {
     let layers = job.dims.layers;
     let stages = caps.len();
     // A stage has at least one unit, and the last one the incomplete unit.
@@ -206,7 +206,7 @@ fn balanced(job: &TrainingJob, caps: &[usize], speeds: &[f64], unit: usize) -> O
     if units < stages || counts.iter().zip(caps).any(|(count, cap)| count > cap) {
         return None;
     }
-    let costs = StageCosts::from_job(job);
+    let costs = StageCosts::from_job_shape(job);
     let fastest = speeds.iter().copied().fold(0.0, f64::max);
     let time = |stage: usize, count: usize| {
         let flops = costs.stage(stage, stages, count);
@@ -238,7 +238,7 @@ pub struct StageCosts {
 }
 
 impl StageCosts {
-    pub fn from_job(job: &TrainingJob) -> Self {
+    pub fn from_job_shape(job: &JobShape) -> Self {
         let dims = &job.dims;
         let sizes = WeightSizes::new(dims);
         // Norms are not matmuls. A bias costs as much as one more column of its matrix.

@@ -8,7 +8,7 @@ use neuroshard_kernels::ops::Precision;
 use super::budget::MemoryBudget;
 use super::config::Zero;
 use super::forecast::{Forecast, MachineSpeeds};
-use super::memory::{RankMemory, TrainingJob};
+use super::memory::{JobShape, RankMemory};
 use super::placement::{Placement, PlacementInput};
 use crate::model::ActivationMode;
 
@@ -128,7 +128,7 @@ fn candidates(input: &PlacementInput, times: usize) -> Vec<PlacementInput> {
                 // too.
                 let of = |&micro_batch_sequences: &usize| {
                     let job =
-                        TrainingJob { zero, activation_mode, micro_batch_sequences, ..job.clone() };
+                        JobShape { zero, activation_mode, micro_batch_sequences, ..job.clone() };
                     PlacementInput::new(job, stages, budgets.clone()).ok()
                 };
                 let inputs: Vec<_> = micro_batch_sizes.iter().filter_map(of).collect();

@@ -3,7 +3,7 @@
 use super::budget::MemoryBudget;
 use super::config::Zero;
 use super::forecast::{Forecast, MachineSpeeds};
-use super::memory::TrainingJob;
+use super::memory::JobShape;
 use super::mesh::MeshError;
 use super::placement::{Placement, PlacementInput, place};
 use super::remedy::DoesNotFit;
@@ -34,7 +34,7 @@ pub struct FastestPlacement {
 /// earlier one wins. Skips numbers of stages that do not match the ranks. It saves synchronously
 /// only if all do, because the speed of the disk is unknown.
 pub fn find_fastest(
-    job: &TrainingJob,
+    job: &JobShape,
     budgets: &[impl Into<MemoryBudget> + Clone],
     stages: &[usize],
     zeros: &[Zero],
@@ -45,7 +45,7 @@ pub fn find_fastest(
     let mut too_large = None;
     for &stages in stages {
         for &zero in zeros {
-            let job = TrainingJob { zero, ..job.clone() };
+            let job = JobShape { zero, ..job.clone() };
             let input = match PlacementInput::new(job, stages, budgets.to_vec()) {
                 Ok(input) => input.with_save_mode_that_fits(),
                 Err(why) => {

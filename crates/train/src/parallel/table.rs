@@ -45,14 +45,14 @@ impl Placement {
         let first_rank = stage * self.dp_size;
         let layers = &self.stages[stage];
         [
-            span(first_rank, first_rank + self.dp_size - 1),
-            span(layers.start, layers.end.saturating_sub(1)),
+            format_range(first_rank, first_rank + self.dp_size - 1),
+            format_range(layers.start, layers.end.saturating_sub(1)),
         ]
     }
 }
 
 /// `3` or `3-5`.
-fn span(first: usize, last: usize) -> String {
+fn format_range(first: usize, last: usize) -> String {
     if first == last { first.to_string() } else { format!("{first}-{last}") }
 }
 

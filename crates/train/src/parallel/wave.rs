@@ -5,7 +5,7 @@
 //! coincide. If `g` shards pass through a block's backward together, only that block is at its
 //! peak; the others hold at most `log2(s / g)` sums. The order of every sum is unchanged.
 
-use super::memory::{RankPosition, TrainingJob};
+use super::memory::{JobShape, RankPosition};
 use super::tree::tree_values;
 use crate::model::{ActivationMode, ActivationSizes, WeightSizes};
 
@@ -18,7 +18,7 @@ pub struct Wave {
     pub block_buffers: usize,
 }
 
-impl TrainingJob {
+impl JobShape {
     /// The wave that needs the least memory. ZeRO 2 and 3 take all micro-batches at once.
     pub fn wave(&self, position: &RankPosition) -> Wave {
         self.wave_with(position, &self.micro_batch_sizes())

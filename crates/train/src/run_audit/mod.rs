@@ -14,11 +14,13 @@ use std::ops::{ControlFlow, RangeInclusive};
 pub use error::Error;
 use neuroshard_data::{Batch, Loader};
 pub use saved_states::{CheckpointStatus, FalseCheckpoint, SavedStates};
-pub use segments::{ChosenSegments, ReplayStart, Segments, read_receipts, receipts_file};
+pub use segments::{
+    ChosenSegments, ReplayStart, Segments, read_segment_receipts, segment_receipts_file,
+};
 
 use crate::checkpoint::StateRoots;
 use crate::train;
-use crate::train::{Receipts, StepOutcome, Trainer};
+use crate::train::{SegmentReceiptLog, StepOutcome, Trainer};
 
 /// A replayed segment.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
@@ -92,7 +94,7 @@ impl serde::Serialize for Mismatch {
 pub fn replay<E: From<train::Error>>(
     trainer: &mut Trainer,
     loader: &Loader,
-    receipts: &Receipts,
+    receipts: &SegmentReceiptLog,
     segments: RangeInclusive<usize>,
     mut run_step: impl FnMut(&mut Trainer, &Batch) -> Result<ControlFlow<(), StepOutcome>, E>,
 ) -> Result<Vec<SegmentAudit>, E> {

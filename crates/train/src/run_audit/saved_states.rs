@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::Mismatch;
 use crate::checkpoint::SavedCheckpoint;
-use crate::train::{Receipts, Trainer};
+use crate::train::{SegmentReceiptLog, Trainer};
 use crate::{checkpoint, collective, train};
 
 /// The checkpoints in a directory. Receipts do not cover those inside a segment, and any of them
@@ -61,7 +61,10 @@ impl SavedStates {
     }
 
     /// Reads every byte of each checkpoint in turn, and compares it with `receipts`.
-    pub fn verify(&self, receipts: &Receipts) -> impl Iterator<Item = (PathBuf, CheckpointStatus)> {
+    pub fn verify(
+        &self,
+        receipts: &SegmentReceiptLog,
+    ) -> impl Iterator<Item = (PathBuf, CheckpointStatus)> {
         let segments = receipts.segments.len();
         let latest = self.steps.iter().max().copied();
         self.steps.iter().map(move |&step| {

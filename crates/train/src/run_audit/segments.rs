@@ -6,7 +6,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::RunDir;
 
 use super::Error;
-use crate::train::{Parent, Receipts};
+use crate::train::{Parent, SegmentReceiptLog};
 use crate::{checkpoint, train};
 
 /// Which segments of a run an audit replays.
@@ -43,7 +43,7 @@ impl Segments {
     /// Chooses among the segments of `receipts`, of a run with the settings `train`.
     pub fn choose(
         self,
-        receipts: &Receipts,
+        receipts: &SegmentReceiptLog,
         checkpoints: &Path,
         train: &train::Config,
         random: u64,
@@ -84,7 +84,7 @@ impl ReplayStart {
     /// For each segment, the nearest earlier state whose hash is in the receipts: a checkpoint in
     /// the directory `checkpoints`, or the initial weights. `None` if no such state is left.
     pub fn of_segments(
-        receipts: &Receipts,
+        receipts: &SegmentReceiptLog,
         checkpoints: &Path,
     ) -> Result<Vec<Option<Self>>, train::Error> {
         let steps =
@@ -105,17 +105,20 @@ impl ReplayStart {
 }
 
 /// The receipt log of the run directory `path`, or `path` itself if it is a file.
-pub fn receipts_file(path: &Path) -> PathBuf {
+pub fn segment_receipts_file(path: &Path) -> PathBuf {
     if path.is_dir() { RunDir::new(path).receipts() } else { path.to_owned() }
 }
 
 /// Reads the receipts of a run. Their last hash must be `published`, if that is given.
-pub fn read_receipts(run: &Path, published: Option<Hash>) -> Result<Receipts, Error> {
-    let path = receipts_file(run);
+pub fn read_segment_receipts(
+    run: &Path,
+    published: Option<Hash>,
+) -> Result<SegmentReceiptLog, Error> {
+    let path = segment_receipts_file(run);
     if !path.exists() {
         return Err(Error::NoReceipts(path));
     }
-    let receipts = Receipts::read(&path)?;
+    let receipts = SegmentReceiptLog::read(&path)?;
     if published.is_some_and(|published| published != receipts.chain()) {
         return Err(Error::NotPublished(path, receipts.chain()));
     }

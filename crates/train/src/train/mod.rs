@@ -57,7 +57,7 @@ pub use persistence::attachments::{context_length, keep_context, merge as merge_
 pub use persistence::base_model::BaseModel;
 pub use persistence::hugging_face::{ExportOptions, export_adapter, export_checkpoint};
 pub use persistence::parent::Parent;
-pub use persistence::receipts::{ReceiptHead, Receipts, SegmentReceipt};
+pub use persistence::receipts::{SegmentReceipt, SegmentReceiptHead, SegmentReceiptLog};
 pub use persistence::resume::{expected_weights, saved_dims, state_table};
 pub use persistence::run_dir::check_unused;
 pub use private::{

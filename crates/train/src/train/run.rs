@@ -16,7 +16,7 @@ use super::memory::MemoryGauge;
 use super::observer::{Observer, TrainEvent};
 use super::optimizer::loss_spike::SpikeDecision;
 use super::passes::evaluate::{EvalOutcome, Evaluation, evaluate_run};
-use super::persistence::receipts::ReceiptWriter;
+use super::persistence::receipts::SegmentReceiptWriter;
 use super::persistence::run_dir::{open_parent, open_run_dir};
 use super::persistence::run_log::{open_events, open_log, sync_log};
 use super::persistence::save::Saver;
@@ -83,7 +83,7 @@ struct RunLoop<'a, 'o> {
     /// Only on rank 0.
     log: Option<StepLog>,
     /// Set if receipts are on.
-    receipts: Option<ReceiptWriter>,
+    receipts: Option<SegmentReceiptWriter>,
     /// The log's copy for TensorBoard, if it is on.
     events: Option<EventFile>,
     memory: MemoryGauge,
@@ -130,7 +130,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         if let Some(trend) = &mut setup.loss_trend {
             trend.resume(&setup.dir.metrics(), done, world.as_ref())?;
         }
-        let receipts = ReceiptWriter::open(&setup, &trainer, observer)?;
+        let receipts = SegmentReceiptWriter::open(&setup, &trainer, observer)?;
         let mut run = Self {
             setup,
             world,
@@ -383,7 +383,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         run_on_rank_zero(self.world.as_ref(), || {
             files::restore_kept(self.setup.dir.path());
             self.log.as_mut().map_or(Ok(()), |log| sync_log(&self.setup, log))?;
-            self.receipts.as_mut().map_or(Ok(()), ReceiptWriter::sync)
+            self.receipts.as_mut().map_or(Ok(()), SegmentReceiptWriter::sync)
         })?;
         if let Some(statement) = self.privacy_statement() {
             statement.attach(&mut self.setup.attachments);

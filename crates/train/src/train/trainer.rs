@@ -161,7 +161,7 @@ impl Trainer {
         let stage = mesh.stage();
         let dp_size = division.ranks;
         let position = RankPosition { stages: stages.len(), stage, layers: layers.len(), dp_size };
-        let wave = plan.job().wave(&position);
+        let wave = plan.job_shape().wave(&position);
         let schedule = Schedule::new(plan, mesh, wave);
         let under_way = schedule.micro_batches_under_way(micro_batches.count);
         let layout = StageLayout::new(dims, layers);

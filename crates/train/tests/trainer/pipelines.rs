@@ -4,7 +4,7 @@ use neuroshard_kernels::ops::{Precision, TensorCore};
 use neuroshard_train::model::{ActivationMode, Dims, PRESETS};
 use neuroshard_train::optim::InnerOptimizer;
 use neuroshard_train::parallel::{
-    HostState, MachineProfile, MemoryBudget, Pipeline, RankMemory, RankPosition, TrainingJob,
+    HostState, JobShape, MachineProfile, MemoryBudget, Pipeline, RankMemory, RankPosition,
 };
 
 use crate::placement::{dims, job, preset};
@@ -15,12 +15,12 @@ fn machine(bytes: u64) -> MachineProfile {
     MachineProfile { budget: bytes.into(), flops_per_s: 1e11, latency_s: 0.0, bytes_per_s: 1e10 }
 }
 
-fn layers(job: &TrainingJob, machines: &[MachineProfile]) -> Vec<usize> {
+fn layers(job: &JobShape, machines: &[MachineProfile]) -> Vec<usize> {
     let placed = Pipeline::new(machines.to_vec()).place(job).unwrap();
     placed.placement.stages.iter().map(|layers| layers.len()).collect()
 }
 
-fn memory_alone(job: &TrainingJob) -> u64 {
+fn memory_alone(job: &JobShape) -> u64 {
     RankMemory::predict(job, &RankPosition::single_rank(&job.dims)).total()
 }
 
@@ -46,7 +46,7 @@ fn stages_end_at_cuts_if_there_are_enough() {
 
 #[test]
 fn slow_links_get_more_micro_batches_in_flight_if_they_fit() {
-    let job = TrainingJob { batch_sequences: 128, ..job(dims(8, 64, false)) };
+    let job = JobShape { batch_sequences: 128, ..job(dims(8, 64, false)) };
     let place = |machines: Vec<MachineProfile>, latency_s| {
         Pipeline { machines, latencies_s: vec![latency_s; 3] }.place(&job).unwrap()
     };
@@ -80,8 +80,8 @@ fn the_missing_memory_is_exactly_enough() {
     assert_eq!(Pipeline::missing_bytes(&[machine(1 << 20), machine(1 << 40)], &job), None);
 }
 
-fn gaming_job(dims: Dims) -> TrainingJob {
-    TrainingJob {
+fn gaming_job(dims: Dims) -> JobShape {
+    JobShape {
         batch_sequences: 512,
         seq_len: 2048,
         shards: 1,
@@ -97,7 +97,7 @@ fn gaming_gpu_predictions_match_the_planner() {
     let job = |name| gaming_job(preset(name));
     let budget = MemoryBudget { bytes: 24_000_000_000, host_bytes: Some(64_000_000_000) };
     let row = |count: usize| {
-        let pipeline = |job: &TrainingJob, bytes_per_s| {
+        let pipeline = |job: &JobShape, bytes_per_s| {
             let gpu = MachineProfile { budget, flops_per_s: 50e12, latency_s: 0.0, bytes_per_s };
             let stages = count.min(job.dims.layers);
             Pipeline { machines: vec![gpu; stages], latencies_s: vec![0.025; stages - 1] }
@@ -117,7 +117,7 @@ fn gaming_gpu_predictions_match_the_planner() {
 #[test]
 fn a_members_pool_keeps_memory_for_accumulation_whatever_its_speeds_and_links() {
     let host_state = HostState::StageOuterState(8);
-    let job = TrainingJob { host_state, batch_sequences: 128, ..job(dims(12, 64, false)) };
+    let job = JobShape { host_state, batch_sequences: 128, ..job(dims(12, 64, false)) };
     let position = RankPosition { stages: 2, stage: 0, layers: 9, dp_size: 1 };
     let slow = machine(RankMemory::predict(&job, &position).total());
     for (flops_per_s, latency_s) in [(1e11, 0.0), (1e12, 0.0), (1e11, 0.1), (1e10, 0.1)] {
@@ -132,7 +132,7 @@ fn a_members_pool_keeps_memory_for_accumulation_whatever_its_speeds_and_links() 
 fn a_pool_of_gaming_gpus_grows_beyond_one_machine_per_initial_layer() {
     let budget = MemoryBudget { bytes: 24_000_000_000, host_bytes: Some(64_000_000_000) };
     let fits = |dims, machines| {
-        let job = TrainingJob { host_state: HostState::StageOuterState(12), ..gaming_job(dims) };
+        let job = JobShape { host_state: HostState::StageOuterState(12), ..gaming_job(dims) };
         Pipeline::new(vec![MachineProfile { budget, ..machine(0) }; machines]).fits(&job)
     };
     let billions = |max_machines: usize| {
@@ -147,7 +147,7 @@ fn a_pool_of_gaming_gpus_grows_beyond_one_machine_per_initial_layer() {
 
 #[test]
 fn a_members_pool_prefers_memory_for_accumulation_to_a_faster_machine() {
-    let job = TrainingJob { host_state: HostState::StageOuterState(12), ..job(preset("125m")) };
+    let job = JobShape { host_state: HostState::StageOuterState(12), ..job(preset("125m")) };
     let slow = MachineProfile { flops_per_s: 1e9, ..machine(64 * GIB) };
     let mut refused = 0;
     for percent in 30..80 {

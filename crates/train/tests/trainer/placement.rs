@@ -9,8 +9,8 @@ use neuroshard_train::model::{
 };
 use neuroshard_train::optim::{InnerOptimizer, Orthogonalizer};
 use neuroshard_train::parallel::{
-    Config, Forecast, HostState, MachineSpeeds, MemoryBudget, PlacementInput, RankMemory,
-    RankPosition, StageCosts, TrainingJob, Zero, find_fastest, memory_of_ranks, place,
+    Config, Forecast, HostState, JobShape, MachineSpeeds, MemoryBudget, PlacementInput, RankMemory,
+    RankPosition, StageCosts, Zero, find_fastest, memory_of_ranks, place,
 };
 use neuroshard_train::{collective, model, parallel};
 use proptest::prelude::*;
@@ -26,8 +26,8 @@ pub fn preset(name: &str) -> Dims {
     model::Config { preset: Some(name.into()), ..Default::default() }.dims().unwrap()
 }
 
-pub fn job(dims: Dims) -> TrainingJob {
-    TrainingJob {
+pub fn job(dims: Dims) -> JobShape {
+    JobShape {
         dims,
         batch_sequences: 16,
         micro_batch_sequences: 1,
@@ -43,10 +43,10 @@ pub fn job(dims: Dims) -> TrainingJob {
     }
 }
 
-fn jobs() -> impl Strategy<Value = TrainingJob> {
+fn jobs() -> impl Strategy<Value = JobShape> {
     let extents = (1usize..=9, prop_oneof![Just(64usize), Just(4096), Just(40_000)], any::<bool>());
     let rest = (0usize..4, any::<bool>(), prop_oneof![Just(1usize), Just(2)]);
-    (extents, rest).prop_map(|((layers, vocab, tied), (zero, recompute, micro))| TrainingJob {
+    (extents, rest).prop_map(|((layers, vocab, tied), (zero, recompute, micro))| JobShape {
         zero: Zero::ALL[zero],
         activation_mode: if recompute {
             ActivationMode::Recomputed
@@ -77,7 +77,7 @@ fn place_at(input: &PlacementInput, stage: usize, layers: usize) -> RankPosition
 
 /// Time of the slowest stage in the best split that fits, found by exhaustive search.
 fn best_by_trying_all(input: &PlacementInput) -> Option<u128> {
-    let costs = StageCosts::from_job(&input.job);
+    let costs = StageCosts::from_job_shape(&input.job);
     let dp_size = input.dp_size();
     let fits = |division: &Vec<usize>| {
         division.iter().enumerate().all(|(stage, &layers)| {
@@ -127,7 +127,7 @@ proptest! {
                     prop_assert!(need.total() <= placement.available[stage].bytes);
                 }
                 prop_assert_eq!(next, input.job.dims.layers);
-                let costs = StageCosts::from_job(&input.job);
+                let costs = StageCosts::from_job_shape(&input.job);
                 let slowest = placement.stages.iter().enumerate()
                     .map(|(stage, range)| costs.stage(stage, stages, range.len())).max();
                 prop_assert_eq!(slowest, best);
@@ -187,7 +187,7 @@ fn applied(input: &PlacementInput, remedy: &parallel::Remedy) -> PlacementInput 
 
 #[test]
 fn uneven_memory_gives_uneven_stages() {
-    let job = TrainingJob { shards: 1, batch_sequences: 4, ..job(dims(9, 64, false)) };
+    let job = JobShape { shards: 1, batch_sequences: 4, ..job(dims(9, 64, false)) };
     let need = |stage: usize, layers: usize| {
         RankMemory::predict(&job, &RankPosition { stages: 3, stage, layers, dp_size: 1 }).total()
     };
@@ -199,14 +199,14 @@ fn uneven_memory_gives_uneven_stages() {
     assert_eq!(counts(vec![need(0, 1), u64::MAX, u64::MAX]), [1, 4, 4]);
     assert_eq!(counts(vec![u64::MAX, need(1, 2) + 5, need(2, 2)]), [5, 2, 2]);
     // The head costs as much as many blocks, so the last stage has few blocks.
-    let heavy = TrainingJob { dims: dims(9, 40_000, false), ..job.clone() };
+    let heavy = JobShape { dims: dims(9, 40_000, false), ..job.clone() };
     let input = PlacementInput::new(heavy, 3, vec![u64::MAX; 3]).unwrap();
     assert_eq!(place(&input).unwrap().stages, [0..4, 4..8, 8..9]);
 }
 
 #[test]
 fn stage_memory_is_the_minimum_over_its_ranks() {
-    let job = TrainingJob { shards: 2, ..job(dims(4, 64, false)) };
+    let job = JobShape { shards: 2, ..job(dims(4, 64, false)) };
     let place_of = RankPosition { stages: 2, stage: 1, layers: 1, dp_size: 2 };
     let small = RankMemory::predict(&job, &place_of).total();
     let input = PlacementInput::new(job, 2, vec![u64::MAX, u64::MAX, u64::MAX, small]).unwrap();
@@ -217,8 +217,8 @@ fn stage_memory_is_the_minimum_over_its_ranks() {
 
 #[test]
 fn oversized_model_is_rejected_with_a_table_and_suggestions() {
-    let mut job = TrainingJob { shards: 1, batch_sequences: 8, ..job(preset("1b")) };
-    let refuse = |job: &TrainingJob, ranks: usize, bytes: u64| {
+    let mut job = JobShape { shards: 1, batch_sequences: 8, ..job(preset("1b")) };
+    let refuse = |job: &JobShape, ranks: usize, bytes: u64| {
         let input = PlacementInput::new(job.clone(), 1, vec![bytes; ranks]).unwrap();
         place(&input).unwrap_err()
     };
@@ -279,7 +279,7 @@ fn state_estimate_matches_the_model() {
         let bytes = 4 * job.dims.parameters();
         let table = 4 * (job.dims.vocab * job.dims.width) as u64;
         let gradients = bytes + if tied { table } else { 0 };
-        let of = |job: &TrainingJob, dp_size: usize| {
+        let of = |job: &JobShape, dp_size: usize| {
             RankMemory::predict(
                 job,
                 &RankPosition { dp_size, ..RankPosition::single_rank(&job.dims) },
@@ -288,13 +288,10 @@ fn state_estimate_matches_the_model() {
         let one = of(&job, 1);
         assert_eq!((one.weights, one.gradients, one.moments), (bytes, gradients, 2 * bytes));
         assert_eq!((one.gathered, one.communication), (0, 0));
-        assert_eq!(
-            of(&TrainingJob { batch_sequences: 1024, ..job.clone() }, 1).tree,
-            3 * gradients
-        );
+        assert_eq!(of(&JobShape { batch_sequences: 1024, ..job.clone() }, 1).tree, 3 * gradients);
         assert_eq!(one.checkpoint, 3 * bytes);
         assert_eq!(of(&job, 8).tree, 0);
-        let two = TrainingJob { zero: Zero::Gradients, ..job.clone() };
+        let two = JobShape { zero: Zero::Gradients, ..job.clone() };
         let block = (bytes - 4 * job.dims.width as u64 - table * if tied { 1 } else { 2 }) / 6;
         // For four shards: trees of three values for the embedding, a block and the head, and a
         // block that is being sent.
@@ -322,9 +319,9 @@ fn state_estimate_matches_the_model() {
 fn rounded_weight_estimate_matches_the_model() {
     for tied in [false, true] {
         let dims = dims(6, 4096, tied);
-        let tc = TrainingJob { precision: Precision::Tc(TensorCore::Hopper), ..job(dims) };
+        let tc = JobShape { precision: Precision::Tc(TensorCore::Hopper), ..job(dims) };
         let of = |zero: Zero, dp_size: usize| {
-            let job = TrainingJob { zero, ..tc.clone() };
+            let job = JobShape { zero, ..tc.clone() };
             RankMemory::predict(
                 &job,
                 &RankPosition { dp_size, ..RankPosition::single_rank(&job.dims) },
@@ -342,8 +339,8 @@ fn rounded_weight_estimate_matches_the_model() {
         assert_eq!(divided.rounded, 0);
         assert_eq!(divided.gathered, all - 3 * two_blocks + two_blocks);
         // Half as many bytes go from stage to stage.
-        let sent = |job: &TrainingJob| forecast(job, 2, 2, &MACHINE).traffic[0].pipeline;
-        assert_eq!(2 * sent(&tc), sent(&TrainingJob { precision: Precision::Bf16, ..tc.clone() }));
+        let sent = |job: &JobShape| forecast(job, 2, 2, &MACHINE).traffic[0].pipeline;
+        assert_eq!(2 * sent(&tc), sent(&JobShape { precision: Precision::Bf16, ..tc.clone() }));
     }
 }
 
@@ -358,7 +355,7 @@ fn activation_estimate_matches_allocations() {
     {
         let precision = if nth < 3 { Precision::Bf16 } else { Precision::Tc(TensorCore::Hopper) };
         for (stages, stage, layers) in [(1, 0, 0..3), (2, 0, 0..2), (2, 1, 2..3)] {
-            let job = TrainingJob {
+            let job = JobShape {
                 activation_mode,
                 precision,
                 micro_batch_sequences: 2,
@@ -463,11 +460,11 @@ fn ranks_share_the_available_host_memory() {
 
 #[test]
 fn gpu_and_host_memory_are_checked_separately() {
-    let job = TrainingJob { shards: 2, ..job(preset("1b")) };
+    let job = JobShape { shards: 2, ..job(preset("1b")) };
     let need = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims));
     let device = need.total() - need.checkpoint;
     let host = 12 * job.dims.parameters();
-    let on = |job: &TrainingJob, ranks: usize, bytes: u64, host: u64| {
+    let on = |job: &JobShape, ranks: usize, bytes: u64, host: u64| {
         let budgets = vec![MemoryBudget { bytes, host_bytes: Some(host) }; ranks];
         place(&PlacementInput::new(job.clone(), 1, budgets).unwrap()).map_err(|e| e.to_string())
     };
@@ -477,7 +474,7 @@ fn gpu_and_host_memory_are_checked_separately() {
     assert!(!MemoryBudget::from(device).fits(&need), "a CPU holds both");
     // A member has a slice of the outer state instead of a checkpoint copy.
     let host_state = HostState::OuterState { bytes_per_parameter: 8 };
-    let member = TrainingJob { host_state, ..job };
+    let member = JobShape { host_state, ..job };
     let slice = host / 12 * 8 / 2;
     assert!(on(&member, 2, device, slice).is_ok() && on(&member, 2, device, slice - 1).is_err());
 }
@@ -485,7 +482,7 @@ fn gpu_and_host_memory_are_checked_separately() {
 #[test]
 fn micro_batches_in_flight_match_the_schedule() {
     let slots = |zero: Zero, stages: usize, stage: usize, dp_size: usize| {
-        let job = TrainingJob { zero, ..job(dims(6, 64, false)) };
+        let job = JobShape { zero, ..job(dims(6, 64, false)) };
         job.micro_batches_in_flight(&RankPosition { stages, stage, layers: 1, dp_size })
     };
     assert_eq!(slots(Zero::Moments, 1, 0, 2), 1);
@@ -510,7 +507,7 @@ fn huge_dimensions_do_not_overflow() {
         vocab: most,
         ..Default::default()
     };
-    let huge = TrainingJob {
+    let huge = JobShape {
         pipeline_slack: 0.0,
         dims: model.dims().unwrap(),
         batch_sequences: 1 << 20,
@@ -528,7 +525,7 @@ fn huge_dimensions_do_not_overflow() {
         RankMemory::predict(&huge, &RankPosition::single_rank(&huge.dims)).total(),
         u64::MAX
     );
-    assert!(StageCosts::from_job(&huge).stage(0, 1, 1 << 20) > 1 << 64);
+    assert!(StageCosts::from_job_shape(&huge).stage(0, 1, 1 << 20) > 1 << 64);
 }
 
 const MACHINE: MachineSpeeds = MachineSpeeds {
@@ -541,7 +538,7 @@ const MACHINE: MachineSpeeds = MachineSpeeds {
     staging_bytes_per_s: None,
 };
 
-fn forecast(job: &TrainingJob, stages: usize, ranks: usize, machine: &MachineSpeeds) -> Forecast {
+fn forecast(job: &JobShape, stages: usize, ranks: usize, machine: &MachineSpeeds) -> Forecast {
     let input = PlacementInput::new(job.clone(), stages, vec![u64::MAX; ranks]).unwrap();
     Forecast::new(&input, &place(&input).unwrap(), machine)
 }
@@ -549,11 +546,11 @@ fn forecast(job: &TrainingJob, stages: usize, ranks: usize, machine: &MachineSpe
 #[test]
 fn flop_estimate_matches_the_model() {
     let job = job(preset("tiny"));
-    let costs = StageCosts::from_job(&job);
+    let costs = StageCosts::from_job_shape(&job);
     let look_up = 2 * job.dims.width as u128;
     let strict = u128::from(job.dims.flops_per_token_strict(job.seq_len));
     assert_eq!(costs.stage(0, 1, job.dims.layers), strict + look_up);
-    let again = StageCosts::from_job(&TrainingJob {
+    let again = StageCosts::from_job_shape(&JobShape {
         activation_mode: ActivationMode::Recomputed,
         ..job.clone()
     });
@@ -569,7 +566,7 @@ fn flop_estimate_matches_the_model() {
 fn balanced_pipeline_has_the_textbook_bubble() {
     // With one token in the vocabulary, embedding and head cost almost nothing, so all stages are
     // equal.
-    let mut job = TrainingJob { shards: 1, ..job(dims(8, 1, false)) };
+    let mut job = JobShape { shards: 1, ..job(dims(8, 1, false)) };
     let machine = MachineSpeeds { network_bytes_per_s: 1e30, host_bytes_per_s: 1e30, ..MACHINE };
     for micro in [1, 2, 4] {
         job.micro_batch_sequences = micro;
@@ -585,9 +582,9 @@ fn balanced_pipeline_has_the_textbook_bubble() {
 
 #[test]
 fn layer_by_layer_stages_hardly_overlap() {
-    let job = TrainingJob { shards: 1, ..job(dims(8, 1, false)) };
+    let job = JobShape { shards: 1, ..job(dims(8, 1, false)) };
     let machine = MachineSpeeds { network_bytes_per_s: 1e30, host_bytes_per_s: 1e30, ..MACHINE };
-    let of = |zero| forecast(&TrainingJob { zero, ..job.clone() }, 2, 2, &machine);
+    let of = |zero| forecast(&JobShape { zero, ..job.clone() }, 2, 2, &machine);
     let depth = of(Zero::Moments);
     let breadth = of(Zero::Gradients);
     // Four layers per stage: the second stage waits for the first three layers of the first one.
@@ -602,7 +599,7 @@ fn layer_by_layer_stages_hardly_overlap() {
 fn traffic_matches_recursive_halving() {
     let mut job = job(dims(6, 4096, false));
     let all = 4 * job.dims.parameters();
-    let sent = |job: &TrainingJob, stages: usize, ranks: usize| {
+    let sent = |job: &JobShape, stages: usize, ranks: usize| {
         forecast(job, stages, ranks, &MACHINE).traffic
     };
     let tables = 4 * (2 * job.dims.vocab + 1) as u64 * job.dims.width as u64;
@@ -634,8 +631,8 @@ fn muon_memory_covers_communication_and_matmul_buffers() {
     let all = &parallel::matrix_groups(&adamw.dims, 0..1, 1)[0];
     let block = all.iter().map(|it| 4 * it.elements().len() as u64).sum::<u64>();
     for zero in Zero::ALL {
-        let adamw = TrainingJob { zero, ..adamw.clone() };
-        let muon = TrainingJob { optimizer: InnerOptimizer::Muon, ..adamw.clone() };
+        let adamw = JobShape { zero, ..adamw.clone() };
+        let muon = JobShape { optimizer: InnerOptimizer::Muon, ..adamw.clone() };
         let forecasts = |ranks| [&adamw, &muon].map(|job| forecast(job, 2, ranks, &MACHINE));
         let [without, with] = forecasts(8);
         // Each of four ranks has a quarter of four blocks, and sends 3/4 of that there and back.
@@ -655,13 +652,13 @@ fn muon_memory_covers_communication_and_matmul_buffers() {
 #[test]
 fn private_steps_hold_one_extra_gradient() {
     let usual = job(dims(8, 1, false));
-    let memory = |job: &TrainingJob| {
+    let memory = |job: &JobShape| {
         RankMemory::predict(
             job,
             &RankPosition { stages: 1, stage: 0, layers: job.dims.layers, dp_size: 2 },
         )
     };
-    let private = TrainingJob { is_private: true, ..usual.clone() };
+    let private = JobShape { is_private: true, ..usual.clone() };
     assert_eq!(memory(&private).total() - memory(&usual).total(), memory(&usual).gradients);
 }
 
@@ -685,14 +682,14 @@ fn muon_work_is_split_across_ranks() {
 
 #[test]
 fn chosen_layout_is_the_fastest() {
-    let job = TrainingJob { shards: 16, ..job(preset("350m")) };
+    let job = JobShape { shards: 16, ..job(preset("350m")) };
     let memory = vec![6u64 << 30; 16];
     let stages = [1, 2, 4, 8, 16];
     let zeros = Zero::ALL;
     let best = find_fastest(&job, &memory, &stages, &zeros, &MACHINE).unwrap();
     for stages in stages {
         for zero in zeros {
-            let job = TrainingJob { zero, ..job.clone() };
+            let job = JobShape { zero, ..job.clone() };
             let input = PlacementInput::new(job, stages, memory.clone()).unwrap();
             if let Ok(placement) = place(&input) {
                 let step_s = Forecast::new(&input, &placement, &MACHINE).step_s;

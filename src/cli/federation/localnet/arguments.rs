@@ -289,7 +289,7 @@ impl Args {
 
 /// Checks that all processes fit into memory together; each checks only its own share.
 fn check_memory(genesis: &Genesis) -> Result<(), Failure> {
-    let job = genesis.member_job()?;
+    let job = genesis.member_job_shape()?;
     let trainer = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims)).total();
     // A node holds at most one slab. This process evaluates the model.
     let members = genesis.members.len();

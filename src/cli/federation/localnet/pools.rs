@@ -5,7 +5,7 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::NodeStatus;
 use neuroshard_node::pool::NETWORK_BYTES;
 use neuroshard_train::model::Dims;
-use neuroshard_train::parallel::{HostState, RankMemory, RankPosition, TrainingJob};
+use neuroshard_train::parallel::{HostState, JobShape, RankMemory, RankPosition};
 use serde_json::{Value, json};
 
 use super::member::Member;
@@ -17,7 +17,7 @@ pub struct Pools {
     /// The memory of each machine: just enough to train the initial model alone.
     pub limit_bytes: u64,
     /// The job of the initial model.
-    job: TrainingJob,
+    job: JobShape,
     /// The first round that may have a growth which is not recorded yet.
     first_round: Option<u64>,
     growths: Vec<GrowthRecord>,
@@ -41,7 +41,7 @@ impl Pools {
     pub fn new(genesis: &Genesis) -> Result<Self, Failure> {
         let bytes_per_parameter = genesis.outer_bytes_per_parameter()?;
         let host_state = HostState::StageOuterState(bytes_per_parameter);
-        let job = TrainingJob { host_state, ..genesis.member_job()? };
+        let job = JobShape { host_state, ..genesis.member_job_shape()? };
         let memory = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims));
         // Members qualify for a growth with several batches per step, whose sum needs another copy
         // of the gradients.
@@ -110,7 +110,7 @@ impl Pools {
                  {round}; loss {before} before, {after} after"
             ))?;
         }
-        let job = TrainingJob { dims, ..self.job.clone() };
+        let job = JobShape { dims, ..self.job.clone() };
         let needed = RankMemory::predict(&job, &RankPosition::single_rank(&dims)).total();
         let verdict = if needed + NETWORK_BYTES > self.limit_bytes { "only " } else { "" };
         let [needed, network, limit] = [needed, NETWORK_BYTES, self.limit_bytes].map(format_bytes);
@@ -151,7 +151,7 @@ mod tests {
         let pools = Pools::new(&genesis).unwrap();
         let sizes = genesis.model_sizes().unwrap();
         let fits = |dims: Dims, budgets: Vec<u64>| {
-            let job = TrainingJob { dims, ..pools.job.clone() };
+            let job = JobShape { dims, ..pools.job.clone() };
             place(&PlacementInput::new(job, budgets.len(), budgets).unwrap()).is_ok()
         };
         let budget = pools.limit_bytes - NETWORK_BYTES;

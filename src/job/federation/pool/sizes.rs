@@ -4,10 +4,10 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_base::plot::format_si;
 use neuroshard_diloco::spool::{NextSize, PoolMachine, PoolStatus};
 use neuroshard_node::pool::{Candidate, NETWORK_BYTES};
-use neuroshard_train::parallel::{HostState, MachineProfile, Pipeline, TrainingJob};
+use neuroshard_train::parallel::{HostState, JobShape, MachineProfile, Pipeline};
 
 /// The job at each size that the model may have, from the initial one on.
-pub(super) struct ModelSizes(pub Vec<TrainingJob>);
+pub(super) struct ModelSizes(pub Vec<JobShape>);
 
 /// The batches per step for which a pipeline has memory. Several need a second copy of the
 /// gradients.

@@ -12,7 +12,7 @@ use neuroshard_diloco::spool::Spool;
 use neuroshard_node::node::SPOOL;
 use neuroshard_node::pool::FileAccess;
 use neuroshard_train::checkpoint::{self, Retention, SavedCheckpoint, TensorGroup};
-use neuroshard_train::parallel::{HostState, TrainingJob, Zero};
+use neuroshard_train::parallel::{HostState, JobShape, Zero};
 use neuroshard_train::train::{RunEnding, TrainEvent};
 
 use super::leader::{Demand, PoolLeader};
@@ -110,7 +110,7 @@ impl PoolLeader {
         let dataset = open_dataset(&start, &mut config, 1)?;
         let plan = start.plan(&config, &dataset)?;
         check_device(&plan, self.local.kernels.as_ref())?;
-        warn_of_traffic(&plan.job());
+        warn_of_traffic(&plan.job_shape());
         start.config = config;
         let config = &start.config;
         let source = start.source();
@@ -125,7 +125,7 @@ impl PoolLeader {
         access.check_links()?;
         let demand = Demand {
             task: Task::new(config, TaskKind::Run(source)),
-            sizes: ModelSizes(vec![plan.job()]),
+            sizes: ModelSizes(vec![plan.job_shape()]),
             precision: config.numerics.precision(),
             access,
             spool: None,
@@ -207,7 +207,7 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
     let federated = FederatedJob::with_settings(genesis, config)?;
     let bytes_per_parameter = genesis.outer_bytes_per_parameter()?;
     let host_state = HostState::StageOuterState(bytes_per_parameter);
-    let job = |size| Ok(TrainingJob { host_state, ..federated.plan_at(genesis, size)?.job() });
+    let job = |size| Ok(JobShape { host_state, ..federated.plan_at(genesis, size)?.job_shape() });
     let sizes = (0..=genesis.federation.max_growths.unwrap_or(0)).map(job);
     let sizes = ModelSizes(sizes.collect::<Result<_, Error>>()?);
     warn_of_traffic(&sizes.0[0]);
@@ -270,7 +270,7 @@ pub(super) fn checkpoint_files(dir: &Path) -> Result<Vec<PathBuf>, Error> {
     Ok(listed.chain(checkpoint::FILES).map(|name| dir.join(name)).collect())
 }
 
-fn warn_of_traffic(TrainingJob { dims, .. }: &TrainingJob) {
+fn warn_of_traffic(JobShape { dims, .. }: &JobShape) {
     if dims.cut_every == 0 {
         tracing::warn!("without model.cut_every, activations travel with their full precision");
     }

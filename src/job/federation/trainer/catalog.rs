@@ -101,7 +101,7 @@ impl<'a> JobCatalog<'a> {
     }
 
     /// Opens a private member's dataset and, with differential privacy, its secret. Collective.
-    pub fn add_private_text(&mut self, member: PrivateMember<'_>) -> Result<(), Error> {
+    pub(super) fn add_private_text(&mut self, member: PrivateMember<'_>) -> Result<(), Error> {
         let genesis = self.genesis;
         let rank = self.rank;
         let mut job = rank.agree(self.public.on_private_text(genesis, member.text))?;

@@ -12,4 +12,4 @@ pub(crate) use catalog::JobCatalog;
 pub(crate) use dispute_memory::{dispute_bytes, leader_budget_warning};
 pub use member_run::MemberEvent;
 pub(crate) use member_run::MemberRun;
-pub use process::{IdleLimit, TrainerConfig, TrainerJob};
+pub use process::{FederatedTrainer, IdleLimit, TrainerConfig};

@@ -1,4 +1,4 @@
-//! [`TrainerJob`]: opens a member's trainer, or its auditor job.
+//! [`FederatedTrainer`]: opens a member's trainer, or its auditor job.
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use crate::job::federation::agreed::{FederatedJob, federation_settings};
 use crate::job::federation::node_dir::NodeDir;
 use crate::job::{Error, JobOptions, Rank};
 
-/// For which member a [`TrainerJob`] works, and how: the arguments of `neuroshard train --node`.
+/// For which member a [`FederatedTrainer`] works, and how: the arguments of `neuroshard train --node`.
 ///
 /// The federation fixes all settings that affect results. The member chooses the rest, such as
 /// `device.kind` or `parallel.zero`.
@@ -55,12 +55,12 @@ pub enum IdleLimit {
 ///
 /// It keeps no state, and talks to the member's [`Node`](crate::job::federation::Node) only through files. So it can
 /// be stopped at any time and opened again, also on other machines that see the directory.
-pub struct TrainerJob {
+pub struct FederatedTrainer {
     pub(crate) run: MemberRun,
     rank: Rank,
 }
 
-impl TrainerJob {
+impl FederatedTrainer {
     /// Reads the federation's settings and the member's own. The node need not be running.
     /// Collective: if one rank fails, all do.
     ///

@@ -63,8 +63,11 @@ impl Costs {
         Ok(Self {
             name: genesis.federation.name.clone(),
             offer,
-            device_bytes: RankMemory::predict(&plan.job(), &RankPosition::single_rank(&plan.dims))
-                .total(),
+            device_bytes: RankMemory::predict(
+                &plan.job_shape(),
+                &RankPosition::single_rank(&plan.dims),
+            )
+            .total(),
             host_bytes: plan
                 .dims
                 .trainable_parameters()

@@ -20,7 +20,7 @@ use crate::job::federation::agreed::node_history;
 use crate::job::federation::error::FederationError;
 use crate::job::federation::governance::Ballot;
 use crate::job::federation::node::{Node, NodeConfig};
-use crate::job::federation::trainer::{IdleLimit, TrainerConfig, TrainerJob};
+use crate::job::federation::trainer::{FederatedTrainer, IdleLimit, TrainerConfig};
 use crate::job::{Error, JobOptions};
 
 impl Volunteer<'_> {
@@ -61,7 +61,7 @@ impl Volunteer<'_> {
             TrainerConfig { idle: IdleLimit::Unlimited, ..TrainerConfig::new(&self.config.dir) };
         let config = config.set("device.threads", self.config.limits.threads);
         loop {
-            let mut job = TrainerJob::open(
+            let mut job = FederatedTrainer::open(
                 &config,
                 JobOptions { stop: stop.clone(), ..JobOptions::default() },
             )?;

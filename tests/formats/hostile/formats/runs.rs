@@ -3,9 +3,11 @@
 use std::fs;
 use std::path::Path;
 
-use neuroshard::job::{Audit, AuditOptions, Segments};
+use neuroshard::job::{RunAudit, RunAuditOptions, Segments};
 use neuroshard::report::{diagnose, render_html};
-use neuroshard_train::train::{ReceiptHead, Receipts, SegmentReceipt, hash_settings};
+use neuroshard_train::train::{
+    SegmentReceipt, SegmentReceiptHead, SegmentReceiptLog, hash_settings,
+};
 
 use super::{Outcome, dir_of, ensure};
 
@@ -22,10 +24,10 @@ pub fn config(path: &Path) -> Outcome {
 
 /// Reads the bytes as they are, and then with the hashes that an attacker could compute.
 pub fn receipts(path: &Path) -> Outcome {
-    _ = Receipts::read(path);
+    _ = SegmentReceiptLog::read(path);
     let text = fs::read_to_string(path)?;
     let (head, segments) = text.split_once('\n').ok_or("no head")?;
-    let mut head: ReceiptHead = serde_json::from_str(head)?;
+    let mut head: SegmentReceiptHead = serde_json::from_str(head)?;
     head.plan_hash = hash_settings(&head.plan);
     head.chain = head.expected_chain();
     let mut chain = head.chain;
@@ -41,8 +43,9 @@ pub fn receipts(path: &Path) -> Outcome {
     ensure(audit.replay()?.passed())
 }
 
-fn open_audit(path: &Path) -> Outcome<Audit> {
+fn open_audit(path: &Path) -> Outcome<RunAudit> {
     let overrides = vec!["device.kind=cpu".into(), "device.threads=1".into()];
-    let options = AuditOptions { segments: Segments::All, overrides, ..AuditOptions::default() };
-    Ok(Audit::open(dir_of(path), options)?)
+    let options =
+        RunAuditOptions { segments: Segments::All, overrides, ..RunAuditOptions::default() };
+    Ok(RunAudit::open(dir_of(path), options)?)
 }

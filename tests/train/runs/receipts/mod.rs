@@ -10,7 +10,9 @@ use neuroshard_kernels::backend;
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::run_audit;
 use neuroshard_train::run_audit::{Mismatch, ReplayStart, SegmentAudit};
-use neuroshard_train::train::{Plan, Receipts, SegmentReceipt, StartMode, StopReasons, Trainer};
+use neuroshard_train::train::{
+    Plan, SegmentReceipt, SegmentReceiptLog, StartMode, StopReasons, Trainer,
+};
 
 use crate::runs::{config, run};
 
@@ -39,7 +41,7 @@ impl Auditor {
     }
 
     /// The first segment that differs, or the last one.
-    fn replay(&mut self, receipts: &Receipts, segments: (usize, usize)) -> SegmentAudit {
+    fn replay(&mut self, receipts: &SegmentReceiptLog, segments: (usize, usize)) -> SegmentAudit {
         let mut audits = {
             let go_on = &mut |trainer: &mut Trainer, batch: &Batch| {
                 trainer.step(batch, StopReasons::NONE).map(ControlFlow::Continue)
@@ -65,7 +67,11 @@ fn beginning() -> ReplayStart {
 
 /// The receipts with `change` applied to segment `i` and the log relinked, as an attacker would
 /// publish them.
-fn forged(receipts: &Receipts, i: usize, change: impl Fn(&mut SegmentReceipt)) -> Receipts {
+fn forged(
+    receipts: &SegmentReceiptLog,
+    i: usize,
+    change: impl Fn(&mut SegmentReceipt),
+) -> SegmentReceiptLog {
     let mut forged = receipts.clone();
     change(&mut forged.segments[i]);
     let mut chain = forged.head.chain;
@@ -107,7 +113,7 @@ fn every_segment_matches_on_replay() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     run(&dir, &SETS, StartMode::New).unwrap();
-    let receipts = Receipts::read(&dir.join("receipts.jsonl")).unwrap();
+    let receipts = SegmentReceiptLog::read(&dir.join("receipts.jsonl")).unwrap();
     let checkpoints = dir.join("checkpoints");
     let starts: Vec<_> =
         ReplayStart::of_segments(&receipts, &checkpoints).unwrap().into_iter().flatten().collect();
@@ -128,7 +134,7 @@ fn a_forgery_is_found_in_its_segment() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     run(&dir, &SETS, StartMode::New).unwrap();
-    let receipts = Receipts::read(&dir.join("receipts.jsonl")).unwrap();
+    let receipts = SegmentReceiptLog::read(&dir.join("receipts.jsonl")).unwrap();
     let other = receipts.segments[2].state;
     type Forgery<'a> = (Mismatch, &'a dyn Fn(&mut SegmentReceipt));
     let forgeries: [Forgery; 6] = [
@@ -158,7 +164,7 @@ fn single_forged_step_is_detected() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     run(&dir, &SETS, StartMode::New).unwrap();
-    let receipts = Receipts::read(&dir.join("receipts.jsonl")).unwrap();
+    let receipts = SegmentReceiptLog::read(&dir.join("receipts.jsonl")).unwrap();
     let mut attacker = Auditor::new(&dir, &SETS, &beginning());
     let mut claims = receipts.clone();
     let mut chain = claims.head.chain;
@@ -196,22 +202,22 @@ fn changed_files_are_rejected() {
     let changed = temp.path().join("changed");
     run(&dir, &[&SETS[..], &["train.stop_after=6"]].concat(), StartMode::New).unwrap();
     let bytes = fs::read(dir.join("receipts.jsonl")).unwrap();
-    let receipts = Receipts::read(&dir.join("receipts.jsonl")).unwrap();
+    let receipts = SegmentReceiptLog::read(&dir.join("receipts.jsonl")).unwrap();
     for i in 0..bytes.len() {
         let mut other = bytes.clone();
         other[i] ^= 1 << (i % 7);
         fs::write(&changed, &other).unwrap();
-        let read = Receipts::read(&changed);
+        let read = SegmentReceiptLog::read(&changed);
         assert!(read.is_err() || read.is_ok_and(|read| read == receipts), "byte {i}");
     }
     for len in (0..bytes.len()).step_by(7) {
         fs::write(&changed, &bytes[..len]).unwrap();
         let whole_lines = len > 0 && bytes[len - 1] == b'\n';
-        assert_eq!(Receipts::read(&changed).is_ok(), whole_lines, "{len} bytes");
+        assert_eq!(SegmentReceiptLog::read(&changed).is_ok(), whole_lines, "{len} bytes");
     }
     let text = String::from_utf8(bytes).unwrap();
     let newer = text.replacen("\"version\":1", "\"version\":2", 1);
     fs::write(&changed, newer).unwrap();
-    let refused = Receipts::read(&changed).unwrap_err().to_string();
+    let refused = SegmentReceiptLog::read(&changed).unwrap_err().to_string();
     assert!(refused.contains("line 1: made by another version"), "{refused}");
 }

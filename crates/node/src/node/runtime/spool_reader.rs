@@ -18,7 +18,9 @@ use neuroshard_diloco::spool::{
     PoolStatus, Spool, SpooledUpdate, TrainerIncident, TrainerMonitor, UpdateWork,
 };
 use neuroshard_protocol::participant::UpdateKey;
-use neuroshard_protocol::{Action, BlobRef, DisputeId, Move, Receipt, SpanId, Testimony};
+use neuroshard_protocol::{
+    Action, BlobRef, DisputeId, Move, SpanId, Testimony, UpdateReceipt as Receipt,
+};
 
 use super::blobs::check_update;
 use super::{Done, Node};

@@ -108,7 +108,8 @@ pub(super) fn counted_tokens(ledger: &Ledger) -> u64 {
 mod tests {
     use neuroshard_base::crypto::Hash;
     use neuroshard_protocol::{
-        AcceptedUpdate, BlobRef, DataShare, Receipt, RoundPlan, SchedulePosition, WorkResult,
+        AcceptedUpdate, BlobRef, DataShare, RoundPlan, SchedulePosition, UpdateReceipt as Receipt,
+        WorkResult,
     };
 
     use super::*;

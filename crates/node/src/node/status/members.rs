@@ -2,7 +2,9 @@
 //! the federation tolerates.
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_protocol::{Amount, AuditLot, FaultMargin, Ledger, Member, Receipt, Seat};
+use neuroshard_protocol::{
+    Amount, AuditLot, FaultMargin, Ledger, Member, Seat, UpdateReceipt as Receipt,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::p2p::INCOMPATIBLE;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::history::OuterStep;
 use neuroshard_diloco::spool::UpdateWork;
-use neuroshard_protocol::{ClosedRound, Ledger, Receipt, Seat};
+use neuroshard_protocol::{ClosedRound, Ledger, Seat, UpdateReceipt as Receipt};
 
 use super::from_ledger::counted_tokens;
 use super::overview::MeanRound;

@@ -9,7 +9,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Hash, PeerId};
 
 use crate::quorum::honest_level;
-use crate::{ByzantineFraction, Epoch, Members, PlaceId, Receipt, Seat, Seats, UpdateScale};
+use crate::{ByzantineFraction, Epoch, Members, PlaceId, Seat, Seats, UpdateReceipt, UpdateScale};
 
 /// An update for the open round.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -19,7 +19,7 @@ pub struct PendingUpdate {
     /// Its author's key.
     pub author: PeerId,
     /// The author's claim.
-    pub receipt: Receipt,
+    pub receipt: UpdateReceipt,
     /// Whether it has replaced a receipt with another outer state. A member can do that once.
     pub is_replacement: bool,
     /// Whether it was computed for the previous round. It then adds nothing to the quorum, and its
@@ -138,7 +138,7 @@ impl PendingRound {
         seat: Seat,
         author: PeerId,
         id: Hash,
-        receipt: Receipt,
+        receipt: UpdateReceipt,
         open: u64,
     ) {
         let is_late = receipt.round < open;

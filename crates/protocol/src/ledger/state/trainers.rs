@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
-use crate::{MAX_TRANSACTIONS, Members, Receipt, Seat};
+use crate::{MAX_TRANSACTIONS, Members, Seat, UpdateReceipt};
 
 /// A trainer that keeps missing rounds is waited for in one of 64.
 const MAX_BACKOFF_EXPONENT: u32 = 6;
@@ -16,9 +16,9 @@ pub struct TrainerRecord {
     pub is_running: bool,
     /// The sequence number of its next announcement.
     pub sequence: u64,
-    /// [`Receipt::requested_batches`] of its last accepted update with this model size, or 0.
+    /// [`UpdateReceipt::requested_batches`] of its last accepted update with this model size, or 0.
     pub requested_batches: u16,
-    /// [`Receipt::largest_size`] of its last accepted update.
+    /// [`UpdateReceipt::largest_size`] of its last accepted update.
     pub largest_size: u8,
     /// The rounds that it has missed while they waited for it, minus those delivered since.
     misses: u32,
@@ -67,7 +67,7 @@ impl Trainers {
         trainer.misses = trainer.misses.saturating_add(1);
     }
 
-    pub fn note_accepted(&mut self, seat: Seat, receipt: &Receipt) {
+    pub fn note_accepted(&mut self, seat: Seat, receipt: &UpdateReceipt) {
         let trainer = self.get_mut(seat);
         trainer.misses = trainer.misses.saturating_sub(1);
         trainer.awaited_from = 0;

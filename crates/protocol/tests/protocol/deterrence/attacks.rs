@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use neuroshard_base::crypto::VrfProof;
 use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::{
-    Action, Amendment, Amount, AuditLot, Grant, LedgerEvent, Offence, PayReason, Payload, Receipt,
-    Recipient, RefusalReason, Rules, RulesError, SpanId, Window,
+    Action, Amendment, Amount, AuditLot, Grant, LedgerEvent, Offence, PayReason, Payload,
+    Recipient, RefusalReason, Rules, RulesError, SpanId, UpdateReceipt, Window,
 };
 
 use super::script::{Script, audited_rules, blob, digest, founder, key, rules_with, seat};
@@ -16,12 +16,12 @@ use super::script::{Script, audited_rules, blob, digest, founder, key, rules_wit
 #[test]
 fn claimed_batches_do_not_dilute_the_audit_rate() {
     let mut script = Script::new(&rules_with(&[founder(); 4]));
-    let claim = Receipt { batches: 64, ..script.receipt(3) };
+    let claim = UpdateReceipt { batches: 64, ..script.receipt(3) };
     let refusal = RefusalReason::Batches { batches: 64, max: 1 };
     assert_eq!(script.examine(&(3, Payload::Receipt(claim))), Err(refusal));
     for _ in 0..26 {
         script.pass(Window::Draw);
-        let request = Receipt { requested_batches: 64, ..script.receipt(3) };
+        let request = UpdateReceipt { requested_batches: 64, ..script.receipt(3) };
         script.state((3, Payload::Receipt(request)));
         script.round_without(&[3]);
     }

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use neuroshard_protocol::{
-    Action, DisputeId, Grant, MAX_ANSWERS, Offence, Party, Payload, Receipt, Rules, SpanId, Window,
+    Action, DisputeId, Grant, MAX_ANSWERS, Offence, Party, Payload, Rules, SpanId, UpdateReceipt,
+    Window,
 };
 
 use super::script::{Script, audited_rules, founder, rules_with, seat};
 
 /// How a cheater, on the last seat, changes its receipts.
-type Claim = fn(&mut Receipt);
+type Claim = fn(&mut UpdateReceipt);
 
 const CLAIMS: [Claim; 4] = [
     |_| {},
@@ -193,7 +194,7 @@ fn time_out(script: &mut Script, dispute: DisputeId) {
 /// The cheater starts a span if it may, and else continues its running one.
 fn publish(script: &mut Script) {
     let continued = script.receipt(CHEATER);
-    let new = Receipt { span_start: continued.round, ..continued.clone() };
+    let new = UpdateReceipt { span_start: continued.round, ..continued.clone() };
     script.offer(&[new, continued].map(|receipt| (CHEATER, Payload::Receipt(receipt))));
 }
 

@@ -4,8 +4,8 @@ use borsh::BorshSerialize;
 use neuroshard_base::crypto::{Domain, Hash, PeerId, SigningKey, VrfProof};
 use neuroshard_protocol::{
     Action, Amendment, Amount, AuditFinding, AuditLot, BlobRef, DisputeId, Grant, Ledger,
-    LedgerEvent, Member, Members, Move, Payload, Receipt, RefusalReason, Rules, Seat, SnapshotRef,
-    SpanId, Testimony, Window, WorkResult,
+    LedgerEvent, Member, Members, Move, Payload, RefusalReason, Rules, Seat, SnapshotRef, SpanId,
+    Testimony, UpdateReceipt, Window, WorkResult,
 };
 
 use crate::simulator::default_rules;
@@ -115,10 +115,10 @@ impl Script {
     }
 
     /// A member's receipt for its whole grant, which continues its running span if it has one.
-    pub fn receipt(&self, member: usize) -> Receipt {
+    pub fn receipt(&self, member: usize) -> UpdateReceipt {
         let round = self.ledger.open_round();
         let grant = self.member(member).grant;
-        Receipt {
+        UpdateReceipt {
             round,
             span_start: self.ledger.spans().running(seat(member)).map_or(round, |it| it.0.first),
             outer_state: self.ledger.rules().outer_state,

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use neuroshard_protocol::{
-    BATCH_WEIGHT, DataShare, LedgerEvent, MissingPart, Payload, Receipt, RefusalReason, Rules,
-    Seat, SpanPhase, UpdateScale, Window,
+    BATCH_WEIGHT, DataShare, LedgerEvent, MissingPart, Payload, RefusalReason, Rules, Seat,
+    SpanPhase, UpdateReceipt, UpdateScale, Window,
 };
 
 use super::{SIX, steps, with_f};
@@ -108,7 +108,7 @@ fn delivered_rounds_shorten_a_stragglers_backoff_again() {
 fn malformed_receipts_are_refused() {
     use RefusalReason::{Batches, ResultForm, SpanStart, TooEarly, UpdateSize};
     let f = Federation::new(&rules(4));
-    type Change = fn(&mut Receipt);
+    type Change = fn(&mut UpdateReceipt);
     let cases: [(Change, _); 9] = [
         (|r| r.round = 1, TooEarly { what: "round", number: 1, now: 0 }),
         (|r| r.batches = 0, Batches { batches: 0, max: 1 }),

@@ -9,8 +9,8 @@ use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::participant::{StoredUpdate, UpdateKey, WorkAssignment};
 use neuroshard_protocol::{
     Amendment, Amount, AuditFinding, AuditLot, AuditState, BlobRef, Economy, Grant, LearningRate,
-    Ledger, Member, MemberChange, Payload, RULES_VERSION, Receipt, Recipient, SnapshotRef, SpanId,
-    Transaction, UpdateScale, Window,
+    Ledger, Member, MemberChange, Payload, RULES_VERSION, Recipient, SnapshotRef, SpanId,
+    Transaction, UpdateReceipt, UpdateScale, Window,
 };
 
 use super::links::Item;
@@ -318,7 +318,7 @@ impl Lie {
         lie: Option<Self>,
         node: &Node,
         work: &WorkAssignment,
-        receipt: &mut Receipt,
+        receipt: &mut UpdateReceipt,
         before: InnerState,
         truth: &mut Truth,
     ) -> InnerState {
@@ -437,7 +437,7 @@ impl Identity<'_, '_> {
     }
 
     /// A forged update whose receipt has arbitrary fields. It may replace an earlier one.
-    fn receipt(&mut self, round: u64) -> Option<Receipt> {
+    fn receipt(&mut self, round: u64) -> Option<UpdateReceipt> {
         let ledger = self.ledger;
         let Member { seat, key, grant, .. } = *self.member;
         let random = &mut *self.context.random;
@@ -450,7 +450,7 @@ impl Identity<'_, '_> {
         let any_start = random.below(round + 1);
         let state = self.context.truth.states[round as usize];
         let inner = InnerState(digest(&random.bits64()));
-        let receipt = Receipt {
+        let receipt = UpdateReceipt {
             round,
             span_start: pick(random, &[round, running, running, any_start]),
             outer_state: pick(random, &[state, state, state, digest(&state)]),

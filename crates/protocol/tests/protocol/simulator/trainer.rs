@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use neuroshard_protocol::participant::{
     AuditOrder, StoredUpdate, TrainingOrder, UpdateKey, WorkAssignment,
 };
-use neuroshard_protocol::{Action, BlobRef, Move, Receipt, SpanId, WorkResult};
+use neuroshard_protocol::{Action, BlobRef, Move, SpanId, UpdateReceipt, WorkResult};
 
 use super::adversary::Lie;
 use super::node::{Context, Node};
@@ -40,7 +40,7 @@ struct Job {
     /// The round before which it has the outer state.
     loaded: Option<u64>,
     /// Its newest receipt, and the state in which that left it.
-    last: Option<(Receipt, InnerState)>,
+    last: Option<(UpdateReceipt, InnerState)>,
     /// The last round that it has finished late.
     late: Option<u64>,
     task: Task,
@@ -52,7 +52,7 @@ struct Job {
 enum Task {
     Wait,
     Load(u64),
-    Train(Receipt, InnerState),
+    Train(UpdateReceipt, InnerState),
     Audit(AuditOrder),
 }
 
@@ -161,7 +161,7 @@ impl Job {
     }
 
     /// The real trainer's rule. The coalition finishes whatever the ledger would accept.
-    fn is_worth_finishing(&self, receipt: &Receipt, node: &Node, context: &Context) -> bool {
+    fn is_worth_finishing(&self, receipt: &UpdateReceipt, node: &Node, context: &Context) -> bool {
         let round = receipt.round;
         let Some(order) = node.orders.training.as_ref().filter(|it| it.open != round) else {
             return true;
@@ -299,7 +299,7 @@ impl Job {
         let claims_all = !node.is_honest && scenario.strategy.claims_batches;
         let wanted = if claims_all { u16::MAX } else { scenario.capacity(node.index, plan.size) };
         let update = BlobRef { hash: digest(&0), size_bytes: 0 };
-        let mut receipt = Receipt {
+        let mut receipt = UpdateReceipt {
             round: plan.round,
             span_start,
             outer_state: context.truth.states[plan.round as usize],

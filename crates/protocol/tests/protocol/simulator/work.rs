@@ -6,8 +6,8 @@ use borsh::BorshSerialize;
 use neuroshard_base::crypto::{Domain, Hash, PeerId, SigningKey};
 use neuroshard_protocol::participant::{UpdateKey, WorkAssignment};
 use neuroshard_protocol::{
-    AcceptedUpdate, AuditFinding, BlobRef, ClosedRound, Receipt, RoundPlan, Rules, SpanId,
-    Testimony, Transcript, WorkResult,
+    AcceptedUpdate, AuditFinding, BlobRef, ClosedRound, RoundPlan, Rules, SpanId, Testimony,
+    Transcript, UpdateReceipt, WorkResult,
 };
 
 use super::scenario::Scenario;
@@ -26,7 +26,7 @@ impl InnerState {
     }
 
     /// The state after the steps that `receipt` describes. Its result is ignored.
-    pub fn train(self, work: &WorkAssignment, receipt: &Receipt) -> Self {
+    pub fn train(self, work: &WorkAssignment, receipt: &UpdateReceipt) -> Self {
         let inputs = (receipt.outer_state, receipt.batches);
         Self(digest(&(self.0, &work.plan, work.data, inputs)))
     }

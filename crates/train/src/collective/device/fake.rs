@@ -77,16 +77,16 @@ impl DeviceLink for FakeLink {
             return stream.synchronize().map_err(|error| super::tree::failed(&error));
         }
         for exchange in exchanges {
-            for span in &exchange.sends {
-                let mut bytes = vec![0; span.bytes];
-                stream.read(&mut bytes, span.at).unwrap();
+            for range in &exchange.sends {
+                let mut bytes = vec![0; range.bytes];
+                stream.read(&mut bytes, range.at).unwrap();
                 self.comm.send(exchange.peer, 0, bytes).wait(TIMEOUT)?;
             }
         }
         for exchange in exchanges {
-            for span in &exchange.receives {
-                let bytes = self.comm.receive(exchange.peer, 0, span.bytes).wait(TIMEOUT)?;
-                stream.write(span.at, &bytes).unwrap();
+            for range in &exchange.receives {
+                let bytes = self.comm.receive(exchange.peer, 0, range.bytes).wait(TIMEOUT)?;
+                stream.write(range.at, &bytes).unwrap();
             }
         }
         Ok(())

@@ -117,10 +117,10 @@ fn matching_parts(all: &[DeviceTensor], of: usize, level: u32) -> Vec<DeviceRang
 }
 
 /// Groups the ranges so that each group has at most `most` bytes. Long ranges are split.
-fn pieces(spans: &[DeviceRange], most: usize) -> Vec<Vec<DeviceRange>> {
+fn pieces(ranges: &[DeviceRange], most: usize) -> Vec<Vec<DeviceRange>> {
     let mut groups = Vec::new();
     let mut left = 0;
-    for &DeviceRange { mut at, mut bytes } in spans {
+    for &DeviceRange { mut at, mut bytes } in ranges {
         while bytes > 0 {
             if left == 0 {
                 groups.push(Vec::new());
@@ -139,14 +139,14 @@ fn pieces(spans: &[DeviceRange], most: usize) -> Vec<Vec<DeviceRange>> {
 }
 
 /// Aligned offsets for ranges of these lengths, and the total size in bytes.
-fn aligned_ranges(spans: &[DeviceRange]) -> (Vec<Range<usize>>, usize) {
+fn aligned_ranges(ranges: &[DeviceRange]) -> (Vec<Range<usize>>, usize) {
     let mut next = 0usize;
-    let mut place = |span: &DeviceRange| {
+    let mut place = |range: &DeviceRange| {
         let start = next;
-        next = (start + span.bytes).next_multiple_of(ALIGNMENT);
-        start..start + span.bytes
+        next = (start + range.bytes).next_multiple_of(ALIGNMENT);
+        start..start + range.bytes
     };
-    let places = spans.iter().map(&mut place).collect();
+    let places = ranges.iter().map(&mut place).collect();
     (places, next)
 }
 
@@ -169,7 +169,7 @@ mod tests {
         DeviceTensor { at: DeviceAddress(at), ranges: ranges.to_vec() }
     }
 
-    fn span(at: u64, bytes: usize) -> DeviceRange {
+    fn range(at: u64, bytes: usize) -> DeviceRange {
         DeviceRange { at: DeviceAddress(at), bytes }
     }
 
@@ -178,21 +178,21 @@ mod tests {
         let all =
             [tensor(1000, &[0..8, 8..12, 12..12, 12..20]), tensor(9000, &[0..4, 4..4, 4..8, 8..8])];
         // At level 0, rank 0 keeps the parts 0 and 2, and sends 1 and 3 to rank 1.
-        assert_eq!(matching_parts(&all, 0, 0), [span(1000, 8), span(9000, 4), span(9004, 4)]);
-        assert_eq!(matching_parts(&all, 1, 0), [span(1008, 4), span(1012, 8)]);
+        assert_eq!(matching_parts(&all, 0, 0), [range(1000, 8), range(9000, 4), range(9004, 4)]);
+        assert_eq!(matching_parts(&all, 1, 0), [range(1008, 4), range(1012, 8)]);
         // At level 1, it keeps part 0, and sends 2 to rank 2.
-        assert_eq!(matching_parts(&all, 0, 1), [span(1000, 8), span(9000, 4)]);
-        assert_eq!(matching_parts(&all, 2, 1), [span(9004, 4)]);
+        assert_eq!(matching_parts(&all, 0, 1), [range(1000, 8), range(9000, 4)]);
+        assert_eq!(matching_parts(&all, 2, 1), [range(9004, 4)]);
     }
 
     #[test]
     fn pieces_cover_everything_in_order_and_fit() {
-        let spans = [span(0, 700), span(4000, 4), span(5000, 252), span(8000, 1300)];
-        let got = pieces(&spans, 1024);
+        let ranges = [range(0, 700), range(4000, 4), range(5000, 252), range(8000, 1300)];
+        let got = pieces(&ranges, 1024);
         let want = vec![
-            vec![span(0, 700), span(4000, 4)],
-            vec![span(5000, 252), span(8000, 768)],
-            vec![span(8768, 532)],
+            vec![range(0, 700), range(4000, 4)],
+            vec![range(5000, 252), range(8000, 768)],
+            vec![range(8768, 532)],
         ];
         assert_eq!(got, want);
         assert!(got.iter().all(|piece| aligned_ranges(piece).1 <= 1024));
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn receive_buffers_are_aligned_and_disjoint() {
-        let (places, bytes) = aligned_ranges(&[span(0, 4), span(0, 256), span(0, 260)]);
+        let (places, bytes) = aligned_ranges(&[range(0, 4), range(0, 256), range(0, 260)]);
         assert_eq!((places, bytes), (vec![0..4, 256..512, 512..772], 1024));
         assert_eq!(aligned_ranges(&[]), (vec![], 0));
     }

@@ -120,18 +120,18 @@ impl BucketComm {
     pub fn wait(&mut self, pending: PendingBucket) -> Result<Bucket<Tensor>, Error> {
         match pending {
             PendingBucket::Ready(bucket) => Ok(*bucket),
-            PendingBucket::InFlight(result) => self.wait_for_job(result),
+            PendingBucket::InFlight(result) => self.wait_for_task(result),
         }
     }
 
-    /// Starts `job` on the communication thread. Its transfers follow the work that is on the
+    /// Starts `task` on the communication thread. Its transfers follow the work that is on the
     /// compute stream now.
     ///
     /// # Panics
     /// On a single rank, which has no such thread.
-    pub fn start_job<T: Send + 'static>(
+    pub fn start_task<T: Send + 'static>(
         &self,
-        job: impl FnOnce(&TensorExchange<'_>) -> Result<T, collective::Error> + Send + 'static,
+        task: impl FnOnce(&TensorExchange<'_>) -> Result<T, collective::Error> + Send + 'static,
     ) -> Result<PendingResult<T>, Error> {
         let Some(comm_thread) = &self.comm_thread else { panic!("a single rank has no peers") };
         let kernels = self.kernels.clone();
@@ -140,14 +140,14 @@ impl BucketComm {
             None => None,
         };
         Ok(comm_thread
-            .submit(move |comm| job(&TensorExchange { comm, kernels: kernels.as_ref(), devices })))
+            .submit(move |comm| task(&TensorExchange { comm, kernels: kernels.as_ref(), devices })))
     }
 
-    /// Waits for a job, while the device runs all work that it has been given.
-    pub fn wait_for_job<T>(&mut self, job: PendingResult<T>) -> Result<T, Error> {
+    /// Waits for a task, while the device runs all work that it has been given.
+    pub fn wait_for_task<T>(&mut self, task: PendingResult<T>) -> Result<T, Error> {
         self.kernels.flush()?;
         let started = Instant::now();
-        let result = job.wait();
+        let result = task.wait();
         self.waited += started.elapsed();
         Ok(result?)
     }
@@ -211,7 +211,7 @@ impl BucketComm {
     }
 }
 
-/// What a job on the communication thread uses to reach the other ranks.
+/// What a task on the communication thread uses to reach the other ranks.
 pub(crate) struct TensorExchange<'a> {
     /// For data in host memory.
     pub comm: &'a dyn Communicator,

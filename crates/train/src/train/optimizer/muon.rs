@@ -194,12 +194,12 @@ impl<'a> MuonUpdate<'a> {
                 outbound = Some((group, self.send_to_owners(group, comm)?));
             }
             if let Some((group, transfer)) = arriving {
-                let mut buffers = comm.wait_for_job(transfer)?;
+                let mut buffers = comm.wait_for_task(transfer)?;
                 self.orthogonalize_own_matrix(group, &mut buffers)?;
                 returning = Some((group, send_back(group, buffers, comm)?));
             }
             if let Some((group, transfer)) = returned {
-                let buffers: TransferBuffers = comm.wait_for_job(transfer)?;
+                let buffers: TransferBuffers = comm.wait_for_task(transfer)?;
                 convert_pieces(self.kernels, group, &mut self.scratch.directions, &buffers.pieces)?;
                 self.scratch.buffers.push(buffers);
                 self.apply_directions(group)?;
@@ -265,7 +265,7 @@ impl<'a> MuonUpdate<'a> {
             norm::block_sums(self.kernels, &mut sums, &group.split(&self.scratch.directions))?;
             block_sums = Some(sums);
         }
-        comm.start_job(move |exchange| {
+        comm.start_task(move |exchange| {
             if let Some(sent) = block_sums {
                 let own_blocks = blocks_of(&own_matrix);
                 let received = buffers.block_sums.insert(vec![0.0; own_blocks.len()]);
@@ -368,7 +368,7 @@ fn send_back(
 ) -> Result<PendingResult<TransferBuffers>, Error> {
     let pieces = group.pieces.clone();
     let own_matrix = group.own_matrix.clone();
-    comm.start_job(move |exchange| {
+    comm.start_task(move |exchange| {
         let send = partitioned(&mut buffers.own_matrix, own_matrix);
         exchange.all_to_all(send, partitioned(&mut buffers.pieces, pieces))?;
         Ok(buffers)

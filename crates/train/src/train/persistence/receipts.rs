@@ -25,7 +25,7 @@ use crate::train::{Error, Plan, RunSetup, Trainer};
 /// The first line.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ReceiptHead {
+pub struct SegmentReceiptHead {
     /// `neuroshard receipts`.
     pub format: String,
     /// Version of the file: 1.
@@ -62,9 +62,9 @@ pub struct SegmentReceipt {
 
 /// The receipt log of a run, with its hash links verified.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Receipts {
+pub struct SegmentReceiptLog {
     /// The job and its beginning.
-    pub head: ReceiptHead,
+    pub head: SegmentReceiptHead,
     /// In the order of their steps.
     pub segments: Vec<SegmentReceipt>,
 }
@@ -74,7 +74,7 @@ const FORMAT: &str = "neuroshard receipts";
 /// The version that is written.
 const VERSION: u32 = 1;
 
-impl ReceiptHead {
+impl SegmentReceiptHead {
     /// The head of receipts for `plan`, which begin after `step` steps with `state`.
     pub fn new(plan: &Plan, step: u64, state: StateRoots) -> Self {
         let mut head = Self {
@@ -113,12 +113,12 @@ impl SegmentReceipt {
     }
 }
 
-impl Receipts {
+impl SegmentReceiptLog {
     /// Reads the file at `path`, and checks everything that needs no replay.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let mut reader = BufReader::new(File::open(path).map_err(Error::file("open", path))?);
         let wrong = |line, why: String| Error::Receipts { path: path.to_owned(), line, why };
-        let head: ReceiptHead = read_line(&mut reader, path, 1)?
+        let head: SegmentReceiptHead = read_line(&mut reader, path, 1)?
             .ok_or_else(|| wrong(1, "it is missing; the run has written no receipts".into()))?;
         if head.format != FORMAT {
             return Err(wrong(1, format!("format is {:?}, not {FORMAT:?}", head.format)));
@@ -178,14 +178,14 @@ fn read_line<T: DeserializeOwned>(
 
 /// Appends the receipts of a run. Rank 0 has the file; hashing a state needs all ranks.
 #[derive(Debug)]
-pub(crate) struct ReceiptWriter {
+pub(crate) struct SegmentReceiptWriter {
     log: Option<StepLog>,
     chain: Hash,
     /// Steps up to the last line.
     written: u64,
 }
 
-impl ReceiptWriter {
+impl SegmentReceiptWriter {
     /// Continues the file of the run. `None` if the run writes no receipts. Collective.
     pub fn open(
         setup: &RunSetup<'_>,
@@ -215,7 +215,7 @@ impl ReceiptWriter {
                 );
                 observer.observe(&TrainEvent::Warning(&why));
             }
-            let head = ReceiptHead::new(plan, done, state);
+            let head = SegmentReceiptHead::new(plan, done, state);
             writer.append(&head, head.chain);
         }
         Ok(Some(writer))
@@ -265,7 +265,7 @@ fn continue_file(
     let open = |step| StepLog::resume(path, step).map_err(Error::file("open", path));
     let read = || match path.metadata().map_err(Error::file("open", path))?.len() {
         0 => Ok(None),
-        _ => Receipts::read(path).map(Some),
+        _ => SegmentReceiptLog::read(path).map(Some),
     };
     drop(open(done)?);
     if let Some(receipts) = read()? {

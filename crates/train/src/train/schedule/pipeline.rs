@@ -11,7 +11,7 @@
 //!
 //! So a stage keeps the activations of as many micro-batches as there are stages from it on,
 //! however many a step has. Over slow links it runs further ahead, so that it has work while its
-//! micro-batches travel ([`crate::parallel::TrainingJob::pipeline_slack`]).
+//! micro-batches travel ([`crate::parallel::JobShape::pipeline_slack`]).
 
 use neuroshard_data::Batch;
 

@@ -52,7 +52,7 @@ pub struct Plan {
     pub grad_accum_steps: usize,
     /// Tokens in an optimizer step.
     pub tokens_per_step: u64,
-    /// See [`parallel::TrainingJob::pipeline_slack`]. It does not affect results.
+    /// See [`parallel::JobShape::pipeline_slack`]. It does not affect results.
     pub pipeline_slack: f64,
     /// How checkpoints are written, as the placement decides. It does not affect results.
     pub save_mode: parallel::SaveMode,
@@ -153,9 +153,9 @@ impl Plan {
     }
 
     /// The job's demands on ranks, for memory and time predictions.
-    pub fn job(&self) -> parallel::TrainingJob {
+    pub fn job_shape(&self) -> parallel::JobShape {
         let train = &self.train;
-        parallel::TrainingJob {
+        parallel::JobShape {
             dims: self.dims,
             batch_sequences: train.batch_sequences,
             micro_batch_sequences: train.micro_batch_sequences,
