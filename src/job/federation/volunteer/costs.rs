@@ -16,7 +16,7 @@ use neuroshard_train::parallel::{Mesh, RankMemory, RankPosition};
 use neuroshard_train::train::{self, Plan, StopReasons, Trainer};
 
 use super::ResourceLimits;
-use crate::job::federation::dispute_memory::dispute_bytes;
+use crate::job::federation::trainer::dispute_bytes;
 use crate::job::{Error, check_device, open_device};
 
 /// A forecast from the genesis file and the host's offer, with all places taken.
@@ -63,8 +63,11 @@ impl Costs {
         Ok(Self {
             name: genesis.federation.name.clone(),
             offer,
-            device_bytes: RankMemory::predict(&plan.job(), &RankPosition::single_rank(&plan.dims))
-                .total(),
+            device_bytes: RankMemory::predict(
+                &plan.job_shape(),
+                &RankPosition::single_rank(&plan.dims),
+            )
+            .total(),
             host_bytes: plan
                 .dims
                 .trainable_parameters()

@@ -1,0 +1,51 @@
+//! An OpenAI-compatible inference server (completions and chat) with verifiable output.
+//!
+//! Inference and sampling are bitwise deterministic, so every response carries a completion receipt
+//! that anyone with the model can replay. docs/how-to/serve-a-model.md is the user guide.
+//!
+//! * `server` accepts connections; `access` decides which hosts and web pages may use it.
+//! * `api` routes requests; `request` and `fields` parse them.
+//! * `unsupported` lists the features that are refused.
+//! * `engine` decodes with continuous batching; `completion_text` applies stop strings.
+//! * `response` builds the JSON or the event stream; `receipt` is its completion receipt.
+//! * `client_id` keeps the prefix caches of clients apart.
+//! * `logprobs` formats the scores of tokens.
+//! * `saved_completion` parses a saved response; `verify` replays it and writes it again.
+//! * [`http`] is the bounded HTTP server underneath, which a node's dashboard also uses.
+//!
+//! The server knows nothing about federations. Other crates attach payments through [`Billing`],
+//! an encrypted tunnel through [`Transport`], and a pool through the model in a [`ServedModel`].
+
+mod access;
+mod api;
+mod blocking;
+mod client_id;
+mod completion_text;
+mod engine;
+mod error;
+mod fields;
+pub mod http;
+mod logprobs;
+mod model;
+mod receipt;
+mod request;
+mod response;
+mod saved_completion;
+mod server;
+mod transport;
+mod unsupported;
+mod verify;
+
+pub use access::{AccessPolicy, parse_origin};
+pub use api::{Billing, Charge, EVENT_STREAM, JSON, error_response, read_body, response};
+pub use client_id::{CLIENT_ID_HEADER, ClientIds};
+pub use engine::PIPELINE_LANES;
+pub use error::{ApiError, Error};
+pub use fields::read_generation_config;
+pub use model::{ModelIdentity, ServedModel};
+pub(crate) use receipt::{ChoiceReceipt, CompletionReceipt};
+pub use request::{ApiEndpoint, CompletionRequest};
+pub use saved_completion::{SavedCompletion, Usage};
+pub use server::{LIMITS, Server, ServerOptions, new_runtime, wait_until};
+pub use transport::{ConnectionHandler, Transport};
+pub use verify::{CompletionMismatch, verify};

@@ -1,0 +1,169 @@
+//! Finds a federation's datasets on this machine, and adds new ones to a node.
+
+use std::path::Path;
+
+use neuroshard_data::{self as data, Dataset, Loader, Manifest};
+use neuroshard_diloco::dispute::FraudProof;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::{Bundle, History, SequenceOpening};
+use neuroshard_protocol::{BlobRef, DataSource};
+
+use super::initial_model::InitialModel;
+use super::job::FederatedJob;
+use super::model::node_history;
+use crate::job::{Error, check_vocab};
+
+/// The bundle of the genesis dataset, if neither `history` nor `local` has that dataset.
+pub(crate) fn missing_dataset(
+    genesis: &Genesis,
+    history: &History,
+    local: &data::Config,
+) -> Option<BlobRef> {
+    let is_copy = |dir: &Path| Manifest::load(dir).is_ok_and(|it| genesis.is_dataset(&it));
+    let id = genesis.federation.data_bundle.filter(|id| !history.has_bundle(*id));
+    id.filter(|_| !local.dir.as_deref().is_some_and(is_copy))
+}
+
+/// `genesis` with the `data.dir` of this machine: the copy in `history`, or else the operator's.
+pub fn with_local_data(genesis: &Genesis, history: &History) -> Result<Genesis, Error> {
+    if let Some(id) = missing_dataset(genesis, history, &genesis.data) {
+        history.require_bundle(id)?;
+    }
+    let mut genesis = genesis.clone();
+    if let Some(id) = genesis.federation.data_bundle.filter(|id| history.has_bundle(*id)) {
+        genesis.data.dir = Some(history.bundle_dir(id));
+    }
+    Ok(genesis)
+}
+
+/// Checks that a trainer could use the operator's copy of the genesis dataset. Once the `node` has
+/// its own, a damaged or purged copy must not keep it from restarting: it may owe a dispute move.
+pub(crate) fn check_local_copy(genesis: &Genesis, node: &Path) -> Result<(), Error> {
+    let bundle = genesis.federation.data_bundle;
+    let has_own_copy = bundle.is_some_and(|id| node_history(node).has_bundle(id));
+    match FederatedJob::open(genesis) {
+        Err(Error::Data(error)) if has_own_copy => {
+            tracing::warn!(
+                "--data is unusable and can be left out; using the node's own copy of the \
+                 dataset: {error}"
+            );
+            Ok(())
+        }
+        opened => opened.map(drop),
+    }
+}
+
+/// Verifies the prepared dataset in `dir` and adds it to `history`, from where the node serves it.
+/// `original` is as for [`Genesis::check_dataset`].
+pub fn add_dataset(
+    genesis: &Genesis,
+    history: &History,
+    dir: &Path,
+    original: Option<&Path>,
+) -> Result<BlobRef, Error> {
+    genesis.check_dataset(dir, original)?;
+    let bundle = Bundle::from_dataset(dir, &Manifest::load(dir)?)?;
+    if history.has_bundle(bundle.id()) {
+        return Ok(bundle.id());
+    }
+    history.add_bundle(&bundle, |file| dir.join(&file.name), |_| Ok(()))
+}
+
+/// Commits a new `genesis` to the dataset of its `[data]`, which must suit the initial `model`.
+/// The founder's `node`, if given, gets a copy to serve.
+pub fn set_dataset(
+    genesis: &mut Genesis,
+    model: Option<&InitialModel>,
+    node: Option<&Path>,
+) -> Result<(), Error> {
+    if let (None, Some(dir)) = (genesis.model.vocab, &genesis.data.dir) {
+        genesis.model.vocab = Some(Manifest::load(dir)?.vocab_size);
+    }
+    let vocab = genesis.model.dims()?.vocab;
+    let dataset = Dataset::open(&genesis.data, vocab)?;
+    model.map_or(Ok(()), |model| model.check_dataset(&dataset))?;
+    if let Some(tokenizer) = model.and_then(|model| model.tokenizer.as_deref())
+        && genesis.model.dims()?.lora.is_some()
+    {
+        crate::job::lora::warn_of_new_tokens(tokenizer, &dataset);
+    }
+    check_vocab(vocab, &dataset)?;
+    if let Some(corpus) = dataset.corpus() {
+        // With room for the index of its bundle, which takes long to compute.
+        check_manifest_bytes(genesis, manifest_bytes(corpus.dir()) + Bundle::MAX_INDEX_BYTES)?;
+    }
+    genesis.federation.dataset = Some(dataset.hash());
+    genesis.federation.data_bundle = match (dataset.corpus(), node) {
+        (None, _) => None,
+        (Some(corpus), Some(node)) => {
+            genesis.data.dir = None;
+            Some(add_dataset(genesis, &node_history(node), corpus.dir(), None)?)
+        }
+        (Some(corpus), None) => {
+            dataset.num_train_sequences(genesis.train.seq_len)?;
+            Some(Bundle::from_dataset(corpus.dir(), corpus.manifest())?.id())
+        }
+    };
+    Ok(())
+}
+
+/// Checks that a federation which trains on text has committed to it. Otherwise no fraud proof can
+/// open a token, so a cheater could steer any dispute there and have its challenger slashed (I1).
+pub(crate) fn check_dataset_is_named(genesis: &Genesis) -> Result<(), Error> {
+    if genesis.dataset_hash().is_none() {
+        let reason = "is not set, so no fraud proof about the text could be checked; \
+            write the genesis file with `neuroshard genesis new --data DIR`";
+        return Err(Error::invalid("federation.dataset", reason));
+    }
+    Ok(())
+}
+
+/// Rehearses a fraud proof about the genesis dataset: the judge must accept the opening of the
+/// first sequence, and a proof must have room for it. A cheater would steer every dispute to a
+/// token that its challenger cannot open (I1).
+pub(super) fn check_tokens_are_provable(genesis: &Genesis, loader: &Loader) -> Result<(), Error> {
+    let opening = SequenceOpening::new(loader, 0, 0)?;
+    check_manifest_bytes(genesis, opening.manifest_bytes())?;
+    if opening.verify(genesis, &[], 0, 0) != Some(loader.sequences(0, 0, 1)?) {
+        let reason = "no fraud proof about these tokens could be checked; leave out the data.* \
+            settings, or found the federation with `neuroshard genesis new --data DIR`";
+        return Err(Error::invalid("data", reason));
+    }
+    Ok(())
+}
+
+/// Checks what depends on all datasets of a mixture together.
+pub fn check_mixture(
+    genesis: &Genesis,
+    history: &History,
+    sources: &[DataSource],
+) -> Result<(), Error> {
+    let dirs = sources.iter().map(|it| history.bundle_dir(it.bundle));
+    let mut shards = 0;
+    let mut bytes: u64 = sources.iter().map(|it| it.bundle.size_bytes).sum();
+    for dir in dirs {
+        shards += Manifest::load(&dir)?.shards.len();
+        bytes += manifest_bytes(&dir);
+    }
+    check_manifest_bytes(genesis, bytes)?;
+    if shards > MAX_MIXTURE_SHARDS {
+        let most = format!("at most {MAX_MIXTURE_SHARDS} are possible; prepare larger ones");
+        return Err(Error::invalid("data", format!("the mixture has {shards} shards, but {most}")));
+    }
+    Ok(())
+}
+
+fn manifest_bytes(dataset: &Path) -> u64 {
+    dataset.join(Manifest::FILE).metadata().map_or(0, |file| file.len())
+}
+
+fn check_manifest_bytes(genesis: &Genesis, bytes: u64) -> Result<(), Error> {
+    if bytes > FraudProof::max_manifest_bytes(genesis) {
+        let why = "too many for a fraud proof; prepare datasets from fewer files";
+        return Err(Error::invalid("data", format!("the manifests need {bytes} bytes, {why}")));
+    }
+    Ok(())
+}
+
+/// A trainer maps every shard of a mixture, and Linux allows a process 65,530 mappings.
+const MAX_MIXTURE_SHARDS: usize = 50_000;

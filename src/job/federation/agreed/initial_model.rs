@@ -1,0 +1,257 @@
+//! The trained model from which a new federation starts.
+
+use std::path::{Path, PathBuf};
+
+use neuroshard_base::files::{self, StagedDir};
+use neuroshard_data::Dataset;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::{
+    Bundle, History, InitialWeights, OuterModel, WEIGHTS_FILE, write_initial_weights,
+};
+use neuroshard_kernels::backend;
+use neuroshard_kernels::ops::Precision;
+use neuroshard_protocol::BlobRef;
+use neuroshard_train::checkpoint::Attachment;
+use neuroshard_train::export::{CONFIG_FILE, HfDir, KeptFile, PeftAdapter};
+use neuroshard_train::model::{self, Dims};
+use neuroshard_train::train::{self, PrivacyStatement};
+
+use crate::job::federation::error::FederationError;
+use crate::job::inherit::{DERIVED, derived_keys};
+use crate::job::lora::MERGED_ADAPTER_FILE;
+use crate::job::model::check_tokenizer_of;
+use crate::job::{Error, Model, TOKENIZER_FILE, open_device};
+
+/// A run, a checkpoint, a Hugging Face directory, or a snapshot of another federation.
+pub struct InitialModel {
+    /// Its `tokenizer.json`. `None` for a model of the synthetic language.
+    pub tokenizer: Option<PathBuf>,
+    /// Without an adapter: that is merged into the weights.
+    pub dims: Dims,
+    source: Source,
+}
+
+enum Source {
+    Run(Box<Model>),
+    HuggingFace(HfDir),
+    /// With the files that came with that federation's initial model.
+    Snapshot(Box<OuterModel>, Vec<Attachment>, Option<FrozenWeights>),
+}
+
+/// The base model of a LoRA federation, and that federation's profile.
+pub struct FrozenWeights(pub InitialWeights, pub Precision);
+
+impl InitialModel {
+    /// Opens it, without reading weights.
+    pub fn open(path: &Path) -> Result<Self, Error> {
+        if PeftAdapter::is_in(path) {
+            let reason =
+                format!("{} has a LoRA adapter; `import` it, and name that run", path.display());
+            return Err(Error::invalid("--from", reason));
+        }
+        if path.join(CONFIG_FILE).is_file() && !path.join("manifest.json").exists() {
+            let source = HfDir::open(path).map_err(FederationError::Export)?;
+            if source.tokenizer().map_err(FederationError::Export)?.is_none() {
+                let reason = format!("{} has no {TOKENIZER_FILE}; add the model's", path.display());
+                return Err(Error::invalid("--from", reason));
+            }
+            let dims = source.model().dims;
+            return Ok(Self {
+                tokenizer: tokenizer_in(path),
+                dims,
+                source: Source::HuggingFace(source),
+            });
+        }
+        let model = Model::open(path)?;
+        let dims = model.dims().without_lora();
+        let Model { checkpoint: saved, config, .. } = &model;
+        if config.privacy.is_on() || PrivacyStatement::is_in(saved.manifest()) {
+            return Err(Error::PrivateParent(saved.path().to_owned()));
+        }
+        let tokenizer = tokenizer_in(saved.path());
+        Ok(Self { tokenizer, dims, source: Source::Run(Box::new(model)) })
+    }
+
+    /// The outer `weights` of a federation, with its model's other `files` and its `dataset`.
+    pub fn from_snapshot(
+        weights: OuterModel,
+        frozen: Option<FrozenWeights>,
+        files: Vec<Attachment>,
+        dataset: Option<PathBuf>,
+    ) -> Self {
+        let tokenizer = dataset.as_deref().and_then(tokenizer_in);
+        Self {
+            tokenizer,
+            dims: weights.dims().without_lora(),
+            source: Source::Snapshot(weights.into(), files, frozen),
+        }
+    }
+
+    /// The defaults that it implies for a genesis file, as TOML. Like `train --from`, a federation
+    /// inherits a run's optimizer and learning rate, unless it is given another `optimizer` or
+    /// fine-tunes: an imported model, or if `fine_tunes` says so.
+    pub fn defaults(&self, optimizer: Option<&str>, fine_tunes: bool) -> String {
+        let model = toml::to_string(&model::Config::of_dims(&self.dims)).unwrap_or_default();
+        let mut train = train::Config::default();
+        let mut optim = "finetune_from = 0".to_owned();
+        // Other values suit only a model that has had them since its initialization.
+        let mut embedding_scale = 1.0;
+        let mut query_key = 1.0;
+        let mut synthetic_seed = 1;
+        match &self.source {
+            // The predecessor's genesis file has all settings.
+            Source::Snapshot(..) => return String::new(),
+            Source::HuggingFace(source) => {
+                train.fit_to_model(&self.dims, |_| false);
+                train.seq_len = train.seq_len.min(source.model().positions.max(2) & !1);
+            }
+            Source::Run(model_of_run) => {
+                let Model { checkpoint: saved, config, .. } = &**model_of_run;
+                let own = &config.optim;
+                let kind = config.optim.kind.name();
+                train.seq_len = config.train.seq_len;
+                synthetic_seed = config.data.synthetic_seed;
+                embedding_scale = own.embedding_scale();
+                // A federation's model has no steps either, but its settings were chosen.
+                let is_imported = saved.manifest().progress.step == 0
+                    && saved.manifest().config.contains(DERIVED)
+                    && derived_keys(saved.manifest()).contains(&"optim.lr");
+                let continues = !is_imported && !fine_tunes && model_of_run.dims().lora.is_none();
+                if continues && own.finetune_from.is_none() {
+                    optim.clear();
+                }
+                if continues && optimizer.is_none_or(|given| given == kind) {
+                    query_key = own.query_key_lr_factor.unwrap_or(1.0);
+                    let lr = own.lr;
+                    let factor = own.embedding_lr_factor();
+                    optim =
+                        format!("kind = '{kind}'\nlr = {lr:?}\nembedding_lr_factor = {factor:?}");
+                }
+            }
+        }
+        format!(
+            "data.synthetic_seed = {synthetic_seed}\ntrain.seq_len = {}\n[model]\n{model}[optim]\n\
+             embedding_scale = {embedding_scale:?}\nquery_key_lr_factor = {query_key:?}\n{optim}",
+            train.seq_len
+        )
+    }
+
+    /// Checks that the tokens of `dataset` are the model's.
+    pub fn check_dataset(&self, dataset: &Dataset) -> Result<(), Error> {
+        let (corpus, path) = match (dataset.corpus(), self.tokenizer.clone()) {
+            (None, None) => return Ok(()),
+            (Some(corpus), None) => {
+                let Source::Run(model) = &self.source else {
+                    let reason = "the model knows only the tokens of the synthetic language; \
+                                  leave this out";
+                    return Err(Error::invalid("--data", reason));
+                };
+                return Ok(check_tokenizer_of(model.path(), dataset, corpus.dir())?);
+            }
+            (None, Some(_)) => {
+                let reason = "the model has its own tokenizer, and synthetic text would destroy \
+                              what it knows; name the text to train on";
+                return Err(Error::invalid("--data", reason));
+            }
+            (Some(corpus), Some(path)) => (corpus, path),
+        };
+        if corpus.tokenizer().extends(&neuroshard_data::Tokenizer::load_pretrained(&path, None)?) {
+            return Ok(());
+        }
+        Err(FederationError::OtherTokenizer(corpus.dir().to_owned(), path).into())
+    }
+
+    /// Adds its weights and its other files (license, chat template) to `history`, and names them
+    /// in `genesis`. They are separate bundles, because a later member needs only the second.
+    pub fn add_to(&self, genesis: &mut Genesis, history: &History) -> Result<(), Error> {
+        let staged = StagedDir::create(&history.dir().join("model"))?;
+        let add = |names: Vec<String>| -> Result<BlobRef, Error> {
+            let bundle = Bundle::from_files(staged.dir(), names)?;
+            history.add_bundle(&bundle, |file| staged.dir().join(&file.name), |_| Ok(()))
+        };
+        let fill = |name: &str, values: &mut [f32]| self.read(name, values);
+        write_initial_weights(&staged.dir().join(WEIGHTS_FILE), &self.dims, fill)?;
+        genesis.federation.initial_weights = Some(add(vec![WEIGHTS_FILE.into()])?);
+        let mut kept = match &self.source {
+            Source::Run(model) => model.checkpoint.attachments()?,
+            Source::Snapshot(_, files, _) => files.clone(),
+            Source::HuggingFace(source) => {
+                let kept = source.kept_files().map_err(FederationError::Export)?;
+                if !kept.left_out.is_empty() {
+                    tracing::warn!("left out of the model: {}", kept.left_out.join(", "));
+                }
+                let kept = kept.files.into_iter();
+                kept.map(|it| Attachment { name: it.checkpoint_name(), bytes: it.bytes }).collect()
+            }
+        };
+        // A checkpoint may come from a stranger, and members must not receive its code.
+        let is_code =
+            |file: &mut Attachment| KeptFile::from_checkpoint(&file.name, Vec::new()).is_none();
+        for Attachment { name, .. } in kept.extract_if(.., is_code) {
+            tracing::warn!("left out of the model: {name:?} (code, weights, or of unknown kind)");
+        }
+        kept.retain(|file| file.name != TOKENIZER_FILE);
+        let had_adapter = match &self.source {
+            Source::Run(model) => model.dims().lora.is_some(),
+            Source::Snapshot(_, _, frozen) => frozen.is_some(),
+            Source::HuggingFace(_) => false,
+        };
+        if had_adapter && kept.iter().all(|file| file.name != MERGED_ADAPTER_FILE) {
+            let bytes = b"The base model includes an earlier LoRA adapter.\n".to_vec();
+            kept.push(Attachment { name: MERGED_ADAPTER_FILE.into(), bytes });
+        }
+        if let Source::Run(model) = &self.source {
+            train::keep_context(&mut kept, model.context_length()?, genesis.train.seq_len);
+        }
+        for file in kept.iter() {
+            staged.write(&file.name, &file.bytes)?;
+        }
+        let names = Vec::from_iter(kept.into_iter().map(|file| file.name));
+        genesis.federation.model_files = (!names.is_empty()).then(|| add(names)).transpose()?;
+        Ok(())
+    }
+
+    fn read(&self, name: &str, values: &mut [f32]) -> Result<(), Error> {
+        match &self.source {
+            Source::Run(model) => Ok(model.weights().fill(name, values)?),
+            Source::HuggingFace(source) => {
+                Ok(source.read_named(name, values).map_err(FederationError::Export)?)
+            }
+            Source::Snapshot(outer, _, None) => {
+                values.copy_from_slice(outer_tensor(outer, name));
+                Ok(())
+            }
+            Source::Snapshot(outer, _, Some(FrozenWeights(base, precision))) => {
+                base.read(name, 0, values)?;
+                let kernels = open_device(&backend::Config::cpu())?;
+                let read = |factor: &str, values: &mut [f32]| {
+                    values.copy_from_slice(outer_tensor(outer, factor));
+                    Ok::<_, train::Error>(())
+                };
+                Ok(model::merge_adapter(&*kernels, outer.dims(), *precision, name, values, read)?)
+            }
+        }
+    }
+}
+
+/// The trainable weight `name` of a whole outer state.
+fn outer_tensor<'a>(outer: &'a OuterModel, name: &str) -> &'a [f32] {
+    let found = outer.partition().layout.tensors().iter().find(|tensor| tensor.name == name);
+    let Some(tensor) = found else { unreachable!("the model has {name}") };
+    &outer.slice().weights[tensor.range.clone()]
+}
+
+fn tokenizer_in(dir: &Path) -> Option<PathBuf> {
+    Some(dir.join(TOKENIZER_FILE)).filter(|path| path.is_file())
+}
+
+/// The files that came with the initial model, for a checkpoint of its successor.
+pub(crate) fn model_files(genesis: &Genesis, history: &History) -> Result<Vec<Attachment>, Error> {
+    let Some(id) = genesis.federation.model_files else { return Ok(Vec::new()) };
+    let read = |name: &String| {
+        let bytes = files::read(&history.bundle_dir(id).join(name))?.unwrap_or_default();
+        Ok(Attachment { name: name.clone(), bytes })
+    };
+    let bundle = history.open_bundle(id)?;
+    bundle.files().iter().filter(|file| !file.is_bulk()).map(|file| read(&file.name)).collect()
+}

@@ -1,0 +1,183 @@
+//! The model that the members of a federation have agreed on, read from a node's directory.
+
+use std::ops::Range;
+use std::path::Path;
+
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_data::Batch;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::{History, InitialWeights, OuterSetup};
+use neuroshard_diloco::spool::Spool;
+use neuroshard_kernels::backend;
+use neuroshard_node::node::SPOOL;
+use neuroshard_train::checkpoint::{Attachment, TensorGroup};
+use neuroshard_train::parallel::Mesh;
+use neuroshard_train::train::{EvalOutcome, Evaluation, StopSignal, Trainer};
+use neuroshard_train::{export, model, train};
+
+use super::initial_model::model_files;
+use super::job::{FederatedJob, federation_settings};
+use crate::job::federation::error::FederationError;
+use crate::job::model::initial_state::{write_base, write_step_zero};
+use crate::job::{Error, attachments, plan_for};
+
+/// The history of the node in `dir`.
+pub fn node_history(dir: &Path) -> History {
+    History::new(&dir.join(SPOOL).join(Spool::HISTORY))
+}
+
+/// The newest snapshot in a node's history, and the rounds after it that are there.
+fn newest_rounds(history: &History) -> Result<Range<u64>, Error> {
+    let first = history.snapshots()?.pop().unwrap_or(0);
+    let present = history.rounds()?;
+    Ok(first..(first..).find(|n| present.binary_search(n).is_err()).unwrap_or(first))
+}
+
+/// The agreed weights, ready to compute.
+pub struct AgreedModel {
+    /// The job of the federation.
+    pub job: FederatedJob,
+    genesis: Genesis,
+    /// `genesis` with the current model, which a rollback can also make smaller.
+    grown: Genesis,
+    outer: OuterSetup,
+    trainer: Trainer,
+    rounds: u64,
+    hash: Option<Hash>,
+    /// The files that came with the initial model.
+    kept: Vec<Attachment>,
+    /// With LoRA, the base model.
+    frozen: Option<InitialWeights>,
+}
+
+impl AgreedModel {
+    /// The weights before the first round.
+    pub fn new(genesis: &Genesis) -> Result<Self, Error> {
+        let job = FederatedJob::open(genesis)?;
+        let trainer = job.trainer(&backend::Config::cpu())?;
+        let outer = OuterSetup::new(genesis, job.plan())?;
+        let grown = genesis.clone();
+        let genesis = genesis.clone();
+        Ok(Self {
+            job,
+            genesis,
+            grown,
+            outer,
+            trainer,
+            rounds: 0,
+            hash: None,
+            kept: Vec::new(),
+            frozen: None,
+        })
+    }
+
+    /// Loads the weights after the last round that the node in `dir` has. It may be running.
+    pub fn read(&mut self, dir: &Path) -> Result<(), Error> {
+        let history = node_history(dir);
+        let outer = history.load(&self.outer, newest_rounds(&history)?)?;
+        self.kept = model_files(&self.genesis, &history)?;
+        let dims = *outer.dims();
+        let last = history.rounds()?.pop().map(|last| history.closed(last)).transpose()?;
+        let sources = last.flatten().map_or_else(Vec::new, |closed| closed.plan.sources);
+        // The weights are usable even while the node is still fetching a dataset.
+        let is_mixed =
+            !sources.is_empty() && sources.iter().all(|it| history.has_bundle(it.bundle));
+        if dims != self.job.plan().dims || is_mixed {
+            self.grown.model = model::Config::of_dims(&dims);
+            self.job = FederatedJob::open(&self.grown)?;
+            if is_mixed {
+                self.job = self.job.on_mixture(&history, &sources)?;
+            }
+            self.trainer = self.job.trainer(&backend::Config::cpu())?;
+        }
+        if dims.lora.is_some() {
+            let frozen = self.frozen.insert(history.frozen_weights(&self.outer)?);
+            self.trainer.load_base(|name, first, values| {
+                frozen.read(name, first, values).map_err(Error::from)
+            })?;
+        }
+        outer.partition().write(&mut self.trainer, &outer.slice().weights)?;
+        self.rounds = outer.next();
+        self.hash = Some(outer.hash());
+        Ok(())
+    }
+
+    /// The hash of the outer state before `round` that follows from the history of the node in
+    /// `dir`, if that reaches it.
+    pub fn hash_in(&self, dir: &Path, round: u64) -> Option<Hash> {
+        let history = node_history(dir);
+        let first = history.snapshots().ok()?.into_iter().rfind(|n| *n <= round).unwrap_or(0);
+        Some(history.load(&self.outer, first..round).ok()?.hash())
+    }
+
+    /// The hash of the outer state, once it has been read.
+    pub fn hash(&self) -> Option<Hash> {
+        self.hash
+    }
+
+    /// The number of rounds that the weights include.
+    pub fn rounds(&self) -> u64 {
+        self.rounds
+    }
+
+    /// A trainer that holds the weights.
+    pub fn trainer(&self) -> &Trainer {
+        &self.trainer
+    }
+
+    /// The loss on held-out data. `None` after a stop request.
+    pub fn evaluate(&mut self, stop: &StopSignal) -> Result<Option<Evaluation>, Error> {
+        let mesh = Mesh::single(self.job.plan().parallel.shards);
+        let sequences = self.job.plan().train.eval_sequences;
+        let Self { job, trainer, .. } = self;
+        let mut losses = |batch: &Batch| trainer.losses(batch);
+        Ok(match train::evaluate(&job.loader, sequences, &mesh, stop, &mut losses)? {
+            EvalOutcome::Done(found) => Some(found),
+            _ => None,
+        })
+    }
+
+    fn read_factor(&self, name: &str, values: &mut [f32]) -> Result<(), Error> {
+        let tensors = self.outer.format().layout(0).tensors();
+        let Some(tensor) = tensors.iter().position(|it| it.name == name) else {
+            unreachable!("the adapter has {name}")
+        };
+        values.copy_from_slice(
+            &self.trainer.read_tensor(TensorGroup::Weights, tensor, 0)?.unwrap_or_default(),
+        );
+        Ok(())
+    }
+
+    /// Writes the model as a run without steps, for `generate`, `eval`, `export` and `train
+    /// --from`. `out` must be empty or not exist.
+    pub fn write_run(&self, out: &Path) -> Result<(), Error> {
+        let mut config = federation_settings(&self.grown, out);
+        config.data = self.job.data().clone();
+        let staging = export::stage(out).map_err(FederationError::Export)?;
+        let checkpoints = RunDir::new(staging.dir()).checkpoints();
+        let mut files = attachments(&self.job.dataset);
+        neuroshard_train::train::merge_attachments(&mut files, self.kept.clone());
+        let mut plan = self.job.plan().clone();
+        if let Some(frozen) = &self.frozen {
+            let read = |name: &str, values: &mut [f32]| Ok(frozen.read(name, 0, values)?);
+            config.model.lora_base = Some(write_base(&read, staging.dir(), &plan)?);
+            plan = plan_for(&config, &self.job.dataset)?;
+        }
+        let config = config.with_absolute_paths().to_toml()?;
+        if self.frozen.is_some() {
+            write_step_zero(
+                &|name, values| self.read_factor(name, values),
+                staging.dir(),
+                &config,
+                &plan,
+                files,
+            )?;
+        } else {
+            self.trainer.write_checkpoint(&checkpoints, &config, &files)?;
+        }
+        let written = staging.write("config.toml", config.as_bytes());
+        let published = written.and_then(|()| staging.publish());
+        Ok(published.map_err(|error| FederationError::Export(error.into()))?)
+    }
+}

@@ -1,0 +1,416 @@
+//! [`GenesisConfig`]: founds a federation.
+
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::files;
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_data::{Manifest, Options};
+use neuroshard_diloco::genesis::{Genesis, GenesisMember, fit_rounds};
+use neuroshard_diloco::spool::Spool;
+use neuroshard_node::node::{self, KEY_FILE, SPOOL};
+use neuroshard_protocol::{MAX_BATCHES, MAX_ROUND_STEPS};
+use neuroshard_train::model::Dims;
+
+use super::predecessor::Predecessor;
+use crate::config::{RunConfig, ScenarioFile, load_new_genesis};
+use crate::job::Error;
+use crate::job::federation::agreed::{InitialModel, node_history, set_dataset};
+use crate::job::federation::error::FederationError;
+use crate::job::federation::governance::{DatasetEvent, DatasetObserver, PreparedText, check_name};
+use crate::job::federation::node_dir::NodeDir;
+
+/// The members and settings of a new federation: the arguments of `neuroshard genesis new`.
+/// docs/reference/configuration.md lists all settings.
+///
+/// A setting comes from `overrides`, else from `file`, else from the `predecessor`, else from a
+/// default that is fitted to the model, the data and the members.
+#[derive(Clone, Debug, Default)]
+pub struct GenesisConfig {
+    /// The founding members. Each gets its key from [`NodeDir::create_key`], on its own machine.
+    pub members: Vec<GenesisMember>,
+    /// The member on this machine, if its node should serve the dataset and the initial weights.
+    pub founder: Option<Founder>,
+    /// The federation that this one continues. It needs a `founder` with a new directory, which
+    /// gets the key of the old node unless it has one. Members keep the grants of their keys,
+    /// unless `overrides` or `speeds` set others.
+    pub predecessor: Option<Predecessor>,
+    /// A config file in the format of a genesis file, without members.
+    pub file: Option<PathBuf>,
+    /// Settings as `section.key=value`.
+    pub overrides: Vec<String>,
+    /// The text to train on: a prepared dataset or, with a `founder`, anything that
+    /// `neuroshard data prepare` reads. Default: synthetic stories.
+    pub data: Option<PathBuf>,
+    /// The training speed of every member by name, in any unit. Unless this is empty, the grants of
+    /// batches are proportional to it, and the slowest member gets one.
+    pub speeds: Vec<(String, f64)>,
+    /// If given, the lengths of rounds, spans and snapshots are fitted to it.
+    pub slowest: Option<SlowestMember>,
+}
+
+/// The member that creates the genesis file.
+#[derive(Clone, Debug)]
+pub struct Founder {
+    /// Its directory, which gets a key, the genesis file, the dataset and the initial weights.
+    pub dir: NodeDir,
+    /// Its name, unless [`GenesisConfig::members`] lists its key. Default: its name in the
+    /// predecessor, or that of the directory.
+    pub name: Option<String>,
+    /// Where others reach it, as `HOST:PORT`, unless [`GenesisConfig::members`] lists its key.
+    pub addresses: Vec<String>,
+    /// A trained model to continue: a run, a checkpoint or a Hugging Face directory. It determines
+    /// `[model]` and the tokenizer. Default: random weights.
+    pub model: Option<PathBuf>,
+}
+
+/// The bandwidth and throughput that every member has at least.
+#[derive(Clone, Copy, Debug)]
+pub struct SlowestMember {
+    /// Bandwidth, in bit/s.
+    pub bits_per_s: f64,
+    /// Training throughput, in tokens per second.
+    pub tokens_per_s: f64,
+}
+
+impl GenesisConfig {
+    /// Adds a member with one vote and one batch, whose node the others reach at `HOST:PORT`.
+    #[must_use]
+    pub fn member(mut self, name: &str, key: PeerId, address: &str) -> Self {
+        self.members.push(GenesisMember {
+            name: name.to_owned(),
+            key,
+            addresses: vec![address.to_owned()],
+            ..GenesisMember::default()
+        });
+        self
+    }
+
+    /// Overrides the setting `key`, such as `outer.inner_steps`. [`Self::create`] validates it.
+    #[must_use]
+    pub fn set(mut self, key: &str, value: impl Display) -> Self {
+        self.overrides.push(format!("{key}={value}"));
+        self
+    }
+
+    /// Writes the genesis file to `path`, and returns the federation's identity. Every member then
+    /// starts its [`Node`](crate::job::federation::Node) with a copy of the file. `observer` sees the preparation of
+    /// [`Self::data`]. After an error, neither the file nor a new directory is left.
+    ///
+    /// # Errors
+    /// [`Error::Config`] or [`Error::InvalidSettings`] for invalid settings or grants;
+    /// [`FederationError::GenesisExists`]; [`FederationError::OtherFederation`] if the founder's
+    /// directory is in use; [`FederationError::NoSnapshot`]; others if
+    /// the data or the model cannot be read.
+    pub fn create(
+        &self,
+        path: &Path,
+        observer: impl Fn(DatasetEvent<'_>) + Sync,
+    ) -> Result<Hash, Error> {
+        if path.exists() {
+            return Err(FederationError::GenesisExists(path.to_owned()).into());
+        }
+        let new_files = self.founder.as_ref().map(|founder| NewFiles::before(&founder.dir));
+        let written = self.write(path, &observer);
+        if let (Err(_), Some(new_files)) = (&written, new_files) {
+            new_files.remove();
+        }
+        written
+    }
+
+    fn write(&self, path: &Path, observer: DatasetObserver<'_>) -> Result<Hash, Error> {
+        let mut file = match &self.file {
+            Some(path) => ScenarioFile::read(path)?,
+            // Any error that no override caused depends on the members.
+            None => ScenarioFile::from_text("the command line", ""),
+        };
+        let model = self.initial_model()?;
+        if let Some(predecessor) = &self.predecessor {
+            file = file.with_defaults(&self.inherited_settings(predecessor)?);
+        }
+        let file = with_members(file, self.all_members()?)?;
+        let genesis = self.build(&file, model.as_ref(), observer)?;
+        files::write_new(path, &[genesis.to_toml().as_bytes()])?;
+        self.install(&genesis).inspect_err(|_| _ = fs::remove_file(path))?;
+        Ok(genesis.hash())
+    }
+
+    /// Makes the founder's directory ready to start.
+    fn install(&self, genesis: &Genesis) -> Result<(), Error> {
+        let Some(Founder { dir, .. }) = &self.founder else { return Ok(()) };
+        if let Some(predecessor) = &self.predecessor {
+            warn_of_privacy(genesis);
+            dir.vote_at_once_in_successor(predecessor.dir(), genesis.hash())?;
+        }
+        dir.set_genesis(genesis)
+    }
+
+    fn initial_model(&self) -> Result<Option<InitialModel>, Error> {
+        let trained = self.founder.as_ref().and_then(|founder| founder.model.as_deref());
+        let Some(predecessor) = &self.predecessor else {
+            return trained.map(InitialModel::open).transpose();
+        };
+        if self.founder.is_none() || trained.is_some() {
+            let reason = "needs --dir with a new directory, and cannot be combined with --from";
+            return Err(Error::invalid("--continue", reason));
+        }
+        predecessor.model().map(Some)
+    }
+
+    /// The predecessor's settings as TOML, fitted to a given budget and H. If one of these is
+    /// invalid, loading the file reports it.
+    fn inherited_settings(&self, predecessor: &Predecessor) -> Result<String, Error> {
+        for key in ["steps", "tokens"] {
+            if self.given("train", key)?.is_some() {
+                let reason = "the length of a continued run is federation.tokens";
+                return Err(Error::invalid(&format!("train.{key}"), reason));
+            }
+        }
+        let tokens = self.given("federation", "tokens")?.and_then(|text| text.parse().ok());
+        let inner_steps = self.given("outer", "inner_steps")?.and_then(|text| text.parse().ok());
+        let mut settings = predecessor.settings(
+            tokens.filter(|tokens| (1.0..=1e18).contains(tokens)),
+            inner_steps.filter(|steps| (1..=MAX_ROUND_STEPS).contains(steps)),
+        )?;
+        let was_lora = settings.model.lora_rank.unwrap_or(0) > 0;
+        let is_lora = self.given("model", "lora_rank")?.map_or(was_lora, |rank| rank != "0");
+        if !is_lora {
+            settings.optim.lora_a_lr_factor = None;
+        }
+        if is_lora != was_lora && self.given("optim", "lr")?.is_none() {
+            let reason = "LoRA takes about ten times the rate of full fine-tuning; set a new one";
+            return Err(Error::invalid("optim.lr", reason));
+        }
+        let invalid = |error| Error::invalid("--continue", error);
+        let mut tables = toml::Table::try_from(settings).map_err(invalid)?;
+        tables.remove("members");
+        Ok(tables.to_string())
+    }
+
+    /// The value of a setting in the overrides or the file, as text.
+    fn given(&self, section: &str, key: &str) -> Result<Option<String>, Error> {
+        Ok(RunConfig::given_text(self.file.as_deref(), &self.overrides, section, key)?)
+    }
+
+    /// The members with their grants. The founder comes first, unless it is listed.
+    fn all_members(&self) -> Result<Vec<GenesisMember>, Error> {
+        let mut members = self.members.clone();
+        if let Some(founder) = &self.founder {
+            let own = founder.enroll(self.predecessor.as_ref())?;
+            if members.iter().all(|member| member.key != own.key) {
+                members.insert(0, own);
+            }
+        }
+        if let Some(predecessor) = &self.predecessor {
+            for member in &mut members {
+                predecessor.restore_grant(member);
+            }
+            // All validators may be gone.
+            let has_validator = members.iter().any(|member| member.votes > 0);
+            if let Some(first) = members.first_mut().filter(|_| !has_validator) {
+                first.votes = 1;
+            }
+        }
+        for member in &members {
+            check_name(&member.name)?;
+        }
+        if !self.speeds.is_empty() {
+            set_batches(&mut members, &self.speeds)?;
+        }
+        Ok(members)
+    }
+
+    /// The genesis file with the dataset and the initial model, whose files the founder gets.
+    fn build(
+        &self,
+        file: &ScenarioFile,
+        model: Option<&InitialModel>,
+        observer: DatasetObserver<'_>,
+    ) -> Result<Genesis, Error> {
+        let node = self.founder.as_ref().map(|founder| founder.dir.path());
+        let mut genesis = self.settings(file, model, None)?;
+        if let Some(model) = model
+            && (Dims { cut_every: model.dims.cut_every, lora: None, ..genesis.model.dims()? })
+                != model.dims
+        {
+            let flag = if self.predecessor.is_some() { "--continue" } else { "--from" };
+            let reason = format!("{flag} determines the model; leave out the keys of [model]");
+            return Err(Error::invalid("model", reason));
+        }
+        if model.is_none() && genesis.model.dims()?.lora.is_some() {
+            return Err(neuroshard_diloco::history::Error::NoBaseModel.into());
+        }
+        let options = Options {
+            tokenizer: model.and_then(|model| model.tokenizer.clone()),
+            vocab_size: genesis.model.vocab.unwrap_or(Options::default().vocab_size),
+            seq_len: genesis.train.seq_len as u64,
+            ..Options::default()
+        };
+        let prepare = |text| PreparedText::new(text, node, &options, observer);
+        let prepared = self.data.as_deref().map(prepare).transpose()?;
+        let dataset = prepared.as_ref().map(|text| text.dir.clone()).or(genesis.data.dir.take());
+        if let Some(dir) = &dataset {
+            let manifest = Manifest::load(dir)?;
+            if manifest.is_masked() {
+                genesis = self.settings(file, model, Some(&manifest))?;
+                if let Some(problem) = manifest.cut_chats(genesis.train.seq_len) {
+                    return Err(ValidationErrors::single(dir.display(), problem).into());
+                }
+            }
+            warn_of_epochs(&genesis, manifest.tokens);
+        }
+        genesis.data.dir = dataset;
+        set_dataset(&mut genesis, model, node)?;
+        genesis.validate()?;
+        if let Some((model, node)) = model.zip(node) {
+            model.add_to(&mut genesis, &node_history(node))?;
+        }
+        Ok(genesis)
+    }
+
+    /// Loads the settings, with the defaults that an initial model, a dataset of chats and the
+    /// slowest member imply.
+    fn settings(
+        &self,
+        file: &ScenarioFile,
+        model: Option<&InitialModel>,
+        chats: Option<&Manifest>,
+    ) -> Result<Genesis, Error> {
+        let mut file = file.clone();
+        if let Some(chats) = chats {
+            file = file.with_defaults(&format!("train.seq_len = {}", chats.split.block_tokens - 1));
+            if self.given("train", "steps")?.is_none() {
+                let tokens = chats.fine_tuning_tokens();
+                file = file.with_defaults(&format!("train.tokens = {tokens}"));
+            }
+        }
+        if let Some(model) = model {
+            let optimizer = self.given("optim", "kind")?;
+            let is_lora = self.given("model", "lora_rank")?.is_some_and(|rank| rank != "0");
+            file = file
+                .with_defaults(&model.defaults(optimizer.as_deref(), chats.is_some() || is_lora));
+        }
+        let load = |derived: &[String]| {
+            Ok::<_, Error>(load_new_genesis(&file, &[derived, &self.overrides].concat())?)
+        };
+        let Some(SlowestMember { bits_per_s, tokens_per_s }) = self.slowest else {
+            return load(&[]);
+        };
+        let mut errors = ValidationErrors::new();
+        errors.require_positive("slowest.bits_per_s", bits_per_s);
+        errors.require_positive("slowest.tokens_per_s", tokens_per_s);
+        errors.into_result()?;
+        load(&fit_rounds(bits_per_s, tokens_per_s, load)?)
+    }
+}
+
+impl Founder {
+    /// Prepares its directory, and returns it as a member.
+    fn enroll(&self, predecessor: Option<&Predecessor>) -> Result<GenesisMember, Error> {
+        let path = self.dir.path();
+        if self.dir.has_genesis() {
+            return Err(FederationError::OtherFederation(path.to_owned()).into());
+        }
+        if let Some(predecessor) = predecessor {
+            self.dir.copy_key(predecessor.dir())?;
+        }
+        let key = self.dir.create_key()?;
+        // The dataset goes into the spool, which needs the permissions that the node insists on.
+        Spool::open(&path.join(SPOOL))?;
+        let folder = path.file_name().unwrap_or_default().to_string_lossy();
+        let new = || GenesisMember { name: folder.into_owned(), key, ..GenesisMember::default() };
+        let mut member = predecessor.and_then(|it| it.own_member(key)).unwrap_or_else(new);
+        if let Some(name) = &self.name {
+            member.name.clone_from(name);
+        }
+        if !self.addresses.is_empty() {
+            member.addresses.clone_from(&self.addresses);
+        }
+        Ok(member)
+    }
+}
+
+/// What a founding would create in and above the founder's directory.
+struct NewFiles {
+    entries: Vec<PathBuf>,
+    /// Innermost first.
+    dirs: Vec<PathBuf>,
+}
+
+impl NewFiles {
+    fn before(founder: &NodeDir) -> Self {
+        let dir = founder.path();
+        let is_absent = |path: &Path| {
+            path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+        };
+        // A directory that belongs to a federation is refused, and its node may be starting.
+        let entries = [dir.join(KEY_FILE), dir.join(SPOOL), node::database(dir)].into_iter();
+        Self {
+            entries: entries.filter(|path| !founder.has_genesis() && is_absent(path)).collect(),
+            dirs: dir.ancestors().take_while(|path| is_absent(path)).map(Path::to_owned).collect(),
+        }
+    }
+
+    /// Ignores failures, because the founding's own error matters more.
+    fn remove(self) {
+        for path in self.entries {
+            _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+        }
+        for dir in self.dirs {
+            _ = fs::remove_dir(dir);
+        }
+    }
+}
+
+/// Adds the members to a config file, so that everything is validated together.
+pub fn with_members(
+    file: ScenarioFile,
+    members: Vec<GenesisMember>,
+) -> Result<ScenarioFile, Error> {
+    #[derive(serde::Serialize)]
+    struct Members {
+        members: Vec<GenesisMember>,
+    }
+    let text = toml::to_string(&Members { members });
+    Ok(file.with_appended(&text.map_err(|error| Error::invalid("members", error))?))
+}
+
+/// Grants batches in proportion to `speeds`; the slowest member gets one.
+fn set_batches(members: &mut [GenesisMember], speeds: &[(String, f64)]) -> Result<(), Error> {
+    let invalid = || Error::invalid("--compute", "give a speed above 0, once for each member");
+    let is_valid = |(_, speed): &(String, f64)| speed.is_finite() && *speed > 0.0;
+    if speeds.len() != members.len() || !speeds.iter().all(is_valid) {
+        return Err(invalid());
+    }
+    let slowest = speeds.iter().map(|(_, speed)| *speed).fold(f64::INFINITY, f64::min);
+    for member in members {
+        let (_, speed) =
+            speeds.iter().find(|(name, _)| *name == member.name).ok_or_else(invalid)?;
+        member.batches = (speed / slowest).round().min(f64::from(MAX_BATCHES)) as u16;
+    }
+    Ok(())
+}
+
+/// The default budget ignores the size of a text, and one round may be too long for a few chats.
+fn warn_of_epochs(genesis: &Genesis, dataset_tokens: u64) {
+    let tokens = genesis.total_batches() as f64 * genesis.tokens_per_batch() as f64;
+    let epochs = tokens / dataset_tokens as f64;
+    if epochs > 10.0 {
+        tracing::warn!(
+            "this is {epochs:.0} epochs of the dataset, so the model will memorize it; unless \
+             members bring more, lower train.steps, train.batch_sequences or outer.inner_steps"
+        );
+    }
+}
+
+/// The privacy accountant of a successor starts from zero, but its weights do not.
+fn warn_of_privacy(successor: &Genesis) {
+    if successor.privacy.is_on() {
+        tracing::warn!(
+            "the successor's privacy budget is a new one: a private member's epsilon and delta \
+             add to what it has spent in the old federation"
+        );
+    }
+}

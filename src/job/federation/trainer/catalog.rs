@@ -1,0 +1,307 @@
+//! The jobs of all members on these ranks: any model size, and any dataset that this machine has.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use neuroshard_base::files;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_data::Loader;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::{History, OuterSetup};
+use neuroshard_diloco::member::{
+    BegunRounds, EngineSetup, JobFailure, JobSource, JobSpec, MemberJob, SpanEngine,
+};
+use neuroshard_kernels::backend::malloc;
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_protocol::DataSource;
+use neuroshard_train::parallel::{HostState, MemoryBudget, Placement, allocatable_bytes};
+use neuroshard_train::train;
+use neuroshard_train::train::{
+    Plan, PrivacySecret, PrivateTraining, StopSignal, Timeouts, Trainer,
+};
+
+use super::dispute_memory::dispute_memory_warning;
+use crate::config::RunConfig;
+use crate::job::federation::agreed::{FederatedJob, with_local_data};
+use crate::job::federation::error::FederationError;
+use crate::job::{
+    Error, Rank, RankMesh, any_rank_has_gpu, check_head_dim, memory_of_ranks, place_in_memory,
+    warn_of_reference_profile,
+};
+
+/// The jobs that these ranks can compute.
+pub(crate) struct JobCatalog<'a> {
+    genesis: &'a Genesis,
+    history: History,
+    rank: &'a Rank,
+    kernels: Arc<dyn Kernels>,
+    pub ranks: RankMesh,
+    /// Whether any rank computes on a GPU.
+    has_gpus: bool,
+    /// The memory of each rank, measured before any model was allocated.
+    memory: Vec<MemoryBudget>,
+    /// Whether the devices of all ranks can compute the federation's arithmetic.
+    is_supported: bool,
+    public: FederatedJob,
+    /// The job on this member's own text, if it is private.
+    private: Option<FederatedJob>,
+    /// The rounds that this member has begun, if it is private.
+    pub begun_rounds: Option<BegunRounds>,
+}
+
+/// A private member for which a catalog trains.
+#[derive(Clone, Copy)]
+pub(super) struct PrivateMember<'a> {
+    /// The directory of its dataset.
+    pub text: &'a Path,
+    /// The directory of its trainer, which holds its secret.
+    pub dir: &'a Path,
+    /// Whether the last update that it has handed its node was a private one.
+    pub has_published: bool,
+}
+
+impl<'a> JobCatalog<'a> {
+    /// Opens the device and the public dataset, and connects the ranks. Collective.
+    pub fn new(
+        genesis: &'a Genesis,
+        history: &History,
+        config: &RunConfig,
+        rank: &'a Rank,
+    ) -> Result<Self, Error> {
+        let mut config = config.clone();
+        let is_given = config.given.contains("data.dir");
+        let local =
+            rank.agree((!is_given).then(|| with_local_data(genesis, history)).transpose())?;
+        config.data.dir = local.map_or(config.data.dir, |local| local.data.dir);
+        let config = &config;
+        let world = rank.world.as_ref();
+        let device = rank.open_device(config)?;
+        train::check_equal(world, "another genesis file", genesis.hash().as_bytes())?;
+        let public = rank.agree(FederatedJob::with_settings(genesis, config))?;
+        rank.check_same_job(config, &public.dataset, public.plan())?;
+        let ranks = rank.connect_mesh(public.plan(), &device)?;
+        let kernels = device.kernels;
+        let memory = memory_of_ranks(public.plan(), &ranks.mesh, kernels.as_ref())?;
+        let is_unsupported = !kernels.supports(public.plan().precision);
+        let is_supported = train::all_reduce_or(world, is_unsupported.into())? == 0;
+        let has_gpus = any_rank_has_gpu(rank, kernels.as_ref())?;
+        Ok(Self {
+            genesis,
+            history: history.clone(),
+            rank,
+            kernels,
+            ranks,
+            has_gpus,
+            memory,
+            is_supported,
+            public,
+            private: None,
+            begun_rounds: None,
+        })
+    }
+
+    /// Opens a private member's dataset and, with differential privacy, its secret. Collective.
+    pub(super) fn add_private_text(&mut self, member: PrivateMember<'_>) -> Result<(), Error> {
+        let genesis = self.genesis;
+        let rank = self.rank;
+        let mut job = rank.agree(self.public.on_private_text(genesis, member.text))?;
+        if genesis.privacy.is_on() {
+            let file = RunDir::new(member.dir).privacy_secret();
+            let needs_secret = rank.is_rank_zero() && !files::exists(&file);
+            rank.agree(needs_secret.then(|| make_secret(member, &file)).transpose())?;
+            let secret = PrivacySecret::share(rank.world.as_ref(), || PrivacySecret::read(&file))?;
+            let units = job.loader.dataset().num_privacy_units(job.loader.seq_len())?;
+            let training = PrivateTraining::new(secret, job.plan(), units);
+            self.begun_rounds = Some(rank.agree(BegunRounds::open(member.dir, training.name()))?);
+            job.private = Some(training);
+        }
+        self.private = Some(job);
+        Ok(())
+    }
+
+    /// An engine that computes these jobs.
+    pub fn engine(
+        &'a self,
+        stop: &'a StopSignal,
+        timeouts: Timeouts,
+    ) -> Result<SpanEngine<'a>, Error> {
+        let genesis = self.genesis;
+        let history = self.history.clone();
+        let world = self.rank.world.clone();
+        let mut outer = OuterSetup::new(genesis, self.public.plan())?;
+        outer.storage = world.storage();
+        let sizes = if self.rank.is_in_pool() { outer.format().sizes() } else { 0 };
+        for size in 0..sizes {
+            let spec = JobSpec::public(size as u8);
+            if let Ok((_, placed)) = self.place(spec) {
+                outer.align_with_stages(size, &placed.stages);
+            }
+        }
+        let setup = EngineSetup { genesis, outer, history, jobs: self, world, stop, timeouts };
+        Ok(SpanEngine::new(setup)?)
+    }
+
+    /// Warns if the federation's arithmetic leaves the tensor cores of these ranks unused.
+    pub fn warn_of_unused_tensor_cores(&self) {
+        if self.has_gpus && self.rank.is_rank_zero() {
+            warn_of_reference_profile(self.public.plan().precision);
+        }
+    }
+
+    /// Warns if rank 0 has too little memory or disk for a dispute about the model at `size`. Call
+    /// it before a trainer is allocated, because a dispute releases that.
+    pub fn warn_of_dispute_memory(&self, size: u8) {
+        let temp_bytes = || files::free_bytes(&std::env::temp_dir()).unwrap_or(u64::MAX);
+        if self.rank.is_rank_zero()
+            && let (Ok(plan), Some(free)) = (self.genesis.member_plan(size), allocatable_bytes())
+            && let Some(warning) = dispute_memory_warning(&plan, free, temp_bytes())
+        {
+            tracing::warn!("{warning}");
+        }
+    }
+
+    /// The device, for logs.
+    pub fn device(&self) -> String {
+        self.kernels.describe()
+    }
+
+    /// The smallest model size that has a layer for each machine of a pool; 0 for a cluster.
+    pub fn smallest_size(&self) -> u8 {
+        let stages = if self.rank.is_in_pool() { self.rank.world.size() } else { 1 };
+        let sizes = self.genesis.model_sizes().unwrap_or_default();
+        sizes.iter().position(|dims| dims.layers >= stages).unwrap_or(0) as u8
+    }
+
+    /// The largest model size at which these ranks can compute `own`, and replay the others.
+    pub fn largest_size(&self, own: JobSpec) -> u8 {
+        let fits = |&size: &u8| {
+            self.place(JobSpec { size, ..own }).is_ok() && self.place(JobSpec::public(size)).is_ok()
+        };
+        let larger = own.size + 1..=self.genesis.federation.max_growths.unwrap_or(0);
+        larger.take_while(fits).last().unwrap_or(own.size)
+    }
+
+    /// Places a job on the ranks, or says why they cannot compute it. The same on all ranks.
+    pub fn place(&self, spec: JobSpec) -> Result<(Plan, Placement), Error> {
+        if !self.is_supported {
+            let arithmetic = self.public.plan().precision.describe();
+            return Err(FederationError::Unsupported(arithmetic).into());
+        }
+        let mut plan = self.job(spec).plan_at(self.genesis, spec.size)?;
+        if self.has_gpus {
+            check_head_dim(plan.precision, plan.dims.head_dim)?;
+        }
+        let bytes_per_parameter = self.genesis.outer_bytes_per_parameter()?;
+        let outer_state = HostState::OuterState { bytes_per_parameter };
+        if self.has_gpus && !self.rank.is_in_pool() {
+            // Larger micro-batches are faster, but must not take the memory that an audit needs.
+            let plan = self.job(spec).gpu_plan_at(self.genesis, spec.size)?;
+            if let Ok(placement) = place_in_memory(&plan, outer_state, self.memory.clone())
+                && placement.fits_accumulation()
+            {
+                return Ok((plan, placement));
+            }
+        }
+        let by_stage = HostState::StageOuterState(bytes_per_parameter);
+        let placed = self.rank.place_in_pool(&mut plan, by_stage).transpose();
+        match placed.unwrap_or_else(|| place_in_memory(&plan, outer_state, self.memory.clone())) {
+            Ok(placement) => Ok((plan, placement)),
+            Err(error) if spec.size == 0 => Err(error),
+            Err(error) => {
+                Err(FederationError::Outgrown(plan.dims.parameters(), error.into()).into())
+            }
+        }
+    }
+
+    /// The trainer asks for a private job only if it was given a private text.
+    fn job(&self, spec: JobSpec) -> &FederatedJob {
+        self.private.as_ref().filter(|_| spec.is_private).unwrap_or(&self.public)
+    }
+
+    fn open_job(&self, spec: JobSpec, sources: &[DataSource]) -> Result<MemberJob<'_>, Error> {
+        let (plan, placement) = self.rank.agree(self.place(spec))?;
+        let mesh = &self.ranks.mesh;
+        let job = self.job(spec);
+        let mut loader = job.loader.clone();
+        if !spec.is_private && !sources.is_empty() {
+            loader = self.rank.agree(job.on_mixture(&self.history, sources))?.loader;
+        }
+        let layers = placement.stages[mesh.stage()].clone();
+        // The previous trainer's pages would otherwise add to this one's.
+        malloc::release_free_pages();
+        let trainer = Trainer::with_zero_weights(self.kernels.clone(), &plan, mesh, layers);
+        let trainer = self.rank.agree(trainer)?;
+        Ok(MemberJob { trainer, loader, private: job.private.as_ref() })
+    }
+}
+
+impl JobSource for JobCatalog<'_> {
+    fn open(&self, spec: JobSpec, sources: &[DataSource]) -> Result<MemberJob<'_>, JobFailure> {
+        Ok(self.open_job(spec, sources)?)
+    }
+
+    fn check_memory(&self, spec: JobSpec, batches: u16) -> Result<(), JobFailure> {
+        let (_, placement) = self.place(spec)?;
+        if batches > 1 && !placement.fits_accumulation() {
+            return Err(FederationError::CannotAccumulate(batches).into());
+        }
+        Ok(())
+    }
+
+    fn public_data(&self) -> &Loader {
+        &self.public.loader
+    }
+}
+
+/// Creates a private member's secret, unless it once had one.
+fn make_secret(member: PrivateMember<'_>, file: &Path) -> Result<(), Error> {
+    // With other noise, a second update for the same round would exceed the privacy budget.
+    if member.has_published {
+        return Err(FederationError::LostSecret(file.to_owned()).into());
+    }
+    files::create_dir(member.dir, OWNER_ONLY)?;
+    PrivacySecret::read_or_make(file)?;
+    Ok(())
+}
+
+/// Permissions of a directory that only its owner can access.
+const OWNER_ONLY: u32 = 0o700;
+
+#[cfg(test)]
+mod tests {
+    use neuroshard_base::crypto::SigningKey;
+
+    use super::*;
+    use crate::config::{ScenarioFile, load_genesis};
+    use crate::job::federation::agreed::federation_settings;
+
+    /// Reporting more would let the model grow beyond what its auditors can replay.
+    #[test]
+    fn a_member_reports_only_sizes_that_it_can_also_replay() {
+        let key = SigningKey::from_secret(&[1; 32]).public_key();
+        let text = format!(
+            "federation = {{ max_growths = 2, round_s = 8 }}\nmodel.preset = 'nano'\n\
+             optim.schedule = 'constant'\n[[members]]\nname = 'a'\nkey = '{key}'\n"
+        );
+        let genesis = load_genesis(&ScenarioFile::from_text("test", &text), &[]).unwrap();
+        let config = federation_settings(&genesis, Path::new("test"));
+        let rank = Rank::default();
+        let history = History::new(Path::new("test"));
+        let mut catalog = JobCatalog::new(&genesis, &history, &config, &rank).unwrap();
+        let mut least_memory = |spec: JobSpec| {
+            let mut enough = 1_u64 << 40;
+            for bit in (0..40).rev() {
+                catalog.memory = vec![(enough - (1 << bit)).into()];
+                enough -= u64::from(catalog.place(spec).is_ok()) << bit;
+            }
+            enough
+        };
+        let needed = [1, 2].map(|size| least_memory(JobSpec::public(size)));
+        for (size, bytes) in (1..).zip(needed) {
+            catalog.memory = vec![(bytes - 1).into()];
+            assert_eq!(catalog.largest_size(JobSpec::public(0)), size - 1);
+            catalog.memory = vec![bytes.into()];
+            assert_eq!(catalog.largest_size(JobSpec::public(0)), size);
+        }
+    }
+}

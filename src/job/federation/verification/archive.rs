@@ -1,0 +1,296 @@
+//! The index of a federation's archive: its spans, and how far a chain vouches for its files.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files::{self, ScratchDir};
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::{History, WEIGHTS_FILE};
+use neuroshard_node::node::{self, ChainFile, NodeStatus};
+use neuroshard_protocol::{BlobRef, Ledger, LedgerEvent, Seat, SpanId};
+use serde::{Deserialize, Serialize};
+
+use super::chain::{seat_name, verify_chain};
+use crate::job::Error;
+use crate::job::federation::agreed::node_history;
+use crate::job::federation::error::{ChainError, FederationError};
+
+/// What a history directory holds.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Archive {
+    /// The number of rounds that have a record here.
+    pub rounds: u64,
+    /// The rounds that have closed, but have no record here.
+    pub gaps: Vec<Range<u64>>,
+    /// Their spans, oldest first. A span that is still running ends at the last record.
+    pub spans: Vec<ArchivedSpan>,
+    /// `None` without a chain: the records are then taken on trust.
+    pub chain: Option<ChainCoverage>,
+}
+
+/// A span in an archive.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct ArchivedSpan {
+    pub id: SpanId,
+    /// Its author, whose key may differ from span to span.
+    pub seat: Seat,
+    /// The round after its last.
+    pub end: u64,
+    /// How often the model had grown.
+    pub size: u8,
+    /// Whether its author trained on private text, so that nobody can replay it.
+    pub is_private: bool,
+    /// The batches that a replay trains on.
+    pub batches: u64,
+    /// The snapshot from which its start can be reached; 0: the initial state. `None` if the
+    /// archive lacks a part of that history.
+    pub snapshot: Option<u64>,
+    /// That snapshot's file, if the chain names it.
+    pub snapshot_blob: Option<BlobRef>,
+}
+
+/// What a verified chain covers.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct ChainCoverage {
+    /// The height of its first ledger.
+    pub base: u64,
+    /// The height of its last block.
+    pub height: u64,
+    /// The root of its last ledger.
+    pub root: Hash,
+    /// The archive's round records that equal the chain's. The others are ignored.
+    pub confirmed: u64,
+    /// The first round that has closed in it.
+    pub first: u64,
+    /// The round after the last one that has.
+    pub closed: u64,
+    /// The archive's records after that, which a shortened chain would hide.
+    pub later_records: u64,
+}
+
+const ARCHIVING_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Snapshots by round, with their agreed file if that is known.
+type Snapshots = BTreeMap<u64, Option<BlobRef>>;
+
+/// What a verified chain says about the rounds of an archive.
+#[derive(Default)]
+struct ChainRounds {
+    /// Those whose records equal the chain's.
+    confirmed: BTreeSet<u64>,
+    /// Those that rollbacks have cancelled.
+    cancelled: BTreeSet<u64>,
+}
+
+impl Archive {
+    /// Whether it has every closed round, and its chain covers them. Otherwise a replay of all its
+    /// spans clears nobody, because its keeper could have left out exactly the false rounds.
+    pub fn is_complete(&self) -> bool {
+        self.gaps.is_empty() && self.chain.is_none_or(|chain| chain.later_records == 0)
+    }
+
+    /// Reads the history of the node in `dir`, and compares it with that node's chain.
+    pub fn read_from_node(dir: &Path, genesis: &Genesis) -> Result<Self, Error> {
+        let history = &node_history(dir);
+        // A running node closes further rounds after the export, which hide nothing.
+        let earlier = history.rounds()?;
+        let scratch = ScratchDir::create()?;
+        let chain = scratch.path().join("chain");
+        node::export_chain(dir, &genesis.to_toml(), &chain).map_err(|error| {
+            let reason = format!("the node's own chain cannot be read ({error}); name a file");
+            Error::invalid("--chain", reason)
+        })?;
+        Self::await_last_round(dir, history);
+        let mut archive = Self::read(history, genesis, Some(&chain))?;
+        if let Some(chain) = &mut archive.chain {
+            chain.later_records = earlier.iter().filter(|n| **n >= chain.closed).count() as u64;
+        }
+        Ok(archive)
+    }
+
+    /// A running node archives a round shortly after its block. Until then the round would look
+    /// withheld, as it does if this wait times out.
+    fn await_last_round(dir: &Path, history: &History) {
+        let is_running = || NodeStatus::read(dir).is_some_and(|it| it.is_alive(node::unix_time()));
+        let Ok(ledger) = node::read_ledger(dir) else { return };
+        let last = ledger.rounds().iter().rfind(|(_, record)| record.closed.is_some());
+        let deadline = Instant::now() + ARCHIVING_TIMEOUT;
+        while last.is_some_and(|(round, _)| !history.round_path(round).exists())
+            && is_running()
+            && Instant::now() < deadline
+        {
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    /// Reads the records of the rounds, and compares them with `chain`. This reads no update.
+    pub fn read(history: &History, genesis: &Genesis, chain: Option<&Path>) -> Result<Self, Error> {
+        let rounds = &history.rounds()?;
+        let mut snapshots: Snapshots =
+            history.snapshots()?.into_iter().map(|n| (n, None)).collect();
+        let mut signed = ChainRounds::default();
+        let compare = |path| compare(history, rounds, &mut snapshots, &mut signed, genesis, path);
+        let chain = chain.map(compare).transpose()?;
+        if chain.is_some_and(|chain| chain.base == 0) {
+            // A forged snapshot could cover for a member that names the same forged state.
+            snapshots.retain(|_, agreed| agreed.is_some());
+        }
+        snapshots.insert(0, None);
+        let mut spans = BTreeMap::new();
+        let mut present = BTreeSet::new();
+        // Nobody has signed a record outside of the chain, or one of a cancelled round. A forged
+        // one could frame a member, or extend a false span so that it cannot be replayed.
+        let is_signed = |round: &&u64| chain.is_none() || signed.confirmed.contains(round);
+        for &round in rounds.iter().filter(is_signed) {
+            // A running node may have pruned it since.
+            let Some(closed) = history.closed(round)? else { continue };
+            present.insert(round);
+            for update in &closed.updates {
+                let id = SpanId { first: update.receipt.span_start, author: update.member };
+                let span = spans.entry(id).or_insert(ArchivedSpan {
+                    id,
+                    seat: update.seat,
+                    end: 0,
+                    size: closed.plan.size,
+                    is_private: update.receipt.result.execution_key.is_none(),
+                    batches: 0,
+                    snapshot: None,
+                    snapshot_blob: None,
+                });
+                let batches = closed.plan.steps.saturating_mul(update.receipt.batches.into());
+                span.end = round.saturating_add(1);
+                span.batches = span.batches.saturating_add(batches);
+            }
+        }
+        let gaps = gaps(&present, chain.map_or(0, |chain| chain.closed));
+        for span in spans.values_mut() {
+            let newest = snapshots.range(..=span.id.first).next_back();
+            let is_reachable =
+                |n: u64| gaps.iter().all(|gap| gap.end <= n || gap.start >= span.end);
+            if let Some((&snapshot, &blob)) = newest.filter(|(n, _)| is_reachable(**n)) {
+                span.snapshot = Some(snapshot);
+                span.snapshot_blob = blob;
+            }
+        }
+        // No replay crosses a cancelled round, but nothing is missing there.
+        let gaps =
+            self::gaps(&(&present | &signed.cancelled), chain.map_or(0, |chain| chain.closed));
+        let rounds = present.len() as u64;
+        let spans = spans.into_values().collect();
+        Ok(Self { rounds, gaps, spans, chain })
+    }
+
+    /// Whether the chain shows that the span's author has signed all its receipts.
+    pub fn confirms(&self, span: &ArchivedSpan) -> bool {
+        self.chain.is_some_and(|chain| chain.first <= span.id.first && span.end <= chain.closed)
+    }
+}
+
+impl ArchivedSpan {
+    /// The name of its author: a founder's, or else the first digits of its key.
+    pub fn author_name(&self, genesis: &Genesis) -> String {
+        seat_name(genesis, self.seat, &self.id.author)
+    }
+
+    /// Checks that the span's snapshot, if the chain names it, and any frozen weights are genuine.
+    pub(super) fn check_snapshot(&self, genesis: &Genesis, history: &History) -> Result<(), Error> {
+        let initial = genesis.federation.initial_weights.filter(|_| self.snapshot == Some(0));
+        if let Some(id) = initial.or(genesis.frozen_weights()) {
+            let bundle = history.open_bundle(id)?;
+            let file = bundle.files().iter().find(|file| file.name == WEIGHTS_FILE);
+            let path = history.bundle_dir(id).join(WEIGHTS_FILE);
+            let Some(file) = file else {
+                let reason = format!("its bundle does not list {}", path.display());
+                return Err(Error::invalid("federation.initial_weights", reason));
+            };
+            check_file(&path, file.blob)?;
+        }
+        match (self.snapshot, self.snapshot_blob, initial) {
+            (Some(snapshot), Some(blob), None) => {
+                check_file(&history.snapshot_path(snapshot), blob)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn check_file(path: &Path, blob: BlobRef) -> Result<(), Error> {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update_mmap_rayon(path).map_err(files::Error::new("read", path))?;
+    if hasher.finalize() != blob.hash.0 {
+        return Err(FederationError::ForgedArchive(path.to_owned()).into());
+    }
+    Ok(())
+}
+
+/// Verifies the chain in `path`, compares the records with it, and notes its agreed snapshots and
+/// what it has `signed`.
+fn compare(
+    history: &History,
+    rounds: &[u64],
+    snapshots: &mut Snapshots,
+    signed: &mut ChainRounds,
+    genesis: &Genesis,
+    path: &Path,
+) -> Result<ChainCoverage, FederationError> {
+    let mut chain = ChainFile::open(path).map_err(ChainError::from)?;
+    let base = chain.base.height();
+    let first = chain.base.open_round();
+    let visit = |_: &_, events: &[LedgerEvent], ledger: &Ledger| {
+        for event in events {
+            let LedgerEvent::RoundClosed { round } = *event else { continue };
+            let record = rounds.binary_search(&round).ok().map(|_| history.closed(round));
+            match record.transpose()?.flatten().zip(ledger.rounds().closed(round)) {
+                Some((record, committed)) if record == *committed => {
+                    _ = signed.confirmed.insert(round)
+                }
+                Some(_) => {
+                    return Err(FederationError::ForgedArchive(history.round_path(round)));
+                }
+                None => {}
+            }
+        }
+        for (round, record) in ledger.rounds().iter() {
+            if record.is_cancelled {
+                signed.cancelled.insert(round);
+            }
+            if let Some((agreed, slot)) = record.snapshot.zip(snapshots.get_mut(&round)) {
+                *slot = Some(agreed.blob);
+            }
+        }
+        Ok(())
+    };
+    let ledger = verify_chain(&mut chain, genesis, visit).map_err(|error| match error {
+        FederationError::Chain(source) if !matches!(source, ChainError::File(_)) => {
+            FederationError::InvalidChain(path.to_owned(), Box::new(source))
+        }
+        other => other,
+    })?;
+    let height = ledger.height();
+    let root = ledger.root();
+    let closed = ledger.open_round();
+    let confirmed = signed.confirmed.len() as u64;
+    let later_records = rounds.iter().filter(|round| **round >= closed).count() as u64;
+    Ok(ChainCoverage { base, height, root, confirmed, first, closed, later_records })
+}
+
+/// The rounds that are absent, below `end` or below one that is present.
+fn gaps(present: &BTreeSet<u64>, end: u64) -> Vec<Range<u64>> {
+    let starts = std::iter::once(0).chain(present.iter().map(|n| n.saturating_add(1)));
+    let ends = present.iter().copied().chain([end]);
+    starts.zip(ends).map(|(start, end)| start..end).filter(|gap| !gap.is_empty()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gaps_include_a_withheld_end() {
+        assert_eq!(gaps(&[2, 3, 5].into(), 8), [0..2, 4..5, 6..8]);
+        assert!(gaps(&[0, 1].into(), 0).is_empty());
+    }
+}

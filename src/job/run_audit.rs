@@ -1,0 +1,252 @@
+//! [`RunAudit`]: replays segments of a run and compares them with its receipts.
+
+use std::fmt;
+use std::hash::{BuildHasher, RandomState};
+use std::ops::{ControlFlow, RangeInclusive};
+use std::path::Path;
+use std::sync::Arc;
+
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_base::shell::quote;
+use neuroshard_data::{Batch, Dataset, Loader};
+use neuroshard_kernels::backend;
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_train::parallel::Mesh;
+use neuroshard_train::run_audit::{
+    ChosenSegments, FalseCheckpoint, Mismatch, SavedStates, SegmentAudit, Segments,
+};
+use neuroshard_train::train::{Parent, Plan, SegmentReceiptLog, StopReasons, Trainer};
+use neuroshard_train::{parallel, run_audit};
+
+use super::{Error, Rank, check_device, place_layers, plan_for};
+use crate::config::{RunConfig, read_text};
+
+/// An audit of a run that was trained with receipts, ready to [`replay`](Self::replay).
+#[derive(Debug)]
+pub struct RunAudit {
+    pub(crate) receipts: SegmentReceiptLog,
+    pub(crate) chosen: ChosenSegments,
+    pub(crate) kernels: Arc<dyn Kernels>,
+    options: RunAuditOptions,
+    config: RunConfig,
+    run: RunDir,
+    plan: Plan,
+    loader: Loader,
+    mesh: Mesh,
+    layers: std::ops::Range<usize>,
+}
+
+/// What a [`RunAudit`] replays, and on what.
+#[derive(Clone, Debug, Default)]
+pub struct RunAuditOptions {
+    /// The segments to replay. Default: a random one.
+    pub segments: Segments,
+    /// `section.key=value` for settings that do not affect results, such as `device.kind=cuda`.
+    pub overrides: Vec<String>,
+    /// The last hash of the receipt log as it was published, to check that the log is that one.
+    pub published: Option<Hash>,
+    /// The rank that this thread or process runs. Default: the only rank of a single-rank job.
+    pub rank: Rank,
+}
+
+/// The result of an audit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RunAuditReport {
+    /// The first difference; `None` if everything that was replayed is bitwise identical.
+    pub finding: Option<Finding>,
+    /// The starting state, as a segment without steps, and then the replayed segments.
+    pub segments: Vec<SegmentAudit>,
+    /// With [`Segments::All`]: how many steps were skipped for lack of an earlier checkpoint.
+    pub unchecked_steps: u64,
+}
+
+/// How a run differs from its replay.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Finding {
+    /// A segment does not end in the state that its receipt claims.
+    Segment(SegmentAudit),
+    /// A checkpoint is not the state after its steps.
+    Checkpoint(FalseCheckpoint),
+}
+
+impl RunAudit {
+    /// Reads the receipts of the run directory `run`, chooses segments, and opens the device and
+    /// the dataset. Collective.
+    ///
+    /// # Errors
+    /// [`Error::RunAudit`] if there are no receipts, they are for other settings, or no checkpoint is
+    /// left to start from; others if the device or the dataset is unavailable.
+    pub fn open(run: impl AsRef<Path>, options: RunAuditOptions) -> Result<Self, Error> {
+        let run = run.as_ref();
+        let rank = &options.rank;
+        let checkpoints = RunDir::new(run).checkpoints();
+        // All ranks must choose the same segment.
+        let mut random = RandomState::new().hash_one(std::process::id()).to_le_bytes();
+        rank.world.broadcast(0, &mut random)?;
+        let random = u64::from_le_bytes(random);
+        let read = || -> Result<_, Error> {
+            let (receipts, own) = read_run(run, options.published)?;
+            let chosen = options.segments.choose(&receipts, &checkpoints, &own.train, random)?;
+            let config = replay_config(run, own, &options.overrides)?;
+            Ok((receipts, chosen, config))
+        };
+        let (receipts, chosen, mut config) = rank.agree(read())?;
+        let mut device = rank.open_device(&config)?;
+        let (plan, loader) = rank.agree(open_replay(&config, &receipts))?;
+        match rank.agree(check_device(&plan, device.kernels.as_ref())) {
+            // A CPU can replay every arithmetic.
+            Err(_) if config.device.kind == backend::DeviceKind::Auto => {
+                if rank.is_rank_zero() {
+                    backend::warn_of_unused_gpu(&"it cannot reproduce this run's arithmetic");
+                }
+                config.device.kind = backend::DeviceKind::Cpu;
+                device = rank.open_device(&config)?;
+            }
+            checked => checked?,
+        }
+        let mesh = rank.connect_mesh(&plan, &device)?.mesh;
+        let kernels = device.kernels;
+        let placement = rank.agree(place_layers(&plan, &mesh, kernels.as_ref()))?;
+        let layers = placement.stages[mesh.stage()].clone();
+        Ok(Self {
+            receipts,
+            chosen,
+            kernels,
+            options,
+            config,
+            run: RunDir::new(run),
+            plan,
+            loader,
+            mesh,
+            layers,
+        })
+    }
+
+    /// The run's settings, with this machine's device and parallelism.
+    pub fn config(&self) -> &RunConfig {
+        &self.config
+    }
+
+    /// The optimizer steps that will be replayed, counted from 1.
+    pub fn steps(&self) -> RangeInclusive<u64> {
+        let steps_before = |segment| self.receipts.before(segment).0;
+        steps_before(self.chosen.start.segment) + 1..=steps_before(self.chosen.last + 1)
+    }
+
+    /// Replays the chosen segments, up to the first difference. Collective.
+    ///
+    /// # Errors
+    /// If a step fails, or a checkpoint cannot be used. A difference is not an error: see
+    /// [`RunAuditReport::finding`].
+    pub fn replay(&self) -> Result<RunAuditReport, Error> {
+        let from = self.steps().start() - 1;
+        let saved = SavedStates::list(&self.run.checkpoints())?;
+        let mut trainer = self.trainer()?;
+        let mut finding = None;
+        let run_step = |trainer: &mut Trainer, batch: &Batch| -> Result<_, Error> {
+            let outcome = trainer.step(batch, StopReasons::NONE)?;
+            finding = saved.compare(trainer)?.map(Finding::Checkpoint);
+            Ok(if finding.is_none() {
+                ControlFlow::Continue(outcome)
+            } else {
+                ControlFlow::Break(())
+            })
+        };
+        let range = self.chosen.start.segment..=self.chosen.last;
+        let segments =
+            run_audit::replay(&mut trainer, &self.loader, &self.receipts, range, run_step)?;
+        let differing = segments.iter().find(|segment| !segment.differences.is_empty());
+        let finding = finding.or_else(|| differing.cloned().map(Finding::Segment));
+        let is_all = self.options.segments == Segments::All;
+        let unchecked_steps = if is_all { from - self.receipts.head.step } else { 0 };
+        Ok(RunAuditReport { finding, segments, unchecked_steps })
+    }
+
+    /// A trainer with the state that the replay starts from.
+    fn trainer(&self) -> Result<Trainer, Error> {
+        let kernels = self.kernels.clone();
+        let plan = &self.plan;
+        let mesh = &self.mesh;
+        let layers = self.layers.clone();
+        let mut trainer = match &self.chosen.start.checkpoint {
+            Some(path) => Trainer::from_checkpoint(kernels, plan, mesh, layers, path),
+            None => Trainer::new(kernels, plan, mesh, layers),
+        }?;
+        self.options.rank.agree(trainer.load_base_of_run(&self.run))?;
+        Ok(trainer)
+    }
+}
+
+impl RunAuditReport {
+    /// Whether all requested segments were replayed and matched.
+    pub fn passed(&self) -> bool {
+        self.finding.is_none() && self.unchecked_steps == 0
+    }
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Segment(SegmentAudit { from, to, differences }) => {
+                let parts = Mismatch::list(differences);
+                if from == to {
+                    return write!(f, "the state after step {to} is not the claimed one: {parts}");
+                }
+                write!(f, "steps {} to {to} do not lead to the claimed state: {parts}", from + 1)
+            }
+            Self::Checkpoint(FalseCheckpoint { checkpoint, differences }) => {
+                let path = checkpoint.display();
+                let parts = Mismatch::list(differences);
+                write!(f, "{path} is not the state after its steps: {parts}")
+            }
+        }
+    }
+}
+
+/// Reads the receipts and the config of the run directory `run`.
+fn read_run(run: &Path, published: Option<Hash>) -> Result<(SegmentReceiptLog, RunConfig), Error> {
+    if !run.is_dir() {
+        return Err(run_audit::Error::NotARun(run.to_owned()).into());
+    }
+    let receipts = run_audit::read_segment_receipts(run, published)?;
+    if receipts.segments.is_empty() {
+        return Err(run_audit::Error::NoSegments(run_audit::segment_receipts_file(run)).into());
+    }
+    let path = RunDir::new(run).config();
+    let text = read_text(&path).map_err(files::Error::new("read", &path))?;
+    let mut config = RunConfig::from_text(&path.display().to_string(), &text, &[])?;
+    config.find_inputs(run);
+    Ok((receipts, config))
+}
+
+/// The run's `own` config, with the auditor's device and parallelism.
+fn replay_config(run: &Path, mut own: RunConfig, overrides: &[String]) -> Result<RunConfig, Error> {
+    own.device = backend::Config::default();
+    own.parallel = parallel::Config { shards: own.parallel.shards, ..Default::default() };
+    let name = RunDir::new(run).config().display().to_string();
+    Ok(RunConfig::load_over(&name, &own, |_| true, None, overrides)?)
+}
+
+/// Opens the dataset, and checks that `config` describes the job of the receipts.
+fn open_replay(config: &RunConfig, receipts: &SegmentReceiptLog) -> Result<(Plan, Loader), Error> {
+    let dims = config.model.dims()?;
+    if let Some(dir) = config.data.dirs().find(|dir| !dir.exists()) {
+        let set = if config.data.dir.is_some() { "data.dir=DIR" } else { "data.mixture=[...]" };
+        let reason = format!("{} does not exist; pass --set {}", dir.display(), quote(set));
+        return Err(Error::invalid("data.dir", reason));
+    }
+    let dataset = Arc::new(Dataset::open(&config.data, dims.vocab)?);
+    let mut plan = plan_for(config, &dataset)?;
+    if let Some(parent) = Parent::from_settings(&receipts.head.plan) {
+        plan = plan.with_parent(parent);
+    }
+    let differences = plan.differences(&receipts.head.plan, receipts.head.plan_hash);
+    if !differences.is_empty() {
+        return Err(run_audit::Error::OtherJob(differences).into());
+    }
+    let loader = plan.loader(dataset)?;
+    Ok((plan, loader))
+}
