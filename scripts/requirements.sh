@@ -118,8 +118,6 @@ mpi_environment() {
   export OMPI_MCA_rmaps_base_oversubscribe=1 PRTE_MCA_rmaps_default_mapping_policy=:oversubscribe
   # It ties each rank to one core; NeuroShard binds ranks to all the cores that are theirs.
   export OMPI_MCA_hwloc_base_binding_policy=none PRTE_MCA_hwloc_default_binding_policy=none
-  # It kills ranks one second after Ctrl-C. A checkpoint may take longer.
-  export OMPI_MCA_odls_base_sigkill_timeout=60 PRTE_MCA_odls_base_sigkill_timeout=60
 }
 
 # Sets $program to what NEUROSHARD_BIN names, else to a debug build.

@@ -79,7 +79,9 @@ for module in $MODULES; do
 done
 
 # Open MPI's mpirun kills ranks one second after SIGTERM. This gives them time for a checkpoint.
-export OMPI_MCA_odls_base_sigkill_timeout=${OMPI_MCA_odls_base_sigkill_timeout:-60}
+# mpirun also waits twice this long after the ranks have stopped, which must fit into the 120 s of
+# --signal, together with the checkpoint. Otherwise the job ends before it can requeue itself.
+export OMPI_MCA_odls_base_sigkill_timeout=${OMPI_MCA_odls_base_sigkill_timeout:-10}
 export PRTE_MCA_odls_base_sigkill_timeout=$OMPI_MCA_odls_base_sigkill_timeout
 
 # The command that every rank runs.

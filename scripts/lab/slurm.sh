@@ -124,7 +124,7 @@ rank_killed() {
 }
 
 # An MPI launcher kills the other ranks about a second later, often before they notice anything. Freezing them
-# makes that certain. mpirun may sleep twice for its grace period, which the job script would raise to a minute.
+# makes that certain. mpirun then waits out its kill timeout twice, which the job script would raise.
 mpi_rank_killed() {
   local job
   local -x OMPI_MCA_odls_base_sigkill_timeout=1

@@ -49,7 +49,6 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 #[cfg(feature = "federation")]
 use federation::member_config;
 use neuroshard_base::error_chain;
-use neuroshard_train::collective;
 use output::Stdout;
 use warnings::LastLine;
 
@@ -189,7 +188,6 @@ pub fn run() -> ExitCode {
         }
         Err(error) => {
             help::print_usage_error(&error);
-            collective::skip_kill_timeout_at_exit();
             return ExitCode::from(USAGE);
         }
     };
@@ -217,7 +215,6 @@ pub fn run() -> ExitCode {
             FAILED
         }
     };
-    collective::skip_kill_timeout_at_exit();
     ExitCode::from(code)
 }
 

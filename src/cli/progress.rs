@@ -237,7 +237,8 @@ fn kill_timeout_advice(timeout: Duration, step_s: f64, checkpoint_bytes: u64) ->
     // It waits twice: before SIGTERM, and before SIGKILL.
     let given = 2.0 * timeout.as_secs_f64();
     let needed = step_s + checkpoint_bytes as f64 / SLOW_DISK_BYTES_PER_S;
-    let seconds = (needed.ceil() as u64).max(60);
+    // No more than necessary, because mpirun also waits this long after every failure.
+    let seconds = (needed.ceil() as u64).max(10);
     (needed > given).then(|| {
         format!(
             "warning: mpirun kills the ranks {} after Ctrl-C, but a step and a checkpoint can \
@@ -283,7 +284,7 @@ mod tests {
         assert_eq!(kill_timeout_advice(60 * second, 10.0, 5 << 30), None);
         let words = kill_timeout_advice(second, 0.5, 10_000_000_000).unwrap();
         assert!(words.contains("export OMPI_MCA_odls_base_sigkill_timeout=101"), "{words}");
-        assert!(kill_timeout_advice(second, 5.0, 0).unwrap().contains("timeout=60"));
+        assert!(kill_timeout_advice(second, 5.0, 0).unwrap().contains("timeout=10 "));
     }
 
     #[test]

@@ -77,7 +77,6 @@ fn abort_job(rank: &Rank, error: &Failure) -> CommandStatus {
         }
     }
     print_error(rank, error);
-    collective::skip_kill_timeout();
     world.abort(i32::from(FAILED))
 }
 

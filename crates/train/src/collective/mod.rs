@@ -66,7 +66,7 @@ pub use group::new_group;
 pub use hosts::host_name;
 pub use mailbox::Mailbox;
 use neuroshard_base::files::Storage;
-pub use open_mpi::{open_mpi_kill_timeout, skip_kill_timeout, skip_kill_timeout_at_exit};
+pub use open_mpi::open_mpi_kill_timeout;
 pub use outcome::{Wire, merge_outcomes, run_on_rank_zero};
 pub use parts::Partition;
 pub use request::{Completer, Request, StallWatch};
