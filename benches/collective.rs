@@ -15,7 +15,7 @@ use std::process::{Child, Command};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use neuroshard_train::collective::mpi::Mpi;
+use neuroshard_train::collective::mpi::LOADER;
 use neuroshard_train::collective::{
     Communicator, Link, Partition, is_rank_zero, new_group, thread_ranks,
 };
@@ -64,7 +64,7 @@ pub fn main() {
 
 /// With shared memory, and with MPI messages only.
 fn under_mpi(amount: Amount) {
-    let mpi = Mpi::start().unwrap();
+    let mpi = LOADER.start().unwrap();
     let size = mpi.size();
     let apart = (0..size as u64).collect();
     let comm = new_group(mpi.clone(), vec![0; size]).unwrap();

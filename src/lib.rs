@@ -35,7 +35,8 @@
 //! ```
 //!
 //! The default cargo feature `federation` adds everything between clusters: DiLoCo, the node, the
-//! ledger and the simulator.
+//! ledger and the simulator. The optional feature `mpi` links the MPI library of the build machine,
+//! instead of loading one at run time.
 
 #![warn(missing_docs)]
 // Helpers that only the federation calls are unused without it. The default build checks them all.

@@ -20,6 +20,7 @@ use neuroshard_kernels::ops::rmsnorm::{GROUP_PARTIALS, GROUP_ROWS};
 const UNSAFE: &[&str] = &[
     "crates/data/src/storage/shard.rs",
     "crates/kernels/src/backend/",
+    "crates/mpi/src/linked.rs",
     "crates/train/src/collective/",
 ];
 
@@ -27,6 +28,9 @@ const UNSAFE: &[&str] = &[
 const CFG: &[&str] = &[
     "crates/kernels/src/backend/",
     "crates/train/src/collective/",
+    // The boundaries of the feature `mpi`.
+    "crates/mpi/src/lib.rs",
+    "src/job/ranks.rs",
     // The boundaries of the feature `federation`.
     "crates/base/src/crypto/mod.rs",
     "crates/node/src/lib.rs",

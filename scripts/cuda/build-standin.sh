@@ -21,5 +21,5 @@ if [ ! -f $library ] || [ -n "$(find emulator/standin emulator/sass/sass.h "$0" 
   mv $library.new $library
 fi
 # One library under both names, so that NCCL sees the driver's streams.
-ln -sf libcuda.so $out/libnccl.so.2
+ln -sf libcuda.so $out/libnccl.so
 echo "built $library"

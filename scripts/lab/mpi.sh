@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Tests the collectives over Open MPI and MPICH: every case on 1 to 4 ranks, and the ways in which a job can fail.
+#
+#   scripts/lab/mpi.sh           with the default build, which loads MPI at run time
+#   scripts/lab/mpi.sh linked    with the cargo feature `mpi`, over Open MPI; both builds must train to the same bits
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/requirements.sh
 require_rust
 
 mpi_environment
-# Most jobs here fail on purpose. After a failure, Open MPI waits out its kill timeout twice.
-kill_timeout=$OMPI_MCA_odls_base_sigkill_timeout
-export OMPI_MCA_odls_base_sigkill_timeout=1
 . tests/lab/checks.sh
 # Seconds that one job may take before it counts as hung.
 TIMEOUT_S=120
@@ -56,9 +56,9 @@ every_failure() {
   echo "$index failure cases are reported on every rank"
 }
 
-# family LAUNCHER OTHER-LIBRARY: runs all tests under one launcher.
+# family LAUNCHER: runs the tests that every binding must pass, with $binary and $program.
 family() {
-  local launcher=$1 other=$2 ranks
+  local launcher=$1 ranks
   printf '\n-- %s\n' "$launcher"
   for ranks in 1 2 3 4; do
     run "$launcher" "$ranks" cases
@@ -86,11 +86,16 @@ family() {
   # The exit code of the ranks that noticed. Output right before an abort may be lost.
   [ "$code" = 7 ] || fail "$launcher: a rank that leaves early, code $code"
   kill_one "$launcher"
+  echo "a panic, an abort, an early exit and kill -9 each end the job"
+  interrupted "$launcher"
+}
+
+# wrong_library LAUNCHER OTHER-LIBRARY: the run-time loader is given no library, or one of another family.
+wrong_library() {
+  local launcher=$1 other=$2
   run "$launcher" 2 cases NEUROSHARD_MPI_LIB=/nowhere/libmpi.so
   [ "$code" != 0 ] && grep -q "no MPI library could be loaded.*NEUROSHARD_MPI_LIB" "$output" ||
     fail "$launcher: no library, code $code"
-  echo "a panic, an abort, an early exit, kill -9 and a missing library each end the job"
-  interrupted "$launcher"
   if ldconfig -p 2>/dev/null | grep "$other" >/dev/null; then
     run "$launcher" 2 cases NEUROSHARD_MPI_LIB="$other"
     [ "$code" != 0 ] && grep -q "does not belong to this launcher" "$output" ||
@@ -104,6 +109,8 @@ family() {
 # interrupted LAUNCHER: Ctrl-C stops a run within seconds, with a checkpoint from which it resumes.
 interrupted() {
   local launcher=$1 dir sets started begun seconds saved
+  # Open MPI's mpirun waits out this timeout twice, even if the ranks have exited.
+  local kill_timeout=4
   dir=$(mktemp -d)
   read -ra sets <<<"$(small_run_arguments)"
   sets+=(--set train.steps=100000 --set train.eval_every=0 --set parallel.oversubscribe=true --set "run.dir=$dir/run")
@@ -116,7 +123,8 @@ interrupted() {
   kill -INT "$(pgrep -P "$started")"
   wait "$started" || true
   seconds=$((SECONDS - begun))
-  [ "$seconds" -le 10 ] || fail "$launcher: Ctrl-C took $seconds s"
+  [ "$seconds" -le $((10 + 2 * kill_timeout)) ] || fail "$launcher: Ctrl-C took $seconds s"
+  grep -q "^stopped by" "$output" || fail "$launcher: the ranks were killed before they had stopped"
   saved=$(ls "$dir/run/checkpoints" 2>/dev/null | tail -n 1)
   [ -n "$saved" ] || fail "$launcher: Ctrl-C left no checkpoint"
   timeout -k 5 "$TIMEOUT_S" "$launcher" -n 2 "$program" train "${sets[@]}" --resume \
@@ -126,10 +134,74 @@ interrupted() {
   echo "Ctrl-C stopped a run after $seconds s with a checkpoint, from which it resumed"
 }
 
-require mpi || exit 0
-debug_program
-binary=$(test_program collective)
-family mpirun.openmpi libmpich.so.12
-family mpirun.mpich libmpi.so.40
+# Sets $program and $binary to builds with the feature `mpi`. They reuse the crates that the default build has compiled,
+# but go to a directory of their own, because other tests may be running the default program.
+build_linked() {
+  local target=${CARGO_TARGET_DIR:-target}
+  MPICC=mpicc.openmpi CARGO_BUILD_BUILD_DIR=$target CARGO_TARGET_DIR=$target/linked-mpi \
+    cargo build --locked --workspace --features mpi --bin neuroshard --test linked_mpi \
+    --message-format=json-render-diagnostics >"$output"
+  program=$target/linked-mpi/debug/neuroshard
+  binary=$(grep -oP '"executable":"\K[^"]*/linked_mpi-[^"]*' "$output")
+}
+
+# same_bits STAGES [WRAPPER...]: on four ranks, each started through WRAPPER, $loading_program and $program train to the
+# same state.
+same_bits() {
+  local stages=$1 dir sets NEUROSHARD hashes=()
+  dir=$(mktemp -d)
+  read -ra sets <<<"$(small_run_arguments) --set train.steps=50 --set parallel.stages=$stages"
+  for NEUROSHARD in "$loading_program" "$program"; do
+    timeout -k 5 "$TIMEOUT_S" mpirun.openmpi -n 4 "${@:2}" "$NEUROSHARD" train "$dir/run" "${sets[@]}" >"$output" 2>&1 &&
+      grep "^ranks .*Open MPI" "$output" || fail "$NEUROSHARD did not train over MPI"
+    hashes+=("$(state_hash "$dir/run" 50)")
+    rm -rf "$dir/run"
+  done
+  rmdir "$dir"
+  [[ ${hashes[0]} && ${hashes[0]} = "${hashes[1]}" ]] || fail "the state hashes differ: ${hashes[*]}"
+  echo "both builds reach the state ${hashes[0]}"
+}
+
+# has_binding PROGRAM WORDS: `doctor` names the binding of this build.
+has_binding() {
+  "$1" doctor >"$output" 2>&1 && grep -q "binding: $2" "$output" || fail "$1: its MPI is not $2"
+}
+
+test_loader() {
+  require mpi || exit 0
+  debug_program
+  binary=$(test_program collective)
+  family mpirun.openmpi
+  wrong_library mpirun.openmpi libmpich.so.12
+  family mpirun.mpich
+  wrong_library mpirun.mpich libmpi.so.40
+}
+
+test_linked() {
+  require mpi-headers || exit 0
+  debug_program
+  loading_program=$program
+  build_linked
+  has_binding "$loading_program" "loaded at run time"
+  has_binding "$program" linked
+  family mpirun.openmpi
+  run mpirun.mpich 2 cases
+  [ "$code" != 0 ] && grep -q "(linked) sees 1 rank.*MPICC" "$output" || fail "MPICH's launcher: code $code"
+  echo "a launcher from another MPI family is rejected because of its world size"
+  # On one host, MPI carries only the activations between the stages. With a host name for each rank, it carries the sums.
+  same_bits 2
+  if unshare --uts true 2>/dev/null; then
+    same_bits 1 unshare --uts sh -c 'hostname "host$OMPI_COMM_WORLD_RANK" && exec "$@"' sh
+    ! grep -q "^ranks .*shared memory" "$output" || fail "ranks on different hosts shared memory"
+  else
+    skip mpi "private host names need root, so no gradients were summed over MPI in training"
+  fi
+}
+
+case ${1:-} in
+  "") test_loader ;;
+  linked) test_linked ;;
+  *) echo "usage: $0 [linked]" >&2; exit 2 ;;
+esac
 echo
 echo "MPI: all tests passed"

@@ -9,7 +9,7 @@ use neuroshard_kernels::backend::cpu::SimdLevel;
 use neuroshard_kernels::backend::cuda::device::CudaError;
 use neuroshard_kernels::backend::cuda::driver::Gpu;
 use neuroshard_kernels::backend::cuda::{Cuda, driver, embedded};
-use neuroshard_train::collective::{mpi, nccl};
+use neuroshard_train::collective::nccl;
 use neuroshard_train::parallel;
 use neuroshard_train::parallel::{RankMemory, RankPosition};
 
@@ -18,7 +18,7 @@ use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::{CommandStatus, Failure, device, machine};
 use crate::config::RunConfig;
-use crate::job::SelfTest;
+use crate::job::{Rank, SelfTest};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -51,13 +51,14 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     driver(out)?;
     kernels(out)?;
     match nccl::probe() {
-        Ok(nccl) => out.line(row("NCCL", format!("{} ({})", nccl.version(), nccl.path())))?,
+        Ok(nccl) => out.line(row("NCCL", nccl.version()))?,
         Err(error) => missing(out, "NCCL", error, NO_NCCL)?,
     }
-    match mpi::probe() {
+    match Rank::MPI.probe() {
         Ok(words) => out.line(row("MPI", words))?,
         Err(error) => missing(out, "MPI", one_line(&error.to_string()), NO_MPI)?,
     }
+    out.line(row("", format!("binding: {}", Rank::MPI.description)))?;
     if verdict.is_ok() {
         let first = ["train", "runs/first", "--set", "train.steps=200"];
         let commands = [

@@ -13,6 +13,7 @@ use neuroshard_kernels::backend::cuda::device::CudaError;
 use neuroshard_kernels::backend::cuda::driver::{GpuInfo, detect_gpus};
 use neuroshard_kernels::backend::{DeviceKind, Unavailable};
 use neuroshard_kernels::ops::Kernels;
+use neuroshard_train::collective::mpi::MpiBinding;
 use neuroshard_train::collective::{
     BindPreference, Binding, Communicator, ConnectedRanks, CpuAssignment, Oversubscription,
     StartOptions,
@@ -80,6 +81,13 @@ impl Default for Rank {
 }
 
 impl Rank {
+    /// How this build reaches MPI.
+    #[cfg(feature = "mpi")]
+    pub(crate) const MPI: MpiBinding = neuroshard_mpi::LINKED;
+    /// How this build reaches MPI.
+    #[cfg(not(feature = "mpi"))]
+    pub(crate) const MPI: MpiBinding = collective::mpi::LOADER;
+
     /// Whether a pool or a job script (slurm/train.sbatch) replaces a faulty machine.
     pub(crate) fn can_be_replaced(&self) -> bool {
         self.is_in_pool() || std::env::var_os("NEUROSHARD_SPARE_NODES").is_some()
@@ -91,7 +99,8 @@ impl Rank {
     /// # Errors
     /// If the ranks do not connect within two minutes, or no transport is available.
     pub fn connect(dir: &Path) -> Result<Self, Error> {
-        let options = StartOptions { run_dir: dir.to_owned(), timeout: CONNECT_TIMEOUT };
+        let options =
+            StartOptions { run_dir: dir.to_owned(), timeout: CONNECT_TIMEOUT, mpi: Self::MPI };
         let ranks = collective::start(&options)?;
         Ok(Self { world: ranks.world.clone(), processes: Some(Arc::new(ranks)), pool: None })
     }

@@ -13,6 +13,7 @@ pub const CRATES: &[(&str, &[&str])] = &[
     ("data", &["base"]),
     ("diloco", &["base", "data", "kernels", "protocol", "train"]),
     ("kernels", &["base"]),
+    ("mpi", &["train"]),
     ("node", &["base", "data", "diloco", "kernels", "protocol", "train"]),
     ("protocol", &["base"]),
     ("train", &["base", "data", "kernels"]),

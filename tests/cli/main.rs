@@ -54,6 +54,8 @@ mod report;
 mod serve;
 mod serve_clients;
 mod settings;
+#[cfg(target_os = "linux")]
+mod shared_libraries;
 mod shell;
 mod simulate;
 mod starts;

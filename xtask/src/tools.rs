@@ -3,8 +3,10 @@
 //! System packages come from apt, if we are root or have passwordless sudo. Everything else goes
 //! into one directory: `NEUROSHARD_TOOLS` (an absolute path), by default `target/tools`.
 
+use std::env;
+use std::ffi::OsString;
 use std::fs::{self, File};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -25,13 +27,14 @@ const TOOLS: &[(&str, Install)] = &[
     ("shellcheck", || conda_programs(&["shellcheck"], "shellcheck=0.11")),
     ("llama-cpp", || conda_programs(LLAMA_CPP_PROGRAMS, "llama.cpp=*=cpu*")),
     ("python-clients", python_clients),
-    ("nccl", || wheel("nccl", NCCL_WHEEL)),
+    ("nccl", nccl),
     ("cutlass", || wheel("cutlass", CUTLASS_WHEEL)),
     ("promtool", promtool),
     ("chromium", chromium),
     ("faketime", || apt_programs(&["faketime"], &["faketime"])),
     ("systemd", || apt_programs(&["systemd-analyze"], &["systemd"])),
     ("mpi", mpi),
+    ("mpi-headers", mpi_headers),
     ("slurm", slurm),
     ("network", network),
     ("firewalls", firewalls),
@@ -86,7 +89,7 @@ pub fn install(name: &str) -> Result {
 }
 
 fn dir() -> PathBuf {
-    workspace::root().join(std::env::var_os("NEUROSHARD_TOOLS").unwrap_or("target/tools".into()))
+    workspace::root().join(env::var_os("NEUROSHARD_TOOLS").unwrap_or("target/tools".into()))
 }
 
 /// Returns the directory of the installed programs, which belongs on the `PATH`.
@@ -94,9 +97,15 @@ pub fn bin_dir() -> PathBuf {
     dir().join("bin")
 }
 
-/// Returns the path of NVIDIA's NCCL library once the tool `nccl` is installed.
-pub fn nccl_library() -> PathBuf {
-    dir().join("nccl/nvidia/nccl/lib/libnccl.so.2")
+/// Returns `LD_LIBRARY_PATH` with the directory of the tool `nccl` at its end.
+pub fn library_path() -> Result<OsString> {
+    let given = env::var_os("LD_LIBRARY_PATH");
+    let dirs = given.iter().flat_map(env::split_paths);
+    Ok(env::join_paths(dirs.chain([nccl_dir()]))?)
+}
+
+fn nccl_dir() -> PathBuf {
+    dir().join("nccl/nvidia/nccl/lib")
 }
 
 /// Returns the directory with CuTe's headers once the tool `cutlass` is installed.
@@ -215,6 +224,16 @@ fn wheel(name: &str, package: &str) -> Result {
     })
 }
 
+/// The wheel lacks the name by which cudarc loads the library.
+fn nccl() -> Result {
+    wheel("nccl", NCCL_WHEEL)?;
+    let link = nccl_dir().join("libnccl.so");
+    if !link.exists() {
+        symlink("libnccl.so.2", link)?;
+    }
+    Ok(())
+}
+
 /// Calls a function of scripts/requirements.sh, which has what is needed before xtask can be built.
 fn shell_function(name: &str) -> Command {
     cmd!("bash", "-c", r#". scripts/requirements.sh && "$@""#, "bash", name)
@@ -266,6 +285,18 @@ fn chromium() -> Result {
 
 fn mpi() -> Result {
     apt_programs(&["mpirun.openmpi", "mpirun.mpich"], &["openmpi-bin", "mpich"])
+}
+
+/// Provides what the cargo feature `mpi` needs to build: Open MPI's headers, and libclang.
+fn mpi_headers() -> Result {
+    install("mpi")?;
+    let has_header =
+        cmd!("mpicc.openmpi", "-E", "-include", "mpi.h", "-xc", "/dev/null").succeeds();
+    let clang = cmd!("find", "/usr/lib", "-name", "libclang.so", "-print", "-quit").output()?;
+    if !has_header || clang.stdout.is_empty() {
+        apt_install(&["libopenmpi-dev", "libclang-dev"])?;
+    }
+    Ok(())
 }
 
 /// Checks that we may create the private hosts of a lab.

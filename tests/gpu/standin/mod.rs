@@ -54,7 +54,7 @@ impl Host {
             format!(". {requirements:?}; mpi_environment; PATH={programs}:$PATH; {script}");
         let mut command = Command::new("bash");
         command.args(["-c", &script]).current_dir(&self.dir).env_remove("CUDA_VISIBLE_DEVICES");
-        command.env("LD_LIBRARY_PATH", library_dir()).env("NEUROSHARD_NCCL", library_dir());
+        command.env("LD_LIBRARY_PATH", library_dir());
         command.env("XDG_CACHE_HOME", self.dir.path());
         command.env("STANDIN_GPU", self.model).env("STANDIN_GPUS", self.gpus.to_string());
         command.env("STANDIN_LOG", self.log()).env("TMPDIR", self.dir.path());

@@ -120,7 +120,6 @@ fn with_eight_a100s(tests: &str) -> Result<Command> {
     command
         .env_remove("CUDA_VISIBLE_DEVICES")
         .env("LD_LIBRARY_PATH", absolute("standin"))
-        .env("NEUROSHARD_NCCL", absolute("standin"))
         .env("STANDIN_GPU", "a100")
         .env("STANDIN_GPUS", "8")
         .env("NEUROSHARD_TEST_DEVICE", "cuda");

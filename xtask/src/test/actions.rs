@@ -85,9 +85,7 @@ fn nextest(filter: &str) -> Result {
     nextest.args(["--profile", profile, "--no-tests=fail", "--no-fail-fast", "--retries=0"]);
     // The output of passing tests has their skips.
     nextest.args(["--status-level=pass", "--success-output=immediate", "--failure-output=final"]);
-    if env::var_os("NEUROSHARD_NCCL").is_none() && tools::nccl_library().is_file() {
-        nextest.env("NEUROSHARD_NCCL", tools::nccl_library());
-    }
+    nextest.env("LD_LIBRARY_PATH", tools::library_path()?);
     nextest.run()
 }
 

@@ -19,7 +19,7 @@ use std::{env, fmt, thread};
 
 use super::hosts::Hosts;
 use super::launcher::{self, Environment};
-use super::mpi::Mpi;
+use super::mpi::MpiBinding;
 use super::socket::{Endpoint, Rendezvous, Socket};
 use super::{Communicator, Error, Link, new_group, panics, single_rank};
 
@@ -30,6 +30,8 @@ pub struct StartOptions {
     pub run_dir: PathBuf,
     /// How long the ranks may take to connect.
     pub timeout: Duration,
+    /// Supplies MPI, if an MPI launcher has started the job.
+    pub mpi: MpiBinding,
 }
 
 /// A job whose ranks are connected. It ends when `world`, and all groups split from it, are
@@ -77,7 +79,7 @@ fn connect_ranks(start: &StartOptions) -> Result<ConnectedRanks, Error> {
             let hosts = Hosts::single();
             return Ok(ConnectedRanks { world, transport, hosts });
         }
-        Choice::Mpi => Mpi::start()?,
+        Choice::Mpi => start.mpi.start()?,
         Choice::Socket(rendezvous) => {
             let link: Arc<dyn Link> = Socket::start(&rendezvous, start.timeout)?;
             panics::abort_on_panic(&link);

@@ -17,6 +17,8 @@ mod unix_link;
 use std::env;
 use std::process::Command;
 
+use neuroshard_train::collective::mpi::LOADER;
+
 const TRANSPORTS: [&str; 3] = ["processes", "nccl", "mpi"];
 
 fn main() {
@@ -35,7 +37,7 @@ fn main() {
         return;
     }
     match arguments.first().map(String::as_str) {
-        Some("mpi") => mpi::main(),
+        Some("mpi") => mpi::main(LOADER),
         Some("nccl") => nccl::main(&arguments[1..]),
         Some("processes") => processes::main(&arguments[1..]),
         // Cargo may pass options for libtest, or a filter.

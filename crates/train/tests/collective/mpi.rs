@@ -1,5 +1,6 @@
 //! Ranks over a real MPI. `scripts/lab/mpi.sh` runs this program with the installed launchers, on
 //! 1 to 4 ranks, and with every kind of failure. `cargo test` runs it as one rank.
+//! `crates/mpi/tests/linked_mpi.rs` runs the same tests over a linked library.
 //!
 //! A job of this program exits with 0, or with the code in its argument.
 
@@ -7,20 +8,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{env, process};
 
-use neuroshard_train::collective::mpi::Mpi;
+use neuroshard_train::collective::mpi::{Mpi, MpiBinding};
 use neuroshard_train::collective::{
     BindPreference, Binding, Link, Oversubscription, StartOptions, bind, new_group,
 };
 
 use crate::{cases, link_cases};
 
-pub fn main() {
+pub fn main(mpi: MpiBinding) {
     let mode = env::var("NEUROSHARD_TEST_MODE").unwrap_or_else(|_| "cases".into());
     if mode == "start" {
-        return start();
+        return start(mpi);
     }
     let launched = ["OMPI_COMM_WORLD_SIZE", "PMI_SIZE"].iter().any(|name| env::var(name).is_ok());
-    let link = match Mpi::start() {
+    let link = match mpi.start() {
         Ok(link) => link,
         Err(error) if !launched && error.to_string().contains("no MPI library") => {
             println!("SKIPPED mpi: MPI is not tested, because it is not installed. {error}");
@@ -90,8 +91,8 @@ fn failure(link: &Arc<Mpi>) {
 }
 
 /// Starts in the same way as the program itself.
-fn start() {
-    let how = StartOptions { run_dir: env::temp_dir(), timeout: LONG };
+fn start(mpi: MpiBinding) {
+    let how = StartOptions { run_dir: env::temp_dir(), timeout: LONG, mpi };
     let job = match neuroshard_train::collective::start(&how) {
         Ok(job) => job,
         Err(error) => {

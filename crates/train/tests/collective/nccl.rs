@@ -15,7 +15,7 @@ use neuroshard_kernels::ops::Kernels;
 use neuroshard_kernels::tensor::DType;
 use neuroshard_train::collective;
 use neuroshard_train::collective::{
-    Communicator, DeviceCommunicator, DeviceTransport, Partition, PartitionedTensor, nccl,
+    Communicator, DeviceCommunicator, DeviceTransport, Partition, PartitionedTensor, mpi, nccl,
 };
 
 use crate::cases;
@@ -74,7 +74,8 @@ fn start(ranks: usize, gpus: usize) -> i32 {
 
 /// Runs all cases as one rank of a job.
 fn as_a_rank() {
-    let how = collective::StartOptions { run_dir: env::temp_dir(), timeout: LONG };
+    let how =
+        collective::StartOptions { run_dir: env::temp_dir(), timeout: LONG, mpi: mpi::LOADER };
     let job = collective::start(&how).unwrap_or_else(|error| {
         eprintln!("{error}");
         exit(3)

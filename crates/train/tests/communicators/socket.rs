@@ -221,8 +221,9 @@ fn rank_exit_is_detected_immediately() {
 #[ignore = "child-process: the tests below start it"]
 fn rank_as_a_process() {
     let Ok(mode) = env::var("NEUROSHARD_TEST_MODE") else { return };
+    let mpi = neuroshard_train::collective::mpi::LOADER;
     let how =
-        neuroshard_train::collective::StartOptions { run_dir: env::temp_dir(), timeout: LONG };
+        neuroshard_train::collective::StartOptions { run_dir: env::temp_dir(), timeout: LONG, mpi };
     let job = match neuroshard_train::collective::start(&how) {
         Ok(job) => job,
         Err(error) => {

@@ -1,4 +1,5 @@
-//! The calls of MPI that the owner thread makes. Tests replace the library by a fake.
+//! The calls of MPI that the owner thread makes. They are implemented by the run-time loader, by
+//! crates/mpi for a linked library, and by a fake for tests.
 
 use std::ffi::c_int;
 
@@ -10,7 +11,12 @@ pub trait Calls: Sized {
     /// An in-flight transfer.
     type Pending;
 
-    /// Loads the library and initializes it.
+    /// What a user does to get another library, as the end of a sentence.
+    const CHANGE_LIBRARY: &str;
+
+    /// The name of the library that [`Self::start`] would use. Does not start MPI.
+    fn probe() -> Result<String, MpiError>;
+    /// Initializes the library with `MPI_THREAD_FUNNELED` and `MPI_ERRORS_RETURN`.
     fn start() -> Result<Self, MpiError>;
     /// Its name, for logs: `Open MPI 4.1.4 (libmpi.so.40)`.
     fn describe(&self) -> String;
@@ -49,4 +55,11 @@ pub trait Calls: Sized {
     fn finalize(&self) -> Result<(), MpiError>;
     /// A function that aborts the job. Other threads may call it if the owner thread hangs.
     fn aborter(&self) -> Box<dyn Fn(c_int) + Send + Sync>;
+}
+
+/// `Open MPI v4.1.4` or `MPICH 4.0.2`, from the text of `MPI_Get_library_version`.
+pub fn library_name(version: &str) -> String {
+    let first = version.split(['\n', ',', '\0']).next().unwrap_or_default();
+    let words: Vec<_> = first.split_whitespace().filter(|w| !w.starts_with("Version")).collect();
+    words.join(" ")
 }

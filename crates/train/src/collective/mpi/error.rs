@@ -14,8 +14,8 @@ pub enum MpiError {
     Init(Box<Self>),
     #[error("MPI was already started in this process; it can start only once")]
     AlreadyStarted,
-    #[error("{0} does not support MPI_THREAD_FUNNELED (level {1})")]
-    ThreadLevel(String, c_int),
+    #[error("{0} does not support MPI_THREAD_FUNNELED")]
+    ThreadLevel(String),
     #[error("the library returned {0}")]
     Negative(c_int),
     #[error("the library does not report its largest tag")]
@@ -31,7 +31,7 @@ impl MpiError {
     }
 
     /// This error as the failure of a transfer or call.
-    pub fn during(self, what: impl Into<String>) -> Error {
+    pub(super) fn during(self, what: impl Into<String>) -> Error {
         Error::Transport { what: what.into(), cause: self.to_string() }
     }
 }

@@ -42,6 +42,12 @@ enum Pending {
 impl Calls for Fake {
     type Pending = Pending;
 
+    const CHANGE_LIBRARY: &str = "use a real library";
+
+    fn probe() -> Result<String, MpiError> {
+        Ok("fake".into())
+    }
+
     fn start() -> Result<Self, MpiError> {
         Err(MpiError::AlreadyStarted)
     }

@@ -9,7 +9,7 @@ use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_NOW};
 use neuroshard_kernels::backend::dynamic_library::{MissingSymbol, library_calls};
 
 use super::abi::{Abi, Constants, Handle};
-use super::calls::Calls;
+use super::calls::{Calls, library_name};
 use super::error::{MpiError, read_text};
 use crate::collective::launcher::{self, Launcher};
 
@@ -64,9 +64,12 @@ pub enum MpiLoadError {
         .0.join("\n  ")
     )]
     NotFound(Vec<String>),
-    #[error("{0} cannot be used: {1}; set {LIBRARY_VARIABLE} to another libmpi.so")]
+    #[error("{0} cannot be used: {1}. {LINK_INSTEAD}, or set {LIBRARY_VARIABLE} to another MPI")]
     Unusable(String, MissingSymbol),
-    #[error("{0} cannot be used: its ABI is unknown ({1}); set {LIBRARY_VARIABLE} to another")]
+    #[error(
+        "{0} cannot be used: the ABI of {1} is unknown. {LINK_INSTEAD}, or set {LIBRARY_VARIABLE} \
+         to another MPI"
+    )]
     UnknownAbi(String, String),
 }
 
@@ -78,11 +81,6 @@ pub struct Loaded {
 }
 
 impl Loaded {
-    /// The name of the library that [`Calls::start`] would use. Does not start MPI.
-    pub fn probe() -> Result<String, MpiError> {
-        Ok(Self::load()?.description)
-    }
-
     /// Loads the first library that exists. Does not initialize it.
     fn load() -> Result<Self, MpiLoadError> {
         let mut tried = Vec::new();
@@ -107,13 +105,13 @@ impl Loaded {
         let version = read_text(|text, len| unsafe { (api.version_text)(text, len) });
         let version = version.unwrap_or_else(|| "an unnamed MPI".into());
         let Some(abi) = Abi::detect(&library, &version) else {
-            return Err(MpiLoadError::UnknownAbi(name.into(), short(&version)));
+            return Err(MpiLoadError::UnknownAbi(name.into(), library_name(&version)));
         };
         let constants = abi.constants(&library).map_err(refuse)?;
         // An MPI library must not be unloaded, even after Finalize.
         let _: *mut c_void = library.into_raw();
         let file = Path::new(name).file_name().map_or(name.into(), |f| f.to_string_lossy());
-        let description = format!("{} ({file}, {abi})", short(&version));
+        let description = format!("{} ({file}, {abi})", library_name(&version));
         Ok(Self { api, constants, description })
     }
 
@@ -143,7 +141,7 @@ impl Loaded {
         })?;
         if level < want {
             let _ = Calls::finalize(self);
-            return Err(MpiError::ThreadLevel(self.description.clone(), level));
+            return Err(MpiError::ThreadLevel(self.description.clone()));
         }
         Ok(())
     }
@@ -151,6 +149,12 @@ impl Loaded {
 
 impl Calls for Loaded {
     type Pending = Handle;
+
+    const CHANGE_LIBRARY: &str = "set NEUROSHARD_MPI_LIB to the launcher's libmpi.so";
+
+    fn probe() -> Result<String, MpiError> {
+        Ok(Self::load()?.description)
+    }
 
     fn start() -> Result<Self, MpiError> {
         let loaded = Self::load()?;
@@ -267,12 +271,9 @@ fn candidates() -> Vec<String> {
     names.map(String::from).collect()
 }
 
-/// `Open MPI v4.1.4` or `MPICH 4.0.2`, from a text with several lines.
-fn short(version: &str) -> String {
-    let first = version.lines().next().unwrap_or_default().split(',').next().unwrap_or_default();
-    let words: Vec<_> = first.split_whitespace().filter(|w| !w.starts_with("Version")).collect();
-    words.join(" ")
-}
-
 /// Names the libmpi.so to use.
 const LIBRARY_VARIABLE: &str = "NEUROSHARD_MPI_LIB";
+/// The remedy for a library that cannot be loaded at run time.
+const LINK_INSTEAD: &str = "\
+    This MPI needs the cargo feature `mpi`: with its mpicc on the PATH, run \
+    `cargo install --locked --path . --features mpi` in NeuroShard's source directory";

@@ -1,5 +1,5 @@
-//! A [`Link`] over MPI. The program loads libmpi at run time: it needs no headers, and one program
-//! works with every known MPI.
+//! A [`Link`] over MPI. An [`MpiBinding`] supplies the library: the default, [`LOADER`], loads it
+//! at run time, and crates/mpi links it. Everything else is common to both.
 //!
 //! Only one thread calls MPI (owner.rs); this handle sends commands to it. Every return code is
 //! checked, and errors contain the library's message. A panic on any thread of the process aborts
@@ -25,7 +25,8 @@ use std::thread::{self, JoinHandle, ThreadId};
 use std::time::{Duration, Instant};
 use std::{env, fmt, process};
 
-use calls::Calls;
+pub use calls::{Calls, library_name};
+pub use error::MpiError;
 use library::Loaded;
 use owner::{Message, MpiCommand, Owner};
 
@@ -33,9 +34,37 @@ use super::request::LARGEST_TAG;
 use super::{Error, Link, Request};
 use crate::collective::{launcher, panics};
 
-/// The MPI library that a job would use here: name, version, file and family. Does not start MPI.
-pub fn probe() -> Result<String, Error> {
-    Loaded::probe().map_err(start_error)
+/// The binding that loads libmpi at run time. It needs no headers, and one program works with every
+/// MPI whose ABI it knows.
+pub const LOADER: MpiBinding = MpiBinding::new::<Loaded>(
+    "loaded at run time; only an MPI with an unknown ABI needs the cargo feature `mpi`",
+);
+
+/// A way to reach an MPI library.
+#[derive(Clone, Copy, Debug)]
+pub struct MpiBinding {
+    /// Where the library comes from, for `neuroshard doctor`.
+    pub description: &'static str,
+    probe: fn() -> Result<String, MpiError>,
+    start: fn() -> Result<Arc<Mpi>, Error>,
+}
+
+impl MpiBinding {
+    /// The binding that makes its calls through `C`.
+    pub const fn new<C: Calls>(description: &'static str) -> Self {
+        Self { description, probe: C::probe, start: Mpi::start::<C> }
+    }
+
+    /// The name and version of the library that a job would use here. Does not start MPI.
+    pub fn probe(&self) -> Result<String, MpiError> {
+        (self.probe)()
+    }
+
+    /// Starts MPI, which is possible once per process. Checks that MPI sees as many ranks as the
+    /// launcher started.
+    pub fn start(&self) -> Result<Arc<Mpi>, Error> {
+        (self.start)()
+    }
 }
 
 /// One rank's view of the world of an MPI job. MPI is finalized when the last handle is dropped. A
@@ -60,12 +89,10 @@ struct World {
 }
 
 impl Mpi {
-    /// Starts MPI, which is possible once per process. Checks that MPI sees as many ranks as the
-    /// launcher started.
-    pub fn start() -> Result<Arc<Self>, Error> {
+    fn start<C: Calls>() -> Result<Arc<Self>, Error> {
         let (jobs, queue) = channel();
         let (up, world) = sync_channel(1);
-        let body = move || match bring_up() {
+        let body = move || match bring_up::<C>() {
             Ok((world, owner)) => {
                 let _ = up.send(Ok(world));
                 run(owner, &queue);
@@ -168,13 +195,13 @@ impl fmt::Debug for Mpi {
 }
 
 /// On the owner thread: starts MPI and checks its world.
-fn bring_up() -> Result<(World, Owner<Loaded>), Error> {
-    let calls = Loaded::start().map_err(start_error)?;
+fn bring_up<C: Calls>() -> Result<(World, Owner<C>), Error> {
+    let calls = C::start().map_err(start_error)?;
     let rank = calls.rank().map_err(|e| start_error(format!("MPI_Comm_rank: {e}")))?;
     let size = calls.size().map_err(|e| start_error(format!("MPI_Comm_size: {e}")))?;
     let description = calls.describe();
     let aborter = calls.aborter();
-    if let Err(error) = check_size(&description, size).and_then(|()| check_tags(&calls)) {
+    if let Err(error) = check_size::<C>(&description, size).and_then(|()| check_tags(&calls)) {
         // Every rank of the job gets the same result, and finalizes MPI here.
         let _ = calls.finalize();
         return Err(error);
@@ -183,7 +210,7 @@ fn bring_up() -> Result<(World, Owner<Loaded>), Error> {
     Ok((World { rank, size, description, aborter }, owner))
 }
 
-fn run(owner: Owner<Loaded>, jobs: &Receiver<MpiCommand>) {
+fn run(owner: Owner<impl Calls>, jobs: &Receiver<MpiCommand>) {
     if let Err(error) = owner.run(jobs) {
         // The job is over, and no code waits for the end of this thread.
         tracing::warn!("{error}");
@@ -192,22 +219,23 @@ fn run(owner: Owner<Loaded>, jobs: &Receiver<MpiCommand>) {
 
 /// If the launcher belongs to another MPI family, MPI starts as many jobs with one rank each, and
 /// reports success. Only the size shows this.
-fn check_size(library: &str, size: usize) -> Result<(), Error> {
+fn check_size<C: Calls>(library: &str, size: usize) -> Result<(), Error> {
     match launcher::launched_process(&|name| env::var(name).ok()) {
         Some(place) if place.size != size => Err(start_error(format!(
             "{library} sees {size} rank{}, but the launcher started {} ({}={}): this library does \
              not belong to this launcher. Start with the mpirun of that library (under Slurm: \
-             another srun --mpi=…), or set NEUROSHARD_MPI_LIB to the launcher's libmpi.so",
+             another srun --mpi=…), or {}",
             if size == 1 { "" } else { "s" },
             place.size,
             place.variable,
-            place.size
+            place.size,
+            C::CHANGE_LIBRARY
         ))),
         _ => Ok(()),
     }
 }
 
-fn check_tags(calls: &Loaded) -> Result<(), Error> {
+fn check_tags(calls: &impl Calls) -> Result<(), Error> {
     // Goodbyes use one more tag.
     let largest = calls.largest_tag().map_err(start_error)?;
     if i64::from(largest) <= i64::from(LARGEST_TAG) {

@@ -1,14 +1,15 @@
 //! A non-blocking NCCL communicator. Every wait has a timeout; it is finalized on success and
 //! aborted only after a failure.
 
-use std::ffi::c_int;
-use std::fmt;
+use std::ffi::{c_int, c_void};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use std::{fmt, mem};
 
+use cudarc::nccl::sys::ncclDataType_t::ncclUint8;
+use cudarc::nccl::sys::{ncclComm_t, ncclConfig_t, ncclResult_t, ncclUniqueId};
 use neuroshard_kernels::backend::cuda::device::CudaDevice;
 
-use super::calls::{Comm, Config, IN_PROGRESS, Id, SUCCESS, UINT8};
 use super::error::Error;
 use super::library::{Library, pointer};
 use crate::collective::device::SendRecv;
@@ -23,16 +24,16 @@ pub(super) struct NcclCommunicator {
     timeout: Duration,
 }
 
-/// An `ncclComm_t`, used by one thread at a time.
-struct Handle(Comm);
+/// A communicator that one thread uses at a time.
+struct Handle(ncclComm_t);
 
 // SAFETY: NCCL lets any thread use a communicator, one at a time; the mutex ensures that.
 unsafe impl Send for Handle {}
 
 impl NcclCommunicator {
     /// Creates the unique id of a new communicator, on one rank for all.
-    pub fn new_id(library: &Library) -> Result<Id, Error> {
-        let mut id = Id([0; 128]);
+    pub fn new_id(library: &Library) -> Result<ncclUniqueId, Error> {
+        let mut id = ncclUniqueId { internal: [0; 128] };
         // SAFETY: the result is in scope.
         let rc = unsafe { (library.calls.get_unique_id)(&mut id) };
         library.check("ncclGetUniqueId", std::ptr::null_mut(), rc)?;
@@ -43,7 +44,7 @@ impl NcclCommunicator {
     pub fn start(
         library: &Library,
         device: Arc<dyn CudaDevice>,
-        id: Id,
+        id: ncclUniqueId,
         rank: usize,
         size: usize,
         max_ctas: Option<u16>,
@@ -54,9 +55,9 @@ impl NcclCommunicator {
         let rank = number(rank)?;
         let size = number(size)?;
         device.bind_thread().map_err(|error| Error::Device(error.to_string()))?;
-        let mut config = Config::non_blocking(max_ctas);
+        let mut config = non_blocking_config(max_ctas);
         let mut comm = std::ptr::null_mut();
-        // SAFETY: `config` is laid out as its size and version say, and NCCL copies it; the handle
+        // SAFETY: `config` is at least as large as its size says, and NCCL copies it; the handle
         // goes where this value keeps it.
         let rc = unsafe {
             (library.calls.comm_init_rank_config)(&mut comm, size, id, rank, &mut config)
@@ -90,16 +91,17 @@ impl NcclCommunicator {
             // `start` has checked that all ranks fit.
             let peer = exchange.peer as c_int;
             for span in &exchange.sends {
-                let at = pointer(span.at.0).cast_const();
+                let at = pointer::<c_void>(span.at.0).cast_const();
                 // SAFETY: the span is live device memory, which the caller keeps, unchanged, until
                 // the stream is past this; `comm` is alive and `stream` is of its device.
-                let rc = || unsafe { (calls.send)(at, span.bytes, UINT8, peer, comm, stream) };
+                let rc = || unsafe { (calls.send)(at, span.bytes, ncclUint8, peer, comm, stream) };
                 outcome = outcome.and_then(|()| self.nccl.check("ncclSend", comm, rc()));
             }
             for span in &exchange.receives {
                 let at = pointer(span.at.0);
                 // SAFETY: as above; nothing else accesses the receive buffer.
-                let rc = || unsafe { (calls.receive)(at, span.bytes, UINT8, peer, comm, stream) };
+                let rc =
+                    || unsafe { (calls.receive)(at, span.bytes, ncclUint8, peer, comm, stream) };
                 outcome = outcome.and_then(|()| self.nccl.check("ncclRecv", comm, rc()));
             }
         }
@@ -117,7 +119,7 @@ impl NcclCommunicator {
     /// Aborts the communicator and its operations in flight.
     pub fn abort(&self) {
         let mut handle = self.lock();
-        let comm = std::mem::replace(&mut handle.0, std::ptr::null_mut());
+        let comm = mem::replace(&mut handle.0, std::ptr::null_mut());
         if !comm.is_null() && self.device.bind_thread().is_ok() {
             // SAFETY: alive until here; it is not used again.
             let _ = unsafe { (self.nccl.calls.comm_abort)(comm) };
@@ -149,7 +151,7 @@ impl NcclCommunicator {
         let comm = handle.alive()?;
         let started = Instant::now();
         let mut pause = SHORTEST_PAUSE;
-        while self.poll_state(call, comm)? == IN_PROGRESS {
+        while self.poll_state(call, comm)? == ncclResult_t::ncclInProgress {
             let waited = started.elapsed();
             if waited > timeout {
                 return Err(Error::TimedOut { call, seconds: waited.as_secs_f64() });
@@ -161,8 +163,8 @@ impl NcclCommunicator {
     }
 
     /// Returns success or in-progress. An error is attributed to `call`.
-    fn poll_state(&self, call: &'static str, comm: Comm) -> Result<c_int, Error> {
-        let mut state = SUCCESS;
+    fn poll_state(&self, call: &'static str, comm: ncclComm_t) -> Result<ncclResult_t, Error> {
+        let mut state = ncclResult_t::ncclSuccess;
         // SAFETY: `comm` is alive, the result in scope.
         let rc = unsafe { (self.nccl.calls.comm_get_async_error)(comm, &mut state) };
         self.nccl.check("ncclCommGetAsyncError", comm, rc)?;
@@ -176,7 +178,7 @@ impl NcclCommunicator {
 }
 
 impl Handle {
-    fn alive(&self) -> Result<Comm, Error> {
+    fn alive(&self) -> Result<ncclComm_t, Error> {
         if self.0.is_null() {
             Err(Error::Ranks("the NCCL communicator has ended after a failure".into()))
         } else {
@@ -199,6 +201,29 @@ impl Drop for NcclCommunicator {
 impl fmt::Debug for NcclCommunicator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "NcclCommunicator({:?} on {})", self.nccl, self.device.describe())
+    }
+}
+
+/// The config of a non-blocking communicator, limited to `max_ctas` thread blocks if given.
+///
+/// NCCL reads `size` bytes and keeps its defaults for the rest. The size is that of version 2.18,
+/// because a later NCCL would take the padding at the end of the whole struct for a field.
+fn non_blocking_config(max_ctas: Option<u16>) -> ncclConfig_t {
+    /// `NCCL_CONFIG_UNDEF_INT`.
+    const UNDEFINED: c_int = c_int::MIN;
+    // SAFETY: all fields are integers or raw pointers, for which zero is valid.
+    let zeroed: ncclConfig_t = unsafe { mem::zeroed() };
+    ncclConfig_t {
+        size: mem::offset_of!(ncclConfig_t, commName),
+        magic: 0xcafe_beef,
+        version: 21_800,
+        blocking: 0,
+        cgaClusterSize: UNDEFINED,
+        minCTAs: UNDEFINED,
+        maxCTAs: max_ctas.map_or(UNDEFINED, c_int::from),
+        splitShare: UNDEFINED,
+        trafficClass: UNDEFINED,
+        ..zeroed
     }
 }
 

@@ -1,20 +1,32 @@
 //! NCCL errors.
 
-use neuroshard_kernels::backend::dynamic_library::LoadError;
-
-use super::library::{LIBRARY_VARIABLE, Version};
+use super::library::{FILE_NAME, OLDEST, Version};
 use crate::collective;
 use crate::collective::error::list;
 
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Error {
-    /// The library is missing or unusable.
-    #[error(transparent)]
-    Load(#[from] LoadError),
+    #[error(
+        "NCCL was not found ({cause}): install it and add its directory to LD_LIBRARY_PATH. If \
+         that directory has only {FILE_NAME}.2, run `ln -s {FILE_NAME}.2 {FILE_NAME}` in it"
+    )]
+    NotFound {
+        /// The dynamic loader's message.
+        cause: String,
+    },
+    #[error(
+        "{FILE_NAME} is NCCL {version}, but {OLDEST} or newer is needed; put the directory of a \
+         newer one first in LD_LIBRARY_PATH"
+    )]
+    TooOld { version: Version },
+    #[error(
+        "{FILE_NAME} lacks `{symbol}`; put the directory of another NCCL first in LD_LIBRARY_PATH"
+    )]
+    MissingSymbol { symbol: &'static str },
     /// The ranks have different NCCL versions.
     #[error(
         "rank {rank} has NCCL {theirs}, the first has {first}; give all ranks the same \
-         ({LIBRARY_VARIABLE})"
+         LD_LIBRARY_PATH"
     )]
     Versions {
         rank: usize,
@@ -28,7 +40,7 @@ pub enum Error {
     /// Several ranks share a GPU, which this NCCL version does not support.
     #[error(
         "ranks {} share GPU {bus_id}, and NCCL {have} cannot do that; start one rank for each GPU, \
-         or use NCCL 2.30 or newer ({LIBRARY_VARIABLE}), or parallel.device_link = \"host\"",
+         or use NCCL 2.30 or newer, or parallel.device_link = \"host\"",
         list(.ranks)
     )]
     SharedGpu {

@@ -1,13 +1,19 @@
-//! A fake NCCL for tests, with the same C functions.
+//! A fake NCCL for tests, with the same functions as cudarc's bindings.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::{c_char, c_int, c_void};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use cudarc::nccl::sys::ncclResult_t::{
+    ncclInProgress, ncclInvalidArgument, ncclRemoteError, ncclSuccess,
+};
+use cudarc::nccl::sys::{
+    cudaStream_t, ncclComm_t, ncclConfig_t, ncclDataType_t, ncclResult_t, ncclUniqueId,
+};
 use neuroshard_kernels::backend::cuda::device::{CudaDevice, DeviceAddress, Stream};
 
-use super::calls::{Calls, Comm, Config, IN_PROGRESS, Id, SUCCESS};
+use super::calls::Calls;
 use crate::collective::device::fake::FakeStream;
 
 /// The behavior of communicators that this thread creates from now on.
@@ -84,40 +90,41 @@ pub fn calls() -> Calls {
     }
 }
 
-unsafe extern "C" fn get_version(version: *mut c_int) -> c_int {
+unsafe fn get_version(version: *mut c_int) -> ncclResult_t {
     // SAFETY: the caller passes a valid output pointer.
     unsafe { *version = 23_003 };
-    SUCCESS
+    ncclSuccess
 }
 
-unsafe extern "C" fn get_unique_id(id: *mut Id) -> c_int {
+unsafe fn get_unique_id(id: *mut ncclUniqueId) -> ncclResult_t {
     let mut world = world("id");
-    let mut bytes = [0xee; 128];
+    let mut bytes = [0xee_u8; 128];
     bytes[..8].copy_from_slice(&world.next.to_ne_bytes());
     world.next += 1;
     // SAFETY: the caller passes a valid output pointer.
-    unsafe { *id = Id(bytes) };
-    SUCCESS
+    unsafe { *id = ncclUniqueId { internal: bytemuck::cast(bytes) } };
+    ncclSuccess
 }
 
-unsafe extern "C" fn comm_init_rank_config(
-    comm: *mut Comm,
+unsafe fn comm_init_rank_config(
+    comm: *mut ncclComm_t,
     size: c_int,
-    id: Id,
+    id: ncclUniqueId,
     rank: c_int,
-    config: *mut Config,
-) -> c_int {
+    config: *mut ncclConfig_t,
+) -> ncclResult_t {
     // SAFETY: the caller's config is valid for this call.
-    let fields = unsafe { (*config).fields() };
-    let id_is_whole = id.0[8..].iter().all(|byte| *byte == 0xee);
-    if (fields.0, fields.1, fields.2) != (48, 0xcafe_beef, 0)
+    let config = unsafe { *config };
+    let id: [u8; 128] = bytemuck::cast(id.internal);
+    let id_is_whole = id[8..].iter().all(|byte| *byte == 0xee);
+    if (config.size, config.magic, config.blocking) != (48, 0xcafe_beef, 0)
         || !(0..size).contains(&rank)
         || !id_is_whole
     {
-        return INVALID_ARGUMENT;
+        return ncclInvalidArgument;
     }
     let mut world = world("init");
-    let group = usize::from_ne_bytes(std::array::from_fn(|i| id.0[i]));
+    let group = usize::from_ne_bytes(std::array::from_fn(|i| id[i]));
     let number = world.next;
     world.next += 1;
     let behavior = BEHAVIOR.get();
@@ -127,13 +134,13 @@ unsafe extern "C" fn comm_init_rank_config(
         .insert(number, Member { group, rank, behavior, looks: 3, failed: false, receives });
     // SAFETY: the caller passes a valid output pointer.
     unsafe { *comm = std::ptr::without_provenance_mut(number) };
-    IN_PROGRESS
+    ncclInProgress
 }
 
-unsafe extern "C" fn comm_get_async_error(comm: Comm, state: *mut c_int) -> c_int {
+unsafe fn comm_get_async_error(comm: ncclComm_t, state: *mut ncclResult_t) -> ncclResult_t {
     let mut guard = WORLD.lock().unwrap_or_else(PoisonError::into_inner);
     let world = &mut *guard;
-    let Some(member) = world.members.get_mut(&comm.addr()) else { return INVALID_ARGUMENT };
+    let Some(member) = world.members.get_mut(&comm.addr()) else { return ncclInvalidArgument };
     while let Some((from, device, at, len)) = member.receives.front().copied() {
         let key = (member.group, from, member.rank);
         let Some(bytes) = world.messages.get_mut(&key).and_then(VecDeque::pop_front) else { break };
@@ -144,94 +151,95 @@ unsafe extern "C" fn comm_get_async_error(comm: Comm, state: *mut c_int) -> c_in
     let busy = member.looks > 0 || !member.receives.is_empty();
     member.looks =
         member.looks.saturating_sub(usize::from(member.behavior != FakeBehavior::NeverReady));
-    let now = if member.failed { REMOTE_ERROR } else { [SUCCESS, IN_PROGRESS][usize::from(busy)] };
+    let now = if member.failed {
+        ncclRemoteError
+    } else {
+        [ncclSuccess, ncclInProgress][usize::from(busy)]
+    };
     // SAFETY: the caller passes a valid output pointer.
     unsafe { *state = now };
-    SUCCESS
+    ncclSuccess
 }
 
-unsafe extern "C" fn comm_finalize(comm: Comm) -> c_int {
+unsafe fn comm_finalize(comm: ncclComm_t) -> ncclResult_t {
     let mut world = world("finalize");
-    let Some(member) = world.members.get_mut(&comm.addr()) else { return INVALID_ARGUMENT };
+    let Some(member) = world.members.get_mut(&comm.addr()) else { return ncclInvalidArgument };
     member.looks = 2;
     if member.behavior == FakeBehavior::FinalizeFails {
         member.failed = true;
     }
-    IN_PROGRESS
+    ncclInProgress
 }
 
-unsafe extern "C" fn comm_destroy(comm: Comm) -> c_int {
-    world("destroy").members.remove(&comm.addr()).map_or(INVALID_ARGUMENT, |_| SUCCESS)
+unsafe fn comm_destroy(comm: ncclComm_t) -> ncclResult_t {
+    world("destroy").members.remove(&comm.addr()).map_or(ncclInvalidArgument, |_| ncclSuccess)
 }
 
-unsafe extern "C" fn comm_abort(comm: Comm) -> c_int {
-    world("abort").members.remove(&comm.addr()).map_or(INVALID_ARGUMENT, |_| SUCCESS)
+unsafe fn comm_abort(comm: ncclComm_t) -> ncclResult_t {
+    world("abort").members.remove(&comm.addr()).map_or(ncclInvalidArgument, |_| ncclSuccess)
 }
 
-unsafe extern "C" fn get_error_string(code: c_int) -> *const c_char {
+unsafe fn get_error_string(code: ncclResult_t) -> *const c_char {
     let text = match code {
-        INVALID_ARGUMENT => c"invalid argument",
-        REMOTE_ERROR => c"remote process exited or there was a network error",
+        ncclInvalidArgument => c"invalid argument",
+        ncclRemoteError => c"remote process exited or there was a network error",
         _ => c"no error",
     };
     text.as_ptr()
 }
 
-unsafe extern "C" fn get_last_error(_: Comm) -> *const c_char {
+unsafe fn get_last_error(_: ncclComm_t) -> *const c_char {
     c"net.cc:12 the other end has closed\n".as_ptr()
 }
 
-unsafe extern "C" fn group_start() -> c_int {
+unsafe fn group_start() -> ncclResult_t {
     drop(world("start"));
-    SUCCESS
+    ncclSuccess
 }
 
-unsafe extern "C" fn group_end() -> c_int {
+unsafe fn group_end() -> ncclResult_t {
     drop(world("end"));
-    IN_PROGRESS
+    ncclInProgress
 }
 
-unsafe extern "C" fn send(
+unsafe fn send(
     at: *const c_void,
     len: usize,
-    kind: c_int,
+    kind: ncclDataType_t,
     peer: c_int,
-    comm: Comm,
-    stream: *mut c_void,
-) -> c_int {
+    comm: ncclComm_t,
+    stream: cudaStream_t,
+) -> ncclResult_t {
     let mut guard = world("send");
     let world = &mut *guard;
-    let Some(member) = world.members.get_mut(&comm.addr()) else { return INVALID_ARGUMENT };
-    if member.behavior == FakeBehavior::SendFails || kind != 1 {
-        return INVALID_ARGUMENT;
+    let Some(member) = world.members.get_mut(&comm.addr()) else { return ncclInvalidArgument };
+    if member.behavior == FakeBehavior::SendFails || kind != ncclDataType_t::ncclUint8 {
+        return ncclInvalidArgument;
     }
     member.failed |= member.behavior == FakeBehavior::FailsLater;
     let mut bytes = vec![0; len];
     world.devices[&stream.addr()].read(&mut bytes, DeviceAddress(at.addr() as u64)).unwrap();
     let key = (member.group, member.rank, peer);
     world.messages.entry(key).or_default().push_back(bytes);
-    SUCCESS
+    ncclSuccess
 }
 
-unsafe extern "C" fn receive(
+unsafe fn receive(
     at: *mut c_void,
     len: usize,
-    kind: c_int,
+    kind: ncclDataType_t,
     peer: c_int,
-    comm: Comm,
-    stream: *mut c_void,
-) -> c_int {
+    comm: ncclComm_t,
+    stream: cudaStream_t,
+) -> ncclResult_t {
     let mut world = world("receive");
-    let Some(member) = world.members.get_mut(&comm.addr()) else { return INVALID_ARGUMENT };
-    if kind != 1 {
-        return INVALID_ARGUMENT;
+    let Some(member) = world.members.get_mut(&comm.addr()) else { return ncclInvalidArgument };
+    if kind != ncclDataType_t::ncclUint8 {
+        return ncclInvalidArgument;
     }
     member.receives.push_back((peer, stream.addr(), at.addr(), len));
-    SUCCESS
+    ncclSuccess
 }
-
-const INVALID_ARGUMENT: c_int = 4;
-const REMOTE_ERROR: c_int = 6;
 
 /// A fake GPU whose memory starts with `bytes`, and whose stream this NCCL knows.
 pub fn fake_gpu(bytes: Vec<u8>, bus_id: &str) -> Arc<dyn CudaDevice> {

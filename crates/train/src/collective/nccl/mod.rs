@@ -1,11 +1,11 @@
 //! NCCL as a point-to-point transport between GPUs. It never reduces.
 //!
-//! The library is loaded at run time. The ranks share its unique id over their host communicator
+//! cudarc loads the library at run time. The ranks share its unique id over their host communicator
 //! (MPI, sockets, threads), so NCCL needs no rendezvous of its own. NCCL's reductions are not used,
 //! because their summation order is unspecified (docs/reference/arithmetic.md, section 15).
 //!
-//! **It has not run on a GPU yet.** Tests use a fake with NCCL's C interface. With the real library
-//! (2.30.3, no driver), only loading, the version, the unique id and the failure to initialize have
+//! **It has not run on a GPU yet.** Tests use a fake and a stand-in library. With the real library
+//! (2.32.3, no driver), only loading, the version, the unique id and the failure to initialize have
 //! been exercised.
 
 mod calls;
@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use communicator::NcclCommunicator;
+use cudarc::nccl::sys::ncclUniqueId;
 pub use error::Error;
 use gpu_location::GpuLocation;
 pub(crate) use library::Library;
@@ -62,10 +63,10 @@ fn link_with_loader(
     let max_ctas = agree_as(comm, name, gpu_location::max_ctas(&locations, &variable))?;
     let id = match comm.rank() {
         0 => NcclCommunicator::new_id(&library),
-        _ => Ok(calls::Id([0; 128])),
+        _ => Ok(ncclUniqueId { internal: [0; 128] }),
     };
     let mut id = agree_as(comm, name, id)?;
-    comm.broadcast(0, &mut id.0)?;
+    comm.broadcast(0, bytemuck::cast_slice_mut(&mut id.internal))?;
     let rank = comm.rank();
     let size = comm.size();
     let timeout = comm.timeout();

@@ -1,14 +1,13 @@
-//! The wrapper against a fake with the same C functions.
+//! The wrapper against a fake with the same functions as cudarc's bindings.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_kernels::backend::cuda::device::{CudaDevice, DeviceAddress};
-use neuroshard_kernels::backend::dynamic_library::LoadError;
 
 use super::communicator::NcclCommunicator;
 use super::fake::{BEHAVIOR, FakeBehavior, calls, fake_gpu, was_called};
-use super::library::{Library, Version};
+use super::library::Library;
 use super::{Error, link_with_loader};
 use crate::collective::device::{DeviceLink, DeviceRange, SendRecv};
 use crate::collective::{Communicator, thread_ranks};
@@ -16,7 +15,7 @@ use crate::collective::{Communicator, thread_ranks};
 type Connected = Result<Arc<dyn DeviceLink>, Error>;
 
 fn library() -> Result<Library, Error> {
-    Library::from_calls(calls(), "a stand-in".into())
+    Library::from_calls(calls())
 }
 
 fn span(at: u64, bytes: usize) -> DeviceRange {
@@ -130,10 +129,7 @@ fn load_failure_on_one_rank_reaches_all() {
                 let gpu = fake_gpu(vec![0; 16], &comm.rank().to_string());
                 let load = || match comm.rank() {
                     0 => library(),
-                    _ => {
-                        Err(LoadError::NotFound(&super::library::SPEC, vec!["nothing".into()])
-                            .into())
-                    }
+                    _ => Err(Error::NotFound { cause: "no such file".into() }),
                 };
                 let error =
                     link_with_loader(comm.as_ref(), &gpu, 10 + comm.rank(), load).unwrap_err();
@@ -157,18 +153,6 @@ fn shared_gpu_error_names_the_settings() {
     );
 }
 
-#[test]
-fn an_old_library_is_rejected() {
-    unsafe extern "C" fn old(version: *mut std::ffi::c_int) -> std::ffi::c_int {
-        // SAFETY: the caller passes a valid output pointer.
-        unsafe { *version = 21_701 };
-        0
-    }
-    let calls = super::calls::Calls { get_version: old, ..calls() };
-    let error = Library::from_calls(calls, "libnccl.so.2".into()).unwrap_err();
-    assert!(matches!(error, Error::Load(LoadError::TooOld(_, _, Version(2, 17, 1)))), "{error}");
-}
-
 /// If a real NCCL is installed, its symbols resolve and behave as expected.
 #[test]
 fn the_installed_library_responds() {
@@ -177,7 +161,7 @@ fn the_installed_library_responds() {
         Err(why) => return println!("SKIPPED nccl: the real library was not loaded. {why}"),
     };
     let id = NcclCommunicator::new_id(&library).unwrap();
-    assert!(id.0.iter().any(|byte| *byte != 0));
+    assert!(id.internal.iter().any(|byte| *byte != 0));
     // Without a GPU this fails with NCCL's message; with one it creates a single-rank group.
     let gpu = fake_gpu(vec![0; 64], "0");
     let started = NcclCommunicator::start(&library, gpu, id, 0, 1, None, Duration::from_secs(60));
