@@ -13,6 +13,7 @@ pub const CRATES: &[(&str, &[&str])] = &[
     ("data", &["base"]),
     ("diloco", &["base", "data", "kernels", "protocol", "train"]),
     ("kernels", &["base"]),
+    ("mpi", &["train"]),
     ("node", &["base", "data", "diloco", "kernels", "protocol", "serve", "train"]),
     ("protocol", &["base"]),
     ("serve", &["base", "data", "kernels", "train"]),
