@@ -165,7 +165,7 @@ fn the_mask_is_proven_trained_evaluated_and_audited() {
     let answer = |i| corpus.tokenizer().encode(&turns(i)[1]).unwrap().len() + 1;
     let counted = format!("loss mask    {} tokens", (0..60).map(answer).sum::<usize>());
     assert!(ok(&["data", "show", "chats"]).contains(&counted), "{counted}");
-    let root = format!("--root={}", corpus.manifest().root.unwrap());
+    let root = format!("--root={}", corpus.manifest().root);
     ok(&["data", "prove", "chats", "--sequence=0", "--seq-len=64", "--out=proof"]);
     assert!(ok(&["data", "check", "proof", &root, "--tokens"]).contains("\n(290) ("));
 

@@ -73,11 +73,11 @@ fn the_unit_of_privacy_is_one_chat() {
     assert!(said.contains("delta 2.5e-3") && said.contains("per-chat"), "{said}");
     train("cut", "train.seq_len=64").refused(1, &["each chat on its own", "--seq-len 64"]);
 
-    // As an older version wrote it.
+    // Without a separator, the chats of a sequence could not be told apart.
     let mut manifest = Manifest { separator: None, ..Manifest::load(&dir.join("sorted")).unwrap() };
-    manifest.root = manifest.compute_root();
+    manifest.root = manifest.compute_root().unwrap();
     fs::write(dir.join("sorted/manifest.json"), serde_json::to_vec(&manifest).unwrap()).unwrap();
-    train("old", "train.seq_len=128").refused(1, &["warning", "prepare them again"]);
+    train("joined", "train.seq_len=128").refused(1, &["separator: missing"]);
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn text_is_masked_on_request_and_the_root_covers_its_boundaries() {
     assert_eq!(check_proof(&proof).unwrap().tokens, tokens);
     // The first byte of the separator.
     proof[133] ^= 1;
-    assert_ne!(Some(check_proof(&proof).unwrap().root), corpus.manifest().root);
+    assert_ne!(check_proof(&proof).unwrap().root, corpus.manifest().root);
     run_in(dir, &train_args(&["run"], &["data.dir=masked", "train.steps=1"])).ok();
     ok(dir, "eval run");
 }

@@ -144,7 +144,7 @@ fn held_out_files_train_neither_model_nor_tokenizer() {
         let mut text = String::new();
         for index in 0..count {
             let proven = check_proof(&corpus.prove(subset, index, 8).unwrap()).unwrap();
-            assert_eq!(Some(proven.root), corpus.manifest().root);
+            assert_eq!(proven.root, corpus.manifest().root);
             text += &dataset.decode(&proven.tokens[..8]).unwrap();
         }
         for word in ["apple", "violet", "turnip"] {
@@ -166,11 +166,11 @@ fn held_out_files_train_neither_model_nor_tokenizer() {
     // boundaries.
     let mut moved = corpus.manifest().clone();
     moved.split.test_tokens -= 1;
-    assert_ne!(moved.compute_root(), moved.root);
+    assert_ne!(moved.compute_root().unwrap(), moved.root);
     assert_ne!(moved.dataset_hash(), dataset.hash());
     let mut renamed = corpus.manifest().clone();
-    renamed.inputs[2].origin.as_mut().unwrap().split = NamedSplit::Train;
-    assert_ne!(renamed.compute_root(), renamed.root);
+    renamed.inputs[2].origin.split = NamedSplit::Train;
+    assert_ne!(renamed.compute_root().unwrap(), renamed.root);
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn splits_are_recognized_by_whole_words_within_the_given_directory() {
     let options = Options { vocab_size: 257, block_tokens: Some(2), ..Options::default() };
     let found = |inputs: &[_], out| -> Vec<_> {
         let manifest = prepare(inputs, &temp.path().join(out), &options, &|_| {}).unwrap();
-        manifest.inputs.into_iter().map(|it| (it.name, it.origin.unwrap().split)).collect()
+        manifest.inputs.into_iter().map(|it| (it.name, it.origin.split)).collect()
     };
     let all = found(std::slice::from_ref(&root), "all");
     for (names, split) in splits.iter().zip(NamedSplit::ALL) {

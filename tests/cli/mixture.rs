@@ -53,7 +53,7 @@ fn every_source_has_its_share_its_epochs_and_its_proofs() {
         let corpus = dataset.sources()[source].dataset.corpus().unwrap();
         assert!(std::ptr::eq(corpus.tokenizer(), dataset.corpus().unwrap().tokenizer()));
         let proven = check_proof(&corpus.prove(Subset::Training, index, 16).unwrap()).unwrap();
-        assert_eq!((Some(proven.root), &proven.tokens[..16]), (corpus.manifest().root, inputs));
+        assert_eq!((proven.root, &proven.tokens[..16]), (corpus.manifest().root, inputs));
     }
 }
 

@@ -299,7 +299,7 @@ fn print_result(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(),
     let tokens = manifest.tokens;
     let bytes: u64 = manifest.inputs.iter().map(|i| i.bytes).sum();
     let mut kinds = BTreeMap::new();
-    for origin in manifest.inputs.iter().filter_map(|input| input.origin.as_ref()) {
+    for origin in manifest.inputs.iter().map(|input| &input.origin) {
         *kinds.entry(&origin.kind[..]).or_insert(0) += 1;
     }
     let by_kind: Vec<_> = kinds.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
@@ -311,7 +311,7 @@ fn print_result(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(),
     if manifest.split.validation_tokens + manifest.split.test_tokens > 0 {
         out.line("             (recognized by their names; --ignore-splits trains on them)")?;
     }
-    for filter in manifest.filters.iter().flatten().filter(|f| f.dropped > 0) {
+    for filter in manifest.filters.iter().filter(|f| f.dropped > 0) {
         out.line(format_args!("left out     {} ({})", filter.dropped, filter.name))?;
     }
     out.line(format_args!("vocabulary   {} tokens", manifest.vocab_size))?;
@@ -319,9 +319,7 @@ fn print_result(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(),
         out.line(format_args!("bytes/token  {:.3}", bytes as f64 / tokens.max(1) as f64))?;
     }
     out.line(format_args!("dataset      {}", manifest.dataset_hash()))?;
-    if let Some(root) = manifest.root {
-        out.line(format_args!("root         {root}"))?;
-    }
+    out.line(format_args!("root         {}", manifest.root))?;
     out.line(format_args!("written      {}", dir.display()))?;
     next_commands(out, &[("train on it", train_command(manifest, dir))])
 }
@@ -334,7 +332,7 @@ pub fn print_splits(manifest: &Manifest, out: &mut Stdout) -> Result<(), Failure
     ];
     for (split, tokens, purpose) in splits.into_iter().filter(|(_, tokens, _)| *tokens > 0) {
         let inputs = manifest.inputs.iter();
-        let own = inputs.filter(|it| it.origin.as_ref().is_some_and(|it| it.split == split));
+        let own = inputs.filter(|it| it.origin.split == split);
         let names: Vec<_> = own.map(|input| &input.name[..]).collect();
         let names = printable(&data::list_names(&names, names.len() as u64));
         out.line(format_args!("{split:<12} {tokens} tokens, {purpose}: {names}"))?;

@@ -39,9 +39,7 @@ pub fn prove(args: &ProveArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
         "proof        {} bytes, of which {tokens} are the sequence's tokens",
         proof.len()
     ))?;
-    if let Some(root) = manifest.root {
-        out.line(format_args!("root         {root}"))?;
-    }
+    out.line(format_args!("root         {}", manifest.root))?;
     Ok(CommandStatus::Done)
 }
 

@@ -16,9 +16,7 @@ pub struct Args {
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let manifest = Manifest::load(&args.dir)?;
     out.line(format_args!("version      {}", manifest.version))?;
-    if let Some(root) = manifest.root {
-        out.line(format_args!("root         {root}"))?;
-    }
+    out.line(format_args!("root         {}", manifest.root))?;
     if let Some(signed) = &manifest.signed {
         out.line(format_args!("signed by    {}", signed.signer))?;
     }
@@ -43,7 +41,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         ))?;
     }
     super::prepare::print_splits(&manifest, out)?;
-    for filter in manifest.filters.iter().flatten() {
+    for filter in &manifest.filters {
         out.line(format_args!(
             "left out     {} ({}, version {})",
             filter.dropped, filter.name, filter.version
@@ -76,7 +74,7 @@ pub(super) fn show_mask(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Re
 fn show_input(input: &InputEntry, out: &mut Stdout) -> Result<(), Failure> {
     out.line(format_args!("input        {:?} {} bytes", input.name, input.bytes))?;
     out.line(format_args!("  hash       {}", input.hash))?;
-    let Some(origin) = &input.origin else { return Ok(()) };
+    let origin = &input.origin;
     let field =
         if origin.field.is_empty() { String::new() } else { format!(" {:?}", origin.field) };
     out.line(format_args!("  read as    {}{field}, {} documents", origin.kind, origin.documents))?;

@@ -54,12 +54,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         manifest.shards.len(),
         bytes as f64 / 1e9 / seconds
     ))?;
-    match manifest.root {
-        Some(root) => out.line(format_args!("root         {root}"))?,
-        None => {
-            out.line("root         none: the dataset has format version 1; prepare the data again")?
-        }
-    }
+    out.line(format_args!("root         {}", manifest.root))?;
     if let Some(signed) = &manifest.signed {
         out.line(format_args!("signed by    {}", signed.signer))?;
     }

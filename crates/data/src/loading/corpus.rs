@@ -48,7 +48,6 @@ impl Corpus {
             corpus.shards.push(Shard::open_checked(&shard_path(dir, entry), &|header| {
                 header.tokens == entry.tokens
                     && header.token_bytes == manifest.token_bytes
-                    && header.version == manifest.version
                     && header.hash == entry.hash
             })?);
         }
@@ -59,13 +58,7 @@ impl Corpus {
     /// the tokens that are read are transferred. That machine verifies the tokens, because it reads
     /// the same ones.
     pub(crate) fn open_in(storage: &Storage, dir: &Path) -> Result<Self, DataError> {
-        let Storage::Remote(remote) = storage else {
-            let corpus = Self::open(dir)?;
-            if let Some(problem) = corpus.manifest.unseparated_chats() {
-                tracing::warn!("{}: {problem}", dir.display());
-            }
-            return Ok(corpus);
-        };
+        let Storage::Remote(remote) = storage else { return Self::open(dir) };
         let copy = ScratchDir::create().map_err(|it| DataError::read(&it.path)(it.source))?;
         let names = [Manifest::FILE, Manifest::TOKENIZER_FILE].into_iter();
         for name in names.chain(end_token::SETTINGS_FILES) {
@@ -223,9 +216,6 @@ impl Corpus {
     pub fn prove(&self, subset: Subset, index: u64, seq_len: u32) -> Result<Vec<u8>, DataError> {
         let fail =
             |reason: String| DataError::Manifest { path: self.dir.join(Manifest::FILE), reason };
-        if self.manifest.root.is_none() {
-            return Err(fail("version 1 has no root, which a proof needs".into()));
-        }
         let proof = proof::prove(self, subset, index, seq_len)?.ok_or_else(|| {
             let split = &self.split;
             let max = split.max_seq_len();

@@ -13,7 +13,7 @@ impl Dataset {
     /// The number of privacy units in the training data. The first call reads all chats.
     ///
     /// # Errors
-    /// If chats have no separator, or were packed for another `seq_len`.
+    /// If the chats were packed for another `seq_len`.
     pub fn num_privacy_units(&self, seq_len: usize) -> Result<u64, DataError> {
         let sequences = self.num_train_sequences(seq_len)?;
         let Some(corpus) = self.chats() else { return Ok(sequences) };
@@ -44,8 +44,7 @@ impl Dataset {
 impl Corpus {
     /// The number of chats up to the end of each training block.
     fn count_chats(&self, seq_len: usize) -> Result<&[u64], DataError> {
-        let unseparated = self.manifest().unseparated_chats().map(str::to_owned);
-        if let Some(problem) = unseparated.or_else(|| self.manifest().cut_chats(seq_len)) {
+        if let Some(problem) = self.manifest().cut_chats(seq_len) {
             let reason = format!("differential privacy needs each chat on its own, but {problem}");
             return Err(DataError::Input { path: self.dir().to_owned(), reason });
         }

@@ -261,26 +261,27 @@ fn manifest(
     let block_tokens = options.block_tokens.unwrap_or(default);
     let mut manifest = Manifest {
         version: Manifest::VERSION,
-        root: None,
+        root: Hash([0; 32]),
         signed: None,
         tokenizer: tokenizer.hash(),
         vocab_size: tokenizer.vocab_size(),
         token_bytes: 0,
         tokens,
-        documents: inputs.iter().filter_map(|i| i.origin.as_ref()).map(|o| o.documents).sum(),
+        documents: inputs.iter().map(|input| input.origin.documents).sum(),
         separator: separator.or(options.mask_documents.then(|| tokenizer.end_of_text())),
         split: SplitRule {
             validation_tokens,
             test_tokens,
             ..SplitRule::new(block_tokens, options.heldout_one_in, options.seed)
         },
-        filters: Some(filters),
+        filters,
         shards,
         inputs,
     };
     manifest.token_bytes = token_bytes(manifest.vocab_size, manifest.is_masked());
     manifest.split()?;
-    manifest.root = manifest.compute_root();
+    // Only a manifest without shards has no root, and its split would have failed.
+    manifest.root = manifest.compute_root().unwrap_or(manifest.root);
     if let Some(key) = key {
         manifest.sign(key);
     }
@@ -333,14 +334,14 @@ fn describe(
             name: input.name.clone(),
             bytes: found.file_bytes,
             hash: found.file_hash,
-            origin: Some(Origin {
+            origin: Origin {
                 kind: input.kind_name(&read_options),
                 field: input.field_name(&read_options),
                 documents: found.documents,
                 licence: stated.licence,
                 source: stated.source,
                 split: input.split,
-            }),
+            },
         });
         described.inputs.push(input);
         described.found.push(found);

@@ -79,7 +79,7 @@ impl ShardWriter {
             let hash = self.tree.root(&self.values).ok_or_else(missing)?;
             self.file.write_all(&self.group)?;
             self.file.write_all(self.values.as_flattened())?;
-            let header = ShardHeader { version: ShardHeader::VERSION, token_bytes, tokens, hash };
+            let header = ShardHeader { token_bytes, tokens, hash };
             let mut file = self.file.into_inner().map_err(io::IntoInnerError::into_error)?;
             io::Seek::rewind(&mut file)?;
             file.write_all(&header.bytes())?;

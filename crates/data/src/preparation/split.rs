@@ -50,8 +50,7 @@ impl SplitRule {
         Self { block_tokens, heldout_one_in, seed, validation_tokens: 0, test_tokens: 0 }
     }
 
-    /// What validation and test files add to the hashes: nothing if there are none, so that older
-    /// datasets keep theirs.
+    /// What validation and test files add to the hashes: nothing if there are none.
     pub(crate) fn file_split_bytes(&self) -> Vec<u8> {
         match [self.validation_tokens, self.test_tokens] {
             [0, 0] => Vec::new(),

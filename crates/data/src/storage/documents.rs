@@ -39,8 +39,7 @@ pub(crate) fn mark_documents(sequence: &mut [u32], separator: Option<u32>) {
     }
 }
 
-/// What a separator adds to hashes and proofs: nothing if there is none, so that older datasets
-/// keep theirs.
+/// What a separator adds to hashes and proofs: nothing if there is none.
 pub(crate) fn separator_bytes(separator: Option<u32>) -> Vec<u8> {
     separator.into_iter().flat_map(u32::to_le_bytes).collect()
 }

@@ -92,5 +92,5 @@ pub(crate) fn shard_leaf(start: u64, tokens: u64, hash: &Hash) -> Hash {
     merkle::hash_leaf(&record)
 }
 
-/// Version of the formula of the root, and of manifests that have a root.
+/// Version of the formula of the root.
 const VERSION: u32 = 2;

@@ -1,6 +1,4 @@
 //! `manifest.json` of a prepared dataset: its contents and their hashes.
-//!
-//! Version 2 adds a root hash over all contents. Version 1 datasets can still be opened.
 
 use std::path::{Path, PathBuf};
 
@@ -21,11 +19,10 @@ use crate::tokenization::tokenizer::MAX_VOCAB;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// Version of this format: 1 or 2.
+    /// [`Manifest::VERSION`].
     pub version: u32,
-    /// The root of the dataset, see [`Manifest::compute_root`]. `None` in version 1.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub root: Option<Hash>,
+    /// The root of the dataset, see [`Manifest::compute_root`].
+    pub root: Hash,
     /// The signature of the root. `None` if it is not signed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signed: Option<PeerSignature>,
@@ -44,9 +41,8 @@ pub struct Manifest {
     pub separator: Option<u32>,
     /// Which tokens are held out.
     pub split: SplitRule,
-    /// The rules that removed documents, in the order of their use. `None` in version 1.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub filters: Option<Vec<FilterEntry>>,
+    /// The rules that removed documents, in the order of their use.
+    pub filters: Vec<FilterEntry>,
     /// The shards, in the order of the tokens.
     pub shards: Vec<ShardEntry>,
     /// The inputs, in the order of the tokens.
@@ -65,7 +61,7 @@ pub struct ShardEntry {
 }
 
 impl Manifest {
-    /// The version that this program writes.
+    /// The version of this format.
     pub const VERSION: u32 = 2;
     /// The name of the manifest in its directory.
     pub const FILE: &str = "manifest.json";
@@ -92,10 +88,13 @@ impl Manifest {
             return Err(fail(format!("over {MAX_FILE_BYTES} bytes")));
         }
         // Check the version first: other versions have other fields.
-        let version: Version =
+        let Version { version } =
             serde_json::from_slice(bytes).map_err(|e| fail(format!("not a manifest: {e}")))?;
-        if !(1..=Self::VERSION).contains(&version.version) {
-            return Err(fail(format!("version {} is unknown to this program", version.version)));
+        if version != Self::VERSION {
+            return Err(fail(format!(
+                "version {version}, but this program reads version {}; prepare the data again",
+                Self::VERSION
+            )));
         }
         let manifest: Self = serde_json::from_slice(bytes).map_err(|e| fail(e.to_string()))?;
         manifest.check().map_err(|e| fail(e.to_string()))?;
@@ -111,13 +110,12 @@ impl Manifest {
 
     /// Whether the dataset consists of chats, which are packed into blocks and have a loss mask.
     pub fn is_masked(&self) -> bool {
-        self.inputs.iter().flat_map(|input| &input.origin).any(|it| it.kind.ends_with(CHAT_SUFFIX))
+        self.inputs.iter().any(|input| input.origin.kind.ends_with(CHAT_SUFFIX))
     }
 
     /// The problem for differential privacy and its remedy, if some chat became several documents.
     pub fn split_chats(&self) -> Option<&'static str> {
-        let mut filters = self.filters.iter().flatten();
-        filters.any(|filter| filter.name == super::provenance::SPLIT_CHATS).then_some(
+        self.filters.iter().any(|filter| filter.name == super::provenance::SPLIT_CHATS).then_some(
             "some chats were split into several examples, so epsilon would not cover a whole chat; \
              keep one answer per chat switched on, or use a template that keeps earlier turns",
         )
@@ -130,17 +128,9 @@ impl Manifest {
 
     /// The same in chats, for DP-SGD, whose batches have one chat in each sequence.
     pub fn fine_tuning_chats(&self) -> u64 {
-        let origins = self.inputs.iter().flat_map(|input| &input.origin);
+        let origins = self.inputs.iter().map(|input| &input.origin);
         let chats: u64 = origins.filter(|it| it.split.is_train()).map(|it| it.documents).sum();
         chats.saturating_mul(2)
-    }
-
-    /// The problem and its remedy, if it has chats without a separator.
-    pub(crate) fn unseparated_chats(&self) -> Option<&'static str> {
-        (self.is_masked() && self.separator.is_none()).then_some(
-            "an older version packed these chats without boundaries, so they attend to each \
-             other; prepare them again",
-        )
     }
 
     /// The problem and its remedy, if sequences of `seq_len` would split its chats.
@@ -167,11 +157,10 @@ impl Manifest {
 
     /// Returns an error if the root of the manifest of `dir` is not `root`.
     pub fn expect_root(&self, dir: &Path, root: &Hash) -> Result<(), DataError> {
-        let reason = match self.root {
-            Some(mine) if mine == *root => return Ok(()),
-            Some(mine) => format!("root = {mine}, not {root}: it is another dataset"),
-            None => "version 1 has no root to compare".into(),
-        };
+        if self.root == *root {
+            return Ok(());
+        }
+        let reason = format!("root = {}, not {root}: it is another dataset", self.root);
         Err(DataError::Manifest { path: dir.join(Self::FILE), reason })
     }
 
@@ -188,8 +177,7 @@ impl Manifest {
 
     /// Signs the root.
     pub fn sign(&mut self, key: &SigningKey) {
-        self.signed =
-            self.root.map(|r| PeerSignature::new(key, Domain::SignedDataset, r.as_bytes()));
+        self.signed = Some(PeerSignature::new(key, Domain::SignedDataset, self.root.as_bytes()));
     }
 
     /// The contents of the root besides the shards.
@@ -203,7 +191,7 @@ impl Manifest {
             split: self.split,
             separator: self.separator,
             shards: self.shards.len() as u64,
-            provenance: provenance_hash(self.filters.as_deref().unwrap_or(&[]), &self.inputs),
+            provenance: provenance_hash(&self.filters, &self.inputs),
         }
     }
 
@@ -244,7 +232,7 @@ impl Manifest {
 
     /// Returns the first inconsistency between the manifest's fields.
     fn check(&self) -> Result<(), InvalidField> {
-        let Self { vocab_size, tokens, .. } = *self;
+        let Self { vocab_size, tokens, root, .. } = *self;
         let count = self.shards.len();
         within("vocab_size", vocab_size as u64, MAX_VOCAB as u64)?;
         expect("token_bytes", self.token_bytes, token_bytes(vocab_size, self.is_masked()))?;
@@ -256,31 +244,14 @@ impl Manifest {
         // At most 2^20 terms, each at most 2^40.
         expect("tokens", tokens, self.shards.iter().map(|shard| shard.tokens).sum())?;
         self.split().map_err(InvalidField::Split)?;
-        if self.version == 1 { self.check_version_1() } else { self.check_version_2() }
-    }
-
-    fn check_version_1(&self) -> Result<(), InvalidField> {
-        let newer = self.inputs.iter().any(|i| i.origin.is_some());
-        if newer || self.root.is_some() || self.filters.is_some() || self.signed.is_some() {
-            return Err(InvalidField::NewerFields);
+        if self.is_masked() && self.separator.is_none() {
+            return Err(InvalidField::NoSeparator);
         }
-        expect("documents", self.documents, self.inputs.len() as u64)
-    }
-
-    fn check_version_2(&self) -> Result<(), InvalidField> {
-        let missing = |field: &str| InvalidField::Missing(field.into());
-        let filters = self.filters.as_ref().ok_or_else(|| missing("filters"))?;
-        if filters.len() > MAX_FILTERS {
-            return Err(InvalidField::Filters(filters.len()));
+        if self.filters.len() > MAX_FILTERS {
+            return Err(InvalidField::Filters(self.filters.len()));
         }
-        let mut sum = 0u64;
-        for (i, input) in self.inputs.iter().enumerate() {
-            let origin =
-                input.origin.as_ref().ok_or_else(|| missing(&format!("inputs[{i}].origin")))?;
-            sum = sum.saturating_add(origin.documents);
-        }
-        expect("documents", self.documents, sum)?;
-        let root = self.root.ok_or_else(|| missing("root"))?;
+        let documents = self.inputs.iter().map(|input| input.origin.documents);
+        expect("documents", self.documents, documents.fold(0, u64::saturating_add))?;
         if self.compute_root() != Some(root) {
             return Err(InvalidField::Root(root));
         }
@@ -298,14 +269,12 @@ impl Manifest {
 enum InvalidField {
     #[error("{field} = {value}: must be {expected}")]
     Value { field: String, value: String, expected: String },
-    #[error("{0}: missing")]
-    Missing(String),
+    #[error("separator: missing, although the inputs are chats")]
+    NoSeparator,
     #[error("{0} filters: must be at most {MAX_FILTERS}")]
     Filters(usize),
     #[error(transparent)]
     Split(DataError),
-    #[error("version = 1, with fields of version 2")]
-    NewerFields,
     #[error("root = {0} is not the root of the other fields: the manifest was modified")]
     Root(Hash),
     #[error("signed: {0} did not sign this root")]

@@ -45,7 +45,7 @@ pub struct InvalidProof(String);
 /// The largest proof in bytes: for the longest sequence, with four-byte tokens.
 pub const MAX_PROOF_BYTES: u64 = 80 << 20;
 
-/// Proves that a corpus of version 2 contains sequence `index` of `subset`, with `seq_len`
+/// Proves that a corpus contains sequence `index` of `subset`, with `seq_len`
 /// predictions. `None` if the sequence does not exist.
 pub(crate) fn prove(
     corpus: &Corpus,

@@ -16,9 +16,8 @@ pub struct InputEntry {
     pub bytes: u64,
     /// Hash of the file's bytes, domain `InputText`.
     pub hash: Hash,
-    /// How it was read, and its source. `None` in version 1, where every input is one text.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub origin: Option<Origin>,
+    /// How it was read, and its source.
+    pub origin: Origin,
 }
 
 /// How an input was read, and its source.
@@ -74,14 +73,13 @@ pub(crate) fn provenance_hash(filters: &[FilterEntry], inputs: &[InputEntry]) ->
     for InputEntry { name, bytes, hash, origin } in inputs {
         text(&mut hasher, name);
         hasher.update(&bytes.to_le_bytes()).update(hash.as_bytes());
-        if let Some(Origin { kind, field, documents, licence, source, .. }) = origin {
-            hasher.update(&documents.to_le_bytes());
-            for t in [kind, field, licence, source] {
-                text(&mut hasher, t);
-            }
+        let Origin { kind, field, documents, licence, source, .. } = origin;
+        hasher.update(&documents.to_le_bytes());
+        for t in [kind, field, licence, source] {
+            text(&mut hasher, t);
         }
     }
-    let splits = inputs.iter().filter_map(|input| Some(input.origin.as_ref()?.split));
+    let splits = inputs.iter().map(|input| input.origin.split);
     if splits.clone().any(|split| !split.is_train()) {
         hasher.update(&splits.map(|split| split as u8).collect::<Vec<_>>());
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! bytes  0..8   magic "NSTOKENS"
-//!        8..12  version, 2; in version 1 no tree follows the tokens
+//!        8..12  version, 2
 //!       12..16  bytes of a token, 2 or 4
 //!       16..24  number of tokens
 //!       24..56  hash of the tokens' bytes, domain `TokenShard`
@@ -74,9 +74,8 @@ impl Shard {
     }
 
     /// Copies the tokens from `start` on to `out`, after verifying their groups. A shard of up to 1
-    /// MiB, or of version 1, is verified completely on the first read. Changed bytes, a token of
-    /// `vocab_size` or more, and a range past the end are errors. Tokens keep their [`MASKED`]
-    /// flag.
+    /// MiB is verified completely on the first read. Changed bytes, a token of `vocab_size` or
+    /// more, and a range past the end are errors. Tokens keep their [`MASKED`] flag.
     pub fn read(&self, start: u64, out: &mut [u32], vocab_size: usize) -> Result<(), DataError> {
         let fail = |reason| DataError::Shard { path: self.path.clone(), bytes: None, reason };
         let end = start.checked_add(out.len() as u64).filter(|&end| end <= self.header.tokens);
@@ -135,18 +134,9 @@ struct Mapping {
     map: Mmap,
     header: ShardHeader,
     tree: ByteTree,
-    /// Set on the first read, once the values of the groups have matched the hash.
-    trusted: OnceLock<TrustedValues>,
-}
-
-/// What a mapping remembers of the values of its groups.
-#[derive(Debug)]
-enum TrustedValues {
-    /// Version 1, whose file has none.
-    All(Vec<[u8; 32]>),
-    /// A hash of every [`BLOCK_GROUPS`] values. That is 30 MB per TB of tokens; the values would
-    /// take 2 GB on every rank.
-    Digests(Vec<Hash>),
+    /// A hash of every [`BLOCK_GROUPS`] values, set on the first read once the values have matched
+    /// the shard's hash. That is 30 MB per TB of tokens; the values would take 2 GB on every rank.
+    digests: OnceLock<Vec<Hash>>,
 }
 
 impl Mapping {
@@ -188,7 +178,7 @@ impl Mapping {
             });
         }
         let tree = ByteTree::new(Domain::TokenShard);
-        Ok(Self { path: path.to_path_buf(), map, header, tree, trusted: OnceLock::new() })
+        Ok(Self { path: path.to_path_buf(), map, header, tree, digests: OnceLock::new() })
     }
 
     /// Copies the bytes `part` of the tokens, and verifies the copy.
@@ -218,10 +208,6 @@ impl Mapping {
         let len = self.payload_bytes();
         let values = self.computed_values()?;
         let whole = self.tree.root(&values) == Some(self.header.hash);
-        if self.header.version < 2 {
-            let payload = self.in_file(0..len);
-            return if whole { Ok(()) } else { Err(self.fail(Some(payload), CHANGED.into())) };
-        }
         let stored = self.stored_values(0..ByteTree::groups(len))?;
         match stored.iter().zip(&values).position(|(a, b)| a != b) {
             None if whole => Ok(()),
@@ -240,14 +226,11 @@ impl Mapping {
 
     /// A verified copy of the values of `groups`.
     fn group_values(&self, groups: Range<u64>) -> Result<Vec<[u8; 32]>, DataError> {
-        let trusted = match self.trusted.get() {
-            Some(trusted) => trusted,
-            None => self.check_values().map(|trusted| self.trusted.get_or_init(|| trusted))?,
+        let digests = match self.digests.get() {
+            Some(digests) => digests,
+            None => self.check_values().map(|digests| self.digests.get_or_init(|| digests))?,
         };
-        let digests = match trusted {
-            TrustedValues::All(values) => return Ok(copy_range(values, 0, &groups)),
-            TrustedValues::Digests(digests) => &digests[(groups.start / BLOCK_GROUPS) as usize..],
-        };
+        let digests = &digests[(groups.start / BLOCK_GROUPS) as usize..];
         let blocks = round_out(&groups, BLOCK_GROUPS, ByteTree::groups(self.payload_bytes()));
         let values = self.stored_values(blocks.clone())?;
         if !digests.starts_with(&block_digests(&values)) {
@@ -256,25 +239,18 @@ impl Mapping {
         Ok(copy_range(&values, blocks.start, &groups))
     }
 
-    /// Checks the values of all groups against the hash.
-    fn check_values(&self) -> Result<TrustedValues, DataError> {
+    /// Checks the values of all groups against the hash, and returns their digests.
+    fn check_values(&self) -> Result<Vec<Hash>, DataError> {
         let len = self.payload_bytes();
-        let is_stored = self.header.version >= 2;
-        let values = match is_stored {
-            true => self.stored_values(0..ByteTree::groups(len))?,
-            false => self.computed_values()?,
-        };
+        let values = self.stored_values(0..ByteTree::groups(len))?;
         if self.tree.root(&values) != Some(self.header.hash) {
             return Err(self.locate_damage());
-        }
-        if !is_stored {
-            return Ok(TrustedValues::All(values));
         }
         // Hashing one block takes less time than the normal variation of a step.
         if len <= BLOCK_GROUPS * GROUP_BYTES {
             self.check_groups(0, self.load(0..len)?, &values)?;
         }
-        Ok(TrustedValues::Digests(block_digests(&values)))
+        Ok(block_digests(&values))
     }
 
     /// Compares the `bytes` of the groups from `first` on with their `values`.

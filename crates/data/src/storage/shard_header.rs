@@ -5,8 +5,6 @@ use neuroshard_base::crypto::{ByteTree, Hash};
 /// The contents of the header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ShardHeader {
-    /// The version: 1, or 2 where the values of the groups follow the tokens.
-    pub version: u32,
     /// Bytes per token: 2 or 4.
     pub token_bytes: u32,
     pub tokens: u64,
@@ -20,7 +18,7 @@ pub(crate) enum HeaderError {
     Truncated,
     #[error("not a token shard")]
     Magic,
-    #[error("version {0} is unknown to this program")]
+    #[error("version {0}, but this program reads version {VERSION}; prepare the data again")]
     Version(u32),
     #[error("corrupt: tokens of {0} bytes")]
     TokenBytes(u32),
@@ -33,8 +31,6 @@ impl ShardHeader {
     pub const BYTES: usize = 64;
     /// The byte range of the hash.
     pub const HASH_RANGE: std::ops::Range<u64> = 24..56;
-    /// The version that this program writes.
-    pub const VERSION: u32 = 2;
 
     /// Parses the header of a file.
     pub fn parse(file: &[u8]) -> Result<Self, HeaderError> {
@@ -46,7 +42,7 @@ impl ShardHeader {
             return Err(HeaderError::Magic);
         }
         let version = word(8);
-        if !(1..=Self::VERSION).contains(&version) {
+        if version != VERSION {
             return Err(HeaderError::Version(version));
         }
         let token_bytes = word(12);
@@ -59,13 +55,13 @@ impl ShardHeader {
         let tokens = u64::from(word(20)) << 32 | u64::from(word(16));
         let mut hash = Hash([0; 32]);
         hash.0.copy_from_slice(&header[24..56]);
-        Ok(Self { version, token_bytes, tokens, hash })
+        Ok(Self { token_bytes, tokens, hash })
     }
 
     pub fn bytes(&self) -> [u8; Self::BYTES] {
         let mut out = [0; Self::BYTES];
         out[..8].copy_from_slice(MAGIC);
-        out[8..12].copy_from_slice(&self.version.to_le_bytes());
+        out[8..12].copy_from_slice(&VERSION.to_le_bytes());
         out[12..16].copy_from_slice(&self.token_bytes.to_le_bytes());
         out[16..24].copy_from_slice(&self.tokens.to_le_bytes());
         out[24..56].copy_from_slice(&self.hash.0);
@@ -80,9 +76,10 @@ impl ShardHeader {
     /// Length of a file with this header. `None` if it is too large for a file.
     pub fn file_bytes(&self) -> Option<u64> {
         let payload = self.payload_bytes()?;
-        let values = if self.version >= 2 { 32 * ByteTree::groups(payload) } else { 0 };
+        let values = 32 * ByteTree::groups(payload);
         payload.checked_add(values)?.checked_add(Self::BYTES as u64)
     }
 }
 
 const MAGIC: &[u8; 8] = b"NSTOKENS";
+const VERSION: u32 = 2;

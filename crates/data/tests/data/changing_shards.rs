@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_data::{Config, Dataset, Loader, Manifest, Subset, verify_tokens};
 
-use crate::integrity::{downgrade, prepared};
+use crate::integrity::prepared;
 
 const HEADER_BYTES: usize = 64;
 const SEED: u64 = 1;
@@ -36,27 +36,22 @@ fn replace(path: &Path, bytes: &[u8]) {
 
 #[test]
 fn tokens_overwritten_after_their_first_read_are_rejected() {
-    for version in [1, 2] {
-        let (_temp, dir) = prepared();
-        if version == 1 {
-            downgrade(&dir);
-        }
-        let loader = loader(&dir);
-        let files = shard_files(&loader);
-        let (path, original) = &files[0];
-        let read = || {
-            let mut tokens = [0; 8];
-            loader.corpora()[0].shards()[0].read(0, &mut tokens, 300).map(|()| tokens)
-        };
-        let expected = read().unwrap();
-        // The second is the body of another shard, whose tokens match its group values.
-        for bytes in [&[0; 16], &files[1].1[HEADER_BYTES..]] {
-            overwrite(path, HEADER_BYTES, bytes);
-            let error = read().unwrap_err().to_string();
-            assert!(error.contains("shard-000000.tokens"), "{error}");
-            replace(path, original);
-            assert_eq!(read().unwrap(), expected);
-        }
+    let (_temp, dir) = prepared();
+    let loader = loader(&dir);
+    let files = shard_files(&loader);
+    let (path, original) = &files[0];
+    let read = || {
+        let mut tokens = [0; 8];
+        loader.corpora()[0].shards()[0].read(0, &mut tokens, 300).map(|()| tokens)
+    };
+    let expected = read().unwrap();
+    // The second is the body of another shard, whose tokens match its group values.
+    for bytes in [&[0; 16], &files[1].1[HEADER_BYTES..]] {
+        overwrite(path, HEADER_BYTES, bytes);
+        let error = read().unwrap_err().to_string();
+        assert!(error.contains("shard-000000.tokens"), "{error}");
+        replace(path, original);
+        assert_eq!(read().unwrap(), expected);
     }
 }
 

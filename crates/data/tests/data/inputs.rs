@@ -212,7 +212,7 @@ fn duplicate_and_empty_documents_are_skipped_and_counted() {
         }
     }
     assert!(empty > 3 && copies > 30);
-    let filters = base.manifest.filters.as_ref().unwrap();
+    let filters = &base.manifest.filters;
     let counts: Vec<_> = filters.iter().map(|f| (&f.name[..], f.version, f.dropped)).collect();
     assert_eq!(counts, [("empty", 1, empty), ("exact-duplicate", 1, copies)]);
     assert_eq!(base.manifest.documents, distinct.len() as u64);
@@ -231,7 +231,7 @@ fn duplicate_and_empty_documents_are_skipped_and_counted() {
     fs::copy(base.path("a.jsonl"), base.path("b.jsonl")).unwrap();
     let both = base.prepare(&["a.jsonl", "b.jsonl"], "both").unwrap();
     assert_eq!(both.shards, base.manifest.shards);
-    assert_eq!(both.inputs[1].origin.as_ref().unwrap().documents, 0);
+    assert_eq!(both.inputs[1].origin.documents, 0);
 }
 
 #[test]
@@ -247,7 +247,7 @@ fn output_is_independent_of_thread_count() {
     let root = |threads: usize| {
         let pool = rayon::ThreadPoolBuilder::new().num_threads(threads).build().unwrap();
         let out = base.path(&format!("threads-{threads}"));
-        pool.install(|| prepare(&inputs, &out, &options(None), &|_| {})).unwrap().root.unwrap()
+        pool.install(|| prepare(&inputs, &out, &options(None), &|_| {})).unwrap().root
     };
     let roots: Vec<Hash> = [1, 2, 3, 8].map(root).to_vec();
     assert!(roots.windows(2).all(|pair| pair[0] == pair[1]), "{roots:?}");
@@ -366,7 +366,7 @@ fn non_data_files_are_skipped_and_listed() {
     for words in ["in/README", "get.py", "a.pdf", "metadata of the dataset", "pdftotext"] {
         assert!(said.contains(words), "no `{words}` in: {said}");
     }
-    let filter = manifest.filters.unwrap().pop().unwrap();
+    let filter = manifest.filters.last().unwrap();
     assert_eq!(filter.dropped, 3);
     assert!(filter.name.contains("in/README"), "{}", filter.name);
     let error = base.prepare_dir(&[("a.pdf", b"%PDF-1.4"), ("b.txt", b"")]).unwrap_err();
@@ -382,7 +382,7 @@ fn malformed_records_are_counted_up_to_a_limit() {
     let mixed = [&b"{\"score\": NaN, \"text\": \"\"}\n"[..], &good, bad].concat();
     let (manifest, said) = base.prepare_dir(&[("a.jsonl", &mixed)]).unwrap();
     assert_eq!(manifest.shards, base.manifest.shards);
-    let filter = &manifest.filters.as_ref().unwrap()[2];
+    let filter = &manifest.filters[2];
     assert_eq!((filter.version, filter.dropped), (1, 4));
     assert!(filter.name.starts_with("unreadable: in/a.jsonl, line 602, in/a"), "{}", filter.name);
     for words in
@@ -437,7 +437,7 @@ fn records_before_corruption_are_usable() {
         }
         let manifest = run("1").unwrap();
         assert_eq!(manifest.documents, base.manifest.documents + 1);
-        assert_eq!(manifest.filters.unwrap()[2].dropped, 1);
+        assert_eq!(manifest.filters[2].dropped, 1);
     }
     // Alone, the file gives the records before the damage.
     let options = Options { max_bad_records: MaxBadRecords::Count(1), ..options(base.tokenizer()) };
@@ -606,7 +606,7 @@ fn attributions_and_signatures_are_in_the_manifest() {
     options.sign = Some(base.path("key"));
     let out = base.path("signed");
     let manifest = prepare(&[base.path("a.jsonl")], &out, &options, &|_| {}).unwrap();
-    let origin = manifest.inputs[0].origin.as_ref().unwrap();
+    let origin = &manifest.inputs[0].origin;
     assert_eq!((&origin.licence[..], &origin.source[..]), ("CC0-1.0", "made up"));
     assert_ne!(manifest.root, base.manifest.root);
     assert_eq!(manifest.dataset_hash(), base.manifest.dataset_hash());
@@ -624,8 +624,8 @@ fn attributions_and_signatures_are_in_the_manifest() {
     let error = Manifest::load(&out).unwrap_err().to_string();
     assert!(error.contains("did not sign"), "{error}");
     let mut forged = manifest;
-    forged.inputs[0].origin.as_mut().unwrap().licence = "MIT".into();
-    forged.root = forged.compute_root();
+    forged.inputs[0].origin.licence = "MIT".into();
+    forged.root = forged.compute_root().unwrap();
     fs::write(&file, serde_json::to_vec(&forged).unwrap()).unwrap();
     assert!(Manifest::load(&out).unwrap_err().to_string().contains("did not sign"));
 }

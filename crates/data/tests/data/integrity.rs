@@ -1,4 +1,4 @@
-//! Dataset integrity: roots, detection of corruption, and version 1 directories.
+//! Dataset integrity: roots, and detection of corruption.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -102,52 +102,20 @@ fn every_flipped_bit_is_found_and_located() {
     }
 }
 
-/// Converts a dataset to version 1, as earlier releases wrote it.
-pub(crate) fn downgrade(dir: &Path) {
-    let path = dir.join(Manifest::FILE);
-    let mut json: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-    json["version"] = 1.into();
-    let fields = json.as_object_mut().unwrap();
-    fields.remove("root");
-    fields.remove("filters");
-    for input in json["inputs"].as_array_mut().unwrap() {
-        input.as_object_mut().unwrap().remove("origin");
-    }
-    for shard in json["shards"].as_array().unwrap() {
-        let path = dir.join(shard["file"].as_str().unwrap());
-        let mut bytes = fs::read(&path).unwrap();
-        bytes[8] = 1;
-        let tokens = shard["tokens"].as_u64().unwrap();
-        bytes.truncate(64 + 2 * tokens as usize);
-        fs::write(&path, bytes).unwrap();
-    }
-    fs::write(&path, serde_json::to_vec(&json).unwrap()).unwrap();
-}
-
 #[test]
-fn version_1_datasets_give_the_same_sequences() {
+fn a_manifest_or_shard_of_another_version_is_refused() {
     let (_dir, out) = prepared();
-    let open = || {
-        let config = Config { dir: Some(out.clone()), ..Config::default() };
-        Dataset::open(&config, 0).unwrap()
-    };
-    let new = open();
-    let before: Vec<_> = (0..50).map(|i| new.train_sequence(i, 100).unwrap()).collect();
-    downgrade(&out);
-    verify(&out).unwrap();
-    let old = open();
-    assert_eq!(old.hash(), new.hash());
-    let after: Vec<_> = (0..50).map(|i| old.train_sequence(i, 100).unwrap()).collect();
-    assert_eq!(before, after);
-
-    let shard = out.join("shard-000001.tokens");
+    let refusal = "version 1, but this program reads version 2; prepare the data again";
+    let shard = out.join("shard-000000.tokens");
     let mut bytes = fs::read(&shard).unwrap();
-    bytes[1000] ^= 4;
-    fs::write(&shard, &bytes).unwrap();
-    let (named, bytes) = located(&verify(&out).unwrap_err());
-    assert_eq!((named, bytes.unwrap().start), (shard, 64));
-    let error = (0..200).find_map(|i| open().train_sequence(i, 100).err()).unwrap();
-    assert!(error.to_string().contains("shard-000001.tokens"), "{error}");
+    bytes[8] = 1;
+    fs::write(&shard, bytes).unwrap();
+    let error = verify(&out).unwrap_err().to_string();
+    assert!(error.contains("shard-000000.tokens") && error.contains(refusal), "{error}");
+
+    fs::write(out.join(Manifest::FILE), r#"{"version": 1}"#).unwrap();
+    let error = verify(&out).unwrap_err().to_string();
+    assert!(error.contains(Manifest::FILE) && error.contains(refusal), "{error}");
 }
 
 #[test]
@@ -199,13 +167,13 @@ fn loader_detects_corruption_on_first_access() {
 fn root_identifies_the_dataset() {
     let (_dir, out) = prepared();
     let manifest = Manifest::load(&out).unwrap();
-    let root = manifest.root.unwrap();
+    let root = manifest.root;
     manifest.expect_root(&out, &root).unwrap();
     let other = neuroshard_base::crypto::Hash([7; 32]);
     let error = manifest.expect_root(&out, &other).unwrap_err().to_string();
     assert!(error.contains("another dataset"), "{error}");
     let (_dir, again) = prepared();
-    assert_eq!(Manifest::load(&again).unwrap().root, Some(root));
+    assert_eq!(Manifest::load(&again).unwrap().root, root);
 }
 
 /// Sequences at the ends of the dataset and across shards have valid proofs.
@@ -215,7 +183,7 @@ fn sequence_proofs_verify_against_the_root() {
     let corpus = Corpus::open(&out).unwrap();
     let config = Config { dir: Some(out), ..Config::default() };
     let dataset = Dataset::open(&config, 0).unwrap();
-    let root = corpus.manifest().root.unwrap();
+    let root = corpus.manifest().root;
     for seq_len in [1, 100, 512] {
         let count = dataset.num_train_sequences(seq_len).unwrap();
         let mut indices: Vec<_> = (0..count).step_by(count as usize / 40).collect();
@@ -258,7 +226,7 @@ fn proofs_of_sequences_spanning_shards_verify() {
     let dataset = Dataset::open(&config, 0).unwrap();
     let proof = corpus.prove(Subset::Training, 1, 4000).unwrap();
     let proven = check_proof(&proof).unwrap();
-    assert_eq!(Some(proven.root), corpus.manifest().root);
+    assert_eq!(proven.root, corpus.manifest().root);
     assert_eq!(proven.tokens, dataset.train_sequence(1, 4000).unwrap());
 }
 
@@ -267,7 +235,7 @@ fn proofs_of_sequences_spanning_shards_verify() {
 fn hostile_proofs_are_rejected() {
     let (_dir, out) = prepared();
     let corpus = Corpus::open(&out).unwrap();
-    let root = corpus.manifest().root.unwrap();
+    let root = corpus.manifest().root;
     let good = corpus.prove(Subset::Training, 70, 512).unwrap();
     let holds = |proof: &[u8]| check_proof(proof).is_ok_and(|proven| proven.root == root);
     assert!(holds(&good));
@@ -347,7 +315,7 @@ fn golden_manifest() -> Manifest {
     let hash = Hash(std::array::from_fn(|i| i as u8));
     Manifest {
         version: 2,
-        root: None,
+        root: Hash([0; 32]),
         signed: None,
         tokenizer: Hash([9; 32]),
         vocab_size: 300,
@@ -356,14 +324,9 @@ fn golden_manifest() -> Manifest {
         documents: 12,
         separator: None,
         split: SplitRule::new(2049, 4, 7),
-        filters: Some(vec![FilterEntry { name: "exact-duplicate".into(), version: 1, dropped: 3 }]),
+        filters: vec![FilterEntry { name: "exact-duplicate".into(), version: 1, dropped: 3 }],
         shards: shards.to_vec(),
-        inputs: vec![InputEntry {
-            name: "a/b.jsonl".into(),
-            bytes: 77,
-            hash,
-            origin: Some(origin),
-        }],
+        inputs: vec![InputEntry { name: "a/b.jsonl".into(), bytes: 77, hash, origin }],
     }
 }
 
@@ -450,10 +413,10 @@ proptest! {
         });
         let mut edited = MANIFEST.clone();
         edited.inputs[0].name = name;
-        let origin = edited.inputs[0].origin.as_mut().unwrap();
+        let origin = &mut edited.inputs[0].origin;
         origin.licence = licence;
         origin.source = source;
-        prop_assert_eq!(edited.compute_root() == MANIFEST.root, edited.inputs == MANIFEST.inputs);
+        prop_assert_eq!(edited.compute_root() == Some(MANIFEST.root), edited.inputs == MANIFEST.inputs);
     }
 
     /// Arbitrary bytes, with or without a proof prefix, are rejected without a panic.

@@ -70,7 +70,7 @@ pub fn chat_tokens(path: &Path) -> Outcome {
     let hash = tree.root(&values).ok_or("no root")?;
     let header = borsh::to_vec(&(*b"NSTOKENS", 2u32, 4u32, tokens, hash, 0u64))?;
     let mut manifest = Manifest { tokens, token_bytes: 4, separator: Some(0), ..MANIFEST.clone() };
-    manifest.inputs[0].origin.as_mut().unwrap().kind = "jsonl+chat".into();
+    manifest.inputs[0].origin.kind = "jsonl+chat".into();
     let shard = &mut manifest.shards[0];
     shard.tokens = tokens;
     shard.hash = hash;
@@ -80,7 +80,7 @@ pub fn chat_tokens(path: &Path) -> Outcome {
 }
 
 fn save_with_root(mut manifest: Manifest, dir: &Path) -> Outcome {
-    manifest.root = manifest.root.and(manifest.compute_root());
+    manifest.root = manifest.compute_root().ok_or("no shards")?;
     Ok(fs::write(dir.join(Manifest::FILE), serde_json::to_vec(&manifest)?)?)
 }
 
