@@ -19,13 +19,13 @@ impl RunConfig {
     }
 
     /// Locates the inputs of a run that is now in `dir`: at their original paths, or moved along
-    /// with the run. Older versions may have saved paths relative to their working directory.
+    /// with the run.
     pub fn find_inputs(&mut self, dir: &Path) {
         let then = self.run.dir.clone();
         let now = absolute(dir);
         for path in self.input_paths() {
-            if let Some(found) =
-                candidates(path, &then, &now).into_iter().find(|p| files::exists(p))
+            if !files::exists(path)
+                && let Some(found) = moved(path, &then, &now).filter(|it| files::exists(it))
             {
                 *path = found;
             }
@@ -41,19 +41,7 @@ impl RunConfig {
     }
 }
 
-/// Candidates for `path`, most likely first, for a run that moved from `then` to `now`.
-fn candidates(path: &Path, then: &Path, now: &Path) -> Vec<PathBuf> {
-    if path.is_absolute() {
-        return [Some(path.to_owned()), moved(path, then, now)].into_iter().flatten().collect();
-    }
-    // The original working directory, if the run's path was relative too; otherwise an ancestor of
-    // the run.
-    let started = now.ancestors().find(|base| then.is_relative() && base.join(then) == *now);
-    let around = now.ancestors().skip(1).map(|base| base.join(path));
-    started.map(|base| base.join(path)).into_iter().chain([absolute(path)]).chain(around).collect()
-}
-
-/// Rebases the relative `path` from `then` to `now`.
+/// Where `path` is if it has moved along with a run, from `then` to `now`.
 fn moved(path: &Path, then: &Path, now: &Path) -> Option<PathBuf> {
     let common = path.components().zip(then.components()).take_while(|(a, b)| a == b).count();
     let up = then.components().count().checked_sub(common)?;
@@ -73,19 +61,11 @@ fn absolute(path: &Path) -> PathBuf {
 mod tests {
     use super::*;
 
-    fn found(path: &str, then: &str, now: &str) -> Vec<String> {
-        let found = candidates(Path::new(path), Path::new(then), Path::new(now));
-        found.iter().map(|path| path.display().to_string()).collect()
-    }
-
     #[test]
     fn inputs_move_with_their_run() {
-        let here = std::env::current_dir().unwrap().join("data/b").display().to_string();
-        let absolute = found("/home/a/data/b", "/home/a/runs/r", "/mnt/a/runs/r");
-        assert_eq!(absolute, ["/home/a/data/b", "/mnt/a/data/b"]);
-        assert_eq!(found("/data/b", "/home/a/runs/r", "/mnt/a/runs/r"), ["/data/b"]);
-        let relative = found("data/b", "runs/r", "/mnt/a/runs/r");
-        assert_eq!(relative[..2], ["/mnt/a/data/b".to_owned(), here]);
-        assert!(found("b", "/old/r", "/mnt/a/r").contains(&"/mnt/a/b".to_owned()));
+        let found =
+            |path| moved(Path::new(path), "/home/a/runs/r".as_ref(), "/mnt/a/runs/r".as_ref());
+        assert_eq!(found("/home/a/data/b"), Some("/mnt/a/data/b".into()));
+        assert_eq!(found("/data/b"), None);
     }
 }

@@ -69,7 +69,7 @@ impl TrainingRun {
     }
 }
 
-/// The run's device; runs of older versions did not record it.
+/// The run's device, if its directory has a record of it.
 fn device(dir: &RunDir) -> String {
     let device = dir.read_device().map(|record| record.device);
     device.filter(|words| !words.is_empty()).unwrap_or_else(|| difference::NONE.to_owned())

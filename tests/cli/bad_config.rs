@@ -118,7 +118,7 @@ fn a_non_finite_loss_reports_the_step_and_a_remedy() {
     neuroshard(&args).refused(1, &["--resume"]);
 }
 
-/// An untrusted run may ship a library and name it as its device, as older versions allowed.
+/// An untrusted run may ship a library and name it as its device.
 #[test]
 fn an_untrusted_run_cannot_execute_code() {
     let temp = tempfile::tempdir().unwrap();

@@ -102,13 +102,6 @@ fn a_run_resumes_from_any_dir_and_after_a_move() {
     fs::rename(&home, &moved).unwrap();
     resume(&moved.join("r"), "4");
     run_in(&other, &["eval", moved.join("r").to_str().unwrap()]).ok();
-    // An older program kept paths as they were typed.
-    let config = moved.join("r/config.toml");
-    let text = fs::read_to_string(&config).unwrap();
-    let typed = text.replace(&format!("{}/", moved.display()), "");
-    assert!(typed.contains("dir = \"data\"") && typed.contains("dir = \"r\""), "{typed}");
-    fs::write(&config, typed).unwrap();
-    resume(&moved.join("r"), "5");
 }
 
 #[test]

@@ -70,7 +70,7 @@ impl PeerSignature {
     }
 }
 
-/// Files that predate the field omit it.
+/// Text formats leave out the default scheme.
 fn is_usual(scheme: &SignatureScheme) -> bool {
     *scheme == SignatureScheme::Ed25519
 }

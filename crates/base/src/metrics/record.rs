@@ -1,7 +1,7 @@
 //! The schema of `metrics.jsonl`, shared by writers and readers.
 //!
-//! Readers tolerate lines from other versions: a missing number, or null (JSON's encoding of
-//! non-finite values), reads as NaN. Everything except timings is deterministic across machines.
+//! A missing number, or null (JSON's encoding of non-finite values), reads as NaN. Everything
+//! except timings is deterministic across machines.
 
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -15,7 +15,7 @@ pub enum MetricsRecord {
     Eval(EvalRecord),
     /// The part of the next evaluation that is about one dataset of a mixture, or a validation set.
     SourceEval(SourceEvalRecord),
-    /// A line of a later version. It is never written.
+    /// A line of another kind, such as an annotation in a node's log.
     #[serde(other)]
     Unknown,
 }
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_other_versions_are_read() {
+    fn missing_numbers_and_unknown_kinds_are_read() {
         let read = |text: &str| serde_json::from_str::<MetricsRecord>(text);
         let known = read(r#"{"step":7,"new":[1],"kind":"step","loss":2}"#).unwrap();
         let MetricsRecord::Step(step) = known else { panic!("{known:?}") };

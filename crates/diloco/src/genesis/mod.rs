@@ -188,12 +188,7 @@ impl Genesis {
             member.name = String::new();
         }
         // Programs with different bits must not meet, or honest members would convict each other.
-        let arithmetic = match self.numerics.precision().arithmetic_version() {
-            // Federations in these versions keep their hashes.
-            ..=2 => checkpoint::ARITHMETIC,
-            version => version,
-        };
-        let text = format!("{arithmetic}\n{}", genesis.to_toml());
+        let text = format!("{}\n{}", checkpoint::ARITHMETIC, genesis.to_toml());
         Hash::digest(Domain::Genesis, text.as_bytes())
     }
 

@@ -159,7 +159,7 @@ impl Spool {
 
     fn read_orders<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
         self.refresh(&self.dir);
-        // The node may have been upgraded while its trainer runs.
+        // The trainer may have started before the node wrote its version.
         check_version(&self.dir)?;
         let orders = read_limited_json(&self.dir.join(name), MAX_ORDERS_BYTES)?;
         for dir in self.history.parts().iter() {
@@ -218,7 +218,7 @@ fn read_limited_json<T: DeserializeOwned>(path: &Path, max_bytes: u64) -> Result
     Ok(files::read_start(path, max_bytes)?.and_then(|text| serde_json::from_slice(&text).ok()))
 }
 
-/// The format version of the spool's files (docs/reference/compatibility.md).
+/// The format version of the spool's files.
 const VERSION: &str = "1";
 const MAX_VERSION_BYTES: u64 = 32;
 const VERSION_FILE: &str = "version";

@@ -178,15 +178,6 @@ impl Precision {
         }
     }
 
-    /// The last version of docs/reference/arithmetic.md that changed its results.
-    pub fn arithmetic_version(self) -> u32 {
-        match self {
-            Self::F32 | Self::Bf16 => 1,
-            Self::Tc(_) => 2,
-            Self::Grid => 3,
-        }
-    }
-
     /// Type of the residual stream and of its gradient.
     pub fn stream_dtype(self) -> DType {
         match self {

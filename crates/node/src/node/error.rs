@@ -143,10 +143,10 @@ pub enum Error {
         doing: &'static str,
         source: Box<redb::Error>,
     },
-    /// A later release has written the database.
+    /// The database has another version.
     #[error(
         "{} has schema version {found}, which this program cannot read; use the release that last \
-         ran in this directory, or a later one",
+         ran in this directory",
         .path.display()
     )]
     UnknownSchema { path: PathBuf, found: u32 },

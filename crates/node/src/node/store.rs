@@ -16,7 +16,7 @@ use super::Error;
 use super::database_file::open_database;
 use super::request::encode;
 
-/// The version of the other tables. A database without an entry has the first.
+/// The version of the other tables. A new database has no entry yet.
 const SCHEMA: TableDefinition<'_, (), u32> = TableDefinition::new("schema");
 /// Blocks with their certificates, by height.
 const BLOCKS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("blocks");
@@ -309,7 +309,7 @@ pub(super) fn decode<T: BorshDeserialize>(bytes: &[u8]) -> Result<T, Error> {
     borsh::from_slice(bytes).map_err(|source| Error::Damaged { source })
 }
 
-/// A node that misread the consensus log of a later release could vote twice, and be slashed.
+/// A node that misread the consensus log of another version could vote twice, and be slashed.
 const SCHEMA_VERSION: u32 = 1;
 /// Old blocks are read only for block sync. Without a bound, the cache grows with the chain.
 const CACHE_BYTES: usize = 8 << 20;
@@ -358,16 +358,16 @@ mod tests {
     }
 
     #[test]
-    fn a_database_of_a_later_release_is_refused_and_keeps_its_version() {
+    fn a_database_of_another_version_is_refused_and_keeps_its_version() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("chain");
         let store = Store::open(&path).unwrap();
         assert_eq!(store.schema_version().unwrap(), Some(1));
-        let upgrade = store.write(|transaction| {
+        let written = store.write(|transaction| {
             transaction.open_table(SCHEMA)?.insert((), 2)?;
             Ok(())
         });
-        upgrade.unwrap();
+        written.unwrap();
         drop(store);
         assert!(matches!(Store::load(&path, &first()), Err(Error::UnknownSchema { found: 2, .. })));
         assert!(matches!(Store::open(&path), Err(Error::UnknownSchema { found: 2, .. })));

@@ -59,7 +59,7 @@ impl NodeIdentity {
         timeout(ANSWER_TIMEOUT, ask).await.ok().flatten().unwrap_or_else(unknown_mismatch)
     }
 
-    /// How a peer's identity differs from this one. Later releases may append fields.
+    /// How a peer's identity differs from this one.
     pub fn compare(&self, identity: &str) -> Option<String> {
         let mut fields = identity.split(' ');
         let release = plain_word(fields.next()?)?;

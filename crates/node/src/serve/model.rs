@@ -7,6 +7,7 @@ use neuroshard_data::{
     Chat, ChatMessage, ChatPrompt, ChatTemplate, DataError, TextCodec, ToolCallFormat,
 };
 use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_train::checkpoint::ARITHMETIC;
 use neuroshard_train::model::{Dims, PackedModel, Sampling};
 
 /// A model that is ready to serve.
@@ -69,7 +70,7 @@ impl ServedModel {
 /// Everything that determines a model's completions, on any machine.
 #[derive(Clone, Copy, Debug)]
 pub struct ModelIdentity<'a> {
-    /// The profile. The hash begins with its version of docs/reference/arithmetic.md.
+    /// The profile. In the hash it follows the version of docs/reference/arithmetic.md.
     pub precision: Precision,
     pub dims: &'a Dims,
     /// The Merkle root of the weights, as in a run's segment receipts.
@@ -87,7 +88,7 @@ impl ModelIdentity<'_> {
     pub fn hash(&self) -> Hash {
         let Self { precision, dims, weights, text, stop_tokens } = self;
         let mut hasher = Hasher::new(Domain::Model);
-        hasher.update(&u64::from(precision.arithmetic_version()).to_le_bytes());
+        hasher.update(&u64::from(ARITHMETIC).to_le_bytes());
         let precision = precision.describe().as_bytes();
         hasher.update(&(precision.len() as u64).to_le_bytes()).update(precision);
         let Dims { width, layers, heads, kv_heads, head_dim, ffn, vocab, .. } = **dims;

@@ -8,7 +8,7 @@ use neuroshard_train::model::{CacheScope, DecodingRequest, LogitBias, Sampling};
 use serde::{Deserialize, Serialize};
 
 /// The `neuroshard` field of a response: everything that determines its text. A setting that is not
-/// used is omitted, so adding one does not invalidate older signatures.
+/// used is omitted.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CompletionReceipt {

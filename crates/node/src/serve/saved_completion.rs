@@ -71,10 +71,6 @@ impl SavedCompletion {
             require(!receipt.echo, "a chat with `echo`")?;
             ApiEndpoint::ChatCompletions
         };
-        // Servers from before the prefix cache did not write this.
-        if last["usage"].is_object() && last["usage"]["prompt_tokens_details"].is_null() {
-            last["usage"]["prompt_tokens_details"] = json!({ "cached_tokens": 0 });
-        }
         Ok(Self { receipt, parts, is_stream, endpoint })
     }
 

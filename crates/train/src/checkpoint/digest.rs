@@ -1,7 +1,7 @@
 //! Hashes of the training state: parallel BLAKE3 per tensor, and one hash over all.
 //!
 //! The state hash covers, in this order and nothing else (integers little-endian, strings with
-//! their length as u64 before them): the arithmetic version (u32), step, seed, next sequence (u64
+//! their length as u64 before them): the layout's version (u32), step, seed, next sequence (u64
 //! each), the spike detector's words (count, then u64 each), the number of tensors (u64), and per
 //! tensor in canonical order: group (u8), name, rank (u64), extents (u64), BLAKE3 of its bytes.
 //! Random numbers are addressed by (seed, purpose, step, index), so seed and step are their whole
@@ -71,7 +71,7 @@ pub(super) fn combine(progress: &Progress, table: &[TensorSpec], hashes: &[Hash]
     let mut word = |value: u64| {
         hasher.update(&value.to_le_bytes());
     };
-    word(u64::from(ARITHMETIC));
+    word(u64::from(LAYOUT));
     word(progress.step);
     word(progress.seed);
     word(progress.next_sequence);
@@ -116,9 +116,11 @@ impl ZeroHashes {
     }
 }
 
-/// The last version of docs/reference/arithmetic.md that changed every profile. A job's settings
-/// have the version of its own profile.
-pub const ARITHMETIC: u32 = 1;
+/// The version of docs/reference/arithmetic.md.
+pub const ARITHMETIC: u32 = 3;
+
+/// The version of the layout of a state hash, which begins with it.
+pub(super) const LAYOUT: u32 = 1;
 
 #[cfg(test)]
 mod tests {

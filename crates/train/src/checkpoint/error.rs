@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files;
 use neuroshard_kernels::ops::OpError;
 
+use super::VERSION;
 use crate::collective;
 use crate::collective::RankFailure;
 
@@ -38,16 +39,11 @@ pub enum Error {
     Malformed { path: PathBuf, why: String },
     /// The checkpoint was written by a program with a different format version.
     #[error(
-        "{}: version {found} of the checkpoint format; this program reads version {newest}: \
-         use the program that wrote it, or a newer one",
+        "{}: version {found} of the checkpoint format, but this program reads version {VERSION}; \
+         use the program that wrote it",
         .path.display()
     )]
-    Version {
-        path: PathBuf,
-        found: u64,
-        /// The newest version that can be read.
-        newest: u64,
-    },
+    Version { path: PathBuf, found: u64 },
     /// A file's length differs from the manifest.
     #[error(
         "{}: {got} bytes, should be {want}: truncated or overwritten; {DAMAGED}",

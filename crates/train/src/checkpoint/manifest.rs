@@ -14,8 +14,7 @@ use super::{Error, Progress, StoredDtype, TensorGroup};
 /// The value of the `format` field.
 pub const FORMAT: &str = "neuroshard checkpoint";
 
-/// The newest version. Version 2 may omit second moments that are zero. Version 3 may omit first
-/// moments too, and store 16-bit types. A checkpoint has the oldest version that can describe it.
+/// The version of the checkpoint format.
 pub const VERSION: u64 = 3;
 
 /// Contents of `manifest.json`.
@@ -26,7 +25,7 @@ pub struct Manifest {
     pub seal: String,
     /// `FORMAT`.
     pub format: String,
-    /// The version of the layout, at most [`VERSION`].
+    /// [`VERSION`].
     pub version: u64,
     /// Version of docs/reference/arithmetic.md.
     pub arithmetic: u32,
@@ -78,15 +77,6 @@ pub struct TensorEntry {
 }
 
 impl TensorEntry {
-    /// The oldest version of the format that allows it.
-    pub(super) fn min_version(&self) -> u64 {
-        match (self.dtype, self.offset, self.group) {
-            (StoredDtype::F32, Some(_), _) => 1,
-            (StoredDtype::F32, None, TensorGroup::SecondMoments) => 2,
-            _ => 3,
-        }
-    }
-
     /// Its size in bytes as f32; `None` on overflow.
     pub fn size_bytes(&self) -> Option<u64> {
         let count = self.shape.iter().try_fold(4u64, |n, &d| n.checked_mul(d as u64))?;
@@ -133,8 +123,8 @@ impl Manifest {
         if head.format != FORMAT {
             return Err(malformed(format!("format is {:?}, not {FORMAT:?}", head.format)));
         }
-        if !(1..=VERSION).contains(&head.version) {
-            return Err(Error::Version { path, found: head.version, newest: VERSION });
+        if head.version != VERSION {
+            return Err(Error::Version { path, found: head.version });
         }
         if !is_seal_valid(&text, &head.seal) {
             return Err(Error::Corrupt { path, what: "the manifest".into() });

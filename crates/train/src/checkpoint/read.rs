@@ -206,7 +206,7 @@ impl SavedCheckpoint {
                         && shapes.get(&entry.name) == Some(&&entry.shape)
                 }
             };
-            if entry.min_version() > self.manifest.version || entry.shape.len() > 4 || !is_there {
+            if entry.shape.len() > 4 || !is_there {
                 let path = self.path.join(entry.group.file());
                 let why = format!("tensor {key} is not where the manifest says");
                 return Err(Error::Malformed { path, why });

@@ -5,7 +5,7 @@ use neuroshard_base::crypto::{Domain, Hash, Hasher, merkle};
 use neuroshard_kernels::ops::Kernels;
 use serde::{Deserialize, Serialize};
 
-use super::digest::{ARITHMETIC, tensor_hashes};
+use super::digest::{LAYOUT, tensor_hashes};
 use super::{Error, Progress, SavedCheckpoint, TensorGroup, TensorSlice, TensorSpec};
 use crate::collective::Communicator;
 
@@ -21,7 +21,7 @@ pub struct StateRoots {
     pub first_moments: Hash,
     /// The same over AdamW's second moments.
     pub second_moments: Hash,
-    /// Hash of the arithmetic version, step, seed, data position and loss-spike statistics.
+    /// Hash of the layout's version, step, seed, data position and loss-spike statistics.
     pub progress: Hash,
 }
 
@@ -97,7 +97,7 @@ fn leaf(row: &TensorSpec, hash: Hash) -> Hash {
 
 fn hash_progress(progress: &Progress) -> Hash {
     let Progress { step, next_sequence, seed, guard } = progress;
-    let head = [u64::from(ARITHMETIC), *step, *seed, *next_sequence, guard.len() as u64];
+    let head = [u64::from(LAYOUT), *step, *seed, *next_sequence, guard.len() as u64];
     let bytes: Vec<u8> = head.iter().chain(guard).flat_map(|word| word.to_le_bytes()).collect();
     Hash::digest(Domain::Progress, &bytes)
 }

@@ -129,7 +129,7 @@ impl SavedCheckpoint {
     }
 
     /// Checks that the tensors that `table` marks as zero are zeros here, whether they are stored
-    /// (version 1) or not. The two tables must have the same rows.
+    /// or not. The two tables must have the same rows.
     pub fn check_zeros(&self, table: &[TensorSpec]) -> Result<(), Error> {
         let rows = table.iter().zip(self.table()).enumerate();
         let mut zeros = rows.filter_map(|(i, (row, _))| Some((i, row.zeros?)));

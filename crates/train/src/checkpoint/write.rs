@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use super::digest::{self, ARITHMETIC};
 use super::flush::{self, Flush};
 use super::layout::{CheckpointLayout, FileLayout};
-use super::manifest::{FORMAT, FileEntry, Manifest, TensorEntry};
+use super::manifest::{FORMAT, FileEntry, Manifest, TensorEntry, VERSION};
 use super::span::WriteSpan;
 use super::subtree::{Duplicates, HashPiece, Tree};
 use super::{Error, Progress, TensorSlice, TensorSpec, dir, manifest, slice};
@@ -248,11 +248,10 @@ fn describe(
         offset: row.zeros.is_none().then_some(layout.offsets[i]),
         hash,
     });
-    let tensors: Vec<_> = tensors.collect();
     let manifest = Manifest {
         seal: String::new(),
         format: FORMAT.into(),
-        version: tensors.iter().map(TensorEntry::min_version).fold(1, u64::max),
+        version: VERSION,
         arithmetic: ARITHMETIC,
         state_hash,
         progress: contents.progress.clone(),
@@ -261,7 +260,7 @@ fn describe(
         model: contents.model.clone(),
         config: contents.config.clone(),
         files,
-        tensors,
+        tensors: tensors.collect(),
     };
     Ok(files::write_new(&dir.join(manifest::FILE), &[manifest.sealed_text().as_bytes()])?)
 }

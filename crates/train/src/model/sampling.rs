@@ -17,7 +17,6 @@ pub struct Sampling {
     pub top_k: usize,
     /// Only the most likely tokens with at least this probability together can be chosen. 1: all.
     pub top_p: f64,
-    // Neutral values are omitted, so that signed receipts from before these settings stay valid.
     /// Only tokens with at least this fraction of the best one's probability can be chosen. 0: all.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub min_p: f64,

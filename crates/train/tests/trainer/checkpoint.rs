@@ -234,9 +234,9 @@ fn forged_manifests_are_rejected() {
         ("\"name\": \"weights.safetensors\"", "\"name\": \"\""),
         ("\"head_bytes\": ", "\"head_bytes\": 99"),
         ("\"size_bytes\": ", "\"size_bytes\": 1"),
-        ("\"arithmetic\": 1", "\"arithmetic\": 2"),
-        ("\"version\": 1", "\"unknown\": 0, \"version\": 1"),
-        ("\"version\": 1", "\"version\": -1"),
+        ("\"arithmetic\": 3", "\"arithmetic\": 2"),
+        ("\"version\": 3", "\"unknown\": 0, \"version\": 3"),
+        ("\"version\": 3", "\"version\": -1"),
         ("neuroshard checkpoint", "another checkpoint"),
         ("\"tensors\": [", &one_more),
     ] {
@@ -287,7 +287,6 @@ fn omitted_zero_tensors_hash_like_stored_ones() {
     let [saved, stored] = [&path, &stored_path].map(|path| SavedCheckpoint::open(path).unwrap());
     assert_eq!([hash, saved.verify(single_rank().as_ref()).unwrap()], [stored_hash; 2]);
     assert_eq!(saved.state_roots(), stored.state_roots());
-    assert_eq!([saved.manifest().version, stored.manifest().version], [2, 1]);
     let size = |path: &Path| fs::metadata(path.join("optimizer.safetensors")).unwrap().len();
     assert!(size(&path) + 4 * len as u64 <= size(&stored_path));
     let mut values = vec![1.0; len];
@@ -298,11 +297,9 @@ fn omitted_zero_tensors_hash_like_stored_ones() {
     let (other, _) = State::at(4).write(dir.path());
     assert!(SavedCheckpoint::open(&other).unwrap().check_zeros(&contents.table).is_err());
     let entry = format!("101\n      ],\n      \"hash\": \"{hash_of_zeros}");
-    for (from, to) in [
-        (hash_of_zeros.to_string(), "1".repeat(64)),
-        (entry.clone(), format!("1000000{entry}")),
-        ("\"version\": 2".to_owned(), "\"version\": 1".to_owned()),
-    ] {
+    for (from, to) in
+        [(hash_of_zeros.to_string(), "1".repeat(64)), (entry.clone(), format!("1000000{entry}"))]
+    {
         forge(&write().0, &from, &to);
         assert!(
             SavedCheckpoint::open(&path)
@@ -360,11 +357,14 @@ fn compact_weights_read_and_hash_like_f32() {
 
 #[test]
 fn unsupported_version_is_reported() {
-    let dir = tempfile::tempdir().unwrap();
-    let (path, _) = State::at(3).write(dir.path());
-    forge(&path, "\"version\": 1", "\"version\": 4");
-    let text = refused(&path);
-    assert!(text.contains("version 4") && text.contains("newer one"), "{text}");
+    for version in [2, 4] {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, _) = State::at(3).write(dir.path());
+        forge(&path, "\"version\": 3", &format!("\"version\": {version}"));
+        let text = refused(&path);
+        let reason = "of the checkpoint format, but this program reads version 3";
+        assert!(text.contains(&format!("version {version} {reason}")), "{text}");
+    }
 }
 
 #[test]

@@ -184,7 +184,7 @@ fn files_are_independent_of_rank_count() {
     assert_eq!(tensor.data(), bytemuck::cast_slice::<f32, u8>(&state.tensors[3]));
 }
 
-/// The format is frozen: hashes of the state and of its files, as version 1 writes them.
+/// Compares the hashes of the state and of its files with recorded ones.
 #[test]
 fn format_is_stable() {
     let dir = tempfile::tempdir().unwrap();

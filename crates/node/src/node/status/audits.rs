@@ -25,10 +25,8 @@ pub struct AuditsStatus {
     /// The replays that wait for this member's trainer, for audits and disputes.
     pub own_pending: usize,
     /// Those of them that are moves in disputes, so that this member's clock is running.
-    #[serde(default)]
     pub due_moves: usize,
     /// While a span of this member can still be challenged: the least time for an answer.
-    #[serde(default)]
     pub answer_seconds: Option<u64>,
     /// Replays that have reproduced a span, as far as this node has seen them.
     pub attestations: u64,
@@ -49,7 +47,6 @@ pub struct OpenAudit {
     /// The members whose replay differs.
     pub challenging: Vec<PeerId>,
     /// The open disputes with them.
-    #[serde(default)]
     pub disputes: Vec<OpenDispute>,
 }
 

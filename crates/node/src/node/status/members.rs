@@ -19,7 +19,6 @@ pub struct MemberStatus {
     /// Its granted batches per inner step.
     pub batches: u16,
     /// Whether a host has seated it, without an amendment.
-    #[serde(default)]
     pub is_volunteer: bool,
     /// Whether it trains on its own text.
     pub is_private: bool,

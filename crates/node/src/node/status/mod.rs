@@ -97,7 +97,6 @@ pub struct NodeStatus {
     /// Hash of the outer state before `next_round`, if this node has a snapshot of it.
     pub outer_state: Option<Hash>,
     /// The largest update in bytes.
-    #[serde(default)]
     pub max_update_bytes: u64,
     /// Bytes of snapshots that it has yet to download.
     pub missing_snapshot_bytes: u64,
@@ -118,7 +117,6 @@ pub struct NodeStatus {
     /// The last held-out loss.
     pub heldout: Option<HeldoutLoss>,
     /// Whether the model has diverged, and the restore points.
-    #[serde(default)]
     pub losses: LossStatus,
     /// The last failure of this member's trainer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -222,7 +220,6 @@ pub struct RoundStatus {
     /// What the trainer of this member did for it.
     pub own: Option<OwnWork>,
     /// Whether that trainer was working on a span when it closed.
-    #[serde(default)]
     pub was_training: bool,
     /// Whose updates counted.
     pub counted: Vec<PeerId>,

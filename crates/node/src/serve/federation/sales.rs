@@ -92,10 +92,8 @@ pub struct Sales {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Book {
-    #[serde(default)]
     version: u32,
     /// The seat that the customers have paid.
-    #[serde(default)]
     seat: Seat,
     customers: BTreeMap<String, Customer>,
     #[serde(skip)]

@@ -40,7 +40,7 @@ pub struct ReceiptHead {
     pub plan_hash: Hash,
     /// What the plan hash covers, by key.
     pub plan: BTreeMap<String, String>,
-    /// Hash of the arithmetic's version, the step, the state and the plan.
+    /// Hash of the step, the state and the plan.
     pub chain: Hash,
 }
 

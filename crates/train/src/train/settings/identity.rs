@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::config::Profile;
 use super::plan::PlanSections;
+use crate::checkpoint::ARITHMETIC;
 use crate::model::Dims;
 
 /// Keys that cannot affect results, and why. They may change when a run resumes.
@@ -67,9 +68,8 @@ const COVERED_BY_CONTENT: &[(&str, &str)] = &[
     ("data.synthetic_seed", "the hash of the data"),
 ];
 
-/// Values that applied before their key existed. They are excluded so that older jobs keep their
-/// hash. A new key belongs here if its default changes nothing.
-const IN_FORCE_BEFORE: &[(&str, &str)] = &[("arithmetic", "1"), ("parallel.shards", "1")];
+/// Values that the hash leaves out, and that a missing key therefore has.
+const IMPLIED_VALUES: &[(&str, &str)] = &[("parallel.shards", "1")];
 
 /// Whether a key of a config file decides results, at least in one profile.
 pub fn is_part_of_job(key: &str) -> bool {
@@ -87,8 +87,7 @@ pub(crate) fn job_settings(
     let mut all = flatten(&tables);
     all.extend(flatten(&json!({ "model": dims })));
     all.insert("data".to_owned(), data.to_string());
-    let arithmetic = sections.numerics.precision().arithmetic_version();
-    all.insert("arithmetic".to_owned(), arithmetic.to_string());
+    all.insert("arithmetic".to_owned(), ARITHMETIC.to_string());
     all.retain(|key, value| is_covered(key, value, sections.numerics.profile));
     Ok(all)
 }
@@ -98,7 +97,7 @@ fn is_covered(key: &str, value: &str, profile: Profile) -> bool {
     is_part_of_job(key)
         && (profile == Profile::Tc || !is_listed(PART_ONLY_IN_TC, key))
         && !is_listed(COVERED_BY_CONTENT, key)
-        && value_before(key) != Some(value)
+        && implied_value(key) != Some(value)
 }
 
 /// The hash of settings: each key and value, with its length as u64 before it.
@@ -110,8 +109,7 @@ pub fn hash_settings(settings: &BTreeMap<String, String>) -> Hash {
     hasher.finish()
 }
 
-/// Describes the settings that differ between two jobs. A key that the older one lacks counts with
-/// the value that applied then.
+/// Describes the settings that differ between two jobs.
 pub fn differing_settings(
     then: &BTreeMap<String, String>,
     now: &BTreeMap<String, String>,
@@ -121,14 +119,14 @@ pub fn differing_settings(
         .filter_map(|key| {
             let value = |settings: &BTreeMap<String, String>| {
                 let known = settings.get(key).map(String::as_str);
-                known.or(value_before(key)).unwrap_or("not there").to_owned()
+                known.or(implied_value(key)).unwrap_or("not there").to_owned()
             };
             let was = value(then);
             let is = value(now);
-            let why = match &key[..] {
-                "data" => " (another text, or another version of the synthetic language)",
-                "arithmetic" => " (the profile's version in docs/reference/arithmetic.md)",
-                _ => "",
+            let why = if key == "data" {
+                " (another text, or another version of the synthetic language)"
+            } else {
+                ""
             };
             (was != is).then(|| format!("{key} was {was}, is {is}{why}"))
         })
@@ -163,8 +161,8 @@ fn is_listed(list: &[(&str, &str)], key: &str) -> bool {
     list.iter().any(|(listed, _)| *listed == key)
 }
 
-fn value_before(key: &str) -> Option<&'static str> {
-    IN_FORCE_BEFORE.iter().find(|(listed, _)| *listed == key).map(|(_, value)| *value)
+fn implied_value(key: &str) -> Option<&'static str> {
+    IMPLIED_VALUES.iter().find(|(listed, _)| *listed == key).map(|(_, value)| *value)
 }
 
 #[cfg(test)]
@@ -191,13 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn arithmetic_version_is_hashed_from_version_2_on() {
-        assert!(!is_covered("arithmetic", "1", Profile::F32));
-        assert!(is_covered("arithmetic", "2", Profile::F32));
-    }
-
-    #[test]
-    fn key_missing_from_a_checkpoint_takes_its_historical_default() {
+    fn a_missing_key_has_its_implied_value() {
         let settings = |pairs: &[(&str, &str)]| {
             pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
         };

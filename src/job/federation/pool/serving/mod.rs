@@ -36,7 +36,6 @@ use crate::job::{Error, Model};
 pub(super) struct ServingTask {
     checkpoint: PathBuf,
     /// The base model, if the checkpoint is a LoRA adapter.
-    #[serde(default)]
     base: PathBuf,
     /// The model's hash. A machine keeps its layers while this and the context stay the same.
     model: Hash,
