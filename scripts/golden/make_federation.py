@@ -113,8 +113,8 @@ def write_messages():
     welcome = sized(b"[federation]") + u32(1) + ONES + u64(2) + u32(0) + contacts + u64(3) + u32(4) + b"\1" + grant
     (NODE / "welcome").write_bytes(b"\1" + welcome + b"\1" + offer)
 
-    # One joining member, three empty collections and eleven absent settings.
-    amendment = u32(1) + ONES + grant + 3 * u32(0) + bytes(11)
+    # One joining member, three empty collections and ten absent settings.
+    amendment = u32(1) + ONES + grant + 3 * u32(0) + bytes(10)
     progress = [b"\0", b"\1", b"\2" + amendment + u64(2, 3)]
     refusals = [b"\0", b"\1" + u64(4), b"\2", b"\3", b"\4", b"\5" + u64(5), b"\6", b"\7"]
     responses = [b"\1" + it for it in progress] + [b"\0" + it for it in refusals]

@@ -11,8 +11,7 @@ use neuroshard::job::federation::status::{NodeHealth, NodePhase, NodeStatus, uni
 use neuroshard::job::federation::{
     Changes, Dashboard, FederationError, Founder, GenesisConfig, IdleLimit, InvitationConfig,
     MemberChange, MemberEnding, MemberEvent, Node, NodeConfig, NodeDir, NodeEvent, Predecessor,
-    RULES_VERSION, SlowestMember, TrainerConfig, TrainerJob, TrainingEvent, VoteOutcome,
-    Withdrawal,
+    SlowestMember, TrainerConfig, TrainerJob, TrainingEvent, VoteOutcome, Withdrawal,
 };
 use neuroshard::job::{Error, Job, JobConfig, JobOptions, Model, StopReasons, StopSignal};
 use neuroshard_protocol::AuditFinding;
@@ -210,10 +209,6 @@ fn invalid_amendments_are_refused() {
     let unknown = Changes::default().member("m7", votes);
     assert_refused!(propose(dir, unknown), FederationError::UnknownMember(_));
     assert_invalid(propose(dir, Changes { grow: true, ..Changes::default() }), "max_growths");
-    assert_refused!(
-        propose(dir, Changes { rules_version: Some(RULES_VERSION + 1), ..Changes::default() }),
-        FederationError::UnknownRules(_)
-    );
     assert_invalid(propose(dir, Changes { rollback: Some(1), ..Changes::default() }), "future");
     assert_refused!(
         propose(dir, Changes { rollback: Some(0), ..Changes::default() }),

@@ -79,8 +79,6 @@ pub struct Amendment {
     pub sources: Option<Vec<DataSource>>,
     /// Rewards and fees.
     pub economy: Option<Economy>,
-    /// The version of the ledger's rules, from the next block on.
-    pub version: Option<u32>,
     /// Cancels the open round, and continues from the restore point before this earlier one, with
     /// the model size of that time.
     pub rollback: Option<u64>,
@@ -171,7 +169,6 @@ impl Amendment {
         lines.extend(self.remove.iter().map(|seat| format!("remove {}", seated(seat))));
         lines.extend(self.reinstate.iter().map(|seat| format!("reinstate {}", seated(seat))));
         lines.extend(self.model_size.map(|size| format!("grow the model to size {size}")));
-        lines.extend(self.version.map(|it| format!("follow version {it} of the ledger's rules")));
         lines.extend(self.lr.map(|lr| format!("optim.lr = {:?}", lr.get())));
         let tokens = self.total_batches.map(|batches| batches.saturating_mul(rules.batch_tokens));
         lines.extend(tokens.map(|tokens| format!("federation.tokens = {tokens}")));

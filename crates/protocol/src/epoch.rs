@@ -37,8 +37,6 @@ pub struct Epoch {
     pub sources: Vec<DataSource>,
     /// Rewards and fees.
     pub economy: Economy,
-    /// The version of the ledger's rules.
-    pub version: u32,
 }
 
 impl Epoch {
@@ -60,14 +58,12 @@ impl Epoch {
         next.inner_steps = amendment.inner_steps.unwrap_or(self.inner_steps);
         next.audit_percent = amendment.audit_percent.unwrap_or(self.audit_percent);
         next.economy = amendment.economy.unwrap_or(self.economy);
-        next.version = amendment.version.unwrap_or(self.version);
         if let Some(sources) = &amendment.sources {
             require_range("the number of datasets", sources.len() as u64, 1..=MAX_SOURCES as u64)?;
             next.sources.clone_from(sources);
         }
         let size = u64::from(self.model_size);
         require_range("the model size", next.model_size.into(), size..=size + 1)?;
-        require_range("the rules version", next.version.into(), self.version.into()..=u64::MAX)?;
         Ok(next)
     }
 

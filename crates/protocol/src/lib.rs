@@ -69,7 +69,7 @@ pub use receipt::{
 };
 pub use rules::{
     GrowthRules, MAX_BATCHES, MAX_MEMBERS, MAX_MODEL_SIZES, MAX_ROUND_STEPS, MAX_SPAN_ROUNDS,
-    ModelSize, RULES_VERSION, Rules, RulesError,
+    ModelSize, Rules, RulesError,
 };
 pub use tolerance::{FaultMargin, Tolerance};
 pub use transaction::{Payload, Recipient, Transaction};

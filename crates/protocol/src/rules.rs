@@ -10,8 +10,6 @@ use thiserror::Error;
 use super::economy::share;
 use super::{DataSource, Epoch, MAX_ACCOUNTS, MAX_SUPPLY, Seat};
 
-/// The newest version of the ledger's rules that this program implements.
-pub const RULES_VERSION: u32 = 1;
 /// The maximum number of members that any federation can have.
 pub const MAX_MEMBERS: u32 = 1024;
 /// The maximum number of inner steps in a round. A receipt has the loss of each.

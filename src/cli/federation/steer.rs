@@ -69,9 +69,6 @@ pub struct ProposeArgs {
     /// End the suspension of a slashed member.
     #[arg(long, value_name = "MEMBER", group = "change")]
     reinstate: Vec<String>,
-    /// Switch to this version of the ledger's rules. Upgrade the program first.
-    #[arg(long, value_name = "VERSION", group = "change")]
-    rules_version: Option<u32>,
     #[command(flatten)]
     consent: ConsentArgs,
 }
@@ -110,7 +107,6 @@ pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<(), Failure> {
         remove: args.remove.clone(),
         reinstate: args.reinstate.clone(),
         grow: args.grow,
-        rules_version: args.rules_version,
         rollback: args.rollback,
         data: args.data.clone().map(|text| (text, args.weight)),
     };

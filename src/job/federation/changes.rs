@@ -29,8 +29,6 @@ pub struct Changes {
     pub reinstate: Vec<String>,
     /// Whether the model grows to its next size.
     pub grow: bool,
-    /// A newer version of the ledger's rules.
-    pub rules_version: Option<u32>,
     /// Continues from the newest restore point at or before this round.
     pub rollback: Option<u64>,
     /// A text or a prepared dataset, and its weight in the mixture; 0 removes it. All members can
@@ -62,7 +60,6 @@ impl Changes {
             remove: self.remove.iter().map(seat).collect::<Result<_, _>>()?,
             reinstate: self.reinstate.iter().map(seat).collect::<Result<_, _>>()?,
             model_size: self.grow.then(|| next_size(ledger)).transpose()?,
-            version: self.rules_version,
             rollback: self.rollback.map(|round| restore_point(view, round)).transpose()?,
             ..Amendment::default()
         };

@@ -7,7 +7,7 @@ use neuroshard_base::shell::quote;
 use neuroshard_diloco::{diloco, history, member, spool};
 use neuroshard_node::node::{InvitationError, JoinError};
 use neuroshard_node::{node, pool};
-use neuroshard_protocol::{RULES_VERSION, RefusalReason};
+use neuroshard_protocol::RefusalReason;
 use neuroshard_train::export;
 
 use super::ChainError;
@@ -103,12 +103,6 @@ pub enum FederationError {
     /// The ledger's rules forbid an amendment.
     #[error("cannot amend: {0}")]
     CannotAmend(RefusalReason),
-    /// An amendment names this version of the ledger's rules, which this program does not know.
-    #[error(
-        "this program implements the ledger's rules up to version {RULES_VERSION}, not {0}; \
-         upgrade it and restart the node first, and then vote"
-    )]
-    UnknownRules(u32),
     /// This member does not back the amendment with this ID.
     #[error("this member backs no proposal with the ID {0}; `neuroshard node vote` lists them")]
     NotBacked(String),

@@ -76,7 +76,7 @@ pub use neuroshard_diloco::member::{MemberEnding, RoundReport, TrainerRole, Trai
 pub use neuroshard_node::node::{AutoBack, BindAddress, Readiness};
 pub use neuroshard_protocol::{
     ATOMS_PER_NEURO, Action, Amount, AuditFinding, BlobRef, DisputeId, Grant, MemberChange,
-    Offence, RULES_VERSION, Seat, SpanId, WorkResult,
+    Offence, Seat, SpanId, WorkResult,
 };
 pub use node::{Dashboard, Node, NodeConfig, NodeEntry, NodeEvent, NodeInfo, NodeNetwork};
 pub use node_dir::NodeDir;

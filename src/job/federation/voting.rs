@@ -9,7 +9,7 @@ use neuroshard_node::node;
 use neuroshard_protocol::participant::Policy;
 use neuroshard_protocol::{
     Amendment, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, DataSource, Economy, Ledger, Payload,
-    RULES_VERSION, Seat, Transaction,
+    Seat, Transaction,
 };
 use neuroshard_train::train::StopSignal;
 
@@ -78,8 +78,7 @@ impl NodeDir {
     ///
     /// # Errors
     /// [`Error::InvalidSettings`] for a setting that cannot be amended;
-    /// [`FederationError::CannotAmend`] if the ledger's rules forbid the amendment or this vote;
-    /// [`FederationError::UnknownRules`] for rules that this program does not implement.
+    /// [`FederationError::CannotAmend`] if the ledger's rules forbid the amendment or this vote.
     pub fn draft_proposal(
         &self,
         changes: &Changes,
@@ -325,11 +324,8 @@ fn backing(view: &LedgerView<'_>, amendment: &Amendment) -> Payload {
     Payload::Back { amendment, is_backed: true, height: view.ledger.next_height() }
 }
 
-/// Checks what the ledger cannot know: this program's version, and the aggregation rule.
+/// Checks what the ledger cannot know: the aggregation rule.
 fn check_supported(genesis: &Genesis, amendment: &Amendment) -> Result<(), Error> {
-    if let Some(version) = amendment.version.filter(|version| *version > RULES_VERSION) {
-        return Err(FederationError::UnknownRules(version).into());
-    }
     let distrusts = amendment.byzantine_fraction.is_some_and(|f| f > ByzantineFraction::ZERO);
     if distrusts && genesis.aggregate.clip == Clip::None {
         let reason = "must stay 0 with aggregate.clip = \"none\"";

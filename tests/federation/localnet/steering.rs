@@ -82,7 +82,6 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
         ("--set=federation.byzantine_fraction=0.3", "add --yes"),
         ("--votes=m7=1", "neither a member"),
         ("--batches=m1=many", "expected MEMBER=N"),
-        ("--rules-version=2", "upgrade it"),
         ("--rollback=1", "no restore point at or before"),
     ] {
         refused(&[&propose[..], &[change]].concat(), words);

@@ -47,7 +47,6 @@ impl Genesis {
             volunteer_percent: DEFAULT_VOLUNTEER_PERCENT,
             sources: Vec::new(),
             economy: self.economy,
-            version: FIRST_RULES_VERSION,
         }
     }
 
@@ -107,9 +106,6 @@ pub(crate) fn initial_fraction(chosen: Option<f64>, trainers: usize) -> Byzantin
         None => ByzantineFraction::ZERO,
     }
 }
-
-/// Not the newest version: programs of all versions must derive the same ledger from one file.
-const FIRST_RULES_VERSION: u32 = 1;
 
 #[cfg(test)]
 mod tests {

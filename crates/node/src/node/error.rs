@@ -8,7 +8,7 @@ use neuroshard_base::files;
 use neuroshard_base::limits::THREAD_REMEDY;
 use neuroshard_diloco::{history, spool};
 use neuroshard_protocol::consensus::ConsensusError;
-use neuroshard_protocol::{Offence, Refusal, SnapshotError};
+use neuroshard_protocol::{Offence, SnapshotError};
 
 use crate::p2p::StartError;
 
@@ -81,9 +81,6 @@ pub enum Error {
          NEURO"
     )]
     MembershipEnded,
-    /// This program is too old for the next block.
-    #[error("{0}")]
-    OldProgram(Refusal),
     /// This member was slashed, and an amendment has removed it.
     #[error("this member was slashed and removed: {offence}, in round {round}")]
     Removed { offence: Offence, round: u64 },

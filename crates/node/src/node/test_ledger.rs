@@ -3,7 +3,7 @@
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_protocol::{
     Amendment, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch, Grant, GrowthRules,
-    Ledger, Members, Payload, RULES_VERSION, Rules,
+    Ledger, Members, Payload, Rules,
 };
 
 /// The key of the founder on a seat, or of an outsider.
@@ -29,7 +29,6 @@ pub(super) fn founded(grants: &[(u32, u16)]) -> Ledger {
         volunteer_percent: DEFAULT_VOLUNTEER_PERCENT,
         sources: Vec::new(),
         economy: Economy::default(),
-        version: RULES_VERSION,
     };
     let rules = Rules {
         federation: Hash([7; 32]),

@@ -58,8 +58,8 @@ use super::economy::share;
 use super::transaction::encode;
 use super::{
     AuditLot, BlobRef, Block, ClosedRound, DataSource, DisputeId, Epoch, MAX_BLOCK_BYTES,
-    MAX_TRANSACTIONS, Member, Members, Payload, RULES_VERSION, Rules, Seat, SpanId, Transaction,
-    Transcript, Validator,
+    MAX_TRANSACTIONS, Member, Members, Payload, Rules, Seat, SpanId, Transaction, Transcript,
+    Validator,
 };
 
 /// The state that all members share, after a block.
@@ -121,15 +121,6 @@ impl Ledger {
         }
     }
 
-    /// Whether this program implements the rules of the next block.
-    pub fn check_version(&self) -> Result<(), Refusal> {
-        let version = self.epoch.version;
-        match version <= RULES_VERSION {
-            true => Ok(()),
-            false => Err(Refusal::Version { version, block: self.next_height() }),
-        }
-    }
-
     /// Applies the next block. Returns the ledger after it and what happened.
     pub fn apply(&self, block: &Block) -> Result<(Self, Vec<LedgerEvent>), Refusal> {
         self.apply_trusting(block, |_| false)
@@ -187,7 +178,6 @@ impl Ledger {
             let expected = self.last_block;
             return Err(Refusal::Parent { height, parent: block.parent, expected });
         }
-        self.check_version()?;
         let root = self.root();
         if block.ledger != root {
             return Err(Refusal::LedgerRoot { height, root: block.ledger, expected: root });

@@ -6,8 +6,8 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use thiserror::Error;
 
 use crate::{
-    Amount, MAX_BACKINGS, MAX_BLOCK_BYTES, MAX_TRANSACTIONS, MoveError, RULES_VERSION, RulesError,
-    Seat, Transaction,
+    Amount, MAX_BACKINGS, MAX_BLOCK_BYTES, MAX_TRANSACTIONS, MoveError, RulesError, Seat,
+    Transaction,
 };
 
 /// Why a block or transaction is rejected. The ledger is unchanged.
@@ -53,17 +53,6 @@ pub enum Refusal {
         count: usize,
         /// Its size in bytes.
         bytes: usize,
-    },
-    /// This program is too old for the block.
-    #[error(
-        "from block {block} on, the members follow version {version} of the ledger's rules, but \
-         this program supports {RULES_VERSION}; upgrade it, and restart with the same directory"
-    )]
-    Version {
-        /// The version that the program does not know.
-        version: u32,
-        /// The first block that follows it.
-        block: u64,
     },
     /// A transaction is not acceptable.
     #[error("transaction {transaction} of {member}: {reason}")]

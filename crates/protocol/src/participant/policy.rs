@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::economy::share;
 use crate::{
     Amendment, ByzantineFraction, Grant, Ledger, MAX_BACKINGS, Member, Offence, Payload,
-    PlaceApplication, RULES_VERSION, Seat,
+    PlaceApplication, Seat,
 };
 
 /// What an operator allows its node to back. Whatever this says, a node backs requests to leave, a
@@ -55,9 +55,7 @@ impl Policy {
         // With a second, lower rank, a node would withdraw an amendment and back it again forever.
         let mut seen = BTreeSet::new();
         wanted.retain(|amendment| {
-            seen.insert(amendment.id())
-                && amendment.version.is_none_or(|version| version <= RULES_VERSION)
-                && ledger.epoch_after(amendment).is_ok()
+            seen.insert(amendment.id()) && ledger.epoch_after(amendment).is_ok()
         });
         wanted
     }

@@ -322,10 +322,6 @@ impl<O: Consensus> Replica<O> {
     }
 
     fn start_height(&mut self, now: Duration, log: &[Vec<u8>]) -> Outcome {
-        // This program does not implement the next block's rules, so it must not vote.
-        if self.chain.ledger.check_version().is_err() {
-            return Ok(Vec::new());
-        }
         self.is_deciding = true;
         let ledger = &self.chain.ledger;
         let height = ledger.height().saturating_add(1);

@@ -8,8 +8,8 @@ use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::{
     Amount, AuditFinding, AuditLot, BlobRef, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT,
-    DataSource, Economy, Epoch, Grant, GrowthRules, Ledger, Members, Payload, RULES_VERSION,
-    Receipt, Rules, Seat, SnapshotRef, SpanId, Testimony, WorkResult,
+    DataSource, Economy, Epoch, Grant, GrowthRules, Ledger, Members, Payload, Receipt, Rules, Seat,
+    SnapshotRef, SpanId, Testimony, WorkResult,
 };
 
 use crate::scope::{FAULTY, Letter, Scope, Seating, Ticket};
@@ -169,7 +169,6 @@ fn rules(scope: &Scope, federation: Hash) -> Rules {
             uptime_pay: Amount(20 * ROUND_PAY),
             ..Economy::default()
         },
-        version: RULES_VERSION,
     };
     Rules {
         federation,

@@ -8,9 +8,8 @@ use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::{
     Amendment, Amount, AuditFinding, AuditLot, BlobRef, ByzantineFraction,
     DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch, Grant, GrowthRules, Ledger, LedgerEvent, Member,
-    MemberChange, MemberFunds, Members, Offence, Payload, RULES_VERSION, Receipt, RefusalReason,
-    RoundPlan, Rules, Seat, SnapshotRef, SpanId, Supply, Testimony, Transaction, Window,
-    WorkResult,
+    MemberChange, MemberFunds, Members, Offence, Payload, Receipt, RefusalReason, RoundPlan, Rules,
+    Seat, SnapshotRef, SpanId, Supply, Testimony, Transaction, Window, WorkResult,
 };
 
 pub const GENESIS: Hash = Hash([7; 32]);
@@ -52,7 +51,6 @@ pub fn rules_with(grants: &[Grant]) -> Rules {
             dataset_percent: 10,
             transfer_fee: Amount(2),
         },
-        version: RULES_VERSION,
     };
     Rules {
         federation: GENESIS,

@@ -1,5 +1,4 @@
-//! The wire format of version 3. A failure here means incompatibility with such nodes: see
-//! tests/golden/README.md.
+//! Compares the wire format with the golden files: see tests/golden/README.md.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -49,7 +48,6 @@ fn large_amendment(f: &Federation) -> Amendment {
         audit_percent: Some(5),
         sources: Some(vec![source(1, 2)]),
         economy: Some(f.ledger.epoch().economy),
-        version: Some(1),
         rollback: f.ledger.restore_points().keys().next().copied(),
         ..Amendment::default()
     }
@@ -166,7 +164,7 @@ fn written() -> String {
 }
 
 #[test]
-fn messages_keep_their_version_3_encoding() {
+fn messages_keep_their_encoding() {
     let text = written();
     let path = concat!(env!("CARGO_TARGET_TMPDIR"), "/protocol.txt");
     if text != GOLDEN {
@@ -176,7 +174,7 @@ fn messages_keep_their_version_3_encoding() {
     assert!(golden().any(|(_, bytes)| hostile::ledger(&bytes)));
 }
 
-/// A node that is upgraded in the middle of a height replays the log of the older release.
+/// A node that restarts in the middle of a height replays this log.
 #[test]
 fn the_consensus_log_keeps_its_encoding() {
     let log = decide(&before_decision()).log;

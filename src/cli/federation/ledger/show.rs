@@ -43,11 +43,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     out.line(format_args!("block       {}", ledger.height()))?;
     out.line(format_args!("to sign elsewhere: --at {}", at(&ledger)))?;
     out.line(format_args!("epoch       {}", ledger.epoch().number))?;
-    let remedy = match ledger.check_version() {
-        Ok(()) => "",
-        Err(_) => "; this program does not implement it: upgrade",
-    };
-    out.line(format_args!("rules       version {}{remedy}", ledger.epoch().version))?;
     let fingerprint = node::validator_fingerprint(&ledger.members().validators());
     out.line(format_args!("validators' fingerprint: {fingerprint}"))?;
     let signers = node::validator_fingerprint(ledger.last_validators());
@@ -176,7 +171,6 @@ fn as_json(ledger: &Ledger, names: &Names) -> serde_json::Value {
         },
         "epoch": ledger.epoch().number,
         "economy": ledger.epoch().economy,
-        "rules_version": ledger.epoch().version,
         "members": members.collect::<Vec<_>>(),
         "slashings": slashings.collect::<Vec<_>>(),
         "spans": spans::as_json(ledger, names),

@@ -205,7 +205,6 @@ pub fn statements(path: &Path) -> Outcome {
     let mut ledger = Ledger::new(&RULES);
     while !bytes.is_empty() {
         let (id, statements) = UnsignedBlock::deserialize(&mut bytes)?;
-        ledger.check_version()?;
         ledger.apply_unsigned(id, statements.iter().map(|(signer, payload)| (*signer, payload)));
         let supply = ledger.supply();
         assert_eq!(supply.minted, supply.liquid + supply.deposited + supply.burnt);

@@ -6,7 +6,7 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_protocol::{
     ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch, Grant, GrowthRules, MAX_MEMBERS,
-    Members, RULES_VERSION, Rules,
+    Members, Rules,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -89,7 +89,6 @@ impl Scenario {
             volunteer_percent: DEFAULT_VOLUNTEER_PERCENT,
             sources: Vec::new(),
             economy: Economy::default(),
-            version: RULES_VERSION,
             members,
         }
     }

@@ -10,15 +10,10 @@ use super::{Handover, Node};
 use crate::node::{Error, NodeStatus};
 
 impl Node {
-    /// Whether the node's membership has ended, or the rules have outgrown this program.
-    pub(super) fn is_ending(&self) -> bool {
-        !self.is_member() || self.replica.ledger().check_version().is_err()
-    }
-
-    /// The node's outcome, once it has been ending for a moment. Until then it serves its last
+    /// The node's outcome, a moment after its membership has ended. Until then it serves its last
     /// block, which the others may be unable to decide without this node's votes.
     pub(super) fn outcome(&mut self) -> Option<Result<(), Error>> {
-        if !self.is_ending() {
+        if self.is_member() {
             return None;
         }
         let now = self.now();
@@ -26,9 +21,6 @@ impl Node {
         let until = *self.ending_since.get_or_insert(now) + LINGER_TIME * ledger.pace_factor();
         if now < until || self.handover.is_some() {
             return None;
-        }
-        if self.is_member() {
-            return Some(ledger.check_version().map_err(Error::OldProgram));
         }
         if let Some(successor) = ledger.members().get(self.seat) {
             return Some(Err(Error::KeyReplaced { new_key: successor.key }));
@@ -63,7 +55,6 @@ pub(super) fn starting_record(
 
 /// The member with the key `id`, or why its node in `dir` cannot start.
 fn own_record(ledger: &Ledger, id: PeerId, dir: &Path) -> Result<Member, Error> {
-    ledger.check_version().map_err(Error::OldProgram)?;
     if let Some(own) = ledger.members().by_key(&id) {
         return Ok(*own);
     }
@@ -86,22 +77,3 @@ fn removal_after_slashing(ledger: &Ledger, id: PeerId) -> Option<Error> {
 const LINGER_TIME: Duration = Duration::from_secs(3);
 const HAS_LEFT: &str =
     "this member has left the federation, and the rest of its deposit was paid to its owner";
-
-#[cfg(test)]
-mod tests {
-    use neuroshard_protocol::{Amendment, RULES_VERSION};
-
-    use super::*;
-    use crate::node::test_ledger::{back, founded, key};
-
-    #[test]
-    fn a_node_does_not_start_under_rules_that_it_lacks() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut ledger = founded(&[(1, 1)]);
-        assert!(own_record(&ledger, key(0), dir.path()).is_ok());
-        let upgrade = Amendment { version: Some(RULES_VERSION + 1), ..Amendment::default() };
-        back(&mut ledger, &[0], &upgrade);
-        let error = own_record(&ledger, key(0), dir.path()).unwrap_err().to_string();
-        assert!(error.contains("upgrade it, and restart"), "{error}");
-    }
-}

@@ -59,7 +59,7 @@ impl Node {
         let now = self.now();
         let is_due = self.has_changed || self.orders.wake_at.is_some_and(|at| at <= now);
         // The participant's decisions need a recent ledger.
-        if !is_due || !self.replica.is_current() || self.is_ending() {
+        if !is_due || !self.replica.is_current() || !self.is_member() {
             return Ok(());
         }
         self.has_changed = false;

@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::{PeerId, random_bytes};
 use neuroshard_protocol::{
-    CertifiedLedger, CertifiedLedgerError, Ledger, PlaceId, Refusal, Rules, StorageBounds,
-    Validator,
+    CertifiedLedger, CertifiedLedgerError, Ledger, PlaceId, Rules, StorageBounds, Validator,
 };
 
 use super::{Done, Handover, Node};
@@ -43,8 +42,6 @@ pub(in crate::node) enum SyncFailure {
     Unavailable,
     /// The validators have changed too much: at most a third of the trusted votes has signed it.
     Untrusted,
-    /// Trusted validators follow rules that this program does not implement.
-    OldProgram(Refusal),
 }
 
 /// A verified ledger from another member.
@@ -195,7 +192,6 @@ impl Node {
         self.sync.untrusted_at = matches!(synced, Err(SyncFailure::Untrusted)).then_some(height);
         let synced = match synced {
             Ok(synced) if synced.ledger.height() > height => synced,
-            Err(SyncFailure::OldProgram(why)) => return Err(Error::OldProgram(why)),
             _ => return Ok(()),
         };
         let SyncedLedger { ledger, certified } = *synced;
@@ -248,10 +244,6 @@ pub(in crate::node) async fn fetch_ledger(
                 return Ok(SyncedLedger { ledger, certified });
             }
             Ok(_) => {}
-            // Its block is applied only after the signatures are verified.
-            Err(CertifiedLedgerError::Block(why @ Refusal::Version { .. })) => {
-                return Err(SyncFailure::OldProgram(why));
-            }
             Err(why) => {
                 tracing::warn!("the ledger of {} was rejected: {why}", member.peer);
                 if matches!(why, CertifiedLedgerError::Unknown { .. }) {

@@ -3,8 +3,7 @@
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::{
     Amendment, Amount, ByzantineFraction, Economy, Epoch, LearningRate, LedgerEvent, MAX_BACKINGS,
-    MemberChange, Payload, RULES_VERSION, Refusal, RefusalReason, Rules, RulesError, Seat,
-    SpanPhase, Window,
+    MemberChange, Payload, Refusal, RefusalReason, Rules, RulesError, Seat, SpanPhase, Window,
 };
 
 use super::{amendment, drawn, growth, rollback, source, steps};
@@ -172,7 +171,6 @@ fn invalid_settings_are_refused_with_their_reason() {
         (amendment(|it| it.sources = Some(vec![source(0, 1); 2])), "a mixture"),
         (amendment(|it| it.economy = Some(economy)), "dataset_percent is 51"),
         (amendment(|it| it.byzantine_fraction = Some(ByzantineFraction(1001))), "byzantine"),
-        (amendment(|it| it.version = Some(RULES_VERSION - 1)), "the rules version"),
         (growth(1), "the model size is 1"),
         (rollback(0), "no such restore point"),
         (Amendment::default(), "changes nothing"),
@@ -328,17 +326,6 @@ fn an_amendment_ends_a_run_and_another_extends_it() {
     assert_eq!((f.open(), f.plan(3).steps), (3, 3));
     f.round(&ALL);
     assert!(f.round(&ALL).contains(&LedgerEvent::Finished));
-}
-
-#[test]
-fn an_upgrade_stops_older_programs_at_the_next_block() {
-    let mut f = Federation::new(&rules(4));
-    let version = RULES_VERSION + 1;
-    assert_eq!(f.ledger.check_version(), Ok(()));
-    f.amend(&amendment(|it| it.version = Some(version)));
-    let refusal = f.ledger.apply(&f.ledger.next_block([])).unwrap_err();
-    assert_eq!(refusal, Refusal::Version { version, block: 2 });
-    assert!(refusal.to_string().contains("upgrade it"), "{refusal}");
 }
 
 #[test]

@@ -4,9 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_protocol::participant::{Inventory, Participant, Policy};
-use neuroshard_protocol::{
-    Amendment, GrowthRules, MAX_BACKINGS, Payload, RULES_VERSION, Rules, Seat,
-};
+use neuroshard_protocol::{Amendment, GrowthRules, MAX_BACKINGS, Payload, Rules, Seat};
 
 use super::{SIX, amendment, drawn, growing, growth, steps, with_f};
 use crate::federation::{ALL, Federation, grant, key, rules, rules_with, with_epoch};
@@ -162,10 +160,9 @@ fn a_leftover_backing_does_not_readmit_a_removed_member() {
 }
 
 #[test]
-fn a_node_never_backs_an_invalid_amendment_or_a_version_that_it_does_not_implement() {
+fn a_node_never_backs_an_invalid_amendment() {
     let f = Federation::new(&rules(4));
-    let upgrade = amendment(|it| it.version = Some(RULES_VERSION + 1));
-    let policy = Policy { approved: vec![upgrade, steps(0), steps(3)], ..Policy::default() };
+    let policy = Policy { approved: vec![steps(0), steps(3)], ..Policy::default() };
     assert_eq!(policy.wanted(&f.ledger), [steps(3)]);
 }
 

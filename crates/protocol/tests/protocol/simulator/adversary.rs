@@ -9,8 +9,8 @@ use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::participant::{StoredUpdate, UpdateKey, WorkAssignment};
 use neuroshard_protocol::{
     Amendment, Amount, AuditFinding, AuditLot, AuditState, BlobRef, Economy, Grant, LearningRate,
-    Ledger, Member, MemberChange, Payload, RULES_VERSION, Receipt, Recipient, SnapshotRef, SpanId,
-    Transaction, UpdateScale, Window,
+    Ledger, Member, MemberChange, Payload, Receipt, Recipient, SnapshotRef, SpanId, Transaction,
+    UpdateScale, Window,
 };
 
 use super::links::Item;
@@ -419,7 +419,7 @@ impl Identity<'_, '_> {
                 amendment.economy = Some(Economy { round_pay, ..ledger.epoch().economy });
             }
             3 => amendment.rollback = ledger.restore_points().keys().next().copied(),
-            4 => amendment.version = Some(RULES_VERSION + 1),
+            4 => amendment.audit_percent = Some(0),
             5 => amendment.members = [(own, more_votes)].into(),
             6 => amendment.members = [(other, new_key)].into(),
             7 => {

@@ -1,6 +1,5 @@
-//! Whole chains, recorded from simulated federations under attack. They freeze version 1 of the
-//! ledger's rules: a program that fails here would fork from existing nodes. See
-//! tests/golden/README.md.
+//! Whole chains, recorded from simulated federations under attack. A program that fails here
+//! has changed the ledger's rules: see tests/golden/README.md.
 //!
 //! The replay does not use the simulator, so its seeds may come to mean other runs.
 

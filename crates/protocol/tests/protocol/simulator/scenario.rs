@@ -6,7 +6,7 @@ use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_protocol::participant::Policy;
 use neuroshard_protocol::{
     ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch, Grant, GrowthRules, Members,
-    ModelSize, Payload, RULES_VERSION, Rules,
+    ModelSize, Payload, Rules,
 };
 
 use super::adversary::{Lie, Move, Strategy};
@@ -127,7 +127,6 @@ pub fn default_rules(trainers: usize) -> Rules {
         volunteer_percent: DEFAULT_VOLUNTEER_PERCENT,
         sources: Vec::new(),
         economy: Economy::default(),
-        version: RULES_VERSION,
     };
     Rules {
         federation: digest(&"federation"),
