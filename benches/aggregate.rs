@@ -11,7 +11,7 @@ use criterion::{Criterion, Throughput};
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::rng::{Address, Purpose, fill_normal};
 use neuroshard_diloco::aggregate::{
-    Aggregator, Clip, Config, Contribution, Input, Mix, RoundLimits, Rule,
+    Aggregator, Clip, Config, Contribution, Input, RoundLimits, Rule,
 };
 use neuroshard_diloco::codec;
 use neuroshard_diloco::codec::{BLOCK, Codec, Codes, Layout, Update, UpdateId, encode};
@@ -45,7 +45,7 @@ const SLICE: usize = 64;
 
 fn cases() -> Vec<Case> {
     let rule = |rule| Config { rule, ..Config::default() };
-    let bare = |rule| Config { rule, clip: Clip::None, mix: Mix::None };
+    let bare = |rule| Config { rule, clip: Clip::None };
     let case =
         |name, codec, own, peers, blocks, config| Case { name, codec, own, peers, blocks, config };
     let int2 = codec::CodecKind::Int2;

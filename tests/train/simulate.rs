@@ -47,8 +47,7 @@ fn overlapped_diloco_learns_and_depends_on_the_seed_but_not_on_threads() {
 fn an_attacker_breaks_the_mean_but_no_robust_rule() {
     assert!(loss(&["protocol.byzantine_fraction=0"]) > 5.0);
     assert!(loss(&[]) < 1.1 * loss(&[NO_ATTACKER]));
-    for rule in "median trimmed_mean krum multi_krum geometric_median centered_clipping".split(' ')
-    {
+    for rule in "median trimmed_mean krum multi_krum".split(' ') {
         assert!(loss(&[&format!("aggregate.rule={rule}")]) < 2.0, "{rule}");
     }
 }

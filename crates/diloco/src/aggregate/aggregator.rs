@@ -7,12 +7,11 @@ use super::combine::{Combination, CombineMethod};
 use super::coordinate::{CoordinateMean, CoordinateRule};
 use super::drift::factor;
 use super::gram::Gram;
-use super::points::{Points, clip_factors};
+use super::points::clip_factors;
 use super::products::Pairs;
-use super::rules::{centered_clipping, filtered_mean, geometric_median, krum};
-use super::space::{Point, Space, mean_of};
+use super::rules::{filtered_mean, krum};
 use super::weights::Weights;
-use super::{AggregationStats, Clip, Config, Error, Input, Mix, RoundLimits, Rule, UpdateStats};
+use super::{AggregationStats, Clip, Config, Error, Input, RoundLimits, Rule, UpdateStats};
 use crate::codec::{Layout, Slab};
 
 /// An aggregation rule. It has no state: the aggregate of a slab depends only on that slab of
@@ -88,7 +87,7 @@ impl Aggregator {
             .map_err(|fault| fault.into_error(&inputs))?;
         let norms: Vec<f64> = (0..inputs.len()).map(|i| gram.norm(i)).collect();
         let factors = clip_factors(config.clip, &norms, &weights);
-        let method = solve(config, &gram, &weights, &factors, out.len());
+        let method = solve(config.rule, &gram, &weights, &factors, out.len());
         let cap = (config.clip != Clip::None).then(|| ChunkCap::new(&norms, &weights, out.len()));
 
         let scales = inputs.iter().map(|it| factor(it.scale)).collect();
@@ -136,7 +135,7 @@ impl Aggregator {
 
 /// Decides how to combine the updates.
 fn solve<'a>(
-    config: Config,
+    rule: Rule,
     gram: &Gram,
     weights: &'a Weights,
     factors: &[f64],
@@ -144,29 +143,18 @@ fn solve<'a>(
 ) -> CombineMethod<'a> {
     let per_coordinate =
         |middle| CombineMethod::PerCoordinate(CoordinateRule::new(middle, weights));
-    let rule: fn(&Space, &Points<'_>) -> Point = match config.rule {
+    let coefficients = match rule {
         Rule::Median => return per_coordinate(CoordinateMean::Median),
         Rule::TrimmedMean => return per_coordinate(CoordinateMean::Trimmed),
-        Rule::FilteredMean => {
-            return CombineMethod::WeightedSum(filtered_mean::solve(
-                gram, weights, factors, elements,
-            ));
+        Rule::FilteredMean => filtered_mean::solve(gram, weights, factors, elements),
+        Rule::Krum => krum::solve(gram, weights, factors, 1),
+        Rule::MultiKrum => krum::solve(gram, weights, factors, weights.honest()),
+        Rule::Mean => {
+            let total: f64 = weights.each().sum();
+            weights.each().zip(factors).map(|(weight, factor)| weight * factor / total).collect()
         }
-        Rule::Mean => |_, points| mean_of(&points.rows, &points.weights.all()),
-        Rule::Krum => |_, points| krum::select(points, 1),
-        Rule::MultiKrum => |_, points| krum::select(points, points.weights.honest()),
-        Rule::GeometricMedian => geometric_median::solve,
-        Rule::CenteredClipping => centered_clipping::solve,
     };
-    let space = Space::new(gram, weights);
-    let mut points = Points::new(&space, factors, weights);
-    if config.mix == Mix::Nearest {
-        points = points.mixed(&space);
-    }
-    let mut point = rule(&space, &points);
-    // The last coefficient is the origin's.
-    point.pop();
-    CombineMethod::WeightedSum(point)
+    CombineMethod::WeightedSum(coefficients)
 }
 
 /// The weighted inputs, sorted by peer ID. Two inputs from one peer are an error.

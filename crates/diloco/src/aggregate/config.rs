@@ -12,12 +12,8 @@ use serde::{Deserialize, Serialize};
 pub struct Config {
     /// The aggregation rule, which runs once per tensor, or per 4M elements of a larger one.
     pub rule: Rule,
-    /// Norm clipping, applied first. All methods but `"none"` also cap the norm of every chunk,
-    /// and limit drift.
+    /// Norm clipping, applied first. `"equal"` also caps the norm of every chunk, and limits drift.
     pub clip: Clip,
-    /// Pre-aggregation, applied after clipping and before the rule. Only `mean`, the Krum rules,
-    /// `geometric_median` and `centered_clipping` use it.
-    pub mix: Mix,
 }
 
 /// The bounds that the caller knows about one round.
@@ -48,14 +44,12 @@ pub enum Rule {
     /// The coordinate-wise mean without the f lowest and f highest values, over the updates that
     /// contain each coordinate.
     TrimmedMean,
-    /// Krum: the single update that is closest to its nearest neighbours.
+    /// Krum after nearest-neighbour mixing: every update is replaced by the mean of its n - f
+    /// nearest, and the result is the mean that is closest to its nearest neighbours.
     Krum,
-    /// Multi-Krum: the mean of the n - f updates that are closest to their nearest neighbours.
+    /// Multi-Krum after the same mixing: the average of the n - f means that are closest to their
+    /// nearest neighbours.
     MultiKrum,
-    /// The point that minimizes the sum of distances to all updates.
-    GeometricMedian,
-    /// Centered clipping: a mean in which no update pulls from further than the median distance.
-    CenteredClipping,
 }
 
 /// A norm clipping method.
@@ -64,27 +58,10 @@ pub enum Rule {
 pub enum Clip {
     /// No clipping and no chunk caps. Unsafe; for experiments.
     None,
-    /// Clip all updates to the median norm.
-    Median,
-    /// Adaptive clipping: clip the `floor(2 f (n - f) / n)` largest updates to the largest norm
-    /// among the rest.
-    Adaptive,
     /// Rescale all updates to the median norm, so that only their directions differ.
     /// Otherwise an attacker's small update would be a near neighbour of every other update.
     #[default]
     Equal,
-}
-
-/// Pre-aggregation, applied after clipping and before the rule.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum Mix {
-    /// No pre-aggregation.
-    None,
-    /// Nearest-neighbour mixing: replace each update by the mean of its n - f nearest updates,
-    /// including itself.
-    #[default]
-    Nearest,
 }
 
 impl Rule {
@@ -92,16 +69,11 @@ impl Rule {
     pub fn is_coordinate_wise(self) -> bool {
         matches!(self, Self::Median | Self::TrimmedMean)
     }
-
-    /// Whether the rule uses [`Config::mix`].
-    pub fn uses_mixing(self) -> bool {
-        !self.is_coordinate_wise() && self != Self::FilteredMean
-    }
 }
 
 impl Config {
-    /// The plain mean without clipping, caps or mixing: the baseline of experiments.
+    /// The plain mean without clipping or caps: the baseline of experiments.
     pub fn plain_mean() -> Self {
-        Self { rule: Rule::Mean, clip: Clip::None, mix: Mix::None }
+        Self { rule: Rule::Mean, clip: Clip::None }
     }
 }

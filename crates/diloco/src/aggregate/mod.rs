@@ -8,10 +8,10 @@
 //!
 //! Each slab (a tensor, or 4M elements of one) is aggregated on its own, in two passes. `block`
 //! decodes updates to integers times powers of two. In the first pass, `gram` accumulates their dot
-//! products exactly. `points` clips and mixes, `space` computes distances, and `rules` chooses a
-//! coefficient per update; these see only the Gram matrix. In the second pass, `combine` applies
-//! the `caps` and computes the weighted sum, or one of the two rules in `coordinate`. `int2` and
-//! `signs` do both passes on packed bits.
+//! products exactly. `points` clips and, for Krum, mixes, `space` computes distances, and `rules`
+//! chooses a coefficient per update; these see only the Gram matrix. In the second pass, `combine`
+//! applies the `caps` and computes the weighted sum, or one of the two rules in `coordinate`.
+//! `int2` and `signs` do both passes on packed bits.
 
 mod aggregator;
 mod block;
@@ -34,7 +34,7 @@ mod weights;
 
 pub use aggregator::Aggregator;
 pub use caps::{CHUNK_CAP, STEP_CAP};
-pub use config::{Clip, Config, Mix, RoundLimits, Rule};
+pub use config::{Clip, Config, RoundLimits, Rule};
 pub use drift::{DriftMonitor, DriftSampler, UpdateSample};
 pub use error::Error;
 use neuroshard_base::crypto::PeerId;

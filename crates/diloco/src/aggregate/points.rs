@@ -1,10 +1,10 @@
 //! Pre-aggregation: norm clipping, then nearest-neighbour mixing.
 
 use super::config::Clip;
-use super::space::{Point, Space, mean_of, medoid, nearest};
+use super::space::{Point, Space, mean_of, nearest};
 use super::weights::Weights;
 
-/// The input of a rule. Every point is the mean of some clipped updates.
+/// The input of Krum. Every point is the mean of some clipped updates.
 pub(super) struct Points<'a> {
     /// The coefficients of every point.
     pub rows: Vec<Point>,
@@ -14,24 +14,15 @@ pub(super) struct Points<'a> {
     pub weights: &'a Weights,
 }
 
-/// The clip factor of every update, from their norms.
-///
-/// * `median`: norms above the median are clipped to it (Templar; arXiv:2603.08163).
-/// * `adaptive`: the `floor(2 f (n - f) / n)` largest are clipped to the largest of the others
-///   (ARC; Allouah et al. 2024, arXiv:2405.14432).
-/// * `equal`: all get the median. Norms below [`SHORTEST`] of it become zero.
+/// The clip factor of every update, from their norms. With `equal`, all get the median norm, but
+/// those below [`SHORTEST`] of it become zero.
 pub(super) fn clip_factors(clip: Clip, norms: &[f64], weights: &Weights) -> Vec<f64> {
-    let bound = match clip {
-        Clip::None => return vec![1.0; norms.len()],
-        Clip::Median | Clip::Equal => weights.median(norms),
-        Clip::Adaptive => weights.largest_after(norms, weights.clipped()),
-    };
-    let factor = |&norm: &f64| match clip {
-        Clip::Equal if norm < SHORTEST * bound || norm == 0.0 => 0.0,
-        Clip::Equal => bound / norm,
-        _ if norm <= bound => 1.0,
-        _ => bound / norm,
-    };
+    if clip == Clip::None {
+        return vec![1.0; norms.len()];
+    }
+    let median = weights.median(norms);
+    let factor =
+        |&norm: &f64| if norm < SHORTEST * median || norm == 0.0 { 0.0 } else { median / norm };
     norms.iter().map(factor).collect()
 }
 
@@ -66,13 +57,6 @@ impl<'a> Points<'a> {
         Self { rows, squared, weights: self.weights }
     }
 
-    /// The mean of the `n - f` points nearest to the medoid, where iterative rules start. If
-    /// attackers could move the start far away, each iteration would come back only by a constant
-    /// factor.
-    pub fn core(&self) -> Point {
-        self.neighbourhood(medoid(&self.squared, self.weights))
-    }
-
     fn neighbourhood(&self, i: usize) -> Point {
         let mut group = nearest(&self.squared, self.weights, i);
         group.sort_unstable_by_key(|(i, _)| *i);
@@ -105,13 +89,6 @@ mod tests {
             super::clip_factors(clip, norms, &weights)
         };
         assert_eq!(clip_factors(Clip::None, &norms, 1), [1.0; 5]);
-        assert_eq!(clip_factors(Clip::Median, &norms, 1), [1.0, 0.25, 1.0, 0.5, 1.0]);
-        // floor(2 * 1 * 4 / 5) = 1 norm is clipped. With f = 2, floor(12 / 5) = 2 norms are.
-        assert_eq!(clip_factors(Clip::Adaptive, &norms, 1), [1.0, 0.5, 1.0, 1.0, 1.0]);
-        assert_eq!(clip_factors(Clip::Adaptive, &norms, 2), [1.0, 0.25, 1.0, 0.5, 1.0]);
-        assert_eq!(clip_factors(Clip::Adaptive, &norms, 0), [1.0; 5]);
-        assert_eq!(clip_factors(Clip::Median, &[0.0, 0.0, 5.0], 1), [1.0, 1.0, 0.0]);
-        assert_eq!(clip_factors(Clip::Median, &[2.0, 4.0], 0), [1.0, 0.75]);
         assert_eq!(clip_factors(Clip::Equal, &norms, 1), [2.0, 0.25, 1.0, 0.5, 0.0]);
         let short = [4.0, 4.0 / 1024.0, 4.0 / 1025.0, 8.0, 8.0];
         assert_eq!(clip_factors(Clip::Equal, &short, 1), [1.0, 1024.0, 0.0, 0.5, 0.5]);

@@ -109,7 +109,7 @@ pub(super) fn mean_of(points: &[Point], chosen: &[(usize, f64)]) -> Point {
 
 /// The point with the smallest sum of distances to the others, of points with these squared
 /// distances. If several are equal, the first.
-pub(super) fn medoid(squared: &[f64], weights: &Weights) -> usize {
+fn medoid(squared: &[f64], weights: &Weights) -> usize {
     let n = weights.len();
     let sum = |i: &usize| {
         let row = squared[i * n..][..n].iter().zip(weights.each());

@@ -77,10 +77,6 @@ impl Weights {
         self.each.iter().any(|weight| 2 * u128::from(*weight) > self.total)
     }
 
-    pub fn all(&self) -> Group {
-        self.each().enumerate().collect()
-    }
-
     /// The prefix of `order` with total weight `weight`. The last update may count partially.
     pub fn first(&self, order: &[usize], weight: u128) -> Group {
         let mut left = weight;
@@ -103,18 +99,10 @@ impl Weights {
     }
 
     /// The largest value after dropping the largest ones up to a total weight of `weight`.
-    pub fn largest_after(&self, values: &[f64], weight: u128) -> f64 {
+    fn largest_after(&self, values: &[f64], weight: u128) -> f64 {
         let mut order: Vec<usize> = (0..values.len()).collect();
         order.sort_by(|&a, &b| values[b].total_cmp(&values[a]));
         self.first(&order, weight + 1).last().map_or(0.0, |(i, _)| values[*i])
-    }
-
-    /// `floor(2 f (n - f) / n)`, the weight that adaptive clipping clips.
-    pub fn clipped(&self) -> u128 {
-        // Equal to 2 f - ceil(2 f^2 / n), in a form that cannot overflow.
-        let f = u128::from(self.faulty);
-        let n = self.total;
-        2 * f - 2 * (f * f / n) - (2 * (f * f % n)).div_ceil(n)
     }
 }
 
@@ -154,14 +142,6 @@ mod tests {
         assert_eq!(w.largest_after(&[1.0, 2.0, 9.0, 3.0], 4), 3.0);
         let close = weights(&[u64::MAX - 1, u64::MAX], u64::MAX - 1);
         assert_eq!([[1.0, 2.0], [3.0, 2.0]].map(|values| close.lower_median(&values)), [2.0; 2]);
-    }
-
-    #[test]
-    fn adaptive_clipping_follows_its_formula() {
-        for (n, f) in (1..40).flat_map(|n| (0..=(n - 1) / 2).map(move |f| (n, f))) {
-            let clipped = weights(&vec![1; n as usize], f).clipped();
-            assert_eq!(clipped, u128::from(2 * f * (n - f) / n), "{f} of {n}");
-        }
     }
 
     #[test]

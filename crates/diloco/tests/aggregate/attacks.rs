@@ -51,7 +51,7 @@ fn the_aggregate_stays_within_the_honest_spread() {
                 // Clipped honest updates move closer to the origin.
                 let reach = match config.clip {
                     Clip::None => spread,
-                    _ => spread + 0.3 * distance(&centre, &vec![0.0; out.len()]),
+                    Clip::Equal => spread + 0.3 * distance(&centre, &vec![0.0; out.len()]),
                 };
                 let found = distance(&out, &centre);
                 let holds = found <= 3.0 * reach;
@@ -101,8 +101,8 @@ fn small_norm_attackers_are_not_nearest_neighbors() {
     for (name, attack) in attacks {
         let mut vectors = dense(&layout, &values);
         vectors.extend((0..2).map(|i| attack(i, &layout)));
-        for (clip, is_owned) in [(Clip::Equal, false), (Clip::Median, true)] {
-            let config = Case { clip, ..Case::new(Rule::GeometricMedian, 2) };
+        for (clip, is_owned) in [(Clip::Equal, false), (Clip::None, true)] {
+            let config = Case { clip, ..Case::new(Rule::MultiKrum, 2) };
             let (out, outcome) = aggregate(&config, &layout, &vectors);
             let attackers: f64 = outcome.peers[6..].iter().filter_map(|share| share.weight).sum();
             let found = distance(&wide(&out), &centre) / distance(&centre, &vec![0.0; 600]);

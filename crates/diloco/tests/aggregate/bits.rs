@@ -95,8 +95,7 @@ fn check_packed(kind: CodecKind) {
     }
 }
 
-/// Golden results of all rules and both caps. They may change only with the version of the
-/// protocol.
+/// Golden results of all rules and both caps.
 #[test]
 fn rules_match_their_golden_hashes() {
     let layout = Layout::new([("a", CHUNK + 700), ("b", 3)]);

@@ -53,7 +53,7 @@ fn the_first_undecodable_update_is_reported() {
     vectors[3].broken = Some(2);
     let mut shuffled = inputs(&vectors);
     shuffled.reverse();
-    for rule in [Rule::GeometricMedian, Rule::Median] {
+    for rule in [Rule::Krum, Rule::Median] {
         let error = Case::new(rule, 2).try_run(&layout, &shuffled).expect_err("broken");
         let source = codec::Error::Truncated { bytes: 2, place: "a test" };
         assert_eq!(error, Error::Update { peer: PeerId::from_index(3), source });

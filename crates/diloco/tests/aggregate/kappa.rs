@@ -3,7 +3,7 @@
 //! then changes them step by step to make the ratio larger.
 
 use neuroshard_base::rng::{Address, Purpose};
-use neuroshard_diloco::aggregate::{Mix, Rule};
+use neuroshard_diloco::aggregate::Rule;
 use neuroshard_diloco::codec::{Codes, Layout};
 
 use super::updates::{Case, Vector, aggregate};
@@ -75,24 +75,19 @@ fn climb(config: &Case, f: usize, seed: u64, steps: u64) -> f64 {
 fn every_rule_meets_its_kappa_bound() {
     for f in [1, 2, 3] {
         let r = f as f64 / (N - 2 * f) as f64;
-        let mixing = 8.0 * f as f64 / (N - f) as f64;
-        for (rule, kappa) in [
-            (Rule::Krum, 6.0 * (1.0 + r)),
-            (Rule::MultiKrum, 6.0 * (1.0 + r)),
-            (Rule::GeometricMedian, 4.0 * (1.0 + r).powi(2)),
+        let krum = 6.0 * (1.0 + r);
+        let mixed_krum = 8.0 * f as f64 / (N - f) as f64 * (krum + 1.0);
+        for (rule, bound) in [
+            (Rule::Krum, mixed_krum),
+            (Rule::MultiKrum, mixed_krum),
             (Rule::Median, 4.0 * (1.0 + r).powi(2)),
             (Rule::TrimmedMean, 6.0 * r * (1.0 + r)),
         ] {
-            for (mix, bound) in [(Mix::None, kappa), (Mix::Nearest, mixing * (kappa + 1.0))] {
-                if mix == Mix::Nearest && rule.is_coordinate_wise() {
-                    continue;
-                }
-                let config = Case { mix, ..Case::bare(rule, f as u64) };
-                let found = (0..3).map(|seed| climb(&config, f, seed, 60)).fold(0.0, f64::max);
-                assert!(found <= bound, "{rule:?} {mix:?} f={f}: {found} > {bound}");
-                // The search must find large ratios. Otherwise this test proves nothing.
-                assert!(found > 0.2 * r, "{rule:?} {mix:?} f={f}: {found}");
-            }
+            let config = Case::bare(rule, f as u64);
+            let found = (0..3).map(|seed| climb(&config, f, seed, 60)).fold(0.0, f64::max);
+            assert!(found <= bound, "{rule:?} f={f}: {found} > {bound}");
+            // The search must find large ratios. Otherwise this test proves nothing.
+            assert!(found > 0.2 * r, "{rule:?} f={f}: {found}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Compares the rules with plain f64 code on whole vectors.
 
-use neuroshard_diloco::aggregate::{AggregationStats, Clip, Mix, Rule};
+use neuroshard_diloco::aggregate::{AggregationStats, Clip, Rule};
 use neuroshard_diloco::codec::{CHUNK, Layout};
 
 use super::updates::{
@@ -39,14 +39,10 @@ fn filtered_mean(vectors: &Vectors, f: usize) -> Vec<f64> {
 }
 
 /// Scales all vectors according to `clip`.
-fn clipped(vectors: &Vectors, clip: Clip, f: usize) -> Vectors {
-    let mut norms: Vec<f64> = vectors.iter().map(|v| norm(v)).collect();
-    norms.sort_by(f64::total_cmp);
-    let n = norms.len();
+fn clipped(vectors: &Vectors, clip: Clip) -> Vectors {
+    let norms: Vec<f64> = vectors.iter().map(|v| norm(v)).collect();
     let factor = |norm: f64| match clip {
         Clip::None => 1.0,
-        Clip::Median => (median(&norms) / norm).min(1.0),
-        Clip::Adaptive => (norms[n - 1 - 2 * f * (n - f) / n] / norm).min(1.0),
         Clip::Equal => median(&norms) / norm,
     };
     vectors.iter().map(|v| scaled(v, factor(norm(v)))).collect()
@@ -95,35 +91,6 @@ fn krum(vectors: &Vectors, f: usize, chosen: usize) -> Vec<f64> {
     mean(&order[..chosen])
 }
 
-/// Starts from the mean and iterates until it converges.
-fn geometric_median(vectors: &Vectors) -> Vec<f64> {
-    let mut y = mean(&vectors.iter().collect::<Vec<_>>());
-    for _ in 0..500 {
-        let w: Vec<f64> = vectors.iter().map(|v| 1.0 / distance(v, &y).max(1e-9)).collect();
-        let total: f64 = w.iter().sum();
-        let at = |k: usize| vectors.iter().zip(&w).map(|(v, w)| v[k] * w).sum::<f64>() / total;
-        y = (0..y.len()).map(at).collect();
-    }
-    y
-}
-
-/// Starts from the mean of the n - f vectors nearest to the medoid.
-fn centered_clipping(vectors: &Vectors, f: usize) -> Vec<f64> {
-    let spread = |v: &Vec<f64>| vectors.iter().map(|x| distance(x, v)).sum::<f64>();
-    let medoid = vectors.iter().min_by(|a, b| spread(a).total_cmp(&spread(b))).expect("vectors");
-    let mut v = mean(&nearest(vectors, medoid, vectors.len() - f));
-    for _ in 0..64 {
-        let far: Vec<f64> = vectors.iter().map(|x| distance(x, &v)).collect();
-        let tau = lower_median(&far).max(1e-300);
-        let at = |k: usize| {
-            let pull = |(x, d): (&Vec<f64>, &f64)| (x[k] - v[k]) * (tau / d).min(1.0);
-            v[k] + vectors.iter().zip(&far).map(pull).sum::<f64>() / vectors.len() as f64
-        };
-        v = (0..v.len()).map(at).collect();
-    }
-    v
-}
-
 fn by_coordinate(vectors: &Vectors, rule: impl Fn(&mut Vec<f64>) -> f64) -> Vec<f64> {
     let at = |k: usize| {
         let mut column: Vec<f64> = vectors.iter().map(|v| v[k]).collect();
@@ -133,23 +100,20 @@ fn by_coordinate(vectors: &Vectors, rule: impl Fn(&mut Vec<f64>) -> f64) -> Vec<
     (0..vectors[0].len()).map(at).collect()
 }
 
-/// The aggregate of one tensor in which no chunk is capped, and the tolerance.
-pub fn expected(case: &Case, values: &Vectors) -> (Vec<f64>, f64) {
+/// The aggregate of one tensor in which no chunk is capped.
+pub fn expected(case: &Case, values: &Vectors) -> Vec<f64> {
     let f = case.f as usize;
-    let clipped = clipped(values, case.clip, f);
-    let mixed = if case.mix == Mix::Nearest { mixed(&clipped, f) } else { clipped };
-    let n = mixed.len();
+    let clipped = clipped(values, case.clip);
+    let n = clipped.len();
     let middle = |c: &mut Vec<f64>| (c[(n - 1) / 2] + c[n / 2]) / 2.0;
     let trimmed = |c: &mut Vec<f64>| c[f..n - f].iter().sum::<f64>() / (n - 2 * f) as f64;
     match case.rule {
-        Rule::Mean => (mean(&mixed.iter().collect::<Vec<_>>()), 1e-7),
-        Rule::FilteredMean => (filtered_mean(&mixed, f), 1e-7),
-        Rule::Median => (by_coordinate(&mixed, middle), 1e-7),
-        Rule::TrimmedMean => (by_coordinate(&mixed, trimmed), 1e-7),
-        Rule::Krum => (krum(&mixed, f, 1), 1e-7),
-        Rule::MultiKrum => (krum(&mixed, f, n - f), 1e-7),
-        Rule::GeometricMedian => (geometric_median(&mixed), 1e-5),
-        Rule::CenteredClipping => (centered_clipping(&mixed, f), 1e-7),
+        Rule::Mean => mean(&clipped.iter().collect::<Vec<_>>()),
+        Rule::FilteredMean => filtered_mean(&clipped, f),
+        Rule::Median => by_coordinate(&clipped, middle),
+        Rule::TrimmedMean => by_coordinate(&clipped, trimmed),
+        Rule::Krum => krum(&mixed(&clipped, f), f, 1),
+        Rule::MultiKrum => krum(&mixed(&clipped, f), f, n - f),
     }
 }
 
@@ -185,9 +149,9 @@ fn every_rule_matches_its_reference_in_each_tensor() {
         let (out, _) = aggregate(&case, &layout, &vectors);
         for tensor in layout.tensors() {
             let part = |v: &Vector| v.values(&layout)[tensor.range.clone()].to_vec();
-            let (expected, tolerance) = expected(&case, &vectors.iter().map(part).collect());
+            let expected = expected(&case, &vectors.iter().map(part).collect());
             let error = distance(&wide(&out[tensor.range.clone()]), &expected) / norm(&expected);
-            assert!(error < tolerance, "{case:?} {}: relative error {error}", tensor.name);
+            assert!(error < 1e-7, "{case:?} {}: relative error {error}", tensor.name);
         }
     }
 }
@@ -216,9 +180,9 @@ fn caps_follow_their_formula() {
     let vectors = dense(&layout, &values);
     let values: Vectors = vectors.iter().map(|v| v.values(&layout)).collect();
     let typical = median(&values.iter().map(|v| norm(v)).collect::<Vec<_>>());
-    let capped = capped(&clipped(&values, Clip::Equal, 2), typical);
-    for rule in [Rule::FilteredMean, Rule::GeometricMedian, Rule::Median] {
-        let case = Case { mix: Mix::None, ..Case::new(rule, 2) };
+    let capped = capped(&clipped(&values, Clip::Equal), typical);
+    for rule in [Rule::FilteredMean, Rule::MultiKrum, Rule::Median] {
+        let case = Case::new(rule, 2);
         let (out, stats) = aggregate(&case, &layout, &vectors);
         assert_eq!(stats.peers.iter().map(|update| update.capped_chunks).sum::<u64>(), 2);
         let mut expected = by_coordinate(&capped, |column| column[2]);
@@ -261,19 +225,16 @@ fn without_byzantine_weight_every_rule_is_the_weighted_mean() {
     }
 }
 
-/// The examples of byzfl's own tests (LPD-EPFL/byzfl at 69bd1ac), and a triangle's Fermat point.
+/// Mixing turns these points into 0.5, 0.5 and 3, which have the Krum scores 0, 0 and 6.25.
 #[test]
-fn results_match_published_values() {
-    let run = |rule, values: &[[f64; 3]]| {
-        let layout = Layout::new([("a", 3)]);
-        let values: Vectors = values.iter().map(|v| v.to_vec()).collect();
-        aggregate(&Case::bare(rule, 1), &layout, &dense(&layout, &values)).0
-    };
-    let byzfl = [[1.0, 2.0, 3.0], [4.0, 5.0, 6.0], [7.0, 8.0, 9.0]];
-    assert_eq!(run(Rule::Krum, &byzfl), [1.0, 2.0, 3.0]);
-    assert_eq!(run(Rule::MultiKrum, &byzfl), [2.5, 3.5, 4.5]);
-    let triangle = [[0.0, 0.0, 0.0], [1000.0, 0.0, 0.0], [500.0, 866.0, 0.0]];
-    assert_near(&run(Rule::GeometricMedian, &triangle), &[500.0, 288.675, 0.0], 1e-4);
+fn results_match_an_example_computed_by_hand() {
+    let layout = Layout::new([("a", 1)]);
+    let vectors = dense(&layout, &[vec![0.0], vec![1.0], vec![5.0]]);
+    for (rule, expected) in
+        [(Rule::Mean, 2.0), (Rule::Median, 1.0), (Rule::Krum, 0.5), (Rule::MultiKrum, 0.5)]
+    {
+        assert_eq!(aggregate(&Case::bare(rule, 1), &layout, &vectors).0, [expected], "{rule:?}");
+    }
 }
 
 /// Vectors of 2^30 units with distances of one unit. A Gram matrix in f64 cannot distinguish them.
@@ -285,8 +246,8 @@ fn krum_resolves_distances_that_an_inexact_gram_matrix_cannot() {
         .iter()
         .map(|x| (x * 8_388_000.0).round() + if *x > 0.0 { 1.0 } else { -1.0 })
         .collect();
-    // Each vector differs from the base in this many elements, by one unit. The third one is the
-    // nearest to the others.
+    // Each vector differs from the base in this many elements, by one unit. The last one is the
+    // farthest from each of the others, so mixing leaves it out.
     let moved = |count: usize, first: usize| {
         let mut v = base.clone();
         for x in &mut v[first..first + count] {
@@ -297,8 +258,9 @@ fn krum_resolves_distances_that_an_inexact_gram_matrix_cannot() {
     let values: Vectors =
         vec![moved(9, 0), moved(7, 100), moved(1, 200), moved(8, 300), moved(12, 400)];
     let config = Case::bare(Rule::Krum, 1);
-    let (out, _) = aggregate(&config, &layout, &dense(&layout, &values));
-    assert_eq!(wide(&out), values[2]);
+    let (_, stats) = aggregate(&config, &layout, &dense(&layout, &values));
+    let coefficients = Vec::from_iter(stats.peers.iter().filter_map(|update| update.weight));
+    assert_eq!(coefficients, [0.25, 0.25, 0.25, 0.25, 0.0]);
     // The squared distance from the third vector is the number of elements that differ.
     let found = [10.0, 8.0, 0.0, 9.0, 13.0];
     // The distances that f64 inner products would give.

@@ -3,7 +3,7 @@
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::rng::{Address, Purpose};
 use neuroshard_diloco::aggregate::{
-    AggregationStats, Aggregator, Clip, Config, Contribution, Error, Input, Mix, RoundLimits, Rule,
+    AggregationStats, Aggregator, Clip, Config, Contribution, Error, Input, RoundLimits, Rule,
 };
 use neuroshard_diloco::codec;
 use neuroshard_diloco::codec::{CHUNK, CodecKind, Codes, Layout, MAX_CODE, MIN_EXPONENT};
@@ -110,27 +110,23 @@ pub fn weighted<'a, V: Contribution>(vectors: &'a [V], weights: &[u64]) -> Vec<I
 pub struct Case {
     pub rule: Rule,
     pub clip: Clip,
-    pub mix: Mix,
     pub f: u64,
 }
 
 impl Case {
-    /// `rule` with the default clipping and mixing.
+    /// `rule` with the default clipping.
     pub fn new(rule: Rule, f: u64) -> Self {
-        Self { rule, clip: Clip::default(), mix: Mix::default(), f }
+        Self { rule, clip: Clip::default(), f }
     }
 
-    /// `rule` without clipping, caps or mixing.
+    /// `rule` without clipping or caps.
     pub fn bare(rule: Rule, f: u64) -> Self {
-        Self { rule, clip: Clip::None, mix: Mix::None, f }
+        Self { rule, clip: Clip::None, f }
     }
 
     pub fn aggregator(&self) -> (Aggregator, RoundLimits) {
-        let Self { rule, clip, mix, f } = *self;
-        (
-            Aggregator::new(&Config { rule, clip, mix }),
-            RoundLimits { byzantine_weight: f, lr_sum: 0.0 },
-        )
+        let Self { rule, clip, f } = *self;
+        (Aggregator::new(&Config { rule, clip }), RoundLimits { byzantine_weight: f, lr_sum: 0.0 })
     }
 
     pub fn try_run(
@@ -157,29 +153,12 @@ pub fn aggregate(case: &Case, layout: &Layout, vectors: &[Vector]) -> (Vec<f32>,
     case.run(layout, &inputs(vectors))
 }
 
-const RULES: [Rule; 8] = [
-    Rule::Mean,
-    Rule::FilteredMean,
-    Rule::Median,
-    Rule::TrimmedMean,
-    Rule::Krum,
-    Rule::MultiKrum,
-    Rule::GeometricMedian,
-    Rule::CenteredClipping,
-];
+const RULES: [Rule; 6] =
+    [Rule::Mean, Rule::FilteredMean, Rule::Median, Rule::TrimmedMean, Rule::Krum, Rule::MultiKrum];
 
-/// All rules with all values of `clip` and `mix` that they use.
+/// All rules, without and with clipping.
 pub fn all_cases(f: u64) -> Vec<Case> {
-    let mut all = Vec::new();
-    for rule in RULES {
-        for mix in [Mix::None, Mix::Nearest] {
-            for clip in [Clip::None, Clip::Median, Clip::Adaptive, Clip::Equal] {
-                all.push(Case { rule, mix, clip, f });
-            }
-        }
-    }
-    all.retain(|case| case.rule.uses_mixing() || case.mix == Mix::None);
-    all
+    RULES.into_iter().flat_map(|rule| [Case::bare(rule, f), Case::new(rule, f)]).collect()
 }
 
 pub fn distance(a: &[f64], b: &[f64]) -> f64 {

@@ -1,6 +1,6 @@
 //! Updates of unequal weight: an update of weight w must count like w equal updates of weight 1.
 
-use neuroshard_diloco::aggregate::{Clip, Input, Mix, Rule};
+use neuroshard_diloco::aggregate::{Clip, Input, Rule};
 use neuroshard_diloco::codec::{CHUNK, CodecKind, Layout};
 use neuroshard_protocol::UpdateScale;
 use proptest::prelude::*;
@@ -38,14 +38,12 @@ fn every_rule_agrees_with_f64_on_copies() {
     let vectors = dense(&layout, &values);
     let values: Vectors = vectors.iter().map(|v| v.values(&layout)).collect();
     let values = copies(&values, &WEIGHTS);
-    for config in all_cases(8).iter().filter(|config| config.clip != Clip::Adaptive) {
-        let (expected, tolerance) = expected(config, &values);
-        // Weiszfeld's iteration converges slowly next to a heavy point, and stops after 64 steps.
-        let tolerance = if config.rule == Rule::GeometricMedian { 1e-3 } else { tolerance };
+    for config in &all_cases(8) {
+        let expected = expected(config, &values);
         let (out, stats) = config.run(&layout, &weighted(&vectors, &WEIGHTS));
         let error = distance(&wide(&out), &expected);
         let error = error / distance(&expected, &vec![0.0; expected.len()]);
-        assert!(error < tolerance, "{config:?}: relative error {error}");
+        assert!(error < 1e-7, "{config:?}: relative error {error}");
         assert_eq!(stats.peers[2].share, 4.0 / 25.0);
     }
 }
@@ -143,8 +141,8 @@ fn an_update_with_most_of_the_weight_makes_every_rule_the_clipped_mean() {
     let vectors = dense(&layout, &values);
     let values: Vectors = vectors.iter().map(|v| v.values(&layout)).collect();
     let error = |case: Case, weights: [u64; 3]| {
-        let clipped_mean = Case { rule: Rule::Mean, mix: Mix::None, ..case };
-        let (expected, _) = expected(&clipped_mean, &copies(&values, &weights));
+        let clipped_mean = Case { rule: Rule::Mean, ..case };
+        let expected = expected(&clipped_mean, &copies(&values, &weights));
         let (out, _) = case.run(&layout, &weighted(&vectors, &weights));
         distance(&wide(&out), &expected) / distance(&expected, &[0.0; 100])
     };
