@@ -113,7 +113,6 @@ const SHARED_NAMES: &[(&str, &str)] = &[
     ("Kernel", "what a backend supplies for an operation"),
     ("Library", "a library loaded at run time"),
     ("Manifest", "the list of a folder's contents"),
-    ("Member", "who takes part: in a federation, in a scenario"),
     ("Version", "version of a library"),
 ];
 

@@ -18,7 +18,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-SCENARIO = ROOT / "docs/scenarios/short-rounds.toml"
+GENESIS = ROOT / "docs/scenarios/short-rounds.toml"
 FULL_SIZES = {"steps": 100, "seq_len": 300, "tokens": 20_000_000, "inner_steps": 1000, "seeds": 5}
 LEVELS = ["portable", "avx2", "avx512", "avx512bf16", "amx", "neon"]
 # Emulated by the stand-in driver (scripts/cuda/build-standin.sh).
@@ -104,7 +104,7 @@ def federation(args):
     def held_out_loss(profile, seed):
         sets = [f"data.dir={args.dataset}", f"train.steps={args.inner_steps}",
                 f"numerics.profile={profile}"]
-        out = run(args, f"federation-{args.inner_steps}-{profile}-{seed}", "simulate", SCENARIO,
+        out = run(args, f"federation-{args.inner_steps}-{profile}-{seed}", "simulate", GENESIS,
                   f"--seeds={seed}", f"--threads={args.threads}", sets=sets)
         return float(re.search(r"held-out loss (\S+)", out)[1])
 

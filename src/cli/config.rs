@@ -11,7 +11,7 @@ use crate::config::RunConfig;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Print every key of config, scenario and genesis files with its type, default and description
+    /// Print every key of config and genesis files with its type, default and description
     /// (docs/reference/configuration.md).
     Reference,
     /// Validate a config file and print its effective settings, including defaults.

@@ -30,7 +30,7 @@ const INEFFECTIVE: &[(&str, &str, &str)] = &[
     ("plan", "zero", "parallel.zero"),
     ("simulate", "", SINGLE_RUN),
     ("simulate", "", "train.checkpoint_every train.checkpoint_every_s train.wall_clock_s"),
-    ("simulate", "seeds", "scenario.seed"),
+    ("simulate", "seeds", "federation.seed"),
     ("train", "node", SINGLE_RUN),
     ("train", "node", "train.stop_after train.eval_sequences growth. metrics."),
     ("train", "node", "train.checkpoint_every"),
@@ -42,7 +42,7 @@ const INEFFECTIVE: &[(&str, &str, &str)] = &[
 const SINGLE_RUN: &str =
     "train.eval_every train.sample_every train.keep_ train.receipt_every train.export_every";
 
-/// Checks every `--set` and `--grid` of a parsed command line, and that no setting lacks its flag.
+/// Checks every `--set` of a parsed command line, and that no setting lacks its flag.
 pub fn check(mut matches: &ArgMatches) -> Result<(), clap::Error> {
     let mut names = Vec::new();
     while let Some((name, inner)) = matches.subcommand() {
@@ -54,10 +54,6 @@ pub fn check(mut matches: &ArgMatches) -> Result<(), clap::Error> {
         matches.ids().any(|id| id.as_str() == flag)
             && matches.value_source(flag) == Some(ValueSource::CommandLine)
     };
-    let keys = |id| {
-        let values = matches.try_get_many::<String>(id).ok().flatten();
-        values.into_iter().flatten().flat_map(|set| key_of(set).split('+'))
-    };
     if let Ok(Some(run)) = matches.try_get_one::<PathBuf>("run")
         && let Some((key, _)) = run.to_string_lossy().split_once('=')
         && key.contains('.')
@@ -67,8 +63,8 @@ pub fn check(mut matches: &ArgMatches) -> Result<(), clap::Error> {
         let message = format!("{run} looks like a setting: write --set {run}, or ./{run}\n");
         return Err(clap::Error::raw(ErrorKind::InvalidValue, message));
     }
-    let given = keys("overrides").map(|key| ("--set", key));
-    for (option, key) in given.chain(keys("grids").map(|key| ("--grid", key))) {
+    let overrides = matches.try_get_many::<String>("overrides").ok().flatten();
+    for key in overrides.into_iter().flatten().map(|set| key_of(set)) {
         let rule = INEFFECTIVE.iter().find(|(name, flag, prefixes)| {
             command.starts_with(name)
                 && (flag.is_empty() || has_flag(flag))
@@ -79,12 +75,9 @@ pub fn check(mut matches: &ArgMatches) -> Result<(), clap::Error> {
         let place = match rule {
             Some((_, "", _)) => format!("in `neuroshard {command}`; remove it"),
             Some((_, flag, _)) => format!("together with --{}; remove one", flag.replace('_', "-")),
-            None if option == "--set" && keys("grids").any(|axis| axis == key) => {
-                "together with its --grid; remove one".to_owned()
-            }
             None => continue,
         };
-        let message = format!("{option} {key} has no effect {place}\n");
+        let message = format!("--set {key} has no effect {place}\n");
         return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
     }
     Ok(())

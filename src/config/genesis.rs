@@ -94,6 +94,35 @@ mod tests {
     }
 
     #[test]
+    fn lists_of_tables_are_read_and_set() {
+        let [first, second] = [1, 2].map(PeerId::from_index);
+        let text = format!("[[members]]\nkey = '{first}'\n[[members]]\nkey = '{second}'\n");
+        let overrides = ["members.1.name=second", "members.0.batches=7"].map(str::to_owned);
+        let genesis = load_genesis(&ScenarioFile::from_text("g.toml", &text), &overrides).unwrap();
+        assert_eq!((genesis.members[0].batches, &genesis.members[1].name[..]), (7, "second"));
+    }
+
+    #[test]
+    fn every_error_names_its_location() {
+        let text = "[[members]]\nvoets = 3\n[aggregate]\nrule = \"meen\"\n[flavour]\nx = 1\n\
+                    [[model]]\nlayers = 1\n";
+        let overrides = ["members.4.votes=2", "federation.span_steps=0"].map(str::to_owned);
+        let error = load_genesis(&ScenarioFile::from_text("g.toml", text), &overrides).unwrap_err();
+        let error = error.to_string();
+        for words in [
+            "g.toml:2: members.0.voets: unknown key; did you mean members.votes?",
+            "g.toml:4: aggregate.rule: unknown variant `meen`",
+            "did you mean `mean`?",
+            "g.toml:6: flavour.x: unknown section",
+            "model.0.layers: this section is a single table; write [model]",
+            "members.4: there are only 1",
+            "--set: federation.span_steps",
+        ] {
+            assert!(error.contains(words), "no `{words}` in\n{error}");
+        }
+    }
+
+    #[test]
     fn balances_map_public_keys_to_amounts() {
         let key = PeerId::from_index(1);
         let load = |balance: &str| {

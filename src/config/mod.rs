@@ -38,7 +38,7 @@ pub use new_genesis::{load_new_genesis, load_untuned_genesis};
 use open_settings::{FROM_SCRATCH_KEYS, OpenSettings, OptimizerDefaults};
 pub use reference::reference;
 #[cfg(feature = "federation")]
-pub use scenario::{ScenarioFile, load_scenario};
+pub use scenario::ScenarioFile;
 pub use sections::settings_named;
 use serde::{Deserialize, Serialize};
 

@@ -35,8 +35,7 @@ fn a_setting_without_effect_is_rejected() {
         ("plan --stages 1", "parallel.stages=2", "together with --stages"),
         ("plan --zero 1", "parallel.zero=2", "together with --zero"),
         ("simulate s.toml", "train.eval_every=5", "in `neuroshard simulate`"),
-        ("simulate s.toml --seeds 1,2", "scenario.seed=3", "together with --seeds"),
-        ("simulate s.toml --grid a.b+outer.lr=1:2", "outer.lr=3", "together with its --grid"),
+        ("simulate s.toml --seeds 1,2", "federation.seed=3", "together with --seeds"),
         ("train --node a", "growth.at_step=5", "together with --node"),
         ("train --node a --threads 1", "device.threads=2", "together with --threads"),
     ] {
@@ -47,8 +46,6 @@ fn a_setting_without_effect_is_rejected() {
     run(temp.path(), "train a --threads 2").refused(1, &["--set device.threads=N"]);
     run(temp.path(), "train --set train.steps=2 optim.lr=0.5").refused(2, &["--set optim.lr=0.5"]);
     run(temp.path(), "train a --receipts --set train.receipt_every=0").refused(1, &["--receipts"]);
-    run(temp.path(), "simulate s.toml --grid scenario.seed=1,2 --seeds 7")
-        .refused(2, &["--grid scenario.seed has no effect together with --seeds"]);
     assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);
 }
 

@@ -1,5 +1,6 @@
-//! `neuroshard simulate`: grids, seeds, genesis files, speedups and errors.
+//! `neuroshard simulate`: attackers, seeds, genesis files, speedups and errors.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
@@ -8,46 +9,62 @@ use serde_json::Value;
 use crate::process::{Ran, neuroshard};
 use crate::starts::{prepare, run_in};
 
-/// Simulates two rounds of three honest clusters and an attacker.
+/// Simulates two rounds of four members.
 fn simulate(arguments: &str) -> Ran {
-    let scenario = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/scenarios/attack.toml");
-    let mut all = vec!["simulate", scenario, "--set", "train.steps=10"];
+    let genesis = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/scenarios/attack.toml");
+    let mut all = vec!["simulate", genesis, "--set", "train.steps=10"];
     all.extend(arguments.split(' '));
     neuroshard(&all)
 }
 
 #[test]
-fn a_sweep_matches_individual_runs() {
-    let sweep = simulate("--grid aggregate.rule=mean,krum --seeds 1,2").ok().stdout;
-    let single = simulate("--set aggregate.rule=krum --set scenario.seed=2").ok().stdout;
-    assert_eq!((sweep.lines().count(), single.matches("counted 4").count()), (4, 2));
+fn several_runs_match_individual_ones() {
+    let several = simulate("--attack noise --members 5,4 --seeds 1,2").ok().stdout;
+    let single = simulate("--attack noise --set federation.seed=2").ok().stdout;
+    assert_eq!((several.lines().count(), single.matches("counted 4").count()), (4, 2));
     let result = single.lines().last().unwrap();
-    assert!(sweep.ends_with(&format!("{result}aggregate.rule=krum scenario.seed=2\n")), "{sweep}");
+    assert!(result.ends_with("members 4  seed 2"), "{single}");
+    assert_eq!(several.lines().last(), Some(result));
 }
 
 #[test]
-fn a_run_without_a_quorum_does_not_end_the_sweep() {
-    let ran = simulate("--set clusters.1.attack={kind=\"wire\"} --grid clusters.1.count=2,1");
+fn every_flag_of_a_fault_changes_the_result() {
+    let results = [
+        "--members 7",
+        "--members 7 --late 1",
+        "--members 7 --attack camouflage",
+        "--members 7 --attack camouflage --faulty 2",
+        "--members 7 --attack camouflage --strength 0.9",
+        "--members 7 --attack camouflage --payload shrink",
+    ]
+    .map(|arguments| simulate(arguments).ok().stdout);
+    assert_eq!(BTreeSet::from_iter(&results).len(), results.len(), "{results:?}");
+}
+
+#[test]
+fn a_run_without_a_quorum_does_not_prevent_the_next() {
+    let ran = simulate("--attack wire --faulty 2 --members 4,7");
     let said = ran.refused(1, &["1 of 2 runs failed"]).stdout;
     assert!(said.contains("byzantine_fraction") && said.contains("held-out loss"), "{said}");
 }
 
 #[test]
 fn invalid_settings_are_reported_before_any_run() {
-    for (arguments, words) in [
-        ("--grid aggregate.rule=mean,krumm", "did you mean `krum`?"),
-        ("--grid aggregate.rule", "key=value"),
-        ("--set protocol.byzantine_fraction=0.5", "0.3333"),
-        ("--set clusters.5.count=3", "there are only 2"),
-        ("--set clusters.1.attack.kind=krum", "unknown variant"),
-        ("--set clusters.1.attack.rounds=3", "clusters.1.attack.rounds"),
-        ("--set clusters.1.attack.strength=inf", "clusters.1.attack.strength"),
-        ("--set outer.inner_steps=7", "use 14"),
-        ("--set clusters.0.late_rounds=17", "clusters.0.late_rounds"),
-        ("--set clusters.1.late_rounds=1", "attackers cannot be late"),
-        ("--members 2", "--members needs a genesis file"),
+    for (arguments, code, words) in [
+        ("--set aggregate.rule=krumm", 1, "did you mean `krum`?"),
+        ("--set federation.byzantine_fraction=0.5", 1, "0.3333"),
+        ("--set outer.inner_steps=7", 1, "use 14"),
+        ("--attack krum", 2, "sign_flip"),
+        ("--attack zero --strength 2", 1, "--strength: zero does not use it"),
+        ("--attack noise --strength inf", 1, "--strength: must be finite"),
+        ("--attack noise --payload shift", 1, "--payload: noise does not use it"),
+        ("--attack noise --faulty 5 --members 5,4", 1, "--faulty"),
+        ("--late 17", 1, "--late"),
+        ("--late 1 --attack noise", 2, "cannot be used with"),
+        ("--late 1 --strength 2", 2, "cannot be used with"),
+        ("--faulty 2", 2, "--attack"),
     ] {
-        assert_eq!(simulate(arguments).refused(1, &[words]).stdout, "", "{arguments}");
+        assert_eq!(simulate(arguments).refused(code, &[words]).stdout, "", "{arguments}");
     }
 }
 

@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use neuroshard_data::{Batch, Dataset, Loader};
 use neuroshard_diloco::diloco::SlabPartition;
-use neuroshard_diloco::simulate::attack::{self, Attack, AttackerOutput, AttackerView};
-use neuroshard_diloco::simulate::{ClusterGroup, Scenario, final_weights};
+use neuroshard_diloco::simulate::attack::{self, Attack, AttackKind, AttackerOutput, AttackerView};
+use neuroshard_diloco::simulate::{FaultyMembers, MemberFault, Scenario, final_weights};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_kernels::ops::cross_entropy::IGNORE_INDEX;
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{Plan, StopReasons, Trainer};
+use neuroshard_train::train::{StopReasons, Trainer};
 
 use crate::simulate::new_genesis;
 
@@ -49,9 +49,9 @@ fn known_vulnerability_three_unaudited_spans_plant_a_backdoor() {
         return println!("SKIPPED full-only: the backdoor's two training runs take two minutes");
     }
     let genesis = new_genesis(&[1; 4], SETTINGS);
-    let mut scenario = Scenario::from_genesis(&genesis, Some(3)).unwrap();
-    let attack = Some(attack::Config::default());
-    scenario.clusters.push(ClusterGroup { attack, ..ClusterGroup::default() });
+    let fault = MemberFault::Attack(attack::Config::from_kind(AttackKind::SignFlip));
+    let honest = Scenario::from_genesis(&genesis, None).unwrap();
+    let scenario = honest.with_faulty(FaultyMembers { count: 1, fault }).unwrap();
     let device = backend::Config { threads: 1, ..backend::Config::cpu() };
     let kernels = backend::select(&device).unwrap();
     let attack_from = |first_round| {
@@ -128,14 +128,14 @@ struct Probe {
 
 impl Probe {
     fn new(scenario: &Scenario, kernels: &Arc<dyn Kernels>) -> Self {
-        let mut scenario = scenario.clone();
-        scenario.optim.lr = 1e-4;
-        scenario.optim.min_lr = scenario.optim.lr;
-        scenario.optim.warmup_steps = 0;
-        scenario.optim.weight_decay = 0.0;
-        let vocab = scenario.model.dims().unwrap().vocab;
-        let dataset = Arc::new(Dataset::open(&scenario.data, vocab).unwrap());
-        let plan = Plan::new(&scenario.parts(&scenario.run()), dataset.hash()).unwrap();
+        let mut genesis = scenario.genesis.clone();
+        genesis.optim.lr = 1e-4;
+        genesis.optim.min_lr = genesis.optim.lr;
+        genesis.optim.warmup_steps = 0;
+        genesis.optim.weight_decay = 0.0;
+        let vocab = genesis.model.dims().unwrap().vocab;
+        let dataset = Arc::new(Dataset::open(&genesis.data, vocab).unwrap());
+        let plan = genesis.plan(dataset.hash()).unwrap();
         let layers = 0..plan.dims.layers;
         Self {
             trainer: Trainer::new(kernels.clone(), &plan, &Mesh::single(1), layers).unwrap(),

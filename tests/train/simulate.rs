@@ -2,61 +2,78 @@
 
 use std::fs;
 
-use neuroshard::config::{ScenarioFile, load_new_genesis, load_scenario};
+use neuroshard::config::{ScenarioFile, load_genesis, load_new_genesis};
 use neuroshard_base::crypto::{Hash, SigningKey};
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_diloco::simulate::attack::AttackKind;
-use neuroshard_diloco::simulate::{Record, Scenario, SimulationOutcome, simulate};
+use neuroshard_diloco::simulate::attack::{self, AttackKind};
+use neuroshard_diloco::simulate::{
+    FaultyMembers, MemberFault, Record, Scenario, SimulationOutcome, simulate,
+};
 use neuroshard_kernels::backend;
 use neuroshard_protocol::BlobRef;
 
-/// Three honest clusters and a sign flipper, for 20 rounds of 5 steps. The first loss is 4.18.
-const SCENARIO: &str = include_str!("../../docs/scenarios/attack.toml");
-const NO_ATTACKER: &str = "clusters.1.count=0";
+/// Four members, for 20 rounds of 5 steps. The first loss is 4.18.
+const GENESIS: &str = include_str!("../../docs/scenarios/attack.toml");
 
-fn scenario(sets: &[&str]) -> Scenario {
+fn honest(members: Option<usize>, sets: &[&str]) -> Scenario {
     let sets: Vec<_> = sets.iter().map(ToString::to_string).collect();
-    load_scenario(&ScenarioFile::from_text("scenario", SCENARIO), &sets).unwrap()
+    let genesis = load_genesis(&ScenarioFile::from_text("genesis", GENESIS), &sets).unwrap();
+    Scenario::from_genesis(&genesis, members).unwrap()
 }
 
-fn run(sets: &[&str], threads: usize) -> (SimulationOutcome, Vec<Record>) {
-    run_scenario(&scenario(sets), threads)
+fn faulty(count: usize, fault: MemberFault, sets: &[&str]) -> Scenario {
+    honest(None, sets).with_faulty(FaultyMembers { count, fault }).unwrap()
 }
 
-fn run_scenario(scenario: &Scenario, threads: usize) -> (SimulationOutcome, Vec<Record>) {
+/// The last `count` members send ten times their negated updates.
+fn attacked(count: usize, sets: &[&str]) -> Scenario {
+    let attack = attack::Config { kind: AttackKind::SignFlip, strength: Some(10.0), payload: None };
+    faulty(count, MemberFault::Attack(attack), sets)
+}
+
+fn run(scenario: &Scenario, threads: usize) -> (SimulationOutcome, Vec<Record>) {
     let kernels = backend::select(&backend::Config { threads, ..backend::Config::cpu() }).unwrap();
     let mut records = Vec::new();
     let outcome = simulate(scenario, &kernels, &mut |record| records.push(record.clone()));
     (outcome.unwrap_or_else(|error| panic!("{scenario:?}: {error}")), records)
 }
 
-fn loss(sets: &[&str]) -> f64 {
-    run(sets, 1).0.eval_loss.unwrap()
+fn loss(scenario: &Scenario) -> f64 {
+    run(&Scenario { eval_every: 0, ..scenario.clone() }, 1).0.eval_loss.unwrap()
+}
+
+/// This covers the inner steps, the default codec and aggregation rule, and the outer step.
+#[test]
+fn the_outer_state_matches_its_golden_hash() {
+    let hash = run(&attacked(1, &[]), 1).0.hash.to_string();
+    assert!(hash.starts_with("GOLDEN"), "{hash}");
 }
 
 #[test]
 fn overlapped_diloco_learns_and_depends_on_the_seed_but_not_on_threads() {
     let sets = ["outer.overlap_steps=1", "codec.kind=sign"];
-    let (outcome, records) = run(&sets, 1);
+    let scenario = attacked(1, &sets);
+    let (outcome, records) = run(&scenario, 1);
     assert!(records.len() == 20 && outcome.eval_loss.unwrap() < 2.5, "{outcome:?}");
-    assert_ne!(run(&[&sets[..], &["scenario.seed=2"]].concat(), 1).0.hash, outcome.hash);
-    assert_eq!(run(&sets, 3), (outcome, records));
+    let reseeded = attacked(1, &[&sets[..], &["federation.seed=2"]].concat());
+    assert_ne!(run(&reseeded, 1).0.hash, outcome.hash);
+    assert_eq!(run(&scenario, 3), (outcome, records));
 }
 
 #[test]
 fn an_attacker_breaks_the_mean_but_no_robust_rule() {
-    assert!(loss(&["protocol.byzantine_fraction=0"]) > 5.0);
-    assert!(loss(&[]) < 1.1 * loss(&[NO_ATTACKER]));
-    for rule in "median trimmed_mean krum multi_krum".split(' ') {
-        assert!(loss(&[&format!("aggregate.rule={rule}")]) < 2.0, "{rule}");
+    assert!(loss(&attacked(1, &["federation.byzantine_fraction=0"])) > 5.0);
+    assert!(loss(&attacked(1, &[])) < 1.1 * loss(&honest(Some(3), &[])));
+    for rule in ["median", "trimmed_mean", "krum", "multi_krum"] {
+        assert!(loss(&attacked(1, &[&format!("aggregate.rule={rule}")])) < 2.0, "{rule}");
     }
 }
 
 #[test]
 fn the_default_rule_survives_every_attack() {
     for kind in AttackKind::ALL {
-        let attack = format!("clusters.1.attack={{kind=\"{}\"}}", kind.name());
-        let (outcome, records) = run(&[&attack], 1);
+        let fault = MemberFault::Attack(attack::Config::from_kind(kind));
+        let (outcome, records) = run(&faulty(1, fault, &[]), 1);
         assert!(outcome.eval_loss.unwrap() < 1.5, "{kind:?}: {outcome:?}");
         // The others make up the tokens of a malformed update.
         let expected = if kind == AttackKind::Wire { vec![3; 27] } else { vec![4; 20] };
@@ -66,15 +83,21 @@ fn the_default_rule_survives_every_attack() {
 
 #[test]
 fn updates_are_weighted_by_granted_batches() {
-    let outnumbered = ["clusters.0.count=2", "clusters.1.count=3"];
-    assert!(loss(&outnumbered) > 5.0);
-    assert!(loss(&[&outnumbered[..], &["clusters.0.batches=4"]].concat()) < 1.5);
+    let outnumbered = |batches| {
+        let mut scenario = attacked(3, &[]);
+        scenario.genesis.members = honest(Some(5), &[]).genesis.members;
+        scenario.genesis.members[0].batches = batches;
+        scenario.genesis.members[1].batches = batches;
+        loss(&scenario)
+    };
+    assert!(outnumbered(1) > 5.0);
+    assert!(outnumbered(4) < 1.5);
 }
 
 #[test]
 fn a_new_span_restarts_the_optimizer_and_warms_it_up() {
-    let endless = run(&[NO_ATTACKER], 1).1;
-    let spans = run(&[NO_ATTACKER, "protocol.span_steps=10"], 1).1;
+    let endless = run(&honest(Some(3), &[]), 1).1;
+    let spans = run(&honest(Some(3), &["federation.span_steps=10"]), 1).1;
     assert_eq!(spans[..2], endless[..2]);
     let gain = |all: &[Record]| all[1].eval_loss.unwrap() - all[2].eval_loss.unwrap();
     assert!(gain(&spans) < 0.5 * gain(&endless));
@@ -82,26 +105,17 @@ fn a_new_span_restarts_the_optimizer_and_warms_it_up() {
 
 #[test]
 fn a_single_cluster_equals_the_baseline_up_to_rounding() {
-    let cluster = [NO_ATTACKER, "clusters.0.count=1", "codec.kind=f32", "outer.momentum=0"];
+    let outer = ["codec.kind=f32", "outer.momentum=0", "train.steps=20"];
     // Without moving averages, a span's AdamW is the usual one.
-    let alone =
-        [cluster, ["train.steps=20", "optim.betas=[0,0]", "optim.eps=1e-2", "optim.kind=adamw"]]
-            .concat();
-    let baseline = loss(&[&alone[..], &["scenario.control=true"]].concat());
+    let inner = ["optim.betas=[0,0]", "optim.eps=1e-2", "optim.kind=adamw"];
+    let alone = honest(Some(1), &[outer, inner].concat());
+    let baseline = loss(&Scenario { is_synchronous: true, ..alone.clone() });
     assert!(baseline < 4.0 && (loss(&alone) - baseline).abs() < 5e-3, "{baseline}");
-}
-
-/// The scenario with an honest cluster that is `rounds` late, instead of the attacker.
-fn with_late_cluster(rounds: u64, sets: &[&str]) -> Scenario {
-    let mut late = scenario(sets);
-    late.clusters[1].attack = None;
-    late.clusters[1].late_rounds = rounds;
-    late
 }
 
 #[test]
 fn the_updates_of_a_late_cluster_count_in_later_rounds() {
-    let (outcome, records) = run_scenario(&with_late_cluster(4, &[]), 1);
+    let (outcome, records) = run(&faulty(1, MemberFault::Late { rounds: 4 }, &[]), 1);
     let counted: Vec<_> = records.iter().map(|it| it.counted).collect();
     assert_eq!(counted, [vec![3; 4], vec![4; 17]].concat());
     assert!(outcome.eval_loss.unwrap() < 1.5, "{outcome:?}");
@@ -109,14 +123,15 @@ fn the_updates_of_a_late_cluster_count_in_later_rounds() {
 
 #[test]
 fn the_default_momentum_follows_the_counted_updates() {
-    let second_loss = |sets: &[&str]| {
-        let sets = [sets, &["train.steps=15", "protocol.byzantine_fraction=0"]].concat();
-        run_scenario(&with_late_cluster(2, &sets), 1).1[1].eval_loss
+    let second_loss = |members, late, sets: &[&str]| {
+        let sets = [sets, &["train.steps=15", "federation.byzantine_fraction=0"]].concat();
+        let faulty = FaultyMembers { count: late, fault: MemberFault::Late { rounds: 2 } };
+        run(&honest(members, &sets).with_faulty(faulty).unwrap(), 1).1[1].eval_loss
     };
     // The second round has a momentum, on which the number of late members has no effect.
-    let with_two = second_loss(&["clusters.1.count=2"]);
-    assert_ne!(with_two, second_loss(&["clusters.1.count=2", "outer.momentum=0"]));
-    assert_eq!(with_two, second_loss(&["clusters.1.batches=2"]));
+    let with_two = second_loss(Some(5), 2, &[]);
+    assert_ne!(with_two, second_loss(Some(5), 2, &["outer.momentum=0"]));
+    assert_eq!(with_two, second_loss(None, 1, &["members.3.batches=2"]));
 }
 
 #[test]
@@ -124,7 +139,7 @@ fn a_token_budget_stretches_the_schedule_as_on_real_nodes() {
     let sets = ["train.steps=1000", "optim.warmup_steps=100", "optim.decay_steps=500"];
     let mut genesis = new_genesis(&[1; 4], &sets);
     genesis.federation.tokens = Some(4.0 * 200.0 * genesis.tokens_per_batch() as f64);
-    let Scenario { train, optim, .. } = Scenario::from_genesis(&genesis, None).unwrap();
+    let Genesis { train, optim, .. } = Scenario::from_genesis(&genesis, None).unwrap().genesis;
     assert_eq!((train.steps, optim.warmup_steps, optim.decay_steps), (200, 20, 100));
 }
 
@@ -155,9 +170,9 @@ fn the_scenario_of_a_genesis_file_has_its_settings() {
     ];
     let genesis = new_genesis(&[2, 0, 2, 3], &sets);
     for (members, batches) in [(None, &[2, 2, 3][..]), (Some(4), &[1; 4])] {
-        let found = Scenario::from_genesis(&genesis, members).unwrap();
-        assert_eq!(Vec::from_iter(found.members().map(|it| it.config.batches)), batches);
-        assert_eq!(found.steps(), genesis.rounds() * genesis.outer.inner_steps);
+        let found = Scenario::from_genesis(&genesis, members).unwrap().genesis;
+        assert_eq!(Vec::from_iter(found.members.iter().map(|it| it.batches)), batches);
+        assert_eq!(found.rounds(), genesis.rounds());
         // This includes the length of the run, on which the default momentum depends.
         assert_eq!(found.outer, genesis.outer);
         assert_eq!(found.train, genesis.train);
@@ -167,8 +182,9 @@ fn the_scenario_of_a_genesis_file_has_its_settings() {
         assert_eq!(found.numerics, genesis.numerics);
         assert_eq!(found.codec, genesis.codec);
         assert_eq!(found.aggregate, genesis.aggregate);
-        assert_eq!((found.scenario.seed, found.parallel.shards), (7, 2));
-        assert_eq!((found.protocol.span_steps, found.protocol.byzantine_fraction), (90, Some(0.2)));
+        assert_eq!((found.federation.seed, found.parallel.shards), (7, 2));
+        assert_eq!(found.federation.span_steps, 90);
+        assert_eq!(found.federation.byzantine_fraction, Some(0.2));
     }
 }
 
@@ -185,20 +201,14 @@ fn a_genesis_file_with_initial_weights_growth_or_private_data_has_no_scenario() 
 
 #[test]
 fn a_run_can_outlast_the_ledgers_history() {
-    let alone = [NO_ATTACKER, "clusters.0.count=1", "scenario.eval_every=0"];
-    let sets = [&alone[..], &["outer.inner_steps=1", "train.steps=1000"]].concat();
-    assert_eq!(run(&sets, 1).1.len(), 1000);
+    let alone = honest(Some(1), &["outer.inner_steps=1", "train.steps=1000"]);
+    assert_eq!(run(&Scenario { eval_every: 0, ..alone }, 1).1.len(), 1000);
 }
 
 #[test]
-fn the_scenarios_in_the_docs_are_valid() {
+fn the_genesis_files_in_the_docs_are_valid() {
     for entry in fs::read_dir("docs/scenarios").unwrap() {
-        load_scenario(&ScenarioFile::read(&entry.unwrap().path()).unwrap(), &[]).unwrap();
-    }
-    for guide in ["docs/how-to/simulate-a-federation.md", "docs/reference/simulated-attacks.md"] {
-        let text = fs::read_to_string(guide).unwrap();
-        let example = text.split("```toml\n").nth(1).unwrap().split("```").next().unwrap();
-        let steps = ["train.steps=100".to_owned()];
-        load_scenario(&ScenarioFile::from_text(guide, example), &steps).unwrap();
+        let genesis = load_genesis(&ScenarioFile::read(&entry.unwrap().path()).unwrap(), &[]);
+        Scenario::from_genesis(&genesis.unwrap(), None).unwrap();
     }
 }

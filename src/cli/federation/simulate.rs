@@ -2,31 +2,48 @@
 
 use std::path::PathBuf;
 
-use clap::builder::RangedU64ValueParser;
+use clap::builder::{PossibleValuesParser, RangedU64ValueParser, TypedValueParser};
 use neuroshard_diloco::aggregate::MAX_PEERS;
-use neuroshard_diloco::simulate::{GridAxis, Record, Scenario, expand, simulate};
+use neuroshard_diloco::simulate::attack::{self, AttackKind, AttackPayload};
+use neuroshard_diloco::simulate::{FaultyMembers, MemberFault, Record, Scenario, simulate};
 use neuroshard_kernels::backend;
 
 use super::speedup;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, device, error_text};
-use crate::config::{ScenarioFile, load_genesis, load_scenario};
+use crate::config::{ScenarioFile, load_genesis};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// A genesis file or a scenario file. docs/how-to/simulate-a-federation.md is the guide, and
-    /// docs/reference/configuration.md lists all keys.
-    #[arg(value_name = "FILE")]
+    /// A genesis file. docs/how-to/simulate-a-federation.md is the guide.
+    #[arg(value_name = "GENESIS")]
     file: PathBuf,
-    /// Simulate this many equal members instead of the founders of a genesis file. Each number is
-    /// a run of its own.
+    /// Simulate this many equal members instead of the founders. Each number is a run
+    /// of its own.
     #[arg(long, value_name = "N,N...", value_delimiter = ',', value_parser = member_count())]
     members: Vec<usize>,
+    /// Let the last member send this instead of its updates (docs/reference/simulated-attacks.md).
+    #[arg(long, group = "fault", value_parser = by_name(&AttackKind::ALL, AttackKind::name))]
+    attack: Option<AttackKind>,
+    /// The strength of the attack. Default: depends on the attack.
+    #[arg(long, value_name = "S", requires = "attack", conflicts_with = "late")]
+    strength: Option<f64>,
+    /// What the attack `camouflage` does to the weights. Default: shift.
+    #[arg(long, requires = "attack", conflicts_with = "late")]
+    #[arg(value_parser = by_name(&AttackPayload::ALL, AttackPayload::name))]
+    payload: Option<AttackPayload>,
+    /// Count the last member's updates this many rounds late, up to 16. Real nodes count an update
+    /// that is one round late, and no older one.
+    #[arg(long, value_name = "ROUNDS", group = "fault")]
+    late: Option<u64>,
+    /// Apply --attack or --late to the last N members.
+    #[arg(long, value_name = "N", default_value_t = 1, requires = "fault")]
+    faulty: usize,
     /// Measure how many times as many steps one member needs alone to reach the same held-out loss.
     /// This tunes and trains two baselines, one member alone and all members synchronously, which
     /// takes about eight times as long as the federation.
-    #[arg(long, conflicts_with = "grids")]
+    #[arg(long)]
     speedup: bool,
     /// Where --speedup writes its charts and the result of every run. It reuses the results that
     /// this build of the program has left there.
@@ -35,14 +52,9 @@ pub struct Args {
     /// Print each speedup as one line of JSON.
     #[arg(long, requires = "speedup")]
     json: bool,
-    /// Override a setting, such as outer.inner_steps=100 or clusters.0.count=8. Can be
-    /// repeated.
+    /// Override a setting, such as outer.inner_steps=100 or aggregate.rule=krum. Can be repeated.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
-    /// Sweep over these values, such as aggregate.rule=mean,krum. Several grids form a Cartesian
-    /// product. Keys joined by + vary together: clusters.0.count+train.batch_sequences=2:16,4:8.
-    #[arg(long = "grid", value_name = "SECTION.KEY=VALUE,VALUE...")]
-    grids: Vec<String>,
     /// Repeat every run with each of these seeds instead of the file's. --speedup averages them.
     #[arg(long, value_name = "SEED,SEED...", value_delimiter = ',')]
     seeds: Vec<u64>,
@@ -54,11 +66,10 @@ pub struct Args {
 const EXAMPLES: &str = "\
 Examples:
   neuroshard simulate trial.toml --members 4 --speedup
-  neuroshard simulate docs/scenarios/attack.toml
-  neuroshard simulate docs/scenarios/attack.toml --seeds 1,2 \\
-      --grid aggregate.rule=filtered_mean,krum";
+  neuroshard simulate docs/scenarios/attack.toml --attack sign_flip --strength 10
+  neuroshard simulate docs/scenarios/attack.toml --members 7 --attack camouflage --faulty 2";
 
-/// Runs the command. A run that fails, for example by diverging, does not end a sweep.
+/// Runs the command. A run that fails, for example by diverging, does not prevent the next.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut runs = args.runs()?;
     let kernels =
@@ -69,10 +80,13 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         let options = speedup::StudyOptions { seeds: &args.seeds, dir: &args.out, format };
         return speedup::run(&scenarios, kernels, &options, out);
     }
-    if runs.len() > 1 {
-        // A sweep prints only final losses, and evaluations can take longer than the training.
-        for (_, scenario) in &mut runs {
-            scenario.scenario.eval_every = 0;
+    match &mut runs[..] {
+        [(_, scenario)] => scenario.limit_evaluations(PRINTED_EVALUATIONS),
+        // Several runs print only their final losses.
+        several => {
+            for (_, scenario) in several {
+                scenario.eval_every = 0;
+            }
         }
     }
     let mut failed = 0;
@@ -103,39 +117,51 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 }
 
 impl Args {
-    /// The label and the scenario of every point of the grid, for every seed and number of members.
+    /// The label and the scenario of a run for every seed and number of members.
     fn runs(&self) -> Result<Vec<(String, Scenario)>, Failure> {
         let file = ScenarioFile::read(&self.file)?;
-        let is_genesis = file.is_genesis();
-        if !is_genesis && !self.members.is_empty() {
-            // A syntax error is the more likely cause.
-            load_scenario(&file, &self.overrides)?;
-            return Err("--members needs a genesis file; a scenario has clusters.0.count".into());
-        }
-        let seed_key = if is_genesis { "federation.seed" } else { "scenario.seed" };
-        let seeds: Vec<_> = self.seeds.iter().map(u64::to_string).collect();
-        let has_seed_axis = !seeds.is_empty() && !self.speedup;
-        let seeds = has_seed_axis.then(|| format!("{seed_key}={}", seeds.join(",")));
-        let axes = self.grids.iter().chain(&seeds).map(|text| GridAxis::parse(text));
+        // A speedup study repeats its runs itself.
+        let seeds = if self.speedup { &[][..] } else { &self.seeds };
         let mut runs = Vec::new();
-        for sets in expand(&axes.collect::<Result<Vec<_>, _>>()?, MAX_RUNS)? {
-            let overrides = [&self.overrides[..], &sets].concat();
-            let label = sets.join(" ");
-            if !is_genesis {
-                runs.push((label, load_scenario(&file, &overrides)?));
-                continue;
-            }
+        for seed in each_or_default(seeds) {
+            let mut overrides = self.overrides.clone();
+            overrides.extend(seed.map(|seed| format!("federation.seed={seed}")));
             let genesis = load_genesis(&file, &overrides)?;
-            for &members in &self.members {
-                let scenario = Scenario::from_genesis(&genesis, Some(members))?;
-                runs.push((format!("members={members} {label}"), scenario));
-            }
-            if self.members.is_empty() {
-                runs.push((label, Scenario::from_genesis(&genesis, None)?));
+            for members in each_or_default(&self.members) {
+                let mut scenario = Scenario::from_genesis(&genesis, members)?;
+                if let Some(fault) = self.fault() {
+                    scenario = scenario.with_faulty(FaultyMembers { count: self.faulty, fault })?;
+                }
+                let members = scenario.genesis.members.len();
+                let seed = genesis.federation.seed;
+                runs.push((format!("members {members}  seed {seed}"), scenario));
             }
         }
         Ok(runs)
     }
+
+    fn fault(&self) -> Option<MemberFault> {
+        let Self { strength, payload, .. } = *self;
+        match self.attack {
+            Some(kind) => Some(MemberFault::Attack(attack::Config { kind, strength, payload })),
+            None => self.late.map(|rounds| MemberFault::Late { rounds }),
+        }
+    }
+}
+
+/// The values of a flag, or one `None` if it is not given.
+fn each_or_default<T: Copy>(values: &[T]) -> Vec<Option<T>> {
+    if values.is_empty() { vec![None] } else { values.iter().copied().map(Some).collect() }
+}
+
+/// Parses the name of one of `all`.
+fn by_name<T: Copy + Send + Sync>(
+    all: &'static [T],
+    name: fn(T) -> &'static str,
+) -> impl TypedValueParser<Value = T> {
+    let find =
+        move |text: String| all.iter().copied().find(|it| name(*it) == text).ok_or("unknown");
+    PossibleValuesParser::new(all.iter().copied().map(name)).try_map(find)
 }
 
 fn member_count() -> RangedU64ValueParser<usize> {
@@ -152,4 +178,5 @@ fn format_loss(loss: Option<f64>) -> String {
     loss.map_or("-".to_owned(), |loss| format!("{loss:.4}"))
 }
 
-const MAX_RUNS: usize = 10_000;
+/// An evaluation can take longer than a round, so a single run has at most this many.
+const PRINTED_EVALUATIONS: u64 = 20;

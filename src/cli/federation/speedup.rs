@@ -37,7 +37,7 @@ pub fn run(
     options: &StudyOptions<'_>,
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
-    let own_seed = [scenarios[0].scenario.seed];
+    let own_seed = [scenarios[0].genesis.federation.seed];
     let seeds = if options.seeds.is_empty() { &own_seed } else { options.seeds };
     let runs_dir = options.dir.join("runs").join(program_id()?);
     std::fs::create_dir_all(&runs_dir).map_err(files::Error::new("create", &runs_dir))?;
@@ -129,12 +129,12 @@ fn print_trial(trial: &Trial<'_>) {
     };
     print_to_stderr(format_args!(
         "{name:<12}{:>8}{:>9}{:>6}{:>10.2e}{:>8}{:>10}{loss:>10.4}{}\n",
-        scenario.members().count(),
+        scenario.genesis.members.len(),
         scenario.steps(),
-        scenario.scenario.seed,
-        scenario.optim.lr,
-        scenario.optim.weight_decay,
-        scenario.optim.schedule.name(),
+        scenario.genesis.federation.seed,
+        scenario.genesis.optim.lr,
+        scenario.genesis.optim.weight_decay,
+        scenario.genesis.optim.schedule.name(),
         if is_reused { "  (saved)" } else { "" }
     ));
 }

@@ -146,8 +146,8 @@ fn grouped(number: u64) -> String {
 
 const BEFORE: &str = r#"# Configuration
 
-This page lists every table and key of config files (`neuroshard train` and others), scenario files
-(`neuroshard simulate`) and genesis files. `neuroshard config reference` generates it from the code.
+This page lists every table and key of config files (`neuroshard train` and others) and
+genesis files. `neuroshard config reference` generates it from the code.
 
 Files are TOML. Every key has a default, so an empty file is a valid config file. For example:
 
@@ -194,14 +194,14 @@ mod tests {
     use neuroshard_data::Dataset;
     use neuroshard_train::train::{NOT_PART_OF_THE_JOB, Plan};
 
-    use super::federation::CLUSTER_SECTIONS;
     use super::*;
     use crate::config::RunConfig;
-    use crate::config::scenario::SCENARIO_SECTIONS;
+    use crate::config::genesis::GENESIS_SECTIONS;
 
-    /// All tables, with the names used in messages.
+    /// The tables of a run and of the outer loop.
     fn tables() -> impl Iterator<Item = &'static Section> {
-        RUN_SECTIONS.iter().chain(SCENARIO_SECTIONS).chain(CLUSTER_SECTIONS)
+        let is_outer = |s: &&Section| ["outer", "codec", "aggregate"].contains(&s.name());
+        RUN_SECTIONS.iter().chain(GENESIS_SECTIONS.iter().filter(is_outer))
     }
 
     #[test]
@@ -225,8 +225,7 @@ mod tests {
                     assert!(meaning.ends_with('.'), "{place}: {word}: {meaning}");
                 }
                 // Inline tables are shown by an example in the key's own description.
-                let inside = CLUSTER_SECTIONS.iter().any(|s| s.name() == *name)
-                    || key.meaning.contains("`[{ ");
+                let inside = key.meaning.contains("`[{ ");
                 assert_eq!(key.kind.contains("table"), inside, "{place} has no table of its own");
             }
         }

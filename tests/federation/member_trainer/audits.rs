@@ -44,7 +44,6 @@ fn every_lie_is_detected_in_its_first_round() {
         ("forged_moments", 1, false),
         ("forged_loss", 0, true),
         ("sign_flip", 0, true),
-        ("blind_spike", 0, true),
     ] {
         let liar = trained(&federation, &["--lie", lie], 2);
         let (round, result) = challenge(liar.audit(&[]).remove(0), lie);

@@ -22,7 +22,6 @@ use neuroshard_protocol::{Amount, BlobRef, Economy};
 use neuroshard_train::train::Plan;
 use neuroshard_train::{checkpoint, model, optim, parallel, train};
 pub use round_times::RoundTimes;
-pub(crate) use rules::initial_fraction;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 pub use update_format::UpdateFormat;

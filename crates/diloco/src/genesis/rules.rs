@@ -99,7 +99,7 @@ impl Genesis {
 }
 
 /// f for a new federation with this many trainers, unless its founders have `chosen` one.
-pub(crate) fn initial_fraction(chosen: Option<f64>, trainers: usize) -> ByzantineFraction {
+fn initial_fraction(chosen: Option<f64>, trainers: usize) -> ByzantineFraction {
     match chosen {
         Some(f) => ByzantineFraction((f * f64::from(ByzantineFraction::ONE)).round() as u16),
         None if trainers >= 4 => ByzantineFraction::THIRD,

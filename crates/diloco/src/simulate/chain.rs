@@ -44,8 +44,8 @@ impl Chain {
     pub fn new(scenario: &Scenario) -> Self {
         Self {
             ledger: Ledger::new(&scenario.rules()),
-            is_honest: scenario.members().map(|it| it.config.attack.is_none()).collect(),
-            monitors: std::array::from_fn(|_| DriftMonitor::new(&scenario.aggregate)),
+            is_honest: scenario.clusters().map(|it| !scenario.is_attacker(it)).collect(),
+            monitors: std::array::from_fn(|_| DriftMonitor::new(&scenario.genesis.aggregate)),
         }
     }
 

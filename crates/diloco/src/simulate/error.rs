@@ -29,8 +29,8 @@ pub enum Error {
     File(#[from] neuroshard_base::files::Error),
     /// A real federation would wait forever in this round.
     #[error(
-        "round {0} has valid updates from too little weight; add honest clusters or lower \
-         protocol.byzantine_fraction"
+        "round {0} has valid updates from too little weight; add honest members or lower \
+         federation.byzantine_fraction"
     )]
     NoQuorum(u64),
 }

@@ -9,14 +9,12 @@
 pub mod attack;
 mod chain;
 mod error;
-mod grid;
 mod round;
 mod run;
 mod scenario;
 mod speedup;
 
 pub use error::Error;
-pub use grid::{GridAxis, expand};
 pub use run::{Record, SimulationOutcome, final_weights, simulate};
-pub use scenario::{ClusterGroup, ProtocolConfig, Scenario, ScenarioInfo};
+pub use scenario::{FaultyMembers, MemberFault, Scenario};
 pub use speedup::{Curve, RunKind, Speedup, SpeedupReport, SpeedupStudy, Trial};

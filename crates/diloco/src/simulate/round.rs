@@ -11,8 +11,7 @@ use neuroshard_train::train::{StopReasons, Trainer};
 use super::attack::{Attack, AttackerOutput, AttackerView, KnownUpdate};
 use super::chain::{self, Chain, ValidUpdate};
 use super::run::{InnerSetup, Record, SimulationOutcome};
-use super::scenario::Member;
-use super::{Error, Scenario};
+use super::{Error, FaultyMembers, MemberFault, Scenario};
 use crate::aggregate::{Aggregator, DriftSampler, RoundLimits};
 use crate::codec::{self, Codec, Update, UpdateId, UpdateReader};
 use crate::diloco::{
@@ -38,8 +37,8 @@ pub(super) struct Simulation<'a> {
     delayed: BTreeMap<usize, VecDeque<Vec<u8>>>,
 }
 
-/// The colluding clusters of one `[[clusters]]` table.
-struct AttackerGroup {
+/// The colluding clusters.
+struct Attackers {
     clusters: Vec<usize>,
     attack: Box<dyn Attack>,
     needs_training: bool,
@@ -47,17 +46,16 @@ struct AttackerGroup {
 
 impl<'a> Simulation<'a> {
     pub fn new(scenario: &'a Scenario, setup: &'a InnerSetup) -> Result<Self, Error> {
-        let codec: Arc<dyn Codec> = scenario.codec.codec().into();
-        let count = scenario.members().count() as u64;
+        let codec: Arc<dyn Codec> = scenario.genesis.codec.codec().into();
         let job = scenario.hash();
-        let settings = Settings::new(&scenario.outer)?;
+        let settings = Settings::new(&scenario.genesis.outer)?;
         let cluster = |_| {
             let trainer = setup.trainer()?;
             let settings = settings.clone();
             let codec = codec.clone();
             Ok(Cluster::new(ClusterSetup { trainer, settings, codec, job }))
         };
-        let clusters = (0..count).map(cluster).collect::<Result<_, Error>>()?;
+        let clusters = scenario.clusters().map(cluster).collect::<Result<_, Error>>()?;
         let evaluator = setup.trainer()?;
         let chain = Chain::new(scenario);
         let partition = SlabPartition::new(&setup.plan.dims);
@@ -78,15 +76,15 @@ impl<'a> Simulation<'a> {
     }
 
     /// Runs until the token budget is used up, or `train.stop_after` is reached. `custom` replaces
-    /// the attack of the first group of attackers.
+    /// the attack of the scenario, if it has one.
     pub fn run(
         &mut self,
         custom: Option<Box<dyn Attack>>,
         observe: &mut dyn FnMut(&Record),
     ) -> Result<SimulationOutcome, Error> {
-        let mut attackers = attacker_groups(self.scenario);
+        let mut attackers = attackers(self.scenario);
         if let Some(attack) = custom
-            && let Some(group) = attackers.first_mut()
+            && let Some(group) = &mut attackers
         {
             group.attack = attack;
             group.needs_training = true;
@@ -97,8 +95,8 @@ impl<'a> Simulation<'a> {
                 unreachable!("the open round has a plan")
             };
             let plan = open.plan.clone();
-            let mut record = self.round(&plan, &mut attackers)?;
-            let is_stopped = (1..=record.step).contains(&self.scenario.train.stop_after);
+            let mut record = self.round(&plan, attackers.as_mut())?;
+            let is_stopped = (1..=record.step).contains(&self.scenario.genesis.train.stop_after);
             let is_last = is_stopped || self.chain.ledger().is_finished();
             if is_last || self.scenario.evaluates_after(plan.round) {
                 record.eval_loss = self.evaluate()?;
@@ -117,24 +115,24 @@ impl<'a> Simulation<'a> {
     fn round(
         &mut self,
         plan: &RoundPlan,
-        attackers: &mut [AttackerGroup],
+        attackers: Option<&mut Attackers>,
     ) -> Result<Record, Error> {
         let mut updates = Updates::new();
         let mut loss = 0.0;
         let mut honest = 0;
-        for member in self.scenario.members().filter(|it| it.config.attack.is_none()) {
-            loss += self.train(member.cluster, plan)?;
-            let bytes = self.clusters[member.cluster].contribute(plan.round, &self.outer)?;
-            let due = self.delay(member, plan, bytes);
-            updates.extend(due.map(|bytes| (member.cluster, bytes)));
+        let scenario = self.scenario;
+        for cluster in scenario.clusters().filter(|it| !scenario.is_attacker(*it)) {
+            loss += self.train(cluster, plan)?;
+            let bytes = self.clusters[cluster].contribute(plan.round, &self.outer)?;
+            let due = self.delay(cluster, plan, bytes);
+            updates.extend(due.map(|bytes| (cluster, bytes)));
             honest += 1;
         }
         let train_loss = loss / f64::from(honest);
-        let mut forged = Updates::new();
-        for group in attackers {
-            forged.extend(self.attack(group, plan, &updates)?);
+        if let Some(attackers) = attackers {
+            let forged = self.attack(attackers, plan, &updates)?;
+            updates.extend(forged);
         }
-        updates.extend(forged);
         let valid = updates.iter().filter_map(|(it, bytes)| self.validate(*it, plan, bytes));
         let valid = valid.collect();
         let closed = self.chain.close(plan, valid).ok_or(Error::NoQuorum(plan.round))?;
@@ -146,11 +144,11 @@ impl<'a> Simulation<'a> {
 
     /// Queues a cluster's update, and returns the one that is due in this round, if any. It is
     /// relabeled as this round's, since the ledger accepts none that is two rounds late.
-    fn delay(&mut self, member: Member<'_>, plan: &RoundPlan, bytes: Vec<u8>) -> Option<Vec<u8>> {
-        let id = self.update_id(plan, member.cluster);
-        let queue = self.delayed.entry(member.cluster).or_default();
+    fn delay(&mut self, cluster: usize, plan: &RoundPlan, bytes: Vec<u8>) -> Option<Vec<u8>> {
+        let id = self.update_id(plan, cluster);
+        let queue = self.delayed.entry(cluster).or_default();
         queue.push_back(bytes);
-        if queue.len() as u64 <= member.config.late_rounds {
+        if queue.len() as u64 <= self.scenario.late_rounds(cluster) {
             return None;
         }
         let mut due = queue.pop_front()?;
@@ -163,8 +161,7 @@ impl<'a> Simulation<'a> {
     fn train(&mut self, number: usize, plan: &RoundPlan) -> Result<f64, Error> {
         let id = self.update_id(plan, number);
         // A straggler has missed the previous round, which has ended its span.
-        let is_late =
-            self.scenario.members().nth(number).is_some_and(|it| it.config.late_rounds > 0);
+        let is_late = self.scenario.late_rounds(number) > 0;
         let first = if is_late { plan.round } else { self.chain.span_start(number) };
         let ledger = self.chain.ledger();
         let member = self.chain.member(number);
@@ -185,10 +182,10 @@ impl<'a> Simulation<'a> {
         Ok(loss / plan.steps as f64)
     }
 
-    /// The updates that a group sends after it has seen the `honest` ones.
+    /// The updates that the attackers send after they have seen the `honest` ones.
     fn attack(
         &mut self,
-        group: &mut AttackerGroup,
+        group: &mut Attackers,
         plan: &RoundPlan,
         honest: &Updates,
     ) -> Result<Updates, Error> {
@@ -214,7 +211,7 @@ impl<'a> Simulation<'a> {
         });
         let outputs = group.attack.round(&AttackerView {
             round: id.round,
-            seed: self.scenario.scenario.seed,
+            seed: self.scenario.genesis.federation.seed,
             layout,
             weights: &self.outer.weights,
             honest: &as_known(&honest.collect::<Vec<_>>()),
@@ -257,7 +254,7 @@ impl<'a> Simulation<'a> {
         });
         let received = received.collect::<Vec<_>>();
         let id = self.update_id(&closed.plan, 0);
-        let rule = Aggregator::new(&self.scenario.aggregate);
+        let rule = Aggregator::new(&self.scenario.genesis.aggregate);
         let lr_sum = diloco::lr_sum(&self.setup.plan, &closed.plan);
         let limits = RoundLimits { byzantine_weight: closed.byzantine_weight, lr_sum };
         let codec = self.codec.as_ref();
@@ -285,18 +282,15 @@ impl<'a> Simulation<'a> {
     }
 }
 
-fn attacker_groups(scenario: &Scenario) -> Vec<AttackerGroup> {
-    let groups = scenario.clusters.iter().enumerate().filter(|(_, group)| group.count > 0);
-    let attackers = groups.filter_map(|(index, group)| {
-        let config = group.attack.as_ref()?;
-        let members = scenario.members().filter(|member| member.group == index);
-        Some(AttackerGroup {
-            clusters: members.map(|member| member.cluster).collect(),
-            attack: config.attack(),
-            needs_training: !config.kind.needs_others(),
-        })
-    });
-    attackers.collect()
+fn attackers(scenario: &Scenario) -> Option<Attackers> {
+    let Some(FaultyMembers { fault: MemberFault::Attack(config), .. }) = &scenario.faulty else {
+        return None;
+    };
+    Some(Attackers {
+        clusters: scenario.clusters().filter(|it| scenario.is_attacker(*it)).collect(),
+        attack: config.attack(),
+        needs_training: !config.kind.needs_others(),
+    })
 }
 
 fn as_known(updates: &[(usize, Vec<f32>)]) -> Vec<KnownUpdate<'_>> {

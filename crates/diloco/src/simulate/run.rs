@@ -35,7 +35,7 @@ pub struct SimulationOutcome {
     pub hash: Hash,
 }
 
-/// Simulates `scenario`, which must be valid. Calls `observe` after every round.
+/// Simulates `scenario`, and calls `observe` after every round.
 pub fn simulate(
     scenario: &Scenario,
     kernels: &Arc<dyn Kernels>,
@@ -44,7 +44,7 @@ pub fn simulate(
     // In the pool, so that codecs and rules also run on the threads of these kernels.
     ops::run_in_pool(kernels.as_ref(), || {
         let setup = InnerSetup::new(scenario, kernels.clone())?;
-        if scenario.scenario.control {
+        if scenario.is_synchronous {
             run_baseline(scenario, &setup, observe)
         } else {
             Simulation::new(scenario, &setup)?.run(None, observe)
@@ -52,8 +52,7 @@ pub fn simulate(
     })
 }
 
-/// The outer weights after a simulation of `scenario`, which must be valid. `custom` replaces the
-/// attack of its first group of attackers, if it has one.
+/// The outer weights after a simulation of `scenario`. `custom` replaces its attack, if it has one.
 ///
 /// # Errors
 /// If the data cannot be read, training diverges, or a round has no quorum.
@@ -77,7 +76,7 @@ fn run_baseline(
     observe: &mut dyn FnMut(&Record),
 ) -> Result<SimulationOutcome, Error> {
     let steps = scenario.steps();
-    let inner_steps = scenario.outer.inner_steps;
+    let inner_steps = scenario.genesis.outer.inner_steps;
     let mut trainer = setup.trainer()?;
     let mut eval_loss = None;
     for round in 0..steps.div_ceil(inner_steps) {
@@ -89,7 +88,7 @@ fn run_baseline(
         }
         let is_due = end == steps || scenario.evaluates_after(round);
         eval_loss = if is_due { setup.evaluate(&mut trainer)? } else { None };
-        let counted = scenario.members().count();
+        let counted = scenario.clusters().len();
         let train_loss = sum / (end - first) as f64;
         observe(&Record { step: end, counted, train_loss, eval_loss });
     }
@@ -106,16 +105,18 @@ pub(super) struct InnerSetup {
 
 impl InnerSetup {
     fn new(scenario: &Scenario, kernels: Arc<dyn Kernels>) -> Result<Self, Error> {
-        let vocab = scenario.model.dims()?.vocab;
-        let dataset = Arc::new(Dataset::open(&scenario.data, vocab)?);
+        let mut genesis = scenario.genesis.clone();
+        let vocab = genesis.model.dims()?.vocab;
+        let dataset = Arc::new(Dataset::open(&genesis.data, vocab)?);
         if dataset.vocab_size() > vocab {
             let why = format!("{vocab}, but the data has {} tokens", dataset.vocab_size());
             return Err(ValidationErrors::single("model.vocab", why).into());
         }
-        let batches = if scenario.scenario.control { scenario.total_weight() } else { 1 };
-        let mut scenario = scenario.clone();
-        scenario.train.batch_sequences = scenario.train.batch_sequences.saturating_mul(batches);
-        let plan = Plan::new(&scenario.parts(&scenario.run()), dataset.hash())?;
+        if scenario.is_synchronous {
+            let batches = genesis.total_weight() as usize;
+            genesis.train.batch_sequences = genesis.train.batch_sequences.saturating_mul(batches);
+        }
+        let plan = genesis.plan(dataset.hash())?;
         let seq_len = plan.train.seq_len;
         let batch = plan.train.batch_sequences;
         let loader = Loader::new(dataset, plan.seed, seq_len, batch)?;

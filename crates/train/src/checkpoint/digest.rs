@@ -1,7 +1,7 @@
 //! Hashes of the training state: parallel BLAKE3 per tensor, and one hash over all.
 //!
 //! The state hash covers, in this order and nothing else (integers little-endian, strings with
-//! their length as u64 before them): the layout's version (u32), step, seed, next sequence (u64
+//! their length as u64 before them): the layout's version, step, seed, next sequence (u64
 //! each), the spike detector's words (count, then u64 each), the number of tensors (u64), and per
 //! tensor in canonical order: group (u8), name, rank (u64), extents (u64), BLAKE3 of its bytes.
 //! Random numbers are addressed by (seed, purpose, step, index), so seed and step are their whole

@@ -42,8 +42,8 @@ pub struct Args {
         default_value_if("volunteers", ArgPredicate::IsPresent, "0"))]
     byzantine: usize,
     /// Their attack. Poisoned updates (docs/reference/simulated-attacks.md): sign_flip, noise,
-    /// fixed_direction, norm_inflation, zero, stale_replay, burst, wire, copy, hidden_spike,
-    /// blind_spike or camouflage. Fraud in training or audits (docs/explanation/trust-model.md):
+    /// fixed_direction, norm_inflation, zero, wire, copy or camouflage.
+    /// Fraud in training or audits (docs/explanation/trust-model.md):
     /// fewer_steps, same_batch, false_step, forged_loss, forged_moments, forged_trace,
     /// false_accusation or sleeping_auditor. Fraud followed by silence or by a concession in the
     /// dispute: staller or conceder.

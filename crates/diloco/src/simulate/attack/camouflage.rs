@@ -7,15 +7,11 @@
 
 use std::ops::Range;
 
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
-
 use super::{Attack, AttackerOutput, AttackerView, moments};
-use crate::codec::{CHUNK, TensorRange};
+use crate::codec::TensorRange;
 
 /// What a camouflaged update does to the weights.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AttackPayload {
     /// Moves every weight towards zero.
     Shrink,
@@ -28,10 +24,10 @@ pub enum AttackPayload {
     Oscillate,
     /// Opposes the honest mean.
     Oppose,
-    /// Adds a random matrix of rank one, and another after `rounds` rounds, so that it does not
+    /// Adds a random matrix of rank one, and another after three rounds, so that it does not
     /// reach the drift limit.
     RankOne,
-    /// `shift`, but every `rounds`-th update is negated. The rule filters that one out, while it
+    /// `shift`, but every third update is negated. The rule filters that one out, while it
     /// cancels the drift that the nodes have measured.
     Launder,
 }
@@ -41,10 +37,6 @@ pub(super) struct Camouflage {
     pub payload: AttackPayload,
     /// The mean cosine with the honest updates, as a multiple of the largest between two of them.
     pub strength: f64,
-    /// The share of the chunks that get the whole norm. A quarter of them are then at the cap.
-    pub density: f64,
-    /// The period of the payloads that have one.
-    pub rounds: u64,
 }
 
 impl Attack for Camouflage {
@@ -70,15 +62,14 @@ impl Camouflage {
             .map(|(mean, weight)| self.payload.sign(view.round, *mean, *weight))
             .collect();
         if self.payload == AttackPayload::RankOne {
-            signs = self.rank_one(view, tensor);
+            signs = Self::rank_one(view, tensor);
         }
-        let chunks = (self.density * mean.len().div_ceil(CHUNK) as f64).ceil() as usize;
-        let used = mean.len().min(chunks * CHUNK);
-        signs[used..].fill(0.0);
-        let norms = (used as f64 * mean.len() as f64).sqrt() * rms;
+        let elements = mean.len();
+        let norms = elements as f64 * rms;
         let mut missing = self.strength * largest_cosine(&honest) * norms
-            - moments::sum(used, |i| signs[i] * mean[i]);
-        let mut opposed: Vec<usize> = (0..used).filter(|i| signs[*i] * mean[*i] < 0.0).collect();
+            - moments::sum(elements, |i| signs[i] * mean[i]);
+        let mut opposed: Vec<usize> =
+            (0..elements).filter(|i| signs[*i] * mean[*i] < 0.0).collect();
         // Ties are broken by a hash of the position, so that no row is left without camouflage.
         let scatter = |i: usize| (i as u64 + view.round).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         opposed.sort_unstable_by_key(|i| (!mean[*i].abs().to_bits(), scatter(*i)));
@@ -89,14 +80,14 @@ impl Camouflage {
             signs[i] = -signs[i];
             missing -= 2.0 * mean[i].abs();
         }
-        let is_negated =
-            self.payload == AttackPayload::Launder && (view.round + 1).is_multiple_of(self.rounds);
+        let is_negated = self.payload == AttackPayload::Launder
+            && (view.round + 1).is_multiple_of(PERIOD_ROUNDS);
         let magnitude = if is_negated { -rms } else { rms };
         signs.into_iter().map(|sign| moments::narrow(sign * magnitude)).collect()
     }
 
     /// The outer product of two vectors of random signs.
-    fn rank_one(&self, view: &AttackerView<'_>, tensor: &TensorRange) -> Vec<f64> {
+    fn rank_one(view: &AttackerView<'_>, tensor: &TensorRange) -> Vec<f64> {
         // A layout has no shapes, but its shortest tensor is a norm, which has the model's width.
         let is_of_head = |name: &str| name.ends_with(".q_norm") || name.ends_with(".k_norm");
         let tensors = view.layout.tensors().iter().filter(|it| !is_of_head(&it.name));
@@ -105,7 +96,7 @@ impl Camouflage {
         let Range { start, end } = &tensor.range;
         let columns = if tensor.name.ends_with("ffn_out") { (end - start) / width } else { width };
         let sign = |stream, i: usize| {
-            let address = view.rng_stream(view.round / self.rounds, stream);
+            let address = view.rng_stream(view.round / PERIOD_ROUNDS, stream);
             let bits = address.with_index(address.index + (start + i) as u64).bits64();
             if bits & 1 == 1 { -1.0 } else { 1.0 }
         };
@@ -114,6 +105,28 @@ impl Camouflage {
 }
 
 impl AttackPayload {
+    pub const ALL: [Self; 7] = [
+        Self::Shift,
+        Self::Shrink,
+        Self::Grow,
+        Self::Oscillate,
+        Self::Oppose,
+        Self::RankOne,
+        Self::Launder,
+    ];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Shift => "shift",
+            Self::Shrink => "shrink",
+            Self::Grow => "grow",
+            Self::Oscillate => "oscillate",
+            Self::Oppose => "oppose",
+            Self::RankOne => "rank_one",
+            Self::Launder => "launder",
+        }
+    }
+
     /// The sign of the update, which is subtracted from the weight.
     fn sign(self, round: u64, mean: f64, weight: f32) -> f64 {
         match self {
@@ -134,6 +147,9 @@ fn largest_cosine(updates: &[&[f32]]) -> f64 {
     // `max` ignores the NaN of a zero update.
     pairs.map(|(i, j)| dot(updates[i], updates[j]) / (norms[i] * norms[j])).fold(0.0, f64::max)
 }
+
+/// The period of `rank_one` and `launder`.
+const PERIOD_ROUNDS: u64 = 3;
 
 #[cfg(test)]
 mod tests {

@@ -121,8 +121,7 @@ mod tests {
         for kind in AttackKind::ALL {
             let mut forger = UpdateForger::new(kind, 0, codec.clone(), layout.clone());
             let sent = forger.forge(&id(4, 0), &own, &others, &[1.0; 5]).unwrap().unwrap();
-            // A replay has no old update at first.
-            assert_eq!(sent == own, kind == AttackKind::StaleReplay, "{kind:?}");
+            assert_ne!(sent, own, "{kind:?}");
             assert_eq!(sent == encode(id(4, 0), mine.map(|x| -x)), kind == AttackKind::SignFlip);
             assert_eq!(sent == encode(id(4, 0), theirs), kind == AttackKind::Copy, "{kind:?}");
         }

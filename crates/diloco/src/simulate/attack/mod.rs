@@ -1,25 +1,22 @@
 //! Byzantine attacks: what simulated attackers send instead of their honest updates.
 //!
-//! The attackers of a scenario form colluding groups, each with one [`Config`]. Once per round,
-//! after seeing all honest updates, a group chooses what its members send. This models a rushing
-//! adversary, the strongest form of each attack.
+//! The attackers of a scenario collude. Once per round, after seeing all honest updates, they
+//! choose what to send. This models a rushing adversary, the strongest form of each attack.
 //!
 //! Attacks are bitwise deterministic: sums use f64 in cluster order, the RNG is counter-based, and
 //! transcendental functions come from `libm`. Updates are pseudo-gradients (old weights minus new),
 //! so `-u` undoes `u`.
 
-mod burst;
 mod camouflage;
 mod config;
 mod forger;
 mod kind;
 mod moments;
-mod replay;
-mod spike;
 mod stateless;
 #[cfg(test)]
 mod testing;
 
+pub use camouflage::AttackPayload;
 pub use config::Config;
 pub(crate) use forger::{UpdateForger, updates_in};
 pub use kind::AttackKind;

@@ -3,7 +3,9 @@
 use neuroshard_train::{optim, train};
 
 use super::runs::{RunKind, Runs};
-use crate::simulate::{ClusterGroup, Error, Scenario, ScenarioInfo};
+use crate::genesis::{FederationConfig, Genesis};
+use crate::simulate::scenario::equal_members;
+use crate::simulate::{Error, Scenario};
 
 /// A baseline: one trainer with the batches of `members` members of `federation`, for `steps`.
 #[derive(Clone, Copy)]
@@ -42,7 +44,7 @@ impl Search<'_> {
     /// learning rate that decays to zero. The outer loop does not enter, so that its variants share
     /// their baselines.
     pub fn scenario(&self, recipe: Recipe) -> Result<Scenario, Error> {
-        let federation = self.federation;
+        let federation = &self.federation.genesis;
         let train = train::Config { steps: self.steps, stop_after: 0, ..federation.train.clone() };
         let mut extent = train.extent(&federation.model.dims()?, None);
         extent.batch_tokens = extent.batch_tokens.saturating_mul(self.members as u64);
@@ -64,17 +66,18 @@ impl Search<'_> {
             optim.weight_decay = LOW_WEIGHT_DECAY;
             optim.betas[0] = LOW_BETA1;
         }
-        Ok(Scenario {
-            scenario: ScenarioInfo { seed: self.seed, control: true, eval_every: 0 },
+        let genesis = Genesis {
+            federation: FederationConfig { seed: self.seed, ..FederationConfig::default() },
             model: federation.model.clone(),
             data: federation.data.clone(),
             numerics: federation.numerics.clone(),
             parallel: federation.parallel.clone(),
             train,
             optim,
-            clusters: vec![ClusterGroup { count: self.members, ..ClusterGroup::default() }],
-            ..Scenario::default()
-        })
+            members: equal_members(self.members),
+            ..Genesis::default()
+        };
+        Ok(Scenario { genesis, faulty: None, is_synchronous: true, eval_every: 0 })
     }
 
     /// The best recipe of a coordinate search: weight decay and betas, learning rate, schedule.

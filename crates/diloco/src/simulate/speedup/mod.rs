@@ -64,15 +64,15 @@ impl<'a> SpeedupStudy<'a> {
         Self { runs: Runs::new(kernels, dir, observe), seeds }
     }
 
-    /// Trains the valid scenario `federation` as it is, and baselines whose learning rate,
+    /// Trains `federation` as it is, and baselines whose learning rate,
     /// schedule, weight decay and betas are tuned on the first seed.
     ///
     /// # Errors
-    /// [`Error::NoHeldout`]; [`Error::Scenario`] for a baseline or a run that stops early; any
-    /// error of a run, except that a baseline may diverge while tuning.
+    /// [`Error::NoHeldout`]; [`Error::Scenario`] for a run that stops early; any error
+    /// of a run, except that a baseline may diverge while tuning.
     pub fn measure(&mut self, federation: &Scenario) -> Result<SpeedupReport, Error> {
         check_study(federation, self.seeds)?;
-        let members = federation.total_weight();
+        let members = federation.genesis.total_weight() as usize;
         let steps = federation.steps();
         let seed = self.seeds[0];
         let together = self.mean(RunKind::Federation, federation)?;
@@ -137,7 +137,7 @@ impl<'a> SpeedupStudy<'a> {
         let mut curves = Vec::new();
         for &seed in self.seeds {
             let mut scenario = scenario.clone();
-            scenario.scenario.seed = seed;
+            scenario.genesis.federation.seed = seed;
             curves.push(self.runs.run(kind, &scenario)?);
         }
         Ok(Curve::mean(&curves))
@@ -145,14 +145,12 @@ impl<'a> SpeedupStudy<'a> {
 }
 
 fn check_study(federation: &Scenario, seeds: &[u64]) -> Result<(), Error> {
-    if federation.train.eval_sequences == 0 {
+    if federation.genesis.train.eval_sequences == 0 {
         return Err(Error::NoHeldout);
     }
     let mut errors = ValidationErrors::new();
-    let reason = "a speedup study trains the baselines itself; leave it out";
-    errors.require(!federation.scenario.control, "scenario.control", reason);
     let reason = "a speedup compares runs whose learning rate has decayed; lower train.steps";
-    errors.require(federation.train.stop_after == 0, "train.stop_after", reason);
+    errors.require(federation.genesis.train.stop_after == 0, "train.stop_after", reason);
     let distinct: BTreeSet<_> = seeds.iter().filter(|seed| **seed < 1 << 63).collect();
     errors.require(distinct.len() == seeds.len(), "--seeds", "must differ, and be below 2^63");
     Ok(errors.into_result()?)

@@ -96,11 +96,10 @@ impl<'a> Runs<'a> {
 
     fn train(&self, kind: RunKind, scenario: &Scenario) -> Result<Curve, Error> {
         let mut scenario = scenario.clone();
-        let rounds = scenario.steps().div_ceil(scenario.outer.inner_steps);
-        scenario.scenario.eval_every = match kind {
-            RunKind::Alone => 0,
-            RunKind::Federation | RunKind::Synchronous => rounds.div_ceil(CURVE_POINTS),
-        };
+        match kind {
+            RunKind::Alone => scenario.eval_every = 0,
+            RunKind::Federation | RunKind::Synchronous => scenario.limit_evaluations(CURVE_POINTS),
+        }
         let mut curve = Curve::default();
         let outcome = simulate(&scenario, &self.kernels, &mut |record| {
             curve.points.extend(record.eval_loss.map(|loss| (record.step, loss)));
@@ -111,10 +110,11 @@ impl<'a> Runs<'a> {
 
 /// A hash of the settings and the data.
 fn file_name(scenario: &Scenario) -> Result<String, Error> {
-    let dataset = Dataset::open(&scenario.data, scenario.model.dims()?.vocab)?.hash();
+    let genesis = &scenario.genesis;
+    let dataset = Dataset::open(&genesis.data, genesis.model.dims()?.vocab)?.hash();
     let mut hasher = Hasher::new(Domain::Scenario);
     hasher.update(dataset.as_bytes());
-    hasher.update(&serde_json::to_vec(scenario).unwrap_or_default());
+    hasher.update(format!("{scenario:?}").as_bytes());
     Ok(format!("{:.32}.json", hasher.finish().to_string()))
 }
 
