@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Writes the golden files of a federation: scripts/golden/make_federation.py PROGRAM
+"""Writes the golden files of federations: scripts/golden/make_federation.py PROGRAM
 
-Runs two tiny federations with the settings of tests/golden/formats/node/genesis.toml and throwaway keys, which takes
-about a minute. The messages are encoded here, independently of the program. Timing decides what the blocks contain, so
-no two runs write the same bytes. The test of the fraud proof needs the sentence that this prints.
+Runs three tiny federations with throwaway keys, which takes about two minutes. The archive trains on the chats that
+make_runs.py has prepared. The messages are encoded here, independently of the program. Timing decides what the blocks
+contain, so no two runs write the same bytes.
 """
 
 import base64
@@ -24,23 +24,40 @@ PROGRAM = str(pathlib.Path(sys.argv[1]).resolve())
 ONES = bytes([1] * 32)
 # The scheme, the signer and the signature itself.
 SIGNATURE_BYTES = 1 + 32 + 64
+TRANSIENT = shutil.ignore_patterns(".lock-*", ".reader-*")
+SETTINGS = """
+model = { width = 8, layers = 1, heads = 2, kv_heads = 1, ffn = 8, vocab = 32, tied = true }
+numerics.profile = "grid"
+train = { steps = 12, seq_len = 8, batch_sequences = 8, eval_sequences = 2 }
+optim = { kind = "adamw", lr = 0.003, schedule = "constant" }
+outer.inner_steps = 2
+federation = { span_steps = 4, snapshot_rounds = 2, audit_percent = 50, draw_window_s = 3, audit_window_s = 600 }
+"""
+ARCHIVE_SETTINGS = """
+data.dir = "data"
+model = { width = 8, layers = 1, heads = 2, kv_heads = 1, ffn = 8, tied = true }
+numerics.profile = "grid"
+train = { steps = 36, seq_len = 32, batch_sequences = 2, eval_sequences = 2 }
+optim = { kind = "muon", schedule = "wsd" }
+outer.inner_steps = 2
+federation = { name = "archive", span_steps = 4, snapshot_rounds = 6, audit_percent = 100, draw_window_s = 3, audit_window_s = 600 }
+"""
 
 
-def run(*arguments):
-    return subprocess.run([PROGRAM, *map(str, arguments)], check=True, stdout=subprocess.PIPE, text=True).stdout
+def run(*arguments, cwd=None):
+    return subprocess.run([PROGRAM, *map(str, arguments)], cwd=cwd, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def localnet(work, *options):
+def localnet(work, settings, *options):
     """Returns its directory and its result."""
-    settings = work / "settings.toml"
-    settings.write_text((NODE / "genesis.toml").read_text().split("[[members]]")[0])
+    (work / "settings.toml").write_text(settings)
     directory = pathlib.Path(tempfile.mkdtemp(dir=work))
-    printed = run("localnet", "--dir", directory, "--config", settings, "--json", *options)
+    printed = run("localnet", "--dir", directory, "--config", "settings.toml", "--json", *options, cwd=work)
     return directory, json.loads(printed.splitlines()[-1])
 
 
 def write_node(work):
-    directory, _ = localnet(work, "--members=2", "--liars=0", "--archive")
+    directory, _ = localnet(work, SETTINGS, "--members=2", "--liars=0", "--archive")
     anna = directory / "anna"
     for name in "genesis.toml", "contacts":
         shutil.copyfile(anna / name, NODE / name)
@@ -133,9 +150,23 @@ def write_relay_pass():
 
 
 def write_fraud_proof(work):
-    _, result = localnet(work, "--lie=sign_flip", "--set=federation.audit_percent=100", "--set=train.steps=24")
+    _, result = localnet(work, SETTINGS, "--lie=sign_flip", "--set=federation.audit_percent=100", "--set=train.steps=24")
     shutil.copyfile(result["caught"][0]["fraud_proof"], GOLDEN / "fraud.proof")
     print(run("audit", "verify", GOLDEN / "fraud.proof"))
+
+
+def write_archive(work):
+    """A whole run with a growth, a volunteer and a lost dispute."""
+    shutil.copytree(GOLDEN / "lora-run/data", work / "data")
+    directory, _ = localnet(work, ARCHIVE_SETTINGS, "--archive", "--grow", "--volunteers=1", "--liars=1", "--lie=forged_trace")
+    anna = directory / "anna"
+    target = GOLDEN / "archive"
+    shutil.rmtree(target)
+    shutil.copytree(anna / "spool/history", target, ignore=TRANSIENT)
+    shutil.copyfile(anna / "genesis.toml", target / "genesis.toml")
+    run("ledger", "export", "--dir", anna, "--out", work / "archive-chain")
+    shutil.copyfile(work / "archive-chain", target / "chain")
+    print(run("ledger", "verify", "chain", "--genesis", "genesis.toml", cwd=target))
 
 
 with tempfile.TemporaryDirectory() as temporary:
@@ -143,3 +174,4 @@ with tempfile.TemporaryDirectory() as temporary:
     write_messages()
     write_relay_pass()
     write_fraud_proof(pathlib.Path(temporary))
+    write_archive(pathlib.Path(temporary))

@@ -60,7 +60,7 @@ fn send_request(address: SocketAddr, body: &Value) -> TcpStream {
 
 #[test]
 fn a_client_that_never_reads_pays_the_reported_usage_too() {
-    let model = Model::open("tests/golden/run-version-1").unwrap().load_served(256).unwrap();
+    let model = Model::open("tests/golden/text-run").unwrap().load_served(256).unwrap();
     let (address, bills) = start_server(model);
     let post = |body: &Value| {
         let mut stream = send_request(address, body);
@@ -87,7 +87,7 @@ fn a_client_that_never_reads_pays_the_reported_usage_too() {
 
 #[test]
 fn a_pool_without_its_layers_bills_nothing() {
-    let model = Model::open("tests/golden/run-version-1").unwrap();
+    let model = Model::open("tests/golden/text-run").unwrap();
     let mut served = model.load_served(8).unwrap();
     let read = |_: &str, shape: &[usize]| Ok::<_, ModelError>(Tensor::zeros(DType::F32, shape));
     let kernels = served.kernels.as_ref();

@@ -24,6 +24,7 @@ mod fine_tuning;
 mod full_disk;
 mod generate;
 mod gguf;
+mod golden_runs;
 mod grow;
 mod hostile_dirs;
 mod hugging_face;
@@ -38,7 +39,6 @@ mod lora;
 mod mistakes;
 mod mixture;
 mod model_handle;
-mod old_run;
 #[cfg(target_os = "linux")]
 mod parquet_bombs;
 mod plan;

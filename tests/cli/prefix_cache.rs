@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::serve::{Server, TEXT};
 
-const RUN: &str = "tests/golden/run-version-1";
+const RUN: &str = "tests/golden/text-run";
 
 /// Sends a request with these headers and fields. Returns the cached tokens, and the result.
 fn ask(server: &Server, headers: &str, mut body: Value) -> (u64, [Value; 2]) {

@@ -1,6 +1,6 @@
-//! A genesis file may leave keys out, and its hash covers only what it says. So the meaning of an
-//! absent key is frozen: a release with other presets or defaults would connect to a federation,
-//! and then train another model under other rules.
+//! A genesis file may leave keys out, and its hash covers only what it says. So a change to a
+//! preset or to the meaning of an absent key is a format change: two programs could connect to one
+//! federation, and then train different models.
 
 use neuroshard::config::{ScenarioFile, load_genesis};
 use neuroshard_base::crypto::{Domain, Hash, PeerId};
@@ -14,7 +14,8 @@ const GOLDEN: &str = include_str!("../golden/presets.txt");
 fn identities(preset: &str) -> String {
     let mut text = format!(
         "model.preset = '{preset}'
-        federation = {{ name = 'frozen', max_growths = 1 }}
+        federation = {{ max_growths = 1 }}
+        numerics.profile = 'grid'
         optim.schedule = 'wsd'"
     );
     for index in 1..=4 {
@@ -30,8 +31,12 @@ fn identities(preset: &str) -> String {
 
 #[test]
 fn presets_and_absent_keys_keep_their_meaning() {
-    let written = Vec::from_iter(PRESETS.iter().map(|preset| identities(preset.name)));
-    assert_eq!(written.join("\n"), GOLDEN.trim_end());
+    let written = String::from_iter(PRESETS.iter().map(|preset| identities(preset.name) + "\n"));
+    if written != GOLDEN {
+        let path = concat!(env!("CARGO_TARGET_TMPDIR"), "/presets.txt");
+        std::fs::write(path, written).unwrap();
+        panic!("the hashes have changed: diff tests/golden/presets.txt {path}");
+    }
 }
 
 /// The golden fraud proof with an edited genesis, and a valid checksum.

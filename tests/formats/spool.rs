@@ -1,5 +1,5 @@
-//! The files through which a node and its trainer communicate. A queued trainer may be from an
-//! older release than its node, so each must be read and written as in tests/golden/formats/spool.
+//! The files through which a node and its trainer communicate. Each must be read and written as in
+//! tests/golden/formats/spool.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,15 +1,15 @@
 //! The fuzzer's seed files, and regression tests for its findings.
 
 mod completions;
+mod encodings;
 mod formats;
-mod frozen;
 
 use formats::network::receive_streams;
 use formats::{FORMATS, write_examples};
 use neuroshard_train::collective::Mailbox;
 
 /// A fuzzer that starts from an invalid file tests little more than the first check. Most
-/// examples are golden files, so a failure also means that a frozen format has changed.
+/// examples are golden files, so a failure also means that a format has changed.
 #[test]
 fn every_example_is_valid() {
     let root = tempfile::tempdir().unwrap();

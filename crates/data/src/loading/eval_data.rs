@@ -63,7 +63,7 @@ impl<'a> EvalData<'a> {
                 left_out.push(format!("the {other} split: {tokens} tokens"));
             }
         }
-        for filter in manifest.filters.iter().flatten().filter(|it| it.dropped > 0) {
+        for filter in manifest.filters.iter().filter(|it| it.dropped > 0) {
             if split.is_none() && filter.name != "empty" {
                 left_out.push(format!("by `data prepare`: {} ({})", filter.dropped, filter.name));
             }

@@ -8,7 +8,7 @@ use neuroshard_base::files;
 use neuroshard_base::limits::THREAD_REMEDY;
 use neuroshard_diloco::{history, spool};
 use neuroshard_protocol::consensus::ConsensusError;
-use neuroshard_protocol::{Offence, SnapshotError};
+use neuroshard_protocol::{Offence, Refusal, SnapshotError};
 
 use crate::p2p::StartError;
 

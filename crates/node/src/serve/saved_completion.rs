@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::completion_text::StopStrings;
 use super::fields::MAX_TOP_LOGPROBS;

@@ -4,7 +4,7 @@ mod bisection;
 mod consensus;
 mod deterrence;
 mod federation;
-mod frozen;
+mod golden;
 mod hostile;
 mod ledger;
 mod moves;

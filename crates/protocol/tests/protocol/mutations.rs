@@ -9,7 +9,7 @@ use neuroshard_protocol::{Block, CertifiedLedger, Payload, Transaction, Window};
 use crate::federation::{ALL, Federation, rules};
 use crate::ledger::audited;
 use crate::sweep::{cases, seed};
-use crate::{frozen, hostile};
+use crate::{golden, hostile};
 
 /// Bytes are changed, deleted, repeated or appended, one to four times.
 pub fn mutate(bytes: &mut Vec<u8>, mut choose: impl FnMut(usize) -> usize) {
@@ -106,7 +106,7 @@ fn no_mutated_move_or_verdict_is_accepted() {
 
 /// Mutated golden messages.
 fn mutants(count: usize) -> impl Iterator<Item = (&'static str, Vec<u8>)> {
-    let whole: Vec<_> = frozen::golden().collect();
+    let whole: Vec<_> = golden::entries().collect();
     let mut choose = chooser();
     (0..count).map(move |_| {
         let (name, mut bytes) = whole[choose(whole.len())].clone();
@@ -149,7 +149,7 @@ fn mutated_messages_and_ledgers_are_refused() {
             hostile::message(&mut replica, &signed);
         }
         if hostile::ledger(&bytes) {
-            assert!(frozen::golden().any(|whole| whole == (name, bytes.clone())));
+            assert!(golden::entries().any(|whole| whole == (name, bytes.clone())));
         }
     }
 }
@@ -157,7 +157,7 @@ fn mutated_messages_and_ledgers_are_refused() {
 #[test]
 fn golden_proposal_and_votes_of_the_byzantine_member_can_be_signed_again() {
     let signed =
-        frozen::golden().filter(|(_, bytes)| hostile::signed(bytes).as_ref() == Some(bytes));
+        golden::entries().filter(|(_, bytes)| hostile::signed(bytes).as_ref() == Some(bytes));
     assert_eq!(signed.count(), 3);
 }
 
@@ -172,7 +172,7 @@ fn no_signed_transaction_breaks_the_ledger() {
     let first = rich.ledger.clone();
     let mut choose = chooser();
     let mut accepted = 0;
-    let mut whole = frozen::payloads(&rich);
+    let mut whole = golden::payloads(&rich);
     for _ in 0..cases(1_000_000, 5000) {
         let mut bytes = borsh::to_vec(&whole[choose(whole.len())].1).unwrap();
         mutate(&mut bytes, &mut choose);
@@ -187,7 +187,7 @@ fn no_signed_transaction_breaks_the_ledger() {
         if accepted % 50 == 0 {
             rich.ledger = first.clone();
         }
-        whole = frozen::payloads(&rich);
+        whole = golden::payloads(&rich);
     }
     println!("{accepted} were accepted");
     assert!(accepted > 0);

@@ -11,7 +11,7 @@ use neuroshard_diloco::history::SequenceOpening;
 use super::federation::GENESIS;
 use super::{Outcome, dir_of, ensure};
 
-const DATASET: &str = "tests/golden/run-version-1/data";
+const DATASET: &str = "tests/golden/dataset";
 
 static MANIFEST: LazyLock<Manifest> = LazyLock::new(|| Manifest::load(DATASET.as_ref()).unwrap());
 

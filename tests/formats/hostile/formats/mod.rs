@@ -144,17 +144,17 @@ pub fn write_examples(root: &Path) {
     let copy = |from: &str, to: &str| write(to, &fs::read(golden.join(from)).unwrap());
     for (from, to) in [
         ("formats", ""),
-        ("muon-version-2/checkpoints/00000004", "checkpoint"),
-        ("run-version-1/data", "dataset"),
+        ("muon-run/checkpoints/00000004", "checkpoint"),
+        ("dataset", "dataset"),
         ("hf-architectures/llama3", "hf"),
         ("hf-architectures/llama3", "hf-export"),
-        ("muon-version-2", "run"),
-        ("run-version-1/data", "dataset-chats"),
+        ("muon-run", "run"),
+        ("dataset", "dataset-chats"),
         ("hf-folder", "hf-shards"),
     ] {
         copy_dir(&golden.join(from), &root.join(to));
     }
-    copy("run-version-1/data/tokenizer.json", "hf-export/tokenizer.json");
+    copy("dataset/tokenizer.json", "hf-export/tokenizer.json");
     copy("chat/headers.jinja", "chat/chat_template.jinja");
     let config = br#"{"eos_token": {"content": "<|end|>"}, "chat_template": [{"name": "default",
         "template": "{% for m in messages %}{{ m.content | tojson + eos_token }}{% endfor %}"}]}"#;

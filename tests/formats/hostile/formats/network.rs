@@ -36,7 +36,7 @@ pub type FileAnswer = Result<u64, FileFailure>;
 static RUNTIME: LazyLock<Runtime> =
     LazyLock::new(|| Builder::new_current_thread().enable_time().build().unwrap());
 pub static MODEL: LazyLock<Arc<ServedModel>> = LazyLock::new(|| {
-    Arc::new(Model::open("tests/golden/run-version-1").unwrap().load_served(64).unwrap())
+    Arc::new(Model::open("tests/golden/text-run").unwrap().load_served(64).unwrap())
 });
 
 /// Signatures cover encodings, so a value must have only one.
@@ -236,7 +236,7 @@ pub fn tool_request(path: &Path) -> Outcome {
             <call>{{ c.function | tojson }}</call>{% endfor %}<|endoftext|>{% endfor %}\
             {% if add_generation_prompt %}assistant:{{ suffix }}{% endif %}";
         let read = |name: &str| Ok::<_, DataError>(name.ends_with(".jinja").then(|| source.into()));
-        let run = Path::new("tests/golden/run-version-1");
+        let run = Path::new("tests/golden/text-run");
         let chat = ChatTemplate::from_files(run, read).unwrap();
         ServedModel { chat, ..Model::open(run).unwrap().load_served(512).unwrap() }
     });

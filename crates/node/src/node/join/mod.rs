@@ -325,7 +325,6 @@ impl Invitee {
                     }
                     known.members().contains_key(&id)
                 }
-                Err(SyncFailure::OldProgram(why)) => return Err(Error::OldProgram(why).into()),
                 // Before the first block there is no ledger to fetch, and a founder needs none.
                 Err(SyncFailure::Unavailable) => {
                     known.height() == 0 && known.members().contains_key(&id)

@@ -3,7 +3,7 @@
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::{
     Amendment, Amount, ByzantineFraction, Economy, Epoch, LearningRate, LedgerEvent, MAX_BACKINGS,
-    MemberChange, Payload, Refusal, RefusalReason, Rules, RulesError, Seat, SpanPhase, Window,
+    MemberChange, Payload, RefusalReason, Rules, RulesError, Seat, SpanPhase, Window,
 };
 
 use super::{amendment, drawn, growth, rollback, source, steps};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use neuroshard_protocol::participant::{Inventory, Participant, Policy};
 use neuroshard_protocol::{Amendment, GrowthRules, MAX_BACKINGS, Payload, Rules, Seat};
 
-use super::{SIX, amendment, drawn, growing, growth, steps, with_f};
+use super::{SIX, drawn, growing, growth, steps, with_f};
 use crate::federation::{ALL, Federation, grant, key, rules, rules_with, with_epoch};
 
 fn wanted(f: &Federation) -> Vec<Amendment> {

@@ -71,14 +71,20 @@ fn name(event: &LedgerEvent) -> String {
 
 #[test]
 fn recorded_chains_keep_their_meaning() {
+    let path = |dir: &str, seed: u64| Path::new(dir).join(format!("seed-{seed}"));
+    let unrecorded = Vec::from_iter(SEEDS.into_iter().filter(|seed| !path(GOLDEN, *seed).exists()));
+    let new_dir = env!("CARGO_TARGET_TMPDIR");
+    for &seed in &unrecorded {
+        fs::write(path(new_dir, seed), borsh::to_vec(&Recording::simulate(seed)).unwrap()).unwrap();
+    }
+    assert!(
+        unrecorded.is_empty(),
+        "seeds {unrecorded:?} are missing; see {new_dir} for new recordings"
+    );
+
     let mut seen = BTreeSet::new();
     for seed in SEEDS {
-        let path = Path::new(GOLDEN).join(format!("seed-{seed}"));
-        let Ok(bytes) = fs::read(&path) else {
-            let new = format!("{}/seed-{seed}", env!("CARGO_TARGET_TMPDIR"));
-            fs::write(&new, borsh::to_vec(&Recording::simulate(seed)).unwrap()).unwrap();
-            panic!("{} is missing; a new recording is in {new}", path.display());
-        };
+        let bytes = fs::read(path(GOLDEN, seed)).unwrap();
         let old: Recording = borsh::from_slice(&bytes).unwrap();
         let new = Recording::replay(old.rules, old.blocks, &mut seen);
         for (height, (old, new)) in (1..).zip(old.acceptable.iter().zip(&new.acceptable)) {

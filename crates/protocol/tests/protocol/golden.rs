@@ -21,7 +21,7 @@ use crate::ledger::source;
 const GOLDEN: &str = include_str!("../../../../tests/golden/protocol.txt");
 
 /// Names and bytes in the golden file.
-pub fn golden() -> impl Iterator<Item = (&'static str, Vec<u8>)> {
+pub fn entries() -> impl Iterator<Item = (&'static str, Vec<u8>)> {
     let lines = GOLDEN.lines().map(|line| line.split_once(' ').unwrap());
     lines.map(|(name, hex)| (name, HEXLOWER.decode(hex.as_bytes()).unwrap()))
 }
@@ -171,7 +171,7 @@ fn messages_keep_their_encoding() {
         std::fs::write(path, text).unwrap();
         panic!("the protocol has changed: diff tests/golden/protocol.txt {path}");
     }
-    assert!(golden().any(|(_, bytes)| hostile::ledger(&bytes)));
+    assert!(entries().any(|(_, bytes)| hostile::ledger(&bytes)));
 }
 
 /// A node that restarts in the middle of a height replays this log.

@@ -1,0 +1,150 @@
+//! The golden runs and the golden archive keep their results: see tests/golden/README.md.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use neuroshard::config::{ScenarioFile, load_genesis};
+use tempfile::TempDir;
+
+use crate::process::neuroshard;
+
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden");
+
+fn copy(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap() {
+        let path = entry.unwrap().path();
+        let target = to.join(path.file_name().unwrap());
+        match path.is_dir() {
+            true => copy(&path, &target),
+            false => {
+                fs::copy(&path, &target).unwrap();
+            }
+        }
+    }
+}
+
+fn copy_golden(name: &str) -> TempDir {
+    let temp = tempfile::tempdir().unwrap();
+    copy(&Path::new(GOLDEN).join(name), temp.path());
+    temp
+}
+
+/// Trains `run` from step 4 to its end, where its state must have the hash `end`.
+fn finish(run: &str, flags: &[&str], end: &str) {
+    let resume = ["train", run, "--resume", "--set=train.stop_after=0"];
+    let printed = neuroshard(&[&resume, flags].concat()).ok().stdout;
+    assert!(printed.contains(&format!("state hash      {end}")), "{printed}");
+    neuroshard(&["checkpoint", "verify", run]).ok();
+}
+
+#[test]
+fn the_text_run_continues() {
+    let end = "END_text";
+    let temp = copy_golden("text-run");
+    finish(temp.path().to_str().unwrap(), &[&format!("--set=data.dir={GOLDEN}/dataset")], end);
+}
+
+/// Its checkpoint leaves out the second moments of the matrices, which are zero.
+#[test]
+fn the_muon_run_continues_and_passes_its_audit() {
+    let end = "END_muon";
+    let temp = copy_golden("muon-run");
+    let run = temp.path().to_str().unwrap();
+    finish(run, &[], end);
+    neuroshard(&["audit", run, "--all"]).ok();
+}
+
+/// It has an imported checkpoint, frozen weights, an adapter, and packed chats with their masks.
+#[test]
+fn the_lora_run_continues_and_passes_its_audit() {
+    let end = "END_lora";
+    let temp = copy_golden("lora-run");
+    let run = temp.path().to_str().unwrap();
+    neuroshard(&["data", "verify", &format!("{run}/data")]).ok();
+    neuroshard(&["checkpoint", "verify", &format!("{run}/imported")]).ok();
+    finish(run, &[&format!("--set=data.dir={run}/data")], end);
+    neuroshard(&["audit", run, "--all"]).ok();
+}
+
+/// Its noise and its batches are derived from its secret and its job hash.
+#[test]
+fn the_private_run_continues() {
+    let end = "END_private";
+    let temp = copy_golden("private-run");
+    finish(temp.path().to_str().unwrap(), &[], end);
+}
+
+/// A whole federation with a growth, a volunteer and a dispute. Its audit checks every block and
+/// certificate, and repeats every inner step, encoding and outer step bit for bit.
+#[test]
+fn the_archive_keeps_its_verdicts() {
+    let archive = &format!("{GOLDEN}/archive");
+    let [chain, genesis] = ["chain", "genesis.toml"].map(|name| format!("{archive}/{name}"));
+    let verified = neuroshard(&["ledger", "verify", &chain, "--genesis", &genesis]).ok().stdout;
+    assert!(
+        verified.contains("david for round") && verified.contains("it miscomputed"),
+        "{verified}"
+    );
+
+    let audit = neuroshard(&["audit", "federation", archive, "--all", "--json"]).refused(1, &[]);
+    let audit: serde_json::Value = serde_json::from_str(&audit.stdout).unwrap();
+    let rounds = fs::read_dir(format!("{archive}/rounds")).unwrap().count();
+    assert_eq!(audit["chain"]["confirmed"], rounds);
+    let spans = audit["spans"].as_array().unwrap();
+    // The four founders and the volunteer.
+    let authors = BTreeSet::from_iter(spans.iter().map(|span| span["member"].as_str()));
+    assert_eq!(authors.len(), 5, "{authors:?}");
+    for span in spans {
+        match span["member"] == "david" {
+            true => assert!(span["replay"]["different"].is_object(), "{span}"),
+            false => assert_eq!(span["replay"], "equal", "{span}"),
+        }
+    }
+}
+
+#[test]
+fn an_archives_host_can_neither_rename_a_cheater_unnoticed_nor_block_the_audit() {
+    let temp = copy_golden("archive");
+    let archive = temp.path().to_str().unwrap();
+    let genesis = temp.path().join("genesis.toml");
+    let text = fs::read_to_string(&genesis).unwrap();
+    fs::write(&genesis, text.replace("david", "doris")).unwrap();
+    let list = ["audit", "federation", archive, "--list"];
+    let listed = neuroshard(&list).ok().stdout;
+    let founders = load_genesis(&ScenarioFile::from_text("genesis", &text), &[]).unwrap();
+    let key = founders.key_of("david").unwrap().to_string();
+    assert!(listed.contains(&format!("doris {key:.8}; only the keys are verified")), "{listed}");
+
+    let record = temp.path().join("rounds/000000000004");
+    fs::remove_file(&record).unwrap();
+    assert!(Command::new("mkfifo").arg(&record).status().unwrap().success());
+    neuroshard(&list).refused(2, &["000000000004 is not a regular file"]);
+}
+
+/// Sequences are whole groups.
+#[test]
+fn the_default_profile_keeps_its_bits_with_any_micro_batch() {
+    let end = "state hash      a48dc473a038569e3cf31a811cee65bfc01b47407b7fff17618a4ec6b10b696c";
+    let config = "
+        parallel.shards = 1
+        train = { steps = 3, seq_len = 256, batch_sequences = 2, eval_sequences = 0 }
+        [model]
+        width = 40
+        layers = 1
+        heads = 2
+        kv_heads = 1
+        head_dim = 20
+        ffn = 136
+        vocab = 300";
+    for sequences in [1, 2] {
+        let temp = tempfile::tempdir().unwrap();
+        let [run, file] = ["run", "run.toml"].map(|it| format!("{}/{it}", temp.path().display()));
+        fs::write(&file, config).unwrap();
+        let micro_batch = format!("train.micro_batch_sequences={sequences}");
+        let ran = neuroshard(&["train", &run, "--config", &file, "--set", &micro_batch]).ok();
+        assert!(ran.stdout.contains(end), "{}", ran.stdout);
+    }
+}
