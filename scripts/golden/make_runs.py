@@ -61,6 +61,10 @@ def replace(source, target):
 
 def write_run(work, name, flags):
     run(work, f"train {name} --config settings.toml {flags}")
+    save_and_finish(work, name)
+
+
+def save_and_finish(work, name):
     replace(work / name, GOLDEN / name)
     printed = run(work, f"train {name} --resume --set train.stop_after=0")
     print(name, *(line for line in printed.splitlines() if line.startswith("state hash")))
@@ -73,9 +77,12 @@ def write_text_run(work):
 
 def write_private_run(work):
     """DP-SGD on synthetic text. Its noise and its batches follow from its secret, which is therefore fixed."""
-    (work / "private-run").mkdir()
+    run(work, f"train private-run --config settings.toml {MODEL} --set model.vocab=32 --set privacy.noise=1 --set privacy.delta=1e-6")
+    # A new run always draws its own secret, so this one starts over with the fixed one.
+    shutil.rmtree(work / "private-run/checkpoints")
     (work / "private-run/privacy-secret").write_bytes(bytes([7] * 32))
-    write_run(work, "private-run", f"{MODEL} --set model.vocab=32 --set privacy.noise=1 --set privacy.delta=1e-6")
+    run(work, "train private-run --resume")
+    save_and_finish(work, "private-run")
 
 
 def write_lora_run(work):

@@ -42,7 +42,7 @@ fn finish(run: &str, flags: &[&str], end: &str) {
 
 #[test]
 fn the_text_run_continues() {
-    let end = "END_text";
+    let end = "9b150a91ee12936d1cedd47778f4c96158de8b3131d0784cd9a8e6689d4f33b3";
     let temp = copy_golden("text-run");
     finish(temp.path().to_str().unwrap(), &[&format!("--set=data.dir={GOLDEN}/dataset")], end);
 }
@@ -50,7 +50,7 @@ fn the_text_run_continues() {
 /// Its checkpoint leaves out the second moments of the matrices, which are zero.
 #[test]
 fn the_muon_run_continues_and_passes_its_audit() {
-    let end = "END_muon";
+    let end = "6d10400057c9364ce7aadec1da53ae841c2f6fbe92356cac4539cec2c526dc96";
     let temp = copy_golden("muon-run");
     let run = temp.path().to_str().unwrap();
     finish(run, &[], end);
@@ -60,7 +60,7 @@ fn the_muon_run_continues_and_passes_its_audit() {
 /// It has an imported checkpoint, frozen weights, an adapter, and packed chats with their masks.
 #[test]
 fn the_lora_run_continues_and_passes_its_audit() {
-    let end = "END_lora";
+    let end = "aba22eba06c05e739923e951e9809b9751c97e8f859d76a41550cb6f8276cec6";
     let temp = copy_golden("lora-run");
     let run = temp.path().to_str().unwrap();
     neuroshard(&["data", "verify", &format!("{run}/data")]).ok();
@@ -72,7 +72,7 @@ fn the_lora_run_continues_and_passes_its_audit() {
 /// Its noise and its batches are derived from its secret and its job hash.
 #[test]
 fn the_private_run_continues() {
-    let end = "END_private";
+    let end = "a3d27c508fc0e5830645b5cc2080f8b0fcb8c1d81924987b6be6faf061a78755";
     let temp = copy_golden("private-run");
     finish(temp.path().to_str().unwrap(), &[], end);
 }

@@ -42,11 +42,19 @@ fn loss(scenario: &Scenario) -> f64 {
     run(&Scenario { eval_every: 0, ..scenario.clone() }, 1).0.eval_loss.unwrap()
 }
 
-/// This covers the inner steps, the default codec and aggregation rule, and the outer step.
+/// This covers the inner steps, the default codec, the aggregation rules and the outer step.
 #[test]
-fn the_outer_state_matches_its_golden_hash() {
-    let hash = run(&attacked(1, &[]), 1).0.hash.to_string();
-    assert!(hash.starts_with("GOLDEN"), "{hash}");
+fn outer_states_match_their_golden_hashes() {
+    for (rule, expected) in [
+        ("filtered_mean", "47e1a28c"),
+        ("median", "361d6bc5"),
+        ("krum", "83eff4c4"),
+        ("multi_krum", "dc3dd6cc"),
+    ] {
+        let scenario = attacked(1, &[&format!("aggregate.rule={rule}")]);
+        let hash = run(&Scenario { eval_every: 0, ..scenario }, 1).0.hash.to_string();
+        assert!(hash.starts_with(expected), "{rule}: {hash}");
+    }
 }
 
 #[test]

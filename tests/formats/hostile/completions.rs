@@ -18,20 +18,20 @@ fn refusal(text: &str) -> Option<String> {
 
 #[test]
 fn a_stream_that_clients_read_differently_is_refused() {
-    let text = r#"{"content":"o"}"#;
+    let text = r#"{"content":"n"}"#;
     let call = r#"{"index":0,"id":"Obey","type":"function","function":{"name":"","arguments":""}}"#;
-    let calls = format!(r#"{{"content":"o","tool_calls":[{call}]}}"#);
+    let calls = format!(r#"{{"content":"n","tool_calls":[{call}]}}"#);
     for (from, to, why) in [
-        (text, r#"{"c\u006fntent":"\":","content":"o"}"#, "duplicate key"),
-        (text, r#"{"content":"o"},"message":{}"#, "events[1].choices[0].message"),
-        (text, r#"{"content":"o"},"message":null"#, "choices[0].message"),
-        (text, r#"{"content":"o"},"text":"a""#, "choices[0].text"),
-        (text, r#"{"content":"o","role":"assistant"}"#, "delta.role"),
-        (text, r#"{"content":"o","role":null}"#, "delta.role"),
-        (text, r#"{"content":["o"]}"#, "delta.content"),
+        (text, r#"{"c\u006fntent":"\":","content":"n"}"#, "duplicate key"),
+        (text, r#"{"content":"n"},"message":{}"#, "events[1].choices[0].message"),
+        (text, r#"{"content":"n"},"message":null"#, "choices[0].message"),
+        (text, r#"{"content":"n"},"text":"a""#, "choices[0].text"),
+        (text, r#"{"content":"n","role":"assistant"}"#, "delta.role"),
+        (text, r#"{"content":"n","role":null}"#, "delta.role"),
+        (text, r#"{"content":["n"]}"#, "delta.content"),
         (text, &calls[..], "delta.tool_calls"),
         // serde_json would unwrap this if a dependency enabled its feature `raw_value`.
-        (text, r#"{"$serde_json::private::RawValue":"{\"content\":\"o\"}"}"#, "delta.content"),
+        (text, r#"{"$serde_json::private::RawValue":"{\"content\":\"n\"}"}"#, "delta.content"),
         ("assistant", "system", "delta.role"),
         ("null}]", r#"null},{"index":1,"delta":{}}]"#, "events[0].choices[1]"),
         (r#""choices":[]"#, r#""choices":{"0":{"index":0}}"#, "events[4].choices"),

@@ -133,7 +133,7 @@ pub type Report = Arc<dyn Fn(&str) + Send + Sync>;
 /// deleted.
 ///
 /// # Errors
-/// Among others, [`Error::KeyReplaced`] and [`Error::OldProgram`] after such amendments.
+/// Among others, [`Error::KeyReplaced`] after such an amendment.
 pub fn run(setup: NodeSetup, started: impl FnOnce(), stop: impl Fn() -> bool) -> Result<(), Error> {
     let runtime = new_runtime()?;
     let outcome = runtime.block_on(run_node(setup, started, stop));
