@@ -14,7 +14,7 @@ CARGO_TARGET_DIR=$out share_fatbins "$PWD/target" "$host"
 RUSTC_WORKSPACE_WRAPPER='' RUSTC_WRAPPER=$PWD/fuzz/rustc.sh \
   cargo build --manifest-path fuzz/Cargo.toml --target "$host" --target-dir $out
 
-# After a protocol change, the corpus has a quorum's signatures on a block that is invalid now, which rightly stops a replica.
+# After a protocol change, saved messages have a quorum's signatures on an invalid block, which rightly stops a replica.
 cmp -s tests/golden/protocol.txt $out/protocol.txt || rm -rf $out/corpus/message
 cp tests/golden/protocol.txt $out/
 mkdir -p $out/corpus/{block,update,message}
