@@ -22,7 +22,6 @@ use neuroshard_protocol::{Amount, BlobRef, Economy};
 use neuroshard_train::train::Plan;
 use neuroshard_train::{checkpoint, model, optim, parallel, train};
 pub use round_times::RoundTimes;
-pub(crate) use rules::initial_fraction;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 pub use update_format::UpdateFormat;
@@ -188,12 +187,7 @@ impl Genesis {
             member.name = String::new();
         }
         // Programs with different bits must not meet, or honest members would convict each other.
-        let arithmetic = match self.numerics.precision().arithmetic_version() {
-            // Federations in these versions keep their hashes.
-            ..=2 => checkpoint::ARITHMETIC,
-            version => version,
-        };
-        let text = format!("{arithmetic}\n{}", genesis.to_toml());
+        let text = format!("{}\n{}", checkpoint::ARITHMETIC, genesis.to_toml());
         Hash::digest(Domain::Genesis, text.as_bytes())
     }
 

@@ -47,7 +47,6 @@ impl Genesis {
             volunteer_percent: DEFAULT_VOLUNTEER_PERCENT,
             sources: Vec::new(),
             economy: self.economy,
-            version: FIRST_RULES_VERSION,
         }
     }
 
@@ -100,16 +99,13 @@ impl Genesis {
 }
 
 /// f for a new federation with this many trainers, unless its founders have `chosen` one.
-pub(crate) fn initial_fraction(chosen: Option<f64>, trainers: usize) -> ByzantineFraction {
+fn initial_fraction(chosen: Option<f64>, trainers: usize) -> ByzantineFraction {
     match chosen {
         Some(f) => ByzantineFraction((f * f64::from(ByzantineFraction::ONE)).round() as u16),
         None if trainers >= 4 => ByzantineFraction::THIRD,
         None => ByzantineFraction::ZERO,
     }
 }
-
-/// Not the newest version: programs of all versions must derive the same ledger from one file.
-const FIRST_RULES_VERSION: u32 = 1;
 
 #[cfg(test)]
 mod tests {

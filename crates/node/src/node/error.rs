@@ -81,9 +81,6 @@ pub enum Error {
          NEURO"
     )]
     MembershipEnded,
-    /// This program is too old for the next block.
-    #[error("{0}")]
-    OldProgram(Refusal),
     /// This member was slashed, and an amendment has removed it.
     #[error("this member was slashed and removed: {offence}, in round {round}")]
     Removed { offence: Offence, round: u64 },
@@ -143,10 +140,10 @@ pub enum Error {
         doing: &'static str,
         source: Box<redb::Error>,
     },
-    /// A later release has written the database.
+    /// The database has another version.
     #[error(
         "{} has schema version {found}, which this program cannot read; use the release that last \
-         ran in this directory, or a later one",
+         ran in this directory",
         .path.display()
     )]
     UnknownSchema { path: PathBuf, found: u32 },
