@@ -47,43 +47,6 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_protocol_1_names_its_replacement() {
-        let file = ScenarioFile::from_text("old.toml", "[aggregate]\nfaulty = 1\nseed = 1\n");
-        let error = load_genesis(&file, &[]).unwrap_err().to_string();
-        for words in [
-            "aggregate.faulty: a key of protocol 1; use federation.byzantine_fraction",
-            "aggregate.seed: a key of protocol 1; remove it",
-        ] {
-            assert!(error.contains(words), "no `{words}` in\n{error}");
-        }
-    }
-
-    #[test]
-    fn a_genesis_file_with_a_removed_key_is_refused() {
-        for (key, value) in [
-            ("fragments", "1"),
-            ("optimizer", "'nesterov'"),
-            ("residual_decay", "0.95"),
-            ("restart_ramp_steps", "40"),
-        ] {
-            let file = ScenarioFile::from_text("old.toml", &format!("[outer]\n{key} = {value}\n"));
-            let error = load_genesis(&file, &[]).unwrap_err().to_string();
-            assert!(error.contains(&format!("outer.{key}: removed")), "{error}");
-        }
-    }
-
-    #[test]
-    fn the_keys_of_protocol_2_say_what_replaces_them() {
-        let text = "federation = { admission = 'open', invited_stake = 1, allow_unaudited = true }
-            economy = { vote_pay = '1', data_price = '1', reward_percent = 10 }
-            members = [{ stake = 1, auditors = [], arithmetic = 'f32', replays = [] }]";
-        let error = load_genesis(&ScenarioFile::from_text("old.toml", text), &[]).unwrap_err();
-        let error = error.to_string();
-        assert_eq!(error.matches(": removed: ").count(), 10, "{error}");
-        assert!(error.contains("members.0.stake: removed: use `votes`"), "{error}");
-    }
-
-    #[test]
     fn only_a_new_federation_defaults_to_grid() {
         let text = format!("[[members]]\nkey = '{}'\n", PeerId::from_index(1));
         let file = ScenarioFile::from_text("g.toml", &text);
@@ -105,17 +68,5 @@ mod tests {
         assert!(load("anna = 1").unwrap_err().to_string().contains("g.toml:2: balances.anna"));
         let error = load(&format!("{key} = -1")).unwrap_err().to_string();
         assert!(error.contains("not an amount"), "{error}");
-    }
-
-    #[test]
-    fn a_removed_codec_names_its_replacement() {
-        for kind in ["bf16", "e3m0", "int8", "top_k"] {
-            let text = format!("[codec]\nkind = '{kind}'\nk = 64\n");
-            let file = ScenarioFile::from_text("old.toml", &text);
-            let error = load_genesis(&file, &[]).unwrap_err().to_string();
-            for words in ["codec.kind: removed: use \"int2\"", "codec.k: removed"] {
-                assert!(error.contains(words), "no `{words}` in\n{error}");
-            }
-        }
     }
 }

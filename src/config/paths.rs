@@ -19,7 +19,7 @@ impl RunConfig {
     }
 
     /// Locates the inputs of a run that is now in `dir`: at their original paths, or moved along
-    /// with the run. Older versions may have saved paths relative to their working directory.
+    /// with the run. A path that was edited by hand may be relative.
     pub fn find_inputs(&mut self, dir: &Path) {
         let then = self.run.dir.clone();
         let now = absolute(dir);

@@ -102,12 +102,9 @@ pub fn validate(
             Some(section) if !section.is_map && !section.keys().contains(&key) => {
                 Err(unknown_key(sections, section, key))
             }
-            Some(section) => match why_value_removed(section.name, key, &entry.value) {
-                Some(why) => Err(format!("removed: {why}")),
-                None => {
-                    accept(section, key, entry).map_err(|e| with_nearest(first_line(e.message())))
-                }
-            },
+            Some(section) => {
+                accept(section, key, entry).map_err(|e| with_nearest(first_line(e.message())))
+            }
         };
         let path = if key.is_empty() { name.to_owned() } else { format!("{name}.{key}") };
         match (outcome, keys) {
@@ -157,17 +154,6 @@ fn probe<T: DeserializeOwned>(key: &str, value: &Value) -> Result<(), toml::de::
     T::deserialize(Value::Table(table)).map(drop)
 }
 
-/// What to do about a value that only earlier versions accept.
-fn why_value_removed(section: &str, key: &str, value: &Value) -> Option<String> {
-    match (section, key, value.as_str()?) {
-        ("codec", "kind", name) if REMOVED_CODECS.contains(&name) => Some(format!(
-            "use \"int2\" (the default), \"sign\" for slow links, or \"f32\". {NEW_HASH}"
-        )),
-        ("numerics", "tensor_core", "amx") => Some(NO_AMX_ARITHMETIC.to_owned()),
-        _ => None,
-    }
-}
-
 /// Appends a suggestion to serde's "unknown variant" message, which lists the unknown variant and
 /// then the known ones in backticks.
 fn with_nearest(message: String) -> String {
@@ -200,82 +186,7 @@ fn unknown_section(sections: &[Section], name: &str, key: &str) -> String {
     }
 }
 
-/// Keys of earlier genesis files, with what to do instead.
-const REMOVED_KEYS: [(&[&str], &str); 5] = [
-    (
-        &["aggregate.faulty", "federation.min_stake_percent"],
-        "use federation.byzantine_fraction (in a scenario: protocol.byzantine_fraction), a share \
-         of all batches",
-    ),
-    (&["federation.grace_blocks"], "use federation.slowest_round_s"),
-    (&["federation.kept_exchanges"], "use federation.snapshot_rounds, or `node --archive`"),
-    (
-        &["federation.settle_blocks", "federation.away_exchanges"],
-        "remove it: a round now waits for its quorum without a limit",
-    ),
-    (
-        &[
-            "aggregate.bucket_size",
-            "aggregate.chosen",
-            "aggregate.iterations",
-            "aggregate.seed",
-            "aggregate.smoothing",
-            "aggregate.tau",
-            "aggregate.trust_decay",
-            "aggregate.trust_temperature",
-        ],
-        "remove it: aggregation rules have no parameters any more",
-    ),
-];
-
-/// Earlier values of `codec.kind`.
-const REMOVED_CODECS: [&str; 4] = ["bf16", "e3m0", "int8", "top_k"];
-
-const NO_AMX_ARITHMETIC: &str = "AMX no longer has an arithmetic of its own. For a new run, delete \
-    this key and set numerics.profile = \"grid\". An existing run needs the program that began it; \
-    or `neuroshard export` its model with that program, and `neuroshard import` it with this one";
-
-/// What follows from editing a removed setting.
-const NEW_HASH: &str = "That changes the hash of a genesis file, so an existing federation needs \
-    the program that founded it; or export its model with that program, and found a new federation \
-    from it";
-
-/// Why a key that earlier versions wrote into genesis files no longer exists.
-fn why_removed(section: &str, key: &str) -> Option<&'static str> {
-    Some(match (section, key) {
-        ("outer", "fragments") => "every round now sends the whole model",
-        ("outer", "optimizer") => "it is always Nesterov; set outer.momentum = 0 for SGD",
-        ("outer", "residual_decay") => "the quantization error now stays in the weights",
-        ("outer", "restart_ramp_steps") => "a span no longer needs a ramp",
-        ("codec", "k") => "the codec top_k no longer exists",
-        ("members", "stake") => {
-            "use `votes` for a member's power in consensus, and `batches` for its weight"
-        }
-        ("clusters", "stake") => "use `votes` and `batches`",
-        ("members", "auditors") => "private members are neither audited nor paid",
-        ("federation", "admission") => {
-            "the validators vote on every invitation; see `neuroshard node --auto-back`"
-        }
-        ("federation", "invited_stake") => "use `neuroshard node invite --votes N --batches N`",
-        ("federation", "allow_unaudited") | ("members", "arithmetic" | "replays") => {
-            "every member trains and audits in the arithmetic of [numerics]"
-        }
-        ("economy", "vote_pay") => "use economy.uptime_pay, which the validators share",
-        ("economy", "data_price") => "members no longer pay each other for transfers",
-        ("economy", "reward_percent") => "the auditors share a tenth of a forfeited deposit",
-        _ => return None,
-    })
-}
-
 fn unknown_key(sections: &[Section], section: &Section, key: &str) -> String {
-    if let Some(why) = why_removed(section.name, key) {
-        return format!("removed: {why}. Delete this key. {NEW_HASH}");
-    }
-    let is_named =
-        |(keys, _): &&(&[&str], &str)| keys.contains(&&*format!("{}.{key}", section.name));
-    if let Some((_, remedy)) = REMOVED_KEYS.iter().find(is_named) {
-        return format!("a key of protocol 1; {remedy}");
-    }
     let fields = (section.fields)();
     if let Some(near) = nearest(key, fields.iter().copied()) {
         return format!("unknown key; did you mean {}.{near}?", section.name);

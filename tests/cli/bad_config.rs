@@ -42,7 +42,6 @@ fn each_invalid_value_is_reported() {
         ("parallel.zero=4", &["parallel.zero", "0, 1, 2, 3"]),
         ("train.seq_len=15 numerics.profile=bf16", &["train.seq_len", "odd"]),
         ("train.seq_len=99999999999999", &["train.seq_len"]),
-        ("numerics.tensor_core=amx", &["tensor_core: removed", "\"grid\"", "neuroshard export"]),
         ("numerics.profile=f64", &["numerics.profile", "bf16"]),
         ("device.level=sse9", &["device.level", "portable", "auto"]),
         ("device.threads=999999", &["device.threads"]),
