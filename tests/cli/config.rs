@@ -45,6 +45,18 @@ fn shown_settings_match_those_saved_with_a_run() {
     show(&["optim.lrs=1"]).refused(1, &["--set: optim.lrs: unknown key; did you mean optim.lr?"]);
 }
 
+/// Every Llama recipe sets these four keys, and none of them says anything about the optimizer.
+#[test]
+fn a_llama_recipe_keeps_the_default_optimizer() {
+    let recipe = ["betas=[0.9, 0.95]", "eps=1e-8", "weight_decay=0.1", "clip=1.0"];
+    let sets = recipe.map(|set| format!("--set=optim.{set}"));
+    let args = ["config", "show"].into_iter().chain(sets.iter().map(String::as_str));
+    let shown = neuroshard(&args.collect::<Vec<_>>()).ok().stdout;
+    let usual = neuroshard(&["config", "show"]).ok().stdout;
+    assert!(usual.contains("kind = \"muon\""), "{usual}");
+    assert_eq!(shown, usual.replace("betas = [0.9, 0.999]", "betas = [0.9, 0.95]"));
+}
+
 #[test]
 fn the_example_in_the_reference_is_a_valid_run_file() {
     let text = neuroshard(&["config", "reference"]).ok().stdout;
