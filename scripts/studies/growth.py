@@ -25,8 +25,9 @@ SEQUENCES, SEQ_LEN = 4, 64  # of a step
 FIRST_RATE = 4e-3
 
 
-def neuroshard(command, *settings):
+def neuroshard(command, *settings, parent=None):
     words = [word for setting in settings for word in ("--set", setting)]
+    words += ["--from", parent] if parent else []
     done = subprocess.run([args.program, command, *words], capture_output=True, text=True)
     return done.stdout if done.returncode == 0 else sys.exit(done.stderr)
 
@@ -43,34 +44,40 @@ def model(layers):
 
 
 def plan(arm):
-    """The number of steps, and the settings of the model, its growth and the schedule."""
+    """The number of steps, the settings of the first run, and those of the grown run, if there is one."""
     first, last, percent = re.fullmatch(r"(\d+)(?:-(\d+)@(\d+))?", arm).groups()
     decay = steps_for(args.flops / 5, last or first)
     if last:
         before = steps_for(args.flops * int(percent) / 100, first)
         steps = before + steps_for(args.flops * (100 - int(percent)) / 100, last)
         # There is always an evaluation before the growth. This adds one after the next step.
-        growth = [f"growth.at_step={before}", f"growth.to_layers={last}", f"train.eval_every={before + 1}"]
+        ending = [f"train.stop_after={before}"]
+        growth = [f"model.layers={last}", f"train.eval_every={before + 1}"]
     else:
-        steps, growth = steps_for(args.flops, first), ["train.eval_every=0"]
-    return steps, [*model(first), *growth, f"train.steps={steps}", f"optim.decay_steps={decay}"]
+        steps, ending, growth = steps_for(args.flops, first), [], []
+    return steps, [*model(first), *ending, f"train.steps={steps}", f"optim.decay_steps={decay}"], growth
 
 
 def losses(arm, rate, seed):
     """The held-out losses of a run, in order. Trains, if that was not done before."""
-    steps, settings = plan(arm)
+    steps, settings, growth = plan(arm)
     run = args.out / f"{arm}-{rate:g}-{seed}"
+    grown = args.out / f"{run.name}-grown"
 
     def evaluations():
-        lines = (run / "metrics.jsonl").read_text().splitlines() if run.exists() else []
+        logs = [it / "metrics.jsonl" for it in (run, grown)]
+        lines = [line for log in logs if log.exists() for line in log.read_text().splitlines()]
         return {line["step"]: line["loss"] for line in map(json.loads, lines) if line["kind"] == "eval"}
 
     if steps not in evaluations():
-        shutil.rmtree(run, ignore_errors=True)
+        for it in (run, grown):
+            shutil.rmtree(it, ignore_errors=True)
         neuroshard("train", *settings, f"run.dir={run}", f"run.seed={seed}", f"data.dir={args.data}",
                    f"train.batch_sequences={SEQUENCES}", "train.eval_sequences=512", "train.checkpoint_every=0",
                    f"optim.lr={rate}", "optim.schedule=wsd", "optim.warmup_steps=100", "parallel.shards=1",
-                   "device.threads=1")
+                   "train.eval_every=0", "device.threads=1")
+        if growth:
+            neuroshard("train", *growth, f"run.dir={grown}", parent=run)
     return list(evaluations().values())
 
 

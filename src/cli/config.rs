@@ -5,16 +5,17 @@ use std::path::PathBuf;
 use clap::Subcommand;
 
 use super::output::Stdout;
-use super::{CommandStatus, Failure};
-use crate::config;
-use crate::config::RunConfig;
+use super::plan::derive_for_gpus;
+use super::{CommandStatus, Failure, device};
+use crate::config::{self, GivenSettings, Hardware};
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Print every key of config, scenario and genesis files with its type, default and description
     /// (docs/reference/configuration.md).
     Reference,
-    /// Validate a config file and print its effective settings, including defaults.
+    /// Validate a config file and print the settings that a new run with one rank would have on
+    /// this machine. `neuroshard plan` explains those that are derived.
     #[command(after_help = EXAMPLE)]
     Show {
         /// The config file. Default: built-in defaults only.
@@ -31,7 +32,14 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
     match command {
         Command::Reference => out.print(&config::reference())?,
         Command::Show { config, overrides } => {
-            let config = RunConfig::load(config.as_deref(), overrides)?;
+            let given = GivenSettings::load(config.as_deref(), overrides)?;
+            let mut config = given.preview(Hardware::default())?.config;
+            if let Ok(Some(gpu)) = config.device.find_gpu(0) {
+                let mut here = config.device.with_gpu(Some(&gpu));
+                // The self-test is left to the run.
+                here.self_test = Some(false);
+                config = derive_for_gpus(&given, 1, Some(&*device::open(&here)?))?.config;
+            }
             out.print(&config.to_toml()?)?;
         }
     }

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_kernels::backend::DeviceKind;
 use neuroshard_kernels::backend::cuda::embedded;
-use neuroshard_kernels::ops::TensorCore;
 use neuroshard_train::parallel;
 
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
+use super::plan::derive_for_gpus;
 use super::settings::key_of;
 use super::{CommandStatus, Failure};
-use crate::config::RunConfig;
+use crate::config::{GivenSettings, Hardware, RunConfig};
 use crate::launch::{JobArray, SlurmJob};
 use crate::{job, launch};
 
@@ -87,7 +87,7 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
     let Command::Slurm(args) = command;
     let config = match &args.node {
         Some(dir) => super::member_config(dir, args.config.as_deref(), &args.overrides)?,
-        None => RunConfig::load(args.config.as_deref(), &args.overrides)?,
+        None => new_run(args, &args.overrides)?,
     };
     check_run(args, &config, "")?;
     let job_array = args.array.as_deref().map(|file| job_array(args, file)).transpose()?;
@@ -172,15 +172,21 @@ fn gpu_setting(args: &Args, config: &RunConfig) -> Result<Vec<String>, Failure> 
     Ok(vec!["device.kind=cuda".into()])
 }
 
+/// The settings that the ranks of a new run will derive when they start.
+fn new_run(args: &Args, overrides: &[String]) -> Result<RunConfig, Failure> {
+    let given = GivenSettings::load(args.config.as_deref(), overrides)?;
+    let ranks = args.nodes * args.tasks_per_node;
+    if args.gpus_per_node > 0 {
+        // All GPUs have kernels for the same heads.
+        return Ok(derive_for_gpus(&given, ranks, None)?.config);
+    }
+    Ok(given.preview(Hardware { ranks, ..Hardware::default() })?.config)
+}
+
 /// Checks that these ranks and GPUs can train the model, before the job waits in a queue. An error
 /// message starts with `place`.
 fn check_run(args: &Args, config: &RunConfig, place: &str) -> Result<(), Failure> {
     let ranks = args.nodes * args.tasks_per_node;
-    let mut config = config.clone();
-    // Derive the settings as the ranks will at startup. A federation has fixed its batch shards.
-    if args.node.is_none() {
-        config.fit_to_ranks(ranks);
-    }
     let shards = config.parallel.shards(config.train.batch_sequences);
     parallel::data_parallel_size(ranks, config.parallel.stages, shards).map_err(|why| {
         let nodes = args.nodes;
@@ -188,14 +194,10 @@ fn check_run(args: &Args, config: &RunConfig, place: &str) -> Result<(), Failure
         format!("{place}--nodes {nodes} --tasks-per-node {tasks}: {why}")
     })?;
     if args.gpus_per_node > 0 {
-        if args.node.is_none() {
-            let has_run = RunDir::new(&config.run.dir).has_run();
-            if has_run && !config.given.contains("numerics.profile") {
-                // It keeps its own profile, which these settings do not show.
-                return Ok(());
-            }
-            // All GPUs have kernels for the same heads.
-            job::choose_gpu_arithmetic(&mut config, Some(TensorCore::Hopper));
+        let has_run = args.node.is_none() && RunDir::new(&config.run.dir).has_run();
+        if has_run && !config.given.contains("numerics.profile") {
+            // It keeps its own profile, which these settings do not show.
+            return Ok(());
         }
         job::check_head_dim(config.numerics.precision(), config.model.dims()?.head_dim)
             .map_err(|why| format!("{place}{why}"))?;
@@ -220,8 +222,7 @@ fn job_array(args: &Args, file: &Path) -> Result<JobArray, Failure> {
         }
         let words = line.split_whitespace().map(str::to_owned);
         let overrides: Vec<_> = words.chain(args.overrides.iter().cloned()).collect();
-        let config = RunConfig::load(args.config.as_deref(), &overrides)
-            .map_err(|error| format!("{place}{error}"))?;
+        let config = new_run(args, &overrides).map_err(|error| format!("{place}{error}"))?;
         check_run(args, &config, &place)?;
     }
     if lines == 0 {

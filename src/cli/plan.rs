@@ -1,10 +1,11 @@
 //! `neuroshard plan`: assigns layers to pipeline stages and forecasts memory per rank and step
-//! time, without training.
+//! time, without training. It also explains the derived defaults.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_data::Manifest;
 use neuroshard_kernels::backend::DeviceKind;
 use neuroshard_kernels::ops::{Kernels, TensorCore};
 use neuroshard_train::collective::DeviceTransport;
@@ -21,9 +22,9 @@ use super::output::Stdout;
 use super::summary::SYNCHRONOUS_SAVING;
 use super::values::{parse_size, positive};
 use super::{CommandStatus, Failure, device};
-use crate::config::RunConfig;
+use crate::config::{Context, Derived, GivenSettings, Hardware, RunConfig};
 use crate::job;
-use crate::job::{measure_rank_speed, ranks_on_a_device};
+use crate::job::{Explanation, measure_rank_speed, ranks_on_a_device};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
@@ -77,17 +78,24 @@ The first plans for this machine, the second for a GPU cluster. Neither starts a
 docs/reference/cost-model.md has the formulas and example forecasts.";
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let mut config = RunConfig::load(args.model.config.as_deref(), &args.model.overrides())?;
+    let given = args.given_settings()?;
+    // This reports invalid settings before a device is opened.
+    let device = given.derive(&Context::default())?.config.device;
     let kernels = match args.memory {
         Some(_) => None,
-        None => Some(device::open(&config.device)?),
+        None => Some(device::open(&device)?),
     };
-    let has_gpus = kernels.as_ref().map_or(config.device.kind != DeviceKind::Cpu, |k| k.is_gpu());
-    if has_gpus {
-        fit_to_gpus(&mut config, kernels.as_deref())?;
+    let has_gpus = kernels.as_ref().map_or(device.kind != DeviceKind::Cpu, |k| k.is_gpu());
+    let Derived { config, explanations } = if has_gpus {
+        derive_for_gpus(&given, args.ranks, kernels.as_deref())?
+    } else {
+        given.preview(Hardware { ranks: args.ranks, ..Hardware::default() })?
+    };
+    if let (None, Some(dir)) = (config.model.vocab, config.data.first_dir()) {
+        // Says why the vocabulary is unknown.
+        Manifest::load(dir)?;
     }
-    config.take_vocab_of_data()?;
-    args.fit_to_ranks(&mut config);
+    let config = if has_gpus { check_for_gpus(&config)? } else { config };
     let job = job_from_config(&config)?;
     let stages = args.stages(&config.parallel, job.dims.layers)?;
     let zeros = args.zeros(&config.parallel)?;
@@ -105,7 +113,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         None => error.to_string(),
     })?;
     if args.json {
-        out.json(&as_json(&choice, &machine))?;
+        out.json(&as_json(&choice, &machine, &explanations))?;
         return Ok(CommandStatus::Done);
     }
     print(&choice, out)?;
@@ -113,36 +121,46 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         out.line(format_args!("machine     this one: {}", kernels.describe()))?;
     }
     print_forecast(&choice, &machine, config.train.steps, out)?;
+    print_defaults(&explanations, out)?;
     if args.memory.is_none() {
         next_commands(out, &[("train it", args.train_command(&choice))])?;
     }
     Ok(CommandStatus::Done)
 }
 
-/// Chooses the arithmetic and the micro-batch as `train` would, on `gpu` or else on H100s.
-fn fit_to_gpus(config: &mut RunConfig, gpu: Option<&dyn Kernels>) -> Result<(), Failure> {
+/// The settings that `train` would derive on `ranks` GPUs like `gpu`, or else on H100s.
+pub(super) fn derive_for_gpus(
+    given: &GivenSettings,
+    ranks: usize,
+    gpu: Option<&dyn Kernels>,
+) -> Result<Derived, Failure> {
     let core = match gpu {
         Some(gpu) => job::native_tensor_core(&job::Rank::default(), gpu)?,
         None => Some(TensorCore::Hopper),
     };
-    job::choose_gpu_arithmetic(config, core);
-    *config = config.with_gpu_micro_batch();
+    let choose = |config: &mut RunConfig| _ = job::choose_gpu_arithmetic(config, core);
+    Ok(given.preview(Hardware { ranks, is_pool: false, choose_profile: Some(&choose) })?)
+}
+
+/// Checks that GPUs can train with `config`, and returns it with their micro-batch.
+fn check_for_gpus(config: &RunConfig) -> Result<RunConfig, Failure> {
     job::check_head_dim(config.numerics.precision(), config.model.dims()?.head_dim)?;
     job::warn_of_reference_profile(config.numerics.precision());
-    Ok(())
+    Ok(config.with_gpu_micro_batch())
 }
 
 impl Args {
-    /// Chooses the batch shards of a new run on this many ranks. With `--stages auto`, every number
-    /// of stages must remain possible.
-    fn fit_to_ranks(&self, config: &mut RunConfig) {
-        let stages = match self.stages.as_deref() {
-            None => config.parallel.stages,
-            Some(text) => text.parse().unwrap_or(1),
-        };
-        let own = std::mem::replace(&mut config.parallel.stages, stages);
-        config.fit_to_ranks(self.ranks);
-        config.parallel.stages = own;
+    /// The settings, with the pipeline stages of `--stages`. With `auto`, the batch shards must suit
+    /// every number of stages, as those of one stage do.
+    fn given_settings(&self) -> Result<GivenSettings, Failure> {
+        let mut given = GivenSettings::load(self.model.config.as_deref(), &self.model.overrides())?;
+        if let Some(text) = &self.stages {
+            let layers = given.config.model.dims().map_or(1, |dims| dims.layers);
+            // An impossible number is reported later, as a mistake in the flag.
+            let stages = text.parse().ok().filter(|stages| (1..=layers).contains(stages));
+            given.config.parallel.stages = stages.unwrap_or(1);
+        }
+        Ok(given)
     }
 
     /// Per-rank speeds: from the flags, else measured on `kernels`, else those of a GPU cluster.
@@ -392,12 +410,25 @@ fn print_forecast(
     ))
 }
 
+/// Prints each derived setting with its reason.
+fn print_defaults(explanations: &[Explanation], out: &mut Stdout) -> Result<(), Failure> {
+    out.line("\ndefaults    derived from the model, the data and the ranks; --set overrides each")?;
+    for Explanation { key, value, reason, .. } in explanations {
+        out.line(format_args!("  {:33} {reason}", format!("{key} = {value}")))?;
+    }
+    Ok(())
+}
+
 /// Formats seconds with a suitable unit.
 fn seconds(s: f64) -> String {
     if s >= 1.0 { format!("{s:.2} s") } else { format!("{:.2} ms", s * 1e3) }
 }
 
-fn as_json(choice: &FastestPlacement, machine: &MachineSpeeds) -> serde_json::Value {
+fn as_json(
+    choice: &FastestPlacement,
+    machine: &MachineSpeeds,
+    defaults: &[Explanation],
+) -> serde_json::Value {
     let FastestPlacement { input, placement, forecast } = choice;
     let job = &input.job;
     json!({
@@ -414,6 +445,7 @@ fn as_json(choice: &FastestPlacement, machine: &MachineSpeeds) -> serde_json::Va
         "total_bytes": placement.used_bytes(),
         "machine": machine,
         "forecast": forecast,
+        "defaults": defaults,
     })
 }
 

@@ -11,8 +11,9 @@ use neuroshard_base::shell::quote;
 /// Command, flag (empty: always), and the keys that then have no effect. A final `.` or `_` makes
 /// a key a prefix.
 const INEFFECTIVE: &[(&str, &str, &str)] = &[
-    ("audit federation", "", "numerics. run. growth. metrics."),
-    ("bench", "", "run. data. parallel. train. optim. growth. privacy. metrics. numerics.profile"),
+    ("", "", "run.parent"),
+    ("audit federation", "", "numerics. run. metrics."),
+    ("bench", "", "run. data. parallel. train. optim. privacy. metrics. numerics.profile"),
     ("bench equal", "", "model."),
     ("bench tensor-core", "", "model."),
     ("bench kernels", "model", "model."),
@@ -32,7 +33,7 @@ const INEFFECTIVE: &[(&str, &str, &str)] = &[
     ("simulate", "", "train.checkpoint_every train.checkpoint_every_s train.wall_clock_s"),
     ("simulate", "seeds", "scenario.seed"),
     ("train", "node", SINGLE_RUN),
-    ("train", "node", "train.stop_after train.eval_sequences growth. metrics."),
+    ("train", "node", "train.stop_after train.eval_sequences metrics."),
     ("train", "node", "train.checkpoint_every"),
     ("train", "audits_only", "numerics."),
     ("train", "threads", "device.threads"),

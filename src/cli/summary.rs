@@ -12,18 +12,15 @@ use neuroshard_train::parallel::{Placement, RankMemory, RankPosition, SaveMode, 
 use neuroshard_train::train::{Plan, PrivacyConfig, Trainer};
 
 use super::Failure;
-use super::model::job_from_config;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
-use crate::config::RunConfig;
 use crate::job::{
-    GenerateOptions, Job, JobOutcome, PeakMemory, RankMesh, RunEnding, StopReasons, free_name,
-    generate_tokens,
+    Explanation, GenerateOptions, Job, JobOutcome, PeakMemory, RankMesh, RunEnding, StopReasons,
+    free_name, generate_tokens,
 };
 
 /// Prints the sizes of a model before and after it grows.
-pub fn print_growth(then: &Dims, config: &RunConfig, out: &mut Stdout) -> Result<(), Failure> {
-    let job = job_from_config(config)?;
+fn print_growth(then: &Dims, job: TrainingJob, out: &mut Stdout) -> Result<(), Failure> {
     let now = &job.dims;
     let memory = |dims: &Dims| {
         let job = TrainingJob { dims: *dims, ..job };
@@ -40,15 +37,14 @@ pub fn print_growth(then: &Dims, config: &RunConfig, out: &mut Stdout) -> Result
         ("parameters", then.parameters(), now.parameters()),
         ("memory MiB", memory(then), memory(now)),
     ];
+    let times = flops(now) / flops(then);
+    out.line(format_args!("growth    to {times:.2} times the FLOPs per token"))?;
     for (name, then, now) in rows {
         if then != now {
-            out.line(format_args!("{name:<12}{then} -> {now}"))?;
+            out.line(format_args!("  {name:<12}{then} -> {now}"))?;
         }
     }
-    let times = flops(now) / flops(then);
-    out.line(format_args!(
-        "speed       {times:.2} times the FLOPs per token, so 1/{times:.2} of the throughput"
-    ))
+    Ok(())
 }
 
 /// Prints what a job is about to train, and on what.
@@ -65,12 +61,15 @@ pub fn print_start(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
         ))?;
     }
     print_parent(job, out)?;
-    let shards = job.config().parallel.shards;
-    let batch = job.plan().train.batch_sequences;
-    if shards != job.start.config.parallel.shards {
-        out.line(format_args!(
-            "shards    {shards}, of a batch of {batch} sequences: one per data-parallel rank"
-        ))?;
+    if let Some(then) = job.plan().parent.and_then(|parent| parent.model)
+        && job.start.parent_checkpoint().is_some()
+    {
+        print_growth(&then, job.plan().job(), out)?;
+    }
+    let announced = job.explanations().iter().filter(|it| it.is_announced);
+    for (i, Explanation { key, value, reason, .. }) in announced.enumerate() {
+        let label = if i == 0 { "defaults" } else { "" };
+        out.line(format_args!("{label:10}{key} = {value}. {reason}"))?;
     }
     print_memory(&job.placement, out)?;
     if job.placement.save_mode == SaveMode::Synchronous {

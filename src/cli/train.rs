@@ -86,11 +86,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         let job = Job::open(&config, options)?;
         drop(opening);
         summary::print_start(&job, out)?;
-        let mut printer = Printer { out, progress: None, reopening: None };
+        let mut printer = Printer::default();
         let outcome = job.train(|event| {
             if rank.is_rank_zero() {
-                // Training continues even if stdout is closed.
-                let _ = printer.print(event);
+                printer.print(event);
             }
         });
         drop(printer);
@@ -117,15 +116,15 @@ fn lead_pool(
     let mut own = dir.components().as_path().as_os_str().to_owned();
     own.push(".pool");
     let leader = args.pool.start(own.as_ref(), settings.device, stop, out)?;
-    let mut printer = Printer { out, progress: None, reopening: None };
+    let mut printer = Printer::default();
     let mut is_first = true;
     let outcome = leader.train(config, begun, |event| {
         if let JobEvent::Started(job) = event
             && std::mem::take(&mut is_first)
         {
-            let _ = summary::print_start(job, printer.out);
+            let _ = summary::print_start(job, out);
         }
-        let _ = printer.print(event);
+        printer.print(event);
     });
     drop(printer);
     match outcome? {
@@ -160,47 +159,18 @@ impl Args {
     }
 }
 
-/// Prints the events of a job: progress to stderr, growth to stdout.
-struct Printer<'a> {
-    out: &'a mut Stdout,
+/// Prints the progress of a job to stderr.
+#[derive(Default)]
+struct Printer {
     progress: Option<ProgressPrinter>,
-    /// Set between a growth and the start of the larger model.
-    reopening: Option<SlowNotice>,
 }
 
-impl Printer<'_> {
-    fn print(&mut self, event: JobEvent<'_>) -> Result<(), Failure> {
-        match event {
-            JobEvent::Started(job) => {
-                let has_grown = self.reopening.take().is_some();
-                let printed = if has_grown { summary::print_start(job, self.out) } else { Ok(()) };
-                self.progress = Some(ProgressPrinter::new(job));
-                printed
-            }
-            JobEvent::Train(event) => {
-                if let Some(progress) = &mut self.progress {
-                    progress.observe(&event);
-                }
-                Ok(())
-            }
-            JobEvent::Grown { step, plateau, before, config } => {
-                self.progress = None;
-                self.reopening = Some(SlowNotice::new(OPENING));
-                if let Some(threshold) = plateau {
-                    let setting = format!("growth.when_flat = {threshold}");
-                    self.out.line(format_args!("\nthe training loss is flat ({setting})"))?;
-                }
-                self.out.line(format_args!("\nthe model grows after step {step}"))?;
-                summary::print_growth(before, config, self.out)?;
-                self.out.line("")
-            }
-            JobEvent::NeverGrew => {
-                self.progress = None;
-                self.out.line(
-                    "\nthe model has not grown: its loss never plateaued while the learning rate \
-                     was constant",
-                )
-            }
+impl Printer {
+    fn print(&mut self, event: JobEvent<'_>) {
+        match (event, &mut self.progress) {
+            (JobEvent::Started(job), progress) => *progress = Some(ProgressPrinter::new(job)),
+            (JobEvent::Train(event), Some(progress)) => progress.observe(&event),
+            (JobEvent::Train(_), None) => {}
         }
     }
 }

@@ -43,7 +43,7 @@ pub struct Entry {
 }
 
 /// Values by (section, key). A value outside any section has an empty key.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Document {
     place: String,
     entries: BTreeMap<(String, String), Entry>,
@@ -166,6 +166,11 @@ impl Document {
                 self.entries.entry((section, key)).or_insert(entry);
             }
         }
+    }
+
+    /// The name of its file.
+    pub fn place(&self) -> &str {
+        &self.place
     }
 
     /// The keys that have values, as `section.key`.

@@ -1,18 +1,18 @@
 //! The config file of a run: one table per module, each owned by that module.
 //!
-//! The file and any `--set section.key=value` overrides are layered over the defaults. All
+//! `--set section.key=value` overrides the file, and `defaults/` derives whatever neither sets. All
 //! validation errors are reported at once, each with its file, line and key. Lower modules see only
 //! their own table.
 
-mod derived;
+mod defaults;
 mod document;
 mod error;
 mod fields;
 #[cfg(feature = "federation")]
 mod genesis;
+mod given;
 #[cfg(feature = "federation")]
 mod new_genesis;
-mod open_settings;
 mod paths;
 mod reference;
 #[cfg(feature = "federation")]
@@ -23,27 +23,28 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
+pub(crate) use defaults::{Context, Derived, Hardware, Origin, ParentRun};
 use document::Document;
 pub use document::changes;
 pub use error::{Diagnostic, Error};
 #[cfg(feature = "federation")]
 pub use genesis::load_genesis;
+pub(crate) use given::GivenSettings;
 use neuroshard_base::files;
 use neuroshard_base::metrics;
 use neuroshard_data as data;
 use neuroshard_kernels::backend;
 use neuroshard_train::{model, optim, parallel, train};
 #[cfg(feature = "federation")]
-pub use new_genesis::{load_new_genesis, load_untuned_genesis};
-use open_settings::{FROM_SCRATCH_KEYS, OpenSettings, OptimizerDefaults};
+pub use new_genesis::{load_new_genesis, load_new_genesis_with_rounds};
 pub use reference::reference;
 #[cfg(feature = "federation")]
 pub use scenario::{ScenarioFile, load_scenario};
 pub use sections::settings_named;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 /// The settings of a run: `[run] [model] [data] [numerics] [device] [parallel] [train] [optim]
-/// [growth] [privacy] [metrics]`.
+/// [privacy] [metrics]`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RunConfig {
@@ -62,9 +63,8 @@ pub struct RunConfig {
     /// Run length, batch size and intervals.
     pub train: train::Config,
     /// The optimizer.
+    #[serde(serialize_with = "serialize_with_kind")]
     pub optim: optim::Config,
-    /// Model growth during the run.
-    pub growth: train::GrowthConfig,
     /// Differential privacy.
     pub privacy: train::PrivacyConfig,
     /// Logging.
@@ -73,48 +73,24 @@ pub struct RunConfig {
     /// values inherited from another run.
     #[serde(skip)]
     pub given: BTreeSet<String>,
-    /// The settings that are derived from others.
-    #[serde(skip)]
-    pub open: OpenSettings,
 }
 
 impl RunConfig {
-    /// Loads the settings of a new run from the config file at `path` and `overrides`
-    /// (`section.key=value`). Unset keys get defaults; those of the optimizer are tuned to the run
-    /// ([`optim::Config::fitted`]).
+    /// The settings of a new run on one CPU, from the config file at `path` and `overrides`
+    /// (`section.key=value`). All other keys are derived from them.
     pub fn load(path: Option<&Path>, overrides: &[String]) -> Result<Self, Error> {
-        Self::load_with(path, overrides, OptimizerDefaults::Fitted)
+        Ok(GivenSettings::load(path, overrides)?.preview(Hardware::default())?.config)
     }
 
-    /// Like [`Self::load`], for a run that fine-tunes a trained model from step 0. Its default
-    /// profile is `bf16`, which multiplies published weights unchanged.
-    pub fn load_for_trained(path: Option<&Path>, overrides: &[String]) -> Result<Self, Error> {
-        let mut config = Self::load_with(path, overrides, OptimizerDefaults::FittedToTrained)?;
-        config.optim.finetune_from.get_or_insert(0);
-        config.fit_optimizer();
-        Ok(config)
-    }
-
-    fn load_with(
-        path: Option<&Path>,
-        overrides: &[String],
-        defaults: OptimizerDefaults,
-    ) -> Result<Self, Error> {
-        let name = path.map_or("the defaults".to_owned(), |path| path.display().to_string());
-        let document = load_document(path, overrides)?;
-        let given = document.keys();
-        Self::from_document(&name, document, given, defaults)
-    }
-
-    /// Parses the config file `name` from `text` and applies `overrides`. Defaults are not tuned to
-    /// the run.
+    /// Parses `text`, the stored config called `name`, and applies `overrides`. Nothing is derived:
+    /// a key that is missing has the constant default of its type.
     pub fn from_text(name: &str, text: &str, overrides: &[String]) -> Result<Self, Error> {
         let document = Document::with_overrides(name, text, overrides)?;
-        let given = document.keys();
-        Self::from_document(name, document, given, OptimizerDefaults::Plain)
+        GivenSettings::from_document(document)?.into_existing()
     }
 
-    /// Like [`Self::load`], but unset keys that `takes` accepts are inherited from the run `name`.
+    /// The settings of the existing run `other`, called `name`, as far as `takes` accepts their
+    /// keys, under the config file at `path` and `overrides`. Nothing is derived.
     pub fn load_over(
         name: &str,
         other: &Self,
@@ -122,10 +98,7 @@ impl RunConfig {
         path: Option<&Path>,
         overrides: &[String],
     ) -> Result<Self, Error> {
-        let mut document = load_document(path, overrides)?;
-        let given = document.keys();
-        document.fill_from(Document::parse(name, &other.to_toml()?)?, takes);
-        Self::from_document(name, document, given, OptimizerDefaults::FittedToTrained)
+        GivenSettings::load(path, overrides)?.over(name, other, takes)?.into_existing()
     }
 
     /// Returns the value of `section.key` in the config file at `path` or in `overrides`, as text.
@@ -138,46 +111,14 @@ impl RunConfig {
         Ok(load_document(path, overrides)?.text(section, key))
     }
 
-    /// The settings of a document, of which the user has set the keys `given`.
-    fn from_document(
-        name: &str,
-        document: Document,
-        given: BTreeSet<String>,
-        defaults: OptimizerDefaults,
-    ) -> Result<Self, Error> {
-        let mut diagnostics = Vec::new();
-        let table = sections::validate(&document, sections::RUN_SECTIONS, &mut diagnostics);
-        // Every entry was checked alone, so any remaining error concerns their combination.
-        let mut config = Self::deserialize(toml::Value::Table(table))
-            .map_err(|e| Error::invalid_file(name, e.message().to_owned()))?;
-        if let (OptimizerDefaults::Fitted, Ok(dims)) = (defaults, config.model.dims()) {
-            config.train.fit_to_model(&dims, |key| given.contains(key));
-            config.numerics.fit_to_new_job(|key| given.contains(key));
+    /// These settings with the default micro-batch of GPUs, if the profile is `grid`. It does not
+    /// affect results there, so it follows the device, and is not saved.
+    pub fn with_gpu_micro_batch(&self) -> Self {
+        let mut config = self.clone();
+        if self.numerics.profile == train::Profile::Grid && self.train.micro_batch_sequences == 0 {
+            config.train.micro_batch_sequences = train::gpu_micro_batch(self.train.seq_len);
         }
-        if document.text("train", "batch_sequences").is_none() {
-            config.fit_default_batch();
-        }
-        config.given = given;
-        let mut errors = config.take_tokens(&document, defaults).err().unwrap_or_default();
-        if defaults != OptimizerDefaults::Plain {
-            let mut keys = document.keys();
-            if defaults == OptimizerDefaults::FittedToTrained {
-                keys.extend(FROM_SCRATCH_KEYS.map(str::to_owned));
-            }
-            config.open.optim_keys = Some(keys);
-            config.fit_optimizer();
-        }
-        config.fit_min_lr();
-        config.fit_guard();
-        let optim = &config.optim;
-        let steps = config.train.steps;
-        errors.merge(config.parts().validate());
-        errors.merge(config.growth.validate(&config.model, optim, steps));
-        if config.growth.at_step > 0 && config.privacy.is_on() {
-            errors.push("growth.at_step", "a private run cannot grow its model; leave it unset");
-        }
-        diagnostics.extend(errors.iter().map(|e| document.diagnostic(&e.key, e.reason.clone())));
-        if diagnostics.is_empty() { Ok(config) } else { Err(Error::Invalid(diagnostics)) }
+        config
     }
 
     /// Serializes all settings as a config file.
@@ -198,14 +139,25 @@ impl RunConfig {
             parallel,
             train,
             optim,
-            growth: _,
             privacy,
             metrics: _,
             given: _,
-            open: _,
         } = self;
         train::PlanSections { run, model, data, numerics, parallel, train, optim, privacy }
     }
+}
+
+/// Writes `[optim]` with its `kind`, which its own serialization leaves out for AdamW. Without the
+/// key, a new run with the same file would derive an optimizer.
+fn serialize_with_kind<S: Serializer>(optim: &optim::Config, to: S) -> Result<S::Ok, S::Error> {
+    #[derive(Serialize)]
+    struct WithKind {
+        kind: optim::InnerOptimizer,
+        #[serde(flatten)]
+        others: optim::Config,
+    }
+    let others = optim::Config { kind: optim::InnerOptimizer::AdamW, ..optim.clone() };
+    WithKind { kind: optim.kind, others }.serialize(to)
 }
 
 /// Parses the config file at `path`, if any, and applies `overrides`.

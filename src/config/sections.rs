@@ -39,7 +39,6 @@ pub const RUN_SECTIONS: &[Section] = &[
     section::<parallel::Config>("parallel"),
     section::<train::Config>("train"),
     section::<optim::Config>("optim"),
-    section::<train::GrowthConfig>("growth"),
     section::<train::PrivacyConfig>("privacy"),
     section::<metrics::Config>("metrics"),
 ];

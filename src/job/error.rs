@@ -53,7 +53,7 @@ pub enum Error {
     /// The run started from the checkpoint in the second field, and has lost its own checkpoints.
     #[error(
         "{0} has no readable checkpoint, and its initial weights were not random: it began from \
-         {1} Start from there again, in a new directory"
+         {1}. Start from there again, in a new directory"
     )]
     FirstStateLost(PathBuf, String),
     /// A resumed run has other values for settings that affect results.

@@ -34,18 +34,13 @@ pub(super) fn base_hash(parent: &Path, then: &Dims, now: &Dims) -> Result<Option
     }
 }
 
-/// Checks that an adapter has a trained base model, which keeps its size.
+/// Checks that an adapter has a trained base model.
 pub(super) fn check_run(start: &Start) -> Result<(), Error> {
-    let reason = if start.config.model.lora_rank.unwrap_or(0) == 0 {
-        return Ok(());
-    } else if start.is_from_scratch() {
-        "LoRA adapts a trained model; name it with --from RUN"
-    } else if start.config.growth.is_planned() {
-        FROZEN
-    } else {
-        return Ok(());
-    };
-    Err(Error::invalid("model.lora_rank", reason))
+    if start.config.model.lora_rank.unwrap_or(0) > 0 && start.is_from_scratch() {
+        let reason = "LoRA adapts a trained model; name it with --from RUN";
+        return Err(Error::invalid("model.lora_rank", reason));
+    }
+    Ok(())
 }
 
 /// Warns if the tokenizer of `dataset` has other tokens than the one in the file `tokenizer`.

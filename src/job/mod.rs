@@ -14,7 +14,6 @@ mod device;
 mod error;
 #[cfg(feature = "federation")]
 pub mod federation;
-mod growth;
 mod inherit;
 mod lora;
 mod model;
@@ -55,6 +54,7 @@ pub use neuroshard_kernels::backend::{Config as DeviceConfig, DeviceKind};
 pub use neuroshard_train::audit::{
     Error as AuditError, FalseCheckpoint, Mismatch, SegmentAudit, Segments,
 };
+pub use neuroshard_train::defaults::Explanation;
 pub use neuroshard_train::model::{DecodingRequest, Dims, Sampling};
 pub use neuroshard_train::train::{
     Error as TrainError, Evaluation, Plan, RunEnding, StopReasons, StopSignal, TrainEvent,
@@ -90,7 +90,5 @@ fn changes_model(set: &str) -> bool {
     })
 }
 
-/// Prefix of the comment in a run's `config.toml` that records the origin of its initial weights.
-pub(crate) const BEGAN_FROM: &str = "# Began from ";
 /// Name of the tokenizer file in a checkpoint.
 pub(crate) const TOKENIZER_FILE: &str = "tokenizer.json";

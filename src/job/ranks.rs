@@ -274,8 +274,9 @@ impl Rank {
         // The machines of a pool have their own builds, of one version.
         let program = std::env::current_exe().ok().filter(|_| !self.is_in_pool());
         let program = program.and_then(|path| hash_file(Domain::Program, &path).ok());
-        // The device may differ between hosts, but no other setting may.
-        let shared = RunConfig { device: Default::default(), ..config.clone() };
+        // The device and the path of the parent may differ between hosts, but no other setting may.
+        let mut shared = RunConfig { device: Default::default(), ..config.clone() };
+        shared.run.parent = None;
         let shared = self.agree(shared.to_toml())?;
         let hashes = [
             ("another neuroshard program", program.unwrap_or_else(version)),

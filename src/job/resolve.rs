@@ -5,15 +5,16 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_train::model::{Dims, Growth};
-use neuroshard_train::{checkpoint, model, train};
+use neuroshard_train::model::Growth;
+use neuroshard_train::optim::Schedule;
+use neuroshard_train::{checkpoint, train};
 
-use super::growth::{check_growth, check_growth_is_ahead, has_grown};
-use super::inherit::{Inherited, derived_comment};
+use super::inherit::inherit;
 use super::model::{explain, run_of, similar_run};
-use super::start::{FirstState, Start, newest_checkpoint};
-use super::{BEGAN_FROM, Error, lora};
-use crate::config::{RunConfig, read_text};
+use super::setup::warn_of_cut_chats;
+use super::start::{FirstState, NewRun, Start, newest_checkpoint};
+use super::{Error, lora};
+use crate::config::{GivenSettings, Hardware, RunConfig, read_text};
 
 /// Which run a [`Job`](super::Job) trains, and with which settings: the arguments of
 /// `neuroshard train`. docs/reference/configuration.md lists all settings.
@@ -93,46 +94,39 @@ impl JobConfig {
         let dir = self.run_dir()?;
         check_dir_name(&dir)?;
         let run = RunDir::new(&dir);
-        let mut start = match (self.resume, run.has_run()) {
+        let start = match (self.resume, run.has_run()) {
             (ResumeMode::Always, false) => return Err(nothing_to_resume(dir)),
             (ResumeMode::Never, _) | (_, false) => self.new_run(&run)?,
             (_, true) => self.resumed_run(&run)?,
         };
-        start.config.run.dir = dir;
         start.check_has_data()?;
         lora::check_run(&start)?;
-        let is_new = start.is_new();
-        let RunConfig { growth, model, train, .. } = &mut start.config;
-        if self.receipts && train.receipt_every == 0 {
+        Ok(start)
+    }
+
+    /// Applies the arguments that stand for settings, for a run in `dir`.
+    fn apply_arguments(&self, config: &mut RunConfig, dir: &RunDir) -> Result<(), Error> {
+        dir.path().clone_into(&mut config.run.dir);
+        if self.receipts && config.train.receipt_every == 0 {
             if self.overrides.iter().any(|set| set.trim_start().starts_with("train.receipt_every"))
             {
                 return Err(Error::invalid("train.receipt_every", "0 contradicts --receipts"));
             }
-            train.receipt_every = RECEIPT_EVERY;
+            config.train.receipt_every = RECEIPT_EVERY;
         }
-        let keeps_shape = |dims: Dims| growth.dims(&dims).has_shape_of(&dims);
-        if growth.is_planned() && is_new && model.dims().is_ok_and(keeps_shape) {
-            let reason = "the model has these sizes already; choose larger ones";
-            return Err(Error::invalid("growth.at_step", reason));
-        }
-        if growth.is_planned() && train.receipt_every > 0 {
-            let reason = "receipts are about one model; end the run there with train.stop_after, \
-                          and continue with `train NEW --from RUN`";
-            return Err(Error::invalid("growth.at_step", reason));
-        }
-        Ok(start)
+        Ok(())
     }
 
     fn new_run(&self, dir: &RunDir) -> Result<Start, Error> {
+        let mut given = GivenSettings::load(self.file.as_deref(), &self.overrides)?;
         let start = match &self.from {
-            Some(from) => self.run_from(from)?,
+            Some(from) => self.run_from(from, given, dir)?,
             None => {
-                let mut config = RunConfig::load(self.file.as_deref(), &self.overrides)?;
-                config.fit_to_chats(true);
-                let comments = derived_comment(&config, &[]);
-                self.start(config, FirstState::Random, comments)
+                self.apply_arguments(&mut given.config, dir)?;
+                self.start(NewRun { given, parent: None }, FirstState::Random)?
             }
         };
+        warn_of_cut_chats(&start.config);
         train::check_unused(dir)?;
         Ok(start)
     }
@@ -145,73 +139,70 @@ impl JobConfig {
             (Err(_), Some(manifest)) => manifest.config.clone(),
             (text, _) => text.map_err(files::Error::new("read", &path))?,
         };
-        let origin = text.lines().find_map(|line| line.strip_prefix(BEGAN_FROM));
-        if let (None, Some(origin)) = (&newest, origin) {
-            return Err(Error::FirstStateLost(dir.path().to_owned(), origin.to_owned()));
-        }
         let name = path.display().to_string();
         let mut own = RunConfig::from_text(&name, &text, &[])?;
+        if let (None, Some(parent)) = (&newest, &own.run.parent) {
+            return Err(Error::FirstStateLost(dir.path().to_owned(), parent.clone()));
+        }
         own.find_inputs(dir.path());
         // A config file resets what is not part of the job, such as train.stop_after.
         let inherits = |key: &str| self.file.is_none() || train::is_part_of_job(key);
         let file = self.file.as_deref();
         let mut config = RunConfig::load_over(&name, &own, inherits, file, &self.overrides)?;
-        if let Some(manifest) = &newest {
-            if has_grown(manifest, &config.growth) {
-                // A config file has the initial model. The run's own config still has it only if
-                // the run was interrupted while it grew.
-                let own = if own.growth.is_planned() { own.grown()? } else { own };
-                config.model = model::Config { recompute: config.model.recompute, ..own.model };
-                config.growth = own.growth;
-            }
-            check_growth_is_ahead(&config, manifest.progress.step)?;
-        }
-        let comments = text.lines().take_while(|line| line.starts_with('#'));
-        let comments = comments.map(|line| format!("{line}\n")).collect();
-        Ok(self.start(config, FirstState::Resumed(newest), comments))
+        config.run.parent = own.run.parent;
+        self.apply_arguments(&mut config, dir)?;
+        Ok(Start::new(config, FirstState::Resumed(newest), self.clone()))
     }
 
-    /// A new run that starts from the latest checkpoint of `from`.
-    fn run_from(&self, from: &Path) -> Result<Start, Error> {
+    /// A new run in `dir` that starts from the latest checkpoint of `from`.
+    fn run_from(&self, from: &Path, given: GivenSettings, dir: &RunDir) -> Result<Start, Error> {
         let missing = || explain(from, checkpoint::Error::NotACheckpoint { path: from.to_owned() });
         let (path, manifest) = newest_checkpoint(from)?.ok_or_else(missing)?;
-        let Inherited { mut config, dims: then, chosen } = self.inherit(&path, &manifest)?;
-        let mut now = config.model.dims()?;
-        let done = manifest.progress.step;
-        let steps = config.train.steps;
-        check_growth_is_ahead(&config, done)?;
-        config.model.lora_base = lora::base_hash(&path, &then, &now)?;
-        if now.width > then.width && !config.given.contains("model.norm_eps") {
-            now.norm_eps = Growth::norm_eps(&then, now.width);
-            config.model.norm_eps = Some(model::shortest_decimal(now.norm_eps));
+        let (mut given, parent) = inherit(given, &path, &manifest)?;
+        self.apply_arguments(&mut given.config, dir)?;
+        let absolute = std::path::absolute(&path).unwrap_or_else(|_| path.clone());
+        given.config.run.parent = Some(absolute.display().to_string());
+        let then = parent.dims;
+        let done = parent.step;
+        // An invalid model is reported below, together with all other errors.
+        if let Ok(now) = given.config.model.dims() {
+            given.config.model.lora_base = lora::base_hash(&path, &then, &now)?;
         }
+        let state = FirstState::Parent(path, Box::new(manifest));
+        let start = self.start(NewRun { given, parent: Some(parent) }, state)?;
+        let now = start.config.model.dims()?;
         if !now.has_shape_of(&then) {
-            config.fit_to_grown(&now);
             Growth::new(then, now, 0).map_err(|why| Error::CannotGrow(from.to_owned(), why))?;
-            check_growth(&config, done)?;
+            check_growth(&start.config, done)?;
         }
-        if steps <= done {
-            let reason = format!(
-                "{steps}, but {} has done {done} steps already; give the total, such as --set \
-                 train.steps={}",
-                path.display(),
-                2 * done.max(1)
-            );
-            return Err(Error::invalid("train.steps", reason));
-        }
-        let comments = format!(
-            "{BEGAN_FROM}{}, step {done}.\n# Its state: {}\n# Its plan:  {}\n{}",
-            std::path::absolute(&path).unwrap_or_else(|_| path.clone()).display(),
-            manifest.state_hash,
-            manifest.plan_hash,
-            derived_comment(&config, &chosen)
-        );
-        Ok(self.start(config, FirstState::Parent(path, Box::new(manifest)), comments))
+        start.check_has_steps()?;
+        Ok(start)
     }
 
-    fn start(&self, config: RunConfig, state: FirstState, comments: String) -> Start {
-        Start { config, state, comments, request: self.clone() }
+    /// The start of a new run. Until its devices are open, it has the defaults of one CPU.
+    fn start(&self, run: NewRun, state: FirstState) -> Result<Start, Error> {
+        let mut start = Start::new(run.given.config.clone(), state, self.clone());
+        start.new_run = Some(Box::new(run));
+        start.derive(Hardware::default(), None)?;
+        Ok(start)
     }
+}
+
+/// Checks that the learning rate is not yet decaying for a model that grows after `done` steps.
+fn check_growth(config: &RunConfig, done: u64) -> Result<(), Error> {
+    let schedule = config.optim.schedule;
+    let steps = config.train.steps;
+    if !config.optim.is_decaying(done, steps) {
+        return Ok(());
+    }
+    let reason = format!(
+        "a grown model learns little once the learning rate decays, as it does with \
+         optim.schedule={} after step {done} of {steps}; use {}enough train.steps to leave some at \
+         the peak learning rate",
+        schedule.name(),
+        if schedule == Schedule::Wsd { "" } else { "--set optim.schedule=wsd, and " }
+    );
+    Err(Error::invalid("optim.schedule", reason))
 }
 
 fn check_dir_name(dir: &Path) -> Result<(), Error> {

@@ -35,6 +35,14 @@ pub fn check_vocab(vocab: usize, dataset: &Dataset) -> Result<(), Error> {
     Err(Error::VocabTooSmall { vocab, needed: dataset.vocab_size(), data })
 }
 
+/// Warns if the sequences of a new run are too short for the chats of its datasets.
+pub(super) fn warn_of_cut_chats(config: &RunConfig) {
+    for problem in config.data.chat_manifests().filter_map(|it| it.cut_chats(config.train.seq_len))
+    {
+        tracing::warn!("{problem}");
+    }
+}
+
 /// The files that make a checkpoint self-contained for inference: the tokenizer and, after training
 /// on chats, their template and stop tokens.
 pub fn attachments(dataset: &Dataset) -> Vec<Attachment> {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Dataset;
 use neuroshard_train::checkpoint::Manifest;
+use neuroshard_train::defaults::Explanation;
 use neuroshard_train::model::Dims;
 use neuroshard_train::train::{Parent, Plan, PrivacyStatement, StartMode};
 use neuroshard_train::{checkpoint, train};
@@ -14,19 +15,27 @@ use serde::{Deserialize, Serialize};
 use super::inherit::NOT_FROM_PARENT;
 use super::model::{checkpoints_of, explain, run_of};
 use super::{Error, JobConfig, TOKENIZER_FILE, command_line, plan_for};
-use crate::config;
-use crate::config::RunConfig;
+use crate::config::{self, Context, GivenSettings, Hardware, Origin, ParentRun, RunConfig};
 
 /// What a run starts with.
 #[derive(Clone, Debug)]
 pub struct Start {
-    /// The settings, before they are fitted to the dataset and the ranks.
+    /// The complete settings. Those of a new run are derived again once its devices are open.
     pub config: RunConfig,
+    /// Why the derived settings have their values. Empty for a resumed run.
+    pub(super) explanations: Vec<Explanation>,
+    /// What the settings are derived from; `None` if they are final.
+    pub(super) new_run: Option<Box<NewRun>>,
     pub(super) state: FirstState,
-    /// The comments at the top of the run's `config.toml`.
-    pub(super) comments: String,
     /// What this was resolved from.
     pub(super) request: JobConfig,
+}
+
+/// The inputs from which the settings of a new run are derived.
+#[derive(Clone, Debug)]
+pub(super) struct NewRun {
+    pub given: GivenSettings,
+    pub parent: Option<ParentRun>,
 }
 
 /// The source of the initial state.
@@ -69,11 +78,30 @@ impl Start {
             StateSource::Resumed(dir) => FirstState::Resumed(dir.as_deref().map(read).transpose()?),
             StateSource::Parent(dir) => FirstState::Parent(dir.clone(), read(&dir)?),
         };
-        Ok(Self { config, state, comments: String::new(), request: JobConfig::default() })
+        Ok(Self::new(config, state, JobConfig::default()))
     }
 }
 
 impl Start {
+    /// A start with the final settings `config`.
+    pub(super) fn new(config: RunConfig, state: FirstState, request: JobConfig) -> Self {
+        Self { config, explanations: Vec::new(), new_run: None, state, request }
+    }
+
+    /// Derives the settings of a new run for its hardware and its dataset.
+    pub(super) fn derive(
+        &mut self,
+        hardware: Hardware<'_>,
+        dataset: Option<&Dataset>,
+    ) -> Result<(), Error> {
+        let Some(run) = &self.new_run else { return Ok(()) };
+        let origin = run.parent.as_ref().map_or(Origin::Random, Origin::Parent);
+        let derived = run.given.derive(&Context { origin, hardware, dataset, federation: None })?;
+        self.config = derived.config;
+        self.explanations = derived.explanations;
+        Ok(())
+    }
+
     /// How the training loop treats the run directory.
     pub(super) fn mode(&self) -> StartMode<'_> {
         match &self.state {
@@ -83,7 +111,7 @@ impl Start {
         }
     }
 
-    /// Whether unset settings may be derived from the dataset and the ranks.
+    /// Whether the run starts now.
     pub(super) fn is_new(&self) -> bool {
         !matches!(self.state, FirstState::Resumed(_))
     }
@@ -101,13 +129,9 @@ impl Start {
         }
     }
 
-    /// The text of the run's `config.toml`, for the fitted `config`.
-    pub fn config_text(&self, config: &RunConfig) -> Result<String, config::Error> {
-        Ok(format!("{}{}", self.comments, config.with_absolute_paths().to_toml()?))
-    }
-
-    /// The plan of this run with the fitted `config`. A resumed run must still be the same job.
+    /// The plan of this run with `config`. A resumed run must still be the same job.
     pub fn plan(&self, config: &RunConfig, dataset: &Dataset) -> Result<Plan, Error> {
+        self.check_has_steps()?;
         let mut plan = plan_for(config, dataset)?;
         match &self.state {
             FirstState::Random | FirstState::Resumed(None) => {}
@@ -185,25 +209,44 @@ impl Start {
         Err(Error::invalid("data.dir", reason))
     }
 
-    /// Calibrates the noise of a private run that has not taken a step yet. Its parent must not
-    /// have read the same dataset without noise.
-    pub(super) fn fit_noise(&self, config: &mut RunConfig, dataset: &Dataset) -> Result<(), Error> {
-        let public_steps = match &self.state {
-            FirstState::Resumed(Some(_)) => return Ok(()),
-            FirstState::Random | FirstState::Resumed(None) => 0,
-            FirstState::Parent(path, manifest) => {
-                if manifest.plan.get("data") == Some(&dataset.hash().to_string()) {
-                    let reason = format!(
-                        "{} has read the same text without noise; start from a new model, or from \
-                         one trained on other text",
-                        path.display()
-                    );
-                    return Err(Error::invalid("privacy.epsilon", reason));
-                }
-                manifest.progress.step
+    /// Checks that a run has steps left after those of its parent.
+    pub(super) fn check_has_steps(&self) -> Result<(), Error> {
+        let FirstState::Parent(path, manifest) = &self.state else { return Ok(()) };
+        let steps = self.config.train.steps;
+        let done = manifest.progress.step;
+        if steps > done {
+            return Ok(());
+        }
+        let reason = format!(
+            "{steps}, but {} has done {done} steps already; give the total, such as --set \
+             train.steps={}",
+            path.display(),
+            done.max(1).saturating_mul(2)
+        );
+        Err(Error::invalid("train.steps", reason))
+    }
+
+    /// Checks what the noise of a private run cannot make up for. Its parent must not have read the
+    /// same dataset without noise, and a run that starts over must still have enough noise.
+    pub(super) fn check_noise(&mut self, dataset: &Dataset) -> Result<(), Error> {
+        match &self.state {
+            FirstState::Parent(path, manifest)
+                if manifest.plan.get("data") == Some(&dataset.hash().to_string()) =>
+            {
+                let reason = format!(
+                    "{} has read the same text without noise; start from a new model, or from one \
+                     trained on other text",
+                    path.display()
+                );
+                Err(Error::invalid("privacy.epsilon", reason))
             }
-        };
-        Ok(config.fit_noise(dataset.num_privacy_units(config.train.seq_len)?, public_steps)?)
+            // No checkpoint keeps its settings from changing.
+            FirstState::Resumed(None) => {
+                let sequences = dataset.num_privacy_units(self.config.train.seq_len)?;
+                Ok(self.config.calibrate_noise(sequences, 0)?)
+            }
+            _ => Ok(()),
+        }
     }
 }
 

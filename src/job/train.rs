@@ -1,5 +1,6 @@
 //! [`Job`]: opens a run and trains it.
 
+use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,24 +11,22 @@ use neuroshard_base::metrics::{RunDir, SourceEvalRecord};
 use neuroshard_data::{
     Corpus, Dataset, Loader, PASSAGE, RepeatedText, ValidationSet, open_validation_sets,
 };
-use neuroshard_train::model::Dims;
+use neuroshard_train::defaults::Explanation;
 use neuroshard_train::parallel::{HostState, Placement};
 use neuroshard_train::train::{
-    Evaluation, LossTrend, Plan, RunEnding, RunOutcome, RunSetup, StopReasons, StopSignal,
-    TrainEvent, Trainer,
+    Evaluation, Plan, RunEnding, RunOutcome, RunSetup, StopSignal, TrainEvent, Trainer,
 };
 use neuroshard_train::{collective, train};
 
-use super::growth::grow_checkpoint;
 use super::model::check_tokenizer_of;
 use super::ranks::{PeakMemory, RankDevice};
-use super::start::{FirstState, Start, newest_checkpoint};
+use super::start::Start;
 use super::{
     Audit, AuditOptions, AuditReport, Error, JobConfig, Rank, RankMesh, any_rank_has_gpu,
     attachments, check_device, check_vocab, choose_gpu_arithmetic, deadline, native_tensor_core,
     place_layers, warn_of_reference_profile,
 };
-use crate::config::RunConfig;
+use crate::config::{Hardware, RunConfig};
 
 /// One rank's part of a run, ready to [`train`](Self::train).
 ///
@@ -36,11 +35,7 @@ use crate::config::RunConfig;
 pub struct Job {
     options: JobOptions,
     pub(crate) start: Start,
-    config: RunConfig,
-    /// Its `train.stop_after` is the step of the planned growth, if that comes first.
     plan: Plan,
-    /// The step after which the run ends.
-    last_step: u64,
     pub(crate) loader: Loader,
     validation: Vec<ValidationSet>,
     pub(crate) device: RankDevice,
@@ -67,23 +62,10 @@ pub struct JobOptions {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub enum JobEvent<'a> {
-    /// Training starts. After [`JobEvent::Grown`] it starts again, with the larger model.
+    /// Training starts.
     Started(&'a Job),
     /// A step, an evaluation, a checkpoint or a warning.
     Train(TrainEvent<'a>),
-    /// The model has grown, as the `[growth]` settings plan.
-    Grown {
-        /// The optimizer steps completed before the growth.
-        step: u64,
-        /// The `growth.when_flat` threshold, if a loss plateau triggered the growth.
-        plateau: Option<f64>,
-        /// The dimensions of the model before it grew.
-        before: &'a Dims,
-        /// The settings from now on.
-        config: &'a RunConfig,
-    },
-    /// The run has finished without the loss plateau that would have grown its model.
-    NeverGrew,
 }
 
 /// How a job ended; the same on all ranks.
@@ -122,33 +104,33 @@ impl Job {
         Self::from_start(options.rank.agree(config.resolve())?, options)
     }
 
-    pub(super) fn from_start(start: Start, options: JobOptions) -> Result<Self, Error> {
+    pub(super) fn from_start(mut start: Start, options: JobOptions) -> Result<Self, Error> {
         let rank = &options.rank;
         let device = rank.open_device(&start.config)?;
         let kernels = device.kernels.as_ref();
 
-        // Fit the settings that were not given to the device, the ranks and the dataset.
-        let mut config = start.config.clone();
         let is_gpu_cluster = !rank.is_in_pool() && any_rank_has_gpu(rank, kernels)?;
         let core = native_tensor_core(rank, kernels)?;
-        let chose_arithmetic =
-            is_gpu_cluster && start.is_new() && choose_gpu_arithmetic(&mut config, core);
-        let replicas = if rank.is_in_pool() { 1 } else { rank.world.size() };
-        let dataset = rank.agree(open_dataset(&start, &mut config, replicas))?;
-        rank.agree(fit_privacy(&start, &mut config, &dataset))?;
+        let chose_arithmetic = Cell::new(false);
+        let on_gpus = |config: &mut _| chose_arithmetic.set(choose_gpu_arithmetic(config, core));
+        let hardware = Hardware {
+            ranks: rank.world.size(),
+            choose_profile: if is_gpu_cluster { Some(&on_gpus) } else { None },
+            ..Hardware::default()
+        };
+        let dataset = rank.agree(open_dataset(&start))?;
+        rank.agree(check_privacy(&mut start, &dataset))?;
+        rank.agree(start.derive(hardware, Some(&dataset)))?;
+        let config = &start.config;
 
-        let planned = if is_gpu_cluster { &config.with_gpu_micro_batch() } else { &config };
+        let planned = if is_gpu_cluster { &config.with_gpu_micro_batch() } else { config };
         let mut plan = rank.agree(start.plan(planned, &dataset))?;
         rank.agree(check_device(&plan, kernels))?;
         if rank.is_rank_zero() && kernels.is_gpu() {
             warn_of_reference_profile(plan.precision);
         }
-        let last_step = plan.train.stop_after;
-        if (1..last_step).contains(&config.growth.at_step) {
-            plan.train.stop_after = config.growth.at_step;
-        }
-        rank.check_same_job(&config, &dataset, &plan)?;
-        let validation = open_validation(rank, &config, &dataset)?;
+        rank.check_same_job(config, &dataset, &plan)?;
+        let validation = open_validation(rank, config, &dataset)?;
 
         let ranks = rank.connect_mesh(&plan, &device)?;
         let placement = rank.agree(rank.place_in_pool(&mut plan, HostState::CheckpointCopy))?;
@@ -161,22 +143,25 @@ impl Job {
         Ok(Self {
             options,
             start,
-            config,
             plan,
-            last_step,
             loader,
             validation,
             device,
             ranks,
             placement,
-            chose_arithmetic,
+            chose_arithmetic: chose_arithmetic.get(),
             deadline,
         })
     }
 
     /// The settings in force, including those that follow from the dataset and the ranks.
     pub fn config(&self) -> &RunConfig {
-        &self.config
+        &self.start.config
+    }
+
+    /// Why each derived setting has its value. A resumed run derives nothing.
+    pub fn explanations(&self) -> &[Explanation] {
+        &self.start.explanations
     }
 
     /// Everything that is derived from the settings: model dimensions, batch sizes, schedule.
@@ -189,37 +174,10 @@ impl Job {
     /// # Errors
     /// [`Error::Train`] if the loss is not finite, a file cannot be written, another process is
     /// training the run, or a rank fails. Existing checkpoints stay intact.
-    pub fn train(mut self, mut observer: impl FnMut(JobEvent<'_>)) -> Result<JobOutcome, Error> {
-        loop {
-            observer(JobEvent::Started(&self));
-            let mut forward = |event: &TrainEvent<'_>| observer(JobEvent::Train(*event));
-            let outcome = train::run(self.setup()?, &mut forward)?;
-            let step = outcome.trainer.steps_done();
-            let is_flat = outcome.is_flat;
-            let growth = &self.config.growth;
-            let is_finished = outcome.ending == RunEnding::Finished;
-            if !(is_finished && step < self.last_step && (step == growth.at_step || is_flat)) {
-                if is_finished && step == self.plan.train.steps && growth.is_planned() {
-                    observer(JobEvent::NeverGrew);
-                }
-                return self.finish(outcome);
-            }
-            // Free the smaller model before the larger one is allocated.
-            let ending = RunEnding::Stopped(StopReasons::REPLACEMENT);
-            let stopped =
-                self.options.rank.is_in_pool().then_some(RunOutcome { ending, ..outcome });
-            let start = self.grow(step)?;
-            let options = self.options.clone();
-            let plateau = is_flat.then_some(growth.when_flat);
-            let before = &self.plan.dims;
-            observer(JobEvent::Grown { step, plateau, before, config: &start.config });
-            if let Some(outcome) = stopped {
-                // The larger model may need other machines.
-                return self.finish(outcome);
-            }
-            drop(self);
-            self = Self::from_start(start, options)?;
-        }
+    pub fn train(self, mut observer: impl FnMut(JobEvent<'_>)) -> Result<JobOutcome, Error> {
+        observer(JobEvent::Started(&self));
+        let mut forward = |event: &TrainEvent<'_>| observer(JobEvent::Train(*event));
+        self.finish(train::run(self.setup()?, &mut forward)?)
     }
 
     /// Audits the run in the directory `run`: [`Audit::open`], then [`Audit::replay`]. Collective.
@@ -231,7 +189,8 @@ impl Job {
     }
 
     pub(super) fn setup(&self) -> Result<RunSetup<'_>, Error> {
-        let Self { config, plan, loader, start, .. } = self;
+        let Self { plan, loader, start, .. } = self;
+        let config = &start.config;
         let kernels = &self.device.kernels;
         let mesh = &self.ranks.mesh;
         Ok(RunSetup {
@@ -242,29 +201,16 @@ impl Job {
             loader,
             validation: &self.validation,
             dir: RunDir::new(&config.run.dir),
-            config: start.config_text(config)?,
+            config: config.with_absolute_paths().to_toml()?,
             metrics: config.metrics.clone(),
             attachments: attachments(loader.dataset()),
-            loss_trend: LossTrend::new(&config.growth, plan),
             start: start.mode(),
-            has_random_start: !start.comments.contains(super::BEGAN_FROM),
+            has_random_start: config.run.parent.is_none(),
             peak_flops: Some(kernels.peak_flops(plan.precision)),
             stop: self.options.stop.clone(),
             deadline: self.deadline,
             can_replace_machines: self.options.rank.can_be_replaced(),
         })
-    }
-
-    /// Grows the checkpoint of `step` on rank 0. Returns the start of the larger model's job.
-    fn grow(&self, step: u64) -> Result<Start, Error> {
-        let rank = &self.options.rank;
-        let config = self.config.grown()?;
-        let grow = || grow_checkpoint(&self.start, &config, self.loader.dataset(), step);
-        rank.agree(rank.is_rank_zero().then(grow).transpose())?;
-        let newest = (!rank.is_in_pool()).then(|| newest_checkpoint(&config.run.dir));
-        let newest = rank.agree(newest.transpose())?.flatten();
-        let state = FirstState::Resumed(newest.map(|(_, manifest)| Box::new(manifest)));
-        Ok(Start { config, state, ..self.start.clone() })
     }
 
     fn finish(&self, run: RunOutcome) -> Result<JobOutcome, Error> {
@@ -290,16 +236,9 @@ impl JobOutcome {
     }
 }
 
-/// Opens the dataset. A new run first takes its vocabulary from it, and fits its batch to `ranks`.
-pub(super) fn open_dataset(
-    start: &Start,
-    config: &mut RunConfig,
-    ranks: usize,
-) -> Result<Arc<Dataset>, Error> {
-    if start.is_new() {
-        config.take_vocab_of_data()?;
-        config.fit_to_ranks(ranks);
-    }
+/// Opens the dataset, and checks that it suits the model.
+pub(super) fn open_dataset(start: &Start) -> Result<Arc<Dataset>, Error> {
+    let config = &start.config;
     let vocab = config.model.dims()?.vocab;
     let dataset = Dataset::open(&config.data, vocab)?;
     // A pool's leader, which has the checkpoint, checks it for the other machines.
@@ -343,9 +282,9 @@ fn open_validation(
     Ok(sets)
 }
 
-/// Checks the `[privacy]` settings, and calibrates the noise.
-fn fit_privacy(start: &Start, config: &mut RunConfig, dataset: &Dataset) -> Result<(), Error> {
-    if !config.privacy.is_on() {
+/// Checks that a private run can train on `dataset`.
+fn check_privacy(start: &mut Start, dataset: &Dataset) -> Result<(), Error> {
+    if !start.config.privacy.is_on() {
         return Ok(());
     }
     if !dataset.sources().is_empty() {
@@ -355,13 +294,13 @@ fn fit_privacy(start: &Start, config: &mut RunConfig, dataset: &Dataset) -> Resu
     if let Some(problem) = dataset.corpus().and_then(|it| it.manifest().split_chats()) {
         return Err(Error::invalid("data.dir", problem));
     }
-    start.fit_noise(config, dataset)?;
+    start.check_noise(dataset)?;
     // Duplicated text is less private than epsilon implies.
     if start.is_new()
         && collective::is_rank_zero()
         && dataset.corpus().is_some()
         && let Some(RepeatedText { sequences, most }) =
-            dataset.repeated_text(config.train.seq_len)?
+            dataset.repeated_text(start.config.train.seq_len)?
     {
         let unit = dataset.privacy_unit_name();
         tracing::warn!(

@@ -27,8 +27,6 @@ fn shown_settings_match_those_saved_with_a_run() {
     let dir = temp.path().join("run");
     train(&dir, &["train.steps=2", "optim.lr=3e-4"]).ok();
     let kept = fs::read_to_string(dir.join("config.toml")).unwrap();
-    let (comment, kept) = kept.split_once('\n').unwrap();
-    assert!(comment.contains(" optim.kind ") && !comment.contains("optim.lr"), "{comment}");
     let config = dir.join("config.toml");
     let show = |sets: &[&str]| {
         let sets = sets.iter().flat_map(|&set| ["--set", set]);
@@ -43,6 +41,38 @@ fn shown_settings_match_those_saved_with_a_run() {
     );
     assert!(neuroshard(&["config", "show"]).ok().stdout.contains("\nsteps = 300\n"));
     show(&["optim.lrs=1"]).refused(1, &["--set: optim.lrs: unknown key; did you mean optim.lr?"]);
+}
+
+#[test]
+fn plan_show_and_train_derive_the_same_defaults() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("run");
+    let run_dir = format!("--set=run.dir={}", dir.display());
+    let sets = "model.width=24 model.layers=1 model.ffn=32 train.seq_len=16 train.tokens=500 \
+                train.eval_sequences=1";
+    let sets = Vec::from_iter(sets.split(' ').map(|set| format!("--set={set}")));
+    let printed = |command: &[&str]| {
+        let sets = sets.iter().chain([&run_dir]).map(String::as_str);
+        neuroshard(&command.iter().copied().chain(sets).collect::<Vec<_>>()).ok().stdout
+    };
+    let started = printed(&["train"]);
+    let stored = fs::read_to_string(dir.join("config.toml")).unwrap();
+    assert_eq!(printed(&["config", "show"]), stored);
+
+    let stored: toml::Table = stored.parse().unwrap();
+    let plan = ["plan", "--flops=1", "--memory-bandwidth=1"];
+    let text = printed(&plan);
+    let json: serde_json::Value =
+        serde_json::from_str(&printed(&[&plan[..], &["--json"]].concat())).unwrap();
+    let defaults = json["defaults"].as_array().unwrap();
+    assert!(defaults.iter().any(|it| it["key"] == "optim.kind" && it["is_announced"] == true));
+    for default in defaults {
+        let (section, key) = default["key"].as_str().unwrap().split_once('.').unwrap();
+        assert_eq!(serde_json::to_value(&stored[section][key]).unwrap(), default["value"], "{key}");
+        let reason = default["reason"].as_str().unwrap();
+        assert!(text.contains(reason), "{reason}: {text}");
+        assert_eq!(default["is_announced"], started.contains(reason), "{reason}: {started}");
+    }
 }
 
 /// Every Llama recipe sets these four keys, and none of them says anything about the optimizer.

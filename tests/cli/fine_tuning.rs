@@ -31,7 +31,7 @@ pub fn pretrained(sets: &[&str]) -> tempfile::TempDir {
 }
 
 #[test]
-fn an_import_passes_on_only_the_settings_that_were_chosen() {
+fn a_run_from_an_import_derives_its_own_schedule() {
     let temp = pretrained(&[]);
     let dir = temp.path();
     run_in(dir, &["export", "r", "--hf", "hf"]).ok();
@@ -42,9 +42,9 @@ fn an_import_passes_on_only_the_settings_that_were_chosen() {
     assert!(
         direct.lr < base.lr && (direct.kind, direct.warmup_steps) == (InnerOptimizer::AdamW, 4)
     );
+    // The import's rate is that of its own job, which `--resume` trains.
     settings(dir, "set", "import --hf hf --out set", &["optim.lr=0.0123"]);
-    let kept = settings(dir, "kept", "train kept --from set", &job).optim;
-    assert_eq!((kept.lr, kept.warmup_steps), (0.0123, 4));
+    assert_eq!(settings(dir, "other", "train other --from set", &job).optim, direct);
 
     // A model that grows is not fine-tuned.
     let deeper = [&job[..], &["model.layers=2"]].concat();
@@ -65,7 +65,7 @@ fn fine_tuning_uses_its_own_schedule() {
     let warm = first["lr"].as_f64().unwrap() * optim.warmup_steps as f64;
     assert!((warm / optim.lr - 1.0).abs() < 1e-9, "{first}");
 
-    // On the same data the schedule continues, and a derived rate follows the batch size.
+    // On the same data the schedule continues, and the rate follows the batch size.
     let larger = ["train.batch_sequences=4", "train.steps=5"];
     let more = settings(dir, "more", "train more --from chat", &larger).optim;
     assert!(
@@ -73,7 +73,7 @@ fn fine_tuning_uses_its_own_schedule() {
         "{more:?}"
     );
     let more = settings(dir, "longer", "train longer --from r", &larger).optim;
-    assert_eq!((more.finetune_from, more.lr), (None, 0.05));
+    assert_eq!((more.finetune_from, more.lr), (None, 0.032));
 }
 
 #[test]

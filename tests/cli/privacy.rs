@@ -78,7 +78,6 @@ fn settings_that_would_leak_more_are_refused() {
         (&["train.receipt_every=2"][..], "train.receipt_every = 0"),
         (&["train.guard_deviations=6"], "train.guard_deviations = 0"),
         (&["privacy.delta=2"], "between 0 and 1"),
-        (&["growth.at_step=2", "growth.to_layers=2"], "cannot grow its model"),
     ] {
         let sets = [&["privacy.noise=1"], sets].concat();
         run_in(temp.path(), &train_args(&["r"], &sets)).refused(1, &[words]);

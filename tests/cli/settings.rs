@@ -37,7 +37,8 @@ fn a_setting_without_effect_is_rejected() {
         ("simulate s.toml", "train.eval_every=5", "in `neuroshard simulate`"),
         ("simulate s.toml --seeds 1,2", "scenario.seed=3", "together with --seeds"),
         ("simulate s.toml --grid a.b+outer.lr=1:2", "outer.lr=3", "together with its --grid"),
-        ("train --node a", "growth.at_step=5", "together with --node"),
+        ("train --node a", "train.stop_after=5", "together with --node"),
+        ("train", "run.parent=a", "in `neuroshard train`"),
         ("train --node a --threads 1", "device.threads=2", "together with --threads"),
     ] {
         let key = set.split_once('=').unwrap().0;
@@ -81,7 +82,7 @@ fn a_preset_replaces_the_sizes_of_a_config_file() {
     // Sizes that are given together with the preset still modify it.
     let show = "config show --config run.toml --set model.layers=2 --set model.preset=tiny";
     let printed = run(temp.path(), show).ok().stdout;
-    assert!(printed.contains("\nlayers = 2\n") && !printed.contains("\nwidth"), "{printed}");
+    assert!(printed.contains("\nlayers = 2\n") && printed.contains("\nwidth = 384\n"), "{printed}");
 }
 
 #[test]

@@ -102,7 +102,7 @@ fn a_run_resumes_from_any_dir_and_after_a_move() {
     fs::rename(&home, &moved).unwrap();
     resume(&moved.join("r"), "4");
     run_in(&other, &["eval", moved.join("r").to_str().unwrap()]).ok();
-    // An older program kept paths as they were typed.
+    // Paths that were edited by hand may be relative.
     let config = moved.join("r/config.toml");
     let text = fs::read_to_string(&config).unwrap();
     let typed = text.replace(&format!("{}/", moved.display()), "");
@@ -135,7 +135,9 @@ fn extending_a_run_is_refused_with_a_command_that_works() {
     let state = state_hash(&dir.join("r/checkpoints/00000006"));
     let shown = run_in(dir, &["checkpoint", "show", "r-2"]).ok().stdout;
     assert!(shown.contains(&format!("step 6, state {state}")), "{shown}");
-    assert!(fs::read_to_string(dir.join("r-2/config.toml")).unwrap().contains(&state));
+    let config = fs::read_to_string(dir.join("r-2/config.toml")).unwrap();
+    let parent = config.lines().find(|line| line.starts_with("parent = ")).unwrap();
+    assert!(parent.ends_with("/r/checkpoints/00000006\""), "{parent}");
     // Stopped and resumed, it is bitwise identical. A second child has another parent's checkpoint.
     let sets = ["--set", "train.steps=12", "--set", "train.stop_after=8"];
     run_in(dir, &[&["train", "cut", "--from", "r"][..], &sets].concat()).ok();

@@ -219,8 +219,9 @@ fn a_pool_continues_from_a_model_that_only_the_leader_has() {
 
 #[test]
 fn a_model_that_grows_waits_for_the_memory_that_it_needs() {
-    let growth = "--set growth.at_step=4 --set growth.to_layers=8 --set optim.schedule=wsd";
+    let growth = "--from base --set model.layers=8 --set optim.schedule=wsd";
     let pool = Pool::new();
+    pool.run("train base --config run.toml --set train.stop_after=4");
     let leader = pool.lead(&format!("--config run.toml {growth} --set train.stop_after=8"));
     let _machines = ["a", "b"].map(|it| pool.join(it));
     pool.wait("leader", "do not fit on 3 machines", 1);

@@ -106,7 +106,6 @@ fn run_rank(
         config: config.to_toml().unwrap(),
         metrics: config.metrics.clone(),
         attachments: Vec::new(),
-        loss_trend: None,
         start,
         peak_flops: None,
         stop: StopSignal::new(),

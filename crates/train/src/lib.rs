@@ -10,6 +10,7 @@ pub mod bench;
 pub mod checkpoint;
 #[allow(unsafe_code, reason = "MPI, NCCL and shared memory; see collective/mod.rs")]
 pub mod collective;
+pub mod defaults;
 pub mod export;
 pub mod model;
 pub mod optim;

@@ -180,7 +180,8 @@ a command's defaults; `train.steps` and `train.tokens` replace each other in the
 rejects a `--set` that it does not use, or that one of its flags would override.
 
 `neuroshard config show --config run.toml --set train.steps=1000` validates a config file and prints
-the effective settings. Every run saves them as `config.toml` in its directory.
+the complete settings. Every run saves them as `config.toml` in its directory.
+[Default hyperparameters](default-hyperparameters.md) explains those that are derived.
 
 A *keyword* is one of the values listed below its table. In a file, keywords, strings and paths need
 double quotes. A key marked *yes* under *affects results* is part of the job: it determines the
@@ -294,18 +295,11 @@ mod tests {
         }
     }
 
-    /// All keys that decide results in some profile do so in `tc`. The keys of a growth, and those
-    /// of RoPE scaling, are valid only together.
-    const BASE: &[&str] = &[
-        "numerics.profile=tc",
-        "optim.schedule=constant",
-        "growth.at_step=1",
-        "growth.to_layers=12",
-        "model.rope_factor=8",
-        "model.rope_original_positions=64",
-    ];
+    /// All keys that decide results in some profile do so in `tc`. The keys of RoPE scaling are
+    /// valid only together.
+    const BASE: &[&str] =
+        &["numerics.profile=tc", "model.rope_factor=8", "model.rope_original_positions=64"];
 
-    /// A private run cannot grow.
     const PRIVATE: &[&str] = &["numerics.profile=tc", "privacy.noise=2"];
 
     const LORA: &[&str] = &["model.lora_rank=4"];

@@ -153,6 +153,7 @@ impl AgreedModel {
     pub fn write_run(&self, out: &Path) -> Result<(), Error> {
         let mut config = federation_settings(&self.grown, out);
         config.data = self.job.data().clone();
+        config.run.parent = Some(format!("round {} of a federation", self.rounds));
         let staging = export::stage(out).map_err(FederationError::Export)?;
         let checkpoints = RunDir::new(staging.dir()).checkpoints();
         let mut files = attachments(&self.job.dataset);

@@ -17,7 +17,7 @@ use neuroshard_train::model::Dims;
 use super::contribution::{DatasetEvent, DatasetObserver, PreparedText};
 use super::names::check_name;
 use super::{FederationError, InitialModel, NodeDir, Predecessor, node_history, set_dataset};
-use crate::config::{RunConfig, ScenarioFile, load_new_genesis};
+use crate::config::{RunConfig, ScenarioFile, load_genesis, load_new_genesis};
 use crate::job::Error;
 
 /// The members and settings of a new federation: the arguments of `neuroshard genesis new`.
@@ -252,7 +252,7 @@ impl GenesisConfig {
         if let Some(dir) = &dataset {
             let manifest = Manifest::load(dir)?;
             if manifest.is_masked() {
-                genesis = self.settings(file, model, Some(&manifest))?;
+                genesis = self.settings(file, model, Some(dir))?;
                 if let Some(problem) = manifest.cut_chats(genesis.train.seq_len) {
                     return Err(ValidationErrors::single(dir.display(), problem).into());
                 }
@@ -268,31 +268,29 @@ impl GenesisConfig {
         Ok(genesis)
     }
 
-    /// Loads the settings, with the defaults that an initial model, a dataset of chats and the
-    /// slowest member imply.
+    /// Loads the settings, with the defaults that an initial model, the directory of a dataset of
+    /// chats and the slowest member imply.
     fn settings(
         &self,
         file: &ScenarioFile,
         model: Option<&InitialModel>,
-        chats: Option<&Manifest>,
+        chats: Option<&Path>,
     ) -> Result<Genesis, Error> {
         let mut file = file.clone();
-        if let Some(chats) = chats {
-            file = file.with_defaults(&format!("train.seq_len = {}", chats.split.block_tokens - 1));
-            if self.given("train", "steps")?.is_none() {
-                let tokens = chats.fine_tuning_tokens();
-                file = file.with_defaults(&format!("train.tokens = {tokens}"));
-            }
+        let mut overrides = self.overrides.clone();
+        if let Some(dir) = chats {
+            overrides.push(format!("data.dir={}", toml::Value::from(dir.display().to_string())));
         }
         if let Some(model) = model {
             let optimizer = self.given("optim", "kind")?;
             let is_lora = self.given("model", "lora_rank")?.is_some_and(|rank| rank != "0");
-            file = file
-                .with_defaults(&model.defaults(optimizer.as_deref(), chats.is_some() || is_lora));
+            let defaults = model.defaults(optimizer.as_deref(), is_lora, chats.is_some());
+            file = file.with_defaults(&defaults);
         }
-        let load = |derived: &[String]| {
-            Ok::<_, Error>(load_new_genesis(&file, &[derived, &self.overrides].concat())?)
-        };
+        // Like a resumed run, a successor has all its settings already.
+        let read = if self.predecessor.is_some() { load_genesis } else { load_new_genesis };
+        let load =
+            |derived: &[String]| Ok::<_, Error>(read(&file, &[derived, &overrides].concat())?);
         let Some(SlowestMember { bits_per_s, tokens_per_s }) = self.slowest else {
             return load(&[]);
         };

@@ -17,7 +17,6 @@ use neuroshard_train::model::{self, Dims};
 use neuroshard_train::train::{self, PrivacyStatement};
 
 use super::FederationError;
-use crate::job::inherit::{DERIVED, derived_keys};
 use crate::job::lora::MERGED_ADAPTER_FILE;
 use crate::job::model::check_tokenizer_of;
 use crate::job::{Error, Model, TOKENIZER_FILE, open_device};
@@ -89,33 +88,29 @@ impl InitialModel {
 
     /// The defaults that it implies for a genesis file, as TOML. Like `train --from`, a federation
     /// inherits a run's optimizer and learning rate, unless it is given another `optimizer` or
-    /// fine-tunes: an imported model, or if `fine_tunes` says so.
-    pub fn defaults(&self, optimizer: Option<&str>, fine_tunes: bool) -> String {
+    /// fine-tunes: an imported model, with LoRA, or on chats, which also set the sequence length.
+    pub fn defaults(&self, optimizer: Option<&str>, is_lora: bool, has_chats: bool) -> String {
         let model = toml::to_string(&model::Config::of_dims(&self.dims)).unwrap_or_default();
-        let mut train = train::Config::default();
         let mut optim = "finetune_from = 0".to_owned();
         // Other values suit only a model that has had them since its initialization.
         let mut embedding_scale = 1.0;
         let mut query_key = 1.0;
         let mut synthetic_seed = 1;
-        match &self.source {
+        let seq_len = match &self.source {
             // The predecessor's genesis file has all settings.
             Source::Snapshot(..) => return String::new(),
             Source::HuggingFace(source) => {
-                train.fit_to_model(&self.dims, |_| false);
-                train.seq_len = train.seq_len.min(source.model().positions.max(2) & !1);
+                train::default_seq_len(&self.dims).min(source.model().positions.max(2) & !1)
             }
             Source::Run(model_of_run) => {
                 let Model { checkpoint: saved, config, .. } = &**model_of_run;
                 let own = &config.optim;
                 let kind = config.optim.kind.name();
-                train.seq_len = config.train.seq_len;
                 synthetic_seed = config.data.synthetic_seed;
                 embedding_scale = own.embedding_scale();
-                // A federation's model has no steps either, but its settings were chosen.
-                let is_imported = saved.manifest().progress.step == 0
-                    && saved.manifest().config.contains(DERIVED)
-                    && derived_keys(saved.manifest()).contains(&"optim.lr");
+                let is_imported =
+                    saved.manifest().progress.step == 0 && own.finetune_from.is_some();
+                let fine_tunes = is_lora || has_chats;
                 let continues = !is_imported && !fine_tunes && model_of_run.dims().lora.is_none();
                 if continues && own.finetune_from.is_none() {
                     optim.clear();
@@ -127,12 +122,13 @@ impl InitialModel {
                     optim =
                         format!("kind = '{kind}'\nlr = {lr:?}\nembedding_lr_factor = {factor:?}");
                 }
+                config.train.seq_len
             }
-        }
+        };
+        let seq_len = if has_chats { String::new() } else { format!("train.seq_len = {seq_len}") };
         format!(
-            "data.synthetic_seed = {synthetic_seed}\ntrain.seq_len = {}\n[model]\n{model}[optim]\n\
-             embedding_scale = {embedding_scale:?}\nquery_key_lr_factor = {query_key:?}\n{optim}",
-            train.seq_len
+            "data.synthetic_seed = {synthetic_seed}\n{seq_len}\n[model]\n{model}[optim]\n\
+             embedding_scale = {embedding_scale:?}\nquery_key_lr_factor = {query_key:?}\n{optim}"
         )
     }
 

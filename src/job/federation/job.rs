@@ -87,7 +87,7 @@ impl FederatedJob {
         }
         let loader = self.plan.loader(dataset.clone())?;
         if genesis.privacy.is_on() {
-            config.fit_noise(dataset.num_privacy_units(seq_len)?, 0)?;
+            config.calibrate_noise(dataset.num_privacy_units(seq_len)?, 0)?;
         }
         let plan = plan_for(&config, &dataset)?;
         Ok(Self { config, plan, dataset, loader, private: None })
@@ -152,7 +152,7 @@ impl FederatedJob {
 /// The settings of a federation as the config of a run in `dir`.
 pub fn federation_settings(genesis: &Genesis, dir: &Path) -> RunConfig {
     RunConfig {
-        run: train::Run { dir: dir.to_owned(), seed: genesis.federation.seed },
+        run: train::Run { dir: dir.to_owned(), seed: genesis.federation.seed, parent: None },
         model: genesis.model.clone(),
         data: genesis.data.clone(),
         numerics: genesis.numerics.clone(),

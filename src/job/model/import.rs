@@ -12,10 +12,10 @@ use neuroshard_train::train::{self, Plan, PrivacyStatement, keep_context};
 use neuroshard_train::{export, model};
 
 use super::initial_state::{write_base, write_step_zero};
-use crate::config::RunConfig;
-use crate::job::inherit::{INFERENCE_PROFILE, derived_comment};
+use crate::config::{Context, GivenSettings, Origin, RunConfig};
 use crate::job::lora::warn_of_new_tokens;
-use crate::job::{BEGAN_FROM, Error, TOKENIZER_FILE, check_vocab, plan_for};
+use crate::job::setup::warn_of_cut_chats;
+use crate::job::{Error, TOKENIZER_FILE, check_vocab, plan_for};
 
 /// What to import, and the settings for training it further.
 pub struct Import<'a> {
@@ -113,10 +113,9 @@ impl Import<'_> {
             Some(_) => read_factor(&plan, adapter.as_ref(), name, values),
             None => read_model(name, values),
         };
-        let toml = config_comments(&config) + &config.to_toml().map_err(Error::from)?;
+        let toml = config.to_toml().map_err(Error::from)?;
         let state_hash = write_step_zero(&read, staging.dir(), &toml, &plan, attachments)?;
-        let text = format!("{BEGAN_FROM}the import of {:?}.\n{toml}", self.source);
-        let written = staging.write("config.toml", text.as_bytes());
+        let written = staging.write("config.toml", toml.as_bytes());
         written.and_then(|()| staging.publish()).map_err(export::Error::from)?;
         let has_tokenizer = !self.no_tokenizer || dataset.corpus().is_some();
         Ok(ImportSummary {
@@ -170,23 +169,22 @@ impl Import<'_> {
         if let Some(set) = self.overrides.iter().find(|set| crate::job::changes_model(set)) {
             return Err(ImportError::ModelSetting(set.clone(), self.source.to_owned()));
         }
-        let config = RunConfig::load_for_trained(self.config, self.overrides);
-        let mut config = config.map_err(Error::from)?;
+        let mut given = GivenSettings::load(self.config, self.overrides).map_err(Error::from)?;
+        let config = &mut given.config;
         config.run.dir = self.out.to_owned();
-        // Stay within the trained context length, rounded down to an even number.
-        if !config.given.contains("train.seq_len") && positions >= 2 {
-            config.train.seq_len = config.train.seq_len.min(positions - positions % 2);
-        }
+        config.run.parent = Some(self.source.display().to_string());
         let model::Config { recompute, lora_rank, lora_alpha, .. } = config.model;
         config.model = model::Config { recompute, ..model::Config::of_dims(dims) };
         if dims.lora.is_none() {
             config.model.lora_rank = lora_rank;
             config.model.lora_alpha = lora_alpha;
-        } else if lora_rank.is_some() {
+        } else if lora_rank.is_some_and(|rank| rank > 0) {
             let reason = "the adapter determines it; leave it out";
             return Err(Error::invalid("model.lora_rank", reason).into());
         }
-        config.fit_to_chats(true);
+        let context = Context { origin: Origin::Import { positions }, ..Context::default() };
+        let config = given.derive(&context).map_err(Error::from)?.config;
+        warn_of_cut_chats(&config);
         Ok(config.with_absolute_paths())
     }
 
@@ -235,15 +233,6 @@ impl Import<'_> {
         }
         Ok(kept)
     }
-}
-
-/// The comments that tell later runs which settings of `config` were not set explicitly.
-fn config_comments(config: &RunConfig) -> String {
-    let derived = derived_comment(config, &[]);
-    if config.given.contains("numerics.profile") {
-        return derived;
-    }
-    format!("{derived}{INFERENCE_PROFILE}\n")
 }
 
 /// Checks that the model has an embedding for every token of ordinary text. Returns a description.

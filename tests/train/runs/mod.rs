@@ -91,7 +91,6 @@ fn run_with(
         config: config.to_toml().unwrap(),
         metrics: config.metrics.clone(),
         attachments: Vec::new(),
-        loss_trend: None,
         start,
         peak_flops: None,
         stop,

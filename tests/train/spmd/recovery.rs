@@ -63,7 +63,6 @@ fn run_rank(
         config: config.to_toml().unwrap(),
         metrics: config.metrics.clone(),
         attachments: Vec::new(),
-        loss_trend: None,
         start: StartMode::Resume,
         peak_flops: None,
         stop,

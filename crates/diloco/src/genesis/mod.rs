@@ -231,7 +231,7 @@ impl Genesis {
 
     /// The inner training plan for the dataset with this hash.
     pub fn plan(&self, dataset: Hash) -> Result<Plan, ValidationErrors> {
-        let run = train::Run { dir: "federation".into(), seed: self.federation.seed };
+        let run = train::Run { dir: "federation".into(), seed: self.federation.seed, parent: None };
         Plan::new(&self.parts(&run), dataset)
     }
 

@@ -28,7 +28,7 @@ pub struct Config {
     /// the preset's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kv_heads: Option<usize>,
-    /// Head dimension (D), even. Default: the preset's, or `width / heads` if either is set.
+    /// Head dimension (D), even. Default: `width / heads`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub head_dim: Option<usize>,
     /// Feed-forward width (F). Default: the preset's.
@@ -193,6 +193,23 @@ impl Config {
             lora_rank: dims.lora.map(|lora| lora.rank),
             lora_alpha: dims.lora.map(|lora| lora.alpha),
             lora_base: dims.lora.and_then(|lora| lora.base),
+        }
+    }
+
+    /// The same model with its sizes and options spelled out. The keys of RoPE scaling and of an
+    /// adapter appear only if the model has them. An invalid configuration stays as it is.
+    pub fn with_all_keys(&self) -> Self {
+        let Ok(dims) = self.dims() else { return self.clone() };
+        let sizes = Self::of_dims(&dims);
+        Self {
+            preset: self.preset.clone(),
+            recompute: Some(self.recompute()),
+            qkv_bias: Some(dims.qkv_bias),
+            qk_norm: Some(dims.qk_norm),
+            cut_every: Some(dims.cut_every),
+            lora_rank: sizes.lora_rank.or(Some(0)),
+            lora_alpha: sizes.lora_alpha.or(self.lora_alpha),
+            ..sizes
         }
     }
 

@@ -2,7 +2,6 @@
 
 mod adamw;
 mod clip;
-mod defaults;
 mod muon;
 mod newton_schulz;
 mod schedule;
@@ -10,8 +9,6 @@ mod schedule;
 pub(crate) use adamw::AdamWStep;
 pub use clip::GradNorm;
 pub(crate) use clip::clip_scale;
-pub(crate) use defaults::TrainingExtent;
-pub use defaults::{best_batch_tokens, is_short_run, suits_query_key_lr_factor, two_digits};
 pub use muon::{MuonStep, Orthogonalizer, norms};
 use neuroshard_base::validation::ValidationErrors;
 pub use newton_schulz::{NewtonSchulz, NewtonSchulzOp, ScaleAndShift};
@@ -26,25 +23,24 @@ use serde::{Deserialize, Serialize};
 pub struct Config {
     /// The optimizer for the matrices of the transformer blocks; all other weights use AdamW.
     /// Default: `"muon"` if a step has at least ten times `model.width` tokens (five times in a
-    /// short run); `"adamw"` for smaller steps, fine-tuning, private runs, scenario files, and in
-    /// stored configs.
+    /// short run); `"adamw"` for smaller steps, fine-tuning and private runs.
     #[serde(skip_serializing_if = "InnerOptimizer::is_adamw")]
     pub kind: InnerOptimizer,
     /// Peak learning rate. Default: derived from the model and batch size
-    /// (docs/reference/default-hyperparameters.md); 6e-4 for private runs and in scenario files.
+    /// (docs/reference/default-hyperparameters.md); 6e-4 for private runs.
     #[schemars(extend("default" = null))]
     pub lr: f64,
     /// Learning-rate multiplier for the embedding, LM head and norms. Default: with Muon 1, or 2 if
-    /// the embedding is not scaled; with AdamW 4 in pretraining if `lr` is not set either, else 1.
+    /// the embedding is not scaled; with AdamW 4 in pretraining (less if `lr` is above its
+    /// default), else 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub embedding_lr_factor: Option<f64>,
     /// Multiplier for the embedding's initialization and step size. Default: `sqrt(model.width) /
-    /// 2`, at most 10; none for tied and imported models, private runs, scenario files, and in
-    /// stored configs.
+    /// 2`, at most 10; 1 for tied and imported models, and for private runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub embedding_scale: Option<f64>,
     /// With Muon, the learning-rate multiplier for the query and key projections. Default: 2 for
-    /// new models up to the size of `tiny`; 1 otherwise, in scenario files, and in stored configs.
+    /// new models up to the size of `tiny`; 1 otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub query_key_lr_factor: Option<f64>,
     /// With LoRA: the learning-rate multiplier for the factor A, from 0 to 1. With 0, only B is
@@ -60,10 +56,9 @@ pub struct Config {
     /// outer step adds a second momentum.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub muon_momentum: Option<f64>,
-    /// Decay rates of AdamW's first and second moments, each below 1. Default: 0.9 (0.5 in a short
-    /// run), and 0.95 to 0.999, higher for smaller batches
-    /// (docs/reference/default-hyperparameters.md); `[0.9, 0.95]` for private runs and in scenario
-    /// files.
+    /// Decay rates of AdamW's first and second moments, each below 1. Default: 0.9 (down to 0.5 in
+    /// a short run), and 0.95 to 0.999, higher for smaller batches
+    /// (docs/reference/default-hyperparameters.md); `[0.9, 0.95]` for private runs.
     #[schemars(extend("default" = null))]
     pub betas: [f64; 2],
     /// Added to the square root of the second moment.
@@ -73,15 +68,15 @@ pub struct Config {
     /// Gradient clipping: the maximum global norm. 0: no clipping.
     pub clip: f64,
     /// Learning-rate schedule after warm-up. Default: `"linear"`; `"wsd"` if the model will grow or
-    /// `decay_steps` is set; `"cosine"` for private runs and in scenario files.
+    /// `decay_steps` is set; `"cosine"` for private runs.
     #[schemars(extend("default" = null))]
     pub schedule: Schedule,
     /// Steps of linear warm-up. Default: 2% of all steps with Muon, 10% with AdamW, at most 1000;
-    /// 50 for private runs and in scenario files.
+    /// 50 for private runs.
     #[schemars(extend("default" = null))]
     pub warmup_steps: u64,
     /// Learning rate at the end of the schedule; at most `lr`. Default: 0, but a tenth of `lr` for
-    /// `cosine`. 6e-5 for private runs and in scenario files.
+    /// `cosine`. 6e-5 for private runs.
     #[schemars(extend("default" = null))]
     pub min_lr: f64,
     /// Length of the decay phase of `wsd`, in steps; 0: a fifth of all steps.
@@ -114,7 +109,7 @@ impl InnerOptimizer {
         }
     }
 
-    /// The default is not serialized, so files match those written before this key existed.
+    /// Genesis files and the hash of a job leave this value out.
     fn is_adamw(&self) -> bool {
         *self == Self::AdamW
     }

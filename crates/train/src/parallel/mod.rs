@@ -30,8 +30,7 @@ mod zero;
 
 pub use available::{allocatable_bytes, available_bytes, memory_of_ranks, total_bytes};
 pub use budget::MemoryBudget;
-pub(crate) use config::DEFAULT_SHARDS;
-pub use config::{Config, Zero};
+pub use config::{Config, DEFAULT_SHARDS, Zero, default_shards};
 pub use forecast::{Forecast, MachineSpeeds, REFERENCE_SLOWDOWN, gpu_slowdown};
 pub(crate) use matrices::{GROUPS_IN_FLIGHT, direction_dtype};
 pub use matrices::{LayerMatrix, matrix_groups};

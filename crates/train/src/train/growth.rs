@@ -21,7 +21,7 @@ use crate::{checkpoint, parallel};
 /// # Errors
 /// If the plan does not grow that checkpoint, or there is not enough memory. Nothing is written in
 /// that case.
-pub fn grow(
+pub(super) fn grow(
     saved: &SavedCheckpoint,
     plan: &Plan,
     config: &str,

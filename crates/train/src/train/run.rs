@@ -18,12 +18,12 @@ use super::optimizer::loss_spike::SpikeDecision;
 use super::passes::evaluate::{EvalOutcome, Evaluation, evaluate_run};
 use super::persistence::receipts::ReceiptWriter;
 use super::persistence::run_dir::{open_parent, open_run_dir};
-use super::persistence::run_log::{open_events, open_log, sync_log};
+use super::persistence::run_log::{open_events, open_log};
 use super::persistence::save::Saver;
 use super::private::{PrivacyStatement, PrivateTraining, open_private};
 use super::settings::setup::RunSetup;
 use super::step::StepOutcome;
-use super::{Error, LossTrend, StartMode, StopReasons, Trainer};
+use super::{Error, StartMode, StopReasons, Trainer};
 use crate::collective::{Communicator, agree, run_on_rank_zero};
 
 /// How a run ended.
@@ -51,12 +51,10 @@ pub struct RunOutcome {
     pub evaluation: Option<Evaluation>,
     /// The same for each dataset of a mixture, and each validation set.
     pub source_evaluations: Vec<metrics::SourceEvalRecord>,
-    /// Whether its loss was flat at the end, according to [`RunSetup::loss_trend`].
-    pub is_flat: bool,
 }
 
-/// Trains until the plan's last step, a loss plateau or a stop request. After a hardware fault or a
-/// NaN, it rolls back to a checkpoint and tries again. Collective: all ranks end the same way.
+/// Trains until the plan's last step or a stop request. After a hardware fault or a NaN, it rolls
+/// back to a checkpoint and tries again. Collective: all ranks end the same way.
 pub fn run(mut setup: RunSetup<'_>, observer: &mut dyn Observer) -> Result<RunOutcome, Error> {
     let mut recovery = Recovery::default();
     loop {
@@ -127,9 +125,6 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         }
         let log = agree(world.as_ref(), open_log(&setup, done))?;
         let events = open_events(&setup, done);
-        if let Some(trend) = &mut setup.loss_trend {
-            trend.resume(&setup.dir.metrics(), done, world.as_ref())?;
-        }
         let receipts = ReceiptWriter::open(&setup, &trainer, observer)?;
         let mut run = Self {
             setup,
@@ -169,13 +164,9 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         Ok(())
     }
 
-    /// Whether all its steps are done, or the loss is flat.
+    /// Whether all its steps are done.
     fn is_over(&self) -> bool {
-        self.trainer.steps_done() >= self.setup.plan.train.stop_after || self.is_flat()
-    }
-
-    fn is_flat(&self) -> bool {
-        self.setup.loss_trend.as_ref().is_some_and(LossTrend::is_flat)
+        self.trainer.steps_done() >= self.setup.plan.train.stop_after
     }
 
     /// All remaining steps, then [`Self::finish`].
@@ -261,9 +252,6 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         if outcome.loss.is_finite() {
             self.last_loss = Some(outcome.loss);
         }
-        if let Some(trend) = &mut self.setup.loss_trend {
-            trend.add(outcome.step, outcome.loss);
-        }
         if outcome.is_spike {
             self.observer.observe(&TrainEvent::SpikeReproduced { step: outcome.step });
         }
@@ -320,7 +308,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
     fn evaluate_if_due(&mut self) -> Result<(), Error> {
         let step = self.trainer.steps_done();
         let train = &self.setup.plan.train;
-        let is_last = step == train.stop_after || self.is_flat();
+        let is_last = step == train.stop_after;
         if !is_last && !is_due(step, train.eval_every) || !self.stop.is_empty() {
             return Ok(());
         }
@@ -382,7 +370,9 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         self.world.set_timeout(self.timeouts.disk_timeout());
         run_on_rank_zero(self.world.as_ref(), || {
             files::restore_kept(self.setup.dir.path());
-            self.log.as_mut().map_or(Ok(()), |log| sync_log(&self.setup, log))?;
+            if let Some(log) = &mut self.log {
+                files::optional(&self.setup.dir.metrics(), || log.sync());
+            }
             self.receipts.as_mut().map_or(Ok(()), ReceiptWriter::sync)
         })?;
         if let Some(statement) = self.privacy_statement() {
@@ -428,7 +418,6 @@ impl<'a, 'o> RunLoop<'a, 'o> {
     }
 
     fn into_outcome(self, checkpoint: Option<PathBuf>, state_hash: Hash) -> RunOutcome {
-        let is_flat = self.is_flat();
         RunOutcome {
             ending: if self.is_over() {
                 RunEnding::Finished
@@ -441,7 +430,6 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             last_loss: self.last_loss,
             evaluation: self.evaluation.as_ref().map(|(all, _)| *all),
             source_evaluations: self.evaluation.map_or_else(Vec::new, |(_, sources)| sources),
-            is_flat,
         }
     }
 

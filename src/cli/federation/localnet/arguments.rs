@@ -18,7 +18,7 @@ use crate::cli::Failure;
 use crate::cli::next::command_line;
 use crate::cli::settings::key_of;
 use crate::cli::values::positive;
-use crate::config::{ScenarioFile, load_genesis, load_new_genesis, load_untuned_genesis};
+use crate::config::{ScenarioFile, load_genesis, load_new_genesis, load_new_genesis_with_rounds};
 use crate::job::federation::{FederatedJob, NodeDir, read_genesis, set_dataset, with_members};
 
 #[derive(Debug, clap::Args)]
@@ -278,7 +278,11 @@ impl Args {
         let mut genesis = if is_set("model.preset") {
             load_new_genesis(&file, &self.overrides)?
         } else {
-            load_untuned_genesis(&file.with_defaults(DEMO_MODEL), &self.overrides, DEMO_ROUNDS)?
+            load_new_genesis_with_rounds(
+                &file.with_defaults(DEMO_MODEL),
+                &self.overrides,
+                DEMO_ROUNDS,
+            )?
         };
         if let (Some(dir), false) = (&genesis.data.dir, is_set("model.vocab")) {
             genesis.model.vocab = Some(Manifest::load(dir)?.vocab_size);

@@ -18,7 +18,7 @@ use neuroshard_train::train::{RunEnding, TrainEvent};
 use super::leader::{Demand, PoolLeader};
 use super::sizes::ModelSizes;
 use super::{Task, TaskKind};
-use crate::config::RunConfig;
+use crate::config::{Hardware, RunConfig};
 use crate::job::federation::dispute_memory::leader_budget_warning;
 use crate::job::federation::{
     FederatedJob, FederationError, MemberEvent, MemberRun, with_local_data,
@@ -98,21 +98,24 @@ impl PoolLeader {
 
     /// Derives the settings that the other machines cannot.
     fn run_demand(&self, mut start: Start, started: Instant) -> Result<(Demand, Start), Error> {
-        let mut config = for_pool(&start.config)?;
-        if start.is_new() {
-            config.model.cut_every.get_or_insert(1);
-            if self.local.kernels.is_gpu() {
-                // Any kind of device may join, so the leader's tensor core counts only on request.
-                let core = self.local.offer.tensor_cores.first().copied();
-                let core = core.filter(|_| config.given.contains("numerics.profile"));
-                choose_gpu_arithmetic(&mut config, core);
-            }
-        }
-        let dataset = open_dataset(&start, &mut config, 1)?;
-        let plan = start.plan(&config, &dataset)?;
+        // Any kind of device may join, so the leader's tensor core counts only on request.
+        let core = self.local.offer.tensor_cores.first().copied();
+        let on_gpu = |config: &mut RunConfig| {
+            let core = core.filter(|_| config.given.contains("numerics.profile"));
+            choose_gpu_arithmetic(config, core);
+        };
+        let hardware = Hardware {
+            ranks: 1,
+            is_pool: true,
+            choose_profile: if self.local.kernels.is_gpu() { Some(&on_gpu) } else { None },
+        };
+        start.derive(hardware, None)?;
+        start.new_run = None;
+        start.config = for_pool(&start.config)?;
+        let dataset = open_dataset(&start)?;
+        let plan = start.plan(&start.config, &dataset)?;
         check_device(&plan, self.local.kernels.as_ref())?;
         warn_of_traffic(&plan.job());
-        start.config = config;
         let config = &start.config;
         let source = start.source();
         let checkpoints = RunDir::new(&config.run.dir).checkpoints();

@@ -136,7 +136,7 @@ impl Scenario {
 
     /// The `[run]` table for the inner training.
     pub fn run(&self) -> train::Run {
-        train::Run { dir: "simulation".into(), seed: self.scenario.seed }
+        train::Run { dir: "simulation".into(), seed: self.scenario.seed, parent: None }
     }
 
     /// Number of inner steps of every cluster, if all updates count.

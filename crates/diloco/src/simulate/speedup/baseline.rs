@@ -1,5 +1,6 @@
 //! The baselines of a federation, and the search for their hyperparameters.
 
+use neuroshard_train::defaults::{Choices, OptimizerRules, Weights};
 use neuroshard_train::{optim, train};
 
 use super::runs::{RunKind, Runs};
@@ -44,17 +45,24 @@ impl Search<'_> {
     pub fn scenario(&self, recipe: Recipe) -> Result<Scenario, Error> {
         let federation = self.federation;
         let train = train::Config { steps: self.steps, stop_after: 0, ..federation.train.clone() };
-        let mut extent = train.extent(&federation.model.dims()?, None);
-        extent.batch_tokens = extent.batch_tokens.saturating_mul(self.members as u64);
-        let is_open = |key: &str| DERIVED_KEYS.contains(&key);
+        let rules = OptimizerRules {
+            dims: federation.model.dims()?,
+            grows_to: None,
+            batch_tokens: train.batch_tokens().saturating_mul(self.members as u64),
+            steps: self.steps,
+            shortness: 0.0,
+            is_private: false,
+            weights: Weights::Loaded,
+            outer: None,
+        };
         let weight_decay = optim::Config::default().weight_decay;
-        let inherited = optim::Config {
+        let mut optim = optim::Config {
             weight_decay,
             decay_steps: 0,
             muon_momentum: None,
             ..federation.optim.clone()
         };
-        let mut optim = inherited.fitted(extent, is_open);
+        rules.apply(&mut optim, &mut Choices::new(KEPT_KEYS.map(String::from).into()));
         optim.lr *= recipe.lr_factor();
         if recipe.has_plateau {
             optim.schedule = optim::Schedule::Wsd;
@@ -132,9 +140,10 @@ impl Search<'_> {
     }
 }
 
-/// The keys of `[optim]` that a baseline derives from its own batch size and length.
-const DERIVED_KEYS: [&str; 6] =
-    ["lr", "embedding_lr_factor", "min_lr", "betas", "warmup_steps", "schedule"];
+/// The federation's choices that a baseline keeps. It derives the others from its own batch size
+/// and length.
+const KEPT_KEYS: [&str; 3] =
+    ["optim.kind", "optim.query_key_lr_factor", "optim.newton_schulz_steps"];
 /// A federation's defaults have a lower weight decay and beta1 than one trainer's. Small models
 /// gain from both even alone, so the baselines may have them too.
 const LOW_WEIGHT_DECAY: f64 = 0.025;

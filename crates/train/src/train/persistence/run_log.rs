@@ -18,17 +18,7 @@ pub(crate) fn open_log(setup: &RunSetup<'_>, done: u64) -> Result<Option<StepLog
     }
     let path = setup.dir.metrics();
     let log = StepLog::resume(&path, done).map(Some).map_err(Error::file("open", &path));
-    if setup.loss_trend.is_some() { log } else { Ok(files::optional(&path, || log).flatten()) }
-}
-
-/// Syncs the metrics log, which is optional unless a resume reads the loss trend from it.
-pub(crate) fn sync_log(setup: &RunSetup<'_>, log: &mut StepLog) -> Result<(), Error> {
-    let path = setup.dir.metrics();
-    if setup.loss_trend.is_some() {
-        return log.sync().map_err(Error::file("write", &path));
-    }
-    files::optional(&path, || log.sync());
-    Ok(())
+    Ok(files::optional(&path, || log).flatten())
 }
 
 /// A TensorBoard file for the steps after `done`, on rank 0 and if enabled.

@@ -8,8 +8,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::model::Dims;
-use crate::optim::TrainingExtent;
-use crate::parallel::DEFAULT_SHARDS;
 
 /// `[run]`: where a run is stored, and its seed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -21,11 +19,16 @@ pub struct Run {
     pub dir: PathBuf,
     /// Seed of the initial weights and of the data order; below 2^63.
     pub seed: u64,
+    /// Where the first weights came from: a checkpoint, an imported model or a federation. This is
+    /// a record, and setting it has no effect. Default: none, for random weights; `train --from`
+    /// and `import` write it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parent: Option<String>,
 }
 
 impl Default for Run {
     fn default() -> Self {
-        Self { dir: "runs/default".into(), seed: 1 }
+        Self { dir: "runs/default".into(), seed: 1, parent: None }
     }
 }
 
@@ -61,14 +64,6 @@ pub enum Profile {
 }
 
 impl Numerics {
-    /// Gives a new model or federation the profile that every device computes natively, unless it
-    /// `is_given`. The default of the type is for files that exist already, and never changes.
-    pub fn fit_to_new_job(&mut self, is_given: impl Fn(&str) -> bool) {
-        if !is_given("numerics.profile") {
-            self.profile = Profile::Grid;
-        }
-    }
-
     /// The precision of matmuls.
     pub fn precision(&self) -> Precision {
         match self.profile {
@@ -108,8 +103,8 @@ pub struct Config {
     /// Tokens per sequence; must be even in the bf16 profile. A new run or federation whose blocks
     /// are at least as large as those of the preset `125m` takes 2048.
     pub seq_len: usize,
-    /// Global batch size: sequences per optimizer step, over all ranks. Where `seq_len` defaults
-    /// to 2048, this defaults to 8.
+    /// Global batch size: sequences per optimizer step, over all ranks. A model from the size of
+    /// `125m` up that starts from random weights takes 8 if `seq_len` is 2048 or more.
     pub batch_sequences: usize,
     /// Maximum micro-batch size in sequences. It determines memory use, and affects results only in
     /// the tc profile, where it is part of the job. It is rounded down to a divisor of the batch
@@ -152,32 +147,9 @@ pub struct Config {
 }
 
 impl Config {
-    /// Gives a new run of a large model long sequences, unless `train.seq_len` `is_set`. The
-    /// vocabulary does not count, because the dataset may change it.
-    pub fn fit_to_model(&mut self, dims: &Dims, is_set: impl Fn(&str) -> bool) {
-        if dims.block_parameters() < LARGE_BLOCK_PARAMETERS || is_set("train.seq_len") {
-            return;
-        }
-        self.seq_len = LARGE_SEQ_LEN;
-        if !is_set("train.batch_sequences") {
-            // One sequence per batch shard keeps a step short on a small machine.
-            self.batch_sequences = DEFAULT_SHARDS;
-        }
-    }
-
-    /// What optimizer defaults depend on, for a run of the model `dims` that may grow to
-    /// `grows_to`.
-    pub fn extent(&self, dims: &Dims, grows_to: Option<Dims>) -> TrainingExtent {
-        TrainingExtent {
-            width: dims.width,
-            block_parameters: dims.block_parameters(),
-            batch_tokens: (self.batch_sequences as u64).saturating_mul(self.seq_len as u64),
-            steps: self.steps,
-            is_tied: dims.tied,
-            is_lora: dims.lora.is_some(),
-            grows_to: grows_to.map(|dims| dims.block_parameters()),
-            is_short: false,
-        }
+    /// The tokens of one batch.
+    pub fn batch_tokens(&self) -> u64 {
+        (self.batch_sequences as u64).saturating_mul(self.seq_len as u64)
     }
 
     /// The longest time between checkpoints, if there is a limit.
@@ -192,6 +164,13 @@ impl Config {
     pub fn without_losses(&self) -> Self {
         Self { guard_deviations: 0.0, receipt_every: 0, ..self.clone() }
     }
+}
+
+/// The sequence length of a new run of this model. The vocabulary does not count, because the
+/// dataset may change it.
+pub fn default_seq_len(dims: &Dims) -> usize {
+    let is_large = dims.block_parameters() >= LARGE_BLOCK_PARAMETERS;
+    if is_large { LARGE_SEQ_LEN } else { Config::default().seq_len }
 }
 
 /// The default of `checkpoint_every_s`.

@@ -16,6 +16,7 @@ use crate::model::Dims;
 /// Keys that cannot affect results, and why. They may change when a run resumes.
 pub const NOT_PART_OF_THE_JOB: &[(&str, &str)] = &[
     ("run.dir", "a path"),
+    ("run.parent", "a path; the plan has the hash of the parent's state"),
     ("model.recompute", "recomputed activations are bitwise identical"),
     ("device.kind", "results are bitwise identical on every device"),
     ("device.level", "results are bitwise identical on every instruction set"),
@@ -42,14 +43,6 @@ pub const NOT_PART_OF_THE_JOB: &[(&str, &str)] = &[
     ("train.export_every", "an export changes no weight"),
     ("train.keep_exports", "an export changes no weight"),
     ("train.wall_clock_s", "a stopped run resumes bitwise exactly"),
-    ("growth.at_step", "a run that has grown has its parent and its model in its plan"),
-    ("growth.when_flat", "as growth.at_step"),
-    ("growth.flat_steps", "as growth.at_step"),
-    ("growth.to_layers", "as growth.at_step"),
-    ("growth.to_ffn", "as growth.at_step"),
-    ("growth.to_heads", "as growth.at_step"),
-    ("growth.to_kv_heads", "as growth.at_step"),
-    ("growth.to_width", "as growth.at_step"),
     ("metrics.tensorboard", "a record changes no weight"),
 ];
 

@@ -12,8 +12,8 @@ use neuroshard_kernels::ops::Kernels;
 
 use crate::checkpoint::{Attachment, Retention};
 use crate::parallel::Mesh;
+use crate::train::Plan;
 use crate::train::signals::StopSignal;
-use crate::train::{LossTrend, Plan};
 
 /// A run on this rank.
 #[derive(Clone, Debug)]
@@ -37,8 +37,6 @@ pub struct RunSetup<'a> {
     pub metrics: metrics::Config,
     /// Files that are stored in every checkpoint.
     pub attachments: Vec<Attachment>,
-    /// Ends the run at a loss plateau, if set.
-    pub loss_trend: Option<LossTrend>,
     /// How to treat the run directory.
     pub start: StartMode<'a>,
     /// Whether the run began with random weights, so that it can start over. Only rank 0's counts.

@@ -1,0 +1,204 @@
+//! The defaults of the sequence length, the batch, its shards and the number of steps.
+
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_train::defaults::{Choice, OptimizerRules, is_small_model, shortness};
+use neuroshard_train::parallel::{DEFAULT_SHARDS, can_divide_shards, default_shards};
+use neuroshard_train::train::{self, MAX_STEPS};
+
+use super::{Derivation, Origin, RunConfig};
+
+impl Derivation<'_> {
+    pub(super) fn derive_seq_len(&mut self) {
+        let usual = train::Config::default().seq_len;
+        let chats = self.chats.as_ref().filter(|_| self.continued().is_none());
+        let choice = match (chats, self.context.origin) {
+            (Some(chats), _) => Choice::new(
+                (chats.split.block_tokens as usize).saturating_sub(1),
+                "The chats were packed for this length.",
+            ),
+            (None, Origin::Parent(_)) => return,
+            (None, Origin::Import { positions }) if (2..usual).contains(&positions) => {
+                Choice::new(positions & !1, "The model was trained on no longer sequences.")
+            }
+            (None, Origin::Import { .. }) => Choice::new(usual, "It keeps fine-tuning cheap."),
+            (None, Origin::Random) => match train::default_seq_len(&self.dims) {
+                long if long > usual => {
+                    Choice::new(long, "Models from the size of 125m up take long sequences.")
+                }
+                _ => Choice::new(usual, "Models below the size of 125m take short sequences."),
+            },
+        };
+        self.choices.apply("train.seq_len", &mut self.config.train.seq_len, choice);
+    }
+
+    pub(super) fn derive_batch(&mut self) -> Result<(), ValidationErrors> {
+        let tokens = token_budget(&self.config.train);
+        let (sequences, mut reason) = match (self.parent(), &tokens) {
+            (Some(parent), _) => {
+                (parent.config.train.batch_sequences, "It is the parent's.".into())
+            }
+            (None, Ok(Some(tokens))) => self.batch_for(*tokens),
+            (None, _) => (self.usual_batch(), "It is the usual size for this model.".into()),
+        };
+        // Shards that are derived divide the batch that the ranks lead to, so setting them to that
+        // value leads to the same batch.
+        let shards = self.config.parallel.shards;
+        let is_fixed = shards > 0 && self.config.given.contains("parallel.shards");
+        let parts = if is_fixed { shards.min(MAX_SHARDS) } else { self.data_parallel_size() };
+        let rounded = sequences.checked_next_multiple_of(parts).unwrap_or(sequences);
+        if rounded != sequences {
+            reason += " It is rounded up, so that it divides into batch shards.";
+        }
+        let choice = if self.config.train.tokens.is_some() || rounded != sequences {
+            Choice::announced(rounded, reason)
+        } else {
+            Choice::new(rounded, reason)
+        };
+        let batch = &mut self.config.train.batch_sequences;
+        self.choices.apply("train.batch_sequences", batch, choice);
+        tokens.map(drop)
+    }
+
+    /// The batch of a run without a token budget, in sequences.
+    fn usual_batch(&self) -> usize {
+        let usual = train::Config::default();
+        let long = train::default_seq_len(&self.dims);
+        if self.is_from_scratch() && long > usual.seq_len && self.config.train.seq_len >= long {
+            // One sequence per batch shard keeps a step short on a small machine.
+            DEFAULT_SHARDS
+        } else {
+            usual.batch_sequences
+        }
+    }
+
+    /// The batch for a budget of `tokens`, and the reason. It is a power of two, which divides
+    /// among many ranks.
+    fn batch_for(&self, tokens: f64) -> (usize, String) {
+        let seq_len = self.config.train.seq_len.max(1);
+        let batches = self.context.federation.map_or(1, |it| it.batches.max(1));
+        // Li et al. 2025, arXiv:2503.04715, eq. 1.
+        let best = 0.58 * libm::pow(tokens, 0.571) / batches as f64 / seq_len as f64;
+        let nearest = ((best * 2.0 / 3.0) as usize).next_power_of_two();
+        let half = self.usual_batch() / 2;
+        let half_tokens = half.saturating_mul(seq_len) as u64;
+        let may_halve = self.may_be_short()
+            && is_small_model(&self.dims)
+            && half_tokens >= MIN_BATCH_TOKENS
+            && OptimizerRules::suits_muon(&self.dims, half_tokens, shortness(&self.dims, tokens));
+        let least = if may_halve { half } else { self.usual_batch() };
+        let outcome = if nearest < least {
+            "but steps that small would be slow"
+        } else {
+            "which is rounded to a power of two"
+        };
+        (nearest.max(least), format!("The token budget suits {best:.1} sequences, {outcome}."))
+    }
+
+    /// Keeps the shards of a parent, or the automatic ones, if the ranks can divide them.
+    pub(super) fn derive_shards(&mut self) {
+        let batch = self.config.train.batch_sequences;
+        let ranks = self.data_parallel_size();
+        let inherited = self.parent().map_or(0, |parent| parent.config.parallel.shards);
+        let automatic = default_shards(batch);
+        let choice = if batch.is_multiple_of(inherited) && can_divide_shards(ranks, inherited) {
+            Choice::new(inherited, "It is the parent's.")
+        } else if !can_divide_shards(ranks, automatic) && batch.is_multiple_of(ranks) {
+            Choice::announced(ranks, "There is one batch shard per data-parallel rank.")
+        } else {
+            let reason = format!(
+                "It stands for {automatic}, the largest power of two up to {DEFAULT_SHARDS} that \
+                 divides the batch."
+            );
+            Choice::new(0, reason)
+        };
+        self.choices.apply("parallel.shards", &mut self.config.parallel.shards, choice);
+    }
+
+    /// The ranks that share a batch; 1 if the ranks do not fit the pipeline stages.
+    fn data_parallel_size(&self) -> usize {
+        let ranks = self.context.hardware.ranks;
+        let stages = self.config.parallel.stages;
+        let size = ranks.checked_div(stages).filter(|_| ranks.is_multiple_of(stages));
+        size.filter(|size| (1..=MAX_SHARDS).contains(size)).unwrap_or(1)
+    }
+
+    pub(super) fn derive_steps(&mut self) -> Result<(), ValidationErrors> {
+        let federation = self.context.federation;
+        let batches = federation.map_or(1, |it| it.batches);
+        let round = federation.map_or(1, |it| it.inner_steps);
+        let for_tokens = steps_for_tokens(&self.config, batches, round)?;
+        let choice = match (for_tokens, self.steps_for_chats(batches, round), federation) {
+            (Some(steps), ..) => Choice::new(steps, "This many steps use up train.tokens."),
+            _ if self.continued().is_some() => return Ok(()),
+            (None, Some(steps), _) => Choice::new(steps, "That is two epochs of the chats."),
+            (None, None, Some(federation)) => Choice::new(
+                round.saturating_mul(federation.rounds),
+                format!("That is {} rounds.", federation.rounds),
+            ),
+            (None, None, None) => {
+                let more = train::Config::default().steps;
+                let steps = self.parent().map_or(0, |parent| parent.step).saturating_add(more);
+                Choice::new(steps, format!("Without train.tokens, a run takes {more} steps."))
+            }
+        };
+        self.choices.apply("train.steps", &mut self.config.train.steps, choice);
+        Ok(())
+    }
+
+    /// The last step of two epochs, in whole rounds, if the only dataset consists of chats.
+    fn steps_for_chats(&self, batches: u64, round: u64) -> Option<u64> {
+        let RunConfig { data, train, optim, privacy, .. } = &self.config;
+        let chats = self.chats.as_ref().filter(|_| data.mixture.is_empty())?;
+        // A private run has one chat in each sequence. A federation's public members do not.
+        let sequences = if privacy.is_on() && self.context.federation.is_none() {
+            chats.fine_tuning_chats()
+        } else {
+            chats.fine_tuning_tokens().div_ceil((train.seq_len as u64).saturating_add(1))
+        };
+        let per_round =
+            (train.batch_sequences as u64).saturating_mul(batches).saturating_mul(round);
+        let steps = sequences.div_ceil(per_round.max(1)).saturating_mul(round);
+        Some(optim.first_step().saturating_add(steps))
+    }
+}
+
+/// The last step of a run with a valid `train.tokens`, if each step reads `batches` batches and the
+/// run consists of whole rounds of `round` steps. Fails if a given `train.steps` contradicts it.
+pub(in crate::config) fn steps_for_tokens(
+    config: &RunConfig,
+    batches: u64,
+    round: u64,
+) -> Result<Option<u64>, ValidationErrors> {
+    let Ok(Some(tokens)) = token_budget(&config.train) else { return Ok(None) };
+    let per_round = config.train.batch_tokens() as f64 * batches.max(1) as f64 * round as f64;
+    let rounds = (tokens / per_round.max(1.0)).ceil() as u64;
+    let steps = config.optim.first_step().saturating_add(rounds.saturating_mul(round));
+    let reason = if steps >= MAX_STEPS {
+        format!("{tokens} tokens need too many steps at this batch size")
+    } else if config.given.contains("train.steps") && config.train.steps != steps {
+        format!("that is {steps} steps, but train.steps differs; set only one of them")
+    } else {
+        return Ok(Some(steps));
+    };
+    Err(ValidationErrors::single("train.tokens", reason))
+}
+
+/// `train.tokens`, if it is set.
+pub(in crate::config) fn token_budget(
+    train: &train::Config,
+) -> Result<Option<f64>, ValidationErrors> {
+    match train.tokens {
+        Some(tokens) if !(1.0..=MAX_TOKENS).contains(&tokens) => {
+            let reason = format!("{tokens} is not within 1..={MAX_TOKENS:e}");
+            Err(ValidationErrors::single("train.tokens", reason))
+        }
+        tokens => Ok(tokens),
+    }
+}
+
+/// Smaller batches are better per token, but not per second.
+const MIN_BATCH_TOKENS: u64 = 2048;
+/// The most batch shards that a default batch is rounded up for.
+const MAX_SHARDS: usize = 1 << 16;
+/// No corpus is larger.
+const MAX_TOKENS: f64 = 1e15;

@@ -1,0 +1,299 @@
+//! [`derive`]: all defaults of a new run or federation, each with its reason
+//! (docs/reference/default-hyperparameters.md).
+//!
+//! A default depends on the values of other settings, never on whether they were given. The result
+//! has every key that the run reads, so a run that resumes derives nothing.
+
+mod batch;
+mod privacy;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+
+pub(super) use batch::{steps_for_tokens, token_budget};
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_data::{Dataset, Manifest};
+use neuroshard_train::defaults::{
+    Choice, Choices, Continued, Explanation, OptimizerRules, OuterLoop, Weights, shortness,
+};
+use neuroshard_train::model::{self, Dims, Growth};
+use neuroshard_train::train::{self, Profile};
+
+use super::RunConfig;
+
+/// What the defaults depend on, besides the settings.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Context<'a> {
+    pub origin: Origin<'a>,
+    pub hardware: Hardware<'a>,
+    /// The opened dataset. Without it, the noise of a private run is not calibrated.
+    pub dataset: Option<&'a Dataset>,
+    pub federation: Option<Federation<'a>>,
+}
+
+/// Where the first weights come from.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum Origin<'a> {
+    #[default]
+    Random,
+    /// A Hugging Face model that was trained on sequences of this length.
+    Import { positions: usize },
+    /// The run of `train --from`, whose settings lie below the given ones.
+    Parent(&'a ParentRun),
+}
+
+/// The checkpoint that a run starts from.
+#[derive(Clone, Debug)]
+pub(crate) struct ParentRun {
+    pub config: RunConfig,
+    pub dims: Dims,
+    /// The optimizer steps that it has done.
+    pub step: u64,
+    /// Whether its run began by growing a smaller model.
+    pub is_grown: bool,
+    /// Whether the new run reads another prepared dataset.
+    pub has_other_data: bool,
+}
+
+/// The ranks and devices of a run. The default is one rank on a CPU.
+#[derive(Clone, Copy)]
+pub(crate) struct Hardware<'a> {
+    pub ranks: usize,
+    /// Whether the ranks are the machines of a pool, which form one pipeline.
+    pub is_pool: bool,
+    /// Sets the keys of `[numerics]` that were not given to what suits the devices.
+    pub choose_profile: Option<&'a dyn Fn(&mut RunConfig)>,
+}
+
+/// The federation for which the settings are meant.
+#[derive(Clone, Copy)]
+#[cfg_attr(not(feature = "federation"), allow(dead_code, reason = "nothing founds one"))]
+pub(crate) struct Federation<'a> {
+    /// The batches that all founding members together read in a step.
+    pub batches: u64,
+    /// Inner steps of a round.
+    pub inner_steps: u64,
+    /// Its length if nothing else sets one.
+    pub rounds: u64,
+    /// The model's final size, if it may grow.
+    pub grows_to: Option<Dims>,
+    /// The outer loop of a run with this length and batch, unless `[outer]` is invalid.
+    pub outer_loop: &'a dyn Fn(&train::Config) -> Option<OuterLoop>,
+}
+
+/// Complete settings, and why the derived ones have their values.
+#[derive(Clone, Debug)]
+pub(crate) struct Derived {
+    pub config: RunConfig,
+    pub explanations: Vec<Explanation>,
+}
+
+/// Completes `config`, which has the given values and below them those of a parent run. Each step
+/// reads only settings that earlier steps have completed.
+///
+/// `config` has not been validated yet. What makes a derivation impossible is added to `errors`.
+pub(super) fn derive(
+    config: RunConfig,
+    context: &Context<'_>,
+    errors: &mut ValidationErrors,
+) -> Derived {
+    let mut run = Derivation::new(config, context);
+    run.derive_model();
+    run.derive_arithmetic();
+    run.derive_first_step();
+    run.derive_seq_len();
+    errors.merge(run.derive_batch());
+    run.derive_shards();
+    errors.merge(run.derive_steps());
+    run.derive_optimizer();
+    // From here on, train.steps alone says how long the run is.
+    run.config.train.tokens = None;
+    run.derive_checkpoint_period();
+    errors.merge(run.derive_privacy());
+    Derived { config: run.config, explanations: run.choices.into_explanations() }
+}
+
+/// The state of [`derive`].
+struct Derivation<'a> {
+    config: RunConfig,
+    choices: Choices,
+    context: &'a Context<'a>,
+    /// The model's sizes. No derived key of `[model]` matters to a later rule.
+    dims: Dims,
+    /// Of the datasets that consist of chats, the one with the shortest sequences.
+    chats: Option<Manifest>,
+}
+
+impl<'a> Derivation<'a> {
+    fn new(config: RunConfig, context: &'a Context<'a>) -> Self {
+        // Validation reports an invalid model. Another in its place avoids follow-up errors.
+        let dims = config.model.dims().or_else(|_| model::Config::default().dims());
+        let Ok(dims) = dims else { unreachable!("the default model is valid") };
+        let chats = config.data.chat_manifests().min_by_key(|chats| chats.split.block_tokens);
+        Self { choices: Choices::new(config.given.clone()), config, context, dims, chats }
+    }
+
+    fn derive_model(&mut self) {
+        // A federation's vocabulary follows from a dataset that it may still have to prepare.
+        if self.context.federation.is_some() {
+            return;
+        }
+        let parent = self.parent();
+        let Self { config: RunConfig { model, data, .. }, choices, .. } = self;
+        let manifest = data.first_dir().map(Manifest::load);
+        if let (Some(Ok(manifest)), Origin::Random) = (&manifest, self.context.origin) {
+            let vocab = Choice::new(Some(manifest.vocab_size), "It is the dataset's.");
+            choices.apply("model.vocab", &mut model.vocab, vocab);
+        }
+        if let Some(parent) = parent.filter(|parent| parent.dims.width < self.dims.width) {
+            let eps = model::shortest_decimal(Growth::norm_eps(&parent.dims, self.dims.width));
+            let reason = "With it, the wider model has the same outputs as its parent.";
+            choices.apply("model.norm_eps", &mut model.norm_eps, Choice::new(Some(eps), reason));
+        }
+        if self.context.hardware.is_pool {
+            let layers = parent.map_or(1, |parent| parent.dims.cut_every.max(1));
+            let reason = "The machines of a pool send rounded activations to each other.";
+            let layers = Choice::announced(Some(layers), reason);
+            choices.apply("model.cut_every", &mut model.cut_every, layers);
+        }
+        // A dataset that cannot be read leaves its vocabulary unknown.
+        let is_vocab_known = model.vocab.is_some() || !matches!(manifest, Some(Err(_)));
+        *model = model.with_all_keys();
+        model.vocab = model.vocab.filter(|_| is_vocab_known);
+    }
+
+    fn derive_arithmetic(&mut self) {
+        let (usual, reason) = match self.parent() {
+            Some(parent) => (parent.config.numerics.profile, "It is the parent's."),
+            None => (Profile::Grid, "It gives the same bits on CPUs and GPUs."),
+        };
+        let mut choice = Choice::new(usual, reason);
+        if let Some(choose) = self.context.hardware.choose_profile {
+            let mut open = RunConfig { given: Default::default(), ..self.config.clone() };
+            open.numerics.profile = usual;
+            choose(&mut open);
+            if open.numerics.profile != usual {
+                choice = Choice::new(open.numerics.profile, "It suits the devices of the run.");
+            }
+            choose(&mut self.config);
+        }
+        self.choices.apply("numerics.profile", &mut self.config.numerics.profile, choice);
+    }
+
+    /// Decides whether the run fine-tunes, and from which step on.
+    fn derive_first_step(&mut self) {
+        let choice = match self.context.origin {
+            Origin::Random => return,
+            Origin::Import { .. } => Choice::new(Some(0), "An imported model is fine-tuned."),
+            Origin::Parent(_) if self.continued().is_some() => return,
+            // New layers need the settings of pretraining, and so do random weights.
+            Origin::Parent(parent) if self.grows() || !parent.is_trained() => {
+                let first_step = &mut self.config.optim.finetune_from;
+                return self.choices.clear("optim.finetune_from", first_step);
+            }
+            Origin::Parent(parent) => Choice::announced(
+                Some(parent.step),
+                "The run fine-tunes its parent's model, with a new schedule and new rates.",
+            ),
+        };
+        self.choices.apply("optim.finetune_from", &mut self.config.optim.finetune_from, choice);
+    }
+
+    fn derive_optimizer(&mut self) {
+        let train = &self.config.train;
+        let federation = self.context.federation;
+        let steps = train.steps.saturating_sub(self.config.optim.first_step());
+        let batch_tokens = train.batch_tokens();
+        let tokens = train.tokens.unwrap_or(batch_tokens as f64 * steps as f64);
+        let weights = match (self.continued(), self.context.origin) {
+            (Some(ParentRun { config, .. }), _) => Weights::Continued(Continued {
+                optim: &config.optim,
+                batch_tokens: config.train.batch_tokens(),
+            }),
+            (None, Origin::Random) => Weights::Random,
+            (None, _) => Weights::Loaded,
+        };
+        let rules = OptimizerRules {
+            dims: self.dims,
+            grows_to: federation.map_or(self.grows().then_some(self.dims), |it| it.grows_to),
+            batch_tokens,
+            steps,
+            shortness: if self.may_be_short() { shortness(&self.dims, tokens) } else { 0.0 },
+            is_private: self.config.privacy.is_on(),
+            weights,
+            outer: federation.and_then(|federation| (federation.outer_loop)(train)),
+        };
+        rules.apply(&mut self.config.optim, &mut self.choices);
+    }
+
+    fn derive_checkpoint_period(&mut self) {
+        // Each member of a federation has its own.
+        if self.context.federation.is_none() {
+            let period = self.config.train.checkpoint_period();
+            self.config.train.checkpoint_every_s = Some(period.map_or(0, |it| it.as_secs()));
+        }
+    }
+
+    fn parent(&self) -> Option<&'a ParentRun> {
+        match self.context.origin {
+            Origin::Parent(parent) => Some(parent),
+            Origin::Random | Origin::Import { .. } => None,
+        }
+    }
+
+    /// The parent, if this run continues its schedule instead of beginning a new one.
+    fn continued(&self) -> Option<&'a ParentRun> {
+        self.parent().filter(|parent| {
+            let begins_adapter = parent.dims.lora.is_none() && self.dims.lora.is_some();
+            let has_ended = parent.step >= parent.config.train.steps;
+            let is_new_task = parent.has_other_data && (has_ended || self.chats.is_some());
+            let fine_tunes = is_new_task && !self.grows() && !self.config.privacy.is_on();
+            parent.step > 0 && !begins_adapter && !fine_tunes
+        })
+    }
+
+    /// Whether the model starts with new layers, which no step has trained yet.
+    fn grows(&self) -> bool {
+        self.parent().is_some_and(|parent| {
+            !self.dims.has_shape_of(&parent.dims) || parent.is_grown && parent.step == 0
+        })
+    }
+
+    /// Whether the run trains all weights from their random initialization.
+    fn is_from_scratch(&self) -> bool {
+        matches!(self.context.origin, Origin::Random) && self.config.optim.finetune_from.is_none()
+    }
+
+    /// Whether this is the kind of run on which the defaults for short runs were measured.
+    fn may_be_short(&self) -> bool {
+        self.is_from_scratch() && self.context.federation.is_none() && !self.config.privacy.is_on()
+    }
+}
+
+impl ParentRun {
+    /// An import and a federation's model are trained, although they have done no steps here.
+    fn is_trained(&self) -> bool {
+        self.step > 0
+            || self.config.run.parent.is_some()
+            || self.config.optim.finetune_from.is_some()
+    }
+}
+
+impl Default for Hardware<'_> {
+    fn default() -> Self {
+        Self { ranks: 1, is_pool: false, choose_profile: None }
+    }
+}
+
+impl fmt::Debug for Hardware<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Hardware").field("ranks", &self.ranks).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Federation<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Federation").field("batches", &self.batches).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,99 @@
+//! [`GivenSettings`]: what a config file and `--set` say, before anything is derived from it.
+
+use std::path::Path;
+
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_data::Dataset;
+use serde::Deserialize;
+
+use super::defaults::{Context, Derived, Hardware, derive, steps_for_tokens, token_budget};
+use super::document::Document;
+use super::{Diagnostic, Error, RunConfig, load_document, sections};
+
+/// The settings of a config file and its overrides, possibly over those of another run. They
+/// remember where each value was set, for error messages.
+#[derive(Clone, Debug)]
+pub(crate) struct GivenSettings {
+    /// Keys that were neither given nor inherited have the constant default of their type.
+    pub config: RunConfig,
+    document: Document,
+    /// The values that were invalid on their own, and are left out of `config`.
+    diagnostics: Vec<Diagnostic>,
+}
+
+impl GivenSettings {
+    /// The settings in the config file at `path`, if there is one, and in `overrides`.
+    pub fn load(path: Option<&Path>, overrides: &[String]) -> Result<Self, Error> {
+        let mut given = Self::from_document(load_document(path, overrides)?)?;
+        // The file may be another run's, whose parent is not this one's.
+        given.config.run.parent = None;
+        Ok(given)
+    }
+
+    pub(super) fn from_document(document: Document) -> Result<Self, Error> {
+        let mut diagnostics = Vec::new();
+        let table = sections::validate(&document, sections::RUN_SECTIONS, &mut diagnostics);
+        // Every entry was checked alone, so any remaining error concerns their combination.
+        let mut config = RunConfig::deserialize(toml::Value::Table(table))
+            .map_err(|e| Error::invalid_file(document.place(), e.message().to_owned()))?;
+        config.given = document.keys();
+        Ok(Self { config, document, diagnostics })
+    }
+
+    /// These settings over those of `other`, which messages call `name`. Of its keys, only those
+    /// that `takes` accepts are inherited.
+    pub fn over(
+        mut self,
+        name: &str,
+        other: &RunConfig,
+        takes: impl Fn(&str) -> bool,
+    ) -> Result<Self, Error> {
+        self.document.fill_from(Document::parse(name, &other.to_toml()?)?, takes);
+        let mut layered = Self::from_document(self.document)?;
+        layered.config.given = self.config.given;
+        Ok(layered)
+    }
+
+    /// The complete and valid settings of a new run.
+    pub fn derive(&self, context: &Context<'_>) -> Result<Derived, Error> {
+        let mut errors = ValidationErrors::new();
+        let derived = derive(self.config.clone(), context, &mut errors);
+        self.check(&derived.config, errors)?;
+        Ok(derived)
+    }
+
+    /// What `train` would derive on `hardware` for a run that starts from random weights. Values
+    /// that depend on a dataset stay open if it cannot be read.
+    pub fn preview(&self, hardware: Hardware<'_>) -> Result<Derived, Error> {
+        let context = Context { hardware, ..Context::default() };
+        let derived = self.derive(&context)?;
+        let RunConfig { model, data, privacy, .. } = &derived.config;
+        let vocab = model.vocab.filter(|_| privacy.is_on());
+        match vocab.and_then(|vocab| Dataset::open(data, vocab).ok()) {
+            Some(dataset) => self.derive(&Context { dataset: Some(&dataset), ..context }),
+            None => Ok(derived),
+        }
+    }
+
+    /// The valid settings of a run that exists already. Nothing is derived, but `train.tokens` is
+    /// converted to steps, because a job script repeats it when the run resumes.
+    pub fn into_existing(self) -> Result<RunConfig, Error> {
+        let mut config = self.config.clone();
+        let mut errors = ValidationErrors::new();
+        errors.merge(token_budget(&config.train));
+        if let Some(Some(steps)) = errors.merge(steps_for_tokens(&config, 1, 1)) {
+            config.train.steps = steps;
+        }
+        config.train.tokens = None;
+        self.check(&config, errors)?;
+        Ok(config)
+    }
+
+    /// Validates `config`, and reports all errors at once, together with `errors`.
+    fn check(&self, config: &RunConfig, mut errors: ValidationErrors) -> Result<(), Error> {
+        errors.merge(config.parts().validate());
+        let located = errors.iter().map(|e| self.document.diagnostic(&e.key, e.reason.clone()));
+        let diagnostics: Vec<_> = self.diagnostics.iter().cloned().chain(located).collect();
+        if diagnostics.is_empty() { Ok(()) } else { Err(Error::Invalid(diagnostics)) }
+    }
+}
