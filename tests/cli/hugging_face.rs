@@ -62,7 +62,7 @@ fn export_and_import_round_trip_bitwise() {
         let config: toml::Table =
             fs::read_to_string(back.join("config.toml")).unwrap().parse().unwrap();
         assert!(config["optim"]["lr"].as_float().unwrap() > 0.001, "{config}");
-        assert!(config["optim"].get("embedding_scale").is_none(), "{config}");
+        assert_eq!(config["optim"]["embedding_scale"].as_float(), Some(1.0), "{config}");
         assert_eq!(says(&run, ""), says(&back, ""), "{name}");
         neuroshard(&["checkpoint", "verify", &text(&back)]).ok();
         // Export again: the same bytes, also with many files.
