@@ -13,7 +13,6 @@ mod device;
 mod error;
 #[cfg(feature = "federation")]
 pub mod federation;
-mod growth;
 mod inherit;
 mod lora;
 mod model;
@@ -51,6 +50,7 @@ pub use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
 pub use neuroshard_base::validation::{InvalidSetting, ValidationErrors};
 pub use neuroshard_data::{MaxBadRecords, NamedSplit};
 pub use neuroshard_kernels::backend::{Config as DeviceConfig, DeviceKind};
+pub use neuroshard_train::defaults::Explanation;
 pub use neuroshard_train::model::{DecodingRequest, Dims, Sampling};
 pub use neuroshard_train::run_audit::{
     Error as RunAuditError, FalseCheckpoint, Mismatch, SegmentAudit, Segments,
@@ -90,7 +90,5 @@ fn changes_model(set: &str) -> bool {
     })
 }
 
-/// Prefix of the comment in a run's `config.toml` that records the origin of its initial weights.
-pub(crate) const BEGAN_FROM: &str = "# Began from ";
 /// Name of the tokenizer file in a checkpoint.
 pub(crate) const TOKENIZER_FILE: &str = "tokenizer.json";
