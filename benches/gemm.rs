@@ -11,7 +11,7 @@ use half::bf16;
 use neuroshard_base::rng::{Address, Purpose, fill_normal};
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::{Precision, matmul};
-use neuroshard_kernels::tensor::{View, ViewMut};
+use neuroshard_kernels::tensor::{Element, View, ViewMut};
 
 /// `[N, I, O]` of `ffn_in` and `ffn_out` in `nano`, `tiny` and `125m`, for 1,024 tokens.
 const SHAPES: [[usize; 3]; 6] = [
@@ -57,7 +57,7 @@ impl<T: GemmScalar> Gemm<T> {
     }
 }
 
-impl Gemm<f32> {
+impl<T: Element> Gemm<T> {
     fn ours(&mut self, cpu: &Cpu, precision: Precision) {
         let [n, i, o] = self.shape;
         let inp = View::from_slice(&self.inp, &[n, i]);
@@ -82,12 +82,12 @@ fn take_turns<const N: usize>(mut sides: [&mut dyn FnMut(); N], turns: usize) ->
 fn print_row(cpu: &Cpu, shape: [usize; 3], turns: usize) {
     let mut ours = Gemm::random(shape, |x| x);
     let mut peer = ours.clone();
-    let mut ours_bf16 = ours.clone();
-    let mut peer_bf16 = Gemm::random(shape, bf16::from_f32);
+    let mut ours_grid = Gemm::random(shape, bf16::from_f32);
+    let mut peer_bf16 = ours_grid.clone();
     let sides: [&mut dyn FnMut(); 4] = [
         &mut || ours.ours(cpu, Precision::F32),
         &mut || peer.gemmkit(),
-        &mut || ours_bf16.ours(cpu, Precision::Bf16),
+        &mut || ours_grid.ours(cpu, Precision::Grid),
         &mut || peer_bf16.gemmkit(),
     ];
     let [n, i, o] = shape;
@@ -106,7 +106,7 @@ pub fn main() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     println!("GFLOP/s of one thread, {}\n", cpu.level());
     println!(
-        "| N x I x O | f32: ours | gemmkit | bf16: ours | gemmkit | f32 outputs with equal bits |"
+        "| N x I x O | f32: ours | gemmkit | ours in grid | gemmkit in bf16 | equal f32 outputs |"
     );
     println!("|---|--:|--:|--:|--:|--:|");
     for &shape in shapes {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use criterion::{BenchmarkId, Criterion, Throughput};
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::{Precision, TensorCore};
+use neuroshard_kernels::ops::Precision;
 use neuroshard_train::bench::{Bound, Case, Selection};
 use neuroshard_train::model::Config;
 
@@ -20,8 +20,7 @@ fn selection() -> Selection {
         ((*preset).to_owned(), config.dims().unwrap())
     };
     let models = presets.iter().map(model).collect();
-    let tc = Precision::Tc(TensorCore::default());
-    let precisions = vec![Precision::F32, Precision::Bf16, tc];
+    let precisions = vec![Precision::F32, Precision::Grid];
     Selection { precisions, models, tokens, seq_len: tokens / 2, ..Selection::default() }
 }
 

@@ -39,7 +39,7 @@ impl Training {
                 run: &train::Run::default(),
                 model: &model::Config { preset: Some(preset.into()), ..Default::default() },
                 data: &data::Config::default(),
-                numerics: &Numerics { profile, ..Default::default() },
+                numerics: &Numerics { profile },
                 parallel: &parallel::Config { shards, ..Default::default() },
                 train: &train::Config {
                     steps: 1_000_000,
@@ -76,7 +76,7 @@ fn train_step(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("train_step");
     group.sample_size(10);
     for (preset, sequences, seq_len) in SHAPES.into_iter().take(if as_test() { 1 } else { 3 }) {
-        for (name, profile) in [("f32", Profile::F32), ("bf16", Profile::Bf16)] {
+        for (name, profile) in [("f32", Profile::F32), ("grid", Profile::Grid)] {
             group.throughput(Throughput::Elements((sequences * seq_len) as u64));
             group.bench_function(BenchmarkId::new(preset, name), |bencher| {
                 let extent = (sequences, seq_len);
@@ -99,7 +99,7 @@ fn shards(criterion: &mut Criterion) {
             group.throughput(Throughput::Elements((sequences * seq_len) as u64));
             group.bench_function(BenchmarkId::new(preset, shards), |bencher| {
                 let micro = sequences / 8;
-                let mut training = Training::new(preset, DEFAULT, Profile::Bf16, (shards, micro));
+                let mut training = Training::new(preset, DEFAULT, Profile::Grid, (shards, micro));
                 bencher.iter(|| training.step());
             });
         }

@@ -4,7 +4,7 @@
 // Each of dq, dk and dv has its own kernel, because a tile's exact sums need registers beside the
 // running ones. A block owns 128 rows of one head's gradient, and streams the other side's tiles of
 // 64 rows past them. For each tile it computes the scores and (except for dv) dp, rounds p or ds,
-// and multiplies that by the tile. These are 8 matmuls of T x T x D, where `tc` has 7.
+// and multiplies that by the tile. These are 8 matmuls of T x T x D, where `bf16` has 7.
 //
 // The inputs come from attention_round.cu, as two matrices with rows of [q | k | v | dout]: one
 // rounded by rows, and one by columns.

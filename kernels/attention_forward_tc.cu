@@ -1,4 +1,4 @@
-// Causal attention with grouped queries, forward, on tensor cores with mma.sync: the profiles `tc`
+// Causal attention with grouped queries, forward, on tensor cores with mma.sync: the profiles `bf16`
 // and `grid` (docs/reference/arithmetic.md, 16.7 and 21.5; online softmax: Dao 2023,
 // arXiv:2307.08691, algorithm 1). Launchers: crates/kernels/src/backend/cuda/attention/.
 //
@@ -45,7 +45,7 @@ __device__ __forceinline__ void add_values(float (&o)[D / 8][4], const float (&s
 
 // `out` and `lse` (may be null) point to the head's first query. Rows of `out` are `out_row`
 // elements apart.
-template <int D, Arithmetic A = Arithmetic::Tc>
+template <int D, Arithmetic A = Arithmetic::Bf16>
 __device__ __forceinline__ void forward(bf16* out, int64_t out_row, float* lse, const Head& head,
                                         float c) {
   DYNAMIC_SHARED(bf16, shared);
@@ -93,7 +93,7 @@ __device__ __forceinline__ void forward(bf16* out, int64_t out_row, float* lse, 
       fetch<D, KEYS, THREADS>(keys, head.k, head.kv_row, (tile + 1) * KEYS, positions);
     }
     cp_async_commit();
-    if constexpr (A == Arithmetic::Tc) {
+    if constexpr (A == Arithmetic::Bf16) {
       add_values<D>(o, s, values);
     } else {
       auto add = [&](int x, float sum) { softmax.add_exact(flat(o), x, sum); };

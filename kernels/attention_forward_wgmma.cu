@@ -1,4 +1,4 @@
-// Causal attention, forward, on Hopper with TMA, warp groups and wgmma: the profiles `tc` and `grid`
+// Causal attention, forward, on Hopper with TMA, warp groups and wgmma: the profiles `bf16` and `grid`
 // (docs/reference/arithmetic.md, 16.7 and 21.5; warp specialization: Shah et al. 2024,
 // arXiv:2407.08608). Launchers: crates/kernels/src/backend/cuda/attention/.
 // attention_forward_tc.cu gives the same bits.
@@ -128,7 +128,7 @@ __device__ __forceinline__ void forward(bf16* out, float* lse, const char* map,
 
     softmax.tile(s, o, t, tile * KEYS, tile == last, c, value_steps);
     uint32_t p[KEYS / 16][4];
-    if constexpr (A == Arithmetic::Tc) {
+    if constexpr (A == Arithmetic::Bf16) {
 #pragma unroll
       for (int x = 0; x < KEYS / 4; x++) p[x / 4][x % 4] = pack(s[2 * x], s[2 * x + 1]);
       barrier_wait(&barriers.values_full[i], turn & 1);
@@ -172,7 +172,7 @@ __device__ __forceinline__ void forward(bf16* out, float* lse, const char* map,
 #define FORWARD(D)                                                                                \
   extern "C" __global__ void __launch_bounds__(THREADS, 1) attention_forward_wgmma_##D(           \
       bf16* out, float* lse, const char* map, int tokens, int heads, int kv_heads, float c) {     \
-    BODY(D, Tc, nullptr, D)                                                                       \
+    BODY(D, Bf16, nullptr, D)                                                                     \
   }                                                                                               \
   extern "C" __global__ void __launch_bounds__(THREADS, 1) attention_forward_grid_wgmma_##D(      \
       const char* map, bf16* out, float* lse, const float* value_steps, int tokens, int heads,    \

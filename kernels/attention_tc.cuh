@@ -1,5 +1,5 @@
 // Shared by the attention kernels on tensor cores: tiles of heads in shared memory, their fragments,
-// and the online softmax. Definitions: docs/reference/arithmetic.md, 16.7 (`tc`) and 21.5 (`grid`).
+// and the online softmax. Definitions: docs/reference/arithmetic.md, 16.7 (`bf16`) and 21.5 (`grid`).
 
 #pragma once
 
@@ -136,7 +136,7 @@ template <Arithmetic A> struct Softmax {
   // Rescales the sums of the tiles before the last one.
   float alpha[2] = {};
 
-  // Turns the scores of one tile into probabilities. `tc` rescales the previous sums of values `o`.
+  // Turns the scores of one tile into probabilities. `bf16` rescales the previous sums of values `o`.
   // `grid` leaves that to `add_exact`, and multiplies the probabilities by the head's `value_steps`.
   // The tile begins with key `key0`. Element 4 j + 2 r + e belongs to query t[r] and key 8 j + 2
   // (lane mod 4) + e of the tile. If `masked`, keys after the query are ignored.
@@ -189,7 +189,7 @@ template <Arithmetic A> struct Softmax {
         l[r][0] = fmaf(l[r][0], alpha[r], sums[0]);
         l[r][1] = fmaf(l[r][1], alpha[r], sums[1]);
 #pragma unroll
-        for (int j = 0; A == Arithmetic::Tc && j < N / 4; j++) {
+        for (int j = 0; A == Arithmetic::Bf16 && j < N / 4; j++) {
           o[4 * j + 2 * r] *= alpha[r];
           o[4 * j + 2 * r + 1] *= alpha[r];
         }

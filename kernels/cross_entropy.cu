@@ -1,8 +1,8 @@
-// Softmax and cross-entropy in one kernel: losses, and gradients that overwrite the logits. f32
-// (docs/reference/arithmetic.md, section 9) and bf16 (16.6). Launcher:
+// Softmax and cross-entropy in one kernel: losses, and gradients that overwrite the bf16 logits
+// (docs/reference/arithmetic.md, 16.6). Launcher:
 // crates/kernels/src/backend/cuda/cross_entropy.rs.
 //
-// One block per row: one warp in f32 (128 partials), eight in bf16 (2,048 partials). A thread reads
+// One block per row: eight warps, with 2,048 partials. A thread reads
 // and writes only its own elements. So it can keep them in shared memory without a barrier
 // (CACHED), and the logits are read only once.
 
@@ -14,7 +14,7 @@ namespace {
 // ops::cross_entropy::IGNORE_INDEX.
 constexpr uint32_t IGNORE_INDEX = 0xffffffffu;
 
-template <class T> constexpr int THREADS = sizeof(T) == 4 ? 32 : 256;
+template <class T> constexpr int THREADS = 256;
 
 template <class T> constexpr int STRIDE = THREADS<T> * RUN<T>;
 
@@ -49,7 +49,7 @@ template <class T, class Join> __device__ __forceinline__ float across_threads(f
 template <class T, bool ALIGNED, bool CACHED>
 __device__ __forceinline__ float row_max(T* cache, const T* logits, int vocab) {
   float highest = __int_as_float(0xff800000);
-  if constexpr (ALIGNED && sizeof(T) == 2) {
+  if constexpr (ALIGNED) {
     __nv_bfloat162 pair = __float2bfloat162_rn(highest);
 #pragma unroll 4
     for (int first = threadIdx.x * RUN<T>; first < vocab; first += STRIDE<T>) {
@@ -179,8 +179,6 @@ __device__ __forceinline__ void row(float* losses, T* logits, const uint32_t* ta
           float* losses, T* logits, const uint32_t* targets, int vocab, float scale) {          \
     row<T, ALIGNED, CACHED, true>(losses, logits, targets, vocab, scale);                       \
   }
-CROSS_ENTROPY(float, f32, , true, false)
-CROSS_ENTROPY(float, f32, _any, false, false)
 CROSS_ENTROPY(bf16, bf16, , true, false)
 CROSS_ENTROPY(bf16, bf16, _cached, true, true)
 CROSS_ENTROPY(bf16, bf16, _any, false, false)

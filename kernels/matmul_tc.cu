@@ -1,4 +1,4 @@
-// Matmuls of the profiles `tc` and `grid` on tensor cores with mma.sync:
+// Matmuls of the profiles `bf16` and `grid` on tensor cores with mma.sync:
 // docs/reference/arithmetic.md, 16.4 and 21.3. Launcher: crates/kernels/src/backend/cuda/matmul/.
 // This version runs on all supported GPUs.
 //
@@ -17,7 +17,7 @@ namespace {
 
 constexpr int TILE_M = 128, TILE_N = 128, TILE_K = 32;
 constexpr int STAGES = 3;
-// In `tc`, each of four warps owns 64 x 64 outputs. With smaller tiles, shared memory cannot deliver
+// In `bf16`, each of four warps owns 64 x 64 outputs. With smaller tiles, shared memory cannot deliver
 // the fragments as fast as the tensor cores use them. But `grid` has two sums for each output, so
 // its registers hold only 64 x 32, in eight warps.
 constexpr int WARP_M = 64;
@@ -149,7 +149,7 @@ __device__ __forceinline__ void product(Out* out, const bf16* a, const bf16* b, 
   };
   float sums[4][N][4] = {};
   Output<Out> output{out, m, n, existing};
-  if constexpr (A == Arithmetic::Tc) {
+  if constexpr (A == Arithmetic::Bf16) {
     add_tiles(sums, 0, tiles_k);
   } else {
 #pragma unroll
@@ -178,8 +178,8 @@ __device__ __forceinline__ void product(Out* out, const bf16* a, const bf16* b, 
 // `_tc` needs rows of a multiple of 8 elements (16 bytes), and `_tc_any` accepts any length. Those
 // of `_grid` are padded.
 #define TC_PRODUCT(NAME, OUT, LA, LB)            \
-  PRODUCT(NAME##_tc, Tc, true, OUT, LA, LB)      \
-  PRODUCT(NAME##_tc_any, Tc, false, OUT, LA, LB) \
+  PRODUCT(NAME##_tc, Bf16, true, OUT, LA, LB)    \
+  PRODUCT(NAME##_tc_any, Bf16, false, OUT, LA, LB) \
   PRODUCT(NAME##_grid, Grid, true, OUT, LA, LB)
 
 TC_PRODUCT(matmul_forward, bf16, Along, Along)

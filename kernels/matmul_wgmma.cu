@@ -1,4 +1,4 @@
-// Matmuls of the profiles `tc` and `grid` on Hopper with TMA, warp groups and wgmma:
+// Matmuls of the profiles `bf16` and `grid` on Hopper with TMA, warp groups and wgmma:
 // docs/reference/arithmetic.md, 16.4 and 21.3. Launcher: crates/kernels/src/backend/cuda/matmul/.
 // matmul_tc.cu gives the same bits.
 //
@@ -52,7 +52,7 @@ __device__ __forceinline__ int2 tile_corner(int m, int n) {
   return {(group * GROUP_M + in_group % group_m) * TILE_M, in_group / group_m * TILE_N};
 }
 
-// `tc`: each output is one chain over ascending k, in steps of 16.
+// `bf16`: each output is one chain over ascending k, in steps of 16.
 template <Layout LA, Layout LB, class Out>
 __device__ __forceinline__ void product(Out* out, const char* maps, int m, int n, int k,
                                         bool existing) {
@@ -121,7 +121,7 @@ __device__ __forceinline__ void product(Out* out, const char* maps, int m, int n
 
 // `grid`: registers have room for the exact sums of only one accumulator. So a group of k is
 // multiplied for the left 128 columns, and then for the right ones. Its tiles of A stay in shared
-// memory meanwhile, so they have their own ring, and the block loads no more than in `tc`.
+// memory meanwhile, so they have their own ring, and the block loads no more than in `bf16`.
 constexpr int GROUP_TILES = grid::GROUP / TILE_K, SLOT = 2 * BOX;
 constexpr unsigned A_SLOTS = 2 * GROUP_TILES, B_SLOTS = 6;
 

@@ -1,5 +1,5 @@
-// RMSNorm, plain and fused with the residual. f32 (docs/reference/arithmetic.md, section 5) and
-// bf16 (16.5). Launcher: crates/kernels/src/backend/cuda/rmsnorm.rs. One warp per row.
+// RMSNorm, plain and fused with the residual, with bf16 activations (docs/reference/arithmetic.md,
+// 16.5). Launcher: crates/kernels/src/backend/cuda/rmsnorm.rs. One warp per row.
 //
 // S is the type of the residual stream and its gradient. T is that of the other activations, and
 // decides the order of sums. The kernels named `f32_bf16` have S = float and T = bf16 (21.6).
@@ -69,7 +69,7 @@ __device__ __forceinline__ void forward(T* out, float* rstd, S* sum, const S* re
   }
 }
 
-// Rows in a group of weight gradients, and partial sums in a group. In `tc`, results depend on
+// Rows in a group of weight gradients, and partial sums in a group. In `bf16`, results depend on
 // both.
 constexpr int GROUP = 64, PARTIALS = 8;
 
@@ -248,8 +248,6 @@ __device__ __forceinline__ void weight_groups(float* sums, const bf16* dout, con
   }
 
 // `_any` accepts rows of any length and alignment. The others need whole, aligned runs of 16 bytes.
-FORWARD(float, float, f32, , true)
-FORWARD(float, float, f32, _any, false)
 FORWARD(bf16, bf16, bf16, , true)
 FORWARD(bf16, bf16, bf16, _any, false)
 FORWARD(float, bf16, f32_bf16, , true)
@@ -289,18 +287,4 @@ extern "C" __global__ void rmsnorm_backward_weight_bf16(float* dweight, const fl
     total += sum;
   }
   dweight[column] = total;
-}
-
-// f32: one chain over rows that begins with the old value. One thread per column.
-extern "C" __global__ void rmsnorm_backward_weight_f32(float* dweight, const float* dout,
-                                                       const float* inp, const float* rstd,
-                                                       int64_t rows, int columns) {
-  int column = blockIdx.x * blockDim.x + threadIdx.x;
-  if (column >= columns) return;
-  float sum = dweight[column];
-  for (int64_t row = 0; row < rows; row++) {
-    int64_t at = row * columns + column;
-    sum = fmaf(dout[at], inp[at] * rstd[row], sum);
-  }
-  dweight[column] = sum;
 }

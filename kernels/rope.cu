@@ -1,5 +1,5 @@
-// Rotary position embedding, in place on packed rows. f32 (docs/reference/arithmetic.md, section 6)
-// and bf16 (16.6). Launcher: crates/kernels/src/backend/cuda/rope.rs. One warp per row. A lane
+// Rotary position embedding, in place on packed rows of bf16 (docs/reference/arithmetic.md,
+// 16.6). Launcher: crates/kernels/src/backend/cuda/rope.rs. One warp per row. A lane
 // rotates a run of 16 bytes in the first half of a head with the same run of the second half.
 
 #include "rows.cuh"
@@ -52,5 +52,4 @@ __device__ __forceinline__ void rotate(T* x, const float* cos, const float* sin,
                                                 float direction) {                           \
     rotate<T>(x, cos, sin, rows, heads, half, width, seq_len, first_position, direction);    \
   }
-ROTATE(float, f32)
 ROTATE(bf16, bf16)

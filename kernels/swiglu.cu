@@ -1,4 +1,4 @@
-// SwiGLU over rows [F gate | F up]; f32 (docs/reference/arithmetic.md, section 8) and bf16 (16.6).
+// SwiGLU over rows [F gate | F up] of bf16 (docs/reference/arithmetic.md, 16.6).
 // Launcher: crates/kernels/src/backend/cuda/swiglu.rs. One thread per run of 16 bytes, or per element (`_any`).
 
 #include "rows.cuh"
@@ -59,7 +59,5 @@ __device__ __forceinline__ void backward(T* dinp, const T* dout, const T* inp, i
                                                             int ffn) {                           \
     backward<T, ALIGNED>(dinp, dout, inp, rows, ffn);                                            \
   }
-SWIGLU(float, f32, , true)
-SWIGLU(float, f32, _any, false)
 SWIGLU(bf16, bf16, , true)
 SWIGLU(bf16, bf16, _any, false)

@@ -5,9 +5,9 @@
 
 #include "exact.cuh"
 
-// The profiles that run on tensor cores. `tc` keeps one sum in them for all of k. `grid` starts each
+// The profiles that run on tensor cores. `bf16` keeps one sum in them for all of k. `grid` starts each
 // group from zero, so that its sum is exact, and adds the groups outside of them.
-enum class Arithmetic { Tc, Grid };
+enum class Arithmetic { Bf16, Grid };
 
 // Tiles of sums as one array: elements 4 j to 4 j + 3 are tile j.
 template <int N> __device__ __forceinline__ float (&flat(float (&x)[N][4]))[4 * N] {

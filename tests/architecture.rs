@@ -10,7 +10,6 @@ mod style;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use neuroshard_kernels::ops::TensorCore;
 use neuroshard_kernels::ops::attention::{KEY_TILE, QUERY_TILE};
 use neuroshard_kernels::ops::digest::SUBTREE_BYTES;
 use neuroshard_kernels::ops::matmul::GRID_GROUP;
@@ -337,20 +336,12 @@ fn long_running_code_retries_file_errors() {
 /// Kernels cannot import the constants of the arithmetic contract: they have copies.
 #[test]
 fn kernels_have_the_constants_of_the_contract() {
-    let core = |name: &str, core: TensorCore| {
-        let bits = core.fraction_bits();
-        let lowest = core.lowest_alignment();
-        format!("{name}{{{}, {bits}, {lowest}}}", core.group())
-    };
-    let tensor_cores = [core("HOPPER", TensorCore::Hopper), core("AMPERE", TensorCore::Ampere)];
     let chunks = SUBTREE_BYTES / 1024;
     for (file, copy) in [
         ("kernels/rmsnorm.cu", format!("GROUP = {GROUP_ROWS}, PARTIALS = {GROUP_PARTIALS};")),
-        ("kernels/attention.cu", format!("KEYS = {KEY_TILE},")),
         ("kernels/attention_tc.cuh", format!("KEYS = {KEY_TILE}, QUERIES = {QUERY_TILE};")),
         ("kernels/grid.cuh", format!("GROUP = {GRID_GROUP};")),
         ("kernels/digest.cu", format!("CHUNKS = {chunks},")),
-        ("emulator/sass/tensor_core.h", tensor_cores.join(", ")),
     ] {
         let text = read(Path::new(file));
         assert!(text.contains(&copy), "{file} lacks `{copy}`");

@@ -74,7 +74,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if !left_out.is_empty() {
         out.line(format_args!("left out    {}", left_out.join(", ")))?;
     }
-    out.line(format_args!("profile     {}", plan.precision.describe()))?;
+    out.line(format_args!("profile     {}", plan.precision.name()))?;
     if plan.precision != Precision::F32 && source.dtypes().iter().any(|(name, _)| *name != "bf16") {
         out.line("            it rounds matrices to bf16; --set numerics.profile=f32 does not")?;
     }

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_kernels::backend::DeviceKind;
 use neuroshard_kernels::backend::cuda::embedded;
-use neuroshard_kernels::ops::TensorCore;
 use neuroshard_train::parallel;
 
 use super::next::{command_line, next_commands};
@@ -194,10 +193,11 @@ fn check_run(args: &Args, config: &RunConfig, place: &str) -> Result<(), Failure
                 // It keeps its own profile, which these settings do not show.
                 return Ok(());
             }
-            // All GPUs have kernels for the same heads.
-            job::choose_gpu_arithmetic(&mut config, Some(TensorCore::Hopper));
+            job::choose_profile(&mut config, job::Devices::GpusOfOneKind);
         }
-        job::check_head_dim(config.numerics.precision(), config.model.dims()?.head_dim)
+        let precision = config.numerics.precision();
+        let head_dim = config.model.dims()?.head_dim;
+        job::check_devices(precision, head_dim, job::Devices::GpusOfOneKind, job::SET_GRID)
             .map_err(|why| format!("{place}{why}"))?;
     }
     Ok(())

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_kernels::backend::DeviceKind;
-use neuroshard_kernels::ops::{Kernels, TensorCore};
+use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::collective::DeviceTransport;
 use neuroshard_train::parallel;
 use neuroshard_train::parallel::{
@@ -23,7 +23,7 @@ use super::values::{parse_size, positive};
 use super::{CommandStatus, Failure, device};
 use crate::config::RunConfig;
 use crate::job;
-use crate::job::{measure_rank_speed, ranks_on_a_device};
+use crate::job::{Devices, measure_rank_speed, ranks_on_a_device};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
@@ -58,7 +58,7 @@ pub struct Args {
     #[arg(long, value_name = "RANKS")]
     host_ranks: Option<NonZeroUsize>,
     /// End-to-end training throughput per rank, in TFLOP/s. Default: measured, or with --memory
-    /// an estimate for an H100: 500 in the tc profile, less in grid, and a sixtieth in the others.
+    /// an estimate for an H100: 500 in the bf16 profile, and less in grid.
     #[arg(long, value_name = "TFLOP/S", value_parser = positive)]
     flops: Option<f64>,
     /// Memory bandwidth per rank, in GB/s. Default: measured, or 4000 with --memory.
@@ -83,9 +83,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         None => Some(device::open(&config.device)?),
     };
     let has_gpus = kernels.as_ref().map_or(config.device.kind != DeviceKind::Cpu, |k| k.is_gpu());
-    if has_gpus {
-        fit_to_gpus(&mut config, kernels.as_deref())?;
-    }
+    fit_to_devices(&mut config, if has_gpus { Devices::GpusOfOneKind } else { Devices::Cpus })?;
     config.take_vocab_of_data()?;
     args.fit_to_ranks(&mut config);
     let job = job_from_config(&config)?;
@@ -119,17 +117,14 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     Ok(CommandStatus::Done)
 }
 
-/// Chooses the arithmetic and the micro-batch as `train` would, on `gpu` or else on H100s.
-fn fit_to_gpus(config: &mut RunConfig, gpu: Option<&dyn Kernels>) -> Result<(), Failure> {
-    let core = match gpu {
-        Some(gpu) => job::native_tensor_core(&job::Rank::default(), gpu)?,
-        None => Some(TensorCore::Hopper),
-    };
-    job::choose_gpu_arithmetic(config, core);
-    *config = config.with_gpu_micro_batch();
-    job::check_head_dim(config.numerics.precision(), config.model.dims()?.head_dim)?;
-    job::warn_of_reference_profile(config.numerics.precision());
-    Ok(())
+/// Chooses the profile and the micro-batch as `train` would.
+fn fit_to_devices(config: &mut RunConfig, devices: Devices) -> Result<(), Failure> {
+    job::choose_profile(config, devices);
+    if devices.has_gpus() {
+        *config = config.with_gpu_micro_batch();
+    }
+    let head_dim = config.model.dims()?.head_dim;
+    Ok(job::check_devices(config.numerics.precision(), head_dim, devices, job::SET_GRID)?)
 }
 
 impl Args {

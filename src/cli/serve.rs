@@ -3,7 +3,9 @@
 use std::net::{SocketAddr, TcpListener};
 
 use neuroshard_node::http;
-use neuroshard_node::serve::{AccessPolicy, ServedModel, Server, ServerOptions, parse_origin};
+use neuroshard_node::serve::{
+    AccessPolicy, SERVED_PRECISION, ServedModel, Server, ServerOptions, parse_origin,
+};
 use neuroshard_train::train::StopSignal;
 
 use super::model_args::ModelArgs;
@@ -134,7 +136,7 @@ fn serve(
 
     out.line(format_args!("model    {}, {} tokens of context", model.name, model.context))?;
     out.line(format_args!("hash     {}", model.hash))?;
-    out.line(format_args!("profile  {} on {}", saved.profile(), saved.device()))?;
+    out.line(format_args!("profile  {} on {}", SERVED_PRECISION.name(), saved.device()))?;
     let server = Server::start(model, options)?;
     #[cfg(feature = "federation")]
     let server = args.federation.expose(server, out)?;

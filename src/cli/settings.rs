@@ -14,7 +14,6 @@ const INEFFECTIVE: &[(&str, &str, &str)] = &[
     ("audit federation", "", "numerics. run. growth. metrics."),
     ("bench", "", "run. data. parallel. train. optim. growth. privacy. metrics. numerics.profile"),
     ("bench equal", "", "model."),
-    ("bench tensor-core", "", "model."),
     ("bench kernels", "model", "model."),
     ("genesis", "", SINGLE_RUN),
     ("genesis", "", "train.stop_after"),

@@ -55,14 +55,8 @@ pub fn print_growth(then: &Dims, config: &RunConfig, out: &mut Stdout) -> Result
 pub fn print_start(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
     print_inputs(job, out)?;
     print_plan(job.plan(), job.loader.dataset(), out)?;
-    if let Precision::Tc(core) = job.plan().precision
-        && job.chose_arithmetic
-    {
-        out.line(format_args!(
-            "profile   chosen for these GPUs; the run can resume on any GPU with {} tensor cores, \
-             or on CPUs",
-            core.name()
-        ))?;
+    if job.plan().precision == Precision::Bf16 {
+        out.line("profile   bf16 repeats bit for bit on this kind of GPU, and grid on any device")?;
     }
     print_parent(job, out)?;
     let shards = job.config().parallel.shards;

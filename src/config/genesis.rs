@@ -84,13 +84,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_new_federation_defaults_to_grid() {
+    fn a_federation_computes_only_in_grid() {
         let text = format!("[[members]]\nkey = '{}'\n", PeerId::from_index(1));
         let file = ScenarioFile::from_text("g.toml", &text);
-        let bf16 = ["numerics.profile=bf16".to_owned()];
-        assert_eq!(load_genesis(&file, &[]).unwrap(), load_genesis(&file, &bf16).unwrap());
-        let new = |sets| crate::config::load_new_genesis(&file, sets).unwrap().numerics.profile;
-        assert_eq!([new(&[]), new(&bf16)], [train::Profile::Grid, train::Profile::Bf16]);
+        assert_eq!(load_genesis(&file, &[]).unwrap().numerics.profile, train::Profile::Grid);
+        for profile in ["bf16", "f32"] {
+            let error = load_genesis(&file, &[format!("numerics.profile={profile}")]).unwrap_err();
+            assert!(error.to_string().contains("a federation computes in \"grid\""), "{error}");
+        }
     }
 
     #[test]

@@ -152,7 +152,6 @@ impl RunConfig {
             .map_err(|e| Error::invalid_file(name, e.message().to_owned()))?;
         if let (OptimizerDefaults::Fitted, Ok(dims)) = (defaults, config.model.dims()) {
             config.train.fit_to_model(&dims, |key| given.contains(key));
-            config.numerics.fit_to_new_job(|key| given.contains(key));
         }
         if document.text("train", "batch_sequences").is_none() {
             config.fit_default_batch();

@@ -15,7 +15,6 @@ use super::scenario::ScenarioFile;
 /// job.
 pub fn load_new_genesis(file: &ScenarioFile, overrides: &[String]) -> Result<Genesis, Error> {
     let fit = |genesis: &mut Genesis, given: &BTreeSet<String>| {
-        genesis.numerics.fit_to_new_job(|key| given.contains(key));
         if let Ok(dims) = genesis.model.dims() {
             genesis.train.fit_to_model(&dims, |key| given.contains(key));
         }
@@ -39,7 +38,6 @@ pub fn load_untuned_genesis(
     rounds: u64,
 ) -> Result<Genesis, Error> {
     let fit = |genesis: &mut Genesis, given: &BTreeSet<String>| {
-        genesis.numerics.fit_to_new_job(|key| given.contains(key));
         fit_length(genesis, given, rounds);
     };
     file.load(overrides, GENESIS_SECTIONS, fit, Genesis::validate)

@@ -163,7 +163,6 @@ fn why_value_removed(section: &str, key: &str, value: &Value) -> Option<String> 
         ("codec", "kind", name) if REMOVED_CODECS.contains(&name) => Some(format!(
             "use \"int2\" (the default), \"sign\" for slow links, or \"f32\". {NEW_HASH}"
         )),
-        ("numerics", "tensor_core", "amx") => Some(NO_AMX_ARITHMETIC.to_owned()),
         _ => None,
     }
 }
@@ -230,10 +229,6 @@ const REMOVED_KEYS: [(&[&str], &str); 5] = [
 
 /// Earlier values of `codec.kind`.
 const REMOVED_CODECS: [&str; 4] = ["bf16", "e3m0", "int8", "top_k"];
-
-const NO_AMX_ARITHMETIC: &str = "AMX no longer has an arithmetic of its own. For a new run, delete \
-    this key and set numerics.profile = \"grid\". An existing run needs the program that began it; \
-    or `neuroshard export` its model with that program, and `neuroshard import` it with this one";
 
 /// What follows from editing a removed setting.
 const NEW_HASH: &str = "That changes the hash of a genesis file, so an existing federation needs \

@@ -1,103 +1,144 @@
-//! Which arithmetics a device can compute, and which a new run on GPUs takes if its settings choose
-//! none: `tc` if all ranks have the same tensor cores, else `grid`, as on CPUs.
+//! Which profile a new run takes on its devices, and which profiles those devices can compute.
+//!
+//! `grid` runs everywhere, `bf16` on GPUs of one kind, and `f32` on CPUs.
 
-use neuroshard_kernels::backend::cuda::{Cuda, MAX_GRID_HEAD, MAX_HEAD, TC_HEAD_DIMS};
-use neuroshard_kernels::ops::{Kernels, Precision, TensorCore};
-use neuroshard_train::parallel::REFERENCE_SLOWDOWN;
+use neuroshard_kernels::backend::cuda::{BF16_HEAD_DIMS, Cuda, MAX_GRID_HEAD};
+use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::train;
 use neuroshard_train::train::{Plan, Profile};
 
 use super::{Error, Rank};
 use crate::config::RunConfig;
 
-/// The tensor cores that `kernels` can reproduce. A CPU emulates all, and a GPU has at most one.
-pub fn supported_tensor_cores(kernels: &dyn Kernels) -> Vec<TensorCore> {
-    let all = [TensorCore::Hopper, TensorCore::Ampere];
-    all.into_iter().filter(|core| kernels.supports(Precision::Tc(*core))).collect()
+/// What the ranks of a job compute on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Devices {
+    /// No rank has a GPU.
+    Cpus,
+    /// Every rank has a GPU, and all have the same compute capability.
+    GpusOfOneKind,
+    /// GPUs of several kinds, or GPUs and CPUs.
+    Mixed,
 }
 
-/// The tensor core that all ranks have, if any. This rank computes on `kernels`. Collective.
-pub fn native_tensor_core(rank: &Rank, kernels: &dyn Kernels) -> Result<Option<TensorCore>, Error> {
-    let mine = supported_tensor_cores(kernels).pop().filter(|_| kernels.is_gpu());
-    let bit = mine.map_or(1, |core| 2 << core as u64);
-    let is_shared = train::all_reduce_or(rank.world.as_ref(), bit)? == bit;
-    Ok(mine.filter(|_| is_shared))
-}
-
-/// Puts a new run on the tensor cores of its GPUs, as far as its settings leave that open. `core`
-/// is the one that all ranks have, if any. Returns whether it chose `tc` or its tensor core.
-pub fn choose_gpu_arithmetic(config: &mut RunConfig, core: Option<TensorCore>) -> bool {
-    let has_profile = config.given.contains("numerics.profile");
-    let has_core = config.given.contains("numerics.tensor_core");
-    let head_dim = config.model.dims().map_or(0, |dims| dims.head_dim);
-    let has_kernels = |precision| check_head_dim(precision, head_dim).is_ok();
-    let numerics = &mut config.numerics;
-    if !has_profile {
-        if core.is_some_and(|core| has_kernels(Precision::Tc(core))) {
-            numerics.profile = Profile::Tc;
-        } else if has_kernels(Precision::Grid) {
-            numerics.profile = Profile::Grid;
-        }
+impl Devices {
+    /// The devices of all ranks. This rank computes on `kernels`. Collective.
+    pub fn gather(rank: &Rank, kernels: &dyn Kernels) -> Result<Self, Error> {
+        let capability = Cuda::from_kernels(kernels).map(|gpu| gpu.device().compute_capability());
+        let mine = capability.map_or(0, |(major, minor)| u64::from(major) << 32 | u64::from(minor));
+        let set_anywhere = train::all_reduce_or(rank.world.as_ref(), mine)?;
+        let clear_anywhere = train::all_reduce_or(rank.world.as_ref(), !mine)?;
+        Ok(match (set_anywhere, set_anywhere & clear_anywhere) {
+            (0, _) => Self::Cpus,
+            (_, 0) => Self::GpusOfOneKind,
+            _ => Self::Mixed,
+        })
     }
-    let Some(core) = core.filter(|_| numerics.profile == Profile::Tc) else { return false };
-    if !has_core {
-        numerics.tensor_core = core;
+
+    /// Whether any rank computes on a GPU.
+    pub fn has_gpus(self) -> bool {
+        self != Self::Cpus
     }
-    !(has_profile && has_core)
 }
 
-/// Whether any rank computes on a GPU. This rank computes on `kernels`. Collective.
-pub fn any_rank_has_gpu(rank: &Rank, kernels: &dyn Kernels) -> Result<bool, Error> {
-    Ok(train::all_reduce_or(rank.world.as_ref(), kernels.is_gpu().into())? != 0)
+/// The profile of a new run whose settings name none.
+pub fn default_profile(devices: Devices, head_dim: usize, has_receipts: bool) -> Profile {
+    let is_native = devices == Devices::GpusOfOneKind && BF16_HEAD_DIMS.contains(&head_dim);
+    if is_native && !has_receipts { Profile::Bf16 } else { Profile::Grid }
 }
 
-/// Checks that `kernels` can compute `plan`.
-pub fn check_device(plan: &Plan, kernels: &dyn Kernels) -> Result<(), Error> {
-    let Some(gpu) = Cuda::from_kernels(kernels) else { return Ok(()) };
-    if let Precision::Tc(core) = plan.precision
-        && !gpu.supports(plan.precision)
-    {
-        let core = core.name();
-        let own = supported_tensor_cores(gpu).pop().map_or("unknown", TensorCore::name);
-        let device = gpu.describe();
+/// Gives a new run its [`default_profile`], unless its settings name one. A run that starts from
+/// one in `f32` stays in `f32` where that is possible.
+pub fn choose_profile(config: &mut RunConfig, devices: Devices) {
+    let has_receipts = config.train.receipt_every > 0;
+    let keeps_f32 = config.numerics.profile == Profile::F32 && !devices.has_gpus() && !has_receipts;
+    if !config.given.contains("numerics.profile") && !keeps_f32 {
+        let head_dim = config.model.dims().map_or(0, |dims| dims.head_dim);
+        config.numerics.profile = default_profile(devices, head_dim, has_receipts);
+    }
+}
+
+/// Checks that `devices` can train `plan`. `remedy` says how to train in `grid` instead.
+pub fn check_plan(plan: &Plan, devices: Devices, remedy: &str) -> Result<(), Error> {
+    if plan.train.receipt_every > 0 && plan.precision != Precision::Grid {
+        let name = plan.precision.name();
         let reason = format!(
-            "{device} has {own} tensor cores and cannot reproduce {core}. A CPU can \
-             (device.kind=cpu); a new run, also one started with --from, suits any GPU if \
-             [numerics] is not set"
+            "{name}, but receipts need grid, which every device can check; train without receipts, \
+             or {remedy}"
         );
-        return Err(Error::invalid("numerics.tensor_core", reason));
+        return Err(Error::invalid("numerics.profile", reason));
     }
-    check_head_dim(plan.precision, plan.dims.head_dim)
+    check_devices(plan.precision, plan.dims.head_dim, devices, remedy)
 }
 
-/// Checks that GPUs have attention kernels for this profile, and for heads of this size.
-pub fn check_head_dim(precision: Precision, head_dim: usize) -> Result<(), Error> {
-    let reason = match precision {
-        _ if head_dim > MAX_HEAD => format!(
-            "{head_dim}, but GPUs support at most {MAX_HEAD}; use more heads, or device.kind=cpu"
-        ),
-        Precision::Tc(_) | Precision::Grid if head_dim > MAX_GRID_HEAD => format!(
-            "{head_dim}, but tensor cores support at most {MAX_GRID_HEAD}; use more heads, \
-             device.kind=cpu, or numerics.profile=bf16, which is up to about {REFERENCE_SLOWDOWN} \
-             times slower"
-        ),
-        Precision::Tc(_) if !TC_HEAD_DIMS.contains(&head_dim) => format!(
-            "{head_dim}, but the tc profile supports only 32, 64 and 128 on GPUs; use one of \
-             these, or numerics.profile=grid"
-        ),
-        _ => return Ok(()),
+/// Checks that `devices` have the kernels of `precision` for heads of `head_dim` elements. `remedy`
+/// says how to train in `grid` instead.
+pub fn check_devices(
+    precision: Precision,
+    head_dim: usize,
+    devices: Devices,
+    remedy: &str,
+) -> Result<(), Error> {
+    let obstacle = match (precision, devices) {
+        (Precision::Bf16, Devices::Cpus) => "bf16 needs GPUs, and these ranks have none; use GPUs",
+        (Precision::Bf16, Devices::Mixed) => {
+            "bf16 needs GPUs of one kind, and these ranks have several kinds of device; use one kind"
+        }
+        (Precision::F32, Devices::GpusOfOneKind | Devices::Mixed) => {
+            "f32 is the reference, and runs only on CPUs; set device.kind=cpu"
+        }
+        (_, Devices::Cpus) => return Ok(()),
+        _ => return check_gpu_heads(precision, head_dim),
+    };
+    Err(Error::invalid("numerics.profile", format!("{obstacle}, or {remedy}")))
+}
+
+/// Checks that GPUs have attention kernels for heads of this size in `grid` or `bf16`.
+pub fn check_gpu_heads(precision: Precision, head_dim: usize) -> Result<(), Error> {
+    let reason = if head_dim > MAX_GRID_HEAD {
+        format!(
+            "{head_dim}, but GPUs support at most {MAX_GRID_HEAD}; use more heads, or \
+             device.kind=cpu"
+        )
+    } else if precision == Precision::Bf16 && !BF16_HEAD_DIMS.contains(&head_dim) {
+        format!(
+            "{head_dim}, but the bf16 profile supports only 32, 64 and 128; use one of these, or \
+             numerics.profile=grid"
+        )
+    } else {
+        return Ok(());
     };
     Err(Error::invalid("model.head_dim", reason))
 }
 
-/// Warns if GPUs would train in `precision` without their tensor cores.
-pub fn warn_of_reference_profile(precision: Precision) {
-    if matches!(precision, Precision::F32 | Precision::Bf16) {
-        tracing::warn!(
-            "on GPUs the {} profile runs reference kernels without tensor cores: expect it to be \
-             up to about {REFERENCE_SLOWDOWN} times slower than tc. An existing run or federation \
-             can change to tc or grid only by continuing as a new one, with --from",
-            precision.name()
-        );
+/// The remedy for a run that has no checkpoint yet.
+pub const SET_GRID: &str = "set numerics.profile=grid";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_plain_run_on_gpus_of_one_kind_defaults_to_bf16() {
+        assert_eq!(default_profile(Devices::GpusOfOneKind, 64, false), Profile::Bf16);
+        for (devices, head_dim, has_receipts) in [
+            (Devices::Cpus, 64, false),
+            (Devices::Mixed, 64, false),
+            (Devices::GpusOfOneKind, 96, false),
+            (Devices::GpusOfOneKind, 64, true),
+        ] {
+            assert_eq!(default_profile(devices, head_dim, has_receipts), Profile::Grid);
+        }
+    }
+
+    #[test]
+    fn each_profile_runs_only_on_its_devices() {
+        let runs = |precision| {
+            [Devices::Cpus, Devices::GpusOfOneKind, Devices::Mixed]
+                .map(|devices| check_devices(precision, 64, devices, SET_GRID).is_ok())
+        };
+        assert_eq!(runs(Precision::Grid), [true, true, true]);
+        assert_eq!(runs(Precision::Bf16), [false, true, false]);
+        assert_eq!(runs(Precision::F32), [true, false, false]);
     }
 }

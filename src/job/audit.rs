@@ -20,7 +20,7 @@ use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{Parent, Plan, Receipts, StopReasons, Trainer};
 use neuroshard_train::{audit, parallel};
 
-use super::{Error, Rank, check_device, place_layers, plan_for};
+use super::{Devices, Error, Rank, SET_GRID, check_plan, place_layers, plan_for};
 use crate::config::{RunConfig, read_text};
 
 /// An audit of a run that was trained with receipts, ready to [`replay`](Self::replay).
@@ -96,11 +96,13 @@ impl Audit {
         let (receipts, chosen, mut config) = rank.agree(read())?;
         let mut device = rank.open_device(&config)?;
         let (plan, loader) = rank.agree(open_replay(&config, &receipts))?;
-        match rank.agree(check_device(&plan, device.kernels.as_ref())) {
-            // A CPU can replay every arithmetic.
+        rank.agree(check_plan(&plan, Devices::Cpus, SET_GRID))?;
+        let devices = Devices::gather(rank, device.kernels.as_ref())?;
+        match rank.agree(check_plan(&plan, devices, SET_GRID)) {
+            // CPUs have kernels for larger heads.
             Err(_) if config.device.kind == backend::DeviceKind::Auto => {
                 if rank.is_rank_zero() {
-                    backend::warn_of_unused_gpu(&"it cannot reproduce this run's arithmetic");
+                    backend::warn_of_unused_gpu(&"it has no kernels for this model's heads");
                 }
                 config.device.kind = backend::DeviceKind::Cpu;
                 device = rank.open_device(&config)?;

@@ -6,7 +6,6 @@
 use std::path::Path;
 
 use neuroshard_data::Dataset;
-use neuroshard_kernels::backend::cuda::MAX_GRID_HEAD;
 use neuroshard_train::checkpoint::Manifest;
 use neuroshard_train::model::Dims;
 use neuroshard_train::optim::Schedule;
@@ -42,10 +41,6 @@ impl JobConfig {
         parent.model.vocab = Some(dims.vocab);
         let done = manifest.progress.step;
         let derived = derived_keys(manifest);
-        let is_profile_open = done == 0 && manifest.config.contains(INFERENCE_PROFILE);
-        if is_profile_open && dims.head_dim <= MAX_GRID_HEAD {
-            parent.numerics.profile = train::Profile::Grid;
-        }
         let mut dropped = self.not_inherited(&parent, &derived)?;
         let load = |parent: &RunConfig, dropped: &[&str]| {
             // A planned growth refers to the parent's model and steps.
@@ -157,10 +152,6 @@ pub(super) fn derived_keys(manifest: &Manifest) -> Vec<&'static str> {
 
 /// The start of [`derived_comment`].
 pub(super) const DERIVED: &str = "# Not set explicitly: ";
-/// Marks an import whose profile was not set explicitly. It has `bf16`, which multiplies the
-/// published weights unchanged, but training is faster in the default of new runs.
-pub(super) const INFERENCE_PROFILE: &str =
-    "# Runs that start from step 0 choose their own numerics.profile.";
 /// Settings that are fitted to one training job.
 const DERIVABLE: [&str; 12] = [
     "optim.betas",

@@ -27,8 +27,7 @@ mod start;
 mod train;
 
 pub(crate) use arithmetic::{
-    any_rank_has_gpu, check_device, check_head_dim, choose_gpu_arithmetic, native_tensor_core,
-    warn_of_reference_profile,
+    Devices, SET_GRID, check_devices, check_gpu_heads, check_plan, choose_profile,
 };
 pub use audit::{Audit, AuditOptions, AuditReport, Finding};
 pub(crate) use device::open_device;

@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Dataset;
+use neuroshard_kernels::backend::tuning::device_model;
+use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::checkpoint::Manifest;
 use neuroshard_train::model::Dims;
 use neuroshard_train::train::{Parent, Plan, PrivacyStatement, StartMode};
@@ -13,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::inherit::NOT_FROM_PARENT;
 use super::model::{checkpoints_of, explain, run_of};
-use super::{Error, JobConfig, TOKENIZER_FILE, command_line, plan_for};
+use super::{Error, JobConfig, SET_GRID, TOKENIZER_FILE, command_line, plan_for};
 use crate::config;
 use crate::config::RunConfig;
 
@@ -141,6 +143,40 @@ impl Start {
             ", or start a new run in another directory".to_owned()
         };
         Err(Error::SettingsChanged { dir: self.config.run.dir.clone(), differences, remedy })
+    }
+
+    /// What to do if this run's profile is refused. It is part of the job, so a run with a
+    /// checkpoint changes it by continuing as a new one.
+    pub(super) fn how_to_train_in_grid(&self) -> String {
+        match &self.state {
+            FirstState::Resumed(Some(manifest)) if PrivacyStatement::is_in(manifest) => {
+                "start again in grid, because a private run cannot change its profile".to_owned()
+            }
+            FirstState::Resumed(Some(manifest)) => {
+                let receipts = if self.request.receipts { " --receipts" } else { "" };
+                let command = self.command_to_branch(manifest);
+                format!("continue in grid as a new run:\n  {command}{receipts}")
+            }
+            _ => SET_GRID.to_owned(),
+        }
+    }
+
+    /// Warns if a run in `bf16` resumes on another GPU model, whose tensor cores may round
+    /// differently.
+    pub(super) fn warn_of_other_gpu(&self, plan: &Plan, kernels: &dyn Kernels) {
+        let now = kernels.describe();
+        if plan.precision == Precision::Bf16
+            && matches!(self.state, FirstState::Resumed(Some(_)))
+            && let Some(then) = RunDir::new(&self.config.run.dir).read_device()
+            && device_model(&then.device) != device_model(&now)
+        {
+            tracing::warn!(
+                "this run last trained on {}, and now continues on {}. It learns just as well, but \
+                 in bf16 its last bits may differ from those of a run that stays on one kind of GPU",
+                device_model(&then.device),
+                device_model(&now)
+            );
+        }
     }
 
     /// The command that starts a new run from this one, with the requested settings.

@@ -23,9 +23,8 @@ use super::model::check_tokenizer_of;
 use super::ranks::{PeakMemory, RankDevice};
 use super::start::{FirstState, Start, newest_checkpoint};
 use super::{
-    Audit, AuditOptions, AuditReport, Error, JobConfig, Rank, RankMesh, any_rank_has_gpu,
-    attachments, check_device, check_vocab, choose_gpu_arithmetic, deadline, native_tensor_core,
-    place_layers, warn_of_reference_profile,
+    Audit, AuditOptions, AuditReport, Devices, Error, JobConfig, Rank, RankMesh, attachments,
+    check_plan, check_vocab, choose_profile, deadline, place_layers,
 };
 use crate::config::RunConfig;
 
@@ -46,8 +45,6 @@ pub struct Job {
     pub(crate) device: RankDevice,
     pub(crate) ranks: RankMesh,
     pub(crate) placement: Placement,
-    /// Whether the arithmetic was chosen for the device, because the settings left it open.
-    pub(crate) chose_arithmetic: bool,
     pub(crate) deadline: Option<Instant>,
 }
 
@@ -129,19 +126,20 @@ impl Job {
 
         // Fit the settings that were not given to the device, the ranks and the dataset.
         let mut config = start.config.clone();
-        let is_gpu_cluster = !rank.is_in_pool() && any_rank_has_gpu(rank, kernels)?;
-        let core = native_tensor_core(rank, kernels)?;
-        let chose_arithmetic =
-            is_gpu_cluster && start.is_new() && choose_gpu_arithmetic(&mut config, core);
+        let devices = Devices::gather(rank, kernels)?;
+        let is_gpu_cluster = !rank.is_in_pool() && devices.has_gpus();
+        if start.is_new() && !rank.is_in_pool() {
+            choose_profile(&mut config, devices);
+        }
         let replicas = if rank.is_in_pool() { 1 } else { rank.world.size() };
         let dataset = rank.agree(open_dataset(&start, &mut config, replicas))?;
         rank.agree(fit_privacy(&start, &mut config, &dataset))?;
 
         let planned = if is_gpu_cluster { &config.with_gpu_micro_batch() } else { &config };
         let mut plan = rank.agree(start.plan(planned, &dataset))?;
-        rank.agree(check_device(&plan, kernels))?;
-        if rank.is_rank_zero() && kernels.is_gpu() {
-            warn_of_reference_profile(plan.precision);
+        rank.agree(check_plan(&plan, devices, &start.how_to_train_in_grid()))?;
+        if rank.is_rank_zero() {
+            start.warn_of_other_gpu(&plan, kernels);
         }
         let last_step = plan.train.stop_after;
         if (1..last_step).contains(&config.growth.at_step) {
@@ -169,7 +167,6 @@ impl Job {
             device,
             ranks,
             placement,
-            chose_arithmetic,
             deadline,
         })
     }

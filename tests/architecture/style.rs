@@ -17,8 +17,6 @@ const LONG_KERNELS: &[(&str, &str)] = &[
     ("attention/decode.rs", "single_query"),
     ("attention/forward.rs", "group"),
     ("matmul/gemm.rs", "run_task"),
-    ("tc/attention/backward.rs", "group"),
-    ("tc/attention/forward.rs", "group"),
 ];
 
 struct Function<'a> {

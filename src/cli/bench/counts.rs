@@ -97,7 +97,7 @@ impl CountedRow {
         let peak = &launches.first()?.per_cycle;
         let ideal_cycles = match case.bound {
             Bound::Copy => case.bytes() as f64 / peak.copy_bytes,
-            Bound::Matmul(Precision::Tc(_) | Precision::Grid) => {
+            Bound::Matmul(Precision::Bf16 | Precision::Grid) => {
                 case.flops as f64 / peak.tensor_flops
             }
             Bound::Matmul(_) => case.flops as f64 / peak.fma_flops,

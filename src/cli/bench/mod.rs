@@ -4,7 +4,6 @@ mod counts;
 mod equal;
 mod kernels;
 mod sweep;
-mod tensor_core;
 
 use std::sync::Arc;
 
@@ -12,7 +11,6 @@ use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::bench::Selection;
 use neuroshard_train::model;
-use neuroshard_train::train::{Numerics, Profile};
 
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
@@ -26,24 +24,22 @@ pub enum Command {
     /// conflicts and cache lines instead of times: see docs/how-to/write-a-kernel.md.
     Kernels(kernels::Args),
     /// Check that kernels are bitwise deterministic and match the CPU, on ragged shapes.
+    ///
+    /// The matmuls and attention of bf16 need only be close to those of f32.
     Equal(equal::Args),
-    /// Check random tensor-core matmuls bitwise against the model in docs/reference/arithmetic.md.
-    TensorCore(tensor_core::Args),
 }
 
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Kernels(args) => kernels::run(args, out),
         Command::Equal(args) => equal::run(args, out),
-        Command::TensorCore(args) => tensor_core::run(args, out),
     }
 }
 
 /// The flags that select the device.
 #[derive(Clone, Debug, clap::Args)]
 struct Settings {
-    /// Override a setting, such as device.kind=cuda or numerics.tensor_core=ampere. Can be
-    /// repeated.
+    /// Override a setting, such as device.kind=cuda. Can be repeated.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
 }
@@ -54,11 +50,6 @@ impl Settings {
         config.device = config.device.resolve();
         // These commands are the way to examine a GPU that fails its self-test.
         config.device.self_test.get_or_insert(false);
-        if let Ok(Some(gpu)) = config.device.find_gpu(0)
-            && !config.given.contains("numerics.tensor_core")
-        {
-            config.numerics.tensor_core = backend::cuda::tensor_core_for(gpu.capability);
-        }
         Ok(config)
     }
 }
@@ -77,26 +68,27 @@ struct Common {
     /// Operations, such as rmsnorm,matmul. Default: all.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     op: Vec<String>,
-    /// Numerics profiles: f32, bf16, tc, grid. Row-wise operations are identical in bf16 and f32,
-    /// and, except on the residual stream, in grid and tc.
+    /// Numerics profiles: grid, bf16 (on a GPU), f32 (on a CPU). Default: both of the device. Where
+    /// they have the same kernels, only the first is used.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
-    #[arg(default_values = ["f32", "bf16", "tc", "grid"])]
     dtype: Vec<String>,
 }
 
 impl Common {
-    /// The chosen profiles, with the tensor core of the settings.
+    /// The chosen profiles, which the device of `config` must have.
     fn precisions(&self, config: &RunConfig) -> Result<Vec<Precision>, Failure> {
+        let (device, available) = match config.device.kind {
+            backend::DeviceKind::Cuda => ("a GPU", [Precision::Bf16, Precision::Grid]),
+            _ => ("a CPU", [Precision::F32, Precision::Grid]),
+        };
+        if self.dtype.is_empty() {
+            return Ok(available.into());
+        }
         let precision = |name: &String| {
-            let profiles = [Profile::F32, Profile::Bf16, Profile::Tc, Profile::Grid];
-            let Some(profile) = profiles.into_iter().find(|p| p.name() == name) else {
-                return Err(format!(
-                    "--dtype: no profile is called `{name}`; f32, bf16, tc or grid"
-                )
-                .into());
-            };
-            let tensor_core = config.numerics.tensor_core;
-            Ok(Numerics { profile, tensor_core }.precision())
+            let [own, grid] = available.map(Precision::name);
+            let error =
+                || format!("--dtype: {device} has no profile `{name}`; use {own} or {grid}");
+            available.into_iter().find(|it| it.name() == name).ok_or_else(|| error().into())
         };
         self.dtype.iter().map(precision).collect()
     }

@@ -7,7 +7,6 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_data::Dataset;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, RoundTimes};
-use neuroshard_kernels::ops::Precision;
 use neuroshard_protocol::{Amount, ByzantineFraction, Grant};
 use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::{RankMemory, RankPosition, TrainingJob};
@@ -18,7 +17,7 @@ use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::values::positive;
 use crate::cli::{CommandStatus, Failure};
-use crate::job::check_head_dim;
+use crate::job::check_gpu_heads;
 use crate::job::federation::{
     FaultTolerance, Founder, GenesisConfig, NodeDir, Predecessor, SlowestMember, read_genesis,
 };
@@ -269,13 +268,11 @@ fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
 /// Prints the arithmetic and the devices that it admits, because no amendment can change it.
 fn show_numerics(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     let precision = genesis.numerics.precision();
-    let devices = match (check_head_dim(precision, genesis.model.dims()?.head_dim), precision) {
-        (Err(why), _) => format!("CPUs ONLY ({why})"),
-        (Ok(()), Precision::Grid) => "CPUs and all supported GPUs".to_owned(),
-        (Ok(()), Precision::Tc(_)) => "GPUs of that kind ONLY, and slowly for CPUs".to_owned(),
-        (Ok(()), Precision::F32 | Precision::Bf16) => "CPUs, and slowly for GPUs".to_owned(),
+    let devices = match check_gpu_heads(precision, genesis.model.dims()?.head_dim) {
+        Err(why) => format!("CPUs ONLY ({why})"),
+        Ok(()) => "CPUs and all supported GPUs".to_owned(),
     };
-    out.line(format_args!("numerics    {}: for {devices}", precision.describe()))
+    out.line(format_args!("numerics    {}: for {devices}", precision.name()))
 }
 
 /// Prints the initial weights, the data and the optimizers.

@@ -48,7 +48,6 @@ impl<'a> MemberPrinter<'a> {
                 format!("waiting for the node of {dir}, which is starting or not running")
             }
             MemberEvent::WaitingForFiles(what) => format!("waiting for the node to fetch {what}"),
-            MemberEvent::Arithmetic(name) => format!("numerics  {name}"),
             MemberEvent::SingleBatch(0) => "memory    for only one batch per step".into(),
             MemberEvent::SingleBatch(size) => {
                 format!("memory    for only one batch per step after growth {size}")

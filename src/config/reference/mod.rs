@@ -294,10 +294,10 @@ mod tests {
         }
     }
 
-    /// All keys that decide results in some profile do so in `tc`. The keys of a growth, and those
+    /// All keys that decide results in some profile do so in `bf16`. The keys of a growth, and those
     /// of RoPE scaling, are valid only together.
     const BASE: &[&str] = &[
-        "numerics.profile=tc",
+        "numerics.profile=bf16",
         "optim.schedule=constant",
         "growth.at_step=1",
         "growth.to_layers=12",
@@ -306,7 +306,7 @@ mod tests {
     ];
 
     /// A private run cannot grow.
-    const PRIVATE: &[&str] = &["numerics.profile=tc", "privacy.noise=2"];
+    const PRIVATE: &[&str] = &["numerics.profile=bf16", "privacy.noise=2"];
 
     const LORA: &[&str] = &["model.lora_rank=4"];
 

@@ -24,8 +24,7 @@ use super::dispute_memory::dispute_memory_warning;
 use super::{FederatedJob, FederationError, with_local_data};
 use crate::config::RunConfig;
 use crate::job::{
-    Error, Rank, RankMesh, any_rank_has_gpu, check_head_dim, memory_of_ranks, place_in_memory,
-    warn_of_reference_profile,
+    Devices, Error, Rank, RankMesh, check_gpu_heads, memory_of_ranks, place_in_memory,
 };
 
 /// The jobs that these ranks can compute.
@@ -39,8 +38,6 @@ pub(super) struct JobCatalog<'a> {
     has_gpus: bool,
     /// The memory of each rank, measured before any model was allocated.
     memory: Vec<MemoryBudget>,
-    /// Whether the devices of all ranks can compute the federation's arithmetic.
-    is_supported: bool,
     public: FederatedJob,
     /// The job on this member's own text, if it is private.
     private: Option<FederatedJob>,
@@ -81,9 +78,7 @@ impl<'a> JobCatalog<'a> {
         let ranks = rank.connect_mesh(public.plan(), &device)?;
         let kernels = device.kernels;
         let memory = memory_of_ranks(public.plan(), &ranks.mesh, kernels.as_ref())?;
-        let is_unsupported = !kernels.supports(public.plan().precision);
-        let is_supported = train::all_reduce_or(world, is_unsupported.into())? == 0;
-        let has_gpus = any_rank_has_gpu(rank, kernels.as_ref())?;
+        let has_gpus = Devices::gather(rank, kernels.as_ref())?.has_gpus();
         Ok(Self {
             genesis,
             history: history.clone(),
@@ -92,7 +87,6 @@ impl<'a> JobCatalog<'a> {
             ranks,
             has_gpus,
             memory,
-            is_supported,
             public,
             private: None,
             begun_rounds: None,
@@ -140,13 +134,6 @@ impl<'a> JobCatalog<'a> {
         Ok(SpanEngine::new(setup)?)
     }
 
-    /// Warns if the federation's arithmetic leaves the tensor cores of these ranks unused.
-    pub fn warn_of_unused_tensor_cores(&self) {
-        if self.has_gpus && self.rank.is_rank_zero() {
-            warn_of_reference_profile(self.public.plan().precision);
-        }
-    }
-
     /// Warns if rank 0 has too little memory or disk for a dispute about the model at `size`. Call
     /// it before a trainer is allocated, because a dispute releases that.
     pub fn warn_of_dispute_memory(&self, size: u8) {
@@ -182,13 +169,9 @@ impl<'a> JobCatalog<'a> {
 
     /// Places a job on the ranks, or says why they cannot compute it. The same on all ranks.
     pub fn place(&self, spec: JobSpec) -> Result<(Plan, Placement), Error> {
-        if !self.is_supported {
-            let arithmetic = self.public.plan().precision.describe();
-            return Err(FederationError::Unsupported(arithmetic).into());
-        }
         let mut plan = self.job(spec).plan_at(self.genesis, spec.size)?;
         if self.has_gpus {
-            check_head_dim(plan.precision, plan.dims.head_dim)?;
+            check_gpu_heads(plan.precision, plan.dims.head_dim)?;
         }
         let bytes_per_parameter = self.genesis.outer_bytes_per_parameter()?;
         let outer_state = HostState::OuterState { bytes_per_parameter };

@@ -217,12 +217,6 @@ pub enum FederationError {
          gradients; run an auditor job (`train --node DIR --audits-only`) with more memory or ranks"
     )]
     CannotAccumulate(u16),
-    /// The GPU of some rank cannot compute the federation's arithmetic, which has this name.
-    #[error(
-        "this federation computes in {0}, which a GPU of this job cannot reproduce; use GPUs that \
-         can, or --set device.kind=cpu"
-    )]
-    Unsupported(&'static str),
     /// The chain of an archive is not valid.
     #[error(transparent)]
     Chain(#[from] ChainError),

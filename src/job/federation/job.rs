@@ -226,7 +226,6 @@ mod tests {
         let mut genesis = Genesis::default();
         genesis.federation.max_growths = Some(1);
         genesis.train.batch_sequences = 192;
-        genesis.numerics.profile = Profile::Grid;
         let mut config = federation_settings(&genesis, Path::new("member"));
         config.train.micro_batch_sequences = 1;
         let job = FederatedJob::with_settings(&genesis, &config).unwrap();
@@ -241,9 +240,7 @@ mod tests {
         assert!(on_gpus.train.micro_batch_sequences > job.plan().train.micro_batch_sequences);
         assert_eq!(on_gpus.hash, job.plan().hash);
 
-        config.numerics.profile = Profile::Tc;
+        config.numerics.profile = Profile::Bf16;
         assert!(refusal(&genesis, &config).contains("numerics.profile"));
-        genesis.numerics.profile = Profile::Tc;
-        assert!(refusal(&genesis, &config).contains("train.micro_batch_sequences"));
     }
 }

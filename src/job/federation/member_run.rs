@@ -53,8 +53,6 @@ pub enum MemberEvent<'a> {
     WaitingForFiles(&'a str),
     /// The ranks have opened their devices, and are connected.
     Connected(&'a RankMesh),
-    /// The ranks can compute the federation's arithmetic, which has this name.
-    Arithmetic(&'a str),
     /// After this many growths, the ranks have no memory to accumulate gradients over batches.
     SingleBatch(usize),
     /// A span, a round, an audit or a move in a dispute.
@@ -163,9 +161,7 @@ impl MemberRun {
         let spec = JobSpec { size: catalog.smallest_size(), is_private };
         // Ranks that cannot compute the federation's job end here, before they claim any work.
         let max_batches = rank.agree(self.max_batches(&catalog, spec, report))?;
-        catalog.warn_of_unused_tensor_cores();
         catalog.warn_of_dispute_memory(catalog.largest_size(spec));
-        report(MemberEvent::Arithmetic(genesis.numerics.precision().describe()));
         let byzantine = |attack| Byzantine::new(attack, genesis, peer, self.dir.join(BLOBS));
         let byzantine = self.attack.map(byzantine);
         let timeouts = Timeouts::new(deadline(config.train.wall_clock_s, self.started));

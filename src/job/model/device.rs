@@ -6,7 +6,7 @@ use neuroshard_kernels::backend::{self, DeviceKind, Unavailable};
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::model::{ActivationSizes, Dims, Params};
 
-use crate::job::arithmetic::check_head_dim;
+use crate::job::arithmetic::check_gpu_heads;
 use crate::job::device::{open_device, verify_device};
 
 /// What a model asks of a device.
@@ -38,25 +38,18 @@ impl DeviceNeeds<'_> {
     fn open_gpu(&self, config: &backend::Config) -> Result<Option<Arc<dyn Kernels>>, Unavailable> {
         let Some(found) = config.find_gpu(0)? else { return Ok(None) };
         let gpu = backend::select(&config.with_gpu(Some(&found)))?;
-        let profile = self.precision.describe();
         let free_bytes = super::free_bytes(gpu.as_ref());
-        let unsupported = format!("cannot reproduce the model's profile, {profile}");
-        let obstacle = if !gpu.supports(self.precision) {
-            unsupported
-        } else if check_head_dim(self.precision, self.dims.head_dim).is_err() {
-            format!("has no kernels for heads of {} in {profile}", self.dims.head_dim)
+        let obstacle = if self.precision == Precision::F32 {
+            "cannot compute the model's profile, f32".to_owned()
+        } else if check_gpu_heads(self.precision, self.dims.head_dim).is_err() {
+            format!("has no kernels for heads of {}", self.dims.head_dim)
         } else if config.kind == DeviceKind::Auto && u128::from(free_bytes) < self.bytes() {
             // Whoever insists may need less: short prompts, or only some layers in a pool.
             let needed = self.bytes().div_ceil(1 << 20);
             let free = free_bytes >> 20;
             format!("has {free} MiB free, and the model needs {needed} MiB; --device cuda tries it")
         } else {
-            // The self-test may rule out the tc profile.
-            let verified = verify_device(gpu.clone(), config)?;
-            if verified.supports(self.precision) {
-                return Ok(Some(verified));
-            }
-            unsupported
+            return verify_device(gpu, config).map(Some);
         };
         Err(Unavailable { key: "device.kind", reason: format!("{} {obstacle}", gpu.describe()) })
     }

@@ -13,7 +13,7 @@ use neuroshard_train::{export, model};
 
 use super::initial_state::{write_base, write_step_zero};
 use crate::config::RunConfig;
-use crate::job::inherit::{INFERENCE_PROFILE, derived_comment};
+use crate::job::inherit::derived_comment;
 use crate::job::lora::warn_of_new_tokens;
 use crate::job::{BEGAN_FROM, Error, TOKENIZER_FILE, check_vocab, plan_for};
 
@@ -113,7 +113,7 @@ impl Import<'_> {
             Some(_) => read_factor(&plan, adapter.as_ref(), name, values),
             None => read_model(name, values),
         };
-        let toml = config_comments(&config) + &config.to_toml().map_err(Error::from)?;
+        let toml = derived_comment(&config, &[]) + &config.to_toml().map_err(Error::from)?;
         let state_hash = write_step_zero(&read, staging.dir(), &toml, &plan, attachments)?;
         let text = format!("{BEGAN_FROM}the import of {:?}.\n{toml}", self.source);
         let written = staging.write("config.toml", text.as_bytes());
@@ -173,9 +173,9 @@ impl Import<'_> {
         let config = RunConfig::load_for_trained(self.config, self.overrides);
         let mut config = config.map_err(Error::from)?;
         config.run.dir = self.out.to_owned();
-        // Stay within the trained context length, rounded down to an even number.
-        if !config.given.contains("train.seq_len") && positions >= 2 {
-            config.train.seq_len = config.train.seq_len.min(positions - positions % 2);
+        // Stay within the trained context length.
+        if !config.given.contains("train.seq_len") && positions >= 1 {
+            config.train.seq_len = config.train.seq_len.min(positions);
         }
         let model::Config { recompute, lora_rank, lora_alpha, .. } = config.model;
         config.model = model::Config { recompute, ..model::Config::of_dims(dims) };
@@ -235,15 +235,6 @@ impl Import<'_> {
         }
         Ok(kept)
     }
-}
-
-/// The comments that tell later runs which settings of `config` were not set explicitly.
-fn config_comments(config: &RunConfig) -> String {
-    let derived = derived_comment(config, &[]);
-    if config.given.contains("numerics.profile") {
-        return derived;
-    }
-    format!("{derived}{INFERENCE_PROFILE}\n")
 }
 
 /// Checks that the model has an embedding for every token of ordinary text. Returns a description.

@@ -37,7 +37,7 @@ use neuroshard_train::export::{
     CONFIG_FILE, GENERATION_CONFIG, KeptFile, TOKENIZER_FILE, end_tokens,
 };
 use neuroshard_train::model::{Dims, NeuroLlm, PackedModel, Params, to_compute_dtype};
-use neuroshard_train::train::{BaseModel, context_length, expected_weights, saved_dims};
+use neuroshard_train::train::{BaseModel, Profile, context_length, expected_weights, saved_dims};
 use neuroshard_train::{checkpoint, collective};
 pub use score::Score;
 pub(crate) use score::check_tokenizer_of;
@@ -112,6 +112,10 @@ impl Model {
         if let Some(run) = run_of(checkpoint.path()) {
             config.find_inputs(run);
         }
+        // Only GPUs compute bf16, and each kind differently. Its weights suit grid as they are.
+        if config.numerics.profile == Profile::Bf16 {
+            config.numerics.profile = Profile::Grid;
+        }
         let dims = saved_dims(&checkpoint)?;
         checkpoint.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims))?;
         let base =
@@ -139,9 +143,10 @@ impl Model {
         &self.dims
     }
 
-    /// The name of the run's numerics profile, such as `bf16`. It determines the results.
+    /// The numerics profile that it computes in: `f32` if its run has that, else `grid`. It
+    /// determines the results.
     pub fn profile(&self) -> &'static str {
-        self.config.numerics.precision().describe()
+        self.config.numerics.precision().name()
     }
 
     /// A description of the device. It does not affect the results.
@@ -251,13 +256,17 @@ impl Model {
     /// The cached weights, loaded again if `positions` tokens do not fit.
     fn dense(&mut self, positions: usize) -> Result<&NeuroLlm, ModelError> {
         let cached = self.dense.take().filter(|model| model.positions() >= positions);
-        let load = || self.load(positions.next_multiple_of(POSITION_BLOCK));
+        let load = || self.load(self.precision(), positions.next_multiple_of(POSITION_BLOCK));
         let model = cached.map_or_else(load, Ok)?;
         Ok(self.dense.insert(model))
     }
 
-    fn load_packed(&self, positions: usize) -> Result<PackedModel, ModelError> {
-        Ok(PackedModel::new(self.kernels.as_ref(), self.load(positions)?)?)
+    fn load_packed(
+        &self,
+        precision: Precision,
+        positions: usize,
+    ) -> Result<PackedModel, ModelError> {
+        Ok(PackedModel::new(self.kernels.as_ref(), self.load(precision, positions)?)?)
     }
 
     pub(crate) fn weights(&self) -> SavedWeights<'_> {
@@ -270,12 +279,12 @@ impl Model {
     }
 
     /// Reads and verifies the weights, for sequences of at most `positions` tokens.
-    fn load(&self, positions: usize) -> Result<NeuroLlm, ModelError> {
+    fn load(&self, precision: Precision, positions: usize) -> Result<NeuroLlm, ModelError> {
         let kernels = self.kernels.as_ref();
-        let precision = self.config.numerics.precision();
+        let weights = SavedWeights { precision, ..self.weights() };
         // Each weight is rounded before the next is read, so that `7b` loads on a GPU with 24 GB.
         let params = Params::shapes(&self.dims).try_map(|name, shape| {
-            let weight = self.weights().read(name, &shape)?;
+            let weight = weights.read(name, &shape)?;
             Ok::<_, ModelError>(to_compute_dtype(kernels, precision, name, weight)?)
         })?;
         Ok(NeuroLlm::new(kernels, self.dims, precision, params, positions)?)
@@ -294,7 +303,7 @@ pub(crate) struct SavedWeights<'a> {
     pub saved: &'a SavedCheckpoint,
     pub base: Option<&'a BaseModel>,
     pub kernels: &'a dyn Kernels,
-    /// The profile of its run.
+    /// The profile that will compute with them.
     pub precision: Precision,
 }
 

@@ -9,9 +9,13 @@ use neuroshard_kernels::tensor::{DType, Tensor, View};
 use neuroshard_train::bench::{Case, CaseTensor, Fill, Selection, Traffic};
 use neuroshard_train::model;
 
-/// The cases of `op`, in every profile.
-pub fn cases(op: &str, tc: Precision) -> Vec<Case> {
-    let all = [Precision::F32, Precision::Bf16, tc, Precision::Grid];
+/// The cases of `op`, in every profile for which GPUs have kernels.
+pub fn cases(op: &str) -> Vec<Case> {
+    // Gradients and master weights are f32 in every profile.
+    let all: &[Precision] = match op {
+        "adamw" | "blas" | "elementwise" => &[Precision::F32, Precision::Bf16],
+        _ => &[Precision::Bf16, Precision::Grid],
+    };
     let select = |precisions: &[Precision], shapes: &[&[usize]]| {
         let ops = vec![op.to_owned()];
         let shapes = shapes.iter().map(|it| it.to_vec()).collect();
@@ -22,14 +26,14 @@ pub fn cases(op: &str, tc: Precision) -> Vec<Case> {
     };
     let more = match op {
         // Without shapes, these take all tensors of the model in one launch.
-        "adamw" | "norm" => select(&all, &[]),
+        "adamw" | "norm" => select(all, &[]),
         "elementwise" => vec![
             add_case("add_unaligned", Precision::F32, add_unaligned),
-            add_case("add_unaligned", tc, add_unaligned),
+            add_case("add_unaligned", Precision::Bf16, add_unaligned),
             add_case("add_between_ranks", Precision::F32, add_between_ranks),
         ],
         "blas" => Vec::new(),
-        _ => select(&[tc], TC_SHAPES),
+        _ => select(&[Precision::Bf16], BF16_SHAPES),
     };
     let on_grid = match op {
         "matmul" | "attention" => select(&[Precision::Grid], GRID_SHAPES),
@@ -38,7 +42,12 @@ pub fn cases(op: &str, tc: Precision) -> Vec<Case> {
         _ => Vec::new(),
     };
     let special = match op {
-        "attention" => super::decoding::cases(tc),
+        "attention" => super::decoding::cases(),
+        // LoRA's merge.
+        "matmul" => {
+            let in_f32 = select(&[Precision::F32], SHAPES).into_iter();
+            in_f32.filter(|case| case.pass == "backward_weight").collect()
+        }
         "rmsnorm" => vec![rmsnorm_by_sequence()],
         "norm" => vec![host_result_case("norm", "sums", LEN, block_sums)],
         "digest" => vec![host_result_case("digest", "values", digest::SUBTREE_BYTES / 4, subtree)],
@@ -48,7 +57,7 @@ pub fn cases(op: &str, tc: Precision) -> Vec<Case> {
         ],
         _ => Vec::new(),
     };
-    select(&all, SHAPES).into_iter().chain(more).chain(on_grid).chain(special).collect()
+    select(all, SHAPES).into_iter().chain(more).chain(on_grid).chain(special).collect()
 }
 
 /// A tensor of numbers between -1 and 1.
@@ -153,9 +162,9 @@ const LEN: usize = 4097;
 /// Shapes for every profile, in the format of `bench kernels --shape`. Rows are aligned and
 /// unaligned, and no size is a multiple of a tile.
 const SHAPES: &[&[usize]] = &[&[4097], &[7, 40], &[9, 1027], &[67, 51, 69], &[1, 70, 2, 1, 32]];
-/// More shapes for `tc`: rows too long for shared memory, and sums long enough to reuse the
+/// More shapes for `bf16`: rows too long for shared memory, and sums long enough to reuse the
 /// pipeline stages of the warpgroup kernels.
-const TC_SHAPES: &[&[usize]] = &[
+const BF16_SHAPES: &[&[usize]] = &[
     &[2, 51_208],
     &[2, 12_803],
     &[264, 328, 72],

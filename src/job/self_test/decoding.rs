@@ -7,17 +7,18 @@ use neuroshard_train::bench::Case;
 use super::cases::numbers;
 
 /// Every decoding kernel, with one new token or several.
-pub fn cases(tc: Precision) -> Vec<Case> {
+pub fn cases() -> Vec<Case> {
     let all = [
-        (Precision::F32, 1, 32),
         (Precision::Bf16, 3, 32),
-        (tc, 3, 32),
-        (tc, 1, 64),
-        (tc, 3, 128),
+        (Precision::Bf16, 1, 64),
+        (Precision::Bf16, 3, 128),
         (Precision::Grid, 3, 48),
         (Precision::Grid, 1, 128),
     ];
-    all.into_iter().map(|(precision, tokens, head_dim)| case(precision, tokens, head_dim)).collect()
+    let with_reference = |(precision, tokens, head_dim)| {
+        case(precision, tokens, head_dim).with_reference(|| case(Precision::F32, tokens, head_dim))
+    };
+    all.into_iter().map(with_reference).collect()
 }
 
 /// Appends `tokens` to a cache, and attends to it.

@@ -1,11 +1,11 @@
-//! Compares a GPU's kernels with the CPU's, bit for bit, before the first use of a GPU model.
+//! Compares a GPU's kernels with the CPU's, before the first use of a GPU model.
 //!
 //! An operation that differs or cannot be launched is tried again with its simplest kernels. A pass
 //! is cached per GPU model, driver, build and launch parameters, unless it met an error, which may
 //! be transient. A failure is not.
 //!
-//! Only the `tc` profile depends on how tensor cores round. So a GPU that differs in nothing else
-//! passes without that profile, and can still take part in a federation.
+//! The matmuls and attention of `bf16` depend on how the tensor cores round. They must be close to
+//! the CPU's in f32, and the GPU's simplest kernels must repeat their bits.
 
 mod cases;
 mod decoding;
@@ -17,9 +17,9 @@ use neuroshard_base::crypto::{Domain, Hasher};
 use neuroshard_base::files;
 use neuroshard_kernels::backend::cuda::{Cuda, driver, embedded};
 use neuroshard_kernels::backend::{self, Unavailable};
-use neuroshard_kernels::ops::{Kernels, OpError, Precision};
+use neuroshard_kernels::ops::{Kernels, OpError};
 use neuroshard_train::bench::equal::{BitComparison, check};
-use neuroshard_train::bench::{ExactSums, OPERATIONS, tensor_core};
+use neuroshard_train::bench::{ExactSums, OPERATIONS};
 
 /// Names the file to which the stand-in driver appends the counted work of each launch. Its tensor
 /// cores then compute nothing.
@@ -34,29 +34,21 @@ pub fn verified_kernels(gpu: &Cuda, threads: usize) -> Result<Cuda, Unavailable>
         return Err(Unavailable { key: "device.kind", reason });
     }
     let cached = cache_path(gpu).and_then(|path| fs::read_to_string(path).ok());
-    let is_known = |line: &str| line == WITHOUT_TC || OPERATIONS.iter().any(|(op, ..)| *op == line);
+    let is_known = |line: &str| OPERATIONS.iter().any(|(op, ..)| *op == line);
     let passed = cached.as_deref().and_then(|text| text.strip_suffix(PASSED));
-    let restrictions: Vec<_> = match passed.filter(|lines| lines.lines().all(is_known)) {
+    let fallbacks: Vec<_> = match passed.filter(|lines| lines.lines().all(is_known)) {
         Some(lines) => lines.lines().map(str::to_owned).collect(),
-        None => SelfTest::run(gpu, threads)?.into_restrictions()?,
+        None => SelfTest::run(gpu, threads)?.into_fallbacks()?,
     };
     let mut launches = gpu.launches();
-    for op in restrictions.iter().filter(|line| *line != WITHOUT_TC) {
+    for op in &fallbacks {
         tracing::warn!(
             "the fastest {op} kernels fail the self-test on this GPU, so simpler ones are used; \
              please send us the output of `neuroshard doctor --gpu`"
         );
         launches = launches.with_simplest_kernels(op);
     }
-    let gpu = gpu.with_launches(launches);
-    if restrictions.iter().any(|line| line == WITHOUT_TC) {
-        tracing::warn!(
-            "this GPU passes the self-test in every profile but tc, which it will not use; please \
-             send us the output of `neuroshard doctor --gpu`"
-        );
-        return Ok(gpu.without_tc());
-    }
-    Ok(gpu)
+    Ok(gpu.with_launches(launches))
 }
 
 /// The result of a self-test. It displays as a report.
@@ -85,7 +77,6 @@ struct OperationResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Verdict {
     Matches,
-    MatchesWithoutTc,
     Failed,
 }
 
@@ -136,20 +127,15 @@ impl SelfTest {
         self.operations.iter().filter(has_failed).map(|it| it.op).collect()
     }
 
-    fn has_tc(&self) -> bool {
-        self.operations.iter().all(|it| it.verdict == Verdict::Matches)
+    /// The operations that need their simplest kernels.
+    fn fallbacks(&self) -> impl Iterator<Item = &'static str> {
+        self.operations.iter().filter(|it| it.has_fallback).map(|it| it.op)
     }
 
-    /// The operations that need their simplest kernels, and [`WITHOUT_TC`] if that applies.
-    fn restrictions(&self) -> impl Iterator<Item = &'static str> {
-        let fallbacks = self.operations.iter().filter(|it| it.has_fallback).map(|it| it.op);
-        fallbacks.chain((!self.has_tc()).then_some(WITHOUT_TC))
-    }
-
-    /// [`Self::restrictions`], or an error if the test has failed.
-    fn into_restrictions(self) -> Result<Vec<String>, Unavailable> {
+    /// [`Self::fallbacks`], or an error if the test has failed.
+    fn into_fallbacks(self) -> Result<Vec<String>, Unavailable> {
         if self.has_passed() {
-            return Ok(self.restrictions().map(str::to_owned).collect());
+            return Ok(self.fallbacks().map(str::to_owned).collect());
         }
         let saved = self.cache.as_ref().filter(|path| path.exists());
         let saved = saved.map_or_else(String::new, |path| format!(", saved in {}", path.display()));
@@ -162,12 +148,12 @@ impl SelfTest {
         Err(Unavailable { key: "device.self_test", reason })
     }
 
-    /// Writes the restrictions of a pass, or the report of a failure. Without a cache, the test
+    /// Writes the fallbacks of a pass, or the report of a failure. Without a cache, the test
     /// only runs more often.
     fn save(&self) {
         let has_error = self.operations.iter().any(|it| it.error.is_some());
         let Some(path) = self.cache.as_ref().filter(|_| !has_error) else { return };
-        let lines = self.restrictions().map(|op| format!("{op}\n"));
+        let lines = self.fallbacks().map(|op| format!("{op}\n"));
         let text =
             if self.has_passed() { lines.collect::<String>() + PASSED } else { self.to_string() };
         if let Some(dir) = path.parent() {
@@ -186,8 +172,7 @@ impl fmt::Display for SelfTest {
                 _ if *has_fallback => "FALLBACK: only the simplest kernels match the CPU",
                 _ => "matches the CPU",
             };
-            let except = if *verdict == Verdict::MatchesWithoutTc { ", EXCEPT in tc" } else { "" };
-            writeln!(f, "{op:<14} {summary}{except}")?;
+            writeln!(f, "{op:<14} {summary}")?;
             for (line, _) in findings {
                 writeln!(f, "  {line}")?;
             }
@@ -195,37 +180,25 @@ impl fmt::Display for SelfTest {
                 writeln!(f, "  could not run: {error}")?;
             }
         }
-        let conclusion = match (self.has_passed(), self.has_tc()) {
-            (true, true) => "can train",
-            (true, false) => "can train in the grid profile, but not in tc",
-            (false, _) => "cannot train",
-        };
+        let conclusion = if self.has_passed() { "can train" } else { "cannot train" };
         writeln!(f, "\nthis GPU {conclusion}")
     }
 }
 
 /// Describes each case of `op` in which `gpu` differs from `cpu`, and the check of exact sums.
 fn compare(op: &str, gpu: &Cuda, cpu: &dyn Kernels) -> Result<Vec<Finding>, OpError> {
-    let core = gpu.tensor_core();
-    let tc = Precision::Tc(core);
+    let simplest = gpu.with_launches(gpu.launches().with_simplest_kernels(op));
     let mut found = Vec::new();
-    for case in cases::cases(op, tc) {
-        if !matches!(check(gpu, Some(cpu), &case, 1)?, BitComparison::Equal(_)) {
-            // `grid` shares the other operations' kernels with `tc`.
-            let is_only_tc = case.precision == tc && matches!(op, "matmul" | "attention");
-            let verdict = if is_only_tc { Verdict::MatchesWithoutTc } else { Verdict::Failed };
-            found.push((format!("{case:?}: differs"), verdict));
+    for case in cases::cases(op) {
+        let result = check(gpu, Some(cpu), &case, 1)?;
+        if !matches!(result, BitComparison::Equal(_)) {
+            found.push((format!("{case:?}: differs"), Verdict::Failed));
+        } else if !case.is_exact() && check(&simplest, None, &case, 1)? != result {
+            found.push((format!("{case:?}: does not repeat"), Verdict::Failed));
         }
     }
     if op == "matmul" {
-        let classes =
-            tensor_core::compare((gpu, core), (cpu, core), TENSOR_CORE_OUTPUTS, &mut |_| true)?;
-        found.extend(classes.into_iter().filter_map(|it| {
-            let line =
-                format!("{} sums of {:?} inputs differ: {}", it.different, it.class, it.first?);
-            Some((line, Verdict::MatchesWithoutTc))
-        }));
-        let sums = ExactSums::measure(gpu, core)?;
+        let sums = ExactSums::measure(gpu)?;
         found.push((
             sums.to_string(),
             if sums.has_passed() { Verdict::Matches } else { Verdict::Failed },
@@ -273,9 +246,5 @@ fn cache_path(gpu: &Cuda) -> Option<PathBuf> {
     Some(dir.join(format!("neuroshard/gpu-self-test-{}.txt", hasher.finish())))
 }
 
-/// Enough for every class of inputs in every layout.
-const TENSOR_CORE_OUTPUTS: u64 = 32_000;
 /// The last line of a cached pass, so that a partial file is not taken for one.
 const PASSED: &str = "passed\n";
-/// A line of a cached pass.
-const WITHOUT_TC: &str = "without tc";

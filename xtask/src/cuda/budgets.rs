@@ -59,7 +59,8 @@ fn count(program: &Path, gpu: &str, op: &str, shapes: &str) -> Result<String> {
     let dir = TempDir::new()?;
     let rows = dir.path().join("rows.jsonl");
     // The other operations have the same kernels in both profiles.
-    let profiles = if matches!(op, "matmul" | "attention" | "rmsnorm") { "tc,grid" } else { "tc" };
+    let profiles =
+        if matches!(op, "matmul" | "attention" | "rmsnorm") { "bf16,grid" } else { "bf16" };
     cmd!(program, "bench", "kernels", "--json", &rows)
         .args(["--dtype", profiles, "--op", op, "--shape", shapes])
         .env_remove("CUDA_VISIBLE_DEVICES")

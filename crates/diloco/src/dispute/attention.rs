@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::attention::{self, Extents};
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_train::train::Plan;
@@ -75,7 +76,7 @@ impl<'a> Subproblem<'a> {
                 lse: own_lse.view_mut(),
                 qkv: qkv.view().rows(rows.clone()),
                 extents: e.single(rows.len()),
-                precision: self.plan.precision,
+                precision: Precision::Grid,
             };
             attention::forward(&*io.kernels(), args)?;
             let [whole, part] = self.lse_windows(&rows);
@@ -105,7 +106,7 @@ impl<'a> Subproblem<'a> {
                 lse: own_lse.view().reshape(&[1, e.heads, rows.len()]),
                 qkv: qkv.view().rows(rows.clone()),
                 extents: e.single(rows.len()),
-                precision: self.plan.precision,
+                precision: Precision::Grid,
             };
             attention::backward(&*io.kernels(), args)?;
         }

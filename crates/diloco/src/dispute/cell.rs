@@ -279,19 +279,13 @@ impl<'a> Cell<'a> {
         })
     }
 
-    /// `(1, N)`: the inputs or targets, as `pick` selects, of a micro-batch.
+    /// `(1, T)`: the inputs or targets, as `pick` selects, of a micro-batch, which is one sequence.
     pub fn tokens(&mut self, place: LoaderPlace, pick: fn(Batch) -> Vec<u32>) -> Value {
         let seq_len = self.program.plan.train.seq_len;
-        let sequences = self.program.plan.train.micro_batch_sequences;
-        let format = Format::matrix(DType::U32, 1, sequences * seq_len);
+        let format = Format::matrix(DType::U32, 1, seq_len);
         self.add("the tokens of its batch", format, move |io, window| {
-            let mut tokens = Vec::new();
-            let first = window.columns.start / seq_len;
-            for index in first..window.columns.end.div_ceil(seq_len) {
-                tokens.extend(pick(io.sequence(place.step, place.first + index)?));
-            }
-            let wanted = &tokens[shifted_down(&window.columns, first * seq_len)];
-            Ok(Tensor::from_slice(wanted, &window.shape()))
+            let tokens = pick(io.sequence(place.step, place.first)?);
+            Ok(Tensor::from_slice(&tokens[window.columns.clone()], &window.shape()))
         })
     }
 }

@@ -1,6 +1,7 @@
 //! The operations that run a kernel. For a window, each runs the same kernel on the smallest
 //! problem that contains it: by the arithmetic contract, an output does not depend on the others.
 
+use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::matmul::AccumulatorInit;
 use neuroshard_kernels::ops::{
     cross_entropy, cut, elementwise, embedding, matmul, norm, rmsnorm, rope, swiglu,
@@ -74,7 +75,7 @@ impl Cell<'_> {
 
     /// `inp · weightᵀ`.
     pub(super) fn matmul(&mut self, name: &str, inp: Value, weight: Value) -> Value {
-        let precision = self.program.plan.precision;
+        let precision = Precision::Grid;
         let dtype = inp.format.dtype;
         let format = Format::matrix(dtype, inp.format.rows, weight.format.rows);
         self.add(format!("the {name} matmul"), format, move |io, window| {
@@ -95,7 +96,7 @@ impl Cell<'_> {
         dout: Value,
         weight: Value,
     ) -> Value {
-        let precision = self.program.plan.precision;
+        let precision = Precision::Grid;
         let dtype = dout.format.dtype;
         let format = Format::matrix(dtype, dout.format.rows, weight.format.columns);
         self.add(format!("the input gradient of the {name} matmul"), format, move |io, window| {
@@ -117,7 +118,7 @@ impl Cell<'_> {
         inp: Value,
         existing: Option<Value>,
     ) -> Value {
-        let precision = self.program.plan.precision;
+        let precision = Precision::Grid;
         let format = Format::matrix(DType::F32, dout.format.columns, inp.format.columns);
         let start = existing.map_or(AccumulatorInit::Zero, |_| AccumulatorInit::Existing);
         self.add(format!("the weight gradient of the {name} matmul"), format, move |io, window| {
@@ -134,7 +135,7 @@ impl Cell<'_> {
 
     pub(super) fn rmsnorm(&mut self, name: &str, inp: Value, weight: Value) -> Norm {
         let eps = self.program.plan.dims.norm_eps;
-        let dtype = self.program.plan.precision.activation_dtype();
+        let dtype = DType::Bf16;
         let Format { rows, columns, .. } = inp.format;
         let forward = move |io: &mut dyn Operands, rows: &std::ops::Range<usize>| {
             let inp = inp.rows(io, rows)?;

@@ -1,6 +1,7 @@
 //! The operations of LoRA, as in `model/lora/`. Frozen weights are public inputs, like tokens, and
 //! not part of the state.
 
+use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::blas;
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_train::model::{LORA_FACTORS, adapted_matrices, add_low_rank, frozen_dtype};
@@ -23,7 +24,7 @@ impl Cell<'_> {
                 let rows = Tensor::from_slice(&io.frozen_weights(name, elements)?, &held.shape());
                 Ok(if held == *window { rows } else { crop(&rows, &held, window) })
             });
-        self.cast(copy, frozen_dtype(program.plan.precision, name))
+        self.cast(copy, frozen_dtype(Precision::Grid, name))
     }
 
     /// The weight `name` of block `layer`: `frozen`, plus its adapter if it has one.
@@ -48,7 +49,7 @@ impl Cell<'_> {
                     io.run([&a, &b], [sum], |k, [a, b], [sum]| add_low_rank(k, sum, a, b))?;
                 Ok(sum)
             });
-            parts.push(self.cast(merged, self.program.plan.precision.activation_dtype()));
+            parts.push(self.cast(merged, DType::Bf16));
         }
         self.concatenate(parts, Axis::Rows)
     }

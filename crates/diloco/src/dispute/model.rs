@@ -3,11 +3,12 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_data::{Batch, token_id};
+use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::cross_entropy::IGNORE_INDEX;
 use neuroshard_kernels::ops::rope::Direction;
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_train::model::{
-    BackwardOp, HeadParams, Op, OpGradient, OpKind, OpList, TC_LOGIT_ROWS, ValueId, WeightId,
+    BF16_LOGIT_ROWS, BackwardOp, HeadParams, Op, OpGradient, OpKind, OpList, ValueId, WeightId,
     compute_dtype,
 };
 
@@ -98,7 +99,7 @@ impl MicroBatchCell<'_> {
         let table = self.weight(0).value;
         let tokens = self.tokens(input_ids);
         let rows = self.cell.embedding("the embedding lookup", table, tokens);
-        let stream = self.cell.cast(rows, self.cell.program.plan.precision.stream_dtype());
+        let stream = self.cell.cast(rows, DType::F32);
         self.cell.store(Slot::Stream(0), stream);
     }
 
@@ -323,8 +324,8 @@ impl MicroBatchCell<'_> {
         let mut losses = Vec::new();
         let mut dinp = Vec::new();
         let cell = &mut self.cell;
-        for first in (0..inp.format.rows).step_by(TC_LOGIT_ROWS) {
-            let rows = first..inp.format.rows.min(first + TC_LOGIT_ROWS);
+        for first in (0..inp.format.rows).step_by(BF16_LOGIT_ROWS) {
+            let rows = first..inp.format.rows.min(first + BF16_LOGIT_ROWS);
             let inp = cell.slice(inp, Window::new(rows.clone(), 0..inp.format.columns));
             let targets = cell.slice(targets, Window::new(0..1, rows));
             let logits = cell.matmul(weight.name, inp, table);
@@ -401,8 +402,7 @@ impl MicroBatchCell<'_> {
     fn place(&self) -> LoaderPlace {
         let program = self.cell.program;
         let MicroBatchIndex { shard, micro, .. } = self.index;
-        let number = shard * program.micro_batches_per_shard() + micro;
-        let first = number * program.plan.train.micro_batch_sequences;
+        let first = shard * program.micro_batches_per_shard() + micro;
         LoaderPlace {
             step: self.index.loader_step,
             first,
@@ -421,7 +421,7 @@ impl MicroBatchCell<'_> {
                 adapter: None,
             };
         }
-        let dtype = compute_dtype(program.plan.precision, &program.tensors[tensor].0);
+        let dtype = compute_dtype(Precision::Grid, &program.tensors[tensor].0);
         let value = self.cell.cast(self.cell.load(Slot::Weight(tensor)), dtype);
         Weight { value, gradient: Some(tensor), adapter: None }
     }

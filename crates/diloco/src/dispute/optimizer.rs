@@ -255,7 +255,7 @@ impl<'a> Cell<'a> {
         let lr_factor = plan.optim.query_key_lr_factor.filter(|_| matrix.is_query_or_key);
         let x = self.slice(direction, Window::new(matrix.rows.clone(), 0..matrix.columns));
         let sums = self.block_sums(x);
-        let mut x = self.cast(x, plan.precision.activation_dtype());
+        let mut x = self.cast(x, DType::Bf16);
         // A placeholder: the first operation sets it.
         let mut square = x;
         for op in plan.optim.newton_schulz().ops(matrix.shape(), lr_factor.unwrap_or(1.0)) {

@@ -117,11 +117,9 @@ impl TraceProgram {
         let first = rounds.first().filter(|_| is_span(span, &rounds));
         let first = first.ok_or(Error::Invalid("its rounds are not a span"))?;
         let mut plan = genesis.member_plan(first.plan.size)?;
-        if plan.precision == Precision::Grid {
-            // Its weight gradients add one sequence at a time, whatever the trainer's micro-batch.
-            plan.train.micro_batch_sequences = 1;
-            plan.grad_accum_steps = plan.train.batch_sequences;
-        }
+        // In `grid`, weight gradients add one sequence at a time, whatever the trainer's micro-batch.
+        plan.train.micro_batch_sequences = 1;
+        plan.grad_accum_steps = plan.train.batch_sequences;
         let steps = || rounds.iter().map(|round| round.plan.steps as usize);
         let mut first_stages = vec![1];
         steps()
@@ -143,7 +141,7 @@ impl TraceProgram {
         });
         let trainable = plan.dims.trainable_shapes().into_iter();
         let tensors = trainable.map(|(name, shape)| (name, weight_format(&shape))).collect();
-        let model = ModelProgram::new(&plan.dims, plan.precision);
+        let model = ModelProgram::new(&plan.dims, Precision::Grid);
         Ok(Self { model, plan, span, tensors, model_tensors, weights, max_losses })
     }
 
@@ -364,8 +362,7 @@ impl TraceProgram {
                 self.tensors.get(tensor).unwrap_or(&self.tensors[0]).1
             }
             Slot::Stream(_) | Slot::StreamGradient => {
-                let rows = self.plan.train.micro_batch_sequences * self.plan.train.seq_len;
-                Format::matrix(self.plan.precision.stream_dtype(), rows, self.plan.dims.width)
+                Format::matrix(DType::F32, self.plan.train.seq_len, self.plan.dims.width)
             }
             Slot::Progress => record(ResumableHasher::STATE_BYTES + 4 * self.max_losses),
             Slot::LossSums => record(8 * self.plan.parallel.shards),

@@ -117,7 +117,7 @@ impl FraudProof {
         Ok(Self { genesis, transcript, witness })
     }
 
-    /// Checks the proof. Any kernels that support its arithmetic will do, and a CPU's support all.
+    /// Checks the proof. Every device gives the same verdict.
     ///
     /// # Errors
     /// If it does not convict the author; see [`Error::is_verdict`].

@@ -39,7 +39,7 @@ pub struct Genesis {
     pub model: model::Config,
     /// The text to train on.
     pub data: data::Config,
-    /// The arithmetic in which every member trains and audits.
+    /// The arithmetic in which every member trains and audits, which must be `grid`.
     pub numerics: train::Numerics,
     /// How a member's batch is divided. Only `shards` may be set here.
     pub parallel: parallel::Config,
@@ -193,7 +193,8 @@ impl Genesis {
             ..=2 => checkpoint::ARITHMETIC,
             version => version,
         };
-        let text = format!("{arithmetic}\n{}", genesis.to_toml());
+        let settings = genesis.to_toml().replacen(PROFILE_LINE, HASHED_PROFILE_LINES, 1);
+        let text = format!("{arithmetic}\n{settings}");
         Hash::digest(Domain::Genesis, text.as_bytes())
     }
 
@@ -252,6 +253,11 @@ impl Genesis {
         diloco::Settings::new(&self.outer)
     }
 }
+
+/// The table `[numerics]` in a genesis file, and in the text that [`Genesis::hash`] covers. The
+/// constant second line is part of that format, on which every outer state's hash depends.
+const PROFILE_LINE: &str = "\nprofile = \"grid\"\n";
+const HASHED_PROFILE_LINES: &str = "\nprofile = \"grid\"\ntensor_core = \"hopper\"\n";
 
 /// Whether a text is a valid name: 1 to 64 letters, digits, `-`, `_`, `.`.
 pub fn is_plain_name(name: &str) -> bool {

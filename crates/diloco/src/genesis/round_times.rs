@@ -132,7 +132,7 @@ const LONGEST_SPAN_ROUNDS: u64 = 20;
 /// The shares of a trainer's time that are planned for exposed work, and for the ends of spans.
 const EXPOSED_SHARE: f64 = 0.02;
 const SPAN_END_SHARE: f64 = 0.01;
-/// The training throughput of an H100 in the `tc` profile, in FLOP/s.
+/// The training throughput of an H100 in the `bf16` profile, in FLOP/s.
 const GPU_FLOPS: f64 = 500e12;
 /// A member with a lower throughput is taken to have CPUs.
 const SLOWEST_GPU_FLOPS: f64 = 20e12;

@@ -3,6 +3,7 @@
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_protocol::MAX_SPAN_ROUNDS;
+use neuroshard_train::train::Profile;
 
 use super::{Genesis, is_plain_name};
 use crate::aggregate::{Clip, MAX_PEERS};
@@ -12,6 +13,9 @@ impl Genesis {
     pub fn validate(&self) -> Result<(), ValidationErrors> {
         let mut errors = ValidationErrors::new();
         errors.merge(self.plan(Hash([0; 32])));
+        let reason = "a federation computes in \"grid\", the only profile that all its devices can \
+            audit; leave this key out";
+        errors.require(self.numerics.profile == Profile::Grid, "numerics.profile", reason);
         errors.merge(self.outer_settings());
         let steps = self.train.steps;
         let inner = self.outer.inner_steps;

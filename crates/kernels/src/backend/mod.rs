@@ -29,7 +29,7 @@ pub struct Config {
     /// GPU.
     pub kind: DeviceKind,
     /// Instruction set for kind `cpu`: `auto` (the fastest available), `portable`, `avx2`,
-    /// `avx512`, `avx512bf16`, `amx` or `neon`.
+    /// `avx512`, `amx` or `neon`.
     pub level: String,
     /// Threads per rank. 0: one per available core.
     pub threads: usize,

@@ -156,12 +156,12 @@ impl Tuning {
 
     /// Whether it was measured on the same model of device. The device's number does not matter.
     pub fn matches_device(&self, device: &str) -> bool {
-        name(&self.device) == name(device)
+        device_model(&self.device) == device_model(device)
     }
 }
 
-/// The name without the number: `NVIDIA H200` for `cuda:0 NVIDIA H200`.
-fn name(device: &str) -> &str {
+/// A device's description without its number: `NVIDIA H200` for `cuda:0 NVIDIA H200`.
+pub fn device_model(device: &str) -> &str {
     match device.split_once(' ') {
         Some((place, name)) if place.starts_with("cuda:") => name,
         _ => device,

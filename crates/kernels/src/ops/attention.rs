@@ -17,11 +17,9 @@
 //! ```
 //!
 //! Keys after `t` are ignored. A kernel may also include them with `p = 0`. Adding these exact
-//! zeros can only change the sign of a zero, and the final `+ 0` removes that. In
-//! [`Precision::Bf16`], q, k, p and v are rounded before each matmul; `l` is the sum of unrounded
-//! p.
+//! zeros can only change the sign of a zero, and the final `+ 0` removes that.
 //!
-//! In [`Precision::Tc`], `qkv`, `out`, their gradients and the cache are bf16, `lse` is f32 in
+//! In [`Precision::Bf16`], `qkv`, `out`, their gradients and the cache are bf16, `lse` is f32 in
 //! units of log2, and docs/reference/arithmetic.md, 16.7 has the formulas. [`Precision::Grid`] has
 //! the same types, and the formulas of 21.5.
 
@@ -33,11 +31,11 @@ use crate::tensor::{View, ViewMut};
 /// Keys in a tile of the online softmax. Results depend on it.
 pub const KEY_TILE: usize = 128;
 
-/// Queries in a tile of the backward pass in [`Precision::Tc`], and both queries and keys in
+/// Queries in a tile of the backward pass in [`Precision::Bf16`], and both queries and keys in
 /// [`Precision::Grid`]. Results depend on it.
 pub const QUERY_TILE: usize = 64;
 
-/// Interleaved partial sums of a tile's probabilities in [`Precision::Tc`]. Results depend on it.
+/// Interleaved partial sums of a tile's probabilities in mixed precision. Results depend on it.
 pub(crate) const TILE_PARTIALS: usize = 8;
 
 /// The sizes of an attention operation.
@@ -218,9 +216,7 @@ fn check_forward(args: &Forward<'_>) -> Result<(), OpError> {
 /// dq[t][d] = product's chain over j ascending, j <= t, of ds * k[j][d]
 /// ```
 ///
-/// Each chain starts at 0, and there is a `+ 0` at the end. In [`Precision::Bf16`], pairs are
-/// counted from t = 0 and j = 0 of each head, so a chain may begin with a zero for a masked
-/// partner. p, ds, q, k, v and dout are rounded before each matmul.
+/// Each chain starts at 0, and there is a `+ 0` at the end.
 pub fn backward(kernels: &dyn Kernels, args: Backward<'_>) -> Result<(), OpError> {
     check_backward(&args)?;
     kernels.attention_backward(args)

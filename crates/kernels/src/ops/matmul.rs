@@ -1,9 +1,8 @@
 //! Matmuls in the three layouts of forward and backward.
 //!
 //! Each output is one chain over ascending k, from 0 or from the old value (see [`Precision`]).
-//! Threads and tiles divide the outputs, never k. So a weight gradient that is summed over several
-//! micro-batches is bitwise identical to that of the whole batch. In [`Precision::Bf16`], pairs are
-//! counted from k = 0. If k is odd, the last element is paired with a zero.
+//! Threads and tiles divide the outputs, never k. So in [`Precision::F32`], a weight gradient that
+//! is summed over several micro-batches is bitwise identical to that of the whole batch.
 //!
 //! In [`Precision::Grid`], the chain adds the exact sums of groups of [`GRID_GROUP`] products.
 

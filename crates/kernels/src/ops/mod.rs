@@ -26,9 +26,6 @@ use std::any::Any;
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
-
 use crate::tensor::{DType, Element, Mem, Tensor, View, ViewMut};
 
 /// All operations of the model, on one device.
@@ -53,17 +50,13 @@ pub trait Kernels:
     + rope::Kernel
     + swiglu::Kernel
 {
-    /// The device, for logs: `cpu avx512bf16, 2 threads`.
+    /// The device, for logs: `cpu avx512, 2 threads`.
     fn describe(&self) -> String;
     /// A tensor of zeros in the memory of the device.
     fn zeros(&self, dtype: DType, shape: &[usize]) -> Result<Tensor, OpError>;
     /// The peak FLOP/s of matmuls of `precision`, for model FLOP utilization (PaLM, Chowdhery et
     /// al. 2022, appendix B). It is the manufacturer's number, or measured.
     fn peak_flops(&self, precision: Precision) -> f64;
-    /// Whether the device can compute in `precision`, natively or by emulation.
-    fn supports(&self, _precision: Precision) -> bool {
-        true
-    }
     /// The concrete type, for collectives in device memory. `None` if tensors are in host memory.
     fn as_any_device(&self) -> Option<&dyn Any> {
         None
@@ -143,17 +136,14 @@ pub struct DeviceMemory {
 /// `F32` are mixed precision: master weights and accumulators stay f32.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Precision {
-    /// f32 inputs. Each output is one chain of FMAs over ascending k.
+    /// f32 inputs. Each output is one chain of FMAs over ascending k. Of its matmuls and attention,
+    /// GPUs compute only the weight gradient, which merges LoRA adapters in every profile.
     F32,
-    /// Inputs are rounded to bf16 (nearest even). Each output is one chain of f32 FMAs over pairs
-    /// of k, ascending, with the odd element of each pair first. Subnormal inputs and results are
-    /// flushed to zero.
+    /// Inputs, activations and outputs are bf16, and the GPU's tensor cores decide how the sums are
+    /// rounded (docs/reference/arithmetic.md, section 16). CPUs do not compute it.
     Bf16,
-    /// Inputs, activations and outputs are bf16. Each output is a chain of tensor-core sums
-    /// (docs/reference/arithmetic.md, section 16).
-    Tc(TensorCore),
-    /// The types of `Tc`, but an f32 residual stream. Each group of inputs is rounded to a grid on
-    /// which its products sum exactly, in any order (docs/reference/arithmetic.md, section 21).
+    /// The types of `Bf16`, but an f32 residual stream. Each group of inputs is rounded to a grid
+    /// on which its products sum exactly (docs/reference/arithmetic.md, section 21).
     Grid,
 }
 
@@ -164,25 +154,14 @@ impl Precision {
             Self::F32 => "f32",
             Self::Bf16 => "bf16",
             Self::Grid => "grid",
-            Self::Tc(TensorCore::Hopper) => "tc",
-            Self::Tc(TensorCore::Ampere) => "tc (ampere)",
-        }
-    }
-
-    /// The name of the profile and of the tensor core.
-    pub fn describe(self) -> &'static str {
-        match self {
-            Self::F32 | Self::Bf16 | Self::Grid => self.name(),
-            Self::Tc(TensorCore::Hopper) => "tc (tensor core hopper)",
-            Self::Tc(TensorCore::Ampere) => "tc (tensor core ampere)",
         }
     }
 
     /// The last version of docs/reference/arithmetic.md that changed its results.
     pub fn arithmetic_version(self) -> u32 {
         match self {
-            Self::F32 | Self::Bf16 => 1,
-            Self::Tc(_) => 2,
+            Self::F32 => 1,
+            Self::Bf16 => 2,
             Self::Grid => 3,
         }
     }
@@ -190,59 +169,17 @@ impl Precision {
     /// Type of the residual stream and of its gradient.
     pub fn stream_dtype(self) -> DType {
         match self {
-            Self::F32 | Self::Bf16 | Self::Grid => DType::F32,
-            Self::Tc(_) => DType::Bf16,
+            Self::F32 | Self::Grid => DType::F32,
+            Self::Bf16 => DType::Bf16,
         }
     }
 
     /// Type of the other activations, of their gradients, and of weights in matmuls.
     pub fn activation_dtype(self) -> DType {
         match self {
-            Self::F32 | Self::Bf16 => DType::F32,
-            Self::Tc(_) | Self::Grid => DType::Bf16,
+            Self::F32 => DType::F32,
+            Self::Bf16 | Self::Grid => DType::Bf16,
         }
-    }
-}
-
-/// The kind of tensor core whose sums are used (docs/reference/arithmetic.md, 16.2).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum TensorCore {
-    /// Hopper and Blackwell.
-    #[default]
-    Hopper,
-    /// Ampere and Ada.
-    Ampere,
-}
-
-impl TensorCore {
-    /// The name in a config file.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Hopper => "hopper",
-            Self::Ampere => "ampere",
-        }
-    }
-
-    /// Number of products in one sum (G).
-    pub const fn group(self) -> usize {
-        match self {
-            Self::Hopper => 16,
-            Self::Ampere => 8,
-        }
-    }
-
-    /// Fraction bits of a sum, below its largest exponent (F).
-    pub const fn fraction_bits(self) -> u32 {
-        match self {
-            Self::Hopper => 25,
-            Self::Ampere => 24,
-        }
-    }
-
-    /// The lowest exponent to which a GPU's tensor core aligns the terms of a sum.
-    pub const fn lowest_alignment(self) -> i32 {
-        if matches!(self, Self::Ampere) { -132 } else { -133 }
     }
 }
 
@@ -272,6 +209,13 @@ pub enum OpError {
         what: &'static str,
         /// The rule.
         why: String,
+    },
+    /// The device has no kernel for this operation in this profile.
+    #[error("{what}: this device has no kernel for the {} profile", precision.name())]
+    Unsupported {
+        /// The operation.
+        what: &'static str,
+        precision: Precision,
     },
     /// A token is not in the vocabulary.
     #[error("{what}: token {token} at position {index} is outside the vocabulary of {vocab}")]

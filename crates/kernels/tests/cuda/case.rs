@@ -2,7 +2,7 @@
 
 use half::bf16;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::{Kernels, Precision, TensorCore, elementwise};
+use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
 use crate::each_device;
@@ -21,31 +21,12 @@ pub const SHAPES: &[(usize, usize)] = &[
 ];
 
 /// Creates tensors on a device, and reads them.
-pub struct Device<'a>(pub &'a dyn Kernels, pub TensorCore);
-
-/// The profiles. `tc` uses the kind of tensor core that the device has.
-#[derive(Clone, Copy, Debug)]
-pub enum Profile {
-    F32,
-    Bf16,
-    Tc,
-    Grid,
-}
+pub struct Device<'a>(pub &'a dyn Kernels);
 
 /// Names of some outputs, with the bits of all elements.
 pub type Bits = Vec<(&'static str, Vec<u32>)>;
 
 impl Device<'_> {
-    /// The precision of matmuls of a profile on this device.
-    pub fn precision(&self, profile: Profile) -> Precision {
-        match profile {
-            Profile::F32 => Precision::F32,
-            Profile::Bf16 => Precision::Bf16,
-            Profile::Tc => Precision::Tc(self.1),
-            Profile::Grid => Precision::Grid,
-        }
-    }
-
     /// A tensor with `values`, rounded if `dtype` is bf16.
     pub fn put(&self, dtype: DType, shape: &[usize], values: &[f32]) -> Tensor {
         let mut tensor = self.0.zeros(dtype, shape).unwrap();
@@ -91,20 +72,19 @@ impl Device<'_> {
 pub fn same(what: &str, run: impl Fn(&Device<'_>) -> Bits) {
     let cpu = Cpu::new(SimdLevel::PORTABLE, 1).unwrap();
     each_device(|cuda, device_name| {
-        let core = cuda.tensor_core();
-        let want = run(&Device(&cpu, core));
-        assert_same(&format!("{device_name}: {what}"), &want, &run(&Device(cuda, core)));
+        let want = run(&Device(&cpu));
+        assert_same(&format!("{device_name}: {what}"), &want, &run(&Device(cuda)));
     });
 }
 
-/// Names the first element in which a device differs from the CPU.
-pub fn assert_same(what: &str, cpu: &Bits, device: &Bits) {
-    for ((name, want), (_, got)) in cpu.iter().zip(device) {
+/// Names the first element in which a device differs from what it should repeat.
+pub fn assert_same(what: &str, wanted: &Bits, device: &Bits) {
+    for ((name, want), (_, got)) in wanted.iter().zip(device) {
         assert_eq!(want.len(), got.len(), "{what}: {name}");
         let mut wrong = (0..want.len()).filter(|&i| want[i] != got[i]);
         if let Some(i) = wrong.next() {
             panic!(
-                "{what}: {name}[{i}] is {:08x}, the CPU has {:08x}; {} of {} elements differ",
+                "{what}: {name}[{i}] is {:08x}, but should be {:08x}; {} of {} elements differ",
                 got[i],
                 want[i],
                 1 + wrong.count(),

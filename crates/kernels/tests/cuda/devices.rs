@@ -7,9 +7,8 @@ use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::backend::cuda::device::CudaDevice;
 use neuroshard_kernels::backend::cuda::driver::Gpu;
 use neuroshard_kernels::backend::cuda::graphs::GraphDevice;
-use neuroshard_kernels::ops::TensorCore;
 
-use crate::emulator::{Emulator, ThreadOrder};
+use crate::emulator::{Architecture, Emulator, ThreadOrder};
 
 /// Calls `test` with the kernels and the name of each available CUDA device.
 pub fn each_device(test: impl Fn(&Cuda, &str)) {
@@ -31,15 +30,17 @@ pub fn each_device(test: impl Fn(&Cuda, &str)) {
 
 /// The emulator for both architectures, in two orders of warps. The stand-in has a third.
 fn emulators() -> Vec<(Cuda, String)> {
-    let open = |core, order| Emulator::open(&Emulator::default_path(), core, order);
-    let kinds =
-        [(TensorCore::Hopper, ThreadOrder::Descending), (TensorCore::Ampere, ThreadOrder::Random)];
+    let open = |architecture, order| Emulator::open(&Emulator::default_path(), architecture, order);
+    let kinds = [
+        (Architecture::Hopper, ThreadOrder::Descending),
+        (Architecture::Ampere, ThreadOrder::Random),
+    ];
     let mut found = Vec::new();
-    for (core, order) in kinds {
-        match open(core, order) {
+    for (architecture, order) in kinds {
+        match open(architecture, order) {
             Ok(emulator) => found.push((
                 Cuda::new(Arc::new(emulator)),
-                format!("emulator, {core:?}, threads {order:?}"),
+                format!("emulator, {architecture:?}, threads {order:?}"),
             )),
             Err(e) if env::var_os("NEUROSHARD_EMULATOR").is_some() => panic!("{e}"),
             Err(e) => println!("SKIPPED no-emulator: {e}"),

@@ -16,14 +16,20 @@ use neuroshard_kernels::backend::cuda::device::{
 };
 use neuroshard_kernels::backend::cuda::embedded;
 use neuroshard_kernels::library_calls;
-use neuroshard_kernels::ops::TensorCore;
 
 #[derive(Clone, Debug)]
 pub struct Emulator {
     calls: Calls,
     path: PathBuf,
-    core: TensorCore,
+    architecture: Architecture,
     order: ThreadOrder,
+}
+
+/// The GPUs whose machine code and tensor cores the emulator has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Architecture {
+    Ampere,
+    Hopper,
 }
 
 /// The order of warps in a block, and of blocks in a grid, where CUDA does not define one.
@@ -47,7 +53,11 @@ impl Emulator {
     }
 
     /// Opens the library at `path`, and loads the kernels into it.
-    pub fn open(path: &Path, core: TensorCore, order: ThreadOrder) -> Result<Self, CudaError> {
+    pub fn open(
+        path: &Path,
+        architecture: Architecture,
+        order: ThreadOrder,
+    ) -> Result<Self, CudaError> {
         let refused = |cause| failure(path, cause);
         if embedded::FATBINS.is_empty() {
             return Err(refused("built without kernels; run scripts/setup-cuda.sh".into()));
@@ -71,11 +81,13 @@ impl Emulator {
         }
         // Never unload it: `calls` point into it, and other threads may run its code.
         std::mem::forget(library);
-        let emulator = Self { calls, path: path.to_owned(), core, order };
+        let emulator = Self { calls, path: path.to_owned(), architecture, order };
         for (file, fatbin) in embedded::FATBINS {
             // SAFETY: the compiler wrote this fatbin, and it is static.
             if unsafe { (calls.load)(fatbin.as_ptr(), emulator.capability()) } != 0 {
-                return Err(refused(format!("kernels/{file}.cu has no machine code for {core:?}")));
+                return Err(refused(format!(
+                    "kernels/{file}.cu has no machine code for {architecture:?}"
+                )));
             }
         }
         Ok(emulator)
@@ -114,16 +126,16 @@ fn failure(path: &Path, cause: String) -> CudaError {
 
 impl CudaDevice for Emulator {
     fn describe(&self) -> String {
-        match self.core {
-            TensorCore::Ampere => "emulated Ampere GPU".into(),
-            _ => "emulated Hopper GPU".into(),
+        match self.architecture {
+            Architecture::Ampere => "emulated Ampere GPU".into(),
+            Architecture::Hopper => "emulated Hopper GPU".into(),
         }
     }
 
     fn compute_capability(&self) -> (u32, u32) {
-        match self.core {
-            TensorCore::Ampere => (8, 0),
-            _ => (9, 0),
+        match self.architecture {
+            Architecture::Ampere => (8, 0),
+            Architecture::Hopper => (9, 0),
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::attention::Extents;
-use neuroshard_kernels::ops::{Precision, TensorCore, matmul, rmsnorm};
+use neuroshard_kernels::ops::{Precision, matmul, rmsnorm};
 use neuroshard_kernels::tensor::DType;
 
 use crate::attention::run_attention;
@@ -24,12 +24,12 @@ fn same_everywhere(what: &str, run: impl Fn(&Device<'_>) -> Bits) {
         }
         outputs
     };
-    let want = run(&Device(&Cpu::new(SimdLevel::best(), 1).unwrap(), TensorCore::Hopper));
+    let want = run(&Device(&Cpu::new(SimdLevel::best(), 1).unwrap()));
     crate::each_device(|cuda, name| {
-        assert_same(&format!("{name}: {what}"), &want, &run(&Device(cuda, cuda.tensor_core())));
+        assert_same(&format!("{name}: {what}"), &want, &run(&Device(cuda)));
     });
     let Some((cuda, launched)) = warp_groups::open() else { return };
-    assert_same(&format!("wgmma: {what}"), &want, &run(&Device(&cuda, TensorCore::Hopper)));
+    assert_same(&format!("wgmma: {what}"), &want, &run(&Device(&cuda)));
     assert!(launched.lock().unwrap().iter().any(|name| name.contains("grid_wgmma")), "{what}");
 }
 

@@ -1,5 +1,5 @@
-//! Compares the kernels of `kernels/*.cu` with the CPU kernels, bit for bit. They run in the
-//! emulator, and on a GPU if there is one.
+//! Compares the kernels of `kernels/*.cu` with the CPU kernels, bit for bit, or with f64 where
+//! only GPUs have the kernel. They run in the emulator, and on a GPU if there is one.
 //!
 //! `scripts/cuda/build-emulator.sh` builds the emulator. The variable NEUROSHARD_EMULATOR can name
 //! another one, which must then exist.
@@ -11,11 +11,11 @@ mod ceiling;
 mod devices;
 mod elementwise;
 mod emulator;
-#[path = "../../../../tests/support/golden_sums.rs"]
 mod golden_sums;
 mod grid;
 mod matmul;
 mod quantize;
+mod reference;
 mod rows;
 mod tensors;
 mod warp_groups;

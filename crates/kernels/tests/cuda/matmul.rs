@@ -1,17 +1,21 @@
 //! Matmuls in all profiles and layouts.
 
+use std::sync::Arc;
+
+use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::ops::matmul::AccumulatorInit;
 use neuroshard_kernels::ops::{Precision, matmul};
-use neuroshard_kernels::tensor::DType;
+use neuroshard_kernels::tensor::{DType, Tensor};
 
-use crate::case::{Bits, Device, Profile, paint, same};
-use crate::each_device;
+use crate::case::{Bits, Device, assert_same, paint, same};
+use crate::emulator::{Architecture, Emulator, ThreadOrder};
 use crate::golden_sums::check_matmuls;
+use crate::{each_device, reference};
 
 /// Rows, inputs, outputs.
 const SHAPES: &[(usize, usize, usize)] = &[
     (1, 1, 1),      // one
-    (3, 5, 7),      // all odd: incomplete pairs, and rows that are not multiples of 16 bytes
+    (3, 5, 7),      // all odd: rows that are not multiples of 16 bytes
     (2, 17, 9),     // one more than a step of the tensor core
     (8, 48, 16),    // whole steps; a half tile of k
     (17, 64, 24),   // two tiles of k
@@ -19,22 +23,41 @@ const SHAPES: &[(usize, usize, usize)] = &[
     (33, 200, 66),  // more tiles of k than stages
 ];
 
-const PROFILES: [Profile; 3] = [Profile::F32, Profile::Bf16, Profile::Tc];
-
 #[test]
-fn matmuls_match_cpu() {
-    for profile in PROFILES {
+fn bf16_matmuls_repeat_and_are_close_to_f64() {
+    each_device(|cuda, name| {
         for &(n, i, o) in SHAPES {
-            same(&format!("matmul {profile:?} {n} x {i} x {o}"), |device| {
-                run_matmuls(device, device.precision(profile), [n, i, o], wide)
-            });
+            for numbers in [wide, paint] {
+                let what = format!("{name}: matmul {n} x {i} x {o}");
+                let run = || run_matmuls(&Device(cuda), Precision::Bf16, [n, i, o], numbers);
+                let got = run();
+                reference::assert_matmuls(&what, [n, i, o], numbers, &got);
+                assert_same(&what, &got, &run());
+            }
         }
+    });
+}
+
+/// LoRA merges its adapters with them.
+#[test]
+fn f32_weight_gradients_match_cpu() {
+    for &(n, i, o) in SHAPES {
+        same(&format!("weight gradient {n} x {i} x {o}"), |device| {
+            let inp = device.put(DType::F32, &[n, i], &wide(n * i, 1009));
+            let dout = device.put(DType::F32, &[n, o], &wide(n * o, 613));
+            weight_gradients(device, Precision::F32, &dout, &inp)
+        });
     }
 }
 
 #[test]
-fn tensor_core_sums_match_an_independent_model() {
-    each_device(|cuda, _| check_matmuls(cuda, cuda.tensor_core(), 128));
+fn emulated_tensor_core_sums_match_an_independent_model() {
+    for architecture in [Architecture::Hopper, Architecture::Ampere] {
+        match Emulator::open(&Emulator::default_path(), architecture, ThreadOrder::Random) {
+            Ok(emulator) => check_matmuls(&Cuda::new(Arc::new(emulator)), architecture, 128),
+            Err(why) => println!("SKIPPED no-emulator: {why}"),
+        }
+    }
 }
 
 /// Numbers of many sizes. Some are so small that products are flushed or truncated.
@@ -75,6 +98,20 @@ pub fn run_matmuls(
         precision,
     };
     matmul::backward_input(device.0, args).unwrap();
+    let mut all = vec![("out", device.bits(&out)), ("dinp", device.bits(&dinp))];
+    all.extend(weight_gradients(device, precision, &dout, &inp));
+    all
+}
+
+/// The weight gradient from zero, and added to `paint(count, 101)`.
+fn weight_gradients(
+    device: &Device<'_>,
+    precision: Precision,
+    dout: &Tensor,
+    inp: &Tensor,
+) -> Bits {
+    let o = dout.shape()[1];
+    let i = inp.shape()[1];
     let weight_gradient = |start| {
         let mut dweight = match start {
             AccumulatorInit::Zero => device.nans(DType::F32, &[o, i]),
@@ -91,8 +128,6 @@ pub fn run_matmuls(
         device.bits(&dweight)
     };
     vec![
-        ("out", device.bits(&out)),
-        ("dinp", device.bits(&dinp)),
         ("dweight", weight_gradient(AccumulatorInit::Zero)),
         ("dweight added to", weight_gradient(AccumulatorInit::Existing)),
     ]

@@ -5,10 +5,10 @@ use neuroshard_kernels::tensor::DType;
 
 use crate::case::{Device, SHAPES, paint, same};
 
+/// The types of the residual stream.
 const DTYPES: [DType; 2] = [DType::F32, DType::Bf16];
-/// The types of the residual stream and of the other activations.
-const STREAM_DTYPES: [[DType; 2]; 3] =
-    [[DType::F32; 2], [DType::Bf16; 2], [DType::F32, DType::Bf16]];
+/// The same, each with the type of the other activations.
+const STREAM_DTYPES: [[DType; 2]; 2] = [[DType::Bf16; 2], [DType::F32, DType::Bf16]];
 const EPS: f32 = 1e-5;
 
 #[test]
@@ -84,45 +84,43 @@ fn stream_cases(shapes: &[(usize, usize)]) -> impl Iterator<Item = ([DType; 2], 
 
 #[test]
 fn rope_matches_cpu() {
-    for dtype in DTYPES {
-        // Sequences, tokens, heads to rotate, heads in a row, head width.
-        for (b, t, heads, all, d) in
-            [(1, 1, 1, 1, 2), (2, 5, 4, 6, 6), (3, 7, 2, 3, 32), (1, 3, 5, 6, 128)]
-        {
-            same(&format!("rope {dtype:?} {b} x {t} x {heads} of {all} x {d}"), |device| {
-                let n = b * t;
-                let width = all * d;
-                let positions = t + 3;
-                let cos =
-                    device.put(DType::F32, &[positions, d / 2], &paint(positions * d / 2, 53));
-                let sin =
-                    device.put(DType::F32, &[positions, d / 2], &paint(positions * d / 2, 59));
-                let rotate = |direction| {
-                    let mut x = device.put(dtype, &[n, width], &paint(n * width, 1009));
-                    let args = rope::Rotate {
-                        x: x.view_mut(),
-                        cos: cos.view(),
-                        sin: sin.view(),
-                        heads,
-                        seq_len: t,
-                        first_position: 3,
-                        direction,
-                    };
-                    rope::rotate(device.0, args).unwrap();
-                    device.bits(&x)
+    let dtype = DType::Bf16;
+    // Sequences, tokens, heads to rotate, heads in a row, head width.
+    for (b, t, heads, all, d) in
+        [(1, 1, 1, 1, 2), (2, 5, 4, 6, 6), (3, 7, 2, 3, 32), (1, 3, 5, 6, 128)]
+    {
+        same(&format!("rope {dtype:?} {b} x {t} x {heads} of {all} x {d}"), |device| {
+            let n = b * t;
+            let width = all * d;
+            let positions = t + 3;
+            let cos = device.put(DType::F32, &[positions, d / 2], &paint(positions * d / 2, 53));
+            let sin = device.put(DType::F32, &[positions, d / 2], &paint(positions * d / 2, 59));
+            let rotate = |direction| {
+                let mut x = device.put(dtype, &[n, width], &paint(n * width, 1009));
+                let args = rope::Rotate {
+                    x: x.view_mut(),
+                    cos: cos.view(),
+                    sin: sin.view(),
+                    heads,
+                    seq_len: t,
+                    first_position: 3,
+                    direction,
                 };
-                vec![
-                    ("forward", rotate(rope::Direction::Forward)),
-                    ("inverse", rotate(rope::Direction::Inverse)),
-                ]
-            });
-        }
+                rope::rotate(device.0, args).unwrap();
+                device.bits(&x)
+            };
+            vec![
+                ("forward", rotate(rope::Direction::Forward)),
+                ("inverse", rotate(rope::Direction::Inverse)),
+            ]
+        });
     }
 }
 
 #[test]
 fn swiglu_matches_cpu() {
-    for (dtype, &(n, f)) in cases(SHAPES) {
+    let dtype = DType::Bf16;
+    for &(n, f) in SHAPES {
         same(&format!("swiglu {dtype:?} {n} x {f}"), |device| {
             let large: Vec<_> = paint(n * 2 * f, 1009).iter().map(|x| x * 90.0).collect();
             let inp = device.put(dtype, &[n, 2 * f], &large);
@@ -191,7 +189,7 @@ fn embedding_matches_cpu() {
 
 #[test]
 fn cross_entropy_matches_cpu() {
-    // In bf16, 14,344 exponentials do not fit into registers, nor 51,208 logits into shared memory.
+    // 14,344 exponentials do not fit into registers, nor 51,208 logits into shared memory.
     let shapes = [
         (1, 1),
         (3, 7),
@@ -203,7 +201,8 @@ fn cross_entropy_matches_cpu() {
         (1, 51_208),
         (2, 4097),
     ];
-    for (dtype, &(n, v)) in cases(&shapes) {
+    let dtype = DType::Bf16;
+    for (n, v) in shapes {
         // One more row, which is ignored.
         let n = n + 1;
         same(&format!("cross-entropy {dtype:?} {n} x {v}"), |device| {
@@ -252,9 +251,9 @@ fn cases<S>(shapes: &[S]) -> impl Iterator<Item = (DType, &S)> {
 #[test]
 fn tokens_outside_the_vocabulary_give_nan() {
     crate::each_device(|kernels, device_name| {
-        let device = Device(kernels, kernels.tensor_core());
+        let device = Device(kernels);
         let tokens = device.tokens(&[1, 9]);
-        let table = device.put(DType::F32, &[3, 2], &[1.0, 2.0, 3.0, 4.0, 5.0, 6.0]);
+        let table = device.put(DType::Bf16, &[3, 2], &[1.0, 2.0, 3.0, 4.0, 5.0, 6.0]);
         let mut out = device.nans(DType::F32, &[2, 2]);
         let args =
             embedding::Forward { out: out.view_mut(), tokens: tokens.view(), table: table.view() };

@@ -2,21 +2,21 @@
 
 use std::sync::{Arc, Mutex};
 
-use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::backend::cuda::device::{
     CudaDevice, CudaError, DeviceAddress, Launch, Matrix, Memory,
 };
+use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::attention::Extents;
-use neuroshard_kernels::ops::{Kernels, Precision, TensorCore, matmul};
-use neuroshard_kernels::tensor::DType;
 
-use crate::attention::run_attention;
-use crate::case::{Bits, Device, smooth};
-use crate::emulator::{Emulator, ThreadOrder};
+use crate::attention::{inputs, run_attention};
+use crate::case::{Device, assert_same, smooth};
+use crate::emulator::{Architecture, Emulator, ThreadOrder};
+use crate::matmul::run_matmuls;
+use crate::reference;
 
 #[test]
-fn emulated_wgmma_attention_matches_cpu() {
+fn emulated_wgmma_attention_is_close_to_f64_and_matches_mma() {
     // Sequences, tokens, query heads, key/value heads, head width.
     let shapes = [
         [2, 17, 3, 1, 64],  // groups of three heads, less than a tile
@@ -24,55 +24,35 @@ fn emulated_wgmma_attention_matches_cpu() {
         [1, 70, 2, 2, 128], // the widest heads
     ];
     let Some((cuda, launched)) = open() else { return };
-    let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
     for [sequences, seq_len, heads, kv_heads, head_dim] in shapes {
         let extents = Extents { sequences, seq_len, heads, kv_heads, head_dim };
-        assert!(run(&cuda, extents) == run(&cpu, extents), "{extents:?}: results differ");
+        let what = format!("{extents:?}");
+        let qkv = inputs(extents);
+        let got = run_attention(&Device(&cuda), Precision::Bf16, extents, &qkv);
+        reference::assert_attention(&what, extents, &qkv, &got);
         let names: Vec<_> = launched.lock().unwrap().drain(..).collect();
         let delta = format!("attention_delta_tc_{head_dim}");
         let [forward, keys, queries] = ["forward", "backward_keys", "backward_queries"]
             .map(|pass| format!("attention_{pass}_wgmma_{head_dim}"));
         assert_eq!(names, [forward, delta, keys, queries]);
+        let mma = cuda.with_launches(cuda.launches().with_simplest_kernels("attention"));
+        assert_same(&what, &run_attention(&Device(&mma), Precision::Bf16, extents, &qkv), &got);
+        launched.lock().unwrap().clear();
     }
 }
 
 #[test]
-fn emulated_wgmma_matmuls_match_cpu() {
+fn emulated_wgmma_matmuls_are_close_to_f64_and_match_mma() {
     let Some((cuda, launched)) = open() else { return };
-    let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
-    let matmuls = |kernels: &dyn Kernels| {
-        let device = Device(kernels, TensorCore::Hopper);
-        let precision = Precision::Tc(TensorCore::Hopper);
-        // Each output has whole tiles, which are stored in pairs, and partial ones.
-        let n = 136;
-        let i = 136;
-        let o = 264;
-        let inp = device.put(DType::Bf16, &[n, i], &smooth(n * i, 1009));
-        let weight = device.put(DType::Bf16, &[o, i], &smooth(o * i, 613));
-        let mut out = device.nans(DType::Bf16, &[n, o]);
-        let result = out.view_mut();
-        let x = inp.view();
-        let w = weight.view();
-        let args = matmul::Forward { out: result, inp: x, weight: w, precision };
-        matmul::forward(kernels, args).unwrap();
-        let mut dinp = device.nans(DType::Bf16, &[n, i]);
-        let dout = out.view();
-        let result = dinp.view_mut();
-        let args = matmul::BackwardInput { dinp: result, dout, weight: weight.view(), precision };
-        matmul::backward_input(kernels, args).unwrap();
-        let mut dweight = device.put(DType::F32, &[o, i], &smooth(o * i, 401));
-        let start = matmul::AccumulatorInit::Existing;
-        let dout = out.view();
-        let result = dweight.view_mut();
-        let args =
-            matmul::BackwardWeight { dweight: result, dout, inp: inp.view(), precision, start };
-        matmul::backward_weight(kernels, args).unwrap();
-        [out, dinp, dweight].map(|x| device.bits(&x))
-    };
-    assert!(matmuls(&cuda) == matmuls(&cpu), "results differ");
+    // Each output has whole tiles, which are stored in pairs, and partial ones.
+    let shape = [136, 136, 264];
+    let got = run_matmuls(&Device(&cuda), Precision::Bf16, shape, smooth);
+    reference::assert_matmuls("wgmma", shape, smooth, &got);
     let names: Vec<_> = launched.lock().unwrap().drain(..).collect();
-    let want = ["matmul_forward", "matmul_backward_input", "matmul_backward_weight"];
-    assert_eq!(names, want.map(|name| format!("{name}_wgmma")));
+    let passes = ["forward", "backward_input", "backward_weight", "backward_weight"];
+    assert_eq!(names, passes.map(|pass| format!("matmul_{pass}_wgmma")));
+    let mma = cuda.with_launches(cuda.launches().with_simplest_kernels("matmul"));
+    assert_same("wgmma", &run_matmuls(&Device(&mma), Precision::Bf16, shape, smooth), &got);
 }
 
 /// The names of the kernels that were launched.
@@ -80,16 +60,10 @@ pub type Launched = Arc<Mutex<Vec<&'static str>>>;
 
 /// The emulated H100, with its warpgroup kernels.
 pub fn open() -> Option<(Cuda, Launched)> {
-    let open = Emulator::open(&Emulator::default_path(), TensorCore::Hopper, ThreadOrder::Random);
+    let open = Emulator::open(&Emulator::default_path(), Architecture::Hopper, ThreadOrder::Random);
     let emulator = open.inspect_err(|why| println!("SKIPPED no-emulator: {why}")).ok()?;
     let launched = Launched::default();
     Some((Cuda::new(Arc::new(Mapped(emulator, launched.clone()))), launched))
-}
-
-fn run(kernels: &dyn Kernels, extents: Extents) -> Bits {
-    let qkv = smooth(extents.rows() * extents.qkv_width(), 1009);
-    let core = TensorCore::Hopper;
-    run_attention(&Device(kernels, core), Precision::Tc(core), extents, &qkv)
 }
 
 /// The emulator with tensor maps, recording all launches.

@@ -4,10 +4,7 @@ use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::attention::*;
 use neuroshard_kernels::tensor::{View, ViewMut};
 
-use crate::chain::{Chain, dot};
 use crate::*;
-
-const PRECISIONS: [Precision; 2] = [Precision::F32, Precision::Bf16];
 
 pub const fn extents([sequences, seq_len, heads, kv_heads, head_dim]: [usize; 5]) -> Extents {
     Extents { sequences, seq_len, heads, kv_heads, head_dim }
@@ -70,7 +67,7 @@ impl Inputs {
         start..start + e.head_dim
     }
 
-    fn naive(&self, precision: Precision) -> Results {
+    fn naive(&self) -> Results {
         let e = self.extents;
         let mut results = Results {
             out: vec![0.0; self.dout.len()],
@@ -79,19 +76,19 @@ impl Inputs {
         };
         for b in 0..e.sequences {
             for (h, t) in (0..e.heads).flat_map(|h| (0..e.seq_len).map(move |t| (h, t))) {
-                let (out, lse) = self.naive_query(precision, b, h, t);
+                let (out, lse) = self.naive_query(b, h, t);
                 results.out[self.out_at(b, t, h)].copy_from_slice(&out);
                 results.lse[(b * e.heads + h) * e.seq_len + t] = lse;
             }
             for k in 0..e.kv_heads {
-                self.naive_group(precision, b, k, &mut results);
+                self.naive_group(b, k, &mut results);
             }
         }
         results
     }
 
     /// Output and logarithm of the sum for one query.
-    fn naive_query(&self, precision: Precision, b: usize, h: usize, t: usize) -> (Vec<f32>, f32) {
+    fn naive_query(&self, b: usize, h: usize, t: usize) -> (Vec<f32>, f32) {
         let e = self.extents;
         let (kh, vh) = self.kv(h);
         let mut m = f32::NEG_INFINITY;
@@ -99,7 +96,7 @@ impl Inputs {
         let mut o = vec![0.0f32; e.head_dim];
         for tile in (0..=t).step_by(KEY_TILE) {
             let keys: Vec<usize> = (tile..=t.min(tile + KEY_TILE - 1)).collect();
-            let score = |&j: &usize| dot(precision, self.at(b, t, h), self.at(b, j, kh));
+            let score = |&j: &usize| dot(self.at(b, t, h), self.at(b, j, kh));
             let s: Vec<f32> = keys.iter().map(|j| score(j) * e.scale()).collect();
             let largest = s.iter().fold(m, |m, &x| if m > x { m } else { x });
             let p: Vec<f32> = s.iter().map(|x| math::exp_scalar(x - largest)).collect();
@@ -107,11 +104,10 @@ impl Inputs {
             let alpha = math::exp_scalar(m - largest);
             l = if tile == 0 { sum } else { l.mul_add(alpha, sum) };
             for (d, o) in o.iter_mut().enumerate() {
-                let mut chain = Chain::new(precision, if tile == 0 { 0.0 } else { *o * alpha });
+                *o = if tile == 0 { 0.0 } else { *o * alpha };
                 for (&j, &p) in keys.iter().zip(&p) {
-                    chain.add(p, self.at(b, j, vh)[d]);
+                    *o = p.mul_add(self.at(b, j, vh)[d], *o);
                 }
-                *o = chain.end();
             }
             m = largest;
         }
@@ -120,7 +116,7 @@ impl Inputs {
     }
 
     /// Gradients of one key/value head and of the queries that use it.
-    fn naive_group(&self, precision: Precision, b: usize, k: usize, r: &mut Results) {
+    fn naive_group(&self, b: usize, k: usize, r: &mut Results) {
         let e = self.extents;
         let group = e.heads / e.kv_heads;
         let d = e.head_dim;
@@ -137,32 +133,24 @@ impl Inputs {
                 let delta = (0..d).fold(0.0f32, |sum, i| dout(t)[i].mul_add(out[i], sum));
                 let lse = r.lse[(b * e.heads + h) * len + t];
                 for j in 0..=t {
-                    let s = dot(precision, self.at(b, t, h), self.at(b, j, kh)) * e.scale();
-                    let dp = dot(precision, dout(t), self.at(b, j, vh));
+                    let s = dot(self.at(b, t, h), self.at(b, j, kh)) * e.scale();
+                    let dp = dot(dout(t), self.at(b, j, vh));
                     let at = t * len + j;
                     p[at] = math::exp_scalar(s - lse);
                     ds[at] = (p[at] * (dp - delta)) * e.scale();
                 }
                 for i in 0..d {
-                    let mut chain = Chain::new(precision, 0.0);
-                    for j in 0..=t {
-                        chain.add(ds[t * len + j], self.at(b, j, kh)[i]);
-                    }
-                    r.dqkv[self.packed(b, t, h) + i] = chain.end() + 0.0;
+                    let add = |sum, j| ds[t * len + j].mul_add(self.at(b, j, kh)[i], sum);
+                    r.dqkv[self.packed(b, t, h) + i] = (0..=t).fold(0.0, add) + 0.0;
                 }
             }
             for (j, i) in (0..len).flat_map(|j| (0..d).map(move |i| (j, i))) {
                 let to_k = &mut dk[j * d + i];
                 let to_v = &mut dv[j * d + i];
-                let mut k = Chain::new(precision, *to_k);
-                let mut v = Chain::new(precision, *to_v);
-                // Pairs are counted from the first query. Masked queries are zeros.
-                for t in 0..len {
-                    v.add(p[t * len + j], dout(t)[i]);
-                    k.add(ds[t * len + j], self.at(b, t, h)[i]);
+                for t in j..len {
+                    *to_v = p[t * len + j].mul_add(dout(t)[i], *to_v);
+                    *to_k = ds[t * len + j].mul_add(self.at(b, t, h)[i], *to_k);
                 }
-                *to_k = k.end();
-                *to_v = v.end();
             }
         }
         for (j, i) in (0..len).flat_map(|j| (0..d).map(move |i| (j, i))) {
@@ -176,7 +164,8 @@ impl Inputs {
         (b * self.extents.seq_len + t) * self.extents.qkv_width() + head * self.extents.head_dim
     }
 
-    fn run(&self, cpu: &Cpu, precision: Precision) -> Results {
+    fn run(&self, cpu: &Cpu) -> Results {
+        let precision = Precision::F32;
         let e = self.extents;
         let mut r = Results {
             out: nans(self.dout.len()),
@@ -237,23 +226,23 @@ impl Inputs {
     }
 }
 
+/// The dot product of two vectors, as a chain from 0.
+fn dot(a: &[f32], b: &[f32]) -> f32 {
+    a.iter().zip(b).fold(0.0, |sum, (a, b)| a.mul_add(*b, sum))
+}
+
 fn assert_results(what: &str, got: &Results, want: &Results) {
     assert_bits(&format!("out, {what}"), &got.out, &want.out);
     assert_bits(&format!("lse, {what}"), &got.lse, &want.lse);
     assert_bits(&format!("dqkv, {what}"), &got.dqkv, &want.dqkv);
 }
 
-/// The tolerances are relative to the largest value of each output. f32: chains with a few hundred
-/// roundings of 2^-24, and scores up to 8, whose errors change the probabilities. bf16: factors are
-/// rounded by 2^-8, so scores have errors up to 8 * 2^-7, but with both signs.
-fn assert_formulas(what: &str, got: &Results, exact: &[Vec<f64>; 3], precision: Precision) {
-    let tolerance = match precision {
-        Precision::F32 => 2e-5,
-        Precision::Bf16 | Precision::Tc(_) | Precision::Grid => 3e-2,
-    };
+/// The tolerances are relative to the largest value of each output. Chains have a few hundred
+/// roundings of 2^-24, and scores up to 8, whose errors change the probabilities.
+fn assert_formulas(what: &str, got: &Results, exact: &[Vec<f64>; 3]) {
     for (got, exact) in [&got.out, &got.lse, &got.dqkv].into_iter().zip(exact) {
         let largest = exact.iter().fold(0.0f64, |m, x| m.max(x.abs()));
-        assert_close(what, got, exact, tolerance, largest);
+        assert_close(what, got, exact, 2e-5, largest);
     }
 }
 
@@ -262,14 +251,12 @@ fn attention_matches_the_contract() {
     for &extents in EXTENTS {
         let inputs = Inputs::new(extents, 8.0);
         let exact = inputs.naive_f64();
-        for precision in PRECISIONS {
-            let want = inputs.naive(precision);
-            let what = format!("{extents:?}, {precision:?}");
-            each_cpu(|cpu, name| {
-                assert_results(&format!("{what}, {name}"), &inputs.run(cpu, precision), &want);
-            });
-            assert_formulas(&what, &want, &exact, precision);
-        }
+        let want = inputs.naive();
+        let what = format!("{extents:?}");
+        each_cpu(|cpu, name| {
+            assert_results(&format!("{what}, {name}"), &inputs.run(cpu), &want);
+        });
+        assert_formulas(&what, &want, &exact);
     }
 }
 
@@ -278,13 +265,11 @@ fn attention_matches_the_contract() {
 #[test]
 fn extreme_scores_match_the_contract() {
     let inputs = Inputs::new(extents([1, 300, 2, 1, 8]), 3000.0);
-    for precision in PRECISIONS {
-        let want = inputs.naive(precision);
-        assert!(want.out.iter().chain(&want.dqkv).all(|x| x.is_finite()));
-        each_cpu(|cpu, name| {
-            assert_results(&format!("{precision:?}, {name}"), &inputs.run(cpu, precision), &want);
-        });
-    }
+    let want = inputs.naive();
+    assert!(want.out.iter().chain(&want.dqkv).all(|x| x.is_finite()));
+    each_cpu(|cpu, name| {
+        assert_results(name, &inputs.run(cpu), &want);
+    });
 }
 
 /// Compares the gradients in f64, which other tests use, with central differences.
@@ -320,38 +305,36 @@ fn decoding_matches_forward_bitwise() {
         let kv_width = 2 * kv_heads * head_dim;
         // Rows of later positions must not be read.
         let positions = seq_len + 3;
-        for precision in PRECISIONS {
-            let want = inputs.run(&Cpu::new(SimdLevel::PORTABLE, 1).unwrap(), precision);
-            each_cpu(|cpu, name| {
-                let mut cache = nans(positions * kv_width);
-                let halves = [(0, seq_len / 2), (seq_len / 2, seq_len - seq_len / 2)];
-                for (first, n) in halves.into_iter().chain([(seq_len - 1, 1), (0, seq_len)]) {
-                    let qkv =
-                        View::from_slice(&inputs.qkv, &[seq_len, width]).rows(first..first + n);
-                    let new = ViewMut::from_slice(&mut cache, &[positions, kv_width])
-                        .rows(first..first + n);
-                    append(cpu, Append { cache: new, qkv }).unwrap();
-                    let mut out = nans(n * heads * head_dim);
-                    let args = Decode {
-                        out: ViewMut::from_slice(&mut out, &[n, heads * head_dim]),
-                        qkv,
-                        cache: View::from_slice(&cache, &[positions, kv_width]),
-                        first_position: first,
-                        extents: Extents { seq_len: n, ..extents },
-                        precision,
-                    };
-                    decode(cpu, args).unwrap();
-                    let want = &want.out[first * heads * head_dim..][..n * heads * head_dim];
-                    let what = format!("{n} from {first}, {extents:?}, {precision:?}, {name}");
-                    assert_bits(&what, &out, want);
-                }
-                let rows = cache.chunks(kv_width).zip(inputs.qkv.chunks(width));
-                for (got, row) in rows {
-                    assert_bits("cache", got, &row[width - kv_width..]);
-                }
-                assert!(cache[seq_len * kv_width..].iter().all(|x| x.is_nan()), "{name}");
-            });
-        }
+        let precision = Precision::F32;
+        let want = inputs.run(&Cpu::new(SimdLevel::PORTABLE, 1).unwrap());
+        each_cpu(|cpu, name| {
+            let mut cache = nans(positions * kv_width);
+            let halves = [(0, seq_len / 2), (seq_len / 2, seq_len - seq_len / 2)];
+            for (first, n) in halves.into_iter().chain([(seq_len - 1, 1), (0, seq_len)]) {
+                let qkv = View::from_slice(&inputs.qkv, &[seq_len, width]).rows(first..first + n);
+                let new =
+                    ViewMut::from_slice(&mut cache, &[positions, kv_width]).rows(first..first + n);
+                append(cpu, Append { cache: new, qkv }).unwrap();
+                let mut out = nans(n * heads * head_dim);
+                let args = Decode {
+                    out: ViewMut::from_slice(&mut out, &[n, heads * head_dim]),
+                    qkv,
+                    cache: View::from_slice(&cache, &[positions, kv_width]),
+                    first_position: first,
+                    extents: Extents { seq_len: n, ..extents },
+                    precision,
+                };
+                decode(cpu, args).unwrap();
+                let want = &want.out[first * heads * head_dim..][..n * heads * head_dim];
+                let what = format!("{n} from {first}, {extents:?}, {name}");
+                assert_bits(&what, &out, want);
+            }
+            let rows = cache.chunks(kv_width).zip(inputs.qkv.chunks(width));
+            for (got, row) in rows {
+                assert_bits("cache", got, &row[width - kv_width..]);
+            }
+            assert!(cache[seq_len * kv_width..].iter().all(|x| x.is_nan()), "{name}");
+        });
     }
 }
 
@@ -364,28 +347,26 @@ fn attention_is_causal() {
     for x in &mut changed.qkv[from * extents.qkv_width()..] {
         *x = 3.0 - *x;
     }
-    for precision in PRECISIONS {
-        each_cpu(|cpu, name| {
-            let a = inputs.run(cpu, precision).out;
-            let b = changed.run(cpu, precision).out;
-            let same = from * extents.heads * extents.head_dim;
-            assert_bits(&format!("{precision:?}, {name}"), &a[..same], &b[..same]);
-            assert_ne!(a[same..], b[same..]);
-        });
-    }
+    each_cpu(|cpu, name| {
+        let a = inputs.run(cpu).out;
+        let b = changed.run(cpu).out;
+        let same = from * extents.heads * extents.head_dim;
+        assert_bits(name, &a[..same], &b[..same]);
+        assert_ne!(a[same..], b[same..]);
+    });
 }
 
 /// Inputs must be finite. If one is not, all rows that use it must have NaN.
 #[test]
 fn nans_propagate() {
     let extents = extents([1, 150, 1, 1, 16]);
-    for (head, precision) in (0..3).flat_map(|head| PRECISIONS.map(|p| (head, p))) {
+    for head in 0..3 {
         let mut inputs = Inputs::new(extents, 8.0);
         let at = inputs.packed(0, 140, head) + 5;
         inputs.qkv[at] = f32::NAN;
         each_cpu(|cpu, name| {
-            let results = inputs.run(cpu, precision);
-            let what = format!("NaN in head {head}, {precision:?}, {name}");
+            let results = inputs.run(cpu);
+            let what = format!("NaN in head {head}, {name}");
             assert!(results.out[inputs.out_at(0, 140, 0)].iter().any(|x| x.is_nan()), "{what}");
             assert!(results.dqkv.iter().any(|x| x.is_nan()), "{what}");
         });

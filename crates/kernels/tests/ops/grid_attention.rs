@@ -2,17 +2,100 @@
 
 use std::ops::Range;
 
-use neuroshard_kernels::ops::Precision;
-use neuroshard_kernels::ops::attention::{Decode, Extents, decode};
-use neuroshard_kernels::tensor::{View, ViewMut};
+use neuroshard_kernels::ops::attention::*;
+use neuroshard_kernels::ops::{OpError, Precision};
+use neuroshard_kernels::tensor::{DType, View, ViewMut};
 
 use crate::attention::{Inputs, extents};
 use crate::grid_matmul::{Rounding, best, dot, round};
-use crate::tc_attention::{
-    EXTENTS, Results, assert_decoding_matches_forward, assert_formulas, assert_results, exp2,
-    inputs, run_in,
-};
 use crate::*;
+
+const EXTENTS: &[Extents] = &[
+    extents([0, 5, 2, 1, 4]),    // no sequence
+    extents([1, 1, 1, 1, 2]),    // one
+    extents([2, 2, 3, 1, 32]),   // two sequences, a group of three
+    extents([1, 63, 2, 2, 20]),  // less than a tile of queries, a padded width
+    extents([1, 64, 3, 1, 20]),  // exactly a tile
+    extents([2, 65, 2, 1, 32]),  // more than a tile
+    extents([1, 127, 1, 1, 64]), // less than a tile of keys
+    extents([1, 128, 3, 1, 32]), // exactly a tile
+    extents([1, 129, 3, 1, 20]), // more than a tile
+    extents([1, 200, 1, 1, 128]),
+    extents([1, 260, 3, 1, 32]), // more than two tiles
+];
+
+/// The outputs of forward and backward. bf16 numbers are widened.
+struct Results {
+    out: Vec<f32>,
+    lse: Vec<f32>,
+    dqkv: Vec<f32>,
+}
+
+/// Random inputs that are bf16 numbers.
+fn inputs(extents: Extents, spread: f32) -> Inputs {
+    let mut inputs = Inputs::new(extents, spread);
+    inputs.qkv = rounded(inputs.qkv);
+    inputs.dout = rounded(inputs.dout);
+    inputs
+}
+
+/// `2^x` as defined in docs/reference/arithmetic.md, 16.7.
+fn exp2(x: f32) -> f32 {
+    let x = if -125.0 > x { -125.0 } else { x };
+    let shift = 12_582_912.0f32;
+    let s = x + shift;
+    let f = x - (s - shift);
+    let mut p = 9.582852944731712e-3f64 as f32;
+    for c in [5.5906426161527634e-2, 2.4024099111557007e-1, 6.931241750717163e-1, 1.0f64] {
+        p = p.mul_add(f, c as f32);
+    }
+    let n = s.to_bits().wrapping_sub(shift.to_bits());
+    f32::from_bits(p.to_bits().wrapping_add(n << 23))
+}
+
+fn run(x: &Inputs, cpu: &Cpu) -> Results {
+    let precision = Precision::Grid;
+    let e = x.extents;
+    let qkv = narrow(&x.qkv);
+    let dout = narrow(&x.dout);
+    let mut out = bf16_nans(dout.len());
+    let mut dqkv = bf16_nans(qkv.len());
+    let mut lse = nans(e.sequences * e.heads * e.seq_len);
+    let rows = [e.rows(), e.heads * e.head_dim];
+    let packed = [e.rows(), e.qkv_width()];
+    let per_query = [e.sequences, e.heads, e.seq_len];
+    let extents = e;
+    let qkv = View::from_slice(&qkv, &packed);
+    let out_view = ViewMut::from_slice(&mut out, &rows);
+    let lse_view = ViewMut::from_slice(&mut lse, &per_query);
+    let args = Forward { out: out_view, lse: lse_view, qkv, extents, precision };
+    forward(cpu, args).unwrap();
+    let out_view = View::from_slice(&out, &rows);
+    let lse_view = View::from_slice(&lse, &per_query);
+    let dqkv_view = ViewMut::from_slice(&mut dqkv, &packed);
+    let dout = View::from_slice(&dout, &rows);
+    let args =
+        Backward { dqkv: dqkv_view, dout, out: out_view, lse: lse_view, qkv, extents, precision };
+    backward(cpu, args).unwrap();
+    Results { out: widened(&out), lse, dqkv: widened(&dqkv) }
+}
+
+fn assert_results(what: &str, got: &Results, want: &Results) {
+    assert_bits(&format!("out, {what}"), &got.out, &want.out);
+    assert_bits(&format!("lse, {what}"), &got.lse, &want.lse);
+    assert_bits(&format!("dqkv, {what}"), &got.dqkv, &want.dqkv);
+}
+
+/// The tolerances are relative to the largest value of each output. p, ds and the results have
+/// errors of 2^-9 each. delta has the error of the rounded `out`, and ds has the same error.
+fn assert_formulas(what: &str, got: &Results, x: &Inputs) {
+    let [out, lse, dqkv] = x.naive_f64();
+    let nats: Vec<f32> = got.lse.iter().map(|lse| lse * std::f32::consts::LN_2).collect();
+    for (got, exact) in [(&got.out, out), (&nats, lse), (&got.dqkv, dqkv)] {
+        let largest = exact.iter().fold(0.0f64, |m, x| m.max(x.abs()));
+        assert_close(what, got, &exact, 2e-2, largest);
+    }
+}
 
 /// The integers of a value, and their step.
 fn round_value(value: &[f32]) -> (Vec<f32>, f32) {
@@ -129,7 +212,7 @@ fn attention_matches_the_contract() {
         let want = naive(&inputs);
         assert!(want.out.iter().chain(&want.dqkv).all(|x| x.is_finite()));
         each_grid_cpu(multiplications(inputs.extents), |cpu, name| {
-            let got = run_in(&inputs, cpu, Precision::Grid);
+            let got = run(&inputs, cpu);
             assert_results(&format!("{sizes:?}, {name}"), &got, &want);
         });
     }
@@ -139,14 +222,9 @@ fn attention_matches_the_contract() {
 fn attention_is_close_to_f64() {
     for &extents in EXTENTS {
         let inputs = inputs(extents, 8.0);
-        let got = run_in(&inputs, &best(), Precision::Grid);
+        let got = run(&inputs, &best());
         assert_formulas(&format!("{extents:?}"), &got, &inputs);
     }
-}
-
-#[test]
-fn decoding_matches_forward_bitwise() {
-    assert_decoding_matches_forward(Precision::Grid);
 }
 
 /// One token has its own kernel. The last has a value or a key that is not finite.
@@ -161,7 +239,7 @@ fn single_tokens_match_forward_bitwise() {
             let at = inputs.packed(0, e.seq_len - 1, head);
             inputs.qkv[at] = special;
         }
-        let want = run_in(&inputs, &best(), Precision::Grid).out;
+        let want = run(&inputs, &best()).out;
         let width = e.heads * e.head_dim;
         let qkv = narrow(&inputs.qkv);
         let cache =
@@ -193,13 +271,95 @@ fn single_tokens_match_forward_bitwise() {
 #[test]
 fn no_token_depends_on_a_later_one() {
     let mut inputs = inputs(extents([1, 128, 1, 1, 8]), 8.0);
-    let want = run_in(&inputs, &best(), Precision::Grid).out;
+    let want = run(&inputs, &best()).out;
     for later in [356.0, 510.0, 1e9, f32::INFINITY, f32::NAN] {
         inputs.qkv[3 * 24..].fill(later);
         each_grid_cpu(multiplications(inputs.extents), |cpu, name| {
-            let got = run_in(&inputs, cpu, Precision::Grid).out;
+            let got = run(&inputs, cpu).out;
             assert_bits(&format!("{later}, {name}"), &got[..3 * 8], &want[..3 * 8]);
             assert!(later.is_finite() || got[3 * 8..].iter().all(|x| x.is_nan()), "{name}");
         });
     }
+}
+
+#[test]
+fn decoding_matches_forward_bitwise() {
+    let precision = Precision::Grid;
+    for &extents in EXTENTS.iter().filter(|e| e.sequences == 1) {
+        let inputs = inputs(extents, 8.0);
+        let Extents { seq_len, heads, kv_heads, head_dim, .. } = extents;
+        let width = extents.qkv_width();
+        let kv_width = 2 * kv_heads * head_dim;
+        // Rows of later positions must not be read.
+        let positions = seq_len + 3;
+        let qkv = narrow(&inputs.qkv);
+        let want = run(&inputs, &Cpu::new(SimdLevel::PORTABLE, 1).unwrap());
+        each_cpu(|cpu, name| {
+            let mut cache = bf16_nans(positions * kv_width);
+            let halves = [(0, seq_len / 2), (seq_len / 2, seq_len - seq_len / 2)];
+            for (first, n) in halves.into_iter().chain([(seq_len - 1, 1), (0, seq_len)]) {
+                let qkv = View::from_slice(&qkv, &[seq_len, width]).rows(first..first + n);
+                let new =
+                    ViewMut::from_slice(&mut cache, &[positions, kv_width]).rows(first..first + n);
+                append(cpu, Append { cache: new, qkv }).unwrap();
+                let mut out = bf16_nans(n * heads * head_dim);
+                let args = Decode {
+                    out: ViewMut::from_slice(&mut out, &[n, heads * head_dim]),
+                    qkv,
+                    cache: View::from_slice(&cache, &[positions, kv_width]),
+                    first_position: first,
+                    extents: Extents { seq_len: n, ..extents },
+                    precision,
+                };
+                decode(cpu, args).unwrap();
+                let want = &want.out[first * heads * head_dim..][..n * heads * head_dim];
+                assert_bits(
+                    &format!("{n} from {first}, {extents:?}, {name}"),
+                    &widened(&out),
+                    want,
+                );
+            }
+            let rows = cache.chunks(kv_width).zip(qkv.chunks(width));
+            for (got, row) in rows {
+                assert_eq!(got, &row[width - kv_width..], "cache");
+            }
+            assert!(cache[seq_len * kv_width..].iter().all(|x| x.is_nan()), "{name}");
+        });
+    }
+}
+
+/// Inputs must be finite. If one is not, all rows that use it must have NaN.
+#[test]
+fn nans_propagate() {
+    for head in 0..3 {
+        let mut inputs = inputs(extents([1, 150, 1, 1, 16]), 8.0);
+        let at = inputs.packed(0, 140, head) + 5;
+        inputs.qkv[at] = f32::NAN;
+        each_cpu(|cpu, name| {
+            let results = run(&inputs, cpu);
+            let what = format!("NaN in head {head}, {name}");
+            assert!(results.out[inputs.out_at(0, 140, 0)].iter().any(|x| x.is_nan()), "{what}");
+            assert!(results.dqkv.iter().any(|x| x.is_nan()), "{what}");
+        });
+    }
+}
+
+#[test]
+fn other_types_are_rejected() {
+    let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
+    let extents = extents([1, 2, 1, 1, 4]);
+    let qkv = nans(24);
+    let mut out = bf16_nans(8);
+    let mut lse = nans(2);
+    let args = Forward {
+        out: ViewMut::from_slice(&mut out, &[2, 4]),
+        lse: ViewMut::from_slice(&mut lse, &[1, 1, 2]),
+        qkv: View::from_slice(&qkv, &[2, 12]),
+        extents,
+        precision: Precision::Grid,
+    };
+    let what = "attention::forward qkv";
+    let want = DType::Bf16;
+    let got = DType::F32;
+    assert_eq!(forward(&cpu, args), Err(OpError::DTypeOrDevice { what, want, got }));
 }

@@ -2,13 +2,11 @@
 
 use std::sync::Arc;
 
-use neuroshard_kernels::backend::cpu::tc::sum;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::matmul::*;
 use neuroshard_kernels::tensor::{Tensor, View, ViewMut};
 
 use crate::matmul::{Inputs, NAMES};
-use crate::tc_matmul::CORES;
 use crate::*;
 
 /// N, I, O.
@@ -221,25 +219,4 @@ fn input_gradients_keep_the_sum_of_many_small_elements() {
     assert_eq!(dot(&widened(&inputs.dout), &widened(&inputs.weight)), 0.0, "to nearest");
     let [_, dinp, _] = inputs.run(&best(), Precision::Grid, AccumulatorInit::Zero);
     assert_close("with dither", &dinp, &[255e-4], 0.05, 0.0);
-}
-
-/// The theorem of section 21.2, on the worst case: a group times itself, at norms around the limit.
-/// As a control, integers with twice that norm must fail.
-#[test]
-fn every_tensor_core_sums_a_group_exactly_but_not_at_twice_the_norm() {
-    for core in CORES {
-        let is_exact =
-            |x: &[f32]| f64::from(sum::chain(core, 0.0, &narrow(x), &narrow(x))) == dot_f64(x, x);
-        let mut failed_controls = 0;
-        for norm in 4000..4100 {
-            let x = paint(256, 151 + norm % 100);
-            let scale = (norm as f64 / dot_f64(&x, &x).sqrt()) as f32;
-            let x = Vec::from_iter(x.iter().map(|x| x * scale));
-            assert!(is_exact(&round(&x, Rounding::Nearest)), "{core:?}, {norm}");
-            assert!(is_exact(&round(&rounded(x.clone()), Rounding::Dithered)), "{core:?}, {norm}");
-            let doubled = rounded(x.iter().map(|x| (2.0 * x).round()).collect());
-            failed_controls += usize::from(!is_exact(&doubled));
-        }
-        assert!(failed_controls > 50, "{core:?}: {failed_controls}");
-    }
 }

@@ -3,16 +3,14 @@
 
 mod adamw;
 mod attention;
-mod bf16_dot;
+mod bf16_rmsnorm;
 mod blas;
-mod chain;
 mod cross_entropy;
 mod cut;
 mod digest;
 mod elementwise;
 mod embedding;
 mod fixtures;
-mod flush;
 mod grid_attention;
 mod grid_matmul;
 mod matmul;
@@ -23,9 +21,6 @@ mod rmsnorm;
 mod rope;
 mod slices;
 mod swiglu;
-mod tc_attention;
-mod tc_matmul;
-mod tc_rmsnorm;
 #[cfg(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu"))]
 mod x86_emulator;
 

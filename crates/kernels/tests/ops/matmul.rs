@@ -4,10 +4,7 @@ use neuroshard_kernels::ops::matmul::*;
 use neuroshard_kernels::ops::{OpError, Precision};
 use neuroshard_kernels::tensor::{DType, View, ViewMut};
 
-use crate::chain::{Chain, bound};
 use crate::*;
-
-const PRECISIONS: [Precision; 2] = [Precision::F32, Precision::Bf16];
 
 /// N, I, O.
 const EXTENTS: &[[usize; 3]] = &[
@@ -100,33 +97,36 @@ impl Inputs<f32> {
         (start, a.into_iter().zip(b).collect())
     }
 
-    fn naive(&self, precision: Precision, matmul: usize, at: usize) -> f32 {
+    fn naive(&self, matmul: usize, at: usize) -> f32 {
         let (start, terms) = self.terms(matmul, at);
-        let mut chain = Chain::new(precision, start);
-        for (a, b) in terms {
-            chain.add(a, b);
-        }
-        chain.end()
+        terms.into_iter().fold(start, |sum, (a, b)| a.mul_add(b, sum))
     }
 
-    fn all_naive(&self, precision: Precision) -> Outputs {
-        let all = |p| (0..self.len(p)).map(|at| self.naive(precision, p, at)).collect();
+    fn all_naive(&self) -> Outputs {
+        let all = |p| (0..self.len(p)).map(|at| self.naive(p, at)).collect();
         [all(0), all(1), all(2)]
     }
 
     /// Compares output `at` with the sum in f64.
-    fn assert_near(&self, precision: Precision, matmul: usize, at: usize, got: f32) {
+    fn assert_near(&self, matmul: usize, at: usize, got: f32) {
         let (start, terms) = self.terms(matmul, at);
         let terms = || terms.iter().map(|&(a, b)| f64::from(a) * f64::from(b));
         let exact = f64::from(start) + terms().sum::<f64>();
         let sum_abs = f64::from(start).abs() + terms().map(f64::abs).sum::<f64>();
-        let bound = bound(precision, terms().count(), sum_abs);
+        let bound = chain_bound(terms().count(), sum_abs);
         let off = f64::from(got) - exact;
         let name = NAMES[matmul];
         let extents = self.extents;
-        let place = format!("{name}, {precision:?}, {extents:?} [{at}]");
+        let place = format!("{name}, {extents:?} [{at}]");
         assert!(off.abs() <= bound, "{place}: {got:e}, not {exact:e}: off by {off:e} of {bound:e}");
     }
+}
+
+/// The largest error of a chain over `k` elements with `sum_abs = sum |a·b|`: `k` roundings of half
+/// an ulp (Higham 2002, section 3.1: gamma_k).
+fn chain_bound(k: usize, sum_abs: f64) -> f64 {
+    let roundings = (k as f64 + 1.0) * f64::from(f32::EPSILON);
+    roundings * (0.505 * sum_abs + f64::from(f32::MIN_POSITIVE))
 }
 
 pub fn assert_outputs(what: &str, got: &Outputs, want: &Outputs) {
@@ -161,13 +161,11 @@ fn symmetric_matmul_matches_general_matmul_bitwise() {
             }
             outs
         };
-        for precision in PRECISIONS {
-            each_cpu(|cpu, name| {
-                let [got, want] =
-                    [&x, &x.clone()].map(|other| matmuls(cpu, precision, other).concat());
-                assert_bits(&format!("{n} x {k}, {precision:?}, {name}"), &got, &want);
-            });
-        }
+        let precision = Precision::F32;
+        each_cpu(|cpu, name| {
+            let [got, want] = [&x, &x.clone()].map(|other| matmuls(cpu, precision, other).concat());
+            assert_bits(&format!("{n} x {k}, {name}"), &got, &want);
+        });
     }
 }
 
@@ -175,16 +173,15 @@ fn symmetric_matmul_matches_general_matmul_bitwise() {
 fn matmuls_match_the_contract() {
     for &extents in EXTENTS {
         let inputs = Inputs::<f32>::new(extents, 1e3);
-        for precision in PRECISIONS {
-            let want = inputs.all_naive(precision);
-            each_cpu(|cpu, name| {
-                let got = inputs.run(cpu, precision, AccumulatorInit::Existing);
-                assert_outputs(&format!("{extents:?}, {precision:?}, {name}"), &got, &want);
-            });
-            for (matmul, want) in want.iter().enumerate() {
-                for (at, &want) in want.iter().enumerate() {
-                    inputs.assert_near(precision, matmul, at, want);
-                }
+        let precision = Precision::F32;
+        let want = inputs.all_naive();
+        each_cpu(|cpu, name| {
+            let got = inputs.run(cpu, precision, AccumulatorInit::Existing);
+            assert_outputs(&format!("{extents:?}, {name}"), &got, &want);
+        });
+        for (matmul, want) in want.iter().enumerate() {
+            for (at, &want) in want.iter().enumerate() {
+                inputs.assert_near(matmul, at, want);
             }
         }
     }
@@ -192,7 +189,8 @@ fn matmuls_match_the_contract() {
 
 #[test]
 fn matmuls_larger_than_any_block_match_the_contract() {
-    for (&extents, precision) in LARGE.iter().flat_map(|e| PRECISIONS.map(|p| (e, p))) {
+    let precision = Precision::F32;
+    for &extents in LARGE {
         let inputs = Inputs::<f32>::new(extents, 10.0);
         let mut first: Option<Outputs> = None;
         // Skip the portable level, which would take seconds.
@@ -203,7 +201,7 @@ fn matmuls_larger_than_any_block_match_the_contract() {
                     precision,
                     AccumulatorInit::Existing,
                 );
-                let name = format!("{extents:?}, {precision:?}, {level}, {threads} threads");
+                let name = format!("{extents:?}, {level}, {threads} threads");
                 match &first {
                     Some(first) => assert_outputs(&name, &got, first),
                     None => first = Some(got),
@@ -212,17 +210,17 @@ fn matmuls_larger_than_any_block_match_the_contract() {
         }
         for (matmul, got) in first.iter().flatten().enumerate() {
             for at in (0..got.len()).step_by(got.len() / 199).chain([got.len() - 1]) {
-                let want = inputs.naive(precision, matmul, at);
-                let place = format!("{}, {extents:?}, {precision:?} [{at}]", NAMES[matmul]);
+                let want = inputs.naive(matmul, at);
+                let place = format!("{}, {extents:?} [{at}]", NAMES[matmul]);
                 assert_bits(&place, &got[at..=at], &[want]);
-                inputs.assert_near(precision, matmul, at, want);
+                inputs.assert_near(matmul, at, want);
             }
         }
     }
 }
 
-/// NaN with different payloads, infinities, zero times infinity, numbers that round to infinity in
-/// bf16, and subnormals.
+/// NaN with different payloads, infinities, zero times infinity, the largest number, and
+/// subnormals.
 #[test]
 fn special_values_match_the_contract() {
     let specials =
@@ -237,39 +235,15 @@ fn special_values_match_the_contract() {
             x[20 + 31 * i] = special;
         }
         inputs.dweight[77] = special;
-        for precision in PRECISIONS {
-            let want = inputs.all_naive(precision);
-            each_cpu(|cpu, name| {
-                let got = inputs.run(cpu, precision, AccumulatorInit::Existing);
-                assert_outputs(&format!("{special:e}, {precision:?}, {name}"), &got, &want);
-            });
-            let shows = want.iter().all(|matmul| matmul.iter().any(|x| x.is_nan()));
-            assert!(
-                shows || !special.is_nan(),
-                "{special:e} does not change the result, {precision:?}"
-            );
-        }
+        let precision = Precision::F32;
+        let want = inputs.all_naive();
+        each_cpu(|cpu, name| {
+            let got = inputs.run(cpu, precision, AccumulatorInit::Existing);
+            assert_outputs(&format!("{special:e}, {name}"), &got, &want);
+        });
+        let shows = want.iter().all(|matmul| matmul.iter().any(|x| x.is_nan()));
+        assert!(shows || !special.is_nan(), "{special:e} does not change the result");
     }
-}
-
-/// The CPU's own conversion to bf16 would read them as zero.
-#[test]
-fn subnormals_that_round_up_to_normal_are_not_flushed() {
-    let mut inputs = Inputs::<f32>::new([35, 37, 39], 1.0);
-    let near_normal =
-        |i: usize| f32::from_bits([0x007f_7fff, 0x007f_8000, 0x807f_ffff][i * i % 7 % 3]);
-    for (i, x) in inputs.inp.iter_mut().enumerate() {
-        *x = near_normal(i);
-    }
-    for x in inputs.weight.iter_mut().chain(&mut inputs.dout) {
-        *x *= 1e18;
-    }
-    inputs.dweight.fill(0.0);
-    let want = inputs.all_naive(Precision::Bf16);
-    assert!([&want[0], &want[2]].iter().all(|matmul| matmul.iter().any(|&x| x != 0.0)));
-    each_cpu(|cpu, name| {
-        assert_outputs(name, &inputs.run(cpu, Precision::Bf16, AccumulatorInit::Existing), &want);
-    });
 }
 
 #[test]
@@ -278,43 +252,39 @@ fn weight_gradient_accumulates_across_halves() {
     let i = 67;
     let o = 35;
     let inputs = Inputs::<f32>::new([n, i, o], 1e3);
-    for precision in PRECISIONS {
-        let whole = inputs.run(
-            &Cpu::new(SimdLevel::best(), 2).unwrap(),
-            precision,
-            AccumulatorInit::Existing,
-        );
-        each_cpu(|cpu, name| {
-            let mut dweight = inputs.dweight.clone();
-            // When the chains start at zero, old values do not matter, not even NaN.
-            let mut from_zero = nans(o * i);
-            let mut zeros = vec![0.0; o * i];
-            for (start, out) in
-                [(AccumulatorInit::Zero, &mut from_zero), (AccumulatorInit::Existing, &mut zeros)]
-            {
-                let args = BackwardWeight {
-                    dweight: ViewMut::from_slice(out, &[o, i]),
-                    dout: View::from_slice(&inputs.dout, &[n, o]),
-                    inp: View::from_slice(&inputs.inp, &[n, i]),
-                    precision,
-                    start,
-                };
-                backward_weight(cpu, args).unwrap();
-            }
-            assert_bits(&format!("from zero, {precision:?}, {name}"), &from_zero, &zeros);
-            for rows in [0..18, 18..n] {
-                let args = BackwardWeight {
-                    dweight: ViewMut::from_slice(&mut dweight, &[o, i]),
-                    dout: View::from_slice(&inputs.dout, &[n, o]).rows(rows.clone()),
-                    inp: View::from_slice(&inputs.inp, &[n, i]).rows(rows),
-                    precision,
-                    start: AccumulatorInit::Existing,
-                };
-                backward_weight(cpu, args).unwrap();
-            }
-            assert_bits(&format!("{precision:?}, {name}"), &dweight, &whole[2]);
-        });
-    }
+    let precision = Precision::F32;
+    let whole =
+        inputs.run(&Cpu::new(SimdLevel::best(), 2).unwrap(), precision, AccumulatorInit::Existing);
+    each_cpu(|cpu, name| {
+        let mut dweight = inputs.dweight.clone();
+        // When the chains start at zero, old values do not matter, not even NaN.
+        let mut from_zero = nans(o * i);
+        let mut zeros = vec![0.0; o * i];
+        for (start, out) in
+            [(AccumulatorInit::Zero, &mut from_zero), (AccumulatorInit::Existing, &mut zeros)]
+        {
+            let args = BackwardWeight {
+                dweight: ViewMut::from_slice(out, &[o, i]),
+                dout: View::from_slice(&inputs.dout, &[n, o]),
+                inp: View::from_slice(&inputs.inp, &[n, i]),
+                precision,
+                start,
+            };
+            backward_weight(cpu, args).unwrap();
+        }
+        assert_bits(&format!("from zero, {name}"), &from_zero, &zeros);
+        for rows in [0..18, 18..n] {
+            let args = BackwardWeight {
+                dweight: ViewMut::from_slice(&mut dweight, &[o, i]),
+                dout: View::from_slice(&inputs.dout, &[n, o]).rows(rows.clone()),
+                inp: View::from_slice(&inputs.inp, &[n, i]).rows(rows),
+                precision,
+                start: AccumulatorInit::Existing,
+            };
+            backward_weight(cpu, args).unwrap();
+        }
+        assert_bits(name, &dweight, &whole[2]);
+    });
 }
 
 #[test]
@@ -359,4 +329,15 @@ fn wrong_shapes_and_types_are_rejected() {
         backward_weight(&cpu, args),
         refused("matmul::backward_weight inp", &[3, 4], &[2, 4])
     );
+}
+
+#[test]
+fn a_cpu_refuses_the_bf16_profile() {
+    let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
+    let precision = Precision::Bf16;
+    let one = View::from_slice(&[bf16::ONE], &[1, 1]);
+    let mut out = bf16_nans(1);
+    let out = ViewMut::from_slice(&mut out, &[1, 1]);
+    let result = forward(&cpu, Forward { out, inp: one, weight: one, precision });
+    assert_eq!(result, Err(OpError::Unsupported { what: "matmul::forward", precision }));
 }

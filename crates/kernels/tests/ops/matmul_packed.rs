@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use neuroshard_kernels::ops::matmul::*;
-use neuroshard_kernels::ops::{OpError, Precision, TensorCore};
+use neuroshard_kernels::ops::{OpError, Precision};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
 use crate::*;
@@ -13,8 +13,8 @@ const WEIGHTS: &[[usize; 2]] = &[
     [0, 5],     // no input columns
     [5, 0],     // no output columns
     [1, 1],     // one
-    [2, 31],    // one pair, less than a panel
-    [33, 32],   // a single element after the pairs, one panel
+    [2, 31],    // less than a panel
+    [33, 32],   // an odd depth, one panel
     [64, 33],   // more than a panel
     [129, 95],  // an incomplete panel that is the third
     [515, 131], // more than two blocks of k, more panels than some threads get
@@ -31,20 +31,19 @@ fn pack_slice(cpu: &Cpu, x: &[f32], [i, o]: [usize; 2], precision: Precision) ->
 }
 
 fn assert_same(cpu: &Cpu, name: &str, [i, o]: [usize; 2], (inp, weight): (&[f32], &[f32])) {
-    for precision in [Precision::F32, Precision::Bf16] {
-        let packed = pack_slice(cpu, weight, [i, o], precision);
-        assert_eq!((packed.shape(), packed.precision()), ([o, i], precision));
-        for &n in ROWS {
-            let mut want = nans(n * o);
-            let mut got = nans(n * o);
-            let inp = View::from_slice(&inp[..n * i], &[n, i]);
-            let out = ViewMut::from_slice(&mut want, &[n, o]);
-            let weight = View::from_slice(weight, &[o, i]);
-            forward(cpu, Forward { out, inp, weight, precision }).unwrap();
-            let out = ViewMut::from_slice(&mut got, &[n, o]);
-            forward_packed(cpu, ForwardPacked { out, inp, weight: &packed }).unwrap();
-            assert_bits(&format!("{n} rows, {i} to {o}, {precision:?}, {name}"), &got, &want);
-        }
+    let precision = Precision::F32;
+    let packed = pack_slice(cpu, weight, [i, o], precision);
+    assert_eq!((packed.shape(), packed.precision()), ([o, i], precision));
+    for &n in ROWS {
+        let mut want = nans(n * o);
+        let mut got = nans(n * o);
+        let inp = View::from_slice(&inp[..n * i], &[n, i]);
+        let out = ViewMut::from_slice(&mut want, &[n, o]);
+        let weight = View::from_slice(weight, &[o, i]);
+        forward(cpu, Forward { out, inp, weight, precision }).unwrap();
+        let out = ViewMut::from_slice(&mut got, &[n, o]);
+        forward_packed(cpu, ForwardPacked { out, inp, weight: &packed }).unwrap();
+        assert_bits(&format!("{n} rows, {i} to {o}, {name}"), &got, &want);
     }
 }
 
@@ -57,7 +56,7 @@ fn packed_weights_match_unpacked_bitwise() {
     }
 }
 
-/// NaN, infinities, values that overflow bf16, and subnormals.
+/// NaN, infinities, the largest number, and subnormals.
 #[test]
 fn packed_special_values_match_unpacked() {
     let i = 35;
@@ -71,32 +70,12 @@ fn packed_special_values_match_unpacked() {
     }
 }
 
-/// The `tc` profile has no layout of its own, and shares the tensor.
-#[test]
-fn tensor_cores_use_the_plain_weight() {
-    let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
-    let precision = Precision::Tc(TensorCore::Hopper);
-    let inp = narrow(&paint(3 * 37, 251));
-    let weight = narrow(&paint(21 * 37, 241));
-    let weight = Arc::new(Tensor::from_slice(&weight, &[21, 37]));
-    let packed = pack(&cpu, vec![weight.clone()], precision).unwrap().remove(0);
-    assert_eq!(Arc::strong_count(&weight), 2);
-    let mut want = bf16_nans(3 * 21);
-    let mut got = bf16_nans(3 * 21);
-    let inp = View::from_slice(&inp, &[3, 37]);
-    let out = ViewMut::from_slice(&mut want, &[3, 21]);
-    forward(&cpu, Forward { out, inp, weight: weight.view(), precision }).unwrap();
-    let out = ViewMut::from_slice(&mut got, &[3, 21]);
-    forward_packed(&cpu, ForwardPacked { out, inp, weight: &packed }).unwrap();
-    assert_eq!(bits_of(&got), bits_of(&want));
-}
-
 #[test]
 fn wrong_shapes_and_types_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let mut out = nans(6);
     let x = paint(12, 7);
-    let weight = pack_slice(&cpu, &x[..8], [4, 2], Precision::Bf16);
+    let weight = pack_slice(&cpu, &x[..8], [4, 2], Precision::F32);
     let mut multiply = |out_shape: &[usize], inp_shape: &[usize]| {
         let out = ViewMut::from_slice(&mut out[..out_shape.iter().product()], out_shape);
         let inp = View::from_slice(&x[..inp_shape.iter().product()], inp_shape);

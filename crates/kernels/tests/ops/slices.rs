@@ -7,8 +7,7 @@ use std::ops::Range;
 
 use half::bf16;
 use neuroshard_kernels::ops::{
-    Precision, TensorCore, adamw, attention, cross_entropy, embedding, matmul, norm, rmsnorm, rope,
-    swiglu,
+    Precision, adamw, attention, cross_entropy, embedding, matmul, norm, rmsnorm, rope, swiglu,
 };
 use neuroshard_kernels::tensor::{View, ViewMut};
 
@@ -294,14 +293,8 @@ fn rows<E: Number>() {
 
 #[test]
 fn slices_of_matmuls_and_attention_are_bitwise_identical() {
-    for precision in [Precision::F32, Precision::Bf16] {
-        matmuls::<f32>(precision);
-        attention_of_a_group::<f32>(precision);
-    }
-    for core in [TensorCore::Hopper, TensorCore::Ampere] {
-        matmuls::<bf16>(Precision::Tc(core));
-        attention_of_a_group::<bf16>(Precision::Tc(core));
-    }
+    matmuls::<f32>(Precision::F32);
+    attention_of_a_group::<f32>(Precision::F32);
     matmuls::<bf16>(Precision::Grid);
     attention_of_a_group::<bf16>(Precision::Grid);
 }

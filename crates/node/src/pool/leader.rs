@@ -255,18 +255,6 @@ impl Leader {
         failures.filter_map(|(failure, machine)| Some((machine.clone(), failure?))).collect()
     }
 
-    /// Removes a machine from the pool, and tells it why.
-    pub fn dismiss(&self, id: PeerId, reason: &str) {
-        let mut roster = lock(&self.shared.roster);
-        let Some(entry) = roster.find(id) else { return };
-        entry.is_leaving = true;
-        Close::Refused.close(&entry.channel, reason);
-        (self.shared.observer)(PoolEvent::Refused(format!(
-            "{}: {reason}",
-            entry.candidate.offer.name
-        )));
-    }
-
     /// Shows `text` on all machines, this one included.
     pub fn announce(&self, text: &str) {
         self.shared.announce(&lock(&self.shared.roster), text);

@@ -27,14 +27,7 @@ const MEMORY_BYTES: u64 = 8 << 20;
 fn offer() -> Offer {
     let name = "a\x1b[2Jb".into();
     let budget = MEMORY_BYTES.into();
-    Offer {
-        name,
-        identity: MachineId(7),
-        budget,
-        flops_per_s: 1e9,
-        tensor_cores: Vec::new(),
-        keeps_backup: false,
-    }
+    Offer { name, identity: MachineId(7), budget, flops_per_s: 1e9, keeps_backup: false }
 }
 
 fn loopback(pool: Hash) -> p2p::Config {

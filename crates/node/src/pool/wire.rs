@@ -6,7 +6,6 @@ use std::path::PathBuf;
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId};
-use neuroshard_kernels::ops::TensorCore;
 use neuroshard_train::checkpoint::ARITHMETIC;
 use neuroshard_train::parallel::{MachineProfile, MemoryBudget};
 use serde::de::DeserializeOwned;
@@ -27,8 +26,6 @@ pub struct Offer {
     pub budget: MemoryBudget,
     /// The FLOP/s that it sustains in training.
     pub flops_per_s: f64,
-    /// The tensor cores that its device has or emulates. Only the `tc` profile needs one.
-    pub tensor_cores: Vec<TensorCore>,
     /// Whether it may keep a copy of the run on its disk.
     pub keeps_backup: bool,
 }

@@ -9,6 +9,9 @@ use neuroshard_data::{
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::model::{Dims, PackedModel, Sampling};
 
+/// The profile of every served model, so that any device can check the receipt of a completion.
+pub const SERVED_PRECISION: Precision = Precision::Grid;
+
 /// A model that is ready to serve.
 pub struct ServedModel {
     /// The model name that clients request.
@@ -69,8 +72,6 @@ impl ServedModel {
 /// Everything that determines a model's completions, on any machine.
 #[derive(Clone, Copy, Debug)]
 pub struct ModelIdentity<'a> {
-    /// The profile. The hash begins with its version of docs/reference/arithmetic.md.
-    pub precision: Precision,
     pub dims: &'a Dims,
     /// The Merkle root of the weights, as in a run's segment receipts.
     pub weights: Hash,
@@ -81,14 +82,15 @@ pub struct ModelIdentity<'a> {
 }
 
 impl ModelIdentity<'_> {
-    /// Hashes all fields in order: integers as little-endian u64, floats as their bits, lists
-    /// prefixed with their length. The order of the stop tokens does not matter. The options of the
-    /// architecture come last, if there are any.
+    /// Hashes [`SERVED_PRECISION`], and then all fields in order: integers as little-endian u64,
+    /// floats as their bits, lists prefixed with their length. The order of the stop tokens does
+    /// not matter. The options of the architecture come last, if there are any.
     pub fn hash(&self) -> Hash {
-        let Self { precision, dims, weights, text, stop_tokens } = self;
+        let Self { dims, weights, text, stop_tokens } = self;
+        let precision = SERVED_PRECISION;
         let mut hasher = Hasher::new(Domain::Model);
         hasher.update(&u64::from(precision.arithmetic_version()).to_le_bytes());
-        let precision = precision.describe().as_bytes();
+        let precision = precision.name().as_bytes();
         hasher.update(&(precision.len() as u64).to_le_bytes()).update(precision);
         let Dims { width, layers, heads, kv_heads, head_dim, ffn, vocab, .. } = **dims;
         for extent in [width, layers, heads, kv_heads, head_dim, ffn, vocab] {

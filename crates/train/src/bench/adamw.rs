@@ -52,7 +52,7 @@ pub(super) fn tensors(selection: &Selection) -> Vec<(String, Vec<usize>)> {
 }
 
 fn case(pass: &'static str, precision: Precision, counts: &[usize]) -> Case {
-    let copies = matches!(precision, Precision::Tc(_) | Precision::Grid);
+    let copies = precision != Precision::F32;
     let each = if copies { 5 } else { 4 };
     let mut tensors = Vec::new();
     for &n in counts {

@@ -1,12 +1,12 @@
 //! Causal attention with grouped queries. Forward needs half of `4·B·H·T²·D` FLOPs (scores and
 //! values), backward 2.5 times as many (scores, dp, dv, dk, dq).
 
-use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::attention::*;
+use neuroshard_kernels::ops::{Precision, blas};
 use neuroshard_kernels::tensor::DType;
 
 use super::case::{read, written};
-use super::{Case, Selection};
+use super::{Case, CaseTensor, Selection};
 use crate::model::Dims;
 
 pub(super) fn cases(selection: &Selection) -> Vec<Case> {
@@ -15,8 +15,11 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     let mut cases = Vec::new();
     for (place, shape) in selection.extents(model_extents) {
         for &precision in &selection.precisions {
-            cases.push(forward_case(shape, precision).with_place(&place));
-            cases.push(backward_case(shape, precision).with_place(&place));
+            let forward = forward_case(shape, precision).with_reference(|| reference_case(shape));
+            cases.push(forward.with_place(&place));
+            let backward = backward_case(shape, precision);
+            let backward = backward.with_reference(|| backward_case(shape, Precision::F32));
+            cases.push(backward.with_place(&place));
         }
     }
     cases
@@ -30,14 +33,18 @@ fn forward_flops([b, t, h, _, d]: [usize; 5]) -> usize {
     2 * b * h * t * t * d
 }
 
-fn forward_case(shape: [usize; 5], precision: Precision) -> Case {
-    let e = extents(shape);
+fn forward_tensors(e: Extents, precision: Precision) -> [CaseTensor; 3] {
     let x = precision.activation_dtype();
-    let tensors = [
+    [
         written(x, &[e.rows(), e.heads * e.head_dim]),
         written(DType::F32, &[e.sequences, e.heads, e.seq_len]),
         read(x, &[e.rows(), e.qkv_width()]),
-    ];
+    ]
+}
+
+fn forward_case(shape: [usize; 5], precision: Precision) -> Case {
+    let e = extents(shape);
+    let tensors = forward_tensors(e, precision);
     let case = Case::new("attention", "forward", precision, &shape, tensors, move |k, t| {
         let [out, lse, qkv] = t;
         let out = out.view_mut();
@@ -46,6 +53,18 @@ fn forward_case(shape: [usize; 5], precision: Precision) -> Case {
         forward(k, Forward { out, lse, qkv, extents: e, precision })
     });
     case.flops(forward_flops(shape)).compute_bound()
+}
+
+/// The forward pass in f32, with `lse` in the units of the other profiles.
+fn reference_case(shape: [usize; 5]) -> Case {
+    let precision = Precision::F32;
+    let tensors = forward_tensors(extents(shape), precision);
+    Case::new("attention", "forward", precision, &shape, tensors, move |k, [out, lse, qkv]| {
+        let out = out.view_mut();
+        let qkv = qkv.view();
+        forward(k, Forward { out, lse: lse.view_mut(), qkv, extents: extents(shape), precision })?;
+        blas::scale(k, lse.view_mut(), std::f32::consts::LOG2_E)
+    })
 }
 
 fn backward_case(shape: [usize; 5], precision: Precision) -> Case {

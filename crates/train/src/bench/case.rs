@@ -16,7 +16,7 @@ pub struct Case {
     pub op: &'static str,
     /// `forward`, `backward`, or another of its functions.
     pub pass: &'static str,
-    /// The profile. Row operations of `bf16` are the same as those of `f32`.
+    /// The profile.
     pub precision: Precision,
     /// The shape, in the format of `--shape`.
     pub shape: String,
@@ -31,6 +31,8 @@ pub struct Case {
     /// Runs once before the first call, if some inputs depend on others.
     setup: Option<Call>,
     call: Call,
+    /// The same case in `f32`, if no CPU computes this one.
+    pub(super) reference: Option<Box<Case>>,
 }
 
 /// What limits the speed of an operation.
@@ -188,7 +190,19 @@ impl Case {
         let place = String::new();
         let bound = Bound::Copy;
         let call = Box::new(call);
-        Self { op, pass, precision, shape, place, flops: 0, bound, tensors, setup: None, call }
+        Self {
+            op,
+            pass,
+            precision,
+            shape,
+            place,
+            flops: 0,
+            bound,
+            tensors,
+            setup: None,
+            call,
+            reference: None,
+        }
     }
 
     pub fn flops(self, flops: usize) -> Self {
@@ -213,12 +227,21 @@ impl Case {
         Self { setup: Some(Box::new(named(setup))), ..self }
     }
 
-    /// Its profile's name, without the kind of tensor core.
+    /// Gives a matmul or attention in `bf16` the case that its results are compared with: `in_f32`
+    /// must have the same tensors, all in f32. Other profiles need none.
+    pub fn with_reference(self, in_f32: impl FnOnce() -> Self) -> Self {
+        let reference = (self.precision == Precision::Bf16).then(|| Box::new(in_f32()));
+        Self { reference, ..self }
+    }
+
+    /// Whether every device computes the same bits.
+    pub fn is_exact(&self) -> bool {
+        self.reference.is_none()
+    }
+
+    /// Its profile's name.
     pub fn dtype(&self) -> &'static str {
-        match self.precision {
-            Precision::Tc(_) => "tc",
-            Precision::F32 | Precision::Bf16 | Precision::Grid => self.precision.name(),
-        }
+        self.precision.name()
     }
 
     /// Bytes that a call reads and writes.
@@ -279,6 +302,28 @@ impl Prepared<'_> {
         }
     }
 
+    /// Gives its f32 tensors in host memory the first content of those of `rounded`, whose bf16
+    /// elements they hold exactly.
+    pub(super) fn reset_like(&mut self, cpu: &dyn Kernels, rounded: &Case) -> Result<(), OpError> {
+        for (nth, (spec, tensor)) in rounded.tensors.iter().zip(&mut self.tensors).enumerate() {
+            tensor.host_mut().copy_from_slice(&widened(&spec.on_host(nth)));
+        }
+        self.set_up(cpu)
+    }
+
+    /// The elements of each tensor that a call writes.
+    pub(super) fn outputs(&self, kernels: &dyn Kernels) -> Result<Vec<Vec<f32>>, OpError> {
+        let mut outputs = Vec::new();
+        for (spec, tensor) in self.case.tensors.iter().zip(&self.tensors) {
+            if spec.traffic != Traffic::Read {
+                let mut host = Tensor::zeros(spec.dtype, &spec.shape);
+                elementwise::copy(kernels, host.view_mut(), tensor.view())?;
+                outputs.push(widened(&host));
+            }
+        }
+        Ok(outputs)
+    }
+
     /// A hash of all bits of all tensors.
     pub fn hash(&self, kernels: &dyn Kernels) -> Result<Hash, OpError> {
         let mut hasher = Hasher::new(Domain::Bench);
@@ -289,6 +334,14 @@ impl Prepared<'_> {
             hasher.update(elementwise::copy_to_host(kernels, view, &mut buffer)?);
         }
         Ok(hasher.finish())
+    }
+}
+
+/// The elements of an f32 or bf16 tensor in host memory.
+fn widened(tensor: &Tensor) -> Vec<f32> {
+    match tensor.dtype() {
+        DType::Bf16 => tensor.host::<bf16>().iter().map(|x| x.to_f32()).collect(),
+        _ => tensor.host().to_vec(),
     }
 }
 

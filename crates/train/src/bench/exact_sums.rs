@@ -6,7 +6,7 @@ use std::fmt;
 
 use half::bf16;
 use neuroshard_kernels::ops::matmul::{self, AccumulatorInit, BackwardWeight, GRID_GROUP};
-use neuroshard_kernels::ops::{Kernels, OpError, Precision, TensorCore, elementwise};
+use neuroshard_kernels::ops::{Kernels, OpError, Precision, elementwise};
 use neuroshard_kernels::tensor::{DType, View, ViewMut};
 
 /// How many dot products of worst-case groups were not exact. It displays as one line.
@@ -18,12 +18,12 @@ pub struct ExactSums {
 }
 
 impl ExactSums {
-    /// Runs the check. `core` is the one for which `kernels` accept the `tc` profile, whose
-    /// weight gradient returns the raw sums of the tensor cores.
-    pub fn measure(kernels: &dyn Kernels, core: TensorCore) -> Result<Self, OpError> {
+    /// Runs the check on a GPU. The weight gradient of the `bf16` profile returns the raw sums of
+    /// its tensor cores.
+    pub fn measure(kernels: &dyn Kernels) -> Result<Self, OpError> {
         Ok(Self {
-            at_limit: count_inexact(kernels, core, NORM_LIMIT)?,
-            at_twice_the_limit: count_inexact(kernels, core, 2.0 * NORM_LIMIT)?,
+            at_limit: count_inexact(kernels, NORM_LIMIT)?,
+            at_twice_the_limit: count_inexact(kernels, 2.0 * NORM_LIMIT)?,
         })
     }
 
@@ -47,7 +47,7 @@ impl fmt::Display for ExactSums {
 }
 
 /// Multiplies each group by each, itself included.
-fn count_inexact(kernels: &dyn Kernels, core: TensorCore, norm: f32) -> Result<usize, OpError> {
+fn count_inexact(kernels: &dyn Kernels, norm: f32) -> Result<usize, OpError> {
     let groups = Vec::from_iter((0..GROUPS).map(|index| group(index, norm)));
     let columns = Vec::from_iter((0..GRID_GROUP * GROUPS).map(|i| groups[i % GROUPS][i / GROUPS]));
     let operand =
@@ -57,7 +57,7 @@ fn count_inexact(kernels: &dyn Kernels, core: TensorCore, norm: f32) -> Result<u
         dweight: product.view_mut(),
         dout: operand.view(),
         inp: operand.view(),
-        precision: Precision::Tc(core),
+        precision: Precision::Bf16,
         start: AccumulatorInit::Zero,
     };
     matmul::backward_weight(kernels, args)?;

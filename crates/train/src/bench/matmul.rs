@@ -23,7 +23,10 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     for (place, shape) in selection.extents(layers) {
         for &precision in &selection.precisions {
             let layouts = [forward_case, backward_input_case, backward_weight_case];
-            cases.extend(layouts.map(|case| case(shape, precision).with_place(&place)));
+            for case in layouts {
+                let case = case(shape, precision).with_reference(|| case(shape, Precision::F32));
+                cases.push(case.with_place(&place));
+            }
         }
     }
     cases

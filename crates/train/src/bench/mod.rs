@@ -2,9 +2,8 @@
 //!
 //! A [`Case`] is one call of an operation at one shape, with its tensors and its byte and FLOP
 //! counts. [`measure()`] times it with cold caches, right after measuring the device's copy
-//! bandwidth or peak FLOP/s. [`equal`] checks bitwise determinism across runs and devices,
-//! [`sweep`] autotunes launch parameters, and [`tensor_core`] checks matmuls against
-//! docs/reference/arithmetic.md 16.2. They back `neuroshard bench` and benches/ops.rs.
+//! bandwidth or peak FLOP/s. [`equal`] checks results across runs and devices, and [`sweep`]
+//! autotunes launch parameters. They back `neuroshard bench` and benches/ops.rs.
 //!
 //! Bytes: every input is read once, every output is written once. FLOPs: a multiplication and an
 //! addition count as two; an exponential, a root or a division as one; causal attention has half of
@@ -31,7 +30,6 @@ mod row;
 mod selection;
 pub mod sweep;
 mod swiglu;
-pub mod tensor_core;
 
 pub use case::{Bound, Case, CaseTensor, Fill, Prepared, Traffic};
 pub use exact_sums::ExactSums;

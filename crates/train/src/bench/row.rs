@@ -32,7 +32,7 @@ pub struct BenchRow {
     pub op: &'static str,
     /// The function of the operation.
     pub pass: &'static str,
-    /// The profile: `f32`, `bf16` or `tc`.
+    /// The profile: `grid`, `bf16` or `f32`.
     pub dtype: &'static str,
     pub shape: String,
     /// Which part of a model has this shape. Empty for shapes given by the user.

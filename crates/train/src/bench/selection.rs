@@ -1,6 +1,7 @@
 //! Selects cases by operation, profile and shape. Shapes come from models or from the user.
 
-use neuroshard_kernels::ops::{Precision, TensorCore};
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::tensor::DType;
 
 use super::{
     Case, adamw, attention, blas, cross_entropy, cut, digest, elementwise, embedding, matmul, norm,
@@ -12,7 +13,7 @@ use crate::model::Dims;
 pub struct Selection {
     /// Names of operations. Empty: all.
     pub ops: Vec<String>,
-    /// Profiles. Row operations skip `bf16`, because there they are the same as in `f32`.
+    /// Profiles. Where two of them have the same kernels, only the first is used.
     pub precisions: Vec<Precision>,
     /// Names and sizes of the models whose shapes are used.
     pub models: Vec<(String, Dims)>,
@@ -123,24 +124,18 @@ impl Selection {
 
     /// The profiles for row operations, without those that give the same results.
     pub(super) fn row_op_precisions(&self) -> Vec<Precision> {
-        self.distinct_precisions(Precision::Tc(TensorCore::default()))
+        self.distinct_precisions(|it| [it.activation_dtype(); 2])
     }
 
-    /// The same for operations on the residual stream, in whose type `grid` differs from `tc`.
+    /// The same for operations on the residual stream, in whose type `grid` differs from `bf16`.
     pub(super) fn stream_op_precisions(&self) -> Vec<Precision> {
-        self.distinct_precisions(Precision::Grid)
+        self.distinct_precisions(|it| [it.stream_dtype(), it.activation_dtype()])
     }
 
-    fn distinct_precisions(&self, for_grid: Precision) -> Vec<Precision> {
+    fn distinct_precisions(&self, dtypes: fn(Precision) -> [DType; 2]) -> Vec<Precision> {
         let mut found: Vec<Precision> = Vec::new();
         for &precision in &self.precisions {
-            // Only the types of activations matter here. The kind of tensor core does not.
-            let precision = match precision {
-                Precision::F32 | Precision::Bf16 => Precision::F32,
-                Precision::Tc(_) => Precision::Tc(TensorCore::default()),
-                Precision::Grid => for_grid,
-            };
-            if !found.contains(&precision) {
+            if !found.iter().any(|&earlier| dtypes(earlier) == dtypes(precision)) {
                 found.push(precision);
             }
         }

@@ -192,14 +192,14 @@ impl Activations {
     }
 }
 
-/// Rows of logits per chunk, trading memory against matmul speed. In most profiles it does not
-/// affect results, because a weight gradient is one chain over all rows. The tc profile adds one
+/// Rows of logits per chunk, trading memory against matmul speed. In the f32 profile it does not
+/// affect results, because a weight gradient is one chain over all rows. The bf16 profile adds one
 /// sum per call, so docs/reference/arithmetic.md fixes the number there. The grid profile needs
 /// whole groups. It rounds the head for each chunk, so a chunk is at least as large as the head.
 pub fn logit_rows(dims: &Dims, precision: Precision, rows: usize) -> usize {
     let at_most = match precision {
-        Precision::F32 | Precision::Bf16 => (LOGIT_ELEMENTS / dims.vocab).max(MIN_LOGIT_ROWS),
-        Precision::Tc(_) => TC_LOGIT_ROWS,
+        Precision::F32 => (LOGIT_ELEMENTS / dims.vocab).max(MIN_LOGIT_ROWS),
+        Precision::Bf16 => BF16_LOGIT_ROWS,
         Precision::Grid => {
             let groups =
                 (LOGIT_ELEMENTS / dims.vocab / GRID_GROUP).max(dims.width.div_ceil(GRID_GROUP));
@@ -229,8 +229,8 @@ pub(super) fn allocate(
 const LOGIT_ELEMENTS: usize = 8 << 20;
 /// With fewer rows, matmuls are slow.
 const MIN_LOGIT_ROWS: usize = 256;
-/// Maximum number of rows of logits in one call of the tc profile (docs/reference/arithmetic.md,
+/// Maximum number of rows of logits in one call of the bf16 profile (docs/reference/arithmetic.md,
 /// section 16.4).
-pub const TC_LOGIT_ROWS: usize = 8192;
+pub const BF16_LOGIT_ROWS: usize = 8192;
 // The judge has chunks of this size in the grid profile too, where they must not split a group.
-const _: () = assert!(TC_LOGIT_ROWS.is_multiple_of(GRID_GROUP));
+const _: () = assert!(BF16_LOGIT_ROWS.is_multiple_of(GRID_GROUP));

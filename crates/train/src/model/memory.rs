@@ -84,9 +84,6 @@ impl ActivationSizes {
         let rows = usize::try_from(n).unwrap_or(usize::MAX);
         let at_once = logit_rows(dims, precision, rows) as u128;
         let each = precision.activation_dtype().size_bytes() as u128;
-        // The left operands of all matmuls, as rows by k. Each is packed, some rows at a time.
-        let matmuls = [(at_once, v), (v, at_once), (n, 2 * f), (2 * f, n), (n, w), (w, n)];
-        let packed = matmuls.iter().map(|&(rows, k)| packed_bytes(precision, rows, k)).max();
         let [bias, norm] = [dims.qkv_bias, dims.qk_norm].map(|has| u128::from(has) * n);
         let bytes_per_token = |shape: &ValueShape| {
             let (dtype, extents) = shape.resolve(dims, precision, 1, 1);
@@ -105,7 +102,7 @@ impl ActivationSizes {
             tokens: F32_BYTES * n,
             gradients: bytes(&buffers.shared.gradients),
             logits: each * at_once * v,
-            packing: packed.unwrap_or(0),
+            packing: packed_bytes(precision),
             gpu_rounding: if precision == Precision::Grid {
                 gpu_rounding_bytes(dims, n, at_once)
             } else {
@@ -129,25 +126,19 @@ fn gpu_rounding_bytes(dims: &Dims, n: u128, logit_rows: u128) -> u128 {
     2 * blocks.into_iter().fold(attention.max(linear(logit_rows, v)), u128::max)
 }
 
-/// Bytes that one CPU thread packs for a `rows` by `k` left operand. Each further thread needs at
-/// most [`BLOCK_BYTES`], or [`GRID_BLOCK_BYTES`]. GPUs pack nothing.
-fn packed_bytes(precision: Precision, rows: u128, k: u128) -> u128 {
-    if precision == Precision::Grid {
-        return GRID_BLOCK_BYTES;
+/// The most bytes that one CPU thread packs for a matmul. Only GPUs compute `bf16`, and they pack
+/// nothing.
+fn packed_bytes(precision: Precision) -> u128 {
+    match precision {
+        Precision::F32 => BLOCK_BYTES,
+        Precision::Grid => GRID_BLOCK_BYTES,
+        Precision::Bf16 => 0,
     }
-    let Precision::Tc(_) = precision else { return BLOCK_BYTES };
-    // Whole blocks of k, with the exponent of each element and the maximum of each row.
-    let depth = 128;
-    let blocks = k.div_ceil(depth).max(1);
-    let at_once = (PACKED_ELEMENTS / (blocks * depth)).clamp(16, 1024).min(rows);
-    F32_BYTES * at_once * blocks * (2 * depth + 1)
 }
 
 /// Size of a token, a loss or a scale.
 const F32_BYTES: u128 = 4;
-/// A block of each factor in the profiles `f32` and `bf16`, at most.
+/// A block of each factor in the profile `f32`, at most.
 const BLOCK_BYTES: u128 = 640 << 10;
 /// A block of each factor, and of their f32 sums, in the profile `grid`, at most.
 const GRID_BLOCK_BYTES: u128 = 3540 << 10;
-/// Approximate maximum of elements that the `tc` profile packs at a time.
-const PACKED_ELEMENTS: u128 = 2 << 20;

@@ -33,7 +33,7 @@ mod token_sums;
 mod workspace;
 
 pub use activations::{
-    ActivationMode, ActivationSpec, Activations, MicroBatchActivations, Scratch, TC_LOGIT_ROWS,
+    ActivationMode, ActivationSpec, Activations, BF16_LOGIT_ROWS, MicroBatchActivations, Scratch,
 };
 pub use bucket::{Bucket, TiedHead};
 pub use config::{Config, Dims, PRESETS, shortest_decimal};

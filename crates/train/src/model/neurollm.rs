@@ -38,8 +38,8 @@ pub struct MicroBatch<'a> {
 }
 
 impl NeuroLlm {
-    /// A model with the given f32 weights, for sequences of at most `positions` tokens. In the tc
-    /// profile, weights for matmuls are stored as bf16. An adapter must have been merged into them.
+    /// A model with the given f32 weights, for sequences of at most `positions` tokens. In mixed
+    /// precision, weights for matmuls are stored as bf16. An adapter must have been merged into them.
     pub fn new(
         kernels: &dyn Kernels,
         dims: Dims,

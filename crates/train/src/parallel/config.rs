@@ -21,7 +21,7 @@ pub struct Config {
     /// layers with its own ranks.
     pub stages: usize,
     /// ZeRO stage, that is, what the data-parallel ranks partition: 0 nothing, 1 the optimizer
-    /// state (in `tc`, with the f32 master weights), 2 also the gradients, 3 also the weights (like
+    /// state (with the f32 master weights), 2 also the gradients, 3 also the weights (like
     /// FSDP). Higher stages need less memory per rank. 2 and 3 require `stages = 1`
     /// (docs/reference/cost-model.md).
     pub zero: Zero,

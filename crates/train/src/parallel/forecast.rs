@@ -14,21 +14,13 @@ use super::memory::{Buckets, RankPosition, TensorKind};
 use super::placement::{Placement, PlacementInput, StageCosts};
 use crate::model::{ActivationMode, BlockMatrix};
 
-/// The predicted time of a step on a GPU in `precision`, relative to the `tc` profile.
+/// The predicted time of a step on a GPU in `precision`, relative to the `bf16` profile.
 pub fn gpu_slowdown(precision: Precision) -> f64 {
-    match precision {
-        Precision::Tc(_) => 1.0,
-        Precision::Grid => GRID_SLOWDOWN,
-        Precision::F32 | Precision::Bf16 => REFERENCE_SLOWDOWN,
-    }
+    if precision == Precision::Grid { GRID_SLOWDOWN } else { 1.0 }
 }
 
 /// A prediction for an H100: `grid` runs on tensor cores too, but rounds their operands first.
 const GRID_SLOWDOWN: f64 = 1.3;
-/// An estimate of how much slower `f32` and `bf16` are than `tc` on a GPU. An H100 has 67 TFLOP/s
-/// of FMAs and the reference matmul spends 8 instructions on each, against a target of 500 for
-/// `tc`.
-pub const REFERENCE_SLOWDOWN: f64 = 60.0;
 
 /// Speeds of the machines that execute a run.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]

@@ -1,9 +1,6 @@
 //! The memory of the base model in a LoRA run.
 
-use neuroshard_kernels::ops::Precision;
-
 use super::memory::{Buckets, RankPosition, TensorKind, TrainingJob};
-use crate::model::WeightSizes;
 
 impl TrainingJob {
     /// Bytes of the frozen weights of a stage. 0 without LoRA.
@@ -13,10 +10,6 @@ impl TrainingJob {
         }
         let base = self.dims.without_lora();
         let weights = Buckets::new(&base, position, TensorKind::Weights);
-        let sizes = WeightSizes::new(&base);
-        let matrices = position.layers as u128 * (weights.block() - sizes.norms_of_block);
-        // Only this profile stores them in a smaller type than its matmuls read.
-        let saved = if self.precision == Precision::Bf16 { 2 * matrices } else { 0 };
-        weights.compute_weight_bytes(&base, self.precision, |count| count) - saved
+        weights.compute_weight_bytes(&base, self.precision, |count| count)
     }
 }

@@ -32,7 +32,7 @@ pub use available::{allocatable_bytes, available_bytes, memory_of_ranks, total_b
 pub use budget::MemoryBudget;
 pub(crate) use config::DEFAULT_SHARDS;
 pub use config::{Config, Zero};
-pub use forecast::{Forecast, MachineSpeeds, REFERENCE_SLOWDOWN, gpu_slowdown};
+pub use forecast::{Forecast, MachineSpeeds, gpu_slowdown};
 pub(crate) use matrices::{GROUPS_IN_FLIGHT, direction_dtype};
 pub use matrices::{LayerMatrix, matrix_groups};
 pub use memory::{HostState, RankMemory, RankPosition, TrainingJob};

@@ -157,9 +157,9 @@ fn changes(from: &PlacementInput, to: &PlacementInput) -> Vec<String> {
     }
     let micro = to.job.micro_batch_sequences;
     if micro != from.job.micro_batch_sequences {
-        // In the `tc` profile it affects results.
+        // In the `bf16` profile it affects results.
         let when = match to.job.precision {
-            Precision::Tc(_) => " (not for a run that has begun)",
+            Precision::Bf16 => " (not for a run that has begun)",
             _ => "",
         };
         all.push(format!("train.micro_batch_sequences = {micro}{when}"));

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::error_chain::one_line;
 use neuroshard_diloco::spool::Spool;
-use neuroshard_kernels::ops::Precision;
 use neuroshard_node::p2p;
 use neuroshard_node::pool::{
     Candidate, FailureOrigin, FileAccess, Leader, PoolInvitation, PoolObserver,
@@ -41,8 +40,6 @@ pub struct PoolLeader {
 pub(super) struct Demand {
     pub task: Task,
     pub sizes: ModelSizes,
-    /// What every machine must support.
-    pub precision: Precision,
     pub access: FileAccess,
     /// The spool of a member, which knows the model's size.
     pub spool: Option<Spool>,
@@ -131,7 +128,7 @@ impl PoolLeader {
         let mut announced = String::new();
         let mut seen = None;
         while !self.stop.is_requested() {
-            let machines = self.machines(demand.precision, &[]);
+            let machines = self.machines(&[]);
             let size = demand.size();
             let mut placed = Vec::new();
             if seen.replace((machines.clone(), size)) != seen {
@@ -167,20 +164,9 @@ impl PoolLeader {
         None
     }
 
-    /// The usable machines. Dismisses those that cannot compute the pool's arithmetic.
-    pub(super) fn machines(&self, precision: Precision, placed: &[Candidate]) -> Vec<Candidate> {
-        let mut machines = self.leader.machines(&ids(placed));
-        let Precision::Tc(core) = precision else { return machines };
-        let lacks = |it: &mut Candidate| !it.offer.tensor_cores.contains(&core);
-        for machine in machines.extract_if(1.., lacks) {
-            let reason = format!(
-                "its device cannot compute the pool's arithmetic, {}; join with a GPU that has \
-                 these tensor cores, or with --set device.kind=cpu",
-                core.name()
-            );
-            self.leader.dismiss(machine.id, &reason);
-        }
-        machines
+    /// The usable machines.
+    pub(super) fn machines(&self, placed: &[Candidate]) -> Vec<Candidate> {
+        self.leader.machines(&ids(placed))
     }
 
     /// Runs one formation. `None` if another should follow. Without `detours` it is a detour
@@ -233,7 +219,7 @@ impl PoolLeader {
         let mut crawling_since = None;
         let mut seen = None;
         while ended.recv_timeout(POLL_PERIOD) == Err(RecvTimeoutError::Timeout) {
-            let machines = self.machines(demand.precision, placed);
+            let machines = self.machines(placed);
             let size = demand.size();
             if seen.replace((machines.clone(), size)) != seen {
                 let find = |old: &Candidate| machines.iter().find(|it| it.id == old.id).cloned();

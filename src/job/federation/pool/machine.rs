@@ -21,7 +21,6 @@ use super::recovery::failure;
 use super::serving::HeldStage;
 use super::{Task, TaskKind};
 use crate::config::RunConfig;
-use crate::job::arithmetic::supported_tensor_cores;
 use crate::job::federation::{FederationError, MemberRun};
 use crate::job::ranks::PoolSeat;
 use crate::job::start::Start;
@@ -71,7 +70,6 @@ impl LocalMachine {
             budget,
             flops_per_s: TRAINING_SHARE
                 * flops_per_s.map_err(neuroshard_train::train::Error::from)?,
-            tensor_cores: supported_tensor_cores(kernels.as_ref()),
             keeps_backup: false,
         };
         Ok(Self { kernels, offer })
@@ -144,7 +142,7 @@ fn work(
     let stop = stop.clone();
     let started = Instant::now();
     match kind {
-        TaskKind::Serve(task) => held.serve(&task, &config, rank.world.as_ref(), &stop),
+        TaskKind::Serve(task) => held.serve(&task, rank.world.as_ref(), &stop),
         TaskKind::Run(source) => {
             let start = Start::from_source(config, source)?;
             let job = Job::from_start(start, JobOptions { rank, stop, started: Some(started) })?;

@@ -73,7 +73,7 @@ fn plan(seed: u32) -> Result<Plan, Error> {
             ..Default::default()
         },
         data: &neuroshard_data::Config::default(),
-        numerics: &Numerics { profile: Profile::Grid, ..Default::default() },
+        numerics: &Numerics { profile: Profile::Grid },
         parallel: &parallel::Config { shards: 1, ..Default::default() },
         train: &train::Config {
             seq_len: TOKENS,

@@ -9,6 +9,7 @@ use neuroshard_base::plot::format_bytes;
 use neuroshard_data::Manifest;
 use neuroshard_diloco::member::{MemberEnding, TrainerRole, TrainingEvent};
 use neuroshard_diloco::spool::Spool;
+use neuroshard_kernels::ops::Precision;
 use neuroshard_node::node::SPOOL;
 use neuroshard_node::pool::FileAccess;
 use neuroshard_train::checkpoint::{self, Retention, SavedCheckpoint, TensorGroup};
@@ -27,8 +28,8 @@ use crate::job::setup::deadline;
 use crate::job::start::{Start, StateSource};
 use crate::job::train::open_dataset;
 use crate::job::{
-    Error, Job, JobConfig, JobEvent, JobOptions, JobOutcome, Rank, ResumeMode, check_device,
-    choose_gpu_arithmetic,
+    Devices, Error, Job, JobConfig, JobEvent, JobOptions, JobOutcome, Rank, ResumeMode,
+    check_gpu_heads, choose_profile,
 };
 
 impl PoolLeader {
@@ -101,16 +102,20 @@ impl PoolLeader {
         let mut config = for_pool(&start.config)?;
         if start.is_new() {
             config.model.cut_every.get_or_insert(1);
-            if self.local.kernels.is_gpu() {
-                // Any kind of device may join, so the leader's tensor core counts only on request.
-                let core = self.local.offer.tensor_cores.first().copied();
-                let core = core.filter(|_| config.given.contains("numerics.profile"));
-                choose_gpu_arithmetic(&mut config, core);
-            }
+            // Any kind of device may join.
+            choose_profile(&mut config, Devices::Mixed);
+        }
+        if config.numerics.precision() != Precision::Grid {
+            let remedy = start.how_to_train_in_grid();
+            let reason =
+                format!("a pool needs grid, which all its devices compute alike; {remedy}");
+            return Err(Error::invalid("numerics.profile", reason));
         }
         let dataset = open_dataset(&start, &mut config, 1)?;
         let plan = start.plan(&config, &dataset)?;
-        check_device(&plan, self.local.kernels.as_ref())?;
+        if self.local.kernels.is_gpu() {
+            check_gpu_heads(plan.precision, plan.dims.head_dim)?;
+        }
         warn_of_traffic(&plan.job());
         start.config = config;
         let config = &start.config;
@@ -127,7 +132,6 @@ impl PoolLeader {
         let demand = Demand {
             task: Task::new(config, TaskKind::Run(source)),
             sizes: ModelSizes(vec![plan.job()]),
-            precision: config.numerics.precision(),
             access,
             spool: None,
             is_trainer: true,
@@ -145,10 +149,6 @@ impl PoolLeader {
     ) -> Result<MemberEnding, Error> {
         if member.private_text.is_some() {
             return Err(Error::invalid("--private-text", NO_PRIVACY));
-        }
-        let precision = member.genesis.numerics.precision();
-        if !self.local.kernels.supports(precision) {
-            return Err(FederationError::Unsupported(precision.describe()).into());
         }
         let mut member = MemberRun { config: for_pool(&member.config)?, ..member.clone() };
         self.warn_of_disputes(&member);
@@ -229,7 +229,6 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
     Ok(Demand {
         task: Task::new(config, kind),
         sizes,
-        precision: config.numerics.precision(),
         access,
         spool: Some(spool.clone()),
         is_trainer: *role == TrainerRole::Trainer,

@@ -17,7 +17,7 @@ use neuroshard_train::train::{self, Plan, StopReasons, Trainer};
 
 use super::ResourceLimits;
 use crate::job::federation::dispute_memory::dispute_bytes;
-use crate::job::{Error, check_device, open_device};
+use crate::job::{Error, check_gpu_heads, open_device};
 
 /// A forecast from the genesis file and the host's offer, with all places taken.
 pub struct Costs {
@@ -102,9 +102,9 @@ impl Costs {
             fits(host_bytes, limits.memory_bytes, "raise --memory, or close other programs"),
         ));
         let device = kernels.describe();
-        let arithmetic = self.plan.precision.describe();
-        if check_device(&self.plan, kernels.as_ref()).is_err() {
-            let what = format!("{device} cannot compute this model in {arithmetic}");
+        let head_dim = self.plan.dims.head_dim;
+        if kernels.is_gpu() && check_gpu_heads(self.plan.precision, head_dim).is_err() {
+            let what = format!("{device} has no kernels for heads of {head_dim}");
             checks.push(("exact", Readiness::Bad(what, "use the CPU: set CUDA_VISIBLE_DEVICES=")));
         }
         if checks.iter().any(|(_, check)| matches!(check, Readiness::Bad(..))) {

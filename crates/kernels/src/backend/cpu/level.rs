@@ -5,8 +5,6 @@ use std::fmt;
 use super::CpuError;
 #[cfg(target_arch = "x86_64")]
 use super::grid::amx;
-#[cfg(target_arch = "x86_64")]
-use crate::ops::Precision;
 
 /// Proof that this machine supports an instruction set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,8 +29,6 @@ pub(super) enum Isa {
     Avx2,
     #[cfg(target_arch = "x86_64")]
     Avx512,
-    #[cfg(target_arch = "x86_64")]
-    Avx512Bf16,
     #[cfg(target_arch = "aarch64")]
     Neon,
 }
@@ -53,9 +49,6 @@ impl SimdLevel {
                 if has!("avx512f") && has!("avx512bw") && has!("avx512dq") && has!("avx512vl") {
                     let extensions = Extensions { vnni: has!("avx512vnni"), amx: false };
                     levels.push(Self(Isa::Avx512, extensions));
-                    if has!("avx512bf16") {
-                        levels.push(Self(Isa::Avx512Bf16, extensions));
-                    }
                     if amx::detect().is_ok() {
                         levels.push(Self(Isa::Avx512, Extensions { amx: true, ..extensions }));
                     }
@@ -68,27 +61,9 @@ impl SimdLevel {
         levels
     }
 
-    /// The fastest of [`Self::available`], with AMX if present. `avx512bf16` is chosen only if a 1
-    /// ms measurement shows it beats `avx512`: per cycle, some CPUs issue as many `vdpbf16ps` as
-    /// FMAs (Zen 4), others a quarter (Sapphire Rapids).
+    /// The fastest of [`Self::available`].
     pub fn best() -> Self {
-        let mut levels = Self::available();
-        let extensions = levels.last().map_or(Extensions::NONE, |level| level.1);
-        levels.retain(|level| !level.has_amx());
-        Self(Self::best_vectors(levels).0, extensions)
-    }
-
-    /// The fastest of `levels`, all without AMX.
-    fn best_vectors(mut levels: Vec<Self>) -> Self {
-        let best = levels.pop().unwrap_or(Self::PORTABLE);
-        #[cfg(target_arch = "x86_64")]
-        if best.0 == Isa::Avx512Bf16 {
-            let pairs = super::peak::flops_per_s(best, Precision::Bf16);
-            if pairs <= super::peak::fma_flops_per_s(best) {
-                return levels.pop().unwrap_or(Self::PORTABLE);
-            }
-        }
-        best
+        Self::available().pop().unwrap_or(Self::PORTABLE)
     }
 
     /// Whether matmuls of the `grid` profile can use AMX. The error names what is missing.
@@ -170,10 +145,8 @@ impl SimdLevel {
             Isa::Avx2 => NAMES[1],
             #[cfg(target_arch = "x86_64")]
             Isa::Avx512 => NAMES[2],
-            #[cfg(target_arch = "x86_64")]
-            Isa::Avx512Bf16 => NAMES[3],
             #[cfg(target_arch = "aarch64")]
-            Isa::Neon => NAMES[4],
+            Isa::Neon => NAMES[3],
         }
     }
 }
@@ -184,7 +157,7 @@ impl fmt::Display for SimdLevel {
     }
 }
 
-const NAMES: [&str; 6] = ["portable", "avx2", "avx512", "avx512bf16", "neon", AMX];
+const NAMES: [&str; 5] = ["portable", "avx2", "avx512", "neon", AMX];
 const AMX: &str = "amx";
 const NO_AMX: &str = "this CPU has no AMX";
 
@@ -213,9 +186,7 @@ macro_rules! at_level {
             unsafe { $f::<lanes::Avx512 $($(, $e)*)?>($($arg),*) }
         }
 
-        // Not inlined, for `flush::with_ftz`.
         #[cfg(target_arch = "aarch64")]
-        #[inline(never)]
         unsafe fn neon $(<$($e: $bound),*>)? ($($arg: $ty),*) $(-> $ret)? {
             // SAFETY: the target has NEON; the rest is the caller's.
             unsafe { $f::<lanes::Neon $($(, $e)*)?>($($arg),*) }
@@ -232,9 +203,9 @@ macro_rules! at_level {
             // SAFETY: a `SimdLevel` holding this value is only made after detecting the features.
             #[cfg(target_arch = "x86_64")]
             Isa::Avx2 => unsafe { avx2($($arg),*) },
-            // SAFETY: a `SimdLevel` holding either value is only made after detecting the features.
+            // SAFETY: a `SimdLevel` holding this value is only made after detecting the features.
             #[cfg(target_arch = "x86_64")]
-            Isa::Avx512 | Isa::Avx512Bf16 => unsafe { avx512($($arg),*) },
+            Isa::Avx512 => unsafe { avx512($($arg),*) },
             // SAFETY: every CPU of this target has NEON.
             #[cfg(target_arch = "aarch64")]
             Isa::Neon => unsafe { neon($($arg),*) },

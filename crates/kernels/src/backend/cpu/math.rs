@@ -41,7 +41,7 @@ pub fn exp_scalar(x: f32) -> f32 {
     unsafe { exp(super::lanes::Portable::splat(x)).first() }
 }
 
-/// `2^max(-125, x)` for x below 128; NaN for NaN. Used for the scores of the `tc` profile.
+/// `2^max(-125, x)` for x below 128; NaN for NaN. Used for the scores of the `grid` profile.
 ///
 /// `x = n + f` with |f| <= 1/2, a polynomial of degree 4 in f, then the exponent by integer
 /// addition (docs/reference/arithmetic.md, 16.7).

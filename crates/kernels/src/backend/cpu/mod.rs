@@ -5,8 +5,8 @@
 //!
 //! A `SimdLevel` can only be obtained by detection, so it proves that the CPU has the instructions.
 //! Elementwise results do not depend on the vector width, and a row sum always has 128 partials
-//! (256 in `tc`; docs/reference/arithmetic.md). Row operations are also generic over the activation
-//! type (f32 or bf16), so one body serves all profiles.
+//! (256 for bf16; docs/reference/arithmetic.md). Row operations are also generic over the
+//! activation type (f32 or bf16), so one body serves all profiles.
 
 mod activation;
 mod adamw;
@@ -18,7 +18,6 @@ pub(super) mod cut;
 mod digest;
 mod elementwise;
 mod embedding;
-mod flush;
 mod grid;
 pub(crate) mod lanes;
 mod level;
@@ -33,7 +32,6 @@ mod scratch;
 mod shared_matrix;
 mod split;
 mod swiglu;
-pub mod tc;
 
 use std::sync::Arc;
 
@@ -140,6 +138,14 @@ impl Kernels for Cpu {
         let out = host_slice_mut("measure_copy_bandwidth out", out)?;
         let inp = host_slice("measure_copy_bandwidth inp", inp)?;
         Ok(copy_rate::bytes_per_s(self, out, inp))
+    }
+}
+
+/// Refuses the matmuls and attention of `bf16`, whose sums only a GPU's tensor cores define.
+fn expect_cpu_profile(what: &'static str, precision: Precision) -> Result<(), OpError> {
+    match precision {
+        Precision::F32 | Precision::Grid => Ok(()),
+        Precision::Bf16 => Err(OpError::Unsupported { what, precision }),
     }
 }
 

@@ -3,38 +3,22 @@
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
+use super::grid;
 use super::lanes::Lanes;
 use super::level::{SimdLevel, at_level};
-#[cfg(target_arch = "x86_64")]
-use super::matmul::pairs;
-use super::{grid, tc};
 use crate::ops::Precision;
 
-/// This thread's FLOP/s at `level` with the matmul instruction of `precision`. `tc` and `grid` have
-/// no single instruction, so their inner loops run on L1-resident packed operands.
+/// This thread's FLOP/s at `level` in `precision`, or NaN if CPUs do not compute that. `grid` has
+/// no single instruction, so its inner loop runs on L1-resident packed operands.
 ///
 /// Takes the best of many microsecond bursts, since other load rarely disturbs them all. Runs for
 /// about a millisecond.
 pub(super) fn flops_per_s(level: SimdLevel, precision: Precision) -> f64 {
-    #[cfg(target_arch = "x86_64")]
-    if precision == Precision::Bf16
-        && let Some(proof) = pairs::VdpBf16Token::detect(level)
-    {
-        return best(BURSTS, || pairs::burst(proof));
+    match precision {
+        Precision::F32 => best(BURSTS, || at_level!(level, burst() -> usize)),
+        Precision::Grid => grid::with_burst(level, |burst| best(BURSTS, burst)),
+        Precision::Bf16 => f64::NAN,
     }
-    if precision == Precision::Grid {
-        return grid::with_burst(level, |burst| best(BURSTS, burst));
-    }
-    if let Precision::Tc(core) = precision {
-        let mut burst = tc::Burst::new(level, core);
-        return best(BURSTS, || burst.run());
-    }
-    fma_flops_per_s(level)
-}
-
-/// FLOP/s of f32 FMAs of this thread at `level`.
-pub(super) fn fma_flops_per_s(level: SimdLevel) -> f64 {
-    best(BURSTS, || at_level!(level, burst() -> usize))
 }
 
 /// FLOP/s of the fastest of `bursts` runs of `work`, which returns its FLOPs.
@@ -71,7 +55,7 @@ unsafe fn burst<V: Lanes>() -> usize {
 }
 
 /// Enough to hide the latency of two FMAs a cycle, and few enough for 16 registers.
-pub(super) const CHAINS: usize = 12;
+const CHAINS: usize = 12;
 /// Takes a few microseconds.
-pub(super) const ITERATIONS: usize = 2000;
+const ITERATIONS: usize = 2000;
 const BURSTS: usize = 200;

@@ -7,11 +7,11 @@ use super::device::Arg;
 use crate::ops::{Kernels, OpError, Precision};
 
 impl Cuda {
-    /// FLOP/s of `mma.sync` in `tc` and `grid`, else of FMAs. On Hopper, `wgmma` is faster than
+    /// FLOP/s of `mma.sync` in `bf16` and `grid`, else of FMAs. On Hopper, `wgmma` is faster than
     /// `mma.sync`, so kernels that use it can exceed this value.
     pub(super) fn measure_multiply_adds(&self, precision: Precision) -> Result<f64, OpError> {
         const OP: &str = "measure_flops";
-        let mma = matches!(precision, Precision::Tc(_) | Precision::Grid);
+        let mma = precision != Precision::F32;
         self.with_scratch(OP, BLOCKS * size_of::<f32>(), |out| {
             let mut turns = 1;
             loop {

@@ -12,21 +12,19 @@ impl Kernel for Cuda {
         const CACHED: &str = "cross_entropy_forward_bf16_cached";
         let rows = args.logits.shape()[0];
         let vocab = args.logits.shape()[1];
-        let t = self.expect_activation("cross_entropy::forward logits", args.logits.dtype())?;
+        let t = DType::Bf16;
         let losses =
             self.tensor_address_mut("cross_entropy::forward losses", &mut args.losses, DType::F32)?;
         let logits = self.tensor_address("cross_entropy::forward logits", args.logits, t)?;
         let targets =
             self.tensor_address("cross_entropy::forward targets", args.targets, DType::U32)?;
-        let (kernel, shared) = match self.variant(t, vocab, logits, CACHED) {
-            Variant::F32 => ("cross_entropy_forward_f32", 0),
-            Variant::F32Any => ("cross_entropy_forward_f32_any", 0),
+        let (kernel, shared) = match self.variant(vocab, logits, CACHED) {
             Variant::Cached => (CACHED, vocab * 2),
-            Variant::Bf16 => ("cross_entropy_forward_bf16", 0),
-            Variant::Bf16Any => ("cross_entropy_forward_bf16_any", 0),
+            Variant::Aligned => ("cross_entropy_forward_bf16", 0),
+            Variant::Unaligned => ("cross_entropy_forward_bf16_any", 0),
         };
         let call = self.kernel("cross_entropy::forward", kernel).grid([rows, 1, 1]);
-        let call = call.block([threads(t), 1, 1]).shared(shared).pointer(losses).pointer(logits);
+        let call = call.block([THREADS, 1, 1]).shared(shared).pointer(losses).pointer(logits);
         call.pointer(targets).extent(vocab).launch()
     }
 
@@ -35,7 +33,7 @@ impl Kernel for Cuda {
         const LOGITS: &str = "cross_entropy::forward_backward logits";
         let rows = args.logits.shape()[0];
         let vocab = args.logits.shape()[1];
-        let t = self.expect_activation(LOGITS, args.logits.dtype())?;
+        let t = DType::Bf16;
         let losses = &mut args.losses;
         let losses =
             self.tensor_address_mut("cross_entropy::forward_backward losses", losses, DType::F32)?;
@@ -43,53 +41,39 @@ impl Kernel for Cuda {
         let targets = args.targets;
         let targets =
             self.tensor_address("cross_entropy::forward_backward targets", targets, DType::U32)?;
-        let (kernel, shared) = match self.variant(t, vocab, logits, CACHED) {
-            Variant::F32 => ("cross_entropy_forward_backward_f32", 0),
-            Variant::F32Any => ("cross_entropy_forward_backward_f32_any", 0),
+        let (kernel, shared) = match self.variant(vocab, logits, CACHED) {
             Variant::Cached => (CACHED, vocab * 2),
-            Variant::Bf16 => ("cross_entropy_forward_backward_bf16", 0),
-            Variant::Bf16Any => ("cross_entropy_forward_backward_bf16_any", 0),
+            Variant::Aligned => ("cross_entropy_forward_backward_bf16", 0),
+            Variant::Unaligned => ("cross_entropy_forward_backward_bf16_any", 0),
         };
         let call = self.kernel("cross_entropy::forward_backward", kernel).grid([rows, 1, 1]);
-        let call = call.block([threads(t), 1, 1]).shared(shared).pointer(losses).pointer(logits);
+        let call = call.block([THREADS, 1, 1]).shared(shared).pointer(losses).pointer(logits);
         call.pointer(targets).extent(vocab).f32(args.scale).launch()
     }
 }
 
 /// Which kernel handles a row.
 enum Variant {
-    F32,
-    F32Any,
     /// The row fits into shared memory, so the logits are read only once.
     Cached,
-    Bf16,
-    Bf16Any,
+    Aligned,
+    Unaligned,
 }
 
 impl Cuda {
     /// `cached` is the kernel of [`Variant::Cached`].
-    fn variant(
-        &self,
-        dtype: DType,
-        vocab: usize,
-        logits: DeviceAddress,
-        cached: &'static str,
-    ) -> Variant {
+    fn variant(&self, vocab: usize, logits: DeviceAddress, cached: &'static str) -> Variant {
         let fits = |bytes| {
             bytes <= self.launches.cross_entropy_cache_kib << 10
                 && self.fits_shared_memory(cached, bytes)
         };
-        match (dtype, whole_runs(dtype, vocab, &[logits])) {
-            (DType::Bf16, true) if fits(vocab * 2) => Variant::Cached,
-            (DType::Bf16, true) => Variant::Bf16,
-            (DType::Bf16, false) => Variant::Bf16Any,
-            (_, true) => Variant::F32,
-            (_, false) => Variant::F32Any,
+        match whole_runs(DType::Bf16, vocab, &[logits]) {
+            true if fits(vocab * 2) => Variant::Cached,
+            true => Variant::Aligned,
+            false => Variant::Unaligned,
         }
     }
 }
 
 /// Threads in a block: the partials of the defined row sum, in runs of 16 bytes.
-fn threads(dtype: DType) -> usize {
-    if dtype == DType::Bf16 { 256 } else { 32 }
-}
+const THREADS: usize = 256;

@@ -9,7 +9,7 @@
 //! The host synchronizes once per step, for the losses and the gradient norm. Loss-spike skipping
 //! and gradient clipping run in f64 on the host.
 //!
-//! Kernels are used only after they have matched the CPU's on the device itself (`job::self_test`).
+//! Kernels are used only after they have passed a test on the device itself (`job::self_test`).
 //! docs/how-to/write-a-kernel.md is the guide. **Nothing here has run on a GPU yet.**
 
 mod adamw;
@@ -41,7 +41,7 @@ use std::any::Any;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-pub use attention::{MAX_GRID_HEAD, MAX_HEAD, TC_HEAD_DIMS};
+pub use attention::{BF16_HEAD_DIMS, MAX_GRID_HEAD};
 use buffer::Buffer;
 pub use comm_stream::{CommStream, InPlaceAdd, PreparedSums};
 use device::CudaDevice;
@@ -50,7 +50,7 @@ use scratch::Scratch;
 use tensor_maps::TensorMaps;
 
 use crate::backend::tuning::Launches;
-use crate::ops::{DeviceMemory, Kernels, OpError, Precision, TensorCore};
+use crate::ops::{DeviceMemory, Kernels, OpError, Precision};
 use crate::tensor::{DType, Shape, Tensor};
 
 /// The kernels of a CUDA device, all on one stream.
@@ -60,8 +60,6 @@ pub struct Cuda {
     scratch: Arc<Scratch>,
     launches: Launches,
     tensor_maps: Arc<Mutex<TensorMaps>>,
-    /// Whether the tensor cores round as the model of [`Self::tensor_core`] does.
-    has_tc: bool,
 }
 
 impl Cuda {
@@ -71,18 +69,12 @@ impl Cuda {
             scratch: Arc::default(),
             tensor_maps: Arc::default(),
             launches: Launches::default(),
-            has_tc: true,
         }
     }
 
     /// The same device and scratch memory with other launch parameters.
     pub fn with_launches(&self, launches: Launches) -> Self {
         Self { launches, ..self.clone() }
-    }
-
-    /// The same device without the `tc` profile, for tensor cores that match none of our models.
-    pub fn without_tc(&self) -> Self {
-        Self { has_tc: false, ..self.clone() }
     }
 
     /// `kernels`, if they are those of a CUDA device.
@@ -92,11 +84,6 @@ impl Cuda {
 
     pub fn launches(&self) -> Launches {
         self.launches
-    }
-
-    /// The kind of the device's tensor cores.
-    pub fn tensor_core(&self) -> TensorCore {
-        tensor_core_for(self.device.compute_capability())
     }
 
     pub fn device(&self) -> &Arc<dyn CudaDevice> {
@@ -111,24 +98,6 @@ impl Cuda {
         }
     }
 
-    /// Returns an error if this device has tensor cores other than `core`.
-    fn expect_core(&self, what: &'static str, core: TensorCore) -> Result<(), OpError> {
-        if !self.has_tc {
-            return Err(OpError::Extent { what, why: NO_TC.into() });
-        }
-        let supported = self.tensor_core();
-        let name = supported.name();
-        if core == supported {
-            return Ok(());
-        }
-        let why = format!(
-            "the tensor cores of {} accumulate differently; use numerics.tensor_core = \"{name}\" \
-            (which changes the results), or device.kind = \"cpu\"",
-            self.device.describe()
-        );
-        Err(OpError::Extent { what, why })
-    }
-
     /// Number of blocks for kernels whose blocks divide the work among themselves.
     fn max_resident_blocks(&self) -> usize {
         MAX_RESIDENT_BLOCKS
@@ -138,13 +107,6 @@ impl Cuda {
 impl Kernels for Cuda {
     fn describe(&self) -> String {
         self.device.describe()
-    }
-
-    fn supports(&self, precision: Precision) -> bool {
-        match precision {
-            Precision::F32 | Precision::Bf16 | Precision::Grid => true,
-            Precision::Tc(core) => self.has_tc && core == self.tensor_core(),
-        }
     }
 
     fn memory(&self) -> Option<DeviceMemory> {
@@ -170,7 +132,7 @@ impl Kernels for Cuda {
             (10, 0) => (2250e12, 75e12),
             _ => (f64::NAN, f64::NAN),
         };
-        if matches!(precision, Precision::Tc(_) | Precision::Grid) { mma } else { fmas }
+        if precision == Precision::F32 { fmas } else { mma }
     }
 
     fn as_any_device(&self) -> Option<&dyn Any> {
@@ -197,13 +159,5 @@ impl Kernels for Cuda {
     }
 }
 
-/// The kind of tensor cores that GPUs of this compute capability have.
-pub fn tensor_core_for(capability: (u32, u32)) -> TensorCore {
-    if capability.0 == 8 { TensorCore::Ampere } else { TensorCore::Hopper }
-}
-
-/// Why a GPU refuses the `tc` profile after [`Cuda::without_tc`], and the remedy.
-const NO_TC: &str = "this GPU does not reproduce the tc profile (see `neuroshard doctor --gpu`); \
-    use numerics.profile=grid for a new run, or device.kind=cpu";
 /// About two for each multiprocessor of the largest GPUs.
 const MAX_RESIDENT_BLOCKS: usize = 256;

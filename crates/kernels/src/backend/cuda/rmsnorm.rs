@@ -11,13 +11,13 @@ impl Kernel for Cuda {
         const OP: &str = "rmsnorm::forward";
         let rows = args.inp.shape()[0];
         let columns = args.inp.shape()[1];
-        let t = self.expect_activation("rmsnorm::forward out", args.out.dtype())?;
+        let t = DType::Bf16;
         let stream = args.inp.dtype();
         let out = self.tensor_address_mut("rmsnorm::forward out", &mut args.out, t)?;
         let rstd = self.tensor_address_mut("rmsnorm::forward rstd", &mut args.rstd, DType::F32)?;
         let inp = self.tensor_address("rmsnorm::forward inp", args.inp, stream)?;
         let weight = self.tensor_address("rmsnorm::forward weight", args.weight, DType::F32)?;
-        let kernel = variant(FORWARD, stream, t, whole_runs(t, columns, &[out, inp, weight]));
+        let kernel = variant(FORWARD, stream, whole_runs(t, columns, &[out, inp, weight]));
         let call = self
             .kernel(OP, kernel)
             .warps(rows, self.launches.rmsnorm_rows)
@@ -31,7 +31,7 @@ impl Kernel for Cuda {
         const OP: &str = "rmsnorm::forward_residual";
         let rows = args.inp.shape()[0];
         let columns = args.inp.shape()[1];
-        let t = self.expect_activation("rmsnorm::forward_residual inp", args.inp.dtype())?;
+        let t = DType::Bf16;
         let stream = args.residual.dtype();
         let out = self.tensor_address_mut("rmsnorm::forward_residual out", &mut args.out, t)?;
         let rstd =
@@ -44,7 +44,7 @@ impl Kernel for Cuda {
         let weight =
             self.tensor_address("rmsnorm::forward_residual weight", args.weight, DType::F32)?;
         let aligned = whole_runs(t, columns, &[out, sum, residual, inp, weight]);
-        let kernel = variant(FORWARD_RESIDUAL, stream, t, aligned);
+        let kernel = variant(FORWARD_RESIDUAL, stream, aligned);
         let call = self
             .kernel(OP, kernel)
             .warps(rows, self.launches.rmsnorm_rows)
@@ -77,7 +77,7 @@ impl Cuda {
         const OP: &str = "rmsnorm::backward";
         let rows = args.inp.shape()[0];
         let columns = args.inp.shape()[1];
-        let t = self.expect_activation("rmsnorm::backward dout", args.dout.dtype())?;
+        let t = DType::Bf16;
         let stream = args.inp.dtype();
         let dinp = self.tensor_address_mut("rmsnorm::backward dinp", &mut args.dinp, stream)?;
         let dweight =
@@ -87,21 +87,6 @@ impl Cuda {
         let weight = self.tensor_address("rmsnorm::backward weight", args.weight, DType::F32)?;
         let rstd = self.tensor_address("rmsnorm::backward rstd", args.rstd, DType::F32)?;
         let aligned = whole_runs(t, columns, &[dinp, dout, inp, weight]);
-        let input = || {
-            let call = self
-                .kernel(OP, variant(BACKWARD_INPUT, stream, t, aligned))
-                .warps(rows, self.launches.rmsnorm_rows)
-                .pointer(dinp)
-                .pointer(dout);
-            call.pointer(inp).pointer(weight).pointer(rstd).count(rows).extent(columns).launch()
-        };
-        if t == DType::F32 {
-            // The second kernel reads only inputs that the first one does not change.
-            input()?;
-            let call = self.kernel(OP, "rmsnorm_backward_weight_f32").threads(columns, COLUMNS);
-            let call = call.pointer(dweight).pointer(dout).pointer(inp).pointer(rstd);
-            return call.count(rows).extent(columns).launch();
-        }
         let groups = rows.div_ceil(GROUP_ROWS);
         if groups == 0 {
             return Ok(());
@@ -109,14 +94,17 @@ impl Cuda {
         self.with_scratch(OP, groups * columns * size_of::<f32>(), |sums| {
             // Two unfinished sums for each column, in whole runs.
             let shared = 2 * columns.next_multiple_of(8) * size_of::<f32>();
-            let kernel = variant(BACKWARD_GROUPS, stream, t, aligned);
+            let kernel = variant(BACKWARD_GROUPS, stream, aligned);
             if shared <= SHARED_AT_MOST && self.fits_shared_memory(kernel, shared) {
                 let call = self.kernel(OP, kernel).grid([groups, 1, 1]);
                 let call = call.block([32 * GROUP_PARTIALS, 1, 1]).shared(shared).pointer(dinp);
                 let call = call.pointer(sums).pointer(dout).pointer(inp).pointer(weight);
                 call.pointer(rstd).count(rows).extent(columns).launch()?;
             } else {
-                input()?;
+                let call = self.kernel(OP, variant(BACKWARD_INPUT, stream, aligned));
+                let call = call.warps(rows, self.launches.rmsnorm_rows).pointer(dinp).pointer(dout);
+                let call = call.pointer(inp).pointer(weight).pointer(rstd);
+                call.count(rows).extent(columns).launch()?;
                 let call = match stream {
                     DType::Bf16 => self.kernel(OP, "rmsnorm_backward_weight_groups_bf16"),
                     _ => self.kernel(OP, "rmsnorm_backward_weight_groups_f32_bf16"),
@@ -132,16 +120,12 @@ impl Cuda {
     }
 }
 
-/// The names of a kernel for bf16, for an f32 stream with bf16 activations, and for f32 if it has
-/// one. Each is a pair: for whole runs, and for any rows.
-type Variants = &'static [[&'static str; 2]];
+/// The names of a kernel for a bf16 stream and for an f32 stream. Each is a pair: for whole runs,
+/// and for any rows.
+type Variants = &'static [[&'static str; 2]; 2];
 
-fn variant(names: Variants, stream: DType, activation: DType, aligned: bool) -> &'static str {
-    let [whole, any] = match (stream, activation) {
-        (DType::Bf16, _) => names[0],
-        (_, DType::Bf16) => names[1],
-        _ => names[2],
-    };
+fn variant(names: Variants, stream: DType, aligned: bool) -> &'static str {
+    let [whole, any] = if stream == DType::Bf16 { names[0] } else { names[1] };
     if aligned { whole } else { any }
 }
 
@@ -157,17 +141,14 @@ const SHARED_AT_MOST: usize = 100 << 10;
 const FORWARD: Variants = &[
     ["rmsnorm_forward_bf16", "rmsnorm_forward_bf16_any"],
     ["rmsnorm_forward_f32_bf16", "rmsnorm_forward_f32_bf16_any"],
-    ["rmsnorm_forward_f32", "rmsnorm_forward_f32_any"],
 ];
 const FORWARD_RESIDUAL: Variants = &[
     ["rmsnorm_forward_residual_bf16", "rmsnorm_forward_residual_bf16_any"],
     ["rmsnorm_forward_residual_f32_bf16", "rmsnorm_forward_residual_f32_bf16_any"],
-    ["rmsnorm_forward_residual_f32", "rmsnorm_forward_residual_f32_any"],
 ];
 const BACKWARD_INPUT: Variants = &[
     ["rmsnorm_backward_input_bf16", "rmsnorm_backward_input_bf16_any"],
     ["rmsnorm_backward_input_f32_bf16", "rmsnorm_backward_input_f32_bf16_any"],
-    ["rmsnorm_backward_input_f32", "rmsnorm_backward_input_f32_any"],
 ];
 const BACKWARD_GROUPS: Variants = &[
     ["rmsnorm_backward_groups_bf16", "rmsnorm_backward_groups_bf16_any"],

@@ -11,11 +11,9 @@ impl Kernel for Cuda {
         let rows = args.x.shape()[0];
         let width = args.x.shape()[1];
         let half = args.cos.shape()[1];
-        let t = self.expect_activation("rope::rotate x", args.x.dtype())?;
-        let kernel = if t == DType::Bf16 { "rope_rotate_bf16" } else { "rope_rotate_f32" };
-        self.kernel("rope::rotate", kernel)
+        self.kernel("rope::rotate", "rope_rotate_bf16")
             .warps(rows, self.launches.rope_threads / WARP)
-            .pointer(self.tensor_address_mut("rope::rotate x", &mut args.x, t)?)
+            .pointer(self.tensor_address_mut("rope::rotate x", &mut args.x, DType::Bf16)?)
             .pointer(self.tensor_address("rope::rotate cos", args.cos, DType::F32)?)
             .pointer(self.tensor_address("rope::rotate sin", args.sin, DType::F32)?)
             .extent(rows)

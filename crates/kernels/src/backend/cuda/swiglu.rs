@@ -10,14 +10,12 @@ impl Kernel for Cuda {
     fn swiglu_forward(&self, mut args: Forward<'_>) -> Result<(), OpError> {
         let rows = args.out.shape()[0];
         let ffn = args.out.shape()[1];
-        let t = self.expect_activation("swiglu::forward inp", args.inp.dtype())?;
+        let t = DType::Bf16;
         let out = self.tensor_address_mut("swiglu::forward out", &mut args.out, t)?;
         let inp = self.tensor_address("swiglu::forward inp", args.inp, t)?;
-        let kernel = match (t, whole_runs(t, ffn, &[out, inp])) {
-            (DType::Bf16, true) => "swiglu_forward_bf16",
-            (DType::Bf16, false) => "swiglu_forward_bf16_any",
-            (_, true) => "swiglu_forward_f32",
-            (_, false) => "swiglu_forward_f32_any",
+        let kernel = match whole_runs(t, ffn, &[out, inp]) {
+            true => "swiglu_forward_bf16",
+            false => "swiglu_forward_bf16_any",
         };
         let call = self
             .kernel("swiglu::forward", kernel)
@@ -28,15 +26,13 @@ impl Kernel for Cuda {
     fn swiglu_backward(&self, mut args: Backward<'_>) -> Result<(), OpError> {
         let rows = args.dout.shape()[0];
         let ffn = args.dout.shape()[1];
-        let t = self.expect_activation("swiglu::backward inp", args.inp.dtype())?;
+        let t = DType::Bf16;
         let dinp = self.tensor_address_mut("swiglu::backward dinp", &mut args.dinp, t)?;
         let dout = self.tensor_address("swiglu::backward dout", args.dout, t)?;
         let inp = self.tensor_address("swiglu::backward inp", args.inp, t)?;
-        let kernel = match (t, whole_runs(t, ffn, &[dinp, dout, inp])) {
-            (DType::Bf16, true) => "swiglu_backward_bf16",
-            (DType::Bf16, false) => "swiglu_backward_bf16_any",
-            (_, true) => "swiglu_backward_f32",
-            (_, false) => "swiglu_backward_f32_any",
+        let kernel = match whole_runs(t, ffn, &[dinp, dout, inp]) {
+            true => "swiglu_backward_bf16",
+            false => "swiglu_backward_bf16_any",
         };
         let call = self
             .kernel("swiglu::backward", kernel)

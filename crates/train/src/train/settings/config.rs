@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use neuroshard_kernels::ops::{Precision, TensorCore};
+use neuroshard_kernels::ops::Precision;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -29,52 +29,36 @@ impl Default for Run {
     }
 }
 
-/// `[numerics]`: the arithmetic of the run. Each profile is bitwise deterministic across devices;
-/// docs/reference/arithmetic.md defines them.
+/// `[numerics]`: the arithmetic of the run. docs/reference/arithmetic.md defines the profiles.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Numerics {
-    /// Input precision and accumulation of matmuls. A new model or federation takes `"grid"`, but a
-    /// new run on GPUs of one kind takes `"tc"` if that has kernels for its heads. On GPUs, `"f32"`
-    /// and `"bf16"` are reference kernels, and far slower.
+    /// How matmuls and attention round. Federations, pools and runs with receipts need `"grid"`.
+    /// Default: `"grid"`, but `"bf16"` for any other new run on GPUs of one kind, if its heads have
+    /// 32, 64 or 128 elements.
     pub profile: Profile,
-    /// Which tensor core's accumulation the `tc` profile reproduces. Other profiles ignore it. On
-    /// GPUs, a new run takes theirs.
-    pub tensor_core: TensorCore,
 }
 
-/// A numerics profile. All are bitwise deterministic across devices; see
-/// docs/reference/arithmetic.md.
+/// A numerics profile; see docs/reference/arithmetic.md.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {
-    /// Matmuls of f32 inputs.
-    F32,
-    /// Mixed precision: matmul inputs rounded to bf16, accumulated in f32; everything else in f32.
+    /// Mixed precision whose sums are exact, so that every CPU and GPU computes the same bits. See
+    /// docs/explanation/grid-arithmetic.md.
     #[default]
-    Bf16,
-    /// Matmuls as tensor cores compute them; activations in bf16.
-    Tc,
-    /// Like `"tc"`, with matmul inputs rounded so that their sums are exact in any order, and so on
-    /// any tensor core. See docs/explanation/grid-arithmetic.md.
     Grid,
+    /// The native mixed precision of GPUs. It repeats bit for bit on one kind of GPU.
+    Bf16,
+    /// The reference, with everything in f32. It runs on CPUs, which all compute the same bits.
+    F32,
 }
 
 impl Numerics {
-    /// Gives a new model or federation the profile that every device computes natively, unless it
-    /// `is_given`. The default of the type is for files that exist already, and never changes.
-    pub fn fit_to_new_job(&mut self, is_given: impl Fn(&str) -> bool) {
-        if !is_given("numerics.profile") {
-            self.profile = Profile::Grid;
-        }
-    }
-
     /// The precision of matmuls.
     pub fn precision(&self) -> Precision {
         match self.profile {
             Profile::F32 => Precision::F32,
             Profile::Bf16 => Precision::Bf16,
-            Profile::Tc => Precision::Tc(self.tensor_core),
             Profile::Grid => Precision::Grid,
         }
     }
@@ -86,7 +70,6 @@ impl Profile {
         match self {
             Self::F32 => "f32",
             Self::Bf16 => "bf16",
-            Self::Tc => "tc",
             Self::Grid => "grid",
         }
     }
@@ -105,16 +88,16 @@ pub struct Config {
     pub tokens: Option<f64>,
     /// Stop after this many steps, without changing the schedule; 0: run all steps.
     pub stop_after: u64,
-    /// Tokens per sequence; must be even in the bf16 profile. A new run or federation whose blocks
-    /// are at least as large as those of the preset `125m` takes 2048.
+    /// Tokens per sequence. A new run or federation whose blocks are at least as large as those of
+    /// the preset `125m` takes 2048.
     pub seq_len: usize,
     /// Global batch size: sequences per optimizer step, over all ranks. Where `seq_len` defaults
     /// to 2048, this defaults to 8.
     pub batch_sequences: usize,
     /// Maximum micro-batch size in sequences. It determines memory use, and affects results only in
-    /// the tc profile, where it is part of the job. It is rounded down to a divisor of the batch
-    /// shard (`batch_sequences / parallel.shards`). 0: 2,048 tokens' worth, from 1 to 4; in the tc
-    /// profile, and in grid on GPUs, 16,384 tokens' worth, and at least 4.
+    /// the bf16 profile, where it is part of the job. It is rounded down to a divisor of the batch
+    /// shard (`batch_sequences / parallel.shards`). 0: 2,048 tokens' worth, from 1 to 4; on GPUs,
+    /// 16,384 tokens' worth, and at least 4.
     pub micro_batch_sequences: usize,
     /// Steps between evaluations on held-out data; 0: only at the end.
     pub eval_every: u64,

@@ -17,10 +17,10 @@ use crate::model::Dims;
 pub const NOT_PART_OF_THE_JOB: &[(&str, &str)] = &[
     ("run.dir", "a path"),
     ("model.recompute", "recomputed activations are bitwise identical"),
-    ("device.kind", "results are bitwise identical on every device"),
+    ("device.kind", "a profile has the same bits on CPUs and GPUs, or runs on only one"),
     ("device.level", "results are bitwise identical on every instruction set"),
     ("device.threads", "threads divide the outputs, never a sum"),
-    ("device.index", "results are bitwise identical on every device"),
+    ("device.index", "GPUs of one kind compute the same bits"),
     ("device.self_test", "a test changes no weight"),
     ("device.tuning", "launch parameters decide only the speed"),
     ("parallel.stages", "a layer is bitwise identical on every rank"),
@@ -53,11 +53,9 @@ pub const NOT_PART_OF_THE_JOB: &[(&str, &str)] = &[
     ("metrics.tensorboard", "a record changes no weight"),
 ];
 
-/// Keys that decide results only in the profile `tc`, and why.
-const PART_ONLY_IN_TC: &[(&str, &str)] = &[
-    ("numerics.tensor_core", "other profiles do not sum as tensor cores do"),
-    ("train.micro_batch_sequences", "a weight gradient adds one sum per micro-batch"),
-];
+/// Keys that decide results only in the profile `bf16`, and why.
+const PART_ONLY_IN_BF16: &[(&str, &str)] =
+    &[("train.micro_batch_sequences", "a weight gradient adds one sum per micro-batch")];
 
 /// Keys that are names or paths, and what the hash covers instead.
 const COVERED_BY_CONTENT: &[(&str, &str)] = &[
@@ -96,7 +94,7 @@ pub(crate) fn job_settings(
 /// Whether the hash of a job in `profile` covers `key`, which has `value`.
 fn is_covered(key: &str, value: &str, profile: Profile) -> bool {
     is_part_of_job(key)
-        && (profile == Profile::Tc || !is_listed(PART_ONLY_IN_TC, key))
+        && (profile == Profile::Bf16 || !is_listed(PART_ONLY_IN_BF16, key))
         && !is_listed(COVERED_BY_CONTENT, key)
         && value_before(key) != Some(value)
 }
@@ -173,7 +171,7 @@ mod tests {
 
     fn hash(tables: &Value) -> Hash {
         let mut settings = flatten(tables);
-        settings.retain(|key, value| is_covered(key, value, Profile::Bf16));
+        settings.retain(|key, value| is_covered(key, value, Profile::Grid));
         hash_settings(&settings)
     }
 

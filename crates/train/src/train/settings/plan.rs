@@ -76,7 +76,7 @@ impl Plan {
         parallel.shards = parallel.shards(train.batch_sequences);
         let shard_sequences = train.batch_sequences / parallel.shards;
         let at_most = match (train.micro_batch_sequences, parts.numerics.profile) {
-            (0, Profile::Tc) => gpu_micro_batch(train.seq_len),
+            (0, Profile::Bf16) => gpu_micro_batch(train.seq_len),
             (0, _) => default_micro_batch(train.seq_len),
             (sequences, _) => sequences,
         };
@@ -202,7 +202,7 @@ impl PlanSections<'_> {
         errors.require(
             self.numerics.profile != Profile::Grid || head_dim <= GRID_GROUP,
             "model.head_dim",
-            format!("the grid profile supports at most {GRID_GROUP}; use more heads, or bf16"),
+            format!("grid supports at most {GRID_GROUP}; use more heads, or numerics.profile=f32"),
         );
     }
 
@@ -229,16 +229,6 @@ impl PlanSections<'_> {
         errors.require(train.tokens.is_none(), "train.tokens", tokens);
         errors.require(train.steps < MAX_STEPS, "train.steps", format!("at most {MAX_STEPS}"));
         errors.require_within("train.seq_len", train.seq_len, 1..=MAX_EXTENT);
-        errors.require(
-            self.numerics.profile != Profile::Bf16 || train.seq_len.is_multiple_of(2),
-            "train.seq_len",
-            format!(
-                "{} is odd; in the bf16 profile pairs of tokens must not straddle \
-             sequences: take {}, or numerics.profile = \"f32\" or \"tc\"",
-                train.seq_len,
-                train.seq_len.saturating_add(1)
-            ),
-        );
         self.check_grid_heads(&mut errors);
         self.check_lora(&mut errors);
         let batch = train.batch_sequences;
@@ -295,7 +285,7 @@ pub fn default_micro_batch(seq_len: usize) -> usize {
     (MICRO_BATCH_TOKENS / seq_len.max(1)).clamp(1, MICRO_BATCH_SEQUENCES)
 }
 
-/// The same for tensor cores. In the tc profile it is part of the job, so CPUs take it too.
+/// The same for GPUs. In the bf16 profile it is part of the job.
 pub fn gpu_micro_batch(seq_len: usize) -> usize {
     (GPU_MICRO_BATCH_TOKENS / seq_len.max(1)).max(MICRO_BATCH_SEQUENCES)
 }

@@ -16,7 +16,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_node::pool::{Candidate, FailureOrigin, FileAccess, Formation, Incident};
-use neuroshard_node::serve::{PIPELINE_LANES, ServedModel};
+use neuroshard_node::serve::{PIPELINE_LANES, SERVED_PRECISION, ServedModel};
 use neuroshard_train::model::{DecodingPipeline, KvCache, PackedModel, StageBatch, StageRing};
 use neuroshard_train::train::BaseModel;
 use placement::ServingCosts;
@@ -29,6 +29,7 @@ use super::sizes::{avoid_quarantined, ids};
 use super::workloads::checkpoint_files;
 use super::{PoolLeader, Task, TaskKind};
 use crate::job::federation::FederationError;
+use crate::job::model::SavedWeights;
 use crate::job::{Error, Model};
 
 /// What the machines of a formation serve.
@@ -66,11 +67,12 @@ impl<'a> ServingPool<'a> {
     ) -> Result<(Self, ServedModel), Error> {
         let kernels = model.kernels.as_ref();
         let dims = model.dims().without_lora();
-        let precision = model.config.numerics.precision();
+        let precision = SERVED_PRECISION;
         let tokens = PIPELINE_LANES * CONTEXTS_PER_LANE * context;
         let costs = ServingCosts::new(&dims, precision, tokens);
         costs.check_leader(pool.local.offer.budget.bytes)?;
-        let read = |name: &str, shape: &[usize]| model.weights().read(name, shape);
+        let weights = SavedWeights { precision, ..model.weights() };
+        let read = |name: &str, shape: &[usize]| weights.read(name, shape);
         let packed = PackedModel::with_pipeline(kernels, dims, precision, context, &read)?;
         let pipeline = packed.pipeline().cloned().unwrap_or_default();
         let cache_bytes = KvCache::size_bytes(&packed, tokens);
@@ -120,7 +122,7 @@ impl<'a> ServingPool<'a> {
     }
 
     fn machines(&self, placed: &[Candidate]) -> Vec<Candidate> {
-        self.pool.machines(self.model.config.numerics.precision(), placed)
+        self.pool.machines(placed)
     }
 
     /// Runs one formation, until it fails or one of its machines leaves.
@@ -172,7 +174,7 @@ impl<'a> ServingPool<'a> {
                 return Ok(());
             }
         };
-        lock(&self.own).load(task, &self.model.config, world.as_ref())?;
+        lock(&self.own).load(task, world.as_ref())?;
         let ring = Arc::new(Ring::new(world, self.own.clone(), self.pipeline.clone()));
         if ring.await_stages() {
             self.pipeline.set_ring(Some(ring.clone()));

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_kernels::ops::Kernels;
+use neuroshard_node::serve::SERVED_PRECISION;
 use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_train::collective::Communicator;
 use neuroshard_train::model::{self, DecodingPipeline, DecodingStage, StageBatch, StageRing};
 use neuroshard_train::train::{BaseModel, StopSignal, saved_dims};
 
 use super::ServingTask;
-use crate::config::RunConfig;
 use crate::job::model::SavedWeights;
 use crate::job::{Error, ModelError};
 
@@ -36,11 +36,10 @@ impl HeldStage {
     pub(in super::super) fn serve(
         &mut self,
         task: &ServingTask,
-        config: &RunConfig,
         world: &dyn Communicator,
         stop: &StopSignal,
     ) -> Result<(), Error> {
-        self.load(task, config, world)?;
+        self.load(task, world)?;
         while !stop.is_requested() {
             let mut batch = receive(world)?;
             self.forward(&mut batch)?;
@@ -52,14 +51,13 @@ impl HeldStage {
     pub(super) fn load(
         &mut self,
         task: &ServingTask,
-        config: &RunConfig,
         world: &dyn Communicator,
     ) -> Result<(), ModelError> {
         let saved =
             &SavedCheckpoint::open_in(&world.storage(), &task.checkpoint, &[TensorGroup::Weights])?;
         let kernels = self.kernels.as_ref();
         let dims = saved_dims(saved)?;
-        let precision = config.numerics.precision();
+        let precision = SERVED_PRECISION;
         let base = BaseModel::open(&world.storage(), &task.base, &dims)?;
         let id = (task.model, task.context);
         let stage = match self.stage.take().filter(|(held, _)| *held == id) {

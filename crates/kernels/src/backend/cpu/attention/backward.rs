@@ -2,20 +2,17 @@
 
 use super::LANES;
 use super::gemm::{Gemm, Left};
-use super::heads::{as_panel, to_rows};
+use super::heads::to_rows;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::math;
-use crate::backend::cpu::matmul::chain::ChainKind;
 use crate::backend::cpu::matmul::pack::{Operand, PanelLayout};
 use crate::backend::cpu::scratch::{LINE, ScratchArrays};
 use crate::backend::cpu::shared_matrix::SharedMatrix;
-use crate::ops::Precision;
 use crate::ops::attention::Extents;
 
 pub(super) struct AttentionParams<'a> {
     pub extents: Extents,
-    pub precision: Precision,
     pub level: SimdLevel,
     pub qkv: &'a [f32],
     pub out: &'a [f32],
@@ -25,7 +22,6 @@ pub(super) struct AttentionParams<'a> {
 
 /// How the heads of a group are packed. `W` is D rounded up to 32.
 struct Layout {
-    kind: ChainKind,
     /// Row stride of a head, whose words run along D.
     row: usize,
     /// 32 keys in lanes, with words along D.
@@ -95,15 +91,15 @@ impl<'a> AttentionParams<'a> {
                 lanes,
                 lanes,
                 blocks * LANES * w,
-                3 * TILE,
+                2 * TILE,
                 t,
             ]);
         let k_head = e.heads + kv_head;
         let v_head = e.heads + e.kv_heads + kv_head;
-        self.head(sequence, k_head).pack_panels(layout.kind, k, layout.keys);
-        self.head(sequence, v_head).pack_panels(layout.kind, v, layout.keys);
+        self.head(sequence, k_head).pack_panels(self.level, k, layout.keys);
+        self.head(sequence, v_head).pack_panels(self.level, v, layout.keys);
         self.head(sequence, k_head).transposed().pack_panels(
-            layout.kind,
+            self.level,
             k_elements,
             layout.elements,
         );
@@ -140,15 +136,13 @@ impl<'a> AttentionParams<'a> {
     }
 
     fn layout(&self) -> Layout {
-        let kind = ChainKind::new(self.level, self.precision);
         let d = self.extents.head_dim;
         let t = self.extents.seq_len;
         Layout {
-            kind,
-            row: kind.words(d).next_multiple_of(LINE),
-            keys: PanelLayout::new(LANES, kind.words(d)),
-            elements: PanelLayout::new(LANES, kind.words(t)),
-            head: PanelLayout::new(d, kind.words(t)),
+            row: d.next_multiple_of(LINE),
+            keys: PanelLayout::new(LANES, d),
+            elements: PanelLayout::new(LANES, t),
+            head: PanelLayout::new(d, t),
         }
     }
 
@@ -178,8 +172,8 @@ impl<'a> AttentionParams<'a> {
         let delta = &mut *to.delta;
         let heads = [self.head(sequence, head), Operand::lines_by_k(dout, [t, d], width)];
         for ((head, rows), panel) in heads.into_iter().zip(&mut to.rows).zip(&mut to.panels) {
-            head.pack_rows(layout.kind, rows, layout.row);
-            head.transposed().pack_panels(layout.kind, panel, layout.head);
+            head.pack_rows(self.level, rows, layout.row);
+            head.transposed().pack_panels(self.level, panel, layout.head);
         }
         at_level!(self.level, deltas_of(
             delta: &mut [f32], dout: &[f32], out: &[f32], width: usize, d: usize
@@ -197,13 +191,11 @@ impl<'a> AttentionParams<'a> {
         Gradients { dq, dk, dv }: Gradients<'_>,
         tiles: &mut [f32],
     ) {
-        let kind = layout.kind;
         let d = self.extents.head_dim;
         let t = self.extents.seq_len;
         let w = d.next_multiple_of(LANES);
         let first_key = block * LANES;
-        let (s, rest) = tiles.split_at_mut(TILE);
-        let (dp, packed) = rest.split_at_mut(TILE);
+        let (s, dp) = tiles.split_at_mut(TILE);
         let lanes = LANES;
         let out_stride = LANES;
         for first in (first_key..t).step_by(QUERIES) {
@@ -214,7 +206,7 @@ impl<'a> AttentionParams<'a> {
             {
                 let a = Left::rows(&a[first * layout.row..], layout.row);
                 let b = &b[block * layout.keys.stride..];
-                Gemm { rows, lanes, k: d, a, b, out_stride, load: false }.run(kind, out);
+                Gemm { rows, lanes, k: d, a, b, out_stride, load: false }.run(self.level, out);
             }
             let lse = &queries.lse[first..][..rows];
             let delta = &queries.delta[first..][..rows];
@@ -227,19 +219,16 @@ impl<'a> AttentionParams<'a> {
             let p = &*s;
             let ds = &*dp;
             for (a, b, out) in [(&queries.panels[1], p, &mut *dv), (&queries.panels[0], ds, dk)] {
-                let a = Left::panel(&a[kind.words(first) * d..], d);
-                let b = as_panel(kind, b, packed);
-                Gemm { rows: d, lanes, k: rows, a, b, out_stride, load: true }.run(kind, out);
+                let a = Left::panel(&a[first * d..], d);
+                Gemm { rows: d, lanes, k: rows, a, b, out_stride, load: true }.run(self.level, out);
             }
             let k = LANES.min(t - first_key);
-            Operand::lines_by_k(ds, [rows, k], LANES).pack_rows(kind, packed, LANES);
             for (panel, column) in (0..d).step_by(LANES).enumerate() {
-                let a = Left::rows(packed, LANES);
+                let a = Left::rows(ds, LANES);
                 let lanes = LANES.min(d - column);
-                let b = &keys.k_elements
-                    [panel * layout.elements.stride + kind.words(first_key) * LANES..];
+                let b = &keys.k_elements[panel * layout.elements.stride + first_key * LANES..];
                 let gemm = Gemm { rows, lanes, k, a, b, out_stride: w, load: block > 0 };
-                gemm.run(kind, &mut dq[first * w + column..]);
+                gemm.run(self.level, &mut dq[first * w + column..]);
             }
         }
     }
@@ -320,5 +309,5 @@ unsafe fn softmax_backward<V: Lanes>(
 
 /// Queries per tile, sized for L1.
 const QUERIES: usize = 64;
-/// Elements of such a tile, packed or not.
+/// Elements of such a tile.
 const TILE: usize = PanelLayout::new(LANES, QUERIES).stride;

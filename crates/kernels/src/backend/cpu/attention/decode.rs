@@ -7,7 +7,6 @@ use super::gemm::{Gemm, Left};
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::at_level;
 use crate::backend::cpu::math;
-use crate::backend::cpu::matmul::chain::ChainKind;
 use crate::backend::cpu::matmul::pack::{Operand, PanelLayout};
 use crate::backend::cpu::scratch::{LINE, ScratchArrays};
 use crate::ops::attention::KEY_TILE;
@@ -34,25 +33,18 @@ impl AttentionParams {
     ) {
         let level = self.level;
         let d = self.extents.head_dim;
-        let kind = ChainKind::new(level, self.precision);
         let group = self.extents.heads / self.extents.kv_heads;
         let first_head = kv_head * group;
         let padded = d.next_multiple_of(LANES);
-        let q_stride = kind.words(d).next_multiple_of(LINE);
+        let q_stride = d.next_multiple_of(LINE);
         let panels = padded / LANES;
-        let [k_layout, v_layout] = [d, KEY_TILE].map(|k| PanelLayout::new(LANES, kind.words(k)));
+        let [k_layout, v_layout] = [d, KEY_TILE].map(|k| PanelLayout::new(LANES, k));
         let tile = group * KEY_TILE;
-        let sizes = [
-            group * q_stride,
-            k_layout.stride,
-            tile,
-            tile,
-            panels * v_layout.stride,
-            group * padded,
-        ];
+        let sizes =
+            [group * q_stride, k_layout.stride, tile, panels * v_layout.stride, group * padded];
         let mut arrays = ScratchArrays::default();
-        let [q, k, s, p, v, o] = arrays.split(sizes);
-        Operand::lines_by_k(&query[first_head * d..], [group, d], d).pack_rows(kind, q, q_stride);
+        let [q, k, s, v, o] = arrays.split(sizes);
+        Operand::lines_by_k(&query[first_head * d..], [group, d], d).pack_rows(level, q, q_stride);
         let start = Softmax { max: f32::NEG_INFINITY, sum: 0.0, alpha: 0.0 };
         let mut states = vec![start; group];
         let positions = self.first_position + 1;
@@ -63,7 +55,7 @@ impl AttentionParams {
                 let data = &keys[at + first * self.key_stride..];
                 let some = LANES.min(count - first);
                 Operand::lines_by_k(data, [some, d], self.key_stride)
-                    .pack_panels(kind, k, k_layout);
+                    .pack_panels(level, k, k_layout);
                 let scores = Gemm {
                     rows: group,
                     lanes: some,
@@ -73,7 +65,7 @@ impl AttentionParams {
                     out_stride: KEY_TILE,
                     load: false,
                 };
-                scores.run(kind, &mut s[first..]);
+                scores.run(level, &mut s[first..]);
             }
             let scale = self.extents.scale();
             for (s, state) in s.chunks_exact_mut(KEY_TILE).zip(&mut states) {
@@ -85,19 +77,18 @@ impl AttentionParams {
                 o.iter_mut().for_each(|x| *x *= state.alpha);
             }
             Operand::k_by_lines(&values[at..], [count, d], self.key_stride)
-                .pack_panels(kind, v, v_layout);
-            Operand::lines_by_k(s, [group, count], KEY_TILE).pack_rows(kind, p, KEY_TILE);
+                .pack_panels(level, v, v_layout);
             for lane in (0..d).step_by(LANES) {
                 let sums = Gemm {
                     rows: group,
                     lanes: LANES.min(d - lane),
                     k: count,
-                    a: Left::rows(p, KEY_TILE),
+                    a: Left::rows(s, KEY_TILE),
                     b: &v[lane / LANES * v_layout.stride..],
                     out_stride: padded,
                     load: tile > 0,
                 };
-                sums.run(kind, &mut o[lane..]);
+                sums.run(level, &mut o[lane..]);
             }
         }
         for (head, (o, state)) in o.chunks_exact(padded).zip(&states).enumerate() {

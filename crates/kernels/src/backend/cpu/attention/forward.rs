@@ -5,20 +5,17 @@
 
 use super::LANES;
 use super::gemm::{Gemm, Left};
-use super::heads::{as_panel, to_rows};
+use super::heads::to_rows;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::math;
-use crate::backend::cpu::matmul::chain::ChainKind;
 use crate::backend::cpu::matmul::pack::{Operand, PanelLayout};
 use crate::backend::cpu::scratch::{LINE, ScratchArrays};
 use crate::backend::cpu::shared_matrix::SharedMatrix;
-use crate::ops::Precision;
 use crate::ops::attention::{Extents, KEY_TILE};
 
 pub(super) struct AttentionParams {
     pub extents: Extents,
-    pub precision: Precision,
     /// Position of the first query.
     pub first_position: usize,
     /// Row stride of the keys and values.
@@ -63,7 +60,6 @@ struct Block {
 
 /// The keys and values of a head, packed.
 struct Keys<'a> {
-    kind: ChainKind,
     /// A row for each key.
     k: &'a [f32],
     /// Row stride.
@@ -93,30 +89,23 @@ impl AttentionParams {
     ) {
         let e = self.extents;
         let d = self.extents.head_dim;
+        let level = self.level;
         let positions = self.first_position + e.seq_len;
-        let kind = ChainKind::new(self.level, self.precision);
-        let k_stride = kind.words(d).next_multiple_of(LINE);
+        let k_stride = d.next_multiple_of(LINE);
         let w = d.next_multiple_of(LANES);
-        let v_layout = PanelLayout::new(d, kind.words(positions));
-        let q_layout = PanelLayout::new(LANES, kind.words(d));
+        let v_layout = PanelLayout::new(d, positions);
+        let q_layout = PanelLayout::new(LANES, d);
         let tile = PanelLayout::new(LANES, KEY_TILE).stride;
-        let sizes = [
-            positions * k_stride,
-            v_layout.stride,
-            q_layout.stride,
-            d * LANES,
-            tile,
-            tile,
-            LANES * w,
-        ];
+        let sizes =
+            [positions * k_stride, v_layout.stride, q_layout.stride, d * LANES, tile, LANES * w];
         let mut arrays = ScratchArrays::default();
-        let [k, v, q, o, s, p, rows] = arrays.split(sizes);
+        let [k, v, q, o, s, rows] = arrays.split(sizes);
         let column = kv_head * d;
         let stride = self.key_stride;
-        Operand::lines_by_k(&keys[column..], [positions, d], stride).pack_rows(kind, k, k_stride);
+        Operand::lines_by_k(&keys[column..], [positions, d], stride).pack_rows(level, k, k_stride);
         Operand::k_by_lines(&values[column..], [positions, d], stride)
-            .pack_panels(kind, v, v_layout);
-        let keys = Keys { kind, k, k_stride, v };
+            .pack_panels(level, v, v_layout);
+        let keys = Keys { k, k_stride, v };
         let group = e.heads / e.kv_heads;
         let first_head = kv_head * group;
         let end = (kv_head + 1) * group;
@@ -131,10 +120,10 @@ impl AttentionParams {
                 for ((head, query), row) in lanes().zip(rows.chunks_exact_mut(w)) {
                     row[..d].copy_from_slice(&qkv[query * e.qkv_width() + head * d..][..d]);
                 }
-                Operand::lines_by_k(rows, [heads * queries, d], w).pack_panels(kind, q, q_layout);
+                Operand::lines_by_k(rows, [heads * queries, d], w).pack_panels(level, q, q_layout);
                 let block = Block { first: self.first_position + first, queries, heads };
-                let softmax = &self.block(&keys, q, o, s, p, block);
-                let lse = at_level!(self.level, finish(
+                let softmax = &self.block(&keys, q, o, s, block);
+                let lse = at_level!(level, finish(
                     o: &[f32], softmax: &Softmax, rows: &mut [f32]
                 ) -> [f32; LANES]);
                 for (((head, query), row), lse) in lanes().zip(rows.chunks_exact(w)).zip(lse) {
@@ -150,14 +139,13 @@ impl AttentionParams {
         }
     }
 
-    /// Attends the queries in `q` to their keys, accumulating in `o`. `s` and `p` are tile scratch.
+    /// Attends the queries in `q` to their keys, accumulating in `o`. `s` is tile scratch.
     fn block(
         &self,
-        &Keys { kind, k, k_stride, v }: &Keys<'_>,
+        &Keys { k, k_stride, v }: &Keys<'_>,
         q: &[f32],
         o: &mut [f32],
         s: &mut [f32],
-        p: &mut [f32],
         Block { first, queries, heads }: Block,
     ) -> Softmax {
         let level = self.level;
@@ -180,7 +168,7 @@ impl AttentionParams {
                 out_stride: LANES,
                 load: false,
             };
-            scores.run(kind, s);
+            scores.run(level, s);
             let s = &mut s[..keys * LANES];
             let scale = self.extents.scale();
             let diagonal = first as isize - tile as isize;
@@ -196,12 +184,12 @@ impl AttentionParams {
                 rows: d,
                 lanes,
                 k: keys,
-                a: Left::panel(&v[kind.words(tile) * d..], d),
-                b: as_panel(kind, s, p),
+                a: Left::panel(&v[tile * d..], d),
+                b: s,
                 out_stride: LANES,
                 load: tile > 0,
             };
-            values.run(kind, o);
+            values.run(level, o);
         }
         state
     }

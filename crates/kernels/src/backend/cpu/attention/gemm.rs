@@ -2,7 +2,7 @@
 
 use super::LANES;
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::matmul::chain::{Chain, ChainKind, with_chain};
+use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::matmul::kernel::{Factors, Outputs, tile};
 use crate::backend::cpu::matmul::prefetch::Prefetcher;
 
@@ -41,32 +41,31 @@ pub(super) struct Gemm<'a> {
 }
 
 impl Gemm<'_> {
-    /// Runs the GEMM. The operands must be packed for `kind`.
-    pub fn run(&self, kind: ChainKind, out: &mut [f32]) {
+    pub fn run(&self, level: SimdLevel, out: &mut [f32]) {
         if self.rows == 0 || self.k == 0 {
             return;
         }
         let gemm = self;
         let last = self.rows - 1;
-        let words = kind.words(self.k);
+        let words = self.k;
         let Left { words: a, row_stride, k_stride } = self.a;
         assert!(a.len() > last * row_stride + (words - 1) * k_stride, "left factor");
         assert!(self.b.len() >= words * LANES && self.lanes <= LANES, "right factor");
         assert!(out.len() >= last * self.out_stride + LANES, "output");
-        with_chain!(kind, all_rows(gemm: &Gemm<'_>, words: usize, out: &mut [f32]));
+        at_level!(level, all_rows(gemm: &Gemm<'_>, words: usize, out: &mut [f32]));
     }
 }
 
 /// # Safety
-/// The requirements of `C`; extents as `Gemm::run` checks.
+/// `V`'s instruction set is available; extents as `Gemm::run` checks.
 #[inline(always)]
-unsafe fn all_rows<C: Chain>(gemm: &Gemm<'_>, words: usize, out: &mut [f32]) {
+unsafe fn all_rows<V: Lanes>(gemm: &Gemm<'_>, words: usize, out: &mut [f32]) {
     let Gemm { a, out_stride: stride, load, .. } = *gemm;
-    let columns = 2 * C::V::LEN;
+    let columns = 2 * V::LEN;
     for lane in (0..gemm.lanes).step_by(columns) {
         let mut row = 0;
         while row < gemm.rows {
-            let rows = match (C::V::LEN, gemm.rows - row) {
+            let rows = match (V::LEN, gemm.rows - row) {
                 (16, 8..) => 8,
                 // Two FMA units with five-cycle latency need ten chains, but 8 rows split as 4 + 4.
                 (8, 6 | 7 | 9..) => 6,
@@ -87,12 +86,12 @@ unsafe fn all_rows<C: Chain>(gemm: &Gemm<'_>, words: usize, out: &mut [f32]) {
             // SAFETY: rows and lanes are within the extents that the caller checked.
             unsafe {
                 match rows {
-                    1 => tile::<C, 1>(factors, out, nothing),
-                    2 => tile::<C, 2>(factors, out, nothing),
-                    3 => tile::<C, 3>(factors, out, nothing),
-                    4 => tile::<C, 4>(factors, out, nothing),
-                    _ if const { C::V::LEN == 8 } => tile::<C, 6>(factors, out, nothing),
-                    _ => tile::<C, 8>(factors, out, nothing),
+                    1 => tile::<V, 1>(factors, out, nothing),
+                    2 => tile::<V, 2>(factors, out, nothing),
+                    3 => tile::<V, 3>(factors, out, nothing),
+                    4 => tile::<V, 4>(factors, out, nothing),
+                    _ if const { V::LEN == 8 } => tile::<V, 6>(factors, out, nothing),
+                    _ => tile::<V, 8>(factors, out, nothing),
                 }
             }
             row += rows;

@@ -2,18 +2,6 @@
 
 use super::LANES;
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::matmul::chain::ChainKind;
-use crate::backend::cpu::matmul::pack::{Operand, PanelLayout};
-
-/// `tile (k, 32)` as a right operand: `tile` itself in f32, otherwise packed into `to`.
-pub(super) fn as_panel<'a>(kind: ChainKind, tile: &'a [f32], to: &'a mut [f32]) -> &'a [f32] {
-    if let ChainKind::Plain(_) = kind {
-        return tile;
-    }
-    let layout = PanelLayout { width: LANES, stride: to.len() };
-    Operand::k_by_lines(tile, [tile.len() / LANES, LANES], LANES).pack_panels(kind, to, layout);
-    to
-}
 
 /// Transposes `lanes (D, 32)` to `rows (32, W)`, scaling each lane by its factor. W is D rounded up
 /// to 32.

@@ -15,7 +15,7 @@ use half::bf16;
 use rayon::prelude::*;
 
 use crate::backend::cpu::shared_matrix::SharedMatrix;
-use crate::backend::cpu::{grid, tc};
+use crate::backend::cpu::{expect_cpu_profile, grid};
 use crate::ops::attention::{
     Append, Backward, CachedSequence, Decode, DecodeAll, Extents, Forward, Kernel,
 };
@@ -30,9 +30,7 @@ impl Kernel for super::Cpu {
         if args.precision == Precision::Grid {
             return grid::attention::forward(self, args);
         }
-        if let Precision::Tc(core) = args.precision {
-            return tc::attention::forward(self, core, args);
-        }
+        expect_cpu_profile("attention::forward", args.precision)?;
         let e = args.extents;
         let out = host_slice_mut("attention::forward out", args.out)?;
         let lse = host_slice_mut::<f32>("attention::forward lse", args.lse)?;
@@ -41,7 +39,6 @@ impl Kernel for super::Cpu {
         let keys = e.heads * e.head_dim;
         let params = forward::AttentionParams {
             extents: e,
-            precision: args.precision,
             first_position: 0,
             key_stride: row,
             level: self.level(),
@@ -60,14 +57,11 @@ impl Kernel for super::Cpu {
         if args.precision == Precision::Grid {
             return grid::attention::backward(self, args);
         }
-        if let Precision::Tc(core) = args.precision {
-            return tc::attention::backward(self, core, args);
-        }
+        expect_cpu_profile("attention::backward", args.precision)?;
         let e = args.extents;
         let dqkv = host_slice_mut("attention::backward dqkv", args.dqkv)?;
         let params = backward::AttentionParams {
             extents: e,
-            precision: args.precision,
             level: self.level(),
             qkv: host_slice("attention::backward qkv", args.qkv)?,
             out: host_slice("attention::backward out", args.out)?,
@@ -108,16 +102,13 @@ impl Kernel for super::Cpu {
         if args.precision == Precision::Grid {
             return grid::attention::decode(self, args);
         }
-        if let Precision::Tc(core) = args.precision {
-            return tc::attention::decode(self, core, args);
-        }
+        expect_cpu_profile("attention::decode", args.precision)?;
         let e = args.extents;
         let out = host_slice_mut("attention::decode out", args.out)?;
         let qkv = host_slice::<f32>("attention::decode qkv", args.qkv)?;
         let cache = host_slice::<f32>("attention::decode cache", args.cache)?;
         let params = forward::AttentionParams {
             extents: e,
-            precision: args.precision,
             first_position: args.first_position,
             key_stride: 2 * e.kv_heads * e.head_dim,
             level: self.level(),

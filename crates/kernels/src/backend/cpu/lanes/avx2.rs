@@ -100,17 +100,6 @@ impl Lanes for Avx2 {
         unsafe { _mm256_cvtss_f32(self.0) }
     }
     #[inline(always)]
-    unsafe fn bf16(self) -> Self {
-        unsafe {
-            let rounded = _mm256_castps_si256(self.nearest_bf16().0);
-            let exponent = _mm256_and_si256(rounded, _mm256_set1_epi32(0x7f80_0000));
-            let tiny = _mm256_cmpeq_epi32(exponent, _mm256_setzero_si256());
-            let sign = _mm256_set1_epi32(i32::MIN);
-            let zeroed = _mm256_and_si256(rounded, sign);
-            Self(_mm256_castsi256_ps(_mm256_blendv_epi8(rounded, zeroed, tiny)))
-        }
-    }
-    #[inline(always)]
     unsafe fn nearest_bf16(self) -> Self {
         unsafe {
             let upper = _mm256_set1_epi32(0xffff_0000u32 as i32);

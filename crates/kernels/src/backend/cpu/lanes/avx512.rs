@@ -98,15 +98,6 @@ impl Lanes for Avx512 {
         unsafe { _mm512_cvtss_f32(self.0) }
     }
     #[inline(always)]
-    unsafe fn bf16(self) -> Self {
-        unsafe {
-            let rounded = _mm512_castps_si512(self.nearest_bf16().0);
-            let tiny = _mm512_testn_epi32_mask(rounded, _mm512_set1_epi32(0x7f80_0000));
-            let sign = _mm512_set1_epi32(i32::MIN);
-            Self(_mm512_castsi512_ps(_mm512_mask_and_epi32(rounded, tiny, rounded, sign)))
-        }
-    }
-    #[inline(always)]
     unsafe fn nearest_bf16(self) -> Self {
         unsafe {
             let upper = _mm512_set1_epi32(0xffff_0000u32 as i32);

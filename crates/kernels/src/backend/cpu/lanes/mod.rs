@@ -35,9 +35,6 @@ pub(in crate::backend::cpu) use portable::each_lane;
 pub trait Lanes: integer::IntegerLanes {
     /// Number of lanes: 8 or 16.
     const LEN: usize;
-    /// Whether [`Self::fma`] within `flush::with_ftz` also flushes a result that would round up to
-    /// the smallest normal number, as on Arm. If so, [`Self::fma_flushed`] costs several FMAs.
-    const FLUSHES_BEFORE_ROUNDING: bool = false;
     /// Broadcasts `x`.
     unsafe fn splat(x: f32) -> Self;
     /// Broadcasts the element at `src`, as a factor of FMAs.
@@ -70,21 +67,6 @@ pub trait Lanes: integer::IntegerLanes {
         // SAFETY: by the trait's contract.
         unsafe { a.fma(b, self) }
     }
-    /// `self * a + b`, rounded once, with subnormal inputs and a subnormal result replaced by zero,
-    /// as in `vdpbf16ps`. Use it only within `flush::with_ftz`, because the vector types rely on
-    /// the CPU's flush-to-zero mode.
-    #[inline(always)]
-    unsafe fn fma_flushed(self, a: Self, b: Self) -> Self {
-        // SAFETY: by the trait's contract.
-        unsafe { self.fma(a, b) }
-    }
-    /// With [`Self::FLUSHES_BEFORE_ROUNDING`], whether a result was flushed since the last call.
-    /// It covers all operations that led to `results` or to values in memory.
-    #[inline(always)]
-    unsafe fn take_underflow(results: &[Self]) -> bool {
-        let _ = results;
-        false
-    }
     /// IEEE square root.
     unsafe fn sqrt(self) -> Self;
     /// `self > rhs ? self : rhs`, so `rhs` if either is NaN.
@@ -99,8 +81,6 @@ pub trait Lanes: integer::IntegerLanes {
     unsafe fn max_lane(self) -> f32;
     /// Lane 0.
     unsafe fn first(self) -> f32;
-    /// Rounded to bf16 (nearest even) and kept as f32. Subnormal results flush to zero.
-    unsafe fn bf16(self) -> Self;
     /// Rounded to bf16 (nearest even) and kept as f32. Subnormal results stay, and NaN stays NaN:
     /// `bf(x)` of docs/reference/arithmetic.md, section 16.
     unsafe fn nearest_bf16(self) -> Self;
@@ -191,7 +171,6 @@ unsafe fn load_rows<V: Lanes, const N: usize>(
 
 #[cfg(test)]
 mod tests {
-    use super::super::flush;
     use super::super::level::{SimdLevel, at_level};
     use super::*;
 
@@ -260,21 +239,18 @@ mod tests {
         }
     }
 
-    /// `max`, `select_less` and `fma_flushed` of three numbers.
+    /// `max`, `select_less` and `fma` of three numbers.
     ///
     /// # Safety
-    /// `V`'s instruction set is available, within `flush::with_ftz` if `flushed`.
+    /// `V`'s instruction set is available.
     #[inline(always)]
-    unsafe fn combine<V: Lanes>(numbers: &[f32; 3], flushed: bool, out: &mut [f32; 2]) {
+    unsafe fn combine<V: Lanes>(numbers: &[f32; 3], out: &mut [f32; 3]) {
         // SAFETY: by this function's contract.
         unsafe {
             let x = V::splat(numbers[0]);
             let a = V::splat(numbers[1]);
             let b = V::splat(numbers[2]);
-            *out = match flushed {
-                true => [x.fma_flushed(a, b).first(); 2],
-                false => [x.max(a).first(), V::select_less(x, a, b, a).first()],
-            };
+            *out = [x.max(a).first(), V::select_less(x, a, b, a).first(), x.fma(a, b).first()];
         }
     }
 
@@ -295,18 +271,10 @@ mod tests {
         for level in SimdLevel::available() {
             for i in 0..n * n * n {
                 let numbers @ &[x, a, b] = &[all[i % n], all[i / n % n], all[i / n / n]];
-                let run = |flushed: bool| {
-                    let out = &mut [0.0; 2];
-                    at_level!(level, combine(
-                        numbers: &[f32; 3], flushed: bool, out: &mut [f32; 2]
-                    ));
-                    *out
-                };
-                let [max, chosen] = run(false);
-                let [sum, _] = flush::with_ftz(level, || run(true));
-                let want =
-                    [if x > a { x } else { a }, if x < a { b } else { a }, flush::fma(x, a, b)];
-                assert_eq!([max, chosen, sum].map(bits), want.map(bits), "{level}: {numbers:?}");
+                let out = &mut [0.0; 3];
+                at_level!(level, combine(numbers: &[f32; 3], out: &mut [f32; 3]));
+                let want = [if x > a { x } else { a }, if x < a { b } else { a }, x.mul_add(a, b)];
+                assert_eq!(out.map(bits), want.map(bits), "{level}: {numbers:?}");
             }
         }
     }

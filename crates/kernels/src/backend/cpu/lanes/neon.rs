@@ -6,7 +6,6 @@ use std::arch::asm;
 use half::bf16;
 
 use super::{Lanes, load_rows};
-use crate::backend::cpu::flush;
 
 /// Two 128-bit registers. With 8 lanes, the tiles made for AVX2's 16 registers fit NEON's 32.
 #[derive(Clone, Copy)]
@@ -42,7 +41,6 @@ macro_rules! neon_binary {
 #[allow(clippy::undocumented_unsafe_blocks, reason = "each by the trait's contract alone")]
 impl Lanes for Neon {
     const LEN: usize = 8;
-    const FLUSHES_BEFORE_ROUNDING: bool = true;
     #[inline(always)]
     unsafe fn splat(x: f32) -> Self {
         Self([unsafe { vdupq_n_f32(x) }; 2])
@@ -87,30 +85,6 @@ impl Lanes for Neon {
     unsafe fn fma(self, a: Self, b: Self) -> Self {
         Self(unsafe { each_half!(|h| vfmaq_f32(b.0[h], self.0[h], a.0[h])) })
     }
-    /// The hardware also flushes the sums that round up to the smallest normal number. Twice such a
-    /// sum is normal before rounding, so a second FMA finds them.
-    #[inline(always)]
-    unsafe fn fma_flushed(self, a: Self, b: Self) -> Self {
-        unsafe {
-            let sum = self.fma(a, b);
-            let twice = self.add(self).fma(a, b.add(b));
-            let limit = vdupq_n_f32(2.0 * f32::MIN_POSITIVE);
-            let halved = twice.mul(Self::splat(0.5));
-            Self(each_half!(|h| {
-                vbslq_f32(vceqq_f32(vabsq_f32(twice.0[h]), limit), halved.0[h], sum.0[h])
-            }))
-        }
-    }
-    #[inline(always)]
-    unsafe fn take_underflow(results: &[Self]) -> bool {
-        for &Self([low, high]) in results {
-            // The compiler does not know that FMAs set the flag. This makes them come first.
-            unsafe {
-                asm!("/* {:v} {:v} */", in(vreg) low, in(vreg) high, options(nomem, nostack))
-            };
-        }
-        flush::take_underflow()
-    }
     #[inline(always)]
     unsafe fn sqrt(self) -> Self {
         Self(unsafe { each_half!(|h| vsqrtq_f32(self.0[h])) })
@@ -146,17 +120,6 @@ impl Lanes for Neon {
     #[inline(always)]
     unsafe fn first(self) -> f32 {
         unsafe { vgetq_lane_f32::<0>(self.0[0]) }
-    }
-    #[inline(always)]
-    unsafe fn bf16(self) -> Self {
-        unsafe {
-            let rounded = self.nearest_bf16().to_words();
-            let exponent = vdupq_n_u32(0x7f80_0000);
-            let sign = vdupq_n_u32(0x8000_0000);
-            Self::from_words(each_half!(|h| {
-                vandq_u32(rounded[h], vorrq_u32(vtstq_u32(rounded[h], exponent), sign))
-            }))
-        }
     }
     #[inline(always)]
     unsafe fn nearest_bf16(self) -> Self {

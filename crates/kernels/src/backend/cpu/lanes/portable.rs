@@ -3,7 +3,6 @@
 use half::bf16;
 
 use super::Lanes;
-use crate::backend::cpu::flush;
 
 /// 16 lanes in plain Rust.
 #[derive(Clone, Copy)]
@@ -97,17 +96,6 @@ impl Lanes for Portable {
     unsafe fn add_product(self, a: Self, b: Self) -> Self {
         Self(each_lane!(|i| self.0[i] + a.0[i] * b.0[i]))
     }
-    #[inline(never)]
-    unsafe fn fma_flushed(self, a: Self, b: Self) -> Self {
-        let x = each_lane!(|i| flush::zero_if_subnormal(self.0[i]));
-        let a = each_lane!(|i| flush::zero_if_subnormal(a.0[i]));
-        let b = each_lane!(|i| flush::zero_if_subnormal(b.0[i]));
-        let (sums, are_certain) = fma_in_f64(&x, &a, &b);
-        match are_certain {
-            true => Self(sums),
-            false => Self(each_lane!(|i| flush::fma(x[i], a[i], b[i]))),
-        }
-    }
     #[inline(always)]
     unsafe fn sqrt(self) -> Self {
         Self(each_lane!(|i| self.0[i].sqrt()))
@@ -141,10 +129,6 @@ impl Lanes for Portable {
     #[inline(always)]
     unsafe fn first(self) -> f32 {
         self.0[0]
-    }
-    #[inline(always)]
-    unsafe fn bf16(self) -> Self {
-        Self(each_lane!(|i| flush::bf16(self.0[i])))
     }
     #[inline(always)]
     unsafe fn nearest_bf16(self) -> Self {

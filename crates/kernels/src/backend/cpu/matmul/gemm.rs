@@ -6,7 +6,6 @@
 
 use std::ops::Range;
 
-use super::chain::{Chain, ChainKind, with_chain};
 use super::kernel::{Factors, Outputs, tile};
 use super::pack::{Operand, PanelLayout};
 use super::packed::Panels;
@@ -14,11 +13,10 @@ use super::prefetch::{Prefetcher, TURN_WORDS};
 use super::symmetric;
 use super::tasks::{GemmExtents, TaskGrid, part};
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::level::SimdLevel;
+use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::scratch::{LINE, ScratchArrays};
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::backend::cpu::split::parallel_for;
-use crate::ops::Precision;
 use crate::ops::matmul::AccumulatorInit;
 
 /// The right operand.
@@ -26,7 +24,7 @@ use crate::ops::matmul::AccumulatorInit;
 pub(super) enum RightFactor<'a> {
     /// As the caller stores it.
     Plain(Operand<'a>),
-    /// Pre-packed for this precision.
+    /// Packed in advance.
     Packed(Panels<'a>),
 }
 
@@ -34,7 +32,6 @@ pub(super) enum RightFactor<'a> {
 pub(super) struct Gemm<'a> {
     pub a: Operand<'a>,
     pub b: RightFactor<'a>,
-    pub precision: Precision,
     pub start: AccumulatorInit,
 }
 
@@ -48,10 +45,9 @@ impl Gemm<'_> {
             return;
         }
         let outputs @ [_, n] = [self.a.lines(), out.len() / self.a.lines()];
-        let kind = ChainKind::new(level, self.precision);
         let tile = tile_extents(level.lanes());
         let is_triangle = self.is_symmetric();
-        let max_columns = BLOCK_WORDS / kind.words(self.a.k()).min(MIN_DEPTH);
+        let max_columns = BLOCK_WORDS / self.a.k().min(MIN_DEPTH);
         let extents = GemmExtents { outputs, tile, is_triangle };
         let grid = TaskGrid::new(extents, max_columns, rayon::current_num_threads());
         let shared = SharedMatrix::new(out, n);
@@ -76,37 +72,36 @@ impl Gemm<'_> {
         columns: Range<usize>,
         out: &SharedMatrix<'_>,
     ) {
-        let kind = ChainKind::new(level, self.precision);
         let [height, width] = tile_extents(level.lanes());
         let depth = (BLOCK_WORDS / columns.len()).clamp(MIN_DEPTH, MAX_DEPTH) / LINE * LINE;
-        let depth = depth.min(kind.words(self.a.k()));
-        let blocks = kind.words(self.a.k()).div_ceil(depth);
+        let depth = depth.min(self.a.k());
+        let blocks = self.a.k().div_ceil(depth);
         let tiles = PanelLayout::new(height, ROW);
         let panels = PanelLayout::new(width, depth);
         let sizes = [ROWS / height * tiles.stride, columns.len().div_ceil(width) * panels.stride];
         let mut arrays = ScratchArrays::default();
         let [a, b] = arrays.split(sizes);
-        let k_of = |block| part(0..self.a.k(), TURN_WORDS * kind.per_word(), block, blocks);
+        let k_of = |block| part(0..self.a.k(), TURN_WORDS, block, blocks);
         let left_of =
             |first: usize, block| self.a.part(first..rows.end.min(first + ROWS), k_of(block));
         for block in 0..blocks {
             let k = k_of(block);
-            let words = kind.words(k_of(block).len());
+            let words = k.len();
             match self.b {
                 RightFactor::Plain(all) => {
-                    all.part(columns.clone(), k.clone()).pack_panels(kind, b, panels);
+                    all.part(columns.clone(), k.clone()).pack_panels(level, b, panels);
                 }
-                RightFactor::Packed(all) => all.unpack(kind, columns.clone(), k.clone(), b, panels),
+                RightFactor::Packed(all) => all.unpack(columns.clone(), k.clone(), b, panels),
             }
             for first in rows.clone().step_by(ROWS) {
                 let left = left_of(first, block);
                 if left.k_is_adjacent() {
-                    left.pack_rows(kind, a, ROW);
+                    left.pack_rows(level, a, ROW);
                     // Clear the padding rows of the last tile: stale values could be subnormal, and
                     // slow.
                     a[left.lines() * ROW..left.lines().next_multiple_of(height) * ROW].fill(0.0);
                 } else {
-                    left.pack_panels(kind, a, tiles);
+                    left.pack_panels(level, a, tiles);
                 }
                 let turns = left.lines().div_ceil(height)
                     * columns.len().div_ceil(width)
@@ -129,7 +124,7 @@ impl Gemm<'_> {
                     columns: columns.clone(),
                     load: block > 0 || self.start == AccumulatorInit::Existing,
                 };
-                with_chain!(kind, multiply(block: &Block<'_>, out: &SharedMatrix<'_>));
+                at_level!(level, multiply(block: &Block<'_>, out: &SharedMatrix<'_>));
             }
         }
     }
@@ -153,10 +148,10 @@ struct Block<'a> {
 }
 
 /// # Safety
-/// The requirements of `C`. The block is packed for `C`, and no other task has its outputs.
+/// `V`'s instruction set is available. No other task has the block's outputs.
 #[inline(always)]
-unsafe fn multiply<C: Chain>(block: &Block<'_>, out: &SharedMatrix<'_>) {
-    let [height, width] = const { tile_extents(C::V::LEN) };
+unsafe fn multiply<V: Lanes>(block: &Block<'_>, out: &SharedMatrix<'_>) {
+    let [height, width] = const { tile_extents(V::LEN) };
     let Block { gemm, columns, words, load, .. } = block;
     let stride = out.width();
     let is_triangle = gemm.is_symmetric();
@@ -186,15 +181,15 @@ unsafe fn multiply<C: Chain>(block: &Block<'_>, out: &SharedMatrix<'_>) {
             unsafe {
                 for r in 0..height {
                     for line in (0..width).step_by(LINE) {
-                        C::V::prefetch(next_tile.wrapping_add(r * stride + line));
+                        V::prefetch(next_tile.wrapping_add(r * stride + line));
                     }
                 }
                 // Each branch has its strides as constants.
                 if gemm.a.k_is_adjacent() {
-                    any_tile::<C>(factors(&block.a[i * height * ROW..], ROW, 1), out, next);
+                    any_tile::<V>(factors(&block.a[i * height * ROW..], ROW, 1), out, next);
                 } else {
                     let a = &block.a[i * PanelLayout::new(height, ROW).stride..];
-                    any_tile::<C>(factors(a, 1, height), out, next);
+                    any_tile::<V>(factors(a, 1, height), out, next);
                 }
             }
         }
@@ -204,20 +199,20 @@ unsafe fn multiply<C: Chain>(block: &Block<'_>, out: &SharedMatrix<'_>) {
 /// # Safety
 /// As [`tile`], with the rows of [`tile_extents`].
 #[inline(always)]
-unsafe fn any_tile<C: Chain>(factors: Factors, out: Outputs, next: &mut Prefetcher) {
+unsafe fn any_tile<V: Lanes>(factors: Factors, out: Outputs, next: &mut Prefetcher) {
     // SAFETY: by this function's contract.
     unsafe {
         if out.rows <= 4 {
-            tile::<C, 4>(factors, out, next);
-        } else if const { C::V::LEN < 16 } {
-            tile::<C, 6>(factors, out, next);
+            tile::<V, 4>(factors, out, next);
+        } else if const { V::LEN < 16 } {
+            tile::<V, 6>(factors, out, next);
         } else if out.rows <= 8 {
-            tile::<C, 8>(factors, out, next);
+            tile::<V, 8>(factors, out, next);
         } else if (out.rows, out.columns) == (12, 32) {
             // The common case: constant extents remove all row and column checks.
-            tile::<C, 12>(factors, Outputs { rows: 12, columns: 32, ..out }, next);
+            tile::<V, 12>(factors, Outputs { rows: 12, columns: 32, ..out }, next);
         } else {
-            tile::<C, 12>(factors, out, next);
+            tile::<V, 12>(factors, out, next);
         }
     }
 }

@@ -1,6 +1,5 @@
 //! The GEMM micro-kernel: a register tile of `MR x 2` output vectors, one FMA chain each.
 
-use super::chain::Chain;
 use super::prefetch::{Prefetcher, TURN_WORDS};
 use crate::backend::cpu::lanes::Lanes;
 
@@ -33,43 +32,35 @@ pub(in crate::backend::cpu) struct Outputs {
 /// Accumulates a tile of outputs. Advances `next` once per [`TURN_WORDS`] words.
 ///
 /// # Safety
-/// The requirements of `C`. The operands hold `MR` rows and `2·LEN` columns. `out` is valid for its
+/// `V`'s instruction set is available. The operands hold `MR` rows and `2·LEN` columns. `out` is valid for its
 /// rows and columns.
 #[inline(always)]
-pub(in crate::backend::cpu) unsafe fn tile<C: Chain, const MR: usize>(
+pub(in crate::backend::cpu) unsafe fn tile<V: Lanes, const MR: usize>(
     mut factors: Factors,
     out: Outputs,
     next: &mut Prefetcher,
 ) {
-    let full = out.columns == 2 * C::V::LEN;
-    let start = factors;
+    let full = out.columns == 2 * V::LEN;
     // SAFETY: offsets stay within the extents that this function's contract names.
     unsafe {
-        let mut acc = [[C::V::splat(0.0); 2]; MR];
+        let mut acc = [[V::splat(0.0); 2]; MR];
         for (i, acc) in acc.iter_mut().enumerate() {
             if out.load && i < out.rows {
                 let row = out.at.add(i * out.stride);
-                *acc = if full {
-                    [C::V::load(row), C::V::load(row.add(C::V::LEN))]
-                } else {
-                    part(row, out)
-                };
+                *acc = if full { [V::load(row), V::load(row.add(V::LEN))] } else { part(row, out) };
             }
         }
         for _ in 0..factors.words / TURN_WORDS {
             next.advance();
             for _ in 0..TURN_WORDS / 2 {
-                two_steps::<C, MR>(&mut factors, &mut acc);
+                two_steps::<V, MR>(&mut factors, &mut acc);
             }
         }
         for _ in 0..factors.words % TURN_WORDS / 2 {
-            two_steps::<C, MR>(&mut factors, &mut acc);
+            two_steps::<V, MR>(&mut factors, &mut acc);
         }
-        if !C::ODD_FIRST && factors.words % 2 == 1 {
-            step::<C, MR>(factors, 0, &mut acc);
-        }
-        if const { C::IS_SPECULATIVE } && C::V::take_underflow(acc.as_flattened()) {
-            return repeat::<C::Exact>(start, out);
+        if factors.words % 2 == 1 {
+            step::<V, MR>(factors, 0, &mut acc);
         }
         // A copy, so that the accumulators stay in registers even if this loop is not unrolled.
         for (i, acc) in { acc }.iter().enumerate() {
@@ -77,35 +68,16 @@ pub(in crate::backend::cpu) unsafe fn tile<C: Chain, const MR: usize>(
                 let row = out.at.add(i * out.stride);
                 if full {
                     acc[0].store(row);
-                    acc[1].store(row.add(C::V::LEN));
+                    acc[1].store(row.add(V::LEN));
                 } else {
-                    let low = out.columns.min(C::V::LEN);
+                    let low = out.columns.min(V::LEN);
                     acc[0].store_first(row, low);
                     if out.columns > low {
-                        acc[1].store_first(row.add(C::V::LEN), out.columns - low);
+                        acc[1].store_first(row.add(V::LEN), out.columns - low);
                     }
                 }
             }
         }
-    }
-}
-
-/// Computes a tile whose speculation has failed, one row at a time.
-///
-/// # Safety
-/// As [`tile`].
-#[cold]
-#[inline(never)]
-unsafe fn repeat<C: Chain>(factors: Factors, out: Outputs) {
-    // SAFETY: rows of the tile; the rest is this function's contract.
-    unsafe {
-        for i in 0..out.rows {
-            let factors = Factors { a: factors.a.add(i * factors.a_row), ..factors };
-            let row = Outputs { at: out.at.add(i * out.stride), rows: 1, ..out };
-            tile::<C, 1>(factors, row, &mut Prefetcher::default());
-        }
-        // The next tile starts with a clear flag.
-        C::V::take_underflow(&[]);
     }
 }
 
@@ -114,11 +86,11 @@ unsafe fn repeat<C: Chain>(factors: Factors, out: Outputs) {
 /// # Safety
 /// As [`tile`].
 #[inline(always)]
-unsafe fn two_steps<C: Chain, const MR: usize>(factors: &mut Factors, acc: &mut [[C::V; 2]; MR]) {
+unsafe fn two_steps<V: Lanes, const MR: usize>(factors: &mut Factors, acc: &mut [[V; 2]; MR]) {
     // SAFETY: by this function's contract.
     unsafe {
-        step::<C, MR>(*factors, usize::from(C::ODD_FIRST), acc);
-        step::<C, MR>(*factors, usize::from(!C::ODD_FIRST), acc);
+        step::<V, MR>(*factors, 0, acc);
+        step::<V, MR>(*factors, 1, acc);
     }
     factors.a = factors.a.wrapping_add(2 * factors.a_k);
     factors.b = factors.b.wrapping_add(2 * factors.b_k);
@@ -129,16 +101,16 @@ unsafe fn two_steps<C: Chain, const MR: usize>(factors: &mut Factors, acc: &mut 
 /// # Safety
 /// As [`tile`].
 #[inline(always)]
-unsafe fn step<C: Chain, const MR: usize>(factors: Factors, p: usize, acc: &mut [[C::V; 2]; MR]) {
+unsafe fn step<V: Lanes, const MR: usize>(factors: Factors, p: usize, acc: &mut [[V; 2]; MR]) {
     // SAFETY: by this function's contract.
     unsafe {
         let a = factors.a.add(p * factors.a_k);
         let b = factors.b.add(p * factors.b_k);
-        let b0 = C::V::load(b);
-        let b1 = C::V::load(b.add(C::V::LEN));
+        let b0 = V::load(b);
+        let b1 = V::load(b.add(V::LEN));
         for (i, acc) in acc.iter_mut().enumerate() {
-            let x = C::V::load_factor(a.add(i * factors.a_row));
-            *acc = [C::step(x, b0, acc[0]), C::step(x, b1, acc[1])];
+            let x = V::load_factor(a.add(i * factors.a_row));
+            *acc = [x.fma(b0, acc[0]), x.fma(b1, acc[1])];
         }
     }
 }

@@ -1,26 +1,14 @@
 //! GEMM: both operands are packed, then a micro-kernel computes output tiles in registers.
 //!
 //! `tasks` splits the output among threads, and `gemm` splits a task into cache blocks. Attention
-//! also uses `pack`, `chain` and `kernel`.
-//!
-//! The bf16 profile uses the same kernel as f32. Packing rounds to bf16 (kept as f32), each chain
-//! takes the odd element of a pair first, and subnormals are flushed to zero. The level
-//! `avx512bf16` packs pairs of bf16 instead, and `vdpbf16ps` continues a chain by two elements at
-//! once (see `pairs`). Results are bitwise identical. On some CPUs this is twice as fast as FMAs,
-//! on others half as fast, so the level `auto` measures both. The modules `tc` and `grid` have
-//! the matmuls of those profiles.
+//! also uses `pack` and `kernel`. These modules compute the `f32` profile, and `grid` has its own.
 //!
 //! A weight may also be packed once, for many matmuls (see `packed`).
 
-pub(super) mod chain;
 mod gemm;
 pub(super) mod kernel;
 pub(super) mod pack;
 mod packed;
-#[cfg(target_arch = "x86_64")]
-mod packed_pairs;
-#[cfg(target_arch = "x86_64")]
-pub(super) mod pairs;
 pub(super) mod prefetch;
 mod symmetric;
 pub(super) mod tasks;
@@ -31,7 +19,7 @@ use gemm::{Gemm, RightFactor};
 use pack::Operand;
 use packed::{Panels, packed_lines};
 
-use super::{grid, tc};
+use super::{expect_cpu_profile, grid};
 use crate::ops::matmul::{
     AccumulatorInit, BackwardInput, BackwardWeight, Forward, ForwardPacked, Kernel, PackedElements,
 };
@@ -43,13 +31,11 @@ impl Kernel for super::Cpu {
         if args.precision == Precision::Grid {
             return grid::matmul::forward(self, args);
         }
-        if let Precision::Tc(core) = args.precision {
-            return tc::forward(self, core, args);
-        }
+        expect_cpu_profile("matmul::forward", args.precision)?;
         let a = lines_by_k("matmul::forward inp", args.inp)?;
         let b = RightFactor::Plain(lines_by_k("matmul::forward weight", args.weight)?);
         let out = host_slice_mut("matmul::forward out", args.out)?;
-        let gemm = Gemm { a, b, precision: args.precision, start: AccumulatorInit::Zero };
+        let gemm = Gemm { a, b, start: AccumulatorInit::Zero };
         self.run(|| gemm.run(self.level(), out));
         Ok(())
     }
@@ -60,9 +46,7 @@ impl Kernel for super::Cpu {
         weights: Vec<Arc<Tensor>>,
         precision: Precision,
     ) -> Result<Vec<PackedElements>, OpError> {
-        if let Precision::Tc(_) = precision {
-            return Ok(weights.into_iter().map(PackedElements::from).collect());
-        }
+        expect_cpu_profile("matmul::pack", precision)?;
         let mut end = 0;
         let lines = weights.iter().map(|weight| {
             let start = end;
@@ -81,7 +65,9 @@ impl Kernel for super::Cpu {
                 grid::packed::pack(self, weight.view(), bytemuck::cast_slice_mut(words))?;
             } else {
                 let elements = host_slice("matmul::pack weight", weight.view())?;
-                self.run(|| packed::pack(elements, weight.shape()[1], precision, words));
+                self.run(|| {
+                    packed::pack(elements, weight.shape()[1], bytemuck::cast_slice_mut(words))
+                });
             }
         }
         let tensor = Arc::new(words);
@@ -92,27 +78,24 @@ impl Kernel for super::Cpu {
         let ForwardPacked { out, inp, weight } = args;
         let precision = weight.precision();
         let [outer, inner] = weight.shape();
-        if let Precision::Tc(_) = precision {
-            let weight = weight.elements();
-            return self.matmul_forward(Forward { out, inp, weight, precision });
-        }
+        expect_cpu_profile("matmul::forward_packed", precision)?;
         let shape = [packed_lines(self.level(), [outer, inner], precision), packed::WIDTH];
         expect_shape("matmul::forward_packed weight", &weight.elements().shape(), &shape)?;
-        let words = host_slice("matmul::forward_packed weight", weight.elements())?;
+        let words: &[u32] = host_slice("matmul::forward_packed weight", weight.elements())?;
         if precision == Precision::Grid {
             let args = ForwardPacked { out, inp, weight };
             return grid::matmul::forward_packed(self, args, bytemuck::cast_slice(words));
         }
-        let panels = Panels { words, depth: packed::depth(inner, precision) };
+        let panels = Panels { words: bytemuck::cast_slice(words), depth: inner };
         let inp = host_slice("matmul::forward_packed inp", inp)?;
         let out = host_slice_mut("matmul::forward_packed out", out)?;
         if out.len() <= packed::MAX_ROWS * outer {
-            self.run(|| panels.multiply_rows(self.level(), precision, inp, out, outer));
+            self.run(|| panels.multiply_rows(self.level(), inp, out, outer));
             return Ok(());
         }
         let a = Operand::lines_by_k(inp, [out.len() / outer, inner], inner);
         let b = RightFactor::Packed(panels);
-        let gemm = Gemm { a, b, precision, start: AccumulatorInit::Zero };
+        let gemm = Gemm { a, b, start: AccumulatorInit::Zero };
         self.run(|| gemm.run(self.level(), out));
         Ok(())
     }
@@ -121,14 +104,12 @@ impl Kernel for super::Cpu {
         if args.precision == Precision::Grid {
             return grid::matmul::backward_input(self, args);
         }
-        if let Precision::Tc(core) = args.precision {
-            return tc::backward_input(self, core, args);
-        }
+        expect_cpu_profile("matmul::backward_input", args.precision)?;
         let a = lines_by_k("matmul::backward_input dout", args.dout)?;
         let b = lines_by_k("matmul::backward_input weight", args.weight)?;
         let b = RightFactor::Plain(b.transposed());
         let out = host_slice_mut("matmul::backward_input dinp", args.dinp)?;
-        let gemm = Gemm { a, b, precision: args.precision, start: AccumulatorInit::Zero };
+        let gemm = Gemm { a, b, start: AccumulatorInit::Zero };
         self.run(|| gemm.run(self.level(), out));
         Ok(())
     }
@@ -137,14 +118,12 @@ impl Kernel for super::Cpu {
         if args.precision == Precision::Grid {
             return grid::matmul::backward_weight(self, args);
         }
-        if let Precision::Tc(core) = args.precision {
-            return tc::backward_weight(self, core, args);
-        }
+        expect_cpu_profile("matmul::backward_weight", args.precision)?;
         let a = lines_by_k("matmul::backward_weight dout", args.dout)?.transposed();
         let b =
             RightFactor::Plain(lines_by_k("matmul::backward_weight inp", args.inp)?.transposed());
         let out = host_slice_mut("matmul::backward_weight dweight", args.dweight)?;
-        let gemm = Gemm { a, b, precision: args.precision, start: args.start };
+        let gemm = Gemm { a, b, start: args.start };
         self.run(|| gemm.run(self.level(), out));
         Ok(())
     }

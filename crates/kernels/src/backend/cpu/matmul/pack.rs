@@ -2,9 +2,9 @@
 
 use std::ops::Range;
 
-use super::chain::{Chain, ChainKind, with_chain};
 use super::prefetch::Prefetcher;
 use crate::backend::cpu::lanes::Lanes;
+use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::scratch::{LINE, Scratch};
 
 /// An operand as *lines* of k elements: one per output row (left operand) or column (right).
@@ -90,55 +90,49 @@ impl<'a> Operand<'a> {
 
     /// Writes the words of each line to a row of `to`. Rows are `stride` apart, and have space for
     /// whole vectors of 16. `k_is_adjacent` must hold.
-    pub fn pack_rows(self, kind: ChainKind, to: &mut [f32], stride: usize) {
+    pub fn pack_rows(self, level: SimdLevel, to: &mut [f32], stride: usize) {
         let from = self;
-        let words = kind.words(self.k);
-        assert!(self.k_is_adjacent && stride >= words.next_multiple_of(LINE), "packed rows");
+        assert!(self.k_is_adjacent && stride >= self.k.next_multiple_of(LINE), "packed rows");
         assert!(to.len() >= self.lines * stride, "packed rows");
-        with_chain!(kind, rows(from: Operand<'_>, to: &mut [f32], stride: usize));
+        at_level!(level, rows(from: Operand<'_>, to: &mut [f32], stride: usize));
     }
 
     /// Packs the lines into panels, zero-padding the last. If `k_is_adjacent`, the width must be a
     /// multiple of the vector width.
-    pub fn pack_panels(self, kind: ChainKind, to: &mut [f32], layout: PanelLayout) {
+    pub fn pack_panels(self, level: SimdLevel, to: &mut [f32], layout: PanelLayout) {
         let from = self;
-        let words = kind.words(self.k);
-        assert!(layout.stride >= PanelLayout::new(layout.width, words).stride, "a panel");
+        assert!(layout.stride >= PanelLayout::new(layout.width, self.k).stride, "a panel");
         assert!(to.len() >= self.lines.div_ceil(layout.width) * layout.stride, "panels");
         if self.k_is_adjacent {
-            with_chain!(kind, transpose(
-                from: Operand<'_>, words: usize, to: &mut [f32], layout: PanelLayout
+            at_level!(level, transpose(
+                from: Operand<'_>, to: &mut [f32], layout: PanelLayout
             ));
         } else {
-            with_chain!(kind, interleave(
-                from: Operand<'_>, words: usize, to: &mut [f32], layout: PanelLayout
+            at_level!(level, interleave(
+                from: Operand<'_>, to: &mut [f32], layout: PanelLayout
             ));
         }
     }
 }
 
 /// # Safety
-/// The requirements of `C`, and what [`Operand::pack_rows`] asserts.
+/// `V`'s instruction set is available, and what [`Operand::pack_rows`] asserts.
 #[inline(always)]
-unsafe fn rows<C: Chain>(from: Operand<'_>, to: &mut [f32], stride: usize) {
-    let at_once = C::V::LEN * C::PER_WORD;
+unsafe fn rows<V: Lanes>(from: Operand<'_>, to: &mut [f32], stride: usize) {
     let ahead = (AHEAD / from.k.max(1) + 1) * from.stride;
     for line in 0..from.lines {
-        // SAFETY: the elements of a line, and whole vectors of its row. The zero that completes a
-        // pair is in the last one.
+        // SAFETY: the elements of a line, and whole vectors of its row.
         unsafe {
             let mut at = from.data.as_ptr().wrapping_add(line * from.stride);
             let mut to = to.as_mut_ptr().add(line * stride);
-            for _ in 0..from.k / at_once {
-                for i in 0..C::PER_WORD {
-                    C::V::prefetch(at.wrapping_add(ahead + i * LINE));
-                }
-                C::along_k(at, at_once).store(to);
-                at = at.add(at_once);
-                to = to.add(C::V::LEN);
+            for _ in 0..from.k / V::LEN {
+                V::prefetch(at.wrapping_add(ahead));
+                V::load(at).store(to);
+                at = at.add(V::LEN);
+                to = to.add(V::LEN);
             }
-            if !from.k.is_multiple_of(at_once) {
-                C::along_k(at, from.k % at_once).store(to);
+            if !from.k.is_multiple_of(V::LEN) {
+                V::load_first(at, from.k % V::LEN).store(to);
             }
         }
     }
@@ -147,16 +141,12 @@ unsafe fn rows<C: Chain>(from: Operand<'_>, to: &mut [f32], stride: usize) {
 /// Panels from `(lines, k)`: stages a few lines at a time in L1, then transposes them.
 ///
 /// # Safety
-/// The requirements of `C`, and what [`Operand::pack_panels`] asserts.
+/// `V`'s instruction set is available, and what [`Operand::pack_panels`] asserts.
 #[inline(always)]
-unsafe fn transpose<C: Chain>(
-    from: Operand<'_>,
-    words: usize,
-    to: &mut [f32],
-    layout: PanelLayout,
-) {
-    let len = C::V::LEN;
+unsafe fn transpose<V: Lanes>(from: Operand<'_>, to: &mut [f32], layout: PanelLayout) {
+    let len = V::LEN;
     let width = layout.width;
+    let words = from.k;
     let stride = words.next_multiple_of(LINE) + LINE;
     assert!(width.is_multiple_of(len), "whole vectors");
     let mut scratch = Scratch::take(len * stride);
@@ -167,16 +157,16 @@ unsafe fn transpose<C: Chain>(
         // `len` lines from here on. Vectors of f32 keep all bits when they are only moved.
         unsafe {
             if lines > 0 {
-                rows::<C>(from.part(first..first + lines, 0..from.k), block, stride);
+                rows::<V>(from.part(first..first + lines, 0..from.k), block, stride);
             }
             let to = to.as_mut_ptr().add(first / width * layout.stride + first % width);
             for p in (0..words).step_by(len) {
                 let from = block.as_ptr().add(p);
                 let to = to.add(p * width);
                 if lines == len && p + len <= words {
-                    C::V::transpose(from, stride, (len, len), to, width);
+                    V::transpose(from, stride, (len, len), to, width);
                 } else {
-                    C::V::transpose(from, stride, (lines, len.min(words - p)), to, width);
+                    V::transpose(from, stride, (lines, len.min(words - p)), to, width);
                 }
             }
         }
@@ -186,26 +176,19 @@ unsafe fn transpose<C: Chain>(
 /// Panels from `(k, lines)`.
 ///
 /// # Safety
-/// The requirements of `C`, and what [`Operand::pack_panels`] asserts.
+/// `V`'s instruction set is available, and what [`Operand::pack_panels`] asserts.
 #[inline(always)]
-unsafe fn interleave<C: Chain>(
-    from: Operand<'_>,
-    words: usize,
-    to: &mut [f32],
-    layout: PanelLayout,
-) {
-    let len = C::V::LEN;
+unsafe fn interleave<V: Lanes>(from: Operand<'_>, to: &mut [f32], layout: PanelLayout) {
+    let len = V::LEN;
     let width = layout.width;
-    let ahead = (AHEAD / from.lines.max(1) + C::PER_WORD) * from.stride;
+    let ahead = (AHEAD / from.lines.max(1) + 1) * from.stride;
     let panels = from.lines.div_ceil(width);
     let vectors = width.div_ceil(len);
     // Panels that need no padding. A vector may be wider than its panel.
     let whole = (from.lines + width).saturating_sub(vectors * len) / width;
-    for p in 0..words {
-        let k = p * C::PER_WORD;
-        let row = from.data.as_ptr().wrapping_add(k * from.stride);
-        let next = (k + C::PER_WORD <= from.k).then_some(from.stride);
-        let whole = if next.is_some() && vectors <= 2 { whole } else { 0 };
+    let whole = if vectors <= 2 { whole } else { 0 };
+    for p in 0..from.k {
+        let row = from.data.as_ptr().wrapping_add(p * from.stride);
         // SAFETY: only elements that exist are read. A vector that ends after the width of its
         // panel is overwritten because `p` ascends, and the layout has space for the last one.
         unsafe {
@@ -215,21 +198,18 @@ unsafe fn interleave<C: Chain>(
                 let to = to.add(panel * layout.stride);
                 for line in [0, len] {
                     if line < width {
-                        for i in 0..C::PER_WORD {
-                            C::V::prefetch(at.wrapping_add(line + ahead + i * from.stride));
-                        }
-                        C::across_k(at.add(line), len, Some(from.stride)).store(to.add(line));
+                        V::prefetch(at.wrapping_add(line + ahead));
+                        V::load(at.add(line)).store(to.add(line));
                     }
                 }
             }
-            // The word after an odd number of elements is zero.
-            let lines = if k < from.k { from.lines } else { 0 };
             for panel in whole..panels {
                 for line in (0..width).step_by(len) {
                     let first = panel * width + line;
-                    let x = match lines.saturating_sub(first) {
-                        0 => C::V::splat(0.0),
-                        rest => C::across_k(row.add(first), rest.min(len), next),
+                    let x = match from.lines.saturating_sub(first) {
+                        0 => V::splat(0.0),
+                        rest if rest < len => V::load_first(row.add(first), rest),
+                        _ => V::load(row.add(first)),
                     };
                     x.store(to.add(panel * layout.stride + line));
                 }

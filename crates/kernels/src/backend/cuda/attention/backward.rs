@@ -20,7 +20,7 @@ struct Places {
 }
 
 impl Cuda {
-    pub(super) fn tc_backward(&self, mut args: Backward<'_>) -> Result<(), OpError> {
+    pub(super) fn bf16_backward(&self, mut args: Backward<'_>) -> Result<(), OpError> {
         let at = Places {
             e: args.extents,
             dqkv: self.tensor_address_mut(

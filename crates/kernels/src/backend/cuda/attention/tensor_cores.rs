@@ -8,7 +8,7 @@ use crate::ops::attention::{Decode, Extents, Forward, KEY_TILE, QUERY_TILE};
 use crate::tensor::DType;
 
 impl Cuda {
-    pub(super) fn tc_forward(&self, mut args: Forward<'_>) -> Result<(), OpError> {
+    pub(super) fn bf16_forward(&self, mut args: Forward<'_>) -> Result<(), OpError> {
         let e = args.extents;
         let out = self.tensor_address_mut("attention::forward out", &mut args.out, DType::Bf16)?;
         let lse = self.tensor_address_mut("attention::forward lse", &mut args.lse, DType::F32)?;
@@ -67,7 +67,7 @@ impl Cuda {
         }
     }
 
-    pub(super) fn tc_decode(&self, mut args: Decode<'_>) -> Result<(), OpError> {
+    pub(super) fn bf16_decode(&self, mut args: Decode<'_>) -> Result<(), OpError> {
         let e = args.extents;
         let first = args.first_position;
         let names = ["attention_decode_tc_32", "attention_decode_tc_64", "attention_decode_tc_128"];
@@ -113,7 +113,7 @@ pub(super) fn of_width(
     e: Extents,
     names: [&'static str; 3],
 ) -> Result<&'static str, OpError> {
-    let position = TC_HEAD_DIMS.iter().position(|head_dim| *head_dim == e.head_dim);
+    let position = BF16_HEAD_DIMS.iter().position(|head_dim| *head_dim == e.head_dim);
     position.map(|i| names[i]).ok_or_else(|| {
         let why = format!("heads of {} elements; tensor cores support 32, 64 and 128", e.head_dim);
         OpError::Extent { what, why }
@@ -121,4 +121,4 @@ pub(super) fn of_width(
 }
 
 /// The head dimensions for which there are kernels.
-pub const TC_HEAD_DIMS: [usize; 3] = [32, 64, 128];
+pub const BF16_HEAD_DIMS: [usize; 3] = [32, 64, 128];

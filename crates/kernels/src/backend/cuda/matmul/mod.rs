@@ -1,5 +1,5 @@
-//! Matmuls. `f32` and `bf16` use plain FMAs, `tc` and `grid` use tensor cores: with Hopper's
-//! warpgroups if they passed their tests on this device, else with mma.sync.
+//! Matmuls. `bf16` and `grid` use tensor cores: with Hopper's warpgroups if they passed their tests
+//! on this device, else with mma.sync. `f32` has only the weight gradient, for LoRA's merge.
 
 mod grid;
 
@@ -125,17 +125,19 @@ struct Gemm {
 
 impl Gemm {
     fn run(&self, cuda: &Cuda, op: &'static str, precision: Precision) -> Result<(), OpError> {
-        let core = match precision {
-            Precision::F32 => return self.run_fma(cuda, op, 0),
-            Precision::Bf16 => return self.run_fma(cuda, op, 1),
-            Precision::Tc(core) => core,
-            Precision::Grid => return self.run_grid(cuda, op),
-        };
-        cuda.expect_core(op, core)?;
+        match precision {
+            Precision::Bf16 => self.run_bf16(cuda, op),
+            Precision::Grid => self.run_grid(cuda, op),
+            Precision::F32 if self.layout == Layout::BackwardWeight => self.run_fma(cuda, op),
+            Precision::F32 => Err(OpError::Unsupported { what: op, precision }),
+        }
+    }
+
+    fn run_bf16(&self, cuda: &Cuda, op: &'static str) -> Result<(), OpError> {
         let whole = |x: Matrix| whole_runs(DType::Bf16, x.columns, &[x.address]);
         let aligned = self.operands().into_iter().all(whole);
         if aligned && let Some(maps) = self.wgmma_maps(cuda, op, &self.operands())? {
-            return self.run_wgmma(cuda.kernel(op, self.names()[4]).shared(WGMMA_SHARED), maps);
+            return self.run_wgmma(cuda.kernel(op, self.names()[2]).shared(WGMMA_SHARED), maps);
         }
         self.run_mma(cuda, op, aligned)
     }
@@ -167,10 +169,10 @@ impl Gemm {
         [matrix(self.a, m, along_a), matrix(self.b, n, along_b)]
     }
 
-    fn run_fma(&self, cuda: &Cuda, op: &'static str, profile: usize) -> Result<(), OpError> {
+    fn run_fma(&self, cuda: &Cuda, op: &'static str) -> Result<(), OpError> {
         let [m, n, _] = self.extents;
         let grid = [n.div_ceil(PLAIN_TILE), m.div_ceil(PLAIN_TILE), 1];
-        let call = cuda.kernel(op, self.names()[profile]).grid(grid).block([16, 16, 1]);
+        let call = cuda.kernel(op, "matmul_backward_weight_f32").grid(grid).block([16, 16, 1]);
         self.finish(call.pointer(self.out).pointer(self.a).pointer(self.b))
     }
 
@@ -178,7 +180,7 @@ impl Gemm {
     fn run_mma(&self, cuda: &Cuda, op: &'static str, aligned: bool) -> Result<(), OpError> {
         let [m, n, _] = self.extents;
         let tiles = m.div_ceil(MMA_TILE) * n.div_ceil(MMA_TILE);
-        let call = cuda.kernel(op, self.names()[if aligned { 2 } else { 3 }]);
+        let call = cuda.kernel(op, self.names()[if aligned { 0 } else { 1 }]);
         let call = call.grid([tiles, 1, 1]).block([128, 1, 1]).shared(MMA_SHARED);
         self.finish(call.pointer(self.out).pointer(self.a).pointer(self.b))
     }
@@ -196,27 +198,18 @@ impl Gemm {
         call.extent(m).extent(n).extent(k).extent(existing).launch()
     }
 
-    /// The kernels for this layout: `f32`, `bf16`, `tc`, `tc` for rows of any length, `tc` with
-    /// warpgroups.
-    fn names(&self) -> [&'static str; 5] {
+    /// The kernels of `bf16` for this layout: for aligned rows, for any rows, and with warpgroups.
+    fn names(&self) -> [&'static str; 3] {
         match self.layout {
-            Layout::Forward => [
-                "matmul_forward_f32",
-                "matmul_forward_bf16",
-                "matmul_forward_tc",
-                "matmul_forward_tc_any",
-                "matmul_forward_wgmma",
-            ],
+            Layout::Forward => {
+                ["matmul_forward_tc", "matmul_forward_tc_any", "matmul_forward_wgmma"]
+            }
             Layout::BackwardInput => [
-                "matmul_backward_input_f32",
-                "matmul_backward_input_bf16",
                 "matmul_backward_input_tc",
                 "matmul_backward_input_tc_any",
                 "matmul_backward_input_wgmma",
             ],
             Layout::BackwardWeight => [
-                "matmul_backward_weight_f32",
-                "matmul_backward_weight_bf16",
                 "matmul_backward_weight_tc",
                 "matmul_backward_weight_tc_any",
                 "matmul_backward_weight_wgmma",

@@ -1,21 +1,24 @@
-//! The sums of tests/golden/tensor_core.txt, which other programs have computed.
+//! The sums of tests/golden/tensor_core.txt, which other programs have computed. They test the
+//! emulator's model of tensor cores.
 
 use half::bf16;
 use neuroshard_kernels::ops::matmul::{self, AccumulatorInit, BackwardWeight};
-use neuroshard_kernels::ops::{Kernels, Precision, TensorCore, elementwise};
+use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
 use neuroshard_kernels::tensor::{DType, View, ViewMut};
 
+use crate::emulator::Architecture;
+
 /// `want` has the bits of `start` plus the products of `a` and `b`.
-pub struct GoldenSum {
-    pub line: &'static str,
-    pub start: f32,
-    pub a: Vec<bf16>,
-    pub b: Vec<bf16>,
-    pub want: u32,
+struct GoldenSum {
+    line: &'static str,
+    start: f32,
+    a: Vec<bf16>,
+    b: Vec<bf16>,
+    want: u32,
 }
 
 /// All sums of `core`.
-pub fn golden_sums(core: TensorCore) -> Vec<GoldenSum> {
+fn golden_sums(core: Architecture) -> Vec<GoldenSum> {
     let number = |digits: &str| u32::from_str_radix(digits, 16).unwrap();
     let factors = |digits: &str| {
         let places = (0..digits.len()).step_by(4);
@@ -26,14 +29,15 @@ pub fn golden_sums(core: TensorCore) -> Vec<GoldenSum> {
         let start = f32::from_bits(number(c));
         GoldenSum { line, start, a: factors(a), b: factors(b), want: number(want) }
     };
-    let lines = include_str!("../golden/tensor_core.txt").lines();
-    let sums: Vec<_> = lines.filter(|line| line.starts_with(core.name())).map(parse).collect();
+    let name = format!("{core:?}").to_lowercase();
+    let lines = include_str!("../../../../tests/golden/tensor_core.txt").lines();
+    let sums: Vec<_> = lines.filter(|line| line.starts_with(&name)).map(parse).collect();
     assert!(sums.len() > 100, "{} sums of {core:?}", sums.len());
     sums
 }
 
 /// Checks the sums that start at +0 as the diagonals of weight gradients, `batch` at a time.
-pub fn check_matmuls(kernels: &dyn Kernels, core: TensorCore, batch: usize) {
+pub fn check_matmuls(kernels: &dyn Kernels, core: Architecture, batch: usize) {
     let mut all = golden_sums(core);
     all.retain(|sum| sum.start.to_bits() == 0);
     assert!(all.len() > 10, "{} sums of {core:?} start at +0", all.len());
@@ -52,7 +56,7 @@ pub fn check_matmuls(kernels: &dyn Kernels, core: TensorCore, batch: usize) {
         let b = operand(|sum| &sum.b);
         let mut out = kernels.zeros(DType::F32, &[n, n]).unwrap();
         elementwise::fill(kernels, out.view_mut(), 1.0).unwrap();
-        let precision = Precision::Tc(core);
+        let precision = Precision::Bf16;
         let start = AccumulatorInit::Zero;
         let dweight = out.view_mut();
         let dout = a.view();
