@@ -35,13 +35,15 @@ done
 [ -x "$bin" ] || { echo "neuroshard was not found: build the archive with scripts/gpu_pack.sh, or set NEUROSHARD_BIN" >&2; exit 2; }
 [ -f "$here/COMMIT" ] && NEUROSHARD_COMMIT=$(cat "$here/COMMIT") && export NEUROSHARD_COMMIT
 device=(--set "device.kind=$kind")
+# The profile that this kind of device has besides grid.
+other_profile=$([ "$kind" = cuda ] && echo bf16 || echo f32)
 
 # Problem sizes for a dry run and for a real one.
 if [ -n "$dry" ]; then
-  RUNS=2 OUTPUTS=20000 STEPS=4 RESUME_STEPS=60 BENCH_STEPS=3 QUICK=(--quick) MODELS=nano
+  RUNS=2 STEPS=4 RESUME_STEPS=60 BENCH_STEPS=3 QUICK=(--quick) MODELS=nano
   SHAPES=("nano 2 32") SMALL=(--set train.batch_sequences=2 --set train.seq_len=32)
 else
-  RUNS=1000 OUTPUTS=1000000000 STEPS=20 RESUME_STEPS=200 BENCH_STEPS=30 QUICK=() MODELS=125m,1b
+  RUNS=1000 STEPS=20 RESUME_STEPS=200 BENCH_STEPS=30 QUICK=() MODELS=125m,1b
   # Preset, sequences of a step (one micro-batch each time), tokens in a sequence.
   SHAPES=("125m 64 1024" "350m 32 1024" "1b 8 2048") SMALL=()
 fi
@@ -144,21 +146,18 @@ tests() {
   return $bad
 }
 
-# Every operation at awkward shapes must be bitwise equal across runs and to the CPU.
+# Every operation at awkward shapes must be bitwise equal across runs, and equal or (in bf16) close to the CPU.
 equal() { "$bin" bench equal --runs $RUNS "${device[@]}"; }
 
-# Random matmuls against the model of the tensor core, and the exact sums that the grid needs.
-tensor_core() { "$bin" bench tensor-core --outputs $OUTPUTS --seconds 450 "${device[@]}"; }
-
-# Training is bitwise deterministic across devices.
+# Training in grid has the CPU's bits, and the other profile repeats its own.
 hashes() {
-  local profile here there core bad=0 work=$out/hashes
+  local pair profile on here there bad=0 work=$out/hashes
   mkdir -p "$work"
-  for profile in f32 bf16 tc grid; do
-    here=$(train_hash "$work/$profile-$kind" "${device[@]}" --set numerics.profile=$profile --set train.steps=$STEPS) || { bad=1; here=failed; }
-    core=$(sed -n 's/^tensor_core = //p' "$work/$profile-$kind/config.toml")
-    there=$(train_hash "$work/$profile-cpu" --set device.kind=cpu --set numerics.profile=$profile \
-      --set "numerics.tensor_core=$core" --set train.steps=$STEPS) || { bad=1; there='failed too'; }
+  for pair in "grid cpu" "$other_profile $kind"; do
+    read -r profile on <<<"$pair"
+    local args=(--set "numerics.profile=$profile" --set train.steps=$STEPS)
+    here=$(train_hash "$work/$profile" "${device[@]}" "${args[@]}") || { bad=1; here=failed; }
+    there=$(train_hash "$work/$profile-again" --set "device.kind=$on" "${args[@]}") || { bad=1; there='failed too'; }
     if [ "$here" = "$there" ]; then echo "equal   $profile $here"; else echo "DIFFERS $profile $here $there"; bad=1; fi
   done
   return $bad
@@ -166,7 +165,7 @@ hashes() {
 
 # Decoding gives the CPU's tokens, and scoring its loss.
 inference() {
-  inference_in tc && inference_in grid
+  inference_in "$other_profile" && inference_in grid
 }
 
 inference_in() {
@@ -228,7 +227,7 @@ all_gpus() {
   [ "$gpus" -ge 2 ] || skip "this machine has fewer than two GPUs"
   while [ $ranks -lt 8 ] && [ $((2 * ranks)) -le "$gpus" ]; do ranks=$((2 * ranks)); done
   mkdir -p "$work"
-  local args=("${device[@]}" --set numerics.profile=tc --set optim.kind=muon --set train.steps=$STEPS
+  local args=("${device[@]}" --set "numerics.profile=$other_profile" --set optim.kind=muon --set train.steps=$STEPS
     --set parallel.shards=$ranks --set parallel.compare_every=2 --set parallel.oversubscribe=true)
   alone=$(train_hash "$work/alone" "${args[@]}") || return 1
   for layout in zero=0 zero=1 zero=2 zero=3 stages=2; do
@@ -249,7 +248,7 @@ kernels() {
 steps() {
   local bad=0
   : >"$out/steps.jsonl"
-  steps_in tc || bad=1
+  steps_in "$other_profile" || bad=1
   steps_in grid || bad=1
   return $bad
 }
@@ -321,7 +320,6 @@ part machine 60 machine
 part doctor 60 doctor
 part tests 900 tests
 part equal 900 equal
-part tensor_core 1000 tensor_core
 part hashes 600 hashes
 part inference 300 inference
 part resume 300 resume

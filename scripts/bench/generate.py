@@ -22,6 +22,8 @@ import time
 
 BINARY = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", "target")) / "release" / "neuroshard"
 DTYPES = ("f32", "bf16")
+# Our profile for each: `grid` has bf16 weights and activations.
+PROFILES = {"f32": "f32", "bf16": "grid"}
 PROMPT = "It was a bright cold day in April, and the"
 QUIET = 0.05  # share of the cores that others may take
 
@@ -114,7 +116,7 @@ def main():
         runs = pathlib.Path(temp)
         for dtype in DTYPES:
             subprocess.run([BINARY, "import", "--hf", folder, "--out", runs / dtype, "--set",
-                            f"numerics.profile={dtype}"], check=True, stdout=subprocess.DEVNULL)
+                            f"numerics.profile={PROFILES[dtype]}"], check=True, stdout=subprocess.DEVNULL)
             if "llama.cpp" in sides:
                 subprocess.run([BINARY, "export", runs / dtype, "--gguf", runs / f"{dtype}.gguf", "--dtype", dtype],
                                check=True, stdout=subprocess.DEVNULL)

@@ -178,8 +178,8 @@ def print_ratios(rows):
     print("\n| model | dtype | ours, tokens/s | PyTorch's best, tokens/s | which | ours / PyTorch |")
     print("|---|---|---:|---:|---|---:|")
     for model in dict.fromkeys(r["model"] for r in rows):
-        for what, dtypes, amx in [("f32", ["f32"], True), ("bf16", ["bf16"], True),
-                                  ("bf16, no AMX", ["bf16"], False), ("best", ["f32", "bf16", "grid"], True)]:
+        for what, dtypes, amx in [("f32", ["f32"], True), ("mixed", ["bf16", "grid"], True),
+                                  ("mixed, no AMX", ["bf16", "grid"], False), ("best", ["f32", "bf16", "grid"], True)]:
             ours, peer = best(model, True, dtypes, True), best(model, False, dtypes, amx)
             if ours is None or peer is None:
                 continue
@@ -208,7 +208,7 @@ def main():
     if args.avx2:
         os.environ.update(ATEN_CPU_CAPABILITY="avx2", MKL_ENABLE_INSTRUCTIONS="AVX2", ONEDNN_MAX_CPU_ISA="AVX2")
         name, amx = name + ", limited to AVX2", False
-    sides = [("ours", d) for d in ("f32", "bf16", "grid")]
+    sides = [("ours", d) for d in ("f32", "grid")]
     sides += [(s, d) for s in ("torch eager", "torch compile") for d in ("f32", "bf16")]
     if amx:
         sides += [(s + " no-amx", "bf16") for s in ("torch eager", "torch compile")]

@@ -45,10 +45,8 @@ def peers_of(row):
     """The peers that implement the operation of a row, if any."""
     op, pass_ = row["op"], row["pass"]
     both = ["eager", "compile"]
-    if row["dtype"] == "bf16":
-        return []  # f32 tensors with products of rounded inputs: PyTorch has no equivalent
     if op == "attention":
-        return [f"sdpa {backend}" for backend in SDPA] if row["dtype"] in ("tc", "grid") else ["sdpa efficient"]
+        return [f"sdpa {backend}" for backend in SDPA] if row["dtype"] in ("bf16", "grid") else ["sdpa efficient"]
     if op in ("rmsnorm", "swiglu") and pass_ in ("forward", "backward"):
         return both + ["liger"]
     known = {"matmul": ("forward", "backward_input", "backward_weight"), "rmsnorm": ("forward_residual",),
@@ -63,7 +61,7 @@ def make(torch, row, peer):
     """A function that runs the row's operation once, with the peer's implementation."""
     functional = torch.nn.functional
     shape = [int(extent) for extent in row["shape"].split("x")]
-    dtype = torch.bfloat16 if row["dtype"] in ("tc", "grid") else torch.float32
+    dtype = torch.bfloat16 if row["dtype"] in ("bf16", "grid") else torch.float32
     op, pass_ = row["op"], row["pass"]
 
     def new(*extents, dtype=dtype, grad=False):

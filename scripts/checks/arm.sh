@@ -95,7 +95,7 @@ matmul_loops() {
       if (fmas == 48 && (by_element < fmas || stack)) { bad++; print name, $1 ":", by_element, "by element,", stack, "spills" }
       split("", position)
     }
-    END { print loops + 0, "loops"; exit bad || loops < 12 }'
+    END { print loops + 0, "loops"; exit bad || loops < 6 }'
 }
 
 # Sizes with whole and partial vectors and tiles.
@@ -117,15 +117,15 @@ same_training() {
     grep -q 'cpu neon' "$work/$1.log" && have_one_state "$1-arm" "$1-x86"
 }
 
-# A GH200's run: an Arm host, and the stand-in driver with an H100. The run chooses its arithmetic itself.
+# A GH200's run: an Arm host, and the stand-in driver with an H100.
 standin_gpu() {
   local model=(model.{width,head_dim,ffn}=64 model.{layers,heads}=1 parallel.shards=1) out=$CARGO_TARGET_DIR/emulator
   [ -d target/cuda ] || { skip no-cuda-compiler "the stand-in driver needs scripts/setup-cuda.sh"; return; }
   ln -s "$(command -v aarch64-linux-gnu-g++)" "$work/g++"
   PATH=$work:$PATH logged gpu scripts/cuda/build-standin.sh "$out" &&
     logged gpu env -u CUDA_VISIBLE_DEVICES STANDIN_GPU=h100 "${QEMU[@]}" -E "LD_LIBRARY_PATH=$out/standin" \
-      "$built/neuroshard" $(training gpu-arm "${model[@]}" device.kind=cuda device.self_test=false) &&
-    logged gpu "${X86[@]}" $(training gpu-x86 "${model[@]}" numerics.profile=tc) && have_one_state gpu-arm gpu-x86
+      "$built/neuroshard" $(training gpu-arm "${model[@]}" device.kind=cuda device.self_test=false numerics.profile=grid) &&
+    logged gpu "${X86[@]}" $(training gpu-x86 "${model[@]}") && have_one_state gpu-arm gpu-x86
 }
 
 # Generation has kernels of its own: packed weights, and attention with a KV cache.
@@ -178,12 +178,8 @@ type_check_macos() {
 
 check "machine code of the matmul loops" matmul_loops
 check "operations" operations
-check "training in bf16 with Muon" same_training bf16 numerics.profile=bf16 optim.kind=muon
 check "training in f32 with AdamW" same_training f32 numerics.profile=f32 optim.kind=adamw
-check "training in grid" same_training grid numerics.profile=grid
-for core in hopper ampere; do
-  check "training in tc, $core" same_training $core numerics.profile=tc numerics.tensor_core=$core
-done
+check "training in grid with Muon" same_training grid optim.kind=muon
 check "training on the stand-in for a GH200" standin_gpu
 check "generated text" same_text
 check "training on two ranks" two_ranks

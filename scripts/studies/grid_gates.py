@@ -3,7 +3,6 @@
 
     grid_gates.py PROGRAM WORK bits DATASET
     grid_gates.py PROGRAM WORK loss DATASET
-    grid_gates.py PROGRAM WORK federation DATASET                   (a vocabulary of 512)
 
 The defaults are the full sizes. WORK keeps finished runs and checkpoints, so the same command
 resumes; use a new WORK for other data or a changed arithmetic. Exits with 1 if a limit is missed.
@@ -18,9 +17,8 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-SCENARIO = ROOT / "docs/scenarios/short-rounds.toml"
-FULL_SIZES = {"steps": 100, "seq_len": 300, "tokens": 20_000_000, "inner_steps": 1000, "seeds": 5}
-LEVELS = ["portable", "avx2", "avx512", "avx512bf16", "amx", "neon"]
+FULL_SIZES = {"steps": 100, "seq_len": 300, "tokens": 20_000_000, "seeds": 5}
+LEVELS = ["portable", "avx2", "avx512", "amx", "neon"]
 # Emulated by the stand-in driver (scripts/cuda/build-standin.sh).
 GPUS = ["a100", "h100"]
 MAX_GAP_NATS = 0.005
@@ -74,13 +72,13 @@ def bits(args):
 
 
 def compare_losses(args, held_out_loss):
-    """Whether the mean excess of `held_out_loss(profile, seed)` over bf16 is within the limit."""
+    """Whether the mean excess of `held_out_loss(profile, seed)` over f32 is within the limit."""
     gaps = []
     for seed in range(args.first_seed, args.seeds + 1):
         grid = held_out_loss("grid", seed)
-        bf16 = held_out_loss("bf16", seed)
-        gaps.append(grid - bf16)
-        print(f"seed {seed}: bf16 {bf16:.4f}, grid {grid:.4f}, gap {gaps[-1]:+.4f}", flush=True)
+        f32 = held_out_loss("f32", seed)
+        gaps.append(grid - f32)
+        print(f"seed {seed}: f32 {f32:.4f}, grid {grid:.4f}, gap {gaps[-1]:+.4f}", flush=True)
     error = statistics.stdev(gaps) / len(gaps) ** 0.5 if len(gaps) > 1 else float("nan")
     print(f"mean gap {statistics.mean(gaps):+.4f} nats, standard error {error:.4f}")
     return statistics.mean(gaps) < MAX_GAP_NATS
@@ -99,20 +97,8 @@ def loss(args):
     return compare_losses(args, held_out_loss)
 
 
-def federation(args):
-    """Gate 3: four members that exchange the signs of their updates."""
-    def held_out_loss(profile, seed):
-        sets = [f"data.dir={args.dataset}", f"train.steps={args.inner_steps}",
-                f"numerics.profile={profile}"]
-        out = run(args, f"federation-{args.inner_steps}-{profile}-{seed}", "simulate", SCENARIO,
-                  f"--seeds={seed}", f"--threads={args.threads}", sets=sets)
-        return float(re.search(r"held-out loss (\S+)", out)[1])
-
-    return compare_losses(args, held_out_loss)
-
-
 def main():
-    gates = {gate.__name__: gate for gate in (bits, loss, federation)}
+    gates = {gate.__name__: gate for gate in (bits, loss)}
     parser = argparse.ArgumentParser(description=__doc__,
                                      formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("program")

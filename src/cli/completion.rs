@@ -46,6 +46,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     let options = ModelOptions { context: Some(positions.max(1)), ..args.device.model_options() };
     let model = Model::open_with(&args.model, &options)?;
+    model.check_is_grid("audits")?;
     let model = Arc::new(model.load_served(positions.max(1))?);
     let signer = saved.receipt.signer();
     let signer = signer.ok_or_else(|| format!("{place}: the receipt's signature is invalid"))?;

@@ -30,7 +30,8 @@ pub struct InferenceDeviceArgs {
     /// profile and hold the model, and otherwise says why not. Does not affect results.
     #[arg(long, value_name = "DEVICE", default_value = "auto", value_parser = parse_device)]
     device: (DeviceKind, Option<usize>),
-    /// CPU instruction set: auto (the fastest), portable, avx2, avx512, amx or neon. Does not affect results.
+    /// CPU instruction set: auto (the fastest), portable, avx2, avx512, amx or neon. Does not
+    /// affect results.
     #[arg(long, value_name = "NAME", default_value = "auto")]
     level: String,
     /// Number of threads; 0 uses one per core. Does not affect results.

@@ -3,9 +3,7 @@
 use std::net::{SocketAddr, TcpListener};
 
 use neuroshard_node::http;
-use neuroshard_node::serve::{
-    AccessPolicy, SERVED_PRECISION, ServedModel, Server, ServerOptions, parse_origin,
-};
+use neuroshard_node::serve::{AccessPolicy, ServedModel, Server, ServerOptions, parse_origin};
 use neuroshard_train::train::StopSignal;
 
 use super::model_args::ModelArgs;
@@ -122,6 +120,9 @@ fn serve(
     };
     #[cfg(feature = "federation")]
     let options = args.federation.configure(options)?;
+    if options.key.is_some() {
+        saved.check_is_grid("signed receipts")?;
+    }
     if !address.ip().is_loopback() {
         let who = if options.billing.is_none() {
             "; anyone who can reach it can use this model"
@@ -136,7 +137,7 @@ fn serve(
 
     out.line(format_args!("model    {}, {} tokens of context", model.name, model.context))?;
     out.line(format_args!("hash     {}", model.hash))?;
-    out.line(format_args!("profile  {} on {}", SERVED_PRECISION.name(), saved.device()))?;
+    out.line(format_args!("profile  {} on {}", saved.profile(), saved.device()))?;
     let server = Server::start(model, options)?;
     #[cfg(feature = "federation")]
     let server = args.federation.expose(server, out)?;

@@ -172,7 +172,7 @@ impl Start {
         {
             tracing::warn!(
                 "this run last trained on {}, and now continues on {}. It learns just as well, but \
-                 in bf16 its last bits may differ from those of a run that stays on one kind of GPU",
+                 in bf16 its last bits may differ from those of a run on one kind of GPU",
                 device_model(&then.device),
                 device_model(&now)
             );

@@ -2,7 +2,10 @@
 
 use std::fs;
 
-use crate::process::{shell, state_hash};
+use serde_json::json;
+
+use crate::process::{run_in, shell, state_hash};
+use crate::serve::Server;
 use crate::starts::train_args;
 
 #[test]
@@ -13,15 +16,39 @@ fn a_new_model_takes_grid_and_an_existing_one_keeps_its_profile() {
     for (args, sets, profile) in [
         (&["new", "--ranks", "2"][..], &[][..], "grid"),
         (&["asked"], &["numerics.profile=grid"], "grid"),
-        (&["old"], &["numerics.profile=bf16", "train.stop_after=2"], "bf16"),
-        (&["old", "--resume"], &["train.stop_after=4"], "bf16"),
-        (&["child", "--from", "old"], &[], "bf16"),
+        (&["old"], &["numerics.profile=f32", "train.stop_after=2"], "f32"),
+        (&["old", "--resume"], &["train.stop_after=4"], "f32"),
+        (&["child", "--from", "old"], &[], "f32"),
     ] {
         shell(script, &[&[dir.to_str().unwrap()][..], &train_args(args, sets)].concat()).ok();
         let config = fs::read_to_string(dir.join(args[0]).join("config.toml")).unwrap();
         assert!(config.contains(&format!("profile = \"{profile}\"")), "{args:?}: {config}");
     }
     assert_eq!(state_hash(&dir.join("new")), state_hash(&dir.join("asked")));
+}
+
+#[test]
+fn a_profile_that_cannot_do_the_job_is_refused_before_the_run_is_created() {
+    let temp = tempfile::tempdir().unwrap();
+    for (args, set, reason) in [
+        (&["run"][..], "numerics.profile=bf16", "bf16 needs GPUs"),
+        (&["run", "--receipts"], "numerics.profile=f32", "receipts need grid"),
+    ] {
+        run_in(temp.path(), &train_args(args, &[set])).refused(1, &[reason, "profile=grid"]);
+        assert!(!temp.path().join("run").exists(), "{set}");
+    }
+}
+
+#[test]
+fn a_model_in_f32_is_served_but_not_audited() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    run_in(dir, &train_args(&["run"], &["numerics.profile=f32"])).ok();
+    let server = Server::start(&dir.join("run"), &[]);
+    let answer = server.ask("/v1/completions", &json!({ "prompt": "a", "max_tokens": 2 }));
+    fs::write(dir.join("answer.json"), answer.to_string()).unwrap();
+    let audit = run_in(dir, &["audit", "completion", "answer.json", "--model", "run"]);
+    audit.refused(2, &["audits need grid"]);
 }
 
 #[cfg(feature = "federation")]
@@ -31,7 +58,6 @@ fn a_new_federation_names_the_devices_that_can_join() {
     for (set, words) in [
         ("model.head_dim=48", "grid: for CPUs and all supported GPUs"),
         ("model.head_dim=256", "grid: for CPUs ONLY (model.head_dim: 256"),
-        ("numerics.profile=tc", "(tensor core hopper): for GPUs of that kind ONLY"),
     ] {
         let temp = tempfile::tempdir().unwrap();
         let printed = shell(script, &[temp.path().to_str().unwrap(), set]).ok().stdout;

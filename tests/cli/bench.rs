@@ -36,7 +36,8 @@ fn invalid_arguments_are_rejected_with_the_valid_choices() {
     refused(&["--op", "matmull"], &["`matmull`", "matmul (NxIxO)"]);
     refused(&["--shape", "8by8"], &["--shape", "`8by8`", "8192x768"]);
     refused(&["--shape", "0x8"], &["`0x8`"]);
-    refused(&["--dtype", "f8"], &["`f8`", "f32, bf16, tc or grid"]);
+    refused(&["--dtype", "f8"], &["`f8`", "f32 or grid"]);
+    refused(&["--dtype", "bf16"], &["a CPU has no profile `bf16`"]);
     refused(&["--model", "125"], &["model.preset", "125m"]);
     refused(&["--json", "/nowhere/at/all"], &["/nowhere/at/all"]);
     refused(&["--set", "device.tuning=some.toml"], &["device.tuning", "a CPU has no"]);
@@ -49,6 +50,4 @@ fn a_cpu_has_nothing_to_sweep_and_levels_agree() {
     assert!(ran.stdout.contains("nothing to tune"), "{}", ran.stdout);
     let ran = neuroshard(&["bench", "equal", "--op", "rope,cross_entropy", "--runs", "3"]).ok();
     assert!(ran.stdout.contains(" 0 of them wrong"), "{}", ran.stdout);
-    let ran = neuroshard(&["bench", "tensor-core", "--outputs", "9000"]).ok();
-    assert!(ran.stdout.contains(" 0 of them different"), "{}", ran.stdout);
 }

@@ -32,7 +32,7 @@ fn a_run_dir_matches_the_guide() {
 #[test]
 fn machine_settings_do_not_change_the_state_hash() {
     let temp = tempfile::tempdir().unwrap();
-    for profile in ["numerics.profile=f32", "numerics.profile=bf16"] {
+    for profile in ["numerics.profile=f32", "numerics.profile=grid"] {
         let mut hashes = Vec::new();
         for (i, sets) in [
             &["device.level=portable"][..],
@@ -54,7 +54,7 @@ fn machine_settings_do_not_change_the_state_hash() {
 
 #[test]
 fn the_commands_on_a_checkpoint_succeed() {
-    for profile in ["bf16", "tc", "grid"] {
+    for profile in ["f32", "grid"] {
         the_commands_succeed(profile);
     }
 }
@@ -73,12 +73,11 @@ fn the_commands_succeed(profile: &str) {
     let perplexity = eval["perplexity"].as_f64().unwrap();
     assert!((perplexity.ln() - loss).abs() < 1e-9 && (1.0..5.0).contains(&loss), "{eval}");
     // Each command prints the arithmetic of its result.
-    let arithmetic = if profile == "tc" { "tc (tensor core hopper)" } else { profile };
-    assert_eq!(eval["profile"], arithmetic);
+    assert_eq!(eval["profile"], profile);
     let spoken = neuroshard(&["eval", run, "--sequences", "1"]).ok().stdout;
-    assert!(spoken.contains(&format!("profile      {arithmetic} on cpu")), "{spoken}");
+    assert!(spoken.contains(&format!("profile      {profile} on cpu")), "{spoken}");
     let spoken = neuroshard(&["generate", run, "--tokens", "1"]).ok().stderr;
-    assert!(spoken.contains(&format!("profile {arithmetic} on cpu")), "{spoken}");
+    assert!(spoken.contains(&format!("profile {profile} on cpu")), "{spoken}");
     let device = std::fs::read_to_string(dir.join("device.json")).unwrap();
     let device: serde_json::Value = serde_json::from_str(&device).unwrap();
     assert!(device["device"].as_str().unwrap().starts_with("cpu "), "{device}");

@@ -99,8 +99,7 @@ fn a_slow_link_gets_one_bit_updates_and_a_run_keeps_enough_rounds() {
     // Even on a fast link, one bit shortens rounds by a third. That pays only if they are long.
     for (sequences, codec) in [(128, "int2"), (16, "sign")] {
         let batch = &format!("--set=train.batch_sequences={sequences}");
-        let large =
-            new(&["--mbit=1e4", "--tokens-per-s=84000", TC, "--set=model.preset=7b", batch]).1;
+        let large = new(&["--mbit=1e4", "--tokens-per-s=84000", "--set=model.preset=7b", batch]).1;
         assert!(large.contains(&format!("kind = \"{codec}\"")), "{large}");
     }
     for (set, codec, rounds) in [
@@ -135,7 +134,7 @@ fn snapshots_and_batches_follow_from_links_and_compute() {
         assert!(slow.contains(words), "no {words} in {slow}");
     }
     // At 7B on eight GPUs, encoding and merging decide the length of a round, and not the links.
-    let large = ["--mbit=1e4", "--tokens-per-s=84000", TC, "--set=train.batch_sequences=128"];
+    let large = ["--mbit=1e4", "--tokens-per-s=84000", "--set=train.batch_sequences=128"];
     let (ran, file) = new(&[&large[..], &["--set=model.preset=7b", SIGN]].concat());
     assert!(ran.stdout.contains("member computes 97.") && file.contains("inner_steps = 40\n"));
     let (ran, file) =
@@ -386,6 +385,3 @@ fn plan_counts_the_higher_audit_rate_of_new_members() {
     assert!((share(&["--set=train.steps=100000"]) - 0.0468).abs() < 1e-4);
     assert_eq!(share(&["--set=federation.audit_percent=0"]), 0.0);
 }
-
-/// The profile in which eight H100s train `7b` at 84,000 tokens/s.
-const TC: &str = "--set=numerics.profile=tc";

@@ -73,7 +73,7 @@ fn a_run_grows_mid_training_and_can_be_interrupted() {
 
 #[test]
 fn growth_with_muon_is_bitwise_deterministic() {
-    for profile in ["numerics.profile=bf16", "numerics.profile=grid"] {
+    for profile in ["numerics.profile=f32", "numerics.profile=grid"] {
         assert_deterministic_growth(profile);
     }
 }

@@ -32,7 +32,7 @@ fn export_and_import_round_trip_bitwise() {
     for (name, sets) in [
         ("tied", &["model.tied=true", "model.heads=6", "model.kv_heads=3"][..]),
         ("untied", &["model.head_dim=6", "numerics.profile=f32"]),
-        ("qwen2", &["model.qkv_bias=true", "numerics.profile=bf16", "model.rope_factor=2.5"]),
+        ("qwen2", &["model.qkv_bias=true", "numerics.profile=grid", "model.rope_factor=2.5"]),
         (
             "qwen3",
             &[
@@ -77,32 +77,29 @@ fn export_and_import_round_trip_bitwise() {
         let back = at(&format!("{name}-second"));
         neuroshard(&["import", "--hf", &text(&many), "--out", &text(&back)]).ok();
         let config = fs::read_to_string(back.join("config.toml")).unwrap();
-        assert!(config.contains("profile = \"bf16\""), "{config}");
+        assert!(config.contains("profile = \"grid\""), "{config}");
         assert_eq!(weights(&run), weights(&back), "{name}");
     }
 }
 
 #[test]
 fn an_export_has_the_weights_that_inference_uses() {
-    for profile in ["bf16", "grid"] {
-        let temp = tempfile::tempdir().unwrap();
-        let dir = temp.path();
-        let profile = format!("numerics.profile={profile}");
-        let sets = [&profile, "model.tied=false", "model.qkv_bias=true", "train.steps=3"];
-        train(&dir.join("run"), &sets).ok();
-        assert!(run_in(dir, &["export", "run", "--hf=hf"]).ok().stdout.contains("rounded to bf16"));
-        run_in(dir, &["import", "--hf=hf", "--out=back", "--set", &profile]).ok();
-        // Nothing was rounded that inference reads in f32.
-        assert_eq!(says(&dir.join("run"), ""), says(&dir.join("back"), ""), "{profile}");
-        // The matrices have no further bits, so the import stores them in bf16, without moments.
-        let shown = run_in(dir, &["checkpoint", "show", "back", "--json"]).ok().stdout;
-        let manifest: serde_json::Value = serde_json::from_str(&shown).unwrap();
-        for tensor in manifest["tensors"].as_array().unwrap() {
-            if tensor["group"] != "weights" {
-                assert!(tensor["offset"].is_null(), "{tensor}");
-            } else if tensor["shape"][1].is_number() && tensor["name"] != "embedding" {
-                assert_eq!(tensor["dtype"], "bf16", "{tensor}");
-            }
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let sets = ["model.tied=false", "model.qkv_bias=true", "train.steps=3"];
+    train(&dir.join("run"), &sets).ok();
+    assert!(run_in(dir, &["export", "run", "--hf=hf"]).ok().stdout.contains("rounded to bf16"));
+    run_in(dir, &["import", "--hf=hf", "--out=back"]).ok();
+    // Nothing was rounded that inference reads in f32.
+    assert_eq!(says(&dir.join("run"), ""), says(&dir.join("back"), ""));
+    // The matrices have no further bits, so the import stores them in bf16, without moments.
+    let shown = run_in(dir, &["checkpoint", "show", "back", "--json"]).ok().stdout;
+    let manifest: serde_json::Value = serde_json::from_str(&shown).unwrap();
+    for tensor in manifest["tensors"].as_array().unwrap() {
+        if tensor["group"] != "weights" {
+            assert!(tensor["offset"].is_null(), "{tensor}");
+        } else if tensor["shape"][1].is_number() && tensor["name"] != "embedding" {
+            assert_eq!(tensor["dtype"], "bf16", "{tensor}");
         }
     }
 }

@@ -226,9 +226,10 @@ fn invalid_jobs_are_refused_before_submission() {
     launch(&["--nodes", "0"]).refused(2, &["--nodes"]);
     let odd_heads = ["--gpus-per-node", "1", "--set", "model.head_dim=96"];
     launch(&odd_heads).ok();
-    launch(&[&odd_heads[..], &["--set", "numerics.profile=tc"]].concat())
+    launch(&[&odd_heads[..], &["--set", "numerics.profile=bf16"]].concat())
         .refused(1, &["model.head_dim: 96", "32, 64 and 128"]);
-    launch(&[&odd_heads[..], &["--set", "numerics.profile=bf16"]].concat()).ok();
+    launch(&[&odd_heads[..], &["--set", "numerics.profile=f32"]].concat())
+        .refused(1, &["only on CPUs"]);
     launch(&odd_heads[2..]).ok();
     launch(&["--node", "/nowhere"]).refused(1, &["/nowhere has no node"]);
     launch(&["--nodes", "2", "--time", "1h"]).refused(1, &["--time", "1h", "2-00"]);

@@ -95,13 +95,14 @@ fn fine_tuning_an_import_uses_grid_unless_a_profile_was_set() {
     let temp = pretrained(&[]);
     let dir = temp.path();
     run(dir, "export r --hf base").ok();
-    let bf16 = " --set numerics.profile=bf16";
-    let cases = [("", "", "grid"), (bf16, "", "bf16"), ("", bf16, "bf16")];
+    let f32 = " --set numerics.profile=f32";
+    let cases = [("", "", "grid"), (f32, "", "f32"), ("", f32, "f32")];
     for (case, (at_import, at_training, expected)) in cases.into_iter().enumerate() {
         run(dir, &format!("import --hf base --out i{case}{at_import}")).ok();
         let tune = TUNE.replace("--from r", &format!("--from i{case}"));
         run(dir, &format!("train t{case} {tune}{at_training}")).ok();
-        for (run, profile) in [("i", "bf16"), ("t", expected)] {
+        let imported = if at_import.is_empty() { "grid" } else { "f32" };
+        for (run, profile) in [("i", imported), ("t", expected)] {
             let config = fs::read_to_string(dir.join(format!("{run}{case}/config.toml"))).unwrap();
             assert!(config.contains(&format!("profile = \"{profile}\"")), "{run}{case}: {config}");
         }
@@ -109,11 +110,12 @@ fn fine_tuning_an_import_uses_grid_unless_a_profile_was_set() {
 }
 
 #[test]
-fn an_import_with_heads_too_wide_for_grid_is_fine_tuned_in_bf16() {
-    let temp = pretrained(&["numerics.profile=bf16", "model.head_dim=288"]);
+fn an_import_with_heads_too_wide_for_grid_needs_f32() {
+    let temp = pretrained(&["numerics.profile=f32", "model.head_dim=288"]);
     let dir = temp.path();
     run(dir, "export r --hf base").ok();
-    run(dir, "import --hf base --out wide").ok();
+    run(dir, "import --hf base --out wide").refused(1, &["head_dim", "numerics.profile=f32"]);
+    run(dir, "import --hf base --out wide --set numerics.profile=f32").ok();
     run(dir, &format!("train tuned {}", TUNE.replace("--from r", "--from wide"))).ok();
 }
 

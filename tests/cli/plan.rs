@@ -114,7 +114,7 @@ fn a_run_without_memory_for_the_copy_saves_the_same_state_synchronously() {
 fn a_remedy_that_changes_results_says_so() {
     let plan = "plan --preset 125m --ranks 1 --memory 6GiB --set train.micro_batch_sequences=16 \
                 --set train.seq_len=1024 \
-                --set parallel.shards=1 --set numerics.profile=tc";
+                --set parallel.shards=1 --set numerics.profile=bf16";
     let ran = neuroshard(&plan.split_whitespace().collect::<Vec<_>>());
     ran.refused(1, &["train.micro_batch_sequences = 8 (not for a run that has begun)"]);
 }

@@ -19,7 +19,6 @@ fn a_setting_without_effect_is_rejected() {
         ("bench kernels", "numerics.profile=f32", "in `neuroshard bench kernels`"),
         ("bench kernels --model nano", "model.width=96", "together with --model"),
         ("bench equal", "model.preset=tiny", "in `neuroshard bench equal`"),
-        ("bench tensor-core", "model.preset=tiny", "in `neuroshard bench tensor-core`"),
         (new, "train.stop_after=5", "in `neuroshard genesis new`"),
         (
             &format!("{new} --mbit 1 --tokens-per-s 1"),

@@ -145,10 +145,14 @@ def try_client(url):
 
 def main():
     folder = sys.argv[1] if len(sys.argv) > 1 else export_tiny_model()
-    model = WORK / "model"
-    neuroshard("import", "--hf", folder, "--out", model, "--set=numerics.profile=f32")
-    with server(PROGRAM, "serve", model, "--address=127.0.0.1:0", "--context=256") as origin:
+    reference, model = WORK / "reference", WORK / "model"
+    options = ("--name=model", "--address=127.0.0.1:0", "--context=256")
+    neuroshard("import", "--hf", folder, "--out", reference, "--set=numerics.profile=f32")
+    with server(PROGRAM, "serve", reference, *options) as origin:
         compare_backends(f"{origin}/v1", folder)
+    # Only completions in grid can be audited.
+    neuroshard("import", "--hf", folder, "--out", model)
+    with server(PROGRAM, "serve", model, *options) as origin:
         try_client(f"{origin}/v1")
     for name in ("chat", "text"):
         neuroshard("audit", "completion", WORK / f"response-{name}.json", "--model", model)

@@ -1,4 +1,5 @@
-//! Trains small models. After every step the state must be the same as on the CPU.
+//! Trains small models. In `grid`, the state after every step must be the CPU's. `bf16` must repeat
+//! itself, and stay close to the CPU's `f32`.
 
 use std::env;
 use std::sync::Arc;
@@ -6,14 +7,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::error_chain;
 use neuroshard_data::{DOCUMENT_START, Dataset, Loader};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::backend::cuda::device::{
     CudaDevice, CudaError, DeviceAddress, Launch, Memory,
 };
-use neuroshard_kernels::ops::{Kernels, TensorCore};
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_train::bench::ExactSums;
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{Plan, StopReasons, Trainer};
 
@@ -57,119 +58,120 @@ fn start(kernels: Option<Arc<dyn Kernels>>, sets: &[String]) -> (Trainer, Loader
     (Trainer::new(kernels, &plan, &mesh, 0..plan.dims.layers).unwrap(), loader)
 }
 
-/// The losses (as bits) and the hash of the state after each of the first `steps` steps.
-fn train(kernels: Option<Arc<dyn Kernels>>, sets: &[String], steps: u64) -> Vec<(u64, Hash)> {
+/// What a step reports, and the hash of the state after it.
+#[derive(Debug, PartialEq)]
+struct Step {
+    loss: f64,
+    grad_norm: f64,
+    state: Hash,
+}
+
+/// The first `steps` steps.
+fn train(kernels: Option<Arc<dyn Kernels>>, sets: &[String], steps: u64) -> Vec<Step> {
     let (mut trainer, loader) = start(kernels, sets);
     let step = |_| {
         let mine = trainer.sequences();
         let batch = loader.sequences(trainer.steps_done(), mine.start, mine.len()).unwrap();
         let outcome = trainer.step(&batch, StopReasons::NONE).unwrap();
-        (outcome.loss.to_bits(), trainer.state_hash().unwrap())
+        Step {
+            loss: outcome.loss,
+            grad_norm: outcome.grad_norm,
+            state: trainer.state_hash().unwrap(),
+        }
     };
     (0..steps).map(step).collect()
 }
 
-fn trains_as_the_cpu(profile: &str) {
-    each_device(|cuda, device_name| {
-        let core = cuda.tensor_core().name();
-        let sets = [
-            format!("numerics.profile={profile}"),
-            format!("numerics.tensor_core={core}"),
-            format!("model.tied={}", core == "ampere"),
-        ];
-        // The second and third step repeat work, so they run as graphs.
-        let whole = env::var_os("NEUROSHARD_TEST_FULL").is_some();
-        let steps = if whole || !device_name.starts_with("emulator") { 20 } else { 4 };
-        let got = train(Some(Arc::new(cuda.clone())), &sets, steps);
-        let want = train(None, &sets, steps);
-        for (step, (got, want)) in got.iter().zip(&want).enumerate() {
-            assert_eq!(got, want, "{device_name}: {profile}: step {}", step + 1);
-        }
-        let losses: Vec<_> = want.iter().map(|(loss, _)| f64::from_bits(*loss)).collect();
-        let lowest = losses.iter().fold(f64::INFINITY, |a, &b| a.min(b));
-        assert!(steps < 20 || lowest < losses[0] - 0.3, "{profile}: {losses:?}");
-    });
+/// The settings `sets`, in `profile`.
+fn settings(profile: &str, sets: &str) -> Vec<String> {
+    format!("numerics.profile={profile} {sets}").split_whitespace().map(String::from).collect()
 }
 
-#[test]
-fn f32_steps_match_cpu() {
-    trains_as_the_cpu("f32");
-}
-
-#[test]
-fn bf16_steps_match_cpu() {
-    trains_as_the_cpu("bf16");
-}
-
-#[test]
-fn tc_steps_match_cpu() {
-    trains_as_the_cpu("tc");
+/// The second and third step repeat work, so they run as graphs.
+fn steps_on(device_name: &str) -> u64 {
+    let is_full = env::var_os("NEUROSHARD_TEST_FULL").is_some();
+    if is_full || !device_name.starts_with("emulator") { 20 } else { 4 }
 }
 
 #[test]
 fn grid_steps_match_cpu() {
-    trains_as_the_cpu("grid");
+    each_device(|cuda, device_name| {
+        let sets = settings("grid", &format!("model.tied={}", device_name.contains("Ampere")));
+        let steps = steps_on(device_name);
+        let got = train(Some(Arc::new(cuda.clone())), &sets, steps);
+        let want = train(None, &sets, steps);
+        for (step, (got, want)) in got.iter().zip(&want).enumerate() {
+            assert_eq!(got, want, "{device_name}: step {}", step + 1);
+        }
+        let lowest = want.iter().fold(f64::INFINITY, |lowest, it| lowest.min(it.loss));
+        assert!(steps < 20 || lowest < want[0].loss - 0.3, "{want:?}");
+    });
+}
+
+/// Trains in `bf16`, and checks the losses and gradient norms against `f32` on the CPU, which
+/// crates/train/tests/numerics compares with f64. The bounds are a few roundings to bf16.
+fn train_close_to_f32(cuda: &Cuda, sets: &str, steps: u64) -> Vec<Step> {
+    let got = train(Some(Arc::new(cuda.clone())), &settings("bf16", sets), steps);
+    for (got, want) in got.iter().zip(train(None, &settings("f32", sets), steps)) {
+        let is_close = (got.loss / want.loss - 1.0).abs() < 1.0 / 256.0
+            && (got.grad_norm / want.grad_norm - 1.0).abs() < 4.0 / 256.0;
+        assert!(is_close, "{}, {sets}: {got:?}, but f32 has {want:?}", cuda.describe());
+    }
+    got
+}
+
+#[test]
+fn bf16_steps_repeat_and_are_close_to_f32() {
+    each_device(|cuda, device_name| {
+        let sets = format!("model.tied={}", device_name.contains("Ampere"));
+        let first = train_close_to_f32(cuda, &sets, 3);
+        let again = settings("bf16", &format!("{sets} model.recompute=true"));
+        assert_eq!(train(Some(Arc::new(cuda.clone())), &again, 3), first, "{device_name}");
+    });
 }
 
 /// Documents of 1, 6, 11 and 18 tokens: odd lengths, at rows that are aligned to nothing.
 #[test]
 fn document_masking_matches_cpu() {
     each_device(|cuda, device_name| {
-        let core = format!("numerics.tensor_core={}", cuda.tensor_core().name());
-        for profile in ["bf16", "tc", "grid"].map(|name| format!("numerics.profile={name}")) {
-            let sets = [&profile, &core, "model.layers=1", "optim.kind=adamw"].map(String::from);
-            let state = |kernels: Option<Arc<dyn Kernels>>| {
-                let (mut trainer, loader) = start(kernels, &sets);
-                let mut batch = loader.batch(0).unwrap();
-                batch.inputs[1] |= DOCUMENT_START;
-                batch.inputs[7] |= DOCUMENT_START;
-                trainer.step(&batch, StopReasons::NONE).unwrap();
-                trainer.state_hash().unwrap()
-            };
-            let got = state(Some(Arc::new(cuda.clone())));
-            assert_eq!(got, state(None), "{device_name}: {profile}");
-        }
+        let step = |kernels: Option<Arc<dyn Kernels>>, profile| {
+            let sets = settings(profile, "model.layers=1 optim.kind=adamw");
+            let (mut trainer, loader) = start(kernels, &sets);
+            let mut batch = loader.batch(0).unwrap();
+            batch.inputs[1] |= DOCUMENT_START;
+            batch.inputs[7] |= DOCUMENT_START;
+            let outcome = trainer.step(&batch, StopReasons::NONE).unwrap();
+            (outcome.grad_norm, trainer.state_hash().unwrap())
+        };
+        let want = step(None, "grid");
+        assert_eq!(step(Some(Arc::new(cuda.clone())), "grid"), want, "{device_name}");
+        let (grad_norm, _) = step(Some(Arc::new(cuda.clone())), "bf16");
+        assert!((grad_norm / want.0 - 1.0).abs() < 4.0 / 256.0, "{device_name}: {grad_norm}");
     });
 }
 
+/// A second step sees the first update, a bias that is not zero, and an adapter whose B is not.
 #[test]
-fn lora_steps_match_cpu() {
+fn lora_muon_and_qwen_steps_match_cpu() {
     each_device(|cuda, device_name| {
-        let core = format!("numerics.tensor_core={}", cuda.tensor_core().name());
-        for profile in ["numerics.profile=tc", "numerics.profile=grid"] {
-            let sets = [profile, &core, "model.lora_rank=6", "model.layers=1"].map(String::from);
-            // B is zero in the first step.
+        for option in
+            ["model.lora_rank=6", "optim.kind=muon", "model.qkv_bias=true", "model.qk_norm=true"]
+        {
+            let sets = format!("{option} model.layers=1");
+            train_close_to_f32(cuda, &sets, 2);
+            let sets = settings("grid", &sets);
             let got = train(Some(Arc::new(cuda.clone())), &sets, 2);
-            assert_eq!(got, train(None, &sets, 2), "{device_name}: {profile}");
+            assert_eq!(got, train(None, &sets, 2), "{device_name}: {option}");
         }
     });
 }
 
+/// The theorem of docs/reference/arithmetic.md, 21.2.
 #[test]
-fn muon_step_matches_cpu() {
+fn tensor_cores_sum_a_group_exactly_but_not_at_twice_the_norm() {
     each_device(|cuda, device_name| {
-        let core = format!("numerics.tensor_core={}", cuda.tensor_core().name());
-        let sets = ["numerics.profile=tc", &core, "optim.kind=muon", "model.layers=1"];
-        let sets = sets.map(String::from);
-        let got = train(Some(Arc::new(cuda.clone())), &sets, 1);
-        assert_eq!(got, train(None, &sets, 1), "{device_name}");
-    });
-}
-
-#[test]
-fn qwen_steps_match_cpu() {
-    each_device(|cuda, device_name| {
-        let core = format!("numerics.tensor_core={}", cuda.tensor_core().name());
-        let is_full = env::var_os("NEUROSHARD_TEST_FULL").is_some();
-        let profiles = if is_full { &["tc", "bf16", "f32"][..] } else { &["tc"] };
-        for profile in profiles.iter().map(|name| format!("numerics.profile={name}")) {
-            for option in ["model.qkv_bias=true", "model.qk_norm=true"] {
-                let sets = [&profile, &core, option, "model.layers=1"].map(String::from);
-                // The second step has a bias that is not zero.
-                let got = train(Some(Arc::new(cuda.clone())), &sets, 2);
-                assert_eq!(got, train(None, &sets, 2), "{device_name}: {profile}, {option}");
-            }
-        }
+        let sums = ExactSums::measure(cuda).unwrap();
+        assert!(sums.has_passed(), "{device_name}: {sums}");
     });
 }
 
@@ -232,21 +234,4 @@ impl CudaDevice for UploadCounter {
     fn synchronize(&self) -> Result<(), CudaError> {
         Ok(())
     }
-}
-
-/// A device has only one kind of tensor core. A job for the other kind is an error.
-#[test]
-fn mismatched_tensor_core_is_rejected() {
-    each_device(|cuda, device_name| {
-        let other = match cuda.tensor_core() {
-            TensorCore::Ampere => "hopper",
-            _ => "ampere",
-        };
-        let sets = ["numerics.profile=tc".to_owned(), format!("numerics.tensor_core={other}")];
-        let (mut trainer, loader) = start(Some(Arc::new(cuda.clone())), &sets);
-        let refused =
-            trainer.step(&loader.sequences(0, 0, 2).unwrap(), StopReasons::NONE).unwrap_err();
-        let told = error_chain::one_line(&refused);
-        assert!(told.contains("numerics.tensor_core"), "{device_name}: {told}");
-    });
 }

@@ -31,7 +31,6 @@ const SETTINGS: &[&str] = &[
     "train.batch_sequences=10",
     "train.steps=2400",
     "parallel.shards=1",
-    "numerics.profile=f32",
 ];
 
 /// Words of the stories, in an order in which they never occur.

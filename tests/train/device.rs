@@ -176,13 +176,8 @@ fn f32_device_run_matches_the_host() {
 }
 
 #[test]
-fn bf16_device_run_matches_the_host() {
-    check("numerics.profile=bf16");
-}
-
-#[test]
-fn tc_device_run_matches_the_host() {
-    check("numerics.profile=tc");
+fn grid_device_run_matches_the_host() {
+    check("numerics.profile=grid");
 }
 
 #[test]
@@ -200,7 +195,7 @@ fn tied_embeddings_across_stages_train_on_a_device() {
     let temp = tempfile::tempdir().unwrap();
     let host = temp.path().join("host");
     let dir = temp.path().join("device");
-    for profile in ["numerics.profile=bf16", "numerics.profile=tc"] {
+    for profile in ["numerics.profile=f32", "numerics.profile=grid"] {
         let host = host.join(profile);
         let dir = dir.join(profile);
         let want =
@@ -213,7 +208,7 @@ fn tied_embeddings_across_stages_train_on_a_device() {
 #[test]
 fn device_collectives_match_the_host() {
     let temp = tempfile::tempdir().unwrap();
-    for profile in ["numerics.profile=bf16", "numerics.profile=f32"] {
+    for profile in ["numerics.profile=grid", "numerics.profile=f32"] {
         let host = temp.path().join(profile);
         let want = hash(&run(1, Device::Host, &host, &[profile], StartMode::New));
         for (ranks, sets) in [
@@ -235,7 +230,7 @@ fn device_collectives_match_the_host() {
 /// Matrices that start at blocks of 4,096 elements send their directions in bf16, others in f32.
 #[test]
 fn muon_with_partitioned_masters_matches_a_single_rank() {
-    let common = "numerics.profile=tc optim.kind=muon train.steps=2 model.layers=3 train.seq_len=2 \
+    let common = "optim.kind=muon train.steps=2 model.layers=3 train.seq_len=2 \
                   model.cut_every=2 parallel.compare_every=1";
     for model in [
         "model.width=64 model.heads=2 model.head_dim=64 model.ffn=192",
@@ -285,7 +280,7 @@ fn device_logits_match_the_host() {
             .unwrap();
         [whole, last].concat().iter().map(|x| x.to_bits()).collect::<Vec<_>>()
     };
-    for profile in ["numerics.profile=bf16", "numerics.profile=tc"] {
+    for profile in ["numerics.profile=f32", "numerics.profile=grid"] {
         let want = logits(Device::Host, "host", profile);
         assert_eq!(logits(Device::Fake, "fake", profile), want, "{profile}");
     }

@@ -164,7 +164,7 @@ fn private_runs_are_independent_of_rank_count() {
     // Only runs that begin together have the same secret.
     let private = ["privacy.noise=0.5", "train.guard_deviations=0"];
     assert_ranks_leave_no_trace(&private, StartMode::Resume);
-    let untied = ["model.tied=false", "numerics.profile=bf16", "privacy.clip=0.3"];
+    let untied = ["model.tied=false", "numerics.profile=f32", "privacy.clip=0.3"];
     assert_ranks_leave_no_trace(&[&private[..], &untied].concat(), StartMode::Resume);
 }
 
@@ -184,9 +184,16 @@ fn muon_runs_are_independent_of_rank_count() {
                 (6, &["parallel.stages=3", "parallel.zero=1"]),
             ][..],
         ),
-        ("numerics.profile=bf16", &[(2, &["parallel.zero=3"]), (3, &["parallel.stages=3"])]),
         // Updates write the rounded weights only with zero 0.
-        ("numerics.profile=tc", &[(1, &["parallel.zero=0"]), (2, &["parallel.zero=0"])]),
+        (
+            "numerics.profile=grid",
+            &[
+                (1, &["parallel.zero=0"]),
+                (2, &["parallel.zero=0"]),
+                (2, &["parallel.zero=3"]),
+                (3, &["parallel.stages=3"]),
+            ],
+        ),
     ] {
         let run = |ranks: usize, name: &str, sets: &[&str]| {
             let dir = temp.path().join(format!("{profile} {name} {ranks}"));
@@ -202,7 +209,7 @@ fn muon_runs_are_independent_of_rank_count() {
 
 #[test]
 fn resume_on_another_rank_count_is_bitwise_identical() {
-    for profile in ["numerics.profile=bf16", "numerics.profile=tc", "numerics.profile=grid"] {
+    for profile in ["numerics.profile=f32", "numerics.profile=grid"] {
         let temp = tempfile::tempdir().unwrap();
         let want = hash(&run(1, &temp.path().join("one"), &[profile], StartMode::New));
         let dir = temp.path().join("many");

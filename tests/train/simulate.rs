@@ -148,7 +148,6 @@ fn the_scenario_of_a_genesis_file_has_its_settings() {
         "federation.byzantine_fraction=0.2",
         "train.tokens=1e8",
         "parallel.shards=2",
-        "numerics.profile=f32",
         "data.synthetic_seed=5",
         "model.layers=2",
         "codec.kind=sign",

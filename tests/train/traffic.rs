@@ -121,7 +121,7 @@ fn step_traffic_matches_the_plan() {
         (4, &["parallel.zero=0"]),
         (4, &["parallel.zero=1"]),
         (2, &["parallel.zero=2"]),
-        (2, &["parallel.zero=1", "numerics.profile=tc"]),
+        (2, &["parallel.zero=1", "numerics.profile=f32"]),
         (2, &["parallel.zero=0", "optim.kind=muon"]),
         (4, &["parallel.zero=3"]),
         (4, &["parallel.zero=3", "model.recompute=true"]),

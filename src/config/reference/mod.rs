@@ -294,8 +294,8 @@ mod tests {
         }
     }
 
-    /// All keys that decide results in some profile do so in `bf16`. The keys of a growth, and those
-    /// of RoPE scaling, are valid only together.
+    /// All keys that decide results in some profile do so in `bf16`. The keys of a growth, and
+    /// those of RoPE scaling, are valid only together.
     const BASE: &[&str] = &[
         "numerics.profile=bf16",
         "optim.schedule=constant",

@@ -140,7 +140,7 @@ impl Model {
             self.decoder = None;
             let positions = positions.next_multiple_of(POSITION_BLOCK);
             let stop_tokens = self.stop_tokens()?;
-            let packed = self.load_packed(self.precision(), positions)?;
+            let packed = self.load_packed(positions)?;
             self.decoder = Some(Decoder { packed, positions, stop_tokens });
         }
         let Some(Decoder { packed, stop_tokens, .. }) = &self.decoder else { unreachable!() };

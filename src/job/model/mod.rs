@@ -149,6 +149,18 @@ impl Model {
         self.config.numerics.precision().name()
     }
 
+    /// Refuses a model in `f32` for `purposes`, in which other devices must reproduce it.
+    pub(crate) fn check_is_grid(&self, purposes: &str) -> Result<(), super::Error> {
+        if self.precision() == Precision::Grid {
+            return Ok(());
+        }
+        let reason = format!(
+            "{purposes} need grid, but this model is in f32: `neuroshard export` it, and \
+             `neuroshard import` the result"
+        );
+        Err(super::Error::invalid("numerics.profile", reason))
+    }
+
     /// A description of the device. It does not affect the results.
     pub fn device(&self) -> String {
         self.kernels.describe()
@@ -256,17 +268,13 @@ impl Model {
     /// The cached weights, loaded again if `positions` tokens do not fit.
     fn dense(&mut self, positions: usize) -> Result<&NeuroLlm, ModelError> {
         let cached = self.dense.take().filter(|model| model.positions() >= positions);
-        let load = || self.load(self.precision(), positions.next_multiple_of(POSITION_BLOCK));
+        let load = || self.load(positions.next_multiple_of(POSITION_BLOCK));
         let model = cached.map_or_else(load, Ok)?;
         Ok(self.dense.insert(model))
     }
 
-    fn load_packed(
-        &self,
-        precision: Precision,
-        positions: usize,
-    ) -> Result<PackedModel, ModelError> {
-        Ok(PackedModel::new(self.kernels.as_ref(), self.load(precision, positions)?)?)
+    fn load_packed(&self, positions: usize) -> Result<PackedModel, ModelError> {
+        Ok(PackedModel::new(self.kernels.as_ref(), self.load(positions)?)?)
     }
 
     pub(crate) fn weights(&self) -> SavedWeights<'_> {
@@ -279,12 +287,12 @@ impl Model {
     }
 
     /// Reads and verifies the weights, for sequences of at most `positions` tokens.
-    fn load(&self, precision: Precision, positions: usize) -> Result<NeuroLlm, ModelError> {
+    fn load(&self, positions: usize) -> Result<NeuroLlm, ModelError> {
         let kernels = self.kernels.as_ref();
-        let weights = SavedWeights { precision, ..self.weights() };
+        let precision = self.precision();
         // Each weight is rounded before the next is read, so that `7b` loads on a GPU with 24 GB.
         let params = Params::shapes(&self.dims).try_map(|name, shape| {
-            let weight = weights.read(name, &shape)?;
+            let weight = self.weights().read(name, &shape)?;
             Ok::<_, ModelError>(to_compute_dtype(kernels, precision, name, weight)?)
         })?;
         Ok(NeuroLlm::new(kernels, self.dims, precision, params, positions)?)

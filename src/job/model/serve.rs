@@ -2,9 +2,7 @@
 
 use std::path::Path;
 
-use neuroshard_node::serve::{
-    ModelIdentity, SERVED_PRECISION, ServedModel, read_generation_config,
-};
+use neuroshard_node::serve::{ModelIdentity, ServedModel, read_generation_config};
 use neuroshard_train::model::{PackedModel, Sampling};
 
 use super::{Model, ModelError, run_of};
@@ -13,7 +11,7 @@ impl Model {
     /// Loads the model for at most `context` tokens of prompt and completion together.
     #[doc(hidden)]
     pub fn load_served(&self, context: usize) -> Result<ServedModel, ModelError> {
-        self.served(self.load_packed(SERVED_PRECISION, context)?, context)
+        self.served(self.load_packed(context)?, context)
     }
 
     /// The model for serving, with these weights.
@@ -25,6 +23,7 @@ impl Model {
         let stop_tokens = self.stop_tokens()?;
         let codec = self.read_codec()?;
         let identity = ModelIdentity {
+            precision: self.config.numerics.precision(),
             dims: &self.dims,
             weights: self.checkpoint.state_roots().weights,
             text: codec.hash(),

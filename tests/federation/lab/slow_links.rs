@@ -21,7 +21,7 @@ const ALL: [Site; 4] =
 const SETTINGS: &str = "model.width=96 model.layers=2 model.heads=4 model.kv_heads=2 \
     model.ffn=192 model.vocab=512 train.seq_len=16 train.batch_sequences=1 train.steps=300000 \
     train.eval_sequences=2 optim.kind=adamw optim.schedule=constant codec.kind=f32 \
-    numerics.profile=f32 federation.audit_percent=100";
+    federation.audit_percent=100";
 const START_TRAINER: &[&str] = &["train", "--node", "member", "--set", "device.threads=1"];
 /// Consensus messages and repeated ranges may add this much to the updates.
 const MAX_OVERHEAD: f64 = 0.15;

@@ -35,13 +35,13 @@ fn an_auditor_job_replays_spans_and_an_idle_trainer_exits() {
     // Alone, the first node cannot commit a block, so no round closes.
     federation.start_node(0);
     federation.wait("the node has its spool", |this| this.path(0).join("spool/member").exists());
-    let usage = ["numerics  grid", "\nidle: ", "\nallocation ", "waiting "];
+    let usage = ["\nidle: ", "\nallocation ", "waiting "];
     exits(&train, 85, &usage);
 
     // The second member has no trainer, but its node draws by its grant.
     federation.start_node(1);
     federation.wait("the node has its spool", |this| this.path(1).join("spool/member").exists());
-    exits(&audit, 0, &["numerics  grid", "0 done, 0 failed"]);
+    exits(&audit, 0, &["0 done, 0 failed"]);
     let contradiction = ["train", "--node", &author, "--threads=1", "--set=numerics.profile=f32"];
     exits(&contradiction, 1, &["the federation decides", "numerics.profile"]);
     federation.start_trainer(0);

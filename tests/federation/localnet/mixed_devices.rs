@@ -57,6 +57,5 @@ fn an_a100_an_h100_and_a_cpu_audit_each_other() {
         // Only an audit with another finding becomes a challenge.
         let mut audits = log.lines().filter(|line| line.contains("audit of m"));
         assert!(audits.all(|line| line.contains(": correct")), "{log}");
-        assert!(log.contains("numerics  grid") && !log.contains("reference kernels"), "{log}");
     }
 }

@@ -142,20 +142,6 @@ fn an_author_answers_each_challenger_and_is_not_finished_while_a_dispute_is_open
 }
 
 #[test]
-fn a_span_is_trained_and_replayed_in_the_arithmetic_of_the_genesis_file() {
-    let losses = ["numerics.profile=f32", "numerics.profile=tc"].map(|profile| {
-        let mut member = Member::new(&[profile, ADAMW]);
-        let trainer = member.start_ranks(1, &[]);
-        member.round(1);
-        drop(trainer);
-        member.assert_correct(&[]);
-        refused(member.command(&["numerics.profile=grid"]), "the federation decides");
-        member.receipts[0].result.losses.clone()
-    });
-    assert_ne!(losses[0], losses[1]);
-}
-
-#[test]
 fn a_wrong_state_or_a_damaged_history_gives_no_testimony() {
     let member = trained(&Member::new(&[]), &[], 6);
     let history = member.spool.history();

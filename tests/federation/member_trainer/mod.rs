@@ -65,9 +65,6 @@ const ADAMW: &str = "optim.kind=adamw";
 /// The member may read up to three batches in an inner step.
 const THREE_BATCHES: &str = "members.0.batches=3";
 
-/// The arithmetic of the stand-in A100.
-const AMPERE: &[&str] = &["numerics.profile=tc", "numerics.tensor_core=ampere"];
-
 /// The model may grow once.
 const GROWING: &str = "federation.max_growths=1";
 
@@ -435,7 +432,7 @@ fn refused(mut command: Command, words: &str) {
 fn a_gpu_member_trains_restarts_grows_and_audits_bitwise_like_a_cpu() {
     let sets =
         [GROWING, THREE_BATCHES, "outer.inner_steps=1", "parallel.shards=2", "model.layers=1"];
-    let sets = [&sets[..], &["model.heads=1", "model.head_dim=32"], AMPERE].concat();
+    let sets = [&sets[..], &["model.heads=1", "model.head_dim=32"]].concat();
     let mut gpu = Member::new(&sets);
     let mut cpu = gpu.twin();
     let trainer = gpu.start_ranks(1, &[]);
@@ -447,7 +444,6 @@ fn a_gpu_member_trains_restarts_grows_and_audits_bitwise_like_a_cpu() {
     gpu.grow();
     gpu.round(2);
     drop(trainer);
-    gpu.wait_for_words("numerics  tc (tensor core ampere)\n");
     assert_eq!(gpu.span_starts(), [0, 1, 3, 3]);
     gpu.assert_correct(&["--set", "device.kind=cpu"]);
     let trainer = cpu.start_ranks(1, &["device.kind=cpu"]);
@@ -457,21 +453,14 @@ fn a_gpu_member_trains_restarts_grows_and_audits_bitwise_like_a_cpu() {
     cpu.assert_correct(&[]);
 }
 
-/// Other bits would get it slashed, as an author or as a challenger.
 #[test]
 #[ignore = "needs the stand-in driver: cargo xtask check-emulator"]
-fn a_gpu_member_that_cannot_compute_the_arithmetic_neither_trains_nor_audits() {
-    let hopper = &["numerics.profile=tc", "model.head_dim=32"][..];
-    for (sets, words) in [(hopper, "hopper), which a GPU"), (AMPERE, "model.head_dim: 8")] {
-        let member = Member::new(sets);
-        member.order(|_| ());
-        refused(member.command(&[]), words);
-        let mut auditor = member.command(&[]);
-        auditor.arg("--audits-only");
-        refused(auditor, words);
-        assert_eq!(member.spool.receipt().unwrap(), None);
-    }
-    let member = Member::new(&["numerics.profile=bf16"]);
-    let _trainer = member.start_ranks(1, &[]);
-    member.wait_for_words("60 times slower");
+fn a_gpu_member_without_kernels_for_the_heads_neither_trains_nor_audits() {
+    let member = Member::new(&["model.head_dim=130"]);
+    member.order(|_| ());
+    refused(member.command(&[]), "model.head_dim: 130");
+    let mut auditor = member.command(&[]);
+    auditor.arg("--audits-only");
+    refused(auditor, "model.head_dim: 130");
+    assert_eq!(member.spool.receipt().unwrap(), None);
 }

@@ -10,13 +10,11 @@ fn train_dry(host: &Host, arguments: &str) -> Output {
 }
 
 #[test]
-fn new_run_defaults_to_tensor_cores_and_reference_profile_warns() {
+fn a_new_run_defaults_to_bf16_unless_it_writes_receipts() {
     let Some(host) = Host::new("a100", 1) else { return };
-    let fast = "A100, profile tc (ampere)";
-    let slow = "about 60 times slower";
-    train_dry(&host, "new").expect(0, &[fast, "chosen for these GPUs"]).without("warning");
-    train_dry(&host, "profile --set numerics.profile=tc").expect(0, &[fast]);
-    train_dry(&host, "asked --set numerics.profile=bf16").expect(0, &["profile bf16", slow]);
+    let fast = "A100, profile bf16";
+    train_dry(&host, "new").expect(0, &[fast, "on this kind of GPU"]).without("warning");
+    train_dry(&host, "receipts --receipts").expect(0, &["A100, profile grid"]);
     host.run(&format!("{TRAIN} old --set device.kind=cpu --set train.stop_after=1")).expect(0, &[]);
     train_dry(&host, "child --from old").expect(0, &[fast]);
     train_dry(&host, "old --resume").expect(0, &["A100, profile grid"]).without("warning");
@@ -26,9 +24,10 @@ fn new_run_defaults_to_tensor_cores_and_reference_profile_warns() {
 fn unsupported_arithmetic_is_rejected_before_the_run_is_created() {
     let Some(host) = Host::new("a100", 1) else { return };
     for (set, phrases) in [
-        ("model.head_dim=96 --set numerics.profile=tc", ["model.head_dim: 96", "32, 64 and 128"]),
-        ("model.head_dim=512 --set numerics.profile=bf16", ["model.head_dim: 512", "at most 256"]),
-        ("numerics.tensor_core=hopper", ["numerics.tensor_core", "has ampere tensor cores"]),
+        ("model.head_dim=96 --set numerics.profile=bf16", ["model.head_dim: 96", "32, 64 and 128"]),
+        ("model.head_dim=256", ["model.head_dim: 256", "at most 128"]),
+        ("numerics.profile=f32", ["runs only on CPUs", "device.kind=cpu"]),
+        ("numerics.profile=bf16 --receipts", ["receipts need grid", "numerics.profile=grid"]),
     ] {
         train_dry(&host, &format!("run --set {set}")).expect(1, &phrases);
         assert!(!host.dir.path().join("run").exists(), "{set}");
@@ -36,23 +35,24 @@ fn unsupported_arithmetic_is_rejected_before_the_run_is_created() {
 }
 
 #[test]
-fn heads_without_tc_kernels_take_grid() {
+fn heads_without_bf16_kernels_take_grid() {
     let Some(host) = Host::new("a100", 1) else { return };
     train_dry(&host, "new --set model.head_dim=48").expect(0, &["profile grid"]).without("warning");
-    train_dry(&host, "run --set model.head_dim=96 --set numerics.profile=bf16").expect(0, &[]);
+    let on_cpu = "--set model.head_dim=96 --set numerics.profile=f32 --set device.kind=cpu";
+    train_dry(&host, &format!("run {on_cpu}")).expect(0, &[]);
     let child =
         "neuroshard train child --from run --set train.steps=4 --set device.self_test=false";
-    host.run(&format!("STANDIN_DRY=1 {child}")).expect(0, &["profile grid"]).without("slower");
+    host.run(&format!("STANDIN_DRY=1 {child}")).expect(0, &["profile grid"]);
 }
 
 #[test]
-fn audit_falls_back_to_cpu_for_another_gpus_arithmetic() {
+fn audit_falls_back_to_cpu_for_heads_without_gpu_kernels() {
     let Some(host) = Host::new("a100", 1) else { return };
-    let hopper = "--set device.kind=cpu --set numerics.profile=tc";
-    host.run(&format!("{TRAIN} run --receipts {hopper}")).expect(0, &[]);
+    let wide = "--set device.kind=cpu --set model.head_dim=256";
+    host.run(&format!("{TRAIN} run --receipts {wide}")).expect(0, &[]);
     let audit = "STANDIN_DRY=1 neuroshard audit run --set device.self_test=false";
     host.run(audit).expect(0, &["running on the CPU"]);
-    host.run(&format!("{audit} --set device.kind=cuda")).expect(2, &["has ampere tensor cores"]);
+    host.run(&format!("{audit} --set device.kind=cuda")).expect(2, &["at most 128"]);
 }
 
 #[test]
@@ -95,12 +95,11 @@ fn plan_forecasts_with_the_default_profile_of_train() {
     let Some(host) = Host::new("a100", 1) else { return };
     let plan = |more| host.run(&format!("STANDIN_DRY=1 neuroshard plan {more}"));
     let here = plan("--config run.toml --flops 1 --memory-bandwidth 1");
-    here.expect(0, &["stand-in A100", "profile tc (ampere)"]);
-    plan("--memory 80GB").expect(0, &["profile tc\n", "speeds      500"]).without("warning");
-    plan("--memory 80GB --set numerics.profile=bf16").expect(0, &["speeds      8.3", "slower"]);
+    here.expect(0, &["stand-in A100", "profile bf16"]);
+    plan("--memory 80GB").expect(0, &["profile bf16\n", "speeds      500"]).without("warning");
+    plan("--memory 80GB --set numerics.profile=f32").expect(1, &["runs only on CPUs"]);
     plan("--memory 80GB --set model.head_dim=96")
         .expect(0, &["profile grid"])
         .without("warning")
-        .without("speeds      500")
-        .without("speeds      8.3");
+        .without("speeds      500");
 }

@@ -7,7 +7,6 @@ use std::{env, thread};
 use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_data::Batch;
-use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::backend::{self, DeviceKind};
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::model::PRESETS;
@@ -45,8 +44,7 @@ fn on_this_gpu() {
 
 /// Takes two steps on one rank, with a full micro-batch. The second one captures graphs.
 fn dry_run(gpu: &Arc<dyn Kernels>, sets: &str) {
-    let core = Cuda::from_kernels(gpu.as_ref()).unwrap().tensor_core().name();
-    let all = format!("numerics.profile=tc numerics.tensor_core={core} parallel.shards=1 {sets}");
+    let all = format!("numerics.profile=bf16 parallel.shards=1 {sets}");
     let config = RunConfig::load(None, &all.split(' ').map(str::to_owned).collect::<Vec<_>>());
     let plan = Plan::new(&config.unwrap().parts(), Hash::digest(Domain::Plan, &[])).unwrap();
     let free_bytes = || gpu.memory().unwrap().free_bytes;
@@ -66,7 +64,7 @@ fn dry_run(gpu: &Arc<dyn Kernels>, sets: &str) {
     assert!(is_close, "{sets}: {used} bytes are allocated, but {predicted} were predicted");
 }
 
-/// Sizes at the limits of shared memory, and the other profiles.
+/// Sizes at the limits of shared memory, and other settings.
 const SPECIAL_CASES: [&str; 8] = [
     // A row of logits fills 48 KiB, so the kernel's static shared memory needs the opt-in.
     "model.vocab=24576",
@@ -74,8 +72,8 @@ const SPECIAL_CASES: [&str; 8] = [
     "model.vocab=50304",
     // RMSNorm's partial sums need 100 KiB.
     "model.width=12800 model.head_dim=128 model.heads=25 model.kv_heads=5",
-    "model.preset=70b numerics.profile=bf16 optim.kind=adamw",
-    "model.preset=70b numerics.profile=f32 model.recompute=true",
+    "model.preset=70b optim.kind=adamw",
+    "model.preset=70b model.recompute=true",
     // In ascending order, because a GPU keeps its scratch memory.
     "model.preset=125m numerics.profile=grid",
     "model.preset=7b numerics.profile=grid",

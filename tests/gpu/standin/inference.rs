@@ -8,7 +8,7 @@ pub fn assert_matches_cpu(host: &Host, run: &str) {
     let eval = format!("neuroshard eval {run} --sequences 1 --json");
     host.run(&format!("{generate} >gpu.txt && {generate} --device cpu | cmp - gpu.txt"))
         .expect(0, &["on cuda:0 stand-in", "on cpu"]);
-    assert!(host.kernels("launched").contains("attention_decode_tc_64"));
+    assert!(host.kernels("launched").contains("attention_forward_grid_64"));
 
     let [on_gpu, on_cpu] = ["cuda:0", "cpu"].map(|device| {
         let ran = host.run(&format!("{eval} --device {device} 2>/dev/null")).expect(0, &[device]);
@@ -20,7 +20,7 @@ pub fn assert_matches_cpu(host: &Host, run: &str) {
     for (flag, uses_gpu) in [("", true), ("--device cpu", false)] {
         let audit = format!("neuroshard audit completion answer.json --model {run} {flag}");
         host.run(&audit).expect(0, &["equal"]);
-        assert_eq!(host.kernels("launched").contains("attention_decode_tc_64"), uses_gpu);
+        assert_eq!(host.kernels("launched").contains("attention_forward_grid_64"), uses_gpu);
     }
 }
 
@@ -33,8 +33,7 @@ fn an_unsuitable_gpu_is_replaced_by_the_cpu_with_the_reason() {
         let ran = host.run(&format!("{variable} {generate}"));
         ran.expect(0, &["warning: running on the CPU", why, "on cpu"]);
     };
-    host.cpu_hash("ampere", short);
-    falls_back("STANDIN_GPU=h100", "cannot reproduce the model's profile");
+    host.cpu_hash(short);
     // The weights would fit, but not the scratch buffer of decoding.
     falls_back("STANDIN_MEMORY=2000000", "the model needs 257 MiB");
     for long in ["eval cpu --sequences 1 --seq-len 512", "generate cpu --tokens 2000"] {
@@ -43,14 +42,16 @@ fn an_unsuitable_gpu_is_replaced_by_the_cpu_with_the_reason() {
     }
     falls_back("STANDIN_COUNTS=counts.jsonl", "unset STANDIN_COUNTS");
     falls_back("STANDIN_DRY=1", "does not reproduce the CPU's results");
-    host.cpu_hash("ampere", &format!("{short} --set model.head_dim=8"));
-    falls_back("", "no kernels for heads of 8");
-    host.run(&format!("{generate} --device cuda")).expect(1, &["heads of 8", "--device cpu"]);
+    host.cpu_hash(&format!("{short} --set numerics.profile=f32"));
+    falls_back("", "cannot compute the model's profile, f32");
+    host.cpu_hash(&format!("{short} --set model.head_dim=256"));
+    falls_back("", "no kernels for heads of 256");
+    host.run(&format!("{generate} --device cuda")).expect(1, &["heads of 256", "--device cpu"]);
     host.run(&format!("{generate} --device gpu")).expect(2, &["cuda:N"]);
 }
 
 /// Serves `$run`, and saves one response as `answer.json`.
-const SERVE_ONE_REQUEST: &str = r#"
+pub const SERVE_ONE_REQUEST: &str = r#"
 neuroshard serve $run --address 127.0.0.1:0 >serve.log &
 trap "kill $!" EXIT
 until port=$(grep -soP 'serves.*:\K[0-9]+' serve.log); do kill -0 $! || exit 1; sleep 0.05; done

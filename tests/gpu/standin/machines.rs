@@ -9,9 +9,9 @@ use neuroshard_train::collective::{DeviceRange, SendRecv, nccl, single_rank};
 
 use super::{Host, TRAIN, is_full_run, root};
 
-/// Runs the documented command for `machine`, which must end with the CPU's state hash. Except in
-/// a full run, the settings `shorter` are appended.
-fn run_documented(machine: &str, host: &Host, core: &str, shorter: &[&str]) {
+/// Runs the documented command for `machine`, which must end with the state hash of one GPU. Except
+/// in a full run, the settings `shorter` are appended.
+fn run_documented(machine: &str, host: &Host, shorter: &[&str]) {
     let guide = fs::read_to_string(root().join("docs/how-to/train-on-a-cluster.md")).unwrap();
     let command =
         guide.lines().find_map(|line| line.strip_suffix(&format!("# {machine}"))).unwrap();
@@ -21,33 +21,32 @@ fn run_documented(machine: &str, host: &Host, core: &str, shorter: &[&str]) {
         return println!("SKIPPED mpi: {machine}: there is no mpirun");
     }
     let phrase = if host.gpus > 1 { "from device to device" } else { "cuda:0 stand-in" };
-    let ran =
-        host.run(&format!("{command}{sets}")).expect(0, &[phrase]).without("warning: on GPUs");
+    let ran = host.run(&format!("{command}{sets}")).expect(0, &[phrase]);
     let ran = ran.without("NCCL connects a peer");
     let has_wgmma = host.kernels("launched").iter().any(|kernel| kernel.contains("wgmma"));
     assert_eq!(has_wgmma, host.model == "h100", "{machine}");
-    assert_eq!(ran.state_hash(), host.cpu_hash(core, &sets), "{machine}");
+    assert_eq!(ran.state_hash(), host.single_gpu_hash(&sets), "{machine}");
 }
 
 #[test]
-fn eight_h100s_match_the_cpu_hash() {
+fn eight_h100s_match_one_gpu() {
     let Some(host) = Host::new("h100", 8) else { return };
-    run_documented("8 H100s", &host, "hopper", &["train.steps=1", "optim.kind=adamw"]);
+    run_documented("8 H100s", &host, &["train.steps=1", "optim.kind=adamw"]);
 }
 
 #[test]
-fn four_a100s_match_the_cpu_hash() {
+fn four_a100s_match_one_gpu() {
     let Some(host) = Host::new("a100", 4) else { return };
     let shorter = ["train.steps=2", "train.batch_sequences=4", "optim.kind=adamw"];
-    run_documented("4 A100s", &host, "ampere", &shorter);
+    run_documented("4 A100s", &host, &shorter);
 }
 
 #[test]
-fn single_gpu_matches_the_cpu_hash() {
-    let all = [("4090", "ampere"), ("5090", "hopper"), ("b200", "hopper"), ("h100", "hopper")];
-    for &(model, core) in &all[..if is_full_run() { all.len() } else { 1 }] {
+fn a_single_gpu_repeats_its_hash() {
+    let all = ["4090", "5090", "b200", "h100"];
+    for &model in &all[..if is_full_run() { all.len() } else { 1 }] {
         let Some(host) = Host::new(model, 1) else { return };
-        run_documented("one RTX 4090", &host, core, &["train.steps=2", "train.batch_sequences=1"]);
+        run_documented("one RTX 4090", &host, &["train.steps=2", "train.batch_sequences=1"]);
     }
 }
 
@@ -55,14 +54,15 @@ fn single_gpu_matches_the_cpu_hash() {
 #[test]
 fn ranks_with_one_visible_gpu_train_and_a_missing_stream_wait_is_detected() {
     let Some(host) = Host::new("a100", 2) else { return };
-    let sets = "--set train.steps=1 --set train.batch_sequences=2 --set optim.kind=adamw";
+    let sets = "--set train.steps=1 --set train.batch_sequences=2 --set optim.kind=adamw \
+                --set numerics.profile=grid";
     let train = |name: &str, variable: &str| {
         let job = format!("NEUROSHARD_RENDEZVOUS=file://$PWD/meet-{name} NEUROSHARD_RANKS=2");
         let rank =
             |r| format!("NEUROSHARD_RANK={r} CUDA_VISIBLE_DEVICES={r} {TRAIN} {name} {sets}");
         host.run(&format!("export {job} {variable}; {} & {} && wait $!", rank(1), rank(0)))
     };
-    let expected = host.cpu_hash("ampere", sets);
+    let expected = host.cpu_hash(sets);
     assert_eq!(train("waits", "").expect(0, &["from device to device"]).state_hash(), expected);
     // The race corrupts the replicas, which the self-checks notice.
     train("races", "STANDIN_DROP_WAITS=1").expect(1, &["hardware fault"]);
@@ -70,14 +70,14 @@ fn ranks_with_one_visible_gpu_train_and_a_missing_stream_wait_is_detected() {
 
 /// Every rank has several communicators, and loads its kernels while others transfer.
 #[test]
-fn pipeline_stages_and_muon_over_nccl_match_the_cpu_hash() {
+fn pipeline_stages_and_muon_over_nccl_match_one_gpu() {
     let Some(host) = Host::new("a100", 4) else { return };
     let sets = "--set train.steps=1 --set model.layers=2 --set optim.kind=muon";
     let ran = host.run(&format!("{TRAIN} gpus --ranks 4 --set parallel.stages=2 {sets}"));
     assert!(host.kernels("stream").contains("high priority"));
     let hash =
         ran.without("NCCL connects a peer").expect(0, &["from device to device"]).state_hash();
-    assert_eq!(hash, host.cpu_hash("ampere", sets));
+    assert_eq!(hash, host.single_gpu_hash(sets));
 }
 
 /// The negative control of the tests above, which would fail on such a violation.

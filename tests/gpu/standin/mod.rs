@@ -1,8 +1,10 @@
 //! The unchanged program on the stand-in for NVIDIA's driver and NCCL (`emulator/standin`), which
-//! `scripts/cuda/build-standin.sh` builds. Each test compares hashes with the CPU's.
+//! `scripts/cuda/build-standin.sh` builds. Hashes are compared with the CPU's in `grid`, and with
+//! a single GPU's in `bf16`.
 
 mod defaults;
 mod dry_run;
+mod handover;
 mod inference;
 mod machines;
 mod private;
@@ -65,12 +67,15 @@ impl Host {
         Output { code: output.status.code(), text }
     }
 
-    /// The state hash of `run.toml` in the `tc` profile on the CPU, with more `arguments`.
-    fn cpu_hash(&self, core: &str, arguments: &str) -> String {
-        let numerics = format!("--set numerics.profile=tc --set numerics.tensor_core={core}");
-        let script =
-            format!("rm -rf cpu; {TRAIN} cpu --set device.kind=cpu {numerics} {arguments}");
-        self.run(&script).state_hash()
+    /// The state hash of `run.toml` in `grid` on the CPU, with more `arguments`.
+    fn cpu_hash(&self, arguments: &str) -> String {
+        self.run(&format!("rm -rf cpu; {TRAIN} cpu --set device.kind=cpu {arguments}")).state_hash()
+    }
+
+    /// The state hash of `run.toml` in `bf16` on one GPU, with more `arguments`.
+    fn single_gpu_hash(&self, arguments: &str) -> String {
+        let ran = self.run(&format!("rm -rf single; {TRAIN} single {arguments}"));
+        ran.expect(0, &["profile bf16"]).state_hash()
     }
 
     /// The kernels that the last script has `loaded` or `launched`.

@@ -2,6 +2,9 @@
 
 use std::fs;
 
+use neuroshard_kernels::backend::{self, DeviceKind};
+use neuroshard_train::bench::ExactSums;
+
 use super::{Host, TRAIN, is_full_run};
 
 const TESTED: &str = "--set device.self_test=true --set train.batch_sequences=1 \
@@ -19,20 +22,19 @@ fn a_faulty_fast_kernel_is_replaced_and_the_result_is_cached() {
     let untested: Vec<_> = loaded.difference(&launched).filter(has_results).collect();
     // An H100 needs these only as a fallback, and tests them then.
     let passes = ["backward_input", "backward_weight", "forward"];
-    let fallbacks =
-        passes.map(|pass| ["grid", "tc"].map(|profile| format!("matmul_{pass}_{profile}")));
-    assert_eq!(untested, Vec::from_iter(fallbacks.as_flattened()));
+    assert_eq!(untested, Vec::from_iter(&passes.map(|pass| format!("matmul_{pass}_grid"))));
 
     let ran = host.run(&format!("{faulty} {TRAIN} {TESTED}"));
     let launched = host.kernels("launched");
-    assert!(!launched.contains("matmul_forward_f32"), "the self-test ran again");
+    assert!(!launched.contains("matmul_backward_weight_f32"), "the self-test ran again");
     assert!(
         launched.contains("matmul_forward_wgmma") && launched.contains("attention_forward_tc_64")
     );
     let hash = ran.expect(0, &["warning: the fastest attention kernels"]).state_hash();
-    assert_eq!(hash, host.cpu_hash("hopper", TESTED));
+    let healthy = host.single_gpu_hash(&format!("{TESTED} --set device.self_test=false"));
+    assert_eq!(hash, healthy);
     // Inference cannot skip the self-test, which is too slow to run again.
-    super::inference::assert_matches_cpu(&host, "cpu");
+    super::inference::assert_matches_cpu(&host, "single");
 }
 
 #[test]
@@ -47,7 +49,10 @@ fn a_faulty_kernel_without_a_fallback_stops_the_run_with_a_report() {
     assert!(!host.dir.path().join("run").exists());
     let path = text.split_once("saved in ").unwrap().1.split_once(". Until").unwrap().0;
     let report = fs::read_to_string(path).unwrap();
-    assert!(report.contains("RTX 4090") && report.contains("rmsnorm/forward/tc/7x40"), "{report}");
+    assert!(
+        report.contains("RTX 4090") && report.contains("rmsnorm/forward/bf16/7x40"),
+        "{report}"
+    );
     if is_full_run() {
         // A failure is not cached.
         host.run(&format!("{TRAIN} run {TESTED}")).expect(0, &[]).without("warning");
@@ -63,28 +68,28 @@ fn out_of_memory_is_not_reported_as_a_faulty_gpu() {
     assert!(!host.dir.path().join("neuroshard").exists(), "the result is cached");
 }
 
-/// With 23 fraction bits, a tensor core matches no model but sums the grid exactly.
+/// A tensor core with 23 fraction bits is none that we know, but it sums the grid exactly.
 #[test]
-fn an_unknown_tensor_core_trains_on_the_grid() {
+fn an_unknown_tensor_core_passes_and_has_the_cpus_bits_in_grid() {
     let Some(host) = Host::new("5090", 1) else { return };
-    let train = format!("STANDIN_FRACTION_BITS=23 {TRAIN} {TESTED}");
-    let ran = host.run(&format!("{train} run")).expect(0, &["every profile but tc"]);
-    assert_eq!(
-        ran.state_hash(),
-        host.run(&format!("{train} cpu --set device.kind=cpu")).state_hash()
-    );
-    host.run(&format!("{train} tc --set numerics.profile=tc")).expect(1, &["unknown tensor cores"]);
-    host.cpu_hash("hopper", TESTED);
-    host.run("neuroshard generate cpu --tokens 1").expect(0, &["running on the CPU"]);
+    let train = format!("{TRAIN} run {TESTED} --set numerics.profile=grid");
+    let ran = host.run(&format!("STANDIN_FRACTION_BITS=23 {train}"));
+    assert_eq!(ran.without("warning").state_hash(), host.cpu_hash(TESTED));
 }
 
 #[test]
 fn a_tensor_core_with_one_bit_too_few_has_inexact_sums() {
     let Some(host) = Host::new("h100", 1) else { return };
-    let check = |bits| {
-        let bench = "neuroshard bench tensor-core --outputs 1";
-        host.run(&format!("STANDIN_FRACTION_BITS={bits} {bench}")).expect(1, &["sums are inexact"])
-    };
-    check(23).expect(1, &["\n0 of 5184 sums"]).without("and 0 at twice");
-    check(22).without("\n0 of 5184 sums");
+    let program = std::env::current_exe().unwrap();
+    let script = format!("{program:?} --ignored --exact standin::self_test::sums_are_exact");
+    host.run(&format!("STANDIN_FRACTION_BITS=23 {script}")).expect(0, &["1 passed"]);
+    host.run(&format!("STANDIN_FRACTION_BITS=22 {script}")).expect(101, &["sums are inexact"]);
+}
+
+#[test]
+#[ignore = "child-process: the test above starts it"]
+fn sums_are_exact() {
+    let device = backend::Config { kind: DeviceKind::Cuda, ..Default::default() };
+    let sums = ExactSums::measure(backend::select(&device).unwrap().as_ref()).unwrap();
+    assert!(sums.has_passed(), "{sums}");
 }

@@ -37,7 +37,7 @@ struct RankTrace {
 
 impl StepTrace {
     fn record(sets: &str) -> Self {
-        let sets = format!("numerics.profile=tc numerics.tensor_core=hopper {sets}");
+        let sets = format!("numerics.profile=bf16 {sets}");
         let sets: Vec<_> = sets.split(' ').map(str::to_owned).collect();
         let config = RunConfig::load(None, &sets).unwrap().with_gpu_micro_batch();
         let plan = Plan::new(&config.parts(), Hash::digest(Domain::Plan, &[])).unwrap();

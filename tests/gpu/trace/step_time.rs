@@ -11,7 +11,7 @@ use super::{Call, JOB_1B, JOB_7B, RANKS, RankTrace, StepTrace};
 #[ignore = "measurement: prints the table of docs/results/gpu-predictions.md"]
 fn predict_steps() {
     for job in [JOB_1B, JOB_7B] {
-        for (profile, optimizer) in [("tc", "muon"), ("tc", "adamw"), ("grid", "muon")] {
+        for (profile, optimizer) in [("bf16", "muon"), ("bf16", "adamw"), ("grid", "muon")] {
             let trace = StepTrace::record(&format!(
                 "{job} numerics.profile={profile} optim.kind={optimizer}"
             ));
@@ -75,7 +75,7 @@ fn kernel_seconds(plan: &Plan, name: &str, blocks: f64, extents: &[f64]) -> f64 
     let attention_flops = 2.0 * rows * (dims.heads_width() * plan.train.seq_len) as f64;
     // A memory-bound kernel, at a share of the speed of a copy.
     let streaming = |bytes: f64, share: f64| 3e-6 + bytes / (COPY_BYTES_PER_S * share);
-    // How much longer a kernel of `grid` takes than its counterpart in `tc`.
+    // How much longer a kernel of `grid` takes than its counterpart in `bf16`.
     let on_grid = |factor| if name.contains("_grid") { factor } else { 1.0 };
     // The extra bytes of each pass of a row kernel over an f32 residual stream.
     let wider = per_row((plan.precision.stream_dtype().size_bytes() - 2) * dims.width);
@@ -96,7 +96,7 @@ fn kernel_seconds(plan: &Plan, name: &str, blocks: f64, extents: &[f64]) -> f64 
         _ if is("round") => streaming(4.0 * extents[0] * extents[1], 0.9),
         _ if is("attention_delta") => streaming(per_row(4 * dims.heads_width()), 0.8),
         _ if is("attention_forward") => on_grid(1.3) * attention_flops / (0.47 * PEAK_FLOPS),
-        // Each of the backward kernels: two in `tc`, three in `grid`.
+        // Each of the backward kernels: two in `bf16`, three in `grid`.
         _ if is("attention") => {
             on_grid(1.25 * 2.0 / 3.0) * 1.25 * attention_flops / (0.40 * PEAK_FLOPS)
         }

@@ -87,7 +87,7 @@ fn rounds(
 /// Compares GPUs that have `free_bytes` per parameter with CPUs. Returns the bytes per parameter
 /// that all ranks move over the bus in a round.
 fn bus_bytes(kind: CodecKind, ranks: usize, sets: &[&str], free_bytes: usize) -> f64 {
-    let model = ["numerics.profile=tc", "parallel.shards=2", "optim.kind=adamw", "model.layers=2"];
+    let model = ["parallel.shards=2", "optim.kind=adamw", "model.layers=2"];
     let job = Job { codec: codec_of(kind), ..Job::new(&[&model, sets].concat()) };
     let parameters = job.plan.dims.parameters() as usize;
     let rank = |world| {
@@ -137,10 +137,9 @@ fn a_round_uploads_the_outer_weights_and_downloads_the_update() {
 #[ignore = "needs the stand-in driver: cargo xtask check-emulator"]
 fn a_private_step_downloads_no_gradient() {
     let (gpu, kernels) = CountedGpu::open(0);
-    let core = format!("numerics.tensor_core={}", kernels.tensor_core().name());
     let model = ["model.layers=1", "model.heads=1", "model.head_dim=32", "model.tied=true"];
     let train = ["train.seq_len=4", "train.micro_batch_sequences=1", "optim.kind=adamw"];
-    let others = ["privacy.noise=1", "parallel.shards=1", "numerics.profile=tc", &core];
+    let others = ["privacy.noise=1", "parallel.shards=1"];
     let job = Job::new(&[&model[..], &train, &others].concat());
     let mesh = Mesh::single(1);
     let step = |kernels: Arc<dyn Kernels>| {

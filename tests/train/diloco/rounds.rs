@@ -17,12 +17,12 @@ fn plain_and_overlapped_spans_match_the_reference_bitwise() {
     let default = diloco::Config { momentum: None, ..averaging(6) };
     let overlap = diloco::Config { overlap_steps: 1, ..plain.clone() };
     let late = diloco::Config { overlap_steps: 5, ..averaging(6) };
-    let guarded = ["numerics.profile=bf16", "train.guard_deviations=1.0", "train.guard_after=3"];
+    let guarded = ["numerics.profile=grid", "train.guard_deviations=1.0", "train.guard_after=3"];
     for (name, sets, outer, codec) in [
         ("plain", &["numerics.profile=f32", "optim.kind=adamw"][..], &plain, F32),
         ("default momentum, spike guard", &guarded, &default, Int2),
         ("overlap, Muon", &["numerics.profile=f32", "optim.kind=muon"], &overlap, Int2),
-        ("long overlap, tied", &["numerics.profile=bf16", "model.tied=true"], &late, Sign),
+        ("long overlap, tied", &["numerics.profile=grid", "model.tied=true"], &late, Sign),
     ] {
         let job = Job { codec: codec_of(codec), ..Job::new(sets) };
         let steps = outer.inner_steps;
@@ -98,7 +98,7 @@ fn the_execution_key_depends_on_every_step_of_the_span() {
 #[test]
 fn clusters_learn_across_restarts_with_every_codec() {
     for (kind, bits) in [(F32, 33.0), (Int2, 2.5), (Sign, 1.5)] {
-        let job = Job { codec: codec_of(kind), ..Job::new(&["numerics.profile=bf16"]) };
+        let job = Job { codec: codec_of(kind), ..Job::new(&["numerics.profile=grid"]) };
         let outer = diloco::Config { inner_steps: 10, ..Default::default() };
         let mut federation = Federation { span: 4, ..Federation::new(&job, &outer, 2) };
         federation.run(8);

@@ -12,8 +12,8 @@ use crate::diloco::federation::Job;
 fn weights_round_trip() {
     for sets in [
         &["numerics.profile=f32"][..],
-        &["numerics.profile=bf16", "model.tied=true"],
-        &["numerics.profile=tc"],
+        &["numerics.profile=grid", "model.tied=true"],
+        &["numerics.profile=grid"],
     ] {
         let job = Job::new(sets);
         let mut a = job.trainer();

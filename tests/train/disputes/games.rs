@@ -117,7 +117,7 @@ fn against_honest_author(span: &Span, proof: &FraudProof, ranks: Ranks) -> Fraud
 
 #[test]
 fn a_fault_in_a_cut_is_proved() {
-    let span = Span::small(CUTS, BF16, 0);
+    let span = Span::small(CUTS, 0);
     let program = span.program();
     let stage = 1;
     for name in ["the cut of the stream", "the cut of the gradient"] {
@@ -168,7 +168,7 @@ fn a_planted_fault_is_proved_and_an_honest_author_is_never_convicted() {
 
 #[test]
 fn no_strategy_saves_a_dishonest_author() {
-    let span = Span::small(VARIANTS[1], BF16, 1);
+    let span = Span::small(VARIANTS[1], 1);
     let mut random = Random(7);
     // A fault in a weight gradient, which has several tiles.
     let fault = PlantedFault { at: OperationId { stage: 2, cell: 3, operation: 9 }, byte: 2002 };
@@ -210,7 +210,7 @@ fn no_strategy_saves_a_dishonest_author() {
 
 #[test]
 fn the_true_hashes_of_another_job_are_convicted_by_the_public_inputs() {
-    let span = Span::small(VARIANTS[0], BF16, 1);
+    let span = Span::small(VARIANTS[0], 1);
     type Change = fn(&mut ClaimedRound);
     let changes: [(Change, &str); 2] = [
         (|it| it.data.slot = 0, "the tokens of its batch (the embedding of micro-batch 0, step 1"),
@@ -235,7 +235,7 @@ const CONCESSION: MoveOutcome = MoveOutcome::Played(Action::Concede, Vec::new())
 
 #[test]
 fn an_honest_author_concedes_a_false_receipt_at_its_first_move() {
-    let span = Span::small(VARIANTS[2], BF16, 1);
+    let span = Span::small(VARIANTS[2], 1);
     type Change = fn(&mut Vec<ClaimedRound>);
     let changes: [Change; 4] = [
         |rounds| rounds[1].receipt.result.update.hash.0[0] ^= 1,
@@ -253,7 +253,7 @@ fn an_honest_author_concedes_a_false_receipt_at_its_first_move() {
 
 #[test]
 fn a_party_whose_two_replays_differ_withholds_its_move() {
-    let span = Span::small(VARIANTS[2], BF16, 0);
+    let span = Span::small(VARIANTS[2], 0);
     let mut false_claim = span.transcript.clone();
     false_claim.rounds[1].receipt.result.losses[0] ^= 1;
     let mut challengers_turn = span.transcript.clone();
@@ -274,7 +274,7 @@ fn a_party_whose_two_replays_differ_withholds_its_move() {
 
 #[test]
 fn a_challenger_may_select_anything_and_a_faulty_one_withholds_its_proof() {
-    let span = Span::small(VARIANTS[2], BF16, 0);
+    let span = Span::small(VARIANTS[2], 0);
     let mut random = Random(sweep::seed());
     let mut transcript = span.transcript.clone();
     for _ in 0..neuroshard_protocol::MAX_ANSWERS {
@@ -310,7 +310,7 @@ fn long_steps_and_large_tensors_take_more_answers() {
     let large = ["model.vocab=17000", "outer.inner_steps=1", "train.batch_sequences=4"];
     let long = ["train.batch_sequences=600", "outer.inner_steps=1"];
     for (sets, stage, cell, operation) in [(&large[..], 2, 0, 3), (&long, 1, 2053, 2)] {
-        let span = Span::new(&[RAGGED, sets].concat(), F32, 0, 1);
+        let span = Span::new(&[RAGGED, sets].concat(), 0, 1);
         let fault = PlantedFault { at: OperationId { stage, cell, operation }, byte: 1_500_002 };
         let claim = fault.false_claim(&span).unwrap();
         let (proof, sentence) =
@@ -325,7 +325,7 @@ fn long_steps_and_large_tensors_take_more_answers() {
 
 #[test]
 fn gpu_and_cpu_give_the_same_answers() {
-    let span = Span::small(VARIANTS[0], GRID, 0);
+    let span = Span::small(VARIANTS[0], 0);
     let mut random = Random(3);
     let mut transcript = span.transcript.clone();
     let gpu = || Arc::new(FakeDevice::new(Cpu::new(SimdLevel::best(), 1).unwrap())) as _;

@@ -6,14 +6,12 @@ use super::*;
 use crate::counted_gpu::{CountedGpu, Counts};
 use crate::fake_device::FakeDevice;
 
-/// One step of two micro-batches, in the arithmetic of the GPU.
+/// One step of two micro-batches.
 fn short_span(sets: &str) -> Span {
     let model = ["model.layers=1", "model.heads=1", "model.head_dim=32", "model.vocab=64"];
     let others = ["outer.inner_steps=1", "optim.newton_schulz_steps=2"];
     let sets: Vec<_> = sets.split(' ').collect();
-    let is_hopper = CountedGpu::open(0).1.tensor_core().name() == "hopper";
-    let arithmetic = if is_hopper { HOPPER } else { AMPERE };
-    Span::new(&[RAGGED, FEW_HEADS, &model, &others, &sets].concat(), arithmetic, 0, 1)
+    Span::new(&[RAGGED, FEW_HEADS, &model, &others, &sets].concat(), 0, 1)
 }
 
 /// The hashes of all stages on `kernels`. `inspect` is called after each operation.
@@ -38,7 +36,7 @@ fn stage_hashes(
 fn every_operation_runs_in_device_memory() {
     // The last has weights that go to the scratch directory.
     for variant in [VARIANTS[0], VARIANTS[1], CUTS, &["model.vocab=11000", "outer.inner_steps=1"]] {
-        let span = Span::small(variant, HOPPER, 0);
+        let span = Span::small(variant, 0);
         let device = Arc::new(FakeDevice::new(Cpu::new(SimdLevel::best(), 1).unwrap()));
         let hashes = stage_hashes(&span, device, &mut |_, _| ());
         assert_eq!(hashes, answered(span.play(&span.transcript, LAYOUTS[0])), "{variant:?}");

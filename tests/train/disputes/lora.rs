@@ -28,11 +28,9 @@ pub fn add_base(genesis: &Genesis, history: &History) -> BlobRef {
 
 #[test]
 fn adapters_equal_the_trainer_and_have_a_judge() {
-    for (arithmetic, variant, layout) in
-        [(GRID, VARIANTS[0], 4), (BF16, VARIANTS[1], 2), (F32, CUTS, 1), (HOPPER, FEW_HEADS, 0)]
-    {
-        let span = Span::new(&[RAGGED, variant, LORA].concat(), arithmetic, layout as u64 % 2, 2);
-        assert_equals_trainer(&span, LAYOUTS[layout], &format!("{arithmetic:?}"));
+    for (variant, layout) in [(VARIANTS[0], 4), (VARIANTS[1], 2), (CUTS, 1), (FEW_HEADS, 0)] {
+        let span = Span::new(&[RAGGED, variant, LORA].concat(), layout as u64 % 2, 2);
+        assert_equals_trainer(&span, LAYOUTS[layout], &format!("{variant:?}"));
         // B is zero in the first step.
         let judged = span.interpret(&span.program(), 2, &mut |_, _| (), |mut interpreter, _| {
             interpreter.judge_stage(&span.genesis, 2, 3, &mut |_, _, _| ())
@@ -43,7 +41,7 @@ fn adapters_equal_the_trainer_and_have_a_judge() {
 
 #[test]
 fn another_base_model_or_a_false_merge_is_proved() {
-    let span = Span::small(LORA, GRID, 1);
+    let span = Span::small(LORA, 1);
     for words in ["its copy of the frozen blocks.0.ffn_in", "the merge of qkv", "v.lora_a matmul"] {
         let fault = PlantedFault::named(&span.program(), 2, words);
         let claim = fault.false_claim(&span).unwrap();

@@ -61,7 +61,7 @@ const RAGGED: &[&str] = &[
 /// Heads, sequences and widths are multiples of the tile size.
 const ALIGNED: &[&str] = &["model.head_dim=16", "model.ffn=32", "train.seq_len=32"];
 
-/// A smaller batch for whole games: the emulator of tensor cores pads each head to 128 tokens.
+/// A smaller batch for whole games.
 const FEW_HEADS: &[&str] = &[
     "model.heads=2",
     "model.kv_heads=1",
@@ -86,16 +86,6 @@ const VARIANTS: [&[&str]; 4] = [
     ],
     ALIGNED,
 ];
-
-/// The settings that select an arithmetic.
-type Arithmetic = &'static [&'static str];
-
-const BF16: Arithmetic = &["numerics.profile=bf16"];
-const F32: Arithmetic = &["numerics.profile=f32"];
-const HOPPER: Arithmetic = &["numerics.profile=tc", "numerics.tensor_core=hopper"];
-const AMPERE: Arithmetic = &["numerics.profile=tc", "numerics.tensor_core=ampere"];
-const GRID: Arithmetic = &["numerics.profile=grid"];
-const ARITHMETICS: [Arithmetic; 5] = [BF16, F32, HOPPER, AMPERE, GRID];
 
 fn cpu() -> Arc<dyn Kernels> {
     Arc::new(Cpu::new(SimdLevel::best(), 1).unwrap())
@@ -220,8 +210,8 @@ pub fn prepare_chats(temp: &Path) -> PathBuf {
 
 impl Span {
     /// A span of `length` rounds from round `first` on. Round 1 has two batches per step.
-    fn new(sets: &[&str], arithmetic: Arithmetic, first: u64, length: u64) -> Self {
-        let sets = Vec::from_iter(sets.iter().chain(arithmetic).map(|set| set.to_string()));
+    fn new(sets: &[&str], first: u64, length: u64) -> Self {
+        let sets = Vec::from_iter(sets.iter().map(|set| set.to_string()));
         let mut this = Self::without_rounds(genesis_with(&sets).unwrap());
         let settings = this.genesis.outer_settings().unwrap();
         let spec = |round| {
@@ -265,8 +255,8 @@ impl Span {
         }
     }
 
-    fn small(variant: &[&str], arithmetic: Arithmetic, first: u64) -> Self {
-        Self::new(&[RAGGED, variant, FEW_HEADS].concat(), arithmetic, first, 2)
+    fn small(variant: &[&str], first: u64) -> Self {
+        Self::new(&[RAGGED, variant, FEW_HEADS].concat(), first, 2)
     }
 
     /// Trains `rounds` as one span with a [`Cluster`], and closes them.

@@ -14,21 +14,17 @@ pub fn assert_equals_trainer(span: &Span, ranks: Ranks, case: &str) {
 }
 
 #[test]
-fn every_stage_equals_the_trainer_in_every_arithmetic_and_on_any_ranks() {
+fn every_stage_equals_the_trainer_on_any_ranks() {
     for (v, variant) in VARIANTS.into_iter().enumerate() {
-        for (a, arithmetic) in ARITHMETICS.into_iter().enumerate() {
-            // Hopper and Ampere are slow to emulate.
-            let few = if [HOPPER, AMPERE].contains(&arithmetic) { FEW_HEADS } else { &[] };
-            let span =
-                Span::new(&[RAGGED, variant, few].concat(), arithmetic, (v + a) as u64 % 2, 2);
-            let case = format!("{variant:?} in {arithmetic:?}");
-            assert_equals_trainer(&span, LAYOUTS[(v + a) % LAYOUTS.len()], &case);
+        for (l, layout) in LAYOUTS.into_iter().enumerate() {
+            let span = Span::new(&[RAGGED, variant].concat(), (v + l) as u64 % 2, 2);
+            assert_equals_trainer(&span, layout, &format!("{variant:?}"));
         }
     }
 }
 
 #[test]
-fn uneven_shard_trees_skipped_steps_and_several_logit_chunks_equal_the_trainer() {
+fn uneven_shard_trees_and_skipped_steps_equal_the_trainer() {
     let shards = ["train.batch_sequences=7", "train.micro_batch_sequences=1", "parallel.shards=7"];
     let spikes = [
         "train.guard_deviations=0.01",
@@ -36,20 +32,8 @@ fn uneven_shard_trees_skipped_steps_and_several_logit_chunks_equal_the_trainer()
         "outer.inner_steps=4",
         "optim.lr=0.5",
     ];
-    let chunks = [
-        "model.layers=1",
-        "model.heads=1",
-        "model.kv_heads=1",
-        "train.seq_len=128",
-        "train.batch_sequences=65",
-        "train.micro_batch_sequences=65",
-        "parallel.shards=1",
-        "outer.inner_steps=1",
-    ];
-    for (sets, arithmetic, length) in
-        [(&shards[..], GRID, 2), (&spikes, GRID, 2), (&chunks, HOPPER, 1)]
-    {
-        let span = Span::new(&[RAGGED, sets].concat(), arithmetic, 0, length);
+    for sets in [&shards[..], &spikes] {
+        let span = Span::new(&[RAGGED, sets].concat(), 0, 2);
         assert_equals_trainer(&span, LAYOUTS[0], &format!("{sets:?}"));
     }
 }
@@ -67,14 +51,14 @@ fn several_grid_groups_and_attention_tiles_equal_the_trainer() {
         "parallel.shards=1",
         "outer.inner_steps=1",
     ];
-    let span = Span::new(&[RAGGED, VARIANTS[0], FEW_HEADS, &sets].concat(), GRID, 0, 1);
+    let span = Span::new(&[RAGGED, VARIANTS[0], FEW_HEADS, &sets].concat(), 0, 1);
     assert_equals_trainer(&span, LAYOUTS[0], "grid");
 }
 
 #[test]
 fn cuts_equal_the_trainer_and_have_a_judge() {
-    for (arithmetic, layout) in [(BF16, 0), (F32, 2), (GRID, 3)] {
-        let span = Span::new(&[RAGGED, CUTS, FEW_HEADS].concat(), arithmetic, 0, 1);
+    for layout in [0, 2, 3] {
+        let span = Span::new(&[RAGGED, CUTS, FEW_HEADS].concat(), 0, 1);
         assert_equals_trainer(&span, LAYOUTS[layout], "cuts");
         let mut tiles = 0;
         let judged = span.interpret(&span.program(), 1, &mut |_, _| (), |mut interpreter, _| {
@@ -82,7 +66,7 @@ fn cuts_equal_the_trainer_and_have_a_judge() {
             interpreter.judge_stage(&span.genesis, 1, 1, report)
         });
         // Two micro-batches, forward and backward, of three tiles each.
-        assert!(judged.is_ok() && tiles == 12, "{arithmetic:?}: {tiles} tiles, {judged:?}");
+        assert!(judged.is_ok() && tiles == 12, "{layout}: {tiles} tiles, {judged:?}");
     }
 }
 
@@ -93,8 +77,8 @@ fn packed_chats_equal_the_trainer_and_have_a_judge() {
     let hash = format!("federation.dataset='{}'", Manifest::load(&dir).unwrap().dataset_hash());
     let data = [&*hash, &format!("data.dir={}", dir.display()), "model.vocab=512"];
     let smaller = ["train.batch_sequences=4", "outer.inner_steps=1"];
-    for (arithmetic, ranks) in [(F32, LAYOUTS[1]), (GRID, LAYOUTS[2])] {
-        let span = Span::new(&[RAGGED, &smaller, &data].concat(), arithmetic, 0, 1);
+    for ranks in [LAYOUTS[1], LAYOUTS[2]] {
+        let span = Span::new(&[RAGGED, &smaller, &data].concat(), 0, 1);
         let batch = span.loader.batch(1).unwrap();
         assert!(batch.unmasked_targets() < 40 && document_lengths(&batch.inputs, 10).len() > 4);
         assert_equals_trainer(&span, ranks, "chats");
@@ -108,7 +92,7 @@ fn packed_chats_equal_the_trainer_and_have_a_judge() {
 /// The author claims a result for training that ends in a NaN.
 #[test]
 fn a_span_that_diverges_equals_the_trainer() {
-    let mut span = Span::new(&[RAGGED, &["outer.inner_steps=5"]].concat(), F32, 0, 1);
+    let mut span = Span::new(&[RAGGED, &["outer.inner_steps=5"]].concat(), 0, 1);
     span.transcript.rounds[0].plan.schedule.lr = Some(LearningRate::new(1e30));
     let program = span.program();
     let hashes =
@@ -129,8 +113,8 @@ fn a_span_that_diverges_equals_the_trainer() {
 /// A fraud proof refers to an operation by its position, so the order is part of the protocol.
 #[test]
 fn the_order_of_operations_in_a_step_is_frozen() {
-    let digest = |variant: &[&str], arithmetic: Arithmetic| {
-        let span = Span::small(&[variant, CUTS].concat(), arithmetic, 0);
+    let digest = |variant: &[&str]| {
+        let span = Span::small(&[variant, CUTS].concat(), 0);
         let mut hasher = blake3::Hasher::new();
         let inspect = &mut |id: OperationId, output: &mut Tensor| {
             hasher.update(&(id.operation as u64).to_le_bytes());
@@ -142,38 +126,25 @@ fn the_order_of_operations_in_a_step_is_frozen() {
         span.interpret(&span.program(), 2, inspect, |_, _| Ok(())).unwrap();
         hasher.finalize().to_hex()[..16].to_owned()
     };
-    let digests =
-        [digest(VARIANTS[0], HOPPER), digest(VARIANTS[1], GRID), digest(VARIANTS[2], BF16)];
+    let digests = [VARIANTS[0], VARIANTS[1], VARIANTS[2]].map(digest);
     assert_eq!(digests, ["002cb92d18cb206b", "01062288b9b23eae", "0c9051af9e206ca9"]);
 }
 
 /// A value without a judge would let the author cheat in it.
 #[test]
 fn every_tile_of_every_operation_of_a_round_has_a_judge() {
-    for (v, variant) in VARIANTS.into_iter().enumerate() {
-        let arithmetics = if crate::sweep::cases(2, 1) > 1 {
-            &ARITHMETICS[..]
-        } else {
-            [&[HOPPER, GRID][..], &[F32], &[BF16], &[BF16]][v]
-        };
-        for arithmetic in arithmetics {
-            let one_step =
-                ["outer.inner_steps=2", "train.batch_sequences=4", "outer.overlap_steps=0"];
-            let span = Span::new(&[RAGGED, variant, &one_step].concat(), arithmetic, 0, 2);
-            let program = span.program();
-            // The stages of the second round have every kind of cell but those of the start.
-            let second = span.transcript.rounds[0].plan.steps as usize + 2;
-            for stage in [0, second, program.stages() - 1] {
-                let mut tiles = 0;
-                let judged =
-                    span.interpret(&program, stage, &mut |_, _| (), |mut interpreter, _| {
-                        interpreter.judge_stage(&span.genesis, stage, 1, &mut |_, _, _| tiles += 1)
-                    });
-                assert!(
-                    judged.is_ok() && tiles > 0,
-                    "{variant:?} {arithmetic:?} {stage}: {judged:?}"
-                );
-            }
+    for variant in VARIANTS {
+        let one_step = ["outer.inner_steps=2", "train.batch_sequences=4", "outer.overlap_steps=0"];
+        let span = Span::new(&[RAGGED, variant, &one_step].concat(), 0, 2);
+        let program = span.program();
+        // The stages of the second round have every kind of cell but those of the start.
+        let second = span.transcript.rounds[0].plan.steps as usize + 2;
+        for stage in [0, second, program.stages() - 1] {
+            let mut tiles = 0;
+            let judged = span.interpret(&program, stage, &mut |_, _| (), |mut interpreter, _| {
+                interpreter.judge_stage(&span.genesis, stage, 1, &mut |_, _, _| tiles += 1)
+            });
+            assert!(judged.is_ok() && tiles > 0, "{variant:?} {stage}: {judged:?}");
         }
     }
 }
@@ -183,7 +154,7 @@ fn every_tile_of_every_operation_of_a_round_has_a_judge() {
 fn the_largest_proofs_at_125m() {
     let sets = ["model.preset=125m", "train.seq_len=2048", "train.batch_sequences=1"];
     let sets = [&sets[..], &["outer.inner_steps=1", "optim.kind=muon"]].concat();
-    let span = Span::new(&sets, BF16, 1, 1);
+    let span = Span::new(&sets, 1, 1);
     let program = span.program();
     let mut worst = std::collections::BTreeMap::new();
     let mut report = |name: &str, bytes: usize, time: std::time::Duration| {

@@ -27,7 +27,7 @@ fn mutate(original: &[u8], random: &mut Random) -> Vec<u8> {
 fn no_mutated_proof_is_accepted() {
     let mut random = Random(sweep::seed() << 24);
     let mutations = sweep::cases(1_000_000, 5000);
-    let span = Span::small(VARIANTS[1], BF16, 1);
+    let span = Span::small(VARIANTS[1], 1);
     let kernels = cpu();
     let mut done = 0;
     while done < mutations {
@@ -63,7 +63,7 @@ fn no_mutated_proof_is_accepted() {
 
 #[test]
 fn a_proof_identifies_its_signer() {
-    let mut span = Span::small(VARIANTS[0], BF16, 0);
+    let mut span = Span::small(VARIANTS[0], 0);
     span.key = SigningKey::from_secret(&[6; 32]);
     let mut transcript = span.transcript.clone();
     span.answer(&mut transcript, vec![Hash([0; 32])]);
@@ -80,7 +80,7 @@ fn a_proof_identifies_its_signer() {
 /// Otherwise a challenger could prove that the author has not trained on synthetic text.
 #[test]
 fn a_proof_cannot_drop_the_path_of_a_dataset_without_a_hash() {
-    let synthetic = Span::small(VARIANTS[0], BF16, 0).genesis;
+    let synthetic = Span::small(VARIANTS[0], 0).genesis;
     let mut on_text = synthetic.clone();
     on_text.data.dir = Some("/data/books".into());
     assert_ne!(on_text.hash(), synthetic.hash());
@@ -89,7 +89,7 @@ fn a_proof_cannot_drop_the_path_of_a_dataset_without_a_hash() {
 
 #[test]
 fn a_small_file_cannot_make_a_judge_build_a_huge_model() {
-    let mut span = Span::small(VARIANTS[0], BF16, 0);
+    let mut span = Span::small(VARIANTS[0], 0);
     let program = span.program();
     let mut transcript = span.transcript.clone();
     span.genesis.model.layers = Some(1_000_000);

@@ -129,9 +129,6 @@ impl Case {
                 sets.push(format!("train.seq_len={}", random.pick(&[2, 6, 10])));
             }
         }
-        let arithmetic =
-            random.pick(&[BF16, BF16, F32, F32, GRID, GRID, GRID, GRID, HOPPER, AMPERE]);
-        sets.extend(arithmetic.iter().map(ToString::to_string));
         let follows_empty_round = grows || random.below(4) == 0;
         let granted_batches = random.pick(&[1, 2, 3, 5]);
         Self { sets, grows, follows_empty_round, granted_batches, mixture }
@@ -182,13 +179,8 @@ impl Case {
     /// A federation without rounds, and the sources of its mixture.
     fn found_federation(&self) -> Option<(Span, Vec<DataSource>)> {
         let genesis = genesis_with(&self.sets).ok()?;
-        let plan = genesis.member_plan(0).ok()?;
+        genesis.member_plan(0).ok()?;
         genesis.member_plan(self.grows.into()).ok()?;
-        // The emulator of tensor cores pads every head to 128 tokens.
-        let heads = plan.dims.heads * plan.train.batch_sequences * plan.dims.layers;
-        if genesis.numerics.profile == train::Profile::Tc && (self.grows || heads > 12) {
-            return None;
-        }
         let mut span = Span::without_rounds(genesis);
         let mut data = span.genesis.data.clone();
         let mut sources = Vec::new();

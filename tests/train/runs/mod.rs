@@ -150,7 +150,7 @@ const OTHER_MACHINE: &[&str] =
 #[test]
 fn results_are_independent_of_micro_batch_level_threads_and_recompute() {
     let levels = other_levels();
-    for profile in ["numerics.profile=f32", "numerics.profile=bf16", "numerics.profile=grid"] {
+    for profile in ["numerics.profile=f32", "numerics.profile=grid"] {
         let base = fresh(&[profile]);
         let mut variants = vec![
             vec!["train.micro_batch_sequences=6", "device.threads=2"],
@@ -171,39 +171,18 @@ fn results_are_independent_of_micro_batch_level_threads_and_recompute() {
 }
 
 #[test]
-fn tc_results_are_independent_of_level_threads_and_recompute() {
-    // A shard has three sequences.
-    let profile = ["numerics.profile=tc", "train.seq_len=17", "train.micro_batch_sequences=3"];
-    let base = fresh(&profile);
-    let levels = other_levels();
-    let mut variants = vec![vec!["device.threads=3"], vec!["model.recompute=true"]];
-    variants.extend(levels.iter().map(|level| vec![level.as_str()]));
-    for changes in variants {
-        assert_eq!(fresh(&changed(&profile, &changes)), base, "{changes:?}");
-    }
-    for set in ["train.micro_batch_sequences=1", "numerics.tensor_core=ampere"] {
-        assert_ne!(fresh(&[&profile[..], &[set]].concat()), base, "{set}");
-    }
-}
-
-#[test]
-fn tc_resume_requires_the_same_micro_batch() {
-    let temp = tempfile::tempdir().unwrap();
-    let whole = temp.path().join("whole");
-    let cut = temp.path().join("cut");
-    let sets = ["numerics.profile=tc", "model.tied=true"];
-    let want = run(&whole, &sets, StartMode::New).unwrap();
-    run(&cut, &[&sets[..], &["train.stop_after=5"]].concat(), StartMode::New).unwrap();
-    let other = [&sets[..], &["train.micro_batch_sequences=3"]].concat();
-    let refused = run(&cut, &other, StartMode::Resume).unwrap_err().to_string();
-    assert!(refused.contains("train.micro_batch_sequences was 1, is 3"), "{refused}");
-    // A micro-batch of two is reduced to one, which divides a batch shard's three.
-    let same = [&sets[..], &["train.micro_batch_sequences=1", "device.threads=2"]].concat();
-    let last = run(&cut, &same, StartMode::Resume).unwrap();
-    assert_eq!(last.state_hash, want.state_hash);
-    let want = metrics(&whole);
-    let got = metrics(&cut);
-    assert!(want.iter().all(|line| got.contains(line)), "{got:?} lacks some of {want:?}");
+fn the_micro_batch_is_part_of_a_bf16_job() {
+    let hash = |profile: &str, micro: usize| {
+        let sets = [
+            format!("numerics.profile={profile}"),
+            format!("train.micro_batch_sequences={micro}"),
+            "parallel.shards=1".to_owned(),
+        ];
+        let config = RunConfig::from_text("defaults", "", &sets).unwrap();
+        Plan::new(&config.parts(), Hash([0; 32])).unwrap().hash
+    };
+    assert_ne!(hash("bf16", 1), hash("bf16", 2));
+    assert_eq!(hash("grid", 1), hash("grid", 2));
 }
 
 #[test]
@@ -372,7 +351,7 @@ fn resume_with_changed_settings_names_the_difference() {
         ("optim.lr=1e-3", "optim.lr was 0.003, is 0.001"),
         ("model.ffn=80", "model.ffn was 72, is 80"),
         ("run.seed=7", "run.seed was 1, is 7"),
-        ("numerics.profile=f32", "numerics.profile was bf16, is f32"),
+        ("numerics.profile=f32", "numerics.profile was grid, is f32"),
         ("train.steps=13", "train.steps was 12, is 13"),
         ("data.synthetic_seed=3", "data was"),
     ] {
@@ -481,7 +460,7 @@ fn training_learns() {
     let temp = tempfile::tempdir().unwrap();
     let sets = ["train.steps=60", "optim.warmup_steps=5", "optim.lr=1e-2"];
     let mut ends = Vec::new();
-    for profile in ["numerics.profile=bf16", "numerics.profile=tc"] {
+    for profile in ["numerics.profile=f32", "numerics.profile=grid"] {
         let sets = [&sets[..], &[profile]].concat();
         let outcome = run(&temp.path().join(profile), &sets, StartMode::New).unwrap();
         let first = (64f64).ln();
@@ -493,5 +472,5 @@ fn training_learns() {
         ends.push(eval.loss);
     }
     // Rounding activations costs a little precision, but does not hurt learning.
-    assert!((ends[0] - ends[1]).abs() < 0.05, "bf16 and tc end at {ends:?}");
+    assert!((ends[0] - ends[1]).abs() < 0.05, "f32 and grid end at {ends:?}");
 }

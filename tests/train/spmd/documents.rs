@@ -3,7 +3,7 @@
 use neuroshard_data::{Batch, DOCUMENT_START, MASKED};
 use neuroshard_train::train::StopReasons;
 
-use super::{Case, TC, batch_of, case, on_mesh};
+use super::{Case, batch_of, case, on_mesh};
 
 /// One token, two odd neighbors of equal length, and more than a tile of keys at an odd offset.
 const LENGTHS: [usize; 4] = [1, 3, 3, 131];
@@ -34,7 +34,7 @@ fn one_sequence(profile: &str) -> Case {
 #[test]
 fn a_packed_document_has_the_losses_that_it_has_alone_bit_for_bit() {
     let (packed, alone) = packed_and_alone();
-    for profile in ["numerics.profile=f32", "numerics.profile=bf16", "numerics.profile=grid", TC] {
+    for profile in ["numerics.profile=f32", "numerics.profile=grid"] {
         on_mesh(&one_sequence(profile), None, |trainer, _, _| {
             let mut want = Vec::new();
             for (batch, length) in alone.iter().zip(LENGTHS) {

@@ -18,7 +18,7 @@ const LAYOUTS: [(usize, usize, &str); 8] = [
     (1, 3, "numerics.profile=grid optim.kind=muon model.tied=true model.cut_every=1"),
     (2, 2, "numerics.profile=f32 optim.kind=adamw model.tied=true"),
     (4, 1, "numerics.profile=grid optim.kind=adamw parallel.zero=0"),
-    (2, 1, "numerics.profile=bf16 optim.kind=muon parallel.zero=0"),
+    (2, 1, "numerics.profile=f32 optim.kind=muon parallel.zero=0"),
     (2, 1, "numerics.profile=grid optim.kind=adamw parallel.zero=2"),
     (4, 1, "numerics.profile=grid optim.kind=muon parallel.zero=3"),
     (1, 1, "numerics.profile=grid optim.kind=muon"),

@@ -11,7 +11,7 @@ const LORA: &[&str] = &["model.lora_rank=5", "model.lora_alpha=7"];
 fn adapters_are_independent_of_ranks_stages_and_micro_batches() {
     for model in [
         ["numerics.profile=grid", "model.tied=true", "model.qk_norm=true"],
-        ["numerics.profile=bf16", "model.tied=false", "model.qkv_bias=true"],
+        ["numerics.profile=f32", "model.tied=false", "model.qkv_bias=true"],
     ] {
         let want = one_rank(&[LORA, &model].concat());
         for (ranks, stages, set) in [
@@ -84,7 +84,7 @@ fn gradient_errors(lora: &Trainer, full: &Trainer, weight: &str) -> Vec<f64> {
 
 #[test]
 fn loss_and_gradients_are_those_of_the_merged_model() {
-    for (profile, tolerance) in [("f32", 1e-5), ("bf16", 0.01), ("grid", 0.02)] {
+    for (profile, tolerance) in [("f32", 1e-5), ("grid", 0.02)] {
         // The first moments are the gradients, and a step leaves the weights as they are.
         let sets = [
             &format!("numerics.profile={profile}")[..],

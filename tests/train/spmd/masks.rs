@@ -5,7 +5,7 @@ use neuroshard_data::Batch;
 use neuroshard_kernels::ops::cross_entropy::IGNORE_INDEX;
 use neuroshard_train::train::{StepOutcome, StopReasons, Trainer};
 
-use super::{Case, TC, batch_of, case, on_mesh};
+use super::{Case, batch_of, case, on_mesh};
 
 const SEQ_LEN: usize = 10;
 
@@ -36,13 +36,16 @@ fn train(case: &Case) -> (Vec<[u64; 2]>, Hash) {
 
 #[test]
 fn a_masked_run_is_the_same_on_any_mesh() {
-    for sets in [["optim.kind=muon", "model.tied=true"], [TC, "optim.kind=adamw"]] {
+    for sets in
+        [["optim.kind=muon", "model.tied=true"], ["numerics.profile=f32", "optim.kind=adamw"]]
+    {
         let want = train(&case(1, 1, &sets));
         assert!(want.0[0] == [0, 0] && want.0[1][0] != 0 && want.0[2] == [0, 0], "{:?}", want.0);
-        let micro_batch = format!("train.micro_batch_sequences={}", 2 - u8::from(sets[0] == TC));
-        for (ranks, stages, set) in
-            [(4, 1, "parallel.zero=3"), (2, 2, "parallel.zero=1"), (1, 3, &micro_batch)]
-        {
+        for (ranks, stages, set) in [
+            (4, 1, "parallel.zero=3"),
+            (2, 2, "parallel.zero=1"),
+            (1, 3, "train.micro_batch_sequences=2"),
+        ] {
             assert_eq!(train(&case(ranks, stages, &[sets[0], sets[1], set])), want, "{set}");
         }
     }

@@ -174,12 +174,10 @@ fn one_rank(sets: &[&str]) -> Reported {
 
 /// Every profile with every kind of head, as two settings.
 fn models() -> impl Iterator<Item = [&'static str; 2]> {
-    let profiles = ["numerics.profile=f32", "numerics.profile=bf16", TC];
+    let profiles = ["numerics.profile=f32", "numerics.profile=grid"];
     let heads = ["model.tied=false", "model.tied=true"];
     profiles.into_iter().flat_map(move |profile| heads.map(|head| [profile, head]))
 }
-
-const TC: &str = "numerics.profile=tc";
 
 #[test]
 fn results_are_independent_of_data_parallelism() {
@@ -211,10 +209,10 @@ fn results_are_independent_of_zero_stage() {
 #[test]
 fn qwen_results_are_independent_of_rank_count() {
     for (architecture, profile, optimizer) in [
-        ("model.qkv_bias=true", TC, "optim.kind=adamw"),
+        ("model.qkv_bias=true", "numerics.profile=grid", "optim.kind=adamw"),
         ("model.qkv_bias=true", "numerics.profile=f32", "optim.kind=muon"),
-        ("model.qk_norm=true", TC, "optim.kind=adamw"),
-        ("model.qk_norm=true", "numerics.profile=bf16", "optim.kind=muon"),
+        ("model.qk_norm=true", "numerics.profile=grid", "optim.kind=adamw"),
+        ("model.qk_norm=true", "numerics.profile=grid", "optim.kind=muon"),
     ] {
         let sets = [architecture, profile, optimizer, "model.width=24", "model.ffn=16"];
         let want = one_rank(&sets);
@@ -236,8 +234,8 @@ fn results_are_independent_of_micro_batches_in_flight() {
 
 #[test]
 fn results_are_independent_of_stage_alignment_with_cuts() {
-    let profiles = ["numerics.profile=f32", "numerics.profile=bf16", TC];
-    let cuts = ["model.cut_every=1", "model.cut_every=2", "model.cut_every=2"];
+    let profiles = ["numerics.profile=f32", "numerics.profile=grid", "numerics.profile=grid"];
+    let cuts = ["model.cut_every=1", "model.cut_every=1", "model.cut_every=2"];
     for (profile, cuts) in profiles.into_iter().zip(cuts) {
         let sets = [profile, "model.ffn=16", "train.batch_sequences=4", cuts];
         let want = one_rank(&sets);
@@ -299,22 +297,6 @@ fn multi_rank_results_are_independent_of_micro_batch_threads_level_and_recompute
     }
 }
 
-#[test]
-fn tc_results_depend_on_micro_batch_but_not_threads_level_or_recompute() {
-    let sets = [TC, "train.micro_batch_sequences=2"];
-    let want = one_rank(&sets);
-    assert_ne!(one_rank(&[TC]).state, want.state, "a sum per micro-batch");
-    assert_ne!(one_rank(&[&sets[..], &["numerics.tensor_core=ampere"]].concat()).state, want.state);
-    for (ranks, stages, machine) in [
-        (1, 1, &["device.level=portable", "device.threads=3"][..]),
-        (2, 1, &["model.recompute=true", "parallel.zero=0"]),
-        (2, 2, &["model.recompute=true", "device.level=portable", "parallel.zero=2"]),
-        (4, 1, &["device.threads=2", "parallel.zero=3"]),
-    ] {
-        assert_same(&want, &case(ranks, stages, &[&sets[..], machine].concat()));
-    }
-}
-
 /// Loss and gradient norm of a first step by the definition: a chain per shard, then the tree,
 /// level by level.
 fn by_definition(sets: &[&str]) -> (f64, f64) {
@@ -327,26 +309,19 @@ fn by_definition(sets: &[&str]) -> (f64, f64) {
     let params = Params::random(k, &dims, plan.seed).unwrap();
     let model = NeuroLlm::new(k, dims, precision, params, seq_len).unwrap();
     let each = plan.train.batch_sequences / plan.parallel.shards;
-    // If micro-batches do not affect the result, a whole batch shard at once.
-    let at_once = match precision {
-        Precision::Tc(_) => plan.train.micro_batch_sequences,
-        _ => each,
-    };
     let scale = (1.0 / plan.tokens_per_step as f64) as f32;
     let mut level: Vec<(f64, Gradients)> = (0..plan.parallel.shards)
         .map(|shard| {
-            let extent = (at_once, seq_len);
+            let extent = (each, seq_len);
             let mut acts =
                 Activations::new(k, &dims, precision, extent, ActivationMode::Stored).unwrap();
             let mut grads = model.gradients(k).unwrap();
             let mut sum = 0.0;
-            for first in (0..each).step_by(at_once) {
-                let batch = loader.sequences(0, shard * each + first, at_once).unwrap();
-                let batch = model::MicroBatch { tokens: &batch.inputs, targets: &batch.targets };
-                model.forward_backward(k, batch, scale, &mut acts, &mut grads).unwrap();
-                let losses = acts.losses().host::<f32>();
-                sum = losses.iter().fold(sum, |sum, &l| sum + f64::from(l));
-            }
+            let batch = loader.sequences(0, shard * each, each).unwrap();
+            let batch = model::MicroBatch { tokens: &batch.inputs, targets: &batch.targets };
+            model.forward_backward(k, batch, scale, &mut acts, &mut grads).unwrap();
+            let losses = acts.losses().host::<f32>();
+            sum = losses.iter().fold(sum, |sum, &l| sum + f64::from(l));
             (sum, grads)
         })
         .collect();

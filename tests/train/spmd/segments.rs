@@ -44,7 +44,7 @@ fn segments_are_independent_of_machine_and_restarts() {
     let temp = tempfile::tempdir().unwrap();
     let mut checked = 0;
     for job in 0..jobs {
-        let profile = ["f32", "bf16", "tc", "grid"][choose(4) as usize];
+        let profile = ["f32", "grid"][choose(2) as usize];
         let micro = 1 + choose(2);
         let shared = [
             "train.steps=20".to_owned(),
@@ -64,12 +64,10 @@ fn segments_are_independent_of_machine_and_restarts() {
                 format!("device.threads={}", 1 + choose(2)),
                 format!("model.recompute={}", choose(2) == 0),
             ];
-            if profile != "tc" {
-                own.push(format!("train.micro_batch_sequences={}", 1 + choose(2)));
-                // The portable kernels are slow, especially when they emulate tensor cores.
-                let level = if choose(8) == 0 { "portable" } else { "auto" };
-                own.push(format!("device.level={level}"));
-            }
+            own.push(format!("train.micro_batch_sequences={}", 1 + choose(2)));
+            // The portable kernels are slow.
+            let level = if choose(8) == 0 { "portable" } else { "auto" };
+            own.push(format!("device.level={level}"));
             let ranks = 1 + choose(2) as usize;
             let stages = 1 + choose(2) as usize;
             Case { sets: settings(&own), ..case(ranks, stages, &[]) }

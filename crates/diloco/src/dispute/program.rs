@@ -117,7 +117,7 @@ impl TraceProgram {
         let first = rounds.first().filter(|_| is_span(span, &rounds));
         let first = first.ok_or(Error::Invalid("its rounds are not a span"))?;
         let mut plan = genesis.member_plan(first.plan.size)?;
-        // In `grid`, weight gradients add one sequence at a time, whatever the trainer's micro-batch.
+        // Weight gradients add one sequence at a time, whatever the trainer's micro-batch.
         plan.train.micro_batch_sequences = 1;
         plan.grad_accum_steps = plan.train.batch_sequences;
         let steps = || rounds.iter().map(|round| round.plan.steps as usize);

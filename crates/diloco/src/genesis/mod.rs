@@ -193,8 +193,7 @@ impl Genesis {
             ..=2 => checkpoint::ARITHMETIC,
             version => version,
         };
-        let settings = genesis.to_toml().replacen(PROFILE_LINE, HASHED_PROFILE_LINES, 1);
-        let text = format!("{arithmetic}\n{settings}");
+        let text = format!("{arithmetic}\n{}", genesis.to_toml());
         Hash::digest(Domain::Genesis, text.as_bytes())
     }
 
@@ -253,11 +252,6 @@ impl Genesis {
         diloco::Settings::new(&self.outer)
     }
 }
-
-/// The table `[numerics]` in a genesis file, and in the text that [`Genesis::hash`] covers. The
-/// constant second line is part of that format, on which every outer state's hash depends.
-const PROFILE_LINE: &str = "\nprofile = \"grid\"\n";
-const HASHED_PROFILE_LINES: &str = "\nprofile = \"grid\"\ntensor_core = \"hopper\"\n";
 
 /// Whether a text is a valid name: 1 to 64 letters, digits, `-`, `_`, `.`.
 pub fn is_plain_name(name: &str) -> bool {

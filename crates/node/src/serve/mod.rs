@@ -38,7 +38,7 @@ pub use api::{Billing, Charge};
 pub use engine::PIPELINE_LANES;
 pub use error::{ApiError, Error};
 pub use fields::read_generation_config;
-pub use model::{ModelIdentity, SERVED_PRECISION, ServedModel};
+pub use model::{ModelIdentity, ServedModel};
 pub(crate) use receipt::{ChoiceReceipt, CompletionReceipt};
 pub use request::{ApiEndpoint, CompletionRequest};
 pub use saved_completion::{SavedCompletion, Usage};

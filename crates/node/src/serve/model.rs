@@ -9,9 +9,6 @@ use neuroshard_data::{
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::model::{Dims, PackedModel, Sampling};
 
-/// The profile of every served model, so that any device can check the receipt of a completion.
-pub const SERVED_PRECISION: Precision = Precision::Grid;
-
 /// A model that is ready to serve.
 pub struct ServedModel {
     /// The model name that clients request.
@@ -72,6 +69,8 @@ impl ServedModel {
 /// Everything that determines a model's completions, on any machine.
 #[derive(Clone, Copy, Debug)]
 pub struct ModelIdentity<'a> {
+    /// The profile. The hash begins with its version of docs/reference/arithmetic.md.
+    pub precision: Precision,
     pub dims: &'a Dims,
     /// The Merkle root of the weights, as in a run's segment receipts.
     pub weights: Hash,
@@ -82,12 +81,11 @@ pub struct ModelIdentity<'a> {
 }
 
 impl ModelIdentity<'_> {
-    /// Hashes [`SERVED_PRECISION`], and then all fields in order: integers as little-endian u64,
-    /// floats as their bits, lists prefixed with their length. The order of the stop tokens does
-    /// not matter. The options of the architecture come last, if there are any.
+    /// Hashes all fields in order: integers as little-endian u64, floats as their bits, lists
+    /// prefixed with their length. The order of the stop tokens does not matter. The options of the
+    /// architecture come last, if there are any.
     pub fn hash(&self) -> Hash {
-        let Self { dims, weights, text, stop_tokens } = self;
-        let precision = SERVED_PRECISION;
+        let Self { precision, dims, weights, text, stop_tokens } = self;
         let mut hasher = Hasher::new(Domain::Model);
         hasher.update(&u64::from(precision.arithmetic_version()).to_le_bytes());
         let precision = precision.name().as_bytes();

@@ -57,7 +57,7 @@ pub fn check(
     Ok(if agrees { BitComparison::Equal(first) } else { BitComparison::Differs })
 }
 
-/// Whether no element of `got` is further from `want` than [`TOLERANCE`] allows. NaN never is close.
+/// Whether no element of `got` is further from `want` than [`TOLERANCE`] allows, or NaN.
 fn is_close(got: &[f32], want: &[f32]) -> bool {
     let largest = want.iter().fold(0.0f32, |largest, x| largest.max(x.abs()));
     got.iter().zip(want).all(|(got, want)| (got - want).abs() <= TOLERANCE * largest)

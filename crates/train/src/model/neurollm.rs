@@ -39,7 +39,7 @@ pub struct MicroBatch<'a> {
 
 impl NeuroLlm {
     /// A model with the given f32 weights, for sequences of at most `positions` tokens. In mixed
-    /// precision, weights for matmuls are stored as bf16. An adapter must have been merged into them.
+    /// precision, weights for matmuls are stored as bf16. An adapter must have been merged.
     pub fn new(
         kernels: &dyn Kernels,
         dims: Dims,

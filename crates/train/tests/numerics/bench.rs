@@ -4,23 +4,22 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::{Kernels, Precision, TensorCore, elementwise};
+use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
 use neuroshard_kernels::tensor::DType;
 use neuroshard_train::bench::equal::{BitComparison, check};
 use neuroshard_train::bench::sweep::{SweepError, sweep};
-use neuroshard_train::bench::tensor_core::{CLASSES, compare};
 use neuroshard_train::bench::{
     BenchRow, Case, CaseTensor, Ceilings, Effort, Fill, Measured, MeasuredOn, OPERATIONS,
     Selection, Traffic, measure,
 };
 use neuroshard_train::model::Config;
 
-const PLAIN: [Precision; 2] = [Precision::F32, Precision::Bf16];
+const ON_CPUS: [Precision; 2] = [Precision::F32, Precision::Grid];
 
 fn nano(tokens: usize) -> Selection {
     let dims = Config::default().dims().unwrap();
     Selection {
-        precisions: PLAIN.into(),
+        precisions: ON_CPUS.into(),
         models: vec![("nano".into(), dims)],
         tokens,
         seq_len: tokens / 2,
@@ -86,7 +85,7 @@ fn unknown_operations_and_shapes_are_rejected() {
 fn ragged_shapes_match_bitwise_on_two_levels() {
     let best = cpu(SimdLevel::best());
     let portable = cpu(SimdLevel::PORTABLE);
-    for case in Selection::ragged(PLAIN.into()).cases().unwrap() {
+    for case in Selection::ragged(ON_CPUS.into()).cases().unwrap() {
         let verdict = check(&best, Some(&portable), &case, 2).unwrap();
         assert!(matches!(verdict, BitComparison::Equal(_)), "{case:?}: {verdict:?}");
     }
@@ -147,22 +146,4 @@ fn sweep_picks_among_matching_variants_and_reports_mismatches() {
     let case = planted(|kernels| if kernels.describe().contains("2 threads") { 0.5 } else { 0.25 });
     let found = sweep(&[&case], &[1, 2], 1, &of_threads, &Effort::QUICK);
     assert!(matches!(found, Err(SweepError::Unequal { value: 2, default: 1, .. })), "{found:?}");
-}
-
-#[test]
-fn random_matmuls_match_only_their_own_tensor_core_model() {
-    let best = cpu(SimdLevel::best());
-    let portable = cpu(SimdLevel::PORTABLE);
-    let hopper = TensorCore::Hopper;
-    let ampere = TensorCore::Ampere;
-    for core in [hopper, ampere] {
-        let found = compare((&best, core), (&portable, core), 40_000, &mut |_| true).unwrap();
-        assert_eq!(found.len(), CLASSES.len());
-        for tally in found {
-            assert!(tally.outputs > 0 && tally.different == 0, "{core:?}: {tally:?}");
-        }
-    }
-    let found = compare((&best, ampere), (&portable, hopper), 40_000, &mut |_| true).unwrap();
-    let blind: Vec<_> = found.iter().filter(|t| t.different == 0 || t.first.is_none()).collect();
-    assert!(blind.is_empty(), "these classes cannot tell the cores apart: {blind:?}");
 }

@@ -3,9 +3,8 @@
 use std::path::Path;
 
 use half::bf16;
-use neuroshard_kernels::backend::cpu::tc::sum;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::{Precision, TensorCore};
+use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_train::export::HfDir;
 use neuroshard_train::model::{
@@ -13,7 +12,6 @@ use neuroshard_train::model::{
 };
 use safetensors::{Dtype, SafeTensors};
 
-use crate::golden_sums::{GoldenSum, check_matmuls, golden_sums};
 use crate::reference::compare::{assert_close, tolerance};
 use crate::reference::neurollm;
 use crate::reference::neurollm::Matrix;
@@ -163,7 +161,7 @@ fn llamas_match_transformers() {
         for level in [SimdLevel::PORTABLE, SimdLevel::best()] {
             for activation_mode in [ActivationMode::Stored, ActivationMode::Recomputed] {
                 check(&llama, level, Precision::F32, activation_mode);
-                check(&llama, level, Precision::Bf16, activation_mode);
+                check(&llama, level, Precision::Grid, activation_mode);
             }
         }
     }
@@ -229,19 +227,4 @@ fn check_logits(dir: &Path) {
     let got = model.logits(&cpu, &tokens).unwrap();
     let tolerance = 2.0 * tolerance(Precision::F32, &dims, tokens.len());
     assert_close(&format!("logits of {}", dir.display()), &got, &logits.concat(), tolerance);
-}
-
-/// The sums of GPUs are those of an independent model.
-#[test]
-fn tensor_core_sums_match_the_golden_files() {
-    for core in [TensorCore::Hopper, TensorCore::Ampere] {
-        for GoldenSum { line, start, a, b, want } in golden_sums(core) {
-            let got = sum::chain(core, start, &a, &b).to_bits();
-            assert_eq!(got, want, "{line}: {got:08x}");
-        }
-        // One at a time: a large factor would send its neighbours down the kernel's slow path.
-        for level in SimdLevel::available() {
-            check_matmuls(&Cpu::new(level, 1).unwrap(), core, 1);
-        }
-    }
 }

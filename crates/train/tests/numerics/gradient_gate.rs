@@ -1,12 +1,12 @@
-//! Gate 2 of docs/explanation/grid-arithmetic.md: the gradients of a pretrained model in `grid` and
-//! in `bf16`, against those in `f32`. It needs about 10 bytes of memory per parameter.
+//! Gate 2 of docs/explanation/grid-arithmetic.md: the gradients of a pretrained model in `grid`
+//! against those in `f32`. It needs about 10 bytes of memory per parameter.
 
 use std::path::PathBuf;
 use std::{env, fs, thread};
 
 use neuroshard_data::Tokenizer;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::{Precision, TensorCore};
+use neuroshard_kernels::ops::Precision;
 use neuroshard_train::export::HfDir;
 use neuroshard_train::model::{
     ActivationMode, Activations, MicroBatch, NeuroLlm, Params, is_block_matrix,
@@ -15,21 +15,14 @@ use neuroshard_train::model::{
 #[test]
 #[ignore = "measurement: set MODEL to a Hugging Face folder, and TEXT to a book"]
 fn pretrained_gradients_are_within_the_limits() {
-    let [bf16, grid] = compare([Precision::Bf16, Precision::Grid], 512);
-    assert!(grid.median <= 2.5 * bf16.median);
+    let grid = compare_with_f32(512);
+    println!("{grid:.4?}");
+    assert!(grid.median < 0.055);
     assert!(grid.lowest_cosine > 0.98);
     assert!(grid.shared < 0.05);
 }
 
-/// The control: `tc` has a bf16 residual stream, and no rounding to a grid. Sequences are short,
-/// because its emulation is slow.
-#[test]
-#[ignore = "measurement: set MODEL to a Hugging Face folder, and TEXT to a book"]
-fn pretrained_gradients_in_tc_and_grid() {
-    compare([Precision::Tc(TensorCore::Hopper), Precision::Grid], 32);
-}
-
-fn compare(profiles: [Precision; 2], seq_len: usize) -> [Errors; 2] {
+fn compare_with_f32(seq_len: usize) -> Errors {
     let [folder, text] =
         ["MODEL", "TEXT"].map(|name| PathBuf::from(env::var_os(name).expect(name)));
     let tokenizer = Tokenizer::load(&folder.join("tokenizer.json")).unwrap();
@@ -37,11 +30,7 @@ fn compare(profiles: [Precision; 2], seq_len: usize) -> [Errors; 2] {
     let sequences = [1, 2].map(|thirds| &tokens[tokens.len() * thirds / 3..][..=seq_len]);
     let folder = HfDir::open(&folder).unwrap();
     let exact = gradients(&folder, Precision::F32, sequences);
-    profiles.map(|precision| {
-        let errors = Errors::new(&exact, &gradients(&folder, precision, sequences));
-        println!("{}: {errors:.4?}", precision.name());
-        errors
-    })
+    Errors::new(&exact, &gradients(&folder, Precision::Grid, sequences))
 }
 
 /// For each of two sequences and each block matrix, a sample of the gradient's elements.

@@ -2,14 +2,9 @@
 
 mod bench;
 #[allow(dead_code, reason = "shared with the tests of the operations")]
-#[path = "../../../kernels/tests/ops/chain.rs"]
-mod chain;
-#[allow(dead_code, reason = "shared with the tests of the operations")]
 #[path = "../../../kernels/tests/ops/fixtures.rs"]
 mod fixtures;
 mod golden;
-#[path = "../../../../tests/support/golden_sums.rs"]
-mod golden_sums;
 mod gradient_gate;
 mod model_reference;
 mod muon;

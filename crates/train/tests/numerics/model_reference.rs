@@ -2,8 +2,8 @@
 
 use neuroshard_base::rng;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
+use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::cross_entropy::IGNORE_INDEX;
-use neuroshard_kernels::ops::{Precision, TensorCore};
 use neuroshard_kernels::tensor::Tensor;
 use neuroshard_train::model::{
     ActivationMode, Activations, Dims, MicroBatch, NeuroLlm, Params, RopeScaling,
@@ -34,7 +34,7 @@ const CASES: &[Case] = &[
 
 const QWENS: &[Case] = &[
     Case { name: QWEN2, extents: [30, 2, 4, 2, 6, 22, 19], sequences: 2, seq_len: 13 },
-    // More than 64 heads of each kind: tc sums their norms' gradients in several groups.
+    // More than 64 heads of each kind: grid sums their norms' gradients in several groups.
     Case { name: QWEN3, extents: [30, 2, 6, 2, 32, 22, 19], sequences: 2, seq_len: 19 },
 ];
 
@@ -171,11 +171,11 @@ fn f32_matches_the_reference() {
 }
 
 #[test]
-fn bf16_matches_the_reference() {
+fn grid_matches_the_reference() {
     for case in CASES {
         for (tied, level) in [(false, SimdLevel::best()), (true, SimdLevel::PORTABLE)] {
             for activation_mode in [ActivationMode::Stored, ActivationMode::Recomputed] {
-                check(case, tied, Precision::Bf16, level, activation_mode);
+                check(case, tied, Precision::Grid, level, activation_mode);
             }
         }
     }
@@ -187,30 +187,11 @@ fn qwens_match_the_reference() {
         for (tied, precision, activation_mode) in [
             (false, Precision::F32, ActivationMode::Stored),
             (true, Precision::F32, ActivationMode::Recomputed),
-            (true, Precision::Bf16, ActivationMode::Stored),
-            (false, Precision::Tc(TensorCore::Hopper), ActivationMode::Recomputed),
-            (true, Precision::Tc(TensorCore::Ampere), ActivationMode::Stored),
+            (false, Precision::Grid, ActivationMode::Recomputed),
+            (true, Precision::Grid, ActivationMode::Stored),
         ] {
             check(case, tied, precision, SimdLevel::best(), activation_mode);
         }
-    }
-}
-
-#[test]
-fn tc_matches_the_reference() {
-    for case in CASES {
-        for (tied, core) in [(false, TensorCore::Hopper), (true, TensorCore::Ampere)] {
-            for activation_mode in [ActivationMode::Stored, ActivationMode::Recomputed] {
-                check(case, tied, Precision::Tc(core), SimdLevel::best(), activation_mode);
-            }
-        }
-    }
-}
-
-#[test]
-fn grid_matches_the_reference() {
-    for case in CASES.iter().chain(QWENS) {
-        check(case, false, Precision::Grid, SimdLevel::best(), ActivationMode::Stored);
     }
 }
 

@@ -1,21 +1,11 @@
 //! Muon's orthogonalization.
 
-use half::bf16;
-use neuroshard_kernels::backend::cpu::tc::sum;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::{Kernels, Precision, TensorCore, norm};
+use neuroshard_kernels::ops::{Kernels, Precision, norm};
 use neuroshard_kernels::tensor::{View, ViewMut};
 use neuroshard_train::optim::{Config, MuonStep, NewtonSchulz, Orthogonalizer, norms};
 
-use crate::chain::dot;
 use crate::fixtures::*;
-
-const PRECISIONS: [Precision; 4] = [
-    Precision::F32,
-    Precision::Bf16,
-    Precision::Tc(TensorCore::Hopper),
-    Precision::Tc(TensorCore::Ampere),
-];
 
 /// Rows and columns: wide, tall, square, one row, sizes without a common factor, and a model's.
 const MATRICES: [[usize; 2]; 6] = [[6, 13], [13, 6], [8, 8], [1, 5], [37, 24], [48, 72]];
@@ -26,11 +16,11 @@ const ITERATIONS: [(NewtonSchulz, &[[f64; 3]]); 2] = [
     (NewtonSchulz::POLAR_EXPRESS, &[[6.9295, -18.4579, 12.9008], [2.6844, -1.9320, 0.4213]]),
 ];
 
-/// Every iteration in every precision.
+/// Every iteration in every precision of CPUs.
 fn variants() -> impl Iterator<Item = (NewtonSchulz, &'static [[f64; 3]], Precision)> {
-    ITERATIONS
-        .into_iter()
-        .flat_map(|(it, steps)| PRECISIONS.map(|precision| (it, steps, precision)))
+    ITERATIONS.into_iter().flat_map(|(it, steps)| {
+        [Precision::F32, Precision::Grid].map(|precision| (it, steps, precision))
+    })
 }
 
 /// The result of the iteration for a singular value, relative to the Frobenius norm, in f64.
@@ -85,44 +75,31 @@ impl Matrix {
         }
         self
     }
-
-    fn rounded(mut self, precision: Precision) -> Self {
-        if let Precision::Tc(_) = precision {
-            for x in &mut self.x {
-                *x = bf16::from_f32(*x).to_f32();
-            }
-        }
-        self
-    }
 }
 
-/// docs/reference/arithmetic.md, section 11.1, in plain code.
-fn naive(matrix: &Matrix, steps: &[[f64; 3]], precision: Precision) -> Matrix {
-    let chain = |a: &[f32], b: &[f32]| match precision {
-        Precision::Tc(core) => sum::chain(core, 0.0, &narrow(a), &narrow(b)),
-        _ => dot(precision, a, b),
-    };
+/// docs/reference/arithmetic.md, section 11.1, in plain f32 code.
+fn naive(matrix: &Matrix, steps: &[[f64; 3]]) -> Matrix {
+    let chain = |a: &[f32], b: &[f32]| a.iter().zip(b).fold(0.0, |sum, (a, b)| a.mul_add(*b, sum));
     let sums = matrix.x.chunks(norm::BLOCK);
     let sums = sums.map(|x| f64::from(row_sum(x.len(), |i, p| x[i].mul_add(x[i], p))));
     let norm = sums.fold(0.0, |total, sum| total + sum).sqrt();
     let length = 0.2 * (matrix.rows().max(matrix.columns) as f64).sqrt();
-    let mut x = matrix.clone().rounded(precision);
+    let mut x = matrix.clone();
     for (iteration, [a, b, c]) in steps.iter().enumerate() {
         let s = if iteration == 0 { 1.0 / (norm + 1e-7) } else { 1.0 };
         let t = if iteration + 1 == steps.len() { length } else { 1.0 };
         let is_tall = x.rows() > x.columns;
         let gram = match is_tall {
             true => x.transposed().times(&x.transposed(), &chain),
-            false => x.times(&x, &chain).rounded(precision),
+            false => x.times(&x, &chain),
         };
-        let gram = gram.scaled(s * s, b / (2.0 * c)).rounded(precision);
-        let factor = gram.times(&gram, &chain).rounded(precision);
-        let factor = factor.scaled(s * t * c, s * t * (a - b * b / (4.0 * c))).rounded(precision);
+        let gram = gram.scaled(s * s, b / (2.0 * c));
+        let factor = gram.times(&gram, &chain);
+        let factor = factor.scaled(s * t * c, s * t * (a - b * b / (4.0 * c)));
         x = match is_tall {
             true => x.times(&factor, &chain),
             false => factor.times(&x.transposed(), &chain),
-        }
-        .rounded(precision);
+        };
     }
     x
 }
@@ -170,8 +147,9 @@ fn singular_values(matrix: &Matrix) -> Vec<f64> {
 fn orthogonalization_matches_the_contract() {
     for (nth, shape) in MATRICES.into_iter().enumerate() {
         let matrix = Matrix::random(shape, nth as u64);
-        for (iteration, steps, precision) in variants() {
-            let want = naive(&matrix, steps, precision);
+        let precision = Precision::F32;
+        for (iteration, steps) in ITERATIONS {
+            let want = naive(&matrix, steps);
             each_cpu(|cpu, name| {
                 let got = orthogonalize(cpu, &matrix, iteration, precision);
                 assert_bits(&format!("{shape:?}, {precision:?}, {name}"), &got, &want.x);
@@ -189,8 +167,7 @@ fn orthogonalization_keeps_singular_vectors_and_equalizes_values() {
         let before = singular_values(&matrix);
         let largest = before.iter().copied().fold(0.0, f64::max);
         let norm = before.iter().map(|s| s * s).sum::<f64>().sqrt();
-        let on_grid = ITERATIONS.map(|(it, steps)| (it, steps, Precision::Grid));
-        for (iteration, steps, precision) in variants().chain(on_grid) {
+        for (iteration, steps, precision) in variants() {
             let what = format!("{shape:?}, {} steps, {precision:?}", steps.len());
             let x = orthogonalize(&cpu, &matrix, iteration, precision);
             let result = Matrix { columns: shape[1], x };

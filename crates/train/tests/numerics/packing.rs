@@ -7,9 +7,8 @@ use std::env;
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use half::bf16;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::{Kernels, Precision, TensorCore, matmul};
+use neuroshard_kernels::ops::{Kernels, Precision, matmul};
 use neuroshard_kernels::tensor::Tensor;
 use neuroshard_train::model;
 use neuroshard_train::model::{ActivationSizes, Dims};
@@ -56,10 +55,10 @@ fn matmuls(dims: &Dims, n: usize, at_once: usize) -> Vec<(usize, usize)> {
 }
 
 /// What stays allocated after a matmul of every kind, on the one thread of `cpu`.
-fn measured(cpu: &Cpu, precision: Precision, matmuls: &[(usize, usize)]) -> usize {
-    let tensor = |rows: usize, columns: usize| match precision {
-        Precision::Tc(_) => Tensor::from_slice(&vec![bf16::ONE; rows * columns], &[rows, columns]),
-        _ => Tensor::from_slice(&vec![1.0f32; rows * columns], &[rows, columns]),
+fn measured(cpu: &Cpu, matmuls: &[(usize, usize)]) -> usize {
+    let precision = Precision::F32;
+    let tensor = |rows: usize, columns: usize| {
+        Tensor::from_slice(&vec![1.0f32; rows * columns], &[rows, columns])
     };
     let run = |rows: usize, k: usize, columns: usize| {
         let inp = tensor(rows, k);
@@ -75,10 +74,8 @@ fn measured(cpu: &Cpu, precision: Precision, matmuls: &[(usize, usize)]) -> usiz
     for &(rows, k) in matmuls {
         run(rows, k, 8);
     }
-    if !matches!(precision, Precision::Tc(_)) {
-        // These profiles pack a block of the right factor. This one fills it.
-        run(12, 512, 2048);
-    }
+    // A block of the right factor is packed. This one fills it.
+    run(12, 512, 2048);
     ALLOCATED.load(Ordering::Relaxed) - before
 }
 
@@ -99,21 +96,20 @@ fn packing_memory_matches_the_plan() {
     let mut cpus = Vec::new();
     // Rows of a micro-batch: below a block of k, a model's, more than are packed at a time.
     for (dims, n) in [(small, 64), (nano, 256), (small, 3000)] {
-        for precision in [Precision::F32, Precision::Bf16, Precision::Tc(TensorCore::Hopper)] {
-            let sizes = ActivationSizes::new(&dims, precision, 1, n);
-            let row_bytes = dims.vocab * precision.activation_dtype().size_bytes();
-            let at_once = (sizes.logits / row_bytes as u128) as usize;
-            let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
-            let got = measured(&cpu, precision, &matmuls(&dims, n, at_once));
-            let want = sizes.packing as usize;
-            cpus.push(cpu);
-            // The sizes of panels depend a little on the level.
-            let least = want - want / 32;
-            assert!(
-                (least..=want + PANEL_BYTES).contains(&got),
-                "{precision:?}, {n} rows: {got} bytes, {want} planned"
-            );
-        }
+        let precision = Precision::F32;
+        let sizes = ActivationSizes::new(&dims, precision, 1, n);
+        let row_bytes = dims.vocab * precision.activation_dtype().size_bytes();
+        let at_once = (sizes.logits / row_bytes as u128) as usize;
+        let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
+        let got = measured(&cpu, &matmuls(&dims, n, at_once));
+        let want = sizes.packing as usize;
+        cpus.push(cpu);
+        // The sizes of panels depend a little on the level.
+        let least = want - want / 32;
+        assert!(
+            (least..=want + PANEL_BYTES).contains(&got),
+            "{precision:?}, {n} rows: {got} bytes, {want} planned"
+        );
     }
 }
 

@@ -2,7 +2,7 @@
 //! predicted memory and time.
 
 use neuroshard_kernels::backend;
-use neuroshard_kernels::ops::{DeviceMemory, Precision, TensorCore};
+use neuroshard_kernels::ops::{DeviceMemory, Precision};
 use neuroshard_train::model::{
     ActivationMode, ActivationSizes, ActivationSpec, Dims, MicroBatchActivations, Scratch,
     WeightSizes,
@@ -35,7 +35,7 @@ pub fn job(dims: Dims) -> TrainingJob {
         shards: 8,
         zero: Zero::Moments,
         activation_mode: ActivationMode::Stored,
-        precision: Precision::Bf16,
+        precision: Precision::F32,
         optimizer: InnerOptimizer::AdamW,
         is_private: false,
         host_state: HostState::CheckpointCopy,
@@ -322,9 +322,9 @@ fn state_estimate_matches_the_model() {
 fn rounded_weight_estimate_matches_the_model() {
     for tied in [false, true] {
         let dims = dims(6, 4096, tied);
-        let tc = TrainingJob { precision: Precision::Tc(TensorCore::Hopper), ..job(dims) };
+        let mixed = TrainingJob { precision: Precision::Bf16, ..job(dims) };
         let of = |zero: Zero, dp_size: usize| {
-            let job = TrainingJob { zero, ..tc.clone() };
+            let job = TrainingJob { zero, ..mixed.clone() };
             RankMemory::predict(
                 &job,
                 &RankPosition { dp_size, ..RankPosition::single_rank(&job.dims) },
@@ -343,7 +343,10 @@ fn rounded_weight_estimate_matches_the_model() {
         assert_eq!(divided.gathered, all - 3 * two_blocks + two_blocks);
         // Half as many bytes go from stage to stage.
         let sent = |job: &TrainingJob| forecast(job, 2, 2, &MACHINE).traffic[0].pipeline;
-        assert_eq!(2 * sent(&tc), sent(&TrainingJob { precision: Precision::Bf16, ..tc.clone() }));
+        assert_eq!(
+            2 * sent(&mixed),
+            sent(&TrainingJob { precision: Precision::F32, ..mixed.clone() })
+        );
     }
 }
 
@@ -356,7 +359,7 @@ fn activation_estimate_matches_allocations() {
             .into_iter()
             .enumerate()
     {
-        let precision = if nth < 3 { Precision::Bf16 } else { Precision::Tc(TensorCore::Hopper) };
+        let precision = if nth < 3 { Precision::F32 } else { Precision::Bf16 };
         for (stages, stage, layers) in [(1, 0, 0..3), (2, 0, 0..2), (2, 1, 2..3)] {
             let job = TrainingJob {
                 activation_mode,
@@ -403,7 +406,7 @@ fn activation_sizes_match_their_closed_forms() {
         let w = dims.qkv_width();
         let hd = dims.heads_width();
         let normed_heads = if qk_norm { dims.heads + dims.kv_heads } else { 0 };
-        for (precision, each) in [(Precision::F32, 4), (Precision::Tc(TensorCore::Hopper), 2)] {
+        for (precision, each) in [(Precision::F32, 4), (Precision::Bf16, 2)] {
             let block = each * (3 * c + w + hd + 3 * f + normed_heads * dims.head_dim)
                 + 4 * (2 + dims.heads + normed_heads);
             let per_token = [block, each * c + 4, each * c, each * (c + w + hd + 3 * f)];

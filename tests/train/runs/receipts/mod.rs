@@ -73,27 +73,20 @@ fn forged(receipts: &Receipts, i: usize, change: impl Fn(&mut SegmentReceipt)) -
 #[test]
 fn receipts_do_not_depend_on_the_machine_or_on_interruptions() {
     let temp = tempfile::tempdir().unwrap();
-    for profile in [
-        "numerics.profile=f32",
-        "numerics.profile=bf16",
-        "numerics.profile=tc",
-        "numerics.profile=grid",
-    ] {
-        let text = |name: &str, sets: &[&[&str]]| {
-            let dir = temp.path().join(format!("{profile}-{name}"));
-            for (i, sets) in sets.iter().enumerate() {
-                let start = if i == 0 { StartMode::New } else { StartMode::Resume };
-                run(&dir, &[&SETS[..], &[profile], sets].concat(), start).unwrap();
-            }
-            fs::read_to_string(dir.join("receipts.jsonl")).unwrap()
-        };
-        let want = text("whole", &[&[]]);
-        assert_eq!(want.lines().count(), 5, "{want}");
-        assert_eq!(text("threads", &[&["device.threads=3", "model.recompute=true"]]), want);
-        let cut: [&[&str]; 3] = [&["train.stop_after=4"], &["train.stop_after=8"], &[]];
-        assert_eq!(text("cut", &cut), want);
-        assert_ne!(text("other", &[&["optim.lr=1e-3"]]), want);
-    }
+    let text = |name: &str, sets: &[&[&str]]| {
+        let dir = temp.path().join(name);
+        for (i, sets) in sets.iter().enumerate() {
+            let start = if i == 0 { StartMode::New } else { StartMode::Resume };
+            run(&dir, &[&SETS[..], sets].concat(), start).unwrap();
+        }
+        fs::read_to_string(dir.join("receipts.jsonl")).unwrap()
+    };
+    let want = text("whole", &[&[]]);
+    assert_eq!(want.lines().count(), 5, "{want}");
+    assert_eq!(text("threads", &[&["device.threads=3", "model.recompute=true"]]), want);
+    let cut: [&[&str]; 3] = [&["train.stop_after=4"], &["train.stop_after=8"], &[]];
+    assert_eq!(text("cut", &cut), want);
+    assert_ne!(text("other", &[&["optim.lr=1e-3"]]), want);
 }
 
 #[test]

@@ -11,24 +11,19 @@ use neuroshard_train::model::Dims;
 ///
 /// * f32: an operation sums up to K terms in a chain. Each addition has a rounding error of 2^-24,
 ///   relative to a growing sum: about `sqrt(K / 2) · 2^-24`.
-/// * bf16: each input of a matmul has a rounding error of at most 2^-9, and 2^-9 / sqrt(3) on
-///   average: `sqrt(2 / 3) · 2^-9` of the result, for sums of any length.
-/// * tc: an operation rounds its result, a weight or gradient, and the activation that its backward
-///   pass reads. These are three roundings: `sqrt(3 / 3) · 2^-9`.
+/// * Mixed precision: an operation rounds its result, a weight or gradient, and the activation that
+///   its backward pass reads. Each of these three roundings to bf16 has an error of at most 2^-9,
+///   and 2^-9 / sqrt(3) on average: `sqrt(3 / 3) · 2^-9`. In short groups, the step of the grid is
+///   mostly finer than that of bf16.
 ///
-/// grid has the tolerance of tc: in short groups, its step is mostly finer than that of bf16.
-///
-/// The tolerance is twice this, because norms, softmax and cancellation make errors larger. In tc
-/// it is three times this, because the residual stream and its gradient are rounded too, and norms
-/// and softmax use small differences of them. The largest errors in
-/// crates/train/tests/numerics/model_reference.rs are 0.3 of the tolerance in f32, 0.82 in bf16 and
-/// 0.87 in tc.
+/// The tolerance is twice this in f32, because norms, softmax and cancellation make errors larger.
+/// In mixed precision it is three times this, because norms and softmax use small differences of
+/// rounded values.
 pub fn tolerance(precision: Precision, dims: &Dims, rows: usize) -> f64 {
     let longest = dims.width.max(2 * dims.ffn).max(dims.vocab).max(rows) as f64;
     let (allowed, each) = match precision {
         Precision::F32 => (2.0, (longest / 2.0).sqrt() * 2f64.powi(-24)),
-        Precision::Bf16 => (2.0, (2.0f64 / 3.0).sqrt() * 2f64.powi(-9)),
-        Precision::Tc(_) | Precision::Grid => (3.0, 2f64.powi(-9)),
+        Precision::Bf16 | Precision::Grid => (3.0, 2f64.powi(-9)),
     };
     allowed * each * (2.0 * 8.0 * (dims.layers + 1) as f64).sqrt()
 }

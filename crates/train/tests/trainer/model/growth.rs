@@ -5,7 +5,7 @@ use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_train::model::{ActivationMode, Dims, GrownState, Growth, NeuroLlm, Params};
 
-use super::{SEQUENCES, TC, mean, model, qwens, step};
+use super::{SEQUENCES, mean, model, qwens, step};
 
 /// The f32 weights of [`model`].
 fn weights(kernels: &dyn Kernels, dims: &Dims) -> Params<Tensor> {
@@ -67,16 +67,13 @@ fn targets(from: &Dims) -> Vec<(&'static str, Dims)> {
 fn growth_preserves_losses_bitwise() {
     for tied in [false, true] {
         let from = small(tied);
-        for precision in [Precision::F32, Precision::Bf16] {
+        for precision in [Precision::F32, Precision::Grid] {
             // All SIMD levels are bitwise identical, so only one has to cover every growth.
             keeps_losses(SimdLevel::best(), precision, &from, &targets(&from));
         }
-        // Emulated tensor cores are slow, so tied and untied models share the growths.
-        let half = targets(&from).into_iter().skip(tied.into()).step_by(2);
-        keeps_losses(SimdLevel::best(), TC, &from, &Vec::from_iter(half));
     }
     let from = small(false);
-    keeps_losses(SimdLevel::PORTABLE, Precision::Bf16, &from, &targets(&from)[9..]);
+    keeps_losses(SimdLevel::PORTABLE, Precision::Grid, &from, &targets(&from)[9..]);
 }
 
 #[test]

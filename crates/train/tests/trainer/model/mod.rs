@@ -6,7 +6,7 @@ mod prefix_cache;
 
 use neuroshard_base::rng;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::{Kernels, Precision, TensorCore};
+use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_kernels::tensor::Tensor;
 use neuroshard_train::model::{
     ActivationMode, Activations, BlockParams, DecodingBatch, DecodingRequest, Dims, Gradients,
@@ -57,8 +57,6 @@ fn model(kernels: &dyn Kernels, dims: &Dims, precision: Precision) -> NeuroLlm {
     });
     NeuroLlm::new(kernels, *dims, precision, params, 64).unwrap()
 }
-
-const TC: Precision = Precision::Tc(TensorCore::Hopper);
 
 const SEQUENCES: usize = 4;
 const SEQ_LEN: usize = 34;
@@ -142,17 +140,15 @@ fn gradients_match_finite_differences() {
 
 #[test]
 fn results_are_independent_of_micro_batch_recompute_level_and_threads() {
-    for precision in [Precision::F32, Precision::Bf16, Precision::Grid, TC] {
+    for precision in [Precision::F32, Precision::Grid] {
         for tied in [false, true] {
             let cpu = Cpu::new(SimdLevel::PORTABLE, 1).unwrap();
             let whole = model(&cpu, &dims(tied), precision);
-            // In tc a micro-batch is part of the job.
-            let at_once = if precision == TC { 2 } else { SEQUENCES };
-            let want = step(&cpu, &whole, at_once, ActivationMode::Stored);
+            let want = step(&cpu, &whole, SEQUENCES, ActivationMode::Stored);
             for level in SimdLevel::available() {
                 for threads in [1, 2, 3, 8] {
                     let cpu = Cpu::new(level, threads).unwrap();
-                    let micro = if precision == TC { at_once } else { [1, 2, 4][threads % 3] };
+                    let micro = [1, 2, 4][threads % 3];
                     let activation_mode =
                         [ActivationMode::Stored, ActivationMode::Recomputed][threads % 2];
                     let model = model(&cpu, &dims(tied), precision);
@@ -169,10 +165,9 @@ fn results_are_independent_of_micro_batch_recompute_level_and_threads() {
 fn qwens_are_bitwise_identical_in_micro_batches_recomputed_and_decoded() {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
     for dims in qwens(Dims { layers: 2, ..dims(true) }) {
-        for precision in [Precision::F32, Precision::Bf16, Precision::Grid, TC] {
+        for precision in [Precision::F32, Precision::Grid] {
             let model = model(&cpu, &dims, precision);
-            let at_once = if precision == TC { 1 } else { SEQUENCES };
-            let want = step(&cpu, &model, at_once, ActivationMode::Stored);
+            let want = step(&cpu, &model, SEQUENCES, ActivationMode::Stored);
             let got = step(&cpu, &model, 1, ActivationMode::Recomputed);
             assert_same(&format!("{precision:?}, {dims:?}"), &got, &want);
             decodes_as_the_whole(&cpu, model);
@@ -201,7 +196,7 @@ fn optional_weights_start_neutral_and_leave_others_unchanged() {
 
 #[test]
 fn evaluation_gives_the_losses_of_training() {
-    for precision in [Precision::Bf16, TC] {
+    for precision in [Precision::F32, Precision::Grid] {
         evaluates_as_it_trains(precision);
     }
 }
@@ -226,8 +221,7 @@ fn evaluates_as_it_trains(precision: Precision) {
 
 #[test]
 fn cached_logits_match_the_full_forward_pass() {
-    let ampere = Precision::Tc(TensorCore::Ampere);
-    for precision in [Precision::F32, Precision::Bf16, Precision::Grid, TC, ampere] {
+    for precision in [Precision::F32, Precision::Grid] {
         let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
         for tied in [false, true] {
             decodes_as_the_whole(&cpu, model(&cpu, &dims(tied), precision));
@@ -313,7 +307,7 @@ fn bits(x: &[f32]) -> Vec<u32> {
 
 #[test]
 fn continuous_batching_matches_single_sequence_logits() {
-    for precision in [Precision::F32, Precision::Bf16, Precision::Grid, TC] {
+    for precision in [Precision::F32, Precision::Grid] {
         let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
         let alone = model(&cpu, &dims(true), precision);
         let whole = |text: usize| alone.logits(&cpu, &tokens(text as u64)[..40]).unwrap();
@@ -362,7 +356,7 @@ fn come_and_go(cpu: &Cpu, model: &PackedModel, want: &[Vec<f32>]) {
 #[test]
 fn duplicated_sequence_continues_like_the_original() {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
-    for precision in [Precision::Bf16, TC] {
+    for precision in [Precision::F32, Precision::Grid] {
         let model = PackedModel::new(&cpu, model(&cpu, &dims(false), precision)).unwrap();
         let mut first = KvCache::new(&cpu, &model, 9).unwrap();
         let text = &tokens(0)[..9];

@@ -11,7 +11,7 @@ use neuroshard_train::model::{
     Params, StageBatch, StageRing,
 };
 
-use super::{TC, dims, qwens, tokens};
+use super::{dims, qwens, tokens};
 
 const POSITIONS: usize = 16;
 
@@ -114,7 +114,6 @@ fn check(dims: Dims, precision: Precision) {
 fn stages_compute_the_logits_of_one_machine_whenever_they_fail() {
     let [qwen2, qwen3] = qwens(dims(true));
     check(qwen2, Precision::F32);
-    check(qwen3, Precision::Bf16);
-    check(Dims { cut_every: 1, ..dims(false) }, Precision::Bf16);
-    check(dims(false), TC);
+    check(qwen3, Precision::Grid);
+    check(Dims { cut_every: 1, ..dims(false) }, Precision::Grid);
 }

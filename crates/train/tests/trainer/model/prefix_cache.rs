@@ -6,7 +6,7 @@ use neuroshard_train::model::{
     CacheScope, DecodingBatch, DecodingRequest, KvCache, NeuroLlm, NewTokens, PackedModel, Params,
 };
 
-use super::{TC, dims};
+use super::dims;
 
 fn load(precision: Precision) -> (Cpu, PackedModel) {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
@@ -66,7 +66,7 @@ pub fn check_turns(cpu: &Cpu, model: &PackedModel) {
 
 #[test]
 fn later_turns_reuse_earlier_ones_bit_for_bit() {
-    for precision in [Precision::F32, Precision::Bf16, Precision::Grid, TC] {
+    for precision in [Precision::F32, Precision::Grid] {
         let (cpu, model) = load(precision);
         check_turns(&cpu, &model);
     }
@@ -74,7 +74,7 @@ fn later_turns_reuse_earlier_ones_bit_for_bit() {
 
 #[test]
 fn long_caches_grow_and_branch() {
-    for precision in [Precision::Bf16, Precision::Grid] {
+    for precision in [Precision::F32, Precision::Grid] {
         let (cpu, model) = load(precision);
         let mut batch = DecodingBatch::new(&cpu, &model, &[], u64::MAX).with_prefix_cache(u64::MAX);
         let mut ask = |prompt: &[u32]| complete(&cpu, &model, &mut batch, &request(prompt, 0));

@@ -16,7 +16,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_node::pool::{Candidate, FailureOrigin, FileAccess, Formation, Incident};
-use neuroshard_node::serve::{PIPELINE_LANES, SERVED_PRECISION, ServedModel};
+use neuroshard_node::serve::{PIPELINE_LANES, ServedModel};
 use neuroshard_train::model::{DecodingPipeline, KvCache, PackedModel, StageBatch, StageRing};
 use neuroshard_train::train::BaseModel;
 use placement::ServingCosts;
@@ -29,7 +29,6 @@ use super::sizes::{avoid_quarantined, ids};
 use super::workloads::checkpoint_files;
 use super::{PoolLeader, Task, TaskKind};
 use crate::job::federation::FederationError;
-use crate::job::model::SavedWeights;
 use crate::job::{Error, Model};
 
 /// What the machines of a formation serve.
@@ -65,14 +64,14 @@ impl<'a> ServingPool<'a> {
         model: &'a Model,
         context: usize,
     ) -> Result<(Self, ServedModel), Error> {
+        model.check_is_grid("pools")?;
         let kernels = model.kernels.as_ref();
         let dims = model.dims().without_lora();
-        let precision = SERVED_PRECISION;
+        let precision = model.precision();
         let tokens = PIPELINE_LANES * CONTEXTS_PER_LANE * context;
         let costs = ServingCosts::new(&dims, precision, tokens);
         costs.check_leader(pool.local.offer.budget.bytes)?;
-        let weights = SavedWeights { precision, ..model.weights() };
-        let read = |name: &str, shape: &[usize]| weights.read(name, shape);
+        let read = |name: &str, shape: &[usize]| model.weights().read(name, shape);
         let packed = PackedModel::with_pipeline(kernels, dims, precision, context, &read)?;
         let pipeline = packed.pipeline().cloned().unwrap_or_default();
         let cache_bytes = KvCache::size_bytes(&packed, tokens);

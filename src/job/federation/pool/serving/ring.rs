@@ -9,8 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_kernels::ops::Kernels;
-use neuroshard_node::serve::SERVED_PRECISION;
+use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_train::collective::Communicator;
 use neuroshard_train::model::{self, DecodingPipeline, DecodingStage, StageBatch, StageRing};
@@ -57,7 +56,7 @@ impl HeldStage {
             &SavedCheckpoint::open_in(&world.storage(), &task.checkpoint, &[TensorGroup::Weights])?;
         let kernels = self.kernels.as_ref();
         let dims = saved_dims(saved)?;
-        let precision = SERVED_PRECISION;
+        let precision = Precision::Grid;
         let base = BaseModel::open(&world.storage(), &task.base, &dims)?;
         let id = (task.model, task.context);
         let stage = match self.stage.take().filter(|(held, _)| *held == id) {

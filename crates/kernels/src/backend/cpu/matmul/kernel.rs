@@ -32,8 +32,8 @@ pub(in crate::backend::cpu) struct Outputs {
 /// Accumulates a tile of outputs. Advances `next` once per [`TURN_WORDS`] words.
 ///
 /// # Safety
-/// `V`'s instruction set is available. The operands hold `MR` rows and `2·LEN` columns. `out` is valid for its
-/// rows and columns.
+/// `V`'s instruction set is available. The operands hold `MR` rows and `2·LEN` columns. `out` is
+/// valid for its rows and columns.
 #[inline(always)]
 pub(in crate::backend::cpu) unsafe fn tile<V: Lanes, const MR: usize>(
     mut factors: Factors,
