@@ -5,9 +5,8 @@ use std::path::PathBuf;
 use clap::Subcommand;
 
 use super::output::Stdout;
-use super::plan::derive_for_gpus;
-use super::{CommandStatus, Failure, device};
-use crate::config::{self, GivenSettings, Hardware};
+use super::{CommandStatus, Failure};
+use crate::config::{self, Devices, GivenSettings, Hardware};
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -33,13 +32,9 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Reference => out.print(&config::reference())?,
         Command::Show { config, overrides } => {
             let given = GivenSettings::load(config.as_deref(), overrides)?;
-            let mut config = given.preview(Hardware::default())?.config;
-            if let Ok(Some(gpu)) = config.device.find_gpu(0) {
-                let mut here = config.device.with_gpu(Some(&gpu));
-                // The self-test is left to the run.
-                here.self_test = Some(false);
-                config = derive_for_gpus(&given, 1, Some(&*device::open(&here)?))?.config;
-            }
+            let has_gpu = matches!(given.config.device.find_gpu(0), Ok(Some(_)));
+            let devices = if has_gpu { Devices::GpusOfOneKind } else { Devices::Cpus };
+            let config = given.preview(Hardware { devices, ..Hardware::default() })?.config;
             out.print(&config.to_toml()?)?;
         }
     }

@@ -9,10 +9,9 @@ use neuroshard_train::parallel;
 
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
-use super::plan::derive_for_gpus;
 use super::settings::key_of;
 use super::{CommandStatus, Failure};
-use crate::config::{GivenSettings, Hardware, RunConfig};
+use crate::config::{Devices, GivenSettings, Hardware, RunConfig};
 use crate::launch::{SlurmJob, SlurmJobArray};
 use crate::{job, launch};
 
@@ -176,11 +175,8 @@ fn gpu_setting(args: &Args, config: &RunConfig) -> Result<Vec<String>, Failure> 
 fn new_run(args: &Args, overrides: &[String]) -> Result<RunConfig, Failure> {
     let given = GivenSettings::load(args.config.as_deref(), overrides)?;
     let ranks = args.nodes * args.tasks_per_node;
-    if args.gpus_per_node > 0 {
-        // All GPUs have kernels for the same heads.
-        return Ok(derive_for_gpus(&given, ranks, None)?.config);
-    }
-    Ok(given.preview(Hardware { ranks, ..Hardware::default() })?.config)
+    let devices = if args.gpus_per_node > 0 { Devices::GpusOfOneKind } else { Devices::Cpus };
+    Ok(given.preview(Hardware { ranks, is_pool: false, devices })?.config)
 }
 
 /// Checks that these ranks and GPUs can train the model, before the job waits in a queue. An error
@@ -199,7 +195,9 @@ fn check_run(args: &Args, config: &RunConfig, place: &str) -> Result<(), Failure
             // It keeps its own profile, which these settings do not show.
             return Ok(());
         }
-        job::check_head_dim(config.numerics.precision(), config.model.dims()?.head_dim)
+        let precision = config.numerics.precision();
+        let head_dim = config.model.dims()?.head_dim;
+        job::check_devices(precision, head_dim, Devices::GpusOfOneKind, job::SET_GRID)
             .map_err(|why| format!("{place}{why}"))?;
     }
     Ok(())

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_data::Manifest;
 use neuroshard_kernels::backend::DeviceKind;
-use neuroshard_kernels::ops::{Kernels, TensorCore};
+use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::collective::DeviceTransport;
 use neuroshard_train::parallel;
 use neuroshard_train::parallel::{
@@ -22,7 +22,7 @@ use super::output::Stdout;
 use super::summary::SYNCHRONOUS_SAVING;
 use super::values::{parse_size, positive};
 use super::{CommandStatus, Failure, device};
-use crate::config::{Context, Derived, GivenSettings, Hardware, RunConfig};
+use crate::config::{Context, Derived, Devices, GivenSettings, Hardware, RunConfig};
 use crate::job;
 use crate::job::{Explanation, measure_rank_speed, ranks_on_a_device};
 
@@ -59,7 +59,7 @@ pub struct Args {
     #[arg(long, value_name = "RANKS")]
     host_ranks: Option<NonZeroUsize>,
     /// End-to-end training throughput per rank, in TFLOP/s. Default: measured, or with --memory
-    /// an estimate for an H100: 500 in the tc profile, less in grid, and a sixtieth in the others.
+    /// an estimate for an H100: 500 in the bf16 profile, and less in grid.
     #[arg(long, value_name = "TFLOP/S", value_parser = positive)]
     flops: Option<f64>,
     /// Memory bandwidth per rank, in GB/s. Default: measured, or 4000 with --memory.
@@ -86,16 +86,16 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         None => Some(device::open(&device)?),
     };
     let has_gpus = kernels.as_ref().map_or(device.kind != DeviceKind::Cpu, |k| k.is_gpu());
-    let Derived { config, explanations } = if has_gpus {
-        derive_for_gpus(&given, args.ranks, kernels.as_deref())?
-    } else {
-        given.preview(Hardware { ranks: args.ranks, ..Hardware::default() })?
-    };
+    let devices = if has_gpus { Devices::GpusOfOneKind } else { Devices::Cpus };
+    let hardware = Hardware { ranks: args.ranks, is_pool: false, devices };
+    let Derived { config, explanations } = given.preview(hardware)?;
     if let (None, Some(dir)) = (config.model.vocab, config.data.first_dir()) {
         // Says why the vocabulary is unknown.
         Manifest::load(dir)?;
     }
-    let config = if has_gpus { check_for_gpus(&config)? } else { config };
+    let head_dim = config.model.dims()?.head_dim;
+    job::check_devices(config.numerics.precision(), head_dim, devices, job::SET_GRID)?;
+    let config = if has_gpus { config.with_gpu_micro_batch() } else { config };
     let job = job_shape_from_config(&config)?;
     let stages = args.stages(&config.parallel, job.dims.layers)?;
     let zeros = args.zeros(&config.parallel)?;
@@ -126,27 +126,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         next_commands(out, &[("train it", args.train_command(&choice))])?;
     }
     Ok(CommandStatus::Done)
-}
-
-/// The settings that `train` would derive on `ranks` GPUs like `gpu`, or else on H100s.
-pub(super) fn derive_for_gpus(
-    given: &GivenSettings,
-    ranks: usize,
-    gpu: Option<&dyn Kernels>,
-) -> Result<Derived, Failure> {
-    let core = match gpu {
-        Some(gpu) => job::native_tensor_core(&job::Rank::default(), gpu)?,
-        None => Some(TensorCore::Hopper),
-    };
-    let choose = |config: &mut RunConfig| _ = job::choose_gpu_arithmetic(config, core);
-    Ok(given.preview(Hardware { ranks, is_pool: false, choose_profile: Some(&choose) })?)
-}
-
-/// Checks that GPUs can train with `config`, and returns it with their micro-batch.
-fn check_for_gpus(config: &RunConfig) -> Result<RunConfig, Failure> {
-    job::check_head_dim(config.numerics.precision(), config.model.dims()?.head_dim)?;
-    job::warn_of_reference_profile(config.numerics.precision());
-    Ok(config.with_gpu_micro_batch())
 }
 
 impl Args {

@@ -119,6 +119,9 @@ fn serve(
     };
     #[cfg(feature = "federation")]
     let options = args.federation.configure(options)?;
+    if options.key.is_some() {
+        saved.check_is_grid("signed receipts")?;
+    }
     if !address.ip().is_loopback() {
         let who = if options.billing.is_none() {
             "; anyone who can reach it can use this model"

@@ -15,7 +15,6 @@ const INEFFECTIVE: &[(&str, &str, &str)] = &[
     ("audit federation", "", "numerics. run. metrics."),
     ("bench", "", "run. data. parallel. train. optim. privacy. metrics. numerics.profile"),
     ("bench equal", "", "model."),
-    ("bench tensor-core", "", "model."),
     ("bench kernels", "model", "model."),
     ("genesis", "", SINGLE_RUN),
     ("genesis", "", "train.stop_after"),

@@ -64,7 +64,7 @@ impl GivenSettings {
 
     /// What `train` would derive on `hardware` for a run that starts from random weights. Values
     /// that depend on a dataset stay open if it cannot be read.
-    pub fn preview(&self, hardware: Hardware<'_>) -> Result<Derived, Error> {
+    pub fn preview(&self, hardware: Hardware) -> Result<Derived, Error> {
         let context = Context { hardware, ..Context::default() };
         let derived = self.derive(&context)?;
         let RunConfig { model, data, privacy, .. } = &derived.config;

@@ -1,6 +1,5 @@
 //! [`Job`]: opens a run and trains it.
 
-use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
@@ -22,11 +21,10 @@ use super::model::check_tokenizer_of;
 use super::ranks::{PeakMemory, RankDevice};
 use super::start::Start;
 use super::{
-    Error, JobConfig, Rank, RankMesh, RunAudit, RunAuditOptions, RunAuditReport, any_rank_has_gpu,
-    attachments, check_device, check_vocab, choose_gpu_arithmetic, deadline, native_tensor_core,
-    place_layers, warn_of_reference_profile,
+    Error, JobConfig, Rank, RankMesh, RunAudit, RunAuditOptions, RunAuditReport, attachments,
+    check_plan, check_vocab, deadline, place_layers,
 };
-use crate::config::{Hardware, RunConfig};
+use crate::config::{Devices, Hardware, RunConfig};
 
 /// One rank's part of a run, ready to [`train`](Self::train).
 ///
@@ -41,8 +39,6 @@ pub struct Job {
     pub(crate) device: RankDevice,
     pub(crate) ranks: RankMesh,
     pub(crate) placement: Placement,
-    /// Whether the arithmetic was chosen for the device, because the settings left it open.
-    pub(crate) chose_arithmetic: bool,
     pub(crate) deadline: Option<Instant>,
 }
 
@@ -109,15 +105,9 @@ impl Job {
         let device = rank.open_device(&start.config)?;
         let kernels = device.kernels.as_ref();
 
-        let is_gpu_cluster = !rank.is_in_pool() && any_rank_has_gpu(rank, kernels)?;
-        let core = native_tensor_core(rank, kernels)?;
-        let chose_arithmetic = Cell::new(false);
-        let on_gpus = |config: &mut _| chose_arithmetic.set(choose_gpu_arithmetic(config, core));
-        let hardware = Hardware {
-            ranks: rank.world.size(),
-            choose_profile: if is_gpu_cluster { Some(&on_gpus) } else { None },
-            ..Hardware::default()
-        };
+        let devices = Devices::gather(rank, kernels)?;
+        let is_gpu_cluster = !rank.is_in_pool() && devices.has_gpus();
+        let hardware = Hardware { ranks: rank.world.size(), is_pool: false, devices };
         let dataset = rank.agree(open_dataset(&start))?;
         rank.agree(check_privacy(&mut start, &dataset))?;
         rank.agree(start.derive(hardware, Some(&dataset)))?;
@@ -125,9 +115,9 @@ impl Job {
 
         let planned = if is_gpu_cluster { &config.with_gpu_micro_batch() } else { config };
         let mut plan = rank.agree(start.plan(planned, &dataset))?;
-        rank.agree(check_device(&plan, kernels))?;
-        if rank.is_rank_zero() && kernels.is_gpu() {
-            warn_of_reference_profile(plan.precision);
+        rank.agree(check_plan(&plan, devices, &start.how_to_train_in_grid()))?;
+        if rank.is_rank_zero() {
+            start.warn_of_other_gpu(&plan, kernels);
         }
         rank.check_same_job(config, &dataset, &plan)?;
         let validation = open_validation(rank, config, &dataset)?;
@@ -149,7 +139,6 @@ impl Job {
             device,
             ranks,
             placement,
-            chose_arithmetic: chose_arithmetic.get(),
             deadline,
         })
     }

@@ -40,7 +40,6 @@ fn each_invalid_value_is_reported() {
         ("parallel.shards=32", &["parallel.shards", "train.batch_sequences", "take 4"]),
         ("parallel.stages=7", &["parallel.stages", "1..=2"]),
         ("parallel.zero=4", &["parallel.zero", "0, 1, 2, 3"]),
-        ("train.seq_len=15 numerics.profile=bf16", &["train.seq_len", "odd"]),
         ("train.seq_len=99999999999999", &["train.seq_len"]),
         ("numerics.profile=f64", &["numerics.profile", "bf16"]),
         ("device.level=sse9", &["device.level", "portable", "auto"]),

@@ -40,7 +40,7 @@ fn a_grown_run_keeps_its_outputs_and_continues_learning() {
 
 #[test]
 fn growth_with_muon_is_bitwise_deterministic() {
-    for profile in ["numerics.profile=bf16", "numerics.profile=grid"] {
+    for profile in ["numerics.profile=f32", "numerics.profile=grid"] {
         assert_deterministic_growth(profile);
     }
 }

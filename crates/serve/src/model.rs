@@ -89,7 +89,7 @@ impl ModelIdentity<'_> {
         let Self { precision, dims, weights, text, stop_tokens } = self;
         let mut hasher = Hasher::new(Domain::Model);
         hasher.update(&u64::from(ARITHMETIC).to_le_bytes());
-        let precision = precision.describe().as_bytes();
+        let precision = precision.name().as_bytes();
         hasher.update(&(precision.len() as u64).to_le_bytes()).update(precision);
         let Dims { width, layers, heads, kv_heads, head_dim, ffn, vocab, .. } = **dims;
         for extent in [width, layers, heads, kv_heads, head_dim, ffn, vocab] {

@@ -17,8 +17,8 @@ impl Derivation<'_> {
                 "The chats were packed for this length.",
             ),
             (None, Origin::Parent(_)) => return,
-            (None, Origin::Import { positions }) if (2..usual).contains(&positions) => {
-                Choice::new(positions & !1, "The model was trained on no longer sequences.")
+            (None, Origin::Import { positions }) if (1..usual).contains(&positions) => {
+                Choice::new(positions, "The model was trained on no longer sequences.")
             }
             (None, Origin::Import { .. }) => Choice::new(usual, "It keeps fine-tuning cheap."),
             (None, Origin::Random) => match train::default_seq_len(&self.dims) {

@@ -4,6 +4,7 @@
 //! A default depends on the values of other settings, never on whether they were given. The result
 //! has every key that the run reads, so a run that resumes derives nothing.
 
+mod arithmetic;
 mod batch;
 mod privacy;
 #[cfg(test)]
@@ -11,6 +12,7 @@ mod tests;
 
 use std::fmt;
 
+pub(crate) use arithmetic::Devices;
 pub(super) use batch::{steps_for_tokens, token_budget};
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::{Dataset, Manifest};
@@ -18,7 +20,7 @@ use neuroshard_train::defaults::{
     Choice, Choices, Continued, Explanation, OptimizerRules, OuterLoop, Weights, shortness,
 };
 use neuroshard_train::model::{self, Dims, Growth};
-use neuroshard_train::train::{self, Profile};
+use neuroshard_train::train;
 
 use super::RunConfig;
 
@@ -26,7 +28,7 @@ use super::RunConfig;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Context<'a> {
     pub origin: Origin<'a>,
-    pub hardware: Hardware<'a>,
+    pub hardware: Hardware,
     /// The opened dataset. Without it, the noise of a private run is not calibrated.
     pub dataset: Option<&'a Dataset>,
     pub federation: Option<Federation<'a>>,
@@ -57,13 +59,12 @@ pub(crate) struct ParentRun {
 }
 
 /// The ranks and devices of a run. The default is one rank on a CPU.
-#[derive(Clone, Copy)]
-pub(crate) struct Hardware<'a> {
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Hardware {
     pub ranks: usize,
     /// Whether the ranks are the machines of a pool, which form one pipeline.
     pub is_pool: bool,
-    /// Sets the keys of `[numerics]` that were not given to what suits the devices.
-    pub choose_profile: Option<&'a dyn Fn(&mut RunConfig)>,
+    pub devices: Devices,
 }
 
 /// The federation for which the settings are meant.
@@ -161,24 +162,6 @@ impl<'a> Derivation<'a> {
         let is_vocab_known = model.vocab.is_some() || !matches!(manifest, Some(Err(_)));
         *model = model.with_all_keys();
         model.vocab = model.vocab.filter(|_| is_vocab_known);
-    }
-
-    fn derive_arithmetic(&mut self) {
-        let (usual, reason) = match self.parent() {
-            Some(parent) => (parent.config.numerics.profile, "It is the parent's."),
-            None => (Profile::Grid, "It gives the same bits on CPUs and GPUs."),
-        };
-        let mut choice = Choice::new(usual, reason);
-        if let Some(choose) = self.context.hardware.choose_profile {
-            let mut open = RunConfig { given: Default::default(), ..self.config.clone() };
-            open.numerics.profile = usual;
-            choose(&mut open);
-            if open.numerics.profile != usual {
-                choice = Choice::new(open.numerics.profile, "It suits the devices of the run.");
-            }
-            choose(&mut self.config);
-        }
-        self.choices.apply("numerics.profile", &mut self.config.numerics.profile, choice);
     }
 
     /// Decides whether the run fine-tunes, and from which step on.
@@ -280,15 +263,9 @@ impl ParentRun {
     }
 }
 
-impl Default for Hardware<'_> {
+impl Default for Hardware {
     fn default() -> Self {
-        Self { ranks: 1, is_pool: false, choose_profile: None }
-    }
-}
-
-impl fmt::Debug for Hardware<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Hardware").field("ranks", &self.ranks).finish_non_exhaustive()
+        Self { ranks: 1, is_pool: false, devices: Devices::Cpus }
     }
 }
 

@@ -294,12 +294,12 @@ mod tests {
         }
     }
 
-    /// All keys that decide results in some profile do so in `tc`. The keys of RoPE scaling are
+    /// All keys that decide results in some profile do so in `bf16`. The keys of RoPE scaling are
     /// valid only together.
     const BASE: &[&str] =
-        &["numerics.profile=tc", "model.rope_factor=8", "model.rope_original_positions=64"];
+        &["numerics.profile=bf16", "model.rope_factor=8", "model.rope_original_positions=64"];
 
-    const PRIVATE: &[&str] = &["numerics.profile=tc", "privacy.noise=2"];
+    const PRIVATE: &[&str] = &["numerics.profile=bf16", "privacy.noise=2"];
 
     const LORA: &[&str] = &["model.lora_rank=4"];
 

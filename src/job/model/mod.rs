@@ -37,7 +37,7 @@ use neuroshard_train::export::{
     CONFIG_FILE, GENERATION_CONFIG, KeptFile, TOKENIZER_FILE, end_tokens,
 };
 use neuroshard_train::model::{Dims, NeuroLlm, PackedModel, Params, to_compute_dtype};
-use neuroshard_train::train::{BaseModel, context_length, expected_weights, saved_dims};
+use neuroshard_train::train::{BaseModel, Profile, context_length, expected_weights, saved_dims};
 use neuroshard_train::{checkpoint, collective};
 pub use score::Score;
 pub(crate) use score::check_tokenizer_of;
@@ -112,6 +112,10 @@ impl Model {
         if let Some(run) = run_of(checkpoint.path()) {
             config.find_inputs(run);
         }
+        // Only GPUs compute bf16, and each kind differently. Its weights suit grid as they are.
+        if config.numerics.profile == Profile::Bf16 {
+            config.numerics.profile = Profile::Grid;
+        }
         let dims = saved_dims(&checkpoint)?;
         checkpoint.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims))?;
         let base =
@@ -139,9 +143,22 @@ impl Model {
         &self.dims
     }
 
-    /// The name of the run's numerics profile, such as `bf16`. It determines the results.
+    /// The numerics profile that it computes in: `f32` if its run has that, else `grid`. It
+    /// determines the results.
     pub fn profile(&self) -> &'static str {
-        self.config.numerics.precision().describe()
+        self.config.numerics.precision().name()
+    }
+
+    /// Refuses a model in `f32` for `purposes`, in which other devices must reproduce it.
+    pub(crate) fn check_is_grid(&self, purposes: &str) -> Result<(), super::Error> {
+        if self.precision() == Precision::Grid {
+            return Ok(());
+        }
+        let reason = format!(
+            "{purposes} need grid, but this model is in f32: `neuroshard export` it, and \
+             `neuroshard import` the result"
+        );
+        Err(super::Error::invalid("numerics.profile", reason))
     }
 
     /// A description of the device. It does not affect the results.
@@ -272,7 +289,7 @@ impl Model {
     /// Reads and verifies the weights, for sequences of at most `positions` tokens.
     fn load(&self, positions: usize) -> Result<NeuroLlm, ModelError> {
         let kernels = self.kernels.as_ref();
-        let precision = self.config.numerics.precision();
+        let precision = self.precision();
         // Each weight is rounded before the next is read, so that `7b` loads on a GPU with 24 GB.
         let params = Params::shapes(&self.dims).try_map(|name, shape| {
             let weight = self.weights().read(name, &shape)?;
@@ -294,7 +311,7 @@ pub(crate) struct SavedWeights<'a> {
     pub saved: &'a SavedCheckpoint,
     pub base: Option<&'a BaseModel>,
     pub kernels: &'a dyn Kernels,
-    /// The profile of its run.
+    /// The profile that will compute with them.
     pub precision: Precision,
 }
 

@@ -38,7 +38,7 @@ pub struct Genesis {
     pub model: model::Config,
     /// The text to train on.
     pub data: data::Config,
-    /// The arithmetic in which every member trains and audits.
+    /// The arithmetic in which every member trains and audits, which must be `grid`.
     pub numerics: train::Numerics,
     /// How a member's batch is divided. Only `shards` may be set here.
     pub parallel: parallel::Config,

@@ -9,6 +9,7 @@ use neuroshard_base::plot::format_bytes;
 use neuroshard_data::Manifest;
 use neuroshard_diloco::member::{MemberEnding, TrainerRole, TrainingEvent};
 use neuroshard_diloco::spool::Spool;
+use neuroshard_kernels::ops::Precision;
 use neuroshard_node::node::SPOOL;
 use neuroshard_node::pool::FileAccess;
 use neuroshard_train::checkpoint::{self, Retention, SavedCheckpoint, TensorGroup};
@@ -18,7 +19,7 @@ use neuroshard_train::train::{RunEnding, TrainEvent};
 use super::leader::{Demand, PoolLeader};
 use super::sizes::ModelSizes;
 use super::{Task, TaskKind};
-use crate::config::{Hardware, RunConfig};
+use crate::config::{Devices, Hardware, RunConfig};
 use crate::job::federation::agreed::{FederatedJob, with_local_data};
 use crate::job::federation::error::FederationError;
 use crate::job::federation::trainer::{MemberEvent, MemberRun, leader_budget_warning};
@@ -26,8 +27,8 @@ use crate::job::setup::deadline;
 use crate::job::start::{Start, StateSource};
 use crate::job::train::open_dataset;
 use crate::job::{
-    Error, Job, JobConfig, JobEvent, JobOptions, JobOutcome, Rank, ResumeMode, check_device,
-    choose_gpu_arithmetic,
+    Error, Job, JobConfig, JobEvent, JobOptions, JobOutcome, Rank, ResumeMode,
+    check_gpu_heads,
 };
 
 impl PoolLeader {
@@ -97,23 +98,21 @@ impl PoolLeader {
 
     /// Derives the settings that the other machines cannot.
     fn run_demand(&self, mut start: Start, started: Instant) -> Result<(Demand, Start), Error> {
-        // Any kind of device may join, so the leader's tensor core counts only on request.
-        let core = self.local.offer.tensor_cores.first().copied();
-        let on_gpu = |config: &mut RunConfig| {
-            let core = core.filter(|_| config.given.contains("numerics.profile"));
-            choose_gpu_arithmetic(config, core);
-        };
-        let hardware = Hardware {
-            ranks: 1,
-            is_pool: true,
-            choose_profile: if self.local.kernels.is_gpu() { Some(&on_gpu) } else { None },
-        };
-        start.derive(hardware, None)?;
+        // Any kind of device may join.
+        start.derive(Hardware { ranks: 1, is_pool: true, devices: Devices::Mixed }, None)?;
         start.new_run = None;
         start.config = for_pool(&start.config)?;
+        if start.config.numerics.precision() != Precision::Grid {
+            let remedy = start.how_to_train_in_grid();
+            let reason =
+                format!("a pool needs grid, which all its devices compute alike; {remedy}");
+            return Err(Error::invalid("numerics.profile", reason));
+        }
         let dataset = open_dataset(&start)?;
         let plan = start.plan(&start.config, &dataset)?;
-        check_device(&plan, self.local.kernels.as_ref())?;
+        if self.local.kernels.is_gpu() {
+            check_gpu_heads(plan.precision, plan.dims.head_dim)?;
+        }
         warn_of_traffic(&plan.job_shape());
         let config = &start.config;
         let source = start.source();
@@ -129,7 +128,6 @@ impl PoolLeader {
         let demand = Demand {
             task: Task::new(config, TaskKind::Run(source)),
             sizes: ModelSizes(vec![plan.job_shape()]),
-            precision: config.numerics.precision(),
             access,
             spool: None,
             is_trainer: true,
@@ -147,10 +145,6 @@ impl PoolLeader {
     ) -> Result<MemberEnding, Error> {
         if member.private_text.is_some() {
             return Err(Error::invalid("--private-text", NO_PRIVACY));
-        }
-        let precision = member.genesis.numerics.precision();
-        if !self.local.kernels.supports(precision) {
-            return Err(FederationError::Unsupported(precision.describe()).into());
         }
         let mut member = MemberRun { config: for_pool(&member.config)?, ..member.clone() };
         self.warn_of_disputes(&member);
@@ -231,7 +225,6 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
     Ok(Demand {
         task: Task::new(config, kind),
         sizes,
-        precision: config.numerics.precision(),
         access,
         spool: Some(spool.clone()),
         is_trainer: *role == TrainerRole::Trainer,

@@ -63,9 +63,10 @@ impl<'a> ServingPool<'a> {
         model: &'a Model,
         context: usize,
     ) -> Result<(Self, ServedModel), Error> {
+        model.check_is_grid("pools")?;
         let kernels = model.kernels.as_ref();
         let dims = model.dims().without_lora();
-        let precision = model.config.numerics.precision();
+        let precision = model.precision();
         let tokens = PIPELINE_LANES * CONTEXTS_PER_LANE * context;
         let costs = ServingCosts::new(&dims, precision, tokens);
         costs.check_leader(pool.local.offer.budget.bytes)?;
@@ -119,7 +120,7 @@ impl<'a> ServingPool<'a> {
     }
 
     fn machines(&self, placed: &[Candidate]) -> Vec<Candidate> {
-        self.pool.machines(self.model.config.numerics.precision(), placed)
+        self.pool.machines(placed)
     }
 
     /// Runs one formation, until it fails or one of its machines leaves.
@@ -171,7 +172,7 @@ impl<'a> ServingPool<'a> {
                 return Ok(());
             }
         };
-        lock(&self.own).load(task, &self.model.config, world.as_ref())?;
+        lock(&self.own).load(task, world.as_ref())?;
         let ring = Arc::new(Ring::new(world, self.own.clone(), self.pipeline.clone()));
         if ring.await_stages() {
             self.pipeline.set_ring(Some(ring.clone()));
