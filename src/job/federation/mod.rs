@@ -129,7 +129,7 @@ pub mod status {
         AuditLogEntry, AuditsStatus, ConvictionStatus, Fact, FundsStatus, HeldoutLoss, HostStatus,
         KeptProof, LossDivergence, LossStatus, MarginStatus, MemberStatus, NodeHealth, NodePhase,
         NodeProcess, NodeStatus, OpenAudit, OpenDispute, OwnContribution, OwnWork, ProposalStatus,
-        RestorePointStatus, RoundStatus, RoundWait, Severity, Standing, StartCommands, Suggestion,
+        RestorePointStatus, RoundStatus, RoundWait, Severity, Standing, StartCommands,
         ToleranceStatus, Topic, unix_time,
     };
 }

@@ -94,14 +94,10 @@ fn a_staller_loses_its_weight_and_then_times_out() {
     federation.wait("a challenge", |this| this.shows(0, is_challenged));
     // Only the span that it has already begun can still count.
     let first_without = NodeStatus::read(&federation.path(0)).unwrap().round + SPAN_ROUNDS;
-    let has_choices = |text: &str| text.contains("--reinstate m1") && text.contains("--remove m1");
-    federation.wait("the node asks its operator", |this| {
-        has_choices(&fs::read_to_string(this.path(0).join("node.log")).unwrap())
-    });
-    // The status file is written after the log.
-    federation.wait("its status asks too", |this| {
-        has_choices(&ok(&["node", "status", "--dir", &this.dir(0)]))
-    });
+    federation.wait("the timeout", |this| this.shows(0, |status| !status.convictions.is_empty()));
+    // A timeout proves nothing, so the nodes leave the decision to their operators.
+    let suspended_in = federation.next(0);
+    federation.wait("another round", |this| this.next(0) > suspended_in);
     let status = NodeStatus::read(&federation.path(0)).unwrap();
     assert!(status.proposals.is_empty() && !status.is_removed(staller));
     federation.pass_amendment(&[0, 1], &["--remove", "m1"]);

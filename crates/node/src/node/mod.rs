@@ -56,7 +56,6 @@ pub use status::members::{
 };
 pub use status::overview::{Fact, Severity, StartCommands, Topic, round_amount};
 pub use status::page::{PageServer, WaitingPage};
-pub use status::suggestions::Suggestion;
 pub use status::{
     NodePhase, NodeStatus, OwnContribution, OwnWork, ProposalStatus, RoundStatus, RoundWait,
     describe_batches, short_id, unix_time,

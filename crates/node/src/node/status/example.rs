@@ -51,7 +51,6 @@ pub(super) fn example() -> NodeStatus {
         audits: AuditsStatus::default(),
         next_round: 3,
         proposals: Vec::new(),
-        suggestions: Vec::new(),
         convictions: Vec::new(),
         contribution: CONTRIBUTION,
         funds: FundsStatus { balance: Amount(5_000_000), ..FundsStatus::default() },

@@ -21,8 +21,6 @@ enum Subject {
     Trainer,
     SelfCheck,
     Vote(PeerId),
-    /// By its summary.
-    Suggestion(String),
     Node,
 }
 
@@ -57,11 +55,6 @@ impl StatusLog {
             facts.insert(Subject::Member(member.id), Fact { name, ..status.member_state(member) });
         }
         facts.extend(self.votes(status, commands));
-        for suggestion in &status.suggestions {
-            let subject = Subject::Suggestion(suggestion.summary.clone());
-            facts.insert(subject, suggestion.fact(commands));
-        }
-        // The others stay, so that a suggestion that comes and goes is logged once.
         let is_gone = |subject: &Subject| match subject {
             Subject::Member(id) | Subject::Vote(id) => status.members.iter().all(|it| it.id != *id),
             _ => false,

@@ -15,7 +15,6 @@ pub(super) mod page;
 mod pool;
 pub(super) mod reporter;
 mod round_log;
-pub(super) mod suggestions;
 #[cfg(test)]
 mod tests;
 mod usefulness;
@@ -38,7 +37,6 @@ use neuroshard_base::metrics::StepRecord;
 use neuroshard_diloco::spool::{PoolStatus, TrainerIncident};
 use neuroshard_protocol::Seat;
 use serde::{Deserialize, Serialize};
-use suggestions::Suggestion;
 
 use super::Error;
 
@@ -105,8 +103,6 @@ pub struct NodeStatus {
     pub next_round: u64,
     /// The amendments that are open for votes.
     pub proposals: Vec<ProposalStatus>,
-    /// Amendments that this validator may want to propose.
-    pub suggestions: Vec<Suggestion>,
     /// Spans, draws and disputes.
     pub audits: AuditsStatus,
     /// Convictions, newest last.

@@ -7,7 +7,7 @@ use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
 
 use crate::node::{
     FundsStatus, HostStatus, MarginStatus, MemberStatus, NodePhase, NodeStatus, ProposalStatus,
-    RoundStatus, RoundWait, Suggestion,
+    RoundStatus, RoundWait,
 };
 use crate::p2p::SMALL_BLOB_BYTES;
 
@@ -116,10 +116,9 @@ impl NodeStatus {
     /// What awaits a decision of the operator.
     pub(super) fn notices(&self, commands: &StartCommands) -> Vec<Fact> {
         let proposals = self.proposals.iter().map(|it| self.proposal(it, commands));
-        let suggestions = self.suggestions.iter().map(|it| it.fact(commands));
         let challenges = self.challenge_notice(commands).filter(|_| !self.has_trainer);
         let audits = challenges.into_iter().chain(self.fault_notice());
-        audits.chain(proposals).chain(suggestions).collect()
+        audits.chain(proposals).collect()
     }
 
     pub(super) fn proposal(&self, proposal: &ProposalStatus, commands: &StartCommands) -> Fact {
@@ -331,14 +330,6 @@ impl NodeStatus {
             fact("reserve", reserve).detail("what the deposit keeps besides; the rest is paid out"),
         ];
         Topic { title: "Rewards", facts }
-    }
-}
-
-impl Suggestion {
-    pub(super) fn fact(&self, commands: &StartCommands) -> Fact {
-        let fact = Fact::new("suggestion", &self.summary).detail(&self.detail);
-        let command = format!("{} {}", commands.propose, self.arguments);
-        fact.with_severity(Severity::Waiting).fix_with(&command)
     }
 }
 

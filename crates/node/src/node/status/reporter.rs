@@ -31,14 +31,13 @@ use super::health::NodeProcess;
 use super::log::StatusLog;
 use super::losses::LossStatus;
 use super::round_log::{Closing, RoundLog};
-use super::suggestions::{Speeds, reported_capacities};
 use super::watchdog::Watchdog;
 use super::{short_id, unix_time};
 use crate::node::address_book::volunteer_name;
 use crate::node::{
     AuditsStatus, ConvictionStatus, Error, FundsStatus, HostStatus, KeptProof, MemberStatus,
     NodePhase, NodeStatus, PageServer, ProposalStatus, Report, RoundWait, StartCommands,
-    Suggestion, ToleranceStatus,
+    ToleranceStatus,
 };
 use crate::p2p::{Network, RELEASE};
 
@@ -67,7 +66,6 @@ pub(crate) struct Reporter {
     saved_round: Option<u64>,
     pub incident: Option<TrainerIncident>,
     losses: LossStatus,
-    speeds: Speeds,
     audits: AuditsStatus,
     /// The amendments that the last block names.
     backed: Vec<Amendment>,
@@ -132,7 +130,6 @@ impl Reporter {
             page: None,
             rounds: RoundLog::new(rounds, contribution),
             saved_round,
-            speeds: Speeds::default(),
             incident: None,
             losses,
             audits,
@@ -200,11 +197,6 @@ impl Reporter {
             None => tracing::debug!("{event:?}"),
         }
         match *event {
-            LedgerEvent::ReceiptAdded { member, round } if round == before.open_round() => {
-                if let Some(author) = ledger.members().invited().find(|it| it.key == member) {
-                    self.speeds.note_receipt(author.seat, self.begun.elapsed());
-                }
-            }
             LedgerEvent::RoundClosed { round } => self.add_round(replica, round),
             LedgerEvent::OuterStateDiffers { round, member } => {
                 self.rounds.refuse(round, member, "it started from another outer state".into());
@@ -229,7 +221,6 @@ impl Reporter {
                 let changes = describe_amendment(id, before, &self.backed, &name);
                 (self.report)(&format!("amendment accepted: {changes} (in force by round {from})"));
                 self.curves.annotate(from, changes);
-                self.speeds = Speeds::default();
                 if ledger.sources() != before.sources() {
                     self.losses.since = from;
                 }
@@ -252,7 +243,6 @@ impl Reporter {
         let Some(closed) = ledger.rounds().closed(round) else { return };
         let is_current = replica.is_current() && replica.blocks_behind() <= 1;
         let overlap = self.genesis.outer.overlap_steps as f64 / closed.plan.steps.max(1) as f64;
-        self.speeds.note_close(closed, is_current.then(|| self.begun.elapsed()), overlap);
         let closing = Closing { seat: self.seat, is_current, overlap };
         let Some(done) = self.rounds.close(ledger, closed, &closing) else { return };
         let lr = |plan| scheduled_lr(plan, &closed.plan.schedule, 0);
@@ -339,7 +329,6 @@ impl Reporter {
             missing_snapshot_bytes: view.orders.fetch_snapshots.values().map(missing_bytes).sum(),
             next_round,
             proposals: ProposalStatus::all(ledger, &|id| self.name(id)),
-            suggestions: self.suggestions(view, phase),
             audits: self.audits.clone(),
             convictions: self.convictions(view),
             contribution: self.rounds.contribution(ledger),
@@ -356,26 +345,6 @@ impl Reporter {
         let vocab = self.sizes.first().map_or(usize::MAX, |dims| dims.vocab);
         self.losses.update(points, &self.rounds.closed, &self.curves.curves.borrow(), vocab);
         self.losses.clone()
-    }
-
-    /// What this member could propose. Only a validator can.
-    fn suggestions(&self, view: &NodeView, phase: NodePhase) -> Vec<Suggestion> {
-        let ledger = view.replica.ledger();
-        let is_validator = ledger.members().by_key(&self.member).is_some_and(Member::is_validator);
-        if !is_validator {
-            return Vec::new();
-        }
-        let mut suggestions = Suggestion::after_timeouts(ledger, &self.members);
-        if phase != NodePhase::Training {
-            return suggestions;
-        }
-        let capacities = match self.genesis.federation.round_s {
-            Some(_) => reported_capacities(ledger),
-            None => self.speeds.capacities(ledger),
-        };
-        suggestions.extend(Suggestion::batches(ledger, &capacities, &self.members));
-        suggestions.extend(Suggestion::growth(ledger, &view.inventory.policy));
-        suggestions
     }
 
     fn convictions(&self, view: &NodeView) -> Vec<ConvictionStatus> {

@@ -196,7 +196,7 @@ fn a_node_without_a_third_of_its_validators_asks_for_an_invitation() {
 }
 
 #[test]
-fn only_validators_are_asked_to_vote_and_suggestions_are_logged_once() {
+fn only_validators_are_asked_to_vote() {
     let mut status = example();
     let backers = vec![PeerId::from_index(4)];
     let changes = "admit eve".into();
@@ -205,16 +205,6 @@ fn only_validators_are_asked_to_vote_and_suggestions_are_logged_once() {
     assert_eq!(fact(&status, "proposal").command.unwrap(), "vote 7");
     status.members[0].votes = 0;
     assert_eq!(fact(&status, "proposal").command, None);
-
-    let mut log = StatusLog::default();
-    let growth =
-        Suggestion { summary: "grow".into(), detail: "".into(), arguments: "--grow".into() };
-    let lines = (0..4).flat_map(|turn| {
-        status.suggestions = vec![growth.clone(); turn % 2];
-        log.lines(&status, &commands())
-    });
-    let suggested = Vec::from_iter(lines.filter(|line| line.contains("grow")));
-    assert_eq!(suggested, ["suggestion: grow; run: propose --grow"]);
 }
 
 #[test]
