@@ -4,49 +4,54 @@ use std::path::Path;
 use std::time::Duration;
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_protocol::{Conviction, Ledger, Member, Offence};
+use neuroshard_protocol::{Conviction, Ledger, Member, Offence, Seat};
 
-use super::{Handover, Node};
+use super::Report;
+use super::chain::Chain;
+use super::chain::handover::Handover;
 use crate::node::{Error, NodeStatus};
 
-impl Node {
-    /// Whether the node's membership has ended, or the rules have outgrown this program.
-    pub(super) fn is_ending(&self) -> bool {
-        !self.is_member() || self.replica.ledger().check_version().is_err()
+pub(crate) struct Ending {
+    /// This member's seat, which outlasts its key.
+    seat: Seat,
+    /// Since when the node has been unable to follow the chain any further.
+    since: Option<Duration>,
+    report: Report,
+}
+
+impl Ending {
+    pub fn new(seat: Seat, report: Report) -> Self {
+        Self { seat, since: None, report }
     }
 
     /// The node's outcome, once it has been ending for a moment. Until then it serves its last
     /// block, which the others may be unable to decide without this node's votes.
-    pub(super) fn outcome(&mut self) -> Option<Result<(), Error>> {
-        if !self.is_ending() {
+    pub fn outcome(&mut self, now: Duration, chain: &Chain) -> Option<Result<(), Error>> {
+        if !is_ending(chain) {
             return None;
         }
-        let now = self.now();
-        let ledger = self.replica.ledger();
-        let until = *self.ending_since.get_or_insert(now) + LINGER_TIME * ledger.pace_factor();
-        if now < until || self.handover.is_some() {
+        let ledger = chain.ledger();
+        let until = *self.since.get_or_insert(now) + LINGER_TIME * ledger.pace_factor();
+        if now < until || chain.owes_handover() {
             return None;
         }
-        if self.is_member() {
+        if chain.is_member() {
             return Some(ledger.check_version().map_err(Error::OldProgram));
         }
         if let Some(successor) = ledger.members().get(self.seat) {
             return Some(Err(Error::KeyReplaced { new_key: successor.key }));
         }
-        match removal_after_slashing(ledger, self.replica.id()) {
+        match removal_after_slashing(ledger, chain.id()) {
             Some(removal) => (self.report)(&removal.to_string()),
             None => (self.report)(HAS_LEFT),
         }
         Some(Ok(()))
     }
+}
 
-    /// Stops the trainer if the membership has ended.
-    pub(super) fn dismiss_trainer(&self) -> Result<(), Error> {
-        match self.is_member() || self.spool.has_membership_ended() {
-            true => Ok(()),
-            false => Ok(self.spool.end_membership()?),
-        }
-    }
+/// Whether the node's membership has ended, or the rules have outgrown this program.
+pub(super) fn is_ending(chain: &Chain) -> bool {
+    !chain.is_member() || chain.ledger().check_version().is_err()
 }
 
 /// As [`own_record`], but a former validator may start to finish its handover.

@@ -1,79 +1,44 @@
 //! The node's event loop: executes the replica's effects and the participant's orders on a real
 //! network, disk and clock. It takes no protocol decision of its own.
 //!
-//! * `start`: startup. `effects`: the replica's effects. `reconcile`: the participant's orders.
-//! * `downloads`, `blobs`: fetching, recovering and deleting updates and snapshots.
-//! * `bundles`: datasets and the initial model. `proofs`: fraud proofs.
-//! * `outer_state`: outer steps and snapshots. `spool_reader`, `spool_writer`: the trainer.
-//! * `membership`: members and their addresses. `admission`: this member's invitees.
-//! * `state_sync`: the ledger from other members. `ending`: when the node stops by itself.
-//! * `handover`: a departing validator serves its last block. `hosting`: applicants for places.
-//! * `key_check`, `membership_check`: `poll` the validators about this node's key and membership.
-//! * `local_requests`: requests from commands. `repair`: files that were purged.
+//! `event_loop` waits for events and passes them between these parts, each of which owns its state:
+//!
+//! * `chain`: the replica with its database and timers, state sync, and local commands.
+//! * `planner`: the participant, its inventory and its orders.
+//! * `storage`: updates, snapshots, fraud proofs and datasets, and the work that produces them.
+//! * `spool`: the files that the node exchanges with its trainer.
+//! * `members`: who may connect, and who is invited or applies for a place.
+//! * `ending`: when the node stops by itself.
+//!
+//! Slow work runs in `tasks`, whose results return through the event loop.
 
-mod admission;
-mod blobs;
-mod bundles;
-mod disk_budget;
-mod downloads;
-mod effects;
+mod chain;
 mod ending;
-mod handover;
-mod hosting;
-mod key_check;
-mod local_requests;
-mod membership;
-mod membership_check;
-mod outer_state;
-mod poll;
-mod proofs;
-mod reconcile;
-mod repair;
-mod spool_reader;
-mod spool_writer;
-mod start;
-mod state_sync;
+mod event_loop;
+mod members;
+mod planner;
+mod spool;
+mod storage;
+mod tasks;
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub use admission::invite;
-use blobs::BlobCollector;
-use bundles::Bundles;
-use downloads::Downloads;
-use handover::Handover;
-use hosting::Hosting;
-use local_requests::LocalRequests;
-use membership::Membership;
-use neuroshard_base::crypto::{PeerId, SigningKey};
-use neuroshard_diloco::aggregate::{DriftMonitor, DriftSampler};
-use neuroshard_diloco::genesis::{Genesis, GenesisMember, UpdateFormat};
+pub(super) use chain::state_sync::{SyncFailure, SyncedLedger, fetch_ledger};
+use event_loop::Node;
+pub use members::admission::invite;
+use neuroshard_base::crypto::SigningKey;
+use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::OuterSetup;
-use neuroshard_diloco::spool::{PoolStatus, Spool};
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_protocol::consensus::Tendermint;
-use neuroshard_protocol::participant::{Inventory, Orders, Participant};
-use neuroshard_protocol::replica::{Pace, Replica, ReplicaTimer};
-use neuroshard_protocol::{Member, Seat};
-use outer_state::OuterWorker;
-pub(super) use proofs::PROOFS;
-use proofs::Proofs;
-use reconcile::Done;
+use neuroshard_protocol::replica::Pace;
 use serde::{Deserialize, Serialize};
-use spool_reader::SpoolReader;
-use spool_writer::SpoolWriter;
-use state_sync::StateSync;
-pub(super) use state_sync::{SyncFailure, SyncedLedger, fetch_ledger};
-use tokio::sync::mpsc;
-use tokio::task::JoinSet;
-use tokio::time::sleep;
+pub(super) use storage::proofs::PROOFS;
 
-use super::status::reporter::{NodeView, Reporter};
 use super::store::Store;
 use super::{Error, NetworkOptions, PageServer, StartCommands};
-use crate::p2p::{self, IncomingRequest, Network};
+use crate::p2p;
 
 /// The inputs of [`run`].
 pub struct NodeSetup {
@@ -152,156 +117,22 @@ async fn run_node(
     stop: impl Fn() -> bool,
 ) -> Result<(), Error> {
     let page = setup.page.take();
-    let mut node = Node::start(setup).await?;
+    let node = Node::start(setup).await?;
     started();
-    if let Some(page) = page {
-        node.reporter.serve(page);
-    }
-    let outcome = node.work(&stop).await;
-    node.write_status(Some(&outcome));
-    node.tasks.abort_all();
-    // Peers also detect an unannounced disconnect.
-    _ = node.network.shutdown().await;
-    outcome
+    node.run(page, stop).await
 }
 
-struct Node {
-    dir: PathBuf,
-    key: Arc<SigningKey>,
-    /// This member's seat, which outlasts its key.
-    seat: Seat,
-    begun: Instant,
-    replica: Replica<Tendermint>,
-    store: Store,
-    network: Arc<Network>,
-    inbox: mpsc::Receiver<(PeerId, Vec<u8>)>,
-    requests: mpsc::Receiver<IncomingRequest>,
-    spool: Spool,
-    /// When each of the replica's timers elapses.
-    timers: BTreeMap<ReplicaTimer, Duration>,
-    format: Arc<UpdateFormat>,
-    participant: Participant,
-    sampler: DriftSampler,
-    drift: DriftMonitor,
-    inventory: Inventory,
-    /// The participant's latest orders.
-    orders: Orders,
-    /// Whether the ledger or the inventory has changed since then.
-    has_changed: bool,
-    /// Background work. An error in any of it stops the node.
-    tasks: JoinSet<Result<Done, Error>>,
-    downloads: Downloads,
-    bundles: Bundles,
-    proofs: Proofs,
-    collector: BlobCollector,
-    outer: OuterWorker,
-    /// `None` while it runs in the background.
-    spool_reader: Option<SpoolReader>,
-    /// `None` while it runs in the background.
-    spool_writer: Option<SpoolWriter>,
-    /// How many blobs were found damaged or missing since the start.
-    lost_blobs: u64,
-    reporter: Reporter,
-    sync: StateSync,
-    membership: Membership,
-    hosting: Hosting,
-    local: LocalRequests,
-    /// Whether the trainer's heartbeat is running.
-    has_trainer: bool,
-    /// The last status of the trainer's pool.
-    pool: Option<PoolStatus>,
-    is_archive: bool,
-    /// Since when the node has been unable to follow the chain any further.
-    ending_since: Option<Duration>,
-    handover: Option<Handover>,
-    report: Report,
-}
+/// The time since the node started.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Clock(Instant);
 
-impl Node {
-    /// Time since the start.
-    fn now(&self) -> Duration {
-        self.begun.elapsed()
+impl Clock {
+    fn start() -> Self {
+        Self(Instant::now())
     }
 
-    fn is_volunteer(&self) -> bool {
-        self.replica.ledger().members().get(self.seat).is_some_and(Member::is_volunteer)
-    }
-
-    fn is_member(&self) -> bool {
-        self.replica.ledger().members().contains_key(&self.replica.id())
-    }
-
-    async fn work(&mut self, stop: &impl Fn() -> bool) -> Result<(), Error> {
-        let mut polled = Duration::ZERO;
-        while !stop() {
-            let poll_at = polled + POLL_INTERVAL * self.replica.ledger().pace_factor();
-            let next = self.timers.values().copied().fold(poll_at, Duration::min);
-            let pause = next.saturating_sub(self.now());
-            tokio::select! {
-                Some((from, message)) = self.inbox.recv() => {
-                    let effects = self.replica.receive(self.now(), from, &message)?;
-                    self.perform(effects)?;
-                }
-                Some(ended) = self.tasks.join_next() => match ended {
-                    Err(error) if error.is_cancelled() => {}
-                    ended => self.take_done(ended??)?,
-                },
-                Some(request) = self.requests.recv() => self.respond(request)?,
-                () = sleep(pause) => {}
-            }
-            if let Some(outcome) = self.outcome() {
-                return self.dismiss_trainer().and(outcome);
-            }
-            while let Some((&timer, &at)) = self.timers.iter().min_by_key(|(_, at)| **at)
-                && at <= self.now()
-            {
-                self.timers.remove(&timer);
-                let effects = self.replica.timer(self.now(), timer)?;
-                self.perform(effects)?;
-            }
-            let is_poll_due = self.now() >= poll_at;
-            if is_poll_due {
-                polled = self.now();
-                self.poll()?;
-            }
-            // A burst of messages is handled first.
-            if is_poll_due || self.inbox.is_empty() {
-                self.reconcile()?;
-            }
-        }
-        self.dismiss_trainer()
-    }
-
-    /// The periodic work, most of which has a longer interval of its own.
-    fn poll(&mut self) -> Result<(), Error> {
-        self.read_spool();
-        self.sync_if_behind();
-        self.probe_offers();
-        self.update_bundles()?;
-        self.collect_garbage();
-        self.poll_handover();
-        self.repair_purged();
-        self.write_status(None);
-        self.update_members()?;
-        self.serve_commands()?;
-        self.dismiss_trainer()
-    }
-
-    /// Writes the status if it is due, or if the node has come to this `end`.
-    fn write_status(&mut self, end: Option<&Result<(), Error>>) {
-        let Self { replica, network, inventory, orders, reporter, .. } = self;
-        let view = NodeView {
-            replica,
-            network,
-            inventory,
-            orders,
-            proofs: &self.proofs.kept,
-            has_trainer: self.has_trainer,
-            has_untrusted_ledger: self.sync.untrusted_at == Some(replica.ledger().height()),
-            pool: self.pool.as_ref(),
-            applicants: self.hosting.line.len(),
-        };
-        reporter.write(&view, end);
+    fn now(self) -> Duration {
+        self.0.elapsed()
     }
 }
 
@@ -324,4 +155,3 @@ pub const SPOOL: &str = "spool";
 
 /// How long background tasks may take to stop.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -9,15 +9,16 @@ use std::time::Duration;
 use neuroshard_base::files;
 use neuroshard_diloco::spool::Spool;
 use neuroshard_protocol::participant::{AuditOrder, TrainingOrder};
-use neuroshard_protocol::{BlobRef, ClosedRound, DisputeId, Ledger, SpanId};
+use neuroshard_protocol::{BlobRef, ClosedRound, DisputeId, Ledger, Seat, SpanId};
 
-use super::{Done, Node};
 use crate::node::Error;
+use crate::node::runtime::planner::Planner;
+use crate::node::runtime::tasks::{Done, Tasks};
 use crate::p2p::BlobStore;
 
 /// Knows what it has written. After a restart it writes everything again, which repairs damage.
 #[derive(Debug)]
-pub(super) struct SpoolWriter {
+pub(crate) struct SpoolWriter {
     spool: Spool,
     blobs: Arc<BlobStore>,
     is_archive: bool,
@@ -27,7 +28,7 @@ pub(super) struct SpoolWriter {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct SpoolContents {
+pub(super) struct SpoolContents {
     training: Option<TrainingOrder>,
     audits: Vec<AuditOrder>,
     /// The spans whose testimonies may still matter.
@@ -47,6 +48,23 @@ struct SpoolContents {
 impl SpoolWriter {
     pub fn new(spool: Spool, blobs: Arc<BlobStore>, is_archive: bool) -> Self {
         Self { spool, blobs, is_archive, written: None, checked_at: Duration::ZERO }
+    }
+
+    pub(super) fn has_written(&self, wanted: &SpoolContents) -> bool {
+        self.written.as_ref() == Some(wanted)
+    }
+
+    /// Writes `wanted` in the background. The writer returns with the result.
+    pub(super) fn spawn(mut self, wanted: SpoolContents, ledger: &Ledger, tasks: &mut Tasks) {
+        let added = self.begin_write(&wanted).into_iter();
+        let added: Vec<_> = added.filter_map(|n| ledger.rounds().closed(n).cloned()).collect();
+        tasks.spawn_blocking(move || {
+            let dir = self.spool.history().dir().to_owned();
+            let lost = files::retry(&dir, || {
+                self.write(wanted.clone(), &added).inspect_err(|_| files::restore_kept(&dir))
+            })?;
+            Ok(Done::SpoolWritten(Box::new(self), lost))
+        });
     }
 
     /// The files of the history that it has written.
@@ -145,34 +163,25 @@ impl SpoolWriter {
     }
 }
 
-impl Node {
-    /// Starts writing the current orders, unless they are written or a write is running.
-    pub(super) fn write_spool(&mut self) {
-        let ledger = self.replica.ledger();
-        let orders = &self.orders;
+impl SpoolContents {
+    pub fn new(ledger: &Ledger, own_seat: Seat, planner: &Planner, lost_blobs: u64) -> Self {
+        let orders = &planner.orders;
         let cancelled = ledger.rounds().iter().filter(|(_, record)| record.is_cancelled);
-        let wanted = SpoolContents {
+        let disputes = ledger.spans().iter().flat_map(|(_, span)| {
+            let own = span.disputes().filter(|(seat, _)| [span.seat, *seat].contains(&own_seat));
+            own.map(|(_, dispute)| dispute.id)
+        });
+        Self {
             training: orders.training.clone(),
             audits: orders.audits.clone(),
             spans: ledger.spans().iter().map(|(span, _)| *span).collect(),
-            disputes: self.own_disputes(),
+            disputes: disputes.collect(),
             rounds: orders.history.iter().copied().collect(),
             cancelled: cancelled.map(|(round, _)| round).collect(),
-            snapshots: self.inventory.snapshots.clone(),
+            snapshots: planner.inventory.snapshots.clone(),
             start: ledger.history_start(),
-            lost_blobs: self.lost_blobs,
-        };
-        let is_stale = |writer: &mut SpoolWriter| writer.written.as_ref() != Some(&wanted);
-        let Some(mut writer) = self.spool_writer.take_if(is_stale) else { return };
-        let added = writer.begin_write(&wanted).into_iter();
-        let added: Vec<_> = added.filter_map(|n| ledger.rounds().closed(n).cloned()).collect();
-        self.tasks.spawn_blocking(move || {
-            let dir = writer.spool.history().dir().to_owned();
-            let lost = files::retry(&dir, || {
-                writer.write(wanted.clone(), &added).inspect_err(|_| files::restore_kept(&dir))
-            })?;
-            Ok(Done::SpoolWritten(Box::new(writer), lost))
-        });
+            lost_blobs,
+        }
     }
 }
 

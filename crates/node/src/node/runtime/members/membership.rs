@@ -1,54 +1,58 @@
 //! Tracks the ledger's members and their addresses.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_base::address::NodeAddress;
-use neuroshard_base::crypto::PeerId;
-use neuroshard_diloco::genesis::Genesis;
-use neuroshard_protocol::MAX_MEMBERS;
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_protocol::{Ledger, MAX_MEMBERS, Seat};
 
-use super::{Done, Node};
+use super::poll::{has_membership_ended, is_confirmed};
 use crate::node::address_book::{AddressBook, Contact, SignedContact};
-use crate::node::join::invitations::Invitations;
 use crate::node::request::NodeRequest;
+use crate::node::runtime::Clock;
+use crate::node::runtime::tasks::{Done, Tasks};
+use crate::node::status::reporter::Reporter;
 use crate::node::{Error, MemberList, unix_time};
+use crate::p2p::{Network, PeerAddress};
 
-/// The members, their contacts, and this member's invitees.
-#[derive(Debug)]
-pub(super) struct Membership {
+/// The members and their contacts.
+pub(crate) struct Membership {
     pub book: AddressBook,
-    pub invitations: Invitations,
-    /// The genesis file for invitees, without paths of this machine.
-    pub genesis: String,
-    pub name: String,
+    key: Arc<SigningKey>,
+    seat: Seat,
+    name: String,
     /// The list last published to the network and to commands.
-    pub published: Option<MemberList>,
+    published: Option<MemberList>,
     /// Who may connect, and when each was last seen among the members.
     admitted: BTreeMap<PeerId, Duration>,
-    pub looked: Duration,
-    pub asked: Duration,
+    looked: Duration,
+    asked: Duration,
     /// When a poorly connected node next checks its membership.
-    pub next_check: Duration,
+    next_check: Duration,
     /// How many members were asked for contacts.
-    pub questions: usize,
-    /// This member's invitees that have recently asked for admission, and when.
-    pub asking: BTreeMap<PeerId, Duration>,
+    questions: usize,
+    dir: PathBuf,
+    network: Arc<Network>,
+    clock: Clock,
 }
 
 impl Membership {
     pub fn new(
         book: AddressBook,
-        invitations: Invitations,
-        genesis: &Genesis,
+        key: Arc<SigningKey>,
+        seat: Seat,
         name: String,
+        dir: PathBuf,
+        network: Arc<Network>,
+        clock: Clock,
     ) -> Self {
-        let mut public = genesis.clone();
-        public.data.dir = None;
         Self {
             book,
-            invitations,
-            genesis: public.to_toml(),
+            key,
+            seat,
             name,
             published: None,
             admitted: BTreeMap::new(),
@@ -56,74 +60,62 @@ impl Membership {
             asked: Duration::ZERO,
             next_check: Duration::ZERO,
             questions: 0,
-            asking: BTreeMap::new(),
+            dir,
+            network,
+            clock,
         }
     }
-}
 
-impl Node {
-    /// Updates the membership state, at most once per second.
-    pub(super) fn update_members(&mut self) -> Result<(), Error> {
-        let now = self.now();
-        if now < self.membership.looked + LOOK_INTERVAL {
-            return Ok(());
+    /// Whether the next update is due, which is the case once per second.
+    pub fn begin_update(&mut self) -> bool {
+        let now = self.clock.now();
+        let is_due = now >= self.looked + LOOK_INTERVAL;
+        if is_due {
+            self.looked = now;
         }
-        self.membership.looked = now;
-        self.publish_members()?;
-        self.ask_for_contacts();
-        self.check_membership();
-        self.update_line();
-        // A node that is behind needs the contacts of later members, and misjudges its invitations.
-        if !self.replica.is_current() {
-            return Ok(());
-        }
-        self.back_invitees()?;
-        let approved = &self.inventory.policy.approved;
-        let Membership { book, admitted, asking, .. } = &mut self.membership;
-        book.retain(|id| {
-            admitted.contains_key(id)
-                || asking.contains_key(id)
-                || approved.iter().any(|amendment| amendment.join.contains_key(id))
-        })
+        is_due
+    }
+
+    /// Deletes the contacts of all who are neither admitted nor invited.
+    pub fn prune_contacts(&mut self, is_invited: impl Fn(&PeerId) -> bool) -> Result<(), Error> {
+        self.book.retain(|id| self.admitted.contains_key(id) || is_invited(id))
     }
 
     /// Publishes the member list to the network and to commands, if it has changed.
-    pub(super) fn publish_members(&mut self) -> Result<(), Error> {
-        self.sign_contact()?;
-        let now = self.now();
-        let ledger = self.replica.ledger();
-        self.membership.book.follow(ledger.members());
+    pub fn publish(&mut self, ledger: &Ledger, reporter: &mut Reporter) -> Result<(), Error> {
+        self.sign_contact(ledger.rules().federation)?;
+        let now = self.clock.now();
+        let own_id = self.key.public_key();
+        self.book.follow(ledger.members());
         // Volunteers do not connect to each other.
         let is_invited = ledger.members().get(self.seat).is_some_and(|own| !own.is_volunteer());
         let peers = ledger.members().iter().filter(|member| is_invited || !member.is_volunteer());
-        let admitted = &mut self.membership.admitted;
-        admitted
-            .extend(peers.map(|member| member.key).chain([self.replica.id()]).map(|id| (id, now)));
+        let admitted = &mut self.admitted;
+        admitted.extend(peers.map(|member| member.key).chain([own_id]).map(|id| (id, now)));
         let expired = admitted.extract_if(.., |_, seen| *seen + FORMER_MEMBER_TIME < now).count();
-        let list = MemberList::new(ledger, &self.membership.book, self.replica.id());
-        let is_current = self.membership.published.as_ref().is_some_and(|old| {
+        let list = MemberList::new(ledger, &self.book, own_id);
+        let is_current = self.published.as_ref().is_some_and(|old| {
             list.height <= old.height + OLD_LIST
                 && (&old.members, &old.invited) == (&list.members, &list.invited)
         });
         if !is_current || expired > 0 {
-            let address = |id: &PeerId| self.membership.book.address(*id);
-            self.network
-                .set_members(&self.membership.admitted.keys().map(address).collect::<Vec<_>>());
+            let address = |id: &PeerId| self.book.address(*id);
+            self.network.set_members(&self.admitted.keys().map(address).collect::<Vec<_>>());
             for member in ledger.members().iter() {
                 self.network.set_guest(member.key, member.is_volunteer());
             }
             list.write(&self.dir);
             let invitees = list.invited.iter().filter_map(|(id, name)| Some((*id, name.clone()?)));
             let members = list.members.iter().map(|member| (member.key, member.name.clone()));
-            self.reporter.set_names(invitees.chain(members));
-            self.membership.published = Some(list);
+            reporter.set_names(invitees.chain(members));
+            self.published = Some(list);
         }
         Ok(())
     }
 
     /// Signs this node's contact, if it has changed.
-    fn sign_contact(&mut self) -> Result<(), Error> {
-        let Membership { book, name, .. } = &mut self.membership;
+    fn sign_contact(&mut self, federation: Hash) -> Result<(), Error> {
+        let Self { book, name, .. } = self;
         let known = book.contact(&self.key.public_key()).cloned();
         // IP addresses from earlier starts stay, because the newest ones may not be the best. Names
         // and relays are the operator's choice.
@@ -138,20 +130,15 @@ impl Node {
         }
         // After a loss of the directory, peers may know a contact with a higher number.
         let version = unix_time().max(version + 1);
-        let signed = SignedContact::new(
-            &self.key,
-            self.replica.ledger().rules().federation,
-            Contact { version, ..contact },
-        );
+        let signed = SignedContact::new(&self.key, federation, Contact { version, ..contact });
         book.merge(vec![signed], |_| true)?;
         Ok(())
     }
 
     /// Requests contacts from the members, round-robin.
-    fn ask_for_contacts(&mut self) {
-        let now = self.now();
-        let ledger = self.replica.ledger();
-        let book = &self.membership.book;
+    pub fn ask_for_contacts(&mut self, ledger: &Ledger, tasks: &mut Tasks) {
+        let now = self.clock.now();
+        let book = &self.book;
         let mut connected = self.network.connected();
         connected.retain(|id| ledger.members().by_key(id).is_none_or(|it| !it.is_volunteer()));
         let has_unknown_invitee = |id: &&PeerId| {
@@ -165,38 +152,65 @@ impl Node {
             true => INCOMPLETE_INTERVAL,
             false => CONTACTS_INTERVAL,
         };
-        if connected.is_empty() || now < self.membership.asked + pause {
+        if connected.is_empty() || now < self.asked + pause {
             return;
         }
         // Only its inviter knows an invitee's contact. Alternate with the other members, so that an
         // unresponsive inviter cannot take every turn.
-        let turn = self.membership.questions;
+        let turn = self.questions;
         let peer = match inviters.is_empty() || turn % 2 == 1 {
             true => connected.iter().nth(turn % connected.len()),
             false => inviters.get(turn / 2 % inviters.len()).copied(),
         };
         let Some(&peer) = peer else { return };
-        self.membership.asked = now;
-        self.membership.questions = turn + 1;
+        self.asked = now;
+        self.questions = turn + 1;
         let network = self.network.clone();
-        self.tasks.spawn(async move {
+        tasks.spawn(async move {
             let request = NodeRequest::Contacts.encode();
-            let to = super::state_sync::address(peer);
+            let to = PeerAddress { peer, addresses: Vec::new() };
             let response = network.ask(&to, &request, MAX_CONTACTS_BYTES).await.unwrap_or_default();
             Ok(borsh::from_slice(&response).map_or(Done::Nothing, Done::Contacts))
         });
     }
 
+    /// Asks the validators periodically whether this node is still a member, while the connected
+    /// ones lack a quorum. A node that is offline when its membership ends misses that block, and
+    /// receives no later ones.
+    pub fn check_own_membership(&mut self, ledger: &Ledger, tasks: &mut Tasks) {
+        let now = self.clock.now();
+        let id = self.key.public_key();
+        let connected = self.network.connected();
+        let has_quorum =
+            ledger.members().has_two_thirds(|it| it.key == id || connected.contains(&it.key));
+        if has_quorum || !ledger.members().contains_key(&id) || now < self.next_check {
+            return;
+        }
+        self.next_check = now + CHECK_INTERVAL;
+        let network = self.network.clone();
+        let height = ledger.height();
+        let ask = move |address| has_membership_ended(network.clone(), address, height);
+        let has_ended = is_confirmed(ledger, &self.book, id, ask);
+        tasks.spawn(async move {
+            Ok(if has_ended.await { Done::MembershipEnded } else { Done::Nothing })
+        });
+    }
+
     /// Merges received contacts of invited members.
-    pub(super) fn take_contacts(&mut self, contacts: Vec<SignedContact>) -> Result<(), Error> {
-        self.membership.book.merge_invitees(&contacts, self.replica.ledger());
-        let members = self.replica.ledger().members();
-        self.membership.book.merge(contacts, |id| members.invited().any(|it| it.key == *id))?;
+    pub fn take_contacts(
+        &mut self,
+        ledger: &Ledger,
+        contacts: Vec<SignedContact>,
+    ) -> Result<(), Error> {
+        self.book.merge_invitees(&contacts, ledger);
+        let members = ledger.members();
+        self.book.merge(contacts, |id| members.invited().any(|it| it.key == *id))?;
         Ok(())
     }
 }
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The maximum age of the published member list, in blocks.
 const OLD_LIST: u64 = 256;
 /// The interval between contact requests while some contacts are missing.

@@ -20,20 +20,23 @@ use neuroshard_base::shell::quote;
 use neuroshard_data::{DataError, Manifest};
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
 use neuroshard_diloco::history::{self, Bundle, BundleFile, BundleState, History, verify_blob};
+use neuroshard_protocol::participant::Orders;
 use neuroshard_protocol::{BlobRef, Ledger};
 use tokio::sync::Mutex;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
 
+use super::StorageDone;
 use super::disk_budget::within_disk;
 use super::downloads::{MAX_SNAPSHOT_PAUSE, fetch};
-use super::{Done, Node, Report};
 use crate::node::Error;
 use crate::node::join::preflight::needed_disk_bytes;
+use crate::node::runtime::Report;
+use crate::node::runtime::tasks::{Done, Tasks};
 use crate::p2p::Network;
 
 /// The bundles that this node has or wants.
-pub(super) struct Bundles {
+pub(crate) struct Bundles {
     genesis: Arc<Genesis>,
     /// The disk space that every bundle leaves free.
     margin_bytes: u64,
@@ -42,6 +45,10 @@ pub(super) struct Bundles {
     copying: Arc<Mutex<()>>,
     known: BTreeMap<BlobRef, (Arc<Transfer>, Phase)>,
     looked: Option<Duration>,
+    is_archive: bool,
+    history: History,
+    network: Arc<Network>,
+    report: Report,
 }
 
 enum Phase {
@@ -83,7 +90,14 @@ enum TransferError {
 }
 
 impl Bundles {
-    pub fn new(genesis: &Genesis, format: &UpdateFormat, history: &History) -> Self {
+    pub fn new(
+        genesis: &Genesis,
+        format: &UpdateFormat,
+        history: &History,
+        is_archive: bool,
+        network: Arc<Network>,
+        report: Report,
+    ) -> Self {
         let largest_size = format.max_update_bytes().len().saturating_sub(1);
         Self {
             genesis: Arc::new(genesis.clone()),
@@ -94,6 +108,10 @@ impl Bundles {
             copying: Arc::default(),
             known: BTreeMap::new(),
             looked: None,
+            is_archive,
+            history: history.clone(),
+            network,
+            report,
         }
     }
 
@@ -106,10 +124,20 @@ impl Bundles {
         })
     }
 
-    /// The complete bundles.
-    pub fn ready(&self) -> impl Iterator<Item = (BlobRef, &Bundle)> {
+    /// The files of each complete bundle, in the history and in the blob store.
+    pub fn paths(&self) -> Vec<(BlobRef, PathBuf)> {
+        let blobs = self.network.blobs();
         let ready = self.known.iter().filter(|(_, (_, phase))| matches!(phase, Phase::Ready));
-        ready.filter_map(|(id, (transfer, _))| Some((*id, transfer.index.get()?)))
+        let ready = ready.filter_map(|(id, (transfer, _))| Some((*id, transfer.index.get()?)));
+        let mut paths = Vec::new();
+        for (id, bundle) in ready {
+            let dir = self.history.bundle_dir(id);
+            paths.push((id, blobs.path_of(id.hash)));
+            for file in bundle.files() {
+                paths.extend([(id, dir.join(&file.name)), (id, blobs.path_of(file.blob.hash))]);
+            }
+        }
+        paths
     }
 
     /// Has a complete bundle verified and repaired.
@@ -131,29 +159,31 @@ impl Bundles {
         let is_ready = |id| matches!(self.known.get(&id), Some((_, Phase::Ready)));
         self.genesis.federation.initial_weights.is_none_or(is_ready)
     }
-}
 
-impl Node {
     /// Starts the transfers of all wanted bundles and cancels the others, twice a second.
-    pub(super) fn update_bundles(&mut self) -> Result<(), Error> {
-        let now = self.now();
-        let history = self.spool.history();
-        let ledger = self.replica.ledger();
-        if self.bundles.looked.is_some_and(|looked| now < looked + LOOK_INTERVAL) {
+    pub fn update(
+        &mut self,
+        now: Duration,
+        ledger: &Ledger,
+        orders: &Orders,
+        tasks: &mut Tasks,
+    ) -> Result<(), Error> {
+        let history = &self.history;
+        if self.looked.is_some_and(|looked| now < looked + LOOK_INTERVAL) {
             return Ok(());
         }
-        self.bundles.looked = Some(now);
-        let federation = &self.bundles.genesis.federation;
+        self.looked = Some(now);
+        let federation = &self.genesis.federation;
         let requested = history.requested_bundles()?;
         let mut wanted = ledger.datasets_in_use();
         wanted.extend(history.bundles()?);
         wanted.extend(requested.iter().chain(&federation.model_files));
         // A later member starts from a snapshot, unless it must replay one of the first spans.
-        let is_replayed = self.orders.audits.iter().any(|audit| audit.snapshot == 0);
+        let is_replayed = orders.audits.iter().any(|audit| audit.snapshot == 0);
         let is_needed = ledger.history_start() == 0 || is_replayed || self.is_archive;
         wanted.extend(federation.initial_weights.filter(|_| is_needed));
-        wanted.extend(self.bundles.genesis.frozen_weights());
-        self.bundles.known.retain(|id, (_, phase)| match phase {
+        wanted.extend(self.genesis.frozen_weights());
+        self.known.retain(|id, (_, phase)| match phase {
             Phase::Running(task) if !wanted.contains(id) => {
                 task.abort();
                 false
@@ -163,15 +193,15 @@ impl Node {
             Phase::Failed(at) => now < *at + RETRY_INTERVAL && !requested.contains(id),
         });
         for id in wanted {
-            self.bundles.known.entry(id).or_insert_with(|| {
+            self.known.entry(id).or_insert_with(|| {
                 let is_proposal =
                     requested.contains(&id) && !ledger.datasets_in_use().contains(&id);
-                let more = if is_proposal { self.bundles.proposal_margin_bytes } else { 0 };
+                let more = if is_proposal { self.proposal_margin_bytes } else { 0 };
                 let transfer = Arc::new(Transfer {
                     id,
-                    genesis: self.bundles.genesis.clone(),
-                    margin_bytes: self.bundles.margin_bytes.saturating_add(more),
-                    copying: self.bundles.copying.clone(),
+                    genesis: self.genesis.clone(),
+                    margin_bytes: self.margin_bytes.saturating_add(more),
+                    copying: self.copying.clone(),
                     history: history.clone(),
                     network: self.network.clone(),
                     report: self.report.clone(),
@@ -179,16 +209,15 @@ impl Node {
                     stored_bytes: AtomicU64::new(0),
                 });
                 let run = transfer.clone().run();
-                (transfer, Phase::Running(self.tasks.spawn(async move { Ok(run.await) })))
+                (transfer, Phase::Running(tasks.spawn(async move { Ok(run.await) })))
             });
         }
         Ok(())
     }
 
     /// Notes the end of a transfer.
-    pub(super) fn take_bundle(&mut self, id: BlobRef, is_ready: bool) {
-        let now = self.now();
-        if let Some((_, phase)) = self.bundles.known.get_mut(&id) {
+    pub fn finish(&mut self, now: Duration, id: BlobRef, is_ready: bool) {
+        if let Some((_, phase)) = self.known.get_mut(&id) {
             *phase = if is_ready { Phase::Ready } else { Phase::Failed(now) };
         }
     }
@@ -229,7 +258,7 @@ impl Transfer {
         }
         _ = history.end_request(id);
         _ = history.set_bundle_state(id, &failure.map(BundleState::Failed).unwrap_or_default());
-        Done::Bundle(id, outcome.is_ok())
+        StorageDone::Bundle(id, outcome.is_ok()).into()
     }
 
     async fn transfer(self: &Arc<Self>) -> Result<(), TransferError> {

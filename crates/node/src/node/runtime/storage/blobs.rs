@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_base::crypto::PeerId;
@@ -10,22 +12,28 @@ use neuroshard_diloco::aggregate::{DriftSampler, UpdateSample};
 use neuroshard_diloco::codec;
 use neuroshard_diloco::genesis::UpdateFormat;
 use neuroshard_diloco::history::verify_blob;
-use neuroshard_protocol::BlobRef;
 use neuroshard_protocol::participant::{Inventory, StoredUpdate, UpdateKey};
+use neuroshard_protocol::{BlobRef, Ledger};
 use serde::{Deserialize, Serialize};
 
-use super::{Done, Node};
 use crate::node::Error;
+use crate::node::runtime::tasks::{Done, Tasks};
 use crate::p2p::BlobStore;
 
 /// The state of the garbage collector.
 #[derive(Debug, Default)]
 pub(super) struct BlobCollector {
-    /// Whether the inventory has been rebuilt from disk. Until then nothing is garbage.
-    is_recovered: bool,
     /// What nothing referred to at the last collection.
     unreferenced: BTreeSet<BlobRef>,
     collected_at: Duration,
+}
+
+/// The file with the [`BlobIndex`].
+pub(super) struct IndexFile {
+    path: PathBuf,
+    member: PeerId,
+    /// Whether the inventory has been rebuilt from disk.
+    is_recovered: bool,
 }
 
 /// The blobs whose purpose the ledger may not show after a restart.
@@ -52,60 +60,74 @@ impl BlobIndex {
     }
 }
 
-impl Node {
+impl IndexFile {
+    pub fn new(dir: &Path, member: PeerId) -> Self {
+        Self { path: dir.join(BLOB_INDEX), member, is_recovered: false }
+    }
+
+    pub fn is_recovered(&self) -> bool {
+        self.is_recovered
+    }
+
     /// Rebuilds the inventory from disk, once. Others' updates of the open round are left out:
     /// their download ends at once, and validates them again.
-    pub(super) fn recover_inventory(&mut self) -> Result<(), Error> {
-        if replace(&mut self.collector.is_recovered, true) {
+    pub fn recover(
+        &mut self,
+        ledger: &Ledger,
+        blobs: &BlobStore,
+        inventory: &mut Inventory,
+    ) -> Result<(), Error> {
+        if replace(&mut self.is_recovered, true) {
             return Ok(());
         }
-        let ledger = self.replica.ledger();
-        let blobs = self.network.blobs();
         let is_here = |blob: &BlobRef| blobs.size_bytes(blob.hash) == Some(blob.size_bytes);
         let closed = ledger.rounds().iter().filter_map(|(_, record)| record.closed.as_ref());
         let counted = closed.flat_map(|closed| closed.updates.iter().map(UpdateKey::from_accepted));
         let stored = counted.filter(|key| is_here(&key.blob));
-        self.inventory.updates.extend(stored.map(|key| (key, StoredUpdate::Valid)));
-        let index = files::read(&self.dir.join(BLOB_INDEX))?.unwrap_or_default();
+        inventory.updates.extend(stored.map(|key| (key, StoredUpdate::Valid)));
+        let index = files::read(&self.path)?.unwrap_or_default();
         let index: BlobIndex = serde_json::from_slice(&index).unwrap_or_default();
-        index.restore(&mut self.inventory, is_here);
-        self.save_blob_index()
+        index.restore(inventory, is_here);
+        self.save(inventory)
     }
 
     /// Saves the [`BlobIndex`]. Before the recovery that would erase it, and the node publishes
     /// nothing until then.
-    pub(super) fn save_blob_index(&self) -> Result<(), Error> {
-        if !self.collector.is_recovered {
+    pub fn save(&self, inventory: &Inventory) -> Result<(), Error> {
+        if !self.is_recovered {
             return Ok(());
         }
-        let index = BlobIndex::new(&self.inventory, self.replica.id());
+        let index = BlobIndex::new(inventory, self.member);
         let index = serde_json::to_vec(&index).unwrap_or_default();
-        Ok(files::replace(&self.dir.join(BLOB_INDEX), &index)?)
+        Ok(files::replace(&self.path, &index)?)
+    }
+}
+
+impl BlobCollector {
+    pub fn is_due(&self, now: Duration) -> bool {
+        now >= self.collected_at + COLLECT_INTERVAL
     }
 
-    /// Deletes the blobs and partial downloads to which nothing has referred for a whole interval.
+    /// Deletes the blobs and partial downloads that have not been `used` for a whole interval.
     /// The delay only saves a download if an order returns; correctness rests on pins.
-    pub(super) fn collect_garbage(&mut self) {
-        let now = self.now();
-        if !self.collector.is_recovered || now < self.collector.collected_at + COLLECT_INTERVAL {
-            return;
-        }
-        let blobs = self.network.blobs().clone();
-        let updates = self.inventory.updates.keys().map(|key| key.blob);
-        let snapshots = self.inventory.snapshots.values().copied();
-        let others = self.downloads.blobs().chain(self.bundles.blobs()).chain(self.served_proofs());
-        let used: BTreeSet<_> = updates.chain(snapshots).chain(others).collect();
+    pub fn collect(
+        &mut self,
+        now: Duration,
+        used: &BTreeSet<BlobRef>,
+        blobs: Arc<BlobStore>,
+        tasks: &mut Tasks,
+    ) {
         let stored = blobs.list().into_iter().chain(blobs.list_partial());
         let stored = stored.map(|(hash, size_bytes)| BlobRef { hash, size_bytes });
         let (garbage, unreferenced): (BTreeSet<_>, _) = stored
             .filter(|blob| !used.contains(blob))
-            .partition(|blob| self.collector.unreferenced.contains(blob));
-        self.collector.unreferenced = unreferenced;
-        self.collector.collected_at = now;
+            .partition(|blob| self.unreferenced.contains(blob));
+        self.unreferenced = unreferenced;
+        self.collected_at = now;
         // Here and not in the background, where a download could find a blob just before it goes.
         let retired = garbage.iter().filter(|blob| blobs.retire(blob.hash, blob.size_bytes));
         let retired: Vec<_> = retired.map(|blob| blob.hash).collect();
-        self.tasks.spawn_blocking(move || {
+        tasks.spawn_blocking(move || {
             // What cannot be deleted now is found again after a restart.
             for hash in retired {
                 let purged = blobs.purge(hash);
@@ -121,7 +143,7 @@ impl Node {
 }
 
 /// Validates a stored update of a model of this `size`. `None` if it is missing or damaged.
-pub(super) fn check_update(
+pub(crate) fn check_update(
     blobs: &BlobStore,
     format: &UpdateFormat,
     key: UpdateKey,

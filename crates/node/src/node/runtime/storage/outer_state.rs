@@ -3,20 +3,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_diloco::genesis::NodeFootprint;
-use neuroshard_diloco::history::{self, OuterSetup, ReplayInputs, StreamedStates, verify_blob};
-use neuroshard_protocol::participant::OuterOrder;
-use neuroshard_protocol::{BlobRef, ClosedRound};
+use neuroshard_diloco::history::{
+    self, History, OuterSetup, ReplayInputs, StreamedStates, verify_blob,
+};
+use neuroshard_protocol::participant::{Inventory, OuterOrder};
+use neuroshard_protocol::{BlobRef, ClosedRound, Ledger};
 
-use super::{Done, Node};
+use super::StorageDone;
 use crate::node::Error;
+use crate::node::runtime::Report;
+use crate::node::runtime::tasks::Tasks;
+use crate::node::status::reporter::Reporter;
 use crate::p2p::{BlobPin, BlobStore};
 
 /// The work on the outer state, one job at a time.
-#[derive(Debug)]
 pub(super) struct OuterWorker {
     setup: OuterSetup,
     is_busy: bool,
@@ -24,16 +29,30 @@ pub(super) struct OuterWorker {
     wrong_states: BTreeSet<(u64, Hash)>,
     /// The last blob that could not be read.
     unreadable: Option<BlobRef>,
+    /// The initial weights.
+    initial: PathBuf,
+    /// Where a new snapshot is written before it is stored.
+    draft: PathBuf,
+    blobs: Arc<BlobStore>,
+    report: Report,
 }
 
 /// What a job did.
-pub(super) enum OuterProgress {
+pub(crate) enum OuterProgress {
     /// The snapshots before these rounds are intact, and have these states.
     Loaded(BTreeMap<u64, Hash>),
     /// These rounds have given these states, and this snapshot of the last.
     Applied(Range<u64>, StreamedStates, BlobPin),
     /// A file is missing or damaged.
     Lost(BlobRef, history::Error),
+}
+
+/// What the inventory must learn about a blob after a job.
+pub(super) enum BlobChange {
+    /// This is the new snapshot before this round.
+    Snapshot(u64, BlobPin),
+    Missing(BlobRef),
+    Damaged(BlobRef),
 }
 
 /// An order with its files.
@@ -49,56 +68,78 @@ struct OuterJob {
 }
 
 impl OuterWorker {
-    pub fn new(setup: OuterSetup) -> Self {
-        Self { setup, is_busy: false, wrong_states: BTreeSet::new(), unreadable: None }
+    pub fn new(
+        setup: OuterSetup,
+        dir: &Path,
+        history: &History,
+        blobs: Arc<BlobStore>,
+        report: Report,
+    ) -> Self {
+        Self {
+            initial: history.base_path(&setup, 0),
+            setup,
+            is_busy: false,
+            wrong_states: BTreeSet::new(),
+            unreadable: None,
+            draft: dir.join(SNAPSHOT_DRAFT),
+            blobs,
+            report,
+        }
     }
-}
 
-impl Node {
-    /// Starts the next ordered job, unless one is running.
-    pub(super) fn advance_outer_state(&mut self) -> Result<(), Error> {
-        let Some(order) = self.orders.outer.clone().filter(|_| !self.outer.is_busy) else {
+    /// Starts an ordered job, unless one is running.
+    pub fn start(
+        &mut self,
+        order: &OuterOrder,
+        ledger: &Ledger,
+        inventory: &mut Inventory,
+        has_initial_state: bool,
+        tasks: &mut Tasks,
+    ) -> Result<(), Error> {
+        if self.is_busy {
             return Ok(());
-        };
-        let applied = match &order {
+        }
+        let applied = match order {
             OuterOrder::Load(_) => {
-                self.check_divergence()?;
-                self.inventory.states.clear();
+                self.check_divergence(ledger, inventory)?;
+                inventory.states.clear();
                 0..0
             }
-            OuterOrder::Apply(Range { start: 0, .. }) if !self.bundles.has_initial_state() => {
+            OuterOrder::Apply(Range { start: 0, .. }) if !has_initial_state => {
                 return Ok(());
             }
             OuterOrder::Apply(rounds) => rounds.clone(),
         };
         // Audits need the older files too, and nothing else would notice their damage.
-        let updates = self.inventory.updates.keys().map(|key| key.blob);
-        let stored = updates.chain(self.inventory.snapshots.values().copied());
-        let rounds = self.replica.ledger().rounds();
+        let updates = inventory.updates.keys().map(|key| key.blob);
+        let stored = updates.chain(inventory.snapshots.values().copied());
+        let rounds = ledger.rounds();
         let job = OuterJob {
             stored: stored.collect(),
-            setup: self.outer.setup.clone(),
-            order,
-            snapshots: self.inventory.snapshots.clone(),
-            initial: self.spool.history().base_path(&self.outer.setup, 0),
+            setup: self.setup.clone(),
+            order: order.clone(),
+            snapshots: inventory.snapshots.clone(),
+            initial: self.initial.clone(),
             rounds: applied.map_while(|n| rounds.closed(n).cloned()).collect(),
         };
-        let blobs = self.network.blobs().clone();
-        let draft = self.dir.join(SNAPSHOT_DRAFT);
-        self.outer.is_busy = true;
-        self.tasks.spawn_blocking(move || job.run(&blobs, &draft).map(Box::new).map(Done::Outer));
+        let blobs = self.blobs.clone();
+        let draft = self.draft.clone();
+        self.is_busy = true;
+        tasks.spawn_blocking(move || {
+            let progress = job.run(&blobs, &draft)?;
+            Ok(StorageDone::Outer(Box::new(progress)).into())
+        });
         Ok(())
     }
 
     /// One wrong state may be a bit flip, but the same wrong state twice is not.
-    fn check_divergence(&mut self) -> Result<(), Error> {
-        let ledger = self.replica.ledger();
+    fn check_divergence(&mut self, ledger: &Ledger, inventory: &Inventory) -> Result<(), Error> {
         let mut wrong = BTreeSet::new();
-        for (&round, &own) in &self.inventory.states {
+        for (&round, &own) in &inventory.states {
             let Some(agreed) = ledger.agreed_state(round).filter(|it| *it != own) else {
                 continue;
             };
-            if self.outer.wrong_states.contains(&(round, own)) {
+            if self.wrong_states.contains(&(round, own)) {
                 return Err(Error::Diverged { round, own, agreed });
             }
             wrong.insert((round, own));
@@ -107,45 +148,53 @@ impl Node {
             (self.report)(&format!(
                 "this node's outer state before round {round} is not the agreed one; reloading"
             ));
-            self.outer.wrong_states = wrong;
+            self.wrong_states = wrong;
         }
         Ok(())
     }
 
-    pub(super) fn take_outer_progress(&mut self, progress: OuterProgress) -> Result<(), Error> {
-        self.outer.is_busy = false;
-        match progress {
-            OuterProgress::Loaded(states) => self.inventory.states = states,
+    /// Enters the states that a job has computed in the inventory.
+    pub fn finish(
+        &mut self,
+        progress: OuterProgress,
+        ledger: &Ledger,
+        inventory: &mut Inventory,
+        reporter: &mut Reporter,
+    ) -> Result<Option<BlobChange>, Error> {
+        self.is_busy = false;
+        Ok(match progress {
+            OuterProgress::Loaded(states) => {
+                inventory.states = states;
+                None
+            }
             OuterProgress::Applied(rounds, StreamedStates { hashes, steps }, pin) => {
                 for ((round, state), step) in rounds.clone().zip(hashes).zip(steps) {
-                    self.reporter.rounds.note_outer_step(round, &step, state);
-                    self.inventory.states.insert(round + 1, state);
+                    reporter.rounds.note_outer_step(round, &step, state);
+                    inventory.states.insert(round + 1, state);
                 }
-                let start = self.replica.ledger().history_start().min(rounds.end - 1);
-                self.inventory.states.retain(|n, _| *n >= start);
-                let blob = BlobRef { hash: pin.hash(), size_bytes: pin.size_bytes() };
-                self.take_snapshot(rounds.end, blob)?;
-                self.outer.unreadable = None;
+                let start = ledger.history_start().min(rounds.end - 1);
+                inventory.states.retain(|n, _| *n >= start);
+                self.unreadable = None;
+                Some(BlobChange::Snapshot(rounds.end, pin))
             }
             OuterProgress::Lost(blob, why) => {
                 // Fetching it again has not helped. A missing file may just have been pruned.
                 if !why.is_missing() {
-                    if self.outer.unreadable == Some(blob) {
+                    if self.unreadable == Some(blob) {
                         return Err(why.into());
                     }
-                    self.outer.unreadable = Some(blob);
+                    self.unreadable = Some(blob);
                 }
                 let state = if why.is_missing() { "missing" } else { "damaged" };
-                let path = self.network.blobs().path_of(blob.hash);
+                let path = self.blobs.path_of(blob.hash);
                 tracing::warn!("{} is {state}; fetching it again", path.display());
-                if why.is_missing() {
-                    self.take_missing(blob)?;
+                Some(if why.is_missing() {
+                    BlobChange::Missing(blob)
                 } else {
-                    self.take_lost(blob)?;
-                }
+                    BlobChange::Damaged(blob)
+                })
             }
-        }
-        Ok(())
+        })
     }
 }
 

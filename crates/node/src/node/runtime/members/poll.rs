@@ -1,12 +1,15 @@
 //! A yes-or-no poll of the validators.
 
+use std::sync::Arc;
+
 use neuroshard_base::crypto::{PeerId, random_bytes};
 use neuroshard_protocol::Ledger;
 use neuroshard_protocol::quorum::includes_honest;
 use tokio::task::JoinSet;
 
 use crate::node::address_book::AddressBook;
-use crate::p2p::PeerAddress;
+use crate::node::request::NodeRequest;
+use crate::p2p::{Network, PeerAddress};
 
 /// Polls the validators but `own`. True if those that confirm include an honest one.
 ///
@@ -43,6 +46,16 @@ where
         }
         includes_honest(agreeing, all)
     }
+}
+
+/// Whether `peer` says that it has a block after `height` in which this node is not a member.
+pub(crate) async fn has_membership_ended(
+    network: Arc<Network>,
+    peer: PeerAddress,
+    height: u64,
+) -> bool {
+    let request = NodeRequest::MembershipEnded { height }.encode();
+    network.ask(&peer, &request, 1).await.is_ok_and(|reply| reply == [1])
 }
 
 /// If two thirds of the validators would confirm, one sample in 6,000 has none of them.

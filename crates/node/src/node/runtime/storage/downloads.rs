@@ -10,27 +10,33 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::error_chain::one_line;
-use neuroshard_diloco::aggregate::UpdateSample;
-use neuroshard_diloco::codec;
-use neuroshard_protocol::participant::{StoredUpdate, UpdateKey};
-use neuroshard_protocol::{BlobRef, DisputeId, UpdateScale};
+use neuroshard_diloco::aggregate::DriftSampler;
+use neuroshard_diloco::genesis::UpdateFormat;
+use neuroshard_protocol::participant::{Inventory, Orders, UpdateKey};
+use neuroshard_protocol::{BlobRef, DisputeId, Ledger};
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
 
+use super::StorageDone;
 use super::blobs::check_update;
-use super::{Done, Node};
+use super::proofs::Proofs;
 use crate::node::Error;
+use crate::node::runtime::Report;
+use crate::node::runtime::tasks::{Done, Tasks};
 use crate::p2p::{FetchError, Network};
 
 /// The running downloads.
-#[derive(Debug)]
 pub(super) struct Downloads {
     running: BTreeMap<Download, AbortHandle>,
     /// Turns for the updates of closed rounds.
     backlog: Arc<Semaphore>,
     /// Turns for validation, which takes a core.
     checks: Arc<Semaphore>,
+    format: Arc<UpdateFormat>,
+    sampler: DriftSampler,
+    network: Arc<Network>,
+    report: Report,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,9 +49,14 @@ pub(super) enum Download {
 }
 
 impl Downloads {
-    pub fn new() -> Self {
+    pub fn new(
+        format: Arc<UpdateFormat>,
+        sampler: DriftSampler,
+        network: Arc<Network>,
+        report: Report,
+    ) -> Self {
         let [backlog, checks] = [MAX_BACKLOG, MAX_CHECKS].map(|n| Arc::new(Semaphore::new(n)));
-        Self { running: BTreeMap::new(), backlog, checks }
+        Self { running: BTreeMap::new(), backlog, checks, format, sampler, network, report }
     }
 
     /// The blobs that are being downloaded.
@@ -62,37 +73,42 @@ impl Downloads {
     pub fn finish(&mut self, download: Download) {
         self.running.remove(&download);
     }
-}
 
-impl Node {
     /// Starts the ordered downloads, and cancels all others.
-    pub(super) fn update_downloads(&mut self) {
-        let updates = self.orders.fetch_updates.iter().map(|key| Download::Update(*key));
-        let snapshots = self.orders.fetch_snapshots.iter();
+    pub fn update(
+        &mut self,
+        ledger: &Ledger,
+        orders: &Orders,
+        inventory: &Inventory,
+        proofs: &Proofs,
+        tasks: &mut Tasks,
+    ) {
+        let updates = orders.fetch_updates.iter().map(|key| Download::Update(*key));
+        let snapshots = orders.fetch_snapshots.iter();
         let snapshots = snapshots.map(|(round, blob)| Download::Snapshot(*round, *blob));
-        let ordered: Vec<_> = updates.chain(snapshots).chain(self.wanted_proofs()).collect();
+        let wanted_proofs = proofs.wanted(ledger, orders, inventory);
+        let ordered: Vec<_> = updates.chain(snapshots).chain(wanted_proofs).collect();
         let is_ordered = BTreeSet::from_iter(&ordered);
-        let cancelled = self.downloads.running.extract_if(.., |it, _| !is_ordered.contains(it));
+        let cancelled = self.running.extract_if(.., |it, _| !is_ordered.contains(it));
         for (_, task) in cancelled {
             task.abort();
         }
         for download in ordered {
-            if !self.downloads.running.contains_key(&download) {
+            if !self.running.contains_key(&download) {
                 let task = match download {
-                    Download::Update(key) => self.download_update(key),
-                    Download::Snapshot(round, blob) => self.download_snapshot(round, blob),
-                    Download::Proof(dispute, proof) => self.check_proof(dispute, proof),
-                    Download::ConvictingProof(proof) => self.keep_proof(proof),
+                    Download::Update(key) => self.download_update(key, ledger, tasks),
+                    Download::Snapshot(round, blob) => self.download_snapshot(round, blob, tasks),
+                    Download::Proof(dispute, proof) => proofs.check(dispute, proof, orders, tasks),
+                    Download::ConvictingProof(proof) => proofs.keep(proof, tasks),
                 };
-                self.downloads.running.insert(download, task);
+                self.running.insert(download, task);
             }
         }
     }
 
-    fn download_update(&mut self, key: UpdateKey) -> AbortHandle {
+    fn download_update(&self, key: UpdateKey, ledger: &Ledger, tasks: &mut Tasks) -> AbortHandle {
         let network = self.network.clone();
         let format = self.format.clone();
-        let ledger = self.replica.ledger();
         // A rollback can shrink the model, so only the round's own plan has its size. The round
         // before the one that has counted a late update may be pruned already.
         let counted_in = ledger.rounds().counted(&key.author, key.round).map(|(round, _)| round);
@@ -100,29 +116,29 @@ impl Node {
         let size = ledger.rounds().get(round).map_or(0, |record| record.plan.size.into());
         let is_closed = counted_in.is_some();
         let sampler = self.sampler;
-        let backlog = self.downloads.backlog.clone();
-        let checks = self.downloads.checks.clone();
-        self.tasks.spawn(async move {
+        let backlog = self.backlog.clone();
+        let checks = self.checks.clone();
+        tasks.spawn(async move {
             let turns = is_closed.then_some(&*backlog);
             fetch(&network, key.blob, Some(key.author), turns, MAX_UPDATE_PAUSE).await;
             let turn = checks.acquire_owned().await;
             let check = move || -> Result<Done, Error> {
                 let _turn = turn;
                 Ok(match check_update(network.blobs(), &format, key, size, sampler)? {
-                    Some(checked) => Done::Update(key, checked),
-                    None => Done::LostUpdate(key),
+                    Some(checked) => StorageDone::Update(key, checked).into(),
+                    None => StorageDone::LostUpdate(key).into(),
                 })
             };
             spawn_blocking(check).await?
         })
     }
 
-    fn download_snapshot(&mut self, round: u64, blob: BlobRef) -> AbortHandle {
+    fn download_snapshot(&self, round: u64, blob: BlobRef, tasks: &mut Tasks) -> AbortHandle {
         let network = self.network.clone();
         let report = self.report.clone();
         let total = mib(blob.size_bytes);
         report(&format!("fetching the weights before round {round}: {total:.1} MiB"));
-        self.tasks.spawn(async move {
+        tasks.spawn(async move {
             let report_progress = async {
                 for minutes in 1_u64.. {
                     sleep(Duration::from_secs(60)).await;
@@ -136,61 +152,8 @@ impl Node {
                 () = report_progress => {}
             }
             report(&format!("synced the weights before round {round}"));
-            Ok(Done::Snapshot(round, blob))
+            Ok(StorageDone::Snapshot(round, blob).into())
         })
-    }
-
-    /// Adds a downloaded update to the inventory, with this node's vote on its scale.
-    pub(super) fn take_update(
-        &mut self,
-        key: UpdateKey,
-        checked: Result<UpdateSample, codec::Error>,
-    ) {
-        self.downloads.finish(Download::Update(key));
-        let stored = match checked {
-            Ok(sample) => {
-                let ledger = self.replica.ledger();
-                let scales = &mut self.inventory.scales;
-                let scale = self.drift.observe(ledger, key, sample);
-                // An update of the previous round may still count late.
-                scales.retain(|other, _| *other != key && other.round + 1 >= ledger.open_round());
-                if scale < UpdateScale::FULL {
-                    scales.insert(key, scale);
-                }
-                StoredUpdate::Valid
-            }
-            Err(why) => {
-                self.reporter.rounds.refuse(key.round, key.author, one_line(&why));
-                StoredUpdate::Invalid
-            }
-        };
-        self.inventory.updates.insert(key, stored);
-    }
-
-    /// Adds a downloaded or computed snapshot to the inventory.
-    pub(super) fn take_snapshot(&mut self, round: u64, blob: BlobRef) -> Result<(), Error> {
-        self.downloads.finish(Download::Snapshot(round, blob));
-        self.inventory.snapshots.insert(round, blob);
-        self.save_blob_index()
-    }
-
-    /// Restarts a download that has found its update damaged on disk.
-    pub(super) fn take_lost_update(&mut self, key: UpdateKey) -> Result<(), Error> {
-        self.downloads.finish(Download::Update(key));
-        self.take_lost(key.blob)
-    }
-
-    /// Forgets a blob that is missing or damaged on disk, so that it is downloaded again.
-    pub(super) fn take_lost(&mut self, blob: BlobRef) -> Result<(), Error> {
-        // Another task may have reported it before.
-        if self.downloads.blobs().any(|other| other == blob) {
-            return Ok(());
-        }
-        self.network.blobs().remove(blob.hash)?;
-        self.lost_blobs += 1;
-        self.inventory.updates.retain(|key, _| key.blob != blob);
-        self.inventory.snapshots.retain(|_, other| *other != blob);
-        Ok(())
     }
 }
 

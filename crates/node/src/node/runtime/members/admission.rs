@@ -1,37 +1,64 @@
 //! The inviter's side of an admission: creates invitations, serves their users, and has the
 //! participant back the amendments that seat them.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_diloco::genesis::Genesis;
+use neuroshard_protocol::participant::Policy;
 use neuroshard_protocol::quorum::has_two_thirds;
-use neuroshard_protocol::{Amendment, Grant, Member, Payload};
+use neuroshard_protocol::{Grant, Ledger, Member, Payload, Seat, Transaction};
 
-use super::Node;
-use crate::node::address_book::SignedContact;
+use crate::node::address_book::{AddressBook, SignedContact};
 use crate::node::join::admission::{AdmissionProgress, AdmissionRefusal, Welcome};
 use crate::node::join::invitation::MAX_RELAYS;
 use crate::node::join::invitations::{Backings, InvitationRecord, Invitations, key_replacement};
-use crate::node::{Error, Invitation, InvitationTerms, JoinCodes, MemberList, unix_time};
+use crate::node::runtime::Clock;
+use crate::node::runtime::planner::Planner;
+use crate::node::{Error, Invitation, InvitationTerms, MemberList, VolunteerOffer, unix_time};
 use crate::p2p::{PeerAddress, RelayPass};
 
-impl Node {
-    /// Approves the amendments that admit this member's invitees, and withdraws stale backings.
-    pub(super) fn back_invitees(&mut self) -> Result<(), Error> {
-        let now = self.now();
-        let ledger = self.replica.ledger();
-        let Some(own) = ledger.members().by_key(&self.replica.id()) else { return Ok(()) };
-        let asking = &mut self.membership.asking;
-        asking.retain(|_, at| now < *at + ASKING_TIME);
-        let is_asking = |id: &PeerId| asking.contains_key(id);
+pub(crate) struct Admissions {
+    invitations: Invitations,
+    /// This member's invitees that have recently asked for admission, and when.
+    asking: BTreeMap<PeerId, Duration>,
+    /// The genesis file for invitees, without paths of this machine.
+    genesis: String,
+    id: PeerId,
+    seat: Seat,
+    clock: Clock,
+}
+
+impl Admissions {
+    pub fn open(dir: &Path, genesis: String, own: &Member, clock: Clock) -> Result<Self, Error> {
+        let invitations = Invitations::open(dir)?;
+        let asking = BTreeMap::new();
+        Ok(Self { invitations, asking, genesis, id: own.key, seat: own.seat, clock })
+    }
+
+    /// Whether the node with this key waits for its admission.
+    pub fn is_asking(&self, id: &PeerId) -> bool {
+        self.asking.contains_key(id)
+    }
+
+    /// Approves the amendments that admit this member's invitees. Returns the statement that
+    /// withdraws a stale backing, if there is one.
+    pub fn back_invitees(
+        &mut self,
+        now: Duration,
+        ledger: &Ledger,
+        planner: &mut Planner,
+    ) -> Result<Option<Payload>, Error> {
+        let Some(own) = ledger.members().by_key(&self.id) else { return Ok(None) };
+        self.asking.retain(|_, at| now < *at + ASKING_TIME);
+        let is_asking = |id: &PeerId| self.asking.contains_key(id);
         let Backings { approved, mut stale } =
-            self.membership.invitations.review(ledger, own.seat, unix_time(), is_asking)?;
-        let policy = &mut self.inventory.policy;
-        self.has_changed |= policy.approved != approved;
-        policy.approved = approved;
+            self.invitations.review(ledger, own.seat, unix_time(), is_asking)?;
+        planner.set_approved(approved);
+        let policy = &planner.inventory.policy;
         // The policy would back it again as another validator's invitation, block after block.
         stale.retain(|amendment| {
             let mut proposals = ledger.proposals().iter();
@@ -39,44 +66,48 @@ impl Node {
             !(is_shared && policy.wanted(ledger).contains(amendment))
         });
         // A block takes one `Back` per member.
-        let Some(amendment) = stale.pop().map(Box::new) else { return Ok(()) };
-        let withdrawal =
-            Payload::Back { amendment, is_backed: false, height: ledger.next_height() };
-        let effects = self.replica.state(now, vec![withdrawal])?;
-        self.perform(effects)
+        let Some(amendment) = stale.pop().map(Box::new) else { return Ok(None) };
+        Ok(Some(Payload::Back { amendment, is_backed: false, height: ledger.next_height() }))
     }
 
-    /// Cancels the invitation of an amendment from which the operator withdraws. Otherwise the
-    /// node would back it again.
-    pub(super) fn cancel_invitation(&mut self, amendment: &Amendment) -> Result<(), Error> {
-        self.inventory.policy.approved.retain(|approved| approved != amendment);
-        self.membership.invitations.cancel(amendment, unix_time())
-    }
-
-    /// Serves a request for the federation's description.
-    pub(super) fn welcome(
+    /// Cancels an invitation if the operator withdraws from its amendment with this transaction.
+    /// Otherwise the node would back it again.
+    pub fn cancel_if_withdrawn(
         &mut self,
+        transaction: &Transaction,
+        policy: &mut Policy,
+    ) -> Result<(), Error> {
+        if let Payload::Back { amendment, is_backed: false, .. } = &transaction.payload
+            && transaction.member() == self.id
+        {
+            policy.approved.retain(|approved| *approved != **amendment);
+            self.invitations.cancel(amendment, unix_time())?;
+        }
+        Ok(())
+    }
+
+    /// Serves a request for the federation's description. There is an `offer` if the request names
+    /// a code for volunteers instead of an invitation.
+    pub fn welcome(
+        &self,
+        ledger: &Ledger,
+        book: &AddressBook,
         from: PeerId,
         invitation: Hash,
+        offer: Option<VolunteerOffer>,
     ) -> Result<Result<Welcome, AdmissionRefusal>, Error> {
-        if !self.hosting.codes.contains(&invitation) {
-            // The code may be newer than the last poll.
-            self.hosting.codes = JoinCodes::new(&self.dir).ids();
-        }
-        let ledger = self.replica.ledger();
         let needs_seat = !ledger.members().contains_key(&from)
             && key_replacement(ledger, self.seat, from).is_none();
-        let offer = self.hosting.codes.contains(&invitation).then(|| self.offer(from));
         let grant = match offer {
             Some(_) => Ok(Grant::TRAINER),
-            None => self.examine(from, invitation)?.map(|record| record.grant),
+            None => self.examine(ledger, from, invitation)?.map(|record| record.grant),
         };
         let is_applicant = offer.is_some() && needs_seat;
         Ok(grant.map(|grant| Welcome {
-            genesis: self.membership.genesis.clone(),
+            genesis: self.genesis.clone(),
             validators: ledger.members().validators(),
             last_validators: ledger.last_validators().to_vec(),
-            contacts: if is_applicant { Vec::new() } else { self.membership.book.all() },
+            contacts: if is_applicant { Vec::new() } else { book.all() },
             time: unix_time(),
             model_size: ledger.epoch().model_size.into(),
             grant: needs_seat.then_some(grant),
@@ -85,23 +116,24 @@ impl Node {
     }
 
     /// Serves an invitee's admission request. Idempotent.
-    pub(super) fn admit(
+    pub fn admit(
         &mut self,
+        ledger: &Ledger,
+        book: &mut AddressBook,
         from: PeerId,
         id: Hash,
         contact: SignedContact,
     ) -> Result<Result<AdmissionProgress, AdmissionRefusal>, Error> {
-        let mut record = match self.examine(from, id)? {
+        let mut record = match self.examine(ledger, from, id)? {
             Ok(record) => record,
             Err(refusal) => return Ok(Err(refusal)),
         };
         if record.used_by.replace(from).is_none() {
-            self.membership.invitations.write(id, &record)?;
+            self.invitations.write(id, &record)?;
         }
-        let now = self.now();
-        self.membership.asking.insert(from, now);
-        self.membership.book.merge(vec![contact], |id| *id == from)?;
-        let ledger = self.replica.ledger();
+        let now = self.clock.now();
+        self.asking.insert(from, now);
+        book.merge(vec![contact], |id| *id == from)?;
         let members = ledger.members();
         if members.contains_key(&from) {
             return Ok(Ok(AdmissionProgress::Member));
@@ -110,7 +142,7 @@ impl Node {
         let amendment =
             replacement.cloned().unwrap_or_else(|| ledger.invitation(from, record.grant));
         // This member's backing of its own invitation needs no operator, and may be enough.
-        let inviter = replacement.is_none().then(|| self.replica.id());
+        let inviter = replacement.is_none().then_some(self.id);
         let votes = members.votes_where(|member| {
             Some(member.key) == inviter || ledger.proposals().is_backed_by(&amendment, member.seat)
         });
@@ -124,13 +156,13 @@ impl Node {
     /// Whether a node can use an invitation.
     fn examine(
         &self,
+        ledger: &Ledger,
         from: PeerId,
         id: Hash,
     ) -> Result<Result<InvitationRecord, AdmissionRefusal>, Error> {
-        let Some(record) = self.membership.invitations.find(id)? else {
+        let Some(record) = self.invitations.find(id)? else {
             return Ok(Err(AdmissionRefusal::Unknown));
         };
-        let ledger = self.replica.ledger();
         let members = ledger.members();
         let now = unix_time();
         // An invitation expires when its user joins, which may have to ask again.
@@ -144,7 +176,7 @@ impl Node {
         } else if members.contains_key(&from) || key_replacement(ledger, self.seat, from).is_some()
         {
             None
-        } else if !members.by_key(&self.replica.id()).is_some_and(Member::is_validator) {
+        } else if !members.by_key(&self.id).is_some_and(Member::is_validator) {
             Some(AdmissionRefusal::NotValidator)
         } else if members.len() >= ledger.rules().max_members as usize {
             Some(AdmissionRefusal::Full { members: members.len() as u64 })

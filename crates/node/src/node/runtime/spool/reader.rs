@@ -17,20 +17,21 @@ use neuroshard_diloco::genesis::UpdateFormat;
 use neuroshard_diloco::spool::{
     PoolStatus, Spool, SpooledUpdate, TrainerIncident, TrainerMonitor, UpdateWork,
 };
-use neuroshard_protocol::participant::UpdateKey;
-use neuroshard_protocol::{Action, BlobRef, DisputeId, Move, Receipt, SpanId, Testimony};
+use neuroshard_protocol::participant::{Inventory, UpdateKey};
+use neuroshard_protocol::{Action, BlobRef, DisputeId, Ledger, Move, Receipt, SpanId, Testimony};
 
-use super::blobs::check_update;
-use super::{Done, Node};
 use crate::node::Error;
+use crate::node::runtime::storage::blobs::check_update;
+use crate::node::runtime::tasks::{Done, Tasks};
 use crate::p2p::{BlobPin, BlobStore};
 
 /// The state between polls.
 #[derive(Debug)]
-pub(super) struct SpoolReader {
+pub(crate) struct SpoolReader {
     spool: Spool,
     member: PeerId,
     format: Arc<UpdateFormat>,
+    sampler: DriftSampler,
     blobs: Arc<BlobStore>,
     monitor: TrainerMonitor,
     /// When the testimonies and moves are read next.
@@ -42,26 +43,26 @@ pub(super) struct SpoolReader {
 }
 
 /// The result of a poll.
-pub(super) struct SpoolNews {
-    is_training: bool,
-    update: Option<OwnUpdate>,
-    results: Option<TrainerResults>,
+pub(crate) struct SpoolNews {
+    pub is_training: bool,
+    pub update: Option<OwnUpdate>,
+    pub results: Option<TrainerResults>,
 }
 
 /// What only some polls read.
-struct TrainerResults {
-    testimonies: BTreeMap<SpanId, Testimony>,
-    moves: BTreeMap<DisputeId, Move>,
-    evaluation: Vec<MetricsRecord>,
-    pool: Option<PoolStatus>,
-    incident: Option<TrainerIncident>,
+pub(crate) struct TrainerResults {
+    pub testimonies: BTreeMap<SpanId, Testimony>,
+    pub moves: BTreeMap<DisputeId, Move>,
+    pub evaluation: Vec<MetricsRecord>,
+    pub pool: Option<PoolStatus>,
+    pub incident: Option<TrainerIncident>,
 }
 
 /// A new update, which is in the blob store now.
-struct OwnUpdate {
-    receipt: Receipt,
-    work: UpdateWork,
-    checked: Result<UpdateSample, codec::Error>,
+pub(crate) struct OwnUpdate {
+    pub receipt: Receipt,
+    pub work: UpdateWork,
+    pub checked: Result<UpdateSample, codec::Error>,
 }
 
 /// The update that a poll looks for.
@@ -71,7 +72,6 @@ struct WantedUpdate {
     late_round: Option<u64>,
     size: usize,
     max_bytes: u64,
-    sampler: DriftSampler,
     /// The receipt of an update that was read already.
     known: Option<Receipt>,
 }
@@ -81,6 +81,7 @@ impl SpoolReader {
         spool: Spool,
         member: PeerId,
         format: Arc<UpdateFormat>,
+        sampler: DriftSampler,
         blobs: Arc<BlobStore>,
     ) -> Self {
         let monitor = TrainerMonitor::default();
@@ -89,12 +90,36 @@ impl SpoolReader {
             spool,
             member,
             format,
+            sampler,
             blobs,
             monitor,
             testimonies_at: now,
             update_at: now,
             pins: Vec::new(),
         }
+    }
+
+    pub fn is_trainer_alive(&self) -> bool {
+        self.monitor.is_alive()
+    }
+
+    /// Polls once in the background. The reader returns with the result.
+    pub fn spawn(mut self, ledger: &Ledger, inventory: &Inventory, tasks: &mut Tasks) {
+        let id = self.member;
+        let round = ledger.open_round();
+        let size = ledger.epoch().model_size;
+        let is_stored = |it: &Receipt| inventory.updates.contains_key(&UpdateKey::new(id, it));
+        let known = inventory.receipt.clone().filter(is_stored);
+        let max_bytes = ledger.rules().max_update_bytes(size);
+        let late_round = ledger.late_round().map(|previous| previous.plan.round);
+        let late_round = late_round.filter(|late| ledger.rounds().counted(&id, *late).is_none());
+        let wanted = WantedUpdate { round, late_round, size: size.into(), max_bytes, known };
+        tasks.spawn_blocking(move || {
+            // A failed copy into the store must start again from the spool's file.
+            let blobs = self.blobs.clone();
+            let news = files::retry(blobs.dir(), || self.poll(&wanted))?;
+            Ok(Done::SpoolRead(Box::new((self, news))))
+        });
     }
 
     fn poll(&mut self, wanted: &WantedUpdate) -> Result<SpoolNews, Error> {
@@ -164,71 +189,13 @@ impl SpoolReader {
         let is_stored = pin.as_ref().is_some_and(|pin| pin.hash() == key.blob.hash);
         self.pins.extend(pin);
         let checked = is_stored
-            .then(|| check_update(&self.blobs, &self.format, key, wanted.size, wanted.sampler));
+            .then(|| check_update(&self.blobs, &self.format, key, wanted.size, self.sampler));
         let Some(checked) = checked.transpose()?.flatten() else {
             tracing::warn!("the trainer's update for round {} is damaged", wanted.round);
             self.update_at = Instant::now() + RETRY_INTERVAL;
             return Ok(None);
         };
         Ok(Some(OwnUpdate { receipt, work, checked }))
-    }
-}
-
-impl Node {
-    /// Starts a poll, unless one is running.
-    pub(super) fn read_spool(&mut self) {
-        let Some(mut reader) = self.spool_reader.take() else { return };
-        let ledger = self.replica.ledger();
-        let id = self.replica.id();
-        let round = ledger.open_round();
-        let inventory = &self.inventory;
-        let size = ledger.epoch().model_size;
-        let is_stored = |it: &Receipt| inventory.updates.contains_key(&UpdateKey::new(id, it));
-        let known = inventory.receipt.clone().filter(is_stored);
-        let max_bytes = ledger.rules().max_update_bytes(size);
-        let sampler = self.sampler;
-        let late_round = ledger.late_round().map(|previous| previous.plan.round);
-        let late_round = late_round.filter(|late| ledger.rounds().counted(&id, *late).is_none());
-        let wanted =
-            WantedUpdate { round, late_round, size: size.into(), max_bytes, sampler, known };
-        self.tasks.spawn_blocking(move || {
-            // A failed copy into the store must start again from the spool's file.
-            let blobs = reader.blobs.clone();
-            let news = files::retry(blobs.dir(), || reader.poll(&wanted))?;
-            Ok(Done::SpoolRead(Box::new((reader, news))))
-        });
-    }
-
-    pub(super) fn take_spool_news(
-        &mut self,
-        reader: SpoolReader,
-        news: SpoolNews,
-    ) -> Result<(), Error> {
-        self.has_trainer = reader.monitor.is_alive();
-        self.spool_reader = Some(reader);
-        self.has_changed |= self.inventory.is_training != news.is_training;
-        self.inventory.is_training = news.is_training;
-        self.reporter.rounds.is_training = news.is_training;
-        if let Some(TrainerResults { testimonies, moves, evaluation, pool, incident }) =
-            news.results
-        {
-            let inventory = &mut self.inventory;
-            self.has_changed |= inventory.testimonies != testimonies || inventory.moves != moves;
-            inventory.testimonies = testimonies;
-            inventory.moves = moves;
-            self.pool = pool;
-            self.reporter.incident = incident;
-            self.reporter.add_evaluation(self.replica.ledger(), &evaluation);
-        }
-        if let Some(OwnUpdate { receipt, work, checked }) = news.update {
-            self.reporter.rounds.add_work(self.replica.ledger(), &receipt, &work);
-            let key = UpdateKey::new(self.replica.id(), &receipt);
-            self.take_update(key, checked);
-            self.save_blob_index()?;
-            self.inventory.receipt = Some(receipt);
-            self.has_changed = true;
-        }
-        Ok(())
     }
 }
 

@@ -3,6 +3,7 @@
 //! validator has it. No threshold would do: a lagging node accepts no connection from a new key.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -11,14 +12,17 @@ use neuroshard_base::files;
 use neuroshard_protocol::{Ledger, Member};
 use tokio::task::JoinSet;
 
-use super::membership_check::has_membership_ended;
-use super::{Done, Node};
 use crate::node::Error;
+use crate::node::address_book::AddressBook;
 use crate::node::request::encode;
+use crate::node::runtime::Report;
+use crate::node::runtime::members::poll::has_membership_ended;
+use crate::node::runtime::tasks::{Done, Tasks};
+use crate::p2p::Network;
 
 /// A handover that is not confirmed yet.
 #[derive(BorshSerialize, BorshDeserialize)]
-pub(super) struct Handover {
+pub(crate) struct Handover {
     /// The node's record in its last ledger as a member.
     pub member: Member,
     /// The height and the epoch of that ledger.
@@ -49,6 +53,44 @@ impl Handover {
         Ok(borsh::from_slice(&bytes).ok().filter(|saved: &Self| saved.member.key == id))
     }
 
+    pub(super) fn write(&self, dir: &Path) -> Result<(), Error> {
+        Ok(files::replace(&dir.join(HANDOVER), &encode(self))?)
+    }
+
+    pub(super) fn remove(dir: &Path) {
+        // A file that remains only makes the next start ask again.
+        _ = std::fs::remove_file(dir.join(HANDOVER));
+    }
+
+    /// Asks the validators whether they have the block, if that is due.
+    pub(super) fn poll(
+        &mut self,
+        now: Duration,
+        ledger: &Ledger,
+        book: &AddressBook,
+        network: &Arc<Network>,
+        tasks: &mut Tasks,
+    ) {
+        if now < self.next_poll {
+            return;
+        }
+        self.next_poll = Duration::MAX;
+        let mut replies = JoinSet::new();
+        for validator in self.recipients(ledger) {
+            let address = book.address(validator);
+            replies.spawn(has_membership_ended(network.clone(), address, self.height));
+        }
+        tasks.spawn(async { Ok(Done::Handover(!replies.join_all().await.contains(&false))) });
+    }
+
+    /// Schedules the next poll after one that some validator has not confirmed.
+    pub(super) fn keep_waiting(&mut self, now: Duration, report: &Report) {
+        self.next_poll = now + POLL_INTERVAL;
+        if !std::mem::replace(&mut self.is_reported, true) {
+            report(WAITING);
+        }
+    }
+
     /// The validators to wait for. A new key gets the ledger when it joins, and this node may never
     /// learn its address, so it counts only if no honest validator could serve it otherwise.
     fn recipients(&self, ledger: &Ledger) -> Vec<PeerId> {
@@ -56,44 +98,6 @@ impl Handover {
         let are_new_served = ledger.members().includes_honest(is_old);
         let validators = ledger.members().iter().filter(|member| member.is_validator());
         validators.filter(|it| is_old(it) || !are_new_served).map(|it| it.key).collect()
-    }
-}
-
-impl Node {
-    /// Must precede storing the block or the ledger that ends the membership.
-    pub(super) fn begin_handover(&mut self, handover: Handover) -> Result<(), Error> {
-        files::replace(&self.dir.join(HANDOVER), &encode(&handover))?;
-        self.handover = Some(handover);
-        Ok(())
-    }
-
-    /// Asks the validators whether they have the block, if that is due.
-    pub(super) fn poll_handover(&mut self) {
-        let now = self.now();
-        let Some(handover) = self.handover.as_mut().filter(|it| now >= it.next_poll) else {
-            return;
-        };
-        handover.next_poll = Duration::MAX;
-        let mut replies = JoinSet::new();
-        for validator in handover.recipients(self.replica.ledger()) {
-            let address = self.membership.book.address(validator);
-            replies.spawn(has_membership_ended(self.network.clone(), address, handover.height));
-        }
-        self.tasks.spawn(async { Ok(Done::Handover(!replies.join_all().await.contains(&false))) });
-    }
-
-    pub(super) fn take_handover_poll(&mut self, is_confirmed: bool) {
-        let now = self.now();
-        if is_confirmed {
-            self.handover = None;
-            // A file that remains only makes the next start ask again.
-            _ = std::fs::remove_file(self.dir.join(HANDOVER));
-        } else if let Some(handover) = &mut self.handover {
-            handover.next_poll = now + POLL_INTERVAL;
-            if !std::mem::replace(&mut handover.is_reported, true) {
-                (self.report)(WAITING);
-            }
-        }
     }
 }
 

@@ -3,7 +3,8 @@
 //! Each has a task among the `downloads`, which fetches it and then checks it. All proofs that the
 //! node has are in the blob store, and so are served to the other members.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,24 +13,30 @@ use neuroshard_base::files;
 use neuroshard_diloco::dispute::{self, Fraud, FraudProof};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_protocol::participant::ProofOrder;
-use neuroshard_protocol::{Action, BlobRef, DisputeId, Transcript};
+use neuroshard_protocol::participant::{Inventory, Orders, ProofOrder};
+use neuroshard_protocol::{Action, BlobRef, DisputeId, Ledger, Member, Seat, Transcript};
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
 
+use super::StorageDone;
 use super::downloads::{Download, MAX_SNAPSHOT_PAUSE, MAX_UPDATE_PAUSE, fetch};
-use super::{Done, Node};
+use crate::node::runtime::Report;
+use crate::node::runtime::tasks::{Done, Tasks};
 use crate::node::{Error, KeptProof};
 use crate::p2p::{BlobStore, Network};
 
 /// The directory with the proofs of all convictions, in the directory of a node.
 pub const PROOFS: &str = "proofs";
 
-pub(super) struct Proofs {
+pub(crate) struct Proofs {
     verifier: Arc<Verifier>,
     /// The proofs that have been written to [`PROOFS`] since the start.
     pub kept: BTreeMap<BlobRef, KeptProof>,
+    seat: Seat,
+    dir: PathBuf,
+    network: Arc<Network>,
+    report: Report,
 }
 
 struct Verifier {
@@ -41,7 +48,7 @@ struct Verifier {
 
 /// Why a proof does not convict anybody.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Rejection {
+pub(crate) enum Rejection {
     #[error("it is larger than any valid proof")]
     TooLarge,
     #[error("it is about another federation or another dispute")]
@@ -51,29 +58,30 @@ pub(super) enum Rejection {
 }
 
 impl Proofs {
-    pub fn new(genesis: &Genesis, cpu: Arc<dyn Kernels>) -> Self {
+    pub fn new(
+        genesis: &Genesis,
+        cpu: Arc<dyn Kernels>,
+        seat: Seat,
+        dir: &Path,
+        network: Arc<Network>,
+        report: Report,
+    ) -> Self {
         let verifier =
-            Verifier { genesis: genesis.clone(), cpu, turn: Arc::new(Semaphore::new(1)) };
-        Self { verifier: Arc::new(verifier), kept: BTreeMap::new() }
-    }
-}
-
-impl Node {
-    /// The open disputes in which this member is a party.
-    pub(super) fn own_disputes(&self) -> BTreeSet<DisputeId> {
-        let disputes = self.replica.ledger().spans().iter().flat_map(|(_, span)| {
-            let own = span.disputes().filter(|(seat, _)| [span.seat, *seat].contains(&self.seat));
-            own.map(|(_, dispute)| dispute.id)
-        });
-        disputes.collect()
+            Arc::new(Verifier { genesis: genesis.clone(), cpu, turn: Arc::new(Semaphore::new(1)) });
+        Self { verifier, kept: BTreeMap::new(), seat, dir: dir.to_owned(), network, report }
     }
 
     /// The proofs to check, and those of convictions that are not kept yet.
-    pub(super) fn wanted_proofs(&self) -> impl Iterator<Item = Download> {
-        let ordered = self.orders.proofs.iter().map(|it| (it.transcript.id, it.proof));
-        let unchecked = ordered.filter(|key| !self.inventory.verdicts.contains_key(key));
-        let convictions =
-            if self.is_volunteer() { &[] } else { self.replica.ledger().convictions().recent() };
+    pub(super) fn wanted(
+        &self,
+        ledger: &Ledger,
+        orders: &Orders,
+        inventory: &Inventory,
+    ) -> impl Iterator<Item = Download> {
+        let ordered = orders.proofs.iter().map(|it| (it.transcript.id, it.proof));
+        let unchecked = ordered.filter(|key| !inventory.verdicts.contains_key(key));
+        let is_volunteer = ledger.members().get(self.seat).is_some_and(Member::is_volunteer);
+        let convictions = if is_volunteer { &[] } else { ledger.convictions().recent() };
         let proofs = |of_volunteers| {
             convictions
                 .iter()
@@ -81,43 +89,41 @@ impl Node {
                 .filter_map(|it| it.proof)
         };
         let convicting = proofs(false).chain(proofs(true).take(KEPT_VOLUNTEER_PROOFS));
-        let missing = convicting.filter(|proof| !self.proofs.kept.contains_key(proof));
+        let missing = convicting.filter(|proof| !self.kept.contains_key(proof));
         let unchecked = unchecked.map(|(dispute, proof)| Download::Proof(dispute, proof));
         unchecked.chain(missing.map(Download::ConvictingProof))
     }
 
     /// The proofs that the blob store must hold, besides those that are being downloaded.
-    pub(super) fn served_proofs(&self) -> impl Iterator<Item = BlobRef> {
-        let own = self.inventory.moves.values().filter_map(|played| match played.action {
+    pub(super) fn served(&self, inventory: &Inventory) -> impl Iterator<Item = BlobRef> {
+        let own = inventory.moves.values().filter_map(|played| match played.action {
             Action::Prove(proof) => Some(proof),
             _ => None,
         });
-        let checked = self.inventory.verdicts.keys().map(|(_, proof)| *proof);
-        own.chain(checked).chain(self.proofs.kept.keys().copied())
+        let checked = inventory.verdicts.keys().map(|(_, proof)| *proof);
+        own.chain(checked).chain(self.kept.keys().copied())
     }
 
     /// Starts the task for an order among `Orders::proofs`.
-    pub(super) fn check_proof(&mut self, dispute: DisputeId, proof: BlobRef) -> AbortHandle {
+    pub(super) fn check(
+        &self,
+        dispute: DisputeId,
+        proof: BlobRef,
+        orders: &Orders,
+        tasks: &mut Tasks,
+    ) -> AbortHandle {
         let is_meant = |order: &&ProofOrder| order.transcript.id == dispute;
-        let order = self.orders.proofs.iter().find(is_meant).expect("it was just ordered");
+        let order = orders.proofs.iter().find(is_meant).expect("it was just ordered");
         let network = self.network.clone();
-        let verifier = self.proofs.verifier.clone();
+        let verifier = self.verifier.clone();
         let transcript = Some(order.transcript.clone());
-        self.tasks.spawn(async move {
+        tasks.spawn(async move {
             let verdict = verifier.fetch_and_check(&network, proof, transcript).await;
-            Ok(Done::Verdict(dispute, proof, verdict))
+            Ok(StorageDone::Verdict(dispute, proof, verdict).into())
         })
     }
 
-    pub(super) fn take_verdict(
-        &mut self,
-        dispute: DisputeId,
-        proof: BlobRef,
-        verdict: Result<Fraud, Rejection>,
-    ) {
-        self.downloads.finish(Download::Proof(dispute, proof));
-        self.inventory.verdicts.insert((dispute, proof), verdict.is_ok());
-        let challenger = self.reporter.name(&dispute.challenger);
+    pub(super) fn report_verdict(&self, challenger: &str, verdict: Result<Fraud, Rejection>) {
         (self.report)(&match verdict {
             Ok(fraud) => format!("audit: {challenger}'s fraud proof holds: {fraud}"),
             Err(why) => format!("audit: {challenger}'s fraud proof is invalid: {}", one_line(&why)),
@@ -126,11 +132,11 @@ impl Node {
 
     /// Starts the task for the proof of a conviction, which this node may not have seen before.
     /// After a restart it runs again, which repairs a damaged file.
-    pub(super) fn keep_proof(&mut self, proof: BlobRef) -> AbortHandle {
+    pub(super) fn keep(&self, proof: BlobRef, tasks: &mut Tasks) -> AbortHandle {
         let network = self.network.clone();
-        let verifier = self.proofs.verifier.clone();
+        let verifier = self.verifier.clone();
         let dir = std::path::absolute(&self.dir).unwrap_or_else(|_| self.dir.clone());
-        self.tasks.spawn(async move {
+        tasks.spawn(async move {
             let finding = match verifier.fetch_and_check(&network, proof, None).await {
                 Ok(fraud) => fraud.to_string(),
                 Err(why) => format!("THIS NODE FINDS THE PROOF INVALID: {}", one_line(&why)),
@@ -141,16 +147,16 @@ impl Node {
                 if let Some(bytes) = network.blobs().read(proof.hash)? {
                     files::replace(&path, &bytes)?;
                 }
-                Ok(Done::ProofKept(proof, KeptProof { path: path.display().to_string(), finding }))
+                let kept = KeptProof { path: path.display().to_string(), finding };
+                Ok(StorageDone::ProofKept(proof, kept).into())
             };
             spawn_blocking(write).await?
         })
     }
 
-    pub(super) fn take_kept_proof(&mut self, proof: BlobRef, kept: KeptProof) {
-        self.downloads.finish(Download::ConvictingProof(proof));
+    pub(super) fn add_kept(&mut self, proof: BlobRef, kept: KeptProof) {
         (self.report)(&format!("audit: the fraud proof of a conviction is in {}", kept.path));
-        self.proofs.kept.insert(proof, kept);
+        self.kept.insert(proof, kept);
     }
 }
 

@@ -14,7 +14,7 @@ use crate::p2p::Network;
 
 /// Checks that no other node with this key is connected to the members. Unresponsive members are
 /// ignored, and a few attackers cannot block the start. Shuts the network down again on failure.
-pub(super) async fn claim_key(
+pub(crate) async fn claim_key(
     network: Network,
     ledger: &Ledger,
     book: &AddressBook,

@@ -1,25 +1,29 @@
-//! Requests from other nodes, and state sync: fetching the whole ledger instead of its blocks.
+//! State sync: fetching the whole ledger instead of its blocks, and serving it to others.
 //!
 //! A node falls back on state sync when it is far behind, or when it is behind at all and gets no
 //! blocks, because the others have pruned them. The ledger is verified against a block that known
 //! members have signed. It names the snapshots and updates that the node then fetches by hash.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_base::crypto::{PeerId, random_bytes};
+use neuroshard_protocol::consensus::Tendermint;
+use neuroshard_protocol::replica::Replica;
 use neuroshard_protocol::{
     CertifiedLedger, CertifiedLedgerError, Ledger, PlaceId, Refusal, Rules, StorageBounds,
     Validator,
 };
 
-use super::{Done, Handover, Node};
+use super::Chain;
 use crate::node::Error;
 use crate::node::request::{NodeRequest, encode};
-use crate::p2p::{IncomingRequest, Network, PeerAddress};
+use crate::node::runtime::Report;
+use crate::node::runtime::tasks::{Done, Tasks};
+use crate::p2p::{Network, PeerAddress};
 
-#[derive(Debug, Default)]
-pub(super) struct StateSync {
+pub(crate) struct StateSync {
     /// The height at which this node is behind the others, and since when.
     behind: Option<(u64, Duration)>,
     /// When the next attempt may start.
@@ -35,10 +39,13 @@ pub(super) struct StateSync {
     next_turns: BTreeMap<PlaceId, Duration>,
     /// This node's height when it was last offered only ledgers that it cannot trust.
     pub untrusted_at: Option<u64>,
+    is_archive: bool,
+    network: Arc<Network>,
+    report: Report,
 }
 
 /// Why no member's ledger was adopted.
-pub(in crate::node) enum SyncFailure {
+pub(crate) enum SyncFailure {
     /// None has sent a valid one that is recent enough.
     Unavailable,
     /// The validators have changed too much: at most a third of the trusted votes has signed it.
@@ -48,50 +55,53 @@ pub(in crate::node) enum SyncFailure {
 }
 
 /// A verified ledger from another member.
-pub(in crate::node) struct SyncedLedger {
+pub(crate) struct SyncedLedger {
     /// The state after the certified block.
     pub ledger: Ledger,
     pub certified: CertifiedLedger,
 }
 
-impl Node {
-    /// Serves another node's request.
-    pub(super) fn respond(&mut self, request: IncomingRequest) -> Result<(), Error> {
-        let IncomingRequest { from, request, response } = request;
-        let is_member = self.replica.ledger().members().contains_key(&from);
-        let bytes = match NodeRequest::decode(&request) {
-            Some(NodeRequest::Ledger) if is_member && self.take_ledger_turn(from) => {
-                self.encoded_ledger()?
-            }
-            Some(NodeRequest::Contacts) if is_member => Some(encode(&self.membership.book.all())),
-            Some(NodeRequest::MembershipEnded { height }) => {
-                Some(encode(&(!is_member && self.replica.ledger().height() > height)))
-            }
-            Some(NodeRequest::Welcome { invitation }) => {
-                Some(encode(&self.welcome(from, invitation)?))
-            }
-            Some(NodeRequest::Join { invitation, contact }) => {
-                Some(encode(&self.admit(from, invitation, contact)?))
-            }
-            Some(NodeRequest::Apply { code, application }) => {
-                Some(encode(&self.take_application(from, code, application)))
-            }
-            _ => None,
-        };
-        if let Some(bytes) = bytes {
-            // The requester may have disconnected.
-            _ = response.send(bytes);
+impl StateSync {
+    pub fn new(network: Arc<Network>, is_archive: bool, report: Report) -> Self {
+        Self {
+            behind: None,
+            not_before: Duration::ZERO,
+            proven_height: 0,
+            next_probe: Duration::ZERO,
+            probed_height: None,
+            served: None,
+            next_turns: BTreeMap::new(),
+            untrusted_at: None,
+            is_archive,
+            network,
+            report,
         }
-        Ok(())
+    }
+
+    /// The response to a member's request for the ledger. It is encoded once per height, because
+    /// that blocks the event loop.
+    pub fn serve(
+        &mut self,
+        now: Duration,
+        chain: &Chain,
+        member: PeerId,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        if !self.take_ledger_turn(now, chain.ledger(), member) {
+            return Ok(None);
+        }
+        let height = chain.ledger().height();
+        if self.served.as_ref().is_none_or(|(at, _)| *at != height) {
+            self.served = chain.certified_ledger()?.map(|ledger| (height, encode(&ledger)));
+        }
+        Ok(self.served.as_ref().map(|(_, bytes)| bytes.clone()))
     }
 
     /// Whether to serve a member's request for the ledger. Volunteers have a rate limit, because
     /// each response is encoded or copied on the event loop.
-    fn take_ledger_turn(&mut self, member: PeerId) -> bool {
-        let now = self.now();
-        let members = self.replica.ledger().members();
+    fn take_ledger_turn(&mut self, now: Duration, ledger: &Ledger, member: PeerId) -> bool {
+        let members = ledger.members();
         let Some(place) = members.by_key(&member).and_then(|it| it.place) else { return true };
-        let next = self.sync.next_turns.entry(place).or_default();
+        let next = self.next_turns.entry(place).or_default();
         let is_due = now >= *next;
         if is_due {
             *next = now + VOLUNTEER_INTERVAL;
@@ -99,118 +109,100 @@ impl Node {
         is_due
     }
 
-    /// The response to a request for the ledger. It is encoded once per height, because that
-    /// blocks the event loop.
-    fn encoded_ledger(&mut self) -> Result<Option<Vec<u8>>, Error> {
-        let height = self.replica.ledger().height();
-        if self.sync.served.as_ref().is_none_or(|(at, _)| *at != height) {
-            self.sync.served = self.certified_ledger()?.map(|ledger| (height, encode(&ledger)));
-        }
-        Ok(self.sync.served.as_ref().map(|(_, bytes)| bytes.clone()))
-    }
-
-    /// The ledger before the last block, with that block.
-    pub(super) fn certified_ledger(&self) -> Result<Option<CertifiedLedger>, Error> {
-        let chain = self.store.chain()?;
-        let Some(ledger) = self.replica.previous_ledger() else { return chain.certified() };
-        Ok(chain.block(ledger.height() + 1)?.map(|(block, certificate)| CertifiedLedger {
-            snapshot: ledger.to_snapshot(),
-            block,
-            certificate,
-        }))
-    }
-
     /// Asks members that claim to be ahead for proof, if no block has arrived for a while. After
     /// departures, the honest ones may hold too few of the known votes to be believed.
     ///
     /// Only the height is kept. Otherwise any member could make this node discard its blocks.
-    pub(super) fn probe_offers(&mut self) {
-        if self.now() < self.sync.next_probe {
+    pub fn probe_offers(
+        &mut self,
+        now: Duration,
+        replica: &Replica<Tendermint>,
+        tasks: &mut Tasks,
+    ) {
+        if now < self.next_probe {
             return;
         }
-        self.sync.next_probe = self.now() + STALL_TIMEOUT;
-        let ledger = self.replica.ledger();
+        self.next_probe = now + STALL_TIMEOUT;
+        let ledger = replica.ledger();
         let height = ledger.height();
-        let is_stalled = self.sync.probed_height.replace(height) == Some(height);
-        let members = in_asking_order(self.replica.members_ahead(), ledger);
-        if !is_stalled || members.is_empty() || self.sync.behind.is_some() {
+        let is_stalled = self.probed_height.replace(height) == Some(height);
+        let members = in_asking_order(replica.members_ahead(), ledger);
+        if !is_stalled || members.is_empty() || self.behind.is_some() {
             return;
         }
-        self.sync.next_probe = Duration::MAX;
+        self.next_probe = Duration::MAX;
         let network = self.network.clone();
         let rules = ledger.rules().clone();
         let trusted = ledger.members().validators();
-        self.tasks.spawn(async move {
+        tasks.spawn(async move {
             let synced = fetch_ledger(&network, &members, &rules, &trusted, height).await;
             Ok(Done::ProvenHeight(synced.map_or(0, |synced| synced.ledger.height())))
         });
     }
 
-    pub(super) fn take_proven_height(&mut self, height: u64) {
-        self.sync.proven_height = height;
-        self.sync.next_probe = self.now() + STALL_TIMEOUT;
+    pub fn take_proven_height(&mut self, now: Duration, height: u64) {
+        self.proven_height = height;
+        self.next_probe = now + STALL_TIMEOUT;
     }
 
     /// Starts fetching the ledger if block sync is too slow or stuck.
-    pub(super) fn sync_if_behind(&mut self) {
-        let now = self.now();
-        let ledger = self.replica.ledger();
+    pub fn sync_if_behind(
+        &mut self,
+        now: Duration,
+        replica: &Replica<Tendermint>,
+        tasks: &mut Tasks,
+    ) {
+        let ledger = replica.ledger();
         let height = ledger.height();
         // Without a third of the trusted votes, no announcement shows how far behind it is. The
         // members that it reaches may still have a ledger with enough trusted signatures.
         let connected = self.network.connected();
-        let is_isolated = !self.replica.is_current() && !connected.is_empty();
-        let proven = self.sync.proven_height.saturating_sub(height);
-        let behind = self.replica.blocks_behind().max(proven).max(is_isolated.into());
-        let since = self.sync.behind.filter(|(at, _)| *at == height).map_or(now, |(_, at)| at);
-        self.sync.behind = (behind > 0).then_some((height, since));
+        let is_isolated = !replica.is_current() && !connected.is_empty();
+        let proven = self.proven_height.saturating_sub(height);
+        let behind = replica.blocks_behind().max(proven).max(is_isolated.into());
+        let since = self.behind.filter(|(at, _)| *at == height).map_or(now, |(_, at)| at);
+        self.behind = (behind > 0).then_some((height, since));
         // State sync leaves a gap in an archive.
         let is_needed = match self.is_archive {
             true => now > since + ARCHIVE_STALL_TIMEOUT,
             false => now > since + STALL_TIMEOUT || behind > MANY_BLOCKS,
         };
-        if behind == 0 || !is_needed || now < self.sync.not_before {
+        if behind == 0 || !is_needed || now < self.not_before {
             return;
         }
         let members = in_asking_order(connected, ledger);
         let trusted = ledger.members().validators();
-        self.sync.not_before = Duration::MAX;
+        self.not_before = Duration::MAX;
         let network = self.network.clone();
         let rules = ledger.rules().clone();
         let above = height + behind / 2;
-        self.tasks.spawn(async move {
+        tasks.spawn(async move {
             let synced = fetch_ledger(&network, &members, &rules, &trusted, above).await;
             Ok(Done::Ledger(synced.map(Box::new)))
         });
     }
 
-    /// Continues from a fetched ledger.
-    pub(super) fn adopt_ledger(
+    /// Ends an attempt. Returns the ledger to continue from, if it is above this node's `height`.
+    pub fn take_ledger(
         &mut self,
+        now: Duration,
+        height: u64,
         synced: Result<Box<SyncedLedger>, SyncFailure>,
-    ) -> Result<(), Error> {
-        self.sync.not_before = self.now() + STALL_TIMEOUT;
-        let height = self.replica.ledger().height();
+    ) -> Result<Option<SyncedLedger>, Error> {
+        self.not_before = now + STALL_TIMEOUT;
         // Any member can forge an untrusted ledger, so that is reported but does not stop the node.
-        self.sync.untrusted_at = matches!(synced, Err(SyncFailure::Untrusted)).then_some(height);
+        self.untrusted_at = matches!(synced, Err(SyncFailure::Untrusted)).then_some(height);
         let synced = match synced {
             Ok(synced) if synced.ledger.height() > height => synced,
             Err(SyncFailure::OldProgram(why)) => return Err(Error::OldProgram(why)),
-            _ => return Ok(()),
+            _ => return Ok(None),
         };
-        let SyncedLedger { ledger, certified } = *synced;
-        (self.report)(&format!("synced the ledger from block {height} to {}", ledger.height()));
+        let new_height = synced.ledger.height();
+        (self.report)(&format!("synced the ledger from block {height} to {new_height}"));
         if self.is_archive {
             (self.report)("THE ARCHIVE HAS A GAP: no member has sent the blocks in between");
         }
-        if let Some(handover) = Handover::between(self.replica.ledger(), &ledger, self.replica.id())
-        {
-            self.begin_handover(handover)?;
-        }
-        self.store.adopt(&certified)?;
-        self.has_changed = true;
-        let effects = self.replica.adopt(self.now(), ledger)?;
-        self.perform(effects)
+        Ok(Some(*synced))
     }
 }
 
@@ -263,7 +255,7 @@ pub(in crate::node) async fn fetch_ledger(
     Err(failure)
 }
 
-pub(super) fn address(peer: PeerId) -> PeerAddress {
+fn address(peer: PeerId) -> PeerAddress {
     PeerAddress { peer, addresses: Vec::new() }
 }
 

@@ -1,0 +1,137 @@
+//! Serves the file-based requests of local commands.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
+use neuroshard_protocol::{Block, Ledger, RefusalReason, Transaction};
+
+use super::Chain;
+use crate::node::Error;
+use crate::node::chain_file::write_chain;
+use crate::node::local_request::{LocalRequest, SubmitResponse, request_dir, response_path};
+use crate::node::request::encode;
+
+#[derive(Debug)]
+pub(crate) struct LocalRequests {
+    dir: PathBuf,
+    /// The genesis file for exported chains, without paths of this machine.
+    genesis: String,
+    looked: Duration,
+}
+
+/// Pending transactions, with their request files.
+#[derive(Debug, Default)]
+pub(super) struct Submissions(Vec<(Transaction, PathBuf)>);
+
+impl LocalRequests {
+    pub fn new(node_dir: &Path, genesis: String) -> Self {
+        Self { dir: request_dir(node_dir), genesis, looked: Duration::ZERO }
+    }
+
+    /// The files that may be requests. Looks at most four times a second.
+    pub fn poll(&mut self, now: Duration) -> Vec<PathBuf> {
+        if now < self.looked + LOOK_INTERVAL {
+            return Vec::new();
+        }
+        self.looked = now;
+        // The directory is missing until the first request is made.
+        let names = files::list_names(&self.dir).unwrap_or_default();
+        let names = names.iter().filter(|name| name.parse::<Hash>().is_ok());
+        names.map(|name| self.dir.join(name)).collect()
+    }
+
+    /// Answers a request, unless it has a transaction that the caller must submit.
+    pub fn serve(&self, path: &Path, chain: &Chain) -> Result<Option<Transaction>, Error> {
+        // Commands write small files. Anything else could stop the node.
+        let is_request = fs::symlink_metadata(path)
+            .is_ok_and(|file| file.is_file() && file.len() <= MAX_REQUEST_BYTES);
+        if !is_request || chain.submitted.0.iter().any(|(_, known)| known == path) {
+            return Ok(None);
+        }
+        let bytes = files::read(path)?.unwrap_or_default();
+        match borsh::from_slice(&bytes) {
+            Ok(LocalRequest::Ledger) => {
+                let ledger = chain.ledger();
+                respond(path, &encode(&(ledger.root(), ledger.to_snapshot())))?;
+            }
+            Ok(LocalRequest::Chain) => {
+                _ = fs::remove_file(path);
+                let stored = chain.store.chain()?;
+                let genesis = self.genesis.clone();
+                let path = response_path(path);
+                // It needs many blocks, so it is written in the background.
+                tokio::task::spawn_blocking(move || {
+                    if let Err(error) = write_chain(&stored, &genesis, &path) {
+                        tracing::warn!("cannot answer a command: {error}");
+                    }
+                });
+            }
+            Ok(LocalRequest::Submit(transaction)) => match refuse(&transaction, chain) {
+                Some(refused) => respond(path, &encode(&refused))?,
+                None => return Ok(Some(*transaction)),
+            },
+            // Left by a crash, or written by another version.
+            Err(_) => _ = fs::remove_file(path),
+        }
+        Ok(None)
+    }
+}
+
+impl Submissions {
+    pub fn add(&mut self, transaction: Transaction, request: PathBuf) {
+        self.0.push((transaction, request));
+    }
+
+    /// Responds to the commands whose transactions `block` has committed or made invalid.
+    pub fn confirm(&mut self, block: &Block, ledger: &Ledger) -> Result<(), Error> {
+        for (transaction, path) in std::mem::take(&mut self.0) {
+            let is_done = block.transactions.contains(&transaction);
+            let outcome = match ledger.check_content(&transaction) {
+                _ if is_done => SubmitResponse::Done(block.height),
+                Err(refusal) if !refusal.is_early() => SubmitResponse::from_refusal(refusal),
+                _ => {
+                    // Its command may have given up.
+                    if files::exists(&path) {
+                        self.add(transaction, path);
+                    }
+                    continue;
+                }
+            };
+            respond(&path, &encode(&outcome))?;
+        }
+        Ok(())
+    }
+}
+
+/// Why a transaction cannot be submitted now.
+fn refuse(transaction: &Transaction, chain: &Chain) -> Option<SubmitResponse> {
+    if !transaction.verify(chain.ledger().rules().federation) {
+        return Some(SubmitResponse::Refused(RefusalReason::Signature.to_string()));
+    }
+    // Identical payments would collapse into one, so the second needs a later block.
+    if chain.submitted.0.iter().any(|(other, _)| other == transaction) {
+        return Some(SubmitResponse::Busy);
+    }
+    match chain.ledger().check_content(transaction) {
+        Err(refusal) => Some(SubmitResponse::from_refusal(refusal)),
+        Ok(()) if !chain.replica.has_room(transaction) => {
+            Some(SubmitResponse::Refused(FULL.into()))
+        }
+        Ok(()) => None,
+    }
+}
+
+/// Writes a response and removes the request.
+fn respond(request: &Path, bytes: &[u8]) -> Result<(), Error> {
+    files::replace_private(&response_path(request), bytes)?;
+    _ = fs::remove_file(request);
+    Ok(())
+}
+
+/// An upper bound on a transaction.
+const MAX_REQUEST_BYTES: u64 = 1 << 16;
+const FULL: &str = "the mempool is full; try again in a moment";
+const LOOK_INTERVAL: Duration = Duration::from_millis(250);

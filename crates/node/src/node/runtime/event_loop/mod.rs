@@ -1,0 +1,301 @@
+//! The event loop. It decides in which order the node's parts run, and passes data between them.
+
+mod start;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use neuroshard_base::crypto::PeerId;
+use neuroshard_protocol::participant::UpdateKey;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use super::Clock;
+use super::chain::Chain;
+use super::chain::local_requests::LocalRequests;
+use super::chain::state_sync::StateSync;
+use super::ending::{Ending, is_ending};
+use super::members::admission::Admissions;
+use super::members::hosting::{Hosting, offer};
+use super::members::membership::Membership;
+use super::planner::Planner;
+use super::spool::TrainerLink;
+use super::spool::reader::{OwnUpdate, SpoolNews, SpoolReader};
+use super::spool::repair::PurgedFiles;
+use super::storage::Storage;
+use super::tasks::{Done, Tasks};
+use crate::node::request::{NodeRequest, encode};
+use crate::node::status::reporter::{NodeView, Reporter};
+use crate::node::{Error, PageServer};
+use crate::p2p::{IncomingRequest, Network};
+
+pub(super) struct Node {
+    chain: Chain,
+    sync: StateSync,
+    commands: LocalRequests,
+    planner: Planner,
+    storage: Storage,
+    trainer: TrainerLink,
+    membership: Membership,
+    admissions: Admissions,
+    hosting: Hosting,
+    ending: Ending,
+    reporter: Reporter,
+    network: Arc<Network>,
+    inbox: mpsc::Receiver<(PeerId, Vec<u8>)>,
+    requests: mpsc::Receiver<IncomingRequest>,
+    tasks: Tasks,
+    clock: Clock,
+}
+
+impl Node {
+    /// Works until `stop` returns true or the node ends by itself, and then shuts down.
+    pub async fn run(
+        mut self,
+        page: Option<PageServer>,
+        stop: impl Fn() -> bool,
+    ) -> Result<(), Error> {
+        if let Some(page) = page {
+            self.reporter.serve(page);
+        }
+        let outcome = self.work(&stop).await;
+        self.write_status(Some(&outcome));
+        self.tasks.abort_all();
+        // Peers also detect an unannounced disconnect.
+        _ = self.network.shutdown().await;
+        outcome
+    }
+
+    async fn work(&mut self, stop: &impl Fn() -> bool) -> Result<(), Error> {
+        let mut polled = Duration::ZERO;
+        while !stop() {
+            let poll_at = polled + POLL_INTERVAL * self.chain.ledger().pace_factor();
+            let next = self.chain.next_timer().map_or(poll_at, |at| at.min(poll_at));
+            let pause = next.saturating_sub(self.clock.now());
+            tokio::select! {
+                Some((from, message)) = self.inbox.recv() => {
+                    self.chain.receive(from, &message, &mut self.reporter)?;
+                }
+                Some(ended) = self.tasks.join_next() => match ended {
+                    Err(error) if error.is_cancelled() => {}
+                    ended => self.take_done(ended??)?,
+                },
+                Some(request) = self.requests.recv() => self.respond(request)?,
+                () = sleep(pause) => {}
+            }
+            if let Some(outcome) = self.ending.outcome(self.clock.now(), &self.chain) {
+                return self.dismiss_trainer().and(outcome);
+            }
+            self.chain.fire_timers(&mut self.reporter)?;
+            let is_poll_due = self.clock.now() >= poll_at;
+            if is_poll_due {
+                polled = self.clock.now();
+                self.poll()?;
+            }
+            // A burst of messages is handled first.
+            if is_poll_due || self.inbox.is_empty() {
+                self.reconcile()?;
+            }
+        }
+        self.dismiss_trainer()
+    }
+
+    /// The periodic work, most of which has a longer interval of its own.
+    fn poll(&mut self) -> Result<(), Error> {
+        let Self { chain, sync, planner, storage, trainer, tasks, clock, .. } = self;
+        trainer.read(chain.ledger(), &planner.inventory, tasks);
+        sync.sync_if_behind(clock.now(), chain.replica(), tasks);
+        sync.probe_offers(clock.now(), chain.replica(), tasks);
+        storage.bundles.update(clock.now(), chain.ledger(), &planner.orders, tasks)?;
+        storage.collect_garbage(&planner.inventory, tasks);
+        chain.poll_handover(&self.membership.book, tasks);
+        trainer.search_purged(chain.ledger(), || storage.bundles.paths(), tasks);
+        self.write_status(None);
+        self.update_members()?;
+        self.serve_commands()?;
+        self.dismiss_trainer()
+    }
+
+    /// Carries out new orders, if the ledger or the inventory has changed or the time has come.
+    fn reconcile(&mut self) -> Result<(), Error> {
+        let now = self.clock.now();
+        let Self { chain, planner, storage, trainer, reporter, tasks, .. } = self;
+        planner.has_changed |= chain.take_has_grown();
+        // The participant's decisions need a recent ledger.
+        if !planner.is_due(now) || !chain.replica().is_current() || is_ending(chain) {
+            return Ok(());
+        }
+        let ledger = chain.ledger();
+        storage.recover(ledger, &mut planner.inventory)?;
+        planner.inventory.batch_time = reporter.rounds.batch_time(ledger);
+        planner.step(now, ledger);
+        storage.follow_orders(ledger, &planner.orders, &mut planner.inventory, tasks)?;
+        trainer.write(ledger, planner, storage.lost_blobs(), tasks);
+        // Last, because a member that is a quorum by itself may commit a block at once.
+        chain.state(now, std::mem::take(&mut planner.orders.statements), reporter)
+    }
+
+    /// Handles the result of a background task.
+    fn take_done(&mut self, done: Done) -> Result<(), Error> {
+        let ledger = self.chain.ledger();
+        let inventory = &mut self.planner.inventory;
+        match done {
+            Done::Storage(done) => {
+                self.storage.take_done(done, ledger, inventory, &mut self.reporter)?
+            }
+            Done::SpoolWritten(writer, lost) => {
+                self.trainer.finish_write(*writer);
+                if let Some(blob) = lost {
+                    self.storage.take_missing(blob, inventory)?;
+                }
+            }
+            Done::Purged(writer, purged) => {
+                self.trainer.finish_search(*writer);
+                self.repair(&purged)?;
+            }
+            Done::SpoolRead(read) => return self.take_spool_news(read.0, read.1),
+            Done::Ledger(synced) => {
+                let synced = self.sync.take_ledger(self.clock.now(), ledger.height(), synced)?;
+                return synced.map_or(Ok(()), |it| self.chain.adopt(it, &mut self.reporter));
+            }
+            Done::ProvenHeight(height) => self.sync.take_proven_height(self.clock.now(), height),
+            Done::Contacts(contacts) => return self.membership.take_contacts(ledger, contacts),
+            // The block has arrived during the poll.
+            Done::MembershipEnded if !self.chain.is_member() => {}
+            Done::MembershipEnded => {
+                // Nothing is removed, so a restart asks again.
+                self.trainer.dismiss()?;
+                return Err(Error::MembershipEnded);
+            }
+            Done::Handover(is_confirmed) => self.chain.take_handover_poll(is_confirmed),
+            Done::Nothing => return Ok(()),
+        }
+        self.planner.has_changed = true;
+        Ok(())
+    }
+
+    fn take_spool_news(&mut self, reader: SpoolReader, news: SpoolNews) -> Result<(), Error> {
+        let Self { chain, planner, storage, trainer, reporter, .. } = self;
+        let ledger = chain.ledger();
+        let update = trainer.take_news(reader, news, ledger, planner, reporter);
+        let Some(OwnUpdate { receipt, work, checked }) = update else { return Ok(()) };
+        reporter.rounds.add_work(ledger, &receipt, &work);
+        let key = UpdateKey::new(chain.id(), &receipt);
+        storage.take_own_update(key, checked, ledger, &mut planner.inventory, reporter)?;
+        planner.inventory.receipt = Some(receipt);
+        planner.has_changed = true;
+        Ok(())
+    }
+
+    /// Has each part rebuild or fetch its files that were deleted.
+    fn repair(&mut self, purged: &PurgedFiles) -> Result<(), Error> {
+        if purged.lacks_database {
+            self.chain.restore_database()?;
+        }
+        for blob in &purged.blobs {
+            self.storage.take_missing(*blob, &mut self.planner.inventory)?;
+        }
+        for id in &purged.bundles {
+            self.storage.bundles.forget(*id);
+        }
+        Ok(())
+    }
+
+    /// Serves another node's request.
+    fn respond(&mut self, request: IncomingRequest) -> Result<(), Error> {
+        let IncomingRequest { from, request, response } = request;
+        let ledger = self.chain.ledger();
+        let book = &mut self.membership.book;
+        let is_member = ledger.members().contains_key(&from);
+        let bytes = match NodeRequest::decode(&request) {
+            Some(NodeRequest::Ledger) if is_member => {
+                self.sync.serve(self.clock.now(), &self.chain, from)?
+            }
+            Some(NodeRequest::Contacts) if is_member => Some(encode(&book.all())),
+            Some(NodeRequest::MembershipEnded { height }) => {
+                Some(encode(&(!is_member && ledger.height() > height)))
+            }
+            Some(NodeRequest::Welcome { invitation }) => {
+                let offer = self.hosting.find_code(invitation).then(|| {
+                    let round_seconds = self.reporter.rounds.usual_seconds();
+                    offer(ledger, from, round_seconds, self.storage.bundles.dataset_bytes(ledger))
+                });
+                Some(encode(&self.admissions.welcome(ledger, book, from, invitation, offer)?))
+            }
+            Some(NodeRequest::Join { invitation, contact }) => {
+                Some(encode(&self.admissions.admit(ledger, book, from, invitation, contact)?))
+            }
+            Some(NodeRequest::Apply { code, application }) => {
+                Some(encode(&self.hosting.take_application(ledger, from, code, application)))
+            }
+            _ => None,
+        };
+        if let Some(bytes) = bytes {
+            // The requester may have disconnected.
+            _ = response.send(bytes);
+        }
+        Ok(())
+    }
+
+    /// Follows the members, the invitees and the applicants, at most once per second.
+    fn update_members(&mut self) -> Result<(), Error> {
+        let Self { chain, planner, membership, admissions, reporter, tasks, .. } = self;
+        if !membership.begin_update() {
+            return Ok(());
+        }
+        let ledger = chain.ledger();
+        membership.publish(ledger, reporter)?;
+        membership.ask_for_contacts(ledger, tasks);
+        membership.check_own_membership(ledger, tasks);
+        self.hosting.update_line(ledger, self.storage.bundles.dataset_bytes(ledger), planner);
+        // A node that is behind needs the contacts of later members, and misjudges its invitations.
+        if !chain.replica().is_current() {
+            return Ok(());
+        }
+        let now = self.clock.now();
+        if let Some(withdrawal) = admissions.back_invitees(now, ledger, planner)? {
+            chain.state(now, vec![withdrawal], reporter)?;
+        }
+        let approved = &planner.inventory.policy.approved;
+        membership.prune_contacts(|id| {
+            admissions.is_asking(id) || approved.iter().any(|it| it.join.contains_key(id))
+        })
+    }
+
+    fn serve_commands(&mut self) -> Result<(), Error> {
+        for request in self.commands.poll(self.clock.now()) {
+            if let Some(transaction) = self.commands.serve(&request, &self.chain)? {
+                let policy = &mut self.planner.inventory.policy;
+                self.admissions.cancel_if_withdrawn(&transaction, policy)?;
+                self.chain.submit(transaction, request, &mut self.reporter)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops the trainer if the membership has ended.
+    fn dismiss_trainer(&self) -> Result<(), Error> {
+        match self.chain.is_member() || self.trainer.is_dismissed() {
+            true => Ok(()),
+            false => self.trainer.dismiss(),
+        }
+    }
+
+    /// Writes the status if it is due, or if the node has come to this `end`.
+    fn write_status(&mut self, end: Option<&Result<(), Error>>) {
+        let view = NodeView {
+            replica: self.chain.replica(),
+            network: &self.network,
+            inventory: &self.planner.inventory,
+            orders: &self.planner.orders,
+            proofs: &self.storage.proofs.kept,
+            has_trainer: self.trainer.has_trainer,
+            has_untrusted_ledger: self.sync.untrusted_at == Some(self.chain.ledger().height()),
+            pool: self.trainer.pool.as_ref(),
+            applicants: self.hosting.applicants(),
+        };
+        self.reporter.write(&view, end);
+    }
+}
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -1,0 +1,148 @@
+//! Startup: opens the node's files and port, and recovers its state.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use neuroshard_base::crypto::{Domain, Hash, SigningKey, random_bytes};
+use neuroshard_base::files;
+use neuroshard_diloco::aggregate::DriftSampler;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::spool::Spool;
+use neuroshard_protocol::consensus::Tendermint;
+use neuroshard_protocol::replica::{Pace, Replica};
+use neuroshard_protocol::{Ledger, Member, Rules};
+use tokio::sync::mpsc;
+
+use super::{
+    Admissions, Chain, Ending, Hosting, LocalRequests, Membership, Node, Planner, StateSync,
+    Storage, Tasks, TrainerLink,
+};
+use crate::node::Error;
+use crate::node::address_book::AddressBook;
+use crate::node::runtime::ending::starting_record;
+use crate::node::runtime::members::key_check::claim_key;
+use crate::node::runtime::spool::repair::keep_files;
+use crate::node::runtime::{BLOBS, CONTACTS, Clock, NodeSetup, Report, SPOOL, database};
+use crate::node::status::reporter::Reporter;
+use crate::node::store::{Restored, Store};
+use crate::p2p::{BlobStore, Config, Network};
+
+impl Node {
+    /// Opens everything and starts the replica.
+    pub async fn start(setup: NodeSetup) -> Result<Self, Error> {
+        let (asked, requests) = mpsc::channel(WAITING_REQUESTS);
+        let config = Config { requests: Some(asked), ..setup.network_config() };
+        let NodeSetup { dir, genesis, key, report, .. } = &setup;
+        let format = setup.outer.format().clone();
+        let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
+        let (mut store, restored) = Store::load(&database(dir), &Ledger::new(&rules))?;
+        let (own, handover) = starting_record(&restored.ledger, key.public_key(), dir)?;
+        store.kept_blocks = if setup.archive { u64::MAX } else { store.kept_blocks };
+        let blobs = Arc::new(BlobStore::open(&dir.join(BLOBS))?);
+        let spool = open_spool(dir)?;
+        let book = AddressBook::open(dir.join(CONTACTS), genesis)?;
+        let (network, inbox) = Network::start(config, key, blobs.clone()).await?;
+        let network = claim_key(network, &restored.ledger, &book, own.key).await?;
+        setup.network.write(dir)?;
+        let name = setup.name.clone().unwrap_or_else(|| book.name(&own.key));
+        let (replica, log) = restore_replica(key, &rules, restored, setup.pace, report)?;
+        let sampler = DriftSampler::new(key.derive(Domain::DriftSample, &rules.federation.0));
+        let genesis_file = public_genesis(genesis);
+        let clock = Clock::start();
+        let node = Self {
+            admissions: Admissions::open(dir, genesis_file.clone(), &own, clock)?,
+            reporter: Reporter::new(
+                dir.clone(),
+                genesis,
+                own,
+                setup.commands.clone(),
+                report.clone(),
+            ),
+            chain: Chain::new(
+                replica,
+                store,
+                handover,
+                dir.clone(),
+                network.clone(),
+                clock,
+                report.clone(),
+            ),
+            sync: StateSync::new(network.clone(), setup.archive, report.clone()),
+            commands: LocalRequests::new(dir, genesis_file),
+            planner: Planner::new(key.clone(), setup.auto_back),
+            storage: Storage::new(&setup, &own, sampler, spool.history(), &network, clock),
+            trainer: TrainerLink::new(&setup, &own, sampler, spool.clone(), blobs, clock),
+            membership: Membership::new(
+                book,
+                key.clone(),
+                own.seat,
+                name,
+                dir.clone(),
+                network.clone(),
+                clock,
+            ),
+            hosting: Hosting::new(dir.clone(), &own, format, clock),
+            ending: Ending::new(own.seat, report.clone()),
+            network,
+            inbox,
+            requests,
+            tasks: Tasks::new(),
+            clock,
+        };
+        keep_files(dir);
+        spool.write_member(own.key)?;
+        node.resume(&log)
+    }
+
+    /// Replays the consensus log of the current height.
+    fn resume(mut self, log: &[Vec<u8>]) -> Result<Self, Error> {
+        let ledger = self.chain.ledger();
+        self.membership.publish(ledger, &mut self.reporter)?;
+        let dataset_bytes = self.storage.bundles.dataset_bytes(ledger);
+        self.hosting.update_line(ledger, dataset_bytes, &mut self.planner);
+        self.reporter.recover_rounds(self.chain.replica());
+        self.chain.start(log, &mut self.reporter)?;
+        Ok(self)
+    }
+}
+
+/// The genesis file without paths of this machine.
+fn public_genesis(genesis: &Genesis) -> String {
+    let mut public = genesis.clone();
+    public.data.dir = None;
+    public.to_toml()
+}
+
+/// The replica as it was stored, and its consensus log.
+fn restore_replica(
+    key: &Arc<SigningKey>,
+    rules: &Rules,
+    restored: Restored,
+    pace: Pace,
+    report: &Report,
+) -> Result<(Replica<Tendermint>, Vec<Vec<u8>>), Error> {
+    let Restored { ledger, log, votes_from } = restored;
+    let consensus = Tendermint::new(key.clone(), rules.federation);
+    let is_validator = ledger.members().by_key(&key.public_key()).is_some_and(Member::is_validator);
+    if votes_from.is_none() && is_validator {
+        report(FILES_LOST);
+    }
+    let mut replica = Replica::new(key.clone(), consensus, ledger, votes_from, pace);
+    let random = random_bytes().map_err(files::Error::new("read", "/dev/urandom".as_ref()))?;
+    replica.set_challenge(Hash(random));
+    Ok((replica, log))
+}
+
+const FILES_LOST: &str = "this directory has a key, but no record of what it signed: the node \
+    abstains until the others have committed a few blocks. If they cannot without its vote, \
+    let it catch up, and restart it with --vote-at-once; contradicting a lost vote is slashed";
+
+/// The capacity of the queue of incoming requests.
+const WAITING_REQUESTS: usize = 16;
+
+/// Opens the spool in a node's directory, unless others may write to it.
+fn open_spool(dir: &Path) -> Result<Spool, Error> {
+    let spool = Spool::open(&dir.join(SPOOL))?;
+    spool.check_permissions()?;
+    Ok(spool)
+}

@@ -1,0 +1,66 @@
+//! The participant, with the inventory from which it decides and the orders that it has given.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use neuroshard_base::crypto::SigningKey;
+use neuroshard_protocol::participant::{Inventory, Orders, Participant, Policy};
+use neuroshard_protocol::{Amendment, Ledger, PlaceApplication};
+
+use super::AutoBack;
+
+pub(crate) struct Planner {
+    participant: Participant,
+    pub inventory: Inventory,
+    /// The participant's latest orders.
+    pub orders: Orders,
+    /// Whether the ledger or the inventory has changed since then.
+    pub has_changed: bool,
+}
+
+impl Planner {
+    pub fn new(key: Arc<SigningKey>, auto_back: AutoBack) -> Self {
+        let policy = Policy {
+            backs_invitations: auto_back.invitations,
+            backs_growth: auto_back.growth,
+            ..Policy::default()
+        };
+        Self {
+            participant: Participant::new(key),
+            inventory: Inventory { policy, ..Inventory::default() },
+            orders: Orders::default(),
+            has_changed: true,
+        }
+    }
+
+    /// Whether something has changed, or the participant has asked to be called by now.
+    pub fn is_due(&self, now: Duration) -> bool {
+        self.has_changed || self.orders.wake_at.is_some_and(|at| at <= now)
+    }
+
+    /// Asks the participant for new orders, and removes from the inventory what they drop.
+    pub fn step(&mut self, now: Duration, ledger: &Ledger) {
+        self.orders = self.participant.step(now, ledger, &self.inventory);
+        let Self { inventory, orders, .. } = self;
+        inventory.verdicts.retain(|(dispute, _), _| ledger.spans().dispute(dispute).is_some());
+        let dropped = BTreeSet::from_iter(&orders.drop_updates);
+        inventory.updates.retain(|key, _| !dropped.contains(key));
+        inventory.snapshots.retain(|round, _| !orders.drop_snapshots.contains(round));
+        self.has_changed = !dropped.is_empty() || !orders.drop_snapshots.is_empty();
+    }
+
+    /// Sets the amendments that the node backs for its operator.
+    pub fn set_approved(&mut self, approved: Vec<Amendment>) {
+        self.has_changed |= self.inventory.policy.approved != approved;
+        self.inventory.policy.approved = approved;
+    }
+
+    /// Sets who is next in line for a place, and how long a new volunteer may take to start.
+    pub fn set_applicants(&mut self, applicants: Vec<PlaceApplication>, download_time: Duration) {
+        let policy = &mut self.inventory.policy;
+        self.has_changed |= policy.applicants != applicants;
+        policy.applicants = applicants;
+        policy.download_time = download_time;
+    }
+}

@@ -1,0 +1,289 @@
+//! The blobs on the node's disk: updates, snapshots, fraud proofs and bundles. [`Storage`] starts
+//! the work that the participant orders, and enters the results in its inventory.
+
+pub(super) mod blobs;
+mod bundles;
+mod disk_budget;
+mod downloads;
+mod outer_state;
+pub(super) mod proofs;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::sync::Arc;
+
+use blobs::{BlobCollector, IndexFile};
+use bundles::Bundles;
+use downloads::{Download, Downloads};
+use neuroshard_base::error_chain::one_line;
+use neuroshard_base::files;
+use neuroshard_diloco::aggregate::{DriftMonitor, DriftSampler, UpdateSample};
+use neuroshard_diloco::codec;
+use neuroshard_diloco::dispute::Fraud;
+use neuroshard_diloco::history::History;
+use neuroshard_protocol::participant::{Inventory, Orders, StoredUpdate, UpdateKey};
+use neuroshard_protocol::{BlobRef, DisputeId, Ledger, Member, UpdateScale};
+use outer_state::{BlobChange, OuterProgress, OuterWorker};
+use proofs::{Proofs, Rejection};
+
+use super::tasks::{Done, Tasks};
+use super::{Clock, NodeSetup};
+use crate::node::status::reporter::Reporter;
+use crate::node::{Error, KeptProof};
+use crate::p2p::{BlobStore, Network};
+
+pub(crate) struct Storage {
+    pub bundles: Bundles,
+    pub proofs: Proofs,
+    downloads: Downloads,
+    outer: OuterWorker,
+    index: IndexFile,
+    collector: BlobCollector,
+    drift: DriftMonitor,
+    /// How many blobs were found damaged or missing since the start.
+    lost_blobs: u64,
+    blobs: Arc<BlobStore>,
+    history: History,
+    clock: Clock,
+}
+
+/// The result of one of the storage's background tasks.
+pub(crate) enum StorageDone {
+    /// An update was downloaded and validated.
+    Update(UpdateKey, Result<UpdateSample, codec::Error>),
+    /// The snapshot before this round was downloaded.
+    Snapshot(u64, BlobRef),
+    /// The transfer of a bundle has ended, and whether it has succeeded.
+    Bundle(BlobRef, bool),
+    /// An update that needed no download is damaged on disk.
+    LostUpdate(UpdateKey),
+    /// The fraud proof of a dispute was checked.
+    Verdict(DisputeId, BlobRef, Result<Fraud, Rejection>),
+    /// The fraud proof of a conviction was written to its file.
+    ProofKept(BlobRef, KeptProof),
+    /// Work on the outer state has ended.
+    Outer(Box<OuterProgress>),
+}
+
+impl From<StorageDone> for Done {
+    fn from(done: StorageDone) -> Self {
+        Self::Storage(done)
+    }
+}
+
+impl Storage {
+    pub fn new(
+        setup: &NodeSetup,
+        own: &Member,
+        sampler: DriftSampler,
+        history: &History,
+        network: &Arc<Network>,
+        clock: Clock,
+    ) -> Self {
+        let NodeSetup { dir, genesis, outer, cpu, report, archive, .. } = setup;
+        let format = outer.format();
+        let blobs = network.blobs().clone();
+        Self {
+            bundles: Bundles::new(
+                genesis,
+                format,
+                history,
+                *archive,
+                network.clone(),
+                report.clone(),
+            ),
+            proofs: Proofs::new(
+                genesis,
+                cpu.clone(),
+                own.seat,
+                dir,
+                network.clone(),
+                report.clone(),
+            ),
+            downloads: Downloads::new(format.clone(), sampler, network.clone(), report.clone()),
+            outer: OuterWorker::new(outer.clone(), dir, history, blobs.clone(), report.clone()),
+            index: IndexFile::new(dir, own.key),
+            collector: BlobCollector::default(),
+            drift: DriftMonitor::new(&genesis.aggregate),
+            lost_blobs: 0,
+            blobs,
+            history: history.clone(),
+            clock,
+        }
+    }
+
+    pub fn lost_blobs(&self) -> u64 {
+        self.lost_blobs
+    }
+
+    /// Rebuilds the inventory from disk, unless that is done already.
+    pub fn recover(&mut self, ledger: &Ledger, inventory: &mut Inventory) -> Result<(), Error> {
+        self.index.recover(ledger, &self.blobs, inventory)
+    }
+
+    /// Starts the work that new orders require, and cancels the downloads that they do not.
+    pub fn follow_orders(
+        &mut self,
+        ledger: &Ledger,
+        orders: &Orders,
+        inventory: &mut Inventory,
+        tasks: &mut Tasks,
+    ) -> Result<(), Error> {
+        if !orders.drop_snapshots.is_empty() {
+            self.index.save(inventory)?;
+        }
+        self.downloads.update(ledger, orders, inventory, &self.proofs, tasks);
+        let Some(order) = &orders.outer else { return Ok(()) };
+        self.outer.start(order, ledger, inventory, self.bundles.has_initial_state(), tasks)
+    }
+
+    /// Deletes what nothing refers to, if that is due. Before the recovery nothing is garbage.
+    pub fn collect_garbage(&mut self, inventory: &Inventory, tasks: &mut Tasks) {
+        let now = self.clock.now();
+        if !self.index.is_recovered() || !self.collector.is_due(now) {
+            return;
+        }
+        let updates = inventory.updates.keys().map(|key| key.blob);
+        let snapshots = inventory.snapshots.values().copied();
+        let proofs = self.proofs.served(inventory);
+        let others = self.downloads.blobs().chain(self.bundles.blobs()).chain(proofs);
+        let used: BTreeSet<_> = updates.chain(snapshots).chain(others).collect();
+        self.collector.collect(now, &used, self.blobs.clone(), tasks);
+    }
+
+    pub fn take_done(
+        &mut self,
+        done: StorageDone,
+        ledger: &Ledger,
+        inventory: &mut Inventory,
+        reporter: &mut Reporter,
+    ) -> Result<(), Error> {
+        match done {
+            StorageDone::Update(key, checked) => {
+                self.take_update(key, checked, ledger, inventory, reporter)
+            }
+            StorageDone::Snapshot(round, blob) => self.take_snapshot(round, blob, inventory)?,
+            StorageDone::Bundle(id, is_ready) => {
+                self.bundles.finish(self.clock.now(), id, is_ready)
+            }
+            StorageDone::LostUpdate(key) => {
+                self.downloads.finish(Download::Update(key));
+                self.take_lost(key.blob, inventory)?;
+            }
+            StorageDone::Verdict(dispute, proof, verdict) => {
+                self.downloads.finish(Download::Proof(dispute, proof));
+                inventory.verdicts.insert((dispute, proof), verdict.is_ok());
+                self.proofs.report_verdict(&reporter.name(&dispute.challenger), verdict);
+            }
+            StorageDone::ProofKept(proof, kept) => {
+                self.downloads.finish(Download::ConvictingProof(proof));
+                self.proofs.add_kept(proof, kept);
+            }
+            StorageDone::Outer(progress) => {
+                match self.outer.finish(*progress, ledger, inventory, reporter)? {
+                    Some(BlobChange::Snapshot(round, pin)) => {
+                        let blob = BlobRef { hash: pin.hash(), size_bytes: pin.size_bytes() };
+                        self.take_snapshot(round, blob, inventory)?;
+                    }
+                    Some(BlobChange::Missing(blob)) => self.take_missing(blob, inventory)?,
+                    Some(BlobChange::Damaged(blob)) => self.take_lost(blob, inventory)?,
+                    None => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the trainer's update to the inventory, and makes sure that it survives a restart.
+    pub fn take_own_update(
+        &mut self,
+        key: UpdateKey,
+        checked: Result<UpdateSample, codec::Error>,
+        ledger: &Ledger,
+        inventory: &mut Inventory,
+        reporter: &mut Reporter,
+    ) -> Result<(), Error> {
+        self.take_update(key, checked, ledger, inventory, reporter);
+        self.index.save(inventory)
+    }
+
+    /// Restores or forgets a blob whose file was missing.
+    pub fn take_missing(&mut self, blob: BlobRef, inventory: &mut Inventory) -> Result<(), Error> {
+        // Another task may have missed it too, and had it restored since.
+        let is_back = self.blobs.path(blob.hash).is_some_and(|it| files::exists(&it));
+        if is_back || self.relink(blob, inventory) {
+            Ok(())
+        } else {
+            self.take_lost(blob, inventory)
+        }
+    }
+
+    /// Adds a downloaded update to the inventory, with this node's vote on its scale.
+    fn take_update(
+        &mut self,
+        key: UpdateKey,
+        checked: Result<UpdateSample, codec::Error>,
+        ledger: &Ledger,
+        inventory: &mut Inventory,
+        reporter: &mut Reporter,
+    ) {
+        self.downloads.finish(Download::Update(key));
+        let stored = match checked {
+            Ok(sample) => {
+                let scales = &mut inventory.scales;
+                let scale = self.drift.observe(ledger, key, sample);
+                // An update of the previous round may still count late.
+                scales.retain(|other, _| *other != key && other.round + 1 >= ledger.open_round());
+                if scale < UpdateScale::FULL {
+                    scales.insert(key, scale);
+                }
+                StoredUpdate::Valid
+            }
+            Err(why) => {
+                reporter.rounds.refuse(key.round, key.author, one_line(&why));
+                StoredUpdate::Invalid
+            }
+        };
+        inventory.updates.insert(key, stored);
+    }
+
+    /// Adds a downloaded or computed snapshot to the inventory.
+    fn take_snapshot(
+        &mut self,
+        round: u64,
+        blob: BlobRef,
+        inventory: &mut Inventory,
+    ) -> Result<(), Error> {
+        self.downloads.finish(Download::Snapshot(round, blob));
+        inventory.snapshots.insert(round, blob);
+        self.index.save(inventory)
+    }
+
+    /// Forgets a blob that is missing or damaged on disk, so that it is downloaded again.
+    fn take_lost(&mut self, blob: BlobRef, inventory: &mut Inventory) -> Result<(), Error> {
+        // Another task may have reported it before.
+        if self.downloads.blobs().any(|other| other == blob) {
+            return Ok(());
+        }
+        self.blobs.remove(blob.hash)?;
+        self.lost_blobs += 1;
+        inventory.updates.retain(|key, _| key.blob != blob);
+        inventory.snapshots.retain(|_, other| *other != blob);
+        Ok(())
+    }
+
+    /// Links a missing blob back from the history. Returns whether it did.
+    fn relink(&self, blob: BlobRef, inventory: &Inventory) -> bool {
+        let Some(path) = self.blobs.path(blob.hash) else { return false };
+        let history = &self.history;
+        let snapshot = inventory.snapshots.iter().find(|(_, other)| **other == blob);
+        let source = match snapshot {
+            Some((round, _)) => history.snapshot_path(*round),
+            None => history.update_path(blob.hash),
+        };
+        // Whoever shares the spool could have put a link to the node's key there.
+        let is_file = fs::symlink_metadata(&source)
+            .is_ok_and(|it| it.is_file() && it.len() == blob.size_bytes);
+        is_file && files::retry(&path, || fs::hard_link(&source, &path)).is_ok()
+    }
+}
