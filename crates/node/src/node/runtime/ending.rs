@@ -4,40 +4,45 @@ use std::path::Path;
 use std::time::Duration;
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_protocol::{Conviction, Ledger, Member, Offence};
+use neuroshard_protocol::{Conviction, Ledger, Member, Offence, Seat};
 
-use super::{Handover, Node};
+use super::Report;
+use super::chain::Chain;
+use super::chain::handover::Handover;
 use crate::node::{Error, NodeStatus};
 
-impl Node {
+pub(crate) struct Ending {
+    /// This member's seat, which outlasts its key.
+    seat: Seat,
+    /// Since when the node has been unable to follow the chain any further.
+    since: Option<Duration>,
+    report: Report,
+}
+
+impl Ending {
+    pub fn new(seat: Seat, report: Report) -> Self {
+        Self { seat, since: None, report }
+    }
+
     /// The node's outcome, a moment after its membership has ended. Until then it serves its last
     /// block, which the others may be unable to decide without this node's votes.
-    pub(super) fn outcome(&mut self) -> Option<Result<(), Error>> {
-        if self.is_member() {
+    pub fn outcome(&mut self, now: Duration, chain: &Chain) -> Option<Result<(), Error>> {
+        if chain.is_member() {
             return None;
         }
-        let now = self.now();
-        let ledger = self.replica.ledger();
-        let until = *self.ending_since.get_or_insert(now) + LINGER_TIME * ledger.pace_factor();
-        if now < until || self.handover.is_some() {
+        let ledger = chain.ledger();
+        let until = *self.since.get_or_insert(now) + LINGER_TIME * ledger.pace_factor();
+        if now < until || chain.owes_handover() {
             return None;
         }
         if let Some(successor) = ledger.members().get(self.seat) {
             return Some(Err(Error::KeyReplaced { new_key: successor.key }));
         }
-        match removal_after_slashing(ledger, self.replica.id()) {
+        match removal_after_slashing(ledger, chain.id()) {
             Some(removal) => (self.report)(&removal.to_string()),
             None => (self.report)(HAS_LEFT),
         }
         Some(Ok(()))
-    }
-
-    /// Stops the trainer if the membership has ended.
-    pub(super) fn dismiss_trainer(&self) -> Result<(), Error> {
-        match self.is_member() || self.spool.has_membership_ended() {
-            true => Ok(()),
-            false => Ok(self.spool.end_membership()?),
-        }
     }
 }
 

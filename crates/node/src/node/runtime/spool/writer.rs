@@ -1,0 +1,216 @@
+//! Keeps the node's side of the spool equal to the orders, in the background: first additions to
+//! the history, then the trainer's orders, then removals.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use neuroshard_base::files;
+use neuroshard_diloco::spool::Spool;
+use neuroshard_protocol::participant::{AuditOrder, TrainingOrder};
+use neuroshard_protocol::{BlobRef, ClosedRound, DisputeId, Ledger, Seat, SpanId};
+
+use crate::node::Error;
+use crate::node::runtime::planner::Planner;
+use crate::node::runtime::tasks::{Done, Tasks};
+use crate::p2p::BlobStore;
+
+/// Knows what it has written. After a restart it writes everything again, which repairs damage.
+#[derive(Debug)]
+pub(crate) struct SpoolWriter {
+    spool: Spool,
+    blobs: Arc<BlobStore>,
+    is_archive: bool,
+    written: Option<SpoolContents>,
+    /// When the node last looked for purged files.
+    pub checked_at: Duration,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct SpoolContents {
+    training: Option<TrainingOrder>,
+    audits: Vec<AuditOrder>,
+    /// The spans whose testimonies may still matter.
+    spans: BTreeSet<SpanId>,
+    /// The open disputes in which this member is a party.
+    disputes: BTreeSet<DisputeId>,
+    rounds: BTreeSet<u64>,
+    /// The rounds that rollbacks have cancelled, which have no record.
+    cancelled: BTreeSet<u64>,
+    snapshots: BTreeMap<u64, BlobRef>,
+    /// [`Ledger::history_start`](neuroshard_protocol::Ledger::history_start).
+    start: u64,
+    /// How many blobs the node has found damaged or missing.
+    lost_blobs: u64,
+}
+
+impl SpoolWriter {
+    pub fn new(spool: Spool, blobs: Arc<BlobStore>, is_archive: bool) -> Self {
+        Self { spool, blobs, is_archive, written: None, checked_at: Duration::ZERO }
+    }
+
+    pub(super) fn has_written(&self, wanted: &SpoolContents) -> bool {
+        self.written.as_ref() == Some(wanted)
+    }
+
+    /// Writes `wanted` in the background. The writer returns with the result.
+    pub(super) fn spawn(mut self, wanted: SpoolContents, ledger: &Ledger, tasks: &mut Tasks) {
+        let added = self.begin_write(&wanted).into_iter();
+        let added: Vec<_> = added.filter_map(|n| ledger.rounds().closed(n).cloned()).collect();
+        tasks.spawn_blocking(move || {
+            let dir = self.spool.history().dir().to_owned();
+            let lost = files::retry(&dir, || {
+                self.write(wanted.clone(), &added).inspect_err(|_| files::restore_kept(&dir))
+            })?;
+            Ok(Done::SpoolWritten(Box::new(self), lost))
+        });
+    }
+
+    /// The files of the history that it has written.
+    pub fn written_paths(&self, ledger: &Ledger) -> Vec<PathBuf> {
+        let Some(written) = &self.written else { return Vec::new() };
+        let history = self.spool.history();
+        let mut paths = Vec::from_iter(written.snapshots.keys().map(|n| history.snapshot_path(*n)));
+        for closed in written.rounds.iter().filter_map(|n| ledger.rounds().closed(*n)) {
+            paths.push(history.round_path(closed.plan.round));
+            let hashes = closed.updates.iter().map(|update| update.receipt.result.update.hash);
+            paths.extend(hashes.map(|hash| history.update_path(hash)));
+        }
+        paths
+    }
+
+    /// Makes the next write add everything again.
+    pub fn forget(&mut self) {
+        self.written = None;
+    }
+
+    /// Writes the last orders again if their files are missing or differ.
+    pub fn restore_orders(&self) -> Result<(), Error> {
+        self.written.as_ref().map_or(Ok(()), |written| self.write_orders(written))
+    }
+
+    /// Returns the rounds of `wanted` that the next write must add: all, if a blob was lost.
+    fn begin_write(&mut self, wanted: &SpoolContents) -> Vec<u64> {
+        // A blob may be dropped and replaced between two writes. Its name is then the same, but the
+        // spool still links to the damaged file.
+        self.written.take_if(|written| written.lost_blobs != wanted.lost_blobs);
+        let is_new = |n: &u64| self.written.as_ref().is_none_or(|it| !it.rounds.contains(n));
+        wanted.rounds.iter().copied().filter(is_new).collect()
+    }
+
+    /// Writes `wanted`, of whose rounds `added` are new. Returns a blob that it lacks for this.
+    fn write(
+        &mut self,
+        wanted: SpoolContents,
+        added: &[ClosedRound],
+    ) -> Result<Option<BlobRef>, Error> {
+        let history = self.spool.history();
+        let blobs = &self.blobs;
+        let is_lost =
+            |blob: &BlobRef| !blobs.path(blob.hash).is_some_and(|path| files::exists(&path));
+        for (round, blob) in &wanted.snapshots {
+            if self.written.as_ref().is_none_or(|it| it.snapshots.get(round) != Some(blob)) {
+                match history.add_snapshot(*round, &blobs.path(blob.hash).unwrap_or_default()) {
+                    Err(_) if is_lost(blob) => return Ok(Some(*blob)),
+                    added => added?,
+                }
+            }
+        }
+        for closed in added {
+            if let Err(error) = history.add_round(closed, |hash| blobs.path(hash)) {
+                let lost = closed.updates.iter().map(|it| it.receipt.result.update).find(is_lost);
+                return lost.map(Some).ok_or(error.into());
+            }
+        }
+        self.write_orders(&wanted)?;
+        files::optional(history.dir(), || {
+            self.spool.retain_audits(|span| wanted.spans.contains(span))?;
+            self.spool.retain_disputes(|dispute| wanted.disputes.contains(dispute))?;
+            self.prune(&wanted, added)
+        });
+        self.written = Some(wanted);
+        Ok(None)
+    }
+
+    fn write_orders(&self, orders: &SpoolContents) -> Result<(), Error> {
+        self.spool.write_dispute_count(orders.disputes.len())?;
+        self.spool.write_training_order(orders.training.as_ref())?;
+        Ok(self.spool.write_audit_orders(&orders.audits)?)
+    }
+
+    fn prune(&self, wanted: &SpoolContents, added: &[ClosedRound]) -> Result<(), Error> {
+        let history = self.spool.history();
+        for round in history.snapshots()? {
+            // A recent snapshot is dropped only if it is wrong, so an archive drops it too.
+            let is_archived = self.is_archive && round < wanted.start;
+            if !is_archived && !wanted.snapshots.contains_key(&round) {
+                history.remove_snapshot(round)?;
+            }
+        }
+        if !self.is_archive {
+            let mut old = history.rounds()?.into_iter().filter(|n| !wanted.rounds.contains(n));
+            return Ok(old.try_for_each(|round| history.remove_round(round))?);
+        }
+        for before in added.iter().filter_map(|closed| closed.plan.round.checked_sub(1)) {
+            let is_coming = wanted.training.as_ref().is_some_and(|it| it.snapshot <= before);
+            let is_due = !is_coming && !wanted.cancelled.contains(&before);
+            if is_due && !files::exists(&history.round_path(before)) {
+                tracing::warn!("the archive lacks round {before}, which this node has missed");
+            }
+        }
+        Ok(())
+    }
+}
+
+impl SpoolContents {
+    pub fn new(ledger: &Ledger, own_seat: Seat, planner: &Planner, lost_blobs: u64) -> Self {
+        let orders = &planner.orders;
+        let cancelled = ledger.rounds().iter().filter(|(_, record)| record.is_cancelled);
+        let disputes = ledger.spans().iter().flat_map(|(_, span)| {
+            let own = span.disputes().filter(|(seat, _)| [span.seat, *seat].contains(&own_seat));
+            own.map(|(_, dispute)| dispute.id)
+        });
+        Self {
+            training: orders.training.clone(),
+            audits: orders.audits.clone(),
+            spans: ledger.spans().iter().map(|(span, _)| *span).collect(),
+            disputes: disputes.collect(),
+            rounds: orders.history.iter().copied().collect(),
+            cancelled: cancelled.map(|(round, _)| round).collect(),
+            snapshots: planner.inventory.snapshots.clone(),
+            start: ledger.history_start(),
+            lost_blobs,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_blob_that_is_replaced_between_two_writes_is_linked_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = Arc::new(BlobStore::open(&dir.path().join("blobs")).unwrap());
+        let spool = Spool::open(&dir.path().join("spool")).unwrap();
+        let path = spool.history().snapshot_path(4);
+        let blob = BlobRef { hash: blobs.add_bytes(b"state").unwrap().hash(), size_bytes: 5 };
+        let mut writer = SpoolWriter::new(spool, blobs.clone(), false);
+        let mut write = |lost_blobs| {
+            let snapshots = [(4, blob)].into();
+            let rounds = [4].into();
+            let wanted = SpoolContents { snapshots, rounds, lost_blobs, ..Default::default() };
+            let added = writer.begin_write(&wanted);
+            assert_eq!(writer.write(wanted, &[]).unwrap(), None);
+            added
+        };
+        assert_eq!((write(0), write(0)), (vec![4], vec![]));
+
+        std::fs::write(&path, b"stale").unwrap();
+        blobs.remove(blob.hash).unwrap();
+        blobs.add_bytes(b"state").unwrap();
+        assert_eq!(write(1), [4]);
+        assert_eq!(std::fs::read(&path).unwrap(), b"state");
+    }
+}

@@ -1,0 +1,209 @@
+//! Downloads the ordered updates, snapshots and fraud proofs.
+//!
+//! Each blob has a task that retries until it succeeds or is no longer ordered. There is no total
+//! timeout, and every attempt resumes the last. The updates of the open round never queue. Older
+//! ones take turns, so blobs that nobody serves cannot block the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::error_chain::one_line;
+use neuroshard_diloco::aggregate::DriftSampler;
+use neuroshard_diloco::genesis::UpdateFormat;
+use neuroshard_protocol::participant::{Inventory, Orders, UpdateKey};
+use neuroshard_protocol::{BlobRef, DisputeId, Ledger};
+use tokio::sync::Semaphore;
+use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::time::sleep;
+
+use super::StorageDone;
+use super::blobs::check_update;
+use super::proofs::Proofs;
+use crate::node::Error;
+use crate::node::runtime::Report;
+use crate::node::runtime::tasks::{Done, Tasks};
+use crate::p2p::{FetchError, Network};
+
+/// The running downloads.
+pub(super) struct Downloads {
+    running: BTreeMap<Download, AbortHandle>,
+    /// Turns for the updates of closed rounds.
+    backlog: Arc<Semaphore>,
+    /// Turns for validation, which takes a core.
+    checks: Arc<Semaphore>,
+    format: Arc<UpdateFormat>,
+    sampler: DriftSampler,
+    network: Arc<Network>,
+    report: Report,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Download {
+    Update(UpdateKey),
+    Snapshot(u64, BlobRef),
+    /// A fraud proof that awaits this node's verdict.
+    Proof(DisputeId, BlobRef),
+    ConvictingProof(BlobRef),
+}
+
+impl Downloads {
+    pub fn new(
+        format: Arc<UpdateFormat>,
+        sampler: DriftSampler,
+        network: Arc<Network>,
+        report: Report,
+    ) -> Self {
+        let [backlog, checks] = [MAX_BACKLOG, MAX_CHECKS].map(|n| Arc::new(Semaphore::new(n)));
+        Self { running: BTreeMap::new(), backlog, checks, format, sampler, network, report }
+    }
+
+    /// The blobs that are being downloaded.
+    pub fn blobs(&self) -> impl Iterator<Item = BlobRef> {
+        self.running.keys().map(|download| match download {
+            Download::Update(key) => key.blob,
+            Download::Snapshot(_, blob)
+            | Download::Proof(_, blob)
+            | Download::ConvictingProof(blob) => *blob,
+        })
+    }
+
+    /// Forgets a download whose task has ended.
+    pub fn finish(&mut self, download: Download) {
+        self.running.remove(&download);
+    }
+
+    /// Starts the ordered downloads, and cancels all others.
+    pub fn update(
+        &mut self,
+        ledger: &Ledger,
+        orders: &Orders,
+        inventory: &Inventory,
+        proofs: &Proofs,
+        tasks: &mut Tasks,
+    ) {
+        let updates = orders.fetch_updates.iter().map(|key| Download::Update(*key));
+        let snapshots = orders.fetch_snapshots.iter();
+        let snapshots = snapshots.map(|(round, blob)| Download::Snapshot(*round, *blob));
+        let wanted_proofs = proofs.wanted(ledger, orders, inventory);
+        let ordered: Vec<_> = updates.chain(snapshots).chain(wanted_proofs).collect();
+        let is_ordered = BTreeSet::from_iter(&ordered);
+        let cancelled = self.running.extract_if(.., |it, _| !is_ordered.contains(it));
+        for (_, task) in cancelled {
+            task.abort();
+        }
+        for download in ordered {
+            if !self.running.contains_key(&download) {
+                let task = match download {
+                    Download::Update(key) => self.download_update(key, ledger, tasks),
+                    Download::Snapshot(round, blob) => self.download_snapshot(round, blob, tasks),
+                    Download::Proof(dispute, proof) => proofs.check(dispute, proof, orders, tasks),
+                    Download::ConvictingProof(proof) => proofs.keep(proof, tasks),
+                };
+                self.running.insert(download, task);
+            }
+        }
+    }
+
+    fn download_update(&self, key: UpdateKey, ledger: &Ledger, tasks: &mut Tasks) -> AbortHandle {
+        let network = self.network.clone();
+        let format = self.format.clone();
+        // A rollback can shrink the model, so only the round's own plan has its size. The round
+        // before the one that has counted a late update may be pruned already.
+        let counted_in = ledger.rounds().counted(&key.author, key.round).map(|(round, _)| round);
+        let round = counted_in.unwrap_or(ledger.open_round());
+        let size = ledger.rounds().get(round).map_or(0, |record| record.plan.size.into());
+        let is_closed = counted_in.is_some();
+        let sampler = self.sampler;
+        let backlog = self.backlog.clone();
+        let checks = self.checks.clone();
+        tasks.spawn(async move {
+            let turns = is_closed.then_some(&*backlog);
+            fetch(&network, key.blob, Some(key.author), turns, MAX_UPDATE_PAUSE).await;
+            let turn = checks.acquire_owned().await;
+            let check = move || -> Result<Done, Error> {
+                let _turn = turn;
+                Ok(match check_update(network.blobs(), &format, key, size, sampler)? {
+                    Some(checked) => StorageDone::Update(key, checked).into(),
+                    None => StorageDone::LostUpdate(key).into(),
+                })
+            };
+            spawn_blocking(check).await?
+        })
+    }
+
+    fn download_snapshot(&self, round: u64, blob: BlobRef, tasks: &mut Tasks) -> AbortHandle {
+        let network = self.network.clone();
+        let report = self.report.clone();
+        let total = mib(blob.size_bytes);
+        report(&format!("fetching the weights before round {round}: {total:.1} MiB"));
+        tasks.spawn(async move {
+            let report_progress = async {
+                for minutes in 1_u64.. {
+                    sleep(Duration::from_secs(60)).await;
+                    if let Some(missing) = network.blobs().missing_bytes(blob.hash).map(mib) {
+                        report(&format!("{missing:.1} MiB are missing after {minutes} min"));
+                    }
+                }
+            };
+            tokio::select! {
+                () = fetch(&network, blob, None, None, MAX_SNAPSHOT_PAUSE) => {}
+                () = report_progress => {}
+            }
+            report(&format!("synced the weights before round {round}"));
+            Ok(StorageDone::Snapshot(round, blob).into())
+        })
+    }
+}
+
+/// Fetches a blob from the connected members, however long that takes. The `author` is asked
+/// first, because at first nobody else has it.
+pub(super) async fn fetch(
+    network: &Network,
+    blob: BlobRef,
+    author: Option<PeerId>,
+    turns: Option<&Semaphore>,
+    max_pause: Duration,
+) {
+    let mut pause = FIRST_PAUSE;
+    loop {
+        let turn = match turns {
+            Some(turns) => turns.acquire().await.ok(),
+            None => None,
+        };
+        // Waiting for disconnected holders to time out would be slow.
+        let holders = network.holders(author);
+        let fetched = network.fetch(blob.hash, blob.size_bytes, &holders).await;
+        drop(turn);
+        match &fetched {
+            Ok(report) | Err(FetchError::Unavailable { report, .. }) => {
+                if !report.received_bytes.is_empty() {
+                    pause = FIRST_PAUSE;
+                }
+            }
+            Err(error) => {
+                tracing::warn!("cannot download {}: {}", blob.hash, one_line(error));
+                pause = max_pause;
+            }
+        }
+        if fetched.is_ok() {
+            return;
+        }
+        sleep(pause).await;
+        pause = (pause * 2).min(max_pause);
+    }
+}
+
+fn mib(bytes: u64) -> f64 {
+    bytes as f64 / f64::from(1 << 20)
+}
+
+/// Concurrent downloads for closed rounds.
+const MAX_BACKLOG: usize = 4;
+const MAX_CHECKS: usize = 2;
+/// Without a connection to the author, another member usually has an update this much later.
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const MAX_UPDATE_PAUSE: Duration = Duration::from_secs(2);
+/// Longer, because every attempt verifies what is on disk already.
+pub(super) const MAX_SNAPSHOT_PAUSE: Duration = Duration::from_secs(30);
