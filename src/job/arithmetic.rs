@@ -82,7 +82,7 @@ pub fn check_devices(
     let obstacle = match (precision, devices) {
         (Precision::Bf16, Devices::Cpus) => "bf16 needs GPUs, and these ranks have none; use GPUs",
         (Precision::Bf16, Devices::Mixed) => {
-            "bf16 needs GPUs of one kind, but these ranks have several kinds of device"
+            "bf16 needs GPUs of one kind, but these ranks have several; use one kind"
         }
         (Precision::F32, Devices::GpusOfOneKind | Devices::Mixed) => {
             "f32 is the reference, and runs only on CPUs; set device.kind=cpu"

@@ -4,9 +4,9 @@ use std::fs;
 
 use serde_json::json;
 
-use crate::process::{run_in, shell, state_hash};
+use crate::process::{shell, state_hash};
 use crate::serve::Server;
-use crate::starts::train_args;
+use crate::starts::{run_in, train_args};
 
 #[test]
 fn a_new_model_takes_grid_and_an_existing_one_keeps_its_profile() {

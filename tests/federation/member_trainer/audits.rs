@@ -9,7 +9,7 @@ use neuroshard_protocol::{
     Action, AuditFinding, BlobRef, ClaimedRound, DisputeId, Testimony, Transcript, WorkResult,
 };
 
-use crate::member_trainer::{ADAMW, Member, refused};
+use crate::member_trainer::{ADAMW, Member};
 
 /// The twin of `member` after `rounds` of a trainer with these arguments.
 fn trained(member: &Member, args: &[&str], rounds: u64) -> Member {

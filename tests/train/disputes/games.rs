@@ -144,8 +144,7 @@ fn a_planted_fault_is_proved_and_an_honest_author_is_never_convicted() {
     let mut located = 0;
     while played < games {
         let variant = VARIANTS[random.below(VARIANTS.len())];
-        let span =
-            Span::small(variant, ARITHMETICS[played % ARITHMETICS.len()], random.below(2) as u64);
+        let span = Span::small(variant, random.below(2) as u64);
         let program = span.program();
         let ranks = LAYOUTS[random.below(LAYOUTS.len())];
         let fault = PlantedFault::random(&program, &mut random);

@@ -179,7 +179,7 @@ impl Case {
     /// A federation without rounds, and the sources of its mixture.
     fn found_federation(&self) -> Option<(Span, Vec<DataSource>)> {
         let genesis = genesis_with(&self.sets).ok()?;
-        genesis.member_plan(0).ok()?;
+        let plan = genesis.member_plan(0).ok()?;
         genesis.member_plan(self.grows.into()).ok()?;
         let mut span = Span::without_rounds(genesis);
         let mut data = span.genesis.data.clone();

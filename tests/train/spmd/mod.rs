@@ -18,7 +18,7 @@ use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::Hash;
 use neuroshard_data::{Batch, Dataset, Loader};
 use neuroshard_kernels::backend;
-use neuroshard_kernels::ops::{Precision, norm};
+use neuroshard_kernels::ops::norm;
 use neuroshard_train::model::{ActivationMode, Activations, Gradients, NeuroLlm, Params};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{Error, Plan, StepOutcome, StopReasons, Trainer};

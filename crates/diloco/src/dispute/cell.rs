@@ -18,7 +18,7 @@ use super::Error;
 use super::program::{Slot, TraceProgram};
 use super::state::{EMPTY, state_hash};
 use super::value::{
-    Format, Window, canonicalize_nans, crop, decode_record, encode_record, shifted, shifted_down,
+    Format, Window, canonicalize_nans, crop, decode_record, encode_record, shifted,
 };
 
 /// A cell, and its builder.

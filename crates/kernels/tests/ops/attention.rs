@@ -140,7 +140,7 @@ impl Inputs {
                     ds[at] = (p[at] * (dp - delta)) * e.scale();
                 }
                 for i in 0..d {
-                    let add = |sum, j| ds[t * len + j].mul_add(self.at(b, j, kh)[i], sum);
+                    let add = |sum, j: usize| ds[t * len + j].mul_add(self.at(b, j, kh)[i], sum);
                     r.dqkv[self.packed(b, t, h) + i] = (0..=t).fold(0.0, add) + 0.0;
                 }
             }

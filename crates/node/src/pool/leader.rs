@@ -24,8 +24,8 @@ use super::status::StatusWriter;
 use super::wire::{Assignment, Close, Command, Stage};
 use super::{
     Error, FailureOrigin, FileAccess, Formation, Incident, KnownAnswer, MachineId, MachineRecord,
-    Offer, PEER_TIMEOUT, PoolEvent, PoolInvitation, PoolObserver, PoolRecords, ProbeFn,
-    StageFailure, admission, lock,
+    Offer, PEER_TIMEOUT, PoolInvitation, PoolObserver, PoolRecords, ProbeFn, StageFailure,
+    admission, lock,
 };
 use crate::p2p::{self, Channel};
 

@@ -78,8 +78,8 @@ pub struct ActivationSizes {
 impl ActivationSizes {
     /// The sizes for `sequences` sequences of `seq_len` tokens.
     pub fn new(dims: &Dims, precision: Precision, sequences: usize, seq_len: usize) -> Self {
-        let [f, v, w, heads, kv_heads] =
-            [dims.ffn, dims.vocab, dims.qkv_width(), dims.heads, dims.kv_heads].map(|x| x as u128);
+        let [v, w, heads, kv_heads] =
+            [dims.vocab, dims.qkv_width(), dims.heads, dims.kv_heads].map(|x| x as u128);
         let n = sequences as u128 * seq_len as u128;
         let rows = usize::try_from(n).unwrap_or(usize::MAX);
         let at_once = logit_rows(dims, precision, rows) as u128;

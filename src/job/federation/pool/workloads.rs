@@ -21,9 +21,7 @@ use super::sizes::ModelSizes;
 use super::{Task, TaskKind};
 use crate::config::RunConfig;
 use crate::job::federation::dispute_memory::leader_budget_warning;
-use crate::job::federation::{
-    FederatedJob, FederationError, MemberEvent, MemberRun, with_local_data,
-};
+use crate::job::federation::{FederatedJob, MemberEvent, MemberRun, with_local_data};
 use crate::job::setup::deadline;
 use crate::job::start::{Start, StateSource};
 use crate::job::train::open_dataset;

@@ -115,7 +115,7 @@ impl Costs {
         checks.push((
             "exact",
             match first == second {
-                true => Readiness::Good(format!("two trials in {arithmetic} agree on {device}")),
+                true => Readiness::Good(format!("two trials agree on {device}")),
                 false => Readiness::Bad(
                     format!("{device} gave {first} and {second} for the same steps"),
                     "it would be slashed; test its memory, and undo any overclocking",
