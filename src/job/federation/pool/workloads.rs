@@ -21,7 +21,6 @@ use super::sizes::ModelSizes;
 use super::{Task, TaskKind};
 use crate::config::{Devices, Hardware, RunConfig};
 use crate::job::federation::agreed::{FederatedJob, with_local_data};
-use crate::job::federation::error::FederationError;
 use crate::job::federation::trainer::{MemberEvent, MemberRun, leader_budget_warning};
 use crate::job::setup::deadline;
 use crate::job::start::{Start, StateSource};
