@@ -130,17 +130,7 @@ impl Job {
         let loader = plan.loader(dataset)?;
         let started = options.started.unwrap_or_else(Instant::now);
         let deadline = deadline(plan.train.wall_clock_s, started);
-        Ok(Self {
-            options,
-            start,
-            plan,
-            loader,
-            validation,
-            device,
-            ranks,
-            placement,
-            deadline,
-        })
+        Ok(Self { options, start, plan, loader, validation, device, ranks, placement, deadline })
     }
 
     /// The settings in force, including those that follow from the dataset and the ranks.

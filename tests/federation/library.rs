@@ -11,8 +11,7 @@ use neuroshard::job::federation::status::{NodeHealth, NodePhase, NodeStatus, uni
 use neuroshard::job::federation::{
     Changes, Dashboard, FederatedTrainer, FederationError, Founder, GenesisConfig, IdleLimit,
     InvitationConfig, MemberChange, MemberEnding, MemberEvent, Node, NodeConfig, NodeDir,
-    NodeEvent, Predecessor, SlowestMember, TrainerConfig, TrainingEvent,
-    VoteOutcome, Withdrawal,
+    NodeEvent, Predecessor, SlowestMember, TrainerConfig, TrainingEvent, VoteOutcome, Withdrawal,
 };
 use neuroshard::job::{Error, Job, JobConfig, JobOptions, Model, StopReasons, StopSignal};
 use neuroshard_protocol::AuditFinding;

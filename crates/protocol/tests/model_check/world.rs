@@ -8,8 +8,8 @@ use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::{
     Amount, AuditFinding, AuditLot, BlobRef, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT,
-    DataSource, Economy, Epoch, Grant, GrowthRules, Ledger, Members, Payload, Rules,
-    Seat, SnapshotRef, SpanId, Testimony, UpdateReceipt, WorkResult,
+    DataSource, Economy, Epoch, Grant, GrowthRules, Ledger, Members, Payload, Rules, Seat,
+    SnapshotRef, SpanId, Testimony, UpdateReceipt, WorkResult,
 };
 
 use crate::scope::{FAULTY, Letter, Scope, Seating, Ticket};

@@ -8,8 +8,8 @@ use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::{
     Amendment, Amount, AuditFinding, AuditLot, BlobRef, ByzantineFraction,
     DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch, Grant, GrowthRules, Ledger, LedgerEvent, Member,
-    MemberChange, MemberFunds, Members, Offence, Payload, RefusalReason, RoundPlan, Rules,
-    Seat, SnapshotRef, SpanId, Supply, Testimony, Transaction, UpdateReceipt, Window, WorkResult,
+    MemberChange, MemberFunds, Members, Offence, Payload, RefusalReason, RoundPlan, Rules, Seat,
+    SnapshotRef, SpanId, Supply, Testimony, Transaction, UpdateReceipt, Window, WorkResult,
 };
 
 pub const GENESIS: Hash = Hash([7; 32]);

@@ -26,8 +26,7 @@ use crate::job::setup::deadline;
 use crate::job::start::{Start, StateSource};
 use crate::job::train::open_dataset;
 use crate::job::{
-    Error, Job, JobConfig, JobEvent, JobOptions, JobOutcome, Rank, ResumeMode,
-    check_gpu_heads,
+    Error, Job, JobConfig, JobEvent, JobOptions, JobOutcome, Rank, ResumeMode, check_gpu_heads,
 };
 
 impl PoolLeader {

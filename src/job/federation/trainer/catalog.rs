@@ -24,9 +24,7 @@ use super::dispute_memory::dispute_memory_warning;
 use crate::config::{Devices, RunConfig};
 use crate::job::federation::agreed::{FederatedJob, with_local_data};
 use crate::job::federation::error::FederationError;
-use crate::job::{
-    Error, Rank, RankMesh, check_gpu_heads, memory_of_ranks, place_in_memory,
-};
+use crate::job::{Error, Rank, RankMesh, check_gpu_heads, memory_of_ranks, place_in_memory};
 
 /// The jobs that these ranks can compute.
 pub(crate) struct JobCatalog<'a> {

@@ -91,8 +91,8 @@ fn median_loss(closed: &ClosedRound) -> Option<f64> {
 pub(super) fn missing(ledger: &Ledger) -> Vec<(PeerId, String)> {
     let missing = ledger.missing().into_iter().filter(|_| !ledger.is_finished());
     let words = |member: &Member, part| match part {
-        MissingPart::Receipt if !is_training(ledger, member) => "no trainer yet",
-        MissingPart::Receipt => "computing",
+        MissingPart::UpdateReceipt if !is_training(ledger, member) => "no trainer yet",
+        MissingPart::UpdateReceipt => "computing",
         MissingPart::Bytes => "uploading",
         MissingPart::OuterState => "reloading its outer state",
     };
@@ -108,8 +108,7 @@ pub(super) fn counted_tokens(ledger: &Ledger) -> u64 {
 mod tests {
     use neuroshard_base::crypto::Hash;
     use neuroshard_protocol::{
-        AcceptedUpdate, BlobRef, DataShare, RoundPlan, SchedulePosition, UpdateReceipt as Receipt,
-        WorkResult,
+        AcceptedUpdate, BlobRef, DataShare, RoundPlan, SchedulePosition, UpdateReceipt, WorkResult,
     };
 
     use super::*;
@@ -117,7 +116,7 @@ mod tests {
     fn update(loss: f32, weight: u64) -> AcceptedUpdate {
         let update = BlobRef { hash: Hash([0; 32]), size_bytes: 1 };
         let losses = vec![loss.to_bits()];
-        let receipt = Receipt {
+        let receipt = UpdateReceipt {
             round: 0,
             span_start: 0,
             outer_state: Hash([0; 32]),

@@ -2,9 +2,7 @@
 //! the federation tolerates.
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_protocol::{
-    Amount, AuditLot, FaultMargin, Ledger, Member, Seat, UpdateReceipt as Receipt,
-};
+use neuroshard_protocol::{Amount, AuditLot, FaultMargin, Ledger, Member, Seat, UpdateReceipt};
 use serde::{Deserialize, Serialize};
 
 use crate::p2p::INCOMPATIBLE;
@@ -224,7 +222,7 @@ pub(super) fn is_training(ledger: &Ledger, member: &Member) -> bool {
 }
 
 /// A member's newest receipt that the ledger still has.
-fn last_receipt(ledger: &Ledger, seat: Seat) -> Option<&Receipt> {
+fn last_receipt(ledger: &Ledger, seat: Seat) -> Option<&UpdateReceipt> {
     let closed = ledger.rounds().iter().rev().filter_map(|(_, record)| record.closed.as_ref());
     let mut accepted = closed.flat_map(|closed| &closed.updates);
     let pending = ledger.pending().get(seat).map(|update| &update.receipt);

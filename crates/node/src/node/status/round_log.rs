@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::history::OuterStep;
 use neuroshard_diloco::spool::UpdateWork;
-use neuroshard_protocol::{ClosedRound, Ledger, Seat, UpdateReceipt as Receipt};
+use neuroshard_protocol::{ClosedRound, Ledger, Seat, UpdateReceipt};
 
 use super::from_ledger::counted_tokens;
 use super::overview::MeanRound;
@@ -60,7 +60,7 @@ impl RoundLog {
     }
 
     /// The trainer of this member has worked for a round.
-    pub fn add_work(&mut self, ledger: &Ledger, receipt: &Receipt, work: &UpdateWork) {
+    pub fn add_work(&mut self, ledger: &Ledger, receipt: &UpdateReceipt, work: &UpdateWork) {
         let round = receipt.round;
         let Some(plan) = ledger.rounds().get(round).map(|record| &record.plan) else { return };
         let batches = u64::from(receipt.batches);

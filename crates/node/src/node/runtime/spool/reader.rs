@@ -110,7 +110,8 @@ impl SpoolReader {
         let id = self.member;
         let round = ledger.open_round();
         let size = ledger.epoch().model_size;
-        let is_stored = |it: &UpdateReceipt| inventory.updates.contains_key(&UpdateKey::new(id, it));
+        let is_stored =
+            |it: &UpdateReceipt| inventory.updates.contains_key(&UpdateKey::new(id, it));
         let known = inventory.receipt.clone().filter(is_stored);
         let max_bytes = ledger.rules().max_update_bytes(size);
         let late_round = ledger.late_round().map(|previous| previous.plan.round);
