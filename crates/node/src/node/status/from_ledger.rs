@@ -91,8 +91,8 @@ fn median_loss(closed: &ClosedRound) -> Option<f64> {
 pub(super) fn missing(ledger: &Ledger) -> Vec<(PeerId, String)> {
     let missing = ledger.missing().into_iter().filter(|_| !ledger.is_finished());
     let words = |member: &Member, part| match part {
-        MissingPart::UpdateReceipt if !is_training(ledger, member) => "no trainer yet",
-        MissingPart::UpdateReceipt => "computing",
+        MissingPart::Receipt if !is_training(ledger, member) => "no trainer yet",
+        MissingPart::Receipt => "computing",
         MissingPart::Bytes => "uploading",
         MissingPart::OuterState => "reloading its outer state",
     };
