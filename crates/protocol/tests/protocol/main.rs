@@ -9,8 +9,8 @@ mod hostile;
 mod ledger;
 mod moves;
 mod mutations;
-mod network;
 mod participant;
+mod random;
 mod replicas;
 mod simulator;
 #[path = "../../../../tests/support/sweep.rs"]

@@ -1,32 +1,13 @@
 //! Byzantine validators are detected and do no harm.
 
-use std::collections::BTreeSet;
-
-use borsh::BorshDeserialize;
 use neuroshard_base::crypto::Hash;
 use neuroshard_protocol::consensus::{
-    CertificateError, Consensus, Effect, MAX_MESSAGE_BYTES, SignedVote, Tendermint, Vote, VoteStep,
-    convict, verify_certificate, vote_of,
+    Application, CertificateError, Consensus, Effect, MAX_MESSAGE_BYTES, SignedVote, Tendermint,
+    Vote, VoteStep, convict, verify_certificate, vote_of,
 };
 
-use super::{
-    AnyBlock, Behaviour, FEDERATION, MINUTE, check, equal_votes, federation, honest, key, members,
-    run_to,
-};
-use crate::network::Random;
-
-/// One of four validators runs as twins. Two of the others see one twin, and the last sees the
-/// other.
-#[test]
-fn an_equivocating_validator_is_convicted() {
-    use Behaviour::*;
-    let mut network = federation(4, equal_votes(4), &[Twin, Honest, Honest, Honest]);
-    network.set_link(0, 3, false);
-    network.set_link(4, 1, false);
-    network.set_link(4, 2, false);
-    assert!(run_to(&mut network, 20, 10 * MINUTE));
-    assert_eq!(check(&network), BTreeSet::from([key(0).public_key()]));
-}
+use super::{AnyBlock, FEDERATION, key, members};
+use crate::random::Random;
 
 /// Otherwise an attacker could fill the logs with one double vote, and it would circulate forever.
 #[test]
@@ -102,16 +83,17 @@ fn only_two_conflicting_votes_convict() {
 
 #[test]
 fn certificates_need_two_thirds_of_the_votes() {
-    let mut network = honest(5, 4);
-    assert!(run_to(&mut network, 1, MINUTE));
-    let (block, certificate) = network.machines[0].disk.chain[0].clone();
+    let block = AnyBlock(1).build();
+    let round = 0;
+    let vote = Vote { height: 1, round, step: VoteStep::Precommit, block: Some(block.id()) };
+    let signatures =
+        Vec::from_iter((1..4).map(|it| SignedVote::new(&key(it), FEDERATION, vote).signature));
+    let with = |signatures: &[_]| borsh::to_vec(&(round, signatures)).unwrap();
+    let certificate = with(&signatures);
     let verify = |certificate: &[u8], powers: &[u64]| {
         verify_certificate(FEDERATION, &block, certificate, &members(powers))
     };
     assert_eq!(verify(&certificate, &[1; 4]), Ok(()));
-    type Parts = (u32, Vec<neuroshard_base::crypto::PeerSignature>);
-    let (round, signatures) = Parts::try_from_slice(&certificate).unwrap();
-    let with = |signatures: &[_]| borsh::to_vec(&(round, signatures)).unwrap();
     let two = with(&signatures[..2]);
     assert_eq!(verify(&two, &[1; 4]), Err(CertificateError::Votes { signed: 2, total: 4 }));
     assert_eq!(verify(&with(&[]), &[]), Err(CertificateError::Votes { signed: 0, total: 0 }));

@@ -1,82 +1,27 @@
-//! Validators agree on blocks under any faults.
+//! One consensus engine at a time. The simulator runs several of them together.
 
 mod attacks;
-mod fault_injection;
-mod simulation;
 mod solo;
-mod validator;
 
-use std::time::Duration;
+use std::sync::Arc;
 
-use neuroshard_base::crypto::Hash;
-use neuroshard_protocol::Block;
+use neuroshard_base::crypto::{Hash, SigningKey};
 use neuroshard_protocol::consensus::{
     Application, Consensus, ConsensusError, Effect, Tendermint, VoteStep, verify_certificate,
     vote_of,
 };
-use simulation::{check, equal_votes, federation, honest, key, lengths, members, run_to};
+use neuroshard_protocol::{Block, Validator};
 use solo::Solo;
-use validator::{Behaviour, FEDERATION, Schedule};
 
-const MINUTE: Duration = Duration::from_secs(60);
+const FEDERATION: Hash = Hash([7; 32]);
 
-#[test]
-fn four_validators_agree_and_stop_without_a_quorum() {
-    let mut network = honest(1, 4);
-    network.conditions.duplicates = 0.1;
-    assert!(run_to(&mut network, 20, MINUTE));
-    check(&network);
-    // Each block costs a validator about one disk sync before each of its two votes.
-    let syncs = network.machines[0].notes.syncs;
-    assert!(syncs <= 3 * 21, "{syncs} syncs for 20 blocks");
-
-    // One of four may be offline.
-    network.set_links(|a, b| a != 3 && b != 3);
-    let length = lengths(&network).1;
-    network.run_for(MINUTE);
-    assert!(lengths(&network).1 > length + 10);
-
-    // With two offline, nothing is decided.
-    network.set_links(|a, b| a < 2 && b < 2);
-    network.run_for(Duration::from_secs(2));
-    let length = lengths(&network).1;
-    network.run_for(MINUTE);
-    assert_eq!(lengths(&network).1, length);
-
-    // All return, and fetch the blocks that they missed.
-    network.set_links(|_, _| true);
-    assert!(run_to(&mut network, length + 5, MINUTE));
-    check(&network);
+fn key(index: usize) -> Arc<SigningKey> {
+    Arc::new(crate::federation::key(index))
 }
 
-/// From height 5 on, a fifth validator has 6 of 10 votes: nothing is decided without it.
-#[test]
-fn votes_count_from_the_height_where_they_change() {
-    let schedule = Schedule::from([(0, members(&[1; 4])), (5, members(&[1, 1, 1, 1, 6]))]);
-    let mut network = federation(2, schedule, &[Behaviour::Honest; 5]);
-    network.set_links(|a, _| a != 4);
-    network.run_for(MINUTE);
-    assert_eq!(lengths(&network), (0, 4));
-    network.set_links(|a, b| a == 4 && b == 0);
-    assert!(!run_to(&mut network, 5, MINUTE), "7 of 10 votes, but two do not know the chain");
-    network.set_links(|_, _| true);
-    assert!(run_to(&mut network, 10, MINUTE));
-    network.set_links(|a, b| a == 4 && b == 0);
-    let length = lengths(&network).1;
-    network.run_for(MINUTE);
-    assert!(lengths(&network).1 > length + 3, "7 of 10 votes are enough");
-    check(&network);
-}
-
-#[test]
-fn invalid_blocks_cost_a_round_and_are_never_committed() {
-    use Behaviour::*;
-    let behaviours = [Honest, Honest, InvalidBlocks, Honest];
-    let mut network = federation(3, equal_votes(4), &behaviours);
-    assert!(run_to(&mut network, 20, 3 * MINUTE));
-    check(&network);
-    let chain = &network.machines[0].disk.chain;
-    assert!(chain.iter().all(|(block, _)| block.ledger.0[31] == 0));
+fn members(powers: &[u64]) -> Vec<Validator> {
+    let member = |(index, &votes)| Validator { id: key(index).public_key(), votes };
+    powers.iter().enumerate().map(member).collect()
 }
 
 /// Builds empty blocks without a parent, and accepts every block.

@@ -13,7 +13,7 @@ use super::{SIX, amendment, audited, drawn, growing, growth, rollback, source, s
 use crate::federation::{
     ALL, Federation, Statement, check_supply, compute, grant, hash, replay, snapshot,
 };
-use crate::network::Random;
+use crate::random::Random;
 use crate::sweep::cases;
 
 /// The signer, the kind of statement, and a number that selects its arguments.

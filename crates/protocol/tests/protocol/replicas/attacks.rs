@@ -8,14 +8,11 @@ use neuroshard_protocol::participant::{Inventory, Participant, StoredUpdate, Upd
 use neuroshard_protocol::replica::{Replica, ReplicaEffect, ReplicaTimer, decided_message};
 use neuroshard_protocol::{Ledger, Payload, Transaction, Window};
 
+use super::SECOND;
 use super::block_sync::request_in;
 use super::state_sync::{history, replica};
-use super::{HONEST, SECOND, check, federation, run_to};
 use crate::federation::{Federation, GENESIS, grant, hash, key, rules, rules_with};
 use crate::ledger::amendment;
-use crate::mutations::mutate;
-use crate::network::{Machine, Random};
-use crate::sweep;
 
 /// Encodes a height announcement, a block request or transactions.
 pub fn height(height: u64) -> Vec<u8> {
@@ -293,28 +290,4 @@ fn blocks_are_not_read_for_every_request() {
     }
     assert_eq!(blocks, 10 * 64);
     assert_eq!(replica.receive(2 * SECOND, replica_id(2, ledger), &all).unwrap().len(), 1);
-}
-
-/// A member replays the others' messages, mutated or not, to try to stall or split them.
-#[test]
-fn arbitrary_bytes_from_a_member_cannot_stop_the_others() {
-    let mut network = federation(7, &[HONEST; 4]);
-    assert!(run_to(&mut network, 3, 60 * SECOND));
-    let attacker = network.machines[3].id();
-    let mut random = Random::new(sweep::seed());
-    let heard = std::mem::take(&mut network.machines[3].heard);
-    for i in 0..sweep::cases(1_000_000, 20_000) {
-        let mut bytes = heard[random.below(heard.len() as u64) as usize].clone();
-        if i % 8 > 0 {
-            mutate(&mut bytes, |among| random.below(among.max(1) as u64) as usize);
-        }
-        let to = random.below(3) as usize;
-        network.act(to, |member, now| member.receive(now, attacker, &bytes));
-        if i % 50 == 0 {
-            network.run_for(Duration::from_millis(20));
-        }
-    }
-    let next = network.machines[0].ledger().unwrap().open_round() + 3;
-    assert!(run_to(&mut network, next, 60 * SECOND), "the honest members made no progress");
-    check(&network);
 }

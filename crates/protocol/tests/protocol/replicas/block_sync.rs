@@ -12,7 +12,7 @@ use neuroshard_protocol::replica::{Replica, ReplicaEffect, ReplicaTimer, decided
 use super::attacks::height;
 use super::state_sync::{Chain, replica};
 use crate::federation::{Federation, GENESIS, grant, rules_with};
-use crate::network::Random;
+use crate::random::Random;
 use crate::sweep;
 
 /// All times are in milliseconds.

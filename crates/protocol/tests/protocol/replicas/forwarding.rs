@@ -2,76 +2,22 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_protocol::consensus::{Application, Consensus, Effect, Tendermint};
 use neuroshard_protocol::replica::ReplicaEffect;
 use neuroshard_protocol::{Amendment, Block, Payload, Seat, Transaction, Validator};
 
-use super::member::Member;
+use super::SECOND;
 use super::state_sync::{history, replica};
-use super::{HONEST, SECOND, check, federation, run_to};
-use crate::federation::{Federation, GENESIS, key};
+use crate::federation::{ALL, Federation, GENESIS, key, rules};
 use crate::ledger::volunteers::seated;
-use crate::network::Network;
-
-/// Two members have no connection, and know that.
-fn separate(network: &mut Network<Member>, a: usize, b: usize) {
-    network.set_link(a, b, false);
-    let ids = [a, b].map(|index| network.machines[index].id());
-    network.machines[a].separated.insert(ids[1]);
-    network.machines[b].separated.insert(ids[0]);
-}
-
-/// Time for ten rounds of members 1 to 3, after member 0 has died.
-fn time_without_one(has_all_links: bool) -> Duration {
-    let mut network = federation(4, &[HONEST; 4]);
-    if !has_all_links {
-        separate(&mut network, 2, 3);
-    }
-    assert!(run_to(&mut network, 3, 60 * SECOND));
-    for other in 1..4 {
-        separate(&mut network, 0, other);
-    }
-    let died = network.now;
-    let passed = |m: &Member| m.ledger().is_some_and(|ledger| ledger.open_round() >= 13);
-    // Without relays, they stall.
-    assert!(network.run(300 * SECOND, |network| network.machines[1..].iter().all(passed)));
-    check(&network);
-    network.now - died
-}
-
-#[test]
-fn members_without_a_direct_connection_communicate_by_forwarding() {
-    let all_links = time_without_one(true);
-    let one_missing = time_without_one(false);
-    println!("ten rounds: {all_links:?}, without a link {one_missing:?}");
-    assert!(one_missing < all_links * 3 / 2);
-}
-
-#[test]
-fn one_member_reachable_by_all_suffices() {
-    let mut network = federation(5, &[HONEST; 7]);
-    for a in 1..7 {
-        for b in 1..a {
-            separate(&mut network, a, b);
-        }
-    }
-    assert!(run_to(&mut network, 10, 60 * SECOND), "at {:?}", network.now);
-    println!("ten rounds in {:?}", network.now);
-    check(&network);
-}
 
 #[test]
 fn a_member_forwards_only_messages_signed_by_the_sender() {
-    let network = {
-        let mut network = federation(6, &[HONEST; 4]);
-        assert!(run_to(&mut network, 1, 60 * SECOND));
-        network
-    };
-    let ledger = network.machines[0].ledger().unwrap();
-    let ids: Vec<_> = network.machines.iter().map(Member::id).collect();
+    let (_, ledgers) = history();
+    let ledger = &ledgers[8];
+    let ids = ALL.map(|member| key(member).public_key());
     let mut forwarder = replica(1, ledger.clone());
     let mut passed = 0;
     let mut refused = 0;
@@ -112,10 +58,9 @@ fn a_member_forwards_only_messages_signed_by_the_sender() {
 
 #[test]
 fn the_response_to_a_forwarded_challenge_is_charged_to_the_member_that_asked() {
-    let mut network = federation(6, &[HONEST; 4]);
-    assert!(run_to(&mut network, 1, 60 * SECOND));
-    let [forwarder, asker] = [2, 3].map(|index| network.machines[index].id());
-    let mut victim = replica(1, network.machines[0].ledger().unwrap().clone());
+    let f = Federation::new(&rules(4));
+    let [forwarder, asker] = [2, 3].map(|member| f.id(member));
+    let mut victim = replica(1, f.ledger);
     let mut challenge = |asker: PeerId| {
         let message = borsh::to_vec(&(6u8, asker, GENESIS)).unwrap();
         victim.receive(SECOND, forwarder, &message).unwrap()

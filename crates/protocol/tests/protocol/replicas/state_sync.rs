@@ -10,9 +10,9 @@ use neuroshard_protocol::{
     Amendment, Block, CertifiedLedger, CertifiedLedgerError, Ledger, Validator,
 };
 
-use super::block_sync::request_in;
-use super::{HONEST, SECOND, federation, run_to};
-use crate::federation::{Federation, grant, key, rules};
+use super::SECOND;
+use super::block_sync::{certificate, request_in};
+use crate::federation::{ALL, Federation, grant, key, rules};
 
 pub type Chain = Vec<(Block, Vec<u8>)>;
 
@@ -20,14 +20,26 @@ const NONCE: Hash = Hash([9; 32]);
 
 /// The blocks of four members that have done some rounds, and the ledger after each block.
 pub fn history() -> (Chain, Vec<Ledger>) {
-    let mut network = federation(1, &[HONEST; 4]);
-    assert!(run_to(&mut network, 3, 60 * SECOND));
-    let member = &network.machines[0];
-    let mut ledgers = vec![Ledger::new(member.ledger().unwrap().rules())];
-    for (block, _) in &member.disk.chain {
-        ledgers.push(ledgers[ledgers.len() - 1].apply(block).unwrap().0);
+    let mut f = Federation::new(&rules(4));
+    let mut chain = Chain::new();
+    let mut ledgers = vec![f.ledger.clone()];
+    while f.open() < 3 {
+        let round = f.open();
+        for statement in [Federation::receipt, Federation::held] {
+            for member in ALL {
+                if f.open() > round {
+                    break;
+                }
+                let block = f.ledger.next_block([&f.sign(statement(&f, member))]);
+                assert_eq!(block.transactions.len(), 1);
+                f.ledger = f.ledger.apply(&block).unwrap().0;
+                let certificate = certificate(&f, &block, 0);
+                chain.push((block, certificate));
+                ledgers.push(f.ledger.clone());
+            }
+        }
     }
-    (member.disk.chain.clone(), ledgers)
+    (chain, ledgers)
 }
 
 #[test]

@@ -20,7 +20,7 @@ use super::scenario::{node_key, pick};
 use super::tactics::Tactic;
 use super::work::{InnerState, Truth, digest};
 use crate::bisection;
-use crate::network::Random;
+use crate::random::Random;
 
 #[derive(Clone, Debug, Default)]
 pub struct Strategy {

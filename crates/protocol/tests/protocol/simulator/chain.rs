@@ -2,26 +2,29 @@
 //!
 //! A replica's timers repeat every second, and a run lasts for weeks. So timers are parked while
 //! they cannot change anything: all of them while too few votes are online to decide a block, and
-//! announcements while every replica is idle and has the newest block.
+//! announcements while every replica is idle and has the newest block. A detailed scenario parks
+//! none.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_base::crypto::{PeerId, SigningKey};
-use neuroshard_protocol::consensus::ConsensusError;
+use neuroshard_protocol::consensus::verify_certificate;
 use neuroshard_protocol::replica::{
     Pace, Replica, ReplicaEffect, ReplicaTimer, decided_message, separated_message,
 };
 use neuroshard_protocol::{Block, Ledger, LedgerEvent, Payload, Transaction};
 
+use super::conditions::Conditions;
+use super::host::{Disk, Event, EventId, Host, Loss};
 use super::proposer::{Coalition, Engine};
 use super::routing::{Delivery, HUB, Routing};
 use super::scenario::{Millis, SECOND, Scenario, first_id};
 use super::work::digest;
-use crate::network::Random;
+use crate::random::Random;
 
 /// The first byte of a message with transactions, and the most that it may have.
 const TRANSACTIONS_TAG: u8 = 1;
@@ -35,6 +38,10 @@ const CONGESTED_LATENCY: Millis = 3 * SECOND;
 const RECOVERY_TIME: Millis = 10 * SECOND;
 /// Events without a block after which consensus counts as livelocked.
 const MAX_EVENTS_PER_BLOCK: u64 = 2_000_000;
+/// A node restarts within this time after a crash between two effects.
+const MAX_OUTAGE: Millis = 8 * SECOND;
+/// How many messages a detailed run records.
+const RECORDED_MESSAGES: usize = 1000;
 
 pub struct Chain {
     pub coalition: Rc<RefCell<Coalition>>,
@@ -44,13 +51,23 @@ pub struct Chain {
     pub broadcasts: Vec<Transaction>,
     /// How many messages have gone through a forwarder.
     pub forwarded: u64,
+    /// How many messages were sent in all, and the first of them in a detailed run.
+    pub messages: u64,
+    pub recorded: Vec<Rc<[u8]>>,
+    /// How many planned crashes have happened.
+    pub crashes: u64,
+    is_detailed: bool,
+    /// These replace the usual latency.
+    conditions: Option<Conditions>,
+    /// The pairs of nodes whose messages vanish, in both orders. The nodes do not notice that.
+    cut_links: BTreeSet<(usize, usize)>,
     routing: Routing,
     /// The first key of the [`HUB`], which every node knows.
     hub: PeerId,
     /// The decided blocks with their certificates, and the ledger after the last.
     blocks: Vec<(Block, Vec<u8>)>,
     ledger: Rc<Ledger>,
-    hosts: Vec<Host>,
+    pub hosts: Vec<Host>,
     /// By time, then in the order of their creation.
     queue: BTreeMap<EventId, (usize, Event)>,
     created: u64,
@@ -69,30 +86,6 @@ pub struct Chain {
     random: Random,
 }
 
-/// An event's time and serial number.
-type EventId = (Millis, u64);
-
-/// What one node's replica runs on.
-struct Host {
-    id: PeerId,
-    is_honest: bool,
-    replica: Option<Replica<Engine>>,
-    timers: BTreeMap<ReplicaTimer, EventId>,
-    /// Whether its participant has got a ledger since the start.
-    has_reported: bool,
-    /// What survives a crash: the ledger at that moment, and the consensus log.
-    ledger: Ledger,
-    log: Vec<Vec<u8>>,
-}
-
-enum Event {
-    Start,
-    Receive(PeerId, Rc<[u8]>),
-    Timer(ReplicaTimer),
-    State(Vec<Payload>),
-    Submit(Box<Transaction>),
-}
-
 /// The outcome of one event.
 pub struct Step {
     pub node: usize,
@@ -100,6 +93,8 @@ pub struct Step {
     pub ledger: Option<Rc<Ledger>>,
     /// The block that this node is the first to decide.
     pub commit: Option<Commit>,
+    /// If the node has crashed: what it has lost, and when the caller must start it again.
+    pub crash: Option<(Loss, Millis)>,
 }
 
 /// The ledger after a new block, and the block's events.
@@ -117,6 +112,12 @@ impl Chain {
             riders: Vec::new(),
             broadcasts: Vec::new(),
             forwarded: 0,
+            messages: 0,
+            recorded: Vec::new(),
+            crashes: 0,
+            is_detailed: scenario.is_detailed,
+            conditions: None,
+            cut_links: BTreeSet::new(),
             routing: scenario.routing.clone(),
             hub: first_id(HUB),
             blocks: Vec::new(),
@@ -163,11 +164,12 @@ impl Chain {
     pub fn start(&mut self, now: Millis, node: usize, key: Arc<SigningKey>) {
         let host = &mut self.hosts[node];
         let coalition = (!host.is_honest).then(|| self.coalition.clone());
-        let engine = Engine::new(key.clone(), host.ledger.rules().federation, coalition);
+        let engine = Engine::new(key.clone(), self.ledger.rules().federation, coalition);
         host.id = key.public_key();
         host.has_reported = false;
-        let mut replica = Replica::new(key, engine, host.ledger.clone(), Some(0), Pace::default());
-        if !self.routing.separated.is_empty() {
+        let Disk { ledger, votes_from, .. } = &host.disk;
+        let mut replica = Replica::new(key, engine, ledger.clone(), *votes_from, Pace::default());
+        if self.is_detailed || !self.routing.separated.is_empty() {
             replica.set_challenge(digest(&(host.id, now)));
         }
         host.replica = Some(replica);
@@ -182,6 +184,14 @@ impl Chain {
         self.hosts.push(Host::new(id, is_honest, &self.ledger));
     }
 
+    /// Adds a second host with a hostile node's key, which does not run yet.
+    pub fn add_twin(&mut self, node: usize) {
+        let twin = self.hosts.len();
+        self.add_node(self.hosts[node].id, false);
+        self.hosts[node].twin = Some(twin);
+        self.hosts[twin].twin = Some(node);
+    }
+
     /// Starts a volunteer with the newest ledger. Unlike a restart, that excuses no delay.
     pub fn join(&mut self, now: Millis, node: usize, key: Arc<SigningKey>) {
         let disturbed_at = self.disturbed_at;
@@ -192,11 +202,7 @@ impl Chain {
 
     /// Stops a node. Its mempool and the messages on their way to it are lost.
     pub fn crash(&mut self, node: usize) {
-        let host = &mut self.hosts[node];
-        if let Some(replica) = host.replica.take() {
-            host.ledger = replica.ledger().clone();
-        }
-        host.timers.clear();
+        self.hosts[node].stop(&self.blocks);
         self.parked.retain(|(of, ..)| *of != node);
         for (_, (_, event)) in self.queue.extract_if(.., |_, (to, _)| *to == node) {
             if let Event::Submit(transaction) = event {
@@ -208,8 +214,42 @@ impl Chain {
     /// Stops a node and gives it the newest ledger, as state sync does for a new key.
     pub fn reinstall(&mut self, node: usize) {
         self.crash(node);
-        self.hosts[node].ledger = Ledger::clone(&self.ledger);
-        self.hosts[node].log.clear();
+        self.hosts[node].reinstall(&self.ledger);
+    }
+
+    /// Makes a node crash after this many more effects.
+    pub fn crash_after(&mut self, node: usize, effects: usize, loss: Loss) {
+        self.hosts[node].planned_crash = Some((effects, loss));
+        self.end_timeliness();
+    }
+
+    /// Cuts the links between all pairs for which `is_linked` is false, and repairs the others. It
+    /// gets the higher index first.
+    pub fn set_links(&mut self, mut is_linked: impl FnMut(usize, usize) -> bool) {
+        let pairs = (0..self.hosts.len()).flat_map(|a| (0..a).map(move |b| (a, b)));
+        let cut = pairs.filter(|(a, b)| !is_linked(*a, *b));
+        self.cut_links = cut.flat_map(|(a, b)| [(a, b), (b, a)]).collect();
+        self.end_timeliness();
+    }
+
+    pub fn set_conditions(&mut self, conditions: Conditions) {
+        self.conditions = Some(conditions);
+        self.end_timeliness();
+    }
+
+    /// Repairs the network and the disks, and cancels the planned crashes.
+    pub fn heal(&mut self) {
+        self.conditions = None;
+        self.cut_links.clear();
+        for host in &mut self.hosts {
+            host.planned_crash = None;
+        }
+    }
+
+    /// The protocol does not bound the time to recover from partitions, lost messages or lost
+    /// files. So the invariants that need a timely network do not apply after those.
+    fn end_timeliness(&mut self) {
+        self.disturbed_at = Some(Millis::MAX / 2);
     }
 
     pub fn congest(&mut self, until: Millis) {
@@ -245,6 +285,12 @@ impl Chain {
         }
     }
 
+    /// Delivers any bytes to a node at once.
+    pub fn inject(&mut self, now: Millis, from: usize, to: usize, message: &[u8]) {
+        self.schedule(now, to, Event::Receive(self.hosts[from].id, message.into()));
+        self.end_timeliness();
+    }
+
     /// Delivers the coalition's transactions to all nodes.
     pub fn gossip(&mut self, now: Millis, transactions: &[Transaction]) {
         for node in 0..self.hosts.len() {
@@ -268,7 +314,7 @@ impl Chain {
 
     /// Handles the next event. `None` if it has reached no replica.
     pub fn step(&mut self) -> Option<Step> {
-        let ((now, _), (node, event)) = self.queue.pop_first()?;
+        let (now, node, event) = self.pop_event()?;
         self.events_since_block += 1;
         assert!(
             self.events_since_block < MAX_EVENTS_PER_BLOCK,
@@ -278,16 +324,26 @@ impl Chain {
         );
         if let Event::Timer(timer) = event {
             self.hosts[node].timers.remove(&timer);
-            if !self.is_live || (timer == ReplicaTimer::Announce && self.is_idle(now)) {
+            if self.is_futile(now, timer) {
                 self.parked.push((node, timer, now));
                 return None;
             }
         }
         let is_start = matches!(event, Event::Start);
         let height = self.hosts[node].height()?;
-        let effects = self.hosts[node].handle(now, event);
-        let effects = effects.unwrap_or_else(|error| panic!("I1: node {node} stopped: {error}"));
+        let host = &mut self.hosts[node];
+        let mut effects = match host.handle(now, event) {
+            Ok(effects) => effects,
+            // A twin's log contradicts itself if it has seen the other twin's votes.
+            Err(_) if host.twin.is_some() => return Some(self.fail(now, node, Loss::Log, None)),
+            Err(error) => panic!("I1: node {node} stopped: {error}"),
+        };
+        let loss = host.cut_short(&mut effects);
         let commit = self.perform(now, node, effects);
+        if let Some(loss) = loss {
+            self.crashes += 1;
+            return Some(self.fail(now, node, loss, commit));
+        }
         let has_stored = self.hosts[node].height() != Some(height);
         if has_stored {
             self.after_store(now, node);
@@ -304,7 +360,36 @@ impl Chain {
             true => self.ledger.clone(),
             false => Rc::new(replica.ledger().clone()),
         });
-        Some(Step { node, ledger, commit })
+        Some(Step { node, ledger, commit, crash: None })
+    }
+
+    /// Takes the next event from the queue, or postpones it if its node waits for its disk.
+    fn pop_event(&mut self) -> Option<(Millis, usize, Event)> {
+        let ((now, serial), (node, event)) = self.queue.pop_first()?;
+        let host = &mut self.hosts[node];
+        if host.busy_until <= now {
+            return Some((now, node, event));
+        }
+        let id = (host.busy_until, serial);
+        if let Event::Timer(timer) = event {
+            host.timers.insert(timer, id);
+        }
+        self.queue.insert(id, (node, event));
+        None
+    }
+
+    /// Crashes a node in the middle of a step.
+    fn fail(&mut self, now: Millis, node: usize, loss: Loss, commit: Option<Commit>) -> Step {
+        self.crash(node);
+        self.hosts[node].disk.lose(loss, &mut self.random);
+        let restart_at = now + 1 + self.random.below(MAX_OUTAGE);
+        Step { node, ledger: None, commit, crash: Some((loss, restart_at)) }
+    }
+
+    /// Whether a timer can be parked.
+    fn is_futile(&self, now: Millis, timer: ReplicaTimer) -> bool {
+        !self.is_detailed
+            && (!self.is_live || (timer == ReplicaTimer::Announce && self.is_idle(now)))
     }
 
     fn after_store(&mut self, now: Millis, node: usize) {
@@ -374,19 +459,24 @@ impl Chain {
                 ReplicaEffect::CancelConsensusTimers => {
                     self.cancel_timers(node, |it| matches!(it, ReplicaTimer::Consensus(_)));
                 }
-                ReplicaEffect::AppendLog(entry) => self.hosts[node].log.push(entry),
+                ReplicaEffect::AppendLog(entry) => self.hosts[node].disk.log.push(entry),
+                ReplicaEffect::Sync => {
+                    self.hosts[node].disk.sync();
+                    self.hosts[node].syncs += 1;
+                    self.wait_for_disk(now, node);
+                }
                 ReplicaEffect::Store { block, certificate } => {
-                    self.hosts[node].log.clear();
+                    self.hosts[node].disk.store(&block);
+                    self.wait_for_disk(now, node);
                     if let Some((known, _)) = self.blocks.get(block.height as usize - 1) {
                         assert!(*known == block, "I1: a fork at height {}", block.height);
                     } else {
                         assert!(events.replace(Vec::new()).is_none(), "two blocks in one step");
-                        self.blocks.push((block, certificate));
+                        self.add_block(block, certificate);
                     }
                 }
                 ReplicaEffect::Happened(event) => events.iter_mut().for_each(|it| it.push(event)),
-                // Logs are never lost.
-                ReplicaEffect::Sync | ReplicaEffect::VoteFrom(_) => {}
+                ReplicaEffect::VoteFrom(height) => self.hosts[node].disk.votes_from = Some(height),
             }
         }
         let events = events?;
@@ -398,7 +488,24 @@ impl Chain {
         Some(Commit { ledger: self.ledger.clone(), events })
     }
 
+    fn add_block(&mut self, block: Block, certificate: Vec<u8>) {
+        if self.is_detailed {
+            let validators = self.ledger.members().validators();
+            verify_certificate(self.ledger.rules().federation, &block, &certificate, &validators)
+                .unwrap();
+        }
+        self.blocks.push((block, certificate));
+    }
+
+    fn wait_for_disk(&mut self, now: Millis, node: usize) {
+        if let Some(conditions) = &self.conditions {
+            let host = &mut self.hosts[node];
+            host.busy_until = host.busy_until.max(now) + self.random.below(conditions.disk + 1);
+        }
+    }
+
     fn broadcast(&mut self, now: Millis, from: usize, message: Vec<u8>) {
+        self.hosts[from].note_vote(&message);
         let message = if self.hosts[from].is_honest && message[0] == TRANSACTIONS_TAG {
             let mut transactions: Vec<Transaction> = borsh::from_slice(&message[1..]).unwrap();
             self.broadcasts.extend(transactions.iter().cloned());
@@ -488,15 +595,33 @@ impl Chain {
 
     fn send_to(&mut self, now: Millis, from: usize, to: PeerId, message: Vec<u8>) {
         if let Some(to) = self.node(&to) {
-            self.send(now, from, to, message.into());
+            let message = Rc::<[u8]>::from(message);
+            for to in [to].into_iter().chain(self.hosts[to].twin) {
+                self.send(now, from, to, message.clone());
+            }
         }
     }
 
     fn send(&mut self, now: Millis, from: usize, to: usize, message: Rc<[u8]>) {
-        if self.is_connected(from, to) {
-            let most = if now < self.congested_until { CONGESTED_LATENCY } else { self.latency };
-            let delay = most - self.random.below(most / 2);
-            self.schedule(now + delay, to, Event::Receive(self.hosts[from].id, message));
+        let is_cut = self.cut_links.contains(&(from, to)) || self.hosts[from].twin == Some(to);
+        if is_cut || !self.is_connected(from, to) {
+            return;
+        }
+        self.messages += 1;
+        if self.is_detailed && self.recorded.len() < RECORDED_MESSAGES {
+            self.recorded.push(message.clone());
+        }
+        let copies = match &self.conditions {
+            Some(conditions) => conditions.transmit(&message, &mut self.random),
+            None => {
+                let is_congested = now < self.congested_until;
+                let most = if is_congested { CONGESTED_LATENCY } else { self.latency };
+                vec![(most - self.random.below(most / 2), message)]
+            }
+        };
+        let sent_at = now.max(self.hosts[from].busy_until);
+        for (delay, copy) in copies {
+            self.schedule(sent_at + delay, to, Event::Receive(self.hosts[from].id, copy));
         }
     }
 
@@ -517,37 +642,6 @@ impl Chain {
         self.parked.retain(|(of, timer, _)| *of != node || !is_meant(timer));
         for (_, id) in self.hosts[node].timers.extract_if(.., |timer, _| is_meant(timer)) {
             self.queue.remove(&id);
-        }
-    }
-}
-
-impl Host {
-    fn new(id: PeerId, is_honest: bool, ledger: &Ledger) -> Self {
-        Self {
-            id,
-            is_honest,
-            replica: None,
-            timers: BTreeMap::new(),
-            has_reported: false,
-            ledger: ledger.clone(),
-            log: Vec::new(),
-        }
-    }
-
-    /// The height of its last block, if it runs.
-    fn height(&self) -> Option<u64> {
-        self.replica.as_ref().map(|replica| replica.ledger().height())
-    }
-
-    fn handle(&mut self, now: Millis, event: Event) -> Result<Vec<ReplicaEffect>, ConsensusError> {
-        let now = Duration::from_millis(now);
-        let replica = self.replica.as_mut().expect("it runs");
-        match event {
-            Event::Start => replica.start(now, &self.log),
-            Event::Receive(from, message) => replica.receive(now, from, &message),
-            Event::Timer(timer) => replica.timer(now, timer),
-            Event::State(statements) => replica.state(now, statements),
-            Event::Submit(transaction) => replica.submit(now, *transaction),
         }
     }
 }

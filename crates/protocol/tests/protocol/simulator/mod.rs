@@ -4,6 +4,9 @@
 //! Time and sizes are virtual, so a 70B model on slow links with days in batch queues takes under a
 //! second. A violated invariant is a panic that begins with its name.
 //!
+//! A `World` runs a scenario to its end, and a `Script` lets a test steer it step by step.
+//! `Validators` has only the replicas, for tests of consensus.
+//!
 //! `cargo xtask simulate` runs many seeds, and checks that the search finds the bugs in
 //! `planted/`.
 
@@ -11,21 +14,29 @@ mod adversary;
 mod cases;
 mod censorship;
 mod chain;
+mod conditions;
+mod consensus;
+mod crashes;
 mod faults;
+mod host;
 mod inclusion;
 mod invariants;
 mod links;
+mod members;
 mod node;
 mod proposer;
 mod recordings;
 mod recovery;
 mod routing;
 mod scenario;
+mod script;
 mod steering;
 mod sybils;
 mod tactics;
 mod trainer;
+mod validators;
 mod volunteers;
+mod without_votes;
 mod work;
 mod world;
 

@@ -16,7 +16,7 @@ use super::scenario::{Millis, Scenario, node_key};
 use super::trainer::Trainer;
 use super::work::Truth;
 use crate::bisection;
-use crate::network::Random;
+use crate::random::Random;
 
 /// What a node and its trainer see of the world.
 pub struct Context<'a> {

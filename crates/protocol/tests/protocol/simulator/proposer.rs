@@ -13,7 +13,7 @@ use neuroshard_protocol::{Block, Ledger, Payload, Transaction, Validator};
 
 use super::adversary::Strategy;
 use super::scenario::Scenario;
-use crate::network::Random;
+use crate::random::Random;
 
 /// Whether a hostile proposer leaves out an honest member's transaction.
 pub type Censorship = fn(&Payload) -> bool;
@@ -29,9 +29,12 @@ pub enum Trick {
     Withhold,
     /// Sends its proposal to all but the validator after it, which falls behind.
     Isolate,
+    /// Proposes blocks that no node accepts.
+    Invalid,
 }
 
 impl Trick {
+    /// Those that random strategies draw from.
     pub const ALL: [Self; 4] = [Self::Reorder, Self::Equivocate, Self::Withhold, Self::Isolate];
 }
 
@@ -80,6 +83,9 @@ impl Coalition {
             if self.ledger.apply(&shuffled).is_ok() {
                 block = shuffled;
             }
+        }
+        if self.uses(Trick::Invalid) {
+            block.ledger.0[0] ^= 1;
         }
         self.built.insert(block.id());
         block

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::scenario::{MemberSetup, Millis, SECOND, pick};
-use crate::network::Random;
+use crate::random::Random;
 
 /// The honest validator that every node can connect to.
 pub const HUB: usize = 0;

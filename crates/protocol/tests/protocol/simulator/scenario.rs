@@ -15,7 +15,7 @@ use super::routing::Routing;
 use super::tactics::Tactic;
 use super::volunteers::Applicant;
 use super::work::digest;
-use crate::network::Random;
+use crate::random::Random;
 
 /// Virtual time, in milliseconds.
 pub type Millis = u64;
@@ -57,6 +57,9 @@ pub struct Scenario {
     pub queue: Option<BatchQueue>,
     pub strategy: Strategy,
     pub routing: Routing,
+    /// Whether the chain takes no shortcuts: it parks no timer, every replica starts with a
+    /// challenge, and certificates are verified. That suits only runs of a few minutes.
+    pub is_detailed: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -171,7 +174,30 @@ impl Scenario {
             queue: None,
             strategy: Strategy::default(),
             routing: Routing::default(),
+            is_detailed: false,
         }
+    }
+
+    /// A detailed run without an end, in which a tiny model takes two seconds per round. Nothing is
+    /// audited, because a member that audits sits out some rounds.
+    pub fn fast(founders: usize, seed: u64) -> Self {
+        let mut scenario = Self {
+            seed,
+            parameters: 1000,
+            compute_time: 2 * SECOND,
+            latency: 30,
+            max_lag: 100,
+            is_detailed: true,
+            ..Self::new(founders)
+        };
+        let rules = &mut scenario.rules;
+        rules.first_epoch.total_batches = 1 << 30;
+        rules.first_epoch.audit_percent = 0;
+        rules.max_update_bytes = 1000;
+        rules.round_ms = 0;
+        rules.span_rounds = 2;
+        rules.draw_window_s = 4;
+        scenario
     }
 
     pub fn random(seed: u64) -> Self {

@@ -8,7 +8,7 @@ use super::node::{Context, Node};
 use super::scenario::pick;
 use super::work::digest;
 use crate::bisection;
-use crate::network::Random;
+use crate::random::Random;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tactic {

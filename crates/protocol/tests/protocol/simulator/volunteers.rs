@@ -15,7 +15,7 @@ use super::node::Node;
 use super::scenario::{MemberSetup, Millis, Scenario, pick};
 use super::work::digest;
 use super::world::World;
-use crate::network::Random;
+use crate::random::Random;
 
 const NEVER: Millis = Millis::MAX / 2;
 

@@ -10,6 +10,7 @@ use neuroshard_protocol::{BATCH_WEIGHT, Epoch, Ledger, LedgerEvent, Payload, Tra
 
 use super::adversary::flood;
 use super::chain::{Chain, Commit};
+use super::host::Loss;
 use super::inclusion::{Inclusion, Wait};
 use super::invariants::Checker;
 use super::links::Links;
@@ -19,7 +20,7 @@ use super::steering::Operators;
 use super::trainer::Usage;
 use super::volunteers::Entry;
 use super::work::Truth;
-use crate::network::Random;
+use crate::random::Random;
 
 /// How many blocks the coalition adds to those that honest statements cause.
 const COALITION_BLOCKS: u32 = 20;
@@ -77,30 +78,37 @@ impl World {
                 world.count_records(&checker);
                 return world;
             }
-            let next = world.next_event();
-            checker.check_progress(&world, next.into_iter().chain(world.chain.next_event()).min());
-            let commit = world.run_chain(next);
-            world.links.advance(world.now, &mut world.nodes, &world.truth);
-            let Some(Commit { ledger, events }) = commit else { continue };
-            let before = std::mem::replace(&mut world.ledger, ledger);
-            world.record_block(&events);
-            if !world.is_sound(world.ledger.epoch()) {
-                // Honest members have left or were removed. No invariant applies from here on.
-                checker.check_safety(&world, &before, &events);
-                world.count("runs in which the coalition reached a third");
-                return world;
-            }
-            checker.check_block(&world, &before, &events);
-            world.check_inclusion(&before);
-            world.count_block(&before, &events);
-            world.after_block(&events);
-            if is_done(&mut world) {
+            let has_block = world.advance(&mut checker, None);
+            if has_block && (!world.is_sound(world.ledger.epoch()) || is_done(&mut world)) {
                 return world;
             }
         }
     }
 
-    fn new(scenario: Scenario) -> Self {
+    /// Moves the time to the next event outside the chain, to the `deadline`, or to the next block,
+    /// which it checks. Returns whether there is a new block.
+    pub fn advance(&mut self, checker: &mut Checker, deadline: Option<Millis>) -> bool {
+        let next = self.next_event().into_iter().chain(deadline).min();
+        checker.check_progress(self, next.into_iter().chain(self.chain.next_event()).min());
+        let commit = self.run_chain(next);
+        self.links.advance(self.now, &mut self.nodes, &self.truth);
+        let Some(Commit { ledger, events }) = commit else { return false };
+        let before = std::mem::replace(&mut self.ledger, ledger);
+        self.record_block(&events);
+        if !self.is_sound(self.ledger.epoch()) {
+            // Honest members have left or were removed. No invariant applies from here on.
+            checker.check_safety(self, &before, &events);
+            self.count("runs in which the coalition reached a third");
+            return true;
+        }
+        checker.check_block(self, &before, &events);
+        self.check_inclusion(&before);
+        self.count_block(&before, &events);
+        self.after_block(&events);
+        true
+    }
+
+    pub fn new(scenario: Scenario) -> Self {
         let rules = scenario.rules();
         rules.check().unwrap();
         let ledger = Rc::new(Ledger::new(&rules));
@@ -221,7 +229,7 @@ impl World {
             && self.honest_validators().all(is_at_rest)
     }
 
-    fn run_nodes(&mut self) {
+    pub fn run_nodes(&mut self) {
         let Self { scenario, truth, random, nodes, chain, .. } = self;
         let now = self.now;
         let mut context = Context { now, scenario, truth, random };
@@ -283,7 +291,12 @@ impl World {
                 node.inbox.push_back((seen_at, ledger));
                 until = Some(until.map_or(seen_at, |it| it.min(seen_at)));
             }
-            if step.commit.is_some() {
+            match step.crash {
+                Some((Loss::Disk { .. }, restart_at)) => node.lose_disk(at, restart_at),
+                Some((_, restart_at)) => node.crash(restart_at),
+                None => {}
+            }
+            if step.commit.is_some() || step.crash.is_some() {
                 return step.commit;
             }
         }

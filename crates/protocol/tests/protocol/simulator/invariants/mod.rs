@@ -19,6 +19,7 @@ use neuroshard_protocol::{Ledger, LedgerEvent};
 use places::Places;
 use progress::Progress;
 use safety::Safety;
+pub use safety::check_votes;
 
 use super::scenario::{MINUTE, Millis};
 use super::world::World;
@@ -55,6 +56,7 @@ impl Checker {
     }
 
     pub fn check_nodes(&self, world: &World) {
+        check_votes(&world.chain);
         storage::check_nodes(world);
     }
 

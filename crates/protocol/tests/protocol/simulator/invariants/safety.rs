@@ -9,6 +9,7 @@ use neuroshard_protocol::{
     Seat,
 };
 
+use super::super::chain::Chain;
 use super::super::scenario::{Millis, SECOND};
 use super::super::world::World;
 use super::grace;
@@ -127,6 +128,13 @@ fn check_same_epoch(before: &Epoch, after: &Epoch) {
     let is_same = granted(before) == granted(after)
         && Epoch { members: before.members.clone(), ..after.clone() } == *before;
     assert!(is_same, "I1: the epoch has changed without an amendment");
+}
+
+/// No honest node signs two different votes for one step, whether or not another node notices.
+pub fn check_votes(chain: &Chain) {
+    for (node, host) in chain.hosts.iter().enumerate() {
+        assert!(!host.is_honest || host.double_votes == 0, "I1: node {node} has voted twice");
+    }
 }
 
 /// After the run and its audits, every deposit is paid out, and every removed member has left.
