@@ -1,6 +1,5 @@
 //! Validators agree on blocks while they have a quorum, also against Byzantine ones.
 
-use super::adversary::back;
 use super::conditions::Conditions;
 use super::proposer::Trick;
 use super::scenario::{MINUTE, MemberSetup, SECOND, Scenario, first_id};
@@ -43,11 +42,7 @@ fn votes_count_from_the_height_where_they_change() {
     let mut validators = Validators::new(&scenario);
     validators.chain.set_links(|a, _| a != 4);
     assert!(validators.run(MINUTE, |it| it.height() == 3));
-    let invitation = validators.ledger.invitation(first_id(4), invitee.grant);
-    for founder in 0..4 {
-        let backing = back(&validators.ledger, invitation.clone(), true);
-        validators.chain.state(validators.now + SECOND, founder, vec![backing]);
-    }
+    validators.approved = Some(validators.ledger.invitation(first_id(4), invitee.grant));
     assert!(validators.run(MINUTE, |it| it.ledger.members().total_votes() == 10));
     let amended = validators.height();
     validators.run_for(MINUTE);
@@ -82,5 +77,5 @@ fn an_equivocating_validator_is_convicted() {
     validators.chain.set_links(|a, b| ![(3, 0), (4, 1), (4, 2)].contains(&(a, b)));
     assert!(validators.run_to(20, 10 * MINUTE));
     validators.check();
-    assert_eq!(validators.convicted(), [0]);
+    assert_eq!(validators.convicted(), [0].into());
 }

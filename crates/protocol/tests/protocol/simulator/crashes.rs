@@ -144,5 +144,5 @@ fn a_member_without_its_files_does_not_vote_twice_and_one_that_does_is_slashed()
         lose_a_disk(seed, false).check();
     }
     let mut convictions = (0..200).map(|seed| lose_a_disk(seed, true).convicted());
-    assert_eq!(convictions.find(|nodes| !nodes.is_empty()), Some(vec![0]));
+    assert_eq!(convictions.find(|nodes| !nodes.is_empty()), Some([0].into()));
 }

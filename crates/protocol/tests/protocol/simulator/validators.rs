@@ -17,6 +17,8 @@ pub struct Validators {
     pub now: Millis,
     /// After the newest block that any node has decided.
     pub ledger: Rc<Ledger>,
+    /// What every node backs instead of its own amendment, as long as it can.
+    pub approved: Option<Amendment>,
     /// When which hosts start.
     starts: BTreeSet<(Millis, usize)>,
 }
@@ -25,7 +27,7 @@ impl Validators {
     pub fn new(scenario: &Scenario) -> Self {
         let ledger = Rc::new(Ledger::new(&scenario.rules()));
         let starts = (0..scenario.members.len()).map(|host| (0, host)).collect();
-        Self { chain: Chain::new(scenario, &ledger), now: 0, ledger, starts }
+        Self { chain: Chain::new(scenario, &ledger), now: 0, ledger, approved: None, starts }
     }
 
     /// Validators with one vote each. The `twins` are hostile, and each has a second host. Those
@@ -80,7 +82,7 @@ impl Validators {
     }
 
     /// The nodes that are convicted of a double vote.
-    pub fn convicted(&self) -> Vec<usize> {
+    pub fn convicted(&self) -> BTreeSet<usize> {
         let convictions = self.ledger.convictions().recent().iter();
         let double_votes = convictions.filter(|it| it.offence == Offence::DoubleVote);
         double_votes.map(|it| it.seat.0 as usize).collect()
@@ -117,7 +119,12 @@ impl Validators {
 
     /// Twins have different amendments, and so propose different blocks.
     fn statement(&self, host: usize, ledger: &Ledger) -> Option<Payload> {
-        let seat = ledger.members().by_key(&self.chain.hosts[host].id)?.seat;
+        let id = self.chain.hosts[host].id;
+        let seat = ledger.members().by_key(&id)?.seat;
+        let approval = self.approved.clone().map(|amendment| back(ledger, amendment, true));
+        if let Some(approval) = approval.filter(|it| ledger.examine(&id, it).is_ok()) {
+            return Some(approval);
+        }
         let amendment = Amendment { inner_steps: Some(10 + host as u64), ..Amendment::default() };
         let is_backed = ledger.proposals().is_backed_by(&amendment, seat);
         Some(back(ledger, amendment, !is_backed))
