@@ -22,7 +22,7 @@ use super::output::Stdout;
 use super::summary::SYNCHRONOUS_SAVING;
 use super::values::{parse_size, positive};
 use super::{CommandStatus, Failure, device};
-use crate::config::{Context, Derived, Devices, GivenSettings, Hardware, RunConfig};
+use crate::config::{Context, Derived, Devices, GivenSettings, Hardware};
 use crate::job;
 use crate::job::{Explanation, measure_rank_speed, ranks_on_a_device};
 

@@ -58,7 +58,7 @@ pub fn print_start(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
     if let Some(then) = job.plan().parent.and_then(|parent| parent.model)
         && job.start.parent_checkpoint().is_some()
     {
-        print_growth(&then, job.plan().job(), out)?;
+        print_growth(&then, job.plan().job_shape(), out)?;
     }
     let announced = job.explanations().iter().filter(|it| it.is_announced);
     for (i, Explanation { key, value, reason, .. }) in announced.enumerate() {

@@ -21,7 +21,7 @@ use neuroshard_train::train::{Parent, Plan, SegmentReceiptLog, StopReasons, Trai
 use neuroshard_train::{parallel, run_audit};
 
 use super::{Error, Rank, SET_GRID, check_plan, place_layers, plan_for};
-use crate::config::{RunConfig, read_text};
+use crate::config::{Devices, RunConfig, read_text};
 
 /// An audit of a run that was trained with receipts, ready to [`replay`](Self::replay).
 #[derive(Debug)]
