@@ -10,7 +10,7 @@ fn two_ranks_equal_one() {
     dir.run("train one --config small.toml");
     dir.run("train two --config small.toml --ranks 2");
     assert_eq!(dir.state_hash("one"), dir.state_hash("two"));
-    let losses = dir.metric("two", "loss");
+    let losses = dir.losses("two");
     assert!(losses[39] < losses[0], "{losses:?}");
 }
 
@@ -29,7 +29,7 @@ fn a_killed_run_resumes_to_the_same_bits() {
     assert!(printed.contains("resume"), "{printed}");
     dir.run(&format!("train whole {long} {stop}"));
     assert_eq!(dir.state_hash("killed"), dir.state_hash("whole"));
-    assert_eq!(dir.metric("killed", "loss"), dir.metric("whole", "loss"));
+    assert_eq!(dir.losses("killed"), dir.losses("whole"));
 }
 
 #[test]
@@ -39,8 +39,8 @@ fn a_grown_model_keeps_its_outputs_and_learns_on() {
     dir.run("train same --from small --set train.steps=41");
     dir.run("train deeper --from small --set train.steps=80 --set model.layers=3");
     // The first loss is computed before the new layer has taken a step.
-    let losses = dir.metric("deeper", "loss");
-    assert_eq!(losses[0], dir.metric("same", "loss")[0]);
+    let losses = dir.losses("deeper");
+    assert_eq!(losses[0], dir.losses("same")[0]);
     assert!(losses[39] < losses[0], "{losses:?}");
     assert!(dir.read("deeper/config.toml").contains("layers = 3"));
 }
@@ -48,9 +48,10 @@ fn a_grown_model_keeps_its_outputs_and_learns_on() {
 #[test]
 fn private_steps_stay_within_their_budget() {
     let dir = Workspace::new();
-    let private = "--config small.toml --set train.steps=4 --set privacy.epsilon=8";
+    let private = "--config small.toml --set privacy.epsilon=8 --set train.steps=4 \
+                   --set train.eval_every=1";
     dir.run(&format!("train first {private}"));
-    let spent = dir.metric("first", "epsilon");
+    let spent = dir.metric("first", "eval", "epsilon");
     assert!(0.0 < spent[0] && spent[0] < spent[3] && spent[3] <= 8.0, "{spent:?}");
     // The noise comes from a secret of the run, not from its public seed.
     dir.run(&format!("train second {private}"));

@@ -95,10 +95,15 @@ impl Workspace {
         hash.expect(&printed).to_owned()
     }
 
-    /// Returns the values that `run` has logged under `key`, oldest first.
-    pub fn metric(&self, run: &str, key: &str) -> Vec<f64> {
+    /// Returns the training loss of each step of `run`.
+    pub fn losses(&self, run: &str) -> Vec<f64> {
+        self.metric(run, "step", "loss")
+    }
+
+    /// Returns the values of `key` in the records of this `kind` that `run` has logged.
+    pub fn metric(&self, run: &str, kind: &str, key: &str) -> Vec<f64> {
         let log = self.read(&format!("{run}/metrics.jsonl"));
         let lines = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-        lines.filter(|line| line["kind"] == "step").filter_map(|line| line[key].as_f64()).collect()
+        lines.filter(|line| line["kind"] == kind).filter_map(|line| line[key].as_f64()).collect()
     }
 }
