@@ -416,7 +416,8 @@ proptest! {
         let origin = &mut edited.inputs[0].origin;
         origin.licence = licence;
         origin.source = source;
-        prop_assert_eq!(edited.compute_root() == Some(MANIFEST.root), edited.inputs == MANIFEST.inputs);
+        let has_same_root = edited.compute_root() == Some(MANIFEST.root);
+        prop_assert_eq!(has_same_root, edited.inputs == MANIFEST.inputs);
     }
 
     /// Arbitrary bytes, with or without a proof prefix, are rejected without a panic.
