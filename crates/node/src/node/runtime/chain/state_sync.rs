@@ -185,20 +185,17 @@ impl StateSync {
         now: Duration,
         height: u64,
         synced: Result<Box<SyncedLedger>, SyncFailure>,
-    ) -> Result<Option<SyncedLedger>, Error> {
+    ) -> Option<SyncedLedger> {
         self.not_before = now + STALL_TIMEOUT;
         // Any member can forge an untrusted ledger, so that is reported but does not stop the node.
         self.untrusted_at = matches!(synced, Err(SyncFailure::Untrusted)).then_some(height);
-        let synced = match synced {
-            Ok(synced) if synced.ledger.height() > height => synced,
-            _ => return Ok(None),
-        };
+        let synced = synced.ok().filter(|synced| synced.ledger.height() > height)?;
         let new_height = synced.ledger.height();
         (self.report)(&format!("synced the ledger from block {height} to {new_height}"));
         if self.is_archive {
             (self.report)("THE ARCHIVE HAS A GAP: no member has sent the blocks in between");
         }
-        Ok(Some(*synced))
+        Some(*synced)
     }
 }
 

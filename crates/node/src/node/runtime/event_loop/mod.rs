@@ -155,7 +155,7 @@ impl Node {
             }
             Done::SpoolRead(read) => return self.take_spool_news(read.0, read.1),
             Done::Ledger(synced) => {
-                let synced = self.sync.take_ledger(self.clock.now(), ledger.height(), synced)?;
+                let synced = self.sync.take_ledger(self.clock.now(), ledger.height(), synced);
                 return synced.map_or(Ok(()), |it| self.chain.adopt(it, &mut self.reporter));
             }
             Done::ProvenHeight(height) => self.sync.take_proven_height(self.clock.now(), height),

@@ -44,7 +44,6 @@ impl Node {
         let (network, inbox) = Network::start(config, key, blobs.clone()).await?;
         let network = claim_key(network, &restored.ledger, &book, own.key).await?;
         setup.network.write(dir)?;
-        let name = setup.name.clone().unwrap_or_else(|| book.name(&own.key));
         let (replica, log) = restore_replica(key, &rules, restored, setup.pace, report)?;
         let sampler = DriftSampler::new(key.derive(Domain::DriftSample, &rules.federation.0));
         let genesis_file = public_genesis(genesis);
@@ -72,15 +71,7 @@ impl Node {
             planner: Planner::new(key.clone(), setup.auto_back),
             storage: Storage::new(&setup, &own, sampler, spool.history(), &network, clock),
             trainer: TrainerLink::new(&setup, &own, sampler, spool.clone(), blobs, clock),
-            membership: Membership::new(
-                book,
-                key.clone(),
-                own.seat,
-                name,
-                dir.clone(),
-                network.clone(),
-                clock,
-            ),
+            membership: Membership::new(&setup, &own, book, network.clone(), clock),
             hosting: Hosting::new(dir.clone(), &own, format, clock),
             ending: Ending::new(own.seat, report.clone()),
             network,

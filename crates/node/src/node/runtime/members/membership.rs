@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
-use neuroshard_protocol::{Ledger, MAX_MEMBERS, Seat};
+use neuroshard_protocol::{Ledger, MAX_MEMBERS, Member, Seat};
 
 use super::poll::{has_membership_ended, is_confirmed};
 use crate::node::address_book::{AddressBook, Contact, SignedContact};
 use crate::node::request::NodeRequest;
-use crate::node::runtime::Clock;
 use crate::node::runtime::tasks::{Done, Tasks};
+use crate::node::runtime::{Clock, NodeSetup};
 use crate::node::status::reporter::Reporter;
 use crate::node::{Error, MemberList, unix_time};
 use crate::p2p::{Network, PeerAddress};
@@ -41,26 +41,24 @@ pub(crate) struct Membership {
 
 impl Membership {
     pub fn new(
+        setup: &NodeSetup,
+        own: &Member,
         book: AddressBook,
-        key: Arc<SigningKey>,
-        seat: Seat,
-        name: String,
-        dir: PathBuf,
         network: Arc<Network>,
         clock: Clock,
     ) -> Self {
         Self {
+            name: setup.name.clone().unwrap_or_else(|| book.name(&own.key)),
             book,
-            key,
-            seat,
-            name,
+            key: setup.key.clone(),
+            seat: own.seat,
             published: None,
             admitted: BTreeMap::new(),
             looked: Duration::ZERO,
             asked: Duration::ZERO,
             next_check: Duration::ZERO,
             questions: 0,
-            dir,
+            dir: setup.dir.clone(),
             network,
             clock,
         }
