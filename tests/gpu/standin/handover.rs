@@ -53,5 +53,5 @@ fn two_kinds_of_gpu_train_together_only_in_grid() {
         host.run(&format!("export {job}; {} & {} && wait $!", rank(1, "h100"), rank(0, "a100")))
     };
     assert_eq!(train("open", "").expect(0, &["profile grid"]).state_hash(), host.cpu_hash(sets));
-    train("asked", "--set numerics.profile=bf16").expect(1, &["several kinds of device"]);
+    train("asked", "--set numerics.profile=bf16").expect(1, &["GPUs of one kind"]);
 }
