@@ -77,8 +77,8 @@ impl RunAudit {
     /// the dataset. Collective.
     ///
     /// # Errors
-    /// [`Error::RunAudit`] if there are no receipts, they are for other settings, or no checkpoint is
-    /// left to start from; others if the device or the dataset is unavailable.
+    /// [`Error::RunAudit`] if there are no receipts, they are for other settings, or no checkpoint
+    /// is left to start from; others if the device or the dataset is unavailable.
     pub fn open(run: impl AsRef<Path>, options: RunAuditOptions) -> Result<Self, Error> {
         let run = run.as_ref();
         let rank = &options.rank;

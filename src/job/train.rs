@@ -159,7 +159,8 @@ impl Job {
         self.finish(train::run(self.setup()?, &mut forward)?)
     }
 
-    /// Audits the run in the directory `run`: [`RunAudit::open`], then [`RunAudit::replay`]. Collective.
+    /// Audits the run in the directory `run`: [`RunAudit::open`], then [`RunAudit::replay`].
+    /// Collective.
     ///
     /// # Errors
     /// Those of the two. A difference is not an error: see [`RunAuditReport::finding`].

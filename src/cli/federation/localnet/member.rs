@@ -17,7 +17,7 @@ use crate::cli::output::Stdout;
 use crate::cli::{Failure, STOPPED};
 
 /// A member of the federation. Dropping it ends its processes.
-pub struct Member {
+pub struct LocalMember {
     pub name: String,
     pub id: PeerId,
     /// The directory of its node.
@@ -37,7 +37,7 @@ pub struct Process {
     restart_at: Option<Instant>,
 }
 
-impl Member {
+impl LocalMember {
     /// Starts the node and the trainer, each with its further arguments.
     pub fn start(
         member: &GenesisMember,

@@ -13,7 +13,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 pub use arguments::Args;
-use member::{Member, machine_arguments};
+use member::{LocalMember, machine_arguments};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::plot::{format_bytes, format_duration};
 use neuroshard_base::shell::quote;
@@ -25,7 +25,7 @@ use neuroshard_train::train::StopSignal;
 use outcome::Outcome;
 use pools::Pools;
 use progress::RoundPrinter;
-use schedule::Schedule;
+use schedule::DemoSchedule;
 use volunteers::Volunteers;
 
 use super::genesis;
@@ -63,7 +63,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     print_sample(before, &model, out)?;
     let mut attackers = detectable_attackers(&genesis, honest, args.lie);
     attackers.retain(|key| members.iter().any(|member| member.id == *key));
-    let schedule = Schedule::new(begun, args.minutes, attackers.len());
+    let schedule = DemoSchedule::new(begun, args.minutes, attackers.len());
     let mut demo = Demo { started, attackers, schedule };
     let mut volunteers = args.volunteers.map(|count| Volunteers::new(&dir, count));
     let last = watch(
@@ -79,11 +79,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if let Some(volunteers) = &mut volunteers {
         volunteers.stop();
     }
-    let is_present = |member: &&Member| {
+    let is_present = |member: &&LocalMember| {
         member.is_node_running() && !last.as_ref().is_some_and(|last| last.is_removed(member.id))
     };
     let dirs: Vec<_> = members.iter().filter(is_present).map(|member| member.dir.clone()).collect();
-    Member::stop_all(members);
+    LocalMember::stop_all(members);
     let outcome = Outcome::find(&dirs, &demo.attackers, model, pools, volunteers.as_ref())?;
     outcome.print(&dir, args.command(&dir), args.json, out)
 }
@@ -96,7 +96,7 @@ fn start_member(
     dir: &Path,
     attack: Option<MemberAttack>,
     limit_bytes: Option<u64>,
-) -> Result<Member, Failure> {
+) -> Result<LocalMember, Failure> {
     let member = &genesis.members[index];
     NodeDir::new(dir).set_genesis(genesis)?;
     let mut node = Vec::from_iter((args.archive && index == 0).then(|| "--archive".to_owned()));
@@ -113,7 +113,7 @@ fn start_member(
         trainer.extend(["--pool", "--listen=127.0.0.1:0"].map(String::from));
         trainer.extend(machine_arguments(&member.name, 1, bytes));
     }
-    Member::start(member, dir, &node, &trainer)
+    LocalMember::start(member, dir, &node, &trainer)
 }
 
 /// The indices of the members that were not removed, according to the first one's node in `dir`. A
@@ -130,7 +130,7 @@ struct Demo {
     started: u64,
     /// The Byzantine members that an audit can expose.
     attackers: Vec<PeerId>,
-    schedule: Schedule,
+    schedule: DemoSchedule,
 }
 
 /// The keys of the Byzantine members that an audit will expose sooner or later.
@@ -147,7 +147,7 @@ fn detectable_attackers(genesis: &Genesis, honest: usize, attack: MemberAttack) 
 /// Prints rounds and audits until the run ends, time is up or a stop is requested. Returns the last
 /// status.
 fn watch(
-    members: &mut [Member],
+    members: &mut [LocalMember],
     model: &mut AgreedModel,
     mut pools: Option<&mut Pools>,
     mut volunteers: Option<&mut Volunteers>,
@@ -162,7 +162,7 @@ fn watch(
     let mut voted_out = Vec::new();
     while !demo.schedule.is_overdue(Instant::now()) && !stop.is_requested() {
         sleep(POLL_PERIOD);
-        let is_member = |member: &Member| !last.as_ref().is_some_and(|it| it.is_removed(member.id));
+        let is_member = |it: &LocalMember| last.as_ref().is_none_or(|last| !last.is_removed(it.id));
         for member in members.iter_mut().filter(|member| is_member(member)) {
             member.supervise(out)?;
             if let Some(pools) = &pools {
@@ -174,8 +174,7 @@ fn watch(
         let observed = remaining.clone().find_map(|it| Some((it, it.status(demo.started)?)));
         let Some((observer, status)) = observed else { continue };
         printer.print(&status, out)?;
-        let mut undecided = demo.attackers.iter().filter(|key| !voted_out.contains(*key));
-        if let Some(&staller) = undecided.find(|key| has_timed_out(&status, key)) {
+        if let Some(staller) = find_staller(demo, &voted_out, &status) {
             voted_out.push(staller);
             let honest = remaining.clone().filter(|it| !demo.attackers.contains(&it.id));
             vote_for_removal(honest, staller, &status, stop, out)?;
@@ -208,13 +207,19 @@ fn watch(
     Ok(last)
 }
 
+/// An attacker that has let a dispute time out, and whose removal is not yet proposed.
+fn find_staller(demo: &Demo, voted_out: &[PeerId], status: &NodeStatus) -> Option<PeerId> {
+    let undecided = demo.attackers.iter().filter(|key| !voted_out.contains(*key));
+    undecided.copied().find(|key| has_timed_out(status, key))
+}
+
 /// Training continues meanwhile, so only the spans that ended by `last_round` count.
 fn are_audits_over(status: &NodeStatus, last_round: u64) -> bool {
     status.phase != NodePhase::Auditing
         && status.audits.open.iter().all(|audit| audit.end > last_round)
 }
 
-fn have_finished<'a>(mut members: impl Iterator<Item = &'a Member>, demo: &Demo) -> bool {
+fn have_finished<'a>(mut members: impl Iterator<Item = &'a LocalMember>, demo: &Demo) -> bool {
     members
         .all(|member| member.status(demo.started).is_some_and(|it| it.phase == NodePhase::Finished))
 }
@@ -228,7 +233,7 @@ fn has_timed_out(status: &NodeStatus, key: &PeerId) -> bool {
 
 /// Votes as the operator of the honest members: no node backs a removal after a timeout by itself.
 fn vote_for_removal<'a>(
-    honest: impl Iterator<Item = &'a Member>,
+    honest: impl Iterator<Item = &'a LocalMember>,
     staller: PeerId,
     status: &NodeStatus,
     stop: &StopSignal,
@@ -245,7 +250,7 @@ fn vote_for_removal<'a>(
 
 /// Has the members back an amendment, until it is accepted.
 fn vote<'a>(
-    members: impl Iterator<Item = &'a Member>,
+    members: impl Iterator<Item = &'a LocalMember>,
     changes: &Changes,
     stop: &StopSignal,
     out: &mut Stdout,

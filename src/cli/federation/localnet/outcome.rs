@@ -145,17 +145,7 @@ impl Outcome {
             summary::sample_lines(self.model.trainer(), &self.model.job.dataset)?.join("\n    ");
         out.line(format_args!("\nfinal sample:\n    {text}\n"))?;
         out.line(format_args!("rounds         {}", self.rounds))?;
-        if let Some(found) = &self.evaluation {
-            let job = &self.model.job;
-            let sequences = found.sequences;
-            let floor = job.dataset.heldout_floor(sequences, job.plan().train.seq_len)?;
-            let floor =
-                floor.map_or_else(String::new, |loss| format!(" (lowest possible: {loss:.4})"));
-            out.line(format_args!(
-                "held-out loss  {:.4}{floor}, over {sequences} sequences",
-                found.loss
-            ))?;
-        }
+        self.print_heldout_loss(out)?;
         if let Some(pools) = &self.pools {
             pools.print(self.model.job.plan().dims, out)?;
         }
@@ -184,6 +174,21 @@ impl Outcome {
             next_commands(out, &commands)?;
         }
         Ok(if agree { CommandStatus::Done } else { CommandStatus::Failed })
+    }
+
+    fn print_heldout_loss(&self, out: &mut Stdout) -> Result<(), Failure> {
+        if let Some(found) = &self.evaluation {
+            let job = &self.model.job;
+            let sequences = found.sequences;
+            let floor = job.dataset.heldout_floor(sequences, job.plan().train.seq_len)?;
+            let floor =
+                floor.map_or_else(String::new, |loss| format!(" (lowest possible: {loss:.4})"));
+            out.line(format_args!(
+                "held-out loss  {:.4}{floor}, over {sequences} sequences",
+                found.loss
+            ))?;
+        }
+        Ok(())
     }
 
     fn print_members(&self, out: &mut Stdout) -> Result<(), Failure> {

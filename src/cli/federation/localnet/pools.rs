@@ -8,7 +8,7 @@ use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::{HostState, JobShape, RankMemory, RankPosition};
 use serde_json::{Value, json};
 
-use super::member::Member;
+use super::member::LocalMember;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 
@@ -76,7 +76,7 @@ impl Pools {
     /// model for a while. The members have run since Unix time `started`.
     pub fn extend(
         &self,
-        member: &mut Member,
+        member: &mut LocalMember,
         started: u64,
         out: &mut Stdout,
     ) -> Result<(), Failure> {

@@ -14,7 +14,7 @@ const REPORT_TIME: Duration = Duration::from_secs(10);
 const SETTLE_TIME: Duration = Duration::from_secs(30);
 
 /// The clock of one `localnet` command.
-pub struct Schedule {
+pub struct DemoSchedule {
     /// When to print a generated sample.
     pub sample: Instant,
     /// When to stop the members, unless audits are open.
@@ -32,7 +32,7 @@ enum Ending {
     AfterRemoval,
 }
 
-impl Schedule {
+impl DemoSchedule {
     /// Plans a demo that started at `begun`, and has `attackers` members that an audit can expose.
     pub fn new(begun: Instant, minutes: Option<f64>, attackers: usize) -> Self {
         let (time, ending) = match minutes {
@@ -76,7 +76,7 @@ mod tests {
     fn seconds(minutes: Option<f64>, attackers: usize) -> u64 {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
-        let mut schedule = Schedule::new(begun, minutes, attackers);
+        let mut schedule = DemoSchedule::new(begun, minutes, attackers);
         schedule.note_removal(at(40));
         schedule.note_removal(at(50));
         (0..).find(|&seconds| schedule.is_due(at(seconds))).unwrap()

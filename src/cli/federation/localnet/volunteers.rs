@@ -12,7 +12,7 @@ use neuroshard_train::train::StopSignal;
 use rustix::process::Signal;
 use serde::Serialize;
 
-use super::member::{Member, Process};
+use super::member::{LocalMember, Process};
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 use crate::job::federation::{Changes, MemberChange, NodeDir};
@@ -67,7 +67,7 @@ impl Volunteers {
     /// honest one is online half of the time; a cheater stays until it is caught.
     pub fn follow(
         &mut self,
-        members: &[Member],
+        members: &[LocalMember],
         status: &NodeStatus,
         out: &mut Stdout,
     ) -> Result<(), Failure> {
@@ -103,8 +103,8 @@ impl Volunteers {
     }
 
     /// Votes as the members' operators. Returns the join address.
-    fn open_places(&self, members: &[Member], out: &mut Stdout) -> Result<String, Failure> {
-        let Member { name, id, dir, .. } = &members[0];
+    fn open_places(&self, members: &[LocalMember], out: &mut Stdout) -> Result<String, Failure> {
+        let LocalMember { name, id, dir, .. } = &members[0];
         let host = NodeDir::new(dir);
         let cheaters = self.all.iter().filter(|it| it.is_cheating).count();
         let places = (self.all.len().div_ceil(2) + cheaters) as u16;

@@ -96,8 +96,9 @@ impl GenesisConfig {
     }
 
     /// Writes the genesis file to `path`, and returns the federation's identity. Every member then
-    /// starts its [`Node`](crate::job::federation::Node) with a copy of the file. `observer` sees the preparation of
-    /// [`Self::data`]. After an error, neither the file nor a new directory is left.
+    /// starts its [`Node`](crate::job::federation::Node) with a copy of the file. `observer` sees
+    /// the preparation of [`Self::data`]. After an error, neither the file nor a new directory is
+    /// left.
     ///
     /// # Errors
     /// [`Error::Config`] or [`Error::InvalidSettings`] for invalid settings or grants;

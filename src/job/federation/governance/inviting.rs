@@ -92,7 +92,8 @@ impl NodeDir {
     }
 
     /// The join address for `neuroshard volunteer`, with the revocable code of this name. Its users
-    /// wait until an amendment has granted this member [places](crate::job::federation::MemberChange::places).
+    /// wait until an amendment has granted this member
+    /// [places](crate::job::federation::MemberChange::places).
     ///
     /// # Errors
     /// [`FederationError::Node`] if the name is invalid, or the node has never run.

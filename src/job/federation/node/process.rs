@@ -168,7 +168,8 @@ pub struct NodeInfo {
 }
 
 /// A member's running node, which signs, takes part in consensus and exchanges updates. It does not
-/// train: a [`FederatedTrainer`](crate::job::federation::FederatedTrainer) does, in this process or in another.
+/// train: a [`FederatedTrainer`](crate::job::federation::FederatedTrainer) does, in this process or
+/// in another.
 ///
 /// The node runs on threads of its own. Dropping this handle stops it.
 #[derive(Debug)]

@@ -41,7 +41,8 @@ pub struct MemberRun {
     pub started: Instant,
 }
 
-/// What [`FederatedTrainer::train`](crate::job::federation::FederatedTrainer::train) reports to its observer.
+/// What [`FederatedTrainer::train`](crate::job::federation::FederatedTrainer::train) reports to its
+/// observer.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub enum MemberEvent<'a> {

@@ -1,7 +1,8 @@
 //! Runs a member's trainer, which trains its spans and audits those of the others.
 //!
-//! `process` is the public entry point, and `member_run` sets the trainer up on its ranks. `catalog`
-//! opens the job of any span, and `dispute_memory` predicts the memory that a dispute needs.
+//! `process` is the public entry point, and `member_run` sets the trainer up on its ranks.
+//! `catalog` opens the job of any span, and `dispute_memory` predicts the memory that a dispute
+//! needs.
 
 mod catalog;
 mod dispute_memory;

@@ -18,7 +18,8 @@ use crate::job::federation::agreed::{FederatedJob, federation_settings};
 use crate::job::federation::node_dir::NodeDir;
 use crate::job::{Error, JobOptions, Rank};
 
-/// For which member a [`FederatedTrainer`] works, and how: the arguments of `neuroshard train --node`.
+/// For which member a [`FederatedTrainer`] works, and how: the arguments of `neuroshard train
+/// --node`.
 ///
 /// The federation fixes all settings that affect results. The member chooses the rest, such as
 /// `device.kind` or `parallel.zero`.
@@ -53,8 +54,9 @@ pub enum IdleLimit {
 
 /// One rank's part of a member's trainer, ready to [`train`](Self::train).
 ///
-/// It keeps no state, and talks to the member's [`Node`](crate::job::federation::Node) only through files. So it can
-/// be stopped at any time and opened again, also on other machines that see the directory.
+/// It keeps no state, and talks to the member's [`Node`](crate::job::federation::Node) only through
+/// files. So it can be stopped at any time and opened again, also on other machines that see the
+/// directory.
 pub struct FederatedTrainer {
     pub(crate) run: MemberRun,
     rank: Rank,
@@ -67,8 +69,8 @@ impl FederatedTrainer {
     /// If the directory is shared with a group, the process's umask gives that group access.
     ///
     /// # Errors
-    /// [`FederationError::NoNode`](crate::job::federation::FederationError::NoNode) before the node's first start;
-    /// [`Error::Config`] for invalid settings.
+    /// [`FederationError::NoNode`](crate::job::FederationError::NoNode) before the node's first
+    /// start; [`Error::Config`] for invalid settings.
     pub fn open(config: &TrainerConfig, options: JobOptions) -> Result<Self, Error> {
         access::share_trainer_files(config.dir.path());
         let (genesis, settings) = options.rank.agree(config.load())?;
@@ -90,9 +92,9 @@ impl FederatedTrainer {
     /// limit is reached. An auditor job ends when no audit is left for it. Collective.
     ///
     /// # Errors
-    /// [`FederationError::OtherSettings`](crate::job::federation::FederationError::OtherSettings) if the member's
-    /// settings would change results; others if the device or the dataset is unavailable, or the
-    /// model does not fit in memory.
+    /// [`FederationError::OtherSettings`](crate::job::FederationError::OtherSettings) if the
+    /// member's settings would change results; others if the device or the dataset is unavailable,
+    /// or the model does not fit in memory.
     pub fn train(self, mut observer: impl FnMut(MemberEvent<'_>)) -> Result<MemberEnding, Error> {
         self.run.run(&self.rank, &mut observer)
     }

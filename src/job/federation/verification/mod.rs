@@ -1,7 +1,7 @@
 //! Checks a federation's public record offline, without a key or a network.
 //!
-//! `chain` verifies the blocks, `slashings` the penalties in them, and `fraud_proof` a single proof.
-//! `archive` lists the spans of an archive, and `archive_audit` replays them.
+//! `chain` verifies the blocks, `slashings` the penalties in them, and `fraud_proof` a single
+//! proof. `archive` lists the spans of an archive, and `archive_audit` replays them.
 
 mod archive;
 mod archive_audit;

@@ -21,7 +21,7 @@ use crate::node::runtime::tasks::Tasks;
 use crate::node::status::reporter::Reporter;
 use crate::p2p::{BlobPin, BlobStore};
 
-/// The work on the outer state, one job at a time.
+/// The work on the outer state, one task at a time.
 pub(super) struct OuterWorker {
     setup: OuterSetup,
     is_busy: bool,
@@ -37,7 +37,7 @@ pub(super) struct OuterWorker {
     report: Report,
 }
 
-/// What a job did.
+/// What a task did.
 pub(crate) enum OuterProgress {
     /// The snapshots before these rounds are intact, and have these states.
     Loaded(BTreeMap<u64, Hash>),
@@ -47,7 +47,7 @@ pub(crate) enum OuterProgress {
     Lost(BlobRef, history::Error),
 }
 
-/// What the inventory must learn about a blob after a job.
+/// What the inventory must learn about a blob after a task.
 pub(super) enum BlobChange {
     /// This is the new snapshot before this round.
     Snapshot(u64, BlobPin),
@@ -56,14 +56,14 @@ pub(super) enum BlobChange {
 }
 
 /// An order with its files.
-struct OuterJob {
+struct OuterTask {
     setup: OuterSetup,
     order: OuterOrder,
     snapshots: BTreeMap<u64, BlobRef>,
-    /// The initial weights, for a job without a snapshot.
+    /// The initial weights, for a task without a snapshot.
     initial: PathBuf,
     rounds: Vec<ClosedRound>,
-    /// The blobs that a load verifies, and that any job may find lost.
+    /// The blobs that a load verifies, and that any task may find lost.
     stored: Vec<BlobRef>,
 }
 
@@ -87,7 +87,7 @@ impl OuterWorker {
         }
     }
 
-    /// Starts an ordered job, unless one is running.
+    /// Starts an ordered task, unless one is running.
     pub fn start(
         &mut self,
         order: &OuterOrder,
@@ -114,7 +114,7 @@ impl OuterWorker {
         let updates = inventory.updates.keys().map(|key| key.blob);
         let stored = updates.chain(inventory.snapshots.values().copied());
         let rounds = ledger.rounds();
-        let job = OuterJob {
+        let task = OuterTask {
             stored: stored.collect(),
             setup: self.setup.clone(),
             order: order.clone(),
@@ -126,7 +126,7 @@ impl OuterWorker {
         let draft = self.draft.clone();
         self.is_busy = true;
         tasks.spawn_blocking(move || {
-            let progress = job.run(&blobs, &draft)?;
+            let progress = task.run(&blobs, &draft)?;
             Ok(StorageDone::Outer(Box::new(progress)).into())
         });
         Ok(())
@@ -153,7 +153,7 @@ impl OuterWorker {
         Ok(())
     }
 
-    /// Enters the states that a job has computed in the inventory.
+    /// Enters the states that a task has computed in the inventory.
     pub fn finish(
         &mut self,
         progress: OuterProgress,
@@ -198,7 +198,7 @@ impl OuterWorker {
     }
 }
 
-impl OuterJob {
+impl OuterTask {
     fn run(&self, blobs: &BlobStore, draft: &Path) -> Result<OuterProgress, Error> {
         let members = self.rounds.iter().map(|closed| closed.updates.len()).max().unwrap_or(1);
         let pool = rayon::ThreadPoolBuilder::new().num_threads(NodeFootprint::threads(members));
