@@ -2,7 +2,7 @@
 # The reference run: a federation adapts a pretrained model to books with LoRA. The result is audited, served, exported and scored.
 #
 #     scripts/reference-run.sh ARCHIVE MODEL DIR BOOK.txt...
-#     scripts/reference-run.sh short [DIR]                      the same events with a toy model, as in scripts/test.sh
+#     scripts/reference-run.sh short [DIR]                      the same events with a toy model, as in CI
 #
 # ARCHIVE is from scripts/release.sh, and MODEL a Hugging Face directory in bf16, such as SmolLM2-135M. Four books or more are
 # divided among the members. Bern has one machine and hosts two volunteers. Jena has a real Slurm with two compute nodes behind a
