@@ -158,7 +158,7 @@ def write_fraud_proof(work):
 def write_archive(work):
     """A whole run with a growth, a volunteer and a lost dispute."""
     shutil.copytree(GOLDEN / "lora-run/data", work / "data")
-    directory, _ = localnet(work, ARCHIVE_SETTINGS, "--archive", "--grow", "--volunteers=1", "--liars=1", "--lie=forged_trace")
+    directory, _ = localnet(work, ARCHIVE_SETTINGS, "--minutes=5", "--archive", "--grow", "--volunteers=1", "--liars=1", "--lie=forged_trace")
     anna = directory / "anna"
     target = GOLDEN / "archive"
     shutil.rmtree(target)

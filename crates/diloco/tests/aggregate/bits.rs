@@ -117,7 +117,7 @@ fn rules_match_their_golden_hashes() {
         }
     }
     let hash = Hash::digest(Domain::Bench, &all).to_string();
-    assert!(hash.starts_with("8fffb4327989dc691fda799b1a2bf352"), "{hash}");
+    assert!(hash.starts_with("e9c4ca1c922f48c1abb881d851ad415c"), "{hash}");
 }
 
 /// Scaling by a power of two changes only exponents, so it must scale the result exactly.
