@@ -29,8 +29,6 @@ pub enum ValueOrigin {
     Line(usize),
     /// `--set`, with the text after the equals sign.
     Set(String),
-    /// `--set` of a value inside an inline table.
-    InlineTable,
     /// The settings of another run, in this file.
     OtherRun(String),
 }
@@ -124,11 +122,11 @@ impl Document {
     }
 
     /// Applies the override `section.key=value`. In an array of tables the section is `name.0` and
-    /// so on; `section.key.inner=value` sets one value of an inline table.
+    /// so on.
     fn set(&mut self, argument: &str) {
         let parts = argument.split_once('=').and_then(|(path, text)| {
             let (section, key) = split(path.trim())?;
-            let nonempty = !section.is_empty() && key.split('.').all(|part| !part.is_empty());
+            let nonempty = !section.is_empty() && !key.is_empty();
             nonempty.then(|| (section.to_owned(), key.to_owned(), text.trim().to_owned()))
         });
         let Some((section, key, text)) = parts else {
@@ -146,15 +144,7 @@ impl Document {
             _ => text,
         };
         let value = value_of(&text);
-        let Some((key, inner)) = key.split_once('.') else {
-            self.entries.insert((section, key), Entry { value, origin: ValueOrigin::Set(text) });
-            return;
-        };
-        let empty =
-            || Entry { value: Value::Table(Table::new()), origin: ValueOrigin::InlineTable };
-        let entry = self.entries.entry((section, key.to_owned())).or_insert_with(empty);
-        entry.origin = ValueOrigin::InlineTable;
-        insert(&mut entry.value, inner, value);
+        self.entries.insert((section, key), Entry { value, origin: ValueOrigin::Set(text) });
     }
 
     /// Fills unset keys from `other`, where `takes` accepts their `section.key`.
@@ -204,7 +194,7 @@ impl Document {
         let entry = self.entries.get(&(section.to_owned(), name.to_owned()));
         let (place, line) = match entry.map(|e| &e.origin) {
             Some(ValueOrigin::Line(line)) => (self.place.clone(), Some(*line)),
-            Some(ValueOrigin::Set(_) | ValueOrigin::InlineTable) => ("--set".to_owned(), None),
+            Some(ValueOrigin::Set(_)) => ("--set".to_owned(), None),
             Some(ValueOrigin::OtherRun(place)) => (place.clone(), None),
             None => (self.place.clone(), None),
         };
@@ -257,23 +247,6 @@ fn split(path: &str) -> Option<(&str, &str)> {
             Some((&path[..name.len() + 1 + index.len()], key))
         }
         _ => Some((name, rest)),
-    }
-}
-
-/// Sets the value at `path` inside a table, replacing any conflicting value.
-fn insert(table: &mut Value, path: &str, value: Value) {
-    if !table.is_table() {
-        *table = Value::Table(Table::new());
-    }
-    let Value::Table(keys) = table else { return };
-    match path.split_once('.') {
-        None => {
-            keys.insert(path.to_owned(), value);
-        }
-        Some((key, rest)) => {
-            let inner = keys.entry(key).or_insert_with(|| Value::Table(Table::new()));
-            insert(inner, rest, value);
-        }
     }
 }
 
