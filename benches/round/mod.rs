@@ -7,7 +7,7 @@ mod loopback;
 mod phases;
 
 use clap::Parser;
-use neuroshard::config::{ScenarioFile, load_new_genesis};
+use neuroshard::config::{GenesisFile, load_new_genesis};
 use neuroshard_base::crypto::PeerId;
 use phases::{OverheadBench, PhaseCost, ProcessCosts};
 
@@ -35,8 +35,7 @@ pub fn main() {
     }
     let member = |i| format!("[[members]]\nname = 'm{i}'\nkey = '{}'\n", PeerId::from_index(i));
     let text = String::from_iter((1..=members).map(member)) + "[federation]\nmax_members = 256\n";
-    let genesis =
-        load_new_genesis(&ScenarioFile::from_text("defaults", &text), &overrides).unwrap();
+    let genesis = load_new_genesis(&GenesisFile::from_text("defaults", &text), &overrides).unwrap();
     let parameters = genesis.model.dims().unwrap().parameters() as f64;
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let bench = OverheadBench::new(&genesis, dir.path()).unwrap();

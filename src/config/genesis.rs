@@ -10,7 +10,7 @@ use neuroshard_protocol::{Amount, Economy};
 use neuroshard_train::{model, optim, parallel, train};
 
 use super::Error;
-use super::scenario::ScenarioFile;
+use super::genesis_file::GenesisFile;
 use super::sections::{Section, list_section, map_section, section};
 
 /// The tables of a genesis file.
@@ -32,7 +32,7 @@ pub(super) const GENESIS_SECTIONS: &[Section] = &[
 ];
 
 /// Loads and validates a genesis file with `overrides` (`section.key=value`).
-pub fn load_genesis(file: &ScenarioFile, overrides: &[String]) -> Result<Genesis, Error> {
+pub fn load_genesis(file: &GenesisFile, overrides: &[String]) -> Result<Genesis, Error> {
     file.load(overrides, GENESIS_SECTIONS, |_, _| {}, Genesis::validate)
 }
 
@@ -49,7 +49,7 @@ mod tests {
     #[test]
     fn a_federation_computes_only_in_grid() {
         let text = format!("[[members]]\nkey = '{}'\n", PeerId::from_index(1));
-        let file = ScenarioFile::from_text("g.toml", &text);
+        let file = GenesisFile::from_text("g.toml", &text);
         assert_eq!(load_genesis(&file, &[]).unwrap().numerics.profile, train::Profile::Grid);
         for profile in ["bf16", "f32"] {
             let error = load_genesis(&file, &[format!("numerics.profile={profile}")]).unwrap_err();
@@ -62,7 +62,7 @@ mod tests {
         let [first, second] = [1, 2].map(PeerId::from_index);
         let text = format!("[[members]]\nkey = '{first}'\n[[members]]\nkey = '{second}'\n");
         let overrides = ["members.1.name=second", "members.0.batches=7"].map(str::to_owned);
-        let genesis = load_genesis(&ScenarioFile::from_text("g.toml", &text), &overrides).unwrap();
+        let genesis = load_genesis(&GenesisFile::from_text("g.toml", &text), &overrides).unwrap();
         assert_eq!((genesis.members[0].batches, &genesis.members[1].name[..]), (7, "second"));
     }
 
@@ -71,7 +71,7 @@ mod tests {
         let text = "[[members]]\nvoets = 3\n[aggregate]\nrule = \"meen\"\n[flavour]\nx = 1\n\
                     [[model]]\nlayers = 1\n";
         let overrides = ["members.4.votes=2", "federation.span_steps=0"].map(str::to_owned);
-        let error = load_genesis(&ScenarioFile::from_text("g.toml", text), &overrides).unwrap_err();
+        let error = load_genesis(&GenesisFile::from_text("g.toml", text), &overrides).unwrap_err();
         let error = error.to_string();
         for words in [
             "g.toml:2: members.0.voets: unknown key; did you mean members.votes?",
@@ -91,7 +91,7 @@ mod tests {
         let key = PeerId::from_index(1);
         let load = |balance: &str| {
             let text = format!("[balances]\n{balance}\n[[members]]\nkey = '{key}'\n");
-            load_genesis(&ScenarioFile::from_text("g.toml", &text), &[])
+            load_genesis(&GenesisFile::from_text("g.toml", &text), &[])
         };
         let balances = load(&format!("{key} = '0.25'")).unwrap().balances;
         assert_eq!(balances, [(key, Amount(250_000_000))].into());

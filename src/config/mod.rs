@@ -10,13 +10,13 @@ mod error;
 mod fields;
 #[cfg(feature = "federation")]
 mod genesis;
+#[cfg(feature = "federation")]
+mod genesis_file;
 mod given;
 #[cfg(feature = "federation")]
 mod new_genesis;
 mod paths;
 mod reference;
-#[cfg(feature = "federation")]
-mod scenario;
 mod sections;
 
 use std::collections::BTreeSet;
@@ -29,6 +29,8 @@ pub use document::changes;
 pub use error::{Diagnostic, Error};
 #[cfg(feature = "federation")]
 pub use genesis::load_genesis;
+#[cfg(feature = "federation")]
+pub use genesis_file::GenesisFile;
 pub(crate) use given::GivenSettings;
 use neuroshard_base::files;
 use neuroshard_base::metrics;
@@ -38,8 +40,6 @@ use neuroshard_train::{model, optim, parallel, train};
 #[cfg(feature = "federation")]
 pub use new_genesis::{load_new_genesis, load_new_genesis_with_rounds};
 pub use reference::reference;
-#[cfg(feature = "federation")]
-pub use scenario::ScenarioFile;
 pub use sections::settings_named;
 use serde::{Deserialize, Serialize, Serializer};
 

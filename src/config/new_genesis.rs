@@ -10,18 +10,18 @@ use neuroshard_train::train;
 
 use super::defaults::{Context, Federation, derive};
 use super::genesis::GENESIS_SECTIONS;
-use super::scenario::ScenarioFile;
+use super::genesis_file::GenesisFile;
 use super::{Error, RunConfig};
 
 /// Like [`load_genesis`](super::load_genesis), for a new federation: the keys that are not set are
 /// derived, as for a run.
-pub fn load_new_genesis(file: &ScenarioFile, overrides: &[String]) -> Result<Genesis, Error> {
+pub fn load_new_genesis(file: &GenesisFile, overrides: &[String]) -> Result<Genesis, Error> {
     load_new_genesis_with_rounds(file, overrides, DEFAULT_ROUNDS)
 }
 
 /// Like [`load_new_genesis`], with another default length.
 pub fn load_new_genesis_with_rounds(
-    file: &ScenarioFile,
+    file: &GenesisFile,
     overrides: &[String],
     rounds: u64,
 ) -> Result<Genesis, Error> {

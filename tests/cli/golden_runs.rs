@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use neuroshard::config::{ScenarioFile, load_genesis};
+use neuroshard::config::{GenesisFile, load_genesis};
 use tempfile::TempDir;
 
 use crate::process::neuroshard;
@@ -114,7 +114,7 @@ fn an_archives_host_can_neither_rename_a_cheater_unnoticed_nor_block_the_audit()
     fs::write(&genesis, text.replace("david", "doris")).unwrap();
     let list = ["audit", "federation", archive, "--list"];
     let listed = neuroshard(&list).ok().stdout;
-    let founders = load_genesis(&ScenarioFile::from_text("genesis", &text), &[]).unwrap();
+    let founders = load_genesis(&GenesisFile::from_text("genesis", &text), &[]).unwrap();
     let key = founders.key_of("david").unwrap().to_string();
     assert!(listed.contains(&format!("doris {key:.8}; only the keys are verified")), "{listed}");
 

@@ -2,7 +2,7 @@
 //! preset or to the meaning of an absent key is a format change: two programs could connect to one
 //! federation, and then train different models.
 
-use neuroshard::config::{ScenarioFile, load_genesis};
+use neuroshard::config::{GenesisFile, load_genesis};
 use neuroshard_base::crypto::{Domain, Hash, PeerId};
 use neuroshard_diloco::dispute::FraudProof;
 use neuroshard_protocol::Ledger;
@@ -23,7 +23,7 @@ fn identities(preset: &str) -> String {
         text += &format!("\n[[members]]\nname = 'm{index}'\nkey = '{key}'");
         text += &format!("\naddresses = ['127.0.0.1:{index}']");
     }
-    let genesis = load_genesis(&ScenarioFile::from_text("genesis", &text), &[]).unwrap();
+    let genesis = load_genesis(&GenesisFile::from_text("genesis", &text), &[]).unwrap();
     let job = genesis.member_plan(0).unwrap().hash;
     let ledger = Ledger::new(&genesis.rules(Hash([0; 32]), &[1, 2]));
     format!("{preset} {} {job} {}", genesis.hash(), ledger.root())
@@ -58,7 +58,7 @@ fn hostile_genesis_in_a_fraud_proof_is_rejected() {
         let nested = format!("{}a={{", "a.".repeat(depth - 1)).repeat(depth) + &"}".repeat(depth);
         let text = format!("[federation.data_bundle]\n{nested}");
         assert!(FraudProof::from_bytes(&proof_with_genesis(|_| text.clone())).is_err());
-        assert!(load_genesis(&ScenarioFile::from_text("genesis", &text), &[]).is_err());
+        assert!(load_genesis(&GenesisFile::from_text("genesis", &text), &[]).is_err());
     }
     let with_addresses = |text: &str| text.replace("addresses = []", r#"addresses = ["a:1"]"#);
     assert!(FraudProof::from_bytes(&proof_with_genesis(with_addresses)).is_err());

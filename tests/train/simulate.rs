@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use neuroshard::config::{ScenarioFile, load_genesis, load_new_genesis};
+use neuroshard::config::{GenesisFile, load_genesis, load_new_genesis};
 use neuroshard_base::crypto::{Hash, SigningKey};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::simulate::attack::{self, AttackKind};
@@ -17,7 +17,7 @@ const GENESIS: &str = include_str!("../../docs/scenarios/attack.toml");
 
 fn honest(members: Option<usize>, sets: &[&str]) -> Scenario {
     let sets: Vec<_> = sets.iter().map(ToString::to_string).collect();
-    let genesis = load_genesis(&ScenarioFile::from_text("genesis", GENESIS), &sets).unwrap();
+    let genesis = load_genesis(&GenesisFile::from_text("genesis", GENESIS), &sets).unwrap();
     Scenario::from_genesis(&genesis, members).unwrap()
 }
 
@@ -159,7 +159,7 @@ pub fn new_genesis(batches: &[u16], sets: &[&str]) -> Genesis {
     };
     let text: String = batches.iter().enumerate().map(member).collect();
     let sets: Vec<_> = sets.iter().map(ToString::to_string).collect();
-    load_new_genesis(&ScenarioFile::from_text("genesis", &text), &sets).unwrap()
+    load_new_genesis(&GenesisFile::from_text("genesis", &text), &sets).unwrap()
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn a_run_can_outlast_the_ledgers_history() {
 #[test]
 fn the_genesis_files_in_the_docs_are_valid() {
     for entry in fs::read_dir("docs/scenarios").unwrap() {
-        let genesis = load_genesis(&ScenarioFile::read(&entry.unwrap().path()).unwrap(), &[]);
+        let genesis = load_genesis(&GenesisFile::read(&entry.unwrap().path()).unwrap(), &[]);
         Scenario::from_genesis(&genesis.unwrap(), None).unwrap();
     }
 }

@@ -16,7 +16,7 @@ use serde_json::json;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 use crate::cli::values::positive;
-use crate::config::{ScenarioFile, load_new_genesis};
+use crate::config::{GenesisFile, load_new_genesis};
 use crate::job::federation::with_members;
 
 #[derive(Debug, clap::Args)]
@@ -46,8 +46,8 @@ pub struct Args {
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
     let file = match &args.config {
-        Some(path) => ScenarioFile::read(path)?,
-        None => ScenarioFile::from_text("the defaults", ""),
+        Some(path) => GenesisFile::read(path)?,
+        None => GenesisFile::from_text("the defaults", ""),
     };
     // Validation needs a member, but its identity does not matter here.
     let member = GenesisMember { key: PeerId::from_index(1), ..GenesisMember::default() };

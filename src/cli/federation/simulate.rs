@@ -11,7 +11,7 @@ use neuroshard_kernels::backend;
 use super::speedup;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, device, error_text};
-use crate::config::{ScenarioFile, load_genesis};
+use crate::config::{GenesisFile, load_genesis};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -119,7 +119,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 impl Args {
     /// The label and the scenario of a run for every seed and number of members.
     fn runs(&self) -> Result<Vec<(String, Scenario)>, Failure> {
-        let file = ScenarioFile::read(&self.file)?;
+        let file = GenesisFile::read(&self.file)?;
         // A speedup study repeats its runs itself.
         let seeds = if self.speedup { &[][..] } else { &self.seeds };
         let mut runs = Vec::new();

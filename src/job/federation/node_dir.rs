@@ -10,7 +10,7 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::{self, NodeStatus, StartCommands};
 use neuroshard_protocol::{Ledger, Payload, Transaction};
 
-use crate::config::{ScenarioFile, load_genesis};
+use crate::config::{GenesisFile, load_genesis};
 use crate::job::federation::agreed::{AgreedModel, node_history, with_local_data};
 use crate::job::federation::error::FederationError;
 use crate::job::{Error, command_line};
@@ -184,7 +184,7 @@ pub(super) fn retry_while_busy<T>(
 
 /// Reads and validates a genesis file.
 pub fn read_genesis(path: &Path) -> Result<Genesis, Error> {
-    Ok(load_genesis(&ScenarioFile::read(path)?, &[])?)
+    Ok(load_genesis(&GenesisFile::read(path)?, &[])?)
 }
 
 /// The name of the genesis file in a node's directory.

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
-use neuroshard::config::{ScenarioFile, load_genesis};
+use neuroshard::config::{GenesisFile, load_genesis};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::spool::IncidentKind;
@@ -400,7 +400,7 @@ fn option(name: &str) -> String {
 
 fn genesis() -> Genesis {
     let text = fs::read_to_string(BERN.path(GENESIS)).unwrap();
-    load_genesis(&ScenarioFile::from_text(GENESIS, &text), &[]).unwrap()
+    load_genesis(&GenesisFile::from_text(GENESIS, &text), &[]).unwrap()
 }
 
 const POOL_ADDRESS: &str = "--advertise=10.77.0.3:4921";

@@ -20,7 +20,7 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use neuroshard::config::{ScenarioFile, load_genesis};
+use neuroshard::config::{GenesisFile, load_genesis};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_data::Dataset;
 use neuroshard_diloco::diloco::{OuterState, RankPlace};
@@ -115,7 +115,7 @@ impl Member {
     }
 
     fn open(temp: tempfile::TempDir) -> Self {
-        let file = ScenarioFile::read(&temp.path().join("member/genesis.toml")).unwrap();
+        let file = GenesisFile::read(&temp.path().join("member/genesis.toml")).unwrap();
         let genesis = load_genesis(&file, &[]).unwrap();
         let spool = Spool::open(&temp.path().join("member/spool")).unwrap();
         let key = genesis.members[0].key;

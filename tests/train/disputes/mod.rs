@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, thread};
 
-use neuroshard::config::{self, ScenarioFile, load_genesis};
+use neuroshard::config::{self, GenesisFile, load_genesis};
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_data::{Dataset, Loader, Options, prepare};
 use neuroshard_diloco::diloco;
@@ -184,7 +184,7 @@ fn author_key() -> SigningKey {
 /// A federation whose only member has [`author_key`].
 fn genesis_with(sets: &[String]) -> Result<Genesis, config::Error> {
     let text = format!("[[members]]\nname = 'anna'\nkey = '{}'\n", author_key().public_key());
-    load_genesis(&ScenarioFile::from_text("test", &text), sets)
+    load_genesis(&GenesisFile::from_text("test", &text), sets)
 }
 
 /// A tokenizer of 512 tokens.

@@ -16,7 +16,7 @@ use super::Names;
 use crate::cli::federation::audit::unverified_names;
 use crate::cli::output::{Stdout, printable};
 use crate::cli::{CommandStatus, Failure};
-use crate::config::{ScenarioFile, load_genesis};
+use crate::config::{GenesisFile, load_genesis};
 use crate::job::federation::errors::ChainError;
 use crate::job::federation::{NodeDir, Slashings, read_genesis, verify_chain};
 
@@ -245,6 +245,6 @@ pub fn verify(args: &ChainCheckArgs, out: &mut Stdout) -> Result<CommandStatus, 
 }
 
 fn genesis_in(chain: &ChainFile, path: &Path) -> Result<Genesis, Failure> {
-    let file = ScenarioFile::from_text(&path.display().to_string(), &chain.genesis);
+    let file = GenesisFile::from_text(&path.display().to_string(), &chain.genesis);
     Ok(load_genesis(&file, &[])?)
 }

@@ -18,7 +18,7 @@ use crate::cli::Failure;
 use crate::cli::next::command_line;
 use crate::cli::settings::key_of;
 use crate::cli::values::positive;
-use crate::config::{ScenarioFile, load_genesis, load_new_genesis, load_new_genesis_with_rounds};
+use crate::config::{GenesisFile, load_genesis, load_new_genesis, load_new_genesis_with_rounds};
 use crate::job::federation::{FederatedJob, NodeDir, read_genesis, set_dataset, with_members};
 
 #[derive(Debug, clap::Args)]
@@ -255,8 +255,8 @@ impl Args {
     fn settings(&self, members: Vec<GenesisMember>) -> Result<Genesis, Failure> {
         let is_set = |key| self.overrides.iter().any(|set| key_of(set) == key);
         let file = match &self.config {
-            Some(path) => ScenarioFile::read(path)?,
-            None => ScenarioFile::from_text("the settings of localnet", ""),
+            Some(path) => GenesisFile::read(path)?,
+            None => GenesisFile::from_text("the settings of localnet", ""),
         };
         let mut file = with_members(file, members)?;
         if self.grow {

@@ -59,7 +59,7 @@ fn genesis(members: u64, sets: &[String]) -> Result<Outcome, Error> {
         format!("[[members]]\nname = 'm{i}'\nkey = '{key}'\naddresses = ['host:{i}']\n")
     };
     let text: String = (1..=members).map(member).collect();
-    let file = crate::config::ScenarioFile::from_text("genesis", &text);
+    let file = crate::config::GenesisFile::from_text("genesis", &text);
     let genesis = crate::config::load_new_genesis(&file, sets)?;
     let mut values = values(&genesis.to_toml());
     values.insert("optim.kind".into(), genesis.optim.kind.name().into());

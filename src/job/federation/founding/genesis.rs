@@ -15,7 +15,7 @@ use neuroshard_protocol::{MAX_BATCHES, MAX_ROUND_STEPS};
 use neuroshard_train::model::Dims;
 
 use super::predecessor::Predecessor;
-use crate::config::{RunConfig, ScenarioFile, load_genesis, load_new_genesis};
+use crate::config::{GenesisFile, RunConfig, load_genesis, load_new_genesis};
 use crate::job::Error;
 use crate::job::federation::agreed::{InitialModel, node_history, set_dataset};
 use crate::job::federation::error::FederationError;
@@ -123,9 +123,9 @@ impl GenesisConfig {
 
     fn write(&self, path: &Path, observer: DatasetObserver<'_>) -> Result<Hash, Error> {
         let mut file = match &self.file {
-            Some(path) => ScenarioFile::read(path)?,
+            Some(path) => GenesisFile::read(path)?,
             // Any error that no override caused depends on the members.
-            None => ScenarioFile::from_text("the command line", ""),
+            None => GenesisFile::from_text("the command line", ""),
         };
         let model = self.initial_model()?;
         if let Some(predecessor) = &self.predecessor {
@@ -226,7 +226,7 @@ impl GenesisConfig {
     /// The genesis file with the dataset and the initial model, whose files the founder gets.
     fn build(
         &self,
-        file: &ScenarioFile,
+        file: &GenesisFile,
         model: Option<&InitialModel>,
         observer: DatasetObserver<'_>,
     ) -> Result<Genesis, Error> {
@@ -275,7 +275,7 @@ impl GenesisConfig {
     /// chats and the slowest member imply.
     fn settings(
         &self,
-        file: &ScenarioFile,
+        file: &GenesisFile,
         model: Option<&InitialModel>,
         chats: Option<&Path>,
     ) -> Result<Genesis, Error> {
@@ -364,10 +364,7 @@ impl NewFiles {
 }
 
 /// Adds the members to a config file, so that everything is validated together.
-pub fn with_members(
-    file: ScenarioFile,
-    members: Vec<GenesisMember>,
-) -> Result<ScenarioFile, Error> {
+pub fn with_members(file: GenesisFile, members: Vec<GenesisMember>) -> Result<GenesisFile, Error> {
     #[derive(serde::Serialize)]
     struct Members {
         members: Vec<GenesisMember>,

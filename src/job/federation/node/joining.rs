@@ -15,7 +15,7 @@ use neuroshard_node::node::{
 use neuroshard_train::train::StopSignal;
 
 use super::process::{NodeConfig, NodeEvent};
-use crate::config::{ScenarioFile, load_genesis};
+use crate::config::{GenesisFile, load_genesis};
 use crate::job::Error;
 use crate::job::federation::agreed::FederatedJob;
 use crate::job::federation::error::FederationError;
@@ -132,7 +132,7 @@ pub(crate) fn received_genesis(
     federation: Hash,
     data: Option<PathBuf>,
 ) -> Result<Genesis, Error> {
-    let file = ScenarioFile::from_text("the genesis file of the federation", &welcome.genesis);
+    let file = GenesisFile::from_text("the genesis file of the federation", &welcome.genesis);
     let mut genesis = load_genesis(&file, &[])?;
     if genesis.hash() != federation {
         return Err(FederationError::OtherGenesis.into());

@@ -253,7 +253,7 @@ mod tests {
     use neuroshard_base::crypto::SigningKey;
 
     use super::*;
-    use crate::config::{ScenarioFile, load_genesis};
+    use crate::config::{GenesisFile, load_genesis};
     use crate::job::federation::agreed::federation_settings;
 
     /// Reporting more would let the model grow beyond what its auditors can replay.
@@ -264,7 +264,7 @@ mod tests {
             "federation = {{ max_growths = 2, round_s = 8 }}\nmodel.preset = 'nano'\n\
              optim.schedule = 'constant'\n[[members]]\nname = 'a'\nkey = '{key}'\n"
         );
-        let genesis = load_genesis(&ScenarioFile::from_text("test", &text), &[]).unwrap();
+        let genesis = load_genesis(&GenesisFile::from_text("test", &text), &[]).unwrap();
         let config = federation_settings(&genesis, Path::new("test"));
         let rank = Rank::default();
         let history = History::new(Path::new("test"));

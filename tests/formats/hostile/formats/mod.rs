@@ -14,7 +14,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
-use neuroshard::config::{ScenarioFile, load_genesis};
+use neuroshard::config::{GenesisFile, load_genesis};
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_data::{
     ChatMessage, ChatTemplate, Corpus, DataError, EvalData, MaxBadRecords, Subset, TextCodec,
@@ -305,5 +305,5 @@ fn with_checksum(body: &[u8]) -> Vec<u8> {
 }
 
 fn read_genesis(path: &Path) -> Outcome<Genesis> {
-    Ok(load_genesis(&ScenarioFile::from_text("genesis", &fs::read_to_string(path)?), &[])?)
+    Ok(load_genesis(&GenesisFile::from_text("genesis", &fs::read_to_string(path)?), &[])?)
 }

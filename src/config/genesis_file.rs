@@ -11,13 +11,13 @@ use super::{Error, read};
 
 /// A genesis file, read once and loaded with any number of different overrides.
 #[derive(Clone, Debug)]
-pub struct ScenarioFile {
+pub struct GenesisFile {
     pub(super) name: String,
     pub(super) text: String,
     defaults: Vec<String>,
 }
 
-impl ScenarioFile {
+impl GenesisFile {
     /// The file at `path`.
     pub fn read(path: &std::path::Path) -> Result<Self, Error> {
         Ok(Self::from_text(&path.display().to_string(), &read(path)?))
