@@ -129,8 +129,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 }
 
 impl Args {
-    /// The settings, with the pipeline stages of `--stages`. With `auto`, the batch shards must suit
-    /// every number of stages, as those of one stage do.
+    /// The settings, with the pipeline stages of `--stages`. With `auto`, the batch shards must
+    /// suit every number of stages, as those of one stage do.
     fn given_settings(&self) -> Result<GivenSettings, Failure> {
         let mut given = GivenSettings::load(self.model.config.as_deref(), &self.model.overrides())?;
         if let Some(text) = &self.stages {

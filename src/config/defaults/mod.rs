@@ -69,7 +69,6 @@ pub(crate) struct Hardware {
 
 /// The federation for which the settings are meant.
 #[derive(Clone, Copy)]
-#[cfg_attr(not(feature = "federation"), allow(dead_code, reason = "nothing founds one"))]
 pub(crate) struct Federation<'a> {
     /// The batches that all founding members together read in a step.
     pub batches: u64,

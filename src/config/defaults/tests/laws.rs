@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use neuroshard_base::crypto::PeerId;
 use proptest::prelude::*;
 use proptest::sample::{select, subsequence};
 use toml::{Table, Value};
@@ -21,7 +22,6 @@ enum Start {
     Random,
     Parent(Box<ParentRun>),
     /// A federation with this many members.
-    #[cfg(feature = "federation")]
     Genesis(u64),
 }
 
@@ -40,7 +40,6 @@ impl Case {
         let parent = match &self.start {
             Start::Random => None,
             Start::Parent(parent) => Some(&**parent),
-            #[cfg(feature = "federation")]
             Start::Genesis(members) => return genesis(*members, &sets),
         };
         let Derived { config, explanations } = try_derive(parent, self.ranks, &sets)?;
@@ -50,10 +49,7 @@ impl Case {
     }
 }
 
-#[cfg(feature = "federation")]
 fn genesis(members: u64, sets: &[String]) -> Result<Outcome, Error> {
-    use neuroshard_base::crypto::PeerId;
-
     let member = |i| {
         let key = PeerId::from_index(i);
         format!("[[members]]\nname = 'm{i}'\nkey = '{key}'\naddresses = ['host:{i}']\n")
@@ -121,17 +117,12 @@ fn parents() -> impl Strategy<Value = ParentRun> {
 fn cases() -> impl Strategy<Value = Case> {
     let random = new_model().prop_map(|sets| (sets, Start::Random));
     let from = (settings(), parents()).prop_map(|(sets, it)| (sets, Start::Parent(Box::new(it))));
-    let starts = prop_oneof![2 => random, 1 => from];
-    #[cfg(feature = "federation")]
-    let starts = {
-        const OUTER: [&str; 3] =
-            ["outer.momentum=0.5", "outer.inner_steps=200", "federation.max_growths=1"];
-        let genesis = (new_model(), subsequence(&OUTER[..], 0..3), 1..9u64);
-        let genesis = genesis.prop_map(|(sets, outer, members)| {
-            ([sets, owned(&outer)].concat(), Start::Genesis(members))
-        });
-        prop_oneof![3 => starts, 1 => genesis]
-    };
+    let outer = ["outer.momentum=0.5", "outer.inner_steps=200", "federation.max_growths=1"];
+    let genesis = (new_model(), subsequence(outer.to_vec(), 0..3), 1..9u64);
+    let genesis = genesis.prop_map(|(sets, outer, members)| {
+        ([sets, owned(&outer)].concat(), Start::Genesis(members))
+    });
+    let starts = prop_oneof![2 => random, 1 => from, 1 => genesis];
     let ranks = select(&[1, 1, 2, 6, 16][..]);
     (starts, ranks).prop_map(|((sets, start), ranks)| Case { sets, start, ranks })
 }
@@ -166,6 +157,11 @@ fn check_one_percent_more(case: &Case, tokens: f64) -> Result<(), TestCaseError>
     if round > 1.0 && new_steps > 1.03 * old_steps {
         return Ok(());
     }
+    let [old_lr, new_lr] = [&before, &after].map(|it| &it.values["optim.lr"]);
+    prop_assert!(is_close(old_lr, new_lr), "optim.lr jumps from {old_lr} to {new_lr} at {tokens}");
+    // The final rate is a share of the rounded peak, so it would have both rounding errors.
+    sets.push(format!("optim.lr={old_lr}"));
+    let after = case.derive(&sets)?;
     for (key, old) in before.values.iter().filter(|(key, _)| *key != "train.steps") {
         let new = &after.values[key];
         prop_assert!(is_close(old, new), "{key} jumps from {old} to {new} at {tokens} tokens");
@@ -202,7 +198,8 @@ proptest! {
         let derived = case.derive(&sets);
         prop_assume!(derived.is_ok());
         let derived = derived?;
-        let all = Vec::from_iter(derived.values.iter().map(|(key, value)| format!("{key}={value}")));
+        let all = derived.values.iter().map(|(key, value)| format!("{key}={value}"));
+        let all = Vec::from_iter(all);
         prop_assert_eq!(&case.derive(&[&sets[..], &all].concat())?, &derived);
         sets.extend(all.into_iter().zip(picks.iter().cycle()).filter(|it| *it.1).map(|it| it.0));
         prop_assert_eq!(&case.derive(&sets)?, &derived, "{:?}", sets);
