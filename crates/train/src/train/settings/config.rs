@@ -39,6 +39,7 @@ pub struct Numerics {
     /// How matmuls and attention round. Federations, pools and runs with receipts need `"grid"`.
     /// Default: `"grid"`, but `"bf16"` for any other new run on GPUs of one kind, if its heads have
     /// 32, 64 or 128 elements.
+    #[schemars(extend("default" = null))]
     pub profile: Profile,
 }
 
