@@ -126,7 +126,7 @@ fn named(text: &str) -> Vec<(String, String)> {
     paths
         .filter_map(|path| path.split_once('.'))
         .map(|(table, key)| match key.split_once('.') {
-            // In a list of tables, a number follows the table; in an inline table, a key does.
+            // In a list of tables, a number follows the table.
             Some((index, key)) if index.parse::<usize>().is_ok() => (table, key),
             _ => (table, key),
         })
@@ -137,7 +137,7 @@ fn named(text: &str) -> Vec<(String, String)> {
 #[test]
 fn guides_mention_only_existing_keys() {
     let tables = keys();
-    assert!(tables["train"].contains("steps") && tables["clusters.attack"].contains("payload"));
+    assert!(tables["train"].contains("steps") && tables["members"].contains("votes"));
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let kinds = ["tutorial", "how-to", "reference", "explanation", "results"];
     let entries = kinds.iter().flat_map(|kind| fs::read_dir(root.join("docs").join(kind)).unwrap());

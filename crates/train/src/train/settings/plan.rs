@@ -224,7 +224,7 @@ impl PlanSections<'_> {
         let train = self.train;
         let mut errors = ValidationErrors::new();
         errors.require(train.steps >= 1, "train.steps", "0 steps train nothing; give at least 1");
-        let tokens = "give 1 to 1e15 and no train.steps; in scenarios and finished genesis files, \
+        let tokens = "give 1 to 1e15 and no train.steps; in a finished genesis file, \
                       give train.steps";
         errors.require(train.tokens.is_none(), "train.tokens", tokens);
         errors.require(train.steps < MAX_STEPS, "train.steps", format!("at most {MAX_STEPS}"));
