@@ -10,14 +10,14 @@ fn kernel_benchmarks_print_a_table_and_json_lines() {
     let file = |name: &str| dir.path().join(name).display().to_string();
     let json = file("rows.jsonl");
     let mut args = vec!["bench", "kernels", "--quick", "--op", "swiglu,matmul"];
-    args.extend(["--shape", "7x40,5x6x7", "--dtype", "f32,bf16", "--json", &json]);
+    args.extend(["--shape", "7x40,5x6x7", "--dtype", "f32,grid", "--json", &json]);
     let ran = neuroshard(&args).ok();
     assert!(ran.stdout.contains("2.5 times that backward"), "{}", ran.stdout);
     let text = fs::read_to_string(json).unwrap();
     let rows: Vec<serde_json::Value> =
         text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    // Two passes of swiglu in f32 only; three layouts in both.
-    assert_eq!(rows.len(), 2 + 3 * 2, "{text}");
+    // Two passes of swiglu and three layouts of the matmul, in both profiles.
+    assert_eq!(rows.len(), (2 + 3) * 2, "{text}");
     for row in &rows {
         for key in ["ms_p20", "ms_p50", "ms_p80", "bytes", "gb_per_s", "ceiling", "pct"] {
             assert!(row[key].as_f64().unwrap() > 0.0, "{key} in {row}");

@@ -47,11 +47,13 @@ fn two_kinds_of_gpu_train_together_only_in_grid() {
     let sets = "--set train.steps=1 --set train.batch_sequences=2 --set optim.kind=adamw \
                 --set parallel.device_link=host";
     let train = |name: &str, more: &str| {
+        // Each rank sees only its own GPU.
+        let more = format!("--set device.kind=cuda --set device.index=0 {more}");
         let job = format!("NEUROSHARD_RENDEZVOUS=file://$PWD/meet-{name} NEUROSHARD_RANKS=2");
         let rank =
             |r, gpu| format!("NEUROSHARD_RANK={r} STANDIN_GPU={gpu} {TRAIN} {name} {sets} {more}");
         host.run(&format!("export {job}; {} & {} && wait $!", rank(1, "h100"), rank(0, "a100")))
     };
     assert_eq!(train("open", "").expect(0, &["profile grid"]).state_hash(), host.cpu_hash(sets));
-    train("asked", "--set numerics.profile=bf16").expect(1, &["GPUs of one kind"]);
+    train("asked", "--set numerics.profile=bf16").expect(1, &["these ranks have several"]);
 }
