@@ -14,7 +14,7 @@ fn purged_checkpoints_are_not_replaced_by_random_weights() {
     run_in(dir, &["export", "r", "--hf=hf"]).ok();
     run_in(dir, &["import", "--hf=hf", "--out=imported"]).ok();
     run_in(dir, &["train", "more", "--from=r", "--set=train.steps=2"]).ok();
-    for (run, origin) in [("imported", "import of \"hf\""), ("more", "r/checkpoints")] {
+    for (run, origin) in [("imported", "/hf. Start from there"), ("more", "r/checkpoints")] {
         fs::remove_dir_all(dir.join(run).join("checkpoints")).unwrap();
         run_in(dir, &["train", run, "--resume"]).refused(1, &["were not random", origin]);
     }

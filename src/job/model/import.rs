@@ -172,7 +172,8 @@ impl Import<'_> {
         let mut given = GivenSettings::load(self.config, self.overrides).map_err(Error::from)?;
         let config = &mut given.config;
         config.run.dir = self.out.to_owned();
-        config.run.parent = Some(self.source.display().to_string());
+        let source = std::path::absolute(self.source).unwrap_or_else(|_| self.source.to_owned());
+        config.run.parent = Some(source.display().to_string());
         let model::Config { recompute, lora_rank, lora_alpha, .. } = config.model;
         config.model = model::Config { recompute, ..model::Config::of_dims(dims) };
         if dims.lora.is_none() {
