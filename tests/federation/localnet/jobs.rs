@@ -35,7 +35,7 @@ fn an_auditor_job_replays_spans_and_an_idle_trainer_exits() {
     // Alone, the first node cannot commit a block, so no round closes.
     federation.start_node(0);
     federation.wait("the node has its spool", |this| this.path(0).join("spool/member").exists());
-    let usage = ["\nidle: ", "\nallocation ", "waiting "];
+    let usage = ["idle: nothing to train", "\nallocation ", "waiting "];
     exits(&train, 85, &usage);
 
     // The second member has no trainer, but its node draws by its grant.
