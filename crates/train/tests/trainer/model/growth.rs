@@ -67,13 +67,13 @@ fn targets(from: &Dims) -> Vec<(&'static str, Dims)> {
 fn growth_preserves_losses_bitwise() {
     for tied in [false, true] {
         let from = small(tied);
-        for precision in [Precision::F32, Precision::Grid] {
-            // All SIMD levels are bitwise identical, so only one has to cover every growth.
-            keeps_losses(SimdLevel::best(), precision, &from, &targets(&from));
-        }
+        // All SIMD levels are bitwise identical, so only one has to cover every growth.
+        keeps_losses(SimdLevel::best(), Precision::F32, &from, &targets(&from));
+        // Only new layers leave the groups that `grid` rounds together unchanged.
+        keeps_losses(SimdLevel::best(), Precision::Grid, &from, &targets(&from)[..2]);
     }
     let from = small(false);
-    keeps_losses(SimdLevel::PORTABLE, Precision::Grid, &from, &targets(&from)[9..]);
+    keeps_losses(SimdLevel::PORTABLE, Precision::F32, &from, &targets(&from)[9..]);
 }
 
 #[test]
