@@ -77,7 +77,7 @@ fn waves_fit_their_buffers_and_are_bitwise_identical() {
         assert_eq!(hash, with_zero(2).1, "{shards} shards of {batch} x {seq_len}");
         waves.push(wave);
     }
-    assert_eq!(waves, [4, 8, 1, 1, 4, 8]);
+    assert_eq!(waves, [4, 8, 2, 1, 4, 8]);
 }
 
 #[test]

@@ -288,7 +288,8 @@ fn a_challenger_may_select_anything_and_a_faulty_one_withholds_its_proof() {
         }
         transcript.selections.push(index);
     }
-    let fault = PlantedFault { at: OperationId { stage: 1, cell: 0, operation: 1 }, byte: 2 };
+    // An exponent in the result of the embedding lookup.
+    let fault = PlantedFault { at: OperationId { stage: 1, cell: 0, operation: 2 }, byte: 3 };
     let program = span.program();
     let mut transcript = span.transcript.clone();
     let error = loop {
@@ -299,7 +300,8 @@ fn a_challenger_may_select_anything_and_a_faulty_one_withholds_its_proof() {
             reply => break reply.unwrap_err(),
         }
     };
-    assert!(matches!(error, dispute::Error::Inconsistent) && transcript.answers.len() == 4);
+    assert!(matches!(error, dispute::Error::Inconsistent), "{error}");
+    assert_eq!(transcript.answers.len(), 4);
 }
 
 /// More than 2,048 cells and tiles need two answers each. The embedding has several codec blocks,

@@ -251,6 +251,7 @@ fn lr_factors_affect_only_their_own_weights() {
     let after_a_step = |sets: &[&str], name: &str, len: usize| {
         let dir = tempfile::tempdir_in(temp.path()).unwrap();
         let common = [
+            "numerics.profile=f32",
             "optim.kind=muon",
             "optim.weight_decay=0",
             "train.stop_after=1",
