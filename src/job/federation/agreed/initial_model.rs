@@ -108,8 +108,11 @@ impl InitialModel {
                 let kind = config.optim.kind.name();
                 synthetic_seed = config.data.synthetic_seed;
                 embedding_scale = own.embedding_scale();
-                let is_imported =
-                    saved.manifest().progress.step == 0 && own.finetune_from.is_some();
+                // A federation's model has no steps either, but its parent is a round, not a path.
+                let parent = config.run.parent.as_deref().map(Path::new);
+                let is_imported = saved.manifest().progress.step == 0
+                    && own.finetune_from.is_some()
+                    && parent.is_some_and(Path::is_absolute);
                 let fine_tunes = is_lora || has_chats;
                 let continues = !is_imported && !fine_tunes && model_of_run.dims().lora.is_none();
                 if continues && own.finetune_from.is_none() {
