@@ -94,19 +94,18 @@ __device__ __forceinline__ void backward(float* dtable, const uint32_t* tokens, 
 
 }  // namespace
 
-#define BACKWARD(T, NAME)                                                                       \
+#define EMBEDDING(T, NAME)                                                                      \
+  extern "C" __global__ void embedding_forward_##NAME(                                          \
+      T* out, const uint32_t* tokens, const T* table, uint32_t vocab, int columns) {            \
+    forward<T>(out, tokens, table, vocab, columns);                                             \
+  }                                                                                             \
   extern "C" __global__ void __launch_bounds__(THREADS) embedding_backward_##NAME(              \
       float* dtable, const uint32_t* tokens, const T* dout, uint32_t vocab, int rows,           \
       int columns) {                                                                            \
     backward<T>(dtable, tokens, dout, vocab, rows, columns);                                    \
   }
-BACKWARD(float, f32)
-BACKWARD(bf16, bf16)
-
-extern "C" __global__ void embedding_forward_bf16(bf16* out, const uint32_t* tokens,
-                                                  const bf16* table, uint32_t vocab, int columns) {
-  forward<bf16>(out, tokens, table, vocab, columns);
-}
+EMBEDDING(float, f32)
+EMBEDDING(bf16, bf16)
 
 // An f32 residual stream from a bf16 table.
 extern "C" __global__ void embedding_forward_f32_bf16(float* out, const uint32_t* tokens,

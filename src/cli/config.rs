@@ -4,9 +4,12 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 
+use neuroshard_kernels::backend::DeviceKind;
+
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::config::{self, Devices, GivenSettings, Hardware};
+use crate::job;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -32,9 +35,12 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Reference => out.print(&config::reference())?,
         Command::Show { config, overrides } => {
             let given = GivenSettings::load(config.as_deref(), overrides)?;
-            let has_gpu = matches!(given.config.device.find_gpu(0), Ok(Some(_)));
+            let device = &given.config.device;
+            let has_gpu =
+                device.kind == DeviceKind::Cuda || matches!(device.find_gpu(0), Ok(Some(_)));
             let devices = if has_gpu { Devices::GpusOfOneKind } else { Devices::Cpus };
             let config = given.preview(Hardware { devices, ..Hardware::default() })?.config;
+            job::check_new_run(&config, devices)?;
             out.print(&config.to_toml()?)?;
         }
     }

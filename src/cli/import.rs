@@ -88,16 +88,23 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     } else {
         command_line(["checkpoint", "logits", &run, "--tokens", "1,2,3"])
     };
-    next_commands(out, &[("try it", next)])?;
+    let mut commands = vec![("try it", next)];
+    if args.config.is_some() || !args.overrides.is_empty() {
+        // `train --from` would derive a new length and new rates.
+        commands.push(("train with these settings", command_line(["train", &run, "--resume"])));
+    }
+    next_commands(out, &commands)?;
     Ok(CommandStatus::Done)
 }
 
 const AFTER_HELP: &str = "\
-Creates a run at step 0. Use it with generate, eval, serve and export, or train it further, with a
-fresh optimizer state and the settings given here:
+Creates a run at step 0. Use it with generate, eval, serve and export, or fine-tune it:
 
   neuroshard import --hf smol --out runs/pretrained
   neuroshard train runs/further --from runs/pretrained --set data.dir=data/smol
+
+`train --from` chooses its own length, optimizer and learning rate. To train with those given to
+`import` instead, run `train` on the imported run itself, with --resume.
 
 Auxiliary files (chat template, generation config, license) are kept and written back on export.
 Code and pickles are never read. If the model has an unsupported feature (another architecture,

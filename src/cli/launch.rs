@@ -195,9 +195,7 @@ fn check_run(args: &Args, config: &RunConfig, place: &str) -> Result<(), Failure
             // It keeps its own profile, which these settings do not show.
             return Ok(());
         }
-        let precision = config.numerics.precision();
-        let head_dim = config.model.dims()?.head_dim;
-        job::check_devices(precision, head_dim, Devices::GpusOfOneKind, job::SET_GRID)
+        job::check_new_run(config, Devices::GpusOfOneKind)
             .map_err(|why| format!("{place}{why}"))?;
     }
     Ok(())

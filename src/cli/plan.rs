@@ -93,8 +93,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         // Says why the vocabulary is unknown.
         Manifest::load(dir)?;
     }
-    let head_dim = config.model.dims()?.head_dim;
-    job::check_devices(config.numerics.precision(), head_dim, devices, job::SET_GRID)?;
+    job::check_new_run(&config, devices)?;
     let config = if has_gpus { config.with_gpu_micro_batch() } else { config };
     let job = job_shape_from_config(&config)?;
     let stages = args.stages(&config.parallel, job.dims.layers)?;

@@ -10,6 +10,7 @@ use toml::de::{DeTable, DeValue};
 use toml::{Spanned, Table, Value};
 
 use super::{Diagnostic, Error};
+use neuroshard_train::model::PRESETS;
 
 /// Section, key, and the keys of that section that would override it. Settings come in layers (a
 /// command's defaults or another run, then the file, then `--set`); a layer that changes such a key
@@ -115,7 +116,9 @@ impl Document {
     /// Drops the values that would override a setting of the layer `above`.
     fn yield_to(&mut self, above: &Self) {
         for &(section, key, superseded) in SUPERSEDES {
-            if above.text(section, key).is_some_and(|new| Some(new) != self.text(section, key)) {
+            let default = (key == "preset").then(|| PRESETS[0].name.to_owned());
+            let old = self.text(section, key).or(default);
+            if above.text(section, key).is_some_and(|new| Some(new) != old) {
                 self.entries.retain(|(s, k), _| s != section || !superseded.contains(&k.as_str()));
             }
         }

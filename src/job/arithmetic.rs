@@ -8,7 +8,7 @@ use neuroshard_train::train;
 use neuroshard_train::train::Plan;
 
 use super::{Error, Rank};
-use crate::config::Devices;
+use crate::config::{Devices, RunConfig};
 
 impl Devices {
     /// The devices of all ranks. This rank computes on `kernels`. Collective.
@@ -27,20 +27,32 @@ impl Devices {
 
 /// Checks that `devices` can train `plan`. `remedy` says how to train in `grid` instead.
 pub fn check_plan(plan: &Plan, devices: Devices, remedy: &str) -> Result<(), Error> {
-    if plan.train.receipt_every > 0 && plan.precision != Precision::Grid {
-        let name = plan.precision.name();
-        let reason = format!(
-            "{name}, but receipts need grid, which every device can check; train without receipts, \
-             or {remedy}"
-        );
-        return Err(Error::invalid("numerics.profile", reason));
-    }
+    check_receipts(plan.precision, &plan.train, remedy)?;
     check_devices(plan.precision, plan.dims.head_dim, devices, remedy)
+}
+
+/// As [`check_plan`], for the settings of a run that has not started.
+pub fn check_new_run(config: &RunConfig, devices: Devices) -> Result<(), Error> {
+    let precision = config.numerics.precision();
+    check_receipts(precision, &config.train, SET_GRID)?;
+    check_devices(precision, config.model.dims()?.head_dim, devices, SET_GRID)
+}
+
+fn check_receipts(precision: Precision, train: &train::Config, remedy: &str) -> Result<(), Error> {
+    if train.receipt_every == 0 || precision == Precision::Grid {
+        return Ok(());
+    }
+    let reason = format!(
+        "{}, but receipts need grid, which every device can check; train without receipts, or \
+         {remedy}",
+        precision.name()
+    );
+    Err(Error::invalid("numerics.profile", reason))
 }
 
 /// Checks that `devices` have the kernels of `precision` for heads of `head_dim` elements. `remedy`
 /// says how to train in `grid` instead.
-pub fn check_devices(
+fn check_devices(
     precision: Precision,
     head_dim: usize,
     devices: Devices,

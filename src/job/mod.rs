@@ -25,7 +25,7 @@ mod speed;
 mod start;
 mod train;
 
-pub(crate) use arithmetic::{SET_GRID, check_devices, check_gpu_heads, check_plan};
+pub(crate) use arithmetic::{SET_GRID, check_gpu_heads, check_new_run, check_plan};
 pub(crate) use device::open_device;
 pub(crate) use error::Blame;
 pub use error::Error;

@@ -91,6 +91,17 @@ fn a_resumed_run_rejects_another_preset() {
 }
 
 #[test]
+fn plan_and_config_show_refuse_the_profiles_that_train_refuses() {
+    let temp = tempfile::tempdir().unwrap();
+    for command in ["plan", "config show", "train run"] {
+        let run = |sets: &str| run(temp.path(), &format!("{command} --set device.kind=cpu {sets}"));
+        run("--set numerics.profile=bf16").refused(1, &["bf16 needs GPUs"]);
+        run("--set numerics.profile=f32 --set train.receipt_every=2")
+            .refused(1, &["receipts need grid"]);
+    }
+}
+
+#[test]
 fn the_demo_defaults_of_localnet_yield_to_settings() {
     let temp = tempfile::tempdir().unwrap();
     let start = |dir: &str, flags: &str| {
@@ -105,6 +116,8 @@ fn the_demo_defaults_of_localnet_yield_to_settings() {
     let (printed, genesis) = start("demo", "--set optim.decay_steps=9");
     assert!(printed.contains("0.35M parameters, 3 layers"), "{printed}");
     assert!(genesis.contains("\"wsd\""), "{genesis}");
+    let genesis = start("same", "--set optim.min_lr=0.0").1;
+    assert!(genesis.contains("\"constant\""), "{genesis}");
     let genesis = start("rounds", "--set outer.inner_steps=30 --set optim.lr=1e-5").1;
     assert!(genesis.contains("\nsteps = 300000\n"), "{genesis}");
     let genesis = start("tokens", "--set train.tokens=10000").1;

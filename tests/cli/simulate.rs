@@ -62,6 +62,7 @@ fn invalid_settings_are_reported_before_any_run() {
         ("--late 17", 1, "--late"),
         ("--late 1 --attack noise", 2, "cannot be used with"),
         ("--late 1 --strength 2", 2, "cannot be used with"),
+        ("--attack zero --faulty 4 --members 4", 1, "must be honest"),
         ("--faulty 2", 2, "--attack"),
     ] {
         assert_eq!(simulate(arguments).refused(code, &[words]).stdout, "", "{arguments}");

@@ -71,9 +71,10 @@ fn a_step_uploads_its_weights_once_and_downloads_no_tensor() {
 fn a_full_gpu_offloads_values_to_the_host() {
     let span = short_span("optim.kind=adamw model.vocab=512");
     let (gpu, kernels) = CountedGpu::open(0);
-    // Little more than the four operands of AdamW for the largest weight.
+    // Little more than the four operands of AdamW for the largest weight, and the scratch buffer in
+    // which `grid` rounds that weight.
     let table_bytes = 4 * 512 * span.genesis.model.dims().unwrap().width;
-    gpu.leave_free(table_bytes * 9 / 2);
+    gpu.leave_free(table_bytes * 5);
     let hashes = stage_hashes(&span, kernels, &mut |_, _| ());
     assert_eq!(hashes, stage_hashes(&span, cpu(), &mut |_, _| ()));
     assert!(gpu.take_counts().failed_allocations > 0);

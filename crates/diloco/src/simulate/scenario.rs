@@ -90,6 +90,8 @@ impl Scenario {
         errors.require_within("--faulty", faulty.count, 1..=self.genesis.members.len());
         match &faulty.fault {
             MemberFault::Attack(attack) => {
+                let reason = "at least one member must be honest; use fewer, or more --members";
+                errors.require(faulty.count != self.genesis.members.len(), "--faulty", reason);
                 errors.merge(attack.validate());
             }
             MemberFault::Late { rounds } => {

@@ -161,7 +161,8 @@ fn embedding_matches_cpu() {
     // Tokens, vocabulary, columns. Some tokens are frequent, and some cases have more tokens than a
     // block collects at once.
     for (n, v, c) in [(1, 1, 1), (40, 7, 5), (300, 400, 3), (1500, 3, 4), (64, 11, 300)] {
-        for [stream, dtype] in STREAM_DTYPES {
+        // A private step also looks rows up in an f32 gradient.
+        for [stream, dtype] in STREAM_DTYPES.into_iter().chain([[DType::F32; 2]]) {
             same(&format!("embedding {stream:?} {dtype:?} {n} of {v} x {c}"), |device| {
                 let tokens: Vec<u32> = (0..n).map(|i| (i * i % 1009 % v) as u32).collect();
                 let tokens = device.tokens(&tokens);

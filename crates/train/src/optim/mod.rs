@@ -24,7 +24,7 @@ pub struct Config {
     /// The optimizer for the matrices of the transformer blocks; all other weights use AdamW.
     /// Default: `"muon"` if a step has at least ten times `model.width` tokens (five times in a
     /// short run); `"adamw"` for smaller steps, fine-tuning and private runs.
-    #[serde(skip_serializing_if = "InnerOptimizer::is_adamw")]
+    #[schemars(extend("default" = null))]
     pub kind: InnerOptimizer,
     /// Peak learning rate. Default: derived from the model and batch size
     /// (docs/reference/default-hyperparameters.md); 6e-4 for private runs.
@@ -107,11 +107,6 @@ impl InnerOptimizer {
             Self::AdamW => "adamw",
             Self::Muon => "muon",
         }
-    }
-
-    /// Genesis files and the hash of a job leave this value out.
-    fn is_adamw(&self) -> bool {
-        *self == Self::AdamW
     }
 }
 

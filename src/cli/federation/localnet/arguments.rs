@@ -267,8 +267,8 @@ impl Args {
         if self.config.is_some() {
             return Ok(load_genesis(&file, &self.overrides)?);
         }
-        for (_, default) in IMPLIED.iter().filter(|(key, _)| is_set(*key)) {
-            file = file.with_defaults(default);
+        if self.overrides.iter().any(|set| asks_for_decay(set)) {
+            file = file.with_defaults("optim.schedule = 'wsd'");
         }
         if self.pool && !is_set("model.preset") {
             file = file.with_defaults(POOL_SETTINGS);
@@ -313,6 +313,12 @@ fn check_memory(genesis: &Genesis) -> Result<(), Failure> {
     }
 }
 
+/// Whether an override would have no effect with the constant schedule of [`SETTINGS`].
+fn asks_for_decay(set: &str) -> bool {
+    let value = set.split_once('=').and_then(|(_, value)| value.trim().parse::<f64>().ok());
+    ["optim.decay_steps", "optim.min_lr"].contains(&key_of(set)) && value != Some(0.0)
+}
+
 fn other_files(dir: &Path) -> Failure {
     let dir = dir.display();
     format!("{dir} has files, but no federation of `localnet`; name a new or an empty --dir").into()
@@ -328,9 +334,6 @@ const DEMO_MODEL: &str = include_str!("demo_model.toml");
 const POOL_SETTINGS: &str = include_str!("pool.toml");
 /// Enough for hours; the clock ends the demo.
 const DEMO_ROUNDS: u64 = 10_000;
-/// Keys that would have no effect with [`SETTINGS`], and the default that each implies instead.
-const IMPLIED: [(&str, &str); 2] =
-    [("optim.decay_steps", "optim.schedule = 'wsd'"), ("optim.min_lr", "optim.schedule = 'wsd'")];
 /// The defaults of `--grow`: a round may take long enough for a larger model.
 const GROWING: &str = "federation = { max_growths = 1, growth_rounds = 2, round_s = 8 }";
 /// The same for `--pool`, whose stages may meet after any layer.

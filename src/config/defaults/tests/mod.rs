@@ -205,6 +205,23 @@ fn a_stored_config_leaves_nothing_to_derive() {
 }
 
 #[test]
+fn a_stored_config_keeps_its_optimizer_in_a_new_run() {
+    let stored = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&stored, new_run(&["optim.kind=adamw"]).to_toml().unwrap()).unwrap();
+    let config = RunConfig::load(Some(stored.path()), &[]).unwrap();
+    assert_eq!(config.optim.kind, InnerOptimizer::AdamW);
+}
+
+#[test]
+fn naming_the_default_preset_keeps_the_sizes_of_the_file() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "model.layers = 1").unwrap();
+    let layers = |set| RunConfig::load(Some(file.path()), &owned(&[set])).unwrap().model.layers;
+    assert_eq!(layers("model.preset=nano"), Some(1));
+    assert_ne!(layers("model.preset=tiny"), Some(1));
+}
+
+#[test]
 fn the_length_on_the_command_line_overrides_the_file() {
     let steps = |text: &str, set: &str| {
         let file = tempfile::NamedTempFile::new().unwrap();

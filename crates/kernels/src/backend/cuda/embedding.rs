@@ -9,17 +9,19 @@ impl Kernel for Cuda {
     fn embedding_forward(&self, mut args: Forward<'_>) -> Result<(), OpError> {
         let rows = args.out.shape()[0];
         let columns = args.out.shape()[1];
+        let t = self.expect_activation("embedding::forward table", args.table.dtype())?;
         let stream = args.out.dtype();
-        let kernel = match stream {
-            DType::Bf16 => "embedding_forward_bf16",
-            _ => "embedding_forward_f32_bf16",
+        let kernel = match (stream, t) {
+            (DType::Bf16, _) => "embedding_forward_bf16",
+            (_, DType::Bf16) => "embedding_forward_f32_bf16",
+            _ => "embedding_forward_f32",
         };
         self.kernel("embedding::forward", kernel)
             .grid([rows, 1, 1])
             .block([self.launches.embedding_threads, 1, 1])
             .pointer(self.tensor_address_mut("embedding::forward out", &mut args.out, stream)?)
             .pointer(self.tensor_address("embedding::forward tokens", args.tokens, DType::U32)?)
-            .pointer(self.tensor_address("embedding::forward table", args.table, DType::Bf16)?)
+            .pointer(self.tensor_address("embedding::forward table", args.table, t)?)
             .extent(args.table.shape()[0])
             .extent(columns)
             .launch()
