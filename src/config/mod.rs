@@ -41,7 +41,7 @@ use neuroshard_train::{model, optim, parallel, train};
 pub use new_genesis::{load_new_genesis, load_new_genesis_with_rounds};
 pub use reference::reference;
 pub use sections::settings_named;
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 /// The settings of a run: `[run] [model] [data] [numerics] [device] [parallel] [train] [optim]
 /// [privacy] [metrics]`.
@@ -63,7 +63,6 @@ pub struct RunConfig {
     /// Run length, batch size and intervals.
     pub train: train::Config,
     /// The optimizer.
-    #[serde(serialize_with = "serialize_with_kind")]
     pub optim: optim::Config,
     /// Differential privacy.
     pub privacy: train::PrivacyConfig,
@@ -145,19 +144,6 @@ impl RunConfig {
         } = self;
         train::PlanSections { run, model, data, numerics, parallel, train, optim, privacy }
     }
-}
-
-/// Writes `[optim]` with its `kind`, which its own serialization leaves out for AdamW. Without the
-/// key, a new run with the same file would derive an optimizer.
-fn serialize_with_kind<S: Serializer>(optim: &optim::Config, to: S) -> Result<S::Ok, S::Error> {
-    #[derive(Serialize)]
-    struct WithKind {
-        kind: optim::InnerOptimizer,
-        #[serde(flatten)]
-        others: optim::Config,
-    }
-    let others = optim::Config { kind: optim::InnerOptimizer::AdamW, ..optim.clone() };
-    WithKind { kind: optim.kind, others }.serialize(to)
 }
 
 /// Parses the config file at `path`, if any, and applies `overrides`.

@@ -205,11 +205,10 @@ fn a_stored_config_leaves_nothing_to_derive() {
 }
 
 #[test]
-fn a_stored_config_keeps_its_optimizer_in_a_new_run() {
-    let stored = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&stored, new_run(&["optim.kind=adamw"]).to_toml().unwrap()).unwrap();
-    let config = RunConfig::load(Some(stored.path()), &[]).unwrap();
-    assert_eq!(config.optim.kind, InnerOptimizer::AdamW);
+fn a_genesis_file_names_its_optimizer() {
+    // Otherwise a federation that is founded with this file would derive another one.
+    let genesis = neuroshard_diloco::genesis::Genesis::default();
+    assert!(genesis.to_toml().contains("[optim]\nkind = \"adamw\"\n"));
 }
 
 #[test]
