@@ -82,6 +82,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let path = checkpoint::path_for_step(&RunDir::new(&args.out).checkpoints(), 0);
     out.line(format_args!("checkpoint  {}", path.display()))?;
     out.line(format_args!("state hash  {state_hash}"))?;
+    print_next_commands(args, has_tokenizer, out)?;
+    Ok(CommandStatus::Done)
+}
+
+fn print_next_commands(args: &Args, has_tokenizer: bool, out: &mut Stdout) -> Result<(), Failure> {
     let run = args.out.to_string_lossy();
     let next = if has_tokenizer {
         command_line(["generate", &run])
@@ -93,8 +98,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         // `train --from` would derive a new length and new rates.
         commands.push(("train with these settings", command_line(["train", &run, "--resume"])));
     }
-    next_commands(out, &commands)?;
-    Ok(CommandStatus::Done)
+    next_commands(out, &commands)
 }
 
 const AFTER_HELP: &str = "\

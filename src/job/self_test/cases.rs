@@ -43,6 +43,8 @@ pub fn cases(op: &str) -> Vec<Case> {
     };
     let special = match op {
         "attention" => super::decoding::cases(),
+        // A private step looks rows up in a gradient.
+        "embedding" => select(&[Precision::F32], SHAPES),
         // LoRA's merge.
         "matmul" => {
             let in_f32 = select(&[Precision::F32], SHAPES).into_iter();
