@@ -233,7 +233,7 @@ fn muon_runs_are_deterministic() {
     assert_eq!(fresh(&with(&["device.level=portable"])), want);
     let refused = run(&cut, &["numerics.profile=f32", "optim.lr=4e-3"], StartMode::Resume);
     let text = refused.unwrap_err().to_string();
-    assert!(text.contains("optim.kind was \"muon\", is not there"), "{text}");
+    assert!(text.contains("optim.kind was \"muon\", is \"adamw\""), "{text}");
     let scaled =
         ["optim.embedding_scale=3", "optim.query_key_lr_factor=1.5", "optim.schedule=linear"];
     assert_eq!(fresh(&with(&scaled)).to_string(), SCALED_MUON);

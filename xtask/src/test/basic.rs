@@ -15,15 +15,15 @@ compiling; target/steps/basic-build.log shows its progress.";
 /// Printed after the summary.
 pub const WHAT_ALL_ADDS: &str = "\
 `scripts/test.sh --all` adds the rest of what CI runs:
-  * the long test suites: numerics against f64, protocol simulations, and all end-to-end cases;
+  * the long test suites: the whole model against f64, protocol simulations, all end-to-end cases;
   * real MPI and Slurm, and federations on networks that fail (these need root);
   * the CUDA kernels on an emulator;
   * transformers, PEFT, llama.cpp, OpenAI's client and a browser, which it installs;
   * every command in the docs, and rustfmt, clippy and rustdoc.
 It takes up to an hour on two cores.";
 
-/// Every crate's unit tests, and the integration tests that compile and run quickly.
-const CRATE_TARGETS: &[&str] = &["--lib"];
+/// Every crate's unit tests, and every kernel against its f64 reference.
+const CRATE_TARGETS: &[&str] = &["--lib", "--test=ops"];
 const SMOKE_TARGETS: &[&str] = &["--test=smoke"];
 
 /// Compiles the program and all tests of this tier.
