@@ -15,15 +15,17 @@ compiling; target/steps/basic-build.log shows its progress.";
 /// Printed after the summary.
 pub const WHAT_ALL_ADDS: &str = "\
 `scripts/test.sh --all` adds the rest of what CI runs:
-  * the long test suites: the whole model against f64, protocol simulations, all end-to-end cases;
+  * the other test suites: datasets, checkpoints, collectives, and all end-to-end cases;
   * real MPI and Slurm, and federations on networks that fail (these need root);
   * the CUDA kernels on an emulator;
   * transformers, PEFT, llama.cpp, OpenAI's client and a browser, which it installs;
   * every command in the docs, and rustfmt, clippy and rustdoc.
 It takes up to an hour on two cores.";
 
-/// Every crate's unit tests, and every kernel against its f64 reference.
-const CRATE_TARGETS: &[&str] = &["--lib", "--test=ops"];
+/// Every crate's unit tests, and the suites for what everything else rests on: the kernels and the
+/// model against f64, robust aggregation, and the ledger with its consensus.
+const CRATE_TARGETS: &[&str] =
+    &["--lib", "--test=ops", "--test=numerics", "--test=aggregate", "--test=protocol"];
 const SMOKE_TARGETS: &[&str] = &["--test=smoke"];
 
 /// Compiles the program and all tests of this tier.
