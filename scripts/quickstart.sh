@@ -4,7 +4,7 @@
 # It is slashed and suspended, and the other nodes vote to remove it. `neuroshard audit verify FILE` checks the proof
 # offline; its path is printed at the end. With --lie staller or --lie conceder, the member avoids the proof instead.
 # It ends soon after the removal, about a minute after the build, and prints samples from the model before and after
-# training. With --minutes 5, it trains on until the model writes readable stories.
+# training. With --minutes 5, it trains on until the model writes better stories.
 #
 #   scripts/quickstart.sh [--resume] [ARGUMENTS of `neuroshard localnet`]
 #
