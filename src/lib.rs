@@ -44,6 +44,8 @@
 
 pub mod cli;
 pub mod config;
+mod hub;
 pub mod job;
 mod launch;
+mod progress;
 pub mod report;

@@ -28,6 +28,7 @@ mod next;
 mod output;
 mod parent;
 mod plan;
+mod preparations;
 mod privacy;
 mod progress;
 mod ranks;

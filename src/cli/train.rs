@@ -150,6 +150,7 @@ impl Args {
         };
         JobConfig {
             dir: self.run.clone(),
+            data: Vec::new(),
             file: self.config.clone(),
             overrides: self.overrides.clone(),
             resume,

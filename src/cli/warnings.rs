@@ -11,13 +11,17 @@ use std::{env, fmt, io};
 use neuroshard_kernels::backend;
 use neuroshard_train::collective;
 use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
+use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::{EnvFilter, Layer};
 
 use super::output::Stderr;
+use super::preparations::Preparations;
 use super::progress::utc_time;
+use crate::progress::TARGET;
 
 /// The state of the terminal's last line when a warning arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,12 +41,17 @@ pub fn print_to_stderr(last_line: LastLine) {
     let start = if clear { CLEAR_LINE } else { "" };
     let is_log = last_line == LastLine::Log;
     let format = MessageFormat { start, is_log, printed: Mutex::default() };
-    let subscriber = tracing_subscriber::fmt()
-        .with_env_filter(filter())
+    let warnings = tracing_subscriber::fmt::layer()
         .with_ansi(false)
         .event_format(format)
         .with_writer(|| Stderr)
-        .finish();
+        .with_filter(filter())
+        .with_filter(
+            Targets::new().with_default(Level::TRACE).with_target(TARGET, LevelFilter::OFF),
+        );
+    let preparations =
+        Preparations::default().with_filter(Targets::new().with_target(TARGET, Level::INFO));
+    let subscriber = tracing_subscriber::registry().with(warnings).with(preparations);
     // This fails only if a subscriber is already installed.
     let _ = tracing::subscriber::set_global_default(subscriber);
 }

@@ -40,7 +40,7 @@ pub use model::{
 };
 pub(crate) use model::{
     ExportedTokenizer, Import, ImportSummary, MAX_TOKENS, check_directory, checkpoints_of,
-    find_checkpoint, free_bytes, generate_tokens,
+    find_checkpoint, free_bytes, generate_tokens, tokenizer_file,
 };
 pub use neuroshard_base::crypto::Hash;
 pub use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
@@ -68,6 +68,7 @@ pub(crate) use start::free_name;
 pub use train::{Job, JobEvent, JobOptions, JobOutcome};
 
 pub use crate::config::{Error as ConfigError, RunConfig};
+pub use crate::hub::HubError;
 
 /// A command of this program, as the user invoked it, with every word quoted for the shell.
 pub(crate) fn command_line<W: AsRef<str>>(words: impl IntoIterator<Item = W>) -> String {

@@ -25,6 +25,9 @@ use crate::config::{GivenSettings, Hardware, RunConfig, read_text};
 pub struct JobConfig {
     /// The run directory, in place of the setting `run.dir`.
     pub dir: Option<PathBuf>,
+    /// The text to train on, in place of the setting `data.dir`: one prepared dataset, or files and
+    /// directories, which are prepared on first use.
+    pub data: Vec<PathBuf>,
     /// A config file (TOML). The defaults train a small model on synthetic stories.
     pub file: Option<PathBuf>,
     /// Settings as `section.key=value`.

@@ -23,6 +23,11 @@ pub fn find_checkpoint(dir: &Path) -> Result<SavedCheckpoint, ModelError> {
     latest.found.ok_or(ModelError::NoCompleteCheckpoint(checkpoints))
 }
 
+/// The `tokenizer.json` of `model`, with the files that belong to it in the same directory.
+pub fn tokenizer_file(model: &Path) -> Result<PathBuf, ModelError> {
+    Ok(find_checkpoint(model)?.path().join(crate::job::TOKENIZER_FILE))
+}
+
 /// The checkpoints directory, if `dir` is one or contains one. `None` if `dir` is a checkpoint.
 pub fn checkpoints_of(dir: &Path) -> Option<PathBuf> {
     if dir.join("manifest.json").exists() {

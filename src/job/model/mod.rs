@@ -26,6 +26,7 @@ pub(crate) use generate::{MAX_TOKENS, free_bytes, generate_tokens};
 pub(crate) use import::{Import, ImportSummary};
 pub(crate) use locate::{
     check_directory, checkpoints_of, did_you_mean, explain, find_checkpoint, run_of, similar_run,
+    tokenizer_file,
 };
 use neuroshard_base::files::Storage;
 use neuroshard_data::{ChatTemplate, Dataset, SyntheticLanguage, TextCodec, Tokenizer};

@@ -1,0 +1,79 @@
+//! The name of a model on the Hub.
+
+use std::fmt;
+
+/// `OWNER/MODEL`, with an optional `@REVISION`: a branch, a tag or a commit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HubName {
+    pub(super) repository: String,
+    pub(super) revision: Option<String>,
+}
+
+impl HubName {
+    /// Returns `None` if `text` does not have this form. A name that parses is safe to use in a
+    /// path and in a URL.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (repository, revision) = match text.split_once('@') {
+            Some((repository, revision)) => (repository, Some(revision)),
+            None => (text, None),
+        };
+        let (owner, model) = repository.split_once('/')?;
+        // The cache writes the slash as `--`, and the Hub forbids that in a name.
+        let is_valid = is_plain_name(owner)
+            && is_plain_name(model)
+            && !repository.contains("--")
+            && revision.is_none_or(|revision| revision.split('/').all(is_plain_name));
+        is_valid.then(|| Self {
+            repository: repository.to_owned(),
+            revision: revision.map(str::to_owned),
+        })
+    }
+
+    /// The revision, which is `main` unless the name has one.
+    pub(super) fn revision(&self) -> &str {
+        self.revision.as_deref().unwrap_or("main")
+    }
+}
+
+impl fmt::Display for HubName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.revision {
+            Some(revision) => write!(f, "{}@{revision}", self.repository),
+            None => f.write_str(&self.repository),
+        }
+    }
+}
+
+/// Whether `name` is one component of a path or a URL that needs no escaping.
+pub(super) fn is_plain_name(name: &str) -> bool {
+    (1..=MAX_NAME_BYTES).contains(&name.len())
+        && !name.starts_with(['.', '-'])
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+}
+
+/// Whether `text` is the full hash of a git commit.
+pub(super) fn is_commit(text: &str) -> bool {
+    text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+const MAX_NAME_BYTES: usize = 100;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_round_trip() {
+        for text in ["Qwen/Qwen2.5-0.5B", "a/b@v1.0", "a/b@refs/pr/7"] {
+            assert_eq!(HubName::parse(text).unwrap().to_string(), text);
+        }
+    }
+
+    #[test]
+    fn paths_are_not_names() {
+        let paths = ["book", "./a", "../a", "/a/b", "a/b/", "a/b/c", "a/b@", "a/b@../c", "a b/c"];
+        for text in paths.into_iter().chain(["a--b/c", "a/b?x", "~/a"]) {
+            assert_eq!(HubName::parse(text), None, "{text}");
+        }
+    }
+}

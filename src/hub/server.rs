@@ -1,0 +1,168 @@
+//! The two requests that a Hub or a mirror must answer: `HEAD` and `GET` of
+//! `OWNER/MODEL/resolve/REVISION/FILE`.
+
+use std::error::Error;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use neuroshard_base::error_chain;
+use reqwest::blocking::{Client, Response};
+use reqwest::header::{CONTENT_LENGTH, ETAG, LOCATION, RANGE};
+use reqwest::{Method, StatusCode, Url, redirect};
+
+use super::environment::Environment;
+use super::name::is_commit;
+use super::{HubError, HubName};
+
+/// What the server says about a file.
+pub(super) struct RemoteFile {
+    pub commit: String,
+    /// A hash in hex digits: the SHA-256 of a large file, or git's hash of a small one.
+    pub etag: String,
+    pub size_bytes: u64,
+}
+
+/// The server, for requests about one model.
+pub(super) struct HubServer {
+    pub environment: Environment,
+    pub name: HubName,
+    /// Built on first use, since that reads the system's certificates.
+    client: OnceLock<Result<Client, String>>,
+}
+
+impl HubServer {
+    pub fn new(environment: Environment, name: HubName) -> Self {
+        Self { environment, name, client: OnceLock::new() }
+    }
+
+    /// Looks up a file. Returns `None` if the model lacks it.
+    pub fn describe(&self, revision: &str, file: &str) -> Result<Option<RemoteFile>, HubError> {
+        let mut commit = None;
+        // A large file redirects to a storage server, which knows neither its hash nor its commit.
+        let response = self.request(Method::HEAD, revision, file, 0, |response| {
+            commit = commit.take().or(header(response, "x-repo-commit").map(str::to_owned));
+            header(response, "x-linked-size").is_some()
+        })?;
+        let code = header(&response, "x-error-code");
+        if response.status() == StatusCode::NOT_FOUND
+            && matches!(code, None | Some("EntryNotFound"))
+        {
+            return Ok(None);
+        }
+        self.check_status(&response)?;
+        let either = |linked, own| header(&response, linked).or(header(&response, own));
+        let etag = either("x-linked-etag", ETAG.as_str())
+            .map(|etag| etag.trim_start_matches("W/").trim_matches('"'))
+            .filter(|etag| (32..=64).contains(&etag.len()))
+            .filter(|etag| etag.bytes().all(|byte| byte.is_ascii_hexdigit()));
+        let size = either("x-linked-size", CONTENT_LENGTH.as_str()).and_then(|it| it.parse().ok());
+        match (commit.filter(|commit| is_commit(commit)), etag, size) {
+            (Some(commit), Some(etag), Some(size_bytes)) => {
+                Ok(Some(RemoteFile { commit, etag: etag.to_owned(), size_bytes }))
+            }
+            _ => Err(self.invalid(file, "came without a valid commit, hash and size")),
+        }
+    }
+
+    /// Requests a file from byte `offset` on. The status tells whether the server has skipped to it.
+    pub fn get(&self, commit: &str, file: &str, offset: u64) -> Result<Response, HubError> {
+        let response = self.request(Method::GET, commit, file, offset, |_| false)?;
+        self.check_status(&response).map(|()| response)
+    }
+
+    /// Sends a request, and follows redirects until `is_final` accepts a response.
+    fn request(
+        &self,
+        method: Method,
+        revision: &str,
+        file: &str,
+        offset: u64,
+        mut is_final: impl FnMut(&Response) -> bool,
+    ) -> Result<Response, HubError> {
+        if self.environment.is_offline {
+            let cache = self.environment.cache.clone();
+            return Err(HubError::Offline { name: self.name.to_string(), cache });
+        }
+        let client = self.client.get_or_init(|| self.connect());
+        let client = client.as_ref().map_err(|reason| self.unreachable(reason))?;
+        let url = format!("{}/resolve/{}/{file}", self.page(), revision.replace('/', "%2F"));
+        let mut url = Url::parse(&url).map_err(|error| self.unreachable(&error.to_string()))?;
+        let origin = url.origin();
+        for _ in 0..MAX_REDIRECTS {
+            let mut request = client.request(method.clone(), url.clone());
+            if let Some(token) = self.environment.token.as_ref().filter(|_| url.origin() == origin)
+            {
+                request = request.bearer_auth(token);
+            }
+            if offset > 0 {
+                request = request.header(RANGE, format!("bytes={offset}-"));
+            }
+            let response = request.send().map_err(|error| self.failed(&error.without_url()))?;
+            let target = header(&response, LOCATION.as_str()).and_then(|to| url.join(to).ok());
+            match (is_final(&response), target) {
+                (false, Some(target)) if response.status().is_redirection() => url = target,
+                _ => return Ok(response),
+            }
+        }
+        Err(self.unreachable("it redirects in a circle"))
+    }
+
+    fn connect(&self) -> Result<Client, String> {
+        // This fails only if the program that embeds the library has chosen a provider.
+        _ = rustls::crypto::ring::default_provider().install_default();
+        let client = Client::builder()
+            .user_agent(concat!("neuroshard/", env!("CARGO_PKG_VERSION")))
+            .redirect(redirect::Policy::none())
+            .connect_timeout(CONNECT_TIMEOUT)
+            // For the blocking client, this bounds each read and not the whole response.
+            .timeout(self.environment.stall_timeout);
+        client.build().map_err(|error| error_chain::messages(&error).join(": "))
+    }
+
+    fn check_status(&self, response: &Response) -> Result<(), HubError> {
+        let name = self.name.to_string();
+        let status = response.status();
+        match (status.as_u16(), header(response, "x-error-code")) {
+            (..400, _) => Ok(()),
+            (_, Some("GatedRepo")) => Err(HubError::Gated { name, page: self.page() }),
+            (_, Some("RevisionNotFound")) => {
+                Err(HubError::NoSuchRevision { name, page: self.page() })
+            }
+            // The Hub does not reveal whether a model is private or missing.
+            (401 | 403 | 404, _) => Err(self.no_such_model()),
+            _ => Err(self.unreachable(&format!("it answers {status}"))),
+        }
+    }
+
+    /// The model's web page.
+    fn page(&self) -> String {
+        format!("{}/{}", self.environment.endpoint, self.name.repository)
+    }
+
+    fn no_such_model(&self) -> HubError {
+        let endpoint = self.environment.endpoint.clone();
+        HubError::NoSuchModel { name: self.name.to_string(), endpoint }
+    }
+
+    pub fn invalid(&self, file: &str, problem: &str) -> HubError {
+        let name = self.name.to_string();
+        HubError::InvalidResponse { name, file: file.to_owned(), problem: problem.to_owned() }
+    }
+
+    /// The error for a failed connection. Only the innermost cause says what went wrong.
+    pub fn failed(&self, error: &(dyn Error + 'static)) -> HubError {
+        self.unreachable(&error_chain::messages(error).pop().unwrap_or_default())
+    }
+
+    pub fn unreachable(&self, reason: &str) -> HubError {
+        let endpoint = self.environment.endpoint.clone();
+        HubError::Unreachable { name: self.name.to_string(), endpoint, reason: reason.to_owned() }
+    }
+}
+
+fn header<'a>(response: &'a Response, name: &str) -> Option<&'a str> {
+    response.headers().get(name)?.to_str().ok()
+}
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_REDIRECTS: usize = 10;
