@@ -33,6 +33,7 @@ mod privacy;
 mod progress;
 mod ranks;
 mod report;
+mod run_args;
 mod segment_receipts;
 mod serve;
 mod settings;

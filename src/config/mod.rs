@@ -18,6 +18,7 @@ mod new_genesis;
 mod paths;
 mod reference;
 mod sections;
+mod size;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -42,6 +43,7 @@ pub use new_genesis::{load_new_genesis, load_new_genesis_with_rounds};
 pub use reference::reference;
 pub use sections::settings_named;
 use serde::{Deserialize, Serialize};
+pub(crate) use size::{parse_count, parse_size, preset_name};
 
 /// The settings of a run: `[run] [model] [data] [numerics] [device] [parallel] [train] [optim]
 /// [privacy] [metrics]`.

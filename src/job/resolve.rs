@@ -32,13 +32,16 @@ pub struct JobConfig {
     pub file: Option<PathBuf>,
     /// Settings as `section.key=value`.
     pub overrides: Vec<String>,
+    /// How many steps the run takes. Unlike the setting `train.steps`, it does not count those of
+    /// the run that this one starts from.
+    pub steps: Option<u64>,
+    /// How many tokens the run trains on, instead of `steps`, and counted in the same way.
+    pub tokens: Option<u64>,
     /// Whether to resume the run in the directory.
     pub resume: ResumeMode,
     /// Another run, or one of its checkpoints, whose weights, optimizer state, step and position in
     /// the data a new run starts with. If the model is larger than that run's, it is grown.
     pub from: Option<PathBuf>,
-    /// Writes a segment receipt every 10 steps, unless `train.receipt_every` is set.
-    pub receipts: bool,
 }
 
 /// Whether a job resumes the run in its directory. Resuming is bitwise exact.

@@ -1,0 +1,156 @@
+//! [`RunArgs`]: the arguments that describe a run, which `train` and `plan` share.
+
+use std::path::PathBuf;
+
+use neuroshard_base::shell::quote;
+
+use super::settings::key_of;
+use super::{Failure, values};
+use crate::config::{parse_count, parse_size};
+use crate::job::{JobConfig, ResumeMode};
+
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct RunArgs {
+    /// Text to train on: files, directories, or a prepared dataset. Default: synthetic stories.
+    #[arg(value_name = "DATA")]
+    pub data: Vec<PathBuf>,
+    /// Directory of the new run. Default: runs/NAME, after the first DATA.
+    #[arg(long, value_name = "RUN")]
+    pub out: Option<PathBuf>,
+    /// Model size: a number of parameters (4m, 125m, 7b) or a preset (nano, tiny). Default: one
+    /// that suits the text and the machine.
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    pub size: Option<String>,
+    /// Train for this many steps. Those of the model in --from do not count.
+    #[arg(long, value_name = "N", value_parser = count)]
+    pub steps: Option<u64>,
+    /// Train on this many tokens, such as 20M or 1.5B, instead of a number of steps.
+    #[arg(long, value_name = "N", value_parser = count, conflicts_with = "steps")]
+    pub tokens: Option<u64>,
+    /// Peak learning rate. Default: one that suits the model and the batch.
+    #[arg(long, value_name = "RATE", value_parser = values::positive)]
+    pub lr: Option<f64>,
+    /// Sequences per step, over all ranks.
+    #[arg(long, value_name = "SEQUENCES", value_parser = positive_integer())]
+    pub batch: Option<usize>,
+    /// Tokens per sequence.
+    #[arg(long, value_name = "TOKENS", value_parser = positive_integer())]
+    pub seq_len: Option<usize>,
+    /// Start from this model: a run, a checkpoint, a Hugging Face directory or a name on the Hub.
+    /// With a larger --size, the model grows.
+    #[arg(long, value_name = "MODEL")]
+    pub from: Option<PathBuf>,
+    /// Freeze the model in --from, and train a LoRA adapter of this rank; 16 is usual.
+    #[arg(long, value_name = "RANK", value_parser = positive_integer())]
+    pub lora: Option<usize>,
+    /// Continue this run from its latest checkpoint, exactly as if it had never stopped.
+    #[arg(long, value_name = "RUN", conflicts_with_all = ["out", "from", "resume_or_start"])]
+    pub resume: Option<PathBuf>,
+    /// Resume the run if it exists, and start it otherwise. For jobs that a scheduler requeues.
+    #[arg(long, help_heading = "Advanced")]
+    pub resume_or_start: bool,
+    /// Read settings from this file. Flags and --set take precedence.
+    #[arg(long, value_name = "FILE", help_heading = "Advanced")]
+    pub config: Option<PathBuf>,
+    /// Change a setting, such as run.seed=2. Repeatable. `neuroshard settings` lists them all.
+    #[arg(long = "set", value_name = "SECTION.KEY=VALUE", help_heading = "Advanced")]
+    pub overrides: Vec<String>,
+    /// Run this many ranks as threads of one process. Under mpirun or srun, each process is a rank
+    /// and this flag is not needed.
+    #[arg(long, value_name = "N", help_heading = "Advanced")]
+    pub ranks: Option<usize>,
+}
+
+impl RunArgs {
+    /// The job that these arguments describe. Fails if a flag and `--set` decide the same thing.
+    pub fn job_config(&self) -> Result<JobConfig, Failure> {
+        let mut overrides = self.overrides.clone();
+        for (flag, set) in self.flag_settings()? {
+            self.check_not_set(flag, key_of(&set))?;
+            overrides.push(set);
+        }
+        for (flag, budget) in [("--steps", self.steps), ("--tokens", self.tokens)] {
+            if budget.is_some() {
+                self.check_not_set(flag, "train.steps")?;
+                self.check_not_set(flag, "train.tokens")?;
+            }
+        }
+        for (flag, dir) in [("--out", &self.out), ("--resume", &self.resume)] {
+            if dir.is_some() {
+                self.check_not_set(flag, "run.dir")?;
+            }
+        }
+        self.check_data_is_no_setting()?;
+        let resume = match (&self.resume, self.resume_or_start) {
+            (Some(_), _) => ResumeMode::Always,
+            (None, true) => ResumeMode::IfPresent,
+            (None, false) => ResumeMode::Never,
+        };
+        Ok(JobConfig {
+            dir: self.resume.clone().or_else(|| self.out.clone()),
+            data: self.data.clone(),
+            file: self.config.clone(),
+            overrides,
+            steps: self.steps,
+            tokens: self.tokens,
+            resume,
+            from: self.from.clone(),
+        })
+    }
+
+    /// The number of ranks that run as threads, if it is given.
+    pub fn ranks(&self) -> Option<usize> {
+        self.ranks
+    }
+
+    /// The overrides that the flags stand for, each with its flag.
+    pub fn flag_settings(&self) -> Result<Vec<(&'static str, String)>, Failure> {
+        let size = self.size.as_deref().map(parse_size).transpose()?.unwrap_or_default();
+        let mut settings: Vec<_> = size.into_iter().map(|set| ("--size", set)).collect();
+        settings.extend(self.lr.map(|lr| ("--lr", format!("optim.lr={lr:?}"))));
+        let integers = [
+            ("--batch", "train.batch_sequences", self.batch),
+            ("--seq-len", "train.seq_len", self.seq_len),
+            ("--lora", "model.lora_rank", self.lora),
+        ];
+        for (flag, key, value) in integers {
+            settings.extend(value.map(|value| (flag, format!("{key}={value}"))));
+        }
+        Ok(settings)
+    }
+
+    fn check_not_set(&self, flag: &str, key: &str) -> Result<(), Failure> {
+        if self.overrides.iter().any(|set| key_of(set) == key) {
+            return Err(format!("{flag} and --set {key} decide the same thing; remove one").into());
+        }
+        Ok(())
+    }
+
+    /// Catches a setting whose `--set` is missing.
+    fn check_data_is_no_setting(&self) -> Result<(), Failure> {
+        for path in self.data.iter().filter(|path| !path.exists()) {
+            if let Some((key, _)) = path.to_string_lossy().split_once('=')
+                && key.contains('.')
+                && !key.contains('/')
+            {
+                let set = quote(path);
+                return Err(format!("{set} looks like a setting: write --set {set}").into());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Accepts what `--size` can turn into settings.
+fn size(text: &str) -> Result<String, Failure> {
+    parse_size(text)?;
+    Ok(text.to_owned())
+}
+
+fn count(text: &str) -> Result<u64, &'static str> {
+    parse_count(text).ok_or("use a number from 1 up, such as 300, 20k, 20M or 1.5B")
+}
+
+fn positive_integer() -> clap::builder::RangedU64ValueParser<usize> {
+    (1..).into()
+}
