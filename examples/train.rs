@@ -1,16 +1,16 @@
-//! Trains a small model with receipts: `cargo run --release --example train -- runs/example`.
+//! Trains a small model: `cargo run --release --example train -- runs/example`.
 
 use neuroshard::job::{Error, Job, JobConfig, JobEvent, JobOptions, TrainEvent};
 
 fn main() -> Result<(), Error> {
     let dir = std::env::args().nth(1).unwrap_or_else(|| "runs/example".into());
-    let config = JobConfig::new(dir)
-        .set("model.layers", 2)
+    let config = JobConfig::default()
+        .out(dir)
+        .size("1m")?
+        .steps(40)
+        .seq_len(32)
         .set("model.vocab", 512)
-        .set("train.steps", 40)
-        .set("train.seq_len", 32)
-        .set("train.checkpoint_every", 20)
-        .set("train.receipt_every", 10);
+        .set("train.checkpoint_every", 20);
     let job = Job::open(&config, JobOptions::default())?;
     println!("{} parameters", job.plan().dims.parameters());
     let outcome = job.train(|event| {

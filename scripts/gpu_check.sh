@@ -104,7 +104,7 @@ train_hash() {
   local folder=$1
   shift
   rm -rf "$folder"
-  "$bin" train --set run.dir="$folder" "${SMALL[@]}" "${QUIET[@]}" "$@" >"$folder.out" 2>"$folder.err" ||
+  "$bin" train --out "$folder" "${SMALL[@]}" "${QUIET[@]}" "$@" >"$folder.out" 2>"$folder.err" ||
     { cat "$folder.err" >&2; return 1; }
   hash_in "$folder.out"
 }
@@ -187,7 +187,7 @@ resume() {
   local args=("${device[@]}" "${SMALL[@]}" --set train.steps=$RESUME_STEPS --set train.eval_sequences=0 --set train.checkpoint_every=5)
   whole=$(train_hash "$work/whole" "${device[@]}" --set train.steps=$RESUME_STEPS) || return 1
   rm -rf "$work/killed"
-  "$bin" train --set run.dir="$work/killed" "${args[@]}" >"$work/killed.out" 2>&1 &
+  "$bin" train --out "$work/killed" "${args[@]}" >"$work/killed.out" 2>&1 &
   pid=$!
   while kill -0 $pid 2>/dev/null && [ -z "$(ls "$work/killed/checkpoints" 2>/dev/null)" ]; do sleep 0.02; done
   if kill -KILL $pid 2>/dev/null; then echo "killed after $(ls "$work/killed/checkpoints")"; else echo "the run ended before it could be killed"; fi
@@ -208,7 +208,7 @@ two_ranks() {
   [ "$kind" = cuda ] && args+=(--set device.index=0)
   for rank in 0 1; do
     NCCL_MULTI_RANK_GPU_ENABLE=1 NEUROSHARD_RENDEZVOUS="file://$work/meet" NEUROSHARD_RANK=$rank NEUROSHARD_RANKS=2 \
-      "$bin" train --set run.dir="$work/together" --set parallel.oversubscribe=true "${SMALL[@]}" "${QUIET[@]}" "${args[@]}" \
+      "$bin" train --out "$work/together" --set parallel.oversubscribe=true "${SMALL[@]}" "${QUIET[@]}" "${args[@]}" \
       >"$work/rank$rank.out" 2>&1 &
     pids+=($!)
   done
@@ -260,7 +260,7 @@ steps_in() {
     read -r model sequences length <<<"$shape"
     local folder=$out/steps-$profile-$model
     rm -rf "$folder"
-    if ! "$bin" train --set run.dir="$folder" "${device[@]}" "${tuning[@]}" "${QUIET[@]}" --set model.preset=$model \
+    if ! "$bin" train --out "$folder" "${device[@]}" "${tuning[@]}" "${QUIET[@]}" --set model.preset=$model \
       --set "numerics.profile=$profile" --set train.seq_len=$length --set train.batch_sequences=$sequences \
       --set train.micro_batch_sequences=$sequences --set parallel.shards=1 --set train.steps=$BENCH_STEPS; then
       echo "$model FAILED"

@@ -65,7 +65,7 @@ field() { python3 -c 'import json, sys; print(json.load(sys.stdin)[sys.argv[1]])
 scored=(base alone federated)
 if [ "$1" = short ]; then
   logged toy neuroshard data prepare "$project/LICENSE" --out data/toy --vocab-size 320
-  logged toy neuroshard train toy --set=model.{width=32,layers=4,heads=2,kv_heads=1,ffn=64,vocab=320} \
+  logged toy neuroshard train --out toy --set=model.{width=32,layers=4,heads=2,kv_heads=1,ffn=64,vocab=320} \
     --set={data.dir=data/toy,train.{steps=30,seq_len=$seq_len,batch_sequences=8,eval_sequences=2}}
   logged toy neuroshard export toy --hf pretrained --dtype bf16
   scored=(federated)
@@ -89,7 +89,7 @@ done
 steps=$((inner_steps * $(grep '"kind":"step"' bern/member/metrics.jsonl | grep -vc '"loss":null')))
 echo "== Bern alone, with its own books, the default optimizer and as many steps: $steps"
 logged import neuroshard import --hf pretrained --out base
-logged alone neuroshard train alone --from base "${job[@]/#/--set=}" --set={data.dir=data/bern,train.steps=$steps}
+logged alone neuroshard train --out alone --from base "${job[@]/#/--set=}" --set={data.dir=data/bern,train.steps=$steps}
 for run in base alone federated; do
   neuroshard eval $run heldout.jsonl --seq-len $seq_len --json >$run.json
   printf '%-10s %.4f nats per token, %.4f bits per byte\n' $run "$(field loss <$run.json)" "$(field bits_per_byte <$run.json)"

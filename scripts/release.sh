@@ -75,7 +75,7 @@ check() {
   [ "$(run --version)" = "neuroshard $version" ] || fail "$program does not start with glibc $GLIBC"
   grep 'compiled with CUDA' <<<"$(run doctor)" || fail "$program has no CUDA kernels"
   # Outside the source tree, which the program must not need.
-  (cd "$work" && run train "run-$arch" --set={model.{width=32,layers=1,heads=2,kv_heads=1,ffn=64},device.kind=cpu} \
+  (cd "$work" && run train --out "run-$arch" --set={model.{width=32,layers=1,heads=2,kv_heads=1,ffn=64},device.kind=cpu} \
     --set=train.{steps=2,seq_len=16,eval_sequences=2}) | grep '^state hash' |
     tee -a "$work/hashes" || fail "$program cannot train with glibc $GLIBC"
   [ "$(sort -u "$work/hashes" | wc -l)" = 1 ] || fail "the architectures compute different states"

@@ -5,8 +5,8 @@
 #     sbatch slurm/auditor.sbatch /shared/member
 #     sbatch --nodes=4 slurm/auditor.sbatch /shared/member --set parallel.zero=3
 #
-# The first argument is the node's directory; the rest go to `neuroshard train`. Submit it at least once
-# per audit window, for example from scrontab. A replay that the time limit interrupts is saved,
+# The first argument is the node's directory; the rest go to `neuroshard federation start`.
+# Submit it at least once per audit window, for example from scrontab. A replay that the time limit interrupts is saved,
 # and the next job resumes it. See docs/how-to/train-on-a-cluster.md.
 
 # ---- Resources; train.sbatch explains each line.
@@ -31,4 +31,4 @@
 SCRIPTS=${SCRIPTS:-slurm}
 node=${1:?the directory of the node}
 shift
-exec bash "$SCRIPTS/train.sbatch" --node "$node" --audits-only "$@"
+exec bash "$SCRIPTS/train.sbatch" federation start "$node" --only auditor "$@"

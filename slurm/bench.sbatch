@@ -58,7 +58,7 @@ for ((ranks = 1; ranks <= SLURM_NTASKS; ranks *= 2)); do
   hosts=$(((ranks * SLURM_JOB_NUM_NODES + SLURM_NTASKS - 1) / SLURM_NTASKS))
   dir=$scratch/$ranks
   if ! srun --mpi="$MPI" --nodes="$hosts" --ntasks="$ranks" --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" \
-    "$NEUROSHARD" train --set "run.dir=$dir" "${arguments[@]}" "$@" > "$dir.log" 2>&1; then
+    "$NEUROSHARD" train --out "$dir" "${arguments[@]}" "$@" > "$dir.log" 2>&1; then
     echo "$ranks ranks: FAILED; the last lines of $dir.log:"
     tail -n 20 "$dir.log"
     exit 1

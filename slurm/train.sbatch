@@ -2,10 +2,11 @@
 # Trains a run to completion under Slurm, across preemptions and time limits.
 #
 #     sbatch slurm/train.sbatch --config run.toml
-#     sbatch --nodes=8 --partition=gpu slurm/train.sbatch --set model.preset=125m --set train.steps=20000
+#     sbatch --nodes=8 --partition=gpu slurm/train.sbatch data/books --out runs/books --size 125m --tokens 2B
 #
-# All arguments are passed to `neuroshard train`. Lines marked ADAPT are site-specific.
-# `neuroshard launch slurm` generates a script like this for a config. See docs/how-to/train-on-a-cluster.md.
+# The arguments are those of `neuroshard train`, or a whole `federation start ...` command for a member.
+# Lines marked ADAPT are site-specific.
+# `neuroshard launch` generates and submits a script like this. See docs/how-to/train-on-a-cluster.md.
 
 # ---- Resources. Options on the `sbatch` command line override these lines.
 
@@ -41,8 +42,8 @@ NEUROSHARD=${NEUROSHARD:-$(PATH=target/release:$PATH command -v neuroshard || ec
 CONFIG=${CONFIG:-}
 # Space-separated config overrides: SETS="train.steps=1000 model.preset=tiny".
 SETS=${SETS:-}
-# The run directory, on the shared file system. Empty: taken from the config file, or
-# runs/NAME-JOBID without one.
+# The run directory, on the shared file system, as with `--out RUN`. Empty: taken from the
+# config file, or runs/NAME-JOBID without one.
 RUN_DIR=${RUN_DIR:-}
 # For job arrays, a file with one run's settings per line: see array-sweep.sbatch.
 SWEEP=${SWEEP:-}
@@ -86,13 +87,31 @@ export PRTE_MCA_odls_base_sigkill_timeout=$OMPI_MCA_odls_base_sigkill_timeout
 
 # The command that every rank runs.
 command=("$NEUROSHARD" train)
-# A first argument that is not a flag is the run directory.
-[[ ${1:--} = -* ]] || { RUN_DIR=$1; shift; }
+# A member keeps its state in its own directory, and `--resume RUN` names the run itself.
+is_member='' names_its_dir=''
+if [ "${1:-}" = federation ]; then
+  command=("$NEUROSHARD" "$1" "$2")
+  shift 2
+  is_member=yes names_its_dir=yes
+fi
+# This script looks for checkpoints in the run directory, so it takes that out of the arguments.
+arguments=()
+while [ $# -gt 0 ]; do
+  case $1:${2:-} in
+    --out:?* | --set:run.dir=*) RUN_DIR=${2#run.dir=}; shift ;;
+    --out=* | --set=run.dir=*) RUN_DIR=${1#*=} RUN_DIR=${RUN_DIR#run.dir=} ;;
+    --resume:[!-]* | --resume=*) names_its_dir=yes; arguments+=("$1") ;;
+    *) arguments+=("$1") ;;
+  esac
+  shift
+done
+set -- ${arguments[@]+"${arguments[@]}"}
 given=" $* "
 [ -z "$CONFIG" ] || command+=(--config "$CONFIG")
 command+=(--set "device.threads=${SLURM_CPUS_PER_TASK:-1}")
-# A federation member's trainer keeps its run directory and state in its node's directory.
-if [ -z "$RUN_DIR" ] && [ -z "$CONFIG" ] && [[ $given != *" --config"* && $given != *" --node "* ]]; then
+if [ -n "$names_its_dir" ]; then
+  RUN_DIR=
+elif [ -z "$RUN_DIR" ] && [ -z "$CONFIG" ] && [[ $given != *" --config"* ]]; then
   RUN_DIR=runs/$SLURM_JOB_NAME-${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}
 fi
 read -ra sets <<< "$SETS"
@@ -109,17 +128,19 @@ command+=("$@")
 # A requeued job resumes its run, or starts over if it never wrote a checkpoint. A job whose
 # RUN_DIR already holds a run resumes too. Any other new job needs `--resume`.
 resume='' resume_on_retry=''
-if [[ $given != *" --resume"* && $given != *" --node "* ]]; then
+if [[ $given != *" --resume"* && ! $names_its_dir ]]; then
   if [ "${SLURM_RESTART_COUNT:-0}" -gt 0 ] || [ -e "${RUN_DIR:-none}/metrics.jsonl" ] || [ -d "${RUN_DIR:-none}/checkpoints" ]; then
     resume=--resume-or-start
   fi
   resume_on_retry=--resume-or-start
 fi
 if [ -n "$CONTAINER" ]; then
-  # The container sees the job's GPUs, this directory, and the absolute paths in the command.
+  # The container sees the job's GPUs, this directory, and the command's paths outside it.
   container=(apptainer exec ${SLURM_JOB_GPUS:+--nv} --bind "$PWD")
   for word in "${command[@]}"; do
-    [[ ${word#*=} != /* || ! -e ${word#*=} ]] || container+=(--bind "${word#*=}")
+    path=${word#*=}
+    [[ $path != ../* ]] || path=$(realpath -s "$path")
+    [[ $path != /* || ! -e $path ]] || container+=(--bind "$path")
   done
   command=("${container[@]}" "$CONTAINER" "${command[@]}")
 fi
@@ -260,7 +281,7 @@ if this_start | grep '^idle: ' > /dev/null; then
   say "stopped because the federation has no work for it"
   delay=$(awk -v first="$IDLE_DELAY" -v most="$IDLE_DELAY_MAX" '/^round / { delay = 0 }
     /^idle: / { delay = delay ? 2 * delay : first; if (delay > most) delay = most } END { print delay }' "$log")
-elif [[ $given == *" --node "* ]]; then
+elif [ -n "$is_member" ]; then
   say "stopped"
 else
   say "stopped with a checkpoint"

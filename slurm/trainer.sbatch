@@ -5,8 +5,8 @@
 #     sbatch slurm/trainer.sbatch /shared/member
 #     sbatch --nodes=4 --ntasks-per-node=2 slurm/trainer.sbatch /shared/member --set parallel.zero=2
 #
-# The first argument is the node's directory; the rest go to `neuroshard train`. The trainer keeps no
-# state. At the time limit the job is requeued at once. If the federation keeps it waiting (--idle),
+# The first argument is the node's directory; the rest go to `neuroshard federation start`.
+# The trainer keeps no state. At the time limit the job is requeued at once. If the federation keeps it waiting (--idle),
 # it is requeued with a delay (IDLE_DELAY in train.sbatch). See docs/how-to/train-on-a-cluster.md.
 
 # ---- Resources; train.sbatch explains each line.
@@ -31,4 +31,4 @@
 SCRIPTS=${SCRIPTS:-slurm}
 node=${1:?the directory of the node}
 shift
-exec bash "$SCRIPTS/train.sbatch" --node "$node" "$@"
+exec bash "$SCRIPTS/train.sbatch" federation start "$node" --only trainer "$@"

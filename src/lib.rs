@@ -12,12 +12,8 @@
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let temp = tempfile::tempdir()?;
 //! # let dir = temp.path().join("run");
-//! // Settings are those of `neuroshard train --set`; docs/reference/configuration.md lists them.
-//! let config = JobConfig::new(&dir)
-//!     .set("model.layers", 1)
-//!     .set("train.seq_len", 32)
-//!     .set("train.steps", 4)
-//!     .set("train.receipt_every", 2);
+//! // The methods are the flags of `neuroshard train`. `set` changes any other setting.
+//! let config = JobConfig::default().out(&dir).steps(4).seq_len(32).set("model.layers", 1);
 //! let outcome = Job::open(&config, JobOptions::default())?.train(|event| {
 //!     if let JobEvent::Train(TrainEvent::Step(record)) = event {
 //!         println!("step {}: loss {:.3}", record.step, record.loss);

@@ -32,7 +32,7 @@ def main(work, program, text, *more):
     os.link(work / "data/tokenizer.json", work / "model/tokenizer.json")
     subprocess.run([program, "import", "--hf", work / "model", "--out", work / "base"], check=True)
     job = f"model.lora_rank=16 data.dir={work / 'data'} train.seq_len=1024 train.batch_sequences=1 train.steps=1 train.eval_sequences=1"
-    trainer = subprocess.Popen([program, "train", work / "run", "--from", work / "base", *[f"--set={it}" for it in job.split()], *more])
+    trainer = subprocess.Popen([program, "train", "--out", work / "run", "--from", work / "base", *[f"--set={it}" for it in job.split()], *more])
     _, status, usage = os.wait4(trainer.pid, 0)
     if status:
         sys.exit("training failed")

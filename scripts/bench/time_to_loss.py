@@ -90,7 +90,7 @@ def train_ours(args, corpus, tokens):
     settings = [f"model.preset={args.model}", f"data.dir={corpus.dir}", f"train.tokens={tokens}", f"run.seed={args.seed}",
                 f"device.threads={args.threads}", "device.kind=cpu", "train.eval_every=0", "train.checkpoint_every=0", *args.ours]
     start = time.perf_counter()
-    neuroshard("train", run, *(f"--set={setting}" for setting in settings))
+    neuroshard("train", "--out", run, *(f"--set={setting}" for setting in settings))
     seconds = time.perf_counter() - start
     # One scorer for all sides.
     neuroshard("export", run, "--hf", run / "hf")

@@ -104,7 +104,7 @@ SETTINGS=(model.width=40 model.layers=2 model.heads=2 model.kv_heads=1 model.hea
 
 # training DIR [SETTINGS...]: prints the arguments of a short run.
 training() {
-  printf '%s ' train "$work/$1"
+  printf '%s ' train --out "$work/$1"
   printf -- '--set %s ' "${SETTINGS[@]}" train.steps=4 device.kind=cpu device.threads=2 parallel.oversubscribe=true "${@:2}"
 }
 

@@ -11,7 +11,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
 for seed in 1 2; do
-  "$program" train --set "run.dir=$work/runs/seed-$seed" --set run.seed=$seed --set model.width=24 \
+  "$program" train --out "$work/runs/seed-$seed" --set run.seed=$seed --set model.width=24 \
     --set model.layers=1 --set model.heads=3 --set model.kv_heads=1 --set model.ffn=32 --set model.vocab=64 \
     --set train.seq_len=16 --set train.batch_sequences=4 --set train.steps=60 --set train.eval_every=20 \
     --set train.eval_sequences=2 --set device.threads=1 >/dev/null 2>&1

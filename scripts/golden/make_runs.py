@@ -47,7 +47,7 @@ warmup_steps = 2
 min_lr = 0
 decay_steps = 0
 """
-RECEIPTS = "--receipts --set train.receipt_every=2"
+RECEIPTS = "--set train.receipt_every=2"
 
 
 def run(work, line):
@@ -60,13 +60,13 @@ def replace(source, target):
 
 
 def write_run(work, name, flags):
-    run(work, f"train {name} --config settings.toml {flags}")
+    run(work, f"train --out {name} --config settings.toml {flags}")
     save_and_finish(work, name)
 
 
 def save_and_finish(work, name):
     replace(work / name, GOLDEN / name)
-    printed = run(work, f"train {name} --resume --set train.stop_after=0")
+    printed = run(work, f"train --resume {name} --set train.stop_after=0")
     print(name, *(line for line in printed.splitlines() if line.startswith("state hash")))
 
 
@@ -79,11 +79,11 @@ def write_private_run(work):
     """DP-SGD on synthetic text. Its noise and its batches follow from its secret, which is therefore fixed."""
     options = "--set model.cut_every=0 --set model.lora_rank=0 --set model.qk_norm=false --set model.qkv_bias=false"
     privacy = "--set privacy.noise=1 --set privacy.clip=1 --set privacy.delta=1e-6"
-    run(work, f"train private-run --config settings.toml {MODEL} --set model.vocab=32 {options} {privacy}")
+    run(work, f"train --out private-run --config settings.toml {MODEL} --set model.vocab=32 {options} {privacy}")
     # A new run always draws its own secret, so this one starts over with the fixed one.
     shutil.rmtree(work / "private-run/checkpoints")
     (work / "private-run/privacy-secret").write_bytes(bytes([7] * 32))
-    run(work, "train private-run --resume")
+    run(work, "train --resume private-run")
     save_and_finish(work, "private-run")
 
 
@@ -97,7 +97,7 @@ def write_lora_run(work):
     run(work, "data prepare chats.jsonl --tokenizer chat/tokenizer.json --end-token <|eos|> "
         "--chat-template chat/brackets.jinja --seq-len 32 --out data")
     chats = "--set data.dir=data --set train.seq_len=32"
-    run(work, f"train base --config settings.toml {MODEL} {chats} --set model.tied=true --set train.stop_after=0")
+    run(work, f"train --out base --config settings.toml {MODEL} {chats} --set model.tied=true --set train.stop_after=0")
     run(work, "export base --hf hf")
     run(work, "import --hf hf --out imported --set numerics.profile=grid")
     write_run(work, "lora-run", f"--from imported {chats} {RECEIPTS} --set model.lora_rank=2")

@@ -152,7 +152,7 @@ same_bits() {
   dir=$(mktemp -d)
   read -ra sets <<<"$(small_run_arguments) --set train.steps=50 --set parallel.stages=$stages"
   for NEUROSHARD in "$loading_program" "$program"; do
-    timeout -k 5 "$TIMEOUT_S" mpirun.openmpi -n 4 "${@:2}" "$NEUROSHARD" train "$dir/run" "${sets[@]}" >"$output" 2>&1 &&
+    timeout -k 5 "$TIMEOUT_S" mpirun.openmpi -n 4 "${@:2}" "$NEUROSHARD" train --out "$dir/run" "${sets[@]}" >"$output" 2>&1 &&
       grep "^ranks .*Open MPI" "$output" || fail "$NEUROSHARD did not train over MPI"
     hashes+=("$(state_hash "$dir/run" 50)")
     rm -rf "$dir/run"

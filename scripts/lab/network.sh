@@ -35,7 +35,7 @@ for set in $SETS; do arguments+=(--set "$set"); done
 
 # alone STEP: the state hash of a single process that trains up to that step.
 alone() {
-  "$NEUROSHARD" train --set "run.dir=alone-$1" "${arguments[@]}" --set "train.stop_after=$1" > alone.out 2>&1
+  "$NEUROSHARD" train --out "alone-$1" "${arguments[@]}" --set "train.stop_after=$1" > alone.out 2>&1
   state_hash "alone-$1" "$1"
 }
 WANT=$(alone "$STEPS")
@@ -45,13 +45,13 @@ WANT=$(alone "$STEPS")
 open_mpi() {
   "$host" n1 timeout -k 2 60 mpirun.openmpi --mca plm_rsh_agent "$NETLAB/rsh" --mca btl_tcp_if_include net0 \
     --mca oob_tcp_if_include net0 -x NETLAB -H n1:2,n2:2 \
-    "$NEUROSHARD" train --set "run.dir=$1" "${arguments[@]}" "${@:2}" > "$1.out" 2>&1
+    "$NEUROSHARD" train --out "$1" "${arguments[@]}" "${@:2}" > "$1.out" 2>&1
 }
 
 mpich() {
   "$host" n1 timeout -k 2 60 mpirun.mpich -launcher ssh -launcher-exec "$NETLAB/rsh" -iface net0 \
     -genv UCX_NET_DEVICES net0 -genv NETLAB "$NETLAB" -hosts n1:1,n2:1 -n 2 \
-    "$NEUROSHARD" train --set "run.dir=$1" "${arguments[@]}" "${@:2}" > "$1.out" 2>&1
+    "$NEUROSHARD" train --out "$1" "${arguments[@]}" "${@:2}" > "$1.out" 2>&1
 }
 
 starts=0
@@ -63,7 +63,7 @@ without_mpi() {
   starts=$((starts + 1))
   for rank in 0 1; do
     NEUROSHARD_JOB=$starts NEUROSHARD_RENDEZVOUS=$2 NEUROSHARD_RANK=$rank NEUROSHARD_RANKS=2 \
-      "$host" "n$((rank + 1))" timeout -k 2 60 "$NEUROSHARD" train --set "run.dir=$1" "${arguments[@]}" "${@:3}" \
+      "$host" "n$((rank + 1))" timeout -k 2 60 "$NEUROSHARD" train --out "$1" "${arguments[@]}" "${@:3}" \
       >> "$1.out" 2>&1 &
     pids+=($!)
   done

@@ -58,7 +58,7 @@ run_of() { echo "runs/neuroshard-$1"; }
 # alone DIR STEPS SETS: the state hash of one process.
 alone() {
   # shellcheck disable=SC2046
-  "$NEUROSHARD" train --set "run.dir=$1" $(printf -- '--set %s ' $3) >> alone.out 2>&1 && state_hash "$1" "$2"
+  "$NEUROSHARD" train --out "$1" $(printf -- '--set %s ' $3) >> alone.out 2>&1 && state_hash "$1" "$2"
 }
 WANT=$(alone long "$STEPS" "$SETS") SHORT_WANT=$(alone short $SHORT_STEPS "$SHORT_SETS")
 [[ $WANT && $SHORT_WANT ]] || { cat alone.out; echo "0 passed, 1 failed"; exit 1; }
@@ -185,7 +185,7 @@ benched() {
 launched() {
   local job sets
   mapfile -t sets < <(for set in $SHORT_SETS; do printf -- '--set\n%s\n' "$set"; done)
-  job=$("$NEUROSHARD" launch slurm --nodes 2 --tasks-per-node 2 --set run.dir=runs/launched "${sets[@]}" |
+  job=$("$NEUROSHARD" launch --nodes 2 --tasks-per-node 2 train --out runs/launched "${sets[@]}" |
     sed -n 's/^submitted job //p') && within 60 ended "$job" && is "$job" COMPLETED &&
     same_state runs/launched $SHORT_STEPS "$SHORT_WANT"
 }
@@ -219,7 +219,7 @@ federated() {
     within 20 grep -q " stopped$" "trainer-$job.out" && within 20 is "$job" PENDING && resumes_and_completes "$job" &&
     grep -q "training for .* from step [1-9]" "trainer-$job.ranks.log" &&
     grep -q "last step is done" "trainer-$job.ranks.log" &&
-    job=$("$NEUROSHARD" launch slurm --node other --audits-only --name auditor --nodes 2 --tasks-per-node 2 --time 10 \
+    job=$("$NEUROSHARD" launch --nodes 2 --tasks-per-node 2 --time 10 federation start other --only auditor \
       --set parallel.oversubscribe=true | sed -n 's/^submitted job //p') &&
     within 60 ended "$job" && is "$job" COMPLETED &&
     grep -q "^audit of me, .*: correct" "auditor-$job.ranks.log"
@@ -249,7 +249,7 @@ check "kill -9 of a rank without retries: the job fails and names rank, host and
 for launch in pmix mpirun; do
   check "kill -9 of a rank under $launch: the same, although no other rank can report it" mpi_rank_killed $launch
 done
-check "launch slurm: submitted, the same state" launched
+check "launch: submitted, the same state" launched
 check "array-sweep.sbatch: a run for each line" swept
 check "resume.sbatch: a chain of jobs ends at the same state" chained
 check "bench.sbatch: 1, 2, 4 ranks, the same state" benched

@@ -119,7 +119,7 @@ class Run(Soak):
         self.wait_until("a process to restart", self.victims)
         os.kill(self.victims()[0], signal.SIGKILL)
         self.wait_until("the last step", Path(f"files/run/checkpoints/{last:08}").exists)
-        output(self.program, "train", "clean", "--config=run.toml", *flags(self.SETTINGS + " train.checkpoint_every=0"))
+        output(self.program, "train", "--out", "clean", "--config=run.toml", *flags(self.SETTINGS + " train.checkpoint_every=0"))
         hashes = [re.search("[0-9a-f]{64}", output(self.program, "checkpoint", "hash", run))[0]
                   for run in (f"files/run/checkpoints/{last:08}", f"clean/checkpoints/{last:08}")]
         print(f"step {last}: state {hashes[0][:16]}, undisturbed {hashes[1][:16]}")
@@ -132,7 +132,7 @@ class Cluster(Run):
     def start(self):
         Path("run.toml").touch()
         env = dict(self.env, NEUROSHARD=self.program, SETS=self.SETTINGS, CONFIG="run.toml", LAUNCH="plain")
-        output("sbatch", "--ntasks-per-node=1", ROOT / "slurm/train.sbatch", "files/run", env=env)
+        output("sbatch", "--ntasks-per-node=1", ROOT / "slurm/train.sbatch", "--out", "files/run", env=env)
 
     def victims(self):
         found = subprocess.run(["pgrep", "-f", f"^{self.program} train"], capture_output=True)
@@ -149,7 +149,7 @@ class Pool(Run):
 
     def start(self):
         Path("run.toml").touch()
-        self.spawn("leader", "train", "files/run", "--config=run.toml", "--resume-or-start", "--pool", "--name=leader",
+        self.spawn("leader", "train", "--out", "files/run", "--config=run.toml", "--resume-or-start", "--pool", "--name=leader",
                    "--memory=76MiB", f"--listen=127.0.0.1:{self.port}", *flags(self.SETTINGS))
         invitation = Path("files/run.pool/invitation")
         self.wait_until("the invitation", invitation.exists)

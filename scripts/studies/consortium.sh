@@ -62,7 +62,7 @@ vote() { at "$1" node vote --yes --dir "$1" "$(wait_for 'node vote --dir \S+ [0-
 
 echo "== the model that they import"
 neuroshard data prepare base.txt --out base.data --vocab-size 2048 >base.log 2>&1
-neuroshard train base --set data.dir=base.data --set=model.{width=128,layers=4,heads=4,ffn=384,vocab=2048} \
+neuroshard train --out base --set data.dir=base.data --set=model.{width=128,layers=4,heads=4,ffn=384,vocab=2048} \
   --set train.seq_len=128 --set train.tokens=1500000 >>base.log 2>&1
 neuroshard export base --hf base-hf | grep weights
 
@@ -101,7 +101,7 @@ echo "== alone, for $seconds s"
 # alone SITE RUN TOKENS: prints the seconds that it took.
 alone() {
   local begun=$EPOCHREALTIME
-  at "$1" train "../$2" --from ../imported --set data.dir=data "${job[@]}" --set "train.tokens=$3" >"$2.log" 2>&1
+  at "$1" train --out "../$2" --from ../imported --set data.dir=data "${job[@]}" --set "train.tokens=$3" >"$2.log" 2>&1
   awk "BEGIN { print $EPOCHREALTIME - $begun }"
 }
 for site in bern jena; do

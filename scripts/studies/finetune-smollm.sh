@@ -36,7 +36,7 @@ for settings in "$@"; do
   [ "$settings" = default ] || { IFS=, read -ra more <<<"$settings" && sets+=("${more[@]}"); }
   rm -rf run
   begun=$SECONDS
-  quiet train run --from base "${sets[@]/#/--set=}"
+  quiet train --out run --from base "${sets[@]/#/--set=}"
   echo "$settings: $(grep '^optimizer' out), $((SECONDS - begun)) s"
   measure run
   quiet generate run --chat --prompts questions --greedy --tokens 14 --json

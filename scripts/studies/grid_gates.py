@@ -38,7 +38,7 @@ def train(args, name, sets, env=None):
     """Trains `nano` in WORK/NAME."""
     shared = [f"data.dir={args.dataset}", "model.preset=nano", "device.kind=cpu",
               "train.eval_every=0", "train.keep_checkpoints=1"]
-    return run(args, name, "train", args.work / name, "--resume-or-start", sets=shared + sets,
+    return run(args, name, "train", "--out", args.work / name, "--resume-or-start", sets=shared + sets,
                env=env)
 
 

@@ -107,7 +107,7 @@ def train(arm):
     # A packed sequence has about four chats, and a private one has one.
     job = {"pooled": "train.batch_sequences=3", "private": "train.batch_sequences=12 privacy.epsilon=8"}
     job = job.get(arm, "train.batch_sequences=1")
-    neuroshard("train", arm, "--from", "base", *settings(f"data.dir=data/{arm} device.threads=1 {job}"))
+    neuroshard("train", "--out", arm, "--from", "base", *settings(f"data.dir=data/{arm} device.threads=1 {job}"))
 
 
 def main():

@@ -15,7 +15,7 @@ use crate::job::{Finding, Rank, RunAudit, RunAuditOptions, RunAuditReport, Segme
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// Directory of a run that was trained with --receipts.
+    /// Directory of a run.
     #[arg(value_name = "RUN")]
     run: PathBuf,
     /// Replay the segment that contains this step, from the nearest checkpoint before it. Default:

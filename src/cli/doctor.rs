@@ -60,7 +60,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     out.line(row("", format!("binding: {}", Rank::MPI.description)))?;
     if verdict.is_ok() {
-        let first = ["train", "runs/first", "--set", "train.steps=200"];
+        let first = ["train", "--out", "runs/first", "--steps", "200"];
         let commands = [
             ("train a small model", command_line(first)),
             ("see what a larger one needs", command_line(["plan", "--preset", "125m"])),

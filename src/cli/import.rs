@@ -96,7 +96,7 @@ fn print_next_commands(args: &Args, has_tokenizer: bool, out: &mut Stdout) -> Re
     let mut commands = vec![("try it", next)];
     if args.config.is_some() || !args.overrides.is_empty() {
         // `train --from` would derive a new length and new rates.
-        commands.push(("train with these settings", command_line(["train", &run, "--resume"])));
+        commands.push(("train with these settings", command_line(["train", "--resume", &run])));
     }
     next_commands(out, &commands)
 }
@@ -105,7 +105,7 @@ const AFTER_HELP: &str = "\
 Creates a run at step 0. Use it with generate, eval, serve and export, or fine-tune it:
 
   neuroshard import --hf smol --out runs/pretrained
-  neuroshard train runs/further --from runs/pretrained --set data.dir=data/smol
+  neuroshard train --out runs/further --from runs/pretrained --set data.dir=data/smol
 
 `train --from` chooses its own length, optimizer and learning rate. To train with those given to
 `import` instead, run `train` on the imported run itself, with --resume.

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_kernels::backend::DeviceKind;
 use neuroshard_kernels::backend::cuda::embedded;
@@ -9,40 +10,21 @@ use neuroshard_train::parallel;
 
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
+use super::run_args::RunArgs;
 use super::settings::key_of;
-use super::{CommandStatus, Failure};
+use super::{Cli, CommandStatus, Failure, help, settings};
 use crate::config::{Devices, GivenSettings, Hardware, RunConfig};
+use crate::job::{JobConfig, ResumeMode};
 use crate::launch::{SlurmJob, SlurmJobArray};
 use crate::{job, launch};
 
-#[derive(Debug, clap::Subcommand)]
-pub enum Command {
-    /// Generate a Slurm job script and submit it.
-    Slurm(Box<Args>),
-}
-
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLE)]
+#[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// The config file. Default: a small model trained on synthetic stories.
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// Override a setting, such as train.steps=1000 or model.preset=tiny. Can be repeated.
-    /// docs/reference/configuration.md lists all keys.
-    #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
-    overrides: Vec<String>,
-    /// Submit the trainer of the federation member whose node runs in this directory.
-    #[arg(long, value_name = "DIR", conflicts_with = "array")]
-    node: Option<PathBuf>,
-    /// With --node: submit a job that replays the member's pending audits, and exits.
-    #[arg(long, requires = "node")]
-    audits_only: bool,
-    /// With --node: passed to `train`, which gives up its allocation after waiting this long.
-    #[arg(long, value_name = "SECONDS", requires = "node", conflicts_with = "audits_only")]
-    idle: Option<u64>,
-    /// With --node: passed to `train`, as the dataset of a private member.
-    #[arg(long, value_name = "DIR", requires = "node", conflicts_with = "audits_only")]
-    private_text: Option<PathBuf>,
+    /// What the job runs, after the options: `train ...`, or for a member of a federation
+    /// `federation start DIR --only trainer ...` or `--only auditor`.
+    #[arg(value_name = "COMMAND", required = true, trailing_var_arg = true)]
+    command: Vec<String>,
     /// Number of compute nodes.
     #[arg(long, value_name = "N", default_value = "1", value_parser = count())]
     nodes: usize,
@@ -64,36 +46,73 @@ pub struct Args {
     /// Time limit per job: minutes, H:MM:SS or D-HH. A run may span several jobs.
     #[arg(long, value_name = "TIME", default_value = "01:00:00")]
     time: String,
-    /// Job name.
-    #[arg(long, value_name = "NAME", default_value = "neuroshard")]
-    name: String,
-    /// Run the ranks in this Apptainer image.
-    #[arg(long, value_name = "IMAGE")]
-    container: Option<PathBuf>,
-    /// Load this environment module. Can be repeated.
-    #[arg(long = "module", value_name = "MODULE")]
-    modules: Vec<String>,
-    /// Submit a job array with one run per line of this file. Each line has space-separated
-    /// settings, such as optim.lr=1e-3 run.seed=2.
-    #[arg(long, value_name = "FILE")]
-    array: Option<PathBuf>,
     /// Print the script instead of submitting it.
     #[arg(long)]
     dry_run: bool,
+    /// Run the ranks in this Apptainer image.
+    #[arg(long, value_name = "IMAGE", help_heading = "Advanced")]
+    container: Option<PathBuf>,
+    /// Load this environment module. Can be repeated.
+    #[arg(long = "module", value_name = "MODULE", help_heading = "Advanced")]
+    modules: Vec<String>,
+    /// Submit a job array with one run per line of this file. Each line has space-separated
+    /// settings, such as optim.lr=1e-3 run.seed=2.
+    #[arg(long, value_name = "FILE", help_heading = "Advanced")]
+    array: Option<PathBuf>,
 }
 
-pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let Command::Slurm(args) = command;
-    let config = match &args.node {
-        Some(dir) => super::member_config(dir, args.config.as_deref(), &args.overrides)?,
-        None => new_run(args, &args.overrides)?,
+/// A command that has been checked against the job's resources.
+struct Workload {
+    /// The job's name in the queue.
+    name: String,
+    /// The directory of the run, or of the member.
+    dir: PathBuf,
+    is_member: bool,
+    /// The settings, unless only a download could tell them.
+    config: Option<RunConfig>,
+    job_array: Option<SlurmJobArray>,
+}
+
+pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let words = ["neuroshard"].into_iter().chain(args.command.iter().map(String::as_str));
+    let matches = Cli::command().try_get_matches_from(words);
+    let matches = match matches.and_then(|it| settings::check(&it).map(|()| it)) {
+        Ok(matches) => matches,
+        Err(error) if !error.use_stderr() => {
+            return out.print(&error.to_string()).map(|()| CommandStatus::Done);
+        }
+        Err(error) => {
+            help::print_usage_error(&error);
+            return Ok(CommandStatus::Unusable);
+        }
     };
-    check_run(args, &config, "")?;
-    let job_array = args.array.as_deref().map(|file| job_array(args, file)).transpose()?;
-    let overrides = [gpu_setting(args, &config)?, args.overrides.clone()].concat();
-    let run_dir = config.run.dir;
-    let script = launch::render_script(&SlurmJob {
-        name: args.name.clone(),
+    let member = matches.subcommand_matches("federation").and_then(ArgMatches::subcommand);
+    let workload = match (matches.subcommand(), member) {
+        (Some(("train", train)), _) => training(args, &RunArgs::from_arg_matches(train)?)?,
+        (_, Some(("start", start))) => member_job(args, start)?,
+        _ => return Err(NOT_A_JOB.into()),
+    };
+    let script = launch::render_script(&slurm_job(args, &workload)?)?;
+    if args.dry_run {
+        return out.print(&script).map(|()| CommandStatus::Done);
+    }
+    let job = launch::submit(&script)?;
+    out.line(format_args!("submitted job {job}"))?;
+    let mut commands = vec![("see the queue", format!("squeue --jobs {job}"))];
+    if args.array.is_none() {
+        let status = command_line(["status", &workload.dir.to_string_lossy()]);
+        commands.push(("see its progress", status));
+    }
+    next_commands(out, &commands).map(|()| CommandStatus::Done)
+}
+
+fn slurm_job(args: &Args, workload: &Workload) -> Result<SlurmJob, Failure> {
+    // The script adds `train` itself. The user's own settings come last, and take precedence.
+    let (verbs, rest) = args.command.split_at(if workload.is_member { 2 } else { 1 });
+    let verbs = if workload.is_member { verbs } else { &[] };
+    let device = gpu_setting(args, workload.config.as_ref())?;
+    Ok(SlurmJob {
+        name: workload.name.clone(),
         nodes: args.nodes,
         tasks_per_node: args.tasks_per_node,
         cpus_per_task: args.cpus_per_task,
@@ -104,52 +123,62 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         container: args.container.clone(),
         modules: args.modules.clone(),
         program: std::env::current_exe()?,
-        run_dir: args.node.is_none().then(|| run_dir.clone()),
-        flags: member_flags(args)?,
-        config: args.config.clone(),
-        overrides,
-        job_array,
-    })?;
-    if args.dry_run {
-        out.print(&script)?;
-    } else {
-        let job = launch::submit(&script)?;
-        out.line(format_args!("submitted job {job}"))?;
-        let mut commands = vec![("check its status", format!("squeue --jobs {job}"))];
-        if let Some(dir) = &args.node {
-            let status = command_line(["node", "status", "--dir", &dir.to_string_lossy()]);
-            commands.push(("check the member", status));
-        } else if args.array.is_none() {
-            commands
-                .push(("plot its progress", command_line(["report", &run_dir.to_string_lossy()])));
-        }
-        next_commands(out, &commands)?;
-    }
-    Ok(CommandStatus::Done)
+        run_dir: (!workload.is_member).then(|| workload.dir.clone()),
+        arguments: [verbs, &device, rest].concat(),
+        job_array: workload.job_array.clone(),
+    })
 }
 
-/// The flags of `train` for a federation member's job.
-fn member_flags(args: &Args) -> Result<Vec<String>, Failure> {
-    let Some(dir) = &args.node else { return Ok(Vec::new()) };
-    let mut flags = vec!["--node".to_owned(), std::path::absolute(dir)?.display().to_string()];
-    if args.audits_only {
-        flags.push("--audits-only".to_owned());
+fn training(args: &Args, run: &RunArgs) -> Result<Workload, Failure> {
+    if run.ranks().is_some() {
+        return Err(NO_THREADS.into());
     }
-    flags.extend(args.idle.map(|seconds| format!("--idle={seconds}")));
-    if let Some(text) = &args.private_text {
-        flags.push(format!("--private-text={}", std::path::absolute(text)?.display()));
+    let job = run.job_config()?;
+    let dir = job.run_dir()?;
+    let config = settings_of(args, &job).map_err(|error| run.name_flags(error))?;
+    if let Some(config) = &config {
+        check_run(args, config, "")?;
     }
-    Ok(flags)
+    let job_array = args.array.as_deref().map(|file| job_array(args, &job, file)).transpose()?;
+    Ok(Workload { name: job_name(&dir), dir, is_member: false, config, job_array })
+}
+
+/// The job of `federation start`, with its parsed arguments.
+fn member_job(args: &Args, start: &ArgMatches) -> Result<Workload, Failure> {
+    let values = |id: &str| -> Vec<String> {
+        let values = start.try_get_raw(id).ok().flatten().into_iter().flatten();
+        values.map(|value| value.to_string_lossy().into_owned()).collect()
+    };
+    let name = values("only").pop().filter(|part| part != "node").ok_or(NO_NODE)?;
+    if !values("ranks").is_empty() {
+        return Err(NO_THREADS.into());
+    }
+    if args.array.is_some() {
+        return Err("--array starts several runs, so it goes only with `train`".into());
+    }
+    let dir = PathBuf::from(values("dir").pop().unwrap_or_else(|| "member".into()));
+    let config = super::member_config(&dir, None, &values("overrides"))?;
+    check_run(args, &config, "")?;
+    Ok(Workload { name, dir, is_member: true, config: Some(config), job_array: None })
+}
+
+/// The last part of the run's directory, in characters that Slurm and the shell read unchanged.
+fn job_name(run: &Path) -> String {
+    let name = run.file_name().unwrap_or_default().to_string_lossy();
+    let name = name.replace(|c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c), "_");
+    let name = name.trim_start_matches(['-', '.']);
+    if name.is_empty() { "train" } else { name }.to_owned()
 }
 
 /// The device setting for a job that reserves GPUs, so that it fails instead of silently training
 /// on CPUs.
-fn gpu_setting(args: &Args, config: &RunConfig) -> Result<Vec<String>, Failure> {
+fn gpu_setting(args: &Args, config: Option<&RunConfig>) -> Result<Vec<String>, Failure> {
     if args.gpus_per_node == 0 {
         return Ok(Vec::new());
     }
     let refuse = |why: &str| Err(format!("--gpus-per-node {}: {why}", args.gpus_per_node).into());
-    match config.device.kind {
+    let device = config.map(|config| config.device.clone()).unwrap_or_default();
+    match device.kind {
         DeviceKind::Auto | DeviceKind::Cuda => {}
         DeviceKind::Cpu => {
             return refuse("the run would not use them; unset device.kind, or set it to cuda");
@@ -157,7 +186,7 @@ fn gpu_setting(args: &Args, config: &RunConfig) -> Result<Vec<String>, Failure> 
     }
     let tasks = args.tasks_per_node;
     let gpus = args.gpus_per_node;
-    if tasks > gpus && config.device.index.is_none() {
+    if tasks > gpus && device.index.is_none() {
         return refuse(&format!("each rank needs its own GPU; pass --tasks-per-node {gpus}"));
     } else if tasks < gpus {
         tracing::warn!("each rank uses one GPU; for all of them, pass --tasks-per-node {gpus}");
@@ -168,15 +197,30 @@ fn gpu_setting(args: &Args, config: &RunConfig) -> Result<Vec<String>, Failure> 
              build --release`",
         );
     }
-    Ok(vec!["device.kind=cuda".into()])
+    Ok(vec!["--set".into(), "device.kind=cuda".into()])
 }
 
-/// The settings that the ranks of a new run will derive when they start.
-fn new_run(args: &Args, overrides: &[String]) -> Result<RunConfig, Failure> {
-    let given = GivenSettings::load(args.config.as_deref(), overrides)?;
+/// The settings that the ranks will have. This fetches the model that a run starts from, because
+/// compute nodes often have no internet access. A dry run fetches and prepares nothing, and then
+/// may not know the settings.
+fn settings_of(args: &Args, job: &JobConfig) -> Result<Option<RunConfig>, job::Error> {
     let ranks = args.nodes * args.tasks_per_node;
     let devices = if args.gpus_per_node > 0 { Devices::GpusOfOneKind } else { Devices::Cpus };
-    Ok(given.preview(Hardware { ranks, is_pool: false, devices })?.config)
+    let hardware = Hardware { ranks, is_pool: false, devices };
+    if job.resume == ResumeMode::Always {
+        return job.settings_on(hardware).map(Some);
+    }
+    if job.from.is_none() && !RunDir::new(&job.run_dir()?).has_run() {
+        let mut given = GivenSettings::load(job.file.as_deref(), &job.overrides)?;
+        job.set_length(&mut given.config, 0)?;
+        return Ok(Some(given.preview(hardware)?.config));
+    }
+    let is_at_hand = job.data.is_empty() && job.from.as_ref().is_none_or(|from| from.exists());
+    if args.dry_run && !is_at_hand {
+        return Ok(None);
+    }
+    // The script resumes a run that exists.
+    job.clone().resume_or_start().settings_on(hardware).map(Some)
 }
 
 /// Checks that these ranks and GPUs can train the model, before the job waits in a queue. An error
@@ -190,11 +234,6 @@ fn check_run(args: &Args, config: &RunConfig, place: &str) -> Result<(), Failure
         format!("{place}--nodes {nodes} --tasks-per-node {tasks}: {why}")
     })?;
     if args.gpus_per_node > 0 {
-        let has_run = args.node.is_none() && RunDir::new(&config.run.dir).has_run();
-        if has_run && !config.given.contains("numerics.profile") {
-            // It keeps its own profile, which these settings do not show.
-            return Ok(());
-        }
         job::check_new_run(config, Devices::GpusOfOneKind)
             .map_err(|why| format!("{place}{why}"))?;
     }
@@ -202,7 +241,10 @@ fn check_run(args: &Args, config: &RunConfig, place: &str) -> Result<(), Failure
 }
 
 /// Reads the lines of `file`. Each one must be a valid run.
-fn job_array(args: &Args, file: &Path) -> Result<SlurmJobArray, Failure> {
+fn job_array(args: &Args, job: &JobConfig, file: &Path) -> Result<SlurmJobArray, Failure> {
+    if job.resume == ResumeMode::Always {
+        return Err("--array starts several runs; name their directory with --out".into());
+    }
     let text = std::fs::read_to_string(file)
         .map_err(|error| format!("--array: cannot read {}: {error}", file.display()))?;
     let mut lines = 0;
@@ -212,14 +254,18 @@ fn job_array(args: &Args, file: &Path) -> Result<SlurmJobArray, Failure> {
         if line.trim().is_empty() {
             return Err(format!("{place}has no settings; each line must be one run").into());
         }
-        let is_fixed = |key: &&str| args.overrides.iter().any(|set| key_of(set) == *key);
+        let is_fixed = |key: &&str| job.overrides.iter().any(|set| key_of(set) == *key);
         if let Some(key) = line.split_whitespace().map(key_of).find(is_fixed) {
-            return Err(format!("{place}--set overrides its {key}; remove one of them").into());
+            return Err(format!("{place}the command sets {key} too; remove one").into());
         }
         let words = line.split_whitespace().map(str::to_owned);
-        let overrides: Vec<_> = words.chain(args.overrides.iter().cloned()).collect();
-        let config = new_run(args, &overrides).map_err(|error| format!("{place}{error}"))?;
-        check_run(args, &config, &place)?;
+        let overrides = words.chain(job.overrides.iter().cloned());
+        let overrides = overrides.filter(|set| key_of(set) != "run.dir").collect();
+        let task =
+            JobConfig { overrides, ..job.clone() }.out(job.run_dir()?.join(lines.to_string()));
+        if let Some(config) = settings_of(args, &task).map_err(|error| format!("{place}{error}"))? {
+            check_run(args, &config, &place)?;
+        }
     }
     if lines == 0 {
         return Err(format!("--array: {} is empty; each line is one run", file.display()).into());
@@ -232,12 +278,20 @@ fn count() -> clap::builder::RangedU64ValueParser<usize> {
     (1..=MAX_COUNT).into()
 }
 
-const EXAMPLE: &str = "\
+const EXAMPLES: &str = "\
 Examples:
-  neuroshard launch slurm --config run.toml --nodes 4 --gpus-per-node 8 --tasks-per-node 8 \\
-      --time 12:00:00 --dry-run
-  neuroshard launch slurm --node member --cpus-per-task 8 --time 24:00:00 --dry-run
+  neuroshard launch --nodes 4 --gpus-per-node 8 --tasks-per-node 8 --time 12:00:00 --dry-run \\
+      train --config run.toml
+  neuroshard launch --cpus-per-task 8 --time 24:00:00 --dry-run \\
+      federation start member --only trainer
+
+At its time limit the job saves a checkpoint and returns to the queue, until the run is done.
 docs/how-to/train-on-a-cluster.md is the guide.";
+
+const NOT_A_JOB: &str = "a job runs `train ...` or `federation start DIR --only trainer|auditor`";
+const NO_NODE: &str = "a member's node must stay on, so it cannot be part of a job; add --only \
+                       trainer or --only auditor, and start the node elsewhere with --only node";
+const NO_THREADS: &str = "--ranks: a job's ranks are its tasks; use --nodes and --tasks-per-node";
 
 /// No cluster has more hosts, or more ranks on a host.
 const MAX_COUNT: u64 = 100_000;

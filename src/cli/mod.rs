@@ -18,6 +18,7 @@ mod federation;
 mod generate;
 mod help;
 mod import;
+mod interrupt;
 mod launch;
 mod limits;
 mod logits;
@@ -69,8 +70,8 @@ struct Cli {
 /// The top-level commands. `help::GROUPS` puts each under a heading.
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Train a model; by default a small one on synthetic stories.
-    Train(train::Args),
+    /// Train a model on your text, or fine-tune one.
+    Train(Box<train::Args>),
     #[cfg(feature = "federation")]
     #[command(flatten)]
     Federation(federation::Command),
@@ -103,9 +104,8 @@ enum Command {
     Report(report::Args),
     /// Check this machine's hardware, speed and missing dependencies.
     Doctor(doctor::Args),
-    /// Write and submit jobs for a cluster scheduler.
-    #[command(subcommand)]
-    Launch(launch::Command),
+    /// Submit training to a Slurm cluster.
+    Launch(Box<launch::Args>),
     /// Benchmark kernels and check that devices agree bitwise.
     #[command(subcommand)]
     Bench(bench::Command),
@@ -240,7 +240,7 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Import(args) => import::run(&args, out),
         Command::Report(args) => report::run(&args, out),
         Command::Doctor(args) => doctor::run(&args, out),
-        Command::Launch(command) => launch::run(&command, out),
+        Command::Launch(args) => launch::run(&args, out),
         Command::Bench(command) => bench::run(&command, out),
         Command::Config(command) => config::run(&command, out),
         Command::Completions(args) => shell::completions(&args, out),
@@ -253,7 +253,7 @@ fn member_config(
     _file: Option<&std::path::Path>,
     _overrides: &[String],
 ) -> Result<crate::config::RunConfig, Failure> {
-    Err("--node: this program was built without the feature `federation`".into())
+    Err("this program was built without the feature `federation`".into())
 }
 
 /// For commands where [`FAILED`] is a verdict: an error must not look like one.
@@ -294,7 +294,7 @@ const STOPPED: u8 = 85;
 const AFTER_HELP: &str = "\
 First steps:
   neuroshard doctor
-  neuroshard train runs/first --set train.steps=200
+  neuroshard train --out runs/first --steps 200
   neuroshard report runs/first --out report.html
   neuroshard generate runs/first
 

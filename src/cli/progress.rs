@@ -32,6 +32,8 @@ pub struct ProgressPrinter {
     /// The last completed step.
     done: u64,
     last_line: Option<Instant>,
+    /// The seconds of the first steps, until they have given a forecast.
+    first_steps_s: Option<Vec<f64>>,
     /// The startup notice, which the first event cancels.
     starting: Option<SlowNotice>,
 }
@@ -61,6 +63,7 @@ impl ProgressPrinter {
             first: None,
             done: 0,
             last_line: None,
+            first_steps_s: Some(Vec::new()),
             starting: Some(SlowNotice::new(starting)),
         }
     }
@@ -115,6 +118,19 @@ impl ProgressPrinter {
         }
         if is_first {
             self.check_kill_timeout(step_ms / 1e3);
+        }
+        self.forecast_once(step_ms / 1e3);
+    }
+
+    /// Says how long the run will take, as soon as its first steps tell.
+    fn forecast_once(&mut self, step_s: f64) {
+        let Some(steps_s) = &mut self.first_steps_s else { return };
+        steps_s.push(step_s);
+        let until_deadline = |end: Instant| end.saturating_duration_since(Instant::now());
+        let left = self.steps.saturating_sub(self.done);
+        if let Some(text) = forecast(steps_s, left, self.deadline.map(until_deadline)) {
+            self.first_steps_s = None;
+            self.line(&text);
         }
     }
 
@@ -232,6 +248,23 @@ impl SlowNotice {
     }
 }
 
+/// How long `left` more steps will take, if the first ones, which took `steps_s`, are enough to
+/// tell. The very first also touches the memory for the first time, and counts only if it is long.
+fn forecast(steps_s: &[f64], left: u64, time_limit: Option<Duration>) -> Option<String> {
+    if left == 0 || steps_s.len() < FORECAST_STEPS && steps_s.iter().sum::<f64>() < FORECAST_S {
+        return None;
+    }
+    let warm = &steps_s[usize::from(steps_s.len() > 1)..];
+    let seconds = (warm.iter().sum::<f64>() / warm.len() as f64 * left as f64).ceil();
+    let end = match time_limit.map(|limit| limit.as_secs_f64().round()) {
+        Some(limit) if limit < seconds => {
+            format!("the time limit stops it in {}, with a checkpoint", format_duration(limit))
+        }
+        _ => "Ctrl-C stops it with a checkpoint".to_owned(),
+    };
+    Some(format!("training will take about {}; {end}", format_duration(seconds)))
+}
+
 /// Advice for the next start, if `mpirun` kills the ranks before a step and its checkpoint finish.
 fn kill_timeout_advice(timeout: Duration, step_s: f64, checkpoint_bytes: u64) -> Option<String> {
     // It waits twice: before SIGTERM, and before SIGKILL.
@@ -264,6 +297,9 @@ pub(super) fn utc_time() -> String {
 
 /// The shortest time between two plain lines.
 const SECONDS_PER_LINE: u64 = 2;
+/// The forecast comes after this many steps, or sooner once they have taken this many seconds.
+const FORECAST_STEPS: usize = 4;
+const FORECAST_S: f64 = 5.0;
 /// Phases that take longer are announced.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// A weight and its two moments, in f32.
@@ -285,6 +321,16 @@ mod tests {
         let words = kill_timeout_advice(second, 0.5, 10_000_000_000).unwrap();
         assert!(words.contains("export OMPI_MCA_odls_base_sigkill_timeout=101"), "{words}");
         assert!(kill_timeout_advice(second, 5.0, 0).unwrap().contains("timeout=10 "));
+    }
+
+    #[test]
+    fn the_forecast_leaves_out_a_slow_first_step() {
+        let about = |seconds| format!("about {};", format_duration(seconds));
+        assert_eq!(forecast(&[2.0, 0.5], 100, None), None);
+        assert!(forecast(&[2.0, 0.5, 0.5, 0.5], 100, None).unwrap().contains(&about(50.0)));
+        let limited = forecast(&[30.0], 100, Some(Duration::from_secs(600))).unwrap();
+        assert!(limited.contains(&about(3000.0)) && limited.contains("time limit"), "{limited}");
+        assert_eq!(forecast(&[30.0], 0, None), None);
     }
 
     #[test]

@@ -1,13 +1,15 @@
 //! [`RunArgs`]: the arguments that describe a run, which `train` and `plan` share.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use neuroshard_base::metrics::RunDir;
 use neuroshard_base::shell::quote;
 
 use super::settings::key_of;
 use super::{Failure, values};
 use crate::config::{parse_count, parse_size};
-use crate::job::{JobConfig, ResumeMode};
+use crate::job::{self, ConfigError, JobConfig, ResumeMode};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct RunArgs {
@@ -43,9 +45,10 @@ pub struct RunArgs {
     /// Freeze the model in --from, and train a LoRA adapter of this rank; 16 is usual.
     #[arg(long, value_name = "RANK", value_parser = positive_integer())]
     pub lora: Option<usize>,
-    /// Continue this run from its latest checkpoint, exactly as if it had never stopped.
-    #[arg(long, value_name = "RUN", conflicts_with_all = ["out", "from", "resume_or_start"])]
-    pub resume: Option<PathBuf>,
+    /// Continue a run from its latest checkpoint, exactly as if it had never stopped. Name the run,
+    /// or add --resume to the command that started it.
+    #[arg(long, value_name = "RUN", conflicts_with = "resume_or_start")]
+    pub resume: Option<Option<PathBuf>>,
     /// Resume the run if it exists, and start it otherwise. For jobs that a scheduler requeues.
     #[arg(long, help_heading = "Advanced")]
     pub resume_or_start: bool,
@@ -75,19 +78,27 @@ impl RunArgs {
                 self.check_not_set(flag, "train.tokens")?;
             }
         }
-        for (flag, dir) in [("--out", &self.out), ("--resume", &self.resume)] {
+        let resumed = self.resume.clone().flatten();
+        if resumed.is_some() && (self.out.is_some() || self.from.is_some()) {
+            return Err(
+                "--resume RUN continues that run in place; for a new run that starts from \
+                        it, write --from RUN --out NEW"
+                    .into(),
+            );
+        }
+        for (flag, dir) in [("--out", &self.out), ("--resume", &resumed)] {
             if dir.is_some() {
                 self.check_not_set(flag, "run.dir")?;
             }
         }
-        self.check_data_is_no_setting()?;
+        self.data.iter().try_for_each(|path| check_data(path))?;
         let resume = match (&self.resume, self.resume_or_start) {
             (Some(_), _) => ResumeMode::Always,
             (None, true) => ResumeMode::IfPresent,
             (None, false) => ResumeMode::Never,
         };
         Ok(JobConfig {
-            dir: self.resume.clone().or_else(|| self.out.clone()),
+            dir: resumed.or_else(|| self.out.clone()),
             data: self.data.clone(),
             file: self.config.clone(),
             overrides,
@@ -103,8 +114,30 @@ impl RunArgs {
         self.ranks
     }
 
+    /// Makes an error about a setting name the flag that gave it, instead of `--set`.
+    pub fn name_flags(&self, error: job::Error) -> job::Error {
+        let mut diagnostics = match error {
+            job::Error::Config(ConfigError::Invalid(diagnostics)) => diagnostics,
+            job::Error::Shared(shared) => {
+                let named = Arc::try_unwrap(shared).map(|error| Arc::new(self.name_flags(error)));
+                return job::Error::Shared(named.unwrap_or_else(|shared| shared));
+            }
+            other => return other,
+        };
+        let mut flags = self.flag_settings().unwrap_or_default();
+        flags.extend(self.steps.map(|_| ("--steps", "train.steps".to_owned())));
+        flags.extend(self.tokens.map(|_| ("--tokens", "train.tokens".to_owned())));
+        for diagnostic in &mut diagnostics {
+            if let Some((flag, _)) = flags.iter().find(|(_, set)| key_of(set) == diagnostic.key) {
+                diagnostic.place = (*flag).to_owned();
+                diagnostic.line = None;
+            }
+        }
+        ConfigError::Invalid(diagnostics).into()
+    }
+
     /// The overrides that the flags stand for, each with its flag.
-    pub fn flag_settings(&self) -> Result<Vec<(&'static str, String)>, Failure> {
+    fn flag_settings(&self) -> Result<Vec<(&'static str, String)>, Failure> {
         let size = self.size.as_deref().map(parse_size).transpose()?.unwrap_or_default();
         let mut settings: Vec<_> = size.into_iter().map(|set| ("--size", set)).collect();
         settings.extend(self.lr.map(|lr| ("--lr", format!("optim.lr={lr:?}"))));
@@ -125,20 +158,33 @@ impl RunArgs {
         }
         Ok(())
     }
+}
 
-    /// Catches a setting whose `--set` is missing.
-    fn check_data_is_no_setting(&self) -> Result<(), Failure> {
-        for path in self.data.iter().filter(|path| !path.exists()) {
-            if let Some((key, _)) = path.to_string_lossy().split_once('=')
-                && key.contains('.')
-                && !key.contains('/')
-            {
-                let set = quote(path);
-                return Err(format!("{set} looks like a setting: write --set {set}").into());
-            }
-        }
-        Ok(())
-    }
+/// Explains a DATA argument that was probably meant as something else.
+fn check_data(path: &Path) -> Result<(), Failure> {
+    let name = quote(path);
+    let run = RunDir::new(path);
+    let text = path.to_string_lossy();
+    let key = text.split_once('=').map(|(key, _)| key);
+    let is_missing = path.try_exists().is_ok_and(|exists| !exists);
+    let problem = if is_missing && key.is_some_and(|it| it.contains('.') && !it.contains('/')) {
+        format!("looks like a setting: write --set {name}")
+    } else if is_missing {
+        format!(
+            "does not exist, and should be the text to train on. To name a new run, write --out \
+             {name}; to continue a run, use --resume RUN"
+        )
+    } else if run.config().is_file() && (run.metrics().is_file() || run.checkpoints().is_dir()) {
+        format!(
+            "is a run, not text to train on. To continue it, write --resume {name}; to start \
+             from its model, write --from {name} --out NEW"
+        )
+    } else if path.is_file() && path.extension().is_some_and(|it| it == "toml") {
+        format!("looks like a config file: write --config {name}")
+    } else {
+        return Ok(());
+    };
+    Err(format!("{name} {problem}").into())
 }
 
 /// Accepts what `--size` can turn into settings.

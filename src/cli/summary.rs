@@ -14,6 +14,7 @@ use neuroshard_train::train::{Plan, PrivacyConfig, Trainer};
 use super::Failure;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
+use crate::config::preset_name;
 use crate::job::{
     Explanation, GenerateOptions, Job, JobOutcome, PeakMemory, RankMesh, RunEnding, StopReasons,
     free_name, generate_tokens,
@@ -80,9 +81,9 @@ fn print_inputs(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
     let kernels = &job.device.kernels;
     let dims = &plan.dims;
     let train = &plan.train;
-    let name = config.model.preset.as_deref().unwrap_or("nano");
+    let name = preset_name(dims).map_or_else(String::new, |name| format!("{name}: "));
     out.line(format_args!(
-        "model     {name}: {:.2} M parameters, {} layers of width {}, vocabulary {}",
+        "model     {name}{:.2} M parameters, {} layers of width {}, vocabulary {}",
         dims.parameters() as f64 / 1e6,
         dims.layers,
         dims.width,
@@ -251,7 +252,7 @@ pub fn print_end(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(
     }
     out.line(format_args!("stopped by {by} after step {}; continue with --resume", outcome.step))?;
     let run = dir.display().to_string();
-    next_commands(out, &[("continue", command_line(["train", &run, "--resume"]))])
+    next_commands(out, &[("continue", command_line(["train", "--resume", &run]))])
 }
 
 /// Prints the loss on each dataset of a mixture, and on each validation set.
@@ -307,17 +308,20 @@ fn print_next(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(), 
     let plan = outcome.trainer.plan();
     let run = dir.display().to_string();
     let mut commands = vec![
-        ("generate text", command_line(["generate", &run])),
-        ("plot the loss", command_line(["report", &run])),
+        ("try the model", command_line(["chat", &run])),
+        ("see how it went", command_line(["status", &run])),
     ];
+    if plan.train.receipt_every > 0 {
+        commands.push(("check the work", command_line(["audit", &run])));
+    }
     if outcome.step < plan.train.steps {
-        let resume = ["train", &run, "--resume", "--set", "train.stop_after=0"];
+        let resume = ["train", "--resume", &run, "--set", "train.stop_after=0"];
         commands.push(("keep training", command_line(resume)));
     } else if !plan.privacy.is_on() {
         // A private run has spent its privacy budget by now.
         let new = free_name(dir);
-        let steps = format!("train.steps={}", 2 * plan.train.steps);
-        let branch = ["train", &new, "--from", &run, "--set", &steps];
+        let steps = plan.own_steps().to_string();
+        let branch = ["train", "--from", &run, "--out", &new, "--steps", &steps];
         commands.push(("keep training", command_line(branch)));
     }
     next_commands(out, &commands)

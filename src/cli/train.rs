@@ -6,44 +6,18 @@ use std::time::Instant;
 use neuroshard_train::collective;
 use neuroshard_train::train::Observer;
 
+use super::interrupt::ExitOnSignal;
 use super::output::Stdout;
 use super::progress::{ProgressPrinter, SlowNotice};
+use super::run_args::RunArgs;
 use super::{CommandStatus, Failure, ranks, summary};
-use crate::job::{Job, JobConfig, JobEvent, JobOptions, ResumeMode, StopSignal};
+use crate::job::{Job, JobConfig, JobEvent, JobOptions, StopSignal};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// Run directory; overrides run.dir.
-    #[arg(value_name = "RUN")]
-    run: Option<PathBuf>,
-    /// Config file. Default: a small model on synthetic stories.
-    #[arg(long, value_name = "FILE")]
-    pub config: Option<PathBuf>,
-    /// Override a setting, such as train.steps=1000 or model.preset=tiny. Repeatable.
-    /// docs/reference/configuration.md lists all settings.
-    #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
-    pub overrides: Vec<String>,
-    /// Resume the run from its latest checkpoint, bitwise exactly. Settings that are not given keep
-    /// the run's values. Fails if the directory holds no run.
-    #[arg(long)]
-    resume: bool,
-    /// Resume if the directory holds a run, and start one otherwise. For job scripts.
-    #[arg(long, conflicts_with = "resume")]
-    resume_or_start: bool,
-    /// Start a new run from the weights, optimizer state, step and data position of another run's
-    /// latest checkpoint, or of a given checkpoint. Settings that are not given are inherited. If
-    /// the new model is larger, it is grown; see docs/how-to/grow-a-model.md.
-    #[arg(long, value_name = "RUN", conflicts_with = "resume")]
-    from: Option<PathBuf>,
-    /// Run this many ranks as threads of one process, for laptops and tests. Under mpirun or srun,
-    /// each process is a rank and this flag is not needed.
-    #[arg(long, value_name = "N")]
-    pub ranks: Option<usize>,
-    /// Write a receipt (hashes of the state) every 10 steps, so that anyone can verify the run with
-    /// `neuroshard audit`. For another interval, use --set train.receipt_every=N.
-    #[arg(long)]
-    receipts: bool,
+    #[command(flatten)]
+    pub run: RunArgs,
     #[cfg(feature = "federation")]
     #[command(flatten)]
     member: super::federation::MemberArgs,
@@ -54,12 +28,14 @@ pub struct Args {
 
 const EXAMPLES: &str = "\
 Examples:
-  neuroshard train runs/tiny --set model.preset=tiny --set train.steps=1000
-  neuroshard train runs/tiny --resume
-  neuroshard train runs/longer --from runs/tiny --set train.steps=2000
-  neuroshard train runs/proved --receipts --set train.steps=200
+  neuroshard train book.txt
+  neuroshard train books/ --out runs/larger --size 30m --tokens 20M
+  neuroshard train --resume runs/larger
+  neuroshard train --from runs/larger --out runs/longer --steps 500
+  neuroshard train chats.jsonl --from HuggingFaceTB/SmolLM2-135M-Instruct --lora 16
   mpirun -np 8 neuroshard train --config run.toml
   neuroshard train --node member
+
 On Ctrl-C, SIGTERM or a closed terminal, the run writes a checkpoint and exits with code 85. A
 second Ctrl-C exits at once. Use `nohup neuroshard train ...` to outlive the terminal.";
 
@@ -73,18 +49,23 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if let Some(dir) = args.member.node()? {
         return args.member.run(dir, args, &stop, begun, out);
     }
-    let config = args.job_config();
+    let config = match args.run.job_config() {
+        Ok(config) => config,
+        Err(error) => return super::exit_with_verdict(Err(error)),
+    };
     #[cfg(feature = "federation")]
     if args.pool.is_pool()? {
         return lead_pool(args, &config, &stop, begun, out);
     }
     // Even a rank with invalid settings must meet the others; `Job::open` reports the error once.
     let dir = config.run_dir().unwrap_or_else(|_| PathBuf::from("."));
-    ranks::run(args.ranks, &dir, out, |rank, out| {
+    ranks::run(args.run.ranks(), &dir, out, |rank, out| {
         let options = JobOptions { rank: rank.clone(), stop: stop.clone(), started: Some(begun) };
         let opening = rank.is_rank_zero().then(|| SlowNotice::new(OPENING));
-        let job = Job::open(&config, options)?;
-        drop(opening);
+        let is_first_thread = args.run.ranks().is_none() || rank.is_rank_zero();
+        let interruptible = is_first_thread.then(|| ExitOnSignal::new(&stop));
+        let job = Job::open(&config, options).map_err(|error| args.run.name_flags(error))?;
+        drop((opening, interruptible));
         summary::print_start(&job, out)?;
         let mut printer = Printer::default();
         let outcome = job.train(|event| {
@@ -111,7 +92,9 @@ fn lead_pool(
     begun: Instant,
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
+    let interruptible = ExitOnSignal::new(stop);
     let settings = config.resolve()?.config;
+    drop(interruptible);
     let dir = settings.run.dir;
     let mut own = dir.components().as_path().as_os_str().to_owned();
     own.push(".pool");
@@ -139,25 +122,6 @@ fn lead_pool(
         stop.reasons()
     ))?;
     Ok(CommandStatus::Stopped)
-}
-
-impl Args {
-    fn job_config(&self) -> JobConfig {
-        let resume = match (self.resume, self.resume_or_start) {
-            (true, _) => ResumeMode::Always,
-            (false, true) => ResumeMode::IfPresent,
-            (false, false) => ResumeMode::Never,
-        };
-        JobConfig {
-            dir: self.run.clone(),
-            data: Vec::new(),
-            file: self.config.clone(),
-            overrides: self.overrides.clone(),
-            resume,
-            from: self.from.clone(),
-            receipts: self.receipts,
-        }
-    }
 }
 
 /// Prints the progress of a job to stderr.

@@ -81,7 +81,8 @@ impl GivenSettings {
         let mut config = self.config.clone();
         let mut errors = ValidationErrors::new();
         errors.merge(token_budget(&config.train));
-        if let Some(Some(steps)) = errors.merge(steps_for_tokens(&config, 1, 1)) {
+        let first = config.optim.first_step();
+        if let Some(Some(steps)) = errors.merge(steps_for_tokens(&config, first, 1, 1)) {
             config.train.steps = steps;
         }
         config.train.tokens = None;

@@ -47,6 +47,19 @@ pub enum Error {
         .0.display(), did_you_mean(.1.as_deref())
     )]
     NothingToResume(PathBuf, Option<PathBuf>),
+    /// The run to resume was stopped before its first checkpoint.
+    #[error(
+        "{0} has no checkpoint to resume from; start it again with --out {0} --resume-or-start"
+    )]
+    NoCheckpointToResume(PathBuf),
+    /// A new run would overwrite another.
+    #[error("{dir} holds a run already; {remedy}")]
+    RunExists {
+        /// The directory of both runs.
+        dir: PathBuf,
+        /// What to do about it, appended to the message.
+        remedy: String,
+    },
     /// The directory to resume is a checkpoint of the run in the second field.
     #[error("{0} is a checkpoint; resume its run {1}, or start a new run from it with --from")]
     ResumesCheckpoint(PathBuf, PathBuf),

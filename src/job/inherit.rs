@@ -39,7 +39,8 @@ pub(super) fn inherit(
         && Dataset::open(data, 0)
             .is_ok_and(|it| manifest.plan.get("data") != Some(&it.hash().to_string()));
     let is_grown = Parent::from_settings(&manifest.plan).is_some_and(|it| it.model.is_some());
-    Ok((given, ParentRun { config, dims, step: manifest.progress.step, is_grown, has_other_data }))
+    let step = manifest.progress.step;
+    Ok((given, ParentRun { config, dims, step, is_grown, has_other_data, precedes_tokens: false }))
 }
 
 /// Settings that a new run does not inherit from its parent.

@@ -37,7 +37,7 @@ pub(super) fn base_hash(parent: &Path, then: &Dims, now: &Dims) -> Result<Option
 /// Checks that an adapter has a trained base model.
 pub(super) fn check_run(start: &Start) -> Result<(), Error> {
     if start.config.model.lora_rank.unwrap_or(0) > 0 && start.is_from_scratch() {
-        let reason = "LoRA adapts a trained model; name it with --from RUN";
+        let reason = "LoRA adapts a trained model; name it with --from MODEL";
         return Err(Error::invalid("model.lora_rank", reason));
     }
     Ok(())

@@ -8,6 +8,7 @@
 //! To follow how a run starts, read `resolve.rs` (settings and first state), then `Job::open` in
 //! `train.rs` (device, dataset, plan, placement).
 
+mod arguments;
 mod arithmetic;
 mod device;
 mod error;

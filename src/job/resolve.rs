@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_base::shell::quote;
+use neuroshard_train::checkpoint::Manifest;
 use neuroshard_train::model::Growth;
 use neuroshard_train::optim::Schedule;
 use neuroshard_train::{checkpoint, train};
@@ -13,7 +15,7 @@ use super::inherit::inherit;
 use super::model::{explain, run_of, similar_run};
 use super::setup::warn_of_cut_chats;
 use super::start::{FirstState, NewRun, Start, newest_checkpoint};
-use super::{Error, lora};
+use super::{Error, command_line, free_name, lora};
 use crate::config::{GivenSettings, Hardware, RunConfig, read_text};
 
 /// Which run a [`Job`](super::Job) trains, and with which settings: the arguments of
@@ -23,7 +25,8 @@ use crate::config::{GivenSettings, Hardware, RunConfig, read_text};
 /// from, else from its default.
 #[derive(Clone, Debug, Default)]
 pub struct JobConfig {
-    /// The run directory, in place of the setting `run.dir`.
+    /// The run directory, in place of the setting `run.dir`. Without either, it is `runs/NAME`,
+    /// after the first path of `data`.
     pub dir: Option<PathBuf>,
     /// The text to train on, in place of the setting `data.dir`: one prepared dataset, or files and
     /// directories, which are prepared on first use.
@@ -50,7 +53,7 @@ pub enum ResumeMode {
     /// Starts a new run. The directory must be empty or not exist.
     #[default]
     Never,
-    /// Resumes from the latest checkpoint. The directory must hold a run.
+    /// Resumes from the latest checkpoint. The directory must hold a run that has one.
     Always,
     /// Resumes if the directory holds a run, and starts one otherwise.
     IfPresent,
@@ -87,10 +90,13 @@ impl JobConfig {
             (None, Some(dir)) => Ok(dir),
             (None, None) => match given(self.file.as_deref())? {
                 Some(dir) => Ok(dir.into()),
-                None if self.from.is_some() => {
-                    Err(Error::invalid("--from", "name the new run too: train NEW --from RUN"))
-                }
-                None => Ok(train::Run::default().dir),
+                None => match self.dir_named_after_data() {
+                    Some(dir) => Ok(dir),
+                    None if self.from.is_some() => {
+                        Err(Error::invalid("--from", "name the new run too, with --out RUN"))
+                    }
+                    None => Ok(train::Run::default().dir),
+                },
             },
         }
     }
@@ -102,7 +108,8 @@ impl JobConfig {
         let run = RunDir::new(&dir);
         let start = match (self.resume, run.has_run()) {
             (ResumeMode::Always, false) => return Err(nothing_to_resume(dir)),
-            (ResumeMode::Never, _) | (_, false) => self.new_run(&run)?,
+            (ResumeMode::Never, true) => return Err(run_exists(dir)),
+            (_, false) => self.new_run(&run)?,
             (_, true) => self.resumed_run(&run)?,
         };
         start.check_has_data()?;
@@ -110,16 +117,16 @@ impl JobConfig {
         Ok(start)
     }
 
+    /// The settings with which the run would start or resume on `hardware`.
+    pub(crate) fn settings_on(&self, hardware: Hardware) -> Result<RunConfig, Error> {
+        let mut start = self.resolve()?;
+        start.derive(hardware, None)?;
+        Ok(start.config)
+    }
+
     /// Applies the arguments that stand for settings, for a run in `dir`.
     fn apply_arguments(&self, config: &mut RunConfig, dir: &RunDir) -> Result<(), Error> {
         dir.path().clone_into(&mut config.run.dir);
-        if self.receipts && config.train.receipt_every == 0 {
-            if self.overrides.iter().any(|set| set.trim_start().starts_with("train.receipt_every"))
-            {
-                return Err(Error::invalid("train.receipt_every", "0 contradicts --receipts"));
-            }
-            config.train.receipt_every = RECEIPT_EVERY;
-        }
         Ok(())
     }
 
@@ -150,12 +157,20 @@ impl JobConfig {
         if let (None, Some(parent)) = (&newest, &own.run.parent) {
             return Err(Error::FirstStateLost(dir.path().to_owned(), parent.clone()));
         }
+        if self.resume == ResumeMode::Always && !has_checkpoint(dir) {
+            return Err(Error::NoCheckpointToResume(dir.path().to_owned()));
+        }
         own.find_inputs(dir.path());
-        // A config file resets what is not part of the job, such as train.stop_after.
-        let inherits = |key: &str| self.file.is_none() || train::is_part_of_job(key);
+        // A config file resets what is not part of the job, such as train.stop_after. Receipts
+        // go on, because their default is derived only for a new run.
+        let inherits = |key: &str| {
+            self.file.is_none() || train::is_part_of_job(key) || key == "train.receipt_every"
+        };
         let file = self.file.as_deref();
         let mut config = RunConfig::load_over(&name, &own, inherits, file, &self.overrides)?;
         config.run.parent = own.run.parent;
+        let parent = newest.as_ref().and_then(|it| train::Parent::from_settings(&it.plan));
+        self.repeat_length(&mut config, parent.map_or(0, |parent| parent.step))?;
         self.apply_arguments(&mut config, dir)?;
         Ok(Start::new(config, FirstState::Resumed(newest), self.clone()))
     }
@@ -186,7 +201,11 @@ impl JobConfig {
     }
 
     /// The start of a new run. Until its devices are open, it has the defaults of one CPU.
-    fn start(&self, run: NewRun, state: FirstState) -> Result<Start, Error> {
+    fn start(&self, mut run: NewRun, state: FirstState) -> Result<Start, Error> {
+        self.set_length(&mut run.given.config, run.parent.as_ref().map_or(0, |it| it.step))?;
+        if let Some(parent) = &mut run.parent {
+            parent.precedes_tokens = self.tokens.is_some();
+        }
         let mut start = Start::new(run.given.config.clone(), state, self.clone());
         start.new_run = Some(Box::new(run));
         start.derive(Hardware::default(), None)?;
@@ -203,7 +222,7 @@ fn check_growth(config: &RunConfig, done: u64) -> Result<(), Error> {
     }
     let reason = format!(
         "a grown model learns little once the learning rate decays, as it does with \
-         optim.schedule={} after step {done} of {steps}; use {}enough train.steps to leave some at \
+         optim.schedule={} after step {done} of {steps}; use {}enough --steps to leave some at \
          the peak learning rate",
         schedule.name(),
         if schedule == Schedule::Wsd { "" } else { "--set optim.schedule=wsd, and " }
@@ -217,7 +236,7 @@ fn check_dir_name(dir: &Path) -> Result<(), Error> {
     } else if dir.starts_with("~") {
         "is not expanded; write the whole path, without ~"
     } else if dir.is_file() {
-        "is a file; name a directory for the run, and pass a config file with --config"
+        "is a file; name a directory for the run"
     } else {
         return Ok(());
     };
@@ -231,5 +250,30 @@ fn nothing_to_resume(dir: PathBuf) -> Error {
     }
 }
 
-/// Steps per segment if receipts are requested without `train.receipt_every`.
-const RECEIPT_EVERY: u64 = 10;
+/// Whether the run has a checkpoint, be it readable or not.
+fn has_checkpoint(run: &RunDir) -> bool {
+    let dir = run.checkpoints();
+    files::is_dir(&dir) && !checkpoint::list_steps(&dir).is_ok_and(|steps| steps.is_empty())
+}
+
+/// Says what to do about the run that is where a new one should go.
+fn run_exists(dir: PathBuf) -> Error {
+    let run = dir.display().to_string();
+    let new = free_name(&dir);
+    let (purpose, flags) = match newest_checkpoint(&dir) {
+        Ok(Some((_, manifest))) if is_finished(&manifest) => {
+            ("It has finished. To train it further", vec!["--from", &run, "--out", &new])
+        }
+        _ if has_checkpoint(&RunDir::new(&dir)) => ("To continue it", vec!["--resume", &run]),
+        _ => ("To start it again", vec!["--out", &run, "--resume-or-start"]),
+    };
+    let command = command_line(["train"].into_iter().chain(flags));
+    let remedy = format!("for a new one, use --out {}. {purpose}:\n  {command}", quote(&new));
+    Error::RunExists { dir, remedy }
+}
+
+/// Whether a checkpoint is the last of its schedule, and another run may start from it.
+fn is_finished(manifest: &Manifest) -> bool {
+    let config = RunConfig::from_text("", &manifest.config, &[]);
+    config.is_ok_and(|it| manifest.progress.step >= it.train.steps && !it.privacy.is_on())
+}

@@ -177,9 +177,8 @@ impl Start {
                 "start again in grid, because a private run cannot change its profile".to_owned()
             }
             FirstState::Resumed(Some(manifest)) => {
-                let receipts = if self.request.receipts { " --receipts" } else { "" };
                 let command = self.command_to_branch(manifest);
-                format!("continue in grid as a new run:\n  {command}{receipts}")
+                format!("continue in grid as a new run:\n  {command}")
             }
             _ => SET_GRID.to_owned(),
         }
@@ -207,7 +206,13 @@ impl Start {
     fn command_to_branch(&self, manifest: &Manifest) -> String {
         let run = &self.config.run.dir;
         let name = run.display().to_string();
-        let mut words = vec!["train".to_owned(), free_name(run), "--from".into(), name];
+        let mut words = vec!["train".to_owned()];
+        words.extend(self.request.data.iter().map(|path| path.display().to_string()));
+        words.extend(["--out".into(), free_name(run), "--from".into(), name]);
+        if self.request.steps.or(self.request.tokens).is_some() {
+            let left = self.config.train.steps.saturating_sub(manifest.progress.step);
+            words.extend(["--steps".into(), left.max(1).to_string()]);
+        }
         if let Some(file) = &self.request.file {
             words.extend(["--config".into(), file.display().to_string()]);
         }
@@ -236,10 +241,10 @@ impl Start {
             return Ok(());
         }
         let name = run.display().to_string();
-        let command = ["train", &free_name(run), "--from", &name, "--set", "data.dir=data/NAME"];
+        let command = ["train", "DATA", "--out", &free_name(run), "--from", &name];
         let reason = format!(
-            "{name} has a model with its own tokenizer, and no text to train on; prepare a dataset \
-             with --tokenizer and the model's {TOKENIZER_FILE}, then run:\n  {}",
+            "{name} has a model with its own tokenizer, and no text to train on; name the \
+             files:\n  {}",
             command_line(command)
         );
         Err(Error::invalid("data.dir", reason))
@@ -254,10 +259,9 @@ impl Start {
             return Ok(());
         }
         let reason = format!(
-            "{steps}, but {} has done {done} steps already; give the total, such as --set \
-             train.steps={}",
-            path.display(),
-            done.max(1).saturating_mul(2)
+            "{steps}, but {} has done {done} steps already, which this setting counts too; use \
+             --steps, which counts only those of the new run",
+            path.display()
         );
         Err(Error::invalid("train.steps", reason))
     }

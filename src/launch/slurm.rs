@@ -37,11 +37,9 @@ pub struct SlurmJob {
     pub program: PathBuf,
     /// Directory of the run. A federation member's job has none.
     pub run_dir: Option<PathBuf>,
-    /// More arguments of `neuroshard train`.
-    pub flags: Vec<String>,
-    pub config: Option<PathBuf>,
-    /// Settings that override the config file, each `section.key=value`.
-    pub overrides: Vec<String>,
+    /// The arguments of `slurm/train.sbatch`: those of `neuroshard train`, or `federation start`
+    /// and its own.
+    pub arguments: Vec<String>,
     /// Starts one run for each line of a file.
     pub job_array: Option<SlurmJobArray>,
 }
@@ -59,7 +57,7 @@ pub fn render_script(job: &SlurmJob) -> Result<String, Error> {
     let mut text = String::from("#!/usr/bin/env bash\n");
     let program = env!("CARGO_PKG_NAME");
     let version = env!("CARGO_PKG_VERSION");
-    let _ = writeln!(text, "# Written by `{program} launch slurm`, version {version}.\n");
+    let _ = writeln!(text, "# Written by `{program} launch`, version {version}.\n");
     for directive in directives(job)? {
         let _ = writeln!(text, "#SBATCH --{directive}");
     }
@@ -71,7 +69,8 @@ pub fn render_script(job: &SlurmJob) -> Result<String, Error> {
             None => _ = writeln!(text, "{line}"),
         }
     }
-    let _ = writeln!(text, "set -- {} \"$@\"\n", arguments(job)?.join(" "));
+    let arguments: Vec<_> = job.arguments.iter().map(quote).collect();
+    let _ = writeln!(text, "set -- {} \"$@\"\n", arguments.join(" "));
     text.push_str(body());
     Ok(text)
 }
@@ -99,7 +98,7 @@ const BODY: &str = "# ---- What runs.";
 /// The job's requests, without `#SBATCH --`.
 fn directives(job: &SlurmJob) -> Result<Vec<String>, Error> {
     let mut lines = vec![
-        format!("job-name={}", word("--name", &job.name)?),
+        format!("job-name={}", word("the job's name", &job.name)?),
         format!("nodes={}", job.nodes),
         format!("ntasks-per-node={}", job.tasks_per_node),
         format!("cpus-per-task={}", job.cpus_per_task),
@@ -146,21 +145,6 @@ fn settings(job: &SlurmJob) -> Result<Vec<(&'static str, String)>, Error> {
         ("MODULES", modules?.join(" ")),
         ("CONTAINER", path("--container", &job.container)?),
     ])
-}
-
-/// The arguments of `neuroshard train`, quoted.
-fn arguments(job: &SlurmJob) -> Result<Vec<String>, Error> {
-    let mut words: Vec<_> = job.flags.iter().map(quote).collect();
-    if let Some(config) = &job.config {
-        words.extend(["--config".to_owned(), quote(utf8("--config", config)?)]);
-    }
-    for set in &job.overrides {
-        // The directory is a setting of the script, because the script looks for checkpoints there.
-        if job.run_dir.is_none() || !set.starts_with("run.dir=") {
-            words.extend(["--set".to_owned(), quote(set)]);
-        }
-    }
-    Ok(words)
 }
 
 /// Checks that Slurm and the shell read a value unchanged.
@@ -214,9 +198,7 @@ mod tests {
             modules: vec![],
             program: "neuroshard".into(),
             run_dir: Some("runs/a".into()),
-            flags: vec![],
-            config: None,
-            overrides: vec![],
+            arguments: vec![],
             job_array: None,
         };
         let found: Vec<_> = template_settings().map(|(name, _)| name).collect();

@@ -32,7 +32,7 @@ fn a_profile_that_cannot_do_the_job_is_refused_before_the_run_is_created() {
     let temp = tempfile::tempdir().unwrap();
     for (args, set, reason) in [
         (&["run"][..], "numerics.profile=bf16", "bf16 needs GPUs"),
-        (&["run", "--receipts"], "numerics.profile=f32", "receipts need grid"),
+        (&["run", "--set=train.receipt_every=10"], "numerics.profile=f32", "receipts need grid"),
     ] {
         run_in(temp.path(), &train_args(args, &[set])).refused(1, &[reason, "profile=grid"]);
         assert!(!temp.path().join("run").exists(), "{set}");

@@ -10,7 +10,8 @@ fn a_third_party_audits_a_run() {
     let dir = temp.path().join("run");
     let sets = ["train.steps=25", "train.checkpoint_every=10", "train.eval_every=0"];
     let args = small_run(&dir, &sets);
-    let args: Vec<&str> = args.iter().map(String::as_str).chain(["--receipts"]).collect();
+    let args: Vec<&str> =
+        args.iter().map(String::as_str).chain(["--set=train.receipt_every=10"]).collect();
     neuroshard(&args).ok();
     let run = dir.to_str().unwrap();
     let verified = neuroshard(&["audit", "receipts", "verify", run]).ok().stdout;
@@ -32,7 +33,7 @@ fn a_third_party_audits_a_run() {
     for (args, words) in [
         (&["audit", run, "--set", "optim.lr=0.5"][..], "another job: optim.lr was"),
         (&["audit", run, "--step", "26"], "the receipts cover steps 1 to 25"),
-        (&["audit", temp.path().to_str().unwrap()], "train with --receipts"),
+        (&["audit", temp.path().to_str().unwrap()], "train.receipt_every=0"),
     ] {
         neuroshard(args).refused(2, &[words]);
     }
@@ -89,9 +90,10 @@ fn a_third_party_audits_a_run() {
     let begin = ["train.stop_after=12", "run.seed=3"];
     let go_on = ["train.stop_after=0"];
     let args = small_run(&other, &[&sets[..], &begin].concat());
-    let args: Vec<&str> = args.iter().map(String::as_str).chain(["--receipts"]).collect();
+    let args: Vec<&str> =
+        args.iter().map(String::as_str).chain(["--set=train.receipt_every=10"]).collect();
     neuroshard(&args).ok();
-    let resume = ["train", other.to_str().unwrap(), "--resume", "--set", go_on[0]];
+    let resume = ["train", "--resume", other.to_str().unwrap(), "--set", go_on[0]];
     let own = fs::read(other.join("receipts.jsonl")).unwrap();
     fs::copy(&file, other.join("receipts.jsonl")).unwrap();
     neuroshard(&resume).refused(1, &["belongs to another run"]);
@@ -99,8 +101,8 @@ fn a_third_party_audits_a_run() {
     neuroshard(&resume).ok();
     neuroshard(&["audit", "receipts", "verify", other.to_str().unwrap()]).ok();
     let longer = temp.path().join("longer");
-    let from = ["--from", run, "--receipts", "--set", "train.steps=40"];
-    neuroshard(&[&["train", longer.to_str().unwrap()], &from[..]].concat()).ok();
+    let from = ["--from", run, "--set=train.receipt_every=10", "--set", "train.steps=40"];
+    neuroshard(&[&["train", "--out", longer.to_str().unwrap()], &from[..]].concat()).ok();
     let audited = neuroshard(&["audit", longer.to_str().unwrap(), "--all"]).ok().stdout;
     assert!(audited.contains("before     another run, up to step 25"), "{audited}");
     fs::remove_dir_all(longer.join("checkpoints/00000025")).unwrap();

@@ -132,6 +132,6 @@ fn an_untrusted_run_cannot_execute_code() {
     let device = format!("kind = \"emulator\"\nemulator = {library:?}\n");
     fs::write(&config, [before, &device, after].concat()).unwrap();
     let run = dir.to_str().unwrap();
-    neuroshard(&["train", run, "--resume"])
+    neuroshard(&["train", "--resume", run])
         .refused(1, &["config.toml", "device.emulator: unknown key"]);
 }

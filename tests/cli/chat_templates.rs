@@ -302,10 +302,10 @@ fn a_template_travels_from_the_dataset_to_checkpoints_and_exports() {
     assert!(new.extends(&old) && !old.extends(&new));
     assert_eq!(tokens_of(&dir.join("chats"))[0], start);
 
-    ok("train tuned --from base --set data.dir=chats --set train.steps=7");
+    ok("train --out tuned --from base --set data.dir=chats --set train.steps=7");
     // Preparing plain text afterwards keeps the template.
     ok("data prepare text.txt --out more --tokenizer chats/tokenizer.json");
-    ok("train later --from tuned --set data.dir=more --set train.steps=8");
+    ok("train --out later --from tuned --set data.dir=more --set train.steps=8");
     ok("export later --hf hf");
     assert_eq!(read_json(dir.join("hf/generation_config.json"))["eos_token_id"], json!([end, 0]));
     ok("import --hf hf --out back");

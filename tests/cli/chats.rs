@@ -271,7 +271,7 @@ fn a_model_pretrained_here_learns_to_answer_and_to_stop() {
     write_records(&dir.join("yes.jsonl"), 60, |question, _| messages(question, "it is"));
     ok("data prepare yes.jsonl --out=yes --tokenizer=plain/tokenizer.json --chat-template=chatml \
         --seq-len=32");
-    let said = ok("train chat --from=base --set=data.dir=yes --set=train.batch_sequences=1 \
+    let said = ok("train --out chat --from=base --set=data.dir=yes --set=train.batch_sequences=1 \
         --set=train.steps=40 --set=optim.lr=0.02");
     let sample = said.split_once("sample\n    > Hello!\n").expect(&said).1;
     assert!(sample.starts_with("    it is\n") && !sample.contains("<|"), "{said}");

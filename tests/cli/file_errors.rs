@@ -198,7 +198,7 @@ fn a_run_ends_if_its_purged_lock_goes_to_another_process() {
     let disk = Disk::new();
     let sets = "model.layers=1 model.width=32 model.heads=2 model.kv_heads=1 model.ffn=64 \
                 train.seq_len=8 train.steps=1000000 device.threads=1";
-    let mut words = vec!["train".to_owned(), "mounted".to_owned()];
+    let mut words = vec!["train".to_owned(), "--out=mounted".to_owned()];
     words.extend(sets.split(' ').map(|set| format!("--set={set}")));
     let _run = disk.start("run", &words);
     disk.wait_until(|| disk.path("mounted/metrics.jsonl").exists());

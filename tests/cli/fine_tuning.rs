@@ -38,17 +38,17 @@ fn a_run_from_an_import_derives_its_own_schedule() {
     let job = ["data.dir=text", "train.steps=40", "train.batch_sequences=1", "train.stop_after=1"];
     let direct = settings(dir, "direct", "import --hf hf --out direct", &job).optim;
     let base = settings(dir, "base", "import --hf hf --out base", &[]).optim;
-    assert_eq!(settings(dir, "later", "train later --from base", &job).optim, direct);
+    assert_eq!(settings(dir, "later", "train --out later --from base", &job).optim, direct);
     assert!(
         direct.lr < base.lr && (direct.kind, direct.warmup_steps) == (InnerOptimizer::AdamW, 4)
     );
     // The import's rate is that of its own job, which `--resume` trains.
     settings(dir, "set", "import --hf hf --out set", &["optim.lr=0.0123"]);
-    assert_eq!(settings(dir, "other", "train other --from set", &job).optim, direct);
+    assert_eq!(settings(dir, "other", "train --out other --from set", &job).optim, direct);
 
     // A model that grows is not fine-tuned.
     let deeper = [&job[..], &["model.layers=2"]].concat();
-    let direct = settings(dir, "deep", "train deep --from base", &deeper).optim;
+    let direct = settings(dir, "deep", "train --out deep --from base", &deeper).optim;
     assert_eq!(direct.finetune_from, None);
 }
 
@@ -57,7 +57,7 @@ fn fine_tuning_uses_its_own_schedule() {
     let temp = pretrained(&["optim.lr=0.05"]);
     let dir = temp.path();
     let sets = ["data.dir=chats", "train.batch_sequences=2", "train.stop_after=4"];
-    let RunConfig { train, optim, .. } = settings(dir, "chat", "train chat --from r", &sets);
+    let RunConfig { train, optim, .. } = settings(dir, "chat", "train --out chat --from r", &sets);
     let blocks = fs::metadata(dir.join("chats/shard-000000.tokens")).unwrap().len() / (4 * 65);
     assert_eq!((train.seq_len, train.steps, optim.warmup_steps), (64, 2 + blocks, blocks / 10));
     assert!(optim.lr < 0.005 && optim.kind == InnerOptimizer::AdamW, "{optim:?}");
@@ -67,12 +67,12 @@ fn fine_tuning_uses_its_own_schedule() {
 
     // On the same data the schedule continues, and the rate follows the batch size.
     let larger = ["train.batch_sequences=4", "train.steps=5"];
-    let more = settings(dir, "more", "train more --from chat", &larger).optim;
+    let more = settings(dir, "more", "train --out more --from chat", &larger).optim;
     assert!(
         more.finetune_from == Some(2) && (1.1..1.4).contains(&(more.lr / optim.lr)),
         "{more:?}"
     );
-    let more = settings(dir, "longer", "train longer --from r", &larger).optim;
+    let more = settings(dir, "longer", "train --out longer --from r", &larger).optim;
     assert_eq!((more.finetune_from, more.lr), (None, 0.032));
 }
 
@@ -88,7 +88,7 @@ fn fine_tuning_inherits_neither_moments_nor_loss_spike_statistics() {
     let job = ["data.dir=chats", "train.batch_sequences=1", "optim.lr=0.01"];
     let losses_of = |name: &str, from: &str, steps: &str| {
         let sets = [&job[..], &[steps, "train.receipt_every=1"]].concat();
-        settings(dir, name, &format!("train {name} --from {from}"), &sets);
+        settings(dir, name, &format!("train --out {name} --from {from}"), &sets);
         losses(&dir.join(name)).into_iter().map(|(_, loss)| loss).collect::<Vec<_>>()
     };
     assert_eq!(losses_of("own", "r", "train.steps=5"), losses_of("new", "base", "train.steps=3"));
@@ -102,7 +102,7 @@ fn a_federation_fine_tunes_with_the_same_defaults() {
     run_in(dir, &["export", "r", "--hf", "hf"]).ok();
     run_in(dir, &["import", "--hf", "hf", "--out", "base"]).ok();
     let sets = ["data.dir=chats", "train.batch_sequences=2", "train.stop_after=1"];
-    let want = settings(dir, "alone", "train alone --from base", &sets).optim.lr;
+    let want = settings(dir, "alone", "train --out alone --from base", &sets).optim.lr;
     for from in ["hf", "base", "r"] {
         let file = format!("{from}.toml");
         let node = format!("--dir=node-{from}");
@@ -129,7 +129,12 @@ fn a_federation_takes_its_lengths_from_the_chats() {
         ("c", "--data=chats.jsonl --from=tuned"),
     ] {
         if name == "c" {
-            settings(dir, "tuned", "train tuned --from r", &["data.dir=chats", "train.steps=3"]);
+            settings(
+                dir,
+                "tuned",
+                "train --out tuned --from r",
+                &["data.dir=chats", "train.steps=3"],
+            );
         }
         new(name, args).ok();
         let genesis = fs::read_to_string(dir.join(format!("{name}.toml"))).unwrap();
@@ -148,10 +153,12 @@ fn fine_tuning_on_short_chats_keeps_the_context_length() {
     let temp = pretrained(&["train.seq_len=96", "train.batch_sequences=1"]);
     let dir = temp.path();
     let ok = |line: &str| run_in(dir, &line.split(' ').collect::<Vec<_>>()).ok();
-    ok("train chat --from=r --set=data.dir=chats --set=train.steps=4 --set=train.stop_after=3");
-    ok("train chat --resume --set=train.stop_after=4");
-    ok("train later --from=chat --set=train.steps=5");
-    ok("train grown --from=r --set=model.layers=2 --set=train.seq_len=32 \
+    ok(
+        "train --out chat --from=r --set=data.dir=chats --set=train.steps=4 --set=train.stop_after=3",
+    );
+    ok("train --resume chat --set=train.stop_after=4");
+    ok("train --out later --from=chat --set=train.steps=5");
+    ok("train --out grown --from=r --set=model.layers=2 --set=train.seq_len=32 \
         --set=train.steps=9");
     ok("genesis new g.toml --dir=node --from=r --data=chats");
     ok("node model --dir=node --out=agreed");

@@ -34,7 +34,7 @@ fn copy_golden(name: &str) -> TempDir {
 
 /// Trains `run` from step 4 to its end, where its state must have the hash `end`.
 fn finish(run: &str, flags: &[&str], end: &str) {
-    let resume = ["train", run, "--resume", "--set=train.stop_after=0"];
+    let resume = ["train", "--resume", run, "--set=train.stop_after=0"];
     let printed = neuroshard(&[&resume, flags].concat()).ok().stdout;
     assert!(printed.contains(&format!("state hash      {end}")), "{printed}");
     neuroshard(&["checkpoint", "verify", run]).ok();
@@ -144,7 +144,8 @@ fn the_default_profile_keeps_its_bits_with_any_micro_batch() {
         let [run, file] = ["run", "run.toml"].map(|it| format!("{}/{it}", temp.path().display()));
         fs::write(&file, config).unwrap();
         let micro_batch = format!("train.micro_batch_sequences={sequences}");
-        let ran = neuroshard(&["train", &run, "--config", &file, "--set", &micro_batch]).ok();
+        let ran =
+            neuroshard(&["train", "--out", &run, "--config", &file, "--set", &micro_batch]).ok();
         assert!(ran.stdout.contains(end), "{}", ran.stdout);
     }
 }

@@ -18,18 +18,18 @@ fn a_grown_run_keeps_its_outputs_and_continues_learning() {
     let constant = ["optim.schedule=constant", "optim.warmup_steps=2"];
     run_in(dir, &train_args(&["r"], &constant)).ok();
     let larger = ["model.layers=3", "model.ffn=48", "model.kv_heads=3", "train.steps=12"];
-    let out = with_sets(dir, &["train", "larger", "--from", "r"], &larger).ok().stdout;
+    let out = with_sets(dir, &["train", "--out", "larger", "--from", "r"], &larger).ok().stdout;
     assert!(out.contains("layers      1 -> 3"), "{out}");
     // The first loss is computed before any step of the larger model.
-    with_sets(dir, &["train", "longer", "--from", "r"], &["train.steps=12"]).ok();
+    with_sets(dir, &["train", "--out", "longer", "--from", "r"], &["train.steps=12"]).ok();
     let deeper = ["model.layers=3", "model.kv_heads=3", "train.steps=7"];
-    with_sets(dir, &["train", "deeper", "--from", "r"], &deeper).ok();
+    with_sets(dir, &["train", "--out", "deeper", "--from", "r"], &deeper).ok();
     let first_loss = |run: &str| losses(&dir.join(run))[0];
     assert_eq!(first_loss("deeper"), first_loss("longer"));
     // In `grid`, new feed-forward units can change the step to which their group is rounded.
     assert!((first_loss("larger").1 - first_loss("longer").1).abs() < 2e-5);
 
-    with_sets(dir, &["train", "two-ranks", "--from", "r", "--ranks", "2"], &larger).ok();
+    with_sets(dir, &["train", "--out", "two-ranks", "--from", "r", "--ranks", "2"], &larger).ok();
     let end = |run: &str| state_hash(&dir.join(run).join("checkpoints/00000012"));
     assert_eq!(end("larger"), end("two-ranks"));
     assert!(losses(&dir.join("larger")).last().unwrap().1 < losses(&dir.join("r"))[0].1);
@@ -51,10 +51,10 @@ fn assert_deterministic_growth(profile: &str) {
     let small = [profile, "optim.kind=muon", "optim.lr=4e-3", "optim.schedule=constant"];
     run_in(dir, &train_args(&["r"], &[&small[..], &["train.stop_after=3"]].concat())).ok();
     let larger = ["model.layers=2", "model.ffn=64"];
-    with_sets(dir, &["train", "whole", "--from", "r"], &larger).ok();
+    with_sets(dir, &["train", "--out", "whole", "--from", "r"], &larger).ok();
     // A job script has the same command each time.
     for stop in ["train.stop_after=4", "train.stop_after=0"] {
-        let command = ["train", "cut", "--from", "r", "--resume-or-start", "--ranks", "2"];
+        let command = ["train", "--out", "cut", "--from", "r", "--resume-or-start", "--ranks", "2"];
         with_sets(dir, &command, &[&larger[..], &[stop]].concat()).ok();
     }
     let end = |run: &str| state_hash(&dir.join(run).join("checkpoints/00000006"));
@@ -73,7 +73,12 @@ fn a_model_that_grows_leaves_the_linear_schedule() {
         ("short-decay", &["optim.decay_steps=2"], "wsd"),
         ("at-once", &["model.layers=2"], "wsd"),
     ] {
-        with_sets(dir, &["train", run, "--from", "r"], &[sets, &["train.steps=12"]].concat()).ok();
+        with_sets(
+            dir,
+            &["train", "--out", run, "--from", "r"],
+            &[sets, &["train.steps=12"]].concat(),
+        )
+        .ok();
         let config = std::fs::read_to_string(dir.join(run).join("config.toml")).unwrap();
         assert!(config.contains(&format!("schedule = \"{schedule}\"")), "{run}: {config}");
         assert!(config.contains("embedding_scale = 2.0"), "{run}: {config}");
@@ -85,7 +90,7 @@ fn invalid_growth_is_refused_before_anything_is_written() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     run_in(dir, &train_args(&["r"], &["model.layers=2"])).ok();
-    let grow = ["train", "larger", "--from", "r"];
+    let grow = ["train", "--out", "larger", "--from", "r"];
     let refused = |sets: &[&str], words: &[&str]| {
         with_sets(dir, &grow, sets).refused(1, words);
         assert!(!dir.join("larger").exists());

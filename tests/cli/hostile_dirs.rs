@@ -57,7 +57,8 @@ fn resume_and_report_do_not_follow_symlinks() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     train(&dir.join("r"), &["train.steps=6", "train.stop_after=1"]).ok();
-    let resume = || run(dir, "train r --resume --receipts --set train.stop_after=0");
+    let resume =
+        || run(dir, "train --resume r --set train.receipt_every=10 --set train.stop_after=0");
     with_link(dir, "r/config.toml", || {
         run(dir, "report r --out report.html").ok();
         resume().refused(1, &["config.toml", "symlink"])
@@ -74,7 +75,7 @@ fn resume_and_report_do_not_follow_symlinks() {
     symlink(&pruned, dir.join("r/privacy-secret")).unwrap();
     let sets =
         "--set train.stop_after=0 --set train.checkpoint_every=1 --set train.keep_checkpoints=1";
-    with_link(dir, &pruned, || run(dir, &format!("train r --resume {sets}")).ok());
+    with_link(dir, &pruned, || run(dir, &format!("train --resume r {sets}")).ok());
     assert!(!pruned.parent().unwrap().exists());
 }
 
@@ -87,7 +88,7 @@ fn linked_checkpoint_directory_is_rejected() {
     train(&dir.join("r"), &["train.steps=2", "train.stop_after=1"]).ok();
     fs::rename(dir.join("r/checkpoints"), dir.join("home")).unwrap();
     symlink("../home", dir.join("r/checkpoints")).unwrap();
-    run(dir, "train r --resume").refused(1, &["r/checkpoints", "symlink to", "../home"]);
+    run(dir, "train --resume r").refused(1, &["r/checkpoints", "symlink to", "../home"]);
     // This link dangles until the run has started.
     symlink("lora-base/../../home", dir.join("new/checkpoints")).unwrap();
     train(&dir.join("new"), &[]).refused(1, &["new/checkpoints", "symlink to"]);
@@ -102,7 +103,7 @@ fn empty_attachment_cannot_link_to_the_environment() {
     let entry =
         json!({"name": "notes", "size_bytes": 0, "head_bytes": 0, "head_hash": hash_bytes(&[])});
     forge(dir, |manifest| manifest["files"].as_array_mut().unwrap().push(entry));
-    let ran = run(dir, &format!("train tuned {TUNE}"));
+    let ran = run(dir, &format!("train --out tuned {TUNE}"));
     assert!(!dir.join("tuned/lora-base/notes").exists());
     ran.refused(1, &["notes", "symlink"]);
 }
@@ -126,7 +127,7 @@ fn lora_base_links_the_verified_file_instead_of_its_symlink() {
     let entry =
         json!({"name": "notes", "size_bytes": 1, "head_bytes": 1, "head_hash": hash_bytes(b"x")});
     forge(dir, |manifest| manifest["files"].as_array_mut().unwrap().push(entry));
-    let ran = run(dir, &format!("train tuned {TUNE}"));
+    let ran = run(dir, &format!("train --out tuned {TUNE}"));
     assert_eq!(fs::read_to_string(dir.join("tuned/lora-base/notes")).unwrap(), "x");
     ran.ok();
 }
@@ -172,7 +173,7 @@ fn linked_private_weights_are_neither_adopted_nor_served() {
     let mut other = original.clone();
     *other.last_mut().unwrap() ^= 1;
     fs::write(&private, other).unwrap();
-    let ran = run(dir, &format!("train tuned {TUNE}"));
+    let ran = run(dir, &format!("train --out tuned {TUNE}"));
     assert!(!dir.join("tuned/lora-base").exists());
     ran.refused(1, &["weights.safetensors"]);
     if cfg!(feature = "federation") {
@@ -191,7 +192,7 @@ fn pool_rejects_linked_files_before_it_starts() {
     for link in [dir.join("text/shard-000000.tokens"), checkpoint(dir).join("manifest.json")] {
         fs::rename(&link, &moved).unwrap();
         symlink(&moved, &link).unwrap();
-        let train = "train new --from r --set data.dir=text --set train.steps=3";
+        let train = "train --out new --from r --set data.dir=text --set train.steps=3";
         let name = link.file_name().unwrap().to_str().unwrap();
         let ran = run(dir, &format!("{train} --pool --listen 127.0.0.1:0"));
         ran.refused(1, &[name, "symlink"]);
@@ -218,7 +219,7 @@ fn unlisted_files_and_adapters_do_not_leak_secrets() {
     let temp = pretrained(&[]);
     let dir = temp.path();
     with_link(dir, checkpoint(dir).join("generation_config.json"), || {
-        run(dir, &format!("train tuned {TUNE}")).ok();
+        run(dir, &format!("train --out tuned {TUNE}")).ok();
         run(dir, "export r --hf base").ok();
         run(dir, "export tuned --adapter peft").ok()
     });
@@ -261,7 +262,7 @@ fn forged_token_counts_saturate_and_huge_configs_are_rejected() {
     let dir = temp.path();
     train(&dir.join("r"), &["train.steps=2"]).ok();
     forge(dir, |manifest| manifest["plan"]["train.batch_sequences"] = u64::MAX.to_string().into());
-    run(dir, "train child --from r --set train.steps=3").ok();
+    run(dir, "train --out child --from r --set train.steps=3").ok();
     forge(dir, |manifest| manifest["config"] = "#".repeat(2 << 20).into());
     run(dir, "generate r").refused(1, &["at most 1048576 bytes"]);
 }

@@ -35,11 +35,11 @@ fn run_script(script: &str, dir: &Path, variables: &[(&str, &str)], code: i32) -
     (output.status.code().unwrap(), String::from_utf8(words).unwrap())
 }
 
-/// The arguments of the ranks in the last run of a script, starting with `train`.
+/// The arguments of the ranks in the last run of a script, starting with the command.
 fn ranks_arguments(dir: &Path) -> Vec<String> {
     let log = fs::read_to_string(dir.join("job-7.ranks.log")).unwrap();
     let lines: Vec<_> = log.lines().map(str::to_owned).collect();
-    let train = lines.iter().rposition(|line| line == "train").unwrap();
+    let train = lines.iter().rposition(|line| line == "train" || line == "federation").unwrap();
     assert_eq!(fs::canonicalize(&lines[train - 1]).unwrap(), fs::canonicalize(PROGRAM).unwrap());
     lines[train..].to_vec()
 }
@@ -51,9 +51,6 @@ fn the_script_passes_arguments_verbatim() {
     fs::write(&config, "[run]\ndir = \"runs/one $x\"\n[train]\nsteps = 7\n").unwrap();
     let ran = neuroshard(&[
         "launch",
-        "slurm",
-        "--config",
-        config.to_str().unwrap(),
         "--nodes",
         "2",
         "--tasks-per-node",
@@ -68,16 +65,17 @@ fn the_script_passes_arguments_verbatim() {
         "4",
         "--module",
         "openmpi/4.1",
+        "--dry-run",
+        "train",
+        "--config",
+        config.to_str().unwrap(),
         "--set",
         "data.dir=my $books; 'x'",
-        "--name",
-        "n1",
-        "--dry-run",
     ])
     .ok();
     let script = ran.stdout;
     for line in [
-        "job-name=n1",
+        "job-name=one__x",
         "nodes=2",
         "ntasks-per-node=2",
         "cpus-per-task=1",
@@ -101,10 +99,10 @@ fn the_script_passes_arguments_verbatim() {
         "device.threads=3",
         "--set",
         "run.dir=runs/one $x",
-        "--config",
-        config.to_str().unwrap(),
         "--set",
         "device.kind=cuda",
+        "--config",
+        config.to_str().unwrap(),
         "--set",
         "data.dir=my $books; 'x'",
     ];
@@ -118,26 +116,32 @@ fn a_members_jobs_need_nothing_but_its_directory() {
     let key = neuroshard(&["node", "key", "--dir", &dir]).ok().stdout;
     let member = format!("--member=a={}@127.0.0.1:4919", key.trim());
     neuroshard(&["genesis", "new", &format!("{dir}/genesis.toml"), &member]).ok();
-    let launch = |args: &[&str]| {
-        neuroshard(&[&["launch", "slurm", "--dry-run", "--node", &dir], args].concat())
+    let launch = |options: &[&str], flags: &[&str]| {
+        let start = ["--dry-run", "federation", "start", &dir];
+        neuroshard(&[&["launch"], options, &start, flags].concat())
     };
-    for flag in ["--idle=0", "--audits-only"] {
-        let script = launch(&[flag, "--container", "image.sif"]).ok().stdout;
+    for part in ["trainer", "auditor"] {
+        let script = launch(&["--container", "image.sif"], &["--only", part]).ok().stdout;
+        assert!(script.contains(&format!("#SBATCH --job-name={part}\n")), "{script}");
         let variables = [("SLURM_RESTART_COUNT", "1"), ("SLURM_JOB_GPUS", "0")];
         let (code, words) = run_script(&script, temp.path(), &variables, 0);
         assert_eq!(code, 0, "{words}");
         assert!(words.contains(" --nv ") && words.contains(&format!("--bind {dir} image.sif")));
-        let want = ["train", "--set", "device.threads=3", "--node", &dir, flag];
+        let want = ["federation", "start", "--set", "device.threads=3", &dir, "--only", part];
         assert_eq!(ranks_arguments(temp.path()), want);
     }
-    launch(&["--nodes", "3"]).refused(1, &["--nodes 3", "shards"]);
-    launch(&["--set", "parallel.shards=4"]).refused(1, &["the federation decides", "shards"]);
+    launch(&[], &[]).refused(1, &["node must stay on", "--only trainer"]);
+    launch(&[], &["--only=node"]).refused(1, &["node must stay on"]);
+    launch(&["--nodes", "3"], &["--only=trainer"]).refused(1, &["--nodes 3", "shards"]);
+    launch(&[], &["--only=trainer", "--set", "parallel.shards=4"])
+        .refused(1, &["the federation decides", "shards"]);
 }
 
 #[test]
 fn train_sbatch_takes_a_run_directory_and_resumes_a_run_without_checkpoints() {
     let temp = tempfile::tempdir().unwrap();
-    let script = format!("set -- run --set a=b\n{}", include_str!("../../slurm/train.sbatch"));
+    let script =
+        format!("set -- --out run --set a=b\n{}", include_str!("../../slurm/train.sbatch"));
     let arguments = || {
         let (code, words) = run_script(&script, temp.path(), &[("NEUROSHARD", PROGRAM)], 0);
         assert_eq!(code, 0, "{words}");
@@ -147,11 +151,16 @@ fn train_sbatch_takes_a_run_directory_and_resumes_a_run_without_checkpoints() {
     fs::create_dir_all(temp.path().join("run")).unwrap();
     fs::write(temp.path().join("run/metrics.jsonl"), "").unwrap();
     assert_eq!(arguments(), "--set run.dir=run --set a=b --resume-or-start");
+    // `--resume RUN` names the run itself, also after a requeue.
+    let script = script.replacen("--out run", "--resume run", 1);
+    let variables = [("NEUROSHARD", PROGRAM), ("SLURM_RESTART_COUNT", "1"), ("RUN_DIR", "other")];
+    assert_eq!(run_script(&script, temp.path(), &variables, 0).0, 0);
+    assert_eq!(ranks_arguments(temp.path())[3..].join(" "), "--resume run --set a=b");
 }
 
 #[test]
 fn the_generated_script_matches_the_shipped_one() {
-    let ran = neuroshard(&["launch", "slurm", "--nodes", "1", "--dry-run"]).ok();
+    let ran = neuroshard(&["launch", "--nodes", "1", "--dry-run", "train"]).ok();
     let body = |script: &str| script[script.find("# ---- What runs.").unwrap()..].to_owned();
     assert_eq!(body(&ran.stdout), body(&fs::read_to_string("slurm/train.sbatch").unwrap()));
 }
@@ -193,7 +202,7 @@ fn each_array_task_takes_one_line_of_a_file() {
     let sweep = temp.path().join("a sweep.txt");
     fs::write(&sweep, "optim.lr=1e-3 train.steps=4\noptim.lr=3e-4\n").unwrap();
     let sweep = sweep.to_str().unwrap();
-    let args = ["launch", "slurm", "--nodes", "1", "--array", sweep, "--dry-run"];
+    let args = ["launch", "--nodes", "1", "--array", sweep, "--dry-run", "train"];
     let script = neuroshard(&args).ok().stdout;
     assert!(script.contains("\n#SBATCH --array=1-2\n"), "{script}");
     let (code, words) = run_script(&script, temp.path(), &[("SLURM_ARRAY_TASK_ID", "2")], 0);
@@ -208,7 +217,12 @@ fn each_array_task_takes_one_line_of_a_file() {
 
 #[test]
 fn invalid_jobs_are_refused_before_submission() {
-    let launch = |args: &[&str]| neuroshard(&[&["launch", "slurm", "--dry-run"], args].concat());
+    // The settings go to `train`, and everything before them to `launch`.
+    let launch = |args: &[&str]| {
+        let first_setting = args.iter().position(|it| ["--set", "--config"].contains(it));
+        let (options, settings) = args.split_at(first_setting.unwrap_or(args.len()));
+        neuroshard(&[&["launch", "--dry-run"], options, &["train"], settings].concat())
+    };
     let batch = ["--set", "train.batch_sequences=16"];
     launch(&[&["--nodes", "3"][..], &batch].concat())
         .refused(1, &["--nodes 3", "8 shards", "parallel.shards", "start 2 ranks"]);
@@ -231,7 +245,13 @@ fn invalid_jobs_are_refused_before_submission() {
     launch(&[&odd_heads[..], &["--set", "numerics.profile=f32"]].concat())
         .refused(1, &["only on CPUs"]);
     launch(&odd_heads[2..]).ok();
-    launch(&["--node", "/nowhere"]).refused(1, &["/nowhere has no node"]);
+    let command = |line: &str| neuroshard(&Vec::from_iter(line.split(' ')));
+    command("launch federation start /nowhere --only trainer").refused(1, &["/nowhere has no"]);
+    command("launch doctor").refused(1, &["a job runs `train"]);
+    command("launch train --stes 4").refused(2, &["--steps"]);
+    command("launch train --ranks 2").refused(1, &["--ranks", "--tasks-per-node"]);
+    command("launch --nodes 3 train --batch 16").refused(1, &["--nodes 3", "8 shards"]);
+    command("launch train --resume /nowhere").refused(1, &["no run in /nowhere"]);
     launch(&["--nodes", "2", "--time", "1h"]).refused(1, &["--time", "1h", "2-00"]);
     launch(&["--nodes", "2", "--partition", "a b"]).refused(1, &["--partition", "a b"]);
     launch(&["--nodes", "2", "--account", "x\n#SBATCH --uid=0"]).refused(1, &["--account"]);
@@ -245,7 +265,7 @@ fn submitting_prints_the_job_id_or_the_error() {
     let temp = tempfile::tempdir().unwrap();
     let submit = |path: String| {
         let mut command = Command::new(PROGRAM);
-        command.args(["launch", "slurm", "--nodes", "2"]).env("PATH", path);
+        command.args(["launch", "--nodes", "2", "train"]).env("PATH", path);
         let output = command.output().unwrap();
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
         (output.status.code(), text(&output.stdout), text(&output.stderr))
@@ -262,7 +282,7 @@ fn submitting_prints_the_job_id_or_the_error() {
     let (code, words, errors) = submit(path());
     assert!(code == Some(0) && errors.is_empty(), "{errors}");
     assert!(words.starts_with("submitted job 42\n"), "{words}");
-    assert!(words.contains("squeue --jobs 42\n") && words.contains(" report runs/"), "{words}");
+    assert!(words.contains("squeue --jobs 42\n") && words.contains(" status runs/"), "{words}");
     sbatch("#!/bin/sh\ncat > /dev/null\necho 'invalid account' >&2\nexit 1\n");
     let (code, _, words) = submit(path());
     assert!(code == Some(1) && words.contains("invalid account"), "{words}");

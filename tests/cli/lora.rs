@@ -24,11 +24,15 @@ fn logits(run: &Path) -> Vec<f32> {
 fn a_lora_run_resumes_and_is_audited_without_its_parent() {
     let temp = pretrained(&[]);
     let dir = temp.path();
-    run(dir, &format!("train whole {TUNE}")).ok();
-    run(dir, &format!("train half {TUNE} --set train.stop_after=4 --receipts")).ok();
+    run(dir, &format!("train --out whole {TUNE}")).ok();
+    run(
+        dir,
+        &format!("train --out half {TUNE} --set train.stop_after=4 --set train.receipt_every=10"),
+    )
+    .ok();
     fs::remove_dir_all(dir.join("r")).unwrap();
-    run(dir, "train branch --from half").ok();
-    run(dir, "train half --resume --set train.stop_after=0 --ranks 2").ok();
+    run(dir, "train --out branch --from half").ok();
+    run(dir, "train --resume half --set train.stop_after=0 --ranks 2").ok();
     for other in ["half", "branch"] {
         assert_eq!(state_hash(&dir.join(other)), state_hash(&dir.join("whole")), "{other}");
     }
@@ -41,7 +45,7 @@ fn a_lora_run_resumes_and_is_audited_without_its_parent() {
 fn exports_and_imports_preserve_the_model() {
     let temp = pretrained(&["numerics.profile=f32"]);
     let dir = temp.path();
-    run(dir, &format!("train tuned {TUNE}")).ok();
+    run(dir, &format!("train --out tuned {TUNE}")).ok();
     for export in ["r --hf base", "tuned --hf merged", "tuned --adapter peft", "tuned --gguf g"] {
         run(dir, &format!("export {export}")).ok();
     }
@@ -100,7 +104,7 @@ fn fine_tuning_an_import_uses_grid_unless_a_profile_was_set() {
     for (case, (at_import, at_training, expected)) in cases.into_iter().enumerate() {
         run(dir, &format!("import --hf base --out i{case}{at_import}")).ok();
         let tune = TUNE.replace("--from r", &format!("--from i{case}"));
-        run(dir, &format!("train t{case} {tune}{at_training}")).ok();
+        run(dir, &format!("train --out t{case} {tune}{at_training}")).ok();
         let imported = if at_import.is_empty() { "grid" } else { "f32" };
         for (run, profile) in [("i", imported), ("t", expected)] {
             let config = fs::read_to_string(dir.join(format!("{run}{case}/config.toml"))).unwrap();
@@ -116,25 +120,25 @@ fn an_import_with_heads_too_wide_for_grid_needs_f32() {
     run(dir, "export r --hf base").ok();
     run(dir, "import --hf base --out wide").refused(1, &["head_dim", "numerics.profile=f32"]);
     run(dir, "import --hf base --out wide --set numerics.profile=f32").ok();
-    run(dir, &format!("train tuned {}", TUNE.replace("--from r", "--from wide"))).ok();
+    run(dir, &format!("train --out tuned {}", TUNE.replace("--from r", "--from wide"))).ok();
 }
 
 #[test]
 fn lora_mistakes_name_their_remedy() {
     let temp = pretrained(&[]);
     let dir = temp.path();
-    run(dir, &format!("train tuned {TUNE}")).ok();
+    run(dir, &format!("train --out tuned {TUNE}")).ok();
     for (command, words) in [
-        ("train x --set model.lora_rank=4", "--from RUN"),
-        ("train x --from r --set model.lora_alpha=4", "model.lora_rank"),
-        (&format!("train x {TUNE} --set optim.kind=muon"), "adamw"),
-        (&format!("train x {TUNE} --set model.layers=3"), "frozen"),
-        ("train x --from tuned --set model.lora_rank=0 --set train.steps=9", "export --hf"),
+        ("train --out x --set model.lora_rank=4", "--from MODEL"),
+        ("train --out x --from r --set model.lora_alpha=4", "model.lora_rank"),
+        (&format!("train --out x {TUNE} --set optim.kind=muon"), "adamw"),
+        (&format!("train --out x {TUNE} --set model.layers=3"), "frozen"),
+        ("train --out x --from tuned --set model.lora_rank=0 --set train.steps=9", "export --hf"),
         ("export r --adapter x", "no LoRA adapter"),
     ] {
         run(dir, command).refused(1, &[words]);
     }
-    run(dir, "train other --from r --set train.steps=4").ok();
+    run(dir, "train --out other --from r --set train.steps=4").ok();
     let base = dir.join("tuned/lora-base");
     fs::remove_dir_all(&base).unwrap();
     run(dir, "eval tuned").refused(1, &["lora-base", "copy its checkpoint"]);
@@ -154,8 +158,11 @@ fn lora_mistakes_name_their_remedy() {
 fn a_private_adapter_keeps_its_privacy_statement() {
     let temp = pretrained(&[]);
     let dir = temp.path();
-    run(dir, &format!("train tuned {TUNE} --set privacy.noise=1 --set train.batch_sequences=4"))
-        .ok();
+    run(
+        dir,
+        &format!("train --out tuned {TUNE} --set privacy.noise=1 --set train.batch_sequences=4"),
+    )
+    .ok();
     for command in [
         "export r --hf base",
         "export tuned --adapter peft",

@@ -64,4 +64,5 @@ mod surroundings;
 mod sweep;
 mod tensorboard;
 mod token_files;
+mod train_flags;
 mod warnings;

@@ -24,17 +24,17 @@ fn a_wrong_dir_is_distinguished_from_a_damaged_one() {
         &["checkpoint", "logits", "--tokens=1"],
         &["checkpoint", "show"],
         &["export", "--hf=hf"],
-        &["train", "more", "--from"],
+        &["train", "--out", "more", "--from"],
     ] {
         let on = |name: &str| run_in(dir, &[command, &[name]].concat());
         on("runs/boks").refused(1, &["no such directory runs/boks", "did you mean runs/books?"]);
         on("text.txt").refused(1, &["text.txt is a file", "expected a run directory"]);
-        on("data").refused(1, &["data is a dataset", "train runs/NAME --set data.dir=data"]);
+        on("data").refused(1, &["data is a dataset", "train data"]);
         on("runs").refused(1, &["runs is not a run", "runs/books"]);
-        on("runs/new").refused(1, &["no checkpoint yet", "train runs/new --resume"]);
+        on("runs/new").refused(1, &["no checkpoint yet", "train --out runs/new --resume-or-start"]);
     }
-    run_in(dir, &["train", "text.txt"])
-        .refused(1, &["text.txt is a file", "name a directory", "--config"]);
+    run_in(dir, &["train", "--out", "text.txt"])
+        .refused(1, &["text.txt is a file", "name a directory"]);
     let ran = run_in(dir, &["report", "runs/boks"]);
     ran.refused(1, &["no such directory runs/boks", "did you mean runs/books?"]);
 }
@@ -48,7 +48,8 @@ fn a_model_of_the_stories_rejects_data_from_another_tokenizer() {
     let words = ["data: prepared with another tokenizer", "generated stories"];
     run_in(dir, &["eval", "stories", "--data", "data"]).refused(1, &words);
     let sets = ["--set", "data.dir=data", "--set", "train.steps=4"];
-    run_in(dir, &[&["train", "next", "--from", "stories"][..], &sets].concat()).refused(1, &words);
+    run_in(dir, &[&["train", "--out", "next", "--from", "stories"][..], &sets].concat())
+        .refused(1, &words);
 }
 
 #[test]
@@ -78,10 +79,9 @@ fn a_model_without_a_tokenizer_rejects_other_tokenizers() {
     assert!(ran.stdout.contains("16 (model context: 16)"), "{}", ran.stdout);
     run_in(dir, &["eval", "new"]).refused(1, &["its own tokenizer but no dataset", "--data"]);
     run_in(dir, &["eval", "new", "--data", "data"]).ok();
-    let words =
-        ["new has a model with its own tokenizer", "train new-2 --from new --set data.dir="];
-    run_in(dir, &["train", "new", "--resume"]).refused(1, &words);
-    run_in(dir, &["train", "more", "--from", "new"]).refused(1, &words);
+    let words = ["new has a model with its own tokenizer", "train DATA --out new-2 --from new"];
+    run_in(dir, &["train", "--resume", "new"]).refused(1, &words);
+    run_in(dir, &["train", "--out", "more", "--from", "new"]).refused(1, &words);
     fs::remove_dir_all(dir.join("new")).unwrap();
     let ran = run_in(dir, &["import", "--hf", "hf", "--out", "mute", "--no-tokenizer"]).ok();
     assert!(ran.stdout.contains("logits mute --tokens"), "{}", ran.stdout);
@@ -91,7 +91,7 @@ fn a_model_without_a_tokenizer_rejects_other_tokenizers() {
     run_in(dir, &["import", "--hf", "hf", "--out", "new"]).refused(1, &words);
     run_in(dir, &["import", "--hf", "hf", "--out", "bare", "--no-tokenizer"]).ok();
     run_in(dir, &["generate", "bare"]).refused(1, &["without its tokenizer"]);
-    run_in(dir, &["train", "more", "--from", "bare"]).refused(1, &["no text to train on"]);
+    run_in(dir, &["train", "--out", "more", "--from", "bare"]).refused(1, &["no text to train on"]);
     run_in(dir, &["export", "bare", "--hf", "again"]).ok();
     assert!(!dir.join("again/tokenizer.json").exists());
 }
@@ -102,8 +102,8 @@ fn lowering_the_learning_rate_takes_one_setting() {
     let dir = temp.path();
     run_in(dir, &train_args(&["r"], &[])).ok();
     let sets = ["--set", "train.steps=8", "--set", "optim.lr=1e-5"];
-    run_in(dir, &[&["train", "fine", "--from", "r"][..], &sets].concat()).ok();
-    run_in(dir, &["train", "fine", "--resume"]).ok();
+    run_in(dir, &[&["train", "--out", "fine", "--from", "r"][..], &sets].concat()).ok();
+    run_in(dir, &["train", "--resume", "fine"]).ok();
 }
 
 #[test]
@@ -115,12 +115,12 @@ fn streams_non_utf8_paths_and_unknown_flags_are_refused_with_a_remedy() {
         shell(script, &[name, out.to_str().unwrap()]).refused(1, &[name, "write it to a file"]);
     }
     let run = temp.path().join(OsStr::from_bytes(b"caf\xe9"));
-    let output = Command::new(PROGRAM).arg("train").arg(&run).output().unwrap();
+    let output = Command::new(PROGRAM).args(["train", "--out"]).arg(&run).output().unwrap();
     let words = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(words.contains("not UTF-8; choose another"), "{words}");
     assert!(!run.exists());
-    neuroshard(&["train", "r", "--steps", "5"]).refused(2, &["--set train.steps=VALUE"]);
-    neuroshard(&["train", "r", "--lr=5"]).refused(2, &["--set optim.lr=VALUE"]);
+    neuroshard(&["train", "--eval-every", "5"]).refused(2, &["--set train.eval_every=VALUE"]);
+    neuroshard(&["train", "--clip=5"]).refused(2, &["--set optim.clip=VALUE"]);
     let refused = neuroshard(&["eval", "r", "--lr", "5"]).refused(2, &["--lr"]);
     assert!(!refused.stderr.contains("optim.lr"), "{}", refused.stderr);
 }

@@ -13,8 +13,8 @@ fn assert_same_end_on_ranks(dir: &Path, sets: &[&str], ranks: &[&str]) {
         std::process::Command::new("cp").args(["-a", "r", "other"]).current_dir(dir).status();
     assert!(copy.unwrap().success());
     let resume = ["--resume", "--set", "train.stop_after=0"];
-    run_in(dir, &[&["train", "r"], &resume[..]].concat()).ok();
-    run_in(dir, &[&["train", "other"], &resume[..], ranks].concat()).ok();
+    run_in(dir, &[&["train", "--out", "r"], &resume[..]].concat()).ok();
+    run_in(dir, &[&["train", "--out", "other"], &resume[..], ranks].concat()).ok();
     let end = |run: &str| state_hash(&dir.join(run).join("checkpoints/00000006"));
     assert_eq!(end("r"), end("other"));
 }
@@ -41,20 +41,21 @@ fn a_private_run_is_rank_independent_and_keeps_its_secret() {
     );
 
     fs::write(dir.join("other/privacy-secret"), [7; 32]).unwrap();
-    let other = run_in(dir, &["train", "other", "--resume", "--set", "train.steps=6"]);
+    let other = run_in(dir, &["train", "--resume", "other", "--set", "train.steps=6"]);
     other.refused(1, &["would reveal more than was promised"]);
     fs::remove_file(dir.join("other/privacy-secret")).unwrap();
-    let lost = run_in(dir, &["train", "other", "--resume", "--set", "train.steps=6"]);
+    let lost = run_in(dir, &["train", "--resume", "other", "--set", "train.steps=6"]);
     lost.refused(1, &["would reveal more than was promised"]);
-    let from = run_in(dir, &["train", "next", "--from", "r", "--set", "train.steps=12"]);
+    let from = run_in(dir, &["train", "--out", "next", "--from", "r", "--set", "train.steps=12"]);
     from.refused(1, &["would not account for the privacy budget"]);
     // Exporting and importing the model does not bypass that.
     run_in(dir, &["export", "r", "--hf", "hf"]).ok();
     run_in(dir, &["import", "--hf", "hf", "--out", "imported"]).ok();
-    let from = run_in(dir, &["train", "next", "--from", "imported", "--set", "train.steps=12"]);
+    let from =
+        run_in(dir, &["train", "--out", "next", "--from", "imported", "--set", "train.steps=12"]);
     from.refused(1, &["would not account for the privacy budget"]);
     for set in ["privacy.epsilon=20", "train.steps=12"] {
-        let other = run_in(dir, &["train", "r", "--resume", "--set", set]);
+        let other = run_in(dir, &["train", "--resume", "r", "--set", set]);
         other.refused(1, &["undo the change: the noise of a private run"]);
     }
 }
@@ -72,7 +73,7 @@ fn settings_that_would_leak_more_are_refused() {
     let temp = tempfile::tempdir().unwrap();
     run_in(temp.path(), &train_args(&["public"], &[])).ok();
     let private = ["--set", "train.steps=12", "--set", "privacy.epsilon=1"];
-    let same_text = [&["train", "r", "--from", "public"], &private[..]].concat();
+    let same_text = [&["train", "--out", "r", "--from", "public"], &private[..]].concat();
     run_in(temp.path(), &same_text).refused(1, &["has read the same text without noise"]);
     for (sets, words) in [
         (&["train.receipt_every=2"][..], "train.receipt_every = 0"),

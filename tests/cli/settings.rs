@@ -43,9 +43,8 @@ fn a_setting_without_effect_is_rejected() {
         let message = format!("--set {key} has no effect {place}");
         run(temp.path(), &format!("{command} --set {set}")).refused(2, &[&message]);
     }
-    run(temp.path(), "train a --threads 2").refused(1, &["--set device.threads=N"]);
+    run(temp.path(), "train --out a --threads 2").refused(1, &["--set device.threads=N"]);
     run(temp.path(), "train --set train.steps=2 optim.lr=0.5").refused(2, &["--set optim.lr=0.5"]);
-    run(temp.path(), "train a --receipts --set train.receipt_every=0").refused(1, &["--receipts"]);
     assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);
 }
 
@@ -62,7 +61,7 @@ fn plan_suggests_the_layout_that_it_planned() {
 fn a_line_of_a_job_array_is_not_overridden() {
     let temp = tempfile::tempdir().unwrap();
     fs::write(temp.path().join("sweep"), "optim.lr=1e-3\n").unwrap();
-    let launch = "launch slurm --nodes 1 --array sweep --dry-run --set";
+    let launch = "launch --nodes 1 --array sweep --dry-run train --set";
     run(temp.path(), &format!("{launch} optim.lr=1e-2")).refused(1, &["line 1", "optim.lr"]);
     run(temp.path(), &format!("{launch} train.steps=9")).ok();
 }
@@ -86,14 +85,14 @@ fn a_resumed_run_rejects_another_preset() {
     let temp = tempfile::tempdir().unwrap();
     let sets = "model.width=16 model.layers=1 model.heads=2 model.kv_heads=1 model.head_dim=8 \
                 model.ffn=32 model.vocab=512 train.seq_len=16 train.steps=2 train.eval_sequences=1";
-    run(temp.path(), &format!("train a --set {}", sets.replace(' ', " --set "))).ok();
-    run(temp.path(), "train a --resume --set model.preset=tiny").refused(1, &["width"]);
+    run(temp.path(), &format!("train --out a --set {}", sets.replace(' ', " --set "))).ok();
+    run(temp.path(), "train --resume a --set model.preset=tiny").refused(1, &["width"]);
 }
 
 #[test]
 fn plan_and_config_show_refuse_the_profiles_that_train_refuses() {
     let temp = tempfile::tempdir().unwrap();
-    for command in ["plan", "config show", "train run"] {
+    for command in ["plan", "config show", "train --out run"] {
         let run = |sets: &str| run(temp.path(), &format!("{command} --set device.kind=cpu {sets}"));
         run("--set numerics.profile=bf16").refused(1, &["bf16 needs GPUs"]);
         run("--set numerics.profile=f32 --set train.receipt_every=2")

@@ -25,10 +25,10 @@ const TINY: [&str; 10] = [
     "device.threads=1",
 ];
 
-/// `train`, then `args`, then [`TINY`] and `sets`.
+/// `train --out`, then `args`, which begin with the run, then [`TINY`] and `sets`.
 pub fn train_args<'a>(args: &[&'a str], sets: &[&'a str]) -> Vec<&'a str> {
     let sets = TINY.iter().chain(sets).flat_map(|&set| ["--set", set]);
-    ["train"].into_iter().chain(args.iter().copied()).chain(sets).collect()
+    ["train", "--out"].into_iter().chain(args.iter().copied()).chain(sets).collect()
 }
 
 /// Prepares a text in `dir` as `dir/name`.
@@ -47,7 +47,7 @@ fn resume_needs_a_run_and_suggests_the_nearest() {
     for args in [
         &["train", "--resume", "--set", "run.dir=runs/boks"][..],
         &["train", "--resume", "runs/boks"],
-        &["train", "runs/boks", "--resume", "--ranks", "2"],
+        &["train", "--resume", "runs/boks", "--ranks", "2"],
     ] {
         let words = ["no run in runs/boks", "did you mean runs/books?", "--resume-or-start"];
         run_in(dir, args).refused(1, &words);
@@ -57,14 +57,17 @@ fn resume_needs_a_run_and_suggests_the_nearest() {
     // For job scripts: starts once, then resumes.
     let begun = train_args(&["runs/new", "--resume-or-start"], &["train.stop_after=2"]);
     run_in(dir, &begun).ok();
-    let ran = run_in(dir, &["train", "runs/new", "--resume-or-start", "--set=train.stop_after=0"]);
+    let ran = run_in(
+        dir,
+        &["train", "--out", "runs/new", "--resume-or-start", "--set=train.stop_after=0"],
+    );
     assert!(ran.ok().stderr.contains("continuing from"));
     assert_eq!(
         state_hash(&dir.join("runs/new/checkpoints/00000006")),
         state_hash(&dir.join("runs/books/checkpoints/00000006"))
     );
-    run_in(dir, &["train", "runs/new", "--set", "run.dir=runs/old"])
-        .refused(1, &["two directories"]);
+    run_in(dir, &["train", "--out", "runs/new", "--set", "run.dir=runs/old"])
+        .refused(2, &["--out and --set run.dir"]);
 }
 
 #[test]
@@ -77,7 +80,7 @@ fn a_dir_with_other_files_is_never_written_into() {
         let ran = run_in(dir, &train_args(flags, &[]));
         ran.refused(1, &["data has ", "no run", "empty"]);
     }
-    run_in(dir, &["train", "data", "--resume"]).refused(1, &["no run in data"]);
+    run_in(dir, &["train", "--resume", "data"]).refused(1, &["no run in data"]);
     assert_eq!(fs::read_dir(dir.join("data")).unwrap().count(), before);
 }
 
@@ -110,10 +113,10 @@ fn extending_a_run_is_refused_with_a_command_that_works() {
     let dir = temp.path();
     let constant = ["optim.schedule=constant", "optim.warmup_steps=2"];
     run_in(dir, &train_args(&["r"], &constant)).ok();
-    let refused = run_in(dir, &["train", "r", "--resume", "--set", "train.steps=12"])
+    let refused = run_in(dir, &["train", "--resume", "r", "--set", "train.steps=12"])
         .refused(1, &["train.steps was 6, is 12"]);
     let command = refused.stderr.lines().last().unwrap().trim().to_owned();
-    assert!(command.ends_with("train r-2 --from r --set train.steps=12"), "{command}");
+    assert!(command.ends_with("train --out r-2 --from r --set train.steps=12"), "{command}");
     let ran = shell(&format!("cd \"$1\" && {command}"), &[dir.to_str().unwrap()]).ok();
     assert!(ran.stdout.contains("data continues at sequence 24"), "{}", ran.stdout);
     // With a constant learning rate, this equals a run that had 12 steps from the start.
@@ -133,10 +136,11 @@ fn extending_a_run_is_refused_with_a_command_that_works() {
     assert!(parent.ends_with("/r/checkpoints/00000006\""), "{parent}");
     // Stopped and resumed, it is bitwise identical. A second child has another parent's checkpoint.
     let sets = ["--set", "train.steps=12", "--set", "train.stop_after=8"];
-    run_in(dir, &[&["train", "cut", "--from", "r"][..], &sets].concat()).ok();
-    run_in(dir, &["train", "cut", "--resume", "--set", "train.stop_after=0"]).ok();
+    run_in(dir, &[&["train", "--out", "cut", "--from", "r"][..], &sets].concat()).ok();
+    run_in(dir, &["train", "--resume", "cut", "--set", "train.stop_after=0"]).ok();
     assert_eq!(end("cut"), end("whole"));
-    run_in(dir, &["train", "late", "--from", "r"]).refused(1, &["train.steps: 6", "has done 6"]);
+    run_in(dir, &["train", "--out", "late", "--from", "r", "--set", "train.steps=6"])
+        .refused(1, &["train.steps: 6", "has done 6", "--steps"]);
 }
 
 #[test]
@@ -147,7 +151,7 @@ fn a_new_run_from_another_takes_other_data_and_settings_but_no_smaller_model() {
     run_in(dir, &train_args(&["r"], &["data.dir=one"])).ok();
     let from = |new: &str, sets: &[&str]| {
         let sets = sets.iter().flat_map(|&set| ["--set", set]);
-        let args: Vec<_> = ["train", new, "--from", "r"].into_iter().chain(sets).collect();
+        let args: Vec<_> = ["train", "--out", new, "--from", "r"].into_iter().chain(sets).collect();
         run_in(dir, &args)
     };
     from("a", &["train.steps=9", "model.ffn=16"]).refused(1, &["model.ffn: 16 is less than 32"]);
@@ -191,7 +195,8 @@ fn shards_and_batch_of_a_new_run_follow_from_its_ranks() {
     let sets = [&sets[..], &["parallel.oversubscribe=true", "train.steps=3"]].concat();
     let train = |run: &str, ranks: &str, more: &[&str]| {
         let sets = sets.iter().chain(more).flat_map(|&set| ["--set", set]);
-        let args: Vec<_> = ["train", run, "--ranks", ranks].into_iter().chain(sets).collect();
+        let args: Vec<_> =
+            ["train", "--out", run, "--ranks", ranks].into_iter().chain(sets).collect();
         run_in(dir, &args).ok();
         state_hash(&dir.join(run).join("checkpoints/00000003"))
     };
@@ -208,7 +213,9 @@ fn shards_and_batch_of_a_new_run_follow_from_its_ranks() {
     for stop in ["train.stop_after=2", "train.stop_after=0"] {
         let sets = sets.iter().copied().filter(|set| !set.starts_with("train.steps="));
         let sets = sets.chain([&tokens[..], stop]).flat_map(|set| ["--set", set]);
-        let args = ["train", "again", "--resume-or-start", "--ranks", "6"].into_iter().chain(sets);
+        let args = ["train", "--out", "again", "--resume-or-start", "--ranks", "6"]
+            .into_iter()
+            .chain(sets);
         run_in(dir, &args.collect::<Vec<_>>()).ok();
     }
     assert_eq!(state_hash(&dir.join("again/checkpoints/00000003")), chosen);
@@ -223,7 +230,8 @@ fn a_new_run_with_another_optimizer_chooses_its_learning_rate() {
     for (kind, keeps) in [("adamw", true), ("muon", false)] {
         let kind = format!("optim.kind={kind}");
         let run = format!("./{kind}");
-        let from = ["train", &run, "--from", "first", "--set", "train.steps=8", "--set", &kind];
+        let from =
+            ["train", "--out", &run, "--from", "first", "--set", "train.steps=8", "--set", &kind];
         run_in(dir, &from).ok();
         let kept = fs::read_to_string(dir.join(&kind).join("config.toml")).unwrap();
         assert_eq!(kept.contains("lr = 0.123\n"), keeps, "{kept}");

@@ -13,10 +13,10 @@ fn purged_checkpoints_are_not_replaced_by_random_weights() {
     run_in(dir, &train_args(&["r"], &["train.steps=1"])).ok();
     run_in(dir, &["export", "r", "--hf=hf"]).ok();
     run_in(dir, &["import", "--hf=hf", "--out=imported"]).ok();
-    run_in(dir, &["train", "more", "--from=r", "--set=train.steps=2"]).ok();
+    run_in(dir, &["train", "--out", "more", "--from=r", "--set=train.steps=2"]).ok();
     for (run, origin) in [("imported", "/hf. Start from there"), ("more", "r/checkpoints")] {
         fs::remove_dir_all(dir.join(run).join("checkpoints")).unwrap();
-        run_in(dir, &["train", run, "--resume"]).refused(1, &["were not random", origin]);
+        run_in(dir, &["train", "--resume", run]).refused(1, &["were not random", origin]);
     }
 }
 
@@ -28,8 +28,8 @@ fn suggested_commands_keep_edits_to_a_run() {
     run_in(dir, &train_args(&["r"], &["train.steps=2"])).ok();
     let text = fs::read_to_string(&config).unwrap();
     fs::write(&config, text.replace("\nsteps = 2\n", "\nsteps = 9\n")).unwrap();
-    run_in(dir, &["train", "r", "--resume"]).refused(1, &["--from r --set train.steps=9\n"]);
-    run_in(dir, &["train", "r/checkpoints/00000002", "--resume"]).refused(1, &["its run r,"]);
+    run_in(dir, &["train", "--resume", "r"]).refused(1, &["--from r --set train.steps=9\n"]);
+    run_in(dir, &["train", "--resume", "r/checkpoints/00000002"]).refused(1, &["its run r,"]);
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn tilde_expands_to_home_and_ulimit_v_limits_memory() {
         shell("HOME=/home/anna \"$PROGRAM\" config show --set run.dir=~/r", &[]).ok().stdout;
     assert!(shown.contains("\"/home/anna/r\""), "{shown}");
     let temp = tempfile::tempdir().unwrap();
-    run_in(temp.path(), &["train", "~/r"]).refused(1, &["without ~"]);
+    run_in(temp.path(), &["train", "--out", "~/r"]).refused(1, &["without ~"]);
     let script = "ulimit -v 1000000; RAYON_NUM_THREADS=1 \"$PROGRAM\" train \"$1\" \
                   --set model.preset=125m \
                   --set device.kind=cpu --set device.threads=1";

@@ -38,7 +38,7 @@ TOLERANCE = {"f32": 0.002, "f16": 0.05, "bf16": 0.5, "q8_0": 1.5}
 
 
 def train(name, settings, *args):
-    run(PROGRAM, "train", temp / name, *args, *(f"--set={it}" for it in settings.split()))
+    run(PROGRAM, "train", "--out", temp / name, *args, *(f"--set={it}" for it in settings.split()))
 
 
 @contextlib.contextmanager

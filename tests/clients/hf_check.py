@@ -28,7 +28,7 @@ PROMPTS = ["The weights are", "A sum of", "é 日本 😀 it's 12,345.", "  two 
 
 
 def train(run, changes):
-    neuroshard("train", run, *settings(f"{BASE} {changes}"))
+    neuroshard("train", "--out", run, *settings(f"{BASE} {changes}"))
     return run
 
 
@@ -182,7 +182,7 @@ def check_architectures(temp):
         neuroshard("import", "--hf", folder, "--out", run,
                    *settings("numerics.profile=f32 train.steps=3 train.batch_sequences=2 train.eval_sequences=2"))
         compare(run, folder)
-        neuroshard("train", run, "--resume")
+        neuroshard("train", "--resume", run)
         compare(run, export(run, f"{folder.name}-hf"))
 
 

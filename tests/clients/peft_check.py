@@ -32,7 +32,7 @@ def small_model(work):
     (work / "corpus.txt").write_text(CORPUS)
     neuroshard("data", "prepare", work / "corpus.txt", "--out", work / "corpus", "--vocab-size", 400)
     sizes = "model.layers=2 model.width=48 model.ffn=80 model.tied=true train.seq_len=32 train.steps=20 train.eval_sequences=0"
-    neuroshard("train", work / "small", *settings(f"data.dir={work / 'corpus'} {sizes}"))
+    neuroshard("train", "--out", work / "small", *settings(f"data.dir={work / 'corpus'} {sizes}"))
     neuroshard("export", work / "small", "--hf", work / "hf")
     return work / "hf"
 
@@ -57,7 +57,7 @@ def our_losses(work, name, folder, batch, steps):
            f"train.steps={steps} train.eval_sequences=0 optim.lr={LR} optim.schedule=constant optim.warmup_steps=0 "
            "optim.betas=[0.9,0.95] optim.weight_decay=0.1 optim.clip=1 train.checkpoint_every=5")
     neuroshard("import", "--hf", folder, "--adapter", work / name, "--out", run, *settings(job))
-    neuroshard("train", run, "--resume")
+    neuroshard("train", "--resume", run)
     records = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
     return [record["loss"] for record in records if record["kind"] == "step"]
 

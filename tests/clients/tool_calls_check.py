@@ -36,7 +36,7 @@ def train(work):
     neuroshard("data", "prepare", work / "text.txt", "--out", work / "text", "--vocab-size=400")
     neuroshard("data", "prepare", work / "chats.jsonl", "--out", work / "chats", "--seq-len=128",
                "--tokenizer", work / "text/tokenizer.json", "--chat-template", work / "tools.jinja")
-    neuroshard("train", work / "model", *settings(
+    neuroshard("train", "--out", work / "model", *settings(
         f"data.dir={work}/chats model.layers=1 model.width=64 model.heads=4 model.kv_heads=4 "
         "model.ffn=64 train.steps=200 train.batch_sequences=1 train.eval_every=0 train.eval_sequences=1 "
         "optim.lr=0.01 device.threads=1"))

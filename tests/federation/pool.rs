@@ -69,7 +69,7 @@ impl Pool {
     fn lead_with(&self, more: &str, memory: &str) -> Process {
         let pool =
             format!("--pool --name leader --memory {memory} --listen 127.0.0.1:{}", self.port);
-        let leader = self.start("leader", &format!("train run {pool} {more}"));
+        let leader = self.start("leader", &format!("train --out run {pool} {more}"));
         self.wait("leader", "keep the invitation secret", 1);
         leader
     }
@@ -125,7 +125,7 @@ impl Pool {
     fn assert_same_as_alone(&self, run: &Path, more: &str) {
         let pooled = newest(run);
         let stop = format!("--set train.stop_after={}", pooled.progress.step);
-        self.run(&format!("train alone --config run.toml {stop} {more}"));
+        self.run(&format!("train --out alone --config run.toml {stop} {more}"));
         assert_eq!(newest(&self.path("leader", "alone")).state_hash, pooled.state_hash);
     }
 }
@@ -200,14 +200,14 @@ fn a_run_survives_the_loss_of_the_leaders_disk() {
     fs::rename(later, path_for_step(&kept.join("checkpoints"), step)).unwrap();
     let copy = kept;
     let stop = step + 3;
-    pool.run(&format!("train {} --resume --set train.stop_after={stop}", copy.display()));
+    pool.run(&format!("train --resume {} --set train.stop_after={stop}", copy.display()));
     pool.assert_same_as_alone(&copy, "");
 }
 
 #[test]
 fn a_pool_continues_from_a_model_that_only_the_leader_has() {
     let pool = Pool::new();
-    pool.run("train base --config run.toml --set train.stop_after=2");
+    pool.run("train --out base --config run.toml --set train.stop_after=2");
     let from = "--from base --set train.steps=4";
     let leader = pool.lead(&format!("--config run.toml {from}"));
     let _machines = ["a", "b"].map(|it| pool.join(it));
@@ -221,7 +221,7 @@ fn a_pool_continues_from_a_model_that_only_the_leader_has() {
 fn a_model_that_grows_waits_for_the_memory_that_it_needs() {
     let growth = "--from base --set model.layers=8 --set optim.schedule=wsd";
     let pool = Pool::new();
-    pool.run("train base --config run.toml --set train.stop_after=4");
+    pool.run("train --out base --config run.toml --set train.stop_after=4");
     let leader = pool.lead(&format!("--config run.toml {growth} --set train.stop_after=8"));
     let _machines = ["a", "b"].map(|it| pool.join(it));
     pool.wait("leader", "do not fit on 3 machines", 1);
@@ -240,7 +240,7 @@ fn the_time_limit_ends_a_wait_for_memory() {
     let secret = fs::read_to_string(pool.path("leader", "run.pool/invitation")).unwrap();
     assert_eq!(pool.exit_code(pool.start("a", &format!("pool join {}", &secret[1..]))), 1);
     assert!(!pool.log("a").contains(&secret[5..25]), "{}", pool.log("a"));
-    pool.run(&format!("train alone --config run.toml --set train.steps=1 {ENDLESS}"));
+    pool.run(&format!("train --out alone --config run.toml --set train.steps=1 {ENDLESS}"));
 }
 
 #[test]
@@ -409,7 +409,7 @@ fn completion(pool: &Pool, machine: &str, request: &Value) -> impl Iterator<Item
 #[test]
 fn a_pool_serves_the_completions_of_one_machine_although_stages_are_lost() {
     let pool = Pool::new();
-    pool.run("train run --config run.toml --set train.stop_after=5");
+    pool.run("train --out run --config run.toml --set train.stop_after=5");
     let serve = "serve ../leader/run --address 127.0.0.1:0 --context 4096 --threads 1";
     let _alone = pool.start("alone", serve);
     // The KV cache of a layer takes 8 MiB, so each machine has two.
@@ -455,7 +455,7 @@ fn a_pool_serves_the_completions_of_one_machine_although_stages_are_lost() {
 #[test]
 fn a_pool_trains_and_serves_a_lora_adapter() {
     let pool = Pool::new();
-    pool.run("train base --config run.toml --set train.stop_after=2 --set model.tied=true");
+    pool.run("train --out base --config run.toml --set train.stop_after=2 --set model.tied=true");
     // The adapter is large, so that it needs several machines.
     let lora = "--from base --set model.lora_rank=40";
     let leader = pool.lead(&format!("{lora} --config run.toml"));

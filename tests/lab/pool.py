@@ -33,7 +33,7 @@ class Pool:
         Path(host).mkdir(exist_ok=True)
         words = ["pool", "join", f"../{self.hosts[0]}/{self.run}.pool/invitation"]
         if host == self.hosts[0]:
-            words = ["train", self.run, "--resume-or-start", "--pool", *self.settings]
+            words = ["train", "--out", self.run, "--resume-or-start", "--pool", *self.settings]
         words += ["--set=device.threads=1", f"--memory={self.memory}MiB"]
         # `ip netns exec` hides /sys/fs/cgroup, so the process enters its cgroup before.
         enter = host in self.cgroups and (lambda: (self.cgroups[host] / "cgroup.procs").write_text("0"))
@@ -70,7 +70,7 @@ class Pool:
 
     def compare_with_one_machine(self, pooled):
         """Returns the peak memory of that machine, in MiB."""
-        command = [PROGRAM, "train", "alone", *self.settings]
+        command = [PROGRAM, "train", "--out", "alone", *self.settings]
         output = subprocess.run(command, cwd=self.hosts[0], capture_output=True, text=True, check=True).stdout
         check(state_hash(output) == pooled, f"one machine has {state_hash(output)}, the pool {pooled}")
         print(f"one machine and the pool have the state {pooled}")

@@ -16,7 +16,8 @@ const MEMORY: &str = "--memory 60.6MiB";
 fn a_pool_equals_one_large_machine() {
     let dir = Workspace::new();
     fs::write(dir.path("pool.toml"), CONFIG).unwrap();
-    let lead = format!("train pooled --config pool.toml --pool --listen 127.0.0.1:0 {MEMORY}");
+    let lead =
+        format!("train --out pooled --config pool.toml --pool --listen 127.0.0.1:0 {MEMORY}");
     let leader = dir.start("leader.log", &lead);
     dir.wait_for("leader.log", "do not fit on 1 machine");
     let _machines = ["a", "b"].map(|name| {
@@ -25,6 +26,6 @@ fn a_pool_equals_one_large_machine() {
     });
     dir.wait_for_success("leader.log", leader);
 
-    dir.run("train alone --config pool.toml");
+    dir.run("train --out alone --config pool.toml");
     assert_eq!(dir.state_hash("pooled"), dir.state_hash("alone"));
 }

@@ -11,7 +11,7 @@ use crate::workspace::Workspace;
 #[test]
 fn the_server_completes_as_generate_does() {
     let dir = Workspace::new();
-    dir.run("train run --config small.toml");
+    dir.run("train --out run --config small.toml");
     let _server = dir.start("log", "serve run --device cpu --address 127.0.0.1:0");
     dir.wait_for("log", "/v1\n");
     let log = dir.read("log");

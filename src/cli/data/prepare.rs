@@ -347,16 +347,15 @@ fn train_command(manifest: &Manifest, dir: &Path) -> String {
     let runs = (1..).map(|n| if n == 1 { name.to_owned() } else { format!("{name}-{n}") });
     let run = runs.map(|name| format!("runs/{name}")).find(|run| !Path::new(run).exists());
     let run = run.unwrap_or_default();
-    // A name such as 2024 would be read as a number.
-    let data = if dir.parse::<f64>().is_ok() { format!("./{dir}") } else { dir.clone() };
-    let mut settings = vec![format!("data.dir={data}")];
+    let mut words = vec!["train".to_owned(), dir.clone(), "--out".into(), run];
     let longest = manifest.split.block_tokens - 1;
     if longest < train::Config::default().seq_len as u64 {
-        settings.push(format!("train.seq_len={longest}"));
+        words.extend(["--seq-len".into(), longest.to_string()]);
     }
-    let settings = settings.iter().flat_map(|set| ["--set", set]);
-    let from = if manifest.is_masked() { &["--from", "PRETRAINED_RUN"][..] } else { &[] };
-    command_line(["train", &run].iter().chain(from).copied().chain(settings))
+    if manifest.is_masked() {
+        words.extend(["--from".into(), "MODEL".into()]);
+    }
+    command_line(words)
 }
 
 /// The interval between progress lines without a terminal.

@@ -51,7 +51,7 @@ pub struct MemberArgs {
     lie: Option<MemberAttack>,
 }
 
-const NOT_WITH_NODE: [&str; 5] = ["run", "resume", "resume_or_start", "from", "receipts"];
+const NOT_WITH_NODE: [&str; 4] = ["out", "resume", "resume_or_start", "from"];
 
 impl MemberArgs {
     /// The directory of `--node`. The other flags are rejected without it, which clap omits if a
@@ -102,7 +102,7 @@ impl MemberArgs {
                 leader.train_member(&job.run, &mut |event| _ = printer.print(event, out))?;
             return Ok(self.conclude(ending, &printer, started, out));
         }
-        ranks::run(args.ranks, &rendezvous, out, |rank, out| {
+        ranks::run(args.run.ranks, &rendezvous, out, |rank, out| {
             let world = rank.world.as_ref();
             let is_stopped = !stop.reasons().gather(world).map_err(job::Error::from)?.is_empty();
             let is_idle = all_reduce_or(world, is_idle.into()).map_err(job::Error::from)? > 0;
@@ -161,8 +161,8 @@ impl MemberArgs {
     fn config(&self, dir: &Path, args: &Args) -> TrainerConfig {
         let config = TrainerConfig {
             dir: NodeDir::new(dir),
-            file: args.config.clone(),
-            overrides: args.overrides.clone(),
+            file: args.run.config.clone(),
+            overrides: args.run.overrides.clone(),
             role: if self.audits_only { TrainerRole::Auditor } else { TrainerRole::Trainer },
             idle: match self.idle {
                 None => IdleLimit::Automatic,

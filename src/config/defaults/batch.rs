@@ -126,10 +126,15 @@ impl Derivation<'_> {
         let federation = self.context.federation;
         let batches = federation.map_or(1, |it| it.batches);
         let round = federation.map_or(1, |it| it.inner_steps);
-        let for_tokens = steps_for_tokens(&self.config, batches, round)?;
+        let before_tokens = self.parent().filter(|parent| parent.precedes_tokens);
+        let first = before_tokens.map_or(self.config.optim.first_step(), |parent| parent.step);
+        let for_tokens = steps_for_tokens(&self.config, first, batches, round)?;
         let choice = match (for_tokens, self.steps_for_chats(batches, round), federation) {
             (Some(steps), ..) => Choice::new(steps, "This many steps use up train.tokens."),
-            _ if self.continued().is_some() => return Ok(()),
+            _ if self.continued().is_some() => match self.steps_after_finished_parent() {
+                Some(choice) => choice,
+                None => return Ok(()),
+            },
             (None, Some(steps), _) => Choice::new(steps, "That is two epochs of the chats."),
             (None, None, Some(federation)) => Choice::new(
                 round.saturating_mul(federation.rounds),
@@ -143,6 +148,14 @@ impl Derivation<'_> {
         };
         self.choices.apply("train.steps", &mut self.config.train.steps, choice);
         Ok(())
+    }
+
+    /// The last step of a run that continues a parent whose schedule has ended.
+    fn steps_after_finished_parent(&self) -> Option<Choice<u64>> {
+        let parent = self.parent().filter(|parent| parent.step >= parent.config.train.steps)?;
+        let again = parent.step.saturating_sub(parent.config.optim.first_step()).max(1);
+        let reason = "The parent has finished, so this run takes as many steps again.";
+        Some(Choice::announced(parent.step.saturating_add(again), reason))
     }
 
     /// The last step of two epochs, in whole rounds, if the only dataset consists of chats.
@@ -162,17 +175,19 @@ impl Derivation<'_> {
     }
 }
 
-/// The last step of a run with a valid `train.tokens`, if each step reads `batches` batches and the
-/// run consists of whole rounds of `round` steps. Fails if a given `train.steps` contradicts it.
+/// The last step of a run with a valid `train.tokens`, which count from step `first`, if each step
+/// reads `batches` batches and the run consists of whole rounds of `round` steps. Fails if a given
+/// `train.steps` contradicts it.
 pub(in crate::config) fn steps_for_tokens(
     config: &RunConfig,
+    first: u64,
     batches: u64,
     round: u64,
 ) -> Result<Option<u64>, ValidationErrors> {
     let Ok(Some(tokens)) = token_budget(&config.train) else { return Ok(None) };
     let per_round = config.train.batch_tokens() as f64 * batches.max(1) as f64 * round as f64;
     let rounds = (tokens / per_round.max(1.0)).ceil() as u64;
-    let steps = config.optim.first_step().saturating_add(rounds.saturating_mul(round));
+    let steps = first.saturating_add(rounds.saturating_mul(round));
     let reason = if steps >= MAX_STEPS {
         format!("{tokens} tokens need too many steps at this batch size")
     } else if config.given.contains("train.steps") && config.train.steps != steps {

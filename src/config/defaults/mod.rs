@@ -56,6 +56,8 @@ pub(crate) struct ParentRun {
     pub is_grown: bool,
     /// Whether the new run reads another prepared dataset.
     pub has_other_data: bool,
+    /// Whether the new run's `train.tokens` come on top of all these steps, as `--tokens` do.
+    pub precedes_tokens: bool,
 }
 
 /// The ranks and devices of a run. The default is one rank on a CPU.
@@ -110,6 +112,7 @@ pub(super) fn derive(
     // From here on, train.steps alone says how long the run is.
     run.config.train.tokens = None;
     run.derive_checkpoint_period();
+    run.derive_receipts();
     errors.merge(run.derive_privacy());
     Derived { config: run.config, explanations: run.choices.into_explanations() }
 }

@@ -24,7 +24,7 @@ pub enum Error {
     /// The directory holds a dataset.
     #[error(
         "{0} is a dataset, not a run; to train on it:\n  {command}",
-        command = command_line(["train", "runs/NAME", "--set", &data_dir_setting(.0)])
+        command = command_line(["train", &(.0.to_string_lossy())])
     )]
     IsDataset(PathBuf),
     /// The directory holds a model that has not been imported.
@@ -45,7 +45,7 @@ pub enum Error {
     /// The run has not written a checkpoint.
     #[error(
         "the run {0} has no checkpoint yet; to resume it:\n  {command}",
-        command = command_line(["train", &(.0.to_string_lossy()), "--resume"])
+        command = command_line(["train", "--out", &(.0.to_string_lossy()), "--resume-or-start"])
     )]
     NoCheckpointYet(PathBuf),
     /// Every checkpoint in the directory is damaged.
@@ -148,8 +148,4 @@ pub enum Error {
     /// Evaluation failed, or the checkpoint describes no valid model.
     #[error("{0}")]
     Train(#[from] neuroshard_train::train::Error),
-}
-
-fn data_dir_setting(dir: &Path) -> String {
-    format!("data.dir={}", dir.display())
 }

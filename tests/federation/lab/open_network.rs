@@ -66,7 +66,7 @@ fn serving() {
         "optim.kind=adamw",
     ];
     let sets = sets.iter().flat_map(|set| ["--set", set]);
-    HOST.neuroshard(&Vec::from_iter(["train", "run"].into_iter().chain(sets)));
+    HOST.neuroshard(&Vec::from_iter(["train", "--out", "run"].into_iter().chain(sets)));
     lab.start(
         HOST,
         Node,

@@ -42,7 +42,7 @@ impl Federation {
         fs::write(&small, "a b c d ".repeat(3000)).unwrap();
         ok(&["data", "prepare", &small, "--out", &data, "--vocab-size=260"]);
         let dir = format!("data.dir={data}");
-        ok(&with_sets(&["train", &run], MODEL.split(' ').chain([&*dir])));
+        ok(&with_sets(&["train", "--out", &run], MODEL.split(' ').chain([&*dir])));
         ok(&["export", &run, "--hf", &hf]);
         fs::write(self.file("hf/LICENSE"), "terms").unwrap();
     }

@@ -6,7 +6,7 @@ use neuroshard_kernels::backend::cuda::embedded;
 use super::{Host, Output, TRAIN};
 
 fn train_dry(host: &Host, arguments: &str) -> Output {
-    host.run(&format!("STANDIN_DRY=1 {TRAIN} {arguments}"))
+    host.run(&format!("STANDIN_DRY=1 {TRAIN} --out {arguments}"))
 }
 
 #[test]
@@ -14,8 +14,9 @@ fn a_new_run_defaults_to_bf16_unless_it_writes_receipts() {
     let Some(host) = Host::new("a100", 1) else { return };
     let fast = "A100, profile bf16";
     train_dry(&host, "new").expect(0, &[fast, "on this kind of GPU"]).without("warning");
-    train_dry(&host, "receipts --receipts").expect(0, &["A100, profile grid"]);
-    host.run(&format!("{TRAIN} old --set device.kind=cpu --set train.stop_after=1")).expect(0, &[]);
+    train_dry(&host, "receipts --set train.receipt_every=10").expect(0, &["A100, profile grid"]);
+    host.run(&format!("{TRAIN} --out old --set device.kind=cpu --set train.stop_after=1"))
+        .expect(0, &[]);
     train_dry(&host, "child --from old").expect(0, &[fast]);
     train_dry(&host, "old --resume").expect(0, &["A100, profile grid"]).without("warning");
 }
@@ -27,7 +28,10 @@ fn unsupported_arithmetic_is_rejected_before_the_run_is_created() {
         ("model.head_dim=96 --set numerics.profile=bf16", ["model.head_dim: 96", "32, 64 and 128"]),
         ("model.head_dim=256", ["model.head_dim: 256", "at most 128"]),
         ("numerics.profile=f32", ["runs only on CPUs", "device.kind=cpu"]),
-        ("numerics.profile=bf16 --receipts", ["receipts need grid", "numerics.profile=grid"]),
+        (
+            "numerics.profile=bf16 --set train.receipt_every=10",
+            ["receipts need grid", "numerics.profile=grid"],
+        ),
     ] {
         train_dry(&host, &format!("run --set {set}")).expect(1, &phrases);
         assert!(!host.dir.path().join("run").exists(), "{set}");
@@ -41,7 +45,7 @@ fn heads_without_bf16_kernels_take_grid() {
     let on_cpu = "--set model.head_dim=96 --set numerics.profile=f32 --set device.kind=cpu";
     train_dry(&host, &format!("run {on_cpu}")).expect(0, &[]);
     let child =
-        "neuroshard train child --from run --set train.steps=4 --set device.self_test=false";
+        "neuroshard train --out child --from run --set train.steps=4 --set device.self_test=false";
     host.run(&format!("STANDIN_DRY=1 {child}")).expect(0, &["profile grid"]);
 }
 
@@ -49,7 +53,7 @@ fn heads_without_bf16_kernels_take_grid() {
 fn audit_falls_back_to_cpu_for_heads_without_gpu_kernels() {
     let Some(host) = Host::new("a100", 1) else { return };
     let wide = "--set device.kind=cpu --set model.head_dim=256";
-    host.run(&format!("{TRAIN} run --receipts {wide}")).expect(0, &[]);
+    host.run(&format!("{TRAIN} --out run --set train.receipt_every=10 {wide}")).expect(0, &[]);
     let audit = "STANDIN_DRY=1 neuroshard audit run --set device.self_test=false";
     host.run(audit).expect(0, &["running on the CPU"]);
     host.run(&format!("{audit} --set device.kind=cuda")).expect(2, &["at most 128"]);
@@ -65,7 +69,7 @@ fn auto_explains_why_a_gpu_is_unused() {
         ("a100", "", "--ranks 2", "2 ranks on this host, but GPUs for only 1"),
     ] {
         let Some(host) = Host::new(model, 1) else { return };
-        let train = |more| host.run(&format!("{variable} {TRAIN} {arguments} {more}"));
+        let train = |more| host.run(&format!("{variable} {TRAIN} {arguments} --out {more}"));
         train("auto").expect(0, &["warning: running on the CPU", why, "device    cpu"]);
         train("cuda --set device.kind=cuda").expect(1, &[why]);
         train("cpu --set device.kind=cpu").expect(0, &[]).without("GPU");

@@ -59,7 +59,7 @@ fn ranks_with_one_visible_gpu_train_and_a_missing_stream_wait_is_detected() {
     let train = |name: &str, variable: &str| {
         let job = format!("NEUROSHARD_RENDEZVOUS=file://$PWD/meet-{name} NEUROSHARD_RANKS=2");
         let rank =
-            |r| format!("NEUROSHARD_RANK={r} CUDA_VISIBLE_DEVICES={r} {TRAIN} {name} {sets}");
+            |r| format!("NEUROSHARD_RANK={r} CUDA_VISIBLE_DEVICES={r} {TRAIN} --out {name} {sets}");
         host.run(&format!("export {job} {variable}; {} & {} && wait $!", rank(1), rank(0)))
     };
     let expected = host.cpu_hash(sets);
@@ -73,7 +73,7 @@ fn ranks_with_one_visible_gpu_train_and_a_missing_stream_wait_is_detected() {
 fn pipeline_stages_and_muon_over_nccl_match_one_gpu() {
     let Some(host) = Host::new("a100", 4) else { return };
     let sets = "--set train.steps=1 --set model.layers=2 --set optim.kind=muon";
-    let ran = host.run(&format!("{TRAIN} gpus --ranks 4 --set parallel.stages=2 {sets}"));
+    let ran = host.run(&format!("{TRAIN} --out gpus --ranks 4 --set parallel.stages=2 {sets}"));
     assert!(host.kernels("stream").contains("high priority"));
     let hash =
         ran.without("NCCL connects a peer").expect(0, &["from device to device"]).state_hash();

@@ -69,12 +69,13 @@ impl Host {
 
     /// The state hash of `run.toml` in `grid` on the CPU, with more `arguments`.
     fn cpu_hash(&self, arguments: &str) -> String {
-        self.run(&format!("rm -rf cpu; {TRAIN} cpu --set device.kind=cpu {arguments}")).state_hash()
+        self.run(&format!("rm -rf cpu; {TRAIN} --out cpu --set device.kind=cpu {arguments}"))
+            .state_hash()
     }
 
     /// The state hash of `run.toml` in `bf16` on one GPU, with more `arguments`.
     fn single_gpu_hash(&self, arguments: &str) -> String {
-        let ran = self.run(&format!("rm -rf single; {TRAIN} single {arguments}"));
+        let ran = self.run(&format!("rm -rf single; {TRAIN} --out single {arguments}"));
         ran.expect(0, &["profile bf16"]).state_hash()
     }
 

@@ -45,7 +45,8 @@ fn a_faulty_kernel_without_a_fallback_stops_the_run_with_a_report() {
         true => ("STANDIN_CORRUPT=rmsnorm_forward_bf16", "results in rmsnorm."),
         false => ("STANDIN_DRY=1", "results in embedding, rmsnorm,"),
     };
-    let text = host.run(&format!("{fault} {TRAIN} run {TESTED}")).expect(1, &[ops, "--gpu"]).text;
+    let text =
+        host.run(&format!("{fault} {TRAIN} --out run {TESTED}")).expect(1, &[ops, "--gpu"]).text;
     assert!(!host.dir.path().join("run").exists());
     let path = text.split_once("saved in ").unwrap().1.split_once(". Until").unwrap().0;
     let report = fs::read_to_string(path).unwrap();
@@ -55,7 +56,7 @@ fn a_faulty_kernel_without_a_fallback_stops_the_run_with_a_report() {
     );
     if is_full_run() {
         // A failure is not cached.
-        host.run(&format!("{TRAIN} run {TESTED}")).expect(0, &[]).without("warning");
+        host.run(&format!("{TRAIN} --out run {TESTED}")).expect(0, &[]).without("warning");
     }
 }
 
@@ -63,7 +64,7 @@ fn a_faulty_kernel_without_a_fallback_stops_the_run_with_a_report() {
 fn out_of_memory_is_not_reported_as_a_faulty_gpu() {
     let Some(host) = Host::new("a100", 1) else { return };
     let phrases = ["self-test could not run", "cannot allocate", "nvidia-smi"];
-    let ran = host.run(&format!("STANDIN_MEMORY=1000 {TRAIN} run {TESTED}"));
+    let ran = host.run(&format!("STANDIN_MEMORY=1000 {TRAIN} --out run {TESTED}"));
     ran.expect(1, &phrases).without("does not reproduce");
     assert!(!host.dir.path().join("neuroshard").exists(), "the result is cached");
 }
@@ -72,7 +73,7 @@ fn out_of_memory_is_not_reported_as_a_faulty_gpu() {
 #[test]
 fn an_unknown_tensor_core_passes_and_has_the_cpus_bits_in_grid() {
     let Some(host) = Host::new("5090", 1) else { return };
-    let train = format!("{TRAIN} run {TESTED} --set numerics.profile=grid");
+    let train = format!("{TRAIN} --out run {TESTED} --set numerics.profile=grid");
     let ran = host.run(&format!("STANDIN_FRACTION_BITS=23 {train}"));
     assert_eq!(ran.without("warning").state_hash(), host.cpu_hash(TESTED));
 }

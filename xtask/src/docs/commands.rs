@@ -32,7 +32,7 @@ for n in $(seq 80); do echo "{\"instruction\": \"$n\", \"output\": \"$((n * n))\
 cp chats.jsonl records.jsonl
 neuroshard genesis new federation.toml --member bern=KEY@127.0.0.1:4919 --member jena=KEY@127.0.0.1:4929
 neuroshard data prepare books --out data/books --vocab-size 600
-neuroshard train --set data.dir=data/books --set run.dir=runs/books
+neuroshard train --set data.dir=data/books --out runs/books
 neuroshard export runs/books --hf smol
 cp -r runs/books runs/a
 cp -r runs/books runs/b

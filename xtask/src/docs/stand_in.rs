@@ -26,6 +26,8 @@ pub(super) const CURL: &str = "REAL_CURL";
 const ONE_THREAD: &str = "device.threads=1 parallel.oversubscribe=true";
 const TINY_MODEL: &str =
     "model.width=24 model.heads=3 model.kv_heads=1 model.ffn=32 train.eval_sequences=2";
+/// The run whose steps the documented audits name.
+const AUDITED_RUN: &str = "runs/proved";
 /// The address in the docs, which may be taken on this machine.
 const DOCUMENTED_ADDRESS: &str = "127.0.0.1:8000";
 const ANY_PORT: &str = "127.0.0.1:0";
@@ -122,7 +124,7 @@ fn shrink(documented: &[String]) -> Result<Arguments> {
     // Documented audits name steps of a run with receipts, so that run keeps its length.
     // So does a genesis from a model, whose steps must stay a multiple of its round.
     let has = |wanted: &str| documented.iter().any(|word| word == wanted);
-    let keeps_steps = has("--receipts") || (has("genesis") && has("--from"));
+    let keeps_steps = has(AUDITED_RUN) || (has("genesis") && has("--from"));
     let mut member_dir = "member";
     let mut flag = "";
     let mut shrunk = Vec::new();
@@ -135,6 +137,9 @@ fn shrink(documented: &[String]) -> Result<Arguments> {
                 _ => word.clone(),
             },
             (_, "device.kind") if value == "cuda" => "device.kind=cpu".into(),
+            ("--steps", _) if !keeps_steps => (word.parse::<u64>()? / 250 + 1).to_string(),
+            ("--tokens", _) if has("train") => "2000".into(),
+            ("--size", _) if has("train") => "nano".into(),
             ("--vocab-size", _) => "600".into(),
             ("--minutes", _) => "0.1".into(),
             ("--outputs", _) => "1000".into(),
@@ -166,15 +171,18 @@ fn train(mut arguments: Arguments) -> Result {
     arguments.set(ONE_THREAD);
     if arguments.starts_from_scratch() {
         if rank.as_deref().is_none_or(|rank| rank == "0") {
-            remove(Some(run_dir(&arguments)));
+            remove(Some(&run_dir(&arguments)));
             remove(Some("runs/file"));
         }
         arguments.set(TINY_MODEL);
         arguments.set("model.layers=4 model.head_dim=8");
-        let seq_len = if arguments.has("--receipts") { 4 } else { 32 };
-        arguments.set(&format!("train.seq_len={seq_len}"));
+        let seq_len = if arguments.has(AUDITED_RUN) { 4 } else { 32 };
+        if !arguments.has("--seq-len") {
+            arguments.set(&format!("train.seq_len={seq_len}"));
+        }
         let is_length = |word: &String| word.contains("train.steps=") || word.contains(".tokens=");
-        if !arguments.0.iter().any(is_length) {
+        let has_budget = arguments.has("--steps") || arguments.has("--tokens");
+        if !has_budget && !arguments.0.iter().any(is_length) {
             arguments.set("train.steps=4");
         }
     }
@@ -192,11 +200,13 @@ fn train(mut arguments: Arguments) -> Result {
     Err(command.exec().into())
 }
 
-fn run_dir(train: &Arguments) -> &str {
-    if train.word(1).starts_with(|c: char| c.is_ascii_alphabetic()) {
-        return train.word(1);
+fn run_dir(train: &Arguments) -> String {
+    let set = train.0.iter().rev().find_map(|word| word.strip_prefix("run.dir="));
+    if let Some(dir) = train.value_of("--out").or(set) {
+        return dir.to_owned();
     }
-    train.0.iter().rev().find_map(|word| word.strip_prefix("run.dir=")).unwrap_or("runs/default")
+    let data = Path::new(train.word(1)).file_stem().filter(|_| !train.word(1).starts_with('-'));
+    format!("runs/{}", data.map_or("default".into(), |name| name.to_string_lossy()))
 }
 
 fn localnet(mut arguments: Arguments) -> Result {
@@ -304,10 +314,8 @@ fn sbatch(arguments: &[String]) -> Result {
     };
     let ranks = number("--nodes=")? * number("--ntasks-per-node=")?;
 
-    let mut train = vec!["train".to_owned()];
-    if rest[0].ends_with("/trainer.sbatch") {
-        train.push("--node".into());
-    }
+    let is_member = rest[0].ends_with("/trainer.sbatch");
+    let mut train = words(if is_member { "federation start --only trainer" } else { "train" });
     train.extend_from_slice(&rest[1..]);
     train.extend(["--ranks".into(), ranks.to_string()]);
     neuroshard(&train)

@@ -63,8 +63,7 @@ pub enum Error {
     NoPrivacySecret { path: PathBuf },
     /// The run directory already holds a run.
     #[error(
-        "{} holds a run already; continue it with --resume, or choose another run.dir; a \
-         federation member's trainer takes --node DIR",
+        "{0} holds a run already; continue it with --resume {0}, or name a new run with --out",
         .path.display()
     )]
     RunExists { path: PathBuf },

@@ -127,7 +127,7 @@ impl StopSignal {
         let signal = self.signal.load(Ordering::Relaxed);
         match signal as i32 {
             0 => StopReasons::NONE,
-            SIGINT => StopReasons(1 << 1),
+            SIGINT => StopReasons::INTERRUPT,
             SIGUSR1 => StopReasons(1 << 2),
             _ if signal == TIME => StopReasons::TIME_LIMIT,
             SIGHUP => StopReasons(1 << 4),
@@ -146,6 +146,8 @@ impl StopReasons {
     pub const NONE: Self = Self(0);
     /// SIGTERM or [`StopSignal::request`].
     pub const REQUESTED: Self = Self(1);
+    /// SIGINT, which Ctrl-C sends.
+    pub const INTERRUPT: Self = Self(1 << 1);
     /// `train.wall_clock_s` or the scheduler's time limit.
     pub const TIME_LIMIT: Self = Self(1 << 3);
     /// A pool is rebalancing its layers.

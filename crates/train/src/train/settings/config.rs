@@ -14,7 +14,7 @@ use crate::model::Dims;
 #[serde(deny_unknown_fields, default)]
 pub struct Run {
     /// Directory for `config.toml`, `metrics.jsonl` and `checkpoints/`. An existing run is never
-    /// overwritten: continue it with `--resume`, or choose another directory.
+    /// overwritten: continue it with `--resume`, or choose another directory with `--out`.
     #[schemars(extend("format" = "path"))]
     pub dir: PathBuf,
     /// Seed of the initial weights and of the data order; below 2^63.
@@ -121,7 +121,9 @@ pub struct Config {
     /// stay until spot checks have verified a newer one (`parallel.compare_every`).
     pub keep_checkpoints: usize,
     /// Steps per segment receipt in `receipts.jsonl`, with which anyone can verify part of the run
-    /// (`neuroshard audit`); 0: no receipts.
+    /// (`neuroshard audit`); 0: no receipts. Default: `checkpoint_every`, or 100 if that is 0. A run
+    /// that is private or not in the profile `grid` has none.
+    #[schemars(extend("default" = null))]
     pub receipt_every: u64,
     /// Steps between Hugging Face exports to `exports/` in the run directory, each with a
     /// checkpoint; the last step is exported too. 0: no exports.

@@ -1,0 +1,185 @@
+//! The builder methods of [`JobConfig`], and what its arguments mean for the settings.
+
+use std::path::{Path, PathBuf};
+
+use neuroshard_train::train::MAX_STEPS;
+
+use super::{Error, JobConfig, ResumeMode};
+use crate::config::{RunConfig, parse_size};
+
+/// Each method has the name and the meaning of a flag of `neuroshard train`.
+impl JobConfig {
+    /// Adds a file or a directory of text, or names a prepared dataset.
+    #[must_use]
+    pub fn data(mut self, path: impl Into<PathBuf>) -> Self {
+        self.data.push(path.into());
+        self
+    }
+
+    /// The directory of the run.
+    #[must_use]
+    pub fn out(self, dir: impl Into<PathBuf>) -> Self {
+        Self { dir: Some(dir.into()), ..self }
+    }
+
+    /// The size of the model: a number of parameters such as `30m`, or a preset such as `tiny`.
+    ///
+    /// # Errors
+    /// If `size` is neither.
+    pub fn size(mut self, size: &str) -> Result<Self, Error> {
+        let invalid = |why| Error::invalid("size", format!("{size}: {why}"));
+        self.overrides.extend(parse_size(size).map_err(invalid)?);
+        Ok(self)
+    }
+
+    /// How many steps the run takes, not counting those of the model that it starts from.
+    #[must_use]
+    pub fn steps(self, steps: u64) -> Self {
+        Self { steps: Some(steps), tokens: None, ..self }
+    }
+
+    /// How many tokens the run trains on, instead of a number of steps.
+    #[must_use]
+    pub fn tokens(self, tokens: u64) -> Self {
+        Self { steps: None, tokens: Some(tokens), ..self }
+    }
+
+    /// The peak learning rate.
+    #[must_use]
+    pub fn lr(self, rate: f64) -> Self {
+        self.set("optim.lr", format_args!("{rate:?}"))
+    }
+
+    /// The sequences in a step, over all ranks.
+    #[must_use]
+    pub fn batch(self, sequences: usize) -> Self {
+        self.set("train.batch_sequences", sequences)
+    }
+
+    /// The tokens in a sequence.
+    #[must_use]
+    pub fn seq_len(self, tokens: usize) -> Self {
+        self.set("train.seq_len", tokens)
+    }
+
+    /// The model that the run starts from.
+    #[must_use]
+    pub fn from(self, model: impl Into<PathBuf>) -> Self {
+        Self { from: Some(model.into()), ..self }
+    }
+
+    /// Freezes the model that the run starts from, and trains a LoRA adapter of this rank.
+    #[must_use]
+    pub fn lora(self, rank: usize) -> Self {
+        self.set("model.lora_rank", rank)
+    }
+
+    /// Continues the run in `dir` from its latest checkpoint.
+    #[must_use]
+    pub fn resume(self, dir: impl Into<PathBuf>) -> Self {
+        Self { resume: ResumeMode::Always, ..self.out(dir) }
+    }
+
+    /// Resumes the run if it exists, and starts it otherwise.
+    #[must_use]
+    pub fn resume_or_start(self) -> Self {
+        Self { resume: ResumeMode::IfPresent, ..self }
+    }
+}
+
+impl JobConfig {
+    /// `runs/NAME`, after the first path of `data`, without its extensions.
+    pub(super) fn dir_named_after_data(&self) -> Option<PathBuf> {
+        let first = self.data.first()?;
+        // `.` and `..` have no name of their own.
+        let path = if first.file_name().is_some() { first } else { &first.canonicalize().ok()? };
+        let name = path.file_name()?.to_string_lossy();
+        let stem = if path.is_dir() { &name } else { without_extensions(&name) };
+        Some(Path::new("runs").join(stem))
+    }
+
+    /// Writes `steps` or `tokens` into the settings of a new run, whose parent has done `first`
+    /// steps. They replace the length that a config file or the parent has.
+    pub(crate) fn set_length(&self, config: &mut RunConfig, first: u64) -> Result<(), Error> {
+        self.check_one_length()?;
+        if let Some(steps) = self.steps {
+            config.train.steps = last_step("--steps", first, steps)?;
+            config.train.tokens = None;
+            config.given.insert("train.steps".into());
+            config.given.remove("train.tokens");
+        } else if let Some(tokens) = self.tokens {
+            config.train.tokens = Some(tokens as f64);
+            config.given.insert("train.tokens".into());
+            config.given.remove("train.steps");
+        }
+        Ok(())
+    }
+
+    /// As [`Self::set_length`], for a run that exists, so that its batch is known.
+    pub(super) fn repeat_length(&self, config: &mut RunConfig, first: u64) -> Result<(), Error> {
+        self.check_one_length()?;
+        if let Some(steps) = self.steps {
+            config.train.steps = last_step("--steps", first, steps)?;
+        } else if let Some(tokens) = self.tokens {
+            let steps = tokens.div_ceil(config.train.batch_tokens().max(1));
+            config.train.steps = last_step("--tokens", first, steps)?;
+        }
+        Ok(())
+    }
+
+    fn check_one_length(&self) -> Result<(), Error> {
+        let flag = match (self.steps, self.tokens) {
+            (None, None) => return Ok(()),
+            (Some(_), None) => "--steps",
+            (None, Some(_)) => "--tokens",
+            (Some(_), Some(_)) => return Err(Error::invalid("--steps", "not with --tokens")),
+        };
+        for key in ["steps", "tokens"] {
+            if RunConfig::given_text(None, &self.overrides, "train", key)?.is_some() {
+                let reason = format!("train.{key} decides the same thing; remove one");
+                return Err(Error::invalid(flag, reason));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn last_step(flag: &str, first: u64, steps: u64) -> Result<u64, Error> {
+    let most = MAX_STEPS.saturating_sub(first + 1);
+    if !(1..=most).contains(&steps) {
+        return Err(Error::invalid(flag, format!("{steps} steps, but a run takes 1 to {most}")));
+    }
+    Ok(first + steps)
+}
+
+/// `chats` for `chats.jsonl.gz`. A dot before a digit, as in `news-v1.5.txt`, is part of the name.
+fn without_extensions(mut name: &str) -> &str {
+    while let Some((stem, extension)) = name.rsplit_once('.')
+        && !stem.trim_matches('.').is_empty()
+        && !extension.starts_with(|c: char| c.is_ascii_digit())
+    {
+        name = stem;
+    }
+    name
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_is_named_after_its_first_data() {
+        for (data, run) in [
+            ("book.txt", "runs/book"),
+            ("/texts/chats.jsonl.gz", "runs/chats"),
+            ("news-v1.5.txt", "runs/news-v1.5"),
+            ("books/", "runs/books"),
+            (".notes", "runs/.notes"),
+            ("src/job/..", "runs/src"),
+        ] {
+            let config = JobConfig::default().data(data).data("other.txt");
+            assert_eq!(config.run_dir().unwrap(), Path::new(run));
+            assert_eq!(config.out("mine").run_dir().unwrap(), Path::new("mine"));
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! The flags of `neuroshard train`: budgets, sizes, resuming, and the receipts of every run.
+
+use std::fs;
+use std::path::Path;
+
+use neuroshard::job::RunConfig;
+
+use crate::process::{Ran, run_in, state_hash};
+
+/// A tiny model, and 64 tokens in a step.
+const TINY: &str = "--seq-len 16 --batch 4 --set=model.width=24 --set=model.layers=1 \
+                    --set=model.heads=3 --set=model.kv_heads=1 --set=model.ffn=32 \
+                    --set=model.vocab=64 --set=train.eval_sequences=2 --set=device.threads=1";
+
+fn run(dir: &Path, line: &str) -> Ran {
+    run_in(dir, &Vec::from_iter(line.split_whitespace()))
+}
+
+fn settings(dir: &Path, name: &str) -> RunConfig {
+    let text = fs::read_to_string(dir.join(name).join("config.toml")).unwrap();
+    RunConfig::from_text(name, &text, &[]).unwrap()
+}
+
+#[test]
+fn budgets_count_from_the_first_step_of_their_own_run() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    run(dir, &format!("train --out base --tokens 0.3k --lr 0.01 {TINY}")).ok();
+    let base = settings(dir, "base");
+    assert_eq!((base.train.steps, base.optim.lr), (5, 0.01));
+    for (name, budget, last) in [("a", "--steps 3", 8), ("b", "--tokens 130", 8), ("c", "", 10)] {
+        // As a job script does, the same command starts the run and then resumes it.
+        let command = format!("train --from base --out {name} {budget} --resume-or-start");
+        run(dir, &format!("{command} --set train.stop_after=6")).ok();
+        run(dir, &format!("{command} --set train.stop_after=0")).ok();
+        assert_eq!(settings(dir, name).train.steps, last);
+        assert!(dir.join(format!("{name}/checkpoints/{last:08}")).exists());
+    }
+    assert_eq!(state_hash(&dir.join("a")), state_hash(&dir.join("b")));
+    run(dir, "train --resume a --steps 7").refused(1, &["--out a-2 --from a --steps 4"]);
+}
+
+#[test]
+fn a_run_is_never_overwritten() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let command = format!("train --out r --steps 4 {TINY}");
+    run(dir, &format!("{command} --set train.stop_after=2")).ok();
+    run(dir, &command).refused(1, &["r holds a run", "--out r-2", "train --resume r"]);
+    run(dir, "train r").refused(2, &["r is a run", "--resume r", "--from r"]);
+    run(dir, "train runs/x").refused(2, &["does not exist", "--out runs/x", "--resume"]);
+    run(dir, &format!("{command} --set train.stop_after=0 --resume")).ok();
+    run(dir, &command).refused(1, &["has finished", "train --from r --out r-2"]);
+    fs::remove_dir_all(dir.join("r/checkpoints")).unwrap();
+    let metrics = fs::read(dir.join("r/metrics.jsonl")).unwrap();
+    run(dir, "train --resume r").refused(1, &["no checkpoint", "--resume-or-start"]);
+    assert_eq!(fs::read(dir.join("r/metrics.jsonl")).unwrap(), metrics);
+}
+
+#[test]
+fn errors_name_the_flag() {
+    let temp = tempfile::tempdir().unwrap();
+    for (flags, code, words) in [
+        ("--lr 0.1 --set optim.lr=0.1", 2, "--lr and --set optim.lr"),
+        ("--steps 1 --set train.tokens=5", 2, "--steps and --set train.tokens"),
+        ("--size 30m --set model.layers=2", 2, "--size and --set model.layers"),
+        ("--steps 1 --tokens 5", 2, "--tokens"),
+        ("--size huge", 2, "nano, tiny"),
+        ("--resume a --out b", 2, "--from RUN --out NEW"),
+        ("--tokens 5000T", 1, "--tokens: train.tokens"),
+        ("--steps 5T", 1, "--steps"),
+        ("--from a", 1, "--out"),
+    ] {
+        run(temp.path(), &format!("train {flags}")).refused(code, &[words]);
+    }
+    assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);
+}
+
+#[test]
+fn runs_can_be_audited_unless_they_cannot_have_receipts() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    fs::write(dir.join("run.toml"), "train.checkpoint_every = 2").unwrap();
+    let command = format!("train --out r --config run.toml --steps 13 --resume-or-start {TINY}");
+    let said = run(dir, &format!("{command} --set train.stop_after=3")).ok().stdout;
+    assert!(said.contains(" audit r\n") && !said.contains("nano"), "{said}");
+    // A config file resets other intervals on a resume. Most checkpoints are gone by the end.
+    assert!(run(dir, &command).ok().stderr.contains("training will take about"));
+    run(dir, "audit r").ok();
+    run(dir, "audit r --at 13").ok();
+    run(dir, "train --from r --out child --steps 3").ok();
+    run(dir, "audit child --all").ok();
+    for (name, set) in [("off", "train.receipt_every=0"), ("f32", "numerics.profile=f32")] {
+        run(dir, &format!("train --from r --out {name} --steps 1 --set {set}")).ok();
+        assert!(!dir.join(name).join("receipts.jsonl").exists());
+    }
+}
