@@ -1,4 +1,4 @@
-//! `neuroshard train --receipts`, `audit receipts` and `audit`, as a third party uses them.
+//! `neuroshard train`, `audit receipts` and `audit`, as a third party uses them.
 
 use std::fs;
 

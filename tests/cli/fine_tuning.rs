@@ -153,9 +153,8 @@ fn fine_tuning_on_short_chats_keeps_the_context_length() {
     let temp = pretrained(&["train.seq_len=96", "train.batch_sequences=1"]);
     let dir = temp.path();
     let ok = |line: &str| run_in(dir, &line.split(' ').collect::<Vec<_>>()).ok();
-    ok(
-        "train --out chat --from=r --set=data.dir=chats --set=train.steps=4 --set=train.stop_after=3",
-    );
+    ok("train --out chat --from=r --set=data.dir=chats --set=train.steps=4 \
+         --set=train.stop_after=3");
     ok("train --resume chat --set=train.stop_after=4");
     ok("train --out later --from=chat --set=train.steps=5");
     ok("train --out grown --from=r --set=model.layers=2 --set=train.seq_len=32 \

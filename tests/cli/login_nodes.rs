@@ -201,8 +201,8 @@ fn a_thread_limit_shrinks_the_thread_pools_or_gives_a_remedy() {
 fn file_and_address_space_limits_are_raised_met_or_reported() {
     let site = Site::new();
     let train = |limit: &str| format!("ulimit {limit}; exec $N train $SMALL --set train.steps=2");
-    site.run(None, &format!("{} a", train("-Sn 5")), 0, "state hash");
-    site.run(None, &format!("{} b", train("-n 5")), 1, "ulimit -Hn");
+    site.run(None, &format!("{} --out a", train("-Sn 5")), 0, "state hash");
+    site.run(None, &format!("{} --out b", train("-n 5")), 1, "ulimit -Hn");
     let many = "ulimit -v 600000; RAYON_NUM_THREADS=256 exec $N generate a --tokens 2";
     site.run(None, many, 0, "");
     site.run(None, "ulimit -f 4; exec $N export a --hf hf", 1, "ulimit -f");

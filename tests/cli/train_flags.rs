@@ -5,7 +5,8 @@ use std::path::Path;
 
 use neuroshard::job::RunConfig;
 
-use crate::process::{Ran, run_in, state_hash};
+use crate::process::{Ran, state_hash};
+use crate::starts::run_in;
 
 /// A tiny model, and 64 tokens in a step.
 const TINY: &str = "--seq-len 16 --batch 4 --set=model.width=24 --set=model.layers=1 \

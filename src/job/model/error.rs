@@ -1,7 +1,7 @@
 //! Model errors.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use neuroshard_base::shell::quote;
 

@@ -121,8 +121,8 @@ pub struct Config {
     /// stay until spot checks have verified a newer one (`parallel.compare_every`).
     pub keep_checkpoints: usize,
     /// Steps per segment receipt in `receipts.jsonl`, with which anyone can verify part of the run
-    /// (`neuroshard audit`); 0: no receipts. Default: `checkpoint_every`, or 100 if that is 0. A run
-    /// that is private or not in the profile `grid` has none.
+    /// (`neuroshard audit`); 0: no receipts. Default: `checkpoint_every`, or 100 if that is 0. A
+    /// run that is private or not in the profile `grid` has none.
     #[schemars(extend("default" = null))]
     pub receipt_every: u64,
     /// Steps between Hugging Face exports to `exports/` in the run directory, each with a
