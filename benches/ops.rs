@@ -1,5 +1,5 @@
 //! Kernel benchmarks: `cargo bench --bench suite -- ops` runs `op/pass/dtype/shape` at preset
-//! shapes, on one thread and on all. A filter selects cases. `neuroshard bench kernels` compares
+//! shapes, on one thread and on all. A filter selects cases. `neuroshard bench` compares
 //! the same cases with the roofline. As a test (`cargo test --benches`) each runs once, tiny.
 
 use std::sync::OnceLock;

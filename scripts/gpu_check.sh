@@ -147,7 +147,7 @@ tests() {
 }
 
 # Every operation at awkward shapes must be bitwise equal across runs, and equal or (in bf16) close to the CPU.
-equal() { "$bin" bench equal --runs $RUNS "${device[@]}"; }
+equal() { "$bin" bench --check $RUNS "${device[@]}"; }
 
 # Training in grid has the CPU's bits, and the other profile repeats its own.
 hashes() {
@@ -239,7 +239,7 @@ all_gpus() {
 
 # Tunes the launch parameters, then compares every operation with the hardware's peak.
 kernels() {
-  "$bin" bench kernels "${device[@]}" --sweep --table "$out/tuning.toml" --model $MODELS "${QUICK[@]}" \
+  "$bin" bench "${device[@]}" --sweep "$out/tuning.toml" --model $MODELS "${QUICK[@]}" \
     --json "$out/kernels.jsonl"
 }
 

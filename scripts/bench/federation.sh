@@ -155,7 +155,7 @@ case $what in
     ;;
   size)
     genesis 4 "$@"
-    "$NEUROSHARD" genesis plan --config <(sed '/^\[\[members/,$d' federation.toml) --members 4 | head -n 3
+    "$NEUROSHARD" plan --config <(sed '/^\[\[members/,$d' federation.toml) --members 4 | grep -A 3 '^for the federation'
     begin
     most=0 trainer=$(jobs -p | sed -n 2p)
     until grep -qs '"phase": "finished"' n1/status.json; do

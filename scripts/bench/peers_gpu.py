@@ -1,8 +1,8 @@
-"""Times PyTorch's, and where installed Liger's, operations on a GPU at the shapes of `neuroshard bench kernels`.
+"""Times PyTorch's, and where installed Liger's, operations on a GPU at the shapes of `neuroshard bench`.
 
     python3 scripts/bench/peers_gpu.py --ours kernels.jsonl [--steps steps.jsonl] [--out peers.jsonl] [--dry-run]
 
-Reads our rows (JSON lines of `neuroshard bench kernels --json`, and of whole steps by scripts/gpu_check.sh), runs
+Reads our rows (JSON lines of `neuroshard bench --json`, and of whole steps by scripts/gpu_check.sh), runs
 the same operation at the same shape and type, and prints ours, theirs and the ratio (their time over ours: above 1 we
 are faster). Peers of an operation: PyTorch eager, torch.compile, for attention the backends of
 scaled_dot_product_attention (flash, efficient, cuDNN), and Liger's kernels where they exist. A whole step is a model of
@@ -36,7 +36,7 @@ def read_rows(path, kind):
         with open(path) as lines:
             rows = [json.loads(line) for line in lines if line.strip()]
     except OSError as error:
-        print(f"{path}: {error.strerror}; `neuroshard bench kernels --json` writes it", file=sys.stderr)
+        print(f"{path}: {error.strerror}; `neuroshard bench --json` writes it", file=sys.stderr)
         return []
     return [row for row in rows if row.get("kind") == kind]
 
@@ -310,7 +310,7 @@ def measure(torch, kernels, steps, seconds, out):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--ours", required=True, help="rows of `neuroshard bench kernels --json`")
+    parser.add_argument("--ours", required=True, help="rows of `neuroshard bench --json`")
     parser.add_argument("--steps", help="rows of whole steps, by scripts/gpu_check.sh")
     parser.add_argument("--out", default="peers.jsonl")
     parser.add_argument("--seconds", type=float, default=0.3, help="duration of the timed calls in each measurement")
@@ -319,7 +319,7 @@ def main():
     kernels, steps = read_rows(args.ours, "kernel"), read_rows(args.steps, "step")
     steps = [row for row in steps if row["model"] in MODELS and row["tokens_per_s"]]
     if not kernels and not steps:
-        sys.exit("there is nothing to compare with: run `neuroshard bench kernels --json FILE` first")
+        sys.exit("there is nothing to compare with: run `neuroshard bench --json FILE` first")
     if args.dry_run:
         return plan(kernels, steps)
     try:

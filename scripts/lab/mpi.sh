@@ -164,7 +164,7 @@ same_bits() {
 
 # has_binding PROGRAM WORDS: `doctor` names the binding of this build.
 has_binding() {
-  "$1" doctor >"$output" 2>&1 && grep -q "binding: $2" "$output" || fail "$1: its MPI is not $2"
+  "$1" doctor >"$output" 2>&1 && grep -q "^binding  *$2" "$output" || fail "$1: its MPI is not $2"
 }
 
 test_loader() {

@@ -34,8 +34,8 @@ def neuroshard(command, *settings, parent=None):
 
 def steps_for(flops, layers):
     """As many steps as a model can do with these FLOPs."""
-    text = neuroshard("model", *model(layers))
-    per_token = int(re.search(r"(\d+)  6 N \+ 6 L H D T", text)[1])
+    text = subprocess.check_output([args.program, "plan", "--memory=80GB", "--json", *(f"--set={s}" for s in model(layers))])
+    per_token = json.loads(text)["model"]["flops_per_token"]
     return round(flops / per_token / SEQUENCES / SEQ_LEN)
 
 

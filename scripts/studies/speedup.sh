@@ -41,7 +41,7 @@ genesis() {
 # measure TITLE SEEDS [FLAG...]
 measure() {
   echo "== $1"
-  "$neuroshard" simulate "$work/genesis.toml" --speedup --threads 1 --seeds "${SEEDS:-$2}" "${@:3}"
+  "$neuroshard" simulate "$work/genesis.toml" --speedup --set device.threads=1 --seeds "${SEEDS:-$2}" "${@:3}"
 }
 
 # gap STEPS SEEDS SHORTEST_ROUND

@@ -12,62 +12,114 @@ use neuroshard_kernels::backend::cuda::{Cuda, driver, embedded};
 use neuroshard_train::collective::nccl;
 use neuroshard_train::parallel;
 use neuroshard_train::parallel::{RankMemory, RankPosition};
+use serde::Serialize;
+use serde_json::json;
 
-use super::model::job_shape_from_config;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::{CommandStatus, Failure, device, machine};
 use crate::config::RunConfig;
-use crate::job::{Rank, SelfTest};
+use crate::job::{Rank, SelfTest, plan_without_data};
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
 pub struct Args {
     /// Instead, compare every training kernel on the first GPU with the CPU's, bit for bit, and
     /// print a report. Training does this by itself before it first uses a GPU model.
     #[arg(long)]
     gpu: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  neuroshard doctor
+A missing component is not an error. Its line says what you lose without it.";
+
+/// A part of the machine or of this build.
+#[derive(Serialize)]
+struct MachineComponent {
+    name: String,
+    /// What was found, or why it is missing.
+    detail: String,
+    /// What its absence costs, if it is missing.
+    cost_if_missing: Option<&'static str>,
 }
 
 /// Prints whether this machine can train, then a line per component. A missing one is not an error.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if args.gpu {
-        let test = SelfTest::run(&Cuda::new(Arc::new(Gpu::open(0)?)), 0)?;
-        out.print(&test.to_string())?;
-        return Ok(if test.has_passed() { CommandStatus::Done } else { CommandStatus::Failed });
+        return test_gpu(args.json, out);
     }
-    let verdict = find_device();
+    let verdict = find_device().map_err(|why| one_line(&why.to_string()));
+    if args.json {
+        out.json(&json!({
+            "ready": verdict.is_ok(),
+            "device": verdict.as_ref().ok(),
+            "problem": verdict.as_ref().err(),
+            "components": components(),
+        }))?;
+        return Ok(CommandStatus::Done);
+    }
     match &verdict {
-        Ok(words) => out.line(format_args!("ready: trains on {words}"))?,
-        Err(why) => out.line(format_args!("not ready: {}", one_line(&why.to_string())))?,
+        Ok(words) => out.line(format_args!("ready: trains on {words}\n"))?,
+        Err(why) => out.line(format_args!("not ready: {why}\n"))?,
     }
-    out.line("")?;
-    for (what, words) in machine::describe() {
-        out.line(row(what, words))?;
+    for MachineComponent { name, detail, cost_if_missing } in components() {
+        match cost_if_missing {
+            None => out.line(format_args!("{name:<10} {detail}"))?,
+            Some(cost) => {
+                out.line(format_args!("{name:<10} missing: {detail}\n{:10} costs: {cost}", ""))?;
+            }
+        }
     }
-    match SimdLevel::detect_amx() {
-        Ok(()) => out.line(row("AMX", USES_AMX))?,
-        Err(why) => missing(out, "AMX", why, NO_AMX)?,
-    }
-    driver(out)?;
-    kernels(out)?;
-    match nccl::probe() {
-        Ok(nccl) => out.line(row("NCCL", nccl.version()))?,
-        Err(error) => missing(out, "NCCL", error, NO_NCCL)?,
-    }
-    match Rank::MPI.probe() {
-        Ok(words) => out.line(row("MPI", words))?,
-        Err(error) => missing(out, "MPI", one_line(&error.to_string()), NO_MPI)?,
-    }
-    out.line(row("", format!("binding: {}", Rank::MPI.description)))?;
     if verdict.is_ok() {
         let first = ["train", "runs/first", "--set", "train.steps=200"];
         let commands = [
             ("train a small model", command_line(first)),
-            ("see what a larger one needs", command_line(["plan", "--preset", "125m"])),
+            ("see what a larger one needs", command_line(["plan", "--size", "125m"])),
         ];
         next_commands(out, &commands)?;
     }
     Ok(CommandStatus::Done)
+}
+
+fn test_gpu(as_json: bool, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let test = SelfTest::run(&Cuda::new(Arc::new(Gpu::open(0)?)), 0)?;
+    if as_json {
+        out.json(&json!({
+            "ready": test.has_passed(),
+            "failed": test.failed_ops(),
+            "fallbacks": Vec::from_iter(test.fallbacks()),
+            "report": test.to_string(),
+        }))?;
+    } else {
+        out.print(&test.to_string())?;
+    }
+    Ok(if test.has_passed() { CommandStatus::Done } else { CommandStatus::Failed })
+}
+
+fn components() -> Vec<MachineComponent> {
+    let host = machine::describe().into_iter().map(|(name, words)| found(name, words));
+    let mut all = Vec::from_iter(host);
+    all.push(match SimdLevel::detect_amx() {
+        Ok(()) => found("AMX", USES_AMX),
+        Err(why) => missing("AMX", why, NO_AMX),
+    });
+    all.extend(driver_and_gpus());
+    all.push(kernels());
+    all.push(match nccl::probe() {
+        Ok(nccl) => found("NCCL", nccl.version()),
+        Err(error) => missing("NCCL", error, NO_NCCL),
+    });
+    all.push(match Rank::MPI.probe() {
+        Ok(words) => found("MPI", words),
+        Err(error) => missing("MPI", one_line(&error.to_string()), NO_MPI),
+    });
+    all.push(found("binding", Rank::MPI.description));
+    all
 }
 
 /// The device that trains by default. An error if it cannot train the smallest preset.
@@ -77,7 +129,7 @@ fn find_device() -> Result<String, Failure> {
         Some(memory) => memory.free_bytes,
         None => parallel::available_bytes().unwrap_or(u64::MAX),
     };
-    let job = job_shape_from_config(&RunConfig::load(None, &[])?)?;
+    let job = plan_without_data(&RunConfig::load(None, &[])?)?.job_shape();
     let needed = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims)).total();
     if needed > free_bytes {
         let mib = |bytes: u64| bytes >> 20;
@@ -98,13 +150,14 @@ fn find_device() -> Result<String, Failure> {
     Ok(format!("{}{gpus}", kernels.describe()))
 }
 
-fn driver(out: &mut Stdout) -> Result<(), Failure> {
+fn driver_and_gpus() -> Vec<MachineComponent> {
     let (version, gpus) = match driver::detect_gpus() {
         Ok(seen) => seen,
-        Err(error @ CudaError::NoDevice { .. }) => return missing(out, "GPU", error, NO_GPU),
-        Err(error) => return missing(out, "driver", error, NO_GPU),
+        Err(error @ CudaError::NoDevice { .. }) => return vec![missing("GPU", error, NO_GPU)],
+        Err(error) => return vec![missing("driver", error, NO_GPU)],
     };
-    out.line(row("driver", format!("CUDA {}.{}", version / 1000, version % 1000 / 10)))?;
+    let version = format!("CUDA {}.{}", version / 1000, version % 1000 / 10);
+    let mut all = vec![found("driver", version)];
     for (index, gpu) in gpus.iter().enumerate() {
         let (major, minor) = gpu.capability;
         let gib = gpu.memory_bytes as f64 / f64::from(1 << 30);
@@ -117,14 +170,17 @@ fn driver(out: &mut Stdout) -> Result<(), Failure> {
             gpu.clock_khz / 1000,
             gpu.memory_clock_khz / 1000
         );
-        out.line(row(&format!("GPU {index}"), text))?;
+        all.push(found(&format!("GPU {index}"), text));
     }
-    if gpus.is_empty() { missing(out, "GPU", "none found", NO_GPU) } else { Ok(()) }
+    if gpus.is_empty() {
+        all.push(missing("GPU", "none found", NO_GPU));
+    }
+    all
 }
 
-fn kernels(out: &mut Stdout) -> Result<(), Failure> {
+fn kernels() -> MachineComponent {
     if embedded::FATBINS.is_empty() {
-        return missing(out, "kernels", CudaError::BuiltWithoutKernels, NO_KERNELS);
+        return missing("kernels", CudaError::BuiltWithoutKernels, NO_KERNELS);
     }
     let text = format!(
         "{} files for {}, compiled with CUDA {}",
@@ -132,7 +188,7 @@ fn kernels(out: &mut Stdout) -> Result<(), Failure> {
         embedded::ARCHITECTURES.join(", "),
         embedded::COMPILER
     );
-    out.line(row("kernels", text))
+    found("kernels", text)
 }
 
 /// Joins the lines of a text.
@@ -140,18 +196,12 @@ fn one_line(text: &str) -> String {
     text.lines().map(str::trim).collect::<Vec<_>>().join("; ").replace(":; ", ": ")
 }
 
-fn row(what: &str, text: impl fmt::Display) -> String {
-    format!("{what:<10} {text}")
+fn found(name: &str, detail: impl fmt::Display) -> MachineComponent {
+    MachineComponent { name: name.to_owned(), detail: detail.to_string(), cost_if_missing: None }
 }
 
-fn missing(
-    out: &mut Stdout,
-    what: &str,
-    why: impl fmt::Display,
-    cost: &str,
-) -> Result<(), Failure> {
-    out.line(row(what, format!("missing: {why}")))?;
-    out.line(row("", format!("costs: {cost}")))
+fn missing(name: &str, why: impl fmt::Display, cost: &'static str) -> MachineComponent {
+    MachineComponent { cost_if_missing: Some(cost), ..found(name, why) }
 }
 
 const USES_AMX: &str = "the grid profile uses its tiles";

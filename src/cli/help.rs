@@ -58,10 +58,10 @@ pub fn print_usage_error(error: &clap::Error) {
 }
 
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Training", &["train", "data", "config", "report", "privacy"]),
+    ("Training", &["train", "data", "settings", "report"]),
     (
         "Models and inference",
-        &["generate", "eval", "serve", "proxy", "import", "export", "checkpoint", "model"],
+        &["generate", "eval", "serve", "proxy", "import", "export", "checkpoint"],
     ),
     ("Verification", &["audit"]),
     ("Federation", &["localnet", "volunteer", "genesis", "node", "ledger", "simulate"]),

@@ -7,7 +7,7 @@ mod audit;
 mod bench;
 mod checkpoint;
 mod completion;
-mod config;
+mod completions;
 mod data;
 mod device;
 mod doctor;
@@ -22,21 +22,20 @@ mod launch;
 mod limits;
 mod logits;
 mod machine;
-mod model;
 mod model_args;
 mod next;
 mod output;
 mod parent;
 mod plan;
 mod preparations;
-mod privacy;
 mod progress;
 mod ranks;
 mod report;
+mod run_args;
 mod segment_receipts;
 mod serve;
 mod settings;
-mod shell;
+mod settings_reference;
 mod summary;
 mod train;
 mod troubleshooting;
@@ -76,13 +75,8 @@ enum Command {
     /// Tokenize text into shards; inspect, verify and prove datasets.
     #[command(subcommand)]
     Data(data::Command),
-    /// Print a model's shapes, parameter count, FLOPs and memory.
-    Model(model::Args),
-    /// Estimate layer placement, memory per rank and cost per step.
+    /// See how long a run would take, and whether it fits.
     Plan(plan::Args),
-    /// Compute differential privacy budgets for DP-SGD.
-    #[command(subcommand)]
-    Privacy(privacy::Command),
     /// Inspect, hash or verify checkpoints; print logits.
     #[command(subcommand)]
     Checkpoint(checkpoint::Command),
@@ -100,19 +94,17 @@ enum Command {
     Import(import::Args),
     /// Write an HTML report of training runs.
     Report(report::Args),
-    /// Check this machine's hardware, speed and missing dependencies.
+    /// Check whether this machine can train, and how fast.
     Doctor(doctor::Args),
     /// Write and submit jobs for a cluster scheduler.
     #[command(subcommand)]
     Launch(launch::Command),
-    /// Benchmark kernels and check that devices agree bitwise.
-    #[command(subcommand)]
-    Bench(bench::Command),
-    /// List all settings, or show those in effect.
-    #[command(subcommand)]
-    Config(config::Command),
+    /// Time the kernels, or check that they match the CPU's.
+    Bench(bench::Args),
+    /// List every setting, with its default.
+    Settings(settings_reference::Args),
     /// Print a shell completion script.
-    Completions(shell::CompletionsArgs),
+    Completions(completions::Args),
 }
 
 /// `audit RUN`, or one of the subcommands.
@@ -227,9 +219,7 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         #[cfg(feature = "federation")]
         Command::Federation(command) => federation::run(command, out),
         Command::Data(command) => data::run(&command, out),
-        Command::Model(args) => model::run(&args, out),
         Command::Plan(args) => plan::run(&args, out),
-        Command::Privacy(command) => privacy::run(&command, out),
         Command::Checkpoint(command) => checkpoint::run(&command, out),
         Command::Audit(args) => args.run(out),
         Command::Eval(args) => eval::run(&args, out),
@@ -240,9 +230,9 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Report(args) => report::run(&args, out),
         Command::Doctor(args) => doctor::run(&args, out),
         Command::Launch(command) => launch::run(&command, out),
-        Command::Bench(command) => bench::run(&command, out),
-        Command::Config(command) => config::run(&command, out),
-        Command::Completions(args) => shell::completions(&args, out),
+        Command::Bench(args) => bench::run(&args, out),
+        Command::Settings(_) => settings_reference::run(out),
+        Command::Completions(args) => completions::run(&args, out),
     }
 }
 
@@ -297,7 +287,7 @@ First steps:
   neuroshard report runs/first --out report.html
   neuroshard generate runs/first
 
-`neuroshard COMMAND --help` explains a command, `neuroshard config reference` every setting.
+`neuroshard COMMAND --help` explains a command, `neuroshard settings` every setting.
 
 Warnings go to stderr. `RUST_LOG=error` silences them.
 

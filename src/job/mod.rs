@@ -16,6 +16,7 @@ pub mod federation;
 mod inherit;
 mod lora;
 mod model;
+mod preview;
 mod ranks;
 mod resolve;
 mod run_audit;
@@ -55,6 +56,7 @@ pub use neuroshard_train::run_audit::{
 pub use neuroshard_train::train::{
     Error as TrainError, Evaluation, Plan, RunEnding, StopReasons, StopSignal, TrainEvent,
 };
+pub(crate) use preview::{DataUse, PrivacyBudget, RunPreview, plan_without_data};
 pub(crate) use ranks::PeakMemory;
 pub use ranks::{Rank, RankMesh};
 pub use resolve::{JobConfig, ResumeMode};

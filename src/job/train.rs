@@ -266,7 +266,7 @@ fn open_validation(
 }
 
 /// Checks that a private run can train on `dataset`.
-fn check_privacy(start: &mut Start, dataset: &Dataset) -> Result<(), Error> {
+pub(super) fn check_privacy(start: &mut Start, dataset: &Dataset) -> Result<(), Error> {
     if !start.config.privacy.is_on() {
         return Ok(());
     }

@@ -9,8 +9,8 @@ fn kernel_benchmarks_print_a_table_and_json_lines() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name).display().to_string();
     let json = file("rows.jsonl");
-    let mut args = vec!["bench", "kernels", "--quick", "--op", "swiglu,matmul"];
-    args.extend(["--shape", "7x40,5x6x7", "--dtype", "f32,grid", "--json", &json]);
+    let mut args = vec!["bench", "--quick", "--op", "swiglu,matmul"];
+    args.extend(["--shape", "7x40,5x6x7", "--json", &json]);
     let ran = neuroshard(&args).ok();
     assert!(ran.stdout.contains("2.5 times that backward"), "{}", ran.stdout);
     let text = fs::read_to_string(json).unwrap();
@@ -31,13 +31,13 @@ fn kernel_benchmarks_print_a_table_and_json_lines() {
 #[test]
 fn invalid_arguments_are_rejected_with_the_valid_choices() {
     let refused = |args: &[&str], words: &[&str]| {
-        neuroshard(&[&["bench", "kernels", "--quick"], args].concat()).refused(1, words);
+        neuroshard(&[&["bench", "--quick"], args].concat()).refused(1, words);
     };
     refused(&["--op", "matmull"], &["`matmull`", "matmul (NxIxO)"]);
     refused(&["--shape", "8by8"], &["--shape", "`8by8`", "8192x768"]);
     refused(&["--shape", "0x8"], &["`0x8`"]);
-    refused(&["--dtype", "f8"], &["`f8`", "f32 or grid"]);
-    refused(&["--dtype", "bf16"], &["a CPU has no profile `bf16`"]);
+    refused(&["--set", "numerics.profile=f8"], &["f8", "grid"]);
+    refused(&["--set", "numerics.profile=bf16"], &["a CPU has no profile `bf16`"]);
     refused(&["--model", "125"], &["model.preset", "125m"]);
     refused(&["--json", "/nowhere/at/all"], &["/nowhere/at/all"]);
     refused(&["--set", "device.tuning=some.toml"], &["device.tuning", "a CPU has no"]);
@@ -45,9 +45,24 @@ fn invalid_arguments_are_rejected_with_the_valid_choices() {
 
 #[test]
 fn a_cpu_has_nothing_to_sweep_and_levels_agree() {
-    let args = ["bench", "kernels", "--quick", "--sweep", "--op", "norm", "--shape", "100"];
+    let args = ["bench", "--quick", "--sweep", "unused.toml", "--op", "norm", "--shape", "100"];
     let ran = neuroshard(&args).ok();
     assert!(ran.stdout.contains("nothing to tune"), "{}", ran.stdout);
-    let ran = neuroshard(&["bench", "equal", "--op", "rope,cross_entropy", "--runs", "3"]).ok();
+    let ran = neuroshard(&["bench", "--check", "3", "--op", "rope,cross_entropy"]).ok();
     assert!(ran.stdout.contains(" 0 of them wrong"), "{}", ran.stdout);
+}
+
+#[test]
+fn settings_choose_the_profile_and_the_size_of_a_call() {
+    let line = "bench --quick --op swiglu --json --set numerics.profile=grid \
+                --set train.seq_len=7 --set train.batch_sequences=3";
+    let printed = neuroshard(&Vec::from_iter(line.split_whitespace())).ok().stdout;
+    assert_eq!(printed.lines().count(), 2, "{printed}");
+    for line in printed.lines() {
+        let row: serde_json::Value = serde_json::from_str(line).unwrap();
+        assert!(row["dtype"] == "grid" && row["shape"].as_str().unwrap().contains("21"), "{row}");
+    }
+    let checked = neuroshard(&["bench", "--check", "--op", "norm", "--json"]).ok().stdout;
+    let first: serde_json::Value = serde_json::from_str(checked.lines().next().unwrap()).unwrap();
+    assert_eq!(first["verdict"], "equal");
 }

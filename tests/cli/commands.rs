@@ -111,6 +111,11 @@ fn doctor_checks_everything_and_explains_missing_features() {
     let missing = ran.stdout.lines().filter(|line| line.contains("missing: ")).count();
     let costs = ran.stdout.lines().filter(|line| line.contains("costs: ")).count();
     assert_eq!(missing, costs, "{}", ran.stdout);
+    let json = neuroshard(&["doctor", "--json"]).ok().stdout;
+    let json: serde_json::Value = serde_json::from_str(&json).unwrap();
+    let components = json["components"].as_array().unwrap().iter();
+    assert_eq!(components.filter(|it| it["cost_if_missing"].is_string()).count(), missing);
+    assert_eq!(json["ready"], true);
     // If the MPI library does not exist, one line has the loader's message and the remedy.
     let ran = shell("NEUROSHARD_MPI_LIB=/nonexistent/libmpi.so $PROGRAM doctor", &[]).ok();
     let line = ran.stdout.lines().find(|line| line.starts_with("MPI ")).unwrap();
@@ -120,26 +125,8 @@ fn doctor_checks_everything_and_explains_missing_features() {
 }
 
 #[test]
-fn every_preset_is_described() {
-    // Exact counts from the dimensions: V C (twice if untied) + C + L (2 C + (H + 2 K) D C + C C +
-    // 3 C F).
-    for (preset, parameters) in [("nano", 3934656u64), ("tiny", 15733632), ("125m", 124668672)] {
-        let ran = neuroshard(&["model", "--preset", preset]).ok();
-        let line = ran.stdout.lines().find(|l| l.starts_with("parameters")).unwrap().to_owned();
-        assert!(line.ends_with(&parameters.to_string()), "{preset}: {line}");
-    }
-    for preset in ["350m", "1b", "3b", "7b", "13b", "70b"] {
-        let ran = neuroshard(&["model", "--preset", preset]).ok();
-        for word in ["embedding", "FLOPs per token", "moments", "total"] {
-            assert!(ran.stdout.contains(word), "{preset}: {}", ran.stdout);
-        }
-    }
-    neuroshard(&["model", "--preset", "9b"]).refused(1, &["9b", "nano"]);
-}
-
-#[test]
 fn a_broken_pipe_is_not_an_error() {
-    let ran = shell("\"$PROGRAM\" model --preset 7b | head -1", &[]);
+    let ran = shell("\"$PROGRAM\" plan --size 7b --memory 1TB | head -1", &[]);
     assert!(ran.stdout.contains("7b") && ran.stderr.is_empty(), "{ran:?}");
 }
 

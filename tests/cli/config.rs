@@ -1,15 +1,15 @@
-//! `neuroshard config`: the reference is equal to docs/reference/configuration.md, and all settings
-//! are printed.
+//! `neuroshard settings` prints docs/reference/configuration.md, and `plan` the settings of a run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 
+use crate::plan::planned_config;
 use crate::process::{neuroshard, train};
 
 #[test]
 fn the_reference_in_the_docs_is_up_to_date() {
-    let printed = neuroshard(&["config", "reference"]).ok().stdout;
+    let printed = neuroshard(&["settings"]).ok().stdout;
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/configuration.md");
     let kept = fs::read_to_string(path).unwrap_or_default();
     let differs = printed.lines().zip(kept.lines()).position(|(now, then)| now != then);
@@ -17,7 +17,7 @@ fn the_reference_in_the_docs_is_up_to_date() {
     assert!(
         printed == kept,
         "docs/reference/configuration.md is stale from line {line} on; renew it: \
-         cargo run -- config reference > docs/reference/configuration.md"
+         cargo run -- settings > docs/reference/configuration.md"
     );
 }
 
@@ -30,21 +30,22 @@ fn shown_settings_match_those_saved_with_a_run() {
     let config = dir.join("config.toml");
     let show = |sets: &[&str]| {
         let sets = sets.iter().flat_map(|&set| ["--set", set]);
-        let args = ["config", "show", "--config", config.to_str().unwrap()];
-        neuroshard(&args.into_iter().chain(sets).collect::<Vec<_>>())
+        let args = ["--config", config.to_str().unwrap()];
+        planned_config(temp.path(), &args.into_iter().chain(sets).collect::<Vec<_>>())
     };
-    assert_eq!(show(&[]).ok().stdout, kept);
-    let other = show(&["optim.lr=1e-3", "train.stop_after=1"]).ok().stdout;
+    assert_eq!(show(&[]), kept);
+    let other = show(&["optim.lr=1e-3", "train.stop_after=1"]);
     assert_eq!(
         other,
         kept.replace("lr = 0.0003", "lr = 0.001").replace("stop_after = 0", "stop_after = 1")
     );
-    assert!(neuroshard(&["config", "show"]).ok().stdout.contains("\nsteps = 300\n"));
-    show(&["optim.lrs=1"]).refused(1, &["--set: optim.lrs: unknown key; did you mean optim.lr?"]);
+    assert!(planned_config(temp.path(), &[]).contains("\nsteps = 300\n"));
+    neuroshard(&["plan", "--set=optim.lrs=1"])
+        .refused(1, &["--set: optim.lrs: unknown key; did you mean optim.lr?"]);
 }
 
 #[test]
-fn plan_show_and_train_derive_the_same_defaults() {
+fn plan_and_train_derive_the_same_defaults() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     let run_dir = format!("--set=run.dir={}", dir.display());
@@ -57,13 +58,12 @@ fn plan_show_and_train_derive_the_same_defaults() {
     };
     let started = printed(&["train"]);
     let stored = fs::read_to_string(dir.join("config.toml")).unwrap();
-    assert_eq!(printed(&["config", "show"]), stored);
-
-    let stored: toml::Table = stored.parse().unwrap();
-    let plan = ["plan", "--flops=1", "--memory-bandwidth=1"];
+    let plan = ["plan", "--hardware=flops=1,memory-bandwidth=1"];
     let text = printed(&plan);
     let json: serde_json::Value =
         serde_json::from_str(&printed(&[&plan[..], &["--json"]].concat())).unwrap();
+    assert_eq!(json["config"], stored);
+    let stored: toml::Table = stored.parse().unwrap();
     let defaults = json["defaults"].as_array().unwrap();
     assert!(defaults.iter().any(|it| it["key"] == "optim.kind" && it["is_announced"] == true));
     for default in defaults {
@@ -80,21 +80,21 @@ fn plan_show_and_train_derive_the_same_defaults() {
 fn a_llama_recipe_keeps_the_default_optimizer() {
     let recipe = ["betas=[0.9, 0.95]", "eps=1e-8", "weight_decay=0.1", "clip=1.0"];
     let sets = recipe.map(|set| format!("--set=optim.{set}"));
-    let args = ["config", "show"].into_iter().chain(sets.iter().map(String::as_str));
-    let shown = neuroshard(&args.collect::<Vec<_>>()).ok().stdout;
-    let usual = neuroshard(&["config", "show"]).ok().stdout;
+    let temp = tempfile::tempdir().unwrap();
+    let shown = planned_config(temp.path(), &sets.each_ref().map(String::as_str));
+    let usual = planned_config(temp.path(), &[]);
     assert!(usual.contains("kind = \"muon\""), "{usual}");
     assert_eq!(shown, usual.replace("betas = [0.9, 0.999]", "betas = [0.9, 0.95]"));
 }
 
 #[test]
 fn the_example_in_the_reference_is_a_valid_run_file() {
-    let text = neuroshard(&["config", "reference"]).ok().stdout;
+    let text = neuroshard(&["settings"]).ok().stdout;
     let example = text.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("run.toml");
     fs::write(&path, example).unwrap();
-    let shown = neuroshard(&["config", "show", "--config", path.to_str().unwrap()]).ok().stdout;
+    let shown = planned_config(temp.path(), &["--config", path.to_str().unwrap()]);
     let said = example.lines().filter(|line| line.contains(" = ") && !line.contains("1e-3"));
     assert!(said.clone().count() > 5);
     for line in said {
@@ -106,7 +106,7 @@ fn the_example_in_the_reference_is_a_valid_run_file() {
 fn keys() -> BTreeMap<String, BTreeSet<String>> {
     let mut tables: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let mut table = String::new();
-    for line in neuroshard(&["config", "reference"]).ok().stdout.lines() {
+    for line in neuroshard(&["settings"]).ok().stdout.lines() {
         if let Some(heading) = line.strip_prefix("### `") {
             table = heading.replace(['[', ']', '`'], "");
         }

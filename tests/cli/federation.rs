@@ -386,24 +386,26 @@ fn check_exported_proof(dir: &Path, proof: &str, finding: &str) {
 
 #[test]
 fn plan_bounds_the_storage_of_a_node() {
-    let args = ["genesis", "plan", "--set=model.preset=7b", "--members=4", "--mbit=100"];
+    let args = ["plan", "--memory=80GB", "--size=7b", "--members=4", "--mbit=100"];
     let printed = neuroshard(&args).ok().stdout;
     // Two snapshot intervals and two open rounds; two snapshots, the next and four older ones.
     assert!(printed.contains("14 n updates + 7 snapshots"), "{printed}");
     let json = neuroshard(&[&args[..], &["--json"]].concat()).ok().stdout;
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
-    let number = |pointer: &str| json.pointer(pointer).unwrap().as_u64().unwrap();
+    let number = |pointer: &str| json["federation"].pointer(pointer).unwrap().as_u64().unwrap();
     let files = 14 * 4 * number("/update_bytes") + 7 * number("/snapshot_bytes");
-    let disk = number("/federations/0/usual/disk_bytes");
-    assert_eq!(disk, files + number("/federations/0/usual/ledger_bytes"));
-    assert!(number("/federations/0/worst/disk_bytes") > disk);
+    let disk = number("/sizes/0/usual/disk_bytes");
+    assert_eq!(disk, files + number("/sizes/0/usual/ledger_bytes"));
+    assert!(number("/sizes/0/worst/disk_bytes") > disk);
 }
 
 #[test]
 fn plan_counts_the_higher_audit_rate_of_new_members() {
     let share = |sets: &[&str]| {
-        let json = neuroshard(&[&["genesis", "plan", "--json"], sets].concat()).ok().stdout;
-        serde_json::from_str::<serde_json::Value>(&json).unwrap()["audited_share"].as_f64().unwrap()
+        let plan = ["plan", "--members=4", "--memory=80GB", "--json"];
+        let json = neuroshard(&[&plan, sets].concat()).ok().stdout;
+        let json: serde_json::Value = serde_json::from_str(&json).unwrap();
+        json["federation"]["audited_share"].as_f64().unwrap()
     };
     // A span has 400 steps. Five are audited at 1/2, the next 95 at 2/n, and the rest at 2%.
     assert_eq!(share(&["--set=train.steps=2000"]), 0.5);

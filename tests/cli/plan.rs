@@ -1,22 +1,116 @@
 //! `neuroshard plan`: responds immediately for any size, and rejects invalid arguments.
 
+use std::fs;
+use std::path::Path;
+
+use serde_json::Value;
+
 use crate::process::{neuroshard, state_hash, train};
+use crate::starts::{prepare, run_in};
+
+/// What `plan --json` prints in `dir` for this machine, whose speed it need not measure.
+pub fn plan_json(dir: &Path, args: &[&str]) -> Value {
+    let plan = ["plan", "--json", "--hardware=flops=1,memory-bandwidth=1"];
+    serde_json::from_str(&run_in(dir, &[&plan, args].concat()).ok().stdout).unwrap()
+}
+
+/// The config file of the run that `args` describe.
+pub fn planned_config(dir: &Path, args: &[&str]) -> String {
+    plan_json(dir, args)["config"].as_str().unwrap().to_owned()
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split_whitespace().collect()
+}
+
+#[test]
+fn a_plan_has_the_settings_of_the_run_and_creates_nothing() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    prepare(dir, "words", &["red", "green", "blue"]);
+    let new = "words --out first --steps 4 --batch 2 --seq-len 8 --set model.width=16 \
+               --set model.layers=1 --set model.heads=2 --set model.kv_heads=1 --set model.ffn=16 \
+               --set train.eval_sequences=1 --set train.stop_after=3";
+    for (line, run, steps) in [
+        (new, "first", 3),
+        ("--resume first --set train.stop_after=0", "first", 1),
+        ("words --from first --out longer --steps 2 --ranks 2", "longer", 2),
+        ("words --from first --out adapter --lora 2 --tokens 48", "adapter", 3),
+    ] {
+        let saved = || fs::read_to_string(dir.join(run).join("config.toml")).ok();
+        let before = (dir.join(run).exists(), saved());
+        let plan = plan_json(dir, &words(line));
+        assert_eq!((dir.join(run).exists(), saved()), before, "{line}");
+        assert_eq!(plan["steps"], steps, "{line}");
+        run_in(dir, &words(&format!("train {line}"))).ok();
+        // A run saves absolute paths.
+        let relative = |text: &str| text.replace(&format!("{}/", dir.display()), "");
+        assert_eq!(relative(plan["config"].as_str().unwrap()), relative(&saved().unwrap()));
+    }
+    // The directory is taken by now.
+    let plan = plan_json(dir, &words(new));
+    let data = &plan["data"][0];
+    assert_eq!(data["epochs"], 3.0 * 2.0 / data["count"].as_f64().unwrap());
+    assert_eq!(plan_json(dir, &words("--from first --lora 2"))["model"]["dims"]["width"], 16);
+}
+
+#[test]
+fn the_privacy_budget_needs_only_the_size_of_the_data() {
+    let budget = |set: &str| {
+        let run = "--sequences 10000 --batch 100 --steps 200 --set privacy.delta=1e-6 --set";
+        plan_json(Path::new("."), &words(&format!("{run} {set}")))["privacy"].clone()
+    };
+    let training = neuroshard_train::privacy::DpSgd::new(0.01, 0.9, 200).unwrap();
+    let epsilon = neuroshard_train::privacy::epsilon(&training, 1e-6).unwrap().epsilon;
+    let planned = budget("privacy.noise=0.9")["epsilon"].as_f64().unwrap();
+    assert!((planned - epsilon).abs() < 1e-12, "{planned} {epsilon}");
+    let noise = budget(&format!("privacy.epsilon={epsilon}"))["noise"].as_f64().unwrap();
+    assert!((noise - 0.9).abs() < 0.01, "{noise}");
+}
+
+#[test]
+fn a_model_is_described_even_if_it_does_not_fit() {
+    let model = |size: &str| {
+        let ran = neuroshard(&["plan", "--size", size, "--memory=1MB", "--json"]);
+        let plan: Value = serde_json::from_str(&ran.refused(1, &["does not fit"]).stdout).unwrap();
+        assert_eq!(plan["fits"], false);
+        plan["model"].clone()
+    };
+    // Exact counts from the dimensions: V C (twice if untied) + C + L (2 C + (H + 2 K) D C + C C +
+    // 3 C F).
+    for (preset, parameters) in [("nano", 3934656u64), ("tiny", 15733632), ("125m", 124668672)] {
+        assert_eq!(model(preset)["parameters"], parameters);
+    }
+    for preset in ["350m", "1b", "3b", "7b", "13b", "70b"] {
+        let model = model(preset);
+        assert!(model["tensors"][0]["name"].as_str().unwrap().contains("embedding"), "{model}");
+        for number in ["/flops_per_token", "/training_bytes/moments", "/inference_bytes/program"] {
+            assert!(model.pointer(number).unwrap().as_u64().unwrap() > 0, "{preset}: {number}");
+        }
+    }
+}
+
+#[test]
+fn neither_the_gpus_nor_the_data_have_to_be_here() {
+    let line = "plan --set device.kind=cuda --set data.dir=/nowhere --set model.vocab=999";
+    let printed = neuroshard(&words(line)).ok().stdout;
+    assert!(printed.contains("/nowhere is not here") && !printed.contains("next:"), "{printed}");
+    neuroshard(&words("plan --set data.dir=/nowhere")).refused(1, &["/nowhere"]);
+}
 
 #[test]
 fn every_preset_is_planned_before_anything_is_allocated() {
     for preset in ["nano", "tiny", "125m", "350m", "1b", "3b", "7b", "13b", "70b"] {
         let ran = neuroshard(&[
             "plan",
-            "--preset",
+            "--size",
             preset,
             "--ranks",
             "1024",
             "--memory",
             "141GB",
-            "--stages",
-            "auto",
-            "--zero",
-            "auto",
+            "--set=parallel.stages=auto",
+            "--set=parallel.zero=auto",
             "--set",
             "train.micro_batch_sequences=1",
             "--json",
@@ -31,6 +125,7 @@ fn every_preset_is_planned_before_anything_is_allocated() {
         ])
         .ok();
         let plan: serde_json::Value = serde_json::from_str(&ran.stdout).unwrap();
+        let plan = &plan["layout"];
         let number = |key: &str| plan[key].as_u64().unwrap();
         assert_eq!(number("stages") * number("data_ranks"), 1024);
         let totals = plan["total_bytes"].as_array().unwrap();
@@ -42,7 +137,15 @@ fn every_preset_is_planned_before_anything_is_allocated() {
 
 #[test]
 fn a_plan_lists_every_memory_class_and_cost() {
-    let args = ["plan", "--ranks", "4", "--stages", "2", "--zero", "1", "--memory", "1GiB,512MiB"];
+    let args = [
+        "plan",
+        "--ranks",
+        "4",
+        "--set=parallel.stages=2",
+        "--set=parallel.zero=1",
+        "--memory",
+        "1GiB,512MiB",
+    ];
     let ran = neuroshard(&args).ok();
     for word in [
         "stage",
@@ -71,22 +174,22 @@ fn a_plan_lists_every_memory_class_and_cost() {
 
 #[test]
 fn a_job_that_does_not_fit_is_refused_with_the_memory_table() {
-    let ran = neuroshard(&["plan", "--preset", "70b", "--ranks", "8", "--memory", "24GiB"]);
+    let ran = neuroshard(&["plan", "--size", "70b", "--ranks", "8", "--memory", "24GiB"]);
     let words = ["does not fit", "short by", "moments (f32)", "every rank needs"];
     ran.refused(1, &words);
-    let ran = neuroshard(&["plan", "--preset", "7b", "--ranks", "8", "--memory", "40GiB"]);
+    let ran = neuroshard(&["plan", "--size", "7b", "--ranks", "8", "--memory", "40GiB"]);
     ran.refused(1, &["it would fit with", "parallel."]);
 }
 
 #[test]
 fn the_checkpoint_copy_counts_against_the_host_of_a_gpu() {
     let plan = |more: &[&str]| {
-        let args = ["plan", "--preset", "1b", "--memory", "24GB", "--set", "model.recompute=true"];
+        let args = ["plan", "--size", "1b", "--memory", "24GB", "--set", "model.recompute=true"];
         neuroshard(&[&args[..], more].concat())
     };
     assert!(plan(&[]).ok().stdout.contains("total on the host"));
-    assert!(plan(&["--host-memory", "16GiB"]).ok().stdout.contains("checkpoint copy"));
-    for short in [["--host-memory", "4GiB"], ["--set", "device.kind=cpu"]] {
+    assert!(plan(&["--hardware", "host-memory=16GiB"]).ok().stdout.contains("checkpoint copy"));
+    for short in [["--hardware", "host-memory=4GiB"], ["--set", "device.kind=cpu"]] {
         let shown = plan(&short).ok().stdout;
         assert!(shown.contains("synchronous") && !shown.contains("checkpoint copy"), "{shown}");
     }
@@ -112,7 +215,7 @@ fn a_run_without_memory_for_the_copy_saves_the_same_state_synchronously() {
 
 #[test]
 fn a_remedy_that_changes_results_says_so() {
-    let plan = "plan --preset 125m --ranks 1 --memory 6GiB --set train.micro_batch_sequences=16 \
+    let plan = "plan --size 125m --ranks 1 --memory 6GiB --set train.micro_batch_sequences=16 \
                 --set train.seq_len=1024 \
                 --set parallel.shards=1 --set numerics.profile=bf16";
     let ran = neuroshard(&plan.split_whitespace().collect::<Vec<_>>());
@@ -130,18 +233,27 @@ fn impossible_requests_get_precise_errors() {
             &["--ranks", "16", "--memory", "1GiB", "--set", "parallel.shards=8"],
             &["16 ranks do not divide the 8 shards", "parallel.shards"],
         ),
-        (&["--ranks", "7", "--memory", "1GiB", "--stages", "7"], &["7 stages", "1..=6"]),
-        (&["--ranks", "4", "--memory", "1GiB", "--stages", "3"], &["4 ranks", "3 stages"]),
-        (&["--ranks", "4", "--memory", "1GiB", "--stages", "few"], &["--stages few", "auto"]),
-        (&["--ranks", "4", "--memory", "1GiB", "--zero", "4"], &["--zero 4", "0, 1, 2, 3"]),
+        (&["--ranks", "7", "--memory", "1GiB", "--set=parallel.stages=7"], &["7 stages", "1..=6"]),
+        (
+            &["--ranks", "4", "--memory", "1GiB", "--set=parallel.stages=3"],
+            &["4 ranks", "3 stages"],
+        ),
+        (
+            &["--ranks", "4", "--memory", "1GiB", "--set=parallel.stages=few"],
+            &["parallel.stages", "few"],
+        ),
+        (&["--ranks", "4", "--memory", "1GiB", "--set=parallel.zero=4"], &["parallel.zero", "4"]),
         (&["--ranks", "0", "--memory", "1GiB"], &["--ranks 0"]),
         (&["--ranks", "4", "--set", "parallel.memory_gib=[1,2,3]"], &["parallel.memory_gib"]),
         (&["--ranks", "4", "--set", "parallel.memory_gib=[-1.0]"], &["parallel.memory_gib", "-1"]),
-        (&["--ranks", "4", "--preset", "9b"], &["model.preset", "7b"]),
+        (&["--ranks", "4", "--set=model.preset=9b"], &["model.preset", "7b"]),
     ] {
         neuroshard(&[&["plan"], args].concat()).refused(1, words);
     }
-    for flag in ["--ranks=many", "--ranks=-1", "--bandwidth=0", "--flops=inf", "--host-ranks=0"] {
+    for value in ["bandwidth=0", "flops=inf", "host-ranks=0", "host-memory=1", "flops", "gpus=2"] {
+        neuroshard(&["plan", "--hardware", value]).refused(2, &["--hardware", value]);
+    }
+    for flag in ["--ranks=many", "--ranks=-1", "--sequences=0"] {
         assert_eq!(neuroshard(&["plan", flag]).code, Some(2), "{flag}");
     }
 }
@@ -157,5 +269,5 @@ fn without_arguments_it_plans_for_this_machine() {
     let speed = plan["machine"]["flops_per_s"].as_f64().unwrap();
     assert!((1e7..1e16).contains(&speed), "{speed}");
     // If the model does not fit, the error suggests planning for another machine.
-    neuroshard(&["plan", "--preset", "70b"]).refused(1, &["does not fit", "use --memory"]);
+    neuroshard(&["plan", "--size", "70b"]).refused(1, &["does not fit", "use --memory"]);
 }

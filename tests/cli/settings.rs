@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use crate::plan::{plan_json, planned_config};
 use crate::process::Ran;
 use crate::starts::run_in;
 
@@ -15,24 +16,21 @@ fn a_setting_without_effect_is_rejected() {
     let temp = tempfile::tempdir().unwrap();
     let new = "genesis new f.toml --member a";
     for (command, set, place) in [
-        ("bench kernels", "train.seq_len=8", "in `neuroshard bench kernels`"),
-        ("bench kernels", "numerics.profile=f32", "in `neuroshard bench kernels`"),
-        ("bench kernels --model nano", "model.width=96", "together with --model"),
-        ("bench equal", "model.preset=tiny", "in `neuroshard bench equal`"),
+        ("bench", "train.steps=8", "in `neuroshard bench`"),
+        ("bench --shape 8", "train.seq_len=8", "together with --shape"),
+        ("bench --model nano", "model.width=96", "together with --model"),
+        ("bench --check", "model.preset=tiny", "together with --check"),
         (new, "train.stop_after=5", "in `neuroshard genesis new`"),
         (
             &format!("{new} --mbit 1 --tokens-per-s 1"),
             "outer.inner_steps=7",
             "together with --mbit",
         ),
-        ("genesis plan", "aggregate.rule=krum", "in `neuroshard genesis plan`"),
+        ("plan --members 4", "aggregate.rule=krum", "together with --members"),
         ("import --hf a --out b", "run.dir=c", "together with --out"),
         ("localnet", "train.eval_every=5", "in `neuroshard localnet`"),
-        ("model --preset 1b", "model.preset=3b", "together with --preset"),
-        ("plan --preset 1b", "model.preset=3b", "together with --preset"),
         ("plan --memory 1GiB", "parallel.memory_gib=[2]", "together with --memory"),
-        ("plan --stages 1", "parallel.stages=2", "together with --stages"),
-        ("plan --zero 1", "parallel.zero=2", "together with --zero"),
+        ("simulate s.toml", "device.kind=cuda", "in `neuroshard simulate`"),
         ("simulate s.toml", "train.eval_every=5", "in `neuroshard simulate`"),
         ("simulate s.toml --seeds 1,2", "federation.seed=3", "together with --seeds"),
         ("train --node a", "train.stop_after=5", "together with --node"),
@@ -52,10 +50,12 @@ fn a_setting_without_effect_is_rejected() {
 #[test]
 fn plan_suggests_the_layout_that_it_planned() {
     let temp = tempfile::tempdir().unwrap();
-    let plan = "plan --ranks 2 --stages 2 --zero 0 --flops 1 --memory-bandwidth 1";
-    let layout = "parallel.stages=2 --set parallel.zero=0";
+    let plan = "plan --ranks 2 --hardware flops=1,memory-bandwidth=1 --set parallel.stages=2 \
+                --set parallel.zero=auto";
     let printed = run(temp.path(), plan).ok().stdout;
-    assert!(printed.contains(layout), "{printed}");
+    let zero = &printed.split_once("ZeRO-").unwrap().1[..1];
+    let train = format!(" train --ranks 2 --set parallel.stages=2 --set parallel.zero={zero}\n");
+    assert!(printed.ends_with(&train), "{printed}");
 }
 
 #[test]
@@ -71,13 +71,13 @@ fn a_line_of_a_job_array_is_not_overridden() {
 fn a_preset_replaces_the_sizes_of_a_config_file() {
     let temp = tempfile::tempdir().unwrap();
     fs::write(temp.path().join("run.toml"), "[model]\nwidth = 96\nlayers = 1\n").unwrap();
-    for choice in ["--preset tiny", "--set model.preset=tiny"] {
-        let printed = run(temp.path(), &format!("model --config run.toml {choice}")).ok().stdout;
-        assert!(printed.contains(" 15733632\n"), "{printed}");
+    for choice in ["--size=tiny", "--set=model.preset=tiny"] {
+        let plan = plan_json(temp.path(), &["--config=run.toml", choice]);
+        assert_eq!(plan["model"]["parameters"], 15733632);
     }
     // Sizes that are given together with the preset still modify it.
-    let show = "config show --config run.toml --set model.layers=2 --set model.preset=tiny";
-    let printed = run(temp.path(), show).ok().stdout;
+    let args = ["--config=run.toml", "--set=model.layers=2", "--set=model.preset=tiny"];
+    let printed = planned_config(temp.path(), &args);
     assert!(printed.contains("\nlayers = 2\n") && printed.contains("\nwidth = 384\n"), "{printed}");
 }
 
@@ -91,9 +91,9 @@ fn a_resumed_run_rejects_another_preset() {
 }
 
 #[test]
-fn plan_and_config_show_refuse_the_profiles_that_train_refuses() {
+fn plan_refuses_the_profiles_that_train_refuses() {
     let temp = tempfile::tempdir().unwrap();
-    for command in ["plan", "config show", "train run"] {
+    for command in ["plan", "train run"] {
         let run = |sets: &str| run(temp.path(), &format!("{command} --set device.kind=cpu {sets}"));
         run("--set numerics.profile=bf16").refused(1, &["bf16 needs GPUs"]);
         run("--set numerics.profile=f32 --set train.receipt_every=2")

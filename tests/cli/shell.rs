@@ -59,7 +59,7 @@ fn bash_completes_commands_flags_and_values() {
 fn every_shell_has_completions() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let script = neuroshard(&["completions", shell]).ok().stdout;
-        for word in ["neuroshard", "simulate", "completions", "vocab-size", "reference"] {
+        for word in ["neuroshard", "simulate", "completions", "vocab-size", "settings"] {
             assert!(script.contains(word), "{shell}: no {word}");
         }
     }

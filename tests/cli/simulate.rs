@@ -25,6 +25,9 @@ fn several_runs_match_individual_ones() {
     let result = single.lines().last().unwrap();
     assert!(result.ends_with("members 4  seed 2"), "{single}");
     assert_eq!(several.lines().last(), Some(result));
+    let json = simulate("--attack noise --seeds 2 --json").ok().stdout;
+    let json: Value = serde_json::from_str(&json).unwrap();
+    assert!(result.contains(&json["state_hash"].as_str().unwrap()[..8]), "{json}");
 }
 
 #[test]
@@ -34,8 +37,8 @@ fn every_flag_of_a_fault_changes_the_result() {
         "--members 7 --late 1",
         "--members 7 --attack camouflage",
         "--members 7 --attack camouflage --faulty 2",
-        "--members 7 --attack camouflage --strength 0.9",
-        "--members 7 --attack camouflage --payload shrink",
+        "--members 7 --attack camouflage:0.9",
+        "--members 7 --attack camouflage-shrink",
     ]
     .map(|arguments| simulate(arguments).ok().stdout);
     assert_eq!(BTreeSet::from_iter(&results).len(), results.len(), "{results:?}");
@@ -55,13 +58,13 @@ fn invalid_settings_are_reported_before_any_run() {
         ("--set federation.byzantine_fraction=0.5", 1, "0.3333"),
         ("--set outer.inner_steps=7", 1, "use 14"),
         ("--attack krum", 2, "sign_flip"),
-        ("--attack zero --strength 2", 1, "--strength: zero does not use it"),
-        ("--attack noise --strength inf", 1, "--strength: must be finite"),
-        ("--attack noise --payload shift", 1, "--payload: noise does not use it"),
+        ("--attack zero:2", 1, "--attack: zero has no strength"),
+        ("--attack noise:inf", 1, "the strength must be finite"),
+        ("--attack noise-shift", 2, "camouflage-shift"),
         ("--attack noise --faulty 5 --members 5,4", 1, "--faulty"),
         ("--late 17", 1, "--late"),
         ("--late 1 --attack noise", 2, "cannot be used with"),
-        ("--late 1 --strength 2", 2, "cannot be used with"),
+        ("--attack noise:much", 2, "as in noise:0.5"),
         ("--attack zero --faulty 4 --members 4", 1, "must be honest"),
         ("--faulty 2", 2, "--attack"),
     ] {
@@ -89,7 +92,7 @@ fn a_speedup_study_prints_json_draws_charts_and_reuses_its_runs() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     new_genesis(dir, "--set model.vocab=64 --set optim.lr=0.02 --set train.steps=50");
-    let study = "simulate f.toml --members 2,4 --speedup --json --threads 1";
+    let study = "simulate f.toml --members 2,4 --speedup --json --set device.threads=1";
     let first = run(dir, study).ok();
     let parse = |line| serde_json::from_str::<Value>(line).unwrap();
     let reports: Vec<_> = first.stdout.lines().map(parse).collect();
@@ -106,7 +109,7 @@ fn a_speedup_study_prints_json_draws_charts_and_reuses_its_runs() {
         let is_better = number(&format!("{prefix}heldout_loss")) < alone[index].1;
         assert_eq!(number(&format!("{prefix}speedup")) > 1.0, is_better, "{last}");
     }
-    let plain = run(dir, "simulate f.toml --members 4 --threads 1").ok().stdout;
+    let plain = run(dir, "simulate f.toml --members 4 --set device.threads=1").ok().stdout;
     let result = plain.lines().last().unwrap();
     assert!(result.contains(&format!("{:.4}", number("/heldout_loss"))), "{result}\n{last}");
     for chart in ["loss-2-members.svg", "loss-4-members.svg", "speedup.svg"] {

@@ -80,8 +80,10 @@ fn symlinks_to_scratch_space_are_followed() {
 #[test]
 fn tilde_expands_to_home_and_ulimit_v_limits_memory() {
     let shown =
-        shell("HOME=/home/anna \"$PROGRAM\" config show --set run.dir=~/r", &[]).ok().stdout;
-    assert!(shown.contains("\"/home/anna/r\""), "{shown}");
+        shell("HOME=/home/anna \"$PROGRAM\" plan --memory 1GB --json --set run.dir=~/r", &[])
+            .ok()
+            .stdout;
+    assert!(shown.contains(r#"\"/home/anna/r\""#), "{shown}");
     let temp = tempfile::tempdir().unwrap();
     run_in(temp.path(), &["train", "~/r"]).refused(1, &["without ~"]);
     let script = "ulimit -v 1000000; RAYON_NUM_THREADS=1 \"$PROGRAM\" train \"$1\" \

@@ -1,17 +1,16 @@
-//! `neuroshard bench kernels` on the stand-in driver, which counts work instead of measuring time.
+//! `neuroshard bench` on the stand-in driver, which counts work instead of measuring time.
 //!
 //! docs/results/gpu-status.md, "Bounds from counted work", has the method.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::BufWriter;
+use std::fs;
 use std::path::Path;
 
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::bench::{Bound, Case};
 use serde::{Deserialize, Serialize};
 
-use super::kernels::append;
+use super::JsonLines;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::job::COUNTS_VARIABLE;
@@ -53,7 +52,7 @@ pub fn run(
     kernels: &dyn Kernels,
     cases: &[Case],
     path: &Path,
-    json: &mut Option<BufWriter<File>>,
+    json: &mut JsonLines,
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
     let device = kernels.describe();
@@ -77,7 +76,7 @@ pub fn run(
             row.bound_pct,
             row.busiest_units.join(", ")
         ))?;
-        append(json, &row)?;
+        json.append(&row)?;
     }
     Ok(CommandStatus::Done)
 }

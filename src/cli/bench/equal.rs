@@ -1,28 +1,24 @@
-//! `neuroshard bench equal`: checks that kernels are bitwise deterministic and match the CPU.
+//! `neuroshard bench --check`: checks that kernels are bitwise deterministic and match the CPU.
 
+use neuroshard_train::bench::Selection;
 use neuroshard_train::bench::equal::{BitComparison, check};
+use serde_json::json;
 
-use super::{Common, Selection, open_reference, shapes};
+use super::{Args, JsonLines, open_reference, precisions, shapes};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, device};
+use crate::config::RunConfig;
 
-#[derive(Debug, clap::Args)]
-pub struct Args {
-    #[command(flatten)]
-    common: Common,
-    /// Number of runs of each operation at each shape.
-    #[arg(long, value_name = "N", default_value_t = 10)]
+/// Runs each case `runs` times. It fails at the end if bits differed or an operation failed.
+pub fn run(
+    args: &Args,
+    config: &RunConfig,
     runs: u64,
-    /// Use these shapes instead of the built-in ragged ones, in the format of `bench kernels`.
-    #[arg(long, value_name = "SHAPES", value_delimiter = ',')]
-    shape: Vec<String>,
-}
-
-/// Runs the command. It fails at the end if bits differed or an operation failed.
-pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let config = args.common.settings.load()?;
-    let mut selection = Selection::ragged(args.common.precisions(&config)?);
-    selection.ops = args.common.op.clone();
+    json: &mut JsonLines,
+    out: &mut Stdout,
+) -> Result<CommandStatus, Failure> {
+    let mut selection = Selection::ragged(precisions(config)?);
+    selection.ops = args.op.clone();
     if !args.shape.is_empty() {
         selection.shapes = shapes(&args.shape)?;
     }
@@ -31,22 +27,24 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let other = open_reference(&config.device)?;
     let name = kernels.describe();
     let than = other.describe();
-    out.line(format_args!("{} runs of each case on {name}, and one on {than}", args.runs))?;
+    out.line(format_args!("{runs} runs of each case on {name}, and one on {than}"))?;
     let mut wrong = 0;
     for case in &cases {
-        let verdict = check(kernels.as_ref(), Some(other.as_ref()), case, args.runs);
+        let verdict = check(kernels.as_ref(), Some(other.as_ref()), case, runs);
         let good = matches!(verdict, Ok(BitComparison::Equal(_)));
         wrong += usize::from(!good);
-        match verdict {
-            Ok(BitComparison::Equal(_)) => out.line(format_args!("equal       {case:?}"))?,
+        let (verdict, reason) = match verdict {
+            Ok(BitComparison::Equal(_)) => ("equal", None),
             Ok(BitComparison::Nondeterministic { run }) => {
-                out.line(format_args!("VARIES      {case:?}: run {run} differs from the first"))?;
+                ("VARIES", Some(format!("run {run} differs from the first")))
             }
-            Ok(BitComparison::Differs) => {
-                out.line(format_args!("DIFFERS     {case:?}: from {than}"))?;
-            }
-            Err(why) => out.line(format_args!("FAILED      {case:?}: {why}"))?,
-        }
+            Ok(BitComparison::Differs) => ("DIFFERS", Some(format!("from {than}"))),
+            Err(why) => ("FAILED", Some(why.to_string())),
+        };
+        let case = format!("{case:?}");
+        json.append(&json!({ "case": case, "verdict": verdict.to_lowercase(), "reason": reason }))?;
+        let reason = reason.map_or(String::new(), |reason| format!(": {reason}"));
+        out.line(format_args!("{verdict:12}{case}{reason}"))?;
     }
     out.line(format_args!("{} cases, {wrong} of them wrong", cases.len()))?;
     Ok(if wrong == 0 { CommandStatus::Done } else { CommandStatus::Failed })

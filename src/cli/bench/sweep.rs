@@ -1,4 +1,4 @@
-//! `neuroshard bench kernels --sweep`: autotunes launch parameters and writes a tuning file.
+//! `neuroshard bench --sweep`: autotunes launch parameters and writes a tuning file.
 
 use std::path::Path;
 

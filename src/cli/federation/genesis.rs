@@ -33,8 +33,6 @@ pub enum Command {
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Estimate a node's traffic, memory and disk in federations of different sizes.
-    Plan(genesis_plan::Args),
 }
 
 /// Arguments of `genesis new`.
@@ -112,7 +110,6 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
     match command {
         Command::New(args) => new(args, out)?,
         Command::Show { file } => show(&read_genesis(file)?, out)?,
-        Command::Plan(args) => genesis_plan::run(args, out)?,
     }
     Ok(CommandStatus::Done)
 }

@@ -1,6 +1,4 @@
-//! `neuroshard genesis plan`: the traffic and storage of federations of different sizes.
-
-use std::path::PathBuf;
+//! `neuroshard plan --members`: the traffic and storage of federations of different sizes.
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::plot::{format_duration, format_si};
@@ -15,85 +13,87 @@ use serde_json::json;
 
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
+use crate::cli::settings::split_device_settings;
 use crate::cli::values::positive;
-use crate::config::{GenesisFile, load_new_genesis};
+use crate::config::{GenesisFile, RunConfig, load_new_genesis};
+use crate::job::JobConfig;
 use crate::job::federation::with_members;
 
+/// The flags of `plan` that ask about a federation.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Example:
-  neuroshard genesis plan --set model.preset=7b --set codec.kind=sign
-docs/reference/cost-model.md explains the columns, and has such tables.")]
-pub struct Args {
-    /// Numbers of members.
-    #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "4,16,64,256")]
+pub struct ForecastArgs {
+    /// Add a node's traffic, memory and disk in federations of these sizes. --config and --set
+    /// then take a federation's settings. With only --mbit: 4,16,64,256.
+    #[arg(long, value_name = "N,...", value_delimiter = ',', help_heading = "Federation")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=MAX_PEERS as u64))]
     members: Vec<u64>,
-    /// Bandwidths of a member's connection, in Mbit/s.
-    #[arg(long, value_name = "MBIT/S,...", default_value = "100,1000,10000")]
+    /// Bandwidths of a member's connection, in Mbit/s. With only --members: 100,1000,10000.
+    #[arg(long, value_name = "MBIT/S,...", help_heading = "Federation")]
     #[arg(value_delimiter = ',', value_parser = positive)]
     mbit: Vec<f64>,
-    /// A config file in the format of a genesis file; members are optional.
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// Set a value, such as model.preset=7b or codec.kind=sign. Can be repeated.
-    #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
-    overrides: Vec<String>,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
 }
 
-pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
-    let file = match &args.config {
-        Some(path) => GenesisFile::read(path)?,
-        None => GenesisFile::from_text("the defaults", ""),
-    };
-    // Validation needs a member, but its identity does not matter here.
-    let member = GenesisMember { key: PeerId::from_index(1), ..GenesisMember::default() };
-    let genesis = load_new_genesis(&with_members(file, vec![member])?, &args.overrides)?;
-    let parameters = genesis.model.dims()?.parameters();
-    let traffic = TrafficForecast::new(&genesis)?;
-    let rules = genesis.rules(Hash([0; 32]), &[]);
-    let rows = args.rows(&genesis, &rules, traffic)?;
-    if args.json {
-        return out.json(&json!({
-            "parameters": parameters,
-            "update_bytes": traffic.update_bytes,
-            "snapshot_bytes": traffic.snapshot_bytes,
-            "audited_share": audited_share(&genesis),
-            "mbit": args.mbit,
-            "federations": rows,
-        }));
+/// The costs of a node, for each number of members.
+pub struct FederationForecast {
+    genesis: Genesis,
+    rules: Rules,
+    traffic: TrafficForecast,
+    mbit: Vec<f64>,
+    rows: Vec<PlanRow>,
+}
+
+impl ForecastArgs {
+    pub fn is_given(&self) -> bool {
+        !self.members.is_empty() || !self.mbit.is_empty()
     }
-    let bytes = |bytes: u64| format_si(bytes as f64, "B");
-    out.line(format_args!(
-        "{} parameters; a member's updates have {} a round, and a snapshot has {}",
-        format_si(parameters as f64, ""),
-        bytes(traffic.update_bytes),
-        bytes(traffic.snapshot_bytes)
-    ))?;
-    let columns = ["members", "traffic", "memory", "ledger", "disk", "worst disk"];
-    let bandwidths = args.mbit.iter().map(|mbit| format_si(mbit * 1e6, "bit/s"));
-    out.line(row(columns.map(String::from).into_iter().chain(bandwidths)))?;
-    for PlanRow { members, round_bytes, usual, worst, seconds } in rows {
-        let sizes = [
-            round_bytes,
-            usual.memory_bytes,
-            usual.ledger_bytes,
-            usual.disk_bytes,
-            worst.disk_bytes,
-        ];
-        let columns = [members.to_string()].into_iter().chain(sizes.map(bytes));
-        out.line(row(columns.chain(seconds.into_iter().map(format_duration))))?;
+
+    /// The settings of a member's trainer in the federation that `job` describes, and the costs of
+    /// its node.
+    pub fn forecast(&self, job: &JobConfig) -> Result<(RunConfig, FederationForecast), Failure> {
+        let (device, overrides) = split_device_settings(&job.overrides)?;
+        let file = match &job.file {
+            Some(path) => GenesisFile::read(path)?,
+            None => GenesisFile::from_text("the defaults", ""),
+        };
+        let file = file.with_defaults(&settings_of_inputs(job)?);
+        // Validation needs a member, but its identity does not matter here.
+        let member = GenesisMember { key: PeerId::from_index(1), ..GenesisMember::default() };
+        let genesis = load_new_genesis(&with_members(file, vec![member])?, &overrides)?;
+        let Genesis { model, data, numerics, parallel, train, optim, privacy, .. } =
+            genesis.clone();
+        let config = RunConfig {
+            model: model.with_all_keys(),
+            data,
+            numerics,
+            device,
+            parallel,
+            train,
+            optim,
+            privacy,
+            ..RunConfig::default()
+        };
+        let members = if self.members.is_empty() { &USUAL_MEMBERS[..] } else { &self.members };
+        let mbit = if self.mbit.is_empty() { USUAL_MBIT.to_vec() } else { self.mbit.clone() };
+        let traffic = TrafficForecast::new(&genesis)?;
+        let rules = genesis.rules(Hash([0; 32]), &[]);
+        let mut forecast = FederationForecast { genesis, rules, traffic, mbit, rows: Vec::new() };
+        forecast.rows = forecast.rows_for(members)?;
+        Ok((config, forecast))
     }
-    print_formulas(&rules, out)?;
-    let frozen = frozen_file_bytes(&genesis.model.dims()?);
-    if frozen > 0 {
-        out.line(format_args!("            both also have {} of frozen weights", bytes(frozen)))?;
+}
+
+/// The settings that follow from the data and from the model to start with, as a config file.
+fn settings_of_inputs(job: &JobConfig) -> Result<String, Failure> {
+    if job.data.is_empty() && job.from.is_none() {
+        return Ok(String::new());
     }
-    print_audits(&genesis, out)?;
-    out.line("\nThe rounds are those of --config and --set; --mbit does not choose them.")
+    let concerns_inputs = |set: &&String| set.starts_with("model.") || set.starts_with("train.seq");
+    let overrides = job.overrides.iter().filter(concerns_inputs).cloned().collect();
+    let config = JobConfig { file: None, overrides, ..job.clone() }.resolve()?.config;
+    let mut tables = toml::Table::new();
+    tables.insert("model".into(), toml::Value::try_from(&config.model)?);
+    tables.insert("data".into(), toml::Value::try_from(&config.data)?);
+    Ok(format!("{tables}\n[train]\nseq_len = {}\n", config.train.seq_len))
 }
 
 /// The costs of one node in a federation of some size.
@@ -110,13 +110,51 @@ struct PlanRow {
     seconds: Vec<f64>,
 }
 
-impl Args {
-    fn rows(
-        &self,
-        genesis: &Genesis,
-        rules: &Rules,
-        traffic: TrafficForecast,
-    ) -> Result<Vec<PlanRow>, Failure> {
+impl FederationForecast {
+    pub fn to_json(&self) -> serde_json::Value {
+        json!({
+            "update_bytes": self.traffic.update_bytes,
+            "snapshot_bytes": self.traffic.snapshot_bytes,
+            "audited_share": audited_share(&self.genesis),
+            "mbit": self.mbit,
+            "sizes": self.rows,
+        })
+    }
+
+    pub fn print(&self, out: &mut Stdout) -> Result<(), Failure> {
+        let Self { genesis, rules, traffic, mbit, rows } = self;
+        let bytes = |bytes: u64| format_si(bytes as f64, "B");
+        out.line(format_args!(
+            "a member's updates have {} a round, and a snapshot has {}",
+            bytes(traffic.update_bytes),
+            bytes(traffic.snapshot_bytes)
+        ))?;
+        let columns = ["members", "traffic", "memory", "ledger", "disk", "worst disk"];
+        let bandwidths = mbit.iter().map(|mbit| format_si(mbit * 1e6, "bit/s"));
+        out.line(row(columns.map(String::from).into_iter().chain(bandwidths)))?;
+        for PlanRow { members, round_bytes, usual, worst, seconds } in rows {
+            let sizes = [
+                *round_bytes,
+                usual.memory_bytes,
+                usual.ledger_bytes,
+                usual.disk_bytes,
+                worst.disk_bytes,
+            ];
+            let columns = [members.to_string()].into_iter().chain(sizes.map(bytes));
+            out.line(row(columns.chain(seconds.iter().copied().map(format_duration))))?;
+        }
+        print_formulas(rules, out)?;
+        let frozen = frozen_file_bytes(&genesis.model.dims()?);
+        if frozen > 0 {
+            let frozen = bytes(frozen);
+            out.line(format_args!("            both also have {frozen} of frozen weights"))?;
+        }
+        print_audits(genesis, out)?;
+        out.line("\nThe rounds are those of --config and --set; --mbit does not choose them.")
+    }
+
+    fn rows_for(&self, members: &[u64]) -> Result<Vec<PlanRow>, Failure> {
+        let Self { genesis, rules, traffic, .. } = self;
         let format = UpdateFormat::new(genesis)?;
         let largest = genesis.max_growths();
         let max_update = format.max_update_bytes().last().copied().unwrap_or(0);
@@ -127,7 +165,7 @@ impl Args {
             node
         };
         let row = |&members: &u64| {
-            let traffic = TrafficForecast { members, ..traffic };
+            let traffic = TrafficForecast { members, ..*traffic };
             let usual = StorageBounds::usual(rules, &rules.first_epoch, members);
             let worst = StorageBounds::worst(rules, &rules.first_epoch, members);
             PlanRow {
@@ -138,7 +176,7 @@ impl Args {
                 seconds: self.mbit.iter().map(|mbit| traffic.transfer_s(mbit * 1e6)).collect(),
             }
         };
-        Ok(self.members.iter().map(row).collect())
+        Ok(members.iter().map(row).collect())
     }
 }
 
@@ -204,6 +242,9 @@ fn audit_rate(genesis: &Genesis, paid: u64) -> f64 {
     }
     base.max((2.0 / paid as f64).min(0.5))
 }
+
+const USUAL_MEMBERS: [u64; 4] = [4, 16, 64, 256];
+const USUAL_MBIT: [f64; 3] = [100.0, 1000.0, 10_000.0];
 
 /// After this many paid spans, even an audit rate of 1% is the base rate.
 const SPANS_TO_BASE_RATE: u64 = 200;

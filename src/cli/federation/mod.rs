@@ -24,6 +24,7 @@ mod train_report;
 pub mod verify;
 mod volunteer;
 
+pub use genesis_plan::ForecastArgs;
 pub use pool::{LeaderArgs, ServingArgs};
 pub use serve::ServeArgs;
 pub use train::{MemberArgs, member_config};
@@ -48,7 +49,7 @@ pub enum Command {
     /// Pool machines over the internet, so that their memory adds up.
     #[command(subcommand)]
     Pool(pool::Command),
-    /// Measure the loss of DiLoCo clusters, also under attack.
+    /// Simulate a federation's training, also with cheaters.
     Simulate(simulate::Args),
     /// Expose a remote server locally, through an encrypted tunnel.
     Proxy(proxy::Args),

@@ -2,14 +2,16 @@
 
 use std::path::PathBuf;
 
-use clap::builder::{PossibleValuesParser, RangedU64ValueParser, TypedValueParser};
+use clap::builder::RangedU64ValueParser;
 use neuroshard_diloco::aggregate::MAX_PEERS;
 use neuroshard_diloco::simulate::attack::{self, AttackKind, AttackPayload};
 use neuroshard_diloco::simulate::{FaultyMembers, MemberFault, Record, Scenario, simulate};
 use neuroshard_kernels::backend;
+use serde_json::json;
 
 use super::speedup;
 use crate::cli::output::Stdout;
+use crate::cli::settings::split_device_settings;
 use crate::cli::{CommandStatus, Failure, device, error_text};
 use crate::config::{GenesisFile, load_genesis};
 
@@ -23,81 +25,85 @@ pub struct Args {
     /// of its own.
     #[arg(long, value_name = "N,N...", value_delimiter = ',', value_parser = member_count())]
     members: Vec<usize>,
-    /// Let the last member send this instead of its updates (docs/reference/simulated-attacks.md).
-    #[arg(long, group = "fault", value_parser = by_name(&AttackKind::ALL, AttackKind::name))]
-    attack: Option<AttackKind>,
-    /// The strength of the attack. Default: depends on the attack.
-    #[arg(long, value_name = "S", requires = "attack", conflicts_with = "late")]
-    strength: Option<f64>,
-    /// What the attack `camouflage` does to the weights. Default: shift.
-    #[arg(long, requires = "attack", conflicts_with = "late")]
-    #[arg(value_parser = by_name(&AttackPayload::ALL, AttackPayload::name))]
-    payload: Option<AttackPayload>,
+    /// Let the last member cheat with this attack, such as sign_flip or sign_flip:10.
+    /// docs/reference/simulated-attacks.md describes them, and their default strengths.
+    #[arg(long, value_name = "NAME[:STRENGTH]", group = "fault", value_parser = parse_attack)]
+    attack: Option<attack::Config>,
     /// Count the last member's updates this many rounds late, up to 16. Real nodes count an update
     /// that is one round late, and no older one.
-    #[arg(long, value_name = "ROUNDS", group = "fault")]
+    #[arg(long, value_name = "ROUNDS", group = "fault", help_heading = "Advanced")]
     late: Option<u64>,
     /// Apply --attack or --late to the last N members.
-    #[arg(long, value_name = "N", default_value_t = 1, requires = "fault")]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1,
+        requires = "fault",
+        help_heading = "Advanced"
+    )]
     faulty: usize,
     /// Measure how many times as many steps one member needs alone to reach the same held-out loss.
     /// This tunes and trains two baselines, one member alone and all members synchronously, which
     /// takes about eight times as long as the federation.
+    ///
+    /// DIR gets the charts and the result of every run. Results that this build of the program has
+    /// left there are reused. Default: speedup.
+    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "speedup")]
+    speedup: Option<PathBuf>,
+    /// Print each result as one line of JSON.
     #[arg(long)]
-    speedup: bool,
-    /// Where --speedup writes its charts and the result of every run. It reuses the results that
-    /// this build of the program has left there.
-    #[arg(long, value_name = "DIR", default_value = "speedup", requires = "speedup")]
-    out: PathBuf,
-    /// Print each speedup as one line of JSON.
-    #[arg(long, requires = "speedup")]
     json: bool,
-    /// Override a setting, such as outer.inner_steps=100 or aggregate.rule=krum. Can be repeated.
+    /// Override a setting, such as outer.inner_steps=100 or device.threads=1. Can be repeated.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
     /// Repeat every run with each of these seeds instead of the file's. --speedup averages them.
-    #[arg(long, value_name = "SEED,SEED...", value_delimiter = ',')]
+    #[arg(long, value_name = "SEED,SEED...", value_delimiter = ',', help_heading = "Advanced")]
     seeds: Vec<u64>,
-    /// Number of threads; 0 uses one per core. Does not affect results.
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    threads: usize,
 }
 
 const EXAMPLES: &str = "\
 Examples:
   neuroshard simulate trial.toml --members 4 --speedup
-  neuroshard simulate docs/scenarios/attack.toml --attack sign_flip --strength 10
+  neuroshard simulate docs/scenarios/attack.toml --attack sign_flip:10
   neuroshard simulate docs/scenarios/attack.toml --members 7 --attack camouflage --faulty 2";
 
 /// Runs the command. A run that fails, for example by diverging, does not prevent the next.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let mut runs = args.runs()?;
-    let kernels =
-        device::open(&backend::Config { threads: args.threads, ..backend::Config::cpu() })?;
-    if args.speedup {
-        let scenarios: Vec<_> = runs.into_iter().map(|(_, scenario)| scenario).collect();
+    let (device, overrides) = split_device_settings(&args.overrides)?;
+    let mut runs = args.runs(&overrides)?;
+    let kernels = device::open(&backend::Config { kind: backend::DeviceKind::Cpu, ..device })?;
+    if let Some(dir) = &args.speedup {
         let format = if args.json { speedup::Format::Json } else { speedup::Format::Text };
-        let options = speedup::StudyOptions { seeds: &args.seeds, dir: &args.out, format };
-        return speedup::run(&scenarios, kernels, &options, out);
+        let options = speedup::StudyOptions { seeds: &args.seeds, dir, format };
+        return speedup::run(&runs, kernels, &options, out);
     }
     match &mut runs[..] {
-        [(_, scenario)] => scenario.limit_evaluations(PRINTED_EVALUATIONS),
+        [scenario] if !args.json => scenario.limit_evaluations(PRINTED_EVALUATIONS),
         // Several runs print only their final losses.
         several => {
-            for (_, scenario) in several {
+            for scenario in several {
                 scenario.eval_every = 0;
             }
         }
     }
     let mut failed = 0;
-    for (label, scenario) in &runs {
+    for scenario in &runs {
+        let members = scenario.genesis.members.len();
+        let seed = scenario.genesis.federation.seed;
+        let label = format!("members {members}  seed {seed}");
         let result = simulate(scenario, &kernels, &mut |record| {
-            if runs.len() == 1 {
+            if runs.len() == 1 && !args.json {
                 // The final line reports a broken pipe.
                 let _ = out.line(format_record(record));
             }
         });
         match result {
+            Ok(outcome) if args.json => out.line(json!({
+                "members": members,
+                "seed": seed,
+                "heldout_loss": outcome.eval_loss,
+                "state_hash": outcome.hash.to_string(),
+            }))?,
             Ok(outcome) => {
                 let loss = format_loss(outcome.eval_loss);
                 let hash = outcome.hash.to_string();
@@ -106,7 +112,12 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             Err(error) if runs.len() == 1 => return Err(error.into()),
             Err(error) => {
                 failed += 1;
-                out.line(format_args!("failed  {label}: {}", error_text(&error)))?;
+                let error = error_text(&error);
+                if args.json {
+                    out.line(json!({ "members": members, "seed": seed, "error": error }))?;
+                } else {
+                    out.line(format_args!("failed  {label}: {error}"))?;
+                }
             }
         }
     }
@@ -117,14 +128,14 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 }
 
 impl Args {
-    /// The label and the scenario of a run for every seed and number of members.
-    fn runs(&self) -> Result<Vec<(String, Scenario)>, Failure> {
+    /// The scenario of a run for every seed and number of members.
+    fn runs(&self, overrides: &[String]) -> Result<Vec<Scenario>, Failure> {
         let file = GenesisFile::read(&self.file)?;
         // A speedup study repeats its runs itself.
-        let seeds = if self.speedup { &[][..] } else { &self.seeds };
+        let seeds = if self.speedup.is_some() { &[][..] } else { &self.seeds };
         let mut runs = Vec::new();
         for seed in each_or_default(seeds) {
-            let mut overrides = self.overrides.clone();
+            let mut overrides = overrides.to_vec();
             overrides.extend(seed.map(|seed| format!("federation.seed={seed}")));
             let genesis = load_genesis(&file, &overrides)?;
             for members in each_or_default(&self.members) {
@@ -132,18 +143,15 @@ impl Args {
                 if let Some(fault) = self.fault() {
                     scenario = scenario.with_faulty(FaultyMembers { count: self.faulty, fault })?;
                 }
-                let members = scenario.genesis.members.len();
-                let seed = genesis.federation.seed;
-                runs.push((format!("members {members}  seed {seed}"), scenario));
+                runs.push(scenario);
             }
         }
         Ok(runs)
     }
 
     fn fault(&self) -> Option<MemberFault> {
-        let Self { strength, payload, .. } = *self;
-        match self.attack {
-            Some(kind) => Some(MemberFault::Attack(attack::Config { kind, strength, payload })),
+        match &self.attack {
+            Some(config) => Some(MemberFault::Attack(config.clone())),
             None => self.late.map(|rounds| MemberFault::Late { rounds }),
         }
     }
@@ -154,14 +162,27 @@ fn each_or_default<T: Copy>(values: &[T]) -> Vec<Option<T>> {
     if values.is_empty() { vec![None] } else { values.iter().copied().map(Some).collect() }
 }
 
-/// Parses the name of one of `all`.
-fn by_name<T: Copy + Send + Sync>(
-    all: &'static [T],
-    name: fn(T) -> &'static str,
-) -> impl TypedValueParser<Value = T> {
-    let find =
-        move |text: String| all.iter().copied().find(|it| name(*it) == text).ok_or("unknown");
-    PossibleValuesParser::new(all.iter().copied().map(name)).try_map(find)
+/// Every attack, and `camouflage-PAYLOAD` for each payload.
+fn attacks() -> Vec<(String, attack::Config)> {
+    let plain = AttackKind::ALL.map(|it| (it.name().to_owned(), attack::Config::from_kind(it)));
+    let kind = AttackKind::Camouflage;
+    let with_payload = AttackPayload::ALL.map(|payload| {
+        let config = attack::Config { kind, strength: None, payload: Some(payload) };
+        (format!("{}-{}", kind.name(), payload.name()), config)
+    });
+    plain.into_iter().chain(with_payload).collect()
+}
+
+fn parse_attack(text: &str) -> Result<attack::Config, Failure> {
+    let (name, strength) = text.split_once(':').map_or((text, None), |it| (it.0, Some(it.1)));
+    let attacks = attacks();
+    let Some((_, config)) = attacks.iter().find(|(known, _)| known == name) else {
+        let names = Vec::from_iter(attacks.iter().map(|(name, _)| name.as_str()));
+        return Err(format!("the attacks are {}", names.join(", ")).into());
+    };
+    let strength = strength.map(str::parse).transpose();
+    let strength = strength.map_err(|_| format!("write the strength as in {name}:0.5"))?;
+    Ok(attack::Config { strength, ..config.clone() })
 }
 
 fn member_count() -> RangedU64ValueParser<usize> {

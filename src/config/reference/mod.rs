@@ -147,7 +147,7 @@ fn grouped(number: u64) -> String {
 const BEFORE: &str = r#"# Configuration
 
 This page lists every table and key of config files (`neuroshard train` and others) and
-genesis files. `neuroshard config reference` generates it from the code.
+genesis files. `neuroshard settings` generates it from the code.
 
 Files are TOML. Every key has a default, so an empty file is a valid config file. For example:
 
@@ -179,8 +179,8 @@ A new `model.preset` discards the sizes that it would otherwise inherit from a f
 a command's defaults; `train.steps` and `train.tokens` replace each other in the same way. A command
 rejects a `--set` that it does not use, or that one of its flags would override.
 
-`neuroshard config show --config run.toml --set train.steps=1000` validates a config file and prints
-the complete settings. Every run saves them as `config.toml` in its directory.
+`neuroshard plan --config run.toml --json` validates a config file, and prints the complete settings
+under the key `config`. Every run saves them as `config.toml` in its directory.
 [Default hyperparameters](default-hyperparameters.md) explains those that are derived.
 
 A *keyword* is one of the values listed below its table. In a file, keywords, strings and paths need

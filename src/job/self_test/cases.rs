@@ -161,7 +161,7 @@ fn add_between_ranks(kernels: &dyn Kernels, [out, inp]: [&mut Tensor; 2]) -> Res
 }
 
 const LEN: usize = 4097;
-/// Shapes for every profile, in the format of `bench kernels --shape`. Rows are aligned and
+/// Shapes for every profile, in the format of `bench --shape`. Rows are aligned and
 /// unaligned, and no size is a multiple of a tile.
 const SHAPES: &[&[usize]] = &[&[4097], &[7, 40], &[9, 1027], &[67, 51, 69], &[1, 70, 2, 1, 32]];
 /// More shapes for `bf16`: rows too long for shared memory, and sums long enough to reuse the

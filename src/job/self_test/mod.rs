@@ -30,7 +30,7 @@ pub const COUNTS_VARIABLE: &str = "STANDIN_COUNTS";
 pub fn verified_kernels(gpu: &Cuda, threads: usize) -> Result<Cuda, Unavailable> {
     // A cached pass would hide that the results are wrong.
     if env::var_os(COUNTS_VARIABLE).is_some() {
-        let reason = format!("only `bench kernels` can count work; unset {COUNTS_VARIABLE}");
+        let reason = format!("only `bench` can count work; unset {COUNTS_VARIABLE}");
         return Err(Unavailable { key: "device.kind", reason });
     }
     let cached = cache_path(gpu).and_then(|path| fs::read_to_string(path).ok());
@@ -122,13 +122,14 @@ impl SelfTest {
         self.failed_ops().is_empty()
     }
 
-    fn failed_ops(&self) -> Vec<&'static str> {
+    /// The operations without any kernels that match the CPU's.
+    pub fn failed_ops(&self) -> Vec<&'static str> {
         let has_failed = |it: &&OperationResult| it.verdict == Verdict::Failed;
         self.operations.iter().filter(has_failed).map(|it| it.op).collect()
     }
 
     /// The operations that need their simplest kernels.
-    fn fallbacks(&self) -> impl Iterator<Item = &'static str> {
+    pub fn fallbacks(&self) -> impl Iterator<Item = &'static str> {
         self.operations.iter().filter(|it| it.has_fallback).map(|it| it.op)
     }
 

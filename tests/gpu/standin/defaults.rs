@@ -86,7 +86,7 @@ fn a_single_rank_mentions_idle_gpus() {
 fn the_oldest_driver_of_the_compilers_major_version_is_enough() {
     let Some(host) = Host::new("h100", 1) else { return };
     let driver = format!("STANDIN_DRIVER={}000", embedded::COMPILER.split('.').next().unwrap());
-    let bench = "neuroshard bench kernels --quick --op rope --set device.kind=cuda";
+    let bench = "neuroshard bench --quick --op rope --set device.kind=cuda";
     host.run(&format!("{driver} STANDIN_DRY=1 {bench}")).expect(0, &["stand-in H100"]);
 }
 
@@ -94,7 +94,7 @@ fn the_oldest_driver_of_the_compilers_major_version_is_enough() {
 fn plan_forecasts_with_the_default_profile_of_train() {
     let Some(host) = Host::new("a100", 1) else { return };
     let plan = |more| host.run(&format!("STANDIN_DRY=1 neuroshard plan {more}"));
-    let here = plan("--config run.toml --flops 1 --memory-bandwidth 1");
+    let here = plan("--config run.toml --hardware flops=1,memory-bandwidth=1");
     here.expect(0, &["stand-in A100", "profile bf16"]);
     plan("--memory 80GB").expect(0, &["profile bf16\n", "speeds      500"]).without("warning");
     plan("--memory 80GB --set numerics.profile=f32").expect(1, &["runs only on CPUs"]);

@@ -1,6 +1,6 @@
 //! `check-budgets [--update]`: holds the kernels' counted work to `emulator/budgets.txt`.
 //!
-//! The counts are those of `neuroshard bench kernels` on the stand-in driver. They depend only on
+//! The counts are those of `neuroshard bench` on the stand-in driver. They depend only on
 //! the machine code, so any difference is an error: more work is a regression, and less work must
 //! become the new budget.
 
@@ -59,10 +59,11 @@ fn count(program: &Path, gpu: &str, op: &str, shapes: &str) -> Result<String> {
     let dir = TempDir::new()?;
     let rows = dir.path().join("rows.jsonl");
     // The other operations have the same kernels in both profiles.
-    let profiles =
-        if matches!(op, "matmul" | "attention" | "rmsnorm") { "bf16,grid" } else { "bf16" };
-    cmd!(program, "bench", "kernels", "--json", &rows)
-        .args(["--dtype", profiles, "--op", op, "--shape", shapes])
+    let has_two_kernels = matches!(op, "matmul" | "attention" | "rmsnorm");
+    let profile = (!has_two_kernels).then_some("--set=numerics.profile=bf16");
+    cmd!(program, "bench", "--json", &rows)
+        .args(["--op", op, "--shape", shapes])
+        .args(profile)
         .env_remove("CUDA_VISIBLE_DEVICES")
         .env("LD_LIBRARY_PATH", emulator::absolute("standin"))
         .env("STANDIN_GPU", gpu)

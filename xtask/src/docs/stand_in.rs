@@ -111,7 +111,7 @@ fn neuroshard(documented: &[String]) -> Result {
         }
         ("data", "prepare") | ("import", _) => remove(arguments.value_of("--out")),
         ("export", _) => remove(arguments.value_of("--hf").or(arguments.value_of("--gguf"))),
-        ("bench", "kernels") => arguments.0.push("--quick".into()),
+        ("bench", _) if !arguments.has("--check") => arguments.0.push("--quick".into()),
         _ => {}
     }
     Err(arguments.command()?.exec().into())

@@ -39,8 +39,8 @@ pub struct Config {
     /// Whether to compare the kernels with the CPU's before the first use of a GPU model, as
     /// `neuroshard doctor --gpu` does. Without it, wrong results go unnoticed. Default: true.
     pub self_test: Option<bool>,
-    /// A tuning file with launch parameters for kind `cuda`, written by `neuroshard bench kernels
-    /// --sweep`. Default: the built-in parameters.
+    /// A tuning file with launch parameters for kind `cuda`, written by `neuroshard bench --sweep`.
+    /// Default: the built-in parameters.
     #[schemars(extend("format" = "path"))]
     pub tuning: Option<PathBuf>,
 }
@@ -156,7 +156,7 @@ pub fn select(config: &Config) -> Result<Arc<dyn Kernels>, Unavailable> {
     let described = device.describe();
     if !tuning.matches_device(&described) {
         let reason = format!(
-            "it was measured on {}, not on {described}; `neuroshard bench kernels --sweep` \
+            "it was measured on {}, not on {described}; `neuroshard bench --sweep FILE` \
              writes one for this device",
             tuning.device
         );
@@ -169,7 +169,7 @@ pub fn select(config: &Config) -> Result<Arc<dyn Kernels>, Unavailable> {
 pub fn load_tuning(config: &Config) -> Result<Option<Tuning>, Unavailable> {
     let Some(path) = &config.tuning else { return Ok(None) };
     Tuning::load(path).map(Some).map_err(|error| {
-        let remedy = "`neuroshard bench kernels --sweep` writes one";
+        let remedy = "`neuroshard bench --sweep FILE` writes one";
         Unavailable::new("device.tuning", format!("{}: {error}; {remedy}", path.display()))
     })
 }

@@ -1,6 +1,6 @@
 //! Kernel launch parameters and their tuning files. They affect speed, never results.
 //!
-//! `neuroshard bench kernels --sweep` measures which are fastest on a GPU and writes such a file.
+//! `neuroshard bench --sweep` measures which are fastest on a GPU and writes such a file.
 //! `device.tuning` names the file to use.
 
 use std::fs;

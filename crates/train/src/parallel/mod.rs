@@ -40,7 +40,7 @@ pub(crate) use pipeline::micro_batches_ahead;
 pub use pipeline::{MachineProfile, Pipeline};
 pub use placement::{Placement, PlacementInput, SaveMode, StageCosts, place};
 pub use remedy::{DoesNotFit, Remedy};
-pub use search::{FastestPlacement, find_fastest};
+pub use search::{FastestPlacement, SearchError, find_fastest};
 pub use tree::tree_sum;
 pub(crate) use tree::{TreeSum, tree_values};
 pub(crate) use wave::Wave;

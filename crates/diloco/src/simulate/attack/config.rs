@@ -44,13 +44,13 @@ impl Config {
     /// Rejects parameters that are invalid, or that the attack does not use.
     pub fn validate(&self) -> Result<(), ValidationErrors> {
         let mut errors = ValidationErrors::new();
-        let unused = format!("{} does not use it; leave it out", self.kind.name());
+        let unused = |what| format!("{} has no {what}; leave it out", self.kind.name());
         if let Some(strength) = self.strength {
-            errors.require(self.kind.has_strength(), "--strength", &unused);
-            errors.require(strength.is_finite(), "--strength", "must be finite");
+            errors.require(self.kind.has_strength(), "--attack", unused("strength"));
+            errors.require(strength.is_finite(), "--attack", "the strength must be finite");
         }
         if self.payload.is_some() {
-            errors.require(self.kind == AttackKind::Camouflage, "--payload", &unused);
+            errors.require(self.kind == AttackKind::Camouflage, "--attack", unused("payload"));
         }
         errors.into_result()
     }

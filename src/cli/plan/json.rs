@@ -1,0 +1,70 @@
+//! The output of `plan --json`.
+
+use neuroshard_train::model::{ActivationMode, Params};
+use neuroshard_train::parallel::{FastestPlacement, RankMemory, RankPosition};
+use neuroshard_train::train::Plan;
+use serde_json::{Value, json};
+
+use super::PlannedRun;
+use crate::cli::Failure;
+
+pub fn describe(planned: &PlannedRun) -> Result<Value, Failure> {
+    let PlannedRun { preview, speeds, layout, .. } = planned;
+    let plan = &preview.plan;
+    let shortage = layout.as_ref().err().map(|why| {
+        let remedies = Vec::from_iter(why.remedies.iter().map(|remedy| &remedy.changes));
+        json!({ "needed_bytes": why.needed_bytes, "remedies": remedies })
+    });
+    Ok(json!({
+        "model": describe_model(plan),
+        "from": preview.parent,
+        "data": preview.data,
+        "steps": preview.steps_left,
+        "tokens": preview.steps_left.saturating_mul(plan.tokens_per_step),
+        "seconds": planned.seconds(),
+        "profile": plan.precision.name(),
+        "fits": layout.is_ok(),
+        "layout": layout.as_ref().ok().map(describe_layout),
+        "shortage": shortage,
+        "machine": speeds,
+        "privacy": preview.privacy,
+        "defaults": preview.explanations,
+        "config": preview.config.to_toml()?,
+    }))
+}
+
+fn describe_model(plan: &Plan) -> Value {
+    let dims = &plan.dims;
+    let seq_len = plan.train.seq_len;
+    let shapes = Params::shapes(dims);
+    let tensors = shapes.as_ref().into_named().into_iter();
+    let tensors = tensors.map(|(name, shape)| json!({ "name": name, "shape": shape }));
+    json!({
+        "dims": dims,
+        "parameters": dims.parameters(),
+        "matmul_parameters": dims.matmul_parameters(),
+        "trained_parameters": dims.trainable_parameters(),
+        "flops_per_token": dims.flops_per_token_strict(seq_len),
+        "flops_per_token_noncausal": dims.flops_per_token_full(seq_len),
+        "tensors": Vec::from_iter(tensors),
+        "training_bytes": RankMemory::predict(&plan.job_shape(), &RankPosition::single_rank(dims)),
+        "inference_bytes": RankMemory::predict_generation(dims, plan.precision, seq_len),
+    })
+}
+
+fn describe_layout(FastestPlacement { input, placement, forecast }: &FastestPlacement) -> Value {
+    let job = &input.job;
+    json!({
+        "ranks": input.budgets.len(),
+        "stages": input.stages,
+        "data_ranks": input.dp_size(),
+        "zero": u8::from(job.zero),
+        "recompute": job.activation_mode == ActivationMode::Recomputed,
+        "shards": job.shards,
+        "micro_batch_sequences": job.micro_batch_sequences,
+        "micro_batches": job.micro_batches(input.dp_size()),
+        "placement": placement,
+        "total_bytes": placement.used_bytes(),
+        "forecast": forecast,
+    })
+}
