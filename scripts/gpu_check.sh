@@ -174,8 +174,8 @@ inference_in() {
   train_hash "$work/run" "${device[@]}" --set "numerics.profile=$1" --set train.steps=$STEPS || return 1
   for side in "here $kind" "there cpu"; do
     read -r side on <<<"$side"
-    "$bin" generate "$work/run" --device "$on" --samples 3 --tokens $((10 * STEPS)) >"$work/$side" || return 1
-    "$bin" eval "$work/run" --device "$on" --sequences 2 --json | grep -oE '"loss": ?[^,]*' >>"$work/$side" || return 1
+    "$bin" chat "$work/run" "" --set "device.kind=$on" --samples 3 --tokens $((10 * STEPS)) </dev/null >"$work/$side" || return 1
+    "$bin" eval "$work/run" --set "device.kind=$on" --sequences 2 --json | grep -oE '"loss": ?[^,]*' >>"$work/$side" || return 1
   done
   diff "$work/here" "$work/there"
 }

@@ -85,7 +85,7 @@ def main():
     with tempfile.TemporaryDirectory() as temp, contextlib.ExitStack() as stack:
         run = f"{temp}/run"
         subprocess.check_output([PROGRAM, "import", "--hf", args.model, "--out", run])
-        ours = [PROGRAM, "serve", run, "--threads=1", "--device=cpu"]
+        ours = [PROGRAM, "serve", run, "--set=device.threads=1", "--set=device.kind=cpu"]
         commands = {"ours": [*ours, "--address=127.0.0.1:"],
                     "ours, no cache": [*ours, "--prefix-cache=0", "--address=127.0.0.1:"]}
         for dtype in args.dtypes.split(","):

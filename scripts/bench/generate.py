@@ -2,7 +2,7 @@
 
 Each measurement runs in a separate process; rounds alternate between the sides, and the table shows medians of the
 rounds' tokens per second, over all sequences. All sides continue the same prompt greedily by the same number of
-tokens. Start-up, the prompt and the first token do not count: ours is the rate that `generate` prints, for
+tokens. Start-up, the prompt and the first token do not count: ours is the rate that `chat` prints, for
 transformers the time between the first and the last choice of a token, for llama.cpp that of llama-batched-bench.
 
 llama.cpp computes with weights in f32 or bf16 and its cache in f16; its tokens are random, which does not affect the timing.
@@ -50,8 +50,8 @@ def torch_side(folder, dtype, sequences, tokens, threads):
 
 
 def our_side(runs, dtype, sequences, tokens, threads):
-    done = subprocess.run([BINARY, "generate", runs / dtype, "--prompt", PROMPT, "--greedy", "--tokens", str(tokens),
-                           "--samples", str(sequences), "--threads", str(threads)],
+    done = subprocess.run([BINARY, "chat", runs / dtype, PROMPT, "--raw", "--temperature=0", "--tokens", str(tokens),
+                           "--samples", str(sequences), f"--set=device.threads={threads}"], stdin=subprocess.DEVNULL,
                           check=True, capture_output=True, text=True)
     return float(re.search(r"([\d.]+) tokens/s", done.stderr)[1])
 

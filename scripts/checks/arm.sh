@@ -130,7 +130,7 @@ standin_gpu() {
 
 # Generation has kernels of its own: packed weights, and attention with a KV cache.
 same_text() {
-  local generate=(generate "$work/text" --tokens 24 --temperature 1)
+  local generate=(chat "$work/text" "" --tokens 24 --temperature 1)
   logged text "${X86[@]}" $(training text) && "${X86[@]}" "${generate[@]}" >"$work/x86.txt" 2>/dev/null &&
     "${ARM[@]}" "${generate[@]}" 2>/dev/null | cmp - "$work/x86.txt" && [ -s "$work/x86.txt" ]
 }

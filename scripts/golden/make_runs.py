@@ -111,7 +111,7 @@ def write_responses(work):
     (work / "node").mkdir(mode=0o700)
     (work / "node/key").touch(mode=0o600)
     (work / "node/key").write_text(f"neuroshard key 1 {'07' * 32}\n")
-    command = [PROGRAM, *"serve served --node node --context 64 --address 127.0.0.1:0".split()]
+    command = [PROGRAM, *"serve served --key node --context 64 --address 127.0.0.1:0".split()]
     with subprocess.Popen(command, cwd=work, stdout=subprocess.PIPE, text=True) as server:
         try:
             address = next(found[0] for line in server.stdout if (found := re.search(r"http://127\.0\.0\.1:\d+", line)))

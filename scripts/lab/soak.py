@@ -149,8 +149,8 @@ class Pool(Run):
 
     def start(self):
         Path("run.toml").touch()
-        self.spawn("leader", "train", "files/run", "--config=run.toml", "--resume-or-start", "--pool", "--name=leader",
-                   "--memory=76MiB", f"--listen=127.0.0.1:{self.port}", *flags(self.SETTINGS))
+        self.spawn("leader", "pool", "start", "--memory=76MiB", f"--listen=127.0.0.1:{self.port}",
+                   "train", "files/run", "--config=run.toml", "--resume-or-start", *flags(self.SETTINGS))
         invitation = Path("files/run.pool/invitation")
         self.wait_until("the invitation", invitation.exists)
         for name in ("first", "second"):

@@ -39,7 +39,7 @@ for settings in "$@"; do
   quiet train run --from base "${sets[@]/#/--set=}"
   echo "$settings: $(grep '^optimizer' out), $((SECONDS - begun)) s"
   measure run
-  quiet generate run --chat --prompts questions --greedy --tokens 14 --json
+  quiet chat run --prompts questions --temperature 0 --tokens 14 --json
   helper judge out || [ "$settings" != "$1" ] || failure+=" $1 does not follow the format."
   [ "$settings" = "$1" ] || continue
   if "$python" -c 'import importlib.util as u; assert u.find_spec("torch") and u.find_spec("transformers")' 2>/dev/null; then

@@ -117,7 +117,7 @@ def main():
     for arm in ARGS.arms:
         if not (ARGS.work / arm).exists():
             train(arm)
-        reports = [neuroshard("eval", arm, f"data/{name}", "--split=validation", "--json", "--threads=1") for name in DEPARTMENTS]
+        reports = [neuroshard("eval", arm, f"data/{name}", "--split=validation", "--json", "--set=device.threads=1") for name in DEPARTMENTS]
         losses = [json.loads(report)["loss"] for report in reports]
         print(f"| {arm} |", " | ".join(f"{loss:.3f}" for loss in [*losses, sum(losses) / len(losses)]), "|", flush=True)
 

@@ -44,7 +44,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if positions > MAX_TOKENS {
         return Err(format!("{place}: {positions} tokens exceed any model's context").into());
     }
-    let options = ModelOptions { context: Some(positions.max(1)), ..args.device.model_options() };
+    let options = ModelOptions { context: Some(positions.max(1)), ..args.device.model_options()? };
     let model = Model::open_with(&args.model, &options)?;
     model.check_is_grid("audits")?;
     let model = Arc::new(model.load_served(positions.max(1))?);

@@ -33,7 +33,7 @@ pub struct Args {
     #[arg(long, value_enum)]
     dtype: Option<Dtype>,
     /// Export the optimizer's f32 master weights, to train them further elsewhere. By default,
-    /// weights are rounded to bf16 wherever eval, generate and serve round them.
+    /// weights are rounded to bf16 wherever eval, chat and serve round them.
     #[arg(long)]
     master_weights: bool,
     /// Maximum bytes of weights per file. Larger models get several files and an index.
@@ -107,9 +107,9 @@ fn print_summary(
         if files == 1 { "" } else { "s" },
     ))?;
     if precision != model.precision() {
-        out.line("values      f32 master weights; eval, generate and serve round them to bf16")?;
+        out.line("values      f32 master weights; eval, chat and serve round them to bf16")?;
     } else if precision != Precision::F32 {
-        out.line("values      matrices rounded to bf16, as in eval, generate and serve")?;
+        out.line("values      matrices rounded to bf16, as in eval, chat and serve")?;
         out.line("            (--master-weights exports them unrounded)")?;
     }
     Ok(())

@@ -61,7 +61,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Training", &["train", "data", "config", "report", "privacy"]),
     (
         "Models and inference",
-        &["generate", "eval", "serve", "proxy", "import", "export", "checkpoint", "model"],
+        &["chat", "eval", "serve", "proxy", "import", "export", "checkpoint", "model"],
     ),
     ("Verification", &["audit"]),
     ("Federation", &["localnet", "volunteer", "genesis", "node", "ledger", "simulate"]),
@@ -71,7 +71,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
 
 /// The commands and flags that a build without the feature `federation` lacks.
 const NEED_FEDERATION: &str = "\
-    localnet volunteer genesis node ledger simulate proxy pool --pool --node --encrypted \
+    localnet volunteer genesis node ledger simulate proxy pool --key --node --encrypted \
     --price --charge-all";
 
 /// Former top-level commands and their replacements.

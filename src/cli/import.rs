@@ -89,7 +89,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 fn print_next_commands(args: &Args, has_tokenizer: bool, out: &mut Stdout) -> Result<(), Failure> {
     let run = args.out.to_string_lossy();
     let next = if has_tokenizer {
-        command_line(["generate", &run])
+        command_line(["chat", &run])
     } else {
         command_line(["checkpoint", "logits", &run, "--tokens", "1,2,3"])
     };
@@ -102,7 +102,7 @@ fn print_next_commands(args: &Args, has_tokenizer: bool, out: &mut Stdout) -> Re
 }
 
 const AFTER_HELP: &str = "\
-Creates a run at step 0. Use it with generate, eval, serve and export, or fine-tune it:
+Creates a run at step 0. Use it with chat, eval, serve and export, or fine-tune it:
 
   neuroshard import --hf smol --out runs/pretrained
   neuroshard train runs/further --from runs/pretrained --set data.dir=data/smol

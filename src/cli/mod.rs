@@ -5,6 +5,7 @@
 
 mod audit;
 mod bench;
+mod chat;
 mod checkpoint;
 mod completion;
 mod config;
@@ -15,7 +16,6 @@ mod eval;
 mod export;
 #[cfg(feature = "federation")]
 mod federation;
-mod generate;
 mod help;
 mod import;
 mod launch;
@@ -90,8 +90,8 @@ enum Command {
     Audit(AuditArgs),
     /// Measure a checkpoint's loss and perplexity on any text or dataset.
     Eval(eval::Args),
-    /// Generate text from a checkpoint.
-    Generate(generate::Args),
+    /// Chat with a model, or let it continue a text.
+    Chat(chat::Args),
     /// Serve a model over an OpenAI-compatible HTTP API.
     Serve(serve::Args),
     /// Export a checkpoint in the Hugging Face format.
@@ -198,6 +198,8 @@ pub fn run() -> ExitCode {
         Command::Train(_) | Command::Data(_) => LastLine::ProgressBar,
         #[cfg(feature = "federation")]
         Command::Federation(federation::Command::Node(_)) => LastLine::Log,
+        #[cfg(feature = "federation")]
+        Command::Federation(federation::Command::Pool(_)) => LastLine::ProgressBar,
         _ => LastLine::Text,
     });
     limits::adapt();
@@ -233,7 +235,7 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Checkpoint(command) => checkpoint::run(&command, out),
         Command::Audit(args) => args.run(out),
         Command::Eval(args) => eval::run(&args, out),
-        Command::Generate(args) => generate::run(&args, out),
+        Command::Chat(args) => chat::run(&args, out),
         Command::Serve(args) => serve::run(&args, out),
         Command::Export(args) => export::run(&args, out),
         Command::Import(args) => import::run(&args, out),
@@ -295,7 +297,7 @@ First steps:
   neuroshard doctor
   neuroshard train runs/first --set train.steps=200
   neuroshard report runs/first --out report.html
-  neuroshard generate runs/first
+  neuroshard chat runs/first
 
 `neuroshard COMMAND --help` explains a command, `neuroshard config reference` every setting.
 

@@ -1,15 +1,17 @@
 //! `neuroshard serve`: an OpenAI-compatible inference server.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 
+use neuroshard_base::shell::quote;
 use neuroshard_serve::{AccessPolicy, ServedModel, Server, ServerOptions, http, parse_origin};
 use neuroshard_train::train::StopSignal;
+use serde_json::json;
 
 use super::model_args::ModelArgs;
 use super::output::{Stdout, print_to_stderr};
 use super::values::parse_size;
 use super::{CommandStatus, Failure};
-use crate::job::{MAX_TOKENS, Model, free_bytes};
+use crate::job::{DEFAULT_CONTEXT, MAX_TOKENS, Model, free_bytes};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
@@ -19,7 +21,7 @@ pub struct Args {
     /// The address to listen on. With 127.0.0.1, only local clients can connect.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8000")]
     address: SocketAddr,
-    /// The model name that clients request. Default: the name of its directory.
+    /// The model name that clients request. Default: that of its directory, or on the Hub.
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// Context length: the maximum number of prompt plus completion tokens. Default: the sequence
@@ -27,26 +29,25 @@ pub struct Args {
     #[arg(long, value_name = "N")]
     context: Option<usize>,
     /// Maximum number of running and queued completions. Further requests get HTTP 429.
-    #[arg(long, value_name = "N", default_value_t = 128,
+    #[arg(long, value_name = "N", default_value_t = 128, help_heading = "Advanced",
           value_parser = clap::value_parser!(u32).range(1..=65536))]
     max_answers: u32,
     /// The most memory for the prefix cache, which spares a chat from computing its earlier turns
     /// again. Clients never share entries, and completions are unaffected. 0 turns it off.
-    #[arg(long, value_name = "SIZE", default_value = "4GiB", value_parser = parse_cache_size)]
+    #[arg(long, value_name = "SIZE", default_value = "4GiB", value_parser = parse_cache_size,
+          help_heading = "Advanced")]
     prefix_cache: u64,
     /// A host name that clients may use, besides IP addresses. Can be repeated.
-    #[arg(long = "host-name", value_name = "NAME")]
+    #[arg(long = "host-name", value_name = "NAME", help_heading = "Advanced")]
     host_names: Vec<String>,
     /// Let web pages from this origin, such as http://localhost:5173, use the server (CORS). Can be
     /// repeated.
-    #[arg(long = "allow-origin", value_name = "ORIGIN", value_parser = parse_origin)]
+    #[arg(long = "allow-origin", value_name = "ORIGIN", value_parser = parse_origin,
+          help_heading = "Advanced")]
     origins: Vec<String>,
     #[cfg(feature = "federation")]
     #[command(flatten)]
     federation: super::federation::ServeArgs,
-    #[cfg(feature = "federation")]
-    #[command(flatten)]
-    pool: super::federation::ServingArgs,
 }
 
 const EXAMPLE: &str = "\
@@ -58,41 +59,59 @@ Examples:
 See docs/how-to/serve-a-model.md.";
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let saved = args.model.open(args.context)?;
-    let context = match args.context {
-        Some(context) => context,
-        None => saved.context_length()?.min(MAX_DEFAULT_CONTEXT),
-    };
-    if !(2..=MAX_TOKENS).contains(&context) {
-        return Err(format!("--context {context}: from 2 to {MAX_TOKENS}").into());
-    }
-    // Fail early, before loading the weights.
-    let listener = http::listen(args.address)
-        .map_err(|error| format!("--address {}: {error}; choose another port", args.address))?;
-    let (listener, _) = listener;
+    let (saved, context) = args.open_model()?;
+    let listener = args.listen()?;
     let stop = StopSignal::with_signal_handlers()?;
-    #[cfg(feature = "federation")]
-    if let Some(leader) = args.pool.start(pool_device(args, &saved), &stop, out)? {
-        let (pool, model) = crate::job::federation::ServingPool::open(leader, &saved, context)?;
-        return std::thread::scope(|scope| {
-            let stages = scope.spawn(|| pool.run().inspect_err(|_| stop.request()));
-            let served = serve(args, &saved, model, pool.cache_bytes, listener, &stop, out);
-            stop.request();
-            stages.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-            served
-        });
-    }
     let model = saved.load_served(context)?;
     // Leave memory for other programs.
     let cache_bytes = free_bytes(model.kernels.as_ref()) / 2;
     serve(args, &saved, model, cache_bytes, listener, &stop, out)
 }
 
-/// A pool's leader must offer the device that the model was opened on.
+/// Serves with the model's layers and KV cache spread over a pool.
 #[cfg(feature = "federation")]
-fn pool_device(args: &Args, model: &Model) -> neuroshard_kernels::backend::Config {
-    let device = args.model.device.model_options().device;
-    if model.is_on_gpu() { device } else { device.with_gpu(None) }
+pub fn lead_pool(
+    args: &Args,
+    pool: &super::federation::LeaderArgs,
+    out: &mut Stdout,
+) -> Result<CommandStatus, Failure> {
+    let (saved, context) = args.open_model()?;
+    saved.check_is_grid("pools")?;
+    let listener = args.listen()?;
+    let stop = StopSignal::with_signal_handlers()?;
+    // The leader must offer the device that the model was opened on.
+    let device = args.model.device.model_options()?.device;
+    let device = if saved.is_on_gpu() { device } else { device.with_gpu(None) };
+    let leader = pool.start("serving-pool".as_ref(), device, &stop, out)?;
+    let (pool, model) = crate::job::federation::ServingPool::open(leader, &saved, context)?;
+    std::thread::scope(|scope| {
+        let stages = scope.spawn(|| pool.run().inspect_err(|_| stop.request()));
+        let served = serve(args, &saved, model, pool.cache_bytes, listener, &stop, out);
+        stop.request();
+        stages.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        served
+    })
+}
+
+impl Args {
+    /// The model, whose weights are not loaded yet, and the context to serve it with.
+    fn open_model(&self) -> Result<(Model, usize), Failure> {
+        let saved = self.model.open(self.context)?;
+        let context = match self.context {
+            Some(context) => context,
+            None => saved.context_length()?.min(DEFAULT_CONTEXT),
+        };
+        if !(2..=MAX_TOKENS).contains(&context) {
+            return Err(format!("--context {context}: from 2 to {MAX_TOKENS}").into());
+        }
+        Ok((saved, context))
+    }
+
+    fn listen(&self) -> Result<TcpListener, Failure> {
+        let (listener, _) = http::listen(self.address)
+            .map_err(|error| format!("--address {}: {error}; choose another port", self.address))?;
+        Ok(listener)
+    }
 }
 
 fn serve(
@@ -105,9 +124,8 @@ fn serve(
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
     let address = listener.local_addr()?;
-    if let Some(name) = &args.name {
-        model.name.clone_from(name);
-    }
+    model.name = args.name.clone().unwrap_or_else(|| args.model.name());
+    let example = example_request(&model, address);
     let options = ServerOptions {
         max_completions: args.max_answers as usize,
         cache_bytes,
@@ -140,14 +158,28 @@ fn serve(
     let server = Server::start(model, options)?;
     #[cfg(feature = "federation")]
     let server = args.federation.expose(server, out)?;
-    out.line(format_args!("serves   http://{address}/v1"))?;
+    // In one write, because a script may close the pipe once it has the address.
+    out.line(format_args!("serves   http://{address}/v1\ntry      {example}"))?;
     server.run(listener, || stop.is_requested())?;
     Ok(CommandStatus::Done)
+}
+
+/// A `curl` command that `model` can answer.
+fn example_request(model: &ServedModel, mut address: SocketAddr) -> String {
+    if address.ip().is_unspecified() {
+        let is_v4 = address.is_ipv4();
+        address.set_ip(if is_v4 { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+    }
+    let (path, body) = if model.chat.is_some() {
+        ("chat/completions", json!({ "messages": [{ "role": "user", "content": "Hello!" }] }))
+    } else {
+        // The synthetic language has few words.
+        let prompt = if model.codec.tokenizer().is_some() { "It was" } else { "" };
+        ("completions", json!({ "prompt": prompt, "max_tokens": (model.context / 2).min(40) }))
+    };
+    format!("curl {} -d '{body}'", quote(format!("http://{address}/v1/{path}")))
 }
 
 fn parse_cache_size(text: &str) -> Result<u64, &'static str> {
     if text == "0" { Ok(0) } else { parse_size(text).ok_or("use a size such as 512MiB, or 0") }
 }
-
-/// The longest default context. Longer ones need a larger KV cache per completion.
-const MAX_DEFAULT_CONTEXT: usize = 4096;

@@ -307,7 +307,7 @@ fn print_next(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(), 
     let plan = outcome.trainer.plan();
     let run = dir.display().to_string();
     let mut commands = vec![
-        ("generate text", command_line(["generate", &run])),
+        ("chat with it", command_line(["chat", &run])),
         ("plot the loss", command_line(["report", &run])),
     ];
     if outcome.step < plan.train.steps {

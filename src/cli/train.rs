@@ -47,9 +47,6 @@ pub struct Args {
     #[cfg(feature = "federation")]
     #[command(flatten)]
     member: super::federation::MemberArgs,
-    #[cfg(feature = "federation")]
-    #[command(flatten)]
-    pub pool: super::federation::LeaderArgs,
 }
 
 const EXAMPLES: &str = "\
@@ -71,13 +68,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let begun = Instant::now();
     #[cfg(feature = "federation")]
     if let Some(dir) = args.member.node()? {
-        return args.member.run(dir, args, &stop, begun, out);
+        return args.member.run(dir, args, None, &stop, begun, out);
     }
     let config = args.job_config();
-    #[cfg(feature = "federation")]
-    if args.pool.is_pool()? {
-        return lead_pool(args, &config, &stop, begun, out);
-    }
     // Even a rank with invalid settings must meet the others; `Job::open` reports the error once.
     let dir = config.run_dir().unwrap_or_else(|_| PathBuf::from("."));
     ranks::run(args.ranks, &dir, out, |rank, out| {
@@ -104,18 +97,25 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 
 /// Trains on a pool, whose key is kept beside the run.
 #[cfg(feature = "federation")]
-fn lead_pool(
+pub fn lead_pool(
     args: &Args,
-    config: &JobConfig,
-    stop: &StopSignal,
-    begun: Instant,
+    pool: &super::federation::LeaderArgs,
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
-    let settings = config.resolve()?.config;
+    if args.ranks.is_some() {
+        return Err("--ranks: a pool has one rank per machine; omit it".into());
+    }
+    let stop = &StopSignal::with_signal_handlers()?;
+    let begun = Instant::now();
+    if let Some(dir) = args.member.node()? {
+        return args.member.run(dir, args, Some(pool), stop, begun, out);
+    }
+    let config = &args.job_config();
+    let settings = crate::job::federation::PoolLeader::check_run(config)?;
     let dir = settings.run.dir;
     let mut own = dir.components().as_path().as_os_str().to_owned();
     own.push(".pool");
-    let leader = args.pool.start(own.as_ref(), settings.device, stop, out)?;
+    let leader = pool.start(own.as_ref(), settings.device, stop, out)?;
     let mut printer = Printer::default();
     let mut is_first = true;
     let outcome = leader.train(config, begun, |event| {

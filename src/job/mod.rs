@@ -2,7 +2,7 @@
 //!
 //! * [`Job`] trains a run that a [`JobConfig`] describes, on one [`Rank`] or on many.
 //! * [`RunAudit`] replays segments of a run against its receipts.
-//! * [`Model`] opens a checkpoint to generate and score text.
+//! * [`Model`] opens a checkpoint to generate and score text, or for a [`Conversation`].
 //! * The module `federation` founds a federation, and runs and steers its members.
 //!
 //! To follow how a run starts, read `resolve.rs` (settings and first state), then `Job::open` in
@@ -35,12 +35,13 @@ pub use federation::FederationError;
 #[doc(hidden)]
 pub use federation::{Task as PoolTask, errors::ChainError, verify_chain};
 pub use model::{
-    Completion, EvalObserver, EvalOptions, EvalReport, GenerateOptions, Generation,
-    GenerationEvent, Model, ModelError, ModelOptions, Score,
+    AnswerEnding, ChatAnswer, Completion, Conversation, ConversationEvent, ConversationOptions,
+    EvalObserver, EvalOptions, EvalReport, GenerateOptions, Generation, GenerationEvent, Model,
+    ModelError, ModelOptions, PromptFormat, Score,
 };
 pub(crate) use model::{
-    ExportedTokenizer, Import, ImportSummary, MAX_TOKENS, check_directory, checkpoints_of,
-    find_checkpoint, free_bytes, generate_tokens, tokenizer_file,
+    DEFAULT_CONTEXT, ExportedTokenizer, Import, ImportSummary, MAX_TOKENS, check_directory,
+    checkpoints_of, find_checkpoint, free_bytes, generate_tokens, model_name, tokenizer_file,
 };
 pub use neuroshard_base::crypto::Hash;
 pub use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord};

@@ -140,7 +140,7 @@ impl Rank {
         if stages > plan.dims.layers {
             let reason =
                 format!("{} layers cannot be split over {stages} machines", plan.dims.layers);
-            return Err(Error::invalid("--pool", reason));
+            return Err(Error::invalid("pool start", reason));
         }
         let placed = pool.pipeline.place(&JobShape { host_state, ..plan.job_shape() });
         let placed = placed.map_err(Box::new)?;

@@ -97,7 +97,7 @@ fn corrupt_checkpoints_are_reported_and_never_used() {
         if name != "optimizer.safetensors" {
             neuroshard(&["eval", dir]).refused(1, &[name]);
             neuroshard(&["checkpoint", "logits", dir, "--tokens", "1"]).refused(1, &[name]);
-            neuroshard(&["generate", dir]).refused(1, &[name]);
+            neuroshard(&["chat", dir, ""]).refused(1, &[name]);
         }
         fs::remove_file(&path).unwrap();
         neuroshard(&["checkpoint", "verify", dir]).refused(1, &[name]);

@@ -290,7 +290,7 @@ fn a_template_travels_from_the_dataset_to_checkpoints_and_exports() {
     let ok = |args: &str| run_in(dir, &args.split(' ').collect::<Vec<_>>()).ok();
     prepare(dir, "text", &["question", "answer", "user", "assistant", "something", "else", "now"]);
     run_in(dir, &train_args(&["base"], &["data.dir=text"])).ok();
-    run_in(dir, &["generate", "base", "--chat"]).refused(1, &["--chat-template"]);
+    run_in(dir, &["chat", "base", "now", "--system=a"]).refused(1, &["no chat template"]);
     let chat = |i| format!("<|im_start|>user\n{i}<|im_end|>\n");
     fs::write(dir.join("chats.txt"), (0..400).map(chat).collect::<String>()).unwrap();
     ok("data prepare chats.txt --out chats --tokenizer text/tokenizer.json --chat-template chatml");
@@ -322,7 +322,7 @@ fn a_template_travels_from_the_dataset_to_checkpoints_and_exports() {
     let reply = ask("/v1/chat/completions", body);
     assert_eq!(read(&reply), json!(want.unwrap()));
     let text = reply["choices"][0]["message"]["content"].as_str().unwrap();
-    let generated = ok("generate later --chat --prompt now --greedy --tokens 4").stdout;
+    let generated = ok("chat later now --temperature 0 --tokens 4").stdout;
     assert_eq!(generated.trim(), text.trim());
     for (split, want) in [(false, vec![end]), (true, new.encode("<|im_end|>").unwrap())] {
         let body = json!({ "prompt": "<|im_end|>", "split_special_tokens": split });

@@ -275,7 +275,7 @@ fn a_model_pretrained_here_learns_to_answer_and_to_stop() {
         --set=train.steps=40 --set=optim.lr=0.02");
     let sample = said.split_once("sample\n    > Hello!\n").expect(&said).1;
     assert!(sample.starts_with("    it is\n") && !sample.contains("<|"), "{said}");
-    assert_eq!(ok("generate chat --chat --greedy --prompt=say"), "it is\n");
+    assert_eq!(ok("chat chat say --temperature=0"), "it is\n");
 }
 
 #[test]

@@ -76,7 +76,7 @@ fn the_commands_succeed(profile: &str) {
     assert_eq!(eval["profile"], profile);
     let spoken = neuroshard(&["eval", run, "--sequences", "1"]).ok().stdout;
     assert!(spoken.contains(&format!("profile      {profile} on cpu")), "{spoken}");
-    let spoken = neuroshard(&["generate", run, "--tokens", "1"]).ok().stderr;
+    let spoken = neuroshard(&["chat", run, "", "--tokens", "1"]).ok().stderr;
     assert!(spoken.contains(&format!("profile {profile} on cpu")), "{spoken}");
     let device = std::fs::read_to_string(dir.join("device.json")).unwrap();
     let device: serde_json::Value = serde_json::from_str(&device).unwrap();
@@ -86,7 +86,7 @@ fn the_commands_succeed(profile: &str) {
     let rows = logits["logits"].as_array().unwrap();
     assert_eq!((rows.len(), rows[0].as_array().unwrap().len()), (3, 64));
     let text = |args: &[&str]| {
-        let args = [&["generate", run, "--tokens", "8"], args].concat();
+        let args = [&["chat", run, "", "--tokens", "8"], args].concat();
         neuroshard(&args).ok().stdout
     };
     assert_eq!(text(&["--seed", "4"]), text(&["--seed", "4"]));

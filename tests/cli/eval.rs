@@ -45,7 +45,8 @@ fn train(dir: &Path, run: &[&str], sets: &[&str]) -> crate::process::Ran {
 }
 
 fn eval(dir: &Path, args: &[&str]) -> Value {
-    let ran = run_in(dir, &[&["eval", "r", "--json", "--threads=1"], args].concat()).ok();
+    let ran =
+        run_in(dir, &[&["eval", "r", "--json", "--set=device.threads=1"], args].concat()).ok();
     serde_json::from_str(&ran.stdout).unwrap()
 }
 

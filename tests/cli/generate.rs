@@ -1,4 +1,4 @@
-//! Batched `generate`: each completion equals the unbatched one.
+//! Batched `chat`: each completion equals the unbatched one.
 
 use std::fs;
 
@@ -13,10 +13,10 @@ fn batched_generation_matches_single_prompts() {
     let run = run.to_str().unwrap();
     let prompts = prompts.to_str().unwrap();
     let generate = |args: &[&str]| {
-        neuroshard(&[&["generate", run, "--tokens", "12", "--temperature", "1"], args].concat())
+        neuroshard(&[&["chat", run, "--tokens", "12", "--temperature", "1"], args].concat())
     };
     let alone = |prompt: &str, seed: &str| {
-        let text = generate(&["--prompt", prompt, "--seed", seed]).ok().stdout;
+        let text = generate(&[prompt, "--seed", seed]).ok().stdout;
         text.strip_suffix('\n').unwrap().to_owned()
     };
     let word = alone("", "1").split_whitespace().next().unwrap().to_owned();
@@ -24,7 +24,7 @@ fn batched_generation_matches_single_prompts() {
 
     let samples: String =
         ["7", "8", "9"].map(|seed| format!("[seed {seed}] {}\n", alone(&word, seed))).concat();
-    let got = generate(&["--prompt", &word, "--seed", "7", "--samples", "3"]).ok();
+    let got = generate(&[&word, "--seed", "7", "--samples", "3"]).ok();
     assert_eq!(got.stdout, samples);
     assert!(got.stderr.contains("tokens/s after the first"), "{}", got.stderr);
 
@@ -47,7 +47,7 @@ fn batched_generation_matches_single_prompts() {
     }
 
     // More prompts than are decoded concurrently.
-    let many = generate(&["--samples", "70"]).ok().stdout;
+    let many = generate(&["", "--samples", "70"]).ok().stdout;
     let seeds: Vec<_> = many.lines().filter(|line| line.starts_with("[seed ")).collect();
     assert_eq!(seeds.len(), 70);
     assert!(many.contains(&format!("[seed 67] {}\n", alone("", "67"))));
@@ -59,6 +59,6 @@ fn batched_generation_matches_single_prompts() {
     fs::write(prompts, [0xff, 0xfe]).unwrap();
     generate(&["--prompts", prompts]).refused(1, &["prompts.txt", "UTF-8"]);
     generate(&["--prompts", "nowhere"]).refused(1, &["--prompts nowhere"]);
-    generate(&["--prompts", prompts, "--prompt", "It"]).refused(2, &["cannot be used with"]);
-    generate(&["--samples", "0"]).refused(1, &["--samples 0", "from 1"]);
+    generate(&["--prompts", prompts, "It"]).refused(2, &["cannot be used with"]);
+    generate(&["", "--samples", "0"]).refused(1, &["--samples 0", "from 1"]);
 }

@@ -177,7 +177,7 @@ fn linked_private_weights_are_neither_adopted_nor_served() {
     ran.refused(1, &["weights.safetensors"]);
     if cfg!(feature = "federation") {
         fs::write(&private, original).unwrap();
-        run(dir, "serve r --address 127.0.0.1:0 --pool --pool-dir pool --listen 127.0.0.1:0")
+        run(dir, "pool start --dir pool --listen 127.0.0.1:0 serve r --address 127.0.0.1:0")
             .refused(1, &["weights.safetensors", "symlink"]);
     }
 }
@@ -193,7 +193,7 @@ fn pool_rejects_linked_files_before_it_starts() {
         symlink(&moved, &link).unwrap();
         let train = "train new --from r --set data.dir=text --set train.steps=3";
         let name = link.file_name().unwrap().to_str().unwrap();
-        let ran = run(dir, &format!("{train} --pool --listen 127.0.0.1:0"));
+        let ran = run(dir, &format!("pool start --listen 127.0.0.1:0 {train}"));
         ran.refused(1, &[name, "symlink"]);
         fs::rename(&moved, &link).unwrap();
     }
@@ -263,5 +263,5 @@ fn forged_token_counts_saturate_and_huge_configs_are_rejected() {
     forge(dir, |manifest| manifest["plan"]["train.batch_sequences"] = u64::MAX.to_string().into());
     run(dir, "train child --from r --set train.steps=3").ok();
     forge(dir, |manifest| manifest["config"] = "#".repeat(2 << 20).into());
-    run(dir, "generate r").refused(1, &["at most 1048576 bytes"]);
+    run(dir, "chat r He").refused(1, &["at most 1048576 bytes"]);
 }

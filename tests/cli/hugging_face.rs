@@ -20,8 +20,8 @@ fn weights(run: &Path) -> Vec<(String, String)> {
 fn says(run: &Path, prompt: &str) -> (String, String) {
     let run = run.to_str().unwrap();
     let logits = neuroshard(&["checkpoint", "logits", run, "--tokens", "5,1,9,2,0"]).ok().stdout;
-    let text = ["generate", run, "--tokens", "9", "--seed", "3"];
-    (logits, neuroshard(&[&text[..], &["--prompt", prompt]].concat()).ok().stdout)
+    let text = ["chat", run, "--tokens", "9", "--seed", "3"];
+    (logits, neuroshard(&[&text[..], &["--raw", prompt]].concat()).ok().stdout)
 }
 
 #[test]

@@ -112,7 +112,7 @@ fn model_metadata_round_trips() {
 fn a_chat_model_stops_at_every_eos_token() {
     let model = Model::new();
     let generate = |run: &str| {
-        let args = ["generate", run, "--greedy", "--tokens", "3", "--prompt", "page"];
+        let args = ["chat", run, "page", "--raw", "--temperature=0", "--tokens", "3"];
         neuroshard(&args).ok().stdout.trim_end().to_owned()
     };
     assert_ne!(generate(&model.at("run")), "page");
@@ -185,7 +185,7 @@ fn documents_end_with_the_configured_eos_token() {
     let out = model.at("fin-hf");
     let vocab = format!("model.vocab={}", model.vocab);
     train(Path::new(&run), &[&data, &vocab, "train.steps=1"]).ok();
-    neuroshard(&["generate", &run, "--tokens", "2"]).ok();
+    neuroshard(&["chat", &run, "", "--raw", "--tokens", "2"]).ok();
     neuroshard(&["export", &run, "--hf", &out]).ok();
     assert_eq!(read(&format!("{out}/tokenizer_config.json"))["eos_token"], "<fin>");
 }

@@ -183,7 +183,7 @@ fn resuming_after_a_kill_at_any_moment_is_bitwise_identical() {
 }
 
 /// Both ends of a pseudoterminal.
-fn new_terminal() -> (OwnedFd, File) {
+pub fn new_terminal() -> (OwnedFd, File) {
     let main = pty::openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
     pty::grantpt(&main).unwrap();
     pty::unlockpt(&main).unwrap();

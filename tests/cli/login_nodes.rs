@@ -189,7 +189,7 @@ fn a_thread_limit_shrinks_the_thread_pools_or_gives_a_remedy() {
     run(20, "$N train run $SMALL --set train.steps=2", 0, "1 thread,");
     site.run(Some(61_021), "mv run kept", 0, "");
     run(20, "$N checkpoint verify kept", 0, "");
-    run(20, "$N generate kept --tokens 2", 0, "");
+    run(20, "$N chat kept '' --tokens 2", 0, "");
     for limit in 1..=4 {
         run(limit, "$N train run $SMALL", 1, "ulimit -u");
     }
@@ -203,7 +203,7 @@ fn file_and_address_space_limits_are_raised_met_or_reported() {
     let train = |limit: &str| format!("ulimit {limit}; exec $N train $SMALL --set train.steps=2");
     site.run(None, &format!("{} a", train("-Sn 5")), 0, "state hash");
     site.run(None, &format!("{} b", train("-n 5")), 1, "ulimit -Hn");
-    let many = "ulimit -v 600000; RAYON_NUM_THREADS=256 exec $N generate a --tokens 2";
+    let many = "ulimit -v 600000; RAYON_NUM_THREADS=256 exec $N chat a '' --tokens 2";
     site.run(None, many, 0, "");
     site.run(None, "ulimit -f 4; exec $N export a --hf hf", 1, "ulimit -f");
 }

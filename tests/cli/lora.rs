@@ -54,7 +54,7 @@ fn exports_and_imports_preserve_the_model() {
     check("whole", "merged");
     check("apart", "base --adapter peft");
     // Only the adapter has the chat template.
-    run(dir, "generate apart --chat --prompt a --tokens 1").ok();
+    run(dir, "chat apart a --system b --tokens 1").ok();
     assert!(
         run(dir, "import --hf merged --adapter peft --out twice")
             .ok()

@@ -14,6 +14,7 @@ mod chat_templates;
 mod chats;
 mod commands;
 mod config;
+mod conversation;
 mod dataset;
 mod document_masking;
 mod eval;

@@ -20,7 +20,7 @@ fn a_wrong_dir_is_distinguished_from_a_damaged_one() {
     fs::remove_dir_all(dir.join("runs/new/checkpoints")).unwrap();
     for command in [
         &["eval"][..],
-        &["generate"],
+        &["chat"],
         &["checkpoint", "logits", "--tokens=1"],
         &["checkpoint", "show"],
         &["export", "--hf=hf"],
@@ -85,12 +85,12 @@ fn a_model_without_a_tokenizer_rejects_other_tokenizers() {
     fs::remove_dir_all(dir.join("new")).unwrap();
     let ran = run_in(dir, &["import", "--hf", "hf", "--out", "mute", "--no-tokenizer"]).ok();
     assert!(ran.stdout.contains("logits mute --tokens"), "{}", ran.stdout);
-    run_in(dir, &["generate", "mute"]).refused(1, &["without its tokenizer", "logits --tokens"]);
+    run_in(dir, &["chat", "mute"]).refused(1, &["without its tokenizer", "logits --tokens"]);
     fs::remove_file(dir.join("hf/tokenizer.json")).unwrap();
     let words = ["hf: no tokenizer.json", "AutoTokenizer", "--no-tokenizer"];
     run_in(dir, &["import", "--hf", "hf", "--out", "new"]).refused(1, &words);
     run_in(dir, &["import", "--hf", "hf", "--out", "bare", "--no-tokenizer"]).ok();
-    run_in(dir, &["generate", "bare"]).refused(1, &["without its tokenizer"]);
+    run_in(dir, &["chat", "bare"]).refused(1, &["without its tokenizer"]);
     run_in(dir, &["train", "more", "--from", "bare"]).refused(1, &["no text to train on"]);
     run_in(dir, &["export", "bare", "--hf", "again"]).ok();
     assert!(!dir.join("again/tokenizer.json").exists());

@@ -13,18 +13,21 @@ fn generate_and_evaluate_equal_the_commands() {
     let run = dir.to_str().unwrap();
     let mut model = Model::open(&dir).unwrap();
     let json = |args: &[&str]| -> Value {
-        serde_json::from_str(&neuroshard(&[args, &[run, "--json"]].concat()).ok().stdout).unwrap()
+        serde_json::from_str(
+            &neuroshard(&[&[args[0], run, "--json"], &args[1..]].concat()).ok().stdout,
+        )
+        .unwrap()
     };
-    // The defaults agree too. The last case outgrows the cached weights' positions.
+    // The default sampling agrees too. The last case outgrows the cached weights' positions.
     let defaults = GenerateOptions::default();
     for (prompt, options, flags) in [
-        ("", defaults, &[][..]),
+        ("", defaults, &["--tokens=100"][..]),
         ("He", GenerateOptions { max_tokens: 0, ..defaults }, &["--tokens=0"]),
-        ("He", GenerateOptions { seed: 7, ..defaults }, &["--seed=7"]),
+        ("He", GenerateOptions { seed: 7, ..defaults }, &["--seed=7", "--tokens=100"]),
         ("Tom", GenerateOptions { max_tokens: 1100, ..defaults }, &["--tokens=1100"]),
     ] {
         let completion = model.generate(prompt, options).unwrap();
-        let printed = json(&[&["generate", "--prompt", prompt], flags].concat());
+        let printed = json(&[&["chat", prompt], flags].concat());
         assert_eq!(printed["continuation"], completion.text, "{flags:?}");
         assert_eq!(printed["tokens"], completion.tokens.len(), "{flags:?}");
     }

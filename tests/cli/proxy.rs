@@ -201,7 +201,7 @@ fn the_server_learns_who_pays_and_nothing_else() {
         assert!(headers[0].1.parse::<u64>().is_ok(), "a pseudonym for the prefix cache");
         headers.into_iter().find(|(name, _)| name == "authorization").map(|(_, value)| value)
     };
-    let paying = Server::start_command(&["proxy", &place, "--node", dir]);
+    let paying = Server::start_command(&["proxy", &place, "--key", dir]);
     let key = ask(&paying, head).unwrap();
     let key = key.strip_prefix("Bearer ").unwrap();
     assert_eq!(CustomerKey::payer(key, seller.public_key(), 0), Ok(payer));

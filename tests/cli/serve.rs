@@ -21,7 +21,9 @@ pub struct Server {
 
 impl Server {
     pub fn start(run: &Path, args: &[&str]) -> Self {
-        Self::start_command(&[&["serve", run.to_str().unwrap(), "--threads", "1"], args].concat())
+        Self::start_command(
+            &[&["serve", run.to_str().unwrap(), "--set=device.threads=1"], args].concat(),
+        )
     }
 
     pub fn start_command(args: &[&str]) -> Self {
@@ -111,8 +113,8 @@ fn completions_match_generate_and_can_be_verified() {
     let generate = ["--tokens", "20", "--temperature", "1", "--top-p", "1", "--json"];
     let generate = |prompt: &str, seed: &str| {
         let run = run.to_str().unwrap();
-        let text = ["--prompt", prompt, "--seed", seed];
-        let line = neuroshard(&[&["generate", run][..], &text, &generate].concat()).ok().stdout;
+        let text = [prompt, "--seed", seed];
+        let line = neuroshard(&[&["chat", run][..], &text, &generate].concat()).ok().stdout;
         serde_json::from_str::<Value>(&line).unwrap()["continuation"].clone()
     };
     // Concurrent requests of different lengths equal the same requests sent alone.
@@ -139,8 +141,7 @@ fn completions_match_generate_and_can_be_verified() {
             file.to_str().unwrap(),
             "--model",
             model,
-            "--threads",
-            "1",
+            "--set=device.threads=1",
         ])
     };
     let body = json!({

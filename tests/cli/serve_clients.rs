@@ -54,7 +54,14 @@ impl Fixture {
     fn audit(&self, response: &impl ToString) -> Ran {
         let file = self.at("response");
         fs::write(&file, response.to_string()).unwrap();
-        neuroshard(&["audit", "completion", &file, "--model", &self.at("run"), "--threads", "1"])
+        neuroshard(&[
+            "audit",
+            "completion",
+            &file,
+            "--model",
+            &self.at("run"),
+            "--set=device.threads=1",
+        ])
     }
 }
 
@@ -394,7 +401,7 @@ fn generation_config_sets_the_defaults() {
         fixture.import(name, &[("generation_config.json", Some(config.to_string()))])
     };
     let generate = |run: &str, flags: &[&str]| {
-        neuroshard(&[&["generate", run, "--prompt=page", "--tokens=16", "--json"], flags].concat())
+        neuroshard(&[&["chat", run, "page", "--raw", "--tokens=16", "--json"], flags].concat())
     };
     let text =
         |ran: Ran| serde_json::from_str::<Value>(&ran.ok().stdout).unwrap()["continuation"].take();
@@ -415,7 +422,7 @@ fn generation_config_sets_the_defaults() {
 
     let run =
         import("greedy", json!({ "do_sample": false, "temperature": 0.7, "eos_token_id": [0, 9] }));
-    assert_eq!(text(generate(&run, &[])), text(generate(&run, &["--greedy"])));
+    assert_eq!(text(generate(&run, &[])), text(generate(&run, &["--temperature=0"])));
     // Without the file, config.json names the end tokens.
     let config = fs::read_to_string(fixture.at("greedy-hf/config.json")).unwrap();
     let config = with(&serde_json::from_str(&config).unwrap(), json!({ "eos_token_id": [0, 9] }));
@@ -436,7 +443,7 @@ fn named_origins_and_signed_settings_pass_through_the_proxy() {
     let node = fixture.at("node");
     let page = "http://localhost:5173";
     neuroshard(&["node", "key", "--dir", &node]).ok();
-    let args = ["--encrypted", "127.0.0.1:0", "--node", &node, "--allow-origin", page];
+    let args = ["--encrypted", "127.0.0.1:0", "--key", &node, "--allow-origin", page];
     let server = Server::start(&fixture.run, &args);
     let place = server.encrypted.as_ref().unwrap();
     let proxy =

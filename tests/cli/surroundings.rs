@@ -40,12 +40,12 @@ fn files_from_other_programs_keep_their_meaning() {
     run_in(dir, &train_args(&["r"], &["data.dir=data", "train.steps=1"])).ok();
     let continued = |prompts: &str| {
         fs::write(dir.join("prompts"), prompts).unwrap();
-        run_in(dir, &["generate", "r", "--prompts=prompts", "--tokens=3"]).ok().stdout
+        run_in(dir, &["chat", "r", "--prompts=prompts", "--tokens=3"]).ok().stdout
     };
     assert_eq!(continued("\u{feff}one\r\n"), continued("one\n"));
-    run_in(dir, &["generate", "r", "--prompt", "- one", "--tokens=3"]).ok();
-    let forgotten = run_in(dir, &["generate", "r", "--prompt", "--tokens=3"]);
-    assert!(forgotten.stderr.contains("the text is missing"), "{}", forgotten.stderr);
+    run_in(dir, &["chat", "r", "--tokens=3", "--", "- one"]).ok();
+    // As with an unset variable for the prompt: the flag must not be continued in its place.
+    run_in(dir, &["chat", "r", "--tokens=3"]).refused(1, &["no PROMPT"]);
 
     run_in(dir, &["export", "r", "--hf=hf"]).ok();
     let tokenizer = dir.join("hf/tokenizer.json");

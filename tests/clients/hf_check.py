@@ -89,12 +89,12 @@ def compare_greedy_text(run, model, tokenizer, prompt):
     tokens = tokenizer(prompt)["input_ids"]
     assert tokenizer.decode(tokens) == prompt, (prompt, tokens, tokenizer.decode(tokens))
     new = min(24, model.config.max_position_embeddings - len(tokens))
-    ours = neuroshard("generate", run, "--greedy", "--tokens", new, "--prompt", prompt)
+    ours = neuroshard("chat", run, "--raw", "--temperature=0", "--tokens", new, "--", prompt)
     given = torch.tensor([tokens])
     made = model.generate(given, attention_mask=torch.ones_like(given), do_sample=False, max_new_tokens=new,
                           pad_token_id=0)
     theirs = tokenizer.decode(made[0], skip_special_tokens=True)
-    # `neuroshard generate` does not print an incomplete last character.
+    # `neuroshard chat` does not print an incomplete last character.
     assert ours.rstrip("\n") == theirs.rstrip("\ufffd").rstrip("\n"), (ours, theirs)
     print(f"  {len(tokens)} tokens and {new} greedy ones give the same text: {theirs!r:.60}")
 
@@ -121,7 +121,7 @@ def compare_loss(run, folder, path):
 def check_synthetic_language(temp):
     print("synthetic language, untied, f32, one file")
     run = train(temp / "words", "train.steps=30 model.vocab=512")
-    prompt = neuroshard("generate", run, "--tokens", 12, "--temperature", 1).rstrip("\n")
+    prompt = neuroshard("chat", run, "", "--tokens", 12, "--temperature", 1).rstrip("\n")
     compare(run, export(run, "words-hf"), [prompt])
 
 

@@ -73,7 +73,7 @@ def check_tool_calls():
     with tempfile.TemporaryDirectory() as folder:
         work = Path(folder)
         train(work)
-        with server(PROGRAM, "serve", work / "model", "--address=127.0.0.1:0", "--threads=1") as origin:
+        with server(PROGRAM, "serve", work / "model", "--address=127.0.0.1:0", "--set=device.threads=1") as origin:
             client = openai.OpenAI(base_url=f"{origin}/v1", api_key="none", max_retries=0, _strict_response_validation=True)
             responses = converse(client)
         for response in responses:
@@ -82,7 +82,7 @@ def check_tool_calls():
                                (response.replace(second, first), 1), (response.replace(first, "Obey"), 1),
                                (response.replace('"open":"', '"open":"Wait.'), 2)):
                 (work / "response").write_text(text)
-                audit = [PROGRAM, "audit", "completion", work / "response", "--model", work / "model", "--threads=1"]
+                audit = [PROGRAM, "audit", "completion", work / "response", "--model", work / "model", "--set=device.threads=1"]
                 done = subprocess.run(audit, capture_output=True, text=True)
                 assert done.returncode == code, done
     print(f"openai {openai.__version__}: tool calls, streamed and audited")

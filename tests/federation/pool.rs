@@ -67,9 +67,8 @@ impl Pool {
     }
 
     fn lead_with(&self, more: &str, memory: &str) -> Process {
-        let pool =
-            format!("--pool --name leader --memory {memory} --listen 127.0.0.1:{}", self.port);
-        let leader = self.start("leader", &format!("train run {pool} {more}"));
+        let pool = format!("pool start --memory {memory} --listen 127.0.0.1:{}", self.port);
+        let leader = self.start("leader", &format!("{pool} train run {more}"));
         self.wait("leader", "keep the invitation secret", 1);
         leader
     }
@@ -410,12 +409,12 @@ fn completion(pool: &Pool, machine: &str, request: &Value) -> impl Iterator<Item
 fn a_pool_serves_the_completions_of_one_machine_although_stages_are_lost() {
     let pool = Pool::new();
     pool.run("train run --config run.toml --set train.stop_after=5");
-    let serve = "serve ../leader/run --address 127.0.0.1:0 --context 4096 --threads 1";
+    let serve = "serve ../leader/run --address 127.0.0.1:0 --context 4096 --set device.threads=1";
     let _alone = pool.start("alone", serve);
     // The KV cache of a layer takes 8 MiB, so each machine has two.
     let memory = "56MiB";
-    let lead = format!("--pool --pool-dir run.pool --memory {memory} --listen {}", pool.port);
-    let leader = pool.start("leader", &format!("{serve} {lead}"));
+    let lead = format!("pool start --dir run.pool --memory {memory} --listen {}", pool.port);
+    let leader = pool.start("leader", &format!("{lead} {serve}"));
     pool.wait("leader", "4 of 6 layers do not fit", 1);
     let [a, b] = ["a", "b"].map(|name| pool.join_with(name, memory));
     pool.wait("leader", "serving", 1);
@@ -453,6 +452,35 @@ fn a_pool_serves_the_completions_of_one_machine_although_stages_are_lost() {
 }
 
 #[test]
+fn a_pool_refuses_f32_before_it_invites() {
+    let pool = Pool::new();
+    let train = "train --out run --config run.toml --set numerics.profile=f32";
+    let refuses = |command: &str| {
+        let line = format!("pool start --dir run.pool --listen 127.0.0.1:0 {command}");
+        assert_eq!(pool.exit_code(pool.start("leader", &line)), 1, "{}", pool.log("leader"));
+        assert!(!pool.path("leader", "run.pool").exists(), "{}", pool.log("leader"));
+    };
+    refuses(train);
+    pool.wait("leader", "a pool needs grid", 1);
+    pool.run(&format!("{train} --set train.stop_after=1"));
+    refuses("serve run --address 127.0.0.1:0");
+    pool.wait("leader", "pools need grid", 1);
+}
+
+#[test]
+fn a_pool_checks_its_command() {
+    let pool = Pool::new();
+    for (command, advice) in [
+        ("doctor", "a pool can run `train`"),
+        ("serve run --memory 1GiB", "--memory goes directly after `pool start`"),
+        ("train --set run.parent=a", "has no effect"),
+    ] {
+        assert_eq!(pool.exit_code(pool.start("leader", &format!("pool start {command}"))), 2);
+        assert!(pool.log("leader").contains(advice), "{}", pool.log("leader"));
+    }
+}
+
+#[test]
 fn a_pool_trains_and_serves_a_lora_adapter() {
     let pool = Pool::new();
     pool.run("train base --config run.toml --set train.stop_after=2 --set model.tied=true");
@@ -467,10 +495,10 @@ fn a_pool_trains_and_serves_a_lora_adapter() {
     assert_eq!(pool.exit_code(leader), 85);
     pool.assert_same_as_alone(&pool.path("leader", "run"), lora);
 
-    let serve = "--address 127.0.0.1:0 --context 4096 --threads 1";
+    let serve = "--address 127.0.0.1:0 --context 4096 --set device.threads=1";
     let _alone = pool.start("alone", &format!("serve ../leader/run {serve}"));
-    let lead = format!("--pool --pool-dir run.pool --memory 56MiB --listen {}", pool.port);
-    let _leader = pool.start("leader", &format!("serve run {serve} {lead}"));
+    let lead = format!("pool start --dir run.pool --memory 56MiB --listen {}", pool.port);
+    let _leader = pool.start("leader", &format!("{lead} serve run {serve}"));
     pool.wait("leader", "serving", 1);
     let request = json!({"prompt": "1 4 9", "seed": 2, "logprobs": 2, "stream": true});
     let [pooled, alone] =

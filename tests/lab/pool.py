@@ -32,9 +32,11 @@ class Pool:
     def start(self, host):
         Path(host).mkdir(exist_ok=True)
         words = ["pool", "join", f"../{self.hosts[0]}/{self.run}.pool/invitation"]
+        memory = f"--memory={self.memory}MiB"
+        words += [memory]
         if host == self.hosts[0]:
-            words = ["train", self.run, "--resume-or-start", "--pool", *self.settings]
-        words += ["--set=device.threads=1", f"--memory={self.memory}MiB"]
+            words = ["pool", "start", memory, "train", self.run, "--resume-or-start", *self.settings]
+        words += ["--set=device.threads=1"]
         # `ip netns exec` hides /sys/fs/cgroup, so the process enters its cgroup before.
         enter = host in self.cgroups and (lambda: (self.cgroups[host] / "cgroup.procs").write_text("0"))
         with open(f"{host}.{self.run}.log", "a") as log:

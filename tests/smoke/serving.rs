@@ -9,18 +9,18 @@ use crate::program::TIMEOUT;
 use crate::workspace::Workspace;
 
 #[test]
-fn the_server_completes_as_generate_does() {
+fn the_server_completes_as_chat_does() {
     let dir = Workspace::new();
     dir.run("train run --config small.toml");
-    let _server = dir.start("log", "serve run --device cpu --address 127.0.0.1:0");
+    let _server = dir.start("log", "serve run --set device.kind=cpu --address 127.0.0.1:0");
     dir.wait_for("log", "/v1\n");
     let log = dir.read("log");
     let address = log.lines().find_map(|line| line.split_once("http://")?.1.strip_suffix("/v1"));
 
     let request = json!({"model": "run", "prompt": "He", "seed": 7, "max_tokens": 12});
     let response = post(address.unwrap(), "/v1/completions", &request);
-    let sampling = "--prompt He --seed 7 --tokens 12 --temperature 1 --top-p 1";
-    let printed = dir.run(&format!("generate run --device cpu {sampling} --json"));
+    let sampling = "He --seed 7 --tokens 12 --temperature 1 --top-p 1";
+    let printed = dir.run(&format!("chat run --set device.kind=cpu {sampling} --json"));
     let generated: Value = serde_json::from_str(&printed).unwrap();
     assert!(generated["continuation"].as_str().is_some_and(|text| !text.is_empty()), "{printed}");
     assert_eq!(response["choices"][0]["text"], generated["continuation"]);

@@ -12,6 +12,7 @@ mod network;
 mod node;
 mod node_status;
 mod pool;
+mod pool_start;
 mod proxy;
 mod serve;
 mod simulate;
@@ -24,7 +25,7 @@ mod train_report;
 pub mod verify;
 mod volunteer;
 
-pub use pool::{LeaderArgs, ServingArgs};
+pub use pool_start::LeaderArgs;
 pub use serve::ServeArgs;
 pub use train::{MemberArgs, member_config};
 
@@ -45,12 +46,12 @@ pub enum Command {
     /// Show balances, transfer NEURO and verify the chain.
     #[command(subcommand)]
     Ledger(ledger::Command),
-    /// Pool machines over the internet, so that their memory adds up.
+    /// Combine the memory of several machines for one model.
     #[command(subcommand)]
     Pool(pool::Command),
     /// Measure the loss of DiLoCo clusters, also under attack.
     Simulate(simulate::Args),
-    /// Expose a remote server locally, through an encrypted tunnel.
+    /// Reach a remote server through an encrypted tunnel.
     Proxy(proxy::Args),
 }
 

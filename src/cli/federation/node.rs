@@ -97,7 +97,7 @@ pub enum Command {
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
     },
-    /// Write the federation's current model as a run, for generate, eval, export and train --from.
+    /// Write the federation's current model as a run, for chat, eval, export and train --from.
     Model {
         /// The node's directory; it may be running.
         #[arg(long, value_name = "DIR")]
@@ -244,7 +244,7 @@ fn model(dir: &NodeDir, run: &Path, out: &mut Stdout) -> Result<(), Failure> {
     let rounds = dir.write_model(run)?;
     out.line(format_args!("{} has the model after {rounds} rounds", run.display()))?;
     let run = run.display().to_string();
-    next_commands(out, &[("generate text", command_line(["generate", &run]))])
+    next_commands(out, &[("chat with it", command_line(["chat", &run]))])
 }
 
 const COMPARE_FINGERPRINT: &str = "compare it with `neuroshard node status` or `ledger show` of a \

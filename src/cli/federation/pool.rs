@@ -1,28 +1,30 @@
-//! `neuroshard pool`, and the flags with which `train` and `serve` lead a pool.
+//! `neuroshard pool`: machines that hold one model together.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use neuroshard_base::address::NodeAddress;
-use neuroshard_base::crypto::Hash;
 use neuroshard_base::plot::{format_duration, format_si};
-use neuroshard_node::node::{BindAddress, NetworkOptions, unix_time};
+use neuroshard_node::node::unix_time;
 use neuroshard_node::pool::{
     MIN_MACHINE_BYTES, MachineEnding, MachineId, OperatorRequest, PoolEvent, PoolInvitation,
     PoolRecords,
 };
 
+use super::pool_start;
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::progress::utc_time;
 use crate::cli::values::parse_size;
 use crate::cli::{CommandStatus, Failure};
 use crate::config::RunConfig;
-use crate::job::federation::{LocalMachine, MachineOptions, PoolLeader};
-use crate::job::{DeviceConfig, StopSignal, command_line};
+use crate::job::federation::{LocalMachine, MachineOptions};
+use crate::job::{DeviceConfig, StopSignal};
 
 #[derive(Debug, clap::Subcommand)]
+#[command(after_help = EXAMPLES)]
 pub enum Command {
+    /// Train or serve on a pool that this machine leads.
+    Start(pool_start::Args),
     /// Add this machine's memory and device to a pool.
     Join(JoinArgs),
     /// Show a pool's machines: their layers, speed, incidents and backups.
@@ -31,10 +33,21 @@ pub enum Command {
     Remove(RemoveArgs),
 }
 
+const EXAMPLES: &str = "\
+Examples:
+  neuroshard pool start --memory 12GiB train data/books --out runs/pooled
+
+The other machines use `neuroshard join`, and `neuroshard status` shows them.";
+
+const REMOVE_EXAMPLES: &str = "\
+Examples:
+  neuroshard pool remove runs/pooled laptop
+  neuroshard pool remove runs/pooled laptop --undo";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = JOIN_HELP)]
 pub struct JoinArgs {
-    /// The invitation file that `neuroshard train --pool` or `serve --pool` writes, or its text.
+    /// The invitation file that `neuroshard pool start` writes, or its text.
     invitation: String,
     #[command(flatten)]
     machine: MachineArgs,
@@ -62,10 +75,11 @@ pub struct StatusArgs {
 }
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = REMOVE_EXAMPLES)]
 pub struct RemoveArgs {
     /// On the leader: the directory of the run, of the member's node, or that has the invitation.
     dir: PathBuf,
-    /// The machine's name or ID, as `pool status` shows them.
+    /// The machine's name or ID, as `neuroshard status` shows them.
     machine: String,
     /// Admit it again instead, and forget its incidents.
     #[arg(long)]
@@ -83,121 +97,10 @@ struct MachineArgs {
     name: Option<String>,
 }
 
-#[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Pool (docs/how-to/train-on-a-pool.md)")]
-pub struct LeaderArgs {
-    /// Lead a pool: write an invitation, and spread the layers over the machines that join with
-    /// `neuroshard pool join`. They must reach this one; they need not reach each other. A new run
-    /// defaults to model.cut_every=1.
-    #[arg(long, conflicts_with = "ranks")]
-    pool: bool,
-    #[command(flatten)]
-    machine: MachineArgs,
-    #[command(flatten)]
-    ports: PortArgs,
-}
-
-/// The flags with which `serve` leads a pool.
-#[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Pool (docs/how-to/serve-a-model.md)")]
-pub struct ServingArgs {
-    /// Lead a pool: write an invitation, and spread the layers and the KV cache that do not fit
-    /// here over the machines that join with `neuroshard pool join`.
-    #[arg(long)]
-    pool: bool,
-    /// This machine's memory budget, such as 6GiB. Default: all that is free.
-    #[arg(long, value_name = "SIZE", value_parser = parse_memory, requires = "pool")]
-    memory: Option<u64>,
-    /// The directory for the pool's key and its invitation.
-    #[arg(long, value_name = "DIR", default_value = "serving-pool", requires = "pool")]
-    pool_dir: PathBuf,
-    #[command(flatten)]
-    ports: PortArgs,
-}
-
-#[derive(Debug, clap::Args)]
-struct PortArgs {
-    /// The pool's port, for UDP and for the TCP relay. Default: that of --advertise, or 4921.
-    #[arg(long, value_name = "[ADDRESS:]PORT", requires = "pool")]
-    listen: Option<BindAddress>,
-    /// Where machines reach this one: a host name, or the public address of a gateway that forwards
-    /// the port. Can be repeated. Default: the addresses of this machine.
-    #[arg(long, value_name = "HOST:PORT", requires = "pool")]
-    advertise: Vec<NodeAddress>,
-}
-
 const JOIN_HELP: &str = "\
 The machine needs no open port, no dataset and no copy of the model. It reconnects whenever the
 leader restarts or fails, and exits when the pool has finished. On Ctrl-C or SIGTERM it leaves in
 good order, with code 85. docs/how-to/train-on-a-pool.md is the guide.";
-
-impl LeaderArgs {
-    /// Whether `--pool` is given. Its other flags are rejected without it.
-    pub fn is_pool(&self) -> Result<bool, Failure> {
-        if !self.pool && (self.machine.memory.is_some() || self.machine.name.is_some()) {
-            return Err(
-                "--memory and --name: only with --pool; for ranks, set parallel.memory_gib".into(),
-            );
-        }
-        Ok(self.pool)
-    }
-
-    /// Opens the device and the ports, and says how to join. `dir` keeps the pool's key.
-    pub fn start(
-        &self,
-        dir: &Path,
-        device: DeviceConfig,
-        stop: &StopSignal,
-        out: &mut Stdout,
-    ) -> Result<PoolLeader, Failure> {
-        self.ports.lead(self.machine.open(device)?, dir, stop, out)
-    }
-}
-
-impl ServingArgs {
-    /// As [`LeaderArgs::start`]. `None` without `--pool`.
-    pub fn start(
-        &self,
-        device: DeviceConfig,
-        stop: &StopSignal,
-        out: &mut Stdout,
-    ) -> Result<Option<PoolLeader>, Failure> {
-        let machine = MachineArgs { memory: self.memory, name: None };
-        self.pool
-            .then(|| self.ports.lead(machine.open(device)?, &self.pool_dir, stop, out))
-            .transpose()
-    }
-}
-
-impl PortArgs {
-    fn lead(
-        &self,
-        local: LocalMachine,
-        dir: &Path,
-        stop: &StopSignal,
-        out: &mut Stdout,
-    ) -> Result<PoolLeader, Failure> {
-        let is_direct = |address: &NodeAddress| !address.is_relay();
-        let default = (!self.advertise.iter().any(is_direct)).then(|| DEFAULT_PORT.parse().ok());
-        let options = NetworkOptions {
-            listen: self.listen.or(default.flatten()),
-            advertise: self.advertise.clone(),
-            relay: Some(BindAddress::default()),
-            ..NetworkOptions::default()
-        };
-
-        let network = options.config(Hash([0; 32]), &[]);
-        let leader = PoolLeader::start(local, dir, network, stop, Arc::new(print_event))?;
-        let addresses = NodeAddress::list(&leader.invitation().leader.addresses);
-        let file = dir.join("invitation").display().to_string();
-        out.line(format_args!(
-            "pool      at {addresses}; copy {file} to each other machine, and run"
-        ))?;
-        out.line(format_args!("\n  {}\n", command_line(["pool", "join", "invitation"])))?;
-        out.line("          keep the invitation secret: it admits anyone who has it")?;
-        Ok(leader)
-    }
-}
 
 impl MachineArgs {
     fn open(&self, device: DeviceConfig) -> Result<LocalMachine, Failure> {
@@ -209,6 +112,7 @@ impl MachineArgs {
 
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
+        Command::Start(args) => pool_start::run(args, out),
         Command::Join(args) => join(args, out),
         Command::Status(args) => status(args, out),
         Command::Remove(args) => remove(args, out),
@@ -286,7 +190,7 @@ fn join(args: &JoinArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     out.line(line).map(|()| status)
 }
 
-fn print_event(event: PoolEvent) {
+pub(super) fn print_event(event: PoolEvent) {
     let text = match event {
         PoolEvent::Joined(machine) => format!(
             "{} has joined: {} MiB for layers, {}, {}, round trip {:.0} ms",
@@ -308,10 +212,7 @@ fn print_event(event: PoolEvent) {
     print_to_stderr(format_args!("{clear}{}  pool  {text}\n", utc_time()));
 }
 
-fn parse_memory(text: &str) -> Result<u64, Failure> {
+pub(super) fn parse_memory(text: &str) -> Result<u64, Failure> {
     let bytes = parse_size(text).filter(|bytes| (MIN_MACHINE_BYTES..1 << 50).contains(bytes));
     Ok(bytes.ok_or("expected a size of at least 48MiB, with MiB, GiB, MB or GB")?)
 }
-
-/// After those of a node and its dashboard.
-const DEFAULT_PORT: &str = "4921";

@@ -25,7 +25,7 @@ pub struct Args {
     /// The directory with your account's key. Completions are charged to what this account has
     /// transferred to the server.
     #[arg(long, value_name = "DIR")]
-    node: Option<PathBuf>,
+    key: Option<PathBuf>,
     /// Let web pages from this origin, such as http://localhost:5173, use the proxy (CORS). Can be
     /// repeated.
     #[arg(long = "allow-origin", value_name = "ORIGIN", value_parser = parse_origin)]
@@ -33,15 +33,15 @@ pub struct Args {
 }
 
 const EXAMPLE: &str = "\
-Examples, with a server started by `neuroshard serve --encrypted`:
+Examples:
   neuroshard proxy KEY@192.168.1.20:8000
   curl http://127.0.0.1:8000/v1/completions -d '{\"prompt\": \"It was\", \"max_tokens\": 40}'
 
-docs/how-to/serve-a-model.md describes who can read what.";
+The server must run with --encrypted. docs/how-to/serve-a-model.md says who can read what.";
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let server = parse_server(&args.server)?;
-    let payer = args.node.as_ref().map(|dir| SigningKey::load(&dir.join(KEY_FILE))).transpose()?;
+    let payer = args.key.as_ref().map(|dir| SigningKey::load(&dir.join(KEY_FILE))).transpose()?;
     let pays = payer.is_some();
     let (listener, address) = http::listen(args.address)
         .map_err(|error| format!("--address {}: {error}; choose another port", args.address))?;
@@ -60,7 +60,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     out.line(format_args!("hash     {}", model.hash))?;
     if let Some(price) = model.neuro_per_1000_tokens {
         let who =
-            if pays { "" } else { "; name your account with --node, or give clients an API key" };
+            if pays { "" } else { "; name your account with --key, or give clients an API key" };
         out.line(format_args!("price    {price} NEURO for 1000 tokens{who}"))?;
     }
     out.line(format_args!("serves   http://{address}/v1"))?;

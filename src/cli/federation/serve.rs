@@ -17,18 +17,19 @@ use crate::cli::Failure;
 use crate::cli::output::Stdout;
 
 #[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Remote clients and payments")]
 pub struct ServeArgs {
     /// The UDP address for encrypted connections from `neuroshard proxy` on other machines. Without
     /// --price, anyone who can reach the port can use the model.
     #[arg(long, value_name = "ADDRESS:PORT")]
     encrypted: Option<SocketAddr>,
-    /// The directory of a node, or of a key from `neuroshard node key`. The key signs completion
+    /// A member's directory, or one with a key from `neuroshard key`. The key signs completion
     /// receipts, which makes a false completion evidence of fraud, and identifies the server with
     /// --encrypted. Default: unsigned receipts, and a new key at each start.
     #[arg(long, value_name = "DIR")]
-    node: Option<PathBuf>,
+    key: Option<PathBuf>,
     /// The price for remote clients, in NEURO per 1000 prompt or completion tokens.
-    #[arg(long, value_name = "AMOUNT", requires = "node")]
+    #[arg(long, value_name = "AMOUNT", requires = "key")]
     price: Option<Amount>,
     /// Charge local clients too, as needed behind a reverse proxy.
     #[arg(long, requires = "price")]
@@ -38,7 +39,7 @@ pub struct ServeArgs {
 impl ServeArgs {
     /// Adds the key that signs receipts, and the billing state.
     pub fn configure(&self, mut options: ServerOptions) -> Result<ServerOptions, Failure> {
-        let Some(dir) = &self.node else { return Ok(options) };
+        let Some(dir) = &self.key else { return Ok(options) };
         let seller = options.key.insert(SigningKey::load(&dir.join(KEY_FILE))?).public_key();
         let Some(price) = self.price else { return Ok(options) };
         if price.0 == 0 {
@@ -53,7 +54,7 @@ impl ServeArgs {
 
     /// Opens the encrypted port, and prints how others pay and connect.
     pub fn expose(&self, server: Server, out: &mut Stdout) -> Result<EncryptedServer, Failure> {
-        if let (Some(price), Some(dir)) = (self.price, &self.node) {
+        if let (Some(price), Some(dir)) = (self.price, &self.key) {
             let seller = SigningKey::load(&dir.join(KEY_FILE))?.public_key();
             out.line(format_args!("price    {price} NEURO for 1000 tokens, paid to {seller}"))?;
         }

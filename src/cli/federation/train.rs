@@ -77,6 +77,7 @@ impl MemberArgs {
         &self,
         dir: &Path,
         args: &Args,
+        pool: Option<&super::LeaderArgs>,
         stop: &StopSignal,
         started: Instant,
         out: &mut Stdout,
@@ -94,10 +95,13 @@ impl MemberArgs {
             Ok::<_, job::Error>((job, printer))
         };
         let rendezvous = config.rendezvous_dir();
-        if args.pool.is_pool()? && !is_idle && !stop.is_requested() {
+        if let Some(pool) = pool
+            && !is_idle
+            && !stop.is_requested()
+        {
             let (job, mut printer) = open(Rank::default())?;
             let device = job.run.config.device.clone();
-            let leader = args.pool.start(&rendezvous.join("pool"), device, stop, out)?;
+            let leader = pool.start(&rendezvous.join("pool"), device, stop, out)?;
             let ending =
                 leader.train_member(&job.run, &mut |event| _ = printer.print(event, out))?;
             return Ok(self.conclude(ending, &printer, started, out));

@@ -28,8 +28,9 @@ impl DeviceNeeds<'_> {
                 tracing::warn!("running on the CPU although there is a GPU: {}", why.reason);
             }
             Err(why) => {
-                let reason = format!("{}; --device cpu gives the same results", why.reason);
-                return Err(Unavailable { key: "--device", reason });
+                let reason =
+                    format!("{}; --set device.kind=cpu gives the same results", why.reason);
+                return Err(Unavailable { key: "device.kind", reason });
             }
         }
         open_device(&config.with_gpu(None))
@@ -47,7 +48,10 @@ impl DeviceNeeds<'_> {
             // Whoever insists may need less: short prompts, or only some layers in a pool.
             let needed = self.bytes().div_ceil(1 << 20);
             let free = free_bytes >> 20;
-            format!("has {free} MiB free, and the model needs {needed} MiB; --device cuda tries it")
+            format!(
+                "has {free} MiB free, and the model needs {needed} MiB; --set device.kind=cuda \
+                 tries it"
+            )
         } else {
             return verify_device(gpu, config).map(Some);
         };
@@ -79,5 +83,3 @@ impl DeviceNeeds<'_> {
 
 /// For rotary tables, the kernels' scratch buffers, and modules that the driver loads lazily.
 const RESERVE_BYTES: u128 = 256 << 20;
-/// Imported models allow far longer contexts than most requests have.
-pub(super) const MAX_PLANNED_CONTEXT: usize = 4096;

@@ -114,12 +114,21 @@ pub enum Error {
     #[error(
         "token {0} is outside the vocabulary of {1}; if it is a special token without an \
          embedding, remove it from the text, or spell it out with the --split-special-tokens of \
-         `generate` or `data prepare`"
+         `chat` or `data prepare`"
     )]
     UnknownToken(u32, usize),
     /// The text to score has this many tokens, fewer than two.
     #[error("the text is too short to score: it has {0} tokens, and at least 2 are required")]
     TextTooShort(usize),
+    /// The prompt (first field, in tokens) leaves no room for an answer in the context (second).
+    #[error("the prompt has {0} tokens, which fill the context of {1}; shorten it")]
+    PromptTooLong(usize, usize),
+    /// A system message was given, but no chat template is in use.
+    #[error(
+        "--system: the model has no chat template; omit --system, or fine-tune the model on chats \
+         first"
+    )]
+    NoChatTemplate,
     /// A generation option is out of range.
     #[error("generation requires valid sampling settings and max_tokens <= {MAX_TOKENS}")]
     InvalidOptions,

@@ -12,7 +12,7 @@ use neuroshard_train::parallel::available_bytes;
 use super::{Model, ModelError, POSITION_BLOCK};
 
 /// How to generate a completion. For the defaults that a model recommends, as in
-/// `neuroshard generate`, see [`Model::generate_options`].
+/// `neuroshard chat`, see [`Model::generate_options`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct GenerateOptions {
     /// The maximum number of new tokens. Default: 100.
@@ -68,9 +68,9 @@ impl Completion {
 
 /// Packed weights, and what decoding needs with them.
 pub(super) struct Decoder {
-    packed: PackedModel,
+    pub packed: PackedModel,
     positions: usize,
-    stop_tokens: Vec<u32>,
+    pub stop_tokens: Vec<u32>,
 }
 
 impl Model {
@@ -135,15 +135,8 @@ impl Model {
             self.check_tokens(prompt)?;
             positions = positions.max(prompt.len() + *max_tokens);
         }
-        if self.decoder.as_ref().is_none_or(|decoder| decoder.positions < positions) {
-            // Free the old weights first.
-            self.decoder = None;
-            let positions = positions.next_multiple_of(POSITION_BLOCK);
-            let stop_tokens = self.stop_tokens()?;
-            let packed = self.load_packed(positions)?;
-            self.decoder = Some(Decoder { packed, positions, stop_tokens });
-        }
-        let Some(Decoder { packed, stop_tokens, .. }) = &self.decoder else { unreachable!() };
+        self.load_decoder(positions)?;
+        let Decoder { packed, stop_tokens, .. } = self.decoder();
         let kernels = self.kernels.as_ref();
         let codec = self.codec()?;
         let mut batch = DecodingBatch::new(kernels, packed, stop_tokens, free_bytes(kernels));
@@ -160,6 +153,23 @@ impl Model {
         let tokens = 0;
         let elapsed = Duration::ZERO;
         Ok(Generation { batch, codec, texts, pending, started, tokens, elapsed })
+    }
+
+    /// Loads the weights for sequences of `positions` tokens, unless the cached ones suffice.
+    pub(super) fn load_decoder(&mut self, positions: usize) -> Result<(), ModelError> {
+        if self.decoder.as_ref().is_none_or(|decoder| decoder.positions < positions) {
+            // Free the old weights first.
+            self.decoder = None;
+            let positions = positions.next_multiple_of(POSITION_BLOCK);
+            let stop_tokens = self.stop_tokens()?;
+            let packed = self.load_packed(positions)?;
+            self.decoder = Some(Decoder { packed, positions, stop_tokens });
+        }
+        Ok(())
+    }
+
+    pub(super) fn decoder(&self) -> &Decoder {
+        self.decoder.as_ref().expect("`load_decoder` was called")
     }
 }
 

@@ -2,8 +2,10 @@
 //!
 //! * `locate`: finds the checkpoint that a path names.
 //! * `generate`, `score`, `evaluate`, `serve`: generation, log-probabilities, loss, serving.
+//! * `prompt`, `conversation`: chat templates, and chats of several turns.
 //! * `import`, `export`: the Hugging Face format. `diff`: compares two checkpoints.
 
+mod conversation;
 mod device;
 mod error;
 mod evaluate;
@@ -12,12 +14,17 @@ mod generate;
 mod import;
 pub(super) mod initial_state;
 mod locate;
+mod prompt;
 mod score;
 mod serve;
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+pub(crate) use conversation::DEFAULT_CONTEXT;
+pub use conversation::{
+    AnswerEnding, ChatAnswer, Conversation, ConversationEvent, ConversationOptions,
+};
 pub use error::Error as ModelError;
 pub use evaluate::{EvalObserver, EvalOptions, EvalReport};
 pub(crate) use export::ExportedTokenizer;
@@ -40,8 +47,10 @@ use neuroshard_train::export::{
 use neuroshard_train::model::{Dims, NeuroLlm, PackedModel, Params, to_compute_dtype};
 use neuroshard_train::train::{BaseModel, Profile, context_length, expected_weights, saved_dims};
 use neuroshard_train::{checkpoint, collective};
+pub use prompt::PromptFormat;
 pub use score::Score;
 pub(crate) use score::check_tokenizer_of;
+pub(crate) use serve::model_name;
 
 use self::device::DeviceNeeds;
 use crate::config::RunConfig;
@@ -122,7 +131,7 @@ impl Model {
         let base =
             BaseModel::open(&Storage::Shared, &BaseModel::path_for(checkpoint.path()), &dims)?;
         let precision = config.numerics.precision();
-        let usual = context_length(&checkpoint)?.min(device::MAX_PLANNED_CONTEXT);
+        let usual = context_length(&checkpoint)?.min(DEFAULT_CONTEXT);
         let context = options.context.unwrap_or(usual);
         let kernels = DeviceNeeds { dims: &dims, precision, context }.open(&options.device)?;
         let codec = OnceLock::new();

@@ -6,6 +6,7 @@ use neuroshard_serve::{ModelIdentity, ServedModel, read_generation_config};
 use neuroshard_train::model::{PackedModel, Sampling};
 
 use super::{Model, ModelError, run_of};
+use crate::hub::HubName;
 
 impl Model {
     /// Loads the model for at most `context` tokens of prompt and completion together.
@@ -30,7 +31,7 @@ impl Model {
             stop_tokens: &stop_tokens,
         };
         Ok(ServedModel {
-            name: default_name(self.path()),
+            name: model_name(self.path()),
             hash: identity.hash(),
             packed,
             kernels: self.kernels.clone(),
@@ -50,11 +51,36 @@ impl Model {
     }
 }
 
-/// The name of the run's or checkpoint's directory, in characters that need no quoting.
-fn default_name(checkpoint: &Path) -> String {
-    let dir = run_of(checkpoint).unwrap_or(checkpoint);
-    let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
+/// A name for the model at `path`, in characters that need no quoting: its name on the Hub without
+/// the revision, or that of its run or directory.
+pub fn model_name(path: &Path) -> String {
+    if let Some(name) = path.to_str().filter(|it| !path.exists() && HubName::parse(it).is_some()) {
+        return name.split_once('@').map_or(name, |(name, _)| name).to_owned();
+    }
+    let dir = run_of(path).unwrap_or(path);
+    let mut dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
+    if dir.ends_with("checkpoints") {
+        dir.pop();
+    }
     let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let name = name.replace(|c: char| !(c.is_ascii_alphanumeric() || "._-".contains(c)), "-");
     if name.is_empty() { "neuroshard".into() } else { name }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_model_is_named_as_its_user_knows_it() {
+        for (path, name) in [
+            ("Qwen/Qwen2.5-0.5B@refs/pr/7", "Qwen/Qwen2.5-0.5B"),
+            // An existing directory wins over the Hub.
+            ("src/job", "job"),
+            ("/runs/my book/checkpoints/00000040", "my-book"),
+            ("/runs/book/checkpoints", "book"),
+        ] {
+            assert_eq!(model_name(Path::new(path)), name);
+        }
+    }
 }

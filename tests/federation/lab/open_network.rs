@@ -70,7 +70,15 @@ fn serving() {
     lab.start(
         HOST,
         Node,
-        &["serve", "run", "--context=128", "--threads=1", "--pool", "--memory=350MiB"],
+        &[
+            "pool",
+            "start",
+            "--memory=350MiB",
+            "serve",
+            "run",
+            "--context=128",
+            "--set=device.threads=1",
+        ],
     );
     lab.wait(120, "the server", || HOST.log(Node).contains("/v1"));
     for (earlier, round_trip_ms) in [0.0, 50.0, 100.0].into_iter().enumerate() {

@@ -119,7 +119,9 @@ impl Scenario {
         submit_trainer(JENA);
         self.start_trainer(BERN, &[]);
         self.start_trainer(MALLORY, &[]);
-        self.start_trainer(CLUB, &["--pool", POOL_ADDRESS, &too_little_memory()]);
+        let pool = ["pool", "start", POOL_ADDRESS, &too_little_memory()];
+        let trainer = ["federation", "start", "member", "--only=trainer", "--set=device.threads=1"];
+        self.lab.start(CLUB, Trainer, &[&pool[..], &trainer].concat());
         self.join_pool("member/trainer/pool/invitation", &too_little_memory());
         self.wait_until_counted(CLUB, BERN);
         let pool = self.lab.status(CLUB).pool.unwrap();
@@ -274,7 +276,7 @@ impl Scenario {
         self.start_serving(
             CLUB,
             Server,
-            &[&serve[..], &["--pool", POOL_ADDRESS, &memory]].concat(),
+            &[&["pool", "start", POOL_ADDRESS, &memory], &serve[..]].concat(),
         );
         self.join_pool("serving-pool/invitation", &memory);
         self.wait("the laptop has layers", || {
@@ -387,7 +389,7 @@ impl Scenario {
 
     #[track_caller]
     fn start_serving(&self, site: Site, role: Role, args: &[&str]) {
-        self.lab.start(site, role, &[args, &["--node", "member"]].concat());
+        self.lab.start(site, role, &[args, &["--key", "member"]].concat());
         self.wait(&format!("the {role:?} listens"), || {
             site.log(role).lines().any(|line| line.starts_with("serves"))
         });

@@ -172,7 +172,7 @@ fn a_member_has_the_curves_of_the_whole_run_despite_restarts() {
     for chart in ["Training loss over tokens", "Held-out loss over tokens", "Learning rate"] {
         assert!(html.contains(chart) && !html.contains("config.toml"), "{chart}");
     }
-    refused(&["generate", &dir], "node model");
+    refused(&["chat", &dir], "node model");
     let mut files = fs::read_dir(&dir).unwrap().flatten();
     assert!(files.any(|it| it.file_name().to_string_lossy().starts_with("events.out.tfevents.")));
     assert!(federation.get("/").contains(&format!("{loss:.4}")));

@@ -79,7 +79,10 @@ fn a_pool_acts_as_an_ordinary_member() {
     for index in 0..2 {
         federation.start_node(index);
     }
-    federation.start_attacker(0, &["--pool", "--listen=127.0.0.1:0", "--name=leader", MEMORY]);
+    let mut leader = program(&["pool", "start", "--listen=127.0.0.1:0", MEMORY]);
+    leader.args(["federation", "start", &federation.dir(0), "--only=trainer"]);
+    leader.arg("--set=device.threads=1");
+    federation.trainers[0] = Some(Process::start(&federation.path(0).join("trainer.log"), leader));
     federation.start_trainer(1);
     let log = |this: &Federation, index| {
         fs::read_to_string(this.path(index).join("trainer.log")).unwrap()

@@ -1,23 +1,25 @@
-//! `generate`, `eval`, `serve` and `audit completion` on a GPU, and their fallback to the CPU.
+//! `chat`, `eval`, `serve` and `audit completion` on a GPU, and their fallback to the CPU.
 
 use super::Host;
 
 /// Runs each command on the model of `run`, which the GPU of `host` can compute.
 pub fn assert_matches_cpu(host: &Host, run: &str) {
-    let generate = format!("neuroshard generate {run} --tokens 3 --samples 2");
+    let generate = format!("neuroshard chat {run} '' --tokens 3 --samples 2");
     let eval = format!("neuroshard eval {run} --sequences 1 --json");
-    host.run(&format!("{generate} >gpu.txt && {generate} --device cpu | cmp - gpu.txt"))
+    host.run(&format!("{generate} >gpu.txt && {generate} --set device.kind=cpu | cmp - gpu.txt"))
         .expect(0, &["on cuda:0 stand-in", "on cpu"]);
     assert!(host.kernels("launched").contains("attention_forward_grid_64"));
 
-    let [on_gpu, on_cpu] = ["cuda:0", "cpu"].map(|device| {
-        let ran = host.run(&format!("{eval} --device {device} 2>/dev/null")).expect(0, &[device]);
+    let [on_gpu, on_cpu] = ["cuda", "cpu"].map(|device| {
+        let ran = host
+            .run(&format!("{eval} --set device.kind={device} 2>/dev/null"))
+            .expect(0, &[device]);
         serde_json::from_str::<serde_json::Value>(&ran.text).unwrap()["loss"].as_f64().unwrap()
     });
     assert_eq!(on_gpu, on_cpu);
 
     host.run(&format!("run={run}; {SERVE_ONE_REQUEST}")).expect(0, &["on cuda:0 stand-in"]);
-    for (flag, uses_gpu) in [("", true), ("--device cpu", false)] {
+    for (flag, uses_gpu) in [("", true), ("--set device.kind=cpu", false)] {
         let audit = format!("neuroshard audit completion answer.json --model {run} {flag}");
         host.run(&audit).expect(0, &["equal"]);
         assert_eq!(host.kernels("launched").contains("attention_forward_grid_64"), uses_gpu);
@@ -28,7 +30,7 @@ pub fn assert_matches_cpu(host: &Host, run: &str) {
 fn an_unsuitable_gpu_is_replaced_by_the_cpu_with_the_reason() {
     let Some(host) = Host::new("a100", 1) else { return };
     let short = "--set train.steps=1 --set train.batch_sequences=1 --set optim.kind=adamw";
-    let generate = "neuroshard generate cpu --tokens 1";
+    let generate = "neuroshard chat cpu '' --tokens 1";
     let falls_back = |variable: &str, why: &str| {
         let ran = host.run(&format!("{variable} {generate}"));
         ran.expect(0, &["warning: running on the CPU", why, "on cpu"]);
@@ -36,7 +38,7 @@ fn an_unsuitable_gpu_is_replaced_by_the_cpu_with_the_reason() {
     host.cpu_hash(short);
     // The weights would fit, but not the scratch buffer of decoding.
     falls_back("STANDIN_MEMORY=2000000", "the model needs 257 MiB");
-    for long in ["eval cpu --sequences 1 --seq-len 512", "generate cpu --tokens 2000"] {
+    for long in ["eval cpu --sequences 1 --seq-len 512", "chat cpu '' --tokens 2000"] {
         let ran = host.run(&format!("STANDIN_MEMORY={} neuroshard {long}", (256 << 20) + 200_000));
         ran.expect(0, &["running on the CPU", "the model needs"]);
     }
@@ -46,8 +48,9 @@ fn an_unsuitable_gpu_is_replaced_by_the_cpu_with_the_reason() {
     falls_back("", "cannot compute the model's profile, f32");
     host.cpu_hash(&format!("{short} --set model.head_dim=256"));
     falls_back("", "no kernels for heads of 256");
-    host.run(&format!("{generate} --device cuda")).expect(1, &["heads of 256", "--device cpu"]);
-    host.run(&format!("{generate} --device gpu")).expect(2, &["cuda:N"]);
+    host.run(&format!("{generate} --set device.kind=cuda"))
+        .expect(1, &["heads of 256", "--set device.kind=cpu"]);
+    host.run(&format!("{generate} --set device.kind=gpu")).expect(1, &["device.kind", "cuda"]);
 }
 
 /// Serves `$run`, and saves one response as `answer.json`.

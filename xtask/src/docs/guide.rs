@@ -170,8 +170,8 @@ fn check_runs(sandbox: &Sandbox) -> Result {
 fn check_chat_model(sandbox: &Sandbox, clients: &Clients) -> Result {
     let answer = sandbox
         .command(sandbox.path("bin/neuroshard"))
-        .args(words("generate runs/chat --chat --greedy --tokens 16"))
-        .args(["--prompt", "Which is larger, 23 or 58?"])
+        .args(words("chat runs/chat --temperature 0 --tokens 16"))
+        .arg("Which is larger, 23 or 58?")
         .read()?;
     ensure(answer.starts_with("The larger one is "), &format!("the chat model says: {answer}"))?;
     if clients.has_python {

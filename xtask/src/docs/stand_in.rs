@@ -98,6 +98,8 @@ fn neuroshard(documented: &[String]) -> Result {
         ("train", _) => return train(arguments),
         ("localnet", _) => return localnet(arguments),
         ("serve", run) if run.starts_with("runs") => return serve(arguments),
+        ("chat", _) => shorten_chat(&mut arguments),
+        ("pool", "start") => return lead_pool(&arguments),
         ("proxy", server) if server.starts_with("KEY@") => return proxy(),
         ("genesis", "new") => {
             fs::remove_file(arguments.word(2)).ok();
@@ -212,6 +214,37 @@ fn localnet(mut arguments: Arguments) -> Result {
         *minutes = "1".into();
     }
     Err(arguments.command()?.exec().into())
+}
+
+/// There is no terminal, and the small models have no room for a chat template.
+fn shorten_chat(arguments: &mut Arguments) {
+    let has_prompt = arguments.0.get(2).is_some_and(|word| !word.starts_with("--"));
+    if !has_prompt && !arguments.has("--prompts") {
+        arguments.0.insert(2, "It was".into());
+    }
+    if !arguments.has("--tokens") {
+        arguments.0.push("--tokens=8".into());
+    }
+}
+
+/// Runs the leader of a pool alone, on a free port.
+fn lead_pool(arguments: &Arguments) -> Result {
+    // Each of the pool's own flags has a value.
+    let flags = arguments.0[2..].chunks(2).take_while(|pair| pair[0].starts_with("--")).count();
+    let (pool, command) = arguments.0.split_at(2 + 2 * flags);
+    let mut command = Arguments(command.to_vec());
+    command.set(ONE_THREAD);
+    let is_run = command.word(0) == "train";
+    if is_run {
+        remove(command.value_of("--out"));
+        command.0.push("--steps=4".into());
+        command.set(TINY_MODEL);
+        command.set("model.layers=4 model.head_dim=8 train.seq_len=32");
+    } else if command.word(0) == "serve" {
+        command.0.push(format!("--address={ANY_PORT}"));
+    }
+    let all = Arguments([pool, &[format!("--listen={ANY_PORT}")], &command.0].concat());
+    if is_run { Err(all.command()?.exec().into()) } else { run_briefly(&all) }
 }
 
 /// For commands that run until they are stopped.

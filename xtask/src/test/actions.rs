@@ -122,7 +122,7 @@ pub fn examples() -> Result {
             "audit" => command.arg(&run),
             "generate" => {
                 // The prompt must be in the synthetic language of the run.
-                let mut sample = cmd!(workspace::program()?, "generate", &run);
+                let mut sample = cmd!(workspace::program()?, "chat", &run, "");
                 let prompt = sample.args(["--tokens", "4", "--temperature", "1"]).read()?;
                 command.arg(&run).arg(prompt)
             }

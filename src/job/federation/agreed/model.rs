@@ -149,7 +149,7 @@ impl AgreedModel {
         Ok(())
     }
 
-    /// Writes the model as a run without steps, for `generate`, `eval`, `export` and `train
+    /// Writes the model as a run without steps, for `chat`, `eval`, `export` and `train
     /// --from`. `out` must be empty or not exist.
     pub fn write_run(&self, out: &Path) -> Result<(), Error> {
         let mut config = federation_settings(&self.grown, out);

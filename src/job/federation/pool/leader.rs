@@ -179,7 +179,7 @@ impl PoolLeader {
         run: impl FnOnce(Rank) -> Result<Option<T>, Error>,
     ) -> Result<Option<T>, Error> {
         let task =
-            serde_json::to_value(&demand.task).map_err(|why| Error::invalid("--pool", why))?;
+            serde_json::to_value(&demand.task).map_err(|why| Error::invalid("pool start", why))?;
         self.stop.set_replacement(detours.is_none());
         let formation = self.leader.begin(placed, task).map_err(FederationError::from)?;
         let outcome = thread::scope(|scope| {

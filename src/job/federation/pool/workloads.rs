@@ -30,6 +30,13 @@ use crate::job::{
 };
 
 impl PoolLeader {
+    /// The settings of a run, if a pool can train it. Call this before anyone is invited.
+    pub fn check_run(config: &JobConfig) -> Result<RunConfig, Error> {
+        let mut start = config.resolve()?;
+        derive_for_pool(&mut start)?;
+        Ok(start.config)
+    }
+
     /// Trains a run as [`Job`] does, and resumes it from its last checkpoint whenever the machines
     /// change. `None` after a stop request that came between two placements.
     pub fn train(
@@ -96,16 +103,7 @@ impl PoolLeader {
 
     /// Derives the settings that the other machines cannot.
     fn run_demand(&self, mut start: Start, started: Instant) -> Result<(Demand, Start), Error> {
-        // Any kind of device may join.
-        start.derive(Hardware { ranks: 1, is_pool: true, devices: Devices::Mixed }, None)?;
-        start.new_run = None;
-        start.config = for_pool(&start.config)?;
-        if start.config.numerics.precision() != Precision::Grid {
-            let remedy = start.how_to_train_in_grid();
-            let reason =
-                format!("a pool needs grid, which all its devices compute alike; {remedy}");
-            return Err(Error::invalid("numerics.profile", reason));
-        }
+        derive_for_pool(&mut start)?;
         let dataset = open_dataset(&start)?;
         let plan = start.plan(&start.config, &dataset)?;
         if self.local.kernels.is_gpu() {
@@ -197,6 +195,20 @@ impl PoolLeader {
     }
 }
 
+/// Derives the defaults of a run on a pool, and refuses the settings that a pool cannot follow.
+fn derive_for_pool(start: &mut Start) -> Result<(), Error> {
+    // Any kind of device may join.
+    start.derive(Hardware { ranks: 1, is_pool: true, devices: Devices::Mixed }, None)?;
+    start.new_run = None;
+    start.config = for_pool(&start.config)?;
+    if start.config.numerics.precision() != Precision::Grid {
+        let remedy = start.how_to_train_in_grid();
+        let reason = format!("a pool needs grid, which all its devices compute alike; {remedy}");
+        return Err(Error::invalid("numerics.profile", reason));
+    }
+    Ok(())
+}
+
 fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
     let MemberRun { dir, genesis, config, role, idle, started, .. } = member;
     let federated = FederatedJob::with_settings(genesis, config)?;
@@ -274,4 +286,4 @@ fn warn_of_traffic(JobShape { dims, .. }: &JobShape) {
     }
 }
 
-const NO_PRIVACY: &str = "a pool would send the private text to its machines; train without --pool";
+const NO_PRIVACY: &str = "a pool would send the private text to its machines; train without a pool";

@@ -128,7 +128,7 @@ impl<'a> ServingPool<'a> {
         let leader = &self.pool.leader;
         let sent =
             serde_json::to_value(Task::new(&self.model.config, TaskKind::Serve(task.clone())));
-        let sent = sent.map_err(|why| Error::invalid("--pool", why))?;
+        let sent = sent.map_err(|why| Error::invalid("pool start", why))?;
         let formation = leader.begin(placed, sent).map_err(FederationError::from)?;
         let is_over = AtomicBool::new(false);
         let (failures, led) = thread::scope(|scope| {
@@ -196,7 +196,7 @@ fn pin_checkpoint(model: &Model, pinned: &Path) -> Result<PathBuf, Error> {
     for (name, file) in model.checkpoint.model_files() {
         if let Err(why) = file.hard_link(&pinned.join(name)) {
             tracing::warn!(
-                "cannot link {} into --pool-dir ({why}); it must stay while the pool serves",
+                "cannot link {} into the pool's --dir ({why}); it must stay while the pool serves",
                 checkpoint.display()
             );
             return Ok(checkpoint.to_owned());

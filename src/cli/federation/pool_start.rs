@@ -1,0 +1,132 @@
+//! `neuroshard pool start`: runs another command as the leader of a pool.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use clap::error::{ContextKind, ContextValue};
+use clap::{CommandFactory, FromArgMatches};
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::Hash;
+use neuroshard_node::node::{BindAddress, NetworkOptions};
+
+use super::pool::{parse_memory, print_event};
+use crate::cli::output::{Stdout, print_to_stderr};
+use crate::cli::{Cli, Command, CommandStatus, Failure, parent, serve, settings, train};
+use crate::job::federation::{LocalMachine, MachineOptions, PoolLeader};
+use crate::job::{DeviceConfig, StopSignal, command_line};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    #[command(flatten)]
+    leader: LeaderArgs,
+    /// What the pool does: `train ...`, `serve ...` or `federation start ...`, with their usual
+    /// arguments.
+    #[arg(value_name = "COMMAND", required = true, trailing_var_arg = true)]
+    command: Vec<OsString>,
+}
+
+/// What the leader of a pool offers, and where the other machines find it.
+#[derive(Clone, Debug, clap::Args)]
+pub struct LeaderArgs {
+    /// How much of this machine's memory the pool may plan with, such as 6GiB or 900MB; with a GPU,
+    /// of the GPU's memory. Default: all that is free.
+    #[arg(long, value_name = "SIZE", value_parser = parse_memory)]
+    memory: Option<u64>,
+    /// Where the other machines reach this one: a host name, or the public address of a gateway
+    /// that forwards the port. Can be repeated. Default: the addresses of this machine.
+    #[arg(long, value_name = "HOST:PORT")]
+    advertise: Vec<NodeAddress>,
+    /// The pool's port, for UDP and for the TCP relay. Default: that of --advertise, or 4921.
+    #[arg(long, value_name = "[ADDRESS:]PORT")]
+    listen: Option<BindAddress>,
+    /// The directory for the pool's key and its invitation. Default: RUN.pool for a run,
+    /// serving-pool for a server, and trainer/pool in a member's directory.
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  neuroshard pool start --memory 12GiB train data/books --out runs/pooled
+  neuroshard pool start --memory 6GiB serve runs/books
+  neuroshard pool start federation start member
+
+This machine leads the pool. It writes an invitation, and spreads the model's layers over the
+machines that accept it with `neuroshard join`. They must reach this machine, but not each other.
+A new run defaults to model.cut_every=1. See docs/how-to/train-on-a-pool.md.";
+
+pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let cli = match parse(&args.command) {
+        Ok(cli) => cli,
+        Err(error) => return Ok(print_usage_error(&error)),
+    };
+    if cli.with_parent {
+        parent::stop_with_parent();
+    }
+    match cli.command {
+        Command::Train(command) => train::lead_pool(&command, &args.leader, out),
+        Command::Serve(command) => serve::lead_pool(&command, &args.leader, out),
+        _ => {
+            print_to_stderr("error: a pool can run `train`, `serve` or `federation start`\n");
+            Ok(CommandStatus::Unusable)
+        }
+    }
+}
+
+fn parse(command: &[OsString]) -> Result<Cli, clap::Error> {
+    let words = std::iter::once("neuroshard".into()).chain(command.iter().cloned());
+    let matches = Cli::command().try_get_matches_from(words)?;
+    settings::check(&matches)?;
+    Cli::from_arg_matches(&matches)
+}
+
+/// To clap, the command's `--help` is an error too.
+fn print_usage_error(error: &clap::Error) -> CommandStatus {
+    _ = error.print();
+    if let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg)
+        && ["--memory", "--advertise", "--listen", "--dir"].contains(&flag.as_str())
+    {
+        print_to_stderr(format_args!("The pool's {flag} goes directly after `pool start`.\n"));
+    }
+    if error.use_stderr() { CommandStatus::Unusable } else { CommandStatus::Done }
+}
+
+impl LeaderArgs {
+    /// Opens the device and the ports, and says how to join. Without `--dir`, `default_dir` keeps
+    /// the pool's key.
+    pub fn start(
+        &self,
+        default_dir: &Path,
+        device: DeviceConfig,
+        stop: &StopSignal,
+        out: &mut Stdout,
+    ) -> Result<PoolLeader, Failure> {
+        let dir = self.dir.as_deref().unwrap_or(default_dir);
+        let machine = MachineOptions { name: None, memory_bytes: self.memory, device };
+        let local = LocalMachine::open(&machine)?;
+        let is_direct = |address: &NodeAddress| !address.is_relay();
+        let default = (!self.advertise.iter().any(is_direct)).then(|| DEFAULT_PORT.parse().ok());
+        let options = NetworkOptions {
+            listen: self.listen.or(default.flatten()),
+            advertise: self.advertise.clone(),
+            relay: Some(BindAddress::default()),
+            ..NetworkOptions::default()
+        };
+
+        let network = options.config(Hash([0; 32]), &[]);
+        let leader = PoolLeader::start(local, dir, network, stop, Arc::new(print_event))?;
+        let addresses = NodeAddress::list(&leader.invitation().leader.addresses);
+        let file = dir.join("invitation").display().to_string();
+        out.line(format_args!(
+            "pool      at {addresses}; copy {file} to each other machine, and run"
+        ))?;
+        out.line(format_args!("\n  {}\n", command_line(["join", "invitation"])))?;
+        out.line("          keep the invitation secret: it admits anyone who has it")?;
+        Ok(leader)
+    }
+}
+
+/// After those of a node and its dashboard.
+const DEFAULT_PORT: &str = "4921";

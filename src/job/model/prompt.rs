@@ -1,0 +1,92 @@
+//! Turns a user's text into a prompt, with the model's chat template if it has one.
+
+use std::cell::Cell;
+
+use neuroshard_data::{ChatMessage, ChatTemplate, TextCodec};
+
+use super::{Model, ModelError};
+
+/// How a user's text becomes a prompt. By default it is a message in the model's chat template, or
+/// the beginning of a text if the model has no template.
+#[derive(Clone, Debug, Default)]
+pub struct PromptFormat {
+    /// The system message, which needs a chat template.
+    pub system: Option<String>,
+    /// Whether to continue the text although the model has a chat template.
+    pub raw: bool,
+    /// Whether to spell out the special tokens in a text to continue, instead of parsing them.
+    /// Those in chat messages always are.
+    pub split_special_tokens: bool,
+}
+
+/// A user's message and the model's answer.
+pub(crate) struct Exchange {
+    pub message: String,
+    pub answer: String,
+}
+
+/// A [`PromptFormat`] with the tokenizer and the template of a model.
+pub(crate) struct PromptEncoder<'a> {
+    model: &'a Model,
+    pub codec: &'a TextCodec,
+    template: Option<ChatTemplate>,
+    format: PromptFormat,
+    has_warned: Cell<bool>,
+}
+
+impl Model {
+    pub(crate) fn prompt_encoder(
+        &self,
+        format: &PromptFormat,
+    ) -> Result<PromptEncoder<'_>, ModelError> {
+        let codec = self.codec()?;
+        let template = if format.raw { None } else { self.chat_template()? };
+        if template.is_none() && format.system.is_some() {
+            return Err(ModelError::NoChatTemplate);
+        }
+        let format = format.clone();
+        Ok(PromptEncoder { model: self, codec, template, format, has_warned: Cell::new(false) })
+    }
+}
+
+impl PromptEncoder<'_> {
+    pub fn is_chat(&self) -> bool {
+        self.template.is_some()
+    }
+
+    /// The prompt for `text`, after the `earlier` turns of a chat. An empty text to continue begins
+    /// a new document.
+    pub fn encode(&self, earlier: &[Exchange], text: &str) -> Result<Vec<u32>, ModelError> {
+        let mut tokens = match &self.template {
+            Some(template) => self.encode_chat(template, earlier, text)?,
+            None if self.format.split_special_tokens => self.codec.encode_plain_prompt(text)?,
+            None => self.codec.encode_prompt(text)?,
+        };
+        if tokens.is_empty() {
+            tokens.push(self.codec.eos_token());
+        }
+        self.model.check_tokens(&tokens)?;
+        Ok(tokens)
+    }
+
+    fn encode_chat(
+        &self,
+        template: &ChatTemplate,
+        earlier: &[Exchange],
+        text: &str,
+    ) -> Result<Vec<u32>, ModelError> {
+        let system = self.format.system.as_deref();
+        let mut messages = Vec::from_iter(system.map(|text| ChatMessage::new("system", text)));
+        for Exchange { message, answer } in earlier {
+            messages.push(ChatMessage::new("user", message));
+            messages.push(ChatMessage::new("assistant", answer));
+        }
+        messages.push(ChatMessage::new("user", text));
+        let prompt = template.prompt(self.codec, &messages.into())?;
+        let is_dropped = system.is_some() && prompt.omitted.contains("messages[0]");
+        if is_dropped && !self.has_warned.replace(true) {
+            tracing::warn!("the chat template drops --system; put its text into the prompt");
+        }
+        Ok(prompt.tokens)
+    }
+}
