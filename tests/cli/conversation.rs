@@ -26,9 +26,10 @@ fn chat_model() -> TempDir {
     let at = |name: &str| temp.path().join(name).display().to_string();
     let text: String = (0..4000_u32).map(|i| format!("{} user assistant\n", i * i % 97)).collect();
     fs::write(at("text.txt"), text).unwrap();
-    let [text, data] = ["text.txt", "data"].map(at);
-    neuroshard(&["prepare", &text, "--out", &data, "--vocab-size=300", "--chat-template=chatml"])
-        .ok();
+    let [text, plain, data] = ["text.txt", "plain", "data"].map(at);
+    neuroshard(&["prepare", &text, "--out", &plain, "--vocab-size=300"]).ok();
+    let tokenizer = format!("--tokenizer={plain}/tokenizer.json");
+    neuroshard(&["prepare", &text, "--out", &data, &tokenizer, "--chat-template=chatml"]).ok();
     let data = format!("data.dir={data}");
     let sets = [&data, "model.vocab=300", "train.seq_len=128", "train.steps=10", "optim.lr=0.02"];
     train(&temp.path().join("run"), &sets).ok();
