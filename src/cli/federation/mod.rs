@@ -12,6 +12,7 @@ mod network;
 mod node;
 mod node_status;
 mod pool;
+mod pool_start;
 mod proxy;
 mod serve;
 mod simulate;
@@ -25,7 +26,7 @@ pub mod verify;
 mod volunteer;
 
 pub use genesis_plan::ForecastArgs;
-pub use pool::{LeaderArgs, ServingArgs};
+pub use pool_start::LeaderArgs;
 pub use serve::ServeArgs;
 pub use train::{MemberArgs, member_config};
 
@@ -46,12 +47,12 @@ pub enum Command {
     /// Show balances, transfer NEURO and verify the chain.
     #[command(subcommand)]
     Ledger(ledger::Command),
-    /// Pool machines over the internet, so that their memory adds up.
+    /// Combine the memory of several machines for one model.
     #[command(subcommand)]
     Pool(pool::Command),
     /// Simulate a federation's training, also with cheaters.
     Simulate(simulate::Args),
-    /// Expose a remote server locally, through an encrypted tunnel.
+    /// Reach a remote server through an encrypted tunnel.
     Proxy(proxy::Args),
 }
 
