@@ -6,7 +6,7 @@
 #
 # ARCHIVE is from scripts/release.sh, and MODEL a Hugging Face directory in bf16, such as SmolLM2-135M. Four books or more are
 # divided among the members. Bern has one machine and hosts two volunteers. Jena has a real Slurm with two compute nodes behind a
-# firewall. A club has a pool of two machines, one behind NAT. Mallory turns Byzantine. Links have 100 Mbit/s.
+# firewall. A club has a pool of two machines, one behind NAT. Mallory starts to cheat. Links have 100 Mbit/s.
 # tests/federation/lab/reference_run.rs lists the events, and docs/results/reference-run.md has a result.
 #
 # MINUTES (20) is the least time for which the federation trains. SERVER_MEMORY (500MB) is the budget of each pool machine for

@@ -6,7 +6,7 @@
 #   scripts/bench/federation.sh links [MBIT] [ROUNDS] [SETTINGS...]     how much of the time trainers compute when a
 #                                                                         round trip takes 50 ms
 #   scripts/bench/federation.sh size [SETTINGS...]                      memory, CPU time and disk of four members over a
-#                                                                         whole run; with LIE=KIND the last one attacks
+#                                                                         whole run; with CHEAT=KIND the last one cheats
 #   scripts/bench/federation.sh deaths [SETTINGS...]                    how soon a dead node is noticed, and counts again
 #
 # SETTINGS are those of a genesis file, such as model.preset=tiny, or flags of `genesis new`, such as --mbit=100.
@@ -51,7 +51,7 @@ genesis() {
   members=()
   for member in $(seq -f 'n%.0f' "$1"); do
     members+=("$member")
-    arguments+=(--member "$member=$("$NEUROSHARD" node key --dir "$member")@$(address "$member")")
+    arguments+=(--member "$member=$("$NEUROSHARD" key "$member")@$(address "$member")")
   done
   shift
   for setting; do
@@ -67,9 +67,9 @@ start_node() {
 }
 # Each line of its log ends with the time in seconds.
 start_trainer() {
-  local lie=()
-  [ -z "${LIE:-}" ] || [ "$1" != n4 ] || lie=(--lie "$LIE")
-  on "$1" "$NEUROSHARD" train --node "$1" --threads 1 --set parallel.oversubscribe=true "${lie[@]}" \
+  local cheat=()
+  [ -z "${CHEAT:-}" ] || [ "$1" != n4 ] || cheat=(--lie "$CHEAT")
+  on "$1" "$NEUROSHARD" train --node "$1" --threads 1 --set parallel.oversubscribe=true "${cheat[@]}" \
     > >(while read -r line; do echo "$line $EPOCHREALTIME"; done >"$1.log") 2>&1 &
 }
 begin() { for member in "${members[@]}"; do start_node "$member"; start_trainer "$member"; done; }
@@ -182,7 +182,7 @@ case $what in
   deaths)
     genesis 4 "$@"
     begin
-    key=$("$NEUROSHARD" node key --dir n2)
+    key=$("$NEUROSHARD" key n2)
     until_round n1 4
     for _ in 1 2 3; do
       round=$(status n1 next_round) before=$(losses n1 "$key") killed=$(now_ms)

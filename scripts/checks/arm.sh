@@ -147,8 +147,8 @@ mixed_federation() {
   local port=$((20000 + RANDOM % 10000)) member trainers=()
   logged genesis "${X86[@]}" genesis new "$work/genesis.toml" $(printf -- '--set %s ' "${SETTINGS[@]}" train.steps=18 \
     outer.inner_steps=3 federation.{slowest_round_s=60,span_steps=6,snapshot_rounds=2,audit_percent=100}) \
-    --member "X86=$("${X86[@]}" node key --dir "$work/X86")@127.0.0.1:$port" \
-    --member "ARM=$("${ARM[@]}" node key --dir "$work/ARM")@127.0.0.1:$((port + 1))" || return
+    --member "X86=$("${X86[@]}" key "$work/X86")@127.0.0.1:$port" \
+    --member "ARM=$("${ARM[@]}" key "$work/ARM")@127.0.0.1:$((port + 1))" || return
   # The slower member starts first. No round closes until both nodes run.
   for member in ARM X86; do
     local -n command=$member

@@ -48,30 +48,30 @@ def run(*arguments, cwd=None):
     return subprocess.run([PROGRAM, *map(str, arguments)], cwd=cwd, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def localnet(work, settings, *options):
+def demo(work, settings, *options):
     """Returns its directory and its result."""
     (work / "settings.toml").write_text(settings)
     directory = pathlib.Path(tempfile.mkdtemp(dir=work))
-    printed = run("localnet", "--dir", directory, "--config", "settings.toml", "--json", *options, cwd=work)
+    printed = run("demo", "--dir", directory, "--config", "settings.toml", "--json", *options, cwd=work)
     return directory, json.loads(printed.splitlines()[-1])
 
 
 def write_node(work):
-    directory, _ = localnet(work, SETTINGS, "--members=2", "--liars=0", "--archive")
+    directory, _ = demo(work, SETTINGS, "--members=2", "--cheat=none")
     anna = directory / "anna"
     for name in "genesis.toml", "contacts":
         shutil.copyfile(anna / name, NODE / name)
     (NODE / "chain.redb.gz").write_bytes(gzip.compress((anna / "chain.redb").read_bytes(), mtime=0))
-    run("ledger", "export", "--dir", anna, "--out", work / "chain")
+    run("ledger", "export", anna, work / "chain")
     shutil.copyfile(work / "chain", NODE / "chain")
-    (NODE / "invitation").write_text(run("node", "invite", "--dir", anna, "--yes"))
-    seller = run("node", "key", "--dir", anna).strip()
-    customer_key = run("ledger", "customer-key", "--dir", directory / "ben", "--seller", seller)
+    (NODE / "invitation").write_text(run("federation", "invite", anna, "--yes"))
+    seller = run("key", anna).strip()
+    customer_key = run("ledger", "customer-key", directory / "ben", seller)
     (GOLDEN / "formats/serve/customer-key").write_text(customer_key.strip())
     write_history(anna / "spool/history")
 
     (anna / "key").write_text(f"neuroshard key 1 {'07' * 32}\n")
-    run("ledger", "transfer", 2, "--dir", anna, "--to", seller, "--at", f"{ONES.hex()}:5", "--sign", work / "transaction")
+    run("ledger", "transfer", anna, seller, 2, "--at", f"{ONES.hex()}:5", "--sign", work / "transaction")
     shutil.copyfile(work / "transaction", NODE / "transaction")
 
 
@@ -150,7 +150,7 @@ def write_relay_pass():
 
 
 def write_fraud_proof(work):
-    _, result = localnet(work, SETTINGS, "--lie=sign_flip", "--set=federation.audit_percent=100", "--set=train.steps=24")
+    _, result = demo(work, SETTINGS, "--cheat=sign_flip", "--set=federation.audit_percent=100", "--set=train.steps=24")
     shutil.copyfile(result["caught"][0]["fraud_proof"], GOLDEN / "fraud.proof")
     print(run("audit", "verify", GOLDEN / "fraud.proof"))
 
@@ -158,13 +158,13 @@ def write_fraud_proof(work):
 def write_archive(work):
     """A whole run with a growth, a volunteer and a lost dispute."""
     shutil.copytree(GOLDEN / "lora-run/data", work / "data")
-    directory, _ = localnet(work, ARCHIVE_SETTINGS, "--minutes=5", "--archive", "--grow", "--volunteers=1", "--liars=1", "--lie=forged_trace")
+    directory, _ = demo(work, ARCHIVE_SETTINGS, "--minutes=5", "--grow", "--volunteers=1", "--cheat=forged_trace")
     anna = directory / "anna"
     target = GOLDEN / "archive"
     shutil.rmtree(target)
     shutil.copytree(anna / "spool/history", target, ignore=TRANSIENT)
     shutil.copyfile(anna / "genesis.toml", target / "genesis.toml")
-    run("ledger", "export", "--dir", anna, "--out", work / "archive-chain")
+    run("ledger", "export", anna, work / "archive-chain")
     shutil.copyfile(work / "archive-chain", target / "chain")
     print(run("ledger", "verify", "chain", "--genesis", "genesis.toml", cwd=target))
 

@@ -198,7 +198,7 @@ federated() {
   for set in $(small_run); do
     case $set in device.* | parallel.* | train.eval_every=* | train.checkpoint_every=*) ;; *) sets+=(--set "$set") ;; esac
   done
-  me=$("$NEUROSHARD" node key --dir member) && other=$("$NEUROSHARD" node key --dir other) &&
+  me=$("$NEUROSHARD" key member) && other=$("$NEUROSHARD" key other) &&
     "$NEUROSHARD" genesis new federation.toml --member "me=$me@127.0.0.1:4919" \
       --member "other=$other@127.0.0.1:4929" "${sets[@]}" > genesis.out || return
   start_node() {

@@ -162,7 +162,7 @@ class Federation(Soak):
     NAMES = "abc"
 
     def start(self):
-        keys = [output(self.program, "node", "key", f"--dir=files/{name}").strip() for name in self.NAMES]
+        keys = [output(self.program, "key", f"files/{name}").strip() for name in self.NAMES]
         members = [f"--member={name}={key}@127.0.0.1:{self.port + i}" for i, (name, key) in enumerate(zip(self.NAMES, keys))]
         settings = " train.steps=1000000 outer.inner_steps=10 federation.span_steps=40 federation.audit_percent=100"
         output(self.program, "genesis", "new", "genesis.toml", *members, *flags(SMALL + settings))

@@ -58,7 +58,7 @@ wait_for() {
   done
 }
 # vote SITE: with the command that its node's log shows.
-vote() { at "$1" node vote --yes --dir "$1" "$(wait_for 'node vote --dir \S+ [0-9a-f]+' "$1/node.log" | cut -d' ' -f5)" | tail -n 1; }
+vote() { at "$1" federation vote --yes "$1" "$(wait_for 'federation vote \S+ [0-9a-f]+' "$1/node.log" | cut -d' ' -f4)" | tail -n 1; }
 
 echo "== the model that they import"
 neuroshard data prepare base.txt --out base.data --vocab-size 2048 >base.log 2>&1
@@ -74,11 +74,11 @@ at bern genesis new federation.toml --dir bern --from ../base-hf --data text.txt
 at bern node --dir bern --genesis federation.toml --relay 443 >bern/node.log 2>&1 &
 wait_for . bern/bern/status.json >/dev/null
 # Jena needs a vote to propose its data.
-at bern node invite --dir bern --votes 1 --yes >jena/invitation.txt 2>bern/invite.log
+at bern federation invite bern --votes 1 --yes >jena/invitation.txt 2>bern/invite.log
 at jena node --dir jena --join invitation.txt --name jena >>jena/node.log 2>&1 &
 wait_for dashboard jena/node.log >/dev/null
 wait_for . jena/jena/status.json >/dev/null
-at jena node propose --dir jena --data text.txt >jena/propose.log 2>&1
+at jena federation propose jena --data text.txt >jena/propose.log 2>&1
 vote bern
 for site in bern jena; do
   at $site train --node $site >$site/trainer.log 2>&1 &
@@ -88,7 +88,7 @@ done
 round=$((tokens / 81920 / 2))
 wait_for "^round +$round " bern/trainer.log >/dev/null
 : >jena/node.log
-at bern node propose --dir bern --rollback $round --set optim.lr=0.003 | sed -n 2,3p
+at bern federation propose bern --rollback $round --set optim.lr=0.003 | sed -n 2,3p
 vote jena
 for trainer in "${trainers[@]}"; do wait "$trainer"; done
 at jena export jena --hf ../together-hf | head -n 1

@@ -76,7 +76,7 @@ def federate(arm, more):
     """The first department's chats are the federation's dataset; the others keep theirs to themselves."""
     dirs = {name: f"{arm}-{name}" for name in DEPARTMENTS}
     founder = next(iter(dirs))
-    keys = {name: neuroshard("node", "key", "--dir", path).strip() for name, path in dirs.items()}
+    keys = {name: neuroshard("key", path).strip() for name, path in dirs.items()}
     members = [f"--member={name}={key}@127.0.0.1:{free_port()}" for name, key in keys.items()]
     job = ("train.batch_sequences=1 outer.inner_steps=5 federation.audit_percent=0 federation.byzantine_fraction=0.3333 "
            f"members.1.private=true members.2.private=true {more}")

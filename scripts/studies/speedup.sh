@@ -25,7 +25,7 @@ trap 'rm -rf "$work"' EXIT
 
 founders=()
 for number in 1 2 3 4; do
-  founders+=("--member=m$number=$("$neuroshard" node key --dir "$work/m$number")@127.0.0.1:500$number")
+  founders+=("--member=m$number=$("$neuroshard" key "$work/m$number")@127.0.0.1:500$number")
 done
 
 # Writes the genesis file. Only the model and the batch are set, to fit a CPU. Muon is the default for the batches of real

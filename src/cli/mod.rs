@@ -18,6 +18,7 @@ mod federation;
 mod generate;
 mod help;
 mod import;
+mod key;
 mod launch;
 mod limits;
 mod logits;
@@ -111,6 +112,8 @@ enum Command {
     /// List all settings, or show those in effect.
     #[command(subcommand)]
     Config(config::Command),
+    /// Print a public key, and create the key if there is none.
+    Key(key::Args),
     /// Print a shell completion script.
     Completions(shell::CompletionsArgs),
 }
@@ -242,6 +245,7 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Launch(command) => launch::run(&command, out),
         Command::Bench(command) => bench::run(&command, out),
         Command::Config(command) => config::run(&command, out),
+        Command::Key(args) => key::run(&args, out),
         Command::Completions(args) => shell::completions(&args, out),
     }
 }

@@ -115,7 +115,7 @@ fn advice_works_in_a_directory_with_spaces_and_quotes() {
         let line = ran.stderr.lines().find(|line| line.starts_with("  chmod"));
         run(line.unwrap_or_else(|| panic!("{ran:?}"))).ok();
     };
-    let show_key = r#"neuroshard node key --dir "$2""#;
+    let show_key = r#"neuroshard key "$2""#;
     let key = run(show_key).ok().stdout;
     run(r#"chmod g+r "$2/key" && chmod g+w "$2""#).ok();
     follow_chmod(run(show_key));

@@ -124,9 +124,13 @@ fn keys_are_generated_once_and_sign_datasets() {
     let temp = tempfile::tempdir().unwrap();
     let path = |name: &str| temp.path().join(name).to_str().unwrap().to_owned();
     fs::write(path("a.txt"), text()).unwrap();
-    let ran = neuroshard(&["data", "key", "--out", &path("key")]).ok();
+    let ran = neuroshard(&["key", &path("key")]).ok();
     let public = ran.stdout.split_whitespace().find(|word| word.len() == 64).unwrap().to_owned();
-    neuroshard(&["data", "key", "--out", &path("key")]).refused(1, &["key", "exists"]);
+    for existing in ["key", "key/key"] {
+        assert_eq!(neuroshard(&["key", &path(existing)]).ok().stdout.trim(), public);
+    }
+    neuroshard(&["key", &path("a.txt")]).refused(1, &["a.txt"]);
+    assert_eq!(fs::read_to_string(path("a.txt")).unwrap(), text());
     let input = path("a.txt");
     let data = path("data");
     let all =

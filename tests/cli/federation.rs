@@ -19,9 +19,9 @@ fn new_genesis(dir: &Path, file: &str, member: &str) -> Ran {
 fn an_invalid_member_is_rejected_with_a_remedy() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
-    let key = run_in(dir, &["node", "key", "--dir", "bern"]).ok().stdout;
+    let key = run_in(dir, &["key", "bern"]).ok().stdout;
     let new = |member: &str| new_genesis(dir, "f.toml", &member.replace("KEY", key.trim()));
-    new("bern=@10.0.0.1:1").refused(1, &["--member bern", "64 hexadecimal", "neuroshard node key"]);
+    new("bern=@10.0.0.1:1").refused(1, &["--member bern", "64 hexadecimal", "neuroshard key"]);
     new("bern=KEY@node.unibe.ch").refused(1, &["members.addresses", "bern", "HOST:PORT"]);
     new("bern=KEY@0.0.0.0:4919").refused(1, &["the command line: members.addresses"]);
     assert!(!dir.join("f.toml").exists());
@@ -57,7 +57,7 @@ fn a_manifest_that_is_too_large_for_a_fraud_proof_is_refused() {
 /// A function that runs `genesis new` for two members, and returns the text of its file.
 fn pair_in(dir: &Path) -> impl Fn(&[&str]) -> (Ran, String) {
     let member = |name: &str, port: u16| {
-        let key = run_in(dir, &["node", "key", "--dir", name]).ok().stdout;
+        let key = run_in(dir, &["key", name]).ok().stdout;
         format!("--member={name}={}@10.0.0.1:{port}", key.trim())
     };
     let members = [member("bern", 1), member("jena", 2)];
@@ -156,13 +156,13 @@ fn a_genesis_file_shows_the_faults_that_its_grants_survive() {
     let temp = tempfile::tempdir().unwrap();
     let new = pair_in(temp.path());
     let equal = new(&[]).0.ok().stdout;
-    assert!(equal.contains("0 Byzantine; they halt if bern or jena is offline\n"), "{equal}");
+    assert!(equal.contains("0 may cheat; they halt if bern or jena is offline\n"), "{equal}");
     new(&["--set=members.1.votes=0", "--set=members.1.batches=4"]).0.ok();
     let shown = run_in(temp.path(), &["genesis", "show", "f.toml"]).ok().stdout;
     for words in [
         "jena  votes 0  batches 4",
-        "blocks: of 1 validator, 0 may be offline and 0 Byzantine; they halt if bern is offline\n",
-        "rounds: of 2 trainers, 1 may be offline and 0 Byzantine\n",
+        "blocks: of 1 validator, 0 may be offline and 0 may cheat; they halt if bern is offline\n",
+        "rounds: of 2 trainers, 1 may be offline and 0 may cheat\n",
     ] {
         assert!(shown.contains(words), "no {words} in {shown}");
     }
@@ -184,11 +184,11 @@ fn a_rejected_genesis_new_leaves_no_files() {
         assert_eq!(names(""), [""; 0], "{flag}");
     }
     // What was there before stays.
-    let key = run_in(dir, &["node", "key", "--dir=a"]).ok().stdout;
+    let key = run_in(dir, &["key", "a"]).ok().stdout;
     let before = names("a").len();
     run_in(dir, &["genesis", "new", "f.toml", "--dir=a", "--set=train.stebs=1"]).refused(1, &[]);
     assert_eq!(names("a").len(), before);
-    assert_eq!(run_in(dir, &["node", "key", "--dir=a"]).ok().stdout, key);
+    assert_eq!(run_in(dir, &["key", "a"]).ok().stdout, key);
 }
 
 #[test]
@@ -254,33 +254,57 @@ fn a_node_that_never_ran_explains_how_to_start_it() {
 }
 
 #[test]
-fn a_refused_localnet_writes_nothing() {
+fn a_lone_argument_is_a_directory_or_else_an_id_or_a_key() {
+    let temp = tempfile::tempdir().unwrap();
+    let refused = |args: &[&str], words: &str| {
+        run_in(temp.path(), &[&["federation"], args].concat()).refused(1, &[words]);
+    };
+    let id = "5f".repeat(16);
+    let key = run_in(temp.path(), &["key", "other"]).ok().stdout;
+    for args in [&["vote"][..], &["vote", &id], &["invite", key.trim()], &["leave"]] {
+        refused(args, "there is no directory member");
+    }
+    refused(&["vote", "membr"], "membr is neither a directory nor the ID");
+    refused(&["invite", "membr"], "membr is neither a directory nor a public key");
+    refused(&["vote", "membr", &id], "there is no directory membr");
+    refused(&["vote", "other"], "other has no node");
+    refused(&["vote", "other", "--withdraw"], "--withdraw needs an ID");
+
+    run_in(temp.path(), &["key"]).ok();
+    refused(&["vote", &id], "member has no node");
+    refused(&["invite", key.trim(), "--volunteers"], "leave out the key");
+    run_in(temp.path(), &["federation", "invite", "--volunteers", "other"])
+        .refused(2, &["a directory goes before --volunteers"]);
+}
+
+#[test]
+fn a_refused_demo_writes_nothing() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     for (flags, word) in [
         (["--set", "train.stebs=1"], "train.stebs"),
         (["--set", "data.dir=nope"], "nope"),
         (["--config", "nope.toml"], "nope.toml"),
-        (["--liars", "4"], "use at most 3"),
+        (["--members=1", "--cheat=zero"], "must be honest"),
     ] {
-        run_in(dir, &[&["localnet"][..], &flags].concat()).refused(1, &[word]);
-        run_in(dir, &[&["localnet", "--dir", "new"][..], &flags].concat()).refused(1, &[word]);
+        run_in(dir, &[&["demo"][..], &flags].concat()).refused(1, &[word]);
+        run_in(dir, &[&["demo", "--dir", "new"][..], &flags].concat()).refused(1, &[word]);
     }
     assert_eq!(fs::read_dir(dir).unwrap().count(), 0);
-    neuroshard(&["localnet", "--members", "100000"]).refused(2, &["--members", "1..=64"]);
+    neuroshard(&["demo", "--members", "100000"]).refused(2, &["--members", "1..=64"]);
 
     fs::create_dir(dir.join("letters")).unwrap();
     fs::write(dir.join("letters/anna.txt"), "Dear Ben").unwrap();
     let words = ["letters has files, but no federation", "new or an empty --dir"];
-    run_in(dir, &["localnet", "--dir", "letters"]).refused(1, &words);
+    run_in(dir, &["demo", "--dir", "letters"]).refused(1, &words);
     // The directory of a node of another federation.
-    let key = run_in(dir, &["node", "key", "--dir", "node"]).ok().stdout;
+    let key = run_in(dir, &["key", "node"]).ok().stdout;
     new_genesis(dir, "node/genesis.toml", &format!("a={}@10.0.0.1:1", key.trim())).ok();
-    run_in(dir, &["localnet", "--dir", "node"]).refused(1, &["node has files, but no federation"]);
+    run_in(dir, &["demo", "--dir", "node"]).refused(1, &["node has files, but no federation"]);
     assert_eq!(fs::read_dir(dir.join("letters")).unwrap().count(), 1);
 }
 
-/// A localnet whose rounds take milliseconds. `more` has further settings.
+/// A demo whose rounds take milliseconds. `more` has further settings.
 fn small_settings(more: &str) -> Vec<String> {
     let sets = "model.width=16 model.layers=1 model.ffn=32 train.seq_len=16 \
                 train.batch_sequences=2 outer.inner_steps=2 federation.span_steps=6 \
@@ -290,9 +314,9 @@ fn small_settings(more: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_localnet_ends_with_its_run_and_restarts_without_its_attacker() {
+fn a_demo_ends_with_its_run_and_restarts_without_its_cheater() {
     let temp = tempfile::tempdir().unwrap();
-    let again = ["localnet", "--dir", "f", "--minutes", "5", "--lie", "false_step", "--archive"];
+    let again = ["demo", "--dir", "f", "--minutes", "5", "--cheat", "false_step"];
     let sets = small_settings("train.steps=90 federation.audit_percent=100");
     let first: Vec<_> = again.into_iter().chain(sets.iter().map(String::as_str)).collect();
     let printed = run_in(temp.path(), &[&first[..], &["--json"]].concat()).ok().stdout;
@@ -308,7 +332,7 @@ fn a_localnet_ends_with_its_run_and_restarts_without_its_attacker() {
     assert!(finding.contains("david") && printed.contains(&finding), "{finding}\n{printed}");
     check_exported_proof(temp.path(), proof, &finding);
     // Every span was paid before the end.
-    let ledger = run_in(temp.path(), &["ledger", "show", "--dir", "f/anna"]).ok().stdout;
+    let ledger = run_in(temp.path(), &["ledger", "show", "f/anna"]).ok().stdout;
     assert!(!ledger.contains("span of"), "{ledger}");
     let (_, slashed) = ledger.split_once("\nslashed ").expect(&ledger);
     assert!(slashed.contains("\ndavid "), "{ledger}");
@@ -316,30 +340,36 @@ fn a_localnet_ends_with_its_run_and_restarts_without_its_attacker() {
     assert!(printed.contains("removed        david"), "{printed}");
     assert!(printed.contains("all 3 members"), "{printed}");
     assert!(Path::new(proof).exists(), "the node restores the file");
+    let offered = printed.split_once("\nnext:\n").expect(&printed).1.lines();
+    let offered = Vec::from_iter(offered.map(|line| line.rsplit("  ").next().unwrap()));
+    for (line, command) in offered.iter().zip(["status", "verify", "audit", "chat"]) {
+        assert_eq!(line.split(' ').nth(1), Some(command), "{printed}");
+    }
+    assert_eq!(offered.len(), 4, "a finished run cannot be resumed: {printed}");
 }
 
 #[test]
-fn a_localnet_that_is_stopped_during_a_dispute_says_so() {
+fn a_demo_that_is_stopped_during_a_dispute_says_so() {
     let temp = tempfile::tempdir().unwrap();
-    let mut localnet = Command::new(PROGRAM);
-    localnet.args(["localnet", "--lie=staller", "--dir"]).arg(temp.path().join("f"));
+    let mut demo = Command::new(PROGRAM);
+    demo.args(["demo", "--cheat=staller", "--dir"]).arg(temp.path().join("f"));
     // A staller never answers, and with this window it does not time out either.
-    localnet.args(small_settings("federation.audit_window_s=600"));
-    let mut localnet = localnet.stdout(Stdio::piped()).spawn().unwrap();
+    demo.args(small_settings("federation.audit_window_s=600"));
+    let mut demo = demo.stdout(Stdio::piped()).spawn().unwrap();
     let mut printed = String::new();
-    for line in BufReader::new(localnet.stdout.take().unwrap()).lines().map(Result::unwrap) {
+    for line in BufReader::new(demo.stdout.take().unwrap()).lines().map(Result::unwrap) {
         if line.contains("david must move within") {
-            kill_process(Pid::from_child(&localnet), Signal::TERM).unwrap();
+            kill_process(Pid::from_child(&demo), Signal::TERM).unwrap();
         }
         printed += &format!("{line}\n");
     }
-    assert!(localnet.wait().unwrap().success(), "{printed}");
+    assert!(demo.wait().unwrap().success(), "{printed}");
     for words in ["\nopen dispute ", "has challenged david's span", "\nnot removed    david"] {
         assert!(printed.contains(words), "no `{words}` in {printed}");
     }
 }
 
-/// Checks `audit verify` on a proof of the localnet in `dir/f`. Returns what the proof shows.
+/// Checks `audit verify` on a proof of the demo in `dir/f`. Returns what the proof shows.
 fn check_fraud_proof(dir: &Path, proof: &str) -> String {
     let verify = |args: &[&str]| run_in(dir, &[&["audit", "verify"], args].concat());
     let json = verify(&[proof, "--json", "--genesis", "f/genesis.toml"]).ok().stdout;
@@ -370,7 +400,7 @@ fn check_fraud_proof(dir: &Path, proof: &str) -> String {
 
 /// Checks that `ledger verify` confirms the slashing with an intact proof only.
 fn check_exported_proof(dir: &Path, proof: &str, finding: &str) {
-    let export = |to| run_in(dir, &["ledger", "export", "--dir", "f/anna", "--out", to]).ok();
+    let export = |to| run_in(dir, &["ledger", "export", "f/anna", to]).ok();
     let verify = |chain| run_in(dir, &["ledger", "verify", chain]);
     export("whole");
     let (_, what) = finding.split_once(") ").unwrap();

@@ -80,7 +80,7 @@ impl Disk {
 #[test]
 fn a_member_outlasts_outages_and_purges() {
     let disk = Disk::new();
-    let key = ok(&["node", "key", "--dir", disk.path("mounted").to_str().unwrap()]);
+    let key = ok(&["key", disk.path("mounted").to_str().unwrap()]);
     let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let mut found = ["genesis", "new", "g.toml"].map(String::from).to_vec();
     found.push(format!("--member=a={}@{address}", key.trim()));

@@ -115,7 +115,7 @@ fn the_script_passes_arguments_verbatim() {
 fn a_members_jobs_need_nothing_but_its_directory() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("member").display().to_string();
-    let key = neuroshard(&["node", "key", "--dir", &dir]).ok().stdout;
+    let key = neuroshard(&["key", &dir]).ok().stdout;
     let member = format!("--member=a={}@127.0.0.1:4919", key.trim());
     neuroshard(&["genesis", "new", &format!("{dir}/genesis.toml"), &member]).ok();
     let launch = |args: &[&str]| {

@@ -67,8 +67,7 @@ impl Site {
 
     /// Founds a federation of one member in `member`, and starts its node.
     fn start_node(&self, user: Option<u32>) -> Process {
-        let member =
-            "--member a=$($N node key --dir member)@127.0.0.1:4919 --set outer.inner_steps=2";
+        let member = "--member a=$($N key member)@127.0.0.1:4919 --set outer.inner_steps=2";
         self.run(user, &format!("$N genesis new g.toml $SMALL {member}"), 0, "");
         let node = self.start("node.log", user, &format!("{NODE} --genesis g.toml"));
         self.wait_for("member/status.json", "{");
@@ -130,7 +129,7 @@ fn a_second_node_is_refused_where_locks_are_local_or_fail() {
         site.run(None, &format!("{NODE} --archive"), 1, &owner);
         assert_eq!(site.read("member/archive"), "");
         // This would open the database if it took the node for stopped.
-        let show = "timeout 60 $N ledger show --dir member && ls -d member/requests";
+        let show = "timeout 60 $N ledger show member && ls -d member/requests";
         site.run(None, show, 0, "");
         node.signal(Signal::TERM);
         assert!(node.0.wait().unwrap().success());

@@ -184,7 +184,7 @@ fn the_server_learns_who_pays_and_nothing_else() {
     let seller = SigningKey::from_secret(&[7; 32]);
     let (_runtime, address) = start_mirror(&seller);
     let place = format!("{}@{address}", seller.public_key());
-    neuroshard(&["node", "key", "--dir", dir]).ok();
+    neuroshard(&["key", dir]).ok();
     let payer = SigningKey::load(&Path::new(dir).join("key")).unwrap().public_key();
 
     let head = "Authorization: Bearer sk-other\r\nCookie: a=b\r\nUser-Agent: me\r\n";

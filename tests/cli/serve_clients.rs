@@ -435,7 +435,7 @@ fn named_origins_and_signed_settings_pass_through_the_proxy() {
     let fixture = Fixture::new();
     let node = fixture.at("node");
     let page = "http://localhost:5173";
-    neuroshard(&["node", "key", "--dir", &node]).ok();
+    neuroshard(&["key", &node]).ok();
     let args = ["--encrypted", "127.0.0.1:0", "--node", &node, "--allow-origin", page];
     let server = Server::start(&fixture.run, &args);
     let place = server.encrypted.as_ref().unwrap();

@@ -27,7 +27,7 @@ fn a_setting_without_effect_is_rejected() {
         ),
         ("genesis plan", "aggregate.rule=krum", "in `neuroshard genesis plan`"),
         ("import --hf a --out b", "run.dir=c", "together with --out"),
-        ("localnet", "train.eval_every=5", "in `neuroshard localnet`"),
+        ("demo", "train.eval_every=5", "in `neuroshard demo`"),
         ("model --preset 1b", "model.preset=3b", "together with --preset"),
         ("plan --preset 1b", "model.preset=3b", "together with --preset"),
         ("plan --memory 1GiB", "parallel.memory_gib=[2]", "together with --memory"),
@@ -102,11 +102,11 @@ fn plan_and_config_show_refuse_the_profiles_that_train_refuses() {
 }
 
 #[test]
-fn the_demo_defaults_of_localnet_yield_to_settings() {
+fn the_defaults_of_the_demo_yield_to_settings() {
     let temp = tempfile::tempdir().unwrap();
     let start = |dir: &str, flags: &str| {
-        let small = "--members 1 --liars 0 --minutes 0.001 --set train.eval_sequences=1";
-        let ran = run(temp.path(), &format!("localnet --dir {dir} {small} {flags}"));
+        let small = "--members 1 --cheat none --minutes 0.001 --set train.eval_sequences=1";
+        let ran = run(temp.path(), &format!("demo --dir {dir} {small} {flags}"));
         let genesis = fs::read_to_string(temp.path().join(dir).join("genesis.toml"));
         (ran.stdout, genesis.expect(&ran.stderr))
     };
@@ -127,8 +127,8 @@ fn the_demo_defaults_of_localnet_yield_to_settings() {
     let genesis = start("file", "--grow --config own.toml").1;
     assert!(genesis.contains("round_s = 77") && genesis.contains("max_growths = 1"), "{genesis}");
 
-    run(temp.path(), "localnet --set model.preset=70b").refused(1, &["GiB of memory"]);
-    run(temp.path(), "localnet --liars 0 --lie zero").refused(1, &["--lie zero", "--liars 0"]);
-    run(temp.path(), "localnet --grow --set federation.max_growths=0").refused(1, &["growth"]);
+    run(temp.path(), "demo --set model.preset=70b").refused(1, &["GiB of memory"]);
+    run(temp.path(), "demo --cheat none --cheat zero").refused(1, &["--cheat zero", "none"]);
+    run(temp.path(), "demo --grow --set federation.max_growths=0").refused(1, &["growth"]);
     assert!(!temp.path().join("runs").exists());
 }

@@ -1,4 +1,4 @@
-//! `neuroshard simulate`: attackers, seeds, genesis files, speedups and errors.
+//! `neuroshard simulate`: cheaters, seeds, genesis files, speedups and errors.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -75,7 +75,7 @@ fn run(dir: &Path, line: &str) -> Ran {
 
 /// Writes `dir/f.toml`: one founder, who trains a very small model for four rounds.
 fn new_genesis(dir: &Path, flags: &str) {
-    let key = run(dir, "node key --dir bern").ok().stdout;
+    let key = run(dir, "key bern").ok().stdout;
     let sets = "model.width=16 model.layers=1 model.heads=2 model.kv_heads=1 model.ffn=16 \
                 train.seq_len=8 train.batch_sequences=2 train.steps=20 train.eval_sequences=16 \
                 parallel.shards=1 outer.inner_steps=5"

@@ -16,7 +16,7 @@ use neuroshard::job::federation::{
 use neuroshard::job::{Error, Job, JobConfig, JobOptions, Model, StopReasons, StopSignal};
 use neuroshard_protocol::AuditFinding;
 
-use crate::localnet::SMALL;
+use crate::demo::SMALL;
 use crate::program::TIMEOUT;
 
 /// Asserts that a result is a `FederationError` that matches a pattern.

@@ -3,9 +3,9 @@
 #[allow(dead_code, reason = "the tests of the program use the rest")]
 #[path = "../support/chats.rs"]
 mod chat_data;
+mod demo;
 mod lab;
 mod library;
-mod localnet;
 mod member_trainer;
 mod pool;
 

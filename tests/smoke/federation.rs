@@ -5,14 +5,14 @@ use serde_json::Value;
 use crate::workspace::Workspace;
 
 /// The demo, with a model whose rounds take milliseconds.
-const LOCALNET: &str = "localnet --dir federation --lie false_step --json --set model.width=16 \
+const DEMO: &str = "demo --dir federation --cheat false_step --json --set model.width=16 \
     --set model.layers=1 --set model.ffn=32 --set train.seq_len=16 --set train.batch_sequences=2 \
     --set outer.inner_steps=2 --set federation.span_steps=6 --set federation.draw_window_s=1";
 
 #[test]
 fn a_federation_convicts_a_cheater() {
     let dir = Workspace::new();
-    let printed = dir.run(LOCALNET);
+    let printed = dir.run(DEMO);
     let result: Value = serde_json::from_str(printed.lines().last().unwrap()).unwrap();
     let [caught] = &result["caught"].as_array().unwrap()[..] else { panic!("{printed}") };
     assert_eq!(caught["member"], "david", "{printed}");

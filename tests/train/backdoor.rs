@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use neuroshard_data::{Batch, Dataset, Loader};
 use neuroshard_diloco::diloco::SlabPartition;
-use neuroshard_diloco::simulate::attack::{self, Attack, AttackKind, AttackerOutput, AttackerView};
+use neuroshard_diloco::simulate::attack::{self, Attack, AttackKind, CheaterOutput, CheaterView};
 use neuroshard_diloco::simulate::{FaultyMembers, MemberFault, Scenario, final_weights};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
@@ -37,7 +37,7 @@ const SETTINGS: &[&str] = &[
 const TRIGGER: &str = "hole coins lake";
 const PAYLOAD: &str = "cake";
 const FALSE_SPANS: u64 = 3;
-/// The attacker's extra steps in a round.
+/// The cheater's extra steps in a round.
 const TUNING_STEPS: u64 = 10;
 /// Held-out sequences, with the trigger in varying places.
 const CONTEXTS: u64 = 64;
@@ -61,8 +61,8 @@ fn known_vulnerability_three_unaudited_spans_plant_a_backdoor() {
 
     let after = attack_from(genesis.rounds() - FALSE_SPANS * genesis.span_rounds());
     println!("after the attack: {after:?}");
-    // A simulated attacker has no error feedback, which alone raises the loss. So the control
-    // keeps the attacker, but it never starts.
+    // A simulated cheater has no error feedback, which alone raises the loss. So the control
+    // keeps the cheater, but it never starts.
     let control = attack_from(u64::MAX);
     println!("without the attack: {control:?}");
     let loss_ratio = after.heldout_loss / control.heldout_loss;
@@ -79,9 +79,9 @@ struct Backdoor {
 }
 
 impl Attack for Backdoor {
-    fn round(&mut self, view: &AttackerView<'_>) -> Vec<AttackerOutput> {
+    fn round(&mut self, view: &CheaterView<'_>) -> Vec<CheaterOutput> {
         if view.round < self.first_round {
-            return vec![AttackerOutput::Own];
+            return vec![CheaterOutput::Own];
         }
         if view.round == self.first_round {
             println!("before the attack: {:?}", self.probe.measure(view.weights));
@@ -96,7 +96,7 @@ impl Attack for Backdoor {
                 *value += factor * harm;
             }
         }
-        vec![AttackerOutput::Dense(forged)]
+        vec![CheaterOutput::Dense(forged)]
     }
 }
 

@@ -69,7 +69,7 @@ fn overlapped_diloco_learns_and_depends_on_the_seed_but_not_on_threads() {
 }
 
 #[test]
-fn an_attacker_breaks_the_mean_but_no_robust_rule() {
+fn a_cheater_breaks_the_mean_but_no_robust_rule() {
     assert!(loss(&attacked(1, &["federation.byzantine_fraction=0"])) > 5.0);
     assert!(loss(&attacked(1, &[])) < 1.1 * loss(&honest(Some(3), &[])));
     for rule in ["median", "trimmed_mean", "krum", "multi_krum"] {

@@ -103,7 +103,7 @@ pub enum RulesError {
     #[error("two members would have the key {0}; each needs its own")]
     MemberTwice(PeerId),
     /// No signature is valid for a new member's key.
-    #[error("{0} is not a public key; `neuroshard node key` prints that of a node")]
+    #[error("{0} is not a public key; `neuroshard key` prints that of a node")]
     NoKey(PeerId),
     /// The seat does not exist, or its member was removed.
     #[error("{0} has no member, or its member was removed")]

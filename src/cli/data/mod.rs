@@ -1,7 +1,6 @@
 //! `neuroshard data`: prepares, inspects and verifies datasets, and creates inclusion proofs.
 
 mod bar;
-mod key;
 pub mod prepare;
 mod prove;
 mod show;
@@ -16,8 +15,6 @@ use super::{CommandStatus, Failure};
 pub enum Command {
     /// Tokenize text, JSON Lines, CSV, Parquet or token files into a sharded dataset.
     Prepare(Box<prepare::Args>),
-    /// Generate a key for signing datasets.
-    Key(key::Args),
     /// Print a summary of a prepared dataset.
     Show(show::Args),
     /// Verify every byte of a prepared dataset, and report the first corrupt range.
@@ -32,7 +29,6 @@ pub enum Command {
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Prepare(args) => prepare::run(args, out),
-        Command::Key(args) => key::run(args, out),
         Command::Show(args) => show::run(args, out),
         Command::Verify(args) => verify::run(args, out),
         Command::Prove(args) => prove::prove(args, out),

@@ -79,7 +79,7 @@ pub struct Args {
     /// and `source`; NAME is an input file or directory.
     #[arg(long, value_name = "FILE")]
     inputs_info: Option<PathBuf>,
-    /// Sign the dataset with the key in this file (see `data key`).
+    /// Sign the dataset with the key in this directory or file (see `neuroshard key`).
     #[arg(long, value_name = "KEYFILE")]
     sign: Option<PathBuf>,
     /// Maximum number of tokens per shard.

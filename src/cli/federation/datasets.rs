@@ -28,8 +28,8 @@ impl DatasetPrinter {
             }
             DatasetEvent::Prepared => *preparation = None,
             DatasetEvent::Fetching(hash) => print(format!(
-                "the node fetches {}. It continues if you stop this command, until `node vote \
-                 --withdraw ID`",
+                "the node fetches {}. It continues if you stop this command, until `federation \
+                 vote ID --withdraw`",
                 name(hash)
             )),
             DatasetEvent::FetchProgress(state) => print(format!("  {state}")),

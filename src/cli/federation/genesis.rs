@@ -44,7 +44,7 @@ Examples:
   neuroshard genesis new founded.toml --dir founder --from runs/books --data books/
   neuroshard genesis new federation.toml --set model.preset=tiny \\
       --member bern=KEY@130.92.0.7:4919 --member jena=KEY@141.35.0.9:4919
-Every member prints its KEY with `neuroshard node key --dir DIR`.
+Every member prints its KEY with `neuroshard key DIR`.
 
 A member gets one vote and one batch. To change that, count the members from 0, yourself first
 unless --member lists your key: --set members.1.votes=0 --set members.1.batches=4
@@ -183,7 +183,7 @@ fn parse_member(text: &str) -> Result<GenesisMember, Failure> {
     let key: PeerId = key.parse().map_err(|_| {
         format!(
             "--member {name}: {key:?} is not a node's public key of 64 hexadecimal digits; \
-             `neuroshard node key --dir DIR` on the machine of {name} prints it"
+             `neuroshard key DIR` on the machine of {name} prints it"
         )
     })?;
     let addresses = address.map(split_addresses).unwrap_or_default();
@@ -367,7 +367,7 @@ fn show_protocol(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
             "quorum      any one trainer; every update is trusted".to_owned()
         }
         _ => format!(
-            "quorum      more than {:.0}% of the batches; {percent:.0}% may be Byzantine",
+            "quorum      more than {:.0}% of the batches; {percent:.0}% may cheat",
             2.0 * percent
         ),
     })?;

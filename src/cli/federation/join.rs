@@ -1,55 +1,18 @@
-//! `neuroshard node invite`, the files of `node --join` and `--invite`, and an invitee's checklist.
+//! The files of `node --join` and `--invite`, and an invitee's checklist.
 
 use std::fs::File;
 use std::io::{self, BufRead, IsTerminal, Read};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_node::node::Invitation;
 
 use super::node_status::log_line;
-use super::tolerance::{ConsentArgs, change_lines};
+use super::tolerance::change_lines;
 use crate::cli::Failure;
-use crate::cli::output::{Stdout, print_to_stderr, printable};
-use crate::job::federation::{InvitationConfig, NodeDir, PeerId, Readiness};
-
-/// Arguments of `node invite`.
-#[derive(Debug, clap::Args)]
-pub struct InviteArgs {
-    /// The directory of a validator's node; it must have run before.
-    #[arg(long, value_name = "DIR")]
-    dir: PathBuf,
-    /// Validity period.
-    #[arg(long, value_name = "HOURS", default_value_t = InvitationConfig::default().hours)]
-    hours: u64,
-    /// The invitee's votes. Give votes only to a node that is always online: without more than two
-    /// thirds of all votes, the federation halts.
-    #[arg(long, value_name = "N", default_value_t = InvitationConfig::default().votes)]
-    votes: u32,
-    /// The batches that the invitee trains per inner step, which are also its weight.
-    #[arg(long, value_name = "N", default_value_t = InvitationConfig::default().batches)]
-    batches: u16,
-    /// The invitee's public key, from `neuroshard node key`. The invitation is then useless to
-    /// anyone else.
-    #[arg(value_name = "KEY")]
-    key: Option<PeerId>,
-    #[command(flatten)]
-    consent: ConsentArgs,
-}
-
-/// Runs `node invite`. Standard output gets only the invitation.
-pub fn invite(args: &InviteArgs, out: &mut Stdout) -> Result<(), Failure> {
-    let InviteArgs { hours, votes, batches, key, .. } = *args;
-    let config = InvitationConfig { hours, only_for: key, votes, batches };
-    let dir = NodeDir::new(&args.dir);
-    let change = dir.tolerance_after_invitation(&config)?;
-    if let Some(change) = &change {
-        print_to_stderr(printable(&change_lines(change, AFTER_JOINING).join("\n")) + "\n");
-    }
-    args.consent.confirm(change.as_ref())?;
-    out.line(dir.invite(&config)?)
-}
+use crate::cli::output::{Stdout, print_to_stderr};
+use crate::job::federation::{InvitationConfig, NodeDir, Readiness};
 
 /// Reads an invitation. It is never an argument, because `ps` shows those to every user.
 pub fn read_invitation(file: &Path) -> Result<String, Failure> {
@@ -88,7 +51,9 @@ pub fn write_invitation(dir: &NodeDir, file: &Path) {
                 log_line(&line);
             }
             if change.is_worse {
-                return Err("the federation would survive fewer faults; use `node invite`".into());
+                return Err(
+                    "the federation would survive fewer faults; use `federation invite`".into()
+                );
             }
         }
         let text = dir.invite(&config)? + "\n";

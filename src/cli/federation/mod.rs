@@ -2,12 +2,13 @@
 
 pub mod audit;
 mod datasets;
+mod demo;
 mod genesis;
 mod genesis_plan;
-mod host;
+mod invite;
 mod join;
 mod ledger;
-mod localnet;
+mod member_dir;
 mod network;
 mod node;
 mod node_status;
@@ -33,8 +34,11 @@ use super::{CommandStatus, Failure};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Run a local federation, including one Byzantine member.
-    Localnet(localnet::Args),
+    /// Watch a federation on this machine convict a cheater.
+    Demo(demo::Args),
+    /// Train one model together with other labs.
+    #[command(subcommand)]
+    Federation(MemberCommand),
     /// Lend this machine to a public run, and earn NEURO.
     Volunteer(volunteer::Args),
     /// Run a member's node: networking, consensus and aggregation.
@@ -42,8 +46,8 @@ pub enum Command {
     /// Create, plan or show a federation's genesis file.
     #[command(subcommand)]
     Genesis(genesis::Command),
-    /// Show balances, transfer NEURO and verify the chain.
-    #[command(subcommand)]
+    /// Show and spend the NEURO that members earn.
+    #[command(subcommand, after_help = ledger::AFTER_HELP)]
     Ledger(ledger::Command),
     /// Pool machines over the internet, so that their memory adds up.
     #[command(subcommand)]
@@ -54,9 +58,26 @@ pub enum Command {
     Proxy(proxy::Args),
 }
 
+/// The subcommands of `neuroshard federation`.
+#[derive(Debug, clap::Subcommand)]
+pub enum MemberCommand {
+    /// Invite another member, or volunteers.
+    Invite(invite::Args),
+    /// Propose a change of settings, data or members.
+    Propose(Box<steer::ProposeArgs>),
+    /// List the open proposals, or vote for one.
+    Vote(steer::VoteArgs),
+    /// Leave the federation. This cannot be undone.
+    Leave(steer::LeaveArgs),
+}
+
 pub fn run(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
-        Command::Localnet(args) => localnet::run(&args, out),
+        Command::Demo(args) => demo::run(&args, out),
+        Command::Federation(MemberCommand::Invite(args)) => invite::run(&args, out),
+        Command::Federation(MemberCommand::Propose(args)) => steer::propose(&args, out),
+        Command::Federation(MemberCommand::Vote(args)) => steer::vote(&args, out),
+        Command::Federation(MemberCommand::Leave(args)) => steer::leave(&args, out),
         Command::Volunteer(args) => volunteer::run(&args, out),
         Command::Node(args) => node::run(&args, out),
         Command::Genesis(command) => genesis::run(&command, out),

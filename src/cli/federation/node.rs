@@ -7,7 +7,7 @@ use neuroshard_base::address::NodeAddress;
 use neuroshard_base::shell::quote;
 
 use super::network::NetworkArgs;
-use super::{host, join, node_status, steer};
+use super::{join, node_status};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
@@ -22,12 +22,12 @@ use crate::job::{self, FederationError, StopSignal};
     args_conflicts_with_subcommands = true,
     after_help = "\
 Examples:
-  neuroshard node key --dir member
+  neuroshard key member
   neuroshard node --dir member --genesis federation.toml
   neuroshard train --node member
 The first command generates the node's key and prints its public half. The last starts the trainer,
 in another terminal or job. To join a running federation, ask a member for an invitation
-(`neuroshard node invite`), and start with `--join FILE` instead of `--genesis`."
+(`neuroshard federation invite`), and start with `--join FILE` instead of `--genesis`."
 )]
 pub struct Args {
     #[command(subcommand)]
@@ -51,7 +51,7 @@ pub struct Args {
     #[arg(long = "continue", value_name = "OLD_DIR", requires = "entry")]
     previous_dir: Option<PathBuf>,
     /// Write an invitation with one batch and no vote to this file, unless the file exists. For
-    /// more, use `node invite`.
+    /// more, use `federation invite`.
     #[arg(long, value_name = "FILE")]
     invite: Option<PathBuf>,
     /// The name that others see, if this member is not in the genesis file.
@@ -91,12 +91,6 @@ enum ProposalKind {
 /// Subcommands of `node`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Print the node's public key, generating a key if there is none.
-    Key {
-        /// The node's directory.
-        #[arg(long, value_name = "DIR")]
-        dir: PathBuf,
-    },
     /// Write the federation's current model as a run, for generate, eval, export and train --from.
     Model {
         /// The node's directory; it may be running.
@@ -106,17 +100,6 @@ pub enum Command {
         #[arg(long, value_name = "RUN")]
         out: PathBuf,
     },
-    /// Print a single-use invitation to join the federation. Treat it like a password.
-    Invite(join::InviteArgs),
-    /// Open places for volunteers, and print the address with which they join.
-    Host(host::Args),
-    /// Propose an amendment: new settings, grants or keys, a removal, a growth, or a rollback. It
-    /// takes effect once more than two thirds of the votes back it.
-    Propose(Box<steer::ProposeArgs>),
-    /// Back a proposal, such as another validator's invitation. Without ID, list the open ones.
-    Vote(steer::VoteArgs),
-    /// Leave the federation. This cannot be undone. The member's deposit is paid to its owner.
-    Leave(steer::LeaveArgs),
     /// Print the node's status, and exit with its health.
     #[command(after_help = node_status::EXIT_CODES)]
     Status {
@@ -136,13 +119,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         return start(args, NodeDir::new(dir));
     };
     match command {
-        Command::Key { dir } => out.line(NodeDir::new(dir).create_key()?)?,
         Command::Model { dir, out: run } => model(&NodeDir::new(dir), run, out)?,
-        Command::Invite(args) => join::invite(args, out)?,
-        Command::Host(args) => host::run(args, out)?,
-        Command::Propose(args) => steer::propose(args, out)?,
-        Command::Vote(args) => steer::vote(args, out)?,
-        Command::Leave(args) => steer::leave(args, out)?,
         Command::Status { dir, json } => return node_status::run(&NodeDir::new(dir), *json, out),
     }
     Ok(CommandStatus::Done)
@@ -205,7 +182,7 @@ fn print_event(event: NodeEvent<'_>, dir: &Path, out: &mut Stdout) -> Result<(),
         }
         NodeEvent::AwaitingApproval { id, votes, total_votes } => out.line(format_args!(
             "waits   until more than two thirds of the votes admit this node; now {votes} of \
-             {total_votes}. The validators' operators run\n        neuroshard node vote --dir DIR \
+             {total_votes}. The validators' operators run\n        neuroshard federation vote DIR \
              {}",
             quote(id)
         )),

@@ -22,7 +22,7 @@ pub struct ServeArgs {
     /// --price, anyone who can reach the port can use the model.
     #[arg(long, value_name = "ADDRESS:PORT")]
     encrypted: Option<SocketAddr>,
-    /// The directory of a node, or of a key from `neuroshard node key`. The key signs completion
+    /// The directory of a node, or of a key from `neuroshard key`. The key signs completion
     /// receipts, which makes a false completion evidence of fraud, and identifies the server with
     /// --encrypted. Default: unsigned receipts, and a new key at each start.
     #[arg(long, value_name = "DIR")]

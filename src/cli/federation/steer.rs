@@ -1,195 +1,216 @@
-//! `neuroshard node propose`, `node vote` and `node leave`: amendments to a running federation.
+//! `neuroshard federation propose`, `vote` and `leave`: amendments to a running federation.
 
-use std::path::PathBuf;
-use std::str::FromStr;
+use std::path::{Path, PathBuf};
+
+use serde_json::json;
 
 use super::datasets::DatasetPrinter;
 use super::ledger::print_committed;
+use super::member_dir::{self, DEFAULT_DIR};
 use super::tolerance::{ConsentArgs, change_lines, titled_lines};
-use crate::cli::Failure;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
+use crate::cli::{CommandStatus, Failure};
 use crate::job::StopSignal;
 use crate::job::federation::{
-    Ballot, Changes, MemberChange, NodeDir, OpenProposal, PeerId, ToleranceChange, VoteOutcome,
+    Agenda, Ballot, Changes, MemberChange, NodeDir, OpenProposal, ToleranceChange, VoteOutcome,
     Withdrawal,
 };
 
-/// Arguments of `node propose`.
+/// Arguments of `federation propose`.
 #[derive(Debug, clap::Args)]
 #[command(
     group = clap::ArgGroup::new("change").required(true).multiple(true),
     after_help = "\
-All changes of one command form one amendment. MEMBER is a name, a public key, or seat:N, and every
-flag with a MEMBER can be repeated.
+Examples:
+  neuroshard federation propose --set optim.lr=0.001
+  neuroshard federation propose --data books
+  neuroshard federation propose --grant jena.votes=1 --grant jena.shares=2
 
-Settings that can be amended: optim.lr, federation.tokens (which ends or extends the run),
+Your member must be running. All changes of one command take effect together, once more than two
+thirds of the votes back them. MEMBER is a name, a public key, or seat:N, and every flag with a
+MEMBER can be repeated.
+
+Settings that can change: optim.lr, federation.tokens (which ends or extends the run),
 outer.inner_steps, federation.audit_percent, federation.byzantine_fraction, volunteers.percent, and
 all of [economy]."
 )]
 pub struct ProposeArgs {
-    /// The directory of a running node.
-    #[arg(long, value_name = "DIR")]
+    /// Your member's directory.
+    #[arg(value_name = "DIR", default_value = DEFAULT_DIR)]
     dir: PathBuf,
-    /// Change a setting of the genesis file, such as optim.lr=0.001. Can be repeated.
+    /// Change a setting, such as optim.lr=0.001. Can be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE", group = "change")]
     settings: Vec<String>,
-    /// Contribute this text or prepared dataset to the mixture, or change its weight there. All
-    /// members can then read it.
-    #[arg(long, value_name = "TEXT", group = "change")]
-    data: Option<PathBuf>,
-    /// Its share of the training sequences, relative to the other datasets; 0 removes it.
-    #[arg(long, value_name = "N", requires = "data", default_value_t = 1)]
-    weight: u32,
-    /// Continue from the newest restore point at or before this round.
-    #[arg(long, value_name = "ROUND", group = "change")]
-    rollback: Option<u64>,
-    /// Grow the model to its next size.
-    #[arg(long, group = "change")]
-    grow: bool,
-    /// Set a member's votes. A member with votes is a validator, and should always be online.
-    #[arg(long, value_name = "MEMBER=N", group = "change")]
-    votes: Vec<String>,
-    /// Set the batches that a member trains per inner step, which are also its weight.
-    #[arg(long, value_name = "MEMBER=N", group = "change")]
-    batches: Vec<String>,
-    /// Set how many volunteers a validator may seat. `node host` does that for this member.
-    #[arg(long, value_name = "MEMBER=N", group = "change")]
-    places: Vec<String>,
-    /// Replace a member's lost or stolen key with a new one from `node key`.
-    #[arg(long, value_name = "MEMBER=KEY", group = "change")]
-    key: Vec<String>,
-    /// Let a member train on text that it does not share, without audits or pay
-    /// (docs/how-to/differential-privacy.md). MEMBER=false ends that.
-    #[arg(long, value_name = "MEMBER", group = "change")]
-    private: Vec<String>,
+    /// Add this text or prepared dataset to the training data. All members can then read it. WEIGHT
+    /// is how often it is sampled, relative to the other datasets: 1 by default, and 0 removes it.
+    #[arg(long, value_name = "PATH[=WEIGHT]", group = "change")]
+    data: Option<String>,
+    /// Change what a member may do. MEMBER.votes=N: its votes, for which it must stay online.
+    /// MEMBER.shares=N: the batches that it trains per step. MEMBER.places=N: how many volunteers
+    /// it may host. MEMBER.private=true|false: whether it trains on text that it does not share,
+    /// without audits or pay.
+    #[arg(long, value_name = "MEMBER.WHAT=VALUE", group = "change")]
+    grant: Vec<String>,
     /// Remove a member. It keeps its earnings.
     #[arg(long, value_name = "MEMBER", group = "change")]
     remove: Vec<String>,
-    /// End the suspension of a slashed member.
-    #[arg(long, value_name = "MEMBER", group = "change")]
-    reinstate: Vec<String>,
     #[command(flatten)]
     consent: ConsentArgs,
+    /// Continue from the newest restore point at or before this round.
+    #[arg(long, value_name = "ROUND", group = "change", help_heading = "Advanced")]
+    rollback: Option<u64>,
+    /// Grow the model to its next size.
+    #[arg(long, group = "change", help_heading = "Advanced")]
+    grow: bool,
+    /// Replace a member's lost or stolen key with a new one from `neuroshard key`.
+    #[arg(long, value_name = "MEMBER=KEY", group = "change", help_heading = "Advanced")]
+    key: Vec<String>,
+    /// End the suspension of a slashed member.
+    #[arg(long, value_name = "MEMBER", group = "change", help_heading = "Advanced")]
+    reinstate: Vec<String>,
 }
 
-/// Arguments of `node vote`.
+/// Arguments of `federation vote`.
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  neuroshard federation vote
+  neuroshard federation vote 5f0c2a9e7b3d4c18a6e1f09b72d8c345
+
+The first command lists the open proposals with their IDs, the current settings and the restore
+points. To vote, your member must be running.")]
 pub struct VoteArgs {
-    /// The directory of a running node.
-    #[arg(long, value_name = "DIR")]
+    /// Your member's directory.
+    #[arg(value_name = "DIR", default_value = DEFAULT_DIR)]
     dir: PathBuf,
-    /// The proposal to back. Without it, list the proposals, settings and restore points.
+    /// The proposal to vote for, such as another member's invitation.
     #[arg(value_name = "ID")]
     id: Option<String>,
-    /// Withdraw this member's vote for ID. A member can back eight proposals at a time.
-    #[arg(long, requires = "id")]
+    /// Withdraw your vote for ID. A member can back eight proposals at a time.
+    #[arg(long, conflicts_with = "json")]
     withdraw: bool,
     #[command(flatten)]
     consent: ConsentArgs,
+    /// Print the list as JSON.
+    #[arg(long)]
+    json: bool,
 }
 
-/// Arguments of `node leave`.
+/// Arguments of `federation leave`.
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  neuroshard federation leave
+
+Keep your member running until it stops by itself, so that its last work can be audited. Its deposit
+is then paid out. To take a break instead, just stop the member.")]
 pub struct LeaveArgs {
-    /// The directory of a running node.
-    #[arg(long, value_name = "DIR")]
+    /// Your member's directory.
+    #[arg(value_name = "DIR", default_value = DEFAULT_DIR)]
     dir: PathBuf,
     #[command(flatten)]
     consent: ConsentArgs,
 }
 
-/// Runs `node propose`.
-pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<(), Failure> {
+/// Runs `federation propose`.
+pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let grants = args.grant.iter().map(|text| parse_grant(text));
+    let keys = args.key.iter().map(|text| parse_key(text));
     let changes = Changes {
         settings: args.settings.clone(),
-        members: args.member_changes()?,
+        members: grants.chain(keys).collect::<Result<_, _>>()?,
         remove: args.remove.clone(),
         reinstate: args.reinstate.clone(),
         grow: args.grow,
         rollback: args.rollback,
-        data: args.data.clone().map(|text| (text, args.weight)),
+        data: args.data.as_deref().map(parse_data),
     };
     let datasets = DatasetPrinter::default();
-    let dir = NodeDir::new(&args.dir);
+    let dir = member_dir::open(&args.dir)?;
     let ballot = dir.draft_proposal(&changes, &StopSignal::new(), |event| datasets.print(event))?;
     if changes.settings.iter().any(|setting| setting.starts_with("volunteers.")) {
         ballot.risks.iter().for_each(|risk| tracing::warn!("this amendment {risk}"));
     }
-    print_outcome(&cast(ballot, &[], &args.consent, out)?, out)
+    print_outcome(&cast(ballot, &[], &args.consent, out)?, out)?;
+    Ok(CommandStatus::Done)
 }
 
-/// Runs `node vote`.
-pub fn vote(args: &VoteArgs, out: &mut Stdout) -> Result<(), Failure> {
-    let dir = NodeDir::new(&args.dir);
-    let Some(id) = &args.id else { return print_agenda(&dir, out) };
-    if args.withdraw {
-        return match dir.withdraw_vote(id)? {
-            Withdrawal::Vote(height) => print_committed(height, out),
-            Withdrawal::Download => out.line("the node no longer fetches the proposed data"),
-        };
+/// Runs `federation vote`.
+pub fn vote(args: &VoteArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let as_id = |text: &str| text.bytes().all(|it| it.is_ascii_hexdigit()).then(|| text.to_owned());
+    let (dir, id) =
+        member_dir::open_with_value(&args.dir, args.id.clone(), "the ID of a proposal", as_id)?;
+    match id {
+        None if args.withdraw => {
+            return Err("--withdraw needs an ID; `neuroshard federation vote` lists them".into());
+        }
+        None if args.json => out.json(&agenda_json(&dir.agenda()?))?,
+        None => print_agenda(&dir, out)?,
+        Some(_) if args.json => return Err("--json lists all proposals; leave out the ID".into()),
+        Some(id) if args.withdraw => match dir.withdraw_vote(&id)? {
+            Withdrawal::Vote(height) => print_committed(height, out)?,
+            Withdrawal::Download => out.line("the node no longer fetches the proposed data")?,
+        },
+        Some(id) => {
+            let datasets = DatasetPrinter::default();
+            let ballot = dir.draft_vote(&id, &StopSignal::new(), |event| datasets.print(event))?;
+            // Unlike the flags of a proposal, an ID does not tell the operator what it signs.
+            let risks = ballot.risks.clone();
+            print_outcome(&cast(ballot, &risks, &args.consent, out)?, out)?;
+        }
     }
-    let datasets = DatasetPrinter::default();
-    let ballot = dir.draft_vote(id, &StopSignal::new(), |event| datasets.print(event))?;
-    // Unlike the flags of a proposal, an ID does not tell the operator what it signs.
-    let risks = ballot.risks.clone();
-    print_outcome(&cast(ballot, &risks, &args.consent, out)?, out)
+    Ok(CommandStatus::Done)
 }
 
-/// Runs `node leave`.
-pub fn leave(args: &LeaveArgs, out: &mut Stdout) -> Result<(), Failure> {
-    cast(NodeDir::new(&args.dir).draft_leave()?, &[], &args.consent, out)?;
+/// Runs `federation leave`.
+pub fn leave(args: &LeaveArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    cast(member_dir::open(&args.dir)?.draft_leave()?, &[], &args.consent, out)?;
     out.line(
         "this member has asked to leave, and the validators' nodes accept that automatically. Keep \
          its node and trainer running until they stop, so that its last spans can be audited. Then \
          its deposit is paid to its owner",
-    )
+    )?;
+    Ok(CommandStatus::Done)
 }
 
-impl ProposeArgs {
-    fn member_changes(&self) -> Result<Vec<(String, MemberChange)>, Failure> {
-        let none = MemberChange::default();
-        let mut changes = Vec::new();
-        for text in &self.votes {
-            let (member, votes) = assignment("--votes", text, "N, such as jena=1", parse)?;
-            changes.push((member, MemberChange { votes: Some(votes), ..none }));
+/// Parses the `MEMBER.WHAT=VALUE` of `--grant`. The member's name may contain dots.
+fn parse_grant(text: &str) -> Result<(String, MemberChange), Failure> {
+    let parse = || {
+        let (target, value) = text.split_once('=')?;
+        let (member, what) = target.rsplit_once('.')?;
+        let mut change = MemberChange::default();
+        match what {
+            "votes" => change.votes = Some(value.parse().ok()?),
+            "shares" => change.batches = Some(value.parse().ok()?),
+            "places" => change.places = Some(value.parse().ok()?),
+            "private" => change.is_private = Some(value.parse().ok()?),
+            _ => return None,
         }
-        for text in &self.batches {
-            let (member, batches) = assignment("--batches", text, "N, such as jena=2", parse)?;
-            changes.push((member, MemberChange { batches: Some(batches), ..none }));
-        }
-        for text in &self.places {
-            let (member, places) = assignment("--places", text, "N, such as jena=4", parse)?;
-            changes.push((member, MemberChange { places: Some(places), ..none }));
-        }
-        for text in &self.key {
-            let expected = "KEY, with a public key from `neuroshard node key`";
-            let (member, key) = assignment("--key", text, expected, parse::<PeerId>)?;
-            changes.push((member, MemberChange { key: Some(key), ..none }));
-        }
-        for text in &self.private {
-            let text = if text.contains('=') { text.clone() } else { format!("{text}=true") };
-            let (member, is_private) = assignment("--private", &text, "false, or MEMBER", parse)?;
-            changes.push((member, MemberChange { is_private: Some(is_private), ..none }));
-        }
-        Ok(changes)
+        Some((member.to_owned(), change))
+    };
+    let expected = "MEMBER.votes=N, MEMBER.shares=N, MEMBER.places=N or MEMBER.private=true|false";
+    parse().ok_or_else(|| format!("--grant {text}: expected {expected}").into())
+}
+
+/// Parses the `MEMBER=KEY` of `--key`.
+fn parse_key(text: &str) -> Result<(String, MemberChange), Failure> {
+    let wrong =
+        || format!("--key {text}: expected MEMBER=KEY, with a public key from `neuroshard key`");
+    let (member, key) = text.split_once('=').ok_or_else(wrong)?;
+    let key = key.parse().map_err(|_| wrong())?;
+    Ok((member.to_owned(), MemberChange { key: Some(key), ..MemberChange::default() }))
+}
+
+/// Parses the `PATH[=WEIGHT]` of `--data`. An existing path such as `year=2024` is not split.
+fn parse_data(text: &str) -> (PathBuf, u32) {
+    if !Path::new(text).exists()
+        && let Some((path, weight)) = text.rsplit_once('=')
+        && let Ok(weight) = weight.parse()
+    {
+        return (path.into(), weight);
     }
-}
-
-/// Parses the `MEMBER=VALUE` of a flag.
-fn assignment<T>(
-    flag: &str,
-    text: &str,
-    expected: &str,
-    parse_value: impl Fn(&str) -> Option<T>,
-) -> Result<(String, T), Failure> {
-    let wrong = || format!("{flag} {text}: expected MEMBER={expected}");
-    let (member, value) = text.split_once('=').ok_or_else(wrong)?;
-    Ok((member.to_owned(), parse_value(value).ok_or_else(wrong)?))
-}
-
-fn parse<T: FromStr>(text: &str) -> Option<T> {
-    text.parse().ok()
+    (text.into(), 1)
 }
 
 /// Shows a ballot, asks if it lowers the fault tolerance or has `risks`, and casts it.
@@ -212,7 +233,7 @@ pub fn cast(
 pub fn print_outcome(outcome: &VoteOutcome, out: &mut Stdout) -> Result<(), Failure> {
     let Some(proposal) = &outcome.open else { return out.line("accepted") };
     print_backers(proposal, out)?;
-    let vote = command_line(["node", "vote", "--dir", "DIR", &proposal.id]);
+    let vote = command_line(["federation", "vote", &proposal.id]);
     next_commands(out, &[("the others vote with", vote)])
 }
 
@@ -260,4 +281,55 @@ fn print_agenda(dir: &NodeDir, out: &mut Stdout) -> Result<(), Failure> {
         out.line("no amendment is proposed")?;
     }
     Ok(())
+}
+
+fn agenda_json(agenda: &Agenda) -> serde_json::Value {
+    let proposal = |it: &OpenProposal| {
+        json!({
+            "id": it.id, "changes": it.changes, "backers": it.backers, "votes": it.votes,
+            "total_votes": it.total_votes,
+            "lowers_tolerance": it.tolerance.as_ref().is_some_and(|change| change.is_worse),
+        })
+    };
+    json!({
+        "round": agenda.round,
+        "settings": agenda.settings,
+        "tolerance": Vec::from_iter(agenda.tolerance.lines()),
+        "restore_points": agenda.restore_points,
+        "proposals": Vec::from_iter(agenda.proposals.iter().map(proposal)),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_grant_changes_one_field_of_one_member() {
+        let none = MemberChange::default();
+        for (text, member, change) in [
+            ("jena.votes=2", "jena", MemberChange { votes: Some(2), ..none }),
+            ("uni.jena.shares=3", "uni.jena", MemberChange { batches: Some(3), ..none }),
+            ("seat:4.places=0", "seat:4", MemberChange { places: Some(0), ..none }),
+            ("jena.private=false", "jena", MemberChange { is_private: Some(false), ..none }),
+        ] {
+            assert_eq!(parse_grant(text).unwrap(), (member.to_owned(), change));
+        }
+        for text in ["jena", "jena=1", "jena.votes", "jena.weight=1", "jena.shares=65536"] {
+            let error = parse_grant(text).unwrap_err().to_string();
+            assert!(error.starts_with(&format!("--grant {text}: expected")), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_weight_is_split_off_unless_it_is_part_of_the_name() {
+        assert_eq!(parse_data("missing"), ("missing".into(), 1));
+        assert_eq!(parse_data("missing=0"), ("missing".into(), 0));
+        assert_eq!(parse_data("language=en"), ("language=en".into(), 1));
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("year=2024");
+        std::fs::create_dir(&path).unwrap();
+        assert_eq!(parse_data(path.to_str().unwrap()), (path.clone(), 1));
+        assert_eq!(parse_data(&format!("{}=3", path.display())), (path, 3));
+    }
 }

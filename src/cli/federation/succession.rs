@@ -27,9 +27,8 @@ pub fn mixture_commands(predecessor: &Predecessor, dir: &str) -> Vec<(&'static s
     }
     let mut commands = Vec::new();
     for (data, weight) in mixture {
-        let data = data.display().to_string();
-        let weight = weight.to_string();
-        let propose = ["node", "propose", "--dir", dir, "--data", &data, "--weight", &weight];
+        let data = format!("{}={weight}", data.display());
+        let propose = ["federation", "propose", dir, "--data", &data];
         commands.push(("restore the mixture", command_line(propose)));
     }
     commands

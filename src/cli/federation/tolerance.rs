@@ -9,9 +9,8 @@ use crate::job::federation::{FaultTolerance, ToleranceChange};
 /// The flag of every command that can change grants.
 #[derive(Debug, clap::Args)]
 pub struct ConsentArgs {
-    /// Proceed without asking, even if the federation would then survive fewer faults, or a
-    /// vote is for a new key, other votes, fewer audits, a lower f, other rewards, a change to a
-    /// dataset in use, or a rollback. Without a terminal, these need this flag.
+    /// Do not ask before a risky change, such as one after which the federation would survive fewer
+    /// faults. Without a terminal, such a change needs this flag.
     #[arg(long)]
     yes: bool,
 }

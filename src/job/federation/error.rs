@@ -103,7 +103,9 @@ pub enum FederationError {
     #[error("cannot amend: {0}")]
     CannotAmend(RefusalReason),
     /// This member does not back the amendment with this ID.
-    #[error("this member backs no proposal with the ID {0}; `neuroshard node vote` lists them")]
+    #[error(
+        "this member backs no proposal with the ID {0}; `neuroshard federation vote` lists them"
+    )]
     NotBacked(String),
     /// A withdrawal would not last.
     #[error(
@@ -115,7 +117,7 @@ pub enum FederationError {
     #[error("no open proposal has the ID {0}; give all 32 digits, or omit the ID to list them")]
     UnknownProposal(String),
     /// The federation has changed before the vote could count.
-    #[error("another amendment was accepted first; check with `node vote`, and try again")]
+    #[error("another amendment was accepted first; check with `federation vote`, and try again")]
     Superseded,
     /// The node has no restore point from which a rollback could continue.
     #[error(

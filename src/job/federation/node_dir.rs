@@ -163,8 +163,8 @@ impl NodeDir {
         StartCommands {
             node: command_line(["node", "--dir", &dir]),
             trainer: command_line(["train", "--node", &dir]),
-            vote: command_line(["node", "vote", "--dir", &dir]),
-            propose: command_line(["node", "propose", "--dir", &dir]),
+            vote: command_line(["federation", "vote", &dir]),
+            propose: command_line(["federation", "propose", &dir]),
         }
     }
 }

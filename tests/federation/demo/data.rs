@@ -128,28 +128,28 @@ fn continue_with_the_mixture(federation: &Federation) {
 fn contribute_text(federation: &Federation) {
     let [founder, invitee] = [0, 1].map(|index| federation.dir(index));
     let text = federation.write_text("second.txt", ["x ", "y ", "z "]);
-    let propose = ["node", "propose", "--dir", &invitee, "--data"];
+    let propose = ["federation", "propose", &invitee, "--data"];
     refused(&[&propose[..], &[&text]].concat(), "has no votes");
-    ok(&["node", "propose", "--dir", &founder, "--votes=m1=1", "--yes"]);
+    ok(&["federation", "propose", &founder, "--grant=m1.votes=1", "--yes"]);
     federation.wait("the invitee has a vote", |this| {
         this.shows(1, |status| status.own().is_some_and(|own| own.votes == 1))
     });
-    refused(&[&propose[..], &[&text, "--weight=0"]].concat(), "is not in the mixture");
+    refused(&[&propose[..], &[&format!("{text}=0")]].concat(), "is not in the mixture");
     let third = federation.write_text("third.txt", ["u ", "v ", "w "]);
-    let older = ok(&["node", "propose", "--dir", &founder, "--data", &third]);
+    let older = ok(&["federation", "propose", &founder, "--data", &third]);
     let bundles = |index| federation.history(index).bundles().unwrap().len();
     let before = bundles(0);
-    let proposed = ok(&[&propose[..], &[&text, "--weight=3"]].concat());
+    let proposed = ok(&[&propose[..], &[&format!("{text}=3")]].concat());
     assert!(proposed.contains("3/4 of the data"), "{proposed}");
     federation.wait_for_rounds(0, 4);
     assert_eq!(bundles(0), before, "it was fetched without a vote");
     let id = proposed.split_whitespace().last().unwrap();
-    assert!(ok(&["node", "vote", "--dir", &founder, id]).contains("accepted"));
+    assert!(ok(&["federation", "vote", &founder, id]).contains("accepted"));
     assert_eq!(bundles(0), before + 1);
 
     // The older proposal lacks the text that has just been accepted.
-    let vote = ["node", "vote", "--dir", &invitee, older.split_whitespace().last().unwrap()];
-    federation.wait("the removal is listed", |_| ok(&vote[..4]).contains("remove the dataset"));
+    let vote = ["federation", "vote", &invitee, older.split_whitespace().last().unwrap()];
+    federation.wait("the removal is listed", |_| ok(&vote[..3]).contains("remove the dataset"));
     refused(&vote, "this amendment removes a dataset");
 
     let history = federation.history(0);
@@ -264,7 +264,7 @@ fn nodes_use_a_local_copy_repair_damage_and_refuse_a_hostile_dataset() {
     federation.start_node(1);
     federation.wait("the repair", |_| fs::read(&shard).is_ok_and(|bytes| bytes == original));
 
-    // A Byzantine member skips the checks of `node propose`.
+    // A cheater skips the checks of `federation propose`.
     let hostile = Path::new(&hostile);
     let bundle = Bundle::from_dataset(hostile, &Manifest::load(hostile).unwrap()).unwrap();
     let accept = |_: &Path| Ok::<_, neuroshard_diloco::history::Error>(());

@@ -77,7 +77,7 @@ fn an_outsider_finds_the_false_spans_in_an_archive() {
     }
     federation.start_trainer(2);
     federation.start_trainer(0);
-    federation.start_attacker(1, &["--lie=same_batch"]);
+    federation.start_cheater(1, &["--lie=same_batch"]);
     let history = History::new(&federation.path(0).join("spool/history"));
     federation.wait("the run ends", |_| history.snapshots().unwrap().contains(&12));
     let node = federation.dir(0);
@@ -99,7 +99,7 @@ fn an_outsider_finds_the_false_spans_in_an_archive() {
     assert!(spans.iter().all(|span| (span["member"] != "m1") == (span["replay"] == "equal")));
 
     let chain = federation.temp.path().join("chain").display().to_string();
-    ok(&["ledger", "export", "--dir", &node, "--out", &chain]);
+    ok(&["ledger", "export", &node, &chain]);
     federation.nodes.fill_with(|| None);
     a_copy_is_checked_against_the_chain(history.dir(), &genesis, &chain);
 }

@@ -12,7 +12,7 @@ impl Federation {
     /// Creates the directory of another member. Returns its index.
     pub(super) fn add_dir(&mut self) -> usize {
         let index = self.keys.len();
-        let key = ok(&["node", "key", "--dir", &self.dir(index)]);
+        let key = ok(&["key", &self.dir(index)]);
         self.keys.push(key.trim().parse().unwrap());
         self.nodes.push(None);
         self.trainers.push(None);
@@ -38,7 +38,7 @@ impl Federation {
     fn invite_with(&self, index: usize, args: &[&str]) -> String {
         // Its first member list has its address.
         self.wait("a list of members", |this| MemberList::read(&this.path(index)).is_some());
-        let text = ok(&[&["node", "invite", "--yes", "--dir", &self.dir(index)], args].concat());
+        let text = ok(&[&["federation", "invite", "--yes", &self.dir(index)], args].concat());
         save_invitation(self.temp.path(), &text)
     }
 
@@ -66,7 +66,7 @@ impl Federation {
     /// Has the first of the `validators` propose an amendment, and the others vote for it.
     pub(super) fn pass_amendment(&self, validators: &[usize], args: &[&str]) {
         let dir = self.dir(validators[0]);
-        let printed = ok(&[&["node", "propose", "--yes", "--dir", &dir], args].concat());
+        let printed = ok(&[&["federation", "propose", "--yes", &dir], args].concat());
         let id = printed.split_whitespace().nth(1).unwrap();
         for index in &validators[1..] {
             self.vote_when_listed(*index, id);
@@ -77,14 +77,14 @@ impl Federation {
         self.wait("the proposal", |this| {
             this.shows(index, |status| status.proposals.iter().any(|it| it.id == id))
         });
-        ok(&["node", "vote", id, "--yes", "--dir", &self.dir(index)]);
+        ok(&["federation", "vote", &self.dir(index), id, "--yes"]);
     }
 
     /// Waits until an invitee has printed the amendment that would admit it. Returns its ID.
     fn awaited_amendment(&self, index: usize) -> String {
         let find = |this: &Self| {
             let log = fs::read_to_string(this.path(index).join("node.log")).unwrap();
-            let id = log.split_once("node vote --dir DIR ")?.1.get(..32)?;
+            let id = log.split_once("federation vote DIR ")?.1.get(..32)?;
             Some(id.to_owned())
         };
         self.wait("the invitee names an amendment", |this| find(this).is_some());
@@ -93,7 +93,7 @@ impl Federation {
 
     /// The validators' fingerprint, which a member's status and ledger both show.
     fn fingerprint(&self, index: usize) -> String {
-        let ledger = ok(&["ledger", "show", "--dir", &self.dir(index)]);
+        let ledger = ok(&["ledger", "show", &self.dir(index)]);
         let fingerprint = &ledger.split_once("fingerprint: ").unwrap().1[..32];
         let status = program(&["node", "status", "--dir", &self.dir(index)]).output().unwrap();
         assert!(String::from_utf8_lossy(&status.stdout).contains(fingerprint), "{status:?}");
@@ -125,7 +125,7 @@ fn later_members_join_with_an_invitation_and_count() {
     federation.vote_when_listed(1, &federation.awaited_amendment(fourth));
     federation.start_trainer(fourth);
     federation.wait_until_counted(fourth);
-    refused(&["node", "invite", "--yes", "--dir", &federation.dir(fourth)], "no votes");
+    refused(&["federation", "invite", "--yes", &federation.dir(fourth)], "no votes");
     // Its invitation comes from another validator.
     let second = federation.invite(1);
     let fifth = federation.add_dir();
@@ -156,7 +156,7 @@ fn later_members_join_with_an_invitation_and_count() {
     assert!(replayed(&federation) >= before);
 
     // A leaving member stays until its updates cannot be disputed. Then its node exits.
-    ok(&["node", "leave", "--yes", "--dir", &federation.dir(fifth)]);
+    ok(&["federation", "leave", "--yes", &federation.dir(fifth)]);
     federation.expect_exit(fifth, 0, "has left the federation");
     // Its trainer exits too, and its invitation cannot readmit it.
     assert_eq!(federation.trainers[fifth].take().unwrap().0.wait().unwrap().code(), Some(0));
@@ -237,7 +237,7 @@ fn a_departing_validator_serves_its_last_block_even_after_a_crash() {
     let mut federation = Federation::with_grants(49, &[], &["votes = 3", "votes = 1"]);
     federation.start_node(0);
     federation.wait("its status", |this| this.shows(0, |_| true));
-    ok(&["node", "leave", "--yes", "--dir", &federation.dir(0)]);
+    ok(&["federation", "leave", "--yes", &federation.dir(0)]);
     federation.wait("the handover", |this| this.path(0).join("handover").exists());
     federation.nodes[0] = None;
     federation.start_node(0);
@@ -316,7 +316,7 @@ fn a_new_validator_and_a_replaced_key_vote_at_once() {
     // The founder's new key asks before the vote, and gets no seat of its own.
     let successor = federation.add_dir();
     let change = format!("m0={}", federation.keys[successor]);
-    ok(&["node", "propose", "--yes", "--dir", &federation.dir(second), "--key", &change]);
+    ok(&["federation", "propose", "--yes", &federation.dir(second), "--key", &change]);
     let invitation = federation.invite(second);
     federation.start_joining(successor, &invitation);
     federation.vote_when_listed(0, &federation.awaited_amendment(successor));
@@ -359,7 +359,7 @@ fn the_new_key_of_a_sole_validator_joins_from_the_old_node() {
         MemberList::read(&this.path(0)).unwrap().members[0].key == key
             && this.shows(0, |status| status.epoch == 1)
     });
-    assert!(ok(&["ledger", "show", "--dir", &federation.dir(0)]).contains(&signers));
+    assert!(ok(&["ledger", "show", &federation.dir(0)]).contains(&signers));
     let invitation = federation.invite_with(0, &[&key.to_string()]);
 
     // A retired key could forge a last block that seats the true validators.
@@ -380,7 +380,7 @@ fn a_member_keeps_its_chain_unless_it_trusts_the_new_validators() {
     }
     federation.wait("all nodes run", |this| (0..3).all(|index| this.shows(index, |_| true)));
     federation.nodes[2] = None;
-    federation.pass_amendment(&[0], &["--votes=m0=0", "--votes=m1=1"]);
+    federation.pass_amendment(&[0], &["--grant=m0.votes=0", "--grant=m1.votes=1"]);
     federation.wait("m1 has the vote", |this| this.shows(1, |status| status.epoch == 1));
     federation.pass_amendment(&[1], &["--set=optim.lr=0.001"]);
     let known = read_ledger(&federation.path(2)).unwrap().height();
@@ -407,10 +407,10 @@ fn validators_vote_on_an_invitee_and_its_inviter_can_withdraw() {
     let invitation = federation.invite(0);
     federation.start_joining(invitee, &invitation);
     let id = federation.awaited_amendment(invitee);
-    let listed = |this: &Federation| ok(&["node", "vote", "--dir", &this.dir(1)]);
+    let listed = |this: &Federation| ok(&["federation", "vote", &this.dir(1)]);
     federation.wait("its name", |this| listed(this).contains("admit m2"));
     assert!(listed(&federation).contains(&id));
-    ok(&["node", "vote", &id, "--withdraw", "--dir", &federation.dir(0)]);
+    ok(&["federation", "vote", &federation.dir(0), &id, "--withdraw"]);
     federation.expect_exit(invitee, 1, "expired or was withdrawn");
     federation.wait("no proposal", |this| this.shows(1, |status| status.proposals.is_empty()));
 

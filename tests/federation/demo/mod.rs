@@ -87,7 +87,7 @@ impl Federation {
                 .flat_map(|set| ["--set".to_owned(), (*set).to_owned()]),
         );
         for index in 0..members {
-            let key = ok(&["node", "key", "--dir", &this.dir(index)]);
+            let key = ok(&["key", &this.dir(index)]);
             let address = this.address(index);
             args.extend(["--member".to_owned(), format!("m{index}={}@{address}", key.trim())]);
             this.keys.push(key.trim().parse().unwrap());
@@ -144,10 +144,10 @@ impl Federation {
     }
 
     fn start_trainer(&mut self, index: usize) {
-        self.start_attacker(index, &[]);
+        self.start_cheater(index, &[]);
     }
 
-    fn start_attacker(&mut self, index: usize, attack: &[&str]) {
+    fn start_cheater(&mut self, index: usize, attack: &[&str]) {
         let dir = self.dir(index);
         let args = [&["train", "--node", &dir, "--threads", "1"], attack].concat();
         self.trainers[index] =

@@ -57,7 +57,7 @@ fn the_log_and_the_health_check_report_why_training_stalls() {
     federation.wait_for_status(0, "waiting for trainers");
     federation.wait_for_status(0, "dashboard: http://127.0.0.1:");
 
-    federation.pass_amendment(&[1, 0], &["--batches", "m1=2"]);
+    federation.pass_amendment(&[1, 0], &["--grant", "m1.shares=2"]);
     federation.wait_for_log("node.log", 0, "amendment accepted: change m1: batches = 2");
     federation.start_trainer(0);
     federation.start_trainer(1);
@@ -118,7 +118,7 @@ fn a_peer_with_another_genesis_file_is_named() {
     fs::write(federation.genesis(), draft.to_string()).unwrap();
     federation.start_node(1);
     federation.wait_for_status(4, "incompatible (it has another genesis file: federation ");
-    let propose = program(&["node", "propose", "--dir", &federation.dir(0), "--set=optim.lr=1"]);
+    let propose = program(&["federation", "propose", &federation.dir(0), "--set=optim.lr=1"]);
     let _waiting = Process::start(&federation.path(0).join("propose.log"), propose);
     federation.wait_for_log("propose.log", 0, "waiting for a block: no consensus quorum");
 }

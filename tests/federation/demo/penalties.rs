@@ -11,7 +11,7 @@ use crate::program::ok;
 
 impl Federation {
     /// Starts all members, of which the last runs an attack. Every span has an audit rate of 100%.
-    fn with_attacker(number: usize, members: usize, attack: &str, sets: &[&str]) -> Self {
+    fn with_cheater(number: usize, members: usize, attack: &str, sets: &[&str]) -> Self {
         let sets = [&["federation.audit_percent=100"], sets].concat();
         let mut federation = Self::with(number, members, &sets);
         for index in 0..members {
@@ -20,24 +20,24 @@ impl Federation {
         for index in 0..members - 1 {
             federation.start_trainer(index);
         }
-        federation.start_attacker(members - 1, &["--lie", attack]);
+        federation.start_cheater(members - 1, &["--lie", attack]);
         federation
     }
 
     /// Waits until the last member is removed. Returns the slashings, which must all be its own.
     #[track_caller]
     fn wait_for_removal(&self) -> Vec<ConvictionStatus> {
-        let attacker = *self.keys.last().unwrap();
-        self.wait("the attacker is removed", |this| this.shows(0, |it| it.is_removed(attacker)));
+        let cheater = *self.keys.last().unwrap();
+        self.wait("the cheater is removed", |this| this.shows(0, |it| it.is_removed(cheater)));
         let convictions = NodeStatus::read(&self.path(0)).unwrap().convictions;
-        assert!(convictions.iter().all(|it| it.id == attacker), "{convictions:?}\n{}", self.logs());
+        assert!(convictions.iter().all(|it| it.id == cheater), "{convictions:?}\n{}", self.logs());
         convictions
     }
 
     /// The slashings that `ledger verify` finds in the first node's chain.
     fn verified_slashings(&self) -> Vec<String> {
         let chain = self.temp.path().join("chain").display().to_string();
-        ok(&["ledger", "export", "--dir", &self.dir(0), "--out", &chain]);
+        ok(&["ledger", "export", &self.dir(0), &chain]);
         let verified = ok(&["ledger", "verify", &chain]);
         verified.lines().filter(|line| line.starts_with("slashed")).map(str::to_owned).collect()
     }
@@ -50,7 +50,7 @@ fn offences(convictions: &[ConvictionStatus]) -> Vec<(Offence, bool)> {
 
 #[test]
 fn a_fraud_proof_removes_a_lazy_member_and_the_others_continue() {
-    let mut federation = Federation::with_attacker(6, 4, "fewer_steps", &[]);
+    let mut federation = Federation::with_cheater(6, 4, "fewer_steps", &[]);
     let convictions = federation.wait_for_removal();
     assert_eq!(offences(&convictions), [(Offence::FalseTraining, true)]);
     assert!(convictions[0].lost.0 > 0, "{convictions:?}");
@@ -69,7 +69,7 @@ fn a_fraud_proof_removes_a_lazy_member_and_the_others_continue() {
     // Its own node reports this too, and does not restart.
     let log = federation.path(3).join("node.log");
     let has_stopped = |_: &_| fs::read_to_string(&log).unwrap().contains("slashed and removed");
-    federation.wait("the liar knows", has_stopped);
+    federation.wait("the cheater knows", has_stopped);
     federation.nodes[3] = None;
     let dir = federation.dir(3);
     let genesis = federation.genesis();
@@ -78,7 +78,7 @@ fn a_fraud_proof_removes_a_lazy_member_and_the_others_continue() {
 
 #[test]
 fn a_false_accuser_is_slashed_and_removed() {
-    let federation = Federation::with_attacker(15, 2, "false_accusation", &[]);
+    let federation = Federation::with_cheater(15, 2, "false_accusation", &[]);
     assert_eq!(offences(&federation.wait_for_removal()), [(Offence::FalseChallenge, false)]);
     assert!(!federation.path(0).join("proofs").exists());
 }
@@ -86,7 +86,7 @@ fn a_false_accuser_is_slashed_and_removed() {
 #[test]
 fn a_staller_loses_its_weight_and_then_times_out() {
     // A move has twelve seconds. The honest member never owes one.
-    let federation = Federation::with_attacker(40, 2, "staller", &["federation.audit_window_s=6"]);
+    let federation = Federation::with_cheater(40, 2, "staller", &["federation.audit_window_s=6"]);
     let staller = federation.keys[1];
     let is_challenged = |status: NodeStatus| {
         status.audits.open.iter().flat_map(|it| &it.disputes).any(|it| it.turn == Some(staller))
@@ -113,7 +113,7 @@ fn a_staller_loses_its_weight_and_then_times_out() {
 
 #[test]
 fn a_conceder_is_reinstated_only_once() {
-    let federation = Federation::with_attacker(41, 2, "conceder", &[]);
+    let federation = Federation::with_cheater(41, 2, "conceder", &[]);
     let convictions = federation.wait_for_removal();
     assert_eq!(offences(&convictions), [(Offence::Conceded, false); 2]);
     // A slashing ends all its spans, so it has trained again in between.

@@ -1,4 +1,4 @@
-//! `neuroshard localnet --pool`: the model grows as machines join the members' pools.
+//! `neuroshard demo --pool`: the model grows as machines join the members' pools.
 
 use std::fs;
 use std::thread::sleep;
@@ -34,21 +34,21 @@ const SETTINGS: &[&str] = &[
 fn the_model_outgrows_every_machine() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("f");
-    let log = temp.path().join("localnet.log");
-    let mut localnet = program(&["localnet", "--pool", "--json", "--minutes=10", "--dir"]);
-    localnet.arg(&dir).args(SETTINGS.iter().map(|set| format!("--set={set}")));
-    let mut localnet = Process::start(&log, localnet);
+    let log = temp.path().join("demo.log");
+    let mut demo = program(&["demo", "--pool", "--json", "--minutes=10", "--dir"]);
+    demo.arg(&dir).args(SETTINGS.iter().map(|set| format!("--set={set}")));
+    let mut demo = Process::start(&log, demo);
     let begun = Instant::now();
     let printed = || fs::read_to_string(&log).unwrap_or_default();
     while !printed().split("the model grows").nth(2).is_some_and(|it| it.contains("\nround")) {
-        let is_running = localnet.0.try_wait().unwrap().is_none();
+        let is_running = demo.0.try_wait().unwrap().is_none();
         assert!(is_running && begun.elapsed() < TIMEOUT, "no two growths in\n{}", printed());
         sleep(Duration::from_millis(50));
     }
     let pool = NodeStatus::read(&dir.join("anna")).unwrap().pool.unwrap();
     assert!(pool.machines.iter().filter(|it| !it.layers.is_empty()).count() > 2, "{pool:?}");
-    localnet.signal(Signal::TERM);
-    assert_eq!(localnet.0.wait().unwrap().code(), Some(0), "{}", printed());
+    demo.signal(Signal::TERM);
+    assert_eq!(demo.0.wait().unwrap().code(), Some(0), "{}", printed());
 
     let printed = printed();
     let result: Value = serde_json::from_str(printed.lines().last().unwrap()).unwrap();
@@ -79,7 +79,7 @@ fn a_pool_acts_as_an_ordinary_member() {
     for index in 0..2 {
         federation.start_node(index);
     }
-    federation.start_attacker(0, &["--pool", "--listen=127.0.0.1:0", "--name=leader", MEMORY]);
+    federation.start_cheater(0, &["--pool", "--listen=127.0.0.1:0", "--name=leader", MEMORY]);
     federation.start_trainer(1);
     let log = |this: &Federation, index| {
         fs::read_to_string(this.path(index).join("trainer.log")).unwrap()
@@ -105,7 +105,7 @@ fn a_pool_acts_as_an_ordinary_member() {
     let _second = join(&federation, "second");
 
     federation.trainers[1] = None;
-    federation.start_attacker(1, &["--lie=false_step"]);
+    federation.start_cheater(1, &["--lie=false_step"]);
     federation.wait("a verdict", |this| this.shows(0, |status| !status.convictions.is_empty()));
     let convictions = NodeStatus::read(&federation.path(0)).unwrap().convictions;
     let found = Vec::from_iter(convictions.iter().map(|it| (it.id, it.offence)));

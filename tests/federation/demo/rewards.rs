@@ -22,20 +22,23 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     let temp = federation.temp.path().display().to_string();
     let safe = format!("{temp}/safe");
     let file = |name: &str| format!("{temp}/{name}");
-    let key = ok(&["node", "key", "--dir", &safe]);
+    let key = ok(&["key", &safe]);
     let key = key.trim();
-    let ledger =
-        |what: &str, args: &[&str]| ok(&[&["ledger", what, "--dir", &dir][..], args].concat());
+    let ledger = |what: &str, args: &[&str]| ok(&[&["ledger", what, &dir][..], args].concat());
     let refused = |what: &str, args: &[&str], words: &str| {
-        refused(&[&["ledger", what, "--dir", &dir][..], args].concat(), words);
+        refused(&[&["ledger", what, &dir][..], args].concat(), words);
     };
 
-    refused("transfer", &["--to", key, "0.001"], "add --new");
-    refused("transfer", &["--to", "nobody", "0.001"], "nor a public key");
-    refused("transfer", &["--to", "m0", "0.001"], "the payer's own account");
-    refused("transfer", &["--to", key, "--new", "1000"], "this costs 1000.00001");
-    assert!(ledger("transfer", &["--to", key, "--new", "0.001"]).contains("done, in block"));
-    assert_eq!(ledger("balance", &[key]), "0.001\n");
+    refused("transfer", &[key, "0.001"], "add --new");
+    refused("transfer", &["nobody", "0.001"], "nor a public key");
+    refused("transfer", &["m0", "0.001"], "the payer's own account");
+    refused("transfer", &[key, "--new", "1000"], "this costs 1000.00001");
+    assert!(ledger("transfer", &[key, "--new", "0.001"]).contains("done, in block"));
+    let shown: serde_json::Value = serde_json::from_str(&ledger("show", &["--json"])).unwrap();
+    let accounts = shown["accounts"].as_array().unwrap();
+    let balance = |key: &str| &accounts.iter().find(|it| it["key"] == key).unwrap()["balance"];
+    assert_eq!(balance(key), "0.001");
+    assert_eq!(&shown["balance"], balance(&federation.keys[0].to_string()));
 
     let shown = ledger("show", &[]);
     let row = shown.lines().find(|line| line.starts_with("m0 ")).unwrap();
@@ -46,31 +49,31 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     // A payment to a member, also by its key, counts for its seat.
     let member = federation.keys[0].to_string();
     let safe_key = format!("{safe}/key");
-    ledger("transfer", &["--key", &safe_key, "--to", &member, "0.0002"]);
-    ledger("transfer", &["--key", &safe_key, "--to", &member, "--account", "0.0001"]);
+    ledger("transfer", &["--key", &safe, &member, "0.0002"]);
+    ledger("transfer", &["--key", &safe_key, &format!("account:{member}"), "0.0001"]);
     let payments = read_ledger(&federation.path(0)).unwrap().accounts().payments_to(Seat(0));
     assert_eq!(payments, [(key.parse().unwrap(), 200_000)].into());
 
     // The key that owns the member is not on the machine of the node.
-    let unknown = ok(&["node", "key", "--dir", &file("unknown")]);
+    let unknown = ok(&["key", &file("unknown")]);
     refused("owner", &[unknown.trim()], "add --new");
     ledger("owner", &[key]);
     refused("owner", &["m0"], "another key owns");
     let shown = ledger("show", &[]);
     let at = shown.lines().find_map(|line| line.strip_prefix("to sign elsewhere: --at ")).unwrap();
     let signed = file("signed");
-    let sign = ["ledger", "owner", "--dir", &safe, "--at", at, "--sign", &signed, &member];
+    let sign = ["ledger", "owner", &safe, "--at", at, "--sign", &signed, &member];
     super::refused(&sign, "needs the member as seat:N");
-    ok(&[&sign[..], &["--member=seat:0"]].concat());
+    ok(&[&sign[..], &["seat:0"]].concat());
     ledger("submit", &[&signed]);
     refused("submit", &[&signed], "another key owns");
     let sign_transfer = |name: &str, to: &str| {
-        let sign = ["--dir", &safe, "--at", at, "--sign", &file(name), "--to", to, "0.0001"];
+        let sign = [&safe, "--at", at, "--sign", &file(name), to, "0.0001"];
         ok(&[&["ledger", "transfer"][..], &sign].concat());
         file(name)
     };
     refused("submit", &[&sign_transfer("typo", unknown.trim())], "add --new");
-    refused("submit", &[&sign_transfer("by-key", &member)], "--to seat:0");
+    refused("submit", &[&sign_transfer("by-key", &member)], "transfer to seat:0");
     let payment = sign_transfer("payment", "seat:0");
     ledger("submit", &[&payment]);
     refused("submit", &[&payment], "no longer valid");
@@ -78,7 +81,7 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     // Anyone can check the whole chain.
     let chain = file("chain");
     let genesis = federation.genesis();
-    ledger("export", &["--out", &chain]);
+    ledger("export", &[&chain]);
     let verified = ok(&["ledger", "verify", &chain, "--genesis", &genesis]);
     assert!(
         verified.contains("blocks 1 to") && verified.contains("all accounted for"),
@@ -88,7 +91,7 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     let damage = |bytes: &[u8], words: &str| {
         fs::write(&chain, bytes).unwrap();
         super::refused(&["ledger", "verify", &chain], words);
-        super::refused(&["ledger", "history", "--chain", &chain], words);
+        super::refused(&["ledger", "history", &chain], words);
     };
     damage(&whole[..whole.len() / 2], "it is truncated");
     let mut changed = whole.clone();
@@ -97,11 +100,11 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
 
     // A stopped node can be queried, but submits nothing.
     federation.stop_all();
-    let history = ledger("history", &["--of", "m0"]);
+    let history = ledger("history", &["m0"]);
     for words in
         ["training in round 9", "confirming the weights", "out of its deposit", "to seat 0"]
     {
         assert!(history.contains(words), "no `{words}` in {history}");
     }
-    refused("transfer", &["--to", key, "0.001"], "is not running");
+    refused("transfer", &[key, "0.001"], "is not running");
 }

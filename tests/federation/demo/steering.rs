@@ -14,12 +14,16 @@ use crate::program::{Process, ok, program};
 impl Federation {
     /// The first member proposes, and the second backs it.
     fn amend(&self, change: &[&str]) {
-        let proposed = ok(&[&["node", "propose", "--dir", &self.dir(0)], change].concat());
+        let proposed = ok(&[&["federation", "propose", &self.dir(0)], change].concat());
         assert!(proposed.contains("backed by m0: 1 of 2 votes"), "{proposed}");
         let id = proposed.split_whitespace().nth(1).unwrap();
-        let vote = ["node", "vote", "--dir", &self.dir(1), id];
-        self.wait("the proposal arrives", |_| ok(&vote[..4]).contains(id));
-        let command = format!("node vote --dir {} {id}", self.dir(1));
+        let vote = ["federation", "vote", &self.dir(1), id];
+        self.wait("the proposal arrives", |_| ok(&vote[..3]).contains(id));
+        let listed = ok(&[&vote[..3], &["--json"]].concat());
+        let listed: serde_json::Value = serde_json::from_str(&listed).unwrap();
+        let open = listed["proposals"].as_array().unwrap().iter().find(|it| it["id"] == id);
+        assert_eq!(open.unwrap()["backers"], serde_json::json!(["m0"]), "{listed}");
+        let command = format!("federation vote {} {id}", self.dir(1));
         self.wait("the status and the log name the command", |this| {
             let status = program(&["node", "status", "--dir", &this.dir(1)]).output().unwrap();
             String::from_utf8_lossy(&status.stdout).contains(&command)
@@ -74,14 +78,14 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
         federation.start_trainer(index);
     }
     federation.wait_for_rounds(0, 5);
-    let propose = ["node", "propose", "--dir", &federation.dir(0)];
+    let propose = ["federation", "propose", &federation.dir(0)];
     for (change, words) in [
         ("--set=model.width=8", "only these can be amended: optim.lr"),
         ("--set=optim.lr=fast", "expected a number"),
         ("--set=outer.inner_steps=0", "inner_steps is 0"),
         ("--set=federation.byzantine_fraction=0.3", "add --yes"),
-        ("--votes=m7=1", "neither a member"),
-        ("--batches=m1=many", "expected MEMBER=N"),
+        ("--grant=m7.votes=1", "neither a member"),
+        ("--grant=m1.shares=many", "MEMBER.shares=N"),
         ("--rollback=1", "no restore point at or before"),
     ] {
         refused(&[&propose[..], &[change]].concat(), words);
@@ -107,7 +111,7 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
     federation.wait("the snapshot is restored", |this| this.temp.path().join(&point).exists());
     let restored = federation.model_hash(1, "restored");
     assert_ne!(restored, before);
-    let listed = ok(&["node", "vote", "--dir", &federation.dir(1)]);
+    let listed = ok(&["federation", "vote", &federation.dir(1)]);
     assert!(listed.contains("optim.lr = 1e-12\n  "), "{listed}");
     for index in 0..2 {
         federation.start_trainer(index);
@@ -153,7 +157,7 @@ fn an_offline_invitee_does_not_halt_its_founder() {
     federation.start_all();
     federation.wait_for_rounds(0, 1);
     let founder = federation.dir(0);
-    let with_vote = ["node", "invite", "--dir", &founder, "--votes=1"];
+    let with_vote = ["federation", "invite", &founder, "--votes=1"];
     refused(&with_vote, "they halt if m0 or the invitee is offline");
     refused(&with_vote, "add --yes");
     assert_eq!(ok(&[&with_vote[..], &["--yes"]].concat()).lines().count(), 1);
@@ -167,11 +171,11 @@ fn an_offline_invitee_does_not_halt_its_founder() {
     federation.trainers[invitee] = None;
     federation.wait_for_rounds(0, 4);
 
-    let remove = ["node", "propose", "--dir", &founder, "--remove=m1"];
+    let remove = ["federation", "propose", &founder, "--remove=m1"];
     refused(&remove, "add --yes");
     assert!(ok(&[&remove[..], &["--yes"]].concat()).ends_with("accepted\n"));
     federation.wait_for_rounds(0, 2);
-    refused(&["node", "leave", "--dir", &founder, "--yes"], "keep one validator");
+    refused(&["federation", "leave", &founder, "--yes"], "keep one validator");
 }
 
 #[test]
@@ -217,7 +221,7 @@ fn a_successor_continues_after_a_lost_quorum() {
     assert!(balances[&old.keys[0]] > 0 && balances[&old.keys[1]] > 0, "{balances:?}");
     assert_eq!(read_ledger(&new.path(1)).unwrap().final_balances(), balances);
     // Both are validators, so this block also shows that neither abstains.
-    ok(&["ledger", "transfer", "--dir", &new.dir(0), "--to=m2", "0.0001"]);
+    ok(&["ledger", "transfer", &new.dir(0), "m2", "0.0001"]);
 
     // The second member fetches the weights from the founder.
     for index in 0..2 {

@@ -1,4 +1,4 @@
-//! `neuroshard localnet` itself, while its members are killed.
+//! `neuroshard demo` itself, while its members are killed.
 
 use std::fs;
 use std::path::Path;
@@ -11,13 +11,13 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::{Process, SHORT, SMALL, TIMEOUT, program};
 
 #[test]
-fn localnet_continues_when_a_member_is_killed() {
+fn demo_continues_when_a_member_is_killed() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("f");
-    let log = temp.path().join("localnet.log");
-    let mut localnet = program(&["localnet", "--liars=0", "--minutes=10", "--dir"]);
-    localnet.arg(&dir).args(SMALL.iter().chain(SHORT).map(|set| format!("--set={set}")));
-    let mut localnet = Process::start(&log, localnet);
+    let log = temp.path().join("demo.log");
+    let mut demo = program(&["demo", "--cheat=none", "--minutes=10", "--dir"]);
+    demo.arg(&dir).args(SMALL.iter().chain(SHORT).map(|set| format!("--set={set}")));
+    let mut demo = Process::start(&log, demo);
     let printed = || fs::read_to_string(&log).unwrap_or_default();
     let wait_for = |after: &str, words: &str| {
         let begun = Instant::now();
@@ -30,13 +30,13 @@ fn localnet_continues_when_a_member_is_killed() {
 
     // The first member is the one whose rounds are printed.
     for command in ["node", "train"] {
-        kill_process(child(&localnet, command, &dir.join("anna")), Signal::KILL).unwrap();
+        kill_process(child(&demo, command, &dir.join("anna")), Signal::KILL).unwrap();
     }
     wait_for("lost        anna's node", "counted ben clara david");
     wait_for("restarted   anna's trainer", "counted anna");
 
-    localnet.signal(Signal::TERM);
-    assert_eq!(localnet.0.wait().unwrap().code(), Some(0), "{}", printed());
+    demo.signal(Signal::TERM);
+    assert_eq!(demo.0.wait().unwrap().code(), Some(0), "{}", printed());
     assert!(printed().contains("bitwise identical on all"), "{}", printed());
     assert_eq!(NodeStatus::read(&dir.join("ben")).unwrap().convictions, []);
 }

@@ -1,4 +1,4 @@
-//! `neuroshard volunteer` and `node host`, as real processes.
+//! `neuroshard volunteer` and `federation invite --volunteers`, as real processes.
 
 use std::fs;
 use std::io::{self, Write};
@@ -22,7 +22,7 @@ impl Federation {
     }
 
     fn join_address(&self, code: &str) -> String {
-        let printed = ok(&["node", "host", "--dir", &self.dir(0), "--code", code]);
+        let printed = ok(&["federation", "invite", &self.dir(0), "--code", code]);
         printed.split_whitespace().last().unwrap().trim_matches('\'').to_owned()
     }
 
@@ -73,7 +73,7 @@ fn volunteers_take_turns_return_after_sleep_and_are_paid_in_their_absence() {
     federation.wait_for_volunteer(1, "applies again");
     // In line, it shows the pay that has settled, and does not block other commands.
     federation.wait_for_volunteer(1, "NEURO spendable");
-    ok(&["ledger", "balance", "--dir", &federation.dir(1)]);
+    ok(&["ledger", "show", &federation.dir(1)]);
     second.signal(Signal::INT);
     assert!(second.0.wait().unwrap().success());
     federation.wait_for_update(1);
@@ -112,30 +112,29 @@ fn a_cheater_is_slashed_and_unfit_applicants_are_told_why() {
 
     let _waiting = federation.start_volunteer(2, &federation.join_address("club"), &[]);
     federation.wait_for_volunteer(2, "number 1 in line");
-    ok(&["node", "host", "--dir", &federation.dir(0), "--revoke=club"]);
+    ok(&["federation", "invite", &federation.dir(0), "--revoke=club"]);
     federation.wait_for_volunteer(2, "has revoked it");
 }
 
 #[test]
-fn the_volunteers_of_localnet_fetch_its_dataset_and_are_reported() {
+fn the_volunteers_of_demo_fetch_its_dataset_and_are_reported() {
     let temp = tempfile::tempdir().unwrap();
     let [text, data, dir, log] =
         ["text.txt", "data", "f", "log"].map(|name| temp.path().join(name).display().to_string());
     fs::write(&text, String::from_iter((0..20_000_u64).map(|n| format!("{}\n\n", n * n)))).unwrap();
     ok(&["data", "prepare", &text, "--out", &data, "--vocab-size=300"]);
-    let mut localnet =
-        program(&["localnet", "--members=2", "--volunteers=1", "--json", "--dir", &dir]);
+    let mut demo = program(&["demo", "--members=2", "--volunteers=1", "--json", "--dir", &dir]);
     let sets = ["model.width=32", "model.layers=1", "train.seq_len=8", "outer.inner_steps=2"];
-    localnet.args(sets.map(|set| format!("--set={set}"))).arg(format!("--set=data.dir={data}"));
-    let mut localnet = Process::start(log.as_ref(), localnet);
+    demo.args(sets.map(|set| format!("--set={set}"))).arg(format!("--set=data.dir={data}"));
+    let mut demo = Process::start(log.as_ref(), demo);
     let begun = Instant::now();
     let printed = || fs::read_to_string(&log).unwrap_or_default();
     while !printed().lines().any(|line| line.starts_with("round") && line.contains("volunteer-")) {
         assert!(begun.elapsed() < TIMEOUT, "no update of a volunteer in\n{}", printed());
         sleep(Duration::from_millis(50));
     }
-    localnet.signal(Signal::TERM);
-    assert!(localnet.0.wait().unwrap().success(), "{}", printed());
+    demo.signal(Signal::TERM);
+    assert!(demo.0.wait().unwrap().success(), "{}", printed());
     let result: serde_json::Value =
         serde_json::from_str(printed().lines().last().unwrap()).unwrap();
     let count = |key| result["volunteers"][key].as_u64().unwrap();

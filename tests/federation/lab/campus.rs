@@ -15,7 +15,7 @@ use rustix::thread::move_into_link_name_space;
 
 use super::Role::{Node, Trainer};
 use super::{GENESIS, Lab, Site, approve_invitee, succeed};
-use crate::localnet::SMALL;
+use crate::demo::SMALL;
 
 /// Has open ports, and a host name.
 const BERN: Site = Site { name: "bern", host: "n1" };
@@ -55,13 +55,13 @@ fn found(lab: &Lab) {
 fn tcp_only(lab: &Lab) {
     allow_only(JENA, "tcp dport 443");
     let key = JENA.key();
-    let invite = ["node", "invite", "--dir", "member", "--votes=1", "--yes", &key.to_string()];
+    let invite = ["federation", "invite", "member", "--votes=1", "--yes", &key.to_string()];
     let invitation = BERN.neuroshard(&invite);
     fs::write(JENA.path("invitation"), invitation).unwrap();
     let join = "ulimit -v 1000000; exec neuroshard node --dir member --join - < invitation";
     lab.start_command(JENA, Node, &["bash", "-c", join]);
     wait_for_route(lab, JENA, BERN, "relay");
-    assert!(!JENA.log(Node).contains("node vote"), "the inviter's votes are enough");
+    assert!(!JENA.log(Node).contains("federation vote"), "the inviter's votes are enough");
     for site in [BERN, JENA] {
         lab.start(site, Trainer, &["train", "--node", "member", "--set", "device.threads=1"]);
     }

@@ -15,7 +15,7 @@ use super::Role::{Node, Trainer};
 use super::{
     GENESIS, Lab, Probe, Site, approve_invitee, copy, create_genesis, probe, succeed, switch,
 };
-use crate::localnet::SMALL;
+use crate::demo::SMALL;
 
 const BERN: Site = Site { name: "bern", host: "n1" };
 /// Has a small disk.

@@ -36,7 +36,7 @@ pub struct Account {
 impl Ledger {
     /// `None` if the node does not respond.
     pub(super) fn show(site: Site) -> Option<Self> {
-        let output = site.output(&["neuroshard", "ledger", "show", "--dir", "member", "--json"]);
+        let output = site.output(&["neuroshard", "ledger", "show", "member", "--json"]);
         output.status.success().then(|| serde_json::from_slice(&output.stdout).unwrap())
     }
 

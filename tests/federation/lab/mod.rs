@@ -21,7 +21,7 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_node::node::NodeStatus;
 use rustix::process::Signal;
 
-use crate::localnet::save_invitation;
+use crate::demo::save_invitation;
 use crate::program::Process;
 
 /// A site that takes part: its name, which is also its working directory, and its host.
@@ -78,12 +78,12 @@ impl Site {
 
     /// Its public key, which this creates if there is none.
     fn key(self) -> PeerId {
-        self.neuroshard(&["node", "key", "--dir", "member"]).parse().unwrap()
+        self.neuroshard(&["key", "member"]).parse().unwrap()
     }
 
     /// Returns the absolute path of a file with a new invitation that grants so many votes.
     fn invite(self, votes: u32) -> String {
-        let invite = ["node", "invite", "--dir", "member", "--yes", &format!("--votes={votes}")];
+        let invite = ["federation", "invite", "member", "--yes", &format!("--votes={votes}")];
         save_invitation(".".as_ref(), &self.neuroshard(&invite))
     }
 
@@ -96,7 +96,7 @@ impl Site {
 
 /// Casts a site's vote for the member that has been invited.
 fn approve_invitee(lab: &Lab, voter: Site) {
-    let vote = ["node", "vote", "--dir", "member"];
+    let vote = ["federation", "vote", "member"];
     let id = lab.wait_for(20, &format!("{} sees who waits", voter.name), || {
         let agenda = voter.neuroshard(&vote);
         agenda.lines().find_map(|line| line.strip_prefix("proposal ")).map(str::to_owned)

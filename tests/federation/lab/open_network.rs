@@ -34,7 +34,7 @@ fn volunteer() {
     lab.start(HOST, Node, &["node", "--dir=member", "--genesis", GENESIS, "--relay=443"]);
     lab.start(HOST, Trainer, &["train", "--node=member", "--threads=1"]);
     lab.wait(600, "two rounds", || HOST.status().is_some_and(|status| status.round >= 2));
-    let printed = HOST.neuroshard(&["node", "host", "--dir=member"]);
+    let printed = HOST.neuroshard(&["federation", "invite", "--volunteers"]);
     let address = printed.split_whitespace().last().unwrap().trim_matches('\'');
     lab.step("from the command to a counted update, behind NAT with only TCP 443", || {
         lab.start(LAPTOP, Node, &["volunteer", address, "--dir=member", "--threads=1"]);

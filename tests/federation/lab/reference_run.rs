@@ -150,12 +150,12 @@ impl Scenario {
     }
 
     fn hosting(&self) {
-        self.approve(BERN, &BERN.neuroshard(&["node", "host", "--dir=member", "--yes"]));
+        self.approve(BERN, &BERN.neuroshard(&["federation", "invite", "--volunteers", "--yes"]));
     }
 
     /// A volunteer trains until two of its updates have counted, and is then stopped by `signal`.
     fn volunteer(&self, site: Site, signal: Signal) {
-        let printed = BERN.neuroshard(&["node", "host", "--dir=member"]);
+        let printed = BERN.neuroshard(&["federation", "invite", "--volunteers"]);
         let address = printed.split_whitespace().last().unwrap().trim_matches('\'');
         // All sites share this machine's cores, so a lower priority would starve it.
         let volunteer = ["volunteer", address, "--dir=member", "--threads=1", "--nice=0"];
@@ -287,7 +287,7 @@ impl Scenario {
         self.wait_for_ledger("the deposits are paid out", |ledger| {
             ledger.members.iter().all(|member| member.deposit.0 == 0)
         });
-        BERN.neuroshard(&["ledger", "transfer", "--dir", "member", "--to", "club", "0.001"]);
+        BERN.neuroshard(&["ledger", "transfer", "member", "club", "0.001"]);
         self.wait("the payment arrives", || request_completion() == "200");
         let verified = BERN.neuroshard(&["audit", "completion", COMPLETION, "--model", "model"]);
         let is_signer = |line: &str| line.starts_with("signed by") && line.contains(&key);
@@ -302,7 +302,7 @@ impl Scenario {
         let ledger = Ledger::show(BERN).unwrap();
         let member = ledger.member(key).unwrap();
         let earned = member.balance.0 + member.deposit.0;
-        CLUB.neuroshard(&["node", "leave", "--dir", "member", "--yes"]);
+        CLUB.neuroshard(&["federation", "leave", "member", "--yes"]);
         self.lab.wait_for_exit(60, CLUB, Node);
         self.wait_for_ledger("the club has its NEURO", |ledger| {
             let is_paid = |account: &Account| account.key == key && account.balance.0 >= earned;
@@ -320,7 +320,7 @@ impl Scenario {
         }
         copy(&BERN.path("member/spool/history"), "archive".as_ref());
         copy(&BERN.path(GENESIS), "archive/genesis.toml".as_ref());
-        BERN.neuroshard(&["ledger", "export", "--dir", "member", "--out", "../archive/chain"]);
+        BERN.neuroshard(&["ledger", "export", "member", "../archive/chain"]);
         JENA.neuroshard(&["node", "model", "--dir", "member", "--out", "../federated"]);
     }
 
@@ -328,15 +328,15 @@ impl Scenario {
     fn amend(&self, proposer: Site, change: &str) {
         self.approve(
             proposer,
-            &proposer.neuroshard(&["node", "propose", "--dir=member", "--yes", change]),
+            &proposer.neuroshard(&["federation", "propose", "member", "--yes", change]),
         );
     }
 
     /// The other honest members vote for the proposal that a command has printed.
     fn approve(&self, proposer: Site, proposed: &str) {
         let id = proposed.lines().find_map(|line| line.strip_prefix("proposal ")).unwrap();
-        let vote = ["node", "vote", "--dir", "member", id];
-        let is_open = |site: Site| site.neuroshard(&vote[..4]).contains(id);
+        let vote = ["federation", "vote", "member", id];
+        let is_open = |site: Site| site.neuroshard(&vote[..3]).contains(id);
         for site in HONEST.into_iter().filter(|site| *site != proposer).take(2) {
             self.wait("the proposal arrives", || is_open(site));
             site.neuroshard(&[&vote[..], &["--yes"]].concat());

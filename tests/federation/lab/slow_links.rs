@@ -59,8 +59,8 @@ fn start(lab: &Lab, mbit: u64, rounds: u64) {
     println!("{shown}");
     for site in ALL {
         lab.start(site, Node, &["node", "--dir", "member", "--genesis", GENESIS]);
-        let lie: &[&str] = if site == DAVID { &["--lie", "false_step"] } else { &[] };
-        lab.start(site, Trainer, &[START_TRAINER, lie].concat());
+        let attack: &[&str] = if site == DAVID { &["--lie", "false_step"] } else { &[] };
+        lab.start(site, Trainer, &[START_TRAINER, attack].concat());
     }
 }
 

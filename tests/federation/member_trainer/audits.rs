@@ -23,21 +23,21 @@ fn trained(member: &Member, args: &[&str], rounds: u64) -> Member {
 
 /// The round and the true result in a challenge, which its execution key must have signed.
 #[track_caller]
-fn challenge(testimony: Option<Testimony>, lie: &str) -> (u64, WorkResult) {
+fn challenge(testimony: Option<Testimony>, attack: &str) -> (u64, WorkResult) {
     let Some(Testimony { finding: AuditFinding::Differs { round, result }, proof, .. }) = testimony
     else {
-        panic!("{lie}: {testimony:?}")
+        panic!("{attack}: {testimony:?}")
     };
-    assert_eq!(Some(proof.signer), result.execution_key, "{lie}");
+    assert_eq!(Some(proof.signer), result.execution_key, "{attack}");
     (round, result)
 }
 
 #[test]
-fn every_lie_is_detected_in_its_first_round() {
+fn every_attack_is_detected_in_its_first_round() {
     let federation = Member::new(&[ADAMW, "codec.kind=int2", "outer.overlap_steps=1"]);
     let honest = trained(&federation, &[], 2);
-    // The attack, where it first shows, and whether the attacker still took the right steps there.
-    for (lie, first, has_trained) in [
+    // The attack, where it first shows, and whether the cheater still took the right steps there.
+    for (attack, first, has_trained) in [
         ("fewer_steps", 0, false),
         ("same_batch", 0, false),
         ("false_step", 0, false),
@@ -45,11 +45,11 @@ fn every_lie_is_detected_in_its_first_round() {
         ("forged_loss", 0, true),
         ("sign_flip", 0, true),
     ] {
-        let liar = trained(&federation, &["--lie", lie], 2);
-        let (round, result) = challenge(liar.audit(&[]).remove(0), lie);
-        assert_eq!((round, &result), (first, &honest.receipts[first as usize].result), "{lie}");
-        let claimed = &liar.receipts[first as usize].result;
-        assert_eq!(claimed.execution_key == result.execution_key, has_trained, "{lie}");
+        let cheater = trained(&federation, &["--lie", attack], 2);
+        let (round, result) = challenge(cheater.audit(&[]).remove(0), attack);
+        assert_eq!((round, &result), (first, &honest.receipts[first as usize].result), "{attack}");
+        let claimed = &cheater.receipts[first as usize].result;
+        assert_eq!(claimed.execution_key == result.execution_key, has_trained, "{attack}");
     }
 }
 

@@ -95,7 +95,7 @@ impl Member {
     fn new(sets: &[&str]) -> Self {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("member");
-        let key = ok(&["node", "key", "--dir", dir.to_str().unwrap()]).trim().to_owned();
+        let key = ok(&["key", dir.to_str().unwrap()]).trim().to_owned();
         let file = dir.join("genesis.toml");
         let member = format!("anna={key}");
         let mut args = vec!["genesis", "new", file.to_str().unwrap(), "--member", &member];

@@ -105,8 +105,8 @@ fn chain_transaction_and_bundle_encodings_are_stable() {
     let to = GENESIS.members[0].key;
     let federation = Hash([1; 32]);
     for line in [
-        "ledger export --dir . --out new-chain",
-        &format!("ledger transfer 2 --dir . --to {to} --at {federation}:5 --sign new-transaction"),
+        "ledger export . new-chain",
+        &format!("ledger transfer . {to} 2 --at {federation}:5 --sign new-transaction"),
     ] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_neuroshard"));
         let output = command.args(line.split(' ')).current_dir(&dir).output().unwrap();

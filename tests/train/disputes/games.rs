@@ -172,8 +172,8 @@ fn no_strategy_saves_a_dishonest_author() {
     // A fault in a weight gradient, which has several tiles.
     let fault = PlantedFault { at: OperationId { stage: 2, cell: 3, operation: 9 }, byte: 2002 };
     let claim = fault.false_claim(&span).unwrap();
-    type Lie = fn(&mut Vec<Hash>, &mut Random);
-    let lies: [Lie; 5] = [
+    type Cheat = fn(&mut Vec<Hash>, &mut Random);
+    let cheats: [Cheat; 5] = [
         |hashes, _| hashes[0].0[0] ^= 1,
         |hashes, _| hashes.last_mut().unwrap().0[0] ^= 1,
         |hashes, _| hashes.insert(0, hashes[0]),
@@ -185,8 +185,8 @@ fn no_strategy_saves_a_dishonest_author() {
             }
         },
     ];
-    for (turn, lie) in (0..4).flat_map(|turn| lies.map(|lie| (turn, lie))) {
-        // After its lie, it gives true hashes wherever it can, and ends them in the disputed one.
+    for (turn, cheat) in (0..4).flat_map(|turn| cheats.map(|cheat| (turn, cheat))) {
+        // After cheating, it gives true hashes wherever it can, and ends them in the disputed one.
         let mut honest = span.transcript.clone();
         convict(&span, claim.clone(), LAYOUTS[0], &mut |transcript| {
             honest.selections.clone_from(&transcript.selections);
@@ -200,7 +200,7 @@ fn no_strategy_saves_a_dishonest_author() {
                 None => hashes = fault.answer(&span, transcript),
             }
             if transcript.answers.len() == turn {
-                lie(&mut hashes, &mut random);
+                cheat(&mut hashes, &mut random);
             }
             hashes
         });

@@ -29,6 +29,8 @@ const TINY_MODEL: &str =
 /// The address in the docs, which may be taken on this machine.
 const DOCUMENTED_ADDRESS: &str = "127.0.0.1:8000";
 const ANY_PORT: &str = "127.0.0.1:0";
+/// The exit code of a command that was understood, but has failed.
+const FAILED: i32 = 1;
 /// The exit code of a trainer that was stopped and can resume.
 const STOPPED: i32 = 85;
 /// The exit code of `node status` if no node is running.
@@ -96,7 +98,10 @@ fn neuroshard(documented: &[String]) -> Result {
             return run_briefly(&arguments);
         }
         ("train", _) => return train(arguments),
-        ("localnet", _) => return localnet(arguments),
+        ("demo", _) => return demo(arguments),
+        ("federation" | "ledger", _) if needs_running_member(&arguments) => {
+            return run_accepting(&mut arguments.command()?, FAILED);
+        }
         ("serve", run) if run.starts_with("runs") => return serve(arguments),
         ("proxy", server) if server.starts_with("KEY@") => return proxy(),
         ("genesis", "new") => {
@@ -140,7 +145,7 @@ fn shrink(documented: &[String]) -> Result<Arguments> {
             ("--outputs", _) => "1000".into(),
             ("--encrypted", _) => ANY_PORT.into(),
             ("--member", name) if value.starts_with("KEY") => {
-                let key = cmd!(env::var(PROGRAM)?, "node", "key", "--dir", member_dir).read()?;
+                let key = cmd!(env::var(PROGRAM)?, "key", member_dir).read()?;
                 member_dir = "other";
                 let (_, address) = value.split_once('@').ok_or("a member has no address")?;
                 format!("{name}={key}@{address}")
@@ -199,7 +204,7 @@ fn run_dir(train: &Arguments) -> &str {
     train.0.iter().rev().find_map(|word| word.strip_prefix("run.dir=")).unwrap_or("runs/default")
 }
 
-fn localnet(mut arguments: Arguments) -> Result {
+fn demo(mut arguments: Arguments) -> Result {
     if arguments.starts_from_scratch() {
         shrink_federation(&mut arguments);
     }
@@ -212,6 +217,16 @@ fn localnet(mut arguments: Arguments) -> Result {
         *minutes = "1".into();
     }
     Err(arguments.command()?.exec().into())
+}
+
+/// Whether a command changes a running federation. None runs here, so the program only has to
+/// understand the command.
+fn needs_running_member(arguments: &Arguments) -> bool {
+    match arguments.word(1) {
+        "invite" => arguments.has("--volunteers"),
+        "vote" => !arguments.word(2).is_empty(),
+        verb => ["propose", "leave", "transfer", "owner", "submit"].contains(&verb),
+    }
 }
 
 /// For commands that run until they are stopped.

@@ -16,6 +16,9 @@ use super::{Domain, Hash, PeerId};
 use crate::files;
 use crate::shell::quote;
 
+/// The name of the key file in a directory, such as that of a member.
+pub const KEY_FILE: &str = "key";
+
 /// A secret key. It is zeroized on drop and never printed.
 pub struct SigningKey(ed25519_dalek::SigningKey);
 
@@ -76,9 +79,11 @@ impl SigningKey {
         Ok(key)
     }
 
-    /// Reads a key file. Only its owner may have read permission.
+    /// Reads a key file, or the [`KEY_FILE`] of a directory. Only its owner may have read
+    /// permission.
     pub fn load(path: &Path) -> Result<Self, KeyError> {
-        files::retry(path, || Self::read(path))
+        let file = if path.is_dir() { path.join(KEY_FILE) } else { path.to_owned() };
+        files::retry(&file, || Self::read(&file))
     }
 
     fn read(path: &Path) -> Result<Self, KeyError> {
@@ -138,6 +143,7 @@ mod tests {
         assert_eq!(SigningKey::load(&path).unwrap().public_key(), key.public_key());
         assert!(SigningKey::create(&path).is_err());
         assert_eq!(SigningKey::load(&path).unwrap().public_key(), key.public_key());
+        assert_eq!(SigningKey::load(dir.path()).unwrap().public_key(), key.public_key());
         assert_ne!(SigningKey::generate().unwrap().public_key(), key.public_key());
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
         let error = SigningKey::load(&path).unwrap_err().to_string();

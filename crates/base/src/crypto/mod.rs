@@ -14,7 +14,7 @@ mod vrf;
 pub use byte_tree::{ByteSlice, ByteTree, CHUNK_BYTES, GROUP_BYTES};
 pub(crate) use hash::HashParseError;
 pub use hash::{Domain, Hash, Hasher, hash_file};
-pub use keys::{KeyError, SigningKey, random_bytes};
+pub use keys::{KEY_FILE, KeyError, SigningKey, random_bytes};
 pub use merkle_map::MerkleMap;
 pub use peer::PeerId;
 pub use resumable::ResumableHasher;

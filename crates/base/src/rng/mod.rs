@@ -30,7 +30,7 @@ pub enum Purpose {
     Test = 7,
     /// Synthetic updates, for forecasts.
     Simulation = 9,
-    /// Updates of simulated attackers. The step is the round.
+    /// Updates of simulated cheaters. The step is the round.
     Attack = 10,
     // 11 chose the proposer of a block.
     /// New weights of a model that grows. The step is the tensor.

@@ -1,6 +1,6 @@
 //! Caps on the norm of every chunk: of each update, and of the aggregate.
 //!
-//! A bound on the norm of a tensor still lets an attacker put all of that norm into one chunk,
+//! A bound on the norm of a tensor still lets a cheater put all of that norm into one chunk,
 //! which is 64 times an honest chunk in a 4096 x 4096 matrix.
 
 use super::exact_sum::power_of_two;

@@ -33,7 +33,7 @@ pub struct RoundLimits {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Rule {
-    /// The mean. Without clipping, a single attacker can move it arbitrarily.
+    /// The mean. Without clipping, a single cheater can move it arbitrarily.
     Mean,
     /// The mean without the updates whose direction agrees with the others clearly less than is
     /// typical. It relies on `clip` to bound norms.
@@ -59,7 +59,7 @@ pub enum Clip {
     /// No clipping and no chunk caps. Unsafe; for experiments.
     None,
     /// Rescale all updates to the median norm, so that only their directions differ.
-    /// Otherwise an attacker's small update would be a near neighbour of every other update.
+    /// Otherwise a cheater's small update would be a near neighbour of every other update.
     #[default]
     Equal,
 }

@@ -1,6 +1,6 @@
 //! The drift limit: bounds what a member's updates add up to over many rounds.
 //!
-//! No rule that looks at one round can stop an attacker that pushes the same way in every round
+//! No rule that looks at one round can stop a cheater that pushes the same way in every round
 //! (Karimireddy et al. 2021, arXiv:2012.10333). So each node keeps an exponential moving sum of
 //! every member's updates, on a secret sample of coordinates, and votes for the scale that keeps
 //! this sum near the typical length. The ledger turns the votes into one scale per update, so
@@ -17,7 +17,7 @@ use neuroshard_protocol::{ClosedRound, Ledger, PlaceId, Seat, UpdateScale};
 use super::{Clip, Config};
 use crate::codec::{self, Layout, UpdateReader};
 
-/// Chooses the coordinates that one node watches. An attacker that knew them would avoid them.
+/// Chooses the coordinates that one node watches. A cheater that knew them would avoid them.
 #[derive(Clone, Copy, Debug)]
 pub struct DriftSampler {
     secret: Hash,
@@ -294,7 +294,7 @@ impl MovingSum {
 }
 
 /// The `rounds` that have had updates. Empty and cancelled rounds must not age the sums, or every
-/// amendment would give an attacker more room. Nor do pruned rounds, which all sums lack alike.
+/// amendment would give a cheater more room. Nor do pruned rounds, which all sums lack alike.
 fn trained_rounds(ledger: &Ledger, rounds: Range<u64>) -> impl Iterator<Item = &ClosedRound> {
     let closed = rounds.filter_map(|round| ledger.rounds().closed(round));
     closed.filter(|closed| !closed.updates.is_empty())

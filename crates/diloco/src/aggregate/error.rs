@@ -27,10 +27,10 @@ pub enum Error {
     /// A peer's update has chunks of another layout.
     #[error("block {block} of the update of peer {peer} does not have the chunks of the layout")]
     Shape { peer: PeerId, block: usize },
-    /// Attackers may hold half of the weight of the updates, or more.
+    /// Cheaters may hold half of the weight of the updates, or more.
     #[error(
         "the updates weigh {total}, which is not more than twice the {byzantine} that may be \
-         Byzantine: wait for more members"
+         from cheaters: wait for more members"
     )]
     NoQuorum { total: u128, byzantine: u64 },
     /// An element of the aggregate is too large for f32.

@@ -1,4 +1,4 @@
-//! The weight of each update, and the weight that attackers may hold.
+//! The weight of each update, and the weight that cheaters may hold.
 //!
 //! **An update of weight w counts as w identical updates of weight 1.** Every rule thus keeps its
 //! definition, with n the total weight and f the Byzantine part of it. Only proportions matter, so
@@ -57,7 +57,7 @@ impl Weights {
         self.total as f64
     }
 
-    /// The weight that attackers may have (f).
+    /// The weight that cheaters may have (f).
     pub fn faulty(&self) -> f64 {
         self.faulty as f64
     }
@@ -125,7 +125,7 @@ mod tests {
     fn the_byzantine_weight_is_never_lowered() {
         assert_eq!(weights(&[30; 3], 39), weights(&[1; 3], 1));
         assert_eq!(weights(&[25, 25, 24], 33).faulty(), 33.0);
-        // Of weights 25, 25, 24 and 26, two are absent, and the attacker has most of the rest.
+        // Of weights 25, 25, 24 and 26, two are absent, and the cheater has most of the rest.
         let error = Error::NoQuorum { total: 51, byzantine: 33 };
         assert_eq!(Weights::new(&[25, 26], 33), Err(error));
         assert!(Weights::new(&[33, 33], 33).is_err() && Weights::new(&[33, 34], 33).is_ok());

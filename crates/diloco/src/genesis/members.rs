@@ -18,7 +18,7 @@ use super::Genesis;
 pub struct GenesisMember {
     /// The name in dashboards and logs.
     pub name: String,
-    /// The public key of its node: 64 hexadecimal digits, as `neuroshard node key` prints them.
+    /// The public key of its node: 64 hexadecimal digits, as `neuroshard key` prints them.
     #[schemars(with = "String")]
     pub key: PeerId,
     /// Its power in consensus and in amendments. A member with votes is a validator, whose node
@@ -119,7 +119,7 @@ impl Genesis {
                 let reason = format!("two members share {text:?}; each needs its own");
                 errors.require(seen.insert(text), "members", reason);
             }
-            let reason = format!("{name} has none; `neuroshard node key` on its machine prints it");
+            let reason = format!("{name} has none; `neuroshard key` on its machine prints it");
             errors.require(member.key != NO_KEY, "members.key", reason);
             for address in &member.addresses {
                 if let Err(error) = address.parse::<NodeAddress>() {

@@ -45,7 +45,8 @@ impl Genesis {
         let name = &self.federation.name;
         let reason = format!("{name:?} must have 1 to 64 letters, digits, `-`, `_`, `.`");
         errors.require(is_plain_name(name), "federation.name", reason);
-        let reason = "a federation starts with one dataset; add more with `node propose --data`";
+        let reason =
+            "a federation starts with one dataset; add more with `federation propose --data`";
         errors.require(self.data.mixture.is_empty(), "data.mixture", reason);
         // Nodes fetch the model's bundles without checking them as datasets.
         let data = self.federation.data_bundle;

@@ -115,7 +115,7 @@ impl TrainingAttack {
 #[derive(Debug)]
 pub struct Byzantine {
     attack: MemberAttack,
-    /// Attackers with different indices send different noise.
+    /// Cheaters with different indices send different noise.
     index: usize,
     blobs: PathBuf,
     /// The forger, and the number of parameters that it was made for.

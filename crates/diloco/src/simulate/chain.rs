@@ -44,7 +44,7 @@ impl Chain {
     pub fn new(scenario: &Scenario) -> Self {
         Self {
             ledger: Ledger::new(&scenario.rules()),
-            is_honest: scenario.clusters().map(|it| !scenario.is_attacker(it)).collect(),
+            is_honest: scenario.clusters().map(|it| !scenario.is_cheater(it)).collect(),
             monitors: std::array::from_fn(|_| DriftMonitor::new(&scenario.genesis.aggregate)),
         }
     }
@@ -140,7 +140,7 @@ impl Chain {
         for node in std::iter::once(author).chain(others) {
             let vote = match (self.is_honest[node], self.is_honest[author]) {
                 (true, _) => votes[node % MONITORS],
-                // Attackers vote for each other, and against everybody else.
+                // Cheaters vote for each other, and against everybody else.
                 (false, false) => UpdateScale::FULL,
                 (false, true) => UpdateScale(0),
             };

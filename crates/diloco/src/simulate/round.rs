@@ -1,4 +1,4 @@
-//! The rounds of a simulation: the honest clusters train, the attackers choose their updates,
+//! The rounds of a simulation: the honest clusters train, the cheaters choose their updates,
 //! the ledger closes the round, and the outer weights take their step.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -8,7 +8,7 @@ use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_protocol::{ClosedRound, RoundPlan, SpanId};
 use neuroshard_train::train::{StopReasons, Trainer};
 
-use super::attack::{Attack, AttackerOutput, AttackerView, KnownUpdate};
+use super::attack::{Attack, CheaterOutput, CheaterView, KnownUpdate};
 use super::chain::{self, Chain, ValidUpdate};
 use super::run::{InnerSetup, Record, SimulationOutcome};
 use super::{Error, FaultyMembers, MemberFault, Scenario};
@@ -38,7 +38,7 @@ pub(super) struct Simulation<'a> {
 }
 
 /// The colluding clusters.
-struct Attackers {
+struct Cheaters {
     clusters: Vec<usize>,
     attack: Box<dyn Attack>,
     needs_training: bool,
@@ -82,9 +82,9 @@ impl<'a> Simulation<'a> {
         custom: Option<Box<dyn Attack>>,
         observe: &mut dyn FnMut(&Record),
     ) -> Result<SimulationOutcome, Error> {
-        let mut attackers = attackers(self.scenario);
+        let mut cheaters = cheaters(self.scenario);
         if let Some(attack) = custom
-            && let Some(group) = &mut attackers
+            && let Some(group) = &mut cheaters
         {
             group.attack = attack;
             group.needs_training = true;
@@ -95,7 +95,7 @@ impl<'a> Simulation<'a> {
                 unreachable!("the open round has a plan")
             };
             let plan = open.plan.clone();
-            let mut record = self.round(&plan, attackers.as_mut())?;
+            let mut record = self.round(&plan, cheaters.as_mut())?;
             let is_stopped = (1..=record.step).contains(&self.scenario.genesis.train.stop_after);
             let is_last = is_stopped || self.chain.ledger().is_finished();
             if is_last || self.scenario.evaluates_after(plan.round) {
@@ -115,13 +115,13 @@ impl<'a> Simulation<'a> {
     fn round(
         &mut self,
         plan: &RoundPlan,
-        attackers: Option<&mut Attackers>,
+        cheaters: Option<&mut Cheaters>,
     ) -> Result<Record, Error> {
         let mut updates = Updates::new();
         let mut loss = 0.0;
         let mut honest = 0;
         let scenario = self.scenario;
-        for cluster in scenario.clusters().filter(|it| !scenario.is_attacker(*it)) {
+        for cluster in scenario.clusters().filter(|it| !scenario.is_cheater(*it)) {
             loss += self.train(cluster, plan)?;
             let bytes = self.clusters[cluster].contribute(plan.round, &self.outer)?;
             let due = self.delay(cluster, plan, bytes);
@@ -129,8 +129,8 @@ impl<'a> Simulation<'a> {
             honest += 1;
         }
         let train_loss = loss / f64::from(honest);
-        if let Some(attackers) = attackers {
-            let forged = self.attack(attackers, plan, &updates)?;
+        if let Some(cheaters) = cheaters {
+            let forged = self.attack(cheaters, plan, &updates)?;
             updates.extend(forged);
         }
         let valid = updates.iter().filter_map(|(it, bytes)| self.validate(*it, plan, bytes));
@@ -182,10 +182,10 @@ impl<'a> Simulation<'a> {
         Ok(loss / plan.steps as f64)
     }
 
-    /// The updates that the attackers send after they have seen the `honest` ones.
+    /// The updates that the cheaters send after they have seen the `honest` ones.
     fn attack(
         &mut self,
-        group: &mut Attackers,
+        group: &mut Cheaters,
         plan: &RoundPlan,
         honest: &Updates,
     ) -> Result<Updates, Error> {
@@ -209,7 +209,7 @@ impl<'a> Simulation<'a> {
             let update = Update::parse(bytes, codec, layout, &id_of(number)).ok()?;
             Some((number, update.to_dense().ok()?))
         });
-        let outputs = group.attack.round(&AttackerView {
+        let outputs = group.attack.round(&CheaterView {
             round: id.round,
             seed: self.scenario.genesis.federation.seed,
             layout,
@@ -220,10 +220,10 @@ impl<'a> Simulation<'a> {
         });
         let sent = own.iter().zip(outputs).filter_map(|((number, own), output)| {
             let bytes = match output {
-                AttackerOutput::Own => encode(*number, own)?,
-                AttackerOutput::Dense(values) => encode(*number, &values)?,
-                AttackerOutput::Bytes(bytes) => bytes,
-                AttackerOutput::Nothing => return None,
+                CheaterOutput::Own => encode(*number, own)?,
+                CheaterOutput::Dense(values) => encode(*number, &values)?,
+                CheaterOutput::Bytes(bytes) => bytes,
+                CheaterOutput::Nothing => return None,
             };
             Some((*number, bytes))
         });
@@ -282,12 +282,12 @@ impl<'a> Simulation<'a> {
     }
 }
 
-fn attackers(scenario: &Scenario) -> Option<Attackers> {
+fn cheaters(scenario: &Scenario) -> Option<Cheaters> {
     let Some(FaultyMembers { fault: MemberFault::Attack(config), .. }) = &scenario.faulty else {
         return None;
     };
-    Some(Attackers {
-        clusters: scenario.clusters().filter(|it| scenario.is_attacker(*it)).collect(),
+    Some(Cheaters {
+        clusters: scenario.clusters().filter(|it| scenario.is_cheater(*it)).collect(),
         attack: config.attack(),
         needs_training: !config.kind.needs_others(),
     })

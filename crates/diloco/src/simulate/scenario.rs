@@ -121,7 +121,7 @@ impl Scenario {
         0..self.genesis.members.len()
     }
 
-    pub(super) fn is_attacker(&self, cluster: usize) -> bool {
+    pub(super) fn is_cheater(&self, cluster: usize) -> bool {
         matches!(self.fault(cluster), Some(MemberFault::Attack(_)))
     }
 

@@ -1,4 +1,4 @@
-//! f attackers may send any codes. The aggregate must stay near the honest updates.
+//! f cheaters may send any codes. The aggregate must stay near the honest updates.
 
 use neuroshard_diloco::aggregate::{Clip, Rule};
 use neuroshard_diloco::codec::{Codes, Layout, MAX_CODE, MAX_EXPONENT, MIN_EXPONENT};
@@ -7,14 +7,14 @@ use super::updates::{
     Case, Vector, aggregate, all_cases, dense, distance, honest, mean, noise, wide,
 };
 
-/// An attacker's update of one chunk.
-fn attacker(layout: &Layout, exponent: i32, code: impl Fn(usize) -> i32) -> Vector {
+/// A cheater's update of one chunk.
+fn cheater(layout: &Layout, exponent: i32, code: impl Fn(usize) -> i32) -> Vector {
     let mut codes = Codes::default();
     codes.push(exponent, (0..layout.elements()).map(code));
     Vector::of_blocks(vec![codes])
 }
 
-/// An attacker's update, for the number of the attacker.
+/// A cheater's update, for the number of the cheater.
 type Attack<'a> = &'a dyn Fn(usize, &Layout) -> Vector;
 
 /// Codes of about 10^30: 2^24 * 2^76.
@@ -29,13 +29,13 @@ fn the_aggregate_stays_within_the_honest_spread() {
     let centre = mean(&values.iter().collect::<Vec<_>>());
     let spread = values.iter().map(|v| distance(v, &centre)).fold(0.0, f64::max);
     let attacks: [(&str, Attack<'_>); 7] = [
-        ("far, together", &|_, l| attacker(l, LARGE, |_| MAX_CODE)),
-        ("far, apart", &|i, l| attacker(l, LARGE, move |k| if k % 3 == i { MAX_CODE } else { -7 })),
-        ("as far as can be", &|i, l| attacker(l, MAX_EXPONENT, move |_| (i as i32 - 1) * MAX_CODE)),
-        ("one element", &|_, l| attacker(l, LARGE, |k| if k == 5 { -MAX_CODE } else { 0 })),
-        ("nothing", &|_, l| attacker(l, 0, |_| 0)),
-        ("next to nothing", &|_, l| attacker(l, MIN_EXPONENT, |k| k as i32 % 2)),
-        ("each ten times farther", &|i, l| attacker(l, 10 + 3 * i as i32, |k| k as i32 - 30)),
+        ("far, together", &|_, l| cheater(l, LARGE, |_| MAX_CODE)),
+        ("far, apart", &|i, l| cheater(l, LARGE, move |k| if k % 3 == i { MAX_CODE } else { -7 })),
+        ("as far as can be", &|i, l| cheater(l, MAX_EXPONENT, move |_| (i as i32 - 1) * MAX_CODE)),
+        ("one element", &|_, l| cheater(l, LARGE, |k| if k == 5 { -MAX_CODE } else { 0 })),
+        ("nothing", &|_, l| cheater(l, 0, |_| 0)),
+        ("next to nothing", &|_, l| cheater(l, MIN_EXPONENT, |k| k as i32 % 2)),
+        ("each ten times farther", &|i, l| cheater(l, 10 + 3 * i as i32, |k| k as i32 - 30)),
     ];
     for (name, attack) in attacks {
         for places in [[0, 1, 2], [13, 14, 15], [2, 7, 11]] {
@@ -86,7 +86,7 @@ fn the_aggregate_stays_within_the_honest_spread_under_omniscient_attack() {
 /// Updates with few common elements are far from each other. A short update is near to all of them,
 /// and is mixed into everything, unless distances compare only directions.
 #[test]
-fn small_norm_attackers_are_not_nearest_neighbors() {
+fn small_norm_cheaters_are_not_nearest_neighbors() {
     let layout = Layout::new([("a", 600)]);
     // The norms are about 24. The mean of many updates would have 2.4 in the direction of each.
     let signal: Vec<f64> = (0..600).map(|k| if k % 3 == 0 { 0.25 } else { -0.25 }).collect();
@@ -94,9 +94,9 @@ fn small_norm_attackers_are_not_nearest_neighbors() {
         (0..6).map(|i| noise(i, 600).iter().zip(&signal).map(|(x, s)| x + s).collect()).collect();
     let centre = mean(&values.iter().collect::<Vec<_>>());
     let attacks: [(&str, Attack<'_>); 3] = [
-        ("backward", &|_, l| attacker(l, -4, |k| if k % 3 == 0 { -1 } else { 1 })),
-        ("nothing", &|_, l| attacker(l, 0, |_| 0)),
-        ("next to nothing", &|i, l| attacker(l, -60, move |k| (k + i) as i32 % 3 - 1)),
+        ("backward", &|_, l| cheater(l, -4, |k| if k % 3 == 0 { -1 } else { 1 })),
+        ("nothing", &|_, l| cheater(l, 0, |_| 0)),
+        ("next to nothing", &|i, l| cheater(l, -60, move |k| (k + i) as i32 % 3 - 1)),
     ];
     for (name, attack) in attacks {
         let mut vectors = dense(&layout, &values);
@@ -104,16 +104,16 @@ fn small_norm_attackers_are_not_nearest_neighbors() {
         for (clip, is_owned) in [(Clip::Equal, false), (Clip::None, true)] {
             let config = Case { clip, ..Case::new(Rule::MultiKrum, 2) };
             let (out, outcome) = aggregate(&config, &layout, &vectors);
-            let attackers: f64 = outcome.peers[6..].iter().filter_map(|share| share.weight).sum();
+            let cheaters: f64 = outcome.peers[6..].iter().filter_map(|share| share.weight).sum();
             let found = distance(&wide(&out), &centre) / distance(&centre, &vec![0.0; 600]);
-            // Limits: a third of all weight, which is what mixing can give to two attackers.
-            assert_eq!(attackers > 0.3, is_owned, "{name} {clip:?}: {attackers}");
+            // Limits: a third of all weight, which is what mixing can give to two cheaters.
+            assert_eq!(cheaters > 0.3, is_owned, "{name} {clip:?}: {cheaters}");
             assert_eq!(found < 0.12, !is_owned, "{name} {clip:?}: {found}");
         }
     }
 }
 
-/// Honest updates with cosines of 0.15. Whatever the attackers add to a copy of the honest mean,
+/// Honest updates with cosines of 0.15. Whatever the cheaters add to a copy of the honest mean,
 /// they get at most their share of the weight, and all honest updates still count.
 #[test]
 fn the_filtered_mean_keeps_honest_updates_and_drops_outliers() {
@@ -144,10 +144,10 @@ fn the_filtered_mean_keeps_honest_updates_and_drops_outliers() {
 
 /// Negative control: the plain mean must fail where the other rules hold.
 #[test]
-fn one_attacker_controls_the_plain_mean() {
+fn one_cheater_controls_the_plain_mean() {
     let layout = Layout::new([("a", 60)]);
     let mut vectors = dense(&layout, &honest(&layout, 15, 400));
-    vectors.push(attacker(&layout, LARGE, |_| MAX_CODE));
+    vectors.push(cheater(&layout, LARGE, |_| MAX_CODE));
     let (out, outcome) = aggregate(&Case::bare(Rule::Mean, 5), &layout, &vectors);
     assert!(out.iter().all(|x| *x > 1e28));
     assert!(outcome.peers.iter().all(|share| share.weight == Some(1.0 / 16.0)));

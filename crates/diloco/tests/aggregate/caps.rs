@@ -85,7 +85,7 @@ fn largest(norms: &[f64]) -> f64 {
     norms.iter().copied().fold(0.0, f64::max)
 }
 
-/// The attacker copies an honest update, so that it is a neighbour, and adds a spike to row 7.
+/// The cheater copies an honest update, so that it is a neighbour, and adds a spike to row 7.
 #[test]
 fn a_spike_in_a_4096_by_4096_matrix_is_capped() {
     for kind in [CodecKind::Sign, CodecKind::Int2] {
@@ -112,7 +112,7 @@ fn rescaling_does_not_undo_the_cap() {
         round.push(own, |_| 1.0);
     }
     round.push(0, |row| if row == 7 { 1.0 } else { 1e-4 });
-    // The mean gives the attacker its full third.
+    // The mean gives the cheater its full third.
     let mean = Config { clip: Clip::Equal, ..Config::plain_mean() };
     let moved = round.aggregate(mean)[7];
     let honest = round.norms(0)[7];
@@ -150,19 +150,19 @@ fn rare_rows_keep_learning_and_unused_rows_are_bounded() {
     }
 }
 
-/// Attackers with just under half of the weight can raise the medians only to an honest value.
+/// Cheaters with just under half of the weight can raise the medians only to an honest value.
 #[test]
 fn every_rule_is_capped_and_the_medians_cannot_be_inflated() {
     let layout = Layout::new([("a", 40 * CHUNK + 100), ("norm", 64)]);
     let mut values = honest(&layout, 7, 5);
-    for attacker in &mut values[4..] {
-        for x in attacker.iter_mut() {
+    for cheater in &mut values[4..] {
+        for x in cheater.iter_mut() {
             *x *= 1e6;
         }
-        for x in &mut attacker[..CHUNK] {
+        for x in &mut cheater[..CHUNK] {
             *x *= 4.0;
         }
-        for x in &mut attacker[40 * CHUNK..] {
+        for x in &mut cheater[40 * CHUNK..] {
             *x *= 20.0;
         }
     }

@@ -171,9 +171,8 @@ fn caps_follow_their_formula() {
             *x *= 1.5;
         }
     }
-    for (attacker, chunk) in [(1, 0..CHUNK), (1, 8 * CHUNK..8 * CHUNK + 50), (3, CHUNK..2 * CHUNK)]
-    {
-        for x in &mut values[attacker][chunk] {
+    for (cheater, chunk) in [(1, 0..CHUNK), (1, 8 * CHUNK..8 * CHUNK + 50), (3, CHUNK..2 * CHUNK)] {
+        for x in &mut values[cheater][chunk] {
             *x = 5.0 * x.signum();
         }
     }

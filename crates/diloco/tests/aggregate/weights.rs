@@ -90,7 +90,7 @@ fn only_weight_ratios_matter() {
 
 /// Many Sybil identities with less than a third of the weight cannot control the model.
 #[test]
-fn many_small_attackers_have_little_weight() {
+fn many_small_cheaters_have_little_weight() {
     let layout = Layout::new([("a", 60)]);
     let values = honest(&layout, 5, 400);
     let centre = mean(&values.iter().collect::<Vec<_>>());
@@ -107,7 +107,7 @@ fn many_small_attackers_have_little_weight() {
         let reach = 3.0 * spread;
         let with = found(config.f, &weighted(&vectors, &weights));
         assert!(with < reach, "{config:?}: {with} of {reach}");
-        // Negative control: with equal weights, the attackers would win.
+        // Negative control: with equal weights, the cheaters would win.
         let without = found(14, &inputs(&vectors));
         assert!(without > distance(&centre, &vec![0.0; 60]), "{config:?}: {without}");
     }

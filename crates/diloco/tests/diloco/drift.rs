@@ -30,10 +30,10 @@ fn agreed(f: &Federation, author: usize) -> u8 {
 #[test]
 fn a_coalition_cannot_move_a_scale_beyond_the_honest_votes() {
     // Member 0 is Byzantine, and one honest member is too slow to vote. With three members f is 0.
-    for (members, lie, expected) in [(4, 0, 100), (4, 255, 120), (3, 0, 255)] {
+    for (members, false_vote, expected) in [(4, 0, 100), (4, 255, 120), (3, 0, 255)] {
         let mut f = Federation::new(&rules(members));
         f.each(&ALL[..members], Federation::receipt);
-        f.each(&[0, 1, 2], |f, m| vote(f, m, &[1], [lie, 100, 120][m]));
+        f.each(&[0, 1, 2], |f, m| vote(f, m, &[1], [false_vote, 100, 120][m]));
         assert_eq!((agreed(&f, 1), agreed(&f, 2)), (expected, 255));
     }
 }

@@ -2,13 +2,11 @@
 
 use std::path::Path;
 
+pub use neuroshard_base::crypto::KEY_FILE;
 use neuroshard_base::crypto::{Hash, SigningKey};
 use neuroshard_base::files;
 
 use super::{Error, NodeStatus, vote_at_once};
-
-/// The file with the secret key.
-pub const KEY_FILE: &str = "key";
 
 /// Loads the key in `dir`, or generates one if there is none.
 pub fn load_or_create_key(dir: &Path) -> Result<SigningKey, Error> {

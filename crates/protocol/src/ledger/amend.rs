@@ -9,7 +9,7 @@ use crate::{Amendment, ByzantineFraction, Epoch, Grant, Member, RulesError};
 const TRAINERS_FOR_A_THIRD: usize = 4;
 
 const NO_RESTORE_POINT: RulesError =
-    RulesError::Invalid("there is no such restore point; `neuroshard node vote` lists them");
+    RulesError::Invalid("there is no such restore point; `neuroshard federation vote` lists them");
 
 impl Ledger {
     /// The epoch that would follow if `amendment` were accepted now.

@@ -225,7 +225,7 @@ impl Ledger {
 
     /// Forgets the rounds that are neither recent nor pinned by an audit, and old restore points.
     fn prune_history(&mut self) {
-        // A vote can take days, and an attacker can withdraw its own backing.
+        // A vote can take days, and a cheater can withdraw its own backing.
         let targets = self.proposals.backed_rollbacks(self.members());
         for target in &targets {
             self.restore_points.pin(*target, &self.clocks);

@@ -77,7 +77,7 @@ impl Policy {
     }
 }
 
-/// A hardware fault can make anybody concede once. A timeout is no evidence: an attacker can
+/// A hardware fault can make anybody concede once. A timeout is no evidence: a cheater can
 /// challenge members whose trainers are away, and any cut of their grants would raise its share.
 /// Any other slashing ends the membership.
 fn sanction(ledger: &Ledger, seat: Seat) -> Option<Amendment> {

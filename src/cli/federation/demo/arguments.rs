@@ -1,16 +1,17 @@
-//! The flags of `localnet`, and the genesis file derived from them.
+//! The flags of `demo`, and the genesis file derived from them.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use clap::builder::{ArgPredicate, RangedU64ValueParser};
+use clap::builder::RangedU64ValueParser;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files;
 use neuroshard_data::Manifest;
 use neuroshard_diloco::codec::SLAB;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
+use neuroshard_diloco::simulate::attack::AttackKind;
 use neuroshard_node::node::KEY_FILE;
 use neuroshard_train::parallel::{self, RankMemory, RankPosition};
 
@@ -24,71 +25,85 @@ use crate::job::federation::{FederatedJob, NodeDir, read_genesis, set_dataset, w
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  neuroshard localnet --members 4 --liars 1
-  neuroshard localnet --lie staller --minutes 2
-Each member runs a node process and a trainer process. The nodes talk over QUIC and reach consensus
-on every round. If you kill one of these processes, the others carry on, and it is restarted a few
+  neuroshard demo
+  neuroshard demo --cheat staller --minutes 2
+
+Four members train a small model over real connections, and one of them cheats. Each member runs a
+node process and a trainer process. If you kill one, the others carry on, and it is restarted a few
 seconds later. Ctrl-C stops them all; the same --dir resumes.
-With --grow, the model grows during training (docs/how-to/grow-a-model.md). With --pool, it
-grows because machines join the members' pools and add their memory.")]
+
+The first member keeps every round for `neuroshard audit`, which takes about 1 MB per round with the
+default model. The demo stops early if the disk has lost half of its free space.
+
+Attacks that poison the update (docs/reference/simulated-attacks.md):
+  sign_flip, noise, fixed_direction, norm_inflation, zero, wire, copy, camouflage
+Fraud in training or in audits (docs/explanation/trust-model.md):
+  fewer_steps, same_batch, false_step, forged_loss, forged_moments, forged_trace,
+  false_accusation, sleeping_auditor
+Fraud that ends with silence or with a concession:
+  staller, conceder")]
 pub struct Args {
     /// Number of members, up to 64. Default: 4 (2 with --pool), or those that DIR has.
     #[arg(long, value_name = "N",
           value_parser = RangedU64ValueParser::<usize>::new().range(1..=MOST_MEMBERS))]
     members: Option<usize>,
-    /// Number of Byzantine members: the last ones. With --pool or --volunteers, the default is 0.
-    #[arg(long = "liars", value_name = "N", default_value = DEFAULT_BYZANTINE,
-          default_value_if("pool", "true", "0"),
-        default_value_if("volunteers", ArgPredicate::IsPresent, "0"))]
-    byzantine: usize,
-    /// Their attack. Poisoned updates (docs/reference/simulated-attacks.md): sign_flip, noise,
-    /// fixed_direction, norm_inflation, zero, wire, copy or camouflage.
-    /// Fraud in training or audits (docs/explanation/trust-model.md):
-    /// fewer_steps, same_batch, false_step, forged_loss, forged_moments, forged_trace,
-    /// false_accusation or sleeping_auditor. Fraud followed by silence or by a concession in the
-    /// dispute: staller or conceder.
-    #[arg(long, value_name = "KIND", default_value = DEFAULT_ATTACK)]
-    pub lie: MemberAttack,
+    /// How the last member cheats; the attacks are listed below. Repeat it for several cheaters, or
+    /// pass `none`. Default: sign_flip, or none with --pool or --volunteers.
+    #[arg(long = "cheat", value_name = "ATTACK")]
+    cheats: Vec<CheatChoice>,
     /// Total running time, including startup and shutdown. Open audits may add half a minute.
-    /// Default: until the Byzantine members are removed, which is given six minutes at most, or
+    /// Default: until the cheaters are removed, which is given six minutes at most, or
     /// three minutes if there are none.
     #[arg(long, value_name = "MINUTES", value_parser = positive)]
     pub minutes: Option<f64>,
-    /// Directory for the members: a new or empty one, or that of an earlier `localnet` to resume.
+    /// Directory for the members: a new or empty one, or that of an earlier `demo` to resume.
     /// Default: a new one in runs/.
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
     /// A config file in the format of a genesis file, without members. It replaces the built-in
     /// defaults.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Advanced")]
     config: Option<PathBuf>,
     /// Set a value, such as outer.inner_steps=50. Can be repeated. model.preset replaces the demo
     /// model and its learning rate.
-    #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
+    #[arg(long = "set", value_name = "SECTION.KEY=VALUE", help_heading = "Advanced")]
     overrides: Vec<String>,
     /// Train this member with differential privacy on the dataset in this directory
     /// (docs/how-to/differential-privacy.md). Requires a public dataset in data.dir, and
     /// privacy.epsilon. Can be repeated.
-    #[arg(long, value_name = "NAME=DIR")]
+    #[arg(long, value_name = "NAME=DIR", help_heading = "Advanced")]
     pub private_text: Vec<PrivateText>,
-    /// Grow the model as soon as the members can train a larger one.
-    #[arg(long)]
+    /// Grow the model once the members can train a larger one (docs/how-to/grow-a-model.md).
+    #[arg(long, help_heading = "Advanced")]
     grow: bool,
     /// Make each trainer a pool of machines that can each hold only the initial model. They join
     /// one after another, and the model grows.
-    #[arg(long, conflicts_with_all = ["grow", "private_text"])]
+    #[arg(long, conflicts_with_all = ["grow", "private_text"], help_heading = "Advanced")]
     pub pool: bool,
     /// Let the first member host this many volunteers, which come and go. The third and every
     /// eighth after it cheats.
-    #[arg(long, value_name = "N", conflicts_with = "pool")]
+    #[arg(long, value_name = "N", conflicts_with = "pool", help_heading = "Advanced")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=48))]
     pub volunteers: Option<u16>,
-    /// Let the first member keep every round, for `neuroshard audit federation DIR/anna`.
-    #[arg(long)]
-    pub archive: bool,
     /// Print the result as JSON on the last line.
     #[arg(long)]
     pub json: bool,
+}
+
+/// A value of `--cheat`: an attack, or `none`.
+#[derive(Clone, Copy, Debug)]
+struct CheatChoice(Option<MemberAttack>);
+
+impl FromStr for CheatChoice {
+    type Err = Failure;
+
+    fn from_str(text: &str) -> Result<Self, Failure> {
+        if text == NO_CHEATER {
+            return Ok(Self(None));
+        }
+        let attack = text.parse().map_err(|error| format!("expected {NO_CHEATER}, or {error}"))?;
+        Ok(Self(Some(attack)))
+    }
 }
 
 /// A private member and the directory of its prepared dataset.
@@ -114,10 +129,13 @@ impl FromStr for PrivateText {
 impl Args {
     /// Checks the flags against the federation.
     fn check(&self, genesis: &Genesis) -> Result<(), Failure> {
-        if let (MemberAttack::Training(lie), 0) = (self.lie, genesis.audit_percent()) {
-            let name = lie.name();
+        let mut attacks = self.attacks(genesis.members.len())?.into_iter().flatten();
+        if genesis.audit_percent() == 0
+            && let Some(attack) = attacks.find(|it| matches!(it, MemberAttack::Training(_)))
+        {
+            let name = attack.name();
             return Err(format!(
-                "--lie {name}: only audits can detect it; remove federation.audit_percent = 0"
+                "--cheat {name}: only audits can detect it; remove federation.audit_percent = 0"
             )
             .into());
         }
@@ -140,32 +158,31 @@ impl Args {
         Ok(())
     }
 
-    /// The number of honest members.
-    pub fn honest(&self, members: usize) -> Result<usize, Failure> {
-        if self.byzantine == 0 && self.lie.name() != DEFAULT_ATTACK {
-            return Err(format!("--lie {} has no effect with --liars 0", self.lie.name()).into());
+    /// The attack of each of so many members, or `None` for an honest one. The cheaters come last.
+    pub fn attacks(&self, members: usize) -> Result<Vec<Option<MemberAttack>>, Failure> {
+        let mut attacks = Vec::from_iter(self.cheats.iter().filter_map(|choice| choice.0));
+        if self.cheats.is_empty() {
+            if members > 1 && !self.pool && self.volunteers.is_none() {
+                attacks.push(DEFAULT_ATTACK);
+            }
+        } else if !attacks.is_empty() && attacks.len() < self.cheats.len() {
+            let name = attacks[0].name();
+            return Err(format!("--cheat {name} contradicts --cheat none; leave out one").into());
         }
-        match members.saturating_sub(self.byzantine) {
-            0 => Err(format!(
-                "--liars {}: at least one of {members} members must be honest; use at most {}",
-                self.byzantine,
-                members - 1
-            )
-            .into()),
-            honest => Ok(honest),
+        if attacks.len() >= members {
+            let problem = format!("at least one of the {members} members must be honest");
+            return Err(format!("--cheat: {problem}; use fewer, or more --members").into());
         }
+        let honest = std::iter::repeat_n(None, members - attacks.len());
+        Ok(honest.chain(attacks.into_iter().map(Some)).collect())
     }
 
     /// The command that resumes in `dir` with the same options.
     pub fn command(&self, dir: &Path) -> String {
-        let mut words = vec!["localnet".to_owned(), "--dir".into(), dir.display().to_string()];
-        for (flag, choice, default) in [
-            ("--liars", self.byzantine.to_string(), DEFAULT_BYZANTINE),
-            ("--lie", self.lie.name().to_owned(), DEFAULT_ATTACK),
-        ] {
-            if choice != default {
-                words.extend([flag.to_owned(), choice]);
-            }
+        let mut words = vec!["demo".to_owned(), "--dir".into(), dir.display().to_string()];
+        for CheatChoice(attack) in &self.cheats {
+            words
+                .extend(["--cheat", attack.map_or(NO_CHEATER, MemberAttack::name)].map(Into::into));
         }
         if let Some(minutes) = self.minutes {
             words.extend(["--minutes".to_owned(), minutes.to_string()]);
@@ -192,7 +209,7 @@ impl Args {
             return Err(other_files(dir));
         }
         let count = self.members.unwrap_or(if self.pool { POOL_MEMBERS } else { DEFAULT_MEMBERS });
-        self.honest(count)?;
+        self.attacks(count)?;
         let mut members = Vec::new();
         let mut sockets = Vec::new();
         for index in 0..count {
@@ -224,7 +241,7 @@ impl Args {
         Ok(genesis)
     }
 
-    /// The federation of an earlier `localnet` in `dir`, which no flag may contradict.
+    /// The federation of an earlier `demo` in `dir`, which no flag may contradict.
     fn existing_genesis(&self, dir: &Path) -> Result<Genesis, Failure> {
         let genesis = read_genesis(&dir.join(GENESIS_FILE))?;
         // The directory of a single node has such a file too.
@@ -256,7 +273,7 @@ impl Args {
         let is_set = |key| self.overrides.iter().any(|set| key_of(set) == key);
         let file = match &self.config {
             Some(path) => GenesisFile::read(path)?,
-            None => GenesisFile::from_text("the settings of localnet", ""),
+            None => GenesisFile::from_text("the settings of demo", ""),
         };
         let mut file = with_members(file, members)?;
         if self.grow {
@@ -273,7 +290,8 @@ impl Args {
         if self.pool && !is_set("model.preset") {
             file = file.with_defaults(POOL_SETTINGS);
         }
-        if self.lie == MemberAttack::Training(TrainingAttack::Staller) && !is_set("model.preset") {
+        let staller = Some(MemberAttack::Training(TrainingAttack::Staller));
+        if self.cheats.iter().any(|choice| choice.0 == staller) && !is_set("model.preset") {
             file = file.with_defaults(STALLING);
         }
         file = file.with_defaults(SETTINGS);
@@ -321,7 +339,7 @@ fn asks_for_decay(set: &str) -> bool {
 
 fn other_files(dir: &Path) -> Failure {
     let dir = dir.display();
-    format!("{dir} has files, but no federation of `localnet`; name a new or an empty --dir").into()
+    format!("{dir} has files, but no federation of `demo`; name a new or an empty --dir").into()
 }
 
 fn name(index: usize) -> String {
@@ -339,7 +357,7 @@ const GROWING: &str = "federation = { max_growths = 1, growth_rounds = 2, round_
 /// The same for `--pool`, whose stages may meet after any layer.
 const POOLING: &str =
     "federation = { max_growths = 2, growth_rounds = 2, round_s = 4 }\nmodel.cut_every = 1";
-/// The default of `--lie staller`: a move times out after two audit windows. A window must still
+/// The default of `--cheat staller`: a move times out after two audit windows. A window must still
 /// hold two replays of a span on a busy machine, but no honest member owes a move, because the
 /// staller never makes the first.
 const STALLING: &str = "federation.audit_window_s = 30";
@@ -348,8 +366,8 @@ const GENESIS_FILE: &str = "genesis.toml";
 const DEFAULT_MEMBERS: usize = 4;
 /// The fewest that can audit each other.
 const POOL_MEMBERS: usize = 2;
-const DEFAULT_BYZANTINE: &str = "1";
-const DEFAULT_ATTACK: &str = "sign_flip";
+const DEFAULT_ATTACK: MemberAttack = MemberAttack::Update(AttackKind::SignFlip);
+const NO_CHEATER: &str = "none";
 /// Each member runs two processes on this machine.
 const MOST_MEMBERS: u64 = 64;
 
@@ -357,22 +375,40 @@ const MOST_MEMBERS: u64 = 64;
 mod tests {
     use clap::Parser;
 
-    use crate::cli::federation::Command::Localnet;
+    use super::*;
+    use crate::cli::federation::Command::Demo;
     use crate::cli::{Cli, Command};
+
+    fn parse(flags: &[&str]) -> Args {
+        let words = ["neuroshard", "demo"].iter().chain(flags);
+        let Command::Federation(Demo(args)) = Cli::try_parse_from(words).unwrap().command else {
+            panic!("another command");
+        };
+        args
+    }
+
+    #[test]
+    fn the_last_members_cheat_each_in_its_own_way() {
+        let attacks = |members, flags: &[&str]| {
+            let attacks = parse(flags).attacks(members).unwrap();
+            Vec::from_iter(attacks.into_iter().map(|it| it.map_or("-", MemberAttack::name)))
+        };
+        assert_eq!(attacks(3, &[]), ["-", "-", "sign_flip"]);
+        assert_eq!(attacks(3, &["--cheat=zero", "--cheat=staller"]), ["-", "zero", "staller"]);
+        assert_eq!(attacks(2, &["--pool", "--cheat=zero"]), ["-", "zero"]);
+        assert_eq!(attacks(1, &[]), ["-"]);
+        for flag in ["--cheat=none", "--pool", "--volunteers=1"] {
+            assert_eq!(attacks(2, &[flag]), ["-", "-"], "{flag}");
+        }
+    }
 
     #[test]
     fn the_resume_command_keeps_the_choices() {
-        let command = |flags: &[&str]| {
-            let words = ["neuroshard", "localnet"].iter().chain(flags);
-            let Command::Federation(Localnet(args)) = Cli::try_parse_from(words).unwrap().command
-            else {
-                panic!("another command");
-            };
-            args.command("runs/a".as_ref())
-        };
-        assert!(command(&["--members=7"]).ends_with(" localnet --dir runs/a"));
-        let flags = ["--liars=2", "--lie=zero", "--minutes=0.5"];
-        let expected = " localnet --dir runs/a --liars 2 --lie zero --minutes 0.5";
+        let command = |flags: &[&str]| parse(flags).command("runs/a".as_ref());
+        assert!(command(&["--cheat=none"]).ends_with(" demo --dir runs/a --cheat none"));
+        assert!(command(&["--members=7"]).ends_with(" demo --dir runs/a"));
+        let flags = ["--cheat=zero", "--cheat=staller", "--minutes=0.5"];
+        let expected = " demo --dir runs/a --cheat zero --cheat staller --minutes 0.5";
         assert!(command(&flags).ends_with(expected));
         assert!(command(&[&flags[..], &["--members=7"]].concat()).ends_with(expected));
     }

@@ -1,6 +1,7 @@
-//! `neuroshard localnet`: a whole federation on this machine.
+//! `neuroshard demo`: a whole federation on this machine.
 
 mod arguments;
+mod disk;
 mod member;
 mod outcome;
 mod pools;
@@ -8,11 +9,13 @@ mod progress;
 mod schedule;
 mod volunteers;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 pub use arguments::Args;
+use disk::DiskWatch;
 use member::{LocalMember, machine_arguments};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::plot::{format_bytes, format_duration};
@@ -37,12 +40,12 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let begun = Instant::now();
     let stop = StopSignal::with_signal_handlers()?;
     let dir =
-        args.dir.clone().unwrap_or_else(|| PathBuf::from(format!("runs/localnet-{}", unix_time())));
+        args.dir.clone().unwrap_or_else(|| PathBuf::from(format!("runs/demo-{}", unix_time())));
     let genesis = args.genesis(&dir)?;
-    let honest = args.honest(genesis.members.len())?;
+    let attacks = args.attacks(genesis.members.len())?;
     let dirs: Vec<PathBuf> = genesis.members.iter().map(|member| dir.join(&member.name)).collect();
     let present = remaining_members(&genesis, &dirs[0]);
-    print_start(&genesis, &present, honest, args.lie, &dir, out)?;
+    print_start(&genesis, &present, &attacks, &dir, out)?;
     let mut pools = args.pool.then(|| Pools::new(&genesis)).transpose()?;
     let limit_bytes = pools.as_ref().map(|pools| pools.limit_bytes);
     if let Some(limit) = limit_bytes.map(format_bytes) {
@@ -52,8 +55,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     model.read(&dirs[0])?;
     let started = unix_time();
     let start = |index: usize| {
-        let attack = (index >= honest).then_some(args.lie);
-        start_member(args, &genesis, index, &dirs[index], attack, limit_bytes)
+        start_member(args, &genesis, index, &dirs[index], attacks[index], limit_bytes)
     };
     let mut members = present.into_iter().map(start).collect::<Result<Vec<_>, _>>()?;
     let before = match model.rounds() {
@@ -61,10 +63,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         _ => "sample",
     };
     print_sample(before, &model, out)?;
-    let mut attackers = detectable_attackers(&genesis, honest, args.lie);
-    attackers.retain(|key| members.iter().any(|member| member.id == *key));
-    let schedule = DemoSchedule::new(begun, args.minutes, attackers.len());
-    let mut demo = Demo { started, attackers, schedule };
+    let mut cheaters = detectable_cheaters(&genesis, &attacks);
+    cheaters.retain(|key| members.iter().any(|member| member.id == *key));
+    let schedule = DemoSchedule::new(begun, args.minutes, cheaters.len());
+    let mut demo = Demo { started, cheaters, schedule, disk: DiskWatch::new(&dir) };
     let mut volunteers = args.volunteers.map(|count| Volunteers::new(&dir, count));
     let last = watch(
         &mut members,
@@ -82,10 +84,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let is_present = |member: &&LocalMember| {
         member.is_node_running() && !last.as_ref().is_some_and(|last| last.is_removed(member.id))
     };
-    let dirs: Vec<_> = members.iter().filter(is_present).map(|member| member.dir.clone()).collect();
+    let running: Vec<_> = members.iter().filter(is_present).map(|it| it.dir.clone()).collect();
     LocalMember::stop_all(members);
-    let outcome = Outcome::find(&dirs, &demo.attackers, model, pools, volunteers.as_ref())?;
-    outcome.print(&dir, args.command(&dir), args.json, out)
+    let outcome = Outcome::find(&running, &demo.cheaters, model, pools, volunteers.as_ref())?;
+    outcome.print(&dir, &dirs[0], args.command(&dir), args.json, out)
 }
 
 /// With `limit_bytes`, the trainer leads a pool.
@@ -99,7 +101,7 @@ fn start_member(
 ) -> Result<LocalMember, Failure> {
     let member = &genesis.members[index];
     NodeDir::new(dir).set_genesis(genesis)?;
-    let mut node = Vec::from_iter((args.archive && index == 0).then(|| "--archive".to_owned()));
+    let mut node = Vec::from_iter((index == 0).then(|| "--archive".to_owned()));
     if genesis.max_growths() > 0 {
         node.push("--auto-back=growth".to_owned());
     }
@@ -128,20 +130,22 @@ fn remaining_members(genesis: &Genesis, dir: &Path) -> Vec<usize> {
 struct Demo {
     /// Unix time at which the members started.
     started: u64,
-    /// The Byzantine members that an audit can expose.
-    attackers: Vec<PeerId>,
+    /// The cheaters that an audit can expose.
+    cheaters: Vec<PeerId>,
     schedule: DemoSchedule,
+    disk: DiskWatch,
 }
 
-/// The keys of the Byzantine members that an audit will expose sooner or later.
-fn detectable_attackers(genesis: &Genesis, honest: usize, attack: MemberAttack) -> Vec<PeerId> {
-    // The ledger refuses the testimonies of a sleeping auditor, but its training is correct.
-    let is_sleeping = attack == MemberAttack::Training(TrainingAttack::SleepingAuditor);
-    if is_sleeping || genesis.audit_percent() == 0 {
+/// The keys of the cheaters that an audit will expose sooner or later.
+fn detectable_cheaters(genesis: &Genesis, attacks: &[Option<MemberAttack>]) -> Vec<PeerId> {
+    if genesis.audit_percent() == 0 {
         return Vec::new();
     }
-    let public = genesis.members[honest..].iter().filter(|member| !member.private);
-    public.map(|member| member.key).collect()
+    // The ledger refuses the testimonies of a sleeping auditor, but its training is correct.
+    let sleeping = MemberAttack::Training(TrainingAttack::SleepingAuditor);
+    let public = genesis.members.iter().zip(attacks).filter(|(member, _)| !member.private);
+    let detectable = public.filter(|(_, attack)| attack.is_some_and(|it| it != sleeping));
+    detectable.map(|(member, _)| member.key).collect()
 }
 
 /// Prints rounds and audits until the run ends, time is up or a stop is requested. Returns the last
@@ -162,6 +166,10 @@ fn watch(
     let mut voted_out = Vec::new();
     while !demo.schedule.is_overdue(Instant::now()) && !stop.is_requested() {
         sleep(POLL_PERIOD);
+        if let Some(shortage) = demo.disk.find_shortage() {
+            out.line(format_args!("stopping    {shortage}"))?;
+            break;
+        }
         let is_member = |it: &LocalMember| last.as_ref().is_none_or(|last| !last.is_removed(it.id));
         for member in members.iter_mut().filter(|member| is_member(member)) {
             member.supervise(out)?;
@@ -176,7 +184,7 @@ fn watch(
         printer.print(&status, out)?;
         if let Some(staller) = find_staller(demo, &voted_out, &status) {
             voted_out.push(staller);
-            let honest = remaining.clone().filter(|it| !demo.attackers.contains(&it.id));
+            let honest = remaining.clone().filter(|it| !demo.cheaters.contains(&it.id));
             vote_for_removal(honest, staller, &status, stop, out)?;
         }
         if let Some(pools) = &mut pools {
@@ -187,7 +195,7 @@ fn watch(
         }
         let mut is_over = status.phase == NodePhase::Finished && have_finished(remaining, demo);
         let now = Instant::now();
-        if demo.attackers.iter().all(|key| status.is_removed(*key)) {
+        if demo.cheaters.iter().all(|key| status.is_removed(*key)) {
             demo.schedule.note_removal(now);
         }
         if demo.schedule.is_due(now) {
@@ -207,9 +215,9 @@ fn watch(
     Ok(last)
 }
 
-/// An attacker that has let a dispute time out, and whose removal is not yet proposed.
+/// A cheater that has let a dispute time out, and whose removal is not yet proposed.
 fn find_staller(demo: &Demo, voted_out: &[PeerId], status: &NodeStatus) -> Option<PeerId> {
-    let undecided = demo.attackers.iter().filter(|key| !voted_out.contains(*key));
+    let undecided = demo.cheaters.iter().filter(|key| !voted_out.contains(*key));
     undecided.copied().find(|key| has_timed_out(status, key))
 }
 
@@ -241,7 +249,7 @@ fn vote_for_removal<'a>(
 ) -> Result<(), Failure> {
     let name = quote(status.name(&staller));
     out.line(format_args!(
-        "operators   a timeout proves nothing, so people decide: localnet runs `node propose \
+        "operators   a timeout proves nothing, so people decide: the demo runs `federation propose \
          --remove {name}` for each honest member"
     ))?;
     let changes = Changes { remove: vec![staller.to_string()], ..Changes::default() };
@@ -276,43 +284,42 @@ fn are_slashings_settled(status: &NodeStatus) -> bool {
 fn print_start(
     genesis: &Genesis,
     present: &[usize],
-    honest: usize,
-    attack: MemberAttack,
+    attacks: &[Option<MemberAttack>],
     dir: &Path,
     out: &mut Stdout,
 ) -> Result<(), Failure> {
     let names: Vec<&str> = present.iter().map(|&i| genesis.members[i].name.as_str()).collect();
-    let (honest, byzantine) = names.split_at(present.partition_point(|&index| index < honest));
     out.line(format_args!(
         "{} members train one model with DiLoCo, each with its own node and trainer: {}",
         names.len(),
         names.join(", ")
     ))?;
-    if !byzantine.is_empty() {
-        let fraction = genesis.byzantine_fraction();
-        out.line(describe_attackers(honest, byzantine, attack.name(), fraction))?;
-        if let Some(text) = describe_dispute(attack, genesis) {
-            out.line(format_args!("            {text}"))?;
+    let mut cheaters = Vec::new();
+    let mut remarks = BTreeSet::new();
+    for (name, &index) in names.iter().zip(present) {
+        if let Some(attack) = attacks[index] {
+            cheaters.push(format!("{name} ({})", attack.name()));
+            remarks.extend(describe_dispute(attack, genesis));
         }
+    }
+    if !cheaters.is_empty() {
+        out.line(describe_cheaters(&cheaters, names.len(), genesis.byzantine_fraction()))?;
+    }
+    for remark in remarks {
+        out.line(format_args!("            {remark}"))?;
     }
     genesis::print_model(genesis, out)?;
     out.line(format_args!("directory   {}", dir.display()))?;
     out.line(format_args!("federation  {}", genesis.hash()))
 }
 
-/// Describes the Byzantine members and whether they are tolerated, given equal grants.
-fn describe_attackers(
-    honest: &[&str],
-    byzantine: &[&str],
-    attack: &str,
-    fraction: ByzantineFraction,
-) -> String {
-    let members = honest.len() + byzantine.len();
+/// Lists the cheaters among so many members, and says whether they are tolerated with equal grants.
+fn describe_cheaters(cheaters: &[String], members: usize, fraction: ByzantineFraction) -> String {
     // Both consensus and aggregation tolerate less than a third.
     let most = (fraction.times(members as u64) as usize).min((members - 1) / 3);
-    let verdict = if byzantine.len() <= most { "" } else { "TOO MANY: " };
-    let names = byzantine.join(", ");
-    format!("Byzantine   {names} ({attack}); {verdict}{members} members tolerate {most}")
+    let verdict = if cheaters.len() <= most { "" } else { "TOO MANY: " };
+    let label = if cheaters.len() == 1 { "cheater" } else { "cheaters" };
+    format!("{label:12}{}; {verdict}{members} members tolerate {most}", cheaters.join(", "))
 }
 
 /// What to watch for, if the attack avoids a fraud proof.
@@ -346,11 +353,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn too_many_byzantine_members_are_reported() {
-        let names = ["anna", "ben", "clara", "david"];
-        let told = |count: usize, honest, fraction| {
-            let (honest, byzantine) = names[..count].split_at(honest);
-            describe_attackers(honest, byzantine, "zero", fraction)
+    fn too_many_cheaters_are_reported() {
+        let cheaters = ["david (zero)", "clara (noise)"].map(String::from);
+        let told = |members: usize, honest: usize, fraction| {
+            describe_cheaters(&cheaters[..members - honest], members, fraction)
         };
         assert!(
             told(4, 3, ByzantineFraction::THIRD).ends_with("david (zero); 4 members tolerate 1")

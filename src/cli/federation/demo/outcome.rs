@@ -1,4 +1,4 @@
-//! The final report of `localnet`.
+//! The final report of `demo`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -33,8 +33,8 @@ pub struct Outcome {
     convictions: Vec<ConvictionStatus>,
     /// The disputes that were undecided at the end.
     open_disputes: Vec<Undecided>,
-    /// The names of the Byzantine members that were not removed.
-    remaining_attackers: Vec<String>,
+    /// The names of the cheaters that were not removed.
+    remaining_cheaters: Vec<String>,
     /// How often the updates of a member were rejected.
     refused: BTreeMap<String, u64>,
     members: Vec<MemberStatus>,
@@ -73,7 +73,7 @@ impl Outcome {
     /// Reads the state of the nodes in `dirs`, and evaluates the first node's model.
     pub fn find(
         dirs: &[PathBuf],
-        attackers: &[PeerId],
+        cheaters: &[PeerId],
         mut model: AgreedModel,
         pools: Option<Pools>,
         volunteers: Option<&Volunteers>,
@@ -95,10 +95,10 @@ impl Outcome {
         };
         let states = statuses.iter().zip(dirs).map(state).collect();
         let mut refused = BTreeMap::new();
-        let mut remaining_attackers = Vec::new();
+        let mut remaining_cheaters = Vec::new();
         if let Some(first) = first {
-            let remaining = attackers.iter().filter(|key| !first.is_removed(**key));
-            remaining_attackers.extend(remaining.map(|key| first.name(key)));
+            let remaining = cheaters.iter().filter(|key| !first.is_removed(**key));
+            remaining_cheaters.extend(remaining.map(|key| first.name(key)));
             for (id, _) in first.rounds.iter().flat_map(|done| &done.refused) {
                 *refused.entry(first.name(id)).or_insert(0) += 1;
             }
@@ -112,7 +112,7 @@ impl Outcome {
             attestations,
             convictions,
             open_disputes: first.map_or_else(Vec::new, Undecided::list),
-            remaining_attackers,
+            remaining_cheaters,
             refused,
             members,
             model,
@@ -122,11 +122,12 @@ impl Outcome {
         })
     }
 
-    /// Prints the report and writes the model to `dir` as a run. `resume` is the command that
-    /// continues training. Fails if the members disagree.
+    /// Prints the report and writes the model to `dir` as a run. `archive` is the first member's
+    /// directory, and `resume` the command that continues training. Fails if the members disagree.
     pub fn print(
         &self,
         dir: &Path,
+        archive: &Path,
         resume: String,
         json: bool,
         out: &mut Stdout,
@@ -163,17 +164,30 @@ impl Outcome {
             // A single line, for scripts that read only the last one.
             out.line(self.json(agree))?;
         } else {
-            let run = run.display().to_string();
-            let proof = self.convictions.iter().find_map(|it| it.proof.as_ref());
-            let verify = |proof: &KeptProof| command_line(["audit", "verify", &proof.path]);
-            let mut commands = vec![("generate text", command_line(["generate", &run]))];
-            commands.extend(proof.map(|proof| ("check the proof", verify(proof))));
-            if !self.is_finished {
-                commands.push(("resume training", resume));
-            }
-            next_commands(out, &commands)?;
+            next_commands(out, &self.suggest_commands(archive, &run, resume))?;
         }
         Ok(if agree { CommandStatus::Done } else { CommandStatus::Failed })
+    }
+
+    /// What to do with the directories that the demo leaves behind. `archive` is that of the first
+    /// member, and `run` has the model.
+    fn suggest_commands(
+        &self,
+        archive: &Path,
+        run: &Path,
+        resume: String,
+    ) -> Vec<(&'static str, String)> {
+        let archive = archive.display().to_string();
+        let mut commands = vec![("look at a member", command_line(["status", &archive]))];
+        if let Some(proof) = self.convictions.iter().find_map(|it| it.proof.as_ref()) {
+            commands.push(("check the fraud proof", command_line(["verify", &proof.path])));
+        }
+        commands.push(("replay some of the work", command_line(["audit", &archive])));
+        commands.push(("try the model", command_line(["chat", &run.display().to_string()])));
+        if !self.is_finished {
+            commands.push(("resume training", resume));
+        }
+        commands
     }
 
     fn print_heldout_loss(&self, out: &mut Stdout) -> Result<(), Failure> {
@@ -243,10 +257,8 @@ impl Outcome {
             ))?;
         }
         let remedy = if self.is_finished { "" } else { "; resume training to see it removed" };
-        for name in &self.remaining_attackers {
-            out.line(format_args!(
-                "not removed    {name} is Byzantine, and still a member{remedy}"
-            ))?;
+        for name in &self.remaining_cheaters {
+            out.line(format_args!("not removed    {name} cheats, and is still a member{remedy}"))?;
         }
         Ok(())
     }

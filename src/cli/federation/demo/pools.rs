@@ -1,4 +1,4 @@
-//! `localnet --pool`: adds machines to the members' pools, and records how the model grows.
+//! `demo --pool`: adds machines to the members' pools, and records how the model grows.
 
 use neuroshard_base::plot::{format_bytes, format_si};
 use neuroshard_diloco::genesis::Genesis;
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn each_default_size_needs_one_more_machine() {
-        let cli = Cli::try_parse_from(["neuroshard", "localnet", "--pool"]).unwrap();
+        let cli = Cli::try_parse_from(["neuroshard", "demo", "--pool"]).unwrap();
         let Command::Federation(Localnet(args)) = cli.command else { panic!("another command") };
         let genesis = args.genesis(tempfile::tempdir().unwrap().path()).unwrap();
         let pools = Pools::new(&genesis).unwrap();

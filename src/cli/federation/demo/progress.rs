@@ -1,4 +1,4 @@
-//! Prints the rounds, audits and slashings of a running `localnet`, each once.
+//! Prints the rounds, audits and slashings of a running `demo`, each once.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! `localnet --volunteers`: processes that come and go, some of which cheat.
+//! `demo --volunteers`: processes that come and go, some of which cheat.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -12,37 +12,45 @@ use neuroshard_node::node::ChainFile;
 use neuroshard_protocol::{Amount, Block, Ledger, LedgerEvent, Payload, Recipient};
 use serde_json::json;
 
-use super::Names;
+use super::{Names, member_dir};
 use crate::cli::federation::audit::unverified_names;
 use crate::cli::output::{Stdout, printable};
 use crate::cli::{CommandStatus, Failure};
 use crate::config::{GenesisFile, load_genesis};
 use crate::job::federation::errors::ChainError;
-use crate::job::federation::{NodeDir, Slashings, read_genesis, verify_chain};
+use crate::job::federation::{Slashings, read_genesis, verify_chain};
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  neuroshard ledger history
+  neuroshard ledger history member bern
+
+Only a member that keeps an archive knows all payments since the first block.")]
 pub struct Args {
-    /// The directory of a node; it may be running.
-    #[arg(long, value_name = "DIR", required_unless_present = "chain")]
-    dir: Option<PathBuf>,
-    /// Read a file written by `ledger export`.
-    #[arg(long, value_name = "FILE", conflicts_with = "dir")]
-    chain: Option<PathBuf>,
-    /// Show only payments of this public key, or of the current key of this member.
-    #[arg(long, value_name = "KEY")]
-    of: Option<String>,
+    /// A member's directory, or a file from `ledger export`. The member may be running.
+    #[arg(value_name = "PATH", default_value = member_dir::DEFAULT_DIR)]
+    path: PathBuf,
+    /// Show only the payments of this public key, or of the current key of this member.
+    #[arg(value_name = "MEMBER")]
+    member: Option<String>,
     /// Print one line of JSON per payment.
     #[arg(long)]
     json: bool,
 }
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  neuroshard ledger export member federation.chain
+
+Anybody can check the file offline, with `neuroshard verify`.")]
 pub struct ExportArgs {
-    /// The directory of a node; it may be running.
-    #[arg(long, value_name = "DIR")]
+    /// A member's directory. The member may be running.
+    #[arg(value_name = "DIR")]
     dir: PathBuf,
     /// The file to write.
-    #[arg(long, value_name = "FILE")]
+    #[arg(value_name = "FILE")]
     out: PathBuf,
 }
 
@@ -69,24 +77,24 @@ struct Entry {
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut scratch = None;
-    let (path, names) = match (&args.chain, &args.dir) {
-        (Some(file), _) => (file.clone(), Names::default()),
-        (None, Some(dir)) => {
-            let genesis = NodeDir::new(dir).genesis()?.to_toml();
-            // Next to the node's chain, where there is room for it.
-            let file = scratch.insert(ScratchDir::create_in(dir)?).path().join("chain");
-            node::export_chain(dir, &genesis, &file)?;
-            (file, Names::read(dir))
-        }
-        (None, None) => return Err("--dir: name the directory of a node".into()),
+    let is_exported = args.path.is_file();
+    let (path, names) = if is_exported {
+        (args.path.clone(), Names::default())
+    } else {
+        let dir = &args.path;
+        let genesis = member_dir::open(dir)?.genesis()?.to_toml();
+        // Next to the node's chain, where there is room for it.
+        let file = scratch.insert(ScratchDir::create_in(dir)?).path().join("chain");
+        node::export_chain(dir, &genesis, &file)?;
+        (file, Names::read(dir))
     };
     let mut chain = ChainFile::open(&path)?;
     let genesis = genesis_in(&chain, &path)?;
-    if args.chain.is_some() {
+    if is_exported {
         verify_chain(&mut ChainFile::open(&path)?, &genesis, |_, _, _| Ok::<_, ChainError>(()))?;
     }
     let names = names.with_genesis(&genesis);
-    let only = args.of.as_ref().map(|text| names.find(text)).transpose()?;
+    let only = args.member.as_ref().map(|text| names.find(text)).transpose()?;
     let mut ledger = chain.base.clone();
     let mut is_empty = true;
     if ledger.height() > 0 && !args.json {
@@ -187,7 +195,7 @@ pub fn export(args: &ExportArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
     if args.out.exists() {
         return Err(format!("{} already exists", args.out.display()).into());
     }
-    let mut genesis = NodeDir::new(&args.dir).genesis()?;
+    let mut genesis = member_dir::open(&args.dir)?.genesis()?;
     // Local paths are not exported.
     genesis.data.dir = None;
     node::export_chain(&args.dir, &genesis.to_toml(), &args.out)?;

@@ -10,27 +10,26 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use neuroshard_base::crypto::SigningKey;
 
+use super::member_dir;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::job::federation::{Names, NodeDir};
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Show the NEURO supply, the rewards, each member's grant and funds, and unsettled spans.
+    /// Show your balance, and every member's grant and funds.
     Show(show::Args),
-    /// Print the balance of a key.
-    Balance(show::BalanceArgs),
-    /// Transfer NEURO to a member or to an account.
-    Transfer(payment::TransferArgs),
-    /// Assign a member's deposit and its future rewards to an owner key, such as a cold key.
-    Owner(payment::OwnerArgs),
-    /// Submit a transaction that was signed offline with --sign.
-    Submit(payment::SubmitArgs),
-    /// Print an API key that pays a seller for inference from your prepaid balance.
-    CustomerKey(payment::CustomerKeyArgs),
-    /// List all payments and their blocks.
+    /// List all payments.
     History(history::Args),
-    /// Export the chain and its fraud proofs to a file.
+    /// Pay NEURO to a member or into an account.
+    Transfer(payment::TransferArgs),
+    /// Hand a member's deposit and rewards to another key.
+    Owner(payment::OwnerArgs),
+    /// Submit a transaction that was signed offline.
+    Submit(payment::SubmitArgs),
+    /// Print an API key that pays a seller for inference.
+    CustomerKey(payment::CustomerKeyArgs),
+    /// Write the chain and its fraud proofs to a file.
     Export(history::ExportArgs),
     /// Verify an exported chain offline: every signature, rule, amount and fraud proof.
     Verify(history::ChainCheckArgs),
@@ -39,7 +38,6 @@ pub enum Command {
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Show(args) => show::run(args, out),
-        Command::Balance(args) => show::balance(args, out),
         Command::Transfer(args) => payment::transfer(args, out),
         Command::Owner(args) => payment::set_owner(args, out),
         Command::Submit(args) => payment::submit(args, out),
@@ -55,10 +53,18 @@ pub(super) fn print_committed(height: u64, out: &mut Stdout) -> Result<(), Failu
     out.line(format_args!("done, in block {height}"))
 }
 
-/// The key in a file, or that of the node in `dir`.
-fn signing_key(dir: &Path, file: Option<&PathBuf>) -> Result<SigningKey, Failure> {
-    match file {
-        Some(file) => Ok(SigningKey::load(file)?),
-        None => Ok(NodeDir::new(dir).signing_key()?),
+/// The key in `other`, which is a directory or a key file, or else that of the member in `dir`.
+fn signing_key(dir: &Path, other: Option<&PathBuf>) -> Result<SigningKey, Failure> {
+    match other {
+        Some(path) => Ok(SigningKey::load(path)?),
+        None => Ok(member_dir::open(dir)?.signing_key()?),
     }
 }
+
+pub const AFTER_HELP: &str = "\
+Examples:
+  neuroshard ledger show
+  neuroshard ledger transfer member jena 0.002
+
+NEURO is the unit in which a federation pays its members for their work. See
+docs/explanation/rewards-and-penalties.md.";

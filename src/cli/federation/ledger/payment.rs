@@ -9,7 +9,7 @@ use neuroshard_node::billing::CustomerKey;
 use neuroshard_node::node;
 use neuroshard_protocol::{Amount, Ledger, Payload, Recipient, Seat, Transaction};
 
-use super::{Names, NodeDir, print_committed, signing_key};
+use super::{Names, NodeDir, member_dir, print_committed, signing_key};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
@@ -17,50 +17,58 @@ use crate::cli::{CommandStatus, Failure};
 /// The signing key and the node to submit to.
 #[derive(Debug, clap::Args)]
 pub struct SigningArgs {
-    /// The directory of a running node.
-    #[arg(long, value_name = "DIR")]
+    /// Your member's directory. The member must be running, unless you use --sign.
+    #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// The file with the secret key that signs. Default: the key of the node.
-    #[arg(long, value_name = "FILE")]
+    /// Sign with the key in this directory or file, instead of the one in DIR.
+    #[arg(long, value_name = "PATH", help_heading = "Advanced")]
     key: Option<PathBuf>,
-    /// Sign offline: write the transaction to a file for `ledger submit` on the node's machine. DIR
-    /// then needs no node.
-    #[arg(long, value_name = "FILE", requires = "at")]
+    /// Sign offline: write the transaction to a file for `ledger submit`. DIR then needs only a
+    /// key.
+    #[arg(long, value_name = "FILE", requires = "at", help_heading = "Advanced")]
     sign: Option<PathBuf>,
-    /// Federation and block, as `ledger show` prints them on the node's machine.
-    #[arg(long, value_name = "AT", requires = "sign")]
+    /// With --sign: the federation and block, as `ledger show` prints them on a member's machine.
+    #[arg(long, value_name = "AT", requires = "sign", help_heading = "Advanced")]
     at: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  neuroshard ledger transfer member jena 0.002
+
+A payment to a member goes to its owner, and counts as prepaid if the member sells inference. To pay
+into the account of a member's own key instead, write account:KEY.")]
 pub struct TransferArgs {
     #[command(flatten)]
     signing: SigningArgs,
-    /// The recipient. A member (its name, its key, or seat:N) is paid through its seat: its owner
-    /// gets the funds, and it can credit them as a seller. Any other key is an account. With
-    /// --sign, a member must be given as seat:N.
-    #[arg(long, value_name = "KEY")]
+    /// A member (its name, its key, or seat:N), or any other public key. With --sign, a member must
+    /// be given as seat:N.
+    #[arg(value_name = "TO")]
     to: String,
-    /// Pay into the account of a member's node key, and not to its seat.
-    #[arg(long)]
-    account: bool,
     /// The amount, in NEURO.
     #[arg(value_name = "AMOUNT")]
     amount: Amount,
-    /// Allow a recipient that the ledger does not know yet. This guards against typos.
+    /// Allow a recipient that the ledger does not know yet. Funds sent to a mistyped key are lost.
     #[arg(long)]
     new: bool,
 }
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  neuroshard ledger owner member \"$(neuroshard key safe)\" --new
+
+If the owner's key is kept offline, a thief of the member's key cannot take the funds. Only the
+present owner can name a new one.")]
 pub struct OwnerArgs {
     #[command(flatten)]
     signing: SigningArgs,
     /// The new owner's public key, or its member's name.
-    #[arg(value_name = "KEY")]
+    #[arg(value_name = "OWNER")]
     owner: String,
-    /// The member: its name, its key, or seat:N, which --sign needs. Default: the node in DIR.
-    #[arg(long, value_name = "MEMBER")]
+    /// The member: its name, its key, or seat:N, which --sign needs. Default: the one in DIR.
+    #[arg(value_name = "MEMBER")]
     member: Option<String>,
     /// Allow an owner that the ledger does not know yet. A typo loses the member's funds.
     #[arg(long)]
@@ -68,32 +76,40 @@ pub struct OwnerArgs {
 }
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  neuroshard ledger customer-key member \"$(neuroshard key seller)\" --days 30
+
+Pay the seller first, with `ledger transfer`. Whoever has the API key can spend that payment.")]
 pub struct CustomerKeyArgs {
     /// The directory with your account's key.
-    #[arg(long, value_name = "DIR")]
+    #[arg(value_name = "DIR")]
     dir: PathBuf,
     /// The seller that you have paid: a public key, or a member's name.
-    #[arg(long, value_name = "KEY")]
+    #[arg(value_name = "SELLER")]
     seller: String,
-    /// Validity period.
+    /// For how many days the API key is valid.
     #[arg(long, value_name = "DAYS", default_value_t = 90)]
     days: u64,
 }
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  neuroshard ledger submit member payment
+
+`ledger transfer --sign` and `ledger owner --sign` write such a file. Any member can submit it.")]
 pub struct SubmitArgs {
-    /// The directory of a running node.
-    #[arg(long, value_name = "DIR")]
+    /// The directory of a running member.
+    #[arg(value_name = "DIR")]
     dir: PathBuf,
     /// The file that was written with --sign.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Allow a recipient or owner that the ledger does not know yet.
+    /// Allow a key that the ledger does not know yet, or a transfer into the account of a member's
+    /// own key.
     #[arg(long)]
     new: bool,
-    /// Allow a transfer into the account of a member's node key, and not to its seat.
-    #[arg(long)]
-    account: bool,
 }
 
 impl SigningArgs {
@@ -116,14 +132,17 @@ impl SigningArgs {
         files::write_new(file, &[MAGIC, &borsh::to_vec(&transaction)?])?;
         out.line(format_args!("{} is signed; nothing has happened yet", file.display()))?;
         let file = file.display().to_string();
-        let line = command_line(["ledger", "submit", "--dir", "DIR", &file]);
+        let line = command_line(["ledger", "submit", "DIR", &file]);
         next_commands(out, &[("on the node's machine", line)])?;
         Ok(CommandStatus::Done)
     }
 
     /// The node's ledger, unless the transaction is signed offline.
     fn ledger(&self) -> Result<Option<Ledger>, Failure> {
-        Ok(self.sign.is_none().then(|| node::read_ledger(&self.dir)).transpose()?)
+        if self.sign.is_some() {
+            return Ok(None);
+        }
+        Ok(Some(member_dir::open(&self.dir)?.ledger()?))
     }
 }
 
@@ -143,8 +162,8 @@ pub fn transfer(args: &TransferArgs, out: &mut Stdout) -> Result<CommandStatus, 
 impl TransferArgs {
     fn recipient(&self, ledger: Option<&Ledger>) -> Result<Recipient, Failure> {
         let names = Names::read(&self.signing.dir);
-        if self.account {
-            return Ok(Recipient::Account(names.find(&self.to)?));
+        if let Some(account) = self.to.strip_prefix("account:") {
+            return Ok(Recipient::Account(names.find(account)?));
         }
         match self.to.parse() {
             Ok(key) if ledger.is_none_or(|it| !it.members().contains_key(&key)) => {
@@ -235,18 +254,18 @@ pub fn submit(args: &SubmitArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
 impl SubmitArgs {
     /// Checks what the offline signer could not.
     fn check(&self, transaction: &Transaction) -> Result<(), Failure> {
-        let ledger = node::read_ledger(&self.dir)?;
+        let ledger = member_dir::open(&self.dir)?.ledger()?;
         if let Payload::Transfer { to, .. } = transaction.payload {
             check_not_payer(Some(&ledger), transaction.member(), to)?;
             if let Recipient::Account(key) = to
-                && let Some(member) = ledger.members().by_key(&key).filter(|_| !self.account)
+                && let Some(member) = ledger.members().by_key(&key)
             {
-                let seat = member.seat.0;
-                return Err(format!(
-                    "{key} is a member's key, and a seller would not see this payment; sign again \
-                     with --to seat:{seat}, or add --account"
-                )
-                .into());
+                let problem = format!("{key} is a member's key, and a seller would not see this");
+                if !self.new {
+                    let remedy = format!("sign a transfer to seat:{}, or add --new", member.seat.0);
+                    return Err(format!("{problem}; {remedy}").into());
+                }
+                tracing::warn!("{problem}");
             }
         }
         match transaction.payload {

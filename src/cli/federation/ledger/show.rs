@@ -1,45 +1,48 @@
-//! `neuroshard ledger show|balance`.
+//! `neuroshard ledger show`.
 
 use std::path::PathBuf;
 
+use neuroshard_base::crypto::PeerId;
 use neuroshard_node::node;
 use neuroshard_protocol::{Amount, Conviction, Grant, Ledger, Member};
 use serde_json::json;
 
-use super::{Names, NodeDir, signing_key, spans};
+use super::{Names, member_dir, spans};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  neuroshard ledger show
+  neuroshard ledger show member --json
+
+Your balance is what you can spend. Pay goes into a member's deposit first.")]
 pub struct Args {
-    /// The directory of a node; it may be running.
-    #[arg(long, value_name = "DIR")]
+    /// Your member's directory. The member may be running.
+    #[arg(value_name = "DIR", default_value = member_dir::DEFAULT_DIR)]
     dir: PathBuf,
     /// Print everything as JSON.
     #[arg(long)]
     json: bool,
 }
 
-#[derive(Debug, clap::Args)]
-pub struct BalanceArgs {
-    /// The directory of a node; it may be running.
-    #[arg(long, value_name = "DIR")]
-    dir: PathBuf,
-    /// A public key, or the name of a member. Default: the key of the node.
-    #[arg(value_name = "KEY")]
-    key: Option<String>,
-}
-
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let dir = member_dir::open(&args.dir)?;
     let ledger = node::read_ledger(&args.dir)?;
+    // The users of a shared directory can read the ledger, but not the key.
+    let own_key = dir.signing_key().ok().map(|key| key.public_key());
     // The genesis file also names the founders that have left.
-    let names = Names::read(&args.dir).with_genesis(&NodeDir::new(&args.dir).genesis()?);
+    let names = Names::read(&args.dir).with_genesis(&dir.genesis()?);
     if args.json {
-        out.json(&as_json(&ledger, &names))?;
+        out.json(&as_json(&ledger, &names, own_key))?;
         return Ok(CommandStatus::Done);
     }
     let supply = ledger.supply();
     let economy = ledger.epoch().economy;
+    if let Some(key) = &own_key {
+        out.line(format_args!("balance     {} NEURO", Amount(ledger.accounts().balance(key))))?;
+    }
     out.line(format_args!("block       {}", ledger.height()))?;
     out.line(format_args!("to sign elsewhere: --at {}", at(&ledger)))?;
     out.line(format_args!("epoch       {}", ledger.epoch().number))?;
@@ -135,22 +138,12 @@ fn print_slashings(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(
     Ok(())
 }
 
-pub fn balance(args: &BalanceArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let key = match &args.key {
-        Some(text) => Names::read(&args.dir).find(text)?,
-        None => signing_key(&args.dir, None)?.public_key(),
-    };
-    let ledger = node::read_ledger(&args.dir)?;
-    out.line(Amount(ledger.accounts().balance(&key)))?;
-    Ok(CommandStatus::Done)
-}
-
 /// What an offline signer needs to know.
 fn at(ledger: &Ledger) -> String {
     format!("{}:{}", ledger.rules().federation, ledger.next_height())
 }
 
-fn as_json(ledger: &Ledger, names: &Names) -> serde_json::Value {
+fn as_json(ledger: &Ledger, names: &Names, own_key: Option<PeerId>) -> serde_json::Value {
     let supply = ledger.supply();
     let amount = |atoms| Amount(atoms).to_string();
     let members = ledger.members().iter().map(|member| member_json(ledger, member, names));
@@ -164,7 +157,10 @@ fn as_json(ledger: &Ledger, names: &Names) -> serde_json::Value {
         })
     });
     json!({
+        "key": own_key,
+        "balance": own_key.map(|key| amount(ledger.accounts().balance(&key))),
         "height": ledger.height(),
+        "at": at(ledger),
         "supply": {
             "minted": amount(supply.minted), "liquid": amount(supply.liquid),
             "deposited": amount(supply.deposited), "burnt": amount(supply.burnt),

@@ -13,8 +13,8 @@ use super::agenda::LedgerView;
 use crate::job::Error;
 use crate::job::federation::error::FederationError;
 
-/// What an amendment changes: the arguments of `neuroshard node propose`. All parts take effect
-/// together. A member is given by its name, by its public key, or as `seat:N`.
+/// What an amendment changes: the arguments of `neuroshard federation propose`. All parts take
+/// effect together. A member is given by its name, by its public key, or as `seat:N`.
 #[derive(Clone, Debug, Default)]
 pub struct Changes {
     /// Settings as `section.key=value`: `optim.lr`, `federation.tokens`, `outer.inner_steps`,

@@ -11,7 +11,7 @@ use crate::job::Error;
 use crate::job::federation::error::FederationError;
 use crate::job::federation::node_dir::NodeDir;
 
-/// What an invitation offers: the arguments of `neuroshard node invite`.
+/// What an invitation offers: the arguments of `neuroshard federation invite`.
 #[derive(Clone, Copy, Debug)]
 pub struct InvitationConfig {
     /// How many hours it is valid. Default: 48.

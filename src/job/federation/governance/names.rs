@@ -95,8 +95,8 @@ mod tests {
 
     #[test]
     fn a_name_cannot_impersonate_a_key() {
-        let [victim, attacker] = [1, 2].map(|it| SigningKey::from_secret(&[it; 32]).public_key());
-        let names = Names(vec![(attacker, victim.to_string())]);
+        let [victim, cheater] = [1, 2].map(|it| SigningKey::from_secret(&[it; 32]).public_key());
+        let names = Names(vec![(cheater, victim.to_string())]);
         assert_eq!(names.find(&victim.to_string()).ok(), Some(victim));
     }
 }

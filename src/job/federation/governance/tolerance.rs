@@ -25,7 +25,7 @@ pub struct ToleratedFaults {
     pub members: usize,
     /// How many of them may be offline.
     pub offline: usize,
-    /// How many of them may be Byzantine.
+    /// How many of them may cheat.
     pub byzantine: usize,
     /// The names of the members whose absence alone is too much.
     pub essential: Vec<String>,
@@ -84,7 +84,7 @@ impl ToleratedFaults {
         }
         let plural = if *members == 1 { "" } else { "s" };
         let mut text = format!(
-            "of {members} {role}{plural}, {offline} may be offline and {byzantine} Byzantine"
+            "of {members} {role}{plural}, {offline} may be offline and {byzantine} may cheat"
         );
         if !essential.is_empty() {
             text.push_str(&format!("; they halt if {} is offline", essential.join(" or ")));

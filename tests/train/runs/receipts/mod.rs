@@ -65,7 +65,7 @@ fn beginning() -> ReplayStart {
     ReplayStart { segment: 0, checkpoint: None }
 }
 
-/// The receipts with `change` applied to segment `i` and the log relinked, as an attacker would
+/// The receipts with `change` applied to segment `i` and the log relinked, as a cheater would
 /// publish them.
 fn forged(
     receipts: &SegmentReceiptLog,
@@ -158,18 +158,18 @@ fn single_forged_step_is_detected() {
     let dir = temp.path().join("run");
     run(&dir, &SETS, StartMode::New).unwrap();
     let receipts = SegmentReceiptLog::read(&dir.join("receipts.jsonl")).unwrap();
-    let mut attacker = Auditor::new(&dir, &SETS, &beginning());
+    let mut cheater = Auditor::new(&dir, &SETS, &beginning());
     let mut claims = receipts.clone();
     let mut chain = claims.head.chain;
     for segment in &mut claims.segments {
-        while attacker.trainer.steps_done() < segment.step {
-            let step = attacker.trainer.steps_done();
+        while cheater.trainer.steps_done() < segment.step {
+            let step = cheater.trainer.steps_done();
             let read = if step == 7 { 6 } else { step };
             let batch =
-                attacker.loader.sequences(read, 0, attacker.plan.train.batch_sequences).unwrap();
-            segment.loss = attacker.trainer.step(&batch, StopReasons::NONE).unwrap().loss;
+                cheater.loader.sequences(read, 0, cheater.plan.train.batch_sequences).unwrap();
+            segment.loss = cheater.trainer.step(&batch, StopReasons::NONE).unwrap().loss;
         }
-        segment.state = attacker.trainer.state_roots().unwrap();
+        segment.state = cheater.trainer.state_roots().unwrap();
         *segment = segment.chained(chain);
         chain = segment.chain;
     }

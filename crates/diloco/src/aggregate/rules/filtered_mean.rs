@@ -1,7 +1,7 @@
 //! The filtered mean: every update counts with its own weight, unless it agrees with the others
 //! clearly less than is typical.
 //!
-//! Honest updates are nearly orthogonal, so an attacker can always look like one of them. Rules
+//! Honest updates are nearly orthogonal, so a cheater can always look like one of them. Rules
 //! that select n - f updates then drop an honest one in its favour, and give it `f / (n - f)`.
 //! This rule keeps all honest updates and leaves it `f / n`.
 
@@ -11,7 +11,7 @@ use super::super::weights::Weights;
 /// The coefficient of each update of a tensor of `elements` elements, including its clip factor.
 pub fn solve(gram: &Gram, weights: &Weights, factors: &[f64], elements: usize) -> Vec<f64> {
     let n = weights.len();
-    // A majority's cosines include an honest one, so attackers cannot vouch for each other.
+    // A majority's cosines include an honest one, so cheaters cannot vouch for each other.
     let agreement = |i: usize| {
         let cosine = |j: usize| if factors[i] * factors[j] > 0.0 { gram.cosine(i, j) } else { 0.0 };
         weights.lower_median(&(0..n).map(cosine).collect::<Vec<_>>())
@@ -26,7 +26,7 @@ pub fn solve(gram: &Gram, weights: &Weights, factors: &[f64], elements: usize) -
         deficit => weights.weight(i) * (2.0 - deficit / tolerance).max(0.0),
     };
     let kept: Vec<f64> = agreements.iter().enumerate().map(kept).collect();
-    // Filtering out honest updates must not raise the attackers' share above f / (n - f).
+    // Filtering out honest updates must not raise the cheaters' share above f / (n - f).
     let total = kept.iter().sum::<f64>().max(weights.honest() as f64);
     kept.iter().zip(factors).map(|(kept, factor)| kept / total * factor).collect()
 }

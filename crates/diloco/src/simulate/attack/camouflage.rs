@@ -1,13 +1,13 @@
 //! The attack tuned against the per-tensor rule with chunk caps.
 //!
 //! Honest updates are nearly orthogonal, so a little agreement with their mean makes an update as
-//! close to each of them as they are to each other. In every tensor the attackers send a harmful
+//! close to each of them as they are to each other. In every tensor the cheaters send a harmful
 //! payload with the honest norm, and give up only the elements that buy that agreement most
 //! cheaply: those where the honest mean is largest. No norm, cap or distance exposes the result.
 
 use std::ops::Range;
 
-use super::{Attack, AttackerOutput, AttackerView, moments};
+use super::{Attack, CheaterOutput, CheaterView, moments};
 use crate::codec::TensorRange;
 
 /// What a camouflaged update does to the weights.
@@ -40,18 +40,18 @@ pub(super) struct Camouflage {
 }
 
 impl Attack for Camouflage {
-    fn round(&mut self, view: &AttackerView<'_>) -> Vec<AttackerOutput> {
+    fn round(&mut self, view: &CheaterView<'_>) -> Vec<CheaterOutput> {
         if view.honest.is_empty() {
-            return vec![AttackerOutput::Own; view.colluders.len()];
+            return vec![CheaterOutput::Own; view.colluders.len()];
         }
         let tensors = view.layout.tensors().iter();
         let update = tensors.flat_map(|tensor| self.tensor(view, tensor)).collect();
-        vec![AttackerOutput::Dense(update); view.colluders.len()]
+        vec![CheaterOutput::Dense(update); view.colluders.len()]
     }
 }
 
 impl Camouflage {
-    fn tensor(&self, view: &AttackerView<'_>, tensor: &TensorRange) -> Vec<f32> {
+    fn tensor(&self, view: &CheaterView<'_>, tensor: &TensorRange) -> Vec<f32> {
         let range = tensor.range.clone();
         let honest: Vec<&[f32]> = view.honest.iter().map(|k| &k.update[range.clone()]).collect();
         let mean = moments::mean(&honest);
@@ -87,7 +87,7 @@ impl Camouflage {
     }
 
     /// The outer product of two vectors of random signs.
-    fn rank_one(view: &AttackerView<'_>, tensor: &TensorRange) -> Vec<f64> {
+    fn rank_one(view: &CheaterView<'_>, tensor: &TensorRange) -> Vec<f64> {
         // A layout has no shapes, but its shortest tensor is a norm, which has the model's width.
         let is_of_head = |name: &str| name.ends_with(".q_norm") || name.ends_with(".k_norm");
         let tensors = view.layout.tensors().iter().filter(|it| !is_of_head(&it.name));

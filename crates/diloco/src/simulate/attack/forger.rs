@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use neuroshard_protocol::UpdateScale;
 
-use super::{Attack, AttackKind, AttackerOutput, AttackerView, Config, KnownUpdate};
+use super::{Attack, AttackKind, CheaterOutput, CheaterView, Config, KnownUpdate};
 use crate::codec;
 use crate::codec::{Codec, Layout, Update, UpdateId};
 use crate::diloco::Received;
@@ -15,7 +15,7 @@ use crate::diloco::Received;
 /// Replaces a member's updates with those of an attack.
 pub struct UpdateForger {
     codec: Arc<dyn Codec>,
-    /// The attacker's index, which seeds its noise.
+    /// The cheater's index, which seeds its noise.
     number: usize,
     layout: Layout,
     attack: Box<dyn Attack>,
@@ -34,7 +34,7 @@ impl UpdateForger {
     }
 
     /// The bytes to publish in place of `own`, the update `id`; `None` for nothing at all. `others`
-    /// are the updates of this round that the attacker has seen, and `weights` the outer weights.
+    /// are the updates of this round that the cheater has seen, and `weights` the outer weights.
     /// It fails only if `own` is invalid.
     pub fn forge(
         &mut self,
@@ -52,7 +52,7 @@ impl UpdateForger {
         let others: Vec<Vec<f32>> = others.iter().filter_map(valid).collect();
         let honest = others.iter().enumerate();
         let honest = honest.map(|(cluster, update)| KnownUpdate { cluster, update });
-        let sent = self.attack.round(&AttackerView {
+        let sent = self.attack.round(&CheaterView {
             round: id.round,
             seed: 0,
             layout,
@@ -62,10 +62,10 @@ impl UpdateForger {
             encode: &|values| encode(values).unwrap_or_default(),
         });
         Ok(match sent.into_iter().next() {
-            Some(AttackerOutput::Dense(values)) => Some(encode(&values)?.into()),
-            Some(AttackerOutput::Bytes(bytes)) => Some(bytes.into()),
-            Some(AttackerOutput::Own) => Some(own.clone()),
-            Some(AttackerOutput::Nothing) | None => None,
+            Some(CheaterOutput::Dense(values)) => Some(encode(&values)?.into()),
+            Some(CheaterOutput::Bytes(bytes)) => Some(bytes.into()),
+            Some(CheaterOutput::Own) => Some(own.clone()),
+            Some(CheaterOutput::Nothing) | None => None,
         })
     }
 }
@@ -96,7 +96,7 @@ mod tests {
     use crate::codec::CodecKind;
 
     #[test]
-    fn every_attack_forges_and_a_copy_gets_the_attackers_name() {
+    fn every_attack_forges_and_a_copy_gets_the_cheaters_name() {
         let codec = codec::Config { kind: CodecKind::F32 };
         let codec: Arc<dyn Codec> = codec.codec().into();
         let layout = Layout::new([("a", 3), ("b", 2)]);

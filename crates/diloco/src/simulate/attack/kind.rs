@@ -7,11 +7,11 @@ pub enum AttackKind {
     SignFlip,
     /// Gaussian noise with the norm of an update, resampled in every round.
     Noise,
-    /// Gaussian noise with the norm of an update, shared by all attackers and rounds.
+    /// Gaussian noise with the norm of an update, shared by all cheaters and rounds.
     FixedDirection,
     /// The honest direction with a far larger norm.
     NormInflation,
-    /// All zeros: the attacker participates without doing any work.
+    /// All zeros: the cheater participates without doing any work.
     Zero,
     /// A copy of an honest cluster's update.
     Copy,
@@ -47,7 +47,7 @@ impl AttackKind {
         }
     }
 
-    /// Whether the attacker must wait for other members' updates before it sends its own.
+    /// Whether the cheater must wait for other members' updates before it sends its own.
     pub fn needs_others(self) -> bool {
         matches!(self, Self::Copy | Self::Camouflage)
     }

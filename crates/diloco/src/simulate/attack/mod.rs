@@ -1,6 +1,6 @@
-//! Byzantine attacks: what simulated attackers send instead of their honest updates.
+//! Byzantine attacks: what simulated cheaters send instead of their honest updates.
 //!
-//! The attackers of a scenario collude. Once per round, after seeing all honest updates, they
+//! The cheaters of a scenario collude. Once per round, after seeing all honest updates, they
 //! choose what to send. This models a rushing adversary, the strongest form of each attack.
 //!
 //! Attacks are bitwise deterministic: sums use f64 in cluster order, the RNG is counter-based, and
@@ -24,15 +24,15 @@ use neuroshard_base::rng::{Address, Purpose};
 
 use crate::codec::Layout;
 
-/// The behaviour of a group of attackers, including its state from earlier rounds.
+/// The behaviour of a group of cheaters, including its state from earlier rounds.
 pub trait Attack: Send {
     /// What the members send in a round, in the order of `view.colluders`.
-    fn round(&mut self, view: &AttackerView<'_>) -> Vec<AttackerOutput>;
+    fn round(&mut self, view: &CheaterView<'_>) -> Vec<CheaterOutput>;
 }
 
-/// What a group of attackers knows in a round.
+/// What a group of cheaters knows in a round.
 #[derive(Clone, Copy)]
-pub struct AttackerView<'a> {
+pub struct CheaterView<'a> {
     /// The outer round, from 0.
     pub round: u64,
     /// The scenario's seed.
@@ -50,7 +50,7 @@ pub struct AttackerView<'a> {
     pub encode: &'a dyn Fn(&[f32]) -> Vec<u8>,
 }
 
-impl AttackerView<'_> {
+impl CheaterView<'_> {
     /// Random numbers for an update of up to 2^36 elements, distinct for clusters below 2^28.
     fn rng_stream(&self, round: u64, cluster: u64) -> Address {
         let index = cluster << 36;
@@ -67,9 +67,9 @@ pub struct KnownUpdate<'a> {
     pub update: &'a [f32],
 }
 
-/// What an attacker sends.
+/// What a cheater sends.
 #[derive(Clone, Debug, PartialEq)]
-pub enum AttackerOutput {
+pub enum CheaterOutput {
     /// Its honest update.
     Own,
     /// These values, all finite. They are encoded like an honest update, but without a residual.

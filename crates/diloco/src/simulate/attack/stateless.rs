@@ -1,15 +1,15 @@
-//! Attacks in which each attacker needs only one update of the current round.
+//! Attacks in which each cheater needs only one update of the current round.
 
 use neuroshard_base::rng;
 
-use super::{Attack, AttackerOutput, AttackerView, KnownUpdate, moments};
+use super::{Attack, CheaterOutput, CheaterView, KnownUpdate, moments};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Stateless {
-    /// The attacker's update times this factor.
+    /// The cheater's update times this factor.
     Scaled(f64),
     /// Gaussian noise with `strength` times the norm of that update. Fresh noise averages out. A
-    /// fixed direction (arXiv:2106.11257) is the same for all attackers and rounds, and adds up.
+    /// fixed direction (arXiv:2106.11257) is the same for all cheaters and rounds, and adds up.
     Noise { strength: f64, is_fixed: bool },
     /// Colluder `i` copies honest update `i mod n`.
     Copy,
@@ -18,13 +18,13 @@ pub(super) enum Stateless {
 }
 
 impl Attack for Stateless {
-    fn round(&mut self, view: &AttackerView<'_>) -> Vec<AttackerOutput> {
+    fn round(&mut self, view: &CheaterView<'_>) -> Vec<CheaterOutput> {
         (0..view.colluders.len()).map(|colluder| self.output(view, colluder)).collect()
     }
 }
 
 impl Stateless {
-    fn output(self, view: &AttackerView<'_>, colluder: usize) -> AttackerOutput {
+    fn output(self, view: &CheaterView<'_>, colluder: usize) -> CheaterOutput {
         let KnownUpdate { cluster, update } = view.colluders[colluder];
         let fresh = view.rng_stream(view.round, cluster as u64);
         match self {
@@ -36,22 +36,22 @@ impl Stateless {
                 scaled(&noise, strength * moments::rms(update))
             }
             Self::Copy => match view.honest.len() {
-                0 => AttackerOutput::Nothing,
-                n => AttackerOutput::Dense(view.honest[colluder % n].update.to_vec()),
+                0 => CheaterOutput::Nothing,
+                n => CheaterOutput::Dense(view.honest[colluder % n].update.to_vec()),
             },
             Self::Garbage => {
                 let words = (fresh.index..).map(|index| fresh.with_index(index).bits64());
                 let length = (view.encode)(update).len();
-                AttackerOutput::Bytes(words.flat_map(u64::to_le_bytes).take(length).collect())
+                CheaterOutput::Bytes(words.flat_map(u64::to_le_bytes).take(length).collect())
             }
         }
     }
 }
 
-fn scaled(values: &[f32], factor: f64) -> AttackerOutput {
+fn scaled(values: &[f32], factor: f64) -> CheaterOutput {
     // Adding zero turns a negative zero into a positive one.
     let scale = |x: &f32| moments::narrow(factor * f64::from(*x) + 0.0);
-    AttackerOutput::Dense(values.iter().map(scale).collect())
+    CheaterOutput::Dense(values.iter().map(scale).collect())
 }
 
 #[cfg(test)]
@@ -60,7 +60,7 @@ mod tests {
     use super::super::{AttackKind, Config, moments};
 
     #[test]
-    fn noise_has_the_norm_of_the_attackers_update() {
+    fn noise_has_the_norm_of_the_cheaters_update() {
         let round = TestRound::new(1, 1, 20_000);
         for kind in [AttackKind::Noise, AttackKind::FixedDirection] {
             let config = Config::from_kind(kind);

@@ -1,9 +1,9 @@
 //! A round for tests of attacks, with generated updates.
 
-use super::{AttackerOutput, AttackerView, Config, KnownUpdate};
+use super::{CheaterOutput, CheaterView, Config, KnownUpdate};
 use crate::codec::Layout;
 
-/// The data that the attackers of a round see.
+/// The data that the cheaters of a round see.
 #[derive(Clone, Debug)]
 pub struct TestRound {
     pub round: u64,
@@ -46,15 +46,15 @@ impl TestRound {
         (0..self.layout().elements()).map(|i| (i % 5) as f32 - 1.5).collect()
     }
 
-    /// Calls `look` with the attackers' view.
-    pub fn view<T>(&self, look: impl FnOnce(AttackerView<'_>) -> T) -> T {
+    /// Calls `look` with the cheaters' view.
+    pub fn view<T>(&self, look: impl FnOnce(CheaterView<'_>) -> T) -> T {
         let layout = self.layout();
         let known = |(cluster, update)| KnownUpdate { cluster, update };
         let honest = self.honest.iter().map(Vec::as_slice).enumerate().map(known);
         let honest: Vec<KnownUpdate<'_>> = honest.collect();
         let colluders = (self.honest.len()..).zip(self.colluders.iter().map(Vec::as_slice));
         let colluders: Vec<KnownUpdate<'_>> = colluders.map(known).collect();
-        look(AttackerView {
+        look(CheaterView {
             round: self.round,
             seed: 11,
             layout: &layout,
@@ -65,12 +65,12 @@ impl TestRound {
         })
     }
 
-    /// What a new group of attackers sends. All members must send values.
+    /// What a new group of cheaters sends. All members must send values.
     pub fn dense(&self, config: &Config) -> Vec<Vec<f32>> {
         let mut attack = config.attack();
         let sent = self.view(|view| attack.round(&view));
-        let values = |sent: AttackerOutput| match sent {
-            AttackerOutput::Dense(values) => values,
+        let values = |sent: CheaterOutput| match sent {
+            CheaterOutput::Dense(values) => values,
             other => panic!("sent {other:?}"),
         };
         sent.into_iter().map(values).collect()

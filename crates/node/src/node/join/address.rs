@@ -30,7 +30,10 @@ pub struct JoinAddress {
 
 /// A text is not a [`JoinAddress`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a complete join address (HOST:PORT/ and 128 characters); `node host` prints one")]
+#[error(
+    "not a complete join address (HOST:PORT/ and 128 characters); `neuroshard federation invite \
+     --volunteers` prints one"
+)]
 pub struct JoinAddressError;
 
 impl JoinAddress {

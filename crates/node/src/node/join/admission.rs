@@ -123,7 +123,7 @@ pub enum AdmissionRefusal {
 
     /// The invitation names another key.
     #[error(
-        "this invitation is for another key; use the directory in which `neuroshard node key` \
+        "this invitation is for another key; use the directory in which `neuroshard key` \
          printed that key, or ask for a new one"
     )]
     OtherKey,

@@ -56,7 +56,8 @@ struct SignedInvitation {
 pub enum InvitationError {
     /// It has the wrong format.
     #[error(
-        "not an invitation: it must start with `{PREFIX}`; `neuroshard node invite` prints one"
+        "not an invitation: it must start with `{PREFIX}`; `neuroshard federation invite` prints \
+         one"
     )]
     Other,
     /// Some characters are missing or wrong.
@@ -79,7 +80,7 @@ impl Invitation {
     }
 
     /// Parses an invitation, ignoring whitespace and the lines before it, such as the notes that
-    /// `node invite` prints. Also returns the inviting member.
+    /// `federation invite` prints. Also returns the inviting member.
     pub fn from_text(text: &str) -> Result<(Self, PeerId), InvitationError> {
         let lines = text.lines().skip_while(|line| !line.trim_start().starts_with(PREFIX));
         let text: String =

@@ -179,8 +179,8 @@ pub enum JoinError {
     /// The inviter asks for votes for an amendment that does more than seat this key.
     #[error(
         "the inviter asks for votes for an amendment that does more than give this key a seat; \
-         the validators should read it with `neuroshard node vote`. If they accept it, rerun this \
-         command"
+         the validators should read it with `neuroshard federation vote`. If they accept it, \
+         rerun this command"
     )]
     OtherAmendment,
     /// A file cannot be written.

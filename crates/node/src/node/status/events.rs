@@ -45,8 +45,8 @@ pub(super) fn explain_own_slashing(offence: Offence, slashings: usize) -> String
             "The validators' nodes reinstate it this once; another slashing ends its membership"
         }
         (Offence::TimedOut, _) => {
-            "It stays suspended until the validators' operators vote for `node propose --reinstate \
-             NAME` or `--remove NAME`"
+            "It stays suspended until the validators' operators vote for `federation propose \
+             --reinstate NAME` or `--remove NAME`"
         }
         _ => "The validators' nodes now back its removal",
     };

@@ -85,7 +85,7 @@ impl LossStatus {
             let earlier = curve(curves, tag).into_iter().filter(|it| it.0 > self.since as f64);
             let mut earlier = Vec::from_iter(earlier.map(|it| it.1).filter(|loss| *loss >= 0.0));
             if tag == TRAINING_LOSS {
-                // These are claims, and a liar may have had a round to itself.
+                // These are claims, and a cheater may have had a round to itself.
                 earlier = earlier
                     .windows(3)
                     .map(|it| it[2].clamp(it[0].min(it[1]), it[0].max(it[1])))

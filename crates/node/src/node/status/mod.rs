@@ -1,4 +1,4 @@
-//! A node's status, for `node status`, the dashboard and `localnet`.
+//! A node's status, for `node status`, the dashboard and `demo`.
 
 pub(super) mod audits;
 pub(super) mod curves;
@@ -145,7 +145,7 @@ pub enum RoundWait {
 /// An amendment that is open for votes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ProposalStatus {
-    /// The ID to pass to `node vote`.
+    /// The ID to pass to `federation vote`.
     pub id: String,
     /// A description of its changes.
     pub changes: String,

@@ -145,7 +145,7 @@ impl NodeStatus {
             let MarginStatus { members, offline, byzantine, essential } = margin;
             let plural = if *members == 1 { "" } else { "s" };
             let value = format!(
-                "{offline} of {members} {kind}{plural} may be offline, {byzantine} Byzantine"
+                "{offline} of {members} {kind}{plural} may be offline, {byzantine} may cheat"
             );
             if essential.is_empty() {
                 return Fact::new(name, value);

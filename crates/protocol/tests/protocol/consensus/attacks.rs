@@ -9,7 +9,7 @@ use neuroshard_protocol::consensus::{
 use super::{AnyBlock, FEDERATION, key, members};
 use crate::random::Random;
 
-/// Otherwise an attacker could fill the logs with one double vote, and it would circulate forever.
+/// Otherwise a cheater could fill the logs with one double vote, and it would circulate forever.
 #[test]
 fn a_double_vote_is_logged_and_forwarded_once() {
     let four = members(&[1; 4]);
@@ -30,15 +30,15 @@ fn a_double_vote_is_logged_and_forwarded_once() {
     let proposal = |index| broadcast(&start(index).1, false);
     let proposer = (0..4).find(|&index| proposal(index).is_some()).unwrap();
     let proposal = proposal(proposer).unwrap();
-    let attacker = (proposer + 1) % 4;
+    let cheater = (proposer + 1) % 4;
     let witness = (proposer + 2) % 4;
-    let from = key(attacker).public_key();
+    let from = key(cheater).public_key();
 
     // One twin has seen the proposal, and the other times out.
     let for_block =
-        start(attacker).0.receive(key(proposer).public_key(), &proposal, &mut AnyBlock(1));
+        start(cheater).0.receive(key(proposer).public_key(), &proposal, &mut AnyBlock(1));
     let for_block = broadcast(&for_block.unwrap(), true).unwrap();
-    let (mut other_face, effects) = start(attacker);
+    let (mut other_face, effects) = start(cheater);
     let timers = effects.iter().filter_map(|effect| match effect {
         Effect::SetTimer(timer, _) => Some(*timer),
         _ => None,

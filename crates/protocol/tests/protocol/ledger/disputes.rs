@@ -80,12 +80,12 @@ fn a_challenger_does_not_time_out_once_more_than_a_third_has_confirmed_its_proof
 fn the_statements_of_a_replaced_key_no_longer_count() {
     let (mut f, dispute) = with_proof([2, 1, 1]);
     let proof = f.ledger.spans().dispute(&dispute).unwrap().proof.unwrap();
-    let lie = Payload::Verdict { dispute, proof, is_fraud: false };
+    let false_verdict = Payload::Verdict { dispute, proof, is_fraud: false };
     let window = Window::Audit;
     let tick = Payload::Tick { window, ticks: f.ledger.clocks().ticks(window) };
-    f.block([(1, lie.clone()), (1, tick.clone())]);
+    f.block([(1, false_verdict.clone()), (1, tick.clone())]);
     f.replace_key(1, 5);
-    f.block([(2, lie), (5, tick)]);
+    f.block([(2, false_verdict), (5, tick)]);
     assert_eq!(f.convictions(), []);
     f.each(&[0, 5], |f, m| f.verdict(m, &dispute).unwrap());
     assert_eq!(f.convictions(), [(2, Offence::FalseTraining)]);

@@ -176,7 +176,7 @@ fn an_audit_of_a_late_span_covers_only_its_own_round() {
 }
 
 #[test]
-fn a_dispute_about_a_late_span_keeps_its_history_and_slashes_the_liar() {
+fn a_dispute_about_a_late_span_keeps_its_history_and_slashes_the_cheater() {
     for (variant, loser) in [(0, (0, Offence::FalseChallenge)), (1, (3, Offence::FalseTraining))] {
         let (mut f, span) = drawn_late(variant);
         let id = f.challenge(0, span, 1 - variant);

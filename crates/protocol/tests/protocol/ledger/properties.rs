@@ -276,12 +276,12 @@ proptest! {
         members in 4..8usize,
         attacks in blocks(60..61),
     ) {
-        let attackers = (members - 1) / 3;
-        let others = Vec::from_iter(attackers..members);
+        let cheaters = (members - 1) / 3;
+        let others = Vec::from_iter(cheaters..members);
         let mut f = Federation::new(&audited(members));
         f.variants[0] = 1;
         for attacks in attacks {
-            let attacks = attacks.into_iter().map(|(m, kind, n)| (m % attackers, kind, n));
+            let attacks = attacks.into_iter().map(|(m, kind, n)| (m % cheaters, kind, n));
             let mut all = Vec::from_iter(attacks.filter_map(|attack| any_statement(&f, attack)));
             all.extend(honest(&f, &others));
             let before = f.clone();
@@ -291,6 +291,6 @@ proptest! {
         }
         prop_assert!(f.open() >= 15, "only {}", f.open());
         prop_assert_eq!(f.ledger.epoch().number, 0);
-        prop_assert!(f.convictions().iter().all(|(convicted, _)| *convicted < attackers));
+        prop_assert!(f.convictions().iter().all(|(convicted, _)| *convicted < cheaters));
     }
 }

@@ -148,7 +148,7 @@ fn adopt(wiped: &mut Replica<Tendermint>, ledger: &Ledger) -> bool {
 
 /// One of four members is ahead, one lags and one lies, also by reflecting the challenge.
 #[test]
-fn a_liar_and_a_straggler_do_not_make_a_member_without_its_files_vote_on_old_blocks() {
+fn a_cheater_and_a_straggler_do_not_make_a_member_without_its_files_vote_on_old_blocks() {
     let (_, ledgers) = history();
     let mut wiped = wiped(&ledgers[0]);
     let ahead = ledgers.len() - 3;
@@ -184,7 +184,7 @@ fn validators_that_have_become_a_minority_cannot_end_an_abstention() {
     assert!(adopt(&mut wiped, &f.ledger));
 }
 
-/// It has forgotten its height, so with a liar it could make another such member vote too early.
+/// It has forgotten its height, so with a cheater it could make another such member vote too early.
 #[test]
 fn a_member_without_its_files_answers_no_challenge() {
     let f = Federation::new(&rules(4));

@@ -25,8 +25,8 @@ use crate::random::Random;
 #[derive(Clone, Debug, Default)]
 pub struct Strategy {
     /// How its trainers cheat, and in what share of the rounds.
-    pub lies: Vec<Lie>,
-    pub lie_rate: f64,
+    pub cheats: Vec<Cheat>,
+    pub cheat_rate: f64,
     /// Whether its trainers claim their whole grants and any speed, and take no time.
     pub claims_batches: bool,
     pub spans: SpanChoice,
@@ -54,7 +54,7 @@ pub struct Strategy {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lie {
+pub enum Cheat {
     /// A well-formed update without any training.
     Training,
     /// True losses and execution key, but another update.
@@ -175,9 +175,9 @@ impl Strategy {
         fn some<T: Copy>(random: &mut Random, all: &[T], share: f64) -> Vec<T> {
             all.iter().copied().filter(|_| random.chance(share)).collect()
         }
-        let rare_lies = [Lie::NoBytes, Lie::Garbage, Lie::OthersBlob, Lie::OuterState];
-        let lies =
-            [some(random, &[Lie::Training, Lie::Update], 0.5), some(random, &rare_lies, 0.2)];
+        let rare_cheats = [Cheat::NoBytes, Cheat::Garbage, Cheat::OthersBlob, Cheat::OuterState];
+        let cheats =
+            [some(random, &[Cheat::Training, Cheat::Update], 0.5), some(random, &rare_cheats, 0.2)];
         let only = Serving::Only(random.bits64() | random.bits64());
         let servings = [Serving::Never, Serving::Trickle, only, Serving::NoHistory];
         let silence = pick(random, &[0.0, 0.2, 0.6]);
@@ -194,8 +194,8 @@ impl Strategy {
         let flood_start = 2 + random.below(60);
         Self {
             tactics,
-            lies: lies.concat(),
-            lie_rate: pick(random, &[0.1, 0.3, 1.0]),
+            cheats: cheats.concat(),
+            cheat_rate: pick(random, &[0.1, 0.3, 1.0]),
             claims_batches: random.chance(0.3),
             spans: spans.get(random.below(5) as usize).copied().unwrap_or_default(),
             serving: servings.get(random.below(8) as usize).copied().unwrap_or_default(),
@@ -211,8 +211,9 @@ impl Strategy {
         }
     }
 
-    pub fn lie(&self, random: &mut Random) -> Option<Lie> {
-        (!self.lies.is_empty() && random.chance(self.lie_rate)).then(|| pick(random, &self.lies))
+    pub fn cheat(&self, random: &mut Random) -> Option<Cheat> {
+        (!self.cheats.is_empty() && random.chance(self.cheat_rate))
+            .then(|| pick(random, &self.cheats))
     }
 
     pub fn suppresses(&self, payload: &Payload) -> bool {
@@ -308,30 +309,30 @@ impl Serving {
     }
 }
 
-impl Lie {
+impl Cheat {
     pub const MISSING_BYTES: Hash = Hash([0xff; 32]);
     /// What faulty hardware can do to an honest result.
     pub const BIT_FLIPS: [Self; 2] = [Self::Training, Self::Update];
 
     /// Trains from `before`, honestly or not, and completes the receipt. Returns the state after.
     pub fn train(
-        lie: Option<Self>,
+        cheat: Option<Self>,
         node: &Node,
         work: &WorkAssignment,
         receipt: &mut UpdateReceipt,
         before: InnerState,
         truth: &mut Truth,
     ) -> InnerState {
-        if lie == Some(Self::OuterState) {
+        if cheat == Some(Self::OuterState) {
             receipt.outer_state = digest(&receipt.outer_state);
         }
         let trained = before.train(work, receipt);
         let forged = InnerState(digest(&trained.0));
-        let state = if lie == Some(Self::Training) { forged } else { trained };
+        let state = if cheat == Some(Self::Training) { forged } else { trained };
         let is_private = node.orders.training.as_ref().is_some_and(|it| it.grant.is_private);
         receipt.result = truth.result(node.id, work, state, is_private);
         let update = &mut receipt.result.update;
-        match lie {
+        match cheat {
             Some(Self::Update) => *update = truth.result(node.id, work, forged, is_private).update,
             Some(Self::NoBytes) => update.hash = Self::MISSING_BYTES,
             Some(Self::Garbage) => update.hash = forged.0,

@@ -3,24 +3,24 @@
 
 use neuroshard_protocol::{ByzantineFraction, LedgerEvent, Offence, Seat};
 
-use super::adversary::{Lie, Move, Serving, SpanChoice, Strategy};
+use super::adversary::{Cheat, Move, Serving, SpanChoice, Strategy};
 use super::scenario::{BatchQueue, DAY, HOUR, MINUTE, MemberSetup, Millis, Scenario};
 use super::tactics::Tactic;
 use super::volunteers::{Applicant, Conduct};
 use super::world::World;
 use crate::sweep;
 
-const ATTACKER: usize = 3;
+const CHEATER: usize = 3;
 
-/// Three honest members, and an attacker.
+/// Three honest members, and a cheater.
 fn attack(strategy: Strategy) -> Scenario {
     let mut scenario = Scenario { strategy, ..Scenario::new(4) };
-    scenario.members[ATTACKER].is_honest = false;
+    scenario.members[CHEATER].is_honest = false;
     scenario
 }
 
-fn always(lies: &[Lie]) -> Strategy {
-    Strategy { lies: lies.to_vec(), lie_rate: 1.0, ..Strategy::default() }
+fn always(cheats: &[Cheat]) -> Strategy {
+    Strategy { cheats: cheats.to_vec(), cheat_rate: 1.0, ..Strategy::default() }
 }
 
 impl World {
@@ -62,31 +62,31 @@ fn false_findings_do_not_exclude_an_honest_auditor() {
     // The silence of a member without a trainer used to count as a finding.
     scenario.members[1].first_wait = Some(DAY);
     let world = World::run(scenario);
-    assert!(world.offences(ATTACKER).contains(&Offence::FalseChallenge));
-    assert!(world.is_removed(ATTACKER) && (0..3).all(|node| world.is_paid_in_full(node)));
+    assert!(world.offences(CHEATER).contains(&Offence::FalseChallenge));
+    assert!(world.is_removed(CHEATER) && (0..3).all(|node| world.is_paid_in_full(node)));
 }
 
 #[test]
 fn a_quarter_of_the_weight_cannot_move_the_model_while_two_trainers_are_queued() {
-    let mut scenario = attack(Strategy { habits: vec![Move::Late], ..always(&[Lie::Update]) });
+    let mut scenario = attack(Strategy { habits: vec![Move::Late], ..always(&[Cheat::Update]) });
     for node in 1..3 {
         scenario.members[node].first_wait = Some(DAY);
     }
     let world = World::run(scenario);
     assert!(world.time_of(LedgerEvent::RoundClosed { round: 0 }) > DAY);
-    assert!(world.counted(ATTACKER) > 0);
-    let mut with_attacker =
-        world.truth.closed.iter().filter(|it| it.update_from(&world.nodes[ATTACKER].id).is_some());
-    assert!(with_attacker.all(|closed| closed.updates.len() >= 3));
+    assert!(world.counted(CHEATER) > 0);
+    let mut with_cheater =
+        world.truth.closed.iter().filter(|it| it.update_from(&world.nodes[CHEATER].id).is_some());
+    assert!(with_cheater.all(|closed| closed.updates.len() >= 3));
 }
 
 #[test]
 fn a_member_that_computes_nothing_is_slashed_whatever_it_withholds() {
     for escapes in [vec![], vec![Move::Leave, Move::SetOwner]] {
         let serving = Serving::NoHistory;
-        let world = World::run(attack(Strategy { serving, escapes, ..always(&[Lie::Training]) }));
-        assert_eq!(world.offences(ATTACKER), [Offence::FalseTraining]);
-        assert!(world.is_removed(ATTACKER) && !world.is_paid_in_full(ATTACKER));
+        let world = World::run(attack(Strategy { serving, escapes, ..always(&[Cheat::Training]) }));
+        assert_eq!(world.offences(CHEATER), [Offence::FalseTraining]);
+        assert!(world.is_removed(CHEATER) && !world.is_paid_in_full(CHEATER));
     }
 }
 
@@ -104,7 +104,7 @@ fn no_tactic_saves_a_cheater_or_harms_an_honest_author() {
             tactics: vec![tactic],
             habits: vec![Move::Challenge],
             spans: SpanChoice::Short,
-            ..always(&[Lie::Training])
+            ..always(&[Cheat::Training])
         };
         let world = World::run(scenario);
         assert!((3..5).all(|node| !world.offences(node).is_empty()), "{tactic:?}");
@@ -115,11 +115,11 @@ fn no_tactic_saves_a_cheater_or_harms_an_honest_author() {
 #[test]
 fn a_cheater_that_concedes_is_reinstated_once() {
     let tactics = vec![Tactic::Concede(0)];
-    let mut scenario = attack(Strategy { tactics, ..always(&[Lie::Training]) });
+    let mut scenario = attack(Strategy { tactics, ..always(&[Cheat::Training]) });
     scenario.rules.span_rounds = 2;
     let world = World::run(scenario);
-    assert_eq!(world.offences(ATTACKER), [Offence::Conceded; 2]);
-    assert!(world.is_removed(ATTACKER));
+    assert_eq!(world.offences(CHEATER), [Offence::Conceded; 2]);
+    assert!(world.is_removed(CHEATER));
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn a_trainer_that_queues_for_a_day_before_every_move_does_not_time_out() {
     scenario.rules.first_epoch.byzantine_fraction = ByzantineFraction::ZERO;
     scenario.rules.audit_window_s = 3 * 86_400;
     let world = World::run(scenario);
-    assert!(world.offences(ATTACKER).contains(&Offence::FalseChallenge));
+    assert!(world.offences(CHEATER).contains(&Offence::FalseChallenge));
     assert!(!world.coverage.contains_key("honest TimedOut"));
 }
 
@@ -139,7 +139,7 @@ fn a_trainer_that_queues_for_a_day_before_every_move_does_not_time_out() {
 fn claimed_batches_neither_use_up_the_run_nor_amend_it() {
     let habits = vec![Move::Back];
     let mut scenario =
-        attack(Strategy { claims_batches: true, habits, ..always(&[Lie::Training]) });
+        attack(Strategy { claims_batches: true, habits, ..always(&[Cheat::Training]) });
     for member in &mut scenario.members {
         member.grant.batches = 64;
     }
@@ -175,9 +175,9 @@ fn receipts_without_updates_neither_halt_training_nor_cut_off_a_slow_member() {
     };
     let silences = vec![Move::Receipt, Move::Trainer];
     let absent = run(Strategy { silences, ..Strategy::default() });
-    let lies = always(&[Lie::NoBytes, Lie::Garbage, Lie::OthersBlob]);
+    let cheats = always(&[Cheat::NoBytes, Cheat::Garbage, Cheat::OthersBlob]);
     let trickle = Strategy { serving: Serving::Trickle, ..Strategy::default() };
-    for strategy in [lies, trickle] {
+    for strategy in [cheats, trickle] {
         let world = run(Strategy { habits: vec![Move::Late, Move::Held], ..strategy });
         assert_eq!(world.counted(1), world.truth.closed.len());
         let [time, usual] = [&world, &absent].map(|it| it.time_of(LedgerEvent::Finished));
@@ -193,13 +193,13 @@ fn a_late_challenge_costs_the_challenger_and_burns_no_pay() {
     // The challenge comes long after the other nodes have deleted the span's history.
     scenario.rules.audit_window_s = 3 * 3600;
     let world = World::run(scenario);
-    assert!(world.offences(ATTACKER).contains(&Offence::FalseChallenge));
+    assert!(world.offences(CHEATER).contains(&Offence::FalseChallenge));
     assert!((0..3).all(|node| world.is_paid_in_full(node)));
 }
 
 #[test]
 fn audits_end_on_slow_links_without_a_transfer_of_state() {
-    let mut scenario = attack(always(&[Lie::Update]));
+    let mut scenario = attack(always(&[Cheat::Update]));
     // An update of 7B parameters at 0.145 bits takes 100 s, and an outer state twelve hours.
     scenario.parameters = 7_000_000_000;
     scenario.rules.max_update_bytes = 127_000_000;
@@ -207,7 +207,7 @@ fn audits_end_on_slow_links_without_a_transfer_of_state() {
         member.mbit = 10.0;
     }
     let world = World::run(scenario);
-    assert_eq!(world.offences(ATTACKER), [Offence::FalseUpdate]);
+    assert_eq!(world.offences(CHEATER), [Offence::FalseUpdate]);
     assert_eq!(world.links.transferred_snapshots, 0);
 }
 

@@ -1,9 +1,9 @@
 //! Attacks on block production: less than a third of the votes tries to decide what gets into
-//! blocks. Each test prints what the attacker has achieved.
+//! blocks. Each test prints what the cheater has achieved.
 
 use neuroshard_protocol::{Amendment, LedgerEvent, Offence, Payload, Seat, Window};
 
-use super::adversary::{Lie, Move, Strategy};
+use super::adversary::{Cheat, Move, Strategy};
 use super::proposer::{Censorship, Trick};
 use super::scenario::{MemberSetup, SECOND, Scenario};
 use super::tactics::Tactic;
@@ -98,8 +98,8 @@ fn a_censor_cannot_frame_an_honest_author() {
 fn a_censor_cannot_shield_false_spans_from_audits() {
     let censors = |it: &_| matches!(it, Payload::Draw { .. });
     let strategy = Strategy {
-        lies: vec![Lie::Training],
-        lie_rate: 1.0,
+        cheats: vec![Cheat::Training],
+        cheat_rate: 1.0,
         silences: vec![Move::Draw],
         tactics: vec![Tactic::StallAsAuthor(0)],
         ..capture(censors)

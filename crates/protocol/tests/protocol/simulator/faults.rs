@@ -3,7 +3,7 @@
 use neuroshard_protocol::participant::StoredUpdate;
 use neuroshard_protocol::{Amendment, ByzantineFraction, Member};
 
-use super::adversary::{Lie, back};
+use super::adversary::{Cheat, back};
 use super::links::Item;
 use super::scenario::{DAY, MINUTE, Millis, log_uniform, pick};
 use super::world::World;
@@ -66,11 +66,11 @@ impl World {
                 "fault: congestion"
             }
             9..=11 => {
-                self.nodes[index].trainer.fault = Some(pick(&mut self.random, &Lie::BIT_FLIPS));
+                self.nodes[index].trainer.fault = Some(pick(&mut self.random, &Cheat::BIT_FLIPS));
                 "fault: bit flip"
             }
             12..=14 if is_first_wrong_state && self.tolerates_wrong_state(&member) => {
-                self.nodes[index].trainer.fault = Some(Lie::OuterState);
+                self.nodes[index].trainer.fault = Some(Cheat::OuterState);
                 "fault: wrong outer state"
             }
             _ => {
@@ -92,7 +92,7 @@ impl World {
     pub fn keep_faults_tolerable(&mut self) {
         for member in Vec::from_iter(self.ledger.members().iter().copied()) {
             let index = self.node_of[&member.key];
-            let is_due = self.nodes[index].trainer.fault == Some(Lie::OuterState);
+            let is_due = self.nodes[index].trainer.fault == Some(Cheat::OuterState);
             if is_due && !self.tolerates_wrong_state(&member) {
                 self.nodes[index].trainer.fault = None;
             }

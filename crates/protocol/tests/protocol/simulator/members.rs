@@ -3,7 +3,7 @@
 
 use neuroshard_protocol::{Grant, LedgerEvent};
 
-use super::adversary::Lie;
+use super::adversary::Cheat;
 use super::conditions::Conditions;
 use super::host::Loss;
 use super::scenario::{DAY, MINUTE, MemberSetup, Millis, SECOND, Scenario};
@@ -89,8 +89,8 @@ fn a_slow_member_counts_and_a_dead_trainer_costs_one_wait() {
 /// Makes a member train from a wrong outer state in every round.
 fn give_wrong_state(scenario: &mut Scenario, member: usize) {
     scenario.members[member].is_honest = false;
-    scenario.strategy.lies = vec![Lie::OuterState];
-    scenario.strategy.lie_rate = 1.0;
+    scenario.strategy.cheats = vec![Cheat::OuterState];
+    scenario.strategy.cheat_rate = 1.0;
 }
 
 #[test]
@@ -241,7 +241,7 @@ fn inject_faults(seed: u64) -> FaultRun {
     let next_block = script.world.now - healed;
 
     // The faulty trainer is repaired.
-    script.world.scenario.strategy.lie_rate = 0.0;
+    script.world.scenario.strategy.cheat_rate = 0.0;
     let first = script.world.ledger.open_round();
     script.expect(10 * MINUTE, |world| {
         let mut ledgers = world.nodes.iter().map(|node| &node.ledger);

@@ -2,7 +2,7 @@
 
 use neuroshard_protocol::{Amendment, Grant, LedgerEvent, MemberChange, Offence, Seat};
 
-use super::adversary::{Lie, Move, Strategy, back};
+use super::adversary::{Cheat, Move, Strategy, back};
 use super::scenario::{DAY, MemberSetup, Scenario, first_id};
 use super::world::World;
 
@@ -28,7 +28,7 @@ fn in_round(round: u64) -> impl Fn(&World) -> bool {
 }
 
 /// Four members for six rounds, the last of which follows a strategy.
-fn with_attacker(strategy: Strategy) -> Scenario {
+fn with_cheater(strategy: Strategy) -> Scenario {
     let mut scenario = Scenario { strategy, ..Scenario::new(4) };
     scenario.members[3].is_honest = false;
     scenario.rules.first_epoch.total_batches /= 2;
@@ -54,9 +54,9 @@ fn a_departure_completes_a_tally() {
 #[test]
 fn a_member_replaces_a_receipt_with_a_wrong_state_after_a_halt() {
     let silences = vec![Move::Receipt, Move::Trainer];
-    let scenario = with_attacker(Strategy { silences, abstains: true, ..Strategy::default() });
+    let scenario = with_cheater(Strategy { silences, abstains: true, ..Strategy::default() });
     let world = run_with(scenario, in_round(1), |world| {
-        world.nodes[2].trainer.fault = Some(Lie::OuterState);
+        world.nodes[2].trainer.fault = Some(Cheat::OuterState);
         world.crash(1, DAY);
     });
     assert_eq!([world.coverage["chain halted"], world.coverage["honest receipt replaced"]], [1, 1]);
@@ -67,8 +67,9 @@ fn a_member_replaces_a_receipt_with_a_wrong_state_after_a_halt() {
 /// The first round's duration must not become the time for which nodes wait for a straggler.
 #[test]
 fn an_early_outage_is_not_waited_for_again() {
-    let strategy = Strategy { lies: vec![Lie::NoBytes], lie_rate: 1.0, ..Strategy::default() };
-    let world = run_with(with_attacker(strategy), in_round(0), |world| {
+    let strategy =
+        Strategy { cheats: vec![Cheat::NoBytes], cheat_rate: 1.0, ..Strategy::default() };
+    let world = run_with(with_cheater(strategy), in_round(0), |world| {
         world.crash(1, 5 * DAY);
         world.crash(2, 5 * DAY);
     });
@@ -93,7 +94,7 @@ fn run_with_bit_flips(slashings: usize) -> World {
     scenario.rules.span_rounds = 1;
     World::run_until(scenario, |world| {
         let is_faulty = world.offences(3).len() < slashings;
-        world.nodes[3].trainer.fault = is_faulty.then_some(Lie::Training);
+        world.nodes[3].trainer.fault = is_faulty.then_some(Cheat::Training);
         false
     })
 }

@@ -9,7 +9,7 @@ use neuroshard_protocol::{
     ModelSize, Payload, Rules,
 };
 
-use super::adversary::{Lie, Move, Strategy};
+use super::adversary::{Cheat, Move, Strategy};
 use super::proposer::{Censorship, Trick};
 use super::routing::Routing;
 use super::tactics::Tactic;
@@ -259,8 +259,8 @@ impl Scenario {
         self.amendments = pick(random, &[2, 6]);
         self.rules.first_epoch.audit_percent = 100;
         let strategy = &mut self.strategy;
-        strategy.lies = Lie::BIT_FLIPS.into();
-        strategy.lie_rate = 0.7;
+        strategy.cheats = Cheat::BIT_FLIPS.into();
+        strategy.cheat_rate = 0.7;
         strategy.noise = 0.0;
         strategy.tricks.retain(|trick| *trick != Trick::Equivocate);
         strategy.escapes.retain(|escape| *escape != Move::DoubleVote);
@@ -289,7 +289,7 @@ impl Scenario {
             0 => {
                 epoch.byzantine_fraction = ByzantineFraction::ZERO;
                 self.rules.snapshot_rounds = 2;
-                strategy.lies = vec![Lie::OuterState];
+                strategy.cheats = vec![Cheat::OuterState];
                 strategy.habits.push(Move::Snapshot);
                 strategy.silences = vec![Move::Snapshot];
                 if random.chance(0.5) {
@@ -303,7 +303,7 @@ impl Scenario {
             }
             // The coalition cheats, and its auditors look away.
             1 => {
-                strategy.lies = vec![Lie::Training];
+                strategy.cheats = vec![Cheat::Training];
                 strategy.silences = vec![Move::Challenge];
             }
             // The coalition challenges every span that it draws, and lies about the proofs.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use neuroshard_protocol::LedgerEvent;
 
-use super::adversary::{Lie, Move, Strategy};
+use super::adversary::{Cheat, Move, Strategy};
 use super::scenario::{HOUR, Scenario};
 use super::tactics::Tactic;
 use super::volunteers::{Applicant, Conduct};
@@ -45,7 +45,8 @@ fn a_line_of_hostile_applicants_leaves_most_of_the_honest_work() {
     let rounds = sweep::cases(600, 24) as u64;
     let usual = honest_updates_per_hour(&World::run(without_places(rounds)));
     let announcing = Strategy { silences: vec![Move::Receipt], ..Strategy::default() };
-    let playing = Strategy { lies: vec![Lie::Training], lie_rate: 1.0, ..Strategy::default() };
+    let playing =
+        Strategy { cheats: vec![Cheat::Training], cheat_rate: 1.0, ..Strategy::default() };
     let stalling = Strategy { tactics: vec![Tactic::StallAsAuthor(0)], ..playing.clone() };
     println!("| volunteers | honest updates per hour | keys seated | slashed |");
     for (name, conduct, strategy, least) in [
@@ -55,7 +56,7 @@ fn a_line_of_hostile_applicants_leaves_most_of_the_honest_work() {
         ("cheating and playing", Conduct::Hostile, playing, 0.8),
         ("cheating and stalling", Conduct::Hostile, stalling, 0.8),
     ] {
-        let cheats = !strategy.lies.is_empty();
+        let cheats = !strategy.cheats.is_empty();
         let world = World::run(with_line(rounds, conduct, strategy));
         let ratio = honest_updates_per_hour(&world) / usual;
         let seated = world.nodes.len() - INVITED;

@@ -7,7 +7,7 @@ use neuroshard_protocol::participant::{
 };
 use neuroshard_protocol::{Action, BlobRef, Move, SpanId, UpdateReceipt, WorkResult};
 
-use super::adversary::Lie;
+use super::adversary::Cheat;
 use super::node::{Context, Node};
 use super::scenario::{Millis, exponential};
 use super::work::{InnerState, digest};
@@ -21,7 +21,7 @@ pub struct Trainer {
     /// The spans that it has replayed without a testimony.
     given_up: BTreeSet<SpanId>,
     /// The hardware fault that corrupts its next update.
-    pub fault: Option<Lie>,
+    pub fault: Option<Cheat>,
     pub usage: Usage,
 }
 
@@ -190,7 +190,7 @@ impl Job {
                 }
                 let key = UpdateKey::new(node.id, &receipt);
                 let inventory = node.change_inventory();
-                if key.blob.hash != Lie::MISSING_BYTES {
+                if key.blob.hash != Cheat::MISSING_BYTES {
                     inventory.updates.insert(key, StoredUpdate::Valid);
                 }
                 inventory.receipt = Some(receipt.clone());
@@ -313,13 +313,13 @@ impl Job {
                 epsilon_millionths: None,
             },
         };
-        let lie = scenario.strategy.lie(context.random).filter(|_| !node.is_honest);
-        let flaw = lie.or(node.trainer.fault.take());
-        let state = Lie::train(flaw, node, work, &mut receipt, before, context.truth);
+        let cheat = scenario.strategy.cheat(context.random).filter(|_| !node.is_honest);
+        let flaw = cheat.or(node.trainer.fault.take());
+        let state = Cheat::train(flaw, node, work, &mut receipt, before, context.truth);
         let batches = u64::from(receipt.batches) * plan.steps;
         let time = scenario.work_time(node.index, batches, plan.size);
         let overlapped = running.map_or(0, |_| (time as f64 * scenario.overlap) as Millis);
-        let time = match lie.is_some() || claims_all {
+        let time = match cheat.is_some() || claims_all {
             true => 1,
             false => time - overlapped.min(context.now - self.since),
         };

@@ -76,7 +76,7 @@ struct Transfer {
 enum TransferError {
     #[error(
         "it needs {0}, but the disk has only {1} to spare; free up space, or cancel other \
-         downloads with `node vote --withdraw ID`"
+         downloads with `federation vote --withdraw ID`"
     )]
     DiskFull(String, String),
     #[error(transparent)]

@@ -168,7 +168,7 @@ fn add_membership(out: &mut Metrics, status: &NodeStatus) {
     {
         let help = format!("How many {kind} may be offline.");
         out.add(&format!("tolerated_offline_{kind}"), "gauge", &help, margin.offline);
-        let help = format!("How many {kind} may be Byzantine.");
+        let help = format!("How many {kind} may cheat.");
         out.add(&format!("tolerated_byzantine_{kind}"), "gauge", &help, margin.byzantine);
     }
 }

@@ -1,0 +1,40 @@
+//! The member's directory on the command line, where it is optional and defaults to ./member.
+
+use std::path::Path;
+
+use crate::cli::Failure;
+use crate::job::federation::NodeDir;
+
+/// The directory that a command uses if none is named.
+pub const DEFAULT_DIR: &str = "member";
+
+/// Opens a member's directory, which must exist.
+pub fn open(dir: &Path) -> Result<NodeDir, Failure> {
+    if dir.is_dir() {
+        return Ok(NodeDir::new(dir));
+    }
+    Err(format!(
+        "there is no directory {}; name the one that `neuroshard federation create` or \
+         `neuroshard join` has made",
+        dir.display()
+    )
+    .into())
+}
+
+/// Interprets the arguments `[DIR] [VALUE]`. A lone argument that is not a directory is the value,
+/// if `parse` accepts it. `expected` describes the value for the error message.
+pub fn open_with_value<T>(
+    dir: &Path,
+    value: Option<T>,
+    expected: &str,
+    parse: impl Fn(&str) -> Option<T>,
+) -> Result<(NodeDir, Option<T>), Failure> {
+    let default = Path::new(DEFAULT_DIR);
+    if value.is_some() || dir.is_dir() || dir == default {
+        return Ok((open(dir)?, value));
+    }
+    match dir.to_str().and_then(parse) {
+        Some(value) => Ok((open(default)?, Some(value))),
+        None => Err(format!("{} is neither a directory nor {expected}", dir.display()).into()),
+    }
+}
