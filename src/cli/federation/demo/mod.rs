@@ -136,6 +136,17 @@ struct Demo {
     disk: DiskWatch,
 }
 
+impl Demo {
+    /// Whether time or disk space has run out. Reports the latter.
+    fn must_stop(&self, out: &mut Stdout) -> Result<bool, Failure> {
+        if let Some(shortage) = self.disk.find_shortage() {
+            out.line(format_args!("stopping    {shortage}"))?;
+            return Ok(true);
+        }
+        Ok(self.schedule.is_overdue(Instant::now()))
+    }
+}
+
 /// The keys of the cheaters that an audit will expose sooner or later.
 fn detectable_cheaters(genesis: &Genesis, attacks: &[Option<MemberAttack>]) -> Vec<PeerId> {
     if genesis.audit_percent() == 0 {
@@ -164,12 +175,8 @@ fn watch(
     let mut is_middle_over = false;
     let mut last_round = None;
     let mut voted_out = Vec::new();
-    while !demo.schedule.is_overdue(Instant::now()) && !stop.is_requested() {
+    while !demo.must_stop(out)? && !stop.is_requested() {
         sleep(POLL_PERIOD);
-        if let Some(shortage) = demo.disk.find_shortage() {
-            out.line(format_args!("stopping    {shortage}"))?;
-            break;
-        }
         let is_member = |it: &LocalMember| last.as_ref().is_none_or(|last| !last.is_removed(it.id));
         for member in members.iter_mut().filter(|member| is_member(member)) {
             member.supervise(out)?;

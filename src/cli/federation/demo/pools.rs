@@ -140,13 +140,13 @@ mod tests {
     use neuroshard_train::parallel::{PlacementInput, place};
 
     use super::*;
-    use crate::cli::federation::Command::Localnet;
+    use crate::cli::federation::Command::Demo;
     use crate::cli::{Cli, Command};
 
     #[test]
     fn each_default_size_needs_one_more_machine() {
         let cli = Cli::try_parse_from(["neuroshard", "demo", "--pool"]).unwrap();
-        let Command::Federation(Localnet(args)) = cli.command else { panic!("another command") };
+        let Command::Federation(Demo(args)) = cli.command else { panic!("another command") };
         let genesis = args.genesis(tempfile::tempdir().unwrap().path()).unwrap();
         let pools = Pools::new(&genesis).unwrap();
         let sizes = genesis.model_sizes().unwrap();
