@@ -19,6 +19,7 @@ mod federation;
 mod help;
 mod import;
 mod interrupt;
+mod key;
 mod launch;
 mod limits;
 mod logits;
@@ -103,6 +104,8 @@ enum Command {
     Bench(bench::Args),
     /// List every setting, with its default.
     Settings(settings_reference::Args),
+    /// Print a public key, and create the key if there is none.
+    Key(key::Args),
     /// Print a shell completion script.
     Completions(completions::Args),
 }
@@ -234,6 +237,7 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Launch(args) => launch::run(&args, out),
         Command::Bench(args) => bench::run(&args, out),
         Command::Settings(_) => settings_reference::run(out),
+        Command::Key(args) => key::run(&args, out),
         Command::Completions(args) => completions::run(&args, out),
     }
 }

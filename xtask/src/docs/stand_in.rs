@@ -31,6 +31,8 @@ const AUDITED_RUN: &str = "runs/proved";
 /// The address in the docs, which may be taken on this machine.
 const DOCUMENTED_ADDRESS: &str = "127.0.0.1:8000";
 const ANY_PORT: &str = "127.0.0.1:0";
+/// The exit code of a command that was understood, but has failed.
+const FAILED: i32 = 1;
 /// The exit code of a trainer that was stopped and can resume.
 const STOPPED: i32 = 85;
 /// The exit code of `node status` if no node is running.
@@ -98,7 +100,10 @@ fn neuroshard(documented: &[String]) -> Result {
             return run_briefly(&arguments);
         }
         ("train", _) => return train(arguments),
-        ("localnet", _) => return localnet(arguments),
+        ("demo", _) => return demo(arguments),
+        ("federation" | "ledger", _) if needs_running_member(&arguments) => {
+            return run_accepting(&mut arguments.command()?, FAILED);
+        }
         ("serve", run) if run.starts_with("runs") => return serve(arguments),
         ("chat", _) => shorten_chat(&mut arguments),
         ("pool", "start") => return lead_pool(&arguments),
@@ -147,7 +152,7 @@ fn shrink(documented: &[String]) -> Result<Arguments> {
             ("--outputs", _) => "1000".into(),
             ("--encrypted", _) => ANY_PORT.into(),
             ("--member", name) if value.starts_with("KEY") => {
-                let key = cmd!(env::var(PROGRAM)?, "node", "key", "--dir", member_dir).read()?;
+                let key = cmd!(env::var(PROGRAM)?, "key", member_dir).read()?;
                 member_dir = "other";
                 let (_, address) = value.split_once('@').ok_or("a member has no address")?;
                 format!("{name}={key}@{address}")
@@ -211,7 +216,7 @@ fn run_dir(train: &Arguments) -> String {
     format!("runs/{}", data.map_or("default".into(), |name| name.to_string_lossy()))
 }
 
-fn localnet(mut arguments: Arguments) -> Result {
+fn demo(mut arguments: Arguments) -> Result {
     if arguments.starts_from_scratch() {
         shrink_federation(&mut arguments);
     }
@@ -255,6 +260,16 @@ fn lead_pool(arguments: &Arguments) -> Result {
     }
     let all = Arguments([pool, &[format!("--listen={ANY_PORT}")], &command.0].concat());
     if is_run { Err(all.command()?.exec().into()) } else { run_briefly(&all) }
+}
+
+/// Whether a command changes a running federation. None runs here, so the program only has to
+/// understand the command.
+fn needs_running_member(arguments: &Arguments) -> bool {
+    match arguments.word(1) {
+        "invite" => arguments.has("--volunteers"),
+        "vote" => !arguments.word(2).is_empty(),
+        verb => ["propose", "leave", "transfer", "owner", "submit"].contains(&verb),
+    }
 }
 
 /// For commands that run until they are stopped.
