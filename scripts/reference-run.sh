@@ -64,7 +64,7 @@ field() { python3 -c 'import json, sys; print(json.load(sys.stdin)[sys.argv[1]])
 
 scored=(base alone federated)
 if [ "$1" = short ]; then
-  logged toy neuroshard data prepare "$project/LICENSE" --out data/toy --vocab-size 320
+  logged toy neuroshard prepare "$project/LICENSE" --out data/toy --vocab-size 320
   logged toy neuroshard train toy --set=model.{width=32,layers=4,heads=2,kv_heads=1,ffn=64,vocab=320} \
     --set={data.dir=data/toy,train.{steps=30,seq_len=$seq_len,batch_sequences=8,eval_sequences=2}}
   logged toy neuroshard export toy --hf pretrained --dtype bf16
@@ -72,7 +72,7 @@ if [ "$1" = short ]; then
 fi
 
 echo "== the federation"
-logged prepare neuroshard data prepare books/bern --out data/bern --tokenizer pretrained/tokenizer.json
+logged prepare neuroshard prepare books/bern --out data/bern --tokenizer pretrained/tokenizer.json
 # Ranks talk over sockets: those of MPI would busy-wait.
 export MINUTES DELAY_MS SERVER_MEMORY SERVER_CONTEXT SETTINGS SCRIPTS LAUNCH=plain SETS=parallel.oversubscribe=true
 NETLAB_SECS=$((1200 + 240 * MINUTES)) python3 "$project"/scripts/lab/usage.py \

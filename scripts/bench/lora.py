@@ -62,7 +62,7 @@ def peft(kind):
 def main(work):
     torch.set_num_threads(ARGS.threads)
     neuroshard("import", "--hf", ARGS.model, "--out", work / "base")
-    neuroshard("data", "prepare", ARGS.text, "--out", work / "data", "--tokenizer", ARGS.model / "tokenizer.json")
+    neuroshard("prepare", ARGS.text, "--out", work / "data", "--tokenizer", ARGS.model / "tokenizer.json")
     programs = {f"neuroshard {profile}": ours(work, profile) for profile in ("f32", "grid")}
     programs |= {f"PEFT {kind}": peft(kind) for kind in ARGS.peers.split(",")}
     rounds = [{name: measure() for name, measure in programs.items()} for _ in range(ARGS.rounds)]

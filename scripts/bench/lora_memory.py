@@ -28,7 +28,7 @@ def main(work, program, text, *more):
     writer = multiprocessing.Process(target=write_model, args=[work / "model"])
     writer.start()
     writer.join()
-    subprocess.run([program, "data", "prepare", text, "--out", work / "data", "--vocab-size=2000"], check=True)
+    subprocess.run([program, "prepare", text, "--out", work / "data", "--vocab-size=2000"], check=True)
     os.link(work / "data/tokenizer.json", work / "model/tokenizer.json")
     subprocess.run([program, "import", "--hf", work / "model", "--out", work / "base"], check=True)
     job = f"model.lora_rank=16 data.dir={work / 'data'} train.seq_len=1024 train.batch_sequences=1 train.steps=1 train.eval_sequences=1"

@@ -62,7 +62,7 @@ class Corpus:
                 (work / "text" / split / f"{number:04}.txt").write_text(part, encoding="utf-8")
                 texts[split].append(part)
         self.dir = work / "data"
-        neuroshard("data", "prepare", work / "text", "--out", self.dir, "--vocab-size", vocab)
+        neuroshard("prepare", work / "text", "--out", self.dir, "--vocab-size", vocab)
         tokenizer = tokenizers.Tokenizer.from_file(str(self.dir / "tokenizer.json"))
         end = tokenizer.token_to_id("<|endoftext|>")
         # Joined as `neuroshard eval` does (docs/reference/datasets.md, section 9).

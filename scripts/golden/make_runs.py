@@ -94,7 +94,7 @@ def write_lora_run(work):
             turns = [("user", f"{number}+{number % 7}"), ("assistant", str(number + number % 7))]
             print(json.dumps({"messages": [{"role": role, "content": text} for role, text in turns]}), file=file)
     shutil.copytree(GOLDEN / "chat", work / "chat")
-    run(work, "data prepare chats.jsonl --tokenizer chat/tokenizer.json --end-token <|eos|> "
+    run(work, "prepare chats.jsonl --tokenizer chat/tokenizer.json --end-token <|eos|> "
         "--chat-template chat/brackets.jinja --seq-len 32 --out data")
     chats = "--set data.dir=data --set train.seq_len=32"
     run(work, f"train base --config settings.toml {MODEL} {chats} --set model.tied=true --set train.stop_after=0")

@@ -61,7 +61,7 @@ wait_for() {
 vote() { at "$1" node vote --yes --dir "$1" "$(wait_for 'node vote --dir \S+ [0-9a-f]+' "$1/node.log" | cut -d' ' -f5)" | tail -n 1; }
 
 echo "== the model that they import"
-neuroshard data prepare base.txt --out base.data --vocab-size 2048 >base.log 2>&1
+neuroshard prepare base.txt --out base.data --vocab-size 2048 >base.log 2>&1
 neuroshard train base --set data.dir=base.data --set=model.{width=128,layers=4,heads=4,ffn=384,vocab=2048} \
   --set train.seq_len=128 --set train.tokens=1500000 >>base.log 2>&1
 neuroshard export base --hf base-hf | grep weights
@@ -106,7 +106,7 @@ alone() {
 }
 for site in bern jena; do
   (
-    at $site data prepare text.txt --out data --tokenizer ../base-hf/tokenizer.json >/dev/null 2>&1
+    at $site prepare text.txt --out data --tokenizer ../base-hf/tokenizer.json >/dev/null 2>&1
     # The schedule must know the length, so a short run measures the speed.
     budget=$(awk "BEGIN { printf \"%d\", 400000 * $seconds / $(alone $site $site-probe 400000) }")
     echo "$site: $budget tokens in $(alone $site $site-alone "$budget") s"

@@ -23,7 +23,7 @@ measure() {
 }
 
 helper write
-quiet data prepare raw --tokenizer "$model/tokenizer.json" --chat-template chatml --seq-len "$seq_len" --out chats
+quiet prepare raw --tokenizer "$model/tokenizer.json" --chat-template chatml --seq-len "$seq_len" --out chats
 grep 'loss mask' out
 quiet import --hf "$model" --out base --set "train.seq_len=$seq_len" --set numerics.profile=f32
 echo pretrained

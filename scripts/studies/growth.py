@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Is a model that grows better than one of a fixed size, for the same FLOPs? Prints a table of held-out losses.
 
-    neuroshard data prepare FOLDER --out books512 --vocab-size 512
+    neuroshard prepare FOLDER --out books512 --vocab-size 512
     scripts/studies/growth.py books512 [--program target/release/neuroshard] [--out runs/growth] [--arms ARM ...]
 
 An ARM is a number of layers, such as 8, or a growth: 4-8@50 has 4 layers for the first 50% of the FLOPs, and then 8.

@@ -61,7 +61,7 @@ def prepare():
             (folder / f"{split}.jsonl").write_text("".join(lines))
     datasets = [(name, name, SEQ_LEN) for name in [*DEPARTMENTS, "pooled"]] + [("pooled", "private", 40)]
     for source, name, seq_len in datasets:
-        neuroshard("data", "prepare", f"chats/{source}", "--out", f"data/{name}", "--seq-len", seq_len,
+        neuroshard("prepare", f"chats/{source}", "--out", f"data/{name}", "--seq-len", seq_len,
                    "--tokenizer", ARGS.model / "tokenizer.json", "--chat-template", "chatml")
     neuroshard("import", "--hf", ARGS.model, "--out", "base", "--set=numerics.profile=grid")
 

@@ -3,7 +3,7 @@
 #
 #     scripts/studies/speedup.sh DATASET PART...
 #
-# DATASET is from `neuroshard data prepare BOOKS --vocab-size 512`. The parts, with their minutes on one core:
+# DATASET is from `neuroshard prepare BOOKS --vocab-size 512`. The parts, with their minutes on one core:
 #
 #     members  2, 4 and 16 members for 100 rounds, three seeds (25)
 #     figure   2 to 64 members for 100 rounds, one seed (25 more)

@@ -1,4 +1,4 @@
-//! `neuroshard checkpoint show|hash|verify|logits`.
+//! `neuroshard checkpoint show|hash|verify`.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +10,7 @@ use neuroshard_train::{checkpoint, collective};
 use serde_json::json;
 
 use super::output::{Stdout, print_to_stderr};
-use super::{CommandStatus, Failure, logits};
+use super::{CommandStatus, Failure};
 use crate::job::{checkpoints_of, find_checkpoint};
 
 #[derive(Debug, Subcommand)]
@@ -34,8 +34,6 @@ pub enum Command {
         /// A checkpoint or a run directory.
         dir: PathBuf,
     },
-    /// Print logits as JSON, for comparison with other implementations.
-    Logits(logits::Args),
 }
 
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
@@ -49,7 +47,6 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
             out.line(find_checkpoint(dir)?.verify(collective::single_rank().as_ref())?)?
         }
         Command::Verify { dir } => verify(dir, out)?,
-        Command::Logits(args) => return logits::run(args, out),
     }
     Ok(CommandStatus::Done)
 }

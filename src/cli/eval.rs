@@ -9,39 +9,41 @@ use serde_json::json;
 use super::model_args::ModelArgs;
 use super::output::{Stdout, print_to_stderr, printable};
 use super::{CommandStatus, Failure};
-use crate::job::{EvalOptions, EvalReport, Evaluation, MaxBadRecords, NamedSplit};
+use crate::job::{EvalOptions, EvalReport, Evaluation, NamedSplit};
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
 pub struct Args {
     #[command(flatten)]
     model: ModelArgs,
-    /// A file or directory in any format that `data prepare` reads, or a prepared dataset.
-    /// Default: the run's dataset.
-    #[arg(value_name = "DATA", group = "input")]
-    path: Option<PathBuf>,
-    /// Same as DATA.
-    #[arg(long, value_name = "DATA", group = "input")]
+    /// The text to score: a file, a directory or a prepared dataset. Default: the held-out text
+    /// that the run scored, which gives the loss that `train` printed.
     data: Option<PathBuf>,
-    /// The part to score. Without validation files, a dataset's held-out blocks are its validation
-    /// split. Default: all of DATA, or the validation split of the run's dataset.
+    /// Score all of one part of the data. Without validation files, a dataset's held-out blocks are
+    /// its validation split.
     #[arg(long, value_name = "train|validation|test", value_parser = parse_split)]
     split: Option<NamedSplit>,
-    /// Score only the first N sequences. Default: all.
+    /// Estimate the loss from the first N sequences.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     sequences: Option<u64>,
-    /// Tokens per sequence. Default: as in training; for a DATA of chats, enough for them.
-    #[arg(long, value_name = "TOKENS")]
-    seq_len: Option<usize>,
-    /// The JSON field or table column that contains the text. Default: text.
-    #[arg(long, value_name = "NAME", requires = "input")]
-    field: Option<String>,
-    /// Skip at most this many unreadable records, as in `data prepare`.
-    #[arg(long, value_name = "N|P%", requires = "input")]
-    max_bad_records: Option<MaxBadRecords>,
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    /// Tokens per sequence. Default: as in training; for a DATA of chats, enough for them.
+    #[arg(long, value_name = "TOKENS", help_heading = "Advanced")]
+    seq_len: Option<usize>,
+    /// Instead of a loss, print the logits for these token IDs as JSON, to compare them with
+    /// another implementation's. Separate the IDs with commas.
+    #[arg(long, value_name = "IDS", value_delimiter = ',', help_heading = "Advanced")]
+    #[arg(conflicts_with_all = ["data", "split", "sequences", "seq_len"])]
+    logits: Vec<u32>,
 }
+
+const EXAMPLES: &str = "\
+Examples:
+  neuroshard eval runs/books                      # the held-out loss that train printed
+  neuroshard eval runs/books --split validation   # all of the held-out text
+  neuroshard eval runs/books books/ --sequences 16";
 
 fn parse_split(name: &str) -> Result<NamedSplit, &'static str> {
     let found = NamedSplit::ALL.into_iter().find(|split| split.to_string() == name);
@@ -49,14 +51,16 @@ fn parse_split(name: &str) -> Result<NamedSplit, &'static str> {
 }
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    if !args.logits.is_empty() {
+        return print_logits(args, out);
+    }
     let model = args.model.open(args.seq_len)?;
     let options = EvalOptions {
-        data: args.path.clone().or_else(|| args.data.clone()),
+        data: args.data.clone(),
         split: args.split,
         sequences: args.sequences,
         seq_len: args.seq_len,
-        field: args.field.clone(),
-        max_bad_records: args.max_bad_records.unwrap_or_default(),
+        ..EvalOptions::default()
     };
     let report = model.evaluate_with(&options, &mut progress_printer())?;
     let EvalReport { evaluation, sources, seq_len, bits_per_byte, entropy_floor, .. } = report;
@@ -68,6 +72,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             "profile": model.profile(),
             "device": model.device(),
             "loss": loss,
+            "is_estimate": report.is_estimate,
             "bits_per_byte": bits_per_byte,
             "perplexity": evaluation.perplexity(),
             "tokens": tokens,
@@ -92,12 +97,22 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     out.line(format_args!("tokens       {tokens} in {sequences} sequences of at most {seq_len}"))?;
     let bits = bits_per_byte.map_or_else(String::new, |bits| format!(", {bits:.4} bits per byte"));
-    out.line(format_args!("loss         {loss:.6} nats per token{bits}"))?;
+    let estimate = if report.is_estimate { " (estimated from a sample)" } else { "" };
+    out.line(format_args!("loss         {loss:.4} nats per token{bits}{estimate}"))?;
     super::summary::print_source_losses(&sources, out)?;
-    out.line(format_args!("perplexity   {:.4}", evaluation.perplexity()))?;
+    out.line(format_args!("perplexity   {:.2}", evaluation.perplexity()))?;
     if let Some(floor) = entropy_floor {
-        out.line(format_args!("floor        {floor:.6} nats: the lowest possible loss here"))?;
+        out.line(format_args!("floor        {floor:.4} nats: the lowest possible loss here"))?;
     }
+    Ok(CommandStatus::Done)
+}
+
+fn print_logits(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let mut model = args.model.open(None)?;
+    let logits = model.logits(&args.logits)?;
+    let rows: Vec<&[f32]> = logits.chunks(model.dims().vocab).collect();
+    // The shortest decimals that round-trip to the same f32.
+    out.line(json!({ "tokens": args.logits, "logits": rows }))?;
     Ok(CommandStatus::Done)
 }
 

@@ -243,6 +243,6 @@ fn parse_prompt(text: &str) -> Result<String, &'static str> {
 }
 
 const NO_TEMPLATE: &str = "--chat: the model has no chat template; fine-tune it on chats from \
-                           `data prepare --chat-template chatml`, or omit --chat";
+                           `prepare --chat-template chatml`, or omit --chat";
 /// A larger value must be a typo.
 const MAX_SAMPLES: usize = 1 << 16;

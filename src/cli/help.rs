@@ -58,7 +58,7 @@ pub fn print_usage_error(error: &clap::Error) {
 }
 
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Training", &["train", "data", "config", "report", "privacy"]),
+    ("Training", &["train", "prepare", "prove", "data", "config", "report", "privacy"]),
     (
         "Models and inference",
         &["generate", "eval", "serve", "proxy", "import", "export", "checkpoint", "model"],
@@ -79,7 +79,7 @@ const MOVED: [(&str, &str); 4] = [
     ("grow", "train NEW --from RUN --set model.layers=N"),
     ("receipt", "audit receipts"),
     ("answer", "audit completion"),
-    ("logits", "checkpoint logits"),
+    ("logits", "eval MODEL --logits IDS"),
 ];
 
 #[cfg(test)]

@@ -91,7 +91,7 @@ fn print_next_commands(args: &Args, has_tokenizer: bool, out: &mut Stdout) -> Re
     let next = if has_tokenizer {
         command_line(["generate", &run])
     } else {
-        command_line(["checkpoint", "logits", &run, "--tokens", "1,2,3"])
+        command_line(["eval", &run, "--logits", "1,2,3"])
     };
     let mut commands = vec![("try it", next)];
     if args.config.is_some() || !args.overrides.is_empty() {

@@ -20,7 +20,6 @@ mod help;
 mod import;
 mod launch;
 mod limits;
-mod logits;
 mod machine;
 mod model;
 mod model_args;
@@ -29,8 +28,10 @@ mod output;
 mod parent;
 mod plan;
 mod preparations;
+mod prepare;
 mod privacy;
 mod progress;
+mod prove;
 mod ranks;
 mod report;
 mod segment_receipts;
@@ -73,7 +74,11 @@ enum Command {
     #[cfg(feature = "federation")]
     #[command(flatten)]
     Federation(federation::Command),
-    /// Tokenize text into shards; inspect, verify and prove datasets.
+    /// Tokenize a large corpus once, for many runs.
+    Prepare(Box<prepare::Args>),
+    /// Prove that a dataset contains a sequence.
+    Prove(prove::Args),
+    /// Inspect and verify datasets.
     #[command(subcommand)]
     Data(data::Command),
     /// Print a model's shapes, parameter count, FLOPs and memory.
@@ -88,7 +93,7 @@ enum Command {
     Checkpoint(checkpoint::Command),
     /// Verify a run, federation or completion by bitwise deterministic replay.
     Audit(AuditArgs),
-    /// Measure a checkpoint's loss and perplexity on any text or dataset.
+    /// Measure how well a model predicts a text.
     Eval(eval::Args),
     /// Generate text from a checkpoint.
     Generate(generate::Args),
@@ -195,7 +200,7 @@ pub fn run() -> ExitCode {
         }
     };
     warnings::print_to_stderr(match cli.command {
-        Command::Train(_) | Command::Data(_) => LastLine::ProgressBar,
+        Command::Train(_) | Command::Prepare(_) | Command::Data(_) => LastLine::ProgressBar,
         #[cfg(feature = "federation")]
         Command::Federation(federation::Command::Node(_)) => LastLine::Log,
         _ => LastLine::Text,
@@ -226,6 +231,8 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Train(args) => train::run(&args, out),
         #[cfg(feature = "federation")]
         Command::Federation(command) => federation::run(command, out),
+        Command::Prepare(args) => prepare::run(&args, out),
+        Command::Prove(args) => prove::run(&args, out),
         Command::Data(command) => data::run(&command, out),
         Command::Model(args) => model::run(&args, out),
         Command::Plan(args) => plan::run(&args, out),

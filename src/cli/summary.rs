@@ -278,9 +278,13 @@ fn print_result(outcome: &JobOutcome, dir: &RunDir, out: &mut Stdout) -> Result<
         };
         let bits = eval.bits_per_byte(dataset.heldout_bytes(eval.sequences, seq_len)?);
         let bits = bits.map_or_else(String::new, |bits| format!(", {bits:.4} bits per byte"));
+        let coverage = match dataset.num_heldout(seq_len)? {
+            all if all > eval.sequences => format!("estimated from {} of {all}", eval.sequences),
+            all => format!("over all {all}"),
+        };
         out.line(format_args!(
-            "held-out loss   {:.4}{floor}{bits}, perplexity {perplexity:.2}; over {} sequences",
-            eval.loss, eval.sequences
+            "held-out loss   {:.4}{floor}{bits}, perplexity {perplexity:.2}; {coverage} sequences",
+            eval.loss
         ))?;
     }
     print_source_losses(&outcome.source_evaluations, out)?;

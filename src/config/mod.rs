@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
-pub(crate) use defaults::{Context, Derived, Devices, Hardware, Origin, ParentRun};
+pub(crate) use defaults::{Context, Derived, Devices, Fit, Hardware, Origin, ParentRun};
 use document::Document;
 pub use document::changes;
 pub use error::{Diagnostic, Error};

@@ -66,6 +66,18 @@ pub enum Error {
         /// What to do about it, appended to the message.
         remedy: String,
     },
+    /// The files given to a resumed run are not those that it began with.
+    #[error(
+        "{data}: not the text that {run} began with; it has changed, or it is another one. To \
+         resume with the original text, leave out the files. To train on this text, start a new \
+         run with --out, and add --from {run} to keep what the model has learned"
+    )]
+    TextChanged {
+        /// The directory of the run.
+        run: PathBuf,
+        /// The names of the files.
+        data: String,
+    },
     /// A new run would start from this checkpoint of a differentially private run.
     #[error(
         "{0} is from a private run, and a new run would not account for the privacy budget that it \

@@ -1,6 +1,7 @@
 //! The library API: everything that the command line does, without flags or printing.
 //!
 //! * [`Job`] trains a run that a [`JobConfig`] describes, on one [`Rank`] or on many.
+//! * [`prepare`] tokenizes a large corpus once, for many runs.
 //! * [`RunAudit`] replays segments of a run against its receipts.
 //! * [`Model`] opens a checkpoint to generate and score text.
 //! * The module `federation` founds a federation, and runs and steers its members.
@@ -9,6 +10,7 @@
 //! `train.rs` (device, dataset, plan, placement).
 
 mod arithmetic;
+mod data;
 mod device;
 mod error;
 #[cfg(feature = "federation")]
@@ -26,6 +28,7 @@ mod start;
 mod train;
 
 pub(crate) use arithmetic::{SET_GRID, check_gpu_heads, check_new_run, check_plan};
+pub use data::prepare;
 pub(crate) use device::open_device;
 pub(crate) use error::Blame;
 pub use error::Error;
@@ -45,7 +48,10 @@ pub(crate) use model::{
 pub use neuroshard_base::crypto::Hash;
 pub use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
 pub use neuroshard_base::validation::{InvalidSetting, ValidationErrors};
-pub use neuroshard_data::{MaxBadRecords, NamedSplit};
+pub use neuroshard_data::{
+    Manifest as DatasetManifest, MaxBadRecords, NamedSplit, Options as PrepareOptions,
+    PrepareProgress, PrepareStage,
+};
 pub use neuroshard_kernels::backend::{Config as DeviceConfig, DeviceKind};
 pub use neuroshard_train::defaults::Explanation;
 pub use neuroshard_train::model::{DecodingRequest, Dims, Sampling};

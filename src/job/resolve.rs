@@ -26,7 +26,8 @@ pub struct JobConfig {
     /// The run directory, in place of the setting `run.dir`.
     pub dir: Option<PathBuf>,
     /// The text to train on, in place of the setting `data.dir`: one prepared dataset, or files and
-    /// directories, which are prepared on first use.
+    /// directories, which are prepared on first use and kept in `.datasets` beside the run. The
+    /// size of the model and the length of the run are then fitted to it, unless they are given.
     pub data: Vec<PathBuf>,
     /// A config file (TOML). The defaults train a small model on synthetic stories.
     pub file: Option<PathBuf>,
@@ -92,14 +93,15 @@ impl JobConfig {
         }
     }
 
-    /// Reads the settings, and checks that the run directory is as expected. Writes nothing.
+    /// Reads the settings, and checks that the run directory is as expected. Writes nothing,
+    /// except for the dataset of raw files in `data`.
     pub(crate) fn resolve(&self) -> Result<Start, Error> {
         let dir = self.run_dir()?;
         check_dir_name(&dir)?;
         let run = RunDir::new(&dir);
         let start = match (self.resume, run.has_run()) {
             (ResumeMode::Always, false) => return Err(nothing_to_resume(dir)),
-            (ResumeMode::Never, _) | (_, false) => self.new_run(&run)?,
+            (ResumeMode::Never, _) | (_, false) => self.with_prepared_data(&run)?.new_run(&run)?,
             (_, true) => self.resumed_run(&run)?,
         };
         start.check_has_data()?;
@@ -154,6 +156,7 @@ impl JobConfig {
         let mut config = RunConfig::load_over(&name, &own, inherits, file, &self.overrides)?;
         config.run.parent = own.run.parent;
         self.apply_arguments(&mut config, dir)?;
+        self.find_resumed_data(&mut config)?;
         Ok(Start::new(config, FirstState::Resumed(newest), self.clone()))
     }
 

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use super::inherit::NOT_FROM_PARENT;
 use super::model::{checkpoints_of, explain, run_of};
-use super::{Error, JobConfig, SET_GRID, TOKENIZER_FILE, command_line, plan_for};
-use crate::config::{self, Context, GivenSettings, Hardware, Origin, ParentRun, RunConfig};
+use super::{Error, JobConfig, Rank, SET_GRID, TOKENIZER_FILE, command_line, plan_for};
+use crate::config::{self, Context, Fit, GivenSettings, Hardware, Origin, ParentRun, RunConfig};
 
 /// What a run starts with.
 #[derive(Clone, Debug)]
@@ -31,6 +31,8 @@ pub struct Start {
     pub(super) state: FirstState,
     /// What this was resolved from.
     pub(super) request: JobConfig,
+    /// Set if the size and the length of a new run are fitted to its text.
+    fit: Option<Fit>,
 }
 
 /// The inputs from which the settings of a new run are derived.
@@ -87,7 +89,19 @@ impl Start {
 impl Start {
     /// A start with the final settings `config`.
     pub(super) fn new(config: RunConfig, state: FirstState, request: JobConfig) -> Self {
-        Self { config, explanations: Vec::new(), new_run: None, state, request }
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let fit = (!request.data.is_empty()).then_some(Fit { cores });
+        Self { config, explanations: Vec::new(), new_run: None, state, request, fit }
+    }
+
+    /// Makes all ranks fit a new run to the machine of rank 0. Collective.
+    pub(super) fn share_machine(&mut self, rank: &Rank) -> Result<(), Error> {
+        if let (Some(fit), Some(_)) = (&mut self.fit, &self.new_run) {
+            let mut cores = (fit.cores as u64).to_le_bytes();
+            rank.world.broadcast(0, &mut cores)?;
+            fit.cores = u64::from_le_bytes(cores) as usize;
+        }
+        Ok(())
     }
 
     /// Derives the settings of a new run for its hardware and its dataset.
@@ -98,7 +112,8 @@ impl Start {
     ) -> Result<(), Error> {
         let Some(run) = &self.new_run else { return Ok(()) };
         let origin = run.parent.as_ref().map_or(Origin::Random, Origin::Parent);
-        let derived = run.given.derive(&Context { origin, hardware, dataset, federation: None })?;
+        let context = Context { origin, hardware, dataset, federation: None, fit: self.fit };
+        let derived = run.given.derive(&context)?;
         self.config = derived.config;
         self.explanations = derived.explanations;
         Ok(())

@@ -89,7 +89,7 @@ pub struct JobOutcome {
 
 impl Job {
     /// Resolves the settings, opens the device and the dataset, and places the model on the ranks.
-    /// Writes nothing. Collective: if one rank fails, all do.
+    /// Writes nothing but the dataset of raw files. Collective: if one rank fails, all do.
     ///
     /// # Errors
     /// [`Error::Config`] or [`Error::InvalidSettings`] for invalid settings; others if the run
@@ -110,6 +110,7 @@ impl Job {
         let hardware = Hardware { ranks: rank.world.size(), is_pool: false, devices };
         let dataset = rank.agree(open_dataset(&start))?;
         rank.agree(check_privacy(&mut start, &dataset))?;
+        start.share_machine(rank)?;
         rank.agree(start.derive(hardware, Some(&dataset)))?;
         let config = &start.config;
 

@@ -52,7 +52,7 @@ fn each_invalid_value_is_reported() {
         ("optim.query_key_lr_factor=nan", &["optim.query_key_lr_factor", "positive"]),
         ("optim.embedding_lr_factor=0", &["optim.embedding_lr_factor", "positive"]),
         ("optim.schedule=steps", &["optim.schedule", "cosine"]),
-        ("data.dir=/nonexistent/books", &["/nonexistent/books", "data prepare"]),
+        ("data.dir=/nonexistent/books", &["/nonexistent/books", "neuroshard prepare"]),
         ("nonsense", &["nonsense", "section.key=value"]),
         ("a.b.c=1", &["a"]),
     ] {
@@ -87,9 +87,7 @@ fn toml_syntax_errors_show_their_line() {
 
 #[test]
 fn usage_errors_exit_with_2() {
-    for args in
-        [&["trian"][..], &["train", "--stes", "4"], &["checkpoint", "logits"], &["eval"], &[]]
-    {
+    for args in [&["trian"][..], &["train", "--stes", "4"], &["eval", "--logits"], &["eval"], &[]] {
         let ran = neuroshard(args);
         assert_eq!(ran.code, Some(2), "{args:?}: {}", ran.stderr);
     }
@@ -100,7 +98,7 @@ fn a_former_command_names_its_replacement() {
     neuroshard(&["answer", "a", "b"]).refused(2, &["neuroshard audit completion"]);
     neuroshard(&["receipt", "show", "a"]).refused(2, &["neuroshard audit receipts"]);
     neuroshard(&["answer", "verify", "a"]).refused(2, &["neuroshard audit completion"]);
-    neuroshard(&["logits", "--help"]).refused(2, &["neuroshard checkpoint logits"]);
+    neuroshard(&["logits", "--help"]).refused(2, &["neuroshard eval MODEL --logits"]);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use crate::process::{neuroshard, train};
 fn prepare(input: &Path, out: &Path) -> crate::process::Ran {
     let input = input.to_str().unwrap();
     let out = out.to_str().unwrap();
-    neuroshard(&["data", "prepare", input, "--out", out, "--vocab-size", "300"])
+    neuroshard(&["prepare", input, "--out", out, "--vocab-size", "300"])
 }
 
 /// A few hundred kilobytes of text for training a tokenizer.
@@ -96,7 +96,7 @@ fn corrupt_checkpoints_are_reported_and_never_used() {
         neuroshard(&["checkpoint", "verify", dir]).refused(1, &[name]);
         if name != "optimizer.safetensors" {
             neuroshard(&["eval", dir]).refused(1, &[name]);
-            neuroshard(&["checkpoint", "logits", dir, "--tokens", "1"]).refused(1, &[name]);
+            neuroshard(&["eval", dir, "--logits", "1"]).refused(1, &[name]);
             neuroshard(&["generate", dir]).refused(1, &[name]);
         }
         fs::remove_file(&path).unwrap();
@@ -110,7 +110,7 @@ fn corrupt_checkpoints_are_reported_and_never_used() {
     fs::write(&path, [&u64::MAX.to_le_bytes()[..], &good[8..]].concat()).unwrap();
     neuroshard(&["eval", dir]).refused(1, &["weights.safetensors"]);
     fs::write(&path, good).unwrap();
-    neuroshard(&["checkpoint", "logits", dir, "--tokens", "1,64"]).refused(1, &["64"]);
-    neuroshard(&["checkpoint", "logits", dir, "--tokens", "one"]).refused(2, &["one"]);
+    neuroshard(&["eval", dir, "--logits", "1,64"]).refused(1, &["64"]);
+    neuroshard(&["eval", dir, "--logits", "one"]).refused(2, &["one"]);
     neuroshard(&["eval", "/nonexistent"]).refused(1, &["/nonexistent"]);
 }

@@ -236,7 +236,7 @@ fn prepare_shows_the_mask_and_names_what_it_does_not_use() {
     prepare_chats(dir);
     let prepare = |args: &[&str]| {
         _ = fs::remove_dir_all(dir.join("out"));
-        let fixed = ["data", "prepare", "--out=out", "--seq-len=64"];
+        let fixed = ["prepare", "--out=out", "--seq-len=64"];
         run_in(dir, &[&fixed, args, &["--tokenizer=model/tokenizer.json"]].concat())
     };
     let prepare_records = |record: &dyn Fn(&str) -> Value| {

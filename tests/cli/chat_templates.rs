@@ -120,7 +120,7 @@ fn prompts_and_documents_have_the_tokens_of_transformers() {
     let records: String = lines.iter().map(|line| format!("{line}\n")).collect();
     fs::write(temp.path().join("in.jsonl"), records).unwrap();
     let tokenizer = golden("tokenizer.json");
-    let fixed = ["data", "prepare", "in.jsonl", "--tokenizer", tokenizer.to_str().unwrap()];
+    let fixed = ["prepare", "in.jsonl", "--tokenizer", tokenizer.to_str().unwrap()];
     for (key, flags) in [("tokens", &[][..]), ("split", &["--split-special-tokens"])] {
         run_in(temp.path(), &[&fixed, flags, &["--out", key, "--block-tokens=8"]].concat()).ok();
         let document = |line: &Value| [line[key].as_array().unwrap(), &[json!(1)][..]].concat();
@@ -248,7 +248,7 @@ fn role_markers_that_are_not_special_cannot_be_forged_either() {
 fn hostile_templates_get_an_error_with_their_file() {
     let temp = tempfile::tempdir().unwrap();
     let tokenizer = golden("tokenizer.json");
-    let args = ["data", "prepare", "in.txt", "--out=out", "--chat-template=t.jinja", "--tokenizer"];
+    let args = ["prepare", "in.txt", "--out=out", "--chat-template=t.jinja", "--tokenizer"];
     let repeat = |times: usize, value: &str| {
         format!(
             "{{% set n = namespace(v='ab') %}}{{% for i in range({times}) %}}\
@@ -293,7 +293,7 @@ fn a_template_travels_from_the_dataset_to_checkpoints_and_exports() {
     run_in(dir, &["generate", "base", "--chat"]).refused(1, &["--chat-template"]);
     let chat = |i| format!("<|im_start|>user\n{i}<|im_end|>\n");
     fs::write(dir.join("chats.txt"), (0..400).map(chat).collect::<String>()).unwrap();
-    ok("data prepare chats.txt --out chats --tokenizer text/tokenizer.json --chat-template chatml");
+    ok("prepare chats.txt --out chats --tokenizer text/tokenizer.json --chat-template chatml");
     let [old, new] =
         ["text", "chats"].map(|it| Tokenizer::load(&dir.join(it).join("tokenizer.json")).unwrap());
     let [start, end] = ["<|im_start|>", "<|im_end|>"].map(|it| new.token_id(it).unwrap());
@@ -304,7 +304,7 @@ fn a_template_travels_from_the_dataset_to_checkpoints_and_exports() {
 
     ok("train tuned --from base --set data.dir=chats --set train.steps=7");
     // Preparing plain text afterwards keeps the template.
-    ok("data prepare text.txt --out more --tokenizer chats/tokenizer.json");
+    ok("prepare text.txt --out more --tokenizer chats/tokenizer.json");
     ok("train later --from tuned --set data.dir=more --set train.steps=8");
     ok("export later --hf hf");
     assert_eq!(read_json(dir.join("hf/generation_config.json"))["eos_token_id"], json!([end, 0]));

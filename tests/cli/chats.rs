@@ -1,4 +1,4 @@
-//! Chats and instructions as training data: `data prepare`, and the loss mask from there on.
+//! Chats and instructions as training data: `prepare`, and the loss mask from there on.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::starts::{run_in, train_args};
 /// Prepares `input` with the template, in place of an earlier `out`.
 fn prepare(dir: &Path, input: &str, args: &[&str]) -> Ran {
     _ = fs::remove_dir_all(dir.join("out"));
-    let fixed = ["data", "prepare", input, "--out=out", "--tokenizer=model/tokenizer.json"];
+    let fixed = ["prepare", input, "--out=out", "--tokenizer=model/tokenizer.json"];
     run_in(dir, &[&fixed, args].concat())
 }
 
@@ -84,7 +84,7 @@ fn every_layout_yields_whole_chats_with_loss_only_on_replies() {
     fs::write(dir.join("array.json"), format!("{:#}", Value::from(mixed))).unwrap();
     let parquet = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/chats.parquet");
     for input in ["array.json", parquet] {
-        prepare(dir, input, &["--seq-len=64", "--shard-tokens=1024"]).ok();
+        prepare(dir, input, &["--seq-len=64"]).ok();
         assert_eq!(blocks(&dir.join("out")), want, "{input}");
     }
 
@@ -150,9 +150,11 @@ fn malformed_and_overlong_chats_are_reported() {
     assert_eq!(found[1..], chats_in(&blocks(&dir.join("chats"))));
 
     prepare(dir, "chats.jsonl", &["text.txt"]).refused(1, &["text.txt", "data.mixture"]);
-    let bare = ["data", "prepare", "chats.jsonl", "--out=bare", "--tokenizer=plain/tokenizer.json"];
+    let bare = ["prepare", "chats.jsonl", "--out=bare", "--tokenizer=plain/tokenizer.json"];
     run_in(dir, &bare).refused(1, &["no chat template", "--chat-template"]);
-    run_in(dir, &bare[..4]).refused(1, &["has chats", "--tokenizer"]);
+    // Without a tokenizer, the chats get a new one with a template.
+    let said = run_in(dir, &bare[..3]).ok().stdout;
+    assert!(said.contains("<|im_start|>assistant") && said.contains("loss mask"), "{said}");
 }
 
 #[test]
@@ -166,7 +168,7 @@ fn the_mask_is_proven_trained_evaluated_and_audited() {
     let counted = format!("loss mask    {} tokens", (0..60).map(answer).sum::<usize>());
     assert!(ok(&["data", "show", "chats"]).contains(&counted), "{counted}");
     let root = format!("--root={}", corpus.manifest().root);
-    ok(&["data", "prove", "chats", "--sequence=0", "--seq-len=64", "--out=proof"]);
+    ok(&["prove", "chats", "0", "proof", "--seq-len=64"]);
     assert!(ok(&["data", "check", "proof", &root, "--tokens"]).contains("\n(290) ("));
 
     let sets = ["data.dir=chats", "train.seq_len=64", "train.steps=2", "train.receipt_every=2"];
@@ -269,7 +271,7 @@ fn a_model_pretrained_here_learns_to_answer_and_to_stop() {
     let ok = |line: &str| run_in(dir, &line.split(' ').collect::<Vec<_>>()).ok().stdout;
     run_in(dir, &train_args(&["base"], &["data.dir=plain", "train.steps=2"])).ok();
     write_records(&dir.join("yes.jsonl"), 60, |question, _| messages(question, "it is"));
-    ok("data prepare yes.jsonl --out=yes --tokenizer=plain/tokenizer.json --chat-template=chatml \
+    ok("prepare yes.jsonl --out=yes --tokenizer=plain/tokenizer.json --chat-template=chatml \
         --seq-len=32");
     let said = ok("train chat --from=base --set=data.dir=yes --set=train.batch_sequences=1 \
         --set=train.steps=40 --set=optim.lr=0.02");
@@ -287,7 +289,7 @@ fn a_special_token_without_an_embedding_is_explained() {
     prepare(dir, "text.txt", &[]).ok();
     run_in(dir, &train_args(&["run"], &["data.dir=out", "model.vocab=290", "train.steps=1"])).ok();
     fs::write(dir.join("odd.txt"), "say <|im_end|> now ".repeat(5)).unwrap();
-    let prepare = "data prepare odd.txt --tokenizer=model/tokenizer.json --block-tokens=5";
+    let prepare = "prepare odd.txt --tokenizer=model/tokenizer.json --block-tokens=5";
     ok(&format!("{prepare} --out=parsed"));
     for data in ["odd.txt", "parsed"] {
         run_in(dir, &["eval", "run", data]).refused(1, &["token 291", "--split-special-tokens"]);

@@ -82,7 +82,7 @@ fn the_commands_succeed(profile: &str) {
     let device: serde_json::Value = serde_json::from_str(&device).unwrap();
     assert!(device["device"].as_str().unwrap().starts_with("cpu "), "{device}");
     assert_eq!(device["profile"], profile);
-    let logits = json(&["checkpoint", "logits", run, "--tokens", "1,2,3"]);
+    let logits = json(&["eval", run, "--logits", "1,2,3"]);
     let rows = logits["logits"].as_array().unwrap();
     assert_eq!((rows.len(), rows[0].as_array().unwrap().len()), (3, 64));
     let text = |args: &[&str]| {

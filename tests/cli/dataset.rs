@@ -1,6 +1,11 @@
 //! Prepared directories as an agreed dataset: show, verify, prove.
 
 use std::fs;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use neuroshard::job::{PrepareOptions, PrepareProgress, PrepareStage, prepare};
 
 use crate::process::neuroshard;
 
@@ -21,9 +26,7 @@ fn a_dir_is_shown_verified_and_proved() {
     fs::write(path("a.txt"), text()).unwrap();
     let data = path("data");
     let proof = path("proof");
-    let ran =
-        neuroshard(&["data", "prepare", &path("a.txt"), "--out", &data, "--vocab-size", "300"])
-            .ok();
+    let ran = neuroshard(&["prepare", &path("a.txt"), "--out", &data, "--vocab-size", "300"]).ok();
     let root = root_of(&ran.stdout);
     assert!(neuroshard(&["data", "show", &data]).ok().stdout.contains(root));
     neuroshard(&["data", "verify", &data, "--root", root]).ok();
@@ -31,7 +34,7 @@ fn a_dir_is_shown_verified_and_proved() {
     neuroshard(&["data", "verify", &data, "--root", &other])
         .refused(1, &["manifest.json", "another dataset"]);
     neuroshard(&["data", "verify", &data, "--root", "xyz"]).refused(2, &["xyz"]);
-    let args = ["data", "prove", &data, "--sequence", "3", "--seq-len", "256", "--out", &proof];
+    let args = ["prove", &data, "3", &proof, "--seq-len", "256"];
     neuroshard(&args).ok();
     neuroshard(&args).refused(1, &["proof", "exists"]);
     fs::rename(&data, path("elsewhere")).unwrap();
@@ -43,15 +46,14 @@ fn a_dir_is_shown_verified_and_proved() {
     bytes.truncate(100);
     fs::write(&proof, &bytes).unwrap();
     neuroshard(&["data", "check", &proof, "--root", root]).refused(1, &["proof", "truncated"]);
-    neuroshard(&["data", "show", &data]).refused(1, &["data prepare"]);
+    neuroshard(&["data", "show", &data]).refused(1, &["neuroshard prepare"]);
 }
 
 /// Kills a preparation as soon as it has finished some shards.
-fn kill_midway(args: &[String], partial: &std::path::Path) {
-    let mut child = crate::process::start(args);
+fn kill_midway(mut child: Child, file: &Path) {
     let begun = std::time::Instant::now();
-    while !partial.join("shard-000002.tokens").exists() {
-        assert!(begun.elapsed().as_secs() < 120, "no shard in two minutes");
+    while !file.exists() {
+        assert!(begun.elapsed().as_secs() < 120, "no such file in two minutes");
         assert!(child.try_wait().unwrap().is_none(), "it ended before it could be killed");
         std::thread::sleep(std::time::Duration::from_millis(2));
     }
@@ -59,8 +61,26 @@ fn kill_midway(args: &[String], partial: &std::path::Path) {
     child.wait().unwrap();
 }
 
+/// Prepares `a.jsonl` in `dir` into many shards. Returns the root, and the bytes that were kept.
+fn prepare_in_small_shards(dir: &Path, out: &str) -> (String, u64) {
+    let options = PrepareOptions { vocab_size: 300, shard_tokens: 20_000, ..Default::default() };
+    let kept = AtomicU64::new(0);
+    let observer = |progress: PrepareProgress| {
+        if progress.stage == PrepareStage::Resumed {
+            kept.store(progress.done_bytes, Ordering::Relaxed);
+        }
+    };
+    let manifest = prepare(&[dir.join("a.jsonl")], &dir.join(out), &options, observer).unwrap();
+    (manifest.root.to_string(), kept.into_inner())
+}
+
 #[test]
 fn a_killed_preparation_resumes_to_the_same_root() {
+    // The process to kill is this test, started again.
+    if let Some(dir) = std::env::var_os("PREPARE_IN") {
+        prepare_in_small_shards(dir.as_ref(), "data");
+        return;
+    }
     let temp = tempfile::tempdir().unwrap();
     let path = |name: &str| temp.path().join(name).to_str().unwrap().to_owned();
     let text: String = (0..60_000u64)
@@ -78,33 +98,24 @@ fn a_killed_preparation_resumes_to_the_same_root() {
     fs::write(path("a.jsonl"), text).unwrap();
     let args = |out: &str, rest: &[&str]| {
         let input = path("a.jsonl");
-        let all = [
-            "data",
-            "prepare",
-            &input,
-            "--out",
-            out,
-            "--vocab-size",
-            "300",
-            "--shard-tokens",
-            "20000",
-        ];
+        let all = ["prepare", &input, "--out", out, "--vocab-size", "300"];
         all.iter().chain(rest).map(|&a| a.to_owned()).collect::<Vec<String>>()
     };
     let run = |args: &[String]| neuroshard(&args.iter().map(String::as_str).collect::<Vec<_>>());
-    let want = run(&args(&path("whole"), &[])).ok();
+    let (want, _) = prepare_in_small_shards(temp.path(), "whole");
     let partial = temp.path().join(".data.partial");
     let out = path("data");
-    kill_midway(&args(&out, &[]), &partial);
+    let mut this_test = Command::new(std::env::current_exe().unwrap());
+    this_test.args(["--exact", "dataset::a_killed_preparation_resumes_to_the_same_root"]);
+    let child = this_test.env("PREPARE_IN", temp.path()).stdout(Stdio::null()).spawn().unwrap();
+    kill_midway(child, &partial.join("shard-000002.tokens"));
     assert!(!temp.path().join("data").exists());
     // A finished shard that was damaged later is written again.
     let shard = partial.join("shard-000001.tokens");
     let mut bytes = fs::read(&shard).unwrap();
     bytes[500] ^= 1;
     fs::write(&shard, bytes).unwrap();
-    let ran = run(&args(&out, &[])).ok();
-    assert!(ran.stderr.contains("resuming"), "{}", ran.stderr);
-    assert_eq!(root_of(&ran.stdout), root_of(&want.stdout));
+    assert_eq!(prepare_in_small_shards(temp.path(), "data"), (want, 2 * 20_000));
     neuroshard(&["data", "verify", &out]).ok();
     let mut names: Vec<_> = fs::read_dir(&out).unwrap().map(|e| e.unwrap().file_name()).collect();
     names.retain(|name| !name.to_str().unwrap().starts_with("shard-"));
@@ -112,9 +123,13 @@ fn a_killed_preparation_resumes_to_the_same_root() {
     assert_eq!(names, ["manifest.json", "tokenizer.json"]);
     // If the command line differs, the old work is not used.
     let other = path("other");
-    kill_midway(&args(&other, &[]), &temp.path().join(".other.partial"));
-    let ran = run(&args(&other, &["--seed", "5"])).ok();
-    assert!(ran.stderr.contains("restarting"), "{}", ran.stderr);
+    for (rest, said) in [(&[][..], "resuming"), (&["--seed", "5"], "restarting")] {
+        _ = fs::remove_dir_all(&other);
+        let first_shard = temp.path().join(".other.partial/shard-000000.tokens");
+        kill_midway(crate::process::start(&args(&other, &[])), &first_shard);
+        let ran = run(&args(&other, rest)).ok();
+        assert!(ran.stderr.contains(said), "{}", ran.stderr);
+    }
     neuroshard(&["data", "verify", &other]).ok();
     assert!(!temp.path().join(".other.partial").exists());
 }
@@ -129,8 +144,7 @@ fn keys_are_generated_once_and_sign_datasets() {
     neuroshard(&["data", "key", "--out", &path("key")]).refused(1, &["key", "exists"]);
     let input = path("a.txt");
     let data = path("data");
-    let all =
-        ["data", "prepare", &input, "--out", &data, "--vocab-size", "300", "--sign", &path("key")];
+    let all = ["prepare", &input, "--out", &data, "--vocab-size", "300", "--sign", &path("key")];
     neuroshard(&all).ok();
     let ran = neuroshard(&["data", "verify", &data, "--maker", &public]).ok();
     assert!(ran.stdout.contains(&public), "{}", ran.stdout);

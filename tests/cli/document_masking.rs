@@ -30,7 +30,7 @@ fn sorted_chats() -> (tempfile::TempDir, Dataset) {
         fs::write(dir.join(format!("raw/{name}.jsonl")), lines.join("\n")).unwrap();
     }
     let tokenizer = "--tokenizer=model/tokenizer.json --end-token=<|im_end|>";
-    ok(dir, &format!("data prepare raw --out=sorted --seq-len=128 {tokenizer}"));
+    ok(dir, &format!("prepare raw --out=sorted --seq-len=128 {tokenizer}"));
     let dataset = Corpus::open(&dir.join("sorted")).unwrap().into();
     (temp, dataset)
 }
@@ -86,7 +86,7 @@ fn text_is_masked_on_request_and_the_root_covers_its_boundaries() {
     let dir = temp.path();
     let lines = Vec::from_iter((0..40).map(|i| format!(r#"{{"text": "number {i}"}}"#)));
     fs::write(dir.join("text.jsonl"), lines.join("\n")).unwrap();
-    let prepare = "data prepare text.jsonl --vocab-size=257 --block-tokens=33";
+    let prepare = "prepare text.jsonl --vocab-size=257 --block-tokens=33";
     ok(dir, &format!("{prepare} --out=joined"));
     ok(dir, &format!("{prepare} --out=masked --mask-documents"));
     let [joined, masked] =

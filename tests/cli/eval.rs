@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use neuroshard::job::Model;
+use neuroshard::job::{EvalOptions, MaxBadRecords, Model};
 use neuroshard_data::{
     Corpus, Dataset, Manifest, NamedSplit, Options, Subset, check_proof, prepare,
 };
@@ -35,7 +35,7 @@ fn prepare_set(dir: &Path) -> String {
         &dir.join("set/test/0.jsonl"),
         &records(&[texts("turnip", 4), texts("turnip", 1)].concat()),
     );
-    let prepare = ["data", "prepare", "set", "--out=data", "--vocab-size=280", "--block-tokens=33"];
+    let prepare = ["prepare", "set", "--out=data", "--vocab-size=280", "--block-tokens=33"];
     run_in(dir, &prepare).ok().stdout
 }
 
@@ -88,15 +88,15 @@ fn every_token_is_scored_once_in_files_and_in_datasets() {
         assert!((found["bits_per_byte"].as_f64().unwrap() - bits).abs() < 1e-4, "{found}");
         assert_eq!(found["left_out"], json!([]));
     }
-    let test = eval(dir, &["--data=set", "--split=test"]);
+    let test = eval(dir, &["set", "--split=test"]);
     assert_eq!(test["left_out"], json!(["other splits: set/train.jsonl, set/dev.jsonl"]));
     assert_eq!(eval(dir, &["--split=test"])["loss"], test["loss"]);
-    assert_eq!(eval(dir, &[])["loss"], eval(dir, &["--data=set/dev.jsonl"])["loss"]);
+    assert_eq!(eval(dir, &["--split=validation"])["loss"], eval(dir, &["set/dev.jsonl"])["loss"]);
 
     // Without validation files, the splits add up to the whole, except for what is reported as left
     // out.
     let blocks = ["--out=plain", "--tokenizer=data/tokenizer.json", "--block-tokens=20"];
-    let prepare = ["data", "prepare", "set/dev.jsonl", "--heldout-one-in=2"];
+    let prepare = ["prepare", "set/dev.jsonl", "--heldout-one-in=2"];
     assert!(
         run_in(dir, &[&prepare[..], &blocks].concat()).ok().stderr.contains("no training files")
     );
@@ -107,24 +107,55 @@ fn every_token_is_scored_once_in_files_and_in_datasets() {
         [&whole, &trained, &held].map(|it| it["tokens"].as_u64().unwrap());
     assert_eq!((tokens, trained + held_tokens / 19 * 20), (all, all));
     assert!(held["left_out"].to_string().contains(&format!("of {} blocks", held_tokens / 19)));
-    assert_eq!(eval(dir, &["--data=plain"]), whole);
 
     for data in ["plain", "set"] {
-        let said = run_in(dir, &["eval", "r", "--data", data, "--sequences=2"]).ok().stdout;
+        let said = run_in(dir, &["eval", "r", data, "--sequences=2"]).ok().stdout;
         assert!(said.contains("the first 2 sequences") && said.contains("32 in 2"), "{said}");
         assert!(said.contains("left out     all later sequences"), "{said}");
     }
     write(&dir.join("bad.jsonl"), "{\"body\": \"a b\"}\n{\"body\": \"\"}\n{\"body\": \"cut\n");
-    let found = eval(dir, &["bad.jsonl", "--field=body"]);
-    assert!(found["left_out"].to_string().contains("bad.jsonl, line 3"), "{found}");
+    let data = Some(dir.join("bad.jsonl"));
+    let options = EvalOptions { data, field: Some("body".into()), ..EvalOptions::default() };
+    let left_out = model.evaluate(&options).unwrap().left_out;
+    assert!(left_out.concat().contains("bad.jsonl, line 3"), "{left_out:?}");
+    let strict = EvalOptions { max_bad_records: MaxBadRecords::Count(0), ..options };
+    assert!(model.evaluate(&strict).unwrap_err().to_string().contains("line 3"));
     let refused =
         |args: &[&str], words| run_in(dir, &[&["eval", "r"], args].concat()).refused(1, &[words]);
-    refused(&["--data=bad.jsonl"], "no field \"text\"");
-    refused(&["--data=bad.jsonl", "--field=body", "--max-bad-records=0"], "line 3");
-    refused(&["--data=plain", "--split=test"], "nothing to score in the test split of plain");
-    run_in(dir, &["eval", "r", "plain", "--data=set"]).refused(2, &["--data"]);
+    refused(&["bad.jsonl"], "no field \"text\"");
+    refused(&["plain", "--split=test"], "nothing to score in the test split of plain");
+    run_in(dir, &["eval", "r", "plain", "--logits=1"]).refused(2, &["--logits"]);
     crate::starts::prepare(dir, "other", &["un", "deux"]);
-    refused(&["--data=other"], "another tokenizer");
+    refused(&["other"], "another tokenizer");
+}
+
+#[test]
+fn eval_repeats_the_loss_that_train_printed() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    prepare_set(dir);
+    let plain = "prepare set/train.jsonl --out=plain --tokenizer=data --block-tokens=40";
+    run_in(dir, &plain.split(' ').chain(["--heldout-one-in=2"]).collect::<Vec<_>>()).ok();
+    // Validation files, held-out blocks that the sequences do not fill, and a mixture of both.
+    let mixture = "data.mixture=[{dir='data', weight=3}, {dir='plain', weight=1}]";
+    for (data, sequences, is_estimate) in
+        [("data.dir=data", 2, true), ("data.dir=plain", 999, false), (mixture, 3, true)]
+    {
+        _ = fs::remove_dir_all(dir.join("r"));
+        let sets = [data, &format!("train.eval_sequences={sequences}"), "run.dir=r"];
+        let trained = run_in(dir, &train_args(&[], &sets)).ok().stdout;
+        let logged = metrics(&dir.join("r")).into_iter().rfind(|it| it["kind"] == "eval").unwrap();
+        let found = eval(dir, &[]);
+        assert_eq!((&found["loss"], &found["tokens"]), (&logged["loss"], &logged["eval_tokens"]));
+        assert_eq!(found["is_estimate"], is_estimate);
+        let loss = format!("{:.4}", found["loss"].as_f64().unwrap());
+        for said in [trained, run_in(dir, &["eval", "r"]).ok().stdout] {
+            let line = said.lines().find(|line| line.contains(&format!("  {loss}"))).unwrap();
+            assert_eq!(line.contains("estimated from"), is_estimate, "{said}");
+        }
+        let all = eval(dir, &["--split=validation"]);
+        assert!(all["tokens"].as_u64() > found["tokens"].as_u64() && all["is_estimate"] == false);
+    }
 }
 
 #[test]
@@ -153,7 +184,7 @@ fn held_out_files_train_neither_model_nor_tokenizer() {
     }
     write(&dir.join("alone.jsonl"), &records(&texts("apple", 40)));
     let prepare = |args: &[&str]| {
-        let common = ["data", "prepare", "--vocab-size=280", "--block-tokens=33", "--out"];
+        let common = ["prepare", "--vocab-size=280", "--block-tokens=33", "--out"];
         run_in(dir, &[&common[..], args].concat()).ok();
         Manifest::load(&dir.join(args[0])).unwrap()
     };
@@ -215,7 +246,7 @@ fn validation_loss_is_rank_independent_and_does_not_affect_training() {
     prepare_set(dir);
     write(&dir.join("own.txt"), &"violet and apple, ".repeat(12));
     let own = ["own.txt", "--out=own", "--tokenizer=data/tokenizer.json", "--block-tokens=49"];
-    run_in(dir, &[&["data", "prepare"], &own[..]].concat()).ok();
+    run_in(dir, &[&["prepare"], &own[..]].concat()).ok();
     let sets =
         ["data.validation=['own', 'data']", "train.eval_sequences=3", "metrics.tensorboard=true"];
     let ran = train(dir, &["r"], &sets).ok();
@@ -249,10 +280,11 @@ fn validation_loss_is_rank_independent_and_does_not_affect_training() {
     crate::starts::prepare(dir, "other", &["un", "deux"]);
     train(dir, &["bad"], &["data.validation=['other']"])
         .refused(1, &["other: prepared with another"]);
-    train(dir, &["bad"], &["data.validation=['own.txt']"]).refused(1, &["own.txt", "data prepare"]);
+    train(dir, &["bad"], &["data.validation=['own.txt']"])
+        .refused(1, &["own.txt", "neuroshard prepare"]);
 
     write(&dir.join("dev.txt"), "violet");
-    let short = ["data", "prepare", "dev.txt", "--out=short"];
+    let short = ["prepare", "dev.txt", "--out=short"];
     run_in(dir, &[&short[..], &[own[0], own[2], own[3]]].concat()).ok();
     train(dir, &["bad"], &["data.validation=['short']"]).refused(1, &["shorter than one sequence"]);
     let said = train(dir, &["unevaluated"], &["data.dir=short"]).ok().stderr;

@@ -43,7 +43,7 @@ fn a_manifest_that_is_too_large_for_a_fraud_proof_is_refused() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     fs::write(dir.join("text.txt"), "a b c d ".repeat(3000)).unwrap();
-    run_in(dir, &["data", "prepare", "text.txt", "--out=data", "--vocab-size=260"]).ok();
+    run_in(dir, &["prepare", "text.txt", "--out=data", "--vocab-size=260"]).ok();
     let new = pair_in(dir);
     new(&["--data=data"]).0.ok();
     let path = dir.join("data/manifest.json");

@@ -176,7 +176,7 @@ fn a_shard_whose_mapping_fails_is_mapped_again() {
     let [text, data] = ["a.txt", "data"].map(|name| temp.path().join(name));
     fs::write(&text, String::from_iter((0..20_000).map(|i| format!("{i} ")))).unwrap();
     let [input, out] = [&text, &data].map(|path| path.to_str().unwrap());
-    ok(&["data", "prepare", input, "--out", out, "--vocab-size", "300"]);
+    ok(&["prepare", input, "--out", out, "--vocab-size", "300"]);
     let corpus = Corpus::open(&data).unwrap();
     let shard = &corpus.shards()[0];
     let read = || {

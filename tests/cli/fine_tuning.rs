@@ -23,7 +23,7 @@ fn settings(dir: &Path, name: &str, words: &str, sets: &[&str]) -> RunConfig {
 pub fn pretrained(sets: &[&str]) -> tempfile::TempDir {
     let temp = tempfile::tempdir().unwrap();
     prepare_chats(temp.path());
-    let prepare = ["data", "prepare", "text.txt", "--out=text", "--tokenizer=model/tokenizer.json"];
+    let prepare = ["prepare", "text.txt", "--out=text", "--tokenizer=model/tokenizer.json"];
     run_in(temp.path(), &prepare).ok();
     let sets = [&["data.dir=text", "train.steps=2", "train.batch_sequences=16"], sets].concat();
     run_in(temp.path(), &train_args(&["r"], &sets)).ok();

@@ -96,8 +96,7 @@ fn a_gguf_file_has_the_weights_the_tokenizer_and_the_template() {
     let dir = temp.path();
     let run = |args: &str| run_in(dir, &args.split(' ').collect::<Vec<_>>());
     prepare(dir, "text", &["question", "answer", "user", "assistant", "something", "else", "now"]);
-    run("data prepare text.txt --out d --tokenizer text/tokenizer.json --chat-template chatml")
-        .ok();
+    run("prepare text.txt --out d --tokenizer text/tokenizer.json --chat-template chatml").ok();
     run_in(dir, &train_args(&["m"], &["data.dir=d", "model.vocab=296", "train.steps=1"])).ok();
     run("export m --hf hf").ok();
     run("export m --gguf f32 --dtype f32").ok();

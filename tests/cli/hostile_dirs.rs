@@ -207,8 +207,7 @@ fn planted_staging_directory_is_rejected() {
     symlink("home", dir.join(".b.partial")).unwrap();
     with_link(dir, ".a.partial/journal", || {
         for out in ["a", "b"] {
-            run(dir, &format!("data prepare text.txt --out {out}"))
-                .refused(1, &[".partial", "symlink"]);
+            run(dir, &format!("prepare text.txt --out {out}")).refused(1, &[".partial", "symlink"]);
         }
     });
 }

@@ -19,7 +19,7 @@ fn weights(run: &Path) -> Vec<(String, String)> {
 /// The output of a run's model.
 fn says(run: &Path, prompt: &str) -> (String, String) {
     let run = run.to_str().unwrap();
-    let logits = neuroshard(&["checkpoint", "logits", run, "--tokens", "5,1,9,2,0"]).ok().stdout;
+    let logits = neuroshard(&["eval", run, "--logits", "5,1,9,2,0"]).ok().stdout;
     let text = ["generate", run, "--tokens", "9", "--seed", "3"];
     (logits, neuroshard(&[&text[..], &["--prompt", prompt]].concat()).ok().stdout)
 }
@@ -117,7 +117,7 @@ fn training_continues_from_an_imported_model() {
     let pages =
         (0..400).map(|i| format!("page {i}: the sum of {i} and {} is {}\n", i + 7, 2 * i + 7));
     fs::write(format!("{texts}/pages.txt"), pages.collect::<String>()).unwrap();
-    neuroshard(&["data", "prepare", &texts, "--out", &data, "--vocab-size", "300"]).ok();
+    neuroshard(&["prepare", &texts, "--out", &data, "--vocab-size", "300"]).ok();
     let of_data = format!("data.dir={data}");
     let sets = [&of_data, "model.vocab=310", "train.steps=30", "optim.lr=0.003"];
     train(Path::new(&run), &sets).ok();
@@ -154,7 +154,7 @@ fn training_continues_from_an_imported_model() {
     // Data from another tokenizer is rejected, as are dimensions that differ from the model's.
     let other = at("other");
     let out = at("o");
-    neuroshard(&["data", "prepare", &texts, "--out", &other, "--vocab-size", "290"]).ok();
+    neuroshard(&["prepare", &texts, "--out", &other, "--vocab-size", "290"]).ok();
     let import = |set: &str| neuroshard(&["import", "--hf", &hf, "--out", &out, "--set", set]);
     import(&format!("data.dir={other}")).refused(1, &["another tokenizer", "--tokenizer", &hf]);
     import("model.width=3").refused(1, &["model.width=3", &hf]);

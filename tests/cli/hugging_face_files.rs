@@ -21,7 +21,7 @@ impl Model {
         fs::write(model.at("text.txt"), lines.collect::<String>()).unwrap();
         let text = model.at("text.txt");
         let data = model.at("data");
-        neuroshard(&["data", "prepare", &text, "--out", &data, "--vocab-size", "280"]).ok();
+        neuroshard(&["prepare", &text, "--out", &data, "--vocab-size", "280"]).ok();
         let vocab = read(&format!("{data}/manifest.json"))["vocab_size"].as_u64().unwrap();
         let sets = [format!("data.dir={data}"), format!("model.vocab={vocab}")];
         train(Path::new(&model.at("run")), &[&sets[0], &sets[1], "train.steps=1"]).ok();
@@ -133,7 +133,7 @@ fn special_tokens_need_no_embedding_rows() {
     let data = model.at("data-2");
     let hf = model.at("hf");
     let tokenizer = format!("{hf}/tokenizer.json");
-    neuroshard(&["data", "prepare", &text, "--out", &data, "--tokenizer", &tokenizer]).ok();
+    neuroshard(&["prepare", &text, "--out", &data, "--tokenizer", &tokenizer]).ok();
     model.import("trained", &["--set", &format!("data.dir={data}")]).ok();
 
     model.change("tokenizer.json", |tokenizer| {
@@ -165,7 +165,7 @@ fn documents_end_with_the_configured_eos_token() {
         }
         let file = file.to_str().unwrap();
         let out = model.at(&format!("{name}-data"));
-        let args = ["data", "prepare", &text, "--out", &out, "--tokenizer", file];
+        let args = ["prepare", &text, "--out", &out, "--tokenizer", file];
         neuroshard(&[&args[..], more].concat())
     };
     for (i, name) in ["<｜end▁of▁sentence｜>", "<|end_of_sentence|>", "[EOS]"].iter().enumerate()
@@ -233,7 +233,7 @@ fn a_new_model_exports_the_bos_token_of_its_training_text() {
     model.change("tokenizer.json", |tokenizer| tokenizer["post_processor"] = processor);
     model.change("tokenizer_config.json", |config| *config = json!({}));
     for (i, options) in ["", " --end-token=!", " --chat-template=chatml"].iter().enumerate() {
-        let prepare = "data prepare text.txt --tokenizer=hf/tokenizer.json";
+        let prepare = "prepare text.txt --tokenizer=hf/tokenizer.json";
         model.run(&format!("{prepare} --out=d{i}{options}")).ok();
         let data = format!("data.dir={}", model.at(&format!("d{i}")));
         train(Path::new(&model.at(&format!("r{i}"))), &[&data, "model.vocab=288", "train.steps=1"])
@@ -269,7 +269,7 @@ fn tokens_that_only_side_files_list_are_added() {
     }
     // A dataset and an import agree on it.
     model.change("tokenizer_config.json", |config| *config = decoder(model.vocab));
-    model.run("data prepare text.txt --tokenizer=hf/tokenizer.json --out=d").ok();
+    model.run("prepare text.txt --tokenizer=hf/tokenizer.json --out=d").ok();
     assert_eq!(read(&model.at("d/manifest.json"))["vocab_size"], model.vocab + 1);
     assert_eq!(model.run("import --hf=hf --out=m --set=data.dir=d").ok().stderr, "");
     model.change("tokenizer_config.json", |config| *config = decoder(7));
@@ -297,6 +297,6 @@ fn side_files_without_effect_are_reported() {
     // The new file takes precedence over config.json, so it must have the same stop tokens.
     model.run("export m --hf=out").ok();
     assert_eq!(read(&model.at("out/generation_config.json"))["eos_token_id"], json!([7, 8]));
-    model.run("data prepare text.txt --tokenizer=data/tokenizer.json --end-token=z --out=d").ok();
+    model.run("prepare text.txt --tokenizer=data/tokenizer.json --end-token=z --out=d").ok();
     assert!(model.run("eval m d --sequences=1").ok().stderr.contains("does not stop"));
 }

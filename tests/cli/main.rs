@@ -50,6 +50,7 @@ mod process;
 #[path = "../support/program.rs"]
 mod program;
 mod proxy;
+mod raw_data;
 mod report;
 mod serve;
 mod serve_clients;

@@ -21,7 +21,7 @@ fn a_wrong_dir_is_distinguished_from_a_damaged_one() {
     for command in [
         &["eval"][..],
         &["generate"],
-        &["checkpoint", "logits", "--tokens=1"],
+        &["eval", "--logits=1"],
         &["checkpoint", "show"],
         &["export", "--hf=hf"],
         &["train", "more", "--from"],
@@ -46,7 +46,7 @@ fn a_model_of_the_stories_rejects_data_from_another_tokenizer() {
     prepare(dir, "data", &["one", "two", "three"]);
     run_in(dir, &train_args(&["stories"], &["model.vocab=400", "train.steps=1"])).ok();
     let words = ["data: prepared with another tokenizer", "generated stories"];
-    run_in(dir, &["eval", "stories", "--data", "data"]).refused(1, &words);
+    run_in(dir, &["eval", "stories", "data"]).refused(1, &words);
     let sets = ["--set", "data.dir=data", "--set", "train.steps=4"];
     run_in(dir, &[&["train", "next", "--from", "stories"][..], &sets].concat()).refused(1, &words);
 }
@@ -60,10 +60,10 @@ fn replaced_data_is_not_mistaken_for_the_training_data() {
     run_in(dir, &["eval", "r"]).ok();
     fs::rename(dir.join("data"), dir.join("old")).unwrap();
     fs::write(dir.join("text.txt"), "two one three two ".repeat(5_000)).unwrap();
-    let prepare = ["data", "prepare", "text.txt", "--out", "data"];
+    let prepare = ["prepare", "text.txt", "--out", "data"];
     run_in(dir, &[&prepare[..], &["--tokenizer", "old/tokenizer.json"]].concat()).ok();
-    run_in(dir, &["eval", "r"]).refused(1, &["not the dataset of this run", "--data"]);
-    run_in(dir, &["eval", "r", "--data", "data"]).ok();
+    run_in(dir, &["eval", "r"]).refused(1, &["not the dataset of this run", "after the model"]);
+    run_in(dir, &["eval", "r", "data"]).ok();
 }
 
 #[test]
@@ -76,8 +76,9 @@ fn a_model_without_a_tokenizer_rejects_other_tokenizers() {
     // The imported model has its own tokenizer, but no dataset.
     let ran = run_in(dir, &["import", "--hf", "hf", "--out", "new"]).ok();
     assert!(ran.stdout.contains("16 (model context: 16)"), "{}", ran.stdout);
-    run_in(dir, &["eval", "new"]).refused(1, &["its own tokenizer but no dataset", "--data"]);
-    run_in(dir, &["eval", "new", "--data", "data"]).ok();
+    run_in(dir, &["eval", "new"])
+        .refused(1, &["its own tokenizer but no dataset", "after the model"]);
+    run_in(dir, &["eval", "new", "data"]).ok();
     let words =
         ["new has a model with its own tokenizer", "train new-2 --from new --set data.dir="];
     run_in(dir, &["train", "new", "--resume"]).refused(1, &words);
@@ -111,7 +112,7 @@ fn streams_non_utf8_paths_and_unknown_flags_are_refused_with_a_remedy() {
     let temp = tempfile::tempdir().unwrap();
     let out = temp.path().join("data");
     for name in ["-", "/dev/stdin"] {
-        let script = "echo some text | \"$PROGRAM\" data prepare \"$1\" --out \"$2\"";
+        let script = "echo some text | \"$PROGRAM\" prepare \"$1\" --out \"$2\"";
         shell(script, &[name, out.to_str().unwrap()]).refused(1, &[name, "write it to a file"]);
     }
     let run = temp.path().join(OsStr::from_bytes(b"caf\xe9"));

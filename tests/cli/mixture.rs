@@ -17,7 +17,7 @@ fn prepare_pair(dir: &Path) {
     };
     fs::write(dir.join("one.txt"), text(&words, 3000)).unwrap();
     fs::write(dir.join("two.txt"), text(&["red", "green", "blue"], 500)).unwrap();
-    let prepare = ["data", "prepare", "--block-tokens=65", "--heldout-one-in=4"];
+    let prepare = ["prepare", "--block-tokens=65", "--heldout-one-in=4"];
     run_in(dir, &[&prepare[..], &["one.txt", "--out=one", "--vocab-size=270"]].concat()).ok();
     let two = ["two.txt", "--out=two", "--tokenizer=one/tokenizer.json"];
     run_in(dir, &[&prepare[..], &two].concat()).ok();
@@ -75,8 +75,8 @@ fn a_mixture_resumes_on_other_ranks_and_reports_each_source() {
         let ran = run_in(dir, &[&["eval", "whole", "--sequences=2", "--json"], args].concat()).ok();
         serde_json::from_str::<serde_json::Value>(&ran.stdout).unwrap()
     };
-    let [one, two] = ["one", "two"]
-        .map(|it| loss(&["--data", it, "--split=validation"])["loss"].as_f64().unwrap());
+    let [one, two] =
+        ["one", "two"].map(|it| loss(&[it, "--split=validation"])["loss"].as_f64().unwrap());
     let both = loss(&[]);
     assert!((both["loss"].as_f64().unwrap() - (3.0 * one + two) / 4.0).abs() < 1e-12, "{both}");
     assert_eq!(both["sources"][1]["loss"], two);

@@ -104,7 +104,7 @@ fn prepare(bomb: &[u8], max_bad_records: &str) -> Ran {
     let valid = table(&[text_column(REQUIRED)], 2000, &data_page(2000, PLAIN, texts.collect()));
     fs::write(dir.path().join("intact.parquet"), valid).unwrap();
     fs::write(dir.path().join("bomb.parquet"), bomb).unwrap();
-    let command = ["data", "prepare", "bomb.parquet", "intact.parquet", "--out=out"];
+    let command = ["prepare", "bomb.parquet", "intact.parquet", "--out=out"];
     let options = ["--vocab-size=260", "--block-tokens=65", "--max-bad-records", max_bad_records];
     run_in(dir.path(), &[&command[..], &options].concat())
 }
@@ -140,7 +140,7 @@ fn stack_overflow_in_the_schema_stops_format_detection() {
     let path = [vec![group(); 50_000], vec![text_column(REQUIRED)]].concat();
     fs::write(dir.path().join("bomb.parquet"), table(&path, 1, &[])).unwrap();
     let chats = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/chats.parquet");
-    let script = r#"ulimit -s 8192; cd "$1"; "$PROGRAM" data prepare bomb.parquet "$2" --out=out"#;
+    let script = r#"ulimit -s 8192; cd "$1"; "$PROGRAM" prepare bomb.parquet "$2" --out=out"#;
     shell(script, &[dir.path().to_str().unwrap(), chats]).refused(1, &OVER_LIMITS);
 }
 
@@ -200,6 +200,6 @@ fn decoder_is_stopped_at_its_cpu_limit() {
     let dir = tempfile::tempdir().unwrap();
     prepare_chats(dir.path());
     fs::write(dir.path().join("bomb.parquet"), bomb).unwrap();
-    let args = ["data", "prepare", "bomb.parquet", "--out=out", "--tokenizer=model/tokenizer.json"];
+    let args = ["prepare", "bomb.parquet", "--out=out", "--tokenizer=model/tokenizer.json"];
     run_in(dir.path(), &args).refused(1, &OVER_LIMITS);
 }

@@ -1,4 +1,4 @@
-//! `data prepare` on real-world directories and files.
+//! `prepare` on real-world directories and files.
 
 use std::fs;
 use std::io::Write;
@@ -25,7 +25,7 @@ fn gz(text: &str) -> Vec<u8> {
 
 fn prepare(dir: &Path, out: &str, rest: &[&str]) -> crate::process::Ran {
     let out = dir.with_file_name(out);
-    let args = ["data", "prepare", dir.to_str().unwrap(), "--out", out.to_str().unwrap()];
+    let args = ["prepare", dir.to_str().unwrap(), "--out", out.to_str().unwrap()];
     neuroshard(&[&args[..], &["--vocab-size", "300"], rest].concat())
 }
 
@@ -70,7 +70,7 @@ fn a_long_zstd_window_is_read_or_explained() {
         let out = format!("{}/{window_log}", temp.path().display());
         let input = format!("{out}.txt.zst");
         fs::write(&input, [&header, &block[..3], text.as_bytes()].concat().repeat(2)).unwrap();
-        neuroshard(&["data", "prepare", &input, "--out", &out, "--vocab-size", "300"])
+        neuroshard(&["prepare", &input, "--out", &out, "--vocab-size", "300"])
     };
     assert!(!prepare(31).ok().stderr.contains("corrupt"));
     assert!(!prepare(32).refused(1, &["window of 4096 MiB"]).stderr.contains("corrupt"));

@@ -26,7 +26,7 @@ impl Fixture {
         let data = fixture.at("data");
         let lines = (0..300).map(|i| format!("page {i}: {} and {}\n", i + 7, 2 * i + 7));
         fs::write(&text, lines.collect::<String>()).unwrap();
-        neuroshard(&["data", "prepare", &text, "--out", &data, "--vocab-size", "272"]).ok();
+        neuroshard(&["prepare", &text, "--out", &data, "--vocab-size", "272"]).ok();
         train(&fixture.run, &[&format!("data.dir={data}"), "model.vocab=272", "train.steps=2"])
             .ok();
         fixture

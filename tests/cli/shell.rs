@@ -46,7 +46,7 @@ fn bash_completes_commands_flags_and_values() {
         (&["tr"], &["train"]),
         (&["train", "--resume-"], &["--resume-or-start"]),
         (&["checkpoint", "ve"], &["verify"]),
-        (&["data", "prepare", "--voc"], &["--vocab-size"]),
+        (&["prepare", "--voc"], &["--vocab-size"]),
         (&["completions", "f"], &["fish"]),
     ];
     for (words, expected) in cases {

@@ -36,7 +36,7 @@ pub fn prepare(dir: &Path, name: &str, words: &[&str]) {
     let text: String =
         (0..20_000usize).map(|i| format!("{} ", words[(i * i / 7) % words.len()])).collect();
     fs::write(dir.join("text.txt"), text).unwrap();
-    run_in(dir, &["data", "prepare", "text.txt", "--out", name, "--vocab-size", "290"]).ok();
+    run_in(dir, &["prepare", "text.txt", "--out", name, "--vocab-size", "290"]).ok();
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn a_new_run_from_another_takes_other_data_and_settings_but_no_smaller_model() {
     from("b", &other).refused(1, &["another tokenizer", "--tokenizer"]);
     let tokenizer = ["--tokenizer", "one/tokenizer.json"];
     fs::remove_dir_all(dir.join("other")).unwrap();
-    let prepare = ["data", "prepare", "text.txt", "--out", "other"];
+    let prepare = ["prepare", "text.txt", "--out", "other"];
     run_in(dir, &[&prepare[..], &tokenizer].concat()).ok();
     let ran = from("b", &[&other[..], &["train.batch_sequences=8"]].concat()).ok();
     assert!(ran.stdout.contains("data restarts at sequence 0"), "{}", ran.stdout);

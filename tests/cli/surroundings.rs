@@ -51,7 +51,7 @@ fn files_from_other_programs_keep_their_meaning() {
     let tokenizer = dir.join("hf/tokenizer.json");
     fs::write(&tokenizer, fs::read_to_string(&tokenizer).unwrap() + "\n").unwrap();
     run_in(dir, &["import", "--hf=hf", "--out=saved", "--set=data.dir=data"]).ok();
-    run_in(dir, &["eval", "saved", "--data=data"]).ok();
+    run_in(dir, &["eval", "saved", "data"]).ok();
     fs::write(dir.join("hf/model.safetensors"), "version https://git-lfs.github.com/spec/v1\n")
         .unwrap();
     run_in(dir, &["import", "--hf=hf", "--out=cloned"]).refused(1, &["git lfs pull"]);
@@ -67,7 +67,7 @@ fn symlinks_to_scratch_space_are_followed() {
     }
     // The first letters are also those of a Parquet file.
     fs::write(dir.join("text.txt"), "PAR1 is a receptor. ".repeat(5_000)).unwrap();
-    run_in(dir, &["data", "prepare", "text.txt", "--out=data", "--vocab-size=260"]).ok();
+    run_in(dir, &["prepare", "text.txt", "--out=data", "--vocab-size=260"]).ok();
     run_in(dir, &train_args(&["r"], &["train.steps=1"])).ok();
     run_in(dir, &["export", "r", "--hf=hf/"]).ok();
     assert!(

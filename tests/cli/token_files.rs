@@ -1,4 +1,4 @@
-//! Token files of Megatron, llm.c and nanoGPT as inputs of `data prepare`.
+//! Token files of Megatron, llm.c and nanoGPT as inputs of `prepare`.
 
 use std::fs;
 
@@ -150,7 +150,7 @@ fn a_headerless_non_token_file_gets_an_error_or_a_warning() {
         let dir = base.dir.path();
         let input = format!("{name}.bin");
         fs::write(dir.join(&input), file).unwrap();
-        let prepare = ["data", "prepare", &input, "--out", name, "--block-tokens=4"];
+        let prepare = ["prepare", &input, "--out", name, "--block-tokens=4"];
         run_in(dir, &prepare).refused(1, &["--tokenizer"]);
         let ran = run_in(dir, &[&prepare[..], &["--tokenizer=text/tokenizer.json"]].concat()).ok();
         assert_eq!(ran.stderr.contains("or not tokens at all"), is_foreign, "{}", ran.stderr);

@@ -69,7 +69,7 @@ def ours(model, has_template):
     prompts = []
     for reply in replies:
         tokens, choice = read(reply), reply["choices"][0]
-        logits = json.loads(run(PROGRAM, "checkpoint", "logits", model, "--tokens", ",".join(map(str, tokens))))["logits"][-1]
+        logits = json.loads(run(PROGRAM, "eval", model, "--logits", ",".join(map(str, tokens))))["logits"][-1]
         total = math.log(sum(map(math.exp, logits)))
         prompts.append((tokens, choice.get("message", {}).get("content", choice.get("text")), [x - total for x in logits]))
     return texts, prompts
@@ -121,11 +121,11 @@ with tempfile.TemporaryDirectory() as directory:
     temp = pathlib.Path(directory)
     # In ASCII, since llama.cpp's server fails on a text that ends within a character.
     (temp / "text.txt").write_text(CORPUS, encoding="ascii")
-    run(PROGRAM, "data", "prepare", temp / "text.txt", "--out", temp / "text", "--vocab-size=600")
+    run(PROGRAM, "prepare", temp / "text.txt", "--out", temp / "text", "--vocab-size=600")
     train("base", f"{SMALL} train.steps=10 data.dir={temp}/text")
     chat = "".join(f"<|im_start|>{it['role']}\n{it['content']}<|im_end|>\n" for it in CHAT + [{"role": "assistant", "content": "A pet."}])
     (temp / "chats.txt").write_text(chat * 200)
-    run(PROGRAM, "data", "prepare", temp / "chats.txt", "--out", temp / "chats", "--tokenizer", temp / "text/tokenizer.json",
+    run(PROGRAM, "prepare", temp / "chats.txt", "--out", temp / "chats", "--tokenizer", temp / "text/tokenizer.json",
         "--chat-template=chatml")
     train("chat", f"train.steps=100 optim.lr=0.01 data.dir={temp}/chats", "--from", temp / "base")
     compare("chat", TOLERANCE, has_template=True)

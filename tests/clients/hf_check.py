@@ -74,7 +74,7 @@ def compare(run, folder, prompts=()):
 
 def compare_logits(run, model, tokens):
     listed = ",".join(map(str, tokens[0].tolist()))
-    reply = json.loads(neuroshard("checkpoint", "logits", run, "--tokens", listed))
+    reply = json.loads(neuroshard("eval", run, "--logits", listed))
     ours = torch.tensor(reply["logits"], dtype=torch.float64)
     theirs = model(input_ids=tokens).logits[0].double()
     assert ours.shape == theirs.shape, (ours.shape, theirs.shape)
@@ -193,7 +193,7 @@ def main(temp):
     torch.set_grad_enabled(False)
     (temp / "corpus.txt").write_text(CORPUS)
     data = temp / "data"
-    neuroshard("data", "prepare", temp / "corpus.txt", "--out", data, "--vocab-size", 600)
+    neuroshard("prepare", temp / "corpus.txt", "--out", data, "--vocab-size", 600)
     check_synthetic_language(temp)
     check_chat_settings(temp, check_text(temp, data))
     check_qk_norm(temp, data)

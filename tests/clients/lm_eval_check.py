@@ -33,7 +33,7 @@ WINDOW = 128
 
 def export_tiny_model():
     (WORK / "text.txt").write_text(CORPUS)
-    neuroshard("data", "prepare", WORK / "text.txt", "--out", WORK / "data", "--vocab-size", 400)
+    neuroshard("prepare", WORK / "text.txt", "--out", WORK / "data", "--vocab-size", 400)
     neuroshard("train", WORK / "run", *settings(
         f"data.dir={WORK}/data numerics.profile=f32 model.layers=1 model.width=32 model.heads=2 model.kv_heads=1 "
         "model.ffn=64 model.vocab=400 train.steps=40 train.seq_len=64 train.batch_sequences=2 train.eval_every=0 "

@@ -30,7 +30,7 @@ TEXT = ("The lighthouse keeper counted the ships that passed each night, and wro
 
 def small_model(work):
     (work / "corpus.txt").write_text(CORPUS)
-    neuroshard("data", "prepare", work / "corpus.txt", "--out", work / "corpus", "--vocab-size", 400)
+    neuroshard("prepare", work / "corpus.txt", "--out", work / "corpus", "--vocab-size", 400)
     sizes = "model.layers=2 model.width=48 model.ffn=80 model.tied=true train.seq_len=32 train.steps=20 train.eval_sequences=0"
     neuroshard("train", work / "small", *settings(f"data.dir={work / 'corpus'} {sizes}"))
     neuroshard("export", work / "small", "--hf", work / "hf")
@@ -42,7 +42,7 @@ def prepare(work, folder):
     (work / "raw").mkdir()
     (work / "raw/train.txt").write_text(TEXT)
     (work / "raw/val.txt").write_text(TEXT.upper())
-    neuroshard("data", "prepare", work / "raw", "--out", work / "data", "--tokenizer", folder / "tokenizer.json", "--block-tokens", SEQ_LEN + 1)
+    neuroshard("prepare", work / "raw", "--out", work / "data", "--tokenizer", folder / "tokenizer.json", "--block-tokens", SEQ_LEN + 1)
     manifest = json.loads((work / "data/manifest.json").read_text())
     rows = (manifest["tokens"] - manifest["split"]["validation_tokens"]) // (SEQ_LEN + 1)
     size = manifest["token_bytes"]

@@ -42,7 +42,7 @@ impl Pool {
         let text: String = (0..20_000_u32).map(|i| format!("{} ", i * i % 977)).collect();
         fs::write(pool.path("leader", "text.txt"), text).unwrap();
         fs::write(pool.path("leader", "run.toml"), CONFIG).unwrap();
-        pool.run("data prepare text.txt --out data --vocab-size 300");
+        pool.run("prepare text.txt --out data --vocab-size 300");
         pool
     }
 

@@ -37,7 +37,7 @@ pub fn prepare_chats(dir: &Path) {
     let text: String =
         (0..700).map(|i| format!("user {} assistant\n", turns(i).join(" "))).collect();
     fs::write(path("text.txt"), text).unwrap();
-    ok(&["data", "prepare", &path("text.txt"), "--out", &path("plain"), "--vocab-size=290"]);
+    ok(&["prepare", &path("text.txt"), "--out", &path("plain"), "--vocab-size=290"]);
     let mut tokenizer: Value =
         serde_json::from_slice(&fs::read(path("plain/tokenizer.json")).unwrap()).unwrap();
     let added = tokenizer["added_tokens"].as_array_mut().unwrap();
@@ -54,5 +54,5 @@ pub fn prepare_chats(dir: &Path) {
     write_records(&dir.join("chats.jsonl"), 60, messages);
     let input = path("chats.jsonl");
     let out = path("chats");
-    ok(&["data", "prepare", &input, "--out", &out, "--tokenizer", &file, "--seq-len=64"]);
+    ok(&["prepare", &input, "--out", &out, "--tokenizer", &file, "--seq-len=64"]);
 }

@@ -15,10 +15,7 @@ pub enum DataError {
     #[error("cannot read {}: {source}", path.display())]
     Read { path: PathBuf, source: io::Error },
     /// The directory contains no prepared data.
-    #[error(
-        "{}: no prepared data here (no manifest.json); create it with neuroshard data prepare",
-        dir.display()
-    )]
+    #[error("{}: {}", dir.display(), why_not_prepared(dir))]
     NotPrepared { dir: PathBuf },
     /// A file could not be written. No partial output is left.
     #[error("cannot write {}: {source}{}", path.display(), write_remedy(source))]
@@ -37,7 +34,7 @@ pub enum DataError {
     /// Too many records cannot be read.
     #[error(
         "{bad} of {records} records cannot be read:{places}\nfix them, or skip them with \
-         --max-bad-records {bad}"
+         `prepare --max-bad-records {bad}`"
     )]
     BadRecords {
         /// Number of lines, rows and text files that cannot be read.
@@ -106,8 +103,10 @@ pub enum DataError {
     OutOfRange { key: &'static str, value: u64, bounds: &'static str },
     /// There are too few tokens for training and held-out data.
     #[error(
-        "the training text has {tokens} tokens, but at least two blocks of {block_tokens} are \
-         needed; add text, or lower --block-tokens of `data prepare`"
+        "the text is too short to train on: it has {tokens} tokens, and sequences of {} need at \
+         least {}; add text{}",
+        block_tokens - 1, 2 * block_tokens,
+        if *block_tokens > 17 { ", or lower --seq-len (or --block-tokens of `prepare`)" } else { "" }
     )]
     TooLittleText { tokens: u64, block_tokens: u64 },
     /// The sequences are longer than the blocks of the corpus.
@@ -180,6 +179,15 @@ impl DataError {
 impl From<files::Error> for DataError {
     fn from(error: files::Error) -> Self {
         Self::Write { path: error.path, source: error.source }
+    }
+}
+
+fn why_not_prepared(dir: &Path) -> &'static str {
+    if dir.parent().is_some_and(|parent| parent.ends_with(crate::CACHE_DIR)) {
+        "this prepared copy of a run's text has been deleted; to restore it, name the same files \
+         again: neuroshard train DATA --resume RUN"
+    } else {
+        "no prepared data here (no manifest.json); create it with neuroshard prepare"
     }
 }
 

@@ -30,6 +30,7 @@ pub use loading::mixture::{MixtureSource, WeightedDir};
 pub use loading::permutation::Permutation;
 pub use loading::repeated_text::{PASSAGE, RepeatedText};
 pub use loading::validation::{ValidationSet, open_validation_sets};
+pub use preparation::fingerprint::{CACHE_DIR, Fingerprint};
 pub use preparation::left_out::{LeftOut, MaxBadRecords, list_names};
 pub use preparation::prepare::{Options, PrepareProgress, PrepareStage, prepare};
 pub use preparation::split::SplitRule;

@@ -2,14 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use neuroshard_data::{Corpus, InputEntry, Manifest};
+use neuroshard_data::{InputEntry, Manifest};
 
 use super::super::output::Stdout;
 use super::super::{CommandStatus, Failure};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// A dataset directory created by `data prepare`.
+    /// A dataset directory created by `prepare`.
     dir: PathBuf,
 }
 
@@ -32,7 +32,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         manifest.documents,
         manifest.shards.len()
     ))?;
-    show_mask(&manifest, &args.dir, out)?;
+    crate::cli::prepare::show_mask(&manifest, &args.dir, out)?;
     let split = manifest.split;
     if split.validation_tokens == 0 {
         out.line(format_args!(
@@ -40,7 +40,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             split.heldout_one_in, split.block_tokens, split.seed
         ))?;
     }
-    super::prepare::print_splits(&manifest, out)?;
+    crate::cli::prepare::print_splits(&manifest, out)?;
     for filter in &manifest.filters {
         out.line(format_args!(
             "left out     {} ({}, version {})",
@@ -52,23 +52,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         .iter()
         .try_for_each(|input| show_input(input, out))
         .map(|()| CommandStatus::Done)
-}
-
-/// Prints how many tokens of a dataset of chats count in the loss, and if documents are masked.
-pub(super) fn show_mask(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
-    if manifest.is_masked() {
-        let unmasked = Corpus::open(dir)?.unmasked_tokens()?;
-        let percent = 100.0 * unmasked as f64 / manifest.tokens as f64;
-        out.line(format_args!(
-            "loss mask    {unmasked} tokens ({percent:.1}%) count; chats are packed for \
-             train.seq_len = {}",
-            manifest.split.block_tokens - 1
-        ))?;
-    }
-    if manifest.separator.is_some() {
-        out.line("attention    only within each document")?;
-    }
-    Ok(())
 }
 
 fn show_input(input: &InputEntry, out: &mut Stdout) -> Result<(), Failure> {

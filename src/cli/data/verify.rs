@@ -12,7 +12,7 @@ use super::bar::bytes_bar;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// A dataset directory created by `data prepare`.
+    /// A dataset directory created by `prepare`.
     dir: PathBuf,
     /// Require this root hash (64 hex digits).
     #[arg(long, value_name = "HASH")]

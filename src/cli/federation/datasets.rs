@@ -4,8 +4,8 @@ use std::sync::Mutex;
 
 use neuroshard_base::crypto::Hash;
 
-use crate::cli::data::prepare::PrepareDisplay;
 use crate::cli::output::Stdout;
+use crate::cli::prepare::PrepareDisplay;
 use crate::job::federation::DatasetEvent;
 
 #[derive(Default)]

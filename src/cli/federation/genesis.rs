@@ -76,7 +76,7 @@ pub struct NewArgs {
     /// and all balances and deposits. --dir must be new, and gets a copy of the old key.
     #[arg(long = "continue", value_name = "OLD_DIR", requires = "dir", conflicts_with = "from")]
     predecessor: Option<PathBuf>,
-    /// The text to train on: a prepared dataset or, with --dir, anything that `data prepare` reads.
+    /// The text to train on: a prepared dataset or, with --dir, anything that `prepare` reads.
     /// Default: synthetic stories.
     #[arg(long, value_name = "TEXT")]
     data: Option<PathBuf>,

@@ -9,26 +9,40 @@ use super::{Derivation, Origin, RunConfig};
 
 impl Derivation<'_> {
     pub(super) fn derive_seq_len(&mut self) {
+        let usual = self.usual_seq_len();
+        let wanted = usual.as_ref().map_or(self.config.train.seq_len, |(tokens, _)| *tokens);
+        let longest = self.text.as_ref().map(|text| text.split.block_tokens as usize - 1);
+        let choice = match (longest.filter(|longest| *longest < wanted), usual) {
+            (Some(longest), _) => {
+                Choice::announced(longest, "The dataset has no longer sequences.")
+            }
+            (None, Some((tokens, reason))) => Choice::new(tokens, reason),
+            (None, None) => return,
+        };
+        self.choices.apply("train.seq_len", &mut self.config.train.seq_len, choice);
+    }
+
+    /// The sequence length if the text is long enough, and the reason. `None` keeps the parent's.
+    fn usual_seq_len(&self) -> Option<(usize, &'static str)> {
         let usual = train::Config::default().seq_len;
         let chats = self.chats.as_ref().filter(|_| self.continued().is_none());
-        let choice = match (chats, self.context.origin) {
-            (Some(chats), _) => Choice::new(
+        Some(match (chats, self.context.origin) {
+            (Some(chats), _) => (
                 (chats.split.block_tokens as usize).saturating_sub(1),
                 "The chats were packed for this length.",
             ),
-            (None, Origin::Parent(_)) => return,
+            (None, Origin::Parent(_)) => return None,
             (None, Origin::Import { positions }) if (1..usual).contains(&positions) => {
-                Choice::new(positions, "The model was trained on no longer sequences.")
+                (positions, "The model was trained on no longer sequences.")
             }
-            (None, Origin::Import { .. }) => Choice::new(usual, "It keeps fine-tuning cheap."),
+            (None, Origin::Import { .. }) => (usual, "It keeps fine-tuning cheap."),
             (None, Origin::Random) => match train::default_seq_len(&self.dims) {
                 long if long > usual => {
-                    Choice::new(long, "Models from the size of 125m up take long sequences.")
+                    (long, "Models from the size of 125m up take long sequences.")
                 }
-                _ => Choice::new(usual, "Models below the size of 125m take short sequences."),
+                _ => (usual, "Models below the size of 125m take short sequences."),
             },
-        };
-        self.choices.apply("train.seq_len", &mut self.config.train.seq_len, choice);
+        })
     }
 
     pub(super) fn derive_batch(&mut self) -> Result<(), ValidationErrors> {
@@ -40,6 +54,11 @@ impl Derivation<'_> {
             (None, Ok(Some(tokens))) => self.batch_for(*tokens),
             (None, _) => (self.usual_batch(), "It is the usual size for this model.".into()),
         };
+        let fitted = self.fit_batch(sequences);
+        if fitted < sequences {
+            reason = "With so few tokens, a larger batch would leave too few steps.".into();
+        }
+        let sequences = fitted;
         // Shards that are derived divide the batch that the ranks lead to, so setting them to that
         // value leads to the same batch.
         let shards = self.config.parallel.shards;

@@ -6,6 +6,7 @@
 
 mod arithmetic;
 mod batch;
+mod fit;
 mod privacy;
 #[cfg(test)]
 mod tests;
@@ -14,6 +15,7 @@ use std::fmt;
 
 pub(crate) use arithmetic::Devices;
 pub(super) use batch::{steps_for_tokens, token_budget};
+pub(crate) use fit::Fit;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::{Dataset, Manifest};
 use neuroshard_train::defaults::{
@@ -32,6 +34,8 @@ pub(crate) struct Context<'a> {
     /// The opened dataset. Without it, the noise of a private run is not calibrated.
     pub dataset: Option<&'a Dataset>,
     pub federation: Option<Federation<'a>>,
+    /// Set if the model's size and the token budget follow from the text and the machine.
+    pub fit: Option<Fit>,
 }
 
 /// Where the first weights come from.
@@ -99,10 +103,12 @@ pub(super) fn derive(
     errors: &mut ValidationErrors,
 ) -> Derived {
     let mut run = Derivation::new(config, context);
+    run.derive_size();
     run.derive_model();
     run.derive_arithmetic();
     run.derive_first_step();
     run.derive_seq_len();
+    run.derive_budget();
     errors.merge(run.derive_batch());
     run.derive_shards();
     errors.merge(run.derive_steps());
@@ -123,6 +129,8 @@ struct Derivation<'a> {
     dims: Dims,
     /// Of the datasets that consist of chats, the one with the shortest sequences.
     chats: Option<Manifest>,
+    /// The dataset in `data.dir`, if it can be read.
+    text: Option<Manifest>,
 }
 
 impl<'a> Derivation<'a> {
@@ -131,7 +139,8 @@ impl<'a> Derivation<'a> {
         let dims = config.model.dims().or_else(|_| model::Config::default().dims());
         let Ok(dims) = dims else { unreachable!("the default model is valid") };
         let chats = config.data.chat_manifests().min_by_key(|chats| chats.split.block_tokens);
-        Self { choices: Choices::new(config.given.clone()), config, context, dims, chats }
+        let text = config.data.dir.as_deref().and_then(|dir| Manifest::load(dir).ok());
+        Self { choices: Choices::new(config.given.clone()), config, context, dims, chats, text }
     }
 
     fn derive_model(&mut self) {

@@ -57,7 +57,7 @@ pub enum Error {
     /// The checkpoint was imported without its tokenizer.
     #[error(
         "{0}: imported without its tokenizer, so it cannot read or write text; \
-         `neuroshard checkpoint logits --tokens` takes token IDs"
+         `neuroshard eval --logits` takes token IDs"
     )]
     NoTokenizer(PathBuf),
     /// GGUF has no tokenizer like that of the synthetic language.
@@ -65,8 +65,8 @@ pub enum Error {
     SyntheticGguf(PathBuf),
     /// The checkpoint's run has no dataset to evaluate on.
     #[error(
-        "{0}: this model has its own tokenizer but no dataset; pass --data with a text file, a \
-         directory or a prepared dataset"
+        "{0}: this model has its own tokenizer but no dataset; after the model, name a text file, \
+         a directory or a prepared dataset"
     )]
     NoDataset(PathBuf),
     /// The checkpoint was trained on another version of the synthetic language.
@@ -77,8 +77,8 @@ pub enum Error {
     OtherSyntheticLanguage(PathBuf),
     /// The run's dataset has changed since training.
     #[error(
-        "{0}: not the dataset of this run; it was prepared again or replaced; pass --data {dir} to \
-         evaluate on it anyway",
+        "{0}: not the dataset of this run; it was prepared again or replaced; to evaluate on it \
+         anyway, name {dir} after the model",
         dir = quote(.0)
     )]
     DatasetChanged(PathBuf),
@@ -97,7 +97,7 @@ pub enum Error {
     SyntheticVocabulary(PathBuf, PathBuf),
     /// The model knows only the synthetic language, but other data was asked for.
     #[error(
-        "{0} was trained on the generated stories and has no tokenizer for other text; omit --data \
+        "{0} was trained on the generated stories and has no tokenizer for other text; omit DATA \
          and --split"
     )]
     OnlyStories(PathBuf),
@@ -114,7 +114,7 @@ pub enum Error {
     #[error(
         "token {0} is outside the vocabulary of {1}; if it is a special token without an \
          embedding, remove it from the text, or spell it out with the --split-special-tokens of \
-         `generate` or `data prepare`"
+         `generate` or `prepare`"
     )]
     UnknownToken(u32, usize),
     /// The text to score has this many tokens, fewer than two.

@@ -10,16 +10,18 @@ use neuroshard_train::train::Evaluation;
 
 use super::{Model, ModelError, check_tokenizer_of};
 
-/// What [`Model::evaluate`] scores.
+/// What [`Model::evaluate`] scores. Without `data`, `split` and `seq_len`, it is the held-out
+/// sequences that the run evaluated, so the result is the loss that the run reported.
 #[derive(Clone, Debug, Default)]
 pub struct EvalOptions {
-    /// A prepared dataset, or a file or directory that `neuroshard data prepare` could read.
+    /// A prepared dataset, or a file or directory that `neuroshard prepare` could read.
     /// Default: the run's dataset.
     pub data: Option<PathBuf>,
     /// The part to score. A dataset without validation files has its held-out blocks as that split.
-    /// Default: all of `data`, or the validation split of the run's dataset.
+    /// Default: all of `data`.
     pub split: Option<NamedSplit>,
-    /// The maximum number of sequences, from the start; in a mixture, per dataset. Default: all.
+    /// The maximum number of sequences, from the start; in a mixture, per dataset. Default: all,
+    /// or the run's `train.eval_sequences` if its own evaluation is repeated.
     pub sequences: Option<u64>,
     /// Tokens per sequence. Default: as in training; for `data` with chats, enough for them.
     pub seq_len: Option<usize>,
@@ -36,6 +38,8 @@ pub struct EvalReport {
     pub evaluation: Evaluation,
     /// The same for each dataset of a mixture, whose loss is their weighted mean.
     pub sources: Vec<SourceEvalRecord>,
+    /// Whether the loss is an estimate, because later sequences were left out.
+    pub is_estimate: bool,
     /// What was scored, for each dataset.
     pub scored: Vec<String>,
     /// What was left out of the evaluation.
@@ -81,13 +85,21 @@ impl Model {
             return Err(DataError::OutOfRange { key, value, bounds: "1 to 16777216" }.into());
         }
         let split = options.split.or(options.data.is_none().then_some(NamedSplit::Validation));
+        let profile = self.checkpoint.manifest().plan.get("numerics.profile");
+        if profile.is_some_and(|profile| profile.contains("bf16")) {
+            tracing::warn!(
+                "the run computed its losses in bf16, and this computes in grid, so their last \
+                 digits may differ"
+            );
+        }
         if self.config.privacy.is_on() {
             tracing::warn!(
                 "the model is private, but its loss is not: it reveals information about the \
                  evaluated text"
             );
         }
-        let mut scorer = Scorer { model: self, weights: None, options, observer };
+        let limit = options.sequences.unwrap_or(u64::MAX);
+        let mut scorer = Scorer { model: self, weights: None, options, limit, observer };
         if let Some(path) = options.data.as_deref().filter(|path| !data::is_prepared(path)) {
             let TextCodec::Tokenizer(tokenizer) = self.codec()? else {
                 return Err(ModelError::OnlyStories(self.path().to_owned()));
@@ -99,10 +111,18 @@ impl Model {
                 .score(&EvalData::from_files(path, split, tokenizer, template, field, max_bad)?);
         }
         let dataset = self.open_eval_dataset(options, split)?;
-        if !dataset.sources().is_empty() {
-            return scorer.score_mixture(&dataset, split);
+        let is_default = options.data.is_none() && options.split.is_none();
+        let repeats_run =
+            is_default && options.seq_len.is_none() && dataset.num_heldout(seq_len)? > 0;
+        let run_limit = self.config.train.eval_sequences;
+        if repeats_run && run_limit > 0 {
+            scorer.limit = options.sequences.unwrap_or(run_limit);
         }
-        let report = scorer.score(&EvalData::from_dataset(&dataset, split))?;
+        let part = if repeats_run { ScoredPart::AsInRun } else { ScoredPart::Split(split) };
+        if !dataset.sources().is_empty() {
+            return scorer.score_mixture(&dataset, part);
+        }
+        let report = scorer.score(&part.select(&dataset))?;
         let entropy_floor = dataset.heldout_floor(report.evaluation.sequences, seq_len)?;
         Ok(EvalReport { entropy_floor, ..report })
     }
@@ -142,19 +162,39 @@ impl Model {
     }
 }
 
+/// What is scored of a dataset.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ScoredPart {
+    /// The held-out sequences, cut as during training.
+    AsInRun,
+    /// Every token of a split, or of all splits.
+    Split(Option<NamedSplit>),
+}
+
+impl ScoredPart {
+    fn select(self, dataset: &Dataset) -> EvalData<'_> {
+        match self {
+            Self::AsInRun => EvalData::from_heldout_sequences(dataset),
+            Self::Split(split) => EvalData::from_dataset(dataset, split),
+        }
+    }
+}
+
 /// Scores sequences one at a time: larger batches are hardly faster and need more memory.
 struct Scorer<'a, 'o> {
     model: &'a Model,
     /// Loaded for the first sequence, after the data has been checked.
     weights: Option<NeuroLlm>,
     options: &'a EvalOptions,
+    /// The most sequences to score of each dataset.
+    limit: u64,
     observer: EvalObserver<'o>,
 }
 
 impl Scorer<'_, '_> {
     fn score(&mut self, data: &EvalData<'_>) -> Result<EvalReport, ModelError> {
         let model = self.model;
-        let limit = self.options.sequences.unwrap_or(u64::MAX);
+        let limit = self.limit;
         let mut scored = data.description.clone();
         let mut left_out = data.left_out.clone();
         let mut seq_len = self.options.seq_len.unwrap_or(model.config.train.seq_len);
@@ -195,7 +235,11 @@ impl Scorer<'_, '_> {
         if count > limit {
             scored =
                 format!("the first {limit} sequences of {}", scored.trim_start_matches("all of "));
-            left_out.insert(0, "all later sequences; omit --sequences to score them".into());
+            let remedy = match self.options.sequences {
+                Some(_) => "raise --sequences to score them",
+                None => "as during training; --split validation scores them",
+            };
+            left_out.insert(0, format!("all later sequences; {remedy}"));
         }
         if evaluation.tokens == 0 {
             return Err(ModelError::NothingToScore(scored, left_out));
@@ -203,6 +247,7 @@ impl Scorer<'_, '_> {
         Ok(EvalReport {
             evaluation,
             sources: Vec::new(),
+            is_estimate: count > limit,
             scored: vec![scored],
             left_out,
             seq_len,
@@ -215,11 +260,19 @@ impl Scorer<'_, '_> {
     fn score_mixture(
         &mut self,
         mixture: &Dataset,
-        split: Option<NamedSplit>,
+        part: ScoredPart,
     ) -> Result<EvalReport, ModelError> {
         let mut all = EvalReport::default();
+        let mut weights = 0.0;
+        let seq_len = self.model.config.train.seq_len;
         for data::MixtureSource { name, weight, dataset } in mixture.sources() {
-            let own = self.score(&EvalData::from_dataset(dataset, split))?;
+            if part == ScoredPart::AsInRun && dataset.num_heldout(seq_len)? == 0 {
+                all.left_out.push(format!("{name}: it has no complete held-out sequence"));
+                continue;
+            }
+            let own = self.score(&part.select(dataset))?;
+            weights += f64::from(*weight);
+            all.is_estimate |= own.is_estimate;
             all.evaluation.loss += f64::from(*weight) * own.evaluation.loss;
             all.evaluation.tokens += own.evaluation.tokens;
             all.evaluation.sequences += own.evaluation.sequences;
@@ -235,10 +288,10 @@ impl Scorer<'_, '_> {
                 eval_tokens: own.evaluation.tokens,
             });
         }
-        all.evaluation.loss /= mixture.sources().iter().map(|it| f64::from(it.weight)).sum::<f64>();
+        all.evaluation.loss /= weights;
         Ok(all)
     }
 }
 
-/// Chats of this length are scored whole, as `data prepare` would keep them.
+/// Chats of this length are scored whole, as `prepare` would keep them.
 const MIN_ROOM_FOR_CHATS: usize = 2048;

@@ -201,7 +201,7 @@ impl Import<'_> {
             let of_data = corpus.map(|corpus| corpus.tokenizer().json().to_vec());
             let description = match (&of_data, self.no_tokenizer) {
                 (Some(_), _) => "that of data.dir",
-                (None, true) => "not imported; only `checkpoint logits` can use this model",
+                (None, true) => "not imported; only `eval --logits` can use this model",
                 (None, false) => return Err(ImportError::NoTokenizer(self.source.into())),
             };
             return Ok((of_data, description.into()));

@@ -40,7 +40,7 @@ impl Federation {
     fn train_base(&self) {
         let [small, data, run, hf] = ["small.txt", "data", "base", "hf"].map(|it| self.file(it));
         fs::write(&small, "a b c d ".repeat(3000)).unwrap();
-        ok(&["data", "prepare", &small, "--out", &data, "--vocab-size=260"]);
+        ok(&["prepare", &small, "--out", &data, "--vocab-size=260"]);
         let dir = format!("data.dir={data}");
         ok(&with_sets(&["train", &run], MODEL.split(' ').chain([&*dir])));
         ok(&["export", &run, "--hf", &hf]);
@@ -48,7 +48,7 @@ impl Federation {
     }
 
     fn logits(&self, run: &str) -> String {
-        ok(&["checkpoint", "logits", &self.file(run), "--tokens=1,2,3"])
+        ok(&["eval", &self.file(run), "--logits=1,2,3"])
     }
 }
 

@@ -122,7 +122,7 @@ fn the_volunteers_of_localnet_fetch_its_dataset_and_are_reported() {
     let [text, data, dir, log] =
         ["text.txt", "data", "f", "log"].map(|name| temp.path().join(name).display().to_string());
     fs::write(&text, String::from_iter((0..20_000_u64).map(|n| format!("{}\n\n", n * n)))).unwrap();
-    ok(&["data", "prepare", &text, "--out", &data, "--vocab-size=300"]);
+    ok(&["prepare", &text, "--out", &data, "--vocab-size=300"]);
     let mut localnet =
         program(&["localnet", "--members=2", "--volunteers=1", "--json", "--dir", &dir]);
     let sets = ["model.width=32", "model.layers=1", "train.seq_len=8", "outer.inner_steps=2"];

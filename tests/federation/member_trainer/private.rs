@@ -27,7 +27,7 @@ impl Texts {
         let words: Vec<_> = (0..6000).map(|i| format!("word{}", number(i))).collect();
         fs::write(&file, words.join(" ")).unwrap();
         let dir = self.dir(name);
-        let prepare = ["data", "prepare", file.to_str().unwrap(), "--out", dir.to_str().unwrap()];
+        let prepare = ["prepare", file.to_str().unwrap(), "--out", dir.to_str().unwrap()];
         ok(&[&prepare, args].concat());
     }
 

@@ -31,7 +31,7 @@ cp -r books records
 for n in $(seq 80); do echo "{\"instruction\": \"$n\", \"output\": \"$((n * n))\"}"; done >chats.jsonl
 cp chats.jsonl records.jsonl
 neuroshard genesis new federation.toml --member bern=KEY@127.0.0.1:4919 --member jena=KEY@127.0.0.1:4929
-neuroshard data prepare books --out data/books --vocab-size 600
+neuroshard prepare books --out data/books --vocab-size 600
 neuroshard train --set data.dir=data/books --set run.dir=runs/books
 neuroshard export runs/books --hf smol
 cp -r runs/books runs/a
@@ -241,13 +241,13 @@ mod tests {
     use super::*;
 
     const HELP: &str = "Examples:
-  neuroshard data prepare books \\
+  neuroshard ledger show books \\
     --out data
 
-Usage: neuroshard data <COMMAND>
+Usage: neuroshard ledger <COMMAND>
 
 Commands:
-  prepare  Tokenize text,
+  show     Print balances,
            and more
   help     Print this
 
@@ -256,8 +256,8 @@ Options:
 
     #[test]
     fn help_texts_yield_examples_and_subcommands() {
-        assert_eq!(help_examples(HELP), "neuroshard data prepare books \\\n--out data");
-        assert_eq!(help_subcommands(HELP).collect::<Vec<_>>(), ["prepare"]);
+        assert_eq!(help_examples(HELP), "neuroshard ledger show books \\\n--out data");
+        assert_eq!(help_subcommands(HELP).collect::<Vec<_>>(), ["show"]);
     }
 
     #[test]

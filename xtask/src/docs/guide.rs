@@ -124,8 +124,7 @@ fn check_dataset(sandbox: &Sandbox) -> Result {
 
     sandbox
         .command(sandbox.path("bin/neuroshard"))
-        .args(words("data prepare books --out data/again --vocab-size 600"))
-        .args(["--licence", "public domain"])
+        .args(words("prepare books --out data/again --vocab-size 600"))
         .read()?;
     let again = neuroshard(sandbox, "data show data/again")?;
     ensure(again.contains(root), "a second preparation has another root")?;

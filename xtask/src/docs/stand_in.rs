@@ -109,7 +109,7 @@ fn neuroshard(documented: &[String]) -> Result {
                 arguments.set("train.batch_sequences=4");
             }
         }
-        ("data", "prepare") | ("import", _) => remove(arguments.value_of("--out")),
+        ("prepare", _) | ("import", _) => remove(arguments.value_of("--out")),
         ("export", _) => remove(arguments.value_of("--hf").or(arguments.value_of("--gguf"))),
         ("bench", "kernels") => arguments.0.push("--quick".into()),
         _ => {}

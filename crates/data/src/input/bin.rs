@@ -25,7 +25,7 @@ impl TokenFormat {
     /// The format that a header or an index file identifies. `start` is the file's first bytes.
     pub fn detect(path: &Path, start: &[u8]) -> Option<Self> {
         let has_header = LLM_C.iter().any(|(magic, ..)| start.starts_with(&magic.to_le_bytes()));
-        let has_index = companion(path, "bin", "idx").is_some();
+        let has_index = index_of(path).is_some();
         has_index.then_some(Self::Megatron).or(has_header.then_some(Self::LlmC))
     }
 
@@ -42,6 +42,11 @@ impl TokenFormat {
 /// The token file that `path` is the index of, if both exist.
 pub fn indexed_file(path: &Path) -> Option<PathBuf> {
     companion(path, "idx", "bin")
+}
+
+/// The index of the token file `path`, if it has one.
+pub fn index_of(path: &Path) -> Option<PathBuf> {
+    companion(path, "bin", "idx")
 }
 
 /// The file of the same name with the extension `other`, if it exists and `path` has `own`.

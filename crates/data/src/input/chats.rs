@@ -69,7 +69,7 @@ impl ChatEncoder {
         };
         let first = match (first_with(true), first_with(false)) {
             (_, Some(other)) if options.chat => {
-                return fail(other, "--chat reads only JSON, Parquet and CSV");
+                return fail(other, "only JSON, Parquet and CSV files can have chats");
             }
             (Some(first), Some(other)) => {
                 let reason = format!(
@@ -83,9 +83,7 @@ impl ChatEncoder {
             (None, _) => return Ok(None),
         };
         let Some(mut tokenizer) = tokenizer.cloned() else {
-            let reason =
-                "has chats; add --tokenizer with the tokenizer.json of the model to fine-tune";
-            return fail(first, reason);
+            return fail(first, "has chats, which cannot be read without a tokenizer");
         };
         if tokenizer.template().is_none()
             && let Some(template) = template.or(beside()?.flatten())
@@ -94,7 +92,7 @@ impl ChatEncoder {
         }
         let Some(template) = tokenizer.template().cloned() else {
             let reason = "has chats, but the tokenizer has no chat template; prepare them with \
-                          `data prepare --chat-template chatml`, or with a Jinja file";
+                          `prepare --chat-template chatml`, or with a Jinja file";
             return fail(first, reason);
         };
         let of_seq_len = (options.seq_len > 0).then(|| options.seq_len.saturating_add(1));
@@ -144,7 +142,7 @@ impl ChatEncoder {
 
     /// Calls `visit` with one [`Item::Tokens`] and one [`Item::End`] for each example of `input`.
     pub(super) fn read(&self, input: &Input, visit: Visit<'_>) -> Result<(), DataError> {
-        let row = if input.kind == FileKind::Parquet { "row" } else { "line" };
+        let row = input.row_name();
         let mut flush = |records: Vec<Result<(u64, OrderedJson), BadRecord>>| {
             let encode = |record: Result<(u64, OrderedJson), BadRecord>| {
                 let (number, record) = match record {
@@ -174,7 +172,7 @@ impl ChatEncoder {
         };
         let mut records = Vec::new();
         let mut bytes = 0;
-        let mut push = |record: Result<(u64, OrderedJson), BadRecord>| {
+        let push = |record: Result<(u64, OrderedJson), BadRecord>| {
             bytes += record.as_ref().map_or(0, |(_, chat)| chat.memory_bytes());
             records.push(record);
             if records.len() < BATCH_RECORDS && bytes < BATCH_BYTES {
@@ -186,17 +184,8 @@ impl ChatEncoder {
         if input.kind == FileKind::Parquet {
             let columns = input.field_names()?.into_iter();
             self.lock_report().add_unused(columns.filter(|it| !chat_record::is_chat_field(it)));
-            parquet_file::read_chats(&input.path, push)?;
-        } else if input.kind == FileKind::Csv {
-            csv_file::read_rows(&input.path, input.open_text()?, push)?;
-        } else {
-            json::read_records(&input.path, input.open_text()?, &mut |record| {
-                push(record.and_then(|(number, text)| match parse_record(text) {
-                    Ok(record) => Ok((number, record)),
-                    Err(error) => Err(BadRecord::new(row, number, error.to_string())),
-                }))
-            })?;
         }
+        input.read_records(push)?;
         flush(records)
     }
 
@@ -256,8 +245,50 @@ impl ChatEncoder {
 }
 
 impl Input {
+    /// Calls `visit` with the text of each message, and of its role. It skips bad records and the
+    /// rest of a damaged file, which are reported when the chats are encoded.
+    pub(crate) fn read_messages(&self, mut visit: impl FnMut(&str)) -> Result<(), DataError> {
+        let read = self.read_records(|record| {
+            let chat = record.ok().and_then(|(_, record)| chat_record::parse(record).ok());
+            for message in chat.iter().flat_map(|(chat, _)| &chat.messages) {
+                visit(&format!("{}\n{}", message.role, message.content_with_calls()));
+            }
+            Ok(())
+        });
+        match read {
+            Err(DataError::Input { .. } | DataError::Row { .. }) => Ok(()),
+            other => other,
+        }
+    }
+
+    /// Calls `push` with each record and its line or row number.
+    fn read_records(
+        &self,
+        mut push: impl FnMut(Result<(u64, OrderedJson), BadRecord>) -> Result<(), DataError>,
+    ) -> Result<(), DataError> {
+        match self.kind {
+            FileKind::Parquet => parquet_file::read_chats(&self.path, push),
+            FileKind::Csv => csv_file::read_rows(&self.path, self.open_text()?, push),
+            FileKind::Txt | FileKind::Bin(_) => Ok(()),
+            FileKind::Json => json::read_records(&self.path, self.open_text()?, &mut |record| {
+                push(record.and_then(|(number, text)| match parse_record(text) {
+                    Ok(record) => Ok((number, record)),
+                    Err(error) => Err(BadRecord::new(self.row_name(), number, error.to_string())),
+                }))
+            }),
+        }
+    }
+
+    fn row_name(&self) -> &'static str {
+        if self.kind == FileKind::Parquet { "row" } else { "line" }
+    }
+
     /// Whether its records are read as chats. Warns if they are not, against the likely intent.
-    fn has_chats(&self, options: &Options, has_template: bool) -> Result<bool, DataError> {
+    pub(crate) fn has_chats(
+        &self,
+        options: &Options,
+        has_template: bool,
+    ) -> Result<bool, DataError> {
         let wanted = match self.kind {
             FileKind::Txt | FileKind::Bin(_) => return Ok(false),
             _ if options.chat => return Ok(true),
@@ -273,7 +304,7 @@ impl Input {
             ["answer", "completion", "output", "response"].contains(&&*name.to_lowercase())
         };
         let why = if are_chats {
-            "there is no chat template for its chats; add --tokenizer and --chat-template"
+            "there is no chat template for its chats; add `prepare --chat-template chatml`"
         } else if has_template && names.iter().any(|name| is_answer(name)) && names.contains(wanted)
         {
             "its answers are in no known layout; write them as \"prompt\" and \"completion\""
@@ -284,7 +315,7 @@ impl Input {
         };
         tracing::warn!(
             "{}: {wanted:?} is read as plain text without a loss mask, since {why}, or confirm \
-             with --field {wanted}",
+             with `prepare --field {wanted}`",
             self.name
         );
         Ok(false)

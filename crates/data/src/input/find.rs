@@ -55,7 +55,7 @@ pub fn find_inputs(
         dirs: HashSet::new(),
     };
     for path in paths {
-        // `data prepare <(zcat a.gz)` names a pipe, whose path does not resolve to a file.
+        // `prepare <(zcat a.gz)` names a pipe, whose path does not resolve to a file.
         let is_stream = match fs::metadata(path) {
             Ok(found) => !found.is_file() && !found.is_dir(),
             Err(_) => path.as_os_str() == "-",

@@ -163,6 +163,12 @@ impl Input {
         Self { path: path.to_path_buf(), name, kind, compression, split: NamedSplit::Train }
     }
 
+    /// The files that it consists of: its own, and the index of Megatron's tokens.
+    pub fn files(&self) -> impl Iterator<Item = PathBuf> {
+        let index = bin::index_of(&self.path).filter(|_| matches!(self.kind, FileKind::Bin(_)));
+        [self.path.clone()].into_iter().chain(index)
+    }
+
     /// The name of the format in the manifest.
     pub fn kind_name(&self, read_options: &ReadOptions<'_>) -> String {
         let kind = match self.kind {
@@ -280,7 +286,7 @@ impl std::fmt::Display for Missing {
         let same = all().find(|known| last(known) == name.to_lowercase());
         let near = same.or_else(|| nearest(name, all()));
         let hint = near.map(|near| format!("; did you mean {near:?}?")).unwrap_or_default();
-        write!(f, "no {what} {name:?}; it has {listed}{more} (--field names one{hint})")
+        write!(f, "no {what} {name:?}; it has {listed}{more} (`prepare --field` names one{hint})")
     }
 }
 

@@ -32,7 +32,8 @@ enum Source<'a> {
     /// Each range is a first input and its targets. Position `i` is token `i - 1`, so that
     /// position 0 is the end-of-text token before the stream.
     Prepared(&'a Corpus, Vec<Range<u64>>),
-    Synthetic(&'a Dataset),
+    /// The sequences that a run evaluates while it trains.
+    HeldOut(&'a Dataset),
     Files(Box<Files<'a>>),
 }
 
@@ -46,13 +47,21 @@ struct Files<'a> {
 }
 
 impl<'a> EvalData<'a> {
+    /// The held-out sequences of a dataset that is not a mixture, exactly as a run evaluates them.
+    pub fn from_heldout_sequences(dataset: &'a Dataset) -> Self {
+        let corpus = dataset.corpus();
+        let description = match corpus {
+            Some(corpus) => describe(corpus.dir(), Some(NamedSplit::Validation)),
+            None => "the held-out stories of the synthetic language".into(),
+        };
+        let has_chats = corpus.is_some_and(|corpus| corpus.manifest().is_masked());
+        let left_out = Vec::from_iter(has_chats.then(|| ONLY_ANSWERS.into()));
+        Self { description, left_out, has_chats, source: Source::HeldOut(dataset) }
+    }
+
     /// One split of a dataset that is not a mixture, or all of it.
     pub fn from_dataset(dataset: &'a Dataset, split: Option<NamedSplit>) -> Self {
-        let Some(corpus) = dataset.corpus() else {
-            let description = "the held-out stories of the synthetic language".into();
-            let source = Source::Synthetic(dataset);
-            return Self { description, left_out: Vec::new(), has_chats: false, source };
-        };
+        let Some(corpus) = dataset.corpus() else { return Self::from_heldout_sequences(dataset) };
         let manifest = corpus.manifest();
         let mut left_out = Vec::new();
         let whole = 0..manifest.tokens;
@@ -65,7 +74,7 @@ impl<'a> EvalData<'a> {
         }
         for filter in manifest.filters.iter().filter(|it| it.dropped > 0) {
             if split.is_none() && filter.name != "empty" {
-                left_out.push(format!("by `data prepare`: {} ({})", filter.dropped, filter.name));
+                left_out.push(format!("by `prepare`: {} ({})", filter.dropped, filter.name));
             }
         }
         // As in training, held-out blocks do not depend on the training text around them.
@@ -88,7 +97,7 @@ impl<'a> EvalData<'a> {
         Self { description, left_out, has_chats: manifest.is_masked(), source }
     }
 
-    /// The files of one split in `path`, or all, as `data prepare` reads them, but with their
+    /// The files of one split in `path`, or all, as `prepare` reads them, but with their
     /// duplicates. `field` is the field or column of the text.
     pub fn from_files(
         path: &Path,
@@ -152,7 +161,7 @@ impl<'a> EvalData<'a> {
                 cutter.separator = corpus.manifest().separator;
                 ranges.iter().try_for_each(|range| cutter.read_range(corpus, range))
             }
-            Source::Synthetic(dataset) => (0..dataset.num_heldout(seq_len)?).try_for_each(|i| {
+            Source::HeldOut(dataset) => (0..dataset.num_heldout(seq_len)?).try_for_each(|i| {
                 cutter.push(&dataset.heldout_sequence(i, seq_len)?).and_then(|()| cutter.finish())
             }),
             Source::Files(files) => {
@@ -173,7 +182,7 @@ impl<'a> EvalData<'a> {
     pub fn text_bytes(&self, tokens: &[u32]) -> u64 {
         match &self.source {
             Source::Prepared(corpus, _) => corpus.tokenizer().text_bytes(tokens),
-            Source::Synthetic(dataset) => dataset.text_bytes(tokens),
+            Source::HeldOut(dataset) => dataset.text_bytes(tokens),
             Source::Files(files) => files.tokenizer.text_bytes(tokens),
         }
     }

@@ -21,7 +21,7 @@ use crate::{Batch, DataError, Manifest};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// A dataset directory created by `neuroshard data prepare`. Default: none, which trains on the
+    /// A dataset directory created by `neuroshard prepare`. Default: none, which trains on the
     /// synthetic language: short stories generated on the fly.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(extend("format" = "path"))]

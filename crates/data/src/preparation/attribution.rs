@@ -18,8 +18,8 @@ pub(crate) struct Attribution {
 }
 
 /// Attributions by input, from a TOML file with tables `["NAME"]`. NAME is the name of an input in
-/// the manifest, or of a directory that contains inputs.
-#[derive(Debug)]
+/// the manifest, or of a directory that contains inputs. `*` stands for all other inputs.
+#[derive(Debug, Default)]
 pub(crate) struct Attributions {
     path: PathBuf,
     by_name: BTreeMap<String, Attribution>,
@@ -27,16 +27,17 @@ pub(crate) struct Attributions {
 }
 
 impl Attributions {
-    /// Uses `fallback` for all inputs that the file does not name.
-    pub fn load(path: Option<&Path>, fallback: Attribution) -> Result<Self, DataError> {
+    pub fn load(path: Option<&Path>) -> Result<Self, DataError> {
         let Some(path) = path else {
-            return Ok(Self { path: PathBuf::new(), by_name: BTreeMap::new(), fallback });
+            return Ok(Self::default());
         };
         let fail = |reason| DataError::Input { path: path.to_path_buf(), reason };
         let text =
             String::from_utf8(read_bounded(path, MAX_FILE_BYTES).map_err(DataError::read(path))?)
                 .map_err(|e| fail(format!("not UTF-8: {e}")))?;
-        let by_name = bounded_toml::from_str(&text).map_err(|e| fail(e.to_string()))?;
+        let mut by_name: BTreeMap<String, Attribution> =
+            bounded_toml::from_str(&text).map_err(|e| fail(e.to_string()))?;
+        let fallback = by_name.remove("*").unwrap_or_default();
         Ok(Self { path: path.to_path_buf(), by_name, fallback })
     }
 
@@ -79,9 +80,8 @@ mod tests {
         let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("info.toml");
         let load = |text: &str| {
-            std::fs::write(&path, text).unwrap();
-            let fallback = Attribution { licence: "L".into(), source: "S".into() };
-            Attributions::load(Some(&path), fallback)
+            std::fs::write(&path, format!("['*']\nlicence = 'L'\nsource = 'S'\n{text}")).unwrap();
+            Attributions::load(Some(&path))
         };
         let stated = load("[\"a\"]\nlicence = \"A\"\n[\"a/b.txt\"]\nsource = \"B\"\n").unwrap();
         let about = stated.for_inputs(&["a/b.txt", "a/c.txt", "ab"]).unwrap();

@@ -2,6 +2,7 @@
 
 pub(crate) mod attribution;
 pub(crate) mod encode;
+pub(crate) mod fingerprint;
 pub(crate) mod left_out;
 pub(crate) mod prepare;
 pub(crate) mod scan;
@@ -10,3 +11,4 @@ pub(crate) mod shuffle;
 pub(crate) mod split;
 pub(crate) mod staging;
 pub(crate) mod text;
+pub(crate) mod tokenizers;

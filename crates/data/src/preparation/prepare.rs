@@ -6,39 +6,43 @@
 //! document (docs/reference/datasets.md, section 2) and the distinct words needed to train the
 //! tokenizer.
 
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::sync_channel;
-use std::{fs, thread};
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher, SigningKey};
 use neuroshard_base::files;
 
-use super::attribution::{Attribution, Attributions};
-use super::encode::{EncodeTask, Encoded, encode, read_kept_documents};
+use super::attribution::Attributions;
+use super::encode::{EncodeTask, Encoded, encode};
 use super::left_out::{LeftOut, MaxBadRecords};
 use super::scan::{ScannedInput, scan_inputs};
 use super::split::{Split, SplitRule};
 use super::staging::{FinishedShard, JournalHeader, PreviousWork, Staging};
+use super::tokenizers::{given_tokenizer, tokenizer_for_chats, train_tokenizer};
 use crate::input::{
-    ChatEncoder, DEFAULT_FIELD, FoundInputs, Input, Item, NamedSplit, ReadOptions, assign_splits,
-    find_inputs, warn_of_foreign_tokens,
+    ChatEncoder, DEFAULT_FIELD, FoundInputs, Input, ReadOptions, assign_splits, find_inputs,
+    warn_of_foreign_tokens,
 };
 use crate::storage::manifest::{Manifest, token_bytes};
 use crate::storage::provenance::{FilterEntry, InputEntry, Origin, provenance_hash};
 use crate::tokenization::end_token::TOKENIZER_CONFIG;
 use crate::tokenization::tokenizer::{MAX_VOCAB, MIN_VOCAB, Tokenizer};
-use crate::{ChatTemplate, DataError, RecordReport};
+use crate::{DataError, RecordReport};
 
+/// How text becomes a dataset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// Number of tokens in the vocabulary that is trained. Default 8192.
+    /// Number of tokens in the vocabulary that is trained. Default 0: it suits the amount of text.
     pub vocab_size: usize,
     /// A `tokenizer.json` to use instead. Default none.
     pub tokenizer: Option<PathBuf>,
     /// The text of its end-of-document token. Default: from the files next to it, or found by name.
     pub end_token: Option<String>,
-    /// A chat template for that tokenizer: `chatml`, or a Jinja file. Default none.
+    /// A chat template for that tokenizer: `chatml`, or a Jinja file. Default none. A tokenizer
+    /// that is trained on chats always gets `chatml`.
     pub chat_template: Option<PathBuf>,
+    /// Whether a given tokenizer without a template gets `chatml` for chats. Default false.
+    pub add_missing_template: bool,
     /// Whether special tokens in the text are spelled out instead of parsed. Default false.
     pub split_special_tokens: bool,
     /// The JSON field or table column that holds the text, such as `meta.body`. Default `text`.
@@ -49,11 +53,7 @@ pub struct Options {
     pub plain_text: bool,
     /// The maximum number of unreadable records to skip.
     pub max_bad_records: MaxBadRecords,
-    /// The licence of all inputs, for the manifest. Default empty.
-    pub licence: String,
-    /// The source of all inputs, for the manifest. Default empty.
-    pub source: String,
-    /// A TOML file with the licences and sources of individual inputs. Default none.
+    /// A TOML file with the licences and sources of the inputs. Default none.
     pub inputs_info: Option<PathBuf>,
     /// The file with the key that signs the root. Default none: it is not signed.
     pub sign: Option<PathBuf>,
@@ -75,7 +75,7 @@ pub struct Options {
 }
 
 impl Options {
-    fn read_options(&self, tokenizer: Option<&Tokenizer>) -> ReadOptions<'_> {
+    pub(super) fn read_options(&self, tokenizer: Option<&Tokenizer>) -> ReadOptions<'_> {
         let tokens = tokenizer.map(|it| (it.end_of_text(), it.vocab_size()));
         ReadOptions { field: &self.field, tokens, chats: None }
     }
@@ -84,17 +84,16 @@ impl Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
-            vocab_size: 8192,
+            vocab_size: 0,
             tokenizer: None,
             end_token: None,
             chat_template: None,
+            add_missing_template: false,
             split_special_tokens: false,
             field: DEFAULT_FIELD.into(),
             chat: false,
             plain_text: false,
             max_bad_records: MaxBadRecords::Few,
-            licence: String::new(),
-            source: String::new(),
             inputs_info: None,
             sign: None,
             shard_tokens: 1 << 26,
@@ -157,6 +156,7 @@ pub fn prepare(
     let given = given_tokenizer(options)?;
     let mut read_options = options.read_options(given.as_ref());
     let found = find_splits(inputs, read_options, options)?;
+    let given = tokenizer_for_chats(given, &found.inputs, out, options)?;
     let chats = ChatEncoder::for_inputs(&found.inputs, options, given.as_ref(), None)?;
     let given = chats.as_ref().map(|chats| chats.tokenizer().clone()).or(given);
     read_options.chats = chats.as_ref();
@@ -213,7 +213,7 @@ fn finished_bytes(finished: &[FinishedShard], tokenizer: &Tokenizer, is_masked: 
 }
 
 /// The inputs, sorted by the splits that their names assign them to.
-fn find_splits(
+pub(super) fn find_splits(
     paths: &[PathBuf],
     read_options: ReadOptions<'_>,
     options: &Options,
@@ -230,15 +230,6 @@ fn find_splits(
         _ => found.inputs = sorted,
     }
     Ok(found)
-}
-
-fn given_tokenizer(options: &Options) -> Result<Option<Tokenizer>, DataError> {
-    let load = |path: &Path| Tokenizer::load_pretrained(path, options.end_token.as_deref());
-    let attach = |path| match &options.chat_template {
-        Some(choice) => ChatTemplate::attach(choice, path, load(path)?),
-        None => load(path),
-    };
-    options.tokenizer.as_deref().map(attach).transpose()
 }
 
 fn save_tokenizer(tokenizer: &Tokenizer, path: &Path) -> Result<(), files::Error> {
@@ -303,8 +294,7 @@ fn describe(
     options: &Options,
     progress: ProgressFn<'_>,
 ) -> Result<Described, DataError> {
-    let fallback = Attribution { licence: options.licence.clone(), source: options.source.clone() };
-    let attributions = Attributions::load(options.inputs_info.as_deref(), fallback)?;
+    let attributions = Attributions::load(options.inputs_info.as_deref())?;
     let names: Vec<_> = inputs.iter().map(|input| &input.name[..]).collect();
     let attributions = attributions.for_inputs(&names)?;
     let sizes = inputs.iter().filter_map(|i| fs::metadata(&i.path).ok()).map(|m| m.len());
@@ -387,7 +377,8 @@ fn preparation(
 }
 
 fn check_options(options: &Options) -> Result<(), DataError> {
-    if options.tokenizer.is_none() && !(MIN_VOCAB..=MAX_VOCAB).contains(&options.vocab_size) {
+    let is_used = options.tokenizer.is_none() && options.vocab_size > 0;
+    if is_used && !(MIN_VOCAB..=MAX_VOCAB).contains(&options.vocab_size) {
         return Err(DataError::OutOfRange {
             key: "vocab_size",
             value: options.vocab_size as u64,
@@ -415,59 +406,5 @@ fn check_output(out: &Path) -> Result<(), DataError> {
     Ok(())
 }
 
-/// Trains on the train split, or on every n-th piece so that about [`TRAIN_BYTES`] are read.
-fn train_tokenizer(
-    out: &Path,
-    inputs: &[Input],
-    found: &[ScannedInput],
-    read_options: ReadOptions<'_>,
-    options: &Options,
-    report: &(dyn Fn(PrepareStage, u64) + Sync),
-) -> Result<Tokenizer, DataError> {
-    let count = inputs.partition_point(|input| input.split == NamedSplit::Train);
-    let inputs = &inputs[..count];
-    let found = &found[..count];
-    let total_bytes: u64 = found.iter().map(|f| f.text_bytes).sum();
-    let stride = total_bytes.div_ceil(TRAIN_BYTES).max(1);
-    thread::scope(|scope| {
-        let (send, receive) = sync_channel(WAITING_PIECES);
-        let reader = scope.spawn(move || {
-            let mut count = 0u64;
-            let mut done_bytes = 0;
-            read_kept_documents(inputs, found, read_options, &mut |item| {
-                done_bytes += item.bytes();
-                report(PrepareStage::TrainTokenizer, done_bytes);
-                let Item::Text(piece) = item else { return Ok(()) };
-                count += 1;
-                if (count - 1).is_multiple_of(stride) {
-                    send.send(piece).map_err(|_| DataError::Stopped)
-                } else {
-                    Ok(())
-                }
-            })
-        });
-        let path = out.join(Manifest::TOKENIZER_FILE);
-        let long_parts_one_in = total_bytes.min(TRAIN_BYTES).div_ceil(LONG_WORDS_BYTES);
-        let pieces = receive.into_iter();
-        let on_merging = || report(PrepareStage::MergePairs, 0);
-        let tokenizer =
-            Tokenizer::train(&path, options.vocab_size, pieces, long_parts_one_in, on_merging);
-        match reader.join() {
-            // The reader stops because the trainer stopped.
-            Ok(Ok(()) | Err(DataError::Stopped)) => tokenizer,
-            Ok(Err(error)) => Err(error),
-            Err(panic) => std::panic::resume_unwind(panic),
-        }
-    })
-}
-
-/// About how many bytes of text are used to train the tokenizer. The trainer counts pairs in 32
-/// bits.
-const TRAIN_BYTES: u64 = 1 << 30;
-/// About how many of these may be in very long words, such as DNA or base64. The trainer needs over
-/// a hundred bytes of memory for each.
-const LONG_WORDS_BYTES: u64 = 64 << 20;
-/// The maximum number of pieces that wait for the trainer.
-const WAITING_PIECES: usize = 256;
 const MIN_SHARD_TOKENS: u64 = 1024;
 const MAX_SHARD_TOKENS: u64 = 1 << 36;

@@ -59,10 +59,13 @@ impl SplitRule {
     }
 
     /// The block size for a corpus of `tokens`: 8192 predictions, and down to 1024 if there would
-    /// be fewer than 64 blocks.
+    /// be fewer than 64 blocks. For a very short text, down to 16 if there would be fewer than 8.
     pub fn default_block_tokens(tokens: u64) -> u64 {
         let mut predictions = 8192;
         while predictions > 1024 && tokens / (predictions + 1) < 64 {
+            predictions /= 2;
+        }
+        while predictions > 16 && tokens / (predictions + 1) < 8 {
             predictions /= 2;
         }
         predictions + 1
@@ -278,10 +281,10 @@ mod tests {
 
     #[test]
     fn blocks_shrink_with_the_corpus() {
-        let blocks = [0, 66_000, 140_000, 270_000, 530_000, 1 << 40];
+        let blocks = [0, 3000, 8200, 66_000, 140_000, 270_000, 530_000, 1 << 40];
         assert_eq!(
             blocks.map(SplitRule::default_block_tokens),
-            [1025, 1025, 2049, 4097, 8193, 8193]
+            [17, 257, 1025, 1025, 2049, 4097, 8193, 8193]
         );
     }
 }

@@ -121,9 +121,14 @@ impl Manifest {
         )
     }
 
+    /// The tokens that do not come from validation or test files.
+    pub fn training_tokens(&self) -> u64 {
+        self.tokens.saturating_sub(self.split.validation_tokens + self.split.test_tokens)
+    }
+
     /// The default length of a run on chats: two epochs, as for SmolLM2 (arXiv:2502.02737).
     pub fn fine_tuning_tokens(&self) -> u64 {
-        2 * self.tokens.saturating_sub(self.split.validation_tokens + self.split.test_tokens)
+        2 * self.training_tokens()
     }
 
     /// The same in chats, for DP-SGD, whose batches have one chat in each sequence.

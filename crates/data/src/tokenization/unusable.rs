@@ -37,7 +37,7 @@ pub(crate) enum Unusable {
     #[error("has no token {0:?} (--end-token)")]
     NoSuchToken(String),
     #[error(
-        "has no known end-of-document token; name one with data prepare --end-token TEXT, or as \
+        "has no known end-of-document token; name one with prepare --end-token TEXT, or as \
          eos_token in a tokenizer_config.json next to the file. Its special tokens: {0:?}"
     )]
     NoEndToken(Vec<String>),

@@ -294,7 +294,7 @@ fn impossible_inputs_and_outputs_are_rejected() {
         change(&mut options);
         run(&["a.txt"], "out", &options)
     };
-    assert!(matches!(small(|o| o.block_tokens = None), DataError::TooLittleText { .. }));
+    assert!(matches!(small(|o| o.block_tokens = Some(1025)), DataError::TooLittleText { .. }));
     assert!(matches!(small(|o| o.vocab_size = 256), DataError::OutOfRange { .. }));
     assert!(matches!(small(|o| o.vocab_size = usize::MAX), DataError::OutOfRange { .. }));
     assert!(matches!(small(|o| o.shard_tokens = 0), DataError::OutOfRange { .. }));

@@ -52,7 +52,7 @@ impl Genesis {
         let model = [self.federation.initial_weights, self.federation.model_files];
         let reason = "names the initial model; write the file with `neuroshard genesis new`";
         errors.require(data.is_none() || !model.contains(&data), "federation.data_bundle", reason);
-        let reason = "members do not share these directories; use `neuroshard eval --data`";
+        let reason = "members do not share these directories; use `neuroshard eval MODEL DATA`";
         errors.require(self.data.validation.is_empty(), "data.validation", reason);
         let reason = "federation.initial_weights names a federation's base model; remove this";
         errors.require(self.model.lora_base.is_none(), "model.lora_base", reason);

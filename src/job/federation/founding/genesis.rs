@@ -7,7 +7,7 @@ use std::{fs, io};
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
 use neuroshard_base::validation::ValidationErrors;
-use neuroshard_data::{Manifest, Options};
+use neuroshard_data::Manifest;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, fit_rounds};
 use neuroshard_diloco::spool::Spool;
 use neuroshard_node::node::{self, KEY_FILE, SPOOL};
@@ -17,6 +17,7 @@ use neuroshard_train::model::Dims;
 use super::predecessor::Predecessor;
 use crate::config::{GenesisFile, RunConfig, load_genesis, load_new_genesis};
 use crate::job::Error;
+use crate::job::data::options_for_text;
 use crate::job::federation::agreed::{InitialModel, node_history, set_dataset};
 use crate::job::federation::error::FederationError;
 use crate::job::federation::governance::{DatasetEvent, DatasetObserver, PreparedText, check_name};
@@ -42,7 +43,7 @@ pub struct GenesisConfig {
     /// Settings as `section.key=value`.
     pub overrides: Vec<String>,
     /// The text to train on: a prepared dataset or, with a `founder`, anything that
-    /// `neuroshard data prepare` reads. Default: synthetic stories.
+    /// `neuroshard prepare` reads. Default: synthetic stories.
     pub data: Option<PathBuf>,
     /// The training speed of every member by name, in any unit. Unless this is empty, the grants of
     /// batches are proportional to it, and the slowest member gets one.
@@ -243,12 +244,8 @@ impl GenesisConfig {
         if model.is_none() && genesis.model.dims()?.lora.is_some() {
             return Err(neuroshard_diloco::history::Error::NoBaseModel.into());
         }
-        let options = Options {
-            tokenizer: model.and_then(|model| model.tokenizer.clone()),
-            vocab_size: genesis.model.vocab.unwrap_or(Options::default().vocab_size),
-            seq_len: genesis.train.seq_len as u64,
-            ..Options::default()
-        };
+        let tokenizer = model.and_then(|model| model.tokenizer.clone());
+        let options = options_for_text(tokenizer, genesis.model.vocab, Some(genesis.train.seq_len));
         let prepare = |text| PreparedText::new(text, node, &options, observer);
         let prepared = self.data.as_deref().map(prepare).transpose()?;
         let dataset = prepared.as_ref().map(|text| text.dir.clone()).or(genesis.data.dir.take());

@@ -1,4 +1,4 @@
-//! `neuroshard data prepare`.
+//! `neuroshard prepare`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,38 +10,56 @@ use std::time::{Duration, Instant};
 use indicatif::ProgressBar;
 use neuroshard_data as data;
 use neuroshard_data::{
-    Manifest, MaxBadRecords, NamedSplit, Options, PrepareProgress, PrepareStage, RecordReport,
+    Corpus, Manifest, MaxBadRecords, NamedSplit, Options, PrepareProgress, PrepareStage,
+    RecordReport,
 };
-use neuroshard_train::train;
+use serde_json::json;
 
-use super::super::next::{command_line, next_commands};
-use super::super::output::{Stdout, print_to_stderr, printable};
-use super::super::{CommandStatus, Failure};
-use super::bar::bytes_bar;
+use super::data::bar::bytes_bar;
+use super::next::{command_line, next_commands};
+use super::output::{Stdout, print_to_stderr, printable};
+use super::{CommandStatus, Failure};
+use crate::job;
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLE)]
+#[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// Input files and directories: plain text (one document per file), JSON Lines or JSON arrays
-    /// (one per object) and CSV or TSV (one per row), optionally compressed with gzip or zstd;
-    /// Parquet (one per row); token files of Megatron (.bin and .idx), llm.c and nanoGPT. Formats
-    /// are detected from the contents. Skipped files are listed.
-    #[arg(required = true)]
+    /// Files and directories: plain text, JSON Lines, JSON, CSV or TSV (also with gzip or zstd),
+    /// Parquet, or the token files of Megatron, llm.c and nanoGPT. Chats are recognized.
+    #[arg(required = true, value_name = "INPUT")]
     inputs: Vec<PathBuf>,
-    /// The output directory, which must be empty or not exist.
+    /// The dataset's directory, which must be empty or not exist.
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
-    /// Vocabulary size of the tokenizer that is trained on the inputs.
-    #[arg(long, value_name = "TOKENS", default_value_t = Options::default().vocab_size)]
-    vocab_size: usize,
-    /// Use this byte-level BPE tokenizer.json instead of training one.
-    #[arg(long, value_name = "FILE")]
+    /// Use the tokenizer and chat template of this model, dataset or tokenizer.json. Default: learn
+    /// a new tokenizer from the inputs.
+    #[arg(long, value_name = "MODEL|FILE")]
     tokenizer: Option<PathBuf>,
+    /// The number of tokens of a new tokenizer. Default: 512 to 32768, by the amount of text.
+    #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u64).range(1..))]
+    vocab_size: Option<u64>,
+    /// The JSON field or table column with the text, such as meta.body. `messages` reads all
+    /// records as chats, and any other name as plain text. Default: chats, or else `text`.
+    #[arg(long, value_name = "NAME")]
+    field: Option<String>,
+    /// The sequence length to prepare for. Chats are packed into sequences of this length, and
+    /// longer ones are truncated. Default: fits the longest chat, from 256 to 2048.
+    #[arg(long, value_name = "TOKENS", conflicts_with = "block_tokens")]
+    seq_len: Option<u64>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten, next_help_heading = "Advanced")]
+    advanced: AdvancedPrepareArgs,
+}
+
+#[derive(Debug, clap::Args)]
+struct AdvancedPrepareArgs {
     /// The end-of-document token of --tokenizer, such as "<|im_end|>". Default: eos_token in the
     /// files next to it, or else a token with a conventional name.
     #[arg(long, value_name = "TEXT", requires = "tokenizer")]
     end_token: Option<String>,
-    /// Give --tokenizer a chat template: `chatml`, or a Jinja file. Each <|name|> in it becomes a
+    /// Give the tokenizer a chat template: `chatml`, or a Jinja file. Each <|name|> in it becomes a
     /// special token, in place of a rare token. Models trained on the dataset keep both.
     #[arg(long, value_name = "chatml|FILE", requires = "tokenizer")]
     chat_template: Option<PathBuf>,
@@ -49,42 +67,19 @@ pub struct Args {
     /// for untrusted text. Chat messages are always read this way.
     #[arg(long)]
     split_special_tokens: bool,
-    /// Read this JSON field or table column as plain text, even if the records are chats. Use dots
-    /// for a nested field: meta.body. Default: text.
-    #[arg(long, value_name = "NAME")]
-    field: Option<String>,
-    /// Insist that all records are chats. `messages`, `conversations` and instruction records are
-    /// recognized anyway. Chats need a --tokenizer with a chat template, and only their answers
-    /// count in the loss.
-    #[arg(long)]
-    chat: bool,
-    /// The train.seq_len to prepare for. Chats are packed into sequences of this length, and longer
-    /// ones are truncated. Default: fits the longest chat, from 256 to 2048.
-    #[arg(long, value_name = "TOKENS", conflicts_with = "block_tokens")]
-    seq_len: Option<u64>,
     /// Skip at most this many unreadable records (lines, rows, text files): a count, or a
     /// percentage such as 0.1%. The unreadable tail of a corrupt file counts as one record, and
     /// only a count allows it. Default: 1% or 10, whichever is larger, but never a whole file or
     /// its tail.
     #[arg(long, value_name = "N|P%")]
     max_bad_records: Option<MaxBadRecords>,
-    /// Record this licence for all inputs in the manifest, such as CC0-1.0.
-    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
-    #[arg(alias = "license")]
-    licence: String,
-    /// Record this source for all inputs in the manifest, such as a URL.
-    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
-    source: String,
-    /// Read per-input licences and sources from this TOML file. Each table ["NAME"] has `licence`
-    /// and `source`; NAME is an input file or directory.
+    /// Record licences and sources from this TOML file. Each table ["NAME"] has `licence` and
+    /// `source`. NAME is an input file or directory, or * for all others.
     #[arg(long, value_name = "FILE")]
     inputs_info: Option<PathBuf>,
-    /// Sign the dataset with the key in this file (see `data key`).
+    /// Sign the dataset with the key in this file (see `key`).
     #[arg(long, value_name = "KEYFILE")]
     sign: Option<PathBuf>,
-    /// Maximum number of tokens per shard.
-    #[arg(long, value_name = "TOKENS", default_value_t = Options::default().shard_tokens)]
-    shard_tokens: u64,
     /// Tokens per block. Whole blocks are held out, and training sequences must be shorter than a
     /// block. Default: depends on the size of the corpus.
     #[arg(long, value_name = "TOKENS")]
@@ -106,41 +101,56 @@ pub struct Args {
     mask_documents: bool,
 }
 
-const EXAMPLE: &str = "\
-Example:
-  neuroshard data prepare books/ --out data/books --vocab-size 8192
-The last line of the output is the command to train on the dataset.
+const EXAMPLES: &str = "\
+Examples:
+  neuroshard prepare books/ --out data/books
+  neuroshard prepare books/ --out data/more --tokenizer runs/books
+`train` prepares raw files by itself. Use this command for a large corpus, or for its options.
 docs/reference/datasets.md describes the input formats, what is skipped, and the output layout.";
 
+impl Args {
+    fn options(&self) -> Options {
+        let advanced = &self.advanced;
+        let is_chat_field = self.field.as_deref().map(|name| data::CHAT_FIELDS.contains(&name));
+        Options {
+            vocab_size: self.vocab_size.unwrap_or(0) as usize,
+            tokenizer: self.tokenizer.clone(),
+            end_token: advanced.end_token.clone(),
+            chat_template: advanced.chat_template.clone(),
+            split_special_tokens: advanced.split_special_tokens,
+            field: self.field.clone().unwrap_or(data::DEFAULT_FIELD.into()),
+            chat: is_chat_field == Some(true),
+            plain_text: is_chat_field == Some(false),
+            max_bad_records: advanced.max_bad_records.unwrap_or_default(),
+            inputs_info: advanced.inputs_info.clone(),
+            sign: advanced.sign.clone(),
+            block_tokens: advanced.block_tokens,
+            seq_len: self.seq_len.unwrap_or(0),
+            heldout_one_in: advanced.heldout_one_in,
+            seed: advanced.seed,
+            ignore_splits: advanced.ignore_splits,
+            mask_documents: advanced.mask_documents,
+            ..Options::default()
+        }
+    }
+}
+
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let options = Options {
-        vocab_size: args.vocab_size,
-        tokenizer: args.tokenizer.clone(),
-        end_token: args.end_token.clone(),
-        chat_template: args.chat_template.clone(),
-        split_special_tokens: args.split_special_tokens,
-        field: args.field.clone().unwrap_or(data::DEFAULT_FIELD.into()),
-        chat: args.chat,
-        plain_text: args.field.as_deref().is_some_and(|name| !data::CHAT_FIELDS.contains(&name)),
-        max_bad_records: args.max_bad_records.unwrap_or_default(),
-        licence: args.licence.clone(),
-        source: args.source.clone(),
-        inputs_info: args.inputs_info.clone(),
-        sign: args.sign.clone(),
-        shard_tokens: args.shard_tokens,
-        block_tokens: args.block_tokens,
-        seq_len: args.seq_len.unwrap_or(0),
-        heldout_one_in: args.heldout_one_in,
-        seed: args.seed,
-        ignore_splits: args.ignore_splits,
-        mask_documents: args.mask_documents,
-    };
     let display = PrepareDisplay::start();
-    let manifest = data::prepare(&args.inputs, &args.out, &options, &|it| display.show(it))?;
+    let manifest = job::prepare(&args.inputs, &args.out, &args.options(), |it| display.show(it))?;
     let records = display.printer.records.get().cloned().unwrap_or_default();
     drop(display);
-    print_records(&records, out)?;
-    print_result(&manifest, &args.out, out)?;
+    if args.json {
+        out.json(&json!({
+            "dir": args.out.to_string_lossy(),
+            "dataset_hash": manifest.dataset_hash(),
+            "unused_fields": records.unused_fields,
+            "manifest": manifest,
+        }))?;
+    } else {
+        print_records(&records, out)?;
+        print_result(&manifest, args, out)?;
+    }
     Ok(CommandStatus::Done)
 }
 
@@ -295,7 +305,8 @@ fn shorten(text: &str) -> String {
 }
 
 /// Prints a summary of the dataset, and the command that trains on it.
-fn print_result(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
+fn print_result(manifest: &Manifest, args: &Args, out: &mut Stdout) -> Result<(), Failure> {
+    let dir = &args.out;
     let tokens = manifest.tokens;
     let bytes: u64 = manifest.inputs.iter().map(|i| i.bytes).sum();
     let mut kinds = BTreeMap::new();
@@ -306,7 +317,7 @@ fn print_result(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(),
     out.line(format_args!("inputs       {} ({:.1} MB)", by_kind.join(", "), megabytes(bytes)))?;
     out.line(format_args!("tokens       {tokens} in {} shards", manifest.shards.len()))?;
     out.line(format_args!("documents    {}", manifest.documents))?;
-    super::show::show_mask(manifest, dir, out)?;
+    show_mask(manifest, dir, out)?;
     print_splits(manifest, out)?;
     if manifest.split.validation_tokens + manifest.split.test_tokens > 0 {
         out.line("             (recognized by their names; --ignore-splits trains on them)")?;
@@ -321,7 +332,24 @@ fn print_result(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(),
     out.line(format_args!("dataset      {}", manifest.dataset_hash()))?;
     out.line(format_args!("root         {}", manifest.root))?;
     out.line(format_args!("written      {}", dir.display()))?;
-    next_commands(out, &[("train on it", train_command(manifest, dir))])
+    next_commands(out, &[("train on it", train_command(args))])
+}
+
+/// Prints how many tokens of a dataset of chats count in the loss, and if documents are masked.
+pub fn show_mask(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
+    if manifest.is_masked() {
+        let unmasked = Corpus::open(dir)?.unmasked_tokens()?;
+        let percent = 100.0 * unmasked as f64 / manifest.tokens as f64;
+        out.line(format_args!(
+            "loss mask    {unmasked} tokens ({percent:.1}%) count; chats are packed for \
+             train.seq_len = {}",
+            manifest.split.block_tokens - 1
+        ))?;
+    }
+    if manifest.separator.is_some() {
+        out.line("attention    only within each document")?;
+    }
+    Ok(())
 }
 
 /// Lists the validation and test files, and how they are used.
@@ -340,23 +368,14 @@ pub fn print_splits(manifest: &Manifest, out: &mut Stdout) -> Result<(), Failure
     Ok(())
 }
 
-/// The command that trains a small model on the data.
-fn train_command(manifest: &Manifest, dir: &Path) -> String {
-    let dir = dir.display().to_string();
-    let name = dir.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
-    let runs = (1..).map(|n| if n == 1 { name.to_owned() } else { format!("{name}-{n}") });
-    let run = runs.map(|name| format!("runs/{name}")).find(|run| !Path::new(run).exists());
-    let run = run.unwrap_or_default();
-    // A name such as 2024 would be read as a number.
-    let data = if dir.parse::<f64>().is_ok() { format!("./{dir}") } else { dir.clone() };
-    let mut settings = vec![format!("data.dir={data}")];
-    let longest = manifest.split.block_tokens - 1;
-    if longest < train::Config::default().seq_len as u64 {
-        settings.push(format!("train.seq_len={longest}"));
+/// The command that trains on the dataset.
+fn train_command(args: &Args) -> String {
+    let mut words = vec!["train".to_owned(), args.out.display().to_string()];
+    let is_model = |path: &&Path| !path.is_file() && Manifest::load(path).is_err();
+    if let Some(model) = args.tokenizer.as_deref().filter(is_model) {
+        words.extend(["--from".to_owned(), model.display().to_string()]);
     }
-    let settings = settings.iter().flat_map(|set| ["--set", set]);
-    let from = if manifest.is_masked() { &["--from", "PRETRAINED_RUN"][..] } else { &[] };
-    command_line(["train", &run].iter().chain(from).copied().chain(settings))
+    command_line(words)
 }
 
 /// The interval between progress lines without a terminal.

@@ -1,0 +1,147 @@
+//! The tokenizer of a preparation: the one that is given, or one that is trained on the inputs.
+
+use std::path::Path;
+use std::sync::mpsc::sync_channel;
+use std::thread;
+
+use super::encode::read_kept_documents;
+use super::prepare::{Options, PrepareStage};
+use super::scan::ScannedInput;
+use crate::input::{Input, Item, NamedSplit, ReadOptions};
+use crate::{ChatTemplate, DataError, Manifest, Tokenizer};
+
+pub(super) fn given_tokenizer(options: &Options) -> Result<Option<Tokenizer>, DataError> {
+    let load = |path: &Path| Tokenizer::load_pretrained(path, options.end_token.as_deref());
+    let attach = |path| match &options.chat_template {
+        Some(choice) => ChatTemplate::attach(choice, path, load(path)?),
+        None => load(path),
+    };
+    options.tokenizer.as_deref().map(attach).transpose()
+}
+
+/// Completes the `given` tokenizer if the inputs are chats. Reading those needs a tokenizer and a
+/// template, so a new tokenizer is trained first.
+pub(super) fn tokenizer_for_chats(
+    given: Option<Tokenizer>,
+    inputs: &[Input],
+    out: &Path,
+    options: &Options,
+) -> Result<Option<Tokenizer>, DataError> {
+    let lacks_template = match (&given, &options.tokenizer) {
+        (Some(given), Some(path)) => {
+            options.add_missing_template
+                && given.template().is_none()
+                && ChatTemplate::next_to(path).is_ok_and(|found| found.is_none())
+        }
+        _ => true,
+    };
+    // The encoder reports a mixture of chats and plain text.
+    let has_chats = |input: &Input| input.has_chats(options, false);
+    if !lacks_template || !inputs.first().map_or(Ok(false), has_chats)? {
+        return Ok(given);
+    }
+    let new_path = out.join(Manifest::TOKENIZER_FILE);
+    let path = options.tokenizer.as_ref().unwrap_or(&new_path);
+    let tokenizer = given.map_or_else(|| train_on_chats(path, inputs, options), Ok)?;
+    ChatTemplate::attach(Path::new("chatml"), path, tokenizer).map(Some)
+}
+
+/// Trains on the first [`CHAT_SAMPLE_BYTES`] of the messages in the train split.
+fn train_on_chats(
+    path: &Path,
+    inputs: &[Input],
+    options: &Options,
+) -> Result<Tokenizer, DataError> {
+    let mut sample = Vec::new();
+    let mut total_bytes = 0;
+    for input in inputs.iter().filter(|input| input.split.is_train()) {
+        input.read_messages(|text| {
+            if total_bytes < CHAT_SAMPLE_BYTES {
+                sample.push(text.to_owned());
+            }
+            total_bytes += text.len() as u64;
+        })?;
+    }
+    Tokenizer::train(path, vocab_size(options, total_bytes), sample.into_iter(), 1, || {})
+}
+
+/// Trains on the train split, or on every n-th piece so that about [`TRAIN_BYTES`] are read.
+pub(super) fn train_tokenizer(
+    out: &Path,
+    inputs: &[Input],
+    found: &[ScannedInput],
+    read_options: ReadOptions<'_>,
+    options: &Options,
+    report: &(dyn Fn(PrepareStage, u64) + Sync),
+) -> Result<Tokenizer, DataError> {
+    let count = inputs.partition_point(|input| input.split == NamedSplit::Train);
+    let inputs = &inputs[..count];
+    let found = &found[..count];
+    let total_bytes: u64 = found.iter().map(|f| f.text_bytes).sum();
+    let vocab_size = vocab_size(options, total_bytes);
+    let stride = total_bytes.div_ceil(TRAIN_BYTES).max(1);
+    thread::scope(|scope| {
+        let (send, receive) = sync_channel(WAITING_PIECES);
+        let reader = scope.spawn(move || {
+            let mut count = 0u64;
+            let mut done_bytes = 0;
+            read_kept_documents(inputs, found, read_options, &mut |item| {
+                done_bytes += item.bytes();
+                report(PrepareStage::TrainTokenizer, done_bytes);
+                let Item::Text(piece) = item else { return Ok(()) };
+                count += 1;
+                if (count - 1).is_multiple_of(stride) {
+                    send.send(piece).map_err(|_| DataError::Stopped)
+                } else {
+                    Ok(())
+                }
+            })
+        });
+        let path = out.join(Manifest::TOKENIZER_FILE);
+        let long_parts_one_in = total_bytes.min(TRAIN_BYTES).div_ceil(LONG_WORDS_BYTES);
+        let pieces = receive.into_iter();
+        let on_merging = || report(PrepareStage::MergePairs, 0);
+        let tokenizer = Tokenizer::train(&path, vocab_size, pieces, long_parts_one_in, on_merging);
+        match reader.join() {
+            // The reader stops because the trainer stopped.
+            Ok(Ok(()) | Err(DataError::Stopped)) => tokenizer,
+            Ok(Err(error)) => Err(error),
+            Err(panic) => std::panic::resume_unwind(panic),
+        }
+    })
+}
+
+/// The vocabulary that `options` ask for, or else one that suits the amount of text. A larger one
+/// has tokens that are too rare to learn, and makes every step slower.
+fn vocab_size(options: &Options, text_bytes: u64) -> usize {
+    if options.vocab_size > 0 {
+        return options.vocab_size;
+    }
+    // 1,024 from 128 KiB, and twice as many for eight times the text.
+    let doublings = (text_bytes >> 14).max(1).ilog(8);
+    512 << doublings.min(6)
+}
+
+/// About how many bytes of text are used to train the tokenizer. The trainer counts pairs in 32
+/// bits.
+const TRAIN_BYTES: u64 = 1 << 30;
+/// About how many of these may be in very long words, such as DNA or base64. The trainer needs over
+/// a hundred bytes of memory for each.
+const LONG_WORDS_BYTES: u64 = 64 << 20;
+/// The maximum number of pieces that wait for the trainer.
+const WAITING_PIECES: usize = 256;
+/// The sample of chats is held in memory.
+const CHAT_SAMPLE_BYTES: u64 = 64 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_vocabulary_grows_with_the_text() {
+        let sizes = [0, 100_000, 200_000, 1_200_000, 15_000_000, 1 << 30, u64::MAX];
+        let found = sizes.map(|bytes| vocab_size(&Options::default(), bytes));
+        assert_eq!(found, [512, 512, 1024, 2048, 4096, 16384, 32768]);
+        assert_eq!(vocab_size(&Options { vocab_size: 300, ..Options::default() }, 1 << 30), 300);
+    }
+}

@@ -1,0 +1,182 @@
+//! The datasets that are prepared on first use, in a hidden directory beside the runs.
+//!
+//! ```text
+//! .datasets/TEXT-OPTIONS/        a dataset, named after the two hashes of its `Fingerprint`
+//! .datasets/.work/TEXT-OPTIONS/  its lock, and the dataset until it is complete
+//! ```
+//!
+//! Of the ranks or jobs that need a dataset, one prepares it while the others wait.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+use std::{fs, thread};
+
+use neuroshard_base::files::{self, DirLock};
+use neuroshard_data::{
+    self as data, CACHE_DIR, DataError, Fingerprint, Manifest, Options, PrepareProgress,
+    PrepareStage,
+};
+use neuroshard_train::collective;
+
+use super::names;
+use crate::job::Error;
+use crate::progress::{self, Progress};
+
+/// The dataset of `inputs`, in the cache beside the directory `beside`. It is prepared unless the
+/// cache has it.
+pub(crate) fn prepare_cached(
+    inputs: &[PathBuf],
+    options: &Options,
+    beside: &Path,
+) -> Result<PathBuf, Error> {
+    CacheEntry::new(inputs, options, beside)?.fill()
+}
+
+/// Whether `dataset` is in a cache, or was.
+pub(super) fn contains(dataset: &Path) -> bool {
+    dataset.parent().is_some_and(|parent| parent.ends_with(CACHE_DIR))
+}
+
+/// A dataset that the cache has, or can get.
+pub(super) struct CacheEntry<'a> {
+    inputs: &'a [PathBuf],
+    options: &'a Options,
+    fingerprint: Fingerprint,
+    cache: PathBuf,
+}
+
+impl<'a> CacheEntry<'a> {
+    /// Reads all of `inputs`, and writes nothing.
+    pub fn new(inputs: &'a [PathBuf], options: &'a Options, beside: &Path) -> Result<Self, Error> {
+        let mut bar = None;
+        let fingerprint = Fingerprint::new(inputs, options, &mut |done_bytes, total_bytes| {
+            if total_bytes >= LARGE_TEXT_BYTES && collective::is_rank_zero() {
+                let what = "checking the text for changes (a dataset from `prepare` starts sooner)";
+                bar.get_or_insert_with(|| Progress::start(what, total_bytes)).set(done_bytes);
+            }
+        })?;
+        let cache = match beside.file_name() {
+            Some(_) => beside.with_file_name(CACHE_DIR),
+            None => beside.join("..").join(CACHE_DIR),
+        };
+        Ok(Self { inputs, options, fingerprint, cache })
+    }
+
+    /// Whether the cached `dataset` was prepared from the same text. It need not exist any more.
+    pub fn has_text_of(&self, dataset: &Path) -> bool {
+        let name = dataset.file_name().unwrap_or_default().to_string_lossy();
+        name.starts_with(&self.text_prefix())
+    }
+
+    /// The directory of the dataset, which is prepared unless it exists.
+    pub fn fill(&self) -> Result<PathBuf, Error> {
+        let name = format!("{}{:.16}", self.text_prefix(), self.fingerprint.options.to_string());
+        self.fill_as(Path::new(&name), None)
+    }
+
+    /// Prepares the `deleted` dataset again under its name, and checks that it has this `hash`.
+    pub fn restore(&self, deleted: &Path, hash: &str) -> Result<PathBuf, Error> {
+        self.fill_as(deleted.file_name().unwrap_or_default().as_ref(), Some(hash))
+    }
+
+    fn text_prefix(&self) -> String {
+        format!("{:.16}-", self.fingerprint.text.to_string())
+    }
+
+    fn fill_as(&self, name: &Path, hash: Option<&str>) -> Result<PathBuf, Error> {
+        let dir = self.cache.join(name);
+        let work = self.cache.join(".work").join(name);
+        let Some(_lock) = lock_unless_prepared(&work, &dir)? else { return Ok(dir) };
+        let draft = work.join("dataset");
+        files::remove_dir(&draft)?;
+        let manifest = self.prepare(&draft)?;
+        if hash.is_some_and(|hash| hash != manifest.dataset_hash().to_string()) {
+            files::remove_dir(&draft)?;
+            let reason = format!(
+                "{} has been deleted, and preparing {} again gives other tokens; restore it from a \
+                 backup, or continue in a new run with --from",
+                dir.display(),
+                names(self.inputs)
+            );
+            return Err(Error::invalid("DATA", reason));
+        }
+        // It may have been deleted only in part.
+        files::remove_dir(&dir)?;
+        files::publish_dir(&draft, &dir)?;
+        Ok(dir)
+    }
+
+    fn prepare(&self, out: &Path) -> Result<Manifest, Error> {
+        let what = names(self.inputs);
+        let report = Report { what: &what, stage: Mutex::default() };
+        let manifest = data::prepare(self.inputs, out, self.options, &|it| report.show(it))?;
+        drop(report);
+        // Otherwise an edit in the meantime would be cached under the hash of the old text.
+        if Fingerprint::new(self.inputs, self.options, &mut |_, _| {})? != self.fingerprint {
+            files::remove_dir(out)?;
+            return Err(DataError::InputChanged { path: what.into() }.into());
+        }
+        let size = if manifest.is_masked() {
+            format!("{} chats", manifest.documents)
+        } else {
+            format!("{} tokens", manifest.tokens)
+        };
+        progress::note(format_args!("prepared {what}: {size}"));
+        for filter in manifest.filters.iter().filter(|filter| filter.dropped > 0) {
+            progress::note(format_args!("left out {} ({})", filter.dropped, filter.name));
+        }
+        for input in manifest.inputs.iter().filter(|input| !input.origin.split.is_train()) {
+            let split = input.origin.split;
+            progress::note(format_args!("not training on {}: it is {split} data", input.name));
+        }
+        Ok(manifest)
+    }
+}
+
+/// Waits for the lock in `work`. Returns `None` as soon as the dataset `dir` is complete.
+fn lock_unless_prepared(work: &Path, dir: &Path) -> Result<Option<DirLock>, Error> {
+    let mut has_waited = false;
+    while !data::is_prepared(dir) {
+        fs::create_dir_all(work).map_err(files::Error::new("create", work))?;
+        match DirLock::take(work)? {
+            Ok(lock) => return Ok((!data::is_prepared(dir)).then_some(lock)),
+            Err(holder) if !has_waited && collective::is_rank_zero() => {
+                progress::note(format_args!("waiting for {} to prepare the text", holder.owner));
+            }
+            Err(_) => {}
+        }
+        has_waited = true;
+        thread::sleep(POLL_PERIOD);
+    }
+    Ok(None)
+}
+
+/// Shows the stages of a preparation, one bar after the other.
+struct Report<'a> {
+    what: &'a str,
+    stage: Mutex<Option<(PrepareStage, Progress)>>,
+}
+
+impl Report<'_> {
+    fn show(&self, PrepareProgress { stage, done_bytes, total_bytes }: PrepareProgress) {
+        let action = match &stage {
+            PrepareStage::Check => "reading",
+            PrepareStage::TrainTokenizer => "learning a vocabulary from",
+            PrepareStage::Encode => "tokenizing",
+            PrepareStage::LeftOut(left_out) => {
+                return left_out.to_string().lines().for_each(progress::note);
+            }
+            _ => return,
+        };
+        let mut current = self.stage.lock().unwrap_or_else(PoisonError::into_inner);
+        // The previous bar ends before the next begins.
+        drop(current.take_if(|(shown, _)| *shown != stage));
+        let start = || Progress::start(format!("{action} {}", self.what), total_bytes);
+        current.get_or_insert_with(|| (stage, start())).1.set(done_bytes);
+    }
+}
+
+/// Hashing this much takes long enough to show progress.
+const LARGE_TEXT_BYTES: u64 = 1 << 30;
+const POLL_PERIOD: Duration = Duration::from_millis(200);

@@ -1,0 +1,182 @@
+//! Turns the text that a user names into a dataset: explicitly with [`prepare`], or on first use
+//! for [`JobConfig::data`].
+
+mod cache;
+
+use std::path::{Path, PathBuf};
+
+use neuroshard_base::files;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_data::{self as data, Manifest, Options, PrepareProgress};
+use neuroshard_train::{checkpoint, train};
+
+use self::cache::{CacheEntry, prepare_cached};
+use super::start::newest_checkpoint;
+use super::{Error, JobConfig, TOKENIZER_FILE, tokenizer_file};
+use crate::config::{GivenSettings, RunConfig};
+
+/// Tokenizes files and directories into the dataset `out`, as `neuroshard prepare` does. The
+/// tokenizer in `options` may be a `tokenizer.json`, a model or a dataset. `observer` is called
+/// from any thread. If an earlier preparation was killed, this one continues it.
+///
+/// # Errors
+/// If an input or the tokenizer cannot be used, or `out` is occupied. Nothing is left in `out`.
+pub fn prepare(
+    inputs: &[PathBuf],
+    out: &Path,
+    options: &Options,
+    observer: impl Fn(PrepareProgress) + Sync,
+) -> Result<Manifest, Error> {
+    let is_file = |path: &Path| path.is_file() || path.extension().is_some_and(|it| it == "json");
+    let tokenizer = match options.tokenizer.as_deref() {
+        Some(dataset) if Manifest::load(dataset).is_ok() => Some(dataset.join(TOKENIZER_FILE)),
+        Some(model) if !is_file(model) => Some(tokenizer_of("--tokenizer", model)?),
+        file => file.map(Path::to_owned),
+    };
+    Ok(data::prepare(inputs, out, &Options { tokenizer, ..options.clone() }, &observer)?)
+}
+
+/// How a run or a federation prepares raw text for a model with this `tokenizer`, or for a new
+/// model. A size that is `None` follows from the text.
+pub(crate) fn options_for_text(
+    tokenizer: Option<PathBuf>,
+    vocab_size: Option<usize>,
+    seq_len: Option<usize>,
+) -> Options {
+    Options {
+        vocab_size: vocab_size.filter(|_| tokenizer.is_none()).unwrap_or(0),
+        tokenizer,
+        add_missing_template: true,
+        seq_len: seq_len.unwrap_or(0) as u64,
+        ..Options::default()
+    }
+}
+
+impl JobConfig {
+    /// The same request for a new run in `run`, with the prepared form of `data` as `data.dir`.
+    pub(super) fn with_prepared_data(&self, run: &RunDir) -> Result<Self, Error> {
+        let mut config = self.clone();
+        if self.data.is_empty() {
+            return Ok(config);
+        }
+        self.check_data_is_named_once()?;
+        // Preparing can take minutes, so this mistake is reported first.
+        train::check_unused(run)?;
+        let dir = match self.prepared_dataset() {
+            Some(dir) => dir.to_owned(),
+            None => prepare_cached(&self.data, &self.text_options()?, run.path())?,
+        };
+        let dir = toml::Value::from(dir.display().to_string());
+        config.overrides.push(format!("data.dir={dir}"));
+        Ok(config)
+    }
+
+    /// Checks that `data` is still the text of the resumed run with these `settings`, and restores
+    /// its dataset if that has been deleted.
+    pub(super) fn find_resumed_data(&self, settings: &mut RunConfig) -> Result<(), Error> {
+        if self.data.is_empty() {
+            return Ok(());
+        }
+        self.check_data_is_named_once()?;
+        if let Some(dir) = self.prepared_dataset() {
+            // The plan's hash shows whether it is the run's.
+            settings.data.dir = Some(dir.to_owned());
+            settings.data.mixture.clear();
+            return Ok(());
+        }
+        let run = &settings.run.dir;
+        let Some(own) = settings.data.dir.as_deref().filter(|dir| cache::contains(dir)) else {
+            let reason = format!("{} was not started on raw files; omit them", run.display());
+            return Err(Error::invalid("DATA", reason));
+        };
+        // The model that the run started from may be gone, but its checkpoints have the tokenizer.
+        let newest = newest_checkpoint(run)?;
+        let options = match &newest {
+            Some((path, _)) => {
+                let seq_len = settings.train.seq_len;
+                options_for_text(Some(path.join(TOKENIZER_FILE)), None, Some(seq_len))
+            }
+            None => self.text_options()?,
+        };
+        let entry = CacheEntry::new(&self.data, &options, run)?;
+        if !entry.has_text_of(own) {
+            return Err(Error::TextChanged { run: run.clone(), data: names(&self.data) });
+        }
+        if !data::is_prepared(own) {
+            settings.data.dir = Some(match newest {
+                Some((_, manifest)) => entry.restore(own, trained_on(&manifest))?,
+                None => entry.fill()?,
+            });
+        }
+        Ok(())
+    }
+
+    /// The dataset, if `data` is one that is prepared already.
+    fn prepared_dataset(&self) -> Option<&Path> {
+        match &self.data[..] {
+            [dir] if data::is_prepared(dir) => Some(dir),
+            _ => None,
+        }
+    }
+
+    fn check_data_is_named_once(&self) -> Result<(), Error> {
+        for key in ["dir", "mixture"] {
+            if RunConfig::given_text(None, &self.overrides, "data", key)?.is_some() {
+                let reason = format!("the run already trains on {}; give one", names(&self.data));
+                return Err(Error::invalid(&format!("data.{key}"), reason));
+            }
+        }
+        match self.data.iter().find(|path| data::is_prepared(path)) {
+            Some(dir) if self.data.len() > 1 => {
+                let reason = format!(
+                    "{} is a prepared dataset, which cannot be combined with other files; to train \
+                     on several datasets, set data.mixture",
+                    dir.display()
+                );
+                Err(Error::invalid("DATA", reason))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The options for the raw files of a new run.
+    fn text_options(&self) -> Result<Options, Error> {
+        let settings = GivenSettings::load(self.file.as_deref(), &self.overrides)?.config;
+        let model = self.from.as_deref();
+        let tokenizer = model.map(|model| tokenizer_of("--from", model)).transpose()?;
+        if tokenizer.is_none() && settings.privacy.is_on() {
+            tracing::warn!(
+                "the vocabulary is learned from the text, and differential privacy does not cover \
+                 it; start from a public model, or use `prepare --tokenizer`"
+            );
+        }
+        let seq_len = settings.given.contains("train.seq_len").then_some(settings.train.seq_len);
+        Ok(options_for_text(tokenizer, settings.model.vocab, seq_len))
+    }
+}
+
+/// The `tokenizer.json` of the `model` that `flag` names.
+fn tokenizer_of(flag: &str, model: &Path) -> Result<PathBuf, Error> {
+    let file = tokenizer_file(model)?;
+    if files::exists(&file) {
+        return Ok(file);
+    }
+    let reason = format!(
+        "{} has no tokenizer for text: it was trained on the synthetic stories, or imported \
+         without one",
+        model.display()
+    );
+    Err(Error::invalid(flag, reason))
+}
+
+/// The hash of the dataset that a checkpoint was trained on.
+fn trained_on(manifest: &checkpoint::Manifest) -> &str {
+    manifest.plan.get("data").map_or("", String::as_str)
+}
+
+/// The first few paths, for a message.
+fn names(paths: &[PathBuf]) -> String {
+    let names: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
+    let names: Vec<_> = names.iter().map(AsRef::as_ref).collect();
+    data::list_names(&names, names.len() as u64)
+}
