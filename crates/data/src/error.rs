@@ -105,8 +105,7 @@ pub enum DataError {
     #[error(
         "the text is too short to train on: it has {tokens} tokens, and sequences of {} need at \
          least {}; add text{}",
-        block_tokens - 1, 2 * block_tokens,
-        if *block_tokens > 17 { ", or lower --seq-len (or --block-tokens of `prepare`)" } else { "" }
+        block_tokens - 1, 2 * block_tokens, shorter_blocks(*block_tokens)
     )]
     TooLittleText { tokens: u64, block_tokens: u64 },
     /// The sequences are longer than the blocks of the corpus.
@@ -189,6 +188,11 @@ fn why_not_prepared(dir: &Path) -> &'static str {
     } else {
         "no prepared data here (no manifest.json); create it with neuroshard prepare"
     }
+}
+
+/// The other remedy for a short text, unless its blocks are as small as they get by default.
+fn shorter_blocks(block_tokens: u64) -> &'static str {
+    if block_tokens > 17 { ", or lower --seq-len (or --block-tokens of `prepare`)" } else { "" }
 }
 
 fn place(bytes: &Option<Range<u64>>) -> String {

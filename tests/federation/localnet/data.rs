@@ -189,7 +189,7 @@ fn export_and_continue(federation: &Federation) {
     let history = federation.history(0);
     let last = history.require_closed(history.rounds().unwrap().pop().unwrap()).unwrap();
     let second = history.bundle_dir(last.plan.sources[1].bundle).display().to_string();
-    let start = eval(&[&federation.file("start"), "--data", &second, "--split=validation"]);
+    let start = eval(&[&federation.file("start"), &second, "--split=validation"]);
     assert!(end["sources"][1]["loss"].as_f64().unwrap() < start["loss"].as_f64().unwrap(), "{end}");
     assert!(ok(&["export", &federation.dir(1), "--hf", &hf]).starts_with("member "));
     let read = |name: &str| fs::read(federation.file(name)).unwrap();
