@@ -1,6 +1,6 @@
 //! `neuroshard data show`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use neuroshard_data::{InputEntry, Manifest};
 

@@ -598,10 +598,10 @@ fn token_files_are_imported_unchanged() {
 #[test]
 fn attributions_and_signatures_are_in_the_manifest() {
     let base = Base::new();
-    fs::write(base.path("info.toml"), "[\"a.jsonl\"]\nsource = \"made up\"\n").unwrap();
+    let info = "['a.jsonl']\nsource = 'made up'\n['*']\nlicence = 'CC0-1.0'\n";
+    fs::write(base.path("info.toml"), info).unwrap();
     let key = SigningKey::create(&base.path("key")).unwrap();
     let mut options = options(base.tokenizer());
-    options.licence = "CC0-1.0".into();
     options.inputs_info = Some(base.path("info.toml"));
     options.sign = Some(base.path("key"));
     let out = base.path("signed");
