@@ -58,7 +58,7 @@ pub fn print_usage_error(error: &clap::Error) {
 }
 
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Training", &["train", "data", "settings", "report"]),
+    ("Training", &["train", "prepare", "prove", "data", "settings", "report"]),
     (
         "Models and inference",
         &["chat", "eval", "serve", "proxy", "import", "export", "checkpoint"],
@@ -79,7 +79,7 @@ const MOVED: [(&str, &str); 4] = [
     ("grow", "train NEW --from RUN --set model.layers=N"),
     ("receipt", "audit receipts"),
     ("answer", "audit completion"),
-    ("logits", "checkpoint logits"),
+    ("logits", "eval MODEL --logits IDS"),
 ];
 
 #[cfg(test)]

@@ -22,7 +22,6 @@ mod interrupt;
 mod key;
 mod launch;
 mod limits;
-mod logits;
 mod machine;
 mod model_args;
 mod next;
@@ -30,7 +29,9 @@ mod output;
 mod parent;
 mod plan;
 mod preparations;
+mod prepare;
 mod progress;
+mod prove;
 mod ranks;
 mod report;
 mod run_args;
@@ -74,7 +75,11 @@ enum Command {
     #[cfg(feature = "federation")]
     #[command(flatten)]
     Federation(federation::Command),
-    /// Tokenize text into shards; inspect, verify and prove datasets.
+    /// Tokenize a large corpus once, for many runs.
+    Prepare(Box<prepare::Args>),
+    /// Prove that a dataset contains a sequence.
+    Prove(prove::Args),
+    /// Inspect and verify datasets.
     #[command(subcommand)]
     Data(data::Command),
     /// See how long a run would take, and whether it fits.
@@ -84,7 +89,7 @@ enum Command {
     Checkpoint(checkpoint::Command),
     /// Verify a run, federation or completion by bitwise deterministic replay.
     Audit(AuditArgs),
-    /// Measure a checkpoint's loss and perplexity on any text or dataset.
+    /// Measure how well a model predicts a text.
     Eval(eval::Args),
     /// Chat with a model, or let it continue a text.
     Chat(chat::Args),
@@ -190,7 +195,7 @@ pub fn run() -> ExitCode {
         }
     };
     warnings::print_to_stderr(match cli.command {
-        Command::Train(_) | Command::Data(_) => LastLine::ProgressBar,
+        Command::Train(_) | Command::Prepare(_) | Command::Data(_) => LastLine::ProgressBar,
         #[cfg(feature = "federation")]
         Command::Federation(federation::Command::Node(_)) => LastLine::Log,
         #[cfg(feature = "federation")]
@@ -223,6 +228,8 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Train(args) => train::run(&args, out),
         #[cfg(feature = "federation")]
         Command::Federation(command) => federation::run(command, out),
+        Command::Prepare(args) => prepare::run(&args, out),
+        Command::Prove(args) => prove::run(&args, out),
         Command::Data(command) => data::run(&command, out),
         Command::Plan(args) => plan::run(&args, out),
         Command::Checkpoint(command) => checkpoint::run(&command, out),

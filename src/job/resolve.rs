@@ -29,7 +29,8 @@ pub struct JobConfig {
     /// after the first path of `data`.
     pub dir: Option<PathBuf>,
     /// The text to train on, in place of the setting `data.dir`: one prepared dataset, or files and
-    /// directories, which are prepared on first use.
+    /// directories, which are prepared on first use and kept in `.datasets` beside the run. The
+    /// size of the model and the length of the run are then fitted to it, unless they are given.
     pub data: Vec<PathBuf>,
     /// A config file (TOML). The defaults train a small model on synthetic stories.
     pub file: Option<PathBuf>,
@@ -101,7 +102,8 @@ impl JobConfig {
         }
     }
 
-    /// Reads the settings, and checks that the run directory is as expected. Writes nothing.
+    /// Reads the settings, and checks that the run directory is as expected. Writes nothing,
+    /// except for the dataset of raw files in `data`.
     pub(crate) fn resolve(&self) -> Result<Start, Error> {
         let dir = self.run_dir()?;
         check_dir_name(&dir)?;
@@ -109,7 +111,7 @@ impl JobConfig {
         let start = match (self.resume, run.has_run()) {
             (ResumeMode::Always, false) => return Err(nothing_to_resume(dir)),
             (ResumeMode::Never, true) => return Err(run_exists(dir)),
-            (_, false) => self.new_run(&run)?,
+            (_, false) => self.with_prepared_data(&run)?.new_run(&run)?,
             (_, true) => self.resumed_run(&run)?,
         };
         start.check_has_data()?;
@@ -172,6 +174,7 @@ impl JobConfig {
         let parent = newest.as_ref().and_then(|it| train::Parent::from_settings(&it.plan));
         self.repeat_length(&mut config, parent.map_or(0, |parent| parent.step))?;
         self.apply_arguments(&mut config, dir)?;
+        self.find_resumed_data(&mut config)?;
         Ok(Start::new(config, FirstState::Resumed(newest), self.clone()))
     }
 

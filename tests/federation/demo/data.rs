@@ -40,7 +40,7 @@ impl Federation {
     fn train_base(&self) {
         let [small, data, run, hf] = ["small.txt", "data", "base", "hf"].map(|it| self.file(it));
         fs::write(&small, "a b c d ".repeat(3000)).unwrap();
-        ok(&["data", "prepare", &small, "--out", &data, "--vocab-size=260"]);
+        ok(&["prepare", &small, "--out", &data, "--vocab-size=260"]);
         let dir = format!("data.dir={data}");
         ok(&with_sets(&["train", "--out", &run], MODEL.split(' ').chain([&*dir])));
         ok(&["export", &run, "--hf", &hf]);
@@ -48,7 +48,7 @@ impl Federation {
     }
 
     fn logits(&self, run: &str) -> String {
-        ok(&["checkpoint", "logits", &self.file(run), "--tokens=1,2,3"])
+        ok(&["eval", &self.file(run), "--logits=1,2,3"])
     }
 }
 
@@ -189,7 +189,7 @@ fn export_and_continue(federation: &Federation) {
     let history = federation.history(0);
     let last = history.require_closed(history.rounds().unwrap().pop().unwrap()).unwrap();
     let second = history.bundle_dir(last.plan.sources[1].bundle).display().to_string();
-    let start = eval(&[&federation.file("start"), "--data", &second, "--split=validation"]);
+    let start = eval(&[&federation.file("start"), &second, "--split=validation"]);
     assert!(end["sources"][1]["loss"].as_f64().unwrap() < start["loss"].as_f64().unwrap(), "{end}");
     assert!(ok(&["export", &federation.dir(1), "--hf", &hf]).starts_with("member "));
     let read = |name: &str| fs::read(federation.file(name)).unwrap();
