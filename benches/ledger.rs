@@ -1,4 +1,4 @@
-//! Transfer replay throughput, which bounds `ledger verify`.
+//! Transfer replay throughput, which bounds `verify`.
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group};
 use neuroshard_base::crypto::{Hash, SigningKey};

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds NeuroShard and runs a federation of four members on this machine, over real connections. One member is
 # Byzantine: its updates are rejected, and an auditor challenges one of its spans and wins the dispute with a fraud proof.
-# It is slashed and suspended, and the other nodes vote to remove it. `neuroshard audit verify FILE` checks the proof
+# It is slashed and suspended, and the other nodes vote to remove it. `neuroshard verify FILE` checks the proof
 # offline; its path is printed at the end. With --lie staller or --lie conceder, the member avoids the proof instead.
 # It ends soon after the removal, about a minute after the build, and prints samples from the model before and after
 # training. With --minutes 5, it trains on until the model writes better stories.
@@ -9,7 +9,7 @@
 #   scripts/quickstart.sh [--resume] [ARGUMENTS of `neuroshard localnet`]
 #
 # Ctrl-C stops all members. --resume continues the latest quickstart. The first member keeps an archive (about
-# 1 MB per round), so `neuroshard audit federation runs/quickstart-*/anna` can replay any span afterwards.
+# 1 MB per round), so `neuroshard audit runs/quickstart-*/anna` can replay any span afterwards.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/requirements.sh

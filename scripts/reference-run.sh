@@ -79,10 +79,10 @@ NETLAB_SECS=$((1200 + 240 * MINUTES)) python3 "$project"/scripts/lab/usage.py \
   "$project"/tests/lab/netlab.sh 6 "$project"/tests/lab/scenario.sh lab::reference_run::from_genesis_to_archive "$dir"
 
 echo "== an outsider checks the archive, after all nodes have stopped"
-neuroshard ledger verify archive/chain --genesis archive/genesis.toml
-neuroshard audit verify fraud.proof
+neuroshard verify archive/chain --trust archive/genesis.toml
+neuroshard verify fraud.proof
 for member in bern jena club; do
-  neuroshard audit federation archive --member $member --sample 1 | grep ^equal
+  neuroshard audit archive --member $member --sample 1 | grep ^equal
 done
 
 # A round that an amendment has closed has no loss.

@@ -65,7 +65,7 @@ for ((ranks = 1; ranks <= SLURM_NTASKS; ranks *= 2)); do
   fi
   speed=$(grep -o '"tokens_per_s":[0-9.]*' "$dir/metrics.jsonl" | cut -d: -f2 | tail -n $(((STEPS + 1) / 2)) | median)
   first=${first:-$speed}
-  state=$("$NEUROSHARD" checkpoint hash "$dir" | grep -oE '[0-9a-f]{64}' | head -n 1)
+  state=$("$NEUROSHARD" verify "$dir" | grep -oE '[0-9a-f]{64}' | head -n 1)
   [ -n "$state" ] || { echo "$ranks ranks: FAILED; $dir has no checkpoint"; exit 1; }
   awk -v r="$ranks" -v h="$hosts" -v s="$speed" -v f="$first" -v state="$state" \
     'BEGIN { printf "%6d %6d %12.0f %9.0f%%  %s\n", r, h, s, 100 * s / (r * f), substr(state, 1, 16) }'

@@ -177,7 +177,7 @@ case $what in
       for _ in $(seq 60); do grep -qE '"phase": "(finished|removed)"' "$member/status.json" || sleep 1; done
       echo "$member: $(grep -E '^  "(phase|outer_state)"' "$member/status.json" | tr -d ' \n')"
     done
-    "$NEUROSHARD" node status --dir n1
+    "$NEUROSHARD" status n1
     ;;
   deaths)
     genesis 4 "$@"
@@ -194,6 +194,6 @@ case $what in
       echo "in round $round: noticed after $((noticed - killed)) ms; up to date $(($(now_ms) - noticed)) ms after its start"
       until_round n1 $((round + 6))
     done
-    "$NEUROSHARD" node status --dir n1 | grep '^ *round'
+    "$NEUROSHARD" status n1 | grep '^ *round'
     ;;
 esac

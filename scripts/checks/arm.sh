@@ -161,7 +161,7 @@ mixed_federation() {
   for member in ARM X86; do
     local -n command=$member
     logged model "${command[@]}" node model --dir "$work/$member" --out "$work/$member-model" || return
-    "${X86[@]}" checkpoint hash "$work/$member-model"
+    "${X86[@]}" verify "$work/$member-model" | awk '$1 == "state" {print $3}'
   done >"$work/hashes"
   grep '^round' "$work/ARM-trainer.log" && uniq -d "$work/hashes" | grep -E '^[0-9a-f]{64}$'
 }

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Loads the page of `neuroshard report` in headless Chromium, at desktop and phone widths, in light and dark mode.
+# Loads the page of `neuroshard status --out` in headless Chromium, at desktop and phone widths, in light and dark mode.
 # browser.py lists what is checked. NEUROSHARD_BIN names the program.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -16,7 +16,7 @@ for seed in 1 2; do
     --set train.seq_len=16 --set train.batch_sequences=4 --set train.steps=60 --set train.eval_every=20 \
     --set train.eval_sequences=2 --set device.threads=1 >/dev/null 2>&1
 done
-"$program" report "$work/runs" --out "$work/page.html" >/dev/null
+"$program" status "$work/runs" --out "$work/page.html" >/dev/null
 
 # problems PAGE NAME WIDTH SCHEME
 problems() {

@@ -152,7 +152,7 @@ def write_relay_pass():
 def write_fraud_proof(work):
     _, result = localnet(work, SETTINGS, "--lie=sign_flip", "--set=federation.audit_percent=100", "--set=train.steps=24")
     shutil.copyfile(result["caught"][0]["fraud_proof"], GOLDEN / "fraud.proof")
-    print(run("audit", "verify", GOLDEN / "fraud.proof"))
+    print(run("verify", GOLDEN / "fraud.proof"))
 
 
 def write_archive(work):
@@ -166,7 +166,7 @@ def write_archive(work):
     shutil.copyfile(anna / "genesis.toml", target / "genesis.toml")
     run("ledger", "export", "--dir", anna, "--out", work / "archive-chain")
     shutil.copyfile(work / "archive-chain", target / "chain")
-    print(run("ledger", "verify", "chain", "--genesis", "genesis.toml", cwd=target))
+    print(run("verify", "chain", "--trust", "genesis.toml", cwd=target))
 
 
 with tempfile.TemporaryDirectory() as temporary:

@@ -120,7 +120,7 @@ class Run(Soak):
         os.kill(self.victims()[0], signal.SIGKILL)
         self.wait_until("the last step", Path(f"files/run/checkpoints/{last:08}").exists)
         output(self.program, "train", "clean", "--config=run.toml", *flags(self.SETTINGS + " train.checkpoint_every=0"))
-        hashes = [re.search("[0-9a-f]{64}", output(self.program, "checkpoint", "hash", run))[0]
+        hashes = [re.search("[0-9a-f]{64}", output(self.program, "verify", run))[0]
                   for run in (f"files/run/checkpoints/{last:08}", f"clean/checkpoints/{last:08}")]
         print(f"step {last}: state {hashes[0][:16]}, undisturbed {hashes[1][:16]}")
         return hashes[0] == hashes[1]

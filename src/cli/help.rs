@@ -58,12 +58,12 @@ pub fn print_usage_error(error: &clap::Error) {
 }
 
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Training", &["train", "data", "config", "report", "privacy"]),
+    ("Training", &["train", "data", "config", "privacy"]),
     (
         "Models and inference",
         &["generate", "eval", "serve", "proxy", "import", "export", "checkpoint", "model"],
     ),
-    ("Verification", &["audit"]),
+    ("Verification", &["status", "verify", "audit"]),
     ("Federation", &["localnet", "volunteer", "genesis", "node", "ledger", "simulate"]),
     ("Cluster and hardware", &["doctor", "plan", "launch", "pool", "bench"]),
     ("Shell", &["completions"]),
@@ -77,8 +77,8 @@ const NEED_FEDERATION: &str = "\
 /// Former top-level commands and their replacements.
 const MOVED: [(&str, &str); 4] = [
     ("grow", "train NEW --from RUN --set model.layers=N"),
-    ("receipt", "audit receipts"),
-    ("answer", "audit completion"),
+    ("receipt", "verify"),
+    ("answer", "audit"),
     ("logits", "checkpoint logits"),
 ];
 

@@ -117,11 +117,11 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         out.line(format_args!("submitted job {job}"))?;
         let mut commands = vec![("check its status", format!("squeue --jobs {job}"))];
         if let Some(dir) = &args.node {
-            let status = command_line(["node", "status", "--dir", &dir.to_string_lossy()]);
+            let status = command_line(["status", &dir.to_string_lossy()]);
             commands.push(("check the member", status));
         } else if args.array.is_none() {
             commands
-                .push(("plot its progress", command_line(["report", &run_dir.to_string_lossy()])));
+                .push(("see its progress", command_line(["status", &run_dir.to_string_lossy()])));
         }
         next_commands(out, &commands)?;
     }

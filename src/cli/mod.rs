@@ -6,7 +6,6 @@
 mod audit;
 mod bench;
 mod checkpoint;
-mod completion;
 mod config;
 mod data;
 mod device;
@@ -32,15 +31,15 @@ mod preparations;
 mod privacy;
 mod progress;
 mod ranks;
-mod report;
-mod segment_receipts;
 mod serve;
 mod settings;
 mod shell;
+mod status;
 mod summary;
 mod train;
 mod troubleshooting;
 mod values;
+mod verify;
 mod warnings;
 
 use std::error::Error;
@@ -86,8 +85,12 @@ enum Command {
     /// Inspect, hash or verify checkpoints; print logits.
     #[command(subcommand)]
     Checkpoint(checkpoint::Command),
-    /// Verify a run, federation or completion by bitwise deterministic replay.
-    Audit(AuditArgs),
+    /// Show how a run, model, dataset, member or pool is doing.
+    Status(status::Args),
+    /// Check hashes, signatures and proofs, without training.
+    Verify(verify::Args),
+    /// Replay the work of a run, a federation or a completion.
+    Audit(audit::Args),
     /// Measure a checkpoint's loss and perplexity on any text or dataset.
     Eval(eval::Args),
     /// Generate text from a checkpoint.
@@ -98,8 +101,6 @@ enum Command {
     Export(export::Args),
     /// Import a Hugging Face model for inference or further training.
     Import(import::Args),
-    /// Write an HTML report of training runs.
-    Report(report::Args),
     /// Check this machine's hardware, speed and missing dependencies.
     Doctor(doctor::Args),
     /// Write and submit jobs for a cluster scheduler.
@@ -113,48 +114,6 @@ enum Command {
     Config(config::Command),
     /// Print a shell completion script.
     Completions(shell::CompletionsArgs),
-}
-
-/// `audit RUN`, or one of the subcommands.
-#[derive(Debug, clap::Args)]
-#[command(args_conflicts_with_subcommands = true)]
-struct AuditArgs {
-    #[command(subcommand)]
-    command: Option<AuditCommand>,
-    #[command(flatten)]
-    replay: Option<audit::Args>,
-}
-
-#[derive(Debug, Subcommand)]
-enum AuditCommand {
-    /// Verify a run's receipt log, without replaying any step.
-    #[command(subcommand)]
-    Receipts(segment_receipts::Command),
-    /// Replay a completion from `serve` and compare every token.
-    Completion(completion::Args),
-    /// Replay spans of a federation from an archive, offline.
-    #[cfg(feature = "federation")]
-    Federation(federation::audit::ArchiveArgs),
-    /// Check a fraud proof offline, and say who computed what wrongly.
-    #[cfg(feature = "federation")]
-    Verify(federation::verify::Args),
-}
-
-impl AuditArgs {
-    fn run(self, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-        exit_with_verdict(match (self.command, self.replay) {
-            (Some(AuditCommand::Receipts(command)), _) => {
-                return segment_receipts::run(&command, out);
-            }
-            (Some(AuditCommand::Completion(args)), _) => completion::run(&args, out),
-            #[cfg(feature = "federation")]
-            (Some(AuditCommand::Federation(args)), _) => federation::audit::run(&args, out),
-            #[cfg(feature = "federation")]
-            (Some(AuditCommand::Verify(args)), _) => federation::verify::run(&args, out),
-            (None, Some(args)) => audit::run(&args, out),
-            (None, None) => unreachable!("clap requires RUN unless there is a subcommand"),
-        })
-    }
 }
 
 /// The outcome of a command that returned no error.
@@ -231,13 +190,14 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Plan(args) => plan::run(&args, out),
         Command::Privacy(command) => privacy::run(&command, out),
         Command::Checkpoint(command) => checkpoint::run(&command, out),
-        Command::Audit(args) => args.run(out),
+        Command::Status(args) => status::run(&args, out),
+        Command::Verify(args) => exit_with_verdict(verify::run(&args, out)),
+        Command::Audit(args) => exit_with_verdict(audit::run(&args, out)),
         Command::Eval(args) => eval::run(&args, out),
         Command::Generate(args) => generate::run(&args, out),
         Command::Serve(args) => serve::run(&args, out),
         Command::Export(args) => export::run(&args, out),
         Command::Import(args) => import::run(&args, out),
-        Command::Report(args) => report::run(&args, out),
         Command::Doctor(args) => doctor::run(&args, out),
         Command::Launch(command) => launch::run(&command, out),
         Command::Bench(command) => bench::run(&command, out),
@@ -263,6 +223,17 @@ fn exit_with_verdict(outcome: Result<CommandStatus, Failure>) -> Result<CommandS
             Ok(CommandStatus::Unusable)
         }
         other => other,
+    }
+}
+
+/// Returns `status` after its report was `printed`. A reader such as `head` must not hide a verdict.
+fn keep_verdict(
+    printed: Result<(), Failure>,
+    status: CommandStatus,
+) -> Result<CommandStatus, Failure> {
+    match printed {
+        Err(error) if !output::is_broken_pipe(error.as_ref()) => Err(error),
+        _ => Ok(status),
     }
 }
 
@@ -294,7 +265,7 @@ const AFTER_HELP: &str = "\
 First steps:
   neuroshard doctor
   neuroshard train runs/first --set train.steps=200
-  neuroshard report runs/first --out report.html
+  neuroshard status runs/first --out report.html
   neuroshard generate runs/first
 
 `neuroshard COMMAND --help` explains a command, `neuroshard config reference` every setting.
@@ -304,8 +275,8 @@ Warnings go to stderr. `RUST_LOG=error` silences them.
 Exit codes:
   0   done
   1   failed; stderr lists the causes
-  2   usage error; for `audit`, also a claim that cannot be checked
-  3   `node status`: the node is not running; 4: it is unhealthy
+  2   usage error; for `verify` and `audit`, also a claim that cannot be checked
+  3   `status`: the node is not running; 4: it is unhealthy
   85  stopped by SIGTERM, SIGUSR1, SIGINT or SIGHUP after a checkpoint; continue with --resume.
       Also a federation's trainer that had nothing to do; start it again later";
 
@@ -316,17 +287,6 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn audit_takes_a_run_or_a_subcommand() {
-        let parse = |line: &str| match Cli::try_parse_from(line.split(' ')).ok()?.command {
-            Command::Audit(args) => Some((args.command.is_some(), args.replay.is_some())),
-            _ => None,
-        };
-        assert_eq!(parse("neuroshard audit runs/a"), Some((false, true)));
-        assert!(matches!(parse("neuroshard audit receipts verify runs/a"), Some((true, _))));
-        assert_eq!(parse("neuroshard audit"), None);
     }
 
     #[test]

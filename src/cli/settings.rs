@@ -12,7 +12,6 @@ use neuroshard_base::shell::quote;
 /// a key a prefix.
 const INEFFECTIVE: &[(&str, &str, &str)] = &[
     ("", "", "run.parent"),
-    ("audit federation", "", "numerics. run. metrics."),
     ("bench", "", "run. data. parallel. train. optim. privacy. metrics. numerics.profile"),
     ("bench equal", "", "model."),
     ("bench kernels", "model", "model."),

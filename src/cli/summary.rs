@@ -308,7 +308,7 @@ fn print_next(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(), 
     let run = dir.display().to_string();
     let mut commands = vec![
         ("generate text", command_line(["generate", &run])),
-        ("plot the loss", command_line(["report", &run])),
+        ("plot the loss", command_line(["status", &run, "--out", "report.html"])),
     ];
     if outcome.step < plan.train.steps {
         let resume = ["train", &run, "--resume", "--set", "train.stop_after=0"];

@@ -81,6 +81,9 @@ pub enum Error {
     /// The run cannot be audited.
     #[error(transparent)]
     RunAudit(#[from] run_audit::Error),
+    /// A path does not hold what an operation needs.
+    #[error(transparent)]
+    Inspect(#[from] super::InspectError),
     /// The device is not available.
     #[error(transparent)]
     Device(#[from] backend::Unavailable),

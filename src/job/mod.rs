@@ -1,6 +1,8 @@
 //! The library API: everything that the command line does, without flags or printing.
 //!
 //! * [`Job`] trains a run that a [`JobConfig`] describes, on one [`Rank`] or on many.
+//! * [`PathKind`] says what a path holds, [`RunStatus`] how a run is doing, and [`verify`] checks
+//!   hashes, signatures and proofs.
 //! * [`RunAudit`] replays segments of a run against its receipts.
 //! * [`Model`] opens a checkpoint to generate and score text.
 //! * The module `federation` founds a federation, and runs and steers its members.
@@ -14,6 +16,7 @@ mod error;
 #[cfg(feature = "federation")]
 pub mod federation;
 mod inherit;
+mod inspect;
 mod lora;
 mod model;
 mod ranks;
@@ -34,13 +37,18 @@ pub use federation::FederationError;
 #[cfg(feature = "federation")]
 #[doc(hidden)]
 pub use federation::{Task as PoolTask, errors::ChainError, verify_chain};
+pub use inspect::{
+    Check, CheckOutcome, InspectError, PathKind, RunState, RunStatus, TrustAnchor, Verification,
+    verify,
+};
+pub(crate) use inspect::{list_directory, pool_directory, read_inclusion_proof};
 pub use model::{
     Completion, EvalObserver, EvalOptions, EvalReport, GenerateOptions, Generation,
     GenerationEvent, Model, ModelError, ModelOptions, Score,
 };
 pub(crate) use model::{
-    ExportedTokenizer, Import, ImportSummary, MAX_TOKENS, check_directory, checkpoints_of,
-    find_checkpoint, free_bytes, generate_tokens, tokenizer_file,
+    ExportedTokenizer, Import, ImportSummary, MAX_TOKENS, free_bytes, generate_tokens,
+    tokenizer_file,
 };
 pub use neuroshard_base::crypto::Hash;
 pub use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
@@ -58,6 +66,7 @@ pub use neuroshard_train::train::{
 pub(crate) use ranks::PeakMemory;
 pub use ranks::{Rank, RankMesh};
 pub use resolve::{JobConfig, ResumeMode};
+pub(crate) use run_audit::steps_before_receipts;
 pub use run_audit::{Finding, RunAudit, RunAuditOptions, RunAuditReport};
 pub(crate) use self_test::{COUNTS_VARIABLE, SelfTest};
 pub(crate) use setup::{

@@ -208,6 +208,19 @@ impl fmt::Display for Finding {
     }
 }
 
+/// Describes the steps before the first receipt, if there are any.
+pub(crate) fn steps_before_receipts(receipts: &SegmentReceiptLog) -> Option<String> {
+    let head = &receipts.head;
+    match (Parent::from_settings(&head.plan), head.step) {
+        (Some(parent), _) => Some(format!(
+            "another run, up to step {}, which these receipts do not prove; its state was {}",
+            head.step, parent.state
+        )),
+        (None, 0) => None,
+        (None, step) => Some(format!("{step} steps that have no receipts")),
+    }
+}
+
 /// Reads the receipts and the config of the run directory `run`.
 fn read_run(run: &Path, published: Option<Hash>) -> Result<(SegmentReceiptLog, RunConfig), Error> {
     if !run.is_dir() {

@@ -79,14 +79,14 @@ fn suggested_commands_and_flags_exist() {
     let lines = sources().into_iter().flat_map(|(_, lines)| lines);
     let all = BTreeSet::from_iter(lines.flat_map(|it| suggestions(&it)).flat_map(|it| usages(&it)));
     assert!(all.len() > 100, "only {} were found", all.len());
-    assert!(!is_known("node statos") && !is_known("node status --folder"));
+    assert!(!is_known("node statos") && !is_known("status --folder"));
     let unknown = Vec::from_iter(all.iter().filter(|usage| !is_known(usage)));
     assert!(unknown.is_empty(), "{unknown:#?}");
 }
 
 #[test]
 fn values_in_suggested_commands_are_quoted() {
-    assert!(formats_advice(r#""run `neuroshard report {dir}`""#));
+    assert!(formats_advice(r#""run `neuroshard status {dir}`""#));
     assert!(formats_advice(r#""run:\n  chmod go-w {}","#));
     let mut wrong = Vec::new();
     for (path, lines) in sources() {

@@ -47,7 +47,7 @@ fn a_model_in_f32_is_served_but_not_audited() {
     let server = Server::start(&dir.join("run"), &[]);
     let answer = server.ask("/v1/completions", &json!({ "prompt": "a", "max_tokens": 2 }));
     fs::write(dir.join("answer.json"), answer.to_string()).unwrap();
-    let audit = run_in(dir, &["audit", "completion", "answer.json", "--model", "run"]);
+    let audit = run_in(dir, &["audit", "answer.json", "--model", "run"]);
     audit.refused(2, &["audits need grid"]);
 }
 

@@ -1,4 +1,4 @@
-//! `neuroshard train --receipts`, `audit receipts` and `audit`, as a third party uses them.
+//! `neuroshard train --receipts`, `verify` and `audit`, as a third party uses them.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ fn a_third_party_audits_a_run() {
     let args: Vec<&str> = args.iter().map(String::as_str).chain(["--receipts"]).collect();
     neuroshard(&args).ok();
     let run = dir.to_str().unwrap();
-    let verified = neuroshard(&["audit", "receipts", "verify", run]).ok().stdout;
+    let verified = neuroshard(&["verify", run]).ok().stdout;
     assert!(verified.contains("intact: 3 segments, steps 1 to 25 of 25"), "{verified}");
     assert_eq!(verified.matches(": the state of the receipts").count(), 3, "{verified}");
     let audited = neuroshard(&["audit", run]).ok().stdout;
@@ -23,23 +23,23 @@ fn a_third_party_audits_a_run() {
     assert_eq!((&audited["equal"], &audited["to"]), (&true.into(), &25.into()), "{audited}");
 
     let chain = receipts_chain(&verified);
-    neuroshard(&["audit", "receipts", "verify", run, "--chain", chain]).ok();
-    neuroshard(&["audit", run, "--chain", chain]).ok();
-    neuroshard(&["audit", run, "--chain", &"0".repeat(64)])
+    neuroshard(&["verify", run, "--trust", chain]).ok();
+    neuroshard(&["audit", run, "--trust", chain]).ok();
+    neuroshard(&["audit", run, "--trust", &"0".repeat(64)])
         .refused(2, &["not the published receipts"]);
 
     // Another job, another step and missing receipts are each reported.
     for (args, words) in [
         (&["audit", run, "--set", "optim.lr=0.5"][..], "another job: optim.lr was"),
-        (&["audit", run, "--step", "26"], "the receipts cover steps 1 to 25"),
-        (&["audit", temp.path().to_str().unwrap()], "train with --receipts"),
+        (&["audit", run, "--at", "26"], "the receipts cover steps 1 to 25"),
+        (&["audit", temp.path().to_str().unwrap()], "is a directory of runs"),
     ] {
         neuroshard(args).refused(2, &[words]);
     }
 
     // The weights of a checkpoint were changed, or one has no receipt.
     let checkpoints = dir.join("checkpoints");
-    let verify = ["audit", "receipts", "verify", run];
+    let verify = ["verify", run];
     let weights = checkpoints.join("00000025/weights.safetensors");
     let whole = fs::read(&weights).unwrap();
     let mut changed = whole.clone();
@@ -71,7 +71,7 @@ fn a_third_party_audits_a_run() {
             fs::rename(&place, &kept).unwrap();
         }
         fs::rename(foreign.join("checkpoints").join(step), &place).unwrap();
-        let ran = neuroshard(&["audit", run, "--step", at]).refused(1, &[]);
+        let ran = neuroshard(&["audit", run, "--at", at]).refused(1, &[]);
         assert!(
             ran.stdout.contains(&format!("{step} is not the state after its steps")),
             "{}",
@@ -97,7 +97,7 @@ fn a_third_party_audits_a_run() {
     neuroshard(&resume).refused(1, &["belongs to another run"]);
     fs::write(other.join("receipts.jsonl"), own).unwrap();
     neuroshard(&resume).ok();
-    neuroshard(&["audit", "receipts", "verify", other.to_str().unwrap()]).ok();
+    neuroshard(&["verify", other.to_str().unwrap()]).ok();
     let longer = temp.path().join("longer");
     let from = ["--from", run, "--receipts", "--set", "train.steps=40"];
     neuroshard(&[&["train", longer.to_str().unwrap()], &from[..]].concat()).ok();
@@ -110,13 +110,13 @@ fn a_third_party_audits_a_run() {
     // Another run's checkpoint under the name of this one.
     fs::remove_dir_all(checkpoints.join("00000020")).unwrap();
     fs::rename(checkpoints.join("00000010"), checkpoints.join("00000020")).unwrap();
-    let ran = neuroshard(&["audit", "receipts", "verify", run]).refused(1, &[]);
+    let ran = neuroshard(&["verify", run]).refused(1, &[]);
     assert!(ran.stdout.contains("NOT the state of the receipts: weights"), "{}", ran.stdout);
-    let ran = neuroshard(&["audit", run, "--step", "21"]).refused(1, &[]);
+    let ran = neuroshard(&["audit", run, "--at", "21"]).refused(1, &[]);
     assert!(ran.stdout.contains("DIFFERENT  the state after step 20"), "{}", ran.stdout);
 }
 
-/// The chain that `audit receipts verify` prints.
+/// The chain that `verify` prints.
 fn receipts_chain(verified: &str) -> &str {
-    verified.lines().find_map(|line| line.strip_prefix("chain  ")).unwrap()
+    verified.lines().find_map(|line| line.strip_prefix("chain       ")).unwrap()
 }

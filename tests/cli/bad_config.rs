@@ -97,9 +97,9 @@ fn usage_errors_exit_with_2() {
 
 #[test]
 fn a_former_command_names_its_replacement() {
-    neuroshard(&["answer", "a", "b"]).refused(2, &["neuroshard audit completion"]);
-    neuroshard(&["receipt", "show", "a"]).refused(2, &["neuroshard audit receipts"]);
-    neuroshard(&["answer", "verify", "a"]).refused(2, &["neuroshard audit completion"]);
+    neuroshard(&["answer", "a", "b"]).refused(2, &["neuroshard audit"]);
+    neuroshard(&["receipt", "show", "a"]).refused(2, &["neuroshard verify"]);
+    neuroshard(&["answer", "verify", "a"]).refused(2, &["neuroshard audit"]);
     neuroshard(&["logits", "--help"]).refused(2, &["neuroshard checkpoint logits"]);
 }
 
@@ -109,7 +109,7 @@ fn a_non_finite_loss_reports_the_step_and_a_remedy() {
     let dir = temp.path().join("run");
     let sets = ["optim.lr=1e30", "optim.warmup_steps=0", "train.checkpoint_every=1"];
     train(&dir, &sets).refused(1, &["step", "optim.lr"]);
-    neuroshard(&["checkpoint", "verify", dir.to_str().unwrap()]).ok();
+    neuroshard(&["verify", dir.to_str().unwrap()]).ok();
     // The directory is in use. Without --resume, nothing is overwritten.
     let args = small_run(&dir, &[]);
     let args: Vec<&str> = args.iter().map(String::as_str).collect();

@@ -89,21 +89,21 @@ fn corrupt_checkpoints_are_reported_and_never_used() {
         let good = fs::read(&path).unwrap();
         for place in [3, good.len() / 2, good.len() - 2] {
             flip(&path, place);
-            neuroshard(&["checkpoint", "verify", dir]).refused(1, &[name]);
+            neuroshard(&["verify", dir]).refused(1, &[name]);
             flip(&path, place);
         }
         fs::write(&path, &good[..good.len() / 2]).unwrap();
-        neuroshard(&["checkpoint", "verify", dir]).refused(1, &[name]);
+        neuroshard(&["verify", dir]).refused(1, &[name]);
         if name != "optimizer.safetensors" {
             neuroshard(&["eval", dir]).refused(1, &[name]);
             neuroshard(&["checkpoint", "logits", dir, "--tokens", "1"]).refused(1, &[name]);
             neuroshard(&["generate", dir]).refused(1, &[name]);
         }
         fs::remove_file(&path).unwrap();
-        neuroshard(&["checkpoint", "verify", dir]).refused(1, &[name]);
+        neuroshard(&["verify", dir]).refused(1, &[name]);
         fs::write(&path, good).unwrap();
     }
-    neuroshard(&["checkpoint", "verify", dir]).ok();
+    neuroshard(&["verify", dir]).ok();
     // A length field in the header that asks for more memory than there is.
     let path = checkpoint.join("weights.safetensors");
     let good = fs::read(&path).unwrap();

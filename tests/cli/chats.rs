@@ -164,10 +164,11 @@ fn the_mask_is_proven_trained_evaluated_and_audited() {
     let corpus = Corpus::open(&dir.join("chats")).unwrap();
     let answer = |i| corpus.tokenizer().encode(&turns(i)[1]).unwrap().len() + 1;
     let counted = format!("loss mask    {} tokens", (0..60).map(answer).sum::<usize>());
-    assert!(ok(&["data", "show", "chats"]).contains(&counted), "{counted}");
-    let root = format!("--root={}", corpus.manifest().root);
+    assert!(ok(&["status", "chats"]).contains(&counted), "{counted}");
+    let root = format!("--trust={}", corpus.manifest().root);
     ok(&["data", "prove", "chats", "--sequence=0", "--seq-len=64", "--out=proof"]);
-    assert!(ok(&["data", "check", "proof", &root, "--tokens"]).contains("\n(290) ("));
+    ok(&["verify", "proof", &root]);
+    assert!(ok(&["status", "proof"]).contains("\n(290) ("));
 
     let sets = ["data.dir=chats", "train.seq_len=64", "train.steps=2", "train.receipt_every=2"];
     ok(&train_args(&["one"], &sets));
@@ -189,7 +190,7 @@ fn the_mask_is_proven_trained_evaluated_and_audited() {
     let mut bytes = fs::read(&shard).unwrap();
     bytes[64 + 3] ^= 0x80;
     fs::write(&shard, bytes).unwrap();
-    run_in(dir, &["data", "verify", "chats"]).refused(1, &["corrupt"]);
+    run_in(dir, &["verify", "chats"]).refused(1, &["corrupt"]);
 }
 
 #[test]

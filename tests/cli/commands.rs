@@ -95,9 +95,9 @@ fn the_commands_succeed(profile: &str) {
         text(&["--top-k", "1", "--seed", "2"])
     );
     assert_ne!(text(&["--seed", "4", "--top-p", "0.9"]), text(&["--seed", "5", "--top-p", "0.9"]));
-    let show = neuroshard(&["checkpoint", "show", run]).ok().stdout;
+    let show = neuroshard(&["status", run]).ok().stdout;
     assert!(show.contains("blocks.0.qkv") || show.contains("step"), "{show}");
-    neuroshard(&["checkpoint", "verify", run]).ok();
+    neuroshard(&["verify", run]).ok();
 }
 
 #[test]

@@ -25,25 +25,28 @@ fn a_dir_is_shown_verified_and_proved() {
         neuroshard(&["data", "prepare", &path("a.txt"), "--out", &data, "--vocab-size", "300"])
             .ok();
     let root = root_of(&ran.stdout);
-    assert!(neuroshard(&["data", "show", &data]).ok().stdout.contains(root));
-    neuroshard(&["data", "verify", &data, "--root", root]).ok();
+    assert!(neuroshard(&["status", &data]).ok().stdout.contains(root));
+    neuroshard(&["verify", &data, "--trust", root]).ok();
     let other = "00".repeat(32);
-    neuroshard(&["data", "verify", &data, "--root", &other])
+    neuroshard(&["verify", &data, "--trust", &other])
         .refused(1, &["manifest.json", "another dataset"]);
-    neuroshard(&["data", "verify", &data, "--root", "xyz"]).refused(2, &["xyz"]);
+    neuroshard(&["verify", &data, "--trust", "xyz"]).refused(2, &["xyz"]);
     let args = ["data", "prove", &data, "--sequence", "3", "--seq-len", "256", "--out", &proof];
     neuroshard(&args).ok();
     neuroshard(&args).refused(1, &["proof", "exists"]);
     fs::rename(&data, path("elsewhere")).unwrap();
-    let ran = neuroshard(&["data", "check", &proof, "--root", root, "--tokens"]).ok();
+    let ran = neuroshard(&["verify", &proof, "--trust", root]).ok();
     assert!(ran.stdout.contains("training sequence 3"), "{}", ran.stdout);
+    neuroshard(&["verify", &proof]).refused(2, &[]);
+    let ran = neuroshard(&["status", &proof]).ok();
     assert_eq!(ran.stdout.lines().last().unwrap().split(' ').count(), 257);
-    neuroshard(&["data", "check", &proof, "--root", &other]).refused(1, &["proof", root]);
+    let ran = neuroshard(&["verify", &proof, "--trust", &other]).refused(1, &[]);
+    assert!(ran.stdout.contains("INVALID") && ran.stdout.contains(root), "{}", ran.stdout);
     let mut bytes = fs::read(&proof).unwrap();
     bytes.truncate(100);
     fs::write(&proof, &bytes).unwrap();
-    neuroshard(&["data", "check", &proof, "--root", root]).refused(1, &["proof", "truncated"]);
-    neuroshard(&["data", "show", &data]).refused(1, &["data prepare"]);
+    neuroshard(&["verify", &proof, "--trust", root]).refused(1, &["proof", "truncated"]);
+    neuroshard(&["status", &data]).refused(1, &["does not exist"]);
 }
 
 /// Kills a preparation as soon as it has finished some shards.
@@ -105,7 +108,7 @@ fn a_killed_preparation_resumes_to_the_same_root() {
     let ran = run(&args(&out, &[])).ok();
     assert!(ran.stderr.contains("resuming"), "{}", ran.stderr);
     assert_eq!(root_of(&ran.stdout), root_of(&want.stdout));
-    neuroshard(&["data", "verify", &out]).ok();
+    neuroshard(&["verify", &out]).ok();
     let mut names: Vec<_> = fs::read_dir(&out).unwrap().map(|e| e.unwrap().file_name()).collect();
     names.retain(|name| !name.to_str().unwrap().starts_with("shard-"));
     names.sort();
@@ -115,7 +118,7 @@ fn a_killed_preparation_resumes_to_the_same_root() {
     kill_midway(&args(&other, &[]), &temp.path().join(".other.partial"));
     let ran = run(&args(&other, &["--seed", "5"])).ok();
     assert!(ran.stderr.contains("restarting"), "{}", ran.stderr);
-    neuroshard(&["data", "verify", &other]).ok();
+    neuroshard(&["verify", &other]).ok();
     assert!(!temp.path().join(".other.partial").exists());
 }
 
@@ -132,8 +135,8 @@ fn keys_are_generated_once_and_sign_datasets() {
     let all =
         ["data", "prepare", &input, "--out", &data, "--vocab-size", "300", "--sign", &path("key")];
     neuroshard(&all).ok();
-    let ran = neuroshard(&["data", "verify", &data, "--maker", &public]).ok();
+    let ran = neuroshard(&["verify", &data, "--trust", &public]).ok();
     assert!(ran.stdout.contains(&public), "{}", ran.stdout);
-    neuroshard(&["data", "verify", &data, "--maker", &"11".repeat(32)])
+    neuroshard(&["verify", &data, "--trust", &"11".repeat(32)])
         .refused(1, &["manifest.json", "not by"]);
 }

@@ -241,7 +241,7 @@ fn validation_loss_is_rank_independent_and_does_not_affect_training() {
     let want = reference_loss(&mut model, tokens.windows(17).step_by(16).take(3));
     assert!((records[2]["loss"].as_f64().unwrap() - want).abs() < 1e-5, "{want} {records:?}");
 
-    run_in(dir, &["report", "r", "--out=r/report.html"]).ok();
+    run_in(dir, &["status", "r", "--out=r/report.html"]).ok();
     let files = fs::read_dir(dir.join("r")).unwrap().flat_map(|it| fs::read(it.unwrap().path()));
     let all = String::from_utf8_lossy(&files.flatten().collect::<Vec<_>>()).into_owned();
     assert!(all.contains("eval_loss/validation-0-own") && all.contains("r, validation-0-own"));

@@ -158,7 +158,7 @@ fn a_genesis_file_shows_the_faults_that_its_grants_survive() {
     let equal = new(&[]).0.ok().stdout;
     assert!(equal.contains("0 Byzantine; they halt if bern or jena is offline\n"), "{equal}");
     new(&["--set=members.1.votes=0", "--set=members.1.batches=4"]).0.ok();
-    let shown = run_in(temp.path(), &["genesis", "show", "f.toml"]).ok().stdout;
+    let shown = run_in(temp.path(), &["status", "f.toml"]).ok().stdout;
     for words in [
         "jena  votes 0  batches 4",
         "blocks: of 1 validator, 0 may be offline and 0 Byzantine; they halt if bern is offline\n",
@@ -249,8 +249,10 @@ fn defaults_adapt_to_explicit_settings() {
 #[test]
 fn a_node_that_never_ran_explains_how_to_start_it() {
     let temp = tempfile::tempdir().unwrap();
+    fs::create_dir(temp.path().join("nope")).unwrap();
+    fs::write(temp.path().join("nope/key"), "neuroshard key 1 ").unwrap();
     let words = ["nope has no node", "neuroshard node --dir nope --genesis FILE"];
-    run_in(temp.path(), &["node", "status", "--dir", "nope"]).refused(1, &words);
+    run_in(temp.path(), &["status", "nope"]).refused(1, &words);
 }
 
 #[test]
@@ -339,10 +341,10 @@ fn a_localnet_that_is_stopped_during_a_dispute_says_so() {
     }
 }
 
-/// Checks `audit verify` on a proof of the localnet in `dir/f`. Returns what the proof shows.
+/// Checks `verify` on a proof of the localnet in `dir/f`. Returns what the proof shows.
 fn check_fraud_proof(dir: &Path, proof: &str) -> String {
-    let verify = |args: &[&str]| run_in(dir, &[&["audit", "verify"], args].concat());
-    let json = verify(&[proof, "--json", "--genesis", "f/genesis.toml"]).ok().stdout;
+    let verify = |args: &[&str]| run_in(dir, &[&["verify"], args].concat());
+    let json = verify(&[proof, "--json", "--trust", "f/genesis.toml"]).ok().stdout;
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     let finding = json["fraud"].as_str().unwrap().to_owned();
     assert!(verify(&[proof]).ok().stdout.contains(&finding));
@@ -354,24 +356,24 @@ fn check_fraud_proof(dir: &Path, proof: &str) -> String {
         let is_told = ran.stdout.starts_with("INVALID") && ran.stdout.contains(words);
         assert!(ran.code == Some(1) && is_told, "{args:?}: {}{}", ran.stdout, ran.stderr);
     };
-    is_invalid(&[proof, "--genesis", "other.toml"], "is about federation");
+    is_invalid(&[proof, "--trust", "other.toml"], "is about federation");
     let bytes = fs::read(proof).unwrap();
     for at in [0, bytes.len() / 2, bytes.len() - 1] {
         let mut tampered = bytes.clone();
         tampered[at] ^= 1;
-        fs::write(dir.join("tampered"), tampered).unwrap();
-        is_invalid(&["tampered"], "");
+        fs::write(dir.join("tampered.proof"), tampered).unwrap();
+        is_invalid(&["tampered.proof"], "");
     }
-    fs::File::create(dir.join("sparse")).unwrap().set_len(1 << 40).unwrap();
-    is_invalid(&["sparse"], "larger than any fraud proof");
+    fs::File::create(dir.join("sparse.proof")).unwrap().set_len(1 << 40).unwrap();
+    is_invalid(&["sparse.proof"], "larger than any fraud proof");
     verify(&["missing"]).refused(2, &["missing"]);
     finding
 }
 
-/// Checks that `ledger verify` confirms the slashing with an intact proof only.
+/// Checks that `verify` confirms the slashing with an intact proof only.
 fn check_exported_proof(dir: &Path, proof: &str, finding: &str) {
     let export = |to| run_in(dir, &["ledger", "export", "--dir", "f/anna", "--out", to]).ok();
-    let verify = |chain| run_in(dir, &["ledger", "verify", chain]);
+    let verify = |chain| run_in(dir, &["verify", chain]);
     export("whole");
     let (_, what) = finding.split_once(") ").unwrap();
     assert!(verify("whole").ok().stdout.contains(what));
@@ -381,7 +383,7 @@ fn check_exported_proof(dir: &Path, proof: &str, finding: &str) {
     verify("tampered").refused(1, &["a fraud proof does not match its hash"]);
     fs::remove_file(proof).unwrap();
     export("bare");
-    verify("bare").refused(1, &["cannot check the slashing of david"]);
+    verify("bare").refused(2, &["cannot check the slashing of david"]);
 }
 
 #[test]

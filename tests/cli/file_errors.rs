@@ -151,9 +151,7 @@ fn a_run_loses_neither_state_nor_records() {
     let done = losses(&dir).len();
     let stop = format!("train.stop_after={}", done + 5);
     disk.fail(Errno::IO, "pread64");
-    assert!(
-        !disk.start("verify", &["checkpoint", "verify", "mounted"]).0.wait().unwrap().success()
-    );
+    assert!(!disk.start("verify", &["verify", "mounted"]).0.wait().unwrap().success());
     assert!(!disk.text("verify").contains("retrying"));
     args.push(format!("--set={stop}"));
     fs::remove_file(disk.path("trainer")).unwrap();

@@ -7,7 +7,7 @@ use crate::process::{PROGRAM, neuroshard, shell, small_run, state_hash, train};
 /// After a failure the run directory must be intact: its checkpoints verify, and a resumed run is
 /// bitwise identical to an undisturbed one.
 fn whole_again(dir: &Path, sets: &[&str], want: &str) {
-    neuroshard(&["checkpoint", "verify", dir.to_str().unwrap()]).ok();
+    neuroshard(&["verify", dir.to_str().unwrap()]).ok();
     let args = small_run(dir, sets);
     let rest = ["--set", "train.stop_after=0", "--resume"];
     neuroshard(&args.iter().map(String::as_str).chain(rest).collect::<Vec<_>>()).ok();

@@ -26,7 +26,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-fn copy_golden(name: &str) -> TempDir {
+pub fn copy_golden(name: &str) -> TempDir {
     let temp = tempfile::tempdir().unwrap();
     copy(&Path::new(GOLDEN).join(name), temp.path());
     temp
@@ -37,7 +37,7 @@ fn finish(run: &str, flags: &[&str], end: &str) {
     let resume = ["train", run, "--resume", "--set=train.stop_after=0"];
     let printed = neuroshard(&[&resume, flags].concat()).ok().stdout;
     assert!(printed.contains(&format!("state hash      {end}")), "{printed}");
-    neuroshard(&["checkpoint", "verify", run]).ok();
+    neuroshard(&["verify", run]).ok();
 }
 
 #[test]
@@ -63,8 +63,8 @@ fn the_lora_run_continues_and_passes_its_audit() {
     let end = "aba22eba06c05e739923e951e9809b9751c97e8f859d76a41550cb6f8276cec6";
     let temp = copy_golden("lora-run");
     let run = temp.path().to_str().unwrap();
-    neuroshard(&["data", "verify", &format!("{run}/data")]).ok();
-    neuroshard(&["checkpoint", "verify", &format!("{run}/imported")]).ok();
+    neuroshard(&["verify", &format!("{run}/data")]).ok();
+    neuroshard(&["verify", &format!("{run}/imported")]).ok();
     finish(run, &[&format!("--set=data.dir={run}/data")], end);
     neuroshard(&["audit", run, "--all"]).ok();
 }
@@ -83,13 +83,13 @@ fn the_private_run_continues() {
 fn the_archive_keeps_its_verdicts() {
     let archive = &format!("{GOLDEN}/archive");
     let [chain, genesis] = ["chain", "genesis.toml"].map(|name| format!("{archive}/{name}"));
-    let verified = neuroshard(&["ledger", "verify", &chain, "--genesis", &genesis]).ok().stdout;
+    let verified = neuroshard(&["verify", &chain, "--trust", &genesis]).ok().stdout;
     assert!(
         verified.contains("david for round") && verified.contains("it miscomputed"),
         "{verified}"
     );
 
-    let audit = neuroshard(&["audit", "federation", archive, "--all", "--json"]).refused(1, &[]);
+    let audit = neuroshard(&["audit", archive, "--all", "--json"]).refused(1, &[]);
     let audit: serde_json::Value = serde_json::from_str(&audit.stdout).unwrap();
     let rounds = fs::read_dir(format!("{archive}/rounds")).unwrap().count();
     assert_eq!(audit["chain"]["confirmed"], rounds);
@@ -112,7 +112,7 @@ fn an_archives_host_can_neither_rename_a_cheater_unnoticed_nor_block_the_audit()
     let genesis = temp.path().join("genesis.toml");
     let text = fs::read_to_string(&genesis).unwrap();
     fs::write(&genesis, text.replace("david", "doris")).unwrap();
-    let list = ["audit", "federation", archive, "--list"];
+    let list = ["audit", archive, "--sample=0"];
     let listed = neuroshard(&list).ok().stdout;
     let founders = load_genesis(&GenesisFile::from_text("genesis", &text), &[]).unwrap();
     let key = founders.key_of("david").unwrap().to_string();

@@ -33,7 +33,7 @@ fn a_grown_run_keeps_its_outputs_and_continues_learning() {
     let end = |run: &str| state_hash(&dir.join(run).join("checkpoints/00000012"));
     assert_eq!(end("larger"), end("two-ranks"));
     assert!(losses(&dir.join("larger")).last().unwrap().1 < losses(&dir.join("r"))[0].1);
-    let shown = run_in(dir, &["checkpoint", "show", "larger"]).ok().stdout;
+    let shown = run_in(dir, &["status", "larger"]).ok().stdout;
     let state = state_hash(&dir.join("r/checkpoints/00000006"));
     assert!(shown.contains(&format!("step 6, state {state}")), "{shown}");
 }

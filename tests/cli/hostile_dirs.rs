@@ -59,11 +59,11 @@ fn resume_and_report_do_not_follow_symlinks() {
     train(&dir.join("r"), &["train.steps=6", "train.stop_after=1"]).ok();
     let resume = || run(dir, "train r --resume --receipts --set train.stop_after=0");
     with_link(dir, "r/config.toml", || {
-        run(dir, "report r --out report.html").ok();
+        run(dir, "status r --out report.html").ok();
         resume().refused(1, &["config.toml", "symlink"])
     });
     with_link(dir, "r/metrics.jsonl", || {
-        run(dir, "report r --out report.html").refused(1, &["metrics.jsonl", "symlink"]);
+        run(dir, "status r --out report.html").refused(1, &["metrics.jsonl", "symlink"]);
         resume().refused(1, &["metrics.jsonl", "symlink"])
     });
     for name in ["r/receipts.jsonl", "r/exports"] {
@@ -138,7 +138,7 @@ fn unhashed_header_is_rejected() {
         manifest["files"][0]["head_bytes"] = 0.into();
         manifest["files"][0]["head_hash"] = json!(hash_bytes(&[]));
     });
-    run(temp.path(), "checkpoint verify r").refused(1, &["only a part of its header"]);
+    run(temp.path(), "verify r").refused(1, &["only a part of its header"]);
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn tensors_must_be_in_the_file_of_their_group() {
             }
         }
     });
-    run(dir, "checkpoint verify r").refused(1, &["is not where the manifest says"]);
+    run(dir, "verify r").refused(1, &["is not where the manifest says"]);
 }
 
 #[test]

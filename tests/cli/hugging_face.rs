@@ -8,7 +8,7 @@ use crate::starts::run_in;
 
 /// The hashes of a checkpoint's weights, by name.
 fn weights(run: &Path) -> Vec<(String, String)> {
-    let ran = neuroshard(&["checkpoint", "show", run.to_str().unwrap(), "--json"]).ok();
+    let ran = neuroshard(&["status", &crate::process::latest_checkpoint(run), "--json"]).ok();
     let manifest: serde_json::Value = serde_json::from_str(&ran.stdout).unwrap();
     let tensors = manifest["tensors"].as_array().unwrap().iter();
     let text = |v: &serde_json::Value| v.as_str().unwrap().to_owned();
@@ -64,7 +64,7 @@ fn export_and_import_round_trip_bitwise() {
         assert!(config["optim"]["lr"].as_float().unwrap() > 0.001, "{config}");
         assert_eq!(config["optim"]["embedding_scale"].as_float(), Some(1.0), "{config}");
         assert_eq!(says(&run, ""), says(&back, ""), "{name}");
-        neuroshard(&["checkpoint", "verify", &text(&back)]).ok();
+        neuroshard(&["verify", &text(&back)]).ok();
         // Export again: the same bytes, also with many files.
         let again = at(&format!("{name}-again"));
         let many = at(&format!("{name}-many"));
@@ -93,7 +93,7 @@ fn an_export_has_the_weights_that_inference_uses() {
     // Nothing was rounded that inference reads in f32.
     assert_eq!(says(&dir.join("run"), ""), says(&dir.join("back"), ""));
     // The matrices have no further bits, so the import stores them in bf16, without moments.
-    let shown = run_in(dir, &["checkpoint", "show", "back", "--json"]).ok().stdout;
+    let shown = run_in(dir, &["status", "back/checkpoints/00000000", "--json"]).ok().stdout;
     let manifest: serde_json::Value = serde_json::from_str(&shown).unwrap();
     for tensor in manifest["tensors"].as_array().unwrap() {
         if tensor["group"] != "weights" {

@@ -102,7 +102,7 @@ fn a_closed_terminal_does_not_lose_the_run() {
     send("-HUP", &child);
     assert_eq!(child.wait().unwrap().code(), Some(85));
     let dir = temp.path().to_str().unwrap();
-    neuroshard(&["checkpoint", "verify", dir]).ok();
+    neuroshard(&["verify", dir]).ok();
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn resuming_after_a_kill_at_any_moment_is_bitwise_identical() {
             let steps: Vec<u64> = names.filter_map(|n| n.parse().ok()).collect();
             for step in &steps {
                 let path = checkpoints.join(format!("{step:08}"));
-                neuroshard(&["checkpoint", "verify", path.to_str().unwrap()]).ok();
+                neuroshard(&["verify", path.to_str().unwrap()]).ok();
             }
             let newest = steps.iter().max().copied().unwrap_or(step);
             assert!(newest >= step, "from step {step} back to {newest}");

@@ -188,12 +188,12 @@ fn a_thread_limit_shrinks_the_thread_pools_or_gives_a_remedy() {
     };
     run(20, "$N train run $SMALL --set train.steps=2", 0, "1 thread,");
     site.run(Some(61_021), "mv run kept", 0, "");
-    run(20, "$N checkpoint verify kept", 0, "");
+    run(20, "$N verify kept", 0, "");
     run(20, "$N generate kept --tokens 2", 0, "");
     for limit in 1..=4 {
         run(limit, "$N train run $SMALL", 1, "ulimit -u");
     }
-    run(1, "$N checkpoint verify kept", 1, "ulimit -u");
+    run(1, "$N verify kept", 1, "ulimit -u");
     run(8, "$N node --dir member --genesis g.toml", 1, "ulimit -u");
 }
 

@@ -147,7 +147,7 @@ fn lora_mistakes_name_their_remedy() {
     let mut bytes = fs::read(&weights).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(weights, bytes).unwrap();
-    run(dir, "checkpoint verify tuned").refused(1, &["is damaged", "copy its checkpoint"]);
+    run(dir, "verify tuned").refused(1, &["is damaged", "copy its checkpoint"]);
 }
 
 #[test]
@@ -163,9 +163,9 @@ fn a_private_adapter_keeps_its_privacy_statement() {
     ] {
         run(dir, command).ok();
     }
-    assert!(run(dir, "checkpoint show again").ok().stdout.contains("epsilon"));
+    assert!(run(dir, "status again").ok().stdout.contains("epsilon"));
     run(dir, "import --hf base --adapter peft --out bare --no-tokenizer --set data.dir=chats").ok();
-    assert!(run(dir, "checkpoint show bare").ok().stdout.contains("epsilon"));
+    assert!(run(dir, "status bare").ok().stdout.contains("epsilon"));
     run(dir, "export tuned --hf private").ok();
     run(dir, "import --hf private --adapter peft --out never").refused(1, &["privacy budget"]);
 }

@@ -59,9 +59,11 @@ mod shared_libraries;
 mod shell;
 mod simulate;
 mod starts;
+mod status;
 mod surroundings;
 #[path = "../support/sweep.rs"]
 mod sweep;
 mod tensorboard;
 mod token_files;
+mod verify;
 mod warnings;

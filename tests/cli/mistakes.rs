@@ -22,7 +22,6 @@ fn a_wrong_dir_is_distinguished_from_a_damaged_one() {
         &["eval"][..],
         &["generate"],
         &["checkpoint", "logits", "--tokens=1"],
-        &["checkpoint", "show"],
         &["export", "--hf=hf"],
         &["train", "more", "--from"],
     ] {
@@ -35,8 +34,8 @@ fn a_wrong_dir_is_distinguished_from_a_damaged_one() {
     }
     run_in(dir, &["train", "text.txt"])
         .refused(1, &["text.txt is a file", "name a directory", "--config"]);
-    let ran = run_in(dir, &["report", "runs/boks"]);
-    ran.refused(1, &["no such directory runs/boks", "did you mean runs/books?"]);
+    let ran = run_in(dir, &["status", "runs/boks"]);
+    ran.refused(1, &["runs/boks does not exist", "did you mean runs/books?"]);
 }
 
 #[test]

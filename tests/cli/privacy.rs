@@ -34,7 +34,7 @@ fn a_private_run_is_rank_independent_and_keeps_its_secret() {
         .collect();
     assert!(spent.is_sorted() && spent.len() >= 2 && *spent.last().unwrap() <= 8.0, "{spent:?}");
     let says = |args: &[&str]| run_in(dir, args).ok().stdout;
-    let shown = says(&["checkpoint", "show", "r"]);
+    let shown = says(&["status", "r"]);
     assert!(
         shown.contains(&format!("privacy         epsilon {:.3}", spent.last().unwrap())),
         "{shown}"

@@ -115,9 +115,16 @@ pub fn train(dir: &Path, sets: &[&str]) -> Ran {
 
 /// The hash of the training state, computed from the bytes of the checkpoint at `path`.
 pub fn state_hash(path: &Path) -> String {
-    let ran = neuroshard(&["checkpoint", "hash", path.to_str().unwrap()]).ok();
+    let ran = neuroshard(&["verify", path.to_str().unwrap()]).ok();
     let hash = ran.stdout.split_whitespace().find(|word| word.len() == 64);
     hash.unwrap_or_else(|| panic!("no hash in {}", ran.stdout)).to_owned()
+}
+
+/// The newest checkpoint of `run`.
+pub fn latest_checkpoint(run: &Path) -> String {
+    let status = neuroshard(&["status", run.to_str().unwrap(), "--json"]).ok().stdout;
+    let status: serde_json::Value = serde_json::from_str(&status).unwrap();
+    status["checkpoint"].as_str().unwrap().to_owned()
 }
 
 /// The metrics of a run. Every line must be complete.

@@ -1,4 +1,4 @@
-//! `neuroshard report`: pages from synthetic run directories, and how a real browser renders them.
+//! `neuroshard status --out`: pages from synthetic run directories, and how a real browser renders them.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -225,7 +225,7 @@ fn the_command_writes_the_page_or_says_why_not() {
     let out = dir.path().join("page.html");
     let run = |name: &str| {
         Command::new(env!("CARGO_BIN_EXE_neuroshard"))
-            .args(["report", "--title", "my page", "--out"])
+            .args(["status", "--out"])
             .arg(&out)
             .arg(dir.path().join(name))
             .output()
@@ -233,10 +233,10 @@ fn the_command_writes_the_page_or_says_why_not() {
     };
     for _ in 0..2 {
         assert!(run("run").status.success());
-        assert!(fs::read_to_string(&out).unwrap().contains("<title>my page</title>"));
+        assert!(fs::read_to_string(&out).unwrap().contains("<title>run</title>"));
     }
     let output = Command::new(env!("CARGO_BIN_EXE_neuroshard"))
-        .args(["report", "--out"])
+        .args(["status", "--out"])
         .args([dir.path(), &dir.path().join("run")])
         .output()
         .expect("the program starts");

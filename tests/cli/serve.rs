@@ -1,4 +1,4 @@
-//! `serve` and `audit completion`, over real connections.
+//! `serve` and `audit`, over real connections.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -133,15 +133,7 @@ fn completions_match_generate_and_can_be_verified() {
         let file = temp.path().join("answer");
         let model = model.to_str().unwrap();
         fs::write(&file, text).unwrap();
-        neuroshard(&[
-            "audit",
-            "completion",
-            file.to_str().unwrap(),
-            "--model",
-            model,
-            "--threads",
-            "1",
-        ])
+        neuroshard(&["audit", file.to_str().unwrap(), "--model", model, "--set=device.threads=1"])
     };
     let body = json!({
         "prompt": ["He", "", "Tom"], "n": 2, "echo": true, "max_tokens": 30, "stop": ["."],

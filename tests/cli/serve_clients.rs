@@ -54,7 +54,7 @@ impl Fixture {
     fn audit(&self, response: &impl ToString) -> Ran {
         let file = self.at("response");
         fs::write(&file, response.to_string()).unwrap();
-        neuroshard(&["audit", "completion", &file, "--model", &self.at("run"), "--threads", "1"])
+        neuroshard(&["audit", &file, "--model", &self.at("run"), "--set=device.threads=1"])
     }
 }
 

@@ -45,7 +45,7 @@ fn bash_completes_commands_flags_and_values() {
     let cases: [(&[&str], &[&str]); 5] = [
         (&["tr"], &["train"]),
         (&["train", "--resume-"], &["--resume-or-start"]),
-        (&["checkpoint", "ve"], &["verify"]),
+        (&["ve"], &["verify"]),
         (&["data", "prepare", "--voc"], &["--vocab-size"]),
         (&["completions", "f"], &["fish"]),
     ];

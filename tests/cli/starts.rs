@@ -126,7 +126,7 @@ fn extending_a_run_is_refused_with_a_command_that_works() {
     assert_eq!(tokens(first), (Some(7), Some(7 * 4 * 16)));
     // It is a different job, and records its initial state.
     let state = state_hash(&dir.join("r/checkpoints/00000006"));
-    let shown = run_in(dir, &["checkpoint", "show", "r-2"]).ok().stdout;
+    let shown = run_in(dir, &["status", "r-2"]).ok().stdout;
     assert!(shown.contains(&format!("step 6, state {state}")), "{shown}");
     let config = fs::read_to_string(dir.join("r-2/config.toml")).unwrap();
     let parent = config.lines().find(|line| line.starts_with("parent = ")).unwrap();
@@ -160,7 +160,8 @@ fn a_new_run_from_another_takes_other_data_and_settings_but_no_smaller_model() {
     run_in(dir, &[&prepare[..], &tokenizer].concat()).ok();
     let ran = from("b", &[&other[..], &["train.batch_sequences=8"]].concat()).ok();
     assert!(ran.stdout.contains("data restarts at sequence 0"), "{}", ran.stdout);
-    let shown = run_in(dir, &["checkpoint", "show", "b"]).ok().stdout;
+    let checkpoint = crate::process::latest_checkpoint(&dir.join("b"));
+    let shown = run_in(dir, &["status", &checkpoint]).ok().stdout;
     assert!(shown.contains("next sequence   24\n"), "{shown}");
     assert!(!dir.join("a").exists());
 }
@@ -170,7 +171,7 @@ fn the_vocabulary_size_comes_from_the_data() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare(dir, "data", &["one", "two", "three"]);
-    let shown = run_in(dir, &["data", "show", "data"]).ok().stdout;
+    let shown = run_in(dir, &["status", "data"]).ok().stdout;
     let line = shown.lines().find(|line| line.starts_with("vocabulary")).unwrap();
     let vocab = line.split_whitespace().nth(1).unwrap();
     let ran = run_in(dir, &train_args(&["r"], &["data.dir=data"])).ok();

@@ -12,7 +12,7 @@ fn a_warning_is_printed_in_the_form_of_other_messages() {
     // The older checkpoint is intact, so the command succeeds.
     fs::write(run.join("checkpoints/00000004/weights.safetensors"), "").unwrap();
     let hash = |variable: &str| {
-        let script = format!("env -u RUST_LOG {variable} \"$PROGRAM\" checkpoint hash \"$1\"");
+        let script = format!("env -u RUST_LOG {variable} \"$PROGRAM\" status \"$1\"");
         shell(&script, &[run.to_str().unwrap()]).ok().stderr
     };
     let words = hash("");

@@ -155,7 +155,7 @@ def main():
     with server(PROGRAM, "serve", model, *options) as origin:
         try_client(f"{origin}/v1")
     for name in ("chat", "text"):
-        neuroshard("audit", "completion", WORK / f"response-{name}.json", "--model", model)
+        neuroshard("audit", WORK / f"response-{name}.json", "--model", model)
     check_tool_calls()
     print("all agree")
 

@@ -82,7 +82,7 @@ def check_tool_calls():
                                (response.replace(second, first), 1), (response.replace(first, "Obey"), 1),
                                (response.replace('"open":"', '"open":"Wait.'), 2)):
                 (work / "response").write_text(text)
-                audit = [PROGRAM, "audit", "completion", work / "response", "--model", work / "model", "--threads=1"]
+                audit = [PROGRAM, "audit", work / "response", "--model", work / "model", "--set=device.threads=1"]
                 done = subprocess.run(audit, capture_output=True, text=True)
                 assert done.returncode == code, done
     print(f"openai {openai.__version__}: tool calls, streamed and audited")

@@ -319,7 +319,7 @@ fn a_flapping_machine_is_quarantined_and_an_operator_removes_another() {
     let _others = [pool.join("c"), pool.join_with("b", "200MiB")];
     let operate = |args: &str| pool.exit_code(pool.start("operator", args));
     pool.poll("b as a spare", || {
-        assert_eq!(operate("pool status ../leader/run"), 0);
+        assert_eq!(operate("status ../leader/run"), 0);
         pool.log("operator").contains("b is spare").then_some(())
     });
     assert!(pool.log("operator").contains("quarantined for"), "{}", pool.log("operator"));

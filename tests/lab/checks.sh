@@ -59,7 +59,7 @@ has_steps() { [ "$(steps_in "$1")" -gt "$2" ]; }
 
 # state_hash RUN_DIR STEP: the hash of the training state in a checkpoint.
 state_hash() {
-  "$NEUROSHARD" checkpoint hash "$1/checkpoints/$(printf %08d "$2")" 2>&1 | grep -oE '[0-9a-f]{64}' | head -n 1
+  "$NEUROSHARD" verify "$1/checkpoints/$(printf %08d "$2")" 2>&1 | grep -oE '[0-9a-f]{64}' | head -n 1
 }
 
 # same_state RUN_DIR STEP HASH

@@ -21,6 +21,6 @@ fn a_federation_convicts_a_cheater() {
     assert_eq!(result["open_disputes"], Value::Array(Vec::new()), "{printed}");
 
     let proof = caught["fraud_proof"].as_str().unwrap();
-    let verdict = dir.run(&format!("audit verify {proof}"));
+    let verdict = dir.run(&format!("verify {proof}"));
     assert!(verdict.contains("david"), "{verdict}");
 }

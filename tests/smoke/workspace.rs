@@ -90,7 +90,7 @@ impl Workspace {
     /// Returns the hash of the weights and optimizer state in the last checkpoint of `run`.
     #[track_caller]
     pub fn state_hash(&self, run: &str) -> String {
-        let printed = self.run(&format!("checkpoint hash {run}"));
+        let printed = self.run(&format!("verify {run}"));
         let hash = printed.split_whitespace().find(|word| word.len() == 64);
         hash.expect(&printed).to_owned()
     }

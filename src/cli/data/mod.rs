@@ -4,8 +4,7 @@ mod bar;
 mod key;
 pub mod prepare;
 mod prove;
-mod show;
-mod verify;
+pub mod show;
 
 use clap::Subcommand;
 
@@ -18,24 +17,15 @@ pub enum Command {
     Prepare(Box<prepare::Args>),
     /// Generate a key for signing datasets.
     Key(key::Args),
-    /// Print a summary of a prepared dataset.
-    Show(show::Args),
-    /// Verify every byte of a prepared dataset, and report the first corrupt range.
-    Verify(verify::Args),
     /// Write a Merkle inclusion proof for one sequence of a dataset. The proof contains the
     /// sequence's tokens.
     Prove(prove::ProveArgs),
-    /// Verify a proof from `data prove`, using only the dataset's root hash.
-    Check(prove::CheckArgs),
 }
 
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Prepare(args) => prepare::run(args, out),
         Command::Key(args) => key::run(args, out),
-        Command::Show(args) => show::run(args, out),
-        Command::Verify(args) => verify::run(args, out),
         Command::Prove(args) => prove::prove(args, out),
-        Command::Check(args) => prove::check(args, out),
     }
 }

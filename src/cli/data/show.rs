@@ -1,20 +1,13 @@
-//! `neuroshard data show`.
+//! `neuroshard status` of a dataset.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use neuroshard_data::{Corpus, InputEntry, Manifest};
 
+use super::super::Failure;
 use super::super::output::Stdout;
-use super::super::{CommandStatus, Failure};
 
-#[derive(Debug, clap::Args)]
-pub struct Args {
-    /// A dataset directory created by `data prepare`.
-    dir: PathBuf,
-}
-
-pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let manifest = Manifest::load(&args.dir)?;
+pub fn print(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
     out.line(format_args!("version      {}", manifest.version))?;
     out.line(format_args!("root         {}", manifest.root))?;
     if let Some(signed) = &manifest.signed {
@@ -32,7 +25,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         manifest.documents,
         manifest.shards.len()
     ))?;
-    show_mask(&manifest, &args.dir, out)?;
+    show_mask(manifest, dir, out)?;
     let split = manifest.split;
     if split.validation_tokens == 0 {
         out.line(format_args!(
@@ -40,18 +33,14 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             split.heldout_one_in, split.block_tokens, split.seed
         ))?;
     }
-    super::prepare::print_splits(&manifest, out)?;
+    super::prepare::print_splits(manifest, out)?;
     for filter in &manifest.filters {
         out.line(format_args!(
             "left out     {} ({}, version {})",
             filter.dropped, filter.name, filter.version
         ))?;
     }
-    manifest
-        .inputs
-        .iter()
-        .try_for_each(|input| show_input(input, out))
-        .map(|()| CommandStatus::Done)
+    manifest.inputs.iter().try_for_each(|input| show_input(input, out))
 }
 
 /// Prints how many tokens of a dataset of chats count in the loss, and if documents are masked.

@@ -1,6 +1,6 @@
-//! `neuroshard audit federation`: replays spans of a federation from an archive, offline.
+//! `neuroshard audit` of a member or an archive: replays spans of a federation, offline.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
@@ -8,73 +8,28 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_protocol::{Seat, Seats};
 use serde_json::json;
-use walkdir::WalkDir;
 
+use crate::cli::audit::Args;
 use crate::cli::output::{Stdout, printable};
 use crate::cli::progress::SlowNotice;
 use crate::cli::{CommandStatus, Failure, ranks};
 use crate::config::RunConfig;
-use crate::job;
 use crate::job::federation::{
-    Archive, ArchiveAudit, ArchivedSpan, GENESIS_FILE, NodeDir, SpanVerdict, federation_settings,
-    node_history, read_genesis,
+    Archive, ArchiveAudit, ArchivedSpan, CHAIN_FILE, SpanVerdict, TrustedFederation,
+    check_regular_files, federation_settings, node_history,
 };
+use crate::job::{self, PathKind};
 
-#[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
-pub struct ArchiveArgs {
-    /// A node's directory, or a copy of its spool/history. A node keeps the whole run only with
-    /// `neuroshard node --archive`. It may be running.
-    #[arg(value_name = "ARCHIVE")]
-    archive: PathBuf,
-    /// The genesis file that you trust. Default: ARCHIVE/genesis.toml, whose hash is printed. That
-    /// hash does not cover the founders' names.
-    #[arg(long, value_name = "FILE")]
-    genesis: Option<PathBuf>,
-    /// The chain to verify the archive against, from `neuroshard ledger export`. Default: the
-    /// node's own, or ARCHIVE/chain. Without one, the archive is taken on trust.
-    #[arg(long, value_name = "FILE")]
-    chain: Option<PathBuf>,
-    /// Only spans of this member, under all its keys: a founder's name, or the beginning of a
-    /// public key.
-    #[arg(long, value_name = "MEMBER")]
-    member: Option<String>,
-    /// Only spans that contain this round, numbered as in the logs. Replays all of them.
-    #[arg(long, value_name = "N")]
-    round: Option<u64>,
-    /// Replay this many spans, chosen at random. Default: 1.
-    #[arg(long, value_name = "N", conflicts_with_all = ["all", "list"])]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
-    sample: Option<u32>,
-    /// Replay all spans.
-    #[arg(long, conflicts_with = "list")]
-    all: bool,
-    /// List the spans, and replay none. Needs no dataset.
-    #[arg(long)]
-    list: bool,
-    /// Run this many ranks as threads of one process. Under mpirun or srun, each process is a rank
-    /// and this flag is not needed. Does not affect the result.
-    #[arg(long, value_name = "N")]
-    ranks: Option<usize>,
-    /// Override a setting that does not affect results, such as data.dir or device.kind=cpu.
-    /// Repeatable.
-    #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
-    overrides: Vec<String>,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
-}
-
-const EXAMPLES: &str = "\
-Examples:
-  neuroshard audit federation runs/archived/anna --list
-  neuroshard audit federation runs/archived/anna --member anna --sample 2
-Exit codes: 0 every replay matches, 1 a member did not compute what it claims, 2 something that
-was asked for cannot be checked.";
-
-pub fn run(args: &ArchiveArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let history = args.history()?;
-    let genesis = args.genesis()?;
+pub fn run(args: &Args, kind: PathKind, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let is_member = kind == PathKind::Member;
+    let history = if is_member { node_history(&args.path) } else { History::new(&args.path) };
+    check_regular_files(history.dir())?;
+    let trusted = TrustedFederation::new(args.trust.as_ref())?;
+    let genesis = trusted.genesis_for(&args.path, kind)?;
+    if let Some(hash) = trusted.hash.filter(|hash| *hash != genesis.hash()) {
+        let found = format!("{} is about federation {}", args.path.display(), genesis.hash());
+        return Err(format!("--trust: {found}, not {hash}").into());
+    }
     let federation = federation_settings(&genesis, Path::new("federation"));
     let config =
         RunConfig::load_over("the federation", &federation, |_| true, None, &args.overrides)?;
@@ -84,10 +39,11 @@ pub fn run(args: &ArchiveArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
         let notice = rank.is_rank_zero().then(|| SlowNotice::new("reading the archive"));
         let archive = rank.on_rank_zero(|| args.read(&history, &genesis))?;
         drop(notice);
-        let mut report = Report { genesis: &genesis, archive: &archive, rows: Vec::new(), args };
-        report.print_archive(&history, out)?;
+        let mut report =
+            Report { genesis: &genesis, archive: &archive, rows: Vec::new(), args, kind };
+        report.print_archive(&history, &trusted, out)?;
         let spans = rank.agree(args.matching(&archive, &genesis))?;
-        if args.list {
+        if args.lists() {
             for span in spans.iter() {
                 report.add(span, None, out)?;
             }
@@ -95,7 +51,7 @@ pub fn run(args: &ArchiveArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
         }
         let audit = ArchiveAudit::open(&genesis, &history, &config, rank)?;
         let count = spans.len();
-        let spans = match args.sample.or((!args.all && args.round.is_none()).then_some(1)) {
+        let spans = match args.sample.or((!args.all && args.at.is_none()).then_some(1)) {
             Some(size) => audit.sample(spans, size)?,
             None => spans,
         };
@@ -116,40 +72,21 @@ pub fn run(args: &ArchiveArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
     Ok(if is_error { CommandStatus::Unusable } else { status })
 }
 
-impl ArchiveArgs {
-    fn history(&self) -> Result<History, Failure> {
-        let candidates = [History::new(&self.archive), node_history(&self.archive)];
-        let Some(history) = candidates.into_iter().find(|it| History::is_in(it.dir())) else {
-            let dir = self.archive.display();
-            let what = "is neither a node's directory nor a copy of its spool/history";
-            return Err(format!("{dir} {what}").into());
-        };
-        check_regular_files(history.dir())?;
-        Ok(history)
-    }
-
-    fn genesis(&self) -> Result<Genesis, Failure> {
-        let node = NodeDir::new(&self.archive);
-        match &self.genesis {
-            Some(file) => Ok(read_genesis(file)?),
-            None if node.has_genesis() => Ok(node.genesis()?),
-            None => {
-                let dir = self.archive.display();
-                Err(format!("{dir} has no {GENESIS_FILE}; name one with --genesis FILE").into())
-            }
-        }
+impl Args {
+    /// Whether the spans are only listed.
+    fn lists(&self) -> bool {
+        self.sample == Some(0)
     }
 
     fn read(&self, history: &History, genesis: &Genesis) -> Result<Archive, job::Error> {
-        let beside = Some(self.archive.join(CHAIN_FILE)).filter(|file| file.is_file());
-        let chain = self.chain.clone().or(beside);
-        if chain.is_some() || History::is_in(&self.archive) {
+        let chain = Some(self.path.join(CHAIN_FILE)).filter(|file| file.is_file());
+        if chain.is_some() || History::is_in(&self.path) {
             return Archive::read(history, genesis, chain.as_deref());
         }
-        Archive::read_from_node(&self.archive, genesis)
+        Archive::read_from_node(&self.path, genesis)
     }
 
-    /// The spans that `--member` and `--round` select.
+    /// The spans that `--member` and `--at` select.
     fn matching(
         &self,
         archive: &Archive,
@@ -158,45 +95,26 @@ impl ArchiveArgs {
         let mut spans = archive.spans.clone();
         if let Some(member) = &self.member {
             let seat = author_seat(member, &spans, genesis).ok_or_else(|| {
-                let reason =
-                    format!("{member} does not name one author in the archive; see --list");
+                let reason = format!(
+                    "{member} does not name one author in the archive; --sample 0 lists the spans"
+                );
                 job::Error::invalid("--member", reason)
             })?;
             spans.retain(|span| span.seat == seat);
         }
-        if let Some(round) = self.round {
+        if let Some(round) = self.at {
             spans.retain(|span| (span.id.first..span.end).contains(&round));
             if spans.is_empty() {
-                let reason = format!("no such span contains round {round}; see --list");
-                return Err(job::Error::invalid("--round", reason));
+                let reason =
+                    format!("no such span contains round {round}; --sample 0 lists the spans");
+                return Err(job::Error::invalid("--at", reason));
             }
         }
-        if spans.is_empty() && !self.list {
-            return Err(job::Error::invalid("ARCHIVE", "it has no closed round yet"));
+        if spans.is_empty() && !self.lists() {
+            return Err(job::Error::invalid("the archive", "it has no closed round yet"));
         }
         Ok(spans)
     }
-}
-
-/// A third party's tar file can contain a FIFO, which would block its reader for good.
-fn check_regular_files(history: &Path) -> Result<(), Failure> {
-    // The files of a bundle are the deepest. A running node may remove any entry meanwhile.
-    for entry in WalkDir::new(history).follow_links(true).max_depth(3).into_iter().flatten() {
-        if !entry.file_type().is_file() && !entry.file_type().is_dir() {
-            let path = printable(&entry.path().to_string_lossy());
-            return Err(format!("{path} is not a regular file; remove it").into());
-        }
-    }
-    Ok(())
-}
-
-/// A line with the founders' keys, for a genesis file that the user has not vouched for. Whoever
-/// supplied it can swap their names without changing the federation's hash.
-pub(super) fn unverified_names(genesis: &Genesis) -> String {
-    let founders =
-        genesis.members.iter().map(|it| format!("{} {:.8}", it.name, it.key.to_string()));
-    let founders = printable(&Vec::from_iter(founders).join(", "));
-    format!("founders    {founders}; only the keys are verified without --genesis")
 }
 
 /// The seat of the one author of `spans` that has this name, or a key that begins with it.
@@ -212,7 +130,8 @@ fn author_seat(member: &str, spans: &[ArchivedSpan], genesis: &Genesis) -> Optio
 
 /// Prints results as they arrive, or collects them for `--json`.
 struct Report<'a> {
-    args: &'a ArchiveArgs,
+    args: &'a Args,
+    kind: PathKind,
     genesis: &'a Genesis,
     archive: &'a Archive,
     rows: Vec<(ArchivedSpan, Option<SpanVerdict>)>,
@@ -223,12 +142,17 @@ impl Report<'_> {
         if self.args.json { Ok(()) } else { out.line(text) }
     }
 
-    fn print_archive(&self, history: &History, out: &mut Stdout) -> Result<(), Failure> {
+    fn print_archive(
+        &self,
+        history: &History,
+        trusted: &TrustedFederation,
+        out: &mut Stdout,
+    ) -> Result<(), Failure> {
         let Archive { rounds, spans, gaps, chain } = self.archive;
         let genesis = self.genesis;
         self.line(format!("federation  {} ({})", genesis.hash(), genesis.federation.name), out)?;
-        if self.args.genesis.is_none() {
-            self.line(unverified_names(genesis), out)?;
+        if let Some(names) = trusted.unverified_names(genesis) {
+            self.line(format!("founders    {}", printable(&names)), out)?;
         }
         let dir = history.dir().display();
         let spans = spans.len();
@@ -240,7 +164,7 @@ impl Report<'_> {
         }
         let Some(chain) = chain else {
             let text = "chain       NOT VERIFIED: there is none, so nothing shows that the members \
-                        signed these receipts; see --chain";
+                        signed these receipts; export one to the file `chain` in the archive";
             return self.line(text.into(), out);
         };
         let first = chain.base + 1;
@@ -249,7 +173,7 @@ impl Report<'_> {
         let text = format!("blocks {first} to {last} confirm {confirmed} of {rounds} rounds");
         self.line(format!("chain       {text}; ledger {}", chain.root), out)?;
         if chain.later_records > 0 {
-            let text = "later rounds in the archive; name a longer chain with --chain";
+            let text = "later rounds in the archive; replace its chain with a longer one";
             self.line(format!("NOT CHECKED {} {text}", chain.later_records), out)?;
         }
         Ok(())
@@ -287,15 +211,16 @@ impl Report<'_> {
         let different = verdicts().filter(|it| matches!(it, SpanVerdict::Different { .. })).count();
         let unchecked = verdicts().count() - equal - different;
         let Archive { gaps, chain, .. } = self.archive;
-        let has_gaps = self.args.all && self.args.round.is_none() && !self.archive.is_complete();
+        let has_gaps = self.args.all && self.args.at.is_none() && !self.archive.is_complete();
         if self.args.json {
             let spans: Vec<_> =
                 self.rows.iter().map(|(span, it)| self.json(span, it.as_ref())).collect();
             let federation = self.genesis.hash();
             out.json(&json!({
+                "kind": self.kind,
                 "federation": federation, "missing": gaps, "chain": chain, "spans": spans,
             }))?;
-        } else if !self.args.list {
+        } else if !self.args.lists() {
             let gaps = if has_gaps { ", and some rounds are missing" } else { "" };
             let counts = format!("{equal} equal, {different} different, {unchecked} not checked");
             out.line(format_args!("result      {counts}{gaps}"))?;
@@ -322,6 +247,3 @@ impl Report<'_> {
         })
     }
 }
-
-/// The name of the chain in an archive.
-const CHAIN_FILE: &str = "chain";

@@ -27,12 +27,6 @@ use crate::job::federation::{
 pub enum Command {
     /// Create a genesis file: the members, model and rules of a new federation.
     New(Box<NewArgs>),
-    /// Validate a genesis file, and show what its members agree to and its identity hash.
-    Show {
-        /// The genesis file.
-        #[arg(value_name = "FILE")]
-        file: PathBuf,
-    },
     /// Estimate a node's traffic, memory and disk in federations of different sizes.
     Plan(genesis_plan::Args),
 }
@@ -111,7 +105,6 @@ pub struct NewArgs {
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::New(args) => new(args, out)?,
-        Command::Show { file } => show(&read_genesis(file)?, out)?,
         Command::Plan(args) => genesis_plan::run(args, out)?,
     }
     Ok(CommandStatus::Done)
@@ -249,7 +242,7 @@ pub fn print_model(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     ))
 }
 
-fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
+pub fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     out.line(format_args!("federation  {}", genesis.federation.name))?;
     out.line(format_args!("identity    {}", genesis.hash()))?;
     print_model(genesis, out)?;

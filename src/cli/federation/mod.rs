@@ -16,12 +16,12 @@ mod proxy;
 mod serve;
 mod simulate;
 mod speedup;
+pub mod status;
 mod steer;
 mod succession;
 mod tolerance;
 mod train;
 mod train_report;
-pub mod verify;
 mod volunteer;
 
 pub use pool::{LeaderArgs, ServingArgs};

@@ -43,7 +43,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE", group = "entry")]
     join: Option<PathBuf>,
     /// With --join, adopt only a ledger of the validators with this fingerprint. Get it from the
-    /// `node status` of several validators, not from your inviter alone.
+    /// `status` of several validators, not from your inviter alone.
     #[arg(long, value_name = "FINGERPRINT", requires = "join", conflicts_with = "genesis")]
     trust: Option<String>,
     /// Your directory in the federation that this one continues (`genesis new --continue`). --dir
@@ -65,7 +65,7 @@ pub struct Args {
     /// node's vote and no other node uses its key: conflicting votes are slashed.
     #[arg(long)]
     vote_at_once: bool,
-    /// Keep every update, snapshot and block, so that `audit federation DIR` can check any span
+    /// Keep every update, snapshot and block, so that `audit DIR` can check any span
     /// offline. The directory then grows with every round. Later starts remember it.
     #[arg(long)]
     archive: bool,
@@ -117,16 +117,6 @@ pub enum Command {
     Vote(steer::VoteArgs),
     /// Leave the federation. This cannot be undone. The member's deposit is paid to its owner.
     Leave(steer::LeaveArgs),
-    /// Print the node's status, and exit with its health.
-    #[command(after_help = node_status::EXIT_CODES)]
-    Status {
-        /// The node's directory.
-        #[arg(long, value_name = "DIR")]
-        dir: PathBuf,
-        /// Print everything as JSON.
-        #[arg(long)]
-        json: bool,
-    },
 }
 
 /// Runs the command.
@@ -143,7 +133,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         Command::Propose(args) => steer::propose(args, out)?,
         Command::Vote(args) => steer::vote(args, out)?,
         Command::Leave(args) => steer::leave(args, out)?,
-        Command::Status { dir, json } => return node_status::run(&NodeDir::new(dir), *json, out),
     }
     Ok(CommandStatus::Done)
 }
@@ -247,5 +236,5 @@ fn model(dir: &NodeDir, run: &Path, out: &mut Stdout) -> Result<(), Failure> {
     next_commands(out, &[("generate text", command_line(["generate", &run]))])
 }
 
-const COMPARE_FINGERPRINT: &str = "compare it with `neuroshard node status` or `ledger show` of a \
+const COMPARE_FINGERPRINT: &str = "compare it with `neuroshard status` or `ledger show` of a \
     member other than your inviter. If it differs, stop this node: the ledger may be forged";

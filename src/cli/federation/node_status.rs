@@ -1,23 +1,14 @@
-//! `neuroshard node status`, and the lines of a node's log.
+//! The text of a member's status, and the lines of a node's log.
 
 use neuroshard_base::plot::format_duration;
 use neuroshard_node::node::validator_fingerprint;
 use neuroshard_protocol::Validator;
 
-use crate::cli::output::{Stdout, is_broken_pipe, printable};
+use crate::cli::Failure;
+use crate::cli::output::{Stdout, printable};
 use crate::cli::progress::utc_time;
-use crate::cli::{CommandStatus, Failure};
 use crate::job::federation::NodeDir;
-use crate::job::federation::status::{NodeHealth, NodeStatus, Severity, unix_time};
-
-/// The end of `node status --help`.
-pub const EXIT_CODES: &str = "\
-Exit codes:
-  0  healthy, also while it catches up or waits for trainers
-  1  no node has run in the directory
-  3  down: stopped, crashed or hung
-  4  running, but unhealthy: no consensus quorum, a stalled round, a diverged model, work that is
-     mostly thrown away, faulty hardware, abstaining, or suspended";
+use crate::job::federation::status::{NodeStatus, Severity};
 
 /// Prints a line of the node's log. A closed terminal must not stop the node, and text from a peer
 /// must not forge a line.
@@ -25,28 +16,13 @@ pub fn log_line(text: &str) {
     _ = Stdout::new().line(format_args!("{} {}", utc_time(), printable(text).replace('\n', " ")));
 }
 
-/// Runs the command.
-pub fn run(dir: &NodeDir, json: bool, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let status = dir.status()?;
-    let now = unix_time();
-    let health = status.health(now);
-    let printed = if json {
-        let mut value = serde_json::to_value(&status)?;
-        value["health"] = serde_json::to_value(health)?;
-        out.json(&value)
-    } else {
-        print(&status, dir, now, out)
-    };
-    match (printed, health) {
-        // A reader such as `head` must not hide the verdict.
-        (Err(error), _) if !is_broken_pipe(error.as_ref()) => Err(error),
-        (_, NodeHealth::Healthy) => Ok(CommandStatus::Done),
-        (_, NodeHealth::Down) => Ok(CommandStatus::Unhealthy(3)),
-        (_, NodeHealth::Unhealthy) => Ok(CommandStatus::Unhealthy(4)),
-    }
-}
-
-fn print(status: &NodeStatus, dir: &NodeDir, now: u64, out: &mut Stdout) -> Result<(), Failure> {
+/// Prints the status that the node in `dir` has written, as of the Unix time `now`.
+pub fn print(
+    status: &NodeStatus,
+    dir: &NodeDir,
+    now: u64,
+    out: &mut Stdout,
+) -> Result<(), Failure> {
     out.line(format_args!("{}: {}", status.federation_name, status.model))?;
     out.line(format_args!("member: {} ({})", status.name(&status.member), status.member))?;
     let validators = status.members.iter().filter(|member| member.votes > 0);

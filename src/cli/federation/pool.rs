@@ -6,11 +6,10 @@ use std::sync::Arc;
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::plot::{format_duration, format_si};
-use neuroshard_node::node::{BindAddress, NetworkOptions, unix_time};
+use neuroshard_base::plot::format_si;
+use neuroshard_node::node::{BindAddress, NetworkOptions};
 use neuroshard_node::pool::{
-    MIN_MACHINE_BYTES, MachineEnding, MachineId, OperatorRequest, PoolEvent, PoolInvitation,
-    PoolRecords,
+    MIN_MACHINE_BYTES, MachineEnding, OperatorRequest, PoolEvent, PoolInvitation,
 };
 
 use crate::cli::output::{Stdout, print_to_stderr};
@@ -25,8 +24,6 @@ use crate::job::{DeviceConfig, StopSignal, command_line};
 pub enum Command {
     /// Add this machine's memory and device to a pool.
     Join(JoinArgs),
-    /// Show a pool's machines: their layers, speed, incidents and backups.
-    Status(StatusArgs),
     /// Move a machine's layers away, and refuse it from now on.
     Remove(RemoveArgs),
 }
@@ -53,19 +50,10 @@ pub struct JoinArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub struct StatusArgs {
-    /// On the leader: the directory of the run, of the member's node, or that has the invitation.
-    dir: PathBuf,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
-}
-
-#[derive(Debug, clap::Args)]
 pub struct RemoveArgs {
     /// On the leader: the directory of the run, of the member's node, or that has the invitation.
     dir: PathBuf,
-    /// The machine's name or ID, as `pool status` shows them.
+    /// The machine's name or ID, as `status` shows them.
     machine: String,
     /// Admit it again instead, and forget its incidents.
     #[arg(long)]
@@ -210,43 +198,8 @@ impl MachineArgs {
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Join(args) => join(args, out),
-        Command::Status(args) => status(args, out),
         Command::Remove(args) => remove(args, out),
     }
-}
-
-fn status(args: &StatusArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let pool = PoolRecords::read(&pool_dir(&args.dir))?;
-    if args.json {
-        return out.line(serde_json::to_string(&pool)?).map(|()| CommandStatus::Done);
-    }
-    let now = unix_time();
-    if !pool.is_live() {
-        let age = format_duration(now.saturating_sub(pool.updated) as f64);
-        out.line(format_args!("the leader is not running; this was the pool {age} ago"))?;
-    }
-    out.line(format_args!("{}\n", pool.placement))?;
-    let width = pool.machines.values().map(|it| it.name.chars().count()).max().unwrap_or(0);
-    for (&id, machine) in &pool.machines {
-        let mut facts = vec![match id {
-            MachineId::LEADER => "leader".to_owned(),
-            _ if machine.is_connected => machine.standing(now),
-            _ => format!("not connected; {}", machine.standing(now)),
-        }];
-        if let Some(factor) = machine.slowdown {
-            facts.push(format!("{factor:.1} times as slow as it was"));
-        }
-        match &machine.backup {
-            Some(Ok(step)) => facts.push(format!("has a backup of step {step}")),
-            Some(Err(why)) => facts.push(format!("its backup failed: {why}")),
-            None => {}
-        }
-        if let Some(last) = &machine.last_incident {
-            facts.push(format!("incident {}: {last}", machine.incidents));
-        }
-        out.line(format_args!("{id}  {:width$}  {}", machine.name, facts.join("; ")))?;
-    }
-    Ok(CommandStatus::Done)
 }
 
 fn remove(args: &RemoveArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {

@@ -53,7 +53,7 @@ pub enum FederationError {
     },
     /// A node that has lost its files would vote at once, before it has caught up.
     #[error(
-        "--vote-at-once would vote again on old blocks; first run without it, until `node status` \
+        "--vote-at-once would vote again on old blocks; first run without it, until `status` \
          shows the same block as the other members"
     )]
     NotSynced,

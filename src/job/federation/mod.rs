@@ -61,7 +61,8 @@ pub use trainer::{FederatedTrainer, IdleLimit, MemberEvent, TrainerConfig};
 #[doc(hidden)]
 pub use verification::verify_chain;
 pub(crate) use verification::{
-    Archive, ArchiveAudit, ArchivedSpan, Slashings, SpanVerdict, verify_proof_file,
+    Archive, ArchiveAudit, ArchivedSpan, CHAIN_FILE, InvitationSummary, SpanVerdict,
+    TrustedFederation, check_regular_files, verify_record,
 };
 pub(crate) use volunteer::{
     Activity, Costs, ResourceLimits, VolunteerConfig, VolunteerEvent, volunteer,
@@ -94,7 +95,7 @@ pub mod errors {
     pub use super::error::ChainError;
 }
 
-/// What [`NodeDir::status`] returns: the contents of `neuroshard node status --json`.
+/// What [`NodeDir::status`] returns: the contents of `neuroshard status --json`.
 pub mod status {
     pub use neuroshard_diloco::spool::{
         IncidentKind, NextSize, PoolMachine, PoolStatus, TrainerIncident,

@@ -138,7 +138,7 @@ fn genesis(lab: &Lab) {
     let short_history =
         ["federation.snapshot_rounds=4", "federation.span_steps=8", "federation.draw_window_s=2"];
     create_genesis(&[BERN, JENA], &[SMALL, &short_history].concat(), &[]);
-    let shown = JENA.neuroshard(&["genesis", "show", GENESIS]);
+    let shown = JENA.neuroshard(&["status", GENESIS]);
     for site in [BERN, JENA] {
         lab.start(site, Node, START_NODE);
         lab.start(site, Trainer, START_TRAINER);

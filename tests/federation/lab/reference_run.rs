@@ -289,7 +289,7 @@ impl Scenario {
         });
         BERN.neuroshard(&["ledger", "transfer", "--dir", "member", "--to", "club", "0.001"]);
         self.wait("the payment arrives", || request_completion() == "200");
-        let verified = BERN.neuroshard(&["audit", "completion", COMPLETION, "--model", "model"]);
+        let verified = BERN.neuroshard(&["audit", COMPLETION, "--model", "model"]);
         let is_signer = |line: &str| line.starts_with("signed by") && line.contains(&key);
         assert!(verified.lines().any(is_signer), "{verified}");
         for (site, role) in [(BERN, Proxy), (LAPTOP, PoolMachine), (CLUB, Server)] {

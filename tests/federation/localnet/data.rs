@@ -102,8 +102,8 @@ fn an_invitee_without_files_trains_a_given_model_and_contributes_its_text() {
     let mut rounds = history.rounds().unwrap();
     rounds.retain(|n| !history.require_closed(*n).unwrap().updates.is_empty());
     for round in [rounds[0], rounds.iter().copied().find(is_mixed).unwrap()] {
-        let round = format!("--round={round}");
-        let audit = ok(&["audit", "federation", &founder, &round, "--set=device.threads=1"]);
+        let round = format!("--at={round}");
+        let audit = ok(&["audit", &founder, &round, "--set=device.threads=1"]);
         assert!(audit.contains("equal, 0 different, 0 not checked"), "{audit}");
     }
     export_and_continue(&federation);

@@ -85,13 +85,13 @@ fn an_outsider_finds_the_false_spans_in_an_archive() {
 
     // From the directory of a node, which supplies the chain.
     let audit = |more: &[&str], code, words: &[&str]| {
-        let args = ["audit", "federation", &node, "--set=device.threads=1"];
+        let args = ["audit", &node, "--set=device.threads=1"];
         exits(&[&args, more].concat(), code, words)
     };
-    audit(&["--list"], 0, &["confirm 12 of 12 rounds", "m0, rounds 4 to 7 (4 batches)"]);
+    audit(&["--sample=0"], 0, &["confirm 12 of 12 rounds", "m0, rounds 4 to 7 (4 batches)"]);
     audit(&["--member=m0", "--all"], 0, &["3 equal, 0 different, 0 not checked"]);
-    audit(&["--member=m1", "--round=10"], 1, &["DIFFERENT   m1, rounds 8 to 11", "has the loss"]);
-    audit(&["--member=nobody"], 2, &["--member", "--list"]);
+    audit(&["--member=m1", "--at=10"], 1, &["DIFFERENT   m1, rounds 8 to 11", "has the loss"]);
+    audit(&["--member=nobody"], 2, &["--member", "--sample 0"]);
     let ranks = ["--sample=7", "--json", "--ranks=2", "--set=parallel.oversubscribe=true"];
     let report: Value = serde_json::from_str(&audit(&ranks, 1, &[])).unwrap();
     let spans = report["spans"].as_array().unwrap();
@@ -108,13 +108,19 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
     let history = History::new(dir);
     let dir = dir.to_str().unwrap();
     let audit = |more: &[&str], code, words: &[&str]| {
-        let args = ["audit", "federation", dir, "--genesis", genesis, "--member=m0"];
+        let args = ["audit", dir, "--trust", genesis, "--member=m0"];
         exits(&[&args, more, &["--set=device.threads=1"]].concat(), code, words);
     };
-    audit(&["--round=5"], 0, &["NOT VERIFIED", "1 equal"]);
+    let audit_with = |chain: &str, flag: &str, code, words: &[&str]| {
+        let copy = history.dir().join("chain");
+        fs::copy(chain, &copy).unwrap();
+        audit(&[flag], code, words);
+        fs::remove_file(copy).unwrap();
+    };
+    audit(&["--at=5"], 0, &["NOT VERIFIED", "1 equal"]);
 
     let foreign = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/formats/node/chain");
-    audit(&["--round=5", "--chain", foreign], 2, &["node/chain: this is not the chain of"]);
+    audit_with(foreign, "--at=5", 2, &["history/chain: this is not the chain of"]);
 
     // Damage is never blamed on a member.
     let flip = |path: &Path| {
@@ -127,7 +133,7 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
     let damaged = "0 different, 1 not checked";
     for (file, words) in [(update, damaged), (history.snapshot_path(4), "contradicts")] {
         flip(&file);
-        audit(&["--round=5", "--chain", chain], 2, &[words]);
+        audit_with(chain, "--at=5", 2, &[words]);
         flip(&file);
     }
 
@@ -135,7 +141,7 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
     let mut appended = closed.clone();
     appended.plan.round = 14;
     history.add_round(&appended, |hash| Some(history.update_path(hash))).unwrap();
-    audit(&["--all", "--chain", chain], 2, &["3 equal, 0 different", "NOT CHECKED 1 later"]);
+    audit_with(chain, "--all", 2, &["3 equal, 0 different", "NOT CHECKED 1 later"]);
     fs::remove_file(history.round_path(14)).unwrap();
 
     // Only the chain tells a forged receipt from a false one.
@@ -144,10 +150,10 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
         update.receipt.result.losses[0] ^= 1;
     }
     history.add_round(&forged, |hash| Some(history.update_path(hash))).unwrap();
-    audit(&["--round=5"], 1, &["NOT VERIFIED", "in round 4, step 5 has the loss"]);
-    audit(&["--round=5", "--chain", chain], 2, &["rounds/000000000004 contradicts the chain"]);
+    audit(&["--at=5"], 1, &["NOT VERIFIED", "in round 4, step 5 has the loss"]);
+    audit_with(chain, "--at=5", 2, &["rounds/000000000004 contradicts the chain"]);
 
     history.remove_round(4).unwrap();
     let words = ["missing     rounds 4 to 4", "0 different", "NOT CHECKED m0, rounds 4 to 7"];
-    audit(&["--all", "--chain", chain], 2, &words);
+    audit_with(chain, "--all", 2, &words);
 }

@@ -95,7 +95,7 @@ impl Federation {
     fn fingerprint(&self, index: usize) -> String {
         let ledger = ok(&["ledger", "show", "--dir", &self.dir(index)]);
         let fingerprint = &ledger.split_once("fingerprint: ").unwrap().1[..32];
-        let status = program(&["node", "status", "--dir", &self.dir(index)]).output().unwrap();
+        let status = program(&["status", &self.dir(index)]).output().unwrap();
         assert!(String::from_utf8_lossy(&status.stdout).contains(fingerprint), "{status:?}");
         fingerprint.to_owned()
     }

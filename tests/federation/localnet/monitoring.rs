@@ -13,11 +13,11 @@ use super::{Federation, refused};
 use crate::program::{Process, ok, program};
 
 impl Federation {
-    /// Waits until `node status` of m0 prints `words` and exits with `code`.
+    /// Waits until `status` of m0 prints `words` and exits with `code`.
     #[track_caller]
     pub(super) fn wait_for_status(&self, code: i32, words: &str) {
         self.wait(words, |this| {
-            let output = program(&["node", "status", "--dir", &this.dir(0)]).output().unwrap();
+            let output = program(&["status", &this.dir(0)]).output().unwrap();
             output.status.code() == Some(code)
                 && String::from_utf8_lossy(&output.stdout).contains(words)
         });
@@ -83,7 +83,7 @@ fn the_log_and_the_health_check_report_why_training_stalls() {
 
     // A crash is noticed at once, long before the status is stale.
     federation.nodes[0] = None;
-    let output = program(&["node", "status", "--json", "--dir", &federation.dir(0)]).output();
+    let output = program(&["status", "--json", &federation.dir(0)]).output();
     let output = output.unwrap();
     let status: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!((output.status.code(), &status["health"]), (Some(3), &json!("down")));
@@ -167,7 +167,7 @@ fn a_member_has_the_curves_of_the_whole_run_despite_restarts() {
     assert!(matches!(evals.last(), Some(MetricsRecord::Eval(it)) if it.loss == loss), "{evals:?}");
 
     let page = format!("{run}/report.html");
-    ok(&["report", &dir, "--out", &page]);
+    ok(&["status", &dir, "--out", &page]);
     let html = fs::read_to_string(page).unwrap();
     for chart in ["Training loss over tokens", "Held-out loss over tokens", "Learning rate"] {
         assert!(html.contains(chart) && !html.contains("config.toml"), "{chart}");

@@ -34,11 +34,11 @@ impl Federation {
         convictions
     }
 
-    /// The slashings that `ledger verify` finds in the first node's chain.
+    /// The slashings that `verify` finds in the first node's chain.
     fn verified_slashings(&self) -> Vec<String> {
         let chain = self.temp.path().join("chain").display().to_string();
         ok(&["ledger", "export", "--dir", &self.dir(0), "--out", &chain]);
-        let verified = ok(&["ledger", "verify", &chain]);
+        let verified = ok(&["verify", &chain]);
         verified.lines().filter(|line| line.starts_with("slashed")).map(str::to_owned).collect()
     }
 }

@@ -79,7 +79,7 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     let chain = file("chain");
     let genesis = federation.genesis();
     ledger("export", &["--out", &chain]);
-    let verified = ok(&["ledger", "verify", &chain, "--genesis", &genesis]);
+    let verified = ok(&["verify", &chain, "--trust", &genesis]);
     assert!(
         verified.contains("blocks 1 to") && verified.contains("all accounted for"),
         "{verified}"
@@ -87,7 +87,7 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     let whole = fs::read(&chain).unwrap();
     let damage = |bytes: &[u8], words: &str| {
         fs::write(&chain, bytes).unwrap();
-        super::refused(&["ledger", "verify", &chain], words);
+        super::refused(&["verify", &chain], words);
         super::refused(&["ledger", "history", "--chain", &chain], words);
     };
     damage(&whole[..whole.len() / 2], "it is truncated");

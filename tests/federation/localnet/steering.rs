@@ -21,7 +21,7 @@ impl Federation {
         self.wait("the proposal arrives", |_| ok(&vote[..4]).contains(id));
         let command = format!("node vote --dir {} {id}", self.dir(1));
         self.wait("the status and the log name the command", |this| {
-            let status = program(&["node", "status", "--dir", &this.dir(1)]).output().unwrap();
+            let status = program(&["status", &this.dir(1)]).output().unwrap();
             String::from_utf8_lossy(&status.stdout).contains(&command)
                 && fs::read_to_string(this.path(1).join("node.log")).unwrap().contains(&command)
         });
@@ -37,7 +37,7 @@ impl Federation {
     fn model_hash(&self, index: usize, name: &str) -> String {
         let out = self.temp.path().join(name).display().to_string();
         ok(&["node", "model", "--dir", &self.dir(index), "--out", &out]);
-        ok(&["checkpoint", "hash", &out])
+        ok(&["verify", &out]).lines().next().unwrap().to_owned()
     }
 
     fn read_genesis(&self) -> Genesis {
@@ -115,7 +115,7 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
     federation.wait_for_rounds(0, 6);
     // A round that closes while the archive is read is not missing.
     for _ in 0..4 {
-        let listed = ok(&["audit", "federation", &federation.dir(1), "--list"]);
+        let listed = ok(&["audit", &federation.dir(1), "--sample=0"]);
         assert!(!listed.contains("missing"), "{listed}");
     }
     federation.trainers = vec![None, None];
@@ -141,7 +141,7 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
     assert!(federation.shows(0, |it| it.rounds.last().unwrap().lr <= 1.1e-12));
 
     // Every span on either side of the rollbacks replays from the archive and the chain.
-    ok(&["audit", "federation", &federation.dir(1), "--all"]);
+    ok(&["audit", &federation.dir(1), "--all"]);
     federation.check_agreement();
     assert!(federation.shows(0, |it| it.convictions.is_empty() && it.audits.attestations > 0));
     assert!(!federation.logs().contains("the archive lacks"), "{}", federation.logs());

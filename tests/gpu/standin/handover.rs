@@ -17,7 +17,7 @@ fn a_bf16_checkpoint_is_evaluated_served_and_trained_on_in_grid_on_a_cpu() {
     assert!(eval.text.contains("cpu"), "{}", eval.text);
     on_cpu("neuroshard generate gpu --tokens 2").expect(0, &["profile grid on cpu"]);
     on_cpu(&format!("run=gpu; {SERVE_ONE_REQUEST}")).expect(0, &["grid on cpu"]);
-    on_cpu("neuroshard audit completion answer.json --model gpu").expect(0, &["equal"]);
+    on_cpu("neuroshard audit answer.json --model gpu").expect(0, &["equal"]);
 
     let child = on_cpu("neuroshard train child --from gpu").expect(0, &["profile grid"]);
     // The command in the refusal does the same.

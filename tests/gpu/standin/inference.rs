@@ -1,4 +1,4 @@
-//! `generate`, `eval`, `serve` and `audit completion` on a GPU, and their fallback to the CPU.
+//! `generate`, `eval`, `serve` and `audit` on a GPU, and their fallback to the CPU.
 
 use super::Host;
 
@@ -17,8 +17,8 @@ pub fn assert_matches_cpu(host: &Host, run: &str) {
     assert_eq!(on_gpu, on_cpu);
 
     host.run(&format!("run={run}; {SERVE_ONE_REQUEST}")).expect(0, &["on cuda:0 stand-in"]);
-    for (flag, uses_gpu) in [("", true), ("--device cpu", false)] {
-        let audit = format!("neuroshard audit completion answer.json --model {run} {flag}");
+    for (flag, uses_gpu) in [("", true), ("--set device.kind=cpu", false)] {
+        let audit = format!("neuroshard audit answer.json --model {run} {flag}");
         host.run(&audit).expect(0, &["equal"]);
         assert_eq!(host.kernels("launched").contains("attention_forward_grid_64"), uses_gpu);
     }

@@ -117,25 +117,25 @@ fn neuroshard(sandbox: &Sandbox, arguments: &str) -> Result<String> {
 
 /// Preparation is reproducible, and verification finds a flipped bit.
 fn check_dataset(sandbox: &Sandbox) -> Result {
-    let shown = neuroshard(sandbox, "data show data/books")?;
+    let shown = neuroshard(sandbox, "status data/books")?;
     let root = shown.lines().find_map(|line| line.trim().strip_prefix("root "));
     let root = root.and_then(|rest| rest.split_whitespace().next()).unwrap_or_default();
-    ensure(root.len() == 64, &format!("`data show` prints no root:\n{shown}"))?;
+    ensure(root.len() == 64, &format!("`status` prints no root:\n{shown}"))?;
 
     sandbox
         .command(sandbox.path("bin/neuroshard"))
         .args(words("data prepare books --out data/again --vocab-size 600"))
         .args(["--licence", "public domain"])
         .read()?;
-    let again = neuroshard(sandbox, "data show data/again")?;
+    let again = neuroshard(sandbox, "status data/again")?;
     ensure(again.contains(root), "a second preparation has another root")?;
 
     let shard = sandbox.path("data/again/shard-000000.tokens");
     let mut bytes = fs::read(&shard)?;
     *bytes.get_mut(5000).ok_or("the shard is too short")? ^= 1;
     fs::write(&shard, bytes)?;
-    let Err(error) = neuroshard(sandbox, "data verify data/again") else {
-        return ensure(false, "`data verify` misses a flipped bit");
+    let Err(error) = neuroshard(sandbox, "verify data/again") else {
+        return ensure(false, "`verify` misses a flipped bit");
     };
     let names_shard = error.to_string().contains("shard-000000.tokens");
     ensure(names_shard, &format!("the corrupt shard is not named: {error}"))
@@ -144,12 +144,12 @@ fn check_dataset(sandbox: &Sandbox) -> Result {
 /// Stopping and resuming does not change the result, and the runs leave the promised files.
 fn check_runs(sandbox: &Sandbox) -> Result {
     let final_hash = |run: &str| -> Result<String> {
-        let output = neuroshard(sandbox, &format!("checkpoint hash {run}/checkpoints/00000024"))?;
-        Ok(output.split_whitespace().last().unwrap_or_default().to_owned())
+        let output = neuroshard(sandbox, &format!("verify {run}/checkpoints/00000024"))?;
+        Ok(output.split_whitespace().nth(2).unwrap_or_default().to_owned())
     };
     neuroshard(sandbox, "train --config run.toml --set run.dir=runs/whole")?;
     let uninterrupted = final_hash("runs/whole")?;
-    ensure(uninterrupted.len() == 64, "`checkpoint hash` prints no hash")?;
+    ensure(uninterrupted.len() == 64, "`verify` prints no hash")?;
     ensure(final_hash("runs/books")? == uninterrupted, "stopping changed the result")?;
 
     let has_events = fs::read_dir(sandbox.path("runs/books"))?

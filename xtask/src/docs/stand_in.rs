@@ -31,7 +31,7 @@ const DOCUMENTED_ADDRESS: &str = "127.0.0.1:8000";
 const ANY_PORT: &str = "127.0.0.1:0";
 /// The exit code of a trainer that was stopped and can resume.
 const STOPPED: i32 = 85;
-/// The exit code of `node status` if no node is running.
+/// The exit code of `status` if no node is running.
 const NOT_RUNNING: i32 = 3;
 
 pub fn run(arguments: &[String]) -> Result {
@@ -90,7 +90,7 @@ fn neuroshard(documented: &[String]) -> Result {
     let second = arguments.word(1).to_owned();
     match (first.as_str(), second.as_str()) {
         ("node", "--dir") | ("pool", "join") => return run_briefly(&arguments),
-        ("node", "status") => return run_accepting(&mut arguments.command()?, NOT_RUNNING),
+        ("status", _) => return run_accepting(&mut arguments.command()?, NOT_RUNNING),
         ("train", "--node") => {
             arguments.set(ONE_THREAD);
             return run_briefly(&arguments);
@@ -237,7 +237,7 @@ fn serve(mut arguments: Arguments) -> Result {
         arguments.0.extend(["--encrypted".into(), ANY_PORT.into()]);
     }
     start_server(arguments.command()?.args(["--context", "256"]), "server.log")?;
-    // The examples of `audit completion` name a saved response.
+    // The examples of `audit` name a saved response.
     let request = words(&format!("http://{DOCUMENTED_ADDRESS}/v1/completions -d {{}}"));
     curl(&request)?.stdout(File::create(home.join("answer.json"))?).run()
 }

@@ -70,6 +70,15 @@ impl DirLock {
         }
     }
 
+    /// The holder of the lock on `dir`, without taking it or writing anything. This takes a second
+    /// if the holder is on another host, and a little longer soon after its crash.
+    pub fn peek(dir: &Path) -> Option<Locked> {
+        let path = lock_path(dir, generations(dir).ok()?.max()?);
+        let age = fs::metadata(&path).ok()?.modified().ok()?.elapsed().unwrap_or_default();
+        let wait = if age < MAX_CLOCK_SKEW { 2 * RENEWAL_PERIOD } else { Duration::ZERO };
+        holder(&path, wait).ok()?
+    }
+
     /// Lets another process remove the directory: a deleted lock file is then not restored.
     pub fn allow_removal(&self) {
         self.is_removable.store(true, Ordering::Relaxed);
@@ -273,6 +282,8 @@ const FLAGS: i32 = NO_LINK | OFlags::NONBLOCK.bits().cast_signed();
 const RENEWAL_PERIOD: Duration = Duration::from_secs(1);
 /// Longer than a busy network file system stalls, and short enough for a restart.
 const LEASE: Duration = Duration::from_secs(15);
+/// A lock file that looks older than this is not being renewed.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(600);
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// An attempt fails only if another contender's has succeeded.
 const MAX_ATTEMPTS: usize = 100;

@@ -72,7 +72,7 @@ pub struct FederationConfig {
     pub name: String,
     /// Seed of the first weights and of the order of the data; below 2^63.
     pub seed: u64,
-    /// Hash of the data, as `neuroshard data show` prints it. Every member checks its own copy.
+    /// Hash of the data, as `neuroshard status` prints it. Every member checks its own copy.
     /// Default: the synthetic language, which has no files.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]

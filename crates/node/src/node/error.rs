@@ -115,7 +115,7 @@ pub enum Error {
     /// The node did not respond to a command.
     #[error(
         "the node has not responded for {seconds} s; without a quorum no block is committed, and \
-         `node status` shows who is missing. The transaction may still be committed later"
+         `status` shows who is missing. The transaction may still be committed later"
     )]
     NoResponse {
         /// How long the command has waited.

@@ -260,7 +260,7 @@ impl Leader {
         self.shared.announce(&lock(&self.shared.roster), text);
     }
 
-    /// Sets what `pool status` says about the layers.
+    /// Sets what `status` says about the layers.
     pub fn set_placement(&self, text: &str) {
         lock(&self.shared.roster).placement = text.to_owned();
     }

@@ -11,7 +11,7 @@
 //! * `leader`, `admission`: the roster, and the leader's end of each control channel.
 //! * `machine`: the other end. `wire`: their messages.
 //! * `record`: what the leader remembers of a machine. `health`: how it learns that, from failures
-//!   and from each `probe`. `status`: the files of `pool status` and `pool remove`.
+//!   and from each `probe`. `status`: the files of `status` and `pool remove`.
 //! * `link`: the bytes between the ranks of a formation. `port`: incoming connections.
 //! * `file_service`: reads and writes of the leader's files. `backup`: a second copy of a run.
 

@@ -16,7 +16,7 @@ pub enum Error {
     /// The receipt log does not exist.
     #[error(
         "{0} does not exist; train with --receipts to get one. A federation's model has no such \
-         log: `neuroshard audit federation DIR` replays its spans from a node's directory"
+         log: `neuroshard audit DIR` replays its spans from a node's directory"
     )]
     NoReceipts(PathBuf),
     /// The receipt log ends with this hash, not the published one.
@@ -26,7 +26,7 @@ pub enum Error {
     #[error("{0}: no segment has been completed yet")]
     NoSegments(PathBuf),
     /// The step (first field) is outside the steps that the receipts cover.
-    #[error("--step {0}: the receipts cover steps {1} to {2}")]
+    #[error("--at {0}: the receipts cover steps {1} to {2}")]
     StepNotCovered(u64, u64, u64),
     /// The settings differ from those of the receipts; one entry per setting.
     #[error("the receipts are for another job: {}", .0.join("; "))]

@@ -13,7 +13,7 @@ use std::ops::{ControlFlow, RangeInclusive};
 
 pub use error::Error;
 use neuroshard_data::{Batch, Loader};
-pub use saved_states::{CheckpointStatus, FalseCheckpoint, SavedStates};
+pub use saved_states::{FalseCheckpoint, SavedStates};
 pub use segments::{
     ChosenSegments, ReplayStart, Segments, read_segment_receipts, segment_receipts_file,
 };

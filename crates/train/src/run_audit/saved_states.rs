@@ -1,11 +1,11 @@
-//! Compares the checkpoints of a run with its receipts and with replayed states.
+//! Compares the checkpoints of a run with replayed states.
 
 use std::path::{Path, PathBuf};
 
 use super::Mismatch;
 use crate::checkpoint::SavedCheckpoint;
-use crate::train::{SegmentReceiptLog, Trainer};
-use crate::{checkpoint, collective, train};
+use crate::train::Trainer;
+use crate::{checkpoint, train};
 
 /// The checkpoints in a directory. Receipts do not cover those inside a segment, and any of them
 /// may have been replaced by another model.
@@ -20,19 +20,6 @@ pub struct SavedStates {
 pub struct FalseCheckpoint {
     pub checkpoint: PathBuf,
     pub differences: Vec<Mismatch>,
-}
-
-/// How a checkpoint relates to the receipts.
-#[derive(Debug)]
-pub enum CheckpointStatus {
-    Matches,
-    Differs(Vec<Mismatch>),
-    Damaged(checkpoint::Error),
-    /// Only a replay can check it. That matters most for the latest one, the model that is used.
-    InsideSegment {
-        is_latest: bool,
-    },
-    AfterLastReceipt,
 }
 
 impl SavedStates {
@@ -58,34 +45,5 @@ impl SavedStates {
             Err(error) => vec![Mismatch::Unreadable(error.to_string())],
         };
         Ok((!differences.is_empty()).then_some(FalseCheckpoint { checkpoint, differences }))
-    }
-
-    /// Reads every byte of each checkpoint in turn, and compares it with `receipts`.
-    pub fn verify(
-        &self,
-        receipts: &SegmentReceiptLog,
-    ) -> impl Iterator<Item = (PathBuf, CheckpointStatus)> {
-        let segments = receipts.segments.len();
-        let latest = self.steps.iter().max().copied();
-        self.steps.iter().map(move |&step| {
-            let path = checkpoint::path_for_step(&self.dir, step);
-            let claimed = (0..=segments).map(|i| receipts.before(i)).find(|(end, _)| *end == step);
-            let found = SavedCheckpoint::open(&path).and_then(|saved| {
-                saved.verify(collective::single_rank().as_ref())?;
-                Ok(saved.state_roots())
-            });
-            let status = match (claimed, found) {
-                (_, Err(error)) => CheckpointStatus::Damaged(error),
-                (None, _) if step < receipts.before(segments).0 => {
-                    CheckpointStatus::InsideSegment { is_latest: latest == Some(step) }
-                }
-                (None, _) => CheckpointStatus::AfterLastReceipt,
-                (Some((_, claimed)), Ok(found)) if claimed == found => CheckpointStatus::Matches,
-                (Some((_, claimed)), Ok(found)) => {
-                    CheckpointStatus::Differs(Mismatch::between(&found, &claimed))
-                }
-            };
-            (path, status)
-        })
     }
 }

@@ -70,7 +70,7 @@ pub enum Error {
     RunExists { path: PathBuf },
     /// Another process trains the run.
     #[error(
-        "{} is being trained by {owner}; stop that process or wait for it; `neuroshard report` \
+        "{} is being trained by {owner}; stop that process or wait for it; `neuroshard status` \
          shows its progress",
         .path.display()
     )]

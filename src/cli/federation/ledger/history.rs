@@ -1,8 +1,7 @@
-//! `neuroshard ledger history|export|verify`: the whole chain.
+//! `neuroshard ledger history|export`: the whole chain.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files::ScratchDir;
@@ -13,12 +12,11 @@ use neuroshard_protocol::{Amount, Block, Ledger, LedgerEvent, Payload, Recipient
 use serde_json::json;
 
 use super::Names;
-use crate::cli::federation::audit::unverified_names;
-use crate::cli::output::{Stdout, printable};
+use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::config::{GenesisFile, load_genesis};
 use crate::job::federation::errors::ChainError;
-use crate::job::federation::{NodeDir, Slashings, read_genesis, verify_chain};
+use crate::job::federation::{NodeDir, verify_chain};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -44,16 +42,6 @@ pub struct ExportArgs {
     /// The file to write.
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
-}
-
-#[derive(Debug, clap::Args)]
-pub struct ChainCheckArgs {
-    /// A file written by `ledger export`.
-    #[arg(value_name = "FILE")]
-    file: PathBuf,
-    /// The genesis file that you trust. Default: the one in FILE, whose hash is printed.
-    #[arg(long, value_name = "FILE")]
-    genesis: Option<PathBuf>,
 }
 
 /// A payment, or a slashed amount.
@@ -198,49 +186,6 @@ pub fn export(args: &ExportArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
     };
     let bytes = std::fs::metadata(&args.out)?.len();
     out.line(format_args!("wrote the chain{proofs} to {}, {bytes} bytes", args.out.display()))?;
-    Ok(CommandStatus::Done)
-}
-
-pub fn verify(args: &ChainCheckArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let mut chain = ChainFile::open(&args.file)?;
-    let genesis = match &args.genesis {
-        Some(file) => read_genesis(file)?,
-        None => genesis_in(&chain, &args.file)?,
-    };
-    let federation = genesis.hash();
-    let first = chain.base.height();
-    let begun = Instant::now();
-    let mut transactions = 0;
-    let mut slashings = Slashings::new(&chain.base);
-    let ledger = verify_chain(&mut chain, &genesis, |block, events, ledger| {
-        slashings.follow(events, ledger);
-        transactions += block.transactions.len();
-        Ok::<_, ChainError>(())
-    })?;
-    let seconds = begun.elapsed().as_secs_f64();
-    out.line(format_args!("federation  {federation}"))?;
-    if args.genesis.is_none() {
-        out.line(unverified_names(&genesis))?;
-    }
-    out.line(format_args!(
-        "verified    blocks {} to {}, {transactions} transactions in {seconds:.2} s",
-        first + 1,
-        ledger.height()
-    ))?;
-    if first > 0 {
-        out.line(format_args!(
-            "not checked blocks 1 to {first}; founders with over a third of the votes have signed \
-             their result"
-        ))?;
-    }
-    out.line(format_args!("ledger      {}", ledger.root()))?;
-    out.line(format_args!(
-        "NEURO       {} minted, all accounted for",
-        Amount(ledger.supply().minted)
-    ))?;
-    for finding in slashings.verify(&mut chain, &genesis)? {
-        out.line(format_args!("slashed     {}", printable(&finding)))?;
-    }
     Ok(CommandStatus::Done)
 }
 

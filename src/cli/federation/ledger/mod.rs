@@ -32,8 +32,6 @@ pub enum Command {
     History(history::Args),
     /// Export the chain and its fraud proofs to a file.
     Export(history::ExportArgs),
-    /// Verify an exported chain offline: every signature, rule, amount and fraud proof.
-    Verify(history::ChainCheckArgs),
 }
 
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
@@ -46,7 +44,6 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::CustomerKey(args) => payment::customer_key(args, out),
         Command::History(args) => history::run(args, out),
         Command::Export(args) => history::export(args, out),
-        Command::Verify(args) => history::verify(args, out),
     }
 }
 

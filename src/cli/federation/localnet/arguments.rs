@@ -83,7 +83,7 @@ pub struct Args {
     #[arg(long, value_name = "N", conflicts_with = "pool")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=48))]
     pub volunteers: Option<u16>,
-    /// Let the first member keep every round, for `neuroshard audit federation DIR/anna`.
+    /// Let the first member keep every round, for `neuroshard audit DIR/anna`.
     #[arg(long)]
     pub archive: bool,
     /// Print the result as JSON on the last line.

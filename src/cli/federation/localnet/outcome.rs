@@ -165,7 +165,7 @@ impl Outcome {
         } else {
             let run = run.display().to_string();
             let proof = self.convictions.iter().find_map(|it| it.proof.as_ref());
-            let verify = |proof: &KeptProof| command_line(["audit", "verify", &proof.path]);
+            let verify = |proof: &KeptProof| command_line(["verify", &proof.path]);
             let mut commands = vec![("generate text", command_line(["generate", &run]))];
             commands.extend(proof.map(|proof| ("check the proof", verify(proof))));
             if !self.is_finished {

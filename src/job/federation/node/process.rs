@@ -35,7 +35,7 @@ pub struct NodeConfig {
     pub dir: NodeDir,
     /// How it finds its federation. Required for the first start, and harmless later.
     pub entry: Option<NodeEntry>,
-    /// The validators' fingerprint, from other members' `neuroshard node status`. A joining node
+    /// The validators' fingerprint, from other members' `neuroshard status`. A joining node
     /// adopts no ledger of other validators. A key that has a seat may need it to join.
     pub trust: Option<String>,
     /// This member's directory in the federation that this one continues. [`Self::dir`] gets a copy

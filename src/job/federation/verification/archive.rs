@@ -12,6 +12,7 @@ use neuroshard_diloco::history::{History, WEIGHTS_FILE};
 use neuroshard_node::node::{self, ChainFile, NodeStatus};
 use neuroshard_protocol::{BlobRef, Ledger, LedgerEvent, Seat, SpanId};
 use serde::{Deserialize, Serialize};
+use walkdir::WalkDir;
 
 use super::chain::{seat_name, verify_chain};
 use crate::job::Error;
@@ -71,6 +72,8 @@ pub struct ChainCoverage {
     pub later_records: u64,
 }
 
+/// The name of the chain in an archive.
+pub const CHAIN_FILE: &str = "chain";
 const ARCHIVING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Snapshots by round, with their agreed file if that is known.
@@ -100,8 +103,11 @@ impl Archive {
         let scratch = ScratchDir::create()?;
         let chain = scratch.path().join("chain");
         node::export_chain(dir, &genesis.to_toml(), &chain).map_err(|error| {
-            let reason = format!("the node's own chain cannot be read ({error}); name a file");
-            Error::invalid("--chain", reason)
+            let reason = format!(
+                "the node's own cannot be read ({error}); copy another member's export to {}",
+                dir.join(CHAIN_FILE).display()
+            );
+            Error::invalid("the chain", reason)
         })?;
         Self::await_last_round(dir, history);
         let mut archive = Self::read(history, genesis, Some(&chain))?;
@@ -217,7 +223,19 @@ impl ArchivedSpan {
     }
 }
 
-fn check_file(path: &Path, blob: BlobRef) -> Result<(), Error> {
+/// A third party's tar file can contain a FIFO, which would block its reader for good.
+pub fn check_regular_files(history: &Path) -> Result<(), Error> {
+    // The files of a bundle are the deepest. A running node may remove any entry meanwhile.
+    for entry in WalkDir::new(history).follow_links(true).max_depth(3).into_iter().flatten() {
+        if !entry.file_type().is_file() && !entry.file_type().is_dir() {
+            let reason = format!("{} is not a regular file; remove it", entry.path().display());
+            return Err(Error::invalid("the archive", reason));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn check_file(path: &Path, blob: BlobRef) -> Result<(), Error> {
     let mut hasher = blake3::Hasher::new();
     hasher.update_mmap_rayon(path).map_err(files::Error::new("read", path))?;
     if hasher.finalize() != blob.hash.0 {

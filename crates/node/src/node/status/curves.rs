@@ -1,5 +1,5 @@
 //! The curves of the whole run. The node logs them in its directory like a run's metrics, with one
-//! step per round, so that `report` and TensorBoard can read them.
+//! step per round, so that `status --out` and TensorBoard can read them.
 
 use std::collections::BTreeMap;
 use std::fs::File;

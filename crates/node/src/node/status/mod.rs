@@ -1,4 +1,4 @@
-//! A node's status, for `node status`, the dashboard and `localnet`.
+//! A node's status, for `status`, the dashboard and `localnet`.
 
 pub(super) mod audits;
 pub(super) mod curves;

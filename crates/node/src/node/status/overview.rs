@@ -1,4 +1,4 @@
-//! The human-readable status, shared by the dashboard and `node status`.
+//! The human-readable status, shared by the dashboard and `status`.
 
 use std::fmt::Display;
 

@@ -325,7 +325,7 @@ impl Transfer {
             if bundle.id() != id {
                 tracing::warn!(
                     "{0} is not an exact copy of {1}, so another member must provide the files \
-                     that differ; check it with `neuroshard data verify {0}`",
+                     that differ; check it with `neuroshard verify {0}`",
                     quote(dir),
                     self.name()
                 );

@@ -1,56 +1,32 @@
-//! `neuroshard audit`: replays part of a run and compares it with its receipts.
+//! `neuroshard audit RUN`: replays part of a run and compares it with its receipts.
 
-use std::path::PathBuf;
-
-use neuroshard_base::crypto::Hash;
 use neuroshard_train::run_audit::segment_receipts_file;
 use serde_json::json;
 
-use super::output::Stdout;
-use super::progress::SlowNotice;
-use super::segment_receipts::uncovered;
-use super::{CommandStatus, Failure, ranks};
-use crate::job::{Finding, Rank, RunAudit, RunAuditOptions, RunAuditReport, Segments};
-
-#[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
-pub struct Args {
-    /// Directory of a run that was trained with --receipts.
-    #[arg(value_name = "RUN")]
-    run: PathBuf,
-    /// Replay the segment that contains this step, from the nearest checkpoint before it. Default:
-    /// a random segment that is less than a checkpoint interval past a checkpoint.
-    #[arg(long, value_name = "N", conflicts_with = "all")]
-    step: Option<u64>,
-    /// Replay all segments. Exits with code 1 if the first ones have no checkpoint to start from.
-    #[arg(long)]
-    all: bool,
-    /// Run this many ranks as threads of one process. Under mpirun or srun, each process is a rank
-    /// and this flag is not needed. Does not affect the result.
-    #[arg(long, value_name = "N")]
-    ranks: Option<usize>,
-    /// Override a setting that does not affect results, such as device.kind=cuda, or data.dir if
-    /// the dataset has moved. Repeatable.
-    #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
-    overrides: Vec<String>,
-    /// The published last hash of the receipt log.
-    #[arg(long, value_name = "HASH")]
-    chain: Option<Hash>,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
-}
-
-const EXAMPLES: &str = "\
-Examples:
-  neuroshard audit runs/proved
-  neuroshard audit runs/proved --step 57 --set device.kind=cuda
-Exit codes: 0 the replay matches, 1 the run did not compute what it claims, 2 cannot be checked.";
+use super::Args;
+use crate::cli::output::Stdout;
+use crate::cli::progress::SlowNotice;
+use crate::cli::{CommandStatus, Failure, ranks};
+use crate::job::{
+    Finding, PathKind, RunAudit, RunAuditOptions, RunAuditReport, Segments, steps_before_receipts,
+};
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    if args.all && args.at.is_some() {
+        return Err("--at and --all exclude each other for a run; remove one".into());
+    }
+    let unless_step = if args.all { Segments::All } else { Segments::Random };
+    let published = args.trust.as_ref().map(|it| it.hash_for(&args.path, PathKind::Run));
+    let published = published.transpose()?;
     // The ranks rendezvous in the working directory: the audited one may belong to another user.
     ranks::run(args.ranks, ".".as_ref(), out, |rank, out| {
-        let audit = RunAudit::open(&args.run, args.options(rank))?;
+        let options = RunAuditOptions {
+            segments: args.at.map_or(unless_step, Segments::Step),
+            overrides: args.overrides.clone(),
+            published,
+            rank: rank.clone(),
+        };
+        let audit = RunAudit::open(&args.path, options)?;
         if !args.json {
             print_choice(args, &audit, out)?;
         }
@@ -66,26 +42,14 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     })
 }
 
-impl Args {
-    fn options(&self, rank: &Rank) -> RunAuditOptions {
-        let unless_step = if self.all { Segments::All } else { Segments::Random };
-        RunAuditOptions {
-            segments: self.step.map_or(unless_step, Segments::Step),
-            overrides: self.overrides.clone(),
-            published: self.chain,
-            rank: rank.clone(),
-        }
-    }
-}
-
 /// Prints what will be replayed, and what the receipts do not cover.
 fn print_choice(args: &Args, audit: &RunAudit, out: &mut Stdout) -> Result<(), Failure> {
     let RunAudit { receipts, chosen, kernels, .. } = audit;
     let all = receipts.segments.len();
-    let path = segment_receipts_file(&args.run);
+    let path = segment_receipts_file(&args.path);
     let end = receipts.before(all).0;
     out.line(format_args!("receipts   {}: {all} segments up to step {end}", path.display()))?;
-    if let Some(before) = uncovered(receipts) {
+    if let Some(before) = steps_before_receipts(receipts) {
         out.line(format_args!("before     {before}"))?;
     }
     if let Some(count) = chosen.candidates.filter(|count| *count < all) {
@@ -121,8 +85,11 @@ fn print_report(
 fn to_json(audit: &RunAudit, report: &RunAuditReport) -> serde_json::Value {
     let from = audit.steps().start() - 1;
     match &report.finding {
-        Some(Finding::Checkpoint(found)) => json!({ "equal": false, "false_checkpoint": found }),
+        Some(Finding::Checkpoint(found)) => {
+            json!({ "kind": PathKind::Run, "equal": false, "false_checkpoint": found })
+        }
         Some(Finding::Segment(_)) | None => json!({
+            "kind": PathKind::Run,
             "equal": report.finding.is_none(),
             "from": from,
             "to": report.segments.last().map_or(from, |segment| segment.to),

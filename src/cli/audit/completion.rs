@@ -1,51 +1,31 @@
-//! `neuroshard audit completion`: replays a completion from `neuroshard serve`.
+//! `neuroshard audit FILE --model MODEL`: replays a completion from `neuroshard serve`.
 
 use std::fs;
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
 use neuroshard_serve::{CompletionMismatch, SavedCompletion, Usage, verify};
 use serde_json::json;
 
-use super::model_args::InferenceDeviceArgs;
-use super::output::{Stdout, printable};
-use super::{CommandStatus, Failure};
-use crate::job::{MAX_TOKENS, Model, ModelOptions};
+use super::Args;
+use crate::cli::output::{Stdout, printable};
+use crate::cli::{CommandStatus, Failure};
+use crate::config::RunConfig;
+use crate::job::{MAX_TOKENS, Model, ModelOptions, PathKind};
 
-#[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLE)]
-pub struct Args {
-    /// The server's JSON response, or all events of a stream. `-` reads stdin.
-    #[arg(value_name = "FILE")]
-    file: PathBuf,
-    /// The model to check against: a checkpoint, or a run directory for its latest checkpoint.
-    #[arg(long, value_name = "MODEL")]
-    model: PathBuf,
-    #[command(flatten)]
-    device: InferenceDeviceArgs,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
-}
-
-const EXAMPLE: &str = "\
-With a server (`neuroshard serve runs/books`) in another terminal:
-  curl http://127.0.0.1:8000/v1/completions -d '{\"prompt\": \"It was\"}' >answer.json
-  neuroshard audit completion answer.json --model runs/books
-Exit codes: 0 equal, 1 the model did not generate this, 2 no verdict.";
-
-pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let place = args.file.display();
-    let text = read(&args.file).map_err(|error| format!("{place}: {error}"))?;
+pub fn run(args: &Args, model: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let place = args.path.display();
+    let text = read(&args.path).map_err(|error| format!("{place}: {error}"))?;
     let saved = SavedCompletion::parse(&text).map_err(|error| format!("{place}: {error}"))?;
     let positions = saved.positions();
     if positions > MAX_TOKENS {
         return Err(format!("{place}: {positions} tokens exceed any model's context").into());
     }
-    let options = ModelOptions { context: Some(positions.max(1)), ..args.device.model_options() };
-    let model = Model::open_with(&args.model, &options)?;
+    let device = RunConfig::load(None, &args.overrides)?.device;
+    let options = ModelOptions { context: Some(positions.max(1)), device, ..Default::default() };
+    let model = Model::open_with(model, &options)?;
     model.check_is_grid("audits")?;
     let model = Arc::new(model.load_served(positions.max(1))?);
     let signer = saved.receipt.signer();
@@ -57,6 +37,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let status = if mismatch.is_none() { CommandStatus::Done } else { CommandStatus::Failed };
     if args.json {
         out.json(&json!({
+            "kind": PathKind::Completion,
             "equal": mismatch.is_none(), "model": model.hash, "difference": mismatch,
             "usage": usage, "seconds": seconds, "signed_by": signer, "receipt": saved.receipt,
         }))?;

@@ -1,0 +1,146 @@
+//! `neuroshard audit`: replays the work of a run, a federation or a completion.
+
+mod completion;
+mod run;
+
+use std::path::{Path, PathBuf};
+
+use super::output::Stdout;
+use super::settings::key_of;
+use super::verify::parse_trust;
+use super::{CommandStatus, Failure};
+use crate::job::{InspectError, PathKind, TrustAnchor};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = AFTER_HELP)]
+pub struct Args {
+    /// A run, a member's directory, a federation's archive, or a saved response of the server. `-`
+    /// reads a response from standard input.
+    pub path: PathBuf,
+    /// Replay the work that contains this step of a run, or this round of a federation. Default: a
+    /// random part.
+    #[arg(long, value_name = "STEP|ROUND")]
+    pub at: Option<u64>,
+    /// Replay everything.
+    #[arg(long)]
+    pub all: bool,
+    /// What you got from a source that you trust: a run's `chain` hash, or a federation's hash or
+    /// genesis file.
+    #[arg(long, value_name = "HASH|GENESIS_FILE", value_parser = parse_trust)]
+    pub trust: Option<TrustAnchor>,
+    /// Print JSON.
+    #[arg(long)]
+    pub json: bool,
+    /// Replay only this member's work, under all its keys: a founder's name, or the beginning of a
+    /// public key.
+    #[arg(long, value_name = "MEMBER", help_heading = "For a federation")]
+    pub member: Option<String>,
+    /// Replay this many random spans. A span is a few consecutive rounds of one member. 0 lists the
+    /// spans, and needs no dataset. Default: 1.
+    #[arg(long, value_name = "N", conflicts_with = "all", help_heading = "For a federation")]
+    pub sample: Option<u32>,
+    /// The model that should have generated the response.
+    #[arg(long, value_name = "MODEL", help_heading = "For a completion")]
+    model: Option<PathBuf>,
+    /// Run this many ranks as threads of one process. Under mpirun or srun, each process is a rank
+    /// and this flag is not needed. Does not affect the result.
+    #[arg(long, value_name = "N", help_heading = "Advanced")]
+    pub ranks: Option<usize>,
+    /// Override a setting that does not affect results, such as device.kind=cuda, or data.dir if
+    /// the dataset has moved. Repeatable.
+    #[arg(long = "set", value_name = "SECTION.KEY=VALUE", help_heading = "Advanced")]
+    pub overrides: Vec<String>,
+}
+
+const AFTER_HELP: &str = "\
+Examples:
+  neuroshard audit runs/proved
+  neuroshard audit runs/proved --at 57 --set device.kind=cuda
+  neuroshard audit runs/archived/anna --member anna --sample 2
+  neuroshard audit answer.json --model runs/books
+
+Training is bitwise deterministic, so a replay must give exactly the claimed result. An archive is
+first checked against its chain: that of the member, or the file `chain` in the archive.
+
+Exit codes: 0 the replay matches, 1 the work is not what it claims to be, 2 it cannot be checked.";
+
+pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let kind = args.kind()?;
+    match kind {
+        PathKind::Run => {
+            args.allow_only(kind, &["--at", "--all", "--trust", "--ranks"])?;
+            run::run(args, out)
+        }
+        PathKind::Member | PathKind::Archive => {
+            args.allow_only(
+                kind,
+                &["--at", "--all", "--trust", "--ranks", "--member", "--sample"],
+            )?;
+            let is_unread = |key: &str| UNREAD_BY_FEDERATIONS.iter().any(|it| key.starts_with(it));
+            args.reject_settings(kind, is_unread)?;
+            #[cfg(feature = "federation")]
+            return super::federation::audit::run(args, kind, out);
+            #[cfg(not(feature = "federation"))]
+            Err(InspectError::NeedsFederation(args.path.clone(), kind).into())
+        }
+        PathKind::Completion => {
+            args.allow_only(kind, &["--model"])?;
+            args.reject_settings(kind, |key| !key.starts_with("device."))?;
+            let missing = "--model: name the model that should have generated this completion";
+            completion::run(args, args.model.as_ref().ok_or(missing)?, out)
+        }
+        _ => {
+            let problem = match kind {
+                PathKind::Demo | PathKind::Runs => "so name one of those",
+                _ => "but only a run, a member's directory, an archive or a completion is replayed",
+            };
+            Err(InspectError::WrongKind { path: args.path.clone(), kind, problem }.into())
+        }
+    }
+}
+
+impl Args {
+    fn kind(&self) -> Result<PathKind, InspectError> {
+        if self.path == Path::new("-") {
+            return Ok(PathKind::Completion);
+        }
+        Ok(match PathKind::detect(&self.path)? {
+            PathKind::Stream => PathKind::Completion,
+            // The parser can say what is wrong with a damaged response.
+            PathKind::Text | PathKind::Unknown if self.model.is_some() => PathKind::Completion,
+            kind => kind,
+        })
+    }
+
+    /// Fails if a flag is given that is neither in `allowed` nor common to all kinds.
+    fn allow_only(&self, kind: PathKind, allowed: &[&str]) -> Result<(), Failure> {
+        let given = [
+            ("--at", self.at.is_some()),
+            ("--all", self.all),
+            ("--trust", self.trust.is_some()),
+            ("--member", self.member.is_some()),
+            ("--sample", self.sample.is_some()),
+            ("--model", self.model.is_some()),
+            ("--ranks", self.ranks.is_some()),
+        ];
+        let path = self.path.display();
+        match given.iter().find(|(flag, is_given)| *is_given && !allowed.contains(flag)) {
+            Some((flag, _)) => {
+                let allowed = allowed.join(", ");
+                Err(format!("{flag} does not apply: {path} is {kind}, which takes {allowed}")
+                    .into())
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn reject_settings(&self, kind: PathKind, is_unread: fn(&str) -> bool) -> Result<(), Failure> {
+        match self.overrides.iter().map(|set| key_of(set)).find(|key| is_unread(key)) {
+            Some(key) => Err(format!("--set {key} has no effect on {kind}; remove it").into()),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The sections that the replay of a span does not read.
+const UNREAD_BY_FEDERATIONS: [&str; 3] = ["numerics.", "run.", "metrics."];

@@ -1,0 +1,147 @@
+//! `neuroshard status` of a member, an archive, a pool, a genesis file and an invitation.
+
+use std::path::Path;
+
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::plot::format_duration;
+use neuroshard_diloco::history::History;
+use neuroshard_node::pool::{MachineId, PoolRecords};
+use serde_json::json;
+
+use super::{genesis, node_status};
+use crate::cli::next::next_commands;
+use crate::cli::output::Stdout;
+use crate::cli::status::{StatusView, pool_view};
+use crate::cli::{CommandStatus, Failure};
+use crate::job::PathKind;
+use crate::job::federation::status::{NodeHealth, unix_time};
+use crate::job::federation::{InvitationSummary, NodeDir, read_genesis};
+
+pub fn view(path: &Path, kind: PathKind) -> Result<StatusView, Failure> {
+    match kind {
+        PathKind::Archive => archive_view(path),
+        PathKind::Invitation => invitation_view(path),
+        PathKind::Pool => {
+            let pool = PoolRecords::read(path)?;
+            Ok(StatusView::new(serde_json::to_value(&pool)?, move |out| print_pool(&pool, out)))
+        }
+        PathKind::Genesis => {
+            let genesis = read_genesis(path)?;
+            let json = json!({
+                "federation": genesis.hash(),
+                "federation_name": genesis.federation.name,
+                "settings": genesis,
+            });
+            Ok(StatusView::new(json, move |out| genesis::show(&genesis, out)))
+        }
+        _ => member_view(path),
+    }
+}
+
+/// A member in one line.
+pub fn member_summary(dir: &Path) -> Result<String, Failure> {
+    let status = NodeDir::new(dir).status()?;
+    let health = match status.health(unix_time()) {
+        NodeHealth::Healthy => "healthy",
+        NodeHealth::Unhealthy => "UNHEALTHY",
+        NodeHealth::Down => "not running",
+    };
+    let loss = status.heldout.as_ref().and_then(|heldout| heldout.loss);
+    let loss = loss.map_or(String::new(), |loss| format!(", held-out loss {loss:.4}"));
+    Ok(format!("a member of {}: {health}, round {}{loss}", status.federation_name, status.round))
+}
+
+fn member_view(dir: &Path) -> Result<StatusView, Failure> {
+    let node = NodeDir::new(dir);
+    let status = node.status()?;
+    // A health check must not depend on the records of a pool.
+    let pool = pool_view(dir).inspect_err(|error| tracing::warn!("{error}")).ok().flatten();
+    let now = unix_time();
+    let health = status.health(now);
+    let mut json = serde_json::to_value(&status)?;
+    json["health"] = serde_json::to_value(health)?;
+    json["pool_records"] = json!(pool.as_ref().map(|pool| &pool.json));
+    let view = StatusView::new(json, move |out| {
+        node_status::print(&status, &node, now, out)?;
+        let Some(pool) = pool else { return Ok(()) };
+        out.line("\nThe pool's machines")?;
+        (pool.print)(out)
+    });
+    let status = match health {
+        NodeHealth::Healthy => CommandStatus::Done,
+        NodeHealth::Down => CommandStatus::Unhealthy(3),
+        NodeHealth::Unhealthy => CommandStatus::Unhealthy(4),
+    };
+    Ok(StatusView { status, ..view })
+}
+
+fn archive_view(dir: &Path) -> Result<StatusView, Failure> {
+    let history = History::new(dir);
+    let rounds = history.rounds()?.len();
+    let snapshots = history.snapshots()?.len();
+    let node = NodeDir::new(dir);
+    let genesis = node.has_genesis().then(|| node.genesis()).transpose()?;
+    let federation = genesis.as_ref().map(|genesis| genesis.hash());
+    let json = json!({ "federation": federation, "rounds": rounds, "snapshots": snapshots });
+    let dir = dir.to_owned();
+    Ok(StatusView::new(json, move |out| {
+        if let Some(genesis) = genesis {
+            out.line(format_args!("federation  {} ({})", genesis.federation.name, genesis.hash()))?;
+        }
+        out.line(format_args!("archive     {rounds} rounds and {snapshots} snapshots"))?;
+        next_commands(out, &[PathKind::Archive.next_command(&dir)])
+    }))
+}
+
+fn invitation_view(path: &Path) -> Result<StatusView, Failure> {
+    let InvitationSummary { admits, inviter, addresses, federation, expires } =
+        InvitationSummary::read(path)?;
+    let json = json!({
+        "admits": admits, "inviter": inviter, "federation": federation, "expires": expires,
+        "addresses": Vec::from_iter(addresses.iter().map(NodeAddress::to_string)),
+    });
+    let path = path.to_owned();
+    Ok(StatusView::new(json, move |out| {
+        let joined = federation.map_or("a pool".to_owned(), |hash| format!("federation {hash}"));
+        out.line(format_args!("invitation  for a {admits} of {joined}"))?;
+        out.line(format_args!("from        {inviter} at {}", NodeAddress::list(&addresses)))?;
+        match expires.map(|expires| expires.saturating_sub(unix_time())) {
+            Some(0) => return out.line("expires     it has expired; ask for a new one"),
+            Some(left) => {
+                out.line(format_args!("expires     in {}", format_duration(left as f64)))?
+            }
+            None => {}
+        }
+        next_commands(out, &[PathKind::Invitation.next_command(&path)])
+    }))
+}
+
+fn print_pool(pool: &PoolRecords, out: &mut Stdout) -> Result<(), Failure> {
+    let now = unix_time();
+    if !pool.is_live() {
+        let age = format_duration(now.saturating_sub(pool.updated) as f64);
+        out.line(format_args!("the leader is not running; this was the pool {age} ago"))?;
+    }
+    out.line(format_args!("{}\n", pool.placement))?;
+    let width = pool.machines.values().map(|it| it.name.chars().count()).max().unwrap_or(0);
+    for (&id, machine) in &pool.machines {
+        let mut facts = vec![match id {
+            MachineId::LEADER => "leader".to_owned(),
+            _ if machine.is_connected => machine.standing(now),
+            _ => format!("not connected; {}", machine.standing(now)),
+        }];
+        if let Some(factor) = machine.slowdown {
+            facts.push(format!("{factor:.1} times as slow as it was"));
+        }
+        match &machine.backup {
+            Some(Ok(step)) => facts.push(format!("has a backup of step {step}")),
+            Some(Err(why)) => facts.push(format!("its backup failed: {why}")),
+            None => {}
+        }
+        if let Some(last) = &machine.last_incident {
+            facts.push(format!("incident {}: {last}", machine.incidents));
+        }
+        out.line(format_args!("{id}  {:width$}  {}", machine.name, facts.join("; ")))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,176 @@
+//! `neuroshard status`: says what a path holds, and how it is doing.
+
+mod listing;
+mod model;
+mod report;
+mod run;
+
+use std::path::{Path, PathBuf};
+
+use neuroshard_data::{DOCUMENT_START, MASKED, Manifest, check_proof, token_id};
+use serde_json::{Value, json};
+
+use super::next::next_commands;
+use super::output::Stdout;
+use super::{CommandStatus, Failure, keep_verdict};
+use crate::job::{PathKind, RunStatus, pool_directory, read_inclusion_proof};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = AFTER_HELP)]
+pub struct Args {
+    /// A run, checkpoint, model, dataset, member's directory, pool, genesis file or invitation, or
+    /// a directory of those. Default: list what is in the current directory.
+    #[arg(value_name = "PATH")]
+    paths: Vec<PathBuf>,
+    /// Plot the runs and members instead: as a page of charts, or as a picture of the loss. An
+    /// existing file is overwritten.
+    #[arg(long, value_name = "FILE.html|FILE.svg")]
+    out: Option<PathBuf>,
+    /// Print JSON: an object with the key `kind`, or an array of those for several paths.
+    #[arg(long)]
+    json: bool,
+}
+
+const AFTER_HELP: &str = "\
+Examples:
+  neuroshard status
+  neuroshard status runs/books
+  neuroshard status runs --out report.html
+
+Exit codes:
+  0  shown; a member is healthy, also while it catches up or waits for trainers
+  1  the path cannot be read, or no node has run in a member's directory
+  3  a member is down: stopped, crashed or hung
+  4  a member runs, but is unhealthy: no consensus quorum, a stalled round, a diverged model, work
+     that is mostly thrown away, faulty hardware, abstaining, or suspended";
+
+/// What has been read about a path. Its text is printed separately, because that may read more.
+pub struct StatusView {
+    /// An object. The caller adds `kind` and `path`.
+    pub json: Value,
+    /// Prints it for a person.
+    pub print: Box<PrintStatus>,
+    /// The result of a health check.
+    pub status: CommandStatus,
+}
+
+type PrintStatus = dyn FnOnce(&mut Stdout) -> Result<(), Failure>;
+
+impl StatusView {
+    /// A view without a health check.
+    pub fn new(
+        json: Value,
+        print: impl FnOnce(&mut Stdout) -> Result<(), Failure> + 'static,
+    ) -> Self {
+        Self { json, print: Box::new(print), status: CommandStatus::Done }
+    }
+}
+
+pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    if let Some(file) = &args.out {
+        let here = [PathBuf::from(".")];
+        let paths = if args.paths.is_empty() { &here } else { &args.paths[..] };
+        return report::write(paths, file, args.json, out);
+    }
+    let mut views = args.paths.iter().map(|path| read(path)).collect::<Result<Vec<_>, _>>()?;
+    if views.is_empty() {
+        let here = Path::new(".");
+        views.push(labelled(listing::view(here), here, PathKind::Runs));
+    }
+    let mut statuses = views.iter().map(|view| view.status);
+    let status = statuses.find(|it| *it != CommandStatus::Done).unwrap_or(CommandStatus::Done);
+    let printed = match &views[..] {
+        [view] if args.json => out.json(&view.json),
+        _ if args.json => out.json(&views.into_iter().map(|view| view.json).collect()),
+        _ => print_all(views, out),
+    };
+    keep_verdict(printed, status)
+}
+
+fn print_all(views: Vec<StatusView>, out: &mut Stdout) -> Result<(), Failure> {
+    for (index, view) in views.into_iter().enumerate() {
+        if index > 0 {
+            out.line("")?;
+        }
+        (view.print)(out)?;
+    }
+    Ok(())
+}
+
+fn read(path: &Path) -> Result<StatusView, Failure> {
+    let kind = PathKind::detect(path)?;
+    let view = match kind {
+        PathKind::Run => run::view(path, RunStatus::read(path)?, pool_view(path)?),
+        PathKind::Checkpoint => model::checkpoint_view(path)?,
+        PathKind::HuggingFaceModel | PathKind::Adapter => model::hugging_face_view(path)?,
+        PathKind::Dataset => dataset_view(path)?,
+        PathKind::InclusionProof => inclusion_proof_view(path)?,
+        PathKind::Runs | PathKind::Demo => listing::view(path),
+        PathKind::Member
+        | PathKind::Archive
+        | PathKind::Pool
+        | PathKind::Genesis
+        | PathKind::Invitation => federation_view(path, kind)?,
+        _ => {
+            let path = path.to_owned();
+            StatusView::new(json!({}), move |out| {
+                out.line(format_args!("{} is {kind}.", path.display()))?;
+                next_commands(out, &[kind.next_command(&path)])
+            })
+        }
+    };
+    Ok(labelled(view, path, kind))
+}
+
+fn labelled(mut view: StatusView, path: &Path, kind: PathKind) -> StatusView {
+    view.json["kind"] = json!(kind);
+    view.json["path"] = json!(path.to_string_lossy());
+    view
+}
+
+/// The pool that trains for the run or the member in `dir`, if there is one.
+pub fn pool_view(dir: &Path) -> Result<Option<StatusView>, Failure> {
+    let pool = pool_directory(dir).filter(|_| cfg!(feature = "federation"));
+    pool.map(|pool| federation_view(&pool, PathKind::Pool)).transpose()
+}
+
+#[cfg(feature = "federation")]
+use super::federation::status::view as federation_view;
+
+#[cfg(not(feature = "federation"))]
+fn federation_view(path: &Path, kind: PathKind) -> Result<StatusView, Failure> {
+    Err(crate::job::InspectError::NeedsFederation(path.to_owned(), kind).into())
+}
+
+fn dataset_view(dir: &Path) -> Result<StatusView, Failure> {
+    let manifest = Manifest::load(dir)?;
+    let mut json = serde_json::to_value(&manifest)?;
+    json["dataset"] = json!(manifest.dataset_hash());
+    let dir = dir.to_owned();
+    Ok(StatusView::new(json, move |out| super::data::show::print(&manifest, &dir, out)))
+}
+
+fn inclusion_proof_view(path: &Path) -> Result<StatusView, Failure> {
+    let proven = check_proof(&read_inclusion_proof(path)?);
+    let proven = proven.map_err(|error| format!("{}: {error}", path.display()))?;
+    let flags = |flag: u32| Vec::from_iter(proven.tokens.iter().map(|token| token & flag != 0));
+    let json = json!({
+        "root": proven.root, "sequence": proven.index, "sequences": proven.count,
+        "tokens": Vec::from_iter(proven.tokens.iter().map(|token| token_id(*token))),
+        "is_masked": flags(MASKED), "starts_document": flags(DOCUMENT_START),
+    });
+    let show = |&token: &u32| {
+        let boundary = if token & DOCUMENT_START == 0 { "" } else { "| " };
+        match token & MASKED {
+            0 => format!("{boundary}{}", token_id(token)),
+            _ => format!("{boundary}({})", token_id(token)),
+        }
+    };
+    let tokens = Vec::from_iter(proven.tokens.iter().map(show)).join(" ");
+    Ok(StatusView::new(json, move |out| {
+        out.line(format_args!("proof of     sequence {} of {}", proven.index, proven.count))?;
+        out.line(format_args!("leads to     root {}", proven.root))?;
+        out.line("tokens       masked ones are in parentheses, and | begins a document")?;
+        out.line(tokens)
+    }))
+}

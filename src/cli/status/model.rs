@@ -1,0 +1,77 @@
+//! The status of a checkpoint, and of a model in the Hugging Face format.
+
+use std::fmt::Display;
+use std::path::Path;
+
+use neuroshard_base::plot::format_si;
+use neuroshard_train::checkpoint::SavedCheckpoint;
+use neuroshard_train::export::HfDir;
+use neuroshard_train::model::Dims;
+use neuroshard_train::train::{Parent, PrivacyStatement, saved_dims};
+use serde_json::json;
+
+use super::StatusView;
+use crate::cli::Failure;
+use crate::cli::output::Stdout;
+
+/// Its JSON is the manifest, with the shape and hash of every tensor.
+pub fn checkpoint_view(path: &Path) -> Result<StatusView, Failure> {
+    let saved = SavedCheckpoint::open(path)?;
+    Ok(StatusView::new(serde_json::to_value(saved.manifest())?, move |out| {
+        let manifest = saved.manifest();
+        let size_bytes: u64 = manifest.files.iter().map(|file| file.size_bytes).sum();
+        row(out, "checkpoint", saved.path().display())?;
+        // A checkpoint of an unsupported model can still be described.
+        let model = saved_dims(&saved).map(|dims| describe_dims(&dims));
+        row(out, "model", model.unwrap_or_else(|_| manifest.model.to_string()))?;
+        row(out, "step", manifest.progress.step)?;
+        row(out, "next sequence", manifest.progress.next_sequence)?;
+        row(out, "seed", manifest.progress.seed)?;
+        row(out, "size", format_si(size_bytes as f64, "B"))?;
+        let format = format!("version {}, arithmetic {}", manifest.version, manifest.arithmetic);
+        row(out, "format", format)?;
+        row(out, "plan hash", manifest.plan_hash)?;
+        print_provenance(&saved, out)
+    }))
+}
+
+pub fn hugging_face_view(dir: &Path) -> Result<StatusView, Failure> {
+    let config = *HfDir::open(dir)?.model();
+    let json = json!({
+        "model": config.dims, "parameters": config.dims.parameters(), "context": config.positions,
+    });
+    Ok(StatusView::new(json, move |out| {
+        row(out, "model", describe_dims(&config.dims))?;
+        row(out, "context", format_args!("{} tokens", config.positions))
+    }))
+}
+
+/// Prints the state hash, the state that the run began from, and the privacy that it has spent.
+pub fn print_provenance(saved: &SavedCheckpoint, out: &mut Stdout) -> Result<(), Failure> {
+    row(out, "state hash", saved.manifest().state_hash)?;
+    if let Some(Parent { step, state, plan, .. }) = Parent::from_settings(&saved.manifest().plan) {
+        row(out, "began from", format_args!("step {step}, state {state}, of plan {plan}"))?;
+    }
+    if let Some(PrivacyStatement { epsilon, delta }) = PrivacyStatement::from_checkpoint(saved)? {
+        let epsilon = epsilon.map_or_else(|| "unbounded".to_owned(), |x| format!("{x:.3}"));
+        row(out, "privacy", format_args!("epsilon {epsilon}, delta {delta:.1e}"))?;
+    }
+    Ok(())
+}
+
+/// The size and shape of a model.
+pub fn describe_dims(dims: &Dims) -> String {
+    let count = |parameters: u64| format_si(parameters as f64, "");
+    let Dims { layers, width, vocab, .. } = dims;
+    let size = count(dims.parameters());
+    let adapter = dims.lora.map_or(String::new(), |lora| {
+        let trained = count(dims.trainable_parameters());
+        format!("; a LoRA adapter of rank {} with {trained} parameters", lora.rank)
+    });
+    format!("{size} parameters, {layers} layers of width {width}, vocabulary {vocab}{adapter}")
+}
+
+/// Prints a value after its label.
+pub fn row(out: &mut Stdout, label: &str, value: impl Display) -> Result<(), Failure> {
+    out.line(format_args!("{label:15} {value}"))
+}

@@ -1,0 +1,64 @@
+//! `neuroshard status --out`: plots training runs as an HTML page or an SVG picture.
+
+use std::path::{Path, PathBuf};
+
+use neuroshard_base::files;
+use neuroshard_base::shell::quote;
+use serde_json::json;
+
+use crate::cli::next::next_commands;
+use crate::cli::output::Stdout;
+use crate::cli::{CommandStatus, Failure};
+use crate::job::{InspectError, PathKind};
+use crate::report;
+
+pub fn write(
+    dirs: &[PathBuf],
+    file: &Path,
+    is_json: bool,
+    out: &mut Stdout,
+) -> Result<CommandStatus, Failure> {
+    for dir in dirs {
+        let kind = PathKind::detect(dir)?;
+        // The runs of a sweep may be deeper than a directory is listed.
+        let containers = [PathKind::Runs, PathKind::Demo, PathKind::Directory];
+        if kind != PathKind::Run && kind != PathKind::Member && !containers.contains(&kind) {
+            let problem = "but --out plots only runs and members";
+            return Err(InspectError::WrongKind { path: dir.clone(), kind, problem }.into());
+        }
+    }
+    let name = file.display();
+    let title = title(dirs);
+    let text = match file.extension().and_then(|extension| extension.to_str()) {
+        _ if file.is_dir() => {
+            let example = quote(file.join("report.html"));
+            return Err(
+                format!("--out: {name} is a directory; name a file, such as {example}").into()
+            );
+        }
+        Some("html") => report::render_html(dirs, &title)?,
+        Some("svg") => report::render_loss_svg(dirs, &title)?,
+        _ => return Err(format!("--out: {name} must end in .html or .svg").into()),
+    };
+    files::replace(file, text.as_bytes())?;
+    let findings = report::diagnose(dirs)?;
+    if is_json {
+        out.json(&json!({ "kind": "report", "path": name.to_string(), "warnings": findings }))?;
+        return Ok(CommandStatus::Done);
+    }
+    out.line(format_args!("report       {name} ({} kB)", text.len().div_ceil(1000)))?;
+    for what in findings.iter().take(MAX_FINDINGS) {
+        out.line(format_args!("warning      {what}"))?;
+    }
+    next_commands(out, &[("open it", format!("xdg-open {}", quote(file)))])?;
+    Ok(CommandStatus::Done)
+}
+
+/// The name of the directory, if there is only one.
+fn title(dirs: &[PathBuf]) -> String {
+    let name = if let [dir] = dirs { dir.file_name() } else { None };
+    name.map_or("NeuroShard report".into(), |name| name.to_string_lossy().into_owned())
+}
+
+/// The number of findings to print. The HTML page lists all of them.
+const MAX_FINDINGS: usize = 10;

@@ -1,0 +1,104 @@
+//! `neuroshard verify`: checks hashes, signatures and proofs.
+
+use std::path::{Path, PathBuf};
+
+use neuroshard_base::error_chain::one_line;
+use serde_json::{Value, json};
+
+use super::output::{Stdout, print_to_stderr, printable};
+use super::progress::SlowNotice;
+use super::{CommandStatus, Failure, error_lines};
+use crate::job::{self, Check, CheckOutcome, TrustAnchor, Verification};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = AFTER_HELP)]
+pub struct Args {
+    /// A run, checkpoint, model, dataset, member's directory, archive, exported chain, fraud proof,
+    /// inclusion proof, genesis file or invitation.
+    path: PathBuf,
+    /// What you got from a source that you trust: a run's `chain` or state hash, a dataset's root
+    /// or signer, or a federation's hash or genesis file.
+    #[arg(long, value_name = "HASH|GENESIS_FILE", value_parser = parse_trust)]
+    trust: Option<TrustAnchor>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+const AFTER_HELP: &str = "\
+Examples:
+  neuroshard verify runs/books
+  neuroshard verify data/books
+
+This reads every byte, and says what it has and has not checked. It trains nothing. To replay the
+work itself, use `neuroshard audit`.
+
+Exit codes: 0 verified, 1 something does not match, 2 it cannot be checked.";
+
+pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let notice = SlowNotice::new("reading every byte");
+    let found = job::verify(&args.path, args.trust.as_ref())?;
+    drop(notice);
+    let printed = if args.json { out.json(&to_json(&found)) } else { print(&found, out) };
+    let status = match found.outcome() {
+        CheckOutcome::Verified => CommandStatus::Done,
+        CheckOutcome::Invalid => CommandStatus::Failed,
+        CheckOutcome::NotCovered | CheckOutcome::Inconclusive => CommandStatus::Unusable,
+    };
+    super::keep_verdict(printed, status)
+}
+
+/// Parses the value of `--trust`.
+pub fn parse_trust(text: &str) -> Result<TrustAnchor, &'static str> {
+    match text.parse() {
+        Ok(hash) => Ok(TrustAnchor::Hash(hash)),
+        Err(_) if Path::new(text).exists() => Ok(TrustAnchor::Genesis(text.into())),
+        Err(_) => Err("expected a hash of 64 hexadecimal digits, or a genesis file that exists"),
+    }
+}
+
+fn print(found: &Verification, out: &mut Stdout) -> Result<(), Failure> {
+    // Names come from the files, and must not be able to forge a line.
+    let one_row = |text: &str| printable(text).replace('\n', " ");
+    for (name, value) in &found.facts {
+        let value = value.as_str().map_or_else(|| value.to_string(), one_row);
+        out.line(format_args!("{:11} {value}", name.replace('_', " ")))?;
+    }
+    let mut checks = Vec::from_iter(&found.checks);
+    checks.sort_by_key(|check| check.outcome);
+    for check in checks {
+        let label = match check.outcome {
+            CheckOutcome::Verified => "verified",
+            CheckOutcome::NotCovered => "not checked",
+            CheckOutcome::Inconclusive => "NO VERDICT",
+            CheckOutcome::Invalid => "INVALID",
+        };
+        out.line(format_args!("{label:11} {}", one_row(&check.text)))?;
+        if let Some(cause) = &check.cause {
+            print_to_stderr(error_lines(cause.as_ref()));
+        }
+    }
+    Ok(())
+}
+
+fn to_json(found: &Verification) -> Value {
+    let text = |check: &Check| match &check.cause {
+        Some(cause) => format!("{}: {}", check.text, one_line(cause.as_ref())),
+        None => check.text.clone(),
+    };
+    let outcome = found.outcome();
+    let checks = found.checks.iter().map(|it| json!({ "outcome": it.outcome, "text": text(it) }));
+    let mut value = json!({
+        "kind": found.kind,
+        "valid": outcome == CheckOutcome::Verified,
+        "outcome": outcome,
+        "checks": Vec::from_iter(checks),
+    });
+    if outcome != CheckOutcome::Verified {
+        value["reason"] = json!(found.checks.iter().find(|it| it.outcome == outcome).map(text));
+    }
+    for (name, fact) in &found.facts {
+        value[name] = fact.clone();
+    }
+    value
+}

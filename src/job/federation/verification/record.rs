@@ -1,0 +1,300 @@
+//! The part of [`verify`](crate::job::verify) that is about a federation's files.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use neuroshard_base::error_chain::one_line;
+use neuroshard_base::files::{self, ScratchDir};
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::History;
+use neuroshard_node::node::{self, ChainFile};
+use neuroshard_protocol::Amount;
+
+use super::archive::{Archive, CHAIN_FILE, check_file, check_regular_files};
+use super::chain::verify_chain;
+use super::fraud_proof::verify_proof_file;
+use super::invitation::InvitationSummary;
+use super::slashings::{SlashingError, Slashings};
+use crate::config::{GenesisFile, load_genesis};
+use crate::job::CheckOutcome::{Inconclusive, Invalid, NotCovered, Verified};
+use crate::job::federation::agreed::node_history;
+use crate::job::federation::error::{ChainError, FederationError};
+use crate::job::federation::node_dir::{GENESIS_FILE, NodeDir, read_genesis};
+use crate::job::{Error, Hash, PathKind, TrustAnchor, Verification, command_line};
+
+/// Verifies a member's directory, an archive, a chain, a fraud proof, a genesis file or an
+/// invitation, according to `found.kind`.
+pub fn verify_record(
+    path: &Path,
+    trust: Option<&TrustAnchor>,
+    found: &mut Verification,
+) -> Result<(), Error> {
+    let trusted = TrustedFederation::new(trust)?;
+    match found.kind {
+        PathKind::FraudProof => verify_fraud_proof(path, &trusted, found)?,
+        PathKind::Chain => match ChainFile::open(path) {
+            Ok(chain) => {
+                let own = GenesisFile::from_text(&path.display().to_string(), &chain.genesis);
+                let genesis = trusted.genesis_or(|| Ok(load_genesis(&own, &[])?))?;
+                trusted.compare_genesis(&genesis, found);
+                verify_blocks(path, &genesis, found);
+            }
+            Err(error) => found.add_damage(path, error),
+        },
+        PathKind::Genesis => match read_genesis(path) {
+            Ok(genesis) => {
+                found.add(Verified, "its settings are valid");
+                trusted.compare_genesis(&genesis, found);
+            }
+            Err(error) => found.add_damage(path, error),
+        },
+        PathKind::Invitation => verify_invitation(path, &trusted, found),
+        _ => verify_history(path, &trusted, found)?,
+    }
+    Ok(())
+}
+
+/// The federation that a [`TrustAnchor`] names.
+pub struct TrustedFederation {
+    /// Its hash, if there is an anchor.
+    pub hash: Option<Hash>,
+    /// Its genesis file, if the anchor is one. Only that vouches for the founders' names.
+    pub genesis: Option<Genesis>,
+}
+
+impl TrustedFederation {
+    /// Reads the genesis file, if `trust` is one.
+    pub fn new(trust: Option<&TrustAnchor>) -> Result<Self, Error> {
+        Ok(match trust {
+            None => Self { hash: None, genesis: None },
+            Some(TrustAnchor::Hash(hash)) => Self { hash: Some(*hash), genesis: None },
+            Some(TrustAnchor::Genesis(file)) => {
+                let genesis = read_genesis(file)?;
+                Self { hash: Some(genesis.hash()), genesis: Some(genesis) }
+            }
+        })
+    }
+
+    /// The trusted genesis file, or else that of the member or the archive in `dir`.
+    pub fn genesis_for(&self, dir: &Path, kind: PathKind) -> Result<Genesis, Error> {
+        let node = NodeDir::new(dir);
+        self.genesis_or(|| match kind {
+            PathKind::Archive if !node.has_genesis() => {
+                let reason = format!("{} has no {GENESIS_FILE}; name one", dir.display());
+                Err(Error::invalid("--trust", reason))
+            }
+            _ => node.genesis(),
+        })
+    }
+
+    /// The founders' keys, unless their names are trusted. Whoever supplies a genesis file can swap
+    /// the names without changing the federation's hash.
+    pub fn unverified_names(&self, genesis: &Genesis) -> Option<String> {
+        let founders = genesis.members.iter();
+        let founders = founders.map(|it| format!("{} {:.8}", it.name, it.key.to_string()));
+        let founders = Vec::from_iter(founders).join(", ");
+        self.genesis
+            .is_none()
+            .then(|| format!("{founders}; only the keys are verified without --trust GENESIS_FILE"))
+    }
+
+    fn genesis_or(&self, own: impl FnOnce() -> Result<Genesis, Error>) -> Result<Genesis, Error> {
+        self.genesis.clone().map_or_else(own, Ok)
+    }
+
+    fn compare_genesis(&self, genesis: &Genesis, found: &mut Verification) {
+        self.compare(genesis.hash(), found);
+        if let Some(names) = self.unverified_names(genesis) {
+            found.add(NotCovered, format!("the founders' names: {names}"));
+        }
+    }
+
+    fn compare(&self, federation: Hash, found: &mut Verification) {
+        found.add_fact("federation", federation);
+        match self.hash {
+            Some(hash) if hash != federation => {
+                found.add(Invalid, format!("it is about federation {federation}, not {hash}"));
+            }
+            Some(_) => {}
+            None => found.add(NotCovered, "that this is the federation you mean: pass --trust"),
+        }
+    }
+}
+
+fn verify_fraud_proof(
+    path: &Path,
+    trusted: &TrustedFederation,
+    found: &mut Verification,
+) -> Result<(), Error> {
+    let (proof, fraud) = match verify_proof_file(path, trusted.genesis.as_ref()) {
+        Ok(verified) => verified,
+        Err(error) if error.is_verdict() => {
+            found.add(Invalid, one_line(&error));
+            return Ok(());
+        }
+        Err(error) => {
+            found.add_failure(Inconclusive, path.display().to_string(), error);
+            return Ok(());
+        }
+    };
+    let genesis = trusted.genesis.as_ref().unwrap_or(&proof.genesis);
+    // The federation's hash covers the keys of its founders.
+    let is_founder = genesis.members.iter().any(|member| member.key == fraud.signer);
+    found.add_fact("fraud", fraud.to_string());
+    found.add_fact("member", genesis.member_name(&fraud.signer));
+    found.add_fact("key", fraud.signer);
+    found.add_fact("founder", is_founder);
+    found.add_fact("span_start", proof.transcript.id.span.first);
+    found.add_fact("federation_name", &proof.genesis.federation.name);
+    found.add(Verified, "this key has signed a result that its own operands contradict");
+    trusted.compare_genesis(&proof.genesis, found);
+    if !is_founder {
+        found.add(NotCovered, "that the key was a member's: verify the chain to see that");
+    }
+    Ok(())
+}
+
+fn verify_invitation(path: &Path, trusted: &TrustedFederation, found: &mut Verification) {
+    let read = InvitationSummary::read(path).map_err(|error| found.add_damage(path, error));
+    let Ok(invitation) = read else { return };
+    found.add_fact("inviter", invitation.inviter);
+    found.add(Verified, "the invitation is complete");
+    if invitation.expires.is_some_and(|expires| expires < node::unix_time()) {
+        found.add(Invalid, "it has expired; ask for a new one");
+    }
+    match invitation.federation {
+        Some(federation) => trusted.compare(federation, found),
+        None if trusted.hash.is_some() => {
+            found.add(Inconclusive, "--trust: a pool's invitation names no federation");
+        }
+        None => {}
+    }
+    found.add(NotCovered, "that it is still valid: only the inviter knows that");
+}
+
+/// Verifies every block of the chain in `path`, and the fraud proofs that follow them. Returns
+/// whether the blocks are valid.
+fn verify_blocks(path: &Path, genesis: &Genesis, found: &mut Verification) -> bool {
+    let Ok(mut chain) = ChainFile::open(path).map_err(|error| found.add_damage(path, error)) else {
+        return false;
+    };
+    let base = chain.base.height();
+    let mut transactions = 0;
+    let mut slashings = Slashings::new(&chain.base);
+    let verified = verify_chain(&mut chain, genesis, |block, events, ledger| {
+        slashings.follow(events, ledger);
+        transactions += block.transactions.len();
+        Ok::<_, ChainError>(())
+    });
+    let ledger = match verified {
+        Ok(ledger) => ledger,
+        Err(error) => {
+            let is_unknown = matches!(error, ChainError::UnknownStart(_));
+            found.add_failure(if is_unknown { Inconclusive } else { Invalid }, "the chain", error);
+            return false;
+        }
+    };
+    found.add_fact("ledger", ledger.root());
+    let blocks = format!("blocks {} to {}", base + 1, ledger.height());
+    found.add(Verified, format!("{blocks}, with {transactions} transactions"));
+    if base > 0 {
+        let reason = "founders with over a third of the votes have signed their result";
+        found.add(NotCovered, format!("blocks 1 to {base}; {reason}"));
+    }
+    found.add(
+        Verified,
+        format!("{} NEURO minted, all accounted for", Amount(ledger.supply().minted)),
+    );
+    match slashings.verify(&mut chain, genesis) {
+        Ok(findings) => {
+            for finding in findings {
+                found.add(Verified, format!("the slashing of {finding}"));
+            }
+        }
+        Err(error) => {
+            let is_missing = matches!(error, SlashingError::MissingProof(..));
+            found.add_failure(if is_missing { Inconclusive } else { Invalid }, "a slashing", error);
+        }
+    }
+    true
+}
+
+/// Verifies the chain of a member or an archive, and then its files against that chain.
+fn verify_history(
+    dir: &Path,
+    trusted: &TrustedFederation,
+    found: &mut Verification,
+) -> Result<(), Error> {
+    let is_member = found.kind == PathKind::Member;
+    let history = if is_member { node_history(dir) } else { History::new(dir) };
+    check_regular_files(history.dir())?;
+    let genesis = trusted.genesis_for(dir, found.kind)?;
+    trusted.compare_genesis(&genesis, found);
+    // Next to the node's chain, where there is room for a copy.
+    let scratch = is_member.then(|| ScratchDir::create_in(dir).or_else(|_| ScratchDir::create()));
+    let scratch = scratch.transpose()?;
+    let chain = scratch.as_ref().map_or(dir, ScratchDir::path).join(CHAIN_FILE);
+    if is_member {
+        node::export_chain(dir, &genesis.to_toml(), &chain)?;
+        node::append_proofs(dir, &chain)?;
+    }
+    if !chain.is_file() {
+        let reason = "so nothing shows that the members signed these records";
+        found.add(Inconclusive, format!("{} does not exist, {reason}", chain.display()));
+    } else if verify_blocks(&chain, &genesis, found) {
+        let archive = Archive::read(&history, &genesis, Some(&chain));
+        if let Err(error) = archive.and_then(|it| verify_files(&it, &history, &genesis, found)) {
+            found.add_damage(history.dir(), error);
+        }
+    }
+    let audit = command_line(["audit", &dir.to_string_lossy()]);
+    found.add(NotCovered, format!("that the members computed their updates: {audit}"));
+    Ok(())
+}
+
+/// Hashes the updates of the confirmed rounds, and the snapshots from which spans are replayed.
+fn verify_files(
+    archive: &Archive,
+    history: &History,
+    genesis: &Genesis,
+    found: &mut Verification,
+) -> Result<(), Error> {
+    let mut hashed = 0;
+    let mut missing = 0;
+    let rounds = BTreeSet::from_iter(archive.spans.iter().flat_map(|it| it.id.first..it.end));
+    for round in rounds {
+        for update in history.closed(round)?.into_iter().flat_map(|closed| closed.updates) {
+            let blob = update.receipt.result.update;
+            let path = history.update_path(blob.hash);
+            match check_file(&path, blob) {
+                Ok(()) => hashed += 1,
+                // A running node may have pruned it since.
+                Err(_) if !files::exists(&path) => missing += 1,
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    let mut snapshots = BTreeSet::new();
+    for span in archive.spans.iter().filter(|span| snapshots.insert(span.snapshot)) {
+        match span.check_snapshot(genesis, history) {
+            Err(error @ Error::Federation(FederationError::ForgedArchive(_))) => return Err(error),
+            Err(error) => found.add_failure(Inconclusive, "a snapshot", error),
+            Ok(()) => {}
+        }
+    }
+    let files = format!("{} rounds, with {hashed} updates and their snapshots", archive.rounds);
+    found.add(Verified, format!("{files}, match the chain"));
+    // A node keeps only recent rounds by default, and goes on closing new ones.
+    let is_member = found.kind == PathKind::Member;
+    let incomplete = if is_member { NotCovered } else { Inconclusive };
+    for gap in &archive.gaps {
+        found.add(incomplete, format!("rounds {} to {}: not kept here", gap.start, gap.end - 1));
+    }
+    if missing > 0 {
+        found.add(incomplete, format!("{missing} updates: not kept here"));
+    }
+    if let Some(later) = archive.chain.map(|it| it.later_records).filter(|later| *later > 0) {
+        found.add(incomplete, format!("{later} rounds that are later than the chain"));
+    }
+    Ok(())
+}

@@ -1,0 +1,194 @@
+//! Verifies checkpoints, and compares those of a run with its receipts.
+
+use std::path::{Path, PathBuf};
+
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files::Storage;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_train::checkpoint::{self, SavedCheckpoint};
+use neuroshard_train::collective;
+use neuroshard_train::run_audit::Mismatch;
+use neuroshard_train::train::{self, BaseModel, SegmentReceiptLog, saved_dims};
+
+use super::CheckOutcome::{Inconclusive, Invalid, NotCovered, Verified};
+use super::kind::checkpoints_directory;
+use super::run_status::read_config;
+use super::{CheckOutcome, Verification};
+use crate::job::run_audit::steps_before_receipts;
+use crate::job::{Error, command_line};
+
+pub(super) fn verify_checkpoint(
+    path: &Path,
+    trusted: Option<Hash>,
+    found: &mut Verification,
+) -> Result<(), Error> {
+    let Some(saved) = read_whole(path, found) else { return Ok(()) };
+    let state = saved.manifest().state_hash;
+    found.add_fact("state_hash", state);
+    found.add(Verified, format!("{}: every byte matches its hash", path.display()));
+    verify_base_model(&saved, found);
+    match trusted {
+        Some(trusted) if trusted == state => found.add(Verified, "it has the trusted state hash"),
+        Some(trusted) => found.add(Invalid, format!("its state hash is not {trusted}")),
+        None => found.add(NotCovered, "who made it; compare its state hash with --trust HASH"),
+    }
+    Ok(())
+}
+
+pub(super) fn verify_receipt_log(
+    path: &Path,
+    trusted: Option<Hash>,
+    found: &mut Verification,
+) -> Result<(), Error> {
+    if let Some(receipts) = read_receipts(path, found) {
+        found.add_fact("chain", receipts.chain());
+        compare_chain(&receipts, trusted, found);
+        found.add(NotCovered, "the checkpoints; name the run's directory to include them");
+    }
+    Ok(())
+}
+
+pub(super) fn verify_run(
+    dir: &Path,
+    trusted: Option<Hash>,
+    found: &mut Verification,
+) -> Result<(), Error> {
+    let run = RunDir::new(dir);
+    let checkpoints = checkpoints_directory(dir);
+    // A running run writes a receipt before the checkpoint of its step, so list those first.
+    let steps = checkpoint::list_steps(&checkpoints)?;
+    let has_receipts = run.receipts().exists();
+    let receipts = has_receipts.then(|| read_receipts(&run.receipts(), found)).flatten();
+    let is_chain_trusted = receipts.as_ref().is_some_and(|it| Some(it.chain()) == trusted);
+    let mut newest = None;
+    for &step in &steps {
+        let path = checkpoint::path_for_step(&checkpoints, step);
+        let Some(saved) = read_whole(&path, found) else { continue };
+        let (outcome, text) = match &receipts {
+            Some(receipts) => compare_checkpoint(&saved, step, receipts, &run)?,
+            None => (Verified, "every byte matches its hash".to_owned()),
+        };
+        // The newest checkpoint is the model that is used, so the trusted hash must cover it.
+        let is_required = is_chain_trusted && steps.last() == Some(&step);
+        let outcome = if outcome == NotCovered && is_required { Inconclusive } else { outcome };
+        found.add(outcome, format!("{}: {text}", path.display()));
+        newest = Some(saved);
+    }
+    match &newest {
+        Some(saved) => {
+            found.add_fact("state_hash", saved.manifest().state_hash);
+            verify_base_model(saved, found);
+        }
+        None if steps.is_empty() => found.add(Inconclusive, "the run has no checkpoint yet"),
+        None => {}
+    }
+    if let Some(receipts) = &receipts {
+        found.add_fact("chain", receipts.chain());
+    }
+    let state = newest.map(|saved| saved.manifest().state_hash);
+    match (trusted, &receipts) {
+        (Some(_), _) if trusted == state => {
+            found.add(Verified, "the newest checkpoint has the trusted state hash");
+        }
+        (_, Some(receipts)) => compare_chain(receipts, trusted, found),
+        (Some(trusted), None) => found.add(Invalid, format!("its state hash is not {trusted}")),
+        (None, None) => {}
+    }
+    let audit = command_line(["audit", &dir.to_string_lossy()]);
+    match has_receipts {
+        true => found.add(NotCovered, format!("that training leads to these states: {audit}")),
+        false => found.add(NotCovered, "how it was trained: the run has no receipts to replay"),
+    }
+    Ok(())
+}
+
+/// Hashes every byte of a checkpoint. Returns `None` if it is not intact.
+fn read_whole(path: &Path, found: &mut Verification) -> Option<SavedCheckpoint> {
+    let alone = collective::single_rank();
+    let read = SavedCheckpoint::open(path).and_then(|it| it.verify(alone.as_ref()).map(|_| it));
+    match read {
+        Ok(saved) => return Some(saved),
+        Err(_) if matches!(path.try_exists(), Ok(false)) => {
+            found.add(NotCovered, format!("{}: removed in the meantime", path.display()));
+        }
+        Err(error @ checkpoint::Error::Version { .. }) => {
+            found.add_failure(Inconclusive, format!("{}: another format", path.display()), error);
+        }
+        Err(error) => found.add_damage(path, error),
+    }
+    None
+}
+
+/// Verifies the frozen weights of `adapter`, if it is a LoRA adapter.
+fn verify_base_model(adapter: &SavedCheckpoint, found: &mut Verification) {
+    let Ok(dims) = saved_dims(adapter) else { return };
+    let path: PathBuf = BaseModel::path_for(adapter.path());
+    let base = BaseModel::open(&Storage::Shared, &path, &dims);
+    match base.and_then(|base| base.map(|base| base.verify()).transpose()) {
+        Ok(Some(())) => {
+            found.add(Verified, format!("{}: the adapter's base model", path.display()))
+        }
+        Ok(None) => {}
+        Err(error) => found.add_damage(&path, error),
+    }
+}
+
+fn read_receipts(path: &Path, found: &mut Verification) -> Option<SegmentReceiptLog> {
+    let read: Result<_, train::Error> = SegmentReceiptLog::read(path);
+    let receipts = read.map_err(|error| found.add_damage(path, error)).ok()?;
+    let segments = receipts.segments.len();
+    let first = receipts.head.step + 1;
+    let last = receipts.before(segments).0;
+    let all = receipts.head.plan.get("train.steps").map_or("?", String::as_str);
+    let extent = match segments {
+        0 => "no segment is complete yet".to_owned(),
+        _ => format!("{segments} segments, steps {first} to {last} of {all}"),
+    };
+    found.add(Verified, format!("the receipts are intact: {extent}"));
+    if let Some(before) = steps_before_receipts(&receipts) {
+        found.add(NotCovered, format!("what came before: {before}"));
+    }
+    Some(receipts)
+}
+
+fn compare_chain(receipts: &SegmentReceiptLog, trusted: Option<Hash>, found: &mut Verification) {
+    match trusted {
+        Some(trusted) if trusted == receipts.chain() => {
+            found.add(Verified, "the receipts end with the trusted hash");
+        }
+        Some(trusted) => {
+            found.add(Invalid, format!("not the published receipts: they do not end in {trusted}"));
+        }
+        None => found.add(NotCovered, "that this is the published run: pass --trust HASH"),
+    }
+}
+
+/// Compares the intact checkpoint that is named after `step` with the receipt of that step.
+fn compare_checkpoint(
+    saved: &SavedCheckpoint,
+    step: u64,
+    receipts: &SegmentReceiptLog,
+    run: &RunDir,
+) -> Result<(CheckOutcome, String), Error> {
+    let segments = receipts.segments.len();
+    let claim = (0..=segments).map(|index| receipts.before(index)).find(|(end, _)| *end == step);
+    if let Some((_, claimed)) = claim {
+        return Ok(match &Mismatch::between(&saved.state_roots(), &claimed)[..] {
+            [] => (Verified, "the state of the receipts".to_owned()),
+            parts => (Invalid, format!("NOT the state of the receipts: {}", Mismatch::list(parts))),
+        });
+    }
+    let last = receipts.before(segments).0;
+    if step < last {
+        let text = format!("intact, but between two receipts; an audit of step {step} checks it");
+        return Ok((NotCovered, text));
+    }
+    // A run that has stopped in the middle of a segment has no receipt for that segment yet.
+    let train = read_config(run, Some(saved))?.train;
+    let every = train.receipt_every;
+    let is_due = every > 0 && (step >= train.steps || step / every > last / every);
+    Ok(match is_due {
+        true => (Invalid, "NOT in the receipts".to_owned()),
+        false => (NotCovered, "intact, but later than the last receipt".to_owned()),
+    })
+}

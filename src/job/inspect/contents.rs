@@ -1,0 +1,118 @@
+//! Verifies datasets, their inclusion proofs, and models in the Hugging Face format.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::files;
+use neuroshard_data::{Corpus, MAX_PROOF_BYTES, Subset, Tokenizer, check_proof};
+use neuroshard_train::export::{self, HfDir};
+
+use super::CheckOutcome::{Inconclusive, Invalid, NotCovered, Verified};
+use super::Verification;
+use crate::job::Error;
+use crate::progress::Progress;
+
+pub(super) fn verify_dataset(
+    dir: &Path,
+    trusted: Option<Hash>,
+    found: &mut Verification,
+) -> Result<(), Error> {
+    let Ok(corpus) = Corpus::open(dir).map_err(|error| found.add_damage(dir, error)) else {
+        return Ok(());
+    };
+    let manifest = corpus.manifest();
+    let signer = manifest.signed.as_ref().map(|signed| signed.signer);
+    found.add_fact("root", manifest.root);
+    if let Some(signer) = signer {
+        found.add_fact("signed_by", signer);
+    }
+    match trusted {
+        Some(hash) => {
+            match (manifest.expect_root(dir, &hash), manifest.expect_maker(dir, &PeerId(hash.0))) {
+                (Ok(()), _) => found.add(Verified, "it has the trusted root"),
+                (_, Ok(())) => found.add(Verified, "the trusted key has signed its root"),
+                (Err(other_root), Err(other_signer)) => {
+                    let cause = if signer.is_some() { other_signer } else { other_root };
+                    found.add_failure(
+                        Invalid,
+                        format!("{hash} is neither its root nor its signer"),
+                        cause,
+                    );
+                    return Ok(());
+                }
+            }
+        }
+        None => found.add(NotCovered, "who made it; pass its root or its signer with --trust"),
+    }
+    let progress = Progress::start("verifying", manifest.tokens * u64::from(manifest.token_bytes));
+    let done = AtomicU64::new(0);
+    match corpus.verify(&|bytes| progress.set(done.fetch_add(bytes, Ordering::Relaxed) + bytes)) {
+        Ok(()) => {
+            let extent = format!("{} tokens in {} shards", manifest.tokens, manifest.shards.len());
+            found.add(Verified, format!("{extent}: every byte matches the root"));
+        }
+        Err(error) => found.add_damage(dir, error),
+    }
+    Ok(())
+}
+
+pub(super) fn verify_inclusion_proof(
+    path: &Path,
+    trusted: Option<Hash>,
+    found: &mut Verification,
+) -> Result<(), Error> {
+    let bytes = read_inclusion_proof(path)?;
+    let Ok(proven) = check_proof(&bytes).map_err(|error| found.add_damage(path, error)) else {
+        return Ok(());
+    };
+    found.add_fact("root", proven.root);
+    let subset = if proven.subset == Subset::Training { "training" } else { "held-out" };
+    let length = proven.tokens.len();
+    let claim = format!("{subset} sequence {} of {}, {length} tokens", proven.index, proven.count);
+    match trusted {
+        Some(root) if root == proven.root => found.add(Verified, format!("it holds {claim}")),
+        Some(root) => found.add(
+            Invalid,
+            format!(
+                "its root is not {root}: the sequence or its Merkle path was modified, or belongs \
+                 to another dataset"
+            ),
+        ),
+        // A modified proof also leads to some root.
+        None => found.add(Inconclusive, format!("{claim}: pass the dataset's root with --trust")),
+    }
+    Ok(())
+}
+
+/// The bytes of an inclusion proof, if they are within the size limit.
+pub(crate) fn read_inclusion_proof(path: &Path) -> Result<Vec<u8>, files::Error> {
+    files::read_regular(path, MAX_PROOF_BYTES).map_err(files::Error::new("read", path))
+}
+
+pub(super) fn verify_model(dir: &Path, found: &mut Verification) -> Result<(), Error> {
+    let model = HfDir::open(dir)?;
+    found.add(Verified, "the tensors have the names and shapes that config.json implies");
+    match read_all_weights(&model) {
+        Ok(()) => found.add(Verified, "every weight can be read, and is finite"),
+        Err(error) => found.add_damage(dir, error),
+    }
+    match model.tokenizer()? {
+        Some((path, bytes)) => match Tokenizer::from_pretrained_json(&path, bytes) {
+            Ok(_) => found.add(Verified, "the tokenizer loads"),
+            Err(error) => found.add_failure(Inconclusive, "the tokenizer does not load", error),
+        },
+        None => found.add(NotCovered, "the tokenizer: there is no tokenizer.json"),
+    }
+    found.add(NotCovered, "that the weights are unchanged: this format has no hashes");
+    Ok(())
+}
+
+fn read_all_weights(model: &HfDir) -> Result<(), export::Error> {
+    let mut values = Vec::new();
+    for weight in model.weights() {
+        values.resize(weight.shape.iter().product(), 0.0);
+        model.read(weight, &mut values)?;
+    }
+    Ok(())
+}

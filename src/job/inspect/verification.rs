@@ -1,0 +1,164 @@
+//! [`verify`] and its result.
+
+use std::error::Error as StdError;
+use std::path::{Path, PathBuf};
+
+use neuroshard_base::crypto::Hash;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::{InspectError, PathKind, checkpoints, contents};
+use crate::job::Error;
+
+/// Something that you got from a source that you trust. Without one, a verification shows only
+/// that the files are consistent with each other.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TrustAnchor {
+    /// The last hash of a run's receipts, a state hash, a dataset's root or the key that has signed
+    /// it, or the hash of a federation.
+    Hash(Hash),
+    /// The genesis file of a federation.
+    Genesis(PathBuf),
+}
+
+/// What [`verify`] has found.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Verification {
+    /// What the path holds.
+    pub kind: PathKind,
+    /// Values that identify it, such as `state_hash` or `root`, with their names.
+    pub facts: Vec<(&'static str, Value)>,
+    /// What was checked, and what was not.
+    pub checks: Vec<Check>,
+}
+
+/// One part of a [`Verification`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Check {
+    /// Its result.
+    pub outcome: CheckOutcome,
+    /// What it is about, and what it has found.
+    pub text: String,
+    /// The error that explains a failure.
+    pub cause: Option<Box<dyn StdError + Send + Sync>>,
+}
+
+/// The result of a [`Check`], ordered from the best to the worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CheckOutcome {
+    /// It holds.
+    Verified,
+    /// It is outside of what a verification of this path can show.
+    NotCovered,
+    /// It should be checked, but something that this needs is missing.
+    Inconclusive,
+    /// It does not hold.
+    Invalid,
+}
+
+/// Checks the hashes, signatures and proofs of whatever `path` holds. This reads every byte of it,
+/// but replays no training.
+///
+/// # Errors
+/// If the path cannot be read or holds nothing to verify, or if `trust` does not apply to it. A
+/// mismatch is not an error: see [`Verification::outcome`].
+pub fn verify(path: impl AsRef<Path>, trust: Option<&TrustAnchor>) -> Result<Verification, Error> {
+    let path = path.as_ref();
+    let kind = PathKind::detect(path)?;
+    let hash = || trust.map(|anchor| anchor.hash_for(path, kind)).transpose();
+    let mut found = Verification { kind, facts: Vec::new(), checks: Vec::new() };
+    match kind {
+        PathKind::Run => checkpoints::verify_run(path, hash()?, &mut found)?,
+        PathKind::Checkpoint => checkpoints::verify_checkpoint(path, hash()?, &mut found)?,
+        PathKind::ReceiptLog => checkpoints::verify_receipt_log(path, hash()?, &mut found)?,
+        PathKind::Dataset => contents::verify_dataset(path, hash()?, &mut found)?,
+        PathKind::InclusionProof => contents::verify_inclusion_proof(path, hash()?, &mut found)?,
+        PathKind::HuggingFaceModel | PathKind::Adapter if trust.is_some() => {
+            let remedy = "whose format has no hash to compare; leave the flag out";
+            return Err(InspectError::WrongAnchor { path: path.to_owned(), kind, remedy }.into());
+        }
+        PathKind::HuggingFaceModel | PathKind::Adapter => contents::verify_model(path, &mut found)?,
+        PathKind::Member
+        | PathKind::Archive
+        | PathKind::Chain
+        | PathKind::FraudProof
+        | PathKind::Genesis
+        | PathKind::Invitation => {
+            #[cfg(feature = "federation")]
+            crate::job::federation::verify_record(path, trust, &mut found)?;
+            #[cfg(not(feature = "federation"))]
+            return Err(InspectError::NeedsFederation(path.to_owned(), kind).into());
+        }
+        _ => {
+            let problem = match kind {
+                PathKind::Demo | PathKind::Runs => "so name one of those",
+                PathKind::Stream => "so save its contents to a file first",
+                PathKind::Completion => "which only a replay can check",
+                _ => "which has no hashes, signatures or proofs to verify",
+            };
+            return Err(InspectError::WrongKind { path: path.to_owned(), kind, problem }.into());
+        }
+    }
+    Ok(found)
+}
+
+impl TrustAnchor {
+    /// Its hash, for a `path` that does not belong to a federation.
+    pub(crate) fn hash_for(&self, path: &Path, kind: PathKind) -> Result<Hash, InspectError> {
+        match self {
+            Self::Hash(hash) => Ok(*hash),
+            Self::Genesis(_) => {
+                let remedy = "so pass a hash of 64 hexadecimal digits and not a file";
+                Err(InspectError::WrongAnchor { path: path.to_owned(), kind, remedy })
+            }
+        }
+    }
+}
+
+impl Verification {
+    /// The verdict: the worst outcome of its checks. It is never [`CheckOutcome::NotCovered`].
+    pub fn outcome(&self) -> CheckOutcome {
+        let outcomes = self.checks.iter().map(|check| check.outcome);
+        let decisive = outcomes.filter(|outcome| *outcome != CheckOutcome::NotCovered);
+        decisive.max().unwrap_or(CheckOutcome::Inconclusive)
+    }
+
+    pub(crate) fn add_fact(&mut self, name: &'static str, value: impl Serialize) {
+        self.facts.push((name, json!(value)));
+    }
+
+    pub(crate) fn add(&mut self, outcome: CheckOutcome, text: impl Into<String>) {
+        self.checks.push(Check { outcome, text: text.into(), cause: None });
+    }
+
+    pub(crate) fn add_failure(
+        &mut self,
+        outcome: CheckOutcome,
+        text: impl Into<String>,
+        cause: impl Into<Box<dyn StdError + Send + Sync>>,
+    ) {
+        self.checks.push(Check { outcome, text: text.into(), cause: Some(cause.into()) });
+    }
+
+    /// Records that reading `path` has failed. That is damage, unless the operating system has
+    /// refused to read a file that exists.
+    pub(crate) fn add_damage(&mut self, path: &Path, cause: impl StdError + Send + Sync + 'static) {
+        use std::io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
+        let first: &(dyn StdError + 'static) = &cause;
+        let causes = std::iter::successors(Some(first), |error| (*error).source());
+        let is_unreadable = causes.filter_map(|it| it.downcast_ref::<std::io::Error>()).any(|it| {
+            it.raw_os_error().is_some()
+                && ![NotFound, UnexpectedEof, InvalidData].contains(&it.kind())
+        });
+        let path = path.display();
+        match is_unreadable {
+            true => {
+                self.add_failure(CheckOutcome::Inconclusive, format!("{path}: unreadable"), cause)
+            }
+            false => self.add_failure(CheckOutcome::Invalid, format!("{path}: DAMAGED"), cause),
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! `neuroshard verify`, and what it and `audit` say about paths and flags that do not apply.
+
+use std::fs;
+use std::path::Path;
+
+use serde_json::Value;
+
+use crate::golden_runs::copy_golden;
+use crate::process::{Ran, neuroshard, train};
+use crate::starts::run_in;
+
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden");
+
+fn in_golden(command: &str) -> Ran {
+    run_in(Path::new(GOLDEN), &Vec::from_iter(command.split(' ')))
+}
+
+#[test]
+fn a_checkpoint_after_the_last_receipt_is_not_covered_by_a_trusted_chain() {
+    let temp = tempfile::tempdir().unwrap();
+    train(temp.path(), &["train.steps=9", "train.receipt_every=4", "train.stop_after=6"]).ok();
+    let run = temp.path().to_str().unwrap();
+    let found = neuroshard(&["verify", run, "--json"]).ok().stdout;
+    assert!(found.contains("later than the last receipt"), "{found}");
+    let found: Value = serde_json::from_str(&found).unwrap();
+    let trusting = |hash: &str| neuroshard(&["verify", run, "--trust", hash]);
+    trusting(found["chain"].as_str().unwrap()).refused(2, &[]);
+    trusting(found["state_hash"].as_str().unwrap()).ok();
+    trusting(&"0".repeat(64)).refused(1, &[]);
+}
+
+#[test]
+fn it_says_what_it_has_not_checked() {
+    for (name, words) in [
+        ("text-run", "the run has no receipts"),
+        ("hf-folder", "this format has no hashes"),
+        ("archive", "that the members computed their updates"),
+        ("fraud.proof", "the founders' names"),
+    ] {
+        let text = in_golden(&format!("verify {name}")).ok().stdout;
+        let is_told = |line: &str| line.starts_with("not checked") && line.contains(words);
+        assert!(text.lines().any(is_told), "{text}");
+    }
+}
+
+#[test]
+fn an_archive_is_checked_against_its_chain() {
+    let temp = copy_golden("archive");
+    let archive = temp.path().to_str().unwrap();
+    neuroshard(&["verify", archive, "--trust", &"0".repeat(64)]).refused(1, &[]);
+    neuroshard(&["audit", archive, "--trust", &"0".repeat(64)])
+        .refused(2, &["is about federation"]);
+
+    let update = fs::read_dir(temp.path().join("updates")).unwrap().next().unwrap().unwrap().path();
+    let whole = fs::read(&update).unwrap();
+    fs::write(&update, &whole[1..]).unwrap();
+    neuroshard(&["verify", archive]).refused(1, &["contradicts the chain"]);
+    fs::remove_file(&update).unwrap();
+    neuroshard(&["verify", archive]).refused(2, &[]);
+    fs::write(&update, whole).unwrap();
+    neuroshard(&["verify", archive]).ok();
+    fs::remove_file(temp.path().join("chain")).unwrap();
+    neuroshard(&["verify", archive]).refused(2, &[]);
+}
+
+#[test]
+fn a_verb_or_a_flag_that_does_not_apply_is_an_error() {
+    for (command, words) in [
+        ("verify chats.parquet", ["is raw training data", "train chats.parquet"]),
+        ("verify formats/serve/chat.sse", ["is a completion", "--model MODEL"]),
+        ("verify dataset --trust archive/genesis.toml", ["--trust", "is a dataset"]),
+        ("audit fraud.proof", ["is a fraud proof", "verify fraud.proof"]),
+        ("audit muon-run/checkpoints/00000004", ["is a checkpoint", "audit muon-run\n"]),
+        ("audit muon-run --member anna", ["--member does not apply", "is a run"]),
+        ("audit muon-run --at 1 --all", ["--at", "--all"]),
+        ("audit archive --model muon-run", ["--model does not apply", "archive"]),
+        ("audit archive --set run.seed=1", ["--set run.seed", "no effect"]),
+        ("audit formats/serve/chat.sse --all", ["--all does not apply", "is a completion"]),
+        ("audit formats/serve/chat.sse", ["--model", "name the model"]),
+    ] {
+        in_golden(command).refused(2, &words);
+    }
+}
