@@ -21,13 +21,13 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: Too few validators are online for consensus. `neuroshard status` names who is missing.
+          summary: Too few validators are online for consensus. `neuroshard status DIR` names who is missing.
       - alert: NeuroShardRoundStalled
         expr: neuroshard_stalled == 1
         for: 15m
         labels: {severity: critical}
         annotations:
-          summary: Enough trainers run, but the round does not close. `neuroshard status` says what it waits for.
+          summary: Enough trainers run, but the round does not close. `neuroshard status DIR` says what it waits for.
       - alert: NeuroShardSuspended
         expr: neuroshard_suspended == 1
         labels: {severity: critical}
@@ -38,7 +38,7 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: The node lost its files and still does not vote. `neuroshard status` has the remedy.
+          summary: The node lost its files and still does not vote. `neuroshard status DIR` has the remedy.
       - alert: NeuroShardMemberOffline
         expr: neuroshard_missing_members > 0
         for: 30m

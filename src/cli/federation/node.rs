@@ -236,5 +236,5 @@ fn model(dir: &NodeDir, run: &Path, out: &mut Stdout) -> Result<(), Failure> {
     next_commands(out, &[("generate text", command_line(["generate", &run]))])
 }
 
-const COMPARE_FINGERPRINT: &str = "compare it with `neuroshard status` or `ledger show` of a \
+const COMPARE_FINGERPRINT: &str = "compare it with `neuroshard status DIR` or `ledger show` of a \
     member other than your inviter. If it differs, stop this node: the ledger may be forged";

@@ -53,7 +53,7 @@ pub use neuroshard_protocol::{
 };
 pub use node::{Dashboard, Node, NodeConfig, NodeEntry, NodeEvent, NodeInfo, NodeNetwork};
 pub use node_dir::NodeDir;
-pub(crate) use node_dir::{GENESIS_FILE, read_genesis};
+pub(crate) use node_dir::read_genesis;
 #[doc(hidden)]
 pub use pool::Task;
 pub(crate) use pool::{LocalMachine, MachineOptions, PoolLeader, ServingPool};

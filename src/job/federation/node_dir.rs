@@ -103,7 +103,7 @@ impl NodeDir {
         if files::exists(&record) || old.genesis()?.hash() == successor {
             tracing::warn!(
                 "this key may have voted in this federation from another directory, so its node \
-                 abstains at first; `neuroshard status` then says what to do"
+                 abstains at first; `neuroshard status DIR` then says what to do"
             );
             return Ok(());
         }

@@ -25,8 +25,7 @@ pub use generate::{Completion, GenerateOptions, Generation, GenerationEvent};
 pub(crate) use generate::{MAX_TOKENS, free_bytes, generate_tokens};
 pub(crate) use import::{Import, ImportSummary};
 pub(crate) use locate::{
-    check_directory, checkpoints_of, did_you_mean, explain, find_checkpoint, run_of, similar_run,
-    tokenizer_file,
+    checkpoints_of, did_you_mean, explain, find_checkpoint, run_of, similar_run, tokenizer_file,
 };
 use neuroshard_base::files::Storage;
 use neuroshard_data::{ChatTemplate, Dataset, SyntheticLanguage, TextCodec, Tokenizer};

@@ -147,7 +147,7 @@ fn ask(dir: &Path, request: &LocalRequest) -> Result<ResponseFile, Error> {
         if !has_warned && begun.elapsed() > USUAL_WAIT {
             has_warned = true;
             tracing::warn!(
-                "no block has this transaction yet; `neuroshard status` shows whether the \
+                "no block has this transaction yet; `neuroshard status DIR` shows whether the \
                  chain has a quorum. Interrupting this command does not take the transaction back"
             );
         }

@@ -158,7 +158,7 @@ pub enum JoinError {
     #[error(
         "a third or less of the votes that this node knows has signed the ledger that it is \
          offered, so the inviter could have forged it. Ask several validators, by another channel \
-         than the invitation, for the fingerprint in their `neuroshard status`, and rerun \
+         than the invitation, for the fingerprint in their `neuroshard status DIR`, and rerun \
          this command with `--trust FINGERPRINT`. Do not copy it from this node's output"
     )]
     UnknownValidators,
