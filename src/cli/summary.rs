@@ -313,7 +313,7 @@ fn print_next(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(), 
     let run = dir.display().to_string();
     let mut commands = vec![
         ("try the model", command_line(["chat", &run])),
-        ("see how it went", command_line(["status", &run])),
+        ("see how it went", command_line(["status", &run, "--out", "report.html"])),
     ];
     if plan.train.receipt_every > 0 {
         commands.push(("check the work", command_line(["audit", &run])));

@@ -61,10 +61,12 @@ mod shared_libraries;
 mod shell;
 mod simulate;
 mod starts;
+mod status;
 mod surroundings;
 #[path = "../support/sweep.rs"]
 mod sweep;
 mod tensorboard;
 mod token_files;
 mod train_flags;
+mod verify;
 mod warnings;

@@ -2,8 +2,7 @@
 
 pub mod bar;
 mod prove;
-mod show;
-mod verify;
+pub mod show;
 
 use clap::Subcommand;
 
@@ -12,18 +11,9 @@ use super::{CommandStatus, Failure};
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Print a summary of a prepared dataset.
-    Show(show::Args),
-    /// Verify every byte of a prepared dataset, and report the first corrupt range.
-    Verify(verify::Args),
-    /// Verify a proof from `prove`, using only the dataset's root hash.
-    Check(prove::CheckArgs),
 }
 
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
-        Command::Show(args) => show::run(args, out),
-        Command::Verify(args) => verify::run(args, out),
-        Command::Check(args) => prove::check(args, out),
     }
 }

@@ -1,4 +1,4 @@
-//! `chat`, `eval`, `serve` and `audit completion` on a GPU, and their fallback to the CPU.
+//! `chat`, `eval`, `serve` and `audit` on a GPU, and their fallback to the CPU.
 
 use super::Host;
 
@@ -20,7 +20,7 @@ pub fn assert_matches_cpu(host: &Host, run: &str) {
 
     host.run(&format!("run={run}; {SERVE_ONE_REQUEST}")).expect(0, &["on cuda:0 stand-in"]);
     for (flag, uses_gpu) in [("", true), ("--set device.kind=cpu", false)] {
-        let audit = format!("neuroshard audit completion answer.json --model {run} {flag}");
+        let audit = format!("neuroshard audit answer.json --model {run} {flag}");
         host.run(&audit).expect(0, &["equal"]);
         assert_eq!(host.kernels("launched").contains("attention_forward_grid_64"), uses_gpu);
     }
