@@ -1,51 +1,50 @@
-//! `neuroshard export`: writes a checkpoint in the Hugging Face format, or as GGUF.
+//! `neuroshard export`: writes a model for transformers, llama.cpp or PEFT.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use neuroshard_base::files::ScratchDir;
 use neuroshard_base::shell::quote;
 use neuroshard_kernels::ops::Precision;
-use neuroshard_train::export;
-use neuroshard_train::export::{ExportDtype, ExportSummary};
+use neuroshard_train::export::DEFAULT_FILE_BYTES;
+use serde_json::json;
 
 use super::next::next_commands;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
-use crate::job::{ExportedTokenizer, Model};
+use crate::job::{
+    ExportDtype, ExportFormat, ExportSummary, ExportedWeights, Model, TOKENIZER_FILE,
+};
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = AFTER_HELP, group = clap::ArgGroup::new("format").required(true))]
+#[command(after_help = AFTER_HELP)]
 pub struct Args {
-    /// A checkpoint, a run for its latest complete checkpoint, or a federation member's directory.
-    #[arg(value_name = "RUN_OR_CHECKPOINT")]
-    checkpoint: PathBuf,
-    /// Write a Hugging Face directory. It must be empty or not exist.
-    #[arg(long, value_name = "DIR", group = "format")]
-    hf: Option<PathBuf>,
-    /// Write a GGUF file for llama.cpp. It must not exist.
-    #[arg(long, value_name = "FILE", group = "format", conflicts_with = "max_file_bytes")]
-    gguf: Option<PathBuf>,
-    /// Write only the LoRA adapter, for PEFT. --hf and --gguf merge it into the model.
-    #[arg(long, value_name = "DIR", group = "format",
-          conflicts_with_all = ["dtype", "master_weights", "max_file_bytes"])]
-    adapter: Option<PathBuf>,
-    /// Data type of the weights. Default: f32 for --hf, f16 for --gguf.
+    /// A run, a checkpoint, a member's directory, a Hugging Face model or an adapter.
+    model: PathBuf,
+    /// The directory or file to create.
+    out: PathBuf,
+    /// hf for transformers, gguf for llama.cpp, or adapter for PEFT. Default: gguf if OUT ends in
+    /// .gguf, and otherwise hf. hf:BYTES limits the weights per file, which is 5 GB by default.
+    #[arg(long, value_parser = parse_format)]
+    format: Option<FormatName>,
+    /// The number format of the weights. Default: f32 for hf, and f16 for gguf.
     #[arg(long, value_enum)]
     dtype: Option<Dtype>,
-    /// Export the optimizer's f32 master weights, to train them further elsewhere. By default,
-    /// weights are rounded to bf16 wherever eval, generate and serve round them.
+    /// Print the result as JSON.
     #[arg(long)]
-    master_weights: bool,
-    /// Maximum bytes of weights per file. Larger models get several files and an index.
-    #[arg(long, value_name = "BYTES", default_value_t = export::DEFAULT_FILE_BYTES,
-          value_parser = clap::value_parser!(u64).range(1..))]
-    max_file_bytes: u64,
+    json: bool,
+}
+
+/// The values of `--format`.
+#[derive(Clone, Copy, Debug)]
+enum FormatName {
+    Hf { max_file_bytes: u64 },
+    Gguf,
+    Adapter,
 }
 
 /// Number formats for weights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Dtype {
-    /// No further rounding.
+    /// Exactly the weights that chat, serve and eval use.
     F32,
     /// Half the size.
     Bf16,
@@ -54,99 +53,115 @@ enum Dtype {
     /// 8.5 bits per weight. GGUF only.
     #[value(name = "q8_0", alias = "Q8_0")]
     Q8_0,
+    /// The optimizer's unrounded f32 weights, to train them further elsewhere.
+    Master,
 }
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let (model, source, _scratch) = open_model(&args.checkpoint)?;
-    let dtype =
-        match args.dtype.unwrap_or(if args.gguf.is_some() { Dtype::F16 } else { Dtype::F32 }) {
-            Dtype::F32 => ExportDtype::F32,
-            Dtype::Bf16 => ExportDtype::Bf16,
-            Dtype::F16 => ExportDtype::F16,
-            Dtype::Q8_0 => ExportDtype::Q8_0,
-        };
-    let precision = if args.master_weights { Precision::F32 } else { model.precision() };
-    if let Some(dir) = &args.hf {
-        let (summary, tokenizer) = model.export(dir, dtype, precision, args.max_file_bytes)?;
-        print_summary(&model, &source, summary, precision, out)?;
-        print_directory(dir, tokenizer, out)?;
+    let format = args.export_format()?;
+    let model = Model::open(&args.model)?;
+    let summary = model.export(&args.out, format)?;
+    if !args.json {
+        print_summary(args, &model, format, summary, out)?;
+        return Ok(CommandStatus::Done);
     }
-    if let Some(dir) = &args.adapter {
-        let ExportSummary { tensors, tensor_bytes, .. } = model.export_adapter(dir)?;
-        out.line(&source)?;
-        out.line(format_args!(
-            "adapter     {tensors} tensors, {:.2} MB",
-            tensor_bytes as f64 / 1e6
-        ))?;
-        out.line(format_args!("directory   {}", dir.display()))?;
-        out.line(format_args!("load it     peft.PeftModel.from_pretrained(base_model, {dir:?})"))?;
-    }
-    if let Some(file) = &args.gguf {
-        let summary = model.export_gguf(file, dtype, precision)?;
-        print_summary(&model, &source, summary, precision, out)?;
-        out.line(format_args!("file        {}", file.display()))?;
-        let command = format!("llama-server -m {}", quote(file));
-        next_commands(out, &[("try it", command)])?;
-    }
+    let name = match format {
+        ExportFormat::HuggingFace { .. } => "hf",
+        ExportFormat::Gguf(_) => "gguf",
+        ExportFormat::Adapter => "adapter",
+    };
+    out.json(&json!({
+        "model": model.path().to_string_lossy(), "step": model.step(), "rounds": model.rounds(),
+        "out": args.out.to_string_lossy(), "format": name, "files": summary.files,
+        "tensors": summary.tensors, "tensor_bytes": summary.tensor_bytes,
+    }))?;
     Ok(CommandStatus::Done)
 }
 
+impl Args {
+    fn export_format(&self) -> Result<ExportFormat, Failure> {
+        let weights = |default| match self.dtype.unwrap_or(default) {
+            Dtype::F32 => ExportedWeights::Rounded(ExportDtype::F32),
+            Dtype::Bf16 => ExportedWeights::Rounded(ExportDtype::Bf16),
+            Dtype::F16 => ExportedWeights::Rounded(ExportDtype::F16),
+            Dtype::Q8_0 => ExportedWeights::Rounded(ExportDtype::Q8_0),
+            Dtype::Master => ExportedWeights::Master,
+        };
+        let implied = if self.out.extension().is_some_and(|it| it.eq_ignore_ascii_case("gguf")) {
+            FormatName::Gguf
+        } else {
+            FormatName::Hf { max_file_bytes: DEFAULT_FILE_BYTES }
+        };
+        match self.format.unwrap_or(implied) {
+            FormatName::Hf { max_file_bytes } => {
+                Ok(ExportFormat::HuggingFace { weights: weights(Dtype::F32), max_file_bytes })
+            }
+            FormatName::Gguf => Ok(ExportFormat::Gguf(weights(Dtype::F16))),
+            FormatName::Adapter if self.dtype.is_none() => Ok(ExportFormat::Adapter),
+            FormatName::Adapter => {
+                Err("--dtype: an adapter is always exported in f32; leave it out".to_owned().into())
+            }
+        }
+    }
+}
+
+fn parse_format(text: &str) -> Result<FormatName, &'static str> {
+    match (text, text.strip_prefix("hf:").map(str::parse)) {
+        ("hf", _) => Ok(FormatName::Hf { max_file_bytes: DEFAULT_FILE_BYTES }),
+        ("gguf", _) => Ok(FormatName::Gguf),
+        ("adapter", _) => Ok(FormatName::Adapter),
+        (_, Some(Ok(max_file_bytes @ 1..))) => Ok(FormatName::Hf { max_file_bytes }),
+        _ => Err("use hf, gguf, adapter, or hf:BYTES with a positive number of bytes per file"),
+    }
+}
+
 fn print_summary(
+    args: &Args,
     model: &Model,
-    source: &str,
+    format: ExportFormat,
     summary: ExportSummary,
-    precision: Precision,
     out: &mut Stdout,
 ) -> Result<(), Failure> {
-    let ExportSummary { files, tensors, tensor_bytes } = summary;
-    out.line(source)?;
-    out.line(format_args!(
-        "weights     {} parameters in {tensors} tensors, {:.2} MB in {files} file{}",
-        model.dims().parameters(),
-        tensor_bytes as f64 / 1e6,
-        if files == 1 { "" } else { "s" },
-    ))?;
-    if precision != model.precision() {
-        out.line("values      f32 master weights; eval, generate and serve round them to bf16")?;
-    } else if precision != Precision::F32 {
-        out.line("values      matrices rounded to bf16, as in eval, generate and serve")?;
-        out.line("            (--master-weights exports them unrounded)")?;
-    }
-    Ok(())
-}
-
-fn print_directory(
-    dir: &Path,
-    tokenizer: ExportedTokenizer,
-    out: &mut Stdout,
-) -> Result<(), Failure> {
-    out.line(match tokenizer {
-        ExportedTokenizer::None => "tokenizer   none, as in the imported model",
-        ExportedTokenizer::Imported => "tokenizer   the imported model's, unchanged",
-        ExportedTokenizer::Checkpoint => "tokenizer   the checkpoint's, unchanged",
-        ExportedTokenizer::Synthetic => "tokenizer   the synthetic language's, one token per word",
+    let source = model.path().display();
+    out.line(match model.rounds() {
+        Some(rounds) => format!("member      {source} (after {rounds} rounds)"),
+        None if model.is_hugging_face() => format!("model       {source}"),
+        None => format!("checkpoint  {source} (step {})", model.step()),
     })?;
-    out.line(format_args!("directory   {}", dir.display()))?;
-    if tokenizer != ExportedTokenizer::None {
-        next_commands(out, &[("try it", transformers_command(&dir.to_string_lossy()))])?;
+    let ExportSummary { files, tensors, tensor_bytes } = summary;
+    let size = format!("{tensors} tensors, {:.2} MB", tensor_bytes as f64 / 1e6);
+    let path = &args.out;
+    let (weights, command) = match format {
+        ExportFormat::Adapter => {
+            out.line(format_args!("adapter     {size}"))?;
+            out.line(format_args!("directory   {}", path.display()))?;
+            let code = format!("peft.PeftModel.from_pretrained(base_model, {path:?})");
+            return out.line(format_args!("load it     {code}"));
+        }
+        ExportFormat::Gguf(weights) => (weights, Some(format!("llama-server -m {}", quote(path)))),
+        ExportFormat::HuggingFace { weights, .. } => {
+            let has_tokenizer = path.join(TOKENIZER_FILE).exists();
+            (weights, has_tokenizer.then(|| transformers_command(&path.to_string_lossy())))
+        }
+    };
+    let parameters = model.dims().parameters();
+    let plural = if files == 1 { "" } else { "s" };
+    out.line(format_args!(
+        "weights     {parameters} parameters in {size} in {files} file{plural}"
+    ))?;
+    if model.precision() != Precision::F32 {
+        out.line(match weights {
+            ExportedWeights::Master => "values      unrounded; chat, serve and eval use bf16",
+            ExportedWeights::Rounded(_) => {
+                "values      matrices rounded to bf16, as in chat; --dtype master does not round"
+            }
+        })?;
     }
-    Ok(())
-}
-
-/// Opens the model, and describes its source. A member's model is first written as a run, which
-/// lasts as long as the returned directory. That is not in /tmp, which is often too small.
-fn open_model(path: &Path) -> Result<(Model, String, Option<ScratchDir>), Failure> {
-    #[cfg(feature = "federation")]
-    if neuroshard_base::metrics::RunDir::new(path).is_member() {
-        let scratch = ScratchDir::create_in(path)?;
-        let run = scratch.path().join("run");
-        let rounds = crate::job::federation::NodeDir::new(path).write_model(&run)?;
-        let source = format!("member      {} (after {rounds} rounds)", path.display());
-        return Ok((Model::open(&run)?, source, Some(scratch)));
+    out.line(format_args!("wrote       {}", path.display()))?;
+    match command {
+        Some(command) => next_commands(out, &[("try it", command)]),
+        None => out.line("tokenizer   none, because the model has none"),
     }
-    let model = Model::open(path)?;
-    let source = format!("checkpoint  {} (step {})", model.path().display(), model.step());
-    Ok((model, source, None))
 }
 
 /// A shell command that generates text with the exported model.
@@ -160,14 +175,10 @@ fn transformers_command(dir: &str) -> String {
 }
 
 const AFTER_HELP: &str = "\
---hf writes config.json, model.safetensors (or model-00001-of-... with an index),
-tokenizer.json, tokenizer_config.json and generation_config.json:
+Examples:
+  neuroshard export runs/books books-hf      # for transformers
+  neuroshard export runs/books books.gguf    # for llama.cpp
 
-  transformers.AutoModelForCausalLM.from_pretrained(DIR)
-  transformers.AutoTokenizer.from_pretrained(DIR)
-
---gguf writes one file with the weights, the tokenizer and the chat template.
-
-An imported model gets its auxiliary files back: chat template, stop tokens, context length,
-license. The optimizer state is not exported. `neuroshard import` does the reverse. To export during
-a run, set train.export_every. See docs/how-to/import-and-export.md.";
+An export has the weights, the tokenizer, the chat template and the license, but not the optimizer's
+state. A LoRA adapter is merged into the weights, unless you choose --format adapter. To export
+during a run, set train.export_every. See docs/how-to/import-and-export.md.";

@@ -61,7 +61,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Training", &["train", "data", "config", "report", "privacy"]),
     (
         "Models and inference",
-        &["generate", "eval", "serve", "proxy", "import", "export", "checkpoint", "model"],
+        &["generate", "eval", "serve", "proxy", "export", "checkpoint", "model"],
     ),
     ("Verification", &["audit"]),
     ("Federation", &["localnet", "volunteer", "genesis", "node", "ledger", "simulate"]),

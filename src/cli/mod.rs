@@ -17,7 +17,6 @@ mod export;
 mod federation;
 mod generate;
 mod help;
-mod import;
 mod launch;
 mod limits;
 mod logits;
@@ -94,10 +93,8 @@ enum Command {
     Generate(generate::Args),
     /// Serve a model over an OpenAI-compatible HTTP API.
     Serve(serve::Args),
-    /// Export a checkpoint in the Hugging Face format.
+    /// Write a model for transformers, llama.cpp or PEFT.
     Export(export::Args),
-    /// Import a Hugging Face model for inference or further training.
-    Import(import::Args),
     /// Write an HTML report of training runs.
     Report(report::Args),
     /// Check this machine's hardware, speed and missing dependencies.
@@ -236,7 +233,6 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Generate(args) => generate::run(&args, out),
         Command::Serve(args) => serve::run(&args, out),
         Command::Export(args) => export::run(&args, out),
-        Command::Import(args) => import::run(&args, out),
         Command::Report(args) => report::run(&args, out),
         Command::Doctor(args) => doctor::run(&args, out),
         Command::Launch(command) => launch::run(&command, out),

@@ -20,7 +20,6 @@ const INEFFECTIVE: &[(&str, &str, &str)] = &[
     ("genesis", "", "train.stop_after"),
     ("genesis new", "mbit", "outer.inner_steps"),
     ("genesis plan", "", "aggregate."),
-    ("import", "out", "run.dir"),
     ("localnet", "", SINGLE_RUN),
     ("localnet", "", "train.stop_after parallel.stages"),
     ("model", "preset", "model.preset"),

@@ -183,7 +183,8 @@ fn repetitions(plan: &Plan, loader: &Loader) -> Result<String, Failure> {
 fn print_parent(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
     let Some(parent) = &job.plan().parent else { return Ok(()) };
     let path = job.start.parent_checkpoint();
-    let place = path.map_or_else(String::new, |path| format!("{}, ", path.display()));
+    let origin = path.and(job.config().run.parent.as_ref());
+    let place = origin.map_or_else(String::new, |origin| format!("{origin}, "));
     out.line(format_args!("from      {place}step {}, state {}", parent.step, parent.state))?;
     match parent.next_sequence {
         _ if path.is_none() => Ok(()),

@@ -29,8 +29,13 @@ impl HubName {
         })
     }
 
+    /// `OWNER/MODEL`.
+    pub fn repository(&self) -> &str {
+        &self.repository
+    }
+
     /// The revision, which is `main` unless the name has one.
-    pub(super) fn revision(&self) -> &str {
+    pub fn revision(&self) -> &str {
         self.revision.as_deref().unwrap_or("main")
     }
 }

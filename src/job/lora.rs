@@ -4,18 +4,25 @@ use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_data::{Dataset, Tokenizer};
-use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
+use neuroshard_train::checkpoint::{Manifest, SavedCheckpoint, TensorGroup};
 use neuroshard_train::model::Dims;
 
 use super::Error;
 use super::start::Start;
 
 /// `model.lora_base` of a run with the model `now`, which starts from the checkpoint in `parent`
-/// with the model `then`.
-pub(super) fn base_hash(parent: &Path, then: &Dims, now: &Dims) -> Result<Option<Hash>, Error> {
+/// with `manifest` and the model `then`.
+pub(super) fn base_hash(
+    parent: &Path,
+    manifest: &Manifest,
+    then: &Dims,
+    now: &Dims,
+) -> Result<Option<Hash>, Error> {
     match (then.lora, now.lora) {
         (None, None) => Ok(None),
         (_, Some(_)) if !now.has_shape_of(then) => Err(Error::invalid("model.lora_rank", FROZEN)),
+        // A Hugging Face model gets its hash when it is converted.
+        (None, Some(_)) if manifest.tensors.is_empty() => Ok(None),
         (None, Some(_)) => {
             let saved = SavedCheckpoint::open_groups(parent, &[TensorGroup::Weights])?;
             Ok(Some(saved.state_roots().weights))
@@ -23,8 +30,8 @@ pub(super) fn base_hash(parent: &Path, then: &Dims, now: &Dims) -> Result<Option
         (Some(then), Some(now)) if then == now => Ok(then.base),
         (Some(then), _) => {
             let reason = format!(
-                "{} is an adapter of rank {} with alpha {}; keep these, or merge it with `export \
-                 --hf` and import the result",
+                "{} is an adapter of rank {} with alpha {}; keep these, or merge it with \
+                 `neuroshard export` and start from the result",
                 parent.display(),
                 then.rank,
                 then.alpha
@@ -37,7 +44,7 @@ pub(super) fn base_hash(parent: &Path, then: &Dims, now: &Dims) -> Result<Option
 /// Checks that an adapter has a trained base model.
 pub(super) fn check_run(start: &Start) -> Result<(), Error> {
     if start.config.model.lora_rank.unwrap_or(0) > 0 && start.is_from_scratch() {
-        let reason = "LoRA adapts a trained model; name it with --from RUN";
+        let reason = "LoRA adapts a trained model; name it with --from MODEL";
         return Err(Error::invalid("model.lora_rank", reason));
     }
     Ok(())

@@ -2,13 +2,14 @@
 //!
 //! * [`Job`] trains a run that a [`JobConfig`] describes, on one [`Rank`] or on many.
 //! * [`RunAudit`] replays segments of a run against its receipts.
-//! * [`Model`] opens a checkpoint to generate and score text.
+//! * [`Model`] opens a run or a Hugging Face model, to generate and score text or to export it.
 //! * The module `federation` founds a federation, and runs and steers its members.
 //!
 //! To follow how a run starts, read `resolve.rs` (settings and first state), then `Job::open` in
 //! `train.rs` (device, dataset, plan, placement).
 
 mod arithmetic;
+mod conversion;
 mod device;
 mod error;
 #[cfg(feature = "federation")]
@@ -35,12 +36,12 @@ pub use federation::FederationError;
 #[doc(hidden)]
 pub use federation::{Task as PoolTask, errors::ChainError, verify_chain};
 pub use model::{
-    Completion, EvalObserver, EvalOptions, EvalReport, GenerateOptions, Generation,
-    GenerationEvent, Model, ModelError, ModelOptions, Score,
+    Completion, EvalObserver, EvalOptions, EvalReport, ExportFormat, ExportedWeights,
+    GenerateOptions, Generation, GenerationEvent, Model, ModelError, ModelOptions, Score,
 };
 pub(crate) use model::{
-    ExportedTokenizer, Import, ImportSummary, MAX_TOKENS, check_directory, checkpoints_of,
-    find_checkpoint, free_bytes, generate_tokens, tokenizer_file,
+    MAX_TOKENS, check_directory, checkpoints_of, find_checkpoint, free_bytes, generate_tokens,
+    tokenizer_file,
 };
 pub use neuroshard_base::crypto::Hash;
 pub use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
@@ -48,12 +49,13 @@ pub use neuroshard_base::validation::{InvalidSetting, ValidationErrors};
 pub use neuroshard_data::{MaxBadRecords, NamedSplit};
 pub use neuroshard_kernels::backend::{Config as DeviceConfig, DeviceKind};
 pub use neuroshard_train::defaults::Explanation;
+pub use neuroshard_train::export::{ExportDtype, ExportSummary};
 pub use neuroshard_train::model::{DecodingRequest, Dims, Sampling};
 pub use neuroshard_train::run_audit::{
     Error as RunAuditError, FalseCheckpoint, Mismatch, SegmentAudit, Segments,
 };
 pub use neuroshard_train::train::{
-    Error as TrainError, Evaluation, Plan, RunEnding, StopReasons, StopSignal, TrainEvent,
+    Error as TrainError, Evaluation, Plan, Profile, RunEnding, StopReasons, StopSignal, TrainEvent,
 };
 pub(crate) use ranks::PeakMemory;
 pub use ranks::{Rank, RankMesh};
@@ -79,13 +81,6 @@ pub(crate) fn command_line<W: AsRef<str>>(words: impl IntoIterator<Item = W>) ->
         .chain(words)
         .collect::<Vec<_>>()
         .join(" ")
-}
-
-/// Whether an override (`section.key=value`) changes the architecture of the model.
-fn changes_model(set: &str) -> bool {
-    set.trim_start().strip_prefix("model.").is_some_and(|key| {
-        !["recompute", "lora_rank", "lora_alpha"].iter().any(|it| key.starts_with(it))
-    })
 }
 
 /// Name of the tokenizer file in a checkpoint.

@@ -7,10 +7,11 @@ use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_train::model::Growth;
 use neuroshard_train::optim::Schedule;
-use neuroshard_train::{checkpoint, train};
+use neuroshard_train::train;
 
+use super::conversion::ParentModel;
 use super::inherit::inherit;
-use super::model::{explain, run_of, similar_run};
+use super::model::{run_of, similar_run};
 use super::setup::warn_of_cut_chats;
 use super::start::{FirstState, NewRun, Start, newest_checkpoint};
 use super::{Error, lora};
@@ -34,8 +35,9 @@ pub struct JobConfig {
     pub overrides: Vec<String>,
     /// Whether to resume the run in the directory.
     pub resume: ResumeMode,
-    /// Another run, or one of its checkpoints, whose weights, optimizer state, step and position in
-    /// the data a new run starts with. If the model is larger than that run's, it is grown.
+    /// The model that a new run starts from: anything that [`Model::open`](super::Model::open)
+    /// takes. A run also passes on its optimizer state, its step and its position in the data. If
+    /// the new model is larger, it is grown.
     pub from: Option<PathBuf>,
     /// Writes a segment receipt every 10 steps, unless `train.receipt_every` is set.
     pub receipts: bool,
@@ -159,20 +161,19 @@ impl JobConfig {
 
     /// A new run in `dir` that starts from the latest checkpoint of `from`.
     fn run_from(&self, from: &Path, given: GivenSettings, dir: &RunDir) -> Result<Start, Error> {
-        let missing = || explain(from, checkpoint::Error::NotACheckpoint { path: from.to_owned() });
-        let (path, manifest) = newest_checkpoint(from)?.ok_or_else(missing)?;
+        let ParentModel { path, manifest, origin, conversion } = ParentModel::open(from)?;
         let (mut given, parent) = inherit(given, &path, &manifest)?;
         self.apply_arguments(&mut given.config, dir)?;
-        let absolute = std::path::absolute(&path).unwrap_or_else(|_| path.clone());
-        given.config.run.parent = Some(absolute.display().to_string());
+        given.config.run.parent = Some(origin);
         let then = parent.dims;
         let done = parent.step;
         // An invalid model is reported below, together with all other errors.
         if let Ok(now) = given.config.model.dims() {
-            given.config.model.lora_base = lora::base_hash(&path, &then, &now)?;
+            given.config.model.lora_base = lora::base_hash(&path, &manifest, &then, &now)?;
         }
         let state = FirstState::Parent(path, Box::new(manifest));
-        let start = self.start(NewRun { given, parent: Some(parent) }, state)?;
+        let start =
+            Start { conversion, ..self.start(NewRun { given, parent: Some(parent) }, state)? };
         let now = start.config.model.dims()?;
         if !now.has_shape_of(&then) {
             Growth::new(then, now, 0).map_err(|why| Error::CannotGrow(from.to_owned(), why))?;

@@ -14,6 +14,7 @@ use neuroshard_train::train::{Parent, Plan, PrivacyStatement, StartMode};
 use neuroshard_train::{checkpoint, train};
 use serde::{Deserialize, Serialize};
 
+use super::conversion::Conversion;
 use super::inherit::NOT_FROM_PARENT;
 use super::model::{checkpoints_of, explain, run_of};
 use super::{Error, JobConfig, SET_GRID, TOKENIZER_FILE, command_line, plan_for};
@@ -29,6 +30,8 @@ pub struct Start {
     /// What the settings are derived from; `None` if they are final.
     pub(super) new_run: Option<Box<NewRun>>,
     pub(super) state: FirstState,
+    /// That of a first state which is not a checkpoint of another run.
+    pub(super) conversion: Conversion,
     /// What this was resolved from.
     pub(super) request: JobConfig,
 }
@@ -87,7 +90,16 @@ impl Start {
 impl Start {
     /// A start with the final settings `config`.
     pub(super) fn new(config: RunConfig, state: FirstState, request: JobConfig) -> Self {
-        Self { config, explanations: Vec::new(), new_run: None, state, request }
+        let conversion = Conversion::default();
+        Self { config, explanations: Vec::new(), new_run: None, state, conversion, request }
+    }
+
+    /// Changes settings in a way that outlasts [`Self::derive`].
+    pub(super) fn edit_settings(&mut self, edit: impl Fn(&mut RunConfig)) {
+        edit(&mut self.config);
+        if let Some(run) = &mut self.new_run {
+            edit(&mut run.given.config);
+        }
     }
 
     /// Derives the settings of a new run for its hardware and its dataset.
@@ -230,7 +242,7 @@ impl Start {
             FirstState::Resumed(Some(manifest)) => (manifest, self.config.run.dir.as_path()),
             FirstState::Parent(path, manifest) => (manifest, run_of(path).unwrap_or(path)),
         };
-        // This includes a tokenizer that an import only kept.
+        // This includes a tokenizer that cannot be used.
         let has_tokenizer = manifest.files.iter().any(|file| file.name.ends_with(TOKENIZER_FILE));
         if self.config.data.first_dir().is_some() || !has_tokenizer {
             return Ok(());

@@ -10,6 +10,7 @@ use neuroshard_base::metrics::{RunDir, SourceEvalRecord};
 use neuroshard_data::{
     Corpus, Dataset, Loader, PASSAGE, RepeatedText, ValidationSet, open_validation_sets,
 };
+use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::defaults::Explanation;
 use neuroshard_train::parallel::{HostState, Placement};
 use neuroshard_train::train::{
@@ -89,7 +90,8 @@ pub struct JobOutcome {
 
 impl Job {
     /// Resolves the settings, opens the device and the dataset, and places the model on the ranks.
-    /// Writes nothing. Collective: if one rank fails, all do.
+    /// Writes nothing but a temporary copy of a model that must be converted. Collective: if one
+    /// rank fails, all do.
     ///
     /// # Errors
     /// [`Error::Config`] or [`Error::InvalidSettings`] for invalid settings; others if the run
@@ -97,7 +99,7 @@ impl Job {
     /// or the model does not fit in memory.
     pub fn open(config: &JobConfig, mut options: JobOptions) -> Result<Self, Error> {
         options.started.get_or_insert_with(Instant::now);
-        Self::from_start(options.rank.agree(config.resolve())?, options)
+        Self::from_start(config.resolve_on(&options.rank)?, options)
     }
 
     pub(super) fn from_start(mut start: Start, options: JobOptions) -> Result<Self, Error> {
@@ -111,6 +113,9 @@ impl Job {
         let dataset = rank.agree(open_dataset(&start))?;
         rank.agree(check_privacy(&mut start, &dataset))?;
         rank.agree(start.derive(hardware, Some(&dataset)))?;
+        if !rank.is_in_pool() {
+            start.convert_parent(rank)?;
+        }
         let config = &start.config;
 
         let planned = if is_gpu_cluster { &config.with_gpu_micro_batch() } else { config };
@@ -155,7 +160,13 @@ impl Job {
     /// training the run, or a rank fails. Existing checkpoints stay intact.
     pub fn train(self, mut observer: impl FnMut(JobEvent<'_>)) -> Result<JobOutcome, Error> {
         observer(JobEvent::Started(&self));
-        let mut forward = |event: &TrainEvent<'_>| observer(JobEvent::Train(*event));
+        let mut forward = |event: &TrainEvent<'_>| {
+            // By its first step, the run has a checkpoint of its own.
+            if matches!(event, TrainEvent::Step(_)) {
+                self.start.conversion.remove();
+            }
+            observer(JobEvent::Train(*event));
+        };
         self.finish(train::run(self.setup()?, &mut forward)?)
     }
 
@@ -228,9 +239,14 @@ pub(super) fn open_dataset(start: &Start) -> Result<Arc<Dataset>, Error> {
     if let (Some(checkpoint), Some(dir)) = (start.parent_checkpoint(), config.data.first_dir())
         && !matches!(config.data.storage, Storage::Remote(_))
     {
-        check_tokenizer_of(checkpoint, &dataset, dir)?;
+        let pending = start.conversion.inspect_pending(|it| (it.describe(), it.tokenizer_path()));
+        let (saved, tokenizer) = match pending {
+            Some((saved, tokenizer)) => (saved?, tokenizer),
+            None => (SavedCheckpoint::open(checkpoint)?, checkpoint.join(super::TOKENIZER_FILE)),
+        };
+        check_tokenizer_of(&saved, &dataset, dir)?;
         if config.model.dims()?.lora.is_some() && collective::is_rank_zero() {
-            super::lora::warn_of_new_tokens(&checkpoint.join(super::TOKENIZER_FILE), &dataset);
+            super::lora::warn_of_new_tokens(&tokenizer, &dataset);
         }
     }
     check_vocab(vocab, &dataset)?;

@@ -67,8 +67,8 @@ pub struct NewArgs {
     /// addresses that the node finds.
     #[arg(long, value_name = "ADDRESS:PORT", requires = "dir")]
     address: Option<String>,
-    /// Continue a trained model: a run, a checkpoint, the output of `node model`, or a Hugging Face
-    /// directory. It determines [model] and the tokenizer.
+    /// Continue a trained model: a run, a checkpoint, a member's directory, or a Hugging Face
+    /// model. It determines [model] and the tokenizer.
     #[arg(long, value_name = "MODEL", requires = "dir")]
     from: Option<PathBuf>,
     /// Found a successor of the federation of the node in this directory, as after a lost quorum.

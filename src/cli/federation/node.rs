@@ -8,7 +8,6 @@ use neuroshard_base::shell::quote;
 
 use super::network::NetworkArgs;
 use super::{host, join, node_status, steer};
-use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::job::federation::{
@@ -97,15 +96,6 @@ pub enum Command {
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
     },
-    /// Write the federation's current model as a run, for generate, eval, export and train --from.
-    Model {
-        /// The node's directory; it may be running.
-        #[arg(long, value_name = "DIR")]
-        dir: PathBuf,
-        /// The run directory to create. It must be empty or not exist.
-        #[arg(long, value_name = "RUN")]
-        out: PathBuf,
-    },
     /// Print a single-use invitation to join the federation. Treat it like a password.
     Invite(join::InviteArgs),
     /// Open places for volunteers, and print the address with which they join.
@@ -137,7 +127,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     };
     match command {
         Command::Key { dir } => out.line(NodeDir::new(dir).create_key()?)?,
-        Command::Model { dir, out: run } => model(&NodeDir::new(dir), run, out)?,
         Command::Invite(args) => join::invite(args, out)?,
         Command::Host(args) => host::run(args, out)?,
         Command::Propose(args) => steer::propose(args, out)?,
@@ -238,13 +227,6 @@ fn print_info(info: &NodeInfo, out: &mut Stdout) -> Result<(), Failure> {
         out.line(format_args!("dashboard   http://{address}"))?;
     }
     Ok(())
-}
-
-fn model(dir: &NodeDir, run: &Path, out: &mut Stdout) -> Result<(), Failure> {
-    let rounds = dir.write_model(run)?;
-    out.line(format_args!("{} has the model after {rounds} rounds", run.display()))?;
-    let run = run.display().to_string();
-    next_commands(out, &[("generate text", command_line(["generate", &run]))])
 }
 
 const COMPARE_FINGERPRINT: &str = "compare it with `neuroshard node status` or `ledger show` of a \

@@ -5,15 +5,18 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
-use neuroshard_base::files;
+use neuroshard_base::files::{self, StagedDir};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::{self, NodeStatus, StartCommands};
 use neuroshard_protocol::{Ledger, Payload, Transaction};
+use neuroshard_train::train::merge_attachments;
 
 use crate::config::{GenesisFile, load_genesis};
-use crate::job::federation::agreed::{AgreedModel, node_history, with_local_data};
+use crate::job::federation::agreed::{
+    AgreedModel, FederatedJob, model_files, node_history, with_local_data,
+};
 use crate::job::federation::error::FederationError;
-use crate::job::{Error, command_line};
+use crate::job::{Error, attachments, command_line};
 
 /// The directory of a member's node: its key, its copy of the chain, and the spool of its trainer.
 ///
@@ -71,6 +74,26 @@ impl NodeDir {
         model.read(&self.path)?;
         model.write_run(run)?;
         Ok(model.rounds())
+    }
+
+    /// Writes the files that describe the model's tokens and chats, without computing its weights.
+    /// Returns their directory.
+    pub(crate) fn write_tokenizer(&self) -> Result<PathBuf, Error> {
+        node::access::deny_writes_by_others();
+        let history = node_history(&self.path);
+        let genesis = with_local_data(&self.genesis()?, &history)?;
+        let mut own = attachments(&FederatedJob::open(&genesis)?.dataset);
+        merge_attachments(&mut own, model_files(&genesis, &history)?);
+        let dir = self.path.join("tokenizer");
+        // They never change, and several ranks may write them at once.
+        if !files::exists(&dir) {
+            let staged = StagedDir::create(&dir)?;
+            for file in &own {
+                staged.write(&file.name, &file.bytes)?;
+            }
+            staged.publish().or_else(|error| files::exists(&dir).then_some(()).ok_or(error))?;
+        }
+        Ok(dir)
     }
 
     /// Copies the key of the node in `old`, unless this directory has a key.

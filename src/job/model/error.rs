@@ -13,7 +13,7 @@ use crate::job::command_line;
 #[non_exhaustive]
 pub enum Error {
     /// The path is a file.
-    #[error("{0} is a file; expected a run directory")]
+    #[error("{0} is a file; expected the directory of a run or of a model")]
     NotADirectory(PathBuf),
     /// The path does not exist. The second field is a run with a similar name.
     #[error("no such directory {0}{hint}", hint = did_you_mean(.1.as_deref()))]
@@ -27,18 +27,25 @@ pub enum Error {
         command = command_line(["train", "runs/NAME", "--set", &data_dir_setting(.0)])
     )]
     IsDataset(PathBuf),
-    /// The directory holds a model that has not been imported.
-    #[error(
-        "{0} is a Hugging Face model, not a run; to import it:\n  {command}",
-        command = command_line(["import", "--hf", &(.0.to_string_lossy()), "--out", "runs/NAME"])
-    )]
+    /// The directory holds a Hugging Face model, where a run is needed.
+    #[error("{0} is a Hugging Face model, which has no checkpoints; name a run")]
     IsHuggingFace(PathBuf),
-    /// The directory belongs to a federation member.
-    #[error(
-        "{0} is a federation member's directory; to write its model as a run:\n  {command}",
-        command = command_line(["node", "model", "--dir", &(.0.to_string_lossy()), "--out", "RUN"])
-    )]
+    /// The directory belongs to a federation member, where a run is needed.
+    #[error("{0} is a federation member's directory, which has no checkpoints; name a run")]
     IsMember(PathBuf),
+    /// The directory belongs to a federation member, but the cargo feature `federation` is off.
+    #[error("{0} is a member's directory; use a build with the cargo feature `federation`")]
+    NoFederations(PathBuf),
+    /// The adapter (first field) names a base model (second) that is not available.
+    #[error(
+        "{0} is an adapter, and its adapter_config.json {}. Name the base model too: BASE+{0}",
+        if .1.is_empty() {
+            "names no base model".to_owned()
+        } else {
+            format!("names the base model {:?}, which is not available", .1)
+        }
+    )]
+    UnknownBase(String, String),
     /// The directory holds runs. The second field is one of them.
     #[error("{0} is not a run; choose one inside it, such as {1}")]
     ContainsRuns(PathBuf, PathBuf),
@@ -54,14 +61,14 @@ pub enum Error {
     /// The run has no checkpoint of the requested step.
     #[error("{0} has no checkpoint of step {1}")]
     NoSuchStep(PathBuf, u64),
-    /// The checkpoint was imported without its tokenizer.
+    /// The model has no tokenizer that can be used, for the reason in the second field.
     #[error(
-        "{0}: imported without its tokenizer, so it cannot read or write text; \
-         `neuroshard checkpoint logits --tokens` takes token IDs"
+        "{0} cannot read or write text: {1}\n  Without a tokenizer, `neuroshard eval --logits` \
+         takes token IDs"
     )]
-    NoTokenizer(PathBuf),
+    NoTokenizer(PathBuf, String),
     /// GGUF has no tokenizer like that of the synthetic language.
-    #[error("{0}: GGUF cannot describe the tokenizer of the synthetic language; export with --hf")]
+    #[error("{0}: GGUF cannot describe the tokenizer of the synthetic language; use --format hf")]
     SyntheticGguf(PathBuf),
     /// The checkpoint's run has no dataset to evaluate on.
     #[error(
@@ -124,12 +131,21 @@ pub enum Error {
     #[error("generation requires valid sampling settings and max_tokens <= {MAX_TOKENS}")]
     InvalidOptions,
     /// The `generation_config.json` of this checkpoint is invalid, for this reason.
-    #[error("{0}: generation_config.json: {1}; correct the file and import the model again")]
+    #[error("{0}: generation_config.json: {1}; correct that file in the Hugging Face model")]
     GenerationConfig(PathBuf, String),
     // The rest are not `transparent`, which would hide the inner error from `source()`.
     /// The checkpoint is unreadable or damaged.
     #[error("{0}")]
     Checkpoint(#[from] neuroshard_train::checkpoint::Error),
+    /// The model cannot be downloaded.
+    #[error("{0}")]
+    Hub(#[from] crate::hub::HubError),
+    /// A Hugging Face directory or a GGUF file cannot be read or written.
+    #[error("{0}")]
+    Export(#[from] neuroshard_train::export::Error),
+    /// The model of a member or of a Hugging Face directory cannot be described as a run.
+    #[error("{0}")]
+    Conversion(#[source] Box<crate::job::Error>),
     /// The run config is invalid.
     #[error("{0}")]
     Config(#[from] crate::config::Error),
@@ -148,6 +164,15 @@ pub enum Error {
     /// Evaluation failed, or the checkpoint describes no valid model.
     #[error("{0}")]
     Train(#[from] neuroshard_train::train::Error),
+}
+
+impl From<crate::job::Error> for Error {
+    fn from(error: crate::job::Error) -> Self {
+        match error {
+            crate::job::Error::Model(error) => error,
+            other => Self::Conversion(Box::new(other)),
+        }
+    }
 }
 
 fn data_dir_setting(dir: &Path) -> String {

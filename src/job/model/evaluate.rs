@@ -131,7 +131,7 @@ impl Model {
         if options.data.is_none() && is_trained_on == Some(false) {
             return Err(ModelError::DatasetChanged(dir.to_owned()));
         }
-        check_tokenizer_of(self.path(), &dataset, dir)?;
+        check_tokenizer_of(&self.checkpoint, &dataset, dir)?;
         let is_own = |own: &Path| own.canonicalize().ok() == dir.canonicalize().ok();
         if split.is_none() && (is_trained_on == Some(true) || self.config.data.dirs().any(is_own)) {
             tracing::warn!(

@@ -1,38 +1,68 @@
-//! Exports a model in the Hugging Face format, or as GGUF.
+//! Exports a model in the Hugging Face format, as GGUF, or as a PEFT adapter.
 
 use std::path::Path;
 
 use neuroshard_data::TextCodec;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_train::export::{
-    ExportDtype, ExportSummary, GgufContents, TOKENIZER_FILE, TextFiles, Weight, round_as_computed,
-    write_gguf,
+    BaseModelName, DEFAULT_FILE_BYTES, ExportDtype, ExportSummary, GgufContents, TextFiles, Weight,
+    round_as_computed, write_gguf,
 };
 use neuroshard_train::train::{ExportOptions, StopSignal, export_adapter, export_checkpoint};
 
 use super::{Model, ModelError};
 use crate::job::lora::MERGED_ADAPTER_FILE;
 
-/// Which tokenizer an export contains.
+/// What [`Model::export`] writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ExportedTokenizer {
-    None,
-    /// The one that `import --no-tokenizer` kept without using it.
-    Imported,
-    Checkpoint,
-    Synthetic,
+pub enum ExportFormat {
+    /// A directory for transformers. Any adapter is merged into the weights.
+    HuggingFace {
+        /// The number format of the weights.
+        weights: ExportedWeights,
+        /// The maximum bytes of weights per file. A larger model gets several, and an index.
+        max_file_bytes: u64,
+    },
+    /// One file for llama.cpp. Any adapter is merged into the weights.
+    Gguf(ExportedWeights),
+    /// A directory for PEFT, with only the LoRA adapter, in f32.
+    Adapter,
+}
+
+/// The values of exported weights.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExportedWeights {
+    /// The weights that inference uses, stored in this type. Its matrices are rounded to bf16,
+    /// unless the model's profile is `f32`.
+    Rounded(ExportDtype),
+    /// The optimizer's unrounded weights in f32, to train them further elsewhere.
+    Master,
+}
+
+impl Default for ExportFormat {
+    fn default() -> Self {
+        let weights = ExportedWeights::Rounded(ExportDtype::F32);
+        Self::HuggingFace { weights, max_file_bytes: DEFAULT_FILE_BYTES }
+    }
 }
 
 impl Model {
-    /// Writes the LoRA adapter to `dir`, which must be empty or not exist.
-    pub(crate) fn export_adapter(&self, dir: &Path) -> Result<ExportSummary, ModelError> {
-        if self.checkpoint.manifest().file(MERGED_ADAPTER_FILE).is_some() {
-            tracing::warn!(
-                "an earlier adapter was merged into the base model, so this one does not fit the \
-                 original model; use `export --hf`"
-            );
+    /// Writes the model to `out`, which must not exist or be an empty directory. The export is
+    /// atomic, and holds one tensor in memory at a time.
+    ///
+    /// # Errors
+    /// If `out` is occupied, the format cannot describe the model, or a weight is damaged.
+    pub fn export(&self, out: &Path, format: ExportFormat) -> Result<ExportSummary, ModelError> {
+        if let Some(weights) = &self.pretrained {
+            weights.warn_of_unused_files()?;
         }
-        Ok(export_adapter(&self.checkpoint, dir)?)
+        match format {
+            ExportFormat::HuggingFace { weights, max_file_bytes } => {
+                self.export_directory(out, weights, max_file_bytes)
+            }
+            ExportFormat::Gguf(weights) => self.export_gguf(out, weights),
+            ExportFormat::Adapter => self.export_adapter(out),
+        }
     }
 
     /// The profile whose rounding makes an export the model that this one computes.
@@ -40,13 +70,36 @@ impl Model {
         self.config.numerics.precision()
     }
 
-    /// Writes the model to the GGUF file `path`, which must not exist.
-    pub(crate) fn export_gguf(
+    /// The stored type of `weights`, and the profile whose rounding they get first.
+    fn rounding(&self, weights: ExportedWeights) -> (ExportDtype, Precision) {
+        match weights {
+            ExportedWeights::Rounded(dtype) => (dtype, self.precision()),
+            ExportedWeights::Master => (ExportDtype::F32, Precision::F32),
+        }
+    }
+
+    fn export_adapter(&self, dir: &Path) -> Result<ExportSummary, ModelError> {
+        if self.checkpoint.manifest().file(MERGED_ADAPTER_FILE).is_some() {
+            tracing::warn!(
+                "an earlier adapter was merged into the base model, so this one does not fit the \
+                 original model; use --format hf"
+            );
+        }
+        let base = match (&self.pretrained, &self.base) {
+            (Some(weights), _) => weights.model.files.base.name_as_base(),
+            (None, Some(base)) => base.name()?,
+            (None, None) => BaseModelName::default(),
+        };
+        let read = |name: &str, values: &mut [f32]| self.weights().fill_trainable(name, values);
+        export_adapter(&self.checkpoint, &self.dims, &base, read, dir)
+    }
+
+    fn export_gguf(
         &self,
         path: &Path,
-        dtype: ExportDtype,
-        precision: Precision,
+        weights: ExportedWeights,
     ) -> Result<ExportSummary, ModelError> {
+        let (dtype, precision) = self.rounding(weights);
         let tokenizer = self.codec()?.tokenizer();
         let template = self.chat_template()?;
         let contents = GgufContents {
@@ -63,35 +116,31 @@ impl Model {
             round_as_computed(precision, &self.dims, &weight.name, values);
             Ok(())
         };
-        Ok(write_gguf(path, &contents, &mut fill).map_err(neuroshard_train::train::Error::from)?)
+        Ok(write_gguf(path, &contents, &mut fill)?)
     }
 
-    /// Writes the model to `dir`, which must be empty or not exist, in safetensors files of at most
-    /// `max_file_bytes` each.
-    pub(crate) fn export(
+    fn export_directory(
         &self,
         dir: &Path,
-        dtype: ExportDtype,
-        precision: Precision,
+        weights: ExportedWeights,
         max_file_bytes: u64,
-    ) -> Result<(ExportSummary, ExportedTokenizer), ModelError> {
-        let (text, tokenizer) = match self.read_codec()? {
-            TextCodec::Tokenizer(tokenizer) => {
-                (TextFiles::from_tokenizer(&tokenizer), ExportedTokenizer::Checkpoint)
-            }
-            TextCodec::Synthetic(language) => {
-                (TextFiles::from_language(&language, self.dims.vocab), ExportedTokenizer::Synthetic)
+    ) -> Result<ExportSummary, ModelError> {
+        let (dtype, precision) = self.rounding(weights);
+        let text = if self.check_has_tokenizer().is_err() {
+            // The files that the model came with are written back as they are.
+            TextFiles::default()
+        } else {
+            match self.codec()? {
+                TextCodec::Tokenizer(tokenizer) => TextFiles::from_tokenizer(tokenizer),
+                TextCodec::Synthetic(language) => {
+                    TextFiles::from_language(language, self.dims.vocab)
+                }
             }
         };
         let options =
             ExportOptions { text, dtype, precision, max_file_bytes, stop: StopSignal::new() };
         let mut fill =
             |weight: &Weight, values: &mut [f32]| Ok(self.weights().fill(&weight.name, values)?);
-        let summary = export_checkpoint(&self.checkpoint, &options, &mut fill, dir)?;
-        Ok(match self.check_has_tokenizer() {
-            _ if !dir.join(TOKENIZER_FILE).exists() => (summary, ExportedTokenizer::None),
-            Err(_) => (summary, ExportedTokenizer::Imported),
-            Ok(()) => (summary, tokenizer),
-        })
+        Ok(export_checkpoint(&self.checkpoint, self.dims, &options, &mut fill, dir)?)
     }
 }

@@ -23,11 +23,6 @@ pub fn find_checkpoint(dir: &Path) -> Result<SavedCheckpoint, ModelError> {
     latest.found.ok_or(ModelError::NoCompleteCheckpoint(checkpoints))
 }
 
-/// The `tokenizer.json` of `model`, with the files that belong to it in the same directory.
-pub fn tokenizer_file(model: &Path) -> Result<PathBuf, ModelError> {
-    Ok(find_checkpoint(model)?.path().join(crate::job::TOKENIZER_FILE))
-}
-
 /// The checkpoints directory, if `dir` is one or contains one. `None` if `dir` is a checkpoint.
 pub fn checkpoints_of(dir: &Path) -> Option<PathBuf> {
     if dir.join("manifest.json").exists() {
@@ -67,7 +62,7 @@ pub fn explain(dir: &Path, error: checkpoint::Error) -> ModelError {
         ModelError::IsMember(dir.to_owned())
     } else if RunDir::new(dir).has_run() {
         ModelError::NoCheckpointYet(dir.to_owned())
-    } else if dir.join("config.json").is_file() {
+    } else if super::source::is_hugging_face(dir) {
         ModelError::IsHuggingFace(dir.to_owned())
     } else if let Some(run) = runs_in(dir).into_iter().min() {
         ModelError::ContainsRuns(dir.to_owned(), dir.join(run))

@@ -1,68 +1,78 @@
-//! [`Model`]: a checkpoint opened for inference.
+//! [`Model`]: a model opened for inference.
 //!
-//! * `locate`: finds the checkpoint that a path names.
+//! * `source`: resolves the name of a model. `locate` finds the checkpoint of a run, `pretrained`
+//!   reads a Hugging Face model, and `member` writes the model of a federation.
+//! * `weights`: reads the weights of any of these.
 //! * `generate`, `score`, `evaluate`, `serve`: generation, log-probabilities, loss, serving.
-//! * `import`, `export`: the Hugging Face format. `diff`: compares two checkpoints.
+//! * `export`: the formats of transformers, llama.cpp and PEFT.
 
+mod converted;
 mod device;
 mod error;
 mod evaluate;
 mod export;
 mod generate;
-mod import;
 pub(super) mod initial_state;
 mod locate;
+mod member;
+mod pretrained;
 mod score;
 mod serve;
+mod source;
+mod weights;
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+pub(crate) use converted::ConvertedRun;
 pub use error::Error as ModelError;
 pub use evaluate::{EvalObserver, EvalOptions, EvalReport};
-pub(crate) use export::ExportedTokenizer;
+pub use export::{ExportFormat, ExportedWeights};
 pub use generate::{Completion, GenerateOptions, Generation, GenerationEvent};
 pub(crate) use generate::{MAX_TOKENS, free_bytes, generate_tokens};
-pub(crate) use import::{Import, ImportSummary};
 pub(crate) use locate::{
     check_directory, checkpoints_of, did_you_mean, explain, find_checkpoint, run_of, similar_run,
-    tokenizer_file,
 };
-use neuroshard_base::files::Storage;
+pub(crate) use member::MemberModel;
 use neuroshard_data::{ChatTemplate, Dataset, SyntheticLanguage, TextCodec, Tokenizer};
 use neuroshard_kernels::backend;
-use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
-use neuroshard_kernels::tensor::{DType, Tensor};
-use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup, TensorSliceMut};
-use neuroshard_train::export::{
-    CONFIG_FILE, GENERATION_CONFIG, KeptFile, TOKENIZER_FILE, end_tokens,
-};
+use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_train::checkpoint::SavedCheckpoint;
+use neuroshard_train::export::{CONFIG_FILE, GENERATION_CONFIG, TOKENIZER_FILE, end_tokens};
 use neuroshard_train::model::{Dims, NeuroLlm, PackedModel, Params, to_compute_dtype};
-use neuroshard_train::train::{BaseModel, Profile, context_length, expected_weights, saved_dims};
-use neuroshard_train::{checkpoint, collective};
+use neuroshard_train::train::{BaseModel, Profile, context_length};
+pub(crate) use pretrained::Pretrained;
 pub use score::Score;
 pub(crate) use score::check_tokenizer_of;
+pub(crate) use source::{ModelSource, tokenizer_file};
+pub(crate) use weights::SavedWeights;
 
 use self::device::DeviceNeeds;
+use self::pretrained::PretrainedWeights;
+use self::weights::ModelFiles;
 use crate::config::RunConfig;
 
 /// A trained model on a device, for inference.
 ///
-/// Opening reads only the checkpoint's manifest. The weights are read and verified on first use and
-/// then cached, which is why the methods that compute take `&mut self`. Results are bitwise
-/// identical on every device.
+/// The weights are read on first use and then cached, which is why the methods that compute take
+/// `&mut self`. Results are bitwise identical on every device.
 pub struct Model {
+    /// That of a Hugging Face model has no tensors.
     pub(super) checkpoint: SavedCheckpoint,
     pub(super) kernels: Arc<dyn Kernels>,
     pub(super) config: RunConfig,
     dims: Dims,
     /// The frozen weights, if the checkpoint is a LoRA adapter.
     base: Option<BaseModel>,
+    /// The weights of a Hugging Face model.
+    pub(super) pretrained: Option<PretrainedWeights>,
     codec: OnceLock<TextCodec>,
     /// The weights, laid out for whole sequences.
     dense: Option<NeuroLlm>,
     /// The weights, laid out for decoding.
     decoder: Option<generate::Decoder>,
+    /// Holds the checkpoint of a member's model. It is last, so that the files are closed first.
+    member: Option<MemberModel>,
 }
 
 /// Which checkpoint [`Model::open_with`] opens, and on which device.
@@ -76,19 +86,27 @@ pub struct ModelOptions {
     /// The longest sequence that a GPU must hold for `auto` to take it, in tokens. Default: the
     /// model's context, up to 4,096.
     pub context: Option<usize>,
+    /// The numerics profile. `f32` runs only on CPUs, and matches transformers in f32. Default:
+    /// `f32` if the model's run has that, and otherwise `grid`.
+    pub profile: Option<Profile>,
 }
 
 impl Default for ModelOptions {
     fn default() -> Self {
-        Self { step: None, device: backend::Config::cpu(), context: None }
+        Self { step: None, device: backend::Config::cpu(), context: None, profile: None }
     }
 }
 
 impl Model {
-    /// Opens a checkpoint, or the latest complete checkpoint of a run directory, on the CPU.
+    /// Opens a model on the CPU. `path` is one of these, and an existing path wins:
+    ///
+    /// * a checkpoint, or a run for its latest complete checkpoint;
+    /// * a member's directory, for the current model of its federation;
+    /// * a Hugging Face directory, or `OWNER/MODEL[@REVISION]`, which is downloaded from the Hub;
+    /// * a PEFT adapter in either place, or `BASE+ADAPTER` to choose its base model.
     ///
     /// # Errors
-    /// If `path` holds no checkpoint, or the checkpoint's manifest is damaged.
+    /// If there is no such model, or it is damaged, unsupported or cannot be downloaded.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, ModelError> {
         Self::open_with(path, &ModelOptions::default())
     }
@@ -99,12 +117,8 @@ impl Model {
     /// As [`Model::open`], and if the step has no checkpoint or the device is unavailable.
     pub fn open_with(path: impl AsRef<Path>, options: &ModelOptions) -> Result<Self, ModelError> {
         let path = path.as_ref();
-        let checkpoint = match (options.step, checkpoints_of(path)) {
-            (Some(step), Some(dir)) if checkpoint::list_steps(&dir)?.contains(&step) => {
-                SavedCheckpoint::open(&checkpoint::path_for_step(&dir, step))?
-            }
-            _ => find_checkpoint(path)?,
-        };
+        let ModelFiles { checkpoint, dims, base, pretrained, member } =
+            ModelFiles::open(path, options.step)?;
         if let Some(step) = options.step.filter(|&s| s != checkpoint.manifest().progress.step) {
             return Err(ModelError::NoSuchStep(path.to_owned(), step));
         }
@@ -113,25 +127,54 @@ impl Model {
         if let Some(run) = run_of(checkpoint.path()) {
             config.find_inputs(run);
         }
+        if let Some(profile) = options.profile.filter(|it| *it != config.numerics.profile) {
+            config.numerics.profile = profile;
+            config.parts().validate().map_err(super::Error::from)?;
+        }
         // Only GPUs compute bf16, and each kind differently. Its weights suit grid as they are.
         if config.numerics.profile == Profile::Bf16 {
             config.numerics.profile = Profile::Grid;
         }
-        let dims = saved_dims(&checkpoint)?;
-        checkpoint.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims))?;
-        let base =
-            BaseModel::open(&Storage::Shared, &BaseModel::path_for(checkpoint.path()), &dims)?;
         let precision = config.numerics.precision();
         let usual = context_length(&checkpoint)?.min(device::MAX_PLANNED_CONTEXT);
         let context = options.context.unwrap_or(usual);
         let kernels = DeviceNeeds { dims: &dims, precision, context }.open(&options.device)?;
         let codec = OnceLock::new();
-        Ok(Self { checkpoint, kernels, config, dims, base, codec, dense: None, decoder: None })
+        Ok(Self {
+            checkpoint,
+            kernels,
+            config,
+            dims,
+            base,
+            pretrained,
+            codec,
+            dense: None,
+            decoder: None,
+            member,
+        })
     }
 
-    /// The checkpoint's directory.
+    /// The directory of a run's checkpoint. For any other model, the name that it was opened with.
     pub fn path(&self) -> &Path {
-        self.checkpoint.path()
+        self.member.as_ref().map_or(self.checkpoint.path(), |member| &member.dir)
+    }
+
+    /// A short name for display: `OWNER/MODEL` on the Hub, and otherwise that of its directory.
+    pub fn name(&self) -> String {
+        match &self.pretrained {
+            Some(weights) => weights.model.files.short_name(),
+            None => source::directory_name(run_of(self.path()).unwrap_or(self.path())),
+        }
+    }
+
+    /// Whether it is a Hugging Face model or adapter, which has no steps of its own.
+    pub fn is_hugging_face(&self) -> bool {
+        self.pretrained.is_some()
+    }
+
+    /// The number of a federation's rounds that the weights include, if it is a member's model.
+    pub fn rounds(&self) -> Option<u64> {
+        self.member.as_ref().map(|member| member.rounds)
     }
 
     /// The number of optimizer steps that the weights were trained for.
@@ -156,8 +199,7 @@ impl Model {
             return Ok(());
         }
         let reason = format!(
-            "{purposes} need grid, but this model is in f32: `neuroshard export` it, and \
-             `neuroshard import` the result"
+            "{purposes} need grid, but this model is in f32; add --set numerics.profile=grid"
         );
         Err(super::Error::invalid("numerics.profile", reason))
     }
@@ -184,7 +226,7 @@ impl Model {
     /// the special tokens that are written in it.
     ///
     /// # Errors
-    /// If the model was imported without its tokenizer, or the tokenizer rejects the text.
+    /// If the model has no tokenizer, or the tokenizer rejects the text.
     pub fn encode(&self, text: &str) -> Result<Vec<u32>, ModelError> {
         Ok(self.codec()?.encode_prompt(text)?)
     }
@@ -204,7 +246,6 @@ impl Model {
         if let Some(codec) = self.codec.get() {
             return Ok(codec);
         }
-        self.check_has_tokenizer()?;
         let codec = self.read_codec()?;
         Ok(self.codec.get_or_init(|| codec))
     }
@@ -216,6 +257,7 @@ impl Model {
     }
 
     fn read_codec(&self) -> Result<TextCodec, ModelError> {
+        self.check_has_tokenizer()?;
         if let Some(json) = self.checkpoint.attachment(TOKENIZER_FILE)? {
             let path = self.path().join(TOKENIZER_FILE);
             let read = |name: &str| Ok::<_, ModelError>(self.checkpoint.attachment(name)?);
@@ -228,20 +270,20 @@ impl Model {
         Ok(TextCodec::Synthetic(Box::new(language)))
     }
 
-    /// Checks that the model was not imported with `--no-tokenizer`.
-    fn check_has_tokenizer(&self) -> Result<(), ModelError> {
-        let unused = KeptFile { name: TOKENIZER_FILE.into(), bytes: Vec::new() }.checkpoint_name();
-        let saved = &self.checkpoint;
-        if saved.attachment(TOKENIZER_FILE)?.is_none() && saved.attachment(&unused)?.is_some() {
-            return Err(ModelError::NoTokenizer(self.path().to_owned()));
+    /// Checks that a Hugging Face model came with a tokenizer that can be used.
+    pub(crate) fn check_has_tokenizer(&self) -> Result<(), ModelError> {
+        match self.pretrained.as_ref().and_then(|it| it.model.tokenizer_problem.clone()) {
+            Some(problem) => Err(ModelError::NoTokenizer(self.path().to_owned(), problem)),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     /// Checks that the run has a dataset, or was trained on this version of the synthetic language.
     fn check_data(&self, dataset: &Dataset) -> Result<(), ModelError> {
         if self.config.data.first_dir().is_some() {
             Ok(())
+        } else if let Err(error) = self.check_has_tokenizer() {
+            Err(error)
         } else if self.checkpoint.attachment(TOKENIZER_FILE)?.is_some() {
             Err(ModelError::NoDataset(self.path().to_owned()))
         } else if self.checkpoint.manifest().plan.get("data") != Some(&dataset.hash().to_string()) {
@@ -259,7 +301,7 @@ impl Model {
         }
     }
 
-    /// The end-of-document token, and the stop tokens of an imported chat model.
+    /// The end-of-document token, and the stop tokens of a chat model.
     fn stop_tokens(&self) -> Result<Vec<u32>, ModelError> {
         let mut tokens = listed_stop_tokens(&self.checkpoint)?;
         tokens.push(self.codec()?.eos_token());
@@ -282,6 +324,7 @@ impl Model {
         SavedWeights {
             saved: &self.checkpoint,
             base: self.base.as_ref(),
+            pretrained: self.pretrained.as_ref(),
             kernels: self.kernels.as_ref(),
             precision: self.config.numerics.precision(),
         }
@@ -304,41 +347,6 @@ impl Model {
 fn listed_stop_tokens(saved: &SavedCheckpoint) -> Result<Vec<u32>, ModelError> {
     let settings = saved.attachment(GENERATION_CONFIG)?.or(saved.attachment(CONFIG_FILE)?);
     Ok(settings.map_or_else(Vec::new, |json| end_tokens(&json)))
-}
-
-/// Reads and verifies the f32 weights of a checkpoint, with its adapter merged if it is one.
-#[derive(Clone, Copy)]
-pub(crate) struct SavedWeights<'a> {
-    pub saved: &'a SavedCheckpoint,
-    pub base: Option<&'a BaseModel>,
-    pub kernels: &'a dyn Kernels,
-    /// The profile that will compute with them.
-    pub precision: Precision,
-}
-
-impl SavedWeights<'_> {
-    /// The weight `name`, in the memory of the kernels.
-    pub fn read(self, name: &str, shape: &[usize]) -> Result<Tensor, ModelError> {
-        if self.base.is_some() {
-            let mut weight = Tensor::zeros(DType::F32, shape);
-            self.fill(name, weight.host_mut())?;
-            return Ok(elementwise::to_device(self.kernels, weight.view())?);
-        }
-        let mut weight = self.kernels.zeros(DType::F32, shape)?;
-        let target =
-            TensorSliceMut::whole(TensorGroup::Weights, name.to_owned(), weight.view_mut());
-        self.saved.read_into(self.kernels, vec![target], collective::single_rank().as_ref())?;
-        Ok(weight)
-    }
-
-    /// Overwrites `values` with the weight `name`.
-    pub fn fill(self, name: &str, values: &mut [f32]) -> Result<(), ModelError> {
-        let Self { saved, base, kernels, precision } = self;
-        match base {
-            Some(base) => Ok(base.read_merged(kernels, saved, precision, name, values)?),
-            None => Ok(saved.read_tensor(TensorGroup::Weights, name, values)?),
-        }
-    }
 }
 
 /// Cached weights are sized to a multiple of this many positions, so that a slightly longer input

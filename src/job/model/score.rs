@@ -63,17 +63,17 @@ impl Model {
     }
 }
 
-/// Checks that the dataset in `dir` has the tokenizer that `checkpoint` was trained with.
+/// Checks that the dataset in `dir` has the tokenizer that `saved` was trained with.
 pub fn check_tokenizer_of(
-    checkpoint: &Path,
+    saved: &SavedCheckpoint,
     dataset: &Dataset,
     dir: &Path,
 ) -> Result<(), ModelError> {
-    let saved = SavedCheckpoint::open(checkpoint)?;
+    let checkpoint = saved.path();
     let Some(json) = saved.attachment(TOKENIZER_FILE)? else {
         let manifest = saved.manifest();
         let config = RunConfig::from_text("its run config", &manifest.config, &[])?;
-        // A model imported without a tokenizer may know these tokens, until it has been trained.
+        // A model that came without a tokenizer may know these tokens, until it has been trained.
         if config.data.first_dir().is_some() || manifest.progress.step == 0 {
             return Ok(());
         }
@@ -84,7 +84,7 @@ pub fn check_tokenizer_of(
     let corpus = dataset.corpus().filter(|corpus| corpus.tokenizer().extends(&ours));
     let corpus = corpus.ok_or_else(|| ModelError::OtherTokenizer(dir.to_owned()))?;
     let end = corpus.tokenizer().end_of_text();
-    let stops = end == ours.end_of_text() || super::listed_stop_tokens(&saved)?.contains(&end);
+    let stops = end == ours.end_of_text() || super::listed_stop_tokens(saved)?.contains(&end);
     // Training on chats adds their stop tokens to the model's.
     if !stops && corpus.chat_settings().is_none() {
         tracing::warn!(

@@ -1,11 +1,9 @@
 //! Loads a model for serving, or for auditing a served completion.
 
-use std::path::Path;
-
 use neuroshard_serve::{ModelIdentity, ServedModel, read_generation_config};
 use neuroshard_train::model::{PackedModel, Sampling};
 
-use super::{Model, ModelError, run_of};
+use super::{Model, ModelError};
 
 impl Model {
     /// Loads the model for at most `context` tokens of prompt and completion together.
@@ -22,15 +20,19 @@ impl Model {
     ) -> Result<ServedModel, ModelError> {
         let stop_tokens = self.stop_tokens()?;
         let codec = self.read_codec()?;
+        let weights = match &self.pretrained {
+            Some(weights) => weights.hash()?,
+            None => self.checkpoint.state_roots().weights,
+        };
         let identity = ModelIdentity {
             precision: self.config.numerics.precision(),
             dims: &self.dims,
-            weights: self.checkpoint.state_roots().weights,
+            weights,
             text: codec.hash(),
             stop_tokens: &stop_tokens,
         };
         Ok(ServedModel {
-            name: default_name(self.path()),
+            name: default_name(&self.name()),
             hash: identity.hash(),
             packed,
             kernels: self.kernels.clone(),
@@ -50,11 +52,8 @@ impl Model {
     }
 }
 
-/// The name of the run's or checkpoint's directory, in characters that need no quoting.
-fn default_name(checkpoint: &Path) -> String {
-    let dir = run_of(checkpoint).unwrap_or(checkpoint);
-    let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
-    let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let name = name.replace(|c: char| !(c.is_ascii_alphanumeric() || "._-".contains(c)), "-");
+/// The model's `name`, in characters that need no quoting.
+fn default_name(name: &str) -> String {
+    let name = name.replace(|c: char| !(c.is_ascii_alphanumeric() || "._-/".contains(c)), "-");
     if name.is_empty() { "neuroshard".into() } else { name }
 }

@@ -150,7 +150,10 @@ impl ChatTemplate {
     /// The prompt for the assistant's next message. Special tokens in `chat` stay plain text.
     pub fn prompt(&self, codec: &TextCodec, chat: &Chat) -> Result<ChatPrompt, DataError> {
         let tokenizer = codec.tokenizer().ok_or_else(|| {
-            self.error(None, "the model has no tokenizer.json; import it with one".into())
+            self.error(
+                None,
+                "the model has no tokenizer.json; add it to the model's directory".into(),
+            )
         })?;
         let renderer = Renderer::new(self, tokenizer, chat);
         let prompt = renderer.prompt(&renderer.messages)?;

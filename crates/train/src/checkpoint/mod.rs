@@ -5,9 +5,9 @@
 //! written under a temporary name, synced and renamed, and BLAKE3 hashes cover every byte. Input is
 //! untrusted: sizes, offsets and shapes are bounded before memory is allocated.
 //!
-//! Moments that are known to be zero (the second of Muon's matrices, and all of an import) are only
-//! listed in the manifest. An import's weights may be stored in 16 bits. Readers and hashes always
-//! see f32.
+//! Moments that are known to be zero (the second of Muon's matrices, and all of a converted model)
+//! are only listed in the manifest. A converted model's weights may be stored in 16 bits. Readers
+//! and hashes always see f32.
 //!
 //! All ranks write and read together, each its own slices. The bytes on disk do not depend on who
 //! wrote them, so a run can resume with any number of ranks (resharding).
@@ -44,6 +44,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_kernels::tensor::{Shape, View, ViewMut};
 pub use read::SavedCheckpoint;
 pub use retention::Retention;
+pub use roots::weights_root;
 pub(crate) use roots::{StateRoots, state_roots};
 pub use seal::{UNSEALED, seal};
 pub use stream::{write_from_device, write_weights};

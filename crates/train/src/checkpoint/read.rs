@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::crypto::Hash;
 use neuroshard_base::files::{Storage, StoredFile, check_link};
 use neuroshard_kernels::tensor::Shape;
 
-use super::manifest::{FileEntry, Manifest, TensorEntry};
-use super::{Attachment, Error, NamedShape, TensorGroup, TensorSpec, digest};
+use super::manifest::{FORMAT, FileEntry, Manifest, TensorEntry, VERSION};
+use super::{ARITHMETIC, Attachment, Contents, Error, NamedShape, TensorGroup, TensorSpec, digest};
 use crate::collective::{Communicator, agree_after_io, run_on_rank_zero};
 
 /// A checkpoint on disk whose manifest and file layout are verified, but not yet its tensors.
@@ -15,12 +16,14 @@ use crate::collective::{Communicator, agree_after_io, run_on_rank_zero};
 pub struct SavedCheckpoint {
     path: PathBuf,
     manifest: Manifest,
-    manifest_file: StoredFile,
+    manifest_file: Option<StoredFile>,
     /// The manifest's tensors.
     table: Vec<TensorSpec>,
     /// The groups whose files are open.
     groups: Vec<TensorGroup>,
     files: BTreeMap<String, StoredFile>,
+    /// The attachments of a checkpoint [without tensors](Self::without_tensors).
+    in_memory: Vec<Attachment>,
 }
 
 impl SavedCheckpoint {
@@ -50,7 +53,9 @@ impl SavedCheckpoint {
         let path = path.to_owned();
         let table = Vec::new();
         let groups = groups.to_vec();
-        let mut saved = Self { path, manifest, manifest_file, table, groups, files };
+        let manifest_file = Some(manifest_file);
+        let in_memory = Vec::new();
+        let mut saved = Self { path, manifest, manifest_file, table, groups, files, in_memory };
         saved.check_layout()?;
         let row = |entry: &TensorEntry| TensorSpec {
             group: entry.group,
@@ -61,6 +66,35 @@ impl SavedCheckpoint {
         };
         saved.table = saved.manifest.tensors.iter().map(row).collect();
         Ok(saved)
+    }
+
+    /// The settings and attachments of `contents`, in memory, for a model whose weights are in
+    /// another format. It has neither tensors nor a state hash. Messages call it `path`.
+    pub fn without_tensors(path: &Path, contents: Contents<'_>) -> Self {
+        let Contents { progress, plan_hash, plan, model, config, attachments, .. } = contents;
+        let manifest = Manifest {
+            seal: String::new(),
+            format: FORMAT.into(),
+            version: VERSION,
+            arithmetic: ARITHMETIC,
+            state_hash: Hash([0; 32]),
+            progress,
+            plan_hash,
+            plan,
+            model,
+            config,
+            files: attachments.iter().map(Attachment::file_entry).collect(),
+            tensors: Vec::new(),
+        };
+        Self {
+            path: path.to_owned(),
+            manifest,
+            manifest_file: None,
+            table: Vec::new(),
+            groups: Vec::new(),
+            files: BTreeMap::new(),
+            in_memory: attachments,
+        }
     }
 
     /// Opens the checkpoint at `path` on all ranks and checks that they see the same one.
@@ -109,7 +143,7 @@ impl SavedCheckpoint {
         let files = self.files.iter().map(|(name, file)| (name.as_str(), file));
         files
             .filter(move |(name, _)| !moments.contains(name))
-            .chain([(super::manifest::FILE, &self.manifest_file)])
+            .chain(self.manifest_file.iter().map(|file| (super::manifest::FILE, file)))
     }
 
     /// Checks that the tensors of `groups` match the parameters `expected`. This is cheap; call it
@@ -157,7 +191,8 @@ impl SavedCheckpoint {
     /// Reads an attachment and verifies it; `None` if the checkpoint has none of that name.
     pub fn attachment(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
         let (Some(entry), Some(file)) = (self.manifest.file(name), self.files.get(name)) else {
-            return Ok(None);
+            let held = self.in_memory.iter().find(|file| file.name == name);
+            return Ok(held.map(|file| file.bytes.clone()));
         };
         let path = self.path.join(name);
         if entry.head_bytes != entry.size_bytes || entry.size_bytes > MAX_ATTACHMENT_BYTES {

@@ -5,8 +5,8 @@ use neuroshard_base::crypto::{Domain, Hash, Hasher, merkle};
 use neuroshard_kernels::ops::Kernels;
 use serde::{Deserialize, Serialize};
 
-use super::digest::{LAYOUT, tensor_hashes};
-use super::{Error, Progress, SavedCheckpoint, TensorGroup, TensorSlice, TensorSpec};
+use super::digest::{LAYOUT, hash_bytes, tensor_hashes};
+use super::{Error, NamedShape, Progress, SavedCheckpoint, TensorGroup, TensorSlice, TensorSpec};
 use crate::collective::Communicator;
 
 /// One hash for each part of a training state. It does not depend on the machine or the ranks.
@@ -81,6 +81,23 @@ pub fn state_roots(
 ) -> Result<StateRoots, Error> {
     let hashes = tensor_hashes(kernels, table, slices, comm)?;
     Ok(StateRoots::combine(progress, table, &hashes))
+}
+
+/// The root that a checkpoint of these `weights` has. `read` fills in the weight of a given name.
+pub fn weights_root<E>(
+    weights: &[NamedShape],
+    mut read: impl FnMut(&str, &mut [f32]) -> Result<(), E>,
+) -> Result<Hash, E> {
+    let mut table = super::tensor_specs(weights);
+    table.retain(|row| row.group == TensorGroup::Weights);
+    let mut values = Vec::new();
+    let mut hashes = Vec::new();
+    for row in &table {
+        values.resize(row.shape.len(), 0.0);
+        read(&row.name, &mut values)?;
+        hashes.push(hash_bytes(bytemuck::cast_slice(&values)));
+    }
+    Ok(StateRoots::combine(&Progress::default(), &table, &hashes).weights)
 }
 
 fn leaf(row: &TensorSpec, hash: Hash) -> Hash {

@@ -49,6 +49,14 @@ pub struct Attachment {
     pub bytes: Vec<u8>,
 }
 
+impl Attachment {
+    pub(super) fn file_entry(&self) -> FileEntry {
+        let size_bytes = self.bytes.len() as u64;
+        let head_hash = digest::hash_bytes(&self.bytes);
+        FileEntry { name: self.name.clone(), size_bytes, head_bytes: size_bytes, head_hash }
+    }
+}
+
 /// Writes a checkpoint into `checkpoints`, as a directory named after its step. Collective: every
 /// rank writes its slices; the bytes on disk do not depend on who wrote what.
 ///
@@ -234,10 +242,7 @@ fn describe(
     }
     for attachment in &contents.attachments {
         files::write_new(&dir.join(&attachment.name), &[&attachment.bytes])?;
-        let size_bytes = attachment.bytes.len() as u64;
-        let head_hash = digest::hash_bytes(&attachment.bytes);
-        let name = attachment.name.clone();
-        files.push(FileEntry { name, size_bytes, head_bytes: size_bytes, head_hash });
+        files.push(attachment.file_entry());
     }
     let rows = contents.table.iter().zip(hashes).enumerate();
     let tensors = rows.map(|(i, (row, &hash))| TensorEntry {

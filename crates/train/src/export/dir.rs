@@ -18,8 +18,8 @@ use super::shards::{INDEX_FILE, SINGLE_FILE};
 use super::tensors::{EMBEDDING, LM_HEAD, Weight, weights};
 use super::tokenizer::TOKENIZER_FILE;
 
-/// A directory with a supported model. All tensors exist and have the right shapes; their values
-/// have not been checked yet.
+/// A directory with a supported model. Unless it was opened without weights, all tensors exist and
+/// have the right shapes; their values have not been checked yet.
 #[derive(Debug)]
 pub struct HfDir {
     dir: PathBuf,
@@ -40,18 +40,28 @@ struct TensorLocation {
 impl HfDir {
     /// Opens the directory `dir`. Only names and dimensions are kept in memory.
     pub fn open(dir: &Path) -> Result<Self, Error> {
+        Self::open_without_weights(dir)?.with_weights()
+    }
+
+    /// Checks only that the architecture is supported. The weights need not be there yet.
+    pub fn open_without_weights(dir: &Path) -> Result<Self, Error> {
         let path = dir.join(CONFIG_FILE);
         let text = header::read_bounded(&path, MAX_CONFIG_BYTES).map_err(|error| match error {
             Error::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => {
-                let remedy = match super::PeftAdapter::is_in(dir) {
-                    true => "it is an adapter: use `import --hf BASE_MODEL --adapter THIS_DIR`",
-                    false => "pass a directory written by transformers' save_pretrained",
-                };
+                let remedy = "pass a directory written by transformers' save_pretrained; \
+                              `neuroshard export` writes one for a run";
                 Error::rejected(dir, format!("not a Hugging Face model: no {CONFIG_FILE}"), remedy)
             }
             other => other,
         })?;
         let model = HfConfig::from_json(&path, &text)?;
+        let dir = dir.to_owned();
+        Ok(Self { dir, overlay: None, model, weights: Vec::new(), tensors: BTreeMap::new() })
+    }
+
+    /// Finds the tensors, and checks them against the architecture.
+    pub fn with_weights(&self) -> Result<Self, Error> {
+        let Self { dir, overlay, model, .. } = self;
         let mut tensors = find_tensors(dir)?;
         // Some programs save a tied table under its other name.
         if model.dims.tied && !tensors.contains_key(EMBEDDING) {
@@ -62,10 +72,11 @@ impl HfDir {
             let layers = model.dims.layers;
             let count = tensors.len();
             let what = format!("num_hidden_layers: {layers}, but the files have {count} tensors");
-            return Err(Error::rejected(&path, what, OTHER_MODEL));
+            return Err(Error::rejected(&dir.join(CONFIG_FILE), what, OTHER_MODEL));
         }
         let weights = weights(&model.dims);
-        let this = Self { dir: dir.to_owned(), overlay: None, model, weights, tensors };
+        let this =
+            Self { dir: dir.clone(), overlay: overlay.clone(), model: *model, weights, tensors };
         this.check_tensors()?;
         Ok(this)
     }
@@ -94,10 +105,15 @@ impl HfDir {
         counts.into_iter().collect()
     }
 
+    /// Where its `tokenizer.json` is, if it has one.
+    pub fn tokenizer_path(&self) -> PathBuf {
+        let overlay = self.overlay.as_ref().filter(|dir| dir.join(TOKENIZER_FILE).exists());
+        overlay.unwrap_or(&self.dir).join(TOKENIZER_FILE)
+    }
+
     /// Path and bytes of its `tokenizer.json`. `None` if it has none.
     pub fn tokenizer(&self) -> Result<Option<(PathBuf, Vec<u8>)>, Error> {
-        let overlay = self.overlay.as_ref().filter(|dir| dir.join(TOKENIZER_FILE).exists());
-        let path = overlay.unwrap_or(&self.dir).join(TOKENIZER_FILE);
+        let path = self.tokenizer_path();
         match header::read_bounded(&path, MAX_TOKENIZER_BYTES) {
             Ok(bytes) => Ok(Some((path, bytes))),
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -191,7 +207,7 @@ impl HfDir {
             }
             if float_name(entry.dtype).is_none() {
                 let what = format!("tensor {} is of type {}", part.name, entry.dtype);
-                let remedy = "F32, BF16 and F16 can be imported: save the model in one of them";
+                let remedy = "F32, BF16 and F16 are supported: save the model in one of them";
                 return Err(Error::rejected(&path, what, remedy));
             }
         }

@@ -31,7 +31,7 @@ pub use dtype::{ExportDtype, round_as_computed};
 pub use error::Error;
 pub use gguf::{GgufContents, write_gguf};
 pub use kept::{KeptFile, KeptFiles};
-pub use peft::{PeftAdapter, write_adapter};
+pub use peft::{BaseModelName, PeftAdapter, write_adapter};
 pub use tensors::{Weight, weights};
 pub use tokenizer::{
     BosToken, GENERATION_CONFIG, TOKENIZER_FILE, TextFiles, end_tokens, synthetic_tokenizer,

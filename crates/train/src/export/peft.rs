@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files::check_link;
 use safetensors::Dtype;
 use safetensors::tensor::TensorView;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::dir::{float_name, read_floats};
@@ -22,6 +23,28 @@ pub struct PeftAdapter {
     file: PathBuf,
     /// By our names.
     tensors: BTreeMap<String, TensorEntry>,
+}
+
+/// The base model of an adapter, as `adapter_config.json` names it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BaseModelName {
+    /// A name on the Hub, or a directory.
+    pub base_model_name_or_path: Option<String>,
+    /// Its revision on the Hub.
+    pub revision: Option<String>,
+}
+
+impl BaseModelName {
+    /// The attachment with which a checkpoint of unchanged Hugging Face weights names its source.
+    pub const FILE: &str = "pretrained_source.json";
+
+    /// Reads it from the adapter in `dir`.
+    pub fn from_adapter(dir: &Path) -> Result<Self, Error> {
+        let path = dir.join(ADAPTER_CONFIG);
+        let json = header::read_bounded(&path, MAX_CONFIG_BYTES)?;
+        serde_json::from_slice(&json)
+            .map_err(|error| Error::rejected(&path, error.to_string(), "restore the file"))
+    }
 }
 
 impl PeftAdapter {
@@ -63,7 +86,11 @@ impl PeftAdapter {
                 let fits = |it: &TensorEntry| it.shape == shape && float_name(it.dtype).is_some();
                 let Some(entry) = left.remove(peft_name).filter(fits) else {
                     let what = format!("no tensor {peft_name} of floats with the shape {shape:?}");
-                    return Err(Error::rejected(&file, what, "import it with its own base model"));
+                    return Err(Error::rejected(
+                        &file,
+                        what,
+                        "name its own base model, as in BASE+ADAPTER",
+                    ));
                 };
                 tensors.insert(name.clone(), entry);
             }
@@ -74,11 +101,6 @@ impl PeftAdapter {
             None => return Ok(Self { lora, file, tensors }),
         };
         Err(Error::rejected(&file, what, MERGE))
-    }
-
-    /// The number of matrices that it adapts.
-    pub fn matrices(&self) -> usize {
-        self.tensors.len() / 2
     }
 
     /// Overwrites `values` with the factor `name`, unless the adapter does not target its matrix.
@@ -100,11 +122,12 @@ impl PeftAdapter {
 pub fn write_adapter<E: From<Error>>(
     out: &Path,
     dims: &Dims,
+    base: &BaseModelName,
     files: &[KeptFile],
     fill: impl Fn(&str, &mut [f32]) -> Result<(), E>,
 ) -> Result<ExportSummary, E> {
     let Some(lora) = dims.lora else {
-        return Err(Error::rejected(out, "the model has no LoRA adapter", "use --hf").into());
+        return Err(Error::rejected(out, "the model has no LoRA adapter", "use --format hf").into());
     };
     let mut tensors = Vec::new();
     for factor in factors(dims) {
@@ -115,7 +138,7 @@ pub fn write_adapter<E: From<Error>>(
         }
         tensors.push((factor, values));
     }
-    write_files(out, lora, &tensors, files)?;
+    write_files(out, lora, base, &tensors, files)?;
     let tensor_bytes = 4 * dims.trainable_parameters();
     Ok(ExportSummary { files: 1, tensors: tensors.len(), tensor_bytes })
 }
@@ -123,6 +146,7 @@ pub fn write_adapter<E: From<Error>>(
 fn write_files(
     out: &Path,
     lora: Lora,
+    base: &BaseModelName,
     tensors: &[(PeftFactor, Vec<f32>)],
     files: &[KeptFile],
 ) -> Result<(), Error> {
@@ -138,6 +162,8 @@ fn write_files(
     let config = json!({
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
+        "base_model_name_or_path": base.base_model_name_or_path,
+        "revision": base.revision,
         "r": lora.rank,
         "lora_alpha": lora.alpha,
         "lora_dropout": 0.0,
@@ -256,4 +282,4 @@ const SUPPORTED_KEYS: &[&str] = &[
     "task_type",
 ];
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
-const MERGE: &str = "merge the adapter with PEFT's merge_and_unload, and import the result";
+const MERGE: &str = "merge the adapter with PEFT's merge_and_unload, and use the result";

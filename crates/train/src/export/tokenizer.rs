@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::kept::{self, KeptFile};
 
-/// The tokenizer files of a Hugging Face directory.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The tokenizer files of a Hugging Face directory. The default is for a model without one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TextFiles {
     /// The bytes of `tokenizer.json`.
     pub tokenizer: Vec<u8>,

@@ -88,7 +88,7 @@ pub(super) fn non_null<'a>(config: &'a Map<String, Value>, key: &str) -> Option<
 }
 
 const SUPPORTED: &str = "only LlamaForCausalLM (model_type llama), MistralForCausalLM (mistral), \
-    Qwen2ForCausalLM (qwen2) and Qwen3ForCausalLM (qwen3) can be imported";
+    Qwen2ForCausalLM (qwen2) and Qwen3ForCausalLM (qwen3) are supported";
 const NO_BIAS: &str = "the output projection and the MLP cannot have biases; choose another model, \
     or set it to false if the weights have none";
 

@@ -37,6 +37,7 @@ pub struct Contents<'a> {
     pub max_file_bytes: u64,
 }
 
+/// What an export has written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExportSummary {
     /// Number of files with weights.

@@ -85,7 +85,7 @@ pub struct Config {
     /// The adapter is multiplied by `lora_alpha / lora_rank`. Default: `32`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lora_alpha: Option<f64>,
-    /// The hash of the frozen weights. Default: none; `import` and `train --from` set it.
+    /// The hash of the frozen weights. Default: none; `train --from` sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]
     pub lora_base: Option<Hash>,

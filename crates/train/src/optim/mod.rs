@@ -83,7 +83,7 @@ pub struct Config {
     pub decay_steps: u64,
     /// The step at which fine-tuning of a trained model begins. Warm-up and schedule start there,
     /// and unset keys get the defaults for fine-tuning (docs/how-to/import-and-export.md). Default:
-    /// none; `import` and `--from` set it.
+    /// none; `--from` sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub finetune_from: Option<u64>,
 }

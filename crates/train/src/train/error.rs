@@ -44,8 +44,9 @@ pub enum Error {
     Checkpoint(#[from] checkpoint::Error),
     /// The base model of a LoRA adapter is missing, or is another model.
     #[error(
-        "{}: the adapter's base model is not here ({why}); import that model again, or find its \
-         run, and copy its checkpoint directory to this path",
+        "{}: the adapter's base model is not here ({why}); find its run, and copy its checkpoint \
+         directory to this path. For a Hugging Face model, start another LoRA run from it, and \
+         copy the lora-base of that run",
         .path.display()
     )]
     NoBaseModel {

@@ -12,7 +12,7 @@ use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_protocol::BlobRef;
 use neuroshard_train::checkpoint::Attachment;
-use neuroshard_train::export::{CONFIG_FILE, HfDir, KeptFile, PeftAdapter};
+use neuroshard_train::export::{BaseModelName, KeptFile};
 use neuroshard_train::model::{self, Dims};
 use neuroshard_train::train::{self, PrivacyStatement};
 
@@ -21,7 +21,7 @@ use crate::job::lora::MERGED_ADAPTER_FILE;
 use crate::job::model::check_tokenizer_of;
 use crate::job::{Error, Model, TOKENIZER_FILE, open_device};
 
-/// A run, a checkpoint, a Hugging Face directory, or a snapshot of another federation.
+/// Anything that [`Model::open`] takes, or a snapshot of another federation.
 pub struct InitialModel {
     /// Its `tokenizer.json`. `None` for a model of the synthetic language.
     pub tokenizer: Option<PathBuf>,
@@ -31,8 +31,7 @@ pub struct InitialModel {
 }
 
 enum Source {
-    Run(Box<Model>),
-    HuggingFace(HfDir),
+    Model(Box<Model>),
     /// With the files that came with that federation's initial model.
     Snapshot(Box<OuterModel>, Vec<Attachment>, Option<FrozenWeights>),
 }
@@ -41,34 +40,22 @@ enum Source {
 pub struct FrozenWeights(pub InitialWeights, pub Precision);
 
 impl InitialModel {
-    /// Opens it, without reading weights.
     pub fn open(path: &Path) -> Result<Self, Error> {
-        if PeftAdapter::is_in(path) {
-            let reason =
-                format!("{} has a LoRA adapter; `import` it, and name that run", path.display());
-            return Err(Error::invalid("--from", reason));
-        }
-        if path.join(CONFIG_FILE).is_file() && !path.join("manifest.json").exists() {
-            let source = HfDir::open(path).map_err(FederationError::Export)?;
-            if source.tokenizer().map_err(FederationError::Export)?.is_none() {
-                let reason = format!("{} has no {TOKENIZER_FILE}; add the model's", path.display());
-                return Err(Error::invalid("--from", reason));
-            }
-            let dims = source.model().dims;
-            return Ok(Self {
-                tokenizer: tokenizer_in(path),
-                dims,
-                source: Source::HuggingFace(source),
-            });
-        }
         let model = Model::open(path)?;
         let dims = model.dims().without_lora();
         let Model { checkpoint: saved, config, .. } = &model;
         if config.privacy.is_on() || PrivacyStatement::is_in(saved.manifest()) {
             return Err(Error::PrivateParent(saved.path().to_owned()));
         }
-        let tokenizer = tokenizer_in(saved.path());
-        Ok(Self { tokenizer, dims, source: Source::Run(Box::new(model)) })
+        model.check_has_tokenizer()?;
+        let tokenizer = match &model.pretrained {
+            Some(weights) => {
+                weights.warn_of_unused_files()?;
+                saved.manifest().file(TOKENIZER_FILE).map(|_| weights.model.tokenizer_path())
+            }
+            None => tokenizer_in(saved.path()),
+        };
+        Ok(Self { tokenizer, dims, source: Source::Model(Box::new(model)) })
     }
 
     /// The outer `weights` of a federation, with its model's other `files` and its `dataset`.
@@ -88,7 +75,7 @@ impl InitialModel {
 
     /// The defaults that it implies for a genesis file, as TOML. Like `train --from`, a federation
     /// inherits a run's optimizer and learning rate, unless it is given another `optimizer` or
-    /// fine-tunes: an imported model, with LoRA, or on chats, which also set the sequence length.
+    /// fine-tunes: a pretrained model, with LoRA, or on chats, which also set the sequence length.
     pub fn defaults(&self, optimizer: Option<&str>, is_lora: bool, has_chats: bool) -> String {
         let model = toml::to_string(&model::Config::of_dims(&self.dims)).unwrap_or_default();
         let mut optim = "finetune_from = 0".to_owned();
@@ -99,22 +86,18 @@ impl InitialModel {
         let seq_len = match &self.source {
             // The predecessor's genesis file has all settings.
             Source::Snapshot(..) => return String::new(),
-            Source::HuggingFace(source) => {
-                train::default_seq_len(&self.dims).min(source.model().positions.max(2) & !1)
+            Source::Model(model) if model.is_hugging_face() => {
+                let positions = model.pretrained.as_ref().map_or(0, |it| it.model.positions());
+                train::default_seq_len(&self.dims).min(positions.max(2) & !1)
             }
-            Source::Run(model_of_run) => {
-                let Model { checkpoint: saved, config, .. } = &**model_of_run;
+            Source::Model(model_of_run) => {
+                let config = &model_of_run.config;
                 let own = &config.optim;
                 let kind = config.optim.kind.name();
                 synthetic_seed = config.data.synthetic_seed;
                 embedding_scale = own.embedding_scale();
-                // A federation's model has no steps either, but its parent is a round, not a path.
-                let parent = config.run.parent.as_deref().map(Path::new);
-                let is_imported = saved.manifest().progress.step == 0
-                    && own.finetune_from.is_some()
-                    && parent.is_some_and(Path::is_absolute);
                 let fine_tunes = is_lora || has_chats;
-                let continues = !is_imported && !fine_tunes && model_of_run.dims().lora.is_none();
+                let continues = !fine_tunes && model_of_run.dims().lora.is_none();
                 if continues && own.finetune_from.is_none() {
                     optim.clear();
                 }
@@ -140,12 +123,12 @@ impl InitialModel {
         let (corpus, path) = match (dataset.corpus(), self.tokenizer.clone()) {
             (None, None) => return Ok(()),
             (Some(corpus), None) => {
-                let Source::Run(model) = &self.source else {
+                let Source::Model(model) = &self.source else {
                     let reason = "the model knows only the tokens of the synthetic language; \
                                   leave this out";
                     return Err(Error::invalid("--data", reason));
                 };
-                return Ok(check_tokenizer_of(model.path(), dataset, corpus.dir())?);
+                return Ok(check_tokenizer_of(&model.checkpoint, dataset, corpus.dir())?);
             }
             (None, Some(_)) => {
                 let reason = "the model has its own tokenizer, and synthetic text would destroy \
@@ -172,16 +155,8 @@ impl InitialModel {
         write_initial_weights(&staged.dir().join(WEIGHTS_FILE), &self.dims, fill)?;
         genesis.federation.initial_weights = Some(add(vec![WEIGHTS_FILE.into()])?);
         let mut kept = match &self.source {
-            Source::Run(model) => model.checkpoint.attachments()?,
+            Source::Model(model) => model.checkpoint.attachments()?,
             Source::Snapshot(_, files, _) => files.clone(),
-            Source::HuggingFace(source) => {
-                let kept = source.kept_files().map_err(FederationError::Export)?;
-                if !kept.left_out.is_empty() {
-                    tracing::warn!("left out of the model: {}", kept.left_out.join(", "));
-                }
-                let kept = kept.files.into_iter();
-                kept.map(|it| Attachment { name: it.checkpoint_name(), bytes: it.bytes }).collect()
-            }
         };
         // A checkpoint may come from a stranger, and members must not receive its code.
         let is_code =
@@ -189,17 +164,16 @@ impl InitialModel {
         for Attachment { name, .. } in kept.extract_if(.., is_code) {
             tracing::warn!("left out of the model: {name:?} (code, weights, or of unknown kind)");
         }
-        kept.retain(|file| file.name != TOKENIZER_FILE);
+        kept.retain(|file| file.name != TOKENIZER_FILE && file.name != BaseModelName::FILE);
         let had_adapter = match &self.source {
-            Source::Run(model) => model.dims().lora.is_some(),
+            Source::Model(model) => model.dims().lora.is_some(),
             Source::Snapshot(_, _, frozen) => frozen.is_some(),
-            Source::HuggingFace(_) => false,
         };
         if had_adapter && kept.iter().all(|file| file.name != MERGED_ADAPTER_FILE) {
             let bytes = b"The base model includes an earlier LoRA adapter.\n".to_vec();
             kept.push(Attachment { name: MERGED_ADAPTER_FILE.into(), bytes });
         }
-        if let Source::Run(model) = &self.source {
+        if let Source::Model(model) = &self.source {
             train::keep_context(&mut kept, model.context_length()?, genesis.train.seq_len);
         }
         for file in kept.iter() {
@@ -212,10 +186,7 @@ impl InitialModel {
 
     fn read(&self, name: &str, values: &mut [f32]) -> Result<(), Error> {
         match &self.source {
-            Source::Run(model) => Ok(model.weights().fill(name, values)?),
-            Source::HuggingFace(source) => {
-                Ok(source.read_named(name, values).map_err(FederationError::Export)?)
-            }
+            Source::Model(model) => Ok(model.weights().fill(name, values)?),
             Source::Snapshot(outer, _, None) => {
                 values.copy_from_slice(outer_tensor(outer, name));
                 Ok(())

@@ -149,8 +149,8 @@ impl AgreedModel {
         Ok(())
     }
 
-    /// Writes the model as a run without steps, for `generate`, `eval`, `export` and `train
-    /// --from`. `out` must be empty or not exist.
+    /// Writes the model as a run without steps, which `Model::open` and `train --from` read.
+    /// `out` must be empty or not exist.
     pub fn write_run(&self, out: &Path) -> Result<(), Error> {
         let mut config = federation_settings(&self.grown, out);
         config.data = self.job.data().clone();
@@ -162,7 +162,7 @@ impl AgreedModel {
         let mut plan = self.job.plan().clone();
         if let Some(frozen) = &self.frozen {
             let read = |name: &str, values: &mut [f32]| Ok(frozen.read(name, 0, values)?);
-            config.model.lora_base = Some(write_base(&read, staging.dir(), &plan)?);
+            config.model.lora_base = Some(write_base(&read, staging.dir(), &plan, Vec::new())?);
             plan = plan_for(&config, &self.job.dataset)?;
         }
         let config = config.with_absolute_paths().to_toml()?;

@@ -29,6 +29,14 @@ use crate::job::{
     Error, Job, JobConfig, JobEvent, JobOptions, JobOutcome, Rank, ResumeMode, check_gpu_heads,
 };
 
+/// The start of a run, with a checkpoint that the leader can serve to its machines.
+fn resolve_and_convert(config: &JobConfig) -> Result<Start, Error> {
+    let leader = Rank::default();
+    let mut start = config.resolve_on(&leader)?;
+    start.convert_parent(&leader)?;
+    Ok(start)
+}
+
 impl PoolLeader {
     /// Trains a run as [`Job`] does, and resumes it from its last checkpoint whenever the machines
     /// change. `None` after a stop request that came between two placements.
@@ -41,11 +49,15 @@ impl PoolLeader {
         let mut config = config.clone();
         let checkpoints = RunDir::new(&config.run_dir()?).checkpoints();
         let retention = Cell::new(Retention::newest(0));
+        let run = RunDir::new(&config.run_dir()?);
+        let mut first: Option<Start> = None;
         let demand = || {
             self.discard_tainted(&checkpoints, retention.get())?;
-            let start = config.resolve();
+            // Until the run has begun, each placement uses the same converted model.
+            let start = first.take().filter(|_| !run.has_run());
+            let start = start.map_or_else(|| resolve_and_convert(&config), Ok);
             config.resume = ResumeMode::IfPresent;
-            self.run_demand(start?, started)
+            self.run_demand(first.insert(start?).clone(), started)
         };
         let outcome = self.supervise(demand, |rank, start| {
             let options = JobOptions { rank, stop: self.stop.clone(), started: Some(started) };

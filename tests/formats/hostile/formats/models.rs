@@ -83,7 +83,10 @@ pub fn write_example_adapter(dir: &Path) {
     // The fuzzer reuses its directory.
     _ = fs::remove_dir_all(dir);
     let dims = Dims { lora: Some(Lora { rank: 2, alpha: 4.0, base: None }), ..*DIMS };
-    write_adapter(dir, &dims, &[], |_, _| Ok::<_, export::Error>(())).unwrap();
+    write_adapter(dir, &dims, &export::BaseModelName::default(), &[], |_, _| {
+        Ok::<_, export::Error>(())
+    })
+    .unwrap();
 }
 
 pub fn adapter(path: &Path) -> Outcome {

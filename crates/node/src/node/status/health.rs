@@ -116,7 +116,7 @@ impl NodeStatus {
             (NodePhase::Auditing, _) => state("auditing")
                 .detail("training is complete; keep the node running until all spans are paid"),
             (NodePhase::Finished, _) => {
-                state("finished").detail("`neuroshard node model` writes the model as a run")
+                state("finished").detail("`neuroshard chat` and `export` take this directory")
             }
             (_, Some(seconds)) => {
                 let time = format_duration(seconds as f64);

@@ -34,7 +34,7 @@ fn only_faults_are_unhealthy() {
         (example(), NodeHealth::Healthy, "training (round 3 waits for david (computing))"),
         (queued, NodeHealth::Healthy, "more than 67% of the granted batches; not training: david"),
         (in_phase(NodePhase::CatchingUp), NodeHealth::Healthy, "catching up"),
-        (in_phase(NodePhase::Finished), NodeHealth::Healthy, "node model"),
+        (in_phase(NodePhase::Finished), NodeHealth::Healthy, "`export`"),
         (in_phase(NodePhase::TooFewMembers), NodeHealth::Unhealthy, "not connected: david"),
         (in_phase(NodePhase::Abstaining), NodeHealth::Unhealthy, "--vote-at-once"),
         (in_phase(NodePhase::Suspended), NodeHealth::Unhealthy, "suspended"),

@@ -182,4 +182,4 @@ fn tensor_name(name: &str) -> Option<String> {
     Some(format!("{prefix}{module}.{kind}"))
 }
 
-const USE_HF: &str = "export with --hf instead";
+const USE_HF: &str = "export with --format hf instead";

@@ -4,19 +4,30 @@ use neuroshard_data::{CHAT_TEMPLATE, TOKENIZER_CONFIG};
 use serde_json::{Map, Value};
 
 use crate::checkpoint::{Attachment, SavedCheckpoint};
-use crate::export::{CONFIG_FILE, GENERATION_CONFIG, TOKENIZER_FILE, end_tokens, trained_context};
+use crate::export::{
+    BaseModelName, CONFIG_FILE, GENERATION_CONFIG, KeptFile, TOKENIZER_FILE, end_tokens,
+    trained_context,
+};
 use crate::train::Error;
 
 /// Adds the files of `saved`, the checkpoint that a run of `seq_len` starts from, to its `own`; see
-/// [`merge`]. They are left out if only one side has a tokenizer: they describe other tokens.
+/// [`merge`]. If only one side has a tokenizer, they describe other tokens, and only legal notices
+/// are kept.
 pub fn inherit(
     own: &mut Vec<Attachment>,
     saved: &SavedCheckpoint,
     seq_len: usize,
 ) -> Result<(), Error> {
-    let inherited = saved.attachments()?;
+    let mut inherited = saved.attachments()?;
+    // Training changes the weights that it names.
+    inherited.retain(|file| file.name != BaseModelName::FILE);
     if find(own, TOKENIZER_FILE).is_some() == find(&inherited, TOKENIZER_FILE).is_some() {
         merge(own, inherited);
+    } else {
+        let is_notice = |file: &Attachment| {
+            KeptFile::from_checkpoint(&file.name, Vec::new()).is_some_and(|it| it.is_notice())
+        };
+        own.extend(inherited.into_iter().filter(is_notice));
     }
     keep_context(own, context_length(saved)?, seq_len);
     Ok(())

@@ -13,6 +13,7 @@ use neuroshard_kernels::tensor::{DType, Tensor};
 
 use super::resume::{expected_weights, saved_dims};
 use crate::checkpoint::{self, SavedCheckpoint, TensorGroup};
+use crate::export::BaseModelName;
 use crate::model::{Bucket, Dims, TiedHead, frozen_dtype, merge_adapter};
 use crate::train::{Error, Trainer};
 
@@ -46,6 +47,15 @@ impl BaseModel {
         }
         saved.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims.without_lora()))?;
         Ok(Some(Self { saved, dims: *dims }))
+    }
+
+    /// The Hugging Face model that it is a copy of, if any.
+    ///
+    /// # Errors
+    /// If the checkpoint is damaged.
+    pub fn name(&self) -> Result<BaseModelName, Error> {
+        let json = self.saved.attachment(BaseModelName::FILE)?;
+        Ok(json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default())
     }
 
     /// Reads and hashes all weights.

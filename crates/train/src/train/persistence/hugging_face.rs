@@ -6,14 +6,18 @@
 use std::path::{Path, PathBuf};
 use std::thread::{Builder, JoinHandle};
 
+use neuroshard_base::files::Storage;
 use neuroshard_base::{error_chain, files};
 use neuroshard_data::Dataset;
 use neuroshard_kernels::ops::Precision;
 
+use super::base_model::BaseModel;
 use super::resume::{expected_weights, saved_dims};
 use crate::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
 use crate::export;
-use crate::export::{Contents, ExportDtype, ExportSummary, HfConfig, KeptFile, TextFiles, Weight};
+use crate::export::{
+    BaseModelName, Contents, ExportDtype, ExportSummary, HfConfig, KeptFile, TextFiles, Weight,
+};
 use crate::model::Dims;
 use crate::train::observer::{Observer, TrainEvent};
 use crate::train::private::SECRET_NAME_FILE;
@@ -37,23 +41,22 @@ pub struct ExportOptions {
 }
 
 /// Exports the model of `saved` to the Hugging Face directory `out`, which must be empty or not
-/// exist. Files that were kept when the model was imported are written again. `read` supplies the
+/// exist. Auxiliary files of a Hugging Face model are written again. `read` supplies the
 /// weights, with any adapter merged.
 pub fn export_checkpoint(
     saved: &SavedCheckpoint,
+    dims: Dims,
     options: &ExportOptions,
     read: export::WeightSource<'_>,
     out: &Path,
 ) -> Result<ExportSummary, Error> {
-    let dims = saved_dims(saved)?;
-    saved.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims))?;
     let kept = kept_files(saved, export::TOKENIZER_FILE)?;
     let text = &options.text;
     let contents = Contents {
         model: &HfConfig {
             dims,
             positions: context_length(saved)?,
-            eos_token: Some(text.eos_token),
+            eos_token: (!text.tokenizer.is_empty()).then_some(text.eos_token),
         },
         tokenizer: &text.tokenizer,
         eos_text: text.eos_text.as_deref(),
@@ -74,15 +77,33 @@ pub fn export_checkpoint(
 }
 
 /// Exports the LoRA adapter of `saved` to the PEFT directory `out`, which must be empty or not
-/// exist, with the tokenizer and the chat template that it was trained with.
-pub fn export_adapter(saved: &SavedCheckpoint, out: &Path) -> Result<ExportSummary, Error> {
-    let dims = saved_dims(saved)?;
-    saved.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims))?;
+/// exist, with the tokenizer and the chat template that it was trained with. `read` supplies its
+/// factors.
+pub fn export_adapter<E: From<Error> + From<export::Error>>(
+    saved: &SavedCheckpoint,
+    dims: &Dims,
+    base: &BaseModelName,
+    read: impl Fn(&str, &mut [f32]) -> Result<(), E>,
+    out: &Path,
+) -> Result<ExportSummary, E> {
     // With a config, transformers would look for the base model's weights in `out`.
     let files = kept_files(saved, export::CONFIG_FILE)?;
-    export::write_adapter(out, &dims, &files, |name, values| {
-        Ok(saved.read_tensor(TensorGroup::Weights, name, values)?)
-    })
+    export::write_adapter(out, dims, base, &files, read)
+}
+
+/// Exports a checkpoint of a run: its adapter if it has one, and otherwise its model.
+fn export_saved(saved: &SavedCheckpoint, options: &ExportOptions, out: &Path) -> Result<(), Error> {
+    let dims = saved_dims(saved)?;
+    saved.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims))?;
+    let read = |name: &str, values: &mut [f32]| {
+        saved.read_tensor(TensorGroup::Weights, name, values).map_err(Error::from)
+    };
+    let mut fill = |weight: &Weight, values: &mut [f32]| Ok(read(&weight.name, values)?);
+    match BaseModel::open(&Storage::Shared, &BaseModel::path_for(saved.path()), &dims)? {
+        Some(base) => export_adapter(saved, &dims, &base.name()?, read, out)?,
+        None => export_checkpoint(saved, dims, options, &mut fill, out)?,
+    };
+    Ok(())
 }
 
 /// The attachments of `saved` that an export writes, without the one named `omitted`.
@@ -182,13 +203,7 @@ impl Exporter {
             let out = self.path(step);
             let keep = self.keep;
             let job = move || {
-                let mut read = |weight: &Weight, values: &mut [f32]| {
-                    Ok(saved.read_tensor(TensorGroup::Weights, &weight.name, values)?)
-                };
-                match saved_dims(&saved)?.lora {
-                    Some(_) => export_adapter(&saved, &out)?,
-                    None => export_checkpoint(&saved, &options, &mut read, &out)?,
-                };
+                export_saved(&saved, &options, &out)?;
                 remove_old(&dir, keep)?;
                 Ok(out)
             };

@@ -19,9 +19,9 @@ pub struct Run {
     pub dir: PathBuf,
     /// Seed of the initial weights and of the data order; below 2^63.
     pub seed: u64,
-    /// Where the first weights came from: a checkpoint, an imported model or a federation. This is
-    /// a record, and setting it has no effect. Default: none, for random weights; `train --from`
-    /// and `import` write it.
+    /// Where the first weights came from: a checkpoint, a federation, or a Hugging Face model (from
+    /// the Hub, `OWNER/MODEL@COMMIT`). This is a record, and setting it has no effect. Default:
+    /// none, for random weights; `train --from` writes it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
 }

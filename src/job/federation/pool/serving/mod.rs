@@ -76,7 +76,8 @@ impl<'a> ServingPool<'a> {
         let cache_bytes = KvCache::size_bytes(&packed, tokens);
         let served = model.served(packed, context)?;
         let checkpoint = pin_checkpoint(model, &pool.dir.join(PINNED))?;
-        let base = BaseModel::path_for(model.path());
+        let original = if model.is_hugging_face() { &checkpoint } else { model.checkpoint.path() };
+        let base = BaseModel::path_for(original);
         let mut readable = checkpoint_files(&checkpoint)?;
         if model.dims().lora.is_some() {
             readable.extend(checkpoint_files(&base)?);
@@ -188,7 +189,12 @@ impl<'a> ServingPool<'a> {
 /// Hard-links a checkpoint's files into `pinned`, because spares need them after a running trainer
 /// has pruned it. Returns the directory to serve.
 fn pin_checkpoint(model: &Model, pinned: &Path) -> Result<PathBuf, Error> {
-    let checkpoint = model.path();
+    if let Some(weights) = &model.pretrained {
+        // The machines verify what they read against the hashes of a checkpoint.
+        files::remove_dir(pinned)?;
+        return weights.write_run(pinned);
+    }
+    let checkpoint = model.checkpoint.path();
     // Once pinned, the target of a symlink would pass for a regular file.
     FileAccess { readable: checkpoint_files(checkpoint)?, checkpoints: None }.check_links()?;
     files::remove_dir(pinned)?;

@@ -65,7 +65,8 @@ impl HeldStage {
         };
         let (_, stage) = self.stage.insert((id, stage));
         let layers = task.layers.get(world.rank()).cloned().unwrap_or_default();
-        let weights = SavedWeights { saved, base: base.as_ref(), kernels, precision };
+        let weights =
+            SavedWeights { saved, base: base.as_ref(), pretrained: None, kernels, precision };
         stage.load(kernels, layers, &|name, shape| weights.read(name, shape))
     }
 

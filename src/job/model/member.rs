@@ -1,0 +1,53 @@
+//! The model in the directory of a federation's member.
+//!
+//! A member stores a snapshot and the updates since then, so its current weights must be computed.
+
+use std::path::{Path, PathBuf};
+
+use super::converted::ConvertedRun;
+use crate::job::Error;
+#[cfg(feature = "federation")]
+use crate::job::federation::NodeDir;
+
+/// A member's model, written as a run.
+#[derive(Debug)]
+pub struct MemberModel {
+    pub run: ConvertedRun,
+    /// The member's directory.
+    pub dir: PathBuf,
+    /// The number of rounds that the weights include.
+    pub rounds: u64,
+}
+
+impl MemberModel {
+    /// Writes the current model of the member in `dir` into that directory, whose disk has room for
+    /// snapshots of it.
+    #[cfg(feature = "federation")]
+    pub fn write(dir: &Path) -> Result<Self, Error> {
+        let run = ConvertedRun::create_in(dir)?;
+        let rounds = NodeDir::new(dir).write_model(&run.path())?;
+        Ok(Self { run, dir: dir.to_owned(), rounds })
+    }
+
+    #[cfg(not(feature = "federation"))]
+    pub fn write(dir: &Path) -> Result<Self, Error> {
+        Err(super::ModelError::NoFederations(dir.to_owned()).into())
+    }
+
+    /// Where the weights came from, for the setting `run.parent`.
+    pub fn origin(&self) -> String {
+        let dir = std::path::absolute(&self.dir).unwrap_or_else(|_| self.dir.clone());
+        format!("{} after {} rounds", dir.display(), self.rounds)
+    }
+}
+
+/// Writes the tokenizer and the chat template of the member in `dir`, and returns their directory.
+#[cfg(feature = "federation")]
+pub fn write_tokenizer(dir: &Path) -> Result<PathBuf, Error> {
+    NodeDir::new(dir).write_tokenizer()
+}
+
+#[cfg(not(feature = "federation"))]
+pub fn write_tokenizer(dir: &Path) -> Result<PathBuf, Error> {
+    Err(super::ModelError::NoFederations(dir.to_owned()).into())
+}

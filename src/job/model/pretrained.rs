@@ -1,0 +1,261 @@
+//! A Hugging Face model, seen as a run at step 0.
+//!
+//! [`Pretrained`] has its settings and its small files, and needs no weights. [`PretrainedWeights`]
+//! reads those from the safetensors files for inference, or converts them for training.
+
+use std::path::{Path, PathBuf};
+
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_data::{Dataset, Tokenizer};
+use neuroshard_train::checkpoint::{self, Attachment, SavedCheckpoint};
+use neuroshard_train::export::{self, BaseModelName, HfDir, KeptFiles, PeftAdapter};
+use neuroshard_train::model::{self, Dims};
+use neuroshard_train::train::{Plan, PrivacyStatement, expected_weights, keep_context};
+
+use super::ModelError;
+use super::initial_state::{step_zero, write_base, write_step_zero};
+use super::source::{HfFiles, no_tokenizer};
+use crate::config::{Context, GivenSettings, Origin, RunConfig};
+use crate::job::{Error, TOKENIZER_FILE};
+use crate::progress;
+
+/// A Hugging Face model of a supported architecture.
+#[derive(Debug)]
+pub struct Pretrained {
+    /// The name that the user gave.
+    name: PathBuf,
+    pub files: HfFiles,
+    /// The base model, without its weights.
+    source: HfDir,
+    adapter: Option<PeftAdapter>,
+    /// The settings that a run from this model inherits.
+    config: RunConfig,
+    /// The hash of the synthetic language, which those settings name.
+    data: Hash,
+    attachments: Vec<Attachment>,
+    /// Why it cannot read or write text, with the remedy.
+    pub tokenizer_problem: Option<String>,
+}
+
+/// The weights of a [`Pretrained`] model, which are on this machine.
+#[derive(Debug)]
+pub struct PretrainedWeights {
+    pub model: Pretrained,
+    base: HfDir,
+    /// With the hash of the base model, if there is an adapter.
+    config: RunConfig,
+    plan: Plan,
+}
+
+impl Pretrained {
+    /// Reads the settings and the tokenizer of `files`, which the user calls `name`.
+    pub fn open(name: &Path, files: HfFiles) -> Result<Self, Error> {
+        let mut source = HfDir::open_without_weights(files.base.dir())?;
+        let adapter = open_adapter(&files, &mut source)?;
+        let dims = Dims { lora: adapter.as_ref().map(|it| it.lora), ..source.model().dims };
+        let positions = source.model().positions;
+        // Only f32 has kernels for very wide heads.
+        let mut config = run_config(&dims, positions, &[]).or_else(|error| {
+            run_config(&dims, positions, &["numerics.profile=f32".into()]).map_err(|_| error)
+        })?;
+        config.run.parent = Some(files.origin());
+        // The vocabulary may be too small for the synthetic language.
+        let synthetic = Dataset::open(&config.data, dims.vocab).ok();
+        let data = synthetic.as_ref().map_or(Hash([0; 32]), Dataset::hash);
+
+        let mut kept = source.kept_files()?.files;
+        let mut attachments = Vec::new();
+        let mut tokenizer_problem = None;
+        match read_tokenizer(&source, synthetic.as_ref()) {
+            Ok(None) => {}
+            Ok(Some(bytes)) => attachments.push(Attachment { name: TOKENIZER_FILE.into(), bytes }),
+            Err(problem) => {
+                // Without this marker, the model would pass for one of the synthetic language.
+                kept.push(source.kept_tokenizer()?);
+                tokenizer_problem = Some(problem.to_string());
+            }
+        }
+        for file in kept {
+            attachments.push(Attachment { name: file.checkpoint_name(), bytes: file.bytes });
+        }
+        keep_context(&mut attachments, positions, config.train.seq_len);
+        let name = name.to_owned();
+        Ok(Self { name, files, source, adapter, config, data, attachments, tokenizer_problem })
+    }
+
+    /// Its checkpoint, in memory and without tensors.
+    pub fn describe(&self) -> Result<SavedCheckpoint, Error> {
+        let plan = Plan::new(&self.config.parts(), self.data)?;
+        let contents = step_zero(&self.config.to_toml()?, &plan, self.attachments.clone());
+        Ok(SavedCheckpoint::without_tensors(&self.name, contents))
+    }
+
+    /// Where its tokenizer is, if it has one.
+    pub fn tokenizer_path(&self) -> PathBuf {
+        self.source.tokenizer_path()
+    }
+
+    /// The length of the sequences that it was trained on, in tokens.
+    pub fn positions(&self) -> usize {
+        self.source.model().positions
+    }
+
+    /// Downloads the weights if necessary, and checks their names and shapes.
+    pub fn open_weights(self) -> Result<PretrainedWeights, Error> {
+        self.files.base.fetch_weights()?;
+        let base = self.source.with_weights()?;
+        let mut config = self.config.clone();
+        if self.adapter.is_some() {
+            let weights = expected_weights(&base.model().dims);
+            let hash = checkpoint::weights_root(&weights, |name, to| base.read_named(name, to))?;
+            if config.model.lora_base.replace(hash).is_some_and(|trained_on| trained_on != hash) {
+                tracing::warn!("{}: {OTHER_BASE}", self.name.display());
+            }
+        }
+        let plan = Plan::new(&config.parts(), self.data)?;
+        Ok(PretrainedWeights { model: self, base, config, plan })
+    }
+}
+
+impl PretrainedWeights {
+    pub fn dims(&self) -> &Dims {
+        &self.plan.dims
+    }
+
+    /// Overwrites `values` with the weight `name`, without the adapter.
+    pub fn read_base(&self, name: &str, values: &mut [f32]) -> Result<(), ModelError> {
+        Ok(self.base.read_named(name, values)?)
+    }
+
+    /// Overwrites `values` with a weight that a checkpoint would hold: a factor of the adapter if
+    /// there is one. A matrix that the adapter does not target gets new factors.
+    pub fn read_trainable(&self, name: &str, values: &mut [f32]) -> Result<(), ModelError> {
+        let Some(adapter) = &self.model.adapter else { return self.read_base(name, values) };
+        model::fill_initial_weight(&self.plan.dims, self.plan.initialization(), name, 0, values);
+        Ok(adapter.read(name, values)?)
+    }
+
+    /// The hash that a checkpoint of these weights has. This reads all of them.
+    pub fn hash(&self) -> Result<Hash, ModelError> {
+        let read = |name: &str, values: &mut [f32]| self.read_trainable(name, values);
+        checkpoint::weights_root(&expected_weights(self.dims()), read)
+    }
+
+    /// Warns of the files that a run or an export does not carry, or whose settings it ignores.
+    pub fn warn_of_unused_files(&self) -> Result<(), ModelError> {
+        let KeptFiles { files, left_out } = self.base.kept_files()?;
+        let name = self.model.name.display();
+        let unused = files.iter().filter(|file| file.is_unused_setting());
+        let unused = Vec::from_iter(unused.map(|file| file.name.as_str()));
+        if !unused.is_empty() {
+            tracing::warn!("{name}: kept for exports, but not used: {}", unused.join(", "));
+        }
+        if !left_out.is_empty() {
+            tracing::warn!("{name}: left out {}", left_out.join(", "));
+        }
+        Ok(())
+    }
+
+    /// Writes the model as a run in `dir`, one tensor at a time. It is about as large as its
+    /// source. Returns the directory of the checkpoint.
+    pub fn write_run(&self, dir: &Path) -> Result<PathBuf, Error> {
+        progress::note(format_args!("converting {}", self.model.name.display()));
+        let source = serde_json::to_vec(&self.model.files.base.name_as_base()).unwrap_or_default();
+        let source = Attachment { name: BaseModelName::FILE.into(), bytes: source };
+        let mut attachments = self.model.attachments.clone();
+        attachments.retain(|file| file.name != source.name);
+        if self.model.adapter.is_some() {
+            let read = |name: &str, values: &mut [f32]| Ok(self.read_base(name, values)?);
+            write_base(&read, dir, &self.plan, vec![source])?;
+        } else {
+            attachments.push(source);
+        }
+        let read = |name: &str, values: &mut [f32]| Ok(self.read_trainable(name, values)?);
+        write_step_zero(&read, dir, &self.config.to_toml()?, &self.plan, attachments)?;
+        Ok(checkpoint::path_for_step(&RunDir::new(dir).checkpoints(), 0))
+    }
+}
+
+/// Opens the adapter, if there is one. Its side files replace those of `source`.
+fn open_adapter(files: &HfFiles, source: &mut HfDir) -> Result<Option<PeftAdapter>, Error> {
+    let dims = source.model().dims;
+    let location = files.adapter.as_ref().unwrap_or(&files.base);
+    let dir = location.dir();
+    if files.adapter.is_none() && !PeftAdapter::is_in(dir) {
+        return Ok(None);
+    }
+    location.fetch_weights()?;
+    let adapter = PeftAdapter::open(dir, &dims)?;
+    if files.adapter.is_none() {
+        return Ok(Some(adapter));
+    }
+    // Neither one's privacy statement would hold for the combination.
+    if files.base.dir().join(PrivacyStatement::FILE).exists() {
+        return Err(Error::PrivateParent(files.base.dir().to_owned()));
+    }
+    source.overlay_side_files(dir);
+    let load = |dir: &Path| Tokenizer::load_pretrained(&dir.join(TOKENIZER_FILE), None);
+    if let Ok(own) = load(dir)
+        && load(files.base.dir()).is_ok_and(|of_base| !own.extends(&of_base))
+    {
+        tracing::warn!(
+            "the tokenizer in {} is used, but differs from that in {}; is that its base model?",
+            dir.display(),
+            files.base.dir().display()
+        );
+    }
+    Ok(Some(adapter))
+}
+
+/// The defaults of a run with this architecture, after `overrides`.
+fn run_config(dims: &Dims, positions: usize, overrides: &[String]) -> Result<RunConfig, Error> {
+    let mut given = GivenSettings::load(None, overrides)?;
+    given.config.model = model::Config::of_dims(dims);
+    let context = Context { origin: Origin::Import { positions }, ..Context::default() };
+    Ok(given.derive(&context)?.config)
+}
+
+/// The tokenizer for the checkpoint. `None` if it is that of the `synthetic` language.
+fn read_tokenizer(
+    source: &HfDir,
+    synthetic: Option<&Dataset>,
+) -> Result<Option<Vec<u8>>, TokenizerProblem> {
+    let Some((path, bytes)) = source.tokenizer()? else {
+        let path = source.tokenizer_path();
+        return Err(TokenizerProblem::Missing(no_tokenizer(path.parent().unwrap_or(&path))));
+    };
+    let vocab = source.model().dims.vocab;
+    let language = synthetic.and_then(Dataset::synthetic);
+    if language.is_some_and(|it| export::synthetic_tokenizer(it, vocab).as_bytes() == bytes) {
+        return Ok(None);
+    }
+    let tokenizer = Tokenizer::from_pretrained_json(&path, bytes)?;
+    // Special tokens need no embedding unless a text has them.
+    let needed = tokenizer.text_vocab_size();
+    if needed > vocab {
+        let token = needed - 1;
+        let text = tokenizer.token_text(token as u32).unwrap_or_default();
+        return Err(TokenizerProblem::VocabTooSmall { path, token, text, vocab });
+    }
+    Ok(Some(tokenizer.json().to_vec()))
+}
+
+/// Why the tokenizer of a model cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum TokenizerProblem {
+    #[error("{0}")]
+    Missing(String),
+    #[error(transparent)]
+    Unreadable(#[from] export::Error),
+    #[error(transparent)]
+    Unsupported(#[from] neuroshard_data::DataError),
+    #[error(
+        "{path}: texts can have token {token} ({text:?}), but config.json has vocab_size {vocab}; \
+         get both from the same model, or call resize_token_embeddings in transformers and save it"
+    )]
+    VocabTooSmall { path: PathBuf, token: usize, text: String, vocab: usize },
+}
+
+const OTHER_BASE: &str = "the adapter was trained on other weights; unless these are a rounded \
+    copy of them, use its own base model, or its run's merged export";

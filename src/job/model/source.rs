@@ -1,0 +1,214 @@
+//! [`ModelSource`]: what the name of a model refers to. Every command resolves its model here.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use neuroshard_base::metrics::RunDir;
+use neuroshard_train::checkpoint::TensorGroup;
+use neuroshard_train::export::{BaseModelName, CONFIG_FILE, PeftAdapter, TOKENIZER_FILE};
+
+use super::locate::{check_directory, checkpoints_of, find_checkpoint};
+use super::{ModelError, member};
+use crate::hub::{HubName, HubSnapshot};
+
+/// The kinds of models.
+#[derive(Debug)]
+pub enum ModelSource {
+    /// A run or a checkpoint. Any other existing path is one too, and fails when it is opened.
+    Run,
+    /// The directory of a federation's member.
+    Member,
+    HuggingFace(Box<HfFiles>),
+}
+
+/// A Hugging Face model, possibly with a PEFT adapter in the same directory or in another.
+#[derive(Debug)]
+pub struct HfFiles {
+    pub base: HfLocation,
+    /// An adapter that is not in the directory of `base`.
+    pub adapter: Option<HfLocation>,
+}
+
+/// A directory on this machine, or a model on the Hub whose weights may not be here yet.
+pub enum HfLocation {
+    Local(PathBuf),
+    Hub(Box<HubSnapshot>),
+}
+
+impl ModelSource {
+    /// Resolves a path, `OWNER/MODEL[@REVISION]` or `BASE+ADAPTER`. An existing path wins. From the
+    /// Hub, it downloads only settings and tokenizers.
+    pub fn resolve(name: &Path) -> Result<Self, ModelError> {
+        let files = if name.exists() {
+            if RunDir::new(name).is_member() {
+                return Ok(Self::Member);
+            } else if !is_hugging_face(name) {
+                return Ok(Self::Run);
+            }
+            HfFiles::new(HfLocation::Local(name.to_owned()))?
+        } else if let Some((base, adapter)) = split_at_plus(name) {
+            HfFiles::with_adapter(HfLocation::open(base)?, HfLocation::open(adapter)?)
+        } else {
+            HfFiles::new(HfLocation::open(name)?)?
+        };
+        Ok(Self::HuggingFace(Box::new(files)))
+    }
+}
+
+/// The `tokenizer.json` of `model`, with the files that belong to it in the same directory. It
+/// neither downloads weights nor needs a supported architecture. The file does not exist if the
+/// model was trained on the synthetic language.
+pub fn tokenizer_file(model: &Path) -> Result<PathBuf, ModelError> {
+    let own = model.join(TOKENIZER_FILE);
+    match ModelSource::resolve(model)? {
+        ModelSource::Run if own.is_file() && checkpoints_of(model).is_none() => Ok(own),
+        ModelSource::Run => Ok(find_checkpoint(model)?.path().join(TOKENIZER_FILE)),
+        ModelSource::Member => Ok(member::write_tokenizer(model)?.join(TOKENIZER_FILE)),
+        ModelSource::HuggingFace(files) => {
+            let locations = files.adapter.iter().chain([&files.base]);
+            let found = locations.map(|it| it.dir().join(TOKENIZER_FILE)).find(|it| it.exists());
+            let missing = || ModelError::NoTokenizer(model.into(), no_tokenizer(files.base.dir()));
+            found.ok_or_else(missing)
+        }
+    }
+}
+
+/// What to do about a model in `dir` that has no tokenizer.
+pub(super) fn no_tokenizer(dir: &Path) -> String {
+    format!(
+        "no {TOKENIZER_FILE}. To write one with transformers:\n  \
+         AutoTokenizer.from_pretrained({dir:?}).save_pretrained({dir:?})"
+    )
+}
+
+impl HfFiles {
+    /// The model at `location`. If that is only an adapter, its settings name the base model.
+    fn new(location: HfLocation) -> Result<Self, ModelError> {
+        let dir = location.dir();
+        if !PeftAdapter::is_in(dir) || WEIGHT_FILES.iter().any(|file| dir.join(file).exists()) {
+            return Ok(Self { base: location, adapter: None });
+        }
+        let BaseModelName { base_model_name_or_path, revision } = BaseModelName::from_adapter(dir)?;
+        let name = base_model_name_or_path.unwrap_or_default();
+        let pinned = revision.map_or_else(|| name.clone(), |it| format!("{name}@{it}"));
+        // A stranger's adapter on the Hub must not choose among the models of this machine.
+        let is_local = matches!(location, HfLocation::Local(_));
+        let on_hub = if is_local { hub_name(pinned.as_ref()) } else { HubName::parse(&pinned) };
+        let base = if is_local && Path::new(&name).is_dir() {
+            HfLocation::Local(name.into())
+        } else if let Some(name) = on_hub {
+            HfLocation::Hub(Box::new(HubSnapshot::open(&name)?))
+        } else {
+            return Err(ModelError::UnknownBase(location.origin(), name));
+        };
+        Ok(Self::with_adapter(base, location))
+    }
+
+    fn with_adapter(base: HfLocation, adapter: HfLocation) -> Self {
+        let is_same = base.dir().canonicalize().ok() == adapter.dir().canonicalize().ok();
+        Self { base, adapter: Some(adapter).filter(|_| !is_same) }
+    }
+
+    /// A name for these files that does not depend on the working directory or on the Hub's state.
+    pub fn origin(&self) -> String {
+        match &self.adapter {
+            Some(adapter) => format!("{}+{}", self.base.origin(), adapter.origin()),
+            None => self.base.origin(),
+        }
+    }
+
+    /// The name of the adapter, or else of the model, for display.
+    pub fn short_name(&self) -> String {
+        match self.adapter.as_ref().unwrap_or(&self.base) {
+            HfLocation::Local(dir) => directory_name(dir),
+            HfLocation::Hub(snapshot) => snapshot.pinned_name().repository().to_owned(),
+        }
+    }
+}
+
+impl HfLocation {
+    fn open(name: &Path) -> Result<Self, ModelError> {
+        if let Some(name) = hub_name(name).filter(|_| !name.exists()) {
+            return Ok(Self::Hub(Box::new(HubSnapshot::open(&name)?)));
+        }
+        check_directory(name)?;
+        Ok(Self::Local(name.to_owned()))
+    }
+
+    pub fn dir(&self) -> &Path {
+        match self {
+            Self::Local(dir) => dir,
+            Self::Hub(snapshot) => snapshot.dir(),
+        }
+    }
+
+    /// Downloads the weights, unless they are here.
+    pub fn fetch_weights(&self) -> Result<(), ModelError> {
+        match self {
+            Self::Local(_) => Ok(()),
+            Self::Hub(snapshot) => Ok(snapshot.download_weights()?),
+        }
+    }
+
+    /// The absolute path, or `OWNER/MODEL@COMMIT`.
+    fn origin(&self) -> String {
+        match self {
+            Self::Local(dir) => {
+                std::path::absolute(dir).unwrap_or_else(|_| dir.clone()).display().to_string()
+            }
+            Self::Hub(snapshot) => snapshot.pinned_name().to_string(),
+        }
+    }
+
+    /// How an adapter for this model names it.
+    pub fn name_as_base(&self) -> BaseModelName {
+        let (name, revision) = match self {
+            Self::Local(_) => (self.origin(), None),
+            Self::Hub(snapshot) => {
+                let pinned = snapshot.pinned_name();
+                (pinned.repository().to_owned(), Some(pinned.revision().to_owned()))
+            }
+        };
+        BaseModelName { base_model_name_or_path: Some(name), revision }
+    }
+}
+
+impl fmt::Debug for HfLocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.origin())
+    }
+}
+
+/// The last component of the real path of `dir`.
+pub(super) fn directory_name(dir: &Path) -> String {
+    let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
+    dir.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// Whether `dir` has a model or an adapter. A checkpoint may have a `config.json` too.
+pub(super) fn is_hugging_face(dir: &Path) -> bool {
+    (dir.join(CONFIG_FILE).exists() || PeftAdapter::is_in(dir))
+        && !TensorGroup::ALL.iter().any(|group| dir.join(group.file()).exists())
+}
+
+/// `name` as a name on the Hub. If its first component is a directory here, as in `runs/typo`, it
+/// is a mistyped path instead, unless it has a revision.
+fn hub_name(name: &Path) -> Option<HubName> {
+    let text = name.to_str()?;
+    let (owner, _) = text.split_once('/')?;
+    HubName::parse(text).filter(|_| text.contains('@') || !Path::new(owner).is_dir())
+}
+
+/// Splits `BASE+ADAPTER`, either of which may contain a plus sign too.
+fn split_at_plus(name: &Path) -> Option<(&Path, &Path)> {
+    let text = name.to_str()?;
+    let is_known = |part: &Path| part.exists() || hub_name(part).is_some();
+    let split = |(at, _)| (Path::new(&text[..at]), Path::new(&text[at + 1..]));
+    let splits = text.match_indices('+').map(split);
+    // With one unknown part, the error names that part.
+    let known_parts = |&(base, adapter): &_| u8::from(is_known(base)) + u8::from(is_known(adapter));
+    splits.filter(|parts| known_parts(parts) > 0).max_by_key(known_parts)
+}
+
+/// A directory with either of these has the weights of a whole model.
+const WEIGHT_FILES: [&str; 2] = ["model.safetensors", "model.safetensors.index.json"];

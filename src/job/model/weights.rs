@@ -1,0 +1,113 @@
+//! Where the weights of a [`Model`](super::Model) are, and how they are read.
+
+use std::path::Path;
+
+use neuroshard_base::files::Storage;
+use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
+use neuroshard_kernels::tensor::{DType, Tensor};
+use neuroshard_train::checkpoint::{self, SavedCheckpoint, TensorGroup, TensorSliceMut};
+use neuroshard_train::collective;
+use neuroshard_train::model::{Dims, merge_adapter};
+use neuroshard_train::train::{BaseModel, expected_weights, saved_dims};
+
+use super::ModelError;
+use super::locate::{checkpoints_of, find_checkpoint};
+use super::member::MemberModel;
+use super::pretrained::{Pretrained, PretrainedWeights};
+use super::source::ModelSource;
+
+/// The files of a model.
+pub(super) struct ModelFiles {
+    /// That of a Hugging Face model has no tensors.
+    pub checkpoint: SavedCheckpoint,
+    pub dims: Dims,
+    /// The frozen weights, if the checkpoint is a LoRA adapter.
+    pub base: Option<BaseModel>,
+    pub pretrained: Option<PretrainedWeights>,
+    pub member: Option<MemberModel>,
+}
+
+impl ModelFiles {
+    /// Opens the model `name`. Of a run, it takes the checkpoint of `step` if there is one.
+    pub fn open(name: &Path, step: Option<u64>) -> Result<Self, ModelError> {
+        match ModelSource::resolve(name)? {
+            ModelSource::Run => Self::open_run(name, step),
+            ModelSource::Member => {
+                let member = MemberModel::write(name)?;
+                let files = Self::open_run(&member.run.path(), None)?;
+                Ok(Self { member: Some(member), ..files })
+            }
+            ModelSource::HuggingFace(files) => {
+                let weights = Pretrained::open(name, *files)?.open_weights()?;
+                let checkpoint = weights.model.describe()?;
+                let dims = *weights.dims();
+                Ok(Self { checkpoint, dims, base: None, pretrained: Some(weights), member: None })
+            }
+        }
+    }
+
+    fn open_run(path: &Path, step: Option<u64>) -> Result<Self, ModelError> {
+        let checkpoint = match (step, checkpoints_of(path)) {
+            (Some(step), Some(dir)) if checkpoint::list_steps(&dir)?.contains(&step) => {
+                SavedCheckpoint::open(&checkpoint::path_for_step(&dir, step))?
+            }
+            _ => find_checkpoint(path)?,
+        };
+        let dims = saved_dims(&checkpoint)?;
+        checkpoint.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims))?;
+        let base =
+            BaseModel::open(&Storage::Shared, &BaseModel::path_for(checkpoint.path()), &dims)?;
+        Ok(Self { checkpoint, dims, base, pretrained: None, member: None })
+    }
+}
+
+/// Reads the f32 weights of a model, with its adapter merged if it has one. Those of a checkpoint
+/// are verified.
+#[derive(Clone, Copy)]
+pub(crate) struct SavedWeights<'a> {
+    pub saved: &'a SavedCheckpoint,
+    pub base: Option<&'a BaseModel>,
+    /// The weights in place of those of `saved` and `base`.
+    pub pretrained: Option<&'a PretrainedWeights>,
+    pub kernels: &'a dyn Kernels,
+    /// The profile that will compute with them.
+    pub precision: Precision,
+}
+
+impl SavedWeights<'_> {
+    /// The weight `name`, in the memory of the kernels.
+    pub fn read(self, name: &str, shape: &[usize]) -> Result<Tensor, ModelError> {
+        if self.base.is_some() || self.pretrained.is_some() {
+            let mut weight = Tensor::zeros(DType::F32, shape);
+            self.fill(name, weight.host_mut())?;
+            return Ok(elementwise::to_device(self.kernels, weight.view())?);
+        }
+        let mut weight = self.kernels.zeros(DType::F32, shape)?;
+        let target =
+            TensorSliceMut::whole(TensorGroup::Weights, name.to_owned(), weight.view_mut());
+        self.saved.read_into(self.kernels, vec![target], collective::single_rank().as_ref())?;
+        Ok(weight)
+    }
+
+    /// Overwrites `values` with the weight `name`.
+    pub fn fill(self, name: &str, values: &mut [f32]) -> Result<(), ModelError> {
+        let Self { saved, base, pretrained, kernels, precision } = self;
+        if let Some(weights) = pretrained {
+            weights.read_base(name, values)?;
+            let read = |factor: &str, values: &mut [f32]| weights.read_trainable(factor, values);
+            return merge_adapter(kernels, weights.dims(), precision, name, values, read);
+        }
+        match base {
+            Some(base) => Ok(base.read_merged(kernels, saved, precision, name, values)?),
+            None => self.fill_trainable(name, values),
+        }
+    }
+
+    /// Overwrites `values` with the weight `name` or, in a model with an adapter, with that factor.
+    pub fn fill_trainable(self, name: &str, values: &mut [f32]) -> Result<(), ModelError> {
+        match self.pretrained {
+            Some(weights) => weights.read_trainable(name, values),
+            None => Ok(self.saved.read_tensor(TensorGroup::Weights, name, values)?),
+        }
+    }
+}
