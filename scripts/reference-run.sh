@@ -67,7 +67,7 @@ if [ "$1" = short ]; then
   logged toy neuroshard data prepare "$project/LICENSE" --out data/toy --vocab-size 320
   logged toy neuroshard train toy --set=model.{width=32,layers=4,heads=2,kv_heads=1,ffn=64,vocab=320} \
     --set={data.dir=data/toy,train.{steps=30,seq_len=$seq_len,batch_sequences=8,eval_sequences=2}}
-  logged toy neuroshard export toy --hf pretrained --dtype bf16
+  logged toy neuroshard export toy pretrained --dtype bf16
   scored=(federated)
 fi
 
@@ -88,7 +88,7 @@ done
 # A round that an amendment has closed has no loss.
 steps=$((inner_steps * $(grep '"kind":"step"' bern/member/metrics.jsonl | grep -vc '"loss":null')))
 echo "== Bern alone, with its own books, the default optimizer and as many steps: $steps"
-logged import neuroshard import --hf pretrained --out base
+ln -sfn pretrained base
 logged alone neuroshard train alone --from base "${job[@]/#/--set=}" --set={data.dir=data/bern,train.steps=$steps}
 for run in base alone federated; do
   neuroshard eval $run heldout.jsonl --seq-len $seq_len --json >$run.json
@@ -99,7 +99,7 @@ awk "BEGIN { exit !($(field loss <federated.json) < $(field loss <base.json) - 0
 echo "== the export in transformers, scored by lm-evaluation-harness"
 command -v lm_eval >/dev/null || exit 0
 for model in "${scored[@]}"; do
-  logged export neuroshard export "$model" --hf "$model-hf"
+  logged export neuroshard export "$model" "$model-hf"
   HF_HOME=$dir/cache HF_DATASETS_OFFLINE=1 logged "lm_eval-$model" lm_eval --model hf --device cpu --batch_size 8 \
     --tasks heldout.yaml --model_args "pretrained=$model-hf,dtype=float32"
   grep -H '^|heldout.*bits_per_byte' "lm_eval-$model.log"

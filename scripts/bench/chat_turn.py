@@ -83,14 +83,12 @@ def main():
     args = parser.parse_args()
     text = " ".join((ROOT / "LICENSE").read_text().split()[:args.words])
     with tempfile.TemporaryDirectory() as temp, contextlib.ExitStack() as stack:
-        run = f"{temp}/run"
-        subprocess.check_output([PROGRAM, "import", "--hf", args.model, "--out", run])
-        ours = [PROGRAM, "serve", run, "--threads=1", "--device=cpu"]
+        ours = [PROGRAM, "serve", args.model, "--threads=1", "--device=cpu"]
         commands = {"ours": [*ours, "--address=127.0.0.1:"],
                     "ours, no cache": [*ours, "--prefix-cache=0", "--address=127.0.0.1:"]}
         for dtype in args.dtypes.split(","):
             file = f"{temp}/{dtype}.gguf"
-            subprocess.check_output([PROGRAM, "export", run, "--gguf", file, "--dtype", dtype])
+            subprocess.check_output([PROGRAM, "export", args.model, file, "--dtype", dtype])
             commands[f"llama.cpp, {dtype}"] = [args.llama_server, "-m", file, *"-t 1 -c 4096 -np 1 -ngl 0".split(),
                                                "--port", ""]
         servers = {name: stack.enter_context(server(*command)) for name, command in commands.items()}

@@ -49,8 +49,8 @@ def torch_side(folder, dtype, sequences, tokens, threads):
     return sequences * (tokens - 1) / (Clock.times[-1] - Clock.times[0])
 
 
-def our_side(runs, dtype, sequences, tokens, threads):
-    done = subprocess.run([BINARY, "generate", runs / dtype, "--prompt", PROMPT, "--greedy", "--tokens", str(tokens),
+def our_side(folder, dtype, sequences, tokens, threads):
+    done = subprocess.run([BINARY, "generate", folder, f"--set=numerics.profile={PROFILES[dtype]}", "--prompt", PROMPT, "--greedy", "--tokens", str(tokens),
                            "--samples", str(sequences), "--threads", str(threads)],
                           check=True, capture_output=True, text=True)
     return float(re.search(r"([\d.]+) tokens/s", done.stderr)[1])
@@ -87,7 +87,7 @@ def measure(side, folder, runs, dtype, sequences, args):
         speed = float(done.stdout.strip().splitlines()[-1])
     else:
         run = our_side if side == "ours" else llama_side
-        speed = run(runs, dtype, sequences, args.tokens, args.threads)
+        speed = run(folder if side == "ours" else runs, dtype, sequences, args.tokens, args.threads)
     wall, busy, own = (after - start for after, start in zip(now(), before))
     return speed, max(0.0, busy - own) / (wall * len(os.sched_getaffinity(0)))
 
@@ -115,10 +115,8 @@ def main():
     with tempfile.TemporaryDirectory() as temp:
         runs = pathlib.Path(temp)
         for dtype in DTYPES:
-            subprocess.run([BINARY, "import", "--hf", folder, "--out", runs / dtype, "--set",
-                            f"numerics.profile={PROFILES[dtype]}"], check=True, stdout=subprocess.DEVNULL)
             if "llama.cpp" in sides:
-                subprocess.run([BINARY, "export", runs / dtype, "--gguf", runs / f"{dtype}.gguf", "--dtype", dtype],
+                subprocess.run([BINARY, "export", folder, runs / f"{dtype}.gguf", "--dtype", dtype],
                                check=True, stdout=subprocess.DEVNULL)
         for _ in range(args.rounds):
             for case in cases:

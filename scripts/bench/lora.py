@@ -31,7 +31,7 @@ def ours(work, profile):
         job = (f"model.lora_rank=16 numerics.profile={profile} data.dir={work / 'data'} train.seq_len={SEQ_LEN} parallel.shards=1 "
                f"train.batch_sequences={SEQUENCES} train.steps={TIMED_STEPS + 1} train.eval_sequences=0 "
                f"parallel.compare_every=0 device.threads={ARGS.threads}")
-        neuroshard("train", run, "--from", work / "base", *[f"--set={setting}" for setting in job.split()])
+        neuroshard("train", run, "--from", ARGS.model, *[f"--set={setting}" for setting in job.split()])
         records = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
         return [record["tokens_per_s"] for record in records if record["kind"] == "step"][1:]
     return rates
@@ -61,7 +61,6 @@ def peft(kind):
 
 def main(work):
     torch.set_num_threads(ARGS.threads)
-    neuroshard("import", "--hf", ARGS.model, "--out", work / "base")
     neuroshard("data", "prepare", ARGS.text, "--out", work / "data", "--tokenizer", ARGS.model / "tokenizer.json")
     programs = {f"neuroshard {profile}": ours(work, profile) for profile in ("f32", "grid")}
     programs |= {f"PEFT {kind}": peft(kind) for kind in ARGS.peers.split(",")}

@@ -30,9 +30,8 @@ def main(work, program, text, *more):
     writer.join()
     subprocess.run([program, "data", "prepare", text, "--out", work / "data", "--vocab-size=2000"], check=True)
     os.link(work / "data/tokenizer.json", work / "model/tokenizer.json")
-    subprocess.run([program, "import", "--hf", work / "model", "--out", work / "base"], check=True)
     job = f"model.lora_rank=16 data.dir={work / 'data'} train.seq_len=1024 train.batch_sequences=1 train.steps=1 train.eval_sequences=1"
-    trainer = subprocess.Popen([program, "train", work / "run", "--from", work / "base", *[f"--set={it}" for it in job.split()], *more])
+    trainer = subprocess.Popen([program, "train", work / "run", "--from", work / "model", *[f"--set={it}" for it in job.split()], *more])
     _, status, usage = os.wait4(trainer.pid, 0)
     if status:
         sys.exit("training failed")

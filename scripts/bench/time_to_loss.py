@@ -93,7 +93,7 @@ def train_ours(args, corpus, tokens):
     neuroshard("train", run, *(f"--set={setting}" for setting in settings))
     seconds = time.perf_counter() - start
     # One scorer for all sides.
-    neuroshard("export", run, "--hf", run / "hf")
+    neuroshard("export", run, run / "hf")
     net = transformers.AutoModelForCausalLM.from_pretrained(run / "hf", dtype=torch.float32)
     return {"seconds": seconds, "bits_per_byte": corpus.bits_per_byte(net)}
 

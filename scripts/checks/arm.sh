@@ -160,8 +160,8 @@ mixed_federation() {
   wait "${trainers[0]}" && wait "${trainers[1]}" && audits_agree X86 ARM && audits_agree ARM X86 || return
   for member in ARM X86; do
     local -n command=$member
-    logged model "${command[@]}" node model --dir "$work/$member" --out "$work/$member-model" || return
-    "${X86[@]}" checkpoint hash "$work/$member-model"
+    logged model "${command[@]}" export "$work/$member" "$work/$member-model" --dtype master || return
+    sha256sum <"$work/$member-model/model.safetensors" | cut -c 1-64
   done >"$work/hashes"
   grep '^round' "$work/ARM-trainer.log" && uniq -d "$work/hashes" | grep -E '^[0-9a-f]{64}$'
 }

@@ -88,7 +88,7 @@ def write_private_run(work):
 
 
 def write_lora_run(work):
-    """An adapter of an imported model, on packed chats, which have both a loss mask and document masking."""
+    """An adapter of a Hugging Face model, on packed chats, which have both a loss mask and document masking."""
     with open(work / "chats.jsonl", "w") as file:
         for number in range(100):
             turns = [("user", f"{number}+{number % 7}"), ("assistant", str(number + number % 7))]
@@ -98,11 +98,9 @@ def write_lora_run(work):
         "--chat-template chat/brackets.jinja --seq-len 32 --out data")
     chats = "--set data.dir=data --set train.seq_len=32"
     run(work, f"train base --config settings.toml {MODEL} {chats} --set model.tied=true --set train.stop_after=0")
-    run(work, "export base --hf hf")
-    run(work, "import --hf hf --out imported --set numerics.profile=grid")
-    write_run(work, "lora-run", f"--from imported {chats} {RECEIPTS} --set model.lora_rank=2")
-    for name in "data", "imported":
-        replace(work / name, GOLDEN / "lora-run" / name)
+    run(work, "export base hf")
+    write_run(work, "lora-run", f"--from hf {chats} {RECEIPTS} --set model.lora_rank=2")
+    replace(work / "data", GOLDEN / "lora-run/data")
 
 
 def write_responses(work):

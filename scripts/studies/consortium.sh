@@ -60,11 +60,11 @@ wait_for() {
 # vote SITE: with the command that its node's log shows.
 vote() { at "$1" node vote --yes --dir "$1" "$(wait_for 'node vote --dir \S+ [0-9a-f]+' "$1/node.log" | cut -d' ' -f5)" | tail -n 1; }
 
-echo "== the model that they import"
+echo "== the model that they start from"
 neuroshard data prepare base.txt --out base.data --vocab-size 2048 >base.log 2>&1
 neuroshard train base --set data.dir=base.data --set=model.{width=128,layers=4,heads=4,ffn=384,vocab=2048} \
   --set train.seq_len=128 --set train.tokens=1500000 >>base.log 2>&1
-neuroshard export base --hf base-hf | grep weights
+neuroshard export base base-hf | grep weights
 
 echo "== together"
 SECONDS=0
@@ -91,17 +91,15 @@ wait_for "^round +$round " bern/trainer.log >/dev/null
 at bern node propose --dir bern --rollback $round --set optim.lr=0.003 | sed -n 2,3p
 vote jena
 for trainer in "${trainers[@]}"; do wait "$trainer"; done
-at jena export jena --hf ../together-hf | head -n 1
+at jena export jena ../together-hf | head -n 1
 seconds=$SECONDS
 pkill neuroshard
-neuroshard import --hf together-hf --out together >/dev/null
-neuroshard import --hf base-hf --out imported >/dev/null
 
 echo "== alone, for $seconds s"
 # alone SITE RUN TOKENS: prints the seconds that it took.
 alone() {
   local begun=$EPOCHREALTIME
-  at "$1" train "../$2" --from ../imported --set data.dir=data "${job[@]}" --set "train.tokens=$3" >"$2.log" 2>&1
+  at "$1" train "../$2" --from ../base-hf --set data.dir=data "${job[@]}" --set "train.tokens=$3" >"$2.log" 2>&1
   awk "BEGIN { print $EPOCHREALTIME - $begun }"
 }
 for site in bern jena; do
@@ -116,6 +114,6 @@ wait
 
 printf '\n%-12s %12s %12s\n' "loss (nats)" "Bern's text" "Jena's text"
 loss() { neuroshard eval "$1" "$2-test.txt" --json | grep -o '"loss": *[0-9.]*' | head -n 1 | grep -o '[0-9.]*$'; }
-for run in imported bern-alone jena-alone together; do
+for run in base-hf bern-alone jena-alone together-hf; do
   printf '%-12s %12.4f %12.4f\n' $run "$(loss $run bern)" "$(loss $run jena)"
 done

@@ -17,33 +17,33 @@ export HF_HUB_OFFLINE=1 HF_HUB_DISABLE_PROGRESS_BARS=1 TRANSFORMERS_VERBOSITY=er
 helper() { "$python" "$here/finetune_chats.py" "$@"; }
 quiet() { "$program" "$@" >out 2>log || { cat out log >&2; exit 1; }; }
 measure() {
-  quiet eval "$1" chats --split validation --json && mv out chats.json
-  quiet eval "$1" "$here/../../docs/explanation/trust-model.md" --sequences 8 --json
+  quiet eval "$1" chats --split validation --json "${same[@]}" && mv out chats.json
+  quiet eval "$1" "$here/../../docs/explanation/trust-model.md" --sequences 8 --json "${same[@]}"
   helper losses chats.json out
 }
 
+same=(--seq-len "$seq_len" --set numerics.profile=f32)
 helper write
 quiet data prepare raw --tokenizer "$model/tokenizer.json" --chat-template chatml --seq-len "$seq_len" --out chats
 grep 'loss mask' out
-quiet import --hf "$model" --out base --set "train.seq_len=$seq_len" --set numerics.profile=f32
 echo pretrained
-measure base
+measure "$model"
 
 failure=
 for settings in "$@"; do
-  sets=(data.dir=chats "train.steps=${STEPS:-100}" "train.batch_sequences=${BATCH:-1}" train.eval_every=0
+  sets=(numerics.profile=f32 data.dir=chats "train.steps=${STEPS:-100}" "train.batch_sequences=${BATCH:-1}" train.eval_every=0
     train.eval_sequences=0 train.checkpoint_every=0)
   [ "$settings" = default ] || { IFS=, read -ra more <<<"$settings" && sets+=("${more[@]}"); }
   rm -rf run
   begun=$SECONDS
-  quiet train run --from base "${sets[@]/#/--set=}"
+  quiet train run --from "$model" "${sets[@]/#/--set=}"
   echo "$settings: $(grep '^optimizer' out), $((SECONDS - begun)) s"
   measure run
   quiet generate run --chat --prompts questions --greedy --tokens 14 --json
   helper judge out || [ "$settings" != "$1" ] || failure+=" $1 does not follow the format."
   [ "$settings" = "$1" ] || continue
   if "$python" -c 'import importlib.util as u; assert u.find_spec("torch") and u.find_spec("transformers")' 2>/dev/null; then
-    quiet export run --hf tuned
+    quiet export run tuned
     helper compare chats.json tuned || failure+=" The losses differ."
     rm -r tuned
   else

@@ -63,7 +63,7 @@ def prepare():
     for source, name, seq_len in datasets:
         neuroshard("data", "prepare", f"chats/{source}", "--out", f"data/{name}", "--seq-len", seq_len,
                    "--tokenizer", ARGS.model / "tokenizer.json", "--chat-template", "chatml")
-    neuroshard("import", "--hf", ARGS.model, "--out", "base", "--set=numerics.profile=grid")
+    (ARGS.work / "base").symlink_to(ARGS.model.resolve())
 
 
 def free_port():
@@ -94,7 +94,7 @@ def federate(arm, more):
             text = [] if name == founder else ["--private-text", f"data/{name}"]
             trainers.append(start(f"{path}.log", "train", "--node", path, "--set=device.threads=1", *text))
         assert all(trainer.wait() == 0 for trainer in trainers), f"see the logs in {ARGS.work}"
-        neuroshard("node", "model", "--dir", dirs[founder], "--out", arm)
+        neuroshard("export", dirs[founder], arm)
     finally:
         for process in nodes + trainers:
             process.terminate()

@@ -306,11 +306,10 @@ fn a_template_travels_from_the_dataset_to_checkpoints_and_exports() {
     // Preparing plain text afterwards keeps the template.
     ok("data prepare text.txt --out more --tokenizer chats/tokenizer.json");
     ok("train later --from tuned --set data.dir=more --set train.steps=8");
-    ok("export later --hf hf");
+    ok("export later hf");
     assert_eq!(read_json(dir.join("hf/generation_config.json"))["eos_token_id"], json!([end, 0]));
-    ok("import --hf hf --out back");
     let want = new.encode_special("<|im_start|>user\nnow<|im_end|>\n<|im_start|>assistant\n");
-    let server = Server::start(&dir.join("back"), &["--name=m"]);
+    let server = Server::start(&dir.join("hf"), &["--name=m"]);
     let ask = |path: &str, mut body: Value| {
         body["model"] = "m".into();
         body["max_tokens"] = 4.into();

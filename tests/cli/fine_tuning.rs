@@ -5,6 +5,7 @@ use std::path::Path;
 
 use neuroshard::config::RunConfig;
 use neuroshard::job::Model;
+use neuroshard_train::checkpoint::Manifest;
 use neuroshard_train::optim::InnerOptimizer;
 
 use crate::chat_data::prepare_chats;
@@ -31,24 +32,26 @@ pub fn pretrained(sets: &[&str]) -> tempfile::TempDir {
 }
 
 #[test]
-fn a_run_from_an_import_derives_its_own_schedule() {
+fn a_run_from_a_hugging_face_model_derives_its_own_schedule() {
     let temp = pretrained(&[]);
     let dir = temp.path();
-    run_in(dir, &["export", "r", "--hf", "hf"]).ok();
+    run_in(dir, &["export", "r", "hf"]).ok();
     let job = ["data.dir=text", "train.steps=40", "train.batch_sequences=1", "train.stop_after=1"];
-    let direct = settings(dir, "direct", "import --hf hf --out direct", &job).optim;
-    let base = settings(dir, "base", "import --hf hf --out base", &[]).optim;
-    assert_eq!(settings(dir, "later", "train later --from base", &job).optim, direct);
-    assert!(
-        direct.lr < base.lr && (direct.kind, direct.warmup_steps) == (InnerOptimizer::AdamW, 4)
-    );
-    // The import's rate is that of its own job, which `--resume` trains.
-    settings(dir, "set", "import --hf hf --out set", &["optim.lr=0.0123"]);
-    assert_eq!(settings(dir, "other", "train other --from set", &job).optim, direct);
+    let adapter = settings(dir, "direct", "train --out direct --from hf --lora 2", &job).optim;
+    let full = settings(dir, "full", "train --out full --from hf", &job).optim;
+    // The settings of the converted model itself are those of a longer job with a larger batch.
+    let base = Manifest::read(&dir.join("direct/lora-base")).unwrap().config;
+    let base = RunConfig::from_text("base", &base, &[]).unwrap().optim;
+    assert!(full.lr < base.lr && (full.kind, full.warmup_steps) == (InnerOptimizer::AdamW, 4));
+    assert_eq!((adapter.finetune_from, full.finetune_from), (Some(0), Some(0)));
+    // The rate of a run is that of its own job, even at its step 0.
+    settings(dir, "set", "train --out set --from hf --lr 0.0123", &job);
+    let other = settings(dir, "other", "train --out other --from set/checkpoints/00000000", &job);
+    assert_eq!(other.optim, full);
 
     // A model that grows is not fine-tuned.
     let deeper = [&job[..], &["model.layers=2"]].concat();
-    let direct = settings(dir, "deep", "train deep --from base", &deeper).optim;
+    let direct = settings(dir, "deep", "train deep --from hf", &deeper).optim;
     assert_eq!(direct.finetune_from, None);
 }
 
@@ -81,11 +84,10 @@ fn fine_tuning_inherits_neither_moments_nor_loss_spike_statistics() {
     let guard = ["train.guard_deviations=0.001", "train.guard_after=2", "optim.kind=adamw"];
     let temp = pretrained(&guard);
     let dir = temp.path();
-    run_in(dir, &["export", "r", "--hf", "hf", "--master-weights"]).ok();
     // The same weights, without the state of an optimizer.
-    let same = ["--set=optim.embedding_scale=2", "--set=numerics.profile=grid"];
-    run_in(dir, &[&["import", "--hf", "hf", "--out", "base"][..], &same].concat()).ok();
-    let job = ["data.dir=chats", "train.batch_sequences=1", "optim.lr=0.01"];
+    run_in(dir, &["export", "r", "base", "--dtype=master"]).ok();
+    let job =
+        ["data.dir=chats", "train.batch_sequences=1", "optim.lr=0.01", "optim.embedding_scale=2"];
     let losses_of = |name: &str, from: &str, steps: &str| {
         let sets = [&job[..], &[steps, "train.receipt_every=1"]].concat();
         settings(dir, name, &format!("train {name} --from {from}"), &sets);
@@ -99,11 +101,10 @@ fn fine_tuning_inherits_neither_moments_nor_loss_spike_statistics() {
 fn a_federation_fine_tunes_with_the_same_defaults() {
     let temp = pretrained(&["optim.lr=0.05"]);
     let dir = temp.path();
-    run_in(dir, &["export", "r", "--hf", "hf"]).ok();
-    run_in(dir, &["import", "--hf", "hf", "--out", "base"]).ok();
+    run_in(dir, &["export", "r", "hf"]).ok();
     let sets = ["data.dir=chats", "train.batch_sequences=2", "train.stop_after=1"];
-    let want = settings(dir, "alone", "train alone --from base", &sets).optim.lr;
-    for from in ["hf", "base", "r"] {
+    let want = settings(dir, "alone", "train alone --from hf", &sets).optim.lr;
+    for from in ["hf", "r"] {
         let file = format!("{from}.toml");
         let node = format!("--dir=node-{from}");
         let args =
@@ -154,10 +155,9 @@ fn fine_tuning_on_short_chats_keeps_the_context_length() {
     ok("train grown --from=r --set=model.layers=2 --set=train.seq_len=32 \
         --set=train.steps=9");
     ok("genesis new g.toml --dir=node --from=r --data=chats");
-    ok("node model --dir=node --out=agreed");
-    for run in ["later", "grown", "agreed"] {
+    for run in ["later", "grown", "node"] {
         assert_eq!(Model::open(dir.join(run)).unwrap().context_length().unwrap(), 96, "{run}");
-        ok(&format!("export {run} --hf={run}-hf"));
+        ok(&format!("export {run} {run}-hf"));
         let config = fs::read_to_string(dir.join(format!("{run}-hf/config.json"))).unwrap();
         assert!(config.contains("\"max_position_embeddings\": 96,"), "{config}");
     }

@@ -1,4 +1,4 @@
-//! `export --gguf`, read back by the specification. tests/clients/gguf_check.py runs llama.cpp.
+//! GGUF exports, read back by the specification. tests/clients/gguf_check.py runs llama.cpp.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -99,8 +99,8 @@ fn a_gguf_file_has_the_weights_the_tokenizer_and_the_template() {
     run("data prepare text.txt --out d --tokenizer text/tokenizer.json --chat-template chatml")
         .ok();
     run_in(dir, &train_args(&["m"], &["data.dir=d", "model.vocab=296", "train.steps=1"])).ok();
-    run("export m --hf hf").ok();
-    run("export m --gguf f32 --dtype f32").ok();
+    run("export m hf").ok();
+    run("export m f32 --format gguf --dtype f32").ok();
     let (metadata, exact) = read(&dir.join("f32"));
     let hf = |name| hf_tensor(&dir.join("hf/model.safetensors"), name);
     assert_eq!(exact["blk.0.ffn_up.weight"].1, hf("model.layers.0.mlp.up_proj.weight"));
@@ -118,7 +118,7 @@ fn a_gguf_file_has_the_weights_the_tokenizer_and_the_template() {
     for (dtype, kinds, error) in
         [("f16", [1, 1], 5e-4), ("bf16", [30, 30], 4e-3), ("q8_0", [8, 1], 5e-3)]
     {
-        run(&format!("export m --gguf {dtype} --dtype {dtype}")).ok();
+        run(&format!("export m {dtype} --format gguf --dtype {dtype}")).ok();
         let (_, rounded) = read(&dir.join(dtype));
         assert_eq!(["down", "up"].map(|it| rounded[&format!("blk.0.ffn_{it}.weight")].0), kinds);
         for (name, (_, values)) in &exact {
@@ -129,24 +129,22 @@ fn a_gguf_file_has_the_weights_the_tokenizer_and_the_template() {
             );
         }
     }
-    run("export m --gguf f32").refused(1, &["exists"]);
+    run("export m f32 --format gguf").refused(1, &["exists"]);
     // The same rounding in the other format.
-    run("export m --hf half --dtype f16").ok();
-    run("import --hf half --out rounded").ok();
-    run("export rounded --gguf again").ok();
+    run("export m half --dtype f16").ok();
+    run("export half again --format gguf").ok();
     assert_eq!(
         read(&dir.join("again")).1["blk.0.ffn_up.weight"],
         read(&dir.join("f16")).1["blk.0.ffn_up.weight"]
     );
-    run("export m --hf other --dtype q8_0").refused(1, &["--dtype"]);
+    run("export m other --dtype q8_0").refused(1, &["--dtype"]);
 
     // llama.cpp would silently split words differently.
     let path = dir.join("hf/tokenizer.json");
     let other = fs::read_to_string(&path).unwrap().replace("regex\": true", "regex\": false");
     fs::write(path, other).unwrap();
-    run("import --hf hf --out back").ok();
-    run("export back --gguf back.gguf").refused(1, &["pre_tokenizer", "--hf"]);
+    run("export hf back.gguf").refused(1, &["pre_tokenizer", "--format hf"]);
     run_in(dir, &train_args(&["words"], &["train.steps=1"])).ok();
-    run("export words --gguf back.gguf").refused(1, &["synthetic"]);
+    run("export words back.gguf").refused(1, &["synthetic"]);
     assert!(!dir.join("back.gguf").exists());
 }

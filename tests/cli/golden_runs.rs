@@ -57,14 +57,14 @@ fn the_muon_run_continues_and_passes_its_audit() {
     neuroshard(&["audit", run, "--all"]).ok();
 }
 
-/// It has an imported checkpoint, frozen weights, an adapter, and packed chats with their masks.
+/// It has converted frozen weights, an adapter, and packed chats with their masks.
 #[test]
 fn the_lora_run_continues_and_passes_its_audit() {
     let end = "aba22eba06c05e739923e951e9809b9751c97e8f859d76a41550cb6f8276cec6";
     let temp = copy_golden("lora-run");
     let run = temp.path().to_str().unwrap();
     neuroshard(&["data", "verify", &format!("{run}/data")]).ok();
-    neuroshard(&["checkpoint", "verify", &format!("{run}/imported")]).ok();
+    neuroshard(&["checkpoint", "verify", run]).ok();
     finish(run, &[&format!("--set=data.dir={run}/data")], end);
     neuroshard(&["audit", run, "--all"]).ok();
 }

@@ -219,12 +219,12 @@ fn unlisted_files_and_adapters_do_not_leak_secrets() {
     let dir = temp.path();
     with_link(dir, checkpoint(dir).join("generation_config.json"), || {
         run(dir, &format!("train tuned {TUNE}")).ok();
-        run(dir, "export r --hf base").ok();
-        run(dir, "export tuned --adapter peft").ok()
+        run(dir, "export r base").ok();
+        run(dir, "export tuned peft --format adapter").ok()
     });
-    let import = |out| run(dir, &format!("import --hf base --adapter peft --out {out}"));
-    with_link(dir, "peft/LICENSE", || import("a").ok());
-    with_link(dir, "peft/base_model_hash.txt", || import("b").refused(1, &["symlink"]));
+    let export = |out| run(dir, &format!("export base+peft {out}"));
+    with_link(dir, "peft/LICENSE", || export("a").ok());
+    with_link(dir, "peft/base_model_hash.txt", || export("b").refused(1, &["symlink"]));
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn bundle_contains_neither_code_nor_the_founders_key() {
     );
     assert!(files_containing(&dir.join("a"), code).is_empty());
 
-    run(dir, "export r --hf hf").ok();
+    run(dir, "export r hf").ok();
     symlink("founder/key", dir.join("hf/NOTICE")).unwrap();
     run(dir, "genesis new b.toml --dir hf/founder --from hf --data text").ok();
     let key = dir.join("hf/founder/key");

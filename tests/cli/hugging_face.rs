@@ -1,4 +1,4 @@
-//! The commands that export and import Hugging Face directories.
+//! Exports to Hugging Face directories, and the commands that take such a directory as a model.
 
 use std::fs;
 use std::path::Path;
@@ -6,26 +6,37 @@ use std::path::Path;
 use crate::process::{neuroshard, train};
 use crate::starts::run_in;
 
+fn manifest(checkpoint: &Path) -> serde_json::Value {
+    serde_json::from_slice(&fs::read(checkpoint.join("manifest.json")).unwrap()).unwrap()
+}
+
 /// The hashes of a checkpoint's weights, by name.
-fn weights(run: &Path) -> Vec<(String, String)> {
-    let ran = neuroshard(&["checkpoint", "show", run.to_str().unwrap(), "--json"]).ok();
-    let manifest: serde_json::Value = serde_json::from_str(&ran.stdout).unwrap();
+fn weights(checkpoint: &Path) -> Vec<(String, String)> {
+    let manifest = manifest(checkpoint);
     let tensors = manifest["tensors"].as_array().unwrap().iter();
     let text = |v: &serde_json::Value| v.as_str().unwrap().to_owned();
     let weights = tensors.filter(|t| t["group"] == "weights");
     weights.map(|t| (text(&t["name"]), text(&t["hash"]))).collect()
 }
 
-/// The output of a run's model.
-fn says(run: &Path, prompt: &str) -> (String, String) {
-    let run = run.to_str().unwrap();
-    let logits = neuroshard(&["checkpoint", "logits", run, "--tokens", "5,1,9,2,0"]).ok().stdout;
-    let text = ["generate", run, "--tokens", "9", "--seed", "3"];
-    (logits, neuroshard(&[&text[..], &["--prompt", prompt]].concat()).ok().stdout)
+/// The output of a model in the numerics profile that `profile` sets.
+fn says(model: &Path, prompt: &str, profile: &str) -> (String, String) {
+    let model = model.to_str().unwrap();
+    let logits = neuroshard(&["eval", model, "--logits", "5,1,9,2,0", "--set", profile]);
+    let chat = ["chat", model, prompt, "--raw", "--tokens", "9", "--seed", "3", "--set", profile];
+    (logits.ok().stdout, neuroshard(&chat).ok().stdout)
 }
 
+/// Trains an adapter for the model `hf` in the run `out`, whose `lora-base` is the converted model.
+fn adapt(hf: &Path, out: &Path) {
+    let [hf, out] = [hf, out].map(|path| path.to_str().unwrap());
+    neuroshard(&["train", "--out", out, "--from", hf, "--lora=2", "--steps=1", "--batch=1"]).ok();
+}
+
+const GRID: &str = "numerics.profile=grid";
+
 #[test]
-fn export_and_import_round_trip_bitwise() {
+fn exports_round_trip_bitwise() {
     let temp = tempfile::tempdir().unwrap();
     let at = |name: &str| temp.path().join(name);
     let text = |path: &Path| path.to_str().unwrap().to_owned();
@@ -47,38 +58,37 @@ fn export_and_import_round_trip_bitwise() {
         let hf = at(&format!("{name}-hf"));
         let back = at(&format!("{name}-back"));
         train(&run, &[sets, &["train.steps=5", "model.norm_eps=1e-6"]].concat()).ok();
-        let ran = neuroshard(&["export", &text(&run), "--hf", &text(&hf), "--master-weights"]).ok();
+        let ran = neuroshard(&["export", &text(&run), &text(&hf), "--dtype=master"]).ok();
         assert!(
             ran.stdout.contains("in 1 file") && ran.stdout.contains("step 5"),
             "{}",
             ran.stdout
         );
-        let profile = if name == "tied" { "numerics.profile=grid" } else { sets[1] };
-        let import = ["import", "--hf", &text(&hf), "--out", &text(&back), "--set", profile];
-        let ran = neuroshard(&import).ok();
-        assert!(ran.stdout.contains("the synthetic language's"), "{}", ran.stdout);
-        assert_eq!(weights(&run), weights(&back), "{name}");
+        let want = weights(&run.join("checkpoints/00000005"));
+        adapt(&hf, &back);
+        assert_eq!(want, weights(&back.join("lora-base")), "{name}");
         // The learning rate suits fine-tuning this small model, whose embedding has its size.
-        let config: toml::Table =
-            fs::read_to_string(back.join("config.toml")).unwrap().parse().unwrap();
+        let config = manifest(&back.join("lora-base"))["config"].take();
+        let config: toml::Table = config.as_str().unwrap().parse().unwrap();
         assert!(config["optim"]["lr"].as_float().unwrap() > 0.001, "{config}");
         assert_eq!(config["optim"]["embedding_scale"].as_float(), Some(1.0), "{config}");
-        assert_eq!(says(&run, ""), says(&back, ""), "{name}");
-        neuroshard(&["checkpoint", "verify", &text(&back)]).ok();
+        let profile = if name == "tied" { GRID } else { sets[1] };
+        assert_eq!(says(&run, "", profile), says(&hf, "", profile), "{name}");
+        neuroshard(&["verify", &text(&back)]).ok();
         // Export again: the same bytes, also with many files.
         let again = at(&format!("{name}-again"));
         let many = at(&format!("{name}-many"));
-        neuroshard(&["export", &text(&back), "--hf", &text(&again), "--master-weights"]).ok();
+        neuroshard(&["export", &text(&hf), &text(&again), "--dtype=master"]).ok();
         let bytes = |dir: &Path| fs::read(dir.join("model.safetensors")).unwrap();
         assert!(bytes(&hf) == bytes(&again), "{name}");
-        let export = ["export", &text(&back), "--hf", &text(&many), "--max-file-bytes", "4000"];
-        neuroshard(&[&export[..], &["--master-weights"]].concat()).ok();
+        neuroshard(&["export", &text(&hf), &text(&many), "--format=hf:4000", "--dtype=master"])
+            .ok();
         assert!(fs::read_dir(&many).unwrap().count() > 8);
         let back = at(&format!("{name}-second"));
-        neuroshard(&["import", "--hf", &text(&many), "--out", &text(&back)]).ok();
+        adapt(&many, &back);
         let config = fs::read_to_string(back.join("config.toml")).unwrap();
         assert!(config.contains("profile = \"grid\""), "{config}");
-        assert_eq!(weights(&run), weights(&back), "{name}");
+        assert_eq!(want, weights(&back.join("lora-base")), "{name}");
     }
 }
 
@@ -88,14 +98,12 @@ fn an_export_has_the_weights_that_inference_uses() {
     let dir = temp.path();
     let sets = ["model.tied=false", "model.qkv_bias=true", "train.steps=3"];
     train(&dir.join("run"), &sets).ok();
-    assert!(run_in(dir, &["export", "run", "--hf=hf"]).ok().stdout.contains("rounded to bf16"));
-    run_in(dir, &["import", "--hf=hf", "--out=back"]).ok();
+    assert!(run_in(dir, &["export", "run", "hf"]).ok().stdout.contains("rounded to bf16"));
     // Nothing was rounded that inference reads in f32.
-    assert_eq!(says(&dir.join("run"), ""), says(&dir.join("back"), ""));
-    // The matrices have no further bits, so the import stores them in bf16, without moments.
-    let shown = run_in(dir, &["checkpoint", "show", "back", "--json"]).ok().stdout;
-    let manifest: serde_json::Value = serde_json::from_str(&shown).unwrap();
-    for tensor in manifest["tensors"].as_array().unwrap() {
+    assert_eq!(says(&dir.join("run"), "", GRID), says(&dir.join("hf"), "", GRID));
+    // The matrices have no further bits, so a conversion stores them in bf16, without moments.
+    adapt(&dir.join("hf"), &dir.join("back"));
+    for tensor in manifest(&dir.join("back/lora-base"))["tensors"].as_array().unwrap() {
         if tensor["group"] != "weights" {
             assert!(tensor["offset"].is_null(), "{tensor}");
         } else if tensor["shape"][1].is_number() && tensor["name"] != "embedding" {
@@ -105,7 +113,7 @@ fn an_export_has_the_weights_that_inference_uses() {
 }
 
 #[test]
-fn training_continues_from_an_imported_model() {
+fn training_continues_from_a_hugging_face_model() {
     let temp = tempfile::tempdir().unwrap();
     let at = |name: &str| temp.path().join(name).to_str().unwrap().to_owned();
     let texts = at("t");
@@ -121,7 +129,7 @@ fn training_continues_from_an_imported_model() {
     let of_data = format!("data.dir={data}");
     let sets = [&of_data, "model.vocab=310", "train.steps=30", "optim.lr=0.003"];
     train(Path::new(&run), &sets).ok();
-    neuroshard(&["export", &run, "--hf", &hf]).ok();
+    neuroshard(&["export", &run, &hf]).ok();
     // The tokenizer is the dataset's, and its end-of-text token has the right name and ID.
     let read = |name: &str| fs::read_to_string(format!("{hf}/{name}")).unwrap();
     assert_eq!(
@@ -131,33 +139,30 @@ fn training_continues_from_an_imported_model() {
     assert!(read("tokenizer_config.json").contains(r#""eos_token": "<|endoftext|>""#));
     assert!(read("generation_config.json").contains(r#""eos_token_id": 0"#));
 
-    let settings = [&of_data[..], "train.seq_len=16", "train.batch_sequences=4", "train.steps=8"];
-    let mut sets: Vec<_> = settings.iter().flat_map(|s| ["--set", s]).collect();
-    sets.push("--set=numerics.profile=grid");
-    neuroshard(&[&["import", "--hf", &hf, "--out", &back][..], &sets].concat()).ok();
-    assert_eq!(says(Path::new(&run), "page 7"), says(Path::new(&back), "page 7"));
-    let eval = |run: &str| {
-        let args = ["eval", run, "--json", "--sequences", "4"];
+    assert_eq!(says(Path::new(&run), "page 7", GRID), says(Path::new(&hf), "page 7", GRID));
+    let eval = |model: &str| {
+        let args = ["eval", model, &data, "--split=validation", "--json", "--sequences", "4"];
         let said: serde_json::Value = serde_json::from_str(&neuroshard(&args).ok().stdout).unwrap();
         said["loss"].as_f64().unwrap()
     };
     let before = eval(&run);
-    assert_eq!(before, eval(&back));
-    let resumed = format!("run.dir={back}");
-    let ran = neuroshard(&["train", "--resume", "--set", &resumed]).ok();
-    assert!(ran.stdout.contains("state hash"), "{}", ran.stdout);
+    assert_eq!(before, eval(&hf));
+    let ran =
+        neuroshard(&["train", &data, "--from", &hf, "--out", &back, "--steps=8", "--batch=4"]);
+    assert!(ran.ok().stdout.contains("state hash"));
     let steps = crate::process::losses(Path::new(&back));
     assert_eq!(steps.iter().map(|s| s.0).collect::<Vec<_>>(), (1..=8).collect::<Vec<_>>());
-    // Training started with the imported weights. A new model would have a loss of ln 310 = 5.7.
+    // Training started with the model's weights. A new model would have a loss of ln 310 = 5.7.
     assert!(steps[0].1 < before + 0.5 && before < 5.4, "{steps:?}, {before}");
 
-    // Data from another tokenizer is rejected, as are dimensions that differ from the model's.
+    // Data from another tokenizer is rejected, as is a model that is smaller than this one.
     let other = at("other");
     let out = at("o");
-    neuroshard(&["data", "prepare", &texts, "--out", &other, "--vocab-size", "290"]).ok();
-    let import = |set: &str| neuroshard(&["import", "--hf", &hf, "--out", &out, "--set", set]);
-    import(&format!("data.dir={other}")).refused(1, &["another tokenizer", "--tokenizer", &hf]);
-    import("model.width=3").refused(1, &["model.width=3", &hf]);
+    neuroshard(&["prepare", &texts, "--out", &other, "--vocab-size", "290"]).ok();
+    let start =
+        |more: &[&str]| neuroshard(&[&["train", "--from", &hf, "--out", &out], more].concat());
+    start(&[&other]).refused(1, &["another tokenizer", "--tokenizer", &hf]);
+    start(&[&data, "--set=model.width=12"]).refused(1, &["model.width", &hf]);
     assert!(!Path::new(&out).exists());
 }
 
@@ -169,8 +174,8 @@ fn a_bad_dir_leaves_nothing_behind() {
     let hf = at("hf");
     let out = at("out");
     train(Path::new(&run), &["train.steps=1"]).ok();
-    neuroshard(&["export", &run, "--hf", &hf]).ok();
-    let import = || neuroshard(&["import", "--hf", &hf, "--out", &out]);
+    neuroshard(&["export", &run, &hf]).ok();
+    let start = || neuroshard(&["train", "--from", &hf, "--out", &out]);
     let x = at("x");
     // Damage that only reading the values can find: the last value is NaN.
     let path = format!("{hf}/model.safetensors");
@@ -179,23 +184,21 @@ fn a_bad_dir_leaves_nothing_behind() {
     let end = bytes.len();
     bytes[end - 4..].copy_from_slice(&f32::NAN.to_le_bytes());
     fs::write(&path, &bytes).unwrap();
-    import().refused(1, &["model.norm.weight: element 23 is NaN", &path]);
+    start().refused(1, &["model.norm.weight: element 23 is NaN", &path]);
     fs::write(&path, &good[..end - 1]).unwrap();
-    import().refused(1, &[&path, "get the file again"]);
+    start().refused(1, &[&path, "get the file again"]);
     fs::write(&path, &good).unwrap();
     let tokenizer = format!("{hf}/tokenizer.json");
     fs::write(&tokenizer, "{}").unwrap();
-    import().refused(1, &[&tokenizer, "--no-tokenizer"]);
+    neuroshard(&["chat", &hf, "a"]).refused(1, &[&tokenizer, "eval --logits"]);
     let mut left: Vec<_> =
         fs::read_dir(temp.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
     left.sort();
     assert_eq!(left, ["hf", "run"]);
-    neuroshard(&["import", "--hf", &hf, "--out", &out, "--no-tokenizer"]).ok();
-    // Existing output is not changed. If a directory is not a run, the error names it.
-    import().refused(1, &[&out, "exists"]);
-    neuroshard(&["export", &run, "--hf", &hf]).refused(1, &[&hf, "exists"]);
-    neuroshard(&["import", "--hf", &run, "--out", &x]).refused(1, &[&run, "no config.json"]);
-    neuroshard(&["export", &hf, "--hf", &x]).refused(1, &[&hf]);
+    neuroshard(&["eval", &hf, "--logits=1,2"]).ok();
+    // Existing output is not changed. If a directory is not a Hugging Face model, the error says so.
+    neuroshard(&["export", &run, &hf]).refused(1, &[&hf, "exists"]);
+    neuroshard(&["export", &format!("{run}+{hf}"), &x]).refused(1, &[&run, "no config.json"]);
 }
 
 #[test]
@@ -203,11 +206,36 @@ fn symlinked_secret_is_not_exported_as_the_tokenizer() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     train(&dir.join("run"), &["train.steps=1"]).ok();
-    run_in(dir, &["export", "run", "--hf", "hf"]).ok();
+    run_in(dir, &["export", "run", "hf"]).ok();
     fs::write(dir.join("secret"), "password").unwrap();
     fs::remove_file(dir.join("hf/tokenizer.json")).unwrap();
     std::os::unix::fs::symlink("../secret", dir.join("hf/tokenizer.json")).unwrap();
-    run_in(dir, &["import", "--hf", "hf", "--out", "imported", "--no-tokenizer"]).ok();
-    run_in(dir, &["export", "imported", "--hf", "exported"]).ok();
+    run_in(dir, &["export", "hf", "exported"]).ok();
     assert!(!dir.join("exported/tokenizer.json").exists());
+}
+
+#[test]
+fn a_vocabulary_too_small_for_the_stories_computes_logits() {
+    let model = "tests/golden/hf-architectures/llama3";
+    let temp = tempfile::tempdir().unwrap();
+    let small = temp.path().join("small");
+    let mut config =
+        neuroshard_train::export::HfDir::open(model.as_ref()).unwrap().model().to_owned();
+    config.dims.vocab = 4;
+    let contents = neuroshard_train::export::Contents {
+        model: &config,
+        tokenizer: b"{}",
+        eos_text: None,
+        bos: None,
+        kept: &[],
+        dtype: neuroshard::job::ExportDtype::F32,
+        max_file_bytes: u64::MAX,
+    };
+    let mut fill = |_: &_, values: &mut [f32]| {
+        values.fill(0.25);
+        Ok(())
+    };
+    neuroshard_train::export::write(&small, &contents, &mut fill).unwrap();
+    let logits = neuroshard::job::Model::open(&small).unwrap().logits(&[1, 3]).unwrap();
+    assert_eq!(logits.len(), 2 * 4);
 }

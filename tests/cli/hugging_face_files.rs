@@ -1,5 +1,5 @@
 //! The other files of a Hugging Face directory: foreign tokenizers, end tokens, and files that
-//! survive import, training and export. Also exports during a run.
+//! survive training and export. Also exports during a run.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -25,18 +25,12 @@ impl Model {
         let vocab = read(&format!("{data}/manifest.json"))["vocab_size"].as_u64().unwrap();
         let sets = [format!("data.dir={data}"), format!("model.vocab={vocab}")];
         train(Path::new(&model.at("run")), &[&sets[0], &sets[1], "train.steps=1"]).ok();
-        neuroshard(&["export", &model.at("run"), "--hf", &model.at("hf")]).ok();
+        neuroshard(&["export", &model.at("run"), &model.at("hf")]).ok();
         Self { vocab, ..model }
     }
 
     fn at(&self, name: &str) -> String {
         self.temp.path().join(name).to_str().unwrap().to_owned()
-    }
-
-    fn import(&self, out: &str, more: &[&str]) -> crate::process::Ran {
-        let hf = self.at("hf");
-        let out = self.at(out);
-        neuroshard(&[&["import", "--hf", &hf, "--out", &out][..], more].concat())
     }
 
     /// Runs a command in its directory.
@@ -83,14 +77,11 @@ fn model_metadata_round_trips() {
         fs::write(format!("{hf}/{name}"), text).unwrap();
     }
     fs::write(format!("{hf}/modeling.py"), "raise").unwrap();
-    let data = format!("data.dir={}", model.at("data"));
-    let sets = ["--set", &data, "--set", "train.steps=2", "--set", "train.seq_len=16"];
-    let ran = model.import("back", &sets).ok();
-    assert!(ran.stdout.contains("left out    modeling.py"), "{}", ran.stdout);
 
-    let check = |name: &str| {
+    let check = |from: &str, name: &str| {
         let out = model.at(name);
-        neuroshard(&["export", &model.at("back"), "--hf", &out]).ok();
+        let ran = neuroshard(&["export", &model.at(from), &out]).ok();
+        assert_eq!(ran.stderr.contains("left out modeling.py"), from == "hf", "{}", ran.stderr);
         let names = ["generation_config.json", "tokenizer_config.json", "tokenizer.json"];
         for name in names.into_iter().chain(texts.map(|(name, _)| name)) {
             let bytes = |dir: &str| fs::read(format!("{dir}/{name}")).unwrap();
@@ -99,13 +90,13 @@ fn model_metadata_round_trips() {
         assert_eq!(read(&format!("{hf}/config.json")), read(&format!("{out}/config.json")));
         assert!(!Path::new(&format!("{out}/modeling.py")).exists());
     };
-    check("imported");
-    let run = format!("run.dir={}", model.at("back"));
-    for (steps, name) in [("1", "trained"), ("2", "resumed")] {
-        let stop = format!("train.stop_after={steps}");
-        neuroshard(&["train", "--resume", "--set", &run, "--set", &stop]).ok();
-        check(name);
-    }
+    check("hf", "unchanged");
+    let ran = model
+        .run("train data --from=hf --out=back --steps=2 --seq-len=16 --set=train.stop_after=1");
+    assert!(ran.ok().stderr.contains("left out modeling.py"));
+    check("back", "trained");
+    model.run("train --resume=back --set=train.stop_after=2").ok();
+    check("back", "resumed");
 }
 
 #[test]
@@ -118,34 +109,32 @@ fn a_chat_model_stops_at_every_eos_token() {
     assert_ne!(generate(&model.at("run")), "page");
     let all: Vec<u64> = (1..model.vocab).collect();
     model.change("generation_config.json", |config| config["eos_token_id"] = json!(all));
-    model.import("back", &[]).ok();
-    assert_eq!(generate(&model.at("back")), "page");
+    assert_eq!(generate(&model.at("hf")), "page");
 }
 
 #[test]
 fn special_tokens_need_no_embedding_rows() {
     let model = Model::new();
     model.add_token("[PAD]", true);
-    let ran = model.import("padded", &[]).ok();
-    assert!(ran.stdout.contains("special tokens"), "{}", ran.stdout);
+    model.run("chat hf page --raw --tokens=1").ok();
+    model.run("chat hf [PAD] --raw").refused(1, &["special token without an embedding"]);
     // Data of this tokenizer fits the model.
     let text = model.at("text.txt");
     let data = model.at("data-2");
     let hf = model.at("hf");
     let tokenizer = format!("{hf}/tokenizer.json");
     neuroshard(&["data", "prepare", &text, "--out", &data, "--tokenizer", &tokenizer]).ok();
-    model.import("trained", &["--set", &format!("data.dir={data}")]).ok();
+    model.run("train data-2 --from=hf --out=trained --steps=1 --batch=1").ok();
 
     model.change("tokenizer.json", |tokenizer| {
         tokenizer["added_tokens"].as_array_mut().unwrap().pop();
     });
     model.add_token("zebra", false);
     let vocab = format!("vocab_size {}", model.vocab);
-    model.import("word", &[]).refused(1, &["\"zebra\"", &vocab, "resize_token_embeddings"]);
-    model.import("word", &["--no-tokenizer"]).ok();
-    // The tokenizer was not used, but it was kept.
+    model.run("chat hf page").refused(1, &["\"zebra\"", &vocab, "resize_token_embeddings"]);
+    // The tokenizer is not used, but it is kept.
     let out = model.at("word-hf");
-    neuroshard(&["export", &model.at("word"), "--hf", &out]).ok();
+    neuroshard(&["export", &hf, &out]).ok();
     assert_eq!(read(&tokenizer), read(&format!("{out}/tokenizer.json")));
 }
 
@@ -186,7 +175,7 @@ fn documents_end_with_the_configured_eos_token() {
     let vocab = format!("model.vocab={}", model.vocab);
     train(Path::new(&run), &[&data, &vocab, "train.steps=1"]).ok();
     neuroshard(&["generate", &run, "--tokens", "2"]).ok();
-    neuroshard(&["export", &run, "--hf", &out]).ok();
+    neuroshard(&["export", &run, &out]).ok();
     assert_eq!(read(&format!("{out}/tokenizer_config.json"))["eos_token"], "<fin>");
 }
 
@@ -210,7 +199,7 @@ fn exports_are_written_during_a_run() {
     neuroshard(&["train", "--resume", "--set", &resumed, "--set", "train.stop_after=0"]).ok();
     assert_eq!(names(), ["00000006-hf", "00000008-hf"]);
     let checkpoint = run.join("checkpoints/00000006");
-    let args = ["export", checkpoint.to_str().unwrap(), "--hf", again.to_str().unwrap()];
+    let args = ["export", checkpoint.to_str().unwrap(), again.to_str().unwrap()];
     neuroshard(&args).ok();
     for entry in fs::read_dir(&again).unwrap() {
         let name = entry.unwrap().file_name();
@@ -238,7 +227,7 @@ fn a_new_model_exports_the_bos_token_of_its_training_text() {
         let data = format!("data.dir={}", model.at(&format!("d{i}")));
         train(Path::new(&model.at(&format!("r{i}"))), &[&data, "model.vocab=288", "train.steps=1"])
             .ok();
-        model.run(&format!("export r{i} --hf=out{i}")).ok();
+        model.run(&format!("export r{i} out{i}")).ok();
         let file = |name| read(&model.at(&format!("out{i}/{name}.json")));
         assert_eq!(file("tokenizer_config")["bos_token"], "<s>", "{options}");
         assert_ne!(file("tokenizer_config")["add_bos_token"], false, "{options}");
@@ -267,13 +256,13 @@ fn tokens_that_only_side_files_list_are_added() {
         assert_eq!(tokenizer.encode_special("<x>").unwrap(), [model.vocab as u32], "{settings}");
         fs::write(path.with_file_name(name), "{}").unwrap();
     }
-    // A dataset and an import agree on it.
+    // A dataset and the model agree on it.
     model.change("tokenizer_config.json", |config| *config = decoder(model.vocab));
     model.run("data prepare text.txt --tokenizer=hf/tokenizer.json --out=d").ok();
     assert_eq!(read(&model.at("d/manifest.json"))["vocab_size"], model.vocab + 1);
-    assert_eq!(model.run("import --hf=hf --out=m --set=data.dir=d").ok().stderr, "");
+    assert_eq!(model.run("eval hf d --sequences=1 --json").ok().stderr, "");
     model.change("tokenizer_config.json", |config| *config = decoder(7));
-    model.import("taken", &[]).refused(1, &["tokenizer_config.json", "<x>", "token 7"]);
+    model.run("chat hf page").refused(1, &["tokenizer_config.json", "<x>", "token 7"]);
 }
 
 #[test]
@@ -289,14 +278,13 @@ fn side_files_without_effect_are_reported() {
     for name in files {
         fs::write(model.at(&format!("hf/{name}")), r#"{"eos_token": "!"}"#).unwrap();
     }
-    let ran = model.import("m", &[]).ok();
+    let ran = model.run("export hf out").ok();
     let said = ran.stdout + &ran.stderr;
     for word in files.into_iter().chain(settings).chain(["eos_token_id"]) {
         assert!(said.contains(word), "no {word} in {said}");
     }
     // The new file takes precedence over config.json, so it must have the same stop tokens.
-    model.run("export m --hf=out").ok();
     assert_eq!(read(&model.at("out/generation_config.json"))["eos_token_id"], json!([7, 8]));
     model.run("data prepare text.txt --tokenizer=data/tokenizer.json --end-token=z --out=d").ok();
-    assert!(model.run("eval m d --sequences=1").ok().stderr.contains("does not stop"));
+    assert!(model.run("eval hf d --sequences=1").ok().stderr.contains("does not stop"));
 }

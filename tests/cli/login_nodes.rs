@@ -205,7 +205,7 @@ fn file_and_address_space_limits_are_raised_met_or_reported() {
     site.run(None, &format!("{} b", train("-n 5")), 1, "ulimit -Hn");
     let many = "ulimit -v 600000; RAYON_NUM_THREADS=256 exec $N generate a --tokens 2";
     site.run(None, many, 0, "");
-    site.run(None, "ulimit -f 4; exec $N export a --hf hf", 1, "ulimit -f");
+    site.run(None, "ulimit -f 4; exec $N export a hf", 1, "ulimit -f");
 }
 
 #[test]

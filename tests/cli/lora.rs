@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use neuroshard::job::Model;
+use neuroshard::job::{Model, ModelOptions, Profile};
 use serde_json::{Value, json};
 
 use crate::fine_tuning::pretrained;
@@ -38,34 +38,35 @@ fn a_lora_run_resumes_and_is_audited_without_its_parent() {
 }
 
 #[test]
-fn exports_and_imports_preserve_the_model() {
+fn exports_preserve_the_model() {
     let temp = pretrained(&["numerics.profile=f32"]);
     let dir = temp.path();
     run(dir, &format!("train tuned {TUNE}")).ok();
-    for export in ["r --hf base", "tuned --hf merged", "tuned --adapter peft", "tuned --gguf g"] {
+    for export in ["r base", "tuned merged", "tuned peft --format adapter", "tuned g.gguf"] {
         run(dir, &format!("export {export}")).ok();
     }
     let want = logits(&dir.join("tuned"));
     assert_ne!(want, logits(&dir.join("r")));
-    let check = |out: &str, source: &str| {
-        run(dir, &format!("import --hf {source} --out {out} --set numerics.profile=f32")).ok();
-        assert_eq!(logits(&dir.join(out)), want, "{out}");
+    let options = ModelOptions { profile: Some(Profile::F32), ..ModelOptions::default() };
+    let check = |model: &Path| {
+        let found = Model::open_with(model, &options).unwrap().logits(&[5, 6, 7]).unwrap();
+        assert_eq!(found, want, "{model:?}");
     };
-    check("whole", "merged");
-    check("apart", "base --adapter peft");
+    check(&dir.join("merged"));
+    check(format!("{0}/base+{0}/peft", dir.display()).as_ref());
     // Only the adapter has the chat template.
-    run(dir, "generate apart --chat --prompt a --tokens 1").ok();
-    assert!(
-        run(dir, "import --hf merged --adapter peft --out twice")
-            .ok()
-            .stderr
-            .contains("trained on other weights")
-    );
+    assert!(run(dir, "export base+peft both").ok().stderr.is_empty());
+    assert!(fs::read_to_string(dir.join("both/tokenizer_config.json")).unwrap().contains("chat_t"));
+    run(dir, "chat base+peft a --tokens 1").ok();
+    let twice = run(dir, "eval merged+peft --logits 1").ok();
+    assert!(twice.stderr.contains("trained on other weights"));
+    // Its base model is a run, which PEFT cannot name.
+    run(dir, "chat peft a").refused(1, &["names no base model", "BASE+"]);
     for file in ["adapter_config.json", "adapter_model.safetensors"] {
         fs::copy(dir.join("peft").join(file), dir.join("base").join(file)).unwrap();
     }
-    check("beside", "base");
-    run(dir, "export beside --hf again").ok();
+    check(&dir.join("base"));
+    run(dir, "export base again").ok();
     assert!(!dir.join("again/adapter_config.json").exists());
 
     let path = dir.join("base/adapter_config.json");
@@ -86,37 +87,48 @@ fn exports_and_imports_preserve_the_model() {
         let mut config = config.clone();
         config[key] = value;
         fs::write(&path, config.to_string()).unwrap();
-        run(dir, "import --hf base --out never").refused(1, &[words]);
+        run(dir, "eval base --logits 1").refused(1, &[words]);
     }
 }
 
 #[test]
-fn fine_tuning_an_import_uses_grid_unless_a_profile_was_set() {
+fn an_adapter_names_its_base_model_and_trains_further() {
     let temp = pretrained(&[]);
     let dir = temp.path();
-    run(dir, "export r --hf base").ok();
-    let f32 = " --set numerics.profile=f32";
-    let cases = [("", "", "grid"), (f32, "", "f32"), ("", f32, "f32")];
-    for (case, (at_import, at_training, expected)) in cases.into_iter().enumerate() {
-        run(dir, &format!("import --hf base --out i{case}{at_import}")).ok();
-        let tune = TUNE.replace("--from r", &format!("--from i{case}"));
-        run(dir, &format!("train t{case} {tune}{at_training}")).ok();
-        let imported = if at_import.is_empty() { "grid" } else { "f32" };
-        for (run, profile) in [("i", imported), ("t", expected)] {
-            let config = fs::read_to_string(dir.join(format!("{run}{case}/config.toml"))).unwrap();
-            assert!(config.contains(&format!("profile = \"{profile}\"")), "{run}{case}: {config}");
-        }
+    run(dir, "export r base").ok();
+    run(dir, "train chats --out first --from base --lora 4 --steps 2").ok();
+    run(dir, "export first peft --format adapter").ok();
+    assert_eq!(logits(&dir.join("peft")), logits(&dir.join("first")));
+    run(dir, "train chats --out second --from peft --steps 2").ok();
+    assert_eq!(logits(&dir.join("second/checkpoints/00000000")), logits(&dir.join("first")));
+    run(dir, "export second again --format adapter").ok();
+    assert_eq!(logits(&dir.join("again")), logits(&dir.join("second")));
+    fs::remove_dir_all(dir.join("base")).unwrap();
+    run(dir, "chat peft a").refused(1, &["/base\", which is not available", "BASE+"]);
+    run(dir, "audit second --all").ok();
+}
+
+#[test]
+fn fine_tuning_a_hugging_face_model_uses_grid_unless_a_profile_was_set() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    run(dir, "export r base").ok();
+    assert_eq!(Model::open(dir.join("base")).unwrap().profile(), "grid");
+    for (set, profile) in [("", "grid"), (" --set numerics.profile=f32", "f32")] {
+        run(dir, &format!("train chats --out {profile} --from base --lora 4 --steps 2{set}")).ok();
+        assert_eq!(Model::open(dir.join(profile)).unwrap().profile(), profile);
     }
 }
 
 #[test]
-fn an_import_with_heads_too_wide_for_grid_needs_f32() {
+fn a_model_with_heads_too_wide_for_grid_computes_in_f32() {
     let temp = pretrained(&["numerics.profile=f32", "model.head_dim=288"]);
     let dir = temp.path();
-    run(dir, "export r --hf base").ok();
-    run(dir, "import --hf base --out wide").refused(1, &["head_dim", "numerics.profile=f32"]);
-    run(dir, "import --hf base --out wide --set numerics.profile=f32").ok();
-    run(dir, &format!("train tuned {}", TUNE.replace("--from r", "--from wide"))).ok();
+    run(dir, "export r wide").ok();
+    assert_eq!(logits(&dir.join("wide")), logits(&dir.join("r")));
+    run(dir, "eval wide --logits 1 --set numerics.profile=grid")
+        .refused(1, &["head_dim", "numerics.profile=f32"]);
+    run(dir, "train chats --out tuned --from wide --lora 4 --steps 2").ok();
 }
 
 #[test]
@@ -125,12 +137,12 @@ fn lora_mistakes_name_their_remedy() {
     let dir = temp.path();
     run(dir, &format!("train tuned {TUNE}")).ok();
     for (command, words) in [
-        ("train x --set model.lora_rank=4", "--from RUN"),
+        ("train x --set model.lora_rank=4", "--from MODEL"),
         ("train x --from r --set model.lora_alpha=4", "model.lora_rank"),
         (&format!("train x {TUNE} --set optim.kind=muon"), "adamw"),
         (&format!("train x {TUNE} --set model.layers=3"), "frozen"),
-        ("train x --from tuned --set model.lora_rank=0 --set train.steps=9", "export --hf"),
-        ("export r --adapter x", "no LoRA adapter"),
+        ("train x --from tuned --set model.lora_rank=0 --set train.steps=9", "neuroshard export"),
+        ("export r x --format adapter", "no LoRA adapter"),
     ] {
         run(dir, command).refused(1, &[words]);
     }
@@ -156,16 +168,20 @@ fn a_private_adapter_keeps_its_privacy_statement() {
     let dir = temp.path();
     run(dir, &format!("train tuned {TUNE} --set privacy.noise=1 --set train.batch_sequences=4"))
         .ok();
-    for command in [
-        "export r --hf base",
-        "export tuned --adapter peft",
-        "import --hf base --adapter peft --out again",
-    ] {
-        run(dir, command).ok();
+    run(dir, "export r base").ok();
+    run(dir, "export tuned peft --format adapter").ok();
+    let check = |out: &str| {
+        run(dir, &format!("export base+peft {out}")).ok();
+        assert!(
+            fs::read_to_string(dir.join(out).join("privacy.json")).unwrap().contains("epsilon")
+        );
+        run(dir, "train chats --out never --from base+peft").refused(1, &["privacy budget"]);
+    };
+    check("again");
+    for model in ["base", "peft"] {
+        fs::remove_file(dir.join(model).join("tokenizer.json")).unwrap();
     }
-    assert!(run(dir, "checkpoint show again").ok().stdout.contains("epsilon"));
-    run(dir, "import --hf base --adapter peft --out bare --no-tokenizer --set data.dir=chats").ok();
-    assert!(run(dir, "checkpoint show bare").ok().stdout.contains("epsilon"));
-    run(dir, "export tuned --hf private").ok();
-    run(dir, "import --hf private --adapter peft --out never").refused(1, &["privacy budget"]);
+    check("bare");
+    run(dir, "export tuned private").ok();
+    run(dir, "export private+peft never").refused(1, &["privacy budget"]);
 }

@@ -27,6 +27,7 @@ mod gguf;
 mod golden_runs;
 mod grow;
 mod hostile_dirs;
+mod hub;
 mod hugging_face;
 mod hugging_face_files;
 mod interrupted;

@@ -23,10 +23,11 @@ fn a_wrong_dir_is_distinguished_from_a_damaged_one() {
         &["generate"],
         &["checkpoint", "logits", "--tokens=1"],
         &["checkpoint", "show"],
-        &["export", "--hf=hf"],
+        &["export"],
         &["train", "more", "--from"],
     ] {
-        let on = |name: &str| run_in(dir, &[command, &[name]].concat());
+        let out = if command == ["export"] { &["hf"][..] } else { &[] };
+        let on = |name: &str| run_in(dir, &[command, &[name], out].concat());
         on("runs/boks").refused(1, &["no such directory runs/boks", "did you mean runs/books?"]);
         on("text.txt").refused(1, &["text.txt is a file", "expected a run directory"]);
         on("data").refused(1, &["data is a dataset", "train runs/NAME --set data.dir=data"]);
@@ -72,27 +73,23 @@ fn a_model_without_a_tokenizer_rejects_other_tokenizers() {
     let dir = temp.path();
     prepare(dir, "data", &["one", "two", "three"]);
     run_in(dir, &train_args(&["r"], &["data.dir=data", "train.steps=1"])).ok();
-    run_in(dir, &["export", "r", "--hf", "hf"]).ok();
-    // The imported model has its own tokenizer, but no dataset.
-    let ran = run_in(dir, &["import", "--hf", "hf", "--out", "new"]).ok();
-    assert!(ran.stdout.contains("16 (model context: 16)"), "{}", ran.stdout);
-    run_in(dir, &["eval", "new"]).refused(1, &["its own tokenizer but no dataset", "--data"]);
-    run_in(dir, &["eval", "new", "--data", "data"]).ok();
-    let words =
-        ["new has a model with its own tokenizer", "train new-2 --from new --set data.dir="];
-    run_in(dir, &["train", "new", "--resume"]).refused(1, &words);
-    run_in(dir, &["train", "more", "--from", "new"]).refused(1, &words);
-    fs::remove_dir_all(dir.join("new")).unwrap();
-    let ran = run_in(dir, &["import", "--hf", "hf", "--out", "mute", "--no-tokenizer"]).ok();
-    assert!(ran.stdout.contains("logits mute --tokens"), "{}", ran.stdout);
-    run_in(dir, &["generate", "mute"]).refused(1, &["without its tokenizer", "logits --tokens"]);
+    run_in(dir, &["export", "r", "hf"]).ok();
+    // The model has its own tokenizer, but no dataset.
+    run_in(dir, &["eval", "hf"]).refused(1, &["its own tokenizer but no dataset"]);
+    let ran = run_in(dir, &["eval", "hf", "data"]).ok();
+    assert!(ran.stdout.contains("of 16"), "{}", ran.stdout);
+    let train = ["train", "--out", "more", "--from", "hf"];
+    run_in(dir, &train).refused(1, &["hf has a model with its own tokenizer", "--from hf"]);
     fs::remove_file(dir.join("hf/tokenizer.json")).unwrap();
-    let words = ["hf: no tokenizer.json", "AutoTokenizer", "--no-tokenizer"];
-    run_in(dir, &["import", "--hf", "hf", "--out", "new"]).refused(1, &words);
-    run_in(dir, &["import", "--hf", "hf", "--out", "bare", "--no-tokenizer"]).ok();
-    run_in(dir, &["generate", "bare"]).refused(1, &["without its tokenizer"]);
-    run_in(dir, &["train", "more", "--from", "bare"]).refused(1, &["no text to train on"]);
-    run_in(dir, &["export", "bare", "--hf", "again"]).ok();
+    let words = ["hf cannot read or write text", "no tokenizer.json", "AutoTokenizer", "--logits"];
+    run_in(dir, &["chat", "hf", "one"]).refused(1, &words);
+    run_in(dir, &["eval", "hf", "--logits=1,2"]).ok();
+    run_in(dir, &train).refused(1, &["no text to train on"]);
+    // With a dataset, the run takes that tokenizer, and keeps the license.
+    fs::write(dir.join("hf/LICENSE"), "terms").unwrap();
+    run_in(dir, &[&train[..], &["data", "--steps=1", "--batch=1"]].concat()).ok();
+    assert!(dir.join("more/checkpoints/00000001/LICENSE").exists());
+    run_in(dir, &["export", "hf", "again"]).ok();
     assert!(!dir.join("again/tokenizer.json").exists());
 }
 

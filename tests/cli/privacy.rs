@@ -48,10 +48,9 @@ fn a_private_run_is_rank_independent_and_keeps_its_secret() {
     lost.refused(1, &["would reveal more than was promised"]);
     let from = run_in(dir, &["train", "next", "--from", "r", "--set", "train.steps=12"]);
     from.refused(1, &["would not account for the privacy budget"]);
-    // Exporting and importing the model does not bypass that.
-    run_in(dir, &["export", "r", "--hf", "hf"]).ok();
-    run_in(dir, &["import", "--hf", "hf", "--out", "imported"]).ok();
-    let from = run_in(dir, &["train", "next", "--from", "imported", "--set", "train.steps=12"]);
+    // Exporting the model does not bypass that.
+    run_in(dir, &["export", "r", "hf"]).ok();
+    let from = run_in(dir, &["train", "next", "--from", "hf", "--set", "train.steps=12"]);
     from.refused(1, &["would not account for the privacy budget"]);
     for set in ["privacy.epsilon=20", "train.steps=12"] {
         let other = run_in(dir, &["train", "r", "--resume", "--set", set]);

@@ -36,19 +36,17 @@ impl Fixture {
         self.temp.path().join(name).to_str().unwrap().to_owned()
     }
 
-    /// Imports the model's export as the run `name`, with some files replaced or removed.
-    fn import(&self, name: &str, files: &[(&str, Option<String>)]) -> String {
+    /// Exports the model to a directory for `name`, with some files replaced or removed.
+    fn export(&self, name: &str, files: &[(&str, Option<String>)]) -> String {
         let hf = self.at(&format!("{name}-hf"));
-        neuroshard(&["export", &self.at("run"), "--hf", &hf]).ok();
+        neuroshard(&["export", &self.at("run"), &hf]).ok();
         for (file, text) in files {
             let path = format!("{hf}/{file}");
             text.as_ref()
                 .map_or_else(|| fs::remove_file(&path), |it| fs::write(&path, it))
                 .unwrap();
         }
-        let same_profile = "--set=numerics.profile=grid";
-        neuroshard(&["import", "--hf", &hf, "--out", &self.at(name), same_profile]).ok();
-        self.at(name)
+        hf
     }
 
     fn audit(&self, response: &impl ToString) -> Ran {
@@ -353,7 +351,7 @@ fn offered_tools_reach_the_template() {
                     {{ messages[0].content }}{{ '!' if enable_thinking is false }}\
                     {% for call in messages[-1].tool_calls %}{{ call.function.name }}\
                     {{ call.function.arguments | tojson }}{% endfor %}";
-    let run = fixture.import("tools", &[("chat_template.jinja", Some(template.into()))]);
+    let run = fixture.export("tools", &[("chat_template.jinja", Some(template.into()))]);
     let server = Server::start(Path::new(&run), &["--context", "40"]);
     let model = Model::open(&run).unwrap();
     let base = json!({
@@ -390,8 +388,8 @@ fn offered_tools_reach_the_template() {
 #[test]
 fn generation_config_sets_the_defaults() {
     let fixture = Fixture::new();
-    let import = |name: &str, config: Value| {
-        fixture.import(name, &[("generation_config.json", Some(config.to_string()))])
+    let export = |name: &str, config: Value| {
+        fixture.export(name, &[("generation_config.json", Some(config.to_string()))])
     };
     let generate = |run: &str, flags: &[&str]| {
         neuroshard(&[&["generate", run, "--prompt=page", "--tokens=16", "--json"], flags].concat())
@@ -403,7 +401,7 @@ fn generation_config_sets_the_defaults() {
     let settings = json!({
         "temperature": 0.05, "top_k": 20, "top_p": 0.9, "min_p": 0.01, "repetition_penalty": 1.5,
     });
-    let run = import("sampled", with(&settings, json!({ "do_sample": true })));
+    let run = export("sampled", with(&settings, json!({ "do_sample": true })));
     let server = Server::start(Path::new(&run), &["--context", "40"]);
     let reply = server.ask(TEXT, &body);
     assert_eq!(reply["neuroshard"]["sampling"], settings);
@@ -414,19 +412,19 @@ fn generation_config_sets_the_defaults() {
     assert_ne!(hot["choices"], reply["choices"]);
 
     let run =
-        import("greedy", json!({ "do_sample": false, "temperature": 0.7, "eos_token_id": [0, 9] }));
+        export("greedy", json!({ "do_sample": false, "temperature": 0.7, "eos_token_id": [0, 9] }));
     assert_eq!(text(generate(&run, &[])), text(generate(&run, &["--greedy"])));
     // Without the file, config.json names the end tokens.
     let config = fs::read_to_string(fixture.at("greedy-hf/config.json")).unwrap();
     let config = with(&serde_json::from_str(&config).unwrap(), json!({ "eos_token_id": [0, 9] }));
     let files = [("generation_config.json", None), ("config.json", Some(config.to_string()))];
-    for run in [run, fixture.import("bare", &files)] {
+    for run in [run, fixture.export("bare", &files)] {
         let server = Server::start(Path::new(&run), &["--context", "40"]);
         let reply = server.ask(TEXT, &with(&body, json!({ "logit_bias": { "9": 100 } })));
         assert_eq!(reply["usage"]["completion_tokens"], 0, "{run}");
     }
 
-    let run = import("invalid", json!({ "top_p": 7 }));
+    let run = export("invalid", json!({ "top_p": 7 }));
     generate(&run, &[]).refused(1, &["generation_config.json", "`top_p`"]);
 }
 

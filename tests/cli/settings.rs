@@ -26,7 +26,6 @@ fn a_setting_without_effect_is_rejected() {
             "together with --mbit",
         ),
         ("genesis plan", "aggregate.rule=krum", "in `neuroshard genesis plan`"),
-        ("import --hf a --out b", "run.dir=c", "together with --out"),
         ("localnet", "train.eval_every=5", "in `neuroshard localnet`"),
         ("model --preset 1b", "model.preset=3b", "together with --preset"),
         ("plan --preset 1b", "model.preset=3b", "together with --preset"),

@@ -11,10 +11,10 @@ fn purged_checkpoints_are_not_replaced_by_random_weights() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     run_in(dir, &train_args(&["r"], &["train.steps=1"])).ok();
-    run_in(dir, &["export", "r", "--hf=hf"]).ok();
-    run_in(dir, &["import", "--hf=hf", "--out=imported"]).ok();
+    run_in(dir, &["export", "r", "hf"]).ok();
+    run_in(dir, &["train", "--from=hf", "--out=tuned", "--steps=1"]).ok();
     run_in(dir, &["train", "more", "--from=r", "--set=train.steps=2"]).ok();
-    for (run, origin) in [("imported", "/hf. Start from there"), ("more", "r/checkpoints")] {
+    for (run, origin) in [("tuned", "/hf. Start from there"), ("more", "r/checkpoints")] {
         fs::remove_dir_all(dir.join(run).join("checkpoints")).unwrap();
         run_in(dir, &["train", run, "--resume"]).refused(1, &["were not random", origin]);
     }
@@ -47,14 +47,14 @@ fn files_from_other_programs_keep_their_meaning() {
     let forgotten = run_in(dir, &["generate", "r", "--prompt", "--tokens=3"]);
     assert!(forgotten.stderr.contains("the text is missing"), "{}", forgotten.stderr);
 
-    run_in(dir, &["export", "r", "--hf=hf"]).ok();
+    run_in(dir, &["export", "r", "hf"]).ok();
     let tokenizer = dir.join("hf/tokenizer.json");
     fs::write(&tokenizer, fs::read_to_string(&tokenizer).unwrap() + "\n").unwrap();
-    run_in(dir, &["import", "--hf=hf", "--out=saved", "--set=data.dir=data"]).ok();
+    run_in(dir, &["train", "data", "--from=hf", "--out=saved", "--steps=1"]).ok();
     run_in(dir, &["eval", "saved", "--data=data"]).ok();
     fs::write(dir.join("hf/model.safetensors"), "version https://git-lfs.github.com/spec/v1\n")
         .unwrap();
-    run_in(dir, &["import", "--hf=hf", "--out=cloned"]).refused(1, &["git lfs pull"]);
+    run_in(dir, &["chat", "hf", "one"]).refused(1, &["git lfs pull"]);
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn symlinks_to_scratch_space_are_followed() {
     fs::write(dir.join("text.txt"), "PAR1 is a receptor. ".repeat(5_000)).unwrap();
     run_in(dir, &["data", "prepare", "text.txt", "--out=data", "--vocab-size=260"]).ok();
     run_in(dir, &train_args(&["r"], &["train.steps=1"])).ok();
-    run_in(dir, &["export", "r", "--hf=hf/"]).ok();
+    run_in(dir, &["export", "r", "hf/"]).ok();
     assert!(
         ["data", "hf"]
             .iter()

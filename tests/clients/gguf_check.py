@@ -22,6 +22,8 @@ import urllib.request
 from program import CORPUS, PROGRAM, run, server
 
 PROMPTS = ["The weights are", "A sum of"]
+# A Hugging Face directory computes in grid by default.
+F32 = "--set=numerics.profile=f32"
 TEXTS = ["é 日本 😀 it's 12,345.67, I'LL", "  two  spaces\t\r\n\n\n x ", "a<|endoftext|><|im_start|> b<|im_", "x = f(1024)**2 # ¿qué?"]
 CHAT = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "What is a cat?"}]
 SMALL = ("numerics.profile=f32 model.layers=2 model.width=64 model.heads=4 model.kv_heads=2 model.ffn=64 "
@@ -59,7 +61,7 @@ def client(*args):
 
 def ours(model, has_template):
     """The tokens of the texts, and for each prompt its tokens, greedy text and next log-probabilities."""
-    with client(PROGRAM, "serve", model, "--name=m", "--address=127.0.0.1:0") as post:
+    with client(PROGRAM, "serve", model, F32, "--name=m", "--address=127.0.0.1:0") as post:
         ask = lambda path, **body: post(path, model="m", temperature=0, **body)
         read = lambda reply: reply["neuroshard"]["choices"][0]["prompt_tokens"]
         texts = [read(ask("/v1/completions", prompt=text, max_tokens=1)) for text in TEXTS]
@@ -69,18 +71,19 @@ def ours(model, has_template):
     prompts = []
     for reply in replies:
         tokens, choice = read(reply), reply["choices"][0]
-        logits = json.loads(run(PROGRAM, "checkpoint", "logits", model, "--tokens", ",".join(map(str, tokens))))["logits"][-1]
+        logits = json.loads(run(PROGRAM, "checkpoint", "logits", model, "--tokens", ",".join(map(str, tokens)), F32))["logits"][-1]
         total = math.log(sum(map(math.exp, logits)))
         prompts.append((tokens, choice.get("message", {}).get("content", choice.get("text")), [x - total for x in logits]))
     return texts, prompts
 
 
-def compare(name, dtypes, has_template=False, has_text=True):
+def compare(model, dtypes, has_template=False, has_text=True):
     """`has_text` is false for random weights, which write invalid UTF-8."""
-    texts, prompts = ours(temp / name, has_template)
+    name = model.name
+    texts, prompts = ours(model, has_template)
     for dtype in dtypes:
         file = temp / f"{name}-{dtype}.gguf"
-        run(PROGRAM, "export", temp / name, "--gguf", file, "--dtype", dtype)
+        run(PROGRAM, "export", model, file, "--dtype", "master" if dtype == "f32" else dtype)
         with client("llama-server", "-m", file, "--port", 0, "-t", 1, "-c", 256, "-np", 1, "-ngl", 0, "-fa", "off",
                     "-ctk", "f32", "-ctv", "f32", "--no-warmup", "--special") as post:
             tokenize = lambda text: post("/tokenize", content=text, add_special=True)["tokens"]
@@ -128,17 +131,15 @@ with tempfile.TemporaryDirectory() as directory:
     run(PROGRAM, "data", "prepare", temp / "chats.txt", "--out", temp / "chats", "--tokenizer", temp / "text/tokenizer.json",
         "--chat-template=chatml")
     train("chat", f"train.steps=100 optim.lr=0.01 data.dir={temp}/chats", "--from", temp / "base")
-    compare("chat", TOLERANCE, has_template=True)
+    compare(temp / "chat", TOLERANCE, has_template=True)
 
     for name, settings in ARCHITECTURES.items():
         train(f"new-{name}", f"{SMALL} train.steps=1 data.dir={temp}/text {settings}")
-        run(PROGRAM, "export", temp / f"new-{name}", "--hf", temp / f"hf-{name}")
+        run(PROGRAM, "export", temp / f"new-{name}", temp / f"hf-{name}")
         randomize(temp / f"hf-{name}/model.safetensors")
-        run(PROGRAM, "import", "--hf", temp / f"hf-{name}", "--out", temp / name, "--set=numerics.profile=f32")
-        compare(name, ["f32"], has_text=False)
+        compare(temp / f"hf-{name}", ["f32"], has_text=False)
 
     for folder in map(pathlib.Path, sys.argv[1:]):
-        run(PROGRAM, "import", "--hf", folder, "--out", temp / folder.name, "--set=numerics.profile=f32")
         has_template = (folder / "chat_template.jinja").exists() or "chat_template" in (folder / "tokenizer_config.json").read_text()
-        compare(folder.name, TOLERANCE, has_template)
+        compare(folder, TOLERANCE, has_template)
 print("all agree")

@@ -24,6 +24,8 @@ from program import CORPUS, ROOT, neuroshard, settings
 
 BASE = ("numerics.profile=f32 train.eval_every=0 train.eval_sequences=2 train.batch_sequences=8 train.seq_len=64 "
         "model.preset=nano model.layers=3")
+# A Hugging Face directory computes in grid by default.
+F32 = "--set=numerics.profile=f32"
 PROMPTS = ["The weights are", "A sum of", "é 日本 😀 it's 12,345.", "  two  spaces"]
 
 
@@ -34,7 +36,7 @@ def train(run, changes):
 
 def export(run, name, *options):
     folder = run.parent / name
-    neuroshard("export", run, "--hf", folder, *options)
+    neuroshard("export", run, folder, *options)
     return folder
 
 
@@ -74,7 +76,7 @@ def compare(run, folder, prompts=()):
 
 def compare_logits(run, model, tokens):
     listed = ",".join(map(str, tokens[0].tolist()))
-    reply = json.loads(neuroshard("checkpoint", "logits", run, "--tokens", listed))
+    reply = json.loads(neuroshard("checkpoint", "logits", run, "--tokens", listed, F32))
     ours = torch.tensor(reply["logits"], dtype=torch.float64)
     theirs = model(input_ids=tokens).logits[0].double()
     assert ours.shape == theirs.shape, (ours.shape, theirs.shape)
@@ -89,7 +91,7 @@ def compare_greedy_text(run, model, tokenizer, prompt):
     tokens = tokenizer(prompt)["input_ids"]
     assert tokenizer.decode(tokens) == prompt, (prompt, tokens, tokenizer.decode(tokens))
     new = min(24, model.config.max_position_embeddings - len(tokens))
-    ours = neuroshard("generate", run, "--greedy", "--tokens", new, "--prompt", prompt)
+    ours = neuroshard("generate", run, "--greedy", "--tokens", new, "--prompt", prompt, F32)
     given = torch.tensor([tokens])
     made = model.generate(given, attention_mask=torch.ones_like(given), do_sample=False, max_new_tokens=new,
                           pad_token_id=0)
@@ -128,22 +130,21 @@ def check_synthetic_language(temp):
 def check_text(temp, data):
     print("text, a tokenizer of 600 tokens, tied, f32, files of 300 kB")
     run = train(temp / "text", f"train.steps=60 data.dir={data} model.vocab=640 model.tied=true")
-    folder = export(run, "text-hf", "--max-file-bytes", 300_000)
+    folder = export(run, "text-hf", "--format=hf:300000")
     assert len(list(folder.glob("model-*.safetensors"))) > 4
     compare(run, folder, PROMPTS)
     sample = temp / "sample.txt"
     sample.write_text("\n".join([CORPUS[:3000], *PROMPTS]), encoding="utf-8")
     compare_loss(run, folder, sample)
 
-    print("the same in bf16, and imported again")
+    print("the same in bf16, read from the export")
     rounded = export(run, "bf16-hf", "--dtype", "bf16")
-    neuroshard("import", "--hf", rounded, "--out", temp / "back", "--set=numerics.profile=f32")
-    compare(temp / "back", rounded, PROMPTS)
+    compare(rounded, rounded, PROMPTS)
     return folder
 
 
 def check_chat_settings(temp, folder):
-    print("a chat model keeps its end tokens and context length through import and export")
+    print("a chat model keeps its end tokens and context length in an export")
     changes = {
         "config.json": {"eos_token_id": 7, "max_position_embeddings": 8192},
         "generation_config.json": {"eos_token_id": [7, 8]},
@@ -151,8 +152,7 @@ def check_chat_settings(temp, folder):
     for name, change in changes.items():
         file = folder / name
         file.write_text(json.dumps(json.loads(file.read_text()) | change))
-    neuroshard("import", "--hf", folder, "--out", temp / "chat")
-    exported = export(temp / "chat", "chat-hf")
+    exported = export(folder, "chat-hf")
     config = AutoConfig.from_pretrained(exported)
     assert (config.eos_token_id, config.max_position_embeddings) == (7, 8192), config
     assert GenerationConfig.from_pretrained(exported).eos_token_id == [7, 8]
@@ -176,13 +176,12 @@ def check_architectures(temp):
     folders = sorted((temp / "theirs").iterdir())
     assert folders
     for folder in folders:
-        print(f"{folder.name}, written by transformers: imported, then trained and exported")
+        print(f"{folder.name}, written by transformers: read, then trained and exported")
         shutil.copy(tokenizer, folder)
         run = temp / folder.name
-        neuroshard("import", "--hf", folder, "--out", run,
+        compare(folder, folder)
+        neuroshard("train", "--from", folder, "--out", run,
                    *settings("numerics.profile=f32 train.steps=3 train.batch_sequences=2 train.eval_sequences=2"))
-        compare(run, folder)
-        neuroshard("train", run, "--resume")
         compare(run, export(run, f"{folder.name}-hf"))
 
 

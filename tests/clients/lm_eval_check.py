@@ -38,7 +38,7 @@ def export_tiny_model():
         f"data.dir={WORK}/data numerics.profile=f32 model.layers=1 model.width=32 model.heads=2 model.kv_heads=1 "
         "model.ffn=64 model.vocab=400 train.steps=40 train.seq_len=64 train.batch_sequences=2 train.eval_every=0 "
         "train.eval_sequences=1"))
-    neuroshard("export", WORK / "run", "--hf", WORK / "hf")
+    neuroshard("export", WORK / "run", WORK / "hf")
     return str(WORK / "hf")
 
 
@@ -145,17 +145,14 @@ def try_client(url):
 
 def main():
     folder = sys.argv[1] if len(sys.argv) > 1 else export_tiny_model()
-    reference, model = WORK / "reference", WORK / "model"
     options = ("--name=model", "--address=127.0.0.1:0", "--context=256")
-    neuroshard("import", "--hf", folder, "--out", reference, "--set=numerics.profile=f32")
-    with server(PROGRAM, "serve", reference, *options) as origin:
+    with server(PROGRAM, "serve", folder, "--set=numerics.profile=f32", *options) as origin:
         compare_backends(f"{origin}/v1", folder)
     # Only completions in grid can be audited.
-    neuroshard("import", "--hf", folder, "--out", model)
-    with server(PROGRAM, "serve", model, *options) as origin:
+    with server(PROGRAM, "serve", folder, *options) as origin:
         try_client(f"{origin}/v1")
     for name in ("chat", "text"):
-        neuroshard("audit", "completion", WORK / f"response-{name}.json", "--model", model)
+        neuroshard("audit", "completion", WORK / f"response-{name}.json", "--model", folder)
     check_tool_calls()
     print("all agree")
 

@@ -33,7 +33,7 @@ def small_model(work):
     neuroshard("data", "prepare", work / "corpus.txt", "--out", work / "corpus", "--vocab-size", 400)
     sizes = "model.layers=2 model.width=48 model.ffn=80 model.tied=true train.seq_len=32 train.steps=20 train.eval_sequences=0"
     neuroshard("train", work / "small", *settings(f"data.dir={work / 'corpus'} {sizes}"))
-    neuroshard("export", work / "small", "--hf", work / "hf")
+    neuroshard("export", work / "small", work / "hf")
     return work / "hf"
 
 
@@ -51,13 +51,12 @@ def prepare(work, folder):
 
 
 def our_losses(work, name, folder, batch, steps):
-    """Imports the adapter `name`, and trains it."""
+    """Trains the adapter `name`."""
     run = work / f"{name}-run"
     job = (f"numerics.profile=f32 data.dir={work / 'data'} train.seq_len={SEQ_LEN} train.batch_sequences={len(batch)} "
            f"train.steps={steps} train.eval_sequences=0 optim.lr={LR} optim.schedule=constant optim.warmup_steps=0 "
            "optim.betas=[0.9,0.95] optim.weight_decay=0.1 optim.clip=1 train.checkpoint_every=5")
-    neuroshard("import", "--hf", folder, "--adapter", work / name, "--out", run, *settings(job))
-    neuroshard("train", run, "--resume")
+    neuroshard("train", "--from", f"{folder}+{work / name}", "--out", run, *settings(job))
     records = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
     return [record["loss"] for record in records if record["kind"] == "step"]
 
@@ -118,9 +117,9 @@ def main(work):
     assert ours[-1] < ours[0] - 100 * TOLERANCE, ours
     compare(f"{STEPS} steps, from {ours[0]:.4f} to {ours[-1]:.4f}", ours, list(peft_losses(model, batch)))
 
-    neuroshard("export", work / "new-run", "--adapter", work / "ours")
+    neuroshard("export", work / "new-run", work / "ours", "--format=adapter")
     compare("our adapter in PEFT", loss(PeftModel.from_pretrained(load(), work / "ours")), loss(model))
-    neuroshard("export", work / "new-run", "--hf", work / "merged")
+    neuroshard("export", work / "new-run", work / "merged")
     compare("our merged model in transformers", loss(load(work / "merged")), loss(model))
 
     partial = LoraConfig(r=3, lora_alpha=5, use_rslora=True, init_lora_weights=False,

@@ -13,7 +13,7 @@ use crate::job::command_line;
 #[non_exhaustive]
 pub enum Error {
     /// The path is a file.
-    #[error("{0} is a file; expected the directory of a run or of a model")]
+    #[error("{0} is a file; expected a run directory, or that of another model")]
     NotADirectory(PathBuf),
     /// The path does not exist. The second field is a run with a similar name.
     #[error("no such directory {0}{hint}", hint = did_you_mean(.1.as_deref()))]
@@ -38,12 +38,9 @@ pub enum Error {
     NoFederations(PathBuf),
     /// The adapter (first field) names a base model (second) that is not available.
     #[error(
-        "{0} is an adapter, and its adapter_config.json {}. Name the base model too: BASE+{0}",
-        if .1.is_empty() {
-            "names no base model".to_owned()
-        } else {
-            format!("names the base model {:?}, which is not available", .1)
-        }
+        "{0} is an adapter, and its adapter_config.json {problem}. Name the base model too: \
+         BASE+{0}",
+        problem = describe_base(.1)
     )]
     UnknownBase(String, String),
     /// The directory holds runs. The second field is one of them.
@@ -173,6 +170,13 @@ impl From<crate::job::Error> for Error {
             other => Self::Conversion(Box::new(other)),
         }
     }
+}
+
+fn describe_base(name: &str) -> String {
+    if name.is_empty() {
+        return "names no base model".to_owned();
+    }
+    format!("names the base model {name:?}, which is not available")
 }
 
 fn data_dir_setting(dir: &Path) -> String {

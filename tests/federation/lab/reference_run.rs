@@ -266,7 +266,7 @@ impl Scenario {
     fn purchase(&self) {
         let key = CLUB.key().to_string();
         for site in [BERN, CLUB] {
-            site.neuroshard(&["node", "model", "--dir", "member", "--out", "model"]);
+            site.neuroshard(&["export", "member", "model"]);
         }
         let memory = format!("--memory={}", option("SERVER_MEMORY"));
         let context = format!("--context={}", option("SERVER_CONTEXT"));
@@ -321,7 +321,7 @@ impl Scenario {
         copy(&BERN.path("member/spool/history"), "archive".as_ref());
         copy(&BERN.path(GENESIS), "archive/genesis.toml".as_ref());
         BERN.neuroshard(&["ledger", "export", "--dir", "member", "--out", "../archive/chain"]);
-        JENA.neuroshard(&["node", "model", "--dir", "member", "--out", "../federated"]);
+        JENA.neuroshard(&["export", "member", "../federated"]);
     }
 
     /// One member proposes a change, and the honest ones vote for it.

@@ -43,7 +43,7 @@ impl Federation {
         ok(&["data", "prepare", &small, "--out", &data, "--vocab-size=260"]);
         let dir = format!("data.dir={data}");
         ok(&with_sets(&["train", &run], MODEL.split(' ').chain([&*dir])));
-        ok(&["export", &run, "--hf", &hf]);
+        ok(&["export", &run, &hf]);
         fs::write(self.file("hf/LICENSE"), "terms").unwrap();
     }
 
@@ -71,7 +71,7 @@ fn an_invitee_without_files_trains_a_given_model_and_contributes_its_text() {
     let rules = RULES.split(' ');
     let shown = ok(&with_sets(&new, rules.chain(SHORT.iter().copied())));
     assert!(shown.contains("of a trained model") && shown.contains("nodes fetch it"), "{shown}");
-    ok(&["node", "model", "--dir", &founder, "--out", &federation.file("start")]);
+    ok(&["export", &founder, &federation.file("start")]);
     assert_eq!(federation.logits("start"), federation.logits("base"));
     // From here on, only the founder's node has the weights and the text.
     fs::remove_dir_all(&hf).and_then(|()| fs::remove_file(&first)).unwrap();
@@ -120,7 +120,7 @@ fn continue_with_the_mixture(federation: &Federation) {
         genesis.federation.data_bundle.unwrap()
     };
     assert_eq!(bundle(&file), bundle(&federation.genesis()));
-    ok(&["export", &dir, "--hf", &hf]);
+    ok(&["export", &dir, &hf]);
     assert_eq!(fs::read(format!("{hf}/LICENSE")).unwrap(), b"terms");
 }
 
@@ -180,8 +180,8 @@ fn correct_audit_start(line: &str) -> Option<u64> {
 
 /// The invitee's model has learnt both texts, keeps its files, and can seed another federation.
 fn export_and_continue(federation: &Federation) {
-    let [run, hf, next, dir] = ["end", "end-hf", "next.toml", "next"].map(|it| federation.file(it));
-    ok(&["node", "model", "--dir", &federation.dir(1), "--out", &run]);
+    let [hf, next, dir] = ["end-hf", "next.toml", "next"].map(|it| federation.file(it));
+    let run = federation.dir(1);
     let eval = |args: &[&str]| -> Value {
         serde_json::from_str(&ok(&[&["eval", "--sequences=4", "--json"], args].concat())).unwrap()
     };
@@ -191,14 +191,13 @@ fn export_and_continue(federation: &Federation) {
     let second = history.bundle_dir(last.plan.sources[1].bundle).display().to_string();
     let start = eval(&[&federation.file("start"), "--data", &second, "--split=validation"]);
     assert!(end["sources"][1]["loss"].as_f64().unwrap() < start["loss"].as_f64().unwrap(), "{end}");
-    assert!(ok(&["export", &federation.dir(1), "--hf", &hf]).starts_with("member "));
+    assert!(ok(&["export", &federation.dir(1), &hf]).starts_with("member "));
     let read = |name: &str| fs::read(federation.file(name)).unwrap();
     assert_eq!(read("end-hf/LICENSE"), b"terms");
     assert_eq!(read("end-hf/tokenizer.json"), read("data/tokenizer.json"));
     let shown = ok(&["genesis", "new", &next, "--dir", &dir, "--from", &run, "--data", &second]);
     assert!(shown.contains("peak learning rate 0.01,"), "{shown}");
-    ok(&["node", "model", "--dir", &dir, "--out", &federation.file("next-start")]);
-    assert_eq!(federation.logits("next-start"), federation.logits("end"));
+    assert_eq!(federation.logits("next"), federation.logits("end-hf"));
 }
 
 /// Restarts the first node with `--data copy`, damaged before and after the node has verified it.

@@ -160,19 +160,17 @@ fn a_member_has_the_curves_of_the_whole_run_despite_restarts() {
 
     // It is the loss of the outer weights, not of the trainer's own.
     let dir = federation.dir(0);
-    let run = federation.dir(1);
-    ok(&["node", "model", "--dir", &dir, "--out", &run]);
-    let found = ok(&["eval", &run, "--sequences", "2", "--json"]);
+    let found = ok(&["eval", &dir, "--sequences", "2", "--json"]);
     let loss = serde_json::from_str::<Value>(&found).unwrap()["loss"].as_f64().unwrap();
     assert!(matches!(evals.last(), Some(MetricsRecord::Eval(it)) if it.loss == loss), "{evals:?}");
 
-    let page = format!("{run}/report.html");
+    let page = format!("{}.html", federation.dir(1));
     ok(&["report", &dir, "--out", &page]);
     let html = fs::read_to_string(page).unwrap();
     for chart in ["Training loss over tokens", "Held-out loss over tokens", "Learning rate"] {
         assert!(html.contains(chart) && !html.contains("config.toml"), "{chart}");
     }
-    refused(&["generate", &dir], "node model");
+    ok(&["chat", &dir, "", "--raw", "--tokens=2"]);
     let mut files = fs::read_dir(&dir).unwrap().flatten();
     assert!(files.any(|it| it.file_name().to_string_lossy().starts_with("events.out.tfevents.")));
     assert!(federation.get("/").contains(&format!("{loss:.4}")));

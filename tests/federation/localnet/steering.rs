@@ -33,11 +33,12 @@ impl Federation {
         assert!(ok(&vote).ends_with("accepted\n"));
     }
 
-    /// The hash of the weights that `node model` writes.
+    /// The hash of the weights of a member's current model.
     fn model_hash(&self, index: usize, name: &str) -> String {
         let out = self.temp.path().join(name).display().to_string();
-        ok(&["node", "model", "--dir", &self.dir(index), "--out", &out]);
-        ok(&["checkpoint", "hash", &out])
+        ok(&["export", &self.dir(index), &out, "--dtype=master"]);
+        let weights = fs::read(format!("{out}/model.safetensors")).unwrap();
+        neuroshard_train::checkpoint::hash_bytes(&weights).to_string()
     }
 
     fn read_genesis(&self) -> Genesis {

@@ -33,7 +33,9 @@ cp chats.jsonl records.jsonl
 neuroshard genesis new federation.toml --member bern=KEY@127.0.0.1:4919 --member jena=KEY@127.0.0.1:4929
 neuroshard data prepare books --out data/books --vocab-size 600
 neuroshard train --set data.dir=data/books --set run.dir=runs/books
-neuroshard export runs/books --hf smol
+neuroshard export runs/books smol
+mkdir HuggingFaceTB
+ln -s ../smol HuggingFaceTB/SmolLM2-135M-Instruct
 cp -r runs/books runs/a
 cp -r runs/books runs/b
 ln -s books runs/NAME

@@ -109,8 +109,8 @@ fn neuroshard(documented: &[String]) -> Result {
                 arguments.set("train.batch_sequences=4");
             }
         }
-        ("data", "prepare") | ("import", _) => remove(arguments.value_of("--out")),
-        ("export", _) => remove(arguments.value_of("--hf").or(arguments.value_of("--gguf"))),
+        ("data", "prepare") => remove(arguments.value_of("--out")),
+        ("export", _) => remove(Some(arguments.word(2))),
         ("bench", "kernels") => arguments.0.push("--quick".into()),
         _ => {}
     }

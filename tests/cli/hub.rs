@@ -1,0 +1,146 @@
+//! Models that are named as on the Hugging Face Hub, against a local server that answers like it.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+use std::{fs, thread};
+
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+
+use crate::fine_tuning::pretrained;
+use crate::process::{PROGRAM, Ran, state_hash};
+
+const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
+
+/// A working directory, and a server for the models in its `hub/OWNER/MODEL`. It has `lab/tiny`.
+struct FakeHub {
+    temp: tempfile::TempDir,
+    endpoint: String,
+    requests: Arc<Mutex<Vec<String>>>,
+}
+
+impl FakeHub {
+    fn start() -> Self {
+        let temp = pretrained(&[]);
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let log = Arc::clone(&requests);
+        let root = temp.path().join("hub");
+        thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                answer(stream, &root, &log);
+            }
+        });
+        let hub = Self { temp, endpoint, requests };
+        hub.run("export r hub/lab/tiny").ok();
+        hub
+    }
+
+    fn run(&self, line: &str) -> Ran {
+        let mut command = Command::new(PROGRAM);
+        command.args(line.split(' ')).current_dir(self.temp.path());
+        command.env("HF_ENDPOINT", &self.endpoint).env("NO_PROXY", "127.0.0.1");
+        command.env("HF_HOME", self.temp.path().join("cache"));
+        Ran::of(command.env_remove("HF_HUB_CACHE").env_remove("HF_HUB_OFFLINE").output().unwrap())
+    }
+
+    /// The number of requests whose first line has all of `parts`.
+    fn count(&self, parts: &[&str]) -> usize {
+        let requests = self.requests.lock().unwrap();
+        requests.iter().filter(|line| parts.iter().all(|part| line.contains(part))).count()
+    }
+
+    fn edit(&self, file: &str, key: &str, value: &str) {
+        let path = self.temp.path().join(file);
+        let mut json: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        json[key] = value.into();
+        fs::write(path, json.to_string()).unwrap();
+    }
+}
+
+/// Answers a request for `/OWNER/MODEL/resolve/REVISION/FILE`.
+fn answer(mut stream: TcpStream, root: &Path, log: &Mutex<Vec<String>>) {
+    let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+    let lines: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+    let Some(request) = lines.first() else { return };
+    log.lock().unwrap().push(request.clone());
+    let parts: Vec<_> = request.split(' ').nth(1).unwrap().split('/').collect();
+    let model = root.join(parts[1]).join(parts[2]);
+    let body = fs::read(model.join(parts[5]));
+    let head = match &body {
+        Ok(bytes) => {
+            let etag = String::from_iter(Sha256::digest(bytes).iter().map(|b| format!("{b:02x}")));
+            format!("200 OK\r\nx-repo-commit: {COMMIT}\r\netag: \"{etag}\"")
+        }
+        Err(_) if model.exists() => "404 No\r\nx-error-code: EntryNotFound".to_owned(),
+        Err(_) => "401 No\r\nx-error-code: RepoNotFound".to_owned(),
+    };
+    let body = body.unwrap_or_default();
+    let length = body.len();
+    _ = write!(stream, "HTTP/1.1 {head}\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n");
+    if request.starts_with("GET") {
+        _ = stream.write_all(&body);
+    }
+}
+
+#[test]
+fn weights_are_not_requested_unless_they_can_be_used() {
+    let hub = FakeHub::start();
+    fs::create_dir(hub.temp.path().join("runs")).unwrap();
+    hub.run("chat runs/typo a").refused(1, &["no such directory runs/typo"]);
+    assert_eq!(hub.count(&[]), 0);
+    hub.run("chat lab/typo a").refused(1, &["lab/typo is neither a directory here nor a model"]);
+    hub.run("plan chats --from lab/tiny --lora 2").ok();
+    hub.run("export r hub/lab/other").ok();
+    hub.edit("hub/lab/other/config.json", "model_type", "gpt2");
+    for command in ["chat lab/other a", "train chats --from lab/other --out never"] {
+        hub.run(command).refused(1, &["model_type", "gpt2"]);
+    }
+    hub.run("prepare text.txt --tokenizer lab/other --out data").ok();
+    assert_eq!(hub.count(&[".safetensors "]), 0);
+}
+
+#[test]
+fn two_ranks_download_once_and_their_run_outlives_the_cache() {
+    let hub = FakeHub::start();
+    let dir = hub.temp.path();
+    let job = "train chats --lora 2 --steps 4 --batch 2 --set parallel.shards=2";
+    let ranks = "--ranks 2 --set train.stop_after=2 --set parallel.oversubscribe=true";
+    hub.run(&format!("{job} --from lab/tiny --out tuned {ranks}")).ok();
+    assert_eq!(hub.count(&["GET", "/model.safetensors "]), 1);
+    let config = fs::read_to_string(dir.join("tuned/config.toml")).unwrap();
+    assert!(config.contains(&format!("parent = \"lab/tiny@{COMMIT}\"")), "{config}");
+    let mut entries = fs::read_dir(dir.join("tuned")).unwrap().flatten();
+    assert!(!entries.any(|it| it.file_name().to_string_lossy().starts_with(".converted")));
+
+    fs::remove_dir_all(dir.join("cache")).unwrap();
+    let before = hub.count(&[]);
+    hub.run("train --resume tuned --set train.stop_after=0").ok();
+    hub.run("audit tuned --all").ok();
+    assert_eq!(hub.count(&[]), before);
+    hub.run(&format!("{job} --from hub/lab/tiny --out local")).ok();
+    assert_eq!(state_hash(&dir.join("tuned")), state_hash(&dir.join("local")));
+}
+
+#[test]
+fn an_adapter_on_the_hub_finds_its_base_model_only_there() {
+    let hub = FakeHub::start();
+    hub.run("train chats --lora 2 --steps 2 --from lab/tiny --out tuned").ok();
+    for name in ["adapter", "hostile"] {
+        hub.run(&format!("export tuned hub/lab/{name} --format adapter")).ok();
+    }
+    let config = fs::read(hub.temp.path().join("hub/lab/adapter/adapter_config.json")).unwrap();
+    let config: Value = serde_json::from_slice(&config).unwrap();
+    assert_eq!(config["base_model_name_or_path"], "lab/tiny");
+    assert_eq!(config["revision"], COMMIT);
+    let logits = |model: &str| hub.run(&format!("eval {model} --logits 5,6,7")).ok().stdout;
+    for model in ["lab/adapter", "lab/tiny@main+hub/lab/adapter"] {
+        assert_eq!(logits(model), logits("tuned"), "{model}");
+    }
+    hub.edit("hub/lab/hostile/adapter_config.json", "base_model_name_or_path", "hub/lab/tiny");
+    hub.run("eval lab/hostile --logits 5").refused(1, &["hub/lab/tiny", "BASE+lab/hostile"]);
+}
