@@ -196,7 +196,7 @@ fn a_bad_dir_leaves_nothing_behind() {
     left.sort();
     assert_eq!(left, ["hf", "run"]);
     neuroshard(&["eval", &hf, "--logits=1,2"]).ok();
-    // Existing output is not changed. If a directory is not a Hugging Face model, the error says so.
+    // Existing output is not changed. The base of an adapter must be a Hugging Face model.
     neuroshard(&["export", &run, &hf]).refused(1, &[&hf, "exists"]);
     neuroshard(&["export", &format!("{run}+{hf}"), &x]).refused(1, &[&run, "no config.json"]);
 }

@@ -9,7 +9,7 @@ use neuroshard_base::metrics::MetricsRecord;
 use neuroshard_node::node::{NodePhase, NodeStatus};
 use serde_json::{Value, json};
 
-use super::{Federation, refused};
+use super::Federation;
 use crate::program::{Process, ok, program};
 
 impl Federation {
