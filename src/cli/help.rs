@@ -61,7 +61,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Training", &["train", "prepare", "prove", "data", "settings", "report"]),
     (
         "Models and inference",
-        &["chat", "eval", "serve", "proxy", "import", "export", "checkpoint"],
+        &["chat", "eval", "serve", "proxy", "export", "checkpoint"],
     ),
     ("Verification", &["status", "verify", "audit"]),
     ("Federation", &["localnet", "volunteer", "genesis", "node", "ledger", "simulate"]),

@@ -16,7 +16,6 @@ mod export;
 #[cfg(feature = "federation")]
 mod federation;
 mod help;
-mod import;
 mod interrupt;
 mod key;
 mod launch;
@@ -98,10 +97,8 @@ enum Command {
     Chat(chat::Args),
     /// Serve a model over an OpenAI-compatible HTTP API.
     Serve(serve::Args),
-    /// Export a checkpoint in the Hugging Face format.
+    /// Write a model for transformers, llama.cpp or PEFT.
     Export(export::Args),
-    /// Import a Hugging Face model for inference or further training.
-    Import(import::Args),
     /// Check whether this machine can train, and how fast.
     Doctor(doctor::Args),
     /// Submit training to a Slurm cluster.
@@ -199,7 +196,6 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Chat(args) => chat::run(&args, out),
         Command::Serve(args) => serve::run(&args, out),
         Command::Export(args) => export::run(&args, out),
-        Command::Import(args) => import::run(&args, out),
         Command::Doctor(args) => doctor::run(&args, out),
         Command::Launch(args) => launch::run(&args, out),
         Command::Bench(args) => bench::run(&args, out),

@@ -5,7 +5,8 @@
 //! * [`PathKind`] says what a path holds, [`RunStatus`] how a run is doing, and [`verify`] checks
 //!   hashes, signatures and proofs.
 //! * [`RunAudit`] replays segments of a run against its receipts.
-//! * [`Model`] opens a checkpoint to generate and score text, or for a [`Conversation`].
+//! * [`Model`] opens a run or a Hugging Face model, to generate and score text, to hold a
+//!   [`Conversation`], or to export it.
 //! * The module `federation` founds a federation, and runs and steers its members.
 //!
 //! To follow how a run starts, read `resolve.rs` (settings and first state), then `Job::open` in
@@ -14,6 +15,7 @@
 mod arguments;
 mod arithmetic;
 mod data;
+mod conversion;
 mod device;
 mod error;
 #[cfg(feature = "federation")]
@@ -49,12 +51,13 @@ pub use inspect::{
 pub(crate) use inspect::{list_directory, pool_directory, read_inclusion_proof};
 pub use model::{
     AnswerEnding, ChatAnswer, Completion, Conversation, ConversationEvent, ConversationOptions,
-    EvalObserver, EvalOptions, EvalReport, GenerateOptions, Generation, GenerationEvent, Model,
+    EvalObserver, EvalOptions, EvalReport, ExportFormat, ExportedWeights,
+    GenerateOptions, Generation, GenerationEvent, Model,
     ModelError, ModelOptions, PromptFormat, Score,
 };
 pub(crate) use model::{
-    DEFAULT_CONTEXT, ExportedTokenizer, Import, ImportSummary, MAX_TOKENS,
-    free_bytes, generate_tokens, model_name, tokenizer_file,
+    DEFAULT_CONTEXT, MAX_TOKENS, free_bytes, generate_tokens,
+    model_name, tokenizer_file,
 };
 pub use neuroshard_base::crypto::Hash;
 pub use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
@@ -65,12 +68,13 @@ pub use neuroshard_data::{
 };
 pub use neuroshard_kernels::backend::{Config as DeviceConfig, DeviceKind};
 pub use neuroshard_train::defaults::Explanation;
+pub use neuroshard_train::export::{ExportDtype, ExportSummary};
 pub use neuroshard_train::model::{DecodingRequest, Dims, Sampling};
 pub use neuroshard_train::run_audit::{
     Error as RunAuditError, FalseCheckpoint, Mismatch, SegmentAudit, Segments,
 };
 pub use neuroshard_train::train::{
-    Error as TrainError, Evaluation, Plan, RunEnding, StopReasons, StopSignal, TrainEvent,
+    Error as TrainError, Evaluation, Plan, Profile, RunEnding, StopReasons, StopSignal, TrainEvent,
 };
 pub(crate) use preview::{DataUse, PrivacyBudget, RunPreview, plan_without_data};
 pub(crate) use ranks::PeakMemory;
@@ -98,13 +102,6 @@ pub(crate) fn command_line<W: AsRef<str>>(words: impl IntoIterator<Item = W>) ->
         .chain(words)
         .collect::<Vec<_>>()
         .join(" ")
-}
-
-/// Whether an override (`section.key=value`) changes the architecture of the model.
-fn changes_model(set: &str) -> bool {
-    set.trim_start().strip_prefix("model.").is_some_and(|key| {
-        !["recompute", "lora_rank", "lora_alpha"].iter().any(|it| key.starts_with(it))
-    })
 }
 
 /// Name of the tokenizer file in a checkpoint.

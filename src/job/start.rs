@@ -14,6 +14,7 @@ use neuroshard_train::train::{Parent, Plan, PrivacyStatement, StartMode};
 use neuroshard_train::{checkpoint, train};
 use serde::{Deserialize, Serialize};
 
+use super::conversion::Conversion;
 use super::inherit::NOT_FROM_PARENT;
 use super::model::{checkpoints_of, explain, run_of};
 use super::{Error, JobConfig, Rank, SET_GRID, TOKENIZER_FILE, command_line, plan_for};
@@ -29,6 +30,8 @@ pub struct Start {
     /// What the settings are derived from; `None` if they are final.
     pub(super) new_run: Option<Box<NewRun>>,
     pub(super) state: FirstState,
+    /// That of a first state which is not a checkpoint of another run.
+    pub(super) conversion: Conversion,
     /// What this was resolved from.
     pub(super) request: JobConfig,
     /// Set if the size and the length of a new run are fitted to its text.
@@ -91,7 +94,8 @@ impl Start {
     pub(super) fn new(config: RunConfig, state: FirstState, request: JobConfig) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let fit = (!request.data.is_empty()).then_some(Fit { cores });
-        Self { config, explanations: Vec::new(), new_run: None, state, request, fit }
+        let conversion = Conversion::default();
+        Self { config, explanations: Vec::new(), new_run: None, state, conversion, request, fit }
     }
 
     /// Makes all ranks fit a new run to the machine of rank 0. Collective.
@@ -102,6 +106,14 @@ impl Start {
             fit.cores = u64::from_le_bytes(cores) as usize;
         }
         Ok(())
+    }
+
+    /// Changes settings in a way that outlasts [`Self::derive`].
+    pub(super) fn edit_settings(&mut self, edit: impl Fn(&mut RunConfig)) {
+        edit(&mut self.config);
+        if let Some(run) = &mut self.new_run {
+            edit(&mut run.given.config);
+        }
     }
 
     /// Derives the settings of a new run for its hardware and its dataset.
@@ -250,7 +262,7 @@ impl Start {
             FirstState::Resumed(Some(manifest)) => (manifest, self.config.run.dir.as_path()),
             FirstState::Parent(path, manifest) => (manifest, run_of(path).unwrap_or(path)),
         };
-        // This includes a tokenizer that an import only kept.
+        // This includes a tokenizer that cannot be used.
         let has_tokenizer = manifest.files.iter().any(|file| file.name.ends_with(TOKENIZER_FILE));
         if self.config.data.first_dir().is_some() || !has_tokenizer {
             return Ok(());

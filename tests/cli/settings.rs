@@ -27,7 +27,6 @@ fn a_setting_without_effect_is_rejected() {
             "together with --mbit",
         ),
         ("plan --members 4", "aggregate.rule=krum", "together with --members"),
-        ("import --hf a --out b", "run.dir=c", "together with --out"),
         ("demo", "train.eval_every=5", "in `neuroshard demo`"),
         ("plan --memory 1GiB", "parallel.memory_gib=[2]", "together with --memory"),
         ("simulate s.toml", "device.kind=cuda", "in `neuroshard simulate`"),

@@ -8,7 +8,6 @@ use neuroshard_base::shell::quote;
 
 use super::network::NetworkArgs;
 use super::{join, node_status};
-use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::job::federation::{
@@ -109,7 +108,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         return start(args, NodeDir::new(dir));
     };
     match command {
-        Command::Model { dir, out: run } => model(&NodeDir::new(dir), run, out)?,
     }
     Ok(CommandStatus::Done)
 }

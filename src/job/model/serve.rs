@@ -1,11 +1,9 @@
 //! Loads a model for serving, or for auditing a served completion.
 
-use std::path::Path;
-
 use neuroshard_serve::{ModelIdentity, ServedModel, read_generation_config};
 use neuroshard_train::model::{PackedModel, Sampling};
 
-use super::{Model, ModelError, run_of};
+use super::{Model, ModelError};
 use crate::hub::HubName;
 
 impl Model {
@@ -23,15 +21,19 @@ impl Model {
     ) -> Result<ServedModel, ModelError> {
         let stop_tokens = self.stop_tokens()?;
         let codec = self.read_codec()?;
+        let weights = match &self.pretrained {
+            Some(weights) => weights.hash()?,
+            None => self.checkpoint.state_roots().weights,
+        };
         let identity = ModelIdentity {
             precision: self.config.numerics.precision(),
             dims: &self.dims,
-            weights: self.checkpoint.state_roots().weights,
+            weights,
             text: codec.hash(),
             stop_tokens: &stop_tokens,
         };
         Ok(ServedModel {
-            name: model_name(self.path()),
+            name: model_name(&self.name()),
             hash: identity.hash(),
             packed,
             kernels: self.kernels.clone(),
@@ -51,19 +53,9 @@ impl Model {
     }
 }
 
-/// A name for the model at `path`, in characters that need no quoting: its name on the Hub without
-/// the revision, or that of its run or directory.
-pub fn model_name(path: &Path) -> String {
-    if let Some(name) = path.to_str().filter(|it| !path.exists() && HubName::parse(it).is_some()) {
-        return name.split_once('@').map_or(name, |(name, _)| name).to_owned();
-    }
-    let dir = run_of(path).unwrap_or(path);
-    let mut dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
-    if dir.ends_with("checkpoints") {
-        dir.pop();
-    }
-    let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let name = name.replace(|c: char| !(c.is_ascii_alphanumeric() || "._-".contains(c)), "-");
+/// The model's `name`, in characters that need no quoting.
+fn default_name(name: &str) -> String {
+    let name = name.replace(|c: char| !(c.is_ascii_alphanumeric() || "._-/".contains(c)), "-");
     if name.is_empty() { "neuroshard".into() } else { name }
 }
 

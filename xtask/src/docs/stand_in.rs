@@ -118,8 +118,8 @@ fn neuroshard(documented: &[String]) -> Result {
                 arguments.set("train.batch_sequences=4");
             }
         }
-        ("prepare", _) | ("import", _) => remove(arguments.value_of("--out")),
-        ("export", _) => remove(arguments.value_of("--hf").or(arguments.value_of("--gguf"))),
+        ("prepare", _) => remove(arguments.value_of("--out")),
+        ("export", _) => remove(Some(arguments.word(2))),
         ("bench", _) if !arguments.has("--check") => arguments.0.push("--quick".into()),
         _ => {}
     }
