@@ -9,7 +9,7 @@
 #                                                                         whole run; with LIE=KIND the last one attacks
 #   scripts/bench/federation.sh deaths [SETTINGS...]                    how soon a dead node is noticed, and counts again
 #
-# SETTINGS are those of a genesis file, such as model.preset=tiny, or flags of `genesis new`, such as --mbit=100.
+# SETTINGS are those of a genesis file, such as model.preset=tiny, or flags of `federation create`, such as --mbit=100.
 # NEUROSHARD names the program; the default is the release build.
 # `links` and `deaths` have a host for each member, so they need what scripts/lab/federation.sh needs.
 set -euo pipefail
@@ -57,19 +57,20 @@ genesis() {
   for setting; do
     case $setting in --*) arguments+=("$setting") ;; *) arguments+=(--set "$setting") ;; esac
   done
-  "$NEUROSHARD" genesis new federation.toml "${arguments[@]}" >/dev/null
+  "$NEUROSHARD" federation create --out federation.toml "${arguments[@]}" >/dev/null
 }
 
 # Connection events are logged at once; the status is only updated once a second.
 start_node() {
+  "$NEUROSHARD" join federation.toml --dir "$1" --no-start >/dev/null
   RUST_LOG=neuroshard_node::p2p=debug on "$1" \
-    "$NEUROSHARD" node --dir "$1" --genesis federation.toml --no-page >>"$1.node.log" 2>&1 &
+    "$NEUROSHARD" federation start --only node "$1" --dashboard off >>"$1.node.log" 2>&1 &
 }
 # Each line of its log ends with the time in seconds.
 start_trainer() {
   local lie=()
-  [ -z "${LIE:-}" ] || [ "$1" != n4 ] || lie=(--lie "$LIE")
-  on "$1" "$NEUROSHARD" train --node "$1" --threads 1 --set parallel.oversubscribe=true "${lie[@]}" \
+  [ -z "${LIE:-}" ] || [ "$1" != n4 ] || lie=(--cheat "$LIE")
+  on "$1" "$NEUROSHARD" federation start "$1" --only trainer --set device.threads=1 --set parallel.oversubscribe=true "${lie[@]}" \
     > >(while read -r line; do echo "$line $EPOCHREALTIME"; done >"$1.log") 2>&1 &
 }
 begin() { for member in "${members[@]}"; do start_node "$member"; start_trainer "$member"; done; }
@@ -78,7 +79,7 @@ status() { sed -nE "s/^  \"$2\": ([0-9]+),?\$/\1/p" "$1/status.json" 2>/dev/null
 # until_round MEMBER ROUND: waits until a node has completed this many rounds.
 until_round() { until [ "$(status "$1" next_round)" -ge "$2" ]; do sleep 0.05; done; }
 now_ms() { date +%s%3N; }
-nodes() { pgrep -f "^$NEUROSHARD node --dir ${1:-n}"; }
+nodes() { pgrep -f "^$NEUROSHARD federation start --only node ${1:-n}"; }
 # CPU time of all nodes in hundredths of a second, and the range of their resident memory in MB.
 ticks() { for node in $(nodes); do awk '{ print $14 + $15 }' "/proc/$node/stat"; done | awk '{ sum += $1 } END { print sum }'; }
 memory() {
@@ -165,8 +166,8 @@ case $what in
       sleep 1
       # A span may be drawn or challenged after the trainers have ended, and a dispute needs both parties.
       for member in "${members[@]}"; do
-        pgrep -f "^$NEUROSHARD train --node $member( |$)" >/dev/null ||
-          "$NEUROSHARD" train --node "$member" --audits-only >>"$member.log" 2>&1 &
+        pgrep -f "^$NEUROSHARD federation start $member( --only trainer |$)" >/dev/null ||
+          "$NEUROSHARD" federation start "$member" --only auditor >>"$member.log" 2>&1 &
       done
     done
     echo "$(status n1 next_round) rounds in $SECONDS s; the directory of n1 had at most $((most / 1000000)) MB"

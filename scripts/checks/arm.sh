@@ -145,15 +145,16 @@ two_ranks() {
 # Two members, each with its node and its trainer on one architecture. Each audits all spans of the other.
 mixed_federation() {
   local port=$((20000 + RANDOM % 10000)) member trainers=()
-  logged genesis "${X86[@]}" genesis new "$work/genesis.toml" $(printf -- '--set %s ' "${SETTINGS[@]}" train.steps=18 \
+  logged genesis "${X86[@]}" federation create --out "$work/genesis.toml" $(printf -- '--set %s ' "${SETTINGS[@]}" train.steps=18 \
     outer.inner_steps=3 federation.{slowest_round_s=60,span_steps=6,snapshot_rounds=2,audit_percent=100}) \
     --member "X86=$("${X86[@]}" node key --dir "$work/X86")@127.0.0.1:$port" \
     --member "ARM=$("${ARM[@]}" node key --dir "$work/ARM")@127.0.0.1:$((port + 1))" || return
   # The slower member starts first. No round closes until both nodes run.
   for member in ARM X86; do
     local -n command=$member
-    start "$member-node" "${command[@]}" node --dir "$work/$member" --genesis "$work/genesis.toml" --no-page
-    start "$member-trainer" timeout 900 "${command[@]}" train --node "$work/$member" --set device.kind=cpu
+    logged "$member-join" "${command[@]}" join "$work/genesis.toml" --dir "$work/$member" --no-start || return
+    start "$member-node" "${command[@]}" federation start "$work/$member" --only node --dashboard off
+    start "$member-trainer" timeout 900 "${command[@]}" federation start "$work/$member" --only trainer --set device.kind=cpu
     trainers+=($!)
     within 60 grep -qs '^numerics' "$work/$member-trainer.log" || return
   done

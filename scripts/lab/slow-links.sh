@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs four members on slow links, with the rounds that `genesis new --mbit` chooses. Every round must count with every member,
+# Runs four members on slow links, with the rounds that `federation create --mbit` chooses. Every round must count with every member,
 # audits must need no traffic beyond the updates, and a member that cheats must be slashed.
 #
 #     scripts/lab/slow-links.sh [DIR]

@@ -199,10 +199,11 @@ federated() {
     case $set in device.* | parallel.* | train.eval_every=* | train.checkpoint_every=*) ;; *) sets+=(--set "$set") ;; esac
   done
   me=$("$NEUROSHARD" node key --dir member) && other=$("$NEUROSHARD" node key --dir other) &&
-    "$NEUROSHARD" genesis new federation.toml --member "me=$me@127.0.0.1:4919" \
+    "$NEUROSHARD" federation create --out federation.toml --member "me=$me@127.0.0.1:4919" \
       --member "other=$other@127.0.0.1:4929" "${sets[@]}" > genesis.out || return
   start_node() {
-    "$NEUROSHARD" node --dir "$1" --genesis federation.toml --listen "127.0.0.1:$2" > "node-$1.out" 2>&1 &
+    "$NEUROSHARD" join federation.toml --dir "$1" --no-start > "join-$1.out" || return
+    "$NEUROSHARD" federation start "$1" --only node --listen "127.0.0.1:$2" > "node-$1.out" 2>&1 &
     nodes+=($!)
   }
   member_job() {

@@ -154,8 +154,8 @@ class Pool(Run):
         invitation = Path("files/run.pool/invitation")
         self.wait_until("the invitation", invitation.exists)
         for name in ("first", "second"):
-            self.spawn(name, "pool", "join", invitation, f"--name={name}", "--threads=1", "--memory=80MiB",
-                       f"--backups=files/{name}")
+            self.spawn(name, "join", invitation, f"--name={name}", "--threads=1", "--memory=80MiB",
+                       f"--dir=files/{name}")
 
 
 class Federation(Soak):
@@ -165,10 +165,11 @@ class Federation(Soak):
         keys = [output(self.program, "node", "key", f"--dir=files/{name}").strip() for name in self.NAMES]
         members = [f"--member={name}={key}@127.0.0.1:{self.port + i}" for i, (name, key) in enumerate(zip(self.NAMES, keys))]
         settings = " train.steps=1000000 outer.inner_steps=10 federation.span_steps=40 federation.audit_percent=100"
-        output(self.program, "genesis", "new", "genesis.toml", *members, *flags(SMALL + settings))
+        output(self.program, "federation", "create", "--out", "genesis.toml", *members, *flags(SMALL + settings))
         for name in self.NAMES:
-            self.spawn(f"node-{name}", "node", f"--dir=files/{name}", "--genesis=genesis.toml", "--no-page")
-            self.spawn(f"trainer-{name}", "train", f"--node=files/{name}", "--threads=1")
+            output(self.program, "join", "genesis.toml", f"--dir=files/{name}", "--no-start")
+            self.spawn(f"node-{name}", "federation", "start", f"files/{name}", "--only=node", "--dashboard=off")
+            self.spawn(f"trainer-{name}", "federation", "start", f"files/{name}", "--only=trainer", "--set=device.threads=1")
 
     def trainers(self):
         return self.victims()[1::2]

@@ -13,11 +13,19 @@ import subprocess
 import sys
 import time
 
-ROLES = {"node": "node", "train": "trainer", "pool": "pool machine", "volunteer": "volunteer", "serve": "server"}
 SECONDS_PER_DISK_SAMPLE = 10
 
 peak_memory, peak_disk = collections.Counter(), collections.Counter()
 cpu_seconds = collections.defaultdict(dict)
+
+
+def role_of(words):
+    """The role of a long-running process with this command line, or None."""
+    if words[1:2] == ["join"]:
+        return "pool machine" if "invitation" in words else "volunteer"
+    if "federation start" in " ".join(words):
+        return "node" if {"node", "--only=node"} & set(words) else "trainer"
+    return "server" if "serve" in words else None
 
 
 def sample_process(process):
@@ -25,11 +33,9 @@ def sample_process(process):
         return
     site, words = (process / "cwd").readlink(), (process / "cmdline").read_text().split("\0")
     resident = re.search(r"VmHWM:\s*(\d+)", (process / "status").read_text())
-    if site.parent != pathlib.Path.cwd() or not resident or len(words) < 3 or words[1] not in ROLES:
+    if site.parent != pathlib.Path.cwd() or not resident or not role_of(words):
         return
-    if words[1] == "node" and not words[2].startswith("--"):
-        return  # A subcommand, not the daemon.
-    key = site.name, ROLES[words[1]]
+    key = site.name, role_of(words)
     user, system = (process / "stat").read_text().split()[13:15]
     cpu_seconds[key][process.name] = (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
     peak_memory[key] = max(peak_memory[key], 1024 * int(resident[1]))

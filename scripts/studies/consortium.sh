@@ -69,19 +69,20 @@ neuroshard export base --hf base-hf | grep weights
 echo "== together"
 SECONDS=0
 job=(--set train.seq_len=128 --set train.batch_sequences=32 --set optim.kind=muon --set optim.lr=0.004)
-at bern genesis new federation.toml --dir bern --from ../base-hf --data text.txt "${job[@]}" \
+at bern federation create --out federation.toml --dir bern --from ../base-hf text.txt "${job[@]}" \
   --set "train.tokens=$tokens" --set outer.inner_steps=10 >bern/genesis.log 2>&1
-at bern node --dir bern --genesis federation.toml --relay 443 >bern/node.log 2>&1 &
+at bern federation start bern --only node --relay 443 >bern/node.log 2>&1 &
 wait_for . bern/bern/status.json >/dev/null
 # Jena needs a vote to propose its data.
 at bern node invite --dir bern --votes 1 --yes >jena/invitation.txt 2>bern/invite.log
-at jena node --dir jena --join invitation.txt --name jena >>jena/node.log 2>&1 &
+at jena join invitation.txt --dir jena --name jena --no-start >>jena/node.log 2>&1
+at jena federation start jena --only node >>jena/node.log 2>&1 &
 wait_for dashboard jena/node.log >/dev/null
 wait_for . jena/jena/status.json >/dev/null
 at jena node propose --dir jena --data text.txt >jena/propose.log 2>&1
 vote bern
 for site in bern jena; do
-  at $site train --node $site >$site/trainer.log 2>&1 &
+  at $site federation start $site --only trainer >$site/trainer.log 2>&1 &
   trainers+=($!)
 done
 # A round of both has 81,920 tokens. Halfway, they undo the last rounds and lower the rate.

@@ -80,7 +80,7 @@ def federate(arm, more):
     members = [f"--member={name}={key}@127.0.0.1:{free_port()}" for name, key in keys.items()]
     job = ("train.batch_sequences=1 outer.inner_steps=5 federation.audit_percent=0 federation.byzantine_fraction=0.3333 "
            f"members.1.private=true members.2.private=true {more}")
-    neuroshard("genesis", "new", f"{arm}.toml", "--dir", dirs[founder], "--from", "base", "--data", f"data/{founder}",
+    neuroshard("federation", "create", "--out", f"{arm}.toml", "--dir", dirs[founder], "--from", "base", f"data/{founder}",
                *members, *settings(job))
 
     def start(log, *words):
@@ -90,9 +90,10 @@ def federate(arm, more):
     nodes, trainers = [], []
     try:
         for name, path in dirs.items():
-            nodes.append(start(f"{path}-node.log", "node", "--dir", path, "--genesis", f"{arm}.toml"))
+            neuroshard("join", f"{arm}.toml", "--dir", path, "--no-start")
+            nodes.append(start(f"{path}-node.log", "federation", "start", path, "--only=node"))
             text = [] if name == founder else ["--private-text", f"data/{name}"]
-            trainers.append(start(f"{path}.log", "train", "--node", path, "--set=device.threads=1", *text))
+            trainers.append(start(f"{path}.log", "federation", "start", path, "--only=trainer", "--set=device.threads=1", *text))
         assert all(trainer.wait() == 0 for trainer in trainers), f"see the logs in {ARGS.work}"
         neuroshard("node", "model", "--dir", dirs[founder], "--out", arm)
     finally:

@@ -11,7 +11,7 @@
 #     larger   4 members for 100 rounds with five times the parameters, one seed (15)
 #     gap      4 members for 100 rounds, without one cost at a time, three seeds (10)
 #     long-gap the same for 800 rounds, one seed (20)
-#     links    4 members with the settings that `genesis new --mbit` chooses for a very slow link (10)
+#     links    4 members with the settings that `federation create --mbit` chooses for a very slow link (10)
 #
 # Results are saved in ./speedup, so parts share their baselines and an interrupted part resumes. SEEDS overrides a part's
 # seeds, and NEUROSHARD names the program.
@@ -32,7 +32,7 @@ done
 # runs but not for this one, and two Newton-Schulz steps suffice for matrices this narrow.
 genesis() {
   rm -f "$work/genesis.toml"
-  "$neuroshard" genesis new "$work/genesis.toml" "${founders[@]}" --data "$dataset" \
+  "$neuroshard" federation create --out "$work/genesis.toml" "${founders[@]}" "$dataset" \
     --set=model.{width=32,layers=2,heads=2,kv_heads=1,head_dim=16,ffn=96} --set=parallel.shards=1 \
     --set=train.{seq_len=32,batch_sequences=2,eval_sequences=1024} --set=optim.{kind=muon,newton_schulz_steps=2} \
     "$@" >/dev/null

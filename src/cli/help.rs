@@ -64,14 +64,14 @@ const GROUPS: [(&str, &[&str]); 6] = [
         &["generate", "eval", "serve", "proxy", "import", "export", "checkpoint", "model"],
     ),
     ("Verification", &["audit"]),
-    ("Federation", &["localnet", "volunteer", "genesis", "node", "ledger", "simulate"]),
+    ("Federation", &["localnet", "join", "federation", "genesis", "node", "ledger", "simulate"]),
     ("Cluster and hardware", &["doctor", "plan", "launch", "pool", "bench"]),
     ("Shell", &["completions"]),
 ];
 
 /// The commands and flags that a build without the feature `federation` lacks.
 const NEED_FEDERATION: &str = "\
-    localnet volunteer genesis node ledger simulate proxy pool --pool --node --encrypted \
+    localnet join federation genesis node ledger simulate proxy pool --pool --node --encrypted \
     --price --charge-all";
 
 /// Former top-level commands and their replacements.

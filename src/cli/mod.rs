@@ -197,7 +197,7 @@ pub fn run() -> ExitCode {
     warnings::print_to_stderr(match cli.command {
         Command::Train(_) | Command::Data(_) => LastLine::ProgressBar,
         #[cfg(feature = "federation")]
-        Command::Federation(federation::Command::Node(_)) => LastLine::Log,
+        Command::Federation(ref command) if command.is_daemon() => LastLine::Log,
         _ => LastLine::Text,
     });
     limits::adapt();

@@ -8,17 +8,27 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use neuroshard_base::shell::quote;
 
-/// Command, flag (empty: always), and the keys that then have no effect. A final `.` or `_` makes
-/// a key a prefix.
+/// Command, flag (empty: always) with or without a value, and the keys that then have no effect. A
+/// final `.` or `_` makes a key a prefix.
 const INEFFECTIVE: &[(&str, &str, &str)] = &[
     ("", "", "run.parent"),
     ("audit federation", "", "numerics. run. metrics."),
     ("bench", "", "run. data. parallel. train. optim. privacy. metrics. numerics.profile"),
     ("bench equal", "", "model."),
     ("bench kernels", "model", "model."),
+    ("federation", "", SINGLE_RUN),
+    ("federation", "", "train.stop_after"),
+    ("federation create", "mbit", "outer.inner_steps"),
+    ("federation create", "size", "model.preset"),
+    ("federation create", "tokens", "train.tokens train.steps federation.tokens"),
+    ("federation create", "lora", "model.lora_rank"),
+    ("federation start", "", MEMBER),
+    ("federation start", "only auditor", "numerics."),
+    ("join", "", SINGLE_RUN),
+    ("join", "", MEMBER),
+    ("join", "threads", "device.threads"),
     ("genesis", "", SINGLE_RUN),
     ("genesis", "", "train.stop_after"),
-    ("genesis new", "mbit", "outer.inner_steps"),
     ("genesis plan", "", "aggregate."),
     ("import", "out", "run.dir"),
     ("localnet", "", SINGLE_RUN),
@@ -31,16 +41,14 @@ const INEFFECTIVE: &[(&str, &str, &str)] = &[
     ("simulate", "", SINGLE_RUN),
     ("simulate", "", "train.checkpoint_every train.checkpoint_every_s train.wall_clock_s"),
     ("simulate", "seeds", "federation.seed"),
-    ("train", "node", SINGLE_RUN),
-    ("train", "node", "train.stop_after train.eval_sequences metrics."),
-    ("train", "node", "train.checkpoint_every"),
-    ("train", "audits_only", "numerics."),
-    ("train", "threads", "device.threads"),
 ];
 
 /// Settings that only the training loop of a single cluster reads.
 const SINGLE_RUN: &str =
     "train.eval_every train.sample_every train.keep_ train.receipt_every train.export_every";
+
+/// Further settings that a member's trainer does not read.
+const MEMBER: &str = "train.stop_after train.eval_sequences train.checkpoint_every metrics.";
 
 /// Checks every `--set` of a parsed command line, and that no setting lacks its flag.
 pub fn check(mut matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -51,8 +59,11 @@ pub fn check(mut matches: &ArgMatches) -> Result<(), clap::Error> {
     }
     let command = names.join(" ");
     let has_flag = |flag: &str| {
+        let (flag, value) = flag.split_once(' ').unwrap_or((flag, ""));
         matches.ids().any(|id| id.as_str() == flag)
             && matches.value_source(flag) == Some(ValueSource::CommandLine)
+            && (value.is_empty()
+                || matches.get_raw(flag).into_iter().flatten().any(|it| it == value))
     };
     if let Ok(Some(run)) = matches.try_get_one::<PathBuf>("run")
         && let Some((key, _)) = run.to_string_lossy().split_once('=')

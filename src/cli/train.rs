@@ -46,9 +46,6 @@ pub struct Args {
     receipts: bool,
     #[cfg(feature = "federation")]
     #[command(flatten)]
-    member: super::federation::MemberArgs,
-    #[cfg(feature = "federation")]
-    #[command(flatten)]
     pub pool: super::federation::LeaderArgs,
 }
 
@@ -59,7 +56,6 @@ Examples:
   neuroshard train runs/longer --from runs/tiny --set train.steps=2000
   neuroshard train runs/proved --receipts --set train.steps=200
   mpirun -np 8 neuroshard train --config run.toml
-  neuroshard train --node member
 On Ctrl-C, SIGTERM or a closed terminal, the run writes a checkpoint and exits with code 85. A
 second Ctrl-C exits at once. Use `nohup neuroshard train ...` to outlive the terminal.";
 
@@ -69,10 +65,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         stop.add_open_mpi()?;
     }
     let begun = Instant::now();
-    #[cfg(feature = "federation")]
-    if let Some(dir) = args.member.node()? {
-        return args.member.run(dir, args, &stop, begun, out);
-    }
     let config = args.job_config();
     #[cfg(feature = "federation")]
     if args.pool.is_pool()? {

@@ -119,9 +119,10 @@ fn advice_works_in_a_directory_with_spaces_and_quotes() {
     let key = run(show_key).ok().stdout;
     run(r#"chmod g+r "$2/key" && chmod g+w "$2""#).ok();
     follow_chmod(run(show_key));
-    run(&format!("neuroshard genesis new FILE --member a={}@127.0.0.1:1", key.trim())).ok();
-    let refusal = run(r#"neuroshard node --dir "$2""#).stderr;
-    follow_chmod(run(refusal.split('`').nth(1).unwrap()));
+    run(&format!("neuroshard federation create --out FILE --member a={}@127.0.0.1:1", key.trim()))
+        .ok();
+    let refusal = run(r#"neuroshard federation start "$2""#).stderr;
+    follow_chmod(run(refusal.split('`').nth(3).unwrap()));
     assert_eq!(run(r#"find "$2" -prune -perm -g+w"#).ok().stdout, "");
 
     let dir = temp.path().join(NAME).join("a run");

@@ -54,7 +54,8 @@ fn a_model_in_f32_is_served_but_not_audited() {
 #[cfg(feature = "federation")]
 #[test]
 fn a_new_federation_names_the_devices_that_can_join() {
-    let script = "cd \"$1\" && exec \"$PROGRAM\" genesis new g.toml --dir f --set \"$2\"";
+    let script =
+        "cd \"$1\" && exec \"$PROGRAM\" federation create --out g.toml --dir f --set \"$2\"";
     for (set, words) in [
         ("model.head_dim=48", "grid: for CPUs and all supported GPUs"),
         ("model.head_dim=256", "grid: for CPUs ONLY (model.head_dim: 256"),

@@ -345,6 +345,6 @@ fn side_files_cannot_link_to_secrets() {
     }
     // A federation would publish this file of a dataset.
     link("plain/tokenizer_config.json");
-    run_in(dir, &["genesis", "new", "g.toml", "--dir=node", "--data=plain"])
+    run_in(dir, &["federation", "create", "--out", "g.toml", "--dir=node", "plain"])
         .refused(1, &["an untrusted symlink"]);
 }

@@ -12,7 +12,7 @@ use crate::starts::run_in;
 
 /// Writes a genesis file for one member.
 fn new_genesis(dir: &Path, file: &str, member: &str) -> Ran {
-    run_in(dir, &["genesis", "new", file, "--member", member])
+    run_in(dir, &["federation", "create", "--out", file, "--member", member])
 }
 
 #[test]
@@ -21,7 +21,7 @@ fn an_invalid_member_is_rejected_with_a_remedy() {
     let dir = temp.path();
     let key = run_in(dir, &["node", "key", "--dir", "bern"]).ok().stdout;
     let new = |member: &str| new_genesis(dir, "f.toml", &member.replace("KEY", key.trim()));
-    new("bern=@10.0.0.1:1").refused(1, &["--member bern", "64 hexadecimal", "neuroshard node key"]);
+    new("bern=@10.0.0.1:1").refused(1, &["--member bern", "64 hexadecimal", "neuroshard key"]);
     new("bern=KEY@node.unibe.ch").refused(1, &["members.addresses", "bern", "HOST:PORT"]);
     new("bern=KEY@0.0.0.0:4919").refused(1, &["the command line: members.addresses"]);
     assert!(!dir.join("f.toml").exists());
@@ -34,7 +34,8 @@ fn an_invalid_member_is_rejected_with_a_remedy() {
     // Names are not resolved here, and stay names.
     assert!(fs::read_to_string(dir.join("f.toml")).unwrap().contains("\"node.invalid:4919\""));
     new("bern=KEY@10.0.0.1:4919").refused(1, &["f.toml already exists", "name another file"]);
-    run_in(dir, &["node", "--dir=bern", "--genesis=f.toml", "--vote-at-once"])
+    run_in(dir, &["join", "f.toml", "--dir=bern", "--no-start"]).ok();
+    run_in(dir, &["federation", "start", "bern", "--vote-at-once"])
         .refused(1, &["first run without it"]);
 }
 
@@ -45,16 +46,16 @@ fn a_manifest_that_is_too_large_for_a_fraud_proof_is_refused() {
     fs::write(dir.join("text.txt"), "a b c d ".repeat(3000)).unwrap();
     run_in(dir, &["data", "prepare", "text.txt", "--out=data", "--vocab-size=260"]).ok();
     let new = pair_in(dir);
-    new(&["--data=data"]).0.ok();
+    new(&["data"]).0.ok();
     let path = dir.join("data/manifest.json");
     fs::write(&path, fs::read_to_string(&path).unwrap() + &" ".repeat(32 << 20)).unwrap();
     // A member cannot rely on the check of whoever wrote the genesis file.
-    run_in(dir, &["node", "--dir=bern", "--genesis=f.toml", "--data=data"])
+    run_in(dir, &["join", "f.toml", "--dir=bern", "--set=data.dir=data"])
         .refused(1, &["too many for a fraud proof"]);
-    new(&["--data=data"]).0.refused(1, &["too many for a fraud proof"]);
+    new(&["data"]).0.refused(1, &["too many for a fraud proof"]);
 }
 
-/// A function that runs `genesis new` for two members, and returns the text of its file.
+/// A function that runs `federation create` for two members, and returns the text of its file.
 fn pair_in(dir: &Path) -> impl Fn(&[&str]) -> (Ran, String) {
     let member = |name: &str, port: u16| {
         let key = run_in(dir, &["node", "key", "--dir", name]).ok().stdout;
@@ -64,7 +65,7 @@ fn pair_in(dir: &Path) -> impl Fn(&[&str]) -> (Ran, String) {
     move |args: &[&str]| {
         let file = dir.join("f.toml");
         let _ = fs::remove_file(&file);
-        let new = ["genesis", "new", "f.toml", &members[0], &members[1]];
+        let new = ["federation", "create", "--out", "f.toml", &members[0], &members[1]];
         let ran = run_in(dir, &[&new[..], args].concat());
         (ran, fs::read_to_string(file).unwrap_or_default())
     }
@@ -146,9 +147,9 @@ fn snapshots_and_batches_follow_from_links_and_compute() {
     assert!(file.contains("inner_steps = 30\n") && file.contains("kind = \"int2\""), "{file}");
     assert!(ran.stdout.contains("member computes 96."), "{}", ran.stdout);
     assert!(new(&[]).1.contains("overlap_steps = 5\n"));
-    let granted = new(&["--compute=bern=1e6", "--compute=jena=3.2e5"]).1;
+    let granted = new(&["--member=bern,speed=1e6", "--member=jena,speed=3.2e5"]).1;
     assert!(granted.contains("batches = 3\n") && granted.contains("batches = 1\n"), "{granted}");
-    new(&["--compute=bern=1"]).0.refused(1, &["--compute", "once for each member"]);
+    new(&["--member=bern,speed=1"]).0.refused(1, &["--member", "once for each member"]);
 }
 
 #[test]
@@ -170,37 +171,39 @@ fn a_genesis_file_shows_the_faults_that_its_grants_survive() {
 }
 
 #[test]
-fn a_rejected_genesis_new_leaves_no_files() {
+fn a_rejected_founding_leaves_no_files() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let names = |path: &str| neuroshard_base::files::list_names(&dir.join(path)).unwrap();
     for (file, flag, words) in [
         ("f.toml", "--set=train.stebs=1", "train.stebs"),
-        ("f.toml", "--data=missing.txt", "missing.txt"),
+        ("f.toml", "missing.txt", "missing.txt"),
         ("f.toml", "--continue=missing", "missing has no node"),
         ("missing/f.toml", "--name=bern", "missing/f.toml"),
     ] {
-        run_in(dir, &["genesis", "new", file, "--dir=a/b", flag]).refused(1, &[words]);
+        run_in(dir, &["federation", "create", "--out", file, "--dir=a/b", flag])
+            .refused(1, &[words]);
         assert_eq!(names(""), [""; 0], "{flag}");
     }
     // What was there before stays.
     let key = run_in(dir, &["node", "key", "--dir=a"]).ok().stdout;
     let before = names("a").len();
-    run_in(dir, &["genesis", "new", "f.toml", "--dir=a", "--set=train.stebs=1"]).refused(1, &[]);
+    run_in(dir, &["federation", "create", "--out", "f.toml", "--dir=a", "--set=train.stebs=1"])
+        .refused(1, &[]);
     assert_eq!(names("a").len(), before);
     assert_eq!(run_in(dir, &["node", "key", "--dir=a"]).ok().stdout, key);
 }
 
 #[test]
-fn founding_asks_for_a_founder_and_warns_of_many_epochs() {
+fn founding_needs_a_directory_for_a_model_and_warns_of_many_epochs() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
-    let new = ["genesis", "new", "f.toml"];
-    run_in(dir, &new).refused(2, &["--dir", "--member"]);
+    let new = ["federation", "create", "--out", "f.toml"];
+    run_in(dir, &[&new[..], &["--member=a", "--from=b"]].concat()).refused(1, &["add --dir"]);
     let words = Vec::from_iter((1..=3000).map(|number| format!("word{number} ")));
     fs::write(dir.join("text.txt"), words.concat()).unwrap();
-    let flags = ["--dir=a", "--data=text.txt", "--set=train.seq_len=16"];
-    let warnings = run_in(dir, &[new, flags].concat()).ok().stderr;
+    let flags = ["--dir=a", "text.txt", "--set=train.seq_len=16"];
+    let warnings = run_in(dir, &[&new[..], &flags].concat()).ok().stderr;
     assert!(warnings.contains("epochs of the dataset"), "{warnings}");
 }
 
@@ -249,7 +252,7 @@ fn defaults_adapt_to_explicit_settings() {
 #[test]
 fn a_node_that_never_ran_explains_how_to_start_it() {
     let temp = tempfile::tempdir().unwrap();
-    let words = ["nope has no node", "neuroshard node --dir nope --genesis FILE"];
+    let words = ["nope has no node", "neuroshard join FILE --dir nope"];
     run_in(temp.path(), &["node", "status", "--dir", "nope"]).refused(1, &words);
 }
 

@@ -82,16 +82,21 @@ fn a_member_outlasts_outages_and_purges() {
     let disk = Disk::new();
     let key = ok(&["node", "key", "--dir", disk.path("mounted").to_str().unwrap()]);
     let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let mut found = ["genesis", "new", "g.toml"].map(String::from).to_vec();
+    let mut found = ["federation", "create", "--out", "g.toml"].map(String::from).to_vec();
     found.push(format!("--member=a={}@{address}", key.trim()));
     let sets = "model.layers=1 model.width=32 model.heads=2 model.kv_heads=1 model.ffn=64 \
                 model.vocab=512 train.seq_len=32 train.batch_sequences=2 train.eval_sequences=2 \
                 outer.inner_steps=5";
     found.extend(sets.split(' ').map(|set| format!("--set={set}")));
     assert!(disk.start("genesis", &found).0.wait().unwrap().success());
-    let start_node = ["node", "--dir", "mounted", "--no-page", "--genesis", "g.toml"];
+    let join = ["join", "g.toml", "--dir=mounted", "--no-start"];
+    assert!(disk.start("join", &join).0.wait().unwrap().success());
+    let start_node = ["federation", "start", "mounted", "--only=node", "--dashboard=off"];
     let node = disk.start("node", &start_node);
-    let _trainer = disk.start("trainer", &["train", "--node", "mounted", "--threads", "1"]);
+    let _trainer = disk.start(
+        "trainer",
+        &["federation", "start", "mounted", "--only=trainer", "--set=device.threads=1"],
+    );
     let train_on = || disk.wait_for_more("trainer", "\nround", 3);
     train_on();
     for (errno, function) in [
@@ -117,7 +122,7 @@ fn a_member_outlasts_outages_and_purges() {
     train_on();
     // The only validator could not vote again without its restored record.
     drop(node);
-    let _node = disk.start("node", &start_node[..4]);
+    let _node = disk.start("node", &start_node);
     train_on();
 }
 

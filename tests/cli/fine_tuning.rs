@@ -106,8 +106,18 @@ fn a_federation_fine_tunes_with_the_same_defaults() {
     for from in ["hf", "base", "r"] {
         let file = format!("{from}.toml");
         let node = format!("--dir=node-{from}");
-        let args =
-            ["genesis", "new", &file, &node, "--from", from, "--data=chats", "--set", sets[1]];
+        let args = [
+            "federation",
+            "create",
+            "--out",
+            &file,
+            &node,
+            "--from",
+            from,
+            "chats",
+            "--set",
+            sets[1],
+        ];
         run_in(dir, &args).ok();
         let genesis = fs::read_to_string(dir.join(file)).unwrap();
         assert!(genesis.contains(&format!("\nlr = {want}\n")), "{want}: {genesis}");
@@ -120,14 +130,14 @@ fn a_federation_takes_its_lengths_from_the_chats() {
     let temp = pretrained(&[]);
     let dir = temp.path();
     let new = |name: &str, args: &str| {
-        let line = format!("genesis new {name}.toml --dir={name} --set=outer.inner_steps=4 {args}");
+        let line = format!(
+            "federation create --out {name}.toml --dir={name} --set=outer.inner_steps=4 {args}"
+        );
         run_in(dir, &line.split(' ').collect::<Vec<_>>())
     };
-    for (name, args) in [
-        ("a", "--data=chats"),
-        ("b", "--set=data.dir=chats --from=r"),
-        ("c", "--data=chats.jsonl --from=tuned"),
-    ] {
+    for (name, args) in
+        [("a", "chats"), ("b", "--set=data.dir=chats --from=r"), ("c", "chats.jsonl --from=tuned")]
+    {
         if name == "c" {
             settings(dir, "tuned", "train tuned --from r", &["data.dir=chats", "train.steps=3"]);
         }
@@ -139,8 +149,8 @@ fn a_federation_takes_its_lengths_from_the_chats() {
             "{genesis}"
         );
     }
-    new("d", "--data=chats --set=train.steps=8").ok();
-    new("e", "--data=chats --set=train.seq_len=32").refused(1, &["chats", "--seq-len 32"]);
+    new("d", "chats --set=train.steps=8").ok();
+    new("e", "chats --set=train.seq_len=32").refused(1, &["chats", "--seq-len 32"]);
 }
 
 #[test]
@@ -153,7 +163,7 @@ fn fine_tuning_on_short_chats_keeps_the_context_length() {
     ok("train later --from=chat --set=train.steps=5");
     ok("train grown --from=r --set=model.layers=2 --set=train.seq_len=32 \
         --set=train.steps=9");
-    ok("genesis new g.toml --dir=node --from=r --data=chats");
+    ok("federation create --out g.toml --dir=node --from=r chats");
     ok("node model --dir=node --out=agreed");
     for run in ["later", "grown", "agreed"] {
         assert_eq!(Model::open(dir.join(run)).unwrap().context_length().unwrap(), 96, "{run}");

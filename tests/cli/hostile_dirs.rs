@@ -241,7 +241,7 @@ fn bundle_contains_neither_code_nor_the_founders_key() {
     });
     forge(dir, |manifest| manifest["files"].as_array_mut().unwrap().push(entry));
     assert!(
-        run(dir, "genesis new a.toml --dir a --from r --data text")
+        run(dir, "federation create --out a.toml --dir a --from r text")
             .ok()
             .stderr
             .contains("model.py")
@@ -250,7 +250,7 @@ fn bundle_contains_neither_code_nor_the_founders_key() {
 
     run(dir, "export r --hf hf").ok();
     symlink("founder/key", dir.join("hf/NOTICE")).unwrap();
-    run(dir, "genesis new b.toml --dir hf/founder --from hf --data text").ok();
+    run(dir, "federation create --out b.toml --dir hf/founder --from hf text").ok();
     let key = dir.join("hf/founder/key");
     assert_eq!(files_containing(dir, &String::from_utf8_lossy(&fs::read(&key).unwrap())), [key]);
 }

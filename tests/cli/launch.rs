@@ -117,7 +117,7 @@ fn a_members_jobs_need_nothing_but_its_directory() {
     let dir = temp.path().join("member").display().to_string();
     let key = neuroshard(&["node", "key", "--dir", &dir]).ok().stdout;
     let member = format!("--member=a={}@127.0.0.1:4919", key.trim());
-    neuroshard(&["genesis", "new", &format!("{dir}/genesis.toml"), &member]).ok();
+    neuroshard(&["federation", "create", "--out", &format!("{dir}/genesis.toml"), &member]).ok();
     let launch = |args: &[&str]| {
         neuroshard(&[&["launch", "slurm", "--dry-run", "--node", &dir], args].concat())
     };

@@ -69,8 +69,9 @@ impl Site {
     fn start_node(&self, user: Option<u32>) -> Process {
         let member =
             "--member a=$($N node key --dir member)@127.0.0.1:4919 --set outer.inner_steps=2";
-        self.run(user, &format!("$N genesis new g.toml $SMALL {member}"), 0, "");
-        let node = self.start("node.log", user, &format!("{NODE} --genesis g.toml"));
+        self.run(user, &format!("$N federation create --out g.toml $SMALL {member}"), 0, "");
+        self.run(user, "$N join g.toml --no-start", 0, "");
+        let node = self.start("node.log", user, NODE);
         self.wait_for("member/status.json", "{");
         node
     }
@@ -194,7 +195,7 @@ fn a_thread_limit_shrinks_the_thread_pools_or_gives_a_remedy() {
         run(limit, "$N train run $SMALL", 1, "ulimit -u");
     }
     run(1, "$N checkpoint verify kept", 1, "ulimit -u");
-    run(8, "$N node --dir member --genesis g.toml", 1, "ulimit -u");
+    run(8, "echo [federation] >g.toml && exec $N join g.toml", 1, "ulimit -u");
 }
 
 #[test]
@@ -219,8 +220,8 @@ fn an_interactive_step_explains_why_it_waits() {
     assert!(!site.read("train.log").contains("error"));
 }
 
-const NODE: &str = "exec $N node --dir member --listen 127.0.0.1:0 --no-page";
-const TRAINER: &str = "exec $N train --node member --set device.threads=1";
+const NODE: &str = "exec $N federation start --only node --listen 127.0.0.1:0 --dashboard off";
+const TRAINER: &str = "exec $N federation start member --only trainer --set device.threads=1";
 const SMALL: &str = "--set model.layers=1 --set model.width=16 --set model.heads=2 --set \
     model.kv_heads=1 --set model.ffn=16 --set model.vocab=64 --set train.seq_len=8 --set \
     train.batch_sequences=2 --set train.eval_sequences=2 --set train.steps=100000";

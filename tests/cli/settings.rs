@@ -13,13 +13,13 @@ fn run(dir: &Path, line: &str) -> Ran {
 #[test]
 fn a_setting_without_effect_is_rejected() {
     let temp = tempfile::tempdir().unwrap();
-    let new = "genesis new f.toml --member a";
+    let new = "federation create";
     for (command, set, place) in [
         ("bench kernels", "train.seq_len=8", "in `neuroshard bench kernels`"),
         ("bench kernels", "numerics.profile=f32", "in `neuroshard bench kernels`"),
         ("bench kernels --model nano", "model.width=96", "together with --model"),
         ("bench equal", "model.preset=tiny", "in `neuroshard bench equal`"),
-        (new, "train.stop_after=5", "in `neuroshard genesis new`"),
+        (new, "train.stop_after=5", "in `neuroshard federation create`"),
         (
             &format!("{new} --mbit 1 --tokens-per-s 1"),
             "outer.inner_steps=7",
@@ -35,15 +35,15 @@ fn a_setting_without_effect_is_rejected() {
         ("plan --zero 1", "parallel.zero=2", "together with --zero"),
         ("simulate s.toml", "train.eval_every=5", "in `neuroshard simulate`"),
         ("simulate s.toml --seeds 1,2", "federation.seed=3", "together with --seeds"),
-        ("train --node a", "train.stop_after=5", "together with --node"),
+        ("federation start", "train.stop_after=5", "in `neuroshard federation start`"),
+        ("federation start --only auditor", "numerics.profile=f32", "together with --only auditor"),
         ("train", "run.parent=a", "in `neuroshard train`"),
-        ("train --node a --threads 1", "device.threads=2", "together with --threads"),
+        ("join a --threads 1", "device.threads=2", "together with --threads"),
     ] {
         let key = set.split_once('=').unwrap().0;
         let message = format!("--set {key} has no effect {place}");
         run(temp.path(), &format!("{command} --set {set}")).refused(2, &[&message]);
     }
-    run(temp.path(), "train a --threads 2").refused(1, &["--set device.threads=N"]);
     run(temp.path(), "train --set train.steps=2 optim.lr=0.5").refused(2, &["--set optim.lr=0.5"]);
     run(temp.path(), "train a --receipts --set train.receipt_every=0").refused(1, &["--receipts"]);
     assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);

@@ -81,7 +81,7 @@ fn new_genesis(dir: &Path, flags: &str) {
                 parallel.shards=1 outer.inner_steps=5"
         .replace(' ', " --set ");
     let member = format!("--member bern={}@10.0.0.1:1", key.trim());
-    run(dir, &format!("genesis new f.toml {member} --set {sets} {flags}")).ok();
+    run(dir, &format!("federation create --out f.toml {member} --set {sets} {flags}")).ok();
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn a_genesis_file_is_simulated_on_its_own_dataset_only() {
     let dir = temp.path();
     prepare(dir, "own", &["red", "green", "blue"]);
     prepare(dir, "other", &["one", "two", "three"]);
-    new_genesis(dir, "--data own");
+    new_genesis(dir, "own");
     let path = dir.join("f.toml");
     let text = fs::read_to_string(&path).unwrap();
     let lines: Vec<_> = text.lines().filter(|line| !line.starts_with("dir = ")).collect();

@@ -128,6 +128,43 @@ fn assert_invalid<T>(result: Result<T, Error>, words: &str) {
 }
 
 #[test]
+fn a_founder_fails_alone_and_finds_one_that_starts_later() {
+    let founders = Founders::new(2);
+    let file = founders.path("genesis.toml");
+    founders.config.create(&file, |_| ()).unwrap();
+    let stop = StopSignal::new();
+    let first = start(node_config(&founders.dirs[0]).genesis(&file)).unwrap();
+    let alone = first.wait_for_founders(&stop, Duration::from_millis(100)).unwrap_err();
+    assert!(matches!(alone, Error::Federation(FederationError::NoFounder { .. })), "{alone}");
+    let _second = start(node_config(&founders.dirs[1]).genesis(&file)).unwrap();
+    first.wait_for_founders(&stop, TIMEOUT).unwrap();
+}
+
+#[test]
+fn a_validator_without_shares_runs_no_trainer() {
+    let founders = Founders::new(2);
+    let nodes = founders.start(&["members.1.batches=0", "federation.audit_percent=0"]);
+    let stop = &StopSignal::new();
+    let (sender, events) = mpsc::channel();
+    thread::scope(|scope| {
+        for (index, node) in nodes.into_iter().enumerate() {
+            let sender = sender.clone();
+            let config = TrainerConfig::new(node.dir()).set("device.threads", 1);
+            let observer = move |event: MemberEvent<'_>| {
+                let is_round = matches!(event, MemberEvent::Training(TrainingEvent::Round(_)));
+                _ = sender.send((index, is_round));
+            };
+            scope.spawn(move || node.run_with_trainer(&config, stop, observer).unwrap());
+        }
+        let received = std::iter::from_fn(|| events.recv_timeout(TIMEOUT).ok());
+        let end = received.filter(|&(index, is_round)| index == 1 || is_round).take(3);
+        let end = Vec::from_iter(end);
+        stop.request();
+        assert_eq!(end, [(0, true); 3]);
+    });
+}
+
+#[test]
 fn members_train_amend_and_agree_on_a_model() {
     let founders = Founders::new(2);
     let nodes = founders.start(&["federation.audit_percent=0", "optim.lr=0.001"]);
@@ -322,7 +359,7 @@ fn invalid_foundings_write_no_genesis_file() {
     assert_invalid(create(|it| it.members.clear()), "at least one");
     assert_invalid(create(|it| it.overrides.push("train.stebs=1".into())), "train.stebs");
     assert_invalid(create(|it| it.speeds.push(("m0".into(), 1.0))), "once for each member");
-    assert_invalid(create(|it| it.data = Some("text".into())), "not a prepared dataset");
+    assert_invalid(create(|it| it.data = vec!["text".into()]), "not a prepared dataset");
     assert_invalid(
         create(|it| it.slowest = Some(SlowestMember { bits_per_s: 0.0, tokens_per_s: 1.0 })),
         "bits_per_s",

@@ -80,10 +80,8 @@ impl Pool {
 
     fn join_with(&self, name: &str, memory: &str) -> Process {
         let invitation = "../leader/run.pool/invitation";
-        let machine = self.start(
-            name,
-            &format!("pool join {invitation} --name {name} --memory {memory} --threads 1"),
-        );
+        let machine = self
+            .start(name, &format!("join {invitation} --name {name} --memory {memory} --threads 1"));
         self.wait("leader", &format!("{name} has joined"), 1);
         machine
     }
@@ -235,10 +233,10 @@ fn the_time_limit_ends_a_wait_for_memory() {
     let pool = Pool::new();
     let leader = pool.lead("--config run.toml --set train.wall_clock_s=1");
     assert_eq!(pool.exit_code(leader), 85, "{}", pool.log("leader"));
-    assert_eq!(pool.exit_code(pool.start("a", "pool join missing/invitation")), 1);
-    assert!(pool.log("a").contains("missing/invitation is not an invitation"), "{}", pool.log("a"));
+    assert_eq!(pool.exit_code(pool.start("a", "join missing/invitation")), 1);
+    assert!(pool.log("a").contains("missing/invitation: No such file"), "{}", pool.log("a"));
     let secret = fs::read_to_string(pool.path("leader", "run.pool/invitation")).unwrap();
-    assert_eq!(pool.exit_code(pool.start("a", &format!("pool join {}", &secret[1..]))), 1);
+    assert_eq!(pool.exit_code(pool.start("a", &format!("join {}", &secret[1..]))), 1);
     assert!(!pool.log("a").contains(&secret[5..25]), "{}", pool.log("a"));
     pool.run(&format!("train alone --config run.toml --set train.steps=1 {ENDLESS}"));
 }

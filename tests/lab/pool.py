@@ -31,7 +31,7 @@ class Pool:
 
     def start(self, host):
         Path(host).mkdir(exist_ok=True)
-        words = ["pool", "join", f"../{self.hosts[0]}/{self.run}.pool/invitation"]
+        words = ["join", f"../{self.hosts[0]}/{self.run}.pool/invitation"]
         if host == self.hosts[0]:
             words = ["train", self.run, "--resume-or-start", "--pool", *self.settings]
         words += ["--set=device.threads=1", f"--memory={self.memory}MiB"]

@@ -20,8 +20,8 @@ fn a_pool_equals_one_large_machine() {
     let leader = dir.start("leader.log", &lead);
     dir.wait_for("leader.log", "do not fit on 1 machine");
     let _machines = ["a", "b"].map(|name| {
-        let join = format!("pool join pooled.pool/invitation --name {name} --threads 1 {MEMORY}");
-        dir.start(&format!("{name}.log"), &format!("{join} --no-backup"))
+        let join = format!("join pooled.pool/invitation --name {name} --threads 1 {MEMORY}");
+        dir.start(&format!("{name}.log"), &format!("{join} --disk 0"))
     });
     dir.wait_for_success("leader.log", leader);
 

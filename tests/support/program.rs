@@ -42,6 +42,20 @@ pub fn program(args: &[&str]) -> Command {
     command
 }
 
+/// Joins with the arguments `join`, and then becomes the node of the member in `dir`, with the
+/// arguments `node`. A join that fails ends the process with its exit code.
+#[allow(dead_code, reason = "only the tests of federations start nodes")]
+pub fn join_and_run_node(dir: &str, join: &[&str], node: &[&str]) -> Command {
+    let line =
+        |words: &[&str]| Vec::from_iter(words.iter().map(neuroshard_base::shell::quote)).join(" ");
+    let join = line(&[&["--with-parent", "join", "--no-start", "--dir", dir], join].concat());
+    let node = line(&[&["federation", "start", dir, "--only=node"], node].concat());
+    let script = format!("\"$0\" {join} && exec \"$0\" {node}");
+    let mut command = Command::new("sh");
+    command.args(["-c", &script, env!("CARGO_BIN_EXE_neuroshard")]);
+    command
+}
+
 /// Runs the program, which must succeed. Returns its output.
 #[track_caller]
 pub fn ok(args: &[&str]) -> String {

@@ -2,7 +2,8 @@
 //! payload, in spans that no audit draws.
 //!
 //! Codec, aggregation, drift limit and ledger are the real ones, with the defaults of
-//! `genesis new`. The test asserts that the attack succeeds, and `--nocapture` prints its numbers.
+//! `federation create`. The test asserts that the attack succeeds, and `--nocapture` prints its
+//! numbers.
 
 use std::f32::consts::LN_2;
 use std::sync::Arc;

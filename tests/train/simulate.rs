@@ -151,7 +151,7 @@ fn a_token_budget_stretches_the_schedule_as_on_real_nodes() {
     assert_eq!((train.steps, optim.warmup_steps, optim.decay_steps), (200, 20, 100));
 }
 
-/// What `genesis new` writes for founders with these batches.
+/// What `federation create` writes for founders with these batches.
 pub fn new_genesis(batches: &[u16], sets: &[&str]) -> Genesis {
     let member = |(index, batches): (usize, &u16)| {
         let key = SigningKey::from_secret(&[index as u8; 32]).public_key();

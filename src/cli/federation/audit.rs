@@ -24,7 +24,7 @@ use crate::job::federation::{
 #[command(after_help = EXAMPLES)]
 pub struct ArchiveArgs {
     /// A node's directory, or a copy of its spool/history. A node keeps the whole run only with
-    /// `neuroshard node --archive`. It may be running.
+    /// `federation start --archive`. It may be running.
     #[arg(value_name = "ARCHIVE")]
     archive: PathBuf,
     /// The genesis file that you trust. Default: ARCHIVE/genesis.toml, whose hash is printed. That
@@ -236,7 +236,10 @@ impl Report<'_> {
         for gap in gaps {
             let first = gap.start;
             let last = gap.end - 1;
-            self.line(format!("missing     rounds {first} to {last}; see `node --archive`"), out)?;
+            self.line(
+                format!("missing     rounds {first} to {last}; see `federation start --archive`"),
+                out,
+            )?;
         }
         let Some(chain) = chain else {
             let text = "chain       NOT VERIFIED: there is none, so nothing shows that the members \

@@ -62,7 +62,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
         );
     }
     out.line("\nAnybody with this address can fill the line, read the data, or plant a backdoor:")?;
-    out.line(command_line(["volunteer", &address]))
+    out.line(command_line(["join", &address]))
 }
 
 /// Leaves room for invitations within the default of `federation.max_members`.

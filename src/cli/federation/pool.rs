@@ -9,47 +9,22 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_node::node::{BindAddress, NetworkOptions, unix_time};
 use neuroshard_node::pool::{
-    MIN_MACHINE_BYTES, MachineEnding, MachineId, OperatorRequest, PoolEvent, PoolInvitation,
-    PoolRecords,
+    MIN_MACHINE_BYTES, MachineId, OperatorRequest, PoolEvent, PoolRecords,
 };
 
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::progress::utc_time;
 use crate::cli::values::parse_size;
 use crate::cli::{CommandStatus, Failure};
-use crate::config::RunConfig;
 use crate::job::federation::{LocalMachine, MachineOptions, PoolLeader};
 use crate::job::{DeviceConfig, StopSignal, command_line};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Add this machine's memory and device to a pool.
-    Join(JoinArgs),
     /// Show a pool's machines: their layers, speed, incidents and backups.
     Status(StatusArgs),
     /// Move a machine's layers away, and refuse it from now on.
     Remove(RemoveArgs),
-}
-
-#[derive(Debug, clap::Args)]
-#[command(after_help = JOIN_HELP)]
-pub struct JoinArgs {
-    /// The invitation file that `neuroshard train --pool` or `serve --pool` writes, or its text.
-    invitation: String,
-    #[command(flatten)]
-    machine: MachineArgs,
-    /// Shorthand for --set device.threads=N.
-    #[arg(long, value_name = "N")]
-    threads: Option<usize>,
-    /// Override a setting of [device], such as device.kind=cpu. The leader decides all others.
-    #[arg(long = "set", value_name = "device.KEY=VALUE")]
-    overrides: Vec<String>,
-    /// Where to keep a copy of the run's newest checkpoint, if the leader asks this machine to.
-    #[arg(long, value_name = "DIR", default_value = "pool-backups")]
-    backups: PathBuf,
-    /// Keep no copy.
-    #[arg(long, conflicts_with = "backups")]
-    no_backup: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -87,7 +62,7 @@ struct MachineArgs {
 #[command(next_help_heading = "Pool (docs/how-to/train-on-a-pool.md)")]
 pub struct LeaderArgs {
     /// Lead a pool: write an invitation, and spread the layers over the machines that join with
-    /// `neuroshard pool join`. They must reach this one; they need not reach each other. A new run
+    /// `neuroshard join`. They must reach this one; they need not reach each other. A new run
     /// defaults to model.cut_every=1.
     #[arg(long, conflicts_with = "ranks")]
     pool: bool,
@@ -102,7 +77,7 @@ pub struct LeaderArgs {
 #[command(next_help_heading = "Pool (docs/how-to/serve-a-model.md)")]
 pub struct ServingArgs {
     /// Lead a pool: write an invitation, and spread the layers and the KV cache that do not fit
-    /// here over the machines that join with `neuroshard pool join`.
+    /// here over the machines that join with `neuroshard join`.
     #[arg(long)]
     pool: bool,
     /// This machine's memory budget, such as 6GiB. Default: all that is free.
@@ -125,11 +100,6 @@ struct PortArgs {
     #[arg(long, value_name = "HOST:PORT", requires = "pool")]
     advertise: Vec<NodeAddress>,
 }
-
-const JOIN_HELP: &str = "\
-The machine needs no open port, no dataset and no copy of the model. It reconnects whenever the
-leader restarts or fails, and exits when the pool has finished. On Ctrl-C or SIGTERM it leaves in
-good order, with code 85. docs/how-to/train-on-a-pool.md is the guide.";
 
 impl LeaderArgs {
     /// Whether `--pool` is given. Its other flags are rejected without it.
@@ -193,7 +163,7 @@ impl PortArgs {
         out.line(format_args!(
             "pool      at {addresses}; copy {file} to each other machine, and run"
         ))?;
-        out.line(format_args!("\n  {}\n", command_line(["pool", "join", "invitation"])))?;
+        out.line(format_args!("\n  {}\n", command_line(["join", "invitation"])))?;
         out.line("          keep the invitation secret: it admits anyone who has it")?;
         Ok(leader)
     }
@@ -209,7 +179,6 @@ impl MachineArgs {
 
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
-        Command::Join(args) => join(args, out),
         Command::Status(args) => status(args, out),
         Command::Remove(args) => remove(args, out),
     }
@@ -266,27 +235,7 @@ fn pool_dir(dir: &Path) -> PathBuf {
     candidates.into_iter().find(|it| it.is_dir()).unwrap_or_else(|| dir.to_owned())
 }
 
-fn join(args: &JoinArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let stop = StopSignal::with_signal_handlers()?;
-    let invitation = PoolInvitation::load(&args.invitation)?;
-    if let Some(other) = args.overrides.iter().find(|it| !it.trim_start().starts_with("device.")) {
-        return Err(format!("--set {other}: the pool's leader decides all but [device]").into());
-    }
-    let mut device = RunConfig::load(None, &args.overrides)?.device;
-    device.threads = args.threads.unwrap_or(device.threads);
-    let local = args.machine.open(device)?;
-    out.line(format_args!("device    {}", local.device()))?;
-    let backups = (!args.no_backup).then(|| args.backups.clone());
-    let (line, status) = match local.join(invitation, backups, &stop, Arc::new(print_event))? {
-        MachineEnding::Finished => ("the pool has finished".into(), CommandStatus::Done),
-        MachineEnding::Stopped => {
-            (format!("stopped by {}; left the pool", stop.reasons()), CommandStatus::Stopped)
-        }
-    };
-    out.line(line).map(|()| status)
-}
-
-fn print_event(event: PoolEvent) {
+pub fn print_event(event: PoolEvent) {
     let text = match event {
         PoolEvent::Joined(machine) => format!(
             "{} has joined: {} MiB for layers, {}, {}, round trip {:.0} ms",

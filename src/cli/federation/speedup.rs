@@ -1,5 +1,5 @@
 //! `neuroshard simulate --speedup`: prints and draws a speedup study. Also the speedup that
-//! `genesis new` predicts.
+//! `federation create` predicts.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What `neuroshard genesis new --continue` tells the founder of a successor.
+//! What `neuroshard federation create --continue` tells the founder of a successor.
 
 use crate::cli::Failure;
 use crate::cli::next::command_line;

@@ -1,108 +1,146 @@
-//! `neuroshard train --node`: the trainer or the auditor job of a federation member.
+//! Runs the trainer or the auditor job of a member, alone or beside its node.
 
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::sync::OnceLock;
+use std::time::Instant;
 
 use neuroshard_base::shell::quote;
 use neuroshard_diloco::member::MemberAttack;
 use neuroshard_node::node::access;
 use neuroshard_train::collective;
-use neuroshard_train::train::{StopSignal, all_reduce_or};
+use neuroshard_train::train::{StopReasons, StopSignal, all_reduce_or};
 
-use super::train_report::MemberPrinter;
+use super::LeaderArgs;
+use super::node_status::log_line;
+use super::train_report::{MemberPrinter, challenge_line};
+use crate::cli::next::command_line;
 use crate::cli::output::Stdout;
-use crate::cli::train::Args;
 use crate::cli::{CommandStatus, Failure, ranks};
 use crate::config::RunConfig;
 use crate::job;
 use crate::job::federation::{
-    FederatedTrainer, IdleLimit, MemberEnding, NodeDir, TrainerConfig, TrainerRole,
+    FederatedTrainer, IdleLimit, MemberEnding, MemberEvent, Node, NodeDir, TrainerConfig,
+    TrainerRole,
 };
 use crate::job::{JobOptions, Rank};
 
-#[derive(Debug, clap::Args)]
-pub struct MemberArgs {
-    /// Train for the federation member whose node runs in this directory. The federation fixes all
-    /// settings that affect results, and the member's grant names its batches per step;
-    /// the member chooses the rest, such as device.kind or parallel.zero. The trainer
-    /// keeps no state: stop it at any time, and run the same command to continue.
-    #[arg(long, value_name = "DIR", conflicts_with_all = NOT_WITH_NODE)]
-    node: Option<PathBuf>,
-    /// With --node: replay the spans that the node has drawn for audits, play the member's
-    /// disputes, train nothing, and exit. This may run beside the trainer, on other hardware. The
-    /// exit code is 85 if the other party of a dispute has not moved for 15 minutes. A replay is
-    /// saved on a stop and every train.checkpoint_every_s seconds, and the next job resumes it.
-    #[arg(long, requires = "node")]
-    audits_only: bool,
-    /// With --node: exit with code 85 after waiting this long with nothing to train or audit, to
-    /// free the allocation; 0: never. Default: under Slurm, PBS or LSF, 900 or three planned rounds
-    /// if that is more; otherwise never.
-    #[arg(long, value_name = "SECONDS", requires = "node", conflicts_with = "audits_only")]
-    idle: Option<u64>,
-    /// With --node: shorthand for --set device.threads=N.
-    #[arg(long, value_name = "N", requires = "node", default_value_t = 0)]
-    threads: usize,
-    /// With --node: the prepared dataset on which a private member trains. See
-    /// docs/how-to/differential-privacy.md.
-    #[arg(long, value_name = "DIR", requires = "node", conflicts_with = "audits_only")]
-    private_text: Option<PathBuf>,
-    /// With --node: act as a Byzantine member, to test a federation.
-    #[arg(long, value_name = "KIND", requires = "node", hide = true)]
-    lie: Option<MemberAttack>,
+/// A member's trainer or auditor job, and the ranks on which it runs.
+#[derive(Clone)]
+pub struct MemberJob<'a> {
+    pub config: TrainerConfig,
+    /// The number of ranks that run as threads.
+    pub ranks: Option<usize>,
+    pub cheat: Option<MemberAttack>,
+    /// The pool that it leads.
+    pub pool: Option<&'a LeaderArgs>,
 }
 
-const NOT_WITH_NODE: [&str; 5] = ["run", "resume", "resume_or_start", "from", "receipts"];
-
-impl MemberArgs {
-    /// The directory of `--node`. The other flags are rejected without it, which clap omits if a
-    /// flag that conflicts with `--node` is present.
-    pub fn node(&self) -> Result<Option<&Path>, Failure> {
-        let misplaced = if self.node.is_some() {
-            return Ok(self.node.as_deref());
-        } else if self.private_text.is_some() {
-            "--private-text: only with --node, for a member of a federation; for a private run, \
-             set data.dir and privacy.epsilon"
-        } else if self.threads > 0 {
-            "--threads: only with --node; for a run, use --set device.threads=N"
-        } else if self.lie.is_some() || self.audits_only || self.idle.is_some() {
-            "--audits-only, --idle and --lie: only with --node"
-        } else {
-            return Ok(None);
-        };
-        Err(misplaced.into())
+impl MemberJob<'_> {
+    /// An honest trainer on one rank.
+    pub fn new(config: TrainerConfig) -> Self {
+        Self { config, ranks: None, cheat: None, pool: None }
     }
 
-    /// Trains or audits for the node in `dir`.
-    pub fn run(
-        &self,
-        dir: &Path,
-        args: &Args,
+    /// Trains beside the member's `node`, until a stop request or the end of the membership.
+    pub fn run_beside(
+        mut self,
+        node: Node,
         stop: &StopSignal,
-        started: Instant,
         out: &mut Stdout,
     ) -> Result<CommandStatus, Failure> {
+        self.config.idle = IdleLimit::Unlimited;
+        let dir = self.config.dir.path().display().to_string();
+        let started = Instant::now();
+        let mut last = None;
+        let train = |stop: &StopSignal| {
+            let ending = self.train_in_log(stop, started)?;
+            if last.replace(ending).is_none() && ending == MemberEnding::Finished {
+                log_line(&format!(
+                    "training is done. The node stays on for the other members and the last \
+                     audits, until Ctrl-C. To try the model: {}",
+                    command_line(["chat", &dir])
+                ));
+            }
+            Ok::<_, Failure>(ending)
+        };
+        node.run_with(stop, train, |error| error.downcast_ref())?;
+        let (reasons, status) = match last {
+            _ if stop.is_requested() => (stop.reasons(), CommandStatus::Done),
+            Some(MemberEnding::Stopped(by)) if by.contains(StopReasons::TIME_LIMIT) => {
+                (by, CommandStatus::Stopped)
+            }
+            _ => return Ok(CommandStatus::Done),
+        };
+        let start = command_line(["federation", "start", &dir]);
+        _ = out.line(format_args!("stopped by {reasons}; to continue: {start}"));
+        if let Some(notice) = challenge_line(&self.config.dir, Some(&start)) {
+            _ = out.line(notice);
+        }
+        Ok(status)
+    }
+
+    /// Trains until the trainer ends, and prints its events as lines of the node's log.
+    fn train_in_log(&self, stop: &StopSignal, started: Instant) -> Result<MemberEnding, Failure> {
+        let out = &mut Stdout::new();
+        if let Some(pool) = self.pool {
+            let (job, mut printer) = self.open(Rank::default(), stop, started)?;
+            return self.lead(pool, &job, &mut |event, out| printer.log(event, out), stop, out);
+        }
+        let ending = OnceLock::new();
+        ranks::run(self.ranks, &self.config.rendezvous_dir(), out, |rank, out| {
+            let (job, mut printer) = self.open(rank.clone(), stop, started)?;
+            _ = ending.set(job.train(|event| printer.log(event, out))?);
+            rank.barrier()?;
+            Ok(CommandStatus::Done)
+        })?;
+        Ok(ending.into_inner().ok_or("the trainer has failed; see above")?)
+    }
+
+    fn open(
+        &self,
+        rank: Rank,
+        stop: &StopSignal,
+        started: Instant,
+    ) -> Result<(FederatedTrainer, MemberPrinter<'_>), job::Error> {
+        let options = JobOptions { rank, stop: stop.clone(), started: Some(started) };
+        let mut job = FederatedTrainer::open(&self.config, options)?;
+        job.run.attack = self.cheat;
+        let printer = MemberPrinter::new(self.config.dir.path(), job.run.genesis.clone());
+        Ok((job, printer))
+    }
+
+    /// Trains as the leader of a pool.
+    fn lead(
+        &self,
+        pool: &LeaderArgs,
+        job: &FederatedTrainer,
+        print: &mut dyn FnMut(MemberEvent<'_>, &mut Stdout),
+        stop: &StopSignal,
+        out: &mut Stdout,
+    ) -> Result<MemberEnding, Failure> {
+        let device = job.run.config.device.clone();
+        let leader = pool.start(&self.config.rendezvous_dir().join("pool"), device, stop, out)?;
+        Ok(leader.train_member(&job.run, &mut |event| print(event, out))?)
+    }
+
+    /// Trains or audits for a node that runs in another process.
+    pub fn run_alone(&self, stop: &StopSignal, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+        if collective::open_mpi_kill_timeout().is_some() {
+            stop.add_open_mpi()?;
+        }
+        let started = Instant::now();
+        let dir = self.config.dir.path();
         // The ranks and a pool create files before the job is opened.
         access::share_trainer_files(dir);
-        let config = self.config(dir, args);
-        let gave_up = config.wait_for_node(stop, || print_waiting(dir, out));
+        let gave_up = self.config.wait_for_node(stop, || print_waiting(dir, out));
         let is_idle = gave_up == Some(MemberEnding::Idle);
-        let open = |rank: Rank| {
-            let options = JobOptions { rank, stop: stop.clone(), started: Some(started) };
-            let mut job = FederatedTrainer::open(&config, options)?;
-            job.run.attack = self.lie;
-            let printer = MemberPrinter::new(dir, job.run.genesis.clone());
-            Ok::<_, job::Error>((job, printer))
-        };
-        let rendezvous = config.rendezvous_dir();
-        if args.pool.is_pool()? && !is_idle && !stop.is_requested() {
-            let (job, mut printer) = open(Rank::default())?;
-            let device = job.run.config.device.clone();
-            let leader = args.pool.start(&rendezvous.join("pool"), device, stop, out)?;
+        if let Some(pool) = self.pool.filter(|_| !is_idle && !stop.is_requested()) {
+            let (job, mut printer) = self.open(Rank::default(), stop, started)?;
             let ending =
-                leader.train_member(&job.run, &mut |event| _ = printer.print(event, out))?;
+                self.lead(pool, &job, &mut |event, out| _ = printer.print(event, out), stop, out)?;
             return Ok(self.conclude(ending, &printer, started, out));
         }
-        ranks::run(args.ranks, &rendezvous, out, |rank, out| {
+        ranks::run(self.ranks, &self.config.rendezvous_dir(), out, |rank, out| {
             let world = rank.world.as_ref();
             let is_stopped = !stop.reasons().gather(world).map_err(job::Error::from)?.is_empty();
             let is_idle = all_reduce_or(world, is_idle.into()).map_err(job::Error::from)? > 0;
@@ -114,7 +152,7 @@ impl MemberArgs {
                 rank.barrier()?;
                 return Ok(CommandStatus::Stopped);
             }
-            let (job, mut printer) = open(rank.clone())?;
+            let (job, mut printer) = self.open(rank.clone(), stop, started)?;
             // Training continues even if nobody reads its output.
             let ending = job.train(|event| _ = printer.print(event, out))?;
             let status = self.conclude(ending, &printer, started, out);
@@ -132,7 +170,7 @@ impl MemberArgs {
         out: &mut Stdout,
     ) -> CommandStatus {
         let (line, status) = match ending {
-            MemberEnding::Finished if self.audits_only => {
+            MemberEnding::Finished if self.config.role == TrainerRole::Auditor => {
                 let done = printer.audits;
                 let failed = printer.failed_audits;
                 let status = if failed > 0 { CommandStatus::Failed } else { CommandStatus::Done };
@@ -151,27 +189,11 @@ impl MemberArgs {
             MemberEnding::Idle => (IDLE.into(), CommandStatus::Stopped),
         };
         _ = out.line(line);
-        if let Some(notice) = printer.challenge_line() {
+        if let Some(notice) = challenge_line(&self.config.dir, None) {
             _ = out.line(notice);
         }
         _ = out.line(printer.usage_line(started.elapsed()));
         status
-    }
-
-    fn config(&self, dir: &Path, args: &Args) -> TrainerConfig {
-        let config = TrainerConfig {
-            dir: NodeDir::new(dir),
-            file: args.config.clone(),
-            overrides: args.overrides.clone(),
-            role: if self.audits_only { TrainerRole::Auditor } else { TrainerRole::Trainer },
-            idle: match self.idle {
-                None => IdleLimit::Automatic,
-                Some(0) => IdleLimit::Unlimited,
-                Some(seconds) => IdleLimit::After(Duration::from_secs(seconds)),
-            },
-            private_text: self.private_text.clone(),
-        };
-        if self.threads > 0 { config.set("device.threads", self.threads) } else { config }
     }
 }
 
@@ -195,7 +217,7 @@ fn print_waiting(dir: &Path, out: &mut Stdout) {
         let dir = quote(dir);
         _ = out.line(format_args!(
             "waiting for the node of {dir} to join its federation; if it is not running: \
-             neuroshard node --dir {dir} --genesis FILE (or --join FILE)"
+             neuroshard join FILE --dir {dir}"
         ));
     }
 }

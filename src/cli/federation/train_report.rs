@@ -9,7 +9,8 @@ use neuroshard_diloco::member::{RoundReport, TrainingEvent};
 use neuroshard_node::node::{NodeStatus, StartCommands, describe_batches};
 use neuroshard_protocol::{Action, AuditFinding, DisputeId, SpanId};
 
-use crate::cli::output::{Stdout, print_to_stderr};
+use crate::cli::output::{Stdout, print_to_stderr, printable};
+use crate::cli::progress::utc_time;
 use crate::cli::{Failure, summary};
 use crate::job::federation::{MemberEvent, Names, NodeDir, PeerId};
 
@@ -57,6 +58,20 @@ impl<'a> MemberPrinter<'a> {
                 None => return Ok(()),
             },
         })
+    }
+
+    /// Prints an event among the lines of the node's log, which already says what the node waits
+    /// for. Training continues even if nobody reads its output.
+    pub fn log(&mut self, event: MemberEvent<'_>, out: &mut Stdout) {
+        match event {
+            MemberEvent::WaitingForNode => {}
+            MemberEvent::Training(event) => {
+                if let Some(line) = self.training_line(event) {
+                    _ = out.line(format_args!("{} trainer: {}", utc_time(), printable(&line)));
+                }
+            }
+            event => _ = self.print(event, out),
+        }
     }
 
     fn training_line(&mut self, event: &TrainingEvent) -> Option<String> {
@@ -174,13 +189,6 @@ impl<'a> MemberPrinter<'a> {
         format!("the node's phase is {}", status.state(&StartCommands::default(), now).text())
     }
 
-    /// The reminder that the member can still be challenged, if its node says so.
-    pub fn challenge_line(&self) -> Option<String> {
-        let commands = NodeDir::new(self.dir).start_commands();
-        let notice = NodeStatus::read(self.dir)?.challenge_notice(&commands)?;
-        Some(format!("{} {}; to answer: {}", notice.name, notice.text(), notice.command.as_ref()?))
-    }
-
     /// How the `total` time of this process was used.
     pub fn usage_line(&self, total: Duration) -> String {
         let Self { loading, training, auditing, .. } = *self;
@@ -200,6 +208,14 @@ impl<'a> MemberPrinter<'a> {
         };
         format!("allocation {:.1} s: {}", total.as_secs_f64(), parts.map(share).join(", "))
     }
+}
+
+/// The reminder that the member can still be challenged, if its node says so. `command` replaces
+/// the one that the node suggests for the answer.
+pub fn challenge_line(dir: &NodeDir, command: Option<&str>) -> Option<String> {
+    let notice = NodeStatus::read(dir.path())?.challenge_notice(&dir.start_commands())?;
+    let command = command.or(notice.command.as_deref())?;
+    Some(format!("{} {}; to answer: {command}", notice.name, notice.text()))
 }
 
 fn round_line(report: &RoundReport) -> String {

@@ -1,15 +1,13 @@
-//! `neuroshard volunteer`.
+//! `neuroshard join` with the address of a host of volunteers.
 
 use std::io::{self, IsTerminal};
 use std::mem::discriminant;
 use std::num::NonZeroU64;
-use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use neuroshard_base::plot::format_si;
-use neuroshard_diloco::member::MemberAttack;
 use neuroshard_kernels::backend::malloc;
 use neuroshard_node::node::{JoinAddress, KEY_FILE};
 use neuroshard_train::parallel::available_bytes;
@@ -17,53 +15,28 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 #[cfg(target_os = "linux")]
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-use super::join::print_readiness;
+use super::join_command::Args;
+use super::node_report::print_readiness;
 use super::node_status::log_line;
 use crate::cli::output::{Stdout, printable};
-use crate::cli::values::{parse_size, positive};
 use crate::cli::{CommandStatus, FAILED, Failure};
 use crate::job::StopSignal;
 use crate::job::federation::{
     Activity, Costs, NodeDir, ResourceLimits, VolunteerConfig, VolunteerEvent, volunteer,
 };
 
-/// Arguments of `volunteer`.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "\
-It describes the run, checks this machine, waits for a place, downloads the model and trains. It
-needs no account and no open port. Ctrl-C leaves, and the pay settles without you; the same command
-returns. See docs/how-to/volunteer.md.")]
-pub struct Args {
-    /// The join address that the host has published.
-    #[arg(value_name = "ADDRESS")]
-    address: JoinAddress,
-    /// The directory for the key, which owns the pay, and for all downloads. Default: one for this
-    /// federation and host in runs/.
-    #[arg(long, value_name = "DIR")]
-    dir: Option<PathBuf>,
-    /// Use at most this many cores. Default: all.
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
-    threads: Option<u16>,
-    /// Use at most this much host memory, such as 6GiB. Default: all that is free.
-    #[arg(long, value_name = "SIZE", value_parser = size)]
-    memory: Option<u64>,
-    /// Use at most this much disk space. Default: half of what is free.
-    #[arg(long, value_name = "SIZE", value_parser = size)]
-    disk: Option<u64>,
-    /// Use at most this many Mbit/s in each direction. Default: no limit.
-    #[arg(long, value_name = "N", value_parser = positive)]
-    mbit: Option<f64>,
-    /// How much to lower the CPU priority, from 0 to 19.
-    #[arg(long, value_name = "N", default_value_t = 10)]
-    #[arg(value_parser = clap::value_parser!(i32).range(0..=19))]
-    nice: i32,
-    /// Cheat, to test a federation.
-    #[arg(long, value_name = "KIND", hide = true)]
-    lie: Option<MemberAttack>,
-}
-
-/// Runs the command.
-pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+/// Volunteers in `dir`, until the run has finished or a stop is requested.
+pub fn run(
+    args: &Args,
+    address: &JoinAddress,
+    dir: NodeDir,
+    out: &mut Stdout,
+) -> Result<CommandStatus, Failure> {
+    for (flag, bytes) in [("--memory", args.memory), ("--disk", args.disk)] {
+        if bytes.is_some_and(|bytes| bytes < MIN_BYTES) {
+            return Err(format!("{flag}: a volunteer needs at least 128MiB").into());
+        }
+    }
     let free = available_bytes().unwrap_or(u64::MAX);
     let limits = ResourceLimits {
         threads: args.threads.map_or(0, usize::from),
@@ -73,16 +46,14 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             .mbit
             .and_then(|mbit| NonZeroU64::new((mbit * PAYLOAD_BYTES_PER_MBIT).ceil() as u64)),
     };
-    confine(limits.threads, args.nice, limits.memory_bytes)
+    let nice = if args.threads.is_some() { 0 } else { NICE };
+    confine(limits.threads, nice, limits.memory_bytes)
         .map_err(|error| format!("cannot set this process's limits: {error}"))?;
-    let JoinAddress { federation, host, .. } = args.address;
-    let default = format!("runs/volunteer-{:.6}-{:.6}", federation.to_string(), host.to_string());
-    let dir = NodeDir::new(args.dir.clone().unwrap_or(default.into()));
     out.line(format_args!(
         "key     {}: it owns your pay; back it up",
         dir.path().join(KEY_FILE).display()
     ))?;
-    let config = VolunteerConfig { dir, address: args.address.clone(), limits, attack: args.lie };
+    let config = VolunteerConfig { dir, address: address.clone(), limits, attack: args.cheat };
     let printer = Mutex::new(Printer {
         bar: io::stderr().is_terminal().then(ProgressBar::no_length),
         logged: None,
@@ -196,12 +167,9 @@ fn print_costs(costs: &Costs, out: &mut Stdout) -> Result<(), Failure> {
     ))
 }
 
-fn size(text: &str) -> Result<u64, &'static str> {
-    parse_size(text)
-        .filter(|bytes| *bytes >= 128 << 20)
-        .ok_or("expected a size of at least 128MiB, with MiB, GiB, MB or GB")
-}
-
+const MIN_BYTES: u64 = 128 << 20;
+/// How much a volunteer that may use all cores lowers its priority.
+const NICE: i32 = 10;
 /// A tenth is left for packet headers and acknowledgements.
 const PAYLOAD_BYTES_PER_MBIT: f64 = 0.9e6 / 8.0;
 const LOG_INTERVAL: Duration = Duration::from_secs(10);

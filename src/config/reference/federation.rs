@@ -23,13 +23,13 @@ pub(super) fn describe_files(text: &mut String) {
 const GENESIS_FILES: &str = "\
 A genesis file has the tables SHARED
 of a config file, which describe the job that all members train, and the tables below.
-`neuroshard genesis new` creates one.
+`neuroshard federation create` creates one.
 ";
 
 const BALANCES: &str = "
 ### `[balances]`
 
 The initial accounts: each key is a public key of 64 hexadecimal digits, and its value an amount of
-NEURO, such as `\"0.25\"`. `genesis new --continue` writes the balances and deposits of
+NEURO, such as `\"0.25\"`. `federation create --continue` writes the balances and deposits of
 the old federation here. By default there are none.
 ";

@@ -24,15 +24,15 @@ pub enum FederationError {
     InvalidName(String),
     /// This directory has no genesis file.
     #[error(
-        "{0} has no node; start one with `neuroshard node --dir {dir} --genesis FILE`, or with \
-         `--join FILE` (an invitation) in place of `--genesis`. If one is joining, it has not been \
-         admitted yet; see its output",
+        "{0} has no node; found a federation with `neuroshard federation create DATA --dir {dir}`, \
+         or join one with `neuroshard join FILE --dir {dir}`. If it is joining, it has not been \
+         admitted yet; see the output of `join`",
         dir = quote(.0)
     )]
     NoNode(PathBuf),
     /// The node in this directory has not written a status yet.
     #[error(
-        "the node in {0} has not run yet; start it with `neuroshard node --dir {dir}`",
+        "the node in {0} has not run yet; start it with `neuroshard federation start {dir}`",
         dir = quote(.0)
     )]
     NoStatus(PathBuf),
@@ -41,9 +41,9 @@ pub enum FederationError {
     OtherFederation(PathBuf),
     /// The genesis file does not list the node.
     #[error(
-        "the genesis file has no member with the key {key} of {dir}; add it with `genesis new`, or \
-         ask a member for an invitation if the federation is already running. For a successor, \
-         pass --continue OLD_DIR and a new --dir"
+        "the genesis file has no member with the key {key} of {dir}; name your key's directory \
+         with --dir, or ask a member for an invitation. For a successor, pass --continue OLD_DIR \
+         and a new --dir"
     )]
     NotAFounder {
         /// The node's public key.
@@ -60,6 +60,28 @@ pub enum FederationError {
     /// The text is not a valid invitation.
     #[error(transparent)]
     Invitation(InvitationError),
+    /// This file, or standard input, has no invitation of any kind.
+    #[error(
+        "{0} is not an invitation, a genesis file or a volunteer's address; `neuroshard federation \
+         invite` prints an invitation"
+    )]
+    NoInvitation(String),
+    /// The member in this directory has written the invitation with which it would join.
+    #[error("the member in {0} has written this invitation; name a new --dir for the invitee")]
+    OwnInvitation(PathBuf),
+    /// A founder has reached none of the others.
+    #[error(
+        "no other founder responds at {addresses}. Check that their nodes are running and that \
+         their UDP ports are open. If they start later, run `neuroshard federation start {}`, \
+         which waits for them",
+        quote(.dir)
+    )]
+    NoFounder {
+        /// The others' addresses in the genesis file.
+        addresses: String,
+        /// The founder's directory.
+        dir: PathBuf,
+    },
     /// The members cannot be reached, or do not admit the node.
     #[error(transparent)]
     Join(Box<JoinError>),
@@ -142,7 +164,7 @@ pub enum FederationError {
     /// Text cannot be contributed to a federation whose nodes do not serve its first dataset.
     #[error(
         "this federation has no dataset that nodes share, and so no tokenizer for other text; \
-         found one with `genesis new --data`"
+         found one with `federation create DATA`"
     )]
     NoSharedDataset,
     /// The proposed dataset with this hash is invalid, for this reason.
@@ -156,7 +178,7 @@ pub enum FederationError {
     /// The local dataset is not the federation's.
     #[error(
         "the local dataset has the hash {found}, but the federation trains on {expected}; leave \
-         out --data and any data.* setting, and the node provides the federation's dataset"
+         out any data.* setting, and the node provides the federation's dataset"
     )]
     OtherDataset {
         /// Hash of the local dataset.
@@ -187,7 +209,7 @@ pub enum FederationError {
     )]
     SyntheticData,
     /// A private member was not given its own dataset.
-    #[error("{0} is a private member; pass its dataset with --private-text DIR")]
+    #[error("{0} is a private member; pass its dataset with `federation start --private-text DIR`")]
     NoPrivateText(String),
     /// A private member that has published updates has lost its secret.
     #[error(
@@ -200,14 +222,14 @@ pub enum FederationError {
     /// The model has grown to this many parameters and no longer fits.
     #[error(
         "the model of the federation has grown to {0} parameters, and these ranks cannot hold it: \
-         {1}\nStart the trainer on more ranks. Without a trainer, the node still takes part in \
-         consensus and serves data."
+         {1}\nRun `federation start --only trainer` on more ranks. Without a trainer, the node \
+         still takes part in consensus and serves data."
     )]
     Outgrown(u64, Box<Error>),
     /// A span to replay has this many batches per step, and the ranks have memory for only one.
     #[error(
         "its steps have {0} batches, and these ranks lack the memory for a second copy of the \
-         gradients; run an auditor job (`train --node DIR --audits-only`) with more memory or ranks"
+         gradients; run `federation start DIR --only auditor` with more memory or ranks"
     )]
     CannotAccumulate(u16),
     /// The chain of an archive is not valid.

@@ -7,6 +7,7 @@
 //!   With a [`Predecessor`], it continues one that has lost its quorum.
 //! * A [`Ballot`] says what an amendment does to the [`FaultTolerance`], before it is cast.
 //! * [`Node`] runs a member's node in the background, and joins the federation if necessary.
+//!   [`Node::run_with_trainer`] makes it a whole member.
 //! * [`FederatedTrainer`] trains and audits for a member, on one [`Rank`](super::Rank) or on many.
 //!
 //! Errors are [`Error::Federation`](super::Error::Federation), or those of any other job. This is
@@ -17,12 +18,15 @@
 //! ```
 
 // Each of these modules uses only those before it: `error`, `agreed`, `node_dir`, `governance`,
-// `founding`, `trainer`, `verification`, `node`, `pool`, `volunteer`. They import from each other
-// by name, and not through the re-exports below, so that a test can rule out cycles.
+// `founding`, `trainer`, `verification`, `node`, `member`, `invitation`, `pool`, `volunteer`. They
+// import from each other by name, and not through the re-exports below, so that a test can rule out
+// cycles.
 mod agreed;
 mod error;
 mod founding;
 mod governance;
+mod invitation;
+mod member;
 mod node;
 mod node_dir;
 mod pool;
@@ -41,6 +45,7 @@ pub use governance::{
     Agenda, Ballot, Changes, DatasetEvent, FaultTolerance, InvitationConfig, OpenProposal,
     ToleranceChange, ToleratedFaults, VoteOutcome, Withdrawal,
 };
+pub(crate) use invitation::AnyInvitation;
 pub use neuroshard_base::address::NodeAddress;
 pub use neuroshard_base::crypto::PeerId;
 pub use neuroshard_data::{LeftOut, PrepareProgress, PrepareStage};
@@ -69,6 +74,7 @@ pub(crate) use volunteer::{
 
 /// The errors within a [`FederationError`], and those of parsing an argument.
 pub mod errors {
+    pub(crate) use invitation::AnyInvitation;
     pub use neuroshard_base::address::AddressError;
     pub use neuroshard_base::crypto::KeyError;
     pub use neuroshard_base::files::Error as FileError;

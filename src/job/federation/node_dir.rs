@@ -161,8 +161,11 @@ impl NodeDir {
         let dir = self.path.canonicalize().unwrap_or_else(|_| self.path.clone());
         let dir = dir.display().to_string();
         StartCommands {
-            node: command_line(["node", "--dir", &dir]),
-            trainer: command_line(["train", "--node", &dir]),
+            node: command_line(["federation", "start", &dir]),
+            join: command_line(["join", "FILE", "--dir", &dir]),
+            auditor: command_line(["federation", "start", &dir, "--only", "auditor"]),
+            pool: command_line(["pool", "start", "federation", "start", &dir, "--only", "trainer"]),
+            trainer: command_line(["federation", "start", &dir, "--only", "trainer"]),
             vote: command_line(["node", "vote", "--dir", &dir]),
             propose: command_line(["node", "propose", "--dir", &dir]),
         }

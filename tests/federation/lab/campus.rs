@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use rustix::thread::move_into_link_name_space;
 
 use super::Role::{Node, Trainer};
-use super::{GENESIS, Lab, Site, approve_invitee, succeed};
+use super::{GENESIS, Lab, Site, approve_invitee, node_script, succeed};
 use crate::localnet::SMALL;
 
 /// Has open ports, and a host name.
@@ -27,7 +27,7 @@ const BASEL: Site = Site { name: "basel", host: "n3" };
 const GRAZ: Site = Site { name: "graz", host: "inside" };
 const LINZ: Site = Site { name: "linz", host: "n5" };
 
-const RESTART: &[&str] = &["node", "--dir", "member"];
+const RESTART: &[&str] = &["federation", "start", "--only=node"];
 
 #[test]
 #[ignore = "needs the network lab: scripts/lab/campus.sh"]
@@ -46,9 +46,8 @@ fn found(lab: &Lab) {
     // Bern decides alone, so the others can be offline although they have votes to invite with.
     let sets = SMALL.iter().chain(&["members.0.votes=10"]);
     let sets: Vec<_> = sets.flat_map(|set| ["--set", set]).collect();
-    BERN.neuroshard(&[&["genesis", "new", GENESIS, &member], &sets[..]].concat());
-    let options = ["--genesis", GENESIS, "--relay", "443"];
-    lab.start(BERN, Node, &[RESTART, &options].concat());
+    BERN.neuroshard(&[&["federation", "create", "--out", GENESIS, &member], &sets[..]].concat());
+    lab.start_node(BERN, GENESIS, "--relay 443");
     lab.status(BERN);
 }
 
@@ -58,12 +57,16 @@ fn tcp_only(lab: &Lab) {
     let invite = ["node", "invite", "--dir", "member", "--votes=1", "--yes", &key.to_string()];
     let invitation = BERN.neuroshard(&invite);
     fs::write(JENA.path("invitation"), invitation).unwrap();
-    let join = "ulimit -v 1000000; exec neuroshard node --dir member --join - < invitation";
-    lab.start_command(JENA, Node, &["bash", "-c", join]);
+    let join = format!("ulimit -v 1000000; {}", node_script("- < invitation", ""));
+    lab.start_command(JENA, Node, &["bash", "-c", &join]);
     wait_for_route(lab, JENA, BERN, "relay");
-    assert!(!JENA.log(Node).contains("node vote"), "the inviter's votes are enough");
+    assert!(!JENA.log(Node).contains("federation vote"), "the inviter's votes are enough");
     for site in [BERN, JENA] {
-        lab.start(site, Trainer, &["train", "--node", "member", "--set", "device.threads=1"]);
+        lab.start(
+            site,
+            Trainer,
+            &["federation", "start", "member", "--only=trainer", "--set", "device.threads=1"],
+        );
     }
     lab.wait(60, "both count", || BERN.has_counted(key, 0) && JENA.has_counted(key, 0));
     for site in [BERN, JENA] {
@@ -74,22 +77,23 @@ fn tcp_only(lab: &Lab) {
 fn proxy_only(lab: &Lab) {
     allow_only(BASEL, "ip daddr 10.77.0.5 tcp dport 3128");
     start_proxy();
-    let start = |password: &str, args: &[&str]| {
+    let start = |password: &str, command: &[&str]| {
         let proxy = format!("HTTPS_PROXY=http://basel:{password}@n5:3128");
-        lab.start_command(BASEL, Node, &[&["env", &proxy, "neuroshard"], RESTART, args].concat());
+        lab.start_command(BASEL, Node, &[&["env", &proxy], command].concat());
     };
-    start("s%40cret", &["--join", &JENA.invite(0)]);
+    let restart = [&["neuroshard"], RESTART].concat();
+    start("s%40cret", &["sh", "-c", &node_script(&JENA.invite(0), "")]);
     approve_invitee(lab, BERN);
     wait_for_route(lab, BASEL, JENA, "relay");
 
     lab.stop(BASEL, Node, Signal::TERM);
-    start("mistyped", &[]);
+    start("mistyped", &restart);
     lab.wait(30, "the status names the cause", || {
         peer(BASEL, BERN).and_then(|it| it.last_error).is_some_and(|it| it.contains("(407)"))
     });
     assert!(!BASEL.output(&["grep", "-rq", "mistyped", ".", "../basel.node.log"]).status.success());
     lab.stop(BASEL, Node, Signal::TERM);
-    start("s%40cret", &[]);
+    start("s%40cret", &restart);
 }
 
 fn forwarded_port(lab: &Lab) {
@@ -99,8 +103,7 @@ fn forwarded_port(lab: &Lab) {
         add chain ip nat in { type nat hook prerouting priority -100; }
         add rule ip nat in iifname net0 udp dport 14919 dnat to 192.168.9.1:5000'";
     succeed(Command::new("bash").args(["-c", gateway]).arg(sites));
-    let options = ["--join", &BERN.invite(1), "--listen", "5000", "--advertise", "n4:14919"];
-    lab.start(GRAZ, Node, &[RESTART, &options].concat());
+    lab.start_node(GRAZ, &BERN.invite(1), "--listen 5000 --advertise n4:14919");
     // It has a link to the relay too. If both dial at once, the gateway changes Bern's port.
     wait_for_route(lab, GRAZ, BERN, "10.77.0.1:");
 
@@ -108,7 +111,7 @@ fn forwarded_port(lab: &Lab) {
     lab.stop(GRAZ, Node, Signal::TERM);
     lab.signal(BERN, Node, Signal::STOP);
     lab.start(GRAZ, Node, RESTART);
-    lab.start(LINZ, Node, &[RESTART, &["--join", &GRAZ.invite(0)]].concat());
+    lab.start_node(LINZ, &GRAZ.invite(0), "");
     lab.wait(30, "Linz reaches Graz", || LINZ.log(Node).contains("joins"));
     lab.stop(LINZ, Node, Signal::KILL);
     lab.signal(BERN, Node, Signal::CONT);

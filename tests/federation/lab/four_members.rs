@@ -13,7 +13,8 @@ use rustix::process::Signal;
 
 use super::Role::{Node, Trainer};
 use super::{
-    GENESIS, Lab, Probe, Site, approve_invitee, copy, create_genesis, probe, succeed, switch,
+    GENESIS, Lab, Probe, Site, approve_invitee, copy, create_genesis, node_script, probe, succeed,
+    switch,
 };
 use crate::localnet::SMALL;
 
@@ -25,8 +26,7 @@ const GRAZ: Site = Site { name: "graz", host: "n4" };
 const SPARE: Site = Site { name: "spare", host: "n5" };
 const ALL: &[Site] = &[BERN, JENA, BASEL, GRAZ];
 
-const START_NODE: &[&str] = &["node", "--dir", "member", "--genesis", GENESIS];
-const START_TRAINER: &[&str] = &["train", "--node", "member"];
+const START_TRAINER: &[&str] = &["federation", "start", "member", "--only=trainer"];
 const HISTORY_DIRS: [&str; 3] = ["history/snapshots", "history/updates", "history/rounds"];
 /// The exit code of a trainer that was interrupted and can resume.
 const INTERRUPTED: Option<i32> = Some(85);
@@ -140,7 +140,7 @@ fn genesis(lab: &Lab) {
     create_genesis(&[BERN, JENA], &[SMALL, &short_history].concat(), &[]);
     let shown = JENA.neuroshard(&["genesis", "show", GENESIS]);
     for site in [BERN, JENA] {
-        lab.start(site, Node, START_NODE);
+        lab.start_node(site, GENESIS, "");
         lab.start(site, Trainer, START_TRAINER);
     }
     lab.wait_for_common_round(30, &[BERN, JENA], 2);
@@ -211,14 +211,14 @@ fn sync_spools(stop: &Receiver<()>) {
     }
 }
 
-fn join_command(site: Site, invitation: &str) -> [&str; 8] {
-    ["neuroshard", "node", "--dir", "member", "--join", invitation, "--name", site.name]
+fn join_script(site: Site, invitation: &str) -> String {
+    node_script(&format!("{invitation} --name {}", site.name), "")
 }
 
 /// "Join a federation that runs". Returns the invitation.
 fn join_basel(lab: &Lab) -> String {
     let invitation = BERN.invite(1);
-    lab.start_command(BASEL, Node, &join_command(BASEL, &invitation));
+    lab.start_command(BASEL, Node, &["sh", "-c", &join_script(BASEL, &invitation)]);
     approve_invitee(lab, JENA);
     lab.begin_training(BASEL);
     invitation
@@ -228,7 +228,11 @@ fn join_basel(lab: &Lab) -> String {
 fn join_graz(lab: &Lab, skewed_clock: bool) {
     let skew = ["env", "DONT_FAKE_MONOTONIC=1", "faketime", "-f", "-1d"];
     let skew = if skewed_clock { &skew[..] } else { &[] };
-    lab.start_command(GRAZ, Node, &[skew, &join_command(GRAZ, &BERN.invite(1))].concat());
+    lab.start_command(
+        GRAZ,
+        Node,
+        &[skew, &["sh", "-c", &join_script(GRAZ, &BERN.invite(1))]].concat(),
+    );
     for voter in [JENA, BASEL] {
         approve_invitee(lab, voter);
     }
@@ -265,7 +269,7 @@ fn frozen(lab: &Lab) {
 fn killed(lab: &Lab, invitation: &str) {
     lab.stop(BASEL, Node, Signal::KILL);
     lab.wait_for_progress(&[BERN, JENA, GRAZ]);
-    lab.start_command(BASEL, Node, &join_command(BASEL, invitation));
+    lab.start_command(BASEL, Node, &["sh", "-c", &join_script(BASEL, invitation)]);
     lab.wait_for_new_update(BASEL);
     lab.wait_for_progress(ALL);
 }
@@ -280,7 +284,7 @@ fn damaged(lab: &Lab, invitation: &str) {
             fs::write(&path, bytes).unwrap();
         }
     }
-    lab.start_command(BASEL, Node, &join_command(BASEL, invitation));
+    lab.start_command(BASEL, Node, &["sh", "-c", &join_script(BASEL, invitation)]);
     lab.wait_for_progress(ALL);
     assert!(BASEL.log(Node).contains("fetching it again"));
     lab.begin_training(BASEL);
@@ -319,7 +323,7 @@ fn duplicate_key(lab: &Lab) {
         copy(&BERN.path(copied), &SPARE.path("member"));
         signal_both(Signal::CONT);
         copy(&BERN.path(GENESIS), &SPARE.path(GENESIS));
-        lab.start(SPARE, Node, START_NODE);
+        lab.start_node(SPARE, GENESIS, "");
         assert_eq!(lab.wait_for_exit(40, SPARE, Node).code(), Some(1), "{copied}");
         let log = SPARE.log(Node);
         assert!(

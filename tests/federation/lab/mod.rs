@@ -144,6 +144,11 @@ impl Lab {
         self.start_command(site, role, &[&["neuroshard"], args].concat());
     }
 
+    /// Joins with the arguments `join`, and then runs only the node, with the arguments `node`.
+    fn start_node(&self, site: Site, join: &str, node: &str) {
+        self.start_command(site, Role::Node, &["sh", "-c", &node_script(join, node)]);
+    }
+
     fn start_command(&self, site: Site, role: Role, words: &[&str]) {
         let process = Process::start(&site.log_path(role), site.command(words));
         self.processes.borrow_mut().insert((site, role), process);
@@ -278,10 +283,18 @@ fn probe(host: &str, address: &str) -> Probe {
     }
 }
 
+/// The script of [`Lab::start_node`].
+fn node_script(join: &str, node: &str) -> String {
+    format!(
+        "neuroshard --with-parent join --dir member --no-start {join} && exec neuroshard \
+         federation start --only node {node}"
+    )
+}
+
 /// Creates federation.toml at the first site, and copies it to the others. Returns the output of
-/// `genesis new`.
+/// `federation create`.
 fn create_genesis(founders: &[Site], settings: &[&str], options: &[String]) -> String {
-    let mut args = ["genesis", "new", GENESIS].map(str::to_owned).to_vec();
+    let mut args = ["federation", "create", "--out", GENESIS].map(str::to_owned).to_vec();
     args.extend(settings.iter().map(|setting| format!("--set={setting}")));
     args.extend_from_slice(options);
     for site in founders {

@@ -30,14 +30,22 @@ fn volunteer() {
     let member = format!("--member=host={}@10.77.0.1:4919", HOST.key());
     // The wait is up to three rounds. With this batch, one core is as fast as eight by default.
     let batch = "--set=train.batch_sequences=2";
-    HOST.neuroshard(&["genesis", "new", GENESIS, &member, "--set=model.preset=nano", batch]);
-    lab.start(HOST, Node, &["node", "--dir=member", "--genesis", GENESIS, "--relay=443"]);
-    lab.start(HOST, Trainer, &["train", "--node=member", "--threads=1"]);
+    HOST.neuroshard(&[
+        "federation",
+        "create",
+        "--out",
+        GENESIS,
+        &member,
+        "--set=model.preset=nano",
+        batch,
+    ]);
+    lab.start_node(HOST, GENESIS, "--relay=443");
+    lab.start(HOST, Trainer, &["federation", "start", "--only=trainer", "--set=device.threads=1"]);
     lab.wait(600, "two rounds", || HOST.status().is_some_and(|status| status.round >= 2));
     let printed = HOST.neuroshard(&["node", "host", "--dir=member"]);
     let address = printed.split_whitespace().last().unwrap().trim_matches('\'');
     lab.step("from the command to a counted update, behind NAT with only TCP 443", || {
-        lab.start(LAPTOP, Node, &["volunteer", address, "--dir=member", "--threads=1"]);
+        lab.start(LAPTOP, Node, &["join", address, "--dir=member", "--threads=1"]);
         lab.wait(600, "an update", || {
             LAPTOP.status().is_some_and(|it| it.contribution.updates > 0)
         });
@@ -79,11 +87,7 @@ fn serving() {
         // New connections, because congestion control remembers the shortest round trip.
         for site in MACHINES {
             fs::copy(HOST.path("serving-pool/invitation"), site.path("invitation")).unwrap();
-            lab.start(
-                site,
-                Node,
-                &["pool", "join", "invitation", "--threads=1", "--memory=260MiB"],
-            );
+            lab.start(site, Node, &["join", "invitation", "--threads=1", "--memory=260MiB"]);
         }
         lab.wait(300, "the layers", || HOST.log(Node).matches("are loaded").count() > earlier);
         let mut speeds = [(); 3].map(|()| tokens_per_second());

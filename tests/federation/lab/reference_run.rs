@@ -91,17 +91,12 @@ impl Scenario {
     }
 
     fn genesis(&self) {
-        let options =
-            ["--dir=member", "--from=../pretrained", "--data=../data/bern"].map(str::to_owned);
+        let options = ["--dir=member", "--from=../pretrained", "../data/bern"].map(str::to_owned);
         let settings = option("SETTINGS");
         let settings = Vec::from_iter(settings.split_whitespace());
         println!("{}", create_genesis(&MEMBERS, &settings, &options));
         for site in MEMBERS {
-            let mut node = vec!["node", "--dir", "member", "--genesis", GENESIS];
-            if site == BERN {
-                node.push("--archive");
-            }
-            self.lab.start(site, Node, &node);
+            self.lab.start_node(site, GENESIS, if site == BERN { "--archive" } else { "" });
         }
         for site in &MEMBERS {
             self.lab.status(*site);
@@ -132,7 +127,7 @@ impl Scenario {
         self.wait("the pool invites", || CLUB.path(invitation).exists());
         copy(&CLUB.path(invitation), &LAPTOP.path("invitation"));
         let device = ["--threads=1", "--set=device.kind=cpu", "--set=device.level=portable"];
-        let join = [&["pool", "join", "invitation", memory][..], &device].concat();
+        let join = [&["join", "invitation", memory][..], &device].concat();
         self.lab.start(LAPTOP, PoolMachine, &join);
     }
 
@@ -158,7 +153,7 @@ impl Scenario {
         let printed = BERN.neuroshard(&["node", "host", "--dir=member"]);
         let address = printed.split_whitespace().last().unwrap().trim_matches('\'');
         // All sites share this machine's cores, so a lower priority would starve it.
-        let volunteer = ["volunteer", address, "--dir=member", "--threads=1", "--nice=0"];
+        let volunteer = ["join", address, "--dir=member", "--threads=1"];
         self.lab.start(site, Node, &volunteer);
         self.wait("two of its updates count", || {
             assert_eq!(self.lab.exit_status(site, Node), None);
@@ -197,7 +192,7 @@ impl Scenario {
             ledger.member(key).is_some_and(|member| member.deposit.0 > 0)
         });
         self.lab.stop(MALLORY, Trainer, Signal::TERM);
-        self.start_trainer(MALLORY, &["--lie=forged_trace"]);
+        self.start_trainer(MALLORY, &["--cheat=forged_trace"]);
         self.audit_until_drawn(key);
         self.wait("Mallory is challenged", || {
             let NodeStatus { audits, convictions, .. } = self.lab.status(BERN);
@@ -381,7 +376,8 @@ impl Scenario {
     }
 
     fn start_trainer(&self, site: Site, args: &[&str]) {
-        let train = ["train", "--node", "member", "--set", "device.threads=1"];
+        let train =
+            ["federation", "start", "member", "--only=trainer", "--set", "device.threads=1"];
         self.lab.start(site, Trainer, &[&train[..], args].concat());
     }
 

@@ -1,5 +1,5 @@
-//! Four members on slow links, with the rounds that `genesis new --mbit` chooses for those links.
-//! scripts/lab/slow-links.sh describes the options, and docs/results/federation-costs.md has
+//! Four members on slow links, with the rounds that `federation create --mbit` chooses for those
+//! links. scripts/lab/slow-links.sh describes the options, and docs/results/federation-costs.md has
 //! measurements.
 
 use std::collections::BTreeMap;
@@ -22,7 +22,8 @@ const SETTINGS: &str = "model.width=96 model.layers=2 model.heads=4 model.kv_hea
     model.ffn=192 model.vocab=512 train.seq_len=16 train.batch_sequences=1 train.steps=300000 \
     train.eval_sequences=2 optim.kind=adamw optim.schedule=constant codec.kind=f32 \
     federation.audit_percent=100";
-const START_TRAINER: &[&str] = &["train", "--node", "member", "--set", "device.threads=1"];
+const START_TRAINER: &[&str] =
+    &["federation", "start", "member", "--only=trainer", "--set", "device.threads=1"];
 /// Consensus messages and repeated ranges may add this much to the updates.
 const MAX_OVERHEAD: f64 = 0.15;
 
@@ -58,8 +59,8 @@ fn start(lab: &Lab, mbit: u64, rounds: u64) {
     assert!(shown.contains("each of 10 inner steps"), "{shown}");
     println!("{shown}");
     for site in ALL {
-        lab.start(site, Node, &["node", "--dir", "member", "--genesis", GENESIS]);
-        let lie: &[&str] = if site == DAVID { &["--lie", "false_step"] } else { &[] };
+        lab.start_node(site, GENESIS, "");
+        let lie: &[&str] = if site == DAVID { &["--cheat", "false_step"] } else { &[] };
         lab.start(site, Trainer, &[START_TRAINER, lie].concat());
     }
 }

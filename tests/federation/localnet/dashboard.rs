@@ -56,7 +56,7 @@ fn shows_a_running_node_and_notices_when_it_dies() {
     let node = federation.nodes[0].take();
     thread::spawn(move || relay(&listener, address, node));
     let dom = visit(&work, relay_address, View { name: "dead", width: "390", scheme: "1" });
-    let restart = format!("node --dir {}", federation.dir(0));
+    let restart = format!("federation start {}", federation.dir(0));
     assert_has(&dom, &[r#"<p id="gone" role="alert">"#, &restart]);
     assert_has(&dom, &["The node is not responding", "<title>m0 is not responding"]);
 }

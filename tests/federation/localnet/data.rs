@@ -64,9 +64,20 @@ fn an_invitee_without_files_trains_a_given_model_and_contributes_its_text() {
     let address = federation.address(0);
     let file = federation.genesis();
     let hf = federation.file("hf");
-    let new = ["genesis", "new", &file, "--dir", &founder, "--address", &address, "--from", &hf];
+    let new = [
+        "federation",
+        "create",
+        "--out",
+        &file,
+        "--dir",
+        &founder,
+        "--advertise",
+        &address,
+        "--from",
+        &hf,
+    ];
     refused(&new, "name the text to train on");
-    let new = [&new[..], &["--data", &first]].concat();
+    let new = [&new[..], &[&first]].concat();
     refused(&[&new[..], &["--set=model.layers=2"]].concat(), "--from determines the model");
     let rules = RULES.split(' ');
     let shown = ok(&with_sets(&new, rules.chain(SHORT.iter().copied())));
@@ -76,12 +87,17 @@ fn an_invitee_without_files_trains_a_given_model_and_contributes_its_text() {
     // From here on, only the founder's node has the weights and the text.
     fs::remove_dir_all(&hf).and_then(|()| fs::remove_file(&first)).unwrap();
 
-    let invitation = federation.file("invitation.txt");
-    let mut node = program(&["node", "--dir", &founder, "--listen", &address, "--archive"]);
-    node.args(["--invite", &invitation]);
+    let node = program(&[
+        "federation",
+        "start",
+        &founder,
+        "--only=node",
+        "--listen",
+        &address,
+        "--archive",
+    ]);
     federation.nodes[0] = Some(Process::start(&federation.path(0).join("node.log"), node));
-    federation.wait_for_log("node.log", 0, "invitation: in");
-    assert_eq!(fs::metadata(&invitation).unwrap().mode() & 0o777, 0o600);
+    let invitation = federation.invite(0);
     let invitee = federation.add_dir();
     federation.start_invitee(invitee, &invitation);
     for index in 0..2 {
@@ -113,7 +129,16 @@ fn an_invitee_without_files_trains_a_given_model_and_contributes_its_text() {
 /// A successor has the old dataset and the model's files, and names the rest of the mixture.
 fn continue_with_the_mixture(federation: &Federation) {
     let [file, dir, hf] = ["successor.toml", "successor", "its-hf"].map(|it| federation.file(it));
-    let shown = ok(&["genesis", "new", &file, "--continue", &federation.dir(1), "--dir", &dir]);
+    let shown = ok(&[
+        "federation",
+        "create",
+        "--out",
+        &file,
+        "--continue",
+        &federation.dir(1),
+        "--dir",
+        &dir,
+    ]);
     assert_eq!(shown.matches("restore the mixture").count(), 2, "{shown}");
     let bundle = |path: &str| {
         let genesis: Genesis = toml::from_str(&fs::read_to_string(path).unwrap()).unwrap();
@@ -195,7 +220,8 @@ fn export_and_continue(federation: &Federation) {
     let read = |name: &str| fs::read(federation.file(name)).unwrap();
     assert_eq!(read("end-hf/LICENSE"), b"terms");
     assert_eq!(read("end-hf/tokenizer.json"), read("data/tokenizer.json"));
-    let shown = ok(&["genesis", "new", &next, "--dir", &dir, "--from", &run, "--data", &second]);
+    let shown =
+        ok(&["federation", "create", "--out", &next, "--dir", &dir, "--from", &run, &second]);
     assert!(shown.contains("peak learning rate 0.01,"), "{shown}");
     ok(&["node", "model", "--dir", &dir, "--out", &federation.file("next-start")]);
     assert_eq!(federation.logits("next-start"), federation.logits("end"));
@@ -215,7 +241,7 @@ fn start_with_a_damaged_copy(federation: &mut Federation, copy: &Path) {
         federation.nodes[0] = None;
         // A new file, which is not linked to the node's.
         fs::remove_file(&shard).and_then(|()| fs::write(&shard, bytes)).unwrap();
-        federation.start_node_with(0, &["--data", copy.to_str().unwrap()]);
+        federation.start_node_with(0, &[&format!("--set=data.dir={}", copy.display())]);
         federation.wait_for_log("node.log", 0, message);
     }
     // A scratch filesystem purges old files.
@@ -225,7 +251,7 @@ fn start_with_a_damaged_copy(federation: &mut Federation, copy: &Path) {
     ] {
         federation.nodes[0] = None;
         fs::remove_file(file).unwrap();
-        federation.start_node_with(0, &["--data", copy.to_str().unwrap()]);
+        federation.start_node_with(0, &[&format!("--set=data.dir={}", copy.display())]);
         federation.wait_for_log("node.log", 0, message);
     }
 }

@@ -29,8 +29,9 @@ fn an_auditor_job_replays_spans_and_an_idle_trainer_exits() {
     let mut federation = Federation::with(20, 2, &["federation.audit_percent=100"]);
     let author = federation.dir(0);
     let auditor = federation.dir(1);
-    let train = ["train", "--node", &author, "--threads=1", "--idle=1"];
-    let audit = ["train", "--node", &auditor, "--threads=1", "--audits-only"];
+    let train =
+        ["federation", "start", &author, "--only=trainer", "--set=device.threads=1", "--idle=1"];
+    let audit = ["federation", "start", &auditor, "--only=auditor", "--set=device.threads=1"];
 
     // Alone, the first node cannot commit a block, so no round closes.
     federation.start_node(0);
@@ -42,15 +43,22 @@ fn an_auditor_job_replays_spans_and_an_idle_trainer_exits() {
     federation.start_node(1);
     federation.wait("the node has its spool", |this| this.path(1).join("spool/member").exists());
     exits(&audit, 0, &["0 done, 0 failed"]);
-    let contradiction = ["train", "--node", &author, "--threads=1", "--set=numerics.profile=f32"];
+    let contradiction = [
+        "federation",
+        "start",
+        &author,
+        "--only=trainer",
+        "--set=device.threads=1",
+        "--set=numerics.profile=f32",
+    ];
     exits(&contradiction, 1, &["the federation decides", "numerics.profile"]);
     federation.start_trainer(0);
     let orders = federation.path(1).join("spool/audits.json");
     federation.wait("a span is drawn", |_| fs::read(&orders).is_ok_and(|list| list.len() > 2));
     federation.trainers[0] = None;
     federation.wait("its status", |this| this.shows(0, |it| it.audits.answer_seconds.is_some()));
-    let own = ["train", "--node", &author, "--threads=1", "--audits-only"];
-    exits(&own, 0, &["challenges may still come", "answers within ", " --audits-only\n"]);
+    let own = ["federation", "start", &author, "--only=auditor", "--set=device.threads=1"];
+    exits(&own, 0, &["challenges may still come", "answers within ", " --only auditor\n"]);
     let ranks = ["--ranks=2", "--set=parallel.oversubscribe=true"];
     exits(&[&audit, &ranks[..]].concat(), 0, &["audit of m0, rounds ", ": correct", " 0 failed"]);
     federation.wait("the ledger has the attestation", |this| {
@@ -77,7 +85,7 @@ fn an_outsider_finds_the_false_spans_in_an_archive() {
     }
     federation.start_trainer(2);
     federation.start_trainer(0);
-    federation.start_attacker(1, &["--lie=same_batch"]);
+    federation.start_attacker(1, &["--cheat=same_batch"]);
     let history = History::new(&federation.path(0).join("spool/history"));
     federation.wait("the run ends", |_| history.snapshots().unwrap().contains(&12));
     let node = federation.dir(0);

@@ -56,11 +56,9 @@ impl Federation {
         let dir = self.dir(index);
         let name = format!("m{index}");
         let listen = self.address(index);
-        let args =
-            ["node", "--dir", &dir, "--join", invitation, "--name", &name, "--listen", &listen];
-        let args = [&args, flags].concat();
-        self.nodes[index] =
-            Some(Process::start(&self.path(index).join("node.log"), program(&args)));
+        let join = [&[invitation, "--name", &name], flags].concat();
+        let command = join_and_run_node(&dir, &join, &["--listen", &listen]);
+        self.nodes[index] = Some(Process::start(&self.path(index).join("node.log"), command));
     }
 
     /// Has the first of the `validators` propose an amendment, and the others vote for it.
@@ -84,7 +82,7 @@ impl Federation {
     fn awaited_amendment(&self, index: usize) -> String {
         let find = |this: &Self| {
             let log = fs::read_to_string(this.path(index).join("node.log")).unwrap();
-            let id = log.split_once("node vote --dir DIR ")?.1.get(..32)?;
+            let id = log.split_once("federation vote DIR ")?.1.get(..32)?;
             Some(id.to_owned())
         };
         self.wait("the invitee names an amendment", |this| find(this).is_some());
@@ -168,10 +166,9 @@ fn later_members_join_with_an_invitation_and_count() {
 /// Checks that a stranger cannot join with used invitations, or with invalid ones.
 fn check_refusals(federation: &mut Federation, used: &str, other_used: &str) {
     let stranger = federation.add_dir();
-    let listen = "127.0.0.1:0";
     let dir = federation.dir(stranger);
     let join = |file: &str, words| {
-        refused(&["node", "--dir", &dir, "--join", file, "--listen", listen], words);
+        refused(&["join", file, "--dir", &dir, "--no-start"], words);
     };
     join(used, "another node has used this invitation");
     join(&federation.invite_with(2, &["--hours", "0"]), "invitation expired");
@@ -304,7 +301,7 @@ fn a_new_validator_and_a_replaced_key_vote_at_once() {
     let restored = federation.add_dir();
     let dir = federation.dir(restored);
     fs::remove_file(federation.path(restored).join("chain.redb")).unwrap();
-    let join = ["node", "--dir", &dir, "--join", &invitation, "--listen", "127.0.0.1:0"];
+    let join = ["join", &invitation, "--dir", &dir, "--no-start"];
     refused(&join, "has no record of what its key has signed");
     let second = federation.add_dir();
     // Its admission changes the fingerprint, and it can only know the earlier one.
@@ -322,7 +319,7 @@ fn a_new_validator_and_a_replaced_key_vote_at_once() {
     federation.vote_when_listed(0, &federation.awaited_amendment(successor));
     let replaced = "has replaced this member's key";
     federation.expect_exit(0, 1, replaced);
-    refused(&["node", "--dir", &federation.dir(0)], replaced);
+    refused(&["federation", "start", &federation.dir(0), "--only=node"], replaced);
     federation.wait("it has the seat", |this| this.path(successor).join("genesis.toml").exists());
     federation.start_trainer(successor);
     federation.wait_until_counted(successor);
@@ -336,7 +333,7 @@ fn a_new_validator_and_a_replaced_key_vote_at_once() {
     federation.vote_when_listed(successor, &federation.awaited_amendment(restored));
     // But it may have a seat to lose, and no founder has signed the ledger.
     federation.expect_exit(restored, 1, "`--trust FINGERPRINT`");
-    let join = ["node", "--dir", &dir, "--join", &invitation, "--listen", "127.0.0.1:0"];
+    let join = ["join", &invitation, "--dir", &dir, "--no-start"];
     refused(&[&join[..], &["--trust", &"0".repeat(32)]].concat(), "do not have the fingerprint");
     let fingerprint = federation.fingerprint(successor);
     federation.start_joining_with(restored, &invitation, &["--trust", &fingerprint]);

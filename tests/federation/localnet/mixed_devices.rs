@@ -33,7 +33,13 @@ fn an_a100_an_h100_and_a_cpu_audit_each_other() {
     for (index, gpu) in GPUS.into_iter().enumerate() {
         federation.start_node(index);
         let dir = federation.path(index);
-        let mut trainer = program(&["train", "--node", &federation.dir(index), "--threads=1"]);
+        let mut trainer = program(&[
+            "federation",
+            "start",
+            &federation.dir(index),
+            "--only=trainer",
+            "--set=device.threads=1",
+        ]);
         if let Some(model) = gpu {
             trainer.args(["--set=device.kind=cuda", "--set=device.self_test=false"]);
             trainer.env("STANDIN_GPU", model).env("STANDIN_GPUS", "1");

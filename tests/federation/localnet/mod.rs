@@ -14,6 +14,7 @@ mod pool;
 mod rewards;
 mod steering;
 mod supervision;
+mod two_labs;
 mod volunteers;
 
 use std::collections::BTreeMap;
@@ -26,7 +27,7 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_node::node::{NodeStatus, RoundWait, read_ledger};
 use rustix::process::Signal;
 
-use crate::program::{Process, TIMEOUT, ok, program};
+use crate::program::{Process, TIMEOUT, join_and_run_node, ok, program};
 
 /// A model with a few thousand weights, and rounds below a second.
 pub const SMALL: &[&str] = &[
@@ -78,7 +79,7 @@ impl Federation {
         let (nodes, trainers, keys) = Default::default();
         let mut this = Self { nodes, trainers, keys, temp, number };
         let file = this.genesis();
-        let mut args = vec!["genesis".to_owned(), "new".into(), file];
+        let mut args = vec!["federation".to_owned(), "create".into(), "--out".into(), file];
         args.extend(
             SMALL
                 .iter()
@@ -133,13 +134,21 @@ impl Federation {
     }
 
     fn start_node_with(&mut self, index: usize, flags: &[&str]) {
+        self.start_founder(index, &[], flags);
+    }
+
+    /// Starts a node with further arguments for `join` and for `federation start`.
+    fn start_founder(&mut self, index: usize, join: &[&str], flags: &[&str]) {
         let address = self.address(index);
         let dir = self.dir(index);
         let genesis = self.genesis();
-        let args = ["node", "--dir", &dir, "--genesis", &genesis, "--listen", &address];
-        let args = [&args, flags].concat();
-        self.nodes[index] =
-            Some(Process::start(&self.path(index).join("node.log"), program(&args)));
+        let flags = [&["--listen", &address], flags].concat();
+        let command = if self.path(index).join("genesis.toml").exists() && join.is_empty() {
+            program(&[&["federation", "start", &dir, "--only=node"], &flags[..]].concat())
+        } else {
+            join_and_run_node(&dir, &[&[genesis.as_str()], join].concat(), &flags)
+        };
+        self.nodes[index] = Some(Process::start(&self.path(index).join("node.log"), command));
         self.wait("the node starts", |this| this.path(index).join("genesis.toml").exists());
     }
 
@@ -149,7 +158,9 @@ impl Federation {
 
     fn start_attacker(&mut self, index: usize, attack: &[&str]) {
         let dir = self.dir(index);
-        let args = [&["train", "--node", &dir, "--threads", "1"], attack].concat();
+        let args =
+            [&["federation", "start", &dir, "--only=trainer", "--set=device.threads=1"], attack]
+                .concat();
         self.trainers[index] =
             Some(Process::start(&self.path(index).join("trainer.log"), program(&args)));
     }
@@ -346,10 +357,13 @@ fn a_node_refuses_foreign_directories_and_genesis_files() {
     let dir = federation.dir(0);
     let genesis = federation.genesis();
     let empty = federation.temp.path().join("empty").display().to_string();
-    refused(&["train", "--node", &empty], "has no node; start one with");
+    refused(
+        &["federation", "start", &empty, "--only=trainer"],
+        "has no node; found a federation with",
+    );
     let stranger = federation.path(1).display().to_string();
-    refused(&["node", "--dir", &stranger, "--genesis", &genesis], "has no member with the key");
-    let continued = ["node", "--dir", &stranger, "--genesis", &genesis, "--continue", &dir];
+    refused(&["join", &genesis, "--dir", &stranger], "has no member with the key");
+    let continued = ["join", &genesis, "--dir", &stranger, "--continue", &dir];
     refused(&continued, "has another key already");
 
     // A single member is a valid federation.
@@ -359,20 +373,20 @@ fn a_node_refuses_foreign_directories_and_genesis_files() {
     federation.wait_for_rounds(0, 2);
     let listen = ["--listen", "127.0.0.1:0"];
     refused(
-        &["node", "--dir", &dir, listen[0], listen[1]],
+        &["federation", "start", &dir, "--only=node", listen[0], listen[1]],
         "another node is running in this directory",
     );
     federation.nodes[0] = None;
     let text = fs::read_to_string(&genesis).unwrap();
     let other = federation.temp.path().join("other.toml").display().to_string();
     fs::write(&other, text.replace("seed = 1", "seed = 2")).unwrap();
-    refused(&["node", "--dir", &dir, "--genesis", &other], "belongs to another federation");
+    refused(&["join", &other, "--dir", &dir], "belongs to another federation");
 
     let mut unnamed: toml::Table = text.parse().unwrap();
     unnamed["federation"].as_table_mut().unwrap().remove("dataset").unwrap();
     unnamed["data"].as_table_mut().unwrap().insert("dir".into(), "books".into());
     fs::write(&other, unnamed.to_string()).unwrap();
-    refused(&["node", "--dir", &dir, "--genesis", &other], "no fraud proof about the text");
+    refused(&["join", &other, "--dir", &dir], "no fraud proof about the text");
 }
 
 #[test]

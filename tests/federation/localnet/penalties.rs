@@ -20,7 +20,7 @@ impl Federation {
         for index in 0..members - 1 {
             federation.start_trainer(index);
         }
-        federation.start_attacker(members - 1, &["--lie", attack]);
+        federation.start_attacker(members - 1, &["--cheat", attack]);
         federation
     }
 
@@ -73,7 +73,7 @@ fn a_fraud_proof_removes_a_lazy_member_and_the_others_continue() {
     federation.nodes[3] = None;
     let dir = federation.dir(3);
     let genesis = federation.genesis();
-    refused(&["node", "--dir", &dir, "--genesis", &genesis], "slashed and removed");
+    refused(&["join", &genesis, "--dir", &dir], "slashed and removed");
 }
 
 #[test]

@@ -87,7 +87,7 @@ fn a_pool_acts_as_an_ordinary_member() {
     federation.wait("the pool waits", |this| log(this, 0).contains("do not fit on 1 machine"));
     let join = |this: &Federation, name: &str| {
         let invitation = this.path(0).join("trainer/pool/invitation").display().to_string();
-        let args = ["pool", "join", &invitation, "--threads=1", "--name", name, MEMORY];
+        let args = ["join", &invitation, "--threads=1", "--name", name, MEMORY];
         let machine = Process::start(&this.path(0).join(format!("{name}.log")), program(&args));
         this.wait("it has a layer", |this| log(this, 0).contains(&format!("{name} has layer 1")));
         this.wait_until_counted(0);
@@ -105,7 +105,7 @@ fn a_pool_acts_as_an_ordinary_member() {
     let _second = join(&federation, "second");
 
     federation.trainers[1] = None;
-    federation.start_attacker(1, &["--lie=false_step"]);
+    federation.start_attacker(1, &["--cheat=false_step"]);
     federation.wait("a verdict", |this| this.shows(0, |status| !status.convictions.is_empty()));
     let convictions = NodeStatus::read(&federation.path(0)).unwrap().convictions;
     let found = Vec::from_iter(convictions.iter().map(|it| (it.id, it.offence)));

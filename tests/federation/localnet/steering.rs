@@ -205,10 +205,11 @@ fn a_successor_continues_after_a_lost_quorum() {
 
     old.nodes.fill_with(|| None);
     let log = new.path(0).join("node.log");
-    let founder = program(&["node", "--dir", &new.dir(0), "--listen", &new.address(0)]);
+    let founder =
+        program(&["federation", "start", &new.dir(0), "--only=node", "--listen", &new.address(0)]);
     new.nodes[0] = Some(Process::start(&log, founder));
     fs::create_dir(new.path(1)).unwrap();
-    new.start_node_with(1, &["--continue", &old.dir(2)]);
+    new.start_founder(1, &["--continue", &old.dir(2)], &[]);
     new.wait("both nodes run", |this| (0..2).all(|index| this.shows(index, |_| true)));
     let log = fs::read_to_string(new.path(1).join("node.log")).unwrap();
     let grant = "has votes = 1, batches = 2 instead of votes = 0, batches = 2";
@@ -236,7 +237,7 @@ fn a_successor_continues_after_a_lost_quorum() {
     new.trainers[1] = None;
     new.nodes[1] = None;
     fs::remove_dir_all(new.path(1)).and_then(|()| fs::create_dir(new.path(1))).unwrap();
-    new.start_node_with(1, &["--continue", &old.dir(2)]);
+    new.start_founder(1, &["--continue", &old.dir(2)], &[]);
     new.wait("it abstains", |this| this.shows(1, |it| it.phase == NodePhase::Abstaining));
 }
 
@@ -250,11 +251,11 @@ fn successor_of(old: &Federation) -> Federation {
         number: old.number + 1,
     };
     let file = new.genesis();
-    let from = ["genesis", "new", &file, "--continue", &old.dir(0)];
+    let from = ["federation", "create", "--out", &file, "--continue", &old.dir(0)];
     refused(&[&from[..], &["--dir", &old.dir(0)]].concat(), "use another directory");
     let member = format!("--member=m2@{}", new.address(1));
     let dir = new.dir(0);
-    let address = format!("--address={}", new.address(0));
+    let address = format!("--advertise={}", new.address(0));
     let found =
         [&from[..], &["--dir", &dir, &address, &member, "--set=members.1.votes=1"]].concat();
     refused(&[&found[..], &["--set=model.layers=7"]].concat(), "--continue determines the model");

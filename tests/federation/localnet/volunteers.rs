@@ -1,4 +1,4 @@
-//! `neuroshard volunteer` and `node host`, as real processes.
+//! `neuroshard join` and `node host`, as real processes.
 
 use std::fs;
 use std::io::{self, Write};
@@ -27,7 +27,7 @@ impl Federation {
     }
 
     fn start_volunteer(&self, index: usize, address: &str, flags: &[&str]) -> Process {
-        let args = ["volunteer", address, "--dir", &self.dir(index), "--threads=1", "--nice=0"];
+        let args = ["join", address, "--dir", &self.dir(index), "--threads=1"];
         Process::start(&self.path(index).with_extension("log"), program(&[&args, flags].concat()))
     }
 
@@ -97,15 +97,15 @@ fn a_cheater_is_slashed_and_unfit_applicants_are_told_why() {
     for (flag, check) in
         [("--memory=200MiB", "memory"), ("--disk=128MiB", "disk"), ("--mbit=0.01", "speed")]
     {
-        refused(&["volunteer", &address, "--dir", &dir, flag], &format!("for this run: {check}"));
+        refused(&["join", &address, "--dir", &dir, flag], &format!("for this run: {check}"));
     }
     let foreign = "is not the directory of a volunteer of this host";
-    refused(&["volunteer", &address, "--dir", &federation.dir(0)], foreign);
+    refused(&["join", &address, "--dir", &federation.dir(0)], foreign);
     let mut forged: JoinAddress = address.parse().unwrap();
     forged.host.0[0] ^= 1;
-    refused(&["volunteer", &forged.to_string(), "--dir", &dir], foreign);
+    refused(&["join", &forged.to_string(), "--dir", &dir], foreign);
 
-    let mut cheater = federation.start_volunteer(1, &address, &["--lie=false_step"]);
+    let mut cheater = federation.start_volunteer(1, &address, &["--cheat=false_step"]);
     federation.wait_for_volunteer(1, "this key was slashed");
     assert_eq!(cheater.0.wait().unwrap().code(), Some(1));
     assert!(federation.shows(0, |it| it.epoch == 1 && it.convictions[0].proof_hash.is_some()));

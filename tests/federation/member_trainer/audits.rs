@@ -45,7 +45,7 @@ fn every_lie_is_detected_in_its_first_round() {
         ("forged_loss", 0, true),
         ("sign_flip", 0, true),
     ] {
-        let liar = trained(&federation, &["--lie", lie], 2);
+        let liar = trained(&federation, &["--cheat", lie], 2);
         let (round, result) = challenge(liar.audit(&[]).remove(0), lie);
         assert_eq!((round, &result), (first, &honest.receipts[first as usize].result), "{lie}");
         let claimed = &liar.receipts[first as usize].result;
@@ -57,10 +57,10 @@ fn every_lie_is_detected_in_its_first_round() {
 fn an_auditor_cannot_sign_with_an_execution_key_that_it_has_not_computed() {
     let member = trained(&Member::new(&[]), &[], 1);
     let claim = &member.receipts[0].result;
-    let asleep = member.audit(&["--lie", "sleeping_auditor"]).remove(0).unwrap();
+    let asleep = member.audit(&["--cheat", "sleeping_auditor"]).remove(0).unwrap();
     assert_eq!(asleep.finding, AuditFinding::Correct);
     assert_ne!(Some(asleep.proof.signer), claim.execution_key);
-    let accused = member.audit(&["--lie", "false_accusation"]).remove(0);
+    let accused = member.audit(&["--cheat", "false_accusation"]).remove(0);
     assert_ne!(&challenge(accused, "false_accusation").1, claim);
 }
 
@@ -79,8 +79,8 @@ fn first_turn(member: &Member, audit: &AuditOrder, challenger: u64) -> Transcrip
 
 #[test]
 fn the_author_of_a_false_receipt_concedes_unless_it_bluffs_or_stalls() {
-    let member = trained(&Member::new(&[]), &["--lie", "conceder"], 1);
-    let staller = trained(&member, &["--lie", "staller"], 1);
+    let member = trained(&Member::new(&[]), &["--cheat", "conceder"], 1);
+    let staller = trained(&member, &["--cheat", "staller"], 1);
     assert_eq!(staller.receipts, member.receipts);
     let audit = member.order_audits().remove(0);
     let turn = first_turn(&member, &audit, 1);
@@ -90,17 +90,17 @@ fn the_author_of_a_false_receipt_concedes_unless_it_bluffs_or_stalls() {
         .unwrap();
     let play = |args: &[&str]| {
         member.spool.retain_disputes(|_| false).unwrap();
-        let mut command = member.command(&[]);
-        command.arg("--audits-only").args(args);
+        let mut command = member.command_for("auditor", &[]);
+        command.args(args);
         let mut job = member.start(command);
         member.wait("the end", || job.0.try_wait().unwrap());
         member.spool.last_move(&turn.id).unwrap().map(|played| played.action)
     };
     assert_eq!(play(&["--ranks", "2"]), Some(Action::Concede));
     member.wait_for_words("hardware fault, such as a memory error");
-    assert_eq!(play(&["--lie", "conceder"]), Some(Action::Concede));
-    assert!(matches!(play(&["--lie", "false_step"]), Some(Action::Answer(_))));
-    assert_eq!(play(&["--lie", "staller"]), None);
+    assert_eq!(play(&["--cheat", "conceder"]), Some(Action::Concede));
+    assert!(matches!(play(&["--cheat", "false_step"]), Some(Action::Answer(_))));
+    assert_eq!(play(&["--cheat", "staller"]), None);
     member.wait_for_words("it stalls on purpose");
 }
 
@@ -113,12 +113,12 @@ fn an_author_answers_each_challenger_and_is_not_finished_while_a_dispute_is_open
     member.spool.write_audit_orders(&orders).unwrap();
     member.spool.write_dispute_count(2).unwrap();
     member.order(|order| (order.is_finished, order.assignments) = (true, [].into()));
-    let start = |args: &[&str]| {
-        let mut command = member.command(&[]);
+    let start = |part: &str, args: &[&str]| {
+        let mut command = member.command_for(part, &[]);
         command.args(args);
         member.start(command)
     };
-    let mut trainer = start(&["--idle", "1", "--ranks", "2"]);
+    let mut trainer = start("trainer", &["--idle", "1", "--ranks", "2"]);
     assert_eq!(member.wait("the end", || trainer.0.try_wait().unwrap()).code(), Some(85));
     let answers = || {
         turns.clone().map(|turn| {
@@ -132,7 +132,7 @@ fn an_author_answers_each_challenger_and_is_not_finished_while_a_dispute_is_open
 
     // An auditor job gives the same answers on other ranks, and waits for the challengers.
     member.spool.retain_disputes(|_| false).unwrap();
-    let mut job = start(&["--audits-only"]);
+    let mut job = start("auditor", &[]);
     member.wait("the same answers", || (answers() == first).then_some(()));
     std::thread::sleep(std::time::Duration::from_millis(500));
     assert!(job.0.try_wait().unwrap().is_none());

@@ -98,7 +98,8 @@ impl Member {
         let key = ok(&["node", "key", "--dir", dir.to_str().unwrap()]).trim().to_owned();
         let file = dir.join("genesis.toml");
         let member = format!("anna={key}");
-        let mut args = vec!["genesis", "new", file.to_str().unwrap(), "--member", &member];
+        let mut args =
+            vec!["federation", "create", "--out", file.to_str().unwrap(), "--member", &member];
         // The emulator's run time is proportional to the number of kernel launches.
         let few_shards = Some(&"parallel.shards=2").filter(|_| slowdown() > 1);
         args.extend(SMALL.iter().chain(few_shards).chain(sets).flat_map(|set| ["--set", *set]));
@@ -147,7 +148,12 @@ impl Member {
     }
 
     fn command(&self, sets: &[&str]) -> Command {
-        let mut command = program(&["train", "--node"]);
+        self.command_for("trainer", sets)
+    }
+
+    /// The command for one `part` of the member: the trainer or the auditor.
+    fn command_for(&self, part: &str, sets: &[&str]) -> Command {
+        let mut command = program(&["federation", "start", "--only", part]);
         command.arg(self.dir());
         command.args(["--set", "device.threads=1", "--set", "parallel.oversubscribe=true"]);
         if let Ok(kind) = std::env::var("NEUROSHARD_TEST_DEVICE") {
@@ -385,9 +391,9 @@ impl Member {
     /// may be running.
     fn audit(&self, args: &[&str]) -> Vec<Option<Testimony>> {
         let orders = self.order_audits();
-        let mut command = self.command(&[]);
+        let mut command = self.command_for("auditor", &[]);
         self.spool.write_member(PeerId::from_index(7)).unwrap();
-        command.arg("--audits-only").args(args);
+        command.args(args);
         let mut job = self.start(command);
         self.wait("the end of the auditor job", || job.0.try_wait().unwrap());
         self.spool.write_member(self.key).unwrap();
@@ -459,8 +465,6 @@ fn a_gpu_member_without_kernels_for_the_heads_neither_trains_nor_audits() {
     let member = Member::new(&["model.head_dim=130"]);
     member.order(|_| ());
     refused(member.command(&[]), "model.head_dim: 130");
-    let mut auditor = member.command(&[]);
-    auditor.arg("--audits-only");
-    refused(auditor, "model.head_dim: 130");
+    refused(member.command_for("auditor", &[]), "model.head_dim: 130");
     assert_eq!(member.spool.receipt().unwrap(), None);
 }

@@ -12,7 +12,7 @@ use crate::program::{Process, program};
 fn start(member: &Member, ranks: usize) -> (Process, Vec<Process>) {
     let mut node = program(&[]);
     let mut trainer = member.command(&[]);
-    node.args(["node", "--listen", "127.0.0.1:0", "--auto-back", "growth", "--dir"])
+    node.args(["federation", "start", "--only=node", "--listen=127.0.0.1:0", "--auto-back=growth"])
         .arg(member.dir());
     trainer.args(["--ranks", &ranks.to_string()]);
     (Process::start(&member.log(), node), vec![Process::start(&member.log(), trainer)])

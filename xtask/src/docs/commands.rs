@@ -30,7 +30,8 @@ cp -r books public
 cp -r books records
 for n in $(seq 80); do echo "{\"instruction\": \"$n\", \"output\": \"$((n * n))\"}"; done >chats.jsonl
 cp chats.jsonl records.jsonl
-neuroshard genesis new federation.toml --member bern=KEY@127.0.0.1:4919 --member jena=KEY@127.0.0.1:4929
+neuroshard federation create --out federation.toml \
+    --member bern=KEY@127.0.0.1:4919 --member jena=KEY@127.0.0.1:4929
 neuroshard data prepare books --out data/books --vocab-size 600
 neuroshard train --set data.dir=data/books --set run.dir=runs/books
 neuroshard export runs/books --hf smol
@@ -44,7 +45,9 @@ ln -s runs/books DIR
 /// The pages leave a member of another federation behind.
 const SETUP_FOR_HELP: &str = "
 rm -r member
-neuroshard genesis new federation.toml --member bern=KEY@127.0.0.1:4919
+neuroshard federation create --out federation.toml --member bern=KEY@127.0.0.1:4919
+neuroshard join federation.toml --no-start
+neuroshard federation create
 ";
 
 /// Only detects hangs: next to the labs, this check may get a twentieth of a core.

@@ -5,10 +5,10 @@
 //! sandbox.
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{self, Command};
+use std::process::{self, Command, Stdio};
 use std::time::Duration;
 use std::{env, thread};
 
@@ -89,26 +89,19 @@ fn neuroshard(documented: &[String]) -> Result {
     let first = arguments.word(0).to_owned();
     let second = arguments.word(1).to_owned();
     match (first.as_str(), second.as_str()) {
-        ("node", "--dir") | ("pool", "join") => return run_briefly(&arguments),
+        ("join", _) => return run_briefly(&arguments),
         ("node", "status") => return run_accepting(&mut arguments.command()?, NOT_RUNNING),
-        ("train", "--node") => {
-            arguments.set(ONE_THREAD);
+        ("federation", "start") => {
+            if arguments.value_of("--only") != Some("node") {
+                arguments.set(ONE_THREAD);
+            }
             return run_briefly(&arguments);
         }
         ("train", _) => return train(arguments),
         ("localnet", _) => return localnet(arguments),
         ("serve", run) if run.starts_with("runs") => return serve(arguments),
         ("proxy", server) if server.starts_with("KEY@") => return proxy(),
-        ("genesis", "new") => {
-            fs::remove_file(arguments.word(2)).ok();
-            remove(arguments.value_of("--dir"));
-            if arguments.starts_from_scratch() {
-                shrink_federation(&mut arguments);
-                arguments.set("model.head_dim=8 optim.schedule=constant");
-                // The pages start a member's trainer on up to four ranks.
-                arguments.set("train.batch_sequences=4");
-            }
-        }
+        ("federation", "create") => return create(arguments),
         ("data", "prepare") | ("import", _) => remove(arguments.value_of("--out")),
         ("export", _) => remove(arguments.value_of("--hf").or(arguments.value_of("--gguf"))),
         ("bench", "kernels") => arguments.0.push("--quick".into()),
@@ -122,7 +115,7 @@ fn shrink(documented: &[String]) -> Result<Arguments> {
     // Documented audits name steps of a run with receipts, so that run keeps its length.
     // So does a genesis from a model, whose steps must stay a multiple of its round.
     let has = |wanted: &str| documented.iter().any(|word| word == wanted);
-    let keeps_steps = has("--receipts") || (has("genesis") && has("--from"));
+    let keeps_steps = has("--receipts") || (has("create") && has("--from"));
     let mut member_dir = "member";
     let mut flag = "";
     let mut shrunk = Vec::new();
@@ -150,6 +143,35 @@ fn shrink(documented: &[String]) -> Result<Arguments> {
         flag = word;
     }
     Ok(Arguments(shrunk))
+}
+
+/// Founds a federation. If the command also starts it, it is stopped once it has said what to do
+/// next.
+fn create(mut arguments: Arguments) -> Result {
+    let starts = !arguments.has("--out") && !arguments.has("--no-start");
+    // Other commands of the pages have their own member in the default directory.
+    if !arguments.has("--out") && !arguments.has("--dir") {
+        arguments.0.extend(["--dir".into(), "created".into()]);
+    }
+    remove(arguments.value_of("--out"));
+    remove(arguments.value_of("--dir"));
+    if arguments.starts_from_scratch() {
+        shrink_federation(&mut arguments);
+        arguments.set("model.head_dim=8 optim.schedule=constant");
+        // The pages start a member's trainer on up to four ranks.
+        arguments.set("train.batch_sequences=4");
+    }
+    if !starts {
+        return Err(arguments.command()?.exec().into());
+    }
+    remove(Some("invitation.txt"));
+    let mut member = arguments.command()?.stdout(Stdio::piped()).spawn()?;
+    for line in BufReader::new(member.stdout.take().ok_or("no output")?).lines() {
+        if line? == "next:" {
+            cmd!("kill", member.id().to_string()).run()?;
+        }
+    }
+    process::exit(member.wait()?.code().ok_or("killed by a signal")?)
 }
 
 fn shrink_federation(arguments: &mut Arguments) {
@@ -306,7 +328,7 @@ fn sbatch(arguments: &[String]) -> Result {
 
     let mut train = vec!["train".to_owned()];
     if rest[0].ends_with("/trainer.sbatch") {
-        train.push("--node".into());
+        train = words("federation start --only trainer");
     }
     train.extend_from_slice(&rest[1..]);
     train.extend(["--ranks".into(), ranks.to_string()]);

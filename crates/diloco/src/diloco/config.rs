@@ -18,8 +18,8 @@ pub struct Config {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub momentum: Option<f64>,
     /// Inner steps (tau) between an update and its outer step, so that transfers overlap with
-    /// training. They count toward the next update. Below `inner_steps`. `genesis new` writes a
-    /// tenth of that, or with `--mbit` enough for the transfers.
+    /// training. They count toward the next update. Below `inner_steps`. `federation create` writes
+    /// a tenth of that, or with `--mbit` enough for the transfers.
     pub overlap_steps: u64,
 }
 

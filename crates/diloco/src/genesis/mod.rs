@@ -77,13 +77,13 @@ pub struct FederationConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]
     pub dataset: Option<Hash>,
-    /// The bundle of that dataset's files, which nodes fetch from each other. `genesis new` sets
-    /// it. Default: every member needs its own copy, and none can contribute data.
+    /// The bundle of that dataset's files, which nodes fetch from each other. `federation create`
+    /// sets it. Default: every member needs its own copy, and none can contribute data.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
     pub data_bundle: Option<BlobRef>,
-    /// The bundle of the weights with which training starts. `genesis new --from` sets it. Default:
-    /// random weights.
+    /// The bundle of the weights with which training starts. `federation create --from` sets it.
+    /// Default: random weights.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
     pub initial_weights: Option<BlobRef>,
@@ -108,15 +108,15 @@ pub struct FederationConfig {
     /// faster, and make audits longer.
     pub span_steps: u64,
     /// Rounds between two snapshots of the outer state. They should last longer than the download
-    /// of a snapshot; `genesis new --mbit` sees to that. Nodes keep the updates of up to three such
-    /// intervals.
+    /// of a snapshot; `federation create --mbit` sees to that. Nodes keep the updates of up to
+    /// three such intervals.
     pub snapshot_rounds: u64,
     /// How many older snapshots every node keeps for a rollback, up to 32. With n of them, the
     /// oldest is 2^(n-1) to 2^n snapshots old.
     pub restore_points: u8,
     /// How many seconds the slowest member is expected to need for a round, including transfers.
-    /// Nodes wait up to four times as long for a straggler. `genesis new --mbit` sets it. Default:
-    /// nodes rely on `round_s` and on their own measurements.
+    /// Nodes wait up to four times as long for a straggler. `federation create --mbit` sets it.
+    /// Default: nodes rely on `round_s` and on their own measurements.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub slowest_round_s: Option<u64>,
     /// How many seconds the trainers should compute in a round. One that is too slow for its

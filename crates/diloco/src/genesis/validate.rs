@@ -50,7 +50,7 @@ impl Genesis {
         // Nodes fetch the model's bundles without checking them as datasets.
         let data = self.federation.data_bundle;
         let model = [self.federation.initial_weights, self.federation.model_files];
-        let reason = "names the initial model; write the file with `neuroshard genesis new`";
+        let reason = "names the initial model; write the file with `federation create`";
         errors.require(data.is_none() || !model.contains(&data), "federation.data_bundle", reason);
         let reason = "members do not share these directories; use `neuroshard eval --data`";
         errors.require(self.data.validation.is_empty(), "data.validation", reason);

@@ -12,7 +12,7 @@ use crate::codec;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The genesis file has an adapter, but no weights.
-    #[error("LoRA needs a trained model; found the federation with `genesis new --from MODEL`")]
+    #[error("LoRA needs a trained model; name one with `federation create --from MODEL`")]
     NoBaseModel,
     /// The genesis file is not valid.
     #[error("the genesis file is not valid\n  {0:#}")]

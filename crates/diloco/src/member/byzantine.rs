@@ -18,7 +18,7 @@ use crate::dispute::{ATTENTION_BACKWARD, OperationId, TraceProgram};
 use crate::genesis::Genesis;
 use crate::simulate::attack::{AttackKind, UpdateForger, updates_in};
 
-/// An attack by a member, as `--lie` names it.
+/// An attack by a member, as `--cheat` names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberAttack {
     /// The member trains honestly but publishes a different update.

@@ -71,14 +71,14 @@ pub enum Error {
     /// The key is not that of a member.
     #[error(
         "this node's key {id} is not a member of the federation; ask a validator for an \
-         invitation, and start with `--join FILE`. Keep this directory: its key may own NEURO"
+         invitation, and pass it to `neuroshard join`. Keep this directory: its key may own NEURO"
     )]
     NotMember { id: PeerId },
     /// The node missed the block that ended its membership.
     #[error(
         "this member was removed, or its key replaced, while its node was offline; to rejoin, ask \
-         for an invitation, and start with `--join FILE`. Keep this directory: its key may own \
-         NEURO"
+         for an invitation, and pass it to `neuroshard join`. Keep this directory: its key may \
+         own NEURO"
     )]
     MembershipEnded,
     /// This member was slashed, and an amendment has removed it.
@@ -87,8 +87,8 @@ pub enum Error {
     /// An amendment has given this member's seat to another key.
     #[error(
         "an amendment has replaced this member's key with {new_key}, so this node cannot run any \
-         more; ask a validator that you trust for an invitation, and start the node that has the \
-         new key with `--join FILE`. Keep the old key: it may own NEURO"
+         more; ask a validator that you trust for an invitation, and pass it to `neuroshard join` \
+         with the --dir of the new key. Keep the old key: it may own NEURO"
     )]
     KeyReplaced { new_key: PeerId },
     /// Only a validator can invite.

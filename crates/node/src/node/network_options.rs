@@ -67,6 +67,11 @@ impl BindAddress {
     /// Any free port, on all addresses.
     pub const ANY_PORT: Self = Self { ip: None, port: Some(0) };
 
+    /// This port, on all addresses.
+    pub const fn with_port(port: u16) -> Self {
+        Self { ip: None, port: Some(port) }
+    }
+
     fn or(self, ip: IpAddr, port: u16) -> SocketAddr {
         SocketAddr::new(self.ip.unwrap_or(ip), self.port.unwrap_or(port))
     }
@@ -78,12 +83,13 @@ impl NetworkOptions {
         let path = dir.join(FILE);
         let options = toml::from_slice(&files::read(&path)?.unwrap_or_default());
         let invalid = |error: toml::de::Error| {
-            io::Error::other(format!("{}; correct it, or use --reset-network", error.message()))
+            io::Error::other(format!("{}; correct it, or remove it", error.message()))
         };
         Ok(options.map_err(invalid).map_err(files::Error::new("read", &path))?)
     }
 
-    pub(super) fn write(&self, dir: &Path) -> Result<(), Error> {
+    /// Remembers the options for later starts in `dir`.
+    pub fn write(&self, dir: &Path) -> Result<(), Error> {
         let path = dir.join(FILE);
         files::replace(&path, toml::to_string(self).unwrap_or_default().as_bytes())?;
         files::keep(&path);

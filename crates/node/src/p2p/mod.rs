@@ -121,10 +121,10 @@ fn listen_remedy(reason: &str) -> &'static str {
     if is(rustix::io::Errno::ACCESS) {
         "a port below 1024 needs CAP_NET_BIND_SERVICE; or forward it to a higher one"
     } else if is(rustix::io::Errno::ADDRNOTAVAIL) {
-        "this machine has no such address; a gateway's belongs in --advertise, and --reset-network \
-         forgets that of an earlier start"
+        "this machine has no such address; a gateway's belongs in --advertise, and --listen \
+         replaces that of an earlier start"
     } else {
-        "choose another port or stop what uses it"
+        "choose another port with --listen, or stop what uses it"
     }
 }
 

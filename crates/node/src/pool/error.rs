@@ -13,13 +13,16 @@ use crate::p2p;
 pub enum Error {
     /// The text is not an invitation.
     #[error(
-        "not an invitation to a pool, nor a file with one; copy the file that the pool's leader \
-         names at its start"
+        "the invitation to the pool is corrupt; copy the whole file that the pool's leader names \
+         at its start"
     )]
     InvalidInvitation,
-    /// The file with this name cannot be read.
-    #[error("{0:.200} is not an invitation to a pool, and cannot be read as a file with one")]
-    InvitationFile(String, #[source] io::Error),
+    /// A machine has never reached the leader at these addresses, for this reason.
+    #[error(
+        "the pool's leader does not respond at {0}. Check that it is running and that its port is \
+         open; if its addresses are private, it needs --advertise"
+    )]
+    NoLeader(String),
     /// The leader does not admit this machine, or no longer, for this reason.
     #[error("the pool's leader has refused this machine: {0}")]
     Refused(String),

@@ -1,13 +1,11 @@
 //! The invitation token with which a machine joins a pool.
 
 use std::fmt;
-use std::path::Path;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use data_encoding::BASE32_NOPAD;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Domain, Hash, SigningKey};
-use neuroshard_base::files::Storage;
 
 use super::Error;
 use crate::p2p::PeerAddress;
@@ -25,17 +23,18 @@ impl PoolInvitation {
         Self { leader, token: key.derive(Domain::Invitation, b"pool") }
     }
 
-    /// Parses an invitation, or else reads it from the file with this name.
+    /// Whether a text is an invitation, or the start of one.
+    pub fn resembles(text: &str) -> bool {
+        let digits = text.trim().strip_prefix(PREFIX).unwrap_or_default();
+        digits.bytes().take_while(u8::is_ascii_alphanumeric).count() > 32
+    }
+
+    /// Parses an invitation.
     ///
     /// # Errors
-    /// [`Error::InvalidInvitation`], also after a typo, or why the file cannot be read.
-    pub fn load(word: &str) -> Result<Self, Error> {
-        let bytes = match Storage::Shared.read(Path::new(word), MAX_BYTES) {
-            // An error must not quote what may be a mistyped secret.
-            Err(_) if word.split('/').any(|part| part.len() > MAX_NAME_BYTES) => word.into(),
-            read => read.map_err(|cause| Error::InvitationFile(word.to_owned(), cause))?,
-        };
-        str::from_utf8(&bytes).ok().and_then(Self::parse).ok_or(Error::InvalidInvitation)
+    /// [`Error::InvalidInvitation`], also after a typo.
+    pub fn from_text(text: &str) -> Result<Self, Error> {
+        Self::parse(text).ok_or(Error::InvalidInvitation)
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -70,6 +69,3 @@ impl fmt::Debug for PoolInvitation {
 }
 
 const PREFIX: &str = "pool1";
-/// The longest file name that an error quotes. Every invitation is longer.
-const MAX_NAME_BYTES: usize = 50;
-const MAX_BYTES: u64 = 1 << 16;

@@ -6,7 +6,7 @@ use std::net::Ipv6Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, SigningKey};
@@ -73,10 +73,10 @@ struct Session {
 
 impl Machine {
     /// Joins the pool and calls `work` for each formation, until the pool has finished or a stop is
-    /// requested. While the leader cannot be reached, it keeps trying.
+    /// requested. Once it has reached the leader, it waits for it through any outage.
     ///
     /// # Errors
-    /// If the leader refuses this machine.
+    /// If the leader refuses this machine, or does not respond within a minute of its first try.
     pub fn run(&self, work: Work<'_>) -> Result<MachineEnding, Error> {
         let key = SigningKey::generate().map_err(Error::System)?;
         let leader = &self.invitation.leader;
@@ -86,12 +86,15 @@ impl Machine {
         let not_leader = |it: Opened| Close::Refused.close(&it.channel, "this is not the leader");
         runtime.spawn(port.clone().serve(not_leader, drop));
         let mut last_reason = None;
+        // A machine with a backup has been in this pool before.
+        let mut deadline = (!self.backup_dir().is_dir()).then(|| Instant::now() + FIRST_CONTACT);
         let ending = loop {
             let mut end = match runtime.block_on(self.unless_stopped(self.connect(&port))) {
                 None => break Ok(MachineEnding::Stopped),
                 Some(Err(end)) => end,
                 Some(Ok((channel, stream, answer))) => {
                     last_reason = None;
+                    deadline = None;
                     self.follow(&runtime, &port, channel, stream, answer, work)
                 }
             };
@@ -104,15 +107,22 @@ impl Machine {
                 code if Close::Failed.is(code) => end.reason.insert_str(0, "it has failed: "),
                 _ => {}
             }
+            let outage = format!("{}: {}", NodeAddress::list(&leader.addresses), end.reason);
+            if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+                break Err(Error::NoLeader(outage));
+            }
             if last_reason.as_ref() != Some(&end.reason) {
                 last_reason = Some(end.reason.clone());
-                let addresses = NodeAddress::list(&leader.addresses);
-                (self.observer)(PoolEvent::Reconnecting(format!("{addresses}: {}", end.reason)));
+                (self.observer)(PoolEvent::Reconnecting(outage));
             }
             std::thread::sleep(RETRY_PAUSE);
         };
         runtime.block_on(port.close());
         ending
+    }
+
+    fn backup_dir(&self) -> PathBuf {
+        self.backups.join(format!("{:.8}", self.invitation.leader.peer.to_string()))
     }
 
     async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Option<T> {
@@ -183,7 +193,7 @@ impl Machine {
             }
         });
         let finished = runtime.spawn(session.read_commands(commands));
-        let dir = self.backups.join(format!("{:.8}", self.invitation.leader.peer.to_string()));
+        let dir = self.backup_dir();
         std::thread::scope(|scope| {
             let report = &report;
             scope.spawn(move || {
@@ -289,3 +299,5 @@ impl Assignment {
 
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// How long a new machine tries to reach the leader.
+const FIRST_CONTACT: Duration = Duration::from_secs(60);

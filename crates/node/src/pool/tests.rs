@@ -107,16 +107,16 @@ fn every_typo_in_an_invitation_is_detected() {
     let (leader, _, dir) = leader();
     let text = leader.invitation().to_string();
     let file = dir.path().join("invitation");
-    for word in [&text, file.to_str().unwrap()] {
-        assert_eq!(PoolInvitation::load(word).unwrap(), *leader.invitation());
+    for text in [&text, &std::fs::read_to_string(file).unwrap()] {
+        assert_eq!(PoolInvitation::from_text(text).unwrap(), *leader.invitation());
     }
     for at in 0..text.len() {
         let other = if &text[at..=at] == "a" { "b" } else { "a" };
         assert!(
-            PoolInvitation::load(&[&text[..at], other, &text[at + 1..]].concat()).is_err(),
+            PoolInvitation::from_text(&[&text[..at], other, &text[at + 1..]].concat()).is_err(),
             "{at}"
         );
-        assert!(PoolInvitation::load(&text[..at]).is_err(), "{at}");
+        assert!(PoolInvitation::from_text(&text[..at]).is_err(), "{at}");
     }
 }
 

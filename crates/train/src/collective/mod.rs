@@ -70,7 +70,7 @@ pub use open_mpi::open_mpi_kill_timeout;
 pub use outcome::{Wire, merge_outcomes, run_on_rank_zero};
 pub use parts::Partition;
 pub use request::{Completer, Request, StallWatch};
-pub use start::{ConnectedRanks, StartOptions, is_rank_zero, start};
+pub use start::{ConnectedRanks, StartOptions, is_rank_zero, launched_processes, start};
 pub use threads::{single_rank, thread_ranks};
 pub use topology::{format_list, numa_nodes};
 

@@ -100,6 +100,12 @@ pub fn is_rank_zero() -> bool {
         .is_none_or(|rank: usize| rank == 0)
 }
 
+/// How many processes a launcher such as mpirun or srun has started with this one; else 1.
+pub fn launched_processes() -> usize {
+    let own = variable("NEUROSHARD_RANKS").and_then(|ranks| ranks.parse().ok());
+    own.or(launcher::launched_process(&variable).map(|process| process.size)).unwrap_or(1)
+}
+
 /// How to connect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Choice {

@@ -52,8 +52,8 @@ pub struct Config {
     /// (docs/reference/default-hyperparameters.md), otherwise 5.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub newton_schulz_steps: Option<usize>,
-    /// Decay rate of Muon's momentum, below 1. Default: 0.95; `genesis new` lowers it, because the
-    /// outer step adds a second momentum.
+    /// Decay rate of Muon's momentum, below 1. Default: 0.95; `federation create` lowers it,
+    /// because the outer step adds a second momentum.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub muon_momentum: Option<f64>,
     /// Decay rates of AdamW's first and second moments, each below 1. Default: 0.9 (down to 0.5 in

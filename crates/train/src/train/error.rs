@@ -64,7 +64,7 @@ pub enum Error {
     /// The run directory already holds a run.
     #[error(
         "{} holds a run already; continue it with --resume, or choose another run.dir; a \
-         federation member's trainer takes --node DIR",
+         federation's member runs with `neuroshard federation start`",
         .path.display()
     )]
     RunExists { path: PathBuf },

@@ -46,16 +46,17 @@ impl LocalMember {
         trainer: &[String],
     ) -> Result<Self, Failure> {
         let path = dir.display().to_string();
-        let start = |log, first: [&str; 5], more: &[String]| {
+        let start = |log, only: [&str; 2], more: &[String]| {
+            let first = ["federation", "start", &path, only[0], only[1]];
             Process::start(dir.join(log), [&first.map(String::from)[..], more].concat())
         };
-        let address = &member.addresses[0];
+        let listen = format!("--listen={}", member.addresses[0]);
         Ok(Self {
             name: member.name.clone(),
             id: member.key,
             dir: dir.to_owned(),
-            node: start("node.log", ["node", "--dir", &path, "--listen", address], node)?,
-            trainer: start("trainer.log", ["train", "--node", &path, "--threads", "1"], trainer)?,
+            node: start("node.log", ["--only=node", &listen], node)?,
+            trainer: start("trainer.log", ["--only=trainer", "--set=device.threads=1"], trainer)?,
             machines: Vec::new(),
         })
     }
@@ -71,7 +72,7 @@ impl LocalMember {
         let log = |number| self.dir.join(format!("machine-{number}.log"));
         let number = (2..usize::MAX).find(|&number| !is_taken(&log(number))).unwrap_or_default();
         let invitation = self.dir.join(STATE).join("pool/invitation").display().to_string();
-        let first = ["pool", "join", &invitation, "--threads=1", "--set=device.kind=cpu"];
+        let first = ["join", &invitation, "--threads=1", "--set=device.kind=cpu"];
         let mut arguments = first.map(String::from).to_vec();
         arguments.extend(machine_arguments(&self.name, number, memory_bytes));
         self.machines.push(Process::start(log(number), arguments)?);

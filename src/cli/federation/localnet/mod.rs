@@ -106,7 +106,7 @@ fn start_member(
     let text = args.private_text.iter().find(|text| text.name == member.name);
     let mut trainer =
         Vec::from_iter(text.map(|text| format!("--private-text={}", text.dir.display())));
-    trainer.extend(attack.map(|attack| format!("--lie={}", attack.name())));
+    trainer.extend(attack.map(|attack| format!("--cheat={}", attack.name())));
     // All members share this host, and the demo's model is too small for a GPU's tensor cores.
     trainer.push("--set=device.kind=cpu".to_owned());
     if let Some(bytes) = limit_bytes {

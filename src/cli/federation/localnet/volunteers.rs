@@ -118,10 +118,7 @@ impl Volunteers {
         out.line(format_args!(
             "volunteers  {name} has {places} places for {count}, of which {cheaters} will cheat"
         ))?;
-        out.line(format_args!(
-            "            to join them: neuroshard volunteer {}",
-            quote(&address)
-        ))?;
+        out.line(format_args!("            to join them: neuroshard join {}", quote(&address)))?;
         Ok(address)
     }
 
@@ -154,10 +151,9 @@ impl Volunteer {
     fn start(&mut self, address: &str) -> Result<(), Failure> {
         self.process = None;
         let dir = self.dir.display().to_string();
-        // At a low priority, the members on this machine would starve it.
-        let mut arguments = vec!["volunteer", address, "--dir", &dir, "--threads=1", "--nice=0"];
+        let mut arguments = vec!["join", address, "--dir", &dir, "--threads=1"];
         if self.is_cheating {
-            arguments.push("--lie=false_step");
+            arguments.push("--cheat=false_step");
         }
         let arguments = arguments.into_iter().map(String::from).collect();
         self.process = Some(Process::start(self.dir.with_extension("log"), arguments)?);

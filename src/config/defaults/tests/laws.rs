@@ -58,7 +58,7 @@ fn genesis(members: u64, sets: &[String]) -> Result<Outcome, Error> {
     let file = crate::config::GenesisFile::from_text("genesis", &text);
     let genesis = crate::config::load_new_genesis(&file, sets)?;
     let values = values(&genesis.to_toml());
-    // `genesis new` prints the optimizer and the batch.
+    // `federation create` prints the optimizer and the batch.
     let announced = ["optim.kind", "train.batch_sequences"].map(|key| (key, String::new()));
     Ok(Outcome { values, announced: announced.into() })
 }

@@ -44,7 +44,7 @@ pub(crate) fn check_local_copy(genesis: &Genesis, node: &Path) -> Result<(), Err
     match FederatedJob::open(genesis) {
         Err(Error::Data(error)) if has_own_copy => {
             tracing::warn!(
-                "--data is unusable and can be left out; using the node's own copy of the \
+                "data.dir is unusable and can be left out; using the node's own copy of the \
                  dataset: {error}"
             );
             Ok(())
@@ -112,7 +112,7 @@ pub fn set_dataset(
 pub(crate) fn check_dataset_is_named(genesis: &Genesis) -> Result<(), Error> {
     if genesis.dataset_hash().is_none() {
         let reason = "is not set, so no fraud proof about the text could be checked; \
-            write the genesis file with `neuroshard genesis new --data DIR`";
+            write the genesis file with `neuroshard federation create DATA`";
         return Err(Error::invalid("federation.dataset", reason));
     }
     Ok(())
@@ -126,7 +126,7 @@ pub(super) fn check_tokens_are_provable(genesis: &Genesis, loader: &Loader) -> R
     check_manifest_bytes(genesis, opening.manifest_bytes())?;
     if opening.verify(genesis, &[], 0, 0) != Some(loader.sequences(0, 0, 1)?) {
         let reason = "no fraud proof about these tokens could be checked; leave out the data.* \
-            settings, or found the federation with `neuroshard genesis new --data DIR`";
+            settings, or found the federation with `neuroshard federation create DATA`";
         return Err(Error::invalid("data", reason));
     }
     Ok(())

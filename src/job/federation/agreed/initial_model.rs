@@ -143,14 +143,14 @@ impl InitialModel {
                 let Source::Run(model) = &self.source else {
                     let reason = "the model knows only the tokens of the synthetic language; \
                                   leave this out";
-                    return Err(Error::invalid("--data", reason));
+                    return Err(Error::invalid("DATA", reason));
                 };
                 return Ok(check_tokenizer_of(model.path(), dataset, corpus.dir())?);
             }
             (None, Some(_)) => {
                 let reason = "the model has its own tokenizer, and synthetic text would destroy \
                               what it knows; name the text to train on";
-                return Err(Error::invalid("--data", reason));
+                return Err(Error::invalid("DATA", reason));
             }
             (Some(corpus), Some(path)) => (corpus, path),
         };

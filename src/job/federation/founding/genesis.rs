@@ -20,9 +20,9 @@ use crate::job::Error;
 use crate::job::federation::agreed::{InitialModel, node_history, set_dataset};
 use crate::job::federation::error::FederationError;
 use crate::job::federation::governance::{DatasetEvent, DatasetObserver, PreparedText, check_name};
-use crate::job::federation::node_dir::NodeDir;
+use crate::job::federation::node_dir::{GENESIS_FILE, NodeDir};
 
-/// The members and settings of a new federation: the arguments of `neuroshard genesis new`.
+/// The members and settings of a new federation: the arguments of `neuroshard federation create`.
 /// docs/reference/configuration.md lists all settings.
 ///
 /// A setting comes from `overrides`, else from `file`, else from the `predecessor`, else from a
@@ -43,7 +43,7 @@ pub struct GenesisConfig {
     pub overrides: Vec<String>,
     /// The text to train on: a prepared dataset or, with a `founder`, anything that
     /// `neuroshard data prepare` reads. Default: synthetic stories.
-    pub data: Option<PathBuf>,
+    pub data: Vec<PathBuf>,
     /// The training speed of every member by name, in any unit. Unless this is empty, the grants of
     /// batches are proportional to it, and the slowest member gets one.
     pub speeds: Vec<(String, f64)>,
@@ -133,8 +133,13 @@ impl GenesisConfig {
         }
         let file = with_members(file, self.all_members()?)?;
         let genesis = self.build(&file, model.as_ref(), observer)?;
-        files::write_new(path, &[genesis.to_toml().as_bytes()])?;
-        self.install(&genesis).inspect_err(|_| _ = fs::remove_file(path))?;
+        // A founder's directory gets its own copy, which marks it as ready.
+        if self.founder.as_ref().is_some_and(|it| it.dir.path().join(GENESIS_FILE) == path) {
+            self.install(&genesis)?;
+        } else {
+            files::write_new(path, &[genesis.to_toml().as_bytes()])?;
+            self.install(&genesis).inspect_err(|_| _ = fs::remove_file(path))?;
+        }
         Ok(genesis.hash())
     }
 
@@ -250,7 +255,7 @@ impl GenesisConfig {
             ..Options::default()
         };
         let prepare = |text| PreparedText::new(text, node, &options, observer);
-        let prepared = self.data.as_deref().map(prepare).transpose()?;
+        let prepared = (!self.data.is_empty()).then(|| prepare(&self.data)).transpose()?;
         let dataset = prepared.as_ref().map(|text| text.dir.clone()).or(genesis.data.dir.take());
         if let Some(dir) = &dataset {
             let manifest = Manifest::load(dir)?;
@@ -375,7 +380,7 @@ pub fn with_members(file: GenesisFile, members: Vec<GenesisMember>) -> Result<Ge
 
 /// Grants batches in proportion to `speeds`; the slowest member gets one.
 fn set_batches(members: &mut [GenesisMember], speeds: &[(String, f64)]) -> Result<(), Error> {
-    let invalid = || Error::invalid("--compute", "give a speed above 0, once for each member");
+    let invalid = || Error::invalid("--member", "give a speed above 0, once for each member");
     let is_valid = |(_, speed): &(String, f64)| speed.is_finite() && *speed > 0.0;
     if speeds.len() != members.len() || !speeds.iter().all(is_valid) {
         return Err(invalid());

@@ -45,30 +45,30 @@ pub(crate) struct PreparedText {
 }
 
 impl PreparedText {
-    /// Takes `text` if it is a prepared dataset, and else prepares it in the directory of `node`.
+    /// Takes a prepared dataset as it is, and prepares other `inputs` in the directory of `node`.
     /// The same call resumes an interrupted preparation.
     pub fn new(
-        text: &Path,
+        inputs: &[PathBuf],
         node: Option<&Path>,
         options: &Options,
         observer: DatasetObserver<'_>,
     ) -> Result<Self, Error> {
-        if text.join(Manifest::FILE).exists() && text.join(Manifest::TOKENIZER_FILE).exists() {
+        if let [text] = inputs
+            && text.join(Manifest::FILE).exists()
+            && text.join(Manifest::TOKENIZER_FILE).exists()
+        {
             return Ok(Self { dir: text.to_owned(), is_temporary: false });
         }
         let Some(node) = node else {
-            let reason = format!(
-                "{} is not a prepared dataset; to prepare text, add --dir with the directory of \
-                 your node",
-                text.display()
-            );
-            return Err(Error::invalid("--data", reason));
+            let reason = "not a prepared dataset; to prepare text, add --dir with the \
+                directory of your node";
+            return Err(Error::invalid("DATA", reason));
         };
         let dir = node.join("preparing");
         files::remove_dir(&dir)?;
         observer(DatasetEvent::Preparing);
         let report = |progress| observer(DatasetEvent::PrepareProgress(progress));
-        let prepared = data::prepare(&[text.to_owned()], &dir, options, &report);
+        let prepared = data::prepare(inputs, &dir, options, &report);
         observer(DatasetEvent::Prepared);
         prepared?;
         Ok(Self { dir, is_temporary: true })
@@ -110,7 +110,8 @@ impl MixtureFiles<'_> {
             seq_len: genesis.train.seq_len as u64,
             ..Options::default()
         };
-        let prepared = PreparedText::new(text, Some(self.dir.path()), &options, self.observer)?;
+        let prepared =
+            PreparedText::new(&[text.into()], Some(self.dir.path()), &options, self.observer)?;
         // Unlike a bundle, this hash does not depend on the names of the input files.
         let hash = |dir: &Path| Manifest::load(dir).map(|manifest| manifest.dataset_hash());
         let own = hash(&prepared.dir)?;

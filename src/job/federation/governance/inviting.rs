@@ -91,7 +91,7 @@ impl NodeDir {
         Ok(invitation.to_text(&key))
     }
 
-    /// The join address for `neuroshard volunteer`, with the revocable code of this name. Its users
+    /// The join address for volunteers, with the revocable code of this name. Its users
     /// wait until an amendment has granted this member
     /// [places](crate::job::federation::MemberChange::places).
     ///
@@ -101,7 +101,7 @@ impl NodeDir {
         let genesis = self.genesis()?;
         if genesis.data.dir.is_some() && genesis.federation.data_bundle.is_none() {
             let reason = "is not set, so volunteers could not download the dataset; found the \
-                federation with `genesis new`";
+                federation with `federation create`";
             return Err(Error::invalid("federation.data_bundle", reason));
         }
         node::access::deny_writes_by_others();

@@ -38,7 +38,10 @@ impl Joiner<'_> {
         let dir = self.config.dir.path();
         let genesis = match self.stored_genesis(invitation.federation)? {
             Some(genesis) if invitation.is_redeemed_in(dir) => genesis,
-            stored => self.redeem(invitation, inviter, stored)?,
+            stored => match self.redeem(invitation, inviter, stored) {
+                Err(_) if self.stop.is_requested() => return Err(FederationError::Stopped.into()),
+                redeemed => redeemed?,
+            },
         };
         if let Some(expected) = &self.config.trust {
             node::check_trusted_validators(dir, expected)?;
@@ -69,8 +72,12 @@ impl Joiner<'_> {
         node::check_directory(dir, None)?;
         let key = Arc::new(load_or_create_key(dir)?);
         let id = key.public_key();
+        if id == inviter {
+            return Err(FederationError::OwnInvitation(dir.to_owned()).into());
+        }
         (self.observer)(NodeEvent::Joining(&dir.join(KEY_FILE)));
-        let invitee = Invitee::start(dir, key, invitation, inviter, self.network)?;
+        let invitee =
+            Invitee::start(dir, key, invitation, inviter, self.network)?.stopped_by(self.stop);
         let welcome = invitee.ask_for_welcome()?;
         let genesis = match stored {
             Some(genesis) => genesis,
@@ -79,9 +86,8 @@ impl Joiner<'_> {
         let format = UpdateFormat::new(&genesis)?;
         let checks = check_machine(dir, &genesis, &format, &welcome)?;
         let name = &genesis.federation.name;
-        let port = invitee.port();
         let grant = welcome.grant;
-        (self.observer)(NodeEvent::Welcomed { name, federation, port, grant, checks: &checks });
+        (self.observer)(NodeEvent::Welcomed { name, federation, grant, checks: &checks });
         let failed = checks.iter().filter(|(_, check)| matches!(check, Readiness::Bad(..)));
         let failed: Vec<_> = failed.map(|(name, _)| *name).collect();
         if !failed.is_empty() {
@@ -157,7 +163,7 @@ fn check_machine(
         }
         Err(error) => Readiness::Bad(
             error.to_string(),
-            "copy the dataset from another member, and pass it with --data",
+            "copy the dataset from another member, and pass --set data.dir=DIR",
         ),
     };
     let disk = Readiness::of_disk(dir, genesis, format, welcome.model_size as usize);

@@ -1,10 +1,14 @@
 //! Runs a member's node, which holds its key and talks to the other members.
 //!
 //! `process` starts and stops the node. `joining` first redeems an invitation, if there is one.
+//! `network` chooses its ports.
 
 mod joining;
+mod network;
 mod process;
 
 pub(crate) use joining::received_genesis;
-pub(crate) use process::DASHBOARD_ADDRESS;
-pub use process::{Dashboard, Node, NodeConfig, NodeEntry, NodeEvent, NodeInfo, NodeNetwork};
+pub(crate) use network::DASHBOARD_ADDRESS;
+pub use network::{Dashboard, NodeNetwork};
+pub(crate) use process::STACK_BYTES;
+pub use process::{Node, NodeConfig, NodeEntry, NodeEvent, NodeInfo};

@@ -1,7 +1,6 @@
 //! [`Node`]: starts a member's node, and stops it.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::num::NonZeroU64;
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
@@ -10,7 +9,7 @@ use std::thread::{self, JoinHandle};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files::{self, DirLock};
-use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::OuterSetup;
 use neuroshard_node::node::{
     self, AutoBack, BindAddress, NetworkOptions, NodeSetup, NodeStatus, PageServer, Readiness,
@@ -20,6 +19,7 @@ use neuroshard_protocol::replica::Pace;
 use neuroshard_train::train::StopSignal;
 
 use super::joining::Joiner;
+use super::network::{NodeNetwork, bind_dashboard, with_free_port};
 use crate::job::Error;
 use crate::job::federation::agreed::{check_dataset_is_named, check_local_copy};
 use crate::job::federation::error::FederationError;
@@ -28,7 +28,7 @@ use crate::job::federation::governance::check_name;
 use crate::job::federation::node_dir::{NodeDir, read_genesis};
 use crate::job::federation::verification::verifier_kernels;
 
-/// How a [`Node`] starts: the arguments of `neuroshard node`.
+/// How a [`Node`] starts: the node's arguments of `neuroshard join` and `federation start`.
 #[derive(Clone)]
 pub struct NodeConfig {
     /// The node's directory.
@@ -66,35 +66,6 @@ pub enum NodeEntry {
     Invitation(String),
 }
 
-/// A node's ports and addresses. What is not set stays as it was at the last start.
-#[derive(Clone, Debug, Default)]
-pub struct NodeNetwork {
-    /// The UDP port. Default: all addresses, and the port that the node advertises, or 4919.
-    pub listen: Option<BindAddress>,
-    /// Where others reach this node, besides its addresses in the genesis file.
-    pub advertise: Vec<NodeAddress>,
-    /// A TCP port, on which the node relays for members that cannot use UDP.
-    pub relay: Option<BindAddress>,
-    /// The web dashboard. Default: port 4920 on localhost, or a free port if that is taken.
-    pub dashboard: Option<Dashboard>,
-    /// The bandwidth limit in each direction. Later starts do not remember it.
-    pub bytes_per_second: Option<NonZeroU64>,
-    /// The most bytes of updates, snapshots and datasets to download and keep. Later starts do not
-    /// remember it.
-    pub max_store_bytes: Option<u64>,
-    /// Forgets the choices of earlier starts.
-    pub reset: bool,
-}
-
-/// Where a node serves its dashboard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Dashboard {
-    /// At this address. If the port is taken, the node runs without a dashboard.
-    At(SocketAddr),
-    /// Nowhere.
-    Disabled,
-}
-
 /// What a [`Node`] reports to its observer.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
@@ -109,8 +80,6 @@ pub enum NodeEvent<'a> {
         name: &'a str,
         /// Its identity.
         federation: Hash,
-        /// The local UDP port.
-        port: u16,
         /// What the invitation grants. `None` if this key has or gets an existing seat.
         grant: Option<Grant>,
         /// The results for the clock, the disk and the data. A bad one ends the start.
@@ -168,13 +137,14 @@ pub struct NodeInfo {
 }
 
 /// A member's running node, which signs, takes part in consensus and exchanges updates. It does not
-/// train: a [`FederatedTrainer`](crate::job::federation::FederatedTrainer) does, in this process or
-/// in another.
+/// train: a [`FederatedTrainer`](crate::job::federation::FederatedTrainer) does, in another process
+/// or [in this one](Self::run_with_trainer).
 ///
 /// The node runs on threads of its own. Dropping this handle stops it.
 #[derive(Debug)]
 #[must_use = "dropping the handle stops the node"]
 pub struct Node {
+    dir: NodeDir,
     /// Stops only this node, unlike the caller's signal.
     stop: StopSignal,
     thread: Option<JoinHandle<Result<(), node::Error>>>,
@@ -197,28 +167,20 @@ impl Node {
         stop: &StopSignal,
         observer: impl Fn(NodeEvent<'_>) + Send + Sync + 'static,
     ) -> Result<Self, Error> {
-        if let Some(name) = &config.name {
-            check_name(name)?;
-        }
         let lock = config.claim(&observer)?;
-        let network = config.network.resolve(config.dir.path())?;
-        let joiner = Joiner { config, network: &network, stop, observer: &observer };
-        let is_first_start = !config.dir.has_genesis();
-        let genesis = config.find_genesis(&joiner)?;
-        if let Some(previous) = config.previous_dir.as_ref().filter(|_| is_first_start) {
-            match Predecessor::open(previous) {
-                Ok(predecessor) => predecessor.warn_of_differences(&genesis)?,
-                Err(error) => tracing::warn!("--continue: nothing was compared: {error}"),
-            }
-        }
+        let chosen = config.network.resolve(config.dir.path())?;
+        let network = with_free_port(chosen.clone(), &[], &config.dir);
+        let genesis =
+            config.enter(&Joiner { config, network: &network, stop, observer: &observer })?;
         let observer = Arc::new(observer);
         let log = observer.clone();
-        let setup = config.setup(genesis, network, Arc::new(move |it| log(NodeEvent::Log(it))))?;
+        let setup = config.setup(genesis, chosen, Arc::new(move |it| log(NodeEvent::Log(it))))?;
         observer(NodeEvent::Starting(&NodeInfo::new(&setup)));
         Self::spawn(setup, lock, stop.clone())
     }
 
     fn spawn(setup: NodeSetup, lock: DirLock, shared_stop: StopSignal) -> Result<Self, Error> {
+        let dir = NodeDir::new(&setup.dir);
         let stop = StopSignal::new();
         let own_stop = stop.clone();
         let (started, has_started) = mpsc::channel();
@@ -228,12 +190,17 @@ impl Node {
             node::run(setup, move || _ = started.send(()), is_stopped)
         };
         let thread = thread::Builder::new().name("node".into()).stack_size(STACK_BYTES).spawn(run);
-        let mut node = Self { stop, thread: Some(thread.map_err(node::Error::Runtime)?) };
+        let mut node = Self { dir, stop, thread: Some(thread.map_err(node::Error::Runtime)?) };
         // A start that fails drops the sender.
         if has_started.recv().is_err() {
             node.join()?;
         }
         Ok(node)
+    }
+
+    /// The node's directory.
+    pub fn dir(&self) -> &NodeDir {
+        &self.dir
     }
 
     /// Whether the node still runs. If not, [`Self::wait`] returns at once.
@@ -307,8 +274,50 @@ impl NodeConfig {
         Self { entry: Some(NodeEntry::Invitation(text.into())), ..self }
     }
 
+    /// Joins the federation as [`Node::start`] does, but starts no node. Later starts need only the
+    /// directory.
+    ///
+    /// # Errors
+    /// As for [`Node::start`].
+    pub fn join(&self, stop: &StopSignal, observer: impl Fn(NodeEvent<'_>)) -> Result<(), Error> {
+        let _lock = self.claim(&observer)?;
+        let chosen = self.network.resolve(self.dir.path())?;
+        let listen = chosen.listen.or(Some(BindAddress::ANY_PORT));
+        let network = NetworkOptions { listen, ..chosen.clone() };
+        self.enter(&Joiner { config: self, network: &network, stop, observer: &observer })?;
+        Ok(chosen.write(self.dir.path())?)
+    }
+
+    /// Finds the genesis file, checks the directory against it, and stores it there.
+    fn enter(&self, joiner: &Joiner<'_>) -> Result<Genesis, Error> {
+        let is_first_start = !self.dir.has_genesis();
+        let genesis = self.find_genesis(joiner)?;
+        if let Some(previous) = self.previous_dir.as_ref().filter(|_| is_first_start) {
+            match Predecessor::open(previous) {
+                Ok(predecessor) => predecessor.warn_of_differences(&genesis)?,
+                Err(error) => tracing::warn!("--continue: nothing was compared: {error}"),
+            }
+        }
+        let dir = self.dir.path();
+        let genesis = self.with_data(genesis)?;
+        check_dataset_is_named(&genesis)?;
+        if self.data.is_some() {
+            // Fail now, not after the trainer's job has waited in its queue.
+            check_local_copy(&genesis, dir)?;
+        }
+        let is_given = matches!(self.entry, Some(NodeEntry::Genesis(_)));
+        node::check_directory(dir, (!is_given).then(|| genesis.hash()))?;
+        if is_given || self.data.is_some() {
+            self.dir.set_genesis(&genesis)?;
+        }
+        Ok(genesis)
+    }
+
     /// Locks the node's directory.
     fn claim(&self, observer: &dyn Fn(NodeEvent<'_>)) -> Result<DirLock, Error> {
+        if let Some(name) = &self.name {
+            check_name(name)?;
+        }
         node::access::deny_writes_by_others();
         if self.entry.is_none() {
             // A mistyped path must not become a directory.
@@ -366,7 +375,7 @@ impl NodeConfig {
         Ok(genesis)
     }
 
-    /// Checks the directory against `genesis`, and stores the choices that later starts remember.
+    /// Stores the choices that later starts remember.
     fn setup(
         &self,
         genesis: Genesis,
@@ -374,21 +383,10 @@ impl NodeConfig {
         report: node::Report,
     ) -> Result<NodeSetup, Error> {
         let dir = self.dir.path();
-        let genesis = self.with_data(genesis)?;
-        check_dataset_is_named(&genesis)?;
-        if self.data.is_some() {
-            // Fail now, not after the trainer's job has waited in its queue.
-            check_local_copy(&genesis, dir)?;
-        }
-        let is_given = matches!(self.entry, Some(NodeEntry::Genesis(_)));
-        node::check_directory(dir, (!is_given).then(|| genesis.hash()))?;
         let key = Arc::new(node::load_or_create_key(dir)?);
         if self.vote_at_once {
             NodeStatus::read(dir).ok_or(FederationError::NotSynced)?;
             node::vote_at_once(dir)?;
-        }
-        if is_given || self.data.is_some() {
-            self.dir.set_genesis(&genesis)?;
         }
         // One start without the option must not delete an archive.
         let archive_marker = dir.join(ARCHIVE_MARKER);
@@ -397,6 +395,8 @@ impl NodeConfig {
             files::replace(&archive_marker, text)?;
         }
         let founder = genesis.members.iter().find(|member| member.key == key.public_key());
+        let listed = founder.map(GenesisMember::parsed_addresses).unwrap_or_default();
+        let network = with_free_port(network, &listed, &self.dir);
         Ok(NodeSetup {
             dir: dir.to_owned(),
             outer: OuterSetup::new(&genesis, &genesis.member_plan(0)?)?,
@@ -412,29 +412,6 @@ impl NodeConfig {
             network,
             report,
         })
-    }
-}
-
-impl NodeNetwork {
-    /// These choices, and the remembered ones that they do not replace.
-    pub(crate) fn resolve(&self, dir: &Path) -> Result<NetworkOptions, Error> {
-        let mut options =
-            if self.reset { NetworkOptions::default() } else { NetworkOptions::read(dir)? };
-        options.listen = self.listen.or(options.listen);
-        options.relay = self.relay.or(options.relay);
-        options.bytes_per_second = self.bytes_per_second;
-        options.max_store_bytes = self.max_store_bytes;
-        if !self.advertise.is_empty() {
-            options.advertise = self.advertise.clone();
-        }
-        if let Some(dashboard) = self.dashboard {
-            options.no_page = dashboard == Dashboard::Disabled;
-            options.page = match dashboard {
-                Dashboard::At(address) => Some(address),
-                Dashboard::Disabled => None,
-            };
-        }
-        Ok(options)
     }
 }
 
@@ -454,25 +431,6 @@ impl NodeInfo {
     }
 }
 
-/// Binds the dashboard's port. The node also runs without it.
-fn bind_dashboard(options: &NetworkOptions, dir: &NodeDir) -> Option<PageServer> {
-    if options.no_page {
-        return None;
-    }
-    let bind = |address| PageServer::bind(address, dir.start_commands());
-    let address = options.page.unwrap_or(DASHBOARD_ADDRESS);
-    let mut bound = bind(address);
-    if bound.is_err() && options.page.is_none() {
-        bound = bind(SocketAddr::new(address.ip(), 0));
-    }
-    if let Err(error) = &bound {
-        tracing::warn!("the dashboard is unavailable: cannot listen on {address}: {error}");
-    }
-    bound.ok()
-}
-
 const ARCHIVE_MARKER: &str = "archive";
-pub(crate) const DASHBOARD_ADDRESS: SocketAddr =
-    SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4920);
 /// That of a main thread, because the event loop's state lives on the stack.
-const STACK_BYTES: usize = 8 << 20;
+pub(crate) const STACK_BYTES: usize = 8 << 20;

@@ -18,8 +18,8 @@ use crate::job::federation::agreed::{FederatedJob, federation_settings};
 use crate::job::federation::node_dir::NodeDir;
 use crate::job::{Error, JobOptions, Rank};
 
-/// For which member a [`FederatedTrainer`] works, and how: the arguments of `neuroshard train
-/// --node`.
+/// For which member a [`FederatedTrainer`] works, and how: the trainer's arguments of
+/// `neuroshard federation start`.
 ///
 /// The federation fixes all settings that affect results. The member chooses the rest, such as
 /// `device.kind` or `parallel.zero`.

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use neuroshard_base::error_chain::one_line;
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
@@ -14,6 +14,7 @@ use neuroshard_node::node::{
 use super::{Activity, Costs, Volunteer, VolunteerEvent};
 use crate::job::Error;
 use crate::job::federation::error::FederationError;
+use crate::job::federation::member::sleep;
 use crate::job::federation::node::received_genesis;
 
 pub(super) struct Applicant<'a> {
@@ -55,6 +56,8 @@ impl<'a> Applicant<'a> {
         // Commands take whoever holds this lock for a running node, and wait for its answer.
         drop(node::access::claim(volunteer.config.dir.path())?);
         self.show("contacting the host".into());
+        let mut deadline =
+            (!volunteer.config.dir.has_genesis()).then(|| Instant::now() + FIRST_CONTACT);
         while !volunteer.stop.is_requested() {
             volunteer.check_disk()?;
             let step = match self.step() {
@@ -62,13 +65,18 @@ impl<'a> Applicant<'a> {
                     // The other validators can serve a seated volunteer.
                     _ if self.had_seat => Step::Seated,
                     JoinError::NoLedger => Step::Wait("fetching the ledger".into(), RETRY_INTERVAL),
-                    JoinError::Unreachable { .. } => {
+                    JoinError::Unreachable { .. }
+                        if deadline.is_none_or(|it| Instant::now() < it) =>
+                    {
                         Step::Wait(format!("retrying: {}", one_line(&*error)), RETRY_INTERVAL)
                     }
                     error => return Err(error.into()),
                 },
                 step => step?,
             };
+            if self.run.is_some() {
+                deadline = None;
+            }
             match step {
                 Step::Seated => return Ok(!volunteer.stop.is_requested()),
                 Step::Finished => {
@@ -77,7 +85,7 @@ impl<'a> Applicant<'a> {
                 }
                 Step::Wait(why, time) => {
                     self.show(why);
-                    volunteer.sleep(time);
+                    sleep(time, volunteer.stop);
                 }
             }
         }
@@ -164,5 +172,7 @@ impl<'a> Applicant<'a> {
     }
 }
 
+/// How long a new volunteer tries to reach the host.
+const FIRST_CONTACT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);

@@ -7,11 +7,11 @@ mod applying;
 mod costs;
 mod working;
 
+use std::fmt;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-use std::{fmt, thread};
+use std::time::Duration;
 
 use applying::Applicant;
 pub use costs::Costs;
@@ -24,10 +24,11 @@ use neuroshard_train::train::StopSignal;
 
 use crate::job::Error;
 use crate::job::federation::error::FederationError;
+use crate::job::federation::member::sleep;
 use crate::job::federation::node::{DASHBOARD_ADDRESS, Dashboard, NodeNetwork};
 use crate::job::federation::node_dir::NodeDir;
 
-/// The arguments of `neuroshard volunteer`.
+/// The arguments of `neuroshard join` for a volunteer.
 pub struct VolunteerConfig {
     pub dir: NodeDir,
     pub address: JoinAddress,
@@ -90,8 +91,8 @@ struct Volunteer<'a> {
 /// Volunteers until the run has finished or `stop` is requested, and then gives up its place.
 ///
 /// # Errors
-/// [`FederationError::CannotVolunteer`]; [`FederationError::Join`] if the host refuses it; those of
-/// a node and a trainer. An unreachable host is no error.
+/// [`FederationError::CannotVolunteer`]; [`FederationError::Join`] if the host refuses it, or if
+/// a new volunteer cannot reach it within a minute; those of a node and a trainer.
 pub fn volunteer(
     config: &VolunteerConfig,
     stop: &StopSignal,
@@ -116,7 +117,7 @@ pub fn volunteer(
         }
         is_first = false;
         volunteer.notify("this volunteer no longer has a place, and applies again");
-        volunteer.sleep(REAPPLY_DELAY);
+        sleep(REAPPLY_DELAY, stop);
     }
     Ok(())
 }
@@ -165,14 +166,6 @@ impl Volunteer<'_> {
 
     fn notify(&self, text: &str) {
         (self.observer)(VolunteerEvent::Notice(text));
-    }
-
-    /// Returns early after a stop request.
-    fn sleep(&self, time: Duration) {
-        let begun = Instant::now();
-        while begun.elapsed() < time && !self.stop.is_requested() {
-            thread::sleep(Duration::from_millis(50));
-        }
     }
 }
 

@@ -19,6 +19,7 @@ use super::{Activity, Volunteer, VolunteerEvent};
 use crate::job::federation::agreed::node_history;
 use crate::job::federation::error::FederationError;
 use crate::job::federation::governance::Ballot;
+use crate::job::federation::member::{keep_training, sleep};
 use crate::job::federation::node::{Node, NodeConfig};
 use crate::job::federation::trainer::{FederatedTrainer, IdleLimit, TrainerConfig};
 use crate::job::{Error, JobOptions};
@@ -34,14 +35,10 @@ impl Volunteer<'_> {
         }
         // The node outlasts a stop request, to send the request to leave.
         let node = Node::start(&config, &StopSignal::new(), |_| ())?;
-        let stop_trainer = StopSignal::new();
-        let worked = thread::scope(|scope| {
-            let trainer = scope.spawn(|| self.train(&stop_trainer));
-            let watched = self.watch(|| node.is_running() && !trainer.is_finished());
-            stop_trainer.request();
-            let trained = trainer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-            watched.and(trained)
-        });
+        let worked = node.supervise(
+            |stop| keep_training(node.dir(), stop, |stop| self.train(stop)),
+            |is_running| self.watch(is_running),
+        );
         let has_place = node.is_running() && !matches!(worked, Ok(MemberEnding::NoMember));
         if has_place {
             self.leave();
@@ -55,28 +52,14 @@ impl Volunteer<'_> {
         worked.map(|_| !has_place && !self.stop.is_requested())
     }
 
-    /// A challenge can come after the last round, so the trainer stays until it is stopped.
     fn train(&self, stop: &StopSignal) -> Result<MemberEnding, Error> {
         let config =
             TrainerConfig { idle: IdleLimit::Unlimited, ..TrainerConfig::new(&self.config.dir) };
         let config = config.set("device.threads", self.config.limits.threads);
-        loop {
-            let mut job = FederatedTrainer::open(
-                &config,
-                JobOptions { stop: stop.clone(), ..JobOptions::default() },
-            )?;
-            job.run.attack = self.config.attack;
-            match job.train(|_| ())? {
-                MemberEnding::Finished => {}
-                ending => return Ok(ending),
-            }
-            while !self.config.dir.status().is_ok_and(|status| status.audits.own_pending > 0) {
-                if stop.is_requested() {
-                    return Ok(MemberEnding::Finished);
-                }
-                thread::sleep(POLL_PERIOD);
-            }
-        }
+        let options = JobOptions { stop: stop.clone(), ..JobOptions::default() };
+        let mut job = FederatedTrainer::open(&config, options)?;
+        job.run.attack = self.config.attack;
+        job.train(|_| ())
     }
 
     /// Reports the node's status until the run has finished and this volunteer is paid.
@@ -99,7 +82,7 @@ impl Volunteer<'_> {
                     snapshot_bytes,
                 )));
             }
-            self.sleep(POLL_PERIOD);
+            sleep(POLL_PERIOD, self.stop);
         }
         Ok(())
     }

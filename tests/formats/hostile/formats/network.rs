@@ -174,7 +174,7 @@ pub fn server_description(path: &Path) -> Outcome {
 }
 
 pub fn pool_invitation(path: &Path) -> Outcome {
-    let invitation = PoolInvitation::load(path.to_str().unwrap())?;
+    let invitation = PoolInvitation::from_text(&fs::read_to_string(path)?)?;
     ensure(invitation.to_string() == fs::read_to_string(path)?.trim())
 }
 

@@ -32,6 +32,7 @@ use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::quorum::has_two_thirds;
 use neuroshard_protocol::{CertifiedLedger, Ledger, PlaceApplication, Rules, Validator};
+use neuroshard_train::train::StopSignal;
 use tokio::runtime::Runtime;
 
 use super::address_book::{AddressBook, Contact, SignedContact};
@@ -53,6 +54,8 @@ pub struct Invitee {
     inviter: PeerAddress,
     /// Whether it applies for a place. It then has nothing to lose but its work for this host.
     is_volunteer: bool,
+    /// Ends the retries of a request.
+    stop: StopSignal,
     network: Network,
     runtime: Runtime,
 }
@@ -212,6 +215,7 @@ impl Invitee {
             invitation,
             inviter,
             is_volunteer: false,
+            stop: StopSignal::new(),
             network,
             runtime,
         })
@@ -229,16 +233,18 @@ impl Invitee {
         Ok(applicant)
     }
 
+    /// Gives up on an inviter that does not respond as soon as `stop` is requested.
+    #[must_use]
+    pub fn stopped_by(mut self, stop: &StopSignal) -> Self {
+        self.stop = stop.clone();
+        self
+    }
+
     /// Asks for a place. Repeat this at the [`asking_interval`](line::asking_interval).
     pub fn ask_for_place(&self) -> Result<LineProgress, JoinError> {
         let application =
             PlaceApplication::new(&self.key, self.invitation.federation, self.inviter.peer);
         self.ask(&NodeRequest::Apply { code: self.invitation.id, application })
-    }
-
-    /// The local UDP port.
-    pub fn port(&self) -> u16 {
-        self.network.port()
     }
 
     /// Requests a description of the federation. The caller must check the genesis file's hash
@@ -376,7 +382,7 @@ impl Invitee {
             let response = self.network.ask(&self.inviter, &request, MAX_RESPONSE_BYTES);
             match self.runtime.block_on(response) {
                 Ok(response) => break response,
-                Err(source) if tries >= self.tries(MAX_TRIES) => {
+                Err(source) if tries >= self.tries(MAX_TRIES) || self.stop.is_requested() => {
                     let addresses = self.inviter.addresses.clone();
                     return Err(JoinError::Unreachable { addresses, source });
                 }

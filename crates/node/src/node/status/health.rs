@@ -86,9 +86,7 @@ impl NodeStatus {
                 critical("crashed or hung").at(self.time).fix_with(&commands.node)
             }
             NodePhase::TooFewMembers | NodePhase::CatchingUp if self.has_untrusted_ledger => {
-                critical("needs a new invitation")
-                    .detail(UNTRUSTED)
-                    .fix_with(&format!("{} --join FILE", commands.node))
+                critical("needs a new invitation").detail(UNTRUSTED).fix_with(&commands.join)
             }
             NodePhase::TooFewMembers => self.explain_halt(critical("no consensus quorum")),
             NodePhase::Suspended => critical("suspended").detail(self.explain_suspension()),
@@ -199,13 +197,17 @@ impl NodeStatus {
         format!("round {} waits for {what}", self.round)
     }
 
+    /// Whether this member has rounds to train or spans to replay.
+    pub fn needs_trainer(&self) -> bool {
+        let trains = self.own().is_some_and(|own| own.batches > 0);
+        (trains && self.wait != RoundWait::Nothing) || self.audits.own_pending > 0
+    }
+
     /// This member's trainer.
     pub(super) fn trainer(&self, commands: &StartCommands) -> Fact {
         let trainer = |value| Fact::new("trainer", value);
-        let has_batches = self.own().is_some_and(|own| own.batches > 0);
         let is_over = self.wait == RoundWait::Nothing;
-        let is_needed = (has_batches && !is_over) || self.audits.own_pending > 0;
-        match (self.has_trainer, is_needed) {
+        match (self.has_trainer, self.needs_trainer()) {
             (true, _) => trainer("running"),
             (false, false) if self.audits.answer_seconds.is_some() && !is_over => {
                 trainer("not running").detail("it must answer if a last span is challenged")
@@ -236,9 +238,8 @@ impl NodeStatus {
              challenge"
         ));
         // A pool's machines wait for its trainer, and an auditor job would need its own.
-        let flag = if self.pool.is_some() { "--pool" } else { "--audits-only" };
-        let command = format!("{} {flag}", commands.trainer);
-        Some(fact.with_severity(Severity::Waiting).fix_with(&command))
+        let command = if self.pool.is_some() { &commands.pool } else { &commands.auditor };
+        Some(fact.with_severity(Severity::Waiting).fix_with(command))
     }
 
     /// Whether a validator is offline. Two nodes without open ports never connect, and messages
@@ -325,6 +326,6 @@ const UNTRUSTED: &str = "the validators have changed too much since this node wa
     validator that you trust for an invitation, and several others for the validators' fingerprint \
     (`--trust`); this member keeps its seat";
 const VALIDATORS_GONE: &str = "; if they were replaced while this node was offline, it needs a new \
-    invitation from a validator that you trust (`--join FILE`)";
+    invitation from a validator that you trust (`neuroshard join FILE`)";
 /// A node that has written nothing for this long is considered hung.
 const SILENCE_SECONDS: u64 = 15;

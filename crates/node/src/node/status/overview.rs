@@ -52,8 +52,14 @@ pub enum Severity {
 /// The commands that a status suggests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StartCommands {
-    /// Starts the node.
+    /// Starts the node, with a trainer if the member needs one.
     pub node: String,
+    /// Joins again, with a new invitation.
+    pub join: String,
+    /// Starts an auditor job.
+    pub auditor: String,
+    /// Starts the trainer as the leader of a pool.
+    pub pool: String,
     /// Starts the trainer.
     pub trainer: String,
     /// Backs the proposal whose ID follows.

@@ -15,6 +15,9 @@ const NO_TRAINERS: RoundWait =
 fn commands() -> StartCommands {
     StartCommands {
         node: "start node".into(),
+        join: "join FILE".into(),
+        auditor: "start auditor".into(),
+        pool: "start pool".into(),
         trainer: "start trainer".into(),
         vote: "vote".into(),
         propose: "propose".into(),
@@ -159,9 +162,9 @@ fn a_member_without_a_trainer_learns_that_it_can_still_be_challenged() {
     status.audits.answer_seconds = Some(90);
     let notice = fact(&status, "challenges");
     assert!(notice.detail.contains("within 1 min 30 s"), "{notice:?}");
-    assert_eq!(notice.command.unwrap(), "start trainer --pool");
+    assert_eq!(notice.command.unwrap(), "start pool");
     status.pool = None;
-    assert_eq!(fact(&status, "challenges").command.unwrap(), "start trainer --audits-only");
+    assert_eq!(fact(&status, "challenges").command.unwrap(), "start auditor");
 }
 
 #[test]
@@ -192,7 +195,7 @@ fn a_node_without_a_third_of_its_validators_asks_for_an_invitation() {
     }
     assert!(fact(&status, "phase").detail.contains("it needs a new invitation"));
     status.has_untrusted_ledger = true;
-    assert_eq!(fact(&status, "phase").command.unwrap(), "start node --join FILE");
+    assert_eq!(fact(&status, "phase").command.unwrap(), "join FILE");
 }
 
 #[test]

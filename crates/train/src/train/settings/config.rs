@@ -86,8 +86,8 @@ pub struct Config {
     /// Optimizer steps of the whole schedule; 1 or more.
     pub steps: u64,
     /// Total tokens of the run, instead of `steps`. If `batch_sequences` is not set, it is derived
-    /// from this too. Only in config files and `genesis new`, where it counts the tokens of all
-    /// founding members together. Default: follows from `steps`.
+    /// from this too. Only in config files and `federation create`, where it counts the tokens of
+    /// all founding members together. Default: follows from `steps`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tokens: Option<f64>,
     /// Stop after this many steps, without changing the schedule; 0: run all steps.

@@ -240,7 +240,7 @@ impl Transfer {
                 });
                 if seconds % 60 == 5 && is_new {
                     let is_lost = state == BundleState::Unseen && self.is_genesis_dataset();
-                    let remedy = "; a member with a copy must start its node with --data DIR";
+                    let remedy = "; a member with a copy must start with --set data.dir=DIR";
                     let remedy = if is_lost { remedy } else { "" };
                     (self.report)(&format!("fetching {name}: {state}{remedy}"));
                 }

@@ -1,0 +1,349 @@
+//! `neuroshard federation create`.
+
+use std::path::{Path, PathBuf};
+
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::error_chain::one_line;
+use neuroshard_base::files;
+use neuroshard_base::plot::format_duration;
+use neuroshard_base::shell::quote;
+use neuroshard_diloco::genesis::{Genesis, GenesisMember, RoundTimes};
+
+use super::datasets::DatasetPrinter;
+use super::start::refuse_launcher;
+use super::tolerance::change_lines;
+use super::train::MemberJob;
+use super::{MEMBER_DIR, genesis, node_report, speedup, succession};
+use crate::cli::next::{command_line, next_commands};
+use crate::cli::output::Stdout;
+use crate::cli::values::positive;
+use crate::cli::{CommandStatus, Failure};
+use crate::job::StopSignal;
+use crate::job::federation::{
+    Founder, GENESIS_FILE, GenesisConfig, InvitationConfig, NodeConfig, NodeDir, Predecessor,
+    SlowestMember, TrainerConfig, read_genesis,
+};
+
+/// Arguments of `federation create`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  neuroshard federation create books/
+  neuroshard federation create books/ --from runs/books --dir founder --no-start
+  neuroshard federation create --out federation.toml --size tiny \\
+      --member bern=KEY@130.92.0.7:4919 --member jena=KEY@141.35.0.9:4919
+
+It prepares the text, starts training, and writes invitation.txt, with which another machine can
+`neuroshard join`. Ctrl-C stops, and `neuroshard federation start` continues.
+
+Every founder gets one vote and one share of the training. To change that, count the members from 0,
+yourself first unless --member lists your key: --set members.1.votes=0 --set members.1.batches=4")]
+pub struct Args {
+    /// The text to train on: files, folders, or a prepared dataset. Default: synthetic stories.
+    #[arg(value_name = "DATA")]
+    data: Vec<PathBuf>,
+    /// The size of a new model: a preset, such as tiny or 1b.
+    #[arg(long, value_name = "SIZE", conflicts_with_all = ["from", "predecessor"])]
+    size: Option<String>,
+    /// How many tokens all members train on together. Default: 1000 rounds.
+    #[arg(long, value_name = "N")]
+    tokens: Option<String>,
+    /// Continue a trained model, which determines the size and the tokenizer.
+    #[arg(long, value_name = "MODEL")]
+    from: Option<PathBuf>,
+    /// With --from: freeze the model, and train a LoRA adapter of this rank.
+    #[arg(long, value_name = "RANK")]
+    lora: Option<usize>,
+    /// Your directory, which gets your key, the genesis file, the dataset and the weights.
+    /// Default: member.
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Your name as a member, unless --member lists your key. Default: that of --dir, or founder.
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Where others reach you: a host name or a public address, with the UDP port. Can be repeated.
+    /// Default: the addresses of this machine, which work only within its network.
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+    advertise: Vec<String>,
+    /// Only create the directory; `neuroshard federation start` starts the member later.
+    #[arg(long)]
+    no_start: bool,
+    /// Another founder: its name, the public key that `neuroshard key DIR` prints on its machine,
+    /// and its address. Can be repeated. Append `,tcp://HOST:PORT` if it runs a relay. Append
+    /// `,speed=N` for every founder, in any unit, to make the shares proportional to it; for
+    /// yourself, write NAME,speed=N. With --continue, NAME or NAME@HOST:PORT names an old member.
+    #[arg(long = "member", value_name = "NAME=KEY@HOST:PORT", help_heading = "Advanced")]
+    members: Vec<String>,
+    /// Write the genesis file here, and start nothing. With --member and without --dir, this
+    /// machine is not a member.
+    #[arg(long, value_name = "FILE", help_heading = "Advanced")]
+    out: Option<PathBuf>,
+    /// Found a successor of the federation of the member in this directory, as after a lost quorum.
+    /// It has the weights of the last agreed snapshot, the amended settings, the remaining budget,
+    /// and all balances and deposits. --dir must be new, and gets a copy of the old key.
+    #[arg(long = "continue", value_name = "OLD_DIR", requires = "dir", conflicts_with = "from")]
+    #[arg(help_heading = "Advanced")]
+    predecessor: Option<PathBuf>,
+    /// A config file in the format of a genesis file, without members. It replaces the built-in
+    /// defaults.
+    #[arg(long, value_name = "FILE", help_heading = "Advanced")]
+    config: Option<PathBuf>,
+    /// Set a value for all members, such as outer.inner_steps=50. Can be repeated.
+    #[arg(long = "set", value_name = "SECTION.KEY=VALUE", help_heading = "Advanced")]
+    overrides: Vec<String>,
+    /// Bandwidth of the slowest member, in Mbit/s. With --tokens-per-s, it chooses the codec, the
+    /// length of a round and of its overlap, and federation.span_steps, snapshot_rounds and
+    /// slowest_round_s.
+    #[arg(long, value_name = "MBIT/S", value_parser = positive, requires = "tokens_per_s")]
+    #[arg(help_heading = "Advanced")]
+    mbit: Option<f64>,
+    /// Throughput of the slowest member. `neuroshard plan` on its machine estimates it.
+    #[arg(long, value_name = "TOKENS/S", value_parser = positive, requires = "mbit")]
+    #[arg(help_heading = "Advanced")]
+    tokens_per_s: Option<f64>,
+}
+
+/// Runs the command.
+pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let dir = args.dir();
+    let file = args.out.clone().unwrap_or_else(|| dir.path().join(GENESIS_FILE));
+    if args.out.is_none() && dir.has_genesis() {
+        let dir = quote(dir.path());
+        return Err(format!(
+            "{dir} already belongs to a federation. To continue it, run `neuroshard federation \
+             start {dir}`; to found another, name a new --dir"
+        )
+        .into());
+    }
+    if args.starts() {
+        refuse_launcher(&dir)?;
+    }
+    let config = args.config()?;
+    let printer = DatasetPrinter::default();
+    config.create(&file, |event| printer.print(event))?;
+    let genesis = read_genesis(&file)?;
+    describe(&config, &genesis, args.starts(), out)?;
+    let mut next = next_steps(&config, &genesis, &file);
+    if args.starts() {
+        return start(&dir, next, out);
+    }
+    if config.founder.is_some() {
+        let dir = dir.path().display().to_string();
+        next.insert(0, ("start your member", command_line(["federation", "start", &dir])));
+    }
+    next_commands(out, &next)?;
+    Ok(CommandStatus::Done)
+}
+
+/// Prints what was founded. A member that `starts` prints enough of its own, so it gets the gist.
+fn describe(
+    config: &GenesisConfig,
+    genesis: &Genesis,
+    starts: bool,
+    out: &mut Stdout,
+) -> Result<(), Failure> {
+    if starts && genesis.members.len() == 1 && !config.data.is_empty() {
+        genesis::print_model(genesis, out)?;
+    } else {
+        genesis::show(genesis, out)?;
+        speedup::print_expected(genesis, out)?;
+    }
+    if let Some(slowest) = config.slowest {
+        show_forecast(genesis, slowest, out)?;
+    }
+    match &config.predecessor {
+        Some(predecessor) => succession::print(predecessor, out),
+        None => Ok(()),
+    }
+}
+
+/// What the other founders must run, and what restores a predecessor's mixture.
+fn next_steps(config: &GenesisConfig, genesis: &Genesis, file: &Path) -> Vec<NextStep> {
+    let mut next = Vec::new();
+    if genesis.members.len() > usize::from(config.founder.is_some()) {
+        let file = file.display().to_string();
+        let mut join = vec!["join", &file, "--dir", "DIR"];
+        if config.predecessor.is_some() {
+            join.extend(["--continue", "OLD_DIR"]);
+        }
+        next.push(("each founder, with a copy of the file", command_line(join)));
+    }
+    if let Some((predecessor, founder)) = config.predecessor.as_ref().zip(config.founder.as_ref()) {
+        let dir = founder.dir.path().display().to_string();
+        next.extend(succession::mixture_commands(predecessor, &dir));
+    }
+    next
+}
+
+/// A purpose, and its command.
+type NextStep = (&'static str, String);
+
+/// Starts the founder's node, invites one member, and trains.
+fn start(
+    dir: &NodeDir,
+    mut next: Vec<NextStep>,
+    out: &mut Stdout,
+) -> Result<CommandStatus, Failure> {
+    let stop = StopSignal::with_signal_handlers()?;
+    let Some(node) = node_report::start_node(&NodeConfig::new(dir), &stop)? else {
+        return Ok(CommandStatus::Stopped);
+    };
+    match write_invitation(dir, out) {
+        Ok(file) => {
+            out.line(format_args!(
+                "invitation  {file} admits one member within {} hours; treat it like a password",
+                InvitationConfig::default().hours
+            ))?;
+            next.push(("the invitee, with a copy of the file", command_line(["join", &file])));
+        }
+        Err(error) => tracing::warn!("no invitation was written: {}", one_line(&*error)),
+    }
+    let path = dir.path().display().to_string();
+    next.extend([
+        ("invite another member", command_line(["federation", "invite", &path])),
+        ("see the progress", command_line(["status", &path])),
+        ("try the model", command_line(["chat", &path])),
+        ("continue after Ctrl-C", command_line(["federation", "start", &path])),
+    ]);
+    next_commands(out, &next)?;
+    out.line("")?;
+    MemberJob::new(TrainerConfig::new(dir)).run_beside(node, &stop, out)
+}
+
+/// Writes an invitation to a new file in the working directory, and returns the file's name.
+fn write_invitation(dir: &NodeDir, out: &mut Stdout) -> Result<String, Failure> {
+    let config = InvitationConfig::default();
+    if let Some(change) = dir.tolerance_after_invitation(&config)?.filter(|it| it.is_worse) {
+        out.line(change_lines(&change, "once an invitee has joined").join("\n"))?;
+        return Err("the federation would survive fewer faults; use `federation invite`".into());
+    }
+    let mut file = "invitation.txt".to_owned();
+    // An existing file may be an invitation that somebody else has sent.
+    for number in 2.. {
+        if !files::exists(file.as_ref()) {
+            break;
+        }
+        file = format!("invitation-{number}.txt");
+    }
+    files::replace_private(file.as_ref(), (dir.invite(&config)? + "\n").as_bytes())?;
+    Ok(file)
+}
+
+impl Args {
+    /// Whether the member starts in this process.
+    pub fn starts(&self) -> bool {
+        !self.no_start && self.out.is_none()
+    }
+
+    fn dir(&self) -> NodeDir {
+        NodeDir::new(self.dir.clone().unwrap_or_else(|| MEMBER_DIR.into()))
+    }
+
+    /// The member on this machine, unless the genesis file is only for others.
+    fn founder(&self) -> Result<Option<Founder>, Failure> {
+        if self.out.is_some() && self.dir.is_none() && !self.members.is_empty() {
+            if self.name.is_some() || !self.advertise.is_empty() || self.from.is_some() {
+                return Err("--name, --advertise and --from need a member here; add --dir".into());
+            }
+            return Ok(None);
+        }
+        Ok(Some(Founder {
+            dir: self.dir(),
+            name: self.name.clone().or_else(|| self.dir.is_none().then(|| "founder".into())),
+            addresses: self.advertise.clone(),
+            model: self.from.clone(),
+        }))
+    }
+
+    fn config(&self) -> Result<GenesisConfig, Failure> {
+        let founder = self.founder()?;
+        let old_dir = self.predecessor.as_ref().map(NodeDir::new);
+        let predecessor = old_dir.as_ref().map(Predecessor::open).transpose()?;
+        let mut members = Vec::new();
+        let mut speeds = Vec::new();
+        for text in &self.members {
+            let (text, speed) = split_speed(text)?;
+            let name = text.split(['=', '@']).next().unwrap_or_default();
+            speeds.extend(speed.map(|speed| (name.to_owned(), speed)));
+            match &predecessor {
+                Some(predecessor) if !text.contains('=') => {
+                    members.push(old_member(text, predecessor)?);
+                }
+                // The founder's own speed.
+                None if speed.is_some() && text == name => {}
+                _ => members.push(parse_member(text)?),
+            }
+        }
+        let slowest = self.mbit.zip(self.tokens_per_s);
+        Ok(GenesisConfig {
+            members,
+            founder,
+            predecessor,
+            file: self.config.clone(),
+            overrides: self.settings(),
+            data: self.data.clone(),
+            speeds,
+            slowest: slowest
+                .map(|(mbit, tokens_per_s)| SlowestMember { bits_per_s: mbit * 1e6, tokens_per_s }),
+        })
+    }
+
+    /// The settings of `--set`, and those that have flags of their own.
+    fn settings(&self) -> Vec<String> {
+        let budget = if self.predecessor.is_some() { "federation.tokens" } else { "train.tokens" };
+        let mut settings = self.overrides.clone();
+        settings.extend(self.size.as_ref().map(|size| format!("model.preset={size}")));
+        settings.extend(self.tokens.as_ref().map(|tokens| format!("{budget}={tokens}")));
+        settings.extend(self.lora.map(|rank| format!("model.lora_rank={rank}")));
+        settings
+    }
+}
+
+/// Splits `,speed=N` off the end of a `--member`.
+fn split_speed(text: &str) -> Result<(&str, Option<f64>), Failure> {
+    let Some((member, speed)) = text.split_once(",speed=") else { return Ok((text, None)) };
+    let wrong = |_| format!("--member {text}: end it with ,speed=N and a number above 0");
+    Ok((member, Some(positive(speed).map_err(wrong)?)))
+}
+
+fn parse_member(text: &str) -> Result<GenesisMember, Failure> {
+    let wrong = || format!("--member {text}: write NAME=KEY@HOST:PORT");
+    let (name, rest) = text.split_once('=').ok_or_else(wrong)?;
+    let (key, address) = rest.split_once('@').map_or((rest, None), |it| (it.0, Some(it.1)));
+    let key: PeerId = key.parse().map_err(|_| {
+        format!(
+            "--member {name}: {key:?} is not a node's public key of 64 hexadecimal digits; \
+             `neuroshard key DIR` on the machine of {name} prints it"
+        )
+    })?;
+    let addresses = address.map(split_addresses).unwrap_or_default();
+    Ok(GenesisMember { name: name.to_owned(), key, addresses, ..GenesisMember::default() })
+}
+
+/// Parses `NAME` or `NAME@HOST:PORT`, for a member of the predecessor.
+fn old_member(text: &str, predecessor: &Predecessor) -> Result<GenesisMember, Failure> {
+    let Some((name, address)) = text.split_once('@') else { return Ok(predecessor.member(text)?) };
+    Ok(GenesisMember { addresses: split_addresses(address), ..predecessor.member(name)? })
+}
+
+fn split_addresses(text: &str) -> Vec<String> {
+    text.split(',').map(str::to_owned).collect()
+}
+
+/// Prints how much of its time the slowest member is predicted to compute.
+fn show_forecast(
+    genesis: &Genesis,
+    slowest: SlowestMember,
+    out: &mut Stdout,
+) -> Result<(), Failure> {
+    let times = RoundTimes::new(genesis, slowest.bits_per_s, slowest.tokens_per_s)?;
+    let compute_s = times.compute_s(genesis);
+    let utilization = times.utilization(genesis);
+    out.line(format_args!(
+        "forecast    the slowest member computes {:.1}% of the time; a round takes {}, and its \
+         replay of a span {}",
+        100.0 * utilization,
+        format_duration(compute_s / utilization),
+        format_duration(compute_s * genesis.span_rounds() as f64)
+    ))
+}

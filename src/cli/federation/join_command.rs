@@ -1,0 +1,323 @@
+//! `neuroshard join`: as a member, a founder, a volunteer or a machine of a pool.
+
+use std::fs::File;
+use std::io::{self, BufRead, IsTerminal, Read};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use neuroshard_base::shell::quote;
+use neuroshard_diloco::member::MemberAttack;
+use neuroshard_node::pool::{MIN_MACHINE_BYTES, MachineEnding, PoolInvitation};
+
+use super::start::{is_local_dataset, local_dataset, refuse_launcher};
+use super::train::MemberJob;
+use super::{MEMBER_DIR, node_report, pool, volunteer};
+use crate::cli::next::{command_line, next_commands};
+use crate::cli::output::{Stdout, print_to_stderr};
+use crate::cli::values::{parse_size, positive};
+use crate::cli::{CommandStatus, Failure};
+use crate::config::RunConfig;
+use crate::job::StopSignal;
+use crate::job::federation::{
+    AnyInvitation, LocalMachine, MachineOptions, NodeAddress, NodeConfig, NodeDir, NodeEntry,
+    NodeNetwork, TrainerConfig,
+};
+
+/// Arguments of `join`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  neuroshard join invitation.txt
+  neuroshard join invitation.txt --name basel --threads 4
+
+The invitation decides what this machine becomes, and `join` first says whom you will trust:
+  a member      with the file from `federation create` or `federation invite`
+  a founder     with a genesis file that lists the key in --dir
+  a volunteer   with the address that a host has published
+  in a pool     with the file from `pool start`
+It needs no open port, and fails if nobody responds within a minute. Ctrl-C stops, and the same
+command continues.")]
+pub struct Args {
+    /// The file with the invitation, or `-` for standard input. A volunteer can also pass the
+    /// host's address itself.
+    #[arg(value_name = "INVITATION")]
+    invitation: PathBuf,
+    /// Where to keep the key and all downloads, or a pool's backups. Default: member, or member-2
+    /// if that is somebody else's; for a volunteer, a directory in runs/; in a pool, pool-backups.
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// The name that others see. Default: the start of the key; in a pool, the host name.
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Use at most this many cores. Default: all, and a volunteer then lowers its priority.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
+    pub threads: Option<u16>,
+    /// Override one of this machine's own settings, such as device.kind=cpu. For a member,
+    /// data.dir=DIR names a local copy of the dataset. Can be repeated. Not for volunteers.
+    #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
+    overrides: Vec<String>,
+    /// Adopt only a ledger of the validators with this fingerprint. Get it from the `neuroshard
+    /// status` of several validators, not from your inviter alone.
+    #[arg(long, value_name = "FINGERPRINT", help_heading = MEMBERS)]
+    trust: Option<String>,
+    /// Where others reach you: a host name, or the public address of a gateway that forwards the
+    /// port. Can be repeated. Later starts remember it.
+    #[arg(long, value_name = "HOST:PORT", help_heading = MEMBERS)]
+    advertise: Vec<NodeAddress>,
+    /// Only join. `neuroshard federation start`, which has more options, starts the member later.
+    #[arg(long, conflicts_with_all = ["threads", "cheat"], help_heading = MEMBERS)]
+    no_start: bool,
+    /// Your directory in the federation that this one continues (`federation create --continue`).
+    /// --dir must be a new one. It gets a copy of the old key, which owns your old funds.
+    #[arg(long = "continue", value_name = "OLD_DIR", help_heading = MEMBERS)]
+    previous_dir: Option<PathBuf>,
+    /// Use at most this much memory, such as 6GiB; in a pool, that of the GPU if there is one.
+    /// Default: all that is free.
+    #[arg(long, value_name = "SIZE", value_parser = size, help_heading = LIMITS)]
+    pub memory: Option<u64>,
+    /// A volunteer uses at most this much disk space; default: half of what is free. In a pool, 0
+    /// keeps no backups.
+    #[arg(long, value_name = "SIZE", value_parser = size, help_heading = LIMITS)]
+    pub disk: Option<u64>,
+    /// A volunteer uses at most this many Mbit/s in each direction. Default: no limit.
+    #[arg(long, value_name = "N", value_parser = positive, help_heading = LIMITS)]
+    pub mbit: Option<f64>,
+    /// Cheat, to test a federation.
+    #[arg(long, value_name = "ATTACK", hide = true)]
+    pub cheat: Option<MemberAttack>,
+}
+
+/// Runs the command.
+pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let invitation = args.read_invitation()?;
+    let role = role(&invitation);
+    args.check_flags(&role)?;
+    let dir = args.dir.as_ref().map_or_else(|| invitation.default_dir(MEMBER_DIR), NodeDir::new);
+    out.line(format_args!("You join as {}.\n{}\n", role.name, role.trust))?;
+    match invitation {
+        AnyInvitation::Member(text) => join_member(args, NodeEntry::Invitation(text), &dir, out),
+        AnyInvitation::Founder(file) => join_member(args, NodeEntry::Genesis(file), &dir, out),
+        AnyInvitation::Volunteer(address) => volunteer::run(args, &address, dir, out),
+        AnyInvitation::Pool(invitation) => join_pool(args, invitation, dir.path(), out),
+    }
+}
+
+/// What an invitation makes of this machine.
+struct JoinRole {
+    name: &'static str,
+    /// Whom it trusts with what. SECURITY.md has the details.
+    trust: &'static str,
+    /// The flags that apply, besides --dir and --threads.
+    flags: &'static str,
+}
+
+fn role(invitation: &AnyInvitation) -> JoinRole {
+    match invitation {
+        AnyInvitation::Member(_) => JoinRole {
+            name: "a member of a federation",
+            trust: "\
+* You trust your inviter to name the right federation and its validators, the members who vote.
+* You trust the validators with the settings, the data, the membership and your NEURO.
+* Other members see your address and your updates, but not your key or your files.",
+            flags: "--name --set --trust --advertise --no-start --continue --cheat",
+        },
+        AnyInvitation::Founder(_) => JoinRole {
+            name: "a founder of a federation",
+            trust: "\
+* You trust the author of the genesis file with all that it says; `neuroshard status FILE` shows it.
+* You trust its validators, the members who vote, with the settings, the data and your NEURO.
+* Other members see your address and your updates, but not your key or your files.",
+            flags: "--set --advertise --no-start --continue --cheat",
+        },
+        AnyInvitation::Volunteer(_) => JoinRole {
+            name: "a volunteer",
+            trust: "\
+* You trust the host with what you train on and with your pay. You have no vote.
+* The members see your address and your updates, but not your key or your files.
+* This machine runs no code of theirs, and stays within --threads, --memory, --disk and --mbit.",
+            flags: "--memory --disk --mbit --cheat",
+        },
+        AnyInvitation::Pool(_) => JoinRole {
+            name: "a machine of a pool",
+            trust: "\
+* You trust the pool's leader to choose what this machine computes, and to store backups in --dir.
+* The pool trusts you: this machine can read its data and its model, and nobody audits its work.
+* The other machines see your address, but not your files. You earn nothing.",
+            flags: "--name --set --memory --disk",
+        },
+    }
+}
+
+fn join_member(
+    args: &Args,
+    entry: NodeEntry,
+    dir: &NodeDir,
+    out: &mut Stdout,
+) -> Result<CommandStatus, Failure> {
+    let is_founder = matches!(entry, NodeEntry::Genesis(_));
+    let config = NodeConfig {
+        entry: Some(entry),
+        trust: args.trust.clone(),
+        previous_dir: args.previous_dir.as_ref().map(NodeDir::new),
+        name: args.name.clone(),
+        data: local_dataset(&args.overrides),
+        network: NodeNetwork { advertise: args.advertise.clone(), ..NodeNetwork::default() },
+        ..NodeConfig::new(dir)
+    };
+    let stop = StopSignal::with_signal_handlers()?;
+    let path = dir.path().display().to_string();
+    let start = command_line(["federation", "start", &path]);
+    if args.no_start {
+        if let Some(set) = args.overrides.iter().find(|set| !is_local_dataset(set)) {
+            return Err(format!("--set {set} has no effect with --no-start").into());
+        }
+        if node_report::join(&config, &stop)?.is_none() {
+            return Ok(CommandStatus::Stopped);
+        }
+        next_commands(out, &[("start the member", start)])?;
+        return Ok(CommandStatus::Done);
+    }
+    refuse_launcher(dir)?;
+    let Some(node) = node_report::start_node(&config, &stop)? else {
+        return Ok(CommandStatus::Stopped);
+    };
+    let trainer = TrainerConfig { overrides: args.settings(), ..TrainerConfig::new(dir) };
+    trainer.checked_settings()?;
+    if is_founder {
+        node.wait_for_founders(&stop, FIRST_CONTACT)?;
+    }
+    let next = [
+        ("see the progress", command_line(["status", &path])),
+        ("try the model", command_line(["chat", &path])),
+        ("continue after Ctrl-C", start),
+    ];
+    next_commands(out, &next)?;
+    out.line("")?;
+    MemberJob { cheat: args.cheat, ..MemberJob::new(trainer) }.run_beside(node, &stop, out)
+}
+
+fn join_pool(
+    args: &Args,
+    invitation: PoolInvitation,
+    backups: &Path,
+    out: &mut Stdout,
+) -> Result<CommandStatus, Failure> {
+    let stop = StopSignal::with_signal_handlers()?;
+    if let Some(other) = args.overrides.iter().find(|it| !it.trim_start().starts_with("device.")) {
+        return Err(format!("--set {other}: the pool's leader decides all but [device]").into());
+    }
+    if args.memory.is_some_and(|bytes| !(MIN_MACHINE_BYTES..1 << 50).contains(&bytes)) {
+        return Err("--memory: a machine of a pool needs at least 48MiB".into());
+    }
+    let backups = match args.disk {
+        None => Some(backups.to_owned()),
+        Some(0) => None,
+        Some(_) => return Err("--disk: in a pool, only 0 is possible, for no backups".into()),
+    };
+    let device = RunConfig::load(None, &args.settings())?.device;
+    let options = MachineOptions { name: args.name.clone(), memory_bytes: args.memory, device };
+    let local = LocalMachine::open(&options)?;
+    out.line(format_args!("device    {}", local.device()))?;
+    let (line, status) =
+        match local.join(invitation, backups, &stop, Arc::new(pool::print_event))? {
+            MachineEnding::Finished => ("the pool has finished".into(), CommandStatus::Done),
+            MachineEnding::Stopped => {
+                (format!("stopped by {}; left the pool", stop.reasons()), CommandStatus::Stopped)
+            }
+        };
+    out.line(line).map(|()| status)
+}
+
+impl Args {
+    /// The settings of `--set` and `--threads`.
+    fn settings(&self) -> Vec<String> {
+        let threads = self.threads.map(|threads| format!("device.threads={threads}"));
+        self.overrides.iter().cloned().chain(threads).collect()
+    }
+
+    fn check_flags(&self, role: &JoinRole) -> Result<(), Failure> {
+        let given = [
+            self.name.as_ref().map(|_| "--name"),
+            self.overrides.first().map(|_| "--set"),
+            self.trust.as_ref().map(|_| "--trust"),
+            self.advertise.first().map(|_| "--advertise"),
+            self.no_start.then_some("--no-start"),
+            self.previous_dir.as_ref().map(|_| "--continue"),
+            self.memory.map(|_| "--memory"),
+            self.disk.map(|_| "--disk"),
+            self.mbit.map(|_| "--mbit"),
+            self.cheat.map(|_| "--cheat"),
+        ];
+        let applies = |flag: &&str| role.flags.split(' ').any(|own| own == *flag);
+        match given.into_iter().flatten().find(|flag| !applies(flag)) {
+            Some(flag) => {
+                Err(format!("{flag} does not apply to {}; leave it out", role.name).into())
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn read_invitation(&self) -> Result<AnyInvitation, Failure> {
+        let word = self.invitation.to_string_lossy();
+        if AnyInvitation::is_secret(&word) {
+            return Err(
+                "pass a file with the invitation, or `-` for standard input, because `ps` \
+                shows arguments to every user. If others use this machine, ask for a new one"
+                    .into(),
+            );
+        }
+        if let Ok(address) = word.parse() {
+            return Ok(AnyInvitation::Volunteer(address));
+        }
+        let file = Some(self.invitation.as_path()).filter(|_| word != "-");
+        let bytes = read_beginning(file).map_err(|error| self.unreadable(&error))?;
+        Ok(AnyInvitation::recognize(&String::from_utf8_lossy(&bytes), file)?)
+    }
+
+    fn unreadable(&self, error: &io::Error) -> String {
+        // An error must not quote what may be a mistyped secret.
+        if self.invitation.iter().any(|part| part.len() > MAX_NAME_BYTES) {
+            return "the argument is neither a file nor a volunteer's complete address (HOST:PORT/ \
+                and 128 characters); name the file with the invitation"
+                .into();
+        }
+        let dir = NodeDir::new(self.dir.clone().unwrap_or_else(|| MEMBER_DIR.into()));
+        let mut text =
+            format!("{}: {error}; name the file with the invitation", self.invitation.display());
+        if dir.has_genesis() {
+            let dir = quote(dir.path());
+            text += &format!(". {dir} needs none: run `neuroshard federation start {dir}`");
+        }
+        text
+    }
+}
+
+/// Reads as much of `file`, or else of standard input, as an invitation can have.
+fn read_beginning(file: Option<&Path>) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let input = io::stdin().lock();
+    match file {
+        Some(file) => File::open(file)?.take(MAX_INVITATION_BYTES).read_to_end(&mut bytes)?,
+        None if input.is_terminal() => {
+            print_to_stderr("paste the invitation, and press Enter: ");
+            input.take(MAX_INVITATION_BYTES).read_until(b'\n', &mut bytes)?
+        }
+        None => input.take(MAX_INVITATION_BYTES).read_to_end(&mut bytes)?,
+    };
+    Ok(bytes)
+}
+
+fn size(text: &str) -> Result<u64, &'static str> {
+    let bytes = if text == "0" { Some(0) } else { parse_size(text) };
+    bytes.ok_or("expected a size with MiB, GiB, MB or GB")
+}
+
+const MEMBERS: &str = "Members and founders";
+const LIMITS: &str = "Volunteers and pools";
+/// How long a founder tries to reach another.
+const FIRST_CONTACT: Duration = Duration::from_secs(60);
+/// Room for an invitation that a mail program has wrapped.
+const MAX_INVITATION_BYTES: u64 = 64 << 10;
+/// The longest file name that an error quotes. Every invitation is longer.
+const MAX_NAME_BYTES: usize = 50;

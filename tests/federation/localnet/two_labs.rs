@@ -1,0 +1,92 @@
+//! The first journey of two labs: one founds a federation, and the other joins it.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use neuroshard_node::node::NodeStatus;
+use rustix::process::Signal;
+
+use super::SMALL;
+use crate::program::{Process, TIMEOUT, program};
+
+/// Starts a command in `dir`, with its output in the file `log` there.
+fn start(dir: &Path, log: &str, args: &[&str]) -> Process {
+    let mut command = program(args);
+    command.current_dir(dir);
+    Process::start(&dir.join(log), command)
+}
+
+#[track_caller]
+fn wait_for_log(log: &Path, words: &str) -> String {
+    let begun = Instant::now();
+    loop {
+        let text = fs::read_to_string(log).unwrap();
+        if text.contains(words) {
+            return text;
+        }
+        assert!(begun.elapsed() < TIMEOUT && !text.contains("error:"), "no {words:?} in {text}");
+        sleep(Duration::from_millis(50));
+    }
+}
+
+/// Waits until more than `updates` updates of the member in `dir` have counted.
+#[track_caller]
+fn wait_for_updates(dir: &Path, updates: u64) -> NodeStatus {
+    let begun = Instant::now();
+    loop {
+        if let Some(status) = NodeStatus::read(dir).filter(|it| it.contribution.updates > updates) {
+            return status;
+        }
+        assert!(begun.elapsed() < TIMEOUT, "no update of {} has counted", dir.display());
+        sleep(Duration::from_millis(50));
+    }
+}
+
+#[track_caller]
+fn assert_refused(dir: &Path, args: &[&str], variables: &[(&str, &str)], words: &str) {
+    let output = program(args).current_dir(dir).envs(variables.iter().copied()).output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(1) && errors.contains(words), "{args:?}: {errors}");
+}
+
+/// Both run on one machine and in one directory, so the defaults of the second are taken.
+#[test]
+fn one_command_founds_and_one_joins() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    fs::create_dir(dir.join("books")).unwrap();
+    let words = Vec::from_iter((0..4000).map(|number| format!("word{number} ")));
+    fs::write(dir.join("books/a.txt"), words.concat()).unwrap();
+    let sets = SMALL.iter().chain(&["model.vocab=272"]).flat_map(|set| ["--set", set]);
+    let create = Vec::from_iter(["federation", "create", "books/"].into_iter().chain(sets));
+    let _founder = start(dir, "founder.log", &create);
+    wait_for_log(&dir.join("founder.log"), " join invitation.txt\n");
+    assert_eq!(fs::metadata(dir.join("invitation.txt")).unwrap().mode() & 0o777, 0o600);
+
+    let join = ["join", "invitation.txt", "--threads=1"];
+    let mut invitee = start(dir, "invitee.log", &join);
+    let log = wait_for_log(&dir.join("invitee.log"), " trainer: round");
+    assert!(log.starts_with("You join as a member"), "{log}");
+    let founder = wait_for_updates(&dir.join("member"), 0);
+    let first = wait_for_updates(&dir.join("member-2"), 0);
+    assert_ne!(first.member, founder.member);
+
+    // One signal stops its node and its trainer, and the same command continues.
+    invitee.signal(Signal::TERM);
+    assert_eq!(invitee.0.wait().unwrap().code(), Some(0));
+    wait_for_log(&dir.join("invitee.log"), " federation start member-2\n");
+    let launched = [("PMI_RANK", "0"), ("PMI_SIZE", "2")];
+    assert_refused(dir, &["federation", "start", "member-2"], &launched, "--only trainer");
+    let unfit = ["federation", "start", "member-2", "--set=device.kind=cpu", "--ranks=7"];
+    assert_refused(dir, &unfit, &[], "7 ranks");
+    let counted = wait_for_updates(&dir.join("member-2"), 0).contribution.updates;
+    let _invitee = start(dir, "again.log", &join);
+    assert_eq!(wait_for_updates(&dir.join("member-2"), counted + 2).member, first.member);
+    assert!(!dir.join("member-3").exists());
+
+    assert_refused(dir, &create, &[], "`neuroshard federation start member`");
+    assert_refused(dir, &["join", "invitation.txt", "--mbit=1"], &[], "--mbit does not apply");
+}
