@@ -74,7 +74,6 @@ pub(crate) use volunteer::{
 
 /// The errors within a [`FederationError`], and those of parsing an argument.
 pub mod errors {
-    pub(crate) use invitation::AnyInvitation;
     pub use neuroshard_base::address::AddressError;
     pub use neuroshard_base::crypto::KeyError;
     pub use neuroshard_base::files::Error as FileError;

@@ -9,7 +9,7 @@ use neuroshard_diloco::history::History;
 use neuroshard_node::node::NodeStatus;
 use neuroshard_protocol::Offence;
 
-use super::Role::{Node, Trainer};
+use super::Role::Trainer;
 use super::{GENESIS, Lab, Site, create_genesis, netlab, switch};
 
 const ANNA: Site = Site { name: "anna", host: "n1" };

@@ -1,7 +1,6 @@
 //! A federation that starts from a trained model, and whose members bring their own text.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use neuroshard_data::{Manifest, Options, prepare};

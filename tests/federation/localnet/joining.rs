@@ -6,7 +6,7 @@ use neuroshard_base::crypto::SigningKey;
 use neuroshard_diloco::history::History;
 use neuroshard_node::node::{MemberList, NodeStatus, SPOOL, read_ledger};
 
-use super::{Federation, Process, ok, program, refused, save_invitation};
+use super::{Federation, Process, join_and_run_node, ok, program, refused, save_invitation};
 
 impl Federation {
     /// Creates the directory of another member. Returns its index.
