@@ -1,101 +1,134 @@
-//! The top-level `--help`, with commands under headings, and hints for usage errors.
+//! The top-level `--help`, which lists the commands by task, and `help advanced`.
 
-use clap::CommandFactory;
-use clap::error::{ContextKind, ContextValue, ErrorKind};
+use std::fmt::Write;
 
-use super::Cli;
-use super::output::print_to_stderr;
+use clap::Command;
 
-/// Groups the commands in the help of `cli`, which clap cannot do itself. Groups with no command in
-/// this build are omitted.
-pub fn grouped(cli: clap::Command) -> clap::Command {
+/// Groups the commands in the help of `cli`, which clap cannot do itself. Commands that this build
+/// lacks are omitted.
+pub fn grouped(cli: Command) -> Command {
     let header = cli.get_styles().get_header();
-    let literal = cli.get_styles().get_literal();
-    let width = cli.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
-    let row = |name: &&str| {
-        let about = cli.find_subcommand(name)?.get_about()?;
-        Some(format!("  {literal}{name:width$}{literal:#}  {about}\n"))
-    };
-    let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n\n");
-    for (heading, names) in GROUPS {
-        let rows: String = names.iter().filter_map(row).collect();
-        if !rows.is_empty() {
-            template += &format!("{header}{heading}:{header:#}\n{rows}\n");
-        }
-    }
-    template += &format!("{header}Options:{header:#}\n{{options}}{{after-help}}");
+    let template = format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{}\
+         {header}Options:{header:#}\n{{options}}{{after-help}}",
+        listing(&cli, &COMMON)
+    );
+    cli.help_template(template).after_help(AFTER_HELP)
+}
+
+/// Turns the help of `cli` into the page `help advanced`.
+pub fn advanced(cli: Command) -> Command {
+    let template = listing(&cli, &ADVANCED) + EXIT_CODES;
     cli.help_template(template)
 }
 
-/// Prints a usage error, with a hint if a command has moved or a setting was passed as a flag.
-pub fn print_usage_error(error: &clap::Error) {
-    let name = std::env::args_os().nth(1).unwrap_or_default();
-    if let Some((old, new)) = MOVED.iter().find(|(old, _)| name == *old) {
-        return print_to_stderr(format_args!("error: `{old}` is now `neuroshard {new}`\n"));
-    }
-    if let Some(ContextValue::String(word)) =
-        error.get(ContextKind::InvalidSubcommand).or(error.get(ContextKind::InvalidArg))
-        && !cfg!(feature = "federation")
-        && NEED_FEDERATION.split(' ').any(|needs| needs == word)
-    {
-        return print_to_stderr(format_args!(
-            "error: `{word}` needs the cargo feature `federation`, which this build lacks; rebuild \
-             without --no-default-features: cargo build --release\n"
-        ));
-    }
-    let _ = error.print();
-    let cli = Cli::command();
-    let takes_settings = |c: &clap::Command| c.get_arguments().any(|a| a.get_long() == Some("set"));
-    if error.kind() == ErrorKind::UnknownArgument
-        && cli.find_subcommand(name).is_some_and(takes_settings)
-        && let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg)
-    {
-        let key = flag.trim_start_matches('-').replace('-', "_");
-        for setting in crate::config::settings_named(&key) {
-            print_to_stderr(format_args!("This is a run setting: --set {setting}=VALUE\n"));
+/// Each command of `groups` with its summary and its first example.
+fn listing(cli: &Command, groups: &[Group]) -> String {
+    let header = cli.get_styles().get_header();
+    let literal = cli.get_styles().get_literal();
+    let mut text = String::new();
+    for (heading, names) in groups {
+        let mut rows = String::new();
+        for (name, command) in names.iter().filter_map(|name| Some((name, find(cli, name)?))) {
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            let example = first_example(command).unwrap_or_default();
+            _ = writeln!(rows, "  {literal}{name:NAME_WIDTH$}{literal:#} {about}");
+            _ = writeln!(rows, "  {:NAME_WIDTH$}   $ {example}", "");
+        }
+        if !rows.is_empty() {
+            _ = writeln!(text, "{header}{heading}:{header:#}\n{rows}");
         }
     }
+    text
 }
 
-const GROUPS: [(&str, &[&str]); 6] = [
-    ("Training", &["train", "prepare", "prove", "data", "settings", "report"]),
+/// The command with a name such as `federation create`.
+pub fn find<'a>(cli: &'a Command, name: &str) -> Option<&'a Command> {
+    name.split(' ').try_fold(cli, |command, word| command.find_subcommand(word))
+}
+
+/// The first example in the help of `command`, or else in that of its first subcommand.
+fn first_example(command: &Command) -> Option<String> {
+    let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let own = help.lines().map(str::trim).find(|line| line.starts_with("neuroshard "));
+    own.map(str::to_owned).or_else(|| first_example(command.get_subcommands().next()?))
+}
+
+/// A heading and its commands.
+type Group = (&'static str, &'static [&'static str]);
+
+const COMMON: [Group; 5] = [
+    ("Start", &["demo", "doctor"]),
+    ("Train", &["train", "plan", "prepare", "launch"]),
+    ("Use a model", &["chat", "serve", "eval", "export"]),
     (
-        "Models and inference",
-        &["chat", "eval", "serve", "proxy", "export", "checkpoint"],
+        "Train together",
+        &["federation create", "federation invite", "join", "federation", "ledger"],
     ),
-    ("Verification", &["status", "verify", "audit"]),
-    ("Federation", &["localnet", "volunteer", "genesis", "node", "ledger", "simulate"]),
-    ("Cluster and hardware", &["doctor", "plan", "launch", "pool", "bench"]),
-    ("Shell", &["completions"]),
+    ("Check", &["status", "verify", "audit"]),
 ];
 
-/// The commands and flags that a build without the feature `federation` lacks.
-const NEED_FEDERATION: &str = "\
-    localnet volunteer genesis node ledger simulate proxy pool --key --node --encrypted \
-    --price --charge-all";
-
-/// Former top-level commands and their replacements.
-const MOVED: [(&str, &str); 4] = [
-    ("grow", "train NEW --from RUN --set model.layers=N"),
-    ("receipt", "verify"),
-    ("answer", "audit"),
-    ("logits", "eval MODEL --logits IDS"),
+const ADVANCED: [Group; 3] = [
+    ("Share machines and models", &["pool", "proxy", "key"]),
+    ("Research", &["simulate", "bench", "prove"]),
+    ("Reference", &["settings", "completions"]),
 ];
+
+const NAME_WIDTH: usize = 18;
+
+const AFTER_HELP: &str = "\
+A model is a run, a member's directory, a Hugging Face directory, or a name on the Hugging Face Hub:
+  neuroshard chat HuggingFaceTB/SmolLM2-135M-Instruct
+  neuroshard train chats.jsonl --from HuggingFaceTB/SmolLM2-135M-Instruct --lora 16
+
+`neuroshard COMMAND --help` explains a command. `neuroshard help advanced` lists the expert ones.";
+
+const EXIT_CODES: &str = "\
+Results go to stdout, and progress and warnings to stderr. `RUST_LOG=error` silences warnings.
+
+Exit codes:
+  0   done
+  1   failed; for `verify` and `audit`, the claim is false
+  2   usage error; for `verify` and `audit`, also a claim that cannot be checked
+  3   `status`: the member's node is not running; 4: it is unhealthy
+  85  stopped by a signal after a checkpoint, so that `train --resume` can continue;
+      also a federation's trainer that had nothing to do";
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory;
+
     use super::*;
+    use crate::cli::Cli;
 
     #[test]
     fn every_command_is_under_exactly_one_heading() {
-        let help = grouped(Cli::command()).render_help().to_string();
-        let listed = help.lines().take_while(|line| *line != "Options:");
-        let listed = listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
         let cli = Cli::command();
-        let mut all: Vec<_> = cli.get_subcommands().map(clap::Command::get_name).collect();
-        let mut listed: Vec<_> = listed.collect();
+        let names = COMMON.iter().chain(&ADVANCED).flat_map(|(_, names)| names.iter().copied());
+        let mut listed = Vec::from_iter(names.filter(|name| !name.contains(' ')));
+        let mut all = Vec::from_iter(cli.get_subcommands().map(Command::get_name));
         all.sort_unstable();
         listed.sort_unstable();
         assert_eq!(listed, all);
+    }
+
+    #[test]
+    fn every_command_has_an_example() {
+        let cli = Cli::command();
+        let mut pending = Vec::from_iter(cli.get_subcommands());
+        while let Some(command) = pending.pop() {
+            let name = command.get_name();
+            assert!(first_example(command).is_some_and(|it| it.contains(name)), "{name}");
+            pending.extend(command.get_subcommands());
+        }
+    }
+
+    #[test]
+    fn the_listings_fit_a_terminal() {
+        for mut cli in [grouped(Cli::command()), advanced(Cli::command())] {
+            for line in cli.render_help().to_string().lines() {
+                assert!(line.chars().count() <= 100, "{line}");
+            }
+        }
     }
 }

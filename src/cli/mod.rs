@@ -5,16 +5,17 @@
 
 mod audit;
 mod bench;
+mod bytes_bar;
 mod chat;
-mod checkpoint;
 mod completions;
-mod data;
+mod dataset_summary;
 mod device;
 mod doctor;
 mod eval;
 mod export;
 #[cfg(feature = "federation")]
 mod federation;
+mod guesses;
 mod help;
 mod interrupt;
 mod key;
@@ -44,6 +45,7 @@ mod verify;
 mod warnings;
 
 use std::error::Error;
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -53,10 +55,9 @@ use neuroshard_base::error_chain;
 use output::Stdout;
 use warnings::LastLine;
 
-/// Decentralized, verifiable LLM training: DiLoCo across clusters, Byzantine-robust aggregation,
-/// and bitwise deterministic steps that anyone can audit by replay.
+/// Train and use language models, alone or together with labs that need not trust each other.
 #[derive(Debug, Parser)]
-#[command(name = "neuroshard", version, after_help = AFTER_HELP)]
+#[command(name = "neuroshard", version)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -65,7 +66,7 @@ struct Cli {
     with_parent: bool,
 }
 
-/// The top-level commands. `help::GROUPS` puts each under a heading.
+/// The top-level commands. `help.rs` puts each under a heading.
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Train a model on your text, or fine-tune one.
@@ -77,14 +78,8 @@ enum Command {
     Prepare(Box<prepare::Args>),
     /// Prove that a dataset contains a sequence.
     Prove(prove::Args),
-    /// Inspect and verify datasets.
-    #[command(subcommand)]
-    Data(data::Command),
     /// See how long a run would take, and whether it fits.
     Plan(plan::Args),
-    /// Inspect, hash or verify checkpoints; print logits.
-    #[command(subcommand)]
-    Checkpoint(checkpoint::Command),
     /// Show how a run, model, dataset, member or pool is doing.
     Status(status::Args),
     /// Check hashes, signatures and proofs, without training.
@@ -136,24 +131,14 @@ pub fn run() -> ExitCode {
     if neuroshard_data::run_worker() {
         return ExitCode::SUCCESS;
     }
-    let matches = help::grouped(Cli::command()).try_get_matches();
-    let matches = matches.and_then(|matches| settings::check(&matches).map(|()| matches));
-    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
+    let cli = match parse(&Vec::from_iter(std::env::args_os())) {
         Ok(cli) => cli,
-        // To clap, --help and --version are errors too; they go to stdout with code 0.
-        Err(error) if !error.use_stderr() => {
-            let _ = error.print();
-            return ExitCode::SUCCESS;
-        }
-        Err(error) => {
-            help::print_usage_error(&error);
-            return ExitCode::from(USAGE);
-        }
+        Err(code) => return code,
     };
     warnings::print_to_stderr(match cli.command {
-        Command::Train(_) | Command::Prepare(_) | Command::Data(_) => LastLine::ProgressBar,
+        Command::Train(_) | Command::Prepare(_) => LastLine::ProgressBar,
         #[cfg(feature = "federation")]
-        Command::Federation(federation::Command::Node(_)) => LastLine::Log,
+        Command::Federation(ref command) if command.is_daemon() => LastLine::Log,
         #[cfg(feature = "federation")]
         Command::Federation(federation::Command::Pool(_)) => LastLine::ProgressBar,
         _ => LastLine::Text,
@@ -179,6 +164,26 @@ pub fn run() -> ExitCode {
     ExitCode::from(code)
 }
 
+/// Parses a command line. For help and for a usage error, prints it and returns the exit code.
+fn parse(line: &[OsString]) -> Result<Cli, ExitCode> {
+    let arguments = line.get(1..).unwrap_or_default();
+    if arguments == ["help", "advanced"] {
+        _ = help::advanced(Cli::command()).print_help();
+        return Err(ExitCode::SUCCESS);
+    }
+    if let Some(advice) = guesses::advice_on_command(arguments) {
+        output::print_to_stderr(advice);
+        return Err(ExitCode::from(USAGE));
+    }
+    let matches = help::grouped(Cli::command()).try_get_matches_from(line);
+    let matches = matches.and_then(|matches| settings::check(&matches).map(|()| matches));
+    matches.and_then(|matches| Cli::from_arg_matches(&matches)).map_err(|error| {
+        // To clap, --help and --version are errors too; they go to stdout.
+        guesses::print_usage_error(&error, arguments);
+        if error.use_stderr() { ExitCode::from(USAGE) } else { ExitCode::SUCCESS }
+    })
+}
+
 fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Train(args) => train::run(&args, out),
@@ -186,9 +191,7 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Federation(command) => federation::run(command, out),
         Command::Prepare(args) => prepare::run(&args, out),
         Command::Prove(args) => prove::run(&args, out),
-        Command::Data(command) => data::run(&command, out),
         Command::Plan(args) => plan::run(&args, out),
-        Command::Checkpoint(command) => checkpoint::run(&command, out),
         Command::Status(args) => status::run(&args, out),
         Command::Verify(args) => exit_with_verdict(verify::run(&args, out)),
         Command::Audit(args) => exit_with_verdict(audit::run(&args, out)),
@@ -259,25 +262,6 @@ const USAGE: u8 = 2;
 
 /// Training stopped on a signal after writing a checkpoint: resume it with `--resume`.
 const STOPPED: u8 = 85;
-
-const AFTER_HELP: &str = "\
-First steps:
-  neuroshard doctor
-  neuroshard train --out runs/first --steps 200
-  neuroshard status runs/first --out report.html
-  neuroshard chat runs/first
-
-`neuroshard COMMAND --help` explains a command, `neuroshard settings` every setting.
-
-Warnings go to stderr. `RUST_LOG=error` silences them.
-
-Exit codes:
-  0   done
-  1   failed; stderr lists the causes
-  2   usage error; for `verify` and `audit`, also a claim that cannot be checked
-  3   `status`: the node is not running; 4: it is unhealthy
-  85  stopped by SIGTERM, SIGUSR1, SIGINT or SIGHUP after a checkpoint; continue with --resume.
-      Also a federation's trainer that had nothing to do; start it again later";
 
 #[cfg(test)]
 mod tests {

@@ -15,7 +15,7 @@ use neuroshard_data::{
 };
 use serde_json::json;
 
-use super::data::bar::bytes_bar;
+use super::bytes_bar::bytes_bar;
 use super::next::{command_line, next_commands};
 use super::output::{Stdout, print_to_stderr, printable};
 use super::{CommandStatus, Failure};

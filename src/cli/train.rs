@@ -11,16 +11,13 @@ use super::output::Stdout;
 use super::progress::{ProgressPrinter, SlowNotice};
 use super::run_args::RunArgs;
 use super::{CommandStatus, Failure, ranks, summary};
-use crate::job::{Job, JobConfig, JobEvent, JobOptions, StopSignal};
+use crate::job::{Job, JobEvent, JobOptions, StopSignal};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     #[command(flatten)]
     pub run: RunArgs,
-    #[cfg(feature = "federation")]
-    #[command(flatten)]
-    member: super::federation::MemberArgs,
 }
 
 const EXAMPLES: &str = "\
@@ -31,7 +28,6 @@ Examples:
   neuroshard train --from runs/larger --out runs/longer --steps 500
   neuroshard train chats.jsonl --from HuggingFaceTB/SmolLM2-135M-Instruct --lora 16
   mpirun -np 8 neuroshard train --config run.toml
-  neuroshard train --node member
 
 On Ctrl-C, SIGTERM or a closed terminal, the run writes a checkpoint and exits with code 85. A
 second Ctrl-C exits at once. Use `nohup neuroshard train ...` to outlive the terminal.";
@@ -42,10 +38,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         stop.add_open_mpi()?;
     }
     let begun = Instant::now();
-    #[cfg(feature = "federation")]
-    if let Some(dir) = args.member.node()? {
-        return args.member.run(dir, args, None, &stop, begun, out);
-    }
     let config = match args.run.job_config() {
         Ok(config) => config,
         Err(error) => return super::exit_with_verdict(Err(error)),
@@ -83,16 +75,13 @@ pub fn lead_pool(
     pool: &super::federation::LeaderArgs,
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
-    let interruptible = ExitOnSignal::new(stop);
-    if args.ranks.is_some() {
+    if args.run.ranks().is_some() {
         return Err("--ranks: a pool has one rank per machine; omit it".into());
     }
     let stop = &StopSignal::with_signal_handlers()?;
     let begun = Instant::now();
-    if let Some(dir) = args.member.node()? {
-        return args.member.run(dir, args, Some(pool), stop, begun, out);
-    }
-    let config = &args.job_config();
+    let interruptible = ExitOnSignal::new(stop);
+    let config = &args.run.job_config()?;
     let settings = crate::job::federation::PoolLeader::check_run(config)?;
     drop(interruptible);
     let dir = settings.run.dir;

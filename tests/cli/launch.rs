@@ -115,7 +115,7 @@ fn a_members_jobs_need_nothing_but_its_directory() {
     let dir = temp.path().join("member").display().to_string();
     let key = neuroshard(&["key", &dir]).ok().stdout;
     let member = format!("--member=a={}@127.0.0.1:4919", key.trim());
-    neuroshard(&["genesis", "new", &format!("{dir}/genesis.toml"), &member]).ok();
+    neuroshard(&["federation", "create", "--out", &format!("{dir}/genesis.toml"), &member]).ok();
     let launch = |options: &[&str], flags: &[&str]| {
         let start = ["--dry-run", "federation", "start", &dir];
         neuroshard(&[&["launch"], options, &start, flags].concat())

@@ -31,7 +31,7 @@ class Pool:
 
     def start(self, host):
         Path(host).mkdir(exist_ok=True)
-        words = ["pool", "join", f"../{self.hosts[0]}/{self.run}.pool/invitation"]
+        words = ["join", f"../{self.hosts[0]}/{self.run}.pool/invitation"]
         memory = f"--memory={self.memory}MiB"
         words += [memory]
         if host == self.hosts[0]:

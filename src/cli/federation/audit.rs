@@ -160,7 +160,10 @@ impl Report<'_> {
         for gap in gaps {
             let first = gap.start;
             let last = gap.end - 1;
-            self.line(format!("missing     rounds {first} to {last}; see `node --archive`"), out)?;
+            self.line(
+                format!("missing     rounds {first} to {last}; see `federation start --archive`"),
+                out,
+            )?;
         }
         let Some(chain) = chain else {
             let text = "chain       NOT VERIFIED: there is none, so nothing shows that the members \

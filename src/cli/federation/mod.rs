@@ -1,6 +1,7 @@
 //! The commands and flags of the cargo feature `federation`.
 
 pub mod audit;
+mod create;
 mod datasets;
 mod demo;
 mod genesis;
@@ -10,7 +11,7 @@ mod join;
 mod ledger;
 mod member_dir;
 mod network;
-mod node;
+mod node_report;
 mod node_status;
 mod pool;
 mod pool_start;
@@ -19,6 +20,7 @@ mod serve;
 mod simulate;
 mod speedup;
 pub mod status;
+pub mod start;
 mod steer;
 mod succession;
 mod tolerance;
@@ -29,7 +31,7 @@ mod volunteer;
 pub use genesis_plan::ForecastArgs;
 pub use pool_start::LeaderArgs;
 pub use serve::ServeArgs;
-pub use train::{MemberArgs, member_config};
+pub use train::member_config;
 
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
@@ -38,16 +40,11 @@ use super::{CommandStatus, Failure};
 pub enum Command {
     /// Watch a federation on this machine convict a cheater.
     Demo(demo::Args),
-    /// Train one model together with other labs.
-    #[command(subcommand)]
+    /// Start a member, propose and vote on changes, or leave.
+    #[command(subcommand, after_help = EXAMPLES)]
     Federation(MemberCommand),
-    /// Lend this machine to a public run, and earn NEURO.
-    Volunteer(volunteer::Args),
-    /// Run a member's node: networking, consensus and aggregation.
-    Node(Box<node::Args>),
-    /// Create, plan or show a federation's genesis file.
-    #[command(subcommand)]
-    Genesis(genesis::Command),
+    /// Join a federation, a public run or a pool.
+    Join(Box<join::Args>),
     /// Show and spend the NEURO that members earn.
     #[command(subcommand, after_help = ledger::AFTER_HELP)]
     Ledger(ledger::Command),
@@ -60,9 +57,21 @@ pub enum Command {
     Proxy(proxy::Args),
 }
 
+const EXAMPLES: &str = "\
+Examples:
+  neuroshard federation start
+
+A federation is a group of labs, its members, that train one model and check each other's work.
+One of them runs `federation create`, and the others `neuroshard join`. `neuroshard status member`
+shows how it is going.";
+
 /// The subcommands of `neuroshard federation`.
 #[derive(Debug, clap::Subcommand)]
 pub enum MemberCommand {
+    /// Found a federation, start training, and invite a member.
+    Create(Box<create::Args>),
+    /// Start a member: its node and its trainer.
+    Start(Box<start::Args>),
     /// Invite another member, or volunteers.
     Invite(invite::Args),
     /// Propose a change of settings, data or members.
@@ -73,6 +82,21 @@ pub enum MemberCommand {
     Leave(steer::LeaveArgs),
 }
 
+impl Command {
+    /// Whether it runs until it is stopped, and prints a log.
+    pub fn is_daemon(&self) -> bool {
+        match self {
+            Self::Join(_) => true,
+            Self::Federation(MemberCommand::Create(args)) => args.starts(),
+            Self::Federation(MemberCommand::Start(args)) => args.runs_node(),
+            _ => false,
+        }
+    }
+}
+
+/// A member's directory, unless its operator names another.
+const MEMBER_DIR: &str = "member";
+
 pub fn run(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Demo(args) => demo::run(&args, out),
@@ -80,9 +104,9 @@ pub fn run(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure>
         Command::Federation(MemberCommand::Propose(args)) => steer::propose(&args, out),
         Command::Federation(MemberCommand::Vote(args)) => steer::vote(&args, out),
         Command::Federation(MemberCommand::Leave(args)) => steer::leave(&args, out),
-        Command::Volunteer(args) => volunteer::run(&args, out),
-        Command::Node(args) => node::run(&args, out),
-        Command::Genesis(command) => genesis::run(&command, out),
+        Command::Join(args) => join::run(&args, out),
+        Command::Federation(MemberCommand::Create(args)) => create::run(&args, out),
+        Command::Federation(MemberCommand::Start(args)) => start::run(&args, None, out),
         Command::Ledger(command) => ledger::run(&command, out),
         Command::Pool(command) => pool::run(&command, out),
         Command::Simulate(args) => simulate::run(&args, out),

@@ -11,6 +11,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_node::node::{BindAddress, NetworkOptions};
 
 use super::pool::{parse_memory, print_event};
+use super::{MemberCommand, start};
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::{Cli, Command, CommandStatus, Failure, parent, serve, settings, train};
 use crate::job::federation::{LocalMachine, MachineOptions, PoolLeader};
@@ -68,6 +69,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match cli.command {
         Command::Train(command) => train::lead_pool(&command, &args.leader, out),
         Command::Serve(command) => serve::lead_pool(&command, &args.leader, out),
+        Command::Federation(super::Command::Federation(MemberCommand::Start(command))) => {
+            start::run(&command, Some(&args.leader), out)
+        }
         _ => {
             print_to_stderr("error: a pool can run `train`, `serve` or `federation start`\n");
             Ok(CommandStatus::Unusable)

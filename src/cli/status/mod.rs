@@ -147,7 +147,7 @@ fn dataset_view(dir: &Path) -> Result<StatusView, Failure> {
     let mut json = serde_json::to_value(&manifest)?;
     json["dataset"] = json!(manifest.dataset_hash());
     let dir = dir.to_owned();
-    Ok(StatusView::new(json, move |out| super::data::show::print(&manifest, &dir, out)))
+    Ok(StatusView::new(json, move |out| super::dataset_summary::print(&manifest, &dir, out)))
 }
 
 fn inclusion_proof_view(path: &Path) -> Result<StatusView, Failure> {

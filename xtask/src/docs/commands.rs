@@ -30,7 +30,8 @@ cp -r books public
 cp -r books records
 for n in $(seq 80); do echo "{\"instruction\": \"$n\", \"output\": \"$((n * n))\"}"; done >chats.jsonl
 cp chats.jsonl records.jsonl
-neuroshard genesis new federation.toml --member bern=KEY@127.0.0.1:4919 --member jena=KEY@127.0.0.1:4929
+neuroshard federation create --out federation.toml \
+    --member bern=KEY@127.0.0.1:4919 --member jena=KEY@127.0.0.1:4929
 neuroshard prepare books --out data/books --vocab-size 600
 neuroshard train --set data.dir=data/books --out runs/books
 neuroshard export runs/books smol
@@ -46,7 +47,9 @@ ln -s runs/books DIR
 /// The pages leave a member of another federation behind.
 const SETUP_FOR_HELP: &str = "
 rm -r member
-neuroshard genesis new federation.toml --member bern=KEY@127.0.0.1:4919
+neuroshard federation create --out federation.toml --member bern=KEY@127.0.0.1:4919
+neuroshard join federation.toml --no-start
+neuroshard federation create
 ";
 
 /// Only detects hangs: next to the labs, this check may get a twentieth of a core.
@@ -157,7 +160,14 @@ impl Checker {
             self.run_block(&format!("neuroshard {} --help", subcommand.join(" ")), &examples)?;
             with_examples += 1;
         }
-        for child in help_subcommands(&help) {
+        let advanced = match subcommand {
+            [] => cmd!(&self.program, "help", "advanced").read()?,
+            _ => String::new(),
+        };
+        // The top level also lists some subcommands, such as `federation create`.
+        let mut seen = BTreeSet::new();
+        let children = help_subcommands(&help).chain(listed_commands(advanced.lines()));
+        for child in children.filter(|child| seen.insert(*child)) {
             with_examples += self.run_help_examples(&[subcommand, &[child]].concat())?;
         }
         Ok(with_examples)
@@ -214,9 +224,13 @@ fn help_examples(help: &str) -> String {
 
 /// The subcommands that a help text lists between its usage and its arguments.
 fn help_subcommands(help: &str) -> impl Iterator<Item = &str> {
-    help.lines()
-        .skip_while(|line| !line.starts_with("Usage:"))
-        .take_while(|line| !line.starts_with("Arguments:") && !line.starts_with("Options:"))
+    let lines = help.lines().skip_while(|line| !line.starts_with("Usage:"));
+    listed_commands(lines.take_while(|line| !["Arguments:", "Options:"].contains(line)))
+}
+
+/// The first words of the rows of a table of commands.
+fn listed_commands<'a>(lines: impl Iterator<Item = &'a str>) -> impl Iterator<Item = &'a str> {
+    lines
         .filter_map(|line| line.strip_prefix("  ")?.split(' ').next())
         .filter(|name| name.starts_with(|c: char| c.is_ascii_lowercase()) && *name != "help")
 }

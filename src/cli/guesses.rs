@@ -1,0 +1,207 @@
+//! Answers a command or a flag that does not exist with the one that does the job.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use clap::CommandFactory;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+
+use super::Cli;
+use super::output::print_to_stderr;
+
+/// The error message for `arguments`, if they start with a former command or a likely guess.
+pub fn advice_on_command(arguments: &[OsString]) -> Option<String> {
+    let words = Vec::from_iter(arguments.iter().map_while(|word| word.to_str()));
+    let words = words.strip_prefix(&["help"]).unwrap_or(&words);
+    let first = words.first()?;
+    if !cfg!(feature = "federation") && NEED_FEDERATION.contains(first) {
+        return Some(needs_federation(first));
+    }
+    // In `audit federation`, the second word could be the user's directory.
+    let takes_path = Cli::command().find_subcommand(first).is_some_and(|it| !it.has_subcommands());
+    if takes_path && words.get(1).is_some_and(|word| Path::new(word).exists()) {
+        return None;
+    }
+    (1..=words.len().min(2)).rev().find_map(|count| {
+        let typed = words[..count].join(" ");
+        let (_, command) = COMMANDS.iter().find(|(names, _)| names.contains(&typed.as_str()))?;
+        Some(format!("error: there is no command `{typed}`; use\n  neuroshard {command}\n"))
+    })
+}
+
+/// Prints a usage error, or better advice if the flag is a likely guess or the name of a setting.
+pub fn print_usage_error(error: &clap::Error, arguments: &[OsString]) {
+    let flag = match (error.kind(), error.get(ContextKind::InvalidArg)) {
+        (ErrorKind::UnknownArgument, Some(ContextValue::String(flag))) => flag,
+        _ => return _ = error.print(),
+    };
+    let cli = Cli::command();
+    let mut command = &cli;
+    for word in arguments {
+        let Some(inner) = command.find_subcommand(word) else { break };
+        command = inner;
+    }
+    match advice_on_flag(command, flag) {
+        Some(advice) => print_to_stderr(advice),
+        None => _ = error.print(),
+    }
+}
+
+fn advice_on_flag(command: &clap::Command, flag: &str) -> Option<String> {
+    let name = command.get_name();
+    let problem = format!("error: `{name}` has no flag {flag}");
+    if !cfg!(feature = "federation") && NEED_FEDERATION.contains(&flag) {
+        return Some(needs_federation(flag));
+    }
+    let known = FLAGS.iter().find(|(commands, flags, _)| {
+        commands.contains(&name) && flags.split(' ').any(|known| known == flag)
+    });
+    if let Some((_, _, remedy)) = known {
+        return Some(format!("{problem}; {remedy}\n"));
+    }
+    command.get_arguments().find(|argument| argument.get_long() == Some("set"))?;
+    let key = flag.strip_prefix("--")?.replace('-', "_");
+    let settings = crate::config::settings_named(&key).into_iter();
+    let uses = Vec::from_iter(settings.map(|setting| format!("--set {setting}=VALUE")));
+    (!uses.is_empty()).then(|| format!("{problem}; this is a setting: {}\n", uses.join(" or ")))
+}
+
+fn needs_federation(word: &str) -> String {
+    format!(
+        "error: `{word}` needs the cargo feature `federation`, which this build lacks; rebuild \
+         without --no-default-features: cargo build --release\n"
+    )
+}
+
+/// The commands and flags that a build without the feature `federation` lacks.
+const NEED_FEDERATION: &[&str] = &[
+    "demo",
+    "federation",
+    "join",
+    "ledger",
+    "pool",
+    "proxy",
+    "simulate",
+    "--encrypted",
+    "--price",
+    "--charge-all",
+];
+
+/// Former commands and those of similar programs, with what to use instead. Two words take
+/// precedence over one.
+const COMMANDS: &[(&[&str], &str)] = &[
+    (&["localnet", "quickstart"], "demo"),
+    (&["pretrain", "fit"], "train DATA"),
+    (&["finetune", "fine-tune", "tune", "sft", "lora"], "train DATA --from MODEL --lora 16"),
+    (&["import"], "train DATA --from MODEL    (every command takes a Hugging Face model as it is)"),
+    (&["resume", "continue"], "train --resume RUN"),
+    (&["grow"], "train DATA --from RUN --set model.layers=N"),
+    (&["model", "estimate"], "plan --size 7b"),
+    (&["config show"], "plan --config FILE --json"),
+    (&["privacy"], "plan DATA --set privacy.epsilon=8"),
+    (&["genesis plan", "federation plan"], "plan --members 4 --mbit 100"),
+    (&["data", "tokenize", "dataset", "preprocess"], "prepare INPUT --out DATASET"),
+    (&["launch slurm", "submit", "sbatch"], "launch --nodes 2 train DATA"),
+    (&["generate", "sample", "complete", "infer", "ask", "prompt"], "chat MODEL PROMPT"),
+    (&["run", "talk"], "chat MODEL"),
+    (&["pull", "download"], "chat OWNER/MODEL    (a model is downloaded when it is first used)"),
+    (&["server", "api"], "serve MODEL"),
+    (&["evaluate", "test", "perplexity"], "eval MODEL DATA"),
+    (&["checkpoint logits"], "eval MODEL --logits 1,2,3"),
+    (&["convert", "quantize", "merge", "node model"], "export MODEL OUT"),
+    (&["create", "init", "new", "genesis", "federate"], "federation create DATA"),
+    (&["federation init", "federation new"], "federation create DATA"),
+    (&["node", "start", "federation run", "federation resume"], "federation start DIR"),
+    (&["invite", "node invite"], "federation invite DIR"),
+    (&["host", "node host"], "federation invite DIR --volunteers"),
+    (&["propose", "node propose"], "federation propose DIR"),
+    (&["vote", "node vote"], "federation vote DIR"),
+    (&["leave", "node leave"], "federation leave DIR"),
+    (&["volunteer", "pool join", "federation join", "connect"], "join INVITATION"),
+    (&["balance", "wallet", "credits", "ledger balance"], "ledger show DIR"),
+    (&["transfer", "pay"], "ledger transfer DIR TO AMOUNT"),
+    (&["list", "ls", "ps", "runs", "models"], "status"),
+    (&["show", "info", "inspect", "logs", "monitor", "dashboard", "checkpoint"], "status PATH"),
+    (&["node status", "pool status", "federation status", "federation members"], "status DIR"),
+    (&["genesis show", "data show"], "status PATH"),
+    (&["report", "plot"], "status RUN --out report.html"),
+    (&["check", "validate", "checkpoint hash", "checkpoint verify"], "verify PATH"),
+    (&["audit verify", "audit receipts", "ledger verify"], "verify PATH"),
+    (&["data verify", "data check"], "verify PATH"),
+    (&["replay", "audit federation"], "audit PATH"),
+    (&["audit completion"], "audit FILE --model MODEL"),
+    (&["node key", "data key", "keygen"], "key PATH"),
+    (&["data prove"], "prove DATASET SEQUENCE FILE"),
+    (&["benchmark", "bench kernels"], "bench"),
+    (&["bench equal"], "bench --check"),
+    (&["config"], "settings"),
+    (&["version"], "--version"),
+];
+
+const TRAINING: &[&str] = &["train", "plan"];
+const INFERENCE: &[&str] = &["chat", "serve", "eval"];
+
+/// Commands, flags that they lack, and what to do instead.
+const FLAGS: &[(&[&str], &str, &str)] = &[
+    (&["train", "plan", "create"], "--data --dataset --input", "write the files without a flag"),
+    (&["train", "plan", "create"], "--model --base", "use --from MODEL, or --size for a new model"),
+    (TRAINING, "--preset", "use --size"),
+    (TRAINING, "--output --output-dir --name -o", "use --out DIR"),
+    (TRAINING, "--epochs", "use --tokens or --steps; `plan` tells how many epochs that is"),
+    (TRAINING, "--batch-size", "use --batch"),
+    (TRAINING, "--learning-rate", "use --lr"),
+    (TRAINING, "--receipts", "runs keep receipts by default"),
+    (&["train"], "--dry-run", "`neuroshard plan` takes the same arguments, and trains nothing"),
+    (&["train"], "--node", "use `neuroshard federation start DIR --only trainer`"),
+    (&["train", "serve"], "--pool", "put `pool start` before the command"),
+    (&["train", "chat", "serve", "eval"], "--device --gpu --cpu", "use --set device.kind=cpu or cuda"),
+    (INFERENCE, "--model", "write the model without a flag"),
+    (&["eval"], "--data", "write the data after the model, without a flag"),
+    (&["chat"], "--prompt -p", "write the prompt after the model, without a flag"),
+    (&["chat"], "--max-tokens", "use --tokens"),
+    (&["chat"], "--greedy", "use --temperature 0"),
+    (&["serve"], "--port --host", "use --address HOST:PORT, such as 127.0.0.1:8000"),
+    (&["export"], "--hf --gguf --out", "write the output after the model; .gguf selects GGUF"),
+    (&["export"], "--adapter", "write the output after the model, and add --format adapter"),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::help::find;
+
+    fn advice(line: &str) -> Option<String> {
+        advice_on_command(&Vec::from_iter(line.split(' ').map(OsString::from)))
+    }
+
+    #[test]
+    fn the_longest_known_name_decides() {
+        assert!(advice("node status --dir x").unwrap().ends_with("neuroshard status DIR\n"));
+        assert!(advice("node --dir x").unwrap().ends_with("neuroshard federation start DIR\n"));
+        assert!(advice("help generate").unwrap().contains("neuroshard chat"));
+        assert_eq!(advice("audit runs/a"), None);
+    }
+
+    #[test]
+    fn every_advice_names_a_real_command_and_real_flags_and_hides_none() {
+        let cli = Cli::command();
+        for (names, line) in COMMANDS.iter().filter(|(_, line)| *line != "--version") {
+            assert!(names.iter().all(|name| find(&cli, name).is_none()), "{names:?}");
+            let words = Vec::from_iter(line.split(' '));
+            let mut candidates = (1..=words.len()).rev().map(|count| words[..count].join(" "));
+            let command = candidates.find_map(|name| find(&cli, &name)).expect(line);
+            for flag in words.iter().filter_map(|word| word.strip_prefix("--")) {
+                assert!(command.get_arguments().any(|it| it.get_long() == Some(flag)), "{line}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_guessed_flag_is_explained_or_matched_to_a_setting() {
+        let cli = Cli::command();
+        let advice = |flag| advice_on_flag(find(&cli, "train").unwrap(), flag);
+        assert!(advice("--model").unwrap().contains("--from MODEL"));
+        assert!(advice("--threads").unwrap().contains("--set device.threads=VALUE"));
+        assert_eq!(advice("--stpes"), None, "clap suggests the nearest flag");
+    }
+}
