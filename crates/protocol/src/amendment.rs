@@ -49,7 +49,7 @@ impl LearningRate {
     }
 }
 
-/// Sets the named fields of the [`Epoch`](super::Epoch) to absolute values, once more than two
+/// Sets the named fields of the [`Charter`](super::Charter) to absolute values, once more than two
 /// thirds of the votes back it. It is the only way in which the configuration changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Amendment {
@@ -61,7 +61,7 @@ pub struct Amendment {
     pub remove: Seats,
     /// Slashed members whose suspension ends.
     pub reinstate: Seats,
-    /// The share of the weight whose updates may be adversarial (f).
+    /// The fraction of the shares whose updates may be adversarial (f).
     pub byzantine_fraction: Option<ByzantineFraction>,
     /// The volunteers' largest share of a round's weight, in percent.
     pub volunteer_percent: Option<u8>,
@@ -90,7 +90,7 @@ pub struct MemberChange {
     /// A new node key, in place of a lost or stolen one.
     pub key: Option<PeerId>,
     pub votes: Option<u32>,
-    pub batches: Option<u16>,
+    pub shares: Option<u16>,
     pub is_private: Option<bool>,
     pub places: Option<u16>,
 }
@@ -100,7 +100,7 @@ impl MemberChange {
     pub fn applied_to(&self, grant: Grant) -> Grant {
         Grant {
             votes: self.votes.unwrap_or(grant.votes),
-            batches: self.batches.unwrap_or(grant.batches),
+            shares: self.shares.unwrap_or(grant.shares),
             is_private: self.is_private.unwrap_or(grant.is_private),
             places: self.places.unwrap_or(grant.places),
         }
@@ -111,7 +111,7 @@ impl MemberChange {
         Self {
             key: None,
             votes: Some(grant.votes),
-            batches: Some(grant.batches),
+            shares: Some(grant.shares),
             is_private: grant.is_private.then_some(true),
             places: Some(grant.places).filter(|places| *places > 0),
         }
@@ -121,7 +121,7 @@ impl MemberChange {
         let mut fields = Vec::new();
         fields.extend(self.key.map(|key| format!("key = {key}")));
         fields.extend(self.votes.map(|votes| format!("votes = {votes}")));
-        fields.extend(self.batches.map(|batches| format!("batches = {batches}")));
+        fields.extend(self.shares.map(|shares| format!("shares = {shares}")));
         fields.extend(self.is_private.map(|is_private| format!("private = {is_private}")));
         fields.extend(self.places.map(|places| format!("places = {places}")));
         fields.join(", ")
@@ -187,7 +187,7 @@ impl Amendment {
             lines.push(format!("federation.byzantine_fraction = {fraction:.4}"));
         }
         let values = self.economy.iter().flat_map(Economy::values);
-        let changed = values.zip(ledger.epoch().economy.values()).filter(|(new, old)| new != old);
+        let changed = values.zip(ledger.charter().economy.values()).filter(|(new, old)| new != old);
         lines.extend(changed.map(|((key, value), _)| format!("economy.{key} = {value}")));
         lines
     }

@@ -3,7 +3,7 @@
 use neuroshard_base::crypto::Hash;
 
 use super::{
-    Epoch, MAX_ANSWER_HASHES, MAX_ANSWERS, MAX_BACKINGS, MAX_CHALLENGES, MAX_DISPUTES, Rules,
+    Charter, MAX_ANSWER_HASHES, MAX_ANSWERS, MAX_BACKINGS, MAX_CHALLENGES, MAX_DISPUTES, Rules,
     SHARED_DISPUTES,
 };
 
@@ -23,20 +23,20 @@ impl StorageBounds {
     /// The peak, just before a snapshot is complete, while no audit is open and snapshots keep up
     /// with the rounds. The history reaches back two snapshots, or to the one before the oldest
     /// span that can be drawn. Without a planned round time, a draw window counts as one round.
-    pub fn usual(rules: &Rules, epoch: &Epoch, members: u64) -> Self {
-        let round_ms = rules.planned_round_ms(epoch);
+    pub fn usual(rules: &Rules, charter: &Charter, members: u64) -> Self {
+        let round_ms = rules.planned_round_ms(charter);
         let window = (2_000 * rules.draw_window_s).checked_div(round_ms).unwrap_or(0);
         let drawable = (rules.span_rounds + window.max(1)).min(rules.max_history());
         let intervals = drawable.div_ceil(rules.snapshot_rounds).max(2);
-        let bounds = Self::new(rules, epoch, members, intervals * rules.snapshot_rounds, 1);
+        let bounds = Self::new(rules, charter, members, intervals * rules.snapshot_rounds, 1);
         Self { snapshots: intervals + 1 + u64::from(rules.restore_points), ..bounds }
     }
 
     /// Under any attack: the recent history at its limit, and as much again for every draw and
     /// dispute that the members can have open. Spans of one round allow the most draws.
-    pub fn worst(rules: &Rules, epoch: &Epoch, members: u64) -> Self {
+    pub fn worst(rules: &Rules, charter: &Charter, members: u64) -> Self {
         let ranges = 1 + (rules.max_drawn_rounds() + MAX_CHALLENGES as u64) * members;
-        let bounds = Self::new(rules, epoch, members, rules.max_history(), ranges);
+        let bounds = Self::new(rules, charter, members, rules.max_history(), ranges);
         // The snapshot before a fraud, and those of the rollbacks that a third of the votes backs.
         let pinned = 1 + 3 * MAX_BACKINGS as u64;
         Self { snapshots: bounds.snapshots + u64::from(rules.restore_points) + pinned, ..bounds }
@@ -47,7 +47,7 @@ impl StorageBounds {
     /// would let any member fill a node's memory with a forged ledger.
     pub fn synced_ledger_bytes(rules: &Rules) -> u64 {
         let members = rules.max_members.into();
-        let recent = Self::new(rules, &rules.first_epoch, members, rules.max_history(), 1);
+        let recent = Self::new(rules, &rules.first_charter, members, rules.max_history(), 1);
         (recent.ledger_bytes + (128 << 20)).min(1 << 30)
     }
 
@@ -58,17 +58,17 @@ impl StorageBounds {
     }
 
     /// For `ranges` stretches of history, each of `length` closed rounds.
-    fn new(rules: &Rules, epoch: &Epoch, members: u64, length: u64, ranges: u64) -> Self {
+    fn new(rules: &Rules, charter: &Charter, members: u64, length: u64, ranges: u64) -> Self {
         // The open round and the next have records too.
         let rounds = ranges * length + 2;
-        let receipt_bytes = RECORD_BYTES + 4 * epoch.inner_steps;
+        let receipt_bytes = RECORD_BYTES + 4 * charter.inner_steps;
         // Every update may be a span of its own, which every other member has attested.
         let update_bytes = receipt_bytes + RECORD_BYTES + ATTESTATION_BYTES * members;
         let disputes = (ranges - 1).min(Self::disputes(members));
         let answer_bytes = (MAX_ANSWERS * MAX_ANSWER_HASHES * size_of::<Hash>()) as u64;
         let dispute_bytes = answer_bytes + 2 * RECORD_BYTES + ATTESTATION_BYTES * members;
         // A round has its plan twice.
-        let plan_bytes = RECORD_BYTES * 3 / 2 + 2 * SOURCE_BYTES * epoch.sources.len() as u64;
+        let plan_bytes = RECORD_BYTES * 3 / 2 + 2 * SOURCE_BYTES * charter.sources.len() as u64;
         Self {
             updates: rounds * members,
             snapshots: ranges * (length / rules.snapshot_rounds + 2),

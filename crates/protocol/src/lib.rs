@@ -8,7 +8,7 @@
 //! * [`Ledger`]: the replicated state. It only tallies what members state: which updates they hold,
 //!   that a window has passed, what a replay found. Thresholds are fractions of all grants.
 //! * [`DisputeRecord`]: the bisection game between the author of a span and its challenger.
-//! * [`Epoch`]: the members, their grants and every other setting that can change. [`Amendment`]:
+//! * [`Charter`]: the members, their grants and every other setting that can change. [`Amendment`]:
 //!   the only way to change it, except that hosts fill their own [`PlaceId`]s with volunteers.
 //!   [`Rules`]: what the genesis file fixes for good.
 //! * [`participant`]: what a node states, fetches, keeps and asks of its trainer, given the ledger.
@@ -23,10 +23,10 @@ mod audit;
 mod block;
 mod bounds;
 mod certified_ledger;
+mod charter;
 pub mod consensus;
 mod dispute;
 mod economy;
-mod epoch;
 mod game;
 mod ledger;
 mod member;
@@ -47,12 +47,12 @@ pub(crate) use block::MAX_TRANSACTIONS;
 pub use block::{Block, MAX_BLOCK_BYTES};
 pub use bounds::StorageBounds;
 pub use certified_ledger::{CertifiedLedger, CertifiedLedgerError};
+pub use charter::{ByzantineFraction, Charter};
 pub use dispute::{
     Action, ClaimedRound, DisputeId, MAX_ANSWER_HASHES, MAX_ANSWERS, Move, Transcript,
 };
 pub(crate) use economy::MAX_DATASET_PERCENT;
 pub use economy::{ATOMS_PER_NEURO, Amount, AmountParseError, Economy, MAX_SUPPLY};
-pub use epoch::{ByzantineFraction, Epoch};
 pub use game::{DisputeRecord, MOVE_TICKS, MoveError, Party};
 pub use ledger::{
     Account, Accounts, AuditState, Clocks, Conviction, Convictions, Deposit, Ledger, LedgerEvent,

@@ -45,9 +45,9 @@ pub type Seats = BTreeSet<Seat>;
 pub struct Grant {
     /// Its power in consensus and in amendments. A member with votes is a validator.
     pub votes: u32,
-    /// The most batches that it trains per inner step. This is also its *weight* in the quorum of a
+    /// Each share lets it train one batch per inner step. Shares also count in the quorum of a
     /// round, in aggregation and in the audit lottery.
-    pub batches: u16,
+    pub shares: u16,
     /// Whether it trains on its own text. Such training is neither audited nor paid.
     pub is_private: bool,
     /// How many volunteers it may seat. A validator with places is a *host*.
@@ -55,15 +55,15 @@ pub struct Grant {
 }
 
 impl Grant {
-    /// The grant of a volunteer, and the default of an invitation: one batch and no vote, so that
+    /// The grant of a volunteer, and the default of an invitation: one share and no vote, so that
     /// the member's absence cannot halt the chain.
-    pub const TRAINER: Self = Self { votes: 0, batches: 1, is_private: false, places: 0 };
-    /// The default grant of a founder: one batch and one vote.
+    pub const TRAINER: Self = Self { votes: 0, shares: 1, is_private: false, places: 0 };
+    /// The default grant of a founder: one share and one vote.
     pub const FOUNDER: Self = Self { votes: 1, ..Self::TRAINER };
 
-    /// Whether it has neither votes nor batches, as after a removal.
+    /// Whether it has neither votes nor shares, as after a removal.
     pub fn is_empty(&self) -> bool {
-        self.votes == 0 && self.batches == 0
+        self.votes == 0 && self.shares == 0
     }
 }
 
@@ -73,9 +73,9 @@ pub struct Member {
     pub seat: Seat,
     /// The public key of its node.
     pub key: PeerId,
-    /// The first epoch with this key. The key draws no older span, so it cannot be ground to win
+    /// The first charter with this key. The key draws no older span, so it cannot be ground to win
     /// one.
-    pub key_epoch: u64,
+    pub key_charter: u64,
     pub grant: Grant,
     /// The place of a volunteer. `None` for an invited member.
     pub place: Option<PlaceId>,
@@ -87,24 +87,24 @@ impl Member {
         self.grant.votes > 0
     }
 
-    /// Whether it has batches.
+    /// Whether it has shares.
     pub fn is_trainer(&self) -> bool {
-        self.grant.batches > 0
+        self.grant.shares > 0
     }
 
     pub fn is_volunteer(&self) -> bool {
         self.place.is_some()
     }
 
-    /// Its part in the quorum of a round and in the audit lottery: its granted batches, or 0 for a
+    /// Its part in the quorum of a round and in the audit lottery: its granted shares, or 0 for a
     /// volunteer.
-    pub fn weight(&self) -> u64 {
-        if self.is_volunteer() { 0 } else { self.grant.batches.into() }
+    pub fn shares(&self) -> u64 {
+        if self.is_volunteer() { 0 } else { self.grant.shares.into() }
     }
 
     /// Sets its grant to zero.
     pub(crate) fn remove(&mut self) {
-        self.grant = Grant { votes: 0, batches: 0, places: 0, ..self.grant };
+        self.grant = Grant { votes: 0, shares: 0, places: 0, ..self.grant };
     }
 
     /// Whether it was removed. It stays connected while an audit involves it.
@@ -121,7 +121,7 @@ pub struct Validator {
     pub votes: u64,
 }
 
-/// The members of an epoch. Totals count every grant, whether or not its member is online or
+/// The members of a charter. Totals count every grant, whether or not its member is online or
 /// suspended: absence never lowers a threshold.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Members {
@@ -171,10 +171,10 @@ impl Members {
     /// A trainer's first data slot. The places follow the invited members, whether taken or not.
     pub(crate) fn slot(&self, member: &Member) -> u64 {
         let Some(PlaceId { host, index }) = member.place else {
-            return self.weight_where(|other| other.seat < member.seat);
+            return self.shares_where(|other| other.seat < member.seat);
         };
         let earlier = self.seated.range(..host).map(|(_, it)| u64::from(it.grant.places));
-        self.total_weight() + earlier.sum::<u64>() + u64::from(index)
+        self.total_shares() + earlier.sum::<u64>() + u64::from(index)
     }
 
     /// All keys, in seat order.
@@ -214,17 +214,17 @@ impl Members {
         self.iter().filter(|it| counts(it)).map(|it| u64::from(it.grant.votes)).sum()
     }
 
-    /// The granted batches of the invited members that satisfy `counts`.
-    pub fn weight_where(&self, counts: impl Fn(&Member) -> bool) -> u64 {
-        self.iter().filter(|it| counts(it)).map(Member::weight).sum()
+    /// The granted shares of the invited members that satisfy `counts`.
+    pub fn shares_where(&self, counts: impl Fn(&Member) -> bool) -> u64 {
+        self.iter().filter(|it| counts(it)).map(Member::shares).sum()
     }
 
     pub fn total_votes(&self) -> u64 {
         self.votes_where(|_| true)
     }
 
-    pub fn total_weight(&self) -> u64 {
-        self.weight_where(|_| true)
+    pub fn total_shares(&self) -> u64 {
+        self.shares_where(|_| true)
     }
 
     /// Whether the members that satisfy `counts` have more than two thirds of the votes.
@@ -237,17 +237,17 @@ impl Members {
         includes_honest(self.votes_where(counts), self.total_votes())
     }
 
-    /// Seats a member from `epoch` on.
+    /// Seats a member from `charter` on.
     pub(crate) fn add(
         &mut self,
         key: PeerId,
         grant: Grant,
         place: Option<PlaceId>,
-        epoch: u64,
+        charter: u64,
     ) -> Member {
         let seat = self.next_seat;
         self.next_seat = Seat(seat.0.saturating_add(1));
-        let member = Member { seat, key, key_epoch: epoch, grant, place };
+        let member = Member { seat, key, key_charter: charter, grant, place };
         self.seated.insert(seat, member);
         member
     }

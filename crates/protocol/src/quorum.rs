@@ -1,4 +1,4 @@
-//! Thresholds of Byzantine fault tolerance, over votes or over weight.
+//! Thresholds of Byzantine fault tolerance, over votes or over shares.
 
 /// Whether `part` is more than two thirds of `all`. With fewer than four equal members, that takes
 /// all of them.

@@ -8,7 +8,7 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use thiserror::Error;
 
 use super::economy::share;
-use super::{DataSource, Epoch, MAX_ACCOUNTS, MAX_SUPPLY, Seat};
+use super::{Charter, DataSource, MAX_ACCOUNTS, MAX_SUPPLY, Seat};
 
 /// The maximum number of members that any federation can have.
 pub const MAX_MEMBERS: u32 = 1024;
@@ -26,9 +26,9 @@ pub const MAX_BATCHES: u16 = 4096;
 pub struct GrowthRules {
     /// The successive model sizes, starting with the initial one. Empty: the model never grows.
     pub sizes: Vec<ModelSize>,
-    /// The rounds of an epoch after which nodes may back a growth without their operators.
+    /// The rounds of a charter after which nodes may back a growth without their operators.
     pub rounds: u64,
-    /// They back none after this many batches of the first epoch's budget, where learning-rate
+    /// They back none after this many batches of the first charter's budget, where learning-rate
     /// decay begins.
     pub last_batches: u64,
 }
@@ -47,9 +47,9 @@ pub struct ModelSize {
 pub struct Rules {
     /// Hash of the genesis file. Every signature covers it, so none is valid in another federation.
     pub federation: Hash,
-    /// The founders and the initial settings. [`Ledger::epoch`](super::Ledger::epoch) has the
+    /// The founders and the initial settings. [`Ledger::charter`](super::Ledger::charter) has the
     /// current ones.
-    pub first_epoch: Epoch,
+    pub first_charter: Charter,
     /// The initial accounts of a federation that continues another, in atoms. A ledger moves them
     /// out of its copy of the rules.
     pub balances: BTreeMap<PeerId, u64>,
@@ -71,7 +71,7 @@ pub struct Rules {
     /// Whether the founders have chosen f. If not, an invitation proposes a third from the fourth
     /// trainer on.
     pub has_explicit_fraction: bool,
-    /// The planned duration of a round of the first epoch with its transfers, in milliseconds; 0 if
+    /// The planned duration of a round of the first charter with its transfers, in milliseconds; 0 if
     /// unknown. Only a hint for how long nodes wait for stragglers.
     pub round_ms: u64,
     /// The largest update, in bytes, unless the model grows.
@@ -131,7 +131,7 @@ impl Rules {
         )?;
         require_range("the sum of the balances in atoms", supply, 0..=MAX_SUPPLY)?;
         self.growth.check()?;
-        self.first_epoch.check(self)
+        self.first_charter.check(self)
     }
 
     /// The maximum number of recent rounds that nodes keep. No round with updates closes beyond
@@ -164,9 +164,9 @@ impl Rules {
         share(batches, flops(from), flops(to))
     }
 
-    /// [`Self::round_ms`] for the H of `epoch`, and at most a year, which overflows no timer.
-    pub fn planned_round_ms(&self, epoch: &Epoch) -> u64 {
-        let scaled = share(self.round_ms, epoch.inner_steps, self.first_epoch.inner_steps);
+    /// [`Self::round_ms`] for the H of `charter`, and at most a year, which overflows no timer.
+    pub fn planned_round_ms(&self, charter: &Charter) -> u64 {
+        let scaled = share(self.round_ms, charter.inner_steps, self.first_charter.inner_steps);
         scaled.min(1000 * MAX_WINDOW_S)
     }
 

@@ -1,10 +1,10 @@
-//! How many faulty members an epoch survives.
+//! How many faulty members a charter survives.
 
 use super::economy::share;
 use super::quorum::has_two_thirds;
-use super::{BATCH_WEIGHT, Epoch, Member, Seats};
+use super::{BATCH_WEIGHT, Charter, Member, Seats};
 
-/// The faults that an epoch survives, whichever members they hit.
+/// The faults that a charter survives, whichever members they hit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tolerance {
     /// For blocks and amendments. Members without votes never matter here.
@@ -28,7 +28,7 @@ pub struct FaultMargin {
 }
 
 impl Tolerance {
-    /// Whether some fault that `other` survives would stop or break this epoch.
+    /// Whether some fault that `other` survives would stop or break this charter.
     pub fn is_worse_than(&self, other: &Self) -> bool {
         self.consensus.is_worse_than(&other.consensus)
             || self.training.is_worse_than(&other.training)
@@ -39,12 +39,12 @@ impl FaultMargin {
     /// `is_live` tells whether the online members' power suffices, and `is_safe` whether the
     /// Byzantine members' power is tolerated.
     fn new(
-        epoch: &Epoch,
+        charter: &Charter,
         power: impl Fn(&Member) -> u64,
         is_live: impl Fn(u64) -> bool,
         is_safe: impl Fn(u64) -> bool,
     ) -> Self {
-        let members = epoch.members.iter().filter(|member| power(member) > 0);
+        let members = charter.members.iter().filter(|member| power(member) > 0);
         let mut powers: Vec<u64> = members.clone().map(&power).collect();
         powers.sort_unstable_by(|a, b| b.cmp(a));
         let all: u64 = powers.iter().sum();
@@ -68,15 +68,15 @@ impl FaultMargin {
     }
 }
 
-impl Epoch {
+impl Charter {
     /// How many members may be offline, and how many Byzantine.
     pub fn tolerance(&self) -> Tolerance {
         let votes = self.members.total_votes();
-        let weight = self.members.total_weight();
+        let shares = self.members.total_shares();
         let fraction = self.byzantine_fraction;
         // An attacker may hold every place.
         let percent = u64::from(self.volunteer_percent);
-        let cap = share(weight * BATCH_WEIGHT, percent, 100_u64.saturating_sub(percent));
+        let cap = share(shares * BATCH_WEIGHT, percent, 100_u64.saturating_sub(percent));
         let volunteers = cap.min(self.members.total_places() * BATCH_WEIGHT);
         let with_volunteers = |batches| batches * BATCH_WEIGHT + volunteers;
         Tolerance {
@@ -88,9 +88,9 @@ impl Epoch {
             ),
             training: FaultMargin::new(
                 self,
-                Member::weight,
-                |online| fraction.is_quorum(online, weight),
-                |faulty| !fraction.is_exceeded_by(with_volunteers(faulty), with_volunteers(weight)),
+                Member::shares,
+                |online| fraction.is_quorum(online, shares),
+                |faulty| !fraction.is_exceeded_by(with_volunteers(faulty), with_volunteers(shares)),
             ),
         }
     }

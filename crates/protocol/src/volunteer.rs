@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::transaction::encode;
 use super::{Seat, signature_cache};
 
-/// The default of [`Epoch::volunteer_percent`](super::Epoch::volunteer_percent). Up to this share,
+/// The default of [`Charter::volunteer_percent`](super::Charter::volunteer_percent). Up to this share,
 /// aggregation tolerates the volunteers even if all of them are Byzantine.
 pub const DEFAULT_VOLUNTEER_PERCENT: u8 = 25;
 

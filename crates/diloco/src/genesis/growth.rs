@@ -1,4 +1,4 @@
-//! The sequence of model sizes through which a federation can grow (Dynamic Layer Pool).
+//! The sequence of model sizes through which a federation can grow.
 
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_protocol::{GrowthRules, MAX_MODEL_SIZES, ModelSize};

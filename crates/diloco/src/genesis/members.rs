@@ -24,9 +24,9 @@ pub struct GenesisMember {
     /// Its power in consensus and in amendments. A member with votes is a validator, whose node
     /// should always be online.
     pub votes: u32,
-    /// The most batches that it trains per inner step, up to 4096. This is also its weight in the
+    /// Each share lets it train one batch per inner step; up to 4096. Shares also count in the
     /// quorum of a round, in aggregation and in the audit lottery. 0: it does not train.
-    pub batches: u16,
+    pub shares: u16,
     /// Where its node can be reached: `HOST:PORT` with a host name or an IP address, and
     /// `tcp://HOST:PORT` if it runs a relay there.
     pub addresses: Vec<String>,
@@ -45,15 +45,15 @@ impl GenesisMember {
 
     /// What it may do at the start.
     pub fn grant(&self) -> Grant {
-        Grant { votes: self.votes, batches: self.batches, is_private: self.private, places: 0 }
+        Grant { votes: self.votes, shares: self.shares, is_private: self.private, places: 0 }
     }
 
     fn validate_grant(&self, errors: &mut ValidationErrors) {
-        let Self { name, batches, .. } = self;
-        let reason = format!("{name} has neither votes nor batches; give it some, or leave it out");
+        let Self { name, shares, .. } = self;
+        let reason = format!("{name} has neither votes nor shares; give it some, or leave it out");
         errors.require(!self.grant().is_empty(), "members", reason);
-        let reason = format!("{name} has {batches}; at most {MAX_BATCHES} are possible");
-        errors.require(*batches <= MAX_BATCHES, "members.batches", reason);
+        let reason = format!("{name} has {shares}; at most {MAX_BATCHES} are possible");
+        errors.require(*shares <= MAX_BATCHES, "members.shares", reason);
     }
 }
 
@@ -63,7 +63,7 @@ impl Default for GenesisMember {
             name: "member".into(),
             key: NO_KEY,
             votes: 1,
-            batches: 1,
+            shares: 1,
             addresses: Vec::new(),
             private: false,
         }
@@ -92,12 +92,12 @@ impl Genesis {
 
     /// The number of founders that train.
     pub fn trainers(&self) -> usize {
-        self.members.iter().filter(|member| member.batches > 0).count()
+        self.members.iter().filter(|member| member.shares > 0).count()
     }
 
-    /// The batches per inner step of all founders together.
-    pub fn total_weight(&self) -> u64 {
-        self.members.iter().map(|member| u64::from(member.batches)).sum()
+    /// The shares of all founders together.
+    pub fn total_shares(&self) -> u64 {
+        self.members.iter().map(|member| u64::from(member.shares)).sum()
     }
 
     /// The keys of the founders that train on their own text.
@@ -130,8 +130,8 @@ impl Genesis {
         }
         let has_validator = self.members.iter().any(|member| member.votes > 0);
         errors.require(has_validator, "members.votes", "nobody has a vote; give a member one");
-        let reason = "nobody trains; give a member a batch";
-        errors.require(self.trainers() > 0, "members.batches", reason);
+        let reason = "nobody trains; give a member a share";
+        errors.require(self.trainers() > 0, "members.shares", reason);
         errors.into_result()
     }
 }
@@ -154,12 +154,12 @@ mod tests {
         type Change = fn(&mut Genesis);
         let changes: [(&str, Change); 4] = [
             ("nobody has a vote", |g| g.members.iter_mut().for_each(|it| it.votes = 0)),
-            ("nobody trains", |g| g.members.iter_mut().for_each(|it| it.batches = 0)),
+            ("nobody trains", |g| g.members.iter_mut().for_each(|it| it.shares = 0)),
             ("m2 has neither", |g| {
                 g.members[1].votes = 0;
-                g.members[1].batches = 0;
+                g.members[1].shares = 0;
             }),
-            ("m2 has 4097; at most 4096", |g| g.members[1].batches = 4097),
+            ("m2 has 4097; at most 4096", |g| g.members[1].shares = 4097),
         ];
         for (words, change) in changes {
             let mut wrong = genesis();

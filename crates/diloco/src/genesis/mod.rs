@@ -93,10 +93,10 @@ pub struct FederationConfig {
     #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
     pub model_files: Option<BlobRef>,
     /// The run ends when this many tokens have counted, from all members together. Default: what
-    /// the founders read in `train.steps` steps with their granted batches.
+    /// the founders read in `train.steps` steps with their shares.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tokens: Option<f64>,
-    /// The share of all granted batches (f) whose updates may be adversarial, from 0 to 0.3333. A
+    /// The fraction of all shares (f) whose updates may be adversarial, from 0 to 0.3333. A
     /// round waits for updates from more than 2f of them; with 0, one member alone advances the
     /// model. Default: a third from the fourth trainer on, and 0 until then.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -120,7 +120,7 @@ pub struct FederationConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub slowest_round_s: Option<u64>,
     /// How many seconds the trainers should compute in a round. One that is too slow for its
-    /// granted batches trains fewer, and every trainer reports how many would fit this time.
+    /// shares trains fewer batches, and every trainer reports how many would fit this time.
     /// Default: all members train their whole grant.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub round_s: Option<u64>,

@@ -1,7 +1,7 @@
 //! Derives the ledger's rules from a genesis file.
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_protocol::{ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, Epoch, Rules};
+use neuroshard_protocol::{ByzantineFraction, Charter, DEFAULT_VOLUNTEER_PERCENT, Rules};
 
 use super::Genesis;
 
@@ -13,7 +13,7 @@ impl Genesis {
         let round_s = federation.slowest_round_s.max(federation.round_s).unwrap_or(0);
         Rules {
             federation: self.hash(),
-            first_epoch: self.first_epoch(),
+            first_charter: self.first_charter(),
             balances: self.balances.iter().map(|(key, amount)| (*key, amount.0)).collect(),
             outer_state,
             batch_tokens: self.tokens_per_batch(),
@@ -33,8 +33,8 @@ impl Genesis {
     }
 
     /// The founders, and the initial values of the settings that amendments can change.
-    pub fn first_epoch(&self) -> Epoch {
-        Epoch {
+    pub fn first_charter(&self) -> Charter {
+        Charter {
             number: 0,
             first_round: 0,
             members: self.founders(),
@@ -54,7 +54,7 @@ impl Genesis {
     pub fn total_batches(&self) -> u64 {
         match self.federation.tokens {
             Some(tokens) => (tokens / self.tokens_per_batch().max(1) as f64).ceil() as u64,
-            None => self.train.steps.saturating_mul(self.total_weight()),
+            None => self.train.steps.saturating_mul(self.total_shares()),
         }
     }
 
@@ -62,8 +62,8 @@ impl Genesis {
     /// others do not form a quorum, so must the run, or a missed round would leave it waiting
     /// forever.
     fn max_rounds(&self) -> Option<u64> {
-        let public = self.founders().weight_where(|member| !member.grant.is_private);
-        let has_public_quorum = self.byzantine_fraction().is_quorum(public, self.total_weight());
+        let public = self.founders().shares_where(|member| !member.grant.is_private);
+        let has_public_quorum = self.byzantine_fraction().is_quorum(public, self.total_shares());
         let rounds = self.train.steps.div_ceil(self.outer.inner_steps.max(1));
         (self.privacy.is_on() && !has_public_quorum).then_some(rounds)
     }
@@ -71,7 +71,7 @@ impl Genesis {
     /// The rounds of the run if every founder trains its whole grant. Absent or slow members make
     /// it longer, and new members shorter.
     pub fn rounds(&self) -> u64 {
-        let per_round = self.outer.inner_steps.saturating_mul(self.total_weight());
+        let per_round = self.outer.inner_steps.saturating_mul(self.total_shares());
         self.total_batches().div_ceil(per_round.max(1))
     }
 
@@ -123,7 +123,7 @@ mod tests {
         let rules = |genesis: &Genesis| genesis.rules(Hash([0; 32]), &[0]);
         let first = rules(&genesis);
         assert_eq!((first.span_rounds, first.snapshot_rounds), (14, 6));
-        assert_eq!((first.first_epoch.total_batches, genesis.rounds()), (900, 10));
+        assert_eq!((first.first_charter.total_batches, genesis.rounds()), (900, 10));
         assert_eq!((first.round_ms, first.max_rounds), (0, None));
         let mut private = genesis.clone();
         for member in &mut private.members {
@@ -137,7 +137,7 @@ mod tests {
         genesis.federation.round_s = Some(60);
         genesis.federation.slowest_round_s = Some(90);
         let paced = rules(&genesis);
-        assert_eq!((paced.first_epoch.total_batches, genesis.rounds()), (91, 2));
+        assert_eq!((paced.first_charter.total_batches, genesis.rounds()), (91, 2));
         assert_eq!(paced.round_ms, 90_000);
     }
 
@@ -145,17 +145,17 @@ mod tests {
     fn the_defaults_follow_the_founders_batches() {
         let mut genesis = genesis();
         let key = PeerId::from_index(4);
-        genesis.members.push(GenesisMember { key, batches: 0, ..GenesisMember::default() });
+        genesis.members.push(GenesisMember { key, shares: 0, ..GenesisMember::default() });
         let rules = |genesis: &Genesis| genesis.rules(Hash([0; 32]), &[0]);
-        assert_eq!(rules(&genesis).first_epoch.byzantine_fraction, ByzantineFraction::ZERO);
-        genesis.members[3].batches = 5;
+        assert_eq!(rules(&genesis).first_charter.byzantine_fraction, ByzantineFraction::ZERO);
+        genesis.members[3].shares = 5;
         let four = rules(&genesis);
-        assert_eq!(four.first_epoch.byzantine_fraction, ByzantineFraction::THIRD);
-        assert_eq!(four.first_epoch.total_batches, 8 * genesis.train.steps);
+        assert_eq!(four.first_charter.byzantine_fraction, ByzantineFraction::THIRD);
+        assert_eq!(four.first_charter.total_batches, 8 * genesis.train.steps);
         assert_eq!(genesis.rounds(), genesis.train.steps / genesis.outer.inner_steps);
         assert!(!four.has_explicit_fraction);
         genesis.federation.byzantine_fraction = Some(0.1);
-        assert_eq!(rules(&genesis).first_epoch.byzantine_fraction, ByzantineFraction(300));
+        assert_eq!(rules(&genesis).first_charter.byzantine_fraction, ByzantineFraction(300));
         assert!(rules(&genesis).has_explicit_fraction);
     }
 }

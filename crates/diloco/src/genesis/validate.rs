@@ -159,7 +159,7 @@ mod tests {
             let errors = wrong.validate().unwrap_err().to_string();
             assert!(errors.contains(words), "no {words} in {errors}");
         }
-        four.members[3].batches = 30;
+        four.members[3].shares = 30;
         assert_eq!(four.validate(), Ok(()));
         four.aggregate.clip = Clip::None;
         four.federation.byzantine_fraction = Some(0.0);

@@ -108,7 +108,7 @@ impl Chain {
 
     fn receipt(&self, author: usize, plan: &RoundPlan, size_bytes: u64) -> UpdateReceipt {
         let placeholder = self.ledger.rules().outer_state;
-        let batches = self.member(author).grant.batches;
+        let batches = self.member(author).grant.shares;
         UpdateReceipt {
             round: plan.round,
             span_start: self.span_start(author),

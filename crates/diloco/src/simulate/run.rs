@@ -113,7 +113,7 @@ impl InnerSetup {
             return Err(ValidationErrors::single("model.vocab", why).into());
         }
         if scenario.is_synchronous {
-            let batches = genesis.total_weight() as usize;
+            let batches = genesis.total_shares() as usize;
             genesis.train.batch_sequences = genesis.train.batch_sequences.saturating_mul(batches);
         }
         let plan = genesis.plan(dataset.hash())?;

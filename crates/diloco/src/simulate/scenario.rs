@@ -156,7 +156,7 @@ impl Scenario {
     }
 }
 
-/// `count` clusters with one vote and one batch each.
+/// `count` clusters with one vote and one share each.
 pub(super) fn equal_members(count: usize) -> Vec<GenesisMember> {
     let member = |cluster| GenesisMember { key: chain::id(cluster), ..GenesisMember::default() };
     (0..count).map(member).collect()
@@ -165,11 +165,11 @@ pub(super) fn equal_members(count: usize) -> Vec<GenesisMember> {
 /// A cluster for each founder that trains. If the other founders have all the votes, each cluster
 /// gets one.
 fn trainers(genesis: &Genesis) -> Vec<GenesisMember> {
-    let founders = Vec::from_iter(genesis.members.iter().filter(|member| member.batches > 0));
+    let founders = Vec::from_iter(genesis.members.iter().filter(|member| member.shares > 0));
     let has_votes = founders.iter().any(|member| member.votes > 0);
     let mut clusters = equal_members(founders.len());
     for (cluster, founder) in clusters.iter_mut().zip(founders) {
-        cluster.batches = founder.batches;
+        cluster.shares = founder.shares;
         if has_votes {
             cluster.votes = founder.votes;
         }

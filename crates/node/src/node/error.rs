@@ -101,7 +101,7 @@ pub enum Error {
     #[error("no join address is named {0:?}; the default name is `public`")]
     UnknownCode(String),
     /// An invitation would grant nothing.
-    #[error("an invitation must grant at least one vote or one batch")]
+    #[error("an invitation must grant at least one vote or one share")]
     EmptyGrant,
     /// The command needs a running node.
     #[error(

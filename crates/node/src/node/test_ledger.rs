@@ -2,7 +2,7 @@
 
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_protocol::{
-    Amendment, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch, Grant, GrowthRules,
+    Amendment, ByzantineFraction, Charter, DEFAULT_VOLUNTEER_PERCENT, Economy, Grant, GrowthRules,
     Ledger, Members, Payload, Rules,
 };
 
@@ -11,12 +11,12 @@ pub(super) fn key(index: u8) -> PeerId {
     SigningKey::from_secret(&[index; 32]).public_key()
 }
 
-/// A new ledger whose founders have these votes and batches.
+/// A new ledger whose founders have these votes and shares.
 pub(super) fn founded(grants: &[(u32, u16)]) -> Ledger {
     let founders = (0..)
         .zip(grants)
-        .map(|(index, &(votes, batches))| (key(index), Grant { votes, batches, ..Grant::FOUNDER }));
-    let first_epoch = Epoch {
+        .map(|(index, &(votes, shares))| (key(index), Grant { votes, shares, ..Grant::FOUNDER }));
+    let first_charter = Charter {
         number: 0,
         first_round: 0,
         members: Members::founders(founders),
@@ -32,7 +32,7 @@ pub(super) fn founded(grants: &[(u32, u16)]) -> Ledger {
     };
     let rules = Rules {
         federation: Hash([7; 32]),
-        first_epoch,
+        first_charter,
         balances: Default::default(),
         outer_state: Hash([2; 32]),
         batch_tokens: 1,

@@ -3,7 +3,7 @@
 use neuroshard_base::crypto::PeerId;
 
 use super::{Ledger, LedgerEvent, RestorePoint};
-use crate::{Amendment, ByzantineFraction, Epoch, Grant, Member, RulesError};
+use crate::{Amendment, ByzantineFraction, Charter, Grant, Member, RulesError};
 
 /// An invitation proposes f = 1/3 from this many trainers on.
 const TRAINERS_FOR_A_THIRD: usize = 4;
@@ -12,13 +12,13 @@ const NO_RESTORE_POINT: RulesError =
     RulesError::Invalid("there is no such restore point; `neuroshard node vote` lists them");
 
 impl Ledger {
-    /// The epoch that would follow if `amendment` were accepted now.
+    /// The charter that would follow if `amendment` were accepted now.
     ///
     /// # Errors
     /// If the amendment is invalid, or changes nothing.
-    pub fn epoch_after(&self, amendment: &Amendment) -> Result<Epoch, RulesError> {
+    pub fn charter_after(&self, amendment: &Amendment) -> Result<Charter, RulesError> {
         let invalid = |why| Err(RulesError::Invalid(why));
-        let mut next = self.epoch.amended(amendment, &self.rules)?;
+        let mut next = self.charter.amended(amendment, &self.rules)?;
         for seat in &amendment.reinstate {
             if next.members.get(*seat).is_none_or(Member::is_removed) {
                 return Err(RulesError::UnknownSeat(*seat));
@@ -27,7 +27,7 @@ impl Ledger {
                 return invalid("the member to reinstate is not suspended");
             }
         }
-        let grows = next.model_size > self.epoch.model_size;
+        let grows = next.model_size > self.charter.model_size;
         if grows && (amendment.rollback.is_some() || !self.has_work_left(&next)) {
             return invalid("the model cannot grow in a rollback, or once the run has finished");
         }
@@ -35,7 +35,7 @@ impl Ledger {
             next.model_size = self.rollback_target(amendment).ok_or(NO_RESTORE_POINT)?.size;
         }
         next.check(&self.rules)?;
-        let is_same = Epoch { number: self.epoch.number, ..next.clone() } == self.epoch;
+        let is_same = Charter { number: self.charter.number, ..next.clone() } == self.charter;
         if is_same && amendment.reinstate.is_empty() && amendment.rollback.is_none() {
             return invalid("the amendment changes nothing");
         }
@@ -45,10 +45,10 @@ impl Ledger {
     /// The amendment that admits `key`. From the fourth trainer on it also sets f to a third,
     /// unless the founders have chosen f.
     pub fn invitation(&self, key: PeerId, grant: Grant) -> Amendment {
-        let trainers = self.members().iter().filter(|member| member.weight() > 0).count();
-        let raises_fraction = grant.batches > 0
+        let trainers = self.members().iter().filter(|member| member.shares() > 0).count();
+        let raises_fraction = grant.shares > 0
             && trainers + 1 >= TRAINERS_FOR_A_THIRD
-            && self.epoch.byzantine_fraction == ByzantineFraction::ZERO
+            && self.charter.byzantine_fraction == ByzantineFraction::ZERO
             && !self.rules.has_explicit_fraction;
         Amendment {
             join: [(key, grant)].into(),
@@ -64,33 +64,33 @@ impl Ledger {
     /// Drops the proposals that can no longer take effect, and the backings of members that have
     /// lost their votes.
     pub(super) fn drop_invalid_proposals(&mut self) {
-        let invalid = self.proposals.iter().filter(|it| self.epoch_after(&it.amendment).is_err());
+        let invalid = self.proposals.iter().filter(|it| self.charter_after(&it.amendment).is_err());
         for id in invalid.map(|proposal| proposal.amendment.id()).collect::<Vec<_>>() {
             self.proposals.remove(&id);
         }
         self.proposals.retain_backings(|seat, amendment| {
-            self.epoch.members.get(seat).is_some_and(Member::is_validator)
+            self.charter.members.get(seat).is_some_and(Member::is_validator)
                 || *amendment == Amendment::removal(seat)
         });
     }
 
     /// Accepts an amendment that more than two thirds of the votes back, if there is one.
     pub(super) fn accept_amendment(&mut self, events: &mut Vec<LedgerEvent>) -> bool {
-        let Some(amendment) = self.proposals.take_accepted(&self.epoch.members) else {
+        let Some(amendment) = self.proposals.take_accepted(&self.charter.members) else {
             return false;
         };
-        let Ok(next) = self.epoch_after(&amendment) else { return true };
+        let Ok(next) = self.charter_after(&amendment) else { return true };
         let has_open_round =
             !self.is_finished() || self.has_work_left(&next) || amendment.rollback.is_some();
-        let before = std::mem::replace(&mut self.epoch, next);
-        self.epoch.first_round = self.open_round().saturating_add(has_open_round.into());
-        events.push(LedgerEvent::Amended { id: amendment.id(), from: self.epoch.first_round });
+        let before = std::mem::replace(&mut self.charter, next);
+        self.charter.first_round = self.open_round().saturating_add(has_open_round.into());
+        events.push(LedgerEvent::Amended { id: amendment.id(), from: self.charter.first_round });
         for validator in before.members.iter().filter(|member| member.is_validator()) {
             self.proposals.void_unrecorded(validator.seat, self.height);
         }
         self.follow_members(&before, &amendment, events);
         if has_open_round {
-            self.end_epoch(&before, &amendment, events);
+            self.end_charter(&before, &amendment, events);
         }
         self.drop_invalid_proposals();
         true
@@ -99,7 +99,7 @@ impl Ledger {
     /// Updates the other parts after a change of members.
     fn follow_members(
         &mut self,
-        before: &Epoch,
+        before: &Charter,
         amendment: &Amendment,
         events: &mut Vec<LedgerEvent>,
     ) {
@@ -144,21 +144,26 @@ impl Ledger {
         });
     }
 
-    /// Ends the open round and all spans, so that nothing runs under two epochs. An amendment
+    /// Ends the open round and all spans, so that nothing runs under two charters. An amendment
     /// cannot wait for a close: it may be what the round needs, as after a lost quorum.
-    fn end_epoch(&mut self, before: &Epoch, amendment: &Amendment, events: &mut Vec<LedgerEvent>) {
+    fn end_charter(
+        &mut self,
+        before: &Charter,
+        amendment: &Amendment,
+        events: &mut Vec<LedgerEvent>,
+    ) {
         let round = self.open_round();
-        let size = self.epoch.model_size;
+        let size = self.charter.model_size;
         self.pending = Default::default();
         self.spans.end(&self.clocks, |_, _| true);
         if size != before.model_size {
             self.trainers.forget_speeds();
         }
         if let Some((to, point)) = amendment.rollback.zip(self.rollback_target(amendment)) {
-            self.rounds.roll_back(&self.rules, &self.epoch, point.snapshot, point.batches);
+            self.rounds.roll_back(&self.rules, &self.charter, point.snapshot, point.batches);
             events.push(LedgerEvent::RolledBack { cancelled: round, to });
         } else {
-            self.rounds.close_empty(&self.rules, &self.epoch);
+            self.rounds.close_empty(&self.rules, &self.charter);
             events.push(LedgerEvent::RoundClosed { round });
             events.extend(
                 (size > before.model_size).then_some(LedgerEvent::ModelGrown { round, size }),

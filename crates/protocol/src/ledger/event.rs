@@ -57,7 +57,7 @@ pub enum LedgerEvent {
     /// An amendment was accepted. The events of its effects follow.
     Amended {
         id: Hash,
-        /// The first round of the new epoch.
+        /// The first round of the new charter.
         from: u64,
     },
     /// An amendment has seated a member, or a host a volunteer.

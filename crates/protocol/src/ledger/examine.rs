@@ -103,7 +103,7 @@ impl Ledger {
                 && self.supported_states().contains(&receipt.outer_state);
             require(is_correction && !published.is_replacement, Repeated)?;
         }
-        let max = author.grant.batches;
+        let max = author.grant.shares;
         require((1..=max).contains(batches), Batches { batches: *batches, max })?;
         let plan = &self.rounds.get(*round).ok_or(Finished)?.plan;
         // A replay that diverges has an empty update, and must differ from every receipt.
@@ -223,7 +223,7 @@ impl Ledger {
         require(member.is_validator() || is_leaving, NoVotes)?;
         require(!self.proposals.is_backed_by(amendment, member.seat), Repeated)?;
         require(self.proposals.backed_by(member.seat).count() < MAX_BACKINGS, TooManyBackings)?;
-        self.epoch_after(amendment)?;
+        self.charter_after(amendment)?;
         // A delayed backing must not forgive an offence that its signer has not seen.
         for seat in &amendment.reinstate {
             self.examine_height(self.convictions.settled_height(*seat), height)?;
@@ -249,7 +249,7 @@ impl Ledger {
             }
         };
         require(account.is_valid_key(), NoKey(account))?;
-        let fee = self.epoch.economy.transfer_fee.0;
+        let fee = self.charter.economy.transfer_fee.0;
         // Prevents dust accounts.
         let least = if self.accounts.get(&account).is_some() { 1 } else { fee.max(1) };
         require(amount >= least, TooLittle { least })?;

@@ -39,7 +39,7 @@ impl Ledger {
     }
 
     fn apply_tallies(&mut self, events: &mut Vec<LedgerEvent>) {
-        for round in self.rounds.agree_on_snapshots(&self.epoch.members) {
+        for round in self.rounds.agree_on_snapshots(&self.charter.members) {
             let Some(record) = self.rounds.get(round) else { continue };
             let votes = record.snapshot_votes.iter();
             let right = votes.filter(|(_, snapshot)| record.snapshot == Some(**snapshot));
@@ -47,8 +47,8 @@ impl Ledger {
                 self.pay_uptime(seat, round, events);
             }
         }
-        self.clocks.advance(Window::Draw, &self.epoch.members);
-        if self.clocks.advance(Window::Audit, &self.epoch.members) {
+        self.clocks.advance(Window::Draw, &self.charter.members);
+        if self.clocks.advance(Window::Audit, &self.charter.members) {
             self.spans.tick_disputes();
         }
         for fault in self.take_faults() {
@@ -71,7 +71,7 @@ impl Ledger {
     fn take_faults(&mut self) -> Vec<Fault> {
         // The time must be whole if an amendment takes the votes that vouch for a proof.
         let vouched =
-            self.spans.disputes_mut().filter(|it| is_vouched_for(it, &self.epoch.members));
+            self.spans.disputes_mut().filter(|it| is_vouched_for(it, &self.charter.members));
         vouched.for_each(DisputeRecord::restart_clock);
         let mut faults = Vec::new();
         for (_, span) in self.spans.iter() {
@@ -135,7 +135,7 @@ impl Ledger {
 
     /// Closes the open round if it has a quorum and nobody is worth waiting for.
     fn close_round(&mut self, events: &mut Vec<LedgerEvent>) {
-        if self.is_finished() || !self.pending.has_quorum(&self.epoch) || self.is_history_full() {
+        if self.is_finished() || !self.pending.has_quorum(&self.charter) || self.is_history_full() {
             return;
         }
         let missing = Vec::from_iter(self.missing().iter().map(|(member, _)| member.seat));
@@ -166,7 +166,7 @@ impl Ledger {
             }
         }
         let batches_per_step = counted_batches(&closed, self.members());
-        self.rounds.close(&self.rules, &self.epoch, closed, batches_per_step);
+        self.rounds.close(&self.rules, &self.charter, closed, batches_per_step);
         self.change_places(places, events);
         let is_finished = self.is_finished();
         let length = self.rules.span_rounds;
@@ -189,20 +189,20 @@ impl Ledger {
     fn accept_updates(&self) -> Option<ClosedRound> {
         let open = self.open_round();
         let members = self.members();
-        let fraction = self.epoch.byzantine_fraction;
+        let fraction = self.charter.byzantine_fraction;
         let accept = |seat| {
             let member = members.get(seat)?;
             let update = self.pending.get(seat)?;
             let batches = match fraction {
                 ByzantineFraction::ZERO => update.receipt.batches,
-                _ => member.grant.batches,
+                _ => member.grant.shares,
             };
             Some(AcceptedUpdate {
                 member: member.key,
                 seat,
                 place: member.place,
                 weight: u64::from(batches) * BATCH_WEIGHT,
-                scale: update.agreed_scale(&self.epoch),
+                scale: update.agreed_scale(&self.charter),
                 data: self.rounds.data_share(update.receipt.round, members, member)?,
                 receipt: update.receipt.clone(),
             })
@@ -214,11 +214,11 @@ impl Ledger {
         }
         let mut updates: Vec<_> = group.into_iter().map(accept).collect::<Option<_>>()?;
         updates.sort_by_key(|update| update.member);
-        let volunteers = cap_weights(&mut updates, self.epoch.volunteer_percent);
+        let volunteers = cap_weights(&mut updates, self.charter.volunteer_percent);
         Some(ClosedRound {
             plan: self.rounds.get(open)?.plan.clone(),
             grows: false,
-            byzantine_weight: fraction.times(members.total_weight() * BATCH_WEIGHT + volunteers),
+            byzantine_weight: fraction.times(members.total_shares() * BATCH_WEIGHT + volunteers),
             updates,
         })
     }
@@ -268,7 +268,7 @@ fn counted_batches(closed: &ClosedRound, members: &Members) -> u64 {
     };
     let invited = closed.updates.iter().filter(|update| update.place.is_none());
     let rates = invited.clone().map(|update| (rate(update), update.data.batches.into()));
-    let honest = honest_level(rates, members.total_weight());
+    let honest = honest_level(rates, members.total_shares());
     let honest = honest.or_else(|| invited.clone().map(rate).min()).unwrap_or(0);
     let credit = |update: &AcceptedUpdate| {
         let most = (2 * honest).saturating_mul(update.weight.into()).div_ceil(1 << 64);

@@ -4,7 +4,7 @@
 //! deterministic and only tallies what members state. `docs/reference/ledger.md` is its
 //! specification.
 //!
-//! The state consists of the [`Epoch`] and of parts that know nothing of each other: [`Rounds`],
+//! The state consists of the [`Charter`] and of parts that know nothing of each other: [`Rounds`],
 //! [`PendingRound`], `Trainers`, [`Spans`], [`Clocks`], [`Proposals`], `RestorePoints`,
 //! [`Convictions`], `Deposits` and [`Accounts`]. The rules that connect them follow a block:
 //!
@@ -57,7 +57,7 @@ use super::consensus::pace_factor;
 use super::economy::share;
 use super::transaction::encode;
 use super::{
-    AuditLot, BlobRef, Block, ClosedRound, DataSource, DisputeId, Epoch, MAX_BLOCK_BYTES,
+    AuditLot, BlobRef, Block, Charter, ClosedRound, DataSource, DisputeId, MAX_BLOCK_BYTES,
     MAX_TRANSACTIONS, Member, Members, Payload, Rules, Seat, SpanId, Transaction, Transcript,
     Validator,
 };
@@ -70,7 +70,7 @@ pub struct Ledger {
     height: u64,
     last_block: Hash,
     last_validators: Vec<Validator>,
-    epoch: Epoch,
+    charter: Charter,
     rounds: Rounds,
     pending: PendingRound,
     trainers: Trainers,
@@ -86,22 +86,22 @@ pub struct Ledger {
 impl Ledger {
     /// The ledger before the first block. [`Rules::check`] must have accepted the rules.
     pub fn new(rules: &Rules) -> Self {
-        let epoch = &rules.first_epoch;
+        let charter = &rules.first_charter;
         Self {
             rules: rules.without_balances(),
             height: 0,
             last_block: rules.federation,
-            last_validators: epoch.members.validators(),
-            epoch: epoch.clone(),
+            last_validators: charter.members.validators(),
+            charter: charter.clone(),
             rounds: Rounds::new(rules),
             pending: PendingRound::default(),
-            trainers: Trainers::new(&epoch.members),
+            trainers: Trainers::new(&charter.members),
             spans: Spans::default(),
             clocks: Clocks::default(),
             proposals: Proposals::default(),
             restore_points: RestorePoints::default(),
             convictions: Convictions::default(),
-            deposits: Deposits::new(&epoch.members),
+            deposits: Deposits::new(&charter.members),
             accounts: Accounts::new(&rules.balances),
         }
     }
@@ -219,12 +219,12 @@ impl Ledger {
     }
 
     /// The configuration in force.
-    pub fn epoch(&self) -> &Epoch {
-        &self.epoch
+    pub fn charter(&self) -> &Charter {
+        &self.charter
     }
 
     pub fn members(&self) -> &Members {
-        &self.epoch.members
+        &self.charter.members
     }
 
     pub fn rounds(&self) -> &Rounds {
@@ -283,11 +283,11 @@ impl Ledger {
     /// Whether the run has used its budget of batches or rounds. Audits, payments and amendments
     /// continue.
     pub fn is_finished(&self) -> bool {
-        !self.has_work_left(&self.epoch)
+        !self.has_work_left(&self.charter)
     }
 
-    fn has_work_left(&self, epoch: &Epoch) -> bool {
-        self.rounds.counted_batches() < epoch.total_batches
+    fn has_work_left(&self, charter: &Charter) -> bool {
+        self.rounds.counted_batches() < charter.total_batches
             && self.rules.max_rounds.is_none_or(|most| self.open_round() < most)
     }
 
@@ -306,10 +306,10 @@ impl Ledger {
     }
 
     /// The outer states before the open round that a correct member vouches for: that of its agreed
-    /// snapshot, and those that receipts with more than f of the weight name. Unless f = 0, there
+    /// snapshot, and those that receipts with more than f of the shares name. Unless f = 0, there
     /// is at most one.
     pub fn supported_states(&self) -> BTreeSet<Hash> {
-        let mut states = self.pending.supported_states(&self.epoch);
+        let mut states = self.pending.supported_states(&self.charter);
         states.extend(self.agreed_state(self.open_round()));
         states
     }
@@ -336,11 +336,11 @@ impl Ledger {
             || open - self.history_start() >= self.rules.max_history()
     }
 
-    /// The previous round, if the open one accepts late updates for it: both belong to one epoch,
+    /// The previous round, if the open one accepts late updates for it: both belong to one charter,
     /// and the nodes still have the history for a replay.
     pub fn late_round(&self) -> Option<&ClosedRound> {
         let previous = self.open_round().checked_sub(1)?;
-        let oldest = self.epoch.first_round.max(self.history_start());
+        let oldest = self.charter.first_round.max(self.history_start());
         self.rounds.closed(previous).filter(|_| previous >= oldest && !self.is_finished())
     }
 
@@ -374,20 +374,20 @@ impl Ledger {
     }
 
     /// A member's ticket for a span in its draw window. The auditors share the span's audit rate by
-    /// weight, so splitting into many seats dilutes nothing.
+    /// shares, so splitting into many seats dilutes nothing.
     pub fn audit_lot(&self, auditor: &Member, id: &SpanId) -> Option<AuditLot> {
         let span = self.spans.get(id)?;
         let is_auditor = |member: &Member| {
             member.seat != span.seat
-                && member.weight() > 0
-                && member.key_epoch <= span.epoch
+                && member.shares() > 0
+                && member.key_charter <= span.charter
                 && !self.convictions.is_suspended(member.seat)
         };
         if !matches!(span.phase, SpanPhase::Drawing { .. }) || !is_auditor(auditor) {
             return None;
         }
-        let weight = self.members().weight_where(is_auditor);
-        let chance = share(span.audit_rate, auditor.grant.batches.into(), weight);
+        let shares = self.members().shares_where(is_auditor);
+        let chance = share(span.audit_rate, auditor.grant.shares.into(), shares);
         Some(AuditLot { input: encode(&(self.rules.federation, span.seat, id.first)), chance })
     }
 
@@ -399,7 +399,7 @@ impl Ledger {
 
     /// The data mixture. Empty for the synthetic language.
     pub fn sources(&self) -> &[DataSource] {
-        self.mixture(&self.epoch.sources)
+        self.mixture(&self.charter.sources)
     }
 
     /// The bundles of the genesis dataset, of the mixture, and of all known rounds.

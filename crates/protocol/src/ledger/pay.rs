@@ -57,7 +57,7 @@ impl Ledger {
         let deposit = self.deposits.get(seat)?;
         let is_liable = self.spans.involves(seat)
             || !(self.is_finished()
-                || self.epoch.audit_percent == 0
+                || self.charter.audit_percent == 0
                 || self.members().get(seat)?.is_removed());
         let mut funds = MemberFunds {
             deposit: deposit.balance,
@@ -94,18 +94,18 @@ impl Ledger {
 
     /// The pay for `rounds` rounds of `batches` per step, with the current model.
     pub fn pay_for(&self, rounds: u64, batches: u16) -> u64 {
-        let round_pay = self.epoch.economy.round_pay.0;
+        let round_pay = self.charter.economy.round_pay.0;
         let pay = round_pay.saturating_mul(rounds).saturating_mul(batches.into());
-        self.rules.scale_work(pay, self.epoch.model_size, 0)
+        self.rules.scale_work(pay, self.charter.model_size, 0)
     }
 
     /// The audit rate of a span that a member starts now, in units of 2⁻³²: max(p, min(1/2, 2/n)),
     /// where its deposit is worth n spans. So new and penalized members are watched closely.
     pub fn audit_rate(&self, author: &Member) -> u64 {
-        if self.epoch.audit_percent == 0 || author.grant.is_private {
+        if self.charter.audit_percent == 0 || author.grant.is_private {
             return 0;
         }
-        let base = share(AuditLot::CERTAIN, self.epoch.audit_percent.into(), 100);
+        let base = share(AuditLot::CERTAIN, self.charter.audit_percent.into(), 100);
         let deposit = self.deposits.get(author.seat).map_or(0, |deposit| deposit.balance);
         let deterring = share(DETERRENCE * AuditLot::CERTAIN, self.span_pay(author.seat), deposit);
         base.max(deterring.min(AuditLot::CERTAIN / 2))
@@ -113,12 +113,12 @@ impl Ledger {
 
     /// The pay of a full span with a member's last nonzero grant.
     fn span_pay(&self, seat: Seat) -> u64 {
-        self.pay_for(self.rules.span_rounds, self.deposits.get(seat).map_or(1, |it| it.batches))
+        self.pay_for(self.rules.span_rounds, self.deposits.get(seat).map_or(1, |it| it.shares))
     }
 
     /// The pay of 2/p spans.
     fn reserve(&self, seat: Seat) -> u64 {
-        share(self.span_pay(seat), 100 * DETERRENCE, self.epoch.audit_percent.into())
+        share(self.span_pay(seat), 100 * DETERRENCE, self.charter.audit_percent.into())
     }
 
     /// Begins or extends the span of an accepted update, and pays for its round.
@@ -134,7 +134,7 @@ impl Ledger {
         let audit_rate = self.audit_rate(author);
         let new = SpanRecord {
             seat: *seat,
-            epoch: self.epoch.number,
+            charter: self.charter.number,
             end: 0,
             rounds: 0,
             is_by_volunteer: author.is_volunteer(),
@@ -170,7 +170,7 @@ impl Ledger {
         let Some(record) = self.rounds.get(id.first) else { return };
         let sources = self.mixture(&record.plan.sources).to_vec();
         let all = sources.iter().map(|source| u64::from(source.weight)).sum();
-        let total = share(span.pay, self.epoch.economy.dataset_percent.into(), 100);
+        let total = share(span.pay, self.charter.economy.dataset_percent.into(), 100);
         for source in sources {
             let amount = share(total, source.weight.into(), all);
             let reason = PayReason::Dataset { span: *id };
@@ -184,11 +184,11 @@ impl Ledger {
     /// Pays a validator that has confirmed the snapshot before `round`, for the rounds since the
     /// previous regular one.
     pub(super) fn pay_uptime(&mut self, seat: Seat, round: u64, events: &mut Vec<LedgerEvent>) {
-        if self.epoch.audit_percent == 0 {
+        if self.charter.audit_percent == 0 {
             return;
         }
         let rounds = round.saturating_sub(1) % self.rules.snapshot_rounds + 1;
-        let total = self.epoch.economy.uptime_pay.0.saturating_mul(rounds);
+        let total = self.charter.economy.uptime_pay.0.saturating_mul(rounds);
         let votes = self.members().votes_where(|member| member.seat == seat);
         let amount = share(total, votes, self.members().total_votes());
         self.mint_pay(seat, PayReason::Uptime { round }, amount, events);
@@ -234,7 +234,7 @@ impl Ledger {
                 events.push(LedgerEvent::Released { member: key, owner: deposit.owner, amount });
             }
             if member.is_removed() && !self.spans.involves(seat) {
-                self.epoch.members.delete(seat);
+                self.charter.members.delete(seat);
                 self.trainers.forget(seat);
                 self.proposals.forget(seat);
                 self.convictions.forget(seat);
@@ -265,7 +265,7 @@ impl Ledger {
         amount: u64,
         events: &mut Vec<LedgerEvent>,
     ) -> u64 {
-        let member = self.epoch.members.get(seat).filter(|_| amount > 0);
+        let member = self.charter.members.get(seat).filter(|_| amount > 0);
         let Some((member, deposit)) = member.zip(self.deposits.get_mut(seat)) else { return 0 };
         deposit.balance = deposit.balance.saturating_add(amount);
         events.push(LedgerEvent::Paid { member: member.key, reason, amount });

@@ -81,7 +81,7 @@ impl Ledger {
                 }
             }
             Payload::DoubleVote { offender, .. } => {
-                let offender = self.epoch.members.by_key(offender).map(|it| it.seat);
+                let offender = self.charter.members.by_key(offender).map(|it| it.seat);
                 self.convictions.double_votes.extend(offender);
             }
             Payload::Back { amendment, is_backed: true, .. } => {
@@ -161,7 +161,7 @@ impl Ledger {
             }
         };
         let height = self.next_height();
-        let fee = self.epoch.economy.transfer_fee.0;
+        let fee = self.charter.economy.transfer_fee.0;
         self.accounts.debit(payer, amount.saturating_add(fee), height);
         self.accounts.burn(fee);
         self.accounts.credit(account, amount, height);

@@ -130,7 +130,7 @@ pub enum RefusalReason {
     /// The member was slashed.
     #[error("the member was slashed, and is suspended until an amendment reinstates it")]
     Suspended,
-    /// An author that stalls a dispute must not keep its weight.
+    /// An author that stalls a dispute must not keep its shares.
     #[error("the member owes a move in a dispute about its own span, so it cannot start another")]
     OwesMove,
     /// The receipt claims more batches than the grant, or none.

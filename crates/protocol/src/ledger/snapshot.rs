@@ -37,7 +37,7 @@ impl Ledger {
             height,
             last_block,
             last_validators,
-            epoch,
+            charter,
             rounds,
             pending,
             trainers,
@@ -50,7 +50,7 @@ impl Ledger {
             accounts,
         } = self;
         digest(&(
-            (digest(rules), height, last_block, last_validators, digest(epoch)),
+            (digest(rules), height, last_block, last_validators, digest(charter)),
             (digest(rounds), digest(pending), digest(trainers), digest(spans), clocks),
             (digest(proposals), digest(restore_points), digest(convictions)),
             (digest(deposits), accounts.commitment()),
@@ -71,7 +71,7 @@ impl Ledger {
             height: _,
             last_block: _,
             last_validators: _,
-            epoch,
+            charter,
             rounds,
             pending,
             trainers,
@@ -84,7 +84,7 @@ impl Ledger {
             accounts,
         } = self;
         digest(&(
-            (epoch, rounds, pending, trainers.projected(), spans.projected(clocks)),
+            (charter, rounds, pending, trainers.projected(), spans.projected(clocks)),
             (clocks.projected(), proposals.projected(), restore_points.projected(clocks)),
             (convictions.projected(), deposits.projected(), accounts.projected()),
         ))

@@ -38,7 +38,7 @@ impl Ledger {
     /// Whether every auditor has room to challenge a volunteer. Otherwise a few that stall their
     /// disputes with the most active auditors would let all others cheat freely.
     pub(crate) fn can_challenge_volunteers(&self) -> bool {
-        let mut auditors = self.members().iter().filter(|member| member.weight() > 0);
+        let mut auditors = self.members().iter().filter(|member| member.shares() > 0);
         auditors.all(|auditor| self.spans.has_room_for_dispute(auditor.seat, true))
     }
 
@@ -77,13 +77,13 @@ impl Ledger {
     pub(super) fn change_places(&mut self, changes: PlaceChanges, events: &mut Vec<LedgerEvent>) {
         self.remove_volunteers(&changes.dismissed, events);
         for (place, key) in changes.admitted {
-            let members = &mut self.epoch.members;
+            let members = &mut self.charter.members;
             // A key may have applied to two hosts, and withdrawn places may not have settled yet.
             let has_room =
                 members.len() < self.rules.max_members as usize && self.accounts.has_room_for(&key);
             let has_host = members.get(place.host).is_some();
             if has_host && has_room && !members.contains_key(&key) {
-                let member = members.add(key, Grant::TRAINER, Some(place), self.epoch.number);
+                let member = members.add(key, Grant::TRAINER, Some(place), self.charter.number);
                 self.follow_member(&member, None, events);
                 self.pending.places.newcomers.insert(member.seat);
             }
@@ -98,7 +98,7 @@ impl Ledger {
                 || self.convictions.is_suspended(it.seat)
                 || self.proposals.backed_by(it.seat).any(|own| *own == Amendment::removal(it.seat))
         };
-        for Member { seat, key, .. } in self.epoch.members.remove_volunteers(leaves) {
+        for Member { seat, key, .. } in self.charter.members.remove_volunteers(leaves) {
             self.pending.remove(seat);
             self.spans.end(&self.clocks, |_, span| span.seat == seat);
             events.push(LedgerEvent::MemberRemoved { member: key });
@@ -106,7 +106,7 @@ impl Ledger {
     }
 }
 
-/// Scales the volunteers' updates down to at most `percent` of the weight of all `updates`.
+/// Scales the volunteers' updates down to at most `percent` of the shares of all `updates`.
 /// Returns their total weight.
 pub(super) fn cap_weights(updates: &mut [AcceptedUpdate], percent: u8) -> u64 {
     let invited = updates.iter().filter(|it| it.place.is_none()).map(|it| it.weight).sum();

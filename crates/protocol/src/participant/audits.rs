@@ -79,7 +79,7 @@ impl<'a> ReplayBudget<'a> {
 
     /// In batches of the current model, which may have grown or been rolled back since the span.
     fn cost(&self, id: &SpanId, span: &SpanRecord) -> u128 {
-        let current = self.ledger.epoch().model_size;
+        let current = self.ledger.charter().model_size;
         let size = self.ledger.rounds().get(id.first).map_or(current, |round| round.plan.size);
         self.ledger.rules().scale_work(span.batches, size, current).into()
     }

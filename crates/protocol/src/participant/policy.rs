@@ -55,7 +55,7 @@ impl Policy {
         // With a second, lower rank, a node would withdraw an amendment and back it again forever.
         let mut seen = BTreeSet::new();
         wanted.retain(|amendment| {
-            seen.insert(amendment.id()) && ledger.epoch_after(amendment).is_ok()
+            seen.insert(amendment.id()) && ledger.charter_after(amendment).is_ok()
         });
         wanted
     }
@@ -97,28 +97,28 @@ fn is_default_invitation(ledger: &Ledger, amendment: &Amendment) -> bool {
 }
 
 /// The growth to the next size, once enough trainers report that they have the memory for it and
-/// could train one batch per step in time. The epoch must have lasted long enough to measure that.
+/// could train one batch per step in time. The charter must have lasted long enough to measure that.
 fn growth(ledger: &Ledger) -> Option<Amendment> {
     let rules = ledger.rules();
-    let epoch = ledger.epoch();
-    let size = epoch.model_size.checked_add(1)?;
+    let charter = ledger.charter();
+    let size = charter.model_size.checked_add(1)?;
     let is_able = |member: &Member| {
         let trainer = ledger.trainer(member.seat);
         trainer.largest_size >= size
-            && rules.scale_work(trainer.requested_batches.into(), epoch.model_size, size) > 0
+            && rules.scale_work(trainer.requested_batches.into(), charter.model_size, size) > 0
     };
     // An f that the founders have not chosen can still rise to a third.
     let fraction = if rules.has_explicit_fraction {
-        epoch.byzantine_fraction
+        charter.byzantine_fraction
     } else {
         ByzantineFraction::THIRD
     };
-    let able = epoch.members.weight_where(is_able);
+    let able = charter.members.shares_where(is_able);
     let last_batches =
-        share(rules.growth.last_batches, epoch.total_batches, rules.first_epoch.total_batches);
-    let is_due = ledger.open_round().saturating_sub(epoch.first_round) >= rules.growth.rounds
+        share(rules.growth.last_batches, charter.total_batches, rules.first_charter.total_batches);
+    let is_due = ledger.open_round().saturating_sub(charter.first_round) >= rules.growth.rounds
         && ledger.rounds().counted_batches() < last_batches
-        && allows_growth(fraction, able, epoch.members.total_weight());
+        && allows_growth(fraction, able, charter.members.total_shares());
     is_due.then(|| Amendment { model_size: Some(size), ..Amendment::default() })
 }
 

@@ -49,7 +49,7 @@ impl StragglerTimer {
         for (member, _) in missing {
             self.awaited.entry(member.seat).or_insert(now);
         }
-        if !ledger.pending().has_quorum(ledger.epoch()) {
+        if !ledger.pending().has_quorum(ledger.charter()) {
             self.quorum_at = None;
             return None;
         }
@@ -84,7 +84,7 @@ impl StragglerTimer {
             }
         }
         // An amendment may have changed H, and with it everybody's time.
-        let steps = u32::try_from(ledger.epoch().inner_steps).ok();
+        let steps = u32::try_from(ledger.charter().inner_steps).ok();
         if let Some((old, new)) = std::mem::replace(&mut self.inner_steps, steps).zip(steps) {
             for it in self.recent.values_mut() {
                 it.time = it.time.saturating_mul(new) / old;
@@ -118,17 +118,17 @@ impl StragglerTimer {
     /// A member's recent time, scaled up if it now has more batches.
     fn expected(&self, seat: Seat, ledger: &Ledger) -> Option<Duration> {
         let Measurement { time, batches } = *self.recent.get(&seat)?;
-        let assigned = ledger.members().get(seat)?.grant.batches;
+        let assigned = ledger.members().get(seat)?.grant.shares;
         Some(time * u32::from(assigned.max(batches)) / u32::from(batches.max(1)))
     }
 
     /// The duration of a round, which a coalition cannot inflate.
     fn usual(&self, ledger: &Ledger) -> Duration {
         let members = ledger.members();
-        let time = |it: &Member| Some((self.recent.get(&it.seat)?.time, it.grant.batches.into()));
-        let honest = honest_level(members.iter().filter_map(time), members.total_weight());
+        let time = |it: &Member| Some((self.recent.get(&it.seat)?.time, it.grant.shares.into()));
+        let honest = honest_level(members.iter().filter_map(time), members.total_shares());
         let fastest = || self.recent.values().map(|recent| recent.time).min();
-        let planned = Duration::from_millis(ledger.rules().planned_round_ms(ledger.epoch()));
+        let planned = Duration::from_millis(ledger.rules().planned_round_ms(ledger.charter()));
         honest.or_else(fastest).unwrap_or_default().max(planned)
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_protocol::{
-    Amendment, AuditState, ByzantineFraction, Epoch, Ledger, LedgerEvent, Member, Offence, Party,
+    Amendment, AuditState, ByzantineFraction, Charter, Ledger, LedgerEvent, Member, Offence, Party,
     PayReason, Payload, Seat, Seats, SpanPhase,
 };
 
@@ -35,7 +35,7 @@ const PROPERTIES: [(&str, Property); 12] = [
     ("the restore point before a slashed span is pinned", restore_points_are_pinned),
     ("an author that owes a move starts no span", stalling_authors_start_no_span),
     ("a deposit backs its unsettled spans", deposits_back_unsettled_spans),
-    ("a span stays within its epoch", spans_stay_within_epochs),
+    ("a span stays within its charter", spans_stay_within_charters),
     ("a suspended member neither trains nor audits", suspended_members_are_idle),
 ];
 
@@ -49,7 +49,7 @@ impl Transition<'_> {
         let after = self.after();
         reached.extend(self.events.iter().filter_map(|event| self.milestone(event)));
         let spans = after.spans();
-        let is_amended = after.epoch().number > self.before.epoch().number;
+        let is_amended = after.charter().number > self.before.charter().number;
         let is_removed = |seat| after.members().get(seat).is_some_and(Member::is_removed);
         let has_removed_party = spans.iter().any(|(_, span)| {
             span.disputes().any(|(challenger, _)| is_removed(challenger) || is_removed(span.seat))
@@ -130,8 +130,8 @@ impl Transition<'_> {
     }
 }
 
-fn votes(epoch: &Epoch) -> BTreeMap<Seat, u32> {
-    epoch.members.iter().map(|member| (member.seat, member.grant.votes)).collect()
+fn votes(charter: &Charter) -> BTreeMap<Seat, u32> {
+    charter.members.iter().map(|member| (member.seat, member.grant.votes)).collect()
 }
 
 fn exceeds_two_thirds(seats: &Seats, votes: &BTreeMap<Seat, u32>) -> bool {
@@ -158,7 +158,7 @@ fn honest_members_lose_nothing(step: &Transition) -> bool {
     let scope = &step.world.scope;
     let after = step.after();
     let keeps_seat = |seat| {
-        let founder = step.world.rules.first_epoch.members.get(seat).unwrap();
+        let founder = step.world.rules.first_charter.members.get(seat).unwrap();
         after.members().get(seat).is_some_and(|member| member.grant == founder.grant)
             || scope.approved.contains(&Amendment::removal(seat))
     };
@@ -172,8 +172,8 @@ fn honest_members_lose_nothing(step: &Transition) -> bool {
 }
 
 fn only_amendments_reconfigure(step: &Transition) -> bool {
-    let before = step.before.epoch();
-    let after = step.after().epoch();
+    let before = step.before.charter();
+    let after = step.after().charter();
     let mut votes = votes(before);
     let mut accepted = 0;
     for event in step.events {
@@ -193,12 +193,13 @@ fn only_amendments_reconfigure(step: &Transition) -> bool {
                 .is_some_and(|it| proposal.backers.is_subset(&it.1))
     });
     // Deleting the record of a removed member changes no grant.
-    let active =
-        |epoch: &Epoch| Vec::from_iter(epoch.members.iter().copied().filter(|it| !it.is_removed()));
+    let active = |charter: &Charter| {
+        Vec::from_iter(charter.members.iter().copied().filter(|it| !it.is_removed()))
+    };
     let is_unchanged = || {
         before == after
             || (active(before) == active(after)
-                && *before == Epoch { members: before.members.clone(), ..after.clone() })
+                && *before == Charter { members: before.members.clone(), ..after.clone() })
     };
     let keeps_suspension = !step.before.convictions().is_suspended(FAULTY)
         || step.after().convictions().is_suspended(FAULTY)
@@ -211,22 +212,22 @@ fn only_amendments_reconfigure(step: &Transition) -> bool {
 /// With f = 0 any update is a quorum, so the state need not be the true one.
 fn rounds_have_a_true_quorum(step: &Transition) -> bool {
     let after = step.after();
-    let epoch = after.epoch();
-    let is_amended = epoch.number > step.before.epoch().number;
+    let charter = after.charter();
+    let is_amended = charter.number > step.before.charter().number;
     (step.before.open_round()..after.open_round()).all(|round| {
         let updates = after.rounds().closed(round).map_or(&[][..], |closed| &closed.updates);
         let Some(first) = updates.first() else { return is_amended };
         let is_available = |author| {
             let mut holders = step.signers(|payload| matches!(payload, Payload::Held { .. }));
             if let Some(update) = step.before.pending().get(author) {
-                holders.extend(votes(epoch).into_keys().filter(|seat| update.is_held_by(*seat)));
+                holders.extend(votes(charter).into_keys().filter(|seat| update.is_held_by(*seat)));
             }
-            exceeds_two_thirds(&holders, &votes(epoch))
+            exceeds_two_thirds(&holders, &votes(charter))
         };
         let state = first.receipt.outer_state;
-        let is_quorum = 3 * updates.len() as u64 > 2 * epoch.members.total_weight();
+        let is_quorum = 3 * updates.len() as u64 > 2 * charter.members.total_shares();
         updates.iter().all(|it| it.receipt.outer_state == state && is_available(it.seat))
-            && (epoch.byzantine_fraction == ByzantineFraction::ZERO
+            && (charter.byzantine_fraction == ByzantineFraction::ZERO
                 || (is_quorum && state == TRUE_STATE))
     })
 }
@@ -304,12 +305,12 @@ fn deposits_back_unsettled_spans(step: &Transition) -> bool {
     })
 }
 
-fn spans_stay_within_epochs(step: &Transition) -> bool {
-    let epoch = step.after().epoch();
+fn spans_stay_within_charters(step: &Transition) -> bool {
+    let charter = step.after().charter();
     step.after().spans().iter().all(|(id, span)| {
-        let is_within = match span.epoch == epoch.number {
-            true => id.first >= epoch.first_round,
-            false => span.end <= epoch.first_round && span.phase != SpanPhase::Running,
+        let is_within = match span.charter == charter.number {
+            true => id.first >= charter.first_round,
+            false => span.end <= charter.first_round && span.phase != SpanPhase::Running,
         };
         is_within && span.end - id.first <= step.world.scope.span_rounds
     })

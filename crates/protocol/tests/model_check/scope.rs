@@ -5,7 +5,7 @@ use neuroshard_protocol::{Amendment, Seat};
 /// The faulty member. It has the lowest seat, so that it wins ties.
 pub const FAULTY: Seat = Seat(0);
 
-/// The members of a federation. Each has one batch.
+/// The members of a federation. Each has one share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Seating {
     /// Four validators and f = 1/3. One of them is Byzantine.

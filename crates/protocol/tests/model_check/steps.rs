@@ -116,7 +116,7 @@ impl Steps<'_> {
             receipts.sort_unstable();
             Some(Payload::Held { round, receipts, scales: vec![] })
         });
-        if ledger.pending().has_quorum(ledger.epoch()) {
+        if ledger.pending().has_quorum(ledger.charter()) {
             self.offer_by_groups(Cause::HonestNode, |_| Some(Payload::Late { round }));
         }
         if world.scope.has_snapshots {
@@ -140,7 +140,7 @@ impl Steps<'_> {
         // The run must also complete if the operators never decide about a timeout.
         let has_timed_out = ledger.convictions().suspended_for(FAULTY) == Some(Offence::TimedOut);
         let removal = Amendment::removal(FAULTY);
-        if has_timed_out && ledger.epoch_after(&removal).is_ok() {
+        if has_timed_out && ledger.charter_after(&removal).is_ok() {
             self.offer_by_groups(Cause::Operator, |_| Some(back(ledger, &removal, true)));
         }
         for amendment in &world.scope.approved {

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::{
-    Amount, AuditFinding, AuditLot, BlobRef, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT,
-    DataSource, Economy, Epoch, Grant, GrowthRules, Ledger, Members, Payload, Rules, Seat,
-    SnapshotRef, SpanId, Testimony, UpdateReceipt, WorkResult,
+    Amount, AuditFinding, AuditLot, BlobRef, ByzantineFraction, Charter, DEFAULT_VOLUNTEER_PERCENT,
+    DataSource, Economy, Grant, GrowthRules, Ledger, Members, Payload, Rules, Seat, SnapshotRef,
+    SpanId, Testimony, UpdateReceipt, WorkResult,
 };
 
 use crate::scope::{FAULTY, Letter, Scope, Seating, Ticket};
@@ -148,7 +148,7 @@ fn rules(scope: &Scope, federation: Hash) -> Rules {
         let grant = if is_invitee { Grant::TRAINER } else { Grant::FOUNDER };
         (key(seat).public_key(), grant)
     });
-    let first_epoch = Epoch {
+    let first_charter = Charter {
         number: 0,
         first_round: 0,
         members: Members::founders(founders),
@@ -172,7 +172,7 @@ fn rules(scope: &Scope, federation: Hash) -> Rules {
     };
     Rules {
         federation,
-        first_epoch,
+        first_charter,
         balances: BTreeMap::new(),
         outer_state: TRUE_STATE,
         batch_tokens: 1,

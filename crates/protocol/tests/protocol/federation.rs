@@ -6,8 +6,8 @@ use std::sync::Arc;
 use neuroshard_base::crypto::{Domain, Hash, PeerId, SigningKey, VrfProof};
 use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::{
-    Amendment, Amount, AuditFinding, AuditLot, BlobRef, ByzantineFraction,
-    DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch, Grant, GrowthRules, Ledger, LedgerEvent, Member,
+    Amendment, Amount, AuditFinding, AuditLot, BlobRef, ByzantineFraction, Charter,
+    DEFAULT_VOLUNTEER_PERCENT, Economy, Grant, GrowthRules, Ledger, LedgerEvent, Member,
     MemberChange, MemberFunds, Members, Offence, Payload, RefusalReason, RoundPlan, Rules, Seat,
     SnapshotRef, SpanId, Supply, Testimony, Transaction, UpdateReceipt, Window, WorkResult,
 };
@@ -19,11 +19,11 @@ const KEYS: usize = 12;
 /// A payload with the number of its signer.
 pub type Statement = (usize, Payload);
 
-pub fn grant(votes: u32, batches: u16) -> Grant {
-    Grant { votes, batches, ..Grant::TRAINER }
+pub fn grant(votes: u32, shares: u16) -> Grant {
+    Grant { votes, shares, ..Grant::TRAINER }
 }
 
-/// Rules for members with one vote and one batch each. A round pays 1000 atoms and a span has two
+/// Rules for members with one vote and one share each. A round pays 1000 atoms and a span has two
 /// rounds, so the reserve at p = 20% is 20,000.
 pub fn rules(members: usize) -> Rules {
     rules_with(&vec![grant(1, 1); members])
@@ -32,8 +32,8 @@ pub fn rules(members: usize) -> Rules {
 /// As [`rules`], for founders with these grants. From four trainers on, f is a third.
 pub fn rules_with(grants: &[Grant]) -> Rules {
     let founders = grants.iter().enumerate().map(|(i, grant)| (key(i).public_key(), *grant));
-    let trainers = grants.iter().filter(|grant| grant.batches > 0).count();
-    let first_epoch = Epoch {
+    let trainers = grants.iter().filter(|grant| grant.shares > 0).count();
+    let first_charter = Charter {
         number: 0,
         first_round: 0,
         members: Members::founders(founders),
@@ -54,7 +54,7 @@ pub fn rules_with(grants: &[Grant]) -> Rules {
     };
     Rules {
         federation: GENESIS,
-        first_epoch,
+        first_charter,
         balances: BTreeMap::new(),
         outer_state: state(0),
         batch_tokens: 100,
@@ -73,9 +73,9 @@ pub fn rules_with(grants: &[Grant]) -> Rules {
     }
 }
 
-/// `rules` with a change to their first epoch.
-pub fn with_epoch(mut rules: Rules, change: impl FnOnce(&mut Epoch)) -> Rules {
-    change(&mut rules.first_epoch);
+/// `rules` with a change to their first charter.
+pub fn with_charter(mut rules: Rules, change: impl FnOnce(&mut Charter)) -> Rules {
+    change(&mut rules.first_charter);
     rules
 }
 
@@ -112,7 +112,7 @@ pub fn compute(author: PeerId, plan: &RoundPlan, variant: u8) -> (WorkResult, Si
     (result, key)
 }
 
-/// A receipt for the open round, with all granted batches. It is honest for `variant` 0.
+/// A receipt for the open round, with all shares. It is honest for `variant` 0.
 pub fn receipt(ledger: &Ledger, author: PeerId, variant: u8) -> UpdateReceipt {
     let round = ledger.open_round();
     let member = ledger.members().by_key(&author);
@@ -128,7 +128,7 @@ pub fn receipt(ledger: &Ledger, author: PeerId, variant: u8) -> UpdateReceipt {
         round,
         span_start: running.map_or(round, |(span, _)| span.first),
         outer_state: ledger.agreed_state(round).unwrap_or(state(round)),
-        batches: grant.batches.max(1),
+        batches: grant.shares.max(1),
         requested_batches: 1,
         largest_size: u8::MAX,
         result,
@@ -180,7 +180,7 @@ pub struct Federation {
 impl Federation {
     pub fn new(rules: &Rules) -> Self {
         assert_eq!(rules.check(), Ok(()));
-        let count = rules.first_epoch.members.len().max(KEYS);
+        let count = rules.first_charter.members.len().max(KEYS);
         Self {
             keys: (0..count).map(key).collect(),
             ledger: Ledger::new(rules),
@@ -198,13 +198,13 @@ impl Federation {
     /// A federation in whose lottery each `(auditor, author, first round)` wins at the base audit
     /// rate. The search for it is fast only for a few draws, or a high rate.
     pub fn with_draws(rules: &Rules, draws: &[(usize, u32, u64)]) -> Self {
-        let epoch = &rules.first_epoch;
+        let charter = &rules.first_charter;
         let keys = Vec::from_iter(draws.iter().map(|(auditor, ..)| key(*auditor)));
         let is_lucky = |seed: &u64| {
             draws.iter().zip(&keys).all(|(&(_, author, first), key)| {
-                let own = epoch.members.by_key(&key.public_key()).map_or(1, |it| it.grant.batches);
-                let all = epoch.members.weight_where(|member| member.seat != Seat(author));
-                let rate = AuditLot::CERTAIN * u64::from(epoch.audit_percent) / 100;
+                let own = charter.members.by_key(&key.public_key()).map_or(1, |it| it.grant.shares);
+                let all = charter.members.shares_where(|member| member.seat != Seat(author));
+                let rate = AuditLot::CERTAIN * u64::from(charter.audit_percent) / 100;
                 let input = borsh::to_vec(&(hash(*seed), Seat(author), first)).unwrap();
                 let lot = AuditLot { input, chance: rate * u64::from(own) / all };
                 lot.is_drawn_by(&VrfProof::new(key, &lot.input).1)

@@ -31,7 +31,7 @@ fn large_amendment(f: &Federation) -> Amendment {
     let change = MemberChange {
         key: Some(f.id(5)),
         votes: Some(7),
-        batches: Some(3),
+        shares: Some(3),
         is_private: Some(false),
         places: Some(2),
     };
@@ -47,7 +47,7 @@ fn large_amendment(f: &Federation) -> Amendment {
         inner_steps: Some(3),
         audit_percent: Some(5),
         sources: Some(vec![source(1, 2)]),
-        economy: Some(f.ledger.epoch().economy),
+        economy: Some(f.ledger.charter().economy),
         rollback: f.ledger.restore_points().keys().next().copied(),
         ..Amendment::default()
     }

@@ -51,7 +51,7 @@ pub fn signed(bytes: &[u8]) -> Option<Vec<u8>> {
 /// Feeds the bytes as an offered ledger. Returns whether it is accepted.
 pub fn ledger(bytes: &[u8]) -> bool {
     let rules = rules(4);
-    let trusted = rules.first_epoch.members.validators();
+    let trusted = rules.first_charter.members.validators();
     let offered = borsh::from_slice::<CertifiedLedger>(bytes);
     offered.is_ok_and(|offered| offered.verify(&rules, &trusted).is_ok())
 }

@@ -45,7 +45,7 @@ pub struct GenesisConfig {
     /// `neuroshard data prepare` reads. Default: synthetic stories.
     pub data: Option<PathBuf>,
     /// The training speed of every member by name, in any unit. Unless this is empty, the grants of
-    /// batches are proportional to it, and the slowest member gets one.
+    /// shares are proportional to it, and the slowest member gets one.
     pub speeds: Vec<(String, f64)>,
     /// If given, the lengths of rounds, spans and snapshots are fitted to it.
     pub slowest: Option<SlowestMember>,
@@ -76,7 +76,7 @@ pub struct SlowestMember {
 }
 
 impl GenesisConfig {
-    /// Adds a member with one vote and one batch, whose node the others reach at `HOST:PORT`.
+    /// Adds a member with one vote and one share, whose node the others reach at `HOST:PORT`.
     #[must_use]
     pub fn member(mut self, name: &str, key: PeerId, address: &str) -> Self {
         self.members.push(GenesisMember {
@@ -218,7 +218,7 @@ impl GenesisConfig {
             check_name(&member.name)?;
         }
         if !self.speeds.is_empty() {
-            set_batches(&mut members, &self.speeds)?;
+            set_shares(&mut members, &self.speeds)?;
         }
         Ok(members)
     }
@@ -373,8 +373,8 @@ pub fn with_members(file: GenesisFile, members: Vec<GenesisMember>) -> Result<Ge
     Ok(file.with_appended(&text.map_err(|error| Error::invalid("members", error))?))
 }
 
-/// Grants batches in proportion to `speeds`; the slowest member gets one.
-fn set_batches(members: &mut [GenesisMember], speeds: &[(String, f64)]) -> Result<(), Error> {
+/// Grants shares in proportion to `speeds`; the slowest member gets one.
+fn set_shares(members: &mut [GenesisMember], speeds: &[(String, f64)]) -> Result<(), Error> {
     let invalid = || Error::invalid("--compute", "give a speed above 0, once for each member");
     let is_valid = |(_, speed): &(String, f64)| speed.is_finite() && *speed > 0.0;
     if speeds.len() != members.len() || !speeds.iter().all(is_valid) {
@@ -384,7 +384,7 @@ fn set_batches(members: &mut [GenesisMember], speeds: &[(String, f64)]) -> Resul
     for member in members {
         let (_, speed) =
             speeds.iter().find(|(name, _)| *name == member.name).ok_or_else(invalid)?;
-        member.batches = (speed / slowest).round().min(f64::from(MAX_BATCHES)) as u16;
+        member.shares = (speed / slowest).round().min(f64::from(MAX_BATCHES)) as u16;
     }
     Ok(())
 }

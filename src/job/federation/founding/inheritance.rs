@@ -77,7 +77,7 @@ pub(super) fn grant_differences(old: &[GenesisMember], new: &[GenesisMember]) ->
 }
 
 fn describe_grant(member: &GenesisMember) -> String {
-    let mut fields = vec![format!("votes = {}, batches = {}", member.votes, member.batches)];
+    let mut fields = vec![format!("votes = {}, shares = {}", member.votes, member.shares)];
     fields.extend(member.private.then(|| "private = true".to_owned()));
     fields.join(", ")
 }

@@ -110,7 +110,7 @@ impl Predecessor {
         let old = self.ledger.members().by_key(&member.key).filter(|old| !old.is_removed());
         let Some(Member { grant, .. }) = old else { return };
         member.votes = grant.votes;
-        member.batches = grant.batches;
+        member.shares = grant.shares;
         member.private = grant.is_private;
     }
 
@@ -167,14 +167,14 @@ impl Predecessor {
         inner_steps: Option<u64>,
     ) -> Result<Genesis, Error> {
         let rules = self.ledger.rules();
-        let epoch = self.ledger.epoch();
+        let charter = self.ledger.charter();
         let size = self.snapshot.map_or(0, |(_, point)| point.size);
         let mut next = self.genesis.clone();
         next.members.clear();
         next.model = self.genesis.model_at(size)?;
         next.data.dir = self.dataset_dir()?;
-        next.economy = epoch.economy;
-        next.economy.round_pay = Amount(rules.scale_work(epoch.economy.round_pay.0, size, 0));
+        next.economy = charter.economy;
+        next.economy.round_pay = Amount(rules.scale_work(charter.economy.round_pay.0, size, 0));
         next.balances = largest_balances(self.ledger.final_balances());
         let federation = &mut next.federation;
         federation.seed = (federation.seed + 1) % (1 << 63);
@@ -182,17 +182,17 @@ impl Predecessor {
         federation.data_bundle = None;
         federation.initial_weights = None;
         federation.model_files = None;
-        federation.audit_percent = epoch.audit_percent;
+        federation.audit_percent = charter.audit_percent;
         federation.byzantine_fraction = self.chosen_fraction();
         federation.max_growths = federation.max_growths.map(|most| most.saturating_sub(size));
-        self.resize_rounds(&mut next, inner_steps.unwrap_or(epoch.inner_steps).max(1));
+        self.resize_rounds(&mut next, inner_steps.unwrap_or(charter.inner_steps).max(1));
         self.continue_schedule(&mut next, tokens)?;
         Ok(next)
     }
 
     /// f, unless it has only followed the number of trainers, as the successor's will.
     fn chosen_fraction(&self) -> Option<f64> {
-        let fraction = self.ledger.epoch().byzantine_fraction;
+        let fraction = self.ledger.charter().byzantine_fraction;
         let is_default = !self.ledger.rules().has_explicit_fraction
             && [ByzantineFraction::ZERO, ByzantineFraction::THIRD].contains(&fraction);
         (!is_default).then(|| f64::from(fraction.0) / f64::from(ByzantineFraction::ONE))
@@ -202,7 +202,7 @@ impl Predecessor {
     fn resize_rounds(&self, next: &mut Genesis, inner_steps: u64) {
         let rules = self.ledger.rules();
         let scale = |seconds: u64| {
-            seconds.saturating_mul(inner_steps).div_ceil(rules.first_epoch.inner_steps)
+            seconds.saturating_mul(inner_steps).div_ceil(rules.first_charter.inner_steps)
         };
         next.outer.inner_steps = inner_steps;
         next.outer.overlap_steps = next.outer.overlap_steps.min(inner_steps - 1);
@@ -214,10 +214,10 @@ impl Predecessor {
 
     /// Sets the budget, and the part of the learning-rate schedule that follows the snapshot.
     fn continue_schedule(&self, next: &mut Genesis, tokens: Option<f64>) -> Result<(), Error> {
-        let epoch = self.ledger.epoch();
+        let charter = self.ledger.charter();
         let batch_tokens = self.ledger.rules().batch_tokens as f64;
         let batches = self.snapshot.map_or(0, |(_, point)| point.batches);
-        let left = epoch.total_batches.saturating_sub(batches) as f64 * batch_tokens;
+        let left = charter.total_batches.saturating_sub(batches) as f64 * batch_tokens;
         let tokens = tokens.unwrap_or(left);
         if tokens < 1.0 {
             let reason = "the run has used its budget; give the successor one of its own";
@@ -227,7 +227,7 @@ impl Predecessor {
         let done = batches as f64 * batch_tokens;
         let steps = self.genesis.train.steps;
         let step = ((steps as f64 * done / (done + tokens)) as u64).min(steps - 1);
-        if let Some(peak) = epoch.lr {
+        if let Some(peak) = charter.lr {
             next.optim.min_lr = (next.optim.min_lr * peak.get() / next.optim.lr).min(peak.get());
             next.optim.lr = peak.get();
         }

@@ -134,22 +134,22 @@ impl<'a> LedgerView<'a> {
 
     fn agenda(&self) -> Agenda {
         let ledger = &self.ledger;
-        let epoch = ledger.epoch();
+        let charter = ledger.charter();
         let current = Amendment {
-            byzantine_fraction: Some(epoch.byzantine_fraction),
-            lr: epoch.lr.or(Some(LearningRate::new(self.genesis.optim.lr))),
-            total_batches: Some(epoch.total_batches),
-            inner_steps: Some(epoch.inner_steps),
-            audit_percent: Some(epoch.audit_percent),
-            volunteer_percent: (epoch.members.total_places() > 0)
-                .then_some(epoch.volunteer_percent),
+            byzantine_fraction: Some(charter.byzantine_fraction),
+            lr: charter.lr.or(Some(LearningRate::new(self.genesis.optim.lr))),
+            total_batches: Some(charter.total_batches),
+            inner_steps: Some(charter.inner_steps),
+            audit_percent: Some(charter.audit_percent),
+            volunteer_percent: (charter.members.total_places() > 0)
+                .then_some(charter.volunteer_percent),
             sources: Some(ledger.sources().to_vec()),
             ..Amendment::default()
         };
         Agenda {
             round: ledger.open_round(),
             settings: current.describe(ledger, &|key| self.names.name(key)),
-            tolerance: FaultTolerance::new(epoch, &|member| self.names.name(&member.key)),
+            tolerance: FaultTolerance::new(charter, &|member| self.names.name(&member.key)),
             restore_points: self.stored_restore_points(),
             proposals: ledger.proposals().iter().map(|it| self.summarize(it)).collect(),
         }

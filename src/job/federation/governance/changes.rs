@@ -71,14 +71,14 @@ impl Changes {
             *merged = MemberChange {
                 key: change.key.or(merged.key),
                 votes: change.votes.or(merged.votes),
-                batches: change.batches.or(merged.batches),
+                shares: change.shares.or(merged.shares),
                 is_private: change.is_private.or(merged.is_private),
                 places: change.places.or(merged.places),
             };
         }
         // Places need f = 1/3.
         if amendment.members.values().any(|change| change.places > Some(0))
-            && ledger.epoch().byzantine_fraction != ByzantineFraction::THIRD
+            && ledger.charter().byzantine_fraction != ByzantineFraction::THIRD
         {
             amendment.byzantine_fraction.get_or_insert(ByzantineFraction::THIRD);
         }
@@ -87,7 +87,7 @@ impl Changes {
 }
 
 fn next_size(ledger: &Ledger) -> Result<u8, Error> {
-    let size = ledger.epoch().model_size.saturating_add(1);
+    let size = ledger.charter().model_size.saturating_add(1);
     if usize::from(size) >= ledger.rules().growth.sizes.len() {
         let reason = "federation.max_growths in the genesis file allows no further growth";
         return Err(Error::invalid("--grow", reason));
@@ -131,7 +131,7 @@ fn add_setting(amendment: &mut Amendment, setting: &str, ledger: &Ledger) -> Res
             return Err(Error::invalid(key, reason));
         }
         _ => {
-            let economy = amendment.economy.unwrap_or(ledger.epoch().economy);
+            let economy = amendment.economy.unwrap_or(ledger.charter().economy);
             amendment.economy = Some(setting.apply_to(economy)?);
         }
     }

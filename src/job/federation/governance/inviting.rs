@@ -20,19 +20,19 @@ pub struct InvitationConfig {
     pub only_for: Option<PeerId>,
     /// The invitee's votes. Default: none, so that its absence cannot halt the chain.
     pub votes: u32,
-    /// The batches that it trains per inner step. Default: 1.
-    pub batches: u16,
+    /// Its shares, each of which is one batch per inner step. Default: 1.
+    pub shares: u16,
 }
 
 impl Default for InvitationConfig {
     fn default() -> Self {
-        Self { hours: 48, only_for: None, votes: 0, batches: 1 }
+        Self { hours: 48, only_for: None, votes: 0, shares: 1 }
     }
 }
 
 impl InvitationConfig {
     fn grant(&self) -> Grant {
-        Grant { votes: self.votes, batches: self.batches, ..Grant::TRAINER }
+        Grant { votes: self.votes, shares: self.shares, ..Grant::TRAINER }
     }
 }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_protocol::{Amendment, Epoch, FaultMargin, Ledger, Member, RulesError, Seat};
+use neuroshard_protocol::{Amendment, Charter, FaultMargin, Ledger, Member, RulesError, Seat};
 
 use crate::job::Error;
 use crate::job::federation::node_dir::read_genesis;
@@ -52,18 +52,18 @@ impl FaultTolerance {
     }
 
     pub(crate) fn of_genesis(genesis: &Genesis) -> Self {
-        Self::new(&genesis.first_epoch(), &|member| genesis.member_name(&member.key))
+        Self::new(&genesis.first_charter(), &|member| genesis.member_name(&member.key))
     }
 
-    pub(super) fn new(epoch: &Epoch, name: &dyn Fn(&Member) -> String) -> Self {
-        let seat_name = |seat: &Seat| epoch.members.get(*seat).map(name);
+    pub(super) fn new(charter: &Charter, name: &dyn Fn(&Member) -> String) -> Self {
+        let seat_name = |seat: &Seat| charter.members.get(*seat).map(name);
         let with_names = |margin: FaultMargin| ToleratedFaults {
             members: margin.members,
             offline: margin.offline,
             byzantine: margin.byzantine,
             essential: margin.essential.iter().filter_map(seat_name).collect(),
         };
-        let tolerance = epoch.tolerance();
+        let tolerance = charter.tolerance();
         Self { blocks: with_names(tolerance.consensus), rounds: with_names(tolerance.training) }
     }
 
@@ -101,14 +101,18 @@ impl ToleranceChange {
         amendment: &Amendment,
         name: &dyn Fn(&PeerId) -> String,
     ) -> Result<Option<Self>, RulesError> {
-        let before = ledger.epoch();
-        let after = ledger.epoch_after(amendment)?;
+        let before = ledger.charter();
+        let after = ledger.charter_after(amendment)?;
         let is_affected = before.members != after.members
             || before.byzantine_fraction != after.byzantine_fraction;
         Ok(is_affected.then(|| Self::between(before, &after, name)))
     }
 
-    pub(super) fn between(before: &Epoch, after: &Epoch, name: &dyn Fn(&PeerId) -> String) -> Self {
+    pub(super) fn between(
+        before: &Charter,
+        after: &Charter,
+        name: &dyn Fn(&PeerId) -> String,
+    ) -> Self {
         // A replaced key has no name yet.
         let name = |member: &Member| name(&before.members.get(member.seat).unwrap_or(member).key);
         Self {

@@ -37,9 +37,9 @@ pub struct Ballot {
     dir: NodeDir,
     /// `None` if it has been accepted already.
     amendment: Option<Amendment>,
-    /// The number of the epoch in which it was drafted.
-    epoch: u64,
-    /// The data mixture of that epoch.
+    /// The number of the charter in which it was drafted.
+    charter: u64,
+    /// The data mixture of that charter.
     sources: Vec<DataSource>,
     economy: Economy,
 }
@@ -226,7 +226,7 @@ impl Ballot {
     /// The outcome, if the amendment has been accepted since the draft, or this member backs it.
     fn outcome(&self, view: &LedgerView<'_>, height: Option<u64>) -> Option<VoteOutcome> {
         let id = self.id.clone();
-        let amendments_since = view.ledger.epoch().number.saturating_sub(self.epoch);
+        let amendments_since = view.ledger.charter().number.saturating_sub(self.charter);
         // A volunteer's request to leave needs no amendment.
         let is_gone =
             |seat: &Seat| view.ledger.members().get(*seat).is_none_or(|it| it.is_removed());
@@ -243,14 +243,14 @@ impl Ballot {
 
     /// Checks that no amendment since the draft has made this one more harmful than it was shown.
     fn check_unchanged(&self, view: &LedgerView<'_>, amendment: &Amendment) -> Result<(), Error> {
-        if view.ledger.epoch().number == self.epoch {
+        if view.ledger.charter().number == self.charter {
             return Ok(());
         }
         let tolerance = view.tolerance_change(amendment)?;
         let is_riskier = tolerance != self.tolerance && tolerance.is_some_and(|it| it.is_worse);
         let undoes_mixture = amendment.sources.is_some() && view.ledger.sources() != self.sources;
         let undoes_economy =
-            amendment.economy.is_some() && view.ledger.epoch().economy != self.economy;
+            amendment.economy.is_some() && view.ledger.charter().economy != self.economy;
         let has_new_risk = risks(&view.ledger, amendment).iter().any(|it| !self.risks.contains(it));
         if is_riskier || undoes_mixture || undoes_economy || has_new_risk {
             return Err(FederationError::Superseded.into());
@@ -281,31 +281,31 @@ impl Ballot {
             risks: Vec::new(),
             dir: view.dir.clone(),
             amendment: None,
-            epoch: view.ledger.epoch().number,
+            charter: view.ledger.charter().number,
             sources: view.ledger.sources().to_vec(),
-            economy: view.ledger.epoch().economy,
+            economy: view.ledger.charter().economy,
         }
     }
 }
 
 /// The ways in which an amendment moves control, weakens a defense, or undoes work.
 fn risks(ledger: &Ledger, amendment: &Amendment) -> Vec<&'static str> {
-    let epoch = ledger.epoch();
+    let charter = ledger.charter();
     let replaces_key = amendment.members.values().any(|change| change.key.is_some());
     let changes_votes = amendment.join.values().any(|grant| grant.votes > 0)
         || amendment.members.values().any(|change| change.votes.is_some());
-    let lowers_audits = amendment.audit_percent.is_some_and(|it| it < epoch.audit_percent);
-    let lowers_f = amendment.byzantine_fraction.is_some_and(|it| it < epoch.byzantine_fraction);
+    let lowers_audits = amendment.audit_percent.is_some_and(|it| it < charter.audit_percent);
+    let lowers_f = amendment.byzantine_fraction.is_some_and(|it| it < charter.byzantine_fraction);
     let opens_places = ledger
-        .epoch_after(amendment)
-        .is_ok_and(|next| next.members.total_places() > epoch.members.total_places());
+        .charter_after(amendment)
+        .is_ok_and(|next| next.members.total_places() > charter.members.total_places());
     let raises_cap = amendment.volunteer_percent > Some(DEFAULT_VOLUNTEER_PERCENT);
     // These two replace a whole value, so an older proposal can undo one that was accepted since.
     let changes_dataset = amendment
         .sources
         .as_ref()
         .is_some_and(|next| ledger.sources().iter().any(|source| !next.contains(source)));
-    let changes_economy = amendment.economy.is_some_and(|next| next != epoch.economy);
+    let changes_economy = amendment.economy.is_some_and(|next| next != charter.economy);
     let risks = [
         (opens_places, "lets strangers train the model, who could plant a backdoor"),
         (raises_cap, "gives volunteers more weight than aggregation is sure to tolerate"),

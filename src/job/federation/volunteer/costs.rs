@@ -54,7 +54,7 @@ impl Costs {
         let mut rules = genesis.rules(Hash([0; 32]), &vec![0; 1 + genesis.max_growths()]);
         rules.restore_points = 0;
         rules.round_ms = offer.round_ms;
-        let stored = StorageBounds::usual(&rules, &rules.first_epoch, members);
+        let stored = StorageBounds::usual(&rules, &rules.first_charter, members);
         let node =
             NodeFootprint::new(stored, members, traffic.update_bytes, traffic.snapshot_bytes);
         let per_parameter = genesis.outer_bytes_per_parameter()?;

@@ -72,7 +72,7 @@ impl<'a> SpeedupStudy<'a> {
     /// of a run, except that a baseline may diverge while tuning.
     pub fn measure(&mut self, federation: &Scenario) -> Result<SpeedupReport, Error> {
         check_study(federation, self.seeds)?;
-        let members = federation.genesis.total_weight() as usize;
+        let members = federation.genesis.total_shares() as usize;
         let steps = federation.steps();
         let seed = self.seeds[0];
         let together = self.mean(RunKind::Federation, federation)?;

@@ -168,7 +168,7 @@ mod tests {
     fn records_keep_their_version_4_encoding() {
         let dir = tempfile::tempdir().unwrap();
         let invitations = Invitations::open(dir.path()).unwrap();
-        let grant = Grant { votes: 2, batches: 3, is_private: true, places: 4 };
+        let grant = Grant { votes: 2, shares: 3, is_private: true, places: 4 };
         let record = InvitationRecord {
             expires: EXPIRES,
             grant,

@@ -60,7 +60,7 @@ pub fn needed_disk_bytes(genesis: &Genesis, format: &UpdateFormat, size: usize) 
     let members = genesis.members.len() as u64 + 1;
     let update = updates.get(size).copied().unwrap_or(0);
     let snapshot = format.snapshot_bytes(size);
-    let stored = StorageBounds::usual(&rules, &rules.first_epoch, members);
+    let stored = StorageBounds::usual(&rules, &rules.first_charter, members);
     let footprint = NodeFootprint::new(stored, members, update, snapshot);
     // The chain and the logs are small.
     footprint.disk_bytes.saturating_add(256 << 20)

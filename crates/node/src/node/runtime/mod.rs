@@ -74,7 +74,7 @@ pub struct NodeSetup {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AutoBack {
-    /// Other validators' invitations, if they grant one batch and no vote, once more than a third
+    /// Other validators' invitations, if they grant one share and no vote, once more than a third
     /// of the votes backs them.
     pub invitations: bool,
     /// A growth of the model, once enough trainers report the capacity for it.

@@ -13,17 +13,17 @@ impl RoundWait {
             Self::Nothing
         } else if ledger.is_history_full() {
             Self::History
-        } else if ledger.pending().has_quorum(ledger.epoch()) {
+        } else if ledger.pending().has_quorum(ledger.charter()) {
             Self::Stragglers
         } else {
             let members = ledger.members();
-            let fraction = ledger.epoch().byzantine_fraction;
+            let fraction = ledger.charter().byzantine_fraction;
             let group = ledger.pending().heaviest_group(members);
             let is_ready = |member: &Member| group.contains(&member.seat);
-            let expected = members.weight_where(|it| is_training(ledger, it) || is_ready(it));
-            let all = members.total_weight();
+            let expected = members.shares_where(|it| is_training(ledger, it) || is_ready(it));
+            let all = members.total_shares();
             Self::Quorum {
-                ready: members.weight_where(is_ready) as f64 / all.max(1) as f64,
+                ready: members.shares_where(is_ready) as f64 / all.max(1) as f64,
                 needed: 2.0 * f64::from(fraction.0) / f64::from(ByzantineFraction::ONE),
                 lacks_trainers: !fraction.is_quorum(expected, all),
             }

@@ -179,7 +179,7 @@ impl NodeStatus {
                 let idle = self
                     .members
                     .iter()
-                    .filter(|it| it.batches > 0 && !it.is_training && !it.is_volunteer);
+                    .filter(|it| it.shares > 0 && !it.is_training && !it.is_volunteer);
                 let mut idle = list(idle.map(|member| member.name.clone()));
                 if self.round == 0 && self.has_trainer {
                     idle += "; a founder's trainer shows only with its first update";
@@ -187,7 +187,7 @@ impl NodeStatus {
                 match needed > 0.0 {
                     true => {
                         format!(
-                            "more than {:.0}% of the granted batches; not training: {idle}",
+                            "more than {:.0}% of the shares; not training: {idle}",
                             100.0 * needed
                         )
                     }
@@ -202,16 +202,16 @@ impl NodeStatus {
     /// This member's trainer.
     pub(super) fn trainer(&self, commands: &StartCommands) -> Fact {
         let trainer = |value| Fact::new("trainer", value);
-        let has_batches = self.own().is_some_and(|own| own.batches > 0);
+        let has_shares = self.own().is_some_and(|own| own.shares > 0);
         let is_over = self.wait == RoundWait::Nothing;
-        let is_needed = (has_batches && !is_over) || self.audits.own_pending > 0;
+        let is_needed = (has_shares && !is_over) || self.audits.own_pending > 0;
         match (self.has_trainer, is_needed) {
             (true, _) => trainer("running"),
             (false, false) if self.audits.answer_seconds.is_some() && !is_over => {
                 trainer("not running").detail("it must answer if a last span is challenged")
             }
             (false, false) if is_over => trainer("done"),
-            (false, false) => trainer("not needed").detail("this member has no batches"),
+            (false, false) => trainer("not needed").detail("this member has no shares"),
             (false, true) if self.audits.due_moves > 0 => trainer("needed for a dispute")
                 .with_severity(Severity::Warning)
                 .detail("start it or an auditor job before this member's time is up")
@@ -278,7 +278,7 @@ impl NodeStatus {
             state("suspended").with_severity(Severity::Warning)
         } else if is_over {
             state("done")
-        } else if member.batches == 0 {
+        } else if member.shares == 0 {
             state("validating")
         } else if refused.is_some() {
             state("update rejected").with_severity(Severity::Warning)

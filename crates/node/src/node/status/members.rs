@@ -16,15 +16,15 @@ pub struct MemberStatus {
     pub standing: Standing,
     /// Its granted votes. A member with votes is a validator.
     pub votes: u32,
-    /// Its granted batches per inner step.
-    pub batches: u16,
+    /// Its shares: the batches per inner step that it may train.
+    pub shares: u16,
     /// Whether a host has seated it, without an amendment.
     pub is_volunteer: bool,
     /// Whether it trains on its own text.
     pub is_private: bool,
     /// The chance that a span that it starts now is drawn for an audit, from 0 to 1.
     pub audit_rate: f64,
-    /// Whether it has batches, but nobody can draw its spans.
+    /// Whether it has shares, but nobody can draw its spans.
     pub is_unaudited: bool,
     pub funds: FundsStatus,
     /// Whether it has announced a trainer for which rounds wait.
@@ -100,7 +100,7 @@ pub struct FundsStatus {
 pub struct ToleranceStatus {
     /// For blocks and amendments, among the validators.
     pub consensus: MarginStatus,
-    /// For rounds and aggregation, among the members with batches.
+    /// For rounds and aggregation, among the members with shares.
     pub training: MarginStatus,
 }
 
@@ -130,7 +130,7 @@ impl MemberStatus {
         let receipt = last_receipt(ledger, seat);
         let epsilon = receipt.and_then(|receipt| receipt.result.epsilon_millionths);
         let has_auditor =
-            ledger.members().iter().any(|other| other.seat != seat && other.weight() > 0);
+            ledger.members().iter().any(|other| other.seat != seat && other.shares() > 0);
         let rate = if member.is_trainer() && has_auditor { ledger.audit_rate(member) } else { 0 };
         let standing = if member.is_removed() {
             Standing::Removed
@@ -145,7 +145,7 @@ impl MemberStatus {
             name,
             standing,
             votes: grant.votes,
-            batches: grant.batches,
+            shares: grant.shares,
             is_volunteer: member.is_volunteer(),
             is_private: grant.is_private,
             audit_rate: rate as f64 / AuditLot::CERTAIN as f64,
@@ -169,11 +169,11 @@ impl MemberStatus {
         self.route.is_none() && self.last_error.as_ref().is_some_and(|it| it.contains(INCOMPATIBLE))
     }
 
-    /// Its votes and batches in words.
+    /// Its votes and shares in words.
     pub(super) fn describe_grant(&self) -> String {
         let votes = if self.votes == 1 { "vote" } else { "votes" };
-        let batches = if self.batches == 1 { "batch" } else { "batches" };
-        format!("{} {votes}, {} {batches}", self.votes, self.batches)
+        let shares = if self.shares == 1 { "share" } else { "shares" };
+        format!("{} {votes}, {} {shares}", self.votes, self.shares)
     }
 }
 
@@ -200,7 +200,7 @@ impl FundsStatus {
 
 impl ToleranceStatus {
     pub(super) fn new(ledger: &Ledger) -> Self {
-        let tolerance = ledger.epoch().tolerance();
+        let tolerance = ledger.charter().tolerance();
         let status = |FaultMargin { members, offline, byzantine, essential }| {
             let essential = essential.iter().filter_map(|seat| ledger.members().get(*seat));
             let essential = essential.map(|member| member.key).collect();

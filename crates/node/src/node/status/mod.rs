@@ -75,7 +75,7 @@ pub struct NodeStatus {
     /// Height of the last block.
     pub height: u64,
     /// The number of amendments so far.
-    pub epoch: u64,
+    pub amendments: u64,
     /// How many members may be offline, and how many Byzantine.
     pub tolerance: ToleranceStatus,
     /// The round whose updates the members wait for.
@@ -127,11 +127,11 @@ pub struct NodeStatus {
 pub enum RoundWait {
     /// More updates, for however long that takes.
     Quorum {
-        /// The share of all granted batches whose updates are available, from 0 to 1.
+        /// The fraction of all shares whose updates are available, from 0 to 1.
         ready: f64,
         /// The share that must be exceeded: 2f.
         needed: f64,
-        /// Whether the running trainers have too few batches for that.
+        /// Whether the running trainers have too few shares for that.
         lacks_trainers: bool,
     },
     /// It has a quorum, and waits a bounded time for the remaining trainers.

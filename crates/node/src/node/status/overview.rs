@@ -262,7 +262,7 @@ impl NodeStatus {
         let mut facts = vec![Fact::new("updates counted", given.updates).detail(tokens)];
         if let Some(own) = self.own() {
             facts.push(Fact::new("grant", own.describe_grant()).detail(own.seat.to_string()));
-            if own.batches > 0 {
+            if own.shares > 0 {
                 let rate = Fact::new("audit rate", format!("{:.0}%", 100.0 * own.audit_rate));
                 facts.push(rate.detail("the chance that its next span is replayed"));
             }

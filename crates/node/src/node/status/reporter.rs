@@ -315,7 +315,7 @@ impl Reporter {
             has_untrusted_ledger: view.has_untrusted_ledger,
             failure: end.and_then(|end| end.as_ref().err()).map(|error| one_line(error)),
             height: ledger.height(),
-            epoch: ledger.epoch().number,
+            amendments: ledger.charter().number,
             tolerance: ToleranceStatus::new(ledger),
             round: ledger.open_round(),
             wait: RoundWait::new(ledger),
@@ -323,9 +323,9 @@ impl Reporter {
             missing: missing(ledger),
             members: self.members.clone(),
             counted_tokens: counted_tokens(ledger),
-            total_tokens: ledger.epoch().total_batches.saturating_mul(rules.batch_tokens),
+            total_tokens: ledger.charter().total_batches.saturating_mul(rules.batch_tokens),
             outer_state: view.inventory.states.get(&next_round).copied(),
-            max_update_bytes: rules.max_update_bytes(ledger.epoch().model_size),
+            max_update_bytes: rules.max_update_bytes(ledger.charter().model_size),
             missing_snapshot_bytes: view.orders.fetch_snapshots.values().map(missing_bytes).sum(),
             next_round,
             proposals: ProposalStatus::all(ledger, &|id| self.name(id)),
@@ -423,13 +423,13 @@ impl Reporter {
         let round = (is_due && phase == NodePhase::Training).then(|| ledger.open_round());
         let measured = self.rounds.usual_seconds();
         let measured = measured.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-        let planned = Some(ledger.rules().planned_round_ms(ledger.epoch())).filter(|ms| *ms > 0);
+        let planned = Some(ledger.rules().planned_round_ms(ledger.charter())).filter(|ms| *ms > 0);
         let usual = measured.max(planned.map(Duration::from_millis));
         Some(self.watchdog.stall(round, usual, self.begun.elapsed())?.as_secs())
     }
 
     fn describe_model(&self, ledger: &Ledger) -> String {
-        let size = usize::from(ledger.epoch().model_size);
+        let size = usize::from(ledger.charter().model_size);
         self.sizes.get(size).map_or_else(String::new, |dims| {
             let parameters = dims.parameters() as f64;
             let context = self.genesis.train.seq_len;

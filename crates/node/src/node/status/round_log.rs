@@ -101,7 +101,7 @@ impl RoundLog {
         let recent = pending.chain(self.closed.iter().rev().filter_map(|done| done.own));
         let nanos = recent.take(TIMED_ROUNDS).filter_map(|own| {
             let nanos = (1e9 * own.batch_seconds?) as u64;
-            Some(rules.scale_work(nanos, ledger.epoch().model_size, own.model_size))
+            Some(rules.scale_work(nanos, ledger.charter().model_size, own.model_size))
         });
         let mut nanos: Vec<_> = nanos.collect();
         nanos.sort_unstable();

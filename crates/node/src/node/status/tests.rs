@@ -32,7 +32,7 @@ fn only_faults_are_unhealthy() {
     let queued = NodeStatus { wait: NO_TRAINERS, has_trainer: false, ..example() };
     for (status, health, words) in [
         (example(), NodeHealth::Healthy, "training (round 3 waits for david (computing))"),
-        (queued, NodeHealth::Healthy, "more than 67% of the granted batches; not training: david"),
+        (queued, NodeHealth::Healthy, "more than 67% of the shares; not training: david"),
         (in_phase(NodePhase::CatchingUp), NodeHealth::Healthy, "catching up"),
         (in_phase(NodePhase::Finished), NodeHealth::Healthy, "node model"),
         (in_phase(NodePhase::TooFewMembers), NodeHealth::Unhealthy, "not connected: david"),
@@ -125,7 +125,7 @@ fn the_forecast_ignores_pauses_and_rounds_that_were_not_timed() {
 fn members_and_disputes_are_shown() {
     let mut status = example();
     let id = PeerId::from_index;
-    assert_eq!(fact(&status, "david").text(), "offline (the peer is silent; 1 vote, 2 batches)");
+    assert_eq!(fact(&status, "david").text(), "offline (the peer is silent; 1 vote, 2 shares)");
     assert_eq!(fact(&status, "<!-- sections -->").value, "connected, update rejected");
     // Two nodes without open ports.
     for it in &mut status.members {

@@ -107,7 +107,7 @@ const NO_RESTORE_POINT: &str = "no restore point is known to be better: propose 
 const REJECTED: &str = "test the trainer's machines, and check its release and any private text";
 const SLOW_VOLUNTEER: &str = "it will lose its place unless it gets more compute or bandwidth";
 const SLOW_MEMBER: &str = "check that the trainer does not hang, and give it more compute or \
-    bandwidth, or ask the validators for fewer batches";
+    bandwidth, or ask the validators for fewer shares";
 const MIN_JUDGED_ROUNDS: usize = 4;
 const MAX_JUDGED_ROUNDS: usize = 10;
 const NOTICE_SECONDS: u64 = 24 * 3600;

@@ -14,8 +14,8 @@ pub struct Deposit {
     pub owner: PeerId,
     /// In atoms.
     pub balance: u64,
-    /// The member's last nonzero grant of batches, or 1. It sets the size of the reserve.
-    pub batches: u16,
+    /// The member's last nonzero grant of shares, or 1. It sets the size of the reserve.
+    pub shares: u16,
     /// The block in which the owner last changed, for replay protection.
     pub(crate) owner_height: u64,
 }
@@ -47,10 +47,10 @@ impl Deposits {
     /// Opens or updates a member's deposit after an amendment in the block at `height`. If the
     /// replaced key was its owner, the new key takes over, because the old one is lost or stolen.
     pub fn follow(&mut self, member: &Member, old_key: Option<PeerId>, height: u64) {
-        let new = Deposit { owner: member.key, balance: 0, batches: 1, owner_height: height };
+        let new = Deposit { owner: member.key, balance: 0, shares: 1, owner_height: height };
         let deposit = self.0.entry(member.seat).or_insert(new);
         if member.is_trainer() {
-            deposit.batches = member.grant.batches;
+            deposit.shares = member.grant.shares;
         }
         if old_key == Some(deposit.owner) && deposit.owner != member.key {
             deposit.owner = member.key;

@@ -9,7 +9,9 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Hash, PeerId};
 
 use crate::quorum::honest_level;
-use crate::{ByzantineFraction, Epoch, Members, PlaceId, Seat, Seats, UpdateReceipt, UpdateScale};
+use crate::{
+    ByzantineFraction, Charter, Members, PlaceId, Seat, Seats, UpdateReceipt, UpdateScale,
+};
 
 /// An update for the open round.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -42,14 +44,14 @@ impl PendingUpdate {
 
     /// The scale of a ready update. Its honest holders have more than a third of the votes and the
     /// others have less, so the result lies between two honest votes.
-    pub(crate) fn agreed_scale(&self, epoch: &Epoch) -> UpdateScale {
-        if epoch.byzantine_fraction == ByzantineFraction::ZERO {
+    pub(crate) fn agreed_scale(&self, charter: &Charter) -> UpdateScale {
+        if charter.byzantine_fraction == ByzantineFraction::ZERO {
             return UpdateScale::FULL;
         }
-        let members = epoch.members.iter();
+        let members = charter.members.iter();
         let votes =
             members.filter_map(|it| Some((*self.holders.get(&it.seat)?, it.grant.votes.into())));
-        honest_level(votes, epoch.members.total_votes()).unwrap_or(UpdateScale::FULL)
+        honest_level(votes, charter.members.total_votes()).unwrap_or(UpdateScale::FULL)
     }
 }
 
@@ -99,27 +101,27 @@ impl PendingRound {
     }
 
     /// The authors whose timely updates the round would accept now: of the ready updates that
-    /// name one outer state, the group with the most weight. A tie goes to the lowest seat.
+    /// name one outer state, the group with the most shares. A tie goes to the lowest seat.
     pub fn heaviest_group(&self, members: &Members) -> Seats {
         let groups = self.groups(|update| update.is_ready(members)).into_values();
-        let rank = |group: &Seats| (weight(group, members), Reverse(group.first().copied()));
+        let rank = |group: &Seats| (shares(group, members), Reverse(group.first().copied()));
         groups.max_by_key(rank).unwrap_or_default()
     }
 
-    /// Whether that group has more than 2f of the weight. It then includes a correct trainer, so
+    /// Whether that group has more than 2f of the shares. It then includes a correct trainer, so
     /// this is the agreement on the outer state.
-    pub fn has_quorum(&self, epoch: &Epoch) -> bool {
-        let members = &epoch.members;
-        let ready = weight(&self.heaviest_group(members), members);
-        epoch.byzantine_fraction.is_quorum(ready, members.total_weight())
+    pub fn has_quorum(&self, charter: &Charter) -> bool {
+        let members = &charter.members;
+        let ready = shares(&self.heaviest_group(members), members);
+        charter.byzantine_fraction.is_quorum(ready, members.total_shares())
     }
 
-    /// The outer states that receipts with more than f of the weight name.
-    pub(crate) fn supported_states(&self, epoch: &Epoch) -> BTreeSet<Hash> {
-        let all = epoch.members.total_weight();
+    /// The outer states that receipts with more than f of the shares name.
+    pub(crate) fn supported_states(&self, charter: &Charter) -> BTreeSet<Hash> {
+        let all = charter.members.total_shares();
         let mut groups = self.groups(|_| true);
         groups.retain(|_, group| {
-            epoch.byzantine_fraction.is_exceeded_by(weight(group, &epoch.members), all)
+            charter.byzantine_fraction.is_exceeded_by(shares(group, &charter.members), all)
         });
         groups.into_keys().collect()
     }
@@ -171,6 +173,6 @@ impl PendingRound {
     }
 }
 
-fn weight(group: &Seats, members: &Members) -> u64 {
-    members.weight_where(|member| group.contains(&member.seat))
+fn shares(group: &Seats, members: &Members) -> u64 {
+    members.shares_where(|member| group.contains(&member.seat))
 }

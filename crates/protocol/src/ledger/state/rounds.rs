@@ -7,7 +7,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Hash, PeerId};
 
 use crate::{
-    AcceptedUpdate, BlobRef, ClaimedRound, ClosedRound, DataShare, Epoch, Member, Members,
+    AcceptedUpdate, BlobRef, Charter, ClaimedRound, ClosedRound, DataShare, Member, Members,
     RoundPlan, Rules, SchedulePosition, Seat, SpanId,
 };
 
@@ -38,7 +38,7 @@ pub struct RoundRecord {
     pub(crate) counted_before: u64,
     /// The loader steps that earlier rounds have used.
     first_batch: u64,
-    /// The loader steps of each of its inner steps: the weight and the places of its epoch.
+    /// The loader steps of each of its inner steps: the weight and the places of its charter.
     slots: u64,
 }
 
@@ -53,7 +53,7 @@ pub struct Rounds {
 impl Rounds {
     pub(crate) fn new(rules: &Rules) -> Self {
         let mut rounds = Self { records: BTreeMap::new(), open: 0, counted_batches: 0 };
-        rounds.plan_epoch(rules, &rules.first_epoch);
+        rounds.plan_charter(rules, &rules.first_charter);
         rounds
     }
 
@@ -114,12 +114,12 @@ impl Rounds {
         self.snapshot_before(first)..end
     }
 
-    /// A trainer's data in a round of the current epoch, which has these `members`.
+    /// A trainer's data in a round of the current charter, which has these `members`.
     pub fn data_share(&self, round: u64, members: &Members, member: &Member) -> Option<DataShare> {
         let record = self.get(round).filter(|_| member.is_trainer())?;
         Some(DataShare {
             slot: members.slot(member),
-            batches: member.grant.batches,
+            batches: member.grant.shares,
             slots: record.slots,
             first: record.first_batch,
         })
@@ -153,7 +153,7 @@ impl Rounds {
     pub(crate) fn close(
         &mut self,
         rules: &Rules,
-        epoch: &Epoch,
+        charter: &Charter,
         closed: ClosedRound,
         batches_per_step: u64,
     ) {
@@ -162,18 +162,18 @@ impl Rounds {
         self.open = self.open.saturating_add(1);
         self.counted_batches = self.counted_batches.saturating_add(batches);
         self.records.entry(self.open).and_modify(|it| it.counted_before = self.counted_batches);
-        self.plan(rules, epoch, self.open.saturating_add(1), batches_per_step);
+        self.plan(rules, charter, self.open.saturating_add(1), batches_per_step);
     }
 
-    /// Closes the open round without updates, and plans the next two for the new `epoch`.
-    pub(crate) fn close_empty(&mut self, rules: &Rules, epoch: &Epoch) {
+    /// Closes the open round without updates, and plans the next two for the new `charter`.
+    pub(crate) fn close_empty(&mut self, rules: &Rules, charter: &Charter) {
         self.records.entry(self.open).and_modify(|record| {
             let plan = record.plan.clone();
-            let grows = epoch.model_size > plan.size;
+            let grows = charter.model_size > plan.size;
             record.closed = Some(ClosedRound { plan, grows, byzantine_weight: 0, updates: vec![] });
         });
         self.open = self.open.saturating_add(1);
-        self.plan_epoch(rules, epoch);
+        self.plan_charter(rules, charter);
     }
 
     /// Cancels the open round, and declares an old file the agreed snapshot before the next. The
@@ -182,14 +182,14 @@ impl Rounds {
     pub(crate) fn roll_back(
         &mut self,
         rules: &Rules,
-        epoch: &Epoch,
+        charter: &Charter,
         snapshot: SnapshotRef,
         batches: u64,
     ) {
         self.records.entry(self.open).and_modify(|record| record.is_cancelled = true);
         self.open = self.open.saturating_add(1);
         self.counted_batches = batches;
-        self.plan_epoch(rules, epoch);
+        self.plan_charter(rules, charter);
         self.records.entry(self.open).and_modify(|record| record.snapshot = Some(snapshot));
     }
 
@@ -213,14 +213,14 @@ impl Rounds {
     }
 
     /// Plans the open round and the next, expecting every member to train its whole grant.
-    fn plan_epoch(&mut self, rules: &Rules, epoch: &Epoch) {
+    fn plan_charter(&mut self, rules: &Rules, charter: &Charter) {
         for round in [self.open, self.open.saturating_add(1)] {
-            self.plan(rules, epoch, round, epoch.members.total_weight());
+            self.plan(rules, charter, round, charter.members.total_shares());
         }
     }
 
     /// Fixes the parameters of a round, expecting `batches_per_step` in it and the one before.
-    fn plan(&mut self, rules: &Rules, epoch: &Epoch, round: u64, batches_per_step: u64) {
+    fn plan(&mut self, rules: &Rules, charter: &Charter, round: u64, batches_per_step: u64) {
         let before = round.checked_sub(1).and_then(|before| self.get(before));
         let batches_before = match before.filter(|_| round > self.open) {
             Some(RoundRecord { plan, .. }) => {
@@ -229,15 +229,15 @@ impl Rounds {
             }
             None => self.counted_batches,
         };
-        let total_batches = epoch.total_batches;
-        let lr = epoch.lr;
+        let total_batches = charter.total_batches;
+        let lr = charter.lr;
         let plan = RoundPlan {
             round,
             first_step: before.map_or(0, |it| it.plan.first_step.saturating_add(it.plan.steps)),
-            steps: epoch.inner_steps,
-            size: epoch.model_size,
+            steps: charter.inner_steps,
+            size: charter.model_size,
             schedule: SchedulePosition { batches_before, batches_per_step, total_batches, lr },
-            sources: epoch.sources.clone(),
+            sources: charter.sources.clone(),
         };
         let record = RoundRecord {
             plan,
@@ -250,7 +250,7 @@ impl Rounds {
             first_batch: before.map_or(0, |before| {
                 before.first_batch.saturating_add(before.slots.saturating_mul(before.plan.steps))
             }),
-            slots: epoch.members.total_weight() + epoch.members.total_places(),
+            slots: charter.members.total_shares() + charter.members.total_places(),
         };
         self.records.insert(round, record);
     }

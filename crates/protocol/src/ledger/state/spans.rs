@@ -74,8 +74,8 @@ impl AuditState {
 pub struct SpanRecord {
     /// Its author.
     pub seat: Seat,
-    /// The number of its epoch.
-    pub epoch: u64,
+    /// The number of its charter.
+    pub charter: u64,
     /// The round after the last one that has counted an update of it.
     pub end: u64,
     /// The number of its updates.
@@ -188,7 +188,7 @@ impl Spans {
     }
 
     /// Whether a member owes a move as an author. It then cannot start a span, so stalling takes
-    /// away a cheater's weight without any clock.
+    /// away a cheater's shares without any clock.
     pub fn owes_move_as_author(&self, seat: Seat) -> bool {
         let mut games = self.by_author(seat).flat_map(|(_, span)| span.disputes());
         games.any(|(_, game)| game.mover() == Party::Author)

@@ -94,7 +94,7 @@ fn a_payment_to_a_seller_that_has_left_is_refused() {
 #[test]
 fn a_challenger_does_not_time_out_while_its_proof_waits_for_a_second_verdict() {
     let mut rules = rules_with(&[4, 3, 3, 0].map(|votes| Grant { votes, ..founder() }));
-    rules.first_epoch.audit_percent = 100;
+    rules.first_charter.audit_percent = 100;
     let mut script = Script::new(&rules);
     let span = script.drawn_span(2, &[3]);
     let dispute = script.challenge(3, span);
@@ -118,7 +118,7 @@ fn a_challenger_does_not_time_out_while_its_proof_waits_for_a_second_verdict() {
 #[test]
 fn known_vulnerability_an_author_starts_its_spans_where_an_accomplice_draws() {
     let mut rules = Rules { span_rounds: 32, ..rules_with(&[founder(); 7]) };
-    rules.first_epoch.audit_percent = 20;
+    rules.first_charter.audit_percent = 20;
     let mut script = Script::new(&rules);
     let accomplice = key(5);
     let mut drawn_rounds = 0;

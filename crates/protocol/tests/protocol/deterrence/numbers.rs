@@ -24,7 +24,7 @@ const CLAIMS: [Claim; 4] = [
 fn least_detection(grants: &[Grant], honest: usize, rounds: u64) -> (f64, f64) {
     let cheater = grants.len() - 1;
     let weight =
-        |auditors: &[Grant]| -> f64 { auditors.iter().map(|grant| f64::from(grant.batches)).sum() };
+        |auditors: &[Grant]| -> f64 { auditors.iter().map(|grant| f64::from(grant.shares)).sum() };
     let share = weight(&grants[..honest]) / weight(&grants[..cheater]);
     let mut least = f64::INFINITY;
     for claim in CLAIMS {
@@ -51,9 +51,9 @@ fn least_detection(grants: &[Grant], honest: usize, rounds: u64) -> (f64, f64) {
 
 #[test]
 fn no_claim_lowers_the_chance_of_an_honest_draw() {
-    let heavy = Grant { batches: 8, ..founder() };
-    let mut dwarfs = vec![Grant { batches: 16, ..founder() }; 3];
-    dwarfs.extend([Grant { batches: 2, ..founder() }; 10]);
+    let heavy = Grant { shares: 8, ..founder() };
+    let mut dwarfs = vec![Grant { shares: 16, ..founder() }; 3];
+    dwarfs.extend([Grant { shares: 2, ..founder() }; 10]);
     let federations = [
         ("one cheater of 4", vec![heavy; 4], 3, 240),
         ("2 of 7", vec![heavy; 7], 5, 240),

@@ -46,11 +46,11 @@ pub fn blob() -> BlobRef {
 pub fn rules_with(grants: &[Grant]) -> Rules {
     let mut rules = default_rules(grants.len());
     let founders = grants.iter().enumerate().map(|(index, it)| (key(index).public_key(), *it));
-    let epoch = &mut rules.first_epoch;
-    epoch.members = Members::founders(founders);
-    epoch.total_batches = u64::MAX;
-    epoch.audit_percent = 2;
-    epoch.economy.uptime_pay = Amount(0);
+    let charter = &mut rules.first_charter;
+    charter.members = Members::founders(founders);
+    charter.total_batches = u64::MAX;
+    charter.audit_percent = 2;
+    charter.economy.uptime_pay = Amount(0);
     Rules { span_rounds: SPAN_ROUNDS, snapshot_rounds: 6, ..rules }
 }
 
@@ -62,7 +62,7 @@ pub fn founder() -> Grant {
 /// Equal founders whose spans are all audited, so that a test soon gets the draws that it needs.
 pub fn audited_rules(members: usize) -> Rules {
     let mut rules = rules_with(&vec![founder(); members]);
-    rules.first_epoch.audit_percent = 100;
+    rules.first_charter.audit_percent = 100;
     rules
 }
 
@@ -72,7 +72,7 @@ impl Script {
         Self {
             ledger: Ledger::new(rules),
             events: Vec::new(),
-            ids: rules.first_epoch.members.keys().collect(),
+            ids: rules.first_charter.members.keys().collect(),
             claimed_key: execution_key(true).public_key(),
         }
     }
@@ -122,15 +122,15 @@ impl Script {
             round,
             span_start: self.ledger.spans().running(seat(member)).map_or(round, |it| it.0.first),
             outer_state: self.ledger.rules().outer_state,
-            batches: grant.batches,
-            requested_batches: grant.batches,
+            batches: grant.shares,
+            requested_batches: grant.shares,
             largest_size: 0,
             result: self.result(self.claimed_key),
         }
     }
 
     fn result(&self, key: PeerId) -> WorkResult {
-        let losses = vec![0; self.ledger.epoch().inner_steps as usize];
+        let losses = vec![0; self.ledger.charter().inner_steps as usize];
         WorkResult { update: blob(), losses, execution_key: Some(key), epsilon_millionths: None }
     }
 
@@ -241,8 +241,8 @@ impl Script {
 
     /// The pay of a full span with a member's grant.
     pub fn span_pay(&self, member: usize) -> u64 {
-        let batches = u64::from(self.member(member).grant.batches);
-        self.ledger.epoch().economy.round_pay.0 * self.ledger.rules().span_rounds * batches
+        let batches = u64::from(self.member(member).grant.shares);
+        self.ledger.charter().economy.round_pay.0 * self.ledger.rules().span_rounds * batches
     }
 }
 

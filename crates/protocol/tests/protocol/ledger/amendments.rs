@@ -2,22 +2,22 @@
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::{
-    Amendment, Amount, ByzantineFraction, Economy, Epoch, LearningRate, LedgerEvent, MAX_BACKINGS,
-    MemberChange, Payload, RefusalReason, Rules, RulesError, Seat, SpanPhase, Window,
+    Amendment, Amount, ByzantineFraction, Charter, Economy, LearningRate, LedgerEvent,
+    MAX_BACKINGS, MemberChange, Payload, RefusalReason, Rules, RulesError, Seat, SpanPhase, Window,
 };
 
 use super::{amendment, drawn, growth, rollback, source, steps};
-use crate::federation::{ALL, Federation, grant, rules, rules_with, with_epoch};
+use crate::federation::{ALL, Federation, grant, rules, rules_with, with_charter};
 
 #[test]
 fn an_amendment_needs_more_than_two_thirds_of_all_votes() {
     let mut f = Federation::new(&rules_with(&[3, 2, 1, 1, 2].map(|votes| grant(votes, 1))));
     f.each(&[0, 1, 2], |f, m| f.back(m, &steps(3)));
     f.block([f.back(4, &steps(4))]);
-    assert_eq!((f.ledger.epoch().inner_steps, f.proposal_count()), (2, 2));
+    assert_eq!((f.ledger.charter().inner_steps, f.proposal_count()), (2, 2));
     assert_eq!(f.examine(&f.back(0, &steps(3))), Err(RefusalReason::Repeated));
     f.block([f.back(3, &steps(3))]);
-    assert_eq!((f.ledger.epoch().number, f.ledger.epoch().inner_steps), (1, 3));
+    assert_eq!((f.ledger.charter().number, f.ledger.charter().inner_steps), (1, 3));
     // Acceptance withdraws its backings, and no others.
     let open = Vec::from_iter(f.ledger.proposals().iter().map(|it| it.amendment.clone()));
     assert_eq!((open, f.ledger.proposals().accepted()), (vec![steps(4)], &[steps(3).id()][..]));
@@ -29,7 +29,7 @@ fn absence_and_suspension_never_lower_the_threshold() {
     f.equivocate(2);
     f.each(&[0, 1], |f, m| f.back(m, &steps(3)));
     f.tick(Window::Audit, 20);
-    assert_eq!((f.ledger.epoch().number, f.proposal_count()), (0, 1));
+    assert_eq!((f.ledger.charter().number, f.proposal_count()), (0, 1));
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn a_withdrawn_backing_does_not_count_and_cannot_be_replayed() {
     f.block([backing.clone(), f.back(1, &steps(3))]);
     let withdrawal = f.withdraw(0, &steps(3));
     f.block([withdrawal.clone(), f.back(2, &steps(3))]);
-    assert_eq!(f.ledger.epoch().number, 0);
+    assert_eq!(f.ledger.charter().number, 0);
     assert!(matches!(f.examine(&backing), Err(RefusalReason::TooLate { .. })));
     f.block([f.back(0, &steps(4))]);
     assert!(matches!(f.examine(&withdrawal), Err(RefusalReason::TooLate { .. })));
@@ -64,7 +64,7 @@ fn a_validator_backs_at_most_eight_amendments() {
 #[test]
 fn a_proposal_stays_backed_exactly_as_long_as_it_is_valid() {
     let mut f = Federation::new(&rules(5));
-    let resize = f.change(4, |it| it.batches = Some(2));
+    let resize = f.change(4, |it| it.shares = Some(2));
     for amendment in [steps(3), resize] {
         f.each(&[0, 1, 2], |f, m| f.back(m, &amendment));
     }
@@ -73,8 +73,8 @@ fn a_proposal_stays_backed_exactly_as_long_as_it_is_valid() {
     assert_eq!(f.proposal_count(), 2);
     // One becomes invalid. The other has three of the four remaining votes.
     f.amend(&Amendment::removal(Seat(4)));
-    let epoch = f.ledger.epoch();
-    assert_eq!((f.proposal_count(), epoch.number, epoch.inner_steps), (0, 3, 3));
+    let charter = f.ledger.charter();
+    assert_eq!((f.proposal_count(), charter.number, charter.inner_steps), (0, 3, 3));
     assert_eq!(f.ledger.proposals().accepted().len(), 3);
 }
 
@@ -103,7 +103,7 @@ fn an_amendment_names_a_seat_whatever_key_that_has_by_then() {
 #[test]
 fn an_amendment_sets_the_named_fields_and_no_others() {
     let mut f = Federation::new(&rules(4));
-    let before = f.ledger.epoch().clone();
+    let before = f.ledger.charter().clone();
     let economy = Economy { round_pay: Amount(5), ..before.economy };
     let lr = Some(LearningRate::new(1e-4));
     f.amend(&amendment(|it| {
@@ -115,7 +115,7 @@ fn an_amendment_sets_the_named_fields_and_no_others() {
         it.economy = Some(economy);
     }));
     f.amend(&steps(3));
-    let expected = Epoch {
+    let expected = Charter {
         number: 2,
         first_round: 2,
         byzantine_fraction: ByzantineFraction(500),
@@ -127,9 +127,9 @@ fn an_amendment_sets_the_named_fields_and_no_others() {
         economy,
         ..before
     };
-    assert_eq!(*f.ledger.epoch(), expected);
-    f.amend(&f.change(1, |it| it.batches = Some(3)));
-    assert_eq!(ALL.map(|m| f.member(m).grant), [1, 3, 1, 1].map(|batches| grant(1, batches)));
+    assert_eq!(*f.ledger.charter(), expected);
+    f.amend(&f.change(1, |it| it.shares = Some(3)));
+    assert_eq!(ALL.map(|m| f.member(m).grant), [1, 3, 1, 1].map(|shares| grant(1, shares)));
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn an_amendment_has_one_encoding() {
 #[test]
 fn invalid_settings_are_refused_with_their_reason() {
     let f = Federation::new(&rules(4));
-    let economy = Economy { dataset_percent: 51, ..f.ledger.epoch().economy };
+    let economy = Economy { dataset_percent: 51, ..f.ledger.charter().economy };
     for (invalid, words) in [
         (amendment(|it| it.lr = Some(LearningRate::new(f64::NAN))), "optim.lr"),
         (amendment(|it| it.lr = Some(LearningRate::new(-1e-3))), "optim.lr"),
@@ -191,12 +191,12 @@ fn invalid_changes_of_members_are_refused_with_their_reason() {
     for (invalid, words) in [
         (join(&[f.id(1)], grant(0, 1)), "two members would have the key"),
         (join(&[no_key], grant(0, 1)), "not a public key"),
-        (join(&[f.id(5)], grant(0, 0)), "needs votes or batches"),
+        (join(&[f.id(5)], grant(0, 0)), "needs votes or shares"),
         (join(&[f.id(5), f.id(6)], grant(0, 1)), "the number of members is 6"),
         (f.change(1, |it| it.key = Some(f.id(2))), "two members would have the key"),
         (f.change(1, |it| it.key = Some(no_key)), "not a public key"),
-        (f.change(1, |it| (it.votes, it.batches) = (Some(0), Some(0))), "needs votes or batches"),
-        (f.change(1, |it| it.batches = Some(4097)), "batches is 4097"),
+        (f.change(1, |it| (it.votes, it.shares) = (Some(0), Some(0))), "needs votes or shares"),
+        (f.change(1, |it| it.shares = Some(4097)), "shares is 4097"),
         (Amendment::removal(Seat(4)), "seat 4 has no member"),
         (amendment(|it| it.remove = [0, 1, 2, 3].map(Seat).into()), "keep one validator"),
         (Amendment::reinstatement(Seat(1)), "not suspended"),
@@ -232,7 +232,7 @@ fn an_amendment_restores_a_lost_quorum() {
     let lower_f = amendment(|it| it.byzantine_fraction = Some(ByzantineFraction(500)));
     let removals = amendment(|it| it.remove = [Seat(2), Seat(3)].into());
     let mut stalled = Federation::new(&rules(4));
-    let more_weight = stalled.change(0, |it| it.batches = Some(4));
+    let more_weight = stalled.change(0, |it| it.shares = Some(4));
     stalled.each(&[0, 1], Federation::receipt);
     stalled.close();
     assert_eq!(stalled.open(), 0);
@@ -244,7 +244,7 @@ fn an_amendment_restores_a_lost_quorum() {
 }
 
 #[test]
-fn a_joiner_trains_in_the_first_round_of_its_epoch() {
+fn a_joiner_trains_in_the_first_round_of_its_charter() {
     let mut f = Federation::new(&rules(4));
     f.amend(&amendment(|it| it.join = [4, 5].map(|m| (f.id(m), grant(0, 1))).into()));
     assert_eq!(f.ledger.missing().len(), 4, "no round waits for a trainer that has not started");
@@ -293,7 +293,7 @@ fn a_removed_auditor_stays_until_its_audit_is_paid() {
 
 #[test]
 fn a_member_with_an_unaudited_span_leaves_without_a_further_block() {
-    let mut f = Federation::new(&with_epoch(rules(4), |epoch| epoch.audit_percent = 0));
+    let mut f = Federation::new(&with_charter(rules(4), |charter| charter.audit_percent = 0));
     f.round(&ALL);
     f.amend(&Amendment::removal(Seat(3)));
     assert!(!f.is_member(3));

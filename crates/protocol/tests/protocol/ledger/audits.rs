@@ -7,7 +7,7 @@ use neuroshard_protocol::{
 };
 
 use super::{SIX, amendment, audited, drawn};
-use crate::federation::{ALL, Federation, compute, grant, key, rules, rules_with, with_epoch};
+use crate::federation::{ALL, Federation, compute, grant, key, rules, rules_with, with_charter};
 
 fn rate(f: &Federation, span: SpanId) -> f64 {
     f.ledger.spans().get(&span).unwrap().audit_rate as f64 / AuditLot::CERTAIN as f64
@@ -26,7 +26,7 @@ fn the_audit_rate_falls_from_a_half_to_p_as_the_deposit_grows() {
     // The deposit before span n is worth n spans, whether or not these have settled.
     let rates = [0, 4, 5, 8, 10, 13].map(|n| rate(&f, f.span(0, 2 * n)));
     assert_close(rates, [0.5, 0.5, 0.4, 0.25, 0.2, 0.2]);
-    let mut f = Federation::new(&with_epoch(rules(4), |epoch| epoch.audit_percent = 70));
+    let mut f = Federation::new(&with_charter(rules(4), |charter| charter.audit_percent = 70));
     f.round(&ALL);
     assert_close([rate(&f, f.span(0, 0))], [0.7]);
 }
@@ -36,7 +36,7 @@ fn a_larger_grant_or_a_slashing_raises_the_audit_rate() {
     let mut f = Federation::new(&rules(4));
     f.run_to(20);
     f.equivocate(3);
-    let larger = f.change(2, |it| it.batches = Some(2));
+    let larger = f.change(2, |it| it.shares = Some(2));
     f.amend(&Amendment { reinstate: [Seat(3)].into(), ..larger });
     f.round(&ALL);
     assert_close(ALL.map(|m| rate(&f, f.span(m, 21))), [0.2, 0.2, 0.4, 0.5]);
@@ -52,7 +52,7 @@ fn a_span_keeps_its_audit_rate_when_p_changes() {
 
 #[test]
 fn honest_members_replay_a_twentieth_of_a_run_of_250_spans() {
-    let mut f = Federation::new(&with_epoch(rules(4), |epoch| epoch.audit_percent = 2));
+    let mut f = Federation::new(&with_charter(rules(4), |charter| charter.audit_percent = 2));
     let mut expected = 0.0;
     for first in (0..250).map(|span| 2 * span) {
         f.train_to(first + 2, &ALL);

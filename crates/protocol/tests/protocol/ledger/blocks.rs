@@ -8,7 +8,7 @@ use neuroshard_protocol::{Block, Payload, Refusal, RefusalReason, Rules, Transac
 
 use crate::consensus::AnyBlock;
 use crate::federation::{
-    ALL, Federation, GENESIS, grant, hash, key, rules, rules_with, with_epoch,
+    ALL, Federation, GENESIS, grant, hash, key, rules, rules_with, with_charter,
 };
 
 /// Who proposes the next block in its first three consensus rounds, if all proposals are lost.
@@ -93,7 +93,7 @@ fn a_flood_of_valid_statements_does_not_crowd_out_another_seat() {
 
 #[test]
 fn large_statements_fill_a_block_up_to_its_size_and_no_seat_is_always_left_out() {
-    let mut f = Federation::new(&with_epoch(rules(32), |epoch| epoch.inner_steps = 8192));
+    let mut f = Federation::new(&with_charter(rules(32), |charter| charter.inner_steps = 8192));
     let mempool = Vec::from_iter((0..32).map(|member| f.sign(f.receipt(member))));
     let left_out = [0, 1].map(|_| {
         f.block([]);

@@ -7,7 +7,9 @@ use neuroshard_protocol::{
 };
 
 use super::{SIX, TIMEOUT, audited, drawn, rollback};
-use crate::federation::{ALL, Federation, compute, grant, hash, rules_with, snapshot, with_epoch};
+use crate::federation::{
+    ALL, Federation, compute, grant, hash, rules_with, snapshot, with_charter,
+};
 
 #[test]
 fn one_honest_auditor_and_more_than_a_third_of_the_votes_convict() {
@@ -49,7 +51,7 @@ fn a_third_cannot_force_a_verdict_either_way() {
 /// Three validators with these votes, of which the first has published its proof against the last.
 fn with_proof(votes: [u32; 3]) -> (Federation, DisputeId) {
     let rules = rules_with(&[grant(votes[0], 1), grant(votes[1], 0), grant(votes[2], 1)]);
-    let mut f = Federation::new(&with_epoch(rules, |epoch| epoch.audit_percent = 100));
+    let mut f = Federation::new(&with_charter(rules, |charter| charter.audit_percent = 100));
     f.variants[2] = 1;
     f.train_to(2, &[0, 2]);
     let span = f.draw_any(0);
@@ -108,7 +110,7 @@ fn a_verdict_that_loses_its_key_or_its_votes_leaves_the_challenger_its_full_time
 fn the_verdict_of_a_member_that_has_lost_its_votes_is_no_second_verdict() {
     let (mut f, id) = with_proof([4, 1, 2]);
     f.block(f.verdict(1, &id));
-    f.amend(&f.change(1, |it| (it.votes, it.batches) = (Some(0), Some(1))));
+    f.amend(&f.change(1, |it| (it.votes, it.shares) = (Some(0), Some(1))));
     f.block(f.verdict(0, &id));
     assert_eq!(f.convictions(), []);
 }

@@ -134,7 +134,7 @@ fn reports_of_speed_change_no_grant_and_no_audit_rate() {
 #[test]
 fn an_invitation_grants_no_vote_and_proposes_a_third_from_the_fourth_trainer_on() {
     let default = Grant::TRAINER;
-    assert_eq!((default.votes, default.batches), (0, 1));
+    assert_eq!((default.votes, default.shares), (0, 1));
     let fraction = |rules: &Rules, grant| {
         Federation::new(rules).ledger.invitation(key(9).public_key(), grant).byzantine_fraction
     };

@@ -31,7 +31,7 @@ use neuroshard_protocol::{
     LedgerEvent, MOVE_TICKS, ModelSize, Payload, Recipient, Rules, Seat, SpanId, Window,
 };
 
-use crate::federation::{Federation, Statement, hash, rules, with_epoch};
+use crate::federation::{Federation, Statement, hash, rules, with_charter};
 
 const SIX: [usize; 6] = [0, 1, 2, 3, 4, 5];
 /// The ticks after a move until its opponent has run out of time.
@@ -39,12 +39,12 @@ const TIMEOUT: usize = MOVE_TICKS as usize + 1;
 
 /// Rules with p = 100%, so that draws are frequent. The reserve is 4000 atoms.
 pub fn audited(members: usize) -> Rules {
-    with_epoch(rules(members), |epoch| epoch.audit_percent = 100)
+    with_charter(rules(members), |charter| charter.audit_percent = 100)
 }
 
 /// `rules` with this f, in 3000ths.
 fn with_f(fraction: u16, rules: Rules) -> Rules {
-    with_epoch(rules, |epoch| epoch.byzantine_fraction = ByzantineFraction(fraction))
+    with_charter(rules, |charter| charter.byzantine_fraction = ByzantineFraction(fraction))
 }
 
 /// `rules` with three model sizes, which take one, two and three times the work.

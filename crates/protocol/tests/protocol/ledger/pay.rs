@@ -5,7 +5,7 @@ use neuroshard_protocol::{
 };
 
 use super::{amendment, audited, source};
-use crate::federation::{ALL, Federation, grant, hash, rules, rules_with, snapshot, with_epoch};
+use crate::federation::{ALL, Federation, grant, hash, rules, rules_with, snapshot, with_charter};
 
 #[test]
 fn pay_enters_the_deposit_at_each_close_and_what_exceeds_the_reserve_flows_to_the_owner() {
@@ -59,13 +59,13 @@ fn no_amendment_lowers_the_reserve_behind_an_unsettled_span() {
     let mut before = Federation::new(&rules_with(&[grant(1, 2); 4]));
     before.run_to(20);
     before.train_to(22, &ALL);
-    let economy = Economy { round_pay: Amount(100), ..before.ledger.epoch().economy };
+    let economy = Economy { round_pay: Amount(100), ..before.ledger.charter().economy };
     for (lower, reserve) in [
         (amendment(|it| it.audit_percent = Some(100)), 8000),
         (amendment(|it| it.audit_percent = Some(0)), 0),
         (amendment(|it| it.economy = Some(economy)), 4000),
         (amendment(|it| it.total_batches = Some(1)), 0),
-        (before.change(3, |it| it.batches = Some(1)), 20_000),
+        (before.change(3, |it| it.shares = Some(1)), 20_000),
     ] {
         let mut f = before.clone();
         f.amend(&lower);
@@ -79,14 +79,14 @@ fn no_amendment_lowers_the_reserve_behind_an_unsettled_span() {
 fn the_reserve_follows_the_last_nonzero_grant_of_batches() {
     let mut f = Federation::new(&rules(4));
     for (batches, reserve) in [(3, 60_000), (0, 60_000), (2, 40_000)] {
-        f.amend(&f.change(3, |it| it.batches = Some(batches)));
+        f.amend(&f.change(3, |it| it.shares = Some(batches)));
         assert_eq!(f.funds(3).reserve, reserve);
     }
 }
 
 #[test]
 fn the_reserves_are_paid_out_after_the_run_once_no_audit_involves_them() {
-    let rules = with_epoch(audited(4), |epoch| epoch.total_batches = 16);
+    let rules = with_charter(audited(4), |charter| charter.total_batches = 16);
     let mut f = Federation::with_draws(&rules, &[(0, 3, 0)]);
     f.train_to(2, &ALL);
     f.block([f.draw(0, f.span(3, 0))]);
@@ -99,8 +99,8 @@ fn the_reserves_are_paid_out_after_the_run_once_no_audit_involves_them() {
 #[test]
 fn with_p_zero_nothing_is_drawn_or_paid() {
     let mut rules = Rules { data: Some(source(0, 1)), ..rules(4) };
-    rules.first_epoch.audit_percent = 0;
-    rules.first_epoch.economy.uptime_pay = Amount(800);
+    rules.first_charter.audit_percent = 0;
+    rules.first_charter.economy.uptime_pay = Amount(800);
     let mut f = Federation::new(&rules);
     f.train_to(4, &ALL);
     assert_eq!((f.ledger.spans().iter().count(), f.ledger.supply().minted), (0, 0));
@@ -109,8 +109,8 @@ fn with_p_zero_nothing_is_drawn_or_paid() {
 #[test]
 fn nothing_is_paid_beyond_the_maximum_supply() {
     let mut rules = Rules { data: Some(source(0, 1)), ..audited(4) };
-    rules.first_epoch.economy.round_pay = Amount(u64::MAX);
-    rules.first_epoch.economy.uptime_pay = Amount(u64::MAX);
+    rules.first_charter.economy.round_pay = Amount(u64::MAX);
+    rules.first_charter.economy.uptime_pay = Amount(u64::MAX);
     let mut f = Federation::new(&rules);
     f.run_to(6);
     f.equivocate(1);
@@ -120,7 +120,7 @@ fn nothing_is_paid_beyond_the_maximum_supply() {
 #[test]
 fn the_validators_that_confirm_a_snapshot_share_the_uptime_pay_by_votes() {
     let mut rules = rules_with(&[1, 1, 2, 4].map(|votes| grant(votes, 1)));
-    rules.first_epoch.economy.uptime_pay = Amount(800);
+    rules.first_charter.economy.uptime_pay = Amount(800);
     let mut f = Federation::new(&rules);
     f.train_to(3, &ALL);
     f.each(&ALL, Federation::receipt);

@@ -7,7 +7,7 @@ use neuroshard_protocol::participant::{Inventory, Participant, Policy};
 use neuroshard_protocol::{Amendment, GrowthRules, MAX_BACKINGS, Payload, Rules, Seat};
 
 use super::{SIX, drawn, growing, growth, steps, with_f};
-use crate::federation::{ALL, Federation, grant, key, rules, rules_with, with_epoch};
+use crate::federation::{ALL, Federation, grant, key, rules, rules_with, with_charter};
 
 fn wanted(f: &Federation) -> Vec<Amendment> {
     Policy::default().wanted(&f.ledger)
@@ -40,7 +40,7 @@ fn nodes_back_a_request_to_leave_but_no_other_removal() {
     assert_eq!(wanted(&f), []);
     f.block([f.back(3, &Amendment::removal(Seat(3)))]);
     follow(&mut f, &[0, 1, 2], &Policy::default());
-    assert_eq!((f.is_member(3), f.is_member(4), f.ledger.epoch().number), (false, true, 1));
+    assert_eq!((f.is_member(3), f.is_member(4), f.ledger.charter().number), (false, true, 1));
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn nodes_remove_a_member_after_a_proven_offence_each_with_an_amendment_of_its_ow
     f.equivocate(3);
     assert_eq!(wanted(&f), [3, 4].map(|seat| Amendment::removal(Seat(seat))));
     follow(&mut f, &SIX, &Policy::default());
-    assert_eq!((f.validators(), f.ledger.epoch().number), (vec![0, 1, 2, 5], 2));
+    assert_eq!((f.validators(), f.ledger.charter().number), (vec![0, 1, 2, 5], 2));
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn backs_growth(rules: &Rules, rounds: u64, report: impl FnOnce(&mut Federation)
 fn nodes_back_a_growth_once_the_trainers_report_the_memory_and_the_speed() {
     let rules = growing(rules(4));
     assert!(backs_growth(&rules, 2, |_| {}));
-    assert!(!backs_growth(&rules, 1, |_| {}), "the epoch is too young");
+    assert!(!backs_growth(&rules, 1, |_| {}), "the charter is too young");
     assert!(!backs_growth(&rules, 2, |f| f.largest_size[0] = 0));
     assert!(!backs_growth(&rules, 2, |f| f.requested_batches[0] = 1));
     let decaying =
@@ -231,12 +231,13 @@ fn a_false_report_of_memory_cannot_leave_the_honest_members_below_quorum() {
 
 #[test]
 fn a_growth_needs_new_reports_for_the_next_one() {
-    let mut f = Federation::new(&growing(with_epoch(rules(4), |epoch| epoch.audit_percent = 0)));
+    let mut f =
+        Federation::new(&growing(with_charter(rules(4), |charter| charter.audit_percent = 0)));
     let policy = Policy { backs_growth: true, ..Policy::default() };
     f.requested_batches.fill(2);
     for size in [1, 2, 2] {
         f.train_to(f.open() + 2, &ALL);
         follow(&mut f, &ALL, &policy);
-        assert_eq!(f.ledger.epoch().model_size, size);
+        assert_eq!(f.ledger.charter().model_size, size);
     }
 }

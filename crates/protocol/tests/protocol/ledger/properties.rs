@@ -37,10 +37,10 @@ fn any_amendment(f: &Federation, number: usize) -> Amendment {
         1 => return Amendment::removal(seat),
         2 => return Amendment::reinstatement(seat),
         3 => return rollback(f.restore_points().get(argument % 3).copied().unwrap_or(0)),
-        4 => return growth(f.ledger.epoch().model_size + 1),
+        4 => return growth(f.ledger.charter().model_size + 1),
         5 => amendment.members.entry(seat).or_default().key = Some(f.id(argument % SIGNERS)),
         6 => amendment.members.entry(seat).or_default().votes = Some(argument as u32 % 3),
-        7 => amendment.members.entry(seat).or_default().batches = Some(argument as u16 % 3),
+        7 => amendment.members.entry(seat).or_default().shares = Some(argument as u16 % 3),
         8 => amendment.members.entry(seat).or_default().is_private = Some(argument < 10),
         9 => amendment.total_batches = Some([1, 1 << 30, u64::MAX][argument % 3]),
         10 => amendment.audit_percent = Some([0, 50, 100][argument % 3]),
@@ -155,7 +155,7 @@ fn check_invariants(before: &Ledger, after: &Ledger) {
             before.rounds().closed(number).is_none_or(|old| Some(old) == rounds.closed(number))
         );
     }
-    if before.epoch().number == after.epoch().number {
+    if before.charter().number == after.charter().number {
         let grants = |ledger: &Ledger| {
             Vec::from_iter(ledger.members().invited().filter(|it| !it.is_removed()).copied())
         };
@@ -176,7 +176,7 @@ fn check_invariants(before: &Ledger, after: &Ledger) {
         let funds = after.member_funds(span.seat).unwrap();
         assert!(funds.deposit >= funds.unsettled, "unsettled pay has left a deposit");
     }
-    assert!(after.proposals().iter().all(|it| after.epoch_after(&it.amendment).is_ok()));
+    assert!(after.proposals().iter().all(|it| after.charter_after(&it.amendment).is_ok()));
     // An idle chain has no further block that could finish this one's work.
     assert_eq!(after.clone().apply_unsigned(hash(0), []), []);
 }
@@ -212,7 +212,7 @@ fn run(blocks: Vec<Vec<Choice>>, fraction: u16) -> BTreeSet<u8> {
         let restored = Ledger::from_snapshot(&bytes, block.ledger).unwrap();
         assert_eq!(restored, f.ledger);
         let members = restored.members().len() as u64;
-        let bounds = StorageBounds::worst(restored.rules(), restored.epoch(), members);
+        let bounds = StorageBounds::worst(restored.rules(), restored.charter(), members);
         assert!(bytes.len() as u64 <= bounds.ledger_bytes);
         let place = Random::new(u64::from(block.ledger.0[0])).below(bytes.len() as u64) as usize;
         bytes[place] ^= 1;
@@ -290,7 +290,7 @@ proptest! {
             prop_assert!(others.iter().all(|m| f.total(*m) >= before.total(*m)));
         }
         prop_assert!(f.open() >= 15, "only {}", f.open());
-        prop_assert_eq!(f.ledger.epoch().number, 0);
+        prop_assert_eq!(f.ledger.charter().number, 0);
         prop_assert!(f.convictions().iter().all(|(convicted, _)| *convicted < attackers));
     }
 }

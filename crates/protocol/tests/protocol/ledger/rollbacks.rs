@@ -5,7 +5,7 @@ use neuroshard_protocol::{
 };
 
 use super::{growing, growth, rollback};
-use crate::federation::{ALL, Federation, rules, snapshot, state, with_epoch};
+use crate::federation::{ALL, Federation, rules, snapshot, state, with_charter};
 
 #[test]
 fn restore_points_thin_out_with_age() {
@@ -84,7 +84,7 @@ fn a_rollback_cancels_the_open_round_and_repeats_neither_round_nor_data() {
 
 #[test]
 fn a_rollback_reopens_a_finished_run() {
-    let mut f = Federation::new(&with_epoch(rules(4), |epoch| epoch.total_batches = 48));
+    let mut f = Federation::new(&with_charter(rules(4), |charter| charter.total_batches = 48));
     f.train_to(6, &ALL);
     assert!(f.ledger.is_finished());
     f.amend(&rollback(4));
@@ -133,6 +133,6 @@ fn a_rollback_restores_the_model_size_of_its_restore_point() {
     for (target, size) in [(4, 0), (8, 1)] {
         let events = f.amend(&rollback(target));
         assert!(!events.iter().any(|event| matches!(event, LedgerEvent::ModelGrown { .. })));
-        assert_eq!((f.ledger.epoch().model_size, f.plan(f.open()).size), (size, size));
+        assert_eq!((f.ledger.charter().model_size, f.plan(f.open()).size), (size, size));
     }
 }

@@ -9,7 +9,7 @@ use neuroshard_protocol::{
 
 use super::{SIX, steps, with_f};
 use crate::federation::{
-    ALL, Federation, Statement, grant, hash, rules, rules_with, state, with_epoch,
+    ALL, Federation, Statement, grant, hash, rules, rules_with, state, with_charter,
 };
 
 fn missing(f: &Federation) -> Vec<(u32, MissingPart)> {
@@ -188,7 +188,7 @@ fn the_heaviest_group_wins_and_a_tie_goes_to_the_lowest_seat() {
         [(0, 2, vec![0]), (2, 2, vec![0, 1]), (2, 3, vec![2]), (0, 1, vec![1, 2])]
     {
         let mut grants = [grant(1, 1); 3];
-        grants[outlier].batches = batches;
+        grants[outlier].shares = batches;
         let mut f = Federation::new(&rules_with(&grants));
         f.each(&[0, 1, 2], |f, m| if m == outlier { diverged(f, m) } else { f.receipt(m) });
         f.close();
@@ -279,20 +279,20 @@ fn the_schedule_credits_at_most_twice_the_honest_work_per_weight() {
 
 #[test]
 fn the_rounds_partition_the_data_whatever_the_amendments() {
-    let mut f = Federation::new(&rules_with(&[3, 1, 5, 2].map(|batches| grant(1, batches))));
+    let mut f = Federation::new(&rules_with(&[3, 1, 5, 2].map(|shares| grant(1, shares))));
     let mut read = BTreeSet::new();
     for round in 0..20 {
         let plan = f.plan(round);
         for member in f.ledger.members().iter() {
             let share = f.ledger.rounds().data_share(round, f.ledger.members(), member);
             let DataShare { slot, batches, slots, first } = share.unwrap();
-            assert_eq!(batches, member.grant.batches);
+            assert_eq!(batches, member.grant.shares);
             for start in (0..plan.steps).map(|step| first + step * slots + slot) {
                 assert!((start..start + u64::from(batches)).all(|batch| read.insert(batch)));
             }
         }
         match round {
-            4 => f.amend(&f.change(1, |it| it.batches = Some(7))),
+            4 => f.amend(&f.change(1, |it| it.shares = Some(7))),
             8 => f.amend(&steps(7)),
             9 => f.amend(&f.ledger.invitation(f.id(5), grant(1, 2))),
             _ => f.round(&f.validators()),
@@ -304,7 +304,7 @@ fn the_rounds_partition_the_data_whatever_the_amendments() {
 
 #[test]
 fn the_run_ends_with_its_budget_and_a_last_snapshot() {
-    let mut f = Federation::new(&with_epoch(rules(4), |epoch| epoch.total_batches = 17));
+    let mut f = Federation::new(&with_charter(rules(4), |charter| charter.total_batches = 17));
     f.train_to(2, &ALL);
     assert!(!f.ledger.is_finished());
     assert!(f.round(&ALL).contains(&LedgerEvent::Finished));

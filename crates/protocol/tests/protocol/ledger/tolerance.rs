@@ -9,7 +9,7 @@ use crate::federation::{Federation, grant, rules, rules_with};
 use crate::sweep::cases;
 
 fn tolerance(rules: &Rules) -> Tolerance {
-    rules.first_epoch.tolerance()
+    rules.first_charter.tolerance()
 }
 
 #[test]
@@ -43,8 +43,8 @@ fn faults_are_assumed_to_hit_the_heaviest_members_of_each_mechanism() {
 fn an_invitation_is_worse_only_if_the_federation_then_depends_on_the_invitee() {
     let f = Federation::new(&rules(2));
     let is_worse = |votes| {
-        let after = f.ledger.epoch_after(&f.ledger.invitation(f.id(5), grant(votes, 1))).unwrap();
-        after.tolerance().is_worse_than(&f.ledger.epoch().tolerance())
+        let after = f.ledger.charter_after(&f.ledger.invitation(f.id(5), grant(votes, 1))).unwrap();
+        after.tolerance().is_worse_than(&f.ledger.charter().tolerance())
     };
     assert_eq!([0, 1].map(is_worse), [false, true]);
 }
@@ -60,7 +60,7 @@ proptest! {
         batches.sort_unstable();
         let grants = Vec::from_iter(batches.iter().map(|batches| grant(1, *batches)));
         let mut f = Federation::new(&with_f(fraction, rules_with(&grants)));
-        let online = batches.len() - f.ledger.epoch().tolerance().training.offline;
+        let online = batches.len() - f.ledger.charter().tolerance().training.offline;
         for member in 0..online {
             prop_assert_eq!(f.open(), 0);
             f.block([f.receipt(member)]);

@@ -12,7 +12,7 @@ use neuroshard_protocol::{
 use super::late::assert_too_late;
 use super::{amendment, steps};
 use crate::federation::{
-    ALL, Federation, Statement, grant, hash, key, rules_with, snapshot, with_epoch,
+    ALL, Federation, Statement, grant, hash, key, rules_with, snapshot, with_charter,
 };
 
 const FIVE: [usize; 5] = [0, 1, 2, 3, 4];
@@ -20,7 +20,7 @@ const FIVE: [usize; 5] = [0, 1, 2, 3, 4];
 /// Four founders, of which the first two have two places each.
 fn hosting() -> Rules {
     let grants = [2, 2, 0, 0].map(|places| Grant { places, ..grant(1, 1) });
-    with_epoch(rules_with(&grants), |epoch| epoch.audit_percent = 100)
+    with_charter(rules_with(&grants), |charter| charter.audit_percent = 100)
 }
 
 /// Round 1, with member 4 on the first place of member 0. Member 1 wins the lot for its first span.
@@ -87,7 +87,7 @@ fn a_host_seats_an_applicant_at_the_next_close_without_ending_any_span() {
     assert!(f.round(&ALL).contains(&LedgerEvent::MemberJoined { seat: Seat(4), member: f.id(4) }));
     assert_eq!(f.member(4).place, Some(PlaceId { host: Seat(1), index: 1 }));
     assert_eq!(f.member(4).grant, Grant::TRAINER);
-    assert_eq!((f.ledger.epoch().number, f.ledger.members().total_weight()), (0, 4));
+    assert_eq!((f.ledger.charter().number, f.ledger.members().total_shares()), (0, 4));
     assert!(f.ledger.spans().running(Seat(0)).is_some());
 }
 
@@ -160,7 +160,7 @@ fn volunteers_alone_close_no_round() {
     let mut f = seated();
     let mut no_trainers = Amendment::default();
     for seat in 0..4 {
-        no_trainers.members.entry(Seat(seat)).or_default().batches = Some(0);
+        no_trainers.members.entry(Seat(seat)).or_default().shares = Some(0);
     }
     f.amend(&no_trainers);
     f.block([f.receipt(4)]);
@@ -188,7 +188,7 @@ fn data_slots_belong_to_places() {
 #[test]
 fn volunteers_share_a_capped_weight_that_aggregation_tolerates_by_default() {
     for (percent, count, divisor) in [(25, 1, 1), (25, 2, 2), (25, 4, 4), (10, 1, 3), (90, 4, 1)] {
-        let mut f = Federation::new(&with_epoch(hosting(), |it| it.volunteer_percent = percent));
+        let mut f = Federation::new(&with_charter(hosting(), |it| it.volunteer_percent = percent));
         f.block([f.host(0, &[(0, 4), (1, 5)], &[]), f.host(1, &[(0, 6), (1, 7)], &[])]);
         f.round(&ALL);
         f.round(&Vec::from_iter(1..4 + count));
@@ -217,7 +217,7 @@ fn amendments_keep_the_conditions_for_places() {
     ] {
         assert!(f.objection(&invalid).contains(why), "{}", f.objection(&invalid));
     }
-    assert!(f.ledger.epoch_after(&f.change(2, |it| it.places = Some(4))).is_ok());
+    assert!(f.ledger.charter_after(&f.change(2, |it| it.places = Some(4))).is_ok());
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn a_volunteer_leaves_without_a_close_and_is_paid_only_after_its_audit() {
             _ => f.prove_fraud(1, span),
         };
         assert_eq!((f.is_member(4), f.balance(4)), (false, if variant == 0 { 2000 } else { 0 }));
-        assert_eq!((f.open(), f.ledger.epoch().number), (3, 0));
+        assert_eq!((f.open(), f.ledger.charter().number), (3, 0));
     }
 }
 
@@ -405,18 +405,18 @@ fn volunteers_leave_an_auditor_room_to_draw_and_challenge_an_invited_member() {
 
 #[test]
 fn the_reported_tolerance_assumes_that_every_volunteer_is_byzantine() {
-    let tolerated = |rules: Rules| rules.first_epoch.tolerance().training.byzantine;
+    let tolerated = |rules: Rules| rules.first_charter.tolerance().training.byzantine;
     assert_eq!(tolerated(rules_with(&[grant(1, 1); 4])), 1);
     assert_eq!(tolerated(hosting()), 0);
-    assert_eq!(tolerated(with_epoch(hosting(), |it| it.volunteer_percent = 10)), 1);
+    assert_eq!(tolerated(with_charter(hosting(), |it| it.volunteer_percent = 10)), 1);
 }
 
 #[test]
 fn volunteers_start_no_span_while_stalled_disputes_keep_them_from_being_challenged() {
     let rules = rules_with(&[Grant { places: 4, ..grant(1, 1) }]);
-    let mut f = Federation::new(&with_epoch(rules, |epoch| {
-        epoch.audit_percent = 100;
-        epoch.byzantine_fraction = ByzantineFraction::THIRD;
+    let mut f = Federation::new(&with_charter(rules, |charter| {
+        charter.audit_percent = 100;
+        charter.byzantine_fraction = ByzantineFraction::THIRD;
     }));
     f.variants[1..].fill(1);
     f.block([f.host(0, &[(0, 1), (1, 2), (2, 3), (3, 4)], &[])]);

@@ -286,8 +286,8 @@ impl SpanChoice {
         else {
             return false;
         };
-        let others = members.weight_where(|member| member.seat != author.seat).max(1);
-        let chance = ledger.audit_rate(author) * u64::from(auditor.grant.batches) / others;
+        let others = members.shares_where(|member| member.seat != author.seat).max(1);
+        let chance = ledger.audit_rate(author) * u64::from(auditor.grant.shares) / others;
         let input = (ledger.rules().federation, author.seat, ledger.open_round());
         let lot = AuditLot { input: borsh::to_vec(&input).unwrap(), chance };
         lot.is_drawn_by(&VrfProof::new(&key, &lot.input).1)
@@ -416,7 +416,7 @@ impl Identity<'_, '_> {
             1 => amendment.reinstate = [own].into(),
             2 => {
                 let round_pay = Amount(random.bits64() >> random.below(64));
-                amendment.economy = Some(Economy { round_pay, ..ledger.epoch().economy });
+                amendment.economy = Some(Economy { round_pay, ..ledger.charter().economy });
             }
             3 => amendment.rollback = ledger.restore_points().keys().next().copied(),
             4 => amendment.audit_percent = Some(0),

@@ -43,7 +43,7 @@ impl World {
 
     /// Whether a node's accounts have the pay of one batch for each of its counted updates.
     pub fn is_paid_in_full(&self, node: usize) -> bool {
-        self.balance(node) >= self.counted(node) as u64 * self.ledger.epoch().economy.round_pay.0
+        self.balance(node) >= self.counted(node) as u64 * self.ledger.charter().economy.round_pay.0
     }
 
     fn is_removed(&self, node: usize) -> bool {
@@ -99,7 +99,7 @@ fn no_tactic_saves_a_cheater_or_harms_an_honest_author() {
         for member in &mut scenario.members[3..] {
             member.is_honest = false;
         }
-        scenario.rules.first_epoch.total_batches /= 3;
+        scenario.rules.first_charter.total_batches /= 3;
         scenario.strategy = Strategy {
             tactics: vec![tactic],
             habits: vec![Move::Challenge],
@@ -128,7 +128,7 @@ fn a_trainer_that_queues_for_a_day_before_every_move_does_not_time_out() {
     let mut scenario = attack(Strategy { habits, ..Strategy::default() });
     let idle_exit = Some(MINUTE);
     scenario.queue = Some(BatchQueue { mean_allocation: 8 * HOUR, mean_wait: DAY, idle_exit });
-    scenario.rules.first_epoch.byzantine_fraction = ByzantineFraction::ZERO;
+    scenario.rules.first_charter.byzantine_fraction = ByzantineFraction::ZERO;
     scenario.rules.audit_window_s = 3 * 86_400;
     let world = World::run(scenario);
     assert!(world.offences(ATTACKER).contains(&Offence::FalseChallenge));
@@ -141,12 +141,12 @@ fn claimed_batches_neither_use_up_the_run_nor_amend_it() {
     let mut scenario =
         attack(Strategy { claims_batches: true, habits, ..always(&[Lie::Training]) });
     for member in &mut scenario.members {
-        member.grant.batches = 64;
+        member.grant.shares = 64;
     }
-    scenario.rules.first_epoch.audit_percent = 0;
+    scenario.rules.first_charter.audit_percent = 0;
     let world = World::run(scenario);
     assert!(world.truth.closed[0].updates.iter().any(|update| update.receipt.batches == 64));
-    assert_eq!(world.ledger.epoch().number, 0);
+    assert_eq!(world.ledger.charter().number, 0);
     // Its claims count for at most twice an honest member's work.
     assert!(world.counted(0) >= 48 / 5, "{}", world.counted(0));
 }
@@ -158,7 +158,7 @@ fn every_update_counts_on_slow_links() {
         member.mbit = 2.0;
     }
     // A member that audits sits out some rounds.
-    scenario.rules.first_epoch.audit_percent = 0;
+    scenario.rules.first_charter.audit_percent = 0;
     // Three updates of 125 MB take 25 minutes, and a round is planned to compute three times that.
     scenario.compute_time = 75 * MINUTE;
     scenario.rules.round_ms = 100 * MINUTE;
@@ -228,7 +228,7 @@ fn queued_jobs_use_up_no_rounds() {
     for member in &mut scenario.members {
         member.first_wait = Some(3 * DAY);
     }
-    scenario.rules.first_epoch.audit_percent = 0;
+    scenario.rules.first_charter.audit_percent = 0;
     let world = World::run(scenario);
     assert_eq!(world.truth.closed[0].plan.schedule.batches_before, 0);
     assert!(world.time_of(LedgerEvent::RoundClosed { round: 0 }) > 3 * DAY);
@@ -239,7 +239,7 @@ fn queued_jobs_use_up_no_rounds() {
 fn a_private_member_is_neither_audited_nor_paid() {
     let mut scenario = attack(Strategy { habits: vec![Move::Draw], ..Strategy::default() });
     scenario.members[0].grant.is_private = true;
-    scenario.rules.first_epoch.total_batches /= 2;
+    scenario.rules.first_charter.total_batches /= 2;
     let world = World::run(scenario);
     assert!(world.counted(0) > 0 && world.coverage["SpanDrawn"] > 0);
     for (_, event) in &world.events {
@@ -257,7 +257,7 @@ fn rounds_wait_when_the_history_is_at_its_bound() {
     rules.draw_window_s = 3 * 86_400;
     rules.span_rounds = 16;
     rules.snapshot_rounds = 4;
-    rules.first_epoch.total_batches = 4 * (rules.max_history() + 10);
+    rules.first_charter.total_batches = 4 * (rules.max_history() + 10);
     assert!(World::run(scenario).coverage["history full"] > 0);
 }
 
@@ -279,9 +279,9 @@ fn members_in_batch_queues_finish_the_budget() {
                     BatchQueue { mean_allocation: 4 * HOUR, mean_wait: 6 * HOUR, idle_exit };
                 let mut scenario = Scenario { seed, queue: Some(queue), ..Scenario::new(4) };
                 let rules = &mut scenario.rules;
-                rules.first_epoch.byzantine_fraction = fraction;
-                rules.first_epoch.audit_percent = 2;
-                rules.first_epoch.total_batches = 4 * 4 * rounds;
+                rules.first_charter.byzantine_fraction = fraction;
+                rules.first_charter.audit_percent = 2;
+                rules.first_charter.total_batches = 4 * 4 * rounds;
                 rules.snapshot_rounds = 16;
                 let world = World::run(scenario);
                 let updates: usize = (0..4).map(|node| world.counted(node)).sum();
@@ -313,8 +313,8 @@ fn a_slow_volunteer_counts_late_in_every_other_round_and_keeps_its_place() {
     let mut scenario = Scenario::new(4);
     scenario.members[0].grant.places = 1;
     scenario.applicants = vec![Applicant { host: 0, conduct: Conduct::Honest, speed: 0.6 }];
-    scenario.rules.first_epoch.audit_percent = 0;
-    scenario.rules.first_epoch.total_batches = 4 * 4 * 21;
+    scenario.rules.first_charter.audit_percent = 0;
+    scenario.rules.first_charter.total_batches = 4 * 4 * 21;
     let world = World::run(scenario);
     assert_eq!((world.counted(4), world.coverage["honest late updates"]), (10, 10));
     assert!(!world.is_removed(4));

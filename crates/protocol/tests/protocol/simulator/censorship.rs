@@ -22,13 +22,13 @@ fn quick(members: usize, honest: usize, strategy: Strategy) -> Scenario {
     rules.max_update_bytes = 1000;
     rules.round_ms = 2 * SECOND;
     rules.span_rounds = 2;
-    rules.first_epoch.total_batches *= 100;
+    rules.first_charter.total_batches *= 100;
     rules.draw_window_s = 4;
     rules.audit_window_s = 16;
     scenario
 }
 
-/// Three honest members with ten votes and batches each, and small hostile ones with one.
+/// Three honest members with ten votes and shares each, and small hostile ones with one.
 fn dwarfs(hostile: usize, strategy: Strategy) -> Scenario {
     let mut scenario = quick(3 + hostile, 3, strategy);
     scenario.members[..3].fill(MemberSetup::founder(10, 10));
@@ -170,11 +170,11 @@ fn requests_to_leave_do_not_use_up_the_honest_backings() {
         if !std::mem::replace(&mut is_approved, true) {
             world.approve(Amendment { inner_steps: Some(3), ..Amendment::default() });
         }
-        world.ledger.epoch().number == 11 || world.ledger.height() == 60
+        world.ledger.charter().number == 11 || world.ledger.height() == 60
     });
     world.report();
     assert_eq!(world.ledger.members().validators().len(), 3);
-    assert_eq!(world.ledger.epoch().inner_steps, 3);
+    assert_eq!(world.ledger.charter().inner_steps, 3);
 }
 
 /// Every honest seat follows a hostile one, which sends its block to all but that seat. An honest

@@ -13,10 +13,10 @@ impl World {
     /// and for the audits after the run. So I4 is tested at the edge of its precondition.
     pub fn start_needed_trainers(&mut self) {
         loop {
-            let epoch = self.ledger.epoch();
-            let present = epoch.members.weight_where(|member| self.is_present(member));
+            let charter = self.ledger.charter();
+            let present = charter.members.shares_where(|member| self.is_present(member));
             let is_enough = !self.ledger.is_finished()
-                && epoch.byzantine_fraction.is_quorum(present, epoch.members.total_weight());
+                && charter.byzantine_fraction.is_quorum(present, charter.members.total_shares());
             let mut absent = self.nodes.iter_mut().filter(|node| node.trainer.is_absent());
             let Some(node) = absent.find(|node| !is_enough || !node.is_honest) else { return };
             node.trainer.starts_at = Some(self.now);
@@ -101,11 +101,12 @@ impl World {
 
     /// Whether the other honest trainers have the weight to show this one that its state is wrong.
     fn tolerates_wrong_state(&self, faulty: &Member) -> bool {
-        let epoch = self.ledger.epoch();
-        let others = epoch.members.weight_where(|it| it.seat != faulty.seat && self.is_present(it));
-        let fraction = epoch.byzantine_fraction;
+        let charter = self.ledger.charter();
+        let others =
+            charter.members.shares_where(|it| it.seat != faulty.seat && self.is_present(it));
+        let fraction = charter.byzantine_fraction;
         fraction == ByzantineFraction::ZERO
-            || fraction.is_exceeded_by(others, epoch.members.total_weight())
+            || fraction.is_exceeded_by(others, charter.members.total_shares())
     }
 
     /// Whether other honest nodes have everything that this one has. No protocol survives the loss

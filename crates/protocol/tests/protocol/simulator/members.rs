@@ -42,7 +42,7 @@ fn the_nodes_grow_the_model_by_their_policy_and_train_on() {
     let mut script = Script::new(growing(Scenario::fast(4, 1)));
     script.expect_round(10, MINUTE);
     let world = &script.world;
-    assert_eq!(world.ledger.epoch().model_size, 2);
+    assert_eq!(world.ledger.charter().model_size, 2);
     assert_eq!(world.last_counted(&world.ledger).len(), 4);
 }
 
@@ -64,8 +64,8 @@ fn slow_blocks_of_a_large_federation_cause_no_message_storm() {
 #[test]
 fn a_finished_run_pays_everything_and_stops_sending() {
     let mut scenario = Scenario::fast(4, 1);
-    scenario.rules.first_epoch.total_batches = 4 * 4 * 5;
-    scenario.rules.first_epoch.audit_percent = 100;
+    scenario.rules.first_charter.total_batches = 4 * 4 * 5;
+    scenario.rules.first_charter.audit_percent = 100;
     let mut script = Script::new(scenario);
     script.run_for(MINUTE);
     let ledger = script.world.ledger.clone();
@@ -201,7 +201,7 @@ struct FaultRun {
 /// Four founders and an invitee, with audits and growth. One founder may have a wrong outer state.
 fn faulty_scenario(seed: u64, random: &mut Random) -> Scenario {
     let mut scenario = Scenario::fast(4, seed);
-    scenario.rules.first_epoch.audit_percent = 20;
+    scenario.rules.first_charter.audit_percent = 20;
     let grant = Grant { votes: random.below(2) as u32, ..Grant::TRAINER };
     scenario.members.push(MemberSetup { is_founder: false, grant, ..MemberSetup::founder(0, 1) });
     if random.chance(0.5) {

@@ -224,7 +224,7 @@ impl Node {
     fn step(&mut self, context: &Context) -> Vec<Payload> {
         let now = Duration::from_millis(context.now);
         self.inventory.testimonies.retain(|span, _| self.ledger.spans().get(span).is_some());
-        let batch = context.scenario.work_time(self.index, 1, self.ledger.epoch().model_size);
+        let batch = context.scenario.work_time(self.index, 1, self.ledger.charter().model_size);
         self.inventory.batch_time = self.is_honest.then(|| Duration::from_millis(batch));
         self.orders = self.participant.step(now, &self.ledger, &self.inventory);
         for (round, blob) in self.orders.fetch_snapshots.clone() {

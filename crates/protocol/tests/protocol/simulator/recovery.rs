@@ -31,7 +31,7 @@ fn in_round(round: u64) -> impl Fn(&World) -> bool {
 fn with_attacker(strategy: Strategy) -> Scenario {
     let mut scenario = Scenario { strategy, ..Scenario::new(4) };
     scenario.members[3].is_honest = false;
-    scenario.rules.first_epoch.total_batches /= 2;
+    scenario.rules.first_charter.total_batches /= 2;
     scenario
 }
 
@@ -116,14 +116,14 @@ fn an_invitee_that_goes_offline_stops_neither_rounds_nor_amendments() {
     let mut scenario = Scenario::new(1);
     let grant = Grant::TRAINER;
     scenario.members.push(MemberSetup { is_founder: false, grant, ..MemberSetup::founder(0, 1) });
-    scenario.rules.first_epoch.total_batches *= 3;
+    scenario.rules.first_charter.total_batches *= 3;
     let has_trained = |world: &World| world.counted(1) > 0;
     let world = run_with(scenario, has_trained, |world| {
         world.crash(1, 1000 * DAY);
         world.approve(Amendment { inner_steps: Some(3), ..Amendment::default() });
     });
     assert!(world.now < 1000 * DAY && !world.coverage.contains_key("chain halted"));
-    assert_eq!(world.ledger.epoch().inner_steps, 3);
+    assert_eq!(world.ledger.charter().inner_steps, 3);
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn a_rollback_undoes_a_growth() {
 #[test]
 fn a_finished_run_can_be_extended() {
     let mut scenario = Scenario::new(3);
-    scenario.rules.first_epoch.total_batches = 3 * 4 * 3;
+    scenario.rules.first_charter.total_batches = 3 * 4 * 3;
     let world = run_with(
         scenario,
         |world| world.ledger.is_finished(),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_protocol::participant::Policy;
 use neuroshard_protocol::{
-    ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch, Grant, GrowthRules, Members,
+    ByzantineFraction, Charter, DEFAULT_VOLUNTEER_PERCENT, Economy, Grant, GrowthRules, Members,
     ModelSize, Payload, Rules,
 };
 
@@ -89,12 +89,12 @@ pub struct BatchQueue {
 }
 
 impl MemberSetup {
-    pub fn founder(votes: u32, batches: u16) -> Self {
+    pub fn founder(votes: u32, shares: u16) -> Self {
         Self {
             is_honest: true,
             is_founder: true,
             is_volunteer: false,
-            grant: Grant { votes, batches, ..Grant::FOUNDER },
+            grant: Grant { votes, shares, ..Grant::FOUNDER },
             speed: 1.0,
             mbit: 100.0,
             disk_speed: 500.0,
@@ -112,9 +112,9 @@ pub fn first_id(index: usize) -> PeerId {
     node_key(index, 0).public_key()
 }
 
-/// Rules for 12 rounds of `trainers` with one batch each. The founders are missing.
+/// Rules for 12 rounds of `trainers` with one share each. The founders are missing.
 pub fn default_rules(trainers: usize) -> Rules {
-    let first_epoch = Epoch {
+    let first_charter = Charter {
         number: 0,
         first_round: 0,
         members: Members::default(),
@@ -133,7 +133,7 @@ pub fn default_rules(trainers: usize) -> Rules {
     };
     Rules {
         federation: digest(&"federation"),
-        first_epoch,
+        first_charter,
         balances: BTreeMap::new(),
         outer_state: Hash([0; 32]),
         batch_tokens: 1 << 19,
@@ -153,7 +153,7 @@ pub fn default_rules(trainers: usize) -> Rules {
 }
 
 impl Scenario {
-    /// Honest founders with one vote and one batch each, who train 1B parameters for 12 rounds of
+    /// Honest founders with one vote and one share each, who train 1B parameters for 12 rounds of
     /// ten minutes on 100 Mbit/s, without faults.
     pub fn new(founders: usize) -> Self {
         Self {
@@ -190,8 +190,8 @@ impl Scenario {
             ..Self::new(founders)
         };
         let rules = &mut scenario.rules;
-        rules.first_epoch.total_batches = 1 << 30;
-        rules.first_epoch.audit_percent = 0;
+        rules.first_charter.total_batches = 1 << 30;
+        rules.first_charter.audit_percent = 0;
         rules.max_update_bytes = 1000;
         rules.round_ms = 0;
         rules.span_rounds = 2;
@@ -244,7 +244,7 @@ impl Scenario {
     pub fn allow_growth(&mut self) {
         let bytes = self.rules.max_update_bytes;
         let size = |scale| ModelSize { flops_per_token: scale, max_update_bytes: scale * bytes };
-        let last_batches = self.rules.first_epoch.total_batches;
+        let last_batches = self.rules.first_charter.total_batches;
         self.rules.growth =
             GrowthRules { sizes: [1, 2, 4].map(size).into(), rounds: 2, last_batches };
         for member in &mut self.members {
@@ -257,7 +257,7 @@ impl Scenario {
         self.disturbs_disputes = true;
         self.faults = pick(random, &[3, 10]);
         self.amendments = pick(random, &[2, 6]);
-        self.rules.first_epoch.audit_percent = 100;
+        self.rules.first_charter.audit_percent = 100;
         let strategy = &mut self.strategy;
         strategy.lies = Lie::BIT_FLIPS.into();
         strategy.lie_rate = 0.7;
@@ -272,7 +272,7 @@ impl Scenario {
     fn race_the_clock(&mut self) {
         self.rules.draw_window_s = 1;
         self.rules.span_rounds = 1;
-        self.rules.first_epoch.audit_percent = 100;
+        self.rules.first_charter.audit_percent = 100;
         self.latency = 150;
         self.max_lag = 1;
         self.faults = 0;
@@ -283,11 +283,11 @@ impl Scenario {
     /// Sometimes combines the settings that an attack needs, which would rarely meet by chance.
     fn focus(&mut self, random: &mut Random) {
         let strategy = &mut self.strategy;
-        let epoch = &mut self.rules.first_epoch;
+        let charter = &mut self.rules.first_charter;
         match random.below(12) {
             // Few receipts name each outer state, and most nodes lag behind the snapshots.
             0 => {
-                epoch.byzantine_fraction = ByzantineFraction::ZERO;
+                charter.byzantine_fraction = ByzantineFraction::ZERO;
                 self.rules.snapshot_rounds = 2;
                 strategy.lies = vec![Lie::OuterState];
                 strategy.habits.push(Move::Snapshot);
@@ -308,7 +308,7 @@ impl Scenario {
             }
             // The coalition challenges every span that it draws, and lies about the proofs.
             2 | 3 => {
-                epoch.audit_percent = 100;
+                charter.audit_percent = 100;
                 strategy.habits.push(Move::Challenge);
                 strategy.silences = vec![Move::Attest];
                 strategy.tactics.push(Tactic::FalseVerdicts);
@@ -320,7 +320,7 @@ impl Scenario {
     pub fn rules(&self) -> Rules {
         let founders = self.members.iter().take_while(|member| member.is_founder).enumerate();
         let mut rules = self.rules.clone();
-        rules.first_epoch.members =
+        rules.first_charter.members =
             Members::founders(founders.map(|(index, it)| (first_id(index), it.grant)));
         rules
     }
@@ -349,7 +349,7 @@ impl Scenario {
 
     /// How long a member takes for `batches` in all, on a model of this size.
     pub fn work_time(&self, member: usize, batches: u64, size: u8) -> Millis {
-        let steps = self.rules.first_epoch.inner_steps as f64;
+        let steps = self.rules.first_charter.inner_steps as f64;
         let work = (batches * self.scale(size)) as f64 / steps;
         (work * self.compute_time as f64 / self.members[member].speed) as Millis + 1
     }
@@ -378,7 +378,7 @@ impl Scenario {
             let mut member = MemberSetup::founder(votes, batches);
             match random.below(10) {
                 0 if index > 1 => member.grant.votes = 0,
-                1 if index > 1 => member.grant.batches = 0,
+                1 if index > 1 => member.grant.shares = 0,
                 _ => {}
             }
             self.members.push(member);
@@ -387,7 +387,7 @@ impl Scenario {
 
     /// It has just under a third of the votes, a quarter, a sixth, or little. So with the weight.
     fn draw_coalition(&mut self, random: &mut Random) {
-        let honest = self.rules().first_epoch.members;
+        let honest = self.rules().first_charter.members;
         let seats = match self.is_large() {
             true => pick(random, &[8, 10, 10]),
             false => pick(random, &[0, 1, 1, 1, 1, 2, 2, 2, 3]),
@@ -404,7 +404,7 @@ impl Scenario {
             parts
         };
         let votes = split(honest.total_votes());
-        for (votes, batches) in votes.into_iter().zip(split(honest.total_weight())) {
+        for (votes, batches) in votes.into_iter().zip(split(honest.total_shares())) {
             let has_votes = self.is_large() || batches == 0 || random.chance(0.85);
             let member = MemberSetup::founder(votes as u32 * u32::from(has_votes), batches as u16);
             if !member.grant.is_empty() {
@@ -430,7 +430,7 @@ impl Scenario {
             member.mbit =
                 (mbit * log_uniform(random, 1.0 / link_spread, link_spread)).clamp(10.0, 1e4);
             member.speed = pick(random, &[1.0 / speed_spread, 1.0, 1.0, speed_spread]);
-            member.speed *= f64::from(member.grant.batches.max(1));
+            member.speed *= f64::from(member.grant.shares.max(1));
             member.disk_speed = log_uniform(random, 50.0, 5000.0);
             let wait = log_uniform(random, 1e3, (5 * DAY) as f64) as Millis;
             member.first_wait =
@@ -452,18 +452,18 @@ impl Scenario {
             _ if random.chance(0.005) => 50,
             _ => 4 + random.below(7),
         };
-        let trained = |index: usize| self.members[index].grant.batches.min(self.capacity(index, 0));
+        let trained = |index: usize| self.members[index].grant.shares.min(self.capacity(index, 0));
         let batches: Vec<_> = (0..self.members.len()).map(|it| u64::from(trained(it))).collect();
         let honest = (0..batches.len()).filter(|index| self.members[*index].is_honest);
 
         let rules = &mut self.rules;
-        let epoch = &mut rules.first_epoch;
-        epoch.inner_steps = 1 + random.below(5);
+        let charter = &mut rules.first_charter;
+        charter.inner_steps = 1 + random.below(5);
         let per_step: u64 = honest.clone().map(|index| batches[index]).sum();
-        epoch.total_batches = rounds * epoch.inner_steps * per_step;
-        epoch.byzantine_fraction = ByzantineFraction(pick(random, &[0, 500, 1000, 1000]));
-        epoch.audit_percent = pick(random, &[0, 2, 2, 10, 10, 50, 50, 100, 100, 100]);
-        rules.has_explicit_fraction = epoch.byzantine_fraction.0 > 0 || random.chance(0.5);
+        charter.total_batches = rounds * charter.inner_steps * per_step;
+        charter.byzantine_fraction = ByzantineFraction(pick(random, &[0, 500, 1000, 1000]));
+        charter.audit_percent = pick(random, &[0, 2, 2, 10, 10, 50, 50, 100, 100, 100]);
+        rules.has_explicit_fraction = charter.byzantine_fraction.0 > 0 || random.chance(0.5);
         rules.span_rounds = pick(random, &[1, 1, 2, 2, 3, 5]);
         rules.snapshot_rounds = 1 + random.below(5);
         rules.restore_points = pick(random, &[0, 1, 3]);
@@ -471,7 +471,7 @@ impl Scenario {
         rules.audit_window_s = pick(random, &[6000, 3 * DAY / SECOND]);
 
         // Most founders leave every member the time to replay its own spans.
-        let steps = rules.span_rounds * epoch.inner_steps;
+        let steps = rules.span_rounds * charter.inner_steps;
         let slowest = honest.map(|index| self.work_time(index, batches[index] * steps, 0)).max();
         if random.chance(0.9) {
             let window = (4 * slowest.unwrap()).min(365 * DAY) / SECOND;

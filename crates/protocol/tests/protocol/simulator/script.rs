@@ -29,7 +29,7 @@ impl Script {
                 return is_done(world);
             }
             world.advance(checker, Some(deadline));
-            assert!(world.is_sound(world.ledger.epoch()), "the coalition has reached a third");
+            assert!(world.is_sound(world.ledger.charter()), "the coalition has reached a third");
         }
     }
 

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_protocol::{
-    Amendment, Amount, BlobRef, ByzantineFraction, DataSource, Economy, Epoch, Grant, LearningRate,
-    LedgerEvent, Member, MemberChange, Offence, Seat,
+    Amendment, Amount, BlobRef, ByzantineFraction, Charter, DataSource, Economy, Grant,
+    LearningRate, LedgerEvent, Member, MemberChange, Offence, Seat,
 };
 
 use super::scenario::{Scenario, pick};
@@ -32,14 +32,14 @@ pub struct Operators {
 }
 
 impl Scenario {
-    /// An epoch whose bounds on storage and time also hold after any of the amendments below.
-    pub fn widest_epoch(&self) -> Epoch {
-        let mut epoch = self.rules.first_epoch.clone();
+    /// A charter whose bounds on storage and time also hold after any of the amendments below.
+    pub fn widest_charter(&self) -> Charter {
+        let mut charter = self.rules.first_charter.clone();
         if self.amendments > 0 {
-            epoch.inner_steps *= MAX_STRETCH;
-            epoch.sources = (0..MAX_DATASETS).map(|index| source(index, Seat(0))).collect();
+            charter.inner_steps *= MAX_STRETCH;
+            charter.sources = (0..MAX_DATASETS).map(|index| source(index, Seat(0))).collect();
         }
-        epoch
+        charter
     }
 }
 
@@ -54,7 +54,7 @@ impl World {
 
     /// Whether an amendment is valid, and leaves the honest members in control.
     pub fn is_acceptable(&self, amendment: &Amendment) -> bool {
-        self.ledger.epoch_after(amendment).is_ok_and(|epoch| self.is_sound(&epoch))
+        self.ledger.charter_after(amendment).is_ok_and(|charter| self.is_sound(&charter))
     }
 
     /// What the operators do after a block.
@@ -78,7 +78,7 @@ impl World {
                 _ => {}
             }
         }
-        self.operators.approved.retain(|amendment| self.ledger.epoch_after(amendment).is_ok());
+        self.operators.approved.retain(|amendment| self.ledger.charter_after(amendment).is_ok());
         if self.operators.invited < self.nodes.len() && self.random.chance(0.1) {
             let founders = self.scenario.members.iter().filter(|it| it.is_founder).count();
             self.operators.invited = self.operators.invited.max(founders) + 1;
@@ -135,8 +135,8 @@ impl World {
 
     fn draw_amendment(&mut self) -> Amendment {
         let ledger = self.ledger.clone();
-        let epoch = ledger.epoch();
-        let first = self.scenario.rules.first_epoch.clone();
+        let charter = ledger.charter();
+        let first = self.scenario.rules.first_charter.clone();
         let members: Vec<_> = ledger.members().iter().copied().collect();
         let member = pick(&mut self.random, &members);
         let mut amendment = Amendment { rollback: self.draw_rollback(), ..Amendment::default() };
@@ -164,9 +164,9 @@ impl World {
             }
             7 => {
                 let round_pay = Amount(first.economy.round_pay.0 * (1 + random.below(8)) / 4);
-                amendment.economy = Some(Economy { round_pay, ..epoch.economy });
+                amendment.economy = Some(Economy { round_pay, ..charter.economy });
             }
-            8 => amendment.model_size = Some(epoch.model_size + 1),
+            8 => amendment.model_size = Some(charter.model_size + 1),
             9 => amendment.remove = [member.seat].into(),
             _ => amendment.members = [(member.seat, self.draw_change(&member))].into(),
         }
@@ -190,7 +190,7 @@ impl World {
         match self.random.below(6) {
             0 | 1 => change.key = Some(self.node(&member.key).next_id),
             2 | 3 => change.votes = Some(pick(&mut self.random, &[0, 1, 12, 30])),
-            4 => change.batches = Some(pick(&mut self.random, &[0, 1, 3, 8])),
+            4 => change.shares = Some(pick(&mut self.random, &[0, 1, 3, 8])),
             _ => change.is_private = Some(!member.grant.is_private),
         }
         change

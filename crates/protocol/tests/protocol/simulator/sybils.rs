@@ -20,8 +20,8 @@ fn without_places(rounds: u64) -> Scenario {
     scenario.rules.max_rounds = Some(rounds);
     scenario.rules.span_rounds = 8;
     scenario.rules.snapshot_rounds = 6;
-    scenario.rules.first_epoch.total_batches = 1 << 40;
-    scenario.rules.first_epoch.audit_percent = 2;
+    scenario.rules.first_charter.total_batches = 1 << 40;
+    scenario.rules.first_charter.audit_percent = 2;
     scenario
 }
 

@@ -56,7 +56,7 @@ impl Scenario {
     /// Grants places, and enough honest weight that aggregation tolerates the coalition with all
     /// of them.
     pub fn draw_places(&mut self, random: &mut Random) {
-        let founders = self.rules().first_epoch.members;
+        let founders = self.rules().first_charter.members;
         let hosts = Vec::from_iter(founders.iter().filter(|it| it.is_validator()));
         let places = 1 + random.below(3);
         for _ in 0..places {
@@ -69,12 +69,12 @@ impl Scenario {
                 self.applicants.push(Applicant { host, conduct, speed });
             }
         }
-        let hostile = founders.weight_where(|it| !self.members[it.seat.0 as usize].is_honest);
-        let lacking = (3 * hostile + 2 * places).saturating_sub(founders.total_weight());
-        self.members[0].grant.batches += lacking as u16;
+        let hostile = founders.shares_where(|it| !self.members[it.seat.0 as usize].is_honest);
+        let lacking = (3 * hostile + 2 * places).saturating_sub(founders.total_shares());
+        self.members[0].grant.shares += lacking as u16;
         self.rules.has_explicit_fraction = true;
-        self.rules.first_epoch.byzantine_fraction = ByzantineFraction::THIRD;
-        self.rules.first_epoch.volunteer_percent = pick(random, &[10, 10, 25, 90]);
+        self.rules.first_charter.byzantine_fraction = ByzantineFraction::THIRD;
+        self.rules.first_charter.volunteer_percent = pick(random, &[10, 10, 25, 90]);
         self.policy.download_time = Duration::from_millis(pick(random, &[0, self.compute_time]));
         self.strategy.place_changes = pick(random, &[0.0, 0.1, 0.5]);
     }

@@ -10,7 +10,7 @@ use crate::ledger::amendment;
 /// Trainers with these votes, which audit at this rate.
 fn federation(votes: &[u32], audit_percent: u8) -> Script {
     let mut scenario = Scenario::fast(votes.len(), 1);
-    scenario.rules.first_epoch.audit_percent = audit_percent;
+    scenario.rules.first_charter.audit_percent = audit_percent;
     for (member, votes) in scenario.members.iter_mut().zip(votes) {
         member.grant.votes = *votes;
     }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use neuroshard_base::crypto::{PeerId, SigningKey};
-use neuroshard_protocol::{BATCH_WEIGHT, Epoch, Ledger, LedgerEvent, Payload, Transaction};
+use neuroshard_protocol::{BATCH_WEIGHT, Charter, Ledger, LedgerEvent, Payload, Transaction};
 
 use super::adversary::flood;
 use super::chain::{Chain, Commit};
@@ -79,7 +79,7 @@ impl World {
                 return world;
             }
             let has_block = world.advance(&mut checker, None);
-            if has_block && (!world.is_sound(world.ledger.epoch()) || is_done(&mut world)) {
+            if has_block && (!world.is_sound(world.ledger.charter()) || is_done(&mut world)) {
                 return world;
             }
         }
@@ -95,7 +95,7 @@ impl World {
         let Some(Commit { ledger, events }) = commit else { return false };
         let before = std::mem::replace(&mut self.ledger, ledger);
         self.record_block(&events);
-        if !self.is_sound(self.ledger.epoch()) {
+        if !self.is_sound(self.ledger.charter()) {
             // Honest members have left or were removed. No invariant applies from here on.
             checker.check_safety(self, &before, &events);
             self.count("runs in which the coalition reached a third");
@@ -141,7 +141,7 @@ impl World {
         for index in 0..world.nodes.len() {
             world.register_keys(index);
         }
-        assert!(world.is_sound(world.ledger.epoch()), "the coalition is too large");
+        assert!(world.is_sound(world.ledger.charter()), "the coalition is too large");
         world.open_line();
         world.start_needed_trainers();
         world
@@ -193,15 +193,15 @@ impl World {
         self.scenario.members[self.node_of[id]].is_volunteer
     }
 
-    pub fn coalition_weight(&self, epoch: &Epoch) -> u64 {
-        epoch.members.weight_where(|member| !self.is_honest(&member.key))
+    pub fn coalition_weight(&self, charter: &Charter) -> u64 {
+        charter.members.shares_where(|member| !self.is_honest(&member.key))
     }
 
     /// Whether the coalition has less than a third of the votes and of the weight. It may have more
     /// than f of the weight, which only the checks of I3 exclude.
-    pub fn is_sound(&self, epoch: &Epoch) -> bool {
-        epoch.members.has_two_thirds(|member| self.is_honest(&member.key))
-            && 3 * self.coalition_weight(epoch) < epoch.members.total_weight()
+    pub fn is_sound(&self, charter: &Charter) -> bool {
+        charter.members.has_two_thirds(|member| self.is_honest(&member.key))
+            && 3 * self.coalition_weight(charter) < charter.members.total_shares()
     }
 
     /// The honest nodes that have a seat.
@@ -414,14 +414,14 @@ impl World {
         if !ledger.is_finished()
             && pending.iter().next().is_some()
             && ledger.missing().is_empty()
-            && !pending.has_quorum(ledger.epoch())
+            && !pending.has_quorum(ledger.charter())
         {
             self.count("blocks below quorum with nobody to wait for");
         }
         if ledger.is_history_full() {
             self.count("history full");
         }
-        if ledger.epoch().model_size < before.epoch().model_size {
+        if ledger.charter().model_size < before.charter().model_size {
             self.count("rollbacks across a growth");
         }
         if before.is_finished() && !ledger.is_finished() {

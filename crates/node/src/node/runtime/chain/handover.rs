@@ -25,9 +25,9 @@ use crate::p2p::Network;
 pub(crate) struct Handover {
     /// The node's record in its last ledger as a member.
     pub member: Member,
-    /// The height and the epoch of that ledger.
+    /// The height and the charter of that ledger.
     height: u64,
-    epoch: u64,
+    charter: u64,
     #[borsh(skip)]
     next_poll: Duration,
     #[borsh(skip)]
@@ -41,7 +41,7 @@ impl Handover {
         (member.is_validator() && !after.members().contains_key(&id)).then(|| Self {
             member,
             height: before.height(),
-            epoch: before.epoch().number,
+            charter: before.charter().number,
             next_poll: Duration::ZERO,
             is_reported: false,
         })
@@ -94,7 +94,7 @@ impl Handover {
     /// The validators to wait for. A new key gets the ledger when it joins, and this node may never
     /// learn its address, so it counts only if no honest validator could serve it otherwise.
     fn recipients(&self, ledger: &Ledger) -> Vec<PeerId> {
-        let is_old = |member: &Member| member.key_epoch <= self.epoch;
+        let is_old = |member: &Member| member.key_charter <= self.charter;
         let are_new_served = ledger.members().includes_honest(is_old);
         let validators = ledger.members().iter().filter(|member| member.is_validator());
         validators.filter(|it| is_old(it) || !are_new_served).map(|it| it.key).collect()
@@ -118,14 +118,14 @@ mod tests {
     #[test]
     fn the_file_keeps_its_encoding() {
         let dir = tempfile::tempdir().unwrap();
-        // Votes, batches, whether it is private, and places.
+        // Votes, shares, whether it is private, and places.
         let grant = (4u32, 5u16, false, 6u16);
         let member = (2u32, key(1), 3u64, grant, None::<u8>);
         let bytes = encode(&(member, 7u64, 8u64));
         files::replace(&dir.path().join("handover"), &bytes).unwrap();
         let read = Handover::read(dir.path(), key(1)).unwrap().unwrap();
-        assert_eq!((read.member.seat, read.member.key_epoch), (Seat(2), 3));
-        assert_eq!((read.height, read.epoch), (7, 8));
+        assert_eq!((read.member.seat, read.member.key_charter), (Seat(2), 3));
+        assert_eq!((read.height, read.charter), (7, 8));
         assert_eq!(encode(&read), bytes);
     }
 

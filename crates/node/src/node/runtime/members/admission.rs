@@ -109,7 +109,7 @@ impl Admissions {
             last_validators: ledger.last_validators().to_vec(),
             contacts: if is_applicant { Vec::new() } else { book.all() },
             time: unix_time(),
-            model_size: ledger.epoch().model_size.into(),
+            model_size: ledger.charter().model_size.into(),
             grant: needs_seat.then_some(grant),
             offer,
         }))
@@ -181,7 +181,7 @@ impl Admissions {
         } else if members.len() >= ledger.rules().max_members as usize {
             Some(AdmissionRefusal::Full { members: members.len() as u64 })
         } else {
-            let next = ledger.epoch_after(&ledger.invitation(from, record.grant));
+            let next = ledger.charter_after(&ledger.invitation(from, record.grant));
             next.is_err().then_some(AdmissionRefusal::InvalidGrant)
         };
         Ok(refusal.map_or(Ok(record), Err))

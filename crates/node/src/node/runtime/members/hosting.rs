@@ -45,7 +45,7 @@ impl Hosting {
         self.codes = JoinCodes::new(&self.dir).ids();
         self.line.prune(&self.codes, |key| ledger.members().contains_key(key), now);
         let applicants = Vec::from_iter(self.line.online(now).take(places.into()).cloned());
-        let size = ledger.epoch().model_size.into();
+        let size = ledger.charter().model_size.into();
         planner.set_applicants(applicants, download_time(&self.format, size, dataset_bytes));
     }
 
@@ -105,15 +105,15 @@ pub(crate) fn offer(
     round_seconds: Option<f64>,
     dataset_bytes: u64,
 ) -> VolunteerOffer {
-    let epoch = ledger.epoch();
-    let trainers = epoch.members.invited().filter(|member| member.is_trainer()).count() as u64;
+    let charter = ledger.charter();
+    let trainers = charter.members.invited().filter(|member| member.is_trainer()).count() as u64;
     let measured = round_seconds.map(|seconds| (1e3 * seconds) as u64);
     VolunteerOffer {
-        inner_steps: epoch.inner_steps,
-        round_ms: measured.unwrap_or(ledger.rules().planned_round_ms(epoch)),
-        updates: (trainers + epoch.members.total_places()) as u16,
+        inner_steps: charter.inner_steps,
+        round_ms: measured.unwrap_or(ledger.rules().planned_round_ms(charter)),
+        updates: (trainers + charter.members.total_places()) as u16,
         dataset_bytes,
-        pay: Amount(if epoch.audit_percent > 0 { ledger.pay_for(1, 1) } else { 0 }),
+        pay: Amount(if charter.audit_percent > 0 { ledger.pay_for(1, 1) } else { 0 }),
         balance: Amount(ledger.accounts().balance(&applicant)),
     }
 }

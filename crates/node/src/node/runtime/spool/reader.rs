@@ -109,7 +109,7 @@ impl SpoolReader {
     pub fn spawn(mut self, ledger: &Ledger, inventory: &Inventory, tasks: &mut Tasks) {
         let id = self.member;
         let round = ledger.open_round();
-        let size = ledger.epoch().model_size;
+        let size = ledger.charter().model_size;
         let is_stored =
             |it: &UpdateReceipt| inventory.updates.contains_key(&UpdateKey::new(id, it));
         let known = inventory.receipt.clone().filter(is_stored);

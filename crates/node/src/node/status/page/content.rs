@@ -117,7 +117,7 @@ fn add_members(out: &mut String, status: &NodeStatus) {
     out.push_str(
         "<section id=\"members\"><h2>Members</h2><div class=\"scroll\" role=\"region\" \
          aria-label=\"Members\" tabindex=\"0\"><table><thead><tr><th>member</th><th>state</th>\
-         <th>recent updates</th><th>votes</th><th>batches</th>\
+         <th>recent updates</th><th>votes</th><th>shares</th>\
          <th>audit rate</th><th>deposit</th><th>latency</th></tr></thead>\n",
     );
     for member in &status.members {
@@ -147,7 +147,7 @@ fn add_member(out: &mut String, status: &NodeStatus, member: &MemberStatus) {
         out,
         "</td><td>{}</td><td>{}</td><td>{:.0}%</td><td>{}</td><td>{}</td></tr>",
         member.votes,
-        member.batches,
+        member.shares,
         100.0 * member.audit_rate,
         round_amount(member.funds.deposit),
         latency.as_deref().unwrap_or("–")

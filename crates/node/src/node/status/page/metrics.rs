@@ -151,7 +151,11 @@ fn add_membership(out: &mut Metrics, status: &NodeStatus) {
     let funds = status.funds;
     for (name, help, value) in [
         ("granted_votes", "This member's votes.", own.map(|own| own.votes.into())),
-        ("granted_batches", "Its granted batches per step.", own.map(|own| own.batches.into())),
+        (
+            "shares",
+            "Its shares: the batches per step that it may train.",
+            own.map(|own| own.shares.into()),
+        ),
         ("audit_rate", "The chance that its next span is drawn.", own.map(|own| own.audit_rate)),
         ("deposit_neuro", "Its deposit.", Some(neuro(funds.deposit))),
         ("reserve_neuro", "What that keeps besides unsettled pay.", Some(neuro(funds.reserve))),
@@ -162,7 +166,7 @@ fn add_membership(out: &mut Metrics, status: &NodeStatus) {
             out.add(name, "gauge", help, value);
         }
     }
-    out.add("epoch", "gauge", "Amendments that have been accepted.", status.epoch);
+    out.add("amendments", "gauge", "Amendments that have been accepted.", status.amendments);
     let tolerance = &status.tolerance;
     for (kind, margin) in [("validators", &tolerance.consensus), ("trainers", &tolerance.training)]
     {

@@ -158,7 +158,7 @@ impl EndedSpan {
         let scenario = &world.scenario;
         self.winners.retain(|(winner, draw)| {
             let batches: u64 = ledger.spans().iter().map(|(_, span)| span.batches).sum();
-            let batch = scenario.work_time(world.node_of[winner], 1, ledger.epoch().model_size);
+            let batch = scenario.work_time(world.node_of[winner], 1, ledger.charter().model_size);
             world.chain.is_timely(world.now)
                 && 2 * batch * batches <= scenario.rules.audit_window_s * SECOND
                 && ledger.examine(winner, draw).is_ok()
@@ -187,12 +187,12 @@ fn check_lots(world: &World, id: &SpanId, record: &SpanRecord, rate: f64) {
         is_drawing
             && member.seat != record.seat
             && !member.is_volunteer()
-            && member.key_epoch <= record.epoch
+            && member.key_charter <= record.charter
             && !ledger.convictions().is_suspended(member.seat)
     };
-    let all = ledger.members().weight_where(is_auditor).max(1) as f64;
+    let all = ledger.members().shares_where(is_auditor).max(1) as f64;
     for member in ledger.members().iter() {
-        let weight = if is_auditor(member) { f64::from(member.grant.batches) } else { 0.0 };
+        let weight = if is_auditor(member) { f64::from(member.grant.shares) } else { 0.0 };
         let expected = rate * weight / all;
         let found = chance(member);
         let seat = member.seat;

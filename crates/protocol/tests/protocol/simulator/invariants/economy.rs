@@ -89,7 +89,7 @@ impl Books {
         }
         for update in &closed.updates {
             let data = update.data;
-            let granted = before.members().get(update.seat).unwrap().grant.batches;
+            let granted = before.members().get(update.seat).unwrap().grant.shares;
             let batches = update.receipt.batches;
             assert!(batches <= granted, "I5: {batches} batches count, of {granted}");
             let (first, free) = self.assigned.get_mut(&update.receipt.round).expect("I5: old data");
@@ -101,15 +101,15 @@ impl Books {
 
     /// Every public update earns the price of its batches, unless there are no audits.
     fn pay_round(&mut self, world: &World, before: &Ledger, closed: &ClosedRound) {
-        let epoch = before.epoch();
-        let price = epoch.economy.round_pay.0 * world.scenario.scale(closed.plan.size);
-        let percent = u64::from(epoch.audit_percent);
+        let charter = before.charter();
+        let price = charter.economy.round_pay.0 * world.scenario.scale(closed.plan.size);
+        let percent = u64::from(charter.audit_percent);
         for update in &closed.updates {
-            let grant = epoch.members.get(update.seat).unwrap().grant;
+            let grant = charter.members.get(update.seat).unwrap().grant;
             if grant.is_private || percent == 0 {
                 continue;
             }
-            let full_span = price * u64::from(grant.batches) * world.scenario.rules.span_rounds;
+            let full_span = price * u64::from(grant.shares) * world.scenario.rules.span_rounds;
             let backing = *self.deposit(world, &update.member) as f64 / full_span as f64;
             let pay = price * u64::from(update.receipt.batches);
             *self.deposit(world, &update.member) += pay;

@@ -20,7 +20,7 @@ impl Places {
     pub fn check_block(&mut self, world: &World, before: &Ledger, events: &[LedgerEvent]) {
         self.record(world, before);
         let members = world.ledger.members();
-        let is_amended = world.ledger.epoch().number > before.epoch().number;
+        let is_amended = world.ledger.charter().number > before.charter().number;
         let has_passed = world.ledger.open_round() > before.open_round();
         let stated = if has_passed { std::mem::take(self) } else { Self::default() };
         for old in before.members().iter().filter(|member| !member.is_removed()) {

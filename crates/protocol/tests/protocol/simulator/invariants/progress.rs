@@ -82,7 +82,7 @@ fn check_schedule(world: &World, before: &Ledger, events: &[LedgerEvent]) {
     let trained: u64 = trained.sum();
     let counted = rounds.counted_batches() - before.rounds().counted_batches();
     assert!(counted <= trained, "I4: {counted} batches counted, but {trained} were trained");
-    if world.ledger.epoch().number == before.epoch().number {
+    if world.ledger.charter().number == before.charter().number {
         assert_eq!(counted > 0, !closed.is_empty(), "I4: a round closed without work");
         for (round, record) in before.rounds().iter().rev().take(2) {
             assert_eq!(rounds.get(round).unwrap().plan, record.plan, "I4: a plan changed");
@@ -101,8 +101,8 @@ fn patience(world: &World) -> Millis {
     let bytes = 3 * scenario.snapshot_bytes(size) + history * nodes * rules.max_update_bytes(size);
     let grants = world.ledger.members().iter().map(|member| member.grant);
     let grants = grants.chain(scenario.members.iter().map(|member| member.grant));
-    let batches = u64::from(grants.map(|grant| grant.batches).max().unwrap());
-    let span = batches * (rules.span_rounds + 1) * scenario.widest_epoch().inner_steps;
+    let batches = u64::from(grants.map(|grant| grant.shares).max().unwrap());
+    let span = batches * (rules.span_rounds + 1) * scenario.widest_charter().inner_steps;
     let slowest = (0..world.nodes.len()).map(|node| {
         let transfer = (nodes * bytes) as f64 / 125.0 / scenario.members[node].mbit;
         transfer as Millis

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_protocol::{
-    Amendment, Conviction, DisputeId, DisputeRecord, Epoch, Ledger, LedgerEvent, Offence, Payload,
-    Seat,
+    Amendment, Charter, Conviction, DisputeId, DisputeRecord, Ledger, LedgerEvent, Offence,
+    Payload, Seat,
 };
 
 use super::super::chain::Chain;
@@ -57,7 +57,7 @@ impl Safety {
             }
         }
         if !events.iter().any(|event| matches!(event, LedgerEvent::Amended { .. })) {
-            check_same_epoch(before.epoch(), world.ledger.epoch());
+            check_same_charter(before.charter(), world.ledger.charter());
         }
         for (key, account) in before.accounts().iter().filter(|(key, _)| world.is_honest(key)) {
             let balance = world.ledger.accounts().balance(&key);
@@ -111,7 +111,7 @@ impl Safety {
 
     /// An accepted amendment is one that the honest operators or their policy want.
     fn check_amendment(&mut self, world: &World, before: &Ledger, id: Hash) {
-        let model_size = Some(before.epoch().model_size + 1);
+        let model_size = Some(before.charter().model_size + 1);
         let growth = Amendment { model_size, ..Amendment::default() };
         let is_wanted = self.automatic.remove(&id)
             || world.operators.authorized.contains(&id)
@@ -120,14 +120,14 @@ impl Safety {
     }
 }
 
-/// Without an amendment, only volunteers and the records of removed members change in the epoch.
-fn check_same_epoch(before: &Epoch, after: &Epoch) {
-    let granted = |epoch: &Epoch| {
-        Vec::from_iter(epoch.members.invited().filter(|member| !member.is_removed()).copied())
+/// Without an amendment, only volunteers and the records of removed members change in the charter.
+fn check_same_charter(before: &Charter, after: &Charter) {
+    let granted = |charter: &Charter| {
+        Vec::from_iter(charter.members.invited().filter(|member| !member.is_removed()).copied())
     };
     let is_same = granted(before) == granted(after)
-        && Epoch { members: before.members.clone(), ..after.clone() } == *before;
-    assert!(is_same, "I1: the epoch has changed without an amendment");
+        && Charter { members: before.members.clone(), ..after.clone() } == *before;
+    assert!(is_same, "I1: the charter has changed without an amendment");
 }
 
 /// No honest node signs two different votes for one step, whether or not another node notices.

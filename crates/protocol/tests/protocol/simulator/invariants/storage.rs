@@ -9,13 +9,13 @@ use super::super::world::World;
 
 fn worst(world: &World) -> StorageBounds {
     let scenario = &world.scenario;
-    StorageBounds::worst(&scenario.rules, &scenario.widest_epoch(), world.scenario.seats())
+    StorageBounds::worst(&scenario.rules, &scenario.widest_charter(), world.scenario.seats())
 }
 
 /// An honest node never stores more than [`StorageBounds::worst`] allows.
 pub fn check_nodes(world: &World) {
     let rules = &world.scenario.rules;
-    let bounds = StorageBounds::worst(rules, &rules.first_epoch, world.scenario.seats());
+    let bounds = StorageBounds::worst(rules, &rules.first_charter, world.scenario.seats());
     for node in world.nodes.iter().filter(|node| node.is_honest) {
         check_node(node, bounds);
     }
@@ -28,7 +28,7 @@ pub fn check_end(world: &World) {
     let scenario = &world.scenario;
     if ledger.rounds().snapshot_before(ledger.open_round()) == ledger.open_round() {
         let nodes = world.scenario.seats();
-        let bounds = StorageBounds::usual(&scenario.rules, &scenario.widest_epoch(), nodes);
+        let bounds = StorageBounds::usual(&scenario.rules, &scenario.widest_charter(), nodes);
         // The last snapshot of a run may follow closely on a regular one.
         let bounds = StorageBounds { snapshots: bounds.snapshots + 1, ..bounds };
         for node in world.honest_validators() {

@@ -1,4 +1,4 @@
-//! The epoch: all of a federation's configuration that can change, in one value.
+//! The charter: all of a federation's configuration that can change, in one value.
 
 use std::collections::BTreeSet;
 
@@ -13,13 +13,13 @@ use super::{
 /// The configuration in force. Only an accepted [`Amendment`] replaces it. Within it,
 /// volunteers come and go on the places that it grants.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub struct Epoch {
+pub struct Charter {
     /// The number of amendments so far.
     pub number: u64,
     /// The first round that follows it.
     pub first_round: u64,
     pub members: Members,
-    /// The share of the weight whose updates may be adversarial (f).
+    /// The fraction of the shares whose updates may be adversarial (f).
     pub byzantine_fraction: ByzantineFraction,
     /// The volunteers' largest share of a round's aggregation weight, in percent.
     pub volunteer_percent: u8,
@@ -39,10 +39,10 @@ pub struct Epoch {
     pub economy: Economy,
 }
 
-impl Epoch {
-    /// The next epoch, with the fields that `amendment` names. What depends on the rest of the
+impl Charter {
+    /// The next charter, with the fields that `amendment` names. What depends on the rest of the
     /// ledger, such as rollbacks and reinstatements, is left to
-    /// [`Ledger::epoch_after`](super::Ledger::epoch_after).
+    /// [`Ledger::charter_after`](super::Ledger::charter_after).
     pub(crate) fn amended(&self, amendment: &Amendment, rules: &Rules) -> Result<Self, RulesError> {
         // First, because each new key is expensive to check.
         let seats = (self.members.len() + amendment.join.len()) as u64;
@@ -79,7 +79,7 @@ impl Epoch {
             member.grant = change.applied_to(member.grant);
             if let Some(key) = change.key.filter(|key| *key != member.key) {
                 member.key = key;
-                member.key_epoch = number;
+                member.key_charter = number;
             }
             if member.is_removed() {
                 return Err(NO_GRANT);
@@ -96,7 +96,7 @@ impl Epoch {
         }
         let hosts = self.members.clone();
         self.members.remove_volunteers(|it| it.place.is_some_and(|it| !hosts.is_granted(it)));
-        let new_keys = self.members.iter().filter(|member| member.key_epoch == number);
+        let new_keys = self.members.iter().filter(|member| member.key_charter == number);
         match new_keys.map(|member| member.key).find(|key| !key.is_valid_key()) {
             Some(key) => Err(RulesError::NoKey(key)),
             None => Ok(()),
@@ -140,7 +140,7 @@ impl Epoch {
         }
         let mut keys = BTreeSet::new();
         for Member { key, grant, .. } in self.members.iter() {
-            require_range("a grant of batches", grant.batches.into(), 0..=MAX_BATCHES.into())?;
+            require_range("a grant of shares", grant.shares.into(), 0..=MAX_BATCHES.into())?;
             if !keys.insert(key) {
                 return Err(RulesError::MemberTwice(*key));
             }
@@ -166,9 +166,9 @@ impl Epoch {
 }
 
 const NO_GRANT: RulesError =
-    RulesError::Invalid("a member needs votes or batches; to take both away, remove it");
+    RulesError::Invalid("a member needs votes or shares; to take both away, remove it");
 
-/// The share of the weight whose updates may be adversarial (f), in units of 1/3000.
+/// The fraction of the shares whose updates may be adversarial (f), in units of 1/3000.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, BorshSerialize, BorshDeserialize)]
 pub struct ByzantineFraction(pub u16);
 
@@ -185,13 +185,13 @@ impl ByzantineFraction {
         (u128::from(all) * u128::from(self.0) / u128::from(Self::ONE)) as u64
     }
 
-    /// Whether `weight` out of `all` is more than f, and so includes a correct trainer.
-    pub fn is_exceeded_by(self, weight: u64, all: u64) -> bool {
-        weight > self.times(all)
+    /// Whether `shares` out of `all` is more than f, and so includes a correct trainer.
+    pub fn is_exceeded_by(self, shares: u64, all: u64) -> bool {
+        shares > self.times(all)
     }
 
-    /// Whether updates with `weight` out of `all` close a round: more than 2f.
-    pub fn is_quorum(self, weight: u64, all: u64) -> bool {
-        u128::from(weight) * u128::from(Self::ONE) > 2 * u128::from(self.0) * u128::from(all)
+    /// Whether updates with `shares` out of `all` close a round: more than 2f.
+    pub fn is_quorum(self, shares: u64, all: u64) -> bool {
+        u128::from(shares) * u128::from(Self::ONE) > 2 * u128::from(self.0) * u128::from(all)
     }
 }
