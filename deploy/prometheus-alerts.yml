@@ -46,7 +46,7 @@ groups:
         annotations:
           summary: Another member's node is offline. The dashboard shows which.
       - alert: NeuroShardTrainerAbsent
-        expr: neuroshard_trainer_up == 0 unless neuroshard_finished == 1 unless neuroshard_granted_batches == 0
+        expr: neuroshard_trainer_up == 0 unless neuroshard_finished == 1 unless neuroshard_shares == 0
         for: 2d
         labels: {severity: warning}
         annotations:

@@ -124,7 +124,7 @@ def write_messages():
     requests = [b"\0", b"\1", b"\2" + ONES, b"\3" + ONES + first_contact(contacts), b"\4" + u64(2)]
     (NODE / "requests").write_bytes(b"".join(map(sized, requests)))
 
-    # Votes, batches, whether it is private, and places.
+    # Votes, shares, whether it is private, and places.
     grant = struct.pack("<IH?H", 5, 6, False, 7)
     offer = struct.pack("<QQHQQQ", 3, 4, 5, 6, 7, 8)
     welcome = sized(b"[federation]") + u32(1) + ONES + u64(2) + u32(0) + contacts + u64(3) + u32(4) + b"\1" + grant

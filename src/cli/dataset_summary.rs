@@ -4,8 +4,8 @@ use std::path::Path;
 
 use neuroshard_data::{InputEntry, Manifest};
 
-use super::super::Failure;
-use super::super::output::Stdout;
+use super::Failure;
+use super::output::Stdout;
 
 pub fn print(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
     out.line(format_args!("version      {}", manifest.version))?;

@@ -33,7 +33,7 @@ pub fn advice_on_command(arguments: &[OsString]) -> Option<String> {
 pub fn print_usage_error(error: &clap::Error, arguments: &[OsString]) {
     let flag = match (error.kind(), error.get(ContextKind::InvalidArg)) {
         (ErrorKind::UnknownArgument, Some(ContextValue::String(flag))) => flag,
-        _ => return _ = error.print(),
+        _ => return error.print().unwrap_or_default(),
     };
     let cli = Cli::command();
     let mut command = &cli;
@@ -154,7 +154,11 @@ const FLAGS: &[(&[&str], &str, &str)] = &[
     (&["train"], "--dry-run", "`neuroshard plan` takes the same arguments, and trains nothing"),
     (&["train"], "--node", "use `neuroshard federation start DIR --only trainer`"),
     (&["train", "serve"], "--pool", "put `pool start` before the command"),
-    (&["train", "chat", "serve", "eval"], "--device --gpu --cpu", "use --set device.kind=cpu or cuda"),
+    (
+        &["train", "chat", "serve", "eval"],
+        "--device --gpu --cpu",
+        "use --set device.kind=cpu or cuda",
+    ),
     (INFERENCE, "--model", "write the model without a flag"),
     (&["eval"], "--data", "write the data after the model, without a flag"),
     (&["chat"], "--prompt -p", "write the prompt after the model, without a flag"),

@@ -61,10 +61,7 @@ const COMMON: [Group; 5] = [
     ("Start", &["demo", "doctor"]),
     ("Train", &["train", "plan", "prepare", "launch"]),
     ("Use a model", &["chat", "serve", "eval", "export"]),
-    (
-        "Train together",
-        &["federation create", "federation invite", "join", "federation", "ledger"],
-    ),
+    ("Train together", &["federation create", "federation invite", "join", "federation", "ledger"]),
     ("Check", &["status", "verify", "audit"]),
 ];
 

@@ -12,7 +12,7 @@ use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::run_args::RunArgs;
 use super::settings::key_of;
-use super::{Cli, CommandStatus, Failure, help, settings};
+use super::{Cli, CommandStatus, Failure, guesses, settings};
 use crate::config::{Devices, GivenSettings, Hardware, RunConfig};
 use crate::job::{JobConfig, ResumeMode};
 use crate::launch::{SlurmJob, SlurmJobArray};
@@ -82,7 +82,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             return out.print(&error.to_string()).map(|()| CommandStatus::Done);
         }
         Err(error) => {
-            help::print_usage_error(&error);
+            guesses::print_usage_error(
+                &error,
+                &Vec::from_iter(args.command.iter().map(Into::into)),
+            );
             return Ok(CommandStatus::Unusable);
         }
     };

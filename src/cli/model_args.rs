@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::Failure;
-use crate::job::{Model, ModelOptions, RunConfig, model_name};
+use crate::job::{Model, ModelOptions, RunConfig};
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct ModelArgs {
@@ -20,11 +20,6 @@ impl ModelArgs {
     pub fn open(&self, context: Option<usize>) -> Result<Model, Failure> {
         let options = ModelOptions { context, ..self.device.model_options()? };
         Ok(Model::open_with(&self.model, &options)?)
-    }
-
-    /// A short name for the model.
-    pub fn name(&self) -> String {
-        model_name(&self.model)
     }
 }
 

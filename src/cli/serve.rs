@@ -124,7 +124,7 @@ fn serve(
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
     let address = listener.local_addr()?;
-    model.name = args.name.clone().unwrap_or_else(|| args.model.name());
+    model.name = args.name.clone().unwrap_or(model.name);
     let example = example_request(&model, address);
     let options = ServerOptions {
         max_completions: args.max_answers as usize,

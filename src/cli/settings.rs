@@ -43,9 +43,6 @@ const INEFFECTIVE: &[(&[&str], &str, &str)] = &[
 const SINGLE_RUN: &str =
     "train.eval_every train.sample_every train.keep_ train.receipt_every train.export_every";
 
-/// Further settings that a member's trainer does not read.
-const MEMBER: &str = "train.stop_after train.eval_sequences train.checkpoint_every metrics.";
-
 /// Checks every `--set` of a parsed command line, and that no setting lacks its flag.
 pub fn check(mut matches: &ArgMatches) -> Result<(), clap::Error> {
     let cli = Cli::command();

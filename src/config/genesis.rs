@@ -61,9 +61,9 @@ mod tests {
     fn lists_of_tables_are_read_and_set() {
         let [first, second] = [1, 2].map(PeerId::from_index);
         let text = format!("[[members]]\nkey = '{first}'\n[[members]]\nkey = '{second}'\n");
-        let overrides = ["members.1.name=second", "members.0.batches=7"].map(str::to_owned);
+        let overrides = ["members.1.name=second", "members.0.shares=7"].map(str::to_owned);
         let genesis = load_genesis(&GenesisFile::from_text("g.toml", &text), &overrides).unwrap();
-        assert_eq!((genesis.members[0].batches, &genesis.members[1].name[..]), (7, "second"));
+        assert_eq!((genesis.members[0].shares, &genesis.members[1].name[..]), (7, "second"));
     }
 
     #[test]

@@ -37,7 +37,7 @@ fn complete(genesis: &mut Genesis, given: &BTreeSet<String>, rounds: u64) {
     }
     let sizes = genesis.model_sizes().unwrap_or_default();
     let federation = Federation {
-        batches: genesis.total_weight(),
+        batches: genesis.total_shares(),
         inner_steps: genesis.outer.inner_steps,
         rounds,
         grows_to: sizes.into_iter().skip(1).next_back(),

@@ -107,6 +107,7 @@ impl HubServer {
         Err(self.unreachable("it redirects in a circle"))
     }
 
+    #[allow(deprecated, reason = "ring lacks post-quantum key exchange, but iroh needs it anyway")]
     fn connect(&self) -> Result<Client, String> {
         // This fails only if the program that embeds the library has chosen a provider.
         _ = rustls::crypto::ring::default_provider().install_default();
@@ -123,7 +124,7 @@ impl HubServer {
         let name = self.name.to_string();
         let status = response.status();
         match (status.as_u16(), header(response, "x-error-code")) {
-            (..400, _) => Ok(()),
+            _ if status.is_success() || status.is_redirection() => Ok(()),
             (_, Some("GatedRepo")) => Err(HubError::Gated { name, page: self.page() }),
             (_, Some("RevisionNotFound")) => {
                 Err(HubError::NoSuchRevision { name, page: self.page() })

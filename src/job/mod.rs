@@ -14,8 +14,8 @@
 
 mod arguments;
 mod arithmetic;
-mod data;
 mod conversion;
+mod data;
 mod device;
 mod error;
 #[cfg(feature = "federation")]
@@ -51,14 +51,10 @@ pub use inspect::{
 pub(crate) use inspect::{list_directory, pool_directory, read_inclusion_proof};
 pub use model::{
     AnswerEnding, ChatAnswer, Completion, Conversation, ConversationEvent, ConversationOptions,
-    EvalObserver, EvalOptions, EvalReport, ExportFormat, ExportedWeights,
-    GenerateOptions, Generation, GenerationEvent, Model,
-    ModelError, ModelOptions, PromptFormat, Score,
+    EvalObserver, EvalOptions, EvalReport, ExportFormat, ExportedWeights, GenerateOptions,
+    Generation, GenerationEvent, Model, ModelError, ModelOptions, PromptFormat, Score,
 };
-pub(crate) use model::{
-    DEFAULT_CONTEXT, MAX_TOKENS, free_bytes, generate_tokens,
-    model_name, tokenizer_file,
-};
+pub(crate) use model::{DEFAULT_CONTEXT, MAX_TOKENS, free_bytes, generate_tokens, tokenizer_file};
 pub use neuroshard_base::crypto::Hash;
 pub use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
 pub use neuroshard_base::validation::{InvalidSetting, ValidationErrors};

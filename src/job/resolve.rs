@@ -9,7 +9,7 @@ use neuroshard_base::shell::quote;
 use neuroshard_train::checkpoint::Manifest;
 use neuroshard_train::model::Growth;
 use neuroshard_train::optim::Schedule;
-use neuroshard_train::train;
+use neuroshard_train::{checkpoint, train};
 
 use super::conversion::ParentModel;
 use super::inherit::inherit;

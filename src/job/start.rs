@@ -35,7 +35,7 @@ pub struct Start {
     /// What this was resolved from.
     pub(super) request: JobConfig,
     /// Set if the size and the length of a new run are fitted to its text.
-    fit: Option<Fit>,
+    pub(super) fit: Option<Fit>,
 }
 
 /// The inputs from which the settings of a new run are derived.

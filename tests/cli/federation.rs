@@ -158,7 +158,7 @@ fn a_genesis_file_shows_the_faults_that_its_grants_survive() {
     let new = pair_in(temp.path());
     let equal = new(&[]).0.ok().stdout;
     assert!(equal.contains("0 may cheat; they halt if bern or jena is offline\n"), "{equal}");
-    new(&["--set=members.1.votes=0", "--set=members.1.batches=4"]).0.ok();
+    new(&["--set=members.1.votes=0", "--set=members.1.shares=4"]).0.ok();
     let shown = run_in(temp.path(), &["status", "f.toml"]).ok().stdout;
     for words in [
         "jena  votes 0  batches 4",

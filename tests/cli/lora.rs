@@ -145,7 +145,10 @@ fn lora_mistakes_name_their_remedy() {
         ("train --out x --from r --set model.lora_alpha=4", "model.lora_rank"),
         (&format!("train --out x {TUNE} --set optim.kind=muon"), "adamw"),
         (&format!("train --out x {TUNE} --set model.layers=3"), "frozen"),
-        ("train --out x --from tuned --set model.lora_rank=0 --set train.steps=9", "neuroshard export"),
+        (
+            "train --out x --from tuned --set model.lora_rank=0 --set train.steps=9",
+            "neuroshard export",
+        ),
         ("export r x --format adapter", "no LoRA adapter"),
     ] {
         run(dir, command).refused(1, &[words]);

@@ -50,8 +50,7 @@ fn a_private_run_is_rank_independent_and_keeps_its_secret() {
     from.refused(1, &["would not account for the privacy budget"]);
     // Exporting the model does not bypass that.
     run_in(dir, &["export", "r", "hf"]).ok();
-    let from =
-        run_in(dir, &["train", "--out", "next", "--from", "hf", "--set", "train.steps=12"]);
+    let from = run_in(dir, &["train", "--out", "next", "--from", "hf", "--set", "train.steps=12"]);
     from.refused(1, &["would not account for the privacy budget"]);
     for set in ["privacy.epsilon=20", "train.steps=12"] {
         let other = run_in(dir, &["train", "--resume", "r", "--set", set]);

@@ -143,7 +143,7 @@ fn a_founder_fails_alone_and_finds_one_that_starts_later() {
 #[test]
 fn a_validator_without_shares_runs_no_trainer() {
     let founders = Founders::new(2);
-    let nodes = founders.start(&["members.1.batches=0", "federation.audit_percent=0"]);
+    let nodes = founders.start(&["members.1.shares=0", "federation.audit_percent=0"]);
     let stop = &StopSignal::new();
     let (sender, events) = mpsc::channel();
     thread::scope(|scope| {
@@ -355,7 +355,7 @@ fn invalid_foundings_write_no_genesis_file() {
         change(&mut config);
         config.create(&file, |_| ())
     };
-    assert_invalid(create(|it| it.members[3].batches = u16::MAX), "batches");
+    assert_invalid(create(|it| it.members[3].shares = u16::MAX), "batches");
     assert_invalid(create(|it| it.members.clear()), "at least one");
     assert_invalid(create(|it| it.overrides.push("train.stebs=1".into())), "train.stebs");
     assert_invalid(create(|it| it.speeds.push(("m0".into(), 1.0))), "once for each member");
@@ -430,7 +430,7 @@ fn an_invitee_joins_once_enough_votes_back_it() {
     let dir = NodeDir::new(founders.path("invitee"));
     let key = dir.create_key().unwrap();
     let approver = &founders.dirs[1];
-    let terms = InvitationConfig { only_for: Some(key), batches: 2, ..InvitationConfig::default() };
+    let terms = InvitationConfig { only_for: Some(key), shares: 2, ..InvitationConfig::default() };
     let invitation = founders.dirs[0].invite(&terms).unwrap();
     let mut config = node_config(&dir).invitation(invitation);
     config.name = Some("invitee".into());

@@ -94,8 +94,8 @@ fn updates_are_weighted_by_granted_batches() {
     let outnumbered = |batches| {
         let mut scenario = attacked(3, &[]);
         scenario.genesis.members = honest(Some(5), &[]).genesis.members;
-        scenario.genesis.members[0].batches = batches;
-        scenario.genesis.members[1].batches = batches;
+        scenario.genesis.members[0].shares = batches;
+        scenario.genesis.members[1].shares = batches;
         loss(&scenario)
     };
     assert!(outnumbered(1) > 5.0);
@@ -139,7 +139,7 @@ fn the_default_momentum_follows_the_counted_updates() {
     // The second round has a momentum, on which the number of late members has no effect.
     let with_two = second_loss(Some(5), 2, &[]);
     assert_ne!(with_two, second_loss(Some(5), 2, &["outer.momentum=0"]));
-    assert_eq!(with_two, second_loss(None, 1, &["members.3.batches=2"]));
+    assert_eq!(with_two, second_loss(None, 1, &["members.3.shares=2"]));
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn the_scenario_of_a_genesis_file_has_its_settings() {
     let genesis = new_genesis(&[2, 0, 2, 3], &sets);
     for (members, batches) in [(None, &[2, 2, 3][..]), (Some(4), &[1; 4])] {
         let found = Scenario::from_genesis(&genesis, members).unwrap().genesis;
-        assert_eq!(Vec::from_iter(found.members.iter().map(|it| it.batches)), batches);
+        assert_eq!(Vec::from_iter(found.members.iter().map(|it| it.shares)), batches);
         assert_eq!(found.rounds(), genesis.rounds());
         // This includes the length of the run, on which the default momentum depends.
         assert_eq!(found.outer, genesis.outer);

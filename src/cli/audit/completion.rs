@@ -24,7 +24,7 @@ pub fn run(args: &Args, model: &Path, out: &mut Stdout) -> Result<CommandStatus,
         return Err(format!("{place}: {positions} tokens exceed any model's context").into());
     }
     let device = RunConfig::load(None, &args.overrides)?.device;
-    let options = ModelOptions { context: Some(positions.max(1)), device, ..Default::default()? };
+    let options = ModelOptions { context: Some(positions.max(1)), device, ..Default::default() };
     let model = Model::open_with(model, &options)?;
     model.check_is_grid("audits")?;
     let model = Arc::new(model.load_served(positions.max(1))?);

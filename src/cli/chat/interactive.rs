@@ -22,7 +22,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     };
     let mut model = args.model.open(args.tokens.map(|_| options.max_context()))?;
     options.sampling = Some(args.sampling(&model)?);
-    let name = printable(&args.model.name());
+    let name = printable(&model.name());
     print_to_stderr(format_args!("Loading {name} on {}\n", model.device()));
     let mut conversation = model.conversation(&options)?;
     let help = match conversation.is_chat() {

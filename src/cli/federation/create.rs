@@ -37,7 +37,7 @@ It prepares the text, starts training, and writes invitation.txt, with which ano
 `neuroshard join`. Ctrl-C stops, and `neuroshard federation start` continues.
 
 Every founder gets one vote and one share of the training. To change that, count the members from 0,
-yourself first unless --member lists your key: --set members.1.votes=0 --set members.1.batches=4")]
+yourself first unless --member lists your key: --set members.1.votes=0 --set members.1.shares=4")]
 pub struct Args {
     /// The text to train on: files, folders, or a prepared dataset. Default: synthetic stories.
     #[arg(value_name = "DATA")]

@@ -8,10 +8,10 @@ use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::{JobShape, RankMemory, RankPosition};
 
 use super::genesis_plan;
-use crate::cli::output::Stdout;
 use crate::cli::Failure;
+use crate::cli::output::Stdout;
 use crate::job::check_gpu_heads;
-use crate::job::federation::{FaultTolerance};
+use crate::job::federation::FaultTolerance;
 
 /// Prints the size of the model and of its rounds.
 pub fn print_model(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
@@ -95,7 +95,7 @@ fn show_training(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
         "optimizer   {kind}, peak learning rate {}, {} warm-up steps, schedule {schedule}",
         optim.lr, optim.warmup_steps
     ))?;
-    let weights = genesis.members.iter().map(|member| member.batches.into());
+    let weights = genesis.members.iter().map(|member| member.shares.into());
     let rates = genesis.outer_settings()?.peak_rates(genesis.rounds(), weights);
     let follows =
         if genesis.outer.momentum.is_none() { " at its peak (follows amendments)" } else { "" };
@@ -127,9 +127,9 @@ fn show_membership(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
 /// Prints the founders with their grants, and the faults that they survive.
 fn show_members(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     for member in &genesis.members {
-        let Grant { votes, batches, is_private, .. } = member.grant();
+        let Grant { votes, shares, is_private, .. } = member.grant();
         out.line(format_args!(
-            "member      {}  votes {votes}  batches {batches}  {}  {}",
+            "member      {}  votes {votes}  shares {shares}  {}  {}",
             member.name,
             member.addresses.join(" "),
             member.key
@@ -157,7 +157,7 @@ fn show_protocol(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
             "quorum      any one trainer; every update is trusted".to_owned()
         }
         _ => format!(
-            "quorum      more than {:.0}% of the batches; {percent:.0}% may cheat",
+            "quorum      more than {:.0}% of the shares; {percent:.0}% may cheat",
             2.0 * percent
         ),
     })?;

@@ -166,8 +166,8 @@ impl FederationForecast {
         };
         let row = |&members: &u64| {
             let traffic = TrafficForecast { members, ..*traffic };
-            let usual = StorageBounds::usual(rules, &rules.first_epoch, members);
-            let worst = StorageBounds::worst(rules, &rules.first_epoch, members);
+            let usual = StorageBounds::usual(rules, &rules.first_charter, members);
+            let worst = StorageBounds::worst(rules, &rules.first_charter, members);
             PlanRow {
                 members,
                 round_bytes: traffic.round_bytes(),
@@ -182,9 +182,9 @@ impl FederationForecast {
 
 /// Prints how the columns follow from the number of members.
 fn print_formulas(rules: &Rules, out: &mut Stdout) -> Result<(), Failure> {
-    let usual = StorageBounds::usual(rules, &rules.first_epoch, 1);
+    let usual = StorageBounds::usual(rules, &rules.first_charter, 1);
     // The worst case is linear in the number of members, apart from the factor n for updates.
-    let worst = |members| StorageBounds::worst(rules, &rules.first_epoch, members);
+    let worst = |members| StorageBounds::worst(rules, &rules.first_charter, members);
     let [none, one, two] = [0, 1, 2].map(worst);
     let rounds = two.updates / 2 - one.updates;
     out.line("\nfor n members, per node:")?;

@@ -39,7 +39,7 @@ pub struct Args {
     #[arg(long, value_name = "N", default_value_t = InvitationConfig::default().votes)]
     votes: u32,
     /// The invitee's shares of the training. It trains one batch per step for each share.
-    #[arg(long, value_name = "N", default_value_t = InvitationConfig::default().batches)]
+    #[arg(long, value_name = "N", default_value_t = InvitationConfig::default().shares)]
     shares: u16,
     #[command(flatten)]
     consent: ConsentArgs,
@@ -83,7 +83,7 @@ fn invite_member(
     out: &mut Stdout,
 ) -> Result<(), Failure> {
     let Args { hours, votes, .. } = *args;
-    let config = InvitationConfig { hours, only_for, votes, batches: args.shares };
+    let config = InvitationConfig { hours, only_for, votes, shares: args.shares };
     let change = dir.tolerance_after_invitation(&config)?;
     if let Some(change) = &change {
         let lines = change_lines(change, "once the invitee has joined");
@@ -98,7 +98,7 @@ fn invite_volunteers(dir: &NodeDir, args: &Args, out: &mut Stdout) -> Result<(),
     let ledger = dir.ledger()?;
     let key = dir.signing_key()?.public_key();
     let granted = ledger.members().by_key(&key).map_or(0, |own| own.grant.places);
-    let useful = (ledger.members().total_weight() / 3).max(1);
+    let useful = (ledger.members().total_shares() / 3).max(1);
     let default = if granted > 0 { granted } else { useful.min(MAX_DEFAULT_PLACES) as u16 };
     let places = args.volunteers.flatten().unwrap_or(default);
     let code = args.code.as_deref().unwrap_or("public");
@@ -114,7 +114,7 @@ fn invite_volunteers(dir: &NodeDir, args: &Args, out: &mut Stdout) -> Result<(),
         tracing::warn!(
             "volunteers hold at most {}% of the shares, and the invited members replay up to half \
              of their work; more than {useful} may cost more than they add",
-            ledger.epoch().volunteer_percent
+            ledger.charter().volunteer_percent
         );
     }
     out.line("\nAnybody with this address can fill the line, read the data, or plant a backdoor:")?;

@@ -46,8 +46,8 @@ fn print_event(event: NodeEvent<'_>, dir: &Path, out: &mut Stdout) -> Result<(),
         )),
         NodeEvent::Welcomed { name, federation, grant, checks } => {
             out.line(format_args!("joins   {name} ({federation})"))?;
-            if let Some(Grant { votes, batches, .. }) = grant {
-                out.line(format_args!("grant   votes = {votes}, shares = {batches}"))?;
+            if let Some(Grant { votes, shares, .. }) = grant {
+                out.line(format_args!("grant   votes = {votes}, shares = {shares}"))?;
             }
             print_readiness(checks, out)
         }

@@ -3,10 +3,8 @@
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::plot::{format_si};
-use neuroshard_node::pool::{
-    MIN_MACHINE_BYTES, OperatorRequest, PoolEvent
-};
+use neuroshard_base::plot::format_si;
+use neuroshard_node::pool::{MIN_MACHINE_BYTES, OperatorRequest, PoolEvent};
 
 use super::pool_start;
 use crate::cli::output::{Stdout, print_to_stderr};

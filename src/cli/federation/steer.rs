@@ -182,7 +182,7 @@ fn parse_grant(text: &str) -> Result<(String, MemberChange), Failure> {
         let mut change = MemberChange::default();
         match what {
             "votes" => change.votes = Some(value.parse().ok()?),
-            "shares" => change.batches = Some(value.parse().ok()?),
+            "shares" => change.shares = Some(value.parse().ok()?),
             "places" => change.places = Some(value.parse().ok()?),
             "private" => change.is_private = Some(value.parse().ok()?),
             _ => return None,
@@ -309,7 +309,7 @@ mod tests {
         let none = MemberChange::default();
         for (text, member, change) in [
             ("jena.votes=2", "jena", MemberChange { votes: Some(2), ..none }),
-            ("uni.jena.shares=3", "uni.jena", MemberChange { batches: Some(3), ..none }),
+            ("uni.jena.shares=3", "uni.jena", MemberChange { shares: Some(3), ..none }),
             ("seat:4.places=0", "seat:4", MemberChange { places: Some(0), ..none }),
             ("jena.private=false", "jena", MemberChange { is_private: Some(false), ..none }),
         ] {

@@ -15,7 +15,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 #[cfg(target_os = "linux")]
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-use super::join_command::Args;
+use super::join::Args;
 use super::node_report::print_readiness;
 use super::node_status::log_line;
 use crate::cli::output::{Stdout, printable};

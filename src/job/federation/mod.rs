@@ -57,6 +57,7 @@ pub use neuroshard_protocol::{
     Offence, Seat, SpanId, WorkResult,
 };
 pub use node::{Dashboard, Node, NodeConfig, NodeEntry, NodeEvent, NodeInfo, NodeNetwork};
+pub(crate) use node_dir::GENESIS_FILE;
 pub use node_dir::NodeDir;
 pub(crate) use node_dir::read_genesis;
 #[doc(hidden)]

@@ -83,5 +83,3 @@ impl DeviceNeeds<'_> {
 
 /// For rotary tables, the kernels' scratch buffers, and modules that the driver loads lazily.
 const RESERVE_BYTES: u128 = 256 << 20;
-/// Hugging Face models allow far longer contexts than most requests have.
-pub(super) const MAX_PLANNED_CONTEXT: usize = 4096;

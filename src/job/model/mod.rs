@@ -16,9 +16,9 @@ mod export;
 mod generate;
 pub(super) mod initial_state;
 mod locate;
-mod prompt;
 mod member;
 mod pretrained;
+mod prompt;
 mod score;
 mod serve;
 mod source;
@@ -37,9 +37,7 @@ pub use evaluate::{EvalObserver, EvalOptions, EvalReport};
 pub use export::{ExportFormat, ExportedWeights};
 pub use generate::{Completion, GenerateOptions, Generation, GenerationEvent};
 pub(crate) use generate::{MAX_TOKENS, free_bytes, generate_tokens};
-pub(crate) use locate::{
-    check_directory, checkpoints_of, did_you_mean, explain, find_checkpoint, run_of, similar_run,
-};
+pub(crate) use locate::{checkpoints_of, did_you_mean, explain, run_of, similar_run};
 pub(crate) use member::MemberModel;
 use neuroshard_data::{ChatTemplate, Dataset, SyntheticLanguage, TextCodec, Tokenizer};
 use neuroshard_kernels::backend;

@@ -4,7 +4,6 @@ use neuroshard_serve::{ModelIdentity, ServedModel, read_generation_config};
 use neuroshard_train::model::{PackedModel, Sampling};
 
 use super::{Model, ModelError};
-use crate::hub::HubName;
 
 impl Model {
     /// Loads the model for at most `context` tokens of prompt and completion together.
@@ -33,7 +32,7 @@ impl Model {
             stop_tokens: &stop_tokens,
         };
         Ok(ServedModel {
-            name: model_name(&self.name()),
+            name: default_name(&self.name()),
             hash: identity.hash(),
             packed,
             kernels: self.kernels.clone(),
@@ -57,22 +56,4 @@ impl Model {
 fn default_name(name: &str) -> String {
     let name = name.replace(|c: char| !(c.is_ascii_alphanumeric() || "._-/".contains(c)), "-");
     if name.is_empty() { "neuroshard".into() } else { name }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_model_is_named_as_its_user_knows_it() {
-        for (path, name) in [
-            ("Qwen/Qwen2.5-0.5B@refs/pr/7", "Qwen/Qwen2.5-0.5B"),
-            // An existing directory wins over the Hub.
-            ("src/job", "job"),
-            ("/runs/my book/checkpoints/00000040", "my-book"),
-            ("/runs/book/checkpoints", "book"),
-        ] {
-            assert_eq!(model_name(Path::new(path)), name);
-        }
-    }
 }

@@ -225,7 +225,7 @@ fn a_node_catches_up_after_a_long_absence() {
     federation.start_trainer(3);
     federation.wait_until_counted(3);
     assert!(federation.path(3).join("redeemed").exists());
-    assert!(federation.shows(0, |status| status.epoch == 0 && status.proposals.is_empty()));
+    assert!(federation.shows(0, |status| status.amendments == 0 && status.proposals.is_empty()));
     federation.check_agreement();
 }
 
@@ -257,10 +257,10 @@ fn a_minority_without_the_old_blocks_can_prove_that_a_node_is_behind() {
     federation.wait("their status", |this| this.shows(0, |_| true) && this.shows(2, |_| true));
     let change = format!("m3={}", SigningKey::from_secret(&[1; 32]).public_key());
     federation.pass_amendment(&[0, 2], &["--key", &change]);
-    federation.wait("the amendment", |this| this.shows(0, |status| status.epoch == 1));
+    federation.wait("the amendment", |this| this.shows(0, |status| status.amendments == 1));
     // A validator has a key that this member does not know, so it takes the ledger, not the blocks.
     federation.start_joining(1, &federation.invite(0));
-    federation.wait("the ledger", |this| this.shows(1, |status| status.epoch == 1));
+    federation.wait("the ledger", |this| this.shows(1, |status| status.amendments == 1));
     federation.nodes[0] = None;
     federation.nodes[2] = None;
     fs::write(chain, backup).unwrap();
@@ -354,7 +354,7 @@ fn the_new_key_of_a_sole_validator_joins_from_the_old_node() {
     federation.pass_amendment(&[0], &["--key", &format!("m0={key}")]);
     federation.wait("the new key", |this| {
         MemberList::read(&this.path(0)).unwrap().members[0].key == key
-            && this.shows(0, |status| status.epoch == 1)
+            && this.shows(0, |status| status.amendments == 1)
     });
     assert!(ok(&["ledger", "show", &federation.dir(0)]).contains(&signers));
     let invitation = federation.invite_with(0, &[&key.to_string()]);
@@ -378,16 +378,16 @@ fn a_member_keeps_its_chain_unless_it_trusts_the_new_validators() {
     federation.wait("all nodes run", |this| (0..3).all(|index| this.shows(index, |_| true)));
     federation.nodes[2] = None;
     federation.pass_amendment(&[0], &["--grant=m0.votes=0", "--grant=m1.votes=1"]);
-    federation.wait("m1 has the vote", |this| this.shows(1, |status| status.epoch == 1));
+    federation.wait("m1 has the vote", |this| this.shows(1, |status| status.amendments == 1));
     federation.pass_amendment(&[1], &["--set=optim.lr=0.001"]);
     let known = read_ledger(&federation.path(2)).unwrap().height();
     let invitation = federation.invite(1);
     federation.start_joining(2, &invitation);
     federation.expect_exit(2, 1, "could have forged it");
     assert_eq!(read_ledger(&federation.path(2)).unwrap().height(), known);
-    federation.wait("m0 follows", |this| this.shows(0, |status| status.epoch == 2));
+    federation.wait("m0 follows", |this| this.shows(0, |status| status.amendments == 2));
     federation.start_joining_with(2, &invitation, &["--trust", &federation.fingerprint(0)]);
-    federation.wait("m2 follows", |this| this.shows(2, |status| status.epoch == 2));
+    federation.wait("m2 follows", |this| this.shows(2, |status| status.amendments == 2));
     // A later start adopts no ledger, and must not seem to confirm other validators.
     federation.nodes[2] = None;
     federation.start_joining_with(2, &invitation, &["--trust", &"0".repeat(32)]);
@@ -415,9 +415,7 @@ fn validators_vote_on_an_invitee_and_its_inviter_can_withdraw() {
     federation.start_joining(invitee, &invitation);
     federation.vote_when_listed(1, &id);
     federation.wait("it is a member", |this| {
-        this.shows(invitee, |status| {
-            status.own().is_some_and(|it| (it.votes, it.batches) == (0, 1))
-        })
+        this.shows(invitee, |status| status.own().is_some_and(|it| (it.votes, it.shares) == (0, 1)))
     });
 }
 

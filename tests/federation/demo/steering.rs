@@ -204,8 +204,8 @@ fn a_successor_continues_after_a_lost_quorum() {
     let settings = (genesis.optim.lr, genesis.optim.warmup_steps, genesis.outer.inner_steps);
     assert_eq!((settings, genesis.federation.seed), ((0.01, 0, 4), 2));
     assert_eq!(genesis.model_sizes().unwrap(), old.read_genesis().model_sizes().unwrap()[1..]);
-    assert_eq!(genesis.total_batches() + point.batches, ledger.epoch().total_batches);
-    let grants = genesis.members.iter().map(|it| (&*it.name, it.votes, it.batches));
+    assert_eq!(genesis.total_batches() + point.batches, ledger.charter().total_batches);
+    let grants = genesis.members.iter().map(|it| (&*it.name, it.votes, it.shares));
     assert_eq!(Vec::from_iter(grants), [("m0", 1, 1), ("m2", 1, 2)]);
 
     old.nodes.fill_with(|| None);

@@ -83,7 +83,7 @@ fn volunteers_take_turns_return_after_sleep_and_are_paid_in_their_absence() {
     assert!(
         ledger.accounts().balance(&status.member) >= ledger.pay_for(status.contribution.updates, 1)
     );
-    assert_eq!((ledger.epoch().number, ledger.convictions().recent()), (1, &[][..]));
+    assert_eq!((ledger.charter().number, ledger.convictions().recent()), (1, &[][..]));
 
     federation.pass_amendment(&[0], &["--set=federation.tokens=1"]);
     federation.wait_for_volunteer(1, "the run has finished");
@@ -108,7 +108,7 @@ fn a_cheater_is_slashed_and_unfit_applicants_are_told_why() {
     let mut cheater = federation.start_volunteer(1, &address, &["--cheat=false_step"]);
     federation.wait_for_volunteer(1, "this key was slashed");
     assert_eq!(cheater.0.wait().unwrap().code(), Some(1));
-    assert!(federation.shows(0, |it| it.epoch == 1 && it.convictions[0].proof_hash.is_some()));
+    assert!(federation.shows(0, |it| it.amendments == 1 && it.convictions[0].proof_hash.is_some()));
 
     let _waiting = federation.start_volunteer(2, &federation.join_address("club"), &[]);
     federation.wait_for_volunteer(2, "number 1 in line");

@@ -63,7 +63,7 @@ const MUON: &str = "optim.kind=muon";
 const ADAMW: &str = "optim.kind=adamw";
 
 /// The member may read up to three batches in an inner step.
-const THREE_BATCHES: &str = "members.0.batches=3";
+const THREE_BATCHES: &str = "members.0.shares=3";
 
 /// The model may grow once.
 const GROWING: &str = "federation.max_growths=1";
@@ -235,7 +235,7 @@ impl Member {
             total_batches,
             lr: None,
         };
-        let batches = (1 + round as u16 % 3).min(self.grant.batches);
+        let batches = (1 + round as u16 % 3).min(self.grant.shares);
         WorkAssignment {
             plan: RoundPlan { round, first_step, steps, size, schedule, sources: Vec::new() },
             data: DataShare { slot: 1, batches, slots: 5, first },

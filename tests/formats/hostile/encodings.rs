@@ -46,7 +46,7 @@ fn request_and_response_encodings_are_stable() {
 
     let validators = vec![Validator { id: PeerId([1; 32]), votes: 2 }];
     let genesis = "[federation]".into();
-    let grant = Grant { votes: 5, batches: 6, places: 7, ..Grant::TRAINER };
+    let grant = Grant { votes: 5, shares: 6, places: 7, ..Grant::TRAINER };
     let offer = VolunteerOffer {
         balance: Amount(8),
         inner_steps: 3,

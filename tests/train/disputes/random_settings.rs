@@ -67,7 +67,7 @@ struct Case {
     /// Whether an amendment closes the round before the span without updates, as growth does.
     follows_empty_round: bool,
     /// The most batches per step that the author may train.
-    granted_batches: u16,
+    shares: u16,
     /// Datasets and their weights, which an amendment has put in place of the genesis file's.
     mixture: Vec<(PathBuf, u32)>,
 }
@@ -130,8 +130,8 @@ impl Case {
             }
         }
         let follows_empty_round = grows || random.below(4) == 0;
-        let granted_batches = random.pick(&[1, 2, 3, 5]);
-        Self { sets, grows, follows_empty_round, granted_batches, mixture }
+        let shares = random.pick(&[1, 2, 3, 5]);
+        Self { sets, grows, follows_empty_round, shares, mixture }
     }
 
     /// Trains a span of three rounds, after up to two others. `None` if the settings are not legal
@@ -157,7 +157,7 @@ impl Case {
             }
             plan.schedule.total_batches = 3 * span.genesis.train.steps;
             first_step += plan.steps;
-            let granted = self.granted_batches;
+            let granted = self.shares;
             let slots = u64::from(granted) + 2;
             let data =
                 DataShare { slot: 1, batches: granted, slots, first: slots * plan.first_step };

@@ -16,7 +16,7 @@ use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::config::{GenesisFile, load_genesis};
 use crate::job::federation::errors::ChainError;
-use crate::job::federation::{verify_chain};
+use crate::job::federation::verify_chain;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -39,13 +39,13 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         return Ok(CommandStatus::Done);
     }
     let supply = ledger.supply();
-    let economy = ledger.epoch().economy;
+    let economy = ledger.charter().economy;
     if let Some(key) = &own_key {
         out.line(format_args!("balance     {} NEURO", Amount(ledger.accounts().balance(key))))?;
     }
     out.line(format_args!("block       {}", ledger.height()))?;
     out.line(format_args!("to sign elsewhere: --at {}", at(&ledger)))?;
-    out.line(format_args!("epoch       {}", ledger.epoch().number))?;
+    out.line(format_args!("amendments  {}", ledger.charter().number))?;
     let fingerprint = node::validator_fingerprint(&ledger.members().validators());
     out.line(format_args!("validators' fingerprint: {fingerprint}"))?;
     let signers = node::validator_fingerprint(ledger.last_validators());
@@ -77,13 +77,13 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 fn print_members(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(), Failure> {
     out.line(format_args!(
         "\n{:18} {:>4} {:>5} {:>7} {:>14} {:>14} {:>10}  state",
-        "member", "seat", "votes", "batches", "deposit", "reserve", "audit rate"
+        "member", "seat", "votes", "shares", "deposit", "reserve", "audit rate"
     ))?;
     for member in ledger.members().iter() {
-        let Grant { votes, batches, .. } = member.grant;
+        let Grant { votes, shares, .. } = member.grant;
         let funds = ledger.member_funds(member.seat).unwrap_or_default();
         out.line(format_args!(
-            "{:18} {:>4} {votes:>5} {batches:>7} {:>14} {:>14} {:>9.1}%  {}",
+            "{:18} {:>4} {votes:>5} {shares:>7} {:>14} {:>14} {:>9.1}%  {}",
             names.name(&member.key),
             member.seat.0,
             Amount(funds.deposit),
@@ -165,8 +165,8 @@ fn as_json(ledger: &Ledger, names: &Names, own_key: Option<PeerId>) -> serde_jso
             "minted": amount(supply.minted), "liquid": amount(supply.liquid),
             "deposited": amount(supply.deposited), "burnt": amount(supply.burnt),
         },
-        "epoch": ledger.epoch().number,
-        "economy": ledger.epoch().economy,
+        "amendments": ledger.charter().number,
+        "economy": ledger.charter().economy,
         "members": members.collect::<Vec<_>>(),
         "slashings": slashings.collect::<Vec<_>>(),
         "spans": spans::as_json(ledger, names),
@@ -179,7 +179,7 @@ fn member_json(ledger: &Ledger, member: &Member, names: &Names) -> serde_json::V
     let funds = ledger.member_funds(seat).unwrap_or_default();
     json!({
         "seat": seat, "key": key, "name": names.name(&key), "state": state(ledger, member),
-        "votes": grant.votes, "batches": grant.batches, "private": grant.is_private,
+        "votes": grant.votes, "batches": grant.shares, "private": grant.is_private,
         "places": grant.places, "place": member.place,
         "owner": ledger.deposit(seat).map(|deposit| deposit.owner),
         "deposit": Amount(funds.deposit), "unsettled": Amount(funds.unsettled),

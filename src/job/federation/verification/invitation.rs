@@ -39,9 +39,7 @@ impl InvitationSummary {
             let JoinAddress { addresses, host, federation, .. } = address;
             let federation = Some(federation);
             Ok(Self { admits: "volunteer", inviter: host, addresses, federation, expires: None })
-        } else if let Ok(PoolInvitation { leader, .. }) =
-            PoolInvitation::load(&path.to_string_lossy())
-        {
+        } else if let Ok(PoolInvitation { leader, .. }) = PoolInvitation::from_text(&text) {
             let inviter = leader.peer;
             let addresses = leader.addresses;
             Ok(Self { admits: "machine", inviter, addresses, federation: None, expires: None })

@@ -86,7 +86,7 @@ pub fn ledger(path: &Path) -> Outcome {
         _ = ledger.apply(&block);
     }
     let offered = CertifiedLedger { snapshot: ledger.to_snapshot(), block, certificate };
-    Ok(offered.verify(&RULES, &RULES.first_epoch.members.validators()).map(drop)?)
+    Ok(offered.verify(&RULES, &RULES.first_charter.members.validators()).map(drop)?)
 }
 
 pub fn snapshot(path: &Path) -> Outcome {

@@ -199,7 +199,7 @@ impl NodeStatus {
 
     /// Whether this member has rounds to train or spans to replay.
     pub fn needs_trainer(&self) -> bool {
-        let trains = self.own().is_some_and(|own| own.batches > 0);
+        let trains = self.own().is_some_and(|own| own.shares > 0);
         (trains && self.wait != RoundWait::Nothing) || self.audits.own_pending > 0
     }
 
