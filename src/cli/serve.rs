@@ -21,7 +21,7 @@ pub struct Args {
     /// The address to listen on. With 127.0.0.1, only local clients can connect.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8000")]
     address: SocketAddr,
-    /// The model name that clients request. Default: that of its directory, or on the Hub.
+    /// The model name that clients request. Default: its directory's name, or its name on the Hub.
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// Context length: the maximum number of prompt plus completion tokens. Default: the sequence
@@ -52,7 +52,7 @@ pub struct Args {
 
 const EXAMPLE: &str = "\
 Examples:
-  neuroshard serve runs/books
+  neuroshard serve runs/book
   curl http://127.0.0.1:8000/v1/completions -d '{\"prompt\": \"It was\", \"max_tokens\": 40}'
 
 `neuroshard audit` verifies a saved response by replay.

@@ -69,10 +69,10 @@ pub struct Args {
 
 const EXAMPLES: &str = "\
 Examples:
-  neuroshard chat runs/books
+  neuroshard chat runs/book
   neuroshard chat HuggingFaceTB/SmolLM2-135M-Instruct
-  neuroshard chat runs/books \"It was\" --temperature 0.7
-  echo \"It was\" | neuroshard chat runs/books --samples 4
+  neuroshard chat runs/book \"It was\" --temperature 0.7
+  echo \"It was\" | neuroshard chat runs/book --samples 4
 
 A model with a chat template answers your messages, and a base model continues your text. In a
 conversation, Ctrl-C stops an answer, /clear forgets the earlier turns, and Ctrl-D or /bye exits.

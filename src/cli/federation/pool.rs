@@ -23,7 +23,7 @@ pub enum Command {
 
 const EXAMPLES: &str = "\
 Examples:
-  neuroshard pool start --memory 12GiB train data/books --out runs/pooled
+  neuroshard pool start train books/ --out runs/pooled
 
 The other machines use `neuroshard join`, and `neuroshard status` shows them.";
 

@@ -2,10 +2,9 @@
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::sync::Arc;
 
-use clap::error::{ContextKind, ContextValue};
-use clap::{CommandFactory, FromArgMatches};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::Hash;
 use neuroshard_node::node::{BindAddress, NetworkOptions};
@@ -13,7 +12,7 @@ use neuroshard_node::node::{BindAddress, NetworkOptions};
 use super::pool::{parse_memory, print_event};
 use super::{MemberCommand, start};
 use crate::cli::output::{Stdout, print_to_stderr};
-use crate::cli::{Cli, Command, CommandStatus, Failure, parent, serve, settings, train};
+use crate::cli::{Command, CommandStatus, Failure, parent, parse, serve, train};
 use crate::job::federation::{LocalMachine, MachineOptions, PoolLeader};
 use crate::job::{DeviceConfig, StopSignal, command_line};
 
@@ -50,8 +49,8 @@ pub struct LeaderArgs {
 
 const EXAMPLES: &str = "\
 Examples:
-  neuroshard pool start --memory 12GiB train data/books --out runs/pooled
-  neuroshard pool start --memory 6GiB serve runs/books
+  neuroshard pool start train books/ --out runs/pooled
+  neuroshard pool start --memory 6GiB serve runs/book
   neuroshard pool start federation start member
 
 This machine leads the pool. It writes an invitation, and spreads the model's layers over the
@@ -59,9 +58,19 @@ machines that accept it with `neuroshard join`. They must reach this machine, bu
 A new run defaults to model.cut_every=1. See docs/how-to/train-on-a-pool.md.";
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let cli = match parse(&args.command) {
+    let line = [&["neuroshard".into()], &args.command[..]].concat();
+    let cli = match parse(&line) {
         Ok(cli) => cli,
-        Err(error) => return Ok(print_usage_error(&error)),
+        // It has printed the command's help.
+        Err(code) if code == ExitCode::SUCCESS => return Ok(CommandStatus::Done),
+        Err(_) => {
+            if let Some(flag) = misplaced_flag(&args.command) {
+                print_to_stderr(format_args!(
+                    "The pool's {flag} goes directly after `pool start`.\n"
+                ));
+            }
+            return Ok(CommandStatus::Unusable);
+        }
     };
     if cli.with_parent {
         parent::stop_with_parent();
@@ -79,22 +88,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
 }
 
-fn parse(command: &[OsString]) -> Result<Cli, clap::Error> {
-    let words = std::iter::once("neuroshard".into()).chain(command.iter().cloned());
-    let matches = Cli::command().try_get_matches_from(words)?;
-    settings::check(&matches)?;
-    Cli::from_arg_matches(&matches)
-}
-
-/// To clap, the command's `--help` is an error too.
-fn print_usage_error(error: &clap::Error) -> CommandStatus {
-    _ = error.print();
-    if let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg)
-        && ["--memory", "--advertise", "--listen", "--dir"].contains(&flag.as_str())
-    {
-        print_to_stderr(format_args!("The pool's {flag} goes directly after `pool start`.\n"));
-    }
-    if error.use_stderr() { CommandStatus::Unusable } else { CommandStatus::Done }
+/// A flag of the pool among the arguments of its command.
+fn misplaced_flag(command: &[OsString]) -> Option<&str> {
+    let mut flags = command.iter().filter_map(|word| word.to_str()?.split('=').next());
+    flags.find(|flag| ["--memory", "--advertise", "--listen", "--dir"].contains(flag))
 }
 
 impl LeaderArgs {

@@ -38,25 +38,32 @@ pub struct Process {
 }
 
 impl LocalMember {
-    /// Starts the node and the trainer, each with its further arguments.
+    /// Starts the node and the trainer, each with its further arguments. With `pool_bytes`, the
+    /// trainer leads a pool and offers it this much memory.
     pub fn start(
         member: &GenesisMember,
         dir: &Path,
         node: &[String],
         trainer: &[String],
+        pool_bytes: Option<u64>,
     ) -> Result<Self, Failure> {
         let path = dir.display().to_string();
-        let start = |log, only: [&str; 2], more: &[String]| {
+        let start = |log, wrapper: &[String], only: [&str; 2], more: &[String]| {
             let first = ["federation", "start", &path, only[0], only[1]];
-            Process::start(dir.join(log), [&first.map(String::from)[..], more].concat())
+            Process::start(dir.join(log), [wrapper, &first.map(String::from), more].concat())
         };
+        let pool = pool_bytes.map_or_else(Vec::new, |bytes| {
+            let words = ["pool", "start", "--listen=127.0.0.1:0", &memory_flag(bytes)];
+            words.map(String::from).to_vec()
+        });
+        let only_trainer = ["--only=trainer", "--set=device.threads=1"];
         let listen = format!("--listen={}", member.addresses[0]);
         Ok(Self {
             name: member.name.clone(),
             id: member.key,
             dir: dir.to_owned(),
-            node: start("node.log", ["--only=node", &listen], node)?,
-            trainer: start("trainer.log", ["--only=trainer", "--set=device.threads=1"], trainer)?,
+            node: start("node.log", &[], ["--only=node", &listen], node)?,
+            trainer: start("trainer.log", &pool, only_trainer, trainer)?,
             machines: Vec::new(),
         })
     }
@@ -74,7 +81,7 @@ impl LocalMember {
         let invitation = self.dir.join(STATE).join("pool/invitation").display().to_string();
         let first = ["join", &invitation, "--threads=1", "--set=device.kind=cpu"];
         let mut arguments = first.map(String::from).to_vec();
-        arguments.extend(machine_arguments(&self.name, number, memory_bytes));
+        arguments.extend([format!("--name={}-{number}", self.name), memory_flag(memory_bytes)]);
         self.machines.push(Process::start(log(number), arguments)?);
         Ok(())
     }
@@ -149,10 +156,10 @@ impl LocalMember {
     }
 }
 
-/// The flags of a machine in a member's pool. The leader has number 1.
-pub fn machine_arguments(member: &str, number: usize, memory_bytes: u64) -> [String; 2] {
+/// The flag with which a machine offers memory to a pool.
+fn memory_flag(memory_bytes: u64) -> String {
     let mib = memory_bytes as f64 / f64::from(1 << 20);
-    [format!("--name={member}-{number}"), format!("--memory={mib}MiB")]
+    format!("--memory={mib}MiB")
 }
 
 /// Whether a process has ended with an error, rather than being killed or stopped.

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 pub use arguments::Args;
 use disk::DiskWatch;
-use member::{LocalMember, machine_arguments};
+use member::LocalMember;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::plot::{format_bytes, format_duration};
 use neuroshard_base::shell::quote;
@@ -111,11 +111,7 @@ fn start_member(
     trainer.extend(attack.map(|attack| format!("--cheat={}", attack.name())));
     // All members share this host, and the demo's model is too small for a GPU's tensor cores.
     trainer.push("--set=device.kind=cpu".to_owned());
-    if let Some(bytes) = limit_bytes {
-        trainer.extend(["--pool", "--listen=127.0.0.1:0"].map(String::from));
-        trainer.extend(machine_arguments(&member.name, 1, bytes));
-    }
-    LocalMember::start(member, dir, &node, &trainer)
+    LocalMember::start(member, dir, &node, &trainer, limit_bytes)
 }
 
 /// The indices of the members that were not removed, according to the first one's node in `dir`. A
