@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use super::member_dir::{self, DEFAULT_DIR};
 use super::steer::{cast, print_outcome};
 use super::tolerance::{ConsentArgs, change_lines};
+use super::{MEMBER_DIR, member_dir};
 use crate::cli::next::command_line;
 use crate::cli::output::{Stdout, print_to_stderr, printable};
 use crate::cli::{CommandStatus, Failure};
@@ -26,7 +26,7 @@ votes can invite, and more than two thirds of all votes must agree."
 )]
 pub struct Args {
     /// Your member's directory.
-    #[arg(value_name = "DIR", default_value = DEFAULT_DIR)]
+    #[arg(value_name = "DIR", default_value = MEMBER_DIR)]
     dir: PathBuf,
     /// The invitee's public key, from `neuroshard key`. Nobody else can then use the invitation.
     #[arg(value_name = "KEY")]

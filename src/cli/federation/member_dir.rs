@@ -2,11 +2,9 @@
 
 use std::path::Path;
 
+use super::MEMBER_DIR;
 use crate::cli::Failure;
 use crate::job::federation::NodeDir;
-
-/// The directory that a command uses if none is named.
-pub const DEFAULT_DIR: &str = "member";
 
 /// Opens a member's directory, which must exist.
 pub fn open(dir: &Path) -> Result<NodeDir, Failure> {
@@ -29,7 +27,7 @@ pub fn open_with_value<T>(
     expected: &str,
     parse: impl Fn(&str) -> Option<T>,
 ) -> Result<(NodeDir, Option<T>), Failure> {
-    let default = Path::new(DEFAULT_DIR);
+    let default = Path::new(MEMBER_DIR);
     if value.is_some() || dir.is_dir() || dir == default {
         return Ok((open(dir)?, value));
     }

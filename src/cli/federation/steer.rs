@@ -6,8 +6,8 @@ use serde_json::json;
 
 use super::datasets::DatasetPrinter;
 use super::ledger::print_committed;
-use super::member_dir::{self, DEFAULT_DIR};
 use super::tolerance::{ConsentArgs, change_lines, titled_lines};
+use super::{MEMBER_DIR, member_dir};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
@@ -24,7 +24,7 @@ use crate::job::federation::{
     after_help = "\
 Examples:
   neuroshard federation propose --set optim.lr=0.001
-  neuroshard federation propose --data books
+  neuroshard federation propose --data books/
   neuroshard federation propose --grant jena.votes=1 --grant jena.shares=2
 
 Your member must be running. All changes of one command take effect together, once more than two
@@ -37,7 +37,7 @@ all of [economy]."
 )]
 pub struct ProposeArgs {
     /// Your member's directory.
-    #[arg(value_name = "DIR", default_value = DEFAULT_DIR)]
+    #[arg(value_name = "DIR", default_value = MEMBER_DIR)]
     dir: PathBuf,
     /// Change a setting, such as optim.lr=0.001. Can be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE", group = "change")]
@@ -82,7 +82,7 @@ The first command lists the open proposals with their IDs, the current settings 
 points. To vote, your member must be running.")]
 pub struct VoteArgs {
     /// Your member's directory.
-    #[arg(value_name = "DIR", default_value = DEFAULT_DIR)]
+    #[arg(value_name = "DIR", default_value = MEMBER_DIR)]
     dir: PathBuf,
     /// The proposal to vote for, such as another member's invitation.
     #[arg(value_name = "ID")]
@@ -107,7 +107,7 @@ Keep your member running until it stops by itself, so that its last work can be 
 is then paid out. To take a break instead, just stop the member.")]
 pub struct LeaveArgs {
     /// Your member's directory.
-    #[arg(value_name = "DIR", default_value = DEFAULT_DIR)]
+    #[arg(value_name = "DIR", default_value = MEMBER_DIR)]
     dir: PathBuf,
     #[command(flatten)]
     consent: ConsentArgs,

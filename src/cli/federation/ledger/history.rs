@@ -12,6 +12,7 @@ use neuroshard_protocol::{Amount, Block, Ledger, LedgerEvent, Payload, Recipient
 use serde_json::json;
 
 use super::{Names, member_dir};
+use crate::cli::federation::MEMBER_DIR;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::config::{GenesisFile, load_genesis};
@@ -27,7 +28,7 @@ Examples:
 Only a member that keeps an archive knows all payments since the first block.")]
 pub struct Args {
     /// A member's directory, or a file from `ledger export`. The member may be running.
-    #[arg(value_name = "PATH", default_value = member_dir::DEFAULT_DIR)]
+    #[arg(value_name = "PATH", default_value = MEMBER_DIR)]
     path: PathBuf,
     /// Show only the payments of this public key, or of the current key of this member.
     #[arg(value_name = "MEMBER")]

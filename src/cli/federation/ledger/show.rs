@@ -8,6 +8,7 @@ use neuroshard_protocol::{Amount, Conviction, Grant, Ledger, Member};
 use serde_json::json;
 
 use super::{Names, member_dir, spans};
+use crate::cli::federation::MEMBER_DIR;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 
@@ -20,7 +21,7 @@ Examples:
 Your balance is what you can spend. Pay goes into a member's deposit first.")]
 pub struct Args {
     /// Your member's directory. The member may be running.
-    #[arg(value_name = "DIR", default_value = member_dir::DEFAULT_DIR)]
+    #[arg(value_name = "DIR", default_value = MEMBER_DIR)]
     dir: PathBuf,
     /// Print everything as JSON.
     #[arg(long)]
@@ -179,7 +180,7 @@ fn member_json(ledger: &Ledger, member: &Member, names: &Names) -> serde_json::V
     let funds = ledger.member_funds(seat).unwrap_or_default();
     json!({
         "seat": seat, "key": key, "name": names.name(&key), "state": state(ledger, member),
-        "votes": grant.votes, "batches": grant.shares, "private": grant.is_private,
+        "votes": grant.votes, "shares": grant.shares, "private": grant.is_private,
         "places": grant.places, "place": member.place,
         "owner": ledger.deposit(seat).map(|deposit| deposit.owner),
         "deposit": Amount(funds.deposit), "unsettled": Amount(funds.unsettled),

@@ -312,7 +312,7 @@ fn risks(ledger: &Ledger, amendment: &Amendment) -> Vec<&'static str> {
         (replaces_key, "replaces a key"),
         (changes_votes, "grants or changes votes"),
         (lowers_audits, "lowers the audit rate"),
-        (lowers_f, "lowers the Byzantine fraction"),
+        (lowers_f, "tolerates fewer cheaters"),
         (changes_dataset, "removes a dataset or changes its weight or contributor"),
         (changes_economy, "changes rewards or fees"),
         (amendment.rollback.is_some(), "rolls the model back"),
