@@ -29,11 +29,12 @@ const NAME: &str = "neuroshard";
 
 const EXAMPLES: &str = "\
 Examples:
+  neuroshard completions bash > neuroshard.bash
   neuroshard completions bash > ~/.local/share/bash-completion/completions/neuroshard
   neuroshard completions fish > ~/.config/fish/completions/neuroshard.fish
   neuroshard completions zsh > DIR/_neuroshard     # DIR: a directory in your $fpath
-These install the completions for your user. Create the directory first if it is missing, and open
-a new shell afterwards.";
+The first writes a file to `source`. The others install the completions for your user: create the
+directory first if it is missing, and open a new shell afterwards.";
 
 #[cfg(test)]
 mod tests {

@@ -15,6 +15,6 @@ pub fn run(out: &mut Stdout) -> Result<CommandStatus, Failure> {
 
 const EXAMPLES: &str = "\
 Examples:
-  neuroshard settings | grep warmup
+  neuroshard settings
 The output is docs/reference/configuration.md: every key of config and genesis files, with its
 type and default. `neuroshard plan` shows the values that a particular run would get.";

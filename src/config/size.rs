@@ -69,14 +69,15 @@ fn shape_near(count: u64, preset: &Dims) -> Dims {
             + log_distance(aspect(dims), aspect(preset))
     };
     let group = preset.heads / preset.kv_heads;
-    let with_kv_heads = |kv_heads: usize| {
-        let heads = group * kv_heads;
+    let with_heads = |(heads, kv_heads): (usize, usize)| {
         let width = heads * preset.head_dim;
-        let one = Dims { width, layers: 1, heads, kv_heads, ffn: 8 * width / 3, ..*preset };
+        let ffn = (8 * width / 3).next_multiple_of(32);
+        let one = Dims { width, layers: 1, heads, kv_heads, ffn, ..*preset };
         let more = count.saturating_sub(one.parameters()) as f64 / one.block_parameters() as f64;
         Dims { layers: 1 + more.round() as usize, ..one }
     };
-    let shapes = (1..=2 * preset.kv_heads).map(with_kv_heads);
+    let grouped = (1..=2 * preset.kv_heads).map(|kv_heads| (group * kv_heads, kv_heads));
+    let shapes = grouped.chain(NARROW_HEADS).map(with_heads);
     shapes.min_by(|a, b| cost(a).total_cmp(&cost(b))).unwrap_or(*preset)
 }
 
@@ -87,6 +88,8 @@ fn log_distance(a: f64, b: f64) -> f64 {
 
 const PARAMETERS: std::ops::RangeInclusive<u64> = 1_000_000..=500_000_000_000;
 const PRESET_TOLERANCE: f64 = 0.1;
+/// Heads and key/value heads for the smallest models, whose widths would otherwise be too coarse.
+const NARROW_HEADS: [(usize, usize); 2] = [(2, 1), (4, 2)];
 /// How much more the number of parameters matters than the proportions.
 const COUNT_WEIGHT: f64 = 8.0;
 const SUFFIXES: [(char, f64); 4] = [('k', 1e3), ('m', 1e6), ('b', 1e9), ('t', 1e12)];

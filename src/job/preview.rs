@@ -1,6 +1,5 @@
 //! [`RunPreview`]: what a job would train, found without its ranks and devices.
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hasher};
@@ -22,8 +21,6 @@ pub struct RunPreview {
     pub config: RunConfig,
     pub explanations: Vec<Explanation>,
     pub plan: Plan,
-    /// The checkpoint of another run that this one starts from.
-    pub parent: Option<PathBuf>,
     /// The steps that are still to be done.
     pub steps_left: u64,
     /// One entry per dataset. Empty if nothing is known about the data.
@@ -84,7 +81,6 @@ impl RunPreview {
         };
         let private_units = units.filter(|_| plan.privacy.is_on());
         Ok(Self {
-            parent: start.parent_checkpoint().map(Path::to_owned),
             steps_left: plan.train.stop_after.saturating_sub(steps_done),
             data: data_uses(&start.config, &plan, dataset.as_deref(), units)?,
             privacy: private_units.map(|units| PrivacyBudget::new(&plan, units)).transpose()?,

@@ -113,10 +113,33 @@ impl JobConfig {
         let start = match (self.resume, run.has_run()) {
             (ResumeMode::Always, false) => return Err(nothing_to_resume(dir)),
             (ResumeMode::Never, true) => return Err(run_exists(dir)),
-            (_, false) => self.with_prepared_data(&run)?.new_run(&run)?,
+            (_, false) => {
+                // Preparing can take minutes, so a directory in use is then reported first.
+                if !self.data.is_empty() {
+                    train::check_unused(&run)?;
+                }
+                let start = self.with_prepared_data(&run)?.new_run(&run)?;
+                train::check_unused(&run)?;
+                start
+            }
             (_, true) => self.resumed_run(&run)?,
         };
         start.check_has_data()?;
+        lora::check_run(&start)?;
+        Ok(start)
+    }
+
+    /// As [`Self::resolve`], for a run that is only planned. A new one may have a directory that is
+    /// taken, and may lack its name and its data.
+    pub(crate) fn resolve_for_preview(&self) -> Result<Start, Error> {
+        let dir = Self { from: None, ..self.clone() }.run_dir()?;
+        check_dir_name(&dir)?;
+        let run = RunDir::new(&dir);
+        let start = match (self.resume, run.has_run()) {
+            (ResumeMode::Always, false) => return Err(nothing_to_resume(dir)),
+            (ResumeMode::Never, _) | (_, false) => self.with_prepared_data(&run)?.new_run(&run)?,
+            (_, true) => self.resumed_run(&run)?,
+        };
         lora::check_run(&start)?;
         Ok(start)
     }
@@ -144,7 +167,6 @@ impl JobConfig {
             }
         };
         warn_of_cut_chats(&start.config);
-        train::check_unused(dir)?;
         Ok(start)
     }
 

@@ -271,3 +271,26 @@ fn without_arguments_it_plans_for_this_machine() {
     // If the model does not fit, the error suggests planning for another machine.
     neuroshard(&["plan", "--size", "70b"]).refused(1, &["does not fit", "use --memory"]);
 }
+
+#[test]
+fn raw_text_is_planned_for_a_run_and_for_a_federation() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let text = Vec::from_iter((0..4000).map(|i| format!("line {i} has {} words", i % 7)));
+    fs::write(dir.join("book.txt"), text.join("\n")).unwrap();
+    let args = ["book.txt", "--set=train.stop_after=1", "--set=train.eval_sequences=1"];
+    let alone = plan_json(dir, &args);
+    assert!(!dir.join("runs/book").exists());
+    run_in(dir, &[&["train"], &args[..]].concat());
+    let saved = fs::read_to_string(dir.join("runs/book/config.toml")).unwrap();
+    let [planned, saved] =
+        [alone["config"].as_str().unwrap(), &saved].map(str::parse::<toml::Table>);
+    let [planned, saved] = [planned.unwrap(), saved.unwrap()];
+    for table in ["model", "train", "optim"] {
+        assert_eq!(planned[table], saved[table]);
+    }
+    let together = plan_json(dir, &words("book.txt --members 4 --steps 500 --set codec.kind=sign"));
+    assert_eq!(together["model"]["parameters"], alone["model"]["parameters"]);
+    assert_eq!(together["steps"], 500);
+    assert_eq!(together["federation"]["sizes"][0]["members"], 4);
+}

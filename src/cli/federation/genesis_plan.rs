@@ -1,11 +1,9 @@
 //! `neuroshard plan --members`: the traffic and storage of federations of different sizes.
 
-use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::crypto::Hash;
 use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_diloco::aggregate::MAX_PEERS;
-use neuroshard_diloco::genesis::{
-    Genesis, GenesisMember, NodeFootprint, TrafficForecast, UpdateFormat,
-};
+use neuroshard_diloco::genesis::{Genesis, NodeFootprint, TrafficForecast, UpdateFormat};
 use neuroshard_diloco::history::frozen_file_bytes;
 use neuroshard_protocol::{Amount, Rules, StorageBounds};
 use serde::Serialize;
@@ -15,9 +13,9 @@ use crate::cli::Failure;
 use crate::cli::output::Stdout;
 use crate::cli::settings::split_device_settings;
 use crate::cli::values::positive;
-use crate::config::{GenesisFile, RunConfig, load_new_genesis};
+use crate::config::RunConfig;
 use crate::job::JobConfig;
-use crate::job::federation::with_members;
+use crate::job::federation::preview_genesis;
 
 /// The flags of `plan` that ask about a federation.
 #[derive(Debug, clap::Args)]
@@ -26,10 +24,11 @@ pub struct ForecastArgs {
     /// then take a federation's settings. With only --mbit: 4,16,64,256.
     #[arg(long, value_name = "N,...", value_delimiter = ',', help_heading = "Federation")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=MAX_PEERS as u64))]
+    #[arg(conflicts_with = "resume")]
     members: Vec<u64>,
     /// Bandwidths of a member's connection, in Mbit/s. With only --members: 100,1000,10000.
     #[arg(long, value_name = "MBIT/S,...", help_heading = "Federation")]
-    #[arg(value_delimiter = ',', value_parser = positive)]
+    #[arg(value_delimiter = ',', value_parser = positive, conflicts_with = "resume")]
     mbit: Vec<f64>,
 }
 
@@ -51,14 +50,7 @@ impl ForecastArgs {
     /// its node.
     pub fn forecast(&self, job: &JobConfig) -> Result<(RunConfig, FederationForecast), Failure> {
         let (device, overrides) = split_device_settings(&job.overrides)?;
-        let file = match &job.file {
-            Some(path) => GenesisFile::read(path)?,
-            None => GenesisFile::from_text("the defaults", ""),
-        };
-        let file = file.with_defaults(&settings_of_inputs(job)?);
-        // Validation needs a member, but its identity does not matter here.
-        let member = GenesisMember { key: PeerId::from_index(1), ..GenesisMember::default() };
-        let genesis = load_new_genesis(&with_members(file, vec![member])?, &overrides)?;
+        let genesis = preview_genesis(&JobConfig { overrides, ..job.clone() })?;
         let Genesis { model, data, numerics, parallel, train, optim, privacy, .. } =
             genesis.clone();
         let config = RunConfig {
@@ -80,20 +72,6 @@ impl ForecastArgs {
         forecast.rows = forecast.rows_for(members)?;
         Ok((config, forecast))
     }
-}
-
-/// The settings that follow from the data and from the model to start with, as a config file.
-fn settings_of_inputs(job: &JobConfig) -> Result<String, Failure> {
-    if job.data.is_empty() && job.from.is_none() {
-        return Ok(String::new());
-    }
-    let concerns_inputs = |set: &&String| set.starts_with("model.") || set.starts_with("train.seq");
-    let overrides = job.overrides.iter().filter(concerns_inputs).cloned().collect();
-    let config = JobConfig { file: None, overrides, ..job.clone() }.resolve()?.config;
-    let mut tables = toml::Table::new();
-    tables.insert("model".into(), toml::Value::try_from(&config.model)?);
-    tables.insert("data".into(), toml::Value::try_from(&config.data)?);
-    Ok(format!("{tables}\n[train]\nseq_len = {}\n", config.train.seq_len))
 }
 
 /// The costs of one node in a federation of some size.

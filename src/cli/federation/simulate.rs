@@ -63,9 +63,10 @@ pub struct Args {
 
 const EXAMPLES: &str = "\
 Examples:
-  neuroshard simulate trial.toml --members 4 --speedup
+  neuroshard simulate trial.toml --members 4
   neuroshard simulate docs/scenarios/attack.toml --attack sign_flip:10
-  neuroshard simulate docs/scenarios/attack.toml --members 7 --attack camouflage --faulty 2";
+  neuroshard simulate docs/scenarios/attack.toml --members 7 --attack camouflage --faulty 2
+  neuroshard simulate trial.toml --members 4 --speedup";
 
 /// Runs the command. A run that fails, for example by diverging, does not prevent the next.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {

@@ -17,7 +17,7 @@ pub fn describe(planned: &PlannedRun) -> Result<Value, Failure> {
     });
     Ok(json!({
         "model": describe_model(plan),
-        "from": preview.parent,
+        "from": preview.config.run.parent,
         "data": preview.data,
         "steps": preview.steps_left,
         "tokens": preview.steps_left.saturating_mul(plan.tokens_per_step),

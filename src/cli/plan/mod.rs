@@ -38,15 +38,15 @@ pub struct Args {
 
 const EXAMPLES: &str = "\
 Examples:
-  neuroshard plan books --size tiny
+  neuroshard plan book.txt
   neuroshard plan --size 7b --tokens 140B --ranks 64 --memory 141GB \\
       --set parallel.stages=auto --set parallel.zero=auto
   neuroshard plan --sequences 100000 --batch 256 --steps 2000 --set privacy.epsilon=8
   neuroshard plan --size 1b --memory 80GB --members 4,16 --mbit 100
 The first plans for this machine, the second finds the fastest layout on a GPU cluster, the third
 computes the noise of a private run, and the fourth the traffic of a federation. None starts a run.
-A run that does not fit in memory is still described, and the exit code is then 1.
-docs/reference/cost-model.md has the formulas.";
+Raw text is prepared once, and `train` reuses the result. A run that does not fit in memory is still
+described, and the exit code is then 1. docs/reference/cost-model.md has the formulas.";
 
 /// A run on a machine.
 struct PlannedRun {
@@ -71,7 +71,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if args.federation.is_given() {
         return run_for_federation(args, &job, search, out);
     }
-    let start = job.resolve()?;
+    let resolve = |job: &JobConfig| job.resolve_for_preview().map_err(|it| args.run.name_flags(it));
+    let start = resolve(&job)?;
     let machine = args.open_machine(&start.config.device)?;
     let preview = RunPreview::new(start, machine.hardware(), args.sequences)?;
     let speeds = machine.speeds(&preview.config)?;
@@ -80,7 +81,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if !chosen.is_empty() {
         // The default batch and its shards depend on the number of stages.
         job.overrides.extend(chosen.iter().cloned());
-        let preview = RunPreview::new(job.resolve()?, machine.hardware(), args.sequences)?;
+        let preview = RunPreview::new(resolve(&job)?, machine.hardware(), args.sequences)?;
         planned = PlannedRun::new(preview, &machine, speeds, LayoutSearch::NONE)?;
     }
     if args.json {

@@ -1,13 +1,14 @@
 //! The text that `plan` prints: first the answers that everybody wants, then the details.
 
 use neuroshard_base::plot::{format_bytes, format_duration, format_number, format_si};
-use neuroshard_train::model::{self, ActivationMode};
+use neuroshard_train::model::ActivationMode;
 use neuroshard_train::parallel::{FastestPlacement, MachineSpeeds, RankMemory, SaveMode};
 
 use super::PlannedRun;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 use crate::cli::summary::SYNCHRONOUS_SAVING;
+use crate::config::preset_name;
 use crate::job::{DataUse, Explanation, PrivacyBudget, RunPreview};
 
 pub fn print(planned: &PlannedRun, out: &mut Stdout) -> Result<(), Failure> {
@@ -33,20 +34,16 @@ pub fn print(planned: &PlannedRun, out: &mut Stdout) -> Result<(), Failure> {
 
 fn print_model(preview: &RunPreview, out: &mut Stdout) -> Result<(), Failure> {
     let dims = &preview.plan.dims;
-    let preset = preview.config.model.preset.as_ref().filter(|&name| {
-        let preset = model::Config { preset: Some(name.clone()), ..model::Config::default() };
-        preset.dims().is_ok_and(|it| (it.layers, it.width) == (dims.layers, dims.width))
-    });
     out.line(format_args!(
         "model       {}{:.2} M parameters, {} layers of width {}, vocabulary {}",
-        preset.map_or(String::new(), |name| format!("{name}: ")),
+        preset_name(dims).map_or(String::new(), |name| format!("{name}: ")),
         dims.parameters() as f64 / 1e6,
         dims.layers,
         dims.width,
         dims.vocab
     ))?;
-    if let Some(path) = &preview.parent {
-        out.line(format_args!("from        {}", path.display()))?;
+    if let Some(parent) = &preview.config.run.parent {
+        out.line(format_args!("from        {parent}"))?;
     }
     if let Some(lora) = dims.lora {
         out.line(format_args!(

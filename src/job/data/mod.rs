@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::{self as data, Manifest, Options, PrepareProgress};
-use neuroshard_train::{checkpoint, train};
+use neuroshard_train::checkpoint;
 
 use self::cache::{CacheEntry, prepare_cached};
 use super::start::newest_checkpoint;
@@ -60,8 +60,6 @@ impl JobConfig {
             return Ok(config);
         }
         self.check_data_is_named_once()?;
-        // Preparing can take minutes, so this mistake is reported first.
-        train::check_unused(run)?;
         let dir = match self.prepared_dataset() {
             Some(dir) => dir.to_owned(),
             None => prepare_cached(&self.data, &self.text_options()?, run.path())?,
@@ -162,8 +160,7 @@ fn tokenizer_of(flag: &str, model: &Path) -> Result<PathBuf, Error> {
         return Ok(file);
     }
     let reason = format!(
-        "{} has no tokenizer for text: it was trained on the synthetic stories, or imported \
-         without one",
+        "{} has no tokenizer for text: it was trained on the synthetic stories",
         model.display()
     );
     Err(Error::invalid(flag, reason))

@@ -26,6 +26,7 @@ const NOT_RUN: &[(&str, &str)] = &[
 const SETUP: &str = r#"
 mkdir -p .config/fish/completions .local/share/bash-completion/completions
 printf '[run]\ndir = "runs/file"\n[data]\ndir = "data/books"\n' >run.toml
+cat books/[a-d]*.txt >book.txt
 cp -r books public
 cp -r books records
 for n in $(seq 80); do echo "{\"instruction\": \"$n\", \"output\": \"$((n * n))\"}"; done >chats.jsonl
@@ -37,6 +38,7 @@ neuroshard train --set data.dir=data/books --out runs/books
 neuroshard export runs/books smol
 mkdir HuggingFaceTB
 ln -s ../smol HuggingFaceTB/SmolLM2-135M-Instruct
+cp -r runs/books runs/book
 cp -r runs/books runs/a
 cp -r runs/books runs/b
 ln -s books runs/NAME
@@ -112,6 +114,7 @@ impl Checker {
         sandbox.set_variable("HOME", sandbox.path(""));
         sandbox.set_variable(stand_in::PROGRAM, &program);
         sandbox.set_variable(stand_in::CURL, which("curl").ok_or("curl is not installed")?);
+        sandbox.set_variable("HF_HUB_OFFLINE", "1");
         sandbox.set_variable("XTASK", env::current_exe()?);
         cmd!("cp", "-r", "slurm", "docs", sandbox.path("")).run()?;
 

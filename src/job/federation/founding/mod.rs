@@ -3,10 +3,13 @@
 //! `genesis` writes the genesis file. `predecessor` reads the halted federation, and `inheritance`
 //! derives the funds and grants that carry over.
 
+mod fit;
 mod genesis;
 mod inheritance;
 mod predecessor;
+mod preview;
 
 pub(crate) use genesis::with_members;
 pub use genesis::{Founder, GenesisConfig, SlowestMember};
 pub use predecessor::Predecessor;
+pub(crate) use preview::preview_genesis;
