@@ -155,7 +155,7 @@ fn a_token_budget_stretches_the_schedule_as_on_real_nodes() {
 pub fn new_genesis(batches: &[u16], sets: &[&str]) -> Genesis {
     let member = |(index, batches): (usize, &u16)| {
         let key = SigningKey::from_secret(&[index as u8; 32]).public_key();
-        format!("[[members]]\nname = 'm{index}'\nkey = '{key}'\nbatches = {batches}\n")
+        format!("[[members]]\nname = 'm{index}'\nkey = '{key}'\nshares = {batches}\n")
     };
     let text: String = batches.iter().enumerate().map(member).collect();
     let sets: Vec<_> = sets.iter().map(ToString::to_string).collect();

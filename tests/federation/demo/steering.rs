@@ -126,9 +126,7 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
     federation.trainers = vec![None, None];
     federation.model_hash(0, "after");
     let weights = |run: &str| {
-        let checkpoints = fs::read_dir(federation.temp.path().join(run).join("checkpoints"));
-        let file = checkpoints.unwrap().next().unwrap().unwrap().path().join("weights.safetensors");
-        let bytes = fs::read(file).unwrap();
+        let bytes = fs::read(federation.temp.path().join(run).join("model.safetensors")).unwrap();
         let floats = bytes[bytes.len() - 4000..].chunks(4);
         Vec::from_iter(floats.map(|bytes| f32::from_le_bytes(bytes.try_into().unwrap())))
     };
@@ -187,7 +185,7 @@ fn a_successor_continues_after_a_lost_quorum() {
         "federation.audit_percent=50",
         "federation.max_growths=1",
     ];
-    let mut old = Federation::with_grants(62, &sets, &["", "", "votes = 0\nbatches = 2"]);
+    let mut old = Federation::with_grants(62, &sets, &["", "", "votes = 0\nshares = 2"]);
     old.start_all();
     old.amend(&["--set=optim.lr=0.01", "--set=outer.inner_steps=4", "--grow"]);
     old.wait_for_rounds(0, 14);
@@ -217,7 +215,7 @@ fn a_successor_continues_after_a_lost_quorum() {
     new.start_founder(1, &["--continue", &old.dir(2)], &[]);
     new.wait("both nodes run", |this| (0..2).all(|index| this.shows(index, |_| true)));
     let log = fs::read_to_string(new.path(1).join("node.log")).unwrap();
-    let grant = "has votes = 1, batches = 2 instead of votes = 0, batches = 2";
+    let grant = "has votes = 1, shares = 2 instead of votes = 0, shares = 2";
     assert!(log.contains(grant) && log.contains("is left out"), "{log}");
     let balances = ledger.final_balances();
     assert!(balances[&old.keys[0]] > 0 && balances[&old.keys[1]] > 0, "{balances:?}");

@@ -29,8 +29,8 @@ fn demo_continues_when_a_member_is_killed() {
     wait_for("", "round    1");
 
     // The first member is the one whose rounds are printed.
-    for command in ["node", "train"] {
-        kill_process(child(&demo, command, &dir.join("anna")), Signal::KILL).unwrap();
+    for flag in ["--only=node", "--only=trainer"] {
+        kill_process(child(&demo, flag, &dir.join("anna")), Signal::KILL).unwrap();
     }
     wait_for("lost        anna's node", "counted ben clara david");
     wait_for("restarted   anna's trainer", "counted anna");
@@ -41,8 +41,8 @@ fn demo_continues_when_a_member_is_killed() {
     assert_eq!(NodeStatus::read(&dir.join("ben")).unwrap().convictions, []);
 }
 
-/// The child process that runs `command` for the member in `dir`.
-fn child(parent: &Process, command: &str, dir: &Path) -> Pid {
+/// The child process that runs with `flag` for the member in `dir`.
+fn child(parent: &Process, flag: &str, dir: &Path) -> Pid {
     let parent = parent.0.id().to_string();
     let is_meant = |pid: &i32| {
         let read = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
@@ -51,9 +51,7 @@ fn child(parent: &Process, command: &str, dir: &Path) -> Pid {
         let words: Vec<_> = line.split('\0').collect();
         // The state and the parent PID follow the program's name.
         let of = stat.rsplit_once(") ").and_then(|(_, rest)| rest.split(' ').nth(1));
-        of == Some(&parent)
-            && words.get(1) == Some(&command)
-            && words.get(3).copied() == dir.to_str()
+        of == Some(&parent) && words.contains(&flag) && words.get(3).copied() == dir.to_str()
     };
     let names = fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.file_name());
     let mut pids = names.filter_map(|name| name.to_str()?.parse().ok());

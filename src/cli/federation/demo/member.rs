@@ -172,11 +172,14 @@ impl Process {
     pub fn start(log: PathBuf, arguments: Vec<String>) -> Result<Self, Failure> {
         let file = File::options().create(true).append(true).open(&log);
         let file = file.map_err(|e| format!("cannot write {}: {e}", log.display()))?;
-        let mut command = Command::new(std::env::current_exe()?);
+        let program = std::env::current_exe()?;
+        let mut command = Command::new(&program);
         command.args(&arguments).arg("--with-parent").stdin(Stdio::null());
         // Ctrl-C reaches only this process, which stops the others in order.
         command.process_group(0).stdout(file.try_clone()?).stderr(file);
-        Ok(Self { child: command.spawn()?, log, arguments, restart_at: None })
+        let child = command.spawn();
+        let child = child.map_err(|e| format!("cannot start {}: {e}", program.display()))?;
+        Ok(Self { child, log, arguments, restart_at: None })
     }
 
     pub fn signal(&mut self, signal: Signal) {
