@@ -16,8 +16,8 @@ pub struct Args {
     /// A run, checkpoint, model, dataset, member's directory, archive, exported chain, fraud proof,
     /// inclusion proof, genesis file or invitation.
     path: PathBuf,
-    /// What you got from a source that you trust: a run's `chain` or state hash, a dataset's root
-    /// or signer, or a federation's hash or genesis file.
+    /// What you got from a source that you trust: a run's `chain` or state hash, the hash of a
+    /// model's weights, a dataset's root or signer, or a federation's hash or genesis file.
     #[arg(long, value_name = "HASH|GENESIS_FILE", value_parser = parse_trust)]
     trust: Option<TrustAnchor>,
     /// Print JSON.
@@ -27,7 +27,7 @@ pub struct Args {
 
 const AFTER_HELP: &str = "\
 Examples:
-  neuroshard verify runs/books
+  neuroshard verify runs/book
   neuroshard verify data/books
 
 This reads every byte, and says what it has and has not checked. It trains nothing. To replay the
@@ -62,7 +62,7 @@ fn print(found: &Verification, out: &mut Stdout) -> Result<(), Failure> {
     let one_row = |text: &str| printable(text).replace('\n', " ");
     for (name, value) in &found.facts {
         let value = value.as_str().map_or_else(|| value.to_string(), one_row);
-        out.line(format_args!("{:11} {value}", name.replace('_', " ")))?;
+        out.line(format_args!("{:11} {value}", label(name)))?;
     }
     let mut checks = Vec::from_iter(&found.checks);
     checks.sort_by_key(|check| check.outcome);
@@ -79,6 +79,11 @@ fn print(found: &Verification, out: &mut Stdout) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// The label of a fact, which fits the first column.
+fn label(name: &str) -> String {
+    if name == "federation_name" { "name".to_owned() } else { name.replace('_', " ") }
 }
 
 fn to_json(found: &Verification) -> Value {

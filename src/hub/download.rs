@@ -126,6 +126,17 @@ impl<'a> Download<'a> {
     }
 }
 
+/// Whether a file in the cache still has the SHA-256 that the Hub gave for it, which is the name of
+/// its blob. Returns `None` for any other file.
+pub fn matches_checksum(path: &Path) -> Result<Option<bool>, files::Error> {
+    let Ok(blob) = std::fs::read_link(path) else { return Ok(None) };
+    let name = blob.file_name().unwrap_or_default().to_string_lossy();
+    if name.len() != 64 || !blob.parent().is_some_and(|dir| dir.ends_with("blobs")) {
+        return Ok(None);
+    }
+    Ok(Some(sha256_of(path)?.eq_ignore_ascii_case(&name)))
+}
+
 fn sha256_of(path: &Path) -> Result<String, files::Error> {
     let mut file = File::open(path).map_err(files::Error::new("read", path))?;
     let mut hasher = Sha256::new();

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use cache::ModelCache;
+pub use download::matches_checksum;
 use environment::Environment;
 pub use error::HubError;
 pub use name::HubName;
@@ -88,7 +89,8 @@ impl HubSnapshot {
         Ok(())
     }
 
-    fn has_weights(&self) -> bool {
+    /// Whether the cache has all of the safetensors files.
+    pub fn has_weights(&self) -> bool {
         self.weight_files().is_ok_and(|files| files.iter().all(|file| self.has(file)))
     }
 

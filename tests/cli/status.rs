@@ -17,8 +17,8 @@ fn a_run_is_stopped_running_or_finished() {
     let empty = run_in(dir, &["status"]).ok().stdout;
     assert!(empty.contains("There is no run") && empty.contains(" train FILE"), "{empty}");
 
-    let sets = ["run.dir=runs/a", "train.steps=6", "train.stop_after=3"];
-    run_in(dir, &train_args(&[], &sets)).ok();
+    let sets = ["train.steps=6", "train.stop_after=3"];
+    run_in(dir, &train_args(&["runs/a"], &sets)).ok();
     let status = || -> Value {
         serde_json::from_str(&run_in(dir, &["status", "runs/a", "--json"]).ok().stdout).unwrap()
     };

@@ -19,6 +19,10 @@ fn in_golden(command: &str) -> Ran {
 fn a_checkpoint_after_the_last_receipt_is_not_covered_by_a_trusted_chain() {
     let temp = tempfile::tempdir().unwrap();
     train(temp.path(), &["train.steps=9", "train.receipt_every=4", "train.stop_after=6"]).ok();
+    // A run that is killed, and not stopped, has no receipt for its unfinished segment.
+    let log = temp.path().join("receipts.jsonl");
+    let receipts = fs::read_to_string(&log).unwrap();
+    fs::write(&log, String::from_iter(receipts.split_inclusive('\n').take(2))).unwrap();
     let run = temp.path().to_str().unwrap();
     let found = neuroshard(&["verify", run, "--json"]).ok().stdout;
     assert!(found.contains("later than the last receipt"), "{found}");
@@ -41,6 +45,30 @@ fn it_says_what_it_has_not_checked() {
         let is_told = |line: &str| line.starts_with("not checked") && line.contains(words);
         assert!(text.lines().any(is_told), "{text}");
     }
+}
+
+#[test]
+fn changed_weights_of_a_hugging_face_model_are_found() {
+    let temp = copy_golden("hf-folder");
+    let model = temp.path().to_str().unwrap();
+    let found = neuroshard(&["verify", model, "--json"]).ok().stdout;
+    let found: Value = serde_json::from_str(&found).unwrap();
+    let trusting = ["verify", model, "--trust", found["weights"].as_str().unwrap()];
+    neuroshard(&trusting).ok();
+    let shard = temp.path().join("model-00001-of-00003.safetensors");
+    let mut bytes = fs::read(&shard).unwrap();
+    *bytes.last_mut().unwrap() ^= 0x80;
+    fs::write(&shard, &bytes).unwrap();
+    neuroshard(&["verify", model]).ok();
+    neuroshard(&trusting).refused(1, &[]);
+
+    // In the Hub's cache, a file is a link to a blob that is named after its SHA-256.
+    let blob = temp.path().join("blobs").join("0".repeat(64));
+    fs::create_dir(temp.path().join("blobs")).unwrap();
+    fs::rename(&shard, &blob).unwrap();
+    std::os::unix::fs::symlink(&blob, &shard).unwrap();
+    let ran = neuroshard(&["verify", model]).refused(1, &[]);
+    assert!(ran.stdout.contains("000 has changed"), "{}", ran.stdout);
 }
 
 #[test]

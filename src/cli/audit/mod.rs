@@ -54,7 +54,7 @@ pub struct Args {
 
 const AFTER_HELP: &str = "\
 Examples:
-  neuroshard audit runs/proved
+  neuroshard audit runs/book
   neuroshard audit runs/proved --at 57 --set device.kind=cuda
   neuroshard audit runs/archived/anna --member anna --sample 2
   neuroshard audit answer.json --model runs/books
@@ -100,11 +100,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 }
 
 impl Args {
-    fn kind(&self) -> Result<PathKind, InspectError> {
+    fn kind(&self) -> Result<PathKind, Failure> {
         if self.path == Path::new("-") {
             return Ok(PathKind::Completion);
         }
-        Ok(match PathKind::detect(&self.path)? {
+        Ok(match PathKind::resolve(&self.path)? {
             PathKind::Stream => PathKind::Completion,
             // The parser can say what is wrong with a damaged response.
             PathKind::Text | PathKind::Unknown if self.model.is_some() => PathKind::Completion,

@@ -62,10 +62,7 @@ fn remove(args: &RemoveArgs, out: &mut Stdout) -> Result<CommandStatus, Failure>
 
 /// The pool's own directory, for that of a run or a node.
 fn pool_dir(dir: &Path) -> PathBuf {
-    let run = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
-    let candidates =
-        [run.with_added_extension("pool"), dir.join("trainer/pool"), dir.join("auditor/pool")];
-    candidates.into_iter().find(|it| it.is_dir()).unwrap_or_else(|| dir.to_owned())
+    crate::job::pool_directory(dir).unwrap_or_else(|| dir.to_owned())
 }
 
 pub(super) fn print_event(event: PoolEvent) {

@@ -18,8 +18,8 @@ use crate::job::{PathKind, RunStatus, pool_directory, read_inclusion_proof};
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Args {
-    /// A run, checkpoint, model, dataset, member's directory, pool, genesis file or invitation, or
-    /// a directory of those. Default: list what is in the current directory.
+    /// A run, checkpoint, model (also by its name on the Hub), dataset, member's directory, pool,
+    /// genesis file or invitation, or a directory of those. Default: the current directory.
     #[arg(value_name = "PATH")]
     paths: Vec<PathBuf>,
     /// Plot the runs and members instead: as a page of charts, or as a picture of the loss. An
@@ -33,8 +33,8 @@ pub struct Args {
 
 const AFTER_HELP: &str = "\
 Examples:
+  neuroshard status runs/book
   neuroshard status
-  neuroshard status runs/books
   neuroshard status runs --out report.html
 
 Exit codes:
@@ -98,7 +98,7 @@ fn print_all(views: Vec<StatusView>, out: &mut Stdout) -> Result<(), Failure> {
 }
 
 fn read(path: &Path) -> Result<StatusView, Failure> {
-    let kind = PathKind::detect(path)?;
+    let kind = PathKind::resolve(path)?;
     let view = match kind {
         PathKind::Run => run::view(path, RunStatus::read(path)?, pool_view(path)?),
         PathKind::Checkpoint => model::checkpoint_view(path)?,

@@ -4,19 +4,21 @@ use std::fmt::Display;
 use std::path::Path;
 
 use neuroshard_base::plot::format_si;
-use neuroshard_train::checkpoint::SavedCheckpoint;
-use neuroshard_train::export::HfDir;
+use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_train::model::Dims;
 use neuroshard_train::train::{Parent, PrivacyStatement, saved_dims};
 use serde_json::json;
 
 use super::StatusView;
 use crate::cli::Failure;
+use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
+use crate::job::HuggingFaceSummary;
 
 /// Its JSON is the manifest, with the shape and hash of every tensor.
 pub fn checkpoint_view(path: &Path) -> Result<StatusView, Failure> {
-    let saved = SavedCheckpoint::open(path)?;
+    // The base model of an adapter has no optimizer state.
+    let saved = SavedCheckpoint::open_groups(path, &[TensorGroup::Weights])?;
     Ok(StatusView::new(serde_json::to_value(saved.manifest())?, move |out| {
         let manifest = saved.manifest();
         let size_bytes: u64 = manifest.files.iter().map(|file| file.size_bytes).sum();
@@ -35,14 +37,27 @@ pub fn checkpoint_view(path: &Path) -> Result<StatusView, Failure> {
     }))
 }
 
-pub fn hugging_face_view(dir: &Path) -> Result<StatusView, Failure> {
-    let config = *HfDir::open(dir)?.model();
+pub fn hugging_face_view(name: &Path) -> Result<StatusView, Failure> {
+    let HuggingFaceSummary { origin, dims, context, local_bytes, tokenizer_problem } =
+        HuggingFaceSummary::read(name)?;
     let json = json!({
-        "model": config.dims, "parameters": config.dims.parameters(), "context": config.positions,
+        "origin": origin, "model": dims, "parameters": dims.parameters(), "context": context,
+        "local_bytes": local_bytes, "has_tokenizer": tokenizer_problem.is_none(),
     });
+    let name = name.to_string_lossy().into_owned();
     Ok(StatusView::new(json, move |out| {
-        row(out, "model", describe_dims(&config.dims))?;
-        row(out, "context", format_args!("{} tokens", config.positions))
+        row(out, "Hugging Face", origin)?;
+        row(out, "model", describe_dims(&dims))?;
+        row(out, "context", format_args!("{context} tokens"))?;
+        match local_bytes {
+            0 => row(out, "weights", "not on this machine")?,
+            bytes => row(out, "weights", format_si(bytes as f64, "B") + " on this machine")?,
+        }
+        if let Some(problem) = tokenizer_problem {
+            return row(out, "tokenizer", problem);
+        }
+        let tune = command_line(["train", "FILE", "--from", &name]);
+        next_commands(out, &[("try it", command_line(["chat", &name])), ("fine-tune it", tune)])
     }))
 }
 

@@ -84,7 +84,7 @@ fn print(dir: &Path, status: &RunStatus, out: &mut Stdout) -> Result<(), Failure
     if let Some(last) = status.last_step {
         progress += &format!(", {} tokens", format_si(last.tokens as f64, ""));
     }
-    if let Some(seconds) = status.seconds_left().filter(|seconds| *seconds > 0.0) {
+    if let Some(seconds) = status.seconds_left().filter(|seconds| *seconds >= 1.0) {
         progress += &format!(", about {} left", format_duration(seconds));
     }
     row(out, "progress", progress)?;

@@ -1,6 +1,6 @@
 //! Verifies checkpoints, and compares those of a run with its receipts.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files::Storage;
@@ -8,7 +8,7 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_train::checkpoint::{self, SavedCheckpoint};
 use neuroshard_train::collective;
 use neuroshard_train::run_audit::Mismatch;
-use neuroshard_train::train::{self, BaseModel, SegmentReceiptLog, saved_dims};
+use neuroshard_train::train::{BaseModel, SegmentReceiptLog, saved_dims};
 
 use super::CheckOutcome::{Inconclusive, Invalid, NotCovered, Verified};
 use super::kind::checkpoints_directory;
@@ -22,6 +22,11 @@ pub(super) fn verify_checkpoint(
     trusted: Option<Hash>,
     found: &mut Verification,
 ) -> Result<(), Error> {
+    if let Some(run) = path.parent().filter(|run| RunDir::new(run).lora_base() == path) {
+        let verify = command_line(["verify", &run.join(".").to_string_lossy()]);
+        found.add(Inconclusive, format!("an adapter's base is checked with its run: {verify}"));
+        return Ok(());
+    }
     let Some(saved) = read_whole(path, found) else { return Ok(()) };
     let state = saved.manifest().state_hash;
     found.add_fact("state_hash", state);
@@ -122,7 +127,7 @@ fn read_whole(path: &Path, found: &mut Verification) -> Option<SavedCheckpoint> 
 /// Verifies the frozen weights of `adapter`, if it is a LoRA adapter.
 fn verify_base_model(adapter: &SavedCheckpoint, found: &mut Verification) {
     let Ok(dims) = saved_dims(adapter) else { return };
-    let path: PathBuf = BaseModel::path_for(adapter.path());
+    let path = BaseModel::path_for(adapter.path());
     let base = BaseModel::open(&Storage::Shared, &path, &dims);
     match base.and_then(|base| base.map(|base| base.verify()).transpose()) {
         Ok(Some(())) => {
@@ -134,7 +139,7 @@ fn verify_base_model(adapter: &SavedCheckpoint, found: &mut Verification) {
 }
 
 fn read_receipts(path: &Path, found: &mut Verification) -> Option<SegmentReceiptLog> {
-    let read: Result<_, train::Error> = SegmentReceiptLog::read(path);
+    let read = SegmentReceiptLog::read(path);
     let receipts = read.map_err(|error| found.add_damage(path, error)).ok()?;
     let segments = receipts.segments.len();
     let first = receipts.head.step + 1;
@@ -183,7 +188,7 @@ fn compare_checkpoint(
         let text = format!("intact, but between two receipts; an audit of step {step} checks it");
         return Ok((NotCovered, text));
     }
-    // A run that has stopped in the middle of a segment has no receipt for that segment yet.
+    // A run that is training, or was killed, has no receipt for its current segment yet.
     let train = read_config(run, Some(saved))?.train;
     let every = train.receipt_every;
     let is_due = every > 0 && (step >= train.steps || step / every > last / every);

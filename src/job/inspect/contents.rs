@@ -1,12 +1,11 @@
-//! Verifies datasets, their inclusion proofs, and models in the Hugging Face format.
+//! Verifies datasets and their inclusion proofs.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
-use neuroshard_data::{Corpus, MAX_PROOF_BYTES, Subset, Tokenizer, check_proof};
-use neuroshard_train::export::{self, HfDir};
+use neuroshard_data::{Corpus, MAX_PROOF_BYTES, Subset, check_proof};
 
 use super::CheckOutcome::{Inconclusive, Invalid, NotCovered, Verified};
 use super::Verification;
@@ -49,7 +48,7 @@ pub(super) fn verify_dataset(
     let done = AtomicU64::new(0);
     match corpus.verify(&|bytes| progress.set(done.fetch_add(bytes, Ordering::Relaxed) + bytes)) {
         Ok(()) => {
-            let extent = format!("{} tokens in {} shards", manifest.tokens, manifest.shards.len());
+            let extent = format!("{} tokens", manifest.tokens);
             found.add(Verified, format!("{extent}: every byte matches the root"));
         }
         Err(error) => found.add_damage(dir, error),
@@ -88,31 +87,4 @@ pub(super) fn verify_inclusion_proof(
 /// The bytes of an inclusion proof, if they are within the size limit.
 pub(crate) fn read_inclusion_proof(path: &Path) -> Result<Vec<u8>, files::Error> {
     files::read_regular(path, MAX_PROOF_BYTES).map_err(files::Error::new("read", path))
-}
-
-pub(super) fn verify_model(dir: &Path, found: &mut Verification) -> Result<(), Error> {
-    let model = HfDir::open(dir)?;
-    found.add(Verified, "the tensors have the names and shapes that config.json implies");
-    match read_all_weights(&model) {
-        Ok(()) => found.add(Verified, "every weight can be read, and is finite"),
-        Err(error) => found.add_damage(dir, error),
-    }
-    match model.tokenizer()? {
-        Some((path, bytes)) => match Tokenizer::from_pretrained_json(&path, bytes) {
-            Ok(_) => found.add(Verified, "the tokenizer loads"),
-            Err(error) => found.add_failure(Inconclusive, "the tokenizer does not load", error),
-        },
-        None => found.add(NotCovered, "the tokenizer: there is no tokenizer.json"),
-    }
-    found.add(NotCovered, "that the weights are unchanged: this format has no hashes");
-    Ok(())
-}
-
-fn read_all_weights(model: &HfDir) -> Result<(), export::Error> {
-    let mut values = Vec::new();
-    for weight in model.weights() {
-        values.resize(weight.shape.iter().product(), 0.0);
-        model.read(weight, &mut values)?;
-    }
-    Ok(())
 }

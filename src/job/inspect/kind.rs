@@ -14,8 +14,8 @@ use neuroshard_train::checkpoint;
 use serde::Serialize;
 
 use super::InspectError;
-use crate::job::command_line;
-use crate::job::model::similar_run;
+use crate::job::model::{ModelSource, similar_run};
+use crate::job::{Error, ModelError, command_line};
 
 /// What a path holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -93,6 +93,24 @@ impl PathKind {
         }
         fs::read_dir(path).map_err(unreadable)?;
         Ok(if list_directory(path).is_empty() { Self::Directory } else { Self::Runs })
+    }
+
+    /// Like [`Self::detect`], but a path that does not exist may name a model on the Hugging Face
+    /// Hub, or be `BASE+ADAPTER`. This downloads the model's settings, and not its weights.
+    ///
+    /// # Errors
+    /// Also if the Hub cannot be reached, or has no such model.
+    pub fn resolve(name: impl AsRef<Path>) -> Result<Self, Error> {
+        let name = name.as_ref();
+        match Self::detect(name) {
+            Err(missing @ InspectError::NotFound(..)) => match ModelSource::resolve(name) {
+                Ok(ModelSource::HuggingFace(files)) if files.adapter.is_some() => Ok(Self::Adapter),
+                Ok(_) => Ok(Self::HuggingFaceModel),
+                Err(ModelError::NoSuchDirectory(path, _)) if path == name => Err(missing.into()),
+                Err(error) => Err(error.into()),
+            },
+            detected => Ok(detected?),
+        }
     }
 
     /// What one can do with a `path` of this kind, with a command that is ready to paste.

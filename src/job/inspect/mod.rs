@@ -5,6 +5,7 @@
 
 mod checkpoints;
 mod contents;
+mod hugging_face;
 mod kind;
 mod run_status;
 mod verification;
@@ -13,6 +14,7 @@ use std::io;
 use std::path::PathBuf;
 
 pub(crate) use contents::read_inclusion_proof;
+pub(crate) use hugging_face::HuggingFaceSummary;
 pub use kind::PathKind;
 pub(crate) use kind::{list_directory, pool_directory};
 pub use run_status::{RunState, RunStatus};

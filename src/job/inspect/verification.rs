@@ -7,15 +7,15 @@ use neuroshard_base::crypto::Hash;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{InspectError, PathKind, checkpoints, contents};
+use super::{InspectError, PathKind, checkpoints, contents, hugging_face};
 use crate::job::Error;
 
 /// Something that you got from a source that you trust. Without one, a verification shows only
 /// that the files are consistent with each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TrustAnchor {
-    /// The last hash of a run's receipts, a state hash, a dataset's root or the key that has signed
-    /// it, or the hash of a federation.
+    /// The last hash of a run's receipts, a state hash, the hash of a Hugging Face model's weights,
+    /// a dataset's root or the key that has signed it, or the hash of a federation.
     Hash(Hash),
     /// The genesis file of a federation.
     Genesis(PathBuf),
@@ -67,7 +67,7 @@ pub enum CheckOutcome {
 /// mismatch is not an error: see [`Verification::outcome`].
 pub fn verify(path: impl AsRef<Path>, trust: Option<&TrustAnchor>) -> Result<Verification, Error> {
     let path = path.as_ref();
-    let kind = PathKind::detect(path)?;
+    let kind = PathKind::resolve(path)?;
     let hash = || trust.map(|anchor| anchor.hash_for(path, kind)).transpose();
     let mut found = Verification { kind, facts: Vec::new(), checks: Vec::new() };
     match kind {
@@ -76,11 +76,9 @@ pub fn verify(path: impl AsRef<Path>, trust: Option<&TrustAnchor>) -> Result<Ver
         PathKind::ReceiptLog => checkpoints::verify_receipt_log(path, hash()?, &mut found)?,
         PathKind::Dataset => contents::verify_dataset(path, hash()?, &mut found)?,
         PathKind::InclusionProof => contents::verify_inclusion_proof(path, hash()?, &mut found)?,
-        PathKind::HuggingFaceModel | PathKind::Adapter if trust.is_some() => {
-            let remedy = "whose format has no hash to compare; leave the flag out";
-            return Err(InspectError::WrongAnchor { path: path.to_owned(), kind, remedy }.into());
+        PathKind::HuggingFaceModel | PathKind::Adapter => {
+            hugging_face::verify_model(path, hash()?, &mut found)?;
         }
-        PathKind::HuggingFaceModel | PathKind::Adapter => contents::verify_model(path, &mut found)?,
         PathKind::Member
         | PathKind::Archive
         | PathKind::Chain

@@ -50,7 +50,7 @@ pub(crate) use pretrained::Pretrained;
 pub use prompt::PromptFormat;
 pub use score::Score;
 pub(crate) use score::check_tokenizer_of;
-pub(crate) use source::{ModelSource, tokenizer_file};
+pub(crate) use source::{HfLocation, ModelSource, tokenizer_file};
 pub(crate) use weights::SavedWeights;
 
 use self::device::DeviceNeeds;
@@ -205,7 +205,8 @@ impl Model {
             return Ok(());
         }
         let reason = format!(
-            "{purposes} need grid, but this model is in f32; add --set numerics.profile=grid"
+            "{purposes} need grid, but this model is in f32; `neuroshard export` it, and use the \
+             result, which computes in grid"
         );
         Err(super::Error::invalid("numerics.profile", reason))
     }

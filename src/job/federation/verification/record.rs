@@ -145,9 +145,9 @@ fn verify_fraud_proof(
     found.add_fact("key", fraud.signer);
     found.add_fact("founder", is_founder);
     found.add_fact("span_start", proof.transcript.id.span.first);
-    found.add_fact("federation_name", &proof.genesis.federation.name);
-    found.add(Verified, "this key has signed a result that its own operands contradict");
+    found.add(Verified, "this key has signed a result that is provably wrong");
     trusted.compare_genesis(&proof.genesis, found);
+    found.add_fact("federation_name", &proof.genesis.federation.name);
     if !is_founder {
         found.add(NotCovered, "that the key was a member's: verify the chain to see that");
     }

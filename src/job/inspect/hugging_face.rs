@@ -1,0 +1,117 @@
+//! Describes and verifies a Hugging Face model or adapter, in a directory or on the Hub.
+
+use std::path::{Path, PathBuf};
+
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
+use neuroshard_train::model::Dims;
+use neuroshard_train::train::saved_dims;
+
+use super::CheckOutcome::{Inconclusive, Invalid, NotCovered, Verified};
+use super::Verification;
+use crate::hub;
+use crate::job::model::{HfLocation, ModelSource, Pretrained};
+use crate::job::{Error, InspectError, PathKind};
+
+/// What the settings of a Hugging Face model say. Reading them downloads no weights of the model.
+pub(crate) struct HuggingFaceSummary {
+    /// Its absolute path, or `OWNER/MODEL@COMMIT`. An adapter follows its base after a plus sign.
+    pub origin: String,
+    pub dims: Dims,
+    /// The length of the sequences that it was trained on, in tokens.
+    pub context: usize,
+    /// The size of the weight files that are on this machine.
+    pub local_bytes: u64,
+    /// Why it cannot read or write text, with the remedy.
+    pub tokenizer_problem: Option<String>,
+}
+
+impl HuggingFaceSummary {
+    pub fn read(name: &Path) -> Result<Self, Error> {
+        let model = open(name)?;
+        let weights = weight_files(model.files.base.dir())?;
+        Ok(Self {
+            origin: model.files.origin(),
+            dims: saved_dims(&model.describe()?)?,
+            context: model.positions(),
+            local_bytes: weights.iter().flat_map(|path| path.metadata()).map(|it| it.len()).sum(),
+            tokenizer_problem: model.tokenizer_problem,
+        })
+    }
+}
+
+pub(super) fn verify_model(
+    name: &Path,
+    trusted: Option<Hash>,
+    found: &mut Verification,
+) -> Result<(), Error> {
+    let model = open(name)?;
+    if matches!(&model.files.base, HfLocation::Hub(snapshot) if !snapshot.has_weights()) {
+        let origin = model.files.origin();
+        found.add(Inconclusive, format!("the weights of {origin} have not been downloaded"));
+        return Ok(());
+    }
+    let has_checksums = compare_checksums(&model, found)?;
+    match &model.tokenizer_problem {
+        Some(problem) => found.add(NotCovered, format!("the tokenizer: {problem}")),
+        None => found.add(Verified, "the tokenizer loads, and fits the model"),
+    }
+    let hashed = model.open_weights().and_then(|it| Ok((it.hash()?, it.dims().lora.is_some())));
+    let Ok((hash, is_adapter)) = hashed.map_err(|error| found.add_damage(name, error)) else {
+        return Ok(());
+    };
+    found.add_fact("weights", hash);
+    found.add(Verified, "every tensor has the shape that the settings imply, and is finite");
+    let hashed = if is_adapter { "the adapter's weights" } else { "the weights" };
+    match trusted {
+        Some(trusted) if trusted == hash => {
+            found.add(Verified, format!("{hashed} have the trusted hash"));
+            found.add(NotCovered, "the other files, which that hash does not cover");
+        }
+        Some(trusted) => found.add(Invalid, format!("the hash of {hashed} is not {trusted}")),
+        None if has_checksums => {}
+        None => {
+            let reason = "this format has no hashes; compare the one above with --trust";
+            found.add(NotCovered, format!("that {hashed} are unchanged: {reason}"));
+        }
+    }
+    found.add(NotCovered, "how it was trained");
+    Ok(())
+}
+
+/// Compares the files that came from the Hub with their checksums. Returns whether all have one.
+fn compare_checksums(model: &Pretrained, found: &mut Verification) -> Result<bool, Error> {
+    let mut has_all = true;
+    for location in model.files.adapter.iter().chain([&model.files.base]) {
+        for path in weight_files(location.dir())? {
+            let name = path.file_name().unwrap_or_default().display();
+            match hub::matches_checksum(&path)? {
+                Some(true) => found.add(Verified, format!("{name} has the Hub's SHA-256")),
+                Some(false) => {
+                    let remedy = "remove it, and it is downloaded again";
+                    let blob = path.canonicalize().unwrap_or(path.clone());
+                    found.add(Invalid, format!("{} has changed; {remedy}", blob.display()));
+                }
+                None => has_all = false,
+            }
+        }
+    }
+    Ok(has_all)
+}
+
+fn open(name: &Path) -> Result<Pretrained, Error> {
+    match ModelSource::resolve(name)? {
+        ModelSource::HuggingFace(files) => Pretrained::open(name, *files),
+        ModelSource::Run | ModelSource::Member => {
+            let kind = PathKind::detect(name)?;
+            let problem = "but also has the files of a run or a member";
+            Err(InspectError::WrongKind { path: name.to_owned(), kind, problem }.into())
+        }
+    }
+}
+
+fn weight_files(dir: &Path) -> Result<Vec<PathBuf>, files::Error> {
+    let names = files::list_names(dir)?.into_iter();
+    let paths = names.filter(|name| name.ends_with(".safetensors")).map(|name| dir.join(name));
+    Ok(paths.filter(|path| path.is_file()).collect())
+}
