@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::plot::format_duration;
 use serde_json::json;
 
-use super::model_args::ModelArgs;
+use super::model_args::{ModelArgs, describe_source};
 use super::output::{Stdout, print_to_stderr, printable};
 use super::{CommandStatus, Failure};
 use crate::job::{EvalOptions, EvalReport, Evaluation, NamedSplit};
@@ -41,9 +41,9 @@ pub struct Args {
 
 const EXAMPLES: &str = "\
 Examples:
-  neuroshard eval runs/books                      # the held-out loss that train printed
-  neuroshard eval runs/books --split validation   # all of the held-out text
-  neuroshard eval runs/books books/ --sequences 16";
+  neuroshard eval runs/book
+  neuroshard eval runs/book --split validation   # all of the held-out text
+  neuroshard eval runs/book books/ --sequences 16";
 
 fn parse_split(name: &str) -> Result<NamedSplit, &'static str> {
     let found = NamedSplit::ALL.into_iter().find(|split| split.to_string() == name);
@@ -86,7 +86,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         }))?;
         return Ok(CommandStatus::Done);
     }
-    out.line(format_args!("checkpoint   {} (step {})", model.path().display(), model.step()))?;
+    let (kind, source) = describe_source(&model);
+    out.line(format_args!("{kind:13}{source}"))?;
     out.line(format_args!("profile      {} on {}", model.profile(), model.device()))?;
     for scored in &report.scored {
         out.line(format_args!("scored       {}", printable(scored)))?;

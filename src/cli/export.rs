@@ -7,6 +7,7 @@ use neuroshard_kernels::ops::Precision;
 use neuroshard_train::export::DEFAULT_FILE_BYTES;
 use serde_json::json;
 
+use super::model_args::describe_source;
 use super::next::next_commands;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
@@ -122,12 +123,8 @@ fn print_summary(
     summary: ExportSummary,
     out: &mut Stdout,
 ) -> Result<(), Failure> {
-    let source = model.path().display();
-    out.line(match model.rounds() {
-        Some(rounds) => format!("member      {source} (after {rounds} rounds)"),
-        None if model.is_hugging_face() => format!("model       {source}"),
-        None => format!("checkpoint  {source} (step {})", model.step()),
-    })?;
+    let (kind, source) = describe_source(model);
+    out.line(format_args!("{kind:12}{source}"))?;
     let ExportSummary { files, tensors, tensor_bytes } = summary;
     let size = format!("{tensors} tensors, {:.2} MB", tensor_bytes as f64 / 1e6);
     let path = &args.out;
@@ -176,8 +173,8 @@ fn transformers_command(dir: &str) -> String {
 
 const AFTER_HELP: &str = "\
 Examples:
-  neuroshard export runs/books books-hf      # for transformers
-  neuroshard export runs/books books.gguf    # for llama.cpp
+  neuroshard export runs/book book.gguf
+  neuroshard export runs/book book-hf       # a directory for transformers
 
 An export has the weights, the tokenizer, the chat template and the license, but not the optimizer's
 state. A LoRA adapter is merged into the weights, unless you choose --format adapter. To export

@@ -14,7 +14,7 @@ pub fn advice_on_command(arguments: &[OsString]) -> Option<String> {
     let words = Vec::from_iter(arguments.iter().map_while(|word| word.to_str()));
     let words = words.strip_prefix(&["help"]).unwrap_or(&words);
     let first = words.first()?;
-    if !cfg!(feature = "federation") && NEED_FEDERATION.contains(first) {
+    if !super::HAS_FEDERATION && NEED_FEDERATION.contains(first) {
         return Some(needs_federation(first));
     }
     // In `audit federation`, the second word could be the user's directory.
@@ -50,7 +50,7 @@ pub fn print_usage_error(error: &clap::Error, arguments: &[OsString]) {
 fn advice_on_flag(command: &clap::Command, flag: &str) -> Option<String> {
     let name = command.get_name();
     let problem = format!("error: `{name}` has no flag {flag}");
-    if !cfg!(feature = "federation") && NEED_FEDERATION.contains(&flag) {
+    if !super::HAS_FEDERATION && NEED_FEDERATION.contains(&flag) {
         return Some(needs_federation(flag));
     }
     let known = FLAGS.iter().find(|(commands, flags, _)| {
@@ -59,7 +59,11 @@ fn advice_on_flag(command: &clap::Command, flag: &str) -> Option<String> {
     if let Some((_, _, remedy)) = known {
         return Some(format!("{problem}; {remedy}\n"));
     }
-    command.get_arguments().find(|argument| argument.get_long() == Some("set"))?;
+    let set = command.get_arguments().find(|argument| argument.get_long() == Some("set"))?;
+    // The commands that run a model take few settings.
+    if set.get_value_names()?.iter().any(|name| name.starts_with("device.")) {
+        return None;
+    }
     let key = flag.strip_prefix("--")?.replace('-', "_");
     let settings = crate::config::settings_named(&key).into_iter();
     let uses = Vec::from_iter(settings.map(|setting| format!("--set {setting}=VALUE")));

@@ -8,7 +8,8 @@ use crate::job::{Model, ModelOptions, RunConfig};
 #[derive(Clone, Debug, clap::Args)]
 pub struct ModelArgs {
     /// A run, a checkpoint, a member's directory, a Hugging Face directory, or a name on the
-    /// Hugging Face Hub such as OWNER/NAME[@REVISION].
+    /// Hugging Face Hub such as OWNER/NAME[@REVISION]. An adapter works too, and BASE+ADAPTER
+    /// chooses its base model.
     #[arg(value_name = "MODEL")]
     model: PathBuf,
     #[command(flatten)]
@@ -28,6 +29,7 @@ impl ModelArgs {
 pub struct InferenceDeviceArgs {
     /// Choose the device, as in device.kind=cpu, device.index=1 or device.threads=4. This never
     /// changes results. Default: a GPU if it can compute and hold the model, or else all cores.
+    /// numerics.profile=f32 computes as transformers does in f32, on the CPU.
     #[arg(long = "set", value_name = "device.KEY=VALUE", value_parser = parse_device_setting,
           help_heading = "Advanced")]
     overrides: Vec<String>,
@@ -36,14 +38,29 @@ pub struct InferenceDeviceArgs {
 impl InferenceDeviceArgs {
     /// The latest checkpoint on this device.
     pub fn model_options(&self) -> Result<ModelOptions, Failure> {
-        let device = RunConfig::load(None, &self.overrides)?.device;
-        Ok(ModelOptions { device, ..ModelOptions::default() })
+        let RunConfig { device, numerics, .. } = RunConfig::load(None, &self.overrides)?;
+        let profile = self.overrides.iter().any(|it| is_profile(it)).then_some(numerics.profile);
+        Ok(ModelOptions { device, profile, ..ModelOptions::default() })
     }
 }
 
 fn parse_device_setting(text: &str) -> Result<String, &'static str> {
-    match text.trim_start().starts_with("device.") {
+    match text.trim_start().starts_with("device.") || is_profile(text) {
         true => Ok(text.to_owned()),
-        false => Err("only settings of the device apply here, such as device.kind=cpu"),
+        false => Err("only numerics.profile and device settings apply, such as device.kind=cpu"),
+    }
+}
+
+fn is_profile(setting: &str) -> bool {
+    setting.split('=').next().is_some_and(|key| key.trim() == "numerics.profile")
+}
+
+/// The kind of `model` and where it is, for the first line of a report.
+pub fn describe_source(model: &Model) -> (&'static str, String) {
+    let path = model.path().display();
+    match model.rounds() {
+        Some(rounds) => ("member", format!("{path} (after {rounds} rounds)")),
+        None if model.is_hugging_face() => ("model", path.to_string()),
+        None => ("checkpoint", format!("{path} (step {})", model.step())),
     }
 }

@@ -38,7 +38,7 @@ fn a_run_from_a_hugging_face_model_derives_its_own_schedule() {
     run_in(dir, &["export", "r", "hf"]).ok();
     let job = ["data.dir=text", "train.steps=40", "train.batch_sequences=1", "train.stop_after=1"];
     let adapter = settings(dir, "direct", "train --out direct --from hf --lora 2", &job).optim;
-    let full = settings(dir, "full", "train --out --out full --from hf", &job).optim;
+    let full = settings(dir, "full", "train --out full --from hf", &job).optim;
     // The settings of the converted model itself are those of a longer job with a larger batch.
     let base = Manifest::read(&dir.join("direct/lora-base")).unwrap().config;
     let base = RunConfig::from_text("base", &base, &[]).unwrap().optim;

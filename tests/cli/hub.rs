@@ -7,11 +7,13 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::{fs, thread};
 
-use serde_json::Value;
+use neuroshard::job::Model;
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::fine_tuning::pretrained;
 use crate::process::{PROGRAM, Ran, state_hash};
+use crate::serve::Server;
 
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
 
@@ -98,7 +100,7 @@ fn weights_are_not_requested_unless_they_can_be_used() {
     hub.run("export r hub/lab/other").ok();
     hub.edit("hub/lab/other/config.json", "model_type", "gpt2");
     for command in ["chat lab/other a", "train chats --from lab/other --out never"] {
-        hub.run(command).refused(1, &["model_type", "gpt2"]);
+        hub.run(command).refused(1, &["error: lab/other: model_type", "gpt2"]);
     }
     hub.run("prepare text.txt --tokenizer lab/other --out data").ok();
     assert_eq!(hub.count(&[".safetensors "]), 0);
@@ -143,4 +145,37 @@ fn an_adapter_on_the_hub_finds_its_base_model_only_there() {
     }
     hub.edit("hub/lab/hostile/adapter_config.json", "base_model_name_or_path", "hub/lab/tiny");
     hub.run("eval lab/hostile --logits 5").refused(1, &["hub/lab/tiny", "BASE+lab/hostile"]);
+}
+
+#[test]
+fn a_model_is_named_as_its_user_knows_it() {
+    let hub = FakeHub::start();
+    let dir = hub.temp.path();
+    fs::rename(dir.join("r"), dir.join("my book")).unwrap();
+    for (path, name) in [
+        ("hub/lab/tiny", "tiny"),
+        ("my book", "my-book"),
+        ("my book/checkpoints", "my-book"),
+        ("my book/checkpoints/00000002", "my-book"),
+    ] {
+        assert_eq!(Model::open(dir.join(path)).unwrap().load_served(8).unwrap().name, name);
+    }
+}
+
+#[test]
+fn a_completion_is_audited_against_the_same_model_in_any_form() {
+    let hub = FakeHub::start();
+    let dir = hub.temp.path();
+    hub.run("train chats --lora 2 --steps 2 --from lab/tiny --out tuned").ok();
+    hub.run("export tuned peft --format adapter").ok();
+    let adapted = format!("{0}/hub/lab/tiny+{0}/peft", dir.display());
+    for (served, same, other) in
+        [(dir.join("hub/lab/tiny"), "lab/tiny", "peft"), (adapted.into(), "tuned", "lab/tiny")]
+    {
+        let server = Server::start(&served, &["--name=m"]);
+        let reply = server.ask("/v1/completions", &json!({ "prompt": "a", "max_tokens": 3 }));
+        fs::write(dir.join("reply.json"), reply.to_string()).unwrap();
+        hub.run(&format!("audit reply.json --model {same}")).ok();
+        assert_ne!(hub.run(&format!("audit reply.json --model {other}")).code, Some(0));
+    }
 }

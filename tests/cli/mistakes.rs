@@ -77,7 +77,7 @@ fn a_model_without_a_tokenizer_rejects_other_tokenizers() {
     // The model has its own tokenizer, but no dataset.
     run_in(dir, &["eval", "hf"]).refused(1, &["its own tokenizer but no dataset"]);
     let ran = run_in(dir, &["eval", "hf", "data"]).ok();
-    assert!(ran.stdout.contains("of 16"), "{}", ran.stdout);
+    assert!(ran.stdout.contains("of at most 16"), "{}", ran.stdout);
     let train = ["train", "--out", "more", "--from", "hf"];
     run_in(dir, &train).refused(1, &["hf has a model with its own tokenizer", "--from hf"]);
     fs::remove_file(dir.join("hf/tokenizer.json")).unwrap();

@@ -86,12 +86,13 @@ pub enum Error {
         dir = quote(.0)
     )]
     DatasetChanged(PathBuf),
-    /// The dataset's tokenizer is not the checkpoint's.
+    /// The dataset (first field) has another tokenizer than the model (second).
     #[error(
-        "{0}: prepared with another tokenizer than the checkpoint's; prepare it with --tokenizer \
-         and the checkpoint's tokenizer.json"
+        "{0}: prepared with another tokenizer than the model's; name the raw files instead, or \
+         prepare them with --tokenizer {model}",
+        model = quote(.1)
     )]
-    OtherTokenizer(PathBuf),
+    OtherTokenizer(PathBuf, PathBuf),
     /// The dataset (first field) is real text, but the checkpoint (second) only knows the synthetic
     /// language.
     #[error(

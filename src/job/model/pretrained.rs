@@ -51,7 +51,7 @@ pub struct PretrainedWeights {
 impl Pretrained {
     /// Reads the settings and the tokenizer of `files`, which the user calls `name`.
     pub fn open(name: &Path, files: HfFiles) -> Result<Self, Error> {
-        let mut source = HfDir::open_without_weights(files.base.dir())?;
+        let mut source = files.base.open_without_weights()?;
         let adapter = open_adapter(&files, &mut source)?;
         let dims = Dims { lora: adapter.as_ref().map(|it| it.lora), ..source.model().dims };
         let positions = source.model().positions;
@@ -89,6 +89,11 @@ impl Pretrained {
         let plan = Plan::new(&self.config.parts(), self.data)?;
         let contents = step_zero(&self.config.to_toml()?, &plan, self.attachments.clone());
         Ok(SavedCheckpoint::without_tensors(&self.name, contents))
+    }
+
+    /// The sizes of the model and its adapter.
+    pub fn dims(&self) -> Result<Dims, Error> {
+        Ok(self.config.model.dims()?)
     }
 
     /// Where its tokenizer is, if it has one.

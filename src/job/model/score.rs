@@ -82,7 +82,8 @@ pub fn check_tokenizer_of(
     let read = |name: &str| Ok::<_, ModelError>(saved.attachment(name)?);
     let ours = Tokenizer::from_files(&checkpoint.join(TOKENIZER_FILE), json, read)?;
     let corpus = dataset.corpus().filter(|corpus| corpus.tokenizer().extends(&ours));
-    let corpus = corpus.ok_or_else(|| ModelError::OtherTokenizer(dir.to_owned()))?;
+    let other = || ModelError::OtherTokenizer(dir.to_owned(), checkpoint.to_owned());
+    let corpus = corpus.ok_or_else(other)?;
     let end = corpus.tokenizer().end_of_text();
     let stops = end == ours.end_of_text() || super::listed_stop_tokens(saved)?.contains(&end);
     // Training on chats adds their stop tokens to the model's.

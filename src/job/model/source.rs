@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::metrics::RunDir;
 use neuroshard_train::checkpoint::TensorGroup;
-use neuroshard_train::export::{BaseModelName, CONFIG_FILE, PeftAdapter, TOKENIZER_FILE};
+use neuroshard_train::export::{
+    self, BaseModelName, CONFIG_FILE, HfDir, PeftAdapter, TOKENIZER_FILE,
+};
 
 use super::locate::{check_directory, checkpoints_of, find_checkpoint};
 use super::{ModelError, member};
@@ -140,6 +142,17 @@ impl HfLocation {
             Self::Local(dir) => dir,
             Self::Hub(snapshot) => snapshot.dir(),
         }
+    }
+
+    /// Checks that the architecture is supported. An error names the model, not the cache.
+    pub fn open_without_weights(&self) -> Result<HfDir, export::Error> {
+        HfDir::open_without_weights(self.dir()).map_err(|error| match (self, error) {
+            (Self::Hub(snapshot), export::Error::Rejected { what, remedy, .. }) => {
+                let path = snapshot.pinned_name().repository().into();
+                export::Error::Rejected { path, what, remedy }
+            }
+            (_, error) => error,
+        })
     }
 
     /// Downloads the weights, unless they are here.
