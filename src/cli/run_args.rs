@@ -78,14 +78,7 @@ impl RunArgs {
                 self.check_not_set(flag, "train.tokens")?;
             }
         }
-        let resumed = self.resume.clone().flatten();
-        if resumed.is_some() && (self.out.is_some() || self.from.is_some()) {
-            return Err(
-                "--resume RUN continues that run in place; for a new run that starts from \
-                        it, write --from RUN --out NEW"
-                    .into(),
-            );
-        }
+        let resumed = self.resumed_run()?;
         for (flag, dir) in [("--out", &self.out), ("--resume", &resumed)] {
             if dir.is_some() {
                 self.check_not_set(flag, "run.dir")?;
@@ -152,6 +145,20 @@ impl RunArgs {
         Ok(settings)
     }
 
+    /// The run that `--resume` names, if it names one.
+    fn resumed_run(&self) -> Result<Option<PathBuf>, Failure> {
+        let Some(Some(run)) = &self.resume else { return Ok(None) };
+        let problem = if run.is_file() {
+            "names a file instead of a run; to resume the run on that text, put --resume last"
+        } else if self.out.is_some() || self.from.is_some() {
+            "continues that run in place; for a new run that starts from it, write --from RUN \
+             --out NEW"
+        } else {
+            return Ok(Some(run.clone()));
+        };
+        Err(format!("--resume {} {problem}", quote(run)).into())
+    }
+
     fn check_not_set(&self, flag: &str, key: &str) -> Result<(), Failure> {
         if self.overrides.iter().any(|set| key_of(set) == key) {
             return Err(format!("{flag} and --set {key} decide the same thing; remove one").into());
@@ -162,38 +169,41 @@ impl RunArgs {
 
 /// Explains a DATA argument that was probably meant as something else.
 fn check_data(path: &Path) -> Result<(), Failure> {
-    let name = quote(path);
     let run = RunDir::new(path);
     let text = path.to_string_lossy();
     let key = text.split_once('=').map(|(key, _)| key);
     let is_missing = path.try_exists().is_ok_and(|exists| !exists);
     let problem = if is_missing && key.is_some_and(|it| it.contains('.') && !it.contains('/')) {
-        format!("looks like a setting: write --set {name}")
+        format!("looks like a setting: write --set {}", quote(path))
+    } else if is_missing && path.extension().is_some() {
+        "does not exist".to_owned()
     } else if is_missing {
         format!(
             "does not exist, and should be the text to train on. To name a new run, write --out \
-             {name}; to continue a run, use --resume RUN"
+             {}; to continue a run, use --resume RUN",
+            quote(path)
         )
     } else if run.config().is_file() && (run.metrics().is_file() || run.checkpoints().is_dir()) {
         format!(
-            "is a run, not text to train on. To continue it, write --resume {name}; to start \
-             from its model, write --from {name} --out NEW"
+            "is a run, not text to train on. To continue it, write --resume {0}; to start from \
+             its model, write --from {0} --out NEW",
+            quote(path)
         )
     } else if path.is_file() && path.extension().is_some_and(|it| it == "toml") {
-        format!("looks like a config file: write --config {name}")
+        format!("looks like a config file: write --config {}", quote(path))
     } else {
         return Ok(());
     };
-    Err(format!("{name} {problem}").into())
+    Err(format!("{} {problem}", quote(path)).into())
 }
 
 /// Accepts what `--size` can turn into settings.
-fn size(text: &str) -> Result<String, Failure> {
+pub fn size(text: &str) -> Result<String, Failure> {
     parse_size(text)?;
     Ok(text.to_owned())
 }
 
-fn count(text: &str) -> Result<u64, &'static str> {
+pub fn count(text: &str) -> Result<u64, &'static str> {
     parse_count(text).ok_or("use a number from 1 up, such as 300, 20k, 20M or 1.5B")
 }
 

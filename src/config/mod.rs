@@ -25,6 +25,8 @@ use std::io;
 use std::path::Path;
 
 pub(crate) use defaults::{Context, Devices, Fit, Hardware, Origin, ParentRun};
+#[cfg(feature = "federation")]
+pub(crate) use defaults::{MAX_EPOCHS, SIZE_KEYS};
 use document::Document;
 pub use document::changes;
 pub use error::{Diagnostic, Error};

@@ -202,9 +202,27 @@ fn founding_needs_a_directory_for_a_model_and_warns_of_many_epochs() {
     run_in(dir, &[&new[..], &["--member=a", "--from=b"]].concat()).refused(1, &["add --dir"]);
     let words = Vec::from_iter((1..=3000).map(|number| format!("word{number} ")));
     fs::write(dir.join("text.txt"), words.concat()).unwrap();
-    let flags = ["--dir=a", "text.txt", "--set=train.seq_len=16"];
+    let flags = ["--dir=a", "text.txt", "--set=train.seq_len=16", "--tokens=10M"];
     let warnings = run_in(dir, &[&new[..], &flags].concat()).ok().stderr;
     assert!(warnings.contains("epochs of the dataset"), "{warnings}");
+}
+
+#[test]
+fn a_new_model_and_its_budget_suit_the_text() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let words = Vec::from_iter((1..=30_000).map(|number| format!("word{number} ")));
+    fs::write(dir.join("text.txt"), words.concat()).unwrap();
+    let create = |name: &str, flags: &[&str]| {
+        let create = ["federation", "create", "text.txt", "--no-start", "--dir", name];
+        let warnings = run_in(dir, &[&create, flags].concat()).ok().stderr;
+        assert!(!warnings.contains("epochs of the dataset"), "{warnings}");
+        fs::read_to_string(dir.join(name).join("genesis.toml")).unwrap()
+    };
+    let fitted = create("a", &[]);
+    assert!(fitted.contains("\nwidth = ") && fitted.contains("sequences = 2\n"), "{fitted}");
+    let given = create("b", &["--size=nano", "--set=train.batch_sequences=4"]);
+    assert!(!given.contains("\nwidth = ") && given.contains("sequences = 4\n"), "{given}");
 }
 
 #[test]

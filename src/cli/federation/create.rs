@@ -5,19 +5,21 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
-use neuroshard_base::plot::format_duration;
+use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_base::shell::quote;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, RoundTimes};
 
 use super::datasets::DatasetPrinter;
 use super::start::refuse_launcher;
 use super::tolerance::change_lines;
-use super::train::MemberJob;
+use super::train::TrainerLaunch;
 use super::{MEMBER_DIR, genesis, node_report, speedup, succession};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
+use crate::cli::run_args::{count, size};
 use crate::cli::values::positive;
 use crate::cli::{CommandStatus, Failure};
+use crate::config::parse_size;
 use crate::job::StopSignal;
 use crate::job::federation::{
     Founder, GENESIS_FILE, GenesisConfig, InvitationConfig, NodeConfig, NodeDir, Predecessor,
@@ -42,12 +44,15 @@ pub struct Args {
     /// The text to train on: files, folders, or a prepared dataset. Default: synthetic stories.
     #[arg(value_name = "DATA")]
     data: Vec<PathBuf>,
-    /// The size of a new model: a preset, such as tiny or 1b.
-    #[arg(long, value_name = "SIZE", conflicts_with_all = ["from", "predecessor"])]
+    /// Model size: a number of parameters (4m, 125m, 7b) or a preset (nano, tiny). Default: one
+    /// that suits the text and this machine's CPU.
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    #[arg(conflicts_with_all = ["from", "predecessor"])]
     size: Option<String>,
-    /// How many tokens all members train on together. Default: 1000 rounds.
-    #[arg(long, value_name = "N")]
-    tokens: Option<String>,
+    /// How many tokens all members train on together, such as 20M or 1.5B. Default: 1000 rounds;
+    /// for a new model, at most four epochs of the text.
+    #[arg(long, value_name = "N", value_parser = count)]
+    tokens: Option<u64>,
     /// Continue a trained model, which determines the size and the tokenizer.
     #[arg(long, value_name = "MODEL")]
     from: Option<PathBuf>,
@@ -144,6 +149,11 @@ fn describe(
 ) -> Result<(), Failure> {
     if starts && genesis.members.len() == 1 && !config.data.is_empty() {
         genesis::print_model(genesis, out)?;
+        let tokens = genesis.total_batches() as f64 * genesis.tokens_per_batch() as f64;
+        out.line(format_args!(
+            "budget      {} tokens of all members; --size and --tokens choose others",
+            format_si(tokens, "")
+        ))?;
     } else {
         genesis::show(genesis, out)?;
         speedup::print_expected(genesis, out)?;
@@ -207,7 +217,7 @@ fn start(
     ]);
     next_commands(out, &next)?;
     out.line("")?;
-    MemberJob::new(TrainerConfig::new(dir)).run_beside(node, &stop, out)
+    TrainerLaunch::new(TrainerConfig::new(dir)).run_beside(node, &stop, out)
 }
 
 /// Writes an invitation to a new file in the working directory, and returns the file's name.
@@ -280,7 +290,7 @@ impl Args {
             founder,
             predecessor,
             file: self.config.clone(),
-            overrides: self.settings(),
+            overrides: self.settings()?,
             data: self.data.clone(),
             speeds,
             slowest: slowest
@@ -289,13 +299,13 @@ impl Args {
     }
 
     /// The settings of `--set`, and those that have flags of their own.
-    fn settings(&self) -> Vec<String> {
+    fn settings(&self) -> Result<Vec<String>, Failure> {
         let budget = if self.predecessor.is_some() { "federation.tokens" } else { "train.tokens" };
-        let mut settings = self.overrides.clone();
-        settings.extend(self.size.as_ref().map(|size| format!("model.preset={size}")));
-        settings.extend(self.tokens.as_ref().map(|tokens| format!("{budget}={tokens}")));
+        let mut settings = self.size.as_deref().map(parse_size).transpose()?.unwrap_or_default();
+        settings.extend_from_slice(&self.overrides);
+        settings.extend(self.tokens.map(|tokens| format!("{budget}={tokens}")));
         settings.extend(self.lora.map(|rank| format!("model.lora_rank={rank}")));
-        settings
+        Ok(settings)
     }
 }
 

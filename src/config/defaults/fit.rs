@@ -161,7 +161,7 @@ fn sizes() -> Vec<model::Config> {
 const SHAPES: [[usize; 5]; 4] =
     [[64, 2, 2, 1, 192], [96, 3, 3, 1, 256], [128, 4, 4, 2, 352], [576, 8, 9, 3, 1536]];
 /// Any of these settings fixes the size of the model.
-const SIZE_KEYS: [&str; 7] = [
+pub(crate) const SIZE_KEYS: [&str; 7] = [
     "model.preset",
     "model.width",
     "model.layers",
@@ -172,7 +172,7 @@ const SIZE_KEYS: [&str; 7] = [
 ];
 
 /// Up to four epochs are nearly as good as fresh text (Muennighoff et al. 2023, arXiv:2305.16264).
-const MAX_EPOCHS: u64 = 4;
+pub(crate) const MAX_EPOCHS: u64 = 4;
 /// The most weights in the blocks for each token of the text.
 const WEIGHTS_PER_TOKEN: u64 = 3;
 /// The fewest training tokens for each weight in the blocks, if the text has that many.

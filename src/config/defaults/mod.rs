@@ -16,6 +16,7 @@ use std::fmt;
 pub(crate) use arithmetic::Devices;
 pub(super) use batch::{steps_for_tokens, token_budget};
 pub(crate) use fit::Fit;
+pub(crate) use fit::{MAX_EPOCHS, SIZE_KEYS};
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::{Dataset, Manifest};
 use neuroshard_train::defaults::{
@@ -120,7 +121,12 @@ pub(super) fn derive(
     run.derive_checkpoint_period();
     run.derive_receipts();
     errors.merge(run.derive_privacy());
-    Derived { config: run.config, explanations: run.choices.into_explanations() }
+    let mut explanations = run.choices.into_explanations();
+    // The setting is a float only so that it can be written as 2e9.
+    for budget in explanations.iter_mut().filter(|it| it.key == "train.tokens") {
+        budget.value = budget.value.as_f64().map(|tokens| tokens as u64).into();
+    }
+    Derived { config: run.config, explanations }
 }
 
 /// The state of [`derive`].

@@ -14,8 +14,9 @@ use neuroshard_node::node::{self, KEY_FILE, SPOOL};
 use neuroshard_protocol::{MAX_BATCHES, MAX_ROUND_STEPS};
 use neuroshard_train::model::Dims;
 
+use super::fit::{budget_settings, size_settings};
 use super::predecessor::Predecessor;
-use crate::config::{GenesisFile, RunConfig, load_genesis, load_new_genesis};
+use crate::config::{GenesisFile, RunConfig, SIZE_KEYS, load_genesis, load_new_genesis};
 use crate::job::Error;
 use crate::job::data::options_for_text;
 use crate::job::federation::agreed::{InitialModel, node_history, set_dataset};
@@ -256,11 +257,14 @@ impl GenesisConfig {
         let dataset = prepared.as_ref().map(|text| text.dir.clone()).or(genesis.data.dir.take());
         if let Some(dir) = &dataset {
             let manifest = Manifest::load(dir)?;
-            if manifest.is_masked() {
-                genesis = self.settings(file, model, Some(dir))?;
-                if let Some(problem) = manifest.cut_chats(genesis.train.seq_len) {
-                    return Err(ValidationErrors::single(dir.display(), problem).into());
-                }
+            let chats = manifest.is_masked().then_some(dir.as_path());
+            if model.is_none() && prepared.is_some() && !genesis.privacy.is_on() {
+                genesis = self.fitted_to(dir, &manifest, file, chats)?;
+            } else if chats.is_some() {
+                genesis = self.settings(file, model, chats)?;
+            }
+            if let Some(problem) = chats.and_then(|_| manifest.cut_chats(genesis.train.seq_len)) {
+                return Err(ValidationErrors::single(dir.display(), problem).into());
             }
             warn_of_epochs(&genesis, manifest.tokens);
         }
@@ -271,6 +275,31 @@ impl GenesisConfig {
             model.add_to(&mut genesis, &node_history(node))?;
         }
         Ok(genesis)
+    }
+
+    /// Loads the settings of a new model, with a size and a budget that suit its `dataset` unless
+    /// they are given.
+    fn fitted_to(
+        &self,
+        dataset: &Path,
+        manifest: &Manifest,
+        file: &GenesisFile,
+        chats: Option<&Path>,
+    ) -> Result<Genesis, Error> {
+        let is_given = |setting: &str| {
+            let mut names = setting.split(['.', '=']);
+            let section = names.next().unwrap_or_default();
+            self.given(section, names.next().unwrap_or_default()).is_ok_and(|it| it.is_some())
+        };
+        let mut fitted = self.clone();
+        if !SIZE_KEYS.into_iter().any(is_given) {
+            fitted.overrides.extend(size_settings(dataset)?);
+        }
+        if !["train.steps", "train.tokens", "federation.tokens"].into_iter().any(is_given) {
+            let budget = budget_settings(&fitted.settings(file, None, chats)?, manifest);
+            fitted.overrides.extend(budget.into_iter().filter(|setting| !is_given(setting)));
+        }
+        fitted.settings(file, None, chats)
     }
 
     /// Loads the settings, with the defaults that an initial model, the directory of a dataset of
@@ -391,7 +420,7 @@ fn set_shares(members: &mut [GenesisMember], speeds: &[(String, f64)]) -> Result
     Ok(())
 }
 
-/// The default budget ignores the size of a text, and one round may be too long for a few chats.
+/// A budget may ignore the size of its text, and one round may be too long for a few chats.
 fn warn_of_epochs(genesis: &Genesis, dataset_tokens: u64) {
     let tokens = genesis.total_batches() as f64 * genesis.tokens_per_batch() as f64;
     let epochs = tokens / dataset_tokens as f64;

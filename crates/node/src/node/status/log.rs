@@ -42,13 +42,20 @@ impl StatusLog {
         let mut facts = BTreeMap::new();
         facts.insert(Subject::Node, status.state(commands, now));
         if status.phase == NodePhase::Stopped {
+            // A stop on request is no reason for a warning.
+            if status.failure.is_none() && !status.is_removed(status.member) {
+                return vec!["phase: stopped".into()];
+            }
             return facts.values().map(|state| line(state, "")).collect();
         }
         // Every node starts without connections.
         if status.phase == NodePhase::TooFewMembers && now < status.started + STARTUP_SECONDS {
             return Vec::new();
         }
-        facts.insert(Subject::Trainer, status.trainer(commands));
+        // A trainer that has started with the node needs a moment to announce itself.
+        if status.has_trainer || now >= status.started + STARTUP_SECONDS {
+            facts.insert(Subject::Trainer, status.trainer(commands));
+        }
         facts.extend(status.fault_notice().map(|fact| (Subject::SelfCheck, fact)));
         for member in status.others() {
             let name = format!("member {}", member.name);
