@@ -117,7 +117,7 @@ fn print_inputs(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
     match (config.data.first_dir().filter(|_| total == 0.0), dataset.entropy_floor()) {
         (Some(dir), _) => out.line(format_args!(
             "data      {}: {} training and {} held-out sequences of {} tokens{}",
-            dir.display(),
+            dataset_name(dir, dataset),
             loader.num_train(),
             loader.num_heldout(),
             train.seq_len,
@@ -130,6 +130,18 @@ fn print_inputs(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
         (None, None) => {}
     }
     Ok(())
+}
+
+/// The directory of a dataset or, if that is only a hash in the cache, the names of its files.
+fn dataset_name(dir: &Path, dataset: &Dataset) -> String {
+    let is_cached = dir.parent().is_some_and(|parent| parent.ends_with(neuroshard_data::CACHE_DIR));
+    let Some(corpus) = dataset.corpus().filter(|_| is_cached) else {
+        return dir.display().to_string();
+    };
+    match &corpus.manifest().inputs[..] {
+        [only] => super::output::printable(&only.name),
+        several => format!("{} files", several.len()),
+    }
 }
 
 /// Prints the batch, the optimizer, the privacy budget and the plan's hash.
@@ -188,8 +200,8 @@ fn print_parent(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
     let place = origin.map_or_else(String::new, |origin| format!("{origin}, "));
     out.line(format_args!("from      {place}step {}, state {}", parent.step, parent.state))?;
     match parent.next_sequence {
-        _ if path.is_none() => Ok(()),
-        0 if parent.step > 0 => out.line(
+        _ if path.is_none() || parent.step == 0 => Ok(()),
+        0 => out.line(
             "          data restarts at sequence 0: the dataset, seed or train.seq_len changed",
         ),
         next => out.line(format_args!("          data continues at sequence {next}")),

@@ -91,7 +91,7 @@ def compare_greedy_text(run, model, tokenizer, prompt):
     tokens = tokenizer(prompt)["input_ids"]
     assert tokenizer.decode(tokens) == prompt, (prompt, tokens, tokenizer.decode(tokens))
     new = min(24, model.config.max_position_embeddings - len(tokens))
-    ours = neuroshard("chat", run, "--raw", "--temperature=0", "--tokens", new, "--", prompt, F32)
+    ours = neuroshard("chat", run, "--raw", "--temperature=0", "--tokens", new, F32, "--", prompt)
     given = torch.tensor([tokens])
     made = model.generate(given, attention_mask=torch.ones_like(given), do_sample=False, max_new_tokens=new,
                           pad_token_id=0)
