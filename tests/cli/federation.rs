@@ -127,7 +127,7 @@ fn a_slow_link_gets_one_bit_updates_and_a_run_keeps_enough_rounds() {
 }
 
 #[test]
-fn snapshots_and_batches_follow_from_links_and_compute() {
+fn snapshots_and_shares_follow_from_links_and_compute() {
     let temp = tempfile::tempdir().unwrap();
     let new = pair_in(temp.path());
     // Synchronization takes 2.7 s, or 8 steps. A snapshot of 31 MB takes 126 s, or 13 rounds.
@@ -148,7 +148,7 @@ fn snapshots_and_batches_follow_from_links_and_compute() {
     assert!(ran.stdout.contains("member computes 96."), "{}", ran.stdout);
     assert!(new(&[]).1.contains("overlap_steps = 5\n"));
     let granted = new(&["--member=bern,speed=1e6", "--member=jena,speed=3.2e5"]).1;
-    assert!(granted.contains("batches = 3\n") && granted.contains("batches = 1\n"), "{granted}");
+    assert!(granted.contains("shares = 3\n") && granted.contains("shares = 1\n"), "{granted}");
     new(&["--member=bern,speed=1"]).0.refused(1, &["--member", "once for each member"]);
 }
 
@@ -161,7 +161,7 @@ fn a_genesis_file_shows_the_faults_that_its_grants_survive() {
     new(&["--set=members.1.votes=0", "--set=members.1.shares=4"]).0.ok();
     let shown = run_in(temp.path(), &["status", "f.toml"]).ok().stdout;
     for words in [
-        "jena  votes 0  batches 4",
+        "jena  votes 0  shares 4",
         "blocks: of 1 validator, 0 may be offline and 0 may cheat; they halt if bern is offline\n",
         "rounds: of 2 trainers, 1 may be offline and 0 may cheat\n",
     ] {
