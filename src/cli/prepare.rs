@@ -104,7 +104,7 @@ struct AdvancedPrepareArgs {
 const EXAMPLES: &str = "\
 Examples:
   neuroshard prepare books/ --out data/books
-  neuroshard prepare books/ --out data/more --tokenizer runs/books
+  neuroshard prepare books/ --out data/more --tokenizer runs/book
 `train` prepares raw files by itself. Use this command for a large corpus, or for its options.
 docs/reference/datasets.md describes the input formats, what is skipped, and the output layout.";
 

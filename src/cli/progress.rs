@@ -24,6 +24,8 @@ pub struct ProgressPrinter {
     /// The step after which the run ends.
     steps: u64,
     checkpoint_bytes: u64,
+    /// Whether evaluations read only some of the held-out sequences.
+    is_loss_estimated: bool,
     started: Instant,
     /// When the run must end, with or without all steps.
     deadline: Option<Instant>,
@@ -53,11 +55,20 @@ impl ProgressPrinter {
             ProgressBar::new(steps)
                 .with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
         });
+        let dataset = job.loader.dataset();
+        let has_more = |part: &Dataset| {
+            part.num_heldout(plan.train.seq_len).is_ok_and(|all| all > plan.train.eval_sequences)
+        };
+        let is_loss_estimated = match dataset.sources() {
+            [] => has_more(dataset),
+            sources => sources.iter().any(|source| has_more(&source.dataset)),
+        };
         Self {
             bar,
-            dataset: job.loader.dataset().clone(),
+            dataset: dataset.clone(),
             steps,
             checkpoint_bytes: BYTES_PER_PARAMETER * plan.dims.trainable_parameters(),
+            is_loss_estimated,
             started: Instant::now(),
             deadline: job.deadline,
             first: None,
@@ -195,8 +206,9 @@ impl Observer for ProgressPrinter {
             TrainEvent::Straggler(_) => {}
             TrainEvent::Evaluated(eval) => {
                 let epsilon = eval.epsilon.map(|epsilon| format!(", epsilon {epsilon:.3} so far"));
+                let estimate = if self.is_loss_estimated { " (estimate)" } else { "" };
                 self.line(&format!(
-                    "step {:>6}  held-out loss {:.4}, perplexity {:.2}{}",
+                    "step {:>6}  held-out loss {:.4}{estimate}, perplexity {:.2}{}",
                     eval.step,
                     eval.loss,
                     eval.perplexity,

@@ -143,8 +143,8 @@ fn eval_repeats_the_loss_that_train_printed() {
         [("data.dir=data", 2, true), ("data.dir=plain", 999, false), (mixture, 3, true)]
     {
         _ = fs::remove_dir_all(dir.join("r"));
-        let sets = [data, &format!("train.eval_sequences={sequences}"), "run.dir=r"];
-        let trained = run_in(dir, &train_args(&[], &sets)).ok().stdout;
+        let sets = [data, &format!("train.eval_sequences={sequences}")];
+        let trained = run_in(dir, &train_args(&["r"], &sets)).ok().stdout;
         let logged = metrics(&dir.join("r")).into_iter().rfind(|it| it["kind"] == "eval").unwrap();
         let found = eval(dir, &[]);
         assert_eq!((&found["loss"], &found["tokens"]), (&logged["loss"], &logged["eval_tokens"]));

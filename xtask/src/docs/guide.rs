@@ -24,11 +24,8 @@ const SHORTCUTS: &[(&str, &str)] = &[
     ("range(10, 70)", "range(10, 20)"),
     ("pairs[:200]", "pairs[:4]"),
     ("pairs[200:]", "pairs[4:]"),
-    ("template chatml\n", "template chatml --seq-len 64\n"),
-    (
-        "dir=data/chats\n",
-        "dir=data/chats --set=train.{steps=64,batch_sequences=1} --set optim.lr=0.001\n",
-    ),
+    ("train book.txt\n", "train book.txt --steps 2\n"),
+    ("--out runs/chat\n", "--out runs/chat --seq-len 64 --steps 40 --batch 1 --lr 0.001\n"),
 ];
 
 /// The blocks that need other programs, and what they printed.
@@ -49,6 +46,7 @@ pub fn run(_: &[String]) -> Result {
     };
     let mut sandbox = Sandbox::new()?;
     symlink(program, sandbox.path("bin/neuroshard"))?;
+    fs::copy(PAGE, sandbox.path("book.txt"))?;
     sandbox.set_variable("HF_HOME", sandbox.path("cache"));
     sandbox.set_variable("HF_DATASETS_OFFLINE", "1");
     sandbox.set_variable("no_proxy", "127.0.0.1");
