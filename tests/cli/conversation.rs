@@ -154,6 +154,8 @@ fn a_terminal_has_history_and_line_editing() {
     assert!(terminal.enter("discarded\x03").contains("/bye exits"));
     for keys in ["6\x011\r", "\x1b[A\r"] {
         let answer = send(&mut expected, "16").completion.text;
+        let is_hidden = |c: char| c.is_control() && !"\n\t".contains(c);
+        let answer = answer.replace('\r', "").replace(is_hidden, "\u{fffd}");
         let screen = terminal.enter(keys);
         assert!(!answer.is_empty() && screen.contains(&answer), "{answer:?}, {screen:?}");
     }
@@ -193,14 +195,15 @@ fn a_base_model_continues_beyond_its_context() {
     let temp = tempfile::tempdir().unwrap();
     let run = temp.path().join("run");
     train(&run, &["train.steps=1"]).ok();
-    let once = neuroshard(&["chat", run.to_str().unwrap(), "He"]).ok();
+    let once = neuroshard(&["chat", run.to_str().unwrap(), "He", "--temperature=0"]).ok();
     assert!(once.stderr.contains("stopped after 15 tokens"), "{}", once.stderr);
-    let mut terminal = Terminal::start(&run, &[]);
+    let mut terminal = Terminal::start(&run, &["--temperature=0"]);
     assert!(terminal.read_to_prompt().contains("This is a base model"));
     assert!(terminal.enter("qqqzzz\r").contains("error: "));
     let screen = terminal.enter("He\r");
     assert!(screen.contains(&once.stdout) && screen.contains("Enter for more"), "{screen}");
-    assert!(terminal.enter("\r").contains("context of 16 tokens"));
+    let screen = terminal.enter("\r");
+    assert!(screen.contains("context of 16 tokens"), "{screen}");
     terminal.exit_with("\x04");
     neuroshard(&["chat", run.to_str().unwrap(), &["He"; 16].join(" ")])
         .refused(1, &["16 tokens", "--tokens N"]);

@@ -17,7 +17,7 @@ fn a_pool_equals_one_large_machine() {
     let dir = Workspace::new();
     fs::write(dir.path("pool.toml"), CONFIG).unwrap();
     let lead =
-        format!("pool --out start --listen 127.0.0.1:0 {MEMORY} train pooled --config pool.toml");
+        format!("pool start --listen 127.0.0.1:0 {MEMORY} train --out pooled --config pool.toml");
     let leader = dir.start("leader.log", &lead);
     dir.wait_for("leader.log", "do not fit on 1 machine");
     let _machines = ["a", "b"].map(|name| {

@@ -26,7 +26,7 @@ use crate::job::{JobOptions, Rank};
 
 /// A member's trainer or auditor job, and the ranks on which it runs.
 #[derive(Clone)]
-pub struct MemberJob<'a> {
+pub struct TrainerLaunch<'a> {
     pub config: TrainerConfig,
     /// The number of ranks that run as threads.
     pub ranks: Option<usize>,
@@ -35,7 +35,7 @@ pub struct MemberJob<'a> {
     pub pool: Option<&'a LeaderArgs>,
 }
 
-impl MemberJob<'_> {
+impl TrainerLaunch<'_> {
     /// An honest trainer on one rank.
     pub fn new(config: TrainerConfig) -> Self {
         Self { config, ranks: None, cheat: None, pool: None }
@@ -71,7 +71,8 @@ impl MemberJob<'_> {
             }
             _ => return Ok(CommandStatus::Done),
         };
-        let start = command_line(["federation", "start", &dir]);
+        let pool = self.pool.map_or(&[][..], |_| &["pool", "start"]);
+        let start = command_line([pool, &["federation", "start", &dir]].concat());
         _ = out.line(format_args!("stopped by {reasons}; to continue: {start}"));
         if let Some(notice) = challenge_line(&self.config.dir, Some(&start)) {
             _ = out.line(notice);
