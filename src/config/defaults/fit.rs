@@ -78,7 +78,7 @@ impl Derivation<'_> {
         let (tokens, reason) = if !self.is_from_scratch() {
             (text.fine_tuning_tokens(), "Fine-tuning reads the data twice.".to_owned())
         } else if MAX_EPOCHS * epoch <= in_time {
-            (MAX_EPOCHS * epoch, format!("That is {MAX_EPOCHS} epochs; more would overfit."))
+            (MAX_EPOCHS * epoch, format!("That is about {MAX_EPOCHS} epochs; more would overfit."))
         } else {
             let epochs = in_time as f64 / epoch as f64;
             let machine = self.machine();

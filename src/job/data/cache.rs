@@ -21,7 +21,7 @@ use neuroshard_train::collective;
 
 use super::names;
 use crate::job::Error;
-use crate::progress::{self, Progress};
+use crate::progress::{self, ByteProgress};
 
 /// The dataset of `inputs`, in the cache beside the directory `beside`. It is prepared unless the
 /// cache has it.
@@ -53,7 +53,7 @@ impl<'a> CacheEntry<'a> {
         let fingerprint = Fingerprint::new(inputs, options, &mut |done_bytes, total_bytes| {
             if total_bytes >= LARGE_TEXT_BYTES && collective::is_rank_zero() {
                 let what = "checking the text for changes (a dataset from `prepare` starts sooner)";
-                bar.get_or_insert_with(|| Progress::start(what, total_bytes)).set(done_bytes);
+                bar.get_or_insert_with(|| ByteProgress::start(what, total_bytes)).set(done_bytes);
             }
         })?;
         let cache = match beside.file_name() {
@@ -136,11 +136,14 @@ impl<'a> CacheEntry<'a> {
 
 /// Waits for the lock in `work`. Returns `None` as soon as the dataset `dir` is complete.
 fn lock_unless_prepared(work: &Path, dir: &Path) -> Result<Option<DirLock>, Error> {
+    // Ranks may be threads of this process, and then the user sees the progress already.
+    let this_process = format!("process {} ", std::process::id());
     let mut has_waited = false;
     while !data::is_prepared(dir) {
         fs::create_dir_all(work).map_err(files::Error::new("create", work))?;
         match DirLock::take(work)? {
             Ok(lock) => return Ok((!data::is_prepared(dir)).then_some(lock)),
+            Err(holder) if holder.owner.starts_with(&this_process) => {}
             Err(holder) if !has_waited && collective::is_rank_zero() => {
                 progress::note(format_args!("waiting for {} to prepare the text", holder.owner));
             }
@@ -155,7 +158,7 @@ fn lock_unless_prepared(work: &Path, dir: &Path) -> Result<Option<DirLock>, Erro
 /// Shows the stages of a preparation, one bar after the other.
 struct Report<'a> {
     what: &'a str,
-    stage: Mutex<Option<(PrepareStage, Progress)>>,
+    stage: Mutex<Option<(PrepareStage, ByteProgress)>>,
 }
 
 impl Report<'_> {
@@ -172,7 +175,7 @@ impl Report<'_> {
         let mut current = self.stage.lock().unwrap_or_else(PoisonError::into_inner);
         // The previous bar ends before the next begins.
         drop(current.take_if(|(shown, _)| *shown != stage));
-        let start = || Progress::start(format!("{action} {}", self.what), total_bytes);
+        let start = || ByteProgress::start(format!("{action} {}", self.what), total_bytes);
         current.get_or_insert_with(|| (stage, start())).1.set(done_bytes);
     }
 }
