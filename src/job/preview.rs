@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hasher};
-use neuroshard_data::{Dataset, Manifest};
+use neuroshard_data::Dataset;
 use neuroshard_train::defaults::Explanation;
 use neuroshard_train::privacy::{self, Accountant, DpSgd};
 use neuroshard_train::train::{Parent, Plan};
@@ -82,7 +82,7 @@ impl RunPreview {
         let private_units = units.filter(|_| plan.privacy.is_on());
         Ok(Self {
             steps_left: plan.train.stop_after.saturating_sub(steps_done),
-            data: data_uses(&start.config, &plan, dataset.as_deref(), units)?,
+            data: data_uses(&start, &plan, dataset.as_deref(), units)?,
             privacy: private_units.map(|units| PrivacyBudget::new(&plan, units)).transpose()?,
             plan,
             config: start.config,
@@ -95,14 +95,15 @@ impl RunPreview {
         self.data.first().is_none_or(|data| data.name == ASSUMED)
     }
 
-    /// As [`Self::new`], for a run from random weights whose settings are complete.
-    #[cfg(feature = "federation")]
+    /// As [`Self::new`], for a run from random weights whose settings follow from `request` and
+    /// are complete.
     pub fn from_settings(
+        request: &super::JobConfig,
         config: RunConfig,
         hardware: Hardware,
         sequences: Option<u64>,
     ) -> Result<Self, Error> {
-        let start = Start::new(config, FirstState::Random, super::JobConfig::default());
+        let start = Start::new(config, FirstState::Random, request.clone());
         Self::new(start, hardware, sequences)
     }
 }
@@ -133,13 +134,7 @@ pub fn plan_without_data(config: &RunConfig) -> Result<Plan, Error> {
 /// Opens the dataset, unless it is on another machine or has not been chosen yet.
 fn open_if_present(start: &Start) -> Result<Option<Arc<Dataset>>, Error> {
     match start.config.data.first_dir() {
-        Some(dir) if !dir.exists() => {
-            if start.config.model.vocab.is_none() {
-                // This says why the vocabulary is unknown.
-                Manifest::load(dir)?;
-            }
-            Ok(None)
-        }
+        Some(dir) if !dir.exists() => Ok(None),
         None if start.check_has_data().is_err() => Ok(None),
         _ => open_dataset(start).map(Some),
     }
@@ -179,12 +174,13 @@ fn count_units(config: &RunConfig, dataset: &Dataset) -> Result<u64, Error> {
 }
 
 fn data_uses(
-    config: &RunConfig,
+    start: &Start,
     plan: &Plan,
     dataset: Option<&Dataset>,
     units: Option<u64>,
 ) -> Result<Vec<DataUse>, Error> {
     let Some(units) = units else { return Ok(Vec::new()) };
+    let config = &start.config;
     let read = plan.own_steps() as f64 * plan.train.batch_sequences as f64;
     let unit =
         dataset.filter(|_| plan.privacy.is_on()).map_or("sequence", Dataset::privacy_unit_name);
@@ -198,7 +194,11 @@ fn data_uses(
         return Ok(vec![DataUse { name, unit, count: None, epochs: None }]);
     };
     if dataset.sources().is_empty() {
-        return Ok(vec![data_use(dir.display().to_string(), units, 1.0)]);
+        let name = match &start.request.data[..] {
+            [] => dir.display().to_string(),
+            paths => super::data::names(paths),
+        };
+        return Ok(vec![data_use(name, units, 1.0)]);
     }
     let total: f64 = dataset.sources().iter().map(|source| f64::from(source.weight)).sum();
     let mut uses = Vec::new();

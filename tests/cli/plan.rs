@@ -95,7 +95,8 @@ fn neither_the_gpus_nor_the_data_have_to_be_here() {
     let line = "plan --set device.kind=cuda --set data.dir=/nowhere --set model.vocab=999";
     let printed = neuroshard(&words(line)).ok().stdout;
     assert!(printed.contains("/nowhere is not here") && !printed.contains("next:"), "{printed}");
-    neuroshard(&words("plan --set data.dir=/nowhere")).refused(1, &["/nowhere"]);
+    let guessed = neuroshard(&words("plan --memory 1GB --set data.dir=/nowhere")).ok().stdout;
+    assert_eq!([printed, guessed].map(|it| it.contains("vocabulary is unknown")), [false, true]);
 }
 
 #[test]
@@ -233,7 +234,7 @@ fn impossible_requests_get_precise_errors() {
             &["--ranks", "16", "--memory", "1GiB", "--set", "parallel.shards=8"],
             &["16 ranks do not divide the 8 shards", "parallel.shards"],
         ),
-        (&["--ranks", "7", "--memory", "1GiB", "--set=parallel.stages=7"], &["7 stages", "1..=6"]),
+        (&["--ranks", "7", "--memory", "1GiB", "--set=parallel.stages=7"], &["parallel.stages: 7", "1..=6"]),
         (
             &["--ranks", "4", "--memory", "1GiB", "--set=parallel.stages=3"],
             &["4 ranks", "3 stages"],

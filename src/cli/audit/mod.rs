@@ -57,7 +57,7 @@ Examples:
   neuroshard audit runs/book
   neuroshard audit runs/proved --at 57 --set device.kind=cuda
   neuroshard audit runs/archived/anna --member anna --sample 2
-  neuroshard audit answer.json --model runs/books
+  neuroshard audit answer.json --model runs/book
 
 Training is bitwise deterministic, so a replay must give exactly the claimed result. An archive is
 first checked against its chain: that of the member, or the file `chain` in the archive.
@@ -78,10 +78,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             )?;
             let is_unread = |key: &str| UNREAD_BY_FEDERATIONS.iter().any(|it| key.starts_with(it));
             args.reject_settings(kind, is_unread)?;
-            #[cfg(feature = "federation")]
-            return super::federation::audit::run(args, kind, out);
-            #[cfg(not(feature = "federation"))]
-            Err(InspectError::NeedsFederation(args.path.clone(), kind).into())
+            super::federation::audit::run(args, kind, out)
         }
         PathKind::Completion => {
             args.allow_only(kind, &["--model"])?;

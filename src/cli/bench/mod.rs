@@ -52,8 +52,10 @@ pub struct Args {
     /// Call each case only twice, as a smoke test. The timings are meaningless.
     #[arg(long, help_heading = "Advanced")]
     quick: bool,
-    /// Autotune the launch parameters first, and write them to FILE, for device.tuning.
-    #[arg(long, value_name = "FILE", help_heading = "Advanced")]
+    /// Autotune the launch parameters first, and write them to FILE, for device.tuning. Default:
+    /// tuning.toml.
+    #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "tuning.toml")]
+    #[arg(help_heading = "Advanced")]
     sweep: Option<PathBuf>,
 }
 

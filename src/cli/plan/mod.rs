@@ -111,7 +111,7 @@ fn run_for_federation(
 ) -> Result<CommandStatus, Failure> {
     let (config, forecast) = args.federation.forecast(job)?;
     let machine = args.open_machine(&config.device)?;
-    let preview = RunPreview::from_settings(config, machine.hardware(), args.sequences)?;
+    let preview = RunPreview::from_settings(job, config, machine.hardware(), args.sequences)?;
     let speeds = machine.speeds(&preview.config)?;
     let planned = PlannedRun::new(preview, &machine, speeds, search)?;
     if args.json {

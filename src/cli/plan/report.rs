@@ -35,9 +35,9 @@ pub fn print(planned: &PlannedRun, out: &mut Stdout) -> Result<(), Failure> {
 fn print_model(preview: &RunPreview, out: &mut Stdout) -> Result<(), Failure> {
     let dims = &preview.plan.dims;
     out.line(format_args!(
-        "model       {}{:.2} M parameters, {} layers of width {}, vocabulary {}",
+        "model       {}{} parameters, {} layers of width {}, vocabulary {}",
         preset_name(dims).map_or(String::new(), |name| format!("{name}: ")),
-        dims.parameters() as f64 / 1e6,
+        format_count(dims.parameters() as f64),
         dims.layers,
         dims.width,
         dims.vocab
@@ -64,6 +64,9 @@ fn print_data(preview: &RunPreview, out: &mut Stdout) -> Result<(), Failure> {
         };
         out.line(format_args!("data        {missing}; --sequences N stands in for it"))?;
     }
+    if preview.config.model.vocab.is_none() {
+        out.line("            its vocabulary is unknown; --set model.vocab=N replaces the guess")?;
+    }
     for DataUse { name, unit, count, epochs } in &preview.data {
         match count.zip(*epochs) {
             Some((count, epochs)) => out.line(format_args!(
@@ -79,7 +82,7 @@ fn print_data(preview: &RunPreview, out: &mut Stdout) -> Result<(), Failure> {
 /// Prints how long the run takes, and whether it fits.
 fn print_cost(planned: &PlannedRun, out: &mut Stdout) -> Result<(), Failure> {
     let steps = planned.preview.steps_left;
-    let tokens = format_si(steps as f64 * planned.preview.plan.tokens_per_step as f64, "");
+    let tokens = format_count(steps as f64 * planned.preview.plan.tokens_per_step as f64);
     let time = planned.seconds().map(|seconds| format!(": about {}", format_duration(seconds)));
     out.line(format_args!(
         "run         {steps} steps, {tokens} tokens{}",
@@ -95,8 +98,8 @@ fn print_cost(planned: &PlannedRun, out: &mut Stdout) -> Result<(), Failure> {
         let has_one_rank = placement.dp_size * placement.stages.len() == 1;
         out.line(format_args!(
             "memory      {} of {}{}: {verdict}",
-            format_bytes(used),
-            format_bytes(budget.bytes),
+            format_si(used as f64, "B"),
+            format_si(budget.bytes as f64, "B"),
             if has_one_rank { "" } else { " on the fullest rank" }
         ))?;
     }
@@ -227,6 +230,11 @@ fn print_defaults(explanations: &[Explanation], out: &mut Stdout) -> Result<(), 
         out.line(format_args!("  {:33} {reason}", format!("{key} = {value}")))?;
     }
     Ok(())
+}
+
+/// Formats parameters or tokens as `--size` and `--tokens` take them, with B for billions.
+fn format_count(count: f64) -> String {
+    format_si(count, "").replace('G', "B")
 }
 
 /// Formats seconds with a suitable unit.

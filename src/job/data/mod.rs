@@ -172,7 +172,7 @@ fn trained_on(manifest: &checkpoint::Manifest) -> &str {
 }
 
 /// The first few paths, for a message.
-fn names(paths: &[PathBuf]) -> String {
+pub(super) fn names(paths: &[PathBuf]) -> String {
     let names: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
     let names: Vec<_> = names.iter().map(AsRef::as_ref).collect();
     data::list_names(&names, names.len() as u64)

@@ -49,6 +49,7 @@ ln -s runs/books DIR
 /// The pages leave a member of another federation behind.
 const SETUP_FOR_HELP: &str = "
 rm -r member
+ln -s runs/archived/anna ARCHIVE
 neuroshard federation create --out federation.toml --member bern=KEY@127.0.0.1:4919
 neuroshard join federation.toml --no-start
 neuroshard federation create

@@ -109,9 +109,17 @@ fn neuroshard(documented: &[String]) -> Result {
         ("serve", run) if run.starts_with("runs") => return serve(arguments),
         ("chat", _) => shorten_chat(&mut arguments),
         ("pool", "start") => return lead_pool(&arguments),
+        // No machine has joined the pool here.
+        ("pool", "remove") => return run_accepting(&mut arguments.command()?, FAILED),
         ("proxy", server) if server.starts_with("KEY@") => return proxy(),
         ("federation", "create") => return create(arguments),
-        ("prepare", _) => remove(arguments.value_of("--out")),
+        ("prepare", _) => {
+            remove(arguments.value_of("--out"));
+            // The runs of the setup were trained on this dataset, so it must come out the same.
+            if arguments.value_of("--out") == Some("data/books") && !arguments.has("--vocab-size") {
+                arguments.0.push("--vocab-size=600".into());
+            }
+        }
         ("export", _) => remove(Some(arguments.word(2))),
         ("bench", _) if !arguments.has("--check") => arguments.0.push("--quick".into()),
         _ => {}
@@ -198,11 +206,11 @@ fn shrink_federation(arguments: &mut Arguments) {
 fn train(mut arguments: Arguments) -> Result {
     let rank = env::var("NEUROSHARD_RANK").ok();
     arguments.set(ONE_THREAD);
+    if !arguments.has("--resume") && rank.as_deref().is_none_or(|rank| rank == "0") {
+        remove(Some(&run_dir(&arguments)));
+        remove(Some("runs/file"));
+    }
     if arguments.starts_from_scratch() {
-        if rank.as_deref().is_none_or(|rank| rank == "0") {
-            remove(Some(&run_dir(&arguments)));
-            remove(Some("runs/file"));
-        }
         arguments.set(TINY_MODEL);
         arguments.set("model.layers=4 model.head_dim=8");
         let seq_len = if arguments.has(AUDITED_RUN) { 4 } else { 32 };
@@ -270,7 +278,7 @@ fn lead_pool(arguments: &Arguments) -> Result {
     let flags = arguments.0[2..].chunks(2).take_while(|pair| pair[0].starts_with("--")).count();
     let (pool, command) = arguments.0.split_at(2 + 2 * flags);
     let mut command = Arguments(command.to_vec());
-    command.set(ONE_THREAD);
+    command.set(if command.word(0) == "serve" { "device.threads=1" } else { ONE_THREAD });
     let is_run = command.word(0) == "train";
     if is_run {
         remove(command.value_of("--out"));
