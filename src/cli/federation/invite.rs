@@ -1,5 +1,9 @@
 //! `neuroshard federation invite`: an invitation for one member, or an address for volunteers.
 
+use std::fs::{File, Permissions};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 use super::steer::{cast, print_outcome};
@@ -90,7 +94,20 @@ fn invite_member(
         print_to_stderr(printable(&lines.join("\n")) + "\n");
     }
     args.consent.confirm(change.as_ref())?;
-    out.line(dir.invite(&config)?)
+    let invitation = dir.invite(&config)?;
+    if let Err(error) = make_stdout_private() {
+        tracing::warn!("other users may be able to read the invitation: {error}");
+    }
+    out.line(invitation)
+}
+
+/// The shell creates the file of `> invitation.txt`, usually with read access for everybody.
+fn make_stdout_private() -> io::Result<()> {
+    let file = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    if file.metadata()?.is_file() {
+        file.set_permissions(Permissions::from_mode(0o600))?;
+    }
+    Ok(())
 }
 
 /// The join address ends the last line.

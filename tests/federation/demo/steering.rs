@@ -1,6 +1,7 @@
 //! Operators amend their federation, roll it back, and continue it after a lost quorum.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -160,6 +161,11 @@ fn an_offline_invitee_does_not_halt_its_founder() {
     refused(&with_vote, "they halt if m0 or the invitee is offline");
     refused(&with_vote, "add --yes");
     assert_eq!(ok(&[&with_vote[..], &["--yes"]].concat()).lines().count(), 1);
+    let path = federation.temp.path().join("redirected");
+    let file = fs::File::create(&path).unwrap();
+    file.set_permissions(fs::Permissions::from_mode(0o644)).unwrap();
+    assert!(program(&with_vote[..3]).stdout(file).status().unwrap().success());
+    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
 
     let invitation = federation.invite(0);
     let invitee = federation.add_dir();
