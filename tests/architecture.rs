@@ -32,10 +32,8 @@ const CFG: &[&str] = &[
     "src/job/ranks.rs",
     // The boundaries of the feature `federation`.
     "crates/base/src/crypto/mod.rs",
-    "src/cli/bench/mod.rs",
-    "src/cli/export.rs",
-    "src/cli/help.rs",
     "src/cli/mod.rs",
+    "src/cli/plan/mod.rs",
     "src/cli/serve.rs",
     "src/cli/train.rs",
     "src/config/mod.rs",

@@ -1,8 +1,8 @@
 //! `neuroshard key`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use neuroshard_base::crypto::{KEY_FILE, PeerId, SigningKey};
+use neuroshard_base::crypto::{KEY_FILE, SigningKey};
 
 use super::output::{Stdout, print_to_stderr};
 use super::{CommandStatus, Failure};
@@ -29,25 +29,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     let file = args.path.join(KEY_FILE);
     let is_new = !file.exists();
-    let public_key = load_or_create(&args.path)?;
+    let public_key = super::federation::load_or_create_key(&args.path)?;
     if is_new {
         let file = file.display();
         print_to_stderr(format_args!("created {file}; keep it secret, and back it up\n"));
     }
     out.line(public_key)?;
     Ok(CommandStatus::Done)
-}
-
-/// Any directory with a key may become that of a member.
-#[cfg(feature = "federation")]
-fn load_or_create(dir: &Path) -> Result<PeerId, Failure> {
-    Ok(crate::job::federation::NodeDir::new(dir).create_key()?)
-}
-
-#[cfg(not(feature = "federation"))]
-fn load_or_create(dir: &Path) -> Result<PeerId, Failure> {
-    neuroshard_base::files::create_dir(dir, 0o755)?;
-    let file = dir.join(KEY_FILE);
-    let key = if file.exists() { SigningKey::load(&file) } else { SigningKey::create(&file) };
-    Ok(key?.public_key())
 }

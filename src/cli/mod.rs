@@ -15,6 +15,9 @@ mod eval;
 mod export;
 #[cfg(feature = "federation")]
 mod federation;
+#[cfg(not(feature = "federation"))]
+#[path = "no_federation.rs"]
+mod federation;
 mod guesses;
 mod help;
 mod interrupt;
@@ -49,7 +52,6 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-#[cfg(feature = "federation")]
 use federation::member_config;
 use neuroshard_base::error_chain;
 use output::Stdout;
@@ -208,15 +210,6 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
     }
 }
 
-#[cfg(not(feature = "federation"))]
-fn member_config(
-    _dir: &std::path::Path,
-    _file: Option<&std::path::Path>,
-    _overrides: &[String],
-) -> Result<crate::config::RunConfig, Failure> {
-    Err("this program was built without the feature `federation`".into())
-}
-
 /// For commands where [`FAILED`] is a verdict: an error must not look like one.
 fn exit_with_verdict(outcome: Result<CommandStatus, Failure>) -> Result<CommandStatus, Failure> {
     match outcome {
@@ -228,7 +221,7 @@ fn exit_with_verdict(outcome: Result<CommandStatus, Failure>) -> Result<CommandS
     }
 }
 
-/// Returns `status` after its report was `printed`. A reader such as `head` must not hide a verdict.
+/// Returns `status` after its report was `printed`. A closed pipe must not hide a verdict.
 fn keep_verdict(
     printed: Result<(), Failure>,
     status: CommandStatus,
@@ -253,6 +246,9 @@ fn error_lines(error: &(dyn Error + 'static)) -> String {
         .map_or(String::new(), |remedy| format!("  {remedy}\n"));
     format!("error: {text}\n{remedy}")
 }
+
+/// Whether this build has the commands of federations.
+const HAS_FEDERATION: bool = cfg!(feature = "federation");
 
 /// An error; details are on stderr.
 const FAILED: u8 = 1;

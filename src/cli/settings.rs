@@ -121,7 +121,6 @@ pub fn key_of(set: &str) -> &str {
 }
 
 /// The device that `overrides` choose, and the other overrides. A genesis file has no `[device]`.
-#[cfg(feature = "federation")]
 pub fn split_device_settings(
     overrides: &[String],
 ) -> Result<(crate::job::DeviceConfig, Vec<String>), super::Failure> {
@@ -130,20 +129,24 @@ pub fn split_device_settings(
     Ok((crate::config::RunConfig::load(None, &device)?.device, others))
 }
 
-#[cfg(all(test, feature = "federation"))]
+#[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn every_rule_names_commands_and_flags_that_exist() {
         let cli = Cli::command();
+        let is_partial = !crate::cli::HAS_FEDERATION;
         for (commands, flag, _) in INEFFECTIVE {
             for name in *commands {
                 let command = name.split(' ').try_fold(&cli, |it, word| it.find_subcommand(word));
-                let command = command.unwrap_or_else(|| panic!("no command `{name}`"));
+                let Some(command) = command else {
+                    assert!(is_partial, "no command `{name}`");
+                    continue;
+                };
                 for flag in ["set"].into_iter().chain(flag.split_whitespace().take(1)) {
                     let has_flag = command.get_arguments().any(|arg| arg.get_long() == Some(flag));
-                    assert!(has_flag, "`{name}` has no --{flag}");
+                    assert!(has_flag || is_partial, "`{name}` has no --{flag}");
                 }
             }
         }

@@ -36,7 +36,7 @@ work itself, use `neuroshard audit`.
 Exit codes: 0 verified, 1 something does not match, 2 it cannot be checked.";
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let notice = SlowNotice::new("reading every byte");
+    let notice = SlowNotice::new("verifying");
     let found = job::verify(&args.path, args.trust.as_ref())?;
     drop(notice);
     let printed = if args.json { out.json(&to_json(&found)) } else { print(&found, out) };

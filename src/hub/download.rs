@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 
 use super::HubError;
 use super::server::{HubServer, RemoteFile};
-use crate::progress::Progress;
+use crate::progress::ByteProgress;
 
 /// Writes `file` to the path `blob`, which appears only once it is complete and checked. The caller
 /// holds the blob's lock.
@@ -68,7 +68,7 @@ impl<'a> Download<'a> {
     fn receive_all(&mut self) -> Result<(), HubError> {
         let size_bytes = self.remote.size_bytes;
         let progress = (size_bytes >= MIN_REPORTED_BYTES).then(|| {
-            Progress::start(
+            ByteProgress::start(
                 format!("downloading {} of {}", self.file, self.server.name),
                 size_bytes,
             )
@@ -90,7 +90,7 @@ impl<'a> Download<'a> {
     }
 
     /// Appends the body of one response.
-    fn receive(&mut self, progress: Option<&Progress>) -> Result<(), HubError> {
+    fn receive(&mut self, progress: Option<&ByteProgress>) -> Result<(), HubError> {
         let mut response = self.server.get(&self.remote.commit, self.file, self.done_bytes)?;
         if response.status() != StatusCode::PARTIAL_CONTENT {
             self.partial.set_len(0).map_err(files::Error::new("write", &self.path))?;

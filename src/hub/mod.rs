@@ -35,8 +35,8 @@ pub struct HubSnapshot {
 }
 
 impl HubSnapshot {
-    /// Finds the commit that `name` stands for, and downloads its settings and its tokenizer. If the
-    /// server cannot be reached, it uses the commit that the cache has.
+    /// Finds the commit that `name` stands for, and downloads its settings and its tokenizer. If
+    /// the server cannot be reached, it uses the commit that the cache has.
     ///
     /// # Errors
     /// If the model is missing or gated, or is neither in the cache nor within reach.

@@ -27,7 +27,7 @@ pub(super) struct HubServer {
     pub environment: Environment,
     pub name: HubName,
     /// Built on first use, since that reads the system's certificates.
-    client: OnceLock<Result<Client, String>>,
+    client: OnceLock<reqwest::Result<Client>>,
 }
 
 impl HubServer {
@@ -64,7 +64,7 @@ impl HubServer {
         }
     }
 
-    /// Requests a file from byte `offset` on. The status tells whether the server has skipped to it.
+    /// Requests a file from byte `offset` on. The status tells whether it starts there.
     pub fn get(&self, commit: &str, file: &str, offset: u64) -> Result<Response, HubError> {
         let response = self.request(Method::GET, commit, file, offset, |_| false)?;
         self.check_status(&response).map(|()| response)
@@ -84,7 +84,7 @@ impl HubServer {
             return Err(HubError::Offline { name: self.name.to_string(), cache });
         }
         let client = self.client.get_or_init(|| self.connect());
-        let client = client.as_ref().map_err(|reason| self.unreachable(reason))?;
+        let client = client.as_ref().map_err(|it| self.unreachable(&error_chain::one_line(it)))?;
         let url = format!("{}/resolve/{}/{file}", self.page(), revision.replace('/', "%2F"));
         let mut url = Url::parse(&url).map_err(|error| self.unreachable(&error.to_string()))?;
         let origin = url.origin();
@@ -108,7 +108,7 @@ impl HubServer {
     }
 
     #[allow(deprecated, reason = "ring lacks post-quantum key exchange, but iroh needs it anyway")]
-    fn connect(&self) -> Result<Client, String> {
+    fn connect(&self) -> reqwest::Result<Client> {
         // This fails only if the program that embeds the library has chosen a provider.
         _ = rustls::crypto::ring::default_provider().install_default();
         let client = Client::builder()
@@ -117,7 +117,7 @@ impl HubServer {
             .connect_timeout(CONNECT_TIMEOUT)
             // For the blocking client, this bounds each read and not the whole response.
             .timeout(self.environment.stall_timeout);
-        client.build().map_err(|error| error_chain::messages(&error).join(": "))
+        client.build()
     }
 
     fn check_status(&self, response: &Response) -> Result<(), HubError> {

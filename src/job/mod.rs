@@ -20,6 +20,9 @@ mod device;
 mod error;
 #[cfg(feature = "federation")]
 pub mod federation;
+#[cfg(not(feature = "federation"))]
+#[path = "no_federation.rs"]
+mod federation;
 mod inherit;
 mod inspect;
 mod lora;

@@ -1,4 +1,4 @@
-//! `neuroshard status --out`: pages from synthetic run directories, and how a real browser renders them.
+//! `neuroshard status --out`: pages from synthetic run directories, and how a browser shows them.
 
 use std::fmt::Write as _;
 use std::fs;

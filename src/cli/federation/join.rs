@@ -11,7 +11,7 @@ use neuroshard_diloco::member::MemberAttack;
 use neuroshard_node::pool::{MIN_MACHINE_BYTES, MachineEnding, PoolInvitation};
 
 use super::start::{is_local_dataset, local_dataset, refuse_launcher};
-use super::train::MemberJob;
+use super::train::TrainerLaunch;
 use super::{MEMBER_DIR, node_report, pool, volunteer};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::{Stdout, print_to_stderr};
@@ -194,7 +194,7 @@ fn join_member(
     ];
     next_commands(out, &next)?;
     out.line("")?;
-    MemberJob { cheat: args.cheat, ..MemberJob::new(trainer) }.run_beside(node, &stop, out)
+    TrainerLaunch { cheat: args.cheat, ..TrainerLaunch::new(trainer) }.run_beside(node, &stop, out)
 }
 
 fn join_pool(

@@ -28,6 +28,8 @@ mod train;
 mod train_report;
 mod volunteer;
 
+use std::path::Path;
+
 pub use genesis_plan::ForecastArgs;
 pub use pool_start::LeaderArgs;
 pub use serve::ServeArgs;
@@ -35,6 +37,7 @@ pub use train::member_config;
 
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
+use crate::job::federation::{NodeDir, PeerId};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -112,4 +115,9 @@ pub fn run(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure>
         Command::Simulate(args) => simulate::run(&args, out),
         Command::Proxy(args) => proxy::run(&args, out),
     }
+}
+
+/// The public key in `dir`. Any directory with a key may become that of a member.
+pub fn load_or_create_key(dir: &Path) -> Result<PeerId, Failure> {
+    Ok(NodeDir::new(dir).create_key()?)
 }

@@ -7,7 +7,7 @@ use neuroshard_diloco::member::MemberAttack;
 use neuroshard_train::collective;
 
 use super::network::NetworkArgs;
-use super::train::MemberJob;
+use super::train::TrainerLaunch;
 use super::{LeaderArgs, MEMBER_DIR, node_report};
 use crate::cli::output::Stdout;
 use crate::cli::settings::key_of;
@@ -105,7 +105,7 @@ pub fn run(
     args.check(pool.is_some())?;
     let dir = NodeDir::new(&args.dir);
     let job =
-        MemberJob { config: args.trainer_config(&dir), ranks: args.ranks, cheat: args.cheat, pool };
+        TrainerLaunch { config: args.trainer_config(&dir), ranks: args.ranks, cheat: args.cheat, pool };
     let stop = StopSignal::with_signal_handlers()?;
     if !args.runs_node() {
         return job.run_alone(&stop, out);

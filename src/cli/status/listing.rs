@@ -33,7 +33,6 @@ fn summary(path: &Path, kind: PathKind) -> Result<String, Failure> {
         PathKind::Dataset => {
             format!("a dataset of {} tokens", format_si(Manifest::load(path)?.tokens as f64, ""))
         }
-        #[cfg(feature = "federation")]
         PathKind::Member => crate::cli::federation::status::member_summary(path)?,
         _ => kind.to_string(),
     })
@@ -43,7 +42,7 @@ fn print(rows: &[(PathBuf, String)], out: &mut Stdout) -> Result<(), Failure> {
     let Some((first, _)) = rows.first() else {
         out.line("There is no run, model, dataset or member in this directory yet.")?;
         let mut commands = vec![("train on your text", command_line(["train", "FILE"]))];
-        if cfg!(feature = "federation") {
+        if crate::cli::HAS_FEDERATION {
             commands.push(("watch a federation catch a cheater", command_line(["demo"])));
             commands.push(("join a federation", command_line(["join", "INVITATION"])));
         }

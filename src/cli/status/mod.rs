@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::next::next_commands;
 use super::output::Stdout;
-use super::{CommandStatus, Failure, keep_verdict};
+use super::{CommandStatus, Failure, federation, keep_verdict};
 use crate::job::{PathKind, RunStatus, pool_directory, read_inclusion_proof};
 
 #[derive(Debug, clap::Args)]
@@ -110,7 +110,7 @@ fn read(path: &Path) -> Result<StatusView, Failure> {
         | PathKind::Archive
         | PathKind::Pool
         | PathKind::Genesis
-        | PathKind::Invitation => federation_view(path, kind)?,
+        | PathKind::Invitation => federation::status::view(path, kind)?,
         _ => {
             let path = path.to_owned();
             StatusView::new(json!({}), move |out| {
@@ -130,16 +130,8 @@ fn labelled(mut view: StatusView, path: &Path, kind: PathKind) -> StatusView {
 
 /// The pool that trains for the run or the member in `dir`, if there is one.
 pub fn pool_view(dir: &Path) -> Result<Option<StatusView>, Failure> {
-    let pool = pool_directory(dir).filter(|_| cfg!(feature = "federation"));
-    pool.map(|pool| federation_view(&pool, PathKind::Pool)).transpose()
-}
-
-#[cfg(feature = "federation")]
-use super::federation::status::view as federation_view;
-
-#[cfg(not(feature = "federation"))]
-fn federation_view(path: &Path, kind: PathKind) -> Result<StatusView, Failure> {
-    Err(crate::job::InspectError::NeedsFederation(path.to_owned(), kind).into())
+    let pool = pool_directory(dir).filter(|_| super::HAS_FEDERATION);
+    pool.map(|pool| federation::status::view(&pool, PathKind::Pool)).transpose()
 }
 
 fn dataset_view(dir: &Path) -> Result<StatusView, Failure> {

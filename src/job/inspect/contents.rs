@@ -10,7 +10,7 @@ use neuroshard_data::{Corpus, MAX_PROOF_BYTES, Subset, check_proof};
 use super::CheckOutcome::{Inconclusive, Invalid, NotCovered, Verified};
 use super::Verification;
 use crate::job::Error;
-use crate::progress::Progress;
+use crate::progress::ByteProgress;
 
 pub(super) fn verify_dataset(
     dir: &Path,
@@ -44,7 +44,7 @@ pub(super) fn verify_dataset(
         }
         None => found.add(NotCovered, "who made it; pass its root or its signer with --trust"),
     }
-    let progress = Progress::start("verifying", manifest.tokens * u64::from(manifest.token_bytes));
+    let progress = ByteProgress::start("verifying", manifest.tokens * u64::from(manifest.token_bytes));
     let done = AtomicU64::new(0);
     match corpus.verify(&|bytes| progress.set(done.fetch_add(bytes, Ordering::Relaxed) + bytes)) {
         Ok(()) => {

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_train::model::Dims;
-use neuroshard_train::train::saved_dims;
 
 use super::CheckOutcome::{Inconclusive, Invalid, NotCovered, Verified};
 use super::Verification;
@@ -32,7 +31,7 @@ impl HuggingFaceSummary {
         let weights = weight_files(model.files.base.dir())?;
         Ok(Self {
             origin: model.files.origin(),
-            dims: saved_dims(&model.describe()?)?,
+            dims: model.dims()?,
             context: model.positions(),
             local_bytes: weights.iter().flat_map(|path| path.metadata()).map(|it| it.len()).sum(),
             tokenizer_problem: model.tokenizer_problem,

@@ -97,7 +97,7 @@ impl RunStatus {
         self.seconds_per_step.map(|seconds| seconds * steps as f64)
     }
 
-    /// Its newest checkpoint whose files are complete. [`verify`](super::verify) checks their bytes.
+    /// Its newest checkpoint whose files are complete. Their bytes have not been hashed.
     pub fn latest_checkpoint(&self) -> Option<PathBuf> {
         self.latest.as_ref().map(|saved| saved.path().to_owned())
     }

@@ -85,10 +85,7 @@ pub fn verify(path: impl AsRef<Path>, trust: Option<&TrustAnchor>) -> Result<Ver
         | PathKind::FraudProof
         | PathKind::Genesis
         | PathKind::Invitation => {
-            #[cfg(feature = "federation")]
             crate::job::federation::verify_record(path, trust, &mut found)?;
-            #[cfg(not(feature = "federation"))]
-            return Err(InspectError::NeedsFederation(path.to_owned(), kind).into());
         }
         _ => {
             let problem = match kind {

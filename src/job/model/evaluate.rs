@@ -197,18 +197,7 @@ impl Scorer<'_, '_> {
         let limit = self.limit;
         let mut scored = data.description.clone();
         let mut left_out = data.left_out.clone();
-        let mut seq_len = self.options.seq_len.unwrap_or(model.config.train.seq_len);
-        if data.has_chats && self.options.data.is_some() {
-            let mut longest = 1;
-            data.read(usize::MAX, limit, |chat| {
-                longest = longest.max(chat.len() - 1);
-                Ok::<_, DataError>(())
-            })?;
-            let room = model.context_length()?.max(MIN_ROOM_FOR_CHATS);
-            seq_len = self.options.seq_len.unwrap_or(longest.min(room));
-            let cut = format!("the context of chats beyond --seq-len {seq_len}: they are cut");
-            left_out.extend((longest > seq_len).then_some(cut));
-        }
+        let seq_len = self.seq_len(data, &mut left_out)?;
         // A first pass finds faults in the data before hours are spent on it.
         let (count, bad) = data.read(seq_len, limit, |sequence| {
             model.check_tokens(&Vec::from_iter(sequence.iter().copied().map(data::token_id)))
@@ -255,6 +244,23 @@ impl Scorer<'_, '_> {
             bits_per_byte: evaluation.bits_per_byte(text_bytes),
             entropy_floor: None,
         })
+    }
+
+    /// The length of the sequences to score. Notes in `left_out` if chats must be cut to it.
+    fn seq_len(&self, data: &EvalData<'_>, left_out: &mut Vec<String>) -> Result<usize, ModelError> {
+        if !data.has_chats || self.options.data.is_none() {
+            return Ok(self.options.seq_len.unwrap_or(self.model.config.train.seq_len));
+        }
+        let mut longest = 1;
+        data.read(usize::MAX, self.limit, |chat| {
+            longest = longest.max(chat.len() - 1);
+            Ok::<_, DataError>(())
+        })?;
+        let room = self.model.context_length()?.max(MIN_ROOM_FOR_CHATS);
+        let seq_len = self.options.seq_len.unwrap_or(longest.min(room));
+        let cut = format!("the context of chats beyond --seq-len {seq_len}: they are cut");
+        left_out.extend((longest > seq_len).then_some(cut));
+        Ok(seq_len)
     }
 
     fn score_mixture(

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use super::converted::ConvertedRun;
 use crate::job::Error;
-#[cfg(feature = "federation")]
 use crate::job::federation::NodeDir;
 
 /// A member's model, written as a run.
@@ -22,16 +21,10 @@ pub struct MemberModel {
 impl MemberModel {
     /// Writes the current model of the member in `dir` into that directory, whose disk has room for
     /// snapshots of it.
-    #[cfg(feature = "federation")]
     pub fn write(dir: &Path) -> Result<Self, Error> {
         let run = ConvertedRun::create_in(dir)?;
         let rounds = NodeDir::new(dir).write_model(&run.path())?;
         Ok(Self { run, dir: dir.to_owned(), rounds })
-    }
-
-    #[cfg(not(feature = "federation"))]
-    pub fn write(dir: &Path) -> Result<Self, Error> {
-        Err(super::ModelError::NoFederations(dir.to_owned()).into())
     }
 
     /// Where the weights came from, for the setting `run.parent`.
@@ -42,12 +35,6 @@ impl MemberModel {
 }
 
 /// Writes the tokenizer and the chat template of the member in `dir`, and returns their directory.
-#[cfg(feature = "federation")]
 pub fn write_tokenizer(dir: &Path) -> Result<PathBuf, Error> {
     NodeDir::new(dir).write_tokenizer()
-}
-
-#[cfg(not(feature = "federation"))]
-pub fn write_tokenizer(dir: &Path) -> Result<PathBuf, Error> {
-    Err(super::ModelError::NoFederations(dir.to_owned()).into())
 }

@@ -58,7 +58,7 @@ fn the_log_and_the_health_check_report_why_training_stalls() {
     federation.wait_for_status(0, "dashboard: http://127.0.0.1:");
 
     federation.pass_amendment(&[1, 0], &["--grant", "m1.shares=2"]);
-    federation.wait_for_log("node.log", 0, "amendment accepted: change m1: batches = 2");
+    federation.wait_for_log("node.log", 0, "amendment accepted: change m1: shares = 2");
     federation.start_trainer(0);
     federation.start_trainer(1);
     federation.wait_until_counted(0);

@@ -39,7 +39,11 @@ impl Federation {
         let chain = self.temp.path().join("chain").display().to_string();
         ok(&["ledger", "export", &self.dir(0), &chain]);
         let verified = ok(&["verify", &chain]);
-        verified.lines().filter(|line| line.starts_with("slashed")).map(str::to_owned).collect()
+        verified
+            .lines()
+            .filter(|line| line.contains("the slashing of"))
+            .map(str::to_owned)
+            .collect()
     }
 }
 

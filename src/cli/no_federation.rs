@@ -1,0 +1,50 @@
+//! What the other commands call in `federation/`, for a build without that cargo feature.
+
+use std::path::Path;
+
+use neuroshard_base::crypto::{KEY_FILE, PeerId, SigningKey};
+
+use super::Failure;
+use crate::config::RunConfig;
+
+pub fn member_config(
+    _dir: &Path,
+    _file: Option<&Path>,
+    _overrides: &[String],
+) -> Result<RunConfig, Failure> {
+    Err("this program was built without the feature `federation`".into())
+}
+
+pub fn load_or_create_key(dir: &Path) -> Result<PeerId, Failure> {
+    neuroshard_base::files::create_dir(dir, 0o755)?;
+    let file = dir.join(KEY_FILE);
+    let key = if file.exists() { SigningKey::load(&file) } else { SigningKey::create(&file) };
+    Ok(key?.public_key())
+}
+
+pub mod audit {
+    use crate::cli::audit::Args;
+    use crate::cli::output::Stdout;
+    use crate::cli::{CommandStatus, Failure};
+    use crate::job::{InspectError, PathKind};
+
+    pub fn run(args: &Args, kind: PathKind, _out: &mut Stdout) -> Result<CommandStatus, Failure> {
+        Err(InspectError::NeedsFederation(args.path.clone(), kind).into())
+    }
+}
+
+pub mod status {
+    use std::path::Path;
+
+    use crate::cli::Failure;
+    use crate::cli::status::StatusView;
+    use crate::job::{InspectError, PathKind};
+
+    pub fn view(path: &Path, kind: PathKind) -> Result<StatusView, Failure> {
+        Err(InspectError::NeedsFederation(path.to_owned(), kind).into())
+    }
+
+    pub fn member_summary(_dir: &Path) -> Result<String, Failure> {
+        Ok(PathKind::Member.to_string())
+    }
+}
