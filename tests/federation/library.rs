@@ -355,7 +355,7 @@ fn invalid_foundings_write_no_genesis_file() {
         change(&mut config);
         config.create(&file, |_| ())
     };
-    assert_invalid(create(|it| it.members[3].shares = u16::MAX), "batches");
+    assert_invalid(create(|it| it.members[3].shares = u16::MAX), "shares");
     assert_invalid(create(|it| it.members.clear()), "at least one");
     assert_invalid(create(|it| it.overrides.push("train.stebs=1".into())), "train.stebs");
     assert_invalid(create(|it| it.speeds.push(("m0".into(), 1.0))), "once for each member");
@@ -458,7 +458,7 @@ fn an_invitee_joins_once_enough_votes_back_it() {
     wait_until("the proposal names the invitee", || {
         approver.agenda().unwrap().proposals.iter().any(|proposal| {
             let line = &proposal.changes[0];
-            line.starts_with("admit invitee") && line.ends_with("votes = 0, batches = 2")
+            line.starts_with("admit invitee") && line.ends_with("votes = 0, shares = 2")
         })
     });
     assert!(vote(approver, &id).unwrap().is_accepted());

@@ -65,6 +65,9 @@ impl<'a> MemberPrinter<'a> {
     pub fn log(&mut self, event: MemberEvent<'_>, out: &mut Stdout) {
         match event {
             MemberEvent::WaitingForNode => {}
+            MemberEvent::WaitingForFiles(what) => {
+                _ = out.line(format_args!("{} trainer: waiting for {what}", utc_time()));
+            }
             MemberEvent::Training(event) => {
                 if let Some(line) = self.training_line(event) {
                     _ = out.line(format_args!("{} trainer: {}", utc_time(), printable(&line)));

@@ -56,7 +56,7 @@ impl Federation {
         let dir = self.dir(index);
         let name = format!("m{index}");
         let listen = self.address(index);
-        let join = [&[invitation, "--name", &name], flags].concat();
+        let join = [&[invitation, "--name", &name, "--advertise", &listen], flags].concat();
         let command = join_and_run_node(&dir, &join, &["--listen", &listen]);
         self.nodes[index] = Some(Process::start(&self.path(index).join("node.log"), command));
     }

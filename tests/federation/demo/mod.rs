@@ -99,7 +99,7 @@ impl Federation {
         this
     }
 
-    /// As [`Self::with`], with one member for each of the `grants`, such as `batches = 2`.
+    /// As [`Self::with`], with one member for each of the `grants`, such as `shares = 2`.
     fn with_grants(number: usize, sets: &[&str], grants: &[&str]) -> Self {
         let this = Self::with(number, grants.len(), sets);
         let mut file: toml::Table = fs::read_to_string(this.genesis()).unwrap().parse().unwrap();

@@ -6,7 +6,7 @@ use neuroshard_protocol::{ClaimedRound, DisputeId, Transcript};
 
 use crate::member_trainer::{GROWING, Member, THREE_BATCHES};
 
-const NO_ACCUMULATION: &str = "second copy of the gradients; run an auditor job";
+const NO_ACCUMULATION: &str = "second copy of the gradients; run `federation start DIR --only";
 
 /// Bisects for the setting with which an auditor job has the memory for one batch, but not for the
 /// member's only span.

@@ -282,8 +282,12 @@ impl NodeConfig {
     pub fn join(&self, stop: &StopSignal, observer: impl Fn(NodeEvent<'_>)) -> Result<(), Error> {
         let _lock = self.claim(&observer)?;
         let chosen = self.network.resolve(self.dir.path())?;
-        let listen = chosen.listen.or(Some(BindAddress::ANY_PORT));
-        let network = NetworkOptions { listen, ..chosen.clone() };
+        // The inviter notes this node's addresses, so they should be those of its later start. If
+        // it advertises one, the port that it binds now does not matter.
+        let mut network = with_free_port(chosen.clone(), &[], &self.dir);
+        if network.advertise.iter().any(|address| !address.is_relay()) {
+            network.listen = network.listen.or(Some(BindAddress::ANY_PORT));
+        }
         self.enter(&Joiner { config: self, network: &network, stop, observer: &observer })?;
         Ok(chosen.write(self.dir.path())?)
     }
