@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use clap::error::ContextKind;
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_kernels::backend::DeviceKind;
@@ -82,6 +83,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             return out.print(&error.to_string()).map(|()| CommandStatus::Done);
         }
         Err(error) => {
+            if let Some(flag) = misplaced_option(&error) {
+                return Err(
+                    format!("{flag} is an option of `launch`; put it before the command").into()
+                );
+            }
             guesses::print_usage_error(
                 &error,
                 &Vec::from_iter(args.command.iter().map(Into::into)),
@@ -107,6 +113,15 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         commands.push(("see its progress", status));
     }
     next_commands(out, &commands).map(|()| CommandStatus::Done)
+}
+
+/// The option of `launch` that the job's command has rejected, if that is the error.
+fn misplaced_option(error: &clap::Error) -> Option<String> {
+    let flag = error.get(ContextKind::InvalidArg)?.to_string();
+    let name = flag.strip_prefix("--")?;
+    let cli = Cli::command();
+    let mut options = cli.find_subcommand("launch")?.get_arguments();
+    options.any(|option| option.get_long() == Some(name)).then(|| flag.clone())
 }
 
 fn slurm_job(args: &Args, workload: &Workload) -> Result<SlurmJob, Failure> {
@@ -283,10 +298,11 @@ fn count() -> clap::builder::RangedU64ValueParser<usize> {
 
 const EXAMPLES: &str = "\
 Examples:
-  neuroshard launch --nodes 4 --gpus-per-node 8 --tasks-per-node 8 --time 12:00:00 --dry-run \\
-      train --config run.toml
-  neuroshard launch --cpus-per-task 8 --time 24:00:00 --dry-run \\
-      federation start member --only trainer
+  neuroshard launch --nodes 2 --dry-run train books/
+  neuroshard launch --nodes 4 --gpus-per-node 8 --tasks-per-node 8 --time 12:00:00 \\
+      --dry-run train --config run.toml
+  neuroshard launch --cpus-per-task 8 --time 24:00:00 \\
+      --dry-run federation start member --only trainer
 
 At its time limit the job saves a checkpoint and returns to the queue, until the run is done.
 docs/how-to/train-on-a-cluster.md is the guide.";

@@ -11,7 +11,7 @@ use super::output::Stdout;
 use super::progress::{ProgressPrinter, SlowNotice};
 use super::run_args::RunArgs;
 use super::{CommandStatus, Failure, ranks, summary};
-use crate::job::{Job, JobEvent, JobOptions, StopSignal};
+use crate::job::{Job, JobEvent, JobOptions, ResumeMode, StopSignal};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -42,11 +42,17 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         Ok(config) => config,
         Err(error) => return super::exit_with_verdict(Err(error)),
     };
+    // The job would find this out only after it has prepared the data.
+    if args.run.lora.is_some() && config.from.is_none() && config.resume == ResumeMode::Never {
+        return Err("--lora adapts a trained model; name it with --from MODEL".into());
+    }
     // Even a rank with invalid settings must meet the others; `Job::open` reports the error once.
     let dir = config.run_dir().unwrap_or_else(|_| PathBuf::from("."));
     ranks::run(args.run.ranks(), &dir, out, |rank, out| {
         let options = JobOptions { rank: rank.clone(), stop: stop.clone(), started: Some(begun) };
-        let opening = rank.is_rank_zero().then(|| SlowNotice::new(OPENING));
+        // Downloads and the preparation of data report their own progress.
+        let is_silent = config.data.is_empty() && config.from.is_none();
+        let opening = (rank.is_rank_zero() && is_silent).then(|| SlowNotice::new(OPENING));
         let is_first_thread = args.run.ranks().is_none() || rank.is_rank_zero();
         let interruptible = is_first_thread.then(|| ExitOnSignal::new(&stop));
         let job = Job::open(&config, options).map_err(|error| args.run.name_flags(error))?;

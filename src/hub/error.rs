@@ -26,8 +26,9 @@ pub enum HubError {
     #[error(
         "cannot download {name} from {endpoint}: {reason}. Check the network, or set HTTPS_PROXY \
          for a proxy or HF_ENDPOINT for a mirror. A download continues where it stopped. If this \
-         machine has no internet, run `neuroshard chat {name} Hello` once on one that has, and \
-         shares its cache"
+         machine has no internet, run `neuroshard chat {quoted} Hello` once on one that has, and \
+         shares its cache",
+        quoted = neuroshard_base::shell::quote(.name)
     )]
     Unreachable { name: String, endpoint: String, reason: String },
     #[error(

@@ -12,8 +12,8 @@ use neuroshard_train::collective::RankFailure;
 use neuroshard_train::parallel::DoesNotFit;
 use neuroshard_train::{checkpoint, collective, run_audit, train};
 
-use super::ModelError;
 use super::model::did_you_mean;
+use super::{ModelError, command_line};
 use crate::config;
 
 /// Why a job could not be opened, trained or audited. Messages name the file, setting or rank at
@@ -49,7 +49,8 @@ pub enum Error {
     NothingToResume(PathBuf, Option<PathBuf>),
     /// The run to resume was stopped before its first checkpoint.
     #[error(
-        "{0} has no checkpoint to resume from; start it again with --out {0} --resume-or-start"
+        "{0} has no checkpoint to resume from; to start it again:\n  {command}",
+        command = command_line(["train", "--out", &(.0.to_string_lossy()), "--resume-or-start"])
     )]
     NoCheckpointToResume(PathBuf),
     /// A new run would overwrite another.
@@ -83,7 +84,8 @@ pub enum Error {
     #[error(
         "{data}: not the text that {run} began with; it has changed, or it is another one. To \
          resume with the original text, leave out the files. To train on this text, start a new \
-         run with --out, and add --from {run} to keep what the model has learned"
+         run with --out, and add --from {quoted} to keep what the model has learned",
+        quoted = neuroshard_base::shell::quote(.run)
     )]
     TextChanged {
         /// The directory of the run.

@@ -151,18 +151,12 @@ impl JobConfig {
         Ok(start.config)
     }
 
-    /// Applies the arguments that stand for settings, for a run in `dir`.
-    fn apply_arguments(&self, config: &mut RunConfig, dir: &RunDir) -> Result<(), Error> {
-        dir.path().clone_into(&mut config.run.dir);
-        Ok(())
-    }
-
     fn new_run(&self, dir: &RunDir) -> Result<Start, Error> {
         let mut given = GivenSettings::load(self.file.as_deref(), &self.overrides)?;
         let start = match &self.from {
             Some(from) => self.run_from(from, given, dir)?,
             None => {
-                self.apply_arguments(&mut given.config, dir)?;
+                dir.path().clone_into(&mut given.config.run.dir);
                 self.start(NewRun { given, parent: None }, FirstState::Random)?
             }
         };
@@ -197,7 +191,7 @@ impl JobConfig {
         config.run.parent = own.run.parent;
         let parent = newest.as_ref().and_then(|it| train::Parent::from_settings(&it.plan));
         self.repeat_length(&mut config, parent.map_or(0, |parent| parent.step))?;
-        self.apply_arguments(&mut config, dir)?;
+        dir.path().clone_into(&mut config.run.dir);
         self.find_resumed_data(&mut config)?;
         Ok(Start::new(config, FirstState::Resumed(newest), self.clone()))
     }
@@ -206,7 +200,7 @@ impl JobConfig {
     fn run_from(&self, from: &Path, given: GivenSettings, dir: &RunDir) -> Result<Start, Error> {
         let ParentModel { path, manifest, origin, conversion } = ParentModel::open(from)?;
         let (mut given, parent) = inherit(given, &path, &manifest)?;
-        self.apply_arguments(&mut given.config, dir)?;
+        dir.path().clone_into(&mut given.config.run.dir);
         given.config.run.parent = Some(origin);
         let then = parent.dims;
         let done = parent.step;

@@ -51,6 +51,11 @@ fn usages(suggestion: &str) -> Vec<String> {
     let is_name = |word: &&str| {
         !word.starts_with('-') && word.chars().all(|c| c.is_ascii_lowercase() || c == '-')
     };
+    // What follows `launch` and its options is a command of its own.
+    let inner = [" train ", " federation "].iter().filter_map(|it| suggestion.find(it)).min();
+    if let Some(at) = inner.filter(|_| suggestion.starts_with("launch ")) {
+        return [usages(&suggestion[..at]), usages(&suggestion[at + 1..])].concat();
+    }
     let command = Vec::from_iter(suggestion.split_whitespace().take_while(is_name)).join(" ");
     // In `ledger ... --sign`, the flag belongs to a subcommand that is not named.
     let named = suggestion.split(" ... ").next().unwrap();
@@ -59,7 +64,8 @@ fn usages(suggestion: &str) -> Vec<String> {
 }
 
 fn is_known(usage: &str) -> bool {
-    let ran = neuroshard(&Vec::from_iter(usage.split_whitespace().chain(["--help"])));
+    let help = (!usage.starts_with("help ")).then_some("--help");
+    let ran = neuroshard(&Vec::from_iter(usage.split_whitespace().chain(help)));
     ran.code == Some(0)
         || ["value is required", "invalid value"].iter().any(|it| ran.stderr.contains(it))
 }
@@ -130,7 +136,8 @@ fn advice_works_in_a_directory_with_spaces_and_quotes() {
     let next = Vec::from_iter(printed.split_once("next:\n").unwrap().1.lines());
     assert!(next.len() >= 3, "{printed}");
     for line in next {
-        run(line.trim().split_once("  ").unwrap().1).ok();
+        // `chat` reads its prompt from the pipe.
+        run(&format!("echo Mia | {}", line.trim().split_once("  ").unwrap().1)).ok();
     }
 }
 

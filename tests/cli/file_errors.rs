@@ -113,7 +113,7 @@ fn a_member_outlasts_outages_and_purges() {
         train_on();
     }
     assert!(disk.text("node").contains("retrying"));
-    for names in ["spool", "blobs chain.redb key genesis.toml .lock-1"] {
+    for names in ["spool", "blobs chain.redb key genesis.toml .lock-2"] {
         names.split(' ').for_each(|name| disk.purge(name));
         disk.wait_until(|| names.split(' ').all(|name| disk.path("mounted").join(name).exists()));
         disk.wait_for_more("trainer", "\nround", 6);

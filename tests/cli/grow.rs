@@ -101,5 +101,5 @@ fn invalid_growth_is_refused_before_anything_is_written() {
     refused(&[more, cosine, "model.layers=4"], &[cosine, "--set optim.schedule=wsd"]);
     let constant = "optim.schedule=constant";
     refused(&[more, constant, "model.head_dim=4"], &["model.head_dim: it has to"]);
-    refused(&[constant, "model.layers=4"], &["train.steps: 6", "has done 6"]);
+    refused(&["train.steps=6", constant, "model.layers=4"], &["train.steps: 6", "has done 6"]);
 }

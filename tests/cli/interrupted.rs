@@ -60,7 +60,7 @@ fn a_second_process_waits_for_the_first_to_end() {
     wait_until("steps", || lines().lines().count() > 20);
     let errors = temp.path().join("errors");
     let mut second = Command::new(PROGRAM);
-    second.args(small_run(&dir, &steps)).args(["--resume", "--set", "train.wall_clock_s=1"]);
+    second.args(small_run(&dir, &steps)).args(["--resume-or-start", "--set=train.wall_clock_s=1"]);
     second.stdout(Stdio::null()).stderr(fs::File::create(&errors).unwrap());
     let mut second = second.spawn().unwrap();
     let told = || fs::read_to_string(&errors).unwrap();

@@ -249,6 +249,7 @@ fn invalid_jobs_are_refused_before_submission() {
     command("launch federation start /nowhere --only trainer").refused(1, &["/nowhere has no"]);
     command("launch doctor").refused(1, &["a job runs `train"]);
     command("launch train --stes 4").refused(2, &["--steps"]);
+    command("launch train --nodes 2").refused(1, &["--nodes", "before the command"]);
     command("launch train --ranks 2").refused(1, &["--ranks", "--tasks-per-node"]);
     command("launch --nodes 3 train --batch 16").refused(1, &["--nodes 3", "8 shards"]);
     command("launch train --resume /nowhere").refused(1, &["no run in /nowhere"]);

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use neuroshard::job::{
     Error, Finding, Job, JobConfig, JobEvent, JobOptions, Mismatch, Rank, ResumeMode,
-    RunAuditError, RunAuditOptions, RunEnding, Segments, StopReasons, TrainError, TrainEvent,
+    RunAuditError, RunAuditOptions, RunEnding, Segments, StopReasons, TrainEvent,
 };
 
 use crate::process::{small_run, state_hash, train};
@@ -107,7 +107,7 @@ fn bad_input_gives_typed_errors() {
     assert!(!dir.exists());
 
     open(&config(&dir)).unwrap().train(|_| {}).unwrap();
-    assert!(matches!(open(&config(&dir)), Err(Error::Train(TrainError::RunExists { .. }))));
+    assert!(matches!(open(&config(&dir)), Err(Error::RunExists { .. })));
     assert!(matches!(open(&resume.set("run.seed", 2)), Err(Error::SettingsChanged { .. })));
     let beyond = RunAuditOptions { segments: Segments::Step(13), ..RunAuditOptions::default() };
     let audit = Job::audit_run(&dir, beyond);

@@ -194,7 +194,8 @@ fn a_thread_limit_shrinks_the_thread_pools_or_gives_a_remedy() {
         run(limit, "$N train --out run $SMALL", 1, "ulimit -u");
     }
     run(1, "$N verify kept", 1, "ulimit -u");
-    run(8, "echo [federation] >g.toml && exec $N join g.toml", 1, "ulimit -u");
+    site.run(Some(61_021), "echo [federation] >g.toml", 0, "");
+    run(8, "$N join g.toml", 1, "ulimit -u");
 }
 
 #[test]
@@ -213,8 +214,8 @@ fn an_interactive_step_explains_why_it_waits() {
     let site = Site::new();
     let step = "SLURM_JOB_ID=1 SLURM_STEP_ID=0 SLURM_PROCID=0 SLURM_STEP_NUM_TASKS=4";
     let train = format!("{step} exec $N train $SMALL --set train.steps=2");
-    let _waiting = site.start("train.log", None, &format!("{train} a"));
-    site.run(None, &format!("{train} b --ranks 1"), 0, "state hash");
+    let _waiting = site.start("train.log", None, &format!("{train} --out a"));
+    site.run(None, &format!("{train} --out b --ranks 1"), 0, "state hash");
     site.wait_for("train.log", "pass --ranks 1");
     assert!(!site.read("train.log").contains("error"));
 }

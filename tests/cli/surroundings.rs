@@ -86,7 +86,7 @@ fn tilde_expands_to_home_and_ulimit_v_limits_memory() {
     assert!(shown.contains(r#"\"/home/anna/r\""#), "{shown}");
     let temp = tempfile::tempdir().unwrap();
     run_in(temp.path(), &["train", "--out", "~/r"]).refused(1, &["without ~"]);
-    let script = "ulimit -v 1000000; RAYON_NUM_THREADS=1 \"$PROGRAM\" train \"$1\" \
+    let script = "ulimit -v 1000000; RAYON_NUM_THREADS=1 \"$PROGRAM\" train --out \"$1\" \
                   --set model.preset=125m \
                   --set device.kind=cpu --set device.threads=1";
     shell(script, &[temp.path().to_str().unwrap()]).refused(1, &["memory"]);

@@ -1,11 +1,13 @@
 //! The flags of `neuroshard train`: budgets, sizes, resuming, and the receipts of every run.
 
 use std::fs;
+use std::net::TcpListener;
 use std::path::Path;
+use std::process::{Command, Stdio};
 
 use neuroshard::job::RunConfig;
 
-use crate::process::{Ran, state_hash};
+use crate::process::{PROGRAM, Ran, state_hash};
 use crate::starts::run_in;
 
 /// A tiny model, and 64 tokens in a step.
@@ -70,6 +72,8 @@ fn errors_name_the_flag() {
         ("--resume a --out b", 2, "--from RUN --out NEW"),
         ("--tokens 5000T", 1, "--tokens: train.tokens"),
         ("--steps 5T", 1, "--steps"),
+        ("--lora 4", 1, "--from MODEL"),
+        ("bok.txt", 2, "bok.txt does not exist\n"),
         ("--from a", 1, "--out"),
     ] {
         run(temp.path(), &format!("train {flags}")).refused(code, &[words]);
@@ -95,4 +99,22 @@ fn runs_can_be_audited_unless_they_cannot_have_receipts() {
         run(dir, &format!("train --from r --out {name} --steps 1 --set {set}")).ok();
         assert!(!dir.join(name).join("receipts.jsonl").exists());
     }
+}
+
+#[test]
+fn ctrl_c_ends_a_download_at_once() {
+    let temp = tempfile::tempdir().unwrap();
+    // A hub that never answers.
+    let hub = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut command = Command::new(PROGRAM);
+    command.args(["train", "--from", "owner/model", "--out", "r"]).current_dir(temp.path());
+    command.env_clear().env("HF_HOME", temp.path().join("hub")).stderr(Stdio::piped());
+    command.env("HF_ENDPOINT", format!("http://{}", hub.local_addr().unwrap()));
+    let training = command.spawn().unwrap();
+    let _request = hub.accept().unwrap();
+    Command::new("kill").args(["-INT", &training.id().to_string()]).status().unwrap();
+    let output = training.wait_with_output().unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(85) && said.contains("before training began"), "{said}");
+    assert!(!temp.path().join("r").exists());
 }

@@ -233,7 +233,7 @@ impl NodeStatus {
             return Some(fact.detail(format!("to answer one, volunteer again within {time}")));
         }
         let fact = fact.detail(format!(
-            "until this member's spans have settled; keep its node running and watch `node \
+            "until this member's spans have settled; keep its node running and watch `neuroshard \
              status`. It is slashed unless a trainer or an auditor job answers within {time} of a \
              challenge"
         ));
