@@ -5,9 +5,11 @@ use std::path::{Path, PathBuf};
 use super::{Error, InspectError, ModelError, TrustAnchor, Verification};
 
 /// A member's directory, which this build cannot read.
-pub struct NodeDir(PathBuf);
+pub struct UnsupportedMember(PathBuf);
 
-impl NodeDir {
+pub use UnsupportedMember as NodeDir;
+
+impl UnsupportedMember {
     pub fn new(path: &Path) -> Self {
         Self(path.to_owned())
     }

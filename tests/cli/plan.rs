@@ -234,7 +234,10 @@ fn impossible_requests_get_precise_errors() {
             &["--ranks", "16", "--memory", "1GiB", "--set", "parallel.shards=8"],
             &["16 ranks do not divide the 8 shards", "parallel.shards"],
         ),
-        (&["--ranks", "7", "--memory", "1GiB", "--set=parallel.stages=7"], &["parallel.stages: 7", "1..=6"]),
+        (
+            &["--ranks", "7", "--memory", "1GiB", "--set=parallel.stages=7"],
+            &["parallel.stages: 7", "1..=6"],
+        ),
         (
             &["--ranks", "4", "--memory", "1GiB", "--set=parallel.stages=3"],
             &["4 ranks", "3 stages"],

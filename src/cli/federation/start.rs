@@ -104,8 +104,12 @@ pub fn run(
 ) -> Result<CommandStatus, Failure> {
     args.check(pool.is_some())?;
     let dir = NodeDir::new(&args.dir);
-    let job =
-        TrainerLaunch { config: args.trainer_config(&dir), ranks: args.ranks, cheat: args.cheat, pool };
+    let job = TrainerLaunch {
+        config: args.trainer_config(&dir),
+        ranks: args.ranks,
+        cheat: args.cheat,
+        pool,
+    };
     let stop = StopSignal::with_signal_handlers()?;
     if !args.runs_node() {
         return job.run_alone(&stop, out);

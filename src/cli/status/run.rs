@@ -50,6 +50,9 @@ pub fn view(dir: &Path, status: RunStatus, pool: Option<StatusView>) -> StatusVi
 pub fn summary(status: &RunStatus) -> String {
     let state = state_name(&status.state);
     let size = format_si(status.dims.parameters() as f64, "");
+    if status.step == 0 && status.latest.is_some() && status.state == RunState::Stopped {
+        return format!("a model of {size} parameters, not trained in this directory");
+    }
     let loss = match (status.last_eval, status.last_step) {
         (Some(eval), _) => format!(", held-out loss {:.4}", eval.loss),
         (None, Some(last)) => format!(", loss {:.4}", last.loss),

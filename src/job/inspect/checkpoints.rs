@@ -22,8 +22,11 @@ pub(super) fn verify_checkpoint(
     trusted: Option<Hash>,
     found: &mut Verification,
 ) -> Result<(), Error> {
-    if let Some(run) = path.parent().filter(|run| RunDir::new(run).lora_base() == path) {
-        let verify = command_line(["verify", &run.join(".").to_string_lossy()]);
+    if let Some(run) = path
+        .parent()
+        .filter(|run| !run.as_os_str().is_empty() && RunDir::new(run).lora_base() == path)
+    {
+        let verify = command_line(["verify", &run.to_string_lossy()]);
         found.add(Inconclusive, format!("an adapter's base is checked with its run: {verify}"));
         return Ok(());
     }

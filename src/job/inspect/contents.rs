@@ -44,7 +44,8 @@ pub(super) fn verify_dataset(
         }
         None => found.add(NotCovered, "who made it; pass its root or its signer with --trust"),
     }
-    let progress = ByteProgress::start("verifying", manifest.tokens * u64::from(manifest.token_bytes));
+    let progress =
+        ByteProgress::start("verifying", manifest.tokens * u64::from(manifest.token_bytes));
     let done = AtomicU64::new(0);
     match corpus.verify(&|bytes| progress.set(done.fetch_add(bytes, Ordering::Relaxed) + bytes)) {
         Ok(()) => {

@@ -247,7 +247,11 @@ impl Scorer<'_, '_> {
     }
 
     /// The length of the sequences to score. Notes in `left_out` if chats must be cut to it.
-    fn seq_len(&self, data: &EvalData<'_>, left_out: &mut Vec<String>) -> Result<usize, ModelError> {
+    fn seq_len(
+        &self,
+        data: &EvalData<'_>,
+        left_out: &mut Vec<String>,
+    ) -> Result<usize, ModelError> {
         if !data.has_chats || self.options.data.is_none() {
             return Ok(self.options.seq_len.unwrap_or(self.model.config.train.seq_len));
         }
