@@ -71,8 +71,8 @@ pub struct Rules {
     /// Whether the founders have chosen f. If not, an invitation proposes a third from the fourth
     /// trainer on.
     pub has_explicit_fraction: bool,
-    /// The planned duration of a round of the first charter with its transfers, in milliseconds; 0 if
-    /// unknown. Only a hint for how long nodes wait for stragglers.
+    /// The planned duration of a round of the first charter with its transfers, in milliseconds; 0
+    /// if unknown. Only a hint for how long nodes wait for stragglers.
     pub round_ms: u64,
     /// The largest update, in bytes, unless the model grows.
     pub max_update_bytes: u64,

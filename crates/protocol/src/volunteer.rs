@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::transaction::encode;
 use super::{Seat, signature_cache};
 
-/// The default of [`Charter::volunteer_percent`](super::Charter::volunteer_percent). Up to this share,
-/// aggregation tolerates the volunteers even if all of them are Byzantine.
+/// The default of [`Charter::volunteer_percent`](super::Charter::volunteer_percent). Up to this
+/// share, aggregation tolerates the volunteers even if all of them are Byzantine.
 pub const DEFAULT_VOLUNTEER_PERCENT: u8 = 25;
 
 /// The most applicants in one `Host` statement. Each costs every node a signature check.

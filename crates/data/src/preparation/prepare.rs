@@ -172,7 +172,6 @@ pub fn prepare(
     if left_out != LeftOut::default() {
         report(PrepareStage::LeftOut(left_out), 0);
     }
-
     let preparation = preparation(options, given.as_ref(), &filters, &entries, &found);
     let (staging, previous) = Staging::open(out, preparation)?;
     if matches!(previous, PreviousWork::Outdated) {

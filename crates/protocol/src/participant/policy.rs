@@ -97,7 +97,7 @@ fn is_default_invitation(ledger: &Ledger, amendment: &Amendment) -> bool {
 }
 
 /// The growth to the next size, once enough trainers report that they have the memory for it and
-/// could train one batch per step in time. The charter must have lasted long enough to measure that.
+/// could train one batch per step in time. The charter must be old enough to measure that.
 fn growth(ledger: &Ledger) -> Option<Amendment> {
     let rules = ledger.rules();
     let charter = ledger.charter();
