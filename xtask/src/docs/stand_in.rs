@@ -120,6 +120,8 @@ fn neuroshard(documented: &[String]) -> Result {
                 arguments.0.push("--vocab-size=600".into());
             }
         }
+        // The job would resume the run of run.toml, which was begun on fewer ranks.
+        ("launch", _) => remove(Some("runs/file")),
         ("export", _) => remove(Some(arguments.word(2))),
         ("bench", _) if !arguments.has("--check") => arguments.0.push("--quick".into()),
         _ => {}
