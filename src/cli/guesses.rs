@@ -127,6 +127,11 @@ const COMMANDS: &[(&[&str], &str)] = &[
     (&["list", "ls", "ps", "runs", "models"], "status"),
     (&["show", "info", "inspect", "logs", "monitor", "dashboard", "checkpoint"], "status PATH"),
     (&["node status", "pool status", "federation status", "federation members"], "status DIR"),
+    (&["peers", "members", "nodes"], "status DIR"),
+    (
+        &["stop", "pause", "kill"],
+        "status    (it shows what is running; Ctrl-C or SIGTERM stops it)",
+    ),
     (&["genesis show", "data show"], "status PATH"),
     (&["report", "plot"], "status RUN --out report.html"),
     (&["check", "validate", "checkpoint hash", "checkpoint verify"], "verify PATH"),
@@ -169,7 +174,11 @@ const FLAGS: &[(&[&str], &str, &str)] = &[
     (&["chat"], "--max-tokens", "use --tokens"),
     (&["chat"], "--greedy", "use --temperature 0"),
     (&["serve"], "--port --host", "use --address HOST:PORT, such as 127.0.0.1:8000"),
-    (&["export"], "--hf --gguf --out", "write the output after the model; .gguf selects GGUF"),
+    (
+        &["export"],
+        "--hf --gguf --out --output -o",
+        "write the output after the model; .gguf selects GGUF",
+    ),
     (&["export"], "--adapter", "write the output after the model, and add --format adapter"),
 ];
 

@@ -24,7 +24,7 @@ pub use error::HubError;
 pub use name::HubName;
 use name::{is_commit, is_plain_name};
 use neuroshard_base::files;
-use server::HubServer;
+use server::{FileLookup, HubServer};
 
 /// One commit of a model or a LoRA adapter, as a directory in the format of transformers or PEFT.
 pub struct HubSnapshot {
@@ -127,13 +127,15 @@ impl HubSnapshot {
         if self.has(file) || self.cache.is_known_missing(&self.commit, file) {
             return Ok(self.has(file));
         }
-        let Some(remote) = self.server.describe(&self.commit, file)? else {
-            self.cache.remember_missing(&self.commit, file);
-            return Ok(false);
+        let remote = match self.server.describe(&self.commit, file)? {
+            FileLookup::Found(remote) => remote,
+            FileLookup::Missing { is_certain } => {
+                if is_certain {
+                    self.cache.remember_missing(&self.commit, file);
+                }
+                return Ok(false);
+            }
         };
-        if remote.commit != self.commit {
-            return Err(self.server.invalid(file, "belongs to another commit"));
-        }
         if remote.size_bytes > max_bytes {
             return Err(self.server.invalid(file, &format!("has more than {max_bytes} bytes")));
         }
@@ -160,8 +162,8 @@ fn find_commit(
     }
     for file in CONFIG_FILES {
         match server.describe(revision, file) {
-            Ok(Some(remote)) => return Ok((remote.commit, None)),
-            Ok(None) => {}
+            Ok(FileLookup::Found(remote)) => return Ok((remote.commit, None)),
+            Ok(FileLookup::Missing { .. }) => {}
             Err(error) => {
                 let cached = cache.commit_of(revision).filter(|_| is_disconnection(&error));
                 let Some(commit) = cached else { return Err(error) };

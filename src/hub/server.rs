@@ -14,6 +14,15 @@ use super::environment::Environment;
 use super::name::is_commit;
 use super::{HubError, HubName};
 
+/// Whether a model has a file.
+pub(super) enum FileLookup {
+    Found(RemoteFile),
+    /// Only the Hub's own error code makes this certain. A proxy may answer 404 for a while.
+    Missing {
+        is_certain: bool,
+    },
+}
+
 /// What the server says about a file.
 pub(super) struct RemoteFile {
     pub commit: String,
@@ -35,8 +44,8 @@ impl HubServer {
         Self { environment, name, client: OnceLock::new() }
     }
 
-    /// Looks up a file. Returns `None` if the model lacks it.
-    pub fn describe(&self, revision: &str, file: &str) -> Result<Option<RemoteFile>, HubError> {
+    /// Looks up a file.
+    pub fn describe(&self, revision: &str, file: &str) -> Result<FileLookup, HubError> {
         let mut commit = None;
         // A large file redirects to a storage server, which knows neither its hash nor its commit.
         let response = self.request(Method::HEAD, revision, file, 0, |response| {
@@ -47,7 +56,7 @@ impl HubServer {
         if response.status() == StatusCode::NOT_FOUND
             && matches!(code, None | Some("EntryNotFound"))
         {
-            return Ok(None);
+            return Ok(FileLookup::Missing { is_certain: code.is_some() });
         }
         self.check_status(&response)?;
         let either = |linked, own| header(&response, linked).or(header(&response, own));
@@ -57,8 +66,11 @@ impl HubServer {
             .filter(|etag| etag.bytes().all(|byte| byte.is_ascii_hexdigit()));
         let size = either("x-linked-size", CONTENT_LENGTH.as_str()).and_then(|it| it.parse().ok());
         match (commit.filter(|commit| is_commit(commit)), etag, size) {
+            (Some(commit), ..) if is_commit(revision) && !commit.eq_ignore_ascii_case(revision) => {
+                Err(self.invalid(file, "belongs to another commit"))
+            }
             (Some(commit), Some(etag), Some(size_bytes)) => {
-                Ok(Some(RemoteFile { commit, etag: etag.to_owned(), size_bytes }))
+                Ok(FileLookup::Found(RemoteFile { commit, etag: etag.to_owned(), size_bytes }))
             }
             _ => Err(self.invalid(file, "came without a valid commit, hash and size")),
         }

@@ -19,6 +19,8 @@ struct ServerState {
     /// Closes each connection after this many bytes of weights.
     cut_after: Option<usize>,
     corrupts: bool,
+    /// Answers for missing files without the error code of the Hub, as a proxy does.
+    is_proxy: bool,
     /// Request lines, each followed by its range and its token, if any.
     log: Vec<String>,
 }
@@ -97,6 +99,7 @@ fn answer(mut stream: TcpStream, state: &mut ServerState, storage: Option<&str>)
         _ if path.contains("/gated/") => refusal(401, "GatedRepo"),
         _ if path.contains("/missing/") => refusal(401, "RepoNotFound"),
         _ if path.contains("/resolve/v9/") => refusal(404, "RevisionNotFound"),
+        (None, _) if state.is_proxy => "404 Not Found".to_owned(),
         (None, _) => refusal(404, "EntryNotFound"),
         (Some(bytes), Some(storage)) if file.ends_with(".safetensors") => format!(
             "302 Found\r\nlocation: {storage}/storage/{file}\r\nx-repo-commit: {COMMIT}\r\n\
@@ -203,6 +206,22 @@ fn each_failure_has_its_own_advice() {
     assert!(advice(&hub, "a/b").contains("HTTPS_PROXY"));
     hub.environment.is_offline = true;
     assert!(advice(&hub, "a/c").contains("HF_HUB_OFFLINE"));
+}
+
+#[test]
+fn a_proxy_that_lacks_a_file_for_a_while_does_not_spoil_the_cache() {
+    let hub = TestHub::start();
+    hub.state.lock().unwrap().is_proxy = true;
+    hub.state.lock().unwrap().files.remove("model.safetensors");
+    assert!(hub.download("a/b").is_err());
+    hub.state.lock().unwrap().files.insert("model.safetensors", weights());
+    assert_eq!(hub.download("a/b").unwrap(), weights());
+}
+
+#[test]
+fn a_pinned_commit_is_never_replaced() {
+    let error = TestHub::start().download(&format!("a/b@{}", "a".repeat(40))).unwrap_err();
+    assert!(error.to_string().contains("another commit"), "{error}");
 }
 
 #[test]

@@ -51,7 +51,9 @@ pub use inspect::{
     Check, CheckOutcome, InspectError, PathKind, RunState, RunStatus, TrustAnchor, Verification,
     verify,
 };
-pub(crate) use inspect::{HuggingFaceSummary, list_directory, pool_directory, read_inclusion_proof};
+pub(crate) use inspect::{
+    HuggingFaceSummary, list_directory, pool_directory, read_inclusion_proof,
+};
 pub use model::{
     AnswerEnding, ChatAnswer, Completion, Conversation, ConversationEvent, ConversationOptions,
     EvalObserver, EvalOptions, EvalReport, ExportFormat, ExportedWeights, GenerateOptions,

@@ -283,8 +283,11 @@ impl Args {
                 .into();
         }
         let dir = NodeDir::new(self.dir.clone().unwrap_or_else(|| MEMBER_DIR.into()));
-        let mut text =
-            format!("{}: {error}; name the file with the invitation", self.invitation.display());
+        let mut text = format!(
+            "{}: {error}; name the file with the invitation, which a member writes with \
+             `neuroshard federation invite`",
+            self.invitation.display()
+        );
         if dir.has_genesis() {
             let dir = quote(dir.path());
             text += &format!(". {dir} needs none: run `neuroshard federation start {dir}`");

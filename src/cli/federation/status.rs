@@ -46,8 +46,10 @@ pub fn member_summary(dir: &Path) -> Result<String, Failure> {
         NodeHealth::Unhealthy => "UNHEALTHY",
         NodeHealth::Down => "not running",
     };
-    let loss = status.heldout.as_ref().and_then(|heldout| heldout.loss);
-    let loss = loss.map_or(String::new(), |loss| format!(", held-out loss {loss:.4}"));
+    let measured = status.heldout.as_ref().and_then(|it| Some((it.loss?, it.rounds)));
+    let loss = measured.map_or(String::new(), |(loss, rounds)| {
+        format!(", held-out loss {loss:.4} after {rounds} rounds")
+    });
     Ok(format!("a member of {}: {health}, round {}{loss}", status.federation_name, status.round))
 }
 

@@ -76,7 +76,7 @@ impl Derivation<'_> {
         let epoch = text.training_tokens();
         let in_time = self.affordable_tokens(&self.dims, &text).max(least_tokens(&self.dims));
         let (tokens, reason) = if !self.is_from_scratch() {
-            (text.fine_tuning_tokens(), "Fine-tuning reads the data twice.".to_owned())
+            (2 * text.epoch_tokens(), "Fine-tuning reads the data twice.".to_owned())
         } else if MAX_EPOCHS * epoch <= in_time {
             (MAX_EPOCHS * epoch, format!("That is about {MAX_EPOCHS} epochs; more would overfit."))
         } else {

@@ -38,8 +38,8 @@ pub(crate) use agreed::{
     AgreedModel, FederatedJob, federation_settings, node_history, set_dataset,
 };
 pub use error::FederationError;
-pub(crate) use founding::{preview_genesis, with_members};
 pub use founding::{Founder, GenesisConfig, Predecessor, SlowestMember};
+pub(crate) use founding::{preview_genesis, with_members};
 pub(crate) use governance::Names;
 pub use governance::{
     Agenda, Ballot, Changes, DatasetEvent, FaultTolerance, InvitationConfig, OpenProposal,

@@ -1,7 +1,7 @@
 //! Model errors.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use neuroshard_base::shell::quote;
 
@@ -16,7 +16,7 @@ pub enum Error {
     #[error("{0} is a file; expected a run directory, or that of another model")]
     NotADirectory(PathBuf),
     /// The path does not exist. The second field is a run with a similar name.
-    #[error("no such directory {0}{hint}", hint = did_you_mean(.1.as_deref()))]
+    #[error("no such directory {0}{hint}", hint = missing_model_hint(.0, .1.as_deref()))]
     NoSuchDirectory(PathBuf, Option<PathBuf>),
     /// A file or directory could not be read.
     #[error("cannot read {0}: {1}")]
@@ -187,4 +187,12 @@ fn describe_base(name: &str) -> String {
         return "names no base model".to_owned();
     }
     format!("names the base model {name:?}, which is not available")
+}
+
+/// Suggests a `similar` run, or else explains a bare name such as `gpt2`.
+fn missing_model_hint(name: &Path, similar: Option<&Path>) -> String {
+    if similar.is_none() && name.components().count() == 1 {
+        return "; for a model on the Hugging Face Hub, write OWNER/MODEL".to_owned();
+    }
+    did_you_mean(similar)
 }

@@ -126,6 +126,17 @@ impl Manifest {
         self.tokens.saturating_sub(self.split.validation_tokens + self.split.test_tokens)
     }
 
+    /// The tokens that one epoch reads: [`Self::training_tokens`] without the held-out blocks.
+    pub fn epoch_tokens(&self) -> u64 {
+        let heldout_blocks = match Split::new(self.split, self.tokens) {
+            Ok(split) if self.split.validation_tokens == 0 => {
+                split.num_heldout(split.max_seq_len())
+            }
+            _ => 0,
+        };
+        self.training_tokens().saturating_sub(heldout_blocks * self.split.block_tokens)
+    }
+
     /// The default length of a run on chats: two epochs, as for SmolLM2 (arXiv:2502.02737).
     pub fn fine_tuning_tokens(&self) -> u64 {
         2 * self.training_tokens()
