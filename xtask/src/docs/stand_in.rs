@@ -138,7 +138,9 @@ fn shrink(documented: &[String]) -> Result<Arguments> {
     let mut member_dir = "member";
     let mut flag = "";
     let mut shrunk = Vec::new();
-    for word in documented {
+    for documented_word in documented {
+        // Tests that run at the same time may have a node on the default port.
+        let word = &documented_word.replace("4919", "14919");
         let (key, value) = word.split_once('=').unwrap_or_default();
         shrunk.push(match (flag, key) {
             (_, "train.tokens") => "train.tokens=2000".into(),
@@ -162,7 +164,7 @@ fn shrink(documented: &[String]) -> Result<Arguments> {
             }
             _ => word.clone(),
         });
-        flag = word;
+        flag = documented_word;
     }
     Ok(Arguments(shrunk))
 }
