@@ -22,6 +22,7 @@ mod federation;
 #[cfg(target_os = "linux")]
 mod file_errors;
 mod fine_tuning;
+mod forged_models;
 mod full_disk;
 mod generate;
 mod gguf;
@@ -41,6 +42,7 @@ mod lora;
 mod mistakes;
 mod mixture;
 mod model_handle;
+mod own_files;
 #[cfg(target_os = "linux")]
 mod parquet_bombs;
 mod plan;

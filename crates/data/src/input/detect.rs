@@ -7,6 +7,7 @@ use super::bin::{TokenFormat, headerless_fault};
 use super::csv_file::find_column;
 use super::fields::{are_chats, json_field_names};
 use super::megatron_index::MEGATRON_MAGIC;
+use super::own_files::{is_report, secret_in};
 use super::{Compression, FileKind, NamedSplit, ReadOptions, decompress, encoding, json};
 use crate::DataError;
 
@@ -21,12 +22,22 @@ pub enum Detected {
     WithoutText(String),
     /// The name suggests data, but the contents are invalid: the reason and the remedy.
     Damaged(String),
+    /// A file with one of this program's secrets, and which one.
+    Secret(&'static str),
+    /// A report that this program wrote.
+    Report,
 }
 
 /// Detects the file type of `path`.
 pub fn detect(path: &Path, read_options: &ReadOptions<'_>) -> Result<Detected, DataError> {
     let start = read_start(path, Compression::Plain)?;
     let ending = FileEnding::new(path);
+    if let Some(secret) = secret_in(path, &start) {
+        return Ok(Detected::Secret(secret));
+    }
+    if is_report(&start) {
+        return Ok(Detected::Report);
+    }
     if start.starts_with(b"version https://git-lfs.github.com/spec/") {
         let reason = "a Git LFS pointer, not the file itself; get it with git lfs pull";
         return Ok(Detected::Damaged(reason.into()));
@@ -52,6 +63,9 @@ pub fn detect(path: &Path, read_options: &ReadOptions<'_>) -> Result<Detected, D
         // Corruption is reported when the whole file is read.
         (packed, _) => {
             let inner = read_start(path, packed).unwrap_or_default();
+            if let Some(secret) = secret_in(path, &inner) {
+                return Ok(Detected::Secret(secret));
+            }
             return Ok(detect_contents(&inner, &ending, packed, read_options));
         }
     }
@@ -319,7 +333,7 @@ mod tests {
     #[test]
     fn non_data_files_are_identified() {
         let check = |name: &str, bytes: &[u8], want: &str| match detected(name, bytes) {
-            Detected::Data(..) => panic!("{name} is data"),
+            Detected::Data(..) | Detected::Secret(_) | Detected::Report => panic!("{name}"),
             Detected::Other(what) | Detected::WithoutText(what) | Detected::Damaged(what) => {
                 assert!(what.contains(want), "{name}: {what}");
             }

@@ -13,6 +13,7 @@ mod guards;
 mod json;
 mod json_field;
 mod megatron_index;
+mod own_files;
 mod packed_pages;
 mod parquet_decoder;
 mod parquet_file;

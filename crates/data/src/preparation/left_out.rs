@@ -114,7 +114,12 @@ impl fmt::Display for LeftOut {
         let more: usize = by_reason.values().skip(MAX_REASONS).map(Vec::len).sum();
         for ((_, reason), names) in by_reason.into_iter().take(MAX_REASONS) {
             let count = names.len();
-            let files = if count == 1 { "file" } else { "files" };
+            let files = match (names.iter().all(|name| name.ends_with('/')), count) {
+                (true, 1) => "directory",
+                (true, _) => "directories",
+                (false, 1) => "file",
+                (false, _) => "files",
+            };
             let names = list_names(&names, count as u64);
             lines.push(format!("skipped {count} {files} ({reason}): {names}"));
         }
