@@ -274,7 +274,7 @@ fn forecast(steps_s: &[f64], left: u64, time_limit: Option<Duration>) -> Option<
         }
         _ => "Ctrl-C stops it with a checkpoint".to_owned(),
     };
-    Some(format!("training will take about {}; {end}", format_duration(seconds)))
+    Some(format!("the remaining steps will take about {}; {end}", format_duration(seconds)))
 }
 
 /// Advice for the next start, if `mpirun` kills the ranks before a step and its checkpoint finish.

@@ -188,7 +188,8 @@ fn repetitions(plan: &Plan, loader: &Loader) -> Result<String, Failure> {
     };
     Ok(match read / per_epoch.max(1) {
         0 | 1 => String::new(),
-        times => format!("; reads them {times} times"),
+        2 => "; reads the training data twice".to_owned(),
+        times => format!("; reads the training data {times} times"),
     })
 }
 
@@ -293,11 +294,14 @@ fn print_result(outcome: &JobOutcome, dir: &RunDir, out: &mut Stdout) -> Result<
         let bits = eval.bits_per_byte(dataset.heldout_bytes(eval.sequences, seq_len)?);
         let bits = bits.map_or_else(String::new, |bits| format!(", {bits:.4} bits per byte"));
         let coverage = match dataset.num_heldout(seq_len)? {
-            all if all > eval.sequences => format!("estimated from {} of {all}", eval.sequences),
-            all => format!("over all {all}"),
+            all if all > eval.sequences => {
+                format!("estimated from {} of {all} sequences", eval.sequences)
+            }
+            1 => "on the only held-out sequence".to_owned(),
+            all => format!("over all {all} sequences"),
         };
         out.line(format_args!(
-            "held-out loss   {:.4}{floor}{bits}, perplexity {perplexity:.2}; {coverage} sequences",
+            "held-out loss   {:.4}{floor}{bits}, perplexity {perplexity:.2}; {coverage}",
             eval.loss
         ))?;
     }

@@ -25,10 +25,12 @@ pub mod federation;
 mod federation;
 mod inherit;
 mod inspect;
+mod little_data;
 mod lora;
 mod model;
 mod preview;
 mod ranks;
+mod receipted;
 mod resolve;
 mod run_audit;
 mod self_test;
@@ -80,8 +82,8 @@ pub use neuroshard_train::train::{
 pub(crate) use preview::{DataUse, PrivacyBudget, RunPreview, plan_without_data};
 pub(crate) use ranks::PeakMemory;
 pub use ranks::{Rank, RankMesh};
+pub(crate) use receipted::{count_segments, steps_before_receipts};
 pub use resolve::{JobConfig, ResumeMode};
-pub(crate) use run_audit::steps_before_receipts;
 pub use run_audit::{Finding, RunAudit, RunAuditOptions, RunAuditReport};
 pub(crate) use self_test::{COUNTS_VARIABLE, SelfTest};
 pub(crate) use setup::{

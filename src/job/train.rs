@@ -18,6 +18,7 @@ use neuroshard_train::train::{
 };
 use neuroshard_train::{collective, train};
 
+use super::little_data::warn_of_little_data;
 use super::model::check_tokenizer_of;
 use super::ranks::{PeakMemory, RankDevice};
 use super::start::Start;
@@ -134,6 +135,9 @@ impl Job {
         let placement = placement.map_or_else(place, Ok)?;
         plan.save_mode = placement.save_mode;
         let loader = plan.loader(dataset)?;
+        if rank.is_rank_zero() {
+            warn_of_little_data(&start, &plan, &loader);
+        }
         let started = options.started.unwrap_or_else(Instant::now);
         let deadline = deadline(plan.train.wall_clock_s, started);
         Ok(Self { options, start, plan, loader, validation, device, ranks, placement, deadline })

@@ -195,3 +195,28 @@ fn a_private_adapter_keeps_its_privacy_statement() {
     run(dir, "export tuned private").ok();
     run(dir, "export private+peft never").refused(1, &["privacy budget"]);
 }
+
+#[test]
+fn a_tiny_fine_tuning_says_what_it_does_and_warns() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    run(dir, "export r base").ok();
+    crate::chat_data::write_records(&dir.join("few.jsonl"), 18, crate::chat_data::messages);
+    let tiny = run(dir, "train few.jsonl --out tiny --from base --lora 4 --seq-len 256").ok();
+    for words in [
+        "1 training and 1 held-out sequences of 256 tokens; reads the training data twice",
+        "2 steps of 256 tokens",
+        "train.tokens = 512",
+        "on the only held-out sequence",
+    ] {
+        assert!(tiny.stdout.contains(words), "{words}: {}", tiny.stdout);
+    }
+    for jargon in ["newton_schulz", "finetune_from"] {
+        assert!(!tiny.stdout.contains(jargon), "{}", tiny.stdout);
+    }
+    for words in ["about 50% of the chats", "only 2 steps", "more chats", "--steps"] {
+        assert!(tiny.stderr.contains(words), "{words}: {}", tiny.stderr);
+    }
+    let given = run(dir, "train chats --out given --from base --lora 4 --steps 2").ok();
+    assert!(!given.stderr.contains("too little") && !given.stderr.contains("is held out"));
+}

@@ -15,7 +15,7 @@ fn a_wrong_dir_is_distinguished_from_a_damaged_one() {
     let dir = temp.path();
     prepare(dir, "data", &["one", "two", "three"]);
     let small = run_in(dir, &train_args(&["runs/books"], &["data.dir=data", "train.steps=1"])).ok();
-    assert!(!small.stdout.contains("reads them"), "{}", small.stdout);
+    assert!(!small.stdout.contains("; reads the"), "{}", small.stdout);
     run_in(dir, &train_args(&["runs/new"], &["train.steps=1"])).ok();
     fs::remove_dir_all(dir.join("runs/new/checkpoints")).unwrap();
     for command in [

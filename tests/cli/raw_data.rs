@@ -128,7 +128,10 @@ fn chats_get_a_template_with_or_without_a_base_model() {
         assert!(manifest.is_masked());
         assert_eq!(manifest.vocab_size == base.vocab_size, run.from.is_some());
         let steps = settings.train.steps - settings.optim.first_step();
-        assert_eq!(steps, (epochs * manifest.tokens).div_ceil(settings.train.batch_tokens()));
+        let seq_len = settings.train.seq_len;
+        let trained_on = manifest.epoch_sequences(seq_len).unwrap() * seq_len as u64;
+        let epoch = if run.from.is_some() { trained_on } else { manifest.tokens };
+        assert_eq!(steps, (epochs * epoch).div_ceil(settings.train.batch_tokens()));
     }
 
     // The run's own tokenizer restores its dataset after the base model is gone.

@@ -90,7 +90,7 @@ fn runs_can_be_audited_unless_they_cannot_have_receipts() {
     let said = run(dir, &format!("{command} --set train.stop_after=3")).ok().stdout;
     assert!(said.contains(" audit r\n") && !said.contains("nano"), "{said}");
     // A config file resets other intervals on a resume. Most checkpoints are gone by the end.
-    assert!(run(dir, &command).ok().stderr.contains("training will take about"));
+    assert!(run(dir, &command).ok().stderr.contains("remaining steps will take"));
     run(dir, "audit r").ok();
     run(dir, "audit r --at 13").ok();
     run(dir, "train --from r --out child --steps 3").ok();

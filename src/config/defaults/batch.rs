@@ -58,7 +58,10 @@ impl Derivation<'_> {
         if fitted < sequences {
             reason = "With so few tokens, a larger batch would leave too few steps.".into();
         }
-        let sequences = fitted;
+        let sequences = self.limit_batch_to_data(fitted);
+        if sequences < fitted {
+            reason = "The data has too few sequences for a larger batch.".into();
+        }
         // Shards that are derived divide the batch that the ranks lead to, so setting them to that
         // value leads to the same batch.
         let shards = self.config.parallel.shards;

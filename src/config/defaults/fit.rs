@@ -76,7 +76,10 @@ impl Derivation<'_> {
         let epoch = text.training_tokens();
         let in_time = self.affordable_tokens(&self.dims, &text).max(least_tokens(&self.dims));
         let (tokens, reason) = if !self.is_from_scratch() {
-            (2 * text.epoch_tokens(), "Fine-tuning reads the data twice.".to_owned())
+            let seq_len = self.config.train.seq_len;
+            let sequences = text.epoch_sequences(seq_len);
+            let epoch = sequences.map_or(epoch, |sequences| sequences * seq_len as u64);
+            (2 * epoch, "Fine-tuning reads the data twice.".to_owned())
         } else if MAX_EPOCHS * epoch <= in_time {
             (MAX_EPOCHS * epoch, format!("That is about {MAX_EPOCHS} epochs; more would overfit."))
         } else {
@@ -86,6 +89,17 @@ impl Derivation<'_> {
         };
         let choice = Choice::announced(tokens as f64, reason + " --tokens chooses another budget.");
         self.choices.apply("train.tokens", &mut self.config.train.tokens, choice.some());
+    }
+
+    /// Halves the batch of a fine-tuning until it has none of the data's sequences twice.
+    pub(super) fn limit_batch_to_data(&self, mut sequences: usize) -> usize {
+        let is_fine_tuning = !self.is_from_scratch() && self.continued().is_none();
+        let text = self.fitted_text().filter(|_| is_fine_tuning);
+        let all = text.and_then(|text| text.epoch_sequences(self.config.train.seq_len));
+        while sequences > 1 && all.is_some_and(|all| sequences as u64 > all) {
+            sequences /= 2;
+        }
+        sequences
     }
 
     /// Halves a batch of `sequences` until a small budget lasts for enough steps.

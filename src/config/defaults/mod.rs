@@ -192,7 +192,7 @@ impl<'a> Derivation<'a> {
                 let first_step = &mut self.config.optim.finetune_from;
                 return self.choices.clear("optim.finetune_from", first_step);
             }
-            Origin::Parent(parent) => Choice::announced(
+            Origin::Parent(parent) => Choice::new(
                 Some(parent.step),
                 "The run fine-tunes its parent's model, with a new schedule and new rates.",
             ),

@@ -126,15 +126,12 @@ impl Manifest {
         self.tokens.saturating_sub(self.split.validation_tokens + self.split.test_tokens)
     }
 
-    /// The tokens that one epoch reads: [`Self::training_tokens`] without the held-out blocks.
-    pub fn epoch_tokens(&self) -> u64 {
-        let heldout_blocks = match Split::new(self.split, self.tokens) {
-            Ok(split) if self.split.validation_tokens == 0 => {
-                split.num_heldout(split.max_seq_len())
-            }
-            _ => 0,
-        };
-        self.training_tokens().saturating_sub(heldout_blocks * self.split.block_tokens)
+    /// The sequences of `seq_len` predictions that one epoch reads. The held-out ones are not among
+    /// them. `None` if the dataset has no such sequences.
+    pub fn epoch_sequences(&self, seq_len: usize) -> Option<u64> {
+        let split = Split::new(self.split, self.tokens).ok()?;
+        let seq_len = seq_len as u64;
+        (1..=split.max_seq_len()).contains(&seq_len).then(|| split.num_train(seq_len))
     }
 
     /// The default length of a run on chats: two epochs, as for SmolLM2 (arXiv:2502.02737).

@@ -351,11 +351,12 @@ impl OptimizerRules<'_> {
                 Choice::new(parent.optim.newton_schulz().steps(), INHERITED)
             }
             _ if self.short_recipe_share(optim) > 0.0 => {
-                let reason =
-                    "A short run with small steps reaches a loss sooner with two than five.";
+                let reason = "A cheaper, rougher optimizer step makes a short run finish sooner.";
                 Choice::announced(2, reason)
             }
-            _ => Choice::announced(5, "Only a short run with small steps does better with two."),
+            // Only a run from random weights could have had two.
+            _ if matches!(self.weights, Weights::Random) => Choice::announced(5, USUAL_PRECISION),
+            _ => Choice::new(5, USUAL_PRECISION),
         }
     }
 
@@ -437,6 +438,7 @@ fn best_lr(block_parameters: f64, batch_tokens: f64, schedule: Schedule) -> f64 
     of_large.min(of_small) * libm::pow(batch_tokens.max(1.0), BATCH_EXPONENT)
 }
 
+const USUAL_PRECISION: &str = "It is the usual precision of the optimizer's steps.";
 const INHERITED: &str = "The run continues its parent's schedule.";
 const PRIVATE: &str = "Private training was evaluated with this value.";
 /// The least and the most weights in the blocks of a small model.
