@@ -108,15 +108,15 @@ fn a_slow_link_gets_one_bit_updates_and_a_run_keeps_enough_rounds() {
         assert!(large.contains(&format!("kind = \"{codec}\"")), "{large}");
     }
     for (set, codec, rounds) in [
-        ("federation.span_steps=5000", "sign", "1000 if all take part, each of 500 inner"),
-        ("federation.seed=1", "sign", "1000 if all take part, each of 500 inner"),
-        ("codec.kind=int2", "int2", "1000 if all take part, each of 500 inner"),
-        ("train.steps=3000", "sign", "100 if all take part, each of 30 inner"),
+        ("federation.span_steps=5000", "sign", "1000 with the founders alone, each of 500 inner"),
+        ("federation.seed=1", "sign", "1000 with the founders alone, each of 500 inner"),
+        ("codec.kind=int2", "int2", "1000 with the founders alone, each of 500 inner"),
+        ("train.steps=3000", "sign", "100 with the founders alone, each of 30 inner"),
         // Rounds of 29 down to 26 steps would not divide the run.
-        ("train.steps=2950", "sign", "118 if all take part, each of 25 inner"),
-        ("train.tokens=2e8", "sign", "101 if all take part, each of 61 inner"),
+        ("train.steps=2950", "sign", "118 with the founders alone, each of 25 inner"),
+        ("train.tokens=2e8", "sign", "101 with the founders alone, each of 61 inner"),
         // Rounds are never shorter than ten steps.
-        ("train.steps=500", "sign", "50 if all take part, each of 10 inner"),
+        ("train.steps=500", "sign", "50 with the founders alone, each of 10 inner"),
     ] {
         let (ran, genesis) = new(&["--mbit=0.01", "--tokens-per-s=1e5", "--set", set]);
         let ran = ran.ok();

@@ -30,14 +30,14 @@ macro_rules! assert_refused {
 }
 
 /// The directories of a federation's founders, named m0, m1 and so on.
-struct Founders {
-    dirs: Vec<NodeDir>,
+pub struct Founders {
+    pub dirs: Vec<NodeDir>,
     config: GenesisConfig,
     temp: tempfile::TempDir,
 }
 
 impl Founders {
-    fn new(count: usize) -> Self {
+    pub fn new(count: usize) -> Self {
         let temp = tempfile::tempdir().unwrap();
         let mut config = GenesisConfig::default();
         config.overrides.extend(SMALL.iter().map(ToString::to_string));
@@ -59,7 +59,7 @@ impl Founders {
     }
 
     /// Writes the genesis file with further settings, and starts all nodes.
-    fn start(&self, settings: &[&str]) -> Vec<Node> {
+    pub fn start(&self, settings: &[&str]) -> Vec<Node> {
         let mut config = self.config.clone();
         config.overrides.extend(settings.iter().map(ToString::to_string));
         config.create(&self.path("genesis.toml"), |_| ()).unwrap();

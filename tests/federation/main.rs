@@ -7,6 +7,7 @@ mod demo;
 mod lab;
 mod library;
 mod member_trainer;
+mod one_process;
 mod pool;
 
 #[path = "../support/program.rs"]

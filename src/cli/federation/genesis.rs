@@ -8,6 +8,7 @@ use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::{JobShape, RankMemory, RankPosition};
 
 use super::genesis_plan;
+use super::node_status::shown_name;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 use crate::job::check_gpu_heads;
@@ -31,7 +32,7 @@ pub fn print_model(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     }
     show_growth(genesis, out)?;
     out.line(format_args!(
-        "rounds      {} if all take part, each of {} inner steps of {} tokens per batch",
+        "rounds      {} with the founders alone, each of {} inner steps of {} tokens per batch",
         genesis.rounds(),
         genesis.outer.inner_steps,
         genesis.tokens_per_batch()
@@ -40,7 +41,7 @@ pub fn print_model(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
 
 /// Prints all that the members agree to.
 pub fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
-    out.line(format_args!("federation  {}", genesis.federation.name))?;
+    out.line(format_args!("federation  {}", shown_name(&genesis.federation.name)))?;
     out.line(format_args!("identity    {}", genesis.hash()))?;
     print_model(genesis, out)?;
     if let Some(seconds) = genesis.federation.round_s {

@@ -5,7 +5,7 @@ use std::path::Path;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::shell::quote;
 
-use super::node_status::log_line;
+use super::node_status::{log_line, shown_name};
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 use crate::job::federation::{Grant, Node, NodeConfig, NodeEvent, NodeInfo, Readiness};
@@ -76,7 +76,11 @@ fn print_event(event: NodeEvent<'_>, dir: &Path, out: &mut Stdout) -> Result<(),
 fn print_info(info: &NodeInfo, out: &mut Stdout) -> Result<(), Failure> {
     let name = info.name.as_ref().map(|name| format!("{name} ")).unwrap_or_default();
     out.line(format_args!("member      {name}{}", info.member))?;
-    out.line(format_args!("federation  {} ({})", info.federation_name, info.federation))?;
+    out.line(format_args!(
+        "federation  {} ({})",
+        shown_name(&info.federation_name),
+        info.federation
+    ))?;
     let relay = info.relay.map(|relay| format!(", TCP {relay} (relay)")).unwrap_or_default();
     out.line(format_args!(
         "listens on  UDP {}{relay}; open it in your firewall if you can",
@@ -107,5 +111,5 @@ pub fn print_readiness(checks: &[(&str, Readiness)], out: &mut Stdout) -> Result
     Ok(())
 }
 
-const COMPARE_FINGERPRINT: &str = "compare it with `neuroshard status` of a member other than \
-    your inviter. If it differs, stop: the ledger may be forged";
+const COMPARE_FINGERPRINT: &str = "ask a member to read you the one in its `neuroshard status`; \
+    if there are several, not your inviter. If it differs, stop: the ledger may be forged";

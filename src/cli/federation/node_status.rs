@@ -16,6 +16,11 @@ pub fn log_line(text: &str) {
     _ = Stdout::new().line(format_args!("{} {}", utc_time(), printable(text).replace('\n', " ")));
 }
 
+/// A federation's name after the label `federation`, which the default name would only repeat.
+pub fn shown_name(name: &str) -> &str {
+    if name == "federation" { "unnamed" } else { name }
+}
+
 /// Prints the status that the node in `dir` has written, as of the Unix time `now`.
 pub fn print(
     status: &NodeStatus,

@@ -88,7 +88,8 @@ fn archive_view(dir: &Path) -> Result<StatusView, Failure> {
     let dir = dir.to_owned();
     Ok(StatusView::new(json, move |out| {
         if let Some(genesis) = genesis {
-            out.line(format_args!("federation  {} ({})", genesis.federation.name, genesis.hash()))?;
+            let name = super::node_status::shown_name(&genesis.federation.name);
+            out.line(format_args!("federation  {name} ({})", genesis.hash()))?;
         }
         out.line(format_args!("archive     {rounds} rounds and {snapshots} snapshots"))?;
         next_commands(out, &[PathKind::Archive.next_command(&dir)])

@@ -14,13 +14,13 @@ use super::LeaderArgs;
 use super::node_status::log_line;
 use super::train_report::{MemberPrinter, challenge_line};
 use crate::cli::next::command_line;
-use crate::cli::output::Stdout;
-use crate::cli::{CommandStatus, Failure, ranks};
+use crate::cli::output::{Stdout, print_to_stderr};
+use crate::cli::{CommandStatus, Failure, error_lines, ranks};
 use crate::config::RunConfig;
 use crate::job;
 use crate::job::federation::{
-    FederatedTrainer, IdleLimit, MemberEnding, MemberEvent, Node, NodeDir, TrainerConfig,
-    TrainerRole,
+    FailureHandler, FederatedTrainer, IdleLimit, MemberEnding, MemberEvent, Node, NodeDir,
+    TrainerConfig, TrainerRole,
 };
 use crate::job::{JobOptions, Rank};
 
@@ -52,18 +52,25 @@ impl TrainerLaunch<'_> {
         let dir = self.config.dir.path().display().to_string();
         let started = Instant::now();
         let mut last = None;
-        let train = |stop: &StopSignal| {
-            let ending = self.train_in_log(stop, started)?;
-            if last.replace(ending).is_none() && ending == MemberEnding::Finished {
+        let mut is_done = false;
+        let train = |role, stop: &StopSignal| {
+            let ending = self.train_in_log(role, stop, started)?;
+            last = Some(ending);
+            if !is_done && role == TrainerRole::Trainer && ending == MemberEnding::Finished {
+                is_done = true;
                 log_line(&format!(
-                    "training is done. The node stays on for the other members and the last \
-                     audits, until Ctrl-C. To try the model: {}",
+                    "training is done. You may stop with Ctrl-C once the phase is `finished`. To \
+                     try the model: {}",
                     command_line(["chat", &dir])
                 ));
             }
-            Ok::<_, Failure>(ending)
+            Ok(ending)
         };
-        node.run_with(stop, train, |error| error.downcast_ref())?;
+        let failures = FailureHandler::<Failure> {
+            job_error: |error| error.downcast_ref(),
+            report: |error, next| print_to_stderr(format!("{}  {next}\n", error_lines(&**error))),
+        };
+        node.run_with(stop, self.config.role, train, &failures)?;
         let (reasons, status) = match last {
             _ if stop.is_requested() => (stop.reasons(), CommandStatus::Done),
             Some(MemberEnding::Stopped(by)) if by.contains(StopReasons::TIME_LIMIT) => {
@@ -81,15 +88,22 @@ impl TrainerLaunch<'_> {
     }
 
     /// Trains until the trainer ends, and prints its events as lines of the node's log.
-    fn train_in_log(&self, stop: &StopSignal, started: Instant) -> Result<MemberEnding, Failure> {
+    fn train_in_log(
+        &self,
+        role: TrainerRole,
+        stop: &StopSignal,
+        started: Instant,
+    ) -> Result<MemberEnding, Failure> {
         let out = &mut Stdout::new();
+        let launch = Self { config: TrainerConfig { role, ..self.config.clone() }, ..*self };
         if let Some(pool) = self.pool {
-            let (job, mut printer) = self.open(Rank::default(), stop, started)?;
+            let (job, mut printer) = launch.open(Rank::default(), stop, started)?;
+            // In either role it leads the trainer's pool, which the machines have joined.
             return self.lead(pool, &job, &mut |event, out| printer.log(event, out), stop, out);
         }
         let ending = OnceLock::new();
-        ranks::run(self.ranks, &self.config.rendezvous_dir(), out, |rank, out| {
-            let (job, mut printer) = self.open(rank.clone(), stop, started)?;
+        ranks::run(self.ranks, &launch.config.rendezvous_dir(), out, |rank, out| {
+            let (job, mut printer) = launch.open(rank.clone(), stop, started)?;
             _ = ending.set(job.train(|event| printer.log(event, out))?);
             rank.barrier()?;
             Ok(CommandStatus::Done)

@@ -90,7 +90,7 @@ impl<'a> MemberPrinter<'a> {
                 format!("round {:>4}  published; it has not closed yet", (*published)?)
             }
             TrainingEvent::Abandoned(round) => {
-                format!("round {round:>4}  abandoned: it closed before this trainer had finished")
+                format!("round {round:>4}  not needed: the round or run ended without this work")
             }
             TrainingEvent::Late(round) => {
                 format!("round {round:>4}  late: its update can count in the next round")

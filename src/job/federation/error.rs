@@ -228,6 +228,9 @@ pub enum FederationError {
          still takes part in consensus and serves data."
     )]
     Outgrown(u64, Box<Error>),
+    /// A trainer that runs beside its node has panicked with this message.
+    #[error("the trainer has panicked, which is a bug: {0}")]
+    TrainerPanicked(String),
     /// A span to replay has this many batches per step, and the ranks have memory for only one.
     #[error(
         "its steps have {0} batches, and these ranks lack the memory for a second copy of the \

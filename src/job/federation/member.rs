@@ -1,13 +1,16 @@
 //! A whole member in one process: a trainer that works beside its running [`Node`].
 
-use std::fmt::Display;
+use std::panic::{self, AssertUnwindSafe};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::address::NodeAddress;
-use neuroshard_diloco::member::MemberEnding;
+use neuroshard_base::error_chain;
+use neuroshard_base::plot::format_duration;
+use neuroshard_diloco::member::{MemberEnding, TrainerRole};
 use neuroshard_node::node::{self, NodeStatus, unix_time};
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::collective;
+use neuroshard_train::train::{self, StopSignal};
 
 use crate::job::federation::error::FederationError;
 use crate::job::federation::node::{Node, STACK_BYTES};
@@ -15,59 +18,72 @@ use crate::job::federation::node_dir::NodeDir;
 use crate::job::federation::trainer::{FederatedTrainer, IdleLimit, MemberEvent, TrainerConfig};
 use crate::job::{Error, JobOptions};
 
+/// How [`Node::run_with`] reads and reports the errors of a trainer.
+pub(crate) struct FailureHandler<E> {
+    /// Finds the library's error in one.
+    pub job_error: fn(&E) -> Option<&Error>,
+    /// Reports one, with a sentence on what happens next.
+    pub report: fn(&E, &str),
+}
+
+/// A pause that doubles with every attempt.
+struct RetryPause {
+    /// Zero before the first attempt.
+    length: Duration,
+    begun: Instant,
+}
+
 impl Node {
-    /// Runs a trainer beside this node until `stop` is requested, the membership ends or one of the
-    /// two fails, and then stops both. This is `neuroshard federation start`.
+    /// Runs a trainer beside this node until `stop` is requested, the membership ends or the node
+    /// fails, and then stops both. This is `neuroshard federation start`.
     ///
     /// The trainer runs only while the member has work, so it never ends for being idle. A
     /// validator without shares opens no device, and after the last round the trainer returns if a
-    /// span is challenged. If the model outgrows this machine, the node continues alone, because
-    /// the others may need its votes.
+    /// span is challenged.
+    ///
+    /// An error or a panic of the trainer does not stop the node, because the others may need its
+    /// votes and its updates. It is logged with `tracing`, and the trainer is tried again after a
+    /// pause that grows. Until then, an auditor job takes the member's audits and moves.
     ///
     /// # Errors
-    /// Those of [`Self::wait`], [`FederatedTrainer::open`] and [`FederatedTrainer::train`].
+    /// Those of [`Self::wait`]. Invalid settings, if the trainer finds them right at the start.
     pub fn run_with_trainer(
         self,
         config: &TrainerConfig,
         stop: &StopSignal,
         mut observer: impl FnMut(MemberEvent<'_>) + Send,
     ) -> Result<(), Error> {
-        let config = TrainerConfig { idle: IdleLimit::Unlimited, ..config.clone() };
-        let train = |stop: &StopSignal| {
+        let train = |role, stop: &StopSignal| {
+            let config = TrainerConfig { role, idle: IdleLimit::Unlimited, ..config.clone() };
             let options = JobOptions { stop: stop.clone(), ..JobOptions::default() };
             FederatedTrainer::open(&config, options)?.train(&mut observer)
         };
-        self.run_with(stop, train, |error| Some(error))
+        let failures = FailureHandler::<Error> {
+            job_error: |error| Some(error),
+            report: |error, next| tracing::error!("{}; {next}", error_chain::one_line(error)),
+        };
+        self.run_with(stop, config.role, train, &failures)
     }
 
-    /// As [`Self::run_with_trainer`], for a trainer that `train` runs until it ends. `job_error`
-    /// finds the library's error in one of `train`.
-    pub(crate) fn run_with<E: From<Error> + Display + Send>(
+    /// As [`Self::run_with_trainer`], for a trainer that `train` runs in a role until it ends. That
+    /// is `role`, except after a failure.
+    pub(crate) fn run_with<E: From<Error> + Send>(
         self,
         stop: &StopSignal,
-        train: impl FnMut(&StopSignal) -> Result<MemberEnding, E> + Send,
-        job_error: fn(&E) -> Option<&Error>,
+        role: TrainerRole,
+        train: impl FnMut(TrainerRole, &StopSignal) -> Result<MemberEnding, E> + Send,
+        failures: &FailureHandler<E>,
     ) -> Result<(), E> {
         let dir = self.dir();
-        let work = |stop: &StopSignal| match wait_for_work(dir, stop) {
-            true => keep_training(dir, stop, train),
-            false => Ok(MemberEnding::Stopped(stop.reasons())),
-        };
+        let work = |stop: &StopSignal| keep_working(dir, stop, role, train, failures);
         let wait_while = |is_running: &dyn Fn() -> bool| {
             while is_running() && !stop.is_requested() {
                 thread::sleep(STOP_PERIOD);
             }
             Ok(())
         };
-        let continues_alone = match self.supervise(work, wait_while) {
-            // The node stays until no audit involves the member.
-            Ok(ending) => ending == MemberEnding::NoMember,
-            Err(error) if job_error(&error).is_some_and(is_outgrown) => {
-                tracing::warn!("{error}");
-                true
-            }
-            Err(error) => return Err(error),
-        };
+        // The node of a former member stays until no audit involves it.
+        let continues_alone = self.supervise(work, wait_while)? == MemberEnding::NoMember;
         wait_while(&|| continues_alone && self.is_running())?;
         Ok(self.stop()?)
     }
@@ -86,7 +102,7 @@ impl Node {
             let trainer = trainer.map_err(|error| Error::from(node::Error::Runtime(error)))?;
             let watched = watch(&|| self.is_running() && !trainer.is_finished());
             stop.interrupt();
-            let worked = trainer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            let worked = trainer.join().unwrap_or_else(|panic| panic::resume_unwind(panic));
             watched?;
             worked
         })
@@ -119,6 +135,101 @@ impl Node {
         }
         Ok(())
     }
+}
+
+impl RetryPause {
+    fn new() -> Self {
+        Self { length: Duration::ZERO, begun: Instant::now() }
+    }
+
+    fn is_over(&self) -> bool {
+        self.begun.elapsed() >= self.length
+    }
+
+    /// Begins the next pause.
+    fn lengthen(&mut self, longest: Duration) {
+        self.length = (self.length * 2).min(longest).max(FIRST_PAUSE);
+        self.begun = Instant::now();
+    }
+}
+
+/// Calls `train` whenever the member has work, until a stop request or the end of the membership.
+/// It fails only for settings that are refused right at the start.
+fn keep_working<E: From<Error>>(
+    dir: &NodeDir,
+    stop: &StopSignal,
+    own_role: TrainerRole,
+    mut train: impl FnMut(TrainerRole, &StopSignal) -> Result<MemberEnding, E>,
+    failures: &FailureHandler<E>,
+) -> Result<MemberEnding, E> {
+    let longest = longest_pause(dir);
+    let mut start = Some(Instant::now());
+    let mut trainer = RetryPause::new();
+    let mut auditor = RetryPause::new();
+    while !stop.is_requested() {
+        let status = dir.status().ok().filter(|status| status.is_alive(unix_time()));
+        // After a failure, the operator may have started a trainer elsewhere.
+        let is_replaced = |status: &NodeStatus| status.has_trainer && !trainer.length.is_zero();
+        let status = status.filter(|status| status.needs_trainer() && !is_replaced(status));
+        let has_audits = status.as_ref().is_some_and(|status| status.audits.own_pending > 0);
+        if !has_audits {
+            auditor = RetryPause::new();
+        }
+        let (role, pause) = if status.is_some() && trainer.is_over() {
+            (own_role, &mut trainer)
+        } else if has_audits && auditor.is_over() {
+            (TrainerRole::Auditor, &mut auditor)
+        } else {
+            sleep(STATUS_PERIOD, stop);
+            continue;
+        };
+        let begun = Instant::now();
+        let outcome = catch_panic(|| train(role, stop));
+        let is_start = start.take().is_some_and(|start| start.elapsed() < START_PERIOD);
+        if begun.elapsed() >= MAX_PAUSE {
+            *pause = RetryPause::new();
+        }
+        match outcome {
+            Ok(ending @ (MemberEnding::NoMember | MemberEnding::Stopped(_))) => return Ok(ending),
+            Ok(_) if role == own_role => *pause = RetryPause::new(),
+            // An auditor job also ends normally if it could not compute its orders.
+            Ok(_) => pause.lengthen(longest),
+            Err(error) if is_start && (failures.job_error)(&error).is_some_and(is_bad_setting) => {
+                return Err(error);
+            }
+            Err(error) => {
+                pause.lengthen(longest);
+                (failures.report)(&error, &retry_notice(role, pause.length));
+            }
+        }
+        // The status may still show the work that has just been done.
+        sleep(STATUS_PERIOD, stop);
+    }
+    Ok(MemberEnding::Stopped(stop.reasons()))
+}
+
+/// A member whose clock runs in a dispute must have time for several attempts.
+fn longest_pause(dir: &NodeDir) -> Duration {
+    let window = dir.genesis().map(|it| Duration::from_secs(it.federation.audit_window_s));
+    window.map_or(MAX_PAUSE, |window| MAX_PAUSE.min(window / ATTEMPTS_PER_WINDOW))
+}
+
+/// A trainer keeps no state between two runs, so nothing that a panic has left is used again.
+fn catch_panic<T, E: From<Error>>(run: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+    panic::catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|payload| {
+        let formatted = payload.downcast_ref::<String>().map(String::as_str);
+        let message = formatted.or(payload.downcast_ref().copied()).unwrap_or("no message");
+        Err(Error::from(FederationError::TrainerPanicked(message.into())).into())
+    })
+}
+
+fn retry_notice(role: TrainerRole, pause: Duration) -> String {
+    let part = match role {
+        TrainerRole::Trainer => "trainer",
+        TrainerRole::Auditor => "auditor job",
+    };
+    let pause = format_duration(pause.as_secs_f64());
+    format!("the {part} has failed and is tried again in {pause}; the node keeps running")
 }
 
 /// Calls `train`, and again whenever a finished trainer is needed: a challenge can come after the
@@ -160,13 +271,22 @@ pub(super) fn sleep(time: Duration, stop: &StopSignal) {
     }
 }
 
-fn is_outgrown(error: &Error) -> bool {
+fn is_bad_setting(error: &Error) -> bool {
     match error {
-        Error::Shared(error) => is_outgrown(error),
-        error => matches!(error, Error::Federation(FederationError::Outgrown(..))),
+        Error::Shared(error) => is_bad_setting(error),
+        Error::Config(_) | Error::InvalidSettings(_) => true,
+        // The number of ranks does not fit the stages or the shards of the batch.
+        Error::Train(train::Error::Collective(collective::Error::Group { .. })) => true,
+        error => matches!(error, Error::Federation(FederationError::OtherSettings(_))),
     }
 }
 
+/// Within this time, the operator probably still watches the command.
+const START_PERIOD: Duration = Duration::from_secs(60);
+const FIRST_PAUSE: Duration = Duration::from_secs(5);
+/// After a run of at least this length, the pauses start over.
+const MAX_PAUSE: Duration = Duration::from_secs(600);
+const ATTEMPTS_PER_WINDOW: u32 = 8;
 /// How often a node writes its status.
 const STATUS_PERIOD: Duration = Duration::from_secs(1);
 /// How soon a stop request is noticed.

@@ -1,7 +1,7 @@
 //! The first journey of two labs: one founds a federation, and the other joins it.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -52,16 +52,53 @@ fn assert_refused(dir: &Path, args: &[&str], variables: &[(&str, &str)], words: 
     assert!(output.status.code() == Some(1) && errors.contains(words), "{args:?}: {errors}");
 }
 
+/// Writes a text, and returns the command that founds a federation on it.
+fn founding_command(dir: &Path) -> Vec<&'static str> {
+    fs::create_dir(dir.join("books")).unwrap();
+    let words = Vec::from_iter((0..4000).map(|number| format!("word{number} ")));
+    fs::write(dir.join("books/a.txt"), words.concat()).unwrap();
+    let sets = SMALL.iter().chain(&["model.vocab=272"]).flat_map(|set| ["--set", set]);
+    Vec::from_iter(["federation", "create", "books/"].into_iter().chain(sets))
+}
+
+#[test]
+fn a_damaged_shard_stops_only_the_trainer_until_it_is_repaired() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let mut founder = start(dir, "founder.log", &founding_command(dir));
+    let log = wait_for_log(&dir.join("founder.log"), " trainer: round");
+    assert!(log.contains("federation  unnamed ("), "{log}");
+    founder.signal(Signal::TERM);
+    founder.0.wait().unwrap();
+    let counted = NodeStatus::read(&dir.join("member")).unwrap().contribution.updates;
+
+    let bundles = fs::read_dir(dir.join("member/spool/history/bundles")).unwrap();
+    let mut shards = bundles.map(|bundle| bundle.unwrap().path().join("shard-000000.tokens"));
+    let shard = shards.find(|shard| shard.exists()).unwrap();
+    let intact = fs::read(&shard).unwrap();
+    let mut damaged = intact.clone();
+    damaged[intact.len() / 2] ^= 1;
+    fs::set_permissions(&shard, fs::Permissions::from_mode(0o600)).unwrap();
+    fs::write(&shard, damaged).unwrap();
+    let mut member = start(dir, "again.log", &["federation", "start"]);
+    let begun = Instant::now();
+    let read_log = || fs::read_to_string(dir.join("again.log")).unwrap();
+    while !read_log().contains("is tried again in 10") {
+        let is_running = member.0.try_wait().unwrap().is_none();
+        assert!(is_running && begun.elapsed() < TIMEOUT, "{}", read_log());
+        sleep(Duration::from_millis(50));
+    }
+    assert!(read_log().contains("error: ") && read_log().contains("shard-000000.tokens"));
+    fs::write(&shard, intact).unwrap();
+    wait_for_updates(&dir.join("member"), counted + 2);
+}
+
 /// Both run on one machine and in one directory, so the defaults of the second are taken.
 #[test]
 fn one_command_founds_and_one_joins() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
-    fs::create_dir(dir.join("books")).unwrap();
-    let words = Vec::from_iter((0..4000).map(|number| format!("word{number} ")));
-    fs::write(dir.join("books/a.txt"), words.concat()).unwrap();
-    let sets = SMALL.iter().chain(&["model.vocab=272"]).flat_map(|set| ["--set", set]);
-    let create = Vec::from_iter(["federation", "create", "books/"].into_iter().chain(sets));
+    let create = founding_command(dir);
     let _founder = start(dir, "founder.log", &create);
     wait_for_log(&dir.join("founder.log"), " join invitation.txt\n");
     assert_eq!(fs::metadata(dir.join("invitation.txt")).unwrap().mode() & 0o777, 0o600);
@@ -82,6 +119,8 @@ fn one_command_founds_and_one_joins() {
     assert_refused(dir, &["federation", "start", "member-2"], &launched, "--only trainer");
     let unfit = ["federation", "start", "member-2", "--set=device.kind=cpu", "--ranks=7"];
     assert_refused(dir, &unfit, &[], "7 ranks");
+    let indivisible = [&unfit[..], &["--set=parallel.oversubscribe=true"]].concat();
+    assert_refused(dir, &indivisible, &[], "7 ranks do not divide");
     let counted = wait_for_updates(&dir.join("member-2"), 0).contribution.updates;
     let _invitee = start(dir, "again.log", &join);
     assert_eq!(wait_for_updates(&dir.join("member-2"), counted + 2).member, first.member);

@@ -1,5 +1,6 @@
 //! The unsettled spans in `ledger show`.
 
+use neuroshard_base::plot::format_duration;
 use neuroshard_node::node::OpenAudit;
 use neuroshard_protocol::{Amount, AuditLot, Ledger, SpanId, SpanPhase, SpanRecord};
 use serde_json::json;
@@ -22,7 +23,7 @@ pub fn print(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(), Fai
         let author = names.seat_name(ledger, record.seat);
         let pay = Amount(record.pay);
         let percent = 100.0 * probability(record.audit_rate);
-        let state = state(span, record, &audits, names);
+        let state = state(span, record, &audits, ledger, names);
         out.line(format_args!("{author:18} {rounds:>16} {pay:>14} {percent:>9.1}%  {state}"))?;
     }
     Ok(())
@@ -40,17 +41,26 @@ pub fn as_json(ledger: &Ledger, names: &Names) -> serde_json::Value {
         json!({
             "author": span.author, "seat": record.seat, "first": span.first, "end": record.end,
             "pay": Amount(record.pay), "audit_rate": probability(record.audit_rate),
-            "state": state(span, record, &audits, names),
+            "state": state(span, record, &audits, ledger, names),
         })
     });
     spans.collect()
 }
 
-fn state(span: &SpanId, record: &SpanRecord, audits: &[OpenAudit], names: &Names) -> String {
+fn state(
+    span: &SpanId,
+    record: &SpanRecord,
+    audits: &[OpenAudit],
+    ledger: &Ledger,
+    names: &Names,
+) -> String {
     match (audits.iter().find(|audit| audit.span == *span), record.phase) {
         (Some(audit), _) => audit.state(|id| names.name(id)),
         _ if record.audit_rate == 0 => "unaudited".into(),
         (None, SpanPhase::Running) => "running".into(),
-        (None, _) => "in its draw window".into(),
+        (None, _) => {
+            let time = format_duration(2.0 * ledger.rules().draw_window_s as f64);
+            format!("paid within {time}, unless it is drawn for an audit")
+        }
     }
 }

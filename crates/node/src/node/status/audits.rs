@@ -28,6 +28,8 @@ pub struct AuditsStatus {
     pub due_moves: usize,
     /// While a span of this member can still be challenged: the least time for an answer.
     pub answer_seconds: Option<u64>,
+    /// The longest time from the end of a span until it settles, unless it is audited.
+    pub settle_seconds: u64,
     /// Replays that have reproduced a span, as far as this node has seen them.
     pub attestations: u64,
     /// Recent events, newest last.
@@ -196,6 +198,7 @@ impl AuditsStatus {
             || (is_audited && ledger.pending().get(own).is_some());
         let move_time = Window::Audit.tick(ledger.rules()).saturating_mul(MOVE_TICKS);
         self.answer_seconds = may_be_challenged.then_some(move_time.as_secs());
+        self.settle_seconds = ledger.rules().draw_window_s.saturating_mul(2);
     }
 
     /// Logs an event about an audit or a sanction, and returns its entry. `time` is Unix time.

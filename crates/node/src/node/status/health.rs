@@ -111,11 +111,16 @@ impl NodeStatus {
         let state = |value| Fact::new("phase", value);
         let why = self.explain_wait();
         match (self.phase, self.stalled_seconds) {
-            (NodePhase::Auditing, _) => state("auditing")
-                .detail("training is complete; keep the node running until all spans are paid"),
-            (NodePhase::Finished, _) => {
-                state("finished").detail("`neuroshard chat` and `export` take this directory")
-            }
+            (NodePhase::Auditing, _) => state("auditing").detail(format!(
+                "training is complete, but the last rounds can still be checked. Keep this member \
+                 running until the phase is `finished`: about {} after the last round, or until \
+                 the audits are done",
+                format_duration(self.audits.settle_seconds as f64)
+            )),
+            (NodePhase::Finished, _) => state("finished").detail(
+                "all work is paid, and you may stop this member; `neuroshard chat` and `export` \
+                 take its directory",
+            ),
             (_, Some(seconds)) => {
                 let time = format_duration(seconds as f64);
                 let remedy = if self.wait == RoundWait::History { "" } else { STALLED };
@@ -233,9 +238,11 @@ impl NodeStatus {
             return Some(fact.detail(format!("to answer one, volunteer again within {time}")));
         }
         let fact = fact.detail(format!(
-            "until this member's spans have settled; keep its node running and watch `neuroshard \
-             status`. It is slashed unless a trainer or an auditor job answers within {time} of a \
-             challenge"
+            "the others can check this member's work until about {} after its last round, and \
+             longer if an audit is open. You may stop for good once `neuroshard status` of the \
+             running node no longer shows this notice. If a challenge comes before that, the \
+             member loses its deposit unless a trainer or an auditor job answers within {time}",
+            format_duration(self.audits.settle_seconds as f64)
         ));
         // A pool's machines wait for its trainer, and an auditor job would need its own.
         let command = if self.pool.is_some() { &commands.pool } else { &commands.auditor };

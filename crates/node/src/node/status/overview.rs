@@ -186,8 +186,12 @@ impl NodeStatus {
         });
         let loss = |loss: Option<f64>| loss.map(|loss| format!("{loss:.4}"));
         let round_time = pace.map(|it| format!("{} per round", format_duration(it.seconds)));
+        let tokens = match self.counted_tokens > self.total_tokens {
+            true => format!("{counted} tokens; {total} were planned, and rounds are not cut short"),
+            false => format!("{counted} of {total} tokens"),
+        };
         let mut facts = vec![
-            progress.detail(format!("{counted} of {total} tokens")),
+            progress.detail(tokens),
             fact("time left", self.seconds_left().map(format_duration)).detail(rounds),
             fact("training loss", loss(trained.map(|it| it.1))).detail(median.unwrap_or_default()),
             fact("held-out loss", loss(self.heldout.as_ref().and_then(|it| it.loss)))
@@ -333,7 +337,8 @@ impl NodeStatus {
             fact("balance", balance),
             fact("deposit", deposit).detail("all pay goes here first, and a slashing takes it"),
             fact("unsettled", unsettled).detail("the deposit's pay for spans that can be audited"),
-            fact("reserve", reserve).detail("what the deposit keeps besides; the rest is paid out"),
+            fact("reserve", reserve)
+                .detail("security that stays in the deposit; settled pay above it is paid out"),
         ];
         Topic { title: "Rewards", facts }
     }

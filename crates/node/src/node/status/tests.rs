@@ -168,6 +168,17 @@ fn a_member_without_a_trainer_learns_that_it_can_still_be_challenged() {
 }
 
 #[test]
+fn the_end_of_a_run_says_when_a_member_may_stop() {
+    let mut status = NodeStatus { phase: NodePhase::Auditing, ..example() };
+    status.audits.settle_seconds = 90;
+    status.counted_tokens = 100_000;
+    assert!(fact(&status, "phase").detail.contains("`finished`: about 1 min 30 s after"));
+    assert!(fact(&status, "progress").detail.starts_with("100 k tokens; 90 k were planned"));
+    status.phase = NodePhase::Finished;
+    assert!(fact(&status, "phase").detail.contains("you may stop this member"));
+}
+
+#[test]
 fn a_suspended_member_learns_what_follows() {
     let mut status = NodeStatus { phase: NodePhase::Suspended, ..example() };
     let concession = ConvictionStatus {
