@@ -30,7 +30,7 @@ Examples:
   neuroshard verify runs/book
   neuroshard verify data/books
 
-This reads every byte, and says what it has and has not checked. It trains nothing. To replay the
+This checks whatever has a hash, and says what it has not checked. It trains nothing. To replay the
 work itself, use `neuroshard audit`.
 
 Exit codes: 0 verified, 1 something does not match, 2 it cannot be checked.";

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::ops::{ControlFlow, RangeInclusive};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use neuroshard_base::crypto::Hash;
@@ -13,13 +13,17 @@ use neuroshard_base::shell::quote;
 use neuroshard_data::{Batch, Dataset, Loader};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
+use neuroshard_train::checkpoint::{self, SavedCheckpoint};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::run_audit::{
     ChosenSegments, FalseCheckpoint, Mismatch, SavedStates, SegmentAudit, Segments,
 };
 use neuroshard_train::train::{Parent, Plan, SegmentReceiptLog, StopReasons, Trainer};
-use neuroshard_train::{parallel, run_audit};
+use neuroshard_train::{collective, parallel, run_audit};
 
+use super::inspect::checkpoints_directory;
+use super::model::StoredModel;
+use super::receipted::ReceiptedJob;
 use super::{Error, Rank, SET_GRID, check_plan, place_layers, plan_for};
 use crate::config::{Devices, RunConfig, read_text};
 
@@ -32,6 +36,7 @@ pub struct RunAudit {
     options: RunAuditOptions,
     config: RunConfig,
     run: RunDir,
+    checkpoints: PathBuf,
     plan: Plan,
     loader: Loader,
     mesh: Mesh,
@@ -61,6 +66,8 @@ pub struct RunAuditReport {
     pub segments: Vec<SegmentAudit>,
     /// With [`Segments::All`]: how many steps were skipped for lack of an earlier checkpoint.
     pub unchecked_steps: u64,
+    /// The checkpoints, and the parts of the model, that the audit could not compare with anything.
+    pub unchecked_parts: Vec<String>,
 }
 
 /// How a run differs from its replay.
@@ -68,7 +75,7 @@ pub struct RunAuditReport {
 pub enum Finding {
     /// A segment does not end in the state that its receipt claims.
     Segment(SegmentAudit),
-    /// A checkpoint is not the state after its steps.
+    /// A checkpoint is not the state after its steps, or has other settings or another tokenizer.
     Checkpoint(FalseCheckpoint),
 }
 
@@ -82,7 +89,7 @@ impl RunAudit {
     pub fn open(run: impl AsRef<Path>, options: RunAuditOptions) -> Result<Self, Error> {
         let run = run.as_ref();
         let rank = &options.rank;
-        let checkpoints = RunDir::new(run).checkpoints();
+        let checkpoints = rank.agree(checkpoints_directory(run).map_err(Error::from))?;
         // All ranks must choose the same segment.
         let mut random = RandomState::new().hash_one(std::process::id()).to_le_bytes();
         rank.world.broadcast(0, &mut random)?;
@@ -120,6 +127,7 @@ impl RunAudit {
             options,
             config,
             run: RunDir::new(run),
+            checkpoints,
             plan,
             loader,
             mesh,
@@ -145,7 +153,7 @@ impl RunAudit {
     /// [`RunAuditReport::finding`].
     pub fn replay(&self) -> Result<RunAuditReport, Error> {
         let from = self.steps().start() - 1;
-        let saved = SavedStates::list(&self.run.checkpoints())?;
+        let saved = SavedStates::list(&self.checkpoints)?;
         let mut trainer = self.trainer()?;
         let mut finding = None;
         let run_step = |trainer: &mut Trainer, batch: &Batch| -> Result<_, Error> {
@@ -164,7 +172,44 @@ impl RunAudit {
         let finding = finding.or_else(|| differing.cloned().map(Finding::Segment));
         let is_all = self.options.segments == Segments::All;
         let unchecked_steps = if is_all { from - self.receipts.head.step } else { 0 };
-        Ok(RunAuditReport { finding, segments, unchecked_steps })
+        let mut report =
+            RunAuditReport { finding, segments, unchecked_steps, unchecked_parts: Vec::new() };
+        if report.finding.is_none() {
+            self.compare_checkpoints(&mut report)?;
+        }
+        Ok(report)
+    }
+
+    /// Compares every checkpoint with the receipts, because any of them may be the one that is
+    /// used. Collective.
+    fn compare_checkpoints(&self, report: &mut RunAuditReport) -> Result<(), Error> {
+        let world = self.options.rank.world.as_ref();
+        let job = ReceiptedJob::new(&self.receipts, Some(self.loader.dataset()));
+        let last = self.receipts.before(self.receipts.segments.len()).0;
+        let list = || checkpoint::list_steps(&self.checkpoints);
+        let mut of_newest = Vec::new();
+        for step in collective::run_on_rank_zero(world, list)? {
+            let path = checkpoint::path_for_step(&self.checkpoints, step);
+            let Ok(saved) = SavedCheckpoint::open_on_all_ranks(&path, world) else {
+                report.unchecked_parts.push(format!("{}, which cannot be read", path.display()));
+                continue;
+            };
+            let differences = job.compare(&saved, step);
+            if !differences.is_empty() {
+                let found = FalseCheckpoint { checkpoint: path, differences };
+                report.finding = Some(Finding::Checkpoint(found));
+                return Ok(());
+            } else if step > last && self.options.published.is_some() {
+                let reason = "is later than the last receipt, so the hash does not cover it";
+                let reason = format!("{} {reason}; move it elsewhere", path.display());
+                return Err(Error::invalid("--trust", reason));
+            } else if !job.has_receipt(step) && !self.steps().contains(&step) {
+                report.unchecked_parts.push(format!("{}, which has no receipt", path.display()));
+            }
+            of_newest = job.unchecked_parts(&saved);
+        }
+        report.unchecked_parts.extend(of_newest);
+        Ok(())
     }
 
     /// A trainer with the state that the replay starts from.
@@ -202,28 +247,20 @@ impl fmt::Display for Finding {
             Self::Checkpoint(FalseCheckpoint { checkpoint, differences }) => {
                 let path = checkpoint.display();
                 let parts = Mismatch::list(differences);
-                write!(f, "{path} is not the state after its steps: {parts}")
+                match differences.first() {
+                    Some(Mismatch::Setting(_) | Mismatch::Tokenizer) => {
+                        write!(f, "{path} is not the model that the receipts describe: {parts}")
+                    }
+                    _ => write!(f, "{path} is not the state after its steps: {parts}"),
+                }
             }
         }
     }
 }
 
-/// Describes the steps before the first receipt, if there are any.
-pub(crate) fn steps_before_receipts(receipts: &SegmentReceiptLog) -> Option<String> {
-    let head = &receipts.head;
-    match (Parent::from_settings(&head.plan), head.step) {
-        (Some(parent), _) => Some(format!(
-            "another run, up to step {}, which these receipts do not prove; its state was {}",
-            head.step, parent.state
-        )),
-        (None, 0) => None,
-        (None, step) => Some(format!("{step} steps that have no receipts")),
-    }
-}
-
 /// Reads the receipts and the config of the run directory `run`.
 fn read_run(run: &Path, published: Option<Hash>) -> Result<(SegmentReceiptLog, RunConfig), Error> {
-    if !run.is_dir() {
+    if !run.is_dir() || !matches!(StoredModel::find(run)?, None | Some(StoredModel::Run(_))) {
         return Err(run_audit::Error::NotARun(run.to_owned()).into());
     }
     let receipts = run_audit::read_segment_receipts(run, published)?;

@@ -319,7 +319,7 @@ impl Start {
 
 /// The latest checkpoint of the run `dir`, or `dir` itself if it is one. Reads no tensors.
 pub fn newest_checkpoint(dir: &Path) -> Result<Option<(PathBuf, Manifest)>, Error> {
-    let Some(checkpoints) = checkpoints_of(dir) else {
+    let Some(checkpoints) = checkpoints_of(dir)? else {
         return match Manifest::read(dir) {
             Ok(manifest) => Ok(Some((dir.to_owned(), manifest))),
             Err(checkpoint::Error::NotACheckpoint { .. }) => Ok(None),

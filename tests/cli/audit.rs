@@ -16,9 +16,10 @@ fn a_third_party_audits_a_run() {
     let run = dir.to_str().unwrap();
     let verified = neuroshard(&["verify", run]).ok().stdout;
     assert!(verified.contains("intact: 3 segments, steps 1 to 25 of 25"), "{verified}");
-    assert_eq!(verified.matches(": the state of the receipts").count(), 3, "{verified}");
+    assert_eq!(verified.matches("settings match the receipts").count(), 3, "{verified}");
     let audited = neuroshard(&["audit", run]).ok().stdout;
     assert!(audited.contains("equal "), "{audited}");
+    assert!(audited.contains("the rest of steps 1 to 25; --all replays"), "{audited}");
     let audited = neuroshard(&["audit", run, "--all", "--ranks", "2", "--json"]).ok().stdout;
     let audited: serde_json::Value = serde_json::from_str(&audited).unwrap();
     assert_eq!((&audited["equal"], &audited["to"]), (&true.into(), &25.into()), "{audited}");
@@ -113,7 +114,7 @@ fn a_third_party_audits_a_run() {
     fs::remove_dir_all(checkpoints.join("00000020")).unwrap();
     fs::rename(checkpoints.join("00000010"), checkpoints.join("00000020")).unwrap();
     let ran = neuroshard(&["verify", run]).refused(1, &[]);
-    assert!(ran.stdout.contains("NOT the state of the receipts: weights"), "{}", ran.stdout);
+    assert!(ran.stdout.contains("does NOT match the receipts: weights"), "{}", ran.stdout);
     let ran = neuroshard(&["audit", run, "--at", "21"]).refused(1, &[]);
     assert!(ran.stdout.contains("DIFFERENT  the state after step 20"), "{}", ran.stdout);
 }

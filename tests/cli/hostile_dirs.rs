@@ -38,13 +38,13 @@ fn files_containing(dir: &Path, text: &str) -> Vec<PathBuf> {
 }
 
 /// The last checkpoint of the run `r`.
-fn checkpoint(dir: &Path) -> PathBuf {
+pub fn checkpoint(dir: &Path) -> PathBuf {
     let checkpoints = dir.join("r/checkpoints");
     path_for_step(&checkpoints, list_steps(&checkpoints).unwrap().into_iter().max().unwrap())
 }
 
 /// Edits the manifest of that checkpoint, and seals it again.
-fn forge(dir: &Path, edit: impl FnOnce(&mut Value)) {
+pub fn forge(dir: &Path, edit: impl FnOnce(&mut Value)) {
     let path = checkpoint(dir).join("manifest.json");
     let mut manifest: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
     edit(&mut manifest);

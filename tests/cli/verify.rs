@@ -38,6 +38,8 @@ fn it_says_what_it_has_not_checked() {
     for (name, words) in [
         ("text-run", "the run has no receipts"),
         ("hf-folder", "this format has no hashes"),
+        ("hf-folder", "config.json, the tokenizer and the other files"),
+        ("text-run/checkpoints/00000004", "the model's settings, tokenizer and chat template"),
         ("archive", "that the members computed their updates"),
         ("fraud.proof", "the founders' names"),
     ] {
@@ -89,6 +91,28 @@ fn an_archive_is_checked_against_its_chain() {
     neuroshard(&["verify", archive]).ok();
     fs::remove_file(temp.path().join("chain")).unwrap();
     neuroshard(&["verify", archive]).refused(2, &[]);
+}
+
+#[test]
+fn the_dataset_of_a_federation_is_hashed() {
+    let temp = copy_golden("archive");
+    let verify = ["verify", temp.path().to_str().unwrap()];
+    assert!(neuroshard(&verify).ok().stdout.contains("verified    the dataset 30920daf"));
+    let bundle = fs::read_dir(temp.path().join("bundles")).unwrap().next().unwrap().unwrap().path();
+    let shard = bundle.join("shard-000000.tokens");
+    let mut bytes = fs::read(&shard).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(&shard, bytes).unwrap();
+    neuroshard(&verify).refused(1, &["shard-000000.tokens"]);
+    fs::remove_dir_all(bundle).unwrap();
+    assert!(neuroshard(&verify).ok().stdout.contains("not checked the dataset"));
+}
+
+#[test]
+fn spans_outside_of_the_sample_count_as_not_checked() {
+    let text = in_golden("audit archive --set device.threads=1").stdout;
+    assert!(text.contains("not checked; --all replays every span"), "{text}");
+    assert!(!text.contains(" 0 not checked"), "{text}");
 }
 
 #[test]

@@ -4,11 +4,12 @@ use neuroshard_train::run_audit::segment_receipts_file;
 use serde_json::json;
 
 use super::Args;
-use crate::cli::output::Stdout;
+use crate::cli::output::{Stdout, printable};
 use crate::cli::progress::SlowNotice;
 use crate::cli::{CommandStatus, Failure, ranks};
 use crate::job::{
-    Finding, PathKind, RunAudit, RunAuditOptions, RunAuditReport, Segments, steps_before_receipts,
+    Finding, PathKind, RunAudit, RunAuditOptions, RunAuditReport, Segments, count_segments,
+    steps_before_receipts,
 };
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
@@ -48,12 +49,13 @@ fn print_choice(args: &Args, audit: &RunAudit, out: &mut Stdout) -> Result<(), F
     let all = receipts.segments.len();
     let path = segment_receipts_file(&args.path);
     let end = receipts.before(all).0;
-    out.line(format_args!("receipts   {}: {all} segments up to step {end}", path.display()))?;
-    if let Some(before) = steps_before_receipts(receipts) {
+    let segments = count_segments(receipts);
+    out.line(format_args!("receipts   {}: {segments} up to step {end}", path.display()))?;
+    if let Some(before) = steps_before_receipts(receipts, audit.config().run.parent.as_deref()) {
         out.line(format_args!("before     {before}"))?;
     }
     if let Some(count) = chosen.candidates.filter(|count| *count < all) {
-        out.line(format_args!("sampled    one of the {count} segments near a checkpoint"))?;
+        out.line(format_args!("sampled    from those near a checkpoint: {count} of {all}"))?;
     }
     match &chosen.start.checkpoint {
         Some(path) => out.line(format_args!("from       {}", path.display()))?,
@@ -68,9 +70,22 @@ fn print_report(
     report: &RunAuditReport,
     out: &mut Stdout,
 ) -> Result<(), Failure> {
-    match &report.finding {
-        None => out.line("equal      the whole state is bitwise identical")?,
-        Some(finding) => out.line(format_args!("DIFFERENT  {finding}"))?,
+    let (first, last) = audit.steps().into_inner();
+    if let Some(finding) = &report.finding {
+        // It may quote the checkpoint, which must not be able to forge a line.
+        let finding = printable(&finding.to_string()).replace('\n', " ");
+        out.line(format_args!("DIFFERENT  {finding}"))?;
+    } else {
+        out.line(format_args!("equal      steps {first} to {last} are bitwise identical"))?;
+        let begin = audit.receipts.head.step + 1;
+        let end = audit.receipts.before(audit.receipts.segments.len()).0;
+        if (first, last) != (begin, end) && report.unchecked_steps == 0 {
+            let rest = format!("the rest of steps {begin} to {end}");
+            out.line(format_args!("unchecked  {rest}; --all replays every step"))?;
+        }
+    }
+    for part in &report.unchecked_parts {
+        out.line(format_args!("unchecked  {part}"))?;
     }
     if report.unchecked_steps > 0 {
         let first = audit.receipts.head.step + 1;
@@ -94,6 +109,7 @@ fn to_json(audit: &RunAudit, report: &RunAuditReport) -> serde_json::Value {
             "from": from,
             "to": report.segments.last().map_or(from, |segment| segment.to),
             "unchecked_steps": report.unchecked_steps,
+            "unchecked_parts": report.unchecked_parts,
             "chain": audit.receipts.chain(),
             "segments": report.segments,
         }),

@@ -39,8 +39,9 @@ pub fn run(args: &Args, kind: PathKind, out: &mut Stdout) -> Result<CommandStatu
         let notice = rank.is_rank_zero().then(|| SlowNotice::new("reading the archive"));
         let archive = rank.on_rank_zero(|| args.read(&history, &genesis))?;
         drop(notice);
+        let rows = Vec::new();
         let mut report =
-            Report { genesis: &genesis, archive: &archive, rows: Vec::new(), args, kind };
+            Report { genesis: &genesis, archive: &archive, rows, args, kind, unsampled: 0 };
         report.print_archive(&history, &trusted, out)?;
         let spans = rank.agree(args.matching(&archive, &genesis))?;
         if args.lists() {
@@ -55,6 +56,7 @@ pub fn run(args: &Args, kind: PathKind, out: &mut Stdout) -> Result<CommandStatu
             Some(size) => audit.sample(spans, size)?,
             None => spans,
         };
+        report.unsampled = count - spans.len();
         report.line(
             format!("replaying   {} of {count} spans on {}", spans.len(), audit.device()),
             out,
@@ -135,6 +137,8 @@ struct Report<'a> {
     genesis: &'a Genesis,
     archive: &'a Archive,
     rows: Vec<(ArchivedSpan, Option<SpanVerdict>)>,
+    /// The number of selected spans that the random sample has left out.
+    unsampled: usize,
 }
 
 impl Report<'_> {
@@ -150,7 +154,8 @@ impl Report<'_> {
     ) -> Result<(), Failure> {
         let Archive { rounds, spans, gaps, chain } = self.archive;
         let genesis = self.genesis;
-        self.line(format!("federation  {} ({})", genesis.hash(), genesis.federation.name), out)?;
+        let name = super::node_status::shown_name(&genesis.federation.name);
+        self.line(format!("federation  {} ({name})", genesis.hash()), out)?;
         if let Some(names) = trusted.unverified_names(genesis) {
             self.line(format!("founders    {}", printable(&names)), out)?;
         }
@@ -222,11 +227,14 @@ impl Report<'_> {
             out.json(&json!({
                 "kind": self.kind,
                 "federation": federation, "missing": gaps, "chain": chain, "spans": spans,
+                "unsampled_spans": self.unsampled,
             }))?;
         } else if !self.args.lists() {
             let gaps = if has_gaps { ", and some rounds are missing" } else { "" };
-            let counts = format!("{equal} equal, {different} different, {unchecked} not checked");
-            out.line(format_args!("result      {counts}{gaps}"))?;
+            let rest = unchecked + self.unsampled;
+            let counts = format!("{equal} equal, {different} different, {rest} not checked");
+            let hint = if self.unsampled > 0 { "; --all replays every span" } else { "" };
+            out.line(format_args!("result      {counts}{gaps}{hint}"))?;
         }
         Ok(match (different, unchecked, has_gaps) {
             (0, 0, false) => CommandStatus::Done,

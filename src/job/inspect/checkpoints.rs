@@ -5,6 +5,7 @@ use std::path::Path;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files::Storage;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_data::Dataset;
 use neuroshard_train::checkpoint::{self, SavedCheckpoint};
 use neuroshard_train::collective;
 use neuroshard_train::run_audit::Mismatch;
@@ -14,7 +15,8 @@ use super::CheckOutcome::{Inconclusive, Invalid, NotCovered, Verified};
 use super::kind::checkpoints_directory;
 use super::run_status::read_config;
 use super::{CheckOutcome, Verification};
-use crate::job::run_audit::steps_before_receipts;
+use crate::config::RunConfig;
+use crate::job::receipted::{ReceiptedJob, count_segments, steps_before_receipts};
 use crate::job::{Error, command_line};
 
 pub(super) fn verify_checkpoint(
@@ -40,6 +42,7 @@ pub(super) fn verify_checkpoint(
         Some(trusted) => found.add(Invalid, format!("its state hash is not {trusted}")),
         None => found.add(NotCovered, "who made it; compare its state hash with --trust HASH"),
     }
+    found.add(NotCovered, OUTSIDE_OF_STATE);
     Ok(())
 }
 
@@ -48,7 +51,7 @@ pub(super) fn verify_receipt_log(
     trusted: Option<Hash>,
     found: &mut Verification,
 ) -> Result<(), Error> {
-    if let Some(receipts) = read_receipts(path, found) {
+    if let Some(receipts) = read_receipts(path, None, found) {
         found.add_fact("chain", receipts.chain());
         compare_chain(&receipts, trusted, found);
         found.add(NotCovered, "the checkpoints; name the run's directory to include them");
@@ -62,30 +65,40 @@ pub(super) fn verify_run(
     found: &mut Verification,
 ) -> Result<(), Error> {
     let run = RunDir::new(dir);
-    let checkpoints = checkpoints_directory(dir);
+    let checkpoints = checkpoints_directory(dir)?;
     // A running run writes a receipt before the checkpoint of its step, so list those first.
     let steps = checkpoint::list_steps(&checkpoints)?;
     let has_receipts = run.receipts().exists();
-    let receipts = has_receipts.then(|| read_receipts(&run.receipts(), found)).flatten();
+    let config = read_config(&run, None).ok();
+    let parent = config.as_ref().and_then(|config| config.run.parent.as_deref());
+    let receipts = has_receipts.then(|| read_receipts(&run.receipts(), parent, found)).flatten();
     let is_chain_trusted = receipts.as_ref().is_some_and(|it| Some(it.chain()) == trusted);
+    let dataset = receipts.as_ref().and(config.as_ref()).and_then(open_dataset);
+    let job = receipts.as_ref().map(|receipts| ReceiptedJob::new(receipts, dataset.as_ref()));
     let mut newest = None;
-    for &step in &steps {
+    for &step in steps.iter().rev() {
         let path = checkpoint::path_for_step(&checkpoints, step);
         let Some(saved) = read_whole(&path, found) else { continue };
-        let (outcome, text) = match &receipts {
-            Some(receipts) => compare_checkpoint(&saved, step, receipts, &run)?,
+        let (outcome, text) = match receipts.as_ref().zip(job.as_ref()) {
+            Some((receipts, job)) => compare_checkpoint(&saved, step, receipts, job, &run)?,
             None => (Verified, "every byte matches its hash".to_owned()),
         };
-        // The newest checkpoint is the model that is used, so the trusted hash must cover it.
-        let is_required = is_chain_trusted && steps.last() == Some(&step);
+        // The newest intact one is the model that is used, so the trusted hash must cover it.
+        let is_required = is_chain_trusted && newest.is_none();
         let outcome = if outcome == NotCovered && is_required { Inconclusive } else { outcome };
         found.add(outcome, format!("{}: {text}", path.display()));
-        newest = Some(saved);
+        newest.get_or_insert(saved);
     }
     match &newest {
         Some(saved) => {
             found.add_fact("state_hash", saved.manifest().state_hash);
             verify_base_model(saved, found);
+            // Receipts that end in a trusted state may still be forged.
+            let parts = match job.filter(|_| trusted != Some(saved.manifest().state_hash)) {
+                Some(job) => job.unchecked_parts(saved),
+                None => vec![OUTSIDE_OF_STATE.to_owned()],
+            };
+            parts.into_iter().for_each(|part| found.add(NotCovered, part));
         }
         None if steps.is_empty() => found.add(Inconclusive, "the run has no checkpoint yet"),
         None => {}
@@ -94,7 +107,23 @@ pub(super) fn verify_run(
         found.add_fact("chain", receipts.chain());
     }
     let state = newest.map(|saved| saved.manifest().state_hash);
-    match (trusted, &receipts) {
+    compare_trusted(state, receipts.as_ref(), trusted, found);
+    let audit = command_line(["audit", &dir.to_string_lossy()]);
+    match has_receipts {
+        true => found.add(NotCovered, format!("that training leads to these states: {audit}")),
+        false => found.add(NotCovered, "how it was trained: the run has no receipts to replay"),
+    }
+    Ok(())
+}
+
+/// Compares the `trusted` hash with the `state` of the newest checkpoint, or else with the chain.
+fn compare_trusted(
+    state: Option<Hash>,
+    receipts: Option<&SegmentReceiptLog>,
+    trusted: Option<Hash>,
+    found: &mut Verification,
+) {
+    match (trusted, receipts) {
         (Some(_), _) if trusted == state => {
             found.add(Verified, "the newest checkpoint has the trusted state hash");
         }
@@ -102,12 +131,10 @@ pub(super) fn verify_run(
         (Some(trusted), None) => found.add(Invalid, format!("its state hash is not {trusted}")),
         (None, None) => {}
     }
-    let audit = command_line(["audit", &dir.to_string_lossy()]);
-    match has_receipts {
-        true => found.add(NotCovered, format!("that training leads to these states: {audit}")),
-        false => found.add(NotCovered, "how it was trained: the run has no receipts to replay"),
-    }
-    Ok(())
+}
+
+fn open_dataset(config: &RunConfig) -> Option<Dataset> {
+    Dataset::open(&config.data, config.model.dims().ok()?.vocab).ok()
 }
 
 /// Hashes every byte of a checkpoint. Returns `None` if it is not intact.
@@ -141,7 +168,11 @@ fn verify_base_model(adapter: &SavedCheckpoint, found: &mut Verification) {
     }
 }
 
-fn read_receipts(path: &Path, found: &mut Verification) -> Option<SegmentReceiptLog> {
+fn read_receipts(
+    path: &Path,
+    parent: Option<&str>,
+    found: &mut Verification,
+) -> Option<SegmentReceiptLog> {
     let read = SegmentReceiptLog::read(path);
     let receipts = read.map_err(|error| found.add_damage(path, error)).ok()?;
     let segments = receipts.segments.len();
@@ -150,10 +181,10 @@ fn read_receipts(path: &Path, found: &mut Verification) -> Option<SegmentReceipt
     let all = receipts.head.plan.get("train.steps").map_or("?", String::as_str);
     let extent = match segments {
         0 => "no segment is complete yet".to_owned(),
-        _ => format!("{segments} segments, steps {first} to {last} of {all}"),
+        _ => format!("{}, steps {first} to {last} of {all}", count_segments(&receipts)),
     };
     found.add(Verified, format!("the receipts are intact: {extent}"));
-    if let Some(before) = steps_before_receipts(&receipts) {
+    if let Some(before) = steps_before_receipts(&receipts, parent) {
         found.add(NotCovered, format!("what came before: {before}"));
     }
     Some(receipts)
@@ -176,17 +207,16 @@ fn compare_checkpoint(
     saved: &SavedCheckpoint,
     step: u64,
     receipts: &SegmentReceiptLog,
+    job: &ReceiptedJob<'_>,
     run: &RunDir,
 ) -> Result<(CheckOutcome, String), Error> {
-    let segments = receipts.segments.len();
-    let claim = (0..=segments).map(|index| receipts.before(index)).find(|(end, _)| *end == step);
-    if let Some((_, claimed)) = claim {
-        return Ok(match &Mismatch::between(&saved.state_roots(), &claimed)[..] {
-            [] => (Verified, "the state of the receipts".to_owned()),
-            parts => (Invalid, format!("NOT the state of the receipts: {}", Mismatch::list(parts))),
-        });
+    let parts = job.compare(saved, step);
+    if !parts.is_empty() {
+        return Ok((Invalid, format!("does NOT match the receipts: {}", Mismatch::list(&parts))));
+    } else if job.has_receipt(step) {
+        return Ok((Verified, "its state and its settings match the receipts".to_owned()));
     }
-    let last = receipts.before(segments).0;
+    let last = receipts.before(receipts.segments.len()).0;
     if step < last {
         let text = format!("intact, but between two receipts; an audit of step {step} checks it");
         return Ok((NotCovered, text));
@@ -200,3 +230,7 @@ fn compare_checkpoint(
         false => (NotCovered, "intact, but later than the last receipt".to_owned()),
     })
 }
+
+/// What affects a model's output, and is not in its state hash.
+const OUTSIDE_OF_STATE: &str = "the model's settings, tokenizer and chat template, and which base \
+                                an adapter has: a state hash covers only the trained tensors";

@@ -65,7 +65,6 @@ pub(super) fn verify_model(
     match trusted {
         Some(trusted) if trusted == hash => {
             found.add(Verified, format!("{hashed} have the trusted hash"));
-            found.add(NotCovered, "the other files, which that hash does not cover");
         }
         Some(trusted) => found.add(Invalid, format!("the hash of {hashed} is not {trusted}")),
         None if has_checksums => {}
@@ -74,6 +73,8 @@ pub(super) fn verify_model(
             found.add(NotCovered, format!("that {hashed} are unchanged: {reason}"));
         }
     }
+    let others = "config.json, the tokenizer and the other files are unchanged";
+    found.add(NotCovered, format!("that {others}: only weights are compared with hashes"));
     found.add(NotCovered, "how it was trained");
     Ok(())
 }

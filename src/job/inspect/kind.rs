@@ -10,11 +10,10 @@ use std::{fmt, fs};
 
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_train::checkpoint;
 use serde::Serialize;
 
 use super::InspectError;
-use crate::job::model::{ModelSource, similar_run};
+use crate::job::model::{ModelSource, StoredModel, checkpoints_of, similar_run};
 use crate::job::{Error, ModelError, command_line};
 
 /// What a path holds.
@@ -76,7 +75,7 @@ impl PathKind {
     /// Says what `path` holds. This reads a bounded number of bytes, and verifies nothing.
     ///
     /// # Errors
-    /// If the path does not exist or cannot be read.
+    /// If the path does not exist, cannot be read, or holds more than one model.
     pub fn detect(path: impl AsRef<Path>) -> Result<Self, InspectError> {
         let path = path.as_ref();
         let unreadable = |error: io::Error| match error.kind() {
@@ -88,7 +87,9 @@ impl PathKind {
             return file_kind(path, found.len()).map_err(unreadable);
         } else if !found.is_dir() {
             return Ok(Self::Stream);
-        } else if let Some(kind) = directory_kind(path) {
+        }
+        let model = StoredModel::find(path).map_err(|it| InspectError::Ambiguous(Box::new(it)))?;
+        if let Some(kind) = directory_kind(path, model) {
             return Ok(kind);
         }
         fs::read_dir(path).map_err(unreadable)?;
@@ -188,12 +189,14 @@ impl fmt::Display for PathKind {
 
 /// The directories of a known kind in `dir`, `dir/runs` and `dir/data`, sorted by path.
 pub(crate) fn list_directory(dir: &Path) -> Vec<(PathBuf, PathKind)> {
+    // An ambiguous directory is listed, and is refused when it is opened.
+    let kind_of = |path: &Path| directory_kind(path, StoredModel::list(path).into_iter().next());
     let mut found = Vec::new();
     for path in subdirectories(dir) {
-        if let Some(kind) = directory_kind(&path) {
+        if let Some(kind) = kind_of(&path) {
             found.push((path, kind));
         } else if path.ends_with("runs") || path.ends_with("data") {
-            let with_kind = |path: PathBuf| directory_kind(&path).map(|kind| (path, kind));
+            let with_kind = |path: PathBuf| kind_of(&path).map(|kind| (path, kind));
             found.extend(subdirectories(&path).filter_map(with_kind));
         }
     }
@@ -209,8 +212,8 @@ pub(crate) fn pool_directory(dir: &Path) -> Option<PathBuf> {
 }
 
 /// The directory with the checkpoints of the run `dir`, which may be `dir` itself.
-pub(super) fn checkpoints_directory(dir: &Path) -> PathBuf {
-    if has_checkpoints(dir) { dir.to_owned() } else { RunDir::new(dir).checkpoints() }
+pub(crate) fn checkpoints_directory(dir: &Path) -> Result<PathBuf, ModelError> {
+    Ok(checkpoints_of(dir)?.unwrap_or_else(|| RunDir::new(dir).checkpoints()))
 }
 
 /// The run that a checkpoint or a receipt log is in.
@@ -226,51 +229,29 @@ fn subdirectories(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     maybe_dirs.map(|entry| entry.path()).filter(|path| path.is_dir())
 }
 
-fn directory_kind(dir: &Path) -> Option<PathKind> {
+/// The kind of `dir`, which holds `model`.
+fn directory_kind(dir: &Path, model: Option<StoredModel>) -> Option<PathKind> {
     let has = |name: &str| dir.join(name).exists();
     let head = |name: &str| read_text_at(&dir.join(name), 0).unwrap_or_default();
-    let run = RunDir::new(dir);
-    Some(if has(POOL_RECORDS) {
-        PathKind::Pool
-    } else if dir.join("rounds").is_dir() && dir.join("updates").is_dir() {
-        PathKind::Archive
-    } else if run.is_member() {
-        let has_members = !has("key") && subdirectories(dir).any(|it| it.join("key").exists());
-        if has_members { PathKind::Demo } else { PathKind::Member }
-    } else if is_checkpoint(dir) {
-        PathKind::Checkpoint
-    } else if has("shard-000000.tokens") || head("manifest.json").contains("\"token_bytes\"") {
-        PathKind::Dataset
-    } else if head("config.json").contains("\"model_type\"") {
-        PathKind::HuggingFaceModel
-    } else if has("adapter_config.json") {
-        PathKind::Adapter
-    } else if run.metrics().exists()
-        || head("config.toml").contains("[train]")
-        || has_checkpoints(&run.checkpoints())
-        || has_checkpoints(dir)
-    {
-        PathKind::Run
-    } else if head("key").starts_with(KEY_PREFIX) {
+    let has_members = || !has("key") && subdirectories(dir).any(|it| it.join("key").exists());
+    Some(match model {
+        _ if has(POOL_RECORDS) => PathKind::Pool,
+        Some(StoredModel::Archive) => PathKind::Archive,
+        Some(StoredModel::Member) if has_members() => PathKind::Demo,
+        Some(StoredModel::Member) => PathKind::Member,
+        Some(StoredModel::Checkpoint) => PathKind::Checkpoint,
+        Some(StoredModel::HuggingFace) if has("config.json") => PathKind::HuggingFaceModel,
+        Some(StoredModel::HuggingFace) => PathKind::Adapter,
+        Some(StoredModel::Run(_)) => PathKind::Run,
+        None if has("shard-000000.tokens") || head("manifest.json").contains("\"token_bytes\"") => {
+            PathKind::Dataset
+        }
+        None if RunDir::new(dir).metrics().exists() => PathKind::Run,
+        None if head("config.toml").contains("[train]") => PathKind::Run,
         // It has a key, and has not joined yet.
-        PathKind::Member
-    } else {
-        return None;
+        None if head("key").starts_with(KEY_PREFIX) => PathKind::Member,
+        None => return None,
     })
-}
-
-fn is_checkpoint(dir: &Path) -> bool {
-    let [manifest, tensors @ ..] = checkpoint::FILES.map(|name| dir.join(name));
-    tensors.iter().any(|file| file.exists())
-        || read_text_at(&manifest, 0).is_ok_and(|head| head.contains("\"neuroshard checkpoint\""))
-}
-
-/// Runs that are named by their date have names like those of checkpoints.
-fn has_checkpoints(dir: &Path) -> bool {
-    let is_step = |path: &PathBuf| {
-        path.file_name().is_some_and(|name| name.to_string_lossy().parse::<u64>().is_ok())
-    };
-    subdirectories(dir).filter(is_step).any(|path| is_checkpoint(&path))
 }
 
 fn file_kind(path: &Path, size_bytes: u64) -> io::Result<PathKind> {

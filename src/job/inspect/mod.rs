@@ -16,7 +16,7 @@ use std::path::PathBuf;
 pub(crate) use contents::read_inclusion_proof;
 pub(crate) use hugging_face::HuggingFaceSummary;
 pub use kind::PathKind;
-pub(crate) use kind::{list_directory, pool_directory};
+pub(crate) use kind::{checkpoints_directory, list_directory, pool_directory};
 pub use run_status::{RunState, RunStatus};
 pub use verification::{Check, CheckOutcome, TrustAnchor, Verification, verify};
 
@@ -32,6 +32,9 @@ pub enum InspectError {
     /// The path cannot be read.
     #[error("cannot read {0}")]
     Read(PathBuf, #[source] io::Error),
+    /// The directory holds more than one model.
+    #[error(transparent)]
+    Ambiguous(Box<super::ModelError>),
     /// The operation does not apply to what the path holds.
     #[error("{path} is {kind}, {problem}. {}", .kind.advice(.path))]
     WrongKind {

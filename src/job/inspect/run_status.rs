@@ -59,7 +59,7 @@ impl RunStatus {
         let run = RunDir::new(dir.as_ref());
         // First, so that a run that ends meanwhile does not look stopped.
         let holder = DirLock::peek(run.path());
-        let checkpoints_dir = checkpoints_directory(run.path());
+        let checkpoints_dir = checkpoints_directory(run.path())?;
         let checkpoints = checkpoint::list_steps(&checkpoints_dir)?;
         let open = |step: &u64| {
             let opened = SavedCheckpoint::open(&checkpoint::path_for_step(&checkpoints_dir, *step));

@@ -59,8 +59,8 @@ pub enum CheckOutcome {
     Invalid,
 }
 
-/// Checks the hashes, signatures and proofs of whatever `path` holds. This reads every byte of it,
-/// but replays no training.
+/// Checks the hashes, signatures and proofs of whatever `path` holds, and lists what they do not
+/// cover. It replays no training.
 ///
 /// # Errors
 /// If the path cannot be read or holds nothing to verify, or if `trust` does not apply to it. A

@@ -21,6 +21,9 @@ pub enum Error {
     /// A file or directory could not be read.
     #[error("cannot read {0}: {1}")]
     Read(PathBuf, #[source] io::Error),
+    /// The directory holds two models, which the other fields describe.
+    #[error("{0} is ambiguous: it holds {1}, and also {2}; move one of them elsewhere")]
+    Ambiguous(PathBuf, String, String),
     /// The directory holds a dataset.
     #[error(
         "{0} is a dataset, not a run; to train on it:\n  {command}",

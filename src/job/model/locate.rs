@@ -9,11 +9,11 @@ use neuroshard_data as data;
 use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::{checkpoint, collective};
 
-use super::ModelError;
+use super::{ModelError, StoredModel};
 
 /// Opens the checkpoint `dir` or, if `dir` is a run directory, its latest complete checkpoint.
 pub fn find_checkpoint(dir: &Path) -> Result<SavedCheckpoint, ModelError> {
-    let Some(checkpoints) = checkpoints_of(dir) else {
+    let Some(checkpoints) = checkpoints_of(dir)? else {
         return SavedCheckpoint::open(dir).map_err(|error| explain(dir, error));
     };
     let latest = checkpoint::find_latest(&checkpoints, collective::single_rank().as_ref())?;
@@ -24,12 +24,11 @@ pub fn find_checkpoint(dir: &Path) -> Result<SavedCheckpoint, ModelError> {
 }
 
 /// The checkpoints directory, if `dir` is one or contains one. `None` if `dir` is a checkpoint.
-pub fn checkpoints_of(dir: &Path) -> Option<PathBuf> {
-    if dir.join("manifest.json").exists() {
-        return None;
-    }
-    let has_some = |d: &Path| checkpoint::list_steps(d).is_ok_and(|steps| !steps.is_empty());
-    [dir.join("checkpoints"), dir.to_owned()].into_iter().find(|d| has_some(d))
+pub fn checkpoints_of(dir: &Path) -> Result<Option<PathBuf>, ModelError> {
+    Ok(match StoredModel::find(dir)? {
+        Some(StoredModel::Run(checkpoints)) => Some(checkpoints),
+        _ => None,
+    })
 }
 
 /// The run directory of the checkpoint `path`, if it is still in one.
@@ -62,7 +61,7 @@ pub fn explain(dir: &Path, error: checkpoint::Error) -> ModelError {
         ModelError::IsMember(dir.to_owned())
     } else if RunDir::new(dir).has_run() {
         ModelError::NoCheckpointYet(dir.to_owned())
-    } else if super::source::is_hugging_face(dir) {
+    } else if StoredModel::list(dir).contains(&StoredModel::HuggingFace) {
         ModelError::IsHuggingFace(dir.to_owned())
     } else if let Some(run) = runs_in(dir).into_iter().min() {
         ModelError::ContainsRuns(dir.to_owned(), dir.join(run))

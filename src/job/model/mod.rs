@@ -2,6 +2,7 @@
 //!
 //! * `source`: resolves the name of a model. `locate` finds the checkpoint of a run, `pretrained`
 //!   reads a Hugging Face model, and `member` writes the model of a federation.
+//! * `stored`: decides which model a directory holds.
 //! * `weights`: reads the weights of any of these.
 //! * `generate`, `score`, `evaluate`, `serve`: generation, log-probabilities, loss, serving.
 //! * `prompt`, `conversation`: chat templates, and chats of several turns.
@@ -22,6 +23,7 @@ mod prompt;
 mod score;
 mod serve;
 mod source;
+mod stored;
 mod weights;
 
 use std::path::Path;
@@ -51,6 +53,7 @@ pub use prompt::PromptFormat;
 pub use score::Score;
 pub(crate) use score::check_tokenizer_of;
 pub(crate) use source::{HfLocation, ModelSource, tokenizer_file};
+pub(crate) use stored::StoredModel;
 pub(crate) use weights::SavedWeights;
 
 use self::device::DeviceNeeds;

@@ -3,14 +3,11 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::metrics::RunDir;
-use neuroshard_train::checkpoint::TensorGroup;
-use neuroshard_train::export::{
-    self, BaseModelName, CONFIG_FILE, HfDir, PeftAdapter, TOKENIZER_FILE,
-};
+use neuroshard_train::export::{self, BaseModelName, HfDir, PeftAdapter, TOKENIZER_FILE};
 
 use super::locate::{check_directory, checkpoints_of, find_checkpoint};
-use super::{ModelError, member};
+use super::stored::has_model_weights;
+use super::{ModelError, StoredModel, member};
 use crate::hub::{HubName, HubSnapshot};
 
 /// The kinds of models.
@@ -42,12 +39,11 @@ impl ModelSource {
     /// Hub, it downloads only settings and tokenizers.
     pub fn resolve(name: &Path) -> Result<Self, ModelError> {
         let files = if name.exists() {
-            if RunDir::new(name).is_member() {
-                return Ok(Self::Member);
-            } else if !is_hugging_face(name) {
-                return Ok(Self::Run);
+            match StoredModel::find(name)? {
+                Some(StoredModel::Member | StoredModel::Archive) => return Ok(Self::Member),
+                Some(StoredModel::Checkpoint | StoredModel::Run(_)) | None => return Ok(Self::Run),
+                Some(StoredModel::HuggingFace) => HfFiles::new(HfLocation::Local(name.to_owned()))?,
             }
-            HfFiles::new(HfLocation::Local(name.to_owned()))?
         } else if let Some((base, adapter)) = split_at_plus(name) {
             HfFiles::with_adapter(HfLocation::open(base)?, HfLocation::open(adapter)?)
         } else {
@@ -63,7 +59,7 @@ impl ModelSource {
 pub fn tokenizer_file(model: &Path) -> Result<PathBuf, ModelError> {
     let own = model.join(TOKENIZER_FILE);
     match ModelSource::resolve(model)? {
-        ModelSource::Run if own.is_file() && checkpoints_of(model).is_none() => Ok(own),
+        ModelSource::Run if own.is_file() && checkpoints_of(model)?.is_none() => Ok(own),
         ModelSource::Run => Ok(find_checkpoint(model)?.path().join(TOKENIZER_FILE)),
         ModelSource::Member => Ok(member::write_tokenizer(model)?.join(TOKENIZER_FILE)),
         ModelSource::HuggingFace(files) => {
@@ -87,7 +83,7 @@ impl HfFiles {
     /// The model at `location`. If that is only an adapter, its settings name the base model.
     fn new(location: HfLocation) -> Result<Self, ModelError> {
         let dir = location.dir();
-        if !PeftAdapter::is_in(dir) || WEIGHT_FILES.iter().any(|file| dir.join(file).exists()) {
+        if !PeftAdapter::is_in(dir) || has_model_weights(dir) {
             return Ok(Self { base: location, adapter: None });
         }
         let BaseModelName { base_model_name_or_path, revision } = BaseModelName::from_adapter(dir)?;
@@ -97,7 +93,7 @@ impl HfFiles {
         let is_local = matches!(location, HfLocation::Local(_));
         let on_hub = if is_local { hub_name(pinned.as_ref()) } else { HubName::parse(&pinned) };
         let base = if is_local && Path::new(&name).is_dir() {
-            HfLocation::Local(name.into())
+            HfLocation::open(name.as_ref())?
         } else if let Some(name) = on_hub {
             HfLocation::Hub(Box::new(HubSnapshot::open(&name)?))
         } else {
@@ -134,6 +130,7 @@ impl HfLocation {
             return Ok(Self::Hub(Box::new(HubSnapshot::open(&name)?)));
         }
         check_directory(name)?;
+        StoredModel::find(name)?;
         Ok(Self::Local(name.to_owned()))
     }
 
@@ -198,12 +195,6 @@ pub(super) fn directory_name(dir: &Path) -> String {
     dir.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Whether `dir` has a model or an adapter. A checkpoint may have a `config.json` too.
-pub(super) fn is_hugging_face(dir: &Path) -> bool {
-    (dir.join(CONFIG_FILE).exists() || PeftAdapter::is_in(dir))
-        && !TensorGroup::ALL.iter().any(|group| dir.join(group.file()).exists())
-}
-
 /// `name` as a name on the Hub. If its first component is a directory here, as in `runs/typo`, it
 /// is a mistyped path instead, unless it has a revision.
 fn hub_name(name: &Path) -> Option<HubName> {
@@ -222,6 +213,3 @@ fn split_at_plus(name: &Path) -> Option<(&Path, &Path)> {
     let known_parts = |&(base, adapter): &_| u8::from(is_known(base)) + u8::from(is_known(adapter));
     splits.filter(|parts| known_parts(parts) > 0).max_by_key(known_parts)
 }
-
-/// A directory with either of these has the weights of a whole model.
-const WEIGHT_FILES: [&str; 2] = ["model.safetensors", "model.safetensors.index.json"];

@@ -47,7 +47,7 @@ impl ModelFiles {
     }
 
     fn open_run(path: &Path, step: Option<u64>) -> Result<Self, ModelError> {
-        let checkpoint = match (step, checkpoints_of(path)) {
+        let checkpoint = match (step, checkpoints_of(path)?) {
             (Some(step), Some(dir)) if checkpoint::list_steps(&dir)?.contains(&step) => {
                 SavedCheckpoint::open(&checkpoint::path_for_step(&dir, step))?
             }

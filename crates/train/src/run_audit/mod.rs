@@ -45,6 +45,10 @@ pub enum Mismatch {
     Loss,
     /// The number of tokens read.
     Tokens,
+    /// A setting of a checkpoint, as described here.
+    Setting(String),
+    /// The tokenizer of a checkpoint is not that of the run's dataset.
+    Tokenizer,
     /// The checkpoint cannot be read, for this reason.
     Unreadable(String),
 }
@@ -76,7 +80,8 @@ impl fmt::Display for Mismatch {
             Self::Progress => "progress",
             Self::Loss => "loss",
             Self::Tokens => "tokens",
-            Self::Unreadable(reason) => reason,
+            Self::Tokenizer => "tokenizer",
+            Self::Setting(text) | Self::Unreadable(text) => text,
         })
     }
 }

@@ -247,8 +247,39 @@ fn verify_history(
             found.add_damage(history.dir(), error);
         }
     }
+    verify_bundles(&history, &genesis, found)?;
     let audit = command_line(["audit", &dir.to_string_lossy()]);
     found.add(NotCovered, format!("that the members computed their updates: {audit}"));
+    Ok(())
+}
+
+/// Hashes every file of the datasets and of the initial model.
+fn verify_bundles(
+    history: &History,
+    genesis: &Genesis,
+    found: &mut Verification,
+) -> Result<(), Error> {
+    let bundles = history.bundles()?;
+    if genesis.federation.data_bundle.is_some_and(|id| !bundles.contains(&id)) {
+        found.add(NotCovered, "the dataset: not kept here");
+    }
+    for id in bundles {
+        let dir = history.bundle_dir(id);
+        let check = || -> Result<_, Error> {
+            let bundle = history.open_bundle(id)?;
+            let mut bulk = bundle.files().iter().filter(|file| file.is_bulk());
+            bulk.try_for_each(|file| check_file(&dir.join(&file.name), file.blob))?;
+            Ok(bundle.files().iter().any(|file| file.name.ends_with(".tokens")))
+        };
+        match check() {
+            Ok(is_dataset) => {
+                let what = if is_dataset { "dataset" } else { "model" };
+                let name = format!("{:.8}", id.hash.to_string());
+                found.add(Verified, format!("the {what} {name}: every byte matches its hash"));
+            }
+            Err(error) => found.add_damage(&dir, error),
+        }
+    }
     Ok(())
 }
 
