@@ -45,7 +45,7 @@ pub use new_genesis::{load_new_genesis, load_new_genesis_with_rounds};
 pub use reference::reference;
 pub use sections::settings_named;
 use serde::{Deserialize, Serialize};
-pub(crate) use size::{parse_count, parse_size, preset_name};
+pub(crate) use size::{parse_count, parse_size, preset_name, shape_settings};
 
 /// The settings of a run: `[run] [model] [data] [numerics] [device] [parallel] [train] [optim]
 /// [privacy] [metrics]`.

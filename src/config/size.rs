@@ -27,18 +27,22 @@ pub(crate) fn parse_size(text: &str) -> Result<Vec<String>, InvalidSize> {
         .ok_or(InvalidSize)?;
     let mut overrides = vec![format!("model.preset={name}")];
     if distance(&preset) > PRESET_TOLERANCE {
-        let dims = shape_near(count, &preset);
-        let sizes = [
-            ("width", dims.width),
-            ("layers", dims.layers),
-            ("heads", dims.heads),
-            ("kv_heads", dims.kv_heads),
-            ("head_dim", dims.head_dim),
-            ("ffn", dims.ffn),
-        ];
-        overrides.extend(sizes.map(|(key, value)| format!("model.{key}={value}")));
+        overrides.extend(shape_settings(&shape_near(count, &preset)));
     }
     Ok(overrides)
+}
+
+/// The overrides that give a model the shape of `dims`.
+pub(crate) fn shape_settings(dims: &Dims) -> Vec<String> {
+    let sizes = [
+        ("width", dims.width),
+        ("layers", dims.layers),
+        ("heads", dims.heads),
+        ("kv_heads", dims.kv_heads),
+        ("head_dim", dims.head_dim),
+        ("ffn", dims.ffn),
+    ];
+    sizes.map(|(key, value)| format!("model.{key}={value}")).into()
 }
 
 /// A count of 1 or more, such as `300`, `20k`, `125M`, `1.5B`, `2T` or `1e9`.

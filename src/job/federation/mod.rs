@@ -46,11 +46,11 @@ pub use governance::{
     ToleranceChange, ToleratedFaults, VoteOutcome, Withdrawal,
 };
 pub(crate) use invitation::AnyInvitation;
+pub(crate) use member::FailureHandler;
 pub use neuroshard_base::address::NodeAddress;
 pub use neuroshard_base::crypto::PeerId;
 pub use neuroshard_data::{LeftOut, PrepareProgress, PrepareStage};
 pub use neuroshard_diloco::genesis::GenesisMember;
-pub(crate) use member::FailureHandler;
 pub use neuroshard_diloco::member::{MemberEnding, RoundReport, TrainerRole, TrainingEvent};
 pub use neuroshard_node::node::{AutoBack, BindAddress, Readiness};
 pub use neuroshard_protocol::{

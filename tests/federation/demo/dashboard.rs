@@ -47,7 +47,7 @@ fn shows_a_running_node_and_notices_when_it_dies() {
             &dom,
             &["node of <b>m0</b>", "<title>federation: m0", r#"role="alert" hidden="""#],
         );
-        assert_has(&dom, &["0 of 1 validator may be offline", "1 vote, 1 batch"]);
+        assert_has(&dom, &["0 of 1 validator may be offline", "1 vote, 1 share"]);
         assert_has(&dom, &["&lt;b&gt;laptop", "layers 4 to 5", "another machine with 80.0 MiB"]);
     }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use neuroshard_data::Manifest;
 use neuroshard_diloco::genesis::Genesis;
 
-use crate::config::MAX_EPOCHS;
+use crate::config::{MAX_EPOCHS, shape_settings};
 use crate::job::{Error, JobConfig};
 
 /// The settings for the size that `neuroshard train` would choose for `dataset` on this machine.
@@ -13,16 +13,7 @@ pub(super) fn size_settings(dataset: &Path) -> Result<Vec<String>, Error> {
     // Resolving writes nothing to the run's directory.
     let dir = Some(dataset.join("unused"));
     let run = JobConfig { dir, data: vec![dataset.to_owned()], ..JobConfig::default() };
-    let dims = run.resolve()?.config.model.dims()?;
-    let sizes = [
-        ("width", dims.width),
-        ("layers", dims.layers),
-        ("heads", dims.heads),
-        ("kv_heads", dims.kv_heads),
-        ("head_dim", dims.head_dim),
-        ("ffn", dims.ffn),
-    ];
-    Ok(sizes.map(|(key, value)| format!("model.{key}={value}")).into())
+    Ok(shape_settings(&run.resolve()?.config.model.dims()?))
 }
 
 /// The settings that end a run after a few epochs of `text`, if the `usual` one would last longer.
