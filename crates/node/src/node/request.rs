@@ -2,7 +2,7 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::Hash;
-use neuroshard_protocol::PlaceApplication;
+use neuroshard_protocol::{BlobRef, PlaceApplication};
 
 use super::address_book::SignedContact;
 use crate::p2p::MAX_REQUEST_BYTES;
@@ -38,6 +38,19 @@ pub enum NodeRequest {
         code: Hash,
         application: PlaceApplication,
     },
+    /// The coded outer step of a round, as a `StepReply`. For volunteers, from their host.
+    Step { round: u64 },
+}
+
+/// A host's response to a request for a step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub(super) enum StepReply {
+    /// It serves the step as this blob.
+    Ready(BlobRef),
+    /// It has not computed the step yet.
+    Pending,
+    /// It starts from a later snapshot, and so will not compute the step.
+    Lost,
 }
 
 impl NodeRequest {

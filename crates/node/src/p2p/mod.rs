@@ -238,8 +238,8 @@ impl Network {
         self.members.replace(members);
     }
 
-    /// Marks a member as one that nobody has vouched for. Its messages are rate-limited, and it is
-    /// asked only for its own blobs.
+    /// Marks a member as one that nobody has vouched for. Its messages are rate-limited, it gets no
+    /// broadcasts, and it is asked only for its own blobs.
     pub fn set_guest(&self, member: PeerId, is_guest: bool) {
         if let Some(peer) = self.members.find(member) {
             peer.is_guest.store(is_guest, Ordering::Relaxed);
@@ -294,12 +294,14 @@ impl Network {
         Ok(())
     }
 
-    /// As [`Self::send`], to all other members.
+    /// As [`Self::send`], to all other members but [guests](Self::set_guest).
     pub fn broadcast(&self, message: Vec<u8>) -> Result<(), SendError> {
         self.check_size(&message)?;
         let message = Arc::new(message);
         for peer in self.members.all() {
-            peer.queue.push(Origin::Own, message.clone());
+            if !peer.is_guest.load(Ordering::Relaxed) {
+                peer.queue.push(Origin::Own, message.clone());
+            }
         }
         Ok(())
     }

@@ -8,6 +8,7 @@
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod audits;
+mod follower;
 mod host;
 mod orders;
 mod policy;
@@ -18,11 +19,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use follower::Follower;
 use host::Host;
 pub use host::may_volunteer;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 pub use orders::{
-    AuditOrder, Inventory, Orders, OuterOrder, ProofOrder, StoredUpdate, TrainingOrder, UpdateKey,
+    AuditOrder, Inventory, Orders, OuterOrder, ProofOrder, StepOrder, StoredUpdate, TrainingOrder, UpdateKey,
     WorkAssignment,
 };
 pub use policy::Policy;
@@ -48,6 +50,7 @@ pub struct Participant {
     lots: BTreeMap<SpanId, (VrfProof, Hash)>,
     /// The snapshot that is being downloaded to catch up.
     target: Option<u64>,
+    follower: Follower,
 }
 
 impl Participant {
@@ -63,6 +66,7 @@ impl Participant {
             clocks: BTreeMap::new(),
             lots: BTreeMap::new(),
             target: None,
+            follower: Follower::default(),
         }
     }
 
@@ -73,11 +77,17 @@ impl Participant {
         let Some(own) = ledger.members().by_key(&self.id) else { return orders };
         let id = self.id;
         orders.statements = self.review_in_flight(now, ledger);
+        let mut wanted = Vec::from_iter(announcement(ledger, own.seat, inventory));
+        wanted.extend(inventory.receipt.clone().map(Payload::Receipt));
+        if own.is_volunteer() {
+            let base = self.follower.plan(now, ledger, own, inventory, &mut orders);
+            orders.training = base.map(|snapshot| training_order(ledger, own, snapshot));
+            orders.wake_at = orders.paused_until;
+            return self.state(now, ledger, wanted, orders);
+        }
         let storage = Storage::new(id, ledger, inventory);
         storage.plan(&mut self.target, &mut orders);
         orders.training = storage.base().map(|snapshot| training_order(ledger, own, snapshot));
-        let mut wanted = Vec::from_iter(announcement(ledger, own.seat, inventory));
-        wanted.extend(inventory.receipt.clone().map(Payload::Receipt));
         if own.is_validator() {
             wanted.extend(self.timed_statements(now, ledger, own, inventory, &mut orders));
             wanted.extend(snapshots(inventory).filter(|_| !storage.has_diverged));
@@ -95,9 +105,20 @@ impl Participant {
         wanted.extend(audits::order_moves(own.seat, &storage, &mut orders));
         wanted.extend(inventory.testimonies.values().cloned().map(Payload::Audited));
         audits::order_replays(own.seat, &storage, &mut orders);
+        self.state(now, ledger, wanted, orders)
+    }
+
+    /// Completes `orders` with the `wanted` statements that are valid and not on their way.
+    fn state(
+        &mut self,
+        now: Duration,
+        ledger: &Ledger,
+        wanted: Vec<Payload>,
+        mut orders: Orders,
+    ) -> Orders {
         for payload in wanted {
             let is_new = self.in_flight.iter().all(|(sent, _)| *sent != payload);
-            if is_new && ledger.examine(&id, &payload).is_ok() {
+            if is_new && ledger.examine(&self.id, &payload).is_ok() {
                 self.in_flight.push((payload.clone(), now));
                 orders.statements.push(payload);
             }

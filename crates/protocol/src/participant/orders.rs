@@ -31,6 +31,12 @@ pub struct Inventory {
     pub scales: BTreeMap<UpdateKey, UpdateScale>,
     /// The snapshots on disk, by the round before which they were taken.
     pub snapshots: BTreeMap<u64, BlobRef>,
+    /// The coded outer steps on disk, by round. A host computes them, and a volunteer fetches them.
+    pub steps: BTreeMap<u64, BlobRef>,
+    /// The last round whose step a volunteer's host has said that it does not have.
+    pub lost_step: Option<u64>,
+    /// The round before which a host has a working state on disk, between two snapshots.
+    pub working_state: Option<u64>,
     /// Hashes of the node's own outer states, by the round before which it had them. The last
     /// is its current state. Loading a snapshot starts the list anew. The node keeps the entries
     /// from `Ledger::history_start` on, to state its snapshots and to compare them with the agreed
@@ -42,6 +48,14 @@ pub struct Inventory {
     pub moves: BTreeMap<DisputeId, Move>,
     /// The fraud proofs that the node has checked, and whether each convicts the author.
     pub verdicts: BTreeMap<(DisputeId, BlobRef), bool>,
+}
+
+impl Inventory {
+    /// The updates, snapshots and steps on disk.
+    pub fn blobs(&self) -> impl Iterator<Item = BlobRef> {
+        let states = self.snapshots.values().chain(self.steps.values()).copied();
+        self.updates.keys().map(|key| key.blob).chain(states)
+    }
 }
 
 /// Identifies an update. The same bytes are valid for only one round and author.
@@ -85,11 +99,18 @@ pub struct Orders {
     pub fetch_updates: Vec<UpdateKey>,
     /// Snapshots to download, by round.
     pub fetch_snapshots: BTreeMap<u64, BlobRef>,
+    /// The next step that a volunteer downloads.
+    pub fetch_step: Option<StepOrder>,
+    /// Until when a volunteer downloads nothing, because its host's steps keep proving false.
+    pub paused_until: Option<Duration>,
     /// Updates to delete.
     pub drop_updates: Vec<UpdateKey>,
     /// Snapshots to delete.
     pub drop_snapshots: Vec<u64>,
-    /// The closed rounds whose updates are all here, ascending: what the trainer may read.
+    /// Steps to delete.
+    pub drop_steps: Vec<u64>,
+    /// The closed rounds whose updates are all here, or at a volunteer their steps, ascending:
+    /// what the trainer may read.
     pub history: Vec<u64>,
     /// How to advance the node's own outer state.
     pub outer: Option<OuterOrder>,
@@ -104,19 +125,35 @@ pub struct Orders {
 }
 
 impl Orders {
-    /// The first round from `first` on whose updates are not all here.
+    /// Whether a host lacks the step of a round for good, because it starts from a later snapshot.
+    pub fn has_lost_step(&self, round: u64, inventory: &Inventory) -> bool {
+        !inventory.steps.contains_key(&round)
+            && self.training.as_ref().is_some_and(|order| round < order.snapshot)
+    }
+
+    /// The first round from `first` on that is not in the [history](Self::history).
     pub fn first_incomplete(&self, first: u64) -> u64 {
         (first..).find(|n| self.history.binary_search(n).is_err()).unwrap_or(first)
     }
+}
+
+/// A round whose coded step a volunteer lacks, and the host that tells its hash and serves it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StepOrder {
+    pub round: u64,
+    pub host: PeerId,
 }
 
 /// Background work on the node's outer state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OuterOrder {
     /// Start anew with the states of the snapshots before these rounds, ascending; 0 is the initial
-    /// state. The node continues from the last, and the others still lack votes.
+    /// state. The node continues from the last, and the others still lack votes. Without any
+    /// round, it only forgets its states.
     Load(Vec<u64>),
-    /// From the snapshot before these rounds, take their outer steps and write the next one.
+    /// From the snapshot or the working state before these rounds, take their outer steps. Write
+    /// the result as a snapshot if one is due, and else as the working state. A host also keeps the
+    /// step of the last round. A volunteer keeps the snapshot only if it has the agreed state hash.
     Apply(Range<u64>),
 }
 

@@ -1,19 +1,19 @@
-//! What a node keeps and fetches, and how its outer state follows the ledger.
+//! What an invited member's node keeps and fetches, and how its outer state follows the ledger.
 
 use std::ops::Range;
 
 use neuroshard_base::crypto::PeerId;
 
 use super::{AuditOrder, Inventory, Orders, OuterOrder, StoredUpdate, UpdateKey};
-use crate::{Ledger, Seat, SpanId, SpanRecord, Transcript};
+use crate::{ClosedRound, Ledger, SpanId, SpanRecord, Transcript};
 
 /// A node's files, seen against the ledger.
 pub(super) struct Storage<'a> {
     pub id: PeerId,
     pub ledger: &'a Ledger,
     pub inventory: &'a Inventory,
-    /// The node's seat, if it is a volunteer's.
-    volunteer: Option<Seat>,
+    /// Whether the member has places, and so serves steps.
+    is_host: bool,
     /// [`Ledger::history_start`].
     start: u64,
     /// Whether one of the node's outer states is not the agreed one.
@@ -29,10 +29,9 @@ impl<'a> Storage<'a> {
             ledger.agreed_state(*round).is_some_and(|agreed| &agreed != hash)
         };
         let has_diverged = inventory.states.iter().any(differs);
-        let volunteer =
-            ledger.members().by_key(&id).filter(|it| it.is_volunteer()).map(|it| it.seat);
+        let is_host = ledger.members().by_key(&id).is_some_and(|it| it.grant.places > 0);
         let mut storage =
-            Self { id, volunteer, ledger, inventory, start, has_diverged, complete: Vec::new() };
+            Self { id, is_host, ledger, inventory, start, has_diverged, complete: Vec::new() };
         let closed = ledger.rounds().iter().filter(|(_, it)| it.closed.is_some()).map(|(n, _)| n);
         let is_complete = |n: &u64| storage.missing(*n).next().is_none();
         storage.complete = closed.filter(is_complete).collect();
@@ -74,6 +73,8 @@ impl<'a> Storage<'a> {
         // A ledger that is a block behind the disk must not cost a snapshot.
         let is_useless = |n: &u64| *n <= open && !(self.keeps(*n) && self.is_usable(*n));
         orders.drop_snapshots = snapshots.filter(is_useless).collect();
+        let keeps_step = |n: &u64| self.is_host && !self.has_diverged && *n >= self.start;
+        orders.drop_steps = self.inventory.steps.keys().filter(|n| !keeps_step(n)).copied().collect();
         orders.history.clone_from(&self.complete);
     }
 
@@ -107,18 +108,34 @@ impl<'a> Storage<'a> {
 
     fn outer_order(&self, base: u64) -> Option<OuterOrder> {
         let next = self.inventory.states.keys().next_back().copied();
-        let has_file = |next: u64| next == 0 || self.inventory.snapshots.contains_key(&next);
-        let Some(next) = next.filter(|it| *it >= base && has_file(*it) && !self.has_diverged)
-        else {
+        let has_file = |next: u64| {
+            next == 0
+                || self.inventory.snapshots.contains_key(&next)
+                || self.inventory.working_state == Some(next)
+        };
+        // A host that has lost a recent step computes it again.
+        let lacks_step = |n: u64| self.serves_step(n) && !self.inventory.steps.contains_key(&n);
+        let continues = |next: &u64| {
+            *next >= base && has_file(*next) && !self.has_diverged && !(base..*next).any(lacks_step)
+        };
+        let Some(next) = next.filter(continues) else {
             // A restart may have lost this node's votes. A full history would then never shrink.
             let older = self.inventory.snapshots.range(self.start..base).map(|(n, _)| *n);
             let lacks_votes =
                 |n: &u64| self.ledger.rounds().agreed_snapshot(*n).is_none() && self.is_usable(*n);
             return Some(OuterOrder::Load(older.filter(lacks_votes).chain([base]).collect()));
         };
-        let mut ends = (next..).take_while(|n| self.is_complete(*n)).map(|n| n + 1);
-        ends.find(|end| self.ledger.rounds().is_snapshot_due(*end))
-            .map(|end| OuterOrder::Apply(next..end))
+        // A host stops at every new step, so that its volunteers get that at once.
+        let complete = (next..).take_while(|n| self.is_complete(*n));
+        let is_stop = |n: &u64| lacks_step(*n) || self.ledger.rounds().is_snapshot_due(n + 1);
+        // After a restart it still has its steps, and catches up before the next is needed.
+        let newest_step = || complete.clone().filter(|n| self.serves_step(*n)).last();
+        let last = complete.clone().find(is_stop).or_else(newest_step)?;
+        Some(OuterOrder::Apply(next..last + 1))
+    }
+
+    fn serves_step(&self, round: u64) -> bool {
+        self.is_host && self.ledger.rounds().closed(round).is_some_and(ClosedRound::has_step)
     }
 
     fn snapshot_within(&self, oldest: u64, newest: u64) -> Option<u64> {
@@ -135,16 +152,9 @@ impl<'a> Storage<'a> {
         }
     }
 
-    /// An invited node keeps all that the ledger does. The parties to an audit would not be enough:
-    /// an author whose node lags may never have had the agreed snapshot before its span. A
-    /// volunteer keeps the recent history, and that of its own spans.
+    /// A node keeps all that the ledger does. The parties to an audit would not be enough: an
+    /// author whose node lags may never have had the agreed snapshot before its span.
     fn keeps(&self, round: u64) -> bool {
-        if let Some(seat) = self.volunteer {
-            let rounds = self.ledger.rounds();
-            let mut own = self.ledger.spans().by_author(seat);
-            return round >= self.start
-                || own.any(|(id, span)| rounds.replay_range(id.first, span.end).contains(&round));
-        }
         self.ledger.rounds().get(round).is_some()
             || self.ledger.restore_points().contains_key(&round)
     }

@@ -4,6 +4,9 @@
 //! it from an honest one on a slow link. So there is one rule: **ask those who offer the next block
 //! until the open requests for it include an honest validator.** Hostile members then cannot
 //! stall that block, at the price of duplicate blocks. Timeouts only recover lost requests.
+//!
+//! A volunteer gets all of its blocks this way, and duplicates would multiply its traffic. So it
+//! asks only its host, for as long as that keeps sending blocks.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -30,6 +33,8 @@ const SERVING_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) struct BlockSync {
     sources: BTreeMap<PeerId, Source>,
     served: BTreeMap<PeerId, Served>,
+    /// When a volunteer's host has last sent it a new block.
+    host_sent_at: Option<Duration>,
 }
 
 /// A member that has offered blocks.
@@ -78,7 +83,8 @@ impl BlockSync {
 
     /// Another member to ask for `height`, unless an honest validator is awaited already. Those
     /// with the fewest timeouts go first, and then those with the most votes.
-    fn next_source(&self, members: &Members, height: u64) -> Option<PeerId> {
+    /// With `only`, no other member is asked.
+    fn next_source(&self, members: &Members, height: u64, only: Option<PeerId>) -> Option<PeerId> {
         let is_awaited =
             |it: &Member| self.sources.get(&it.key).is_some_and(|source| source.is_awaited(height));
         if members.includes_honest(is_awaited) {
@@ -87,6 +93,7 @@ impl BlockSync {
         // No number of members without votes is sure to include an honest one, so they take turns.
         let needs_votes = members.iter().any(|it| !it.is_validator() && is_awaited(it));
         let eligible = members.iter().filter(|it| it.is_validator() || !needs_votes);
+        let eligible = eligible.filter(|it| only.is_none_or(|key| key == it.key));
         let ranked = eligible.filter(|it| !is_awaited(it)).filter_map(|member| {
             let source = self.sources.get(&member.key).filter(|source| source.offer >= height)?;
             Some((member.key, (source.timeouts, Reverse(member.grant.votes), source.asked_up_to)))
@@ -115,7 +122,22 @@ impl<O: Consensus> Replica<O> {
     pub(super) fn prompt_next_proposer(&self) -> Option<ReplicaEffect> {
         let height = self.ledger().height();
         let next = self.first_proposer(height.saturating_add(1)).filter(|id| *id != self.id())?;
-        Some(ReplicaEffect::Send(next, Message::Height(height).encode()))
+        let message = Message::Height(height).encode();
+        (!self.is_volunteer(&self.id())).then_some(ReplicaEffect::Send(next, message))
+    }
+
+    /// Offers a host's volunteers the block that it has just decided.
+    pub(super) fn prompt_own_volunteers(&self, height: u64) -> Vec<ReplicaEffect> {
+        let members = self.ledger().members();
+        let Some(own) = members.by_key(&self.id()) else { return Vec::new() };
+        let offer = |it: &Member| ReplicaEffect::Send(it.key, Message::Height(height).encode());
+        members.hosted_by(own.seat).map(offer).collect()
+    }
+
+    /// This member's host, if it is a volunteer.
+    fn host(&self) -> Option<PeerId> {
+        let members = self.ledger().members();
+        Some(members.get(members.by_key(&self.id())?.place?.host)?.key)
     }
 
     /// Who proposes first at a height, unless the validators change until then.
@@ -143,9 +165,12 @@ impl<O: Consensus> Replica<O> {
     pub(super) fn request_blocks(&mut self, now: Duration) -> Vec<ReplicaEffect> {
         let ledger = &self.chain.ledger;
         let first = ledger.next_height();
-        self.block_sync.expire(now, first, REQUEST_TIMEOUT * ledger.pace_factor());
+        let timeout = REQUEST_TIMEOUT * ledger.pace_factor();
+        self.block_sync.expire(now, first, timeout);
+        let is_host_sending = self.block_sync.host_sent_at.is_some_and(|at| now < at + timeout);
+        let only = self.host().filter(|_| is_host_sending);
         let mut effects = Vec::new();
-        while let Some(member) = self.block_sync.next_source(ledger.members(), first) {
+        while let Some(member) = self.block_sync.next_source(ledger.members(), first, only) {
             let source = self.block_sync.sources.entry(member).or_default();
             let last = source.offer.min(first.saturating_add(MAX_REQUEST_BLOCKS - 1));
             source.asked_up_to = last;
@@ -164,6 +189,10 @@ impl<O: Consensus> Replica<O> {
         certificate: Vec<u8>,
     ) -> Outcome {
         let next = self.ledger().next_height();
+        // Another member may have been faster with this block.
+        if Some(from) == self.host() && block.height.saturating_add(1) >= next {
+            self.block_sync.host_sent_at = Some(now);
+        }
         let Some(source) = self.block_sync.sources.get_mut(&from) else { return Ok(Vec::new()) };
         // A hostile validator gains nothing by seeming active. Other members would keep a turn.
         if self.chain.is_validator(&from) {

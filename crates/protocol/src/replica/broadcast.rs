@@ -64,7 +64,7 @@ impl<O: Consensus> Replica<O> {
             _ => Some((height, 0)),
         };
         if self.announced == Some((height, 0)) {
-            effects.push(ReplicaEffect::Broadcast(Message::Height(height).encode()));
+            effects.extend(self.offer_blocks(height));
         }
         effects.extend(self.request_blocks(now));
         effects.extend(self.challenge_others());
@@ -72,6 +72,22 @@ impl<O: Consensus> Replica<O> {
         effects.extend(self.say(now, Vec::new())?);
         effects.extend(self.continue_chain(now)?);
         Ok(effects)
+    }
+
+    /// Tells the others this replica's height. Volunteers hear it only from validators, and offer
+    /// no blocks themselves.
+    fn offer_blocks(&self, height: u64) -> Vec<ReplicaEffect> {
+        let id = self.id();
+        if self.is_volunteer(&id) {
+            return Vec::new();
+        }
+        let message = Message::Height(height).encode();
+        let mut effects = vec![ReplicaEffect::Broadcast(message.clone())];
+        if self.chain.is_validator(&id) {
+            let volunteers = self.ledger().members().iter().filter(|it| it.is_volunteer());
+            effects.extend(volunteers.map(|it| ReplicaEffect::Send(it.key, message.clone())));
+        }
+        effects
     }
 
     /// Repeats the transactions that have waited `since` then: this member's to everyone, and those

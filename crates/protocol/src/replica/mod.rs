@@ -67,7 +67,7 @@ impl Default for Pace {
 /// must stop, or it could equivocate after a crash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplicaEffect {
-    /// Send a message to all other members.
+    /// Send a message to all other invited members. Volunteers need only decided blocks.
     Broadcast(Vec<u8>),
     /// Send a message to one member.
     Send(PeerId, Vec<u8>),
@@ -414,6 +414,8 @@ impl<O: Consensus> Replica<O> {
         let proposer =
             self.first_proposer(height).filter(|_| consensus::is_first_round(&certificate));
         self.chain.rotations.record(self.chain.ledger.members(), proposer);
+        // Before the block, which may remove one of them.
+        let prompts = self.prompt_own_volunteers(height);
         let refused = |_| ConsensusError::DecisionRefused { height };
         let events = self.chain.apply(&block).map_err(refused)?;
         self.is_deciding = false;
@@ -423,6 +425,7 @@ impl<O: Consensus> Replica<O> {
         let mut effects = vec![ReplicaEffect::Store { block, certificate }];
         effects.extend(events.into_iter().map(ReplicaEffect::Happened));
         effects.extend(self.prompt_next_proposer());
+        effects.extend(prompts);
         effects.extend(self.request_blocks(now));
         effects.push(ReplicaEffect::SetTimer(ReplicaTimer::NextBlock, self.block_interval()));
         Ok(effects)

@@ -47,6 +47,7 @@ impl Planner {
         let dropped = BTreeSet::from_iter(&orders.drop_updates);
         inventory.updates.retain(|key, _| !dropped.contains(key));
         inventory.snapshots.retain(|round, _| !orders.drop_snapshots.contains(round));
+        inventory.steps.retain(|round, _| !orders.drop_steps.contains(round));
         self.has_changed = !dropped.is_empty() || !orders.drop_snapshots.is_empty();
     }
 

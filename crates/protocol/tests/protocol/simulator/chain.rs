@@ -515,8 +515,11 @@ impl Chain {
         } else {
             Rc::from(message)
         };
+        let ledger = self.ledger.clone();
         for to in (0..self.hosts.len()).filter(|to| *to != from) {
-            self.send(now, from, to, message.clone());
+            if !ledger.members().by_key(&self.hosts[to].id).is_some_and(|it| it.is_volunteer()) {
+                self.send(now, from, to, message.clone());
+            }
         }
         if !self.routing.separated.is_empty() {
             self.send_to_forwarders(now, from, &message);

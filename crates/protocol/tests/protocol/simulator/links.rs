@@ -1,7 +1,7 @@
 //! Downloads over links whose bandwidth is shared, from nodes that still have the bytes.
 
 use neuroshard_protocol::BlobRef;
-use neuroshard_protocol::participant::{StoredUpdate, UpdateKey};
+use neuroshard_protocol::participant::{StepOrder, StoredUpdate, UpdateKey};
 
 use super::node::Node;
 use super::scenario::{Millis, Scenario};
@@ -14,6 +14,7 @@ const PARALLEL_UPDATES: usize = 8;
 pub enum Item {
     Update(UpdateKey),
     Snapshot(u64, BlobRef),
+    Step(StepOrder, BlobRef),
     Proof(BlobRef),
 }
 
@@ -37,17 +38,19 @@ pub struct Links {
 
 impl Download {
     /// Continues, starts and cancels a node's downloads according to its orders.
-    pub fn follow_orders(node: &mut Node) {
+    pub fn follow_orders(node: &mut Node, truth: &Truth) {
         let snapshots = node.orders.fetch_snapshots.iter().map(|(n, it)| Item::Snapshot(*n, *it));
         let wanted = snapshots.chain(node.orders.fetch_updates.iter().copied().map(Item::Update));
         let proofs = node.orders.proofs.iter().map(|order| Item::Proof(order.proof));
-        let wanted = proofs.chain(wanted);
+        let step = node.orders.fetch_step.map(|order| Item::Step(order, truth.step(order.round)));
+        let wanted = proofs.chain(step).chain(wanted);
         let mut old = std::mem::take(&mut node.downloads);
         let download = |item| match old.iter().position(|download| download.item == item) {
             Some(index) => old.swap_remove(index),
             None => {
                 let (Item::Update(UpdateKey { blob, .. })
                 | Item::Snapshot(_, blob)
+                | Item::Step(_, blob)
                 | Item::Proof(blob)) = item;
                 Self { item, missing_bytes: blob.size_bytes as f64, source: None, rate: 0.0 }
             }
@@ -59,6 +62,7 @@ impl Download {
 impl Links {
     /// Moves bytes until `now`, and stores the downloads that are complete.
     pub fn advance(&mut self, now: Millis, nodes: &mut [Node], truth: &Truth) {
+        note_lost_steps(nodes);
         let elapsed = (now - std::mem::replace(&mut self.updated_at, now)) as f64;
         for node in nodes {
             let is_complete = |download: &mut Download| {
@@ -76,6 +80,7 @@ impl Links {
                         };
                         inventory.updates.insert(key, stored);
                     }
+                    Item::Step(order, blob) => _ = inventory.steps.insert(order.round, blob),
                     Item::Proof(blob) => _ = node.proofs.insert(blob),
                     Item::Snapshot(round, blob) => {
                         inventory.snapshots.insert(round, blob);
@@ -132,5 +137,18 @@ impl Links {
         let grid = scenario.compute_time / 32;
         let end = || (self.updated_at + soonest as Millis + 1).next_multiple_of(grid);
         self.next_event = soonest.is_finite().then(end);
+    }
+}
+
+/// Lets each host answer the volunteers that ask for a step which it will not compute.
+fn note_lost_steps(nodes: &mut [Node]) {
+    for index in 0..nodes.len() {
+        let Some(StepOrder { round, host }) = nodes[index].orders.fetch_step else { continue };
+        let is_lost = |host: &Node| host.orders.has_lost_step(round, &host.inventory);
+        if nodes.iter().any(|node| node.id == host && node.is_up && is_lost(node))
+            && nodes[index].inventory.lost_step != Some(round)
+        {
+            nodes[index].change_inventory().lost_step = Some(round);
+        }
     }
 }

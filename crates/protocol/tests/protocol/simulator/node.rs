@@ -9,7 +9,7 @@ use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_protocol::participant::{
     Inventory, Orders, OuterOrder, Participant, ProofOrder, StoredUpdate, UpdateKey,
 };
-use neuroshard_protocol::{BlobRef, DisputeId, Ledger, Payload, SpanId};
+use neuroshard_protocol::{BlobRef, ClosedRound, DisputeId, Ledger, Payload, SpanId};
 
 use super::links::{Download, Item};
 use super::scenario::{Millis, Scenario, node_key};
@@ -116,6 +116,7 @@ impl Node {
     pub fn crash(&mut self, until: Millis) {
         self.participant = Participant::new(self.key.clone());
         self.inventory.states.clear();
+        self.inventory.working_state = None;
         self.downloads.clear();
         self.inbox.clear();
         self.orders.wake_at = None;
@@ -147,35 +148,49 @@ impl Node {
         match item {
             Item::Update(key) => self.inventory.updates.get(key) == Some(&StoredUpdate::Valid),
             Item::Snapshot(round, blob) => self.inventory.snapshots.get(round) == Some(blob),
+            Item::Step(order, blob) => {
+                order.host == self.id && self.inventory.steps.get(&order.round) == Some(blob)
+            }
             Item::Proof(blob) => self.proofs.contains(blob),
         }
     }
 
     pub fn serves(&self, item: &Item) -> bool {
-        self.is_up && self.has_bytes(item)
+        let is_snapshot = matches!(item, Item::Snapshot(..));
+        self.is_up && self.has_bytes(item) && !(is_snapshot && self.is_volunteer())
     }
 
     /// After a rollback, one file is the snapshot before two rounds.
     pub fn has_bytes(&self, item: &Item) -> bool {
         match item {
-            Item::Update(_) | Item::Proof(_) => self.has(item),
+            Item::Update(_) | Item::Step(..) | Item::Proof(_) => self.has(item),
             Item::Snapshot(_, blob) => self.inventory.snapshots.values().any(|it| it == blob),
         }
     }
 
-    /// Whether the true snapshot before `first` and the updates of `first..end` are on its disk.
-    pub fn has_history(&self, first: u64, end: u64, context: &Context) -> bool {
-        let snapshot = context.truth.snapshot(context.scenario, first);
-        (first == 0 || self.has(&Item::Snapshot(first, snapshot)))
-            && self.has_updates(first, end, context.truth)
+    fn is_volunteer(&self) -> bool {
+        self.ledger.members().by_key(&self.id).is_some_and(|own| own.is_volunteer())
     }
 
-    fn has_updates(&self, first: u64, end: u64, truth: &Truth) -> bool {
-        let closed = truth.closed[first as usize..end as usize].iter();
-        truth.cancelled.range(first..end).next().is_none()
-            && closed
-                .flat_map(|it| &it.updates)
-                .all(|it| self.has(&Item::Update(UpdateKey::from_accepted(it))))
+    /// Whether the true state before `first` and the updates of `first..end` are on its disk. A
+    /// volunteer has steps instead of updates.
+    pub fn has_history(&self, first: u64, end: u64, context: &Context) -> bool {
+        let snapshot = context.truth.snapshot(context.scenario, first);
+        let has_state = first == 0
+            || self.has(&Item::Snapshot(first, snapshot))
+            || self.inventory.working_state == Some(first);
+        let truth = &context.truth;
+        has_state
+            && truth.cancelled.range(first..end).next().is_none()
+            && truth.closed[first as usize..end as usize].iter().all(|it| self.has_round(it))
+    }
+
+    fn has_round(&self, closed: &ClosedRound) -> bool {
+        if self.is_volunteer() {
+            let is_here = self.inventory.steps.contains_key(&closed.plan.round);
+            return !closed.has_aggregate() || (closed.has_step() && is_here);
+        }
+        closed.updates.iter().all(|it| self.has(&Item::Update(UpdateKey::from_accepted(it))))
     }
 
     /// When it next has something to do. Its timers are ignored unless `has_timers`.
@@ -245,7 +260,12 @@ impl Node {
         for round in &self.orders.drop_snapshots {
             self.inventory.snapshots.remove(round);
         }
-        Download::follow_orders(self);
+        for round in &self.orders.drop_steps {
+            self.inventory.steps.remove(round);
+        }
+        let fetches_updates = !self.orders.fetch_updates.is_empty();
+        assert!(!(self.is_volunteer() && fetches_updates), "I6: a volunteer fetches updates");
+        Download::follow_orders(self, context.truth);
         if self.outer.is_none() {
             self.outer = self.orders.outer.clone().map(|order| self.start_outer(order, context));
         }
@@ -267,12 +287,20 @@ impl Node {
         let state = |round: u64| (round, context.truth.states[round as usize]);
         match order {
             OuterOrder::Load(all) => {
+                self.inventory.working_state = None;
                 self.change_inventory().states = all.into_iter().map(state).collect()
             }
             OuterOrder::Apply(rounds) => {
                 let end = rounds.end;
+                let is_due = self.ledger.rounds().is_snapshot_due(end);
                 let snapshot = context.truth.snapshot(context.scenario, end);
-                self.inventory.snapshots.insert(end, snapshot);
+                self.inventory.working_state = (!is_due).then_some(end);
+                self.inventory.snapshots.extend(is_due.then_some((end, snapshot)));
+                if self.ledger.members().by_key(&self.id).is_some_and(|it| it.grant.places > 0) {
+                    let has_step = context.truth.closed[end as usize - 1].has_step();
+                    let step = (end - 1, context.truth.step(end - 1));
+                    self.inventory.steps.extend(has_step.then_some(step));
+                }
                 let start = self.ledger.history_start().min(end);
                 let states = &mut self.change_inventory().states;
                 states.extend(rounds.map(|round| state(round + 1)));

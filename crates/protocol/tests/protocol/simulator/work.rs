@@ -151,6 +151,12 @@ impl Truth {
         BlobRef { hash, size_bytes: scenario.snapshot_bytes(self.size(round)) }
     }
 
+    /// The coded step of a closed round, which has twice the size of an update.
+    pub fn step(&self, round: u64) -> BlobRef {
+        let hash = digest(&("step", self.states[round as usize + 1]));
+        BlobRef { hash, size_bytes: 2 * self.rules.max_update_bytes(self.size(round)) }
+    }
+
     /// Takes the outer step of a round, and replays its updates.
     pub fn close(&mut self, closed: &ClosedRound) {
         let before = self.states[self.closed.len()];

@@ -108,6 +108,7 @@ impl Node {
         sync.probe_offers(clock.now(), chain.replica(), tasks);
         storage.bundles.update(clock.now(), chain.ledger(), &planner.orders, tasks)?;
         storage.collect_garbage(&planner.inventory, tasks);
+        storage.step_requests.answer(clock.now(), &planner.inventory, &planner.orders);
         chain.poll_handover(&self.membership.book, tasks);
         trainer.search_purged(chain.ledger(), || storage.bundles.paths(), tasks);
         self.write_status(None);
@@ -212,6 +213,12 @@ impl Node {
                 self.sync.serve(self.clock.now(), &self.chain, from)?
             }
             Some(NodeRequest::Contacts) if is_member => Some(encode(&book.all())),
+            Some(NodeRequest::Step { round }) if is_member => {
+                let requests = &mut self.storage.step_requests;
+                requests.hold(self.clock.now(), from, round, response);
+                requests.answer(self.clock.now(), &self.planner.inventory, &self.planner.orders);
+                return Ok(());
+            }
             Some(NodeRequest::MembershipEnded { height }) => {
                 Some(encode(&(!is_member && ledger.height() > height)))
             }

@@ -7,6 +7,7 @@ use neuroshard_base::crypto::{Domain, Hash, SigningKey, random_bytes};
 use neuroshard_base::files;
 use neuroshard_diloco::aggregate::DriftSampler;
 use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::OuterSource;
 use neuroshard_diloco::spool::Spool;
 use neuroshard_protocol::consensus::Tendermint;
 use neuroshard_protocol::replica::{Pace, Replica};
@@ -39,7 +40,7 @@ impl Node {
         let (own, handover) = starting_record(&restored.ledger, key.public_key(), dir)?;
         store.kept_blocks = if setup.archive { u64::MAX } else { store.kept_blocks };
         let blobs = Arc::new(BlobStore::open(&dir.join(BLOBS))?);
-        let spool = open_spool(dir)?;
+        let spool = open_spool(dir, &own)?;
         let book = AddressBook::open(dir.join(CONTACTS), genesis)?;
         let (network, inbox) = Network::start(config, key, blobs.clone()).await?;
         let network = claim_key(network, &restored.ledger, &book, own.key).await?;
@@ -132,8 +133,10 @@ const FILES_LOST: &str = "this directory has a key, but no record of what it sig
 const WAITING_REQUESTS: usize = 16;
 
 /// Opens the spool in a node's directory, unless others may write to it.
-fn open_spool(dir: &Path) -> Result<Spool, Error> {
+fn open_spool(dir: &Path, own: &Member) -> Result<Spool, Error> {
     let spool = Spool::open(&dir.join(SPOOL))?;
     spool.check_permissions()?;
+    let source = if own.is_volunteer() { OuterSource::Steps } else { OuterSource::Updates };
+    spool.history().set_source(source)?;
     Ok(spool)
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use neuroshard_base::files;
 use neuroshard_diloco::spool::Spool;
 use neuroshard_protocol::participant::{AuditOrder, TrainingOrder};
-use neuroshard_protocol::{BlobRef, ClosedRound, DisputeId, Ledger, Seat, SpanId};
+use neuroshard_protocol::{BlobRef, ClosedRound, DisputeId, Ledger, Member, Seat, SpanId};
 
 use crate::node::Error;
 use crate::node::runtime::planner::Planner;
@@ -39,6 +39,8 @@ pub(super) struct SpoolContents {
     /// The rounds that rollbacks have cancelled, which have no record.
     cancelled: BTreeSet<u64>,
     snapshots: BTreeMap<u64, BlobRef>,
+    /// A volunteer's steps, which its rounds have instead of updates.
+    steps: Option<BTreeMap<u64, BlobRef>>,
     /// [`Ledger::history_start`](neuroshard_protocol::Ledger::history_start).
     start: u64,
     /// How many blobs the node has found damaged or missing.
@@ -73,7 +75,12 @@ impl SpoolWriter {
         let history = self.spool.history();
         let mut paths = Vec::from_iter(written.snapshots.keys().map(|n| history.snapshot_path(*n)));
         for closed in written.rounds.iter().filter_map(|n| ledger.rounds().closed(*n)) {
-            paths.push(history.round_path(closed.plan.round));
+            let round = closed.plan.round;
+            paths.push(history.round_path(round));
+            if written.steps.is_some() {
+                paths.extend(written.step(round).map(|_| history.step_path(round)));
+                continue;
+            }
             let hashes = closed.updates.iter().map(|update| update.receipt.result.update.hash);
             paths.extend(hashes.map(|hash| history.update_path(hash)));
         }
@@ -95,7 +102,8 @@ impl SpoolWriter {
         // A blob may be dropped and replaced between two writes. Its name is then the same, but the
         // spool still links to the damaged file.
         self.written.take_if(|written| written.lost_blobs != wanted.lost_blobs);
-        let is_new = |n: &u64| self.written.as_ref().is_none_or(|it| !it.rounds.contains(n));
+        let has_round = |it: &SpoolContents, n| it.rounds.contains(&n) && it.step(n) == wanted.step(n);
+        let is_new = |n: &u64| self.written.as_ref().is_none_or(|it| !has_round(it, *n));
         wanted.rounds.iter().copied().filter(is_new).collect()
     }
 
@@ -118,7 +126,13 @@ impl SpoolWriter {
             }
         }
         for closed in added {
-            if let Err(error) = history.add_round(closed, |hash| blobs.path(hash)) {
+            if wanted.steps.is_some() {
+                let step = wanted.step(closed.plan.round);
+                let path = step.map(|blob| blobs.path_of(blob.hash));
+                if let Err(error) = history.add_round_with_step(closed, path.as_deref()) {
+                    return step.filter(is_lost).map(Some).ok_or(error.into());
+                }
+            } else if let Err(error) = history.add_round(closed, |hash| blobs.path(hash)) {
                 let lost = closed.updates.iter().map(|it| it.receipt.result.update).find(is_lost);
                 return lost.map(Some).ok_or(error.into());
             }
@@ -171,7 +185,9 @@ impl SpoolContents {
             let own = span.disputes().filter(|(seat, _)| [span.seat, *seat].contains(&own_seat));
             own.map(|(_, dispute)| dispute.id)
         });
+        let is_volunteer = ledger.members().get(own_seat).is_some_and(Member::is_volunteer);
         Self {
+            steps: is_volunteer.then(|| planner.inventory.steps.clone()),
             training: orders.training.clone(),
             audits: orders.audits.clone(),
             spans: ledger.spans().iter().map(|(span, _)| *span).collect(),
@@ -182,6 +198,10 @@ impl SpoolContents {
             start: ledger.history_start(),
             lost_blobs,
         }
+    }
+
+    fn step(&self, round: u64) -> Option<BlobRef> {
+        self.steps.as_ref()?.get(&round).copied()
     }
 }
 

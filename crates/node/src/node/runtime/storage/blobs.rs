@@ -41,6 +41,8 @@ pub(super) struct IndexFile {
 struct BlobIndex {
     /// The ledger knows only the agreed ones.
     snapshots: BTreeMap<u64, BlobRef>,
+    /// The ledger does not name steps.
+    steps: BTreeMap<u64, BlobRef>,
     /// Their receipts may still be in the others' mempools, and nobody else has their bytes.
     own_updates: Vec<UpdateKey>,
 }
@@ -49,12 +51,14 @@ impl BlobIndex {
     fn new(inventory: &Inventory, member: PeerId) -> Self {
         let valid = inventory.updates.iter().filter(|(_, it)| **it == StoredUpdate::Valid);
         let own_updates = valid.map(|(key, _)| *key).filter(|key| key.author == member).collect();
-        Self { snapshots: inventory.snapshots.clone(), own_updates }
+        Self { snapshots: inventory.snapshots.clone(), steps: inventory.steps.clone(), own_updates }
     }
 
     fn restore(mut self, inventory: &mut Inventory, is_here: impl Fn(&BlobRef) -> bool) {
         self.snapshots.retain(|_, blob| is_here(blob));
         inventory.snapshots = self.snapshots;
+        self.steps.retain(|_, blob| is_here(blob));
+        inventory.steps = self.steps;
         let stored = self.own_updates.into_iter().filter(|key| is_here(&key.blob));
         inventory.updates.extend(stored.map(|key| (key, StoredUpdate::Valid)));
     }
@@ -182,7 +186,9 @@ mod tests {
     fn the_index_keeps_its_encoding() {
         let blob = serde_json::json!({ "hash": Hash([1; 32]), "size_bytes": 2 });
         let update = serde_json::json!({ "round": 3, "author": PeerId([4; 32]), "blob": blob });
-        let file = serde_json::json!({ "snapshots": { "5": blob }, "own_updates": [update] });
+        let file = serde_json::json!({
+            "snapshots": { "5": blob }, "steps": { "6": blob }, "own_updates": [update]
+        });
         let index: BlobIndex = serde_json::from_str(&file.to_string()).unwrap();
         assert_eq!(serde_json::to_value(index).unwrap(), file);
     }

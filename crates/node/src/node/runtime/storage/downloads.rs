@@ -1,4 +1,4 @@
-//! Downloads the ordered updates, snapshots and fraud proofs.
+//! Downloads the ordered updates, snapshots, steps and fraud proofs.
 //!
 //! Each blob has a task that retries until it succeeds or is no longer ordered. There is no total
 //! timeout, and every attempt resumes the last. The updates of the open round never queue. Older
@@ -11,16 +11,17 @@ use std::time::Duration;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_diloco::aggregate::DriftSampler;
-use neuroshard_diloco::genesis::UpdateFormat;
-use neuroshard_protocol::participant::{Inventory, Orders, UpdateKey};
-use neuroshard_protocol::{BlobRef, DisputeId, Ledger};
-use tokio::sync::Semaphore;
+use neuroshard_diloco::history::OuterSetup;
+use neuroshard_protocol::participant::{Inventory, Orders, StepOrder, UpdateKey};
+use neuroshard_protocol::{BlobRef, DisputeId, Ledger, RoundPlan};
+use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
 
 use super::StorageDone;
 use super::blobs::check_update;
 use super::proofs::Proofs;
+use super::steps::StepDownload;
 use crate::node::Error;
 use crate::node::runtime::Report;
 use crate::node::runtime::tasks::{Done, Tasks};
@@ -33,7 +34,9 @@ pub(super) struct Downloads {
     backlog: Arc<Semaphore>,
     /// Turns for validation, which takes a core.
     checks: Arc<Semaphore>,
-    format: Arc<UpdateFormat>,
+    /// The blob that the host has last named as a step.
+    step: watch::Sender<Option<BlobRef>>,
+    setup: OuterSetup,
     sampler: DriftSampler,
     network: Arc<Network>,
     report: Report,
@@ -43,6 +46,7 @@ pub(super) struct Downloads {
 pub(super) enum Download {
     Update(UpdateKey),
     Snapshot(u64, BlobRef),
+    Step(StepOrder),
     /// A fraud proof that awaits this node's verdict.
     Proof(DisputeId, BlobRef),
     ConvictingProof(BlobRef),
@@ -50,22 +54,24 @@ pub(super) enum Download {
 
 impl Downloads {
     pub fn new(
-        format: Arc<UpdateFormat>,
+        setup: OuterSetup,
         sampler: DriftSampler,
         network: Arc<Network>,
         report: Report,
     ) -> Self {
         let [backlog, checks] = [MAX_BACKLOG, MAX_CHECKS].map(|n| Arc::new(Semaphore::new(n)));
-        Self { running: BTreeMap::new(), backlog, checks, format, sampler, network, report }
+        let step = watch::Sender::new(None);
+        Self { running: BTreeMap::new(), backlog, checks, step, setup, sampler, network, report }
     }
 
     /// The blobs that are being downloaded.
     pub fn blobs(&self) -> impl Iterator<Item = BlobRef> {
-        self.running.keys().map(|download| match download {
-            Download::Update(key) => key.blob,
+        self.running.keys().filter_map(|download| match download {
+            Download::Update(key) => Some(key.blob),
+            Download::Step(_) => *self.step.borrow(),
             Download::Snapshot(_, blob)
             | Download::Proof(_, blob)
-            | Download::ConvictingProof(blob) => *blob,
+            | Download::ConvictingProof(blob) => Some(*blob),
         })
     }
 
@@ -87,7 +93,8 @@ impl Downloads {
         let snapshots = orders.fetch_snapshots.iter();
         let snapshots = snapshots.map(|(round, blob)| Download::Snapshot(*round, *blob));
         let wanted_proofs = proofs.wanted(ledger, orders, inventory);
-        let ordered: Vec<_> = updates.chain(snapshots).chain(wanted_proofs).collect();
+        let step = orders.fetch_step.map(Download::Step);
+        let ordered: Vec<_> = updates.chain(step).chain(snapshots).chain(wanted_proofs).collect();
         let is_ordered = BTreeSet::from_iter(&ordered);
         let cancelled = self.running.extract_if(.., |it, _| !is_ordered.contains(it));
         for (_, task) in cancelled {
@@ -98,6 +105,10 @@ impl Downloads {
                 let task = match download {
                     Download::Update(key) => self.download_update(key, ledger, tasks),
                     Download::Snapshot(round, blob) => self.download_snapshot(round, blob, tasks),
+                    Download::Step(order) => {
+                        let Some(closed) = ledger.rounds().closed(order.round) else { continue };
+                        tasks.spawn(self.step_download(order, &closed.plan, inventory).run())
+                    }
                     Download::Proof(dispute, proof) => proofs.check(dispute, proof, orders, tasks),
                     Download::ConvictingProof(proof) => proofs.keep(proof, tasks),
                 };
@@ -106,9 +117,27 @@ impl Downloads {
         }
     }
 
+    fn step_download(
+        &self,
+        order: StepOrder,
+        plan: &RoundPlan,
+        inventory: &Inventory,
+    ) -> StepDownload {
+        self.step.send_replace(None);
+        StepDownload {
+            order,
+            plan: plan.clone(),
+            has_failed: inventory.lost_step == Some(order.round),
+            blob: self.step.clone(),
+            setup: self.setup.clone(),
+            network: self.network.clone(),
+            report: self.report.clone(),
+        }
+    }
+
     fn download_update(&self, key: UpdateKey, ledger: &Ledger, tasks: &mut Tasks) -> AbortHandle {
         let network = self.network.clone();
-        let format = self.format.clone();
+        let format = self.setup.format().clone();
         // A rollback can shrink the model, so only the round's own plan has its size. The round
         // before the one that has counted a late update may be pruned already.
         let counted_in = ledger.rounds().counted(&key.author, key.round).map(|(round, _)| round);
@@ -203,7 +232,7 @@ fn mib(bytes: u64) -> f64 {
 const MAX_BACKLOG: usize = 4;
 const MAX_CHECKS: usize = 2;
 /// Without a connection to the author, another member usually has an update this much later.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(100);
 pub(super) const MAX_UPDATE_PAUSE: Duration = Duration::from_secs(2);
 /// Longer, because every attempt verifies what is on disk already.
 pub(super) const MAX_SNAPSHOT_PAUSE: Duration = Duration::from_secs(30);

@@ -1,16 +1,19 @@
-//! The blobs on the node's disk: updates, snapshots, fraud proofs and bundles. [`Storage`] starts
-//! the work that the participant orders, and enters the results in its inventory.
+//! The blobs on the node's disk: updates, snapshots, steps, fraud proofs and bundles. [`Storage`]
+//! starts the work that the participant orders, and enters the results in its inventory.
 
 pub(super) mod blobs;
 mod bundles;
 mod disk_budget;
 mod downloads;
 mod outer_state;
+mod outer_task;
 pub(super) mod proofs;
+mod steps;
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::sync::Arc;
+use std::time::Duration;
 
 use blobs::{BlobCollector, IndexFile};
 use bundles::Bundles;
@@ -21,13 +24,15 @@ use neuroshard_diloco::aggregate::{DriftMonitor, DriftSampler, UpdateSample};
 use neuroshard_diloco::codec;
 use neuroshard_diloco::dispute::Fraud;
 use neuroshard_diloco::history::History;
-use neuroshard_protocol::participant::{Inventory, Orders, StoredUpdate, UpdateKey};
+use neuroshard_protocol::participant::{Inventory, Orders, StepOrder, StoredUpdate, UpdateKey};
 use neuroshard_protocol::{BlobRef, DisputeId, Ledger, Member, UpdateScale};
-use outer_state::{BlobChange, OuterProgress, OuterWorker};
+use outer_state::{BlobChange, OuterWorker};
+use outer_task::{OuterFiles, OuterProgress};
 use proofs::{Proofs, Rejection};
+use steps::StepRequests;
 
 use super::tasks::{Done, Tasks};
-use super::{Clock, NodeSetup};
+use super::{Clock, NodeSetup, Report};
 use crate::node::status::reporter::Reporter;
 use crate::node::{Error, KeptProof};
 use crate::p2p::{BlobStore, Network};
@@ -35,6 +40,7 @@ use crate::p2p::{BlobStore, Network};
 pub(crate) struct Storage {
     pub bundles: Bundles,
     pub proofs: Proofs,
+    pub step_requests: StepRequests,
     downloads: Downloads,
     outer: OuterWorker,
     index: IndexFile,
@@ -42,6 +48,9 @@ pub(crate) struct Storage {
     drift: DriftMonitor,
     /// How many blobs were found damaged or missing since the start.
     lost_blobs: u64,
+    /// The end of the last pause that was reported.
+    paused_until: Option<Duration>,
+    report: Report,
     blobs: Arc<BlobStore>,
     history: History,
     clock: Clock,
@@ -53,6 +62,8 @@ pub(crate) enum StorageDone {
     Update(UpdateKey, Result<UpdateSample, codec::Error>),
     /// The snapshot before this round was downloaded.
     Snapshot(u64, BlobRef),
+    /// A step was downloaded and validated, unless the host has no valid one.
+    Step(StepOrder, Option<BlobRef>),
     /// The transfer of a bundle has ended, and whether it has succeeded.
     Bundle(BlobRef, bool),
     /// An update that needed no download is damaged on disk.
@@ -83,6 +94,12 @@ impl Storage {
         let NodeSetup { dir, genesis, outer, cpu, report, archive, .. } = setup;
         let format = outer.format();
         let blobs = network.blobs().clone();
+        let files = OuterFiles {
+            setup: outer.clone(),
+            initial: history.base_path(outer, 0),
+            blobs: blobs.clone(),
+            is_volunteer: own.is_volunteer(),
+        };
         Self {
             bundles: Bundles::new(
                 genesis,
@@ -100,12 +117,15 @@ impl Storage {
                 network.clone(),
                 report.clone(),
             ),
-            downloads: Downloads::new(format.clone(), sampler, network.clone(), report.clone()),
-            outer: OuterWorker::new(outer.clone(), dir, history, blobs.clone(), report.clone()),
+            step_requests: StepRequests::default(),
+            downloads: Downloads::new(outer.clone(), sampler, network.clone(), report.clone()),
+            outer: OuterWorker::new(files, own.seat, report.clone()),
             index: IndexFile::new(dir, own.key),
             collector: BlobCollector::default(),
             drift: DriftMonitor::new(&genesis.aggregate),
             lost_blobs: 0,
+            paused_until: None,
+            report: report.clone(),
             blobs,
             history: history.clone(),
             clock,
@@ -132,9 +152,22 @@ impl Storage {
         if !orders.drop_snapshots.is_empty() {
             self.index.save(inventory)?;
         }
+        self.step_requests.answer(self.clock.now(), inventory, orders);
+        self.report_pause(orders.paused_until);
         self.downloads.update(ledger, orders, inventory, &self.proofs, tasks);
         let Some(order) = &orders.outer else { return Ok(()) };
         self.outer.start(order, ledger, inventory, self.bundles.has_initial_state(), tasks)
+    }
+
+    fn report_pause(&mut self, until: Option<Duration>) {
+        let before = std::mem::replace(&mut self.paused_until, until);
+        let Some(until) = until.filter(|_| until != before) else { return };
+        let minutes = until.saturating_sub(self.clock.now()).as_secs().div_ceil(60);
+        (self.report)(&format!(
+            "the weights have contradicted the ledger again: the host serves false steps, or this \
+             machine's memory is faulty. To save traffic, the next attempt is in {minutes} min. \
+             If this goes on, tell the host"
+        ));
     }
 
     /// Deletes what nothing refers to, if that is due. Before the recovery nothing is garbage.
@@ -143,11 +176,9 @@ impl Storage {
         if !self.index.is_recovered() || !self.collector.is_due(now) {
             return;
         }
-        let updates = inventory.updates.keys().map(|key| key.blob);
-        let snapshots = inventory.snapshots.values().copied();
         let proofs = self.proofs.served(inventory);
         let others = self.downloads.blobs().chain(self.bundles.blobs()).chain(proofs);
-        let used: BTreeSet<_> = updates.chain(snapshots).chain(others).collect();
+        let used: BTreeSet<_> = inventory.blobs().chain(others).collect();
         self.collector.collect(now, &used, self.blobs.clone(), tasks);
     }
 
@@ -163,6 +194,7 @@ impl Storage {
                 self.take_update(key, checked, ledger, inventory, reporter)
             }
             StorageDone::Snapshot(round, blob) => self.take_snapshot(round, blob, inventory)?,
+            StorageDone::Step(order, blob) => self.take_step(order, blob, inventory)?,
             StorageDone::Bundle(id, is_ready) => {
                 self.bundles.finish(self.clock.now(), id, is_ready)
             }
@@ -181,10 +213,7 @@ impl Storage {
             }
             StorageDone::Outer(progress) => {
                 match self.outer.finish(*progress, ledger, inventory, reporter)? {
-                    Some(BlobChange::Snapshot(round, pin)) => {
-                        let blob = BlobRef { hash: pin.hash(), size_bytes: pin.size_bytes() };
-                        self.take_snapshot(round, blob, inventory)?;
-                    }
+                    Some(BlobChange::Added) => self.index.save(inventory)?,
                     Some(BlobChange::Missing(blob)) => self.take_missing(blob, inventory)?,
                     Some(BlobChange::Damaged(blob)) => self.take_lost(blob, inventory)?,
                     None => {}
@@ -247,7 +276,7 @@ impl Storage {
         inventory.updates.insert(key, stored);
     }
 
-    /// Adds a downloaded or computed snapshot to the inventory.
+    /// Adds a downloaded snapshot to the inventory.
     fn take_snapshot(
         &mut self,
         round: u64,
@@ -256,6 +285,22 @@ impl Storage {
     ) -> Result<(), Error> {
         self.downloads.finish(Download::Snapshot(round, blob));
         inventory.snapshots.insert(round, blob);
+        self.index.save(inventory)
+    }
+
+    /// Adds a downloaded step to the inventory, or notes that the host has none.
+    fn take_step(
+        &mut self,
+        order: StepOrder,
+        blob: Option<BlobRef>,
+        inventory: &mut Inventory,
+    ) -> Result<(), Error> {
+        self.downloads.finish(Download::Step(order));
+        let Some(blob) = blob else {
+            inventory.lost_step = Some(order.round);
+            return Ok(());
+        };
+        inventory.steps.insert(order.round, blob);
         self.index.save(inventory)
     }
 
@@ -269,6 +314,7 @@ impl Storage {
         self.lost_blobs += 1;
         inventory.updates.retain(|key, _| key.blob != blob);
         inventory.snapshots.retain(|_, other| *other != blob);
+        inventory.steps.retain(|_, other| *other != blob);
         Ok(())
     }
 
@@ -277,9 +323,11 @@ impl Storage {
         let Some(path) = self.blobs.path(blob.hash) else { return false };
         let history = &self.history;
         let snapshot = inventory.snapshots.iter().find(|(_, other)| **other == blob);
-        let source = match snapshot {
-            Some((round, _)) => history.snapshot_path(*round),
-            None => history.update_path(blob.hash),
+        let step = inventory.steps.iter().find(|(_, other)| **other == blob);
+        let source = match (snapshot, step) {
+            (Some((round, _)), _) => history.snapshot_path(*round),
+            (None, Some((round, _))) => history.step_path(*round),
+            (None, None) => history.update_path(blob.hash),
         };
         // Whoever shares the spool could have put a link to the node's key there.
         let is_file = fs::symlink_metadata(&source)

@@ -86,6 +86,8 @@ fn ledger_bytes(ledger: &Ledger) -> u64 {
 fn check_node(node: &Node, bounds: StorageBounds) {
     let updates = node.inventory.updates.len();
     let snapshots = node.inventory.snapshots.len();
+    let steps = node.inventory.steps.len() as u64;
+    assert!(steps <= node.ledger.rules().max_history() + 1, "I6: a node stores {steps} steps");
     assert!(
         updates as u64 <= bounds.updates && snapshots as u64 <= bounds.snapshots,
         "I6: node {} stores {updates} updates and {snapshots} snapshots, above {bounds:?}",
