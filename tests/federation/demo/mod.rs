@@ -13,6 +13,7 @@ mod penalties;
 mod pool;
 mod rewards;
 mod steering;
+mod steps;
 mod supervision;
 mod two_labs;
 mod volunteers;

@@ -13,5 +13,6 @@ mod participant;
 mod random;
 mod replicas;
 mod simulator;
+mod steps;
 #[path = "../../../../tests/support/sweep.rs"]
 mod sweep;

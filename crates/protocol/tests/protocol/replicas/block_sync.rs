@@ -12,6 +12,7 @@ use neuroshard_protocol::replica::{Replica, ReplicaEffect, ReplicaTimer, decided
 use super::attacks::height;
 use super::state_sync::{Chain, replica};
 use crate::federation::{Federation, GENESIS, grant, rules_with};
+use crate::ledger::volunteers::seated;
 use crate::random::Random;
 use crate::sweep;
 
@@ -248,4 +249,30 @@ fn retries_back_off_on_a_congested_link() {
 fn an_archive_without_votes_is_found_once_and_then_kept() {
     let members = [vec![(Role::Pruned, 1); 7], vec![(Role::Behind, 0), (Role::Honest, 0)]].concat();
     Run::new(&members, 400, 300, Random::new(0)).finish_within(2 * REQUEST_TIMEOUT + 50 * 300);
+}
+
+#[test]
+fn a_volunteer_gets_each_block_once_from_its_host_and_from_the_others_without_it() {
+    let mut f = seated();
+    let mut volunteer = replica(4, f.ledger.clone());
+    let mut host = replica(0, f.ledger.clone());
+    // The members that it asks for the next block, after these have offered it.
+    let mut next_block = |seconds: u64, member: usize, offers: &[usize]| {
+        let now = Duration::from_secs(seconds);
+        let block = f.ledger.next_block([&f.sign(f.receipt(member))]);
+        let offer = height(block.height);
+        let decided = decided_message(block.clone(), certificate(&f, &block, 0));
+        f.ledger = f.ledger.apply(&block).unwrap().0;
+        host.receive(now, f.id(1), &offer).unwrap();
+        let effects = host.receive(now, f.id(1), &decided).unwrap();
+        assert!(effects.contains(&ReplicaEffect::Send(f.id(4), offer.clone())));
+        let effects = offers.iter().flat_map(|it| volunteer.receive(now, f.id(*it), &offer).unwrap());
+        let asked = Vec::from_iter(effects.filter_map(|it| Some(f.number(request_in(&it)?.0))));
+        volunteer.receive(now, f.id(asked[0]), &decided).unwrap();
+        assert_eq!(volunteer.ledger().height(), block.height);
+        asked
+    };
+    assert_eq!(next_block(1, 0, &[0]), [0]);
+    assert_eq!(next_block(2, 1, &[3, 2, 1, 0]), [0]);
+    assert_eq!(next_block(60, 2, &[3, 2, 1]), [3, 2]);
 }
