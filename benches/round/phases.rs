@@ -185,6 +185,7 @@ impl<'a> OverheadBench<'a> {
             size: 0,
             schedule,
             sources: Vec::new(),
+            is_step_coded: false,
         };
         let empty = |plan| ClosedRound { plan, grows: false, byzantine_weight, updates: vec![] };
         self.rounds = numbers.map(plan).map(empty).collect();

@@ -5,12 +5,15 @@ Plain Python, nothing but the standard library. Lines:
   block CODEC INPUT BYTES         a block of one tensor
   update CODEC TENSORS INPUT BYTES   a whole update; TENSORS is name:elements,...; the job's identity is 32 bytes
                                   of 7, the round 258, the author 32 bytes of 9
+  step INPUT BYTES CRC            a slab of a coded outer step; CRC is the CRC-32 of 0 minus its decoded values
 INPUT is f32 numbers in hexadecimal, or made by a generator: see `generate`.
 """
 
 import math
 import pathlib
 import struct
+import zlib
+from fractions import Fraction
 
 CHUNK, BLOCK, RUN = 4096, 64 * 4096, 64
 LARGEST = 2**24 - 1
@@ -77,12 +80,17 @@ def packed(bits):
     return bytes(sum(b << i for i, b in enumerate(bits[j:j + 8])) for j in range(0, len(bits), 8))
 
 
-def int2(chunk):
+def step_sizes(chunk, per_rms):
+    """The runs of a chunk, its exponent and their multipliers."""
     chunk = [flushed(x) for x in chunk]
     runs = [chunk[i:i + RUN] for i in range(0, len(chunk), RUN)]
-    steps = [0.498 * math.sqrt(interleaved_sum([x * x for x in run]) / len(run)) for run in runs]
+    steps = [per_rms * math.sqrt(interleaved_sum([x * x for x in run]) / len(run)) for run in runs]
     exponent = bounded(exponent_of(max(steps)) - 7, -126, 103) if max(steps) > 0 else -126
-    multipliers = [min(math.floor(step / 2.0**exponent + 0.5), 255) for step in steps]
+    return runs, exponent, [min(math.floor(step / 2.0**exponent + 0.5), 255) for step in steps]
+
+
+def int2(chunk):
+    runs, exponent, multipliers = step_sizes(chunk, 0.498)
     bits = []
     for run, m in zip(runs, multipliers):
         for x in run:
@@ -96,6 +104,25 @@ def sign(chunk):
     if mean == 0 or rounded_binade(mean) < -126:
         return struct.pack("<b", -128) + packed([0] * len(chunk))
     return struct.pack("<b", min(rounded_binade(mean), 103)) + packed([int(x < 0) for x in chunk])
+
+
+# ---- section 5 ----
+
+def coded_step(slab):
+    """Its bytes, and the CRC-32 of the weights that it leaves of zeros."""
+    out, weights = b"", []
+    for chunk in chunks_of(slab):
+        runs, exponent, multipliers = step_sizes(chunk, 0.1675)
+        bits = []
+        for run, m in zip(runs, multipliers):
+            size = m * 2.0**exponent
+            for x in run:
+                k = bounded(math.ceil(Fraction(abs(x)) / Fraction(2 * size)) - 1, 0, 7) if m else 0
+                is_negative = int(m > 0 and x < 0)
+                bits += [k & 1, k >> 1 & 1, k >> 2, is_negative]
+                weights.append(0.0 - (-1) ** is_negative * (2 * k + 1) * size)
+        out += struct.pack("<b", exponent) + bytes(multipliers) + packed(bits)
+    return f"{out.hex()} {zlib.crc32(struct.pack(f'<{len(weights)}f', *weights)):08x}"
 
 
 # ---- sections 1 and 2 ----
@@ -215,6 +242,12 @@ def vectors():
         names = ",".join(f"{n}:{e}" for n, e in tensors)
         yield f"update {codec} {names} wide:{100 + i}:{count} {out}"
     example = [f32(x) for x in (0.25, -3.0, 0.0, 0.5, 2.5, -0.125, 1.0, -7.0)]
+    # The step size of the last two is 1/4, so their first elements are exactly at a threshold.
+    for values in small + [example, [0.5, -2.052], [1.5, -1.487]]:
+        values = [f32(x) for x in values]
+        yield f"step {hexes(values)} {coded_step(values)}"
+    for kind, seed, count in (("wide", 21, 4163), ("rows", 22, 1001), ("any", 23, 302)):
+        yield f"step {kind}:{seed}:{count} {coded_step(generate(kind, seed, count))}"
     yield f"update int2 w:8 {hexes(example)} {encode_update('int2', [('w', 8)], example).hex()}"
 
 

@@ -122,6 +122,17 @@ fn a_single_cluster_equals_the_baseline_up_to_rounding() {
 }
 
 #[test]
+fn coded_outer_steps_change_the_bits_but_hardly_the_loss_on_any_threads() {
+    let plain = Scenario { eval_every: 0, ..honest(None, &["outer.overlap_steps=2"]) };
+    let coded = Scenario { has_places: true, ..plain.clone() };
+    let [plain, coded, parallel] =
+        [(&plain, 1), (&coded, 1), (&coded, 2)].map(|it| run(it.0, it.1).0);
+    assert!(plain.hash != coded.hash && coded == parallel);
+    let excess = coded.eval_loss.unwrap() - plain.eval_loss.unwrap();
+    assert!(excess.abs() < 0.05, "{excess}");
+}
+
+#[test]
 fn the_updates_of_a_late_cluster_count_in_later_rounds() {
     let (outcome, records) = run(&faulty(1, MemberFault::Late { rounds: 4 }, &[]), 1);
     let counted: Vec<_> = records.iter().map(|it| it.counted).collect();

@@ -78,6 +78,9 @@ pub struct RoundPlan {
     pub schedule: SchedulePosition,
     /// Its data mixture. Empty: the genesis dataset alone.
     pub sources: Vec<DataSource>,
+    /// Whether every member rounds its outer step to four bits per weight, so that volunteers can
+    /// download that step instead of all updates. This is so in a charter with places.
+    pub is_step_coded: bool,
 }
 
 impl RoundPlan {
@@ -214,6 +217,18 @@ impl UpdateScale {
 }
 
 impl ClosedRound {
+    /// Whether its updates move the outer state: they must weigh more than twice the Byzantine
+    /// weight.
+    pub fn has_aggregate(&self) -> bool {
+        let total: u128 = self.updates.iter().map(|update| u128::from(update.weight)).sum();
+        total > 2 * u128::from(self.byzantine_weight)
+    }
+
+    /// Whether it has a coded outer step, which hosts serve to their volunteers.
+    pub fn has_step(&self) -> bool {
+        self.plan.is_step_coded && self.has_aggregate()
+    }
+
     /// The hash of the outer state that its timely updates name. `None` without updates.
     pub fn outer_state(&self) -> Option<Hash> {
         let timely = self.updates.iter().find(|update| update.receipt.round == self.plan.round);

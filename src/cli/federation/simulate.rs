@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use clap::builder::RangedU64ValueParser;
 use neuroshard_diloco::aggregate::MAX_PEERS;
 use neuroshard_diloco::simulate::attack::{self, AttackKind, AttackPayload};
 use neuroshard_diloco::simulate::{FaultyMembers, MemberFault, Record, Scenario, simulate};
@@ -22,9 +21,10 @@ pub struct Args {
     #[arg(value_name = "GENESIS")]
     file: PathBuf,
     /// Simulate this many equal members instead of the founders. Each number is a run
-    /// of its own.
-    #[arg(long, value_name = "N,N...", value_delimiter = ',', value_parser = member_count())]
-    members: Vec<usize>,
+    /// of its own. With N:places, the federation has places for volunteers, and so rounds its outer
+    /// steps to four bits.
+    #[arg(long, value_name = "N,N...", value_delimiter = ',', value_parser = parse_members)]
+    members: Vec<Members>,
     /// Let the last member cheat with this attack, such as sign_flip or sign_flip:10.
     /// docs/reference/simulated-attacks.md describes them, and their default strengths.
     #[arg(long, value_name = "NAME[:STRENGTH]", group = "fault", value_parser = parse_attack)]
@@ -61,6 +61,13 @@ pub struct Args {
     seeds: Vec<u64>,
 }
 
+/// A value of `--members`.
+#[derive(Clone, Copy, Debug)]
+struct Members {
+    count: usize,
+    has_places: bool,
+}
+
 const EXAMPLES: &str = "\
 Examples:
   neuroshard simulate trial.toml --members 4
@@ -91,7 +98,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     for scenario in &runs {
         let members = scenario.genesis.members.len();
         let seed = scenario.genesis.federation.seed;
-        let label = format!("members {members}  seed {seed}");
+        let places = if scenario.has_places { ":places" } else { "" };
+        let label = format!("members {members}{places}  seed {seed}");
         let result = simulate(scenario, &kernels, &mut |record| {
             if runs.len() == 1 && !args.json {
                 // The final line reports a broken pipe.
@@ -101,6 +109,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         match result {
             Ok(outcome) if args.json => out.line(json!({
                 "members": members,
+                "has_places": scenario.has_places,
                 "seed": seed,
                 "heldout_loss": outcome.eval_loss,
                 "state_hash": outcome.hash.to_string(),
@@ -140,7 +149,8 @@ impl Args {
             overrides.extend(seed.map(|seed| format!("federation.seed={seed}")));
             let genesis = load_genesis(&file, &overrides)?;
             for members in each_or_default(&self.members) {
-                let mut scenario = Scenario::from_genesis(&genesis, members)?;
+                let mut scenario = Scenario::from_genesis(&genesis, members.map(|it| it.count))?;
+                scenario.has_places = members.is_some_and(|it| it.has_places);
                 if let Some(fault) = self.fault() {
                     scenario = scenario.with_faulty(FaultyMembers { count: self.faulty, fault })?;
                 }
@@ -186,8 +196,11 @@ fn parse_attack(text: &str) -> Result<attack::Config, Failure> {
     Ok(attack::Config { strength, ..config.clone() })
 }
 
-fn member_count() -> RangedU64ValueParser<usize> {
-    RangedU64ValueParser::new().range(1..=MAX_PEERS as u64)
+fn parse_members(text: &str) -> Result<Members, Failure> {
+    let number = text.strip_suffix(":places");
+    let count = number.unwrap_or(text).parse().ok().filter(|it| (1..=MAX_PEERS).contains(it));
+    let invalid = || format!("write a number from 1 to {MAX_PEERS}, as in 4 or 4:places");
+    Ok(Members { count: count.ok_or_else(invalid)?, has_places: number.is_some() })
 }
 
 fn format_record(record: &Record) -> String {

@@ -56,7 +56,8 @@ pub fn run(
     };
     for scenario in scenarios {
         let report = study.measure(scenario)?;
-        draw(format!("loss-{}-members.svg", report.members), loss_chart(&report))?;
+        let name = describe_members(&report).replace(' ', "-");
+        draw(format!("loss-{name}.svg"), loss_chart(&report))?;
         reports.push(report);
     }
     if reports.len() > 1 {
@@ -139,6 +140,10 @@ fn print_trial(trial: &Trial<'_>) {
     ));
 }
 
+fn describe_members(report: &SpeedupReport) -> String {
+    format!("{} members{}", report.members, if report.has_places { " with places" } else { "" })
+}
+
 fn print_report(report: &SpeedupReport, out: &mut Stdout) -> Result<(), Failure> {
     let describe = |speedup: Option<Speedup>| match speedup {
         Some(Speedup { factor, is_extrapolated: false }) => format!("{factor:.2}"),
@@ -149,9 +154,9 @@ fn print_report(report: &SpeedupReport, out: &mut Stdout) -> Result<(), Failure>
         format!(", {:.0}% of the synchronous one", 100.0 * own.factor / synchronous.factor)
     });
     out.line(format_args!(
-        "{} members\n  alone        held-out loss {:.4}\n  synchronous  held-out loss {:.4}  \
+        "{}\n  alone        held-out loss {:.4}\n  synchronous  held-out loss {:.4}  \
          speedup {}\n  federation   held-out loss {:.4}  speedup {}{}",
-        report.members,
+        describe_members(report),
         report.alone_loss,
         report.synchronous.final_loss(),
         describe(report.synchronous_speedup),
@@ -165,6 +170,7 @@ fn to_json(report: &SpeedupReport) -> serde_json::Value {
     let speedups = [report.speedup, report.synchronous_speedup];
     json!({
         "members": report.members,
+        "has_places": report.has_places,
         "speedup": report.speedup.map(|it| it.factor),
         "synchronous_speedup": report.synchronous_speedup.map(|it| it.factor),
         "is_extrapolated": speedups.iter().flatten().any(|it| it.is_extrapolated),
@@ -180,7 +186,7 @@ fn loss_chart(report: &SpeedupReport) -> Chart {
         points: curve.points.iter().map(|(step, loss)| [*step as f64, *loss]).collect(),
     };
     Chart {
-        title: format!("Held-out loss with {} members", report.members),
+        title: format!("Held-out loss with {}", describe_members(report)),
         x: Axis::new("steps per member", Scale::LogIfPositive),
         y: Axis::new("cross-entropy", Scale::Linear),
         series: vec![

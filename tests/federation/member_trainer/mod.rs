@@ -12,6 +12,7 @@ mod memory;
 mod private;
 mod real_node;
 mod spans;
+mod steps;
 
 use std::fs;
 use std::io::Read;
@@ -83,6 +84,8 @@ struct Member {
     setup: OuterSetup,
     model: OuterModel,
     spool: Spool,
+    /// Whether the federation has places.
+    is_step_coded: bool,
     /// The snapshot that orders name.
     snapshot: u64,
     /// The rounds of the updates that have counted late.
@@ -133,6 +136,7 @@ impl Member {
             setup,
             model,
             spool,
+            is_step_coded: false,
             snapshot: 0,
             late: Vec::new(),
             receipts: Vec::new(),
@@ -237,7 +241,15 @@ impl Member {
         };
         let batches = (1 + round as u16 % 3).min(self.grant.shares);
         WorkAssignment {
-            plan: RoundPlan { round, first_step, steps, size, schedule, sources: Vec::new() },
+            plan: RoundPlan {
+                round,
+                first_step,
+                steps,
+                size,
+                schedule,
+                sources: Vec::new(),
+                is_step_coded: self.is_step_coded,
+            },
             data: DataShare { slot: 1, batches, slots: 5, first },
         }
     }

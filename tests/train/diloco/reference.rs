@@ -84,7 +84,7 @@ fn aggregate(
 }
 
 fn outer_step(rates: OuterRates, mean: &[f32], outer: &mut [f32], momentum: &mut [f32]) {
-    let OuterRates { lr: eta, momentum: mu } = rates;
+    let OuterRates { lr: eta, momentum: mu, .. } = rates;
     for (i, &a) in mean.iter().enumerate() {
         momentum[i] = mu * momentum[i] + a;
         outer[i] -= eta * (a + mu * momentum[i]);

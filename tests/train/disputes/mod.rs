@@ -455,6 +455,7 @@ fn plan_of(settings: &diloco::Settings, round: u64) -> RoundPlan {
         size: 0,
         schedule: SchedulePosition { batches_before, batches_per_step: 3, total_batches, lr: None },
         sources: Vec::new(),
+        is_step_coded: false,
     }
 }
 

@@ -2,7 +2,7 @@
 //! and a judge recomputes sampled tiles of it.
 //!
 //! The settings include growth, empty rounds, amended round lengths and learning rates, mixtures,
-//! loss masks, and grants of several batches that are used in full or in part.
+//! loss masks, coded outer steps, and grants of several batches that are used in full or in part.
 
 use neuroshard_data::{Manifest, WeightedDir};
 use neuroshard_diloco::history::{self, Bundle};
@@ -66,6 +66,8 @@ struct Case {
     grows: bool,
     /// Whether an amendment closes the round before the span without updates, as growth does.
     follows_empty_round: bool,
+    /// Whether the outer steps are coded.
+    has_places: bool,
     /// The most batches per step that the author may train.
     shares: u16,
     /// Datasets and their weights, which an amendment has put in place of the genesis file's.
@@ -131,7 +133,8 @@ impl Case {
         }
         let follows_empty_round = grows || random.below(4) == 0;
         let shares = random.pick(&[1, 2, 3, 5]);
-        Self { sets, grows, follows_empty_round, shares, mixture }
+        let has_places = random.below(2) == 0;
+        Self { sets, grows, follows_empty_round, has_places, shares, mixture }
     }
 
     /// Trains a span of three rounds, after up to two others. `None` if the settings are not legal
@@ -149,6 +152,7 @@ impl Case {
             plan.first_step = first_step;
             plan.size = u8::from(self.grows && round >= first);
             plan.sources.clone_from(&sources);
+            plan.is_step_coded = self.has_places;
             if random.below(4) == 0 {
                 plan.steps = random.pick(&[1, 2, 5]);
             }

@@ -60,7 +60,9 @@ fn encode_on_device(
         }
         let elements = left.min(CHUNK);
         match quantizer {
-            Quantizer::Int2 => int2::encode_steps(sums, elements, steps, &mut blocks),
+            Quantizer::Int2 => {
+                int2::encode_steps(int2::STEP_PER_RMS, sums, elements, steps, &mut blocks)
+            }
             Quantizer::Sign => steps[0] = sign::encode_step(sums[0], elements, &mut blocks),
         }
         code_offsets.push(blocks.len());

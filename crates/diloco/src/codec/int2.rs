@@ -16,7 +16,7 @@ pub const RUN: usize = 64;
 
 /// The step size relative to the root mean square of its run. It minimizes the squared error of a
 /// uniform 4-level quantizer for normal values (Max 1960, "Quantizing for minimum distortion").
-const STEP_PER_RMS: f64 = 0.498;
+pub(super) const STEP_PER_RMS: f64 = 0.498;
 
 /// The four levels in each byte. Of an element's two bits, the lower selects 3, the upper the sign.
 pub static LEVELS: [[i16; 4]; 256] = {
@@ -111,7 +111,7 @@ fn encode_chunk(chunk: &[f32], out: &mut Vec<u8>) {
         *sum = sum_of_squares(run);
     }
     let mut steps = [0.0; CHUNK / RUN];
-    encode_steps(&sums[..runs], chunk.len(), &mut steps[..runs], out);
+    encode_steps(STEP_PER_RMS, &sums[..runs], chunk.len(), &mut steps[..runs], out);
     for (run, step) in chunk.chunks(RUN).zip(steps) {
         let packed = if step == 0.0 { [0; RUN / 4] } else { pack_run(run, 2.0 * step) };
         out.extend_from_slice(&packed[..run.len().div_ceil(4)]);
@@ -119,11 +119,18 @@ fn encode_chunk(chunk: &[f32], out: &mut Vec<u8>) {
 }
 
 /// Appends the exponent and the multipliers of a chunk of `elements`, whose runs have these `sums`
-/// of squares. Writes the step size of each run to `steps`.
-pub(super) fn encode_steps(sums: &[f64], elements: usize, steps: &mut [f32], out: &mut Vec<u8>) {
+/// of squares. Writes the step size of each run to `steps`: about `per_rms` times its root mean
+/// square.
+pub(super) fn encode_steps(
+    per_rms: f64,
+    sums: &[f64],
+    elements: usize,
+    steps: &mut [f32],
+    out: &mut Vec<u8>,
+) {
     let mut ideal = [0.0; CHUNK / RUN];
     for (run, (step, sum)) in ideal.iter_mut().zip(sums).enumerate() {
-        *step = STEP_PER_RMS * (sum / RUN.min(elements - run * RUN) as f64).sqrt();
+        *step = per_rms * (sum / RUN.min(elements - run * RUN) as f64).sqrt();
     }
     // The largest multiplier is 128 to 255, unless the exponent is clamped.
     let largest = ideal.iter().copied().fold(0.0, f64::max);
@@ -141,7 +148,7 @@ pub(super) fn encode_steps(sums: &[f64], elements: usize, steps: &mut [f32], out
 }
 
 /// Eight interleaved f64 sums, added in order. Squares of f32 numbers are exact in f64.
-fn sum_of_squares(run: &[f32]) -> f64 {
+pub(super) fn sum_of_squares(run: &[f32]) -> f64 {
     let mut sums = [0.0f64; 8];
     for lane in padded(run).as_chunks::<8>().0 {
         for (sum, x) in sums.iter_mut().zip(lane) {
@@ -169,7 +176,7 @@ fn pack_run(run: &[f32], threshold: f32) -> [u8; RUN / 4] {
 /// A run filled up with zeros, which add nothing to a sum and set no bit. Loops over a fixed length
 /// are vectorized.
 #[inline]
-fn padded(run: &[f32]) -> [f32; RUN] {
+pub(super) fn padded(run: &[f32]) -> [f32; RUN] {
     run.try_into().unwrap_or_else(|_| {
         let mut whole = [0.0; RUN];
         whole[..run.len()].copy_from_slice(run);

@@ -16,6 +16,7 @@ mod layout;
 mod packed;
 mod reader;
 mod sign;
+pub mod step;
 mod update;
 
 use std::fmt;

@@ -6,7 +6,7 @@ use neuroshard_kernels::ops::digest::host_checksum;
 use rayon::prelude::*;
 
 use super::Settings;
-use crate::codec::BLOCK;
+use crate::codec::{self, BLOCK};
 
 /// Consecutive elements of the outer state, which all clusters share: one rank's slice, a
 /// single slab, or all of it.
@@ -17,7 +17,7 @@ use crate::codec::BLOCK;
 pub struct OuterState {
     /// The outer weights.
     pub weights: Vec<f32>,
-    /// As many elements, or none if the optimizer has no momentum.
+    /// As many elements, or none if the optimizer has no momentum or the state follows coded steps.
     pub momentum: Vec<f32>,
 }
 
@@ -28,6 +28,8 @@ pub struct OuterRates {
     pub lr: f32,
     /// The momentum (mu).
     pub momentum: f32,
+    /// Whether the step is rounded by [`codec::step`] before it is taken.
+    pub is_coded: bool,
 }
 
 impl OuterState {
@@ -48,22 +50,53 @@ impl OuterState {
     ///
     /// ```text
     /// b = mu·b + a
-    /// w = w - eta·(a + mu·b), or w - eta·a if the state has no momentum
+    /// s = eta·(a + mu·b), or eta·a if the state has no momentum
+    /// w = w - s, or w - decode(encode(s)) if the step is coded
     /// ```
-    pub fn step(&mut self, rates: OuterRates, first: usize, aggregate: &[f32]) {
-        let OuterRates { lr: eta, momentum: mu } = rates;
-        let weights = self.weights[first..][..aggregate.len()].par_chunks_mut(BLOCK);
-        let blocks = weights.zip(aggregate.par_chunks(BLOCK));
-        if self.momentum.is_empty() {
-            return blocks.for_each(|(w, a)| w.iter_mut().zip(a).for_each(|(w, a)| *w -= eta * a));
+    ///
+    /// Returns the code of a coded step. Its chunks count from `first`, so `aggregate` must then be
+    /// one slab. The rounding error is not carried into the next round.
+    pub fn step(&mut self, rates: OuterRates, first: usize, aggregate: &[f32]) -> Option<Vec<u8>> {
+        let range = first..first + aggregate.len();
+        let momentum = self.momentum.get_mut(range.clone());
+        if !rates.is_coded {
+            visit_step(rates, aggregate, momentum, &mut self.weights[range], |w, s| *w -= s);
+            return None;
         }
-        blocks.zip(self.momentum[first..].par_chunks_mut(BLOCK)).for_each(|((w, a), b)| {
-            for ((w, a), b) in w.iter_mut().zip(a).zip(b) {
-                *b = mu * *b + a;
-                *w -= eta * (a + mu * *b);
-            }
-        });
+        let mut step = vec![0.0; aggregate.len()];
+        visit_step(rates, aggregate, momentum, &mut step, |out, s| *out = s);
+        let code = codec::step::encode(&step);
+        self.take_coded_step(range, &code);
+        Some(code)
     }
+
+    /// Moves the weights in `range`, which is one slab, by a valid coded step.
+    pub fn take_coded_step(&mut self, range: Range<usize>, code: &[u8]) {
+        codec::step::subtract(code, &mut self.weights[range]);
+    }
+}
+
+/// Advances the momentum, and calls `visit` with each element of `out` and its step.
+fn visit_step(
+    rates: OuterRates,
+    aggregate: &[f32],
+    momentum: Option<&mut [f32]>,
+    out: &mut [f32],
+    visit: impl Fn(&mut f32, f32) + Sync,
+) {
+    let OuterRates { lr: eta, momentum: mu, .. } = rates;
+    let blocks = out.par_chunks_mut(BLOCK).zip(aggregate.par_chunks(BLOCK));
+    let Some(momentum) = momentum else {
+        return blocks.for_each(|(out, a)| {
+            out.iter_mut().zip(a).for_each(|(out, a)| visit(out, eta * a));
+        });
+    };
+    blocks.zip(momentum.par_chunks_mut(BLOCK)).for_each(|((out, a), b)| {
+        for ((out, a), b) in out.iter_mut().zip(a).zip(b) {
+            *b = mu * *b + a;
+            visit(out, eta * (a + mu * *b));
+        }
+    });
 }
 
 /// [`host_checksum`] on all threads.

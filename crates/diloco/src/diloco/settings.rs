@@ -50,7 +50,7 @@ impl Settings {
     /// equal members and a run of `rounds`: `lr / (1 - momentum)`.
     pub fn gain(&self, members: usize, rounds: u64) -> f64 {
         let weights = std::iter::repeat_n(1, members);
-        let OuterRates { lr, momentum } = self.peak_rates(rounds, weights);
+        let OuterRates { lr, momentum, .. } = self.peak_rates(rounds, weights);
         f64::from(lr) / (1.0 - f64::from(momentum))
     }
 
@@ -62,11 +62,12 @@ impl Settings {
     /// The rates of the outer step of a closed round.
     pub fn round_rates(&self, closed: &ClosedRound) -> OuterRates {
         let weights = closed.updates.iter().map(|update| update.weight);
-        self.rates(closed.plan.round, planned_rounds(&closed.plan), weights)
+        let rates = self.rates(closed.plan.round, planned_rounds(&closed.plan), weights);
+        OuterRates { is_coded: closed.plan.is_step_coded, ..rates }
     }
 
     /// The rates of the outer step of `round` (from 0) of `rounds`, whose updates have these
-    /// aggregation weights.
+    /// aggregation weights. The step is not coded.
     pub fn rates(
         &self,
         round: u64,
@@ -74,7 +75,8 @@ impl Settings {
         weights: impl IntoIterator<Item = u64>,
     ) -> OuterRates {
         let default = || default_momentum(effective_count(weights), round, rounds);
-        OuterRates { lr: self.lr as f32, momentum: self.momentum.unwrap_or_else(default) as f32 }
+        let momentum = self.momentum.unwrap_or_else(default) as f32;
+        OuterRates { lr: self.lr as f32, momentum, is_coded: false }
     }
 }
 
@@ -187,8 +189,16 @@ mod tests {
         let rounds = |batches_per_step, total_batches| {
             let schedule =
                 SchedulePosition { batches_before: 500, batches_per_step, total_batches, lr: None };
-            let (first_step, size, sources) = Default::default();
-            planned_rounds(&RoundPlan { round: 50, first_step, steps: 10, size, schedule, sources })
+            let (first_step, size, sources, is_step_coded) = Default::default();
+            planned_rounds(&RoundPlan {
+                round: 50,
+                first_step,
+                steps: 10,
+                size,
+                schedule,
+                sources,
+                is_step_coded,
+            })
         };
         assert_eq!([rounds(1, 4500), rounds(4, 4500), rounds(4, 8500)], [450, 150, 250]);
         assert_eq!([rounds(4, 501), rounds(0, 0)], [51, 50]);
@@ -209,8 +219,11 @@ mod tests {
         let schedule =
             SchedulePosition { batches_before: 1, batches_per_step: 0, total_batches: 2, lr: None };
         let sum = |steps| {
-            let (round, first_step, size, sources) = Default::default();
-            lr_sum(&plan, &RoundPlan { round, first_step, steps, size, schedule, sources })
+            let (round, first_step, size, sources, is_step_coded) = Default::default();
+            lr_sum(
+                &plan,
+                &RoundPlan { round, first_step, steps, size, schedule, sources, is_step_coded },
+            )
         };
         assert!(sum(MAX_ROUND_STEPS - 1) < sum(MAX_ROUND_STEPS));
         // The small excess comes first, so that a missing cap fails instead of hanging.

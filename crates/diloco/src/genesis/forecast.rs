@@ -3,11 +3,12 @@
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_protocol::{MAX_SPAN_ROUNDS, StorageBounds};
-use neuroshard_train::parallel::{HostState, JobShape};
+use neuroshard_train::parallel::{HostState, JobShape, RankMemory, RankPosition};
 use serde::Serialize;
 
 use super::Genesis;
-use crate::codec::{BLOCK, Codec};
+use crate::codec::{self, BLOCK};
+use crate::history::{OuterSource, frozen_file_bytes};
 
 /// The latency of a round's blocks, measured with four members on one machine (protocol 1).
 const BLOCKS_S: f64 = 0.7;
@@ -26,6 +27,8 @@ pub struct TrafficForecast {
     pub update_bytes: u64,
     /// A snapshot of the outer state: the weights, and the outer momentum if there is one.
     pub snapshot_bytes: u64,
+    /// A coded outer step, which a host sends to each of its volunteers after every round.
+    pub step_bytes: u64,
 }
 
 impl TrafficForecast {
@@ -35,7 +38,8 @@ impl TrafficForecast {
         let parameters = genesis.model.dims()?.trainable_parameters();
         Ok(Self {
             members: genesis.trainers() as u64,
-            update_bytes: update_bytes(genesis.codec.codec().as_ref(), parameters),
+            update_bytes: coded_bytes(genesis.codec.codec().max_bytes(BLOCK), parameters),
+            step_bytes: coded_bytes(codec::step::encoded_bytes(BLOCK), parameters),
             snapshot_bytes: parameters.saturating_mul(if outer.has_momentum() { 8 } else { 4 }),
         })
     }
@@ -69,12 +73,91 @@ impl Genesis {
         Ok(JobShape { host_state, ..self.plan(Hash([0; 32]))?.job_shape() })
     }
 
-    /// The host memory that a trainer's ranks need together for the outer loop, in bytes per
-    /// parameter: weights, momentum and anchor.
+    /// [`Self::outer_bytes_from`] for an invited member.
     pub fn outer_bytes_per_parameter(&self) -> Result<u64, ValidationErrors> {
-        let outer = self.outer_settings()?;
-        let vectors = 2 + u64::from(outer.has_momentum());
-        Ok(4 * vectors)
+        self.outer_bytes_from(OuterSource::Updates)
+    }
+
+    /// The host memory that a trainer's ranks need together for the outer loop, in bytes per
+    /// parameter: weights, anchor and, unless they follow coded steps, momentum.
+    pub fn outer_bytes_from(&self, source: OuterSource) -> Result<u64, ValidationErrors> {
+        let has_momentum = source == OuterSource::Updates && self.outer_settings()?.has_momentum();
+        Ok(4 * (2 + u64::from(has_momentum)))
+    }
+}
+
+/// What a volunteer needs, in bytes. It has no momentum, takes part in no dispute, and writes no
+/// checkpoints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VolunteerForecast {
+    /// The memory of its trainer, including the outer weights and the anchor.
+    pub trainer: RankMemory,
+    /// The memory of its node.
+    pub node_bytes: u64,
+    /// Its snapshots, the steps, its own updates, the ledger and, with LoRA, the base model.
+    /// Datasets, blocks and logs are not included.
+    pub disk_bytes: u64,
+    /// What it downloads to join, apart from datasets and steps: a whole snapshot and, with LoRA,
+    /// the base model.
+    pub join_bytes: u64,
+    /// What it downloads in each round.
+    pub step_bytes: u64,
+    /// What it uploads in each round.
+    pub update_bytes: u64,
+}
+
+impl VolunteerForecast {
+    /// The forecast for a model that has grown `size` times, in a federation that counts `members`
+    /// updates in rounds of `round_ms`. It allocates nothing that grows with the model, which a
+    /// hostile host chooses.
+    ///
+    /// # Errors
+    /// If the genesis file is invalid, or has no model of this size.
+    pub fn new(
+        genesis: &Genesis,
+        size: u8,
+        members: u64,
+        round_ms: u64,
+    ) -> Result<Self, ValidationErrors> {
+        let plan = genesis.member_plan(size)?;
+        let bytes_per_parameter = genesis.outer_bytes_from(OuterSource::Steps)?;
+        let host_state = HostState::OuterState { bytes_per_parameter };
+        let job = JobShape { host_state, ..plan.job_shape() };
+        let TrafficForecast { update_bytes, snapshot_bytes, step_bytes, .. } =
+            TrafficForecast::new(&Genesis { model: genesis.model_at(size)?, ..genesis.clone() })?;
+
+        let mut rules = genesis.rules(Hash([0; 32]), &vec![0; 1 + genesis.max_growths()]);
+        rules.restore_points = 0;
+        rules.round_ms = round_ms;
+        let stored = StorageBounds::usual(&rules, &rules.first_charter, members.max(1));
+        // Each round has a step and its own update. One snapshot is whole, and the others its own.
+        let own = StorageBounds {
+            updates: stored.updates / members.max(1),
+            snapshots: stored.snapshots - 1,
+            ..stored
+        };
+        let weights_bytes = plan.dims.trainable_parameters().saturating_mul(4);
+        let round_bytes = step_bytes.saturating_add(update_bytes);
+        let node = NodeFootprint::new(own, members, round_bytes, weights_bytes);
+        let join_bytes = snapshot_bytes.saturating_add(frozen_file_bytes(&plan.dims));
+        Ok(Self {
+            trainer: RankMemory::predict(&job, &RankPosition::single_rank(&plan.dims)),
+            node_bytes: node.memory_bytes,
+            disk_bytes: node.disk_bytes.saturating_add(join_bytes),
+            join_bytes,
+            step_bytes,
+            update_bytes,
+        })
+    }
+
+    /// Its host memory if it trains on a GPU, which needs `trainer.on_device()`.
+    pub fn host_bytes(&self) -> u64 {
+        self.node_bytes.saturating_add(self.trainer.on_host())
+    }
+
+    /// Its memory if it trains on the CPU.
+    pub fn cpu_bytes(&self) -> u64 {
+        self.node_bytes.saturating_add(self.trainer.total())
     }
 }
 
@@ -123,9 +206,9 @@ impl NodeFootprint {
     }
 }
 
-/// The size in bytes of an update with `elements` elements, without its framing.
-fn update_bytes(codec: &dyn Codec, elements: u64) -> u64 {
-    let bytes = u128::from(elements) * codec.max_bytes(BLOCK) as u128 / BLOCK as u128;
+/// The size in bytes of `elements` elements, without framing, if a block takes `block_bytes`.
+fn coded_bytes(block_bytes: usize, elements: u64) -> u64 {
+    let bytes = u128::from(elements) * block_bytes as u128 / BLOCK as u128;
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
@@ -137,7 +220,7 @@ mod tests {
     fn snapshot_intervals_outlast_a_download() {
         let update_bytes = 125_000_000;
         let snapshot_bytes = 8_000_000_000;
-        let traffic = TrafficForecast { members: 4, update_bytes, snapshot_bytes };
+        let traffic = TrafficForecast { members: 4, update_bytes, snapshot_bytes, step_bytes: 0 };
         assert_eq!(traffic.snapshot_rounds(1e9, 12.0), 8);
         assert_eq!(traffic.snapshot_rounds(1e3, 12.0), MAX_SPAN_ROUNDS);
     }

@@ -1,4 +1,4 @@
-//! The directory with a federation's closed rounds, their updates, and snapshots.
+//! The directory with a federation's closed rounds, their updates or coded steps, and snapshots.
 
 use std::fs::{self, File};
 use std::io;
@@ -10,11 +10,14 @@ use neuroshard_base::files::{self, Storage};
 use neuroshard_protocol::{AcceptedUpdate, BlobRef, ClosedRound};
 
 use super::replay::Replay;
-use super::{Error, OuterModel, OuterSetup, ReplayInputs};
+use super::round::Locator;
+use super::{Error, OuterModel, OuterSetup, OuterSource};
 use crate::diloco::RankPlace;
 
 /// A directory with `rounds/N`, `updates/HASH` and `snapshots/N`. One node writes it, while any
 /// number of processes read it. A round's record exists only while all its updates do.
+///
+/// A volunteer's history has `steps/N` instead of updates; see [`Self::set_source`].
 #[derive(Clone, Debug)]
 pub struct History {
     dir: PathBuf,
@@ -51,8 +54,29 @@ impl History {
         &self.dir
     }
 
-    pub fn parts(&self) -> [PathBuf; 3] {
-        [ROUNDS, UPDATES, SNAPSHOTS].map(|part| self.dir.join(part))
+    pub fn parts(&self) -> [PathBuf; 4] {
+        [ROUNDS, UPDATES, STEPS, SNAPSHOTS].map(|part| self.dir.join(part))
+    }
+
+    /// What its readers compute the outer state from.
+    pub fn source(&self) -> Result<OuterSource, Error> {
+        let marker = read_in(&self.storage, &self.dir.join(FOLLOWS_STEPS), 0)?;
+        Ok(marker.map_or(OuterSource::Updates, |_| OuterSource::Steps))
+    }
+
+    /// Declares whether rounds come with their updates or with their coded steps. A change removes
+    /// all rounds and snapshots, which the node then adds again.
+    pub fn set_source(&self, source: OuterSource) -> Result<(), Error> {
+        if self.source()? == source {
+            return Ok(());
+        }
+        self.rounds()?.into_iter().try_for_each(|round| self.remove_round(round))?;
+        self.snapshots()?.into_iter().try_for_each(|round| self.remove_snapshot(round))?;
+        let marker = self.dir.join(FOLLOWS_STEPS);
+        match source {
+            OuterSource::Updates => remove(&marker),
+            OuterSource::Steps => Ok(files::replace(&marker, &[])?),
+        }
     }
 
     /// The rounds that are here, ascending.
@@ -95,7 +119,8 @@ impl History {
     ) -> Result<bool, Error> {
         let snapshot = rounds.start;
         let round = rounds.end;
-        let locate = |blob: BlobRef| self.update_path(blob.hash);
+        let source = self.source()?;
+        slot.take_if(|model| model.source() != source);
         // Only the last rounds before a snapshot are cheaper to replay than it is to load.
         let is_near =
             |next: u64| next + 2 >= snapshot && self.storage.open(&self.round_path(next)).is_ok();
@@ -106,7 +131,8 @@ impl History {
             }
             let stepped = self.require_closed(next).and_then(|closed| {
                 let model = slot.take().filter(|_| !closed.grows);
-                model.map(|model| model.apply(&closed, &locate)).transpose()
+                let apply = |model: OuterModel| self.locate(source, |it| model.apply(&closed, it));
+                model.map(apply).transpose()
             });
             match stepped {
                 // Nothing pins the rounds before the snapshot, so the node may be pruning them.
@@ -129,8 +155,17 @@ impl History {
         let first = rounds.start;
         let snapshot = &self.base_path(setup, rounds.start);
         let rounds = &rounds.map(|n| self.require_closed(n)).collect::<Result<Vec<_>, _>>()?;
-        let locate = &|blob: BlobRef| self.update_path(blob.hash);
-        Replay::new(setup, ReplayInputs { first, snapshot, rounds, locate }, place)
+        self.locate(self.source()?, |it| Replay::new(setup, first, snapshot, rounds, it, place))
+    }
+
+    /// Calls `read` with the way to find the files of `source`.
+    fn locate<T>(&self, source: OuterSource, read: impl FnOnce(Locator<'_>) -> T) -> T {
+        match source {
+            OuterSource::Updates => {
+                read(Locator::Updates(&|blob: BlobRef| self.update_path(blob.hash)))
+            }
+            OuterSource::Steps => read(Locator::Steps(&|round| self.step_path(round))),
+        }
     }
 
     /// The update that `author` has computed for `round`, from that round's record or, if it was
@@ -154,6 +189,30 @@ impl History {
         slot.ok_or(Error::Missing { path })
     }
 
+    /// The newest whole state, from the newest snapshot and the rounds after it.
+    ///
+    /// A volunteer has its steps only on its host's word. So this stops at the last state that the
+    /// receipts of a closed round name, or at the snapshot, which the node has compared with the
+    /// ledger.
+    ///
+    /// # Errors
+    /// [`Error::NotAgreed`] if the steps lead to another state than the receipts name.
+    pub fn load_newest(&self, setup: &OuterSetup) -> Result<OuterModel, Error> {
+        let first = self.snapshots()?.pop().unwrap_or(0);
+        let present = self.rounds()?;
+        let end = (first..).find(|n| present.binary_search(n).is_err()).unwrap_or(first);
+        if self.source()? == OuterSource::Updates {
+            return self.load(setup, first..end);
+        }
+        for round in (first..end).rev() {
+            if let Some(agreed) = self.require_closed(round)?.outer_state() {
+                let model = self.load(setup, first..round)?;
+                return (model.hash() == agreed).then_some(model).ok_or(Error::NotAgreed { round });
+            }
+        }
+        self.load(setup, first..first)
+    }
+
     /// Adds or repairs a round. `locate` gives the file of each update, which is
     /// hard-linked if possible and else copied.
     pub fn add_round(
@@ -166,16 +225,39 @@ impl History {
             link(&locate(hash).ok_or_else(|| Error::Missing { path: path.clone() })?, &path)?;
         }
         files::sync_dir(&self.dir.join(UPDATES))?;
+        self.write_record(closed)
+    }
+
+    /// Adds or repairs a round of a volunteer's history. `step` is its step file, which is
+    /// hard-linked if possible and else copied.
+    ///
+    /// # Errors
+    /// [`Error::Missing`] if the round has a step, but none is given.
+    pub fn add_round_with_step(
+        &self,
+        closed: &ClosedRound,
+        step: Option<&Path>,
+    ) -> Result<(), Error> {
+        if closed.has_step() {
+            let path = self.step_path(closed.plan.round);
+            link(step.ok_or_else(|| Error::Missing { path: path.clone() })?, &path)?;
+            files::sync_dir(&self.dir.join(STEPS))?;
+        }
+        self.write_record(closed)
+    }
+
+    fn write_record(&self, closed: &ClosedRound) -> Result<(), Error> {
         // Writing to memory cannot fail for these types.
         let record = borsh::to_vec(closed).unwrap_or_default();
         let file = [&FORMAT[..], &record, blake3::hash(&record).as_bytes()].concat();
         Ok(files::replace(&self.round_path(closed.plan.round), &file)?)
     }
 
-    /// Removes a round with its updates, if it is here.
+    /// Removes a round with its updates or its step, if it is here.
     pub fn remove_round(&self, round: u64) -> Result<(), Error> {
         let closed = self.closed(round).ok().flatten();
         remove(&self.round_path(round))?;
+        remove(&self.step_path(round))?;
         let mut updates = closed.iter().flat_map(|closed| &closed.updates);
         updates.try_for_each(|update| remove(&self.update_path(update.receipt.result.update.hash)))
     }
@@ -206,6 +288,11 @@ impl History {
     /// The path of the update with this hash.
     pub fn update_path(&self, hash: Hash) -> PathBuf {
         self.dir.join(UPDATES).join(hash.to_string())
+    }
+
+    /// The path of the coded step of a round.
+    pub fn step_path(&self, round: u64) -> PathBuf {
+        self.dir.join(STEPS).join(format!("{round:012}"))
     }
 
     /// The path of the record of a round.
@@ -254,7 +341,10 @@ pub(super) fn remove(path: &Path) -> Result<(), Error> {
 
 const ROUNDS: &str = "rounds";
 const UPDATES: &str = "updates";
+const STEPS: &str = "steps";
+/// An empty file that marks a volunteer's history.
+const FOLLOWS_STEPS: &str = "follows-steps";
 const SNAPSHOTS: &str = "snapshots";
-const FORMAT: [u8; 4] = *b"NSX5";
+const FORMAT: [u8; 4] = *b"NSX6";
 /// Above the losses of the longest round in the largest federation (32 MiB).
 const MAX_RECORD_BYTES: u64 = 1 << 26;

@@ -44,6 +44,21 @@ pub enum Error {
         /// The one that the state needs.
         next: u64,
     },
+    /// A volunteer's history has a round whose outer step follows only from its updates.
+    #[error("the outer step of round {round} is not coded; a volunteer needs a later snapshot")]
+    Uncoded {
+        /// The round, from 0.
+        round: u64,
+    },
+    /// The steps in a volunteer's history do not lead to the weights that the members have named.
+    #[error(
+        "the weights before round {round} are not those that the members have agreed on; join the \
+         run again to repair them, or use an invited member's directory"
+    )]
+    NotAgreed {
+        /// The round, from 0.
+        round: u64,
+    },
     /// The model has no such tensor, or the tensor is shorter.
     #[error("the model has no elements {range:?} in tensor {tensor}")]
     NoSuchWeights {

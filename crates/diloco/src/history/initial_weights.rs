@@ -17,7 +17,7 @@ use neuroshard_protocol::BlobRef;
 use neuroshard_train::model::Dims;
 use neuroshard_train::train::expected_weights;
 
-use super::snapshot::checksum;
+use super::slab_file::checksum;
 use super::{Bundle, Error, History, OuterSetup};
 
 /// The name of the file in its bundle.

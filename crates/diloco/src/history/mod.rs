@@ -6,6 +6,10 @@
 //! snapshot ([`OuterSetup::stream`]), and so never holds a model. Each rank of a trainer or an
 //! auditor keeps its own slice in an [`OuterModel`].
 //!
+//! In a charter with places the outer step is coded. A host's node then writes it to a file as it
+//! applies the round ([`OuterSetup::apply_round`]), and a volunteer computes the same weights from
+//! those files, without updates or momentum ([`OuterSetup::follow_steps`], [`OuterSource`]).
+//!
 //! [`OuterOpening`] and [`SequenceOpening`] prove parts of a span's public inputs to a verifier
 //! that has no files.
 
@@ -19,7 +23,9 @@ mod replay;
 mod round;
 mod sequence_opening;
 mod setup;
+mod slab_file;
 mod snapshot;
+mod step_file;
 
 pub use bundle::{Bundle, BundleFile, BundleState};
 pub use directory::History;
@@ -30,8 +36,8 @@ pub use initial_weights::{
 pub use opening::{OuterOpening, OuterReader};
 pub use outer_model::OuterModel;
 pub(crate) use outer_model::SlabHashes;
-pub use replay::{ReplayInputs, StreamedStates};
-pub use round::{OuterStep, verify_blob};
+pub use replay::{ReplayInputs, RoundFiles, StepInputs, StreamedStates};
+pub use round::{OuterSource, OuterStep, verify_blob};
 pub use sequence_opening::SequenceOpening;
 pub use setup::OuterSetup;
 pub use snapshot::SnapshotWriter;

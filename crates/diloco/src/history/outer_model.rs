@@ -7,9 +7,9 @@ use neuroshard_train::parallel::available_bytes;
 use serde::{Deserialize, Serialize};
 
 use super::replay::Replay;
-use super::round::{Locate, OpenRound};
+use super::round::{Locator, OpenRound};
 use super::setup::{combine_hashes, slab_hash};
-use super::{Error, OuterSetup};
+use super::{Error, OuterSetup, OuterSource};
 use crate::diloco::{OuterState, RankPlace, SlabPartition};
 
 /// A rank's slice of the outer weights and momentum, before a round. Nothing here
@@ -17,6 +17,7 @@ use crate::diloco::{OuterState, RankPlace, SlabPartition};
 #[derive(Clone, Debug)]
 pub struct OuterModel {
     setup: OuterSetup,
+    source: OuterSource,
     place: RankPlace,
     next: u64,
     size: usize,
@@ -42,10 +43,12 @@ impl OuterModel {
         let next = replay.next();
         let size = replay.size;
         let mut slab = OuterState::default();
-        check_memory(&setup, size, place)?;
+        let source = replay.source;
         let partition = setup.format.partition(size);
-        let weights = vec![0.0; partition.owned_elements(place).len()];
-        let mut slice = OuterState::new(&setup.settings, weights);
+        let owned = partition.owned_elements(place).len();
+        let moments = if replay.has_momentum() { owned } else { 0 };
+        check_memory(setup.format.dims(size), 4 * (owned + moments) as u64)?;
+        let mut slice = OuterState { weights: vec![0.0; owned], momentum: vec![0.0; moments] };
         let mut hashes = Vec::new();
         let mut checksum = 0u64;
         for (index, range) in partition.owned_slabs(place) {
@@ -60,22 +63,31 @@ impl OuterModel {
                 momentum.copy_from_slice(&slab.momentum);
             }
         }
-        Ok(Some(Self { setup, place, next, size, slice, hashes: SlabHashes(hashes), checksum }))
+        Ok(Some(Self {
+            setup,
+            source,
+            place,
+            next,
+            size,
+            slice,
+            hashes: SlabHashes(hashes),
+            checksum,
+        }))
     }
 
-    /// Applies the next round, which must not grow the model: aggregation and outer step.
-    pub(super) fn apply(mut self, closed: &ClosedRound, locate: Locate) -> Result<Self, Error> {
-        let Self { setup, place, next, size, slice, hashes, checksum } = &mut self;
+    /// Applies the next round, which must not grow the model.
+    pub(super) fn apply(mut self, closed: &ClosedRound, locator: Locator) -> Result<Self, Error> {
+        let Self { setup, place, next, size, slice, hashes, checksum, .. } = &mut self;
         if (closed.plan.round, usize::from(closed.plan.size)) != (*next, *size) {
             return Err(Error::OutOfOrder { round: closed.plan.round, next: *next });
         }
-        let mut round = OpenRound::new(setup, closed, locate, *place)?;
+        let mut round = OpenRound::new(setup, closed, locator, *place)?;
         let partition = setup.format.partition(*size);
         let mut aggregate = Vec::new();
         for ((index, range), hash) in partition.owned_slabs(*place).zip(&mut hashes.0) {
-            if round.aggregate(&partition.layout.slabs()[index], &mut aggregate)? {
-                *checksum = checksum.wrapping_sub(slice.checksum(range.clone()));
-                slice.step(round.rates, range.start, &aggregate);
+            let before = slice.checksum(range.clone());
+            if round.apply(index, slice, range.clone(), &mut aggregate)? {
+                *checksum = checksum.wrapping_sub(before);
                 *checksum = checksum.wrapping_add(slice.checksum(range.clone()));
                 *hash = slab_hash(&slice.weights[range]);
             }
@@ -87,6 +99,11 @@ impl OuterModel {
     /// Whether no bit has flipped in the slice since it was loaded. Reads all of it.
     pub fn is_intact(&self) -> bool {
         self.slice.checksum(0..self.slice.weights.len()) == self.checksum
+    }
+
+    /// What it is computed from.
+    pub(super) fn source(&self) -> OuterSource {
+        self.source
     }
 
     /// The first round that has not been applied.
@@ -139,10 +156,8 @@ impl SlabHashes {
     }
 }
 
-fn check_memory(setup: &OuterSetup, size: usize, place: RankPlace) -> Result<(), Error> {
-    let owned = setup.format.partition(size).owned_elements(place).len();
-    let needed = owned as u64 * setup.format.state_bytes;
+fn check_memory(dims: &Dims, needed: u64) -> Result<(), Error> {
     let Some(free) = available_bytes().filter(|&free| free < needed) else { return Ok(()) };
-    let parameters = setup.format.dims(size).trainable_parameters();
+    let parameters = dims.trainable_parameters();
     Err(Error::LittleMemory { parameters, needed_mib: needed >> 20, free_mib: free >> 20 })
 }

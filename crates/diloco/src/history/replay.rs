@@ -9,10 +9,12 @@ use neuroshard_protocol::ClosedRound;
 use neuroshard_train::model::{GrownState, Growth, fill_initial_weight};
 
 use super::initial_weights::InitialWeights;
-use super::round::{Locate, OpenRound};
+use super::round::{Locate, LocateStep, Locator, OpenRound};
 use super::setup::slab_hash;
+use super::slab_file::SlabWriter;
 use super::snapshot::SnapshotFile;
-use super::{Error, OuterSetup, OuterStep, SnapshotWriter};
+use super::step_file::StepFile;
+use super::{Error, OuterSetup, OuterSource, OuterStep, SnapshotWriter};
 use crate::diloco::{OuterState, RankPlace};
 
 /// The files from which an outer state follows.
@@ -28,6 +30,33 @@ pub struct ReplayInputs<'a> {
     pub locate: Locate<'a>,
 }
 
+/// The files from which a volunteer's outer weights follow.
+#[derive(Clone, Copy)]
+pub struct StepInputs<'a> {
+    /// The round before which the snapshot was taken. 0: the initial state.
+    pub first: u64,
+    /// A whole snapshot or a volunteer's own, or the initial weights unless they are random.
+    pub snapshot: &'a Path,
+    /// The rounds from `first` on.
+    pub rounds: &'a [ClosedRound],
+    /// Finds the step file of a round that has one.
+    pub locate: LocateStep<'a>,
+}
+
+/// The files that a host reads and writes for one round.
+#[derive(Clone, Copy)]
+pub struct RoundFiles<'a> {
+    /// The whole snapshot before the round, or the initial weights unless they are random.
+    pub state: &'a Path,
+    pub closed: &'a ClosedRound,
+    /// Finds the file of an update.
+    pub locate: Locate<'a>,
+    /// Receives the coded step, if the round has one.
+    pub step: &'a Path,
+    /// Receives the whole snapshot after the round. It may be `state`.
+    pub next_state: &'a Path,
+}
+
 /// What [`OuterSetup::stream`] has computed.
 #[derive(Clone, Debug, Default)]
 pub struct StreamedStates {
@@ -40,6 +69,7 @@ pub struct StreamedStates {
 /// A state, and the rounds after it that have the same model size.
 pub(super) struct Replay {
     pub setup: OuterSetup,
+    pub source: OuterSource,
     base: Base,
     pub size: usize,
     /// The round after `base`.
@@ -71,28 +101,66 @@ impl OuterSetup {
         inputs: ReplayInputs<'_>,
         out: Option<&Path>,
     ) -> Result<StreamedStates, Error> {
-        let mut replay = Replay::new(self, inputs, RankPlace::SINGLE)?;
-        let mut states = <_>::default();
-        let writer = out.map(|path| SnapshotWriter::create(self, path, replay.next(), replay.size));
-        let mut writer = writer.transpose()?;
-        replay.stream(writer.as_mut(), inputs.rounds.is_empty(), &mut states)?;
-        if let Some(writer) = writer {
-            writer.finish()?;
+        let ReplayInputs { first, snapshot, rounds, locate } = inputs;
+        let locator = Locator::Updates(locate);
+        Replay::new(self, first, snapshot, rounds, locator, RankPlace::SINGLE)?
+            .write(rounds.is_empty(), out)
+    }
+
+    /// Like [`Self::stream`], but from coded steps. The snapshot in `out` has only the weights.
+    ///
+    /// # Errors
+    /// [`Error::Uncoded`] if a round has an outer step that is not coded.
+    pub fn follow_steps(
+        &self,
+        inputs: StepInputs<'_>,
+        out: Option<&Path>,
+    ) -> Result<StreamedStates, Error> {
+        let StepInputs { first, snapshot, rounds, locate } = inputs;
+        Replay::new(self, first, snapshot, rounds, Locator::Steps(locate), RankPlace::SINGLE)?
+            .write(rounds.is_empty(), out)
+    }
+
+    /// Like [`Self::stream`] for one round, and also writes its coded step, if it has one. The step
+    /// appears before the next state does, so after a crash the round can be applied again.
+    pub fn apply_round(&self, files: RoundFiles<'_>) -> Result<StreamedStates, Error> {
+        let RoundFiles { state, closed, locate, step, next_state } = files;
+        let locator = Locator::Updates(locate);
+        let replay = Replay::open(self, closed.plan.round, state, OuterSource::Updates)?;
+        let mut round = replay.open_round(closed, locator, RankPlace::SINGLE)?;
+        if closed.has_step() {
+            round.step_writer = Some(StepFile::create(self, step, &closed.plan)?);
         }
-        Ok(states)
+        replay.followed_by(closed, round)?.write(false, Some(next_state))
     }
 }
 
 impl Replay {
-    /// Opens the files. See [`OpenRound::new`] for `place`.
+    /// Opens the snapshot before round `first`, and the files of the `rounds` from that one on.
+    /// See [`OpenRound::new`] for `place`.
     pub fn new(
         setup: &OuterSetup,
-        inputs: ReplayInputs<'_>,
+        first: u64,
+        snapshot: &Path,
+        rounds: &[ClosedRound],
+        locator: Locator<'_>,
         place: RankPlace,
     ) -> Result<Self, Error> {
-        let ReplayInputs { first, snapshot, .. } = inputs;
+        let start = Self::open(setup, first, snapshot, locator.source())?;
+        rounds.iter().try_fold(start, |replay, closed| {
+            let round = replay.open_round(closed, locator, place)?;
+            replay.followed_by(closed, round)
+        })
+    }
+
+    fn open(
+        setup: &OuterSetup,
+        first: u64,
+        snapshot: &Path,
+        source: OuterSource,
+    ) -> Result<Self, Error> {
         let (size, base) = if first > 0 {
-            let file = SnapshotFile::open(setup, snapshot, first)?;
+            let file = SnapshotFile::open(setup, source, snapshot, first)?;
             (file.size, Base::Snapshot(file))
         } else if setup.initial_weights.is_some() {
             let file = InitialWeights::open(&setup.storage, snapshot, setup.format.dims(0))?;
@@ -100,30 +168,66 @@ impl Replay {
         } else {
             (0, Base::Initial)
         };
-        let mut replay = Self::from_base(setup, base, size, first);
-        for (closed, next) in inputs.rounds.iter().zip(first..) {
-            let plan = &closed.plan;
-            let size = replay.size;
-            if (plan.round, usize::from(plan.size)) != (next, size) {
-                return Err(Error::OutOfOrder { round: plan.round, next });
-            }
-            replay.rounds.push(OpenRound::new(setup, closed, inputs.locate, place)?);
-            if closed.grows {
-                let step = plan.first_step.saturating_add(plan.steps);
-                let from = *setup.format.dims(size);
-                let to = *setup.format.dims(size + 1);
-                let growth = Growth::at_step(from, to, setup.plan.seed, step);
-                let exceeded = || ValidationErrors::single("federation.max_growths", "is exceeded");
-                let growth = growth.ok_or_else(|| Error::Genesis(exceeded()))?;
-                let base = Base::Grown(Box::new((growth, CachedReplay::new(replay))));
-                replay = Self::from_base(setup, base, size + 1, next + 1);
-            }
-        }
-        Ok(replay)
+        Ok(Self::from_base(setup, source, base, size, first))
     }
 
-    fn from_base(setup: &OuterSetup, base: Base, size: usize, first: u64) -> Self {
-        Self { setup: setup.clone(), base, size, first, rounds: vec![], aggregate: vec![] }
+    /// Opens the files of the next round.
+    fn open_round(
+        &self,
+        closed: &ClosedRound,
+        locator: Locator<'_>,
+        place: RankPlace,
+    ) -> Result<OpenRound, Error> {
+        let plan = &closed.plan;
+        if (plan.round, usize::from(plan.size)) != (self.next(), self.size) {
+            return Err(Error::OutOfOrder { round: plan.round, next: self.next() });
+        }
+        OpenRound::new(&self.setup, closed, locator, place)
+    }
+
+    /// Appends the next round, and the growth after it if there is one.
+    fn followed_by(mut self, closed: &ClosedRound, round: OpenRound) -> Result<Self, Error> {
+        self.rounds.push(round);
+        if !closed.grows {
+            return Ok(self);
+        }
+        let setup = self.setup.clone();
+        let (source, size, next) = (self.source, self.size, self.next());
+        let step = closed.plan.first_step.saturating_add(closed.plan.steps);
+        let from = *setup.format.dims(size);
+        let to = *setup.format.dims(size + 1);
+        let growth = Growth::at_step(from, to, setup.plan.seed, step);
+        let exceeded = || ValidationErrors::single("federation.max_growths", "is exceeded");
+        let growth = growth.ok_or_else(|| Error::Genesis(exceeded()))?;
+        let base = Base::Grown(Box::new((growth, CachedReplay::new(self))));
+        Ok(Self::from_base(&setup, source, base, size + 1, next))
+    }
+
+    fn from_base(
+        setup: &OuterSetup,
+        source: OuterSource,
+        base: Base,
+        size: usize,
+        first: u64,
+    ) -> Self {
+        Self { setup: setup.clone(), source, base, size, first, rounds: vec![], aggregate: vec![] }
+    }
+
+    /// Whether the state has a momentum.
+    pub fn has_momentum(&self) -> bool {
+        self.source == OuterSource::Updates && self.setup.settings.has_momentum()
+    }
+
+    /// Computes all slabs, and writes the last state to `out`. See [`Self::stream`] for `has_base`.
+    fn write(mut self, has_base: bool, out: Option<&Path>) -> Result<StreamedStates, Error> {
+        let create = |path| {
+            SnapshotWriter::for_source(&self.setup, self.source, path, self.next(), self.size)
+        };
+        let mut writer = out.map(create).transpose()?;
+        let mut states = StreamedStates::default();
+        self.stream(writer.as_mut(), has_base, &mut states)?;
+        writer.map(SnapshotWriter::finish).transpose()?;
+        Ok(states)
     }
 
     /// The round after the last.
@@ -139,13 +243,14 @@ impl Replay {
         out: &mut OuterState,
         mut visit: impl FnMut(Option<usize>, &[f32]),
     ) -> Result<(), Error> {
-        let OuterSetup { settings, format, plan, .. } = &self.setup;
+        let has_momentum = self.has_momentum();
+        let OuterSetup { format, plan, .. } = &self.setup;
         let layout = format.layout(self.size);
         let slab = &layout.slabs()[index];
         let name = &layout.tensors()[slab.tensor].name;
         let first = layout.within_tensor(slab).start;
         out.weights.resize(slab.range.len(), 0.0);
-        out.momentum.resize(if settings.has_momentum() { slab.range.len() } else { 0 }, 0.0);
+        out.momentum.resize(if has_momentum { slab.range.len() } else { 0 }, 0.0);
         match &mut self.base {
             Base::Initial => {
                 let init = plan.initialization();
@@ -156,14 +261,17 @@ impl Replay {
                 file.read(name, first, &mut out.weights)?;
                 out.momentum.fill(0.0);
             }
-            Base::Snapshot(file) => file.read(format, index, out)?,
+            Base::Snapshot(file) => {
+                file.read(format, index, out)?;
+                if !has_momentum {
+                    out.momentum.clear();
+                }
+            }
             Base::Grown(grown) => grown.1.grow(&grown.0, name, first, out)?,
         }
         visit(None, &out.weights);
         for (number, round) in self.rounds.iter_mut().enumerate() {
-            if round.aggregate(slab, &mut self.aggregate)? {
-                out.step(round.rates, 0, &self.aggregate);
-            }
+            round.apply(index, out, 0..slab.range.len(), &mut self.aggregate)?;
             visit(Some(number), &out.weights);
         }
         Ok(())
@@ -204,7 +312,9 @@ impl Replay {
         if has_base {
             states.hashes.push(setup.state_hash(self.first, before.finish()));
         }
-        for (round, hasher) in self.rounds.iter().zip(after) {
+        for (round, hasher) in self.rounds.iter_mut().zip(after) {
+            // A growth computes these slabs again, which must not be written again.
+            round.step_writer.take().map(SlabWriter::finish).transpose()?;
             states.hashes.push(hasher.finish());
             states.steps.push(round.outcome());
         }

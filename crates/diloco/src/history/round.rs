@@ -1,27 +1,53 @@
-//! A closed round with its updates on disk, which is aggregated one slab at a time.
+//! A closed round with its updates or its coded step on disk, which is applied one slab at a time.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files;
 use neuroshard_protocol::{AcceptedUpdate, BlobRef, ClosedRound};
 
+use super::slab_file::SlabWriter;
+use super::step_file::StepFile;
 use super::{Error, OuterSetup};
 use crate::aggregate::{self, AggregationStats, Input, RoundLimits, Rule, UpdateStats};
 use crate::codec;
 use crate::codec::{Slab, UpdateFile};
-use crate::diloco::{OuterRates, RankPlace};
+use crate::diloco::{OuterRates, OuterState, RankPlace};
 
 /// Finds the file of an update.
 pub(super) type Locate<'a> = &'a (dyn Fn(BlobRef) -> PathBuf + Sync);
 
-/// A round whose updates are being read.
+/// Finds the file with the coded step of a round.
+pub(super) type LocateStep<'a> = &'a (dyn Fn(u64) -> PathBuf + Sync);
+
+/// What an outer state is computed from. Both give the same weights.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OuterSource {
+    /// The updates of all members, which are aggregated. This is an invited member's way.
+    Updates,
+    /// The coded outer steps, which need no momentum. This is a volunteer's way.
+    Steps,
+}
+
+/// Finds the files of rounds.
+#[derive(Clone, Copy)]
+pub(super) enum Locator<'a> {
+    Updates(Locate<'a>),
+    Steps(LocateStep<'a>),
+}
+
+/// A round whose files are being read.
 pub(super) struct OpenRound {
     setup: OuterSetup,
     size: usize,
     limits: RoundLimits,
-    pub rates: OuterRates,
+    rates: OuterRates,
+    /// Empty if the round is taken from its `step`.
     updates: Vec<(AcceptedUpdate, UpdateFile)>,
+    step: Option<StepFile>,
+    /// Receives the coded step. The slabs must then be applied once each, in order.
+    pub step_writer: Option<SlabWriter>,
     stats: AggregationStats,
     skipped: Option<String>,
 }
@@ -35,19 +61,58 @@ pub struct OuterStep {
     pub skipped: Option<String>,
 }
 
+impl Locator<'_> {
+    pub fn source(&self) -> OuterSource {
+        match self {
+            Self::Updates(_) => OuterSource::Updates,
+            Self::Steps(_) => OuterSource::Steps,
+        }
+    }
+}
+
 impl OpenRound {
-    /// Opens the accepted updates. The ranks divide the work of verifying them against their
-    /// receipts, so none may use a result before all have succeeded.
+    /// Opens the accepted updates, or the step. The ranks divide the work of verifying updates
+    /// against their receipts, so none may use a result before all have succeeded.
     pub fn new(
         setup: &OuterSetup,
         closed: &ClosedRound,
-        locate: Locate<'_>,
+        locator: Locator<'_>,
         place: RankPlace,
     ) -> Result<Self, Error> {
-        let format = &setup.format;
+        let mut round = Self {
+            setup: setup.clone(),
+            size: closed.plan.size.into(),
+            limits: setup.limits(closed),
+            rates: setup.settings.round_rates(closed),
+            updates: Vec::new(),
+            step: None,
+            step_writer: None,
+            stats: AggregationStats::default(),
+            skipped: None,
+        };
+        let plan = &closed.plan;
+        match locator {
+            Locator::Updates(locate) => round.open_updates(closed, locate, place)?,
+            Locator::Steps(locate) if closed.has_step() => {
+                round.step = Some(StepFile::open(setup, &locate(plan.round), plan)?);
+            }
+            Locator::Steps(_) if closed.has_aggregate() => {
+                return Err(Error::Uncoded { round: plan.round });
+            }
+            Locator::Steps(_) => {}
+        }
+        Ok(round)
+    }
 
-        let size = closed.plan.size.into();
-        let layout = format.layout(size);
+    fn open_updates(
+        &mut self,
+        closed: &ClosedRound,
+        locate: Locate<'_>,
+        place: RankPlace,
+    ) -> Result<(), Error> {
+        let setup = &self.setup;
+        let format = &setup.format;
+        let layout = format.layout(self.size);
         let share = setup.storage.reader_share(place.rank, place.ranks);
         let open = |(index, update): (usize, &AcceptedUpdate)| {
             let blob = update.receipt.result.update;
@@ -59,16 +124,37 @@ impl OpenRound {
             let file = UpdateFile::open(&setup.storage, &path, format.codec.as_ref(), layout, &id);
             Ok((update.clone(), file.map_err(|source| Error::from_update(&path, source))?))
         };
-        let updates = closed.updates.iter().enumerate().map(open).collect::<Result<_, Error>>()?;
-        let limits = setup.limits(closed);
-        let rates = setup.settings.round_rates(closed);
-        let stats = AggregationStats::default();
-        Ok(Self { setup: setup.clone(), size, limits, rates, updates, stats, skipped: None })
+        self.updates = closed.updates.iter().enumerate().map(open).collect::<Result<_, Error>>()?;
+        Ok(())
+    }
+
+    /// Takes the outer step for slab number `index`, which is `range` of `state`. Returns whether
+    /// there is one. `aggregate` is scratch memory.
+    pub fn apply(
+        &mut self,
+        index: usize,
+        state: &mut OuterState,
+        range: Range<usize>,
+        aggregate: &mut Vec<f32>,
+    ) -> Result<bool, Error> {
+        if let Some(file) = &self.step {
+            state.take_coded_step(range, &file.read(&self.setup, index)?);
+            return Ok(true);
+        }
+        let slab = self.setup.format.layout(self.size).slabs()[index].clone();
+        let moves = self.aggregate(&slab, aggregate)?;
+        let code = if moves { state.step(self.rates, range.start, aggregate) } else { None };
+        if let Some(writer) = &mut self.step_writer {
+            // Zeros are the code of a step that changes no weight.
+            let zeros = || vec![0; codec::step::encoded_bytes(range.len())];
+            writer.add(&[&code.unwrap_or_else(zeros)])?;
+        }
+        Ok(moves)
     }
 
     /// Overwrites `out` with the aggregate of a slab. Returns `false` if there is none, which
     /// depends only on the record of the round.
-    pub fn aggregate(&mut self, slab: &Slab, out: &mut Vec<f32>) -> Result<bool, Error> {
+    fn aggregate(&mut self, slab: &Slab, out: &mut Vec<f32>) -> Result<bool, Error> {
         // An amendment has closed the round. Even the momentum stays as it is.
         if self.updates.is_empty() {
             return Ok(false);

@@ -3,17 +3,16 @@
 //!
 //! Layout (little-endian): a header; then, for each slab, its weights, its momentum if the
 //! optimizer has one, and a CRC-32 of both. A rank can thus check its own slice for damage without
-//! reading the others'.
+//! reading the others'. A volunteer's own snapshots have another format tag, and no momentum.
 
-use std::fs::{self, File};
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::files::{self, StoredFile};
+use neuroshard_base::files::StoredFile;
 
-use super::{Error, OuterSetup};
+use super::slab_file::{SlabWriter, checksum};
+use super::{Error, OuterSetup, OuterSource};
 use crate::diloco::OuterState;
 use crate::genesis::UpdateFormat;
 
@@ -27,11 +26,7 @@ struct Header {
 
 /// Writes a snapshot slab by slab. The file appears only when it is complete.
 #[derive(Debug)]
-pub struct SnapshotWriter {
-    path: PathBuf,
-    file: File,
-    position: u64,
-}
+pub struct SnapshotWriter(SlabWriter);
 
 #[derive(Debug)]
 pub(super) struct SnapshotFile {
@@ -39,50 +34,52 @@ pub(super) struct SnapshotFile {
     file: StoredFile,
     /// How often its model has grown.
     pub size: usize,
+    /// The bytes that it has for each weight.
+    state_bytes: u64,
 }
 
 impl SnapshotWriter {
-    /// Begins the snapshot before round `next`, of a model that has grown `size` times.
+    /// Begins the whole snapshot before round `next`, of a model that has grown `size` times.
     pub fn create(setup: &OuterSetup, path: &Path, next: u64, size: usize) -> Result<Self, Error> {
-        let file = files::create_draft(path)?;
-        let mut writer = Self { path: path.to_owned(), file, position: 0 };
-        let header =
-            Header { format: FORMAT, federation: setup.format.job, next, size: size as u32 };
-        // Writing to memory cannot fail for this type.
-        writer.write(&borsh::to_vec(&header).unwrap_or_default())?;
-        Ok(writer)
+        Self::for_source(setup, OuterSource::Updates, path, next, size)
+    }
+
+    /// Begins the snapshot of a state that follows `source`.
+    pub(super) fn for_source(
+        setup: &OuterSetup,
+        source: OuterSource,
+        path: &Path,
+        next: u64,
+        size: usize,
+    ) -> Result<Self, Error> {
+        let format = match source {
+            OuterSource::Updates => FORMAT,
+            OuterSource::Steps => WEIGHTS_FORMAT,
+        };
+        let header = Header { format, federation: setup.format.job, next, size: size as u32 };
+        SlabWriter::create(path, &header).map(Self)
     }
 
     /// Appends the next slab.
     pub fn add(&mut self, slab: &OuterState) -> Result<(), Error> {
-        let checksum = checksum(self.position, &[&slab.weights, &slab.momentum]);
-        self.write(bytemuck::cast_slice(&slab.weights))?;
-        self.write(bytemuck::cast_slice(&slab.momentum))?;
-        self.write(&checksum)
+        self.0.add(&[bytemuck::cast_slice(&slab.weights), bytemuck::cast_slice(&slab.momentum)])
     }
 
     /// Syncs the file and renames it into place.
     pub fn finish(self) -> Result<(), Error> {
-        Ok(files::publish_file(&self.file, &files::draft_path(&self.path), &self.path)?)
-    }
-
-    fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.position += bytes.len() as u64;
-        Ok(self.file.write_all(bytes).map_err(files::Error::new("write", &self.path))?)
-    }
-}
-
-impl Drop for SnapshotWriter {
-    /// An unfinished snapshot must not keep a disk full.
-    fn drop(&mut self) {
-        _ = fs::remove_file(files::draft_path(&self.path));
+        self.0.finish()
     }
 }
 
 impl SnapshotFile {
-    /// Opens the snapshot before round `next`. The genesis file, not the snapshot, bounds what
-    /// is read.
-    pub fn open(setup: &OuterSetup, path: &Path, next: u64) -> Result<Self, Error> {
+    /// Opens the snapshot before round `next`, for a state that follows `source`. The genesis file,
+    /// not the snapshot, bounds what is read.
+    pub fn open(
+        setup: &OuterSetup,
+        source: OuterSource,
+        path: &Path,
+        next: u64,
+    ) -> Result<Self, Error> {
         let damaged = |what| Err(Error::Damaged { path: path.to_owned(), what });
         let failed = |error| Error::from_io(path, error);
         let file = setup.storage.open(path).map_err(failed)?;
@@ -91,28 +88,35 @@ impl SnapshotFile {
         let header = Header::try_from_slice(&header).map_err(failed)?;
         let size = header.size as usize;
         let length = file.size_bytes().map_err(failed)?;
-        if header.format != FORMAT {
+        let is_whole = header.format == FORMAT;
+        let state_bytes = if is_whole { setup.format.state_bytes } else { WEIGHT_BYTES };
+        let expected = || setup.format.snapshot_length(size, state_bytes);
+        if header.format == WEIGHTS_FORMAT && source == OuterSource::Updates {
+            damaged("it is a volunteer's snapshot, which has no momentum")
+        } else if !is_whole && header.format != WEIGHTS_FORMAT {
             damaged("it is not a snapshot of this version")
         } else if header.federation != setup.format.job {
             Err(Error::OtherFederation { path: path.to_owned() })
         } else if header.next > next {
             // After a rollback, an older file is the snapshot.
             damaged("it belongs to another round")
-        } else if size >= setup.format.sizes() || length != setup.format.snapshot_bytes(size) {
+        } else if size >= setup.format.sizes() || length != expected() {
             damaged("its length is wrong")
         } else {
-            Ok(Self { path: path.to_owned(), file, size })
+            Ok(Self { path: path.to_owned(), file, size, state_bytes })
         }
     }
 
-    /// Reads a slab into `out`, which has its length.
+    /// Reads a slab into `out`, whose weights have its length. The momentum is the stored one.
     pub fn read(
         &self,
         format: &UpdateFormat,
         slab: usize,
         out: &mut OuterState,
     ) -> Result<(), Error> {
-        let start = format.slab_offset(self.size, slab);
+        let start = format.slab_offset(self.size, self.state_bytes, slab);
+        let has_momentum = self.state_bytes > WEIGHT_BYTES;
+        out.momentum.resize(if has_momentum { out.weights.len() } else { 0 }, 0.0);
         let mut stored = [0; 4];
         let weights = &mut out.weights[..];
         let momentum = &mut out.momentum[..];
@@ -133,25 +137,26 @@ impl SnapshotFile {
 impl UpdateFormat {
     /// The length of a snapshot of a model that has grown `size` times, in bytes.
     pub fn snapshot_bytes(&self, size: usize) -> u64 {
-        self.slab_offset(size, self.layout(size).slabs().len())
+        self.snapshot_length(size, self.state_bytes)
     }
 
-    /// The position of a slab in such a snapshot, in bytes.
-    fn slab_offset(&self, size: usize, slab: usize) -> u64 {
+    /// The length of a volunteer's own snapshot of that model, in bytes.
+    pub fn weights_snapshot_bytes(&self, size: usize) -> u64 {
+        self.snapshot_length(size, WEIGHT_BYTES)
+    }
+
+    fn snapshot_length(&self, size: usize, state_bytes: u64) -> u64 {
+        self.slab_offset(size, state_bytes, self.layout(size).slabs().len())
+    }
+
+    /// The position of a slab in a snapshot with `state_bytes` for each weight, in bytes.
+    fn slab_offset(&self, size: usize, state_bytes: u64, slab: usize) -> u64 {
         let elements = self.layout(size).elements_in(&(0..slab)).len() as u64;
-        HEADER_BYTES + elements * self.state_bytes + 4 * slab as u64
+        HEADER_BYTES + elements * state_bytes + 4 * slab as u64
     }
-}
-
-/// The checksum covers the position, so that misplaced data is detected.
-pub(super) fn checksum(position: u64, parts: &[&[f32]]) -> [u8; 4] {
-    let mut crc = crc32fast::Hasher::new();
-    crc.update(&position.to_le_bytes());
-    for part in parts.iter() {
-        crc.update(bytemuck::cast_slice(part));
-    }
-    crc.finalize().to_le_bytes()
 }
 
 const FORMAT: [u8; 4] = *b"NSO6";
+const WEIGHTS_FORMAT: [u8; 4] = *b"NSV1";
+const WEIGHT_BYTES: u64 = 4;
 const HEADER_BYTES: u64 = 48;

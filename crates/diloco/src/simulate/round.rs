@@ -15,7 +15,8 @@ use super::{Error, FaultyMembers, MemberFault, Scenario};
 use crate::aggregate::{Aggregator, DriftSampler, RoundLimits};
 use crate::codec::{self, Codec, Update, UpdateId, UpdateReader};
 use crate::diloco::{
-    self, Cluster, ClusterSetup, OuterState, Received, Settings, SlabPartition, StepAssignment,
+    self, Cluster, ClusterSetup, OuterRates, OuterState, Received, Settings, SlabPartition,
+    StepAssignment,
 };
 
 /// Encoded updates, by cluster.
@@ -260,8 +261,11 @@ impl<'a> Simulation<'a> {
         let codec = self.codec.as_ref();
         let layout = &self.partition.layout;
         let aggregated = diloco::aggregate_round(&rule, limits, &id, codec, layout, &received)?;
-        let rates = self.settings.round_rates(closed);
-        self.outer.step(rates, 0, &aggregated.aggregate);
+        let is_coded = self.scenario.has_places;
+        let rates = OuterRates { is_coded, ..self.settings.round_rates(closed) };
+        for slab in layout.slabs() {
+            self.outer.step(rates, slab.range.start, &aggregated.aggregate[slab.range.clone()]);
+        }
         Ok(())
     }
 

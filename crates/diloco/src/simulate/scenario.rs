@@ -15,6 +15,9 @@ pub struct Scenario {
     /// The settings that affect training. Its members are the simulated clusters.
     pub genesis: Genesis,
     pub faulty: Option<FaultyMembers>,
+    /// Whether the federation has places for volunteers, so that its outer steps are coded. The
+    /// places stay empty and take no data, so nothing else differs from a run without them.
+    pub has_places: bool,
     /// Whether all clusters form one data-parallel job instead of a federation.
     pub is_synchronous: bool,
     /// The number of rounds between evaluations. With 0, only the final weights are evaluated.
@@ -78,7 +81,7 @@ impl Scenario {
             members: members.map_or_else(|| trainers(genesis), equal_members),
             ..Genesis::default()
         };
-        Ok(Self { genesis, faulty: None, is_synchronous: false, eval_every: 1 })
+        Ok(Self { genesis, faulty: None, has_places: false, is_synchronous: false, eval_every: 1 })
     }
 
     /// The same scenario with these faulty members.

@@ -219,7 +219,7 @@ fn read_limited_json<T: DeserializeOwned>(path: &Path, max_bytes: u64) -> Result
 }
 
 /// The format version of the spool's files.
-const VERSION: &str = "1";
+const VERSION: &str = "2";
 const MAX_VERSION_BYTES: u64 = 32;
 const VERSION_FILE: &str = "version";
 /// Holds a directory for each audit and each dispute, with its lock and its result.

@@ -1,4 +1,4 @@
-//! Update compression, the drift limit, snapshots, and Merkle openings of the history.
+//! Update compression, the drift limit, snapshots, coded steps, and Merkle openings of the history.
 
 mod codec;
 mod drift;
@@ -8,3 +8,4 @@ mod federation;
 mod mutations;
 mod sequences;
 mod snapshot;
+mod steps;

@@ -23,18 +23,20 @@ use neuroshard_train::model::{self, GrownState, Growth};
 use crate::mutations::assert_binding;
 
 /// A history of random updates, and the outer state that plain loops compute from them.
-struct Run {
-    temp: tempfile::TempDir,
-    genesis: Genesis,
-    setup: OuterSetup,
-    history: History,
-    rounds: Vec<ClosedRound>,
-    expected: OuterState,
-    size: usize,
+pub struct Run {
+    pub temp: tempfile::TempDir,
+    pub genesis: Genesis,
+    pub setup: OuterSetup,
+    pub history: History,
+    pub rounds: Vec<ClosedRound>,
+    pub expected: OuterState,
+    pub size: usize,
+    /// Whether the next rounds have coded steps.
+    pub is_step_coded: bool,
 }
 
 impl Run {
-    fn new(vocab: usize, change: impl FnOnce(&mut Genesis)) -> Self {
+    pub fn new(vocab: usize, change: impl FnOnce(&mut Genesis)) -> Self {
         let mut genesis = Genesis { members: vec![GenesisMember::default()], ..Genesis::default() };
         let dims = genesis.model.dims().unwrap();
         // Rows of this width straddle the end of a slab.
@@ -45,16 +47,25 @@ impl Run {
         let temp = tempfile::tempdir().unwrap();
         let history = History::create(temp.path()).unwrap();
         let expected = history.load(&setup, 0..0).unwrap().slice().clone();
-        Self { temp, genesis, setup, history, rounds: Vec::new(), expected, size: 0 }
+        Self {
+            temp,
+            genesis,
+            setup,
+            history,
+            rounds: Vec::new(),
+            expected,
+            size: 0,
+            is_step_coded: false,
+        }
     }
 
     /// Closes a round with two updates.
-    fn close(&mut self) {
+    pub fn close(&mut self) {
         self.close_with(2);
     }
 
     /// Closes a round as an amendment does.
-    fn close_empty(&mut self, grows: bool) {
+    pub fn close_empty(&mut self, grows: bool) {
         let plan = self.plan(self.rounds.len() as u64);
         let closed = ClosedRound { plan, grows, byzantine_weight: 0, updates: Vec::new() };
         self.history.add_round(&closed, |_| None).unwrap();
@@ -65,7 +76,7 @@ impl Run {
     }
 
     /// Closes a round with `updates` updates, at most six. Returns its outer momentum.
-    fn close_with(&mut self, updates: u64) -> f32 {
+    pub fn close_with(&mut self, updates: u64) -> f32 {
         let round = self.rounds.len() as u64;
         let format = self.setup.format().clone();
         let codec = self.genesis.codec.codec();
@@ -97,18 +108,24 @@ impl Run {
         let plan = self.plan(round);
         let accepted = received.iter().map(|it| self.store(round, it)).collect();
         let closed = ClosedRound { plan, grows: false, byzantine_weight: 0, updates: accepted };
-        self.history
-            .add_round(&closed, |hash| Some(self.temp.path().join(hash.to_string())))
-            .unwrap();
         self.rounds.push(closed);
+        self.rewrite(round as usize);
         let rule = Aggregator::new(&self.genesis.aggregate);
         let limits = RoundLimits::default();
         let aggregated =
             aggregate_round(&rule, limits, &id, codec.as_ref(), layout, &received).unwrap();
         let settings = self.genesis.outer_settings().unwrap();
         let rates = settings.round_rates(&self.rounds[self.rounds.len() - 1]);
-        self.expected.step(rates, 0, &aggregated.aggregate);
+        for slab in layout.slabs() {
+            self.expected.step(rates, slab.range.start, &aggregated.aggregate[slab.range.clone()]);
+        }
         rates.momentum
+    }
+
+    /// Writes a round to the history.
+    pub fn rewrite(&self, round: usize) {
+        let locate = |hash: Hash| Some(self.temp.path().join(hash.to_string()));
+        self.history.add_round(&self.rounds[round], locate).unwrap();
     }
 
     fn plan(&self, round: u64) -> RoundPlan {
@@ -119,7 +136,15 @@ impl Run {
             lr: None,
         };
         let size = self.size as u8;
-        RoundPlan { round, first_step: 0, steps: 9, size, schedule, sources: Vec::new() }
+        RoundPlan {
+            round,
+            first_step: 0,
+            steps: 9,
+            size,
+            schedule,
+            sources: Vec::new(),
+            is_step_coded: self.is_step_coded,
+        }
     }
 
     fn store(&self, round: u64, received: &Received) -> AcceptedUpdate {
@@ -181,12 +206,12 @@ impl Run {
         self.setup.stream(inputs, Some(&self.snapshot(end)))
     }
 
-    fn snapshot(&self, round: u64) -> PathBuf {
+    pub fn snapshot(&self, round: u64) -> PathBuf {
         self.history.snapshot_path(round)
     }
 
     /// Checks a node, and three ranks that follow the rounds one by one.
-    fn check(&self) {
+    pub fn check(&self) {
         let end = self.rounds.len() as u64;
         let hashes =
             [self.stream(0, 1).unwrap().hashes, self.stream(1, end).unwrap().hashes].concat();

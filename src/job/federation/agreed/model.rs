@@ -1,6 +1,5 @@
 //! The model that the members of a federation have agreed on, read from a node's directory.
 
-use std::ops::Range;
 use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
@@ -25,13 +24,6 @@ use crate::job::{Error, attachments, plan_for};
 /// The history of the node in `dir`.
 pub fn node_history(dir: &Path) -> History {
     History::new(&dir.join(SPOOL).join(Spool::HISTORY))
-}
-
-/// The newest snapshot in a node's history, and the rounds after it that are there.
-fn newest_rounds(history: &History) -> Result<Range<u64>, Error> {
-    let first = history.snapshots()?.pop().unwrap_or(0);
-    let present = history.rounds()?;
-    Ok(first..(first..).find(|n| present.binary_search(n).is_err()).unwrap_or(first))
 }
 
 /// The agreed weights, ready to compute.
@@ -72,10 +64,10 @@ impl AgreedModel {
         })
     }
 
-    /// Loads the weights after the last round that the node in `dir` has. It may be running.
+    /// Loads the newest weights that the node in `dir` has. It may be running.
     pub fn read(&mut self, dir: &Path) -> Result<(), Error> {
         let history = node_history(dir);
-        let outer = history.load(&self.outer, newest_rounds(&history)?)?;
+        let outer = history.load_newest(&self.outer)?;
         self.kept = model_files(&self.genesis, &history)?;
         let dims = *outer.dims();
         let last = history.rounds()?.pop().map(|last| history.closed(last)).transpose()?;

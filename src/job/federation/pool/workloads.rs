@@ -224,7 +224,7 @@ fn derive_for_pool(start: &mut Start) -> Result<(), Error> {
 fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
     let MemberRun { dir, genesis, config, role, idle, started, .. } = member;
     let federated = FederatedJob::with_settings(genesis, config)?;
-    let bytes_per_parameter = genesis.outer_bytes_per_parameter()?;
+    let bytes_per_parameter = genesis.outer_bytes_from(spool.history().source()?)?;
     let host_state = HostState::StageOuterState(bytes_per_parameter);
     let job = |size| Ok(JobShape { host_state, ..federated.plan_at(genesis, size)?.job_shape() });
     let sizes = (0..=genesis.federation.max_growths.unwrap_or(0)).map(job);

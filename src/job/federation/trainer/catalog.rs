@@ -30,6 +30,8 @@ use crate::job::{Error, Rank, RankMesh, check_gpu_heads, memory_of_ranks, place_
 pub(crate) struct JobCatalog<'a> {
     genesis: &'a Genesis,
     history: History,
+    /// The host memory of the outer loop, in bytes per parameter.
+    outer_bytes: u64,
     rank: &'a Rank,
     kernels: Arc<dyn Kernels>,
     pub ranks: RankMesh,
@@ -78,9 +80,11 @@ impl<'a> JobCatalog<'a> {
         let kernels = device.kernels;
         let memory = memory_of_ranks(public.plan(), &ranks.mesh, kernels.as_ref())?;
         let has_gpus = Devices::gather(rank, kernels.as_ref())?.has_gpus();
+        let source = rank.agree(history.source())?;
         Ok(Self {
             genesis,
             history: history.clone(),
+            outer_bytes: genesis.outer_bytes_from(source)?,
             rank,
             kernels,
             ranks,
@@ -172,7 +176,7 @@ impl<'a> JobCatalog<'a> {
         if self.has_gpus {
             check_gpu_heads(plan.precision, plan.dims.head_dim)?;
         }
-        let bytes_per_parameter = self.genesis.outer_bytes_per_parameter()?;
+        let bytes_per_parameter = self.outer_bytes;
         let outer_state = HostState::OuterState { bytes_per_parameter };
         if self.has_gpus && !self.rank.is_in_pool() {
             // Larger micro-batches are faster, but must not take the memory that an audit needs.

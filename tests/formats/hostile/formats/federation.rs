@@ -7,15 +7,16 @@ use std::sync::LazyLock;
 use borsh::BorshDeserialize;
 use neuroshard::job::{ChainError, verify_chain};
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_diloco::codec;
 use neuroshard_diloco::dispute::{FraudProof, TraceProgram, Turn};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{
     self, Bundle, History, InitialOpening, OuterOpening, OuterReader, OuterSetup, ReplayInputs,
-    WEIGHTS_FILE,
+    RoundFiles, StepInputs, WEIGHTS_FILE,
 };
 use neuroshard_node::node::ChainFile;
 use neuroshard_protocol::{
-    Action, BlobRef, Block, CertifiedLedger, Ledger, Move, Payload, Rules, Transaction,
+    Action, BlobRef, Block, CertifiedLedger, ClosedRound, Ledger, Move, Payload, Rules, Transaction,
 };
 
 use super::{CPU, GOLDEN, Outcome, dir_of, ensure, read_genesis};
@@ -178,6 +179,42 @@ pub fn update(path: &Path) -> Outcome {
     let snapshot = &HISTORY.snapshot_path(2);
     SETUP.stream(ReplayInputs { first: 2, snapshot, rounds: &[round], locate }, None)?;
     Ok(())
+}
+
+/// A round of the golden history, as if the federation had places.
+fn coded_round() -> ClosedRound {
+    let mut closed = HISTORY.require_closed(2).unwrap();
+    closed.plan.is_step_coded = true;
+    closed
+}
+
+pub fn write_example_step(dir: &Path) {
+    let locate = &|blob: BlobRef| HISTORY.update_path(blob.hash);
+    let [step, next_state] = &["step", "next-state"].map(|name| dir.join(name));
+    let state = &HISTORY.snapshot_path(2);
+    let closed = &coded_round();
+    SETUP.apply_round(RoundFiles { state, closed, locate, step, next_state }).unwrap();
+}
+
+/// A coded outer step from a volunteer's host, which can compute the checksums too.
+pub fn step(path: &Path) -> Outcome {
+    let mut bytes = fs::read(path)?;
+    let mut start = 48;
+    for slab in SETUP.format().layout(0).slabs() {
+        let end = start + codec::step::encoded_bytes(slab.range.len());
+        let Some(code) = bytes.get(start..end).filter(|_| end + 4 <= bytes.len()) else { break };
+        let mut checksum = flate2::Crc::new();
+        checksum.update(&[&(start as u64).to_le_bytes(), code].concat());
+        bytes[end..end + 4].copy_from_slice(&checksum.sum().to_le_bytes());
+        start = end + 4;
+    }
+    fs::write(path, bytes)?;
+    let rounds = &[coded_round()];
+    let snapshot = &HISTORY.snapshot_path(2);
+    let inputs = StepInputs { first: 2, snapshot, rounds, locate: &|_| path.to_owned() };
+    let followed = SETUP.follow_steps(inputs, None);
+    assert_eq!(SETUP.check_step(path, &rounds[0].plan).is_ok(), followed.is_ok());
+    Ok(followed.map(drop)?)
 }
 
 /// The blocks of the golden chain, and then one with each kind of transaction.

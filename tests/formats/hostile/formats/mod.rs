@@ -78,6 +78,7 @@ pub const FORMATS: &[Format] = &[
     Format { path: "hf/model.safetensors", read: hugging_face },
     Format { path: "history/rounds/000000000002", read: federation::round },
     Format { path: "history/snapshots/000000000002", read: federation::snapshot },
+    Format { path: "history/step", read: federation::step },
     Format { path: "history/update", read: federation::update },
     Format { path: "input/chat-layouts.json", read: input },
     Format { path: "input/chats.jsonl", read: input },
@@ -179,6 +180,7 @@ pub fn write_examples(root: &Path) {
         "dispute/initial-opening",
         &federation::example_initial_opening(&root.join("pretrained")),
     );
+    federation::write_example_step(&root.join("history"));
     write("p2p/identity", b"1.0.0 1 0123abcd");
     write("serve/headers", b"host:[::1]:80\norigin:http://page\naccess-control-request-headers:a");
     checkpoints::add_parent(&root.join("checkpoint"));

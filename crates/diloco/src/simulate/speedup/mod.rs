@@ -27,6 +27,8 @@ pub struct SpeedupStudy<'a> {
 pub struct SpeedupReport {
     /// The size of the federation. A member counts once for each of its batches per step.
     pub members: usize,
+    /// [`Scenario::has_places`].
+    pub has_places: bool,
     pub federation: Curve,
     /// One trainer with the batches of all members.
     pub synchronous: Curve,
@@ -89,6 +91,7 @@ impl<'a> SpeedupStudy<'a> {
         let alone = self.bracket(search, recipe, members, losses)?;
         Ok(SpeedupReport {
             members,
+            has_places: federation.has_places,
             alone_loss,
             tuned_lr_factor: recipe.lr_factor(),
             speedup: speedup(&alone, together.final_loss(), steps),

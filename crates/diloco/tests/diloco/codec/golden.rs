@@ -2,7 +2,7 @@
 //! (scripts/golden/make_updates.py).
 
 use neuroshard_base::crypto::{Hash, PeerId};
-use neuroshard_diloco::codec::{CodecKind, Codes, Layout, Update, UpdateId, encode};
+use neuroshard_diloco::codec::{CodecKind, Codes, Layout, Update, UpdateId, encode, step};
 
 use super::{codec, next};
 
@@ -75,9 +75,18 @@ fn check_update(codec_name: &str, tensors: &str, values: &[f32], expected: &str)
     Update::parse(&bytes(expected), codec.as_ref(), &layout, &about).unwrap();
 }
 
+/// `negated` is the CRC-32 of the weights that the step leaves of zeros.
+fn check_step(values: &[f32], expected: &str, negated: &str) {
+    assert_eq!(hex(&step::encode(values)), expected, "{values:?}");
+    let mut weights = vec![0.0; values.len()];
+    step::subtract(&bytes(expected), &mut weights);
+    let checksum = crc32fast::hash(bytemuck::cast_slice(&weights));
+    assert_eq!(format!("{checksum:08x}"), negated, "{values:?}");
+}
+
 #[test]
 fn an_independent_implementation_produces_the_same_bytes() {
-    let mut counts = [0; 2];
+    let mut counts = [0; 3];
     for line in include_str!("../../../../../tests/golden/updates.txt")
         .lines()
         .filter(|l| !l.starts_with('#'))
@@ -91,10 +100,14 @@ fn an_independent_implementation_produces_the_same_bytes() {
                 check_update(codec, tensors, &input(values), expected);
                 counts[1] += 1;
             }
+            ["step", values, expected, negated] => {
+                check_step(&input(values), expected, negated);
+                counts[2] += 1;
+            }
             _ => panic!("{line}"),
         }
     }
-    assert!(counts[0] > 60 && counts[1] == 4, "{counts:?} lines");
+    assert!(counts[0] > 60 && counts[1] == 4 && counts[2] > 20, "{counts:?} lines");
     assert!(
         include_str!("../../../../../docs/reference/codecs.md").contains("f9 b7 0c c8"),
         "the example's block"

@@ -5,7 +5,7 @@ use neuroshard_diloco::codec::{CHUNK, CodecKind, Codes, Error, MAX_EXPONENT};
 
 use super::codec;
 
-fn normal(elements: usize, std: f64) -> Vec<f32> {
+pub fn normal(elements: usize, std: f64) -> Vec<f32> {
     let mut values = vec![0.0; elements];
     fill_normal(Address { seed: 3, purpose: Purpose::Test, step: 0, index: 0 }, std, &mut values);
     values
@@ -24,7 +24,7 @@ fn round_trip(values: &[f32]) -> (Vec<u8>, Vec<f32>) {
 }
 
 /// The squared error relative to the sum of squares.
-fn relative_error(values: &[f32], decoded: &[f32]) -> f64 {
+pub fn relative_error(values: &[f32], decoded: &[f32]) -> f64 {
     let errors = values.iter().zip(decoded).map(|(x, d)| (f64::from(*x) - f64::from(*d)).powi(2));
     errors.sum::<f64>() / values.iter().map(|x| f64::from(*x).powi(2)).sum::<f64>()
 }

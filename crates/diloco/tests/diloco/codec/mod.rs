@@ -9,6 +9,7 @@ mod int2;
 mod mutations;
 mod properties;
 mod sizes;
+mod step;
 mod streams;
 
 use neuroshard_diloco::codec::{Codec, CodecKind, Config};

@@ -153,6 +153,7 @@ mod tests {
                 size: 0,
                 schedule,
                 sources: Vec::new(),
+                is_step_coded: false,
             };
             let updates = claims.iter().map(|&(loss, weight)| update(loss, weight)).collect();
             median_loss(&ClosedRound { plan, grows: false, byzantine_weight: 0, updates })

@@ -238,12 +238,16 @@ impl Rounds {
             size: charter.model_size,
             schedule: SchedulePosition { batches_before, batches_per_step, total_batches, lr },
             sources: charter.sources.clone(),
+            is_step_coded: charter.members.total_places() > 0,
         };
+        let is_regular = round > 0 && round.is_multiple_of(rules.snapshot_rounds);
+        // Volunteers follow only coded steps, so they need a snapshot after the last other one.
+        let is_snapshot_due = is_regular || plan.is_step_coded && self.has_uncoded_step(round);
         let record = RoundRecord {
             plan,
             closed: None,
             is_cancelled: false,
-            is_snapshot_due: round > 0 && round.is_multiple_of(rules.snapshot_rounds),
+            is_snapshot_due,
             snapshot: None,
             snapshot_votes: BTreeMap::new(),
             counted_before: self.counted_batches,
@@ -253,5 +257,18 @@ impl Rounds {
             slots: charter.members.total_shares() + charter.members.total_places(),
         };
         self.records.insert(round, record);
+    }
+
+    /// Whether an outer step that is not coded lies between the last snapshot and `round`.
+    fn has_uncoded_step(&self, round: u64) -> bool {
+        for (_, record) in self.records.range(..round).rev() {
+            if record.closed.as_ref().is_some_and(|it| it.has_aggregate() && !it.has_step()) {
+                return true;
+            }
+            if record.is_snapshot_due || record.snapshot.is_some() {
+                break;
+            }
+        }
+        false
     }
 }
