@@ -27,7 +27,7 @@ impl Federation {
 #[test]
 fn a_volunteer_follows_steps_through_a_restart_a_growth_and_a_rollback() {
     let sets = ["federation.max_growths=1", "federation.snapshot_rounds=8"];
-    let mut federation = Federation::with(35, 1, &sets);
+    let mut federation = Federation::with(33, 1, &sets);
     federation.start_all();
     // These rounds have no coded steps.
     federation.wait_for_rounds(0, 2);

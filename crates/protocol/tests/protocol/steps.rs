@@ -21,6 +21,7 @@ fn with_volunteer(invited: usize) -> Federation {
     rules.max_members = 32;
     let mut f = Federation::new(&rules);
     f.keys = (0..=invited).map(key).collect();
+    f.variants.push(0);
     let application = PlaceApplication::new(&key(invited), rules.federation, f.id(HOST));
     let admit = [(0, (application, CodeKind::Public))].into();
     f.block([(HOST, Payload::Host { round: 0, admit, dismiss: [].into() })]);
