@@ -35,7 +35,8 @@ fn a_volunteer_follows_steps_through_a_restart_a_growth_and_a_rollback() {
     let address = printed.split_whitespace().last().unwrap().trim_matches('\'');
     let dir = federation.dir(VOLUNTEER);
     let log = federation.path(VOLUNTEER).with_extension("log");
-    let _volunteer = Process::start(&log, program(&["join", address, "--dir", &dir, "--threads=1"]));
+    let _volunteer =
+        Process::start(&log, program(&["join", address, "--dir", &dir, "--threads=1"]));
     federation.wait("the volunteer counts", |this| {
         this.shows(VOLUNTEER, |status| status.contribution.updates > 0)
     });

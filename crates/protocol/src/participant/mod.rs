@@ -24,8 +24,8 @@ use host::Host;
 pub use host::may_volunteer;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 pub use orders::{
-    AuditOrder, Inventory, Orders, OuterOrder, ProofOrder, StepOrder, StoredUpdate, TrainingOrder, UpdateKey,
-    WorkAssignment,
+    AuditOrder, Inventory, Orders, OuterOrder, ProofOrder, StepOrder, StoredUpdate, TrainingOrder,
+    UpdateKey, WorkAssignment,
 };
 pub use policy::Policy;
 use storage::Storage;

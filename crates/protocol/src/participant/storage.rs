@@ -74,7 +74,8 @@ impl<'a> Storage<'a> {
         let is_useless = |n: &u64| *n <= open && !(self.keeps(*n) && self.is_usable(*n));
         orders.drop_snapshots = snapshots.filter(is_useless).collect();
         let keeps_step = |n: &u64| self.is_host && !self.has_diverged && *n >= self.start;
-        orders.drop_steps = self.inventory.steps.keys().filter(|n| !keeps_step(n)).copied().collect();
+        orders.drop_steps =
+            self.inventory.steps.keys().filter(|n| !keeps_step(n)).copied().collect();
         orders.history.clone_from(&self.complete);
     }
 

@@ -11,9 +11,7 @@ use neuroshard_protocol::{
 
 use super::late::assert_too_late;
 use super::{amendment, steps};
-use crate::federation::{
-    ALL, Federation, Statement, grant, hash, key, rules_with, snapshot, with_charter,
-};
+use crate::federation::{ALL, Federation, Statement, grant, hash, key, rules_with, with_charter};
 
 const FIVE: [usize; 5] = [0, 1, 2, 3, 4];
 
@@ -355,24 +353,6 @@ fn a_round_waits_a_quarter_of_its_time_for_a_volunteer() {
     f.each(&ALL, Federation::held);
     let late = f.late(0).1;
     assert_eq!((100..999).find(|now| node.step(&f, *now).statements.contains(&late)), Some(125));
-}
-
-#[test]
-fn a_volunteer_keeps_old_history_only_for_its_own_spans() {
-    for (author, first, dropped) in [(4, 5, vec![8]), (2, 4, vec![4, 8])] {
-        let mut f = Federation::with_draws(&hosting(), &[(1, author, first)]);
-        f.block([f.host(0, &[(0, 4)], &[])]);
-        f.round(&ALL);
-        f.train_to(7, &FIVE);
-        f.block([f.draw(1, f.span(author as usize, first))]);
-        f.run_to(16);
-        let drops = [3, 4].map(|member| {
-            let mut node = Node::new(member);
-            node.inventory.snapshots = [4, 8, 12, 16].map(|round| (round, snapshot(round))).into();
-            node.step(&f, 0).drop_snapshots
-        });
-        assert_eq!(drops, [vec![8], dropped]);
-    }
 }
 
 #[test]

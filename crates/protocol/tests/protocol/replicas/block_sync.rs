@@ -266,7 +266,8 @@ fn a_volunteer_gets_each_block_once_from_its_host_and_from_the_others_without_it
         host.receive(now, f.id(1), &offer).unwrap();
         let effects = host.receive(now, f.id(1), &decided).unwrap();
         assert!(effects.contains(&ReplicaEffect::Send(f.id(4), offer.clone())));
-        let effects = offers.iter().flat_map(|it| volunteer.receive(now, f.id(*it), &offer).unwrap());
+        let effects =
+            offers.iter().flat_map(|it| volunteer.receive(now, f.id(*it), &offer).unwrap());
         let asked = Vec::from_iter(effects.filter_map(|it| Some(f.number(request_in(&it)?.0))));
         volunteer.receive(now, f.id(asked[0]), &decided).unwrap();
         assert_eq!(volunteer.ledger().height(), block.height);

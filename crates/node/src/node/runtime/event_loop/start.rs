@@ -38,7 +38,7 @@ impl Node {
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
         let (mut store, restored) = Store::load(&database(dir), &Ledger::new(&rules))?;
         let (own, handover) = starting_record(&restored.ledger, key.public_key(), dir)?;
-        store.kept_blocks = if setup.archive { u64::MAX } else { store.kept_blocks };
+        store.kept_blocks = kept_blocks(&setup, &own).unwrap_or(store.kept_blocks);
         let blobs = Arc::new(BlobStore::open(&dir.join(BLOBS))?);
         let spool = open_spool(dir, &own)?;
         let book = AddressBook::open(dir.join(CONTACTS), genesis)?;
@@ -98,6 +98,11 @@ impl Node {
     }
 }
 
+/// How many blocks the node keeps, if not the usual number. Nobody asks a volunteer for blocks.
+fn kept_blocks(setup: &NodeSetup, own: &Member) -> Option<u64> {
+    setup.archive.then_some(u64::MAX).or(own.is_volunteer().then_some(VOLUNTEER_BLOCKS))
+}
+
 /// The genesis file without paths of this machine.
 fn public_genesis(genesis: &Genesis) -> String {
     let mut public = genesis.clone();
@@ -128,6 +133,8 @@ fn restore_replica(
 const FILES_LOST: &str = "this directory has a key, but no record of what it signed: the node \
     abstains until the others have committed a few blocks. If they cannot without its vote, \
     let it catch up, and restart it with --vote-at-once; contradicting a lost vote is slashed";
+
+const VOLUNTEER_BLOCKS: u64 = 256;
 
 /// The capacity of the queue of incoming requests.
 const WAITING_REQUESTS: usize = 16;

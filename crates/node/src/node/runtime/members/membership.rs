@@ -145,9 +145,15 @@ impl Membership {
                 ledger.proposals().backed_by(member.seat).flat_map(|it| it.join.keys());
             invitees.any(|invitee| book.contact(invitee).is_none())
         };
-        let inviters: Vec<_> = connected.iter().filter(has_unknown_invitee).collect();
+        // The list grows with the members, and a volunteer that reaches its host rarely needs it.
+        let place = ledger.members().get(self.seat).and_then(|own| own.place);
+        let host = place.and_then(|place| ledger.members().get(place.host));
+        let has_host = host.is_some_and(|host| connected.contains(&host.key));
+        let mut inviters: Vec<_> = connected.iter().filter(has_unknown_invitee).collect();
+        inviters.retain(|_| place.is_none());
         let pause = match book.is_incomplete(ledger) || !inviters.is_empty() {
             true => INCOMPLETE_INTERVAL,
+            false if has_host => VOLUNTEER_CONTACTS_INTERVAL,
             false => CONTACTS_INTERVAL,
         };
         if connected.is_empty() || now < self.asked + pause {
@@ -215,6 +221,7 @@ const OLD_LIST: u64 = 256;
 const INCOMPLETE_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval otherwise, to pick up changes.
 const CONTACTS_INTERVAL: Duration = Duration::from_secs(60);
+const VOLUNTEER_CONTACTS_INTERVAL: Duration = Duration::from_secs(900);
 /// An upper bound on the contacts of all members.
 const MAX_CONTACTS_BYTES: usize = MAX_MEMBERS as usize * 1024;
 /// A former member stays connected this long, to receive the block that deletes its record.

@@ -102,7 +102,8 @@ impl SpoolWriter {
         // A blob may be dropped and replaced between two writes. Its name is then the same, but the
         // spool still links to the damaged file.
         self.written.take_if(|written| written.lost_blobs != wanted.lost_blobs);
-        let has_round = |it: &SpoolContents, n| it.rounds.contains(&n) && it.step(n) == wanted.step(n);
+        let has_round =
+            |it: &SpoolContents, n| it.rounds.contains(&n) && it.step(n) == wanted.step(n);
         let is_new = |n: &u64| self.written.as_ref().is_none_or(|it| !has_round(it, *n));
         wanted.rounds.iter().copied().filter(is_new).collect()
     }

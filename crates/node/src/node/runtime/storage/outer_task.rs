@@ -147,7 +147,8 @@ impl OuterTask {
         let OuterFiles { setup, blobs, is_volunteer, .. } = &self.files;
         let is_snapshot = self.is_snapshot_due || *is_volunteer;
         let out = self.path(if is_snapshot { SNAPSHOT_DRAFT } else { WORKING_STATE });
-        let (earlier, coded) = self.rounds.split_at(self.rounds.len() - usize::from(self.keeps_step));
+        let (earlier, coded) =
+            self.rounds.split_at(self.rounds.len() - usize::from(self.keeps_step));
         let mut states = StreamedStates::default();
         let mut state = self.state_path(first);
         if !earlier.is_empty() {
@@ -158,7 +159,8 @@ impl OuterTask {
         if let [closed] = coded {
             let draft = self.path(STEP_DRAFT);
             let locate = &|blob: BlobRef| blobs.path_of(blob.hash);
-            let files = RoundFiles { state: &state, closed, locate, step: &draft, next_state: &out };
+            let files =
+                RoundFiles { state: &state, closed, locate, step: &draft, next_state: &out };
             let last = setup.apply_round(files)?;
             states.hashes.extend(last.hashes);
             states.steps.extend(last.steps);

@@ -54,7 +54,8 @@ impl StepRequests {
             None if orders.has_lost_step(round, inventory) => StepReply::Lost,
             None => StepReply::Pending,
         };
-        let is_due = |it: &StepRequest| now >= it.expires_at || reply(it.round) != StepReply::Pending;
+        let is_due =
+            |it: &StepRequest| now >= it.expires_at || reply(it.round) != StepReply::Pending;
         for (_, request) in self.0.extract_if(.., |_, request| is_due(request)) {
             // The volunteer may have disconnected.
             _ = request.response.send(encode(&reply(request.round)));
