@@ -230,6 +230,8 @@ fn accepted(member: PeerId, round: u64, update: BlobRef) -> AcceptedUpdate {
     let data = DataShare { slot: 0, batches: 1, slots: 1, first: 0 };
     AcceptedUpdate {
         place: None,
+        code: None,
+        pay: Default::default(),
         member,
         seat: Seat(0),
         weight: 1,

@@ -460,8 +460,8 @@ fn plan_counts_the_higher_audit_rate_of_new_members() {
         let json: serde_json::Value = serde_json::from_str(&json).unwrap();
         json["federation"]["audited_share"].as_f64().unwrap()
     };
-    // A span has 400 steps. Five are audited at 1/2, the next 95 at 2/n, and the rest at 2%.
-    assert_eq!(share(&["--set=train.steps=2000"]), 0.5);
-    assert!((share(&["--set=train.steps=100000"]) - 0.0468).abs() < 1e-4);
+    // A span has 400 steps. Seventeen are audited at 1/8, the next 83 at 2/n, and the rest at 2%.
+    assert_eq!(share(&["--set=train.steps=2000"]), 0.125);
+    assert!((share(&["--set=train.steps=100000"]) - 0.0349).abs() < 1e-4);
     assert_eq!(share(&["--set=federation.audit_percent=0"]), 0.0);
 }

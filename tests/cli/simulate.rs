@@ -105,9 +105,10 @@ fn a_speedup_study_prints_json_draws_charts_and_reuses_its_runs() {
     assert_eq!(alone[index + 1].0, 100);
     assert!(alone[0].1 >= number("/heldout_loss"), "{last}");
     assert!(last["is_extrapolated"].is_boolean() && number("/synchronous_speedup") > 1.0, "{last}");
-    for prefix in ["/", "/synchronous_"] {
+    assert_eq!(number("/audit_overhead"), 0.125);
+    for (prefix, cost) in [("/", 1.125), ("/synchronous_", 1.0)] {
         let is_better = number(&format!("{prefix}heldout_loss")) < alone[index].1;
-        assert_eq!(number(&format!("{prefix}speedup")) > 1.0, is_better, "{last}");
+        assert_eq!(number(&format!("{prefix}speedup")) * cost > 1.0, is_better, "{last}");
     }
     let plain = run(dir, "simulate f.toml --members 4 --set device.threads=1").ok().stdout;
     let result = plain.lines().last().unwrap();

@@ -6,6 +6,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
 use serde::{Deserialize, Serialize};
 
+use super::economy::share;
 use super::transaction::encode;
 use super::{WorkResult, signature_cache};
 
@@ -107,6 +108,23 @@ impl AuditLot {
         u64::from(u32::from_le_bytes([a, b, c, d])) < self.chance
     }
 }
+
+/// The auditors' total chance of drawing a span, in units of 2⁻³²: r = max(p, min(1/8, 2/n)), where
+/// p is `base_percent` / 100 and the author's `deposit` is n times `span_pay`. So new and slashed
+/// members are watched more closely. With p = 0, r is 0.
+pub fn audit_rate(base_percent: u8, span_pay: u64, deposit: u64) -> u64 {
+    if base_percent == 0 {
+        return 0;
+    }
+    let base = share(AuditLot::CERTAIN, base_percent.into(), 100);
+    let deterring = share(DETERRENCE * AuditLot::CERTAIN, span_pay, deposit);
+    base.max(deterring.min(NEWCOMER_AUDIT_RATE))
+}
+
+/// The product r·n, from which on fraud does not pay while half of the auditors are honest.
+pub(crate) const DETERRENCE: u64 = 2;
+/// Also the share of its compute that a short run spends on audits.
+const NEWCOMER_AUDIT_RATE: u64 = AuditLot::CERTAIN / 8;
 
 /// Why a member was slashed.
 #[derive(

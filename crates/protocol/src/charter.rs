@@ -45,7 +45,7 @@ impl Charter {
     /// [`Ledger::charter_after`](super::Ledger::charter_after).
     pub(crate) fn amended(&self, amendment: &Amendment, rules: &Rules) -> Result<Self, RulesError> {
         // First, because each new key is expensive to check.
-        let seats = (self.members.len() + amendment.join.len()) as u64;
+        let seats = (self.members.invited().count() + amendment.join.len()) as u64;
         require_range("the number of members", seats, 1..=rules.max_members.into())?;
         let mut next = self.clone();
         next.number = self.number.saturating_add(1);
@@ -115,7 +115,9 @@ impl Charter {
         let most_members = rules.max_members.into();
         let third = ByzantineFraction::THIRD.0.into();
         let dataset_percent = self.economy.dataset_percent.into();
-        require_range("the number of members", self.members.len() as u64, 1..=most_members)?;
+        // Volunteers count by their places, so that none can keep an amendment from being valid.
+        let invited = self.members.invited().count() as u64;
+        require_range("the number of members", invited, 1..=most_members)?;
         require_range(
             "byzantine_fraction in 3000ths",
             self.byzantine_fraction.0.into(),

@@ -33,6 +33,13 @@ pub const MAX_SUPPLY: u64 = 1 << 63;
 #[serde(into = "String")]
 pub struct Amount(pub u64);
 
+impl Amount {
+    /// Whether it is no NEURO at all.
+    pub fn is_zero(&self) -> bool {
+        self.0 == 0
+    }
+}
+
 /// A text that is not a valid amount.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(

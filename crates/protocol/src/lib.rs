@@ -42,7 +42,7 @@ mod volunteer;
 
 pub(crate) use amendment::MAX_SOURCES;
 pub use amendment::{Amendment, DataSource, LearningRate, MemberChange};
-pub use audit::{AuditFinding, AuditLot, Offence, SpanId, Testimony};
+pub use audit::{AuditFinding, AuditLot, Offence, SpanId, Testimony, audit_rate};
 pub(crate) use block::MAX_TRANSACTIONS;
 pub use block::{Block, MAX_BLOCK_BYTES};
 pub use bounds::StorageBounds;
@@ -73,4 +73,6 @@ pub use rules::{
 };
 pub use tolerance::{FaultMargin, Tolerance};
 pub use transaction::{Payload, Recipient, Transaction};
-pub use volunteer::{DEFAULT_VOLUNTEER_PERCENT, MAX_ADMISSIONS, PlaceApplication, PlaceId};
+pub use volunteer::{
+    CodeKind, DEFAULT_VOLUNTEER_PERCENT, MAX_ADMISSIONS, PlaceApplication, PlaceId, VolunteerTotals,
+};

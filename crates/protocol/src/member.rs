@@ -7,8 +7,8 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::PeerId;
 use serde::{Deserialize, Serialize};
 
-use super::PlaceId;
 use super::quorum::{has_two_thirds, includes_honest};
+use super::{CodeKind, PlaceId};
 
 /// A member's identity. It survives a change of key, and is never reused. Founders have the seats
 /// from 0 on, in the order of the genesis file.
@@ -79,6 +79,8 @@ pub struct Member {
     pub grant: Grant,
     /// The place of a volunteer. `None` for an invited member.
     pub place: Option<PlaceId>,
+    /// The kind of code with which its host has admitted a volunteer. `None` for an invited member.
+    pub code: Option<CodeKind>,
 }
 
 impl Member {
@@ -149,7 +151,7 @@ impl Members {
         self.iter().filter(|member| !member.is_volunteer())
     }
 
-    /// The volunteers of one host, including removed ones that still hold their places.
+    /// The volunteers of one host.
     pub fn hosted_by(&self, host: Seat) -> impl Iterator<Item = &Member> + Clone {
         self.iter().filter(move |member| member.place.is_some_and(|place| place.host == host))
     }
@@ -159,7 +161,7 @@ impl Members {
         self.get(place.host).is_some_and(|host| place.index < host.grant.places)
     }
 
-    /// Whether a volunteer can take this place: it is granted, and its last holder has settled.
+    /// Whether a volunteer can take this place: it is granted, and nobody holds it.
     pub fn is_free(&self, place: PlaceId) -> bool {
         self.is_granted(place) && self.iter().all(|member| member.place != Some(place))
     }
@@ -237,17 +239,24 @@ impl Members {
         includes_honest(self.votes_where(counts), self.total_votes())
     }
 
+    /// Whether there is a seat number for another volunteer. Their keys are free, so they must not
+    /// be able to use up the numbers that invitations need.
+    pub(crate) fn has_seat_for_volunteer(&self) -> bool {
+        self.next_seat.0 < u32::MAX - RESERVED_SEATS
+    }
+
     /// Seats a member from `charter` on.
     pub(crate) fn add(
         &mut self,
         key: PeerId,
         grant: Grant,
-        place: Option<PlaceId>,
+        volunteer: Option<(PlaceId, CodeKind)>,
         charter: u64,
     ) -> Member {
         let seat = self.next_seat;
         self.next_seat = Seat(seat.0.saturating_add(1));
-        let member = Member { seat, key, key_charter: charter, grant, place };
+        let (place, code) = volunteer.unzip();
+        let member = Member { seat, key, key_charter: charter, grant, place, code };
         self.seated.insert(seat, member);
         member
     }
@@ -271,5 +280,22 @@ impl Members {
     /// Deletes the record of a removed member.
     pub(crate) fn delete(&mut self, seat: Seat) {
         self.seated.remove(&seat);
+    }
+}
+
+/// The last seat numbers, which only invited members get.
+const RESERVED_SEATS: u32 = 1 << 24;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volunteers_cannot_use_up_the_seat_numbers() {
+        let next_seat = Seat(u32::MAX - RESERVED_SEATS - 1);
+        let mut members = Members { next_seat, ..Members::default() };
+        assert!(members.has_seat_for_volunteer());
+        members.add(PeerId::from_index(0), Grant::TRAINER, None, 0);
+        assert!(!members.has_seat_for_volunteer());
     }
 }

@@ -5,7 +5,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Hash, PeerId};
 use serde::{Deserialize, Serialize};
 
-use super::{DataSource, LearningRate, MAX_ROUND_STEPS, PlaceId, Seat};
+use super::{Amount, CodeKind, DataSource, LearningRate, MAX_ROUND_STEPS, PlaceId, Seat};
 
 /// A reference to an update or a snapshot, whose bytes travel outside of blocks.
 #[derive(
@@ -180,6 +180,12 @@ pub struct AcceptedUpdate {
     /// Its author's place, if that is a volunteer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub place: Option<PlaceId>,
+    /// The kind of its author's code, if that is a volunteer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<CodeKind>,
+    /// What the account of a volunteer's host has received for it. Zero for an invited member.
+    #[serde(default, skip_serializing_if = "Amount::is_zero")]
+    pub pay: Amount,
     /// Its weight in aggregation, in units of [`BATCH_WEIGHT`] per batch: the granted batches, or
     /// the trained ones if f = 0. A volunteer's may be scaled down.
     pub weight: u64,

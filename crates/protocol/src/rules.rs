@@ -8,7 +8,7 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use thiserror::Error;
 
 use super::economy::share;
-use super::{Charter, DataSource, MAX_ACCOUNTS, MAX_SUPPLY, Seat};
+use super::{Charter, DataSource, MAX_ACCOUNTS, MAX_SUPPLY, Seat, VolunteerTotals};
 
 /// The maximum number of members that any federation can have.
 pub const MAX_MEMBERS: u32 = 1024;
@@ -53,6 +53,8 @@ pub struct Rules {
     /// The initial accounts of a federation that continues another, in atoms. A ledger moves them
     /// out of its copy of the rules.
     pub balances: BTreeMap<PeerId, u64>,
+    /// The volunteers' updates in the model of the federation that this one continues.
+    pub volunteer_totals: VolunteerTotals,
     /// Hash of the outer state before the first round.
     pub outer_state: Hash,
     /// Tokens in a batch.

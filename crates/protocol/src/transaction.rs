@@ -7,8 +7,8 @@ use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey, V
 
 use super::consensus::convict;
 use super::{
-    Amendment, Amount, BlobRef, DisputeId, Move, PlaceApplication, Seat, Seats, SnapshotRef,
-    SpanId, Testimony, UpdateReceipt, UpdateScale, Window, signature_cache,
+    Amendment, Amount, BlobRef, CodeKind, DisputeId, Move, PlaceApplication, Seat, Seats,
+    SnapshotRef, SpanId, Testimony, UpdateReceipt, UpdateScale, Window, signature_cache,
 };
 
 /// The content of a transaction. The last two are payments, which any account can sign. The others
@@ -16,6 +16,7 @@ use super::{
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Payload {
     /// Announces that the member's trainer has started or stopped, and so whether to wait for it.
+    /// A volunteer can only announce a start.
     Trainer {
         /// The next number in the trainer's record, for replay protection.
         sequence: u64,
@@ -97,9 +98,10 @@ pub enum Payload {
     /// A host's changes to its places, which take effect when `round` closes with updates.
     Host {
         round: u64,
-        /// The applicants to seat, by the index of their place.
-        admit: BTreeMap<u16, PlaceApplication>,
-        /// Its volunteers to remove. They keep their pay.
+        /// The applicants to seat and the kinds of their codes, by the index of their place.
+        /// Each replaces whoever holds that place.
+        admit: BTreeMap<u16, (PlaceApplication, CodeKind)>,
+        /// Its volunteers to remove. Those that have already left are ignored.
         dismiss: Seats,
     },
 }
@@ -129,7 +131,7 @@ impl Payload {
             Self::DoubleVote { offender, height, evidence } => {
                 convict(federation, evidence) == Some((*offender, *height))
             }
-            Self::Host { admit, .. } => admit.values().all(|it| it.verify(federation, signer)),
+            Self::Host { admit, .. } => admit.values().all(|(it, _)| it.verify(federation, signer)),
             _ => true,
         }
     }

@@ -7,7 +7,6 @@ use neuroshard_protocol::{Amount, ByzantineFraction, Grant};
 use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::{JobShape, RankMemory, RankPosition};
 
-use super::genesis_plan;
 use super::node_status::shown_name;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
@@ -169,7 +168,7 @@ fn show_protocol(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
         percent => format!(
             "audits      {percent}% of the spans, more for new members, {:.1}% in all; spans of \
              {} rounds, each audit within {}",
-            100.0 * genesis_plan::audited_share(genesis),
+            100.0 * genesis.audit_overhead(),
             genesis.span_rounds(),
             format_duration(federation.audit_window_s as f64)
         ),

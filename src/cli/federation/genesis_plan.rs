@@ -5,7 +5,7 @@ use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_diloco::aggregate::MAX_PEERS;
 use neuroshard_diloco::genesis::{Genesis, NodeFootprint, TrafficForecast, UpdateFormat};
 use neuroshard_diloco::history::frozen_file_bytes;
-use neuroshard_protocol::{Amount, Rules, StorageBounds};
+use neuroshard_protocol::{Rules, StorageBounds};
 use serde::Serialize;
 use serde_json::json;
 
@@ -93,7 +93,7 @@ impl FederationForecast {
         json!({
             "update_bytes": self.traffic.update_bytes,
             "snapshot_bytes": self.traffic.snapshot_bytes,
-            "audited_share": audited_share(&self.genesis),
+            "audited_share": self.genesis.audit_overhead(),
             "mbit": self.mbit,
             "sizes": self.rows,
         })
@@ -188,44 +188,16 @@ fn print_audits(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     }
     out.line(format_args!(
         "audits      replays add {:.1}% to the compute of {} span{}; a member's audit rate falls \
-         from {:.0}% to {percent}%",
-        100.0 * audited_share(genesis),
-        spans(genesis),
-        if spans(genesis) == 1 { "" } else { "s" },
-        100.0 * audit_rate(genesis, 0)
+         from {:.1}% to {percent}%",
+        100.0 * genesis.audit_overhead(),
+        genesis.spans(),
+        if genesis.spans() == 1 { "" } else { "s" },
+        100.0 * genesis.audit_rate(0)
     ))
-}
-
-/// The expected share of an honest founder's spans that the others replay over the whole run.
-/// Rewards for audits and uptime fill its deposit sooner, so this errs on the high side.
-pub fn audited_share(genesis: &Genesis) -> f64 {
-    let spans = spans(genesis);
-    let early = spans.min(SPANS_TO_BASE_RATE);
-    let early_draws: f64 = (0..early).map(|paid| audit_rate(genesis, paid)).sum();
-    let later_draws = (spans - early) as f64 * audit_rate(genesis, SPANS_TO_BASE_RATE);
-    (early_draws + later_draws) / spans as f64
-}
-
-/// The spans of one member in the whole run.
-fn spans(genesis: &Genesis) -> u64 {
-    genesis.rounds().div_ceil(genesis.span_rounds().max(1)).max(1)
-}
-
-/// The audit rate of a member whose deposit holds the pay of `paid` spans, as in
-/// [`Ledger::audit_rate`](neuroshard_protocol::Ledger::audit_rate).
-fn audit_rate(genesis: &Genesis, paid: u64) -> f64 {
-    let base = f64::from(genesis.audit_percent()) / 100.0;
-    if base == 0.0 || genesis.economy.round_pay == Amount(0) {
-        return base;
-    }
-    base.max((2.0 / paid as f64).min(0.5))
 }
 
 const USUAL_MEMBERS: [u64; 4] = [4, 16, 64, 256];
 const USUAL_MBIT: [f64; 3] = [100.0, 1000.0, 10_000.0];
-
-/// After this many paid spans, even an audit rate of 1% is the base rate.
-const SPANS_TO_BASE_RATE: u64 = 200;
 
 fn row(columns: impl Iterator<Item = String>) -> String {
     columns.map(|column| format!("{column:>12}")).collect::<String>().split_off(4)

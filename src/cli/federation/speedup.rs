@@ -78,15 +78,15 @@ pub fn run(
     Ok(CommandStatus::Done)
 }
 
-/// Prints the speedup that the founders can expect, from the measured ones.
+/// Prints the speedup that the founders can expect net of their audits, from the measured ones.
 pub fn print_expected(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     let members = genesis.members.len();
     let shown = if members == 1 { 4 } else { members.min(MEASURED[MEASURED.len() - 1].0) };
-    let [low, high] = measured_range(shown);
+    let [low, high] = measured_range(shown).map(|gross| gross / (1.0 + genesis.audit_overhead()));
     let typical = (low * high).sqrt();
     out.line(format_args!(
-        "speedup     about {typical:.1} over one member alone, with {shown} equal members \
-         (measured on small models: {low:.1} to {high:.1})"
+        "speedup     about {typical:.1} over one member alone, with {shown} equal members, net \
+         of audits (measured on small models: {low:.1} to {high:.1})"
     ))?;
     let rounds = genesis.rounds();
     if rounds < MIN_ROUNDS {
@@ -98,7 +98,7 @@ pub fn print_expected(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure
     if steps > MEASURED_ROUND_STEPS {
         out.line(format_args!(
             "            expect less in rounds of {steps} steps; with 200 steps and one bit per \
-             weight, four members measured 2.5"
+             weight, four members measured 2.2"
         ))?;
     }
     Ok(())
@@ -150,14 +150,16 @@ fn print_report(report: &SpeedupReport, out: &mut Stdout) -> Result<(), Failure>
     });
     out.line(format_args!(
         "{} members\n  alone        held-out loss {:.4}\n  synchronous  held-out loss {:.4}  \
-         speedup {}\n  federation   held-out loss {:.4}  speedup {}{}",
+         speedup {}\n  federation   held-out loss {:.4}  speedup {}{}\n  \
+         audits       add {:.1}% to the federation's compute; its speedup is net of that",
         report.members,
         report.alone_loss,
         report.synchronous.final_loss(),
         describe(report.synchronous_speedup),
         report.federation.final_loss(),
         describe(report.speedup),
-        share.unwrap_or_default()
+        share.unwrap_or_default(),
+        100.0 * report.audit_overhead
     ))
 }
 
@@ -166,6 +168,7 @@ fn to_json(report: &SpeedupReport) -> serde_json::Value {
     json!({
         "members": report.members,
         "speedup": report.speedup.map(|it| it.factor),
+        "audit_overhead": report.audit_overhead,
         "synchronous_speedup": report.synchronous_speedup.map(|it| it.factor),
         "is_extrapolated": speedups.iter().flatten().any(|it| it.is_extrapolated),
         "heldout_loss": report.federation.final_loss(),
@@ -200,7 +203,7 @@ fn speedup_chart(reports: &[SpeedupReport]) -> Chart {
         Series { name: name.to_owned(), points }
     };
     Chart {
-        title: "Speedup over one member alone".into(),
+        title: "Speedup over one member alone, net of audits".into(),
         x: Axis::new("members", Scale::LogIfPositive),
         y: Axis::new("speedup", Scale::LogIfPositive),
         series: vec![
@@ -215,7 +218,8 @@ fn speedup_chart(reports: &[SpeedupReport]) -> Chart {
 
 /// The round length of [`MEASURED`].
 const MEASURED_ROUND_STEPS: u64 = 50;
-/// Members, and the lowest and highest speedup with the defaults (docs/results/speedup.md).
+/// Members, and the lowest and highest speedup with the defaults, before audits
+/// (docs/results/speedup.md).
 const MEASURED: [(usize, [f64; 2]); 4] =
     [(2, [1.6, 1.9]), (4, [2.7, 3.1]), (16, [6.3, 7.7]), (64, [9.3, 9.3])];
 

@@ -323,6 +323,8 @@ impl Member {
                 member: self.key,
                 seat: Seat(0),
                 place: None,
+                code: None,
+                pay: Default::default(),
                 weight: 1,
                 scale,
                 data,

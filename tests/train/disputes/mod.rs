@@ -327,6 +327,8 @@ impl Span {
         let scale = UpdateScale::FULL;
         let accept = |receipt| AcceptedUpdate {
             place: None,
+            code: None,
+            pay: Default::default(),
             member,
             seat: Seat(0),
             weight: 1,

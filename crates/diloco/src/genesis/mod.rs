@@ -18,7 +18,7 @@ pub use members::GenesisMember;
 use neuroshard_base::crypto::{Domain, Hash, PeerId};
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data as data;
-use neuroshard_protocol::{Amount, BlobRef, Economy};
+use neuroshard_protocol::{Amount, BlobRef, Economy, VolunteerTotals};
 use neuroshard_train::train::Plan;
 use neuroshard_train::{checkpoint, model, optim, parallel, train};
 pub use round_times::RoundTimes;
@@ -92,6 +92,11 @@ pub struct FederationConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
     pub model_files: Option<BlobRef>,
+    /// The volunteers' updates that are already in the initial weights. `federation create
+    /// --continue` sets it. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
+    pub volunteer_totals: Option<VolunteerTotals>,
     /// The run ends when this many tokens have counted, from all members together. Default: what
     /// the founders read in `train.steps` steps with their shares.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -152,6 +157,7 @@ impl Default for FederationConfig {
             data_bundle: None,
             initial_weights: None,
             model_files: None,
+            volunteer_totals: None,
             tokens: None,
             byzantine_fraction: None,
             max_members: 64,

@@ -1,7 +1,9 @@
 //! Derives the ledger's rules from a genesis file.
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_protocol::{ByzantineFraction, Charter, DEFAULT_VOLUNTEER_PERCENT, Rules};
+use neuroshard_protocol::{
+    AuditLot, ByzantineFraction, Charter, DEFAULT_VOLUNTEER_PERCENT, Rules, audit_rate,
+};
 
 use super::Genesis;
 
@@ -15,6 +17,7 @@ impl Genesis {
             federation: self.hash(),
             first_charter: self.first_charter(),
             balances: self.balances.iter().map(|(key, amount)| (*key, amount.0)).collect(),
+            volunteer_totals: federation.volunteer_totals.unwrap_or_default(),
             outer_state,
             batch_tokens: self.tokens_per_batch(),
             data: self.data_source(),
@@ -85,6 +88,31 @@ impl Genesis {
         self.federation.audit_percent
     }
 
+    /// The spans of one member in the whole run.
+    pub fn spans(&self) -> u64 {
+        self.rounds().div_ceil(self.span_rounds().max(1)).max(1)
+    }
+
+    /// The expected number of audits of a span whose author has already earned the pay of
+    /// `paid_spans` spans, from 0 to 1.
+    pub fn audit_rate(&self, paid_spans: u64) -> f64 {
+        // Only the ratio of the deposit to the pay matters, unless nothing is paid.
+        let span_pay = self.economy.round_pay.0.min(1);
+        let rate = audit_rate(self.audit_percent(), span_pay, paid_spans);
+        rate as f64 / AuditLot::CERTAIN as f64
+    }
+
+    /// What the audits among honest founders are expected to add to the compute of the whole run,
+    /// as a fraction of their training. Rewards for audits and uptime fill the deposits sooner, so
+    /// this errs on the high side.
+    pub fn audit_overhead(&self) -> f64 {
+        let spans = self.spans();
+        let early = spans.min(SPANS_TO_BASE_RATE);
+        let early_audits: f64 = (0..early).map(|paid| self.audit_rate(paid)).sum();
+        let later_audits = (spans - early) as f64 * self.audit_rate(SPANS_TO_BASE_RATE);
+        (early_audits + later_audits) / spans as f64
+    }
+
     /// f at the start of the run.
     pub fn byzantine_fraction(&self) -> ByzantineFraction {
         initial_fraction(self.federation.byzantine_fraction, self.trainers())
@@ -97,6 +125,9 @@ impl Genesis {
         initial_fraction(federation.byzantine_fraction, most_trainers) > ByzantineFraction::ZERO
     }
 }
+
+/// After this many paid spans, even an audit rate of 1% is the base rate.
+const SPANS_TO_BASE_RATE: u64 = 200;
 
 /// f for a new federation with this many trainers, unless its founders have `chosen` one.
 fn initial_fraction(chosen: Option<f64>, trainers: usize) -> ByzantineFraction {

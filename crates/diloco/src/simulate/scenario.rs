@@ -19,6 +19,9 @@ pub struct Scenario {
     pub is_synchronous: bool,
     /// The number of rounds between evaluations. With 0, only the final weights are evaluated.
     pub eval_every: u64,
+    /// What audits would add to the compute of the real federation, as a fraction of it. A
+    /// simulation runs none.
+    pub audit_overhead: f64,
 }
 
 /// The last `count` members of a scenario, which all have the same fault.
@@ -47,6 +50,7 @@ impl Scenario {
     pub fn from_genesis(genesis: &Genesis, members: Option<usize>) -> Result<Self, Error> {
         check_supported(genesis)?;
         check_dataset(genesis)?;
+        let audit_overhead = genesis.audit_overhead();
         let mut train = genesis.train.clone();
         train.steps = genesis.rounds().saturating_mul(genesis.outer.inner_steps);
         // Nodes stretch the schedule of `train.steps` over the budget of `federation.tokens`.
@@ -78,7 +82,7 @@ impl Scenario {
             members: members.map_or_else(|| trainers(genesis), equal_members),
             ..Genesis::default()
         };
-        Ok(Self { genesis, faulty: None, is_synchronous: false, eval_every: 1 })
+        Ok(Self { genesis, faulty: None, is_synchronous: false, eval_every: 1, audit_overhead })
     }
 
     /// The same scenario with these faulty members.

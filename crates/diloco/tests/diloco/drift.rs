@@ -8,7 +8,8 @@ use neuroshard_diloco::aggregate::{
 use neuroshard_diloco::codec::{self, CodecKind, Layout, Update, UpdateId, UpdateReader};
 use neuroshard_protocol::participant::UpdateKey;
 use neuroshard_protocol::{
-    Amendment, Grant, Payload, PlaceApplication, RefusalReason, Rules, UpdateScale, Window,
+    Amendment, CodeKind, Grant, Payload, PlaceApplication, RefusalReason, Rules, UpdateScale,
+    Window,
 };
 
 use crate::federation::{ALL, Federation, GENESIS, Statement, grant, hash, rules, rules_with};
@@ -246,7 +247,7 @@ fn a_new_volunteer_inherits_the_drift_of_its_place_even_from_late_updates() {
     for volunteer in [4, 5] {
         let application =
             PlaceApplication::new(&w.f.keys[volunteer], w.f.ledger.rules().federation, w.f.id(0));
-        let admit = [(0, application)].into();
+        let admit = [(0, (application, CodeKind::Public))].into();
         w.f.block([(0, Payload::Host { round: w.f.open(), admit, dismiss: [].into() })]);
         w.run(1, &[0, 1, 2]);
         for _ in 0..20 {

@@ -143,6 +143,8 @@ impl Run {
         let data = DataShare { slot: 0, batches: 1, slots: 1, first: 0 };
         AcceptedUpdate {
             place: None,
+            code: None,
+            pay: Default::default(),
             member: received.peer,
             seat: Seat(0),
             weight: received.weight,

@@ -34,6 +34,7 @@ pub(super) fn founded(grants: &[(u32, u16)]) -> Ledger {
         federation: Hash([7; 32]),
         first_charter,
         balances: Default::default(),
+        volunteer_totals: Default::default(),
         outer_state: Hash([2; 32]),
         batch_tokens: 1,
         data: None,

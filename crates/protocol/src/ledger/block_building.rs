@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::Ledger;
 use crate::transaction::encode;
-use crate::{Block, MAX_BLOCK_BYTES, MAX_TRANSACTIONS, Payload, Seat, Transaction};
+use crate::{Block, MAX_BLOCK_BYTES, MAX_TRANSACTIONS, Member, Payload, Seat, Transaction};
 
 /// A block under construction, with its encoded size and the ledger that it leads to.
 struct Builder {
@@ -30,6 +30,21 @@ impl Builder {
         self.block.transactions.push(transaction.clone());
         true
     }
+
+    /// Adds one acceptable statement of each seat in turn, until none is left.
+    fn add_in_turns(&mut self, by_seat: BTreeMap<Seat, VecDeque<&Transaction>>) {
+        let mut turns: VecDeque<_> = by_seat.into_values().collect();
+        // Large statements can fill a block within one pass, so no seat is always the last.
+        turns.rotate_left(self.block.height.checked_rem(turns.len() as u64).unwrap_or(0) as usize);
+        while let Some(mut statements) = turns.pop_front() {
+            while let Some(statement) = statements.pop_front() {
+                if self.add(statement) {
+                    turns.push_back(statements);
+                    break;
+                }
+            }
+        }
+    }
 }
 
 impl Ledger {
@@ -37,44 +52,37 @@ impl Ledger {
     /// accepted their signatures.
     ///
     /// The seats take turns, each with its most urgent statement, so no member's statements crowd
-    /// out another's. Payments get the room that is left.
+    /// out another's. Volunteers get their turns after the invited members have none left, and
+    /// payments get the room that remains.
     pub fn next_block<'a>(&self, mempool: impl IntoIterator<Item = &'a Transaction>) -> Block {
         let mut mempool: Vec<_> = mempool.into_iter().collect();
         mempool.sort_by_key(|transaction| priority(&transaction.payload));
-        let mut by_seat = BTreeMap::<Seat, VecDeque<_>>::new();
+        let mut invited = BTreeMap::<Seat, VecDeque<_>>::new();
+        let mut volunteers = BTreeMap::<Seat, VecDeque<_>>::new();
         let mut others = Vec::new();
         for transaction in mempool {
-            match self.author_seat(transaction) {
-                Some(seat) => by_seat.entry(seat).or_default().push_back(transaction),
-                None => others.push(transaction),
-            }
+            let Some(author) = self.author(transaction) else {
+                others.push(transaction);
+                continue;
+            };
+            let by_seat = if author.is_volunteer() { &mut volunteers } else { &mut invited };
+            by_seat.entry(author.seat).or_default().push_back(transaction);
         }
         let height = self.next_height();
-        let mut turns: VecDeque<_> = by_seat.into_values().collect();
-        // Large statements can fill a block within one pass, so no seat is always the last.
-        turns.rotate_left(height.checked_rem(turns.len() as u64).unwrap_or(0) as usize);
-
         let block =
             Block { height, parent: self.last_block, ledger: self.root(), transactions: vec![] };
         let mut builder = Builder { bytes: encode(&block).len(), block, ledger: self.clone() };
-        while let Some(mut statements) = turns.pop_front() {
-            while let Some(statement) = statements.pop_front() {
-                if builder.add(statement) {
-                    turns.push_back(statements);
-                    break;
-                }
-            }
-        }
+        builder.add_in_turns(invited);
+        builder.add_in_turns(volunteers);
         for transaction in others {
             builder.add(transaction);
         }
         builder.block
     }
 
-    /// The seat whose statement a transaction is. `None` for a payment.
-    pub(crate) fn author_seat(&self, transaction: &Transaction) -> Option<Seat> {
-        let member = self.members().by_key(&transaction.member())?;
-        (!transaction.payload.is_payment()).then_some(member.seat)
+    /// The member whose statement a transaction is. `None` for a payment.
+    pub(crate) fn author(&self, transaction: &Transaction) -> Option<&Member> {
+        self.members().by_key(&transaction.member()).filter(|_| !transaction.payload.is_payment())
     }
 }
 

@@ -68,7 +68,7 @@ pub enum LedgerEvent {
     Reinstated { member: PeerId },
     /// A member's grant has become zero: by an amendment, unless it is a volunteer.
     MemberRemoved { member: PeerId },
-    /// The deposit of a removed member is paid out, and its record deleted.
+    /// The record of a removed member is deleted. Its deposit, if it had one, is paid out.
     MemberLeft { member: PeerId },
     /// An amendment has made the model grow after this round.
     ModelGrown {
@@ -87,6 +87,15 @@ pub enum LedgerEvent {
     Paid {
         member: PeerId,
         reason: PayReason,
+        /// In atoms.
+        amount: u64,
+    },
+    /// The account of a host's node key has received the pay for a volunteer's update.
+    HostPaid {
+        host: PeerId,
+        volunteer: PeerId,
+        /// The round that has counted the update.
+        round: u64,
         /// In atoms.
         amount: u64,
     },

@@ -24,6 +24,7 @@ impl Ledger {
         let member = || self.members().by_key(signer).ok_or(NotMember);
         let validator =
             || member().and_then(|it| require(it.is_validator(), NoVotes).map(|()| it.seat));
+        self.examine_volunteer(signer, payload)?;
         match payload {
             Payload::Trainer { sequence, is_running } => {
                 let member = member()?;
@@ -101,7 +102,9 @@ impl Ledger {
             // Only toward a supported state, or anybody could replay the faulty receipt.
             let is_correction = published.receipt.outer_state != receipt.outer_state
                 && self.supported_states().contains(&receipt.outer_state);
-            require(is_correction && !published.is_replacement, Repeated)?;
+            // No quorum needs a volunteer's correction, and every node would download it.
+            let may_correct = !published.is_replacement && !author.is_volunteer();
+            require(is_correction && may_correct, Repeated)?;
         }
         let max = author.grant.shares;
         require((1..=max).contains(batches), Batches { batches: *batches, max })?;
@@ -147,7 +150,8 @@ impl Ledger {
         let is_ordered = receipts.is_sorted_by(|a, b| a < b)
             && scales.is_sorted_by(|(a, _), (b, _)| a < b)
             && scales.iter().all(|(id, _)| is_named(id));
-        require(is_ordered && receipts.len() <= self.members().len(), ReceiptList)?;
+        // Not the current number of members, which a volunteer can lower at any time.
+        require(is_ordered && receipts.len() <= self.rules.max_members as usize, ReceiptList)?;
         // Receipts that are gone are ignored. Otherwise replacing one would void every statement
         // that names it together with honest updates.
         let named = self.pending.iter().filter(|(_, update)| is_named(&update.id));
@@ -194,8 +198,7 @@ impl Ledger {
                 // Another member may have had this key.
                 let dispute = DisputeId { span: *id, challenger: auditor.key };
                 require(self.spans.dispute(&dispute).is_none(), Repeated)?;
-                let has_room = self.spans.has_room_for_dispute(auditor.seat, span.is_by_volunteer);
-                require(has_room, TooManyDisputes)?;
+                require(self.spans.has_room_for_dispute(auditor.seat), TooManyDisputes)?;
                 self.examine_size(plan, result, 0)?;
                 require(is_public(plan, result), ResultForm)?;
                 require(*result != receipt.result, NoDifference)?;
@@ -213,7 +216,9 @@ impl Ledger {
     }
 
     fn examine_double_vote(&self, offender: &PeerId, height: u64) -> Examined {
-        let seat = self.members().by_key(offender).ok_or(NotMember)?.seat;
+        let offender = self.members().by_key(offender).ok_or(NotMember)?;
+        require(!offender.is_volunteer(), Volunteer)?;
+        let seat = offender.seat;
         self.examine_height(self.convictions.settled_height(seat), height)?;
         require(!self.convictions.double_votes.contains(&seat), Repeated)
     }

@@ -4,7 +4,7 @@ use super::volunteers::cap_weights;
 use super::{AuditState, Conviction, Ledger, LedgerEvent, MissingPart, SpanPhase, Window};
 use crate::quorum::honest_level;
 use crate::{
-    AcceptedUpdate, BATCH_WEIGHT, BlobRef, ByzantineFraction, ClosedRound, DisputeId,
+    AcceptedUpdate, Amount, BATCH_WEIGHT, BlobRef, ByzantineFraction, ClosedRound, DisputeId,
     DisputeRecord, Member, Members, Offence, Party, Seat, Seats, SpanId,
 };
 
@@ -107,8 +107,7 @@ impl Ledger {
     /// disputes, and is suspended. Its grant stays.
     fn slash(&mut self, fault: Fault, events: &mut Vec<LedgerEvent>) {
         let Fault { seat, offence, round, .. } = fault;
-        let Some(&Member { key: member, place, .. }) = self.members().get(seat) else { return };
-        let place = place.map(|place| (place, self.open_round()));
+        let Some(&Member { key: member, .. }) = self.members().get(seat) else { return };
         let is_convicting = offence != Offence::FalseChallenge;
         if let Some((dispute, proof)) = fault.dispute.zip(fault.proof) {
             events.push(match is_convicting {
@@ -118,7 +117,7 @@ impl Ledger {
         }
         let forfeited = self.deposits.get(seat).map_or(0, |deposit| deposit.balance);
         let proof = fault.proof.filter(|_| is_convicting);
-        let conviction = Conviction { seat, place, member, round, offence, proof, forfeited };
+        let conviction = Conviction { seat, member, round, offence, proof, forfeited };
         self.convictions.add(conviction, self.height);
         events.push(LedgerEvent::Convicted(conviction));
         // Its reinstatement was backed for an earlier offence.
@@ -140,7 +139,8 @@ impl Ledger {
         }
         let missing = Vec::from_iter(self.missing().iter().map(|(member, _)| member.seat));
         let is_late = self.members().has_two_thirds(|it| self.pending.late.contains(&it.seat));
-        let Some(closed) = self.accept_updates().filter(|_| missing.is_empty() || is_late) else {
+        let Some(mut closed) = self.accept_updates().filter(|_| missing.is_empty() || is_late)
+        else {
             return;
         };
         let round = closed.plan.round;
@@ -157,6 +157,7 @@ impl Ledger {
         for seat in missing {
             self.trainers.note_miss(seat, round);
         }
+        self.credit_hosts(&mut closed, events);
         for update in &closed.updates {
             self.extend_span(&closed.plan, update, events);
             if update.receipt.round == round {
@@ -201,6 +202,8 @@ impl Ledger {
                 member: member.key,
                 seat,
                 place: member.place,
+                code: member.code,
+                pay: Amount(0),
                 weight: u64::from(batches) * BATCH_WEIGHT,
                 scale: update.agreed_scale(&self.charter),
                 data: self.rounds.data_share(update.receipt.round, members, member)?,

@@ -59,7 +59,7 @@ use super::transaction::encode;
 use super::{
     AuditLot, BlobRef, Block, Charter, ClosedRound, DataSource, DisputeId, MAX_BLOCK_BYTES,
     MAX_TRANSACTIONS, Member, Members, Payload, Rules, Seat, SpanId, Transaction, Transcript,
-    Validator,
+    Validator, VolunteerTotals,
 };
 
 /// The state that all members share, after a block.
@@ -81,6 +81,7 @@ pub struct Ledger {
     convictions: Convictions,
     deposits: Deposits,
     accounts: Accounts,
+    volunteer_totals: VolunteerTotals,
 }
 
 impl Ledger {
@@ -103,6 +104,7 @@ impl Ledger {
             convictions: Convictions::default(),
             deposits: Deposits::new(&charter.members),
             accounts: Accounts::new(&rules.balances),
+            volunteer_totals: rules.volunteer_totals,
         }
     }
 
@@ -268,13 +270,19 @@ impl Ledger {
         &self.convictions
     }
 
-    /// A member's deposit and its owner.
+    /// An invited member's deposit and its owner. A volunteer has neither.
     pub fn deposit(&self, seat: Seat) -> Option<&Deposit> {
         self.deposits.get(seat)
     }
 
     pub fn accounts(&self) -> &Accounts {
         &self.accounts
+    }
+
+    /// How many updates of volunteers have counted, here and in the federations that this one
+    /// continues.
+    pub fn volunteer_totals(&self) -> VolunteerTotals {
+        self.volunteer_totals
     }
 }
 
@@ -316,14 +324,19 @@ impl Ledger {
 
     /// The oldest round that every node keeps: two snapshots back, so that a download of the
     /// older one can finish, and far enough to replay every span that can still be drawn. The older
-    /// snapshot is given up before it would fill the history.
+    /// snapshot is given up before it would fill the history. Nothing that a volunteer does changes
+    /// this round.
     pub fn history_start(&self) -> u64 {
         let newest = self.rounds.snapshot_before(self.open_round());
         let previous = self.rounds.snapshot_before(newest.saturating_sub(1));
         let fits = self.open_round() - previous < self.rules.max_history();
         let kept = if fits { previous } else { newest };
-        let drawable = self.spans.iter().find(|(_, span)| span.phase != SpanPhase::Drawn);
-        drawable.map_or(kept, |(span, _)| kept.min(self.rounds.snapshot_before(span.first)))
+        let is_invited = |seat| self.members().get(seat).is_some_and(|it| !it.is_volunteer());
+        let mut spans = self.spans.iter();
+        let drawable = spans.find(|(_, it)| it.phase != SpanPhase::Drawn && is_invited(it.seat));
+        let needed =
+            drawable.map(|(span, _)| span.first).into_iter().chain(self.oldest_checkable());
+        needed.map(|round| self.rounds.snapshot_before(round)).fold(kept, u64::min)
     }
 
     /// Whether closing another round with updates could exceed the bound on every node's history.
@@ -350,8 +363,6 @@ impl Ledger {
             Err(RefusalReason::Suspended)
         } else if self.spans.owes_move_as_author(member.seat) {
             Err(RefusalReason::OwesMove)
-        } else if member.is_volunteer() && !self.can_challenge_volunteers() {
-            Err(RefusalReason::TooManyDisputes)
         } else {
             Ok(())
         }

@@ -1,7 +1,7 @@
 //! Pay, the audit rate, and the flow from deposits to their owners. Amounts are in atoms.
 //!
 //! A false span gains its pay, and is caught with a chance of about r·h, which costs a deposit of n
-//! spans. The reserve and the audit rate keep r·n at 2 or more from n = 4 on, so fraud does not pay
+//! spans. The reserve and the audit rate keep r·n at 2 or more from n = 16 on, so fraud does not pay
 //! while half of the auditors are honest.
 
 use std::collections::BTreeMap;
@@ -11,11 +11,10 @@ use neuroshard_base::crypto::PeerId;
 use super::{
     Accounts, AuditState, Conviction, Ledger, LedgerEvent, PayReason, SpanPhase, SpanRecord,
 };
+use crate::audit::DETERRENCE;
 use crate::economy::share;
-use crate::{AcceptedUpdate, AuditLot, Member, RoundPlan, Seat, Seats, SpanId};
+use crate::{AcceptedUpdate, Member, RoundPlan, Seat, Seats, SpanId, audit_rate};
 
-/// The ratio r·n.
-const DETERRENCE: u64 = 2;
 /// The winners may be accomplices, so they share only this fraction of a forfeited deposit.
 const REWARD_DIVISOR: u64 = 10;
 
@@ -52,7 +51,7 @@ impl MemberFunds {
 }
 
 impl Ledger {
-    /// A member's funds, or `None` if the seat has no member.
+    /// A member's funds, or `None` if the seat has no invited member.
     pub fn member_funds(&self, seat: Seat) -> Option<MemberFunds> {
         let deposit = self.deposits.get(seat)?;
         let is_liable = self.spans.involves(seat)
@@ -99,16 +98,14 @@ impl Ledger {
         self.rules.scale_work(pay, self.charter.model_size, 0)
     }
 
-    /// The audit rate of a span that a member starts now, in units of 2⁻³²: max(p, min(1/2, 2/n)),
-    /// where its deposit is worth n spans. So new and penalized members are watched closely.
+    /// The [`audit_rate`](fn@audit_rate) of a span that a member starts now, in units of 2⁻³². It is 0 for
+    /// private members and volunteers.
     pub fn audit_rate(&self, author: &Member) -> u64 {
-        if self.charter.audit_percent == 0 || author.grant.is_private {
+        if author.grant.is_private || author.is_volunteer() {
             return 0;
         }
-        let base = share(AuditLot::CERTAIN, self.charter.audit_percent.into(), 100);
         let deposit = self.deposits.get(author.seat).map_or(0, |deposit| deposit.balance);
-        let deterring = share(DETERRENCE * AuditLot::CERTAIN, self.span_pay(author.seat), deposit);
-        base.max(deterring.min(AuditLot::CERTAIN / 2))
+        audit_rate(self.charter.audit_percent, self.span_pay(author.seat), deposit)
     }
 
     /// The pay of a full span with a member's last nonzero grant.
@@ -137,7 +134,6 @@ impl Ledger {
             charter: self.charter.number,
             end: 0,
             rounds: 0,
-            is_by_volunteer: author.is_volunteer(),
             phase: SpanPhase::Running,
             audit_rate,
             batches: 0,
@@ -239,7 +235,10 @@ impl Ledger {
                 self.proposals.forget(seat);
                 self.convictions.forget(seat);
                 self.deposits.forget(seat);
-                self.accounts.forget(seat);
+                // That scans all payment totals, and a volunteer has none.
+                if !member.is_volunteer() {
+                    self.accounts.forget(seat);
+                }
                 events.push(LedgerEvent::MemberLeft { member: key });
             }
         }
@@ -253,11 +252,11 @@ impl Ledger {
         amount: u64,
         events: &mut Vec<LedgerEvent>,
     ) -> u64 {
-        let minted = self.accounts.mint(self.members().get(seat).map_or(0, |_| amount));
+        let minted = self.accounts.mint(self.deposits.get(seat).map_or(0, |_| amount));
         self.add_to_deposit(seat, reason, minted, events)
     }
 
-    /// Returns what it has added: `amount`, unless the seat has no member.
+    /// Returns what it has added: `amount`, unless the seat has no deposit.
     fn add_to_deposit(
         &mut self,
         seat: Seat,

@@ -127,6 +127,9 @@ pub enum RefusalReason {
     /// Only validators make this statement.
     #[error("the member has no votes; it can only train, audit and ask to leave")]
     NoVotes,
+    /// A volunteer has no part in this kind of statement, neither as its signer nor as the accused.
+    #[error("a volunteer can only announce that it trains, publish updates and ask to leave")]
+    Volunteer,
     /// The member was slashed.
     #[error("the member was slashed, and is suspended until an amendment reinstates it")]
     Suspended,
@@ -176,8 +179,8 @@ pub enum RefusalReason {
     NotDrawn,
     /// The auditor has too much to finish.
     #[error(
-        "the member's open draws would cover more than two full spans, or one of volunteers, or it \
-         is in a dispute with this author"
+        "the member's open draws would cover more than two full spans, or it is \
+         in a dispute with this author"
     )]
     NoRoomForDraw,
     /// A challenge must differ from a receipt of the span.
@@ -187,7 +190,7 @@ pub enum RefusalReason {
     #[error("the finding is not signed with the execution key of its result")]
     ExecutionKey,
     /// The ledger has room for a fixed number of disputes.
-    #[error("too many disputes are open; challenges and volunteers wait until there is room")]
+    #[error("too many disputes are open; challenges wait until there is room")]
     TooManyDisputes,
     /// The dispute has ended, or never existed.
     #[error("there is no such open dispute")]
@@ -199,7 +202,9 @@ pub enum RefusalReason {
     #[error(transparent)]
     Rules(#[from] RulesError),
     /// A host can change only its own places.
-    #[error("a host fills at most four of its open places at once, and dismisses only its own")]
+    #[error(
+        "a host fills up to four of its places at once, each once a round, and dismisses its own"
+    )]
     Places,
     /// A validator backs a fixed number of amendments at most.
     #[error("the member backs {MAX_BACKINGS} amendments already; withdraw one of these backings")]

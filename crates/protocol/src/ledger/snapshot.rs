@@ -7,7 +7,7 @@ use thiserror::Error;
 use super::Ledger;
 use crate::transaction::encode;
 
-const VERSION: u32 = 20;
+const VERSION: u32 = 21;
 
 /// Why a snapshot is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -48,12 +48,13 @@ impl Ledger {
             convictions,
             deposits,
             accounts,
+            volunteer_totals,
         } = self;
         digest(&(
             (digest(rules), height, last_block, last_validators, digest(charter)),
             (digest(rounds), digest(pending), digest(trainers), digest(spans), clocks),
             (digest(proposals), digest(restore_points), digest(convictions)),
-            (digest(deposits), accounts.commitment()),
+            (digest(deposits), accounts.commitment(), volunteer_totals),
         ))
     }
 
@@ -82,11 +83,12 @@ impl Ledger {
             convictions,
             deposits,
             accounts,
+            volunteer_totals,
         } = self;
         digest(&(
             (charter, rounds, pending, trainers.projected(), spans.projected(clocks)),
             (clocks.projected(), proposals.projected(), restore_points.projected(clocks)),
-            (convictions.projected(), deposits.projected(), accounts.projected()),
+            (convictions.projected(), deposits.projected(), accounts.projected(), volunteer_totals),
         ))
     }
 

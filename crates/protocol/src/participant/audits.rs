@@ -37,18 +37,11 @@ pub(super) fn order_verdicts(seat: Seat, storage: &Storage, orders: &mut Orders)
     verdicts
 }
 
-/// Orders the replay of the spans that this member has drawn. Those of invited members come first,
-/// and preempt those of volunteers if time is short.
+/// Orders the replay of the spans that this member has drawn, the oldest first.
 pub(super) fn order_replays(seat: Seat, storage: &Storage, orders: &mut Orders) {
     let Storage { ledger, inventory, .. } = storage;
-    let budget = ReplayBudget::new(ledger, seat, inventory);
-    // The other half of the window is for a span of its own, which may come between two replays.
-    let is_short = budget.invited > 0 && budget.all > budget.capacity / 2;
-    let mut drawn = Vec::from_iter(ledger.spans().replayed_by(seat));
-    drawn.sort_by_key(|(_, span)| span.is_by_volunteer);
-    for (id, span) in drawn {
-        let is_preempted = is_short && span.is_by_volunteer;
-        if !is_preempted && !inventory.testimonies.contains_key(id) {
+    for (id, _) in ledger.spans().replayed_by(seat) {
+        if !inventory.testimonies.contains_key(id) {
             storage.order_audit(*id, None, orders);
         }
     }
@@ -58,9 +51,7 @@ pub(super) fn order_replays(seat: Seat, storage: &Storage, orders: &mut Orders) 
 pub(super) struct ReplayBudget<'a> {
     ledger: &'a Ledger,
     capacity: u128,
-    all: u128,
-    /// The part of `all` in spans of invited members.
-    invited: u128,
+    owed: u128,
 }
 
 impl<'a> ReplayBudget<'a> {
@@ -68,7 +59,7 @@ impl<'a> ReplayBudget<'a> {
         let window = Duration::from_secs(ledger.rules().audit_window_s).as_nanos();
         let batch = inventory.batch_time.unwrap_or_default().as_nanos();
         let capacity = window.checked_div(REPLAYS_PER_DRAW * batch).unwrap_or(u128::MAX);
-        let mut budget = Self { ledger, capacity, all: 0, invited: 0 };
+        let mut budget = Self { ledger, capacity, owed: 0 };
         for (id, span) in ledger.spans().replayed_by(seat) {
             if !inventory.testimonies.contains_key(id) {
                 budget.add(id, span);
@@ -84,17 +75,12 @@ impl<'a> ReplayBudget<'a> {
         self.ledger.rules().scale_work(span.batches, size, current).into()
     }
 
-    /// Volunteers never keep an auditor from drawing an invited member.
     pub fn fits(&self, id: &SpanId, span: &SpanRecord) -> bool {
-        let owed = if span.is_by_volunteer { self.all } else { self.invited };
-        owed + self.cost(id, span) <= self.capacity
+        self.owed + self.cost(id, span) <= self.capacity
     }
 
     pub fn add(&mut self, id: &SpanId, span: &SpanRecord) {
-        self.all += self.cost(id, span);
-        if !span.is_by_volunteer {
-            self.invited += self.cost(id, span);
-        }
+        self.owed += self.cost(id, span);
     }
 }
 

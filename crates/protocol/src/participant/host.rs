@@ -3,10 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use neuroshard_base::crypto::PeerId;
-
 use super::Policy;
-use crate::{Ledger, MAX_ADMISSIONS, Member, Offence, Payload, PlaceId, Seat, Seats};
+use crate::{CodeKind, Ledger, MAX_ADMISSIONS, Member, Payload, PlaceId, Seat, Seats};
 
 /// What a host has seen of its volunteers. A restart gives each of them a new start.
 #[derive(Debug, Default)]
@@ -36,9 +34,7 @@ impl Host {
         self.observe(now, ledger, own.seat, policy);
         let mut dismiss = Seats::new();
         for (&seat, attendance) in &self.attendance {
-            let is_challenged =
-                ledger.spans().by_author(seat).any(|(_, span)| span.disputes().next().is_some());
-            if is_challenged || attendance.misses.count_ones() >= MAX_MISSES {
+            if attendance.misses.count_ones() >= MAX_MISSES {
                 dismiss.insert(seat);
             }
         }
@@ -46,12 +42,13 @@ impl Host {
             .filter(|&index| ledger.is_place_open(PlaceId { host: own.seat, index }));
         let applicants = policy.applicants.iter().filter(|it| {
             let key = it.applicant();
-            !ledger.is_admitted(key)
-                && !ledger.members().contains_key(&key)
-                && may_volunteer(ledger, key)
+            !ledger.is_admitted(key) && !ledger.members().contains_key(&key)
         });
         let admit = BTreeMap::from_iter(
-            applicants.take(MAX_ADMISSIONS).zip(open).map(|(it, index)| (index, it.clone())),
+            applicants
+                .take(MAX_ADMISSIONS)
+                .zip(open)
+                .map(|(it, index)| (index, (it.clone(), CodeKind::Public))),
         );
         let round = ledger.open_round();
         (!admit.is_empty() || !dismiss.is_empty()).then_some(Payload::Host {
@@ -65,8 +62,6 @@ impl Host {
         let members = ledger.members();
         self.attendance.retain(|seat, _| members.get(*seat).is_some_and(|it| !it.is_removed()));
         let first = std::mem::replace(&mut self.next_round, ledger.open_round());
-        // Nobody misses a round while the ledger has paused all volunteers.
-        let is_paused = !ledger.can_challenge_volunteers();
         for (seat, attendance) in &mut self.attendance {
             let closed = (first..self.next_round).filter_map(|round| ledger.rounds().closed(round));
             for round in closed.filter(|round| !round.updates.is_empty()) {
@@ -74,7 +69,7 @@ impl Host {
                 attendance.downloading_since.take_if(|since| {
                     has_counted || now.saturating_sub(*since) >= policy.download_time
                 });
-                if attendance.downloading_since.is_none() && !is_paused {
+                if attendance.downloading_since.is_none() {
                     attendance.misses = attendance.misses << 1 | u16::from(!has_counted);
                 }
             }
@@ -84,16 +79,6 @@ impl Host {
             self.attendance.entry(volunteer.seat).or_insert(new);
         }
     }
-}
-
-/// Whether hosts seat this key. A cheater can make another, but faulty hardware stays out. A
-/// timeout may only mean that a laptop was asleep.
-pub fn may_volunteer(ledger: &Ledger, key: PeerId) -> bool {
-    ledger
-        .convictions()
-        .recent()
-        .iter()
-        .all(|it| it.member != key || it.offence == Offence::TimedOut)
 }
 
 /// Of 16 rounds. A slow volunteer whose updates are all late misses half of them.

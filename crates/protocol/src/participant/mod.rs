@@ -19,7 +19,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use host::Host;
-pub use host::may_volunteer;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 pub use orders::{
     AuditOrder, Inventory, Orders, OuterOrder, ProofOrder, StoredUpdate, TrainingOrder, UpdateKey,
@@ -123,7 +122,8 @@ impl Participant {
         resent
     }
 
-    /// The statement about the valid updates that this member has not stated yet.
+    /// The statement about the valid updates that this member has not stated yet. Those of
+    /// volunteers wait for an invited member's or for the quorum, so that they cause few blocks.
     fn held(&self, ledger: &Ledger, own: &Member, inventory: &Inventory) -> Option<Payload> {
         let is_in_flight = |id: &Hash| {
             let mut sent = self.in_flight.iter();
@@ -133,18 +133,20 @@ impl Participant {
         };
         let mut receipts = Vec::new();
         let mut scales = Vec::new();
+        let mut is_due = ledger.pending().has_quorum(ledger.charter());
         for (_, update) in ledger.pending().iter() {
             let key = UpdateKey::new(update.author, &update.receipt);
             let is_valid = inventory.updates.get(&key) == Some(&StoredUpdate::Valid);
             if is_valid && !update.is_held_by(own.seat) && !is_in_flight(&update.id) {
                 receipts.push(update.id);
+                is_due |= !ledger.is_volunteer(&update.author);
                 scales.extend(inventory.scales.get(&key).map(|scale| (update.id, *scale)));
             }
         }
         receipts.sort_unstable();
         scales.sort_unstable();
         let round = ledger.open_round();
-        (!receipts.is_empty()).then_some(Payload::Held { round, receipts, scales })
+        (is_due && !receipts.is_empty()).then_some(Payload::Held { round, receipts, scales })
     }
 
     /// The `Held`, `Late` and `Tick` statements that are due. Orders a wake-up for the next one.
@@ -225,7 +227,8 @@ fn training_order(ledger: &Ledger, own: &Member, snapshot: u64) -> TrainingOrder
     });
     let supported_states = ledger.supported_states();
     let published = ledger.pending().timely(own.seat).filter(|update| {
-        update.is_replacement || supported_states.iter().all(|it| *it == update.receipt.outer_state)
+        let is_final = update.is_replacement || own.is_volunteer();
+        is_final || supported_states.iter().all(|it| *it == update.receipt.outer_state)
     });
     TrainingOrder {
         open,

@@ -11,6 +11,8 @@ use crate::{Ledger, Member, Seat};
 #[derive(Debug, Default)]
 pub struct StragglerTimer {
     round: u64,
+    /// When this node first saw that round open.
+    opened_at: Option<Duration>,
     /// Since when each member has been awaited in that round.
     awaited: BTreeMap<Seat, Duration>,
     quorum_at: Option<Duration>,
@@ -40,6 +42,7 @@ impl StragglerTimer {
         if ledger.open_round() != self.round {
             self.finish_round(now, ledger);
         }
+        let opened_at = *self.opened_at.get_or_insert(now);
         for seat in ledger.pending().heaviest_group(ledger.members()) {
             let batches = ledger.pending().get(seat).map_or(1, |update| update.receipt.batches);
             self.measure(now, seat, batches, ledger);
@@ -63,7 +66,9 @@ impl StragglerTimer {
                 return now;
             }
             if is_volunteer(ledger, *seat) {
-                return quorum_at + usual / VOLUNTEER_DIVISOR;
+                // The usual round is at least the planned one, which may be far too long.
+                let time = usual.min(quorum_at.saturating_sub(opened_at));
+                return quorum_at + time / VOLUNTEER_DIVISOR;
             }
             let expected = self.expected(*seat, ledger);
             expected.map_or(limit, |time| (*since + time * OWN_DELAY + slack).min(limit))
@@ -92,6 +97,7 @@ impl StragglerTimer {
         }
         self.recent.retain(|seat, _| ledger.members().get(*seat).is_some());
         self.round = ledger.open_round();
+        self.opened_at = None;
         self.quorum_at = None;
         self.baseline = Duration::ZERO;
         self.awaited.clear();
@@ -142,8 +148,9 @@ fn slack(ledger: &Ledger) -> Duration {
     Duration::from_secs(3) + Duration::from_secs(2) * ledger.pace_factor()
 }
 
-/// A round with a quorum waits for volunteers for this fraction of a usual round.
-const VOLUNTEER_DIVISOR: u32 = 4;
+/// A round with a quorum waits for volunteers for this fraction of its own time, or of a usual
+/// round if that is less.
+const VOLUNTEER_DIVISOR: u32 = 8;
 /// A member is a straggler after this many times its own recent time.
 const OWN_DELAY: u32 = 2;
 /// A round with a quorum waits for at most this many usual rounds.

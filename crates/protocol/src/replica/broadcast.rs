@@ -81,7 +81,7 @@ impl<O: Consensus> Replica<O> {
         let id = self.id();
         let Chain { ledger, mempool, .. } = &self.chain;
         let [own, others] = [true, false].map(|is_own| {
-            let waiting = mempool.waiting_since(since, |it| (it.member() == id) == is_own);
+            let waiting = mempool.waiting_since(ledger, since, |it| (it.member() == id) == is_own);
             (!waiting.is_empty()).then(|| Message::Transactions(waiting).encode())
         });
         let peers =

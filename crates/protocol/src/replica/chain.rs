@@ -33,12 +33,11 @@ impl Chain {
 
     /// Adds a transaction to the mempool, if the next block or a later one may include it.
     pub fn add(&mut self, transaction: Transaction, now: Duration) {
-        let id = transaction.id();
-        if self.mempool.contains(&id) {
+        if self.mempool.contains(&transaction.id()) {
             return;
         }
         match self.ledger.check(&transaction) {
-            Ok(()) => self.mempool.insert(id, transaction, false, now),
+            Ok(()) => self.mempool.insert(&self.ledger, transaction, false, now),
             // The ledger has not verified an early transaction's signature. Those of non-members
             // are not kept: they could fill the mempool.
             Err(refusal)
@@ -47,7 +46,7 @@ impl Chain {
                     && !transaction.payload.is_payment()
                     && transaction.verify(self.ledger.rules().federation) =>
             {
-                self.mempool.insert(id, transaction, true, now);
+                self.mempool.insert(&self.ledger, transaction, true, now);
             }
             Err(_) => {}
         }

@@ -90,7 +90,7 @@ impl<O: Consensus> Replica<O> {
     }
 
     pub(super) fn is_volunteer(&self, id: &PeerId) -> bool {
-        self.ledger().members().by_key(id).is_some_and(|member| member.is_volunteer())
+        self.ledger().is_volunteer(id)
     }
 
     /// Handles a member's report that it has no connection to `to`.

@@ -253,7 +253,7 @@ impl<O: Consensus> Replica<O> {
 
     /// Whether the mempool has room for an acceptable transaction.
     pub fn has_room(&self, transaction: &Transaction) -> bool {
-        self.chain.mempool.has_room(transaction, false)
+        self.chain.mempool.has_room(self.ledger(), transaction, false)
     }
 
     /// Adds a transaction to the mempool and broadcasts it.

@@ -16,6 +16,7 @@ mod scope;
 mod search;
 mod state;
 mod steps;
+mod volunteers;
 mod world;
 
 use neuroshard_protocol::{Amendment, LearningRate, MemberChange, Seat};
@@ -210,4 +211,20 @@ fn three_validators_survive_a_faulty_trainer() {
         scope.alphabet.push(Letter::Announce);
     }
     check("three seats, validators", scope);
+}
+
+/// Two hostile keys take turns on one place, and try every statement (I8). The full scope adds
+/// snapshots, and so a history that moves on.
+#[test]
+fn four_seats_survive_hostile_volunteers() {
+    use Milestone::*;
+    let scope = Scope {
+        rounds: 3,
+        span_rounds: 2,
+        has_place: true,
+        has_snapshots: is_full(),
+        milestones: vec![HostPaid, LateVolunteerUpdate, VolunteerDisplaced, VolunteerExhausted],
+        ..Scope::new(Seating::Four)
+    };
+    check("four seats, volunteers", scope);
 }

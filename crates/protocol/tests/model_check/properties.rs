@@ -8,9 +8,10 @@ use neuroshard_protocol::{
     PayReason, Payload, Seat, Seats, SpanPhase,
 };
 
-use crate::scope::{FAULTY, Milestone};
+use crate::scope::{FAULTY, HOST, Milestone};
 use crate::state::{MOVE_TIME, State};
 use crate::steps::Statement;
+use crate::volunteers;
 use crate::world::{ROUND_PAY, TRUE_SNAPSHOT, TRUE_STATE, World};
 
 /// One block and its effect.
@@ -24,7 +25,7 @@ pub struct Transition<'a> {
 
 type Property = fn(&Transition) -> bool;
 
-const PROPERTIES: [(&str, Property); 12] = [
+const PROPERTIES: [(&str, Property); 16] = [
     ("supply is conserved", supply_is_conserved),
     ("an honest member loses nothing", honest_members_lose_nothing),
     ("only more than two thirds change the configuration", only_amendments_reconfigure),
@@ -37,6 +38,10 @@ const PROPERTIES: [(&str, Property); 12] = [
     ("a deposit backs its unsettled spans", deposits_back_unsettled_spans),
     ("a span stays within its charter", spans_stay_within_charters),
     ("a suspended member neither trains nor audits", suspended_members_are_idle),
+    ("I8(a): only its host is paid for a volunteer", volunteers::only_hosts_are_paid),
+    ("I8(b): a volunteer affects no audit or restore point", volunteers::audits_are_unaffected),
+    ("I8(c): a volunteer cannot keep its place from its host", volunteers::hosts_decide_places),
+    ("I8(d): a place has one record, and few statements", volunteers::places_are_bounded),
 ];
 
 impl Transition<'_> {
@@ -65,6 +70,10 @@ impl Transition<'_> {
             (Milestone::RemovedInDispute, has_removed_party),
             (Milestone::MovesQueued, has_queued_moves),
             (
+                Milestone::VolunteerExhausted,
+                self.state.ghost.volunteer_statements == volunteers::MAX_STATEMENTS,
+            ),
+            (
                 Milestone::PinOutlivesHistory,
                 outlives_history && self.state.ghost.slashed_round.is_some(),
             ),
@@ -92,6 +101,18 @@ impl Transition<'_> {
             LedgerEvent::SpanSettled { .. } => Milestone::SpanSettled,
             LedgerEvent::DrawExpired { .. } => Milestone::DrawExpired,
             LedgerEvent::Paid { reason: PayReason::Audit { .. }, .. } => Milestone::AuditPaid,
+            LedgerEvent::HostPaid { volunteer, round, .. } => {
+                match self.after().rounds().closed(*round)?.update_for(volunteer, *round) {
+                    Some(_) => Milestone::HostPaid,
+                    None => Milestone::LateVolunteerUpdate,
+                }
+            }
+            LedgerEvent::MemberJoined { .. } => self
+                .before
+                .members()
+                .hosted_by(HOST)
+                .next()
+                .map(|_| Milestone::VolunteerDisplaced)?,
             LedgerEvent::Released { member, .. } => {
                 let seat = self.after().members().by_key(member)?.seat;
                 self.after().spans().by_author(seat).next().map(|_| Milestone::ExcessReleased)?
@@ -100,7 +121,7 @@ impl Transition<'_> {
         })
     }
 
-    fn after(&self) -> &Ledger {
+    pub fn after(&self) -> &Ledger {
         &self.state.ledger
     }
 
@@ -145,7 +166,7 @@ fn supply_is_conserved(step: &Transition) -> bool {
     let liquid: u64 = after.accounts().iter().map(|(_, account)| account.balance).sum();
     let pay = step.events.iter().map(|event| match event {
         LedgerEvent::Paid { reason: PayReason::Reward { .. }, .. } => 0,
-        LedgerEvent::Paid { amount, .. } => *amount,
+        LedgerEvent::Paid { amount, .. } | LedgerEvent::HostPaid { amount, .. } => *amount,
         _ => 0,
     });
     supply.liquid == liquid
@@ -192,9 +213,9 @@ fn only_amendments_reconfigure(step: &Transition) -> bool {
                 .backers(proposal.amendment.id())
                 .is_some_and(|it| proposal.backers.is_subset(&it.1))
     });
-    // Deleting the record of a removed member changes no grant.
+    // Deleting the record of a removed member changes no grant, and volunteers come and go.
     let active = |charter: &Charter| {
-        Vec::from_iter(charter.members.iter().copied().filter(|it| !it.is_removed()))
+        Vec::from_iter(charter.members.invited().copied().filter(|it| !it.is_removed()))
     };
     let is_unchanged = || {
         before == after
@@ -225,7 +246,8 @@ fn rounds_have_a_true_quorum(step: &Transition) -> bool {
             exceeds_two_thirds(&holders, &votes(charter))
         };
         let state = first.receipt.outer_state;
-        let is_quorum = 3 * updates.len() as u64 > 2 * charter.members.total_shares();
+        let invited = updates.iter().filter(|update| update.place.is_none());
+        let is_quorum = 3 * invited.count() as u64 > 2 * charter.members.total_shares();
         updates.iter().all(|it| it.receipt.outer_state == state && is_available(it.seat))
             && (charter.byzantine_fraction == ByzantineFraction::ZERO
                 || (is_quorum && state == TRUE_STATE))

@@ -5,6 +5,9 @@ use neuroshard_protocol::{Amendment, Seat};
 /// The faulty member. It has the lowest seat, so that it wins ties.
 pub const FAULTY: Seat = Seat(0);
 
+/// The honest member that has the place for a volunteer, if a scope has one.
+pub const HOST: Seat = Seat(1);
+
 /// The members of a federation. Each has one share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Seating {
@@ -94,6 +97,11 @@ pub enum Milestone {
     MovesQueued,
     /// Only the pin keeps a restore point.
     PinOutlivesHistory,
+    HostPaid,
+    LateVolunteerUpdate,
+    VolunteerDisplaced,
+    /// A volunteer has made all four statements in one round.
+    VolunteerExhausted,
 }
 
 /// A finite part of the ledger's behavior.
@@ -119,6 +127,9 @@ pub struct Scope {
     pub stride: Stride,
     /// Whether the faulty member can also put a statement first or last into any other block.
     pub shares_blocks: bool,
+    /// Whether [`HOST`] has a place, on which it may seat either of two hostile keys in any round.
+    /// They try every kind of statement.
+    pub has_place: bool,
     pub alphabet: Vec<Letter>,
     /// The tickets that their holders may use.
     pub tickets: Vec<Ticket>,
@@ -147,6 +158,7 @@ impl Scope {
             holds_at_once: true,
             stride: Stride::Jump(8),
             shares_blocks: false,
+            has_place: false,
             alphabet: Vec::new(),
             tickets: Vec::new(),
             approved: Vec::new(),

@@ -32,6 +32,8 @@ pub struct Ghost {
     /// The first round of the oldest span that the last slashing ended, among those that a
     /// restore point preceded.
     pub slashed_round: Option<u64>,
+    /// The statements of volunteers in the open round.
+    pub volunteer_statements: u8,
 }
 
 impl State {
@@ -71,8 +73,17 @@ impl State {
             waits: self.waits_after(world, &ledger),
             unsettled_pay: self.unsettled_pay_after(&ledger, &events),
             slashed_round: self.slashed_round(&events).or(self.ghost.slashed_round),
+            volunteer_statements: self.volunteer_statements_after(&ledger, block),
         };
         (Self { ledger, ghost }, events)
+    }
+
+    fn volunteer_statements_after(&self, next: &Ledger, block: &[Statement]) -> u8 {
+        if next.open_round() > self.ledger.open_round() {
+            return 0;
+        }
+        let signers = block.iter().filter_map(|(seat, _)| self.ledger.members().get(*seat));
+        self.ghost.volunteer_statements + signers.filter(|it| it.is_volunteer()).count() as u8
     }
 
     fn waits_after(&self, world: &World, next: &Ledger) -> BTreeMap<(Hash, bool), u32> {

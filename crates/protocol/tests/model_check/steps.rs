@@ -5,11 +5,11 @@ use std::fmt;
 use neuroshard_base::crypto::{PeerSignature, Signature};
 use neuroshard_protocol::participant::Policy;
 use neuroshard_protocol::{
-    Action, Amendment, AuditFinding, DisputeRecord, Ledger, Move, Offence, Party, Payload, Seat,
-    Transaction, Window,
+    Action, Amendment, AuditFinding, CodeKind, DisputeRecord, Ledger, Member, Move, Offence, Party,
+    Payload, Seat, Transaction, Window,
 };
 
-use crate::scope::{FAULTY, Letter, Stride};
+use crate::scope::{FAULTY, HOST, Letter, Stride};
 use crate::state::{MOVE_TIME, State};
 use crate::world::{FALSE_SNAPSHOT, TRUE_SNAPSHOT, TRUE_STATE, World, blob};
 
@@ -51,6 +51,10 @@ pub fn steps(world: &World, state: &State) -> Vec<Step> {
     steps.faulty_rounds();
     steps.faulty_audits();
     steps.faulty_votes();
+    if world.scope.has_place {
+        steps.admissions();
+        steps.volunteers();
+    }
     if world.scope.shares_blocks {
         steps.share_blocks();
     }
@@ -291,6 +295,50 @@ impl Steps<'_> {
             let report = world.double_vote(member.key, ledger.next_height());
             self.offer(Cause::Adversary, [(Seat(1), report)]);
         }
+    }
+
+    /// The public key is seated only on an empty place. The personal one also displaces it.
+    fn admissions(&mut self) {
+        let Self { world, ledger, .. } = *self;
+        let is_empty = ledger.members().hosted_by(HOST).next().is_none();
+        for applicant in &world.applicants {
+            if !ledger.members().contains_key(&applicant.0.applicant())
+                && (is_empty || applicant.1 == CodeKind::Personal)
+            {
+                let admit = [(0, applicant.clone())].into();
+                let host = Payload::Host { round: ledger.open_round(), admit, dismiss: [].into() };
+                self.offer(Cause::Operator, [(HOST, host)]);
+            }
+        }
+    }
+
+    /// Most of these statements must be refused.
+    fn volunteers(&mut self) {
+        let Self { world, ledger, .. } = *self;
+        let Some(&Member { seat, key, .. }) = ledger.members().hosted_by(HOST).next() else {
+            return;
+        };
+        let round = ledger.open_round();
+        let known = ledger.trainer(seat);
+        let start = ledger.spans().running(seat).map_or(round, |(id, _)| id.first);
+        let report = world.double_vote(key, ledger.next_height());
+        let statements = [
+            Payload::Trainer { sequence: known.sequence, is_running: !known.is_running },
+            world.receipt(Letter::FalseTraining, round, start),
+            world.receipt(Letter::FalseTraining, round - 1, round - 1),
+            world.receipt(Letter::OtherState, round, round),
+            back(ledger, &Amendment::removal(seat), true),
+            back(ledger, &Amendment::removal(HOST), true),
+            Payload::Late { round },
+            Payload::Snapshot { round, snapshot: FALSE_SNAPSHOT },
+            Payload::Tick { window: Window::Draw, ticks: ledger.clocks().ticks(Window::Draw) },
+            world.double_vote(ledger.members().get(FAULTY).unwrap().key, ledger.next_height()),
+            report.clone(),
+        ];
+        for statement in statements {
+            self.offer(Cause::Adversary, [(seat, statement)]);
+        }
+        self.offer(Cause::Adversary, [(FAULTY, report)]);
     }
 
     /// Adds each of the adversary's steps to the last block of each other step, in both orders.

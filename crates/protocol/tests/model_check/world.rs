@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::{
-    Amount, AuditFinding, AuditLot, BlobRef, ByzantineFraction, Charter, DEFAULT_VOLUNTEER_PERCENT,
-    DataSource, Economy, Grant, GrowthRules, Ledger, Members, Payload, Rules, Seat, SnapshotRef,
-    SpanId, Testimony, UpdateReceipt, WorkResult,
+    Amount, AuditFinding, AuditLot, BlobRef, ByzantineFraction, Charter, CodeKind,
+    DEFAULT_VOLUNTEER_PERCENT, DataSource, Economy, Grant, GrowthRules, Ledger, Members, Payload,
+    PlaceApplication, Rules, Seat, SnapshotRef, SpanId, Testimony, UpdateReceipt, WorkResult,
 };
 
-use crate::scope::{FAULTY, Letter, Scope, Seating, Ticket};
+use crate::scope::{FAULTY, HOST, Letter, Scope, Seating, Ticket};
 
 /// The ledger compares outer states only within a round, so one hash serves for all rounds.
 pub const TRUE_STATE: Hash = Hash([1; 32]);
@@ -23,6 +23,9 @@ pub const FALSE_SNAPSHOT: SnapshotRef = SnapshotRef { blob: blob(2), state: OTHE
 pub const ROUND_PAY: u64 = 1000;
 /// The index of the key that an amendment can give to a member. The founders' keys precede it.
 pub const SPARE_KEY: u32 = 4;
+
+/// The indices of the keys that apply for the place, and the kinds of their codes.
+const APPLICANTS: [(u32, CodeKind); 2] = [(6, CodeKind::Public), (7, CodeKind::Personal)];
 
 pub const fn blob(tag: u8) -> BlobRef {
     BlobRef { hash: Hash([tag; 32]), size_bytes: 1 }
@@ -38,6 +41,7 @@ pub struct World {
     pub rules: Rules,
     /// The scope's tickets with their proofs.
     pub tickets: Vec<(Ticket, VrfProof)>,
+    pub applicants: [(PlaceApplication, CodeKind); 2],
     keys: BTreeMap<PeerId, SigningKey>,
     execution_key: SigningKey,
     true_result: WorkResult,
@@ -66,7 +70,14 @@ impl World {
             scope,
             rules,
             tickets,
-            keys: (0..=SPARE_KEY).map(key).map(|key| (key.public_key(), key)).collect(),
+            applicants: APPLICANTS.map(|(index, code)| {
+                (PlaceApplication::new(&key(index), federation, key(HOST.0).public_key()), code)
+            }),
+            keys: (0..=SPARE_KEY)
+                .chain(APPLICANTS.map(|(index, _)| index))
+                .map(key)
+                .map(|key| (key.public_key(), key))
+                .collect(),
             execution_key,
             true_result,
             testimonies: RefCell::default(),
@@ -146,7 +157,8 @@ fn rules(scope: &Scope, federation: Hash) -> Rules {
     let founders = (0..scope.seats()).map(|seat| {
         let is_invitee = scope.seating == Seating::ThreeWithInvitee && Seat(seat) == FAULTY;
         let grant = if is_invitee { Grant::TRAINER } else { Grant::FOUNDER };
-        (key(seat).public_key(), grant)
+        let places = (scope.has_place && Seat(seat) == HOST).into();
+        (key(seat).public_key(), Grant { places, ..grant })
     });
     let first_charter = Charter {
         number: 0,
@@ -174,6 +186,7 @@ fn rules(scope: &Scope, federation: Hash) -> Rules {
         federation,
         first_charter,
         balances: BTreeMap::new(),
+        volunteer_totals: Default::default(),
         outer_state: TRUE_STATE,
         batch_tokens: 1,
         data: Some(DataSource { bundle: blob(3), weight: 1, contributor: Seat(1) }),
@@ -185,7 +198,7 @@ fn rules(scope: &Scope, federation: Hash) -> Rules {
         round_ms: 0,
         max_update_bytes: 1,
         growth: GrowthRules::default(),
-        max_members: 4,
+        max_members: 4 + u32::from(scope.has_place),
         draw_window_s: 1,
         audit_window_s: 4,
     }

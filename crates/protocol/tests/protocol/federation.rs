@@ -56,6 +56,7 @@ pub fn rules_with(grants: &[Grant]) -> Rules {
         federation: GENESIS,
         first_charter,
         balances: BTreeMap::new(),
+        volunteer_totals: Default::default(),
         outer_state: state(0),
         batch_tokens: 100,
         data: None,
@@ -153,14 +154,17 @@ pub fn replay(ledger: &Ledger, auditor: PeerId, span: SpanId, variant: u8) -> Op
     Some(Testimony::new(ledger.rules().federation, auditor, span, finding, &key))
 }
 
-/// Checks that the supply is conserved, and that exactly the members have deposits.
+/// Checks that the supply is conserved, and that exactly the invited members have deposits.
 pub fn check_supply(ledger: &Ledger) {
     let Supply { minted, liquid, deposited, burnt } = ledger.supply();
     assert_eq!(minted, liquid + deposited + burnt, "{:?}", ledger.supply());
     let balances: Vec<_> = ledger.accounts().iter().map(|(_, account)| account.balance).collect();
     assert_eq!(liquid, balances.iter().sum::<u64>());
     assert!(!balances.contains(&0), "an empty account");
-    let deposits = ledger.members().iter().map(|it| ledger.deposit(it.seat).unwrap().balance);
+    assert!(
+        ledger.members().iter().all(|it| it.is_volunteer() == ledger.deposit(it.seat).is_none())
+    );
+    let deposits = ledger.members().invited().map(|it| ledger.deposit(it.seat).unwrap().balance);
     assert_eq!(deposited, deposits.sum::<u64>());
 }
 
@@ -271,7 +275,9 @@ impl Federation {
 
     /// A key's balance, and its deposit if it is a member.
     pub fn total(&self, member: usize) -> u64 {
-        self.balance(member) + if self.is_member(member) { self.funds(member).deposit } else { 0 }
+        let seat = self.ledger.members().by_key(&self.id(member)).map(|it| it.seat);
+        let deposit = seat.and_then(|seat| self.ledger.deposit(seat));
+        self.balance(member) + deposit.map_or(0, |deposit| deposit.balance)
     }
 
     /// The convictions so far, oldest first.

@@ -9,9 +9,9 @@ use neuroshard_protocol::replica::{
     ReplicaEffect, ReplicaTimer, decided_message, separated_message,
 };
 use neuroshard_protocol::{
-    Action, Amendment, Amount, AuditFinding, Block, ByzantineFraction, CertifiedLedger, DisputeId,
-    LearningRate, MemberChange, Move, Payload, PlaceApplication, Recipient, Seat, Testimony,
-    UpdateScale, Window,
+    Action, Amendment, Amount, AuditFinding, Block, ByzantineFraction, CertifiedLedger, CodeKind,
+    DisputeId, LearningRate, MemberChange, Move, Payload, PlaceApplication, Recipient, Seat,
+    Testimony, UpdateScale, Window,
 };
 
 use crate::federation::{Federation, GENESIS, compute, grant, hash, rules, snapshot};
@@ -67,7 +67,8 @@ pub fn payloads(f: &Federation) -> Vec<(&'static str, Payload)> {
     let dispute = DisputeId { span, challenger: member };
     let play = |action| Payload::Move(Move { dispute, after: hash(2), action });
     let ticks = f.ledger.clocks().ticks(Window::Draw);
-    let admit = [(1, PlaceApplication::new(&f.keys[7], GENESIS, member))].into();
+    let admit =
+        [(1, (PlaceApplication::new(&f.keys[7], GENESIS, member), CodeKind::Public))].into();
     vec![
         ("trainer", Payload::Trainer { sequence: 0, is_running: false }),
         ("receipt", f.receipt(3).1),

@@ -141,6 +141,10 @@ fn entries(ledger: &Ledger, block: &Block, events: &[LedgerEvent]) -> Vec<Entry>
                 *sum += amount;
                 reasons.push(reason.words());
             }
+            LedgerEvent::HostPaid { host, volunteer, round, amount } => {
+                let what = format!("the update of its volunteer {volunteer:.8} in round {round}");
+                entries.push(entry(None, Some(host), amount, &what));
+            }
             LedgerEvent::Released { member, owner, amount } => {
                 debits.push(entry(Some(member), Some(owner), amount, "out of its deposit"));
             }

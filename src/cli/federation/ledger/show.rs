@@ -177,14 +177,14 @@ fn as_json(ledger: &Ledger, names: &Names, own_key: Option<PeerId>) -> serde_jso
 
 fn member_json(ledger: &Ledger, member: &Member, names: &Names) -> serde_json::Value {
     let Member { seat, key, grant, .. } = *member;
-    let funds = ledger.member_funds(seat).unwrap_or_default();
+    let funds = node::FundsStatus::new(ledger, &key);
     json!({
         "seat": seat, "key": key, "name": names.name(&key), "state": state(ledger, member),
         "votes": grant.votes, "shares": grant.shares, "private": grant.is_private,
-        "places": grant.places, "place": member.place,
+        "places": grant.places, "place": member.place, "code": member.code,
         "owner": ledger.deposit(seat).map(|deposit| deposit.owner),
-        "deposit": Amount(funds.deposit), "unsettled": Amount(funds.unsettled),
-        "reserve": Amount(funds.reserve), "balance": Amount(funds.balance),
+        "deposit": funds.deposit, "unsettled": funds.unsettled,
+        "reserve": funds.reserve, "balance": funds.balance,
         "audit_rate": audit_rate(ledger, member),
     })
 }

@@ -23,7 +23,7 @@ use crate::job::federation::node_dir::NodeDir;
 /// A successor starts from the weights of the last agreed snapshot, and has the remaining token
 /// budget. Its settings are the old ones with all amendments, its learning-rate schedule continues
 /// where that snapshot was taken, and a new seed reshuffles the data. Balances and deposits become
-/// its initial balances. The outer momentum starts from zero.
+/// its initial balances, and the volunteers' totals go on. The outer momentum starts from zero.
 #[derive(Clone, Debug)]
 pub struct Predecessor {
     dir: NodeDir,
@@ -182,6 +182,8 @@ impl Predecessor {
         federation.data_bundle = None;
         federation.initial_weights = None;
         federation.model_files = None;
+        federation.volunteer_totals =
+            Some(self.ledger.volunteer_totals()).filter(|it| it.updates > 0);
         federation.audit_percent = charter.audit_percent;
         federation.byzantine_fraction = self.chosen_fraction();
         federation.max_growths = federation.max_growths.map(|most| most.saturating_sub(size));

@@ -85,7 +85,13 @@ impl Search<'_> {
             members: equal_members(self.members),
             ..Genesis::default()
         };
-        Ok(Scenario { genesis, faulty: None, is_synchronous: true, eval_every: 0 })
+        Ok(Scenario {
+            genesis,
+            faulty: None,
+            is_synchronous: true,
+            eval_every: 0,
+            audit_overhead: 0.0,
+        })
     }
 
     /// The best recipe of a coordinate search: weight decay and betas, learning rate, schedule.

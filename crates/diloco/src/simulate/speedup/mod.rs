@@ -1,5 +1,6 @@
 //! The speedup benchmark: how many times as many steps one member needs alone to reach the
-//! federation's held-out loss. See docs/how-to/simulate-a-federation.md.
+//! federation's held-out loss, net of the federation's audits.
+//! See docs/how-to/simulate-a-federation.md.
 
 mod baseline;
 mod runs;
@@ -37,12 +38,15 @@ pub struct SpeedupReport {
     /// The best learning rate of one member alone in as many steps, in units of its default. Far
     /// from 1, the federation's default is probably as far off.
     pub tuned_lr_factor: f64,
-    /// `None` if the loss is far outside the range of the runs alone, or if those overfit.
+    /// What audits add to the federation's compute, as a fraction of it.
+    pub audit_overhead: f64,
+    /// Net of audits. `None` if the loss is far outside the range of the runs alone, or if those overfit.
     pub speedup: Option<Speedup>,
     pub synchronous_speedup: Option<Speedup>,
 }
 
-/// The steps of one member alone, divided by those of a run with the same final loss.
+/// The steps of one member alone, divided by those of a run with the same final loss. The steps
+/// that auditors replay count as the run's.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Speedup {
     pub factor: f64,
@@ -87,11 +91,17 @@ impl<'a> SpeedupStudy<'a> {
 
         let losses = [together.final_loss(), synchronous.final_loss()];
         let alone = self.bracket(search, recipe, members, losses)?;
+        // A single trainer has no auditor.
+        let audit_overhead =
+            if federation.genesis.trainers() > 1 { federation.audit_overhead } else { 0.0 };
+        let net =
+            |gross: Speedup| Speedup { factor: gross.factor / (1.0 + audit_overhead), ..gross };
         Ok(SpeedupReport {
+            audit_overhead,
             members,
             alone_loss,
             tuned_lr_factor: recipe.lr_factor(),
-            speedup: speedup(&alone, together.final_loss(), steps),
+            speedup: speedup(&alone, together.final_loss(), steps).map(net),
             synchronous_speedup: speedup(&alone, synchronous.final_loss(), steps),
             federation: together,
             synchronous,

@@ -128,6 +128,8 @@ mod tests {
         let data = DataShare { slot: 0, batches: 1, slots: 1, first: 0 };
         AcceptedUpdate {
             place: None,
+            code: None,
+            pay: Default::default(),
             member: PeerId::from_index(0),
             seat: Seat(0),
             weight,

@@ -207,7 +207,7 @@ impl Reporter {
                 let batches = record.map_or(0, |record| record.batches);
                 self.rounds.add_replay(batches.saturating_mul(ledger.rules().batch_tokens));
             }
-            LedgerEvent::Convicted(own) if own.seat == self.seat && own.place.is_none() => {
+            LedgerEvent::Convicted(own) if own.seat == self.seat => {
                 let convictions = ledger.convictions().recent().iter();
                 let slashings = convictions.filter(|it| it.seat == self.seat).count();
                 (self.report)(&format!(

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::PeerId;
 
-use crate::{BlobRef, Offence, PlaceId, Seat, Seats};
+use crate::{BlobRef, Offence, Seat, Seats};
 
 /// The number of convictions that the ledger keeps.
 const MAX_CONVICTIONS: usize = 1024;
@@ -14,8 +14,6 @@ const MAX_CONVICTIONS: usize = 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Conviction {
     pub seat: Seat,
-    /// The place of a volunteer, and the round that was open when it was slashed.
-    pub place: Option<(PlaceId, u64)>,
     /// The member's key at that time.
     pub member: PeerId,
     /// The disputed round, or for a double vote the one that was open.

@@ -1,4 +1,4 @@
-//! The members' deposits: all pay goes there first, and a slashing takes all of it.
+//! The invited members' deposits: all their pay goes there first, and a slashing takes all of it.
 
 use std::collections::BTreeMap;
 
@@ -47,6 +47,9 @@ impl Deposits {
     /// Opens or updates a member's deposit after an amendment in the block at `height`. If the
     /// replaced key was its owner, the new key takes over, because the old one is lost or stolen.
     pub fn follow(&mut self, member: &Member, old_key: Option<PeerId>, height: u64) {
+        if member.is_volunteer() {
+            return;
+        }
         let new = Deposit { owner: member.key, balance: 0, shares: 1, owner_height: height };
         let deposit = self.0.entry(member.seat).or_insert(new);
         if member.is_trainer() {

@@ -10,7 +10,7 @@ use neuroshard_base::crypto::{Hash, PeerId};
 
 use crate::quorum::honest_level;
 use crate::{
-    ByzantineFraction, Charter, Members, PlaceId, Seat, Seats, UpdateReceipt, UpdateScale,
+    ByzantineFraction, Charter, CodeKind, Members, PlaceId, Seat, Seats, UpdateReceipt, UpdateScale,
 };
 
 /// An update for the open round.
@@ -81,7 +81,7 @@ pub(crate) struct PlaceChanges {
     /// The volunteers that the last close has seated. They had no data in that round, so they
     /// cannot be late for it.
     pub newcomers: Seats,
-    pub admitted: BTreeMap<PlaceId, PeerId>,
+    pub admitted: BTreeMap<PlaceId, (PeerId, CodeKind)>,
     pub dismissed: Seats,
 }
 

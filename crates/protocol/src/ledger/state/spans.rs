@@ -80,7 +80,6 @@ pub struct SpanRecord {
     pub end: u64,
     /// The number of its updates.
     pub rounds: u64,
-    pub is_by_volunteer: bool,
     pub phase: SpanPhase,
     /// The auditors' total chance of drawing it (r), in units of 2⁻³². If that is 0, it is neither
     /// drawn nor paid.
@@ -194,21 +193,15 @@ impl Spans {
         games.any(|(_, game)| game.mover() == Party::Author)
     }
 
-    /// Whether an auditor's open draws would cover at most `max_rounds` with `span`. Volunteers get
-    /// half of that, or their spans could keep an invited member's from being drawn.
+    /// Whether an auditor's open draws would cover at most `max_rounds` with `span`.
     pub fn has_room_for_draw(&self, auditor: Seat, span: &SpanRecord, max_rounds: u64) -> bool {
-        let drawn = || self.replayed_by(auditor).map(|(_, drawn)| drawn).chain([span]);
-        let of_volunteers: u64 = drawn().filter(|it| it.is_by_volunteer).map(|it| it.rounds).sum();
-        drawn().map(|it| it.rounds).sum::<u64>() <= max_rounds && 2 * of_volunteers <= max_rounds
+        let drawn: u64 = self.replayed_by(auditor).map(|(_, drawn)| drawn.rounds).sum();
+        drawn + span.rounds <= max_rounds
     }
 
-    /// Whether an auditor can open a dispute about a span now. Volunteers stall for free, so they
-    /// never get an auditor's last challenge, nor the last quarter of the shared ones.
-    pub fn has_room_for_dispute(&self, auditor: Seat, is_by_volunteer: bool) -> bool {
+    /// Whether an auditor can open a dispute now.
+    pub fn has_room_for_dispute(&self, auditor: Seat) -> bool {
         let own = self.challenged_by(auditor).count();
-        if is_by_volunteer {
-            return own + 1 < MAX_CHALLENGES && self.disputes().count() < SHARED_DISPUTES / 4 * 3;
-        }
         let most = if own == 0 { MAX_DISPUTES } else { SHARED_DISPUTES };
         own < MAX_CHALLENGES && self.disputes().count() < most
     }
@@ -311,9 +304,7 @@ impl Spans {
     pub(crate) fn expire_draws(&mut self, clocks: &Clocks) -> Vec<(SpanId, Seat)> {
         let mut blocked = BTreeSet::new();
         for (id, span) in &self.0 {
-            let auditors = span
-                .open_draws()
-                .filter(|it| !self.has_room_for_dispute(*it, span.is_by_volunteer));
+            let auditors = span.open_draws().filter(|it| !self.has_room_for_dispute(*it));
             blocked.extend(auditors.map(|auditor| (*id, auditor)));
         }
         let mut expired = Vec::new();

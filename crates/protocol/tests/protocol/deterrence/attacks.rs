@@ -27,7 +27,21 @@ fn claimed_batches_do_not_dilute_the_audit_rate() {
     }
     let chance = script.detection(0..3, &SpanId { first: 24, author: script.id(3) });
     println!("its 13th span is drawn with {:.1}%", 100.0 * chance);
-    assert!(chance > 0.15);
+    assert!(chance > 0.11);
+}
+
+/// A proposer once chose the winners of the lottery by the order of the block that ends a span.
+#[test]
+fn the_height_of_the_closing_block_changes_no_lot() {
+    let lots = [0, 1, 5].map(|empty_blocks| {
+        let mut script = Script::new(&rules_with(&[founder(); 4]));
+        for _ in 0..empty_blocks {
+            script.offer(&[]);
+        }
+        let span = script.train_span(3);
+        script.ledger.audit_lot(script.member(0), &span).unwrap()
+    });
+    assert!(lots.iter().all(|lot| *lot == lots[0]));
 }
 
 /// A double vote once rewarded the accomplice that reported it, and freed the restore point. So did
@@ -137,8 +151,6 @@ fn known_vulnerability_an_author_starts_its_spans_where_an_accomplice_draws() {
         drawn_rounds += drawn.map(|(id, span)| span.end - id.first).sum::<u64>();
         script.pass(Window::Draw);
     }
-    println!(
-        "the accomplice draws {drawn_rounds} of {rounds} rounds; its share is a 12th to a 30th"
-    );
+    println!("the accomplice draws {drawn_rounds} of {rounds} rounds; its share is a 30th");
     assert!(drawn_rounds > rounds / 2);
 }

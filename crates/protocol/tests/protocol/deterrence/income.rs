@@ -4,9 +4,10 @@
 //! Until it is drawn, a false span looks to the ledger like a true one. So one run without audits
 //! gives the chances and the payments for every strategy.
 
-use neuroshard_protocol::{Action, Amendment, Window};
+use neuroshard_protocol::{Action, Amendment, Rules, SpanId, Window};
 
-use super::script::{Script, audited_rules, founder, rules_with, seat};
+use super::script::{Script, audited_rules, digest, founder, rules_with, seat};
+use crate::sweep;
 
 const LONGEST_RUN: usize = 500;
 
@@ -127,17 +128,18 @@ fn a_concession_costs_the_deposit_and_starts_the_audit_rate_anew() {
 }
 
 #[test]
-fn a_false_span_lowers_the_expected_funds_from_a_deposit_of_four_spans_on() {
+fn a_false_span_lowers_the_expected_funds_from_a_deposit_of_sixteen_spans_on() {
     let steps = undetected_run(7, 120);
-    println!("| h | n = 0 | 1 | 2 | 3 | 4 | the most for n ≥ 4 |");
+    println!("| h | n = 0 | 4 | 8 | 12 | 16 | the most for n ≥ 16 |");
     for honest in [6, 3] {
         let auditors = Auditors { honest, accomplice: Accomplice::None };
         let gain = |step: &Step| 1.0 - auditors.detection(*step) * (step.deposit + 1.0);
-        let first: Vec<_> = steps[..5].iter().map(|step| format!("{:+.2}", gain(step))).collect();
-        let backed = steps.iter().filter(|step| step.deposit >= 4.0);
+        let first: Vec<_> =
+            steps[..=16].iter().step_by(4).map(|step| format!("{:+.2}", gain(step))).collect();
+        let backed = steps.iter().filter(|step| step.deposit >= 16.0);
         let most = backed.map(gain).fold(f64::MIN, f64::max);
         println!("| {honest}/6 | {} | {most:+.4} |", first.join(" | "));
-        assert!(most < 0.0);
+        assert!(most < 0.0 && gain(&steps[4]) > 0.0);
     }
     assert_eq!(steps.last().unwrap().deposit, 100.0);
 }
@@ -170,12 +172,44 @@ fn a_cheater_expects_a_small_part_of_an_honest_income() {
 
 /// Audit pay would fill the deposits a little sooner.
 #[test]
-fn four_honest_members_replay_a_twentieth_of_a_long_run() {
+fn audits_add_at_most_13_percent_to_a_short_run_and_4_percent_to_a_long_one() {
     let steps = undetected_run(4, 250);
     let share = |spans: usize| {
         steps[..spans].iter().map(|step| 3.0 * step.chance).sum::<f64>() / spans as f64
     };
     println!("they replay {:.1}% of 250 spans", 100.0 * share(250));
-    println!("they replay {:.1}% of 12 spans", 100.0 * share(12));
-    assert!((0.04..0.05).contains(&share(250)) && (0.3..0.4).contains(&share(12)));
+    assert!((0.03..0.04).contains(&share(250)) && (1..250).all(|spans| share(spans) <= 0.13));
+}
+
+/// With the spans of a default genesis file, real draws, and the pay for attestations.
+#[test]
+fn four_honest_members_replay_an_eighth_of_a_run_of_100_rounds() {
+    let runs = sweep::cases(200, 4) as u64;
+    let mut expected = 0.0;
+    let mut replayed = 0;
+    for seed in 0..runs {
+        let rules = rules_with(&[founder(); 4]);
+        let federation = digest(&seed);
+        let mut script =
+            Script::new(&Rules { federation, span_rounds: 8, max_rounds: Some(100), ..rules });
+        while !script.ledger.is_finished() {
+            let first = script.train_span(0).first;
+            let rounds = script.ledger.open_round() - first;
+            for (author, auditor) in (0..16).map(|pair| (pair / 4, pair % 4)) {
+                let span = SpanId { first, author: script.id(author) };
+                expected += script.chance(auditor, &span) * rounds as f64;
+                if let Some(draw) = script.draw(auditor, span) {
+                    script.state(draw);
+                    script.attest(auditor, span);
+                    replayed += rounds;
+                }
+            }
+            script.pass(Window::Draw);
+        }
+    }
+    let [expected, replayed] = [expected, replayed as f64].map(|it| it / (400 * runs) as f64);
+    println!("audits add {:.2}%; {:.2}% were drawn", 100.0 * expected, 100.0 * replayed);
+    assert!((0.12..=0.13).contains(&expected));
+    // Four standard deviations.
+    assert!((replayed - expected).abs() < 0.2 / (runs as f64).sqrt());
 }

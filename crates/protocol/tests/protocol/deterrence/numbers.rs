@@ -35,7 +35,7 @@ fn least_detection(grants: &[Grant], honest: usize, rounds: u64) -> (f64, f64) {
             claim(&mut receipt);
             let backing = script.deposit(cheater) as f64 / script.span_pay(cheater) as f64;
             let span = SpanId { first: receipt.span_start, author: script.id(cheater) };
-            rates.entry(span).or_insert((2.0 / backing).clamp(0.02, 0.5));
+            rates.entry(span).or_insert((2.0 / backing).clamp(0.02, 0.125));
             script.state((cheater, Payload::Receipt(receipt)));
             script.round_without(&[cheater]);
             let running = script.ledger.spans().running(seat(cheater)).map(|(id, _)| *id);

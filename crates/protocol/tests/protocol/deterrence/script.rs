@@ -207,6 +207,14 @@ impl Script {
         }
     }
 
+    pub fn attest(&mut self, auditor: usize, span: SpanId) {
+        let federation = self.ledger.rules().federation;
+        let key = execution_key(true);
+        let testimony =
+            Testimony::new(federation, self.id(auditor), span, AuditFinding::Correct, &key);
+        self.state((auditor, Payload::Audited(testimony)));
+    }
+
     pub fn challenge(&mut self, auditor: usize, span: SpanId) -> DisputeId {
         let key = execution_key(false);
         let result = self.result(key.public_key());

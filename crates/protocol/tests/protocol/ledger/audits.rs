@@ -20,12 +20,12 @@ fn assert_close<const N: usize>(found: [f64; N], expected: [f64; N]) {
 }
 
 #[test]
-fn the_audit_rate_falls_from_a_half_to_p_as_the_deposit_grows() {
-    let mut f = Federation::new(&rules(4));
-    f.train_to(28, &ALL);
+fn the_audit_rate_falls_from_an_eighth_to_p_as_the_deposit_grows() {
+    let mut f = Federation::new(&with_charter(rules(4), |charter| charter.audit_percent = 8));
+    f.train_to(56, &ALL);
     // The deposit before span n is worth n spans, whether or not these have settled.
-    let rates = [0, 4, 5, 8, 10, 13].map(|n| rate(&f, f.span(0, 2 * n)));
-    assert_close(rates, [0.5, 0.5, 0.4, 0.25, 0.2, 0.2]);
+    let rates = [0, 16, 17, 20, 25, 27].map(|n| rate(&f, f.span(0, 2 * n)));
+    assert_close(rates, [0.125, 0.125, 2.0 / 17.0, 0.1, 0.08, 0.08]);
     let mut f = Federation::new(&with_charter(rules(4), |charter| charter.audit_percent = 70));
     f.round(&ALL);
     assert_close([rate(&f, f.span(0, 0))], [0.7]);
@@ -33,13 +33,13 @@ fn the_audit_rate_falls_from_a_half_to_p_as_the_deposit_grows() {
 
 #[test]
 fn a_larger_grant_or_a_slashing_raises_the_audit_rate() {
-    let mut f = Federation::new(&rules(4));
-    f.run_to(20);
+    let mut f = Federation::new(&with_charter(rules(4), |charter| charter.audit_percent = 5));
+    f.run_to(80);
     f.equivocate(3);
     let larger = f.change(2, |it| it.shares = Some(2));
     f.amend(&Amendment { reinstate: [Seat(3)].into(), ..larger });
     f.round(&ALL);
-    assert_close(ALL.map(|m| rate(&f, f.span(m, 21))), [0.2, 0.2, 0.4, 0.5]);
+    assert_close(ALL.map(|m| rate(&f, f.span(m, 81))), [0.05, 0.05, 0.1, 0.125]);
 }
 
 #[test]

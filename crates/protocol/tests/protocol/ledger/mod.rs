@@ -4,6 +4,7 @@
 //! * Training: [`blocks`], [`rounds`], [`late`] updates, [`volunteers`] and [`history`].
 //! * Audits and funds: [`audits`], [`pay`], [`payments`], and the incentives of [`agents`].
 //! * Fraud: [`disputes`], the [`game`] of a single one, and the [`penalty`].
+//! * [`volunteer_attacks`]: what keys without an invitation cannot do (I8).
 //! * [`properties`]: what holds after any transactions.
 
 mod agents;
@@ -23,6 +24,7 @@ mod properties;
 mod rollbacks;
 mod rounds;
 mod tolerance;
+mod volunteer_attacks;
 pub mod volunteers;
 
 use neuroshard_base::crypto::PeerId;

@@ -173,7 +173,7 @@ fn check_invariants(before: &Ledger, after: &Ledger) {
         for seat in span.open_draws().chain([span.seat]) {
             assert!(after.members().get(seat).is_some() && !after.convictions().is_suspended(seat));
         }
-        let funds = after.member_funds(span.seat).unwrap();
+        let funds = after.member_funds(span.seat).unwrap_or_default();
         assert!(funds.deposit >= funds.unsettled, "unsettled pay has left a deposit");
     }
     assert!(after.proposals().iter().all(|it| after.charter_after(&it.amendment).is_ok()));

@@ -228,7 +228,7 @@ impl Strategy {
         context: &mut Context,
     ) -> Vec<(PeerId, Payload)> {
         let Some(member) = ledger.members().by_key(&node.id) else { return Vec::new() };
-        let owner = ledger.deposit(member.seat).unwrap().owner;
+        let owner = ledger.deposit(member.seat).map_or(node.id, |deposit| deposit.owner);
         let mut moves = self.habits.clone();
         if ledger.spans().by_author(member.seat).any(|(_, it)| it.open_draws().next().is_some()) {
             moves.extend(&self.escapes);

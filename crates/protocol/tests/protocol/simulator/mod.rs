@@ -65,7 +65,7 @@ const EXPECTED: &str = "SpanAttested, DrawExpired, FraudProved, ProofRejected, O
     honest late updates, hostile late updates, late receipt replaced, late spans attested, \
     late spans challenged, volunteers seated: Absent, volunteers seated again, \
     honest volunteer updates, hostile volunteer updates, capped volunteer updates, \
-    honest volunteer left, hostile volunteer slashed, coalition signed Host";
+    honest volunteer left, coalition signed Host";
 /// Further events that a long search must cover.
 const EXPECTED_RARELY: &str = "honest TimedOut, honest MemberLeft, honest receipt replaced, \
     hostile receipt replaced, rollbacks across a growth, runs resumed after their end, \
@@ -120,7 +120,7 @@ fn every_invariant_has_a_planted_bug_that_still_applies() {
         }
         invariants.insert(path.file_name().unwrap().to_str().unwrap()[..2].to_owned());
     }
-    assert_eq!(Vec::from_iter(invariants), ["i1", "i2", "i3", "i4", "i5", "i6", "i7"]);
+    assert_eq!(Vec::from_iter(invariants), ["i1", "i2", "i3", "i4", "i5", "i6", "i7", "i8"]);
 }
 
 fn search(seeds: impl IntoIterator<Item = u64>) -> Coverage {

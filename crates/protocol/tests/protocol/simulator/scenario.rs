@@ -135,6 +135,7 @@ pub fn default_rules(trainers: usize) -> Rules {
         federation: digest(&"federation"),
         first_charter,
         balances: BTreeMap::new(),
+        volunteer_totals: Default::default(),
         outer_state: Hash([0; 32]),
         batch_tokens: 1 << 19,
         data: None,

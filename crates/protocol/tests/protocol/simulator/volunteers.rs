@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_protocol::{
-    Amendment, ByzantineFraction, LedgerEvent, Member, Payload, PlaceApplication, PlaceId,
+    Amendment, ByzantineFraction, CodeKind, LedgerEvent, Member, Payload, PlaceApplication, PlaceId,
 };
 
 use super::adversary::back;
@@ -194,7 +194,7 @@ impl World {
         let mut admit = BTreeMap::new();
         for index in 0..=host.grant.places {
             if members.is_free(PlaceId { host: host.seat, index }) || random.chance(0.05) {
-                admit.insert(index, pick(random, &known).application.clone());
+                admit.insert(index, (pick(random, &known).application.clone(), CodeKind::Public));
             }
         }
         let dismissed = members.iter().filter(|member| {

@@ -468,9 +468,6 @@ impl World {
     fn describe(&self, before: &Ledger, event: &LedgerEvent) -> Option<String> {
         let whose = |id: &PeerId| if self.is_honest(id) { "honest" } else { "hostile" };
         Some(match event {
-            LedgerEvent::Convicted(it) if it.place.is_some() => {
-                format!("{} volunteer slashed", whose(&it.member))
-            }
             LedgerEvent::MemberLeft { member } if self.is_volunteer(member) => {
                 format!("{} volunteer left", whose(member))
             }

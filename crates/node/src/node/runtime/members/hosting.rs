@@ -8,7 +8,6 @@ use std::time::Duration;
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::genesis::UpdateFormat;
 use neuroshard_diloco::history::frozen_file_bytes;
-use neuroshard_protocol::participant::may_volunteer;
 use neuroshard_protocol::{Amount, Ledger, Member, PlaceApplication, Seat};
 
 use crate::node::join::line::Line;
@@ -71,9 +70,6 @@ impl Hosting {
         }
         if ledger.members().contains_key(&from) {
             return Ok(LineProgress::Seated);
-        }
-        if !may_volunteer(ledger, from) {
-            return Err(AdmissionRefusal::Slashed);
         }
         if ledger.is_finished() {
             return Ok(LineProgress::Finished);

@@ -82,13 +82,7 @@ impl Proofs {
         let unchecked = ordered.filter(|key| !inventory.verdicts.contains_key(key));
         let is_volunteer = ledger.members().get(self.seat).is_some_and(Member::is_volunteer);
         let convictions = if is_volunteer { &[] } else { ledger.convictions().recent() };
-        let proofs = |of_volunteers| {
-            convictions
-                .iter()
-                .filter(move |it| it.place.is_some() == of_volunteers)
-                .filter_map(|it| it.proof)
-        };
-        let convicting = proofs(false).chain(proofs(true).take(KEPT_VOLUNTEER_PROOFS));
+        let convicting = convictions.iter().filter_map(|it| it.proof);
         let missing = convicting.filter(|proof| !self.kept.contains_key(proof));
         let unchecked = unchecked.map(|(dispute, proof)| Download::Proof(dispute, proof));
         unchecked.chain(missing.map(Download::ConvictingProof))
@@ -220,6 +214,4 @@ fn read_intact(blobs: &BlobStore, blob: BlobRef) -> Result<Option<Vec<u8>>, file
     Ok(bytes)
 }
 
-/// Volunteers' keys are free, and a proof can exceed 128 MiB.
-const KEPT_VOLUNTEER_PROOFS: usize = 8;
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);

@@ -1,4 +1,4 @@
-//! **I5 (economy).** The supply is conserved. If h ≥ 1/2 and n ≥ 4, a false span lowers its
+//! **I5 (economy).** The supply is conserved. If h ≥ 1/2 and n ≥ 16, a false span lowers its
 //! author's expected funds.
 //!
 //! The checker keeps its own books from the events, with the documented formulas.
@@ -99,14 +99,14 @@ impl Books {
         }
     }
 
-    /// Every public update earns the price of its batches, unless there are no audits.
+    /// Every public update of an invited member earns the price of its batches, unless there are no audits.
     fn pay_round(&mut self, world: &World, before: &Ledger, closed: &ClosedRound) {
         let charter = before.charter();
         let price = charter.economy.round_pay.0 * world.scenario.scale(closed.plan.size);
         let percent = u64::from(charter.audit_percent);
         for update in &closed.updates {
             let grant = charter.members.get(update.seat).unwrap().grant;
-            if grant.is_private || percent == 0 {
+            if grant.is_private || update.place.is_some() || percent == 0 {
                 continue;
             }
             let full_span = price * u64::from(grant.shares) * world.scenario.rules.span_rounds;
@@ -120,7 +120,7 @@ impl Books {
             let span = self.spans.entry(id).or_insert(PaidSpan {
                 seat: update.seat,
                 backing,
-                rate: (2.0 / backing).min(0.5).max(percent as f64 / 100.0),
+                rate: (2.0 / backing).min(0.125).max(percent as f64 / 100.0),
                 reserve: full_span * 200 / percent,
                 pay: 0,
                 later_pay: 0,
@@ -140,9 +140,9 @@ impl Books {
         }
     }
 
-    /// With h = 1/2, the expected loss from a span with n ≥ 4 exceeds its pay until it settles.
+    /// With h = 1/2, the expected loss from a span with n ≥ 16 exceeds its pay until it settles.
     fn check_deterrence(&self, world: &World) {
-        for (id, span) in self.spans.iter().filter(|(_, span)| span.backing >= 4.0) {
+        for (id, span) in self.spans.iter().filter(|(_, span)| span.backing >= 16.0) {
             let deposit = world.ledger.deposit(span.seat).unwrap().balance;
             let loss = (1.0 - libm::exp(-span.rate / 2.0)) * deposit as f64;
             assert!(loss > span.pay as f64, "I5: {id:?} pays {}, and risks {loss:.0}", span.pay);
@@ -152,7 +152,7 @@ impl Books {
     /// The deposits match the books, and every minted atom is in one, in an account, or burnt.
     fn check_supply(&mut self, world: &World) {
         let ledger = &world.ledger;
-        for member in ledger.members().iter() {
+        for member in ledger.members().invited() {
             let balance = ledger.deposit(member.seat).unwrap().balance;
             let booked = *self.deposit(world, &member.key);
             assert_eq!(balance, booked, "I5: the deposit of {} is wrong", member.seat);

@@ -1,4 +1,4 @@
-//! The protocol's invariants I1 to I6, checked against the simulator's own records. `chain`
+//! The protocol's invariants I1 to I6 and I8, checked against the simulator's own records. `chain`
 //! checks that nodes decide the same blocks, and `inclusion` has I7.
 //!
 //! All of them assume that the coalition has less than a third of the votes and of the weight, in
@@ -12,6 +12,7 @@ mod places;
 mod progress;
 mod safety;
 mod storage;
+mod volunteers;
 
 use detection::Detection;
 use economy::Books;
@@ -20,6 +21,7 @@ use places::Places;
 use progress::Progress;
 use safety::Safety;
 pub use safety::check_votes;
+use volunteers::Volunteers;
 
 use super::scenario::{MINUTE, Millis};
 use super::world::World;
@@ -31,12 +33,14 @@ pub struct Checker {
     detection: Detection,
     progress: Progress,
     books: Books,
+    volunteers: Volunteers,
 }
 
 impl Checker {
     /// Checks the newest block, which has led from `before` to the world's ledger.
     pub fn check_block(&mut self, world: &World, before: &Ledger, events: &[LedgerEvent]) {
         self.check_safety(world, before, events);
+        self.volunteers.check_block(world, before, events);
         harm::check_block(world, before, events);
         self.progress.check_block(world, before, events);
         self.books.check_block(world, before, events);

@@ -1,10 +1,10 @@
-//! **I1 for volunteers.** Only its host seats a volunteer, at a close and on a place of its own. It
-//! is removed only by its host, at its own request, after a slashing, or by an amendment.
+//! **I1 for hosts.** Only its host seats a volunteer, at a close and on a place of its own. It
+//! is removed only by its host, at its own request, or by an amendment.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_protocol::{Amendment, Grant, Ledger, LedgerEvent, Member, Payload, PlaceId, Seat};
+use neuroshard_protocol::{Amendment, Grant, Ledger, LedgerEvent, Payload, PlaceId, Seat};
 
 use super::super::world::World;
 
@@ -25,7 +25,14 @@ impl Places {
         let stated = if has_passed { std::mem::take(self) } else { Self::default() };
         for old in before.members().iter().filter(|member| !member.is_removed()) {
             let Some(place) = old.place else { continue };
-            let must_go = events.iter().any(|event| ends_membership(event, old))
+            let request =
+                LedgerEvent::Backed { member: old.key, id: Amendment::removal(old.seat).id() };
+            let successor = stated.admitted.get(&place).filter(|key| **key != old.key);
+            let is_displaced = successor
+                .and_then(|key| members.by_key(key))
+                .is_some_and(|it| it.place == Some(place));
+            let must_go = events.contains(&request)
+                || is_displaced
                 || !members.is_granted(place)
                 || (!is_amended && stated.dismissed.contains(&(place.host, old.seat)));
             match members.get(old.seat).filter(|member| !member.is_removed()) {
@@ -51,19 +58,9 @@ impl Places {
             let Payload::Host { admit, dismiss, .. } = &transaction.payload else { continue };
             let host = before.members().by_key(&transaction.member()).unwrap().seat;
             self.dismissed.extend(dismiss.iter().map(|seat| (host, *seat)));
-            for (&index, application) in admit {
+            for (&index, (application, _)) in admit {
                 self.admitted.insert(PlaceId { host, index }, application.applicant());
             }
         }
-    }
-}
-
-fn ends_membership(event: &LedgerEvent, volunteer: &Member) -> bool {
-    match *event {
-        LedgerEvent::Convicted(conviction) => conviction.seat == volunteer.seat,
-        LedgerEvent::Backed { member, id } => {
-            member == volunteer.key && id == Amendment::removal(volunteer.seat).id()
-        }
-        _ => false,
     }
 }

@@ -1,4 +1,4 @@
-//! **I1 (safety).** A member with correct software and hardware that makes each move in time loses
+//! **I1 (safety).** An invited member with correct software and hardware that makes each move in time loses
 //! nothing. Only an amendment removes an invited member.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,7 +63,7 @@ impl Safety {
             let balance = world.ledger.accounts().balance(&key);
             assert!(balance >= account.balance, "I1: node {} lost funds", world.node_of[&key]);
         }
-        for member in world.ledger.members().iter().filter(|it| world.is_honest(&it.key)) {
+        for member in world.ledger.members().invited().filter(|it| world.is_honest(&it.key)) {
             let owner = world.ledger.deposit(member.seat).unwrap().owner;
             assert_eq!(owner, member.key, "I1: {} has another owner", member.seat);
         }
@@ -75,7 +75,7 @@ impl Safety {
         let Conviction { seat, offence, .. } = *conviction;
         let is_forgiven = self.slashed.insert(seat) && offence == Offence::Conceded;
         let sanction = if is_forgiven { Amendment::reinstatement } else { Amendment::removal };
-        if offence != Offence::TimedOut && !world.is_volunteer(&conviction.member) {
+        if offence != Offence::TimedOut {
             self.automatic.insert(sanction(seat).id());
         }
 
