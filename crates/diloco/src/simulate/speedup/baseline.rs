@@ -88,6 +88,7 @@ impl Search<'_> {
         Ok(Scenario {
             genesis,
             faulty: None,
+            has_places: false,
             is_synchronous: true,
             eval_every: 0,
             audit_overhead: 0.0,
