@@ -8,16 +8,23 @@
 #   scripts/bench/federation.sh size [SETTINGS...]                      memory, CPU time and disk of four members over a
 #                                                                         whole run; with CHEAT=KIND the last one cheats
 #   scripts/bench/federation.sh deaths [SETTINGS...]                    how soon a dead node is noticed, and counts again
+#   scripts/bench/federation.sh flood [MBIT] [SECONDS] [SOURCES]        rounds, memory and CPU time while one of four
+#                                                                         validators is flooded with handshakes
 #
 # SETTINGS are those of a genesis file, such as model.preset=tiny, or flags of `federation create`, such as --mbit=100.
 # NEUROSHARD names the program; the default is the release build.
+# `flood` also needs FLOOD, by default from: cargo build --release -p neuroshard-node --example flood
 # `links` and `deaths` have a host for each member, so they need what scripts/lab/federation.sh needs.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 export NEUROSHARD=${NEUROSHARD:-$PWD/target/release/neuroshard}
 [ -x "$NEUROSHARD" ] || { echo "$NEUROSHARD is missing: cargo build --release" >&2; exit 1; }
 
+FLOOD=${FLOOD:-$PWD/target/release/examples/flood}
+version=$(sed -nE 's/.*const VERSION: u32 = ([0-9]+);/\1/p' crates/node/src/p2p/endpoint.rs)
+
 what=${1:-}
+[ "$what" != flood ] || [ -x "$FLOOD" ] || { echo "$FLOOD is missing: see the top of $0" >&2; exit 1; }
 case $what in
   links | deaths)
     if [ -z "${NETLAB:-}" ]; then
@@ -26,7 +33,7 @@ case $what in
       NETLAB_SECS=3600 tests/lab/netlab.sh 4 scripts/bench/federation.sh "$@"
       exit
     fi ;;
-  rest | rounds | size) ;;
+  rest | rounds | size | flood) ;;
   *) sed -n '2,/^set/s/^# \{0,1\}//p' "$0" >&2; exit 2 ;;
 esac
 shift
@@ -80,8 +87,8 @@ status() { sed -nE "s/^  \"$2\": ([0-9]+),?\$/\1/p" "$1/status.json" 2>/dev/null
 until_round() { until [ "$(status "$1" next_round)" -ge "$2" ]; do sleep 0.05; done; }
 now_ms() { date +%s%3N; }
 nodes() { pgrep -f "^$NEUROSHARD federation start --only node ${1:-n}"; }
-# CPU time of all nodes in hundredths of a second, and the range of their resident memory in MB.
-ticks() { for node in $(nodes); do awk '{ print $14 + $15 }' "/proc/$node/stat"; done | awk '{ sum += $1 } END { print sum }'; }
+# CPU time of all nodes, or of one, in hundredths of a second, and the range of their resident memory in MB.
+ticks() { for node in $(nodes "$@"); do awk '{ print $14 + $15 }' "/proc/$node/stat"; done | awk '{ sum += $1 } END { print sum }'; }
 memory() {
   for node in $(nodes); do awk '/^VmRSS/ { print int($2 / 1024) }' "/proc/$node/status"; done | sort -n |
     sed -n '1p;$p' | paste -sd' ' | sed 's/ / to /; s/$/ MB/'
@@ -196,5 +203,29 @@ case $what in
       until_round n1 $((round + 6))
     done
     "$NEUROSHARD" status n1 | grep '^ *round'
+    ;;
+  flood)
+    mbit=${1:-20} seconds=${2:-30} sources=${3:-1}
+    genesis 4 model.preset=nano train.steps=10000000 train.seq_len=32 train.batch_sequences=4 optim.schedule=constant \
+      outer.inner_steps=10
+    begin
+    until_round n1 20
+    victim=$(nodes "n1 ")
+    federation=$(sed -nE 's/^  "federation": "(.*)",$/\1/p' n1/status.json)
+    first_kib=$(awk '/^VmRSS/ { print $2 }' "/proc/$victim/status")
+    # The quiet periods on both sides show how much the rate varies anyway.
+    for mode in none silent retries complete none; do
+      round=$(status n1 next_round) cpu=$(ticks "n1 ") flood=
+      if [ $mode = none ]; then
+        sleep "$seconds"
+      else
+        flood=$("$FLOOD" $mode "$(address n1)" "$("$NEUROSHARD" key n1)" "neuroshard/requests/$version/$federation" \
+          "$mbit" "$seconds" "$sources")
+      fi
+      awk -v mode=$mode -v seconds="$seconds" -v rounds=$(($(status n1 next_round) - round)) -v cpu=$(($(ticks "n1 ") - cpu)) \
+        -v first="$first_kib" -v load="$(cut -d ' ' -f 1 /proc/loadavg)" -v flood="$flood" '/^VmHWM/ {
+          printf "%-8s %.2f rounds/s, %.2f CPU seconds/s, peak +%.1f MiB, load %s  %s\n", mode, rounds / seconds,
+            cpu / 100 / seconds, ($2 - first) / 1024, load, flood }' "/proc/$victim/status"
+    done
     ;;
 esac

@@ -12,6 +12,7 @@
 //! * `logprobs` formats the scores of tokens.
 //! * `saved_completion` parses a saved response; `verify` replays it and writes it again.
 //! * [`http`] is the bounded HTTP server underneath, which a node's dashboard also uses.
+//! * [`slots`] shares a port's connections fairly among clients, here and in the node.
 //!
 //! The server knows nothing about federations. Other crates attach payments through [`Billing`],
 //! an encrypted tunnel through [`Transport`], and a pool through the model in a [`ServedModel`].
@@ -32,6 +33,7 @@ mod request;
 mod response;
 mod saved_completion;
 mod server;
+pub mod slots;
 mod transport;
 mod unsupported;
 mod verify;

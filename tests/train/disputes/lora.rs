@@ -12,13 +12,45 @@ use super::*;
 const LORA: &[&str] =
     &["model.lora_rank=3", "model.lora_alpha=7", "optim.kind=adamw", "optim.warmup_steps=0"];
 
-/// Adds the random weights of the federation's seed to `history`, as its base model.
-pub fn add_base(genesis: &Genesis, history: &History) -> BlobRef {
+/// The weights of a base model. An imported one may have any of these.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum BaseWeights {
+    /// Those of the federation's seed. The other kinds change some of them.
+    Random,
+    /// Long runs of zeros of both signs.
+    Zeroed,
+    /// Tensors whose squares underflow, or that are subnormal.
+    Tiny,
+    Outliers,
+    /// Outliers that can make the forward pass overflow.
+    Huge,
+}
+
+impl BaseWeights {
+    /// The factor for element `index` of a tensor. `tensor` is any number that varies by tensor.
+    fn factor(self, tensor: usize, index: usize) -> f32 {
+        let is_chosen = tensor.is_multiple_of(3);
+        match self {
+            Self::Zeroed if (tensor + index / 300).is_multiple_of(2) => [0.0, -0.0][index % 2],
+            Self::Tiny if is_chosen => [1e-20, 1e-37, 1e-41][tensor / 3 % 3],
+            Self::Outliers if index.is_multiple_of(97) => 1e4,
+            Self::Huge if is_chosen && index % 211 == 5 => [1e12, 3e20, 1e38][tensor / 3 % 3],
+            _ => 1.0,
+        }
+    }
+}
+
+/// Adds a base model to `history`.
+pub fn add_base(genesis: &Genesis, history: &History, weights: BaseWeights) -> BlobRef {
     let plan = genesis.member_plan(0).unwrap();
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join(WEIGHTS_FILE);
     let fill = |name: &str, values: &mut [f32]| {
         fill_initial_weight(&plan.dims, plan.initialization(), name, 0, values);
+        let tensor = name.len() + values.len() / 7;
+        for (index, value) in values.iter_mut().enumerate() {
+            *value *= weights.factor(tensor, index);
+        }
         Ok::<_, history::Error>(())
     };
     write_initial_weights(&path, &plan.dims, fill).unwrap();

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, thread};
 
+use lora::BaseWeights;
 use neuroshard::config::{self, GenesisFile, load_genesis};
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_data::{Dataset, Loader, Options, prepare};
@@ -228,11 +229,16 @@ impl Span {
         this
     }
 
-    fn without_rounds(mut genesis: Genesis) -> Self {
+    fn without_rounds(genesis: Genesis) -> Self {
+        Self::on_base(genesis, BaseWeights::Random)
+    }
+
+    /// A federation without rounds. `base` only matters with LoRA.
+    fn on_base(mut genesis: Genesis, base: BaseWeights) -> Self {
         let temp = tempfile::tempdir().unwrap();
         let history = History::create(&temp.path().join("history")).unwrap();
         if genesis.model.lora_rank.is_some() {
-            genesis.federation.initial_weights = Some(lora::add_base(&genesis, &history));
+            genesis.federation.initial_weights = Some(lora::add_base(&genesis, &history, base));
         }
         let key = author_key();
         let plan = genesis.member_plan(0).unwrap();
@@ -309,8 +315,14 @@ impl Span {
         let plan = self.genesis.member_plan(size).unwrap();
         let world = collective::thread_ranks(1).remove(0);
         let mesh = Mesh::new(world, 1, plan.parallel.shards).unwrap();
-        // This also has the random base model of `lora::add_base`.
-        let trainer = Trainer::new(cpu(), &plan, &mesh, 0..plan.dims.layers).unwrap();
+        let mut trainer = Trainer::new(cpu(), &plan, &mesh, 0..plan.dims.layers).unwrap();
+        if let Ok(base) = self.history.frozen_weights(&self.setup) {
+            let read = |name: &str, first, values: &mut [f32]| {
+                base.read(name, first, values).unwrap();
+                Ok::<_, neuroshard_train::train::Error>(())
+            };
+            trainer.load_base(read).unwrap();
+        }
         Cluster::new(ClusterSetup {
             trainer,
             settings: self.genesis.outer_settings().unwrap(),

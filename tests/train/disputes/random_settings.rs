@@ -2,10 +2,12 @@
 //! and a judge recomputes sampled tiles of it.
 //!
 //! The settings include growth, empty rounds, amended round lengths and learning rates, mixtures,
-//! loss masks, and grants of several batches that are used in full or in part.
+//! loss masks, and grants of several batches that are used in full or in part. A second test takes one
+//! extreme at a time: large extents, unusual base models under LoRA, and spans that overflow.
 
 use neuroshard_data::{Manifest, WeightedDir};
 use neuroshard_diloco::history::{self, Bundle};
+use neuroshard_kernels::tensor::DType;
 use neuroshard_protocol::DataSource;
 use neuroshard_train::train;
 
@@ -248,6 +250,224 @@ fn prepare_datasets(temp: &Path) -> Vec<PathBuf> {
         dirs.push(dir);
     }
     dirs
+}
+
+#[test]
+fn trainer_trace_and_judge_agree_on_extreme_settings() {
+    let temp = tempfile::tempdir().unwrap();
+    let first_seed = sweep::seed();
+    // Any eight consecutive seeds cover every scenario and every extent, and forty every pair.
+    for seed in first_seed..first_seed + sweep::cases(400, SCENARIOS.len()) as u64 {
+        let random = &mut Random(seed << 32);
+        let scenario = SCENARIOS[seed as usize % SCENARIOS.len()];
+        let large = EXTENTS[seed as usize % EXTENTS.len()];
+        let sets = extreme_settings(random, scenario, large, temp.path());
+        println!("NEUROSHARD_TEST_SEED={seed}: {scenario:?}, {large:?}, {sets:?}");
+        let (span, has_diverged) = train_one_round(&sets, scenario);
+        let overflow = check_extreme(&span, has_diverged, random);
+        assert!(scenario != Scenario::Overflow || overflow.is_some(), "nothing has overflowed");
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Scenario {
+    Plain,
+    Growth,
+    /// Weight decay drives the weights to infinity, and the author claims a result anyway.
+    Overflow,
+    Lora(BaseWeights),
+}
+
+const SCENARIOS: [Scenario; 8] = [
+    Scenario::Plain,
+    Scenario::Growth,
+    Scenario::Overflow,
+    Scenario::Lora(BaseWeights::Random),
+    Scenario::Lora(BaseWeights::Zeroed),
+    Scenario::Lora(BaseWeights::Tiny),
+    Scenario::Lora(BaseWeights::Outliers),
+    Scenario::Lora(BaseWeights::Huge),
+];
+
+/// What exceeds one group of a sum or one tile of attention. The rest stays small and cheap.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Extent {
+    Width,
+    Ffn,
+    Head,
+    Sequence,
+    /// A sequence that holds several chats.
+    PackedChats,
+}
+
+const EXTENTS: [Extent; 5] =
+    [Extent::Width, Extent::Ffn, Extent::Head, Extent::Sequence, Extent::PackedChats];
+
+fn extreme_settings(
+    random: &mut Random,
+    scenario: Scenario,
+    large: Extent,
+    temp: &Path,
+) -> Vec<String> {
+    let mut size = |is_large, large: &[usize], small: &[usize]| {
+        random.pick(if is_large { large } else { small })
+    };
+    let width = size(large == Extent::Width, &[258, 270, 300], &[8, 18]);
+    let ffn = size(large == Extent::Ffn, &[258, 300, 520], &[6, 16]);
+    let head_dim = size(large == Extent::Head, &[66, 130, 254, 256], &[2, 6, 16]);
+    let is_long = matches!(large, Extent::Sequence | Extent::PackedChats);
+    let seq_len = size(is_long, &[130, 200, 258, 300], &[6, 18]);
+    let kv_heads = random.pick(&[1, 1, 2]);
+    let micro_batch = random.pick(&[1, 2]);
+    let mut sets = vec![
+        format!("model.width={width} model.ffn={ffn} model.head_dim={head_dim} model.vocab=258"),
+        format!("model.kv_heads={kv_heads} model.heads={}", kv_heads * random.pick(&[1, 2])),
+        format!("model.layers={}", random.pick(&[1, 1, 2])),
+        format!("model.tied={}", random.pick(&[false, true])),
+        format!("model.{}", random.pick(&["qk_norm=true", "qkv_bias=true", "qk_norm=false"])),
+        format!("train.seq_len={seq_len} train.steps=700 train.batch_sequences=2"),
+        format!("train.micro_batch_sequences={micro_batch}"),
+        format!("parallel.shards={}", random.pick(&[1, 2 / micro_batch])),
+        format!("codec.kind={}", random.pick(&["int2", "sign", "f32"])),
+        format!("optim.kind={}", random.pick(&["muon", "adamw"])),
+        "optim.schedule=constant optim.warmup_steps=0".into(),
+        "outer.inner_steps=2 outer.overlap_steps=0".into(),
+        scenario_settings(random, scenario),
+    ];
+    if large == Extent::PackedChats {
+        let dir = prepare_long_chats(temp, seq_len);
+        let hash = Manifest::load(&dir).unwrap().dataset_hash();
+        sets.push(format!("model.vocab=514 federation.dataset='{hash}'"));
+        sets.push(format!("data.dir={}", dir.display()));
+    }
+    sets.iter().flat_map(|sets| sets.split(' ')).map(String::from).collect()
+}
+
+fn scenario_settings(random: &mut Random, scenario: Scenario) -> String {
+    let plain = ["optim.lr=1e-12", "optim.lr=5", "model.cut_every=1", "model.norm_eps=1e-12"];
+    match scenario {
+        Scenario::Plain => random.pick(&plain).into(),
+        Scenario::Growth => "federation.max_growths=1".into(),
+        Scenario::Overflow => format!(
+            "outer.inner_steps=4 train.guard_deviations=0 optim.lr=10 optim.weight_decay={} \
+             optim.clip={}",
+            random.pick(&["1e10", "1e14", "1e20"]),
+            random.pick(&[0, 1]),
+        ),
+        Scenario::Lora(_) => {
+            let rank = random.pick(&[1, 3, 6]);
+            format!("optim.kind=adamw model.lora_rank={rank} model.lora_alpha=7")
+        }
+    }
+}
+
+/// Chats from a few tokens to most of a sequence, whose ends fall around the edges of tiles.
+fn prepare_long_chats(temp: &Path, seq_len: usize) -> PathBuf {
+    let dir = temp.join(format!("chats-{seq_len}"));
+    if dir.exists() {
+        return dir;
+    }
+    let chat = |number: usize| {
+        let length = [1, 2, 9, 30, 61, 62, 63, 127, 190][number % 9].min(seq_len - 5);
+        // The tokenizer merges none of these.
+        let symbol = |index: usize| char::from(b"~|^@#$%&"[(number + index * index) % 8]);
+        let turn = |role, text| format!(r#"{{"role": "{role}", "content": "{text}"}}"#);
+        let question = turn("user", (number % 10).to_string());
+        let answer = turn("assistant", (0..length).map(symbol).collect());
+        format!("{{\"messages\": [{question}, {answer}]}}\n")
+    };
+    let [input, template] = ["chats.jsonl", "template"].map(|name| temp.join(name));
+    fs::write(&input, (0..600).map(chat).collect::<String>()).unwrap();
+    fs::write(&template, "{% for m in messages %}{{ m.content }}<|eos|>{% endfor %}").unwrap();
+    let options = Options {
+        tokenizer: Some(TOKENIZER.into()),
+        chat_template: Some(template),
+        seq_len: seq_len as u64,
+        ..Options::default()
+    };
+    prepare(&[input], &dir, &options, &|_| {}).unwrap();
+    dir
+}
+
+/// A span of one round, and whether its training has diverged, which makes its claim false.
+fn train_one_round(sets: &[String], scenario: Scenario) -> (Span, bool) {
+    let base = if let Scenario::Lora(base) = scenario { base } else { BaseWeights::Random };
+    let mut span = Span::on_base(genesis_with(sets).unwrap(), base);
+    let settings = span.genesis.outer_settings().unwrap();
+    let spec = |round, batches| {
+        let plan = RoundPlan { size: round as u8, ..plan_of(&settings, round) };
+        let data = DataShare { slot: 1, batches: 1, slots: 3, first: 3 * plan.first_step };
+        RoundSpec { plan, data, batches, grows: batches == 0 }
+    };
+    let round = u64::from(scenario == Scenario::Growth);
+    if round > 0 {
+        span.train(&[spec(0, 0)]).unwrap();
+    }
+    span.transcript.id.span.first = round;
+    match span.train(&[spec(round, 1)]) {
+        Ok(rounds) => {
+            span.transcript.rounds = rounds;
+            return (span, false);
+        }
+        Err(diloco::Error::NonFinite { .. }) => {}
+        Err(diloco::Error::Train(train::Error::NonFinite { .. })) => {}
+        Err(error) => panic!("{error}"),
+    }
+    let RoundSpec { plan, data, .. } = spec(round, 1);
+    let result = WorkResult {
+        update: BlobRef { hash: Hash([1; 32]), size_bytes: 1 },
+        losses: vec![0; plan.steps as usize],
+        execution_key: Some(PeerId::from_index(1)),
+        epsilon_millionths: None,
+    };
+    let receipt = UpdateReceipt {
+        round,
+        span_start: round,
+        outer_state: span.history.load(&span.setup, 0..round).unwrap().hash(),
+        batches: 1,
+        requested_batches: 1,
+        largest_size: 0,
+        result,
+    };
+    span.transcript.rounds = vec![ClaimedRound { plan, data, receipt }];
+    (span, true)
+}
+
+/// Returns the first stage in which a value is not finite.
+fn check_extreme(span: &Span, has_diverged: bool, random: &mut Random) -> Option<usize> {
+    let program = span.program();
+    let last = program.stages() - 1;
+    let mut overflow = None;
+    let mut inspect = |id: OperationId, output: &mut Tensor| {
+        let is_readable = output.dtype() == DType::F32 && output.view().host_bytes().is_some();
+        if is_readable && output.host::<f32>().iter().any(|value| !value.is_finite()) {
+            overflow.get_or_insert(id.stage);
+        }
+    };
+    let traced = span.interpret(&program, last + 1, &mut inspect, |_, hashes| Ok(hashes)).unwrap();
+    let claimed = [&traced[..last], &[program.final_hash(program.claim())]].concat();
+    if has_diverged {
+        // An honest challenger agrees with the trace up to the hash that the cheater has made up.
+        let mut transcript = span.transcript.clone();
+        span.answer(&mut transcript, claimed);
+        match span.play(&transcript, LAYOUTS[0]) {
+            MoveOutcome::Played(Action::Select(stage), _) => assert_eq!(stage as usize, last),
+            other => panic!("after an overflow in {overflow:?}, the challenger plays {other:?}"),
+        }
+    } else {
+        assert_eq!(traced, claimed);
+        assert_eq!(traced, answered(span.play(&span.transcript, LAYOUTS[0])));
+    }
+    let step = overflow.unwrap_or(1 + random.below(last - 1));
+    for (stage, stride) in [(step, random.pick(&[13, 17, 19, 23])), (last, 61)] {
+        let mut operation = String::new();
+        let judged = span.interpret(&program, stage, &mut |_, _| (), |mut interpreter, _| {
+            let note = &mut |name: &str, _, _| name.clone_into(&mut operation);
+            interpreter.judge_stage(&span.genesis, stage, stride, note)
+        });
+        assert!(judged.is_ok() && !operation.is_empty(), "stage {stage}, {operation}: {judged:?}");
+    }
+    overflow
 }
 
 impl Random {

@@ -136,8 +136,9 @@ fn outvoted(rule: Rule, updates: &[UpdateStats]) -> Vec<PeerId> {
     let norm = median(|update| update.norm);
     let is_other = |update: &&UpdateStats| {
         let is_far = update.distance > FAR * distance || update.norm * 10.0 < norm;
-        (is_far || rule == Rule::FilteredMean)
-            && update.weight.is_some_and(|weight| weight < LITTLE_WEIGHT * update.share)
+        // The weight includes the clip factor, but a long update that is scaled back still counts.
+        let is_little = |weight| weight <= LITTLE_WEIGHT * update.share * update.clip;
+        (is_far || rule == Rule::FilteredMean) && update.weight.is_some_and(is_little)
     };
     updates.iter().filter(is_other).map(|update| update.peer).collect()
 }
@@ -162,5 +163,31 @@ mod tests {
         });
         assert_eq!(outvoted(Rule::FilteredMean, &updates), [updates[3].peer]);
         assert_eq!(outvoted(Rule::MultiKrum, &updates), []);
+    }
+
+    #[test]
+    fn a_rescaled_update_is_reported_only_if_it_does_not_count() {
+        // The norm of the last update, its clip factor, and its weight after clipping.
+        for (norm, clip, part, is_reported) in [
+            (2.0, 0.5, 0.25, false),
+            (1024.0, 1.0 / 1024.0, 0.25, false),
+            (1024.0, 1.0 / 1024.0, 0.0, true),
+            (0.0, 0.0, 0.25, true),
+        ] {
+            let usual = |index| UpdateStats {
+                peer: PeerId::from_index(index),
+                share: 0.25,
+                norm: 1.0,
+                clip: 1.0,
+                weight: Some(0.25),
+                distance: 0.8,
+                capped_chunks: 0,
+            };
+            let weight = Some(part * clip);
+            let last = UpdateStats { norm, clip, weight, distance: norm.max(0.5), ..usual(3) };
+            let expected = Vec::from_iter(is_reported.then_some(last.peer));
+            let updates = [usual(0), usual(1), usual(2), last];
+            assert_eq!(outvoted(Rule::FilteredMean, &updates), expected, "{norm} {part}");
+        }
     }
 }

@@ -17,6 +17,7 @@ use tokio::time::timeout;
 
 use super::endpoint::{Gate, RELAY_PROTOCOL, STREAMS, bind_with, protocol_name, transport};
 use super::exposure::Exposure;
+use super::listener::{Listener, ListenerSetup, Source, widen};
 use super::messages::CONNECT_TIMEOUT;
 use super::peer::{describe, path_in_use, printable};
 use super::relay::{LinkTls, RelayDialer, RelayTransport, Switch};
@@ -27,6 +28,7 @@ use super::{Config, PeerAddress, RequestError, SecureStream, StartError, streams
 #[derive(Debug)]
 pub struct ChannelNetwork {
     endpoint: Endpoint,
+    listener: Listener,
     routes: Arc<Routes>,
     exposure: Exposure,
 }
@@ -53,11 +55,18 @@ impl ChannelNetwork {
         let tls = LinkTls::new(key, protocol_name(RELAY_PROTOCOL, config.federation))?;
         let relays = RelayTransport::new(switch.clone(), packets);
         let quic = transport(config.peer_timeout, 8 * STREAMS);
-        let endpoint = bind_with(config.listen, key, quic, Gate::new(PROTOCOL), relays).await?;
-        endpoint.set_alpns(vec![PROTOCOL.to_vec()]);
+        let gate = Gate::new(PROTOCOL);
+        let endpoint = bind_with(config.listen, key, quic.clone().build(), gate, relays).await?;
         let routes = Arc::new(Routes::new(switch, RelayDialer::new(tls.clone(), None), runtime));
         let exposure = Exposure::start(config, &endpoint, &routes, tls).await?;
-        Ok(Self { endpoint, routes, exposure })
+        let listener = Listener::start(ListenerSetup {
+            endpoint: endpoint.clone(),
+            protocols: vec![PROTOCOL.to_vec()],
+            transport: quic,
+            filter: routes.filter.clone(),
+            switch: Some(routes.switch.clone()),
+        });
+        Ok(Self { endpoint, listener, routes, exposure })
     }
 
     /// Where others reach it.
@@ -81,10 +90,11 @@ impl ChannelNetwork {
         connection.map(Channel).map_err(|error| unreachable(printable(&streams::describe(&error))))
     }
 
-    /// The handshake of the next incoming channel. `None` once the port is closed.
-    pub async fn accept(&self) -> Option<impl Future<Output = Option<Channel>> + use<>> {
-        let incoming = self.endpoint.accept().await?;
-        Some(async { incoming.await.ok().map(Channel) })
+    /// The next incoming channel, which is slow until it is [trusted](Channel::trust). `None` once
+    /// the port is closed.
+    pub async fn accept(&self) -> Option<(Channel, Source)> {
+        let (connection, source) = self.listener.accept().await?;
+        Some((Channel(connection), source))
     }
 
     /// Closes the port, after the peers have learned why their channels were closed.
@@ -104,6 +114,11 @@ impl Channel {
     /// The authenticated key of the other side.
     pub fn peer(&self) -> PeerId {
         PeerId(*self.0.remote_id().as_bytes())
+    }
+
+    /// Lets the peer of an incoming channel have megabytes in flight, instead of a stranger's few.
+    pub fn trust(&self) {
+        widen(&self.0);
     }
 
     /// Whether `other` is a clone of it.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use iroh::endpoint::{
     AfterHandshakeOutcome, BeforeConnectOutcome, BindOpts, Builder, Connection, EndpointHooks,
-    QuicTransportConfig, VarInt, presets,
+    QuicTransportConfig, QuicTransportConfigBuilder, VarInt, presets,
 };
 use iroh::{Endpoint, EndpointAddr, EndpointId, RelayMode, SecretKey};
 use neuroshard_base::crypto::{Hash, SigningKey};
@@ -108,15 +108,9 @@ pub(super) fn protocol_name(protocol: &str, federation: Hash) -> Vec<u8> {
     format!("neuroshard/{protocol}/{VERSION}/{federation}").into_bytes()
 }
 
-pub(super) async fn bind(
-    config: &Config,
-    key: &SigningKey,
-    gate: Gate,
-    relays: RelayTransport,
-) -> Result<Endpoint, StartError> {
-    let timeout = config.peer_timeout * TRANSFER_TIMEOUT_FACTOR;
-    let transport = transport(timeout, STREAMS);
-    bind_with(config.listen, key, transport, gate, relays).await
+/// The transport config of a node's connections, except those that it opens for messages.
+pub(super) fn node_transport(config: &Config) -> QuicTransportConfigBuilder {
+    transport(config.peer_timeout * TRANSFER_TIMEOUT_FACTOR, STREAMS)
 }
 
 /// Opens a port whose connections may also take `relays`.
@@ -183,7 +177,7 @@ pub(super) async fn bind_to(builder: Builder, address: SocketAddr) -> Result<End
 }
 
 /// The transport config. A peer may open `streams` streams of each kind per connection.
-pub(super) fn transport(peer_timeout: Duration, streams: u32) -> QuicTransportConfig {
+pub(super) fn transport(peer_timeout: Duration, streams: u32) -> QuicTransportConfigBuilder {
     // QUIC detects a dead peer only by silence. The idle timer may restart with our own packet, one
     // keep-alive interval after the peer's last, so their sum must stay below the limit.
     let peer_timeout = peer_timeout.max(MIN_PEER_TIMEOUT);
@@ -197,8 +191,8 @@ pub(super) fn transport(peer_timeout: Duration, streams: u32) -> QuicTransportCo
         // Bounds a connection's memory. Do not raise the per-stream window: noq 1.4 then closes
         // connections whose first packets overrun a queue.
         .receive_window(VarInt::from_u32(RECEIVE_WINDOW))
+        .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER_BYTES))
         .congestion_controller_factory(Arc::new(BbrFactory))
-        .build()
 }
 
 /// Version of messages and blobs on the wire.
@@ -214,4 +208,6 @@ const MIN_PEER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Streams of each kind that a peer may have open on one connection.
 pub(super) const STREAMS: u32 = 32;
 /// The flow-control window of a connection.
-const RECEIVE_WINDOW: u32 = 16 << 20;
+pub(super) const RECEIVE_WINDOW: u32 = 16 << 20;
+/// Datagrams are outside of flow control, and only carry the name of a release.
+const DATAGRAM_BUFFER_BYTES: usize = 2048;

@@ -41,7 +41,9 @@ impl Exposure {
                 }
             };
             bound = listener.local_addr().ok();
-            tasks.spawn(relay::serve(listener, tls, config.federation, routes.switch.clone()));
+            let switch = routes.switch.clone();
+            let filter = routes.filter.clone();
+            tasks.spawn(relay::serve(listener, tls, config.federation, switch, filter));
         }
         let endpoint = endpoint.clone();
         let routes = routes.clone();

@@ -4,7 +4,6 @@ use std::io;
 use std::time::Duration;
 
 use iroh::endpoint::{ConnectError, ConnectingError, Connection, ConnectionError, VarInt};
-use iroh::protocol::{AcceptError, ProtocolHandler};
 use iroh::{Endpoint, EndpointAddr};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
@@ -25,17 +24,15 @@ pub struct NodeIdentity {
     federation: String,
 }
 
-impl ProtocolHandler for NodeIdentity {
-    async fn accept(&self, connection: Connection) -> Result<(), AcceptError> {
-        let identity = format!("{RELEASE} {VERSION} {}", self.federation);
-        connection.close(VarInt::from_u32(0), identity.as_bytes());
-        Ok(())
-    }
-}
-
 impl NodeIdentity {
     pub fn new(federation: Hash) -> Self {
         Self { federation: format!("{:.8}", federation.to_string()) }
+    }
+
+    /// Answers a connection of the identify protocol.
+    pub(super) fn answer(&self, connection: &Connection) {
+        let identity = format!("{RELEASE} {VERSION} {}", self.federation);
+        connection.close(VarInt::from_u32(0), identity.as_bytes());
     }
 
     /// Why a connection has failed. If the peer has refused the protocol, asks what it runs.

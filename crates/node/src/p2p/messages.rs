@@ -13,7 +13,6 @@ use iroh::endpoint::{
     ConnectError, ConnectOptions, ConnectingError, Connection, ConnectionError, ReadToEndError,
     RecvStream, WriteError,
 };
-use iroh::protocol::{AcceptError, ProtocolHandler};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::error_chain::one_line;
 use tokio::sync::{Semaphore, mpsc};
@@ -24,6 +23,7 @@ use super::Peer;
 use super::blobs::BlobProvider;
 use super::endpoint::{CloseReason, STREAMS, message_timeout, transport};
 use super::identify::{NodeIdentity, receive_release, send_release};
+use super::listener::widen;
 use super::members::Members;
 use super::peer::describe;
 
@@ -60,21 +60,21 @@ impl MessageHandler {
     pub(super) fn new(members: &Arc<Members>, messages: &Arc<Messages>) -> Self {
         Self { members: Arc::downgrade(members), messages: messages.clone() }
     }
-}
 
-impl ProtocolHandler for MessageHandler {
-    async fn accept(&self, connection: Connection) -> Result<(), AcceptError> {
+    pub(super) async fn accept(&self, connection: Connection) {
         let id = PeerId(*connection.remote_id().as_bytes());
         match self.members.upgrade().and_then(|members| members.find(id)) {
             Some(peer) => {
                 peer.set_reached_us();
+                if !peer.is_guest.load(Ordering::Relaxed) {
+                    widen(&connection);
+                }
                 if welcome(&connection).await.is_ok() {
                     receive(&self.messages, &peer, connection).await;
                 }
             }
             None => CloseReason::NOT_A_MEMBER.close(&connection),
         }
-        Ok(())
     }
 }
 
@@ -95,7 +95,7 @@ pub(super) async fn keep_connected(messages: Arc<Messages>, peer: Arc<Peer>) {
         let started = Instant::now();
         let limit = messages.timeout().max(CONNECT_TIMEOUT);
         let dial = async {
-            let transport = transport(messages.timeout(), STREAMS);
+            let transport = transport(messages.timeout(), STREAMS).build();
             let options = ConnectOptions::new().with_transport_config(transport);
             let endpoint = &messages.endpoint;
             let dial = endpoint.connect_with_opts(address.clone(), &messages.protocol, options);

@@ -10,7 +10,8 @@
 //! * Requests ([`Network::ask`]) have one response, and are all that non-members may send.
 //!
 //! [`StreamListener`] and `StreamConnector` connect a server to clients, without a federation.
-//! `ChannelNetwork` connects the machines of a pool.
+//! `ChannelNetwork` connects the machines of a pool. All three accept connections through
+//! `listener`, which bounds floods of handshakes.
 //!
 //! This layer only authenticates senders: a message may be lost, or repeated by its sender.
 
@@ -21,11 +22,13 @@ mod congestion;
 mod endpoint;
 mod exposure;
 mod identify;
+mod listener;
 mod members;
 mod message_queue;
 mod messages;
 mod names;
 mod peer;
+mod protocols;
 mod rate_limit;
 mod relay;
 mod requests;
@@ -44,14 +47,14 @@ pub(crate) use blobs::{FetchReport, SMALL_BLOB_BYTES};
 pub(crate) use channels::{Channel, ChannelEnd, ChannelNetwork};
 pub use config::Config;
 use endpoint::{
-    BLOB_PROTOCOL, Gate, IDENTIFY_PROTOCOL, MESSAGE_PROTOCOL, RELAY_PROTOCOL, REQUEST_PROTOCOL,
-    protocol_name,
+    BLOB_PROTOCOL, Gate, MESSAGE_PROTOCOL, RELAY_PROTOCOL, REQUEST_PROTOCOL, protocol_name,
 };
 use exposure::Exposure;
 pub use identify::NodeIdentity;
 pub(crate) use identify::{INCOMPATIBLE, RELEASE};
 use iroh::Endpoint;
-use iroh::protocol::Router;
+pub(crate) use listener::Source;
+use listener::{Listener, ListenerSetup};
 use members::Members;
 pub use members::PeerAddress;
 use message_queue::Origin;
@@ -60,6 +63,7 @@ use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_base::error_chain::one_line;
 use peer::Peer;
 pub use peer::{PeerInfo, Route};
+use protocols::Protocols;
 use relay::{LinkTls, RelayDialer, RelayTransport};
 pub use relay::{RelayPass, Switch, read_proxy_response};
 pub(crate) use requests::MAX_REQUEST_BYTES;
@@ -70,6 +74,7 @@ pub use streams::StreamListener;
 pub(crate) use streams::{SecureStream, StreamConnector};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
 /// The node's connections to the other members.
 ///
@@ -77,13 +82,14 @@ use tokio::sync::mpsc;
 #[derive(Debug)]
 pub struct Network {
     endpoint: Endpoint,
-    router: Router,
     members: Arc<Members>,
     messages: Arc<Messages>,
     blobs: Arc<BlobProvider>,
     request_protocol: Vec<u8>,
     routes: Arc<Routes>,
     exposure: Exposure,
+    /// Serves incoming connections until this is dropped.
+    tasks: JoinSet<()>,
 }
 
 /// The network could not be started.
@@ -159,7 +165,9 @@ impl Network {
         let switch = Arc::new(switch);
         let tls = LinkTls::new(key, name(RELAY_PROTOCOL))?;
         let transport = RelayTransport::new(switch.clone(), packets);
-        let endpoint = endpoint::bind(&config, key, gate.clone(), transport).await?;
+        let quic = endpoint::node_transport(&config).build();
+        let endpoint =
+            endpoint::bind_with(config.listen, key, quic, gate.clone(), transport).await?;
         let dialer = RelayDialer::new(tls.clone(), config.relay_pass.clone());
         let routes = Arc::new(Routes::new(switch, dialer, runtime.clone()));
         let exposure = Exposure::start(&config, &endpoint, &routes, tls).await?;
@@ -185,17 +193,29 @@ impl Network {
             messages.clone(),
             runtime,
         ));
-        let mut router = Router::builder(endpoint.clone())
-            .accept(IDENTIFY_PROTOCOL, messages.identity.clone())
-            .accept(&messages.protocol, MessageHandler::new(&members, &messages))
-            .accept(&blobs.protocol, BlobHandler::new(&members, &blobs));
-        if let Some(inbox) = config.requests {
-            router = router.accept(&request_protocol, RequestHandler::new(&members, inbox));
-        }
-        let router = router.spawn();
-        let network =
-            Self { endpoint, router, members, messages, blobs, request_protocol, routes, exposure };
+        let tasks = JoinSet::new();
+        let mut network =
+            Self { endpoint, members, messages, blobs, request_protocol, routes, exposure, tasks };
+        network.listen(config);
         Ok((network, received))
+    }
+
+    fn listen(&mut self, config: Config) {
+        let transport = endpoint::node_transport(&config);
+        let protocols = Protocols {
+            federation: config.federation,
+            messages: MessageHandler::new(&self.members, &self.messages),
+            blobs: BlobHandler::new(&self.members, &self.blobs),
+            requests: config.requests.map(|inbox| RequestHandler::new(&self.members, inbox)),
+        };
+        let listener = Listener::start(ListenerSetup {
+            endpoint: self.endpoint.clone(),
+            protocols: protocols.names(),
+            transport,
+            filter: self.routes.filter.clone(),
+            switch: Some(self.routes.switch.clone()),
+        });
+        self.tasks.spawn(protocols.serve(listener));
     }
 
     /// Sends a request to any node and awaits a response of at most `limit` bytes. A member's known
@@ -238,9 +258,10 @@ impl Network {
         self.members.replace(members);
     }
 
-    /// Marks a member as one that nobody has vouched for. Its messages are rate-limited, and it is
-    /// asked only for its own blobs.
+    /// Marks a member as one that nobody has vouched for. Its messages are rate-limited, it is
+    /// asked only for its own blobs, and it is served after the others.
     pub fn set_guest(&self, member: PeerId, is_guest: bool) {
+        self.routes.filter.set_guest(member, is_guest);
         if let Some(peer) = self.members.find(member) {
             peer.is_guest.store(is_guest, Ordering::Relaxed);
         }
@@ -340,9 +361,9 @@ impl Network {
     }
 
     /// Notifies all members and closes the port.
-    pub async fn shutdown(&self) -> io::Result<()> {
+    pub async fn shutdown(&self) {
         self.members.clear();
-        self.router.shutdown().await.map_err(io::Error::other)
+        self.endpoint.close().await;
     }
 }
 

@@ -3,14 +3,13 @@
 //! Each request opens its own connection, so this is for rare calls. Unlike messages and blobs it
 //! is open to non-members, so request size and concurrency are tightly bounded.
 
-use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use iroh::endpoint::{Connection, VarInt};
-use iroh::protocol::{AcceptError, ProtocolHandler};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::error_chain::one_line;
+use neuroshard_serve::slots::Slots;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -19,7 +18,7 @@ use super::members::Members;
 use super::messages::CONNECT_TIMEOUT;
 use super::peer::describe;
 use super::rate_limit::RateLimit;
-use super::{Network, PeerAddress, lock};
+use super::{Network, PeerAddress, Source};
 
 /// The maximum size of a request.
 pub const MAX_REQUEST_BYTES: usize = 4096;
@@ -54,8 +53,7 @@ pub(super) struct RequestHandler {
     members: Weak<Members>,
     inbox: mpsc::Sender<IncomingRequest>,
     of_members: Semaphore,
-    /// The requests of non-members, oldest first. Dropping a sender ends its request.
-    of_strangers: Mutex<VecDeque<oneshot::Sender<()>>>,
+    of_strangers: Slots<Source>,
 }
 
 impl RequestHandler {
@@ -64,7 +62,7 @@ impl RequestHandler {
             members: Arc::downgrade(members),
             inbox,
             of_members: Semaphore::new(MEMBERS_AT_ONCE),
-            of_strangers: Mutex::default(),
+            of_strangers: Slots::new(STRANGERS_AT_ONCE),
         }
     }
 
@@ -72,23 +70,6 @@ impl RequestHandler {
     fn is_connected(&self, id: PeerId) -> bool {
         let peer = self.members.upgrade().and_then(|members| members.find(id));
         peer.is_some_and(|peer| peer.is_connected())
-    }
-
-    /// Evicts the oldest request if there are too many, so that slow ones lock nobody out.
-    async fn respond_to_stranger(&self, from: PeerId, connection: &Connection) {
-        let (slot, evicted) = oneshot::channel();
-        {
-            let mut slots = lock(&self.of_strangers);
-            slots.retain(|slot| !slot.is_closed());
-            if slots.len() >= STRANGERS_AT_ONCE {
-                slots.pop_front();
-            }
-            slots.push_back(slot);
-        }
-        tokio::select! {
-            _ = timeout(MAX_STRANGER_RESPONSE_TIME, self.respond(from, connection)) => {}
-            _ = evicted => CloseReason::BUSY.close(connection),
-        }
     }
 
     async fn respond(&self, from: PeerId, connection: &Connection) -> Option<()> {
@@ -110,23 +91,22 @@ impl RequestHandler {
         connection.closed().await;
         Some(())
     }
-}
 
-impl ProtocolHandler for RequestHandler {
-    async fn accept(&self, connection: Connection) -> Result<(), AcceptError> {
+    pub(super) async fn accept(&self, connection: Connection, source: Source) {
         let from = PeerId(*connection.remote_id().as_bytes());
         let Some(member) = self.members.upgrade().and_then(|members| members.find(from)) else {
-            self.respond_to_stranger(from, &connection).await;
-            return Ok(());
+            let respond = timeout(MAX_STRANGER_RESPONSE_TIME, self.respond(from, &connection));
+            if self.of_strangers.take(source).run(respond).await.is_none() {
+                CloseReason::BUSY.close(&connection);
+            }
+            return;
         };
         let reserved = member.reserved_request.try_acquire();
         let Ok(_slot) = reserved.or_else(|_| self.of_members.try_acquire()) else {
-            CloseReason::BUSY.close(&connection);
-            return Ok(());
+            return CloseReason::BUSY.close(&connection);
         };
         // Without a response the connection is closed, which the peer sees.
         _ = timeout(MAX_RESPONSE_TIME, self.respond(from, &connection)).await;
-        Ok(())
     }
 }
 

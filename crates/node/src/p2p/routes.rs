@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use super::listener::HandshakeFilter;
 use super::names::Resolver;
 use super::relay::{RelayDialer, RelayPath, Switch};
 use super::{PeerAddress, lock};
@@ -21,6 +22,8 @@ use super::{PeerAddress, lock};
 #[derive(Debug)]
 pub(super) struct Routes {
     pub(super) switch: Arc<Switch>,
+    /// It needs the addresses of the members.
+    pub(super) filter: Arc<HandshakeFilter>,
     pub(super) resolver: Resolver,
     dialer: RelayDialer,
     runtime: Handle,
@@ -47,12 +50,14 @@ impl Remote {
 
 impl Routes {
     pub(super) fn new(switch: Arc<Switch>, dialer: RelayDialer, runtime: Handle) -> Self {
-        Self { switch, resolver: Resolver::new(), dialer, runtime, nodes: Mutex::default() }
+        let filter = Arc::new(HandshakeFilter::new());
+        Self { switch, filter, resolver: Resolver::new(), dialer, runtime, nodes: Mutex::default() }
     }
 
     /// Replaces all nodes. Only these may use this node's relay.
     pub(super) fn set_members(self: &Arc<Self>, members: &[PeerAddress]) {
         self.switch.set_members(members.iter().map(|member| member.peer).collect());
+        self.filter.set_members(members);
         lock(&self.nodes).retain(|id, _| members.iter().any(|member| member.peer == *id));
         for member in members {
             self.update(member.peer, |addresses| addresses.clone_from(&member.addresses));

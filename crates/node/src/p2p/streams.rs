@@ -7,18 +7,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use iroh::endpoint::{
-    ConnectError, ConnectingError, Connection, ConnectionError, Incoming, QuicTransportConfig,
-    RecvStream, SendStream,
+    ConnectError, ConnectingError, ConnectionError, QuicTransportConfigBuilder, RecvStream,
+    SendStream,
 };
 use iroh::{Endpoint, EndpointAddr, EndpointId, TransportAddr};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_base::error_chain::one_line;
+use neuroshard_serve::LIMITS;
+use neuroshard_serve::slots::SlotQueue;
 use tokio::io::{Join, join};
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::endpoint::{bind_to, builder, transport};
+use super::listener::{HandshakeFilter, Listener, ListenerSetup};
 use super::messages::CONNECT_TIMEOUT;
 use super::names::Resolver;
 use super::{PeerAddress, RequestError, StartError, peer};
@@ -28,56 +30,64 @@ pub type SecureStream = Join<RecvStream, SendStream>;
 
 /// Accepts streams from anyone who knows its address.
 #[derive(Clone, Debug)]
-pub struct StreamListener(Endpoint);
+pub struct StreamListener {
+    endpoint: Endpoint,
+    listener: Arc<Listener>,
+}
 
 impl StreamListener {
     /// Binds a UDP port. `key` authenticates the listener.
     pub async fn bind(address: SocketAddr, key: &SigningKey) -> Result<Self, StartError> {
-        let builder = builder(key, stream_transport()).alpns(vec![PROTOCOL.to_vec()]);
-        Ok(Self(bind_to(builder, address).await?))
+        let endpoint = bind_to(builder(key, stream_transport().build()), address).await?;
+        let listener = Listener::start(ListenerSetup {
+            endpoint: endpoint.clone(),
+            protocols: vec![PROTOCOL.to_vec()],
+            transport: stream_transport(),
+            filter: Arc::new(HandshakeFilter::for_server(2 * LIMITS.connections)),
+            switch: None,
+        });
+        Ok(Self { endpoint, listener: Arc::new(listener) })
     }
 
     /// Where others reach it.
     pub fn address(&self) -> PeerAddress {
-        let addresses = self.0.addr().ip_addrs().map(|socket| (*socket).into()).collect();
-        PeerAddress { peer: PeerId(*self.0.id().as_bytes()), addresses }
+        let addresses = self.endpoint.addr().ip_addrs().map(|socket| (*socket).into()).collect();
+        PeerAddress { peer: PeerId(*self.endpoint.id().as_bytes()), addresses }
     }
 
     /// Passes every stream to `handle`, which must terminate, until the port is closed. At most
-    /// `most` run concurrently.
+    /// `most` run concurrently, shared fairly among the clients' addresses.
     pub async fn serve<H, F>(&self, most: usize, handle: H)
     where
         H: Fn(SecureStream) -> F + Clone + Send + Sync + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        let slots = Arc::new(Semaphore::new(most));
-        while let Ok(slot) = slots.clone().acquire_owned().await {
-            let Some(incoming) = self.0.accept().await else { return };
+        let slots = SlotQueue::new(most);
+        while let Some((connection, source)) = self.listener.accept().await {
             let handle = handle.clone();
+            let slots = slots.clone();
             tokio::spawn(async move {
-                if let Ok(Some((connection, stream))) =
-                    timeout(CONNECT_TIMEOUT, accept(incoming)).await
-                {
-                    handle(stream).await;
+                let slot = tokio::select! {
+                    slot = slots.acquire(source) => slot?,
+                    _ = connection.closed() => return None,
+                };
+                let serve = async {
+                    let stream = timeout(CONNECT_TIMEOUT, connection.accept_bi()).await;
+                    let (send, receive) = stream.ok()?.ok()?;
+                    handle(join(receive, send)).await;
                     // Let the peer close once it has everything; closing here would drop data in
                     // flight.
-                    _ = timeout(LAST_BYTES_TIMEOUT, connection.closed()).await;
-                }
-                drop(slot);
+                    timeout(LAST_BYTES_TIMEOUT, connection.closed()).await.ok()
+                };
+                slot.run(serve).await
             });
         }
     }
 
     /// Closes the port and notifies all clients.
     pub async fn close(&self) {
-        self.0.close().await;
+        self.endpoint.close().await;
     }
-}
-
-async fn accept(incoming: Incoming) -> Option<(Connection, SecureStream)> {
-    let connection = incoming.await.ok()?;
-    let (send, receive) = connection.accept_bi().await.ok()?;
-    Some((connection, join(receive, send)))
 }
 
 /// Opens streams to one [`StreamListener`].
@@ -94,7 +104,7 @@ impl StreamConnector {
     pub async fn bind(to: &PeerAddress, key: &SigningKey) -> Result<Self, RequestError> {
         let failed = |why: String| RequestError::Unreachable(why);
         let id = to.endpoint_id().ok_or_else(|| failed(NO_KEY.to_owned()))?;
-        let endpoint = builder(key, stream_transport()).bind().await;
+        let endpoint = builder(key, stream_transport().build()).bind().await;
         let endpoint = endpoint.map_err(|error| failed(one_line(&error)))?;
         let addresses = to.addresses.clone();
         let resolver = Arc::new(Resolver::new());
@@ -142,7 +152,7 @@ pub(super) fn describe(error: &ConnectError) -> String {
 }
 
 /// A connection has one stream, which bounds its memory.
-fn stream_transport() -> QuicTransportConfig {
+fn stream_transport() -> QuicTransportConfigBuilder {
     transport(PEER_TIMEOUT, 1)
 }
 

@@ -33,6 +33,7 @@ pub(super) async fn serve(shared: Arc<Shared>) {
             if shared.register(channel.peer()) {
                 return Close::Registered.close(&channel, "");
             }
+            channel.trust();
             tokio::spawn(shared.clone().run_channel(channel, stream, offer, addresses));
         }
         _ => {

@@ -1,13 +1,13 @@
 //! A machine's port: its runtime, and the first messages of every connection.
 
-use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use neuroshard_base::crypto::SigningKey;
+use neuroshard_serve::slots::Slots;
 use tokio::runtime::{Builder, Runtime};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::link::PoolLink;
@@ -73,23 +73,17 @@ impl Port {
     /// others to `handle`. `refused` learns why a peer was turned away before that.
     pub async fn serve(self: Arc<Self>, handle: impl Fn(Opened), refused: impl Fn(String)) {
         let mut handshakes = JoinSet::new();
-        let mut pending = VecDeque::<AbortHandle>::new();
+        let pending = Slots::new(MAX_OPENINGS);
         loop {
             tokio::select! {
                 incoming = self.network.accept() => {
-                    let Some(incoming) = incoming else { return };
-                    let opened = async { Some(read_opening(incoming.await?).await) };
-                    // Evict the oldest handshake, so that idle connections lock nobody out.
-                    pending.retain(|task| !task.is_finished());
-                    pending.push_back(handshakes.spawn(timeout(PEER_TIMEOUT, opened)));
-                    let excess = pending.len().saturating_sub(MAX_HANDSHAKES);
-                    for task in pending.drain(..excess) {
-                        task.abort();
-                    }
+                    let Some((channel, source)) = incoming else { return };
+                    let opened = timeout(PEER_TIMEOUT, read_opening(channel));
+                    handshakes.spawn(pending.take(source).run(opened));
                 }
                 Some(ended) = handshakes.join_next() => match ended {
-                    Ok(Ok(Some(Ok(opened)))) => self.route(opened, &handle),
-                    Ok(Ok(Some(Err(error)))) if error.kind() == io::ErrorKind::InvalidData => {
+                    Ok(Some(Ok(Ok(opened)))) => self.route(opened, &handle),
+                    Ok(Some(Ok(Err(error)))) if error.kind() == io::ErrorKind::InvalidData => {
                         refused(error.to_string());
                     }
                     _ => {}
@@ -104,6 +98,7 @@ impl Port {
         // The dialer may have got its assignment first, and then tries again.
         match self.link().filter(|link| link.expects(formation, rank, channel.peer())) {
             Some(link) => drop(tokio::spawn(async move {
+                channel.trust();
                 if wire::send(&mut stream, &()).await.is_ok() {
                     link.run(rank, channel).await;
                 }
@@ -131,6 +126,6 @@ async fn read_opening(channel: Channel) -> io::Result<Opened> {
 }
 
 /// Connections that have not presented an invitation yet.
-const MAX_HANDSHAKES: usize = 128;
+const MAX_OPENINGS: usize = 64;
 const FILE_THREADS: usize = 8;
 const LAST_WORDS: Duration = Duration::from_secs(1);

@@ -1,5 +1,7 @@
 //! Nodes that talk over QUIC on the loopback interface, some of them broken or hostile.
 
+mod flood;
+mod flooder;
 mod relay;
 mod stalling;
 
@@ -167,7 +169,7 @@ async fn five_nodes_transfer_messages_and_a_blob() {
     assert!(info.received_bytes > 32);
 
     let leaving = nodes.remove(0);
-    leaving.network.shutdown().await.unwrap();
+    leaving.network.shutdown().await;
     wait_until("the others know", || {
         info = nodes[0].peer(ids[0]);
         info.route.is_none()

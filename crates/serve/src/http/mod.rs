@@ -9,7 +9,6 @@ use std::convert::Infallible;
 use std::error::Error;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::sync::Arc;
 use std::time::Duration;
 
 use http_body_util::{BodyExt, Limited};
@@ -21,8 +20,9 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 pub use origin::is_address;
 pub(crate) use origin::is_same_origin;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
+
+use crate::slots::{SlotQueue, address_prefix};
 
 /// Reads a body of at most `max_bytes`. Unlike `collect`, this copies each frame, since a frame of
 /// one byte can keep a whole read buffer alive.
@@ -41,7 +41,8 @@ pub async fn collect_body(
 /// Bounds for the requests of a server.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// The maximum number of concurrent requests. Further ones wait.
+    /// The maximum number of concurrent requests. As many more may wait. The address that has the
+    /// most of either makes room for other addresses.
     pub connections: usize,
     /// Deadline for a request and its response.
     pub duration: Duration,
@@ -67,20 +68,21 @@ where
     B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
 {
     let listener = tokio::net::TcpListener::from_std(listener)?;
-    let slots = Arc::new(Semaphore::new(limits.connections));
-    while let Ok(slot) = slots.clone().acquire_owned().await {
+    let slots = SlotQueue::new(limits.connections);
+    loop {
         match listener.accept().await {
             Ok((stream, client)) => {
                 let handler = handler.clone();
+                let slots = slots.clone();
                 tokio::spawn(async move {
+                    let slot = slots.acquire(address_prefix(client.ip())).await?;
                     // Streamed responses must not be delayed.
                     _ = stream.set_nodelay(true);
                     let handler = |mut request: Request<Incoming>| {
                         request.extensions_mut().insert(ClientAddress(client));
                         handler(request)
                     };
-                    serve_stream(stream, limits.duration, handler).await;
-                    drop(slot);
+                    slot.run(serve_stream(stream, limits.duration, handler)).await
                 });
             }
             // For example, too many open files.
@@ -90,7 +92,6 @@ where
             }
         }
     }
-    Ok(())
 }
 
 /// Serves the single request of a connection, within `duration`.

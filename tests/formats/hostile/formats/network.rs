@@ -118,7 +118,7 @@ pub fn relay(path: &Path) -> Outcome {
     switch.set_members([client].into());
     let pass = RUNTIME.block_on(RelayPass::read(&mut bytes, *FEDERATION))?;
     let stream = tokio::io::join(bytes, tokio::io::sink());
-    RUNTIME.block_on(switch.run_client(client, pass.clone(), stream));
+    RUNTIME.block_on(switch.run_client(client, [127, 0, 0, 1].into(), pass.clone(), stream));
     ensure(pass.is_some() && packets.try_recv()?.1 == b"packet")
 }
 

@@ -408,7 +408,7 @@ impl Drop for Invitee {
     /// Closes the port, so that the node can open it.
     fn drop(&mut self) {
         // Peers also detect an unannounced disconnect.
-        _ = self.runtime.block_on(self.network.shutdown());
+        self.runtime.block_on(self.network.shutdown());
     }
 }
 

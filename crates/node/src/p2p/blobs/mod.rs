@@ -11,6 +11,7 @@
 mod download_rate;
 mod fetch;
 mod partial;
+mod priority;
 mod provide;
 mod request;
 mod schedule;

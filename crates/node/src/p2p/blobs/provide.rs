@@ -1,18 +1,20 @@
 //! Serves ranges of blobs to other members.
 
+use std::ops::Range;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use borsh::BorshDeserialize;
 use iroh::Endpoint;
 use iroh::endpoint::{Connection, RecvStream, SendStream, VarInt};
-use iroh::protocol::{AcceptError, ProtocolHandler};
-use neuroshard_base::crypto::PeerId;
+use neuroshard_base::crypto::{Hash, PeerId};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, timeout};
 
 use super::download_rate::DownloadRate;
+use super::priority::{Priority, UploadQueue};
 use super::request::{REQUEST_BYTES, RangeRequest, RangeStatus};
 use super::store::BlobStore;
 use crate::p2p::endpoint::CloseReason;
@@ -32,6 +34,9 @@ pub(in crate::p2p) struct BlobProvider {
     pub(in crate::p2p) download_limit: RateLimit,
     /// One permit for each range that is sent, beyond one per peer. They bound memory.
     uploads: Semaphore,
+    /// The same for guests, so that they cannot take the permits of invited members.
+    guest_uploads: Semaphore,
+    queue: UploadQueue,
 }
 
 impl BlobProvider {
@@ -43,7 +48,7 @@ impl BlobProvider {
     ) -> Self {
         let upload_limit = RateLimit::new(config.upload_bytes_per_second);
         // Each range must progress every second, or its receiver times out.
-        let uploads = Semaphore::new(upload_limit.senders(PART_BYTES as u64).min(MAX_UPLOADS));
+        let uploads = upload_limit.senders(PART_BYTES as u64).min(MAX_UPLOADS);
         let download_rate = Mutex::new(DownloadRate::new(Instant::now()));
         Self {
             endpoint,
@@ -53,7 +58,9 @@ impl BlobProvider {
             download_rate,
             upload_limit,
             download_limit: RateLimit::new(config.download_bytes_per_second),
-            uploads,
+            uploads: Semaphore::new(uploads),
+            guest_uploads: Semaphore::new(uploads / 2),
+            queue: UploadQueue::new(),
         }
     }
 
@@ -79,21 +86,17 @@ impl BlobHandler {
     pub(in crate::p2p) fn new(members: &Arc<Members>, provider: &Arc<BlobProvider>) -> Self {
         Self { members: Arc::downgrade(members), provider: provider.clone() }
     }
-}
 
-impl ProtocolHandler for BlobHandler {
-    async fn accept(&self, connection: Connection) -> Result<(), AcceptError> {
+    pub(in crate::p2p) async fn accept(&self, connection: Connection) {
         let id = PeerId(*connection.remote_id().as_bytes());
         let Some(peer) = self.members.upgrade().and_then(|members| members.find(id)) else {
-            CloseReason::NOT_A_MEMBER.close(&connection);
-            return Ok(());
+            return CloseReason::NOT_A_MEMBER.close(&connection);
         };
         if !peer.attach_blobs(&connection) {
-            return Ok(());
+            return;
         }
         peer.set_reached_us();
         self.provider.clone().serve(peer, connection).await;
-        Ok(())
     }
 }
 
@@ -129,8 +132,27 @@ async fn send_range(
         return Err(RangeStatus::Invalid);
     }
     let _peer_permit = peer.uploads.try_acquire().map_err(|_| RangeStatus::Busy)?;
-    let permit = peer.reserved_upload.try_acquire().or_else(|_| provider.uploads.try_acquire());
-    let _permit = permit.map_err(|_| RangeStatus::Busy)?;
+    let (priority, shared) = match peer.is_guest.load(Ordering::Relaxed) {
+        true => (Priority::Volunteer, &provider.guest_uploads),
+        false => (Priority::Invited, &provider.uploads),
+    };
+    // A peer that must yield waits with only one range, so the turns go round.
+    let shared = || shared.try_acquire().ok().filter(|_| !provider.queue.must_yield(priority));
+    let permit = peer.reserved_upload.try_acquire().ok().or_else(shared);
+    let _permit = permit.ok_or(RangeStatus::Busy)?;
+    let upload = timeout(SEND_TIMEOUT, provider.queue.start(priority)).await;
+    let upload = upload.map_err(|_| RangeStatus::Busy)?;
+    upload.run(upload_range(provider, peer, hash, range, send)).await
+}
+
+/// Reads a range and sends it, until the peer has acknowledged it.
+async fn upload_range(
+    provider: &BlobProvider,
+    peer: &Peer,
+    hash: Hash,
+    range: Range<u64>,
+    send: &mut SendStream,
+) -> Result<(), RangeStatus> {
     let store = provider.store.clone();
     let encoded = spawn_blocking(move || match store.verified(hash)? {
         Some(blob) => blob.encode(&range),
@@ -159,6 +181,8 @@ async fn send_range(
         peer.add_sent(part.len());
     }
     _ = send.finish();
+    // So far, the range may only be in the send buffer.
+    _ = timeout(SEND_TIMEOUT, send.stopped()).await;
     Ok(())
 }
 

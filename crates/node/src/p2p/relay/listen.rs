@@ -1,17 +1,18 @@
 //! The relay's TCP port.
 
-use std::collections::VecDeque;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::Hash;
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::task::{AbortHandle, JoinSet};
+use neuroshard_serve::slots::Slots;
+use tokio::net::{TcpListener, TcpSocket};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::{HANDSHAKE_TIMEOUT, LinkTls, RelayPass, Switch};
+use crate::p2p::listener::{Caller, Decision, HandshakeFilter};
 
 /// Opens the port. `[::]` means IPv4 and IPv6, or only IPv4 on a host without IPv6.
 pub(in crate::p2p) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
@@ -39,39 +40,36 @@ pub(in crate::p2p) async fn serve(
     tls: LinkTls,
     federation: Hash,
     switch: Arc<Switch>,
+    filter: Arc<HandshakeFilter>,
 ) {
-    let mut handshakes = JoinSet::new();
     let mut links = JoinSet::new();
-    let mut pending = VecDeque::<AbortHandle>::new();
-    let handshake = move |stream: TcpStream| {
-        let tls = tls.clone();
-        timeout(HANDSHAKE_TIMEOUT, async move {
-            stream.set_nodelay(true)?;
-            let (id, mut stream) = tls.accept(stream).await?;
-            io::Result::Ok((id, RelayPass::read(&mut stream, federation).await?, stream))
-        })
-    };
+    let pending = Slots::new(MAX_HANDSHAKES);
     loop {
-        tokio::select! {
-            accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => {
-                    // Evict the oldest handshake, so that idle connections lock nobody out.
-                    pending.retain(|task| !task.is_finished());
-                    pending.push_back(handshakes.spawn(handshake(stream)));
-                    let excess = pending.len().saturating_sub(MAX_HANDSHAKES);
-                    for task in pending.drain(..excess) {
-                        task.abort();
-                    }
-                }
-                // For example, too many open files.
-                Err(_) => sleep(ACCEPT_PAUSE).await,
-            },
-            Some(ended) = handshakes.join_next() => if let Ok(Ok(Ok((id, pass, stream)))) = ended {
-                let switch = switch.clone();
-                links.spawn(async move { switch.run_client(id, pass, stream).await });
-            },
-            Some(_) = links.join_next() => {}
-        }
+        let Ok((stream, address)) = listener.accept().await else {
+            // For example, too many open files.
+            sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        let address = address.ip();
+        let Decision::Accept(ticket) = filter.decide(Caller::Tcp(address), Instant::now()) else {
+            continue;
+        };
+        let slot = pending.take(ticket.source());
+        let tls = tls.clone();
+        let switch = switch.clone();
+        let filter = filter.clone();
+        while links.try_join_next().is_some() {}
+        links.spawn(async move {
+            let handshake = timeout(HANDSHAKE_TIMEOUT, async {
+                stream.set_nodelay(true)?;
+                let (id, mut stream) = tls.accept(stream).await?;
+                io::Result::Ok((id, RelayPass::read(&mut stream, federation).await?, stream))
+            });
+            if let Some(Ok(Ok((id, pass, stream)))) = slot.run(handshake).await {
+                filter.complete(ticket, id);
+                switch.run_client(id, address, pass, stream).await;
+            }
+        });
     }
 }
 

@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
 use neuroshard_base::crypto::PeerId;
+use neuroshard_serve::slots::{address_prefix, most_frequent};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot};
 
@@ -41,6 +43,7 @@ struct Links {
 #[derive(Debug)]
 struct Client {
     id: PeerId,
+    address: IpAddr,
     pass: Option<RelayPass>,
     queue: Arc<MessageQueue>,
     /// Dropping it ends the link, and it is closed when the link has ended.
@@ -70,6 +73,14 @@ impl Switch {
     /// Whether there is a link to the relay of this node.
     pub(in crate::p2p) fn is_linked(&self, relay: PeerId) -> bool {
         lock(&self.links).uplinks.get(&relay).is_some_and(|queue| queue.strong_count() > 0)
+    }
+
+    /// The address of the sender behind `path`, if it is a client of this node's relay.
+    pub(in crate::p2p) fn client_address(&self, path: RelayPath) -> Option<IpAddr> {
+        let links = lock(&self.links);
+        let node = links.aliases.get(&(path.relay, path.node)).copied().unwrap_or(path.node);
+        let client = links.clients.iter().rfind(|client| client.id == node);
+        client.filter(|_| path.relay == self.own_id).map(|client| client.address)
     }
 
     /// Sends a packet of this node. Without a link it is lost.
@@ -104,12 +115,13 @@ impl Switch {
     pub async fn run_client(
         &self,
         id: PeerId,
+        address: IpAddr,
         pass: Option<RelayPass>,
         stream: impl AsyncRead + AsyncWrite,
     ) {
         let queue = Arc::new(MessageQueue::new(QUEUE_BYTES));
         let (link, evicted) = oneshot::channel();
-        lock(&self.links).admit(Client { id, pass, queue: queue.clone(), link });
+        lock(&self.links).admit(Client { id, address, pass, queue: queue.clone(), link });
         let receive = |to, packet: Vec<u8>| async move {
             if to == self.own_id {
                 // Open to anyone, like the UDP port: the QUIC handshake decides.
@@ -135,16 +147,20 @@ impl Switch {
 }
 
 impl Links {
-    /// Adds a client and evicts the oldest above the limits, so idle links lock nobody out.
+    /// Adds a client. Above a limit, the address with the most links loses its oldest, so neither
+    /// idle links nor a flood lock anybody out.
     fn admit(&mut self, client: Client) {
         let Self { members, clients, .. } = self;
         clients.retain(|old| !old.link.is_closed());
         let id = client.id;
         clients.push(client);
         let mut limit = |most, is_counted: &dyn Fn(&Client) -> bool| {
-            let counted = clients.iter().filter(|client| is_counted(client)).count();
-            let excess = counted.saturating_sub(most);
-            clients.extract_if(.., |client| is_counted(client)).take(excess).for_each(drop);
+            let prefix = |client: &Client| address_prefix(client.address);
+            while clients.iter().filter(|client| is_counted(client)).count() > most {
+                let largest = most_frequent(clients.iter().filter(|it| is_counted(it)).map(prefix));
+                let largest = largest.map(|(prefix, _)| prefix);
+                clients.extract_if(.., |it| is_counted(it) && Some(prefix(it)) == largest).next();
+            }
         };
         limit(LINKS_PER_KEY, &|client| client.id == id);
         // Separately, so that strangers cannot evict invitees.
@@ -221,23 +237,30 @@ mod tests {
         let pass =
             pass.map(|(signer, expires)| RelayPass::new(&key(signer), Hash([0; 32]), expires));
         let (link, evicted) = oneshot::channel();
-        links.admit(Client { id, pass, queue: Arc::new(MessageQueue::new(0)), link });
+        let address = [192, 0, 2, 1].into();
+        links.admit(Client { id, address, pass, queue: Arc::new(MessageQueue::new(0)), link });
         evicted
     }
 
     #[test]
-    fn a_flood_of_strangers_is_bounded_and_evicts_no_member_or_invitee() {
+    fn a_flood_of_strangers_is_bounded_and_evicts_only_its_own_links() {
         let member = key(1).public_key();
         let invitee = key(2).public_key();
         let mut links = Links { members: [member].into(), ..Links::default() };
         let mut open: Vec<_> = (0..5).map(|_| admit(&mut links, member, None)).collect();
         open.push(admit(&mut links, invitee, Some((1, u64::MAX))));
+        let neighbour = key(3).public_key();
+        open.push(admit(&mut links, neighbour, None));
+        links.clients.last_mut().unwrap().address = [192, 0, 2, 2].into();
         // Their passes are signed by a non-member.
         let strangers = (0..100).map(PeerId::from_index);
         open.extend(strangers.map(|id| admit(&mut links, id, Some((9, u64::MAX)))));
         let ids: Vec<_> = links.clients.iter().map(|client| client.id).collect();
-        let newest = (100 - MAX_GUESTS as u64..100).map(PeerId::from_index);
-        assert_eq!(ids, [member, member, invitee].into_iter().chain(newest).collect::<Vec<_>>());
+        let newest = (101 - MAX_GUESTS as u64..100).map(PeerId::from_index);
+        assert_eq!(
+            ids,
+            [member, member, invitee, neighbour].into_iter().chain(newest).collect::<Vec<_>>()
+        );
     }
 
     #[test]

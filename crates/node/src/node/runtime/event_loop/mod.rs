@@ -62,7 +62,7 @@ impl Node {
         self.write_status(Some(&outcome));
         self.tasks.abort_all();
         // Peers also detect an unannounced disconnect.
-        _ = self.network.shutdown().await;
+        self.network.shutdown().await;
         outcome
     }
 

@@ -36,7 +36,7 @@ pub(crate) async fn claim_key(
     while is_confirmed(ledger, book, own, is_connected).await {
         if begun.elapsed() > LONGEST_GOODBYE {
             // Peers also detect an unannounced disconnect.
-            _ = network.shutdown().await;
+            network.shutdown().await;
             return Err(Error::KeyElsewhere);
         }
         if begun.elapsed() > USUAL_GOODBYE && !std::mem::replace(&mut has_warned, true) {

@@ -1,0 +1,407 @@
+//! Decides which handshakes a port answers.
+//!
+//! Nobody is authenticated before a handshake, so each is charged to a budget that its address
+//! selects. Separate budgets keep a flood from locking others out: one is reserved for the
+//! addresses of invited members, and one for addresses that rarely connect.
+//!
+//! A handshake is mostly refunded if it proves a member's key, or a key that was seen recently. A
+//! new key pays in full, because iroh keeps a task for a minute and a table entry for good for it.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
+
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::PeerId;
+use neuroshard_serve::slots::address_prefix;
+
+use super::budget::{Budget, Limit};
+use crate::p2p::relay::RelayPath;
+use crate::p2p::{PeerAddress, lock};
+
+/// Where the first packet of a handshake comes from.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::p2p) enum Caller {
+    /// Over UDP, from an address that may be forged.
+    Unvalidated(SocketAddr),
+    /// Over UDP, with the token of a retry.
+    Validated(SocketAddr),
+    /// A TCP connection to this node's relay.
+    Tcp(IpAddr),
+    /// Through a relay. `link` is the sender's address, if the relay is this node's own.
+    Relayed { path: RelayPath, link: Option<IpAddr> },
+}
+
+/// The unit among which limits are shared fairly.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Source {
+    /// An [`address_prefix`].
+    Prefix(IpAddr),
+    /// Everybody behind the relay of another node.
+    Relay(PeerId),
+    /// A known address of a member. The port is 0 for TCP, where it changes with every connection.
+    MemberSocket(IpAddr, u16),
+    /// A member behind a relay.
+    MemberPath { relay: PeerId, member: PeerId },
+}
+
+impl Caller {
+    fn source(self) -> Source {
+        match self {
+            Self::Unvalidated(socket) | Self::Validated(socket) => {
+                Source::Prefix(address_prefix(socket.ip()))
+            }
+            Self::Tcp(ip) | Self::Relayed { link: Some(ip), .. } => {
+                Source::Prefix(address_prefix(ip))
+            }
+            Self::Relayed { path, link: None } => Source::Relay(path.relay),
+        }
+    }
+
+    /// The source that it has if it is a member.
+    fn member_source(self) -> Source {
+        match self {
+            Self::Unvalidated(socket) | Self::Validated(socket) => {
+                Source::MemberSocket(socket.ip().to_canonical(), socket.port())
+            }
+            Self::Tcp(ip) => Source::MemberSocket(ip.to_canonical(), 0),
+            Self::Relayed { path, .. } => {
+                Source::MemberPath { relay: path.relay, member: path.node }
+            }
+        }
+    }
+}
+
+/// What to do with the first packet of a handshake.
+#[derive(Debug)]
+pub(in crate::p2p) enum Decision {
+    Accept(Ticket),
+    /// Keep no state, and ask the caller to prove its address (RFC 9000, section 8.1.2).
+    Retry,
+    Ignore,
+}
+
+/// The charge for an accepted handshake.
+#[derive(Debug)]
+pub(in crate::p2p) struct Ticket {
+    caller: Caller,
+    budget: BudgetKind,
+    charged: Source,
+    open: Arc<()>,
+}
+
+impl Ticket {
+    pub(in crate::p2p) fn source(&self) -> Source {
+        self.caller.source()
+    }
+
+    /// The connection counts as open as long as the ticket or the result exists.
+    pub(super) fn open_connection(&self) -> Arc<()> {
+        self.open.clone()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum BudgetKind {
+    /// Saves members the round trip of a retry. Forged packets can use up only this budget and
+    /// the next.
+    UnvalidatedMember,
+    /// The same for everybody, as long as there is no flood.
+    Unvalidated,
+    Member,
+    /// Has so little for each source that it takes over a hundred of them to use it up.
+    Occasional,
+    Frequent,
+}
+
+impl BudgetKind {
+    const ALL: [Self; 5] = [
+        Self::UnvalidatedMember,
+        Self::Unvalidated,
+        Self::Member,
+        Self::Occasional,
+        Self::Frequent,
+    ];
+
+    /// Per source, and in total. A connection takes about 64 KiB.
+    fn limits(self) -> [Limit; 2] {
+        let limit = |burst, interval_ms| Limit {
+            burst,
+            interval: Duration::from_millis(interval_ms),
+            open: 2 * burst as usize,
+        };
+        match self {
+            Self::UnvalidatedMember => [limit(4, 1000), limit(32, 250)],
+            Self::Unvalidated => [limit(16, 1000), limit(16, 1000)],
+            Self::Member => [limit(8, 1000), limit(128, 30)],
+            Self::Occasional => [limit(4, 15_000), limit(48, 125)],
+            Self::Frequent => [limit(32, 500), limit(48, 250)],
+        }
+    }
+}
+
+/// The budgets of one node, which its UDP port and its relay share.
+#[derive(Debug)]
+pub(in crate::p2p) struct HandshakeFilter {
+    /// This many handshakes with a recent key cost as much as one with a new key.
+    repeats: u32,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    budgets: [Budget; 5],
+    members: BTreeMap<PeerId, Member>,
+    /// The [`Source::MemberSocket`]s of all members but guests.
+    member_sockets: BTreeSet<Source>,
+    /// The oldest first.
+    recent_keys: VecDeque<PeerId>,
+}
+
+#[derive(Debug, Default)]
+struct Member {
+    announced: Vec<SocketAddr>,
+    /// Where its last handshake came from, which may be its NAT.
+    observed: Option<SocketAddr>,
+    is_guest: bool,
+    /// A guest's connections that no budget counts.
+    connections: Vec<Weak<()>>,
+}
+
+impl HandshakeFilter {
+    /// For a port whose strangers connect rarely and briefly.
+    pub(in crate::p2p) fn new() -> Self {
+        Self::with(STRANGER_REPEATS, 0)
+    }
+
+    /// For a server whose clients are all strangers, with up to `requests` connections at once.
+    pub(in crate::p2p) fn for_server(requests: usize) -> Self {
+        Self::with(MEMBER_REPEATS, requests)
+    }
+
+    fn with(repeats: u32, more_open: usize) -> Self {
+        let budgets = BudgetKind::ALL.map(|kind| {
+            let more = if kind == BudgetKind::Frequent { more_open } else { 0 };
+            let [per_source, total] = kind.limits().map(|it| Limit { open: it.open + more, ..it });
+            Budget::new(per_source, total, Instant::now())
+        });
+        let state = State {
+            budgets,
+            members: BTreeMap::new(),
+            member_sockets: BTreeSet::new(),
+            recent_keys: VecDeque::new(),
+        };
+        Self { repeats, state: Mutex::new(state) }
+    }
+
+    /// Replaces the members.
+    pub(in crate::p2p) fn set_members(&self, members: &[PeerAddress]) {
+        let mut state = lock(&self.state);
+        let mut old = std::mem::take(&mut state.members);
+        for PeerAddress { peer, addresses } in members {
+            let announced = addresses.iter().filter_map(NodeAddress::socket).collect();
+            let member = Member { announced, ..old.remove(peer).unwrap_or_default() };
+            state.members.insert(*peer, member);
+        }
+        state.index_sockets();
+    }
+
+    /// Anybody can become a guest, so guests have no share in the members' reserve.
+    pub(in crate::p2p) fn set_guest(&self, id: PeerId, is_guest: bool) {
+        let mut state = lock(&self.state);
+        if let Some(member) = state.members.get_mut(&id).filter(|it| it.is_guest != is_guest) {
+            member.is_guest = is_guest;
+            state.index_sockets();
+        }
+    }
+
+    /// Charges the first budget that has room for `caller`.
+    pub(in crate::p2p) fn decide(&self, caller: Caller, now: Instant) -> Decision {
+        let mut state = lock(&self.state);
+        let member = Some(caller.member_source()).filter(|source| state.is_invited(*source));
+        let anybody = Some(caller.source());
+        let mut find = |candidates: &[(BudgetKind, Option<Source>)]| {
+            let mut candidates = candidates.iter().filter_map(|&(kind, it)| Some((kind, it?)));
+            candidates.find(|&(kind, source)| state.budgets[kind as usize].has_room(source, now))
+        };
+        let unvalidated =
+            [(BudgetKind::UnvalidatedMember, member), (BudgetKind::Unvalidated, anybody)];
+        let validated = [
+            (BudgetKind::Member, member),
+            (BudgetKind::Occasional, anybody),
+            (BudgetKind::Frequent, anybody),
+        ];
+        let is_validated = !matches!(caller, Caller::Unvalidated(_));
+        match find(if is_validated { &validated } else { &unvalidated }) {
+            Some((budget, charged)) => {
+                let open = state.budgets[budget as usize].charge(charged, now);
+                Decision::Accept(Ticket { caller, budget, charged, open })
+            }
+            None if !is_validated && find(&validated).is_some() => Decision::Retry,
+            None => Decision::Ignore,
+        }
+    }
+
+    /// Notes that the handshake of `ticket` has proved the key `id`.
+    pub(in crate::p2p) fn complete(&self, ticket: Ticket, id: PeerId) {
+        let state = &mut *lock(&self.state);
+        let budget = &mut state.budgets[ticket.budget as usize];
+        let Some(member) = state.members.get_mut(&id) else {
+            let keys = &mut state.recent_keys;
+            if let Some(index) = keys.iter().position(|key| *key == id) {
+                keys.remove(index);
+                budget.refund(ticket.charged, self.repeats);
+            } else if keys.len() >= RECENT_KEYS {
+                keys.pop_front();
+            }
+            return keys.push_back(id);
+        };
+        if member.is_guest {
+            budget.refund(ticket.charged, self.repeats);
+            member.connections.retain(|connection| connection.strong_count() > 0);
+            if member.connections.len() < GUEST_CONNECTIONS {
+                member.connections.push(Arc::downgrade(&ticket.open));
+                budget.release(&ticket.open);
+            }
+            return;
+        }
+        budget.refund(ticket.charged, MEMBER_REPEATS);
+        budget.release(&ticket.open);
+        let observed = match ticket.caller {
+            Caller::Unvalidated(socket) | Caller::Validated(socket) => Some(socket),
+            Caller::Tcp(ip) => member.observed.or(Some((ip, 0).into())),
+            Caller::Relayed { .. } => member.observed,
+        };
+        if std::mem::replace(&mut member.observed, observed) != observed {
+            state.index_sockets();
+        }
+    }
+}
+
+impl State {
+    fn is_invited(&self, source: Source) -> bool {
+        match source {
+            Source::MemberPath { member, .. } => {
+                self.members.get(&member).is_some_and(|member| !member.is_guest)
+            }
+            socket => self.member_sockets.contains(&socket),
+        }
+    }
+
+    fn index_sockets(&mut self) {
+        let invited = self.members.values().filter(|member| !member.is_guest);
+        let sockets = invited.flat_map(|member| member.announced.iter().chain(&member.observed));
+        let callers = sockets.flat_map(|it| [Caller::Validated(*it), Caller::Tcp(it.ip())]);
+        self.member_sockets = callers.map(Caller::member_source).collect();
+    }
+}
+
+/// This many handshakes of an invited member cost as much as one with a new key.
+const MEMBER_REPEATS: u32 = 64;
+const STRANGER_REPEATS: u32 = 8;
+/// Twice a host's line of applicants.
+const RECENT_KEYS: usize = 512;
+const GUEST_CONNECTIONS: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn socket(host: u32, port: u16) -> SocketAddr {
+        (std::net::Ipv4Addr::from_bits(host), port).into()
+    }
+
+    /// Sends 2,000 first packets a second for `seconds`, and passes on each decision.
+    fn flood(
+        filter: &HandshakeFilter,
+        seconds: u32,
+        caller: impl Fn(u32) -> Caller,
+        mut decided: impl FnMut(u32, Decision),
+    ) -> Instant {
+        let start = Instant::now();
+        let time = |packet| start + Duration::from_micros(500) * packet;
+        for packet in 0..2000 * seconds {
+            decided(packet, filter.decide(caller(packet), time(packet)));
+        }
+        time(2000 * seconds - 1)
+    }
+
+    fn is_accepted(decision: &Decision) -> bool {
+        matches!(decision, Decision::Accept(_))
+    }
+
+    #[test]
+    fn forged_addresses_get_retries_and_cost_their_owners_nothing() {
+        let filter = HandshakeFilter::new();
+        let member = socket(1, 4919);
+        let addresses = vec![member.into()];
+        filter.set_members(&[PeerAddress { peer: PeerId::from_index(1), addresses }]);
+        let forged = |packet| Caller::Unvalidated(socket(packet % 1000, 4919));
+        let mut accepted = 0;
+        let now = flood(&filter, 10, forged, |_, decision| {
+            assert!(!matches!(decision, Decision::Ignore));
+            accepted += usize::from(is_accepted(&decision));
+        });
+        assert!(accepted <= 16 + 4 + 2 * 10, "{accepted}");
+        for owner in [member, socket(2, 4919)] {
+            assert!(is_accepted(&filter.decide(Caller::Validated(owner), now)));
+        }
+    }
+
+    #[test]
+    fn fifty_addresses_lock_out_no_newcomer_and_any_number_no_member() {
+        let [invited, guest] = [1, 2].map(PeerId::from_index);
+        for hosts in [50, 100_000] {
+            let filter = HandshakeFilter::new();
+            let members = [invited, guest].map(|peer| PeerAddress { peer, addresses: Vec::new() });
+            filter.set_members(&members);
+            filter.set_guest(guest, true);
+            // Both are behind the NAT of an attacker.
+            let [invited_caller, guest_caller] = [1, 2].map(|it| Caller::Validated(socket(0, it)));
+            for (caller, id) in [(invited_caller, invited), (guest_caller, guest)] {
+                let Decision::Accept(ticket) = filter.decide(caller, Instant::now()) else {
+                    panic!("there is no flood yet")
+                };
+                filter.complete(ticket, id);
+            }
+            let mut keys = 0;
+            let caller = |packet| Caller::Validated(socket(packet % hosts, 9));
+            let now = flood(&filter, 60, caller, |packet, decision| {
+                if let Decision::Accept(ticket) = decision {
+                    filter.complete(ticket, PeerId::from_index(u64::from(packet) + 3));
+                    keys += 1;
+                }
+            });
+            assert!(keys <= 96 + 12 * 60, "{keys}");
+            let newcomer = Caller::Validated(socket(u32::MAX, 9));
+            assert_eq!(is_accepted(&filter.decide(newcomer, now)), hosts == 50);
+            assert!(hosts == 50 || !is_accepted(&filter.decide(guest_caller, now)));
+            assert!(is_accepted(&filter.decide(invited_caller, now)));
+        }
+    }
+
+    #[test]
+    fn connections_count_until_they_are_freed() {
+        let id = PeerId::from_index(1);
+        for (is_guest, limit) in [(false, 8 + 64), (true, 8 + 64 + GUEST_CONNECTIONS)] {
+            let filter = HandshakeFilter::new();
+            if is_guest {
+                filter.set_members(&[PeerAddress { peer: id, addresses: Vec::new() }]);
+                filter.set_guest(id, true);
+            }
+            let caller = Caller::Validated(socket(1, 9));
+            let mut open = Vec::new();
+            let keep = |_, decision| {
+                if let Decision::Accept(ticket) = decision {
+                    open.push(ticket.open_connection());
+                    filter.complete(ticket, id);
+                }
+            };
+            let now = flood(&filter, 20, |_| caller, keep);
+            assert_eq!(open.len(), limit);
+            drop(open);
+            assert!(is_accepted(&filter.decide(caller, now)));
+        }
+    }
+}
