@@ -131,12 +131,12 @@ async fn floods_are_bounded_and_lock_nobody_out() {
     }
 }
 
-/// If closed connections stayed in the count, the cap of 104 would end this.
+/// If closed connections stayed in the count, the cap of 184 would end this.
 #[tokio::test]
 async fn closed_connections_make_room_for_new_ones() {
     let server = start_server().await;
     let client = raw_endpoint(2, &[]).await;
-    for _ in 0..130 {
+    for _ in 0..200 {
         connect(&client, &server, b"neuroshard/identify").await.unwrap().closed().await;
     }
 }

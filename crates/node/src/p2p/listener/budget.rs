@@ -43,9 +43,13 @@ impl Budget {
     /// Whether `source` may start a handshake.
     pub(super) fn has_room(&mut self, source: Source, now: Instant) -> bool {
         let full_at = self.full_at.get(&source).copied().unwrap_or(now);
-        if !self.total.allows(self.total_full_at, now) || !self.per_source.allows(full_at, now) {
-            return false;
-        }
+        self.total.allows(self.total_full_at, now)
+            && self.per_source.allows(full_at, now)
+            && self.may_open(source)
+    }
+
+    /// Whether `source` may have another connection.
+    pub(super) fn may_open(&mut self, source: Source) -> bool {
         self.open.retain(|(_, connection)| connection.strong_count() > 0);
         let own = self.open.iter().filter(|(other, _)| *other == source).count();
         self.open.len() < self.total.open && own < self.per_source.open
@@ -57,8 +61,13 @@ impl Budget {
         *self.full_at.entry(source).or_insert(now) += self.per_source.interval;
         self.total_full_at = self.total_full_at.max(now) + self.total.interval;
         let connection = Arc::new(());
-        self.open.push((source, Arc::downgrade(&connection)));
+        self.count(source, &connection);
         connection
+    }
+
+    /// Counts a connection as open.
+    pub(super) fn count(&mut self, source: Source, connection: &Arc<()>) {
+        self.open.push((source, Arc::downgrade(connection)));
     }
 
     /// Refunds a handshake, except for one part in `parts`.

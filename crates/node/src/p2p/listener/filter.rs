@@ -112,6 +112,7 @@ enum BudgetKind {
     Member,
     /// Has so little for each source that it takes over a hundred of them to use it up.
     Occasional,
+    /// Also counts the established connections of strangers, as far as they fit.
     Frequent,
 }
 
@@ -170,9 +171,9 @@ struct Member {
 }
 
 impl HandshakeFilter {
-    /// For a port whose strangers connect rarely and briefly.
+    /// For a port whose strangers connect rarely.
     pub(in crate::p2p) fn new() -> Self {
-        Self::with(STRANGER_REPEATS, 0)
+        Self::with(STRANGER_REPEATS, WAITING_STRANGERS)
     }
 
     /// For a server whose clients are all strangers, with up to `requests` connections at once.
@@ -180,9 +181,9 @@ impl HandshakeFilter {
         Self::with(MEMBER_REPEATS, requests)
     }
 
-    fn with(repeats: u32, more_open: usize) -> Self {
+    fn with(repeats: u32, established: usize) -> Self {
         let budgets = BudgetKind::ALL.map(|kind| {
-            let more = if kind == BudgetKind::Frequent { more_open } else { 0 };
+            let more = if kind == BudgetKind::Frequent { established } else { 0 };
             let [per_source, total] = kind.limits().map(|it| Limit { open: it.open + more, ..it });
             Budget::new(per_source, total, Instant::now())
         });
@@ -255,7 +256,8 @@ impl HandshakeFilter {
             } else if keys.len() >= RECENT_KEYS {
                 keys.pop_front();
             }
-            return keys.push_back(id);
+            keys.push_back(id);
+            return state.move_to_frequent(&ticket);
         };
         if member.is_guest {
             budget.refund(ticket.charged, self.repeats);
@@ -280,6 +282,14 @@ impl HandshakeFilter {
 }
 
 impl State {
+    /// Keeps lasting connections from filling the small budgets.
+    fn move_to_frequent(&mut self, ticket: &Ticket) {
+        if self.budgets[BudgetKind::Frequent as usize].may_open(ticket.source()) {
+            self.budgets[ticket.budget as usize].release(&ticket.open);
+            self.budgets[BudgetKind::Frequent as usize].count(ticket.source(), &ticket.open);
+        }
+    }
+
     fn is_invited(&self, source: Source) -> bool {
         match source {
             Source::MemberPath { member, .. } => {
@@ -300,6 +310,8 @@ impl State {
 /// This many handshakes of an invited member cost as much as one with a new key.
 const MEMBER_REPEATS: u32 = 64;
 const STRANGER_REPEATS: u32 = 8;
+/// Room for the applicants to which a host keeps a connection.
+const WAITING_STRANGERS: usize = 80;
 /// Twice a host's line of applicants.
 const RECENT_KEYS: usize = 512;
 const GUEST_CONNECTIONS: usize = 8;
@@ -384,7 +396,7 @@ mod tests {
     #[test]
     fn connections_count_until_they_are_freed() {
         let id = PeerId::from_index(1);
-        for (is_guest, limit) in [(false, 8 + 64), (true, 8 + 64 + GUEST_CONNECTIONS)] {
+        for (is_guest, limit) in [(false, 144..=152), (true, 152..=160)] {
             let filter = HandshakeFilter::new();
             if is_guest {
                 filter.set_members(&[PeerAddress { peer: id, addresses: Vec::new() }]);
@@ -399,7 +411,7 @@ mod tests {
                 }
             };
             let now = flood(&filter, 20, |_| caller, keep);
-            assert_eq!(open.len(), limit);
+            assert!(limit.contains(&open.len()), "{}", open.len());
             drop(open);
             assert!(is_accepted(&filter.decide(caller, now)));
         }
