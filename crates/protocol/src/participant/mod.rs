@@ -8,6 +8,7 @@
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod audits;
+mod checks;
 mod host;
 mod orders;
 mod policy;
@@ -18,6 +19,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use checks::{CheckCounts, CheckOutcome, CheckResult, Checks, MAX_PUBLIC_RECORDS, VolunteerRecord};
 use host::Host;
 pub use host::may_volunteer;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
