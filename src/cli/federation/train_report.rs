@@ -7,6 +7,7 @@ use neuroshard_base::plot::format_duration;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::{RoundReport, TrainingEvent};
 use neuroshard_node::node::{NodeStatus, StartCommands, describe_batches};
+use neuroshard_protocol::participant::{CheckOutcome, CheckResult};
 use neuroshard_protocol::{Action, AuditFinding, DisputeId, SpanId};
 
 use crate::cli::output::{Stdout, print_to_stderr, printable};
@@ -126,6 +127,7 @@ impl<'a> MemberPrinter<'a> {
             TrainingEvent::Audited { span, end, finding, time } => {
                 self.audit_line(span, *end, finding.as_ref(), *time)
             }
+            TrainingEvent::Checked(result) => self.check_line(result),
             TrainingEvent::Moved { dispute, action, time } => {
                 self.move_line(dispute, action.as_ref(), *time)
             }
@@ -154,6 +156,19 @@ impl<'a> MemberPrinter<'a> {
         let seconds = time.as_secs_f64();
         let rounds = format!("rounds {} to {}", span.first, end.saturating_sub(1));
         format!("audit of {name}, {rounds}: {found}; {seconds:.1} s")
+    }
+
+    fn check_line(&mut self, result: &CheckResult) -> String {
+        let CheckResult { span, end, outcome, time } = result;
+        self.auditing += *time;
+        let found = match outcome {
+            CheckOutcome::Passed => "correct".to_owned(),
+            CheckOutcome::Failed { round } => format!("round {round} DIFFERS"),
+            CheckOutcome::Void(_) => "it could not be replayed".to_owned(),
+        };
+        let name = self.name(&span.author);
+        let rounds = format!("rounds {} to {}", span.first, end.saturating_sub(1));
+        format!("check of {name}, {rounds}: {found}; {:.1} s", time.as_secs_f64())
     }
 
     fn move_line(

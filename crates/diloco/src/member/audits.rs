@@ -44,13 +44,17 @@ impl MemberTrainer<'_> {
             Some(transcript) => self.take_turn(order, transcript, report),
             None => self.audit(order, report),
         };
-        // Unlike a flip at rest, a miscomputation may have reached the checkpoint.
-        if let Err(Exit::Failed(error)) = &outcome
-            && error.hardware_fault().is_some_and(|fault| fault.kind == FaultKind::Computation)
-        {
-            self.engine.discard_store();
+        if let Err(Exit::Failed(error)) = &outcome {
+            self.discard_miscomputed(error);
         }
         outcome
+    }
+
+    /// Unlike a flip at rest, a miscomputation may have reached the checkpoint.
+    pub(super) fn discard_miscomputed(&mut self, error: &Error) {
+        if error.hardware_fault().is_some_and(|fault| fault.kind == FaultKind::Computation) {
+            self.engine.discard_store();
+        }
     }
 
     /// Whether there is an audit that no other process works on. Collective.
@@ -67,7 +71,7 @@ impl MemberTrainer<'_> {
     }
 
     fn can_audit(&self, order: &AuditOrder) -> bool {
-        !self.postponed.iter().any(|(it, until)| is_same_task(it, order) && *until > self.now)
+        !is_postponed(&self.postponed, order, self.now)
     }
 
     /// Notes that an order is done, or that it has failed and when to `retry` it.
@@ -93,7 +97,8 @@ impl MemberTrainer<'_> {
         let warn = |why: &str| {
             tracing::warn!("cannot audit {author} from round {}: {why}", span.first);
         };
-        match self.confirmed_replay(order) {
+        let spool = self.setup.spool;
+        match self.confirmed_replay(order, &mut || is_pending(spool, order)) {
             Ok(Some(ReplayOutcome::Finished { finding, key })) => {
                 let federation = self.engine.setup.genesis.hash();
                 let peer = self.setup.peer;
@@ -119,17 +124,15 @@ impl MemberTrainer<'_> {
 
     /// Replays a span, twice if that leads to a challenge: a false one is slashed, and a bit flip
     /// does not repeat. `None` if the two differ.
-    fn confirmed_replay(&mut self, order: &AuditOrder) -> Result<Option<ReplayOutcome>, Error> {
+    pub(super) fn confirmed_replay(&mut self, order: &AuditOrder, proceed: &mut dyn FnMut() -> bool) -> Result<Option<ReplayOutcome>, Error> {
         let (_, first) = self.engine.claim(order.span, order.span.first)?;
         if let Some(outcome) = self.setup.behavior.outcome_without_replay(&first) {
             return Ok(Some(outcome));
         }
         self.engine.check_memory(order.span, order.end)?;
-        let spool = self.setup.spool;
-        let mut is_wanted = || is_pending(spool, order);
         let finding = match self.engine.first_outcome() {
             Some(finding) => finding,
-            None => match self.engine.replay(order, &mut is_wanted)? {
+            None => match self.engine.replay(order, proceed)? {
                 ReplayOutcome::Finished { finding, .. } if finding != AuditFinding::Correct => {
                     self.engine.begin_second_replay(&finding)?;
                     finding
@@ -137,7 +140,7 @@ impl MemberTrainer<'_> {
                 outcome => return Ok(Some(outcome)),
             },
         };
-        Ok(match self.engine.replay(order, &mut is_wanted)? {
+        Ok(match self.engine.replay(order, proceed)? {
             ReplayOutcome::Finished { finding: again, .. } if again != finding => None,
             outcome => Some(outcome),
         })
@@ -233,6 +236,11 @@ fn warn_of_concession(transcript: &Transcript) {
 /// Whether the node still waits for the result of an order, as far as the spool can be read.
 fn is_pending(spool: &Spool, order: &AuditOrder) -> bool {
     spool.pending_audits().map_or(true, |all| all.iter().any(|it| is_same_task(it, order)))
+}
+
+/// Whether an order is among those that have failed here, and is not to be tried again yet.
+pub(super) fn is_postponed(failed: &[(AuditOrder, Duration)], order: &AuditOrder, now: Duration) -> bool {
+    failed.iter().any(|(it, until)| is_same_task(it, order) && *until > now)
 }
 
 /// Whether two orders have the same result. The snapshot that an order names may change.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::metrics::EvalRecord;
+use neuroshard_protocol::participant::CheckResult;
 use neuroshard_protocol::{Action, AuditFinding, DisputeId, SpanId};
 use neuroshard_train::train::StopReasons;
 
@@ -76,6 +77,8 @@ pub enum TrainingEvent {
         finding: Option<AuditFinding>,
         time: Duration,
     },
+    /// A host's check of a volunteer is over.
+    Checked(CheckResult),
     /// The member has taken its turn in a dispute.
     Moved {
         dispute: DisputeId,

@@ -8,6 +8,7 @@
 //! * [`SpanEngine`] computes spans. Training and audit replay both go through it, so they cannot
 //!   differ.
 //! * [`MemberTrainer`] is the main loop, which decides what to train and when to audit.
+//!   `checks.rs` adds a host's checks of its volunteers.
 //! * `faults.rs` recovers from hardware faults, and `resume.rs` checkpoints replays.
 //! * [`Behavior`] has the hooks through which a [`Byzantine`] test member attacks.
 
@@ -16,6 +17,7 @@ mod batch_choice;
 mod begun_rounds;
 mod behavior;
 mod byzantine;
+mod checks;
 mod disputes;
 mod engine;
 mod error;

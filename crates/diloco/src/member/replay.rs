@@ -54,14 +54,16 @@ impl SpanEngine<'_> {
         let mut previous = None;
         let mut finding = AuditFinding::Correct;
         for round in start..self.trained_rounds(span, order.end)?.end {
-            if !from_rank_zero(self.world(), || Ok(proceed()))? {
+            let is_cancelled = !from_rank_zero(self.world(), || Ok(proceed()))?;
+            if is_cancelled && !self.saves_when_cancelled() {
                 return Ok(ReplayOutcome::Interrupted(StopReasons::NONE));
             }
             let (work, receipt) = self.claim(span, round)?;
             if previous.replace(work.plan.clone()).is_some_and(|it| !work.plan.continues(&it)) {
                 return Err(Error::NoSuchSpan { span, round });
             }
-            let Some(state) = self.reach(round, order.snapshot)? else {
+            let state = if is_cancelled { None } else { self.reach(round, order.snapshot)? };
+            let Some(state) = state else {
                 if round > start {
                     let run = self.begin_round(work, receipt.batches);
                     self.save_replay(&run, &TraceProgress::default())?;

@@ -31,6 +31,8 @@ pub(super) struct ReplayStore {
     /// The longest time between checkpoints.
     period: Option<Duration>,
     saved_at: Instant,
+    /// Whether a replay that its caller cancels will be resumed.
+    saves_when_cancelled: bool,
     /// The same on all ranks.
     progress: ReplayProgress,
 }
@@ -89,8 +91,20 @@ impl SpanEngine<'_> {
         let progress =
             from_rank_zero(self.world(), || Ok(read_progress(&dir, task).unwrap_or_default()))?;
         let step = progress.position.as_ref().map(|position| position.step);
-        self.store = Some(ReplayStore { dir, task, period, saved_at: Instant::now(), progress });
+        let saved_at = Instant::now();
+        self.store = Some(ReplayStore { dir, task, period, saved_at, saves_when_cancelled: false, progress });
         Ok(step)
+    }
+
+    /// Makes the replays for the open store write a checkpoint also if their caller cancels them.
+    pub(super) fn save_when_cancelled(&mut self) {
+        if let Some(store) = &mut self.store {
+            store.saves_when_cancelled = true;
+        }
+    }
+
+    pub(super) fn saves_when_cancelled(&self) -> bool {
+        self.store.as_ref().is_some_and(|store| store.saves_when_cancelled)
     }
 
     /// Deletes the saved progress.

@@ -98,6 +98,7 @@ impl MemberTrainer<'_> {
         self.busy_at = self.now;
         let step = work.plan.first_step;
         let loading = self.now - begun;
+        self.checks.note_span(loading);
         report(&TrainingEvent::SpanStarted {
             member: span.author,
             round: order.open,

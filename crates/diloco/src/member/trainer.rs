@@ -11,6 +11,7 @@ use neuroshard_train::train::StopReasons;
 use serde::{Deserialize, Serialize};
 
 use super::batch_choice::BatchChoice;
+use super::checks::CheckTimes;
 use super::faults::FaultHistory;
 use super::update_writer::UpdateWriter;
 use super::{
@@ -46,9 +47,9 @@ pub struct MemberSetup<'a> {
 /// What a process does for its member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrainerRole {
-    /// It trains, and audits between spans and while it waits.
+    /// It trains, and audits and checks between spans and while it waits.
     Trainer,
-    /// It runs the pending audits, plays their disputes, and ends. It may run beside the trainer.
+    /// It runs the pending audits, moves and check, and ends. It may run beside the trainer.
     Auditor,
 }
 
@@ -100,6 +101,7 @@ pub struct MemberTrainer<'a> {
     pub(super) next_notice: Duration,
     /// The audits that have failed here, and when to try them again.
     pub(super) postponed: Vec<(AuditOrder, Duration)>,
+    pub(super) checks: CheckTimes,
     pub(super) faults: FaultHistory,
 }
 
@@ -160,6 +162,7 @@ impl<'a> MemberTrainer<'a> {
             reloaded: None,
             next_notice: Duration::ZERO,
             postponed: Vec::new(),
+            checks: CheckTimes::default(),
             faults: FaultHistory::default(),
             setup,
             engine,
@@ -187,12 +190,15 @@ impl<'a> MemberTrainer<'a> {
 
     fn audit_all(&mut self, report: Report<'_>) -> Result<(), Exit> {
         loop {
-            if self.run_audits(report)? {
+            if self.run_audits(report)? || self.run_check(report)? {
                 continue;
             }
             self.observe(report)?;
             self.yield_to_replacement()?;
-            if !self.has_disputes()? {
+            // After the last round, the node orders a host's remaining check at once.
+            let is_finished = self.order.as_ref().is_some_and(|order| order.is_finished);
+            let has_checked = self.checks.ended_at.is_some_and(|at| self.now < at + LAST_DRAWS);
+            if !(self.has_disputes()? || is_finished && has_checked) {
                 return Ok(());
             }
             self.pause(Some(AUDITOR_IDLE), report)?;
@@ -212,6 +218,10 @@ impl<'a> MemberTrainer<'a> {
         let mut is_evaluated = false;
         loop {
             self.run_audits(report)?;
+            // A check that has yielded goes on after the next span, so it cannot stop the training.
+            if self.run_check(report)? {
+                self.run_audits(report)?;
+            }
             self.observe(report)?;
             self.yield_to_replacement()?;
             if self.order.as_ref().is_some_and(|order| order.is_finished) {
@@ -223,7 +233,7 @@ impl<'a> MemberTrainer<'a> {
                 let may_end = is_evaluated && self.now >= since + LAST_DRAWS.min(draw_window);
                 if self.has_disputes()? {
                     self.pause(self.setup.idle, report)?;
-                } else if may_end && !self.has_audits()? {
+                } else if may_end && !self.has_audits()? && !self.has_check()? {
                     return Ok(());
                 } else {
                     thread::sleep(POLL_PERIOD);

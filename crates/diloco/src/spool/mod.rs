@@ -1,11 +1,12 @@
 //! The spool: the directory through which a node and its trainer communicate.
 //!
 //! The node writes what to train and to audit, and keeps the [`History`] here. The trainer writes
-//! its update, testimonies, moves, held-out loss and heartbeat, and never sees a key or socket.
+//! its update, results of replays, held-out loss and heartbeat, and never sees a key or socket.
 //! Files are replaced atomically, so either side can crash or restart at any time, and no
 //! timestamps are compared, so the two can run on different hosts of a network file system.
 
 mod audit;
+mod check;
 mod dispute;
 mod error;
 mod heartbeat;
@@ -20,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+pub use check::CheckProgress;
 pub use error::Error;
 pub(crate) use heartbeat::Heartbeat;
 pub use heartbeat::TrainerMonitor;

@@ -33,7 +33,8 @@ impl Detours {
     ) -> Option<Detour> {
         let spool = demand.spool.as_ref()?;
         let sizes = &demand.sizes;
-        let orders = spool.pending_audits().ok()?;
+        let mut orders = spool.pending_audits().ok()?;
+        orders.extend(spool.pending_check().ok()?);
         let has_failed = orders.iter().any(|order| self.is_recent(order));
         for order in orders {
             let Ok(Some(closed)) = spool.history().closed(order.span.first) else { continue };

@@ -170,6 +170,7 @@ impl PoolLeader {
                 for order in spool.pending_audits()? {
                     neuroshard_base::files::remove_dir(&spool.replay_dir(&order))?;
                 }
+                neuroshard_base::files::remove_dir(&spool.check_replay_dir())?;
                 self.leader.clear_taint(0);
             }
             Ok((member_demand(&member, &spool)?, ()))
@@ -179,7 +180,7 @@ impl PoolLeader {
                 if matches!(
                     event,
                     MemberEvent::Training(
-                        TrainingEvent::Round { .. } | TrainingEvent::Audited { .. }
+                        TrainingEvent::Round { .. } | TrainingEvent::Audited { .. } | TrainingEvent::Checked(_)
                     )
                 ) {
                     self.note_progress();
@@ -241,7 +242,7 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
     let idle = *idle;
     // An auditor has no patience for idling, but must wait for its machines if it has work.
     let has_orders = *role == TrainerRole::Auditor
-        && (spool.has_disputes()? || !spool.pending_audits()?.is_empty());
+        && (spool.has_disputes()? || !spool.pending_audits()?.is_empty() || spool.pending_check()?.is_some());
     let idle_end = idle.filter(|_| !has_orders).and_then(|idle| Instant::now().checked_add(idle));
     let kind = TaskKind::Member { dir, genesis, is_auditor: *role == TrainerRole::Auditor, idle };
     Ok(Demand {
