@@ -155,6 +155,13 @@ pub enum Error {
     /// A stored block does not follow the one before.
     #[error("a stored block is invalid; {NEW_DIR}")]
     Block(#[from] Refusal),
+    /// A host's file with its checks and debts cannot be read.
+    #[error(
+        "{} is damaged; remove it to go on without this host's record of its volunteers, and \
+         without paying what it owes them",
+        .path.display()
+    )]
+    Checks { path: PathBuf, source: serde_json::Error },
     /// Consensus failed, so the node must stop voting.
     #[error(transparent)]
     Consensus(#[from] ConsensusError),

@@ -48,6 +48,7 @@ pub use runtime::{AutoBack, BLOBS, NodeSetup, Report, SPOOL, database, invite, r
 pub use status::audits::{
     AuditLogEntry, AuditsStatus, ConvictionStatus, KeptProof, OpenAudit, OpenDispute,
 };
+pub use status::checks::{ChecksStatus, VolunteerStatus};
 pub use status::curves::HeldoutLoss;
 pub use status::health::{NodeHealth, NodeProcess};
 pub use status::losses::{LossDivergence, LossStatus, RestorePointStatus};

@@ -8,11 +8,13 @@
 //! * `storage`: updates, snapshots, fraud proofs and datasets, and the work that produces them.
 //! * `spool`: the files that the node exchanges with its trainer.
 //! * `members`: who may connect, and who is invited or applies for a place.
+//! * `checking`: a host's checks of its volunteers, and their pay.
 //! * `ending`: when the node stops by itself.
 //!
 //! Slow work runs in `tasks`, whose results return through the event loop.
 
 mod chain;
+mod checking;
 mod ending;
 mod event_loop;
 mod members;

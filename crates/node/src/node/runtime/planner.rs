@@ -1,11 +1,12 @@
 //! The participant, with the inventory from which it decides and the orders that it has given.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_base::crypto::SigningKey;
-use neuroshard_protocol::participant::{Inventory, Orders, Participant, Policy};
+use neuroshard_protocol::participant::{AuditOrder, Inventory, Orders, Participant, Policy};
 use neuroshard_protocol::{Amendment, Ledger, PlaceApplication};
 
 use super::AutoBack;
@@ -15,6 +16,10 @@ pub(crate) struct Planner {
     pub inventory: Inventory,
     /// The participant's latest orders.
     pub orders: Orders,
+    /// A host's check of a volunteer, if one is due.
+    pub check: Option<AuditOrder>,
+    /// The history that the spool keeps for this and the next checks.
+    pub kept_rounds: Vec<Range<u64>>,
     /// Whether the ledger or the inventory has changed since then.
     pub has_changed: bool,
 }
@@ -30,6 +35,8 @@ impl Planner {
             participant: Participant::new(key),
             inventory: Inventory { policy, ..Inventory::default() },
             orders: Orders::default(),
+            check: None,
+            kept_rounds: Vec::new(),
             has_changed: true,
         }
     }

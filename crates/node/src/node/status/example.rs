@@ -2,6 +2,7 @@
 
 use neuroshard_diloco::spool::{NextSize, PoolMachine};
 use neuroshard_protocol::Amount;
+use neuroshard_protocol::participant::CheckCounts;
 
 use super::members::MarginStatus;
 use super::*;
@@ -24,6 +25,8 @@ pub(super) fn example() -> NodeStatus {
         port: 4919,
         phase: NodePhase::Training,
         hosting: None,
+        checks: Some(example_checks()),
+        volunteer_totals: VolunteerTotals { updates: 12, public_updates: 5 },
         has_trainer: true,
         pool: Some(example_pool()),
         has_untrusted_ledger: false,
@@ -73,6 +76,26 @@ const CONTRIBUTION: OwnContribution = OwnContribution {
 };
 
 /// Two stages and a spare machine.
+fn example_checks() -> ChecksStatus {
+    let volunteer = checks::VolunteerStatus {
+        id: PeerId::from_index(9),
+        name: "<script>erin".into(),
+        tokens: Some(7000),
+        passed_checks: 2,
+        failed_checks: 0,
+        is_barred: false,
+        paid: Amount(600_000),
+        owed: Amount(100_000),
+    };
+    ChecksStatus {
+        counts: CheckCounts { passed: 2, failed: 1, void: 0 },
+        owed: volunteer.owed,
+        balance: Amount(500_000),
+        record: vec![volunteer],
+        ..ChecksStatus::default()
+    }
+}
+
 fn example_pool() -> PoolStatus {
     let machine = |(name, layers): (&str, _)| PoolMachine {
         name: name.into(),

@@ -205,7 +205,8 @@ impl NodeStatus {
     /// Whether this member has rounds to train or spans to replay.
     pub fn needs_trainer(&self) -> bool {
         let trains = self.own().is_some_and(|own| own.shares > 0);
-        (trains && self.wait != RoundWait::Nothing) || self.audits.own_pending > 0
+        let has_check = self.checks.as_ref().is_some_and(|checks| checks.needs_trainer);
+        (trains && self.wait != RoundWait::Nothing) || self.audits.own_pending > 0 || has_check
     }
 
     /// This member's trainer.

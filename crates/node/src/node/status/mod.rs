@@ -1,6 +1,7 @@
 //! A node's status, for `status`, the dashboard and `demo`.
 
 pub(super) mod audits;
+pub(super) mod checks;
 pub(super) mod curves;
 mod events;
 #[cfg(test)]
@@ -25,6 +26,7 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use audits::{AuditsStatus, ConvictionStatus};
+use checks::ChecksStatus;
 use curves::HeldoutLoss;
 #[cfg(test)]
 use example::example;
@@ -35,7 +37,7 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
 use neuroshard_base::metrics::StepRecord;
 use neuroshard_diloco::spool::{PoolStatus, TrainerIncident};
-use neuroshard_protocol::Seat;
+use neuroshard_protocol::{Seat, VolunteerTotals};
 use serde::{Deserialize, Serialize};
 
 use super::Error;
@@ -68,6 +70,12 @@ pub struct NodeStatus {
     /// Its places for volunteers, if it is a host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hosting: Option<HostStatus>,
+    /// Its record of its volunteers, if it has ever been a host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checks: Option<ChecksStatus>,
+    /// The counted updates of all hosts' volunteers.
+    #[serde(default)]
+    pub volunteer_totals: VolunteerTotals,
     /// Whether it is behind, and was offered only ledgers of validators that it does not know.
     pub has_untrusted_ledger: bool,
     /// Why it has ended, if it failed.
@@ -168,7 +176,7 @@ pub enum NodePhase {
     Abstaining,
     /// The trainers compute, and updates come in.
     Training,
-    /// The run has used its token budget, but some spans are not audited and paid yet.
+    /// The run has used its token budget, but some work is not audited or checked and paid yet.
     Auditing,
     /// The run is complete.
     Finished,

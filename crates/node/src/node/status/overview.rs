@@ -116,7 +116,8 @@ impl NodeStatus {
             self.reward_topic(),
             self.restore_topic(),
         ];
-        first.chain(self.pool_topic()).chain(last).collect()
+        let volunteers = Some(self.volunteer_topic()).filter(|topic| !topic.facts.is_empty());
+        first.chain(self.pool_topic()).chain(volunteers).chain(last).collect()
     }
 
     /// What awaits a decision of the operator.

@@ -35,7 +35,7 @@ use super::watchdog::Watchdog;
 use super::{short_id, unix_time};
 use crate::node::address_book::volunteer_name;
 use crate::node::{
-    AuditsStatus, ConvictionStatus, Error, FundsStatus, HostStatus, KeptProof, MemberStatus,
+    AuditsStatus, ChecksStatus, ConvictionStatus, Error, FundsStatus, HostStatus, KeptProof, MemberStatus,
     NodePhase, NodeStatus, PageServer, ProposalStatus, Report, RoundWait, StartCommands,
     ToleranceStatus,
 };
@@ -87,6 +87,8 @@ pub(crate) struct NodeView<'a> {
     pub has_trainer: bool,
     pub has_untrusted_ledger: bool,
     pub pool: Option<&'a PoolStatus>,
+    /// Called only when the status is written, because the record can be long.
+    pub checks: &'a dyn Fn() -> Option<ChecksStatus>,
     /// The length of its line of applicants.
     pub applicants: usize,
 }
@@ -287,7 +289,8 @@ impl Reporter {
         let ledger = view.replica.ledger();
         self.members = self.members(view);
         self.audits.follow(ledger, self.seat, view.orders);
-        let phase = if end.is_some() { NodePhase::Stopped } else { self.phase(view) };
+        let checks = (view.checks)();
+        let phase = if end.is_some() { NodePhase::Stopped } else { self.phase(view, checks.as_ref()) };
         let rules = ledger.rules();
         let own = ledger.members().by_key(&self.member);
         let state = view.inventory.states.keys().next_back().copied();
@@ -312,6 +315,8 @@ impl Reporter {
             has_trainer: view.has_trainer,
             pool: view.pool.cloned(),
             hosting: own.and_then(|own| HostStatus::new(ledger, own, view.applicants)),
+            checks,
+            volunteer_totals: ledger.volunteer_totals(),
             has_untrusted_ledger: view.has_untrusted_ledger,
             failure: end.and_then(|end| end.as_ref().err()).map(|error| one_line(error)),
             height: ledger.height(),
@@ -380,7 +385,7 @@ impl Reporter {
         members
     }
 
-    fn phase(&mut self, view: &NodeView) -> NodePhase {
+    fn phase(&mut self, view: &NodeView, checks: Option<&ChecksStatus>) -> NodePhase {
         let replica = view.replica;
         let ledger = view.replica.ledger();
         let connected = view.network.connected();
@@ -395,7 +400,8 @@ impl Reporter {
         let has_last_state = view.inventory.states.contains_key(&ledger.open_round());
         let Some(own) = ledger.members().by_key(&self.member) else { return NodePhase::Removed };
         let is_abstaining = own.is_validator() && !replica.is_voting();
-        if ledger.is_finished() && ledger.spans().iter().next().is_none() && has_last_state {
+        let is_settled = ledger.spans().iter().next().is_none() && checks.is_none_or(ChecksStatus::is_settled);
+        if ledger.is_finished() && is_settled && has_last_state {
             NodePhase::Finished
         } else if !(has_quorum || is_relayed) || (is_halted && !is_abstaining) {
             NodePhase::TooFewMembers

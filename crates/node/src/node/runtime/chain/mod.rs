@@ -157,6 +157,22 @@ impl Chain {
         self.perform(effects, reporter)
     }
 
+    /// The first transfer from this node's account in the blocks from `height` on. `None` also if
+    /// a block before it is not stored.
+    pub fn first_transfer(&self, height: u64) -> Result<Option<Payload>, Error> {
+        let chain = self.store.chain()?;
+        let is_own = |it: &Transaction| {
+            it.member() == self.id() && matches!(it.payload, Payload::Transfer { .. })
+        };
+        for height in height..=self.ledger().height() {
+            let Some((block, _)) = chain.block(height)? else { break };
+            if let Some(transfer) = block.transactions.into_iter().find(is_own) {
+                return Ok(Some(transfer.payload));
+            }
+        }
+        Ok(None)
+    }
+
     /// Writes the database again after its file was deleted.
     pub fn restore_database(&self) -> Result<(), Error> {
         self.store.restore_file()

@@ -14,6 +14,7 @@ use super::Clock;
 use super::chain::Chain;
 use super::chain::local_requests::LocalRequests;
 use super::chain::state_sync::StateSync;
+use super::checking::Checking;
 use super::ending::Ending;
 use super::members::admission::Admissions;
 use super::members::hosting::{Hosting, offer};
@@ -39,6 +40,7 @@ pub(super) struct Node {
     membership: Membership,
     admissions: Admissions,
     hosting: Hosting,
+    checking: Checking,
     ending: Ending,
     reporter: Reporter,
     network: Arc<Network>,
@@ -110,6 +112,7 @@ impl Node {
         storage.collect_garbage(&planner.inventory, tasks);
         chain.poll_handover(&self.membership.book, tasks);
         trainer.search_purged(chain.ledger(), || storage.bundles.paths(), tasks);
+        planner.has_changed |= self.checking.poll(clock.now(), chain.ledger(), trainer.has_trainer);
         self.write_status(None);
         self.update_members()?;
         self.serve_commands()?;
@@ -128,7 +131,10 @@ impl Node {
         let ledger = chain.ledger();
         storage.recover(ledger, &mut planner.inventory)?;
         planner.inventory.batch_time = reporter.rounds.batch_time(ledger);
+        self.checking.observe(ledger, trainer.check.as_ref(), &mut planner.inventory);
         planner.step(now, ledger);
+        let transfer = self.checking.plan(now, chain, planner)?;
+        planner.orders.statements.extend(transfer);
         storage.follow_orders(ledger, &planner.orders, &mut planner.inventory, tasks)?;
         trainer.write(ledger, planner, storage.lost_blobs(), tasks);
         // Last, because a member that is a quorum by itself may commit a block at once.
@@ -292,6 +298,7 @@ impl Node {
             has_trainer: self.trainer.has_trainer,
             has_untrusted_ledger: self.sync.untrusted_at == Some(self.chain.ledger().height()),
             pool: self.trainer.pool.as_ref(),
+            checks: &|| self.checking.status(self.chain.ledger(), &self.planner),
             applicants: self.hosting.applicants(),
         };
         self.reporter.write(&view, end);

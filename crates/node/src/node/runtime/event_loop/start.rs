@@ -14,7 +14,7 @@ use neuroshard_protocol::{Ledger, Member, Rules};
 use tokio::sync::mpsc;
 
 use super::{
-    Admissions, Chain, Ending, Hosting, LocalRequests, Membership, Node, Planner, StateSync,
+    Admissions, Chain, Checking, Ending, Hosting, LocalRequests, Membership, Node, Planner, StateSync,
     Storage, Tasks, TrainerLink,
 };
 use crate::node::Error;
@@ -73,6 +73,7 @@ impl Node {
             trainer: TrainerLink::new(&setup, &own, sampler, spool.clone(), blobs, clock),
             membership: Membership::new(&setup, &own, book, network.clone(), clock),
             hosting: Hosting::new(dir.clone(), &own, format, clock),
+            checking: Checking::open(&setup)?,
             ending: Ending::new(own.seat, report.clone()),
             network,
             inbox,

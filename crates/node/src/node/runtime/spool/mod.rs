@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use neuroshard_diloco::aggregate::DriftSampler;
 use neuroshard_diloco::spool::{PoolStatus, Spool};
-use neuroshard_protocol::participant::Inventory;
+use neuroshard_protocol::participant::{CheckResult, Inventory};
 use neuroshard_protocol::{BlobRef, Ledger, Member, Seat};
 use reader::{OwnUpdate, SpoolNews, SpoolReader, TrainerResults};
 use writer::{SpoolContents, SpoolWriter};
@@ -27,6 +27,8 @@ pub(crate) struct TrainerLink {
     pub has_trainer: bool,
     /// The last status of the trainer's pool.
     pub pool: Option<PoolStatus>,
+    /// The result of the trainer's last check of a volunteer.
+    pub check: Option<CheckResult>,
     /// `None` while it runs in the background.
     reader: Option<SpoolReader>,
     /// `None` while it runs in the background.
@@ -51,6 +53,7 @@ impl TrainerLink {
         Self {
             has_trainer: false,
             pool: None,
+            check: None,
             reader: Some(SpoolReader::new(spool.clone(), own.key, format, sampler, blobs.clone())),
             writer: Some(SpoolWriter::new(spool.clone(), blobs.clone(), setup.archive)),
             spool,
@@ -83,12 +86,14 @@ impl TrainerLink {
         *has_changed |= inventory.is_training != news.is_training;
         inventory.is_training = news.is_training;
         reporter.rounds.is_training = news.is_training;
-        if let Some(TrainerResults { testimonies, moves, evaluation, pool, incident }) =
+        if let Some(TrainerResults { testimonies, moves, check, evaluation, pool, incident }) =
             news.results
         {
             *has_changed |= inventory.testimonies != testimonies || inventory.moves != moves;
             inventory.testimonies = testimonies;
             inventory.moves = moves;
+            *has_changed |= self.check != check;
+            self.check = check;
             self.pool = pool;
             reporter.incident = incident;
             reporter.add_evaluation(ledger, &evaluation);

@@ -17,7 +17,7 @@ use neuroshard_diloco::genesis::UpdateFormat;
 use neuroshard_diloco::spool::{
     PoolStatus, Spool, SpooledUpdate, TrainerIncident, TrainerMonitor, UpdateWork,
 };
-use neuroshard_protocol::participant::{Inventory, UpdateKey};
+use neuroshard_protocol::participant::{CheckResult, Inventory, UpdateKey};
 use neuroshard_protocol::{
     Action, BlobRef, DisputeId, Ledger, Move, SpanId, Testimony, UpdateReceipt,
 };
@@ -55,6 +55,7 @@ pub(crate) struct SpoolNews {
 pub(crate) struct TrainerResults {
     pub testimonies: BTreeMap<SpanId, Testimony>,
     pub moves: BTreeMap<DisputeId, Move>,
+    pub check: Option<CheckResult>,
     pub evaluation: Vec<MetricsRecord>,
     pub pool: Option<PoolStatus>,
     pub incident: Option<TrainerIncident>,
@@ -134,10 +135,11 @@ impl SpoolReader {
             let testimonies =
                 self.spool.testimonies()?.into_iter().map(|it| (it.span, it)).collect();
             let moves = self.read_moves()?;
+            let check = self.spool.check_result()?;
             let evaluation = self.spool.evaluation()?;
             let pool = self.spool.pool_status()?;
             let incident = self.spool.incident();
-            results = Some(TrainerResults { testimonies, moves, evaluation, pool, incident });
+            results = Some(TrainerResults { testimonies, moves, check, evaluation, pool, incident });
         }
         let is_training = self.monitor.poll(&self.spool, now)?;
         Ok(SpoolNews { is_training, results, update: self.read_update(wanted)? })

@@ -2,6 +2,7 @@
 //! the history, then the trainer's orders, then removals.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +32,10 @@ pub(crate) struct SpoolWriter {
 pub(super) struct SpoolContents {
     training: Option<TrainingOrder>,
     audits: Vec<AuditOrder>,
+    check: Option<AuditOrder>,
+    /// What stays in the history for checks. The blob store drops it as usual, so no other node
+    /// can find out which updates are held.
+    kept_rounds: Vec<Range<u64>>,
     /// The spans whose testimonies may still matter.
     spans: BTreeSet<SpanId>,
     /// The open disputes in which this member is a party.
@@ -136,6 +141,7 @@ impl SpoolWriter {
     fn write_orders(&self, orders: &SpoolContents) -> Result<(), Error> {
         self.spool.write_dispute_count(orders.disputes.len())?;
         self.spool.write_training_order(orders.training.as_ref())?;
+        self.spool.write_check_order(orders.check.as_ref())?;
         Ok(self.spool.write_audit_orders(&orders.audits)?)
     }
 
@@ -144,12 +150,14 @@ impl SpoolWriter {
         for round in history.snapshots()? {
             // A recent snapshot is dropped only if it is wrong, so an archive drops it too.
             let is_archived = self.is_archive && round < wanted.start;
-            if !is_archived && !wanted.snapshots.contains_key(&round) {
+            let is_kept = wanted.kept_rounds.iter().any(|kept| kept.start == round);
+            if !is_archived && !is_kept && !wanted.snapshots.contains_key(&round) {
                 history.remove_snapshot(round)?;
             }
         }
         if !self.is_archive {
-            let mut old = history.rounds()?.into_iter().filter(|n| !wanted.rounds.contains(n));
+            let is_kept = |n: &u64| wanted.kept_rounds.iter().any(|kept| kept.contains(n));
+            let mut old = history.rounds()?.into_iter().filter(|n| !wanted.rounds.contains(n) && !is_kept(n));
             return Ok(old.try_for_each(|round| history.remove_round(round))?);
         }
         for before in added.iter().filter_map(|closed| closed.plan.round.checked_sub(1)) {
@@ -174,6 +182,8 @@ impl SpoolContents {
         Self {
             training: orders.training.clone(),
             audits: orders.audits.clone(),
+            check: planner.check.clone(),
+            kept_rounds: planner.kept_rounds.clone(),
             spans: ledger.spans().iter().map(|(span, _)| *span).collect(),
             disputes: disputes.collect(),
             rounds: orders.history.iter().copied().collect(),

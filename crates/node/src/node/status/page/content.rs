@@ -66,12 +66,18 @@ pub(super) fn sections(
     add_members(&mut out, status);
     add_pool(&mut out, status);
     for (id, Topic { title, facts }) in [
+        ("volunteers", status.volunteer_topic()),
         ("tolerance", status.tolerance_topic()),
         ("audits", status.audit_topic()),
         ("own", status.own_topic()),
         ("rewards", status.reward_topic()),
         ("restore", status.restore_topic()),
     ] {
+        // The script can only replace sections, so an empty one is there too.
+        if facts.is_empty() {
+            let _ = write!(out, "<section id=\"{id}\"></section>");
+            continue;
+        }
         let _ = writeln!(out, "<section id=\"{id}\"><h2>{title}</h2><dl>");
         for fact in facts.iter() {
             add_fact(&mut out, fact);

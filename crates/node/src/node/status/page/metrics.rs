@@ -2,6 +2,7 @@
 
 use std::fmt::{Display, Write};
 
+use neuroshard_protocol::participant::CheckCounts;
 use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
 use neuroshard_train::train::resident_bytes;
 
@@ -21,6 +22,7 @@ pub(super) fn render(status: &NodeStatus) -> String {
     add_training(&mut out, status);
     add_protocol(&mut out, status);
     add_membership(&mut out, status);
+    add_volunteers(&mut out, status);
     if let Some(done) = last {
         out.add("round_seconds", "gauge", "Duration of the last round.", done.seconds);
         out.add("last_round_time_seconds", "gauge", "Unix time at which it completed.", done.time);
@@ -177,6 +179,24 @@ fn add_membership(out: &mut Metrics, status: &NodeStatus) {
     }
 }
 
+/// Adds the volunteers' part in the model, and a host's checks and debts.
+fn add_volunteers(out: &mut Metrics, status: &NodeStatus) {
+    let totals = status.volunteer_totals;
+    out.add("volunteer_updates_total", "counter", "Counted updates of volunteers.", totals.updates);
+    let public = "Those that came with a public code, according to the hosts.";
+    out.add("public_volunteer_updates_total", "counter", public, totals.public_updates);
+    let Some(checks) = &status.checks else { return };
+    let CheckCounts { passed, failed, void } = checks.counts;
+    out.head("checks_total", "counter", "This host's checks of volunteers, by their outcome.");
+    for (outcome, count) in [("passed", passed), ("failed", failed), ("void", void)] {
+        out.add_labeled("checks_total", "outcome", outcome, count);
+    }
+    let lots = "Updates among which this host has yet to check one.";
+    out.add("updates_in_lots", "gauge", lots, checks.updates_in_lots);
+    let owed = checks.owed.0 as f64 / ATOMS_PER_NEURO as f64;
+    out.add("owed_neuro", "gauge", "What this host has yet to pay its volunteers.", owed);
+}
+
 struct Metrics(String);
 
 impl Metrics {
@@ -237,6 +257,9 @@ mod tests {
             "neuroshard_unaudited_members 1",
             "neuroshard_coverage_ratio 0.25",
             "neuroshard_tolerated_offline_validators 1",
+            "neuroshard_public_volunteer_updates_total 5",
+            "neuroshard_checks_total{outcome=\"failed\"} 1",
+            "neuroshard_owed_neuro 0.0001",
             "neuroshard_batches_per_step 2",
             "neuroshard_computed_seconds_total 4.5",
             "neuroshard_received_bytes_total{member=\"david\"} 16",
