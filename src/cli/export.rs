@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::model_args::describe_source;
 use super::next::next_commands;
-use super::output::Stdout;
+use super::output::{Stdout, printable};
 use super::{CommandStatus, Failure};
 use crate::job::{
     ExportDtype, ExportFormat, ExportSummary, ExportedWeights, Model, TOKENIZER_FILE,
@@ -125,6 +125,9 @@ fn print_summary(
 ) -> Result<(), Failure> {
     let (kind, source) = describe_source(model);
     out.line(format_args!("{kind:12}{source}"))?;
+    if let Some(note) = model.volunteer_note()? {
+        out.line(format_args!("volunteers  {}", printable(&note)))?;
+    }
     let ExportSummary { files, tensors, tensor_bytes } = summary;
     let size = format!("{tensors} tensors, {:.2} MB", tensor_bytes as f64 / 1e6);
     let path = &args.out;

@@ -13,6 +13,9 @@ use neuroshard_train::train::{ExportOptions, StopSignal, export_adapter, export_
 use super::{Model, ModelError};
 use crate::job::lora::MERGED_ADAPTER_FILE;
 
+/// The file that says how much volunteers have contributed to a federation's model.
+pub(crate) const VOLUNTEER_NOTE: &str = "VOLUNTEERS.txt";
+
 /// What [`Model::export`] writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExportFormat {
@@ -63,6 +66,16 @@ impl Model {
             ExportFormat::Gguf(weights) => self.export_gguf(out, weights),
             ExportFormat::Adapter => self.export_adapter(out),
         }
+    }
+
+    /// What volunteers have contributed to this model, if it comes from a federation that had some.
+    /// Every export includes this text.
+    ///
+    /// # Errors
+    /// If the file with the note is damaged.
+    pub fn volunteer_note(&self) -> Result<Option<String>, ModelError> {
+        let note = self.checkpoint.attachment(VOLUNTEER_NOTE)?;
+        Ok(note.map(|bytes| String::from_utf8_lossy(&bytes).trim_end().to_owned()))
     }
 
     /// The profile whose rounding makes an export the model that this one computes.

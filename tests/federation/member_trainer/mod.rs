@@ -5,6 +5,7 @@
 //! A100s of the stand-in driver.
 
 mod audits;
+mod checks;
 mod faults;
 mod heldout;
 mod masks;

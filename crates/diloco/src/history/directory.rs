@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files::{self, Storage};
-use neuroshard_protocol::{AcceptedUpdate, BlobRef, ClosedRound};
+use neuroshard_protocol::{AcceptedUpdate, BlobRef, ClosedRound, VolunteerTotals};
 
 use super::replay::Replay;
 use super::round::Locator;
@@ -272,6 +272,24 @@ impl History {
         remove(&self.snapshot_path(round))
     }
 
+    /// Records how many updates of volunteers have counted. Must precede the rounds and snapshots
+    /// that include them, so that no export of the model states too few.
+    pub fn write_volunteer_totals(&self, totals: VolunteerTotals) -> Result<(), Error> {
+        if self.volunteer_totals().is_ok_and(|written| written == totals) {
+            return Ok(());
+        }
+        // Serializing this type cannot fail.
+        let text = serde_json::to_vec(&totals).unwrap_or_default();
+        Ok(files::replace(&self.dir.join(VOLUNTEER_TOTALS), &text)?)
+    }
+
+    /// How many updates of volunteers the newest weights here include, at most.
+    pub fn volunteer_totals(&self) -> Result<VolunteerTotals, Error> {
+        let path = self.dir.join(VOLUNTEER_TOTALS);
+        let Some(text) = read(&path, MAX_TOTALS_BYTES)? else { return Ok(Default::default()) };
+        serde_json::from_slice(&text).map_err(|_| Error::Damaged { path, what: "it has no totals" })
+    }
+
     /// The path of the snapshot before a round.
     pub fn snapshot_path(&self, round: u64) -> PathBuf {
         self.dir.join(SNAPSHOTS).join(format!("{round:012}"))
@@ -345,6 +363,8 @@ const STEPS: &str = "steps";
 /// An empty file that marks a volunteer's history.
 const FOLLOWS_STEPS: &str = "follows-steps";
 const SNAPSHOTS: &str = "snapshots";
+const VOLUNTEER_TOTALS: &str = "volunteers.json";
+const MAX_TOTALS_BYTES: u64 = 1024;
 const FORMAT: [u8; 4] = *b"NSX6";
 /// Above the losses of the longest round in the largest federation (32 MiB).
 const MAX_RECORD_BYTES: u64 = 1 << 26;

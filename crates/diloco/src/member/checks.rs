@@ -130,10 +130,10 @@ impl MemberTrainer<'_> {
         let postponed = self.postponed.clone();
         let now = self.now;
         let mut proceed = || {
+            let audit = spool.claim_audit(|order| !is_postponed(&postponed, order, now));
             // So the time also counts if this process is killed.
             let time = progress.time + begun.elapsed();
             _ = spool.write_check_progress(&CheckProgress { time, ..progress.clone() });
-            let audit = spool.claim_audit(|order| !is_postponed(&postponed, order, now));
             let is_ordered = |it: Option<AuditOrder>| it.is_some_and(|it| progress.belongs_to(&it));
             !matches!(audit, Ok(Some(_))) && spool.pending_check().map_or(true, is_ordered)
         };

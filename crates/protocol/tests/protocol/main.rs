@@ -1,6 +1,7 @@
 //! The state machines of `protocol`: alone, and together in a simulated network.
 
 mod bisection;
+mod checks;
 mod consensus;
 mod deterrence;
 mod federation;

@@ -10,6 +10,7 @@ use neuroshard_diloco::history::{History, InitialWeights, OuterSetup};
 use neuroshard_diloco::spool::Spool;
 use neuroshard_kernels::backend;
 use neuroshard_node::node::SPOOL;
+use neuroshard_protocol::VolunteerTotals;
 use neuroshard_train::checkpoint::{Attachment, TensorGroup};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{EvalOutcome, Evaluation, StopSignal, Trainer};
@@ -18,6 +19,7 @@ use neuroshard_train::{export, model, train};
 use super::initial_model::model_files;
 use super::job::{FederatedJob, federation_settings};
 use crate::job::federation::error::FederationError;
+use crate::job::model::VOLUNTEER_NOTE;
 use crate::job::model::initial_state::{write_base, write_step_zero};
 use crate::job::{Error, attachments, plan_for};
 
@@ -37,7 +39,7 @@ pub struct AgreedModel {
     trainer: Trainer,
     rounds: u64,
     hash: Option<Hash>,
-    /// The files that came with the initial model.
+    /// The files that came with the initial model, and the note on volunteers.
     kept: Vec<Attachment>,
     /// With LoRA, the base model.
     frozen: Option<InitialWeights>,
@@ -69,6 +71,7 @@ impl AgreedModel {
         let history = node_history(dir);
         let outer = history.load_newest(&self.outer)?;
         self.kept = model_files(&self.genesis, &history)?;
+        add_volunteer_note(&mut self.kept, history.volunteer_totals()?);
         let dims = *outer.dims();
         let last = history.rounds()?.pop().map(|last| history.closed(last)).transpose()?;
         let sources = last.flatten().map_or_else(Vec::new, |closed| closed.plan.sources);
@@ -173,4 +176,25 @@ impl AgreedModel {
         let published = written.and_then(|()| staging.publish());
         Ok(published.map_err(|error| FederationError::Export(error.into()))?)
     }
+}
+
+/// Adds the file that tells a model's users what volunteers have contributed, unless none has.
+fn add_volunteer_note(files: &mut Vec<Attachment>, totals: VolunteerTotals) {
+    let VolunteerTotals { updates, public_updates } = totals;
+    if updates == 0 {
+        return;
+    }
+    let mut bytes = format!(
+        "Volunteers have contributed {updates} updates to the training of this model. According \
+         to their hosts, {public_updates} of these came with a public code, which admits anybody; \
+         that number is only the hosts' word. Hosts check a sample of the updates afterwards, to \
+         decide whom they pay. No check protects the model: a false update stays in it, and could \
+         have planted a backdoor.\n"
+    )
+    .into_bytes();
+    if let Some(index) = files.iter().position(|file| file.name == VOLUNTEER_NOTE) {
+        bytes.extend(b"\nThe model from which this training started had this note:\n\n");
+        bytes.extend(files.remove(index).bytes);
+    }
+    files.push(Attachment { name: VOLUNTEER_NOTE.into(), bytes });
 }

@@ -144,3 +144,23 @@ impl Record {
 pub(super) fn has_left(ledger: &Ledger, key: &PeerId) -> bool {
     ledger.is_finished() || ledger.members().by_key(key).is_none_or(|member| member.is_removed())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failing_keys_displace_neither_creditors_nor_personal_codes() {
+        let key = PeerId::from_index;
+        let mut record = Record::default();
+        record.0.insert(key(0), VolunteerRecord { batches: 1, ..VolunteerRecord::default() });
+        record.add_pass(key(1), Amount(5));
+        record.add_pass(key(2), Amount(0));
+        for index in 3..2 * MAX_PUBLIC_RECORDS as u64 {
+            record.add_failure(key(index), 1);
+            assert!(record.0.contains_key(&key(index)));
+        }
+        assert_eq!(record.0.len(), MAX_PUBLIC_RECORDS + 1);
+        assert!((0..3).all(|index| record.0.contains_key(&key(index))));
+    }
+}

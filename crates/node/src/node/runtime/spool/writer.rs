@@ -10,7 +10,7 @@ use std::time::Duration;
 use neuroshard_base::files;
 use neuroshard_diloco::spool::Spool;
 use neuroshard_protocol::participant::{AuditOrder, TrainingOrder};
-use neuroshard_protocol::{BlobRef, ClosedRound, DisputeId, Ledger, Seat, SpanId};
+use neuroshard_protocol::{BlobRef, ClosedRound, DisputeId, Ledger, Seat, SpanId, VolunteerTotals};
 
 use crate::node::Error;
 use crate::node::runtime::planner::Planner;
@@ -48,6 +48,7 @@ pub(super) struct SpoolContents {
     start: u64,
     /// How many blobs the node has found damaged or missing.
     lost_blobs: u64,
+    volunteer_totals: VolunteerTotals,
 }
 
 impl SpoolWriter {
@@ -111,6 +112,7 @@ impl SpoolWriter {
         added: &[ClosedRound],
     ) -> Result<Option<BlobRef>, Error> {
         let history = self.spool.history();
+        history.write_volunteer_totals(wanted.volunteer_totals)?;
         let blobs = &self.blobs;
         let is_lost =
             |blob: &BlobRef| !blobs.path(blob.hash).is_some_and(|path| files::exists(&path));
@@ -191,6 +193,7 @@ impl SpoolContents {
             snapshots: planner.inventory.snapshots.clone(),
             start: ledger.history_start(),
             lost_blobs,
+            volunteer_totals: ledger.volunteer_totals(),
         }
     }
 }
