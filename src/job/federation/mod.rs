@@ -109,11 +109,11 @@ pub mod status {
         IncidentKind, NextSize, PoolMachine, PoolStatus, TrainerIncident,
     };
     pub use neuroshard_node::node::{
-        AuditLogEntry, AuditsStatus, ChecksStatus, ConvictionStatus, Fact, FundsStatus, HeldoutLoss, HostStatus,
-        KeptProof, LossDivergence, LossStatus, MarginStatus, MemberStatus, NodeHealth, NodePhase,
-        NodeProcess, NodeStatus, OpenAudit, OpenDispute, OwnContribution, OwnWork, ProposalStatus,
-        RestorePointStatus, RoundStatus, RoundWait, Severity, Standing, StartCommands,
-        ToleranceStatus, Topic, VolunteerStatus, unix_time,
+        AuditLogEntry, AuditsStatus, ChecksStatus, ConvictionStatus, Fact, FundsStatus,
+        HeldoutLoss, HostStatus, KeptProof, LossDivergence, LossStatus, MarginStatus, MemberStatus,
+        NodeHealth, NodePhase, NodeProcess, NodeStatus, OpenAudit, OpenDispute, OwnContribution,
+        OwnWork, ProposalStatus, RestorePointStatus, RoundStatus, RoundWait, Severity, Standing,
+        StartCommands, ToleranceStatus, Topic, VolunteerStatus, unix_time,
     };
     pub use neuroshard_protocol::VolunteerTotals;
     pub use neuroshard_protocol::participant::CheckCounts;

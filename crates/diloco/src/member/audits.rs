@@ -124,7 +124,11 @@ impl MemberTrainer<'_> {
 
     /// Replays a span, twice if that leads to a challenge: a false one is slashed, and a bit flip
     /// does not repeat. `None` if the two differ.
-    pub(super) fn confirmed_replay(&mut self, order: &AuditOrder, proceed: &mut dyn FnMut() -> bool) -> Result<Option<ReplayOutcome>, Error> {
+    pub(super) fn confirmed_replay(
+        &mut self,
+        order: &AuditOrder,
+        proceed: &mut dyn FnMut() -> bool,
+    ) -> Result<Option<ReplayOutcome>, Error> {
         let (_, first) = self.engine.claim(order.span, order.span.first)?;
         if let Some(outcome) = self.setup.behavior.outcome_without_replay(&first) {
             return Ok(Some(outcome));
@@ -239,7 +243,11 @@ fn is_pending(spool: &Spool, order: &AuditOrder) -> bool {
 }
 
 /// Whether an order is among those that have failed here, and is not to be tried again yet.
-pub(super) fn is_postponed(failed: &[(AuditOrder, Duration)], order: &AuditOrder, now: Duration) -> bool {
+pub(super) fn is_postponed(
+    failed: &[(AuditOrder, Duration)],
+    order: &AuditOrder,
+    now: Duration,
+) -> bool {
     failed.iter().any(|(it, until)| is_same_task(it, order) && *until > now)
 }
 

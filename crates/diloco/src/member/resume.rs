@@ -92,7 +92,14 @@ impl SpanEngine<'_> {
             from_rank_zero(self.world(), || Ok(read_progress(&dir, task).unwrap_or_default()))?;
         let step = progress.position.as_ref().map(|position| position.step);
         let saved_at = Instant::now();
-        self.store = Some(ReplayStore { dir, task, period, saved_at, saves_when_cancelled: false, progress });
+        self.store = Some(ReplayStore {
+            dir,
+            task,
+            period,
+            saved_at,
+            saves_when_cancelled: false,
+            progress,
+        });
         Ok(step)
     }
 

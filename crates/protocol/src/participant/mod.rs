@@ -19,7 +19,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use checks::{CheckCounts, CheckOutcome, CheckResult, Checks, MAX_PUBLIC_RECORDS, VolunteerRecord};
+pub use checks::{
+    CheckCounts, CheckOutcome, CheckResult, Checks, MAX_PUBLIC_RECORDS, VolunteerRecord,
+};
 use host::Host;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 pub use orders::{

@@ -3,8 +3,10 @@
 //! None of this is part of the ledger's rules. Each wish is an amendment of its own, and all nodes
 //! rank them alike, so that their backings meet.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+use neuroshard_base::crypto::PeerId;
 
 use crate::economy::share;
 use crate::{
@@ -26,6 +28,8 @@ pub struct Policy {
     pub backs_growth: bool,
     /// A host's applicants that are online, the first in line first.
     pub applicants: Vec<PlaceApplication>,
+    /// The names that a host has given to the keys of its personal codes.
+    pub names: BTreeMap<PeerId, String>,
     /// How long a new volunteer may download before the rounds that it misses count against it.
     pub download_time: Duration,
 }

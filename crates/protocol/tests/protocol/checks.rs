@@ -60,7 +60,8 @@ impl Host {
         let closed = ledger.rounds().iter().filter_map(|(_, record)| record.closed.as_ref());
         for round in closed {
             for update in round.updates.iter().filter(|it| it.place.is_some()) {
-                let is_correct = || compute(update.member, &round.plan, 0).0 == update.receipt.result;
+                let is_correct =
+                    || compute(update.member, &round.plan, 0).0 == update.receipt.result;
                 self.truth.entry((update.member, update.receipt.round)).or_insert_with(is_correct);
             }
         }
@@ -371,7 +372,8 @@ fn every_debt_is_paid_exactly_once_despite_crashes_and_other_transfers() {
         }
         for (member, deserved) in (4..).zip(deserved) {
             let to = Recipient::Account(payer.f.id(member));
-            let is_payment = |it: &&Payload| matches!(it, Payload::Transfer { to: key, .. } if *key == to);
+            let is_payment =
+                |it: &&Payload| matches!(it, Payload::Transfer { to: key, .. } if *key == to);
             let fees = FEE * payer.included.values().filter(is_payment).count() as u64;
             assert_eq!(payer.f.balance(member) + fees, deserved, "seed {seed}");
         }

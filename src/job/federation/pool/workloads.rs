@@ -180,7 +180,9 @@ impl PoolLeader {
                 if matches!(
                     event,
                     MemberEvent::Training(
-                        TrainingEvent::Round { .. } | TrainingEvent::Audited { .. } | TrainingEvent::Checked(_)
+                        TrainingEvent::Round { .. }
+                            | TrainingEvent::Audited { .. }
+                            | TrainingEvent::Checked(_)
                     )
                 ) {
                     self.note_progress();
@@ -242,7 +244,9 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
     let idle = *idle;
     // An auditor has no patience for idling, but must wait for its machines if it has work.
     let has_orders = *role == TrainerRole::Auditor
-        && (spool.has_disputes()? || !spool.pending_audits()?.is_empty() || spool.pending_check()?.is_some());
+        && (spool.has_disputes()?
+            || !spool.pending_audits()?.is_empty()
+            || spool.pending_check()?.is_some());
     let idle_end = idle.filter(|_| !has_orders).and_then(|idle| Instant::now().checked_add(idle));
     let kind = TaskKind::Member { dir, genesis, is_auditor: *role == TrainerRole::Auditor, idle };
     Ok(Demand {

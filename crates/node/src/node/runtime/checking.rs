@@ -106,7 +106,9 @@ impl Checking {
         });
         self.save()?;
         let is_new = self.sent.as_ref().map(|(payload, _)| payload) != transfer.as_ref();
-        if is_new && let Some(Payload::Transfer { to: Recipient::Account(to), amount, .. }) = &transfer {
+        if is_new
+            && let Some(Payload::Transfer { to: Recipient::Account(to), amount, .. }) = &transfer
+        {
             let name = record_name(to, &planner.inventory.policy.names);
             (self.report)(&format!("paying {amount} NEURO to {name}"));
         }
@@ -128,8 +130,12 @@ impl Checking {
 
     /// What the operator may see, which is nothing about the held updates.
     pub fn status(&self, ledger: &Ledger, planner: &Planner) -> Option<ChecksStatus> {
-        let mut status =
-            ChecksStatus::new(self.checks.as_ref()?, ledger, &self.member, &planner.inventory.policy.names);
+        let mut status = ChecksStatus::new(
+            self.checks.as_ref()?,
+            ledger,
+            &self.member,
+            &planner.inventory.policy.names,
+        );
         status.needs_trainer = planner.check.is_some();
         status.is_paying = self.sent.is_some();
         Some(status)
@@ -149,7 +155,11 @@ impl Checking {
 }
 
 /// The line in the log about a check.
-fn describe_result(result: &CheckResult, prize: Amount, names: &BTreeMap<PeerId, String>) -> String {
+fn describe_result(
+    result: &CheckResult,
+    prize: Amount,
+    names: &BTreeMap<PeerId, String>,
+) -> String {
     let name = record_name(&result.span.author, names);
     let round = result.end.saturating_sub(1);
     match &result.outcome {

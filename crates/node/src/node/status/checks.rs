@@ -104,7 +104,8 @@ impl ChecksStatus {
             let detail = "this host could not replay these updates; its log says why";
             facts.push(Fact::new("void checks", void).detail(detail));
         }
-        let lots = format!("public codes can win {} NEURO with them", round_amount(self.pay_in_lots));
+        let lots =
+            format!("public codes can win {} NEURO with them", round_amount(self.pay_in_lots));
         facts.push(Fact::new("updates in lots", self.updates_in_lots).detail(lots));
         let owed = Fact::new("owed", format!("{} NEURO", round_amount(self.owed)));
         facts.push(match self.owed > self.balance {
@@ -148,7 +149,9 @@ impl NodeStatus {
         let mut facts = Vec::new();
         if updates > 0 {
             let public = Fact::new("with public codes", public_updates);
-            facts.push(Fact::new("volunteers' updates", updates).detail("no check protects the model"));
+            facts.push(
+                Fact::new("volunteers' updates", updates).detail("no check protects the model"),
+            );
             facts.push(public.detail("this number is the hosts' word"));
         }
         facts.extend(self.checks.iter().flat_map(ChecksStatus::facts));

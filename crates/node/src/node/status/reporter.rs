@@ -35,9 +35,9 @@ use super::watchdog::Watchdog;
 use super::{short_id, unix_time};
 use crate::node::address_book::volunteer_name;
 use crate::node::{
-    AuditsStatus, ChecksStatus, ConvictionStatus, Error, FundsStatus, HostStatus, KeptProof, MemberStatus,
-    NodePhase, NodeStatus, PageServer, ProposalStatus, Report, RoundWait, StartCommands,
-    ToleranceStatus,
+    AuditsStatus, ChecksStatus, ConvictionStatus, Error, FundsStatus, HostStatus, KeptProof,
+    MemberStatus, NodePhase, NodeStatus, PageServer, ProposalStatus, Report, RoundWait,
+    StartCommands, ToleranceStatus,
 };
 use crate::p2p::{Network, RELEASE};
 
@@ -290,7 +290,8 @@ impl Reporter {
         self.members = self.members(view);
         self.audits.follow(ledger, self.seat, view.orders);
         let checks = (view.checks)();
-        let phase = if end.is_some() { NodePhase::Stopped } else { self.phase(view, checks.as_ref()) };
+        let phase =
+            if end.is_some() { NodePhase::Stopped } else { self.phase(view, checks.as_ref()) };
         let rules = ledger.rules();
         let own = ledger.members().by_key(&self.member);
         let state = view.inventory.states.keys().next_back().copied();
@@ -400,7 +401,8 @@ impl Reporter {
         let has_last_state = view.inventory.states.contains_key(&ledger.open_round());
         let Some(own) = ledger.members().by_key(&self.member) else { return NodePhase::Removed };
         let is_abstaining = own.is_validator() && !replica.is_voting();
-        let is_settled = ledger.spans().iter().next().is_none() && checks.is_none_or(ChecksStatus::is_settled);
+        let is_settled =
+            ledger.spans().iter().next().is_none() && checks.is_none_or(ChecksStatus::is_settled);
         if ledger.is_finished() && is_settled && has_last_state {
             NodePhase::Finished
         } else if !(has_quorum || is_relayed) || (is_halted && !is_abstaining) {

@@ -46,7 +46,8 @@ impl Lot {
         lot.updates += 1;
         lot.pay.0 = lot.pay.0.saturating_add(update.pay.0);
         // A federation without pay still wants its cheaters dismissed.
-        let (part, whole) = if lot.pay.0 > 0 { (update.pay.0, lot.pay.0) } else { (1, lot.updates) };
+        let (part, whole) =
+            if lot.pay.0 > 0 { (update.pay.0, lot.pay.0) } else { (1, lot.updates) };
         // A restart repeats this number, so a crash gives nobody a second chance.
         let random = Hash::digest(Domain::Ledger, &encode(&(seed, round, update.seat)));
         let random = u128::from_le_bytes(random.0.first_chunk().copied().unwrap_or_default());

@@ -14,8 +14,8 @@ use neuroshard_protocol::{Ledger, Member, Rules};
 use tokio::sync::mpsc;
 
 use super::{
-    Admissions, Chain, Checking, Ending, Hosting, LocalRequests, Membership, Node, Planner, StateSync,
-    Storage, Tasks, TrainerLink,
+    Admissions, Chain, Checking, Ending, Hosting, LocalRequests, Membership, Node, Planner,
+    StateSync, Storage, Tasks, TrainerLink,
 };
 use crate::node::Error;
 use crate::node::address_book::AddressBook;

@@ -139,7 +139,8 @@ impl SpoolReader {
             let evaluation = self.spool.evaluation()?;
             let pool = self.spool.pool_status()?;
             let incident = self.spool.incident();
-            results = Some(TrainerResults { testimonies, moves, check, evaluation, pool, incident });
+            results =
+                Some(TrainerResults { testimonies, moves, check, evaluation, pool, incident });
         }
         let is_training = self.monitor.poll(&self.spool, now)?;
         Ok(SpoolNews { is_training, results, update: self.read_update(wanted)? })

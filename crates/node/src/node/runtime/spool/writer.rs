@@ -159,7 +159,8 @@ impl SpoolWriter {
         }
         if !self.is_archive {
             let is_kept = |n: &u64| wanted.kept_rounds.iter().any(|kept| kept.contains(n));
-            let mut old = history.rounds()?.into_iter().filter(|n| !wanted.rounds.contains(n) && !is_kept(n));
+            let mut old =
+                history.rounds()?.into_iter().filter(|n| !wanted.rounds.contains(n) && !is_kept(n));
             return Ok(old.try_for_each(|round| history.remove_round(round))?);
         }
         for before in added.iter().filter_map(|closed| closed.plan.round.checked_sub(1)) {
