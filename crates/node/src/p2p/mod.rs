@@ -42,7 +42,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use blobs::{BlobHandler, BlobProvider};
-pub use blobs::{BlobPin, BlobStore, FetchError, RangeRequest, VerifiedFile};
+pub use blobs::{BlobPin, BlobStore, FetchError, PlaceLimits, RangeRequest, VerifiedFile};
 pub(crate) use blobs::{FetchReport, SMALL_BLOB_BYTES};
 pub(crate) use channels::{Channel, ChannelEnd, ChannelNetwork};
 pub use config::Config;
@@ -265,6 +265,12 @@ impl Network {
         if let Some(peer) = self.members.find(member) {
             peer.is_guest.store(is_guest, Ordering::Relaxed);
         }
+    }
+
+    /// Limits what the guests on each place download from this node.
+    pub fn set_place_limits(&self, limits: PlaceLimits) {
+        let connected = BTreeSet::from_iter(self.members.all().iter().map(|peer| peer.id));
+        lock(&self.blobs.budgets).set(limits, |key| connected.contains(&key));
     }
 
     /// The connected members that are worth asking for a blob, its `author` first.

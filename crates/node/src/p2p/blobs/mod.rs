@@ -8,6 +8,7 @@
 //! database and 23 crates, is not production-ready according to its authors, fetches from one
 //! holder at a time, and sends an unsigned size.
 
+mod budget;
 mod download_rate;
 mod fetch;
 mod partial;
@@ -20,6 +21,7 @@ mod store;
 
 mod verified;
 
+pub use budget::PlaceLimits;
 pub(super) use fetch::fetch;
 pub use fetch::{FetchError, FetchReport};
 pub(super) use provide::{BlobHandler, BlobProvider};

@@ -23,13 +23,14 @@ use neuroshard_base::files;
 use neuroshard_diloco::aggregate::{DriftMonitor, DriftSampler, UpdateSample};
 use neuroshard_diloco::codec;
 use neuroshard_diloco::dispute::Fraud;
+use neuroshard_diloco::genesis::UpdateFormat;
 use neuroshard_diloco::history::History;
 use neuroshard_protocol::participant::{Inventory, Orders, StepOrder, StoredUpdate, UpdateKey};
 use neuroshard_protocol::{BlobRef, DisputeId, Ledger, Member, UpdateScale};
 use outer_state::{BlobChange, OuterWorker};
 use outer_task::{OuterFiles, OuterProgress};
 use proofs::{Proofs, Rejection};
-use steps::StepRequests;
+use steps::{StepRequests, place_limits};
 
 use super::tasks::{Done, Tasks};
 use super::{Clock, NodeSetup, Report};
@@ -51,6 +52,8 @@ pub(crate) struct Storage {
     /// The end of the last pause that was reported.
     paused_until: Option<Duration>,
     report: Report,
+    format: Arc<UpdateFormat>,
+    network: Arc<Network>,
     blobs: Arc<BlobStore>,
     history: History,
     clock: Clock,
@@ -126,6 +129,8 @@ impl Storage {
             lost_blobs: 0,
             paused_until: None,
             report: report.clone(),
+            format: format.clone(),
+            network: network.clone(),
             blobs,
             history: history.clone(),
             clock,
@@ -152,6 +157,8 @@ impl Storage {
         if !orders.drop_snapshots.is_empty() {
             self.index.save(inventory)?;
         }
+        let dataset_bytes = self.bundles.dataset_bytes(ledger);
+        self.network.set_place_limits(place_limits(ledger, inventory, &self.format, dataset_bytes));
         self.step_requests.answer(self.clock.now(), inventory, orders);
         self.report_pause(orders.paused_until);
         self.downloads.update(ledger, orders, inventory, &self.proofs, tasks);

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::error_chain::one_line;
-use neuroshard_diloco::history::OuterSetup;
+use neuroshard_diloco::genesis::UpdateFormat;
+use neuroshard_diloco::history::{OuterSetup, frozen_file_bytes};
 use neuroshard_protocol::participant::{Inventory, Orders, StepOrder};
-use neuroshard_protocol::{BlobRef, RoundPlan};
+use neuroshard_protocol::{BlobRef, Ledger, PlaceId, RoundPlan};
 use tokio::sync::{oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -22,7 +23,7 @@ use crate::node::Error;
 use crate::node::request::{NodeRequest, StepReply, encode};
 use crate::node::runtime::Report;
 use crate::node::runtime::tasks::Done;
-use crate::p2p::{Network, PeerAddress};
+use crate::p2p::{Network, PeerAddress, PlaceLimits};
 
 /// The requests for steps that a host has not answered yet, at most one of each member.
 #[derive(Default)]
@@ -60,6 +61,27 @@ impl StepRequests {
             // The volunteer may have disconnected.
             _ = request.response.send(encode(&reply(request.round)));
         }
+    }
+}
+
+/// What volunteers may download from this node. A place's burst covers two joins, each with the
+/// `dataset_bytes`, and the steps of the history.
+pub(super) fn place_limits(
+    ledger: &Ledger,
+    inventory: &Inventory,
+    format: &UpdateFormat,
+    dataset_bytes: u64,
+) -> PlaceLimits {
+    let number = |place: PlaceId| u64::from(place.host.0) << 16 | u64::from(place.index);
+    let places = ledger.members().iter().filter_map(|it| Some((it.key, number(it.place?))));
+    let size = ledger.charter().model_size.into();
+    let model_bytes = format.snapshot_bytes(size) + frozen_file_bytes(format.dims(size));
+    let join_bytes = model_bytes.saturating_add(dataset_bytes);
+    let step_bytes = inventory.steps.values().map(|step| step.size_bytes).sum();
+    PlaceLimits {
+        places: places.collect(),
+        burst_bytes: join_bytes.saturating_mul(2).saturating_add(step_bytes),
+        newest_step: inventory.steps.values().next_back().map(|it| (it.hash, it.size_bytes)),
     }
 }
 
