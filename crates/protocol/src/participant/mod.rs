@@ -8,11 +8,8 @@
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod audits;
-<<<<<<< HEAD
-mod follower;
-=======
 mod checks;
->>>>>>> v4
+mod follower;
 mod host;
 mod orders;
 mod policy;
@@ -23,13 +20,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-<<<<<<< HEAD
-use follower::Follower;
-=======
 pub use checks::{
     CheckCounts, CheckOutcome, CheckResult, Checks, MAX_PUBLIC_RECORDS, VolunteerRecord,
 };
->>>>>>> v4
+use follower::Follower;
 use host::Host;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 pub use orders::{

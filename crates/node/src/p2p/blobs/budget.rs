@@ -83,7 +83,9 @@ impl Budgets {
 
     fn is_step_due(&self, blob: Hash, usage: Option<&Usage>) -> bool {
         let sent = usage.map_or(0, |usage| usage.step_bytes);
-        self.limits.newest_step.is_some_and(|(hash, bytes)| hash == blob && sent < STEP_COPIES * bytes)
+        self.limits
+            .newest_step
+            .is_some_and(|(hash, bytes)| hash == blob && sent < STEP_COPIES * bytes)
     }
 }
 

@@ -10,11 +10,9 @@ use std::time::Duration;
 use neuroshard_base::files;
 use neuroshard_diloco::spool::Spool;
 use neuroshard_protocol::participant::{AuditOrder, TrainingOrder};
-<<<<<<< HEAD
-use neuroshard_protocol::{BlobRef, ClosedRound, DisputeId, Ledger, Member, Seat, SpanId};
-=======
-use neuroshard_protocol::{BlobRef, ClosedRound, DisputeId, Ledger, Seat, SpanId, VolunteerTotals};
->>>>>>> v4
+use neuroshard_protocol::{
+    BlobRef, ClosedRound, DisputeId, Ledger, Member, Seat, SpanId, VolunteerTotals,
+};
 
 use crate::node::Error;
 use crate::node::runtime::planner::Planner;
