@@ -117,7 +117,7 @@ const COMMANDS: &[(&[&str], &str)] = &[
     (&["federation init", "federation new"], "federation create DATA"),
     (&["node", "start", "federation run", "federation resume"], "federation start DIR"),
     (&["invite", "node invite"], "federation invite DIR"),
-    (&["host", "node host"], "federation invite DIR --volunteers"),
+    (&["host", "node host"], "federation invite DIR --volunteer NAME"),
     (&["propose", "node propose"], "federation propose DIR"),
     (&["vote", "node vote"], "federation vote DIR"),
     (&["leave", "node leave"], "federation leave DIR"),
@@ -154,6 +154,8 @@ const INFERENCE: &[&str] = &["chat", "serve", "eval"];
 const FLAGS: &[(&[&str], &str, &str)] = &[
     (&["train", "plan", "create"], "--data --dataset --input", "write the files without a flag"),
     (&["train", "plan", "create"], "--model --base", "use --from MODEL, or --size for a new model"),
+    (&["invite"], "--public", "use --volunteer public"),
+    (&["invite"], "--volunteers --code", "use --volunteer NAME or --volunteer public, and --places N"),
     (TRAINING, "--preset", "use --size"),
     (TRAINING, "--output --output-dir --name -o", "use --out DIR"),
     (TRAINING, "--epochs", "use --tokens or --steps; `plan` tells how many epochs that is"),

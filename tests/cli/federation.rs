@@ -295,9 +295,9 @@ fn a_lone_argument_is_a_directory_or_else_an_id_or_a_key() {
 
     run_in(temp.path(), &["key"]).ok();
     refused(&["vote", &id], "member has no node");
-    refused(&["invite", key.trim(), "--volunteers"], "leave out the key");
-    run_in(temp.path(), &["federation", "invite", "--volunteers", "other"])
-        .refused(2, &["a directory goes before --volunteers"]);
+    refused(&["invite", key.trim(), "--places=1"], "leave out the key");
+    run_in(temp.path(), &["federation", "invite", "--public"])
+        .refused(2, &["use --volunteer public"]);
 }
 
 #[test]

@@ -6,27 +6,32 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
+use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_diloco::genesis::UpdateFormat;
+use neuroshard_node::node::NodeStatus;
+
 use super::steer::{cast, print_outcome};
 use super::tolerance::{ConsentArgs, change_lines};
 use super::{MEMBER_DIR, member_dir};
 use crate::cli::next::command_line;
 use crate::cli::output::{Stdout, print_to_stderr, printable};
 use crate::cli::{CommandStatus, Failure};
-use crate::job::StopSignal;
-use crate::job::federation::{Changes, InvitationConfig, MemberChange, NodeDir, PeerId};
+use crate::job::{self, StopSignal};
+use crate::job::federation::{Changes, InvitationConfig, MemberChange, NodeDir, PUBLIC_CODE, PeerId};
 
 #[derive(Debug, clap::Args)]
 #[command(
-    group = clap::ArgGroup::new("hosting").multiple(true).args(["volunteers", "code", "revoke"])
-        .conflicts_with_all(["key", "hours", "votes", "shares"]),
+    group = clap::ArgGroup::new("hosting").multiple(true).args(["volunteer", "places", "revoke"])
+        .conflicts_with_all(["hours", "votes", "shares"]),
     after_help = "\
 Examples:
   neuroshard federation invite > invitation.txt
-  neuroshard federation invite --volunteers 4
+  neuroshard federation invite --volunteer alice
+  neuroshard federation invite --volunteer public --places 4
 
 An invitation admits one member, who passes it to `neuroshard join`. Treat it like a password.
-The address for volunteers can be published (docs/how-to/host-volunteers.md). Only a member with
-votes can invite, and more than two thirds of all votes must agree."
+Likewise a volunteer's address, unless it is the public one (docs/how-to/host-volunteers.md).
+Only a member with votes can invite, and more than two thirds of all votes must agree."
 )]
 pub struct Args {
     /// Your member's directory.
@@ -47,16 +52,18 @@ pub struct Args {
     shares: u16,
     #[command(flatten)]
     consent: ConsentArgs,
-    /// Print an address for volunteers, and propose to let this many train at a time; 0 closes all
-    /// places. Default: as many as now, or else one for every three shares of the invited members.
-    #[arg(long, value_name = "PLACES", value_parser = parse_places, help_heading = "Volunteers")]
-    volunteers: Option<Option<u16>>,
-    /// Print a separate address with this name, which you can revoke on its own. Default: public.
+    /// Print an address for the volunteer with this name, which admits the first key that uses it.
+    /// The name `public` admits anybody. With KEY, it names that key. Repeat it to readmit a
+    /// volunteer after a failed check.
     #[arg(long, value_name = "NAME", help_heading = "Volunteers")]
-    code: Option<String>,
-    /// Revoke the address with this name. Volunteers that have a place keep it.
+    volunteer: Option<String>,
+    /// Propose to let this many volunteers train at a time; 0 closes all places. Default: as many
+    /// as now, or else one for every three shares of the invited members.
+    #[arg(long, value_name = "N", help_heading = "Volunteers")]
+    places: Option<u16>,
+    /// Revoke the address with this name. Its volunteers lose their places.
     #[arg(long, value_name = "NAME", help_heading = "Volunteers")]
-    #[arg(conflicts_with_all = ["volunteers", "code"])]
+    #[arg(conflicts_with_all = ["volunteer", "places"])]
     revoke: Option<String>,
 }
 
@@ -64,15 +71,20 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let expected = "a public key of 64 hexadecimal digits";
     let (dir, key) =
         member_dir::open_with_value(&args.dir, args.key, expected, |text| text.parse().ok())?;
-    let is_for_volunteers = args.volunteers.is_some() || args.code.is_some();
-    if key.is_some() && (is_for_volunteers || args.revoke.is_some()) {
-        return Err("an address for volunteers works for any key; leave out the key".into());
+    if key.is_some() && args.volunteer.is_none() && args.places.is_some() {
+        return Err("places are not for one key; leave out the key, or add --volunteer NAME".into());
     }
-    if let Some(code) = &args.revoke {
-        dir.revoke_join_address(code)?;
-        out.line(format_args!("the address `{code}` admits nobody any more"))?;
-    } else if is_for_volunteers {
-        invite_volunteers(&dir, args, out)?;
+    if let Some(name) = &args.revoke {
+        if key.is_some() {
+            return Err("--revoke takes a name; leave out the key".into());
+        }
+        dir.revoke_join_address(name)?;
+        out.line(format_args!(
+            "the address `{name}` is revoked; its volunteers lose their places when the open round \
+             closes"
+        ))?;
+    } else if args.volunteer.is_some() || args.places.is_some() {
+        invite_volunteers(&dir, key, args, out)?;
     } else {
         invite_member(&dir, key, args, out)?;
     }
@@ -111,36 +123,75 @@ fn make_stdout_private() -> io::Result<()> {
 }
 
 /// The join address ends the last line.
-fn invite_volunteers(dir: &NodeDir, args: &Args, out: &mut Stdout) -> Result<(), Failure> {
+fn invite_volunteers(
+    dir: &NodeDir,
+    key: Option<PeerId>,
+    args: &Args,
+    out: &mut Stdout,
+) -> Result<(), Failure> {
     let ledger = dir.ledger()?;
-    let key = dir.signing_key()?.public_key();
-    let granted = ledger.members().by_key(&key).map_or(0, |own| own.grant.places);
+    let own = dir.signing_key()?.public_key();
+    let granted = ledger.members().by_key(&own).map_or(0, |own| own.grant.places);
     let useful = (ledger.members().total_shares() / 3).max(1);
     let default = if granted > 0 { granted } else { useful.min(MAX_DEFAULT_PLACES) as u16 };
-    let places = args.volunteers.flatten().unwrap_or(default);
-    let code = args.code.as_deref().unwrap_or("public");
-    let address = (places > 0).then(|| dir.join_address(code)).transpose()?;
+    let places = args.places.unwrap_or(default);
+    let codes = NodeStatus::read(dir.path()).and_then(|it| it.hosting).map(|it| it.codes);
+    let known = codes.into_iter().flatten().find(|it| Some(&it.name) == args.volunteer.as_ref());
+    let address = match (&args.volunteer, key) {
+        (Some(name), Some(key)) => Some(dir.name_volunteer(name, key)?),
+        (Some(name), None) => Some(dir.join_address(name)?),
+        (None, _) => None,
+    };
     if places != granted {
         let change = MemberChange { places: Some(places), ..MemberChange::default() };
-        let changes = Changes::default().member(&key.to_string(), change);
+        let changes = Changes::default().member(&own.to_string(), change);
         let ballot = dir.draft_proposal(&changes, &StopSignal::new(), |_| ())?;
         print_outcome(&cast(ballot, &[], &args.consent, out)?, out)?;
     }
-    let Some(address) = address else { return Ok(()) };
-    if u64::from(places) > useful {
+    if places > 0 {
+        out.line(upload_forecast(dir, ledger.charter().model_size, places)?)?;
+    }
+    if places != granted && u64::from(places) > useful {
         tracing::warn!(
-            "volunteers hold at most {}% of the shares, and the invited members replay up to half \
-             of their work; more than {useful} may cost more than they add",
+            "volunteers hold at most {}% of the shares, so more than {useful} add little, and \
+             each is paid less",
             ledger.charter().volunteer_percent
         );
     }
-    out.line("\nAnybody with this address can fill the line, read the data, or plant a backdoor:")?;
+    let Some((name, address)) = args.volunteer.as_ref().zip(address) else {
+        return out.line(match places {
+            0 => "applicants stay in line until you open places again",
+            _ => "`neuroshard federation invite --volunteer NAME` prints an address",
+        });
+    };
+    if known.as_ref().is_some_and(|it| it.has_failed_check) {
+        out.line(format_args!("{name} had failed a check, and is readmitted"))?;
+    }
+    out.line(match key.or(known.and_then(|it| it.key)) {
+        _ if name == PUBLIC_CODE => {
+            "\nAnybody with this address can fill the line, read the data, or plant a backdoor:"
+                .into()
+        }
+        Some(key) => format!("\nThis address is {name}'s, and admits only the key {key}:"),
+        None => format!("\nSend this to {name} alone. It admits the first key that uses it:"),
+    })?;
     out.line(command_line(["join", &address]))
 }
 
-/// The number is optional, so a directory after the flag ends up here.
-fn parse_places(text: &str) -> Result<u16, &'static str> {
-    text.parse().map_err(|_| "expected a number of places; a directory goes before --volunteers")
+/// What a host sends to its volunteers, and how long they wait for it.
+fn upload_forecast(dir: &NodeDir, model_size: u8, places: u16) -> Result<String, Failure> {
+    let format = UpdateFormat::new(&dir.genesis()?).map_err(job::Error::from)?;
+    let step_bytes = format.step_bytes(model_size.into()) as f64;
+    let round_bytes = step_bytes * f64::from(places);
+    let delay = |bits_per_second: f64| format_duration(8.0 * round_bytes / bits_per_second);
+    Ok(format!(
+        "After each round, your node uploads a step of {} to each volunteer: {} with all places \
+         taken.\nThey start the next round up to {} late at 100 Mbit/s, or {} at 1 Gbit/s.",
+        format_si(step_bytes, "B"),
+        format_si(round_bytes, "B"),
+        delay(1e8),
+        delay(1e9)
+    ))
 }
 
 /// Leaves room for invitations within the default of `federation.max_members`.

@@ -56,11 +56,9 @@ impl AnyInvitation {
         match self {
             Self::Member(text) => member_dir(text, usual).unwrap_or_else(|| NodeDir::new(usual)),
             Self::Founder(_) => NodeDir::new(usual),
-            Self::Volunteer(JoinAddress { federation, host, .. }) => NodeDir::new(format!(
-                "runs/volunteer-{:.6}-{:.6}",
-                federation.to_string(),
-                host.to_string()
-            )),
+            Self::Volunteer(JoinAddress { host, .. }) => {
+                NodeDir::new(format!("runs/volunteer-{:.12}", host.to_string()))
+            }
             Self::Pool(_) => NodeDir::new("pool-backups"),
         }
     }

@@ -52,7 +52,7 @@ pub use neuroshard_base::crypto::PeerId;
 pub use neuroshard_data::{LeftOut, PrepareProgress, PrepareStage};
 pub use neuroshard_diloco::genesis::GenesisMember;
 pub use neuroshard_diloco::member::{MemberEnding, RoundReport, TrainerRole, TrainingEvent};
-pub use neuroshard_node::node::{AutoBack, BindAddress, Readiness};
+pub use neuroshard_node::node::{AutoBack, BindAddress, PUBLIC_CODE, Readiness};
 pub use neuroshard_protocol::{
     ATOMS_PER_NEURO, Action, Amount, AuditFinding, BlobRef, DisputeId, Grant, MemberChange,
     Offence, Seat, SpanId, WorkResult,
@@ -108,7 +108,7 @@ pub mod status {
         IncidentKind, NextSize, PoolMachine, PoolStatus, TrainerIncident,
     };
     pub use neuroshard_node::node::{
-        AuditLogEntry, AuditsStatus, ConvictionStatus, Fact, FundsStatus, HeldoutLoss, HostStatus,
+        AuditLogEntry, AuditsStatus, CodeStatus, ConvictionStatus, Fact, FundsStatus, HeldoutLoss, HostStatus,
         KeptProof, LossDivergence, LossStatus, MarginStatus, MemberStatus, NodeHealth, NodePhase,
         NodeProcess, NodeStatus, OpenAudit, OpenDispute, OwnContribution, OwnWork, ProposalStatus,
         RestorePointStatus, RoundStatus, RoundWait, Severity, Standing, StartCommands,

@@ -96,7 +96,8 @@ impl NodeDir {
         Ok(dir)
     }
 
-    /// Copies the key of the node in `old`, unless this directory has a key.
+    /// Copies the key of the node in `old`, unless this directory has a key. A host's codes come
+    /// with it, so that its volunteers can follow.
     pub(super) fn copy_key(&self, old: &NodeDir) -> Result<(), Error> {
         let path = self.path.join(node::KEY_FILE);
         if files::exists(&path) {
@@ -107,6 +108,7 @@ impl NodeDir {
         old.signing_key()?;
         let key = files::read(&old.path.join(node::KEY_FILE))?.unwrap_or_default();
         node::access::create(&self.path)?;
+        node::JoinCodes::new(&self.path).copy_from(&node::JoinCodes::new(&old.path))?;
         Ok(files::replace_private(&path, &key)?)
     }
 

@@ -11,7 +11,7 @@ use neuroshard::job::{ChainError, verify_chain};
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::history::{History, ReplayInputs};
 use neuroshard_node::node::{
-    AdmissionProgress, AdmissionRefusal, ChainFile, LineProgress, NodeRequest, SignedContact,
+    AdmissionProgress, AdmissionRefusal, ChainFile, NodeRequest, SignedContact,
     VolunteerOffer, Welcome,
 };
 use neuroshard_protocol::{Amendment, Amount, BlobRef, Grant, Validator};
@@ -72,7 +72,7 @@ fn request_and_response_encodings_are_stable() {
     let progress = [Member, Joining, waiting];
     let expired = Expired { seconds: 4 };
     let full = Full { members: 5 };
-    let refusals = [Unknown, expired, Used, NotValidator, InvalidGrant, full, OtherKey, Slashed];
+    let refusals = [Unknown, expired, Used, NotValidator, InvalidGrant, full, OtherKey];
     let responses = [&progress.map(Ok)[..], &refusals.map(Err)].concat();
     assert_eq!(encode_messages(&responses), golden("node/admissions"));
 }
@@ -118,14 +118,9 @@ fn chain_transaction_and_bundle_encodings_are_stable() {
 
 #[test]
 fn volunteer_encodings_are_stable() {
-    use LineProgress::*;
-
     for (path, bytes) in volunteers::examples() {
         assert_eq!(bytes, golden(path), "{path}");
     }
-    let progress = [Seated, Waiting { position: 1, places: 2 }, Full, Finished, Next];
-    let expected: [&[u8]; 5] = [&[0], &[1, 1, 0, 2, 0], &[2], &[3], &[4]];
-    assert_eq!(progress.map(|it| borsh::to_vec(&it).unwrap()), expected);
 }
 
 #[test]

@@ -300,7 +300,7 @@ fn lead_pool(arguments: &Arguments) -> Result {
 /// understand the command.
 fn needs_running_member(arguments: &Arguments) -> bool {
     match arguments.word(1) {
-        "invite" => arguments.has("--volunteers"),
+        "invite" => arguments.has("--volunteer") || arguments.has("--places"),
         "vote" => !arguments.word(2).is_empty(),
         verb => ["propose", "leave", "transfer", "owner", "submit"].contains(&verb),
     }

@@ -94,12 +94,21 @@ pub enum Error {
     /// Only a validator can invite.
     #[error("this member has no votes, so it cannot invite; ask a validator for the invitation")]
     NotValidator,
-    /// The name of a join code is not a file name.
-    #[error("the name of a code has 1 to 64 letters, digits, `-`, `_` and `.`")]
+    /// The name of a code is not a file name, or is `public` for a single key.
+    #[error(
+        "the name of a volunteer has 1 to 64 letters, digits, `-`, `_` and `.`; `public` stands \
+         for anybody, so it cannot name a key"
+    )]
     CodeName,
-    /// No join code has this name.
-    #[error("no join address is named {0:?}; the default name is `public`")]
+    /// No code has this name.
+    #[error("no address for volunteers is named {0:?}; `neuroshard status` lists the codes")]
     UnknownCode(String),
+    /// The key has this name already.
+    #[error("this key is already named {0:?}; revoke that name first")]
+    NamedKey(String),
+    /// A host has the most codes that it can have.
+    #[error("this host has {0} codes, its maximum; revoke those that are no longer used")]
+    TooManyCodes(usize),
     /// An invitation would grant nothing.
     #[error("an invitation must grant at least one vote or one share")]
     EmptyGrant,

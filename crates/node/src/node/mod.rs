@@ -5,7 +5,7 @@
 //! [network](crate::p2p), disk and clock. The member's trainer is a separate process without key or
 //! socket: it exchanges orders and updates through a [`Spool`](neuroshard_diloco::spool::Spool).
 //!
-//! * [`Invitation`], [`Invitee`]: joining a running federation. [`JoinAddress`]: as a volunteer.
+//! * [`Invitation`], [`Invitee`]: joining a running federation. [`HostLink`]: as a volunteer.
 //! * `store`: the chain on disk. [`ChainFile`]: its export.
 //! * [`NodeStatus`]: the node's status. [`PageServer`]: its dashboard.
 
@@ -32,27 +32,30 @@ pub use chain_file::{ChainFile, ChainFileError, append_proofs};
 pub use directory::{KEY_FILE, check_directory, load_or_create_key};
 pub use error::Error;
 pub use fingerprint::validator_fingerprint;
-pub use join::address::{JoinAddress, JoinAddressError, JoinCodes};
+pub use join::address::{JoinAddress, JoinAddressError};
 pub use join::admission::{
-    AdmissionProgress, AdmissionRefusal, LineProgress, VolunteerOffer, Welcome,
+    AdmissionProgress, AdmissionRefusal, VolunteerOffer, Welcome,
 };
+pub use join::codes::{JoinCodes, PUBLIC_CODE};
+pub use join::host_link::HostLink;
+pub use join::host_messages::{CodeRefusal, HostPurpose, HostReply, HostRequest, LineProgress, Pause};
 pub use join::invitation::{Invitation, InvitationError, InvitationTerms};
-pub use join::line::asking_interval;
 pub use join::preflight::Readiness;
 pub use join::{Invitee, JoinError, TrustCheck, check_trusted_validators};
 pub use local_request::{export_chain, read_ledger, require_running, submit_transaction};
 pub use member_list::{ListedMember, MemberList};
 pub use network_options::{BindAddress, BindAddressError, NetworkOptions};
 pub use request::NodeRequest;
-pub use runtime::{AutoBack, BLOBS, NodeSetup, Report, SPOOL, database, invite, run, vote_at_once};
+pub use runtime::{AutoBack, BLOBS, HostRecord, NodeSetup, Report, SPOOL, database, invite, run, vote_at_once};
 pub use status::audits::{
     AuditLogEntry, AuditsStatus, ConvictionStatus, KeptProof, OpenAudit, OpenDispute,
 };
 pub use status::curves::HeldoutLoss;
 pub use status::health::{NodeHealth, NodeProcess};
+pub use status::hosting::{CodeStatus, HostStatus};
 pub use status::losses::{LossDivergence, LossStatus, RestorePointStatus};
 pub use status::members::{
-    FundsStatus, HostStatus, MarginStatus, MemberStatus, Standing, ToleranceStatus,
+    FundsStatus, MarginStatus, MemberStatus, Standing, ToleranceStatus,
 };
 pub use status::overview::{Fact, Severity, StartCommands, Topic, round_amount};
 pub use status::page::{PageServer, WaitingPage};

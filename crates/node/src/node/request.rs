@@ -2,7 +2,6 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::Hash;
-use neuroshard_protocol::PlaceApplication;
 
 use super::address_book::SignedContact;
 use crate::p2p::MAX_REQUEST_BYTES;
@@ -10,7 +9,8 @@ use crate::p2p::MAX_REQUEST_BYTES;
 /// A request, and what the response contains.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum NodeRequest {
-    /// The ledger, as a [`CertifiedLedger`](neuroshard_protocol::CertifiedLedger). For members.
+    /// The ledger, as a [`CertifiedLedger`](neuroshard_protocol::CertifiedLedger). For members,
+    /// and for keys to which a host serves the final model.
     Ledger,
     /// Names and addresses, as a list of [`SignedContact`]. For members.
     Contacts,
@@ -30,13 +30,6 @@ pub enum NodeRequest {
     MembershipEnded {
         /// A height at which it was a member. A node that is not past it responds `false`.
         height: u64,
-    },
-    /// A place as a volunteer. The response is a [`LineProgress`](super::LineProgress) or a
-    /// refusal.
-    Apply {
-        /// The code in the join address.
-        code: Hash,
-        application: PlaceApplication,
     },
 }
 

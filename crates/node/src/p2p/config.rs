@@ -8,7 +8,7 @@ use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::Hash;
 use tokio::sync::mpsc;
 
-use super::{IncomingRequest, RelayPass};
+use super::{IncomingRequest, IncomingWatch, RelayPass};
 
 /// How a node takes part in the network.
 #[derive(Clone, Debug)]
@@ -40,6 +40,8 @@ pub struct Config {
     pub download_bytes_per_second: Option<NonZeroU64>,
     /// Receives requests from other nodes, including non-members. `None` rejects all requests.
     pub requests: Option<mpsc::Sender<IncomingRequest>>,
+    /// Likewise, receives watches.
+    pub watches: Option<mpsc::Sender<IncomingWatch>>,
 }
 
 impl Config {
@@ -60,6 +62,7 @@ impl Config {
             upload_bytes_per_second: None,
             download_bytes_per_second: None,
             requests: None,
+            watches: None,
         }
     }
 }

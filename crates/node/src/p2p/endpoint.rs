@@ -25,6 +25,8 @@ pub(super) const BLOB_PROTOCOL: &str = "blobs";
 
 /// Open to non-members.
 pub(super) const REQUEST_PROTOCOL: &str = "requests";
+/// Names in [`shared_protocol_name`]. Both are open to non-members.
+pub(super) const WATCH_PROTOCOL: &str = "watch";
 pub(super) const RELAY_PROTOCOL: &str = "relay";
 /// A whole ALPN name, which is the same for all versions and federations. Open to non-members.
 pub(super) const IDENTIFY_PROTOCOL: &[u8] = b"neuroshard/identify";
@@ -74,6 +76,7 @@ impl Gate {
     fn is_open_to(&self, id: &EndpointId, protocol: &[u8]) -> bool {
         protocol == &*self.requests
             || protocol == IDENTIFY_PROTOCOL
+            || protocol == shared_protocol_name(WATCH_PROTOCOL)
             || lock(&self.members).contains(id)
     }
 }
@@ -106,6 +109,11 @@ impl EndpointHooks for Gate {
 /// connect.
 pub(super) fn protocol_name(protocol: &str, federation: Hash) -> Vec<u8> {
     format!("neuroshard/{protocol}/{VERSION}/{federation}").into_bytes()
+}
+
+/// The ALPN name of a protocol that a volunteer uses before it knows its host's federation.
+pub(super) fn shared_protocol_name(protocol: &str) -> Vec<u8> {
+    format!("neuroshard/{protocol}/{VERSION}").into_bytes()
 }
 
 /// The transport config of a node's connections, except those that it opens for messages.

@@ -7,7 +7,8 @@
 //! * Messages ([`Network::send`], [`Network::broadcast`]) are small and use persistent connections.
 //! * Blobs ([`Network::fetch`]) use separate ones, so they never delay a message, unless they are
 //!   no larger than a message themselves.
-//! * Requests ([`Network::ask`]) have one response, and are all that non-members may send.
+//! * Requests ([`Network::ask`]) have one response. Watches ([`IncomingWatch`]) have a reply for
+//!   every change. These two are all that non-members may send.
 //!
 //! [`StreamListener`] and `StreamConnector` connect a server to clients, without a federation.
 //! `ChannelNetwork` connects the machines of a pool. All three accept connections through
@@ -34,6 +35,7 @@ mod relay;
 mod requests;
 mod routes;
 mod streams;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -47,7 +49,7 @@ pub(crate) use blobs::{FetchReport, SMALL_BLOB_BYTES};
 pub(crate) use channels::{Channel, ChannelEnd, ChannelNetwork};
 pub use config::Config;
 use endpoint::{
-    BLOB_PROTOCOL, Gate, MESSAGE_PROTOCOL, RELAY_PROTOCOL, REQUEST_PROTOCOL, protocol_name,
+    BLOB_PROTOCOL, Gate, MESSAGE_PROTOCOL, RELAY_PROTOCOL, REQUEST_PROTOCOL, protocol_name, shared_protocol_name,
 };
 use exposure::Exposure;
 pub use identify::NodeIdentity;
@@ -75,6 +77,8 @@ pub(crate) use streams::{SecureStream, StreamConnector};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+pub use watch::IncomingWatch;
+pub(crate) use watch::{Watch, WatchError};
 
 /// The node's connections to the other members.
 ///
@@ -163,7 +167,7 @@ impl Network {
         let gate = Gate::new(&request_protocol);
         let (switch, packets) = Switch::new(key.public_key());
         let switch = Arc::new(switch);
-        let tls = LinkTls::new(key, name(RELAY_PROTOCOL))?;
+        let tls = LinkTls::new(key, shared_protocol_name(RELAY_PROTOCOL))?;
         let transport = RelayTransport::new(switch.clone(), packets);
         let quic = endpoint::node_transport(&config).build();
         let endpoint =
@@ -207,6 +211,7 @@ impl Network {
             messages: MessageHandler::new(&self.members, &self.messages),
             blobs: BlobHandler::new(&self.members, &self.blobs),
             requests: config.requests.map(|inbox| RequestHandler::new(&self.members, inbox)),
+            watches: config.watches.map(watch::WatchHandler),
         };
         let listener = Listener::start(ListenerSetup {
             endpoint: self.endpoint.clone(),

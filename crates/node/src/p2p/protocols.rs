@@ -8,12 +8,13 @@ use tokio::task::JoinSet;
 
 use super::blobs::BlobHandler;
 use super::endpoint::{
-    BLOB_PROTOCOL, IDENTIFY_PROTOCOL, MESSAGE_PROTOCOL, REQUEST_PROTOCOL, protocol_name,
+    BLOB_PROTOCOL, IDENTIFY_PROTOCOL, MESSAGE_PROTOCOL, REQUEST_PROTOCOL, WATCH_PROTOCOL, protocol_name, shared_protocol_name,
 };
 use super::identify::NodeIdentity;
 use super::listener::{Listener, Source};
 use super::messages::MessageHandler;
 use super::requests::RequestHandler;
+use super::watch::WatchHandler;
 
 /// The protocols that a node serves.
 #[derive(Debug)]
@@ -22,6 +23,7 @@ pub(super) struct Protocols {
     pub messages: MessageHandler,
     pub blobs: BlobHandler,
     pub requests: Option<RequestHandler>,
+    pub watches: Option<WatchHandler>,
 }
 
 impl Protocols {
@@ -30,7 +32,8 @@ impl Protocols {
         let requests = self.requests.as_ref().map(|_| REQUEST_PROTOCOL);
         let protocols = [MESSAGE_PROTOCOL, BLOB_PROTOCOL].into_iter().chain(requests);
         let names = protocols.map(|protocol| protocol_name(protocol, self.federation));
-        names.chain([IDENTIFY_PROTOCOL.to_vec()]).collect()
+        let watches = self.watches.as_ref().map(|_| shared_protocol_name(WATCH_PROTOCOL));
+        names.chain(watches).chain([IDENTIFY_PROTOCOL.to_vec()]).collect()
     }
 
     /// Serves connections until the port is closed. Dropping it ends their handlers.
@@ -45,12 +48,15 @@ impl Protocols {
 
     async fn handle(self: Arc<Self>, connection: Connection, source: Source) {
         let is = |protocol| connection.alpn() == protocol_name(protocol, self.federation);
+        let is_watch = connection.alpn() == shared_protocol_name(WATCH_PROTOCOL);
         if is(MESSAGE_PROTOCOL) {
             self.messages.accept(connection).await;
         } else if is(BLOB_PROTOCOL) {
             self.blobs.accept(connection).await;
         } else if let Some(requests) = self.requests.as_ref().filter(|_| is(REQUEST_PROTOCOL)) {
             requests.accept(connection, source).await;
+        } else if let Some(watches) = self.watches.as_ref().filter(|_| is_watch) {
+            watches.accept(connection, source).await;
         } else {
             NodeIdentity::new(self.federation).answer(&connection);
         }

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use host::Host;
+pub use host::{LINE_EXPIRY, Line, MAX_PUBLIC_APPLICANTS, TURN_SPANS, Turns};
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 pub use orders::{
     AuditOrder, Inventory, Orders, OuterOrder, ProofOrder, StoredUpdate, TrainingOrder, UpdateKey,
@@ -65,6 +66,16 @@ impl Participant {
         }
     }
 
+    /// How long each of this host's volunteers has had its place.
+    pub fn turns(&self) -> &Turns {
+        &self.host.turns
+    }
+
+    /// Continues the turns that were saved before a restart.
+    pub fn restore_turns(&mut self, turns: Turns) {
+        self.host.turns = turns;
+    }
+
     /// What to do at the monotonic time `now`. Call this whenever the ledger or the inventory has
     /// changed, and at [`Orders::wake_at`], but only once the replica has caught up.
     pub fn step(&mut self, now: Duration, ledger: &Ledger, inventory: &Inventory) -> Orders {
@@ -81,7 +92,7 @@ impl Participant {
             wanted.extend(self.timed_statements(now, ledger, own, inventory, &mut orders));
             wanted.extend(snapshots(inventory).filter(|_| !storage.has_diverged));
             wanted.extend(audits::order_verdicts(own.seat, &storage, &mut orders));
-            let places = self.host.statement(now, ledger, own, &inventory.policy);
+            let places = self.host.statement(now, ledger, own, inventory);
             if !self.in_flight.iter().any(|(sent, _)| matches!(sent, Payload::Host { .. })) {
                 wanted.extend(places);
             }

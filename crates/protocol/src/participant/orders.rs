@@ -23,6 +23,8 @@ pub struct Inventory {
     pub batch_time: Option<Duration>,
     /// Which amendments the node backs without asking its operator.
     pub policy: Policy,
+    /// The volunteers whose updates have failed a check by this host.
+    pub failed_checks: BTreeSet<PeerId>,
     /// The trainer's newest receipt, once its update is among `updates`.
     pub receipt: Option<UpdateReceipt>,
     /// The updates that have been downloaded completely, or read from the spool.

@@ -3,12 +3,14 @@
 //! None of this is part of the ledger's rules. Each wish is an amendment of its own, and all nodes
 //! rank them alike, so that their backings meet.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+use neuroshard_base::crypto::PeerId;
 
 use crate::economy::share;
 use crate::{
-    Amendment, ByzantineFraction, Grant, Ledger, MAX_BACKINGS, Member, Offence, Payload,
+    Amendment, ByzantineFraction, CodeKind, Grant, Ledger, MAX_BACKINGS, Member, Offence, Payload,
     PlaceApplication, Seat,
 };
 
@@ -24,8 +26,14 @@ pub struct Policy {
     pub backs_invitations: bool,
     /// Whether it backs a growth of the model once enough trainers report the capacity for it.
     pub backs_growth: bool,
-    /// A host's applicants that are online, the first in line first.
-    pub applicants: Vec<PlaceApplication>,
+    /// A host's applicants that are present, the first in line first.
+    pub applicants: Vec<(PlaceApplication, CodeKind)>,
+    /// The names that a host has given to the keys of its personal codes.
+    pub names: BTreeMap<PeerId, String>,
+    /// Its volunteers whose codes it has revoked.
+    pub revoked: BTreeSet<PeerId>,
+    /// Its volunteers that have not been connected to it for minutes.
+    pub offline: BTreeSet<PeerId>,
     /// How long a new volunteer may download before the rounds that it misses count against it.
     pub download_time: Duration,
 }

@@ -91,13 +91,29 @@ impl NodeDir {
         Ok(invitation.to_text(&key))
     }
 
-    /// The join address for volunteers, with the revocable code of this name. Its users
-    /// wait until an amendment has granted this member
+    /// The join address of the volunteer with this `name`, which admits the first key that applies
+    /// with it. The name [`PUBLIC_CODE`](crate::job::federation::PUBLIC_CODE) admits anybody. Its
+    /// users wait until an amendment has granted this member
     /// [places](crate::job::federation::MemberChange::places).
+    ///
+    /// A further call returns the same address, and readmits a volunteer that has failed a check.
     ///
     /// # Errors
     /// [`FederationError::Node`] if the name is invalid, or the node has never run.
-    pub fn join_address(&self, code: &str) -> Result<String, Error> {
+    pub fn join_address(&self, name: &str) -> Result<String, Error> {
+        self.issue_code(name, None)
+    }
+
+    /// As [`Self::join_address`], for this `key` only. From now on the key counts as having a
+    /// personal code, also if it goes on using the public address.
+    ///
+    /// # Errors
+    /// Also [`FederationError::Node`] if the key has another name.
+    pub fn name_volunteer(&self, name: &str, key: PeerId) -> Result<String, Error> {
+        self.issue_code(name, Some(key))
+    }
+
+    fn issue_code(&self, name: &str, key: Option<PeerId>) -> Result<String, Error> {
         let genesis = self.genesis()?;
         if genesis.data.dir.is_some() && genesis.federation.data_bundle.is_none() {
             let reason = "is not set, so volunteers could not download the dataset; found the \
@@ -118,17 +134,16 @@ impl NodeDir {
         let address = JoinAddress {
             addresses: NodeAddress::bounded(addresses),
             host: self.signing_key()?.public_key(),
-            federation: self.genesis()?.hash(),
-            code: JoinCodes::new(self.path()).get_or_create(code)?,
+            code: JoinCodes::new(self.path()).issue(name, key)?,
         };
         Ok(address.to_string())
     }
 
-    /// Revokes the join address with this code. Seated volunteers keep their places.
+    /// Revokes the join address with this name. Its users lose their places at the next close.
     ///
     /// # Errors
     /// [`FederationError::Node`] if there is no such code.
-    pub fn revoke_join_address(&self, code: &str) -> Result<(), Error> {
-        Ok(JoinCodes::new(self.path()).revoke(code)?)
+    pub fn revoke_join_address(&self, name: &str) -> Result<(), Error> {
+        Ok(JoinCodes::new(self.path()).revoke(name)?)
     }
 }

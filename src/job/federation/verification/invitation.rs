@@ -18,7 +18,7 @@ pub struct InvitationSummary {
     pub inviter: PeerId,
     /// Where the inviter can be reached.
     pub addresses: Vec<NodeAddress>,
-    /// The hash of the federation. A pool has none.
+    /// The hash of the federation. A pool has none, nor has a host's address for volunteers.
     pub federation: Option<Hash>,
     /// Its expiry in Unix seconds, if it has one.
     pub expires: Option<u64>,
@@ -36,8 +36,8 @@ impl InvitationSummary {
             let expires = Some(expires);
             Ok(Self { admits: "member", inviter, addresses, federation, expires })
         } else if let Some(address) = text.lines().find_map(|it| it.parse::<JoinAddress>().ok()) {
-            let JoinAddress { addresses, host, federation, .. } = address;
-            let federation = Some(federation);
+            let JoinAddress { addresses, host, .. } = address;
+            let federation = None;
             Ok(Self { admits: "volunteer", inviter: host, addresses, federation, expires: None })
         } else if let Ok(PoolInvitation { leader, .. }) = PoolInvitation::from_text(&text) {
             let inviter = leader.peer;

@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
 use neuroshard_node::node::{
-    self, Invitee, JoinError, LineProgress, Readiness, TrustCheck, WaitingPage, Welcome,
-    asking_interval,
+    self, HostLink, JoinError, LineProgress, Readiness, WaitingPage, Welcome,
 };
 
 use super::{Activity, Costs, Volunteer, VolunteerEvent};
@@ -19,6 +19,7 @@ use crate::job::federation::node::received_genesis;
 
 pub(super) struct Applicant<'a> {
     volunteer: &'a Volunteer<'a>,
+    host: HostLink,
     page: Option<WaitingPage>,
     /// Whether the stored ledger has a seat for this key, which may then owe a move in a dispute.
     had_seat: bool,
@@ -47,7 +48,11 @@ impl<'a> Applicant<'a> {
         let dir = &volunteer.config.dir;
         let key = dir.signing_key()?.public_key();
         let had_seat = is_first && dir.has_genesis() && dir.ledger()?.members().contains_key(&key);
-        Ok(Self { volunteer, page, had_seat, run: None })
+        let options = volunteer.network().resolve(dir.path())?;
+        let address = volunteer.config.address.clone();
+        let key = Arc::new(dir.signing_key()?);
+        let host = HostLink::new(dir.path(), key, address, options, volunteer.stop);
+        Ok(Self { volunteer, host, page, had_seat, run: None })
     }
 
     /// Returns whether the node can start: `false` after a stop request or the end of the run.
@@ -62,6 +67,7 @@ impl<'a> Applicant<'a> {
             volunteer.check_disk()?;
             let step = match self.step() {
                 Err(Error::Federation(FederationError::Join(error))) => match *error {
+                    JoinError::Stopped => break,
                     // The other validators can serve a seated volunteer.
                     _ if self.had_seat => Step::Seated,
                     JoinError::NoLedger => Step::Wait("fetching the ledger".into(), RETRY_INTERVAL),
@@ -92,57 +98,40 @@ impl<'a> Applicant<'a> {
         Ok(false)
     }
 
-    /// Asks the host once. The port closes in between, because a relay has few links for strangers.
+    /// Waits for the host's next reply.
     fn step(&mut self) -> Result<Step, Error> {
         let config = self.volunteer.config;
-        let dir = config.dir.path();
-        let options = self.volunteer.network().resolve(dir)?;
-        let host = Invitee::start_volunteer(
-            dir,
-            Arc::new(config.dir.signing_key()?),
-            &config.address,
-            &options,
-        )?;
         if self.run.is_none() {
-            self.run = self.check(host.ask_for_welcome()?)?;
+            let federation = self.host.ask()?.federation;
+            let welcome = self.host.welcome(federation)?;
+            self.run = self.check(federation, welcome)?;
         }
         let Some((genesis, welcome)) = &self.run else {
             return Ok(Step::Wait("this machine will be checked again".into(), RECHECK_INTERVAL));
         };
-        Ok(match host.ask_for_place()? {
-            LineProgress::Finished => Step::Finished,
-            LineProgress::Next => Step::Wait(
-                "admitted; waiting for the open round to close".into(),
-                asking_interval(1),
-            ),
-            LineProgress::Full => Step::Wait("the line is full".into(), asking_interval(u16::MAX)),
-            LineProgress::Waiting { position, places } => {
-                let plural = if places == 1 { "" } else { "s" };
-                Step::Wait(
-                    format!("number {position} in line for {places} place{plural}"),
-                    asking_interval(position),
-                )
+        let reply = loop {
+            if let Some(reply) = self.host.wait_in_line(genesis.hash(), RETRY_INTERVAL)? {
+                break reply;
             }
+        };
+        Ok(match reply.progress {
+            LineProgress::Finished => Step::Finished,
             LineProgress::Seated => {
-                let _lock = node::access::claim(dir)?;
+                let _lock = node::access::claim(config.dir.path())?;
                 let format = UpdateFormat::new(genesis)?;
                 let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
-                host.fetch_ledger(
-                    genesis,
-                    &rules,
-                    welcome,
-                    TrustCheck { expected: None, show: &|_, _| () },
-                )?;
+                self.host.fetch_ledger(genesis, &rules, welcome)?;
                 config.dir.set_genesis(genesis)?;
                 Step::Seated
             }
+            _ => Step::Wait(reply.to_string(), Duration::ZERO),
         })
     }
 
     /// Describes the run, and returns it if this machine can take part.
-    fn check(&self, welcome: Welcome) -> Result<Option<(Genesis, Welcome)>, Error> {
+    fn check(&self, federation: Hash, welcome: Welcome) -> Result<Option<(Genesis, Welcome)>, Error> {
         let Volunteer { config, observer, .. } = self.volunteer;
-        let genesis = received_genesis(&welcome, config.address.federation, None)?;
+        let genesis = received_genesis(&welcome, federation, None)?;
         let costs = Costs::new(&genesis, &welcome)?;
         observer(VolunteerEvent::Described(&costs));
         if self.had_seat && welcome.grant.is_none() {

@@ -129,9 +129,6 @@ fn claim(config: &VolunteerConfig) -> Result<DirLock, Error> {
     if !files::is_dir(&marker) && files::is_occupied(&path)? {
         return Err(FederationError::NotAVolunteer(path).into());
     }
-    if config.dir.has_genesis() && config.dir.genesis()?.hash() != config.address.federation {
-        return Err(FederationError::OtherFederation(path).into());
-    }
     files::create_dir(&marker, 0o700)?;
     let lock = DirLock::take(&marker)?
         .map_err(|held| node::Error::Locked { path, owner: held.owner.to_string() })?;

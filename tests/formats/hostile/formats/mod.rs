@@ -133,6 +133,7 @@ pub const FORMATS: &[Format] = &[
     Format { path: "volunteer/address", read: volunteers::address },
     Format { path: "volunteer/application", read: volunteers::application },
     Format { path: "volunteer/progress", read: volunteers::progress },
+    Format { path: "volunteer/line", read: volunteers::line },
 ];
 
 /// Writes a valid file of each format below `root`. Must run in the project's directory.

@@ -1,29 +1,25 @@
-//! Join addresses, with which any number of volunteers apply to a host, and their codes.
+//! Join addresses, with which volunteers apply to a host.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use data_encoding::BASE32_NOPAD;
 use neuroshard_base::address::NodeAddress;
-use neuroshard_base::crypto::{Hash, PeerId, random_bytes};
-use neuroshard_base::files;
-use neuroshard_diloco::genesis::is_plain_name;
+use neuroshard_base::crypto::{Hash, PeerId};
 
 use super::invitation::Invitation;
-use crate::node::Error;
 use crate::node::request::encode;
 
 /// Where and how to apply for a place. Text form: the host's addresses with commas between them,
 /// a slash, and the other fields with a checksum in base 32.
+///
+/// It names no federation, so it stays valid for the later runs of the same host key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinAddress {
     /// Where the host can be reached.
     pub addresses: Vec<NodeAddress>,
     /// The host's node key.
     pub host: PeerId,
-    /// Hash of the genesis file.
-    pub federation: Hash,
     /// A random number that the host can revoke.
     pub code: [u8; 12],
 }
@@ -31,16 +27,16 @@ pub struct JoinAddress {
 /// A text is not a [`JoinAddress`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "not a complete join address (HOST:PORT/ and 128 characters); `neuroshard federation invite \
-     --volunteers` prints one"
+    "not a complete join address (HOST:PORT/ and 77 characters); `neuroshard federation invite \
+     --volunteer NAME` prints one"
 )]
 pub struct JoinAddressError;
 
 impl JoinAddress {
     /// The handshake is that of an invitation, whose ID is the hash of the code.
-    pub(super) fn to_invitation(&self) -> Invitation {
+    pub(super) fn to_invitation(&self, federation: Hash) -> Invitation {
         Invitation {
-            federation: self.federation,
+            federation,
             id: code_id(&self.code),
             expires: u64::MAX,
             addresses: self.addresses.clone(),
@@ -50,7 +46,7 @@ impl JoinAddress {
     }
 
     fn token(&self) -> String {
-        let fields = encode(&(self.host, self.federation, self.code));
+        let fields = encode(&(self.host, self.code));
         let bytes = [&fields, &blake3::hash(&fields).as_bytes()[..4]].concat();
         BASE32_NOPAD.encode(&bytes).to_lowercase()
     }
@@ -72,9 +68,9 @@ impl FromStr for JoinAddress {
             let addresses =
                 addresses.split(',').map(|it| it.parse().ok()).collect::<Option<_>>()?;
             let bytes = BASE32_NOPAD.decode(token.to_uppercase().as_bytes()).ok()?;
-            let (host, federation, code) =
+            let (host, code) =
                 borsh::from_slice(bytes.split_last_chunk::<4>()?.0).ok()?;
-            let parsed = Self { addresses, host, federation, code };
+            let parsed = Self { addresses, host, code };
             (parsed.token() == token && NodeAddress::are_bounded(&parsed.addresses))
                 .then_some(parsed)
         };
@@ -82,53 +78,8 @@ impl FromStr for JoinAddress {
     }
 }
 
-/// A host's valid codes: one file each in its node's directory, with a name of the operator's.
-#[derive(Clone, Debug)]
-pub struct JoinCodes {
-    dir: PathBuf,
-}
-
-impl JoinCodes {
-    /// The codes of the node in `dir`.
-    pub fn new(dir: &Path) -> Self {
-        Self { dir: dir.join("codes") }
-    }
-
-    /// The code with this name, which is created if there is none.
-    pub fn get_or_create(&self, name: &str) -> Result<[u8; 12], Error> {
-        let path = self.path(name)?;
-        if let Some(code) = files::read(&path)?.and_then(|bytes| bytes.try_into().ok()) {
-            return Ok(code);
-        }
-        let random = random_bytes().map_err(files::Error::new("read", "/dev/urandom".as_ref()))?;
-        let code: [u8; 12] = std::array::from_fn(|index| random[index]);
-        files::create_dir(&self.dir, 0o700)?;
-        files::replace_private(&path, &code)?;
-        Ok(code)
-    }
-
-    /// Revokes a code. Its applicants leave the line; seated volunteers keep their places.
-    pub fn revoke(&self, name: &str) -> Result<(), Error> {
-        let path = self.path(name)?;
-        if !files::exists(&path) {
-            return Err(Error::UnknownCode(name.into()));
-        }
-        Ok(std::fs::remove_file(&path).map_err(files::Error::new("remove", &path))?)
-    }
-
-    /// The IDs by which requests name the codes. An unreadable code admits nobody.
-    pub(crate) fn ids(&self) -> Vec<Hash> {
-        let names = files::list_names(&self.dir).unwrap_or_default();
-        let codes = names.iter().filter_map(|name| files::read(&self.dir.join(name)).ok()?);
-        codes.filter_map(|code| Some(code_id(&code.try_into().ok()?))).collect()
-    }
-
-    fn path(&self, name: &str) -> Result<PathBuf, Error> {
-        is_plain_name(name).then(|| self.dir.join(format!("{name}.code"))).ok_or(Error::CodeName)
-    }
-}
-
-fn code_id(code: &[u8; 12]) -> Hash {
+/// What requests name a code by.
+pub(super) fn code_id(code: &[u8; 12]) -> Hash {
     Hash(blake3::hash(code).into())
 }
 
@@ -143,7 +94,6 @@ mod tests {
         let address = JoinAddress {
             addresses: addresses.into(),
             host: PeerId([1; 32]),
-            federation: Hash([2; 32]),
             code: [3; 12],
         };
         let text = address.to_string();

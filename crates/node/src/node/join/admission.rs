@@ -46,21 +46,6 @@ pub struct VolunteerOffer {
     pub balance: Amount,
 }
 
-/// The state of an application for a place.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub enum LineProgress {
-    /// The applicant has a seat.
-    Seated,
-    /// It waits at this position, from 1, for one of the host's places.
-    Waiting { position: u16, places: u16 },
-    /// The line has no room. The applicant may ask again.
-    Full,
-    /// The run has finished.
-    Finished,
-    /// The applicant is seated when the open round closes.
-    Next,
-}
-
 /// The state of an admission.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum AdmissionProgress {
@@ -127,9 +112,6 @@ pub enum AdmissionRefusal {
          printed that key, or ask for a new one"
     )]
     OtherKey,
-    /// The applicant's key was slashed.
-    #[error("this key was slashed; test this machine's hardware before you use a new --dir")]
-    Slashed,
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! The invitee asks its inviter to describe the federation, then requests admission. It trusts only
 //! the key and the genesis hash in the invitation. Once admitted it fetches the ledger; its node
-//! then starts normally and fetches the weights. A volunteer does the same with a join address.
+//! then starts normally and fetches the weights. A volunteer's `host_link` does the same.
 //!
 //! A key that has a seat joins in the same way, without an amendment. That is how a replacement key
 //! gets the genesis file, and how a node whose validators are all gone learns whom to trust.
@@ -12,9 +12,12 @@
 
 pub(super) mod address;
 pub(super) mod admission;
+pub(super) mod codes;
+mod final_model;
+pub(super) mod host_link;
+pub(super) mod host_messages;
 pub(super) mod invitation;
 pub(super) mod invitations;
-pub(super) mod line;
 pub(super) mod preflight;
 
 use std::path::{Path, PathBuf};
@@ -22,16 +25,16 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
-use address::JoinAddress;
-use admission::{AdmissionProgress, AdmissionRefusal, LineProgress, Welcome, only_seats};
+use admission::{AdmissionProgress, AdmissionRefusal, Welcome, only_seats};
 use borsh::BorshDeserialize;
+use host_messages::CodeRefusal;
 use invitation::Invitation;
 use neuroshard_base::address::NodeAddress;
-use neuroshard_base::crypto::{PeerId, SigningKey};
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::quorum::has_two_thirds;
-use neuroshard_protocol::{CertifiedLedger, Ledger, PlaceApplication, Rules, Validator};
+use neuroshard_protocol::{CertifiedLedger, Ledger, Rules, Validator};
 use neuroshard_train::train::StopSignal;
 use tokio::runtime::Runtime;
 
@@ -43,7 +46,7 @@ use super::runtime::{
 use super::status::unix_time;
 use super::store::Store;
 use super::{Error, NetworkOptions, validator_fingerprint};
-use crate::p2p::{BlobStore, Network, PeerAddress, RequestError, StartError};
+use crate::p2p::{BlobStore, FetchError, Network, PeerAddress, RequestError, StartError};
 
 /// A joining node and its connection to its inviter. Its port stays open until it is dropped.
 #[derive(Debug)]
@@ -186,6 +189,30 @@ pub enum JoinError {
          rerun this command"
     )]
     OtherAmendment,
+    /// A host rejects the code of a join address.
+    #[error(transparent)]
+    Code(#[from] CodeRefusal),
+    /// A node with another key answers at a join address.
+    #[error(
+        "the host now has another run, with another key, so this address no longer works; ask for \
+         a new address"
+    )]
+    OtherHost,
+    /// The node at a join address has another protocol version.
+    #[error("the host cannot be joined with this release, because {0}")]
+    OtherRelease(String),
+    /// The host has kept its key, and now has the federation with this hash. Its codes stay valid.
+    #[error("the host now has another run")]
+    OtherRun(Hash),
+    /// The host does not serve the final model at the moment.
+    #[error("the host is still saving the final model, or is sending it to others; try again")]
+    Busy,
+    /// The final model cannot be stored.
+    #[error("cannot download the final model")]
+    Download(#[from] FetchError),
+    /// A stop was requested.
+    #[error("stopped")]
+    Stopped,
     /// A file cannot be written.
     #[error(transparent)]
     Node(#[from] Error),
@@ -221,30 +248,11 @@ impl Invitee {
         })
     }
 
-    /// Opens the port of an applicant for a place.
-    pub fn start_volunteer(
-        dir: &Path,
-        key: Arc<SigningKey>,
-        address: &JoinAddress,
-        options: &NetworkOptions,
-    ) -> Result<Self, JoinError> {
-        let mut applicant = Self::start(dir, key, address.to_invitation(), address.host, options)?;
-        applicant.is_volunteer = true;
-        Ok(applicant)
-    }
-
     /// Gives up on an inviter that does not respond as soon as `stop` is requested.
     #[must_use]
     pub fn stopped_by(mut self, stop: &StopSignal) -> Self {
         self.stop = stop.clone();
         self
-    }
-
-    /// Asks for a place. Repeat this at the [`asking_interval`](line::asking_interval).
-    pub fn ask_for_place(&self) -> Result<LineProgress, JoinError> {
-        let application =
-            PlaceApplication::new(&self.key, self.invitation.federation, self.inviter.peer);
-        self.ask(&NodeRequest::Apply { code: self.invitation.id, application })
     }
 
     /// Requests a description of the federation. The caller must check the genesis file's hash
@@ -314,7 +322,7 @@ impl Invitee {
             book.merge(latest.contacts.clone(), |_| true)?;
             let members = self.ledger_sources(&latest, &book);
             let fetched = fetch_ledger(&self.network, &members, rules, &latest.last_validators, 0);
-            let is_seated = match self.runtime.block_on(fetched) {
+            let is_seated = match self.unless_stopped(fetched)? {
                 Ok(SyncedLedger { ledger, certified }) if ledger.members().contains_key(&id) => {
                     let is_signed_by = |set: &[Validator]| certified.verify(rules, set).is_ok();
                     let is_verified = is_signed_by(&known.members().validators());
@@ -375,14 +383,29 @@ impl Invitee {
         if self.is_volunteer { 1 } else { most }
     }
 
+    /// Runs `work` until it ends or a stop is requested.
+    fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Result<T, JoinError> {
+        let stopped = async {
+            while !self.stop.is_requested() {
+                tokio::time::sleep(STOP_INTERVAL).await;
+            }
+        };
+        self.runtime.block_on(async {
+            tokio::select! {
+                done = work => Ok(done),
+                () = stopped => Err(JoinError::Stopped),
+            }
+        })
+    }
+
     fn ask<T: BorshDeserialize>(&self, request: &NodeRequest) -> Result<T, JoinError> {
         let request = request.encode();
         let mut tries = 1;
         let response = loop {
             let response = self.network.ask(&self.inviter, &request, MAX_RESPONSE_BYTES);
-            match self.runtime.block_on(response) {
+            match self.unless_stopped(response)? {
                 Ok(response) => break response,
-                Err(source) if tries >= self.tries(MAX_TRIES) || self.stop.is_requested() => {
+                Err(source) if tries >= self.tries(MAX_TRIES) => {
                     let addresses = self.inviter.addresses.clone();
                     return Err(JoinError::Unreachable { addresses, source });
                 }
@@ -413,6 +436,8 @@ impl Drop for Invitee {
 }
 
 const PAUSE: Duration = Duration::from_secs(1);
+/// How soon a stop request is noticed.
+const STOP_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_TRIES: u32 = 6;
 /// An inviter could name any number of silent validators.
 const MAX_OTHER_SOURCES: usize = 4;

@@ -28,6 +28,7 @@ use std::time::{Duration, Instant};
 pub(super) use chain::state_sync::{SyncFailure, SyncedLedger, fetch_ledger};
 use event_loop::Node;
 pub use members::admission::invite;
+pub use members::hosting::HostRecord;
 use neuroshard_base::crypto::SigningKey;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::OuterSetup;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_base::crypto::SigningKey;
-use neuroshard_protocol::participant::{Inventory, Orders, Participant, Policy};
-use neuroshard_protocol::{Amendment, Ledger, PlaceApplication};
+use neuroshard_protocol::participant::{Inventory, Orders, Participant, Policy, Turns};
+use neuroshard_protocol::{Amendment, Ledger};
 
 use super::AutoBack;
 
@@ -56,11 +56,19 @@ impl Planner {
         self.inventory.policy.approved = approved;
     }
 
-    /// Sets who is next in line for a place, and how long a new volunteer may take to start.
-    pub fn set_applicants(&mut self, applicants: Vec<PlaceApplication>, download_time: Duration) {
-        let policy = &mut self.inventory.policy;
-        self.has_changed |= policy.applicants != applicants;
-        policy.applicants = applicants;
-        policy.download_time = download_time;
+    /// Changes a host's policy.
+    pub fn change_policy(&mut self, change: impl FnOnce(&mut Policy)) {
+        let before = self.inventory.policy.clone();
+        change(&mut self.inventory.policy);
+        self.has_changed |= self.inventory.policy != before;
+    }
+
+    /// How long each of this host's volunteers has had its place.
+    pub fn turns(&self) -> &Turns {
+        self.participant.turns()
+    }
+
+    pub fn restore_turns(&mut self, turns: Turns) {
+        self.participant.restore_turns(turns);
     }
 }

@@ -63,25 +63,6 @@ pub enum Standing {
     Removed,
 }
 
-/// A host's places and its line.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HostStatus {
-    /// The places in its grant.
-    pub places: u16,
-    /// Those with a volunteer, which may have left and not settled yet.
-    pub taken: usize,
-    /// The applicants that wait for one.
-    pub applicants: usize,
-}
-
-impl HostStatus {
-    pub(super) fn new(ledger: &Ledger, own: &Member, applicants: usize) -> Option<Self> {
-        let places = own.grant.places;
-        let taken = ledger.members().hosted_by(own.seat).count();
-        (places > 0 || applicants > 0).then_some(Self { places, taken, applicants })
-    }
-}
-
 /// The funds of a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FundsStatus {
@@ -212,7 +193,7 @@ impl ToleranceStatus {
 
 /// Whether a member's trainer runs, and may publish. The first round also waits for founders whose
 /// trainers have never announced themselves, and may be queued for a day.
-pub(super) fn is_training(ledger: &Ledger, member: &Member) -> bool {
+pub(crate) fn is_training(ledger: &Ledger, member: &Member) -> bool {
     let trainer = ledger.trainer(member.seat);
     let has_appeared = trainer.sequence > 0 || ledger.pending().get(member.seat).is_some();
     trainer.is_running

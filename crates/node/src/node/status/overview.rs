@@ -291,10 +291,7 @@ impl NodeStatus {
             Some(Fact::new("rejected", format!("in round {}", done.round)).detail(why))
         });
         facts.extend(rejected.map(|fact| fact.with_severity(Severity::Warning)));
-        if let Some(HostStatus { places, taken, applicants }) = self.hosting {
-            facts.push(Fact::new("places", format!("{taken} of {places} taken by volunteers")));
-            facts.push(Fact::new("applicants in line", applicants));
-        }
+        facts.extend(self.hosting.iter().flat_map(HostStatus::facts));
         if !self.is_volunteer() {
             facts.push(self.reachability());
         }

@@ -87,8 +87,8 @@ pub(crate) struct NodeView<'a> {
     pub has_trainer: bool,
     pub has_untrusted_ledger: bool,
     pub pool: Option<&'a PoolStatus>,
-    /// The length of its line of applicants.
-    pub applicants: usize,
+    /// A host's places, codes and line, which are computed only when they are written.
+    pub hosting: &'a dyn Fn() -> Option<HostStatus>,
 }
 
 impl Reporter {
@@ -311,7 +311,7 @@ impl Reporter {
             phase,
             has_trainer: view.has_trainer,
             pool: view.pool.cloned(),
-            hosting: own.and_then(|own| HostStatus::new(ledger, own, view.applicants)),
+            hosting: (view.hosting)(),
             has_untrusted_ledger: view.has_untrusted_ledger,
             failure: end.and_then(|end| end.as_ref().err()).map(|error| one_line(error)),
             height: ledger.height(),

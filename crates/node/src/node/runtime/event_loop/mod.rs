@@ -16,7 +16,7 @@ use super::chain::local_requests::LocalRequests;
 use super::chain::state_sync::StateSync;
 use super::ending::Ending;
 use super::members::admission::Admissions;
-use super::members::hosting::{Hosting, offer};
+use super::members::hosting::{HostView, Hosting, offer};
 use super::members::membership::Membership;
 use super::planner::Planner;
 use super::spool::TrainerLink;
@@ -27,7 +27,7 @@ use super::tasks::{Done, Tasks};
 use crate::node::request::{NodeRequest, encode};
 use crate::node::status::reporter::{NodeView, Reporter};
 use crate::node::{Error, PageServer};
-use crate::p2p::{IncomingRequest, Network};
+use crate::p2p::{IncomingRequest, IncomingWatch, Network};
 
 pub(super) struct Node {
     chain: Chain,
@@ -44,6 +44,7 @@ pub(super) struct Node {
     network: Arc<Network>,
     inbox: mpsc::Receiver<(PeerId, Vec<u8>)>,
     requests: mpsc::Receiver<IncomingRequest>,
+    watches: mpsc::Receiver<IncomingWatch>,
     tasks: Tasks,
     clock: Clock,
 }
@@ -58,7 +59,7 @@ impl Node {
         if let Some(page) = page {
             self.reporter.serve(page);
         }
-        let outcome = self.work(&stop).await;
+        let outcome = self.work(&stop).await.and_then(|()| self.hosting.save());
         self.write_status(Some(&outcome));
         self.tasks.abort_all();
         // Peers also detect an unannounced disconnect.
@@ -73,14 +74,15 @@ impl Node {
             let next = self.chain.next_timer().map_or(poll_at, |at| at.min(poll_at));
             let pause = next.saturating_sub(self.clock.now());
             tokio::select! {
-                Some((from, message)) = self.inbox.recv() => {
+                Some((from, message)) = self.inbox.recv() => if !self.membership.is_visitor(&from) {
                     self.chain.receive(from, &message, &mut self.reporter)?;
-                }
+                },
                 Some(ended) = self.tasks.join_next() => match ended {
                     Err(error) if error.is_cancelled() => {}
                     ended => self.take_done(ended??)?,
                 },
                 Some(request) = self.requests.recv() => self.respond(request)?,
+                Some(watch) = self.watches.recv() => self.take_watch(watch)?,
                 () = sleep(pause) => {}
             }
             if let Some(outcome) = self.ending.outcome(self.clock.now(), &self.chain) {
@@ -208,7 +210,8 @@ impl Node {
         let book = &mut self.membership.book;
         let is_member = ledger.members().contains_key(&from);
         let bytes = match NodeRequest::decode(&request) {
-            Some(NodeRequest::Ledger) if is_member => {
+            Some(NodeRequest::Ledger)
+                if is_member || self.hosting.take_ledger_turn(self.clock.now(), from) => {
                 self.sync.serve(self.clock.now(), &self.chain, from)?
             }
             Some(NodeRequest::Contacts) if is_member => Some(encode(&book.all())),
@@ -216,7 +219,7 @@ impl Node {
                 Some(encode(&(!is_member && ledger.height() > height)))
             }
             Some(NodeRequest::Welcome { invitation }) => {
-                let offer = self.hosting.find_code(invitation).then(|| {
+                let offer = self.hosting.may_see_run(from, invitation)?.then(|| {
                     let round_seconds = self.reporter.rounds.usual_seconds();
                     offer(ledger, from, round_seconds, self.storage.bundles.dataset_bytes(ledger))
                 });
@@ -224,9 +227,6 @@ impl Node {
             }
             Some(NodeRequest::Join { invitation, contact }) => {
                 Some(encode(&self.admissions.admit(ledger, book, from, invitation, contact)?))
-            }
-            Some(NodeRequest::Apply { code, application }) => {
-                Some(encode(&self.hosting.take_application(ledger, from, code, application)))
             }
             _ => None,
         };
@@ -237,17 +237,41 @@ impl Node {
         Ok(())
     }
 
+    /// Serves the request of an applicant for a place, or of a key that wants the final model.
+    fn take_watch(&mut self, watch: IncomingWatch) -> Result<(), Error> {
+        let ledger = self.chain.ledger();
+        self.hosting.take_watch(self.clock.now(), ledger, &mut self.planner, watch)?;
+        self.membership.set_visitors(ledger, self.hosting.visitors());
+        Ok(())
+    }
+
+    /// Follows a host's codes, its line and its visitors.
+    fn update_hosting(&mut self) -> Result<(), Error> {
+        let ledger = self.chain.ledger();
+        let view = HostView {
+            ledger,
+            connected: self.network.connected(),
+            round_seconds: self.reporter.rounds.usual_seconds(),
+            dataset_bytes: self.storage.bundles.dataset_bytes(ledger),
+        };
+        for key in self.hosting.update(self.clock.now(), &view, &mut self.planner)? {
+            self.planner.has_changed |= self.planner.inventory.failed_checks.remove(&key);
+        }
+        self.membership.set_visitors(ledger, self.hosting.visitors());
+        Ok(())
+    }
+
     /// Follows the members, the invitees and the applicants, at most once per second.
     fn update_members(&mut self) -> Result<(), Error> {
-        let Self { chain, planner, membership, admissions, reporter, tasks, .. } = self;
-        if !membership.begin_update() {
+        if !self.membership.begin_update() {
             return Ok(());
         }
+        self.update_hosting()?;
+        let Self { chain, planner, membership, admissions, reporter, tasks, .. } = self;
         let ledger = chain.ledger();
         membership.publish(ledger, reporter)?;
         membership.ask_for_contacts(ledger, tasks);
         membership.check_own_membership(ledger, tasks);
-        self.hosting.update_line(ledger, self.storage.bundles.dataset_bytes(ledger), planner);
         // A node that is behind needs the contacts of later members, and misjudges its invitations.
         if !chain.replica().is_current() {
             return Ok(());
@@ -292,7 +316,7 @@ impl Node {
             has_trainer: self.trainer.has_trainer,
             has_untrusted_ledger: self.sync.untrusted_at == Some(self.chain.ledger().height()),
             pool: self.trainer.pool.as_ref(),
-            applicants: self.hosting.applicants(),
+            hosting: &|| self.hosting.status(self.chain.ledger(), &self.planner),
         };
         self.reporter.write(&view, end);
     }

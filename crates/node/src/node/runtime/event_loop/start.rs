@@ -31,7 +31,8 @@ impl Node {
     /// Opens everything and starts the replica.
     pub async fn start(setup: NodeSetup) -> Result<Self, Error> {
         let (asked, requests) = mpsc::channel(WAITING_REQUESTS);
-        let config = Config { requests: Some(asked), ..setup.network_config() };
+        let (watched, watches) = mpsc::channel(WAITING_REQUESTS);
+        let config = Config { requests: Some(asked), watches: Some(watched), ..setup.network_config() };
         let NodeSetup { dir, genesis, key, report, .. } = &setup;
         let format = setup.outer.format().clone();
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
@@ -72,11 +73,12 @@ impl Node {
             storage: Storage::new(&setup, &own, sampler, spool.history(), &network, clock),
             trainer: TrainerLink::new(&setup, &own, sampler, spool.clone(), blobs, clock),
             membership: Membership::new(&setup, &own, book, network.clone(), clock),
-            hosting: Hosting::new(dir.clone(), &own, format, clock),
+            hosting: Hosting::open(dir, &own, format)?,
             ending: Ending::new(own.seat, report.clone()),
             network,
             inbox,
             requests,
+            watches,
             tasks: Tasks::new(),
             clock,
         };
@@ -89,9 +91,9 @@ impl Node {
     fn resume(mut self, log: &[Vec<u8>]) -> Result<Self, Error> {
         let ledger = self.chain.ledger();
         self.membership.publish(ledger, &mut self.reporter)?;
-        let dataset_bytes = self.storage.bundles.dataset_bytes(ledger);
-        self.hosting.update_line(ledger, dataset_bytes, &mut self.planner);
+        self.hosting.resume(ledger, &mut self.planner);
         self.reporter.recover_rounds(self.chain.replica());
+        self.update_hosting()?;
         self.chain.start(log, &mut self.reporter)?;
         Ok(self)
     }

@@ -1,6 +1,6 @@
 //! Tracks the ledger's members and their addresses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +28,8 @@ pub(crate) struct Membership {
     published: Option<MemberList>,
     /// Who may connect, and when each was last seen among the members.
     admitted: BTreeMap<PeerId, Duration>,
+    /// The keys without a seat that may connect, to fetch blobs.
+    visitors: BTreeSet<PeerId>,
     looked: Duration,
     asked: Duration,
     /// When a poorly connected node next checks its membership.
@@ -54,6 +56,7 @@ impl Membership {
             seat: own.seat,
             published: None,
             admitted: BTreeMap::new(),
+            visitors: BTreeSet::new(),
             looked: Duration::ZERO,
             asked: Duration::ZERO,
             next_check: Duration::ZERO,
@@ -79,6 +82,31 @@ impl Membership {
         self.book.retain(|id| self.admitted.contains_key(id) || is_invited(id))
     }
 
+    /// Lets these keys without a seat connect, instead of the previous ones.
+    pub fn set_visitors(&mut self, ledger: &Ledger, mut visitors: BTreeSet<PeerId>) {
+        visitors.retain(|key| !ledger.members().contains_key(key));
+        if visitors != self.visitors {
+            self.visitors = visitors;
+            self.admit_to_network(ledger);
+        }
+    }
+
+    /// Whether this key is connected only to fetch blobs.
+    pub fn is_visitor(&self, key: &PeerId) -> bool {
+        self.visitors.contains(key)
+    }
+
+    fn admit_to_network(&self, ledger: &Ledger) {
+        let keys = self.admitted.keys().chain(&self.visitors);
+        self.network.set_members(&Vec::from_iter(keys.map(|id| self.book.address(*id))));
+        for member in ledger.members().iter() {
+            self.network.set_guest(member.key, member.is_volunteer());
+        }
+        for visitor in &self.visitors {
+            self.network.set_guest(*visitor, true);
+        }
+    }
+
     /// Publishes the member list to the network and to commands, if it has changed.
     pub fn publish(&mut self, ledger: &Ledger, reporter: &mut Reporter) -> Result<(), Error> {
         self.sign_contact(ledger.rules().federation)?;
@@ -97,11 +125,7 @@ impl Membership {
                 && (&old.members, &old.invited) == (&list.members, &list.invited)
         });
         if !is_current || expired > 0 {
-            let address = |id: &PeerId| self.book.address(*id);
-            self.network.set_members(&self.admitted.keys().map(address).collect::<Vec<_>>());
-            for member in ledger.members().iter() {
-                self.network.set_guest(member.key, member.is_volunteer());
-            }
+            self.admit_to_network(ledger);
             list.write(&self.dir);
             let invitees = list.invited.iter().filter_map(|(id, name)| Some((*id, name.clone()?)));
             let members = list.members.iter().map(|member| (member.key, member.name.clone()));
@@ -139,6 +163,7 @@ impl Membership {
         let book = &self.book;
         let mut connected = self.network.connected();
         connected.retain(|id| ledger.members().by_key(id).is_none_or(|it| !it.is_volunteer()));
+        connected.retain(|id| !self.visitors.contains(id));
         let has_unknown_invitee = |id: &&PeerId| {
             let Some(member) = ledger.members().by_key(id) else { return false };
             let mut invitees =
