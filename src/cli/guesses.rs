@@ -155,7 +155,11 @@ const FLAGS: &[(&[&str], &str, &str)] = &[
     (&["train", "plan", "create"], "--data --dataset --input", "write the files without a flag"),
     (&["train", "plan", "create"], "--model --base", "use --from MODEL, or --size for a new model"),
     (&["invite"], "--public", "use --volunteer public"),
-    (&["invite"], "--volunteers --code", "use --volunteer NAME or --volunteer public, and --places N"),
+    (
+        &["invite"],
+        "--volunteers --code",
+        "use --volunteer NAME or --volunteer public, and --places N",
+    ),
     (TRAINING, "--preset", "use --size"),
     (TRAINING, "--output --output-dir --name -o", "use --out DIR"),
     (TRAINING, "--epochs", "use --tokens or --steps; `plan` tells how many epochs that is"),

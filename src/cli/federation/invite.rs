@@ -16,8 +16,10 @@ use super::{MEMBER_DIR, member_dir};
 use crate::cli::next::command_line;
 use crate::cli::output::{Stdout, print_to_stderr, printable};
 use crate::cli::{CommandStatus, Failure};
+use crate::job::federation::{
+    Changes, InvitationConfig, MemberChange, NodeDir, PUBLIC_CODE, PeerId,
+};
 use crate::job::{self, StopSignal};
-use crate::job::federation::{Changes, InvitationConfig, MemberChange, NodeDir, PUBLIC_CODE, PeerId};
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -108,10 +108,10 @@ pub mod status {
         IncidentKind, NextSize, PoolMachine, PoolStatus, TrainerIncident,
     };
     pub use neuroshard_node::node::{
-        AuditLogEntry, AuditsStatus, CodeStatus, ConvictionStatus, Fact, FundsStatus, HeldoutLoss, HostStatus,
-        KeptProof, LossDivergence, LossStatus, MarginStatus, MemberStatus, NodeHealth, NodePhase,
-        NodeProcess, NodeStatus, OpenAudit, OpenDispute, OwnContribution, OwnWork, ProposalStatus,
-        RestorePointStatus, RoundStatus, RoundWait, Severity, Standing, StartCommands,
-        ToleranceStatus, Topic, unix_time,
+        AuditLogEntry, AuditsStatus, CodeStatus, ConvictionStatus, Fact, FundsStatus, HeldoutLoss,
+        HostStatus, KeptProof, LossDivergence, LossStatus, MarginStatus, MemberStatus, NodeHealth,
+        NodePhase, NodeProcess, NodeStatus, OpenAudit, OpenDispute, OwnContribution, OwnWork,
+        ProposalStatus, RestorePointStatus, RoundStatus, RoundWait, Severity, Standing,
+        StartCommands, ToleranceStatus, Topic, unix_time,
     };
 }

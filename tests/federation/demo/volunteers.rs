@@ -59,7 +59,8 @@ fn volunteers_take_turns_return_after_sleep_and_are_paid_in_their_absence() {
 
     let mut second = federation.start_volunteer(2, &address, &[]);
     federation.wait_for_volunteer(2, "number 1 in line");
-    federation.wait("the line", |this| this.shows(0, |it| it.hosting.as_ref().unwrap().applicants == 1));
+    federation
+        .wait("the line", |this| this.shows(0, |it| it.hosting.as_ref().unwrap().applicants == 1));
     let log = federation.volunteer_log(2);
     let page = log.split_once("http://").unwrap().1.lines().next().unwrap();
     let mut stream = TcpStream::connect(page).unwrap();

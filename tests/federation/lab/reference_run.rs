@@ -147,7 +147,10 @@ impl Scenario {
     }
 
     fn hosting(&self) {
-        self.approve(BERN, &BERN.neuroshard(&["federation", "invite", "--volunteer=public", "--yes"]));
+        self.approve(
+            BERN,
+            &BERN.neuroshard(&["federation", "invite", "--volunteer=public", "--yes"]),
+        );
     }
 
     /// A volunteer trains until two of its updates have counted, and is then stopped by `signal`.

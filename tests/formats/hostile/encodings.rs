@@ -11,8 +11,8 @@ use neuroshard::job::{ChainError, verify_chain};
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::history::{History, ReplayInputs};
 use neuroshard_node::node::{
-    AdmissionProgress, AdmissionRefusal, ChainFile, NodeRequest, SignedContact,
-    VolunteerOffer, Welcome,
+    AdmissionProgress, AdmissionRefusal, ChainFile, NodeRequest, SignedContact, VolunteerOffer,
+    Welcome,
 };
 use neuroshard_protocol::{Amendment, Amount, BlobRef, Grant, Validator};
 

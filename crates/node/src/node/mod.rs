@@ -33,12 +33,12 @@ pub use directory::{KEY_FILE, check_directory, load_or_create_key};
 pub use error::Error;
 pub use fingerprint::validator_fingerprint;
 pub use join::address::{JoinAddress, JoinAddressError};
-pub use join::admission::{
-    AdmissionProgress, AdmissionRefusal, VolunteerOffer, Welcome,
-};
+pub use join::admission::{AdmissionProgress, AdmissionRefusal, VolunteerOffer, Welcome};
 pub use join::codes::{JoinCodes, PUBLIC_CODE};
 pub use join::host_link::HostLink;
-pub use join::host_messages::{CodeRefusal, HostPurpose, HostReply, HostRequest, LineProgress, Pause};
+pub use join::host_messages::{
+    CodeRefusal, HostPurpose, HostReply, HostRequest, LineProgress, Pause,
+};
 pub use join::invitation::{Invitation, InvitationError, InvitationTerms};
 pub use join::preflight::Readiness;
 pub use join::{Invitee, JoinError, TrustCheck, check_trusted_validators};
@@ -46,7 +46,9 @@ pub use local_request::{export_chain, read_ledger, require_running, submit_trans
 pub use member_list::{ListedMember, MemberList};
 pub use network_options::{BindAddress, BindAddressError, NetworkOptions};
 pub use request::NodeRequest;
-pub use runtime::{AutoBack, BLOBS, HostRecord, NodeSetup, Report, SPOOL, database, invite, run, vote_at_once};
+pub use runtime::{
+    AutoBack, BLOBS, HostRecord, NodeSetup, Report, SPOOL, database, invite, run, vote_at_once,
+};
 pub use status::audits::{
     AuditLogEntry, AuditsStatus, ConvictionStatus, KeptProof, OpenAudit, OpenDispute,
 };
@@ -54,9 +56,7 @@ pub use status::curves::HeldoutLoss;
 pub use status::health::{NodeHealth, NodeProcess};
 pub use status::hosting::{CodeStatus, HostStatus};
 pub use status::losses::{LossDivergence, LossStatus, RestorePointStatus};
-pub use status::members::{
-    FundsStatus, MarginStatus, MemberStatus, Standing, ToleranceStatus,
-};
+pub use status::members::{FundsStatus, MarginStatus, MemberStatus, Standing, ToleranceStatus};
 pub use status::overview::{Fact, Severity, StartCommands, Topic, round_amount};
 pub use status::page::{PageServer, WaitingPage};
 pub use status::{

@@ -8,7 +8,8 @@ use tokio::task::JoinSet;
 
 use super::blobs::BlobHandler;
 use super::endpoint::{
-    BLOB_PROTOCOL, IDENTIFY_PROTOCOL, MESSAGE_PROTOCOL, REQUEST_PROTOCOL, WATCH_PROTOCOL, protocol_name, shared_protocol_name,
+    BLOB_PROTOCOL, IDENTIFY_PROTOCOL, MESSAGE_PROTOCOL, REQUEST_PROTOCOL, WATCH_PROTOCOL,
+    protocol_name, shared_protocol_name,
 };
 use super::identify::NodeIdentity;
 use super::listener::{Listener, Source};

@@ -129,7 +129,11 @@ impl<'a> Applicant<'a> {
     }
 
     /// Describes the run, and returns it if this machine can take part.
-    fn check(&self, federation: Hash, welcome: Welcome) -> Result<Option<(Genesis, Welcome)>, Error> {
+    fn check(
+        &self,
+        federation: Hash,
+        welcome: Welcome,
+    ) -> Result<Option<(Genesis, Welcome)>, Error> {
         let Volunteer { config, observer, .. } = self.volunteer;
         let genesis = received_genesis(&welcome, federation, None)?;
         let costs = Costs::new(&genesis, &welcome)?;

@@ -68,8 +68,7 @@ impl FromStr for JoinAddress {
             let addresses =
                 addresses.split(',').map(|it| it.parse().ok()).collect::<Option<_>>()?;
             let bytes = BASE32_NOPAD.decode(token.to_uppercase().as_bytes()).ok()?;
-            let (host, code) =
-                borsh::from_slice(bytes.split_last_chunk::<4>()?.0).ok()?;
+            let (host, code) = borsh::from_slice(bytes.split_last_chunk::<4>()?.0).ok()?;
             let parsed = Self { addresses, host, code };
             (parsed.token() == token && NodeAddress::are_bounded(&parsed.addresses))
                 .then_some(parsed)
@@ -91,11 +90,8 @@ mod tests {
     fn an_address_round_trips_and_detects_truncation_and_typos() {
         let addresses =
             ["example.org:4919", "tcp://[2001:db8::7]:443"].map(|it| it.parse().unwrap());
-        let address = JoinAddress {
-            addresses: addresses.into(),
-            host: PeerId([1; 32]),
-            code: [3; 12],
-        };
+        let address =
+            JoinAddress { addresses: addresses.into(), host: PeerId([1; 32]), code: [3; 12] };
         let text = address.to_string();
         assert_eq!(text.parse(), Ok(address));
         for end in 0..text.len() {

@@ -30,8 +30,8 @@ use curves::HeldoutLoss;
 #[cfg(test)]
 use example::example;
 use health::NodeProcess;
-use losses::LossStatus;
 use hosting::HostStatus;
+use losses::LossStatus;
 use members::{FundsStatus, MemberStatus, Standing, ToleranceStatus};
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;

@@ -289,7 +289,6 @@ impl Reporter {
         self.audits.follow(ledger, self.seat, view.orders);
         let phase = if end.is_some() { NodePhase::Stopped } else { self.phase(view) };
         let rules = ledger.rules();
-        let own = ledger.members().by_key(&self.member);
         let state = view.inventory.states.keys().next_back().copied();
         let snapshot = view.orders.training.as_ref().map(|order| order.snapshot);
         let next_round = view.orders.first_incomplete(state.max(snapshot).unwrap_or(0));

@@ -104,7 +104,10 @@ impl World {
         for node in &mut self.nodes {
             let own = self.line.iter().filter(|it| it.applicant.host == node.index);
             let waiting = own.filter(|entry| entry.is_waiting);
-            let applicants = Vec::from_iter(waiting.map(|entry| (entry.application.clone(), neuroshard_protocol::CodeKind::Public)));
+            let applicants =
+                Vec::from_iter(waiting.map(|entry| {
+                    (entry.application.clone(), neuroshard_protocol::CodeKind::Public)
+                }));
             if node.inventory.policy.applicants != applicants {
                 node.change_inventory().policy.applicants = applicants;
             }

@@ -211,7 +211,8 @@ impl Node {
         let is_member = ledger.members().contains_key(&from);
         let bytes = match NodeRequest::decode(&request) {
             Some(NodeRequest::Ledger)
-                if is_member || self.hosting.take_ledger_turn(self.clock.now(), from) => {
+                if is_member || self.hosting.take_ledger_turn(self.clock.now(), from) =>
+            {
                 self.sync.serve(self.clock.now(), &self.chain, from)?
             }
             Some(NodeRequest::Contacts) if is_member => Some(encode(&book.all())),

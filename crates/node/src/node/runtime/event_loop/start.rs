@@ -32,7 +32,8 @@ impl Node {
     pub async fn start(setup: NodeSetup) -> Result<Self, Error> {
         let (asked, requests) = mpsc::channel(WAITING_REQUESTS);
         let (watched, watches) = mpsc::channel(WAITING_REQUESTS);
-        let config = Config { requests: Some(asked), watches: Some(watched), ..setup.network_config() };
+        let config =
+            Config { requests: Some(asked), watches: Some(watched), ..setup.network_config() };
         let NodeSetup { dir, genesis, key, report, .. } = &setup;
         let format = setup.outer.format().clone();
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
