@@ -40,6 +40,7 @@ pub(super) fn fetch(
     let bundles = missing.map(|id| fetch_index(port, id)).collect::<Result<Vec<_>, _>>()?;
     let files = bundles.iter().flat_map(Bundle::files).map(|file| file.blob);
     fetch_blobs(port, &Vec::from_iter(files.chain([snapshot])), progress)?;
+    history.write_volunteer_totals(ledger.volunteer_totals()).map_err(Error::from)?;
     add_to_history(port, &history, &bundles, round, snapshot).map_err(Error::from)?;
 
     let (mut store, known) = Store::load(&database(&port.dir), &Ledger::new(rules))?;

@@ -14,6 +14,7 @@ use super::Clock;
 use super::chain::Chain;
 use super::chain::local_requests::LocalRequests;
 use super::chain::state_sync::StateSync;
+use super::checking::Checking;
 use super::ending::Ending;
 use super::members::admission::Admissions;
 use super::members::hosting::{HostView, Hosting, offer};
@@ -39,6 +40,7 @@ pub(super) struct Node {
     membership: Membership,
     admissions: Admissions,
     hosting: Hosting,
+    checking: Checking,
     ending: Ending,
     reporter: Reporter,
     network: Arc<Network>,
@@ -112,6 +114,7 @@ impl Node {
         storage.collect_garbage(&planner.inventory, tasks);
         chain.poll_handover(&self.membership.book, tasks);
         trainer.search_purged(chain.ledger(), || storage.bundles.paths(), tasks);
+        planner.has_changed |= self.checking.poll(clock.now(), chain.ledger(), trainer.has_trainer);
         self.write_status(None);
         self.update_members()?;
         self.serve_commands()?;
@@ -130,7 +133,10 @@ impl Node {
         let ledger = chain.ledger();
         storage.recover(ledger, &mut planner.inventory)?;
         planner.inventory.batch_time = reporter.rounds.batch_time(ledger);
+        self.checking.observe(ledger, trainer.check.as_ref(), &mut planner.inventory);
         planner.step(now, ledger);
+        let transfer = self.checking.plan(now, chain, planner)?;
+        planner.orders.statements.extend(transfer);
         storage.follow_orders(ledger, &planner.orders, &mut planner.inventory, tasks)?;
         trainer.write(ledger, planner, storage.lost_blobs(), tasks);
         // Last, because a member that is a quorum by itself may commit a block at once.
@@ -256,7 +262,7 @@ impl Node {
             dataset_bytes: self.storage.bundles.dataset_bytes(ledger),
         };
         for key in self.hosting.update(self.clock.now(), &view, &mut self.planner)? {
-            self.planner.has_changed |= self.planner.inventory.failed_checks.remove(&key);
+            self.checking.readmit(&key, &mut self.planner)?;
         }
         self.membership.set_visitors(ledger, self.hosting.visitors());
         Ok(())
@@ -318,6 +324,7 @@ impl Node {
             has_untrusted_ledger: self.sync.untrusted_at == Some(self.chain.ledger().height()),
             pool: self.trainer.pool.as_ref(),
             hosting: &|| self.hosting.status(self.chain.ledger(), &self.planner),
+            checks: &|| self.checking.status(self.chain.ledger(), &self.planner),
         };
         self.reporter.write(&view, end);
     }
