@@ -8,6 +8,7 @@ mod events;
 mod example;
 mod from_ledger;
 pub(super) mod health;
+pub(super) mod hosting;
 mod log;
 pub(super) mod losses;
 pub(super) mod members;
@@ -31,8 +32,9 @@ use curves::HeldoutLoss;
 #[cfg(test)]
 use example::example;
 use health::NodeProcess;
+use hosting::HostStatus;
 use losses::LossStatus;
-use members::{FundsStatus, HostStatus, MemberStatus, Standing, ToleranceStatus};
+use members::{FundsStatus, MemberStatus, Standing, ToleranceStatus};
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
 use neuroshard_base::metrics::StepRecord;
