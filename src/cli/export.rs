@@ -19,6 +19,8 @@ use crate::job::{
 #[command(after_help = AFTER_HELP)]
 pub struct Args {
     /// A run, a checkpoint, a member's directory, a Hugging Face model or an adapter.
+    /// `volunteer` is the model that your volunteer trains.
+    #[arg(value_parser = super::volunteer_dir::path_or_volunteer())]
     model: PathBuf,
     /// The directory or file to create.
     out: PathBuf,

@@ -45,6 +45,7 @@ mod train;
 mod troubleshooting;
 mod values;
 mod verify;
+mod volunteer_dir;
 mod warnings;
 
 use std::error::Error;

@@ -3,14 +3,15 @@
 use std::path::PathBuf;
 
 use super::Failure;
+use super::volunteer_dir::path_or_volunteer;
 use crate::job::{Model, ModelOptions, RunConfig};
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct ModelArgs {
     /// A run, a checkpoint, a member's directory, a Hugging Face directory, or a name on the
     /// Hugging Face Hub such as OWNER/NAME[@REVISION]. An adapter works too, and BASE+ADAPTER
-    /// chooses its base model.
-    #[arg(value_name = "MODEL")]
+    /// chooses its base model. `volunteer` is the model that your volunteer trains.
+    #[arg(value_name = "MODEL", value_parser = path_or_volunteer())]
     model: PathBuf,
     #[command(flatten)]
     pub device: InferenceDeviceArgs,

@@ -16,11 +16,12 @@ use super::{MEMBER_DIR, node_report, pool, volunteer};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::values::{parse_size, positive};
+use crate::cli::volunteer_dir::path_or_volunteer;
 use crate::cli::{CommandStatus, Failure};
 use crate::config::RunConfig;
 use crate::job::StopSignal;
 use crate::job::federation::{
-    AnyInvitation, LocalMachine, MachineOptions, NodeAddress, NodeConfig, NodeDir, NodeEntry,
+    AnyInvitation, Condition, LocalMachine, MachineOptions, NodeAddress, NodeConfig, NodeDir, NodeEntry,
     NodeNetwork, TrainerConfig,
 };
 
@@ -30,23 +31,25 @@ use crate::job::federation::{
 Examples:
   neuroshard join invitation.txt
   neuroshard join invitation.txt --name basel --threads 4
+  neuroshard join ADDRESS --service --when 22-7,plugged-in
 
 The invitation decides what this machine becomes, and `join` first says whom you will trust:
   a member      with the file from `federation create` or `federation invite`
   a founder     with a genesis file that lists the key in --dir
   a volunteer   with the address that a host has published
   in a pool     with the file from `pool start`
-It needs no open port, and fails if nobody responds within a minute. Ctrl-C stops, and the same
-command continues.")]
+It needs no open port. Ctrl-C stops, and the same command continues. A volunteer waits for its host
+and follows it from run to run; the others fail if nobody responds within a minute.")]
 pub struct Args {
     /// The file with the invitation, or `-` for standard input. A volunteer can also pass the
-    /// host's address itself.
+    /// host's address itself, or nothing to continue with its last address and limits.
     #[arg(value_name = "INVITATION")]
-    invitation: PathBuf,
+    invitation: Option<PathBuf>,
     /// Where to keep the key and all downloads, or a pool's backups. Default: member, or member-2
-    /// if that is somebody else's; for a volunteer, a directory in runs/; in a pool, pool-backups.
-    #[arg(long, value_name = "DIR")]
-    dir: Option<PathBuf>,
+    /// if that is somebody else's; for a volunteer, neuroshard/volunteer in your data directory; in
+    /// a pool, pool-backups.
+    #[arg(long, value_name = "DIR", value_parser = path_or_volunteer())]
+    pub dir: Option<PathBuf>,
     /// The name that others see. Default: the start of the key; in a pool, the host name.
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
@@ -83,6 +86,18 @@ pub struct Args {
     /// A volunteer uses at most this many Mbit/s in each direction. Default: no limit.
     #[arg(long, value_name = "N", value_parser = positive, help_heading = LIMITS)]
     pub mbit: Option<f64>,
+    /// A volunteer pauses for the rest of a calendar month after this much traffic, such as 20GB,
+    /// in both directions together.
+    #[arg(long, value_name = "SIZE", value_parser = size, help_heading = LIMITS)]
+    pub monthly_data: Option<u64>,
+    /// A volunteer works only under these conditions, with commas between them: hours in local time
+    /// such as 22-7, idle, and plugged-in.
+    #[arg(long, value_name = "CONDITIONS", value_delimiter = ',', help_heading = LIMITS)]
+    pub when: Vec<Condition>,
+    /// Install the volunteer as a service of this user, which also starts after a reboot.
+    /// `neuroshard federation leave` removes it.
+    #[arg(long, conflicts_with = "cheat", help_heading = LIMITS)]
+    pub service: bool,
     /// Cheat, to test a federation.
     #[arg(long, value_name = "ATTACK", hide = true)]
     pub cheat: Option<MemberAttack>,
@@ -90,7 +105,11 @@ pub struct Args {
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let invitation = args.read_invitation()?;
+    let Some(argument) = &args.invitation else {
+        args.check_flags(&VOLUNTEER)?;
+        return volunteer::run(args, None, out);
+    };
+    let invitation = args.read_invitation(argument)?;
     let role = role(&invitation);
     args.check_flags(&role)?;
     let dir = args.dir.as_ref().map_or_else(|| invitation.default_dir(MEMBER_DIR), NodeDir::new);
@@ -98,7 +117,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match invitation {
         AnyInvitation::Member(text) => join_member(args, NodeEntry::Invitation(text), &dir, out),
         AnyInvitation::Founder(file) => join_member(args, NodeEntry::Genesis(file), &dir, out),
-        AnyInvitation::Volunteer(address) => volunteer::run(args, &address, dir, out),
+        AnyInvitation::Volunteer(address) => volunteer::run(args, Some(address), out),
         AnyInvitation::Pool(invitation) => join_pool(args, invitation, dir.path(), out),
     }
 }
@@ -111,6 +130,15 @@ struct JoinRole {
     /// The flags that apply, besides --dir and --threads.
     flags: &'static str,
 }
+
+const VOLUNTEER: JoinRole = JoinRole {
+    name: "a volunteer",
+    trust: "\
+* You trust the host with what you train on, also in its later runs, and with your pay.
+* You have no vote. The members see your address and your updates, but not your key or your files.
+* This machine runs no code of theirs, and stays within the limits that you set.",
+    flags: "--memory --disk --mbit --monthly-data --when --service --cheat",
+};
 
 fn role(invitation: &AnyInvitation) -> JoinRole {
     match invitation {
@@ -130,14 +158,7 @@ fn role(invitation: &AnyInvitation) -> JoinRole {
 * Other members see your address and your updates, but not your key or your files.",
             flags: "--set --advertise --no-start --continue --cheat",
         },
-        AnyInvitation::Volunteer(_) => JoinRole {
-            name: "a volunteer",
-            trust: "\
-* You trust the host with what you train on and with your pay. You have no vote.
-* The members see your address and your updates, but not your key or your files.
-* This machine runs no code of theirs, and stays within --threads, --memory, --disk and --mbit.",
-            flags: "--memory --disk --mbit --cheat",
-        },
+        AnyInvitation::Volunteer(_) => VOLUNTEER,
         AnyInvitation::Pool(_) => JoinRole {
             name: "a machine of a pool",
             trust: "\
@@ -247,6 +268,9 @@ impl Args {
             self.memory.map(|_| "--memory"),
             self.disk.map(|_| "--disk"),
             self.mbit.map(|_| "--mbit"),
+            self.monthly_data.map(|_| "--monthly-data"),
+            self.when.first().map(|_| "--when"),
+            self.service.then_some("--service"),
             self.cheat.map(|_| "--cheat"),
         ];
         let applies = |flag: &&str| role.flags.split(' ').any(|own| own == *flag);
@@ -258,8 +282,8 @@ impl Args {
         }
     }
 
-    fn read_invitation(&self) -> Result<AnyInvitation, Failure> {
-        let word = self.invitation.to_string_lossy();
+    fn read_invitation(&self, argument: &Path) -> Result<AnyInvitation, Failure> {
+        let word = argument.to_string_lossy();
         if AnyInvitation::is_secret(&word) {
             return Err(
                 "pass a file with the invitation, or `-` for standard input, because `ps` \
@@ -270,14 +294,14 @@ impl Args {
         if let Ok(address) = word.parse() {
             return Ok(AnyInvitation::Volunteer(address));
         }
-        let file = Some(self.invitation.as_path()).filter(|_| word != "-");
-        let bytes = read_beginning(file).map_err(|error| self.unreadable(&error))?;
+        let file = Some(argument).filter(|_| word != "-");
+        let bytes = read_beginning(file).map_err(|error| self.unreadable(argument, &error))?;
         Ok(AnyInvitation::recognize(&String::from_utf8_lossy(&bytes), file)?)
     }
 
-    fn unreadable(&self, error: &io::Error) -> String {
+    fn unreadable(&self, argument: &Path, error: &io::Error) -> String {
         // An error must not quote what may be a mistyped secret.
-        if self.invitation.iter().any(|part| part.len() > MAX_NAME_BYTES) {
+        if argument.iter().any(|part| part.len() > MAX_NAME_BYTES) {
             return "the argument is neither a file nor a volunteer's complete address (HOST:PORT/ \
                 and 128 characters); name the file with the invitation"
                 .into();
@@ -286,7 +310,7 @@ impl Args {
         let mut text = format!(
             "{}: {error}; name the file with the invitation, which a member writes with \
              `neuroshard federation invite`",
-            self.invitation.display()
+            argument.display()
         );
         if dir.has_genesis() {
             let dir = quote(dir.path());

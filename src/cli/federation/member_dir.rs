@@ -1,10 +1,17 @@
 //! The member's directory on the command line, where it is optional and defaults to ./member.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::MEMBER_DIR;
-use crate::cli::Failure;
+use crate::cli::{Failure, volunteer_dir};
 use crate::job::federation::NodeDir;
+
+/// The `given` directory, or ./member, or the user's volunteer if only that exists.
+pub fn given_or_default(given: Option<&Path>) -> PathBuf {
+    let member = Path::new(MEMBER_DIR);
+    let volunteer = || volunteer_dir::default_dir().filter(|dir| !member.exists() && dir.exists());
+    given.map(Path::to_owned).or_else(volunteer).unwrap_or_else(|| member.to_owned())
+}
 
 /// Opens a member's directory, which must exist.
 pub fn open(dir: &Path) -> Result<NodeDir, Failure> {

@@ -27,6 +27,7 @@ mod tolerance;
 mod train;
 mod train_report;
 mod volunteer;
+mod volunteer_report;
 
 use std::path::Path;
 
@@ -81,7 +82,11 @@ pub enum MemberCommand {
     Propose(Box<steer::ProposeArgs>),
     /// List the open proposals, or vote for one.
     Vote(steer::VoteArgs),
-    /// Leave the federation. This cannot be undone.
+    /// Pause a volunteer.
+    Pause(volunteer::PauseArgs),
+    /// Let a paused volunteer continue.
+    Resume(volunteer::PauseArgs),
+    /// Leave the federation, or stop volunteering.
     Leave(steer::LeaveArgs),
 }
 
@@ -107,6 +112,8 @@ pub fn run(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure>
         Command::Federation(MemberCommand::Propose(args)) => steer::propose(&args, out),
         Command::Federation(MemberCommand::Vote(args)) => steer::vote(&args, out),
         Command::Federation(MemberCommand::Leave(args)) => steer::leave(&args, out),
+        Command::Federation(MemberCommand::Pause(args)) => volunteer::pause(&args, out),
+        Command::Federation(MemberCommand::Resume(args)) => volunteer::resume(&args, out),
         Command::Join(args) => join::run(&args, out),
         Command::Federation(MemberCommand::Create(args)) => create::run(&args, out),
         Command::Federation(MemberCommand::Start(args)) => start::run(&args, None, out),

@@ -24,7 +24,7 @@ pub struct Args {
     address: SocketAddr,
     /// The directory with your account's key. Completions are charged to what this account has
     /// transferred to the server.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = crate::cli::volunteer_dir::path_or_volunteer())]
     key: Option<PathBuf>,
     /// Let web pages from this origin, such as http://localhost:5173, use the proxy (CORS). Can be
     /// repeated.

@@ -8,14 +8,14 @@ use neuroshard_diloco::history::History;
 use neuroshard_node::pool::{MachineId, PoolRecords};
 use serde_json::json;
 
-use super::{genesis, node_status};
+use super::{genesis, node_status, volunteer_report};
 use crate::cli::next::next_commands;
 use crate::cli::output::Stdout;
 use crate::cli::status::{StatusView, pool_view};
 use crate::cli::{CommandStatus, Failure};
 use crate::job::PathKind;
 use crate::job::federation::status::{NodeHealth, unix_time};
-use crate::job::federation::{InvitationSummary, NodeDir, read_genesis};
+use crate::job::federation::{InvitationSummary, NodeDir, VolunteerDir, read_genesis};
 
 pub fn view(path: &Path, kind: PathKind) -> Result<StatusView, Failure> {
     match kind {
@@ -34,12 +34,18 @@ pub fn view(path: &Path, kind: PathKind) -> Result<StatusView, Failure> {
             });
             Ok(StatusView::new(json, move |out| genesis::show(&genesis, out)))
         }
-        _ => member_view(path),
+        _ => match VolunteerDir::open(path) {
+            Some(dir) => Ok(volunteer_report::view(&dir)),
+            None => member_view(path),
+        },
     }
 }
 
 /// A member in one line.
 pub fn member_summary(dir: &Path) -> Result<String, Failure> {
+    if let Some(dir) = VolunteerDir::open(dir) {
+        return Ok(volunteer_report::summary(&dir));
+    }
     let status = NodeDir::new(dir).status()?;
     let health = match status.health(unix_time()) {
         NodeHealth::Healthy => "healthy",

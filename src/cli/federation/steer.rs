@@ -10,10 +10,11 @@ use super::tolerance::{ConsentArgs, change_lines, titled_lines};
 use super::{MEMBER_DIR, member_dir};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
+use crate::cli::volunteer_dir::path_or_volunteer;
 use crate::cli::{CommandStatus, Failure};
 use crate::job::StopSignal;
 use crate::job::federation::{
-    Agenda, Ballot, Changes, MemberChange, NodeDir, OpenProposal, ToleranceChange, VoteOutcome,
+    Agenda, Ballot, Changes, MemberChange, NodeDir, OpenProposal, ToleranceChange, VolunteerDir, VoteOutcome,
     Withdrawal,
 };
 
@@ -104,11 +105,13 @@ Examples:
   neuroshard federation leave
 
 Keep your member running until it stops by itself, so that its last work can be audited. Its deposit
-is then paid out. To take a break instead, just stop the member.")]
+is then paid out. This cannot be undone; to take a break instead, just stop the member.
+
+A volunteer stops at once, and its service is removed. It keeps its key, its pay and the model.")]
 pub struct LeaveArgs {
-    /// Your member's directory.
-    #[arg(value_name = "DIR", default_value = MEMBER_DIR)]
-    dir: PathBuf,
+    /// Your member's directory. Default: member, or else your volunteer's.
+    #[arg(value_name = "DIR", value_parser = path_or_volunteer())]
+    dir: Option<PathBuf>,
     #[command(flatten)]
     consent: ConsentArgs,
 }
@@ -165,7 +168,11 @@ pub fn vote(args: &VoteArgs, out: &mut Stdout) -> Result<CommandStatus, Failure>
 
 /// Runs `federation leave`.
 pub fn leave(args: &LeaveArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    cast(member_dir::open(&args.dir)?.draft_leave()?, &[], &args.consent, out)?;
+    let dir = member_dir::given_or_default(args.dir.as_deref());
+    if let Some(dir) = VolunteerDir::open(&dir) {
+        return super::volunteer::leave(&dir, out);
+    }
+    cast(member_dir::open(&dir)?.draft_leave()?, &[], &args.consent, out)?;
     out.line(
         "this member has asked to leave, and the validators' nodes accept that automatically. Keep \
          its node and trainer running until they stop, so that its last spans can be audited. Then \

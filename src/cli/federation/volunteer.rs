@@ -1,175 +1,278 @@
-//! `neuroshard join` with the address of a host of volunteers.
+//! A volunteer's commands: `join` with a host's address, `status`, and `federation pause`, `resume`
+//! and `leave`.
 
 use std::io::{self, IsTerminal};
-use std::mem::discriminant;
 use std::num::NonZeroU64;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
 
-use indicatif::{ProgressBar, ProgressStyle};
-use neuroshard_base::plot::format_si;
+use neuroshard_base::shell::quote;
 use neuroshard_kernels::backend::malloc;
 use neuroshard_node::node::{JoinAddress, KEY_FILE};
-use neuroshard_train::parallel::available_bytes;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 #[cfg(target_os = "linux")]
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::join::Args;
-use super::node_report::print_readiness;
-use super::node_status::log_line;
-use crate::cli::output::{Stdout, printable};
-use crate::cli::{CommandStatus, FAILED, Failure};
+use super::volunteer_report::{Printer, model_commands};
+use crate::cli::next::{command_line, next_commands};
+use crate::cli::output::Stdout;
+use crate::cli::volunteer_dir::{self, path_or_volunteer};
+use crate::cli::{CommandStatus, Failure};
 use crate::job::StopSignal;
 use crate::job::federation::{
-    Activity, Costs, NodeDir, ResourceLimits, VolunteerConfig, VolunteerEvent, volunteer,
+    Limits, Service, ServiceStart, VolunteerConfig, VolunteerDir, volunteer,
 };
 
-/// Volunteers in `dir`, until the run has finished or a stop is requested.
+/// Arguments of `federation pause` and `federation resume`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  neuroshard federation pause
+  neuroshard federation resume
+
+A paused volunteer gives up its place, and uses neither the processor nor the network. It stays
+paused after a restart.")]
+pub struct PauseArgs {
+    /// The volunteer's directory, if you have passed --dir to `join`.
+    #[arg(value_name = "DIR", value_parser = path_or_volunteer())]
+    dir: Option<PathBuf>,
+}
+
+/// Volunteers until it is told to stop. Without an `address`, it continues as it last ran.
 pub fn run(
     args: &Args,
-    address: &JoinAddress,
-    dir: NodeDir,
+    address: Option<JoinAddress>,
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
+    let dir = VolunteerDir::new(given_or_default(args.dir.as_deref())?);
+    let (address, limits) = match address {
+        Some(address) => (address, Limits::default()),
+        None => dir.settings().ok_or(NO_ADDRESS)?,
+    };
+    let limits = with_flags(limits, args)?;
+    let config = VolunteerConfig { dir, address, limits, attack: args.cheat };
+    let key = config.dir.path().join(KEY_FILE);
+    out.line(format_args!("key     {}: it owns your pay; back it up", key.display()))?;
+    if args.service {
+        return install(&config, out);
+    }
+    confine(&config.limits).map_err(|error| format!("cannot set this process's limits: {error}"))?;
+    let printer = Mutex::new(Printer::new(config.dir.path(), io::stderr().is_terminal()));
+    volunteer(&config, &StopSignal::with_signal_handlers()?, move |event| {
+        printer.lock().unwrap_or_else(PoisonError::into_inner).print(&event);
+    })?;
+    if config.dir.has_model() {
+        // A closed terminal is no failure.
+        _ = next_commands(out, &model_commands(config.dir.path()));
+    }
+    Ok(CommandStatus::Done)
+}
+
+fn with_flags(saved: Limits, args: &Args) -> Result<Limits, Failure> {
     for (flag, bytes) in [("--memory", args.memory), ("--disk", args.disk)] {
         if bytes.is_some_and(|bytes| bytes < MIN_BYTES) {
             return Err(format!("{flag}: a volunteer needs at least 128MiB").into());
         }
     }
-    let free = available_bytes().unwrap_or(u64::MAX);
-    let limits = ResourceLimits {
-        threads: args.threads.map_or(0, usize::from),
-        memory_bytes: args.memory.unwrap_or(free).min(free),
-        disk_bytes: args.disk,
-        bytes_per_second: args
-            .mbit
-            .and_then(|mbit| NonZeroU64::new((mbit * PAYLOAD_BYTES_PER_MBIT).ceil() as u64)),
+    if args.monthly_data == Some(0) {
+        return Err("--monthly-data: a volunteer needs some; for no limit, leave it out".into());
+    }
+    let rate = |mbit: f64| NonZeroU64::new((mbit * PAYLOAD_BYTES_PER_MBIT).round().max(1.0) as u64);
+    Ok(Limits {
+        threads: args.threads.or(saved.threads),
+        memory_bytes: args.memory.or(saved.memory_bytes),
+        disk_bytes: args.disk.or(saved.disk_bytes),
+        bytes_per_second: args.mbit.and_then(rate).or(saved.bytes_per_second),
+        monthly_bytes: args.monthly_data.or(saved.monthly_bytes),
+        when: if args.when.is_empty() { saved.when } else { args.when.clone() },
+    })
+}
+
+/// The flags that set `limits`.
+pub(super) fn flags(limits: &Limits) -> Vec<String> {
+    let size = |bytes: u64| {
+        let units = [(1 << 30, "GiB"), (1_000_000_000, "GB"), (1 << 20, "MiB"), (1_000_000, "MB")];
+        let unit = units.into_iter().find(|(scale, _)| bytes.is_multiple_of(*scale));
+        let (scale, name) = unit.unwrap_or((1, "B"));
+        format!("{}{name}", bytes / scale)
     };
-    let nice = if args.threads.is_some() { 0 } else { NICE };
-    confine(limits.threads, nice, limits.memory_bytes)
-        .map_err(|error| format!("cannot set this process's limits: {error}"))?;
-    out.line(format_args!(
-        "key     {}: it owns your pay; back it up",
-        dir.path().join(KEY_FILE).display()
-    ))?;
-    let config = VolunteerConfig { dir, address: address.clone(), limits, attack: args.cheat };
-    let printer = Mutex::new(Printer {
-        bar: io::stderr().is_terminal().then(ProgressBar::no_length),
-        logged: None,
-    });
-    volunteer(&config, &StopSignal::with_signal_handlers()?, move |event| {
-        printer.lock().unwrap_or_else(PoisonError::into_inner).print(&event);
-    })?;
+    let when = Vec::from_iter(limits.when.iter().map(ToString::to_string)).join(",");
+    let mbit = limits.bytes_per_second.map(|rate| rate.get() as f64 / PAYLOAD_BYTES_PER_MBIT);
+    let flags = [
+        limits.threads.map(|threads| format!("--threads={threads}")),
+        limits.memory_bytes.map(|bytes| format!("--memory={}", size(bytes))),
+        limits.disk_bytes.map(|bytes| format!("--disk={}", size(bytes))),
+        mbit.map(|mbit| format!("--mbit={mbit}")),
+        limits.monthly_bytes.map(|bytes| format!("--monthly-data={}", size(bytes))),
+        (!when.is_empty()).then(|| format!("--when={when}")),
+    ];
+    flags.into_iter().flatten().collect()
+}
+
+/// Hands the volunteer to the user's service manager. The service has all settings in its command,
+/// so that it needs nothing in the directory but the key.
+fn install(config: &VolunteerConfig, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let VolunteerConfig { dir, address, limits, .. } = config;
+    dir.stop()?;
+    drop(dir.claim()?);
+    dir.save_settings(address, limits)?;
+    let service = Service::new(dir.path()).ok_or("--service needs a home directory; set $HOME")?;
+    let text = |path: PathBuf| {
+        let text = path.into_os_string().into_string();
+        text.map_err(|path| format!("--service: {} is not valid UTF-8", path.display()))
+    };
+    let mut command = vec![text(std::env::current_exe()?)?, "join".into(), address.to_string()];
+    command.push(format!("--dir={}", text(dir.path().canonicalize()?)?));
+    command.extend(flags(limits));
+    let start = match service.install(&command)? {
+        ServiceStart::AtBoot => "it runs now, and after every boot",
+        ServiceStart::AtLogin => "it runs now, and whenever you are logged in",
+    };
+    out.line(format_args!("service {}: {start}", service.file().display()))?;
+    let name = volunteer_dir::name(dir.path());
+    let mut next = vec![
+        ("see what it does", command_line(["status", &name])),
+        ("take a break", command_line(["federation", "pause", &name])),
+        ("remove the service", command_line(["federation", "leave", &name])),
+    ];
+    next.extend(model_commands(dir.path()));
+    next_commands(out, &next)?;
     Ok(CommandStatus::Done)
 }
 
-/// Has the kernel confine this thread, and those that it starts, to `cores` cores (0: all), a
-/// `nice` value, and `memory_bytes` of private writable memory for the whole process.
-fn confine(cores: usize, nice: i32, memory_bytes: u64) -> std::io::Result<()> {
-    // Elsewhere, only the number of compute threads is limited.
-    #[cfg(not(target_os = "linux"))]
-    let _ = cores;
-    #[cfg(target_os = "linux")]
-    if cores > 0 {
-        let allowed = sched_getaffinity(None)?;
-        let cpus = (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu));
-        // Several such processes should not all choose the same cores.
-        let first = (std::process::id() % allowed.count()) as usize;
-        let mut chosen = CpuSet::new();
-        cpus.cycle().skip(first).take(cores.min(CpuSet::MAX_CPU)).for_each(|cpu| chosen.set(cpu));
-        sched_setaffinity(None, &chosen)?;
-    }
-    rustix::process::nice(nice)?;
-    let data = getrlimit(Resource::Data);
-    let current = Some(memory_bytes.min(data.current.unwrap_or(u64::MAX)));
-    setrlimit(Resource::Data, Rlimit { current, ..data })?;
-    malloc::exit_on_abort("error: aborted, probably at the limit of --memory\n", FAILED.into());
-    Ok(())
+/// Runs `federation pause`.
+pub fn pause(args: &PauseArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let dir = args.open()?;
+    dir.pause()?;
+    let resume = command_line(["federation", "resume", &volunteer_dir::name(dir.path())]);
+    out.line(format_args!("paused, also after a restart, until you run\n  {resume}"))?;
+    Ok(CommandStatus::Done)
 }
 
-/// Keeps one live line on a terminal. Elsewhere it logs changes of state, and progress at times.
-struct Printer {
-    bar: Option<ProgressBar>,
-    logged: Option<(Activity, Instant)>,
+/// Runs `federation resume`.
+pub fn resume(args: &PauseArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let dir = args.open()?;
+    dir.resume()?;
+    if dir.is_running() {
+        out.line("resumed")?;
+    } else {
+        out.line(format_args!("resumed, but it is not running; run\n  {}", start_command(&dir)))?;
+    }
+    Ok(CommandStatus::Done)
 }
 
-impl Printer {
-    fn print(&mut self, event: &VolunteerEvent<'_>) {
-        // A closed terminal must not stop the volunteer.
-        let print = || _ = print_event(event, &mut Stdout::new());
-        match (event, &self.bar) {
-            (VolunteerEvent::Doing(activity), Some(bar)) => draw(bar, activity),
-            (VolunteerEvent::Doing(activity), None) if self.is_news(activity) => {
-                self.logged = Some((Activity::clone(activity), Instant::now()));
-                print();
-            }
-            (VolunteerEvent::Doing(_), None) => {}
-            (_, Some(bar)) => bar.suspend(print),
-            (_, None) => print(),
-        }
+/// Runs `federation leave` for a volunteer.
+pub fn leave(dir: &VolunteerDir, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    if let Some(service) = Service::new(dir.path()).filter(Service::is_installed) {
+        service.remove()?;
+        out.line(format_args!("removed the service {}", service.file().display()))?;
     }
+    dir.stop()?;
+    dir.resume()?;
+    out.line(format_args!(
+        "this volunteer has stopped. {} keeps its model, and the key that owns its pay",
+        dir.path().display()
+    ))?;
+    let mut next = vec![("volunteer again", start_command(dir))];
+    next.extend(model_commands(dir.path()).into_iter().filter(|_| dir.has_model()));
+    next_commands(out, &next)?;
+    Ok(CommandStatus::Done)
+}
 
-    fn is_news(&self, activity: &Activity) -> bool {
-        self.logged.as_ref().is_none_or(|(last, at)| {
-            let is_progress = discriminant(last) == discriminant(activity)
-                && !matches!(last, Activity::Waiting(_));
-            last != activity && (!is_progress || at.elapsed() >= LOG_INTERVAL)
+/// The command that continues the volunteer in `dir`.
+pub(super) fn start_command(dir: &VolunteerDir) -> String {
+    match volunteer_dir::is_default(dir.path()) {
+        true => command_line(["join"]),
+        false => command_line(["join", "--dir", &dir.path().to_string_lossy()]),
+    }
+}
+
+impl PauseArgs {
+    fn open(&self) -> Result<VolunteerDir, Failure> {
+        let path = given_or_default(self.dir.as_deref())?;
+        VolunteerDir::open(&path).ok_or_else(|| {
+            format!(
+                "{} has no volunteer; name the --dir of its `join`. An invited member pauses with \
+                 Ctrl-C, and continues with `neuroshard federation start`",
+                quote(&path)
+            )
+            .into()
         })
     }
 }
 
-fn draw(bar: &ProgressBar, activity: &Activity) {
-    let mut template = "{wide_msg}";
-    if let Activity::Downloading { bytes, total_bytes } = activity {
-        template = "{msg} {wide_bar}";
-        bar.set_length(*total_bytes);
-        bar.set_position(*bytes);
-    }
-    if let Ok(style) = ProgressStyle::with_template(template) {
-        bar.set_style(style);
-    }
-    bar.set_message(printable(&activity.to_string()).replace('\n', " "));
+fn given_or_default(dir: Option<&Path>) -> Result<PathBuf, Failure> {
+    let dir = dir.map(Path::to_owned).or_else(volunteer_dir::default_dir);
+    Ok(dir.ok_or("you have no home directory; set $HOME, or name a directory")?)
 }
 
-fn print_event(event: &VolunteerEvent<'_>, out: &mut Stdout) -> Result<(), Failure> {
-    match event {
-        VolunteerEvent::Page(address) => out.line(format_args!("page    http://{address}"))?,
-        VolunteerEvent::Described(costs) => print_costs(costs, out)?,
-        VolunteerEvent::Checked(checks) => print_readiness(checks, out)?,
-        VolunteerEvent::Doing(activity) => log_line(&activity.to_string()),
-        VolunteerEvent::Notice(text) => log_line(text),
+/// Has the kernel confine this thread, and those that it starts, to the limits.
+fn confine(limits: &Limits) -> io::Result<()> {
+    match limits.threads {
+        // Elsewhere, only the number of compute threads is limited.
+        #[cfg(target_os = "linux")]
+        Some(cores) => {
+            let allowed = sched_getaffinity(None)?;
+            let cpus = (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu));
+            // Several such processes should not all choose the same cores.
+            let first = (std::process::id() % allowed.count()) as usize;
+            let mut chosen = CpuSet::new();
+            cpus.cycle().skip(first).take(cores.into()).for_each(|cpu| chosen.set(cpu));
+            sched_setaffinity(None, &chosen)?;
+        }
+        #[cfg(not(target_os = "linux"))]
+        Some(_) => {}
+        None => _ = rustix::process::nice(NICE)?,
+    }
+    // If memory runs out, Linux should end this process before any of the owner's.
+    _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+    if let Some(bytes) = limits.memory_bytes {
+        let data = getrlimit(Resource::Data);
+        let current = bytes.saturating_add(STACKS_BYTES).min(data.current.unwrap_or(u64::MAX));
+        setrlimit(Resource::Data, Rlimit { current: Some(current), ..data })?;
+        malloc::exit_on_abort("error: aborted, probably at the limit of --memory\n", CRASHED);
     }
     Ok(())
 }
 
-fn print_costs(costs: &Costs, out: &mut Stdout) -> Result<(), Failure> {
-    let Costs { name, plan, offer, .. } = costs;
-    let parameters = format_si(plan.dims.parameters() as f64, "");
-    let format_bytes = |bytes: u64| format_si(bytes as f64, "B");
-    let steps = offer.inner_steps;
-    out.line(format_args!("run     {name}: {parameters} parameters, rounds of {steps} steps"))?;
-    out.line(format_args!("pay     {} NEURO for each update that counts", offer.pay))?;
-    if offer.balance.0 > 0 {
-        out.line(format_args!("paid    this key has {} NEURO to spend", offer.balance))?;
-    }
-    let memory = format_bytes(costs.device_bytes.saturating_add(costs.host_bytes));
-    out.line(format_args!(
-        "needs   {memory} of memory, {} of disk",
-        format_bytes(costs.disk_bytes)
-    ))?;
-    let hourly = costs.round_bytes.saturating_mul(3_600_000).checked_div(offer.round_ms);
-    out.line(format_args!(
-        "traffic {} at first, then up to {} each way per round{}",
-        format_bytes(costs.download_bytes),
-        format_bytes(costs.round_bytes),
-        hourly.map(|bytes| format!(" ({} per hour)", format_bytes(bytes))).unwrap_or_default()
-    ))
-}
-
+const NO_ADDRESS: &str = "name the file with your invitation, or the address that a host has \
+    published for volunteers. Only a volunteer that has run before needs neither";
 const MIN_BYTES: u64 = 128 << 20;
+/// The kernel's limit also counts the stacks of threads, which are mostly never touched.
+const STACKS_BYTES: u64 = 128 << 20;
+/// The exit code after which, unlike after an error, a service manager starts it again.
+const CRASHED: i32 = 70;
 /// How much a volunteer that may use all cores lowers its priority.
 const NICE: i32 = 10;
 /// A tenth is left for packet headers and acknowledgements.
 const PAYLOAD_BYTES_PER_MBIT: f64 = 0.9e6 / 8.0;
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Join {
+        #[command(flatten)]
+        args: Args,
+    }
+
+    fn limits(saved: Limits, flags: &[String]) -> Limits {
+        let words = std::iter::once("join").chain(flags.iter().map(String::as_str));
+        with_flags(saved, &Join::parse_from(words).args).unwrap()
+    }
+
+    #[test]
+    fn a_service_gets_the_same_limits_and_a_flag_replaces_only_its_own() {
+        let given = "--threads=3 --memory=1.5GiB --disk=1234567890B --mbit=0.7 \
+                     --monthly-data=20GB --when=22-7,idle --when=plugged-in";
+        let first = limits(Limits::default(), &Vec::from_iter(given.split(' ').map(String::from)));
+        assert_eq!((flags(&first).len(), first.when.len()), (6, 3));
+        assert_eq!(limits(Limits::default(), &flags(&first)), first);
+        let changed = limits(first.clone(), &["--threads=1".into()]);
+        assert_eq!(changed, Limits { threads: Some(1), ..first });
+    }
+}

@@ -8,21 +8,23 @@ use neuroshard_data::Manifest;
 use serde_json::json;
 
 use super::{StatusView, run};
-use crate::cli::Failure;
+use crate::cli::{Failure, volunteer_dir};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::job::{PathKind, RunStatus, list_directory};
 
-pub fn view(dir: &Path) -> StatusView {
+/// Also lists the directory of a `volunteer`, if that exists.
+pub fn view(dir: &Path, volunteer: Option<PathBuf>) -> StatusView {
     let mut rows = Vec::new();
     let mut entries = Vec::new();
-    for (path, kind) in list_directory(dir) {
+    let volunteer = volunteer.filter(|dir| dir.exists()).map(|dir| (dir, PathKind::Member));
+    for (path, kind) in list_directory(dir).into_iter().chain(volunteer) {
         // One unreadable entry must not hide the others.
         let summary = summary(&path, kind)
             .unwrap_or_else(|error| format!("{kind}: {}", one_line(error.as_ref())));
         let path = path.strip_prefix(".").unwrap_or(&path).to_owned();
         entries.push(json!({ "kind": kind, "path": path.to_string_lossy(), "summary": summary }));
-        rows.push((path, summary));
+        rows.push((volunteer_dir::name(&path).into(), summary));
     }
     StatusView::new(json!({ "entries": entries }), move |out| print(&rows, out))
 }

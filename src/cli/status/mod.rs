@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use super::next::next_commands;
 use super::output::Stdout;
+use super::volunteer_dir::{self, path_or_volunteer};
 use super::{CommandStatus, Failure, federation, keep_verdict};
 use crate::job::{PathKind, RunStatus, pool_directory, read_inclusion_proof};
 
@@ -19,8 +20,9 @@ use crate::job::{PathKind, RunStatus, pool_directory, read_inclusion_proof};
 #[command(after_help = AFTER_HELP)]
 pub struct Args {
     /// A run, checkpoint, model (also by its name on the Hub), dataset, member's directory, pool,
-    /// genesis file or invitation, or a directory of those. Default: the current directory.
-    #[arg(value_name = "PATH")]
+    /// genesis file or invitation, or a directory of those. Default: the current directory, and
+    /// `volunteer`, which names your volunteer's.
+    #[arg(value_name = "PATH", value_parser = path_or_volunteer())]
     paths: Vec<PathBuf>,
     /// Plot the runs and members instead: as a page of charts, or as a picture of the loss. An
     /// existing file is overwritten.
@@ -75,7 +77,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut views = args.paths.iter().map(|path| read(path)).collect::<Result<Vec<_>, _>>()?;
     if views.is_empty() {
         let here = Path::new(".");
-        views.push(labelled(listing::view(here), here, PathKind::Runs));
+        views.push(labelled(listing::view(here, volunteer_dir::default_dir()), here, PathKind::Runs));
     }
     let mut statuses = views.iter().map(|view| view.status);
     let status = statuses.find(|it| *it != CommandStatus::Done).unwrap_or(CommandStatus::Done);
@@ -105,7 +107,7 @@ fn read(path: &Path) -> Result<StatusView, Failure> {
         PathKind::HuggingFaceModel | PathKind::Adapter => model::hugging_face_view(path)?,
         PathKind::Dataset => dataset_view(path)?,
         PathKind::InclusionProof => inclusion_proof_view(path)?,
-        PathKind::Runs | PathKind::Demo => listing::view(path),
+        PathKind::Runs | PathKind::Demo => listing::view(path, None),
         PathKind::Member
         | PathKind::Archive
         | PathKind::Pool

@@ -100,12 +100,56 @@ pub enum FederationError {
     /// This machine has failed these checks for a volunteer.
     #[error("this machine cannot volunteer for this run: {}; see above", .0.join(", "))]
     CannotVolunteer(Vec<&'static str>),
-    /// A volunteer trusts its host with its key's seat, so it must not use another member's.
-    #[error("{0} is not the directory of a volunteer of this host; name a new or an empty --dir")]
+    /// A volunteer deletes what it cannot use, so it must not take a directory with other contents.
+    #[error(
+        "{0} has files that are not a volunteer's; name a new or an empty --dir. To restore a \
+         volunteer, put only the backup of its `key` into an empty one"
+    )]
     NotAVolunteer(PathBuf),
+    /// A volunteer trusts its host with its key's seat, so that must not be an invited member's.
+    #[error("the key in {0} is that of an invited member; volunteer with a new --dir")]
+    InvitedKey(PathBuf),
+    /// The host has revoked a volunteer's personal code.
+    #[error("the host has revoked this volunteer's address; ask it for a new one")]
+    Revoked,
+    /// A volunteer cannot read what its host says about the run, for this reason.
+    #[error("this release cannot take part in the host's run; install the host's: {0}")]
+    UnusableRun(String),
     /// A volunteer's directory has nearly reached its limit.
-    #[error("the directory has reached {0}, close to its limit; raise --disk, and start again")]
+    #[error("the directory has reached {0}, close to --disk or to half of its disk's room")]
     DiskLimit(String),
+    /// A volunteer's node or trainer has panicked.
+    #[error("the node or the trainer has crashed")]
+    Panicked,
+    /// This process runs the volunteer in this directory.
+    #[error(
+        "a volunteer already runs in {0}, as {1}; `neuroshard status {dir}` shows it, and \
+         `neuroshard federation leave {dir}` stops it",
+        dir = quote(.0)
+    )]
+    AlreadyVolunteering(PathBuf, String),
+    /// The volunteer in this directory was asked to stop, and has not.
+    #[error("the volunteer in {0} is still busy, and stops as soon as it can; try again")]
+    StillVolunteering(PathBuf),
+    /// A volunteer's key file has no key.
+    #[error(
+        "{0} is damaged, and has been left as it is; restore it from your backup. Without one, \
+         name a new --dir: that gets a new key, without the old pay"
+    )]
+    DamagedKey(PathBuf),
+    /// The user's service manager does not start a volunteer.
+    #[error(
+        "{file} is written, but `{command}` has failed: {why}. Try again in a session of your own, \
+         not under su or sudo, or run the volunteer without --service"
+    )]
+    Service {
+        /// The service's definition.
+        file: PathBuf,
+        /// The command that should have started it.
+        command: String,
+        /// Its error message.
+        why: String,
+    },
     /// The node has failed, is not running, or has rejected a transaction.
     #[error(transparent)]
     Node(Box<node::Error>),

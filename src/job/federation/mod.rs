@@ -53,6 +53,7 @@ pub use neuroshard_data::{LeftOut, PrepareProgress, PrepareStage};
 pub use neuroshard_diloco::genesis::GenesisMember;
 pub use neuroshard_diloco::member::{MemberEnding, RoundReport, TrainerRole, TrainingEvent};
 pub use neuroshard_node::node::{AutoBack, BindAddress, Readiness};
+pub use neuroshard_node::p2p::TrafficMeter;
 pub use neuroshard_protocol::{
     ATOMS_PER_NEURO, Action, Amount, AuditFinding, BlobRef, DisputeId, Grant, MemberChange,
     Offence, Seat, SpanId, WorkResult,
@@ -72,7 +73,7 @@ pub(crate) use verification::{
     TrustedFederation, check_regular_files, verify_record,
 };
 pub(crate) use volunteer::{
-    Activity, Costs, ResourceLimits, VolunteerConfig, VolunteerEvent, volunteer,
+    Activity, Condition, Costs, Limits, Service, ServiceStart, VolunteerConfig, VolunteerDir, VolunteerEvent, ask_for_balance, volunteer,
 };
 
 /// The errors within a [`FederationError`], and those of parsing an argument.

@@ -34,6 +34,9 @@ pub struct NetworkOptions {
     /// The limit on stored updates, snapshots and datasets. It is not remembered.
     #[serde(skip)]
     pub max_store_bytes: Option<u64>,
+    /// Counts all traffic.
+    #[serde(skip)]
+    pub meter: Option<p2p::TrafficMeter>,
 }
 
 /// A local `[ADDRESS:]PORT`. Absent parts have defaults.
@@ -113,6 +116,7 @@ impl NetworkOptions {
             upload_bytes_per_second: self.bytes_per_second,
             download_bytes_per_second: self.bytes_per_second,
             max_store_bytes: self.max_store_bytes.unwrap_or(defaults.max_store_bytes),
+            meter: self.meter.clone(),
             ..defaults
         }
     }

@@ -8,7 +8,7 @@ use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::Hash;
 use tokio::sync::mpsc;
 
-use super::{IncomingRequest, RelayPass};
+use super::{IncomingRequest, RelayPass, TrafficMeter};
 
 /// How a node takes part in the network.
 #[derive(Clone, Debug)]
@@ -38,6 +38,8 @@ pub struct Config {
     pub upload_bytes_per_second: Option<NonZeroU64>,
     /// The total download rate limit, if any.
     pub download_bytes_per_second: Option<NonZeroU64>,
+    /// Counts all traffic, if somebody needs that.
+    pub meter: Option<TrafficMeter>,
     /// Receives requests from other nodes, including non-members. `None` rejects all requests.
     pub requests: Option<mpsc::Sender<IncomingRequest>>,
 }
@@ -59,6 +61,7 @@ impl Config {
             max_store_bytes: 1 << 50,
             upload_bytes_per_second: None,
             download_bytes_per_second: None,
+            meter: None,
             requests: None,
         }
     }

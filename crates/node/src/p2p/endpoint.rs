@@ -17,7 +17,7 @@ use tokio_rustls::rustls::{self, sign};
 
 use super::congestion::BbrFactory;
 use super::relay::{PreferDirect, RelayTransport};
-use super::{Config, StartError, lock};
+use super::{Config, StartError, TrafficMeter, lock};
 
 /// Names of the protocols in [`protocol_name`].
 pub(super) const MESSAGE_PROTOCOL: &str = "messages";
@@ -58,12 +58,18 @@ impl CloseReason {
 pub(super) struct Gate {
     members: Arc<Mutex<BTreeSet<EndpointId>>>,
     requests: Arc<[u8]>,
+    meter: Option<TrafficMeter>,
 }
 
 impl Gate {
     /// No members. `requests` is the name of the protocol that is open to everybody.
     pub(super) fn new(requests: &[u8]) -> Self {
-        Self { members: Arc::default(), requests: requests.into() }
+        Self { members: Arc::default(), requests: requests.into(), meter: None }
+    }
+
+    /// Also shows every connection to `meter`.
+    pub(super) fn metered(self, meter: Option<TrafficMeter>) -> Self {
+        Self { meter, ..self }
     }
 
     /// Admits only these nodes from now on. Open connections stay.
@@ -91,6 +97,9 @@ impl EndpointHooks for Gate {
     }
 
     async fn after_handshake<'a>(&'a self, connection: &'a Connection) -> AfterHandshakeOutcome {
+        if let Some(meter) = &self.meter {
+            meter.watch(connection);
+        }
         let CloseReason { code, text } = CloseReason::NOT_A_MEMBER;
         match self.is_open_to(&connection.remote_id(), connection.alpn()) {
             true => AfterHandshakeOutcome::Accept,

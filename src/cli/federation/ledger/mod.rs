@@ -4,6 +4,7 @@ mod history;
 mod payment;
 mod show;
 mod spans;
+mod volunteer;
 
 use std::path::{Path, PathBuf};
 

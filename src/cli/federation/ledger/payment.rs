@@ -12,13 +12,14 @@ use neuroshard_protocol::{Amount, Ledger, Payload, Recipient, Seat, Transaction}
 use super::{Names, NodeDir, member_dir, print_committed, signing_key};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
+use crate::cli::volunteer_dir::path_or_volunteer;
 use crate::cli::{CommandStatus, Failure};
 
 /// The signing key and the node to submit to.
 #[derive(Debug, clap::Args)]
 pub struct SigningArgs {
     /// Your member's directory. The member must be running, unless you use --sign.
-    #[arg(value_name = "DIR")]
+    #[arg(value_name = "DIR", value_parser = path_or_volunteer())]
     dir: PathBuf,
     /// Sign with the key in this directory or file, instead of the one in DIR.
     #[arg(long, value_name = "PATH", help_heading = "Advanced")]
@@ -83,7 +84,7 @@ Examples:
 Pay the seller first, with `ledger transfer`. Whoever has the API key can spend that payment.")]
 pub struct CustomerKeyArgs {
     /// The directory with your account's key.
-    #[arg(value_name = "DIR")]
+    #[arg(value_name = "DIR", value_parser = path_or_volunteer())]
     dir: PathBuf,
     /// The seller that you have paid: a public key, or a member's name.
     #[arg(value_name = "SELLER")]

@@ -7,10 +7,11 @@ use neuroshard_node::node;
 use neuroshard_protocol::{Amount, Conviction, Grant, Ledger, Member};
 use serde_json::json;
 
-use super::{Names, member_dir, spans};
-use crate::cli::federation::MEMBER_DIR;
+use super::{Names, member_dir, spans, volunteer};
 use crate::cli::output::Stdout;
+use crate::cli::volunteer_dir::path_or_volunteer;
 use crate::cli::{CommandStatus, Failure};
+use crate::job::federation::VolunteerDir;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -18,23 +19,29 @@ Examples:
   neuroshard ledger show
   neuroshard ledger show member --json
 
-Your balance is what you can spend. Pay goes into a member's deposit first.")]
+Your balance is what you can spend. Pay goes into a member's deposit first. A volunteer
+without a place has no current ledger, and asks its host for its balance.")]
 pub struct Args {
-    /// Your member's directory. The member may be running.
-    #[arg(value_name = "DIR", default_value = MEMBER_DIR)]
-    dir: PathBuf,
+    /// Your member's directory. It may be running. Default: member, or else your volunteer's.
+    #[arg(value_name = "DIR", value_parser = path_or_volunteer())]
+    dir: Option<PathBuf>,
     /// Print everything as JSON.
     #[arg(long)]
     json: bool,
 }
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let dir = member_dir::open(&args.dir)?;
-    let ledger = node::read_ledger(&args.dir)?;
+    let path = member_dir::given_or_default(args.dir.as_deref());
+    // Without a place, a volunteer's copy of the ledger is out of date.
+    if let Some(dir) = VolunteerDir::open(&path).filter(|dir| !dir.is_seated()) {
+        return volunteer::show_balance(&dir, args.json, out);
+    }
+    let dir = member_dir::open(&path)?;
+    let ledger = node::read_ledger(&path)?;
     // The users of a shared directory can read the ledger, but not the key.
     let own_key = dir.signing_key().ok().map(|key| key.public_key());
     // The genesis file also names the founders that have left.
-    let names = Names::read(&args.dir).with_genesis(&dir.genesis()?);
+    let names = Names::read(&path).with_genesis(&dir.genesis()?);
     if args.json {
         out.json(&as_json(&ledger, &names, own_key))?;
         return Ok(CommandStatus::Done);

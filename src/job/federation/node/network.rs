@@ -9,6 +9,7 @@ use std::path::Path;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::Hash;
 use neuroshard_node::node::{BindAddress, NetworkOptions, NodeStatus, PageServer};
+use neuroshard_node::p2p::TrafficMeter;
 
 use crate::job::Error;
 use crate::job::federation::node_dir::NodeDir;
@@ -31,6 +32,8 @@ pub struct NodeNetwork {
     /// The most bytes of updates, snapshots and datasets to download and keep. Later starts do not
     /// remember it.
     pub max_store_bytes: Option<u64>,
+    /// Counts the bytes that the node sends and receives.
+    pub meter: Option<TrafficMeter>,
 }
 
 /// Where a node serves its dashboard.
@@ -50,6 +53,7 @@ impl NodeNetwork {
         options.relay = self.relay.or(options.relay);
         options.bytes_per_second = self.bytes_per_second;
         options.max_store_bytes = self.max_store_bytes;
+        options.meter = self.meter.clone();
         if !self.advertise.is_empty() {
             options.advertise = self.advertise.clone();
         }

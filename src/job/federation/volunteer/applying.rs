@@ -1,178 +1,314 @@
-//! From a join address to a seat and its ledger.
+//! A volunteer without a place: it learns about the run, waits in line, and collects the model.
 
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
+use neuroshard_base::files::ScratchDir;
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
 use neuroshard_node::node::{
-    self, Invitee, JoinError, LineProgress, Readiness, TrustCheck, WaitingPage, Welcome,
-    asking_interval,
+    self, BindAddress, HostLink, HostReply, JoinAddress, JoinError, LineProgress, NetworkOptions,
+    Readiness, Welcome,
 };
+use neuroshard_protocol::{Amount, Rules};
+use neuroshard_train::train::StopSignal;
 
-use super::{Activity, Costs, Volunteer, VolunteerEvent};
+use super::costs::{Checks, Device};
+use super::presence::{POLL_PERIOD, about_duration};
+use super::{Backoff, Costs, Volunteer, VolunteerDir, VolunteerEvent};
 use crate::job::Error;
 use crate::job::federation::error::FederationError;
-use crate::job::federation::member::sleep;
 use crate::job::federation::node::received_genesis;
 
-pub(super) struct Applicant<'a> {
-    volunteer: &'a Volunteer<'a>,
-    page: Option<WaitingPage>,
-    /// Whether the stored ledger has a seat for this key, which may then owe a move in a dispute.
-    had_seat: bool,
-    /// The run, once this machine has been checked for it.
-    run: Option<(Genesis, Welcome)>,
+/// A host's run at one size of its model.
+pub(super) struct Run {
+    pub genesis: Genesis,
+    pub costs: Costs,
+    pub has_gpu: bool,
+    federation: Hash,
+    welcome: Welcome,
+    /// The results of the trial steps, once this machine has passed them.
+    trial: Option<Checks>,
+    /// The checks that it has last been reported to fail.
+    failed: Option<Vec<&'static str>>,
 }
 
-enum Step {
-    Seated,
-    Finished,
-    Wait(String, Duration),
+/// A link to the host, and the signal that ends its calls.
+struct Host {
+    link: HostLink,
+    stop: StopSignal,
 }
 
-impl<'a> Applicant<'a> {
-    /// Starts the local page, on another port if the volunteer's is taken.
-    pub fn new(volunteer: &'a mut Volunteer<'_>, is_first: bool) -> Result<Self, Error> {
-        let any_port = SocketAddr::new(volunteer.page.ip(), 0);
-        let page =
-            WaitingPage::start(volunteer.page).or_else(|_| WaitingPage::start(any_port)).ok();
-        if let Some(page) =
-            page.as_ref().filter(|page| is_first || page.address() != volunteer.page)
-        {
-            volunteer.page = page.address();
-            (volunteer.observer)(VolunteerEvent::Page(page.address()));
+impl Volunteer<'_> {
+    /// Contacts the host, waits for a place, and works. Returns when anything has changed that
+    /// calls for a new look at the limits, the machine or the run.
+    pub(super) fn visit(&mut self) -> Result<(), Error> {
+        self.presence.open_page();
+        if self.run.is_none() && self.silence.is_new() {
+            self.presence.show_waiting("contacting the host");
         }
-        let dir = &volunteer.config.dir;
-        let key = dir.signing_key()?.public_key();
-        let had_seat = is_first && dir.has_genesis() && dir.ledger()?.members().contains_key(&key);
-        Ok(Self { volunteer, page, had_seat, run: None })
+        let mut host = self.connect()?;
+        let reply = self.call(&mut host, HostLink::ask)?;
+        let mut run = self.describe(&mut host, &reply)?;
+        self.silence = Backoff::default();
+        let outcome = match self.wait_for_place(&mut host, &mut run, reply) {
+            Ok(true) => self.take_place(host, &run),
+            waited => {
+                host.link.leave_line();
+                waited.map(drop)
+            }
+        };
+        self.run = Some(run);
+        outcome
     }
 
-    /// Returns whether the node can start: `false` after a stop request or the end of the run.
-    pub fn wait_for_place(mut self) -> Result<bool, Error> {
-        let volunteer = self.volunteer;
-        // Commands take whoever holds this lock for a running node, and wait for its answer.
-        drop(node::access::claim(volunteer.config.dir.path())?);
-        self.show("contacting the host".into());
-        let mut deadline =
-            (!volunteer.config.dir.has_genesis()).then(|| Instant::now() + FIRST_CONTACT);
-        while !volunteer.stop.is_requested() {
-            volunteer.check_disk()?;
-            let step = match self.step() {
-                Err(Error::Federation(FederationError::Join(error))) => match *error {
-                    // The other validators can serve a seated volunteer.
-                    _ if self.had_seat => Step::Seated,
-                    JoinError::NoLedger => Step::Wait("fetching the ledger".into(), RETRY_INTERVAL),
-                    JoinError::Unreachable { .. }
-                        if deadline.is_none_or(|it| Instant::now() < it) =>
-                    {
-                        Step::Wait(format!("retrying: {}", one_line(&*error)), RETRY_INTERVAL)
-                    }
-                    error => return Err(error.into()),
-                },
-                step => step?,
-            };
-            if self.run.is_some() {
-                deadline = None;
+    fn connect(&self) -> Result<Host, Error> {
+        let dir = self.config.dir.node();
+        let options = self.network().resolve(dir.path())?;
+        let key = Arc::new(dir.signing_key()?);
+        let stop = StopSignal::new();
+        let link = HostLink::new(dir.path(), key, self.config.address.clone(), options, &stop);
+        Ok(Host { link, stop })
+    }
+
+    fn call<T: Send>(
+        &mut self,
+        host: &mut Host,
+        call: impl FnOnce(&mut HostLink) -> Result<T, JoinError> + Send,
+    ) -> Result<T, JoinError> {
+        self.presence.supervise(&host.stop, || call(&mut host.link), || None)
+    }
+
+    /// The run of `reply`, with the host's latest offer. Prepares the directory for it.
+    fn describe(&mut self, host: &mut Host, reply: &HostReply) -> Result<Run, Error> {
+        let federation = reply.federation;
+        let welcome = self.call(host, |link| link.welcome(federation))?;
+        let unusable = |error: Error| FederationError::UnusableRun(one_line(&error));
+        let genesis = received_genesis(&welcome, federation, None).map_err(unusable)?;
+        let costs = Costs::new(&genesis, &welcome, reply).map_err(unusable)?;
+        self.prepare_directory(federation)?;
+        self.presence.set_run(&costs.name);
+        self.presence.set_balance(reply.balance);
+        let known = self.run.take().filter(|run| run.is_that_of(reply));
+        if let Some(known) = known {
+            return Ok(Run { costs, welcome, ..known });
+        }
+        self.config.dir.save_settings(&self.config.address, &self.config.limits)?;
+        self.presence.report(VolunteerEvent::Described(&costs));
+        Ok(Run { genesis, costs, has_gpu: false, federation, welcome, trial: None, failed: None })
+    }
+
+    /// Removes the files of any other run than `federation`.
+    fn prepare_directory(&mut self, federation: Hash) -> Result<(), Error> {
+        let dir = &self.config.dir;
+        if !dir.node().has_genesis() {
+            // What is there may be from a run whose deletion was interrupted.
+            return dir.clear_cache();
+        }
+        let Ok(stored) = dir.node().genesis().map(|genesis| genesis.hash()) else {
+            self.clear_cache("the genesis file is damaged, or of another release");
+            return Ok(());
+        };
+        // A genesis file can be damaged so that it describes a run that never was.
+        let had_run = |status: node::NodeStatus| status.federation == stored;
+        if stored != federation && dir.node().status().ok().is_none_or(had_run) {
+            self.presence.notify("the host has another run now, and this volunteer follows it");
+            if let Some(previous) = dir.retire_run()? {
+                let news = "the last run's model is kept until the next change of runs";
+                self.presence.report(VolunteerEvent::Model(news, &previous));
             }
-            match step {
-                Step::Seated => return Ok(!volunteer.stop.is_requested()),
-                Step::Finished => {
-                    volunteer.notify("the run has finished");
-                    break;
+        } else if stored != federation {
+            self.clear_cache("the genesis file is damaged");
+        }
+        Ok(())
+    }
+
+    /// Returns whether it is seated.
+    fn wait_for_place(
+        &mut self,
+        host: &mut Host,
+        run: &mut Run,
+        mut reply: HostReply,
+    ) -> Result<bool, Error> {
+        let mut checked_at: Option<Instant> = None;
+        let mut has_model = false;
+        let mut is_connected = true;
+        while self.presence.may_continue() && run.is_that_of(&reply) {
+            let is_finished = reply.progress == LineProgress::Finished;
+            let is_stale = checked_at.is_none_or(|time| time.elapsed() >= CHECK_INTERVAL);
+            match reply.progress {
+                LineProgress::Revoked => return Err(FederationError::Revoked.into()),
+                LineProgress::Finished if !has_model => self.collect_model(host, run)?,
+                LineProgress::Finished => {}
+                _ if is_stale && !self.wait_for_machine(host, run)? => return Ok(false),
+                LineProgress::Seated => return Ok(true),
+                _ => checked_at = checked_at.filter(|_| !is_stale).or(Some(Instant::now())),
+            }
+            has_model = is_finished;
+            if is_connected {
+                self.show_reply(&reply);
+            }
+            match self.call(host, |link| link.wait_in_line(run.federation, POLL_PERIOD)) {
+                Ok(None) => {}
+                Ok(Some(news)) => {
+                    reply = news;
+                    is_connected = true;
                 }
-                Step::Wait(why, time) => {
-                    self.show(why);
-                    sleep(time, volunteer.stop);
+                // The link reconnects by itself, and the host keeps the position.
+                Err(JoinError::Unreachable { .. }) => {
+                    is_connected = false;
+                    self.presence.show_waiting(HOST_IS_AWAY);
                 }
+                Err(error) => return Err(error.into()),
             }
         }
         Ok(false)
     }
 
-    /// Asks the host once. The port closes in between, because a relay has few links for strangers.
-    fn step(&mut self) -> Result<Step, Error> {
-        let config = self.volunteer.config;
-        let dir = config.dir.path();
-        let options = self.volunteer.network().resolve(dir)?;
-        let host = Invitee::start_volunteer(
-            dir,
-            Arc::new(config.dir.signing_key()?),
-            &config.address,
-            &options,
-        )?;
-        if self.run.is_none() {
-            self.run = self.check(host.ask_for_welcome()?)?;
-        }
-        let Some((genesis, welcome)) = &self.run else {
-            return Ok(Step::Wait("this machine will be checked again".into(), RECHECK_INTERVAL));
+    fn show_reply(&mut self, reply: &HostReply) {
+        self.presence.set_balance(reply.balance);
+        let mut text = match reply.progress {
+            LineProgress::Outside if reply.pause.is_none() => "applying for a place".to_owned(),
+            LineProgress::Finished => FINISHED.to_owned(),
+            _ => reply.to_string(),
         };
-        Ok(match host.ask_for_place()? {
-            LineProgress::Finished => Step::Finished,
-            LineProgress::Next => Step::Wait(
-                "admitted; waiting for the open round to close".into(),
-                asking_interval(1),
-            ),
-            LineProgress::Full => Step::Wait("the line is full".into(), asking_interval(u16::MAX)),
-            LineProgress::Waiting { position, places } => {
-                let plural = if places == 1 { "" } else { "s" };
-                Step::Wait(
-                    format!("number {position} in line for {places} place{plural}"),
-                    asking_interval(position),
-                )
-            }
-            LineProgress::Seated => {
-                let _lock = node::access::claim(dir)?;
-                let format = UpdateFormat::new(genesis)?;
-                let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
-                host.fetch_ledger(
-                    genesis,
-                    &rules,
-                    welcome,
-                    TrustCheck { expected: None, show: &|_, _| () },
-                )?;
-                config.dir.set_genesis(genesis)?;
-                Step::Seated
-            }
-        })
+        if reply.balance.0 > 0 {
+            text += &format!("; {} NEURO paid", node::round_amount(reply.balance));
+        }
+        self.presence.show_waiting(text);
     }
 
-    /// Describes the run, and returns it if this machine can take part.
-    fn check(&self, welcome: Welcome) -> Result<Option<(Genesis, Welcome)>, Error> {
-        let Volunteer { config, observer, .. } = self.volunteer;
-        let genesis = received_genesis(&welcome, config.address.federation, None)?;
-        let costs = Costs::new(&genesis, &welcome)?;
-        observer(VolunteerEvent::Described(&costs));
-        if self.had_seat && welcome.grant.is_none() {
-            return Ok(Some((genesis, welcome)));
+    /// Returns whether this machine can work now. If not, it leaves the line, and first waits until
+    /// that changes or the host is worth asking again.
+    fn wait_for_machine(&mut self, host: &mut Host, run: &mut Run) -> Result<bool, Error> {
+        let begun = Instant::now();
+        let Some(mut why) = self.find_obstacle(run)? else { return Ok(true) };
+        host.link.leave_line();
+        loop {
+            // Trial steps are too expensive to repeat every few seconds.
+            let is_trial = run.failed.iter().flatten().any(|it| ["exact", "speed"].contains(it));
+            let interval = if is_trial { UNFIT_INTERVAL } else { RECHECK_INTERVAL };
+            let again = about_duration(interval);
+            self.presence.show_waiting(format!("{why}; checking again in {again}"));
+            if !self.presence.wait(interval) || begun.elapsed() >= UNFIT_INTERVAL {
+                return Ok(false);
+            }
+            let Some(obstacle) = self.find_obstacle(run)? else { return Ok(false) };
+            why = obstacle;
         }
-        self.show("checking this machine".into());
-        let checks = costs.check(&config.limits, self.volunteer.disk_bytes)?;
-        observer(VolunteerEvent::Checked(&checks));
-        let failed = checks.iter().filter(|(_, check)| matches!(check, Readiness::Bad(..)));
-        let failed = Vec::from_iter(failed.map(|(name, _)| *name));
-        // Once it has worked, its operator may be away, and the cause may pass.
-        if !config.dir.has_genesis() && !failed.is_empty() {
+    }
+
+    /// Measures this machine, and says why it cannot work now, if it cannot.
+    fn find_obstacle(&mut self, run: &mut Run) -> Result<Option<String>, Error> {
+        let config = self.config;
+        let device = Device::open(&config.limits)?;
+        run.has_gpu = device.is_gpu();
+        let mut checks = run.costs.check_room(config, &device);
+        if checks.failed().is_empty() {
+            let trial = match run.trial.take() {
+                Some(passed) => passed,
+                None => {
+                    self.presence.show_waiting("testing this machine with a few training steps");
+                    run.costs.try_steps(&config.limits, &device)?
+                }
+            };
+            checks.extend(&trial);
+            run.trial = trial.failed().is_empty().then_some(trial);
+        }
+        let failed = checks.failed();
+        if run.failed.replace(failed.clone()).is_none_or(|before| before != failed) {
+            self.presence.report(VolunteerEvent::Checked(&checks.results));
+        }
+        if std::mem::take(&mut self.is_new) && checks.is_hopeless {
             return Err(FederationError::CannotVolunteer(failed).into());
         }
-        Ok(failed.is_empty().then_some((genesis, welcome)))
+        let obstacle = checks.results.iter().find_map(|(name, check)| match check {
+            Readiness::Bad(what, remedy) => Some(format!("waiting for {name}: {what}; {remedy}")),
+            _ => None,
+        });
+        let bytes = run.costs.bytes_to_start(&config.dir);
+        Ok(obstacle.or_else(|| self.presence.limiter.reason_to_postpone(bytes)))
     }
 
-    fn show(&self, mut text: String) {
-        let offer = self.run.as_ref().and_then(|(_, welcome)| welcome.offer);
-        if let Some(offer) = offer.filter(|offer| offer.balance.0 > 0) {
-            text += &format!("; {} NEURO spendable", offer.balance);
+    fn take_place(&mut self, mut host: Host, run: &Run) -> Result<(), Error> {
+        let dir = &self.config.dir;
+        // A damaged file can end the process, which no error reports.
+        if dir.count_crashes() >= MAX_CRASHES {
+            dir.forget_crashes();
+            self.clear_cache("the last starts have all ended in a crash");
         }
-        if let Some(page) = &self.page {
-            page.show(text.clone());
+        self.presence.show_waiting("seated; fetching the ledger");
+        let rules = rules(&run.genesis)?;
+        let outcome = self.fetch_ledger(&mut host, run, &rules).and_then(|()| {
+            drop(host);
+            self.work(run)
+        });
+        dir.forget_crashes();
+        // The host may still see the seat that it has just given up.
+        self.presence.wait(REAPPLY_DELAY);
+        outcome
+    }
+
+    fn fetch_ledger(&mut self, host: &mut Host, run: &Run, rules: &Rules) -> Result<(), Error> {
+        let dir = self.config.dir.node();
+        let _lock = node::access::claim(dir.path())?;
+        dir.set_genesis(&run.genesis)?;
+        let ledger = self.call(host, |link| link.fetch_ledger(&run.genesis, rules, &run.welcome))?;
+        let own = ledger.members().by_key(&dir.signing_key()?.public_key());
+        if own.is_some_and(|own| own.place.is_none()) {
+            return Err(FederationError::InvitedKey(dir.path().into()).into());
         }
-        (self.volunteer.observer)(VolunteerEvent::Doing(&Activity::Waiting(text)));
+        Ok(())
+    }
+
+    /// Downloads what is missing of the finished model.
+    fn collect_model(&mut self, host: &mut Host, run: &Run) -> Result<(), Error> {
+        let dir = self.config.dir.node();
+        let _lock = node::access::claim(dir.path())?;
+        dir.set_genesis(&run.genesis)?;
+        let rules = rules(&run.genesis)?;
+        let progress = Mutex::new(None);
+        let note = |bytes, total_bytes| {
+            _ = progress.lock().map(|mut last| *last = Some((bytes, total_bytes)));
+        };
+        self.presence.show_waiting("the run has finished; fetching its final weights");
+        let fetch = || host.link.fetch_model(&run.genesis, &rules, &note);
+        self.presence.supervise(&host.stop, fetch, || *progress.lock().ok()?)?;
+        let news = "the run has finished, and its final model is here";
+        self.presence.report(VolunteerEvent::Model(news, dir.path()));
+        Ok(())
     }
 }
 
-/// How long a new volunteer tries to reach the host.
-const FIRST_CONTACT: Duration = Duration::from_secs(60);
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+impl Run {
+    fn is_that_of(&self, reply: &HostReply) -> bool {
+        self.federation == reply.federation && self.welcome.model_size == u32::from(reply.model_size)
+    }
+}
+
+fn rules(genesis: &Genesis) -> Result<Rules, Error> {
+    let format = UpdateFormat::new(genesis)?;
+    Ok(genesis.rules(format.initial_state(), &format.max_update_bytes()))
+}
+
+/// Asks the host at `address` what the key in `dir` owns. It changes nothing in `dir`, and takes no
+/// position in the line.
+pub fn ask_for_balance(dir: &VolunteerDir, address: &JoinAddress) -> Result<Amount, Error> {
+    let scratch = ScratchDir::create()?;
+    let key = Arc::new(dir.node().signing_key()?);
+    let options = NetworkOptions { listen: Some(BindAddress::ANY_PORT), ..Default::default() };
+    let mut link = HostLink::new(scratch.path(), key, address.clone(), options, &StopSignal::new());
+    Ok(link.ask()?.balance)
+}
+
+const FINISHED: &str = "the run has finished; waiting for the host to extend it or to start another";
+const HOST_IS_AWAY: &str = "the host does not answer, or this machine is offline; retrying";
+/// How old a check of the machine may be when a place is taken.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// How often a machine without room is measured.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How often an unfit machine asks whether the run has changed.
+const UNFIT_INTERVAL: Duration = Duration::from_secs(600);
+const REAPPLY_DELAY: Duration = Duration::from_secs(2);
+const MAX_CRASHES: u32 = 3;

@@ -4,41 +4,51 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
 use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_data::Batch;
-use neuroshard_diloco::genesis::{Genesis, NodeFootprint, TrafficForecast};
-use neuroshard_diloco::history::frozen_file_bytes;
-use neuroshard_kernels::backend;
+use neuroshard_diloco::genesis::{Genesis, VolunteerForecast};
+use neuroshard_kernels::backend::{self, malloc};
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_node::node::{JoinError, Readiness, VolunteerOffer, Welcome};
-use neuroshard_protocol::{MAX_MEMBERS, MAX_ROUND_STEPS, StorageBounds};
-use neuroshard_train::parallel::{Mesh, RankMemory, RankPosition};
+use neuroshard_node::node::{HostReply, JoinError, Readiness, VolunteerOffer, Welcome};
+use neuroshard_protocol::{CodeKind, MAX_MEMBERS, MAX_ROUND_STEPS};
+use neuroshard_train::parallel::{Mesh, available_bytes, total_bytes};
 use neuroshard_train::train::{self, Plan, StopReasons, Trainer};
 
-use super::ResourceLimits;
-use crate::job::federation::trainer::dispute_bytes;
+use super::{Limits, VolunteerConfig, VolunteerDir};
 use crate::job::{Error, check_gpu_heads, open_device};
 
-/// A forecast from the genesis file and the host's offer, with all places taken.
+/// What the genesis file and the host's offer mean for a volunteer.
 pub struct Costs {
     /// The federation's name.
     pub name: String,
     pub plan: Plan,
     pub offer: VolunteerOffer,
-    /// The memory of the training steps, on the GPU if there is one.
-    pub device_bytes: u64,
-    /// Further host memory: the node, the outer state, and a dispute.
-    pub host_bytes: u64,
+    /// The kind of its code, which decides how it is paid.
+    pub kind: CodeKind,
+    /// How many volunteers share the host's upload.
+    pub places: u16,
+    pub forecast: VolunteerForecast,
+    /// The forecast's, with the datasets, the blocks, the logs and a margin.
     pub disk_bytes: u64,
     /// The datasets and a snapshot.
     pub download_bytes: u64,
-    /// What it receives in each round. It may send as much.
-    pub round_bytes: u64,
 }
+
+/// The results of some checks of this machine, by name.
+#[derive(Default)]
+pub(super) struct Checks {
+    pub results: Vec<(&'static str, Readiness)>,
+    /// Whether one of them would also fail if no other program were running.
+    pub is_hopeless: bool,
+}
+
+/// The device on which the trainer would compute.
+pub(super) struct Device(Arc<dyn Kernels>);
 
 impl Costs {
     /// Allocates nothing that grows with the model, which a hostile host chooses.
-    pub(super) fn new(genesis: &Genesis, welcome: &Welcome) -> Result<Self, Error> {
+    pub(super) fn new(genesis: &Genesis, welcome: &Welcome, reply: &HostReply) -> Result<Self, Error> {
         let is_plausible = |offer: &VolunteerOffer| {
             (1..=MAX_ROUND_STEPS).contains(&offer.inner_steps)
                 && u32::from(offer.updates) <= MAX_MEMBERS
@@ -47,86 +57,80 @@ impl Costs {
         let offer =
             welcome.offer.filter(is_plausible).ok_or(JoinError::Other("an invalid offer"))?;
         let size = welcome.model_size as u8;
-        let plan = genesis.member_plan(size)?;
-        let grown = Genesis { model: genesis.model_at(size)?, ..genesis.clone() };
-        let members = offer.updates.into();
-        let traffic = TrafficForecast { members, ..TrafficForecast::new(&grown)? };
-        let mut rules = genesis.rules(Hash([0; 32]), &vec![0; 1 + genesis.max_growths()]);
-        rules.restore_points = 0;
-        rules.round_ms = offer.round_ms;
-        let stored = StorageBounds::usual(&rules, &rules.first_charter, members);
-        let node =
-            NodeFootprint::new(stored, members, traffic.update_bytes, traffic.snapshot_bytes);
-        let per_parameter = genesis.outer_bytes_per_parameter()?;
-        let inputs = offer.dataset_bytes.saturating_add(frozen_file_bytes(&plan.dims));
-        let files = node.disk_bytes.saturating_add(inputs).saturating_add(CHAIN_BYTES);
+        let forecast = VolunteerForecast::new(genesis, size, offer.updates.into(), offer.round_ms)?;
+        let files = forecast.disk_bytes.saturating_add(offer.dataset_bytes).saturating_add(CHAIN_BYTES);
         Ok(Self {
             name: genesis.federation.name.clone(),
+            plan: genesis.member_plan(size)?,
             offer,
-            device_bytes: RankMemory::predict(
-                &plan.job_shape(),
-                &RankPosition::single_rank(&plan.dims),
-            )
-            .total(),
-            host_bytes: plan
-                .dims
-                .trainable_parameters()
-                .saturating_mul(per_parameter)
-                .saturating_add(dispute_bytes(&plan))
-                .saturating_add(node.memory_bytes),
+            kind: reply.kind,
+            places: reply.places,
+            forecast,
             disk_bytes: files.saturating_add(files / 4),
-            download_bytes: inputs.saturating_add(traffic.snapshot_bytes),
-            round_bytes: traffic.round_bytes(),
-            plan,
+            download_bytes: forecast.join_bytes.saturating_add(offer.dataset_bytes),
         })
     }
 
-    /// Checks this machine. It trains a few steps, but only if the model fits.
-    pub(super) fn check(
-        &self,
-        limits: &ResourceLimits,
-        disk_bytes: u64,
-    ) -> Result<Vec<(&'static str, Readiness)>, Error> {
-        let kernels =
-            open_device(&backend::Config { threads: limits.threads, ..Default::default() })?;
-        let mut checks = vec![(
-            "disk",
-            fits(self.disk_bytes, disk_bytes, "raise --disk, or choose another --dir"),
-        )];
-        let mut host_bytes = self.host_bytes;
-        match kernels.memory() {
-            Some(gpu) => {
-                checks.push(("GPU", fits(self.device_bytes, gpu.free_bytes, "free its memory")))
-            }
-            None => host_bytes = host_bytes.saturating_add(self.device_bytes),
+    /// The payload of a round: its update goes up, and the outer step comes down.
+    pub fn round_bytes(&self) -> u64 {
+        self.forecast.update_bytes.saturating_add(self.forecast.step_bytes)
+    }
+
+    /// The traffic until a first update counts. After any longer pause it needs a new snapshot.
+    pub(super) fn bytes_to_start(&self, dir: &VolunteerDir) -> u64 {
+        let first = if dir.has_model() { self.forecast.join_bytes } else { self.download_bytes };
+        first.saturating_add(self.round_bytes().saturating_mul(2))
+    }
+
+    /// Checks the disk and the memory that are free now, and the data volume.
+    pub(super) fn check_room(&self, config: &VolunteerConfig, device: &Device) -> Checks {
+        let limits = &config.limits;
+        let mut checks = Checks::default();
+        let disk = Room { free: disk_bytes(config), at_best: limits.disk_bytes };
+        checks.fit("disk", self.disk_bytes, disk, "free some, raise --disk, or use another --dir");
+        let mut host_bytes = self.forecast.cpu_bytes();
+        if let Some(gpu) = device.0.memory() {
+            let room = Room { free: gpu.free_bytes, at_best: Some(gpu.total_bytes) };
+            checks.fit("GPU", self.forecast.trainer.on_device(), room, "close other programs");
+            host_bytes = self.forecast.host_bytes();
         }
-        checks.push((
-            "memory",
-            fits(host_bytes, limits.memory_bytes, "raise --memory, or close other programs"),
-        ));
-        let device = kernels.describe();
+        let at_best = [limits.memory_bytes, total_bytes()].into_iter().flatten().min();
+        let free = [at_best, available_bytes()].into_iter().flatten().min().unwrap_or(u64::MAX);
+        let remedy = "raise --memory, or close other programs";
+        checks.fit("memory", host_bytes, Room { free, at_best }, remedy);
+        if let Some(limit) = limits.monthly_bytes {
+            let room = Room { free: limit, at_best: Some(limit) };
+            checks.fit("data", self.bytes_to_start(&config.dir), room, "raise --monthly-data");
+        }
+        checks
+    }
+
+    /// Trains a few steps twice, to check that the device is deterministic and fast enough.
+    pub(super) fn try_steps(&self, limits: &Limits, device: &Device) -> Result<Checks, Error> {
+        let kernels = &device.0;
+        let name = kernels.describe();
         let head_dim = self.plan.dims.head_dim;
+        let mut results = Vec::new();
         if kernels.is_gpu() && check_gpu_heads(self.plan.precision, head_dim).is_err() {
-            let what = format!("{device} has no kernels for heads of {head_dim}");
-            checks.push(("exact", Readiness::Bad(what, "use the CPU: set CUDA_VISIBLE_DEVICES=")));
-        }
-        if checks.iter().any(|(_, check)| matches!(check, Readiness::Bad(..))) {
-            return Ok(checks);
-        }
-        let (first, first_s) = self.train(&kernels)?;
-        let (second, second_s) = self.train(&kernels)?;
-        checks.push((
-            "exact",
-            match first == second {
-                true => Readiness::Good(format!("two trials agree on {device}")),
+            let what = format!("{name} has no kernels for heads of {head_dim}");
+            results.push(("exact", Readiness::Bad(what, "use the CPU: set CUDA_VISIBLE_DEVICES=")));
+        } else {
+            let (first, first_s) = self.train(kernels)?;
+            let (second, second_s) = self.train(kernels)?;
+            malloc::release_free_pages();
+            let exact = match first == second {
+                true => Readiness::Good(format!("two trials agree on {name}")),
                 false => Readiness::Bad(
-                    format!("{device} gave {first} and {second} for the same steps"),
-                    "it would be slashed; test its memory, and undo any overclocking",
+                    format!("{name} gave {first} and {second} for the same steps"),
+                    "its updates would fail the host's checks; test its memory, and undo any \
+                     overclocking",
                 ),
-            },
-        ));
-        checks.push(("speed", self.judge_speed(first_s.min(second_s), limits)));
-        Ok(checks)
+            };
+            results.push(("exact", exact));
+            results.push(("speed", self.judge_speed(first_s.min(second_s), limits)));
+        }
+        let is_hopeless = results.iter().any(|(_, check)| matches!(check, Readiness::Bad(..)));
+        Ok(Checks { results, is_hopeless })
     }
 
     /// Trains on fixed tokens. Returns a digest of the last gradients, and the seconds per step.
@@ -151,10 +155,11 @@ impl Costs {
         Ok((trainer.gradient_digest(), fastest))
     }
 
-    fn judge_speed(&self, step_s: f64, limits: &ResourceLimits) -> Readiness {
+    fn judge_speed(&self, step_s: f64, limits: &Limits) -> Readiness {
         let compute_s = step_s * self.offer.inner_steps as f64;
+        // It cannot send its update before it has the step and has computed.
         let transfer_s =
-            limits.bytes_per_second.map_or(0.0, |rate| self.round_bytes as f64 / rate.get() as f64);
+            limits.bytes_per_second.map_or(0.0, |rate| self.round_bytes() as f64 / rate.get() as f64);
         let mut what = format!("a round needs {} of compute", format_duration(compute_s));
         if transfer_s > 0.0 {
             what += &format!(" and {} of transfers", format_duration(transfer_s));
@@ -164,11 +169,11 @@ impl Costs {
         }
         let round_s = self.offer.round_ms as f64 / 1e3;
         what += &format!("; the federation closes one in {}", format_duration(round_s));
-        // A round waits a quarter of its time, and the next one counts a late update.
+        // A round waits an eighth of its time, and the next one counts a late update.
         let rounds = (compute_s + transfer_s) / round_s;
         if rounds >= 2.0 || transfer_s >= round_s {
             Readiness::Bad(what, "too slow: no update would count; raise --threads or --mbit")
-        } else if rounds > 1.25 {
+        } else if rounds > 1.125 {
             Readiness::Poor(what, "only every other round will count an update")
         } else {
             Readiness::Good(what)
@@ -176,10 +181,58 @@ impl Costs {
     }
 }
 
-fn fits(needed: u64, limit: u64, remedy: &'static str) -> Readiness {
-    let size = |bytes| format_si(bytes as f64, "B");
-    let what = format!("needs {}, may use {}", size(needed), size(limit));
-    if needed <= limit { Readiness::Good(what) } else { Readiness::Bad(what, remedy) }
+/// How much of a resource there is, in bytes.
+struct Room {
+    free: u64,
+    /// If other programs used none. `None` if that is unknown.
+    at_best: Option<u64>,
+}
+
+impl Checks {
+    /// The names of those that have failed.
+    pub fn failed(&self) -> Vec<&'static str> {
+        let failed = self.results.iter().filter(|(_, check)| matches!(check, Readiness::Bad(..)));
+        failed.map(|(name, _)| *name).collect()
+    }
+
+    pub fn extend(&mut self, more: &Self) {
+        self.results.extend(more.results.iter().cloned());
+        self.is_hopeless |= more.is_hopeless;
+    }
+
+    fn fit(&mut self, name: &'static str, needed: u64, room: Room, remedy: &'static str) {
+        let size = |bytes| format_si(bytes as f64, "B");
+        let what = match room.free {
+            u64::MAX => format!("needs {}; what is free is unknown", size(needed)),
+            free => format!("needs {}, may use {}", size(needed), size(free)),
+        };
+        let fits = needed <= room.free;
+        self.results.push((name, if fits { Readiness::Good(what) } else { Readiness::Bad(what, remedy) }));
+        self.is_hopeless |= room.at_best.is_some_and(|most| needed > most);
+    }
+}
+
+impl Device {
+    pub fn open(limits: &Limits) -> Result<Self, Error> {
+        let threads = limits.threads.map_or(0, usize::from);
+        Ok(Self(open_device(&backend::Config { threads, ..Default::default() })?))
+    }
+
+    pub fn is_gpu(&self) -> bool {
+        self.0.is_gpu()
+    }
+}
+
+/// What the directory may grow to now. If its disk cannot be measured, only the limit applies.
+fn disk_bytes(config: &VolunteerConfig) -> u64 {
+    let free = files::free_bytes(config.dir.path()).unwrap_or(u64::MAX);
+    let room = free.saturating_add(config.dir.used_bytes());
+    config.limits.disk_bytes.unwrap_or(room / 2).min(room)
+}
+
+/// The disk limit, less a margin for what is written between two measurements.
+pub(super) fn usable_disk_bytes(config: &VolunteerConfig) -> u64 {
+    disk_bytes(config) / 10 * 9
 }
 
 /// The recent blocks, and the logs.

@@ -1,139 +1,182 @@
-//! Runs a seated volunteer's node and trainer, watches its disk, and leaves.
+//! Runs a seated volunteer's node and trainer, watches the machine, and gives up the place.
 
-use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 use std::sync::mpsc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use neuroshard_base::plot::format_si;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::BundleState;
 use neuroshard_diloco::member::MemberEnding;
-use neuroshard_node::node::{self, NodePhase, NodeStatus, Severity, unix_time};
+use neuroshard_kernels::backend::malloc;
+use neuroshard_node::node::{self, NodePhase, NodeStatus, Severity};
+use neuroshard_train::parallel::available_bytes;
 use neuroshard_train::train::StopSignal;
-use walkdir::WalkDir;
 
-use super::{Activity, Volunteer, VolunteerEvent};
+use super::applying::Run;
+use super::costs::usable_disk_bytes;
+use super::presence::POLL_PERIOD;
+use super::{Activity, Backoff, Volunteer, VolunteerConfig};
 use crate::job::federation::agreed::node_history;
 use crate::job::federation::error::FederationError;
 use crate::job::federation::governance::Ballot;
-use crate::job::federation::member::{keep_training, sleep};
-use crate::job::federation::node::{Node, NodeConfig};
+use crate::job::federation::member::keep_training;
+use crate::job::federation::node::{Dashboard, Node, NodeConfig, NodeNetwork};
 use crate::job::federation::trainer::{FederatedTrainer, IdleLimit, TrainerConfig};
 use crate::job::{Error, JobOptions};
 
+/// What a volunteer remembers while it watches its node.
+struct SeatWatch {
+    /// When the node last had a connection to the host.
+    heard_at: Instant,
+    disk_checked_at: Instant,
+    /// The model at the start, as the node's status describes it.
+    model: Option<String>,
+    /// The count of its updates at the start.
+    counted: Option<u64>,
+    /// The largest remainder of a snapshot that it has seen.
+    snapshot_bytes: u64,
+}
+
 impl Volunteer<'_> {
-    /// Works until it loses its place (`true`), the run finishes or a stop is requested. Unless it
-    /// has lost the place, it then gives it up, also after a failure.
-    pub(super) fn work(&self) -> Result<bool, Error> {
-        let config = NodeConfig { network: self.network(), ..NodeConfig::new(&self.config.dir) };
-        let key = self.config.dir.signing_key()?.public_key();
-        if self.config.dir.ledger()?.members().by_key(&key).is_some_and(|own| !own.is_removed()) {
-            self.notify("seated");
-        }
-        // The node outlasts a stop request, to send the request to leave.
-        let node = Node::start(&config, &StopSignal::new(), |_| ())?;
-        let worked = node.supervise(
-            |stop| keep_training(node.dir(), stop, |stop| self.train(stop)),
-            |is_running| self.watch(is_running),
-        );
-        let has_place = node.is_running() && !matches!(worked, Ok(MemberEnding::NoMember));
-        if has_place {
-            self.leave();
-        }
-        match node.stop() {
+    /// Works for as long as it has its place and may use it. Then it gives the place up, also after
+    /// a failure, and frees its memory.
+    pub(super) fn work(&mut self, run: &Run) -> Result<(), Error> {
+        self.config.dir.trim_logs();
+        self.presence.show_waiting("seated; connecting to the validators");
+        let dashboard = self.presence.close_page().map_or(Dashboard::Disabled, Dashboard::At);
+        let network = NodeNetwork { dashboard: Some(dashboard), ..self.network() };
+        let worked = self.run_node(run, network);
+        self.presence.open_page();
+        malloc::release_free_pages();
+        match worked {
             Err(Error::Federation(FederationError::Node(error)))
-                if matches!(*error, node::Error::MembershipEnded) => {}
-            stopped => stopped?,
-        }
-        self.report_pay();
-        worked.map(|_| !has_place && !self.stop.is_requested())
-    }
-
-    fn train(&self, stop: &StopSignal) -> Result<MemberEnding, Error> {
-        let config =
-            TrainerConfig { idle: IdleLimit::Unlimited, ..TrainerConfig::new(&self.config.dir) };
-        let config = config.set("device.threads", self.config.limits.threads);
-        let options = JobOptions { stop: stop.clone(), ..JobOptions::default() };
-        let mut job = FederatedTrainer::open(&config, options)?;
-        job.run.attack = self.config.attack;
-        job.train(|_| ())
-    }
-
-    /// Reports the node's status until the run has finished and this volunteer is paid.
-    fn watch(&self, is_running: impl Fn() -> bool) -> Result<(), Error> {
-        let dir = &self.config.dir;
-        let genesis = dir.genesis()?;
-        let mut snapshot_bytes = 0;
-        while is_running() && !self.stop.is_requested() {
-            self.check_disk()?;
-            if let Some(status) = dir.status().ok().filter(|status| status.is_alive(unix_time())) {
-                let is_over = matches!(status.phase, NodePhase::Auditing | NodePhase::Finished);
-                if is_over && status.funds.deposit.0 == 0 {
-                    self.notify("the run has finished");
-                    break;
-                }
-                snapshot_bytes = status.missing_snapshot_bytes.max(snapshot_bytes);
-                (self.observer)(VolunteerEvent::Doing(&self.activity(
-                    &status,
-                    &genesis,
-                    snapshot_bytes,
-                )));
+                if matches!(*error, node::Error::MembershipEnded | node::Error::NotMember { .. }) =>
+            {
+                self.presence.notify(LOST_PLACE);
+                Ok(())
             }
-            sleep(POLL_PERIOD, self.stop);
+            worked => worked,
+        }
+    }
+
+    fn run_node(&mut self, run: &Run, network: NodeNetwork) -> Result<(), Error> {
+        let config = self.config;
+        let node_config = NodeConfig { network, ..NodeConfig::new(config.dir.node()) };
+        // The node outlasts a stop request, to send the request to leave.
+        let node = Node::start(&node_config, &StopSignal::new(), |_| ())?;
+        let worked = node.supervise(
+            |stop| keep_training(node.dir(), stop, |stop| train(config, run, stop)),
+            |is_running| self.watch(run, is_running),
+        );
+        if node.is_running() && !matches!(worked, Ok(MemberEnding::NoMember)) {
+            self.leave();
+        } else if worked.is_ok() {
+            self.presence.notify(LOST_PLACE);
+        }
+        node.stop()?;
+        worked.map(drop)
+    }
+
+    /// Reports the node's status, until there is a reason to give up the place.
+    fn watch(&mut self, run: &Run, is_running: &dyn Fn() -> bool) -> Result<(), Error> {
+        let now = Instant::now();
+        let mut watch = SeatWatch {
+            heard_at: now,
+            disk_checked_at: now,
+            model: None,
+            counted: None,
+            snapshot_bytes: 0,
+        };
+        while self.presence.wait(POLL_PERIOD) && is_running() {
+            // A clock that jumps would make a running node look dead.
+            let status = self.config.dir.node().status().ok().filter(|it| it.is_alive(it.time));
+            if let Some(why) = self.reason_to_leave(run, status.as_ref(), &mut watch)? {
+                self.presence.notify(&format!("giving up the place: {why}"));
+                break;
+            }
+            if let Some(status) = status {
+                self.show_status(&status, &run.genesis, &mut watch);
+            }
         }
         Ok(())
     }
 
-    pub(super) fn check_disk(&self) -> Result<(), Error> {
-        let used = used_bytes(self.config.dir.path());
-        if used > self.usable_disk_bytes() {
-            return Err(FederationError::DiskLimit(format_si(used as f64, "B")).into());
+    fn reason_to_leave(
+        &self,
+        run: &Run,
+        status: Option<&NodeStatus>,
+        watch: &mut SeatWatch,
+    ) -> Result<Option<&'static str>, Error> {
+        if watch.disk_checked_at.elapsed() >= DISK_PERIOD {
+            watch.disk_checked_at = Instant::now();
+            let used = self.config.dir.used_bytes();
+            if used > usable_disk_bytes(self.config) {
+                return Err(FederationError::DiskLimit(format_si(used as f64, "B")).into());
+            }
         }
-        Ok(())
+        if available_bytes().is_some_and(|free| free < run.costs.forecast.host_bytes() / 10) {
+            return Ok(Some("other programs need the memory"));
+        }
+        let members = status.map_or(&[][..], |status| &status.members);
+        if members.iter().any(|it| it.id == self.config.address.host && it.route.is_some()) {
+            watch.heard_at = Instant::now();
+        }
+        // Only an applicant learns that its host has founded another run.
+        if watch.heard_at.elapsed() > HOST_TIMEOUT {
+            return Ok(Some("the host does not answer"));
+        }
+        let Some(status) = status else { return Ok(None) };
+        if *watch.model.get_or_insert_with(|| status.model.clone()) != status.model {
+            return Ok(Some("the model's size has changed, so this machine is checked again"));
+        }
+        let is_over = matches!(status.phase, NodePhase::Auditing | NodePhase::Finished);
+        Ok(is_over.then_some("the last round has closed"))
     }
 
-    fn activity(&self, status: &NodeStatus, genesis: &Genesis, snapshot_bytes: u64) -> Activity {
+    fn show_status(&mut self, status: &NodeStatus, genesis: &Genesis, watch: &mut SeatWatch) {
+        let counted = status.contribution.updates;
+        if counted > *watch.counted.get_or_insert(counted) {
+            watch.counted = Some(counted);
+            self.failures = Backoff::default();
+            self.config.dir.forget_crashes();
+        }
+        let balance = status.funds.balance;
+        self.presence.set_balance(balance);
+        watch.snapshot_bytes = watch.snapshot_bytes.max(status.missing_snapshot_bytes);
+        let mut total_bytes = watch.snapshot_bytes;
+        let mut bytes = total_bytes - status.missing_snapshot_bytes;
         let history = node_history(self.config.dir.path());
-        let mut total_bytes = snapshot_bytes;
-        let mut bytes = snapshot_bytes - status.missing_snapshot_bytes;
-        for bundle in [genesis.federation.data_bundle, genesis.federation.initial_weights]
-            .into_iter()
-            .flatten()
-        {
+        let bundles = [genesis.federation.data_bundle, genesis.federation.initial_weights];
+        for bundle in bundles.into_iter().flatten() {
             if let BundleState::Fetching(done, total) = history.bundle_state(bundle) {
                 bytes = bytes.saturating_add(done);
                 total_bytes = total_bytes.saturating_add(total);
             }
         }
-        let state = status.state(&self.config.dir.start_commands(), unix_time());
-        let training = Activity::Training {
-            round: status.round,
-            counted: status.contribution.updates,
-            funds: status.funds,
-        };
+        let state = status.state(&self.config.dir.node().start_commands(), status.time);
+        let training = Activity::Training { round: status.round, counted, balance };
         if bytes < total_bytes {
-            Activity::Downloading { bytes, total_bytes }
+            self.presence.show_download(bytes, total_bytes);
         } else if let Some(warning) = status.wasted_work() {
-            Activity::Waiting(warning.text())
-        } else if status.phase == NodePhase::Removed {
-            Activity::Waiting(
-                "without a place; applies again once its last spans have settled".into(),
-            )
+            self.presence.show_waiting(warning.text());
         } else if status.phase == NodePhase::TooFewMembers {
-            Activity::Waiting("connecting to the validators".into())
+            self.presence.show_waiting("seated; connecting to the validators");
+        } else if status.lacks_trainers() {
+            self.presence.show_waiting(PAUSED_RUN);
         } else if state.severity > Severity::Good {
-            Activity::Waiting(format!("{}; {training}", state.value))
+            self.presence.show_waiting(format!("{}; {training}", state.value));
         } else {
-            training
+            self.presence.show(&training);
         }
     }
 
-    /// Asks to leave, without keeping the operator waiting if the chain has no quorum.
+    /// Asks to leave, without keeping the owner waiting if the chain has no quorum.
     fn leave(&self) {
-        let dir = self.config.dir.clone();
+        let dir = self.config.dir.node().clone();
+        if dir.status().is_ok_and(|status| status.phase == NodePhase::TooFewMembers) {
+            return;
+        }
         let (done, is_done) = mpsc::channel();
         thread::spawn(move || {
             // If this fails, the host dismisses the absent volunteer.
@@ -142,41 +185,27 @@ impl Volunteer<'_> {
         });
         _ = is_done.recv_timeout(LEAVE_TIMEOUT);
     }
+}
 
-    /// Says what has become of the place and the pay, from the stopped node's last status.
-    fn report_pay(&self) {
-        let Ok(status) = self.config.dir.status() else { return };
-        let NodeStatus { member, funds, .. } = status;
-        if let Some(conviction) = status.convictions.iter().rfind(|it| it.id == member) {
-            self.notify(&format!("slashed: {}", conviction.offence));
-        }
-        self.notify(&format!(
-            "{} updates have counted; {} NEURO are spendable",
-            status.contribution.updates, funds.balance
-        ));
-        let is_challenged = status
-            .audits
-            .open
-            .iter()
-            .any(|it| it.span.author == member && !it.challenging.is_empty());
-        let when = if is_challenged {
-            "only if you start this volunteer again: it must answer a challenge"
-        } else if status.is_removed(member) {
-            "once the last spans have settled; this machine can be off"
-        } else {
-            "once the host has noticed the absence; this machine can be off"
-        };
-        if funds.deposit.0 > 0 {
-            self.notify(&format!("another {} NEURO are paid {when}", funds.deposit));
-        }
+fn train(config: &VolunteerConfig, run: &Run, stop: &StopSignal) -> Result<MemberEnding, Error> {
+    let mut trainer =
+        TrainerConfig { idle: IdleLimit::Unlimited, ..TrainerConfig::new(config.dir.node()) }
+            .set("device.threads", config.limits.threads.unwrap_or(0));
+    // A model that grows beyond the limit is then refused, instead of ending the process.
+    if let Some(bytes) = config.limits.memory_bytes.filter(|_| !run.has_gpu) {
+        let gib = bytes.min(available_bytes().unwrap_or(u64::MAX)) as f64 / f64::from(1 << 30);
+        trainer = trainer.set("parallel.memory_gib", format!("[{gib:?}]"));
     }
+    let options = JobOptions { stop: stop.clone(), ..JobOptions::default() };
+    let mut job = FederatedTrainer::open(&trainer, options)?;
+    job.run.attack = config.attack;
+    job.train(|_| ())
 }
 
-/// The disk space of a directory, in which files have several hard links.
-pub(super) fn used_bytes(dir: &Path) -> u64 {
-    let files = WalkDir::new(dir).into_iter().filter_map(|entry| entry.ok()?.metadata().ok());
-    BTreeMap::from_iter(files.map(|file| (file.ino(), 512 * file.blocks()))).values().sum()
-}
-
-const POLL_PERIOD: Duration = Duration::from_secs(1);
+const LOST_PLACE: &str = "this volunteer no longer has a place, and applies again";
+const PAUSED_RUN: &str = "seated, but the run is paused until its members train again, which can \
+    take days if their jobs are queued";
+/// Long enough for a restart of the host's node.
+const HOST_TIMEOUT: Duration = Duration::from_secs(30);
+const DISK_PERIOD: Duration = Duration::from_secs(2);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,0 +1,241 @@
+//! What a volunteer prints while it runs, and its `status`.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use indicatif::{ProgressBar, ProgressStyle};
+use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_protocol::CodeKind;
+use serde_json::json;
+
+use super::node_report::print_readiness;
+use super::node_status::{log_line, shown_name};
+use super::volunteer::{flags, start_command};
+use crate::cli::next::{command_line, next_commands};
+use crate::cli::output::{Stdout, printable};
+use crate::cli::status::StatusView;
+use crate::cli::{CommandStatus, Failure, volunteer_dir};
+use crate::job::federation::status::unix_time;
+use crate::job::federation::{Activity, Costs, Service, VolunteerDir, VolunteerEvent};
+
+/// Keeps one live message on a terminal. Elsewhere it writes a log.
+pub struct Printer {
+    dir: PathBuf,
+    bar: Option<ProgressBar>,
+    log: LogFilter,
+}
+
+/// Lets a new state through at once, and new numbers in the same state ever more rarely.
+#[derive(Default)]
+struct LogFilter {
+    last: String,
+    interval: Duration,
+    logged_at: Option<Instant>,
+}
+
+impl Printer {
+    pub fn new(dir: &Path, is_terminal: bool) -> Self {
+        let bar = is_terminal.then(ProgressBar::no_length);
+        Self { dir: dir.to_owned(), bar, log: LogFilter::default() }
+    }
+
+    pub fn print(&mut self, event: &VolunteerEvent<'_>) {
+        // A closed terminal must not stop the volunteer.
+        let print = || _ = print_event(event, &self.dir, &mut Stdout::new());
+        match (event, &self.bar) {
+            (VolunteerEvent::Doing(activity), Some(bar)) => draw(bar, activity),
+            (VolunteerEvent::Doing(activity), None) => {
+                if self.log.is_news(activity.to_string(), Instant::now()) {
+                    print();
+                }
+            }
+            (_, Some(bar)) => bar.suspend(print),
+            (_, None) => print(),
+        }
+    }
+}
+
+impl LogFilter {
+    fn is_news(&mut self, text: String, now: Instant) -> bool {
+        // Words of one or two letters are mostly the units of numbers.
+        let words = |text: &str| {
+            String::from_iter(text.split(|c: char| !c.is_alphabetic()).filter(|it| it.len() > 2))
+        };
+        if words(&text) != words(&self.last) {
+            self.interval = MIN_LOG_INTERVAL;
+        } else if text != self.last && self.logged_at.is_none_or(|at| now >= at + self.interval) {
+            self.interval = (2 * self.interval).min(MAX_LOG_INTERVAL);
+        } else {
+            return false;
+        }
+        self.last = text;
+        self.logged_at = Some(now);
+        true
+    }
+}
+
+/// A long message wraps: its end often has the remedy.
+fn draw(bar: &ProgressBar, activity: &Activity) {
+    let mut template = "{msg}";
+    if let Activity::Downloading { bytes, total_bytes, .. } = activity {
+        template = "{msg} {wide_bar}";
+        bar.set_length(*total_bytes);
+        bar.set_position(*bytes);
+    }
+    if let Ok(style) = ProgressStyle::with_template(template) {
+        bar.set_style(style);
+    }
+    bar.set_message(printable(&activity.to_string()).replace('\n', " "));
+}
+
+fn print_event(event: &VolunteerEvent<'_>, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
+    match event {
+        VolunteerEvent::Page(address) => out.line(format_args!("page    http://{address}"))?,
+        VolunteerEvent::Described(costs) => print_costs(costs, dir, out)?,
+        VolunteerEvent::Checked(checks) => print_readiness(checks, out)?,
+        VolunteerEvent::Doing(activity) => log_line(&activity.to_string()),
+        VolunteerEvent::Notice(text) => log_line(text),
+        VolunteerEvent::Model(text, dir) => {
+            let [(_, chat), (_, export)] = model_commands(dir);
+            log_line(&format!("{text}: try it with `{chat}`, or keep it with `{export}`"));
+        }
+    }
+    Ok(())
+}
+
+fn print_costs(costs: &Costs, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
+    let Costs { name, plan, offer, forecast, .. } = costs;
+    let size = |bytes: u64| format_si(bytes as f64, "B");
+    out.line(format_args!(
+        "run     {}: {} parameters, rounds of {} steps",
+        printable(shown_name(name)),
+        format_si(plan.dims.parameters() as f64, ""),
+        offer.inner_steps
+    ))?;
+    let pay = offer.pay;
+    out.line(match costs.kind {
+        _ if pay.0 == 0 => "pay     none".to_owned(),
+        CodeKind::Personal => {
+            format!("pay     up to {pay} NEURO for each update that counts, after each span")
+        }
+        CodeKind::Public => format!(
+            "pay     by lot: up to {pay} NEURO per correct update on average; a short visit may \
+             win nothing"
+        ),
+    })?;
+    if offer.balance.0 > 0 {
+        out.line(format_args!("paid    this key has {} NEURO to spend", offer.balance))?;
+    }
+    let [memory, disk] = [forecast.cpu_bytes(), costs.disk_bytes].map(size);
+    out.line(format_args!("needs   {memory} of memory, {disk} of disk"))?;
+    let daily = costs.round_bytes().saturating_mul(86_400_000).checked_div(offer.round_ms);
+    out.line(format_args!(
+        "traffic {} at first, then {} up and {} down per round{}",
+        size(costs.download_bytes),
+        size(forecast.update_bytes),
+        size(forecast.step_bytes),
+        daily.map(|bytes| format!(" ({} per day)", size(bytes))).unwrap_or_default()
+    ))?;
+    if costs.places > 1 {
+        out.line(format_args!(
+            "        the host sends each round's step to {} places: that takes {} at 100 Mbit/s",
+            costs.places,
+            format_duration(forecast.step_bytes as f64 * f64::from(costs.places) * 8.0 / 1e8)
+        ))?;
+    }
+    let [(_, chat), (_, export)] = model_commands(dir);
+    out.line(format_args!("model   yours to use once it is downloaded: `{chat}`, `{export}`"))
+}
+
+/// The commands that use the model in a volunteer's directory, with their purposes.
+pub fn model_commands(dir: &Path) -> [(&'static str, String); 2] {
+    let name = volunteer_dir::name(dir);
+    [
+        ("try the model", command_line(["chat", &name])),
+        ("keep a copy", command_line(["export", &name, "model"])),
+    ]
+}
+
+/// A volunteer in one line.
+pub fn summary(dir: &VolunteerDir) -> String {
+    format!("a volunteer: {}", activity(dir, dir.is_running()))
+}
+
+fn activity(dir: &VolunteerDir, is_running: bool) -> String {
+    let status = dir.status();
+    let text = match (is_running, status) {
+        (true, Some(status)) => status.activity,
+        (true, None) => "starting".to_owned(),
+        (false, status) => match status.and_then(|status| status.failure) {
+            Some(why) => format!("not running, because of an error: {why}"),
+            None => "not running".to_owned(),
+        },
+    };
+    printable(&text).replace('\n', " ")
+}
+
+/// The status of a volunteer. It reads only files, so it costs a paused one no traffic.
+pub fn view(dir: &VolunteerDir) -> StatusView {
+    let is_running = dir.is_running();
+    let status = dir.status().unwrap_or_default();
+    let activity = activity(dir, is_running);
+    let key = dir.node().signing_key().ok().map(|key| key.public_key());
+    let limits = dir.settings().map_or(Vec::new(), |(_, limits)| flags(&limits));
+    let service = Service::new(dir.path()).filter(Service::is_installed);
+    let service = service.map(|service| service.file().display().to_string());
+    let page = status.page.filter(|_| is_running).map(|page| format!("http://{page}"));
+    let json = json!({
+        "volunteer": true, "running": is_running, "paused": dir.is_paused(), "activity": activity,
+        "key": key, "federation_name": status.run, "page": page, "limits": limits,
+        "service": service, "month_bytes": status.month_bytes,
+        "balance": status.balance.map(|it| it.0), "balance_time": status.balance.map(|it| it.1),
+    });
+    let name = volunteer_dir::name(dir.path());
+    let balance = status.balance.map(|(amount, time)| {
+        let age = format_duration(unix_time().saturating_sub(time) as f64);
+        format!("{amount} NEURO {age} ago, which may be out of date")
+    });
+    let traffic = format!("{} in its latest month", format_si(status.month_bytes as f64, "B"));
+    let rows = [
+        ("volunteer", Some(activity)),
+        ("run", status.run.map(|name| printable(shown_name(&name)))),
+        ("key", key.map(|key| key.to_string())),
+        ("balance", balance),
+        ("traffic", Some(traffic)),
+        ("limits", (!limits.is_empty()).then(|| limits.join(" "))),
+        ("service", service),
+        ("page", page),
+    ];
+    let mut next = Vec::from_iter((!is_running).then(|| ("start it", start_command(dir))));
+    next.extend(dir.is_paused().then(|| ("resume", command_line(["federation", "resume", &name]))));
+    next.push(("ask for the balance", command_line(["ledger", "show", &name])));
+    next.extend(model_commands(dir.path()).into_iter().filter(|_| dir.has_model()));
+    let view = StatusView::new(json, move |out| {
+        for (label, text) in rows.iter().filter_map(|(label, it)| Some((label, it.as_ref()?))) {
+            out.line(format_args!("{label:10} {text}"))?;
+        }
+        next_commands(out, &next)
+    });
+    let status = if is_running { CommandStatus::Done } else { CommandStatus::Unhealthy(3) };
+    StatusView { status, ..view }
+}
+
+const MIN_LOG_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_LOG_INTERVAL: Duration = Duration::from_secs(900);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_week_of_progress_is_a_short_log_and_a_new_state_is_never_held_back() {
+        let mut filter = LogFilter::default();
+        let start = Instant::now();
+        let mut is_news = |text, seconds| filter.is_news(text, start + Duration::from_secs(seconds));
+        let week = 7 * 86_400;
+        let lines = (0..week).step_by(30).filter(|s| is_news(format!("round {s}, {s} counted"), *s));
+        assert!((600..700).contains(&lines.count()));
+        assert!(is_news("paused".into(), week));
+        assert!(!is_news("paused".into(), 2 * week));
+    }
+}

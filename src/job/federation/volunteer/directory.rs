@@ -1,0 +1,388 @@
+//! A volunteer's directory, in which only the key is precious.
+//!
+//! | name | contents |
+//! |---|---|
+//! | `key` | its identity, which owns its pay |
+//! | `volunteer/` | the lock, the last address and limits, the status and the month's traffic |
+//! | `previous-run/` | the model of the run before the current one |
+//! | [`CACHE`] | the files of a member's node, which the host can give back |
+//!
+//! Nothing else in it is ever changed or deleted.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, Permissions};
+use std::net::SocketAddr;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use neuroshard_base::crypto::{KeyError, SigningKey};
+use neuroshard_base::files::{self, DirLock};
+use neuroshard_node::node::{self, JoinAddress, KEY_FILE, SPOOL};
+use neuroshard_protocol::Amount;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use walkdir::WalkDir;
+
+use super::limits::Limits;
+use crate::job::Error;
+use crate::job::federation::agreed::node_history;
+use crate::job::federation::error::FederationError;
+use crate::job::federation::node_dir::{GENESIS_FILE, NodeDir};
+
+/// The owner's handle on a volunteer, which may be running in another process.
+#[derive(Clone, Debug)]
+pub struct VolunteerDir {
+    node: NodeDir,
+}
+
+/// What a volunteer last reported. Times are Unix seconds.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct VolunteerStatus {
+    /// What it does or waits for.
+    pub activity: String,
+    /// The error with which it has ended.
+    pub failure: Option<String>,
+    /// The name of the federation, once the host has answered.
+    pub run: Option<String>,
+    pub page: Option<SocketAddr>,
+    /// Its balance, and when it learned it.
+    pub balance: Option<(Amount, u64)>,
+    /// Its traffic in this calendar month.
+    pub month_bytes: u64,
+}
+
+impl VolunteerDir {
+    /// Names the directory, which need not exist yet.
+    pub fn new(path: impl Into<PathBuf>) -> Self {
+        Self { node: NodeDir::new(path) }
+    }
+
+    /// The directory at `path`, if a volunteer has run there.
+    pub fn open(path: &Path) -> Option<Self> {
+        path.join(OWN).is_dir().then(|| Self::new(path))
+    }
+
+    pub fn path(&self) -> &Path {
+        self.node.path()
+    }
+
+    pub fn node(&self) -> &NodeDir {
+        &self.node
+    }
+
+    /// Locks the directory, and creates it and its key if they are missing.
+    ///
+    /// # Errors
+    /// [`FederationError::NotAVolunteer`] if it has other contents,
+    /// [`FederationError::AlreadyVolunteering`], or [`FederationError::DamagedKey`].
+    pub fn claim(&self) -> Result<DirLock, Error> {
+        if Self::open(self.path()).is_none() && !self.can_adopt()? {
+            return Err(FederationError::NotAVolunteer(self.path().into()).into());
+        }
+        node::access::deny_writes_by_others();
+        let own = self.path().join(OWN);
+        make_writable(self.path(), 0);
+        make_writable(&own, usize::MAX);
+        files::create_dir(&own, 0o700)?;
+        let lock = DirLock::take(&own)?
+            .map_err(|held| FederationError::AlreadyVolunteering(self.path().into(), held.owner))?;
+        files::remove_file(&self.own_file(LEAVE))?;
+        self.prepare_key()?;
+        self.cached().for_each(|path| make_writable(&path, usize::MAX));
+        Ok(lock)
+    }
+
+    /// Whether nothing is lost if a volunteer takes over this directory.
+    fn can_adopt(&self) -> Result<bool, Error> {
+        if !self.path().join(KEY_FILE).exists() {
+            return Ok(!files::is_occupied(self.path())?);
+        }
+        // `neuroshard key` also creates a database.
+        let database = node::database(self.path());
+        if self.cached().all(|path| path == database || !path.exists()) {
+            return Ok(true);
+        }
+        let key = self.node.signing_key()?.public_key();
+        let status = self.node.status().ok().filter(|status| status.member == key);
+        Ok(status.is_some_and(|status| status.own().is_some_and(|own| own.is_volunteer)))
+    }
+
+    fn prepare_key(&self) -> Result<(), Error> {
+        let path = self.path().join(KEY_FILE);
+        if !path.exists() && !path.is_symlink() {
+            // A new key would silently abandon the pay of the lost one.
+            node::check_directory(self.path(), None)?;
+            SigningKey::create(&path).map_err(node::Error::Key)?;
+        }
+        match SigningKey::load(&path) {
+            // A backup often comes back with the default mode, and nobody may be there to fix it.
+            Err(KeyError::Exposed { .. }) => {
+                tracing::warn!("other users could read {}; now they cannot", path.display());
+                fs::set_permissions(&path, Permissions::from_mode(0o600))
+                    .map_err(files::Error::new("protect", &path))?;
+                SigningKey::load(&path).map_err(|_| FederationError::DamagedKey(path))?;
+            }
+            Err(KeyError::Invalid { .. }) => return Err(FederationError::DamagedKey(path).into()),
+            loaded => _ = loaded.map_err(node::Error::Key)?,
+        }
+        Ok(())
+    }
+
+    /// Whether it has downloaded weights, which `chat` and `export` read.
+    pub fn has_model(&self) -> bool {
+        let history = node_history(self.path());
+        let has_any = |found: Result<Vec<u64>, _>| found.is_ok_and(|all| !all.is_empty());
+        self.node.has_genesis() && (has_any(history.snapshots()) || has_any(history.rounds()))
+    }
+
+    pub fn is_running(&self) -> bool {
+        DirLock::peek(&self.path().join(OWN)).is_some()
+    }
+
+    /// Whether its node is running, and so has the current ledger.
+    pub fn is_seated(&self) -> bool {
+        self.node.status().is_ok_and(|status| status.is_alive(node::unix_time()))
+    }
+
+    /// The address and the limits with which it last ran.
+    pub fn settings(&self) -> Option<(JoinAddress, Limits)> {
+        let (address, limits): (String, Limits) = read_json(&self.own_file(SETTINGS))?;
+        Some((address.parse().ok()?, limits))
+    }
+
+    pub fn save_settings(&self, address: &JoinAddress, limits: &Limits) -> Result<(), Error> {
+        let text = serde_json::to_vec(&(address.to_string(), limits)).unwrap_or_default();
+        Ok(files::replace(&self.own_file(SETTINGS), &text)?)
+    }
+
+    pub fn status(&self) -> Option<VolunteerStatus> {
+        read_json(&self.own_file(STATUS))
+    }
+
+    /// Overwrites the file in place if the disk has no room for a second one, to say just that.
+    pub(super) fn write_status(&self, status: &VolunteerStatus) {
+        let text = serde_json::to_vec(status).unwrap_or_default();
+        let path = self.own_file(STATUS);
+        if files::replace(&path, &text).is_err() {
+            _ = fs::write(&path, &text);
+        }
+    }
+
+    /// Pauses it until [`Self::resume`], also across restarts.
+    pub fn pause(&self) -> Result<(), Error> {
+        self.touch(PAUSED)
+    }
+
+    pub fn resume(&self) -> Result<(), Error> {
+        Ok(files::remove_file(&self.own_file(PAUSED))?)
+    }
+
+    pub fn is_paused(&self) -> bool {
+        self.own_file(PAUSED).exists()
+    }
+
+    /// Asks a running volunteer to give up its place and to exit, and waits for that.
+    ///
+    /// # Errors
+    /// [`FederationError::StillVolunteering`] after a minute.
+    pub fn stop(&self) -> Result<(), Error> {
+        let begun = Instant::now();
+        while self.is_running() {
+            if begun.elapsed() > STOP_TIMEOUT {
+                return Err(FederationError::StillVolunteering(self.path().into()).into());
+            }
+            self.touch(LEAVE)?;
+            sleep(STOP_PERIOD);
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_asked_to_stop(&self) -> bool {
+        self.own_file(LEAVE).exists()
+    }
+
+    /// Notes that work begins, and returns how often it has begun since [`Self::forget_crashes`].
+    pub(super) fn count_crashes(&self) -> u32 {
+        let path = self.own_file(CRASHES);
+        let crashes: u32 = read_json(&path).unwrap_or(0);
+        _ = files::replace(&path, crashes.saturating_add(1).to_string().as_bytes());
+        crashes
+    }
+
+    pub(super) fn forget_crashes(&self) {
+        _ = files::remove_file(&self.own_file(CRASHES));
+    }
+
+    /// Deletes the files of the node, which must not be running.
+    pub(super) fn clear_cache(&self) -> Result<(), Error> {
+        self.cached().try_for_each(|path| remove(&path))
+    }
+
+    /// Makes room for another run, and keeps what `chat` and `export` need of this one in place of
+    /// the run before it. Returns that directory, unless there is no model to keep.
+    pub(super) fn retire_run(&self) -> Result<Option<PathBuf>, Error> {
+        let has_model = self.has_model();
+        let previous = self.path().join(PREVIOUS_RUN);
+        if has_model {
+            remove(&previous)?;
+            files::create_dir(&previous, 0o755)?;
+            for name in [SPOOL, GENESIS_FILE] {
+                let from = self.path().join(name);
+                files::rename(&from, &previous.join(name))
+                    .map_err(files::Error::new("move", &from))?;
+            }
+        }
+        self.clear_cache()?;
+        Ok(has_model.then_some(previous))
+    }
+
+    /// Deletes the node's charts, which grow with every round, once they are large.
+    pub(super) fn trim_logs(&self) {
+        let path = self.path().join(METRICS);
+        if path.metadata().is_ok_and(|file| file.len() > MAX_LOG_BYTES) {
+            _ = fs::remove_file(path);
+        }
+    }
+
+    /// The disk space of the volunteer's own files, many of which have several hard links.
+    pub(super) fn used_bytes(&self) -> u64 {
+        let roots = self.cached().chain([self.path().join(PREVIOUS_RUN)]);
+        let files = roots.flat_map(WalkDir::new).filter_map(|entry| entry.ok()?.metadata().ok());
+        BTreeMap::from_iter(files.map(|file| (file.ino(), 512 * file.blocks()))).values().sum()
+    }
+
+    pub(super) fn traffic_file(&self) -> PathBuf {
+        self.own_file("traffic.json")
+    }
+
+    fn cached(&self) -> impl Iterator<Item = PathBuf> {
+        CACHE.iter().map(|name| self.path().join(name))
+    }
+
+    fn own_file(&self, name: &str) -> PathBuf {
+        self.path().join(OWN).join(name)
+    }
+
+    /// An empty file can be created even on a full disk.
+    fn touch(&self, name: &str) -> Result<(), Error> {
+        let path = self.own_file(name);
+        File::create(&path).map_err(files::Error::new("write", &path))?;
+        Ok(())
+    }
+}
+
+/// Reads a small file. `None` if it is missing or damaged.
+pub(super) fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
+    serde_json::from_slice(&files::read_regular(path, MAX_FILE_BYTES).ok()?).ok()
+}
+
+/// Removes a file or a directory, but not the target of a link.
+fn remove(path: &Path) -> Result<(), Error> {
+    make_writable(path, usize::MAX);
+    match path.symlink_metadata() {
+        Ok(found) if found.is_dir() => Ok(files::remove_dir(path)?),
+        _ => Ok(files::remove_file(path)?),
+    }
+}
+
+/// Undoes a restore from read-only media, down to `depth`. Nested files stay as they are: they are
+/// replaced, and never changed. If this fails, so does the next write, with a better message.
+fn make_writable(path: &Path, depth: usize) {
+    let Ok(found) = path.symlink_metadata() else { return };
+    let needed = if found.is_dir() { 0o700 } else { 0o600 };
+    if !found.is_symlink() && found.mode() & needed != needed {
+        _ = fs::set_permissions(path, Permissions::from_mode(found.mode() | needed));
+    }
+    if found.is_dir() && depth > 0 {
+        let entries = fs::read_dir(path).into_iter().flatten().flatten();
+        for entry in entries.filter(|entry| entry.file_type().is_ok_and(|it| it.is_dir())) {
+            make_writable(&entry.path(), depth - 1);
+        }
+    }
+}
+
+/// All that a volunteer's node and trainer create. The genesis file comes first: the rest is not
+/// used without it, so a deletion that a power cut interrupts begins again.
+const CACHE: [&str; 16] = [
+    GENESIS_FILE,
+    "blobs",
+    "blobs.json",
+    "chain.redb",
+    "contacts",
+    "handover",
+    "members.json",
+    METRICS,
+    "network.toml",
+    "proofs",
+    "redeemed",
+    "requests",
+    SPOOL,
+    "status.json",
+    "trainer",
+    "trusted",
+];
+const METRICS: &str = "metrics.jsonl";
+const PREVIOUS_RUN: &str = "previous-run";
+/// The subdirectory that marks a volunteer's directory, and its files.
+const OWN: &str = "volunteer";
+const SETTINGS: &str = "settings.json";
+const STATUS: &str = "status.json";
+const PAUSED: &str = "paused";
+const LEAVE: &str = "leave";
+const CRASHES: &str = "crashes";
+const MAX_FILE_BYTES: u64 = 64 << 10;
+const MAX_LOG_BYTES: u64 = 16 << 20;
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_PERIOD: Duration = Duration::from_millis(100);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn refusal(dir: &VolunteerDir) -> String {
+        dir.claim().unwrap_err().to_string()
+    }
+
+    #[test]
+    fn a_key_alone_is_adopted_and_other_directories_are_left_alone() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = VolunteerDir::new(temp.path());
+        let path = |name| temp.path().join(name);
+        fs::write(path("notes.txt"), "mine").unwrap();
+        assert!(refusal(&dir).contains("not a volunteer's"));
+        let key = SigningKey::create(&path("key")).unwrap().public_key();
+        fs::write(path("genesis.toml"), "a member's").unwrap();
+        assert!(refusal(&dir).contains("not a volunteer's"));
+        fs::remove_file(path("genesis.toml")).unwrap();
+
+        fs::set_permissions(path("key"), Permissions::from_mode(0o644)).unwrap();
+        let _lock = dir.claim().unwrap();
+        assert_eq!(dir.node().signing_key().unwrap().public_key(), key);
+        assert!(dir.is_running() && refusal(&dir).contains("already"));
+    }
+
+    #[test]
+    fn clearing_spares_the_key_foreign_files_and_the_targets_of_links() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = VolunteerDir::new(temp.path().join("new"));
+        let path = |name| dir.path().join(name);
+        drop(dir.claim().unwrap());
+        fs::create_dir_all(path("photos")).unwrap();
+        fs::write(path("photos/cat"), "mine").unwrap();
+        std::os::unix::fs::symlink(path("photos"), path("blobs")).unwrap();
+        fs::create_dir_all(path("chain.redb/inner")).unwrap();
+        fs::set_permissions(path("chain.redb"), Permissions::from_mode(0o000)).unwrap();
+        fs::write(path("spool"), "garbage").unwrap();
+        dir.clear_cache().unwrap();
+        let mut names = files::list_names(dir.path()).unwrap();
+        names.sort();
+        assert_eq!(names, ["key", "photos", "volunteer"]);
+        assert!(path("photos/cat").exists());
+
+        fs::write(path("key"), "neuroshard k").unwrap();
+        assert!(refusal(&dir).contains("backup"));
+        assert_eq!(fs::read(path("key")).unwrap(), b"neuroshard k");
+    }
+}

@@ -1,0 +1,263 @@
+//! A running volunteer and its owner: what it reports, and when it has to pause or to stop.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
+use std::{panic, thread};
+
+use chrono::TimeDelta;
+use neuroshard_base::error_chain::one_line;
+use neuroshard_base::files;
+use neuroshard_base::plot::format_si;
+use neuroshard_node::node::{Readiness, WaitingPage, round_amount, unix_time};
+use neuroshard_node::p2p::TrafficMeter;
+use neuroshard_protocol::Amount;
+use neuroshard_train::train::StopSignal;
+
+use super::directory::{VolunteerDir, VolunteerStatus};
+use super::limits::{Limiter, about};
+use super::{Costs, VolunteerConfig};
+use crate::job::Error;
+use crate::job::federation::member::sleep;
+use crate::job::federation::node::DASHBOARD_ADDRESS;
+
+/// What a volunteer reports to its observer.
+pub enum VolunteerEvent<'a> {
+    /// The address of its local page.
+    Page(SocketAddr),
+    /// The host has described the run, or its larger model. Nothing of that was downloaded yet.
+    Described(&'a Costs),
+    Checked(&'a [(&'static str, Readiness)]),
+    /// What it does now. Repeated about every second.
+    Doing(&'a Activity),
+    /// Something that its owner should read.
+    Notice(&'a str),
+    /// News of the model in this directory, which its owner can use.
+    Model(&'a str, &'a Path),
+}
+
+/// A volunteer's state. It displays as one line.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Activity {
+    /// It has no place, or cannot train, for this reason.
+    Waiting(String),
+    Downloading {
+        bytes: u64,
+        total_bytes: u64,
+        /// At the rate so far, once that is known.
+        time_left: Option<Duration>,
+    },
+    Training {
+        round: u64,
+        counted: u64,
+        balance: Amount,
+    },
+}
+
+pub(super) type Observer<'a> = &'a dyn Fn(VolunteerEvent<'_>);
+
+/// Tells the observer, the status file and the local page the same thing.
+pub(super) struct Presence<'a> {
+    dir: &'a VolunteerDir,
+    stop: &'a StopSignal,
+    observer: Observer<'a>,
+    pub limiter: Limiter,
+    /// `None` while the node's dashboard has its address, or if no port is free.
+    page: Option<WaitingPage>,
+    status: VolunteerStatus,
+    /// The status in the file, and when it was written.
+    written: Option<(VolunteerStatus, Instant)>,
+    /// When the current download began, and with how many bytes.
+    download: Option<(Instant, u64)>,
+}
+
+impl<'a> Presence<'a> {
+    pub fn new(config: &'a VolunteerConfig, stop: &'a StopSignal, observer: Observer<'a>) -> Self {
+        let dir = &config.dir;
+        let VolunteerStatus { run, balance, .. } = dir.status().unwrap_or_default();
+        let mut presence = Self {
+            dir,
+            stop,
+            observer,
+            limiter: Limiter::new(&config.limits, &dir.traffic_file()),
+            page: None,
+            status: VolunteerStatus { run, balance, ..VolunteerStatus::default() },
+            written: None,
+            download: None,
+        };
+        presence.open_page();
+        presence
+    }
+
+    /// Starts the local page, on another port if the last one is taken.
+    pub fn open_page(&mut self) {
+        let address = self.status.page.unwrap_or(DASHBOARD_ADDRESS);
+        let any_port = SocketAddr::new(address.ip(), 0);
+        self.page = self.page.take().or_else(|| {
+            WaitingPage::start(address).or_else(|_| WaitingPage::start(any_port)).ok()
+        });
+        let address = self.page.as_ref().map(WaitingPage::address);
+        if let Some(address) = address.filter(|_| address != self.status.page) {
+            self.report(VolunteerEvent::Page(address));
+        }
+        self.status.page = address;
+    }
+
+    /// Frees the page's address for the node's dashboard, and returns it.
+    pub fn close_page(&mut self) -> Option<SocketAddr> {
+        self.page = None;
+        self.status.page
+    }
+
+    pub fn meter(&self) -> TrafficMeter {
+        self.limiter.meter().clone()
+    }
+
+    pub fn report(&self, event: VolunteerEvent<'_>) {
+        (self.observer)(event);
+    }
+
+    pub fn notify(&self, text: &str) {
+        self.report(VolunteerEvent::Notice(text));
+    }
+
+    pub fn set_run(&mut self, name: &str) {
+        self.status.run = Some(name.to_owned());
+    }
+
+    /// Notes a balance that is current.
+    pub fn set_balance(&mut self, balance: Amount) {
+        self.status.balance = Some((balance, unix_time()));
+    }
+
+    pub fn show(&mut self, activity: &Activity) {
+        if !matches!(activity, Activity::Downloading { .. }) {
+            self.download = None;
+        }
+        self.status.activity = activity.to_string();
+        self.status.month_bytes = self.limiter.month_bytes();
+        if let Some(page) = &self.page {
+            page.show(self.status.activity.clone());
+        }
+        // A disk should be able to rest while only the age of the balance changes.
+        let is_due = self.written.as_ref().is_none_or(|(written, time)| {
+            let amount = |status: &VolunteerStatus| status.balance.map(|(amount, _)| amount);
+            written.activity != self.status.activity
+                || amount(written) != amount(&self.status)
+                || (*written != self.status && time.elapsed() >= WRITE_INTERVAL)
+        });
+        if is_due {
+            self.dir.write_status(&self.status);
+            self.written = Some((self.status.clone(), Instant::now()));
+        }
+        self.report(VolunteerEvent::Doing(activity));
+    }
+
+    pub fn show_waiting(&mut self, why: impl Into<String>) {
+        self.show(&Activity::Waiting(why.into()));
+    }
+
+    pub fn show_download(&mut self, bytes: u64, total_bytes: u64) {
+        let (begun, first_bytes) = *self.download.get_or_insert((Instant::now(), bytes));
+        let ratio = total_bytes.saturating_sub(bytes) as f64 / bytes.saturating_sub(first_bytes) as f64;
+        let time_left = Duration::try_from_secs_f64(ratio * begun.elapsed().as_secs_f64()).ok();
+        self.show(&Activity::Downloading { bytes, total_bytes, time_left });
+    }
+
+    /// Whether it may go on now: nobody has stopped or paused it, and its limits allow it.
+    pub fn may_continue(&mut self) -> bool {
+        !self.is_stopped() && self.reason_to_pause().is_none()
+    }
+
+    /// Returns `false` if it is stopped instead.
+    pub fn wait_while_paused(&mut self) -> bool {
+        while !self.is_stopped() {
+            let Some(why) = self.reason_to_pause() else { return true };
+            self.show_waiting(format!("paused {why}"));
+            sleep(POLL_PERIOD, self.stop);
+        }
+        false
+    }
+
+    /// Waits for `time`. Returns `false` early if it may not continue.
+    pub fn wait(&mut self, time: Duration) -> bool {
+        let begun = Instant::now();
+        while self.may_continue() {
+            let Some(left) = time.checked_sub(begun.elapsed()) else { return true };
+            sleep(left.min(POLL_PERIOD), self.stop);
+        }
+        false
+    }
+
+    /// Runs `work` on a thread, and requests its `stop` if the volunteer may not continue.
+    /// `progress` returns the bytes and the total of its download, if there is one.
+    pub fn supervise<T: Send>(
+        &mut self,
+        stop: &StopSignal,
+        work: impl FnOnce() -> T + Send,
+        progress: impl Fn() -> Option<(u64, u64)>,
+    ) -> T {
+        let (running, has_ended) = mpsc::channel::<()>();
+        thread::scope(|scope| {
+            let worker = scope.spawn(move || {
+                let _running = running;
+                files::without_retries(work)
+            });
+            while has_ended.recv_timeout(POLL_PERIOD) == Err(RecvTimeoutError::Timeout) {
+                if !self.may_continue() {
+                    stop.interrupt();
+                } else if let Some((bytes, total_bytes)) = progress() {
+                    self.show_download(bytes, total_bytes);
+                }
+            }
+            worker.join().unwrap_or_else(|panic| panic::resume_unwind(panic))
+        })
+    }
+
+    /// Writes the last status.
+    pub fn end(&mut self, failure: Option<&Error>) {
+        self.status.activity = "stopped".into();
+        self.status.failure = failure.map(|error| one_line(error));
+        self.status.month_bytes = self.limiter.month_bytes();
+        self.dir.write_status(&self.status);
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.stop.is_requested() || self.dir.is_asked_to_stop()
+    }
+
+    fn reason_to_pause(&mut self) -> Option<String> {
+        // The limits are asked in any case, because they need regular samples.
+        let limit = self.limiter.reason_to_pause();
+        self.dir.is_paused().then(|| "until `neuroshard federation resume`".to_owned()).or(limit)
+    }
+}
+
+/// A wait, rounded as people would say it.
+pub(super) fn about_duration(wait: Duration) -> String {
+    about(TimeDelta::from_std(wait).unwrap_or(TimeDelta::MAX))
+}
+
+impl fmt::Display for Activity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Waiting(why) => f.write_str(why),
+            Self::Downloading { bytes, total_bytes, time_left } => {
+                let [bytes, total] = [bytes, total_bytes].map(|it| format_si(*it as f64, "B"));
+                write!(f, "downloading: {bytes} of {total}")?;
+                time_left.map_or(Ok(()), |left| write!(f, ", {} left", about_duration(left)))
+            }
+            Self::Training { round, counted: 0, .. } => {
+                write!(f, "round {round}, training for the first update")
+            }
+            Self::Training { round, counted, balance } => {
+                write!(f, "round {round}, {counted} counted; {} NEURO paid", round_amount(*balance))
+            }
+        }
+    }
+}
+
+pub(super) const POLL_PERIOD: Duration = Duration::from_secs(1);
+const WRITE_INTERVAL: Duration = Duration::from_secs(60);

@@ -1,0 +1,176 @@
+//! What a volunteer does after an error. Its owner may be away for weeks, so nearly every error
+//! leads to a pause and another attempt.
+
+use std::panic::{self, AssertUnwindSafe};
+use std::time::Duration;
+
+use neuroshard_base::error_chain::one_line;
+use neuroshard_base::files;
+use neuroshard_node::node::{self, JoinError};
+
+use super::Volunteer;
+use super::presence::about_duration;
+use crate::job::Error;
+use crate::job::federation::error::FederationError;
+
+/// A pause that doubles with every attempt.
+#[derive(Default)]
+pub(super) struct Backoff(Duration);
+
+#[derive(Debug, PartialEq, Eq)]
+enum Remedy {
+    /// Only its owner can help.
+    GiveUp,
+    /// The attempt was interrupted, or the host has moved on to another run.
+    StartOver,
+    WaitForHost,
+    /// The cause is outside of its directory, and may pass.
+    WaitForMachine,
+    /// The cause may be in its files, all of which the host can give back.
+    ClearCache,
+}
+
+impl Volunteer<'_> {
+    /// Waits until the next attempt is due, or returns `error` if none could succeed.
+    pub(super) fn recover(&mut self, error: Error) -> Result<(), Error> {
+        let why = explain(&error);
+        let pause = match remedy(&error) {
+            Remedy::GiveUp => return Err(error),
+            Remedy::StartOver => {
+                self.presence.wait(FIRST_PAUSE);
+                return Ok(());
+            }
+            Remedy::WaitForHost => self.silence.next(MAX_HOST_PAUSE),
+            Remedy::WaitForMachine => self.failures.next(MAX_MACHINE_PAUSE),
+            Remedy::ClearCache => {
+                self.clear_cache(&why);
+                self.failures.next(MAX_DOWNLOAD_PAUSE)
+            }
+        };
+        self.presence.show_waiting(format!("{why}; retrying in {}", about_duration(pause)));
+        self.presence.wait(pause);
+        Ok(())
+    }
+
+    /// If that fails too, the next attempt ends with a fitting error.
+    pub(super) fn clear_cache(&mut self, why: &str) {
+        self.presence.notify(&match self.config.dir.clear_cache() {
+            Ok(()) => format!("the downloads are deleted, and will be fetched again: {why}"),
+            Err(error) => one_line(&error),
+        });
+    }
+}
+
+fn remedy(error: &Error) -> Remedy {
+    if files::is_transient(error) {
+        return Remedy::WaitForMachine;
+    }
+    match error {
+        Error::Shared(error) => remedy(error),
+        Error::Device(_) | Error::OutOfMemory(_) => Remedy::WaitForMachine,
+        Error::Federation(FederationError::Join(error)) => match &**error {
+            JoinError::Code(_) => Remedy::GiveUp,
+            JoinError::Stopped | JoinError::OtherRun(_) => Remedy::StartOver,
+            JoinError::Node(error) => node_remedy(error),
+            _ => Remedy::WaitForHost,
+        },
+        Error::Federation(FederationError::Node(error)) => node_remedy(error),
+        Error::Federation(
+            FederationError::CannotVolunteer(_)
+            | FederationError::InvitedKey(_)
+            | FederationError::Revoked,
+        ) => Remedy::GiveUp,
+        Error::Federation(FederationError::UnusableRun(_)) => Remedy::WaitForHost,
+        Error::Federation(FederationError::Outgrown(..)) => Remedy::WaitForMachine,
+        _ => Remedy::ClearCache,
+    }
+}
+
+fn node_remedy(error: &node::Error) -> Remedy {
+    match error {
+        node::Error::Key(_) | node::Error::KeyMissing { .. } => Remedy::GiveUp,
+        node::Error::KeyElsewhere
+        | node::Error::Locked { .. }
+        | node::Error::InUse { .. }
+        | node::Error::Network(_)
+        | node::Error::Runtime(_)
+        | node::Error::TooFewThreads { .. } => Remedy::WaitForMachine,
+        _ => Remedy::ClearCache,
+    }
+}
+
+/// The messages of a node and a trainer end with remedies for an invited member's operator.
+fn explain(error: &Error) -> String {
+    let text = one_line(error);
+    match error {
+        Error::Federation(FederationError::Join(error)) => match &**error {
+            JoinError::Unreachable { source, .. } => {
+                format!("the host does not answer, or this machine is offline ({source})")
+            }
+            JoinError::Node(_) => first_clause(&text),
+            _ => text,
+        },
+        Error::Federation(FederationError::Node(error))
+            if matches!(**error, node::Error::KeyElsewhere) =>
+        {
+            "another volunteer works with a copy of this key; give each machine its own".into()
+        }
+        Error::Federation(FederationError::UnusableRun(_)) => text,
+        _ => first_clause(&text),
+    }
+}
+
+fn first_clause(text: &str) -> String {
+    text.split([';', '\n']).next().unwrap_or(text).to_owned()
+}
+
+/// The database library panics on some damaged files. Nothing that a panic has left is used again.
+pub(super) fn catch_panic(run: impl FnOnce() -> Result<(), Error>) -> Result<(), Error> {
+    panic::catch_unwind(AssertUnwindSafe(run)).unwrap_or(Err(FederationError::Panicked.into()))
+}
+
+impl Backoff {
+    /// Whether the last attempt has succeeded.
+    pub fn is_new(&self) -> bool {
+        self.0.is_zero()
+    }
+
+    pub fn next(&mut self, longest: Duration) -> Duration {
+        self.0 = (2 * self.0).clamp(FIRST_PAUSE, longest);
+        self.0
+    }
+}
+
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+/// An attempt without an answer costs a few kilobytes.
+const MAX_HOST_PAUSE: Duration = Duration::from_secs(180);
+const MAX_MACHINE_PAUSE: Duration = Duration::from_secs(600);
+/// A failure that no download cures must not cost the model's size again and again.
+const MAX_DOWNLOAD_PAUSE: Duration = Duration::from_secs(24 * 3600);
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use rustix::io::Errno;
+
+    use super::*;
+
+    #[test]
+    fn only_what_may_be_damage_costs_the_downloads() {
+        let file = |errno: Errno| files::Error::new("write", "x".as_ref())(errno.into());
+        let damaged = || node::Error::Damaged { source: io::Error::other("garbage") };
+        for (error, expected) in [
+            (Error::from(damaged()), Remedy::ClearCache),
+            (JoinError::Node(damaged()).into(), Remedy::ClearCache),
+            (file(Errno::ACCESS).into(), Remedy::ClearCache),
+            (catch_panic(|| panic!("a damaged page")).unwrap_err(), Remedy::ClearCache),
+            (file(Errno::NOSPC).into(), Remedy::WaitForMachine),
+            (node::Error::Files(file(Errno::DQUOT)).into(), Remedy::WaitForMachine),
+            (node::Error::KeyElsewhere.into(), Remedy::WaitForMachine),
+            (JoinError::NoLedger.into(), Remedy::WaitForHost),
+        ] {
+            assert_eq!(remedy(&error), expected, "{error}");
+        }
+    }
+}
