@@ -118,6 +118,9 @@ pub enum FederationError {
     /// A volunteer's directory has nearly reached its limit.
     #[error("the directory has reached {0}, close to --disk or to half of its disk's room")]
     DiskLimit(String),
+    /// This file of a volunteer does not have the weights that the members have agreed on.
+    #[error("{0} does not have the agreed weights")]
+    DamagedWeights(PathBuf),
     /// A volunteer's node or trainer has panicked.
     #[error("the node or the trainer has crashed")]
     Panicked,

@@ -15,6 +15,7 @@ mod rewards;
 mod steering;
 mod supervision;
 mod two_labs;
+mod volunteering;
 mod volunteers;
 
 use std::collections::BTreeMap;

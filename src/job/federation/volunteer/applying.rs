@@ -1,5 +1,6 @@
 //! A volunteer without a place: it learns about the run, waits in line, and collects the model.
 
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -7,17 +8,19 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files::ScratchDir;
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
+use neuroshard_diloco::history::{OuterSetup, StepInputs};
 use neuroshard_node::node::{
     self, BindAddress, HostLink, HostReply, JoinAddress, JoinError, LineProgress, NetworkOptions,
     Readiness, Welcome,
 };
-use neuroshard_protocol::{Amount, Rules};
+use neuroshard_protocol::{Amount, Ledger, Rules};
 use neuroshard_train::train::StopSignal;
 
 use super::costs::{Checks, Device};
 use super::presence::{POLL_PERIOD, about_duration};
 use super::{Backoff, Costs, Volunteer, VolunteerDir, VolunteerEvent};
 use crate::job::Error;
+use crate::job::federation::agreed::node_history;
 use crate::job::federation::error::FederationError;
 use crate::job::federation::node::received_genesis;
 
@@ -51,7 +54,6 @@ impl Volunteer<'_> {
         let mut host = self.connect()?;
         let reply = self.call(&mut host, HostLink::ask)?;
         let mut run = self.describe(&mut host, &reply)?;
-        self.silence = Backoff::default();
         let outcome = match self.wait_for_place(&mut host, &mut run, reply) {
             Ok(true) => self.take_place(host, &run),
             waited => {
@@ -60,7 +62,7 @@ impl Volunteer<'_> {
             }
         };
         self.run = Some(run);
-        outcome
+        outcome.inspect(|()| self.silence = Backoff::default())
     }
 
     fn connect(&self) -> Result<Host, Error> {
@@ -154,6 +156,9 @@ impl Volunteer<'_> {
                 Ok(Some(news)) => {
                     reply = news;
                     is_connected = true;
+                    if reply.progress != LineProgress::Seated {
+                        self.silence = Backoff::default();
+                    }
                 }
                 // The link reconnects by itself, and the host keeps the position.
                 Err(JoinError::Unreachable { .. }) => {
@@ -274,7 +279,8 @@ impl Volunteer<'_> {
         };
         self.presence.show_waiting("the run has finished; fetching its final weights");
         let fetch = || host.link.fetch_model(&run.genesis, &rules, &note);
-        self.presence.supervise(&host.stop, fetch, || *progress.lock().ok()?)?;
+        let ledger = self.presence.supervise(&host.stop, fetch, || *progress.lock().ok()?)?;
+        check_final_weights(dir.path(), &run.genesis, &ledger)?;
         let news = "the run has finished, and its final model is here";
         self.presence.report(VolunteerEvent::Model(news, dir.path()));
         Ok(())
@@ -285,6 +291,19 @@ impl Run {
     fn is_that_of(&self, reply: &HostReply) -> bool {
         self.federation == reply.federation && self.welcome.model_size == u32::from(reply.model_size)
     }
+}
+
+/// The file may have been here for a long time, and no node has read it since.
+fn check_final_weights(dir: &Path, genesis: &Genesis, ledger: &Ledger) -> Result<(), Error> {
+    let first = ledger.open_round();
+    let snapshot = node_history(dir).snapshot_path(first);
+    let outer = OuterSetup::new(genesis, &genesis.member_plan(0)?)?;
+    let inputs = StepInputs { first, snapshot: &snapshot, rounds: &[], locate: &|_| PathBuf::new() };
+    let found = outer.follow_steps(inputs, None)?.hashes.pop();
+    if found != ledger.rounds().agreed_snapshot(first).map(|agreed| agreed.state) {
+        return Err(FederationError::DamagedWeights(snapshot).into());
+    }
+    Ok(())
 }
 
 fn rules(genesis: &Genesis) -> Result<Rules, Error> {

@@ -21,6 +21,8 @@ pub(super) struct Backoff(Duration);
 enum Remedy {
     /// Only its owner can help.
     GiveUp,
+    /// Its owner probably has to help, but the host may also undo what it has changed.
+    WaitForOwner,
     /// The attempt was interrupted, or the host has moved on to another run.
     StartOver,
     WaitForHost,
@@ -36,11 +38,12 @@ impl Volunteer<'_> {
         let why = explain(&error);
         let pause = match remedy(&error) {
             Remedy::GiveUp => return Err(error),
+            Remedy::WaitForOwner if self.is_new => return Err(error),
             Remedy::StartOver => {
                 self.presence.wait(FIRST_PAUSE);
                 return Ok(());
             }
-            Remedy::WaitForHost => self.silence.next(MAX_HOST_PAUSE),
+            Remedy::WaitForHost | Remedy::WaitForOwner => self.silence.next(MAX_HOST_PAUSE),
             Remedy::WaitForMachine => self.failures.next(MAX_MACHINE_PAUSE),
             Remedy::ClearCache => {
                 self.clear_cache(&why);
@@ -71,6 +74,7 @@ fn remedy(error: &Error) -> Remedy {
         Error::Federation(FederationError::Join(error)) => match &**error {
             JoinError::Code(_) => Remedy::GiveUp,
             JoinError::Stopped | JoinError::OtherRun(_) => Remedy::StartOver,
+            JoinError::OtherHost | JoinError::OtherRelease(_) => Remedy::WaitForOwner,
             JoinError::Node(error) => node_remedy(error),
             _ => Remedy::WaitForHost,
         },
@@ -80,7 +84,7 @@ fn remedy(error: &Error) -> Remedy {
             | FederationError::InvitedKey(_)
             | FederationError::Revoked,
         ) => Remedy::GiveUp,
-        Error::Federation(FederationError::UnusableRun(_)) => Remedy::WaitForHost,
+        Error::Federation(FederationError::UnusableRun(_)) => Remedy::WaitForOwner,
         Error::Federation(FederationError::Outgrown(..)) => Remedy::WaitForMachine,
         _ => Remedy::ClearCache,
     }

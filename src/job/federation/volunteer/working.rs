@@ -130,8 +130,7 @@ impl Volunteer<'_> {
         if *watch.model.get_or_insert_with(|| status.model.clone()) != status.model {
             return Ok(Some("the model's size has changed, so this machine is checked again"));
         }
-        let is_over = matches!(status.phase, NodePhase::Auditing | NodePhase::Finished);
-        Ok(is_over.then_some("the last round has closed"))
+        Ok((status.phase == NodePhase::Finished).then_some("the run has finished"))
     }
 
     fn show_status(&mut self, status: &NodeStatus, genesis: &Genesis, watch: &mut SeatWatch) {
@@ -162,6 +161,8 @@ impl Volunteer<'_> {
             self.presence.show_waiting(warning.text());
         } else if status.phase == NodePhase::TooFewMembers {
             self.presence.show_waiting("seated; connecting to the validators");
+        } else if status.phase == NodePhase::Auditing {
+            self.presence.show_waiting("the last round has closed; saving the final weights");
         } else if status.lacks_trainers() {
             self.presence.show_waiting(PAUSED_RUN);
         } else if state.severity > Severity::Good {
