@@ -124,7 +124,7 @@ fn the_key_alone_is_enough_to_return_and_to_spend_the_pay() {
     ada.wait_for("paused until");
     ada.wait("the place is free", || !has_volunteer(&federation));
     assert!(ada.run(&["status"], 0).contains("a volunteer: paused until"));
-    ada.run(&["chat", "volunteer", "--tokens=1", "--set=device.threads=1", "--ids=1"], 0);
+    ada.run(&["export", "volunteer", "model"], 0);
     drop(process);
     let key = fs::read(ada.dir().join("key")).unwrap();
     fs::write(ada.dir().join("notes.txt"), "mine").unwrap();
