@@ -109,6 +109,9 @@ pub enum FederationError {
     /// A volunteer trusts its host with its key's seat, so that must not be an invited member's.
     #[error("the key in {0} is that of an invited member; volunteer with a new --dir")]
     InvitedKey(PathBuf),
+    /// The volunteer in this directory does not remember its host.
+    #[error("{0} has no host's address; run `neuroshard join ADDRESS --dir {dir}`", dir = quote(.0))]
+    NoHost(PathBuf),
     /// The host has revoked a volunteer's personal code.
     #[error("the host has revoked this volunteer's address; ask it for a new one")]
     Revoked,

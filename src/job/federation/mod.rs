@@ -74,7 +74,7 @@ pub(crate) use verification::{
     TrustedFederation, check_regular_files, verify_record,
 };
 pub(crate) use volunteer::{
-    Activity, Condition, Costs, Limits, Service, ServiceStart, VolunteerConfig, VolunteerDir, VolunteerEvent, ask_for_balance, volunteer,
+    Activity, Condition, Costs, Limits, Service, ServiceStart, VolunteerConfig, VolunteerDir, VolunteerEvent, HostedAccount, volunteer,
 };
 
 /// The errors within a [`FederationError`], and those of parsing an argument.
@@ -110,7 +110,7 @@ pub mod status {
         IncidentKind, NextSize, PoolMachine, PoolStatus, TrainerIncident,
     };
     pub use neuroshard_node::node::{
-        AuditLogEntry, AuditsStatus, ChecksStatus, ConvictionStatus, Fact, FundsStatus,
+        AuditLogEntry, AuditsStatus, ChecksStatus, CodeStatus, ConvictionStatus, Fact, FundsStatus,
         HeldoutLoss, HostStatus, KeptProof, LossDivergence, LossStatus, MarginStatus, MemberStatus,
         NodeHealth, NodePhase, NodeProcess, NodeStatus, OpenAudit, OpenDispute, OwnContribution,
         OwnWork, ProposalStatus, RestorePointStatus, RoundStatus, RoundWait, Severity, Standing,

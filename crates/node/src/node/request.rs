@@ -1,8 +1,8 @@
 //! Requests between nodes, over [`Network::ask`](crate::p2p::Network::ask).
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use neuroshard_base::crypto::Hash;
-use neuroshard_protocol::PlaceApplication;
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_protocol::Transaction;
 
 use super::address_book::SignedContact;
 use crate::p2p::MAX_REQUEST_BYTES;
@@ -10,7 +10,8 @@ use crate::p2p::MAX_REQUEST_BYTES;
 /// A request, and what the response contains.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum NodeRequest {
-    /// The ledger, as a [`CertifiedLedger`](neuroshard_protocol::CertifiedLedger). For members.
+    /// The ledger, as a [`CertifiedLedger`](neuroshard_protocol::CertifiedLedger). For members,
+    /// and for keys to which a host serves the final model.
     Ledger,
     /// Names and addresses, as a list of [`SignedContact`]. For members.
     Contacts,
@@ -31,13 +32,10 @@ pub enum NodeRequest {
         /// A height at which it was a member. A node that is not past it responds `false`.
         height: u64,
     },
-    /// A place as a volunteer. The response is a [`LineProgress`](super::LineProgress) or a
-    /// refusal.
-    Apply {
-        /// The code in the join address.
-        code: Hash,
-        application: PlaceApplication,
-    },
+    /// How to pay this key, as a [`Payee`](super::Payee). For anyone.
+    Payee(PeerId),
+    /// Submits the requester's own transfer. The response comes once it is in a block, or refused.
+    Transfer(Box<Transaction>),
 }
 
 impl NodeRequest {

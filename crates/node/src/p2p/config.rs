@@ -9,6 +9,7 @@ use neuroshard_base::crypto::Hash;
 use tokio::sync::mpsc;
 
 use super::{IncomingRequest, RelayPass, TrafficMeter};
+use super::{IncomingRequest, IncomingWatch, RelayPass};
 
 /// How a node takes part in the network.
 #[derive(Clone, Debug)]
@@ -42,6 +43,8 @@ pub struct Config {
     pub meter: Option<TrafficMeter>,
     /// Receives requests from other nodes, including non-members. `None` rejects all requests.
     pub requests: Option<mpsc::Sender<IncomingRequest>>,
+    /// Likewise, receives watches.
+    pub watches: Option<mpsc::Sender<IncomingWatch>>,
 }
 
 impl Config {
@@ -63,6 +66,7 @@ impl Config {
             download_bytes_per_second: None,
             meter: None,
             requests: None,
+            watches: None,
         }
     }
 }

@@ -1,13 +1,15 @@
 //! The ledger's commands for a volunteer without a place, which has no current ledger.
 
+use neuroshard_base::crypto::SigningKey;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::plot::format_duration;
 use serde_json::json;
 
+use super::payment::{OWN_ACCOUNT, new_key};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::job::federation::status::unix_time;
-use crate::job::federation::{VolunteerDir, ask_for_balance};
+use crate::job::federation::{Amount, HostedAccount, VolunteerDir};
 
 /// Prints the balance that the host reports, or else the last known one with its age.
 pub fn show_balance(
@@ -15,11 +17,10 @@ pub fn show_balance(
     as_json: bool,
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
-    let key = dir.node().signing_key()?.public_key();
-    let asked = match dir.settings() {
-        Some((address, _)) => ask_for_balance(dir, &address).map_err(|error| one_line(&error)),
-        None => Err(NO_ADDRESS.to_owned()),
-    };
+    let secret = dir.node().signing_key()?;
+    let key = secret.public_key();
+    let asked = HostedAccount::open(dir, secret).map(|account| account.balance());
+    let asked = asked.map_err(|error| one_line(&error));
     let (balance, time) = match (&asked, dir.status().and_then(|status| status.balance)) {
         (Ok(balance), _) => (*balance, unix_time()),
         (Err(_), Some(known)) => known,
@@ -43,4 +44,22 @@ pub fn show_balance(
     Ok(CommandStatus::Done)
 }
 
-const NO_ADDRESS: &str = "this directory has no address of a host; run `neuroshard join ADDRESS`";
+/// Pays the key `to` through the host. An unknown key is refused unless it `is_new`.
+pub fn transfer(
+    dir: &VolunteerDir,
+    payer: SigningKey,
+    to: &str,
+    amount: Amount,
+    is_new: bool,
+) -> Result<u64, Failure> {
+    let key = to.parse().map_err(|_| "a volunteer without a place can pay only a public key")?;
+    if key == payer.public_key() {
+        return Err(OWN_ACCOUNT.into());
+    }
+    let mut account = HostedAccount::open(dir, payer)?;
+    let payee = account.find_payee(key)?;
+    if !payee.is_known && !is_new {
+        return Err(new_key(key));
+    }
+    Ok(account.transfer(payee, amount)?)
+}

@@ -6,19 +6,18 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
-use neuroshard_base::files::ScratchDir;
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
 use neuroshard_diloco::history::{OuterSetup, StepInputs};
 use neuroshard_node::node::{
-    self, BindAddress, HostLink, HostReply, JoinAddress, JoinError, LineProgress, NetworkOptions,
+    self, HostLink, HostReply, JoinError, LineProgress,
     Readiness, Welcome,
 };
-use neuroshard_protocol::{Amount, Ledger, Rules};
+use neuroshard_protocol::{Ledger, Rules};
 use neuroshard_train::train::StopSignal;
 
 use super::costs::{Checks, Device};
 use super::presence::{POLL_PERIOD, about_duration};
-use super::{Backoff, Costs, Volunteer, VolunteerDir, VolunteerEvent};
+use super::{Backoff, Costs, Volunteer, VolunteerEvent};
 use crate::job::Error;
 use crate::job::federation::agreed::node_history;
 use crate::job::federation::error::FederationError;
@@ -309,16 +308,6 @@ fn check_final_weights(dir: &Path, genesis: &Genesis, ledger: &Ledger) -> Result
 fn rules(genesis: &Genesis) -> Result<Rules, Error> {
     let format = UpdateFormat::new(genesis)?;
     Ok(genesis.rules(format.initial_state(), &format.max_update_bytes()))
-}
-
-/// Asks the host at `address` what the key in `dir` owns. It changes nothing in `dir`, and takes no
-/// position in the line.
-pub fn ask_for_balance(dir: &VolunteerDir, address: &JoinAddress) -> Result<Amount, Error> {
-    let scratch = ScratchDir::create()?;
-    let key = Arc::new(dir.node().signing_key()?);
-    let options = NetworkOptions { listen: Some(BindAddress::ANY_PORT), ..Default::default() };
-    let mut link = HostLink::new(scratch.path(), key, address.clone(), options, &StopSignal::new());
-    Ok(link.ask()?.balance)
 }
 
 const FINISHED: &str = "the run has finished; waiting for the host to extend it or to start another";

@@ -5,7 +5,9 @@
 //! * `limits`: what its owner lends, and when. `costs`: what a run needs, and whether that is free.
 //! * `applying`: its time without a place. `working`: the node and the trainer, in this process.
 //! * `recovery`: what it does after an error. `presence`: how it reports, and when it must stop.
+//! * `account`: its pay, while it has no place.
 
+mod account;
 mod applying;
 mod costs;
 mod directory;
@@ -17,7 +19,7 @@ mod working;
 
 use std::time::Duration;
 
-pub use applying::ask_for_balance;
+pub use account::HostedAccount;
 use applying::Run;
 pub use costs::Costs;
 pub use directory::VolunteerDir;
