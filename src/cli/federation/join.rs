@@ -21,8 +21,8 @@ use crate::cli::{CommandStatus, Failure};
 use crate::config::RunConfig;
 use crate::job::StopSignal;
 use crate::job::federation::{
-    AnyInvitation, Condition, LocalMachine, MachineOptions, NodeAddress, NodeConfig, NodeDir, NodeEntry,
-    NodeNetwork, TrainerConfig,
+    AnyInvitation, Condition, LocalMachine, MachineOptions, NodeAddress, NodeConfig, NodeDir,
+    NodeEntry, NodeNetwork, TrainerConfig,
 };
 
 /// Arguments of `join`.

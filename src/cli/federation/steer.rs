@@ -14,8 +14,8 @@ use crate::cli::volunteer_dir::path_or_volunteer;
 use crate::cli::{CommandStatus, Failure};
 use crate::job::StopSignal;
 use crate::job::federation::{
-    Agenda, Ballot, Changes, MemberChange, NodeDir, OpenProposal, ToleranceChange, VolunteerDir, VoteOutcome,
-    Withdrawal,
+    Agenda, Ballot, Changes, MemberChange, NodeDir, OpenProposal, ToleranceChange, VolunteerDir,
+    VoteOutcome, Withdrawal,
 };
 
 /// Arguments of `federation propose`.

@@ -57,7 +57,8 @@ pub fn run(
     if args.service {
         return install(&config, out);
     }
-    confine(&config.limits).map_err(|error| format!("cannot set this process's limits: {error}"))?;
+    confine(&config.limits)
+        .map_err(|error| format!("cannot set this process's limits: {error}"))?;
     let printer = Mutex::new(Printer::new(config.dir.path(), io::stderr().is_terminal()));
     volunteer(&config, &StopSignal::with_signal_handlers()?, move |event| {
         printer.lock().unwrap_or_else(PoisonError::into_inner).print(&event);

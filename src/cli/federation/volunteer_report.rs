@@ -231,9 +231,11 @@ mod tests {
     fn a_week_of_progress_is_a_short_log_and_a_new_state_is_never_held_back() {
         let mut filter = LogFilter::default();
         let start = Instant::now();
-        let mut is_news = |text, seconds| filter.is_news(text, start + Duration::from_secs(seconds));
+        let mut is_news =
+            |text, seconds| filter.is_news(text, start + Duration::from_secs(seconds));
         let week = 7 * 86_400;
-        let lines = (0..week).step_by(30).filter(|s| is_news(format!("round {s}, {s} counted"), *s));
+        let lines =
+            (0..week).step_by(30).filter(|s| is_news(format!("round {s}, {s} counted"), *s));
         assert!((600..700).contains(&lines.count()));
         assert!(is_news("paused".into(), week));
         assert!(!is_news("paused".into(), 2 * week));

@@ -8,9 +8,9 @@ use neuroshard_data::Manifest;
 use serde_json::json;
 
 use super::{StatusView, run};
-use crate::cli::{Failure, volunteer_dir};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
+use crate::cli::{Failure, volunteer_dir};
 use crate::job::{PathKind, RunStatus, list_directory};
 
 /// Also lists the directory of a `volunteer`, if that exists.

@@ -77,7 +77,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut views = args.paths.iter().map(|path| read(path)).collect::<Result<Vec<_>, _>>()?;
     if views.is_empty() {
         let here = Path::new(".");
-        views.push(labelled(listing::view(here, volunteer_dir::default_dir()), here, PathKind::Runs));
+        views.push(labelled(
+            listing::view(here, volunteer_dir::default_dir()),
+            here,
+            PathKind::Runs,
+        ));
     }
     let mut statuses = views.iter().map(|view| view.status);
     let status = statuses.find(|it| *it != CommandStatus::Done).unwrap_or(CommandStatus::Done);

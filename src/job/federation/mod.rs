@@ -74,7 +74,8 @@ pub(crate) use verification::{
     TrustedFederation, check_regular_files, verify_record,
 };
 pub(crate) use volunteer::{
-    Activity, Condition, Costs, Limits, Service, ServiceStart, VolunteerConfig, VolunteerDir, VolunteerEvent, HostedAccount, volunteer,
+    Activity, Condition, Costs, HostedAccount, Limits, Service, ServiceStart, VolunteerConfig,
+    VolunteerDir, VolunteerEvent, volunteer,
 };
 
 /// The errors within a [`FederationError`], and those of parsing an argument.

@@ -212,11 +212,9 @@ fn a_volunteer_gets_the_final_model_and_follows_an_extension_and_a_new_run() {
 fn limits_are_explained_and_kept_and_a_service_carries_them() {
     let (federation, address) = host(72, &[]);
     let ada = Owner::new(&federation, "ada's 100% home");
-    for (flag, check) in [
-        ("--disk=128MiB", "disk"),
-        ("--mbit=0.01", "speed"),
-        ("--monthly-data=50kB", "data"),
-    ] {
+    for (flag, check) in
+        [("--disk=128MiB", "disk"), ("--mbit=0.01", "speed"), ("--monthly-data=50kB", "data")]
+    {
         let printed = ada.run(&["join", &address, "--threads=1", flag], 1);
         assert!(printed.contains(&format!("for this run: {check}")), "{printed}");
     }

@@ -32,10 +32,33 @@ pub enum NodeRequest {
         /// A height at which it was a member. A node that is not past it responds `false`.
         height: u64,
     },
+<<<<<<< HEAD
     /// How to pay this key, as a [`Payee`](super::Payee). For anyone.
     Payee(PeerId),
     /// Submits the requester's own transfer. The response comes once it is in a block, or refused.
     Transfer(Box<Transaction>),
+=======
+    /// A place as a volunteer. The response is a [`LineProgress`](super::LineProgress) or a
+    /// refusal.
+    Apply {
+        /// The code in the join address.
+        code: Hash,
+        application: PlaceApplication,
+    },
+    /// The coded outer step of a round, as a `StepReply`. For volunteers, from their host.
+    Step { round: u64 },
+}
+
+/// A host's response to a request for a step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub(super) enum StepReply {
+    /// It serves the step as this blob.
+    Ready(BlobRef),
+    /// It has not computed the step yet.
+    Pending,
+    /// It starts from a later snapshot, and so will not compute the step.
+    Lost,
+>>>>>>> v4
 }
 
 impl NodeRequest {

@@ -8,8 +8,7 @@ use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::Hash;
 use tokio::sync::mpsc;
 
-use super::{IncomingRequest, RelayPass, TrafficMeter};
-use super::{IncomingRequest, IncomingWatch, RelayPass};
+use super::{IncomingRequest, IncomingWatch, RelayPass, TrafficMeter};
 
 /// How a node takes part in the network.
 #[derive(Clone, Debug)]

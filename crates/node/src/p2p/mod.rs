@@ -45,7 +45,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use blobs::{BlobHandler, BlobProvider};
-pub use blobs::{BlobPin, BlobStore, FetchError, RangeRequest, VerifiedFile};
+pub use blobs::{BlobPin, BlobStore, FetchError, PlaceLimits, RangeRequest, VerifiedFile};
 pub(crate) use blobs::{FetchReport, SMALL_BLOB_BYTES};
 pub(crate) use channels::{Channel, ChannelEnd, ChannelNetwork};
 pub use config::Config;
@@ -266,13 +266,19 @@ impl Network {
         self.members.replace(members);
     }
 
-    /// Marks a member as one that nobody has vouched for. Its messages are rate-limited, it is
-    /// asked only for its own blobs, and it is served after the others.
+    /// Marks a member as one that nobody has vouched for. Its messages are rate-limited, it gets no
+    /// broadcasts, it is asked only for its own blobs, and it is served after the others.
     pub fn set_guest(&self, member: PeerId, is_guest: bool) {
         self.routes.filter.set_guest(member, is_guest);
         if let Some(peer) = self.members.find(member) {
             peer.is_guest.store(is_guest, Ordering::Relaxed);
         }
+    }
+
+    /// Limits what the guests on each place download from this node.
+    pub fn set_place_limits(&self, limits: PlaceLimits) {
+        let connected = BTreeSet::from_iter(self.members.all().iter().map(|peer| peer.id));
+        lock(&self.blobs.budgets).set(limits, |key| connected.contains(&key));
     }
 
     /// The connected members that are worth asking for a blob, its `author` first.
@@ -323,12 +329,14 @@ impl Network {
         Ok(())
     }
 
-    /// As [`Self::send`], to all other members.
+    /// As [`Self::send`], to all other members but [guests](Self::set_guest).
     pub fn broadcast(&self, message: Vec<u8>) -> Result<(), SendError> {
         self.check_size(&message)?;
         let message = Arc::new(message);
         for peer in self.members.all() {
-            peer.queue.push(Origin::Own, message.clone());
+            if !peer.is_guest.load(Ordering::Relaxed) {
+                peer.queue.push(Origin::Own, message.clone());
+            }
         }
         Ok(())
     }

@@ -14,5 +14,6 @@ mod participant;
 mod random;
 mod replicas;
 mod simulator;
+mod steps;
 #[path = "../../../../tests/support/sweep.rs"]
 mod sweep;

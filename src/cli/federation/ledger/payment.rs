@@ -298,7 +298,8 @@ fn parse_at(text: &str) -> Result<(Hash, u64), Failure> {
     parsed.ok_or_else(|| format!("--at {text}: copy it from `neuroshard ledger show`").into())
 }
 
-pub(super) const OWN_ACCOUNT: &str = "the payer's own account would receive this; name another recipient";
+pub(super) const OWN_ACCOUNT: &str =
+    "the payer's own account would receive this; name another recipient";
 const OFFLINE_MEMBER: &str =
     "--sign needs the member as seat:N; `neuroshard ledger show` lists them";
 const MAGIC: &[u8] = b"neuroshard transaction 3\n";

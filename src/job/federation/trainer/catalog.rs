@@ -7,7 +7,7 @@ use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Loader;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_diloco::history::{History, OuterSetup};
+use neuroshard_diloco::history::{History, OuterSetup, OuterSource};
 use neuroshard_diloco::member::{
     BegunRounds, EngineSetup, JobFailure, JobSource, JobSpec, MemberJob, SpanEngine,
 };

@@ -9,8 +9,7 @@ use neuroshard_base::error_chain::one_line;
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
 use neuroshard_diloco::history::{OuterSetup, StepInputs};
 use neuroshard_node::node::{
-    self, HostLink, HostReply, JoinError, LineProgress,
-    Readiness, Welcome,
+    self, HostLink, HostReply, JoinError, LineProgress, Readiness, Welcome,
 };
 use neuroshard_protocol::{Ledger, Rules};
 use neuroshard_train::train::StopSignal;
@@ -258,7 +257,8 @@ impl Volunteer<'_> {
         let dir = self.config.dir.node();
         let _lock = node::access::claim(dir.path())?;
         dir.set_genesis(&run.genesis)?;
-        let ledger = self.call(host, |link| link.fetch_ledger(&run.genesis, rules, &run.welcome))?;
+        let ledger =
+            self.call(host, |link| link.fetch_ledger(&run.genesis, rules, &run.welcome))?;
         let own = ledger.members().by_key(&dir.signing_key()?.public_key());
         if own.is_some_and(|own| own.place.is_none()) {
             return Err(FederationError::InvitedKey(dir.path().into()).into());
@@ -288,7 +288,8 @@ impl Volunteer<'_> {
 
 impl Run {
     fn is_that_of(&self, reply: &HostReply) -> bool {
-        self.federation == reply.federation && self.welcome.model_size == u32::from(reply.model_size)
+        self.federation == reply.federation
+            && self.welcome.model_size == u32::from(reply.model_size)
     }
 }
 
@@ -297,7 +298,8 @@ fn check_final_weights(dir: &Path, genesis: &Genesis, ledger: &Ledger) -> Result
     let first = ledger.open_round();
     let snapshot = node_history(dir).snapshot_path(first);
     let outer = OuterSetup::new(genesis, &genesis.member_plan(0)?)?;
-    let inputs = StepInputs { first, snapshot: &snapshot, rounds: &[], locate: &|_| PathBuf::new() };
+    let inputs =
+        StepInputs { first, snapshot: &snapshot, rounds: &[], locate: &|_| PathBuf::new() };
     let found = outer.follow_steps(inputs, None)?.hashes.pop();
     if found != ledger.rounds().agreed_snapshot(first).map(|agreed| agreed.state) {
         return Err(FederationError::DamagedWeights(snapshot).into());
@@ -310,7 +312,8 @@ fn rules(genesis: &Genesis) -> Result<Rules, Error> {
     Ok(genesis.rules(format.initial_state(), &format.max_update_bytes()))
 }
 
-const FINISHED: &str = "the run has finished; waiting for the host to extend it or to start another";
+const FINISHED: &str =
+    "the run has finished; waiting for the host to extend it or to start another";
 const HOST_IS_AWAY: &str = "the host does not answer, or this machine is offline; retrying";
 /// How old a check of the machine may be when a place is taken.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);

@@ -48,7 +48,11 @@ pub(super) struct Device(Arc<dyn Kernels>);
 
 impl Costs {
     /// Allocates nothing that grows with the model, which a hostile host chooses.
-    pub(super) fn new(genesis: &Genesis, welcome: &Welcome, reply: &HostReply) -> Result<Self, Error> {
+    pub(super) fn new(
+        genesis: &Genesis,
+        welcome: &Welcome,
+        reply: &HostReply,
+    ) -> Result<Self, Error> {
         let is_plausible = |offer: &VolunteerOffer| {
             (1..=MAX_ROUND_STEPS).contains(&offer.inner_steps)
                 && u32::from(offer.updates) <= MAX_MEMBERS
@@ -58,7 +62,8 @@ impl Costs {
             welcome.offer.filter(is_plausible).ok_or(JoinError::Other("an invalid offer"))?;
         let size = welcome.model_size as u8;
         let forecast = VolunteerForecast::new(genesis, size, offer.updates.into(), offer.round_ms)?;
-        let files = forecast.disk_bytes.saturating_add(offer.dataset_bytes).saturating_add(CHAIN_BYTES);
+        let files =
+            forecast.disk_bytes.saturating_add(offer.dataset_bytes).saturating_add(CHAIN_BYTES);
         Ok(Self {
             name: genesis.federation.name.clone(),
             plan: genesis.member_plan(size)?,
@@ -158,8 +163,9 @@ impl Costs {
     fn judge_speed(&self, step_s: f64, limits: &Limits) -> Readiness {
         let compute_s = step_s * self.offer.inner_steps as f64;
         // It cannot send its update before it has the step and has computed.
-        let transfer_s =
-            limits.bytes_per_second.map_or(0.0, |rate| self.round_bytes() as f64 / rate.get() as f64);
+        let transfer_s = limits
+            .bytes_per_second
+            .map_or(0.0, |rate| self.round_bytes() as f64 / rate.get() as f64);
         let mut what = format!("a round needs {} of compute", format_duration(compute_s));
         if transfer_s > 0.0 {
             what += &format!(" and {} of transfers", format_duration(transfer_s));
@@ -207,7 +213,8 @@ impl Checks {
             free => format!("needs {}, may use {}", size(needed), size(free)),
         };
         let fits = needed <= room.free;
-        self.results.push((name, if fits { Readiness::Good(what) } else { Readiness::Bad(what, remedy) }));
+        self.results
+            .push((name, if fits { Readiness::Good(what) } else { Readiness::Bad(what, remedy) }));
         self.is_hopeless |= room.at_best.is_some_and(|most| needed > most);
     }
 }

@@ -29,8 +29,8 @@ use neuroshard_base::files::{self, DirLock};
 use neuroshard_diloco::member::MemberAttack;
 use neuroshard_node::node::{BindAddress, JoinAddress};
 use neuroshard_train::train::StopSignal;
-use presence::{Observer, Presence};
 pub use presence::{Activity, VolunteerEvent};
+use presence::{Observer, Presence};
 use recovery::Backoff;
 pub use service::{Service, ServiceStart};
 

@@ -95,9 +95,10 @@ impl<'a> Presence<'a> {
     pub fn open_page(&mut self) {
         let address = self.status.page.unwrap_or(DASHBOARD_ADDRESS);
         let any_port = SocketAddr::new(address.ip(), 0);
-        self.page = self.page.take().or_else(|| {
-            WaitingPage::start(address).or_else(|_| WaitingPage::start(any_port)).ok()
-        });
+        self.page = self
+            .page
+            .take()
+            .or_else(|| WaitingPage::start(address).or_else(|_| WaitingPage::start(any_port)).ok());
         let address = self.page.as_ref().map(WaitingPage::address);
         if let Some(address) = address.filter(|_| address != self.status.page) {
             self.report(VolunteerEvent::Page(address));
@@ -161,7 +162,8 @@ impl<'a> Presence<'a> {
 
     pub fn show_download(&mut self, bytes: u64, total_bytes: u64) {
         let (begun, first_bytes) = *self.download.get_or_insert((Instant::now(), bytes));
-        let ratio = total_bytes.saturating_sub(bytes) as f64 / bytes.saturating_sub(first_bytes) as f64;
+        let ratio =
+            total_bytes.saturating_sub(bytes) as f64 / bytes.saturating_sub(first_bytes) as f64;
         let time_left = Duration::try_from_secs_f64(ratio * begun.elapsed().as_secs_f64()).ok();
         self.show(&Activity::Downloading { bytes, total_bytes, time_left });
     }

@@ -110,9 +110,10 @@ fn systemd_unit(command: &[String], variables: &[(&str, String)]) -> String {
     let prefixes = std::iter::once(":").chain(std::iter::repeat(""));
     let words = prefixes.zip(command).map(|(prefix, word)| unit_word(&format!("{prefix}{word}")));
     let command = Vec::from_iter(words).join(" ");
-    let environment = String::from_iter(variables.iter().map(|(name, value)| {
-        format!("Environment={}\n", unit_word(&format!("{name}={value}")))
-    }));
+    let environment =
+        String::from_iter(variables.iter().map(|(name, value)| {
+            format!("Environment={}\n", unit_word(&format!("{name}={value}")))
+        }));
     format!(
         "# Written by `neuroshard join --service`. `neuroshard federation leave` removes it.\n\
          [Unit]\n\

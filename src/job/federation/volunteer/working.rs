@@ -51,7 +51,10 @@ impl Volunteer<'_> {
         malloc::release_free_pages();
         match worked {
             Err(Error::Federation(FederationError::Node(error)))
-                if matches!(*error, node::Error::MembershipEnded | node::Error::NotMember { .. }) =>
+                if matches!(
+                    *error,
+                    node::Error::MembershipEnded | node::Error::NotMember { .. }
+                ) =>
             {
                 self.presence.notify(LOST_PLACE);
                 Ok(())

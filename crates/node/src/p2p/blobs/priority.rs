@@ -13,8 +13,9 @@ use tokio::time::timeout;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::p2p) enum Priority {
     Invited,
+    /// A volunteer that asks for the newest step.
     Volunteer,
-    /// It has no seat.
+    /// It has no seat, or is still catching up.
     Applicant,
 }
 

@@ -138,7 +138,9 @@ fn reason_to_pause(when: &[Condition], readings: Readings) -> Option<String> {
         return Some("until this machine is plugged in (--when)".into());
     }
     let minutes = sensors::QUIET_TIME.as_secs() / 60;
-    readings.is_in_use.then(|| format!("until this machine has been idle for {minutes} min (--when)"))
+    readings
+        .is_in_use
+        .then(|| format!("until this machine has been idle for {minutes} min (--when)"))
 }
 
 fn until_next_month(now: NaiveDateTime) -> String {
@@ -164,7 +166,8 @@ impl Condition {
     /// For a range of hours, the minutes from `now` until it begins, or 0 within it.
     fn minutes_until_start(self, now: u32) -> Option<u32> {
         let Self::Hours(start, end) = self else { return None };
-        let since_start = |time: u32| (time % DAY_MINUTES + DAY_MINUTES - start % DAY_MINUTES) % DAY_MINUTES;
+        let since_start =
+            |time: u32| (time % DAY_MINUTES + DAY_MINUTES - start % DAY_MINUTES) % DAY_MINUTES;
         // 0-24 is the whole day.
         let is_within = since_start(now) < since_start(end) || since_start(end) == 0;
         Some(if is_within { 0 } else { DAY_MINUTES - since_start(now) })

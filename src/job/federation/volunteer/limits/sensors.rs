@@ -14,7 +14,8 @@ pub(super) fn is_on_battery(root: &Path) -> bool {
         return output("pmset", &["-g", "batt"]).contains("'Battery Power'");
     }
     let mut is_discharging = false;
-    for supply in fs::read_dir(root.join("sys/class/power_supply")).into_iter().flatten().flatten() {
+    for supply in fs::read_dir(root.join("sys/class/power_supply")).into_iter().flatten().flatten()
+    {
         let is = |name: &str, value: &str| {
             fs::read_to_string(supply.path().join(name)).is_ok_and(|text| text.trim() == value)
         };
@@ -116,7 +117,8 @@ fn time_since_input(root: &Path) -> Option<Duration> {
 }
 
 fn output(program: &str, arguments: &[&str]) -> String {
-    let output = Command::new(program).args(arguments).env("LC_ALL", "C").stdin(Stdio::null()).output();
+    let output =
+        Command::new(program).args(arguments).env("LC_ALL", "C").stdin(Stdio::null()).output();
     output.map(|it| String::from_utf8_lossy(&it.stdout).into_owned()).unwrap_or_default()
 }
 
