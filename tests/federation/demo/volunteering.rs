@@ -1,5 +1,5 @@
 //! A volunteer's own machine, as a real process: its directory, its limits and its service, and
-//! how it follows its host. `volunteers.rs` has the host's side.
+//! how it follows its host. `places.rs` has the host's side.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -111,7 +111,7 @@ fn has_volunteer(federation: &Federation) -> bool {
 
 #[test]
 fn the_key_alone_is_enough_to_return_and_to_spend_the_pay() {
-    let (federation, address) = host(70, &[]);
+    let (federation, address) = host(80, &[]);
     let ada = Owner::new(&federation, "ada");
     let mut process = ada.join(&[&address, "--threads=1", "--memory=512MiB"]);
     ada.wait_for_update(0);
@@ -167,7 +167,7 @@ fn the_key_alone_is_enough_to_return_and_to_spend_the_pay() {
 
 #[test]
 fn a_volunteer_gets_the_final_model_and_follows_an_extension_and_a_new_run() {
-    let (mut federation, address) = host(71, &[]);
+    let (mut federation, address) = host(81, &[]);
     let ada = Owner::new(&federation, "ada");
     let mut process = ada.join(&[&address, "--threads=1"]);
     ada.wait_for_update(0);
@@ -210,7 +210,7 @@ fn a_volunteer_gets_the_final_model_and_follows_an_extension_and_a_new_run() {
 
 #[test]
 fn limits_are_explained_and_kept_and_a_service_carries_them() {
-    let (federation, address) = host(72, &[]);
+    let (federation, address) = host(82, &[]);
     let ada = Owner::new(&federation, "ada's 100% home");
     for (flag, check) in
         [("--disk=128MiB", "disk"), ("--mbit=0.01", "speed"), ("--monthly-data=50kB", "data")]
@@ -256,7 +256,7 @@ fn limits_are_explained_and_kept_and_a_service_carries_them() {
 fn the_demand_for_memory_is_within_a_quarter_of_the_peak() {
     let width = std::env::var("VOL_WIDTH").unwrap_or("384".into());
     let sets = [&format!("model.width={width}"), "model.ffn=1024", "model.layers=4"];
-    let (federation, address) = host(73, &sets);
+    let (federation, address) = host(83, &sets);
     let ada = Owner::new(&federation, "ada");
     let process = ada.join(&[&address, "--threads=1"]);
     ada.wait_for_update(0);

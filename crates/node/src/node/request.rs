@@ -2,7 +2,7 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Hash, PeerId};
-use neuroshard_protocol::Transaction;
+use neuroshard_protocol::{BlobRef, Transaction};
 
 use super::address_book::SignedContact;
 use crate::p2p::MAX_REQUEST_BYTES;
@@ -32,19 +32,6 @@ pub enum NodeRequest {
         /// A height at which it was a member. A node that is not past it responds `false`.
         height: u64,
     },
-<<<<<<< HEAD
-    /// How to pay this key, as a [`Payee`](super::Payee). For anyone.
-    Payee(PeerId),
-    /// Submits the requester's own transfer. The response comes once it is in a block, or refused.
-    Transfer(Box<Transaction>),
-=======
-    /// A place as a volunteer. The response is a [`LineProgress`](super::LineProgress) or a
-    /// refusal.
-    Apply {
-        /// The code in the join address.
-        code: Hash,
-        application: PlaceApplication,
-    },
     /// The coded outer step of a round, as a `StepReply`. For volunteers, from their host.
     Step { round: u64 },
 }
@@ -58,7 +45,10 @@ pub(super) enum StepReply {
     Pending,
     /// It starts from a later snapshot, and so will not compute the step.
     Lost,
->>>>>>> v4
+    /// How to pay this key, as a [`Payee`](super::Payee). For anyone.
+    Payee(PeerId),
+    /// Submits the requester's own transfer. The response comes once it is in a block, or refused.
+    Transfer(Box<Transaction>),
 }
 
 impl NodeRequest {
