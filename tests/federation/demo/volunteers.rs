@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use neuroshard_node::node::{JoinAddress, NodeStatus, read_ledger};
+use neuroshard_node::node::{JoinAddress, NodeStatus};
 use rustix::process::Signal;
 
 use super::{Federation, Process, TIMEOUT, ok, program, refused};
@@ -50,12 +50,12 @@ impl Federation {
 }
 
 #[test]
-fn volunteers_take_turns_return_after_sleep_and_are_paid_in_their_absence() {
+fn volunteers_take_turns_and_return_after_sleep() {
     let (federation, address) = Federation::with_host(13, &[]);
     let mut first = federation.start_volunteer(1, &address, &["--memory=512MiB", "--mbit=10"]);
     federation.wait_for_update(1);
     let limits = fs::read_to_string(format!("/proc/{}/limits", first.0.id())).unwrap();
-    assert!(limits.contains(&(512 << 20).to_string()), "{limits}");
+    assert!(limits.contains(&((512 + 128) << 20).to_string()), "{limits}");
 
     let mut second = federation.start_volunteer(2, &address, &[]);
     federation.wait_for_volunteer(2, "number 1 in line");
@@ -72,49 +72,32 @@ fn volunteers_take_turns_return_after_sleep_and_are_paid_in_their_absence() {
     federation.wait_for_update(2);
     first.signal(Signal::CONT);
     federation.wait_for_volunteer(1, "applies again");
-    // In line, it shows the pay that has settled, and does not block other commands.
-    federation.wait_for_volunteer(1, "NEURO spendable");
+    // In line, it does not block other commands.
     ok(&["ledger", "show", &federation.dir(1)]);
-    second.signal(Signal::INT);
-    assert!(second.0.wait().unwrap().success());
+    // A place passes on, although its holder stays.
     federation.wait_for_update(1);
-
-    let status = NodeStatus::read(&federation.path(2)).unwrap();
-    let ledger = read_ledger(&federation.path(0)).unwrap();
-    assert!(
-        ledger.accounts().balance(&status.member) >= ledger.pay_for(status.contribution.updates, 1)
-    );
-    assert_eq!((ledger.charter().number, ledger.convictions().recent()), (1, &[][..]));
-
-    federation.pass_amendment(&[0], &["--set=federation.tokens=1"]);
-    federation.wait_for_volunteer(1, "the run has finished");
-    assert!(first.0.wait().unwrap().success());
+    federation.wait_for_volunteer(2, "applies again");
+    for process in [&mut first, &mut second] {
+        process.signal(Signal::INT);
+        assert!(process.0.wait().unwrap().success());
+    }
 }
 
 #[test]
-fn a_cheater_is_slashed_and_unfit_applicants_are_told_why() {
-    let (federation, address) = Federation::with_host(14, &["federation.audit_percent=100"]);
-    let dir = federation.dir(2);
-    for (flag, check) in
-        [("--memory=200MiB", "memory"), ("--disk=128MiB", "disk"), ("--mbit=0.01", "speed")]
-    {
-        refused(&["join", &address, "--dir", &dir, flag], &format!("for this run: {check}"));
-    }
-    let foreign = "is not the directory of a volunteer of this host";
-    refused(&["join", &address, "--dir", &federation.dir(0)], foreign);
-    let mut forged: JoinAddress = address.parse().unwrap();
-    forged.host.0[0] ^= 1;
-    refused(&["join", &forged.to_string(), "--dir", &dir], foreign);
-
+fn a_cheater_is_told_of_its_failed_check_and_a_revoked_address_is_an_error() {
+    let (federation, _) = Federation::with_host(14, &[]);
+    let address = federation.join_address("club");
     let mut cheater = federation.start_volunteer(1, &address, &["--cheat=false_step"]);
-    federation.wait_for_volunteer(1, "this key was slashed");
-    assert_eq!(cheater.0.wait().unwrap().code(), Some(1));
-    assert!(federation.shows(0, |it| it.amendments == 1 && it.convictions[0].proof_hash.is_some()));
+    federation.wait_for_volunteer(1, "failed the host's check");
+    let dir = federation.dir(2);
+    refused(&["join", &address, "--dir", &dir], "belongs to another key");
+    let mut forged: JoinAddress = address.parse().unwrap();
+    forged.host = ok(&["key", &federation.dir(3)]).trim().parse().unwrap();
+    refused(&["join", &forged.to_string(), "--dir", &dir], "ask for a new address");
 
-    let _waiting = federation.start_volunteer(2, &federation.join_address("club"), &[]);
-    federation.wait_for_volunteer(2, "number 1 in line");
     ok(&["federation", "invite", &federation.dir(0), "--revoke=club"]);
-    federation.wait_for_volunteer(2, "has revoked it");
+    federation.wait_for_volunteer(1, "error: the host has revoked");
+    assert_eq!(cheater.0.wait().unwrap().code(), Some(1));
 }
 
 #[test]

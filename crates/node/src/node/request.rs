@@ -34,6 +34,10 @@ pub enum NodeRequest {
     },
     /// The coded outer step of a round, as a `StepReply`. For volunteers, from their host.
     Step { round: u64 },
+    /// How to pay this key, as a [`Payee`](super::Payee). For anyone.
+    Payee(PeerId),
+    /// Submits the requester's own transfer. The response comes once it is in a block, or refused.
+    Transfer(Box<Transaction>),
 }
 
 /// A host's response to a request for a step.
@@ -45,10 +49,6 @@ pub(super) enum StepReply {
     Pending,
     /// It starts from a later snapshot, and so will not compute the step.
     Lost,
-    /// How to pay this key, as a [`Payee`](super::Payee). For anyone.
-    Payee(PeerId),
-    /// Submits the requester's own transfer. The response comes once it is in a block, or refused.
-    Transfer(Box<Transaction>),
 }
 
 impl NodeRequest {

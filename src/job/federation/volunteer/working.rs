@@ -133,7 +133,11 @@ impl Volunteer<'_> {
         if *watch.model.get_or_insert_with(|| status.model.clone()) != status.model {
             return Ok(Some("the model's size has changed, so this machine is checked again"));
         }
-        Ok((status.phase == NodePhase::Finished).then_some("the run has finished"))
+        // The audits of the invited members go on without it.
+        let snapshots = || node_history(self.config.dir.path()).snapshots().unwrap_or_default();
+        let is_over = status.phase == NodePhase::Finished
+            || (status.phase == NodePhase::Auditing && snapshots().contains(&status.round));
+        Ok(is_over.then_some("the run has finished"))
     }
 
     fn show_status(&mut self, status: &NodeStatus, genesis: &Genesis, watch: &mut SeatWatch) {

@@ -185,7 +185,12 @@ impl HostLink {
     ///
     /// # Errors
     /// Among others, [`JoinError::Unconfirmed`].
-    pub fn transfer(&mut self, federation: Hash, to: Payee, amount: Amount) -> Result<u64, JoinError> {
+    pub fn transfer(
+        &mut self,
+        federation: Hash,
+        to: Payee,
+        amount: Amount,
+    ) -> Result<u64, JoinError> {
         self.port_for(federation)?.transfer(federation, to, amount)
     }
 

@@ -147,7 +147,8 @@ impl Chain {
         submitter: Submitter,
         reporter: &mut Reporter,
     ) -> Result<(), Error> {
-        if transaction.member() != from || !matches!(transaction.payload, Payload::Transfer { .. }) {
+        if transaction.member() != from || !matches!(transaction.payload, Payload::Transfer { .. })
+        {
             return Ok(());
         }
         let is_busy = self.submitted.0.iter().any(|(other, _)| other.member() == from);

@@ -242,7 +242,12 @@ impl Node {
             Some(NodeRequest::Payee(key)) => Some(encode(&Ok::<_, ()>(Payee::find(ledger, key)))),
             Some(NodeRequest::Transfer(transaction)) => {
                 let submitter = Submitter::Remote(response);
-                return self.chain.submit_transfer(from, *transaction, submitter, &mut self.reporter);
+                return self.chain.submit_transfer(
+                    from,
+                    *transaction,
+                    submitter,
+                    &mut self.reporter,
+                );
             }
             Some(NodeRequest::Join { invitation, contact }) => {
                 Some(encode(&self.admissions.admit(ledger, book, from, invitation, contact)?))
