@@ -52,7 +52,7 @@ pub use neuroshard_base::crypto::PeerId;
 pub use neuroshard_data::{LeftOut, PrepareProgress, PrepareStage};
 pub use neuroshard_diloco::genesis::GenesisMember;
 pub use neuroshard_diloco::member::{MemberEnding, RoundReport, TrainerRole, TrainingEvent};
-pub use neuroshard_node::node::{AutoBack, BindAddress, Readiness};
+pub use neuroshard_node::node::{AutoBack, BindAddress, PUBLIC_CODE, Readiness};
 pub use neuroshard_node::p2p::TrafficMeter;
 pub use neuroshard_protocol::participant::{CheckOutcome, CheckResult};
 pub use neuroshard_protocol::{

@@ -95,7 +95,7 @@ impl Costs {
         checks.fit("disk", self.disk_bytes, disk, "free some, raise --disk, or use another --dir");
         let mut host_bytes = self.forecast.cpu_bytes();
         if let Some(gpu) = device.0.memory() {
-            let room = Room { free: gpu.free_bytes, at_best: Some(gpu.total_bytes) };
+            let room = Room { free: gpu.free_bytes, at_best: None };
             checks.fit("GPU", self.forecast.trainer.on_device(), room, "close other programs");
             host_bytes = self.forecast.host_bytes();
         }
