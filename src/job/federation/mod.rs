@@ -52,7 +52,8 @@ pub use neuroshard_base::crypto::PeerId;
 pub use neuroshard_data::{LeftOut, PrepareProgress, PrepareStage};
 pub use neuroshard_diloco::genesis::GenesisMember;
 pub use neuroshard_diloco::member::{MemberEnding, RoundReport, TrainerRole, TrainingEvent};
-pub use neuroshard_node::node::{AutoBack, BindAddress, Readiness};
+pub use neuroshard_node::node::{AutoBack, BindAddress, PUBLIC_CODE, Readiness};
+pub use neuroshard_node::p2p::TrafficMeter;
 pub use neuroshard_protocol::participant::{CheckOutcome, CheckResult};
 pub use neuroshard_protocol::{
     ATOMS_PER_NEURO, Action, Amount, AuditFinding, BlobRef, DisputeId, Grant, MemberChange,
@@ -73,7 +74,8 @@ pub(crate) use verification::{
     TrustedFederation, check_regular_files, verify_record,
 };
 pub(crate) use volunteer::{
-    Activity, Costs, ResourceLimits, VolunteerConfig, VolunteerEvent, volunteer,
+    Activity, Condition, Costs, HostedAccount, Limits, Service, ServiceStart, VolunteerConfig,
+    VolunteerDir, VolunteerEvent, volunteer,
 };
 
 /// The errors within a [`FederationError`], and those of parsing an argument.

@@ -16,6 +16,7 @@ mod steering;
 mod steps;
 mod supervision;
 mod two_labs;
+mod volunteering;
 mod volunteers;
 
 use std::collections::BTreeMap;

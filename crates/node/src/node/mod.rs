@@ -41,6 +41,7 @@ pub use join::host_messages::{
 };
 pub use join::invitation::{Invitation, InvitationError, InvitationTerms};
 pub use join::preflight::Readiness;
+pub use join::spending::Payee;
 pub use join::{Invitee, JoinError, TrustCheck, check_trusted_validators};
 pub use local_request::{export_chain, read_ledger, require_running, submit_transaction};
 pub use member_list::{ListedMember, MemberList};

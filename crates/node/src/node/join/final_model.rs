@@ -39,7 +39,10 @@ pub(super) fn fetch(
     let missing = wanted.into_iter().flatten().filter(|id| !history.has_bundle(*id));
     let bundles = missing.map(|id| fetch_index(port, id)).collect::<Result<Vec<_>, _>>()?;
     let files = bundles.iter().flat_map(Bundle::files).map(|file| file.blob);
-    fetch_blobs(port, &Vec::from_iter(files.chain([snapshot])), progress)?;
+    // A volunteer that has stayed until the end has saved the final weights itself.
+    let has_weights = history.snapshots().map_err(Error::from)?.contains(&round);
+    let snapshot = (!has_weights).then_some(snapshot);
+    fetch_blobs(port, &Vec::from_iter(files.chain(snapshot)), progress)?;
     history.write_volunteer_totals(ledger.volunteer_totals()).map_err(Error::from)?;
     add_to_history(port, &history, &bundles, round, snapshot).map_err(Error::from)?;
 
@@ -98,7 +101,7 @@ fn add_to_history(
     history: &History,
     bundles: &[Bundle],
     round: u64,
-    snapshot: BlobRef,
+    snapshot: Option<BlobRef>,
 ) -> Result<(), history::Error> {
     let blobs = port.network.blobs();
     for bundle in bundles {
@@ -106,7 +109,7 @@ fn add_to_history(
         // The genesis file names it, and its readers check its contents.
         history.add_bundle(bundle, locate, |_| Ok::<_, history::Error>(()))?;
     }
-    history.add_snapshot(round, &blobs.path_of(snapshot.hash))
+    snapshot.map_or(Ok(()), |blob| history.add_snapshot(round, &blobs.path_of(blob.hash)))
 }
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);

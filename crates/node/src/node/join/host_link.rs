@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use neuroshard_base::crypto::{Hash, SigningKey};
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_protocol::{Ledger, PlaceApplication, Rules};
+use neuroshard_protocol::{Amount, Ledger, PlaceApplication, Rules};
 use neuroshard_train::train::StopSignal;
 use tokio::time::timeout;
 
@@ -15,6 +15,7 @@ use super::admission::Welcome;
 use super::host_messages::{
     CodeRefusal, HostPurpose, HostReply, HostRequest, LineProgress, MAX_ABSENCE,
 };
+use super::spending::Payee;
 use super::{Invitee, JoinError, STOP_INTERVAL, TrustCheck, final_model};
 use crate::node::NetworkOptions;
 use crate::node::request::encode;
@@ -173,6 +174,24 @@ impl HostLink {
         let fetched = final_model::fetch(port, genesis, rules, &welcome, progress);
         port.network.set_members(&[]);
         fetched
+    }
+
+    /// Asks how to pay `key` in the run `federation`.
+    pub fn find_payee(&mut self, federation: Hash, key: PeerId) -> Result<Payee, JoinError> {
+        self.port_for(federation)?.find_payee(key)
+    }
+
+    /// Has the host submit a transfer from this key's account, and returns the height of its block.
+    ///
+    /// # Errors
+    /// Among others, [`JoinError::Unconfirmed`].
+    pub fn transfer(
+        &mut self,
+        federation: Hash,
+        to: Payee,
+        amount: Amount,
+    ) -> Result<u64, JoinError> {
+        self.port_for(federation)?.transfer(federation, to, amount)
     }
 
     fn apply(&mut self, federation: Hash) -> Result<HostReply, JoinError> {
