@@ -4,6 +4,7 @@
 //! of the old ones, provided that they have the agreed state hash. So every snapshot in its
 //! inventory is known to be right, although only the first is the agreed file.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use super::{Inventory, Orders, OuterOrder, StepOrder, UpdateKey};
@@ -48,8 +49,10 @@ impl Follower {
         }
         let oldest = self.oldest_start(ledger, inventory);
         let newest_here = inventory.snapshots.range(..=open).next_back().map_or(0, |(n, _)| *n);
-        let base = Some(newest_here).filter(|round| *round >= oldest);
         let newest_agreed = ledger.rounds().snapshot_before(open);
+        let base = Some(newest_here).filter(|round| {
+            *round >= oldest && !is_snapshot_cheaper(*round..newest_agreed, ledger, inventory)
+        });
         let candidates = self.target.into_iter().chain([newest_agreed]);
         self.target = candidates.filter(|round| base.is_none() && *round >= oldest).min();
         if let Some(round) = self.target {
@@ -109,6 +112,15 @@ impl Follower {
     }
 }
 
+/// Whether to download the snapshot after these rounds, instead of the steps that are missing.
+fn is_snapshot_cheaper(rounds: Range<u64>, ledger: &Ledger, inventory: &Inventory) -> bool {
+    // The initial weights may be a download too, so a new volunteer prefers any snapshot.
+    let is_new = rounds.start == 0 && inventory.steps.range(rounds.clone()).next().is_none();
+    let has_step = |round: &u64| ledger.rounds().closed(*round).is_some_and(ClosedRound::has_step);
+    let missing = rounds.filter(has_step).filter(|round| !inventory.steps.contains_key(round));
+    missing.count() > if is_new { 0 } else { STEPS_PER_SNAPSHOT }
+}
+
 /// Orders the next missing step from round `first` on, and lists the rounds that lack none.
 fn plan_steps(
     first: u64,
@@ -136,6 +148,8 @@ fn may_count(key: &UpdateKey, own: &Member, ledger: &Ledger) -> bool {
     key.author == own.key && key.round.saturating_add(1) >= ledger.open_round()
 }
 
+/// A snapshot with momentum has about the size of this many steps.
+const STEPS_PER_SNAPSHOT: usize = 16;
 /// The pause after the second contradiction in a row. Each further one about doubles it, ...
 const PAUSE: Duration = Duration::from_secs(60);
 /// ... up to about four hours.

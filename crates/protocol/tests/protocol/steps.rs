@@ -6,7 +6,7 @@ use std::time::Duration;
 use neuroshard_protocol::participant::{
     Inventory, Orders, OuterOrder, Participant, StoredUpdate, UpdateKey,
 };
-use neuroshard_protocol::{BlobRef, CodeKind, Grant, Payload, PlaceApplication};
+use neuroshard_protocol::{BlobRef, CodeKind, Grant, Payload, PlaceApplication, Window};
 
 use crate::federation::{Federation, grant, hash, key, rules_with, snapshot, state};
 use crate::ledger::amendment;
@@ -154,7 +154,7 @@ fn a_volunteer_fetches_one_snapshot_one_step_per_round_and_no_update() {
 }
 
 #[test]
-fn a_volunteer_fetches_a_snapshot_again_after_a_lost_step_and_a_rollback() {
+fn a_volunteer_fetches_a_snapshot_again_after_a_lost_step_a_rollback_and_a_long_absence() {
     let mut f = with_volunteer(4);
     let mut node = Node::new(4);
     node.follow(&mut f, 6);
@@ -168,6 +168,13 @@ fn a_volunteer_fetches_a_snapshot_again_after_a_lost_step_and_a_rollback() {
     f.amend(&amendment(|it| it.rollback = Some(8)));
     assert_eq!(node.settle(&f).training.unwrap().snapshot, 14);
     assert_eq!(node.snapshots, [8, 14]);
+
+    // It catches up by steps as long as they are the smaller download.
+    for (open, snapshots) in [(28, &[8, 14][..]), (48, &[8, 14, 48])] {
+        f.train_to(open, &f.validators());
+        assert_eq!(node.settle(&f).training.unwrap().snapshot, open);
+        assert_eq!(node.snapshots, snapshots);
+    }
 }
 
 #[test]
@@ -208,7 +215,9 @@ fn a_host_applies_each_round_once_and_other_members_wait_for_the_snapshot() {
 fn a_restarted_host_keeps_its_steps_and_computes_a_lost_one_again() {
     let mut f = with_volunteer(4);
     let mut node = Node::new(HOST);
-    let orders = node.follow(&mut f, 15);
+    node.follow(&mut f, 15);
+    f.pass(Window::Draw);
+    let orders = node.settle(&f);
     assert_eq!(Vec::from_iter(node.inventory.steps.keys().copied()), Vec::from_iter(8..15));
     let is_lost = |round| orders.has_lost_step(round, &node.inventory);
     assert_eq!([7, 8, 15].map(is_lost), [true, false, false]);

@@ -18,10 +18,10 @@ use neuroshard_base::files::{self, free_bytes};
 use neuroshard_base::plot::format_si;
 use neuroshard_base::shell::quote;
 use neuroshard_data::{DataError, Manifest};
-use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
+use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{self, Bundle, BundleFile, BundleState, History, verify_blob};
 use neuroshard_protocol::participant::Orders;
-use neuroshard_protocol::{BlobRef, Ledger};
+use neuroshard_protocol::{BlobRef, Ledger, Member};
 use tokio::sync::Mutex;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
@@ -31,8 +31,8 @@ use super::disk_budget::within_disk;
 use super::downloads::{MAX_SNAPSHOT_PAUSE, fetch};
 use crate::node::Error;
 use crate::node::join::preflight::needed_disk_bytes;
-use crate::node::runtime::Report;
 use crate::node::runtime::tasks::{Done, Tasks};
+use crate::node::runtime::{NodeSetup, Report};
 use crate::p2p::Network;
 
 /// The bundles that this node has or wants.
@@ -46,6 +46,7 @@ pub(crate) struct Bundles {
     known: BTreeMap<BlobRef, (Arc<Transfer>, Phase)>,
     looked: Option<Duration>,
     is_archive: bool,
+    is_volunteer: bool,
     history: History,
     network: Arc<Network>,
     report: Report,
@@ -90,14 +91,9 @@ enum TransferError {
 }
 
 impl Bundles {
-    pub fn new(
-        genesis: &Genesis,
-        format: &UpdateFormat,
-        history: &History,
-        is_archive: bool,
-        network: Arc<Network>,
-        report: Report,
-    ) -> Self {
+    pub fn new(setup: &NodeSetup, own: &Member, history: &History, network: Arc<Network>) -> Self {
+        let NodeSetup { genesis, outer, archive, report, .. } = setup;
+        let format = outer.format();
         let largest_size = format.max_update_bytes().len().saturating_sub(1);
         Self {
             genesis: Arc::new(genesis.clone()),
@@ -108,10 +104,11 @@ impl Bundles {
             copying: Arc::default(),
             known: BTreeMap::new(),
             looked: None,
-            is_archive,
+            is_archive: *archive,
+            is_volunteer: own.is_volunteer(),
             history: history.clone(),
             network,
-            report,
+            report: report.clone(),
         }
     }
 
@@ -180,7 +177,11 @@ impl Bundles {
         wanted.extend(requested.iter().chain(&federation.model_files));
         // A later member starts from a snapshot, unless it must replay one of the first spans.
         let is_replayed = orders.audits.iter().any(|audit| audit.snapshot == 0);
-        let is_needed = ledger.history_start() == 0 || is_replayed || self.is_archive;
+        let is_recent = match self.is_volunteer {
+            true => orders.training.as_ref().is_some_and(|order| order.snapshot == 0),
+            false => ledger.history_start() == 0,
+        };
+        let is_needed = is_recent || is_replayed || self.is_archive;
         wanted.extend(federation.initial_weights.filter(|_| is_needed));
         wanted.extend(self.genesis.frozen_weights());
         self.known.retain(|id, (_, phase)| match phase {

@@ -94,7 +94,7 @@ impl Storage {
         network: &Arc<Network>,
         clock: Clock,
     ) -> Self {
-        let NodeSetup { dir, genesis, outer, cpu, report, archive, .. } = setup;
+        let NodeSetup { dir, genesis, outer, cpu, report, .. } = setup;
         let format = outer.format();
         let blobs = network.blobs().clone();
         let files = OuterFiles {
@@ -104,14 +104,7 @@ impl Storage {
             is_volunteer: own.is_volunteer(),
         };
         Self {
-            bundles: Bundles::new(
-                genesis,
-                format,
-                history,
-                *archive,
-                network.clone(),
-                report.clone(),
-            ),
+            bundles: Bundles::new(setup, own, history, network.clone()),
             proofs: Proofs::new(
                 genesis,
                 cpu.clone(),
