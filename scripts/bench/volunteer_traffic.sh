@@ -33,7 +33,7 @@ cd "$work"
 ip link set lo up mtu 1500 gso_max_segs 1
 
 # status MEMBER EXPRESSION: evaluates a Python expression in the member's status, which is `s`.
-status() { python3 -c "import json; s = json.load(open('$1/status.json')); print($2)" 2>/dev/null || echo 0; }
+status() { python3 -S -c "import json; s = json.load(open('$1/status.json')); print($2)" 2>/dev/null || echo 0; }
 # await MEMBER CONDITION
 await() {
   local deadline=$((SECONDS + 900))
@@ -63,7 +63,7 @@ for n in $(seq 2 "$invited"); do
   [ "$id" = 0 ] || "$NEUROSHARD" federation vote "m$n" "$id" --yes >/dev/null 2>&1 || true
 done
 await m1 "s['amendments']"
-for n in $(seq "$volunteers"); do "$NEUROSHARD" join "$address" --dir "v$n" --threads 1 --dashboard off >"v$n.log" 2>&1 & done
+for n in $(seq "$volunteers"); do "$NEUROSHARD" join "$address" --dir "v$n" --threads 1 >"v$n.log" 2>&1 & done
 for n in $(seq "$invited"); do
   "$NEUROSHARD" federation start "m$n" --only trainer --set device.threads=1 >"m$n.trainer.log" 2>&1 &
 done

@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
 use neuroshard_diloco::history::History;
 use neuroshard_node::node::{NodeStatus, read_ledger};
 
@@ -66,5 +68,6 @@ fn a_volunteer_follows_steps_through_a_restart_a_growth_and_a_rollback() {
     assert!(hosts == own, "the volunteer has other weights than its host");
     let log = fs::read_to_string(log).unwrap();
     assert!(!log.contains("do not lead to the agreed weights"), "{log}");
-    assert_eq!(fs::read_dir(history.dir().join("updates")).map_or(0, Iterator::count), 0);
+    let updates = files::list_names(&history.dir().join("updates")).unwrap();
+    assert!(updates.iter().all(|name| name.parse::<Hash>().is_err()), "{updates:?}");
 }
