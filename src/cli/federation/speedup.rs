@@ -99,7 +99,7 @@ pub fn print_expected(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure
     if steps > MEASURED_ROUND_STEPS {
         out.line(format_args!(
             "            expect less in rounds of {steps} steps; with 200 steps and one bit per \
-             weight, four members measured 2.2"
+             weight, four members measured 2.3"
         ))?;
     }
     Ok(())
