@@ -27,6 +27,10 @@ pub struct Strategy {
     /// How its trainers cheat, and in what share of the rounds.
     pub cheats: Vec<Cheat>,
     pub cheat_rate: f64,
+    /// The first rounds of each span that they train honestly, which makes a replay long.
+    pub honest_rounds: u64,
+    /// The probability that a volunteer asks to leave after a block. It then applies again.
+    pub leaving: f64,
     /// Whether its trainers claim their whole grants and any speed, and take no time.
     pub claims_batches: bool,
     pub spans: SpanChoice,
@@ -204,6 +208,8 @@ impl Strategy {
             escapes: some(random, &Move::ESCAPES, 0.15),
             noise: pick(random, &[0.0, 0.1, 0.5]),
             place_changes: 0.0,
+            honest_rounds: 0,
+            leaving: 0.0,
             abstains: random.chance(0.2),
             censors: censorships.get(random.below(6) as usize).copied(),
             tricks: some(random, &Trick::ALL, 0.15),

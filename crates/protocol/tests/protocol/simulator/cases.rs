@@ -312,7 +312,7 @@ fn members_in_batch_queues_finish_the_budget() {
 fn a_slow_volunteer_counts_late_in_every_other_round_and_keeps_its_place() {
     let mut scenario = Scenario::new(4);
     scenario.members[0].grant.places = 1;
-    scenario.applicants = vec![Applicant { host: 0, conduct: Conduct::Honest, speed: 0.6 }];
+    scenario.applicants = vec![Applicant { speed: 0.6, ..Applicant::public(Conduct::Honest) }];
     scenario.rules.first_charter.audit_percent = 0;
     scenario.rules.first_charter.total_batches = 4 * 4 * 21;
     let world = World::run(scenario);

@@ -14,6 +14,7 @@ mod adversary;
 mod cases;
 mod censorship;
 mod chain;
+mod checks;
 mod conditions;
 mod consensus;
 mod crashes;
@@ -65,7 +66,8 @@ const EXPECTED: &str = "SpanAttested, DrawExpired, FraudProved, ProofRejected, O
     honest late updates, hostile late updates, late receipt replaced, late spans attested, \
     late spans challenged, volunteers seated: Absent, volunteers seated again, \
     honest volunteer updates, hostile volunteer updates, capped volunteer updates, \
-    honest volunteer left, coalition signed Host";
+    honest volunteer left, personal codes seated, runs with passed checks, \
+    runs with failed checks, volunteers paid, coalition signed Host";
 /// Further events that a long search must cover.
 const EXPECTED_RARELY: &str = "honest TimedOut, honest MemberLeft, honest receipt replaced, \
     hostile receipt replaced, rollbacks across a growth, runs resumed after their end, \

@@ -11,6 +11,7 @@ use neuroshard_protocol::participant::{
 };
 use neuroshard_protocol::{BlobRef, DisputeId, Ledger, Payload, SpanId};
 
+use super::checks::Checking;
 use super::links::{Download, Item};
 use super::scenario::{Millis, Scenario, node_key};
 use super::trainer::Trainer;
@@ -46,6 +47,7 @@ pub struct Node {
     pub orders: Orders,
     pub downloads: Vec<Download>,
     pub trainer: Trainer,
+    pub checking: Checking,
     pub is_up: bool,
     /// When it last started, or will start again.
     pub up_from: Millis,
@@ -81,6 +83,7 @@ impl Node {
             orders: Orders::default(),
             downloads: Vec::new(),
             trainer: Trainer::new(scenario.members[index].first_wait),
+            checking: Checking::default(),
             is_up: true,
             up_from: 0,
             testified_at: BTreeMap::new(),
@@ -133,6 +136,7 @@ impl Node {
         self.inventory = Inventory { policy, ..Inventory::default() };
         self.orders = Orders::default();
         self.proofs.clear();
+        self.checking.lose_spool();
         self.moved_at.clear();
         self.testified_at.clear();
         self.trainer.requeue(now, until - now);
@@ -194,6 +198,7 @@ impl Node {
     pub fn run(&mut self, context: &mut Context) -> Vec<Payload> {
         let now = context.now;
         let mut statements = Vec::new();
+        self.rest_from_checks(now);
         self.is_up = now >= self.up_from;
         if !self.is_up {
             Trainer::run(self, context);
@@ -226,7 +231,10 @@ impl Node {
         self.inventory.testimonies.retain(|span, _| self.ledger.spans().get(span).is_some());
         let batch = context.scenario.work_time(self.index, 1, self.ledger.charter().model_size);
         self.inventory.batch_time = self.is_honest.then(|| Duration::from_millis(batch));
+        self.observe_checks();
         self.orders = self.participant.step(now, &self.ledger, &self.inventory);
+        let transfer = self.plan_checks(context);
+        self.orders.statements.extend(transfer);
         for (round, blob) in self.orders.fetch_snapshots.clone() {
             if self.has_bytes(&Item::Snapshot(round, blob)) {
                 self.change_inventory().snapshots.insert(round, blob);

@@ -54,6 +54,8 @@ enum Task {
     Load(u64),
     Train(UpdateReceipt, InnerState),
     Audit(AuditOrder),
+    /// A host's replay of a volunteer's update.
+    Check(AuditOrder),
 }
 
 impl Trainer {
@@ -64,6 +66,10 @@ impl Trainer {
     /// Whether it has neither a job nor a place in the queue.
     pub fn is_absent(&self) -> bool {
         self.job.is_none() && self.starts_at.is_none()
+    }
+
+    pub fn has_job(&self) -> bool {
+        self.job.is_some()
     }
 
     /// Kills the job, if there is one. The next starts after `wait`.
@@ -84,7 +90,11 @@ impl Trainer {
         node.trainer.start_job(context);
         let mut is_training = false;
         if let Some(mut job) = node.trainer.job.take() {
-            node.trainer.usage.allocated += now - std::mem::replace(&mut job.counted_until, now);
+            let time = now - std::mem::replace(&mut job.counted_until, now);
+            node.trainer.usage.allocated += time;
+            if matches!(job.task, Task::Check(_)) {
+                node.checking.spent += time;
+            }
             job.run(node, context);
             let queue = context.scenario.queue;
             let idle_exit = queue.and_then(|queue| queue.idle_exit);
@@ -95,7 +105,8 @@ impl Trainer {
             {
                 node.trainer.starts_at = Some(now + exponential(context.random, queue.mean_wait));
             } else {
-                is_training = job.loaded.is_some() && !matches!(job.task, Task::Audit(_));
+                is_training =
+                    job.loaded.is_some() && !matches!(job.task, Task::Audit(_) | Task::Check(_));
                 node.trainer.job = Some(job);
             }
         }
@@ -133,6 +144,10 @@ impl Job {
                 .audits
                 .iter()
                 .all(|it| (it.span, &it.dispute) != (order.span, &order.dispute)),
+            Task::Check(order) => {
+                let is_ordered = node.checking.order.as_ref().is_some_and(|it| it.end == order.end);
+                !is_ordered || next_audit(node, true, context).is_some()
+            }
             Task::Wait | Task::Load(_) => false,
         };
         if !matches!(self.task, Task::Wait) {
@@ -153,7 +168,8 @@ impl Job {
             }
             None => {
                 let idle_exit = context.scenario.queue.and_then(|queue| queue.idle_exit);
-                let audit = (!node.orders.audits.is_empty()).then(|| patience(context));
+                let audit = (!node.orders.audits.is_empty() || node.checking.order.is_some())
+                    .then(|| patience(context));
                 let ends = idle_exit.into_iter().chain(audit).map(|limit| self.since + limit);
                 self.until = ends.filter(|at| *at > now).min();
             }
@@ -196,6 +212,10 @@ impl Job {
                 inventory.receipt = Some(receipt.clone());
                 self.last = Some((receipt, state));
             }
+            Task::Check(order) => {
+                node.checking.finish(&order, context.truth);
+                node.change_inventory();
+            }
             Task::Audit(AuditOrder { dispute: Some(transcript), .. }) => {
                 let is_false = context.truth.is_false(&transcript);
                 let mut next = bisection::play(&transcript, is_false);
@@ -223,7 +243,7 @@ impl Job {
         }
     }
 
-    /// Audits run between spans, and whenever the trainer has waited for long. A move in a dispute
+    /// Audits and then checks run between spans, and whenever the trainer has waited for long. A move in a dispute
     /// waits only for the end of a round.
     fn next_task(&mut self, node: &mut Node, context: &mut Context) -> Option<(Task, Millis)> {
         self.drop_wrong_state(node, context);
@@ -235,6 +255,12 @@ impl Job {
         let is_free = !is_in_span || context.now >= self.since + patience(context);
         if let Some(audit) = next_audit(node, is_free, context) {
             return Some(audit);
+        }
+        if let Some(order) = node.checking.order.clone().filter(|_| is_free) {
+            let size = context.truth.size(order.span.first);
+            let time =
+                context.scenario.work_time(node.index, context.truth.check_batches(&order), size);
+            return Some((Task::Check(order), time + context.scenario.disk_time(node.index, size)));
         }
         let (order, work) = work?;
         if self.has_published(order) || (running.is_none() && order.span_refusal.is_some()) {
@@ -313,7 +339,9 @@ impl Job {
                 epsilon_millionths: None,
             },
         };
-        let cheat = scenario.strategy.cheat(context.random).filter(|_| !node.is_honest);
+        let may_cheat =
+            !node.is_honest && plan.round - span_start >= scenario.strategy.honest_rounds;
+        let cheat = scenario.strategy.cheat(context.random).filter(|_| may_cheat);
         let flaw = cheat.or(node.trainer.fault.take());
         let state = Cheat::train(flaw, node, work, &mut receipt, before, context.truth);
         let batches = u64::from(receipt.batches) * plan.steps;

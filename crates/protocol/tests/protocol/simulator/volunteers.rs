@@ -25,6 +25,16 @@ pub struct Applicant {
     pub host: usize,
     pub conduct: Conduct,
     pub speed: f64,
+    pub code: CodeKind,
+    /// The round in which it first applies.
+    pub first_round: u64,
+}
+
+impl Applicant {
+    /// With the public code of the first member, from the start, and as fast as a founder.
+    pub fn public(conduct: Conduct) -> Self {
+        Self { host: 0, conduct, speed: 1.0, code: CodeKind::Public, first_round: 0 }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,9 +50,9 @@ pub enum Conduct {
 
 /// An applicant in the line, or one that has been in it.
 pub struct Entry {
-    applicant: Applicant,
+    pub applicant: Applicant,
     key: Arc<SigningKey>,
-    application: PlaceApplication,
+    pub application: PlaceApplication,
     is_waiting: bool,
 }
 
@@ -66,7 +76,11 @@ impl Scenario {
                 use Conduct::{Absent, Honest, Hostile, Visiting};
                 let conduct = pick(random, &[Honest, Visiting, Visiting, Absent, Hostile, Hostile]);
                 let speed = pick(random, &[0.5, 0.7, 1.0, 4.0]);
-                self.applicants.push(Applicant { host, conduct, speed });
+                let (code, first_round) = match random.chance(0.2) {
+                    true => (CodeKind::Personal, random.below(5)),
+                    false => (CodeKind::Public, 0),
+                };
+                self.applicants.push(Applicant { host, conduct, speed, code, first_round });
             }
         }
         let hostile = founders.shares_where(|it| !self.members[it.seat.0 as usize].is_honest);
@@ -77,6 +91,9 @@ impl Scenario {
         self.rules.first_charter.volunteer_percent = pick(random, &[10, 10, 25, 90]);
         self.policy.download_time = Duration::from_millis(pick(random, &[0, self.compute_time]));
         self.strategy.place_changes = pick(random, &[0.0, 0.1, 0.5]);
+        self.strategy.leaving = pick(random, &[0.0, 0.0, 0.05]);
+        // Public pay is worth a transfer sooner.
+        self.rules.first_charter.economy.transfer_fee.0 /= pick(random, &[1, 100]);
     }
 }
 
@@ -100,11 +117,17 @@ impl World {
         self.tell_hosts();
     }
 
+    /// The applicants ask their hosts, whose real lines decide who may wait.
     fn tell_hosts(&mut self) {
-        for node in &mut self.nodes {
-            let own = self.line.iter().filter(|it| it.applicant.host == node.index);
-            let waiting = own.filter(|entry| entry.is_waiting);
-            let applicants = Vec::from_iter(waiting.map(|entry| entry.application.clone()));
+        let open = self.ledger.open_round();
+        for entry in self.line.iter().filter(|it| it.is_waiting && it.applicant.first_round <= open)
+        {
+            let line = self.lines.entry(entry.applicant.host).or_default();
+            line.ask(entry.application.clone(), entry.applicant.code, None);
+        }
+        for (host, line) in &self.lines {
+            let node = &mut self.nodes[*host];
+            let applicants = line.applicants();
             if node.inventory.policy.applicants != applicants {
                 node.change_inventory().policy.applicants = applicants;
             }
@@ -119,8 +142,12 @@ impl World {
     pub fn start_volunteer(&mut self, id: PeerId) {
         let Some(entry) = self.entry(id) else { return };
         entry.is_waiting = false;
-        let Applicant { host, conduct, speed } = entry.applicant;
+        let Applicant { host, conduct, speed, code, .. } = entry.applicant;
         let key = entry.key.clone();
+        self.lines.entry(host).or_default().remove(id);
+        if code == CodeKind::Personal {
+            self.count("personal codes seated");
+        }
         let is_honest = matches!(conduct, Conduct::Honest | Conduct::Visiting);
         if let Some(&index) = self.node_of.get(&id) {
             self.count("volunteers seated again");
@@ -155,18 +182,40 @@ impl World {
             if let LedgerEvent::MemberLeft { member } = *event
                 && let Some(entry) = self.entry(member)
             {
-                entry.is_waiting = entry.applicant.conduct == Conduct::Visiting;
+                entry.is_waiting =
+                    matches!(entry.applicant.conduct, Conduct::Visiting | Conduct::Hostile);
                 let index = self.node_of[&member];
                 self.nodes[index].lose_disk(self.now, NEVER);
                 self.chain.crash(index);
-                self.tell_hosts();
             }
+        }
+        let changes_line = |event: &LedgerEvent| {
+            matches!(event, LedgerEvent::MemberLeft { .. } | LedgerEvent::RoundClosed { .. })
+        };
+        if events.iter().any(changes_line) {
+            self.tell_hosts();
         }
         let ledger = self.ledger.clone();
         for member in ledger.members().iter().filter(|member| member.is_volunteer()) {
-            let conduct = self.entry(member.key).unwrap().applicant.conduct;
-            if conduct == Conduct::Visiting && self.random.chance(0.05) {
+            let chance = match self.entry(member.key).unwrap().applicant.conduct {
+                Conduct::Visiting => 0.05,
+                Conduct::Hostile => self.scenario.strategy.leaving,
+                Conduct::Honest | Conduct::Absent => 0.0,
+            };
+            if self.random.chance(chance) {
                 self.submit(member.key, back(&ledger, Amendment::removal(member.seat), true));
+            }
+        }
+    }
+
+    /// Lets each host find its own transfers in the newest block.
+    pub fn record_transfers(&mut self) {
+        let height = self.ledger.height();
+        for transaction in self.chain.last_block().transactions.clone() {
+            let node = &mut self.nodes[self.node_of[&transaction.member()]];
+            if node.is_honest && matches!(transaction.payload, Payload::Transfer { .. }) {
+                node.checking.transfers.insert(height, transaction.payload);
+                self.count("volunteers paid");
             }
         }
     }
@@ -194,7 +243,13 @@ impl World {
         let mut admit = BTreeMap::new();
         for index in 0..=host.grant.places {
             if members.is_free(PlaceId { host: host.seat, index }) || random.chance(0.05) {
-                admit.insert(index, (pick(random, &known).application.clone(), CodeKind::Public));
+                admit.insert(
+                    index,
+                    (
+                        pick(random, &known).application.clone(),
+                        pick(random, &[CodeKind::Personal, CodeKind::Public]),
+                    ),
+                );
             }
         }
         let dismissed = members.iter().filter(|member| {

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use neuroshard_base::crypto::{PeerId, SigningKey};
+use neuroshard_protocol::participant::{CheckCounts, Line};
 use neuroshard_protocol::{BATCH_WEIGHT, Charter, Ledger, LedgerEvent, Payload, Transaction};
 
 use super::adversary::flood;
@@ -50,7 +51,9 @@ pub struct World {
     /// What the trainers had used when the last round closed.
     pub usage: Vec<Usage>,
     pub operators: Operators,
+    /// Everybody who applies for a place, and the line of each host.
     pub line: Vec<Entry>,
+    pub lines: BTreeMap<usize, Line>,
     pub random: Random,
     keys: BTreeMap<PeerId, Arc<SigningKey>>,
     /// The height for which the coalition has last signed transactions.
@@ -136,6 +139,7 @@ impl World {
             faults: 0,
             operators: Operators::default(),
             line: Vec::new(),
+            lines: BTreeMap::new(),
             scenario,
         };
         for index in 0..world.nodes.len() {
@@ -177,6 +181,14 @@ impl World {
         self.count(&format!("runs with a longest wait of {ticks} ticks"));
         let spans = checker.most_after_challenge().div_ceil(self.scenario.rules.span_rounds);
         self.count(&format!("runs with up to {spans:2}·K false updates after a challenge"));
+        let checks = self.nodes.iter().filter_map(|node| node.checking.checks.as_ref());
+        for CheckCounts { passed, failed, void } in Vec::from_iter(checks.map(|it| it.counts())) {
+            for (count, outcome) in [(passed, "passed"), (failed, "failed"), (void, "void")] {
+                if count > 0 {
+                    self.count(&format!("runs with {outcome} checks"));
+                }
+            }
+        }
         self.coverage.insert("snapshot downloads".to_owned(), self.links.transferred_snapshots);
         self.coverage.insert("forwarded messages".to_owned(), self.chain.forwarded);
     }
@@ -278,7 +290,9 @@ impl World {
             self.now = at;
             let step = self.chain.step();
             for transaction in std::mem::take(&mut self.chain.broadcasts) {
-                self.inclusion.watch(transaction);
+                if !self.is_volunteer(&transaction.member()) {
+                    self.inclusion.watch(transaction);
+                }
             }
             let Some(step) = step else { continue };
             let node = &mut self.nodes[step.node];
@@ -307,6 +321,7 @@ impl World {
     /// Brings the ground truth and the nodes' keys up to date with the newest block.
     fn record_block(&mut self, events: &[LedgerEvent]) {
         self.trace(events);
+        self.record_transfers();
         let ledger = self.ledger.clone();
         for event in events {
             match *event {

@@ -8,6 +8,7 @@
 mod detection;
 mod economy;
 mod harm;
+mod hosts;
 mod places;
 mod progress;
 mod safety;
@@ -16,6 +17,7 @@ mod volunteers;
 
 use detection::Detection;
 use economy::Books;
+use hosts::Hosts;
 use neuroshard_protocol::{Ledger, LedgerEvent};
 use places::Places;
 use progress::Progress;
@@ -34,6 +36,7 @@ pub struct Checker {
     progress: Progress,
     books: Books,
     volunteers: Volunteers,
+    hosts: Hosts,
 }
 
 impl Checker {
@@ -41,6 +44,7 @@ impl Checker {
     pub fn check_block(&mut self, world: &World, before: &Ledger, events: &[LedgerEvent]) {
         self.check_safety(world, before, events);
         self.volunteers.check_block(world, before, events);
+        self.hosts.check_block(world, before, events);
         harm::check_block(world, before, events);
         self.progress.check_block(world, before, events);
         self.books.check_block(world, before, events);

@@ -61,7 +61,17 @@ impl Safety {
         }
         for (key, account) in before.accounts().iter().filter(|(key, _)| world.is_honest(key)) {
             let balance = world.ledger.accounts().balance(&key);
-            assert!(balance >= account.balance, "I1: node {} lost funds", world.node_of[&key]);
+            let spent = match world.node(&key).checking.transfers.get(&world.ledger.height()) {
+                Some(Payload::Transfer { amount, .. }) => {
+                    amount.0 + before.charter().economy.transfer_fee.0
+                }
+                _ => 0,
+            };
+            assert!(
+                balance + spent >= account.balance,
+                "I1: node {} lost funds",
+                world.node_of[&key]
+            );
         }
         for member in world.ledger.members().invited().filter(|it| world.is_honest(&it.key)) {
             let owner = world.ledger.deposit(member.seat).unwrap().owner;
