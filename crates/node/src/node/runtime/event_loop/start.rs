@@ -7,6 +7,7 @@ use neuroshard_base::crypto::{Domain, Hash, SigningKey, random_bytes};
 use neuroshard_base::files;
 use neuroshard_diloco::aggregate::DriftSampler;
 use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::OuterSource;
 use neuroshard_diloco::spool::Spool;
 use neuroshard_protocol::consensus::Tendermint;
 use neuroshard_protocol::replica::{Pace, Replica};
@@ -37,9 +38,9 @@ impl Node {
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
         let (mut store, restored) = Store::load(&database(dir), &Ledger::new(&rules))?;
         let (own, handover) = starting_record(&restored.ledger, key.public_key(), dir)?;
-        store.kept_blocks = if setup.archive { u64::MAX } else { store.kept_blocks };
+        store.kept_blocks = kept_blocks(&setup, &own).unwrap_or(store.kept_blocks);
         let blobs = Arc::new(BlobStore::open(&dir.join(BLOBS))?);
-        let spool = open_spool(dir)?;
+        let spool = open_spool(dir, &own)?;
         let book = AddressBook::open(dir.join(CONTACTS), genesis)?;
         let (network, inbox) = Network::start(config, key, blobs.clone()).await?;
         let network = claim_key(network, &restored.ledger, &book, own.key).await?;
@@ -98,6 +99,11 @@ impl Node {
     }
 }
 
+/// How many blocks the node keeps, if not the usual number. Nobody asks a volunteer for blocks.
+fn kept_blocks(setup: &NodeSetup, own: &Member) -> Option<u64> {
+    setup.archive.then_some(u64::MAX).or(own.is_volunteer().then_some(VOLUNTEER_BLOCKS))
+}
+
 /// The genesis file without paths of this machine.
 fn public_genesis(genesis: &Genesis) -> String {
     let mut public = genesis.clone();
@@ -129,12 +135,16 @@ const FILES_LOST: &str = "this directory has a key, but no record of what it sig
     abstains until the others have committed a few blocks. If they cannot without its vote, \
     let it catch up, and restart it with --vote-at-once; contradicting a lost vote is slashed";
 
+const VOLUNTEER_BLOCKS: u64 = 256;
+
 /// The capacity of the queue of incoming requests.
 const WAITING_REQUESTS: usize = 16;
 
 /// Opens the spool in a node's directory, unless others may write to it.
-fn open_spool(dir: &Path) -> Result<Spool, Error> {
+fn open_spool(dir: &Path, own: &Member) -> Result<Spool, Error> {
     let spool = Spool::open(&dir.join(SPOOL))?;
     spool.check_permissions()?;
+    let source = if own.is_volunteer() { OuterSource::Steps } else { OuterSource::Updates };
+    spool.history().set_source(source)?;
     Ok(spool)
 }
