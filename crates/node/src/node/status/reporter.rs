@@ -87,10 +87,10 @@ pub(crate) struct NodeView<'a> {
     pub has_trainer: bool,
     pub has_untrusted_ledger: bool,
     pub pool: Option<&'a PoolStatus>,
+    /// A host's places, codes and line, which are computed only when they are written.
+    pub hosting: &'a dyn Fn() -> Option<HostStatus>,
     /// Called only when the status is written, because the record can be long.
     pub checks: &'a dyn Fn() -> Option<ChecksStatus>,
-    /// The length of its line of applicants.
-    pub applicants: usize,
 }
 
 impl Reporter {
@@ -293,7 +293,6 @@ impl Reporter {
         let phase =
             if end.is_some() { NodePhase::Stopped } else { self.phase(view, checks.as_ref()) };
         let rules = ledger.rules();
-        let own = ledger.members().by_key(&self.member);
         let state = view.inventory.states.keys().next_back().copied();
         let snapshot = view.orders.training.as_ref().map(|order| order.snapshot);
         let next_round = view.orders.first_incomplete(state.max(snapshot).unwrap_or(0));
@@ -315,7 +314,7 @@ impl Reporter {
             phase,
             has_trainer: view.has_trainer,
             pool: view.pool.cloned(),
-            hosting: own.and_then(|own| HostStatus::new(ledger, own, view.applicants)),
+            hosting: (view.hosting)(),
             checks,
             volunteer_totals: ledger.volunteer_totals(),
             has_untrusted_ledger: view.has_untrusted_ledger,
