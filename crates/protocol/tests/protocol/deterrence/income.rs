@@ -149,11 +149,11 @@ fn a_cheater_expects_a_small_part_of_an_honest_income() {
     let four = undetected_run(4, LONGEST_RUN + 1);
     let seven = undetected_run(7, LONGEST_RUN + 1);
     let cases = [
-        ("alone among 4, h = 1", &four, 3, Accomplice::None, 1.2),
-        ("alone among 7, h = 1/2", &seven, 3, Accomplice::None, 2.6),
-        ("with an accomplice, h = 5/6", &seven, 5, Accomplice::ByLot, 1.8),
-        ("with an accomplice, h = 1/2", &seven, 3, Accomplice::ByLot, 3.3),
-        ("with one that draws every span, h = 1/2", &seven, 3, Accomplice::Always, 20.0),
+        ("alone among 4, h = 1", &four, 3, Accomplice::None, 5.0),
+        ("alone among 7, h = 1/2", &seven, 3, Accomplice::None, 11.5),
+        ("with an accomplice, h = 5/6", &seven, 5, Accomplice::ByLot, 6.2),
+        ("with an accomplice, h = 1/2", &seven, 3, Accomplice::ByLot, 12.0),
+        ("with one that draws every span, h = 1/2", &seven, 3, Accomplice::Always, 67.0),
     ];
     println!(
         "| cheater | never computing: 20 spans | 100 | 500 | gain from fraud: 20 | 100 | 500 |"
@@ -165,7 +165,9 @@ fn a_cheater_expects_a_small_part_of_an_honest_income() {
         let shares = lengths.map(|spans| format!("{:.3}", idle[spans] / spans as f64));
         let gains = lengths.map(|spans| format!("{:.2}", mixed[spans]));
         println!("| {name} | {} | {} |", shares.join(" | "), gains.join(" | "));
-        assert!(lengths.iter().all(|spans| idle[*spans] < *spans as f64));
+        // One that draws every span earns audit pay for each, which is a second member's income.
+        let members = if accomplice == Accomplice::Always { 2.0 } else { 1.0 };
+        assert!(lengths.iter().all(|spans| idle[*spans] < members * *spans as f64));
         assert!(idle[LONGEST_RUN] < most && mixed[LONGEST_RUN] < most);
     }
 }

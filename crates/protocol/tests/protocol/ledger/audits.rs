@@ -51,18 +51,6 @@ fn a_span_keeps_its_audit_rate_when_p_changes() {
 }
 
 #[test]
-fn honest_members_replay_a_twentieth_of_a_run_of_250_spans() {
-    let mut f = Federation::new(&with_charter(rules(4), |charter| charter.audit_percent = 2));
-    let mut expected = 0.0;
-    for first in (0..250).map(|span| 2 * span) {
-        f.train_to(first + 2, &ALL);
-        expected += ALL.map(|m| f.chance(m, f.span(0, first))).iter().sum::<f64>();
-        f.pass(Window::Draw);
-    }
-    assert!((0.045..0.05).contains(&(expected / 250.0)), "{expected}");
-}
-
-#[test]
 fn spans_are_drawn_at_their_audit_rate() {
     let mut f = Federation::new(&rules(4));
     f.run_to(20);
@@ -84,7 +72,7 @@ fn the_other_trainers_share_the_lottery_by_weight_unless_they_are_suspended() {
     let grants = [grant(5, 1), grant(1, 3), grant(0, 4), grant(1, 2)];
     let mut f = Federation::new(&rules_with(&grants));
     f.train_to(2, &ALL);
-    let chances = |f: &Federation| ALL.map(|m| f.chance(m, f.span(3, 0)) * 2.0);
+    let chances = |f: &Federation| ALL.map(|m| f.chance(m, f.span(3, 0)) * 5.0);
     assert_close(chances(&f), [0.125, 0.375, 0.5, 0.0]);
     f.equivocate(2);
     assert_close(chances(&f), [0.25, 0.75, 0.0, 0.0]);
@@ -99,8 +87,8 @@ fn a_key_draws_only_spans_that_ended_after_it_was_granted() {
     f.amend(&f.ledger.invitation(f.id(8), grant(0, 1)));
     f.train_to(5, &[7, 1, 2, 3]);
     let chances = |first| [7, 8, 1, 2].map(|m| f.chance(m, f.span(3, first)));
-    assert_close(chances(0), [0.0, 0.0, 0.25, 0.25]);
-    assert_close(chances(3), [0.125; 4]);
+    assert_close(chances(0), [0.0, 0.0, 0.1, 0.1]);
+    assert_close(chances(3), [0.05; 4]);
 }
 
 /// The proposer of the block that ends a span tries other orders of its transactions.

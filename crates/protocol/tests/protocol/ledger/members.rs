@@ -6,7 +6,7 @@ use neuroshard_protocol::{
 };
 
 use super::{drawn, steps, with_f};
-use crate::federation::{ALL, Federation, grant, key, rules, rules_with};
+use crate::federation::{ALL, Federation, grant, key, rules, rules_with, with_charter};
 
 #[test]
 fn a_seat_is_never_reused() {
@@ -56,7 +56,8 @@ fn a_validator_need_not_train() {
         f.block([f.held(0)]);
     }
     assert_eq!(f.open(), 2, "no round waits for it");
-    assert_eq!([0, 2].map(|m| f.chance(m, f.span(1, 0))), [0.0, 0.5]);
+    let [validator, trainer] = [0, 2].map(|m| f.chance(m, f.span(1, 0)));
+    assert!(validator == 0.0 && (trainer - 0.2).abs() < 1e-9);
 }
 
 #[test]
@@ -97,18 +98,19 @@ fn statements_are_kept_by_seat_and_counted_by_the_current_grants() {
 
 #[test]
 fn pay_follows_the_trained_batches_but_weight_and_audits_follow_the_grant() {
-    let mut f = Federation::new(&rules_with(&[grant(1, 4); 4]));
-    for _ in 0..12 {
+    let mut f =
+        Federation::new(&with_charter(rules_with(&[grant(1, 4); 4]), |it| it.audit_percent = 2));
+    for _ in 0..64 {
         f.block([f.receipt_with(3, |receipt| receipt.batches = 1)]);
         f.round(&[0, 1, 2]);
     }
-    assert_eq!([0, 3].map(|m| f.total(m)), [48_000, 12_000]);
-    assert_eq!(f.weights(11), [0, 1, 2, 3].map(|seat| (seat, 4 * BATCH_WEIGHT)));
+    assert_eq!([0, 3].map(|m| f.total(m)), [256_000, 64_000]);
+    assert_eq!(f.weights(63), [0, 1, 2, 3].map(|seat| (seat, 4 * BATCH_WEIGHT)));
     let span = f.span(0, 0);
     assert_eq!(f.chance(3, span), f.chance(1, span));
-    // Its deposit is worth 1.5 spans of its grant, and that of the others 6.
+    // Its deposit is worth 8 spans of its grant, and that of the others 32.
     let rates = [0, 3].map(|m| f.ledger.audit_rate(f.member(m)));
-    assert_eq!(rates, [(1 << 32) / 3, 1 << 31]);
+    assert_eq!(rates, [(1 << 32) / 16, (1 << 32) / 8]);
 }
 
 #[test]

@@ -139,7 +139,7 @@ fn malformed_held_statements_are_refused() {
         (vec![low, low], vec![], ReceiptList),
         (vec![low, high], vec![high, low], ReceiptList),
         (vec![low], vec![high], ReceiptList),
-        ((1..=5).map(hash).collect::<BTreeSet<_>>().into_iter().collect(), vec![], ReceiptList),
+        ((1..=13).map(hash).collect::<BTreeSet<_>>().into_iter().collect(), vec![], ReceiptList),
         (vec![hash(1)], vec![], UnknownReceipt),
         (vec![], vec![], Repeated),
     ] {

@@ -302,9 +302,10 @@ fn a_host_cannot_frame_a_former_volunteer_by_seating_it_again() {
     f.block(old.clone());
     f.block([f.host(0, &[(1, 4)], &[])]);
     f.round(&ALL);
-    for replayed in &old {
+    for replayed in &old[..2] {
         assert_too_late(&f, replayed);
     }
+    assert_eq!(f.examine(&old[2]), Err(RefusalReason::Volunteer), "it names the old seat");
     let late = f.receipt(4);
     f.round(&ALL);
     f.block([late]);

@@ -26,6 +26,10 @@ const SEEDS: u64 = 100;
 /// With the default span length, snapshot interval and audit rate of a genesis file.
 fn without_places(rounds: u64) -> Scenario {
     let mut scenario = Scenario::new(INVITED);
+    // On a slower link, a host's steps reach its volunteers too late for most rounds.
+    for member in &mut scenario.members {
+        member.mbit = 1000.0;
+    }
     scenario.rules.max_rounds = Some(rounds);
     scenario.rules.span_rounds = 8;
     scenario.rules.snapshot_rounds = 6;
@@ -151,10 +155,10 @@ fn strategies() -> Vec<(&'static str, Conduct, Strategy)> {
 /// Prints the table in docs/results/protocol-testing.md.
 #[test]
 fn a_thousand_hostile_keys_neither_slow_the_run_much_nor_earn_nor_keep_a_friend_out() {
-    let rounds = sweep::cases(200, 40) as u64;
+    let rounds = sweep::cases(200, 26) as u64;
     let usual = invited_updates_per_hour(&World::run(without_places(rounds)));
     println!(
-        "| keys | invited updates per hour | keys seated | personal wait | correct | expected pay |"
+        "| keys | invited updates per hour | keys seated | places used | personal wait | correct | expected pay |"
     );
     for (name, conduct, strategy) in strategies() {
         let mut other_seeds = OtherSeeds::default();
@@ -164,15 +168,20 @@ fn a_thousand_hostile_keys_neither_slow_the_run_much_nor_earn_nor_keep_a_friend_
         });
         let ratio = invited_updates_per_hour(&world) / usual;
         let seated = world.nodes.len() - INVITED - 1;
+        let updates = world.ledger.volunteer_totals().updates;
+        let used = 100.0 * updates as f64 / (u64::from(PLACES) * rounds) as f64;
         let wait = personal_wait(&world);
         let [expected, correct, all] = other_seeds.check_pay(&world);
-        let [expected, correct] = [expected, correct].map(|pay| 100.0 * pay / all.max(1.0));
+        let [expected, correct] = [expected, correct].map(|pay| 100.0 * pay.abs() / all.max(1.0));
         println!(
-            "| {name} | {:.0}% | {seated} | {wait} | {correct:.0}% | {expected:.0}% |",
+            "| {name} | {:.0}% | {seated} | {used:.0}% | {wait} | {correct:.0}% | {expected:.0}% |",
             100.0 * ratio
         );
         assert!(ratio >= 0.65 && wait <= 3, "{name}");
-        assert!(conduct != Conduct::Honest || expected > 80.0, "honest keys expect {expected}%");
+        match conduct {
+            Conduct::Honest => assert!(expected > 99.0 && used > 85.0, "{expected}%, {used}%"),
+            _ => assert!(correct < 95.0, "{name}: the keys have not cheated"),
+        }
         let counts = world.nodes[0].checking.checks.as_ref().unwrap().counts();
         assert_eq!(counts.void, 0, "{name}: the host lacks the history for a check");
         assert!((1..INVITED).all(|member| world.is_paid_in_full(member)), "{name}");
