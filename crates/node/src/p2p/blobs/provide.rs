@@ -13,6 +13,7 @@ use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, timeout};
 
+use super::budget::Budgets;
 use super::download_rate::DownloadRate;
 use super::priority::{Priority, UploadQueue};
 use super::request::{REQUEST_BYTES, RangeRequest, RangeStatus};
@@ -20,7 +21,7 @@ use super::store::BlobStore;
 use crate::p2p::endpoint::CloseReason;
 use crate::p2p::members::Members;
 use crate::p2p::rate_limit::RateLimit;
-use crate::p2p::{Config, Peer};
+use crate::p2p::{Config, Peer, lock};
 
 /// The node's blobs, and what fetching and sending them share.
 #[derive(Debug)]
@@ -37,6 +38,7 @@ pub(in crate::p2p) struct BlobProvider {
     /// The same for guests, so that they cannot take the permits of invited members.
     guest_uploads: Semaphore,
     queue: UploadQueue,
+    pub(in crate::p2p) budgets: Mutex<Budgets>,
 }
 
 impl BlobProvider {
@@ -61,6 +63,7 @@ impl BlobProvider {
             uploads: Semaphore::new(uploads),
             guest_uploads: Semaphore::new(uploads / 2),
             queue: UploadQueue::new(),
+            budgets: Mutex::default(),
         }
     }
 
@@ -133,7 +136,10 @@ async fn send_range(
     }
     let _peer_permit = peer.uploads.try_acquire().map_err(|_| RangeStatus::Busy)?;
     let (priority, shared) = match peer.is_guest.load(Ordering::Relaxed) {
-        true => (Priority::Volunteer, &provider.guest_uploads),
+        true => {
+            let priority = lock(&provider.budgets).priority(Instant::now(), peer.id, hash);
+            (priority.ok_or(RangeStatus::Busy)?, &provider.guest_uploads)
+        }
         false => (Priority::Invited, &provider.uploads),
     };
     // A peer that must yield waits with only one range, so the turns go round.
@@ -142,6 +148,9 @@ async fn send_range(
     let _permit = permit.ok_or(RangeStatus::Busy)?;
     let upload = timeout(SEND_TIMEOUT, provider.queue.start(priority)).await;
     let upload = upload.map_err(|_| RangeStatus::Busy)?;
+    if priority != Priority::Invited {
+        lock(&provider.budgets).charge(Instant::now(), peer.id, hash, range.end - range.start);
+    }
     upload.run(upload_range(provider, peer, hash, range, send)).await
 }
 
