@@ -75,7 +75,6 @@ const CONTRIBUTION: OwnContribution = OwnContribution {
     waited_seconds: 1.5,
 };
 
-/// Two stages and a spare machine.
 fn example_checks() -> ChecksStatus {
     let volunteer = checks::VolunteerStatus {
         id: PeerId::from_index(9),
@@ -96,6 +95,7 @@ fn example_checks() -> ChecksStatus {
     }
 }
 
+/// Two stages and a spare machine.
 fn example_pool() -> PoolStatus {
     let machine = |(name, layers): (&str, _)| PoolMachine {
         name: name.into(),
