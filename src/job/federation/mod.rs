@@ -109,7 +109,7 @@ pub mod status {
         IncidentKind, NextSize, PoolMachine, PoolStatus, TrainerIncident,
     };
     pub use neuroshard_node::node::{
-        AuditLogEntry, AuditsStatus, ChecksStatus, ConvictionStatus, Fact, FundsStatus,
+        AuditLogEntry, AuditsStatus, ChecksStatus, CodeStatus, ConvictionStatus, Fact, FundsStatus,
         HeldoutLoss, HostStatus, KeptProof, LossDivergence, LossStatus, MarginStatus, MemberStatus,
         NodeHealth, NodePhase, NodeProcess, NodeStatus, OpenAudit, OpenDispute, OwnContribution,
         OwnWork, ProposalStatus, RestorePointStatus, RoundStatus, RoundWait, Severity, Standing,
