@@ -3,6 +3,7 @@
 //!
 //! Nothing depends on speed: each test waits for a condition, up to [`TIMEOUT`].
 
+mod checks;
 mod dashboard;
 mod data;
 mod jobs;

@@ -1,0 +1,78 @@
+//! A host's checks and payments, with real volunteers.
+
+use neuroshard_base::crypto::PeerId;
+use neuroshard_node::node::{ChecksStatus, NodePhase, NodeStatus, read_ledger};
+use neuroshard_protocol::Amount;
+
+use super::{Federation, Process, ok, program};
+
+impl Federation {
+    /// Starts a volunteer in the directory `index`, with the code of this name.
+    fn add_volunteer(&self, index: usize, name: &str, flags: &[&str]) -> Process {
+        let printed =
+            ok(&["federation", "invite", &self.dir(0), "--volunteer", name, "--places=3"]);
+        let address = printed.split_whitespace().last().unwrap().trim_matches('\'');
+        let args = ["join", address, "--dir", &self.dir(index), "--threads=1"];
+        Process::start(&self.path(index).with_extension("log"), program(&[&args, flags].concat()))
+    }
+
+    #[track_caller]
+    fn wait_for_checks(&self, what: &str, is_so: impl Fn(&ChecksStatus) -> bool) {
+        self.wait(what, |this| this.shows(0, |status| status.checks.as_ref().is_some_and(&is_so)));
+    }
+}
+
+#[test]
+fn a_host_pays_correct_updates_once_and_dismisses_a_cheater_despite_restarts() {
+    let mut federation = Federation::new(41, 1);
+    federation.start_all();
+    federation.wait_for_rounds(0, 2);
+    let _volunteers = [
+        federation.add_volunteer(1, "erin", &[]),
+        federation.add_volunteer(2, "public", &[]),
+        federation.add_volunteer(3, "mallory", &["--cheat=false_step"]),
+    ];
+    federation.wait_for_checks("both kinds are paid, and the cheater is caught", |checks| {
+        let is_paid = |is_personal| {
+            let mut honest = checks.record.iter().filter(|it| it.failed_checks == 0);
+            honest.any(|it| it.tokens.is_some() == is_personal && it.paid > Amount(0))
+        };
+        let is_caught = checks.record.iter().any(|it| it.name == "mallory" && it.is_barred);
+        is_paid(true) && is_paid(false) && is_caught
+    });
+
+    // Both are killed. The open check and the lots outlast that, and the ledger's history.
+    federation.nodes[0] = None;
+    federation.trainers[0] = None;
+    federation.start_node(0);
+    federation.start_trainer(0);
+    federation.wait_for_rounds(0, 16);
+    federation.pass_amendment(&[0], &["--set=federation.tokens=1"]);
+    federation.wait("the last lots", |this| this.shows(0, |it| it.phase == NodePhase::Finished));
+
+    let status = NodeStatus::read(&federation.path(0)).unwrap();
+    let ledger = read_ledger(&federation.path(0)).unwrap();
+    let checks = status.checks.unwrap();
+    assert_eq!((checks.counts.void, checks.updates_in_lots, checks.owed), (0, 0, Amount(0)));
+    let fee = ledger.charter().economy.transfer_fee.0;
+    let balance = |id: &PeerId| ledger.accounts().balance(id);
+    for it in &checks.record {
+        assert_eq!(it.failed_checks > 0, it.name == "mallory", "{it:?}");
+        assert_eq!((it.paid.0 - balance(&it.id)) % fee, 0, "{it:?}");
+    }
+    let paid: u64 = checks.record.iter().map(|it| it.paid.0).sum();
+    let received: u64 = checks.record.iter().map(|it| balance(&it.id)).sum();
+    assert_eq!(paid, received + ledger.supply().burnt);
+
+    let totals = ledger.volunteer_totals();
+    assert!(0 < totals.public_updates && totals.public_updates < totals.updates);
+    let text = ok(&["status", &federation.dir(0)]);
+    assert!(text.contains("no check protects the model") && text.contains("mallory"), "{text}");
+    ok(&["export", &federation.dir(0), &federation.dir(4)]);
+    let note = std::fs::read_to_string(federation.path(4).join("VOLUNTEERS.txt")).unwrap();
+    for words in
+        [format!("{} updates", totals.updates), format!("{} of these", totals.public_updates)]
+    {
+        assert!(note.contains(&words), "{note}");
+    }
+}
