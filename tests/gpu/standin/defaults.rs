@@ -18,7 +18,9 @@ fn a_new_run_defaults_to_bf16_unless_it_writes_receipts() {
     host.run(&format!("{TRAIN} --out old --set device.kind=cpu --set train.stop_after=1"))
         .expect(0, &[]);
     train_dry(&host, "child --from old").expect(0, &[fast]);
-    train_dry(&host, "old --resume").expect(0, &["A100, profile grid"]).without("warning");
+    // A dry run has no real state, which the receipts would notice.
+    let resumed = host.run(&format!("{TRAIN} --resume old"));
+    resumed.expect(0, &["A100, profile grid"]).without("warning");
 }
 
 #[test]

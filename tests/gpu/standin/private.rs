@@ -11,6 +11,7 @@ fn a_private_run_on_two_gpus_matches_the_cpu_hash() {
     let on_gpus = host.run(&format!("{TRAIN} --out gpu {sets} --ranks 2 --set parallel.zero=2"));
     let hash = on_gpus.expect(0, &["from device to device"]).state_hash();
     // Without its checkpoints, the run starts again with the same secret.
-    let again = "rm -r gpu/checkpoints; neuroshard train --resume gpu --set device.kind=cpu";
+    let again =
+        "rm -r gpu/checkpoints; neuroshard train --out gpu --resume-or-start --set device.kind=cpu";
     assert_eq!(host.run(again).expect(0, &["device    cpu"]).state_hash(), hash);
 }
