@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use neuroshard_node::node::{JoinAddress, NodeStatus};
+use neuroshard_node::node::{ChecksStatus, JoinAddress, NodeStatus};
 use rustix::process::Signal;
 
 use super::{Federation, Process, TIMEOUT, ok, program, refused};
@@ -113,8 +113,10 @@ fn the_volunteers_of_demo_fetch_its_dataset_and_are_reported() {
     let mut demo = Process::start(log.as_ref(), demo);
     let begun = Instant::now();
     let printed = || fs::read_to_string(&log).unwrap_or_default();
-    while !printed().lines().any(|line| line.starts_with("round") && line.contains("volunteer-")) {
-        assert!(begun.elapsed() < TIMEOUT, "no update of a volunteer in\n{}", printed());
+    let is_paid = |checks: ChecksStatus| checks.record.iter().any(|it| it.paid.0 > 0);
+    let host = temp.path().join("f/anna");
+    while !NodeStatus::read(&host).and_then(|status| status.checks).is_some_and(is_paid) {
+        assert!(begun.elapsed() < TIMEOUT, "no volunteer was paid in\n{}", printed());
         sleep(Duration::from_millis(50));
     }
     demo.signal(Signal::TERM);
@@ -122,6 +124,6 @@ fn the_volunteers_of_demo_fetch_its_dataset_and_are_reported() {
     let result: serde_json::Value =
         serde_json::from_str(printed().lines().last().unwrap()).unwrap();
     let count = |key| result["volunteers"][key].as_u64().unwrap();
-    assert_eq!(["seated", "slashed", "paid"].map(count), [1, 0, 1]);
+    assert_eq!(["seated", "falsely_accused", "paid"].map(count), [1, 0, 1]);
     assert!(count("counted_updates") > 0);
 }

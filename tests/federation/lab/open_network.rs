@@ -42,7 +42,7 @@ fn volunteer() {
     lab.start_node(HOST, GENESIS, "--relay=443");
     lab.start(HOST, Trainer, &["federation", "start", "--only=trainer", "--set=device.threads=1"]);
     lab.wait(600, "two rounds", || HOST.status().is_some_and(|status| status.round >= 2));
-    let printed = HOST.neuroshard(&["federation", "invite", "--volunteer=public"]);
+    let printed = HOST.neuroshard(&["federation", "invite", "--volunteer=laptop"]);
     let address = printed.split_whitespace().last().unwrap().trim_matches('\'');
     lab.step("from the command to a counted update, behind NAT with only TCP 443", || {
         lab.start(LAPTOP, Node, &["join", address, "--dir=member", "--threads=1"]);

@@ -147,15 +147,12 @@ impl Scenario {
     }
 
     fn hosting(&self) {
-        self.approve(
-            BERN,
-            &BERN.neuroshard(&["federation", "invite", "--volunteer=public", "--yes"]),
-        );
+        self.approve(BERN, &BERN.neuroshard(&["federation", "invite", "--places=1", "--yes"]));
     }
 
     /// A volunteer trains until two of its updates have counted, and is then stopped by `signal`.
     fn volunteer(&self, site: Site, signal: Signal) {
-        let printed = BERN.neuroshard(&["federation", "invite", "--volunteer=public"]);
+        let printed = BERN.neuroshard(&["federation", "invite", "--volunteer", site.name]);
         let address = printed.split_whitespace().last().unwrap().trim_matches('\'');
         // All sites share this machine's cores, so a lower priority would starve it.
         let volunteer = ["join", address, "--dir=member", "--threads=1"];

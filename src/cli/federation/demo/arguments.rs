@@ -80,8 +80,8 @@ pub struct Args {
     /// one after another, and the model grows.
     #[arg(long, conflicts_with_all = ["grow", "private_text"], help_heading = "Advanced")]
     pub pool: bool,
-    /// Let the first member host this many volunteers, which come and go. The third and every
-    /// eighth after it cheats.
+    /// Let the first member host this many volunteers, which come and go. Half of them have
+    /// personal codes, and the third and sixth of every eight cheat.
     #[arg(long, value_name = "N", conflicts_with = "pool", help_heading = "Advanced")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=48))]
     pub volunteers: Option<u16>,

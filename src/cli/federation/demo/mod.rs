@@ -67,7 +67,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     cheaters.retain(|key| members.iter().any(|member| member.id == *key));
     let schedule = DemoSchedule::new(begun, args.minutes, cheaters.len());
     let mut demo = Demo { started, cheaters, schedule, disk: DiskWatch::new(&dir) };
-    let mut volunteers = args.volunteers.map(|count| Volunteers::new(&dir, count));
+    let mut volunteers = args.volunteers.map(|count| Volunteers::new(&dir, &dirs[0], count));
     let last = watch(
         &mut members,
         &mut model,

@@ -118,7 +118,7 @@ impl Outcome {
             model,
             evaluation,
             pools,
-            volunteers: volunteers.map(|it| it.summarize(observer)).transpose()?,
+            volunteers: volunteers.map(Volunteers::summarize).transpose()?,
         })
     }
 
@@ -219,12 +219,12 @@ impl Outcome {
             let earned = Vec::from_iter(self.members.iter().map(describe)).join(", ");
             out.line(format_args!("NEURO earned   {earned}; pay goes into a deposit first"))?;
         }
-        if let Some(VolunteerSummary { seated, counted_updates, slashed, paid, earned, .. }) =
+        if let Some(VolunteerSummary { seated, counted_updates, caught, paid, earned, .. }) =
             self.volunteers
         {
             out.line(format_args!(
-                "volunteers     {seated} seated, {counted_updates} updates counted, {slashed} \
-                 slashed; {paid} have earned {earned} NEURO"
+                "volunteers     {seated} seated, {counted_updates} updates counted, {caught} \
+                 caught cheating; {paid} were paid {earned} NEURO in all"
             ))?;
         }
         for (index, conviction) in self.convictions.iter().enumerate() {
@@ -239,7 +239,6 @@ impl Outcome {
             ))?;
             let (what, how) = match self.standing_after(index) {
                 Standing::Active => ("reinstated", "by a vote, as after any first concession"),
-                Standing::Removed if name.starts_with("volunteer-") => ("removed", "at once"),
                 Standing::Removed => ("removed", "by a vote of the nodes"),
                 Standing::Suspended => ("suspended", "until the nodes have voted"),
             };

@@ -15,56 +15,76 @@ use serde::Serialize;
 use super::member::{LocalMember, Process};
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
-use crate::job::federation::{Changes, MemberChange, NodeDir};
+use crate::job::federation::{Changes, MemberChange, NodeDir, PUBLIC_CODE};
 
 /// The volunteers, and what the members have seen of them in this invocation.
 pub struct Volunteers {
     all: Vec<Volunteer>,
-    /// The join address, and when the places opened.
-    opened: Option<(String, Instant)>,
+    /// The host's directory.
+    host: NodeDir,
+    opened_at: Option<Instant>,
     seated: BTreeSet<PeerId>,
-    /// By round.
-    counted: BTreeSet<(u64, PeerId)>,
+    /// The keys whose failed check has been printed.
+    caught: BTreeSet<PeerId>,
 }
 
 struct Volunteer {
+    name: String,
     dir: PathBuf,
+    has_personal_code: bool,
+    /// Its join address, once the places are open.
+    address: String,
     is_cheating: bool,
     is_online: bool,
     process: Option<Process>,
 }
 
-/// Numbers of volunteers and of their updates.
+/// What has become of the volunteers.
 #[derive(Serialize)]
 pub struct VolunteerSummary {
+    /// The keys that have had a place.
     pub seated: usize,
-    pub counted_updates: usize,
-    pub slashed: usize,
-    /// Those among the slashed that did not cheat.
-    pub honest_slashed: usize,
-    /// Those that own NEURO, in an account or a deposit.
+    pub counted_updates: u64,
+    pub passed_checks: u64,
+    /// The cheaters that have failed a check.
+    pub caught: usize,
+    /// The honest volunteers that have failed one.
+    pub falsely_accused: usize,
+    /// The volunteers that the host has paid.
     pub paid: usize,
     pub earned: Amount,
+    /// The part of `earned` that went to cheaters with the public code.
+    pub earned_by_public_cheaters: Amount,
 }
 
 impl Volunteers {
-    pub fn new(dir: &Path, count: u16) -> Self {
-        let volunteer = |index| Volunteer {
-            dir: dir.join(format!("volunteer-{}", index + 1)),
-            is_cheating: index % 8 == 2,
-            is_online: false,
-            process: None,
+    /// Every other one is a friend of the member in `host`, and gets a personal code.
+    pub fn new(dir: &Path, host: &Path, count: u16) -> Self {
+        let volunteer = |index| {
+            let has_personal_code = index % 2 == 0;
+            let kind = if has_personal_code { "friend" } else { "stranger" };
+            let name = format!("{kind}-{}", index / 2 + 1);
+            Volunteer {
+                dir: dir.join(&name),
+                name,
+                has_personal_code,
+                address: String::new(),
+                is_cheating: [2, 5].contains(&(index % 8)),
+                is_online: false,
+                process: None,
+            }
         };
         Self {
             all: (0..count).map(volunteer).collect(),
-            opened: None,
+            host: NodeDir::new(host),
+            opened_at: None,
             seated: BTreeSet::new(),
-            counted: BTreeSet::new(),
+            caught: BTreeSet::new(),
         }
     }
 
     /// Opens the places once training has begun, and then starts and stops the processes. Each
-    /// honest one is online half of the time; a cheater stays until it is caught.
+    /// honest one is online half of the time; a cheater stays.
     pub fn follow(
         &mut self,
         members: &[LocalMember],
@@ -72,26 +92,24 @@ impl Volunteers {
         out: &mut Stdout,
     ) -> Result<(), Failure> {
         self.seated.extend(status.members.iter().filter(|it| it.is_volunteer).map(|it| it.id));
-        for done in &status.rounds {
-            let authors = done.counted.iter().filter(|id| self.seated.contains(id));
-            self.counted.extend(authors.map(|id| (done.round, *id)));
+        self.print_failed_checks(status, out)?;
+        if self.opened_at.is_none() && status.round > 0 {
+            self.open_places(members, out)?;
+            self.opened_at = Some(Instant::now());
         }
-        if self.opened.is_none() && status.round > 0 {
-            self.opened = Some((self.open_places(members, out)?, Instant::now()));
-        }
-        let Some((address, opened)) = &self.opened else { return Ok(()) };
+        let Some(opened_at) = self.opened_at else { return Ok(()) };
         let count = self.all.len() as f64;
         for (index, volunteer) in self.all.iter_mut().enumerate() {
-            let phase = opened.elapsed().div_duration_f64(PERIOD) + index as f64 / count;
+            let phase = opened_at.elapsed().div_duration_f64(PERIOD) + index as f64 / count;
             let is_online = volunteer.is_cheating || phase.fract() < 0.5;
             let was_online = std::mem::replace(&mut volunteer.is_online, is_online);
             if let Some(ended) = volunteer.process.take_if(|it| was_online && !it.is_running()) {
                 let words = ended.last_words();
                 let last = words.lines().last().unwrap_or_default().trim();
-                out.line(format_args!("volunteers  number {} has ended: {last}", index + 1))?;
+                out.line(format_args!("volunteers  {} has ended: {last}", volunteer.name))?;
             }
             match (was_online, is_online, &mut volunteer.process) {
-                (false, true, _) => volunteer.start(address)?,
+                (false, true, _) => volunteer.start()?,
                 // Some say goodbye, and others just vanish.
                 (true, false, Some(process)) => {
                     process.signal([Signal::INT, Signal::KILL][index % 2])
@@ -102,24 +120,43 @@ impl Volunteers {
         Ok(())
     }
 
-    /// Votes as the members' operators. Returns the join address.
-    fn open_places(&self, members: &[LocalMember], out: &mut Stdout) -> Result<String, Failure> {
-        let LocalMember { name, id, dir, .. } = &members[0];
-        let host = NodeDir::new(dir);
+    fn print_failed_checks(
+        &mut self,
+        status: &NodeStatus,
+        out: &mut Stdout,
+    ) -> Result<(), Failure> {
+        let record = status.checks.iter().flat_map(|checks| &checks.record);
+        for failed in record.filter(|it| it.is_barred && self.caught.insert(it.id)) {
+            let known = self.all.iter().find(|it| it.key() == Some(failed.id));
+            out.line(format_args!(
+                "caught      {} has replayed an update of {}, and dismisses it: it was false",
+                status.name(&status.member),
+                known.map_or(&failed.name, |it| &it.name)
+            ))?;
+        }
+        Ok(())
+    }
+
+    /// Votes as the members' operators, and hands out the join addresses.
+    fn open_places(&mut self, members: &[LocalMember], out: &mut Stdout) -> Result<(), Failure> {
+        let LocalMember { name, id, .. } = &members[0];
         let cheaters = self.all.iter().filter(|it| it.is_cheating).count();
-        let places = (self.all.len().div_ceil(2) + cheaters) as u16;
+        let places = ((self.all.len() - cheaters).div_ceil(2) + cheaters) as u16;
         let change = MemberChange { places: Some(places), ..MemberChange::default() };
         let changes = Changes::default().member(&id.to_string(), change);
-        if host.ledger()?.members().total_places() != u64::from(places) {
+        if self.host.ledger()?.members().total_places() != u64::from(places) {
             super::vote(members.iter(), &changes, &StopSignal::new(), out)?;
         }
-        let address = host.join_address("public")?;
+        for volunteer in &mut self.all {
+            let code = if volunteer.has_personal_code { &volunteer.name } else { PUBLIC_CODE };
+            volunteer.address = self.host.join_address(code)?;
+        }
         let count = self.all.len();
         out.line(format_args!(
             "volunteers  {name} has {places} places for {count}, of which {cheaters} will cheat"
         ))?;
-        out.line(format_args!("            to join them: neuroshard join {}", quote(&address)))?;
-        Ok(address)
+        let address = self.host.join_address(PUBLIC_CODE)?;
+        out.line(format_args!("            to join them: neuroshard join {}", quote(&address)))
     }
 
     /// Lets all of them leave.
@@ -127,31 +164,37 @@ impl Volunteers {
         Process::stop_all(self.all.iter_mut().filter_map(|it| it.process.take()).collect());
     }
 
-    /// The outcome according to the ledger of the node in `dir`.
-    pub fn summarize(&self, dir: &Path) -> Result<VolunteerSummary, Failure> {
-        let ledger = NodeDir::new(dir).ledger()?;
-        let balances = ledger.final_balances();
-        let earnings = self.seated.iter().filter_map(|id| balances.get(id));
-        let is_slashed =
-            |id: &PeerId| ledger.convictions().recent().iter().any(|it| it.member == *id);
-        let honest =
-            self.all.iter().filter(|it| !it.is_cheating).filter_map(|it| NodeStatus::read(&it.dir));
+    /// The outcome according to the host's ledger and record.
+    pub fn summarize(&self) -> Result<VolunteerSummary, Failure> {
+        let ledger = self.host.ledger()?;
+        let checks = self.host.status()?.checks.unwrap_or_default();
+        let has_failed = |key| checks.record.iter().any(|it| it.id == key && it.failed_checks > 0);
+        let failed = self.all.iter().filter(|it| it.key().is_some_and(has_failed));
+        let balance = |it: &Volunteer| it.key().map_or(0, |key| ledger.accounts().balance(&key));
+        let public_cheaters = self.all.iter().filter(|it| it.is_cheating && !it.has_personal_code);
         Ok(VolunteerSummary {
             seated: self.seated.len(),
-            counted_updates: self.counted.len(),
-            slashed: self.seated.iter().filter(|id| is_slashed(id)).count(),
-            honest_slashed: honest.filter(|status| is_slashed(&status.member)).count(),
-            paid: earnings.clone().count(),
-            earned: Amount(earnings.sum()),
+            counted_updates: ledger.volunteer_totals().updates,
+            passed_checks: checks.counts.passed,
+            caught: failed.clone().filter(|it| it.is_cheating).count(),
+            falsely_accused: failed.filter(|it| !it.is_cheating).count(),
+            paid: self.all.iter().filter(|it| balance(it) > 0).count(),
+            earned: Amount(self.all.iter().map(balance).sum()),
+            earned_by_public_cheaters: Amount(public_cheaters.map(balance).sum()),
         })
     }
 }
 
 impl Volunteer {
-    fn start(&mut self, address: &str) -> Result<(), Failure> {
+    /// `None` until it has run.
+    fn key(&self) -> Option<PeerId> {
+        Some(NodeDir::new(&self.dir).signing_key().ok()?.public_key())
+    }
+
+    fn start(&mut self) -> Result<(), Failure> {
         self.process = None;
         let dir = self.dir.display().to_string();
-        let mut arguments = vec!["join", address, "--dir", &dir, "--threads=1"];
+        let mut arguments = vec!["join", &self.address, "--dir", &dir, "--threads=1"];
         if self.is_cheating {
             arguments.push("--cheat=false_step");
         }
