@@ -93,7 +93,7 @@ cut_off() {
   shift
   "$@" &
   job=$!
-  within 30 has_steps "$dir" 20 || return
+  within 30 test -d "$dir/checkpoints/00000050" || return
   "$NETLAB/ctl" cut n1 n2
   within 45 gone "$dir" || { "$NETLAB/ctl" heal; wait $job; return 1; }
   # Open MPI's mpirun keeps waiting for its daemon on the other host.
@@ -109,7 +109,7 @@ killed() {
   local job
   without_mpi killed "file://$WORK/killed.meet" &
   job=$!
-  within 30 has_steps killed 20 && kill -9 "$(process_with NEUROSHARD_RANK=1)" || return
+  within 30 test -d killed/checkpoints/00000050 && kill -9 "$(process_with NEUROSHARD_RANK=1)" || return
   wait $job
   grep -q 'rank 1 is gone' killed.out && grep -q 'rank 1 is on host n2' killed.out &&
     resumes killed without_mpi killed "file://$WORK/killed.meet"
