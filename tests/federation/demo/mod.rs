@@ -10,6 +10,7 @@ mod joining;
 mod mixed_devices;
 mod monitoring;
 mod penalties;
+mod places;
 mod pool;
 mod rewards;
 mod steering;

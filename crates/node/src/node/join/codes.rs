@@ -1,7 +1,7 @@
 //! A host's codes, which its operator creates and revokes.
 //!
-//! Commands write one file per code. The node only reads these, and has a file of its own beside
-//! them, so neither can undo the other's change.
+//! Commands write one file per code. The node only reads these, and has a file of its own, so
+//! neither can undo the other's change.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,6 +23,7 @@ pub const PUBLIC_CODE: &str = "public";
 #[derive(Clone, Debug)]
 pub struct JoinCodes {
     dir: PathBuf,
+    record: PathBuf,
 }
 
 /// A valid code.
@@ -51,7 +52,7 @@ impl Code {
 impl JoinCodes {
     /// The codes of the node in `dir`.
     pub fn new(dir: &Path) -> Self {
-        Self { dir: dir.join("codes") }
+        Self { dir: dir.join("codes"), record: dir.join("line") }
     }
 
     /// The code with this name, which is created if there is none. A personal code belongs to `key`
@@ -99,13 +100,12 @@ impl JoinCodes {
 
     /// Copies the codes of `old`, with their users and the line, for a new run with the same key.
     pub fn copy_from(&self, old: &Self) -> Result<(), Error> {
-        let codes = old.read()?;
-        let names = codes.iter().map(|code| format!("{}{SUFFIX}", code.name));
-        for name in names.chain([RECORD.to_owned()]) {
-            if let Some(bytes) = files::read(&old.dir.join(&name))? {
-                files::create_dir(&self.dir, 0o700)?;
-                files::replace_private(&self.dir.join(name), &bytes)?;
-            }
+        for code in old.read()? {
+            files::create_dir(&self.dir, 0o700)?;
+            files::replace_private(&self.path(&code.name)?, &encode(&(VERSION, code)))?;
+        }
+        if let Some(record) = files::read(&old.record)? {
+            files::replace_private(&self.record, &record)?;
         }
         Ok(())
     }
@@ -131,9 +131,9 @@ impl JoinCodes {
         &self.dir
     }
 
-    /// The node's own file.
-    pub(crate) fn record_path(&self) -> PathBuf {
-        self.dir.join(RECORD)
+    /// The node's own file. It changes often, so it is not in that directory.
+    pub(crate) fn record_path(&self) -> &Path {
+        &self.record
     }
 
     fn path(&self, name: &str) -> Result<PathBuf, Error> {
@@ -144,7 +144,6 @@ impl JoinCodes {
 /// The version of a code's file.
 const VERSION: u32 = 2;
 const SUFFIX: &str = ".code";
-const RECORD: &str = "line";
 const MAX_FILE_BYTES: u64 = 256;
 /// This also bounds the personal part of the line.
 const MAX_CODES: usize = 1024;

@@ -98,6 +98,7 @@ impl HostLink {
             if self.stop.is_requested() {
                 return Err(JoinError::Stopped);
             }
+            self.spare_relay();
             let slice = deadline.saturating_duration_since(Instant::now()).min(STOP_INTERVAL);
             let news = if self.application.is_some() {
                 self.receive(slice)
@@ -204,14 +205,20 @@ impl HostLink {
 
     fn take_reply(&mut self, reply: &HostReply) {
         self.failing_since = None;
-        if reply.progress == LineProgress::Seated {
-            self.waiting_since = None;
+        self.waiting_since = match reply.progress {
+            LineProgress::Seated => None,
+            _ => self.waiting_since.or_else(|| Some(Instant::now())),
+        };
+    }
+
+    /// Hangs up during a long wait through a relay. An idle connection costs three times as much
+    /// over TCP, and a relay has few links for strangers.
+    fn spare_relay(&mut self) {
+        let (Some((_, last)), Some(since)) = (&self.application, self.waiting_since) else {
             return;
-        }
-        let since = *self.waiting_since.get_or_insert_with(Instant::now);
-        // An idle connection costs three times as much over TCP, and a relay has few links for
-        // strangers. A wait that has just begun may end soon, whatever the host expects.
-        let absence = absence(reply).min(backoff(since));
+        };
+        // A wait that has just begun may end soon, whatever the host expects.
+        let absence = absence(last).min(backoff(since));
         if self.is_relayed && absence >= MIN_RELAY_ABSENCE {
             self.hang_up(absence);
         }

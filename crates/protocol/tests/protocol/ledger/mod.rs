@@ -14,6 +14,7 @@ mod blocks;
 mod disputes;
 mod game;
 mod history;
+mod hosts;
 mod late;
 mod members;
 mod pay;

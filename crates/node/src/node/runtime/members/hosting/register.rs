@@ -59,7 +59,7 @@ impl Register {
     pub fn open(dir: &Path) -> Result<Self, Error> {
         let files = JoinCodes::new(dir);
         let path = files.record_path();
-        let record = files::read_start(&path, MAX_RECORD_BYTES)?.map(|bytes| {
+        let record = files::read_start(path, MAX_RECORD_BYTES)?.map(|bytes| {
             HostRecord::decode(&bytes).unwrap_or_else(|| {
                 tracing::warn!(
                     "{} is damaged, so the line starts anew, and each personal address admits the \
@@ -96,11 +96,11 @@ impl Register {
         Ok(())
     }
 
-    /// Writes the record if it has changed.
+    /// Writes the record if it has changed, unless this member has never had a code.
     pub fn save(&mut self) -> Result<(), Error> {
         let bytes = self.record.encode();
         if bytes != self.saved && files::is_dir(self.files.dir()) {
-            files::replace_private(&self.files.record_path(), &bytes)?;
+            files::replace_private(self.files.record_path(), &bytes)?;
             self.saved = bytes;
         }
         Ok(())
