@@ -17,6 +17,7 @@ mod steering;
 mod steps;
 mod supervision;
 mod two_labs;
+mod volunteering;
 mod volunteers;
 
 use std::collections::BTreeMap;

@@ -10,7 +10,7 @@ mod member_run;
 mod process;
 
 pub(crate) use catalog::JobCatalog;
-pub(crate) use dispute_memory::{dispute_bytes, leader_budget_warning};
+pub(crate) use dispute_memory::leader_budget_warning;
 pub use member_run::MemberEvent;
 pub(crate) use member_run::MemberRun;
 pub use process::{FederatedTrainer, IdleLimit, TrainerConfig};

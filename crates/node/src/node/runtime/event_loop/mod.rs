@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::Clock;
 use super::chain::Chain;
-use super::chain::local_requests::LocalRequests;
+use super::chain::local_requests::{LocalRequests, Submitter};
 use super::chain::state_sync::StateSync;
 use super::checking::Checking;
 use super::ending::Ending;
@@ -27,7 +27,7 @@ use super::storage::Storage;
 use super::tasks::{Done, Tasks};
 use crate::node::request::{NodeRequest, encode};
 use crate::node::status::reporter::{NodeView, Reporter};
-use crate::node::{Error, PageServer};
+use crate::node::{Error, PageServer, Payee};
 use crate::p2p::{IncomingRequest, IncomingWatch, Network};
 
 pub(super) struct Node {
@@ -239,6 +239,16 @@ impl Node {
                 });
                 Some(encode(&self.admissions.welcome(ledger, book, from, invitation, offer)?))
             }
+            Some(NodeRequest::Payee(key)) => Some(encode(&Ok::<_, ()>(Payee::find(ledger, key)))),
+            Some(NodeRequest::Transfer(transaction)) => {
+                let submitter = Submitter::Remote(response);
+                return self.chain.submit_transfer(
+                    from,
+                    *transaction,
+                    submitter,
+                    &mut self.reporter,
+                );
+            }
             Some(NodeRequest::Join { invitation, contact }) => {
                 Some(encode(&self.admissions.admit(ledger, book, from, invitation, contact)?))
             }
@@ -305,7 +315,7 @@ impl Node {
             if let Some(transaction) = self.commands.serve(&request, &self.chain)? {
                 let policy = &mut self.planner.inventory.policy;
                 self.admissions.cancel_if_withdrawn(&transaction, policy)?;
-                self.chain.submit(transaction, request, &mut self.reporter)?;
+                self.chain.submit(transaction, Submitter::Command(request), &mut self.reporter)?;
             }
         }
         Ok(())
