@@ -7,13 +7,13 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use neuroshard::job::StopSignal;
-use neuroshard::job::federation::read_genesis;
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
 use neuroshard_node::node::{
     BindAddress, CodeRefusal, HostLink, HostReply, JoinAddress, JoinError, LineProgress,
     NetworkOptions, Pause, load_or_create_key, read_ledger,
 };
+use neuroshard_node::p2p::TrafficMeter;
 use neuroshard_protocol::{CodeKind, Rules};
 use rustix::process::Signal;
 
@@ -24,16 +24,19 @@ struct Applicant {
     key: PeerId,
     dir: PathBuf,
     federation: Hash,
+    meter: TrafficMeter,
 }
 
 impl Applicant {
     fn new(host: &Federation, name: &str, address: &JoinAddress) -> Self {
         let dir = host.temp.path().join(name);
         let key = Arc::new(load_or_create_key(&dir).unwrap());
-        let options = NetworkOptions { listen: Some(BindAddress::ANY_PORT), ..Default::default() };
-        let federation = read_genesis(host.genesis().as_ref()).unwrap().hash();
+        let meter = TrafficMeter::default();
+        let listen = Some(BindAddress::ANY_PORT);
+        let options = NetworkOptions { listen, meter: Some(meter.clone()), ..Default::default() };
+        let federation = read_genesis(host).hash();
         let link = HostLink::new(&dir, key.clone(), address.clone(), options, &StopSignal::new());
-        Self { link, key: key.public_key(), dir, federation }
+        Self { link, key: key.public_key(), dir, federation, meter }
     }
 
     /// Waits in line until some news `is_expected`.
@@ -79,6 +82,10 @@ impl Federation {
     }
 }
 
+fn read_genesis(host: &Federation) -> Genesis {
+    toml::from_str(&fs::read_to_string(host.genesis()).unwrap()).unwrap()
+}
+
 fn rules(genesis: &Genesis) -> Rules {
     let format = UpdateFormat::new(genesis).unwrap();
     genesis.rules(format.initial_state(), &format.max_update_bytes())
@@ -99,7 +106,13 @@ fn a_line_outlasts_a_restart_and_codes_decide_who_is_seated() {
     second.wait_until_told("number 2 in line");
     alice.wait_until_told("number 1 in line");
     first.wait_until_told("paused until the host trains again; number 2 in line");
-    assert!(first.link.wait_in_line(first.federation, Duration::from_secs(2)).unwrap().is_none());
+    // Without news there is neither a reply nor a handshake, whose first packet has 1,200 bytes.
+    let bytes = [(); 2].map(|()| {
+        let news = first.link.wait_in_line(first.federation, Duration::from_secs(2));
+        assert_eq!(news.unwrap(), None);
+        first.meter.take()
+    });
+    assert!(bytes[0] > 1200 && bytes[1] < 1200, "{bytes:?}");
 
     host.stop_host();
     second.wait_for(|news| matches!(news, Err(JoinError::Unreachable { .. })));
@@ -117,7 +130,7 @@ fn a_line_outlasts_a_restart_and_codes_decide_who_is_seated() {
     host.start_trainer(0);
     second.wait_until_told("has a place");
     host.trainers[0] = None;
-    let genesis = read_genesis(host.genesis().as_ref()).unwrap();
+    let genesis = read_genesis(&host);
     let welcome = second.link.welcome(second.federation).unwrap();
     let ledger = second.link.fetch_ledger(&genesis, &rules(&genesis), &welcome).unwrap();
     assert_eq!(ledger.members().by_key(&second.key).unwrap().code, Some(CodeKind::Public));
@@ -162,7 +175,7 @@ fn an_address_yields_the_final_model_and_follows_its_host_to_a_successor() {
     let mut alice = Applicant::new(&host, "alice", &relayed);
     alice.wait_until_told("the run has finished");
 
-    let genesis = read_genesis(host.genesis().as_ref()).unwrap();
+    let genesis = read_genesis(&host);
     let begun = Instant::now();
     while let Err(error) = alice.link.fetch_model(&genesis, &rules(&genesis), &|_, _| ()) {
         assert!(matches!(error, JoinError::Busy) && begun.elapsed() < TIMEOUT, "{error}");

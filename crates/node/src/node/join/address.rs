@@ -78,7 +78,7 @@ impl FromStr for JoinAddress {
 }
 
 /// What requests name a code by.
-pub(super) fn code_id(code: &[u8; 12]) -> Hash {
+pub(crate) fn code_id(code: &[u8; 12]) -> Hash {
     Hash(blake3::hash(code).into())
 }
 

@@ -260,7 +260,7 @@ fn a_failed_check_or_a_revoked_code_ends_a_seat_and_bars_the_key() {
     host.inventory.failed_checks.insert(host.f.id(4));
     host.inventory.policy.revoked.insert(host.f.id(5));
     host.round(&[4, 5]);
-    assert_eq!(host.seated(), []);
+    assert!(host.seated().is_empty());
     host.apply(4, Personal);
     host.apply(6, Public);
     host.round(&[]);

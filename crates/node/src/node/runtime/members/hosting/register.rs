@@ -209,3 +209,58 @@ const MAX_RECORD_BYTES: u64 = 1 << 20;
 const MAX_VETERANS: usize = 2048;
 /// Covers a file server whose clock is a little behind.
 const TIME_RESOLUTION: Duration = Duration::from_secs(5);
+
+#[cfg(test)]
+mod tests {
+    use neuroshard_protocol::{PlaceApplication, Seat};
+
+    use super::*;
+    use crate::node::join::address::code_id;
+    use crate::node::test_ledger::{founded, key};
+    use crate::node::{PUBLIC_CODE, load_or_create_key};
+
+    #[test]
+    fn a_personal_code_stays_with_its_first_user_and_each_issue_readmits_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let codes = JoinCodes::new(dir.path());
+        let alice = code_id(&codes.issue("alice", None).unwrap());
+        Register::open(dir.path()).unwrap().note_application(key(1), alice).unwrap();
+
+        let mut register = Register::open(dir.path()).unwrap();
+        assert_eq!(register.examine(key(1), alice), Ok(CodeKind::Personal));
+        assert_eq!(register.examine(key(2), alice), Err(CodeRefusal::Used));
+        assert!(register.take_readmitted().is_empty());
+        assert_eq!(code_id(&codes.issue("alice", None).unwrap()), alice);
+        register.reload().unwrap();
+        assert_eq!(register.take_readmitted(), [key(1)]);
+        assert!(register.take_readmitted().is_empty());
+
+        codes.issue("alice", Some(key(2))).unwrap();
+        register.reload().unwrap();
+        assert_eq!(register.examine(key(1), alice), Err(CodeRefusal::Used));
+        assert_eq!(register.names(), [(key(2), "alice".to_owned())].into());
+        assert!(matches!(codes.issue("bob", Some(key(2))), Err(Error::NamedKey(_))));
+    }
+
+    #[test]
+    fn a_new_public_code_does_not_keep_the_users_of_the_revoked_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let codes = JoinCodes::new(dir.path());
+        let old = code_id(&codes.issue(PUBLIC_CODE, None).unwrap());
+        let mut register = Register::open(dir.path()).unwrap();
+        let applicant = load_or_create_key(dir.path()).unwrap();
+        register.note_application(applicant.public_key(), old).unwrap();
+        let application = PlaceApplication::new(&applicant, Hash([0; 32]), key(0));
+        register.record.line.ask(application, CodeKind::Public, None);
+        let ledger = founded(&[(1, 1)]);
+        let mut waiting = || {
+            register.reload().unwrap();
+            register.follow(&ledger, ledger.members().get(Seat(0)).unwrap(), &Turns::default());
+            register.record.line.iter().count()
+        };
+        assert_eq!(waiting(), 1);
+        codes.revoke(PUBLIC_CODE).unwrap();
+        codes.issue(PUBLIC_CODE, None).unwrap();
+        assert_eq!(waiting(), 0);
+    }
+}
