@@ -19,6 +19,7 @@ pub(super) mod host_messages;
 pub(super) mod invitation;
 pub(super) mod invitations;
 pub(super) mod preflight;
+pub(super) mod spending;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -213,6 +214,12 @@ pub enum JoinError {
     /// A stop was requested.
     #[error("stopped")]
     Stopped,
+    /// The host has not said what has become of a transfer.
+    #[error(
+        "the host has not confirmed the transfer, which may still be committed; look at the \
+         balance before you try again"
+    )]
+    Unconfirmed,
     /// A file cannot be written.
     #[error(transparent)]
     Node(#[from] Error),

@@ -1,18 +1,20 @@
-//! Serves the file-based requests of local commands.
+//! Serves the file-based requests of local commands, and the transfers of keys without a seat.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use neuroshard_base::crypto::Hash;
+use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
-use neuroshard_protocol::{Block, Ledger, RefusalReason, Transaction};
+use neuroshard_protocol::{Block, Ledger, Payload, RefusalReason, Transaction};
+use tokio::sync::oneshot;
 
 use super::Chain;
 use crate::node::Error;
 use crate::node::chain_file::write_chain;
 use crate::node::local_request::{LocalRequest, SubmitResponse, request_dir, response_path};
 use crate::node::request::encode;
+use crate::node::status::reporter::Reporter;
 
 #[derive(Debug)]
 pub(crate) struct LocalRequests {
@@ -22,9 +24,17 @@ pub(crate) struct LocalRequests {
     looked: Duration,
 }
 
-/// Pending transactions, with their request files.
+/// Pending transactions, and who waits for each.
 #[derive(Debug, Default)]
-pub(super) struct Submissions(Vec<(Transaction, PathBuf)>);
+pub(super) struct Submissions(Vec<(Transaction, Submitter)>);
+
+#[derive(Debug)]
+pub(crate) enum Submitter {
+    /// A local command, with its request file.
+    Command(PathBuf),
+    /// Another node, with the channel for its response.
+    Remote(oneshot::Sender<Vec<u8>>),
+}
 
 impl LocalRequests {
     pub fn new(node_dir: &Path, genesis: String) -> Self {
@@ -48,7 +58,7 @@ impl LocalRequests {
         // Commands write small files. Anything else could stop the node.
         let is_request = fs::symlink_metadata(path)
             .is_ok_and(|file| file.is_file() && file.len() <= MAX_REQUEST_BYTES);
-        if !is_request || chain.submitted.0.iter().any(|(_, known)| known == path) {
+        if !is_request || chain.submitted.has_file(path) {
             return Ok(None);
         }
         let bytes = files::read(path)?.unwrap_or_default();
@@ -81,28 +91,71 @@ impl LocalRequests {
 }
 
 impl Submissions {
-    pub fn add(&mut self, transaction: Transaction, request: PathBuf) {
-        self.0.push((transaction, request));
+    pub fn add(&mut self, transaction: Transaction, submitter: Submitter) {
+        self.0.push((transaction, submitter));
+    }
+
+    fn has_file(&self, path: &Path) -> bool {
+        self.0.iter().any(|(_, by)| matches!(by, Submitter::Command(file) if file == path))
     }
 
     /// Responds to the commands whose transactions `block` has committed or made invalid.
     pub fn confirm(&mut self, block: &Block, ledger: &Ledger) -> Result<(), Error> {
-        for (transaction, path) in std::mem::take(&mut self.0) {
+        for (transaction, submitter) in std::mem::take(&mut self.0) {
             let is_done = block.transactions.contains(&transaction);
             let outcome = match ledger.check_content(&transaction) {
                 _ if is_done => SubmitResponse::Done(block.height),
                 Err(refusal) if !refusal.is_early() => SubmitResponse::from_refusal(refusal),
                 _ => {
                     // Its command may have given up.
-                    if files::exists(&path) {
-                        self.add(transaction, path);
+                    if submitter.is_waiting() {
+                        self.add(transaction, submitter);
                     }
                     continue;
                 }
             };
-            respond(&path, &encode(&outcome))?;
+            submitter.respond(&outcome)?;
         }
         Ok(())
+    }
+}
+
+impl Submitter {
+    fn is_waiting(&self) -> bool {
+        match self {
+            Self::Command(path) => files::exists(path),
+            Self::Remote(response) => !response.is_closed(),
+        }
+    }
+
+    fn respond(self, outcome: &SubmitResponse) -> Result<(), Error> {
+        match self {
+            Self::Command(path) => respond(&path, &encode(outcome))?,
+            Self::Remote(response) => _ = response.send(encode(&Ok::<_, ()>(outcome))),
+        }
+        Ok(())
+    }
+}
+
+impl Chain {
+    /// Submits a transfer that the key `from` has signed and sent. Only a key that can pay the fee
+    /// gets one into the mempool, and only one at a time.
+    pub fn submit_transfer(
+        &mut self,
+        from: PeerId,
+        transaction: Transaction,
+        submitter: Submitter,
+        reporter: &mut Reporter,
+    ) -> Result<(), Error> {
+        if transaction.member() != from || !matches!(transaction.payload, Payload::Transfer { .. })
+        {
+            return Ok(());
+        }
+        let is_busy = self.submitted.0.iter().any(|(other, _)| other.member() == from);
+        match is_busy.then_some(SubmitResponse::Busy).or_else(|| refuse(&transaction, self)) {
+            Some(refused) => submitter.respond(&refused),
+            None => self.submit(transaction, submitter, reporter),
+        }
     }
 }
 
