@@ -24,13 +24,14 @@ impl Federation {
 
 #[test]
 fn a_host_pays_correct_updates_once_and_dismisses_a_cheater_despite_restarts() {
-    let mut federation = Federation::new(41, 1);
+    // The second member is a quorum without the host's trainer.
+    let mut federation = Federation::with_grants(41, &[], &["", "votes = 0\nshares = 3"]);
     federation.start_all();
     federation.wait_for_rounds(0, 2);
     let _volunteers = [
-        federation.add_volunteer(1, "erin", &[]),
-        federation.add_volunteer(2, "public", &[]),
-        federation.add_volunteer(3, "mallory", &["--cheat=false_step"]),
+        federation.add_volunteer(2, "erin", &[]),
+        federation.add_volunteer(3, "public", &[]),
+        federation.add_volunteer(4, "mallory", &["--cheat=false_step"]),
     ];
     federation.wait_for_checks("both kinds are paid, and the cheater is caught", |checks| {
         let is_paid = |is_personal| {
@@ -41,12 +42,17 @@ fn a_host_pays_correct_updates_once_and_dismisses_a_cheater_despite_restarts() {
         is_paid(true) && is_paid(false) && is_caught
     });
 
-    // Both are killed. The open check and the lots outlast that, and the ledger's history.
-    federation.nodes[0] = None;
+    // The open check outlasts the trainer, the ledger's history and the node.
+    federation.wait_for_checks("a check", |checks| checks.needs_trainer);
     federation.trainers[0] = None;
+    let stopped_at = federation.next(0);
+    federation.wait("the ledger forgets these rounds", |this| {
+        read_ledger(&this.path(0)).unwrap().history_start() > stopped_at + 4
+    });
+    federation.nodes[0] = None;
     federation.start_node(0);
+    federation.wait_for_rounds(0, 2);
     federation.start_trainer(0);
-    federation.wait_for_rounds(0, 16);
     federation.pass_amendment(&[0], &["--set=federation.tokens=1"]);
     federation.wait("the last lots", |this| this.shows(0, |it| it.phase == NodePhase::Finished));
 
@@ -68,8 +74,8 @@ fn a_host_pays_correct_updates_once_and_dismisses_a_cheater_despite_restarts() {
     assert!(0 < totals.public_updates && totals.public_updates < totals.updates);
     let text = ok(&["status", &federation.dir(0)]);
     assert!(text.contains("no check protects the model") && text.contains("mallory"), "{text}");
-    ok(&["export", &federation.dir(0), &federation.dir(4)]);
-    let note = std::fs::read_to_string(federation.path(4).join("VOLUNTEERS.txt")).unwrap();
+    ok(&["export", &federation.dir(0), &federation.dir(5)]);
+    let note = std::fs::read_to_string(federation.path(5).join("VOLUNTEERS.txt")).unwrap();
     for words in
         [format!("{} updates", totals.updates), format!("{} of these", totals.public_updates)]
     {

@@ -123,7 +123,7 @@ fn last_pay(f: &Federation, member: usize) -> u64 {
 /// away. An update's pay depends on how many volunteers share the round.
 #[test]
 fn a_public_code_expects_the_pay_of_its_correct_updates_and_nothing_for_false_ones() {
-    const SEEDS: u64 = 1500;
+    const SEEDS: u64 = 12_000;
     let is_away = |round: u64| (5..9).contains(&round);
     let mut f = seated(&[Public; 4]);
     let start = f.clone();
@@ -161,7 +161,7 @@ fn a_public_code_expects_the_pay_of_its_correct_updates_and_nothing_for_false_on
         let variance = samples.iter().map(|it| (it - mean).powi(2)).sum::<f64>() / SEEDS as f64;
         let error = 4.0 * (variance / SEEDS as f64).sqrt();
         assert!((mean - deserved as f64).abs() <= error, "{mean} for {deserved}, ± {error}");
-        assert!(error <= 0.12 * deserved as f64, "the test is too coarse");
+        assert!(error <= 0.08 * deserved as f64, "the test is too coarse");
     }
 }
 
@@ -226,6 +226,25 @@ fn a_check_outlasts_the_ledgers_history_and_nothing_but_its_own_result_ends_it()
     assert_eq!(host.checks.conclude(&result(7, CheckOutcome::Passed)), Some(Amount(prize)));
     assert_eq!(host.checks.conclude(&result(7, CheckOutcome::Passed)), None);
     assert_eq!(host.earned(f.id(4)), prize);
+}
+
+#[test]
+fn a_late_update_enters_its_lot_once_and_a_rollback_cancels_no_lot() {
+    let mut f = seated(&[Public]);
+    let mut host = Host::new(&f, 6);
+    f.train_to(5, &ALL);
+    let late = f.receipt(4);
+    f.round(&ALL);
+    f.block([late]);
+    f.round(&ALL);
+    let pay = last_pay(&f, 4);
+    host.observe(&f.ledger);
+    f.amend(&Amendment { rollback: Some(4), ..Amendment::default() });
+    f.round(&ALL);
+    host.observe(&f.ledger);
+    let order = host.check(&f.ledger, SECOND).unwrap();
+    assert_eq!((order.span, order.end, order.snapshot), (f.span(4, 5), 7, 4));
+    assert_eq!((host.earned(f.id(4)), host.checks.updates_in_lots(), pay), (1000, 0, 1000));
 }
 
 #[test]
