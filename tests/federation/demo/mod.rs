@@ -3,6 +3,7 @@
 //!
 //! Nothing depends on speed: each test waits for a condition, up to [`TIMEOUT`].
 
+mod checks;
 mod dashboard;
 mod data;
 mod jobs;
@@ -10,12 +11,14 @@ mod joining;
 mod mixed_devices;
 mod monitoring;
 mod penalties;
+mod places;
 mod pool;
 mod rewards;
 mod steering;
 mod steps;
 mod supervision;
 mod two_labs;
+mod volunteering;
 mod volunteers;
 
 use std::collections::BTreeMap;

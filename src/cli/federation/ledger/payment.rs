@@ -9,16 +9,18 @@ use neuroshard_node::billing::CustomerKey;
 use neuroshard_node::node;
 use neuroshard_protocol::{Amount, Ledger, Payload, Recipient, Seat, Transaction};
 
-use super::{Names, NodeDir, member_dir, print_committed, signing_key};
+use super::{Names, NodeDir, member_dir, print_committed, signing_key, volunteer};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
+use crate::cli::volunteer_dir::path_or_volunteer;
 use crate::cli::{CommandStatus, Failure};
+use crate::job::federation::VolunteerDir;
 
 /// The signing key and the node to submit to.
 #[derive(Debug, clap::Args)]
 pub struct SigningArgs {
-    /// Your member's directory. The member must be running, unless you use --sign.
-    #[arg(value_name = "DIR")]
+    /// Your member's directory, or `volunteer`. A member must be running, unless you use --sign.
+    #[arg(value_name = "DIR", value_parser = path_or_volunteer())]
     dir: PathBuf,
     /// Sign with the key in this directory or file, instead of the one in DIR.
     #[arg(long, value_name = "PATH", help_heading = "Advanced")]
@@ -83,7 +85,7 @@ Examples:
 Pay the seller first, with `ledger transfer`. Whoever has the API key can spend that payment.")]
 pub struct CustomerKeyArgs {
     /// The directory with your account's key.
-    #[arg(value_name = "DIR")]
+    #[arg(value_name = "DIR", value_parser = path_or_volunteer())]
     dir: PathBuf,
     /// The seller that you have paid: a public key, or a member's name.
     #[arg(value_name = "SELLER")]
@@ -148,7 +150,13 @@ impl SigningArgs {
 
 pub fn transfer(args: &TransferArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let signing = &args.signing;
-    let payer = signing_key(&signing.dir, signing.key.as_ref())?.public_key();
+    let payer = signing_key(&signing.dir, signing.key.as_ref())?;
+    let seatless = VolunteerDir::open(&signing.dir).filter(|dir| !dir.is_seated());
+    if let Some(dir) = seatless.filter(|_| signing.sign.is_none()) {
+        print_committed(volunteer::transfer(&dir, payer, &args.to, args.amount, args.new)?, out)?;
+        return Ok(CommandStatus::Done);
+    }
+    let payer = payer.public_key();
     let ledger = signing.ledger()?;
     let to = args.recipient(ledger.as_ref())?;
     check_not_payer(ledger.as_ref(), payer, to)?;
@@ -189,7 +197,7 @@ fn check_not_payer(ledger: Option<&Ledger>, payer: PeerId, to: Recipient) -> Res
         Recipient::Member(seat) => ledger.and_then(|it| it.deposit(seat)).map(|it| it.owner),
     };
     if account == Some(payer) {
-        return Err("the payer's own account would receive this; name another recipient".into());
+        return Err(OWN_ACCOUNT.into());
     }
     Ok(())
 }
@@ -203,11 +211,15 @@ fn check_known(ledger: &Ledger, key: PeerId) -> Result<(), Failure> {
     if is_known {
         return Ok(());
     }
-    Err(format!(
+    Err(new_key(key))
+}
+
+pub(super) fn new_key(key: PeerId) -> Failure {
+    format!(
         "{key} is new to the ledger; check every digit, because funds sent to a wrong key are \
          lost, and add --new"
     )
-    .into())
+    .into()
 }
 
 pub fn set_owner(args: &OwnerArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
@@ -286,6 +298,8 @@ fn parse_at(text: &str) -> Result<(Hash, u64), Failure> {
     parsed.ok_or_else(|| format!("--at {text}: copy it from `neuroshard ledger show`").into())
 }
 
+pub(super) const OWN_ACCOUNT: &str =
+    "the payer's own account would receive this; name another recipient";
 const OFFLINE_MEMBER: &str =
     "--sign needs the member as seat:N; `neuroshard ledger show` lists them";
 const MAGIC: &[u8] = b"neuroshard transaction 3\n";

@@ -5,7 +5,7 @@ use neuroshard_kernels::ops::Precision;
 use neuroshard_train::train::Plan;
 
 /// The memory of a disputed step, if nothing spills to disk.
-pub(crate) fn dispute_bytes(plan: &Plan) -> u64 {
+fn dispute_bytes(plan: &Plan) -> u64 {
     let state = plan.dims.trainable_parameters().saturating_mul(DISPUTE_BYTES_PER_PARAMETER);
     state.saturating_add(frozen_dispute_bytes(plan))
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use handover::Handover;
-use local_requests::Submissions;
+use local_requests::{Submissions, Submitter};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::consensus::Tendermint;
 use neuroshard_protocol::replica::{
@@ -137,10 +137,10 @@ impl Chain {
     pub fn submit(
         &mut self,
         transaction: Transaction,
-        request: PathBuf,
+        submitter: Submitter,
         reporter: &mut Reporter,
     ) -> Result<(), Error> {
-        self.submitted.add(transaction.clone(), request);
+        self.submitted.add(transaction.clone(), submitter);
         let effects = self.replica.submit(self.clock.now(), transaction)?;
         self.perform(effects, reporter)
     }
