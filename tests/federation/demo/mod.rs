@@ -3,6 +3,7 @@
 //!
 //! Nothing depends on speed: each test waits for a condition, up to [`TIMEOUT`].
 
+mod checks;
 mod dashboard;
 mod data;
 mod jobs;
@@ -10,6 +11,7 @@ mod joining;
 mod mixed_devices;
 mod monitoring;
 mod penalties;
+mod places;
 mod pool;
 mod rewards;
 mod steering;

@@ -1,0 +1,84 @@
+//! A host's checks and payments, with real volunteers.
+
+use neuroshard_base::crypto::PeerId;
+use neuroshard_node::node::{ChecksStatus, NodePhase, NodeStatus, read_ledger};
+use neuroshard_protocol::Amount;
+
+use super::{Federation, Process, ok, program};
+
+impl Federation {
+    /// Starts a volunteer in the directory `index`, with the code of this name.
+    fn add_volunteer(&self, index: usize, name: &str, flags: &[&str]) -> Process {
+        let printed =
+            ok(&["federation", "invite", &self.dir(0), "--volunteer", name, "--places=3"]);
+        let address = printed.split_whitespace().last().unwrap().trim_matches('\'');
+        let args = ["join", address, "--dir", &self.dir(index), "--threads=1"];
+        Process::start(&self.path(index).with_extension("log"), program(&[&args, flags].concat()))
+    }
+
+    #[track_caller]
+    fn wait_for_checks(&self, what: &str, is_so: impl Fn(&ChecksStatus) -> bool) {
+        self.wait(what, |this| this.shows(0, |status| status.checks.as_ref().is_some_and(&is_so)));
+    }
+}
+
+#[test]
+fn a_host_pays_correct_updates_once_and_dismisses_a_cheater_despite_restarts() {
+    // The second member is a quorum without the host's trainer.
+    let mut federation = Federation::with_grants(41, &[], &["", "votes = 0\nshares = 3"]);
+    federation.start_all();
+    federation.wait_for_rounds(0, 2);
+    let _volunteers = [
+        federation.add_volunteer(2, "erin", &[]),
+        federation.add_volunteer(3, "public", &[]),
+        federation.add_volunteer(4, "mallory", &["--cheat=false_step"]),
+    ];
+    federation.wait_for_checks("both kinds are paid, and the cheater is caught", |checks| {
+        let is_paid = |is_personal| {
+            let mut honest = checks.record.iter().filter(|it| it.failed_checks == 0);
+            honest.any(|it| it.tokens.is_some() == is_personal && it.paid > Amount(0))
+        };
+        let is_caught = checks.record.iter().any(|it| it.name == "mallory" && it.is_barred);
+        is_paid(true) && is_paid(false) && is_caught
+    });
+
+    // The open check outlasts the trainer, the ledger's history and the node.
+    federation.wait_for_checks("a check", |checks| checks.needs_trainer);
+    federation.trainers[0] = None;
+    let stopped_at = federation.next(0);
+    federation.wait("the ledger forgets these rounds", |this| {
+        read_ledger(&this.path(0)).unwrap().history_start() > stopped_at + 4
+    });
+    federation.nodes[0] = None;
+    federation.start_node(0);
+    federation.wait_for_rounds(0, 2);
+    federation.start_trainer(0);
+    federation.pass_amendment(&[0], &["--set=federation.tokens=1"]);
+    federation.wait("the last lots", |this| this.shows(0, |it| it.phase == NodePhase::Finished));
+
+    let status = NodeStatus::read(&federation.path(0)).unwrap();
+    let ledger = read_ledger(&federation.path(0)).unwrap();
+    let checks = status.checks.unwrap();
+    assert_eq!((checks.counts.void, checks.updates_in_lots, checks.owed), (0, 0, Amount(0)));
+    let fee = ledger.charter().economy.transfer_fee.0;
+    let balance = |id: &PeerId| ledger.accounts().balance(id);
+    for it in &checks.record {
+        assert_eq!(it.failed_checks > 0, it.name == "mallory", "{it:?}");
+        assert_eq!((it.paid.0 - balance(&it.id)) % fee, 0, "{it:?}");
+    }
+    let paid: u64 = checks.record.iter().map(|it| it.paid.0).sum();
+    let received: u64 = checks.record.iter().map(|it| balance(&it.id)).sum();
+    assert_eq!(paid, received + ledger.supply().burnt);
+
+    let totals = ledger.volunteer_totals();
+    assert!(0 < totals.public_updates && totals.public_updates < totals.updates);
+    let text = ok(&["status", &federation.dir(0)]);
+    assert!(text.contains("no check protects the model") && text.contains("mallory"), "{text}");
+    ok(&["export", &federation.dir(0), &federation.dir(5)]);
+    let note = std::fs::read_to_string(federation.path(5).join("VOLUNTEERS.txt")).unwrap();
+    for words in
+        [format!("{} updates", totals.updates), format!("{} of these", totals.public_updates)]
+    {
+        assert!(note.contains(&words), "{note}");
+    }
+}
