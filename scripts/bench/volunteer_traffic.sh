@@ -5,10 +5,11 @@
 #   scripts/bench/volunteer_traffic.sh [FEW] [MANY] [ROUNDS]      the default is 3, 24 and 6
 #
 # Half of the other members, rounded up, are validators that train. The rest are volunteers of the same host. The model
-# has 3.4 million parameters. The kernel counts every UDP packet that reaches the volunteer, with its headers, so the
-# result includes blocks, contacts, acknowledgements and keep-alives.
+# has LAYERS layers (4) of 0.83 million parameters each. The kernel counts every UDP packet that reaches the volunteer,
+# with its headers, so the result includes blocks, contacts, acknowledgements and keep-alives.
 #
-# NEUROSHARD names the program; the default is the release build. It needs nft, ip, python3 and a user namespace.
+# NEUROSHARD names the program; the default is the release build. With KEEP=1 the directories and logs stay in TMPDIR.
+# It needs nft, ip, python3 and a user namespace.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 export NEUROSHARD=${NEUROSHARD:-$PWD/target/release/neuroshard}
@@ -44,7 +45,7 @@ await() {
 }
 
 arguments=()
-for setting in model.width=256 model.layers=4 model.heads=4 model.kv_heads=4 model.ffn=736 model.vocab=256 \
+for setting in model.width=256 "model.layers=${LAYERS:-4}" model.heads=4 model.kv_heads=4 model.ffn=736 model.vocab=256 \
   train.seq_len=8 train.batch_sequences=1 train.eval_sequences=1 train.steps=1000000 outer.inner_steps=2 \
   federation.span_steps=64 federation.snapshot_rounds=32 federation.audit_percent=0; do
   arguments+=(--set "$setting")
