@@ -84,7 +84,8 @@ impl Outcome {
         let is_finished = first.is_some_and(|first| first.wait == RoundWait::Nothing);
         let convictions = first.map_or_else(Vec::new, |first| first.convictions.clone());
         let attestations = first.map_or(0, |first| first.audits.attestations);
-        let members = first.map_or_else(Vec::new, |first| first.members.clone());
+        let members = first.iter().flat_map(|first| &first.members);
+        let members = members.filter(|member| !member.is_volunteer).cloned().collect();
         // A node may have stopped during a round that the others completed.
         let done = statuses.iter().map(|status| status.as_ref().map_or(0, |s| s.next_round));
         let rounds = done.min().unwrap_or(0);
