@@ -185,7 +185,8 @@ fn upload_forecast(dir: &NodeDir, model_size: u8, places: u16) -> Result<String,
     let format = UpdateFormat::new(&dir.genesis()?).map_err(job::Error::from)?;
     let step_bytes = format.step_bytes(model_size.into()) as f64;
     let round_bytes = step_bytes * f64::from(places);
-    let delay = |bits_per_second: f64| format_duration(8.0 * round_bytes / bits_per_second);
+    let delay =
+        |bits_per_second: f64| format_duration((8.0 * round_bytes / bits_per_second).ceil());
     Ok(format!(
         "After each round, your node uploads a step of {} to each volunteer: {} with all places \
          taken.\nThey start the next round up to {} late at 100 Mbit/s, or {} at 1 Gbit/s.",

@@ -19,16 +19,21 @@ impl TrafficMeter {
         self.0.swap(0, Ordering::Relaxed)
     }
 
-    /// Counts the traffic of `connection` until it closes, without keeping it open.
-    pub(super) fn watch(&self, connection: &Connection) {
+    /// A function that adds the traffic of one connection, given its statistics from time to time.
+    pub(super) fn counter(&self) -> impl FnMut(ConnectionStats) + Send + Sync + use<> {
         let total = self.0.clone();
         let mut counted = 0;
-        let mut count = move |stats: ConnectionStats| {
+        move |stats| {
             let datagrams = stats.udp_tx.datagrams + stats.udp_rx.datagrams;
             let bytes = stats.udp_tx.bytes + stats.udp_rx.bytes + HEADER_BYTES * datagrams;
             total.fetch_add(bytes.saturating_sub(counted), Ordering::Relaxed);
             counted = counted.max(bytes);
-        };
+        }
+    }
+
+    /// Counts the traffic of `connection` until it closes, without keeping it open.
+    pub(super) fn watch(&self, connection: &Connection) {
+        let mut count = self.counter();
         count(connection.stats());
         let connection = connection.weak_handle();
         let closed = connection.closed();

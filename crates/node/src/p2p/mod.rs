@@ -80,6 +80,7 @@ pub(crate) use streams::{SecureStream, StreamConnector};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use watch::DirectDialer;
 pub use watch::IncomingWatch;
 pub(crate) use watch::{Watch, WatchError};
 
@@ -95,6 +96,7 @@ pub struct Network {
     request_protocol: Vec<u8>,
     routes: Arc<Routes>,
     exposure: Exposure,
+    direct: DirectDialer,
     /// Serves incoming connections until this is dropped.
     tasks: JoinSet<()>,
 }
@@ -200,9 +202,19 @@ impl Network {
             messages.clone(),
             runtime,
         ));
+        let direct = DirectDialer::new(key, config.meter.clone())?;
         let tasks = JoinSet::new();
-        let mut network =
-            Self { endpoint, members, messages, blobs, request_protocol, routes, exposure, tasks };
+        let mut network = Self {
+            endpoint,
+            members,
+            messages,
+            blobs,
+            request_protocol,
+            routes,
+            exposure,
+            direct,
+            tasks,
+        };
         network.listen(config);
         Ok((network, received))
     }
@@ -379,7 +391,7 @@ impl Network {
     /// Notifies all members and closes the port.
     pub async fn shutdown(&self) {
         self.members.clear();
-        self.endpoint.close().await;
+        tokio::join!(self.direct.shutdown(), self.endpoint.close());
     }
 }
 

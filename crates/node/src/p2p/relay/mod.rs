@@ -24,7 +24,7 @@ pub use dial::read_proxy_response;
 pub(super) use listen::{bind, serve};
 use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
 pub use switch::Switch;
-pub(super) use tls::LinkTls;
+pub(super) use tls::{LinkTls, raw_key};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter, split};
 use tokio::time::timeout;
 pub(super) use transport::{PreferDirect, RelayPath, RelayTransport};

@@ -89,8 +89,12 @@ impl LinkTls {
 
 fn peer_id(connection: &CommonState) -> io::Result<PeerId> {
     let key = connection.peer_certificates().and_then(<[_]>::first);
-    let key = key.and_then(|key| key.strip_prefix(&PUBLIC_PREFIX)?.try_into().ok());
-    key.map(PeerId).ok_or_else(|| io::Error::other("the peer has no Ed25519 key"))
+    key.and_then(raw_key).ok_or_else(|| io::Error::other("the peer has no Ed25519 key"))
+}
+
+/// The Ed25519 key that a peer has presented instead of a certificate.
+pub(in crate::p2p) fn raw_key(presented: &CertificateDer<'_>) -> Option<PeerId> {
+    presented.strip_prefix(&PUBLIC_PREFIX)?.try_into().ok().map(PeerId)
 }
 
 /// Checks that the peer holds the key that it presents. [`peer_id`] tells which that is.

@@ -4,13 +4,18 @@
 //! for something keeps one connection open, which also shows the other side that it is still there.
 //! Watches are open to anybody, of any federation. Each reply is a length byte and its content.
 
+mod direct;
+
 use std::net::IpAddr;
 use std::time::Duration;
 
+use direct::DialFailure;
+pub(super) use direct::DirectDialer;
 use iroh::endpoint::{
     ConnectError, ConnectOptions, ConnectingError, Connection, ConnectionError, RecvStream,
     SendStream,
 };
+use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::error_chain::one_line;
 use tokio::sync::mpsc;
@@ -19,7 +24,7 @@ use tokio::time::timeout;
 use super::endpoint::{WATCH_PROTOCOL, shared_protocol_name, transport};
 use super::messages::CONNECT_TIMEOUT;
 use super::peer::{describe, printable};
-use super::{INCOMPATIBLE, Network, PeerAddress, Source};
+use super::{INCOMPATIBLE, Network, PeerAddress, Source, TrafficMeter};
 
 /// A watch that another node has opened.
 #[derive(Debug)]
@@ -48,10 +53,17 @@ pub(crate) enum WatchError {
 /// The requester's end of a watch. Dropping it closes the connection.
 #[derive(Debug)]
 pub(crate) struct Watch {
-    connection: Connection,
+    link: Link,
     replies: RecvStream,
     /// The bytes of incomplete replies.
     received: Vec<u8>,
+}
+
+#[derive(Debug)]
+enum Link {
+    Direct(noq::Connection),
+    /// Over any route, which may be a relay.
+    Routed(Connection),
 }
 
 impl Watch {
@@ -61,37 +73,23 @@ impl Watch {
         to: &PeerAddress,
         request: &[u8],
     ) -> Result<Self, WatchError> {
-        let Network { endpoint, routes, messages, .. } = network;
-        let id = to.endpoint_id().ok_or(WatchError::OtherKey)?;
-        routes.add(to);
-        let address = routes.locate(id).await;
-        let dial = async {
-            let transport = transport(PEER_TIMEOUT, 0).build();
-            let options = ConnectOptions::new().with_transport_config(transport);
-            let protocol = shared_protocol_name(WATCH_PROTOCOL);
-            let dial = endpoint.connect_with_opts(address.clone(), &protocol, options);
-            Ok::<_, ConnectError>(dial.await?.await?)
-        };
-        let connection = match timeout(CONNECT_TIMEOUT, dial).await {
-            Ok(Ok(connection)) => connection,
-            Ok(Err(error)) if is_other_key(&error) => return Err(WatchError::OtherKey),
-            Ok(Err(error)) => {
-                let why = messages.identity.explain(&error, endpoint, address).await;
-                return Err(match why.starts_with(INCOMPATIBLE) {
-                    true => WatchError::OtherVersion(why),
-                    false => WatchError::Unreachable(printable(&why)),
-                });
-            }
-            Err(_) => return Err(WatchError::Unreachable(routes.note_silence(to.peer))),
+        network.routes.add(to);
+        let link = match to.addresses.iter().any(NodeAddress::is_relay) {
+            true => dial_routed(network, to).await?,
+            false => dial_direct(network, to).await?,
         };
         let send = async {
-            let (mut send, replies) = connection.open_bi().await.ok()?;
+            let streams = match &link {
+                Link::Direct(connection) => connection.open_bi().await,
+                Link::Routed(connection) => connection.open_bi().await,
+            };
+            let (mut send, replies) = streams.ok()?;
             send.write_all(request).await.ok()?;
             send.finish().ok().map(|()| replies)
         };
         match timeout(CONNECT_TIMEOUT, send).await {
-            Ok(Some(replies)) => Ok(Self { connection, replies, received: Vec::new() }),
-            _ => Err(broken(&connection, "it takes no request".into())),
+            Ok(Some(replies)) => Ok(Self { link, replies, received: Vec::new() }),
+            _ => Err(link.explain("it takes no request".into())),
         }
     }
 
@@ -105,15 +103,77 @@ impl Watch {
             match self.replies.read_chunk(MAX_BYTES).await {
                 Ok(Some(part)) => self.received.extend_from_slice(&part),
                 Ok(None) => return Ok(None),
-                Err(error) => return Err(broken(&self.connection, one_line(&error))),
+                Err(error) => return Err(self.link.explain(one_line(&error))),
             }
         }
     }
 }
 
-fn broken(connection: &Connection, otherwise: String) -> WatchError {
-    let why = connection.close_reason().map_or(otherwise, |reason| describe(&reason));
-    WatchError::Unreachable(printable(&why))
+impl Drop for Watch {
+    fn drop(&mut self) {
+        // The meter's task holds a direct connection too.
+        if let Link::Direct(connection) = &self.link {
+            connection.close(0_u32.into(), b"");
+        }
+    }
+}
+
+impl Link {
+    fn explain(&self, otherwise: String) -> WatchError {
+        let reason = match self {
+            Self::Direct(connection) => connection.close_reason(),
+            Self::Routed(connection) => connection.close_reason(),
+        };
+        WatchError::Unreachable(printable(&reason.map_or(otherwise, |reason| describe(&reason))))
+    }
+}
+
+async fn dial_direct(network: &Network, to: &PeerAddress) -> Result<Link, WatchError> {
+    let sockets = network.routes.resolver.resolve(&to.addresses).await;
+    let connection = match network.direct.dial(to.peer, &sockets).await {
+        Ok(connection) => connection,
+        Err(DialFailure::OtherKey) => return Err(WatchError::OtherKey),
+        Err(DialFailure::Silence) => {
+            return Err(WatchError::Unreachable(network.routes.note_silence(to.peer)));
+        }
+        // That way can ask the node which version it has.
+        Err(DialFailure::Refused) => return dial_routed(network, to).await,
+    };
+    if let Some(mut count) = network.direct.meter.as_ref().map(TrafficMeter::counter) {
+        let connection = connection.clone();
+        count(connection.stats());
+        tokio::spawn(async move {
+            while timeout(METER_PERIOD, connection.closed()).await.is_err() {
+                count(connection.stats());
+            }
+            count(connection.stats());
+        });
+    }
+    Ok(Link::Direct(connection))
+}
+
+async fn dial_routed(network: &Network, to: &PeerAddress) -> Result<Link, WatchError> {
+    let Network { endpoint, routes, messages, .. } = network;
+    let address = routes.locate(to.endpoint_id().ok_or(WatchError::OtherKey)?).await;
+    let dial = async {
+        let transport = transport(PEER_TIMEOUT, 0).build();
+        let options = ConnectOptions::new().with_transport_config(transport);
+        let protocol = shared_protocol_name(WATCH_PROTOCOL);
+        let dial = endpoint.connect_with_opts(address.clone(), &protocol, options);
+        Ok::<_, ConnectError>(dial.await?.await?)
+    };
+    match timeout(CONNECT_TIMEOUT, dial).await {
+        Ok(Ok(connection)) => Ok(Link::Routed(connection)),
+        Ok(Err(error)) if is_other_key(&error) => Err(WatchError::OtherKey),
+        Ok(Err(error)) => {
+            let why = messages.identity.explain(&error, endpoint, address).await;
+            Err(match why.starts_with(INCOMPATIBLE) {
+                true => WatchError::OtherVersion(why),
+                false => WatchError::Unreachable(printable(&why)),
+            })
+        }
+        Err(_) => Err(WatchError::Unreachable(routes.note_silence(to.peer))),
+    }
 }
 
 /// Whether this node has aborted the handshake because the peer presented an unexpected key.
@@ -176,5 +236,6 @@ const QUEUED_REPLIES: usize = 4;
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than that of the other side, so that only one side sends keep-alives.
 const PEER_TIMEOUT: Duration = Duration::from_secs(60);
+const METER_PERIOD: Duration = Duration::from_secs(1);
 /// TLS alert 48 as a QUIC error (RFC 9001, section 4.8).
 const UNKNOWN_CA: u64 = 0x100 + 48;
