@@ -291,8 +291,11 @@ fn a_personal_code_is_paid_after_each_span_until_a_check_fails() {
     host.observe(&f.ledger);
     assert_eq!((host.checks.failed_keys(), host.earned(f.id(4))), ([f.id(4)].into(), 4000));
 
+    assert_eq!(host.checks.transfer(&f.ledger, f.id(0), |_| None), None, "its pay is withheld");
+
     // The open check is about an update from before the readmission.
     host.checks.readmit(&f.id(4));
+    assert!(host.checks.transfer(&f.ledger, f.id(0), |_| None).is_some());
     host.check(&f.ledger, Duration::ZERO).unwrap();
     assert!(host.checks.failed_keys().is_empty());
     // A missed round ends a span.

@@ -49,6 +49,7 @@ pub struct VolunteerStatus {
     pub is_barred: bool,
     /// Including the transfer fees.
     pub paid: Amount,
+    /// For a personal code that is barred, this is withheld.
     pub owed: Amount,
 }
 
@@ -77,7 +78,8 @@ impl ChecksStatus {
         let mut record = Vec::from_iter(personal.iter().map(entry));
         record.sort_by_key(|it| (!it.is_barred, Reverse(it.tokens)));
         record.extend(public.iter().take(LISTED_PUBLIC_KEYS).map(entry));
-        let owed = checks.records().map(|(_, record)| record.unpaid().0);
+        let payable = checks.records().filter(|(_, record)| !record.is_withheld());
+        let owed = payable.map(|(_, record)| record.unpaid().0);
         Self {
             counts: checks.counts(),
             updates_in_lots: checks.updates_in_lots(),
@@ -135,7 +137,9 @@ impl VolunteerStatus {
         let [paid, owed] = [self.paid, self.owed].map(round_amount);
         let fact = Fact::new(&self.name, work);
         if self.is_barred && self.tokens.is_some() {
-            let remedy = "dismissed and unpaid, until you invite it again under its name";
+            let remedy = format!(
+                "dismissed until you invite it again; paid {paid} NEURO, and {owed} withheld"
+            );
             return fact.detail(remedy).with_severity(Severity::Warning);
         }
         fact.detail(format!("paid {paid} NEURO, owed {owed}"))

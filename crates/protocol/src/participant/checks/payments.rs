@@ -74,7 +74,7 @@ impl Payments {
         let balance = ledger.accounts().balance(&payer);
         let mut debts = Vec::from_iter(record.iter().filter(|(key, it)| {
             let is_worth_fee = it.owed.0 >= fee.saturating_mul(MIN_FEES) || has_left(ledger, key);
-            it.owed.0 > fee && it.owed.0 <= balance && is_worth_fee
+            it.owed.0 > fee && it.owed.0 <= balance && is_worth_fee && !it.is_withheld()
         }));
         debts.sort_by_key(|(_, it)| !it.is_personal());
         let mut transfers = debts.into_iter().map(|(key, it)| Transfer {

@@ -46,6 +46,11 @@ impl VolunteerRecord {
         self.batches > 0
     }
 
+    /// Whether the host withholds what it owes: the unchecked pay of a personal code that has failed.
+    pub fn is_withheld(&self) -> bool {
+        self.is_barred && self.is_personal()
+    }
+
     /// What is due to it, or will be at the end of its span unless a check fails.
     pub fn unpaid(&self) -> Amount {
         Amount(self.owed.0.saturating_add(self.span.map_or(0, |span| span.pay.0)))
@@ -102,7 +107,7 @@ impl Record {
     }
 
     /// Bars the author of a false update that has counted before the round `end`. It forfeits the
-    /// pay of its running span, but nothing that is due already.
+    /// pay of its running span.
     pub fn add_failure(&mut self, key: PeerId, end: u64) {
         let record = self.make_room_for(key);
         record.failed_checks += 1;
