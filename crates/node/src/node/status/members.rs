@@ -24,7 +24,7 @@ pub struct MemberStatus {
     pub is_private: bool,
     /// The chance that a span that it starts now is drawn for an audit, from 0 to 1.
     pub audit_rate: f64,
-    /// Whether it has shares, but nobody can draw its spans.
+    /// Whether it is invited and has shares, but nobody can draw its spans.
     pub is_unaudited: bool,
     pub funds: FundsStatus,
     /// Whether it has announced a trainer for which rounds wait.
@@ -130,7 +130,7 @@ impl MemberStatus {
             is_volunteer: member.is_volunteer(),
             is_private: grant.is_private,
             audit_rate: rate as f64 / AuditLot::CERTAIN as f64,
-            is_unaudited: member.is_trainer() && rate == 0,
+            is_unaudited: member.is_trainer() && !member.is_volunteer() && rate == 0,
             funds: FundsStatus::new(ledger, &key),
             is_training: is_training(ledger, member),
             last_update: receipt.map(|receipt| receipt.round).or_else(|| before?.last_update),

@@ -1,8 +1,8 @@
 //! Weighted reservoir sampling of one update (Chao 1982, Biometrika 69).
 //!
 //! An update with the pay w joins a lot with the pay W, and replaces the held one with a chance of
-//! w / (W + w). So for each update, the lot's pay times its chance of being held stays w. That holds
-//! whatever joins later and whenever the lot closes, even if an attacker knows the held update.
+//! w / (W + w). So for each update, the lot's pay times its chance of being held stays w. That is
+//! true whatever joins later and whenever the lot closes, even if an attacker knows what is held.
 
 use std::collections::BTreeMap;
 

@@ -3,9 +3,9 @@
 //! A *check* is a replay of one update by the host's own trainer. No block knows of it.
 //!
 //! * For each kind of code, a `lot` secretly holds one of the updates that have counted since that
-//!   kind's last check began. The two kinds take turns, so public keys cannot shield a personal one.
-//! * Public codes are paid by lot: if the held update passes, its author gets the pay of all updates
-//!   in the lot. So a correct update expects exactly its own pay, and a false one nothing.
+//!   kind's last check began. The kinds take turns, so public keys cannot shield a personal one.
+//! * Public codes are paid by lot: if the held update passes, its author gets the pay of the whole
+//!   lot. So a correct update expects exactly its own pay, and a false one nothing.
 //! * Personal codes are paid for their own updates, until a check fails.
 //! * The `record` has what each key has done and is owed, and `payments` transfers that.
 //!
@@ -148,8 +148,8 @@ impl Checks {
         self.open.is_some()
     }
 
-    /// Notes that the trainer has run for `time`. Returns whether that ends its rest. A trainer that
-    /// waits in a queue does not rest, or checks could fill all of its short jobs.
+    /// Notes that the trainer has run for `time`. Returns whether that ends its rest. A trainer
+    /// that waits in a queue does not rest, or checks could fill all of its short jobs.
     pub fn pass_time(&mut self, time: Duration) -> bool {
         let was_resting = !self.rest.is_zero();
         self.rest = self.rest.saturating_sub(time);
@@ -261,5 +261,5 @@ impl Checks {
     }
 }
 
-/// A trainer rests for this many times as long as a check took, so checks take an eighth of its time.
+/// A trainer rests this many times as long as a check took, so checks get an eighth of its time.
 const REST_FACTOR: u32 = 7;

@@ -1,8 +1,8 @@
 //! Pays a host's debts exactly once, whenever its node crashes.
 //!
 //! A signed transfer never expires. Only a transfer from the same account, in a block at or after
-//! its height, makes it invalid. So the host uses one height until the ledger shows such a block, and
-//! then looks up which transfer that was: its operator may have spent from the account too.
+//! its height, makes it invalid. So the host uses one height until the ledger shows such a block,
+//! and then looks up which transfer that was: its operator may have spent from the account too.
 
 use neuroshard_base::crypto::PeerId;
 use serde::{Deserialize, Serialize};

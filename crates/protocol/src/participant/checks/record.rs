@@ -46,7 +46,7 @@ impl VolunteerRecord {
         self.batches > 0
     }
 
-    /// Whether the host withholds what it owes: the unchecked pay of a personal code that has failed.
+    /// Whether the host withholds what it owes: the unchecked pay of a failed personal code.
     pub fn is_withheld(&self) -> bool {
         self.is_barred && self.is_personal()
     }
