@@ -10,7 +10,7 @@ impl Federation {
     /// Starts a volunteer in the directory `index`, with the code of this name.
     fn add_volunteer(&self, index: usize, name: &str, flags: &[&str]) -> Process {
         let printed =
-            ok(&["federation", "invite", &self.dir(0), "--volunteer", name, "--places=3"]);
+            ok(&["federation", "invite", &self.dir(0), "--volunteer", name, "--places=3", "--yes"]);
         let address = printed.split_whitespace().last().unwrap().trim_matches('\'');
         let args = ["join", address, "--dir", &self.dir(index), "--threads=1"];
         Process::start(&self.path(index).with_extension("log"), program(&[&args, flags].concat()))

@@ -10,6 +10,7 @@ use neuroshard_protocol::participant::{
 };
 use neuroshard_protocol::{
     Amendment, Amount, CodeKind, Economy, Grant, Ledger, Payload, PlaceApplication, Recipient,
+    RoundPlan,
 };
 
 use crate::federation::{ALL, Federation, compute, grant, hash, rules_with};
@@ -60,8 +61,8 @@ impl Host {
         let closed = ledger.rounds().iter().filter_map(|(_, record)| record.closed.as_ref());
         for round in closed {
             for update in round.updates.iter().filter(|it| it.place.is_some()) {
-                let is_correct =
-                    || compute(update.member, &round.plan, 0).0 == update.receipt.result;
+                let plan = RoundPlan { round: update.receipt.round, ..round.plan.clone() };
+                let is_correct = || compute(update.member, &plan, 0).0 == update.receipt.result;
                 self.truth.entry((update.member, update.receipt.round)).or_insert_with(is_correct);
             }
         }
