@@ -10,6 +10,7 @@ use neuroshard_protocol::participant::{
 };
 use neuroshard_protocol::{
     Amendment, Amount, CodeKind, Economy, Grant, Ledger, Payload, PlaceApplication, Recipient,
+    RoundPlan,
 };
 
 use crate::federation::{ALL, Federation, compute, grant, hash, rules_with};
@@ -60,8 +61,8 @@ impl Host {
         let closed = ledger.rounds().iter().filter_map(|(_, record)| record.closed.as_ref());
         for round in closed {
             for update in round.updates.iter().filter(|it| it.place.is_some()) {
-                let is_correct =
-                    || compute(update.member, &round.plan, 0).0 == update.receipt.result;
+                let plan = RoundPlan { round: update.receipt.round, ..round.plan.clone() };
+                let is_correct = || compute(update.member, &plan, 0).0 == update.receipt.result;
                 self.truth.entry((update.member, update.receipt.round)).or_insert_with(is_correct);
             }
         }
@@ -291,8 +292,11 @@ fn a_personal_code_is_paid_after_each_span_until_a_check_fails() {
     host.observe(&f.ledger);
     assert_eq!((host.checks.failed_keys(), host.earned(f.id(4))), ([f.id(4)].into(), 4000));
 
+    assert_eq!(host.checks.transfer(&f.ledger, f.id(0), |_| None), None, "its pay is withheld");
+
     // The open check is about an update from before the readmission.
     host.checks.readmit(&f.id(4));
+    assert!(host.checks.transfer(&f.ledger, f.id(0), |_| None).is_some());
     host.check(&f.ledger, Duration::ZERO).unwrap();
     assert!(host.checks.failed_keys().is_empty());
     // A missed round ends a span.
