@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 use std::{env, fs, io};
 
 use neuroshard_base::crypto::{PeerId, SigningKey};
-use neuroshard_node::p2p::{IncomingRequest, PeerAddress};
+use neuroshard_node::p2p::{Config, IncomingRequest, PeerAddress};
+use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
 use super::flooder::{Counts, Flood, Mode};
-use super::{MIB, Node, connect, protocol, raw_endpoint};
+use super::{MIB, Node, connect, protocol, raw_endpoint, wait_until};
 
 /// Makes the test's process the victim. Its value is the address of the victim's only member.
 const MEMBER_VARIABLE: &str = "NEUROSHARD_TEST_FLOOD_MEMBER";
@@ -25,22 +26,32 @@ fn key(number: u8) -> PeerId {
 }
 
 /// A node that answers every request with a 7.
-async fn start_server() -> Node {
+async fn start_server(listen: &str) -> Node {
     let (asked, mut requests) = mpsc::channel::<IncomingRequest>(1);
     tokio::spawn(async move {
         while let Some(request) = requests.recv().await {
             _ = request.response.send(vec![7]);
         }
     });
-    Node::start_with(1, |config| config.requests = Some(asked)).await
+    let configure = |config: &mut Config| {
+        config.listen = listen.parse().unwrap();
+        config.requests = Some(asked);
+    };
+    Node::start_with(1, configure).await
 }
 
 /// Serves until the standard input is closed.
 async fn be_victim(member: SocketAddr) {
-    let node = start_server().await;
+    let node = start_server("127.0.0.1:0").await;
     node.network.set_members(&[PeerAddress { peer: key(2), addresses: vec![member.into()] }]);
     println!("\nport {}", node.network.port());
     _ = spawn_blocking(|| io::stdin().read(&mut [0])).await;
+}
+
+fn flood_of(mode: Mode, victim: SocketAddr, bits_per_second: f64, counts: &Arc<Counts>) -> Flood {
+    let protocol = protocol("requests");
+    let counts = counts.clone();
+    Flood { mode, from: victim.ip(), victim, key: key(1), protocol, bits_per_second, counts }
 }
 
 struct Victim {
@@ -103,16 +114,7 @@ async fn floods_are_bounded_and_lock_nobody_out() {
         let counts = Arc::<Counts>::default();
         let count = |counter: &AtomicUsize| counter.load(Ordering::Relaxed);
         let start = Instant::now();
-        let flood = Flood {
-            mode,
-            from: victim.socket.ip(),
-            victim: victim.socket,
-            key: key(1),
-            protocol: protocol("requests"),
-            bits_per_second: 10e6,
-            counts: counts.clone(),
-        };
-        let flood = JoinSet::from_iter([flood.run()]);
+        let flood = JoinSet::from_iter([flood_of(mode, victim.socket, 10e6, &counts).run()]);
         while count(&counts.attempts) < 200 {
             assert!(start.elapsed() < Duration::from_secs(120), "{mode:?}: {counts:?}");
             sleep(Duration::from_millis(10)).await;
@@ -131,10 +133,39 @@ async fn floods_are_bounded_and_lock_nobody_out() {
     }
 }
 
+/// Each of the client's paths has another source address, as with IPv4 and IPv6.
+#[tokio::test]
+async fn a_client_with_two_paths_passes_a_retry() {
+    let server = start_server("127.0.0.1:0").await;
+    let victim = SocketAddr::from(([127, 0, 0, 1], server.network.port()));
+    let counts = Arc::<Counts>::default();
+    let mut tasks = JoinSet::new();
+    tasks.spawn(flood_of(Mode::Silent, victim, 1e6, &counts).run());
+    wait_until("retries are demanded", || counts.retries.load(Ordering::Relaxed) > 0).await;
+    for number in 2..8 {
+        let client = Node::start(number).await;
+        let client_socket = SocketAddr::from(([127, 0, 0, 1], client.network.port()));
+        let mut addresses = Vec::new();
+        for _ in 0..2 {
+            let path = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+            addresses.push(path.local_addr().unwrap().into());
+            tasks.spawn(async move {
+                let mut packet = [0; 2048];
+                while let Ok((length, from)) = path.recv_from(&mut packet).await {
+                    let to = if from == victim { client_socket } else { victim };
+                    _ = path.send_to(&packet[..length], to).await;
+                }
+            });
+        }
+        let address = PeerAddress { peer: server.id, addresses };
+        assert_eq!(client.network.ask(&address, b"?", 1).await, Ok(vec![7]));
+    }
+}
+
 /// If closed connections stayed in the count, the cap of 184 would end this.
 #[tokio::test]
 async fn closed_connections_make_room_for_new_ones() {
-    let server = start_server().await;
+    let server = start_server("127.0.0.1:0").await;
     let client = raw_endpoint(2, &[]).await;
     for _ in 0..200 {
         connect(&client, &server, b"neuroshard/identify").await.unwrap().closed().await;

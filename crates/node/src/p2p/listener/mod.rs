@@ -7,7 +7,7 @@
 mod budget;
 mod filter;
 
-use std::future::ready;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use neuroshard_base::crypto::PeerId;
 use noq_proto::congestion::{Controller, ControllerFactory};
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep_until, timeout};
 
 use super::congestion::BbrFactory;
 use super::endpoint::RECEIVE_WINDOW;
@@ -68,15 +68,19 @@ impl ListenerSetup {
     /// them with their keys, and offers no way to lower that, so the queue must be kept empty.
     async fn run(self, accepted: mpsc::Sender<(Connection, Source)>) {
         let mut handshakes = JoinSet::new();
-        let mut backlog = 0_usize;
+        let mut retries = VecDeque::<(Instant, Incoming)>::new();
         loop {
-            let queued = tokio::select! {
+            let due = retries.front().map(|(due, _)| *due);
+            let incoming = tokio::select! {
                 biased;
                 incoming = self.endpoint.accept() => incoming,
-                () = ready(()) => None,
+                () = sleep_until(due.unwrap_or_else(Instant::now).into()), if due.is_some() => {
+                    if let Some((_, incoming)) = retries.pop_front() {
+                        _ = incoming.retry();
+                    }
+                    continue;
+                }
             };
-            backlog = if queued.is_some() { backlog + 1 } else { 0 };
-            let incoming = if queued.is_some() { queued } else { self.endpoint.accept().await };
             let Some(incoming) = incoming else { return };
             let Some(caller) = self.caller(&incoming) else {
                 incoming.ignore();
@@ -88,7 +92,10 @@ impl ListenerSetup {
                     let handshake = self.handshake(incoming, ticket, accepted.clone());
                     handshakes.spawn(timeout(HANDSHAKE_TIMEOUT, handshake));
                 }
-                Decision::Retry if backlog < MAX_BACKLOG => _ = incoming.retry(),
+                Decision::Retry if retries.len() < MAX_RETRIES => {
+                    let delay = if std::env::var_os("NO_DELAY").is_some() { Duration::ZERO } else { RETRY_DELAY };
+                    retries.push_back((Instant::now() + delay, incoming));
+                }
                 // This is cheaper than receiving the packet was, so the loop catches up. An honest
                 // client repeats its packet after a second, whereas a refusal would be final.
                 Decision::Retry | Decision::Ignore => incoming.ignore(),
@@ -147,7 +154,11 @@ impl ControllerFactory for CountedFactory {
 }
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// After this many first packets without a pause, no retries are sent until the queue is empty.
-const MAX_BACKLOG: usize = 256;
+/// A client sends its first packet to all addresses at once. If it got a retry from each, it could
+/// return the token of one path over another, and be refused. While a packet waits for this time,
+/// iroh recognizes its copies, and they get no retry of their own.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// The retries that may wait. This allows for a flood of 240 Mbit/s.
+const MAX_RETRIES: usize = 512;
 /// The unread bytes that a connection may have before [`widen`].
 const STRANGER_WINDOW: u32 = 128 << 10;
