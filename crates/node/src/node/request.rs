@@ -1,8 +1,8 @@
 //! Requests between nodes, over [`Network::ask`](crate::p2p::Network::ask).
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use neuroshard_base::crypto::Hash;
-use neuroshard_protocol::BlobRef;
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_protocol::{BlobRef, Transaction};
 
 use super::address_book::SignedContact;
 use crate::p2p::MAX_REQUEST_BYTES;
@@ -34,6 +34,10 @@ pub enum NodeRequest {
     },
     /// The coded outer step of a round, as a `StepReply`. For volunteers, from their host.
     Step { round: u64 },
+    /// How to pay this key, as a [`Payee`](super::Payee). For anyone.
+    Payee(PeerId),
+    /// Submits the requester's own transfer. The response comes once it is in a block, or refused.
+    Transfer(Box<Transaction>),
 }
 
 /// A host's response to a request for a step.

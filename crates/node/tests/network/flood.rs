@@ -129,6 +129,8 @@ async fn floods_are_bounded_and_lock_nobody_out() {
         let budget = if mode == Mode::Silent { 16 + 2 * seconds } else { 52 + 4 * seconds };
         assert!((1..=budget).contains(&count(&counts.accepted)), "{mode:?}");
         assert!(mode == Mode::Complete || count(&counts.retries) > 0, "{mode:?}");
+        let window_bytes = count(&counts.accepted) * (128 << 10);
+        assert!(mode != Mode::Complete || count(&counts.sent_bytes) <= window_bytes);
         assert!(growth < 20 * MIB, "{mode:?}");
     }
 }

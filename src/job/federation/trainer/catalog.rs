@@ -7,7 +7,7 @@ use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Loader;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_diloco::history::{History, OuterSetup};
+use neuroshard_diloco::history::{History, OuterSetup, OuterSource};
 use neuroshard_diloco::member::{
     BegunRounds, EngineSetup, JobFailure, JobSource, JobSpec, MemberJob, SpanEngine,
 };
@@ -141,7 +141,10 @@ impl<'a> JobCatalog<'a> {
     /// it before a trainer is allocated, because a dispute releases that.
     pub fn warn_of_dispute_memory(&self, size: u8) {
         let temp_bytes = || files::free_bytes(&std::env::temp_dir()).unwrap_or(u64::MAX);
+        // A volunteer takes part in no dispute.
+        let is_volunteer = matches!(self.history.source(), Ok(OuterSource::Steps));
         if self.rank.is_rank_zero()
+            && !is_volunteer
             && let (Ok(plan), Some(free)) = (self.genesis.member_plan(size), allocatable_bytes())
             && let Some(warning) = dispute_memory_warning(&plan, free, temp_bytes())
         {

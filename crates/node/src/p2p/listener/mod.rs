@@ -93,8 +93,7 @@ impl ListenerSetup {
                     handshakes.spawn(timeout(HANDSHAKE_TIMEOUT, handshake));
                 }
                 Decision::Retry if retries.len() < MAX_RETRIES => {
-                    let delay = if std::env::var_os("NO_DELAY").is_some() { Duration::ZERO } else { RETRY_DELAY };
-                    retries.push_back((Instant::now() + delay, incoming));
+                    retries.push_back((Instant::now() + RETRY_DELAY, incoming));
                 }
                 // This is cheaper than receiving the packet was, so the loop catches up. An honest
                 // client repeats its packet after a second, whereas a refusal would be final.
