@@ -5,10 +5,11 @@
 #   scripts/bench/volunteer_traffic.sh [FEW] [MANY] [ROUNDS]      the default is 3, 24 and 6
 #
 # Half of the other members, rounded up, are validators that train. The rest are volunteers of the same host. The model
-# has 3.4 million parameters. The kernel counts every UDP packet that reaches the volunteer, with its headers, so the
-# result includes blocks, contacts, acknowledgements and keep-alives.
+# has LAYERS layers (4) of 0.83 million parameters each. The kernel counts every UDP packet that reaches the volunteer,
+# with its headers, so the result includes blocks, contacts, acknowledgements and keep-alives.
 #
-# NEUROSHARD names the program; the default is the release build. It needs nft, ip, python3 and a user namespace.
+# NEUROSHARD names the program; the default is the release build. With KEEP=1 the directories and logs stay in TMPDIR.
+# It needs nft, ip, python3 and a user namespace.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 export NEUROSHARD=${NEUROSHARD:-$PWD/target/release/neuroshard}
@@ -33,7 +34,7 @@ cd "$work"
 ip link set lo up mtu 1500 gso_max_segs 1
 
 # status MEMBER EXPRESSION: evaluates a Python expression in the member's status, which is `s`.
-status() { python3 -c "import json; s = json.load(open('$1/status.json')); print($2)" 2>/dev/null || echo 0; }
+status() { python3 -S -c "import json; s = json.load(open('$1/status.json')); print($2)" 2>/dev/null || echo 0; }
 # await MEMBER CONDITION
 await() {
   local deadline=$((SECONDS + 900))
@@ -44,7 +45,7 @@ await() {
 }
 
 arguments=()
-for setting in model.width=256 model.layers=4 model.heads=4 model.kv_heads=4 model.ffn=736 model.vocab=256 \
+for setting in model.width=256 "model.layers=${LAYERS:-4}" model.heads=4 model.kv_heads=4 model.ffn=736 model.vocab=256 \
   train.seq_len=8 train.batch_sequences=1 train.eval_sequences=1 train.steps=1000000 outer.inner_steps=2 \
   federation.span_steps=64 federation.snapshot_rounds=32 federation.audit_percent=0; do
   arguments+=(--set "$setting")
@@ -63,7 +64,7 @@ for n in $(seq 2 "$invited"); do
   [ "$id" = 0 ] || "$NEUROSHARD" federation vote "m$n" "$id" --yes >/dev/null 2>&1 || true
 done
 await m1 "s['amendments']"
-for n in $(seq "$volunteers"); do "$NEUROSHARD" join "$address" --dir "v$n" --threads 1 --dashboard off >"v$n.log" 2>&1 & done
+for n in $(seq "$volunteers"); do "$NEUROSHARD" join "$address" --dir "v$n" --threads 1 >"v$n.log" 2>&1 & done
 for n in $(seq "$invited"); do
   "$NEUROSHARD" federation start "m$n" --only trainer --set device.threads=1 >"m$n.trainer.log" 2>&1 &
 done

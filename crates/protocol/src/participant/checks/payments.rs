@@ -1,8 +1,8 @@
 //! Pays a host's debts exactly once, whenever its node crashes.
 //!
 //! A signed transfer never expires. Only a transfer from the same account, in a block at or after
-//! its height, makes it invalid. So the host uses one height until the ledger shows such a block, and
-//! then looks up which transfer that was: its operator may have spent from the account too.
+//! its height, makes it invalid. So the host uses one height until the ledger shows such a block,
+//! and then looks up which transfer that was: its operator may have spent from the account too.
 
 use neuroshard_base::crypto::PeerId;
 use serde::{Deserialize, Serialize};
@@ -74,7 +74,7 @@ impl Payments {
         let balance = ledger.accounts().balance(&payer);
         let mut debts = Vec::from_iter(record.iter().filter(|(key, it)| {
             let is_worth_fee = it.owed.0 >= fee.saturating_mul(MIN_FEES) || has_left(ledger, key);
-            it.owed.0 > fee && it.owed.0 <= balance && is_worth_fee
+            it.owed.0 > fee && it.owed.0 <= balance && is_worth_fee && !it.is_withheld()
         }));
         debts.sort_by_key(|(_, it)| !it.is_personal());
         let mut transfers = debts.into_iter().map(|(key, it)| Transfer {
