@@ -10,9 +10,9 @@ use neuroshard_diloco::genesis::{Genesis, VolunteerForecast};
 use neuroshard_diloco::history::{
     Error, History, OuterSource, RoundFiles, StepInputs, StreamedStates,
 };
-use neuroshard_protocol::BlobRef;
+use neuroshard_protocol::{Amount, BlobRef, Charter};
 
-use crate::federation::{Federation, rules};
+use crate::federation::{Federation, rules, with_charter};
 use crate::snapshot::Run;
 
 /// A federation with places, and the files of a host and of its volunteer.
@@ -246,6 +246,22 @@ fn the_ledger_codes_steps_while_there_are_places_and_begins_them_with_a_snapshot
         assert!(!f.ledger.rounds().closed(first + 1).unwrap().has_step());
         assert!(!f.plan(f.open()).is_step_coded);
     }
+}
+
+#[test]
+fn the_snapshot_before_the_first_coded_step_earns_no_extra_uptime_pay() {
+    let all = [0, 1, 2, 3];
+    let minted = |places| {
+        let economy = |it: &mut Charter| it.economy.uptime_pay = Amount(400);
+        let mut f = Federation::new(&with_charter(rules(4), economy));
+        f.round(&all);
+        f.amend(&f.change(0, |it| (it.places, it.votes) = (Some(places), Some(2))));
+        let before = f.ledger.supply().minted;
+        f.offer(all.map(|member| f.snapshot(member, 2)));
+        assert_eq!(f.ledger.rounds().agreed_snapshot(2).is_some(), places > 0);
+        f.ledger.supply().minted - before
+    };
+    assert_eq!(minted(2), minted(0));
 }
 
 #[test]

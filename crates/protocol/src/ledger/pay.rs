@@ -184,7 +184,9 @@ impl Ledger {
     /// Pays a validator that has confirmed the snapshot before `round`, for the rounds since the
     /// previous regular one.
     pub(super) fn pay_uptime(&mut self, seat: Seat, round: u64, events: &mut Vec<LedgerEvent>) {
-        if self.charter.audit_percent == 0 {
+        // The next regular snapshot pays for the rounds before an extra one.
+        let is_extra = !round.is_multiple_of(self.rules.snapshot_rounds) && !self.is_finished();
+        if self.charter.audit_percent == 0 || is_extra {
             return;
         }
         let rounds = round.saturating_sub(1) % self.rules.snapshot_rounds + 1;
