@@ -5,6 +5,7 @@
 //! A100s of the stand-in driver.
 
 mod audits;
+mod checks;
 mod faults;
 mod heldout;
 mod masks;
@@ -335,6 +336,8 @@ impl Member {
                 member: self.key,
                 seat: Seat(0),
                 place: None,
+                code: None,
+                pay: Default::default(),
                 weight: 1,
                 scale,
                 data,

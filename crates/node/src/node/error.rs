@@ -94,12 +94,21 @@ pub enum Error {
     /// Only a validator can invite.
     #[error("this member has no votes, so it cannot invite; ask a validator for the invitation")]
     NotValidator,
-    /// The name of a join code is not a file name.
-    #[error("the name of a code has 1 to 64 letters, digits, `-`, `_` and `.`")]
+    /// The name of a code is not a file name, or is `public` for a single key.
+    #[error(
+        "the name of a volunteer has 1 to 64 letters, digits, `-`, `_` and `.`; `public` stands \
+         for anybody, so it cannot name a key"
+    )]
     CodeName,
-    /// No join code has this name.
-    #[error("no join address is named {0:?}; the default name is `public`")]
+    /// No code has this name.
+    #[error("no address for volunteers is named {0:?}; `neuroshard status` lists the codes")]
     UnknownCode(String),
+    /// The key has this name already.
+    #[error("this key is already named {0:?}; revoke that name first")]
+    NamedKey(String),
+    /// A host has the most codes that it can have.
+    #[error("this host has {0} codes, its maximum; revoke those that are no longer used")]
+    TooManyCodes(usize),
     /// An invitation would grant nothing.
     #[error("an invitation must grant at least one vote or one share")]
     EmptyGrant,
@@ -155,6 +164,13 @@ pub enum Error {
     /// A stored block does not follow the one before.
     #[error("a stored block is invalid; {NEW_DIR}")]
     Block(#[from] Refusal),
+    /// A host's file with its checks and debts cannot be read.
+    #[error(
+        "{} is damaged; remove it to go on without this host's record of its volunteers, and \
+         without paying what it owes them",
+        .path.display()
+    )]
+    Checks { path: PathBuf, source: serde_json::Error },
     /// Consensus failed, so the node must stop voting.
     #[error(transparent)]
     Consensus(#[from] ConsensusError),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use iroh::endpoint::{
     AfterHandshakeOutcome, BeforeConnectOutcome, BindOpts, Builder, Connection, EndpointHooks,
-    QuicTransportConfig, VarInt, presets,
+    QuicTransportConfig, QuicTransportConfigBuilder, VarInt, presets,
 };
 use iroh::{Endpoint, EndpointAddr, EndpointId, RelayMode, SecretKey};
 use neuroshard_base::crypto::{Hash, SigningKey};
@@ -25,6 +25,8 @@ pub(super) const BLOB_PROTOCOL: &str = "blobs";
 
 /// Open to non-members.
 pub(super) const REQUEST_PROTOCOL: &str = "requests";
+/// Names in [`shared_protocol_name`]. Both are open to non-members.
+pub(super) const WATCH_PROTOCOL: &str = "watch";
 pub(super) const RELAY_PROTOCOL: &str = "relay";
 /// A whole ALPN name, which is the same for all versions and federations. Open to non-members.
 pub(super) const IDENTIFY_PROTOCOL: &[u8] = b"neuroshard/identify";
@@ -74,6 +76,7 @@ impl Gate {
     fn is_open_to(&self, id: &EndpointId, protocol: &[u8]) -> bool {
         protocol == &*self.requests
             || protocol == IDENTIFY_PROTOCOL
+            || protocol == shared_protocol_name(WATCH_PROTOCOL)
             || lock(&self.members).contains(id)
     }
 }
@@ -108,15 +111,14 @@ pub(super) fn protocol_name(protocol: &str, federation: Hash) -> Vec<u8> {
     format!("neuroshard/{protocol}/{VERSION}/{federation}").into_bytes()
 }
 
-pub(super) async fn bind(
-    config: &Config,
-    key: &SigningKey,
-    gate: Gate,
-    relays: RelayTransport,
-) -> Result<Endpoint, StartError> {
-    let timeout = config.peer_timeout * TRANSFER_TIMEOUT_FACTOR;
-    let transport = transport(timeout, STREAMS);
-    bind_with(config.listen, key, transport, gate, relays).await
+/// The ALPN name of a protocol that a volunteer uses before it knows its host's federation.
+pub(super) fn shared_protocol_name(protocol: &str) -> Vec<u8> {
+    format!("neuroshard/{protocol}/{VERSION}").into_bytes()
+}
+
+/// The transport config of a node's connections, except those that it opens for messages.
+pub(super) fn node_transport(config: &Config) -> QuicTransportConfigBuilder {
+    transport(config.peer_timeout * TRANSFER_TIMEOUT_FACTOR, STREAMS)
 }
 
 /// Opens a port whose connections may also take `relays`.
@@ -183,7 +185,7 @@ pub(super) async fn bind_to(builder: Builder, address: SocketAddr) -> Result<End
 }
 
 /// The transport config. A peer may open `streams` streams of each kind per connection.
-pub(super) fn transport(peer_timeout: Duration, streams: u32) -> QuicTransportConfig {
+pub(super) fn transport(peer_timeout: Duration, streams: u32) -> QuicTransportConfigBuilder {
     // QUIC detects a dead peer only by silence. The idle timer may restart with our own packet, one
     // keep-alive interval after the peer's last, so their sum must stay below the limit.
     let peer_timeout = peer_timeout.max(MIN_PEER_TIMEOUT);
@@ -197,8 +199,8 @@ pub(super) fn transport(peer_timeout: Duration, streams: u32) -> QuicTransportCo
         // Bounds a connection's memory. Do not raise the per-stream window: noq 1.4 then closes
         // connections whose first packets overrun a queue.
         .receive_window(VarInt::from_u32(RECEIVE_WINDOW))
+        .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER_BYTES))
         .congestion_controller_factory(Arc::new(BbrFactory))
-        .build()
 }
 
 /// Version of messages and blobs on the wire.
@@ -214,4 +216,6 @@ const MIN_PEER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Streams of each kind that a peer may have open on one connection.
 pub(super) const STREAMS: u32 = 32;
 /// The flow-control window of a connection.
-const RECEIVE_WINDOW: u32 = 16 << 20;
+pub(super) const RECEIVE_WINDOW: u32 = 16 << 20;
+/// Datagrams are outside of flow control, and only carry the name of a release.
+const DATAGRAM_BUFFER_BYTES: usize = 2048;

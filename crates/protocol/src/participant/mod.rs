@@ -8,6 +8,8 @@
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod audits;
+mod checks;
+mod follower;
 mod host;
 mod orders;
 mod policy;
@@ -18,12 +20,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use checks::{
+    CheckCounts, CheckOutcome, CheckResult, Checks, MAX_PUBLIC_RECORDS, VolunteerRecord,
+};
+use follower::Follower;
 use host::Host;
-pub use host::may_volunteer;
+pub use host::{LINE_EXPIRY, Line, MAX_PUBLIC_APPLICANTS, TURN_SPANS, Turns};
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 pub use orders::{
-    AuditOrder, Inventory, Orders, OuterOrder, ProofOrder, StoredUpdate, TrainingOrder, UpdateKey,
-    WorkAssignment,
+    AuditOrder, Inventory, Orders, OuterOrder, ProofOrder, StepOrder, StoredUpdate, TrainingOrder,
+    UpdateKey, WorkAssignment,
 };
 pub use policy::Policy;
 use storage::Storage;
@@ -48,6 +54,7 @@ pub struct Participant {
     lots: BTreeMap<SpanId, (VrfProof, Hash)>,
     /// The snapshot that is being downloaded to catch up.
     target: Option<u64>,
+    follower: Follower,
 }
 
 impl Participant {
@@ -63,7 +70,18 @@ impl Participant {
             clocks: BTreeMap::new(),
             lots: BTreeMap::new(),
             target: None,
+            follower: Follower::default(),
         }
+    }
+
+    /// How long each of this host's volunteers has had its place.
+    pub fn turns(&self) -> &Turns {
+        &self.host.turns
+    }
+
+    /// Continues the turns that were saved before a restart.
+    pub fn restore_turns(&mut self, turns: Turns) {
+        self.host.turns = turns;
     }
 
     /// What to do at the monotonic time `now`. Call this whenever the ledger or the inventory has
@@ -73,16 +91,22 @@ impl Participant {
         let Some(own) = ledger.members().by_key(&self.id) else { return orders };
         let id = self.id;
         orders.statements = self.review_in_flight(now, ledger);
+        let mut wanted = Vec::from_iter(announcement(ledger, own.seat, inventory));
+        wanted.extend(inventory.receipt.clone().map(Payload::Receipt));
+        if own.is_volunteer() {
+            let base = self.follower.plan(now, ledger, own, inventory, &mut orders);
+            orders.training = base.map(|snapshot| training_order(ledger, own, snapshot));
+            orders.wake_at = orders.paused_until;
+            return self.state(now, ledger, wanted, orders);
+        }
         let storage = Storage::new(id, ledger, inventory);
         storage.plan(&mut self.target, &mut orders);
         orders.training = storage.base().map(|snapshot| training_order(ledger, own, snapshot));
-        let mut wanted = Vec::from_iter(announcement(ledger, own.seat, inventory));
-        wanted.extend(inventory.receipt.clone().map(Payload::Receipt));
         if own.is_validator() {
             wanted.extend(self.timed_statements(now, ledger, own, inventory, &mut orders));
             wanted.extend(snapshots(inventory).filter(|_| !storage.has_diverged));
             wanted.extend(audits::order_verdicts(own.seat, &storage, &mut orders));
-            let places = self.host.statement(now, ledger, own, &inventory.policy);
+            let places = self.host.statement(now, ledger, own, inventory);
             if !self.in_flight.iter().any(|(sent, _)| matches!(sent, Payload::Host { .. })) {
                 wanted.extend(places);
             }
@@ -95,9 +119,20 @@ impl Participant {
         wanted.extend(audits::order_moves(own.seat, &storage, &mut orders));
         wanted.extend(inventory.testimonies.values().cloned().map(Payload::Audited));
         audits::order_replays(own.seat, &storage, &mut orders);
+        self.state(now, ledger, wanted, orders)
+    }
+
+    /// Completes `orders` with the `wanted` statements that are valid and not on their way.
+    fn state(
+        &mut self,
+        now: Duration,
+        ledger: &Ledger,
+        wanted: Vec<Payload>,
+        mut orders: Orders,
+    ) -> Orders {
         for payload in wanted {
             let is_new = self.in_flight.iter().all(|(sent, _)| *sent != payload);
-            if is_new && ledger.examine(&id, &payload).is_ok() {
+            if is_new && ledger.examine(&self.id, &payload).is_ok() {
                 self.in_flight.push((payload.clone(), now));
                 orders.statements.push(payload);
             }
@@ -123,7 +158,8 @@ impl Participant {
         resent
     }
 
-    /// The statement about the valid updates that this member has not stated yet.
+    /// The statement about the valid updates that this member has not stated yet. Those of
+    /// volunteers wait for an invited member's or for the quorum, so that they cause few blocks.
     fn held(&self, ledger: &Ledger, own: &Member, inventory: &Inventory) -> Option<Payload> {
         let is_in_flight = |id: &Hash| {
             let mut sent = self.in_flight.iter();
@@ -133,18 +169,20 @@ impl Participant {
         };
         let mut receipts = Vec::new();
         let mut scales = Vec::new();
+        let mut is_due = ledger.pending().has_quorum(ledger.charter());
         for (_, update) in ledger.pending().iter() {
             let key = UpdateKey::new(update.author, &update.receipt);
             let is_valid = inventory.updates.get(&key) == Some(&StoredUpdate::Valid);
             if is_valid && !update.is_held_by(own.seat) && !is_in_flight(&update.id) {
                 receipts.push(update.id);
+                is_due |= !ledger.is_volunteer(&update.author);
                 scales.extend(inventory.scales.get(&key).map(|scale| (update.id, *scale)));
             }
         }
         receipts.sort_unstable();
         scales.sort_unstable();
         let round = ledger.open_round();
-        (!receipts.is_empty()).then_some(Payload::Held { round, receipts, scales })
+        (is_due && !receipts.is_empty()).then_some(Payload::Held { round, receipts, scales })
     }
 
     /// The `Held`, `Late` and `Tick` statements that are due. Orders a wake-up for the next one.
@@ -225,7 +263,8 @@ fn training_order(ledger: &Ledger, own: &Member, snapshot: u64) -> TrainingOrder
     });
     let supported_states = ledger.supported_states();
     let published = ledger.pending().timely(own.seat).filter(|update| {
-        update.is_replacement || supported_states.iter().all(|it| *it == update.receipt.outer_state)
+        let is_final = update.is_replacement || own.is_volunteer();
+        is_final || supported_states.iter().all(|it| *it == update.receipt.outer_state)
     });
     TrainingOrder {
         open,

@@ -64,7 +64,7 @@ impl<O: Consensus> Replica<O> {
             _ => Some((height, 0)),
         };
         if self.announced == Some((height, 0)) {
-            effects.push(ReplicaEffect::Broadcast(Message::Height(height).encode()));
+            effects.extend(self.offer_blocks(height));
         }
         effects.extend(self.request_blocks(now));
         effects.extend(self.challenge_others());
@@ -74,6 +74,22 @@ impl<O: Consensus> Replica<O> {
         Ok(effects)
     }
 
+    /// Tells the others this replica's height. Volunteers hear it only from validators, and offer
+    /// no blocks themselves.
+    fn offer_blocks(&self, height: u64) -> Vec<ReplicaEffect> {
+        let id = self.id();
+        if self.is_volunteer(&id) {
+            return Vec::new();
+        }
+        let message = Message::Height(height).encode();
+        let mut effects = vec![ReplicaEffect::Broadcast(message.clone())];
+        if self.chain.is_validator(&id) {
+            let volunteers = self.ledger().members().iter().filter(|it| it.is_volunteer());
+            effects.extend(volunteers.map(|it| ReplicaEffect::Send(it.key, message.clone())));
+        }
+        effects
+    }
+
     /// Repeats the transactions that have waited `since` then: this member's to everyone, and those
     /// of others to one validator in turn. If everyone repeated everything to everyone, a slow
     /// block would cause traffic that makes it slower still.
@@ -81,7 +97,7 @@ impl<O: Consensus> Replica<O> {
         let id = self.id();
         let Chain { ledger, mempool, .. } = &self.chain;
         let [own, others] = [true, false].map(|is_own| {
-            let waiting = mempool.waiting_since(since, |it| (it.member() == id) == is_own);
+            let waiting = mempool.waiting_since(ledger, since, |it| (it.member() == id) == is_own);
             (!waiting.is_empty()).then(|| Message::Transactions(waiting).encode())
         });
         let peers =

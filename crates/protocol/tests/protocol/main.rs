@@ -1,6 +1,7 @@
 //! The state machines of `protocol`: alone, and together in a simulated network.
 
 mod bisection;
+mod checks;
 mod consensus;
 mod deterrence;
 mod federation;
@@ -13,5 +14,6 @@ mod participant;
 mod random;
 mod replicas;
 mod simulator;
+mod steps;
 #[path = "../../../../tests/support/sweep.rs"]
 mod sweep;

@@ -91,6 +91,7 @@ impl Search<'_> {
             has_places: false,
             is_synchronous: true,
             eval_every: 0,
+            audit_overhead: 0.0,
         })
     }
 

@@ -1,12 +1,13 @@
 //! The participant, with the inventory from which it decides and the orders that it has given.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_base::crypto::SigningKey;
-use neuroshard_protocol::participant::{Inventory, Orders, Participant, Policy};
-use neuroshard_protocol::{Amendment, Ledger, PlaceApplication};
+use neuroshard_protocol::participant::{AuditOrder, Inventory, Orders, Participant, Policy, Turns};
+use neuroshard_protocol::{Amendment, Ledger};
 
 use super::AutoBack;
 
@@ -15,6 +16,10 @@ pub(crate) struct Planner {
     pub inventory: Inventory,
     /// The participant's latest orders.
     pub orders: Orders,
+    /// A host's check of a volunteer, if one is due.
+    pub check: Option<AuditOrder>,
+    /// The history that the spool keeps for this and the next checks.
+    pub kept_rounds: Vec<Range<u64>>,
     /// Whether the ledger or the inventory has changed since then.
     pub has_changed: bool,
 }
@@ -30,6 +35,8 @@ impl Planner {
             participant: Participant::new(key),
             inventory: Inventory { policy, ..Inventory::default() },
             orders: Orders::default(),
+            check: None,
+            kept_rounds: Vec::new(),
             has_changed: true,
         }
     }
@@ -47,6 +54,7 @@ impl Planner {
         let dropped = BTreeSet::from_iter(&orders.drop_updates);
         inventory.updates.retain(|key, _| !dropped.contains(key));
         inventory.snapshots.retain(|round, _| !orders.drop_snapshots.contains(round));
+        inventory.steps.retain(|round, _| !orders.drop_steps.contains(round));
         self.has_changed = !dropped.is_empty() || !orders.drop_snapshots.is_empty();
     }
 
@@ -56,11 +64,19 @@ impl Planner {
         self.inventory.policy.approved = approved;
     }
 
-    /// Sets who is next in line for a place, and how long a new volunteer may take to start.
-    pub fn set_applicants(&mut self, applicants: Vec<PlaceApplication>, download_time: Duration) {
-        let policy = &mut self.inventory.policy;
-        self.has_changed |= policy.applicants != applicants;
-        policy.applicants = applicants;
-        policy.download_time = download_time;
+    /// Changes a host's policy.
+    pub fn change_policy(&mut self, change: impl FnOnce(&mut Policy)) {
+        let before = self.inventory.policy.clone();
+        change(&mut self.inventory.policy);
+        self.has_changed |= self.inventory.policy != before;
+    }
+
+    /// How long each of this host's volunteers has had its place.
+    pub fn turns(&self) -> &Turns {
+        self.participant.turns()
+    }
+
+    pub fn restore_turns(&mut self, turns: Turns) {
+        self.participant.restore_turns(turns);
     }
 }

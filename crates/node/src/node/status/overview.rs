@@ -116,7 +116,8 @@ impl NodeStatus {
             self.reward_topic(),
             self.restore_topic(),
         ];
-        first.chain(self.pool_topic()).chain(last).collect()
+        let volunteers = Some(self.volunteer_topic()).filter(|topic| !topic.facts.is_empty());
+        first.chain(self.pool_topic()).chain(volunteers).chain(last).collect()
     }
 
     /// What awaits a decision of the operator.
@@ -291,10 +292,7 @@ impl NodeStatus {
             Some(Fact::new("rejected", format!("in round {}", done.round)).detail(why))
         });
         facts.extend(rejected.map(|fact| fact.with_severity(Severity::Warning)));
-        if let Some(HostStatus { places, taken, applicants }) = self.hosting {
-            facts.push(Fact::new("places", format!("{taken} of {places} taken by volunteers")));
-            facts.push(Fact::new("applicants in line", applicants));
-        }
+        facts.extend(self.hosting.iter().flat_map(HostStatus::facts));
         if !self.is_volunteer() {
             facts.push(self.reachability());
         }

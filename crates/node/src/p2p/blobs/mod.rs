@@ -8,9 +8,11 @@
 //! database and 23 crates, is not production-ready according to its authors, fetches from one
 //! holder at a time, and sends an unsigned size.
 
+mod budget;
 mod download_rate;
 mod fetch;
 mod partial;
+mod priority;
 mod provide;
 mod request;
 mod schedule;
@@ -19,6 +21,7 @@ mod store;
 
 mod verified;
 
+pub use budget::PlaceLimits;
 pub(super) use fetch::fetch;
 pub use fetch::{FetchError, FetchReport};
 pub(super) use provide::{BlobHandler, BlobProvider};

@@ -2,6 +2,7 @@
 //! the history, then the trainer's orders, then removals.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,9 @@ use std::time::Duration;
 use neuroshard_base::files;
 use neuroshard_diloco::spool::Spool;
 use neuroshard_protocol::participant::{AuditOrder, TrainingOrder};
-use neuroshard_protocol::{BlobRef, ClosedRound, DisputeId, Ledger, Seat, SpanId};
+use neuroshard_protocol::{
+    BlobRef, ClosedRound, DisputeId, Ledger, Member, Seat, SpanId, VolunteerTotals,
+};
 
 use crate::node::Error;
 use crate::node::runtime::planner::Planner;
@@ -31,6 +34,10 @@ pub(crate) struct SpoolWriter {
 pub(super) struct SpoolContents {
     training: Option<TrainingOrder>,
     audits: Vec<AuditOrder>,
+    check: Option<AuditOrder>,
+    /// What stays in the history for checks. The blob store drops it as usual, so no other node
+    /// can find out which updates are held.
+    kept_rounds: Vec<Range<u64>>,
     /// The spans whose testimonies may still matter.
     spans: BTreeSet<SpanId>,
     /// The open disputes in which this member is a party.
@@ -39,10 +46,13 @@ pub(super) struct SpoolContents {
     /// The rounds that rollbacks have cancelled, which have no record.
     cancelled: BTreeSet<u64>,
     snapshots: BTreeMap<u64, BlobRef>,
+    /// A volunteer's steps, which its rounds have instead of updates.
+    steps: Option<BTreeMap<u64, BlobRef>>,
     /// [`Ledger::history_start`](neuroshard_protocol::Ledger::history_start).
     start: u64,
     /// How many blobs the node has found damaged or missing.
     lost_blobs: u64,
+    volunteer_totals: VolunteerTotals,
 }
 
 impl SpoolWriter {
@@ -73,7 +83,12 @@ impl SpoolWriter {
         let history = self.spool.history();
         let mut paths = Vec::from_iter(written.snapshots.keys().map(|n| history.snapshot_path(*n)));
         for closed in written.rounds.iter().filter_map(|n| ledger.rounds().closed(*n)) {
-            paths.push(history.round_path(closed.plan.round));
+            let round = closed.plan.round;
+            paths.push(history.round_path(round));
+            if written.steps.is_some() {
+                paths.extend(written.step(round).map(|_| history.step_path(round)));
+                continue;
+            }
             let hashes = closed.updates.iter().map(|update| update.receipt.result.update.hash);
             paths.extend(hashes.map(|hash| history.update_path(hash)));
         }
@@ -95,7 +110,9 @@ impl SpoolWriter {
         // A blob may be dropped and replaced between two writes. Its name is then the same, but the
         // spool still links to the damaged file.
         self.written.take_if(|written| written.lost_blobs != wanted.lost_blobs);
-        let is_new = |n: &u64| self.written.as_ref().is_none_or(|it| !it.rounds.contains(n));
+        let has_round =
+            |it: &SpoolContents, n| it.rounds.contains(&n) && it.step(n) == wanted.step(n);
+        let is_new = |n: &u64| self.written.as_ref().is_none_or(|it| !has_round(it, *n));
         wanted.rounds.iter().copied().filter(is_new).collect()
     }
 
@@ -106,6 +123,7 @@ impl SpoolWriter {
         added: &[ClosedRound],
     ) -> Result<Option<BlobRef>, Error> {
         let history = self.spool.history();
+        history.write_volunteer_totals(wanted.volunteer_totals)?;
         let blobs = &self.blobs;
         let is_lost =
             |blob: &BlobRef| !blobs.path(blob.hash).is_some_and(|path| files::exists(&path));
@@ -118,7 +136,13 @@ impl SpoolWriter {
             }
         }
         for closed in added {
-            if let Err(error) = history.add_round(closed, |hash| blobs.path(hash)) {
+            if wanted.steps.is_some() {
+                let step = wanted.step(closed.plan.round);
+                let path = step.map(|blob| blobs.path_of(blob.hash));
+                if let Err(error) = history.add_round_with_step(closed, path.as_deref()) {
+                    return step.filter(is_lost).map(Some).ok_or(error.into());
+                }
+            } else if let Err(error) = history.add_round(closed, |hash| blobs.path(hash)) {
                 let lost = closed.updates.iter().map(|it| it.receipt.result.update).find(is_lost);
                 return lost.map(Some).ok_or(error.into());
             }
@@ -136,6 +160,7 @@ impl SpoolWriter {
     fn write_orders(&self, orders: &SpoolContents) -> Result<(), Error> {
         self.spool.write_dispute_count(orders.disputes.len())?;
         self.spool.write_training_order(orders.training.as_ref())?;
+        self.spool.write_check_order(orders.check.as_ref())?;
         Ok(self.spool.write_audit_orders(&orders.audits)?)
     }
 
@@ -144,12 +169,15 @@ impl SpoolWriter {
         for round in history.snapshots()? {
             // A recent snapshot is dropped only if it is wrong, so an archive drops it too.
             let is_archived = self.is_archive && round < wanted.start;
-            if !is_archived && !wanted.snapshots.contains_key(&round) {
+            let is_kept = wanted.kept_rounds.iter().any(|kept| kept.start == round);
+            if !is_archived && !is_kept && !wanted.snapshots.contains_key(&round) {
                 history.remove_snapshot(round)?;
             }
         }
         if !self.is_archive {
-            let mut old = history.rounds()?.into_iter().filter(|n| !wanted.rounds.contains(n));
+            let is_kept = |n: &u64| wanted.kept_rounds.iter().any(|kept| kept.contains(n));
+            let mut old =
+                history.rounds()?.into_iter().filter(|n| !wanted.rounds.contains(n) && !is_kept(n));
             return Ok(old.try_for_each(|round| history.remove_round(round))?);
         }
         for before in added.iter().filter_map(|closed| closed.plan.round.checked_sub(1)) {
@@ -171,9 +199,13 @@ impl SpoolContents {
             let own = span.disputes().filter(|(seat, _)| [span.seat, *seat].contains(&own_seat));
             own.map(|(_, dispute)| dispute.id)
         });
+        let is_volunteer = ledger.members().get(own_seat).is_some_and(Member::is_volunteer);
         Self {
+            steps: is_volunteer.then(|| planner.inventory.steps.clone()),
             training: orders.training.clone(),
             audits: orders.audits.clone(),
+            check: planner.check.clone(),
+            kept_rounds: planner.kept_rounds.clone(),
             spans: ledger.spans().iter().map(|(span, _)| *span).collect(),
             disputes: disputes.collect(),
             rounds: orders.history.iter().copied().collect(),
@@ -181,7 +213,12 @@ impl SpoolContents {
             snapshots: planner.inventory.snapshots.clone(),
             start: ledger.history_start(),
             lost_blobs,
+            volunteer_totals: ledger.volunteer_totals(),
         }
+    }
+
+    fn step(&self, round: u64) -> Option<BlobRef> {
+        self.steps.as_ref()?.get(&round).copied()
     }
 }
 
