@@ -10,12 +10,14 @@ mod joining;
 mod mixed_devices;
 mod monitoring;
 mod penalties;
+mod places;
 mod pool;
 mod rewards;
 mod steering;
 mod steps;
 mod supervision;
 mod two_labs;
+mod volunteering;
 mod volunteers;
 
 use std::collections::BTreeMap;

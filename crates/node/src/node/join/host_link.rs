@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use neuroshard_base::crypto::{Hash, SigningKey};
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_protocol::{Ledger, PlaceApplication, Rules};
+use neuroshard_protocol::{Amount, Ledger, PlaceApplication, Rules};
 use neuroshard_train::train::StopSignal;
 use tokio::time::timeout;
 
@@ -15,6 +15,7 @@ use super::admission::Welcome;
 use super::host_messages::{
     CodeRefusal, HostPurpose, HostReply, HostRequest, LineProgress, MAX_ABSENCE,
 };
+use super::spending::Payee;
 use super::{Invitee, JoinError, STOP_INTERVAL, TrustCheck, final_model};
 use crate::node::NetworkOptions;
 use crate::node::request::encode;
@@ -98,6 +99,7 @@ impl HostLink {
             if self.stop.is_requested() {
                 return Err(JoinError::Stopped);
             }
+            self.spare_relay();
             let slice = deadline.saturating_duration_since(Instant::now()).min(STOP_INTERVAL);
             let news = if self.application.is_some() {
                 self.receive(slice)
@@ -175,6 +177,24 @@ impl HostLink {
         fetched
     }
 
+    /// Asks how to pay `key` in the run `federation`.
+    pub fn find_payee(&mut self, federation: Hash, key: PeerId) -> Result<Payee, JoinError> {
+        self.port_for(federation)?.find_payee(key)
+    }
+
+    /// Has the host submit a transfer from this key's account, and returns the height of its block.
+    ///
+    /// # Errors
+    /// Among others, [`JoinError::Unconfirmed`].
+    pub fn transfer(
+        &mut self,
+        federation: Hash,
+        to: Payee,
+        amount: Amount,
+    ) -> Result<u64, JoinError> {
+        self.port_for(federation)?.transfer(federation, to, amount)
+    }
+
     fn apply(&mut self, federation: Hash) -> Result<HostReply, JoinError> {
         let application = PlaceApplication::new(&self.key, federation, self.address.host);
         let (watch, reply) = self.request(HostPurpose::Apply(application))?;
@@ -204,14 +224,20 @@ impl HostLink {
 
     fn take_reply(&mut self, reply: &HostReply) {
         self.failing_since = None;
-        if reply.progress == LineProgress::Seated {
-            self.waiting_since = None;
+        self.waiting_since = match reply.progress {
+            LineProgress::Seated => None,
+            _ => self.waiting_since.or_else(|| Some(Instant::now())),
+        };
+    }
+
+    /// Hangs up during a long wait through a relay. An idle connection costs three times as much
+    /// over TCP, and a relay has few links for strangers.
+    fn spare_relay(&mut self) {
+        let (Some((_, last)), Some(since)) = (&self.application, self.waiting_since) else {
             return;
-        }
-        let since = *self.waiting_since.get_or_insert_with(Instant::now);
-        // An idle connection costs three times as much over TCP, and a relay has few links for
-        // strangers. A wait that has just begun may end soon, whatever the host expects.
-        let absence = absence(reply).min(backoff(since));
+        };
+        // A wait that has just begun may end soon, whatever the host expects.
+        let absence = absence(last).min(backoff(since));
         if self.is_relayed && absence >= MIN_RELAY_ABSENCE {
             self.hang_up(absence);
         }
