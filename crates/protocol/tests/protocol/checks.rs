@@ -10,6 +10,7 @@ use neuroshard_protocol::participant::{
 };
 use neuroshard_protocol::{
     Amendment, Amount, CodeKind, Economy, Grant, Ledger, Payload, PlaceApplication, Recipient,
+    RoundPlan,
 };
 
 use crate::federation::{ALL, Federation, compute, grant, hash, rules_with};
@@ -60,8 +61,8 @@ impl Host {
         let closed = ledger.rounds().iter().filter_map(|(_, record)| record.closed.as_ref());
         for round in closed {
             for update in round.updates.iter().filter(|it| it.place.is_some()) {
-                let is_correct =
-                    || compute(update.member, &round.plan, 0).0 == update.receipt.result;
+                let plan = RoundPlan { round: update.receipt.round, ..round.plan.clone() };
+                let is_correct = || compute(update.member, &plan, 0).0 == update.receipt.result;
                 self.truth.entry((update.member, update.receipt.round)).or_insert_with(is_correct);
             }
         }
@@ -123,7 +124,7 @@ fn last_pay(f: &Federation, member: usize) -> u64 {
 /// away. An update's pay depends on how many volunteers share the round.
 #[test]
 fn a_public_code_expects_the_pay_of_its_correct_updates_and_nothing_for_false_ones() {
-    const SEEDS: u64 = 1500;
+    const SEEDS: u64 = 12_000;
     let is_away = |round: u64| (5..9).contains(&round);
     let mut f = seated(&[Public; 4]);
     let start = f.clone();
@@ -161,7 +162,7 @@ fn a_public_code_expects_the_pay_of_its_correct_updates_and_nothing_for_false_on
         let variance = samples.iter().map(|it| (it - mean).powi(2)).sum::<f64>() / SEEDS as f64;
         let error = 4.0 * (variance / SEEDS as f64).sqrt();
         assert!((mean - deserved as f64).abs() <= error, "{mean} for {deserved}, ± {error}");
-        assert!(error <= 0.12 * deserved as f64, "the test is too coarse");
+        assert!(error <= 0.08 * deserved as f64, "the test is too coarse");
     }
 }
 
@@ -229,6 +230,25 @@ fn a_check_outlasts_the_ledgers_history_and_nothing_but_its_own_result_ends_it()
 }
 
 #[test]
+fn a_late_update_enters_its_lot_once_and_a_rollback_cancels_no_lot() {
+    let mut f = seated(&[Public]);
+    let mut host = Host::new(&f, 6);
+    f.train_to(5, &ALL);
+    let late = f.receipt(4);
+    f.round(&ALL);
+    f.block([late]);
+    f.round(&ALL);
+    let pay = last_pay(&f, 4);
+    host.observe(&f.ledger);
+    f.amend(&Amendment { rollback: Some(4), ..Amendment::default() });
+    f.round(&ALL);
+    host.observe(&f.ledger);
+    let order = host.check(&f.ledger, SECOND).unwrap();
+    assert_eq!((order.span, order.end, order.snapshot), (f.span(4, 5), 7, 4));
+    assert_eq!((host.earned(f.id(4)), host.checks.updates_in_lots(), pay), (1000, 0, 1000));
+}
+
+#[test]
 fn the_kinds_take_turns_with_a_rest_of_seven_checks_which_ends_with_the_run() {
     let mut f = seated(&[Personal, Public, Public, Public]);
     let mut host = Host::new(&f, 2);
@@ -272,8 +292,11 @@ fn a_personal_code_is_paid_after_each_span_until_a_check_fails() {
     host.observe(&f.ledger);
     assert_eq!((host.checks.failed_keys(), host.earned(f.id(4))), ([f.id(4)].into(), 4000));
 
+    assert_eq!(host.checks.transfer(&f.ledger, f.id(0), |_| None), None, "its pay is withheld");
+
     // The open check is about an update from before the readmission.
     host.checks.readmit(&f.id(4));
+    assert!(host.checks.transfer(&f.ledger, f.id(0), |_| None).is_some());
     host.check(&f.ledger, Duration::ZERO).unwrap();
     assert!(host.checks.failed_keys().is_empty());
     // A missed round ends a span.
