@@ -120,6 +120,10 @@ usage() {
 # losses MEMBER KEY: how often a node has lost its connection to a member.
 losses() { grep -ac "peer $2: the peer is silent" "$1.node.log" || true; }
 
+# A model whose rounds take almost no compute, so that the nodes set the pace.
+toy=(model.width=24 model.layers=1 model.heads=3 model.kv_heads=1 model.ffn=32 model.vocab=256 model.tied=true
+  train.steps=10000000 train.seq_len=16 train.batch_sequences=2 train.eval_sequences=2 optim.schedule=constant outer.inner_steps=2)
+
 case $what in
   rest)
     genesis "${1:-16}" model.preset=nano
@@ -134,9 +138,7 @@ case $what in
   rounds)
     rounds=${1:-1000} nodes=${2:-4}
     shift $(($# < 2 ? $# : 2))
-    genesis "$nodes" model.width=24 model.layers=1 model.heads=3 model.kv_heads=1 model.ffn=32 model.vocab=256 model.tied=true \
-      train.steps=10000000 train.seq_len=16 train.batch_sequences=2 train.eval_sequences=2 optim.schedule=constant \
-      outer.inner_steps=2 "$@"
+    genesis "$nodes" "${toy[@]}" "$@"
     begin
     for part in 10 5 2 1; do
       until_round n1 $((rounds / part))
@@ -206,10 +208,9 @@ case $what in
     ;;
   flood)
     mbit=${1:-20} seconds=${2:-30} sources=${3:-1}
-    genesis 4 model.preset=nano train.steps=10000000 train.seq_len=32 train.batch_sequences=4 optim.schedule=constant \
-      outer.inner_steps=10
+    genesis 4 "${toy[@]}"
     begin
-    until_round n1 20
+    until_round n1 10
     victim=$(nodes "n1 ")
     federation=$(sed -nE 's/^  "federation": "(.*)",$/\1/p' n1/status.json)
     first_kib=$(awk '/^VmRSS/ { print $2 }' "/proc/$victim/status")

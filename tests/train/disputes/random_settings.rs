@@ -88,7 +88,7 @@ const OPTIONAL_SETTINGS: &[&[&str]] = &[
     &["model.rope_base=1.5", "model.rope_base=1e6"],
     &["model.rope_factor=8", "model.rope_factor=8 model.rope_original_positions=8"],
     &["outer.lr=0.7"],
-    &["optim.lr=1e-12", "optim.lr=0.3", "optim.lr=5"],
+    &["optim.lr=1e-12 optim.min_lr=0", "optim.lr=0.3", "optim.lr=5"],
     &["optim.clip=0", "optim.clip=1e-30", "optim.clip=0.01"],
     &["optim.weight_decay=0", "optim.weight_decay=3"],
     &["optim.eps=1e-30", "optim.eps=0.1"],
@@ -349,7 +349,8 @@ fn extreme_settings(
 }
 
 fn scenario_settings(random: &mut Random, scenario: Scenario) -> String {
-    let plain = ["optim.lr=1e-12", "optim.lr=5", "model.cut_every=1", "model.norm_eps=1e-12"];
+    let tiny_rate = "optim.lr=1e-12 optim.min_lr=0";
+    let plain = [tiny_rate, "optim.lr=5", "model.cut_every=1", "model.norm_eps=1e-12"];
     match scenario {
         Scenario::Plain => random.pick(&plain).into(),
         Scenario::Growth => "federation.max_growths=1".into(),
