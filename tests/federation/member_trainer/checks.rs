@@ -3,14 +3,21 @@
 use std::fs;
 use std::time::Duration;
 
+use neuroshard_diloco::spool::CheckOrders;
+use neuroshard_protocol::SpanId;
 use neuroshard_protocol::participant::{AuditOrder, CheckOutcome, CheckResult};
 
 use crate::member_trainer::{ADAMW, Member};
 
 impl Member {
+    fn order_check(&self, order: Option<&AuditOrder>) {
+        let orders = CheckOrders { current: order.cloned(), has_lots: true };
+        self.spool.write_check_orders(&orders).unwrap();
+    }
+
     /// Runs an auditor job with this check ordered, and returns the result, if there is one for it.
     fn check(&self, order: &AuditOrder) -> Option<CheckResult> {
-        self.spool.write_check_order(Some(order)).unwrap();
+        self.order_check(Some(order));
         let mut job = self.start(self.command_for("auditor", &[]));
         let ending = self.wait("the end of the auditor job", || job.0.try_wait().unwrap());
         assert!(ending.success(), "{}", fs::read_to_string(self.log()).unwrap());
@@ -54,7 +61,7 @@ fn a_check_yields_to_an_audit_and_resumes_after_a_span_of_the_trainer() {
     let check = member.order_audits().remove(0);
     let audit = AuditOrder { end: 1, ..check.clone() };
     member.spool.write_audit_orders(std::slice::from_ref(&audit)).unwrap();
-    member.spool.write_check_order(Some(&check)).unwrap();
+    member.order_check(Some(&check));
     // The audit is taken until the check has begun.
     let claim = member.spool.claim_audit(|_| true).unwrap();
 
@@ -68,4 +75,20 @@ fn a_check_yields_to_an_audit_and_resumes_after_a_span_of_the_trainer() {
     let result = member.wait("the check", || member.spool.check_result().unwrap());
     assert_eq!(result.outcome, CheckOutcome::Passed);
     assert_eq!(member.count_words("resuming a replay"), 1);
+}
+
+#[test]
+fn a_trainer_stays_after_the_last_round_until_no_lot_is_left() {
+    let mut member = Member::new(&["federation.draw_window_s=1"]);
+    let mut trainer = member.start_ranks(1, &[]).remove(0);
+    member.round(1);
+    let span = SpanId { first: 0, author: member.key };
+    member.order_check(None);
+    member.order(|order| order.is_finished = true);
+    // Without a lot, it would have ended by now.
+    std::thread::sleep(Duration::from_secs(3));
+    member.order_check(Some(&AuditOrder { span, end: 1, snapshot: 0, dispute: None }));
+    member.wait("the check", || member.spool.check_result().unwrap());
+    member.spool.write_check_orders(&CheckOrders::default()).unwrap();
+    assert!(member.wait("the end of the trainer", || trainer.0.try_wait().unwrap()).success());
 }

@@ -19,8 +19,8 @@ use crate::spool::CheckProgress;
 pub(super) struct CheckTimes {
     /// No attempt begins before this, because the last one has failed.
     retry_at: Duration,
-    /// When the last attempt ended, until the next span of its own begins.
-    pub ended_at: Option<Duration>,
+    /// Whether there has been an attempt since the last span of its own began.
+    has_replayed: bool,
     /// The time for returning to its own work after checks. The next check accounts for it.
     reloading: Duration,
 }
@@ -39,19 +39,19 @@ enum Attempt {
 impl CheckTimes {
     /// Notes that a span of its own has begun, after `loading` its state.
     pub fn note_span(&mut self, loading: Duration) {
-        if self.ended_at.take().is_some() {
+        if std::mem::take(&mut self.has_replayed) {
             self.reloading += loading;
         }
     }
 }
 
 impl MemberTrainer<'_> {
-    /// Whether there is a check that no other process works on. Collective.
-    pub(super) fn has_check(&self) -> Result<bool, Error> {
-        let is_due = self.now >= self.checks.retry_at;
-        from_rank_zero(self.engine.world(), || {
-            Ok(is_due && self.setup.spool.claim_check()?.is_some())
-        })
+    /// Whether to stay after the last round, for a check that the node has yet to order or for
+    /// another attempt. A node that has stopped is not worth more than a short wait. Collective.
+    pub(super) fn awaits_check(&self, finished_at: Duration) -> Result<bool, Error> {
+        let since = finished_at.max(self.busy_at).max(self.checks.retry_at);
+        let has_lots = || Ok(self.setup.spool.check_orders()?.has_lots);
+        Ok(self.now < since + ORDER_TIMEOUT && from_rank_zero(self.engine.world(), has_lots)?)
     }
 
     /// Works on the ordered check, until it ends or an audit or a move is due. Returns whether
@@ -82,7 +82,7 @@ impl MemberTrainer<'_> {
         }
         from_rank_zero(self.engine.world(), || Ok(saved.transpose().map(drop)?))?;
         let observed = self.observe(report);
-        self.checks.ended_at = Some(self.now);
+        self.checks.has_replayed = true;
         let CheckProgress { span, end, time, failures, outcome } = progress;
         if let Some(outcome) = outcome {
             self.busy_at = self.now;
@@ -170,3 +170,5 @@ impl MemberTrainer<'_> {
 const MAX_FAILURES: u32 = 3;
 /// The pause after the first failure. Each further one is four times as long.
 const FIRST_RETRY: Duration = Duration::from_secs(30);
+/// How long a trainer waits for the next order after the last round.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(30);

@@ -195,10 +195,8 @@ impl<'a> MemberTrainer<'a> {
             }
             self.observe(report)?;
             self.yield_to_replacement()?;
-            // After the last round, the node orders a host's remaining check at once.
             let is_finished = self.order.as_ref().is_some_and(|order| order.is_finished);
-            let has_checked = self.checks.ended_at.is_some_and(|at| self.now < at + LAST_DRAWS);
-            if !(self.has_disputes()? || is_finished && has_checked) {
+            if !(self.has_disputes()? || is_finished && self.awaits_check(Duration::ZERO)?) {
                 return Ok(());
             }
             self.pause(Some(AUDITOR_IDLE), report)?;
@@ -233,7 +231,7 @@ impl<'a> MemberTrainer<'a> {
                 let may_end = is_evaluated && self.now >= since + LAST_DRAWS.min(draw_window);
                 if self.has_disputes()? {
                     self.pause(self.setup.idle, report)?;
-                } else if may_end && !self.has_audits()? && !self.has_check()? {
+                } else if may_end && !self.has_audits()? && !self.awaits_check(since)? {
                     return Ok(());
                 } else {
                     thread::sleep(POLL_PERIOD);

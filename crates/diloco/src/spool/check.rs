@@ -11,6 +11,15 @@ use serde::{Deserialize, Serialize};
 
 use super::{AUDITS, Error, Spool, write_json};
 
+/// What a host's node asks of its trainer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckOrders {
+    /// The update to check, as the span up to it.
+    pub current: Option<AuditOrder>,
+    /// Whether a lot has no result yet. After the last round, a trainer waits for that check.
+    pub has_lots: bool,
+}
+
 /// What all trainers together have done for a check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckProgress {
@@ -39,14 +48,18 @@ impl CheckProgress {
 }
 
 impl Spool {
-    /// Names the update to check, as the span up to it.
-    pub fn write_check_order(&self, order: Option<&AuditOrder>) -> Result<(), Error> {
-        write_json(&self.dir.join(ORDER), &order)
+    pub fn write_check_orders(&self, orders: &CheckOrders) -> Result<(), Error> {
+        write_json(&self.dir.join(ORDERS), orders)
+    }
+
+    /// The node's last word on checks.
+    pub fn check_orders(&self) -> Result<CheckOrders, Error> {
+        Ok(self.read_orders(ORDERS)?.unwrap_or_default())
     }
 
     /// The ordered check if it has no outcome yet, whether claimed or not.
     pub fn pending_check(&self) -> Result<Option<AuditOrder>, Error> {
-        let Some(order) = self.read_orders::<Option<AuditOrder>>(ORDER)?.flatten() else {
+        let Some(order) = self.check_orders()?.current else {
             return Ok(None);
         };
         Ok(self.progress_of(&order)?.outcome.is_none().then_some(order))
@@ -95,5 +108,5 @@ impl Spool {
     }
 }
 
-const ORDER: &str = "check.json";
+const ORDERS: &str = "check.json";
 const PROGRESS: &str = "progress.json";

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-pub use check::CheckProgress;
+pub use check::{CheckOrders, CheckProgress};
 pub use error::Error;
 pub(crate) use heartbeat::Heartbeat;
 pub use heartbeat::TrainerMonitor;

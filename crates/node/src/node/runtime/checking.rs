@@ -95,7 +95,8 @@ impl Checking {
         let ledger = chain.ledger();
         let own = ledger.members().by_key(&self.member);
         let (Some(checks), Some(own)) = (&mut self.checks, own) else { return Ok(None) };
-        planner.check = checks.order(ledger, own, &planner.orders);
+        planner.checks.current = checks.order(ledger, own, &planner.orders);
+        planner.checks.has_lots = checks.updates_in_lots() > 0;
         planner.kept_rounds = checks.kept_rounds();
         let transfer = checks.transfer(ledger, own.key, |height| {
             let found = chain.first_transfer(height).ok().flatten();
@@ -136,7 +137,7 @@ impl Checking {
             &self.member,
             &planner.inventory.policy.names,
         );
-        status.needs_trainer = planner.check.is_some();
+        status.needs_trainer = planner.checks.current.is_some();
         status.is_paying = self.sent.is_some();
         Some(status)
     }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_base::crypto::SigningKey;
-use neuroshard_protocol::participant::{AuditOrder, Inventory, Orders, Participant, Policy, Turns};
+use neuroshard_diloco::spool::CheckOrders;
+use neuroshard_protocol::participant::{Inventory, Orders, Participant, Policy, Turns};
 use neuroshard_protocol::{Amendment, Ledger};
 
 use super::AutoBack;
@@ -16,8 +17,8 @@ pub(crate) struct Planner {
     pub inventory: Inventory,
     /// The participant's latest orders.
     pub orders: Orders,
-    /// A host's check of a volunteer, if one is due.
-    pub check: Option<AuditOrder>,
+    /// A host's check of a volunteer.
+    pub checks: CheckOrders,
     /// The history that the spool keeps for this and the next checks.
     pub kept_rounds: Vec<Range<u64>>,
     /// Whether the ledger or the inventory has changed since then.
@@ -35,7 +36,7 @@ impl Planner {
             participant: Participant::new(key),
             inventory: Inventory { policy, ..Inventory::default() },
             orders: Orders::default(),
-            check: None,
+            checks: CheckOrders::default(),
             kept_rounds: Vec::new(),
             has_changed: true,
         }

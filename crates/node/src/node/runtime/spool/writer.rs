@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_base::files;
-use neuroshard_diloco::spool::Spool;
+use neuroshard_diloco::spool::{CheckOrders, Spool};
 use neuroshard_protocol::participant::{AuditOrder, TrainingOrder};
 use neuroshard_protocol::{
     BlobRef, ClosedRound, DisputeId, Ledger, Member, Seat, SpanId, VolunteerTotals,
@@ -34,7 +34,7 @@ pub(crate) struct SpoolWriter {
 pub(super) struct SpoolContents {
     training: Option<TrainingOrder>,
     audits: Vec<AuditOrder>,
-    check: Option<AuditOrder>,
+    checks: CheckOrders,
     /// What stays in the history for checks. The blob store drops it as usual, so no other node
     /// can find out which updates are held.
     kept_rounds: Vec<Range<u64>>,
@@ -159,8 +159,9 @@ impl SpoolWriter {
 
     fn write_orders(&self, orders: &SpoolContents) -> Result<(), Error> {
         self.spool.write_dispute_count(orders.disputes.len())?;
+        // Before a trainer learns that the run has finished.
+        self.spool.write_check_orders(&orders.checks)?;
         self.spool.write_training_order(orders.training.as_ref())?;
-        self.spool.write_check_order(orders.check.as_ref())?;
         Ok(self.spool.write_audit_orders(&orders.audits)?)
     }
 
@@ -204,7 +205,7 @@ impl SpoolContents {
             steps: is_volunteer.then(|| planner.inventory.steps.clone()),
             training: orders.training.clone(),
             audits: orders.audits.clone(),
-            check: planner.check.clone(),
+            checks: planner.checks.clone(),
             kept_rounds: planner.kept_rounds.clone(),
             spans: ledger.spans().iter().map(|(span, _)| *span).collect(),
             disputes: disputes.collect(),
