@@ -26,8 +26,8 @@ WORK = Path(sys.argv[2]).resolve()
 MINUTES = float(sys.argv[3]) if len(sys.argv) > 3 else 60
 
 SETTINGS = """model.width=32 model.layers=1 model.heads=2 model.kv_heads=1 model.ffn=64 train.seq_len=16
-    train.batch_sequences=2 train.eval_sequences=2 train.steps=10000000 outer.inner_steps=50
-    federation.span_steps=200 federation.draw_window_s=10""".split()
+    train.batch_sequences=2 train.eval_sequences=2 train.steps=10000000 outer.inner_steps=20
+    federation.span_steps=80 federation.draw_window_s=10""".split()
 RESTART_PERIOD_S = 30
 DOWNTIME_S = 5
 PATIENCE_S = 600
