@@ -150,7 +150,8 @@ fn a_line_outlasts_a_restart_and_codes_decide_who_is_seated() {
         let status = ok(&["status", &this.dir(0)]);
         let has =
             |code, state| status.lines().any(|line| line.contains(code) && line.contains(state));
-        has("code alice", "seated") && has("code bob", "number 1 in line")
+        let is_named = this.shows(0, |it| it.members.iter().any(|member| member.name == "alice"));
+        is_named && has("code alice", "seated") && has("code bob", "number 1 in line")
     });
 
     ok(&["federation", "invite", &host.dir(0), "--revoke=public"]);

@@ -152,6 +152,9 @@ impl MemberStatus {
 
     /// Its votes and shares in words.
     pub(super) fn describe_grant(&self) -> String {
+        if self.is_volunteer {
+            return "volunteer".to_owned();
+        }
         let votes = if self.votes == 1 { "vote" } else { "votes" };
         let shares = if self.shares == 1 { "share" } else { "shares" };
         format!("{} {votes}, {} {shares}", self.votes, self.shares)

@@ -47,6 +47,8 @@ pub(crate) struct Reporter {
     member: PeerId,
     seat: Seat,
     names: BTreeMap<PeerId, String>,
+    /// The names that this host has given to volunteers.
+    given_names: BTreeMap<PeerId, String>,
     genesis: Genesis,
     /// The model's sizes.
     sizes: Vec<Dims>,
@@ -119,6 +121,7 @@ impl Reporter {
             member: own.key,
             seat: own.seat,
             names: convicted.into_iter().chain(names).collect(),
+            given_names: BTreeMap::new(),
             genesis: genesis.clone(),
             sizes: genesis.model_sizes().unwrap_or_default(),
             plan: genesis.plan(Hash([0; 32])).ok(),
@@ -188,10 +191,13 @@ impl Reporter {
         if let LedgerEvent::MemberJoined { seat, member } = *event
             && ledger.members().get(seat).is_some_and(Member::is_volunteer)
         {
-            self.names.insert(member, volunteer_name(&member));
+            self.set_names([(member, volunteer_name(&member))].into_iter());
         }
         let name = |id: &PeerId| name_in(&self.names, id);
-        if let Some(entry) = self.audits.note(event, unix_time(), name) {
+        // Volunteers come and go all the time, which is no sanction.
+        let is_routine = matches!(event, LedgerEvent::MemberRemoved { member }
+            if before.members().by_key(member).is_some_and(Member::is_volunteer));
+        if !is_routine && let Some(entry) = self.audits.note(event, unix_time(), name) {
             (self.report)(&format!("audit: {}", entry.text));
         }
         match describe_effect(event, &self.sizes, name) {
@@ -267,6 +273,24 @@ impl Reporter {
             self.names.clear();
         }
         self.names.extend(names);
+        self.apply_given_names();
+    }
+
+    /// Calls the volunteers with personal codes by the names that this host has given them.
+    pub fn set_given_names(&mut self, names: &BTreeMap<PeerId, String>) {
+        if self.given_names != *names {
+            self.given_names.clone_from(names);
+            self.apply_given_names();
+        }
+    }
+
+    fn apply_given_names(&mut self) {
+        for (key, name) in &mut self.names {
+            if let Some(given) = self.given_names.get(key).filter(|_| *name == volunteer_name(key))
+            {
+                name.clone_from(given);
+            }
+        }
     }
 
     /// Writes the status if it is due or the node has come to this `end`, and logs the changes.

@@ -281,6 +281,7 @@ impl Node {
         for key in self.hosting.update(self.clock.now(), &view, &mut self.planner)? {
             self.checking.readmit(&key, &mut self.planner)?;
         }
+        self.reporter.set_given_names(&self.planner.inventory.policy.names);
         self.membership.set_visitors(ledger, self.hosting.visitors());
         Ok(())
     }
