@@ -1,7 +1,7 @@
 //! Dials a watch over UDP with plain QUIC.
 //!
-//! iroh looks for a better path once a minute whenever the round trip exceeds 10 ms, and that cannot
-//! be turned off. Between two machines with a few addresses each, it costs 70 MB a day.
+//! iroh looks for a better path once a minute whenever the round trip exceeds 10 ms, and that
+//! cannot be turned off. Between two machines with a few addresses each, it costs 70 MB a day.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
