@@ -74,7 +74,7 @@ const EXPECTED_RARELY: &str = "honest TimedOut, honest MemberLeft, honest receip
     places withdrawn";
 /// Cheap seeds that together cover [`EXPECTED`]. A change of the rules or of the simulator may need
 /// others: `cargo xtask simulate seeds 1 SEED` prints what a seed covers.
-const SAMPLE: [u64; 12] = [12, 22, 24, 44, 46, 48, 53, 59, 87, 283, 627, 737];
+const SAMPLE: [u64; 7] = [59, 76, 79, 89, 92, 117, 242];
 /// A search gives up after this many violations.
 const MAX_VIOLATIONS: u32 = 20;
 

@@ -21,7 +21,7 @@ const SEEDS: [u64; 9] = [6, 33, 37, 44, 59, 62, 147, 627, 737];
 const EXPECTED: &str = "ReceiptAdded RoundClosed Finished OuterStateDiffers SpanDrawn SpanAttested \
     SpanChallenged DisputeMoved ProofPublished FraudProved ProofRejected DrawExpired SpanSettled \
     Backed Amended MemberJoined KeyReplaced Reinstated MemberRemoved MemberLeft ModelGrown \
-    RolledBack Released FalseTraining FalseUpdate DoubleVote FalseChallenge Conceded TimedOut \
+    RolledBack Released HostPaid FalseTraining FalseUpdate DoubleVote FalseChallenge Conceded TimedOut \
     Training Uptime Dataset Audit Reward";
 /// Each ledger also examines the transactions of this many blocks before and after it.
 const NEIGHBORS: usize = 8;
