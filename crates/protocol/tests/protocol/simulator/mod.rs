@@ -63,7 +63,7 @@ const EXPECTED: &str = "SpanAttested, DrawExpired, FraudProved, ProofRejected, O
     hostile FalseChallenge, hostile TimedOut, hostile Conceded, hostile DoubleVote, \
     hostile Reinstated, hostile MemberLeft, honest Conceded, honest Reinstated, \
     fault: lost disk, fault: node crash, fault: preemption, fault: congestion, forwarded messages, \
-    honest late updates, hostile late updates, late receipt replaced, late spans attested, \
+    honest late updates, hostile late updates, late receipt replaced, \
     late spans challenged, volunteers seated: Absent, volunteers seated again, \
     honest volunteer updates, hostile volunteer updates, capped volunteer updates, \
     honest volunteer left, personal codes seated, runs with passed checks, \
@@ -71,7 +71,7 @@ const EXPECTED: &str = "SpanAttested, DrawExpired, FraudProved, ProofRejected, O
 /// Further events that a long search must cover.
 const EXPECTED_RARELY: &str = "honest TimedOut, honest MemberLeft, honest receipt replaced, \
     hostile receipt replaced, rollbacks across a growth, runs resumed after their end, \
-    places withdrawn";
+    places withdrawn, late spans attested";
 /// Cheap seeds that together cover [`EXPECTED`]. A change of the rules or of the simulator may need
 /// others: `cargo xtask simulate seeds 1 SEED` prints what a seed covers.
 const SAMPLE: [u64; 7] = [59, 76, 79, 89, 92, 117, 242];

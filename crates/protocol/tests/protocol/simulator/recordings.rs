@@ -16,7 +16,7 @@ use super::world::{World, kind};
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/chains");
 /// Short runs that together cover [`EXPECTED`].
-const SEEDS: [u64; 9] = [6, 33, 37, 44, 59, 62, 147, 627, 737];
+const SEEDS: [u64; 7] = [6, 37, 59, 76, 79, 117, 242];
 /// Every event, with every offence and every reason for pay.
 const EXPECTED: &str = "ReceiptAdded RoundClosed Finished OuterStateDiffers SpanDrawn SpanAttested \
     SpanChallenged DisputeMoved ProofPublished FraudProved ProofRejected DrawExpired SpanSettled \
