@@ -83,8 +83,10 @@ pub enum MemberCommand {
     /// List the open proposals, or vote for one.
     Vote(steer::VoteArgs),
     /// Pause a volunteer.
+    #[command(after_help = volunteer::PAUSE_HELP)]
     Pause(volunteer::PauseArgs),
     /// Let a paused volunteer continue.
+    #[command(after_help = volunteer::RESUME_HELP)]
     Resume(volunteer::PauseArgs),
     /// Leave the federation, or stop volunteering.
     Leave(steer::LeaveArgs),

@@ -21,18 +21,24 @@ use crate::cli::volunteer_dir::{self, path_or_volunteer};
 use crate::cli::{CommandStatus, Failure};
 use crate::job::StopSignal;
 use crate::job::federation::{
-    Limits, Service, ServiceStart, VolunteerConfig, VolunteerDir, volunteer,
+    Service, ServiceStart, VolunteerConfig, VolunteerDir, VolunteerLimits, volunteer,
 };
+
+pub const PAUSE_HELP: &str = "\
+Examples:
+  neuroshard federation pause
+
+A paused volunteer gives up its place, and uses neither the processor nor the network. It stays
+paused after a restart, until `neuroshard federation resume`.";
+
+pub const RESUME_HELP: &str = "\
+Examples:
+  neuroshard federation resume
+
+The conditions of --when still apply. An invited member continues with `federation start`.";
 
 /// Arguments of `federation pause` and `federation resume`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Examples:
-  neuroshard federation pause
-  neuroshard federation resume
-
-A paused volunteer gives up its place, and uses neither the processor nor the network. It stays
-paused after a restart.")]
 pub struct PauseArgs {
     /// The volunteer's directory, if you have passed --dir to `join`.
     #[arg(value_name = "DIR", value_parser = path_or_volunteer())]
@@ -47,7 +53,7 @@ pub fn run(
 ) -> Result<CommandStatus, Failure> {
     let dir = VolunteerDir::new(given_or_default(args.dir.as_deref())?);
     let (address, limits) = match address {
-        Some(address) => (address, Limits::default()),
+        Some(address) => (address, VolunteerLimits::default()),
         None => dir.settings().ok_or(NO_ADDRESS)?,
     };
     let limits = with_flags(limits, args)?;
@@ -70,7 +76,7 @@ pub fn run(
     Ok(CommandStatus::Done)
 }
 
-fn with_flags(saved: Limits, args: &Args) -> Result<Limits, Failure> {
+fn with_flags(saved: VolunteerLimits, args: &Args) -> Result<VolunteerLimits, Failure> {
     for (flag, bytes) in [("--memory", args.memory), ("--disk", args.disk)] {
         if bytes.is_some_and(|bytes| bytes < MIN_BYTES) {
             return Err(format!("{flag}: a volunteer needs at least 128MiB").into());
@@ -80,7 +86,7 @@ fn with_flags(saved: Limits, args: &Args) -> Result<Limits, Failure> {
         return Err("--monthly-data: a volunteer needs some; for no limit, leave it out".into());
     }
     let rate = |mbit: f64| NonZeroU64::new((mbit * PAYLOAD_BYTES_PER_MBIT).round().max(1.0) as u64);
-    Ok(Limits {
+    Ok(VolunteerLimits {
         threads: args.threads.or(saved.threads),
         memory_bytes: args.memory.or(saved.memory_bytes),
         disk_bytes: args.disk.or(saved.disk_bytes),
@@ -91,7 +97,7 @@ fn with_flags(saved: Limits, args: &Args) -> Result<Limits, Failure> {
 }
 
 /// The flags that set `limits`.
-pub(super) fn flags(limits: &Limits) -> Vec<String> {
+pub(super) fn flags(limits: &VolunteerLimits) -> Vec<String> {
     let size = |bytes: u64| {
         let units = [(1 << 30, "GiB"), (1_000_000_000, "GB"), (1 << 20, "MiB"), (1_000_000, "MB")];
         let unit = units.into_iter().find(|(scale, _)| bytes.is_multiple_of(*scale));
@@ -209,7 +215,7 @@ fn given_or_default(dir: Option<&Path>) -> Result<PathBuf, Failure> {
 }
 
 /// Has the kernel confine this thread, and those that it starts, to the limits.
-fn confine(limits: &Limits) -> io::Result<()> {
+fn confine(limits: &VolunteerLimits) -> io::Result<()> {
     match limits.threads {
         // Elsewhere, only the number of compute threads is limited.
         #[cfg(target_os = "linux")]
@@ -230,7 +236,10 @@ fn confine(limits: &Limits) -> io::Result<()> {
     _ = std::fs::write("/proc/self/oom_score_adj", "1000");
     if let Some(bytes) = limits.memory_bytes {
         let data = getrlimit(Resource::Data);
-        let current = bytes.saturating_add(STACKS_BYTES).min(data.current.unwrap_or(u64::MAX));
+        // The kernel also counts what is never touched. So this is only the backstop for a sudden
+        // allocation, and the volunteer itself watches what it really uses.
+        let allowed = bytes.saturating_add(bytes / 2).saturating_add(STACKS_BYTES);
+        let current = allowed.min(data.current.unwrap_or(u64::MAX));
         setrlimit(Resource::Data, Rlimit { current: Some(current), ..data })?;
         malloc::exit_on_abort("error: aborted, probably at the limit of --memory\n", CRASHED);
     }
@@ -240,7 +249,6 @@ fn confine(limits: &Limits) -> io::Result<()> {
 const NO_ADDRESS: &str = "name the file with your invitation, or the address that a host has \
     published for volunteers. Only a volunteer that has run before needs neither";
 const MIN_BYTES: u64 = 128 << 20;
-/// The kernel's limit also counts the stacks of threads, which are mostly never touched.
 const STACKS_BYTES: u64 = 128 << 20;
 /// The exit code after which, unlike after an error, a service manager starts it again.
 const CRASHED: i32 = 70;
@@ -261,7 +269,7 @@ mod tests {
         args: Args,
     }
 
-    fn limits(saved: Limits, flags: &[String]) -> Limits {
+    fn limits(saved: VolunteerLimits, flags: &[String]) -> VolunteerLimits {
         let words = std::iter::once("join").chain(flags.iter().map(String::as_str));
         with_flags(saved, &Join::parse_from(words).args).unwrap()
     }
@@ -270,10 +278,11 @@ mod tests {
     fn a_service_gets_the_same_limits_and_a_flag_replaces_only_its_own() {
         let given = "--threads=3 --memory=1.5GiB --disk=1234567890B --mbit=0.7 \
                      --monthly-data=20GB --when=22-7,idle --when=plugged-in";
-        let first = limits(Limits::default(), &Vec::from_iter(given.split(' ').map(String::from)));
+        let first =
+            limits(VolunteerLimits::default(), &Vec::from_iter(given.split(' ').map(String::from)));
         assert_eq!((flags(&first).len(), first.when.len()), (6, 3));
-        assert_eq!(limits(Limits::default(), &flags(&first)), first);
+        assert_eq!(limits(VolunteerLimits::default(), &flags(&first)), first);
         let changed = limits(first.clone(), &["--threads=1".into()]);
-        assert_eq!(changed, Limits { threads: Some(1), ..first });
+        assert_eq!(changed, VolunteerLimits { threads: Some(1), ..first });
     }
 }

@@ -118,6 +118,9 @@ pub enum FederationError {
     /// A volunteer cannot read what its host says about the run, for this reason.
     #[error("this release cannot take part in the host's run; install the host's: {0}")]
     UnusableRun(String),
+    /// A volunteer uses more memory than its limit, although the forecast was below it.
+    #[error("this run needs more memory than --memory allows")]
+    MemoryLimit,
     /// A volunteer's directory has nearly reached its limit.
     #[error("the directory has reached {0}, close to --disk or to half of its disk's room")]
     DiskLimit(String),
@@ -130,7 +133,7 @@ pub enum FederationError {
     /// This process runs the volunteer in this directory.
     #[error(
         "a volunteer already runs in {0}, as {1}; `neuroshard status {dir}` shows it, and \
-         `neuroshard federation leave {dir}` stops it",
+         `neuroshard federation leave {dir}` stops it. A second one needs another --dir",
         dir = quote(.0)
     )]
     AlreadyVolunteering(PathBuf, String),

@@ -74,8 +74,8 @@ pub(crate) use verification::{
     TrustedFederation, check_regular_files, verify_record,
 };
 pub(crate) use volunteer::{
-    Activity, Condition, Costs, HostedAccount, Limits, Service, ServiceStart, VolunteerConfig,
-    VolunteerDir, VolunteerEvent, volunteer,
+    Activity, Condition, Costs, HostedAccount, Service, ServiceStart, VolunteerConfig,
+    VolunteerDir, VolunteerEvent, VolunteerLimits, volunteer,
 };
 
 /// The errors within a [`FederationError`], and those of parsing an argument.

@@ -55,7 +55,7 @@ fn volunteers_take_turns_and_return_after_sleep() {
     let mut first = federation.start_volunteer(1, &address, &["--memory=512MiB", "--mbit=10"]);
     federation.wait_for_update(1);
     let limits = fs::read_to_string(format!("/proc/{}/limits", first.0.id())).unwrap();
-    assert!(limits.contains(&((512 + 128) << 20).to_string()), "{limits}");
+    assert!(limits.contains(&((512 + 256 + 128) << 20).to_string()), "{limits}");
 
     let mut second = federation.start_volunteer(2, &address, &[]);
     federation.wait_for_volunteer(2, "number 1 in line");

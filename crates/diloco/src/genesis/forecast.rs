@@ -15,6 +15,10 @@ const BLOCKS_S: f64 = 0.7;
 
 /// A node's memory apart from its peers and the ledger (docs/results/federation-costs.md).
 const BASE_BYTES: u64 = 300_000_000;
+/// The program and the node of a volunteer, which aggregates nothing and has few peers.
+const VOLUNTEER_BASE_BYTES: u64 = 80_000_000;
+/// The most that it needs to stream snapshots and steps. A small model needs its weights' size.
+const VOLUNTEER_BUFFER_BYTES: u64 = 128 << 20;
 /// A connection's buffers, and a decoded block.
 const BYTES_PER_MEMBER: u64 = 2_000_000;
 
@@ -130,19 +134,18 @@ impl VolunteerForecast {
         rules.restore_points = 0;
         rules.round_ms = round_ms;
         let stored = StorageBounds::usual(&rules, &rules.first_charter, members.max(1));
-        // Each round has a step and its own update. One snapshot is whole, and the others its own.
-        let own = StorageBounds {
-            updates: stored.updates / members.max(1),
-            snapshots: stored.snapshots - 1,
-            ..stored
-        };
         let weights_bytes = plan.dims.trainable_parameters().saturating_mul(4);
+        // It keeps one snapshot and the steps since, which go on while the next one is agreed and
+        // written. Counting an update for each step errs on the safe side.
+        let own = StorageBounds { updates: 3 * rules.snapshot_rounds, snapshots: 2, ..stored };
         let round_bytes = step_bytes.saturating_add(update_bytes);
         let node = NodeFootprint::new(own, members, round_bytes, weights_bytes);
+        let buffer_bytes = weights_bytes.min(VOLUNTEER_BUFFER_BYTES);
         let join_bytes = snapshot_bytes.saturating_add(frozen_file_bytes(&plan.dims));
         Ok(Self {
             trainer: RankMemory::predict(&job, &RankPosition::single_rank(&plan.dims)),
-            node_bytes: node.memory_bytes,
+            node_bytes: (VOLUNTEER_BASE_BYTES + buffer_bytes)
+                .saturating_add(stored.ledger_bytes.saturating_mul(3)),
             disk_bytes: node.disk_bytes.saturating_add(join_bytes),
             join_bytes,
             step_bytes,

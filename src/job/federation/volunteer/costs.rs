@@ -15,7 +15,7 @@ use neuroshard_protocol::{CodeKind, MAX_MEMBERS, MAX_ROUND_STEPS};
 use neuroshard_train::parallel::{Mesh, available_bytes, total_bytes};
 use neuroshard_train::train::{self, Plan, StopReasons, Trainer};
 
-use super::{Limits, VolunteerConfig, VolunteerDir};
+use super::{VolunteerConfig, VolunteerDir, VolunteerLimits};
 use crate::job::{Error, check_gpu_heads, open_device};
 
 /// What the genesis file and the host's offer mean for a volunteer.
@@ -111,7 +111,11 @@ impl Costs {
     }
 
     /// Trains a few steps twice, to check that the device is deterministic and fast enough.
-    pub(super) fn try_steps(&self, limits: &Limits, device: &Device) -> Result<Checks, Error> {
+    pub(super) fn try_steps(
+        &self,
+        limits: &VolunteerLimits,
+        device: &Device,
+    ) -> Result<Checks, Error> {
         let kernels = &device.0;
         let name = kernels.describe();
         let head_dim = self.plan.dims.head_dim;
@@ -160,7 +164,7 @@ impl Costs {
         Ok((trainer.gradient_digest(), fastest))
     }
 
-    fn judge_speed(&self, step_s: f64, limits: &Limits) -> Readiness {
+    fn judge_speed(&self, step_s: f64, limits: &VolunteerLimits) -> Readiness {
         let compute_s = step_s * self.offer.inner_steps as f64;
         // It cannot send its update before it has the step and has computed.
         let transfer_s = limits
@@ -220,7 +224,7 @@ impl Checks {
 }
 
 impl Device {
-    pub fn open(limits: &Limits) -> Result<Self, Error> {
+    pub fn open(limits: &VolunteerLimits) -> Result<Self, Error> {
         let threads = limits.threads.map_or(0, usize::from);
         Ok(Self(open_device(&backend::Config { threads, ..Default::default() })?))
     }

@@ -19,13 +19,14 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::{KeyError, SigningKey};
 use neuroshard_base::files::{self, DirLock};
+use neuroshard_diloco::history::OuterSource;
 use neuroshard_node::node::{self, JoinAddress, KEY_FILE, SPOOL};
 use neuroshard_protocol::Amount;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use walkdir::WalkDir;
 
-use super::limits::Limits;
+use super::limits::VolunteerLimits;
 use crate::job::Error;
 use crate::job::federation::agreed::node_history;
 use crate::job::federation::error::FederationError;
@@ -104,9 +105,8 @@ impl VolunteerDir {
         if self.cached().all(|path| path == database || !path.exists()) {
             return Ok(true);
         }
-        let key = self.node.signing_key()?.public_key();
-        let status = self.node.status().ok().filter(|status| status.member == key);
-        Ok(status.is_some_and(|status| status.own().is_some_and(|own| own.is_volunteer)))
+        // Only a volunteer's node follows the outer steps.
+        Ok(matches!(node_history(self.path()).source(), Ok(OuterSource::Steps)))
     }
 
     fn prepare_key(&self) -> Result<(), Error> {
@@ -147,12 +147,16 @@ impl VolunteerDir {
     }
 
     /// The address and the limits with which it last ran.
-    pub fn settings(&self) -> Option<(JoinAddress, Limits)> {
-        let (address, limits): (String, Limits) = read_json(&self.own_file(SETTINGS))?;
+    pub fn settings(&self) -> Option<(JoinAddress, VolunteerLimits)> {
+        let (address, limits): (String, VolunteerLimits) = read_json(&self.own_file(SETTINGS))?;
         Some((address.parse().ok()?, limits))
     }
 
-    pub fn save_settings(&self, address: &JoinAddress, limits: &Limits) -> Result<(), Error> {
+    pub fn save_settings(
+        &self,
+        address: &JoinAddress,
+        limits: &VolunteerLimits,
+    ) -> Result<(), Error> {
         let text = serde_json::to_vec(&(address.to_string(), limits)).unwrap_or_default();
         Ok(files::replace(&self.own_file(SETTINGS), &text)?)
     }
@@ -238,8 +242,10 @@ impl VolunteerDir {
         Ok(has_model.then_some(previous))
     }
 
-    /// Deletes the node's charts, which grow with every round, once they are large.
-    pub(super) fn trim_logs(&self) {
+    /// Deletes a request to leave that its last node has not served, and the node's charts, which
+    /// grow with every round, once they are large.
+    pub(super) fn tidy(&self) {
+        _ = remove(&self.path().join(REQUESTS));
         let path = self.path().join(METRICS);
         if path.metadata().is_ok_and(|file| file.len() > MAX_LOG_BYTES) {
             _ = fs::remove_file(path);
@@ -287,8 +293,8 @@ fn remove(path: &Path) -> Result<(), Error> {
     }
 }
 
-/// Undoes a restore from read-only media, down to `depth`. Nested files stay as they are: they are
-/// replaced, and never changed. If this fails, so does the next write, with a better message.
+/// Undoes a restore from read-only media, down to `depth`. Nested files stay as they are, because
+/// most are only replaced. If this fails, so does the next write, with a better message.
 fn make_writable(path: &Path, depth: usize) {
     let Ok(found) = path.symlink_metadata() else { return };
     let needed = if found.is_dir() { 0o700 } else { 0o600 };
@@ -317,13 +323,14 @@ const CACHE: [&str; 16] = [
     "network.toml",
     "proofs",
     "redeemed",
-    "requests",
+    REQUESTS,
     SPOOL,
     "status.json",
     "trainer",
     "trusted",
 ];
 const METRICS: &str = "metrics.jsonl";
+const REQUESTS: &str = "requests";
 const PREVIOUS_RUN: &str = "previous-run";
 /// The subdirectory that marks a volunteer's directory, and its files.
 const OWN: &str = "volunteer";

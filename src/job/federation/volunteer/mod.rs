@@ -23,7 +23,7 @@ pub use account::HostedAccount;
 use applying::Run;
 pub use costs::Costs;
 pub use directory::VolunteerDir;
-pub use limits::{Condition, Limits};
+pub use limits::{Condition, VolunteerLimits};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files::{self, DirLock};
 use neuroshard_diloco::member::MemberAttack;
@@ -42,7 +42,7 @@ use crate::job::federation::node::NodeNetwork;
 pub struct VolunteerConfig {
     pub dir: VolunteerDir,
     pub address: JoinAddress,
-    pub limits: Limits,
+    pub limits: VolunteerLimits,
     pub attack: Option<MemberAttack>,
 }
 

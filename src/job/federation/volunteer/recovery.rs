@@ -85,7 +85,9 @@ fn remedy(error: &Error) -> Remedy {
             | FederationError::Revoked,
         ) => Remedy::GiveUp,
         Error::Federation(FederationError::UnusableRun(_)) => Remedy::WaitForOwner,
-        Error::Federation(FederationError::Outgrown(..)) => Remedy::WaitForMachine,
+        Error::Federation(FederationError::Outgrown(..) | FederationError::MemoryLimit) => {
+            Remedy::WaitForMachine
+        }
         _ => Remedy::ClearCache,
     }
 }

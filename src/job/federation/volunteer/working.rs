@@ -12,6 +12,7 @@ use neuroshard_kernels::backend::malloc;
 use neuroshard_node::node::{self, NodePhase, NodeStatus, Severity};
 use neuroshard_train::parallel::available_bytes;
 use neuroshard_train::train::StopSignal;
+use tracing::subscriber::{NoSubscriber, with_default};
 
 use super::applying::Run;
 use super::costs::usable_disk_bytes;
@@ -42,7 +43,7 @@ impl Volunteer<'_> {
     /// Works for as long as it has its place and may use it. Then it gives the place up, also after
     /// a failure, and frees its memory.
     pub(super) fn work(&mut self, run: &Run) -> Result<(), Error> {
-        self.config.dir.trim_logs();
+        self.config.dir.tidy();
         self.presence.show_waiting("seated; connecting to the validators");
         let dashboard = self.presence.close_page().map_or(Dashboard::Disabled, Dashboard::At);
         let network = NodeNetwork { dashboard: Some(dashboard), ..self.network() };
@@ -118,6 +119,9 @@ impl Volunteer<'_> {
                 return Err(FederationError::DiskLimit(format_si(used as f64, "B")).into());
             }
         }
+        if self.config.limits.memory_bytes.is_some_and(|limit| own_memory_bytes() > Some(limit)) {
+            return Err(FederationError::MemoryLimit.into());
+        }
         if available_bytes().is_some_and(|free| free < run.costs.forecast.host_bytes() / 10) {
             return Ok(Some("other programs need the memory"));
         }
@@ -188,11 +192,19 @@ impl Volunteer<'_> {
         let (done, is_done) = mpsc::channel();
         thread::spawn(move || {
             // If this fails, the host dismisses the absent volunteer.
-            _ = dir.draft_leave().and_then(Ballot::cast);
+            // The warnings about a slow chain are meant for an operator who waits for a command.
+            _ = with_default(NoSubscriber::new(), || dir.draft_leave().and_then(Ballot::cast));
             _ = done.send(());
         });
         _ = is_done.recv_timeout(LEAVE_TIMEOUT);
     }
+}
+
+/// The memory that this process has touched, where the system tells.
+fn own_memory_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let kib: u64 = status.split_once("RssAnon:")?.1.split_whitespace().next()?.parse().ok()?;
+    kib.checked_mul(1024)
 }
 
 fn train(config: &VolunteerConfig, run: &Run, stop: &StopSignal) -> Result<MemberEnding, Error> {
@@ -211,8 +223,8 @@ fn train(config: &VolunteerConfig, run: &Run, stop: &StopSignal) -> Result<Membe
 }
 
 const LOST_PLACE: &str = "this volunteer no longer has a place, and applies again";
-const PAUSED_RUN: &str = "seated, but the run is paused until its members train again, which can \
-    take days if their jobs are queued";
+const PAUSED_RUN: &str = "seated; the run is paused while its members audit, or until their \
+    trainers run again";
 /// Long enough for a restart of the host's node.
 const HOST_TIMEOUT: Duration = Duration::from_secs(30);
 const DISK_PERIOD: Duration = Duration::from_secs(2);

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 /// What a volunteer may use. `None` means what is free at the time.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Limits {
+pub struct VolunteerLimits {
     /// Cores. The caller has the operating system enforce this and the memory.
     pub threads: Option<u16>,
     pub memory_bytes: Option<u64>,
@@ -49,7 +49,7 @@ pub enum Condition {
 #[error("expected idle, plugged-in, or two different times of day such as 22-7 or 8:30-17")]
 pub struct ConditionError;
 
-/// Applies [`Limits`] to the machine as it is now.
+/// Applies [`VolunteerLimits`] to the machine as it is now.
 pub(super) struct Limiter {
     when: Vec<Condition>,
     monthly_bytes: Option<u64>,
@@ -70,7 +70,7 @@ struct Readings {
 
 impl Limiter {
     /// Continues the count of traffic in `volume_file`.
-    pub fn new(limits: &Limits, volume_file: &Path) -> Self {
+    pub fn new(limits: &VolunteerLimits, volume_file: &Path) -> Self {
         Self {
             when: limits.when.clone(),
             monthly_bytes: limits.monthly_bytes,
