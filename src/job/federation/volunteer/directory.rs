@@ -243,9 +243,10 @@ impl VolunteerDir {
     }
 
     /// Deletes a request to leave that its last node has not served, and the node's charts, which
-    /// grow with every round, once they are large.
+    /// would grow for ever.
     pub(super) fn tidy(&self) {
         _ = remove(&self.path().join(REQUESTS));
+        self.event_files().for_each(|path| _ = remove(&path));
         let path = self.path().join(METRICS);
         if path.metadata().is_ok_and(|file| file.len() > MAX_LOG_BYTES) {
             _ = fs::remove_file(path);
@@ -264,7 +265,13 @@ impl VolunteerDir {
     }
 
     fn cached(&self) -> impl Iterator<Item = PathBuf> {
-        CACHE.iter().map(|name| self.path().join(name))
+        CACHE.iter().map(|name| self.path().join(name)).chain(self.event_files())
+    }
+
+    /// Every start of a node begins another file for TensorBoard.
+    fn event_files(&self) -> impl Iterator<Item = PathBuf> {
+        let names = files::list_names(self.path()).unwrap_or_default().into_iter();
+        names.filter(|name| name.starts_with(EVENTS_PREFIX)).map(|name| self.path().join(name))
     }
 
     fn own_file(&self, name: &str) -> PathBuf {
@@ -311,13 +318,14 @@ fn make_writable(path: &Path, depth: usize) {
 
 /// All that a volunteer's node and trainer create. The genesis file comes first: the rest is not
 /// used without it, so a deletion that a power cut interrupts begins again.
-const CACHE: [&str; 16] = [
+const CACHE: [&str; 17] = [
     GENESIS_FILE,
     "blobs",
     "blobs.json",
     "chain.redb",
     "contacts",
     "handover",
+    "invitations",
     "members.json",
     METRICS,
     "network.toml",
@@ -330,6 +338,7 @@ const CACHE: [&str; 16] = [
     "trusted",
 ];
 const METRICS: &str = "metrics.jsonl";
+const EVENTS_PREFIX: &str = "events.out.tfevents.";
 const REQUESTS: &str = "requests";
 const PREVIOUS_RUN: &str = "previous-run";
 /// The subdirectory that marks a volunteer's directory, and its files.

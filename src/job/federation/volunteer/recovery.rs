@@ -113,6 +113,7 @@ fn explain(error: &Error) -> String {
             JoinError::Unreachable { source, .. } => {
                 format!("the host does not answer, or this machine is offline ({source})")
             }
+            JoinError::NoLedger => "seated, but the host has not sent the ledger yet".into(),
             JoinError::Node(_) => first_clause(&text),
             _ => text,
         },

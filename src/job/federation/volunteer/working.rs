@@ -8,6 +8,7 @@ use neuroshard_base::plot::format_si;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::BundleState;
 use neuroshard_diloco::member::MemberEnding;
+use neuroshard_diloco::spool::Spool;
 use neuroshard_kernels::backend::malloc;
 use neuroshard_node::node::{self, NodePhase, NodeStatus, Severity};
 use neuroshard_train::parallel::available_bytes;
@@ -31,6 +32,8 @@ struct SeatWatch {
     /// When the node last had a connection to the host.
     heard_at: Instant,
     disk_checked_at: Instant,
+    /// When the run last had enough trainers.
+    active_at: Instant,
     /// The model at the start, as the node's status describes it.
     model: Option<String>,
     /// The count of its updates at the start.
@@ -44,6 +47,8 @@ impl Volunteer<'_> {
     /// a failure, and frees its memory.
     pub(super) fn work(&mut self, run: &Run) -> Result<(), Error> {
         self.config.dir.tidy();
+        // After its cache was cleared, the node would report these directories as purged.
+        Spool::open(&self.config.dir.path().join(node::SPOOL))?;
         self.presence.show_waiting("seated; connecting to the validators");
         let dashboard = self.presence.close_page().map_or(Dashboard::Disabled, Dashboard::At);
         let network = NodeNetwork { dashboard: Some(dashboard), ..self.network() };
@@ -88,6 +93,7 @@ impl Volunteer<'_> {
         let mut watch = SeatWatch {
             heard_at: now,
             disk_checked_at: now,
+            active_at: now,
             model: None,
             counted: None,
             snapshot_bytes: 0,
@@ -166,6 +172,9 @@ impl Volunteer<'_> {
         }
         let state = status.state(&self.config.dir.node().start_commands(), status.time);
         let training = Activity::Training { round: status.round, counted, balance };
+        if !status.lacks_trainers() {
+            watch.active_at = Instant::now();
+        }
         if bytes < total_bytes {
             self.presence.show_download(bytes, total_bytes);
         } else if let Some(warning) = status.wasted_work() {
@@ -174,9 +183,9 @@ impl Volunteer<'_> {
             self.presence.show_waiting("seated; connecting to the validators");
         } else if status.phase == NodePhase::Auditing {
             self.presence.show_waiting("the last round has closed; saving the final weights");
-        } else if status.lacks_trainers() {
+        } else if watch.active_at.elapsed() >= BRIEF_PAUSE {
             self.presence.show_waiting(PAUSED_RUN);
-        } else if state.severity > Severity::Good {
+        } else if state.severity > Severity::Good && !status.lacks_trainers() {
             self.presence.show_waiting(format!("{}; {training}", state.value));
         } else {
             self.presence.show(&training);
@@ -227,5 +236,7 @@ const PAUSED_RUN: &str = "seated; the run is paused while its members audit, or 
     trainers run again";
 /// Long enough for a restart of the host's node.
 const HOST_TIMEOUT: Duration = Duration::from_secs(30);
+/// A shorter pause of the run is not worth a message.
+const BRIEF_PAUSE: Duration = Duration::from_secs(5);
 const DISK_PERIOD: Duration = Duration::from_secs(2);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
