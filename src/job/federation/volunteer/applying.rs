@@ -172,7 +172,7 @@ impl Volunteer<'_> {
     fn show_reply(&mut self, reply: &HostReply) {
         self.presence.set_balance(reply.balance);
         let mut text = match reply.progress {
-            LineProgress::Outside if reply.pause.is_none() => "applying for a place".to_owned(),
+            LineProgress::Outside => "applying for a place".to_owned(),
             LineProgress::Finished => FINISHED.to_owned(),
             _ => reply.to_string(),
         };

@@ -1,5 +1,6 @@
 //! Runs a seated volunteer's node and trainer, watches the machine, and gives up the place.
 
+use std::fmt::Display;
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -101,15 +102,25 @@ impl Volunteer<'_> {
         while self.presence.wait(POLL_PERIOD) && is_running() {
             // A clock that jumps would make a running node look dead.
             let status = self.config.dir.node().status().ok().filter(|it| it.is_alive(it.time));
-            if let Some(why) = self.reason_to_leave(run, status.as_ref(), &mut watch)? {
-                self.presence.notify(&format!("giving up the place: {why}"));
-                break;
+            // On a full disk, the node and the trainer can take minutes to stop.
+            let reason = self.reason_to_leave(run, status.as_ref(), &mut watch);
+            let reason = reason.inspect_err(|error| self.show_leaving(error))?;
+            if let Some(why) = reason {
+                self.show_leaving(why);
+                return Ok(());
             }
             if let Some(status) = status {
                 self.show_status(&status, &run.genesis, &mut watch);
             }
         }
+        if is_running() {
+            self.show_leaving("this volunteer is paused or stopped");
+        }
         Ok(())
+    }
+
+    fn show_leaving(&mut self, why: impl Display) {
+        self.presence.show_waiting(format!("giving up the place: {why}"));
     }
 
     fn reason_to_leave(
