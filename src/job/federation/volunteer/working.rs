@@ -1,5 +1,6 @@
 //! Runs a seated volunteer's node and trainer, watches the machine, and gives up the place.
 
+use std::fmt::Display;
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -8,10 +9,12 @@ use neuroshard_base::plot::format_si;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::BundleState;
 use neuroshard_diloco::member::MemberEnding;
+use neuroshard_diloco::spool::Spool;
 use neuroshard_kernels::backend::malloc;
 use neuroshard_node::node::{self, NodePhase, NodeStatus, Severity};
 use neuroshard_train::parallel::available_bytes;
 use neuroshard_train::train::StopSignal;
+use tracing::subscriber::{NoSubscriber, with_default};
 
 use super::applying::Run;
 use super::costs::usable_disk_bytes;
@@ -30,6 +33,8 @@ struct SeatWatch {
     /// When the node last had a connection to the host.
     heard_at: Instant,
     disk_checked_at: Instant,
+    /// When the run last had enough trainers.
+    active_at: Instant,
     /// The model at the start, as the node's status describes it.
     model: Option<String>,
     /// The count of its updates at the start.
@@ -42,7 +47,9 @@ impl Volunteer<'_> {
     /// Works for as long as it has its place and may use it. Then it gives the place up, also after
     /// a failure, and frees its memory.
     pub(super) fn work(&mut self, run: &Run) -> Result<(), Error> {
-        self.config.dir.trim_logs();
+        self.config.dir.tidy();
+        // After its cache was cleared, the node would report these directories as purged.
+        Spool::open(&self.config.dir.path().join(node::SPOOL))?;
         self.presence.show_waiting("seated; connecting to the validators");
         let dashboard = self.presence.close_page().map_or(Dashboard::Disabled, Dashboard::At);
         let network = NodeNetwork { dashboard: Some(dashboard), ..self.network() };
@@ -87,6 +94,7 @@ impl Volunteer<'_> {
         let mut watch = SeatWatch {
             heard_at: now,
             disk_checked_at: now,
+            active_at: now,
             model: None,
             counted: None,
             snapshot_bytes: 0,
@@ -94,15 +102,25 @@ impl Volunteer<'_> {
         while self.presence.wait(POLL_PERIOD) && is_running() {
             // A clock that jumps would make a running node look dead.
             let status = self.config.dir.node().status().ok().filter(|it| it.is_alive(it.time));
-            if let Some(why) = self.reason_to_leave(run, status.as_ref(), &mut watch)? {
-                self.presence.notify(&format!("giving up the place: {why}"));
-                break;
+            // On a full disk, the node and the trainer can take minutes to stop.
+            let reason = self.reason_to_leave(run, status.as_ref(), &mut watch);
+            let reason = reason.inspect_err(|error| self.show_leaving(error))?;
+            if let Some(why) = reason {
+                self.show_leaving(why);
+                return Ok(());
             }
             if let Some(status) = status {
                 self.show_status(&status, &run.genesis, &mut watch);
             }
         }
+        if is_running() {
+            self.show_leaving("this volunteer is paused or stopped");
+        }
         Ok(())
+    }
+
+    fn show_leaving(&mut self, why: impl Display) {
+        self.presence.show_waiting(format!("giving up the place: {why}"));
     }
 
     fn reason_to_leave(
@@ -117,6 +135,9 @@ impl Volunteer<'_> {
             if used > usable_disk_bytes(self.config) {
                 return Err(FederationError::DiskLimit(format_si(used as f64, "B")).into());
             }
+        }
+        if self.config.limits.memory_bytes.is_some_and(|limit| own_memory_bytes() > Some(limit)) {
+            return Err(FederationError::MemoryLimit.into());
         }
         if available_bytes().is_some_and(|free| free < run.costs.forecast.host_bytes() / 10) {
             return Ok(Some("other programs need the memory"));
@@ -162,6 +183,9 @@ impl Volunteer<'_> {
         }
         let state = status.state(&self.config.dir.node().start_commands(), status.time);
         let training = Activity::Training { round: status.round, counted, balance };
+        if !status.lacks_trainers() {
+            watch.active_at = Instant::now();
+        }
         if bytes < total_bytes {
             self.presence.show_download(bytes, total_bytes);
         } else if let Some(warning) = status.wasted_work() {
@@ -170,9 +194,9 @@ impl Volunteer<'_> {
             self.presence.show_waiting("seated; connecting to the validators");
         } else if status.phase == NodePhase::Auditing {
             self.presence.show_waiting("the last round has closed; saving the final weights");
-        } else if status.lacks_trainers() {
+        } else if watch.active_at.elapsed() >= BRIEF_PAUSE {
             self.presence.show_waiting(PAUSED_RUN);
-        } else if state.severity > Severity::Good {
+        } else if state.severity > Severity::Good && !status.lacks_trainers() {
             self.presence.show_waiting(format!("{}; {training}", state.value));
         } else {
             self.presence.show(&training);
@@ -188,11 +212,19 @@ impl Volunteer<'_> {
         let (done, is_done) = mpsc::channel();
         thread::spawn(move || {
             // If this fails, the host dismisses the absent volunteer.
-            _ = dir.draft_leave().and_then(Ballot::cast);
+            // The warnings about a slow chain are meant for an operator who waits for a command.
+            _ = with_default(NoSubscriber::new(), || dir.draft_leave().and_then(Ballot::cast));
             _ = done.send(());
         });
         _ = is_done.recv_timeout(LEAVE_TIMEOUT);
     }
+}
+
+/// The memory that this process has touched, where the system tells.
+fn own_memory_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let kib: u64 = status.split_once("RssAnon:")?.1.split_whitespace().next()?.parse().ok()?;
+    kib.checked_mul(1024)
 }
 
 fn train(config: &VolunteerConfig, run: &Run, stop: &StopSignal) -> Result<MemberEnding, Error> {
@@ -211,9 +243,11 @@ fn train(config: &VolunteerConfig, run: &Run, stop: &StopSignal) -> Result<Membe
 }
 
 const LOST_PLACE: &str = "this volunteer no longer has a place, and applies again";
-const PAUSED_RUN: &str = "seated, but the run is paused until its members train again, which can \
-    take days if their jobs are queued";
+const PAUSED_RUN: &str = "seated; the run is paused while its members audit, or until their \
+    trainers run again";
 /// Long enough for a restart of the host's node.
 const HOST_TIMEOUT: Duration = Duration::from_secs(30);
+/// A shorter pause of the run is not worth a message.
+const BRIEF_PAUSE: Duration = Duration::from_secs(5);
 const DISK_PERIOD: Duration = Duration::from_secs(2);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
