@@ -5,11 +5,12 @@
 #   scripts/bench/volunteer_traffic.sh [FEW] [MANY] [ROUNDS]      the default is 3, 24 and 6
 #
 # Half of the other members, rounded up, are validators that train. The rest are volunteers of the same host. The model
-# has LAYERS layers (4) of 0.83 million parameters each. The kernel counts every UDP packet that reaches the volunteer,
-# with its headers, so the result includes blocks, contacts, acknowledgements and keep-alives.
+# has 3.4 million parameters, unless SETTINGS has other settings of the genesis file. The kernel counts every UDP packet
+# that reaches the volunteer, with its headers, so the result includes blocks, contacts, acknowledgements and
+# keep-alives.
 #
 # NEUROSHARD names the program; the default is the release build. With KEEP=1 the directories and logs stay in TMPDIR.
-# It needs nft, ip, python3 and a user namespace.
+# It needs nft, ip, ss, python3 and a user namespace.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 export NEUROSHARD=${NEUROSHARD:-$PWD/target/release/neuroshard}
@@ -45,9 +46,9 @@ await() {
 }
 
 arguments=()
-for setting in model.width=256 "model.layers=${LAYERS:-4}" model.heads=4 model.kv_heads=4 model.ffn=736 model.vocab=256 \
+for setting in model.width=256 model.layers=4 model.heads=4 model.kv_heads=4 model.ffn=736 model.vocab=256 \
   train.seq_len=8 train.batch_sequences=1 train.eval_sequences=1 train.steps=1000000 outer.inner_steps=2 \
-  federation.span_steps=64 federation.snapshot_rounds=32 federation.audit_percent=0; do
+  federation.span_steps=64 federation.snapshot_rounds=32 federation.audit_percent=0 ${SETTINGS:-}; do
   arguments+=(--set "$setting")
 done
 for n in $(seq "$invited"); do arguments+=(--member "m$n=$("$NEUROSHARD" key "m$n")@127.0.0.1:$((21000 + n))"); done
@@ -64,15 +65,20 @@ for n in $(seq 2 "$invited"); do
   [ "$id" = 0 ] || "$NEUROSHARD" federation vote "m$n" "$id" --yes >/dev/null 2>&1 || true
 done
 await m1 "s['amendments']"
-for n in $(seq "$volunteers"); do "$NEUROSHARD" join "$address" --dir "v$n" --threads 1 >"v$n.log" 2>&1 & done
+for n in $(seq "$volunteers"); do
+  "$NEUROSHARD" join "$address" --dir "v$n" --threads 1 >"v$n.log" 2>&1 &
+  measured=${measured:-$!}
+done
 for n in $(seq "$invited"); do
   "$NEUROSHARD" federation start "m$n" --only trainer --set device.threads=1 >"m$n.trainer.log" 2>&1 &
 done
 
 # The measurement begins once all are seated, and the volunteer has caught up.
 await v1 "len(s['members']) == $others + 1 and s['next_round'] == s['round']"
+# It has one port for IPv4 and one for IPv6.
+ports=$(ss -Huanp | awk -v pid="pid=$measured," 'index($0, pid) { sub(/.*:/, "", $4); print $4 }' | sort -u | paste -sd,)
 nft "add table inet lab; add chain inet lab in { type filter hook input priority 0; };
-  add rule inet lab in udp dport $(status v1 "s['port']") counter"
+  add rule inet lab in udp dport { $ports } counter"
 # after_step ROUND: the bytes and the seconds so far, once the volunteer has the steps of all earlier rounds.
 after_step() {
   await v1 "s['next_round'] >= $1"
@@ -83,5 +89,6 @@ read -r last bytes_after ended < <(after_step $((first + rounds)))
 per_round=$(((bytes_after - bytes_before) / (last - first)))
 updates=$(status m1 "round(sum(len(r['counted']) + len(r['refused']) for r in s['rounds'] if $first <= r['round'] < $last) / ($last - $first), 1)")
 echo "beside $others members ($invited invited): $per_round bytes in each of $((last - first)) rounds," \
-  "which took $((ended - begun)) s in all and had $updates updates each" >&2
+  "which took $((ended - begun)) s in all and had $updates updates each;" \
+  "a step has $(stat -c %s v1/spool/history/steps/* | tail -1) bytes" >&2
 echo "$per_round"
