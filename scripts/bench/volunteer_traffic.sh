@@ -4,7 +4,7 @@
 #
 #   scripts/bench/volunteer_traffic.sh [FEW] [MANY] [ROUNDS]      the default is 3, 24 and 6
 #
-# Half of the other members, rounded up, are validators that train. The rest are volunteers of the same host. The model
+# A sixth of the other members, but at least two, are validators that train. The rest are volunteers of one host. The model
 # has 3.4 million parameters, unless SETTINGS has other settings of the genesis file. The kernel counts every UDP packet
 # that reaches the volunteer, with its headers, so the result includes blocks, contacts, acknowledgements and
 # keep-alives.
@@ -27,7 +27,7 @@ if [ "${1:-}" != --measure ]; then
 fi
 
 others=$2 rounds=$3
-invited=$(((others + 1) / 2))
+invited=$((others / 6 > 2 ? others / 6 : 2))
 volunteers=$((others - invited + 1))
 work=$(mktemp -d)
 trap 'kill -KILL $(jobs -p) 2>/dev/null; wait 2>/dev/null; [ -n "${KEEP:-}" ] || rm -rf "$work"' EXIT

@@ -4,7 +4,7 @@
 use neuroshard_protocol::{ByzantineFraction, LedgerEvent, Offence, Seat};
 
 use super::adversary::{Cheat, Move, Serving, SpanChoice, Strategy};
-use super::scenario::{BatchQueue, DAY, HOUR, MINUTE, MemberSetup, Millis, Scenario};
+use super::scenario::{BatchQueue, DAY, HOUR, MINUTE, MemberSetup, Millis, SECOND, Scenario};
 use super::tactics::Tactic;
 use super::volunteers::{Applicant, Conduct};
 use super::world::World;
@@ -318,4 +318,30 @@ fn a_slow_volunteer_counts_late_in_every_other_round_and_keeps_its_place() {
     let world = World::run(scenario);
     assert_eq!((world.counted(4), world.coverage["honest late updates"]), (10, 10));
     assert!(!world.is_removed(4));
+}
+
+#[test]
+fn a_volunteers_messages_hardly_add_to_its_steps_beside_many_members() {
+    const ROUNDS: usize = 10;
+    // Of a model with 3.4 million parameters.
+    const STEP_BYTES: usize = 1_780_000;
+    let [few, many] = [(2, 2), (12, 13)].map(|(invited, places)| {
+        let mut scenario = Scenario { compute_time: 20 * SECOND, ..Scenario::fast(invited, 0) };
+        scenario.members[0].grant.places = places;
+        scenario.applicants = vec![Applicant::public(Conduct::Honest); places.into()];
+        scenario.rules.max_members = 32;
+        scenario.rules.has_explicit_fraction = true;
+        let charter = &mut scenario.rules.first_charter;
+        charter.byzantine_fraction = ByzantineFraction::THIRD;
+        charter.audit_percent = 0;
+        charter.total_batches = charter.inner_steps * (invited * (ROUNDS + 1)) as u64;
+        let world = World::run(scenario);
+        let counted = world.counted(invited);
+        let bytes = world.chain.received_bytes[&invited] / (world.truth.closed.len() - 1);
+        let of_validator = world.chain.received_bytes[&1] / world.truth.closed.len();
+        println!("{invited} invited: {bytes} bytes per round; {of_validator} for a validator");
+        assert!(counted > 0 && 2 * bytes < of_validator);
+        STEP_BYTES + bytes
+    });
+    assert!(10 * many < 11 * few, "{few} and {many} bytes");
 }

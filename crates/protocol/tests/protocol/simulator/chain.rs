@@ -54,6 +54,8 @@ pub struct Chain {
     /// How many messages were sent in all, and the first of them in a detailed run.
     pub messages: u64,
     pub recorded: Vec<Rc<[u8]>>,
+    /// The size of the messages that were sent to each node.
+    pub received_bytes: BTreeMap<usize, usize>,
     /// How many planned crashes have happened.
     pub crashes: u64,
     is_detailed: bool,
@@ -114,6 +116,7 @@ impl Chain {
             forwarded: 0,
             messages: 0,
             recorded: Vec::new(),
+            received_bytes: BTreeMap::new(),
             crashes: 0,
             is_detailed: scenario.is_detailed,
             conditions: None,
@@ -611,6 +614,7 @@ impl Chain {
             return;
         }
         self.messages += 1;
+        *self.received_bytes.entry(to).or_default() += message.len();
         if self.is_detailed && self.recorded.len() < RECORDED_MESSAGES {
             self.recorded.push(message.clone());
         }
