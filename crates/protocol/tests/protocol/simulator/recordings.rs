@@ -16,12 +16,12 @@ use super::world::{World, kind};
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/chains");
 /// Short runs that together cover [`EXPECTED`].
-const SEEDS: [u64; 9] = [6, 33, 37, 44, 59, 62, 147, 627, 737];
+const SEEDS: [u64; 7] = [6, 37, 59, 76, 79, 117, 242];
 /// Every event, with every offence and every reason for pay.
 const EXPECTED: &str = "ReceiptAdded RoundClosed Finished OuterStateDiffers SpanDrawn SpanAttested \
     SpanChallenged DisputeMoved ProofPublished FraudProved ProofRejected DrawExpired SpanSettled \
     Backed Amended MemberJoined KeyReplaced Reinstated MemberRemoved MemberLeft ModelGrown \
-    RolledBack Released FalseTraining FalseUpdate DoubleVote FalseChallenge Conceded TimedOut \
+    RolledBack Released HostPaid FalseTraining FalseUpdate DoubleVote FalseChallenge Conceded TimedOut \
     Training Uptime Dataset Audit Reward";
 /// Each ledger also examines the transactions of this many blocks before and after it.
 const NEIGHBORS: usize = 8;
