@@ -29,7 +29,7 @@ pub use cluster::{Cluster, ClusterSetup};
 pub use config::Config;
 pub use error::Error;
 pub use inner::{InnerTrainer, RankPlace};
-pub use outer::{OuterRates, OuterState};
+pub use outer::{OuterRates, OuterSource, OuterState};
 pub use partition::{SlabPartition, weights_layout};
 pub(crate) use settings::lr_sum;
 pub use settings::{Settings, scheduled_lr};

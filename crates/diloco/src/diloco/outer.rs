@@ -21,6 +21,15 @@ pub struct OuterState {
     pub momentum: Vec<f32>,
 }
 
+/// What an outer state is computed from. Both give the same weights.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OuterSource {
+    /// The updates of all members, which are aggregated. This is an invited member's way.
+    Updates,
+    /// The coded outer steps, which need no momentum. This is a volunteer's way.
+    Steps,
+}
+
 /// The rates of one outer step, from [`Settings::rates`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct OuterRates {

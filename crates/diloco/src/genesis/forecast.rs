@@ -3,12 +3,13 @@
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_protocol::{MAX_SPAN_ROUNDS, StorageBounds};
+use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::{HostState, JobShape, RankMemory, RankPosition};
 use serde::Serialize;
 
 use super::Genesis;
 use crate::codec::{self, BLOCK};
-use crate::history::{OuterSource, frozen_file_bytes};
+use crate::diloco::OuterSource;
 
 /// The latency of a round's blocks, measured with four members on one machine (protocol 1).
 const BLOCKS_S: f64 = 0.7;
@@ -207,6 +208,12 @@ impl NodeFootprint {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         (128 / members.max(1)).clamp(1, cores.min(16))
     }
+}
+
+/// About the size of the base model that every node of a LoRA federation keeps, in bytes.
+/// 0 without LoRA.
+pub fn frozen_file_bytes(dims: &Dims) -> u64 {
+    dims.lora.map_or(0, |_| dims.parameters().saturating_mul(4))
 }
 
 /// The size in bytes of `elements` elements, without framing, if a block takes `block_bytes`.

@@ -13,7 +13,7 @@ mod validate;
 use std::collections::BTreeMap;
 
 pub use fit_rounds::{MIN_ROUNDS, fit_rounds};
-pub use forecast::{NodeFootprint, TrafficForecast, VolunteerForecast};
+pub use forecast::{NodeFootprint, TrafficForecast, VolunteerForecast, frozen_file_bytes};
 pub use members::GenesisMember;
 use neuroshard_base::crypto::{Domain, Hash, PeerId};
 use neuroshard_base::validation::ValidationErrors;

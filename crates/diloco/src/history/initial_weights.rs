@@ -23,11 +23,6 @@ use super::{Bundle, Error, History, OuterSetup};
 /// The name of the file in its bundle.
 pub const WEIGHTS_FILE: &str = "weights.f32";
 
-/// About the size of the file that every node of a LoRA federation keeps; 0 without LoRA.
-pub fn frozen_file_bytes(dims: &Dims) -> u64 {
-    dims.lora.map_or(0, |_| dims.parameters().saturating_mul(4))
-}
-
 /// Writes the file, one tensor at a time. `fill` supplies the tensor with a name.
 pub fn write_initial_weights<E: From<files::Error>>(
     path: &Path,

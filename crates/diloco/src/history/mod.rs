@@ -30,14 +30,15 @@ mod step_file;
 pub use bundle::{Bundle, BundleFile, BundleState};
 pub use directory::History;
 pub use error::Error;
-pub use initial_weights::{
-    InitialOpening, InitialWeights, WEIGHTS_FILE, frozen_file_bytes, write_initial_weights,
-};
+pub use initial_weights::{InitialOpening, InitialWeights, WEIGHTS_FILE, write_initial_weights};
 pub use opening::{OuterOpening, OuterReader};
 pub use outer_model::OuterModel;
 pub(crate) use outer_model::SlabHashes;
 pub use replay::{ReplayInputs, RoundFiles, StepInputs, StreamedStates};
-pub use round::{OuterSource, OuterStep, verify_blob};
+pub use round::{OuterStep, verify_blob};
 pub use sequence_opening::SequenceOpening;
 pub use setup::OuterSetup;
 pub use snapshot::SnapshotWriter;
+
+pub use crate::diloco::OuterSource;
+pub use crate::genesis::frozen_file_bytes;

@@ -192,7 +192,8 @@ impl Replay {
             return Ok(self);
         }
         let setup = self.setup.clone();
-        let (source, size, next) = (self.source, self.size, self.next());
+        let Self { source, size, .. } = self;
+        let next = self.next();
         let step = closed.plan.first_step.saturating_add(closed.plan.steps);
         let from = *setup.format.dims(size);
         let to = *setup.format.dims(size + 1);

@@ -13,22 +13,13 @@ use super::{Error, OuterSetup};
 use crate::aggregate::{self, AggregationStats, Input, RoundLimits, Rule, UpdateStats};
 use crate::codec;
 use crate::codec::{Slab, UpdateFile};
-use crate::diloco::{OuterRates, OuterState, RankPlace};
+use crate::diloco::{OuterRates, OuterSource, OuterState, RankPlace};
 
 /// Finds the file of an update.
 pub(super) type Locate<'a> = &'a (dyn Fn(BlobRef) -> PathBuf + Sync);
 
 /// Finds the file with the coded step of a round.
 pub(super) type LocateStep<'a> = &'a (dyn Fn(u64) -> PathBuf + Sync);
-
-/// What an outer state is computed from. Both give the same weights.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OuterSource {
-    /// The updates of all members, which are aggregated. This is an invited member's way.
-    Updates,
-    /// The coded outer steps, which need no momentum. This is a volunteer's way.
-    Steps,
-}
 
 /// Finds the files of rounds.
 #[derive(Clone, Copy)]

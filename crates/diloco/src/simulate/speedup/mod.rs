@@ -42,7 +42,8 @@ pub struct SpeedupReport {
     pub tuned_lr_factor: f64,
     /// What audits add to the federation's compute, as a fraction of it.
     pub audit_overhead: f64,
-    /// Net of audits. `None` if the loss is far outside the range of the runs alone, or if those overfit.
+    /// Net of audits. `None` if the loss is far outside the range of the runs alone, or if those
+    /// overfit.
     pub speedup: Option<Speedup>,
     pub synchronous_speedup: Option<Speedup>,
 }

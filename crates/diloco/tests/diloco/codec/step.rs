@@ -76,7 +76,9 @@ fn malformed_codes_are_rejected() {
 
 proptest! {
     #[test]
-    fn any_bits_have_a_valid_code_with_normal_values(bits in prop::collection::vec(any::<u32>(), 0..200)) {
+    fn any_bits_have_a_valid_code_with_normal_values(
+        bits in prop::collection::vec(any::<u32>(), 0..200)
+    ) {
         let values = Vec::from_iter(bits.into_iter().map(f32::from_bits));
         prop_assert!(round_trip(&values).iter().all(|x| x.is_normal() || *x == 0.0));
     }
