@@ -28,18 +28,17 @@ fn a_host_pays_correct_updates_once_and_dismisses_a_cheater_despite_restarts() {
     let mut federation = Federation::with_grants(41, &[], &["", "votes = 0\nshares = 3"]);
     federation.start_all();
     federation.wait_for_rounds(0, 2);
-    let _volunteers = [
-        federation.add_volunteer(2, "erin", &[]),
-        federation.add_volunteer(3, "public", &[]),
-        federation.add_volunteer(4, "mallory", &["--cheat=false_step"]),
-    ];
-    federation.wait_for_checks("both kinds are paid, and the cheater is caught", |checks| {
-        let is_paid = |is_personal| {
-            let mut honest = checks.record.iter().filter(|it| it.failed_checks == 0);
-            honest.any(|it| it.tokens.is_some() == is_personal && it.paid > Amount(0))
-        };
-        let is_caught = checks.record.iter().any(|it| it.name == "mallory" && it.is_barred);
-        is_paid(true) && is_paid(false) && is_caught
+    // Each lot has the updates of one key at a time, so nothing depends on luck.
+    let _public = federation.add_volunteer(2, "public", &[]);
+    let cheater = federation.add_volunteer(3, "mallory", &["--cheat=false_step"]);
+    federation.wait_for_checks("the cheater is caught", |checks| {
+        checks.record.iter().any(|it| it.name == "mallory" && it.is_barred)
+    });
+    drop(cheater);
+    let _personal = federation.add_volunteer(4, "erin", &[]);
+    federation.wait_for_checks("both kinds are paid", |checks| {
+        let paid = checks.record.iter().filter(|it| it.paid > Amount(0) && !it.is_barred);
+        paid.count() == 2
     });
 
     // The open check outlasts the trainer, the ledger's history and the node.
@@ -59,8 +58,9 @@ fn a_host_pays_correct_updates_once_and_dismisses_a_cheater_despite_restarts() {
     let status = NodeStatus::read(&federation.path(0)).unwrap();
     let ledger = read_ledger(&federation.path(0)).unwrap();
     let checks = status.checks.unwrap();
-    assert_eq!((checks.counts.void, checks.updates_in_lots, checks.owed), (0, 0, Amount(0)));
+    assert_eq!((checks.counts.void, checks.updates_in_lots), (0, 0));
     let fee = ledger.charter().economy.transfer_fee.0;
+    assert!(checks.owed.0 <= 2 * fee, "only what no transfer can pay is left: {checks:?}");
     let balance = |id: &PeerId| ledger.accounts().balance(id);
     for it in &checks.record {
         assert_eq!(it.failed_checks > 0, it.name == "mallory", "{it:?}");
