@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
 
-use neuroshard_node::node::{NodeStatus, read_ledger};
+use neuroshard_node::node::{NodePhase, NodeStatus, read_ledger};
 use neuroshard_protocol::Amount;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -201,7 +201,7 @@ fn a_volunteer_gets_the_final_model_and_follows_an_extension_and_a_new_run() {
     fs::rename(federation.path(0), &old).unwrap();
     fs::create_dir(federation.path(0)).unwrap();
     let genesis = fs::read_to_string(federation.genesis()).unwrap();
-    fs::write(federation.genesis(), genesis.replace("seed = 1", "seed = 2")).unwrap();
+    fs::write(federation.genesis(), genesis.replace("inner_steps = 2", "inner_steps = 1")).unwrap();
     federation.start_founder(0, &["--continue", old.to_str().unwrap()], &[]);
     federation.start_trainer(0);
     federation.wait_for_rounds(0, 1);
@@ -262,6 +262,13 @@ fn the_demand_for_memory_is_within_a_quarter_of_the_peak() {
     let (federation, address) = host(83, &Vec::from_iter(sets.iter().map(String::as_str)));
     let ada = Owner::new(&federation, "ada");
     let process = ada.join(&[&address, "--threads=1"]);
+    // On a busy machine, the download must not compete with the host's trainer.
+    ada.wait_for("fetching the ledger");
+    federation.trainers[0].as_ref().unwrap().signal(Signal::STOP);
+    ada.wait("it has a snapshot", || {
+        NodeStatus::read(&ada.dir()).is_some_and(|it| it.phase == NodePhase::Training)
+    });
+    federation.trainers[0].as_ref().unwrap().signal(Signal::CONT);
     ada.wait_for_update(0);
     ada.wait_for_update(0);
     let number_after = |text: &str, label| -> f64 {

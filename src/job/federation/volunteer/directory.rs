@@ -40,7 +40,7 @@ pub struct VolunteerDir {
 
 /// What a volunteer last reported. Times are Unix seconds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct VolunteerStatus {
+pub struct LastReport {
     /// What it does or waits for.
     pub activity: String,
     /// The error with which it has ended.
@@ -161,12 +161,12 @@ impl VolunteerDir {
         Ok(files::replace(&self.own_file(SETTINGS), &text)?)
     }
 
-    pub fn status(&self) -> Option<VolunteerStatus> {
+    pub fn status(&self) -> Option<LastReport> {
         read_json(&self.own_file(STATUS))
     }
 
     /// Overwrites the file in place if the disk has no room for a second one, to say just that.
-    pub(super) fn write_status(&self, status: &VolunteerStatus) {
+    pub(super) fn write_status(&self, status: &LastReport) {
         let text = serde_json::to_vec(status).unwrap_or_default();
         let path = self.own_file(STATUS);
         if files::replace(&path, &text).is_err() {

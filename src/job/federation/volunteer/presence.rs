@@ -16,7 +16,7 @@ use neuroshard_node::p2p::TrafficMeter;
 use neuroshard_protocol::Amount;
 use neuroshard_train::train::StopSignal;
 
-use super::directory::{VolunteerDir, VolunteerStatus};
+use super::directory::{LastReport, VolunteerDir};
 use super::limits::{Limiter, about};
 use super::{Costs, VolunteerConfig};
 use crate::job::Error;
@@ -66,9 +66,9 @@ pub(super) struct Presence<'a> {
     pub limiter: Limiter,
     /// `None` while the node's dashboard has its address, or if no port is free.
     page: Option<WaitingPage>,
-    status: VolunteerStatus,
+    status: LastReport,
     /// The status in the file, and when it was written.
-    written: Option<(VolunteerStatus, Instant)>,
+    written: Option<(LastReport, Instant)>,
     /// When the current download began, and with how many bytes.
     download: Option<(Instant, u64)>,
 }
@@ -76,14 +76,14 @@ pub(super) struct Presence<'a> {
 impl<'a> Presence<'a> {
     pub fn new(config: &'a VolunteerConfig, stop: &'a StopSignal, observer: Observer<'a>) -> Self {
         let dir = &config.dir;
-        let VolunteerStatus { run, balance, .. } = dir.status().unwrap_or_default();
+        let LastReport { run, balance, .. } = dir.status().unwrap_or_default();
         let mut presence = Self {
             dir,
             stop,
             observer,
             limiter: Limiter::new(&config.limits, &dir.traffic_file()),
             page: None,
-            status: VolunteerStatus { run, balance, ..VolunteerStatus::default() },
+            status: LastReport { run, balance, ..LastReport::default() },
             written: None,
             download: None,
         };
@@ -144,7 +144,7 @@ impl<'a> Presence<'a> {
         }
         // A disk should be able to rest while only the age of the balance changes.
         let is_due = self.written.as_ref().is_none_or(|(written, time)| {
-            let amount = |status: &VolunteerStatus| status.balance.map(|(amount, _)| amount);
+            let amount = |status: &LastReport| status.balance.map(|(amount, _)| amount);
             written.activity != self.status.activity
                 || amount(written) != amount(&self.status)
                 || (*written != self.status && time.elapsed() >= WRITE_INTERVAL)
