@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::output::{Stdout, print_to_stderr, printable};
 use super::progress::SlowNotice;
 use super::{CommandStatus, Failure, error_lines};
-use crate::job::{self, Check, CheckOutcome, TrustAnchor, Verification};
+use crate::job::{self, Check, VerifyOutcome, TrustAnchor, Verification};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]
@@ -41,9 +41,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     drop(notice);
     let printed = if args.json { out.json(&to_json(&found)) } else { print(&found, out) };
     let status = match found.outcome() {
-        CheckOutcome::Verified => CommandStatus::Done,
-        CheckOutcome::Invalid => CommandStatus::Failed,
-        CheckOutcome::NotCovered | CheckOutcome::Inconclusive => CommandStatus::Unusable,
+        VerifyOutcome::Verified => CommandStatus::Done,
+        VerifyOutcome::Invalid => CommandStatus::Failed,
+        VerifyOutcome::NotCovered | VerifyOutcome::Inconclusive => CommandStatus::Unusable,
     };
     super::keep_verdict(printed, status)
 }
@@ -68,10 +68,10 @@ fn print(found: &Verification, out: &mut Stdout) -> Result<(), Failure> {
     checks.sort_by_key(|check| check.outcome);
     for check in checks {
         let label = match check.outcome {
-            CheckOutcome::Verified => "verified",
-            CheckOutcome::NotCovered => "not checked",
-            CheckOutcome::Inconclusive => "NO VERDICT",
-            CheckOutcome::Invalid => "INVALID",
+            VerifyOutcome::Verified => "verified",
+            VerifyOutcome::NotCovered => "not checked",
+            VerifyOutcome::Inconclusive => "NO VERDICT",
+            VerifyOutcome::Invalid => "INVALID",
         };
         out.line(format_args!("{label:11} {}", one_row(&check.text)))?;
         if let Some(cause) = &check.cause {
@@ -95,11 +95,11 @@ fn to_json(found: &Verification) -> Value {
     let checks = found.checks.iter().map(|it| json!({ "outcome": it.outcome, "text": text(it) }));
     let mut value = json!({
         "kind": found.kind,
-        "valid": outcome == CheckOutcome::Verified,
+        "valid": outcome == VerifyOutcome::Verified,
         "outcome": outcome,
         "checks": Vec::from_iter(checks),
     });
-    if outcome != CheckOutcome::Verified {
+    if outcome != VerifyOutcome::Verified {
         value["reason"] = json!(found.checks.iter().find(|it| it.outcome == outcome).map(text));
     }
     for (name, fact) in &found.facts {

@@ -30,7 +30,7 @@ mod lora;
 mod model;
 mod preview;
 mod ranks;
-mod receipted;
+mod claimed_job;
 mod resolve;
 mod run_audit;
 mod self_test;
@@ -50,7 +50,7 @@ pub use federation::FederationError;
 #[doc(hidden)]
 pub use federation::{Task as PoolTask, errors::ChainError, verify_chain};
 pub use inspect::{
-    Check, CheckOutcome, InspectError, PathKind, RunState, RunStatus, TrustAnchor, Verification,
+    Check, VerifyOutcome, InspectError, PathKind, RunState, RunStatus, TrustAnchor, Verification,
     verify,
 };
 pub(crate) use inspect::{
@@ -82,7 +82,7 @@ pub use neuroshard_train::train::{
 pub(crate) use preview::{DataUse, PrivacyBudget, RunPreview, plan_without_data};
 pub(crate) use ranks::PeakMemory;
 pub use ranks::{Rank, RankMesh};
-pub(crate) use receipted::{count_segments, steps_before_receipts};
+pub(crate) use claimed_job::{count_segments, steps_before_receipts};
 pub use resolve::{JobConfig, ResumeMode};
 pub use run_audit::{Finding, RunAudit, RunAuditOptions, RunAuditReport};
 pub(crate) use self_test::{COUNTS_VARIABLE, SelfTest};

@@ -23,7 +23,7 @@ use neuroshard_train::{collective, parallel, run_audit};
 
 use super::inspect::checkpoints_directory;
 use super::model::StoredModel;
-use super::receipted::ReceiptedJob;
+use super::claimed_job::ClaimedJob;
 use super::{Error, Rank, SET_GRID, check_plan, place_layers, plan_for};
 use crate::config::{Devices, RunConfig, read_text};
 
@@ -184,7 +184,7 @@ impl RunAudit {
     /// used. Collective.
     fn compare_checkpoints(&self, report: &mut RunAuditReport) -> Result<(), Error> {
         let world = self.options.rank.world.as_ref();
-        let job = ReceiptedJob::new(&self.receipts, Some(self.loader.dataset()));
+        let job = ClaimedJob::new(&self.receipts, Some(self.loader.dataset()));
         let last = self.receipts.before(self.receipts.segments.len()).0;
         let list = || checkpoint::list_steps(&self.checkpoints);
         let mut of_newest = Vec::new();

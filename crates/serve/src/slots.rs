@@ -28,7 +28,7 @@ struct Holder<S> {
 
 /// One of the [`Slots`], until it is dropped or evicted.
 #[derive(Debug)]
-pub struct Slot {
+pub struct ConnectionSlot {
     evicted: oneshot::Receiver<()>,
     freed: Arc<Notify>,
 }
@@ -41,7 +41,7 @@ impl<S: Copy + Ord> Slots<S> {
 
     /// Takes a slot at once. If none is free, this evicts the oldest slot of the source that holds
     /// the most. It suits short exchanges, in which the oldest is the most likely to be idle.
-    pub fn take(&self, source: S) -> Slot {
+    pub fn take(&self, source: S) -> ConnectionSlot {
         let mut holders = self.holders();
         let slot = self.add(&mut holders, source);
         if holders.len() > self.capacity
@@ -53,7 +53,7 @@ impl<S: Copy + Ord> Slots<S> {
     }
 
     /// Takes a free slot, or the newest of a source that holds at least two more than `source`.
-    fn try_take(&self, source: S) -> Option<Slot> {
+    fn try_take(&self, source: S) -> Option<ConnectionSlot> {
         let mut holders = self.holders();
         if holders.len() >= self.capacity {
             let own = holders.iter().filter(|holder| holder.source == source).count();
@@ -65,10 +65,10 @@ impl<S: Copy + Ord> Slots<S> {
         Some(self.add(&mut holders, source))
     }
 
-    fn add(&self, holders: &mut Vec<Holder<S>>, source: S) -> Slot {
+    fn add(&self, holders: &mut Vec<Holder<S>>, source: S) -> ConnectionSlot {
         let (slot, evicted) = oneshot::channel();
         holders.push(Holder { source, slot });
-        Slot { evicted, freed: self.freed.clone() }
+        ConnectionSlot { evicted, freed: self.freed.clone() }
     }
 
     fn holders(&self) -> MutexGuard<'_, Vec<Holder<S>>> {
@@ -78,7 +78,7 @@ impl<S: Copy + Ord> Slots<S> {
     }
 }
 
-impl Slot {
+impl ConnectionSlot {
     /// Runs `work` in this slot. `None` if it is evicted first.
     pub async fn run<T>(mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
@@ -89,7 +89,7 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         self.evicted.close();
         self.freed.notify_one();
@@ -111,7 +111,7 @@ impl<S: Copy + Ord> SlotQueue<S> {
     }
 
     /// Waits for a slot. `None` if the queue is full, and this request has to make room.
-    pub async fn acquire(&self, source: S) -> Option<Slot> {
+    pub async fn acquire(&self, source: S) -> Option<ConnectionSlot> {
         if let Some(slot) = self.running.try_take(source) {
             return Some(slot);
         }
@@ -155,7 +155,7 @@ mod tests {
 
     use super::*;
 
-    fn is_evicted(slot: &mut Slot) -> bool {
+    fn is_evicted(slot: &mut ConnectionSlot) -> bool {
         slot.evicted.try_recv() == Err(oneshot::error::TryRecvError::Closed)
     }
 

@@ -11,12 +11,12 @@ use neuroshard_train::collective;
 use neuroshard_train::run_audit::Mismatch;
 use neuroshard_train::train::{BaseModel, SegmentReceiptLog, saved_dims};
 
-use super::CheckOutcome::{Inconclusive, Invalid, NotCovered, Verified};
+use super::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
 use super::kind::checkpoints_directory;
 use super::run_status::read_config;
-use super::{CheckOutcome, Verification};
+use super::{VerifyOutcome, Verification};
 use crate::config::RunConfig;
-use crate::job::receipted::{ReceiptedJob, count_segments, steps_before_receipts};
+use crate::job::claimed_job::{ClaimedJob, count_segments, steps_before_receipts};
 use crate::job::{Error, command_line};
 
 pub(super) fn verify_checkpoint(
@@ -74,7 +74,7 @@ pub(super) fn verify_run(
     let receipts = has_receipts.then(|| read_receipts(&run.receipts(), parent, found)).flatten();
     let is_chain_trusted = receipts.as_ref().is_some_and(|it| Some(it.chain()) == trusted);
     let dataset = receipts.as_ref().and(config.as_ref()).and_then(open_dataset);
-    let job = receipts.as_ref().map(|receipts| ReceiptedJob::new(receipts, dataset.as_ref()));
+    let job = receipts.as_ref().map(|receipts| ClaimedJob::new(receipts, dataset.as_ref()));
     let mut newest = None;
     for &step in steps.iter().rev() {
         let path = checkpoint::path_for_step(&checkpoints, step);
@@ -207,9 +207,9 @@ fn compare_checkpoint(
     saved: &SavedCheckpoint,
     step: u64,
     receipts: &SegmentReceiptLog,
-    job: &ReceiptedJob<'_>,
+    job: &ClaimedJob<'_>,
     run: &RunDir,
-) -> Result<(CheckOutcome, String), Error> {
+) -> Result<(VerifyOutcome, String), Error> {
     let parts = job.compare(saved, step);
     if !parts.is_empty() {
         return Ok((Invalid, format!("does NOT match the receipts: {}", Mismatch::list(&parts))));

@@ -6,7 +6,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_train::model::Dims;
 
-use super::CheckOutcome::{Inconclusive, Invalid, NotCovered, Verified};
+use super::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
 use super::Verification;
 use crate::hub;
 use crate::job::model::{HfLocation, ModelSource, Pretrained};

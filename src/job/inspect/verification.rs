@@ -38,7 +38,7 @@ pub struct Verification {
 #[non_exhaustive]
 pub struct Check {
     /// Its result.
-    pub outcome: CheckOutcome,
+    pub outcome: VerifyOutcome,
     /// What it is about, and what it has found.
     pub text: String,
     /// The error that explains a failure.
@@ -48,7 +48,7 @@ pub struct Check {
 /// The result of a [`Check`], ordered from the best to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum CheckOutcome {
+pub enum VerifyOutcome {
     /// It holds.
     Verified,
     /// It is outside of what a verification of this path can show.
@@ -114,24 +114,24 @@ impl TrustAnchor {
 }
 
 impl Verification {
-    /// The verdict: the worst outcome of its checks. It is never [`CheckOutcome::NotCovered`].
-    pub fn outcome(&self) -> CheckOutcome {
+    /// The verdict: the worst outcome of its checks. It is never [`VerifyOutcome::NotCovered`].
+    pub fn outcome(&self) -> VerifyOutcome {
         let outcomes = self.checks.iter().map(|check| check.outcome);
-        let decisive = outcomes.filter(|outcome| *outcome != CheckOutcome::NotCovered);
-        decisive.max().unwrap_or(CheckOutcome::Inconclusive)
+        let decisive = outcomes.filter(|outcome| *outcome != VerifyOutcome::NotCovered);
+        decisive.max().unwrap_or(VerifyOutcome::Inconclusive)
     }
 
     pub(crate) fn add_fact(&mut self, name: &'static str, value: impl Serialize) {
         self.facts.push((name, json!(value)));
     }
 
-    pub(crate) fn add(&mut self, outcome: CheckOutcome, text: impl Into<String>) {
+    pub(crate) fn add(&mut self, outcome: VerifyOutcome, text: impl Into<String>) {
         self.checks.push(Check { outcome, text: text.into(), cause: None });
     }
 
     pub(crate) fn add_failure(
         &mut self,
-        outcome: CheckOutcome,
+        outcome: VerifyOutcome,
         text: impl Into<String>,
         cause: impl Into<Box<dyn StdError + Send + Sync>>,
     ) {
@@ -151,9 +151,9 @@ impl Verification {
         let path = path.display();
         match is_unreadable {
             true => {
-                self.add_failure(CheckOutcome::Inconclusive, format!("{path}: unreadable"), cause)
+                self.add_failure(VerifyOutcome::Inconclusive, format!("{path}: unreadable"), cause)
             }
-            false => self.add_failure(CheckOutcome::Invalid, format!("{path}: DAMAGED"), cause),
+            false => self.add_failure(VerifyOutcome::Invalid, format!("{path}: DAMAGED"), cause),
         }
     }
 }

@@ -36,8 +36,6 @@ pub use conversation::{
 pub(crate) use converted::ConvertedRun;
 pub use error::Error as ModelError;
 pub use evaluate::{EvalObserver, EvalOptions, EvalReport};
-#[cfg(feature = "federation")]
-pub(crate) use export::VOLUNTEER_NOTE;
 pub use export::{ExportFormat, ExportedWeights};
 pub use generate::{Completion, GenerateOptions, Generation, GenerationEvent};
 pub(crate) use generate::{MAX_TOKENS, free_bytes, generate_tokens};

@@ -53,7 +53,7 @@ pub use runtime::{
 pub use status::audits::{
     AuditLogEntry, AuditsStatus, ConvictionStatus, KeptProof, OpenAudit, OpenDispute,
 };
-pub use status::checks::{ChecksStatus, VolunteerStatus};
+pub use status::checks::{ChecksStatus, VolunteerEntry};
 pub use status::curves::HeldoutLoss;
 pub use status::health::{NodeHealth, NodeProcess};
 pub use status::hosting::{CodeStatus, HostStatus};

@@ -1,8 +1,8 @@
 //! Pay, the audit rate, and the flow from deposits to their owners. Amounts are in atoms.
 //!
 //! A false span gains its pay, and is caught with a chance of about r·h, which costs a deposit of n
-//! spans. The reserve and the audit rate keep r·n at 2 or more from n = 16 on, so fraud does not pay
-//! while half of the auditors are honest.
+//! spans. The reserve and the audit rate keep r·n at 2 or more from n = 16 on, so fraud does not
+//! pay while half of the auditors are honest.
 
 use std::collections::BTreeMap;
 
@@ -98,8 +98,8 @@ impl Ledger {
         self.rules.scale_work(pay, self.charter.model_size, 0)
     }
 
-    /// The [`audit_rate`](fn@audit_rate) of a span that a member starts now, in units of 2⁻³². It is 0 for
-    /// private members and volunteers.
+    /// The [`audit_rate`](fn@audit_rate) of a span that a member starts now, in units of 2⁻³².
+    /// It is 0 for private members and volunteers.
     pub fn audit_rate(&self, author: &Member) -> u64 {
         if author.grant.is_private || author.is_volunteer() {
             return 0;

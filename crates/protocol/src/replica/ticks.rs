@@ -1,7 +1,7 @@
 //! Holds back a member's ticks while statements wait for a block.
 //!
-//! A clock ticks only with more than two thirds of the votes. So an invited member's statement that the honest nodes
-//! hold misses at most one tick, however long hostile proposers leave it out.
+//! A clock ticks only with more than two thirds of the votes. So an invited member's statement that
+//! the honest nodes hold misses at most one tick, however long hostile proposers leave it out.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -38,8 +38,8 @@ pub fn only_hosts_are_paid(step: &Transition) -> bool {
         && applicants.all(|(it, _)| after.accounts().balance(&it.applicant()) == 0)
 }
 
-/// Its spans are never drawable, and nobody is slashed beside it. A block with its statement changes
-/// none of these things, unless it lets a round close that was waiting for it.
+/// Its spans are never drawable, and nobody is slashed beside it. A block with its statement
+/// changes none of these things, unless it lets a round close that was waiting for it.
 pub fn audits_are_unaffected(step: &Transition) -> bool {
     let Some(volunteer) = volunteer(step.before) else { return true };
     let after = step.after();

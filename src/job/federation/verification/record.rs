@@ -16,7 +16,7 @@ use super::fraud_proof::verify_proof_file;
 use super::invitation::InvitationSummary;
 use super::slashings::{SlashingError, Slashings};
 use crate::config::{GenesisFile, load_genesis};
-use crate::job::CheckOutcome::{Inconclusive, Invalid, NotCovered, Verified};
+use crate::job::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
 use crate::job::federation::agreed::node_history;
 use crate::job::federation::error::{ChainError, FederationError};
 use crate::job::federation::node_dir::{GENESIS_FILE, NodeDir, read_genesis};

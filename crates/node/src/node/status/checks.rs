@@ -30,14 +30,14 @@ pub struct ChecksStatus {
     /// Whether a payment is on its way into a block.
     pub is_paying: bool,
     /// Every personal code, and then the other keys with the most passed checks.
-    pub record: Vec<VolunteerStatus>,
+    pub record: Vec<VolunteerEntry>,
     /// How many other keys `record` leaves out.
     pub unlisted: usize,
 }
 
 /// What a host has recorded about a volunteer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct VolunteerStatus {
+pub struct VolunteerEntry {
     pub id: PeerId,
     /// The name that the host has given it, or one that follows from its key.
     pub name: String,
@@ -64,7 +64,7 @@ impl ChecksStatus {
         let (personal, mut public): (Vec<_>, Vec<_>) =
             checks.records().partition(|(_, record)| record.is_personal());
         public.sort_by_key(|(_, record)| Reverse(record.passed_checks));
-        let entry = |(id, record): &(&PeerId, &VolunteerRecord)| VolunteerStatus {
+        let entry = |(id, record): &(&PeerId, &VolunteerRecord)| VolunteerEntry {
             id: **id,
             name: record_name(id, names),
             tokens: Some(record.batches.saturating_mul(ledger.rules().batch_tokens))
@@ -117,7 +117,7 @@ impl ChecksStatus {
             )),
             false => owed,
         });
-        facts.extend(self.record.iter().take(SHOWN_VOLUNTEERS).map(VolunteerStatus::fact));
+        facts.extend(self.record.iter().take(SHOWN_VOLUNTEERS).map(VolunteerEntry::fact));
         let more = self.record.len().saturating_sub(SHOWN_VOLUNTEERS) + self.unlisted;
         if more > 0 {
             facts.push(Fact::new("other volunteers", more).detail("`--json` lists more"));
@@ -126,7 +126,7 @@ impl ChecksStatus {
     }
 }
 
-impl VolunteerStatus {
+impl VolunteerEntry {
     fn fact(&self) -> Fact {
         let Self { passed_checks, failed_checks, .. } = self;
         let checks = format!("checks: {passed_checks} passed, {failed_checks} failed");

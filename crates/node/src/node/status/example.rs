@@ -76,7 +76,7 @@ const CONTRIBUTION: OwnContribution = OwnContribution {
 };
 
 fn example_checks() -> ChecksStatus {
-    let volunteer = checks::VolunteerStatus {
+    let volunteer = checks::VolunteerEntry {
         id: PeerId::from_index(9),
         name: "<script>erin".into(),
         tokens: Some(7000),

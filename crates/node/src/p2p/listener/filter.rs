@@ -76,7 +76,7 @@ impl Caller {
 /// What to do with the first packet of a handshake.
 #[derive(Debug)]
 pub(in crate::p2p) enum Decision {
-    Accept(Ticket),
+    Accept(Charge),
     /// Keep no state, and ask the caller to prove its address (RFC 9000, section 8.1.2).
     Retry,
     Ignore,
@@ -84,19 +84,19 @@ pub(in crate::p2p) enum Decision {
 
 /// The charge for an accepted handshake.
 #[derive(Debug)]
-pub(in crate::p2p) struct Ticket {
+pub(in crate::p2p) struct Charge {
     caller: Caller,
     budget: BudgetKind,
     charged: Source,
     open: Arc<()>,
 }
 
-impl Ticket {
+impl Charge {
     pub(in crate::p2p) fn source(&self) -> Source {
         self.caller.source()
     }
 
-    /// The connection counts as open as long as the ticket or the result exists.
+    /// The connection counts as open as long as the charge or the result exists.
     pub(super) fn open_connection(&self) -> Arc<()> {
         self.open.clone()
     }
@@ -237,40 +237,40 @@ impl HandshakeFilter {
         match find(if is_validated { &validated } else { &unvalidated }) {
             Some((budget, charged)) => {
                 let open = state.budgets[budget as usize].charge(charged, now);
-                Decision::Accept(Ticket { caller, budget, charged, open })
+                Decision::Accept(Charge { caller, budget, charged, open })
             }
             None if !is_validated && find(&validated).is_some() => Decision::Retry,
             None => Decision::Ignore,
         }
     }
 
-    /// Notes that the handshake of `ticket` has proved the key `id`.
-    pub(in crate::p2p) fn complete(&self, ticket: Ticket, id: PeerId) {
+    /// Notes that the handshake of `charge` has proved the key `id`.
+    pub(in crate::p2p) fn complete(&self, charge: Charge, id: PeerId) {
         let state = &mut *lock(&self.state);
-        let budget = &mut state.budgets[ticket.budget as usize];
+        let budget = &mut state.budgets[charge.budget as usize];
         let Some(member) = state.members.get_mut(&id) else {
             let keys = &mut state.recent_keys;
             if let Some(index) = keys.iter().position(|key| *key == id) {
                 keys.remove(index);
-                budget.refund(ticket.charged, self.repeats);
+                budget.refund(charge.charged, self.repeats);
             } else if keys.len() >= RECENT_KEYS {
                 keys.pop_front();
             }
             keys.push_back(id);
-            return state.move_to_frequent(&ticket);
+            return state.move_to_frequent(&charge);
         };
         if member.is_guest {
-            budget.refund(ticket.charged, self.repeats);
+            budget.refund(charge.charged, self.repeats);
             member.connections.retain(|connection| connection.strong_count() > 0);
             if member.connections.len() < GUEST_CONNECTIONS {
-                member.connections.push(Arc::downgrade(&ticket.open));
-                budget.release(&ticket.open);
+                member.connections.push(Arc::downgrade(&charge.open));
+                budget.release(&charge.open);
             }
             return;
         }
-        budget.refund(ticket.charged, MEMBER_REPEATS);
-        budget.release(&ticket.open);
-        let observed = match ticket.caller {
+        budget.refund(charge.charged, MEMBER_REPEATS);
+        budget.release(&charge.open);
+        let observed = match charge.caller {
             Caller::Unvalidated(socket) | Caller::Validated(socket) => Some(socket),
             Caller::Tcp(ip) => member.observed.or(Some((ip, 0).into())),
             Caller::Relayed { .. } => member.observed,
@@ -283,10 +283,10 @@ impl HandshakeFilter {
 
 impl State {
     /// Keeps lasting connections from filling the small budgets.
-    fn move_to_frequent(&mut self, ticket: &Ticket) {
-        if self.budgets[BudgetKind::Frequent as usize].may_open(ticket.source()) {
-            self.budgets[ticket.budget as usize].release(&ticket.open);
-            self.budgets[BudgetKind::Frequent as usize].count(ticket.source(), &ticket.open);
+    fn move_to_frequent(&mut self, charge: &Charge) {
+        if self.budgets[BudgetKind::Frequent as usize].may_open(charge.source()) {
+            self.budgets[charge.budget as usize].release(&charge.open);
+            self.budgets[BudgetKind::Frequent as usize].count(charge.source(), &charge.open);
         }
     }
 
@@ -372,16 +372,16 @@ mod tests {
             // Both are behind the NAT of an attacker.
             let [invited_caller, guest_caller] = [1, 2].map(|it| Caller::Validated(socket(0, it)));
             for (caller, id) in [(invited_caller, invited), (guest_caller, guest)] {
-                let Decision::Accept(ticket) = filter.decide(caller, Instant::now()) else {
+                let Decision::Accept(charge) = filter.decide(caller, Instant::now()) else {
                     panic!("there is no flood yet")
                 };
-                filter.complete(ticket, id);
+                filter.complete(charge, id);
             }
             let mut keys = 0;
             let caller = |packet| Caller::Validated(socket(packet % hosts, 9));
             let now = flood(&filter, 60, caller, |packet, decision| {
-                if let Decision::Accept(ticket) = decision {
-                    filter.complete(ticket, PeerId::from_index(u64::from(packet) + 3));
+                if let Decision::Accept(charge) = decision {
+                    filter.complete(charge, PeerId::from_index(u64::from(packet) + 3));
                     keys += 1;
                 }
             });
@@ -405,9 +405,9 @@ mod tests {
             let caller = Caller::Validated(socket(1, 9));
             let mut open = Vec::new();
             let keep = |_, decision| {
-                if let Decision::Accept(ticket) = decision {
-                    open.push(ticket.open_connection());
-                    filter.complete(ticket, id);
+                if let Decision::Accept(charge) = decision {
+                    open.push(charge.open_connection());
+                    filter.complete(charge, id);
                 }
             };
             let now = flood(&filter, 20, |_| caller, keep);

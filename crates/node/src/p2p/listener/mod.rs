@@ -87,9 +87,9 @@ impl ListenerSetup {
                 continue;
             };
             match self.filter.decide(caller, Instant::now()) {
-                Decision::Accept(ticket) => {
+                Decision::Accept(charge) => {
                     while handshakes.try_join_next().is_some() {}
-                    let handshake = self.handshake(incoming, ticket, accepted.clone());
+                    let handshake = self.handshake(incoming, charge, accepted.clone());
                     handshakes.spawn(timeout(HANDSHAKE_TIMEOUT, handshake));
                 }
                 Decision::Retry if retries.len() < MAX_RETRIES => {
@@ -120,11 +120,11 @@ impl ListenerSetup {
     fn handshake(
         &self,
         incoming: Incoming,
-        ticket: filter::Ticket,
+        charge: filter::Charge,
         accepted: mpsc::Sender<(Connection, Source)>,
     ) -> impl Future<Output = Option<()>> + use<> {
         let transport = self.transport.clone().receive_window(VarInt::from_u32(STRANGER_WINDOW));
-        let factory = Arc::new(CountedFactory { _open: ticket.open_connection() });
+        let factory = Arc::new(CountedFactory { _open: charge.open_connection() });
         let transport = transport.congestion_controller_factory(factory).build();
         let config = self.endpoint.create_server_config_builder(self.protocols.clone());
         let config = Arc::new(config.set_transport_config(transport).build());
@@ -132,8 +132,8 @@ impl ListenerSetup {
         let filter = self.filter.clone();
         async move {
             let connection = accepting.ok()?.await.ok()?;
-            let source = ticket.source();
-            filter.complete(ticket, PeerId(*connection.remote_id().as_bytes()));
+            let source = charge.source();
+            filter.complete(charge, PeerId(*connection.remote_id().as_bytes()));
             accepted.send((connection, source)).await.ok()
         }
     }

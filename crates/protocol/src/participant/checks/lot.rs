@@ -33,7 +33,7 @@ pub(super) struct HeldUpdate {
 
 impl Lot {
     /// Adds an update that `round` has counted to the lot for its `kind`.
-    pub fn enter(
+    pub fn add(
         lots: &mut BTreeMap<CodeKind, Self>,
         kind: CodeKind,
         seed: &Hash,

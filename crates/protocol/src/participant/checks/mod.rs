@@ -114,7 +114,7 @@ impl Checks {
             let updates = record.closed.iter().flat_map(|closed| &closed.updates);
             for update in updates.filter(|it| it.place.is_some_and(|it| it.host == host.seat)) {
                 let Some(kind) = update.code else { continue };
-                Lot::enter(&mut self.lots, kind, seed, round, update);
+                Lot::add(&mut self.lots, kind, seed, round, update);
                 if kind == CodeKind::Personal {
                     self.record.add_personal_update(round, record.plan.steps, update);
                 }
@@ -206,7 +206,7 @@ impl Checks {
         first_transfer: impl FnOnce(u64) -> Option<Payload>,
     ) -> Option<Payload> {
         let before = self.payments.clone();
-        self.payments.settle(ledger, payer, &mut self.record, first_transfer);
+        self.payments.resolve(ledger, payer, &mut self.record, first_transfer);
         let transfer = self.payments.next(ledger, payer, &self.record);
         self.revision += u64::from(self.payments != before);
         transfer

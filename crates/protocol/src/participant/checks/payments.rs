@@ -33,7 +33,7 @@ struct Transfer {
 
 impl Payments {
     /// Enters the transfer in flight in the `record`, or forgets it, once the ledger has decided.
-    pub fn settle(
+    pub fn resolve(
         &mut self,
         ledger: &Ledger,
         payer: PeerId,

@@ -21,8 +21,8 @@ const SEEDS: [u64; 7] = [6, 37, 59, 76, 79, 117, 242];
 const EXPECTED: &str = "ReceiptAdded RoundClosed Finished OuterStateDiffers SpanDrawn SpanAttested \
     SpanChallenged DisputeMoved ProofPublished FraudProved ProofRejected DrawExpired SpanSettled \
     Backed Amended MemberJoined KeyReplaced Reinstated MemberRemoved MemberLeft ModelGrown \
-    RolledBack Released HostPaid FalseTraining FalseUpdate DoubleVote FalseChallenge Conceded TimedOut \
-    Training Uptime Dataset Audit Reward";
+    RolledBack Released HostPaid FalseTraining FalseUpdate DoubleVote FalseChallenge Conceded \
+    TimedOut Training Uptime Dataset Audit Reward";
 /// Each ledger also examines the transactions of this many blocks before and after it.
 const NEIGHBORS: usize = 8;
 

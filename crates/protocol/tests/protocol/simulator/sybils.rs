@@ -158,7 +158,8 @@ fn a_thousand_hostile_keys_neither_slow_the_run_much_nor_earn_nor_keep_a_friend_
     let rounds = sweep::cases(200, 26) as u64;
     let usual = invited_updates_per_hour(&World::run(without_places(rounds)));
     println!(
-        "| keys | invited updates per hour | keys seated | places used | personal wait | correct | expected pay |"
+        "| keys | invited updates per hour | keys seated | places used | \
+         personal wait | correct | expected pay |"
     );
     for (name, conduct, strategy) in strategies() {
         let mut other_seeds = OtherSeeds::default();

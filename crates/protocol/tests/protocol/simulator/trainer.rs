@@ -243,8 +243,8 @@ impl Job {
         }
     }
 
-    /// Audits and then checks run between spans, and whenever the trainer has waited for long. A move in a dispute
-    /// waits only for the end of a round.
+    /// Audits and then checks run between spans, and whenever the trainer has waited for long. A
+    /// move in a dispute waits only for the end of a round.
     fn next_task(&mut self, node: &mut Node, context: &mut Context) -> Option<(Task, Millis)> {
         self.drop_wrong_state(node, context);
         let order = node.orders.training.as_ref();

@@ -99,7 +99,8 @@ impl Books {
         }
     }
 
-    /// Every public update of an invited member earns the price of its batches, unless there are no audits.
+    /// Every public update of an invited member earns the price of its batches, unless there are
+    /// no audits.
     fn pay_round(&mut self, world: &World, before: &Ledger, closed: &ClosedRound) {
         let charter = before.charter();
         let price = charter.economy.round_pay.0 * world.scenario.scale(closed.plan.size);

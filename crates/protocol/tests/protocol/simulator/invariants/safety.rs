@@ -1,5 +1,5 @@
-//! **I1 (safety).** An invited member with correct software and hardware that makes each move in time loses
-//! nothing. Only an amendment removes an invited member.
+//! **I1 (safety).** An invited member with correct software and hardware that makes each move in
+//! time loses nothing. Only an amendment removes an invited member.
 
 use std::collections::{BTreeMap, BTreeSet};
 

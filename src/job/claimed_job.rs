@@ -1,4 +1,4 @@
-//! [`ReceiptedJob`]: what the receipts of a run say about the model in its checkpoints.
+//! [`ClaimedJob`]: what the receipts of a run say about the model in its checkpoints.
 //!
 //! A state's hashes cover only tensors. A model's output also depends on the settings and the
 //! tokenizer in its checkpoint, which anyone can edit and seal again.
@@ -15,13 +15,13 @@ use super::Error;
 use crate::config::RunConfig;
 
 /// The job that the first line of the receipts describes.
-pub(super) struct ReceiptedJob<'a> {
+pub(super) struct ClaimedJob<'a> {
     receipts: &'a SegmentReceiptLog,
     /// The dataset whose hash is in the receipts. That hash covers its tokenizer.
     dataset: Option<&'a Dataset>,
 }
 
-impl<'a> ReceiptedJob<'a> {
+impl<'a> ClaimedJob<'a> {
     /// `dataset` is ignored unless it is that of the receipts.
     pub fn new(receipts: &'a SegmentReceiptLog, dataset: Option<&'a Dataset>) -> Self {
         let hash = receipts.head.plan.get("data");
