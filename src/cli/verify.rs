@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::output::{Stdout, print_to_stderr, printable};
 use super::progress::SlowNotice;
 use super::{CommandStatus, Failure, error_lines};
-use crate::job::{self, Check, VerifyOutcome, TrustAnchor, Verification};
+use crate::job::{self, Check, TrustAnchor, Verification, VerifyOutcome};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]

@@ -14,6 +14,7 @@
 
 mod arguments;
 mod arithmetic;
+mod claimed_job;
 mod conversion;
 mod data;
 mod device;
@@ -30,7 +31,6 @@ mod lora;
 mod model;
 mod preview;
 mod ranks;
-mod claimed_job;
 mod resolve;
 mod run_audit;
 mod self_test;
@@ -40,6 +40,7 @@ mod start;
 mod train;
 
 pub(crate) use arithmetic::{SET_GRID, check_gpu_heads, check_new_run, check_plan};
+pub(crate) use claimed_job::{count_segments, steps_before_receipts};
 pub use data::prepare;
 pub(crate) use device::open_device;
 pub(crate) use error::Blame;
@@ -50,7 +51,7 @@ pub use federation::FederationError;
 #[doc(hidden)]
 pub use federation::{Task as PoolTask, errors::ChainError, verify_chain};
 pub use inspect::{
-    Check, VerifyOutcome, InspectError, PathKind, RunState, RunStatus, TrustAnchor, Verification,
+    Check, InspectError, PathKind, RunState, RunStatus, TrustAnchor, Verification, VerifyOutcome,
     verify,
 };
 pub(crate) use inspect::{
@@ -82,7 +83,6 @@ pub use neuroshard_train::train::{
 pub(crate) use preview::{DataUse, PrivacyBudget, RunPreview, plan_without_data};
 pub(crate) use ranks::PeakMemory;
 pub use ranks::{Rank, RankMesh};
-pub(crate) use claimed_job::{count_segments, steps_before_receipts};
 pub use resolve::{JobConfig, ResumeMode};
 pub use run_audit::{Finding, RunAudit, RunAuditOptions, RunAuditReport};
 pub(crate) use self_test::{COUNTS_VARIABLE, SelfTest};

@@ -21,9 +21,9 @@ use neuroshard_train::run_audit::{
 use neuroshard_train::train::{Parent, Plan, SegmentReceiptLog, StopReasons, Trainer};
 use neuroshard_train::{collective, parallel, run_audit};
 
+use super::claimed_job::ClaimedJob;
 use super::inspect::checkpoints_directory;
 use super::model::StoredModel;
-use super::claimed_job::ClaimedJob;
 use super::{Error, Rank, SET_GRID, check_plan, place_layers, plan_for};
 use crate::config::{Devices, RunConfig, read_text};
 

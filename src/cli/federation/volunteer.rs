@@ -21,7 +21,7 @@ use crate::cli::volunteer_dir::{self, path_or_volunteer};
 use crate::cli::{CommandStatus, Failure};
 use crate::job::StopSignal;
 use crate::job::federation::{
-    Service, ServiceStart, VolunteerConfig, VolunteerDir, VolunteerLimits, volunteer,
+    HostedAccount, Service, ServiceStart, VolunteerConfig, VolunteerDir, VolunteerLimits, volunteer,
 };
 
 pub const PAUSE_HELP: &str = "\
@@ -121,6 +121,10 @@ pub(super) fn flags(limits: &VolunteerLimits) -> Vec<String> {
 /// so that it needs nothing in the directory but the key.
 fn install(config: &VolunteerConfig, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let VolunteerConfig { dir, address, limits, .. } = config;
+    // A mistyped or outdated address must not replace one that works.
+    if dir.settings().is_some_and(|(known, _)| known != *address) {
+        HostedAccount::at(address.clone(), dir.node().signing_key()?)?;
+    }
     dir.stop()?;
     drop(dir.claim()?);
     dir.save_settings(address, limits)?;

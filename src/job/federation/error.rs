@@ -26,7 +26,8 @@ pub enum FederationError {
     #[error(
         "{0} has no node; found a federation with `neuroshard federation create DATA --dir {dir}`, \
          or join one with `neuroshard join FILE --dir {dir}`. If it is joining, it has not been \
-         admitted yet; see the output of `join`",
+         admitted yet; see the output of `join`. To restore a volunteer from its key, run \
+         `neuroshard join ADDRESS --dir {dir}`",
         dir = quote(.0)
     )]
     NoNode(PathBuf),

@@ -14,7 +14,7 @@ use neuroshard_train::train::{BaseModel, SegmentReceiptLog, saved_dims};
 use super::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
 use super::kind::checkpoints_directory;
 use super::run_status::read_config;
-use super::{VerifyOutcome, Verification};
+use super::{Verification, VerifyOutcome};
 use crate::config::RunConfig;
 use crate::job::claimed_job::{ClaimedJob, count_segments, steps_before_receipts};
 use crate::job::{Error, command_line};

@@ -7,8 +7,8 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
 use neuroshard_data::{Corpus, MAX_PROOF_BYTES, Subset, check_proof};
 
-use super::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
 use super::Verification;
+use super::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
 use crate::job::Error;
 use crate::progress::ByteProgress;
 

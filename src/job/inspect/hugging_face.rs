@@ -6,8 +6,8 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_train::model::Dims;
 
-use super::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
 use super::Verification;
+use super::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
 use crate::hub;
 use crate::job::model::{HfLocation, ModelSource, Pretrained};
 use crate::job::{Error, InspectError, PathKind};

@@ -18,7 +18,7 @@ pub(crate) use hugging_face::HuggingFaceSummary;
 pub use kind::PathKind;
 pub(crate) use kind::{checkpoints_directory, list_directory, pool_directory};
 pub use run_status::{RunState, RunStatus};
-pub use verification::{Check, VerifyOutcome, TrustAnchor, Verification, verify};
+pub use verification::{Check, TrustAnchor, Verification, VerifyOutcome, verify};
 
 use super::model::did_you_mean;
 

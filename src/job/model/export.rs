@@ -14,7 +14,7 @@ use super::{Model, ModelError};
 use crate::job::lora::MERGED_ADAPTER_FILE;
 
 /// The file that says how much volunteers have contributed to a federation's model.
-const VOLUNTEER_NOTE: &str = "VOLUNTEERS.txt";
+pub(crate) const VOLUNTEER_NOTE: &str = "VOLUNTEERS.txt";
 
 /// What [`Model::export`] writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,7 +13,7 @@ mod converted;
 mod device;
 mod error;
 mod evaluate;
-mod export;
+pub(super) mod export;
 mod generate;
 pub(super) mod initial_state;
 mod locate;

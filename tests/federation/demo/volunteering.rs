@@ -132,7 +132,7 @@ fn the_key_alone_is_enough_to_return_and_to_spend_the_pay() {
     drop(process);
     let key = fs::read(ada.dir().join("key")).unwrap();
     fs::write(ada.dir().join("notes.txt"), "mine").unwrap();
-    for name in ["chain.redb", "contacts", "status.json", "volunteer/traffic.json"] {
+    for name in ["chain.redb", "contacts", "status.json", ".neuroshard-volunteer/traffic.json"] {
         fs::write(ada.dir().join(name), [0xa5; 5000]).unwrap();
         fs::set_permissions(ada.dir().join(name), fs::Permissions::from_mode(0o400)).unwrap();
     }

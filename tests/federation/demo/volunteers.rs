@@ -84,7 +84,7 @@ fn volunteers_take_turns_and_return_after_sleep() {
 }
 
 #[test]
-fn a_cheater_is_told_of_its_failed_check_and_a_revoked_address_is_an_error() {
+fn a_cheater_is_told_of_its_failed_check_and_of_its_revoked_address() {
     let (federation, _) = Federation::with_host(14, &[]);
     let address = federation.join_address("club");
     let mut cheater = federation.start_volunteer(1, &address, &["--cheat=false_step"]);
@@ -96,8 +96,12 @@ fn a_cheater_is_told_of_its_failed_check_and_a_revoked_address_is_an_error() {
     refused(&["join", &forged.to_string(), "--dir", &dir], "ask for a new address");
 
     ok(&["federation", "invite", &federation.dir(0), "--revoke=club"]);
-    federation.wait_for_volunteer(1, "error: the host has revoked");
-    assert_eq!(cheater.0.wait().unwrap().code(), Some(1));
+    federation.wait_for_volunteer(1, "ask it for a new one; retrying");
+    assert_eq!(cheater.0.try_wait().unwrap(), None);
+    // A service is not installed with an address that has never worked.
+    let args = ["join", &forged.to_string(), "--dir", &federation.dir(1), "--service"];
+    refused(&args, "ask for a new address");
+    assert_eq!(cheater.0.try_wait().unwrap(), None);
 }
 
 #[test]

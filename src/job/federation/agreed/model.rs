@@ -19,7 +19,7 @@ use neuroshard_train::{export, model, train};
 use super::initial_model::model_files;
 use super::job::{FederatedJob, federation_settings};
 use crate::job::federation::error::FederationError;
-use crate::job::model::VOLUNTEER_NOTE;
+use crate::job::model::export::VOLUNTEER_NOTE;
 use crate::job::model::initial_state::{write_base, write_step_zero};
 use crate::job::{Error, attachments, plan_for};
 

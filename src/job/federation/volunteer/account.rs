@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_base::files::ScratchDir;
-use neuroshard_node::node::{BindAddress, HostLink, HostReply, NetworkOptions, Payee};
+use neuroshard_node::node::{BindAddress, HostLink, HostReply, JoinAddress, NetworkOptions, Payee};
 use neuroshard_protocol::Amount;
 use neuroshard_train::train::StopSignal;
 
@@ -27,6 +27,14 @@ impl HostedAccount {
     /// [`FederationError::NoHost`], or [`FederationError::Join`] if the host does not answer.
     pub fn open(dir: &VolunteerDir, key: SigningKey) -> Result<Self, Error> {
         let (address, _) = dir.settings().ok_or(FederationError::NoHost(dir.path().into()))?;
+        Self::at(address, key)
+    }
+
+    /// Asks the host at `address` about `key`.
+    ///
+    /// # Errors
+    /// [`FederationError::Join`] if the host does not answer, or does not know the address.
+    pub fn at(address: JoinAddress, key: SigningKey) -> Result<Self, Error> {
         let scratch = ScratchDir::create()?;
         let options = NetworkOptions { listen: Some(BindAddress::ANY_PORT), ..Default::default() };
         let stop = StopSignal::new();

@@ -3,7 +3,7 @@
 //! | name | contents |
 //! |---|---|
 //! | `key` | its identity, which owns its pay |
-//! | `volunteer/` | the lock, the last address and limits, the status and the month's traffic |
+//! | [`OWN`] | the lock, the last address and limits, the status and the month's traffic |
 //! | `previous-run/` | the model of the run before the current one |
 //! | [`CACHE`] | the files of a member's node, which the host can give back |
 //!
@@ -341,8 +341,9 @@ const METRICS: &str = "metrics.jsonl";
 const EVENTS_PREFIX: &str = "events.out.tfevents.";
 const REQUESTS: &str = "requests";
 const PREVIOUS_RUN: &str = "previous-run";
-/// The subdirectory that marks a volunteer's directory, and its files.
-const OWN: &str = "volunteer";
+/// The subdirectory that marks a volunteer's directory, and its files. Its parent's [`CACHE`] may be
+/// deleted, so no user must have a directory of this name by chance.
+const OWN: &str = ".neuroshard-volunteer";
 const SETTINGS: &str = "settings.json";
 const STATUS: &str = "status.json";
 const PAUSED: &str = "paused";
@@ -367,6 +368,7 @@ mod tests {
         let dir = VolunteerDir::new(temp.path());
         let path = |name| temp.path().join(name);
         fs::write(path("notes.txt"), "mine").unwrap();
+        fs::create_dir(path("volunteer")).unwrap();
         assert!(refusal(&dir).contains("not a volunteer's"));
         let key = SigningKey::create(&path("key")).unwrap().public_key();
         fs::write(path("genesis.toml"), "a member's").unwrap();
@@ -394,7 +396,7 @@ mod tests {
         dir.clear_cache().unwrap();
         let mut names = files::list_names(dir.path()).unwrap();
         names.sort();
-        assert_eq!(names, ["key", "photos", "volunteer"]);
+        assert_eq!(names, [OWN, "key", "photos"]);
         assert!(path("photos/cat").exists());
 
         fs::write(path("key"), "neuroshard k").unwrap();

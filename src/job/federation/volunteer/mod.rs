@@ -65,7 +65,7 @@ struct Volunteer<'a> {
 ///
 /// # Errors
 /// Those of [`VolunteerDir::claim`]; `CannotVolunteer` if a new volunteer's machine can never do
-/// the work; `Join` if the host refuses its code for good.
+/// the work; `Join` if the host refuses a new volunteer's code.
 pub fn volunteer(
     config: &VolunteerConfig,
     stop: &StopSignal,

@@ -72,19 +72,21 @@ fn remedy(error: &Error) -> Remedy {
         Error::Shared(error) => remedy(error),
         Error::Device(_) | Error::OutOfMemory(_) => Remedy::WaitForMachine,
         Error::Federation(FederationError::Join(error)) => match &**error {
-            JoinError::Code(_) => Remedy::GiveUp,
             JoinError::Stopped | JoinError::OtherRun(_) => Remedy::StartOver,
-            JoinError::OtherHost | JoinError::OtherRelease(_) => Remedy::WaitForOwner,
+            JoinError::Code(_) | JoinError::OtherHost | JoinError::OtherRelease(_) => {
+                Remedy::WaitForOwner
+            }
             JoinError::Node(error) => node_remedy(error),
             _ => Remedy::WaitForHost,
         },
         Error::Federation(FederationError::Node(error)) => node_remedy(error),
-        Error::Federation(
-            FederationError::CannotVolunteer(_)
-            | FederationError::InvitedKey(_)
-            | FederationError::Revoked,
-        ) => Remedy::GiveUp,
-        Error::Federation(FederationError::UnusableRun(_)) => Remedy::WaitForOwner,
+        Error::Federation(FederationError::CannotVolunteer(_) | FederationError::InvitedKey(_)) => {
+            Remedy::GiveUp
+        }
+        // A host that has lost its codes looks like one that has revoked them.
+        Error::Federation(FederationError::UnusableRun(_) | FederationError::Revoked) => {
+            Remedy::WaitForOwner
+        }
         Error::Federation(FederationError::Outgrown(..) | FederationError::MemoryLimit) => {
             Remedy::WaitForMachine
         }
@@ -122,7 +124,7 @@ fn explain(error: &Error) -> String {
         {
             "another volunteer works with a copy of this key; give each machine its own".into()
         }
-        Error::Federation(FederationError::UnusableRun(_)) => text,
+        Error::Federation(FederationError::UnusableRun(_) | FederationError::Revoked) => text,
         _ => first_clause(&text),
     }
 }
@@ -176,6 +178,7 @@ mod tests {
             (node::Error::Files(file(Errno::DQUOT)).into(), Remedy::WaitForMachine),
             (node::Error::KeyElsewhere.into(), Remedy::WaitForMachine),
             (JoinError::NoLedger.into(), Remedy::WaitForHost),
+            (FederationError::Revoked.into(), Remedy::WaitForOwner),
         ] {
             assert_eq!(remedy(&error), expected, "{error}");
         }

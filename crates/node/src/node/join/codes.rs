@@ -118,8 +118,14 @@ impl JoinCodes {
                 continue;
             };
             let bytes = files::read_start(&self.dir.join(&file), MAX_FILE_BYTES)?;
-            if let Ok((VERSION, code)) = borsh::from_slice(&bytes.unwrap_or_default()) {
-                codes.push(Code { name: name.to_owned(), ..code });
+            // It has just been revoked.
+            let Some(bytes) = bytes else { continue };
+            match borsh::from_slice(&bytes) {
+                Ok((VERSION, code)) => codes.push(Code { name: name.to_owned(), ..code }),
+                _ => tracing::warn!(
+                    "{} is damaged, so its address admits nobody; restore it, or hand out a new one",
+                    self.dir.join(&file).display()
+                ),
             }
         }
         codes.sort_by(|a, b| a.name.cmp(&b.name));

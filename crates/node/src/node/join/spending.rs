@@ -34,7 +34,13 @@ impl Payee {
 
 impl Invitee {
     pub(super) fn find_payee(&self, key: PeerId) -> Result<Payee, JoinError> {
-        self.ask(&NodeRequest::Payee(key))
+        let payee: Payee = self.ask(&NodeRequest::Payee(key))?;
+        // Only a seat has to be taken on trust.
+        let recipient = match payee.recipient {
+            Recipient::Account(_) => Recipient::Account(key),
+            seat @ Recipient::Member(_) => seat,
+        };
+        Ok(Payee { recipient, ..payee })
     }
 
     pub(super) fn transfer(

@@ -56,7 +56,9 @@ impl NodeStatus {
         if !self.has_trainer || self.phase != NodePhase::Training {
             return None;
         }
-        let trained = self.rounds.iter().rev().filter(|done| done.was_training);
+        // A volunteer starts a node for each seat, and earlier seats say nothing about this one.
+        let since = if self.is_volunteer() { self.started } else { 0 };
+        let trained = self.rounds.iter().rev().filter(|it| it.was_training && it.time >= since);
         // Outliers are found only with the outer step, which waits for the next snapshot.
         let stepped = trained.clone().filter(|done| done.outer_state.is_some());
         let is_rejected = |done: &RoundStatus| done.refused.iter().any(|it| it.0 == self.member);

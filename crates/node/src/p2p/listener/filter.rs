@@ -2,12 +2,12 @@
 //!
 //! Nobody is authenticated before a handshake, so each is charged to a budget that its address
 //! selects. Separate budgets keep a flood from locking others out: one is reserved for the
-//! addresses of invited members, and one for addresses that rarely connect.
+//! addresses of invited members, one for those of guests, and one for those that rarely connect.
 //!
 //! A handshake is mostly refunded if it proves a member's key, or a key that was seen recently. A
 //! new key pays in full, because iroh keeps a task for a minute and a table entry for good for it.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
@@ -110,17 +110,21 @@ enum BudgetKind {
     /// The same for everybody, as long as there is no flood.
     Unvalidated,
     Member,
-    /// Has so little for each source that it takes over a hundred of them to use it up.
+    /// A seated volunteer connects in every round.
+    Guest,
+    /// Has so little for each source that it takes over a hundred of them to use it up. So it
+    /// refunds nothing to strangers.
     Occasional,
     /// Also counts the established connections of strangers, as far as they fit.
     Frequent,
 }
 
 impl BudgetKind {
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 6] = [
         Self::UnvalidatedMember,
         Self::Unvalidated,
         Self::Member,
+        Self::Guest,
         Self::Occasional,
         Self::Frequent,
     ];
@@ -136,6 +140,7 @@ impl BudgetKind {
             Self::UnvalidatedMember => [limit(4, 1000), limit(32, 250)],
             Self::Unvalidated => [limit(16, 1000), limit(16, 1000)],
             Self::Member => [limit(8, 1000), limit(128, 30)],
+            Self::Guest => [limit(4, 500), limit(32, 30)],
             Self::Occasional => [limit(4, 15_000), limit(48, 125)],
             Self::Frequent => [limit(32, 500), limit(48, 250)],
         }
@@ -152,10 +157,10 @@ pub(in crate::p2p) struct HandshakeFilter {
 
 #[derive(Debug)]
 struct State {
-    budgets: [Budget; 5],
+    budgets: [Budget; 6],
     members: BTreeMap<PeerId, Member>,
-    /// The [`Source::MemberSocket`]s of all members but guests.
-    member_sockets: BTreeSet<Source>,
+    /// The [`Source::MemberSocket`]s of all members, each with its reserved budget.
+    member_sockets: BTreeMap<Source, BudgetKind>,
     /// The oldest first.
     recent_keys: VecDeque<PeerId>,
 }
@@ -190,7 +195,7 @@ impl HandshakeFilter {
         let state = State {
             budgets,
             members: BTreeMap::new(),
-            member_sockets: BTreeSet::new(),
+            member_sockets: BTreeMap::new(),
             recent_keys: VecDeque::new(),
         };
         Self { repeats, state: Mutex::new(state) }
@@ -220,7 +225,9 @@ impl HandshakeFilter {
     /// Charges the first budget that has room for `caller`.
     pub(in crate::p2p) fn decide(&self, caller: Caller, now: Instant) -> Decision {
         let mut state = lock(&self.state);
-        let member = Some(caller.member_source()).filter(|source| state.is_invited(*source));
+        let reserve = state.reserve(caller.member_source());
+        let [member, guest] = [BudgetKind::Member, BudgetKind::Guest]
+            .map(|kind| Some(caller.member_source()).filter(|_| reserve == Some(kind)));
         let anybody = Some(caller.source());
         let mut find = |candidates: &[(BudgetKind, Option<Source>)]| {
             let mut candidates = candidates.iter().filter_map(|&(kind, it)| Some((kind, it?)));
@@ -230,6 +237,7 @@ impl HandshakeFilter {
             [(BudgetKind::UnvalidatedMember, member), (BudgetKind::Unvalidated, anybody)];
         let validated = [
             (BudgetKind::Member, member),
+            (BudgetKind::Guest, guest),
             (BudgetKind::Occasional, anybody),
             (BudgetKind::Frequent, anybody),
         ];
@@ -252,7 +260,9 @@ impl HandshakeFilter {
             let keys = &mut state.recent_keys;
             if let Some(index) = keys.iter().position(|key| *key == id) {
                 keys.remove(index);
-                budget.refund(charge.charged, self.repeats);
+                if charge.budget != BudgetKind::Occasional {
+                    budget.refund(charge.charged, self.repeats);
+                }
             } else if keys.len() >= RECENT_KEYS {
                 keys.pop_front();
             }
@@ -266,10 +276,10 @@ impl HandshakeFilter {
                 member.connections.push(Arc::downgrade(&charge.open));
                 budget.release(&charge.open);
             }
-            return;
+        } else {
+            budget.refund(charge.charged, MEMBER_REPEATS);
+            budget.release(&charge.open);
         }
-        budget.refund(charge.charged, MEMBER_REPEATS);
-        budget.release(&charge.open);
         let observed = match charge.caller {
             Caller::Unvalidated(socket) | Caller::Validated(socket) => Some(socket),
             Caller::Tcp(ip) => member.observed.or(Some((ip, 0).into())),
@@ -290,20 +300,35 @@ impl State {
         }
     }
 
-    fn is_invited(&self, source: Source) -> bool {
+    /// The budget that is reserved for `source`, if it is a member's.
+    fn reserve(&self, source: Source) -> Option<BudgetKind> {
         match source {
-            Source::MemberPath { member, .. } => {
-                self.members.get(&member).is_some_and(|member| !member.is_guest)
-            }
-            socket => self.member_sockets.contains(&socket),
+            Source::MemberPath { member, .. } => self.members.get(&member).map(Member::reserve),
+            socket => self.member_sockets.get(&socket).copied(),
         }
     }
 
     fn index_sockets(&mut self) {
-        let invited = self.members.values().filter(|member| !member.is_guest);
-        let sockets = invited.flat_map(|member| member.announced.iter().chain(&member.observed));
-        let callers = sockets.flat_map(|it| [Caller::Validated(*it), Caller::Tcp(it.ip())]);
-        self.member_sockets = callers.map(Caller::member_source).collect();
+        self.member_sockets.clear();
+        for member in self.members.values() {
+            // A guest could announce the addresses of others.
+            let announced = member.announced.iter().filter(|_| !member.is_guest);
+            for socket in announced.chain(&member.observed) {
+                for caller in [Caller::Validated(*socket), Caller::Tcp(socket.ip())] {
+                    let known = self.member_sockets.entry(caller.member_source());
+                    let reserve = known.or_insert(BudgetKind::Guest);
+                    if !member.is_guest {
+                        *reserve = BudgetKind::Member;
+                    }
+                }
+            }
+        }
+    }
+}
+
+impl Member {
+    fn reserve(&self) -> BudgetKind {
+        if self.is_guest { BudgetKind::Guest } else { BudgetKind::Member }
     }
 }
 
@@ -388,15 +413,31 @@ mod tests {
             assert!(keys <= 96 + 12 * 60, "{keys}");
             let newcomer = Caller::Validated(socket(u32::MAX, 9));
             assert_eq!(is_accepted(&filter.decide(newcomer, now)), hosts == 50);
-            assert!(hosts == 50 || !is_accepted(&filter.decide(guest_caller, now)));
+            assert!(is_accepted(&filter.decide(guest_caller, now)));
             assert!(is_accepted(&filter.decide(invited_caller, now)));
         }
     }
 
     #[test]
+    fn fifty_addresses_that_hold_their_connections_lock_out_no_newcomer() {
+        let filter = HandshakeFilter::new();
+        let mut held = VecDeque::new();
+        let caller = |packet| Caller::Validated(socket(packet % 50, 9));
+        let now = flood(&filter, 100, caller, |packet, decision| {
+            // A watch can be kept open for ten seconds.
+            held.retain(|(since, _)| packet < since + 20_000);
+            if let Decision::Accept(charge) = decision {
+                held.push_back((packet, charge.open_connection()));
+                filter.complete(charge, PeerId::from_index((packet % 50).into()));
+            }
+        });
+        assert!(is_accepted(&filter.decide(Caller::Validated(socket(u32::MAX, 9)), now)));
+    }
+
+    #[test]
     fn connections_count_until_they_are_freed() {
         let id = PeerId::from_index(1);
-        for (is_guest, limit) in [(false, 144..=152), (true, 152..=160)] {
+        for (is_guest, limit) in [(false, 144..=152), (true, 152..=168)] {
             let filter = HandshakeFilter::new();
             if is_guest {
                 filter.set_members(&[PeerAddress { peer: id, addresses: Vec::new() }]);
