@@ -84,7 +84,10 @@ fn a_trainer_stays_after_the_last_round_until_no_lot_is_left() {
     member.round(1);
     let span = SpanId { first: 0, author: member.key };
     member.order_check(None);
-    member.order(|order| order.is_finished = true);
+    member.order(|order| {
+        order.is_finished = true;
+        order.assignments.clear();
+    });
     // Without a lot, it would have ended by now.
     std::thread::sleep(Duration::from_secs(3));
     member.order_check(Some(&AuditOrder { span, end: 1, snapshot: 0, dispute: None }));
