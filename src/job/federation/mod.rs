@@ -115,7 +115,7 @@ pub mod status {
         HeldoutLoss, HostStatus, KeptProof, LossDivergence, LossStatus, MarginStatus, MemberStatus,
         NodeHealth, NodePhase, NodeProcess, NodeStatus, OpenAudit, OpenDispute, OwnContribution,
         OwnWork, ProposalStatus, RestorePointStatus, RoundStatus, RoundWait, Severity, Standing,
-        StartCommands, ToleranceStatus, Topic, VolunteerStatus, unix_time,
+        StartCommands, ToleranceStatus, Topic, VolunteerEntry, unix_time,
     };
     pub use neuroshard_protocol::VolunteerTotals;
     pub use neuroshard_protocol::participant::CheckCounts;
