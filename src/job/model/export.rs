@@ -115,8 +115,10 @@ impl Model {
         let (dtype, precision) = self.rounding(weights);
         let tokenizer = self.codec()?.tokenizer();
         let template = self.chat_template()?;
+        let note = self.volunteer_note()?;
         let contents = GgufContents {
             name: &path.file_stem().unwrap_or_default().to_string_lossy(),
+            description: note.as_deref(),
             dims: &self.dims,
             positions: self.context_length()?,
             tokenizer: tokenizer.ok_or_else(|| ModelError::SyntheticGguf(self.path().into()))?,

@@ -120,6 +120,7 @@ pub fn export_gguf(path: &Path) -> Outcome {
     let out = path.with_file_name("out.gguf");
     _ = fs::remove_file(&out);
     let contents = export::GgufContents {
+        description: None,
         name: "model",
         dims: &Dims { vocab: 260, ..*DIMS },
         positions: 64,

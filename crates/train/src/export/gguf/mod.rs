@@ -24,6 +24,8 @@ use crate::model::{Dims, RopeScaling};
 #[derive(Debug)]
 pub struct GgufContents<'a> {
     pub name: &'a str,
+    /// What its users should know about it, if anything.
+    pub description: Option<&'a str>,
     pub dims: &'a Dims,
     /// The context length that it was trained with.
     pub positions: usize,
@@ -119,6 +121,9 @@ fn model_metadata(out: &Path, contents: &GgufContents<'_>) -> Result<Metadata, E
     }
     metadata.add("general.architecture", architecture);
     metadata.add("general.name", contents.name);
+    if let Some(description) = contents.description {
+        metadata.add("general.description", description);
+    }
     metadata.add("general.file_type", type_codes(contents.dtype).1);
     metadata.add("general.quantization_version", 2u32);
     let key = |name: &str| format!("{architecture}.{name}");
