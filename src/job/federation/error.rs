@@ -110,7 +110,7 @@ pub enum FederationError {
     #[error("the key in {0} is that of an invited member; volunteer with a new --dir")]
     InvitedKey(PathBuf),
     /// The volunteer in this directory does not remember its host.
-    #[error("{0} has no host's address; run `neuroshard join ADDRESS --dir {dir}`", dir = quote(.0))]
+    #[error("{0} knows no host; run `neuroshard join ADDRESS --dir {dir}`", dir = quote(.0))]
     NoHost(PathBuf),
     /// The host has revoked a volunteer's personal code.
     #[error("the host has revoked this volunteer's address; ask it for a new one")]

@@ -9,7 +9,6 @@ use neuroshard_base::plot::format_si;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::BundleState;
 use neuroshard_diloco::member::MemberEnding;
-use neuroshard_diloco::spool::Spool;
 use neuroshard_kernels::backend::malloc;
 use neuroshard_node::node::{self, NodePhase, NodeStatus, Severity};
 use neuroshard_train::parallel::available_bytes;
@@ -48,8 +47,6 @@ impl Volunteer<'_> {
     /// a failure, and frees its memory.
     pub(super) fn work(&mut self, run: &Run) -> Result<(), Error> {
         self.config.dir.tidy();
-        // After its cache was cleared, the node would report these directories as purged.
-        Spool::open(&self.config.dir.path().join(node::SPOOL))?;
         self.presence.show_waiting("seated; connecting to the validators");
         let dashboard = self.presence.close_page().map_or(Dashboard::Disabled, Dashboard::At);
         let network = NodeNetwork { dashboard: Some(dashboard), ..self.network() };
