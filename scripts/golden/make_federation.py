@@ -133,7 +133,7 @@ def write_messages():
     # One joining member, three empty collections and ten absent settings.
     amendment = u32(1) + ONES + grant + 3 * u32(0) + bytes(10)
     progress = [b"\0", b"\1", b"\2" + amendment + u64(2, 3)]
-    refusals = [b"\0", b"\1" + u64(4), b"\2", b"\3", b"\4", b"\5" + u64(5), b"\6", b"\7"]
+    refusals = [b"\0", b"\1" + u64(4), b"\2", b"\3", b"\4", b"\5" + u64(5), b"\6"]
     responses = [b"\1" + it for it in progress] + [b"\0" + it for it in refusals]
     (NODE / "admissions").write_bytes(b"".join(map(sized, responses)))
 

@@ -292,7 +292,7 @@ fn is_invitation(line: &str) -> bool {
     let is_code = |text: &str| text.len() > 32 && text.bytes().all(|it| it.is_ascii_alphanumeric());
     let is_address = |(hosts, code): (&str, &str)| {
         let port = hosts.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
-        matches!(port, Some(Ok(_))) && code.len() == 128 && is_code(code)
+        matches!(port, Some(Ok(_))) && code.len() == 77 && is_code(code)
     };
     ["neuroshard", "pool"].iter().any(|prefix| line.strip_prefix(prefix).is_some_and(is_code))
         || line.rsplit_once('/').is_some_and(is_address)

@@ -341,8 +341,8 @@ const METRICS: &str = "metrics.jsonl";
 const EVENTS_PREFIX: &str = "events.out.tfevents.";
 const REQUESTS: &str = "requests";
 const PREVIOUS_RUN: &str = "previous-run";
-/// The subdirectory that marks a volunteer's directory, and its files. Its parent's [`CACHE`] may be
-/// deleted, so no user must have a directory of this name by chance.
+/// The subdirectory that marks a volunteer's directory, and its files. Its parent's [`CACHE`]
+/// may be deleted, so no user must have a directory of this name by chance.
 const OWN: &str = ".neuroshard-volunteer";
 const SETTINGS: &str = "settings.json";
 const STATUS: &str = "status.json";

@@ -123,7 +123,7 @@ impl JoinCodes {
             match borsh::from_slice(&bytes) {
                 Ok((VERSION, code)) => codes.push(Code { name: name.to_owned(), ..code }),
                 _ => tracing::warn!(
-                    "{} is damaged, so its address admits nobody; restore it, or hand out a new one",
+                    "{} is damaged, so its address admits nobody; restore it, or invite again",
                     self.dir.join(&file).display()
                 ),
             }
