@@ -93,6 +93,8 @@ fn neuroshard(documented: &[String]) -> Result {
     let first = arguments.word(0).to_owned();
     let second = arguments.word(1).to_owned();
     match (first.as_str(), second.as_str()) {
+        // No host has printed an address here.
+        ("join", "ADDRESS") => return run_accepting(&mut arguments.command()?, FAILED),
         ("join", _) => return run_briefly(&arguments),
         ("status", _) => return run_accepting(&mut arguments.command()?, NOT_RUNNING),
         ("federation", "start") => {
@@ -301,6 +303,7 @@ fn lead_pool(arguments: &Arguments) -> Result {
 fn needs_running_member(arguments: &Arguments) -> bool {
     match arguments.word(1) {
         "invite" => arguments.has("--volunteer") || arguments.has("--places"),
+        "pause" | "resume" => true,
         "vote" => !arguments.word(2).is_empty(),
         verb => ["propose", "leave", "transfer", "owner", "submit"].contains(&verb),
     }
