@@ -120,7 +120,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         // Votes, shares, whether it is private, and places.
         let grant = (4u32, 5u16, false, 6u16);
-        let member = (2u32, key(1), 3u64, grant, None::<u8>);
+        // It has neither a place nor a code.
+        let member = (2u32, key(1), 3u64, grant, None::<u8>, None::<u8>);
         let bytes = encode(&(member, 7u64, 8u64));
         files::replace(&dir.path().join("handover"), &bytes).unwrap();
         let read = Handover::read(dir.path(), key(1)).unwrap().unwrap();
