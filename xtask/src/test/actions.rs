@@ -117,8 +117,8 @@ pub fn examples() -> Result {
     for example in build.examples() {
         let mut command = example.command();
         match example.name {
-            // netsim is the labs' network switch.
-            "train" | "netsim" => continue,
+            // netsim is the labs' network switch. The tests of the network run flood's code.
+            "train" | "netsim" | "flood" => continue,
             "audit" => command.arg(&run),
             "generate" => {
                 // The prompt must be in the synthetic language of the run.
