@@ -1,8 +1,7 @@
 //! The human-readable status, shared by the dashboard and `status`.
 
-use std::fmt::Display;
-
 use neuroshard_base::plot::{format_duration, format_number, format_si};
+pub use neuroshard_page::{Fact, Severity};
 use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
 
 use crate::node::{
@@ -17,36 +16,6 @@ pub struct Topic {
     pub title: &'static str,
     /// The facts, the most important one first.
     pub facts: Vec<Fact>,
-}
-
-/// One line of the status.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Fact {
-    pub name: String,
-    /// Its value, in few words.
-    pub value: String,
-    /// An explanation; may be empty.
-    pub detail: String,
-    /// Since when, as Unix time.
-    pub time: Option<u64>,
-    /// Whether it needs attention.
-    pub severity: Severity,
-    /// The command that deals with it.
-    pub command: Option<String>,
-}
-
-/// Whether a fact needs the operator's attention.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Severity {
-    /// No attention is needed.
-    #[default]
-    Good,
-    /// Something is waiting, which is normal.
-    Waiting,
-    /// The operator should investigate.
-    Warning,
-    /// Something is broken.
-    Critical,
 }
 
 /// The commands that a status suggests.
@@ -66,34 +35,6 @@ pub struct StartCommands {
     pub vote: String,
     /// Proposes the amendment whose arguments follow.
     pub propose: String,
-}
-
-impl Fact {
-    pub(super) fn new(name: impl Display, value: impl Display) -> Self {
-        Self { name: name.to_string(), value: value.to_string(), ..Self::default() }
-    }
-
-    pub(super) fn detail(self, detail: impl Display) -> Self {
-        Self { detail: detail.to_string(), ..self }
-    }
-
-    pub(super) fn at(self, time: u64) -> Self {
-        Self { time: Some(time), ..self }
-    }
-
-    pub(super) fn with_severity(self, severity: Severity) -> Self {
-        Self { severity, ..self }
-    }
-
-    pub(super) fn fix_with(self, command: &str) -> Self {
-        Self { command: Some(command.to_owned()), ..self }
-    }
-
-    /// The value with its detail.
-    pub fn text(&self) -> String {
-        let Self { value, detail, .. } = self;
-        if detail.is_empty() { value.clone() } else { format!("{value} ({detail})") }
-    }
 }
 
 impl NodeStatus {
