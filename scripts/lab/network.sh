@@ -94,13 +94,16 @@ cut_off() {
   "$@" &
   job=$!
   within 30 test -d "$dir/checkpoints/00000050" || return
+  gone "$dir" && { echo "    no rank of $dir was found"; return 1; }
   "$NETLAB/ctl" cut n1 n2
   within 45 gone "$dir" || { "$NETLAB/ctl" heal; wait $job; return 1; }
   # Open MPI's mpirun keeps waiting for its daemon on the other host.
   for launcher in $(processes_of "$dir" "$(command -v mpirun.openmpi)"); do kill -9 "$launcher"; done
   wait $job
   "$NETLAB/ctl" heal
-  grep -qE '^error on rank [0-3] \(host n[12]\): step [0-9]+: rank [0-3](, [0-3])* (silent|is gone)' "$dir.out" &&
+  # The cut interrupts a step or a checkpoint. After a checkpoint, the unreachable rank is named as the cause.
+  grep -qE '^error on rank [0-3] \(host n[12]\): ' "$dir.out" &&
+    grep -qE '(step [0-9]+|caused by): rank [0-3](, [0-3])* (silent|is gone)' "$dir.out" &&
     resumes "$dir" "$@"
 }
 

@@ -93,12 +93,12 @@ process_with() {
   return 1
 }
 
-# processes_of RUN_DIR PROGRAM: ids of the processes of a program (a path) that train in RUN_DIR.
+# processes_of RUN_DIR PROGRAM: ids of the processes of a program (a path) that have RUN_DIR as an argument.
 processes_of() {
   local process
   for process in /proc/[0-9]*; do
     runs "$process" "$2" || continue
-    grep -zqxF -- "run.dir=$1" "$process/cmdline" 2> /dev/null && echo "${process#/proc/}"
+    grep -zqxF -- "$1" "$process/cmdline" 2> /dev/null && echo "${process#/proc/}"
   done
 }
 
