@@ -7,7 +7,9 @@
 mod fact;
 mod page;
 mod picture;
+mod sample_log;
 
 pub use fact::{Fact, Severity};
 pub use page::{Answer, Block, Fraud, Link, Page, Progress, Refresh, Sample, Section, Table};
 pub use picture::{Picture, PictureRow, RoundCell};
+pub use sample_log::SampleLog;
