@@ -5,11 +5,14 @@
 //! no files and knows nothing about federations. It treats every string as hostile.
 
 mod fact;
+mod learning;
 mod page;
 mod picture;
+mod policy;
 mod sample_log;
 
 pub use fact::{Fact, Severity};
 pub use page::{Answer, Block, Fraud, Link, Page, Progress, Refresh, Sample, Section, Table};
 pub use picture::{Picture, PictureRow, RoundCell};
+pub use policy::content_security_policy;
 pub use sample_log::SampleLog;
