@@ -107,15 +107,17 @@ pub mod errors {
 
 /// What [`NodeDir::status`] returns: the contents of `neuroshard status --json`.
 pub mod status {
+    pub use neuroshard_diloco::dispute::{DisputedPart, TraceLevel};
     pub use neuroshard_diloco::spool::{
         IncidentKind, NextSize, PoolMachine, PoolStatus, TrainerIncident,
     };
     pub use neuroshard_node::node::{
-        AuditLogEntry, AuditsStatus, ChecksStatus, CodeStatus, ConvictionStatus, Fact, FundsStatus,
-        HeldoutLoss, HostStatus, KeptProof, LossDivergence, LossStatus, MarginStatus, MemberStatus,
-        NodeHealth, NodePhase, NodeProcess, NodeStatus, OpenAudit, OpenDispute, OwnContribution,
-        OwnWork, ProposalStatus, RestorePointStatus, RoundStatus, RoundWait, Severity, Standing,
-        StartCommands, ToleranceStatus, Topic, VolunteerEntry, unix_time,
+        AuditEvent, AuditLogEntry, AuditSequence, AuditsStatus, ChecksStatus, CodeStatus,
+        ConvictionStatus, Fact, FundsStatus, HeldoutLoss, HostStatus, KeptProof, LossDivergence,
+        LossStatus, MarginStatus, MemberStatus, NodeHealth, NodePhase, NodeProcess, NodeStatus,
+        OpenAudit, OpenDispute, OwnContribution, OwnWork, ProposalStatus, RestorePointStatus,
+        RoundStatus, RoundWait, Severity, Standing, StartCommands, ToleranceStatus, Topic,
+        VolunteerEntry, unix_time,
     };
     pub use neuroshard_protocol::VolunteerTotals;
     pub use neuroshard_protocol::participant::CheckCounts;

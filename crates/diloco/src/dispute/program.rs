@@ -197,6 +197,14 @@ impl TraceProgram {
         }
     }
 
+    /// What the only cell of a stage that belongs to no tensor and no micro-batch computes.
+    pub(super) fn unnamed_cell(&self, stage: usize) -> &'static str {
+        match self.stage(stage) {
+            Stage::Step { .. } => "the step's loss and gradient clipping",
+            Stage::Start | Stage::Encode { .. } => "the round's result",
+        }
+    }
+
     pub(super) fn cell(&self, stage: usize, index: usize) -> Cell<'_> {
         let for_tensor = |tensor: usize| Cell::new(self, self.tensors[tensor].0.clone());
         let mut cell;

@@ -21,7 +21,7 @@ use super::cell::{Operands, Operation, Source, Value};
 use super::device::Copies;
 use super::state::state_hash;
 use super::value::{Window, bytes, decode_record};
-use super::{Error, TraceProgram, tiles};
+use super::{DisputedPart, Error, TraceProgram, tiles};
 use crate::genesis::Genesis;
 use crate::history::{InitialOpening, OuterOpening, SequenceOpening};
 
@@ -53,6 +53,8 @@ pub struct Fraud {
     pub name: String,
     /// What is wrong, such as `computed RoPE wrongly in layer 2 forward of ...`.
     pub finding: String,
+    /// Where it is wrong, from the stage down to the tile.
+    pub narrowing: Vec<DisputedPart>,
 }
 
 /// The file, between its tag and its checksum.
@@ -127,22 +129,30 @@ impl FraudProof {
         check_size(&self.genesis.model_sizes()?)?;
         self.genesis.validate()?;
         let program = TraceProgram::new(&self.genesis, &self.transcript)?;
-        let finding = self.judge(&program, kernels)?;
-        Ok(Fraud { signer, name: String::new(), finding }.with_name_from(&self.genesis))
+        let (finding, disputed) = self.judge(&program, kernels)?;
+        let narrowing = disputed.narrowing(&program);
+        Ok(Fraud { signer, name: String::new(), finding, narrowing }.with_name_from(&self.genesis))
     }
 
-    /// Says what the author has done wrong in the transcript, which ends with an answer.
-    fn judge(&self, program: &TraceProgram, kernels: Arc<dyn Kernels>) -> Result<String, Error> {
+    /// Says what the author has done wrong in the transcript, which ends with an answer, and where.
+    fn judge(
+        &self,
+        program: &TraceProgram,
+        kernels: Arc<dyn Kernels>,
+    ) -> Result<(String, Disputed), Error> {
         let (disputed, answer) = Disputed::after(program, &self.transcript)?;
         match answer.filter(|answer| disputed.is_consistent(answer)) {
             Some(answer) => {
                 let leaf = disputed.select(program, answer, self.witness.selection as usize)?;
-                self.judge_leaf(program, &leaf, kernels)
+                Ok((self.judge_leaf(program, &leaf, kernels)?, leaf))
             }
-            None if self.witness == Witness::default() => Ok(format!(
-                "answered a challenge of {} with hashes that contradict its own claims",
-                program.stage_name(program.stages() - 1)
-            )),
+            None if self.witness == Witness::default() => {
+                let finding = format!(
+                    "answered a challenge of {} with hashes that contradict its own claims",
+                    program.stage_name(program.stages() - 1)
+                );
+                Ok((finding, disputed))
+            }
             None => Err(Error::TRAILING),
         }
     }

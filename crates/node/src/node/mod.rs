@@ -50,9 +50,8 @@ pub use request::NodeRequest;
 pub use runtime::{
     AutoBack, BLOBS, HostRecord, NodeSetup, Report, SPOOL, database, invite, run, vote_at_once,
 };
-pub use status::audits::{
-    AuditLogEntry, AuditsStatus, ConvictionStatus, KeptProof, OpenAudit, OpenDispute,
-};
+pub use status::audit_log::{AuditEvent, AuditLogEntry, AuditSequence};
+pub use status::audits::{AuditsStatus, ConvictionStatus, KeptProof, OpenAudit, OpenDispute};
 pub use status::checks::{ChecksStatus, VolunteerEntry};
 pub use status::curves::HeldoutLoss;
 pub use status::health::{NodeHealth, NodeProcess};

@@ -230,7 +230,7 @@ impl Outcome {
         }
         for (index, conviction) in self.convictions.iter().enumerate() {
             let ConvictionStatus { name, round, offence, lost, proof, .. } = conviction;
-            if let Some(KeptProof { path, finding }) = proof {
+            if let Some(KeptProof { path, finding, .. }) = proof {
                 out.line(format_args!("fraud proof    {finding}\n               {path}"))?;
             }
             out.line(format_args!(

@@ -68,7 +68,7 @@ impl RoundPrinter {
     fn print_audits(&mut self, status: &NodeStatus, out: &mut Stdout) -> Result<(), Failure> {
         for event in status.audits.log.iter().filter(|event| event.time >= self.started) {
             if !self.events.contains(&event.text) {
-                out.line(format_args!("{:11} {}", event.kind, event.text))?;
+                out.line(format_args!("{:11} {}", event.event.kind(), event.text))?;
                 self.events.push(event.text.clone());
             }
         }

@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::plot::format_duration;
+use neuroshard_diloco::dispute::DisputedPart;
 use neuroshard_protocol::participant::Orders;
 use neuroshard_protocol::{
-    Amount, AuditState, BlobRef, Conviction, DisputeId, DisputeRecord, Ledger, LedgerEvent,
-    MOVE_TICKS, Offence, Party, Seat, SpanId, SpanPhase, Window,
+    Amount, AuditState, BlobRef, Conviction, DisputeRecord, Ledger, MOVE_TICKS, Offence, Seat,
+    SpanId, SpanPhase, Window,
 };
 use serde::{Deserialize, Serialize};
 
+use super::audit_log::AuditLogEntry;
 use super::overview::round_amount;
 
 /// The state of all audits.
@@ -64,17 +66,6 @@ pub struct OpenDispute {
     pub seconds_left: u64,
 }
 
-/// An event of an audit.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AuditLogEntry {
-    /// When this node saw it, as Unix time.
-    pub time: u64,
-    /// Its kind, in one word.
-    pub kind: String,
-    /// What has happened.
-    pub text: String,
-}
-
 /// A member's conviction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConvictionStatus {
@@ -98,6 +89,8 @@ pub struct KeptProof {
     pub path: String,
     /// What it shows, in one sentence.
     pub finding: String,
+    /// Where the fraud is, from the stage down to the tile.
+    pub narrowing: Vec<DisputedPart>,
 }
 
 impl ConvictionStatus {
@@ -200,77 +193,4 @@ impl AuditsStatus {
         self.answer_seconds = may_be_challenged.then_some(move_time.as_secs());
         self.settle_seconds = ledger.rules().draw_window_s.saturating_mul(2);
     }
-
-    /// Logs an event about an audit or a sanction, and returns its entry. `time` is Unix time.
-    pub(super) fn note(
-        &mut self,
-        event: &LedgerEvent,
-        time: u64,
-        name: impl Fn(&PeerId) -> String,
-    ) -> Option<&AuditLogEntry> {
-        let of = |span: &SpanId| format!("{}'s span from round {}", name(&span.author), span.first);
-        let (kind, text) = match event {
-            LedgerEvent::SpanDrawn { span, auditor } => {
-                ("drawn", format!("{} will replay {}", name(auditor), of(span)))
-            }
-            LedgerEvent::SpanAttested { span, auditor } => {
-                self.attestations += 1;
-                ("attested", format!("{} reproduced {} bit for bit", name(auditor), of(span)))
-            }
-            LedgerEvent::SpanChallenged { span, auditor, round } => {
-                let auditor = name(auditor);
-                let span = of(span);
-                ("challenged", format!("{auditor} replayed {span}: round {round} differs"))
-            }
-            LedgerEvent::DrawExpired { span, auditor } => {
-                ("expired", format!("{} did not replay {} in time", name(auditor), of(span)))
-            }
-            LedgerEvent::Convicted(conviction) => {
-                let name = name(&conviction.member);
-                let status = ConvictionStatus::new(conviction, name, &BTreeMap::new());
-                ("slashed", format!("{} is {}", status.name, status.line()))
-            }
-            LedgerEvent::Reinstated { member } => {
-                ("reinstated", format!("{} is reinstated", name(member)))
-            }
-            LedgerEvent::MemberRemoved { member } => {
-                ("removed", format!("{} is removed", name(member)))
-            }
-            _ => describe_dispute(event, &name, of)?,
-        };
-        self.log.push(AuditLogEntry { time, kind: kind.into(), text });
-        self.log.drain(..self.log.len().saturating_sub(LOGGED_EVENTS));
-        self.log.last()
-    }
 }
-
-/// The kind and the text of an event, if it is about a dispute. `of` describes a span.
-fn describe_dispute(
-    event: &LedgerEvent,
-    name: impl Fn(&PeerId) -> String,
-    of: impl Fn(&SpanId) -> String,
-) -> Option<(&'static str, String)> {
-    let about = |id: &DisputeId| format!("{} against {}", name(&id.challenger), of(&id.span));
-    Some(match event {
-        LedgerEvent::DisputeMoved { dispute, party, moves } => {
-            let played = match party {
-                Party::Author => format!("{} answers with hashes", name(&dispute.span.author)),
-                Party::Challenger => format!("{} disputes one of them", name(&dispute.challenger)),
-            };
-            ("dispute", format!("{}, move {moves}: {played}", about(dispute)))
-        }
-        LedgerEvent::ProofPublished { dispute, proof } => {
-            let bytes = proof.size_bytes;
-            ("dispute", format!("{}: a fraud proof of {bytes} bytes", about(dispute)))
-        }
-        LedgerEvent::FraudProved { dispute, .. } => {
-            ("verdict", format!("{}: the fraud proof holds", about(dispute)))
-        }
-        LedgerEvent::ProofRejected { dispute, .. } => {
-            ("verdict", format!("{}: the fraud proof is invalid", about(dispute)))
-        }
-        _ => return None,
-    })
-}
-
-const LOGGED_EVENTS: usize = 64;

@@ -1,5 +1,6 @@
 //! A node's status, for `status`, the dashboard and `demo`.
 
+pub(super) mod audit_log;
 pub(super) mod audits;
 pub(super) mod checks;
 pub(super) mod curves;

@@ -203,7 +203,7 @@ impl NodeStatus {
             [Fact::new("convicted", format!("{}, {}", it.name, it.line()))].into_iter().chain(proof)
         });
         let log = audits.log.iter().rev().take(SHOWN_EVENTS);
-        let log = log.map(|entry| Fact::new(&entry.kind, &entry.text).at(entry.time));
+        let log = log.map(|entry| Fact::new(entry.event.kind(), &entry.text).at(entry.time));
         let facts = [passed].into_iter().chain(coverage).chain(convicted).chain(open).chain(log);
         Topic { title: "Audits and disputes", facts: facts.collect() }
     }

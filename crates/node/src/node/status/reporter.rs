@@ -24,6 +24,7 @@ use neuroshard_train::model::Dims;
 use neuroshard_train::train::Plan;
 use tokio::sync::watch;
 
+use super::audit_log::EventSource;
 use super::curves::CurveLog;
 use super::events::{describe_amendment, describe_effect, explain_own_slashing};
 use super::from_ledger::{counted_tokens, missing};
@@ -197,7 +198,8 @@ impl Reporter {
         // Volunteers come and go all the time, which is no sanction.
         let is_routine = matches!(event, LedgerEvent::MemberRemoved { member }
             if before.members().by_key(member).is_some_and(Member::is_volunteer));
-        if !is_routine && let Some(entry) = self.audits.note(event, unix_time(), name) {
+        let source = EventSource { ledger, before, genesis: &self.genesis };
+        if !is_routine && let Some(entry) = self.audits.note(event, &source, name) {
             (self.report)(&format!("audit: {}", entry.text));
         }
         match describe_effect(event, &self.sizes, name) {

@@ -131,9 +131,11 @@ impl Proofs {
         let verifier = self.verifier.clone();
         let dir = std::path::absolute(&self.dir).unwrap_or_else(|_| self.dir.clone());
         tasks.spawn(async move {
-            let finding = match verifier.fetch_and_check(&network, proof, None).await {
-                Ok(fraud) => fraud.to_string(),
-                Err(why) => format!("THIS NODE FINDS THE PROOF INVALID: {}", one_line(&why)),
+            let (finding, narrowing) = match verifier.fetch_and_check(&network, proof, None).await {
+                Ok(fraud) => (fraud.to_string(), fraud.narrowing),
+                Err(why) => {
+                    (format!("THIS NODE FINDS THE PROOF INVALID: {}", one_line(&why)), Vec::new())
+                }
             };
             let write = move || -> Result<Done, Error> {
                 let path = dir.join(PROOFS).join(format!("{}.proof", proof.hash));
@@ -141,7 +143,7 @@ impl Proofs {
                 if let Some(bytes) = network.blobs().read(proof.hash)? {
                     files::replace(&path, &bytes)?;
                 }
-                let kept = KeptProof { path: path.display().to_string(), finding };
+                let kept = KeptProof { path: path.display().to_string(), finding, narrowing };
                 Ok(StorageDone::ProofKept(proof, kept).into())
             };
             spawn_blocking(write).await?
