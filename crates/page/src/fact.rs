@@ -33,6 +33,18 @@ pub enum Severity {
     Critical,
 }
 
+impl Severity {
+    /// Its CSS class.
+    pub(crate) fn class(self) -> &'static str {
+        match self {
+            Self::Good => "good",
+            Self::Waiting => "waiting",
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+}
+
 impl Fact {
     /// Creates a fact that needs no attention.
     pub fn new(name: impl Display, value: impl Display) -> Self {

@@ -87,7 +87,7 @@ fn median(values: &[f64]) -> f64 {
 }
 
 /// Formats a loss as the page shows it everywhere: `1.70`.
-pub(crate) fn format_loss(loss: f64) -> String {
+pub fn format_loss(loss: f64) -> String {
     if (0.1..100.0).contains(&loss) { format!("{loss:.2}") } else { format_number(loss, 3) }
 }
 

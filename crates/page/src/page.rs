@@ -23,7 +23,8 @@ pub struct Page {
     pub answers: Vec<Answer>,
     /// How much of the run is done.
     pub progress: Option<Progress>,
-    /// The loss curves. With a picture, their x is the number of closed rounds.
+    /// The loss curves. The ends of the first are labeled. With a picture, their x is the number of
+    /// closed rounds.
     pub loss: Chart,
     /// For a federation, its members by rounds.
     pub picture: Option<Picture>,
@@ -49,7 +50,7 @@ pub enum Refresh {
         period: Duration,
         /// The age of [`Page::time`] at which the page warns that it is out of date.
         stale_after: Duration,
-        /// What that warning advises.
+        /// What that warning advises: its value, its detail and its command.
         if_stale: Fact,
     },
 }
@@ -154,11 +155,4 @@ pub enum Link {
         /// Its contents.
         bytes: Vec<u8>,
     },
-}
-
-impl Page {
-    /// Renders one HTML document, which needs no other file and makes no request to another site.
-    pub fn render(&self) -> String {
-        neuroshard_base::plot::escape_html(&self.title)
-    }
 }

@@ -1,0 +1,123 @@
+//! Lays out the main figure on a page.
+
+use std::fmt::Write;
+
+use neuroshard_base::plot::Chart;
+
+use super::strip::{self, Density};
+use super::{Figure, MemberGrid};
+use crate::html::write_omitted;
+use crate::text::{self, MEDIUM, SHORT, format_count};
+use crate::{Picture, PictureRow, RoundCell};
+
+/// Appends the figure, unless there is nothing to draw.
+pub(crate) fn write_html(out: &mut String, loss: &Chart, picture: Option<&Picture>) {
+    let Some(figure) = Figure::new(loss, picture) else { return };
+    _ = write!(out, "<section id=\"figure\" class=\"figure {}\">", layout_classes(&figure));
+    if let Some(curves) = &figure.curves {
+        let title = curves.title();
+        _ = write!(out, "<div class=\"caption\"><h2>{title}</h2>");
+        write_legend(out, &curves.legend());
+        _ = write!(
+            out,
+            "</div><div class=\"row\"><svg class=\"loss\" role=\"img\" aria-label=\"{title}\">{}\
+             </svg></div>",
+            curves.draw()
+        );
+    }
+    if let Some(grid) = &figure.grid {
+        write_rows(out, grid, &grid.rows);
+    }
+    _ = write!(
+        out,
+        "<div class=\"row axis\" aria-hidden=\"true\"><span class=\"name\">{}</span>\
+         <svg class=\"overview\">{}</svg>",
+        figure.x_label,
+        figure.draw_ticks()
+    );
+    if let Some(latest) = figure.grid.as_ref().and_then(|grid| grid.latest) {
+        _ = write!(out, "<span class=\"latest\">last {}</span>", latest.count);
+    }
+    out.push_str("</div><div class=\"key\">");
+    if let Some(grid) = &figure.grid {
+        write_legend(out, &strip::legend());
+        out.extend(grid.note().map(|note| format!("<p class=\"note\">{note}</p>")));
+    }
+    if figure.curves.is_some() && !loss.note.is_empty() {
+        _ = write!(out, "<p class=\"note\">{}</p>", text::line(&loss.note, MEDIUM));
+    }
+    out.push_str("</div>");
+    if let Some(grid) = figure.grid.as_ref().filter(|grid| !grid.folded.is_empty()) {
+        let count = format_count(grid.folded.len() as u64);
+        _ = write!(out, "<details id=\"more-rows\"><summary>Other members ({count})</summary>");
+        write_rows(out, grid, &grid.folded[..grid.folded.len().min(MAX_FOLDED_ROWS)]);
+        write_omitted(out, grid.folded.len(), MAX_FOLDED_ROWS);
+        out.push_str("</details>");
+    }
+    out.push_str("</section>");
+}
+
+fn layout_classes(figure: &Figure<'_>) -> String {
+    let Some(grid) = &figure.grid else { return "alone".into() };
+    let density = if grid.density == Density::Roomy { "roomy" } else { "dense" };
+    let columns = match grid.latest {
+        Some(_) => " split",
+        None if grid.overview.count > MAX_SYMBOLS_ON_A_PHONE => " narrow",
+        None => "",
+    };
+    format!("{density}{columns}")
+}
+
+fn write_rows(out: &mut String, grid: &MemberGrid<'_>, rows: &[&PictureRow]) {
+    out.push_str("<ul class=\"members\" aria-label=\"Members by rounds\">");
+    for row in rows {
+        let name = text::line(&row.name, SHORT);
+        let state = text::line(&row.state, SHORT);
+        _ = write!(
+            out,
+            "<li class=\"row {}\"><span class=\"name\" title=\"{name}: {state}\"><bdi>{name}</bdi>\
+             {}</span><svg class=\"overview\" role=\"img\" aria-label=\"{}\">{}</svg>",
+            row.severity.class(),
+            if row.is_own { "<i>(you)</i>" } else { "" },
+            describe(row),
+            grid.overview.draw(row, grid.density)
+        );
+        if let Some(latest) = grid.latest {
+            let cells = latest.draw(row, grid.density);
+            _ = write!(out, "<svg class=\"latest\" aria-hidden=\"true\">{cells}</svg>");
+        }
+        _ = write!(out, "<span class=\"state\" title=\"{state}\">{state}</span></li>");
+    }
+    out.push_str("</ul>");
+}
+
+/// A row in words, for a screen reader.
+fn describe(row: &PictureRow) -> String {
+    let mut counts = [0; 4];
+    for cell in &row.cells {
+        match cell {
+            RoundCell::Replayed => counts[0] += 1,
+            RoundCell::Used => counts[1] += 1,
+            RoundCell::DownWeighted => counts[2] += 1,
+            RoundCell::ProvenFalse => counts[3] += 1,
+            RoundCell::Absent | RoundCell::Unknown => {}
+        }
+    }
+    let [replayed, used, outliers, proven_false]: [usize; 4] = counts;
+    format!(
+        "Rounds: {replayed} replayed, {used} used but not replayed, {outliers} down-weighted, \
+         {proven_false} proven false"
+    )
+}
+
+fn write_legend(out: &mut String, entries: &[(String, String)]) {
+    out.push_str("<ul class=\"legend\">");
+    for (key, meaning) in entries {
+        _ = write!(out, "<li><svg aria-hidden=\"true\">{key}</svg><span>{meaning}</span></li>");
+    }
+    out.push_str("</ul>");
+}
+
+const MAX_FOLDED_ROWS: usize = 448;
+/// With more columns, a cell on a phone is narrower than its symbol.
+const MAX_SYMBOLS_ON_A_PHONE: u64 = 28;

@@ -1,0 +1,134 @@
+//! Lays out the main figure as an SVG file.
+
+use std::fmt::Write;
+
+use neuroshard_base::plot;
+
+use super::strip::{self, Density};
+use super::{Figure, MemberGrid, STYLE};
+use crate::Page;
+use crate::text::{self, SHORT};
+
+impl Page {
+    /// Renders the title, the latest conviction, the loss curve and the picture as an SVG file.
+    pub fn render_svg(&self) -> String {
+        let mut canvas = Canvas { body: String::new(), y: 34, plot_width: PLOT_WIDTH };
+        let title = text::line(&self.title, LINE_CHARS / 2);
+        canvas.write_line("title", &title);
+        canvas.write_line("", &text::line(&self.summary, LINE_CHARS));
+        if let Some(fraud) = self.frauds.last() {
+            canvas.write_line("critical strong", &text::line(&fraud.headline, LINE_CHARS));
+        }
+        if let Some(figure) = Figure::new(&self.loss, self.picture.as_ref()) {
+            canvas.write_figure(&figure);
+        }
+        let Canvas { body, y: height, .. } = canvas;
+        format!(
+            "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"figure\" role=\"img\" \
+             viewBox=\"0 0 {WIDTH} {height}\" width=\"{WIDTH}\" height=\"{height}\">\n\
+             <title>{title}</title>\n<style>{}{STYLE}</style>\n\
+             <rect width=\"100%\" height=\"100%\" rx=\"10\" fill=\"var(--bg)\"/>\n{body}</svg>\n",
+            plot::STYLE
+        )
+    }
+}
+
+/// An SVG that is written from top to bottom.
+struct Canvas {
+    body: String,
+    y: usize,
+    plot_width: usize,
+}
+
+impl Canvas {
+    fn write_figure(&mut self, figure: &Figure<'_>) {
+        if figure.grid.as_ref().is_some_and(|grid| grid.latest.is_some()) {
+            self.plot_width -= LATEST_WIDTH + GAP;
+        }
+        if let Some(curves) = &figure.curves {
+            self.write_legend(&curves.legend());
+            self.write_part(LEFT, self.plot_width, LOSS_HEIGHT, &curves.draw());
+            self.write_text(MARGIN, LOSS_HEIGHT / 2, "", "loss");
+            self.y += LOSS_HEIGHT + GAP;
+        }
+        if let Some(grid) = &figure.grid {
+            self.write_rows(grid);
+        }
+        self.write_text(MARGIN, 14, "", &figure.x_label);
+        self.write_part(LEFT, self.plot_width, LINE_HEIGHT, &figure.draw_ticks());
+        self.y += LINE_HEIGHT + GAP;
+        if let Some(grid) = &figure.grid {
+            self.write_legend(&strip::legend());
+            self.y += GAP;
+            if let Some(note) = grid.note() {
+                self.write_line("", &note);
+            }
+            if !grid.folded.is_empty() {
+                self.write_line("", &format!("Members not shown: {}.", grid.folded.len()));
+            }
+        }
+    }
+
+    fn write_rows(&mut self, grid: &MemberGrid<'_>) {
+        let height = if grid.density == Density::Roomy { 30 } else { 14 };
+        for row in &grid.rows {
+            let baseline = height / 2 + 4;
+            self.write_text(MARGIN, baseline, "strong", &text::line(&row.name, NAME_CHARS));
+            self.write_part(LEFT, self.plot_width, height, &grid.overview.draw(row, grid.density));
+            if let Some(latest) = grid.latest {
+                let x = LEFT + self.plot_width + GAP;
+                self.write_part(x, LATEST_WIDTH, height, &latest.draw(row, grid.density));
+            }
+            let state = text::line(&row.state, STATE_CHARS);
+            self.write_text(LEFT + PLOT_WIDTH + GAP, baseline, row.severity.class(), &state);
+            self.y += height + 3;
+        }
+    }
+
+    fn write_legend(&mut self, entries: &[(String, String)]) {
+        let mut x = LEFT;
+        for (key, meaning) in entries {
+            // An SVG file cannot measure its text.
+            let width = 36 + 7 * meaning.chars().count().min(SHORT);
+            if x > LEFT && x + width > WIDTH {
+                x = LEFT;
+                self.y += LINE_HEIGHT;
+            }
+            self.write_part(x, 16, 16, key);
+            self.write_text(x + 22, 13, "", meaning);
+            x += width;
+        }
+        self.y += LINE_HEIGHT + GAP / 2;
+    }
+
+    fn write_line(&mut self, class: &str, html: &str) {
+        self.write_text(MARGIN, 0, class, html);
+        self.y += LINE_HEIGHT;
+    }
+
+    fn write_text(&mut self, x: usize, baseline: usize, class: &str, html: &str) {
+        let y = self.y + baseline;
+        _ = writeln!(self.body, "<text class=\"{class}\" x=\"{x}\" y=\"{y}\">{html}</text>");
+    }
+
+    fn write_part(&mut self, x: usize, width: usize, height: usize, part: &str) {
+        let y = self.y;
+        _ = writeln!(
+            self.body,
+            "<svg x=\"{x}\" y=\"{y}\" width=\"{width}\" height=\"{height}\">{part}</svg>"
+        );
+    }
+}
+
+const WIDTH: usize = 920;
+const MARGIN: usize = 20;
+const GAP: usize = 12;
+const LEFT: usize = 120;
+const PLOT_WIDTH: usize = 610;
+const LATEST_WIDTH: usize = 120;
+const LOSS_HEIGHT: usize = 160;
+const LINE_HEIGHT: usize = 22;
+/// The characters that fit on a line, left of the picture, and right of it.
+const LINE_CHARS: usize = 115;
+const NAME_CHARS: usize = 11;
+const STATE_CHARS: usize = 24;
