@@ -146,7 +146,7 @@ def report(volunteers):
         entry = record.get(volunteer.key, {})
         passed, failed = entry.get("passed_checks", 0), entry.get("failed_checks", 0)
         balance = balances.get(volunteer.key, 0)
-        print(f"{volunteer.name:10} {passed:4} checks passed, {failed} failed; {balance:.5f} NEURO")
+        print(f"{volunteer.name:10} {passed:4} checks passed, {failed} failed; {balance:.0f} NEURO")
         if volunteer.cheats:
             is_right = passed == 0 and (balance == 0 or not volunteer.is_public)
         else:

@@ -94,7 +94,7 @@ mod tests {
             load_genesis(&GenesisFile::from_text("g.toml", &text), &[])
         };
         let balances = load(&format!("{key} = '0.25'")).unwrap().balances;
-        assert_eq!(balances, [(key, Amount(250_000_000))].into());
+        assert_eq!(balances, [(key, Amount(250))].into());
         assert!(load("anna = 1").unwrap_err().to_string().contains("g.toml:2: balances.anna"));
         let error = load(&format!("{key} = -1")).unwrap_err().to_string();
         assert!(error.contains("not an amount"), "{error}");

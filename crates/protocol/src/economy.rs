@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 use thiserror::Error;
 
 /// One NEURO. Every amount is a whole number of atoms.
-pub const ATOMS_PER_NEURO: u64 = 1_000_000_000;
+pub const ATOMS_PER_NEURO: u64 = 1000;
 /// The largest `dataset_percent`.
 pub const MAX_DATASET_PERCENT: u8 = 50;
 /// The maximum supply, in atoms.
@@ -43,7 +43,7 @@ impl Amount {
 /// A text that is not a valid amount.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
-    "{text:?} is not an amount of NEURO; expected a decimal such as 0.25, with at most 9 decimal \
+    "{text:?} is not an amount of NEURO; expected a decimal such as 0.25, with at most 3 decimal \
      places"
 )]
 pub struct AmountParseError {
@@ -84,10 +84,12 @@ pub struct Economy {
 impl Default for Economy {
     fn default() -> Self {
         Self {
-            round_pay: Amount(ATOMS_PER_NEURO / 10_000),
-            uptime_pay: Amount(ATOMS_PER_NEURO / 100_000),
+            // Volunteers share a capped weight. Thirty of them beside one member still earn a
+            // whole NEURO for each update.
+            round_pay: Amount(100 * ATOMS_PER_NEURO),
+            uptime_pay: Amount(10 * ATOMS_PER_NEURO),
             dataset_percent: 10,
-            transfer_fee: Amount(ATOMS_PER_NEURO / 100_000),
+            transfer_fee: Amount(10 * ATOMS_PER_NEURO),
         }
     }
 }
@@ -116,7 +118,7 @@ impl fmt::Display for Amount {
         let rest = self.0 % ATOMS_PER_NEURO;
         match rest {
             0 => f.pad(&whole.to_string()),
-            _ => f.pad(format!("{whole}.{rest:09}").trim_end_matches('0')),
+            _ => f.pad(format!("{whole}.{rest:0DIGITS$}").trim_end_matches('0')),
         }
     }
 }
@@ -140,7 +142,7 @@ impl FromStr for Amount {
     }
 }
 
-const DIGITS: usize = 9;
+const DIGITS: usize = ATOMS_PER_NEURO.ilog10() as usize;
 
 /// Accepts a string or a number.
 impl<'de> Deserialize<'de> for Amount {
@@ -187,18 +189,30 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_default_pay_is_whole_and_a_large_run_stays_far_below_the_maximum_supply() {
+        let round_pay = Economy::default().round_pay.0;
+        assert!(round_pay / 100 >= ATOMS_PER_NEURO);
+        // Pay follows the rounds, not the size of the model: 15T tokens in tiny rounds of 30 steps
+        // of 2048 tokens, with a model that has grown a thousandfold.
+        let updates = 15_000_000_000_000 / (30 * 2048);
+        let training = share(updates * round_pay, 1000, 1);
+        // Audits, datasets and uptime add less than twice as much.
+        assert!(3 * training < MAX_SUPPLY / 100);
+    }
+
+    #[test]
     fn amounts_format_and_parse_exactly() {
         for (text, atoms) in [
             ("0", 0),
-            ("0.000000001", 1),
+            ("0.001", 1),
             ("1", ATOMS_PER_NEURO),
             ("1.25", ATOMS_PER_NEURO / 4 * 5),
-            ("18446744073.709551615", u64::MAX),
+            ("18446744073709551.615", u64::MAX),
         ] {
             assert_eq!(text.parse(), Ok(Amount(atoms)), "{text}");
             assert_eq!(Amount(atoms).to_string(), text);
         }
-        assert_eq!("007.10".parse(), Ok(Amount(7_100_000_000)));
+        assert_eq!("007.10".parse(), Ok(Amount(7100)));
         for wrong in [
             "",
             ".",
@@ -209,8 +223,8 @@ mod tests {
             "1e3",
             "1,5",
             " 1",
-            "0.0000000001",
-            "18446744073.709551616",
+            "0.0001",
+            "18446744073709551.616",
             "١",
         ] {
             let error = wrong.parse::<Amount>().unwrap_err().to_string();

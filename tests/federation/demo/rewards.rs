@@ -29,28 +29,28 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
         refused(&[&["ledger", what, &dir][..], args].concat(), words);
     };
 
-    refused("transfer", &[key, "0.001"], "add --new");
-    refused("transfer", &["nobody", "0.001"], "nor a public key");
-    refused("transfer", &["m0", "0.001"], "the payer's own account");
-    refused("transfer", &[key, "--new", "1000"], "this costs 1000.00001");
-    assert!(ledger("transfer", &[key, "--new", "0.001"]).contains("done, in block"));
+    refused("transfer", &[key, "1000"], "add --new");
+    refused("transfer", &["nobody", "1000"], "nor a public key");
+    refused("transfer", &["m0", "1000"], "the payer's own account");
+    refused("transfer", &[key, "--new", "1000000000"], "this costs 1000000010");
+    assert!(ledger("transfer", &[key, "--new", "1000"]).contains("done, in block"));
     let shown: serde_json::Value = serde_json::from_str(&ledger("show", &["--json"])).unwrap();
     let accounts = shown["accounts"].as_array().unwrap();
     let balance = |key: &str| &accounts.iter().find(|it| it["key"] == key).unwrap()["balance"];
-    assert_eq!(balance(key), "0.001");
+    assert_eq!(balance(key), "1000");
     assert_eq!(&shown["balance"], balance(&federation.keys[0].to_string()));
 
     let shown = ledger("show", &[]);
     let row = shown.lines().find(|line| line.starts_with("m0 ")).unwrap();
     let row = Vec::from_iter(row.split_whitespace());
-    assert_eq!([&row[..4], &row[5..]].concat(), ["m0", "0", "1", "1", "0.002", "100.0%", "active"]);
+    assert_eq!([&row[..4], &row[5..]].concat(), ["m0", "0", "1", "1", "2000", "100.0%", "active"]);
     assert!(shown.contains("span of"), "{shown}");
 
     // A payment to a member, also by its key, counts for its seat.
     let member = federation.keys[0].to_string();
     let safe_key = format!("{safe}/key");
-    ledger("transfer", &["--key", &safe, &member, "0.0002"]);
-    ledger("transfer", &["--key", &safe_key, &format!("account:{member}"), "0.0001"]);
+    ledger("transfer", &["--key", &safe, &member, "200"]);
+    ledger("transfer", &["--key", &safe_key, &format!("account:{member}"), "100"]);
     let payments = read_ledger(&federation.path(0)).unwrap().accounts().payments_to(Seat(0));
     assert_eq!(payments, [(key.parse().unwrap(), 200_000)].into());
 
@@ -68,7 +68,7 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     ledger("submit", &[&signed]);
     refused("submit", &[&signed], "another key owns");
     let sign_transfer = |name: &str, to: &str| {
-        let sign = [&safe, "--at", at, "--sign", &file(name), to, "0.0001"];
+        let sign = [&safe, "--at", at, "--sign", &file(name), to, "100"];
         ok(&[&["ledger", "transfer"][..], &sign].concat());
         file(name)
     };
@@ -106,5 +106,5 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     {
         assert!(history.contains(words), "no `{words}` in {history}");
     }
-    refused("transfer", &[key, "0.001"], "is not running");
+    refused("transfer", &[key, "1000"], "is not running");
 }

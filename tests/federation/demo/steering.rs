@@ -227,7 +227,7 @@ fn a_successor_continues_after_a_lost_quorum() {
     assert!(balances[&old.keys[0]] > 0 && balances[&old.keys[1]] > 0, "{balances:?}");
     assert_eq!(read_ledger(&new.path(1)).unwrap().final_balances(), balances);
     // Both are validators, so this block also shows that neither abstains.
-    ok(&["ledger", "transfer", &new.dir(0), "m2", "0.0001"]);
+    ok(&["ledger", "transfer", &new.dir(0), "m2", "100"]);
 
     // The second member fetches the weights from the founder.
     for index in 0..2 {

@@ -267,7 +267,7 @@ impl Scenario {
         }
         let memory = format!("--memory={}", option("SERVER_MEMORY"));
         let context = format!("--context={}", option("SERVER_CONTEXT"));
-        let serve = ["serve", "model", "--encrypted=0.0.0.0:8000", "--price=0.002", &context];
+        let serve = ["serve", "model", "--encrypted=0.0.0.0:8000", "--price=2000", &context];
         self.start_serving(
             CLUB,
             Server,
@@ -284,7 +284,7 @@ impl Scenario {
         self.wait_for_ledger("the deposits are paid out", |ledger| {
             ledger.members.iter().all(|member| member.deposit.0 == 0)
         });
-        BERN.neuroshard(&["ledger", "transfer", "member", "club", "0.001"]);
+        BERN.neuroshard(&["ledger", "transfer", "member", "club", "1000"]);
         self.wait("the payment arrives", || request_completion() == "200");
         let verified = BERN.neuroshard(&["audit", COMPLETION, "--model", "model"]);
         let is_signer = |line: &str| line.starts_with("signed by") && line.contains(&key);

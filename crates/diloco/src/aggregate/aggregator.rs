@@ -104,12 +104,21 @@ impl Aggregator {
             CombineMethod::PerCoordinate(_) => None,
         };
         let squared = coefficients.map_or(stats.squared, |c| gram.squared_distances_to(c));
+        let share = |i: usize| weights.weight(i) / weights.total();
+        let is_empty = norms.iter().all(|norm| *norm == 0.0);
+        // This is decided per slab, because each slab of an update has its own clip factor.
+        let kept = |i: usize| match how.factors[i] {
+            _ if is_empty => 1.0,
+            0.0 => 0.0,
+            clip => coefficients.map_or(1.0, |coefficients| coefficients[i] / (share(i) * clip)),
+        };
         let update = |(i, input): (usize, &Input<'_>)| UpdateStats {
             peer: input.peer,
-            share: weights.weight(i) / weights.total(),
+            share: share(i),
             norm: norms[i],
             clip: how.factors[i],
             weight: coefficients.map(|coefficients| coefficients[i]),
+            kept: kept(i) * factor(input.scale),
             distance: squared[i].sqrt(),
             capped_chunks: stats.capped[i],
         };

@@ -89,7 +89,7 @@ pub struct AggregationStats {
     pub capped_chunks: u64,
 }
 
-/// Statistics of one update, for logs. `clip` and `weight` are means over the elements.
+/// Statistics of one update, for logs. `clip`, `weight` and `kept` are means over the elements.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct UpdateStats {
     pub peer: PeerId,
@@ -101,13 +101,26 @@ pub struct UpdateStats {
     pub clip: f64,
     /// Its coefficient, including the clip factor but not its scale, if the rule is a weighted sum.
     pub weight: Option<f64>,
+    /// The part of its share with which it has entered the aggregate, after clipping and with its
+    /// scale: about 1 if it counts in full, and 0 if it is left out. A coordinate-wise rule has no
+    /// weights, so only clipping to zero and the scale lower it there.
+    pub kept: f64,
     /// Distance of the update (before clipping) to the aggregate (before caps and scales).
     pub distance: f64,
     /// How many of its chunks were capped.
     pub capped_chunks: u64,
 }
 
+/// An update that keeps at most this part of its share is reported as down-weighted.
+const LITTLE_WEIGHT: f64 = 0.25;
+
 impl AggregationStats {
+    /// The peers whose updates have entered the aggregate with at most a quarter of their weight.
+    pub fn down_weighted(&self) -> Vec<PeerId> {
+        let little = self.peers.iter().filter(|update| update.kept <= LITTLE_WEIGHT);
+        little.map(|update| update.peer).collect()
+    }
+
     /// Adds the statistics of other slabs of the same updates.
     pub fn merge(&mut self, other: &Self) {
         if self.elements == 0 {
@@ -123,6 +136,7 @@ impl AggregationStats {
             update.distance = length(update.distance, more.distance);
             update.clip = mean(update.clip, more.clip);
             update.weight = update.weight.zip(more.weight).map(|(a, b)| mean(a, b));
+            update.kept = mean(update.kept, more.kept);
             update.capped_chunks += more.capped_chunks;
         }
     }

@@ -10,7 +10,7 @@ use neuroshard_protocol::{AcceptedUpdate, BlobRef, ClosedRound};
 use super::slab_file::SlabWriter;
 use super::step_file::StepFile;
 use super::{Error, OuterSetup};
-use crate::aggregate::{self, AggregationStats, Input, RoundLimits, Rule, UpdateStats};
+use crate::aggregate::{self, AggregationStats, Input, RoundLimits};
 use crate::codec;
 use crate::codec::{Slab, UpdateFile};
 use crate::diloco::{OuterRates, OuterSource, OuterState, RankPlace};
@@ -46,7 +46,8 @@ pub(super) struct OpenRound {
 /// What a round did to the outer state.
 #[derive(Clone, Debug)]
 pub struct OuterStep {
-    /// Outliers, to which the rule gave almost no weight.
+    /// The members whose updates have entered the step with at most a quarter of their weight. The
+    /// ledger has counted and paid them all the same.
     pub outvoted: Vec<PeerId>,
     /// Why its updates gave no outer step. `None` for a round without updates.
     pub skipped: Option<String>,
@@ -176,8 +177,7 @@ impl OpenRound {
 
     /// The statistics of the slabs aggregated so far.
     pub fn outcome(&self) -> OuterStep {
-        let outvoted = outvoted(self.setup.aggregator.config().rule, &self.stats.peers);
-        OuterStep { outvoted, skipped: self.skipped.clone() }
+        OuterStep { outvoted: self.stats.down_weighted(), skipped: self.skipped.clone() }
     }
 
     fn blame(&self, peer: PeerId, source: codec::Error) -> Error {
@@ -199,72 +199,4 @@ pub fn verify_blob(path: &Path, blob: BlobRef) -> Result<(), Error> {
         return Err(Error::Damaged { path: path.to_owned(), what: "it does not match its hash" });
     }
     Ok(())
-}
-
-/// The members whose updates got almost no weight as outliers. Rules other than the filtered mean
-/// also drop an update that is only slightly farther than the rest, which is not worth reporting.
-fn outvoted(rule: Rule, updates: &[UpdateStats]) -> Vec<PeerId> {
-    let median = |number: fn(&UpdateStats) -> f64| {
-        let mut all: Vec<f64> = updates.iter().map(number).collect();
-        all.sort_by(f64::total_cmp);
-        all.get(all.len() / 2).copied().unwrap_or(0.0)
-    };
-    let distance = median(|update| update.distance);
-    let norm = median(|update| update.norm);
-    let is_other = |update: &&UpdateStats| {
-        let is_far = update.distance > FAR * distance || update.norm * 10.0 < norm;
-        // The weight includes the clip factor, but a long update that is scaled back still counts.
-        let is_little = |weight| weight <= LITTLE_WEIGHT * update.share * update.clip;
-        (is_far || rule == Rule::FilteredMean) && update.weight.is_some_and(is_little)
-    };
-    updates.iter().filter(is_other).map(|update| update.peer).collect()
-}
-
-/// An update counts as outvoted below this part of its own weight, ...
-const LITTLE_WEIGHT: f64 = 0.25;
-/// ... and if it is this many times as far from the aggregate as usual.
-const FAR: f64 = 2.0;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The distances are those of updates with cosines of 0.08, as in the reference run.
-    #[test]
-    fn a_sign_flip_among_nearly_orthogonal_updates_is_reported() {
-        let updates = [0, 1, 2, 3].map(|index| {
-            let (weight, distance) = if index < 3 { (Some(0.33), 0.78) } else { (Some(0.0), 1.24) };
-            let peer = PeerId::from_index(index);
-            let capped_chunks = 0;
-            UpdateStats { peer, share: 0.25, norm: 1.0, clip: 1.0, weight, distance, capped_chunks }
-        });
-        assert_eq!(outvoted(Rule::FilteredMean, &updates), [updates[3].peer]);
-        assert_eq!(outvoted(Rule::MultiKrum, &updates), []);
-    }
-
-    #[test]
-    fn a_rescaled_update_is_reported_only_if_it_does_not_count() {
-        // The norm of the last update, its clip factor, and its weight after clipping.
-        for (norm, clip, part, is_reported) in [
-            (2.0, 0.5, 0.25, false),
-            (1024.0, 1.0 / 1024.0, 0.25, false),
-            (1024.0, 1.0 / 1024.0, 0.0, true),
-            (0.0, 0.0, 0.25, true),
-        ] {
-            let usual = |index| UpdateStats {
-                peer: PeerId::from_index(index),
-                share: 0.25,
-                norm: 1.0,
-                clip: 1.0,
-                weight: Some(0.25),
-                distance: 0.8,
-                capped_chunks: 0,
-            };
-            let weight = Some(part * clip);
-            let last = UpdateStats { norm, clip, weight, distance: norm.max(0.5), ..usual(3) };
-            let expected = Vec::from_iter(is_reported.then_some(last.peer));
-            let updates = [usual(0), usual(1), usual(2), last];
-            assert_eq!(outvoted(Rule::FilteredMean, &updates), expected, "{norm} {part}");
-        }
-    }
 }

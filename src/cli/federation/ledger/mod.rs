@@ -62,7 +62,7 @@ fn signing_key(dir: &Path, other: Option<&PathBuf>) -> Result<SigningKey, Failur
 pub const AFTER_HELP: &str = "\
 Examples:
   neuroshard ledger show
-  neuroshard ledger transfer member jena 0.002
+  neuroshard ledger transfer member jena 200
 
 NEURO is the unit in which a federation pays its members for their work. See
 docs/explanation/rewards-and-penalties.md.";

@@ -37,7 +37,7 @@ pub struct SigningArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  neuroshard ledger transfer member jena 0.002
+  neuroshard ledger transfer member jena 200
 
 A payment to a member goes to its owner, and counts as prepaid if the member sells inference. To pay
 into the account of a member's own key instead, write account:KEY.")]

@@ -1,6 +1,6 @@
 //! The human-readable status, shared by the dashboard and `status`.
 
-use neuroshard_base::plot::{format_duration, format_number, format_si};
+use neuroshard_base::plot::{format_duration, format_si};
 pub use neuroshard_page::{Fact, Severity};
 use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
 
@@ -305,9 +305,16 @@ impl MeanRound {
     }
 }
 
-/// An amount of NEURO with three significant digits.
+/// An amount in whole NEURO, or with three digits if it is below 100. It is rounded down, so that
+/// a balance that is shown is really there.
 pub fn round_amount(amount: Amount) -> String {
-    format_number(amount.0 as f64 / ATOMS_PER_NEURO as f64, 3)
+    let unit = match amount.0 / ATOMS_PER_NEURO {
+        0 => 1,
+        1..10 => ATOMS_PER_NEURO / 100,
+        10..100 => ATOMS_PER_NEURO / 10,
+        _ => ATOMS_PER_NEURO,
+    };
+    Amount(amount.0 - amount.0 % unit).to_string()
 }
 
 /// Joins the first few names.

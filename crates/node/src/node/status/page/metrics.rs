@@ -259,7 +259,7 @@ mod tests {
             "neuroshard_tolerated_offline_validators 1",
             "neuroshard_public_volunteer_updates_total 5",
             "neuroshard_checks_total{outcome=\"failed\"} 1",
-            "neuroshard_owed_neuro 0.0001",
+            "neuroshard_owed_neuro 100",
             "neuroshard_batches_per_step 2",
             "neuroshard_computed_seconds_total 4.5",
             "neuroshard_received_bytes_total{member=\"david\"} 16",
