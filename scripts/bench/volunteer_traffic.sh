@@ -87,7 +87,7 @@ after_step() {
 read -r first bytes_before begun < <(after_step $(($(status v1 "s['next_round']") + 1)))
 read -r last bytes_after ended < <(after_step $((first + rounds)))
 per_round=$(((bytes_after - bytes_before) / (last - first)))
-updates=$(status m1 "round(sum(len(r['counted']) + len(r['refused']) for r in s['rounds'] if $first <= r['round'] < $last) / ($last - $first), 1)")
+updates=$(status m1 "round(sum(len(r['counted']) for r in s['rounds'] if $first <= r['round'] < $last) / ($last - $first), 1)")
 echo "beside $others members ($invited invited): $per_round bytes in each of $((last - first)) rounds," \
   "which took $((ended - begun)) s in all and had $updates updates each;" \
   "a step has $(stat -c %s v1/spool/history/steps/* | tail -1) bytes" >&2

@@ -225,10 +225,7 @@ impl Federation {
         self.wait("the member counts", |this| {
             let status = NodeStatus::read(&this.path(index));
             let done = status.into_iter().flat_map(|status| status.rounds);
-            // Outliers are rejected, but did publish an update.
-            done.filter(|done| done.round >= begin).any(|done| {
-                done.counted.contains(&key) || done.refused.iter().any(|(id, _)| *id == key)
-            })
+            done.filter(|done| done.round >= begin).any(|done| done.counted.contains(&key))
         });
     }
 

@@ -21,7 +21,7 @@ impl Federation {
         self.wait("the volunteer's update counts", |this| {
             let rounds = NodeStatus::read(&this.path(0)).into_iter().flat_map(|it| it.rounds);
             let mut later = rounds.filter(|done| done.round > first);
-            later.any(|done| done.counted.len() + done.refused.len() == 2)
+            later.any(|done| done.counted.len() == 2)
         });
     }
 }

@@ -1,5 +1,6 @@
 //! Updates of unequal weight: an update of weight w must count like w equal updates of weight 1.
 
+use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::aggregate::{Clip, Input, Rule};
 use neuroshard_diloco::codec::{CHUNK, CodecKind, Layout};
 use neuroshard_protocol::UpdateScale;
@@ -214,4 +215,40 @@ proptest! {
             prop_assert!(difference(&a, &b) < 1e-5, "{:?}: {}", config, difference(&a, &b));
         }
     }
+}
+
+/// Who is reported as down-weighted among four updates, if the last has these factors for its
+/// small and its large tensor, and this scale.
+fn down_weighted(case: &Case, factors: [f64; 2], scale: UpdateScale) -> Vec<PeerId> {
+    let layout = Layout::new([("small", 100), ("large", 900)]);
+    let mut values = honest(&layout, 4, 90);
+    // As the mean of two others, it is not the one that Krum leaves out.
+    values[3] = mean(&[&values[0], &values[1]]);
+    for (index, x) in values[3].iter_mut().enumerate() {
+        *x *= factors[usize::from(index >= 100)];
+    }
+    let vectors = dense(&layout, &values);
+    let mut inputs = inputs(&vectors);
+    inputs[3].scale = scale;
+    case.run(&layout, &inputs).1.down_weighted()
+}
+
+#[test]
+fn an_update_is_reported_as_down_weighted_only_if_little_of_it_counts() {
+    let last = PeerId::from_index(3);
+    for case in all_cases(1).iter().filter(|case| case.clip == Clip::Equal) {
+        let is_reported = |factors, scale| down_weighted(case, factors, scale).contains(&last);
+        // Clipping undoes a factor. A small tensor that is left out says little about the rest.
+        for factors in [[2.0, 2.0], [1024.0, 1024.0], [1.0 / 64.0, 1.0], [-1.0 / 64.0, 1.0]] {
+            assert!(!is_reported(factors, UpdateScale::FULL), "{case:?} {factors:?}");
+        }
+        assert!(is_reported([0.0, 0.0], UpdateScale::FULL), "{case:?}");
+        assert!(is_reported([1.0, 1.0], UpdateScale(25)), "{case:?}: the drift limit");
+        let filters = matches!(case.rule, Rule::FilteredMean | Rule::Krum | Rule::MultiKrum);
+        for factor in [-1.0, -1024.0] {
+            assert_eq!(is_reported([factor; 2], UpdateScale::FULL), filters, "{case:?} {factor}");
+        }
+    }
+    // Without tolerance for cheaters, every update counts as it is.
+    assert_eq!(down_weighted(&Case::new(Rule::FilteredMean, 0), [-1.0; 2], UpdateScale::FULL), []);
 }

@@ -35,8 +35,8 @@ pub struct Outcome {
     open_disputes: Vec<Undecided>,
     /// The names of the cheaters that were not removed.
     remaining_cheaters: Vec<String>,
-    /// How often the updates of a member were rejected.
-    refused: BTreeMap<String, u64>,
+    /// How often the updates of a member were down-weighted.
+    down_weighted: BTreeMap<String, u64>,
     members: Vec<MemberStatus>,
     model: AgreedModel,
     evaluation: Option<Evaluation>,
@@ -95,13 +95,13 @@ impl Outcome {
             current.or_else(|| model.hash_in(dir, rounds))
         };
         let states = statuses.iter().zip(dirs).map(state).collect();
-        let mut refused = BTreeMap::new();
+        let mut down_weighted = BTreeMap::new();
         let mut remaining_cheaters = Vec::new();
         if let Some(first) = first {
             let remaining = cheaters.iter().filter(|key| !first.is_removed(**key));
             remaining_cheaters.extend(remaining.map(|key| first.name(key)));
-            for (id, _) in first.rounds.iter().flat_map(|done| &done.refused) {
-                *refused.entry(first.name(id)).or_insert(0) += 1;
+            for id in first.rounds.iter().flat_map(|done| &done.down_weighted) {
+                *down_weighted.entry(first.name(id)).or_insert(0) += 1;
             }
         }
         model.read(observer)?;
@@ -114,7 +114,7 @@ impl Outcome {
             convictions,
             open_disputes: first.map_or_else(Vec::new, Undecided::list),
             remaining_cheaters,
-            refused,
+            down_weighted,
             members,
             model,
             evaluation,
@@ -207,8 +207,8 @@ impl Outcome {
     }
 
     fn print_members(&self, out: &mut Stdout) -> Result<(), Failure> {
-        for (name, rounds) in &self.refused {
-            out.line(format_args!("rejected       {name}, in {rounds} rounds"))?;
+        for (name, rounds) in &self.down_weighted {
+            out.line(format_args!("down-weighted  {name}, in {rounds} rounds"))?;
         }
         if self.attestations > 0 {
             out.line(format_args!("audits         {} reproduced their span", self.attestations))?;
@@ -298,8 +298,7 @@ impl Outcome {
             "attestations": self.attestations,
             "earned": self.amounts(|member| member.funds.total()),
             "deposits": self.amounts(|member| member.funds.deposit),
-            "refused": self.refused.values().sum::<u64>(),
-            "refused_members": self.refused,
+            "down_weighted": self.down_weighted,
         });
         if let Some(volunteers) = &self.volunteers {
             result["volunteers"] = json!(volunteers);

@@ -17,8 +17,8 @@ pub struct RoundPrinter {
     started: u64,
     has_printed_page: bool,
     next_round: u64,
-    /// The first round whose rejected updates have not been printed.
-    next_rejections: u64,
+    /// The first round whose down-weighted updates have not been printed.
+    next_stepped: u64,
     /// The fraud proofs that were printed.
     proofs: BTreeSet<Hash>,
     /// The challenged spans whose authors were reported to owe a move.
@@ -31,7 +31,7 @@ impl RoundPrinter {
     /// Begins after the rounds in the status of an `earlier` run.
     pub fn new(earlier: Option<NodeStatus>, started: u64) -> Self {
         let next_round = earlier.map_or(0, |status| status.next_round);
-        Self { started, next_round, next_rejections: next_round, ..Self::default() }
+        Self { started, next_round, next_stepped: next_round, ..Self::default() }
     }
 
     /// Prints what is new in `status`.
@@ -50,17 +50,18 @@ impl RoundPrinter {
         }
         self.next_round = new.start.max(new.end);
         // A node finds outliers only when it writes a snapshot, some rounds later.
-        let mut rejected = BTreeMap::<_, Vec<_>>::new();
-        let first = self.next_rejections;
+        let mut outliers = BTreeMap::<_, Vec<_>>::new();
+        let first = self.next_stepped;
         let stepped = status.rounds.iter().filter(|done| done.outer_state.is_some());
         for done in stepped.filter(|done| done.round >= first) {
-            self.next_rejections = done.round + 1;
-            for it in &done.refused {
-                rejected.entry(it).or_default().push(done.round);
+            self.next_stepped = done.round + 1;
+            for id in &done.down_weighted {
+                outliers.entry(id).or_default().push(done.round);
             }
         }
-        for ((id, why), rounds) in rejected {
-            out.line(format_args!("rejected    {} in rounds {rounds:?}: {why}", status.name(id)))?;
+        for (id, rounds) in outliers {
+            let name = status.name(id);
+            out.line(format_args!("outlier     {name} was down-weighted in rounds {rounds:?}"))?;
         }
         self.print_audits(status, out)
     }

@@ -53,6 +53,10 @@ impl RoundStatus {
         let invited = closed.updates.iter().filter(|update| update.place.is_none());
         let batches: u64 = invited.map(|update| u64::from(update.receipt.batches)).sum();
         let per_batch = closed.plan.steps.saturating_mul(ledger.rules().batch_tokens);
+        let skipped = match closed.updates.is_empty() {
+            true => Some("an amendment closed the round"),
+            false => (!closed.has_aggregate()).then_some("too few updates to outweigh cheaters"),
+        };
         Self {
             round: closed.plan.round,
             time,
@@ -64,8 +68,9 @@ impl RoundStatus {
             own: None,
             was_training: false,
             counted: closed.updates.iter().map(|update| update.member).collect(),
+            down_weighted: Vec::new(),
             refused: Vec::new(),
-            skipped: closed.updates.is_empty().then(|| "an amendment closed the round".into()),
+            skipped: skipped.map(str::to_owned),
             outer_state: None,
             grown_to: None,
         }

@@ -11,9 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::events::explain_own_slashing;
 use super::overview::list;
-use crate::node::{
-    Fact, MemberStatus, NodePhase, NodeStatus, RoundWait, Severity, Standing, StartCommands,
-};
+use crate::node::{Fact, MemberStatus, NodePhase, NodeStatus, RoundWait, Severity, StartCommands};
 
 /// The verdict of a health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -179,22 +177,15 @@ impl NodeStatus {
                 full; nodes with more than a third of the votes must keep up with the outer steps"
                 .to_owned(),
             RoundWait::Quorum { needed, lacks_trainers: true, .. } => {
-                let idle = self
-                    .members
-                    .iter()
-                    .filter(|it| it.shares > 0 && !it.is_training && !it.is_volunteer);
-                let mut idle = list(idle.map(|member| member.name.clone()));
+                let mut idle = self.describe_idle_members();
                 if self.round == 0 && self.has_trainer {
                     idle += "; a founder's trainer shows only with its first update";
                 }
                 match needed > 0.0 {
                     true => {
-                        format!(
-                            "more than {:.0}% of the shares; not training: {idle}",
-                            100.0 * needed
-                        )
+                        format!("more than {:.0}% of the shares; {idle}", 100.0 * needed)
                     }
-                    false => format!("any member's trainer; not training: {idle}"),
+                    false => format!("any member's trainer; {idle}"),
                 }
             }
             _ => list(missing),
@@ -248,62 +239,6 @@ impl NodeStatus {
         // A pool's machines wait for its trainer, and an auditor job would need its own.
         let command = if self.pool.is_some() { &commands.pool } else { &commands.auditor };
         Some(fact.with_severity(Severity::Waiting).fix_with(command))
-    }
-
-    /// Whether a validator is offline. Two nodes without open ports never connect, and messages
-    /// between them are relayed, so a missing connection alone does not show that.
-    pub(super) fn is_offline(&self, member: &MemberStatus) -> bool {
-        let is_halted = self.phase == NodePhase::TooFewMembers;
-        let could_connect =
-            member.received_bytes > 0 || self.others().any(|other| other.reached_us.is_some());
-        member.id != self.member
-            && member.votes > 0
-            && member.route.is_none()
-            && (is_halted || (could_connect && !member.is_training))
-    }
-
-    /// A member's name and state.
-    pub fn member_state(&self, member: &MemberStatus) -> Fact {
-        // Outliers are found only with the outer step, which waits for the next snapshot.
-        let stepped = self.rounds.iter().rev().find(|done| done.outer_state.is_some());
-        let mut all = self.rounds.last().into_iter().chain(stepped).flat_map(|it| &it.refused);
-        let refused = all.find(|(id, _)| *id == member.id).map(|(_, why)| why.clone());
-        let (link, error) = match &member.route {
-            _ if member.id == self.member => ("this member", None),
-            Some(route) if route.starts_with("relay") => ("connected through a relay", None),
-            Some(_) => ("connected", None),
-            None => ("no direct connection", member.last_error.clone()),
-        };
-        let is_over = self.wait == RoundWait::Nothing;
-        let state = |work: &str| Fact::new(&member.name, format!("{link}, {work}"));
-        let state = if member.is_incompatible() {
-            Fact::new(&member.name, "incompatible").with_severity(Severity::Critical)
-        } else if self.is_offline(member) {
-            let severity = if is_over { Severity::Waiting } else { Severity::Critical };
-            Fact::new(&member.name, "offline").with_severity(severity)
-        } else if member.standing == Standing::Removed {
-            state("removed").with_severity(Severity::Waiting)
-        } else if member.standing == Standing::Suspended {
-            state("suspended").with_severity(Severity::Warning)
-        } else if is_over {
-            state("done")
-        } else if member.shares == 0 {
-            state("validating")
-        } else if refused.is_some() {
-            state("update rejected").with_severity(Severity::Warning)
-        } else if !member.is_training {
-            state("not training").with_severity(Severity::Waiting)
-        } else if member.is_unaudited {
-            state("training unaudited").with_severity(Severity::Warning)
-        } else {
-            state("training")
-        };
-        let private = member.is_private.then(|| "trains on private text".to_owned());
-        let epsilon = member.epsilon.map(|spent| format!("has spent epsilon {spent:.4}"));
-        let version = member.version.as_ref().map(|version| format!("neuroshard {version}"));
-        let notes: Vec<_> =
-            [error, refused, private, epsilon, version].into_iter().flatten().collect();
-        state.detail(notes.join("; "))
     }
 
     pub(super) fn others(&self) -> impl Iterator<Item = &MemberStatus> + Clone {

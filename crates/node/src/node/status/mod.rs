@@ -1,5 +1,6 @@
 //! A node's status, for `status`, the dashboard and `demo`.
 
+mod activity;
 pub(super) mod audits;
 pub(super) mod checks;
 pub(super) mod curves;
@@ -102,6 +103,9 @@ pub struct NodeStatus {
     pub counted_tokens: u64,
     /// The run ends at this many.
     pub total_tokens: u64,
+    /// It also ends after this many rounds, if the private members' budgets run out then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_rounds: Option<u64>,
     /// Hash of the outer state before `next_round`, if this node has a snapshot of it.
     pub outer_state: Option<Hash>,
     /// The largest update in bytes.
@@ -227,9 +231,13 @@ pub struct RoundStatus {
     pub own: Option<OwnWork>,
     /// Whether that trainer was working on a span when it closed.
     pub was_training: bool,
-    /// Whose updates counted.
+    /// Whose updates the ledger has counted, including those that were one round late.
     pub counted: Vec<PeerId>,
-    /// Whose updates did not, and why.
+    /// Those of them whose updates got at most a quarter of their weight in the outer step. They
+    /// are paid in full. This is known only with `outer_state`, and never on a volunteer's node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub down_weighted: Vec<PeerId>,
+    /// Whose updates did not count because they were malformed or began at other weights, and why.
     pub refused: Vec<(PeerId, String)>,
     /// Why there was no outer step.
     pub skipped: Option<String>,
@@ -334,7 +342,9 @@ impl RoundStatus {
             format!(" (computed {computed:.1}, waited {waited:.1}{batches})")
         });
         let refused = self.refused.iter();
-        let refused = refused.map(|(id, why)| format!("; {} rejected: {why}", name(id)));
+        let refused = refused.map(|(id, why)| format!("; {} refused: {why}", name(id)));
+        let down_weighted = self.down_weighted.iter();
+        let down_weighted = down_weighted.map(|id| format!("; {} down-weighted", name(id)));
         let skipped = self.skipped.as_ref().map(|why| format!("; no step: {why}"));
         let grown =
             self.grown_to.map(|weights| format!("\nthe model grows to {weights} parameters"));
@@ -343,7 +353,7 @@ impl RoundStatus {
             self.round,
             self.seconds,
             if counted.is_empty() { "nobody".to_owned() } else { counted.join(" ") },
-            refused.collect::<String>(),
+            down_weighted.chain(refused).collect::<String>(),
             skipped.unwrap_or_default(),
             grown.unwrap_or_default()
         )

@@ -4,6 +4,7 @@ use neuroshard_base::plot::{format_duration, format_si};
 pub use neuroshard_page::{Fact, Severity};
 use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
 
+use super::activity::DOWN_WEIGHTED;
 use crate::node::{
     FundsStatus, HostStatus, MarginStatus, MemberStatus, NodePhase, NodeStatus, ProposalStatus,
     RoundStatus, RoundWait,
@@ -113,13 +114,9 @@ impl NodeStatus {
         let fact = |name, value: Option<String>| Fact::new(name, value.as_deref().unwrap_or("–"));
         let [counted, total] =
             [self.counted_tokens, self.total_tokens].map(|tokens| format_si(tokens as f64, ""));
-        let progress = Fact::new("progress", format!("{:.1}%", 100.0 * self.progress()));
+        let progress = Fact::new("progress", self.percent_done());
         let pace = self.pace();
-        let rounds = self.round;
-        let rounds = match self.rounds_left() {
-            Some(0) | None => format!("{rounds} rounds done"),
-            Some(left) => format!("round {rounds} of about {}", rounds.saturating_add(left)),
-        };
+        let rounds = self.describe_rounds();
         let trained = self.rounds.iter().rev().find_map(|it| Some((it.round, it.loss?)));
         let median = trained.map(|(round, _)| format!("median of round {round}"));
         let heldout = self.heldout.as_ref().map(|it| {
@@ -128,10 +125,18 @@ impl NodeStatus {
         });
         let loss = |loss: Option<f64>| loss.map(|loss| format!("{loss:.4}"));
         let round_time = pace.map(|it| format!("{} per round", format_duration(it.seconds)));
-        let tokens = match self.counted_tokens > self.total_tokens {
-            true => format!("{counted} tokens; {total} were planned, and rounds are not cut short"),
-            false => format!("{counted} of {total} tokens"),
+        let mut tokens = match self.max_rounds {
+            _ if self.counted_tokens > self.total_tokens => {
+                format!("{counted} tokens; {total} were planned, and rounds are not cut short")
+            }
+            Some(most) if self.progress() > self.token_progress() => format!(
+                "{counted} of {total} tokens; the privacy budget ends the run after {most} rounds"
+            ),
+            _ => format!("{counted} of {total} tokens"),
         };
+        if self.volunteer_totals.updates > 0 {
+            tokens += "; the volunteers' tokens come on top";
+        }
         let mut facts = vec![
             progress.detail(tokens),
             fact("time left", self.seconds_left().map(format_duration)).detail(rounds),
@@ -152,33 +157,72 @@ impl NodeStatus {
     }
 
     /// The share of the run that is done, from 0 to 1.
-    pub(super) fn progress(&self) -> f64 {
-        1.0 - self.tokens_left() / self.total_tokens.max(1) as f64
+    pub fn progress(&self) -> f64 {
+        let by_rounds = self.max_rounds.map_or(0.0, |most| self.round as f64 / most.max(1) as f64);
+        let is_over = self.wait == RoundWait::Nothing;
+        if is_over { 1.0 } else { self.token_progress().max(by_rounds).min(1.0) }
     }
 
-    fn tokens_left(&self) -> f64 {
-        let left = self.total_tokens.saturating_sub(self.counted_tokens);
-        if self.wait == RoundWait::Nothing { 0.0 } else { left as f64 }
+    /// The progress in words, such as "30.0%, round 3 of about 10".
+    pub fn progress_text(&self) -> String {
+        format!("{}, {}", self.percent_done(), self.describe_rounds())
     }
 
+    fn token_progress(&self) -> f64 {
+        self.counted_tokens as f64 / self.total_tokens.max(1) as f64
+    }
+
+    /// Rounded down, so that only a complete run shows 100%.
+    fn percent_done(&self) -> String {
+        format!("{:.1}%", (1000.0 * self.progress() + 1e-9).floor() / 10.0)
+    }
+
+    fn describe_rounds(&self) -> String {
+        let rounds = self.round;
+        match self.rounds_left() {
+            Some(0) | None if rounds == 1 => "1 round done".to_owned(),
+            Some(0) | None => format!("{rounds} rounds done"),
+            Some(left) => format!("round {rounds} of about {}", rounds.saturating_add(left)),
+        }
+    }
+
+    /// The rounds to come at the recent pace. The last one is never cut short.
     fn rounds_left(&self) -> Option<u64> {
-        Some((self.tokens_left() / self.pace()?.tokens.max(1.0)).ceil() as u64)
+        if self.wait == RoundWait::Nothing {
+            return Some(0);
+        }
+        let tokens = self.total_tokens.saturating_sub(self.counted_tokens) as f64;
+        let rounds = (tokens / self.pace()?.tokens.max(1.0)).ceil() as u64;
+        Some(self.max_rounds.map_or(rounds, |most| rounds.min(most.saturating_sub(self.round))))
     }
 
     fn pace(&self) -> Option<MeanRound> {
-        MeanRound::new(self.rounds.iter())
+        // A model that has grown is slower.
+        let grown = self.rounds.iter().rposition(|done| done.grown_to.is_some());
+        MeanRound::new(self.rounds.iter().skip(grown.map_or(0, |index| index + 1)))
     }
 
-    /// Recent tokens per second of all members, while they train.
-    pub(super) fn throughput(&self) -> Option<f64> {
+    /// The recent pace, unless the run is paused, stalled or over.
+    fn current_pace(&self) -> Option<MeanRound> {
+        let pace = self.pace()?;
+        // Audits often take trainers away for a few rounds, and the pace includes that.
+        let waited = self.time.saturating_sub(self.rounds.last()?.time) as f64;
+        let is_audit_break = waited <= PAUSE_FACTOR * pace.seconds
+            && self.members.iter().any(|member| self.audit_duty(member).is_some());
         let is_training = self.phase == NodePhase::Training && self.stalled_seconds.is_none();
-        let pace = self.pace().filter(|_| is_training && !self.lacks_trainers())?;
-        Some(pace.tokens / pace.seconds)
+        (is_training && (is_audit_break || !self.lacks_trainers())).then_some(pace)
     }
 
-    /// The remaining time at that throughput.
-    pub(super) fn seconds_left(&self) -> Option<f64> {
-        Some(self.tokens_left() / self.throughput().filter(|speed| *speed > 0.0)?)
+    /// Recent tokens per second of all invited members, while they train.
+    pub(super) fn throughput(&self) -> Option<f64> {
+        self.current_pace().map(|pace| pace.tokens / pace.seconds)
+    }
+
+    /// The time until training ends, as of [`Self::time`]. `None` while the run is paused or
+    /// stalled, before a round was timed, and afterwards. It means nothing unless
+    /// [`Self::is_alive`].
+    pub fn seconds_left(&self) -> Option<f64> {
+        Some(self.rounds_left()? as f64 * self.current_pace()?.seconds)
     }
 
     pub(super) fn audit_topic(&self) -> Topic {
@@ -227,12 +271,15 @@ impl NodeStatus {
             let detail = format!("computed {computed} and waited {waited} in its last round");
             facts.push(Fact::new("utilization", share).detail(detail));
         }
-        // Outliers are found only with the next snapshot.
-        let rejected = self.rounds.iter().rev().take(RECENT_ROUNDS).find_map(|done| {
+        let trouble = self.rounds.iter().rev().take(RECENT_ROUNDS).find_map(|done| {
+            let fact = |name| Fact::new(name, format!("in round {}", done.round));
+            if done.down_weighted.contains(&self.member) {
+                return Some(fact("down-weighted").detail(DOWN_WEIGHTED));
+            }
             let (_, why) = done.refused.iter().find(|(id, _)| *id == self.member)?;
-            Some(Fact::new("rejected", format!("in round {}", done.round)).detail(why))
+            Some(fact("refused").detail(why))
         });
-        facts.extend(rejected.map(|fact| fact.with_severity(Severity::Warning)));
+        facts.extend(trouble.map(|fact| fact.with_severity(Severity::Warning)));
         facts.extend(self.hosting.iter().flat_map(HostStatus::facts));
         if !self.is_volunteer() {
             facts.push(self.reachability());

@@ -353,6 +353,7 @@ impl Reporter {
             members: self.members.clone(),
             counted_tokens: counted_tokens(ledger),
             total_tokens: ledger.charter().total_batches.saturating_mul(rules.batch_tokens),
+            max_rounds: rules.max_rounds,
             outer_state: view.inventory.states.get(&next_round).copied(),
             max_update_bytes: rules.max_update_bytes(ledger.charter().model_size),
             missing_snapshot_bytes: view.orders.fetch_snapshots.values().map(missing_bytes).sum(),

@@ -167,8 +167,7 @@ impl RoundLog {
         let Some(done) = newest.find(|done| done.round == round) else { return };
         done.outer_state = Some(state_after);
         done.skipped = done.skipped.take().or_else(|| step.skipped.clone());
-        done.refused.extend(step.outvoted.iter().map(|member| (*member, OUTVOTED.to_owned())));
-        done.counted.retain(|id| !step.outvoted.contains(id));
+        done.down_weighted.clone_from(&step.outvoted);
     }
 
     /// This member has replayed and attested a span with this many tokens.
@@ -194,7 +193,6 @@ impl OwnContribution {
     }
 }
 
-const OUTVOTED: &str = "an outlier among the members' updates";
 const SHOWN_ROUNDS: usize = 256;
 /// The window of the median in [`RoundLog::batch_time`].
 const TIMED_ROUNDS: usize = 5;

@@ -35,7 +35,7 @@ fn only_faults_are_unhealthy() {
     let queued = NodeStatus { wait: NO_TRAINERS, has_trainer: false, ..example() };
     for (status, health, words) in [
         (example(), NodeHealth::Healthy, "training (round 3 waits for david (computing))"),
-        (queued, NodeHealth::Healthy, "more than 67% of the shares; not training: david"),
+        (queued, NodeHealth::Healthy, "more than 67% of the shares; david is offline"),
         (in_phase(NodePhase::CatchingUp), NodeHealth::Healthy, "catching up"),
         (in_phase(NodePhase::Finished), NodeHealth::Healthy, "`export`"),
         (in_phase(NodePhase::TooFewMembers), NodeHealth::Unhealthy, "not connected: david"),
@@ -53,10 +53,12 @@ fn only_faults_are_unhealthy() {
 
 #[test]
 fn mostly_wasted_work_is_unhealthy() {
-    // A round has counted the update, missed it, rejected it, or closed during an audit.
+    // A round has counted the update, missed, refused or down-weighted it, or closed during an
+    // audit.
     for (fates, phase) in [
         ("cmmcmm", "too slow for this federation"),
-        ("crrrr", "updates rejected"),
+        ("crrrr", "updates refused"),
+        ("cdddd", "updates down-weighted"),
         ("mcmcm", "training"),
         ("caaaaaa", "training"),
         ("mmmmmmcc", "training"),
@@ -64,7 +66,8 @@ fn mostly_wasted_work_is_unhealthy() {
         let mut status = example();
         let round = |fate| RoundStatus {
             was_training: fate != 'a',
-            counted: Vec::from_iter((fate == 'c').then_some(status.member)),
+            counted: Vec::from_iter(matches!(fate, 'c' | 'd').then_some(status.member)),
+            down_weighted: Vec::from_iter((fate == 'd').then_some(status.member)),
             refused: Vec::from_iter((fate == 'r').then_some((status.member, String::new()))),
             ..status.rounds[0].clone()
         };
@@ -129,7 +132,10 @@ fn members_and_disputes_are_shown() {
     let mut status = example();
     let id = PeerId::from_index;
     assert_eq!(fact(&status, "david").text(), "offline (the peer is silent; 1 vote, 2 shares)");
-    assert_eq!(fact(&status, "<!-- sections -->").value, "connected, update rejected");
+    assert_eq!(
+        fact(&status, "<!-- sections -->").value,
+        "connected, training unaudited, update refused"
+    );
     // Two nodes without open ports.
     for it in &mut status.members {
         it.reached_us = None;

@@ -59,12 +59,15 @@ impl NodeStatus {
         // A volunteer starts a node for each seat, and earlier seats say nothing about this one.
         let since = if self.is_volunteer() { self.started } else { 0 };
         let trained = self.rounds.iter().rev().filter(|it| it.was_training && it.time >= since);
-        // Outliers are found only with the outer step, which waits for the next snapshot.
+        let is_refused = |done: &RoundStatus| done.refused.iter().any(|it| it.0 == self.member);
+        if let Some(rounds) = mostly(trained.clone(), is_refused) {
+            return Some(critical("updates refused").detail(format!("in {rounds}; {SUSPECTS}")));
+        }
+        // The weights are known only with the outer step, which waits for the next snapshot.
         let stepped = trained.clone().filter(|done| done.outer_state.is_some());
-        let is_rejected = |done: &RoundStatus| done.refused.iter().any(|it| it.0 == self.member);
-        if let Some(rounds) = mostly(trained.clone(), is_rejected).or(mostly(stepped, is_rejected))
-        {
-            return Some(critical("updates rejected").detail(format!("in {rounds}; {REJECTED}")));
+        if let Some(rounds) = mostly(stepped, |done| done.down_weighted.contains(&self.member)) {
+            let detail = format!("in {rounds}: they count, but hardly move the model; {SUSPECTS}");
+            return Some(critical("updates down-weighted").detail(detail));
         }
         let rounds = mostly(trained, |done| !done.counted.contains(&self.member))?;
         let remedy = if self.is_volunteer() { SLOW_VOLUNTEER } else { SLOW_MEMBER };
@@ -106,7 +109,7 @@ const ROLL_BACK: &str = "roll back while that restore point is kept, and remove 
     same amendment, for example with a lower `--set optim.lr`";
 const NO_RESTORE_POINT: &str = "no restore point is known to be better: propose a lower optim.lr, \
     or found a new federation";
-const REJECTED: &str = "test the trainer's machines, and check its release and any private text";
+const SUSPECTS: &str = "test the trainer's machines, and check its release and any private text";
 const SLOW_VOLUNTEER: &str = "it will lose its place unless it gets more compute or bandwidth";
 const SLOW_MEMBER: &str = "check that the trainer does not hang, and give it more compute or \
     bandwidth, or ask the validators for fewer shares";
