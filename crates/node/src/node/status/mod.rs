@@ -1,6 +1,7 @@
 //! A node's status, for `status`, the dashboard and `demo`.
 
 mod activity;
+pub(super) mod audit_log;
 pub(super) mod audits;
 pub(super) mod checks;
 pub(super) mod curves;
