@@ -10,22 +10,34 @@ use neuroshard_base::plot::format_number;
 
 use super::difference;
 use super::difference::FlatSettings;
-use super::steps::Steps;
+use super::steps::{StepTotals, Steps};
+
+/// A suspected problem of a run.
+#[derive(Debug)]
+pub(super) struct Finding {
+    /// What to do about it, in a few words.
+    pub headline: &'static str,
+    /// Its cause and its remedy.
+    pub text: String,
+}
+
+/// The headline for a held-out loss that rises while the training loss falls.
+pub(super) const OVERFITTING: &str = "Use more data";
 
 /// Returns all findings for a run with these `settings`, most severe first.
-pub(super) fn diagnose(steps: &Steps, settings: &FlatSettings) -> Vec<String> {
+pub(super) fn diagnose(steps: &Steps, settings: &FlatSettings) -> Vec<Finding> {
     let run = Curve::new(steps, settings);
     [
-        run.private(),
-        run.rising(),
-        run.by_heart(),
-        run.left_out(),
-        run.flat(),
-        run.constant_rate(),
-        run.waiting(),
+        ("Keep this page private", run.private()),
+        ("Lower the learning rate", run.rising()),
+        (OVERFITTING, run.by_heart()),
+        ("Look into the skipped steps", run.left_out()),
+        ("Look into the flat loss", run.flat()),
+        ("Decay the learning rate", run.constant_rate()),
+        ("Try another parallel layout", run.waiting()),
     ]
     .into_iter()
-    .flatten()
+    .filter_map(|(headline, text)| Some(Finding { headline, text: text? }))
     .collect()
 }
 
@@ -112,13 +124,11 @@ impl<'a> Curve<'a> {
 
     /// Many steps skipped as loss spikes.
     fn left_out(&self) -> Option<String> {
-        let steps = &self.steps.steps;
-        let skipped = steps.iter().filter(|(step, _)| step.skipped).count();
-        (skipped * MOST_SKIPPED > steps.len()).then(|| {
+        let StepTotals { steps, skipped, .. } = self.steps.totals;
+        (skipped * MOST_SKIPPED > steps).then(|| {
             format!(
-                "{skipped} of {} steps were skipped because their gradients were outliers. Try a \
-                 smaller optim.lr, and check the data for anomalies.",
-                steps.len()
+                "{skipped} of {steps} steps were skipped because their gradients were outliers. \
+                 Try a smaller optim.lr, and check the data for anomalies."
             )
         })
     }
@@ -128,6 +138,11 @@ impl<'a> Curve<'a> {
         let first = self.losses.first()?;
         let middle = self.losses.get(PARTS / 2)?;
         let last = self.losses.last()?;
+        // It is too early to judge a run whose learning rate is still warming up.
+        let rate = |part: usize| self.median(part..part + 1, |step| step.lr);
+        if rate(PARTS - 1) > rate(PARTS - 2) {
+            return None;
+        }
         let is_whole = self.step(0) == 1;
         if is_whole && *last > NOT_LEARNT * first && *last <= RISE * first {
             return Some(format!(

@@ -1,31 +1,36 @@
-//! A self-contained HTML report of runs, with no scripts and no network access.
+//! The web page of a run, or of several runs side by side.
 //!
-//! It depends only on files, not on the modules that wrote them: run directories of
-//! `neuroshard train` (`metrics.jsonl`, `config.toml`), those of federation members, or directories
-//! of these. Missing or unreadable files become warnings on the page, and the rest is still shown.
-//! All file contents are escaped.
+//! It is made from files: run directories of `neuroshard train` (`metrics.jsonl`, `config.toml`),
+//! those of federation members, or directories of these. Missing or unreadable files become warnings
+//! on the page, and the rest is still shown.
 
+mod answers;
 mod diagnosis;
 mod difference;
 mod error;
 mod find;
 mod lines;
+mod live;
 mod page;
 mod run_table;
 mod steps;
+mod thinned;
 mod training;
 
 use std::path::PathBuf;
 
+use answers::RunCondition;
 pub use error::Error;
-use page::Page;
+pub use live::{LivePage, live_page_path};
 use training::TrainingRun;
 
 /// Renders the page for all runs in `paths`, with this `title`.
 pub fn render_html(paths: &[PathBuf], title: &str) -> Result<String, Error> {
-    let mut page = Page::new(title);
-    training::show(&read_runs(paths)?, &mut page);
-    Ok(page.finish())
+    let page = match &read_runs(paths)?[..] {
+        [run] if !run.is_member => page::of_run(run, &RunCondition::read(run), title),
+        runs => page::of_comparison(runs, title),
+    };
+    Ok(page.render())
 }
 
 /// Renders the loss curves of all training runs in `paths` as an SVG.
@@ -35,7 +40,11 @@ pub fn render_loss_svg(paths: &[PathBuf], title: &str) -> Result<String, Error> 
 
 /// Diagnoses problems of the training runs in `paths`, each with its cause and remedy.
 pub fn diagnose(paths: &[PathBuf]) -> Result<Vec<String>, Error> {
-    Ok(read_runs(paths)?.iter().flat_map(TrainingRun::diagnosis).collect())
+    let mut all = Vec::new();
+    for run in read_runs(paths)? {
+        all.extend(run.diagnosis().iter().map(|finding| format!("{}: {}", run.name, finding.text)));
+    }
+    Ok(all)
 }
 
 /// Reads the training runs in `paths`.

@@ -7,47 +7,91 @@ use neuroshard_base::metrics::{EvalRecord, MetricsRecord, StepRecord};
 
 use super::Error;
 use super::lines::JsonLines;
+use super::thinned::Thinned;
 
 /// The metrics of a run, indexed by tokens and by time.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Steps {
     /// Steps, with the seconds of training that had passed after each.
-    pub steps: Vec<(StepRecord, f64)>,
+    pub steps: Thinned<(StepRecord, f64)>,
     /// Evaluations, with tokens trained on and seconds before each.
-    pub evals: Vec<(EvalRecord, f64, f64)>,
+    pub evals: Thinned<(EvalRecord, f64, f64)>,
     /// Tokens trained on and loss, for each dataset of a mixture and each validation set.
-    pub sources: BTreeMap<String, Vec<[f64; 2]>>,
+    pub sources: BTreeMap<String, Thinned<[f64; 2]>>,
+    pub totals: StepTotals,
     /// Problems found while reading.
     pub warnings: Vec<String>,
+    max_points: usize,
+}
+
+/// Sums over all steps, including those that were thinned out.
+#[derive(Debug, Default)]
+pub(super) struct StepTotals {
+    pub steps: usize,
+    pub skipped: usize,
+    /// The tokens of the steps with a duration. A node has none for rounds that it did not see live.
+    pub timed_tokens: f64,
+    pub mfu_sum: f64,
+    pub mfu_count: usize,
+    pub peak_memory_bytes: Option<u64>,
+    seconds: f64,
 }
 
 impl Steps {
+    /// No metrics yet. Of each curve, at most `max_points` will be kept.
+    pub fn new(max_points: usize) -> Self {
+        Self {
+            steps: Thinned::new(max_points),
+            evals: Thinned::new(max_points),
+            sources: BTreeMap::new(),
+            totals: StepTotals::default(),
+            warnings: Vec::new(),
+            max_points,
+        }
+    }
+
+    /// Reads every record of the file.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let lines = JsonLines::<MetricsRecord>::read(path)?;
-        let mut all = Self::default();
+        let mut all = Self::new(usize::MAX);
         all.warnings.extend(lines.warning("metrics.jsonl"));
-        let mut seconds = 0.0;
-        for line in lines.rows {
-            match line {
-                MetricsRecord::Step(step) => {
-                    seconds += step.seconds();
-                    all.steps.push((step, seconds));
-                }
-                MetricsRecord::Eval(eval) => {
-                    all.evals.push((eval, all.tokens_at(eval.step), seconds));
-                    seconds += eval.seconds();
-                }
-                MetricsRecord::SourceEval(eval) => {
-                    let point = [all.tokens_at(eval.step), eval.loss];
-                    all.sources.entry(eval.source).or_default().push(point);
-                }
-                MetricsRecord::Unknown => {}
-            }
+        for record in lines.rows {
+            all.push(record);
         }
         if all.steps.is_empty() {
             all.warnings.push("metrics.jsonl: has no step".to_owned());
         }
         Ok(all)
+    }
+
+    /// Adds the next record of the file.
+    pub fn push(&mut self, record: MetricsRecord) {
+        match record {
+            MetricsRecord::Step(step) => {
+                let tokens_before = self.steps.last().map_or(0, |(last, _)| last.tokens);
+                let totals = &mut self.totals;
+                totals.steps += 1;
+                totals.skipped += usize::from(step.skipped);
+                if !step.step_ms.is_nan() {
+                    totals.timed_tokens += step.tokens.saturating_sub(tokens_before) as f64;
+                }
+                totals.mfu_sum += step.mfu.unwrap_or(0.0);
+                totals.mfu_count += usize::from(step.mfu.is_some());
+                totals.peak_memory_bytes = totals.peak_memory_bytes.max(step.memory_bytes);
+                totals.seconds += step.seconds();
+                self.steps.push((step, totals.seconds));
+            }
+            MetricsRecord::Eval(eval) => {
+                self.evals.push((eval, self.tokens_at(eval.step), self.totals.seconds));
+                self.totals.seconds += eval.seconds();
+            }
+            MetricsRecord::SourceEval(eval) => {
+                let point = [self.tokens_at(eval.step), eval.loss];
+                let new = || Thinned::new(self.max_points);
+                self.sources.entry(eval.source).or_insert_with(new).push(point);
+            }
+            MetricsRecord::Unknown => {}
+        }
     }
 
     /// Tokens trained on at `step`. A federation's node may log an evaluation after later steps.

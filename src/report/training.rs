@@ -1,71 +1,110 @@
-//! The training section of the report.
+//! A run directory, and the charts of its metrics.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use neuroshard_base::bounded_toml;
 use neuroshard_base::files::check_link;
-use neuroshard_base::metrics::{EvalRecord, RunDir, StepRecord};
+use neuroshard_base::metrics::{RunDir, StepRecord};
 use neuroshard_base::plot::{Axis, Chart, Scale, Series};
-use rayon::prelude::*;
 use toml::Table;
 
+use super::diagnosis::Finding;
 use super::difference::FlatSettings;
-use super::page::Page;
 use super::steps::Steps;
-use super::{Error, diagnosis, difference, run_table};
+use super::{Error, diagnosis, difference};
 
 /// A run directory.
 #[derive(Debug)]
 pub(super) struct TrainingRun {
+    pub dir: PathBuf,
     /// Its name on the page.
     pub name: String,
     pub steps: Steps,
     /// The device it ran on.
     pub device: String,
     /// Whether it is a federation member's directory, whose steps are rounds.
-    is_member: bool,
+    pub is_member: bool,
     /// The name of its settings file.
-    file: String,
+    pub file: String,
     /// The text of that file.
-    text: Option<String>,
+    pub text: Option<String>,
     /// The settings in it.
     pub settings: FlatSettings,
-    warnings: Vec<String>,
+    /// Why they could not be read.
+    settings_problem: Option<String>,
 }
 
 impl TrainingRun {
-    /// Reads the directory; `name` is its display name.
-    pub fn read(path: &Path, name: String) -> Result<Self, Error> {
-        let dir = RunDir::new(path);
-        let steps = Steps::read(&dir.metrics())?;
-        let mut warnings: Vec<String> =
-            steps.warnings.iter().map(|why| format!("{name}: {why}")).collect();
-        let is_member = dir.is_member();
-        let path = if is_member { dir.genesis() } else { dir.config() };
-        let file = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    /// A run whose settings have not been read yet; `name` is its display name.
+    pub fn new(dir: &Path, name: String, steps: Steps) -> Self {
+        Self {
+            dir: dir.to_owned(),
+            name,
+            steps,
+            device: String::new(),
+            is_member: false,
+            file: String::new(),
+            text: None,
+            settings: FlatSettings::new(),
+            settings_problem: None,
+        }
+    }
+
+    /// Reads the whole directory.
+    pub fn read(dir: &Path, name: String) -> Result<Self, Error> {
+        let mut run = Self::new(dir, name, Steps::read(&RunDir::new(dir).metrics())?);
+        run.read_settings();
+        Ok(run)
+    }
+
+    /// Reads the settings and the device.
+    pub fn read_settings(&mut self) {
+        let dir = RunDir::new(&self.dir);
+        self.device = device(&dir);
+        self.is_member = dir.is_member();
+        let path = if self.is_member { dir.genesis() } else { dir.config() };
+        self.file = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let text = check_link(&path).and_then(|()| crate::config::read_text(&path));
         let table = text.as_ref().map_err(ToString::to_string);
         let table = table
             .and_then(|t| bounded_toml::from_str::<Table>(t).map_err(|e| e.message().to_owned()));
-        let settings = match table {
-            Ok(table) => difference::flatten(&table),
-            Err(why) => {
-                warnings.push(format!("{name}: {file}: {why}"));
-                FlatSettings::new()
-            }
-        };
-        let device = device(&dir);
-        Ok(Self { name, steps, device, file, is_member, text: text.ok(), settings, warnings })
+        self.settings = table.as_ref().map(difference::flatten).unwrap_or_default();
+        self.settings_problem = table.err().map(|why| format!("{}: {why}", self.file));
+        self.text = text.ok();
     }
 
-    /// Suspected problems, each with the name of the run.
-    pub fn diagnosis(&self) -> Vec<String> {
+    /// What could not be read.
+    pub fn file_problems(&self) -> impl Iterator<Item = &String> {
+        self.steps.warnings.iter().chain(&self.settings_problem)
+    }
+
+    /// The value of a setting that is a count.
+    pub fn number(&self, key: &str) -> Option<u64> {
+        self.settings.get(key)?.parse().ok()
+    }
+
+    /// The last step that it has logged.
+    pub fn step(&self) -> u64 {
+        self.steps.steps.last().map_or(0, |(last, _)| last.step)
+    }
+
+    /// The training loss and the held-out loss, over tokens.
+    pub fn losses(&self) -> [Series; 2] {
+        let training = self.steps.over_tokens(|step| step.loss);
+        [
+            Series { name: "training loss".into(), points: training },
+            Series { name: "held-out loss".into(), points: self.held_out_losses() },
+        ]
+    }
+
+    fn held_out_losses(&self) -> Vec<[f64; 2]> {
+        self.steps.evals.iter().map(|(eval, tokens, _)| [*tokens, eval.loss]).collect()
+    }
+
+    /// Suspected problems.
+    pub fn diagnosis(&self) -> Vec<Finding> {
         // The remedies are settings of a run, which a member cannot change.
-        if self.is_member {
-            return Vec::new();
-        }
-        let all = diagnosis::diagnose(&self.steps, &self.settings);
-        all.iter().map(|what| format!("{}: {what}", self.name)).collect()
+        if self.is_member { Vec::new() } else { diagnosis::diagnose(&self.steps, &self.settings) }
     }
 }
 
@@ -78,31 +117,8 @@ fn device(dir: &RunDir) -> String {
 /// A column of the steps; NaN where there is no value.
 type Column = fn(&StepRecord) -> f64;
 
-/// Writes the section that covers all runs.
-pub(super) fn show(runs: &[TrainingRun], page: &mut Page) {
-    page.heading(if runs.len() == 1 { "Training" } else { "Training runs" });
-    let warnings: Vec<String> = runs.iter().flat_map(|r| r.warnings.clone()).collect();
-    page.warnings(&warnings);
-    let settings: Vec<&FlatSettings> = runs.iter().map(|run| &run.settings).collect();
-    let mut varying = difference::varying(&settings);
-    varying.retain(|key| key != "run.dir");
-    run_table::show(runs, &varying, page);
-    page.warnings(&runs.iter().flat_map(TrainingRun::diagnosis).collect::<Vec<_>>());
-    let figures: Vec<String> = charts(runs).par_iter().map(Chart::figure).collect();
-    page.figures(&figures);
-    page.subheading("Settings");
-    for run in runs.iter().take(MAX_TEXTS) {
-        if let Some(text) = &run.text {
-            page.file(
-                &format!("{}: {}, BLAKE3 {}", run.name, run.file, blake3::hash(text.as_bytes())),
-                text,
-            );
-        }
-    }
-}
-
 /// Returns a chart for every metric that at least one run has logged.
-fn charts(runs: &[TrainingRun]) -> Vec<Chart> {
+pub(super) fn charts(runs: &[TrainingRun]) -> Vec<Chart> {
     let max_points = (40_000 / (runs.len() * 9).max(1)).clamp(60, 400);
     let chart = |title: &str, y: &Axis, series| Chart {
         title: title.to_owned(),
@@ -147,6 +163,11 @@ pub(super) fn loss_chart(runs: &[TrainingRun], title: &str) -> Chart {
     };
     let mut lines = named(series(runs, |run| run.steps.over_tokens(|l| l.loss)), "training loss");
     lines.extend(named(evaluations(runs), "held-out loss"));
+    loss_over_tokens(title, lines)
+}
+
+/// A chart of those `lines` that have points.
+pub(super) fn loss_over_tokens(title: &str, mut lines: Vec<Series>) -> Chart {
     lines.retain(|line| !line.points.is_empty());
     Chart {
         title: title.to_owned(),
@@ -164,22 +185,16 @@ fn series(runs: &[TrainingRun], of: impl Fn(&TrainingRun) -> Vec<[f64; 2]>) -> V
 }
 
 fn evaluations(runs: &[TrainingRun]) -> Vec<Series> {
-    series(runs, |run| {
-        let point = |(line, tokens, _): &(EvalRecord, f64, f64)| [*tokens, line.loss];
-        run.steps.evals.iter().map(point).collect()
-    })
+    series(runs, TrainingRun::held_out_losses)
 }
 
 fn source_losses(run: &TrainingRun) -> impl Iterator<Item = Series> {
     run.steps.sources.iter().map(|(source, points)| Series {
         name: format!("{}, {source}", run.name),
-        points: points.clone(),
+        points: points.to_vec(),
     })
 }
 
 fn memory_bytes(step: &StepRecord) -> f64 {
     step.memory_bytes.map_or(f64::NAN, |bytes| bytes as f64)
 }
-
-/// The maximum number of settings files shown.
-const MAX_TEXTS: usize = 20;

@@ -1,0 +1,177 @@
+//! The three answers for one run, and for a comparison of runs.
+
+use neuroshard_base::files;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_base::plot::Series;
+use neuroshard_page::{Answer, Severity, format_count, format_loss};
+
+use super::diagnosis::{Finding, OVERFITTING};
+use super::training::TrainingRun;
+use crate::job::{RunState, RunStatus, command_line};
+
+/// What is known about a run apart from its metrics and its settings.
+#[derive(Debug, Default)]
+pub(super) struct RunCondition {
+    /// `None` if the directory is too incomplete to tell.
+    pub state: Option<RunState>,
+    pub parameters: Option<u64>,
+    /// The error that ended training.
+    pub failure: Option<String>,
+    /// The hardware faults that this process has recovered from. No file records them.
+    pub faults: Vec<String>,
+}
+
+impl RunCondition {
+    pub fn read(run: &TrainingRun) -> Self {
+        let Ok(status) = RunStatus::read(&run.dir) else { return Self::default() };
+        let parameters = Some(status.dims.parameters() as u64);
+        Self { state: Some(status.state), parameters, ..Self::default() }
+    }
+}
+
+/// Answers "Is it learning?". Also returns both losses, starting with the one that it judged.
+pub(super) fn learning(run: &TrainingRun, findings: &[Finding]) -> (Answer, [Series; 2]) {
+    let [mut training, held_out] = run.losses();
+    if run.is_member {
+        // A node does not know the loss of every round.
+        training.points.retain(|point| point[1].is_finite());
+    }
+    let by_training = Answer::learning(&training);
+    let mut answer = Answer::learning(&held_out);
+    if let Some(finding) = findings.iter().find(|finding| finding.headline == OVERFITTING) {
+        answer.verdict = "No longer: it is overfitting".into();
+        answer.detail = finding.text.clone();
+        answer.severity = Severity::Warning;
+    }
+    // Evaluations are rare, so the steps may show a trend or a divergence first.
+    let is_undecided = answer.severity == Severity::Waiting && held_out.points.len() < FEW_LOSSES;
+    if is_undecided || by_training.severity == Severity::Critical {
+        return (by_training, [training, held_out]);
+    }
+    (answer, [held_out, training])
+}
+
+/// Answers "Can I trust it?". A run leaves no record of audits, so this never claims one.
+pub(super) fn trust(run: &TrainingRun, condition: &RunCondition) -> Answer {
+    let mut detail = match run.number("parallel.compare_every") {
+        Some(0) => "Spot checks of the hardware are off.".to_owned(),
+        Some(1) => "Training computes every step twice to catch faulty hardware.".to_owned(),
+        Some(every) => format!("Training repeats one step in {every} to catch faulty hardware."),
+        None => "Its settings do not say how the hardware was checked.".to_owned(),
+    };
+    let has_receipts = has_receipts(run);
+    let mut verdict = if has_receipts { "You can audit it" } else { "It cannot be audited" };
+    let mut severity = Severity::Waiting;
+    if let Some(fault) = condition.faults.last() {
+        verdict = "A hardware fault was caught";
+        detail = format!("Training was rolled back: {fault}.");
+        severity = Severity::Warning;
+    }
+    detail += if has_receipts {
+        " Only an audit, which replays steps against their receipts, proves the result."
+    } else {
+        " It has no receipts, so others must take its result on trust."
+    };
+    let command = has_receipts.then(|| command_line(["audit", &run.dir.to_string_lossy()]));
+    Answer { question: TRUST.into(), verdict: verdict.into(), detail, severity, command }
+}
+
+fn has_receipts(run: &TrainingRun) -> bool {
+    files::exists(&RunDir::new(&run.dir).receipts())
+}
+
+/// Answers "Must I do anything?". The page lists all `findings` further down.
+pub(super) fn action(run: &TrainingRun, condition: &RunCondition, findings: &[Finding]) -> Answer {
+    let dir = &*run.dir.to_string_lossy();
+    let chat = Some(command_line(["chat", dir]));
+    if let Some(failure) = &condition.failure {
+        let status = Some(command_line(["status", dir]));
+        return act("Yes: training failed", failure, Severity::Critical, status);
+    }
+    match (&condition.state, findings.first()) {
+        (Some(RunState::Stopped), _) => {
+            let mut words = vec!["train", "--resume", dir];
+            if run.number("train.stop_after").is_some_and(|it| (1..=run.step()).contains(&it)) {
+                words.extend(["--set", "train.stop_after=0"]);
+            }
+            let detail = "It stopped before its last step, and nothing is training it.";
+            act("Resume it", detail, Severity::Warning, Some(command_line(words)))
+        }
+        (state, Some(finding)) => {
+            let command = chat.filter(|_| *state == Some(RunState::Finished));
+            act(finding.headline, &finding.text, Severity::Warning, command)
+        }
+        (Some(RunState::Finished), None) => {
+            act("No: it has finished", "Try the model:", Severity::Good, chat)
+        }
+        (Some(RunState::Running(_)), None) => {
+            act("No", "It is training, and its curves show no problem.", Severity::Good, None)
+        }
+        (None, None) => {
+            let detail = "Its files do not say whether it is still training.";
+            act("Check its state", detail, Severity::Waiting, Some(command_line(["status", dir])))
+        }
+    }
+}
+
+fn act(verdict: &str, detail: &str, severity: Severity, command: Option<String>) -> Answer {
+    let question = "Must I do anything?".into();
+    Answer { question, verdict: verdict.into(), detail: detail.into(), severity, command }
+}
+
+/// The answers for several runs, whose curves are `losses`.
+pub(super) fn of_comparison(runs: &[TrainingRun], losses: &[Series]) -> Vec<Answer> {
+    let findings: Vec<_> = runs.iter().map(TrainingRun::diagnosis).collect();
+    let judged = runs.iter().zip(&findings).map(|(run, findings)| learning(run, findings).0);
+    let improving = judged.filter(|answer| answer.severity == Severity::Good).count();
+    let last = |series: &Series| series.points.last().map_or(f64::NAN, |point| point[1]);
+    let finite = losses.iter().filter(|series| last(series).is_finite());
+    let lowest = finite.min_by(|a, b| last(a).total_cmp(&last(b))).map(|best| {
+        format!(
+            "The lowest loss is {}, of {}. Losses are only comparable on the same data.",
+            format_loss(last(best)),
+            best.name
+        )
+    });
+    let learning = Answer {
+        question: "Is it learning?".into(),
+        verdict: format!("{} improving", share(improving, runs.len())),
+        detail: lowest.unwrap_or_else(|| "No run has a loss yet.".into()),
+        severity: if improving == runs.len() { Severity::Good } else { Severity::Waiting },
+        command: None,
+    };
+    let troubled = findings.iter().filter(|findings| !findings.is_empty()).count();
+    let action = if troubled == 0 {
+        let detail = "A single run's page also says whether it has finished.";
+        act("No warnings", detail, Severity::Good, None)
+    } else {
+        let detail = format!("There are warnings for {}, listed below.", share(troubled, runs.len()));
+        act("Read the warnings", &detail, Severity::Warning, None)
+    };
+    vec![learning, trust_of_comparison(runs), action]
+}
+
+fn trust_of_comparison(runs: &[TrainingRun]) -> Answer {
+    let auditable: Vec<_> = runs.iter().filter(|run| has_receipts(run)).collect();
+    let mut detail = "The curves are what each run has logged. Only an audit proves them.".to_owned();
+    if runs.iter().any(|run| run.is_member) {
+        detail += " A member's own page shows the audits of its federation.";
+    }
+    Answer {
+        question: TRUST.into(),
+        verdict: format!("{} with receipts", share(auditable.len(), runs.len())),
+        detail,
+        severity: Severity::Waiting,
+        command: auditable.first().map(|run| command_line(["audit", &run.dir.to_string_lossy()])),
+    }
+}
+
+/// Such as "2 of 3 runs".
+fn share(count: usize, total: usize) -> String {
+    let noun = if total == 1 { "run" } else { "runs" };
+    format!("{} of {} {noun}", format_count(count as u64), format_count(total as u64))
+}
+
+const TRUST: &str = "Can I trust it?";
+/// With fewer evaluations than this, a held-out loss that has not moved says little.
+const FEW_LOSSES: usize = 10;

@@ -1,0 +1,255 @@
+//! [`LivePage`]: the page that a run keeps in its directory while it trains.
+//!
+//! A thread of its own reads only the new lines of `metrics.jsonl`, and keeps a bounded selection of
+//! them, so the cost of a page does not grow with the run.
+
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use neuroshard_base::error_chain::ErrorChain;
+use neuroshard_base::files;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_page::{Fact, Page, Refresh};
+use neuroshard_train::train::TrainEvent;
+
+use super::answers::RunCondition;
+use super::steps::Steps;
+use super::training::TrainingRun;
+use super::{find, page};
+use crate::job::{self, JobEvent, JobOutcome, RunState, command_line};
+
+/// The path of the page that `neuroshard train` keeps in the run directory `dir`.
+pub fn live_page_path(dir: &Path) -> PathBuf {
+    dir.join("index.html")
+}
+
+/// Keeps [`live_page_path`] up to date. Show it the events of rank 0, and then the result.
+///
+/// It never blocks a step, and a page that cannot be written only causes a warning.
+#[derive(Debug, Default)]
+pub struct LivePage {
+    /// The writer, until it has a thread.
+    idle: Option<PageWriter>,
+    running: Option<(Sender<Notice>, JoinHandle<()>)>,
+}
+
+/// What the writer cannot learn from the run's files.
+#[derive(Debug)]
+enum Notice {
+    Fault(String),
+    Ended { state: RunState, failure: Option<String> },
+}
+
+impl LivePage {
+    /// Takes note of an event.
+    pub fn observe(&mut self, event: JobEvent<'_>) {
+        match event {
+            // A pool starts a new job whenever its machines change.
+            JobEvent::Started(job) if self.running.is_none() => {
+                let parameters = job.plan().dims.parameters() as u64;
+                self.idle = Some(PageWriter::new(&job.config().run.dir, parameters));
+            }
+            // Before these, the directory may still be refused, or belong to another process.
+            JobEvent::Train(TrainEvent::Step(_) | TrainEvent::Evaluated(_)) => self.start(),
+            JobEvent::Train(TrainEvent::RolledBack { fault, .. }) => {
+                self.start();
+                if let Some((notices, _)) = &self.running {
+                    _ = notices.send(Notice::Fault(fault.to_string()));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Writes the last page, which no longer refreshes itself. `Ok(None)` is a run that was stopped
+    /// without an outcome.
+    pub fn finish(self, result: Result<Option<&JobOutcome>, &job::Error>) {
+        let Some((notices, thread)) = self.running else { return };
+        let is_finished = result.is_ok_and(|outcome| outcome.is_some_and(JobOutcome::is_finished));
+        let state = if is_finished { RunState::Finished } else { RunState::Stopped };
+        let failure = result.err().map(|error| ErrorChain(error).to_string());
+        _ = notices.send(Notice::Ended { state, failure });
+        _ = thread.join();
+    }
+
+    fn start(&mut self) {
+        let Some(writer) = self.idle.take() else { return };
+        let (notices, receiver) = mpsc::channel();
+        match thread::Builder::new().name("page".into()).spawn(move || writer.run(&receiver)) {
+            Ok(thread) => self.running = Some((notices, thread)),
+            Err(error) => tracing::warn!("cannot start the thread for the run's page: {error}"),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct PageWriter {
+    run: TrainingRun,
+    log: MetricsFollower,
+    condition: RunCondition,
+    has_warned: bool,
+}
+
+impl PageWriter {
+    fn new(dir: &Path, parameters: u64) -> Self {
+        let name = find::names(&[dir.to_owned()]).concat();
+        let state = Some(RunState::Running(format!("process {}", std::process::id())));
+        Self {
+            run: TrainingRun::new(dir, name, Steps::new(MAX_STEPS)),
+            log: MetricsFollower::default(),
+            condition: RunCondition { state, parameters: Some(parameters), ..Default::default() },
+            has_warned: false,
+        }
+    }
+
+    fn run(mut self, notices: &Receiver<Notice>) {
+        loop {
+            self.run.read_settings();
+            let pause = self.write();
+            match notices.recv_timeout(pause) {
+                Ok(Notice::Fault(fault)) => self.condition.faults.push(fault),
+                Ok(Notice::Ended { state, failure }) => {
+                    self.condition.state = Some(state);
+                    self.condition.failure = failure;
+                    self.write();
+                    return;
+                }
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+        }
+    }
+
+    /// Writes the page, and returns how long to wait before the next one.
+    fn write(&mut self) -> Duration {
+        let metrics = RunDir::new(&self.run.dir).metrics();
+        let read = self.log.read_new_lines(&metrics, &mut self.run.steps);
+        let begun = Instant::now();
+        let mut page = page::of_run(&self.run, &self.condition, &self.run.name);
+        if matches!(self.condition.state, Some(RunState::Running(_))) {
+            page = Page { refresh: refresh(&self.run.dir), ..page };
+        }
+        let html = page.render();
+        let pause = (PAUSE_FACTOR * begun.elapsed()).clamp(MIN_PAUSE, MAX_PAUSE);
+        let path = live_page_path(&self.run.dir);
+        let written = read
+            .map_err(files::Error::new("read", &metrics))
+            .and_then(|()| files::replace(&path, html.as_bytes()));
+        if let Err(error) = written
+            && !std::mem::replace(&mut self.has_warned, true)
+        {
+            tracing::warn!("the run's page is not up to date: {}", ErrorChain(&error));
+        }
+        pause
+    }
+}
+
+fn refresh(dir: &Path) -> Refresh {
+    let if_stale = Fact::new("run", "Training may have been killed.")
+        .detail("Check whether it is still running:")
+        .fix_with(&command_line(["status", &dir.to_string_lossy()]));
+    Refresh::Every { period: MIN_PAUSE, stale_after: 3 * MAX_PAUSE, if_stale }
+}
+
+/// Reads `metrics.jsonl` as it grows.
+#[derive(Debug, Default)]
+struct MetricsFollower {
+    /// The last complete line that was read, and its offset.
+    last_line: Vec<u8>,
+    offset: u64,
+}
+
+impl MetricsFollower {
+    /// Adds the new records to `steps`. Starts over if a rollback has truncated the file.
+    fn read_new_lines(&mut self, path: &Path, steps: &mut Steps) -> io::Result<()> {
+        let mut reader = BufReader::new(files::open_regular(path)?);
+        reader.seek(SeekFrom::Start(self.offset))?;
+        let mut line = Vec::new();
+        reader.by_ref().take(self.last_line.len() as u64).read_to_end(&mut line)?;
+        if line != self.last_line {
+            *self = Self::default();
+            *steps = Steps::new(MAX_STEPS);
+            reader.rewind()?;
+        }
+        loop {
+            line.clear();
+            reader.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)?;
+            if !line.ends_with(b"\n") && (line.len() as u64) < MAX_LINE_BYTES {
+                return Ok(());
+            }
+            if let Ok(record) = serde_json::from_slice(&line) {
+                steps.push(record);
+            }
+            self.offset += self.last_line.len() as u64;
+            std::mem::swap(&mut self.last_line, &mut line);
+        }
+    }
+}
+
+/// The most steps that the page draws.
+const MAX_STEPS: usize = 2048;
+const MAX_LINE_BYTES: u64 = 1 << 16;
+/// The thread rests this many times as long as a page took, and so uses 0.2% of one core.
+const PAUSE_FACTOR: u32 = 500;
+const MIN_PAUSE: Duration = Duration::from_secs(3);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::ops::RangeInclusive;
+
+    use super::*;
+
+    fn lines(steps: RangeInclusive<u64>, loss: f64) -> String {
+        let line = |step: u64| {
+            let skipped = step % 1000 == 2;
+            format!("{{\"kind\":\"step\",\"step\":{step},\"loss\":{loss},\"skipped\":{skipped}}}\n")
+        };
+        steps.map(line).collect()
+    }
+
+    #[test]
+    fn the_log_is_followed_in_bounded_memory_and_through_a_rollback() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("metrics.jsonl");
+        let mut follower = MetricsFollower::default();
+        let mut steps = Steps::new(MAX_STEPS);
+        let mut read = |text: String| {
+            fs::write(&path, text).unwrap();
+            follower.read_new_lines(&path, &mut steps).unwrap();
+            assert!(steps.steps.len() <= MAX_STEPS);
+            (steps.totals.steps, steps.totals.skipped, steps.steps.last().unwrap().0.loss)
+        };
+        assert_eq!(read(lines(1..=10, 5.0) + "{\"kind\":\"st"), (10, 1, 5.0));
+        assert_eq!(read(lines(1..=5000, 5.0)), (5000, 5, 5.0));
+        // The run was rolled back, and has already passed the step that was read last.
+        assert_eq!(read(lines(1..=4000, 5.0) + &lines(4001..=5100, 4.0)), (5100, 6, 4.0));
+        assert_eq!(read(lines(1..=7, 5.0)), (7, 1, 5.0));
+    }
+
+    #[test]
+    fn a_page_is_live_until_the_run_ends_and_replaces_a_planted_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        fs::write(dir.join("metrics.jsonl"), lines(1..=10, 5.0)).unwrap();
+        fs::write(dir.join("victim"), "untouched").unwrap();
+        std::os::unix::fs::symlink("victim", live_page_path(dir)).unwrap();
+        let html = || fs::read_to_string(live_page_path(dir)).unwrap();
+        let mut writer = PageWriter::new(dir, 1000);
+        writer.write();
+        assert!(html().contains("data-period-ms"));
+        assert_eq!(fs::read_to_string(dir.join("victim")).unwrap(), "untouched");
+
+        let (notices, receiver) = mpsc::channel();
+        notices.send(Notice::Fault("rank 1 miscomputed".into())).unwrap();
+        let failure = Some("the disk is full".into());
+        notices.send(Notice::Ended { state: RunState::Stopped, failure }).unwrap();
+        writer.run(&receiver);
+        assert!(!html().contains("<script"));
+        assert!(html().contains("rank 1 miscomputed") && html().contains("the disk is full"));
+    }
+}
