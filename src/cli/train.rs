@@ -12,6 +12,7 @@ use super::progress::{ProgressPrinter, SlowNotice};
 use super::run_args::RunArgs;
 use super::{CommandStatus, Failure, ranks, summary};
 use crate::job::{Job, JobEvent, JobOptions, ResumeMode, StopSignal};
+use crate::report::LivePage;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -59,12 +60,15 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         drop((opening, interruptible));
         summary::print_start(&job, out)?;
         let mut printer = Printer::default();
+        let mut page = LivePage::default();
         let outcome = job.train(|event| {
             if rank.is_rank_zero() {
+                page.observe(event);
                 printer.print(event);
             }
         });
         drop(printer);
+        page.finish(outcome.as_ref().map(Some));
         let outcome = outcome?;
         if rank.is_rank_zero() {
             summary::print_end(&outcome, &dir, out)?;
@@ -96,7 +100,9 @@ pub fn lead_pool(
     let leader = pool.start(own.as_ref(), settings.device, stop, out)?;
     let mut printer = Printer::default();
     let mut is_first = true;
+    let mut page = LivePage::default();
     let outcome = leader.train(config, begun, |event| {
+        page.observe(event);
         if let JobEvent::Started(job) = event
             && std::mem::take(&mut is_first)
         {
@@ -105,6 +111,7 @@ pub fn lead_pool(
         printer.print(event);
     });
     drop(printer);
+    page.finish(outcome.as_ref().map(Option::as_ref));
     match outcome? {
         Some(outcome) if outcome.is_finished() => {
             return summary::print_end(&outcome, &dir, out).map(|()| CommandStatus::Done);

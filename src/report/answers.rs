@@ -56,6 +56,9 @@ pub(super) fn trust(run: &TrainingRun, condition: &RunCondition) -> Answer {
     let mut detail = match run.number("parallel.compare_every") {
         Some(0) => "Spot checks of the hardware are off.".to_owned(),
         Some(1) => "Training computes every step twice to catch faulty hardware.".to_owned(),
+        Some(every) if run.step() < every / 2 => {
+            "No spot check of the hardware was due yet.".into()
+        }
         Some(every) => format!("Training repeats one step in {every} to catch faulty hardware."),
         None => "Its settings do not say how the hardware was checked.".to_owned(),
     };
@@ -64,7 +67,7 @@ pub(super) fn trust(run: &TrainingRun, condition: &RunCondition) -> Answer {
     let mut severity = Severity::Waiting;
     if let Some(fault) = condition.faults.last() {
         verdict = "A hardware fault was caught";
-        detail = format!("Training was rolled back: {fault}.");
+        detail = format!("Training was rolled back because of a {fault}.");
         severity = Severity::Warning;
     }
     detail += if has_receipts {
@@ -145,7 +148,8 @@ pub(super) fn of_comparison(runs: &[TrainingRun], losses: &[Series]) -> Vec<Answ
         let detail = "A single run's page also says whether it has finished.";
         act("No warnings", detail, Severity::Good, None)
     } else {
-        let detail = format!("There are warnings for {}, listed below.", share(troubled, runs.len()));
+        let detail =
+            format!("There are warnings for {}, listed below.", share(troubled, runs.len()));
         act("Read the warnings", &detail, Severity::Warning, None)
     };
     vec![learning, trust_of_comparison(runs), action]
@@ -153,7 +157,8 @@ pub(super) fn of_comparison(runs: &[TrainingRun], losses: &[Series]) -> Vec<Answ
 
 fn trust_of_comparison(runs: &[TrainingRun]) -> Answer {
     let auditable: Vec<_> = runs.iter().filter(|run| has_receipts(run)).collect();
-    let mut detail = "The curves are what each run has logged. Only an audit proves them.".to_owned();
+    let mut detail =
+        "The curves are what each run has logged. Only an audit proves them.".to_owned();
     if runs.iter().any(|run| run.is_member) {
         detail += " A member's own page shows the audits of its federation.";
     }

@@ -9,9 +9,8 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use neuroshard_base::error_chain::ErrorChain;
-use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_base::{error_chain, files};
 use neuroshard_page::{Fact, Page, Refresh};
 use neuroshard_train::train::TrainEvent;
 
@@ -70,7 +69,7 @@ impl LivePage {
         let Some((notices, thread)) = self.running else { return };
         let is_finished = result.is_ok_and(|outcome| outcome.is_some_and(JobOutcome::is_finished));
         let state = if is_finished { RunState::Finished } else { RunState::Stopped };
-        let failure = result.err().map(|error| ErrorChain(error).to_string());
+        let failure = result.err().map(|error| error_chain::one_line(error));
         _ = notices.send(Notice::Ended { state, failure });
         _ = thread.join();
     }
@@ -141,7 +140,7 @@ impl PageWriter {
         if let Err(error) = written
             && !std::mem::replace(&mut self.has_warned, true)
         {
-            tracing::warn!("the run's page is not up to date: {}", ErrorChain(&error));
+            tracing::warn!("the run's page is not up to date: {}", error_chain::one_line(&error));
         }
         pause
     }

@@ -7,8 +7,8 @@ use neuroshard_page::{Block, Fact, Page, Progress, SampleLog, Section, Severity,
 
 use super::answers::{self, RunCondition};
 use super::diagnosis::Finding;
-use super::training::{self, TrainingRun};
 use super::run_table;
+use super::training::{self, TrainingRun};
 use crate::job::RunState;
 
 /// The page of a single run.
@@ -72,7 +72,9 @@ fn summary(run: &TrainingRun, condition: &RunCondition) -> String {
     match run.steps.steps.last().map(|(step, _)| step.tokens) {
         None => format!("{model} has taken no step in this run."),
         Some(0) => format!("{model} {state}."),
-        Some(tokens) => format!("{model} {state}, and has seen {} tokens.", format_si(tokens as f64, "")),
+        Some(tokens) => {
+            format!("{model} {state}, and has seen {} tokens.", format_si(tokens as f64, ""))
+        }
     }
 }
 

@@ -41,14 +41,14 @@ pub(super) fn blocks(runs: &[TrainingRun]) -> Vec<Block> {
         column("tokens/s", &|run| {
             let seconds = seconds(run).filter(|seconds| *seconds > 0.0)?;
             let tokens = run.steps.totals.timed_tokens;
-(tokens > 0.0).then(|| format_si(tokens / seconds, ""))
+            (tokens > 0.0).then(|| format_si(tokens / seconds, ""))
         }),
         column("MFU", &|run| {
-let mean = run.steps.totals.mfu_sum / run.steps.totals.mfu_count as f64;
+            let mean = run.steps.totals.mfu_sum / run.steps.totals.mfu_count as f64;
             mean.is_finite().then(|| format!("{}%", format_number(100.0 * mean, 3)))
         }),
         column("memory", &|run| {
-run.steps.totals.peak_memory_bytes.map(|bytes| format_si(bytes as f64, "B"))
+            run.steps.totals.peak_memory_bytes.map(|bytes| format_si(bytes as f64, "B"))
         }),
         column("skipped steps", &|run| {
             let skipped = run.steps.totals.skipped;
