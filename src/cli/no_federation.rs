@@ -44,6 +44,10 @@ pub mod status {
         Err(InspectError::NeedsFederation(path.to_owned(), kind).into())
     }
 
+    pub fn page(_dir: &Path, _kind: PathKind) -> Result<Option<neuroshard_page::Page>, Failure> {
+        Ok(None)
+    }
+
     pub fn member_summary(_dir: &Path) -> Result<String, Failure> {
         Ok(PathKind::Member.to_string())
     }

@@ -44,6 +44,7 @@ mod mixture;
 mod model_handle;
 mod own_files;
 #[cfg(target_os = "linux")]
+mod page_fixtures;
 mod parquet_bombs;
 mod plan;
 mod prefix_cache;

@@ -32,7 +32,8 @@ pub fn live() -> [Page; 3] {
     let refresh = Refresh::Every {
         period: Duration::from_millis(300),
         stale_after: Duration::from_secs(3600),
-        if_stale: Fact::new("node", "Start the node again.").fix_with("neuroshard federation start"),
+        if_stale: Fact::new("node", "Start the node again.")
+            .fix_with("neuroshard federation start"),
     };
     [
         Page { refresh: refresh.clone(), ..federation(4, 2) },
@@ -71,7 +72,8 @@ pub fn federation(members: u64, rounds: u64) -> Page {
 }
 
 fn row(member: u64, rounds: u64) -> PictureRow {
-    let false_round = (member % 16 == 3 && rounds > 2).then_some(rounds / 9 + 7 * (member - 3.min(member)));
+    let false_round =
+        (member % 16 == 3 && rounds > 2).then_some(rounds / 9 + 7 * member.saturating_sub(3) / 2);
     let first_round = if member % 7 == 5 { rounds / 3 } else { 0 };
     let end = false_round.map_or(rounds, |round| rounds.min(round + rounds / 3));
     let cell = |round: u64| match noise(member + 1, round / 2) {
@@ -105,10 +107,17 @@ fn fraud(row: &PictureRow) -> Option<Fraud> {
     let round = row.first_round + index as u64;
     let file_name = format!("{}-round-{round}.proof", row.name);
     Some(Fraud {
-        headline: format!("{} was caught cheating in round {round}, and has been removed.", row.name),
+        headline: format!(
+            "{} was caught cheating in round {round}, and has been removed.",
+            row.name
+        ),
         detail: "anna replayed that round and proved it wrong.".into(),
         command: Some(format!("neuroshard verify {file_name}")),
-        proof: Some(Link::Embedded { text: "Download the proof".into(), file_name, bytes: vec![7] }),
+        proof: Some(Link::Embedded {
+            text: "Download the proof".into(),
+            file_name,
+            bytes: vec![7],
+        }),
     })
 }
 

@@ -1,11 +1,13 @@
-//! `neuroshard status --out`: pages from synthetic run directories, and how a browser shows them.
+//! The pages of `train` and `status --out`, and how a browser shows them.
 
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Output};
 
 use neuroshard::report;
+
+use crate::page_fixtures;
 
 const EVIL: &str = "</script><script>alert(1)</script>&\"'<b>";
 
@@ -70,7 +72,10 @@ fn diagnosis(
     fs::write(run.join("metrics.jsonl"), lines).unwrap();
     let all = report::diagnose(std::slice::from_ref(&run)).unwrap();
     let html = page(&[run]);
-    assert!(all.iter().all(|what| html.contains(&what.replace('"', "&quot;"))), "{all:?}");
+    let is_shown = |what: &String| html.contains(&what["run: ".len()..].replace('"', "&quot;"));
+    assert!(all.iter().all(is_shown), "{all:?}");
+    let is_overfitting = all.iter().any(|what| what.contains("overfitting"));
+    assert_eq!(html.contains("No longer: it is overfitting"), is_overfitting);
     all.join("\n")
 }
 
@@ -80,6 +85,8 @@ fn anomalies_in_a_curve_are_reported_with_a_reason() {
     let decayed = |done: f64| 1e-3 * (1.0 - done);
     let usual = move |done: f64| (falling(done), decayed(done), "");
     assert_eq!(diagnosis("[train]\nsteps = 200", usual, falling), "");
+    // A loss that is flat while the learning rate warms up is no reason to worry.
+    assert_eq!(diagnosis("", |done| (8.0, 1e-9 * done, ""), |_| 8.0), "");
     let diverged = |done: f64| (falling(done) + 9.0 * (done - 0.5).max(0.0), 1e-3, "");
     let rate = "[optim]\nlr = 0.5";
     let found = diagnosis(rate, diverged, falling);
@@ -110,7 +117,7 @@ fn training_runs_are_compared() {
     training(dir.path(), "bb", 500);
     let html = page(&[dir.path().join("a"), dir.path().join("bb")]);
     for words in [
-        "Training runs",
+        "A comparison of 2 runs.",
         "Training loss over tokens",
         "Training loss over time",
         "Held-out loss over tokens",
@@ -154,9 +161,10 @@ fn tables_start_with_the_losses_and_list_shared_settings() {
     let html = page(&[dir.path().to_owned()]);
     let head = "<th>run</th><th>held-out loss</th><th>bits per byte</th><th>training loss</th>\
                 <th>optim.<wbr>lr</th><th>steps</th>";
+    let html = html.replace(" class=\"n\"", "");
     assert!(html.contains(head), "{}", &html[html.find("<thead>").unwrap()..][..600]);
     assert!(html.contains("Held-out losses are means over 4 sequences of 16 tokens."));
-    assert!(html.contains("<td class=\"n\">120 MB</td>") && html.contains("<b>120 MB</b>"));
+    assert!(html.contains(">120 MB</td>") && html.contains("<b>120 MB</b>"));
 }
 
 #[test]
@@ -189,7 +197,7 @@ fn empty_and_incomplete_dirs_are_reported() {
     };
     for (file, text) in [("metrics.jsonl", ""), ("metrics.jsonl", "{\"kind\":\"st")] {
         let html = page(&[at("empty", file, text)]);
-        assert!(html.contains("class=\"warn\"") && html.ends_with("</html>\n"), "{file}");
+        assert!(html.contains("<h2>Warnings</h2>") && html.ends_with("</html>\n"), "{file}");
         fs::remove_dir_all(dir.path().join("empty")).unwrap();
     }
     let html = page(&[at("point", "metrics.jsonl", "{\"kind\":\"step\",\"step\":1,\"loss\":2}\n")]);
@@ -215,7 +223,7 @@ fn long_runs_make_short_pages() {
     training(dir.path(), "long", 100_000);
     let html = page(&[dir.path().join("long")]);
     assert!(html.len() < 400_000, "{}", html.len());
-    assert!(html.contains("<td class=\"n\">100000</td>"));
+    assert!(html.contains(">100000</td>"));
 }
 
 #[test]
@@ -247,59 +255,98 @@ fn the_command_writes_the_page_or_says_why_not() {
     assert!(String::from_utf8_lossy(&failed.stderr).contains("missing"));
 }
 
-/// The path of an installed browser, if any.
-fn browser() -> Option<&'static str> {
-    let names = ["chromium", "chromium-browser", "google-chrome", "chrome"];
-    names.into_iter().find(|name| Command::new(name).arg("--version").output().is_ok())
+#[test]
+fn a_run_keeps_a_page_that_says_what_to_do_next() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = dir.path().join("run");
+    let index = || fs::read_to_string(report::live_page_path(&run)).unwrap();
+    train(&run, &["--set", "train.stop_after=4"]);
+    for words in ["Resume it", "--set train.stop_after=0", "Step 4 of 60", "neuroshard audit"] {
+        assert!(index().contains(words), "no {words}");
+    }
+    neuroshard(&["train", "--resume", run.to_str().unwrap(), "--set", "train.stop_after=0"]);
+    for html in [index(), page(std::slice::from_ref(&run))] {
+        for words in ["No: it has finished", "neuroshard chat", "Step 60 of 60", "Yes: loss"] {
+            assert!(html.contains(words) && !html.contains("<script"), "no {words}");
+        }
+    }
 }
 
-/// Loads the page in headless Chromium: every chart has a size, nothing overflows sideways, and the
-/// screenshot is not blank.
+/// Trains a tiny model for 60 steps.
+fn train(run: &Path, more: &[&str]) {
+    let sets = "model.width=24 model.layers=1 model.heads=3 model.kv_heads=1 model.ffn=32 \
+                train.seq_len=16 train.batch_sequences=4 train.steps=60 train.eval_every=20 \
+                train.eval_sequences=2 device.threads=1 device.kind=cpu";
+    let mut words = vec!["train", "--out", run.to_str().unwrap()];
+    words.extend(sets.split(' ').flat_map(|set| ["--set", set]));
+    neuroshard(&[&words, more].concat());
+}
+
+/// Runs the program, which must finish or stop with a checkpoint.
+fn neuroshard(words: &[&str]) {
+    let output = Command::new(env!("CARGO_BIN_EXE_neuroshard")).args(words).output().unwrap();
+    assert!(matches!(output.status.code(), Some(0 | 85)), "{output:?}");
+}
+
 #[test]
-fn a_real_browser_shows_the_page() {
-    let Some(browser) = browser() else {
-        eprintln!("SKIPPED chromium: the report was not opened in a browser");
-        return;
-    };
-    let dir = tempfile::tempdir().unwrap();
-    training(dir.path(), "trained", 2000);
-    let html = page(&[dir.path().join("trained")]);
-    // Only the test's copy may run a script, which measures the layout; the page itself forbids
-    // scripts.
-    let measured = html
-        .replace("default-src 'none'; style-src 'unsafe-inline'", "script-src 'unsafe-inline'")
-        .replace(
-            "</body>",
-            "<script>window.onload=()=>{const flat=\
-             [...document.querySelectorAll('.chart > svg')].filter(\
-             s=>!s.closest('details:not([open])')&&(s.getBoundingClientRect().width<200||\
-             s.getBoundingClientRect().height<100)).length;\
-             const pushed=[...document.querySelectorAll('.scroll')].filter(\
-             s=>s.clientWidth&&innerWidth>1000&&s.scrollWidth>s.clientWidth).length;\
-             document.title='flat '+flat+' pushed '+pushed+' wide '+\
-             (document.documentElement.scrollWidth-window.innerWidth)+' svg '+\
-             document.querySelectorAll('.chart > svg').length}</script></body>",
-        );
-    for (width, scheme) in [(1300, "light"), (500, "dark")] {
-        let file = dir.path().join(format!("{scheme}.html"));
-        let picture = dir.path().join(format!("{scheme}.png"));
-        fs::write(&file, &measured).unwrap();
-        let start = |more: &[&str]| {
-            Command::new(browser)
-                .args(["--headless", "--no-sandbox", "--disable-gpu", "--hide-scrollbars"])
-                .arg(format!("--user-data-dir={}", dir.path().join("profile").display()))
-                .arg(format!("--window-size={width},1400"))
-                .args(more)
-                .arg(format!("file://{}", file.display()))
-                .output()
-                .expect("the browser starts")
-        };
-        let dom = String::from_utf8(start(&["--dump-dom"]).stdout).expect("text");
-        let title =
-            dom.split("<title>").nth(1).and_then(|t| t.split("</title>").next()).unwrap_or("");
-        assert_eq!(title, "flat 0 pushed 0 wide 0 svg 6", "at {width} points");
-        let shot = start(&[&format!("--screenshot={}", picture.display())]);
-        let size = fs::metadata(&picture).map(|m| m.len()).unwrap_or(0);
-        assert!(size > 20_000, "{size}: {}", String::from_utf8_lossy(&shot.stderr));
+fn hostile_strings_are_escaped_and_bounded_everywhere() {
+    let page = page_fixtures::hostile();
+    for text in [page.render(), page.render_svg()] {
+        for forbidden in ["<script", "<img", "javascript:", "\u{202e}", "\u{1b}", "\0", "NaN"] {
+            assert!(!text.contains(forbidden), "{forbidden:?}");
+        }
+        assert!(text.len() < 300_000, "{}", text.len());
     }
+}
+
+#[test]
+fn large_federations_make_small_pages_that_keep_every_fraud() {
+    for (members, rounds, frauds) in [(64, 10_000, 4), (300, 2000, 19)] {
+        let html = page_fixtures::federation(members, rounds).render();
+        assert!(html.len() < 6000 * members as usize, "{}", html.len());
+        let visible = html.split("id=\"more-rows\"").next().unwrap();
+        assert_eq!(visible.matches("<li class=\"row critical\"").count(), frauds);
+        assert_eq!(html.matches("was caught cheating").count(), frauds);
+        assert_eq!(html.matches("<li class=\"row").count() as u64, members);
+    }
+}
+
+/// Opens each kind of page in headless Chromium. `NEUROSHARD_SHOTS` names a directory in which to
+/// keep the screenshots.
+#[test]
+#[ignore = "needs Chromium: scripts/checks/pages.sh"]
+fn a_browser_shows_and_refreshes_each_kind_of_page() {
+    let dir = tempfile::tempdir().unwrap();
+    let save = |name: &str, html: String| {
+        let path = dir.path().join(format!("{name}.html"));
+        fs::write(&path, html).unwrap();
+        path
+    };
+    let runs = [1, 2].map(|seed| dir.path().join(format!("seed-{seed}")));
+    train(&runs[0], &["--set", "run.seed=1"]);
+    train(&runs[1], &["--set", "run.seed=2"]);
+    let shots = std::env::var_os("NEUROSHARD_SHOTS").map_or(dir.path().to_owned(), PathBuf::from);
+    let mut paths = vec![shots, report::live_page_path(&runs[0]), save("comparison", page(&runs))];
+    paths.extend(page_fixtures::all().iter().map(|(name, page)| save(name, page.render())));
+    assert_eq!(browser("show", &paths), Ok(()));
+
+    let versions = page_fixtures::live().into_iter().zip(["first", "second", "final"]);
+    let versions: Vec<_> = versions.map(|(page, name)| save(name, page.render())).collect();
+    assert_eq!(browser("refresh", &versions), Ok(()));
+
+    // The checks can fail.
+    let faults = format!("<img src=\"http://127.0.0.1:9/x\" width=\"2000\">{}", "<br>".repeat(50));
+    let planted = page(&runs).replace("<header>", &(faults + "<header>"));
+    let output = browser("show", &[dir.path().to_owned(), save("planted", planted)]).unwrap_err();
+    let found = String::from_utf8_lossy(&output.stdout);
+    for problem in ["console: ", "wider than the screen", "below the first screen"] {
+        assert!(found.contains(problem), "no {problem} in {output:?}");
+    }
+}
+
+fn browser(command: &str, paths: &[PathBuf]) -> Result<(), Output> {
+    let mut python = Command::new("python3");
+    python.arg("scripts/checks/browser.py").arg(command).args(paths);
+    let output = python.current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
+    if output.status.success() { Ok(()) } else { Err(output) }
 }

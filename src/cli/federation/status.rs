@@ -5,7 +5,9 @@ use std::path::Path;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::plot::format_duration;
 use neuroshard_diloco::history::History;
+use neuroshard_node::node::FederationRecord;
 use neuroshard_node::pool::{MachineId, PoolRecords};
+use neuroshard_page::{Page, RoundCell};
 use serde_json::json;
 
 use super::{genesis, node_status, volunteer_report};
@@ -13,9 +15,9 @@ use crate::cli::next::next_commands;
 use crate::cli::output::Stdout;
 use crate::cli::status::{StatusView, pool_view};
 use crate::cli::{CommandStatus, Failure};
-use crate::job::PathKind;
 use crate::job::federation::status::{NodeHealth, unix_time};
 use crate::job::federation::{InvitationSummary, NodeDir, VolunteerDir, read_genesis};
+use crate::job::{PathKind, list_directory};
 
 pub fn view(path: &Path, kind: PathKind) -> Result<StatusView, Failure> {
     match kind {
@@ -39,6 +41,34 @@ pub fn view(path: &Path, kind: PathKind) -> Result<StatusView, Failure> {
             None => member_view(path),
         },
     }
+}
+
+/// The page of a member or a demo, as one file. `None` for other kinds of directories.
+pub fn page(dir: &Path, kind: PathKind) -> Result<Option<Page>, Failure> {
+    match kind {
+        PathKind::Member => Ok(Some(member_page(dir)?)),
+        PathKind::Demo => Ok(demo_page(dir)),
+        _ => Ok(None),
+    }
+}
+
+fn member_page(dir: &Path) -> Result<Page, Failure> {
+    let commands = NodeDir::new(dir).start_commands();
+    Ok(FederationRecord::read(dir)?.member_page(&commands, unix_time()))
+}
+
+/// The page of the first of those honest members that have seen the most of a demo.
+fn demo_page(dir: &Path) -> Option<Page> {
+    let is_member =
+        |path: &Path, kind| kind == PathKind::Member && VolunteerDir::open(path).is_none();
+    let members = list_directory(dir).into_iter().filter(|(path, kind)| is_member(path, *kind));
+    let pages = members.filter_map(|(path, _)| member_page(&path).ok());
+    pages.rev().max_by_key(|page| {
+        let picture = page.picture.as_ref();
+        let own_row = picture.and_then(|it| it.rows.iter().find(|row| row.is_own));
+        let is_honest = own_row.is_some_and(|row| !row.cells.contains(&RoundCell::ProvenFalse));
+        (is_honest, page.frauds.len(), picture.map(|it| it.rounds))
+    })
 }
 
 /// A member in one line.

@@ -24,8 +24,8 @@ pub struct Args {
     /// `volunteer`, which names your volunteer's.
     #[arg(value_name = "PATH", value_parser = path_or_volunteer())]
     paths: Vec<PathBuf>,
-    /// Plot the runs and members instead: as a page of charts, or as a picture of the loss. An
-    /// existing file is overwritten.
+    /// Save a web page instead, or an SVG picture of the loss. A member or a demo gets its
+    /// federation's page, and several runs are compared. An existing file is overwritten.
     #[arg(long, value_name = "FILE.html|FILE.svg")]
     out: Option<PathBuf>,
     /// Print JSON: an object with the key `kind`, or an array of those for several paths.

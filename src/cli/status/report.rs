@@ -1,4 +1,4 @@
-//! `neuroshard status --out`: plots training runs as an HTML page or an SVG picture.
+//! `neuroshard status --out`: saves the page of runs or of a member, as HTML or as an SVG picture.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::cli::next::next_commands;
 use crate::cli::output::Stdout;
-use crate::cli::{CommandStatus, Failure};
+use crate::cli::{CommandStatus, Failure, federation};
 use crate::job::{InspectError, PathKind};
 use crate::report;
 
@@ -29,6 +29,10 @@ pub fn write(
     }
     let name = file.display();
     let title = title(dirs);
+    let member_page = match dirs {
+        [dir] => federation::status::page(dir, PathKind::detect(dir)?)?,
+        _ => None,
+    };
     let text = match file.extension().and_then(|extension| extension.to_str()) {
         _ if file.is_dir() => {
             let example = quote(file.join("report.html"));
@@ -36,12 +40,19 @@ pub fn write(
                 format!("--out: {name} is a directory; name a file, such as {example}").into()
             );
         }
-        Some("html") => report::render_html(dirs, &title)?,
-        Some("svg") => report::render_loss_svg(dirs, &title)?,
+        Some("html") => match &member_page {
+            Some(page) => page.render(),
+            None => report::render_html(dirs, &title)?,
+        },
+        Some("svg") => match &member_page {
+            Some(page) => page.render_svg(),
+            None => report::render_loss_svg(dirs, &title)?,
+        },
         _ => return Err(format!("--out: {name} must end in .html or .svg").into()),
     };
     files::replace(file, text.as_bytes())?;
-    let findings = report::diagnose(dirs)?;
+    // A member gets no diagnosis, and may not have logged a round yet.
+    let findings = if member_page.is_some() { Vec::new() } else { report::diagnose(dirs)? };
     if is_json {
         out.json(&json!({ "kind": "report", "path": name.to_string(), "warnings": findings }))?;
         return Ok(CommandStatus::Done);
@@ -56,8 +67,9 @@ pub fn write(
 
 /// The name of the directory, if there is only one.
 fn title(dirs: &[PathBuf]) -> String {
-    let name = if let [dir] = dirs { dir.file_name() } else { None };
-    name.map_or("NeuroShard report".into(), |name| name.to_string_lossy().into_owned())
+    let dir = if let [dir] = dirs { std::path::absolute(dir).ok() } else { None };
+    let name = dir.as_deref().and_then(Path::file_name);
+    name.map_or("NeuroShard runs".into(), |name| name.to_string_lossy().into_owned())
 }
 
 /// The number of findings to print. The HTML page lists all of them.

@@ -71,9 +71,7 @@ pub static STEPS: &[Step] = &[
     Step::command("lm-eval", "lm_eval and OpenAI's client on the server", actions::LM_EVAL_CHECK)
         .needs(&["python-clients"]),
     Step::command("gguf", "GGUF exports in llama.cpp", actions::GGUF_CHECK).needs(&["llama-cpp"]),
-    Step::command("report-page", "reports in a browser", &["scripts/checks/report-page.sh"])
-        .uses(&["chromium"]),
-    Step::command("node-page", "a node's dashboard in a browser", &["scripts/checks/node-page.sh"])
+    Step::command("pages", "every kind of page in a browser", &["scripts/checks/pages.sh"])
         .uses(&["chromium"]),
     Step::command("alerts", "alert rules, with promtool", &["scripts/checks/alerts.sh"])
         .uses(&["promtool"]),
