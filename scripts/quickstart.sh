@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds NeuroShard and runs a federation of four members on this machine, over real connections. One member
-# cheats: its updates are rejected, and an auditor challenges one of its spans and wins the dispute with a fraud proof.
+# cheats: its updates are down-weighted, and an auditor challenges one of its spans and wins the dispute with a fraud proof.
 # It is slashed and suspended, and the other nodes vote to remove it. `neuroshard verify FILE` checks the proof
 # offline; its path is printed at the end. With --cheat staller or --cheat conceder, the member avoids the proof instead.
 # It ends soon after the removal, about a minute after the build, and prints samples from the model before and after

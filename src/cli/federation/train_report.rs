@@ -242,7 +242,10 @@ fn round_line(report: &RoundReport) -> String {
     let computed = report.computed.as_secs_f64();
     let waited = report.waited.as_secs_f64();
     let batches = describe_batches(report.batches.into());
-    let fate = if report.is_accepted { "" } else { "; its update did not count" };
+    let fate = match report.is_accepted {
+        true => "",
+        false => "; its update did not count in this round, but a late one can count in the next",
+    };
     format!(
         "round {round:>4}  step {step:>6}  {loss}  computed {computed:.1} s, waited {waited:.1} \
          s{batches}{fate}"

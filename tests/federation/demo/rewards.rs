@@ -43,7 +43,8 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     let shown = ledger("show", &[]);
     let row = shown.lines().find(|line| line.starts_with("m0 ")).unwrap();
     let row = Vec::from_iter(row.split_whitespace());
-    assert_eq!([&row[..4], &row[5..]].concat(), ["m0", "0", "1", "1", "2000", "100.0%", "active"]);
+    // It is the only member, so nobody can audit it.
+    assert_eq!([&row[..4], &row[5..]].concat(), ["m0", "0", "1", "1", "2000", "0.0%", "active"]);
     assert!(shown.contains("span of"), "{shown}");
 
     // A payment to a member, also by its key, counts for its seat.

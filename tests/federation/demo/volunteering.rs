@@ -123,7 +123,7 @@ fn the_key_alone_is_enough_to_return_and_to_spend_the_pay() {
     assert!(ada.run(&["join"], 1).contains("already runs"));
 
     // A pause frees the place, and outlasts a power cut that damages everything but the key.
-    ada.wait("it is paid", || ada.log().contains("NEURO paid") && ada.balance()["balance"] != "0");
+    ada.wait("it is paid", || ada.log().contains("; balance ") && ada.balance()["balance"] != "0");
     ada.run(&["federation", "pause"], 0);
     ada.wait_for("paused until");
     ada.wait("the place is free", || !has_volunteer(&federation));

@@ -8,7 +8,7 @@ use neuroshard_base::files;
 use neuroshard_node::node::{
     ConvictionStatus, KeptProof, MemberStatus, NodeStatus, RoundWait, Standing, round_amount,
 };
-use neuroshard_protocol::Amount;
+use neuroshard_protocol::{Amount, Offence};
 use neuroshard_train::train::{Evaluation, StopSignal};
 use serde::Serialize;
 use serde_json::json;
@@ -238,7 +238,17 @@ impl Outcome {
                 round_amount(*lost)
             ))?;
             let (what, how) = match self.standing_after(index) {
-                Standing::Active => ("reinstated", "by a vote, as after any first concession"),
+                Standing::Active if *offence == Offence::Conceded => {
+                    ("reinstated", "by a vote, as after any first concession")
+                }
+                Standing::Active => ("reinstated", "by a vote"),
+                // Nodes do not act on a timeout, which proves nothing.
+                Standing::Removed if *offence == Offence::TimedOut => {
+                    ("removed", "by a vote that the demo has cast for the operators")
+                }
+                Standing::Suspended if *offence == Offence::TimedOut => {
+                    ("suspended", "until the operators have voted")
+                }
                 Standing::Removed => ("removed", "by a vote of the nodes"),
                 Standing::Suspended => ("suspended", "until the nodes have voted"),
             };

@@ -96,16 +96,11 @@ fn print_members(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(),
             member.seat.0,
             Amount(funds.deposit),
             Amount(funds.reserve),
-            100.0 * audit_rate(ledger, member),
+            100.0 * node::MemberStatus::audit_chance(ledger, member),
             state(ledger, member)
         ))?;
     }
     Ok(())
-}
-
-/// The chance that a member's next span is audited, from 0 to 1.
-fn audit_rate(ledger: &Ledger, member: &Member) -> f64 {
-    if member.is_trainer() { spans::probability(ledger.audit_rate(member)) } else { 0.0 }
 }
 
 fn state(ledger: &Ledger, member: &Member) -> &'static str {
@@ -192,6 +187,6 @@ fn member_json(ledger: &Ledger, member: &Member, names: &Names) -> serde_json::V
         "owner": ledger.deposit(seat).map(|deposit| deposit.owner),
         "deposit": funds.deposit, "unsettled": funds.unsettled,
         "reserve": funds.reserve, "balance": funds.balance,
-        "audit_rate": audit_rate(ledger, member),
+        "audit_rate": node::MemberStatus::audit_chance(ledger, member),
     })
 }

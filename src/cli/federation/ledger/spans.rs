@@ -60,7 +60,7 @@ fn state(
         (None, SpanPhase::Running) => "running".into(),
         (None, _) => {
             let time = format_duration(2.0 * ledger.rules().draw_window_s as f64);
-            format!("paid within {time}, unless it is drawn for an audit")
+            format!("settles within {time}, unless it is drawn for an audit")
         }
     }
 }

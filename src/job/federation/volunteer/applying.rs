@@ -177,7 +177,7 @@ impl Volunteer<'_> {
             _ => reply.to_string(),
         };
         if reply.balance.0 > 0 {
-            text += &format!("; {} NEURO paid", node::round_amount(reply.balance));
+            text += &format!("; balance {} NEURO", node::round_amount(reply.balance));
         }
         self.presence.show_waiting(text);
     }

@@ -255,7 +255,8 @@ impl fmt::Display for Activity {
                 write!(f, "round {round}, training for the first update")
             }
             Self::Training { round, counted, balance } => {
-                write!(f, "round {round}, {counted} counted; {} NEURO paid", round_amount(*balance))
+                let balance = round_amount(*balance);
+                write!(f, "round {round}, {counted} counted; balance {balance} NEURO")
             }
         }
     }

@@ -20,7 +20,7 @@ use super::overview::round_amount;
 pub struct AuditsStatus {
     /// Spans that their authors can still extend.
     pub running_spans: usize,
-    /// Spans that have ended, but are not paid yet.
+    /// Spans that have ended, but have not settled yet.
     pub ended_spans: usize,
     /// The spans that are being audited, oldest first.
     pub open: Vec<OpenAudit>,
@@ -186,7 +186,7 @@ impl AuditsStatus {
         self.running_spans = spans.iter().filter(|(_, it)| it.phase == SpanPhase::Running).count();
         self.ended_spans = spans.iter().count() - self.running_spans;
         self.open = OpenAudit::all(ledger);
-        let is_audited = ledger.members().get(own).is_some_and(|it| !it.grant.is_private);
+        let is_audited = ledger.members().get(own).is_some_and(|it| ledger.audit_rate(it) > 0);
         let may_be_challenged = spans.by_author(own).any(|(_, span)| span.audit_rate > 0)
             || (is_audited && ledger.pending().get(own).is_some());
         let move_time = Window::Audit.tick(ledger.rules()).saturating_mul(MOVE_TICKS);

@@ -11,7 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use super::events::explain_own_slashing;
 use super::overview::list;
-use crate::node::{Fact, MemberStatus, NodePhase, NodeStatus, RoundWait, Severity, StartCommands};
+use crate::node::{
+    ChecksStatus, Fact, MemberStatus, NodePhase, NodeStatus, RoundWait, Severity, StartCommands,
+};
 
 /// The verdict of a health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -78,6 +80,9 @@ impl NodeStatus {
             }
             NodePhase::Stopped => match &self.failure {
                 Some(why) => critical("failed").detail(why).fix_with(&commands.node),
+                None if self.is_settled() => {
+                    state("stopped", Severity::Good).detail("the run is complete")
+                }
                 None => critical("stopped").fix_with(&commands.node),
             },
             _ if !self.is_alive(now) => {
@@ -93,6 +98,9 @@ impl NodeStatus {
             NodePhase::Abstaining => critical("abstaining")
                 .detail(ABSTAINING)
                 .fix_with(&format!("{} --vote-at-once", commands.node)),
+            NodePhase::CatchingUp if self.missing_snapshot_bytes == 0 => {
+                state("catching up", Severity::Waiting).detail(format!("with round {open}"))
+            }
             NodePhase::CatchingUp => state("catching up", Severity::Waiting).detail(format!(
                 "with round {open}; {} of a snapshot left to download",
                 format_si(self.missing_snapshot_bytes as f64, "B")
@@ -116,7 +124,7 @@ impl NodeStatus {
                 format_duration(self.audits.settle_seconds as f64)
             )),
             (NodePhase::Finished, _) => state("finished").detail(
-                "all work is paid, and you may stop this member; `neuroshard chat` and `export` \
+                "no audit or check is left, and you may stop this member; `neuroshard chat` and `export` \
                  take its directory",
             ),
             (_, Some(seconds)) => {
@@ -131,6 +139,15 @@ impl NodeStatus {
             }
             _ => self.wasted_work().unwrap_or_else(|| state("training").detail(why)),
         }
+    }
+
+    /// Whether the run is over, with its final weights here and nothing left to audit or check.
+    fn is_settled(&self) -> bool {
+        self.wait == RoundWait::Nothing
+            && self.audits.running_spans + self.audits.ended_spans == 0
+            && self.checks.as_ref().is_none_or(ChecksStatus::is_settled)
+            && self.next_round == self.round
+            && self.outer_state.is_some()
     }
 
     /// Whether the running trainers are too few to close a round.
@@ -206,6 +223,9 @@ impl NodeStatus {
         let is_over = self.wait == RoundWait::Nothing;
         match (self.has_trainer, self.needs_trainer()) {
             (true, _) => trainer("running"),
+            (false, _) if self.phase == NodePhase::Suspended => {
+                trainer("not needed").detail("while this member is suspended")
+            }
             (false, false) if self.audits.answer_seconds.is_some() && !is_over => {
                 trainer("not running").detail("it must answer if a last span is challenged")
             }
@@ -226,9 +246,6 @@ impl NodeStatus {
     pub fn challenge_notice(&self, commands: &StartCommands) -> Option<Fact> {
         let time = format_duration(self.audits.answer_seconds? as f64);
         let fact = Fact::new("challenges", "may still come");
-        if self.is_volunteer() {
-            return Some(fact.detail(format!("to answer one, volunteer again within {time}")));
-        }
         let fact = fact.detail(format!(
             "the others can check this member's work until about {} after its last round, and \
              longer if an audit is open. You may stop for good once `neuroshard status` of the \

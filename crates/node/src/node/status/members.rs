@@ -110,9 +110,7 @@ impl MemberStatus {
         let Member { seat, key, grant, .. } = *member;
         let receipt = last_receipt(ledger, seat);
         let epsilon = receipt.and_then(|receipt| receipt.result.epsilon_millionths);
-        let has_auditor =
-            ledger.members().iter().any(|other| other.seat != seat && other.shares() > 0);
-        let rate = if member.is_trainer() && has_auditor { ledger.audit_rate(member) } else { 0 };
+        let audit_rate = Self::audit_chance(ledger, member);
         let standing = if member.is_removed() {
             Standing::Removed
         } else if ledger.convictions().is_suspended(seat) {
@@ -129,8 +127,8 @@ impl MemberStatus {
             shares: grant.shares,
             is_volunteer: member.is_volunteer(),
             is_private: grant.is_private,
-            audit_rate: rate as f64 / AuditLot::CERTAIN as f64,
-            is_unaudited: member.is_trainer() && !member.is_volunteer() && rate == 0,
+            audit_rate,
+            is_unaudited: member.is_trainer() && !member.is_volunteer() && audit_rate == 0.0,
             funds: FundsStatus::new(ledger, &key),
             is_training: is_training(ledger, member),
             last_update: receipt.map(|receipt| receipt.round).or_else(|| before?.last_update),
@@ -143,6 +141,17 @@ impl MemberStatus {
             last_error: None,
             version: None,
         }
+    }
+
+    /// The chance that a span that a member starts now is drawn for an audit, from 0 to 1. It is 0
+    /// if no other member may draw it.
+    pub fn audit_chance(ledger: &Ledger, member: &Member) -> f64 {
+        let has_auditor = ledger.members().iter().any(|other| {
+            let is_suspended = ledger.convictions().is_suspended(other.seat);
+            other.seat != member.seat && other.shares() > 0 && !is_suspended
+        });
+        let rate = if member.is_trainer() && has_auditor { ledger.audit_rate(member) } else { 0 };
+        rate as f64 / AuditLot::CERTAIN as f64
     }
 
     /// Whether it cannot connect because it has another genesis file or protocol.

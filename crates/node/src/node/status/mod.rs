@@ -334,6 +334,8 @@ impl RoundStatus {
     /// The round in one line. `name` gives the names of members.
     pub fn line(&self, name: impl Fn(&PeerId) -> String) -> String {
         let loss = self.loss.map_or("     -".to_owned(), |loss| format!("{loss:.4}"));
+        // A node that starts or catches up does not see how long a round has taken.
+        let seconds = if self.is_timed { format!("{:.1}", self.seconds) } else { "-".to_owned() };
         let mut counted: Vec<_> = self.counted.iter().map(&name).collect();
         counted.sort();
         let own = self.own.map_or_else(String::new, |own| {
@@ -350,9 +352,8 @@ impl RoundStatus {
         let grown =
             self.grown_to.map(|weights| format!("\nthe model grows to {weights} parameters"));
         format!(
-            "round {:>4}  loss {loss}  {:>5.1} s{own}  counted {}{}{}{}",
+            "round {:>4}  loss {loss}  {seconds:>5} s{own}  counted {}{}{}{}",
             self.round,
-            self.seconds,
             if counted.is_empty() { "nobody".to_owned() } else { counted.join(" ") },
             down_weighted.chain(refused).collect::<String>(),
             skipped.unwrap_or_default(),

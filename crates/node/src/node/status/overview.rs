@@ -2,12 +2,12 @@
 
 use neuroshard_base::plot::{format_duration, format_si};
 pub use neuroshard_page::{Fact, Severity};
-use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
+use neuroshard_protocol::{ATOMS_PER_NEURO, Amount, Offence};
 
 use super::activity::DOWN_WEIGHTED;
 use crate::node::{
     FundsStatus, HostStatus, MarginStatus, MemberStatus, NodePhase, NodeStatus, ProposalStatus,
-    RoundStatus, RoundWait,
+    RoundStatus, RoundWait, Standing,
 };
 use crate::p2p::SMALL_BLOB_BYTES;
 
@@ -49,7 +49,12 @@ impl NodeStatus {
         node.extend(self.notices(commands));
         let members = self.members.iter().map(|member| self.member_line(member)).collect();
         let title = if is_alive { "Members" } else { "Members, as last seen" };
-        let first = [("Node", node), ("Training", self.summary()), (title, members)];
+        // A node that has crashed could not record that it has stopped, and forecasts nothing.
+        let summary = match is_alive {
+            true => self.summary(),
+            false => Self { phase: NodePhase::Stopped, ..self.clone() }.summary(),
+        };
+        let first = [("Node", node), ("Training", summary), (title, members)];
         let first = first.into_iter().map(|(title, facts)| Topic { title, facts });
         let last = [
             self.tolerance_topic(),
@@ -102,10 +107,16 @@ impl NodeStatus {
             let names = list(essential.iter().map(|id| self.name(id)));
             Fact::new(name, value).detail(format!("each of these is needed: {names}"))
         };
-        let facts = vec![
+        let mut facts = vec![
             fact("consensus", "validator", &self.tolerance.consensus),
             fact("rounds", "trainer", &self.tolerance.training),
         ];
+        let is_suspended = |it: &&MemberStatus| it.standing == Standing::Suspended && it.shares > 0;
+        let suspended = Vec::from_iter(self.members.iter().filter(is_suspended));
+        if !suspended.is_empty() {
+            let names = list(suspended.iter().map(|member| member.name.clone()));
+            facts.push(Fact::new("suspended", names).detail("these count as offline trainers"));
+        }
         Topic { title: "Fault tolerance", facts }
     }
 
@@ -118,10 +129,17 @@ impl NodeStatus {
         let pace = self.pace();
         let rounds = self.describe_rounds();
         let trained = self.rounds.iter().rev().find_map(|it| Some((it.round, it.loss?)));
-        let median = trained.map(|(round, _)| format!("median of round {round}"));
+        let outdated = |round: u64| if round < self.losses.since { OUTDATED } else { "" };
+        let median = trained
+            .map(|(round, _)| format!("median of the claims in round {round}{}", outdated(round)));
         let heldout = self.heldout.as_ref().map(|it| {
             let sources = it.sources.iter().map(|(name, loss)| format!("; {name} {loss:.4}"));
-            format!("after {} rounds{}", it.rounds, sources.collect::<String>())
+            format!(
+                "after {} rounds{}{}",
+                it.rounds,
+                outdated(it.rounds),
+                sources.collect::<String>()
+            )
         });
         let loss = |loss: Option<f64>| loss.map(|loss| format!("{loss:.4}"));
         let round_time = pace.map(|it| format!("{} per round", format_duration(it.seconds)));
@@ -244,7 +262,14 @@ impl NodeStatus {
         let convicted = convicted.flat_map(|it| {
             let proof = it.proof.as_ref();
             let proof = proof.map(|it| Fact::new("fraud proof", &it.finding).detail(&it.path));
-            [Fact::new("convicted", format!("{}, {}", it.name, it.line()))].into_iter().chain(proof)
+            let text = format!("{}, {}", it.name, it.line());
+            let fact = match it.offence {
+                Offence::TimedOut => {
+                    Fact::new("timed out", text).detail("that does not show that it has cheated")
+                }
+                _ => Fact::new("convicted", text),
+            };
+            [fact].into_iter().chain(proof)
         });
         let log = audits.log.iter().rev().take(SHOWN_EVENTS);
         let log = log.map(|entry| Fact::new(entry.event.kind(), &entry.text).at(entry.time));
@@ -258,7 +283,8 @@ impl NodeStatus {
         let mut facts = vec![Fact::new("updates counted", given.updates).detail(tokens)];
         if let Some(own) = self.own() {
             facts.push(Fact::new("grant", own.describe_grant()).detail(own.seat.to_string()));
-            if own.shares > 0 {
+            // A volunteer is checked by its host, whose rate the ledger does not know.
+            if own.shares > 0 && !own.is_volunteer {
                 let rate = Fact::new("audit rate", format!("{:.0}%", 100.0 * own.audit_rate));
                 facts.push(rate.detail("the chance that its next span is replayed"));
             }
@@ -311,12 +337,8 @@ impl NodeStatus {
         let FundsStatus { deposit, unsettled, reserve, balance } = self.funds;
         let fact = |name, amount| Fact::new(name, format!("{} NEURO", round_amount(amount)));
         if self.is_volunteer() {
-            let held = Amount(deposit.0.saturating_sub(unsettled.0));
-            let facts = vec![
-                fact("pending", unsettled).detail("can still be audited"),
-                fact("in reserve", held).detail("paid out when you leave"),
-                fact("spendable", balance),
-            ];
+            let facts =
+                vec![fact("balance", balance).detail("without what the host has yet to pay")];
             return Topic { title: "Rewards", facts };
         }
         let facts = vec![
@@ -374,6 +396,7 @@ pub(super) fn list(names: impl Iterator<Item = String>) -> String {
     }
 }
 
+const OUTDATED: &str = ", before a rollback or a change of the data";
 const SHOWN_EVENTS: usize = 4;
 const SHOWN_NAMES: usize = 6;
 const RECENT_ROUNDS: usize = 32;

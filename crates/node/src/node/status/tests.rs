@@ -184,20 +184,23 @@ fn the_end_of_a_run_says_when_a_member_may_stop() {
     assert!(fact(&status, "phase").detail.contains("you may stop this member"));
 }
 
-#[test]
-fn a_suspended_member_learns_what_follows() {
-    let mut status = NodeStatus { phase: NodePhase::Suspended, ..example() };
-    let concession = ConvictionStatus {
-        id: status.member,
+fn concession() -> ConvictionStatus {
+    ConvictionStatus {
+        id: example().member,
         name: "anna".into(),
         round: 2,
         offence: Offence::Conceded,
         lost: Amount(0),
         proof_hash: None,
         proof: None,
-    };
+    }
+}
+
+#[test]
+fn a_suspended_member_learns_what_follows() {
+    let mut status = NodeStatus { phase: NodePhase::Suspended, ..example() };
     for sanction in ["reinstate it this once", "back its removal"] {
-        status.convictions.push(concession.clone());
+        status.convictions.push(concession());
         let detail = fact(&status, "phase").detail;
         assert!(detail.contains(sanction) && detail.contains("faulty hardware"), "{detail}");
     }
@@ -274,4 +277,127 @@ fn a_flapping_peer_cannot_flood_the_log_and_its_departure_is_logged() {
     assert!((100..200).contains(&count), "{count}");
     status.members.pop();
     assert_eq!(log.lines(&status, &commands()), ["member david: no longer in the federation"]);
+}
+
+#[test]
+fn a_down_weighted_update_still_counts_and_is_not_called_refused() {
+    let mut status = example();
+    let own = status.member;
+    status.rounds[1].down_weighted = vec![own];
+    // The outer step of the last round is still to come.
+    status.rounds[2].outer_state = None;
+    let state = status.member_state(&status.members[0]);
+    assert_eq!(state.value, "this member, training, update down-weighted");
+    assert!(state.detail.starts_with("in round 1: it counted"), "{state:?}");
+    assert_eq!(fact(&status, "down-weighted").value, "in round 1");
+    let line = status.rounds[1].line(|id| if *id == own { "anna" } else { "other" }.into());
+    assert!(line.contains("counted anna other; anna down-weighted; other refused: it"), "{line}");
+    status.rounds[2].outer_state = status.rounds[1].outer_state;
+    assert_eq!(status.member_state(&status.members[0]).value, "this member, training");
+}
+
+#[test]
+fn a_member_that_does_not_train_is_said_to_do_what_it_does() {
+    let id = PeerId::from_index;
+    let mut status = NodeStatus { wait: NO_TRAINERS, ..example() };
+    for (member, name) in status.members.iter_mut().zip(["anna", "ben", "clara"]) {
+        (member.name, member.is_training) = (name.into(), false);
+    }
+    let doing =
+        |status: &NodeStatus| [0, 1, 2].map(|index| status.member_activity(&status.members[index]));
+    status.members[1].last_update = Some(status.round);
+    assert_eq!(doing(&status), ["preparing to train", "waiting for the round", "not training"]);
+    assert_eq!(status.seconds_left(), None);
+
+    let dispute = OpenDispute { challenger: id(2), moves: 0, turn: Some(id(3)), seconds_left: 90 };
+    status.audits.open.push(OpenAudit {
+        span: SpanId { first: 0, author: id(3) },
+        end: 2,
+        replaying: vec![id(1)],
+        attesting: Vec::new(),
+        challenging: vec![id(2)],
+        disputes: vec![dispute],
+    });
+    let duties = ["auditing clara", "disputing the work of clara", "answering a challenge by ben"];
+    assert_eq!(doing(&status), duties);
+    assert!(fact(&status, "phase").detail.contains("anna is auditing clara"));
+    // An audit is part of the usual pace, unless the trainers stay away.
+    assert_eq!(status.seconds_left(), Some(14.0));
+    assert_eq!(NodeStatus { time: NOW + 3600, ..status.clone() }.seconds_left(), None);
+    // The last audits follow the end of the run.
+    assert_eq!(doing(&NodeStatus { wait: RoundWait::Nothing, ..status.clone() }), duties);
+
+    status.has_trainer = false;
+    assert_eq!(doing(&status)[0], "not training");
+    status.phase = NodePhase::CatchingUp;
+    assert_eq!(doing(&status)[0], "catching up");
+    assert_eq!(fact(&status, "phase").detail, "with round 3");
+}
+
+#[test]
+fn progress_and_time_left_follow_whatever_ends_the_run() {
+    assert_eq!(example().progress_text(), "30.0%, round 3 of about 10");
+    let almost = NodeStatus { counted_tokens: 89_999, ..example() };
+    assert_eq!(almost.progress_text(), "99.9%, round 3 of about 4");
+    assert_eq!(almost.seconds_left(), Some(2.0));
+    let private = NodeStatus { max_rounds: Some(4), ..example() };
+    assert_eq!(private.progress_text(), "75.0%, round 3 of about 4");
+    assert!(fact(&private, "progress").detail.ends_with("ends the run after 4 rounds"));
+    let mut grown = example();
+    grown.rounds[1].grown_to = Some(2_000_000);
+    grown.rounds[2].seconds = 10.0;
+    assert_eq!(grown.seconds_left(), Some(70.0));
+    let stalled = NodeStatus { stalled_seconds: Some(90), ..example() };
+    let crashed = NodeStatus { time: NOW - 60, ..example() };
+    for status in [stalled, crashed] {
+        assert_eq!(fact(&status, "time left").value, "–");
+        assert_eq!(fact(&status, "throughput").value, "–");
+    }
+}
+
+#[test]
+fn losses_and_durations_that_no_longer_hold_are_marked() {
+    let mut status = example();
+    status.losses.since = 4;
+    for name in ["training loss", "held-out loss"] {
+        assert!(fact(&status, name).detail.contains("before a rollback"), "{name}");
+    }
+    let caught_up = RoundStatus { is_timed: false, seconds: 0.0, ..status.rounds.remove(0) };
+    assert!(caught_up.line(short_id).contains(" - s"));
+}
+
+#[test]
+fn a_member_that_has_stopped_after_the_run_is_not_told_to_start_again() {
+    let phase = NodePhase::Stopped;
+    let mut status = NodeStatus { phase, wait: RoundWait::Nothing, ..example() };
+    let state = fact(&status, "phase");
+    assert_eq!((state.text().as_str(), state.command), ("stopped (the run is complete)", None));
+    status.audits.ended_spans = 1;
+    assert_eq!(fact(&status, "phase").command.unwrap(), "start node");
+}
+
+#[test]
+fn a_timeout_is_not_called_a_conviction_and_uses_up_the_fault_tolerance() {
+    let mut status = NodeStatus { phase: NodePhase::Suspended, has_trainer: false, ..example() };
+    status.members[0].standing = Standing::Suspended;
+    status.convictions.push(ConvictionStatus { offence: Offence::TimedOut, ..concession() });
+    assert!(fact(&status, "timed out").detail.contains("does not show that it has cheated"));
+    assert!(fact(&status, "suspended").detail.contains("count as offline"));
+    assert_eq!(fact(&status, "trainer").command, None);
+}
+
+#[test]
+fn a_volunteer_is_shown_no_deposit_and_no_audit_rate() {
+    let mut status = example();
+    status.members[0].is_volunteer = true;
+    assert_eq!(status.reward_topic().facts.len(), 1);
+    assert_eq!(fact(&status, "balance").value, "5000 NEURO");
+    assert!(status.own_topic().facts.iter().all(|fact| fact.name != "audit rate"));
+}
+
+#[test]
+fn amounts_are_short_and_never_rounded_up() {
+    let shown = [0, 5, 1999, 33_333, 99_999, 100_000, 123_456_789_999].map(Amount);
+    let expected = ["0", "0.005", "1.99", "33.3", "99.9", "100", "123456789"];
+    assert_eq!(shown.map(overview::round_amount), expected);
 }

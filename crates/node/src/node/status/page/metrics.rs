@@ -23,9 +23,12 @@ pub(super) fn render(status: &NodeStatus) -> String {
     add_protocol(&mut out, status);
     add_membership(&mut out, status);
     add_volunteers(&mut out, status);
+    if let Some(done) = status.rounds.iter().rev().find(|done| done.is_timed) {
+        out.add("round_seconds", "gauge", "Duration of the last timed round.", done.seconds);
+    }
     if let Some(done) = last {
-        out.add("round_seconds", "gauge", "Duration of the last round.", done.seconds);
-        out.add("last_round_time_seconds", "gauge", "Unix time at which it completed.", done.time);
+        let help = "Unix time at which this node saw the last round close.";
+        out.add("last_round_time_seconds", "gauge", help, done.time);
     }
     if let Some(own) = last.and_then(|done| done.own) {
         let batches = "Batches that this member's trainer read in an inner step of the last round.";
@@ -66,7 +69,7 @@ fn add_health(out: &mut Metrics, status: &NodeStatus) {
         ("suspended", "this member is slashed and suspended", is_in(NodePhase::Suspended)),
         ("stalled", "a round is overdue despite its trainers", status.stalled_seconds.is_some()),
         ("diverged", "the model has diverged", status.divergence(commands).is_some()),
-        ("wasting_work", "most of this member's updates are lost", status.wasted_work().is_some()),
+        ("wasting_work", "most of this member's work is in vain", status.wasted_work().is_some()),
         ("hardware_fault", "a self-check has failed within a day", status.fault_notice().is_some()),
         ("finished", "training is complete", is_over),
     ] {
@@ -79,14 +82,14 @@ fn add_training(out: &mut Metrics, status: &NodeStatus) {
     let last = status.rounds.last();
     let heldout = status.heldout.as_ref();
     for (name, help, value) in [
-        ("loss", "Median training loss of the last round.", last.and_then(|done| done.loss)),
+        ("loss", "Median claimed loss of the last round.", last.and_then(|done| done.loss)),
         (
             "heldout_loss",
             "Last held-out loss of the outer weights.",
             heldout.and_then(|it| it.loss),
         ),
         ("learning_rate", "Learning rate of the last round.", last.map(|done| done.lr)),
-        ("tokens_per_second", "Recent throughput of all members.", status.throughput()),
+        ("tokens_per_second", "Recent throughput, without volunteers.", status.throughput()),
         ("remaining_seconds", "Estimated time to the end of the run.", status.seconds_left()),
     ] {
         if let Some(value) = value {
@@ -117,7 +120,7 @@ fn add_protocol(out: &mut Metrics, status: &NodeStatus) {
     out.add(
         "counted_tokens_total",
         "counter",
-        "Counted tokens of all members.",
+        "Counted tokens, without volunteers. A rollback lowers it.",
         status.counted_tokens,
     );
     out.add("budget_tokens", "gauge", "Counted tokens at which the run ends.", status.total_tokens);
@@ -133,13 +136,13 @@ fn add_protocol(out: &mut Metrics, status: &NodeStatus) {
             "1 if rounds wait for a snapshot.",
             (status.wait == RoundWait::History).into(),
         ),
-        ("unpaid_spans", "Spans that have ended and are not paid yet.", audits.ended_spans),
+        ("unpaid_spans", "Spans that have ended and have not settled.", audits.ended_spans),
         ("open_proposals", "Amendments that are open for votes.", status.proposals.len()),
         ("open_audits", "Spans with an open draw or a dispute.", audits.open.len()),
         ("open_disputes", "Disputes that are being played or await a verdict.", disputes),
         ("due_moves", "Disputes in which this member is to move.", audits.due_moves),
         ("unaudited_members", "Trainers whose spans nobody can draw.", unaudited),
-        ("convictions", "Convictions on the ledger.", status.convictions.len()),
+        ("convictions", "Slashings on the ledger, also for timeouts.", status.convictions.len()),
         ("proven_convictions", "Those that rest on a fraud proof.", proven),
     ] {
         out.add(name, "gauge", help, value);
