@@ -131,7 +131,7 @@ class Browser:
         deadline = time.monotonic() + TIMEOUT_S
         while not self.evaluate(f"document.readyState === 'complete' && Boolean({condition})"):
             if time.monotonic() > deadline:
-                sys.exit(f"{self.url}: timed out waiting until {what}; {self.problems}")
+                sys.exit(f"{self.url}: timed out waiting until {what}; {self.problems[:5]}")
             time.sleep(0.05)
 
     def open(self, page):
@@ -197,7 +197,10 @@ def refresh(browser, first, second, final):
         browser.open(file)
         browser.wait("an old file warns", IS_WARNING)
         follow(browser, lambda: publish(second))
+        publish(final)
+        browser.wait("the file is final", "!document.scripts.length")
 
+        publish(second)
         server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Site)
         server.file, server.is_down = file, False
         server.time = int(file.read_text().split('data-time="')[1].split('"')[0])
