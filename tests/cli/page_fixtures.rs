@@ -73,8 +73,8 @@ pub fn federation(members: u64, rounds: u64) -> Page {
 
 fn row(member: u64, rounds: u64) -> PictureRow {
     let false_round =
-        (member % 16 == 3 && rounds > 2).then_some(rounds / 9 + 7 * member.saturating_sub(3) / 2);
-    let first_round = if member % 7 == 5 { rounds / 3 } else { 0 };
+        (member % 16 == 3 && rounds > 2).then_some(rounds / 9 + 2 * member.saturating_sub(3));
+    let first_round = if member % 7 == 5 && false_round.is_none() { rounds / 3 } else { 0 };
     let end = false_round.map_or(rounds, |round| rounds.min(round + rounds / 3));
     let cell = |round: u64| match noise(member + 1, round / 2) {
         _ if false_round == Some(round) => RoundCell::ProvenFalse,

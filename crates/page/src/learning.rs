@@ -58,7 +58,7 @@ fn judge(name: &str, losses: &[f64]) -> Answer {
         let detail = format!("The {name} fell from {first}, and has stopped falling.");
         return answer(format!("It has leveled off at {now}"), detail, Severity::Waiting);
     }
-    let detail = format!("The {name} has fallen from {first}. Lower is better.");
+    let detail = format!("The {name} has fallen from {first}.");
     answer(format!("Yes: loss {now}"), detail, Severity::Good)
 }
 

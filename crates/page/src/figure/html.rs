@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use neuroshard_base::plot::Chart;
 
-use super::strip::{self, Density};
+use super::strip::Density;
 use super::{Figure, MemberGrid};
 use crate::html::write_omitted;
 use crate::text::{self, MEDIUM, SHORT, format_count};
@@ -25,11 +25,26 @@ pub(crate) fn write_html(out: &mut String, loss: &Chart, picture: Option<&Pictur
             curves.draw()
         );
     }
+    let mut rows = String::new();
     if let Some(grid) = &figure.grid {
-        write_rows(out, grid, &grid.rows);
+        write_rows(&mut rows, grid, &grid.rows);
     }
-    _ = write!(
-        out,
+    let key = axis_and_key(&figure, &loss.note);
+    // Under many rows, the key would be far from the first screen.
+    let is_dense = figure.grid.as_ref().is_some_and(|grid| grid.density == Density::Dense);
+    out.extend(if is_dense { [key, rows] } else { [rows, key] });
+    if let Some(grid) = figure.grid.as_ref().filter(|grid| !grid.folded.is_empty()) {
+        let count = format_count(grid.folded.len() as u64);
+        _ = write!(out, "<details id=\"more-rows\"><summary>Other members ({count})</summary>");
+        write_rows(out, grid, &grid.folded[..grid.folded.len().min(MAX_FOLDED_ROWS)]);
+        write_omitted(out, grid.folded.len(), MAX_FOLDED_ROWS);
+        out.push_str("</details>");
+    }
+    out.push_str("</section>");
+}
+
+fn axis_and_key(figure: &Figure<'_>, note: &str) -> String {
+    let mut out = format!(
         "<div class=\"row axis\" aria-hidden=\"true\"><span class=\"name\">{}</span>\
          <svg class=\"overview\">{}</svg>",
         figure.x_label,
@@ -40,21 +55,13 @@ pub(crate) fn write_html(out: &mut String, loss: &Chart, picture: Option<&Pictur
     }
     out.push_str("</div><div class=\"key\">");
     if let Some(grid) = &figure.grid {
-        write_legend(out, &strip::legend());
+        write_legend(&mut out, &grid.legend());
         out.extend(grid.note().map(|note| format!("<p class=\"note\">{note}</p>")));
     }
-    if figure.curves.is_some() && !loss.note.is_empty() {
-        _ = write!(out, "<p class=\"note\">{}</p>", text::line(&loss.note, MEDIUM));
+    if figure.curves.is_some() && !note.is_empty() {
+        _ = write!(out, "<p class=\"note\">{}</p>", text::line(note, MEDIUM));
     }
-    out.push_str("</div>");
-    if let Some(grid) = figure.grid.as_ref().filter(|grid| !grid.folded.is_empty()) {
-        let count = format_count(grid.folded.len() as u64);
-        _ = write!(out, "<details id=\"more-rows\"><summary>Other members ({count})</summary>");
-        write_rows(out, grid, &grid.folded[..grid.folded.len().min(MAX_FOLDED_ROWS)]);
-        write_omitted(out, grid.folded.len(), MAX_FOLDED_ROWS);
-        out.push_str("</details>");
-    }
-    out.push_str("</section>");
+    out + "</div>"
 }
 
 fn layout_classes(figure: &Figure<'_>) -> String {

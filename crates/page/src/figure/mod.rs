@@ -16,7 +16,7 @@ use axis::{Extent, tick_label};
 use curve::Curves;
 pub(crate) use html::write_html;
 use neuroshard_base::plot::Chart;
-use strip::{Columns, Density};
+use strip::{Columns, Density, KINDS, Kind};
 
 use crate::text::{self, SHORT, format_count};
 use crate::{Picture, PictureRow, RoundCell, Severity};
@@ -102,6 +102,16 @@ impl<'a> MemberGrid<'a> {
             rows: order.into_iter().map(|(_, row)| row).collect(),
             folded: folded.into_iter().map(|(_, row)| row).collect(),
         }
+    }
+
+    /// The entries of the legend: a small drawing, and its meaning.
+    fn legend(&self) -> Vec<(String, String)> {
+        let has_bars = self.latest.is_some() || self.density == Density::Dense;
+        let entry = |kind: &Kind| {
+            let is_striped = has_bars && kind.cell == RoundCell::DownWeighted;
+            (kind.key(), kind.meaning.to_owned() + if is_striped { " (striped)" } else { "" })
+        };
+        KINDS.iter().map(entry).collect()
     }
 
     /// Says how many rounds a column holds, if that is more than one.

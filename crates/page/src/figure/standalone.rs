@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use neuroshard_base::plot;
 
-use super::strip::{self, Density};
+use super::strip::Density;
 use super::{Figure, MemberGrid, STYLE};
 use crate::Page;
 use crate::text::{self, SHORT};
@@ -58,7 +58,7 @@ impl Canvas {
         self.write_part(LEFT, self.plot_width, LINE_HEIGHT, &figure.draw_ticks());
         self.y += LINE_HEIGHT + GAP;
         if let Some(grid) = &figure.grid {
-            self.write_legend(&strip::legend());
+            self.write_legend(&grid.legend());
             self.y += GAP;
             if let Some(note) = grid.note() {
                 self.write_line("", &note);

@@ -122,16 +122,6 @@ impl Columns {
     }
 }
 
-/// The entries of the legend: a small drawing, and its meaning.
-pub(super) fn legend() -> Vec<(String, String)> {
-    let entry = |kind: &Kind| {
-        let class = kind.class;
-        let tile = format!("<rect class=\"{class}\" width=\"16\" height=\"16\" rx=\"4\"/>");
-        (tile + &symbol(kind.cell, 50.0), kind.meaning.to_owned())
-    };
-    KINDS.iter().map(entry).collect()
-}
-
 /// The symbol that tells a kind of cell from the others without color.
 fn symbol(cell: RoundCell, x_percent: f64) -> String {
     let shape = match cell {
@@ -146,14 +136,23 @@ fn symbol(cell: RoundCell, x_percent: f64) -> String {
     format!("<svg x=\"{x_percent:.2}%\" y=\"50%\">{shape}</svg>")
 }
 
-struct Kind {
-    cell: RoundCell,
+/// How a kind of cell is drawn and explained.
+pub(super) struct Kind {
+    pub cell: RoundCell,
     class: &'static str,
-    meaning: &'static str,
+    pub meaning: &'static str,
+}
+
+impl Kind {
+    /// Its small drawing in the legend.
+    pub fn key(&self) -> String {
+        let tile = format!("<rect class=\"{}\" width=\"16\" height=\"16\" rx=\"4\"/>", self.class);
+        tile + &symbol(self.cell, 50.0)
+    }
 }
 
 /// The kinds of cells that are drawn, from the bottom of a bar to its top.
-const KINDS: [Kind; 5] = [
+pub(super) const KINDS: [Kind; 5] = [
     Kind { cell: RoundCell::Replayed, class: "replayed", meaning: "replayed, identical" },
     Kind { cell: RoundCell::Used, class: "used", meaning: "used, not replayed" },
     Kind { cell: RoundCell::DownWeighted, class: "outlier", meaning: "down-weighted" },
