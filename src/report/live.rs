@@ -3,7 +3,7 @@
 //! A thread of its own reads only the new lines of `metrics.jsonl`, and keeps a bounded selection of
 //! them, so the cost of a page does not grow with the run.
 
-use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
@@ -71,7 +71,11 @@ impl LivePage {
         let state = if is_finished { RunState::Finished } else { RunState::Stopped };
         let failure = result.err().map(|error| error_chain::one_line(error));
         _ = notices.send(Notice::Ended { state, failure });
-        _ = thread.join();
+        // The file system may be down, which must not keep the process alive.
+        let deadline = Instant::now() + MAX_FINAL_WAIT;
+        while !thread.is_finished() && Instant::now() < deadline {
+            thread::sleep(Duration::from_millis(2));
+        }
     }
 
     fn start(&mut self) {
@@ -105,8 +109,8 @@ impl PageWriter {
     }
 
     fn run(mut self, notices: &Receiver<Notice>) {
+        self.run.read_settings();
         loop {
-            self.run.read_settings();
             let pause = self.write();
             match notices.recv_timeout(pause) {
                 Ok(Notice::Fault(fault)) => self.condition.faults.push(fault),
@@ -136,7 +140,7 @@ impl PageWriter {
         let path = live_page_path(&self.run.dir);
         let written = read
             .map_err(files::Error::new("read", &metrics))
-            .and_then(|()| files::replace(&path, html.as_bytes()));
+            .and_then(|()| replace_once(&path, &html));
         if let Err(error) = written
             && !std::mem::replace(&mut self.has_warned, true)
         {
@@ -144,6 +148,15 @@ impl PageWriter {
         }
         pause
     }
+}
+
+/// Like [`files::replace`], but does not wait for a full disk: the next page is the retry.
+fn replace_once(path: &Path, html: &str) -> Result<(), files::Error> {
+    let draft = files::draft_path(path);
+    let mut file = files::create_draft(path)?;
+    let written = file.write_all(html.as_bytes()).map_err(files::Error::new("write", path));
+    let published = written.and_then(|()| files::publish_file(&file, &draft, path));
+    published.inspect_err(|_| _ = std::fs::remove_file(&draft))
 }
 
 fn refresh(dir: &Path) -> Refresh {
@@ -195,6 +208,7 @@ const MAX_LINE_BYTES: u64 = 1 << 16;
 const PAUSE_FACTOR: u32 = 500;
 const MIN_PAUSE: Duration = Duration::from_secs(3);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
+const MAX_FINAL_WAIT: Duration = Duration::from_secs(20);
 
 #[cfg(test)]
 mod tests {
