@@ -1,7 +1,7 @@
 //! Prints a run's progress to stderr: a bar on a terminal, otherwise timestamped lines.
 
 use std::io::IsTerminal;
-use std::sync::{Arc, mpsc};
+use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use neuroshard_base::plot::format_duration;
 use neuroshard_data::Dataset;
 use neuroshard_train::collective;
-use neuroshard_train::train::{Observer, TrainEvent, Trainer};
+use neuroshard_train::train::{Observer, TrainEvent};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
@@ -20,7 +20,6 @@ use crate::job::Job;
 #[derive(Debug)]
 pub struct ProgressPrinter {
     bar: Option<ProgressBar>,
-    dataset: Arc<Dataset>,
     /// The step after which the run ends.
     steps: u64,
     checkpoint_bytes: u64,
@@ -65,7 +64,6 @@ impl ProgressPrinter {
         };
         Self {
             bar,
-            dataset: dataset.clone(),
             steps,
             checkpoint_bytes: BYTES_PER_PARAMETER * plan.dims.trainable_parameters(),
             is_loss_estimated,
@@ -154,18 +152,12 @@ impl ProgressPrinter {
     }
 
     /// Prints a text sample from the current model.
-    fn sample(&self, trainer: &Trainer) {
-        match summary::sample_lines(trainer, &self.dataset) {
-            Ok(lines) if lines.is_empty() => {}
-            Ok(lines) => {
-                self.line(&format!("step {:>6}  sample:", trainer.steps_done()));
-                let text = format!("    {}", lines.join("\n    "));
-                match &self.bar {
-                    Some(bar) => bar.println(text),
-                    None => print_to_stderr(text + "\n"),
-                }
-            }
-            Err(error) => self.line(&format!("warning: no sample: {error}")),
+    pub fn sample(&self, step: u64, text: &str) {
+        self.line(&format!("step {step:>6}  sample:"));
+        let text = summary::indented_sample(text);
+        match &self.bar {
+            Some(bar) => bar.println(text),
+            None => print_to_stderr(text + "\n"),
         }
     }
 }
@@ -221,7 +213,7 @@ impl Observer for ProgressPrinter {
                     eval.step, eval.loss, eval.source
                 ));
             }
-            TrainEvent::SampleDue(trainer) => self.sample(trainer),
+            TrainEvent::SampleDue(_) => {}
             TrainEvent::Saved { step, path, hash } => {
                 let short = &hash.to_string()[..16];
                 self.line(&format!("step {step:>6}  saved {} (state {short})", path.display()));

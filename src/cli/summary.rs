@@ -1,24 +1,20 @@
 //! Prints what `train` reports before and after the run.
 
-use std::ops::ControlFlow;
 use std::path::Path;
 
 use neuroshard_base::metrics::{RunDir, SourceEvalRecord};
-use neuroshard_data::{ChatMessage, ChatTemplate, Dataset, Loader, Manifest, TextCodec};
+use neuroshard_data::{Dataset, Loader};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Precision;
-use neuroshard_train::model::{Dims, PackedModel};
+use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::{JobShape, Placement, RankMemory, RankPosition, SaveMode};
-use neuroshard_train::train::{Plan, PrivacyConfig, Trainer};
+use neuroshard_train::train::{Plan, PrivacyConfig};
 
 use super::Failure;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use crate::config::preset_name;
-use crate::job::{
-    Explanation, GenerateOptions, Job, JobOutcome, PeakMemory, RankMesh, RunEnding, StopReasons,
-    free_name, generate_tokens,
-};
+use crate::job::{Explanation, Job, JobOutcome, PeakMemory, RankMesh, RunEnding, free_name};
 
 /// Prints the sizes of a model before and after it grows.
 fn print_growth(then: &Dims, job: JobShape, out: &mut Stdout) -> Result<(), Failure> {
@@ -260,10 +256,7 @@ pub fn print_end(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(
         print_result(outcome, &RunDir::new(dir), out)?;
         return print_next(outcome, dir, out);
     };
-    // There is time for a sample, unlike after a signal.
-    if by == StopReasons::TIME_LIMIT && outcome.trainer.plan().train.sample_every > 0 {
-        print_sample(&outcome.trainer, &outcome.dataset, out)?;
-    }
+    print_sample(outcome, out)?;
     out.line(format_args!("stopped by {by} after step {}; continue with --resume", outcome.step))?;
     let run = dir.display().to_string();
     next_commands(out, &[("continue", command_line(["train", "--resume", &run]))])
@@ -315,7 +308,7 @@ fn print_result(outcome: &JobOutcome, dir: &RunDir, out: &mut Stdout) -> Result<
     };
     let peaks: Vec<_> = peak_memory.iter().enumerate().map(describe).collect();
     out.line(format_args!("peak memory     {}", peaks.join(", ")))?;
-    print_sample(&outcome.trainer, dataset, out)?;
+    print_sample(outcome, out)?;
     out.line(format_args!("settings        {}", dir.config().display()))?;
     out.line(format_args!("metrics         {}", dir.metrics().display()))?;
     if let Some(path) = &outcome.checkpoint {
@@ -348,51 +341,21 @@ fn print_next(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(), 
     next_commands(out, &commands)
 }
 
-/// Prints a text sample, if this rank holds the whole model.
-fn print_sample(trainer: &Trainer, dataset: &Dataset, out: &mut Stdout) -> Result<(), Failure> {
-    let lines = sample_lines(trainer, dataset)?;
-    if !lines.is_empty() {
-        out.line(format_args!("sample\n    {}", lines.join("\n    ")))?;
+/// Prints the run's last sample, if it has one.
+fn print_sample(outcome: &JobOutcome, out: &mut Stdout) -> Result<(), Failure> {
+    match outcome.sample.as_deref().filter(|text| !text.is_empty()) {
+        Some(text) => out.line(format_args!("sample\n{}", indented_sample(text))),
+        None => Ok(()),
     }
-    Ok(())
-}
-
-/// A sample from the model, with a fixed seed: the start of a document or, after training on chats,
-/// a reply. Empty if this rank does not hold the whole model, or has no memory to copy it.
-pub fn sample_lines(trainer: &Trainer, dataset: &Dataset) -> Result<Vec<String>, Failure> {
-    if trainer.plan().save_mode == SaveMode::Synchronous {
-        return Ok(Vec::new());
-    }
-    let Some(model) = trainer.model()? else { return Ok(Vec::new()) };
-    let kernels = trainer.kernels();
-    let seq_len = trainer.plan().train.seq_len;
-    let mut prompt = vec![dataset.end_of_text()];
-    let mut stop = Vec::new();
-    let mut text = String::new();
-    if let Some(chats) = dataset.corpora().find(|corpus| corpus.manifest().is_masked())
-        && let Some(template) = ChatTemplate::next_to(&chats.dir().join(Manifest::TOKENIZER_FILE))?
-    {
-        let codec = TextCodec::Tokenizer(Box::new(chats.tokenizer().clone()));
-        let greeting = ChatMessage::new("user", "Hello!");
-        stop = dataset.stop_tokens();
-        text = format!("> {}\n", greeting.content());
-        prompt = template.prompt(&codec, &vec![greeting].into())?.tokens;
-        prompt.drain(..prompt.len().saturating_sub(seq_len - seq_len / 4));
-    }
-    let max_tokens = SAMPLE_TOKENS.min(seq_len.saturating_sub(prompt.len()));
-    let options = GenerateOptions { max_tokens, seed: trainer.plan().seed, ..Default::default() };
-    let model = PackedModel::new(kernels, model)?;
-    let request = options.request(prompt);
-    let tokens = generate_tokens(kernels, &model, request, &stop, |_| ControlFlow::Continue(()))?;
-    Ok(wrapped(&(text + &dataset.decode(&tokens)?)))
 }
 
 /// At most this many ranks are listed.
 const MAX_LISTED: usize = 64;
 
-/// Wraps a text at 76 characters.
-fn wrapped(text: &str) -> Vec<String> {
-    text.trim().lines().flat_map(wrapped_line).collect()
+/// Wraps a sample at 76 characters, and indents its lines.
+pub fn indented_sample(text: &str) -> String {
+    let lines: Vec<_> = text.lines().flat_map(wrapped_line).collect();
+    format!("    {}", lines.join("\n    "))
 }
 
 fn wrapped_line(line: &str) -> Vec<String> {
@@ -412,5 +375,4 @@ fn wrapped_line(line: &str) -> Vec<String> {
     lines
 }
 
-const SAMPLE_TOKENS: usize = 60;
 const LINE_CHARS: usize = 76;

@@ -130,7 +130,8 @@ impl Printer {
         match (event, &mut self.progress) {
             (JobEvent::Started(job), progress) => *progress = Some(ProgressPrinter::new(job)),
             (JobEvent::Train(event), Some(progress)) => progress.observe(&event),
-            (JobEvent::Train(_), None) => {}
+            (JobEvent::Sample { step, text }, Some(progress)) => progress.sample(step, text),
+            (_, None) => {}
         }
     }
 }

@@ -33,6 +33,7 @@ mod preview;
 mod ranks;
 mod resolve;
 mod run_audit;
+mod sample;
 mod self_test;
 mod setup;
 mod speed;
@@ -62,7 +63,7 @@ pub use model::{
     EvalObserver, EvalOptions, EvalReport, ExportFormat, ExportedWeights, GenerateOptions,
     Generation, GenerationEvent, Model, ModelError, ModelOptions, PromptFormat, Score,
 };
-pub(crate) use model::{DEFAULT_CONTEXT, MAX_TOKENS, free_bytes, generate_tokens, tokenizer_file};
+pub(crate) use model::{DEFAULT_CONTEXT, MAX_TOKENS, free_bytes, tokenizer_file};
 pub use neuroshard_base::crypto::Hash;
 pub use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
 pub use neuroshard_base::validation::{InvalidSetting, ValidationErrors};

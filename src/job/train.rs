@@ -14,13 +14,14 @@ use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::defaults::Explanation;
 use neuroshard_train::parallel::{HostState, Placement};
 use neuroshard_train::train::{
-    Evaluation, Plan, RunEnding, RunOutcome, RunSetup, StopSignal, TrainEvent, Trainer,
+    Evaluation, Plan, RunEnding, RunOutcome, RunSetup, StopReasons, StopSignal, TrainEvent, Trainer,
 };
 use neuroshard_train::{collective, train};
 
 use super::little_data::warn_of_little_data;
 use super::model::check_tokenizer_of;
 use super::ranks::{PeakMemory, RankDevice};
+use super::sample::SampleRecorder;
 use super::start::Start;
 use super::{
     Error, JobConfig, Rank, RankMesh, RunAudit, RunAuditOptions, RunAuditReport, attachments,
@@ -64,9 +65,16 @@ pub enum JobEvent<'a> {
     Started(&'a Job),
     /// A step, an evaluation, a checkpoint or a warning.
     Train(TrainEvent<'a>),
+    /// What the model writes, every `train.sample_every` steps. Only rank 0 reports it.
+    Sample {
+        /// The steps done.
+        step: u64,
+        /// The start of a document or, after training on chats, a reply.
+        text: &'a str,
+    },
 }
 
-/// How a job ended; the same on all ranks.
+/// How a job ended. Except for the sample, it is the same on all ranks.
 #[derive(Debug)]
 pub struct JobOutcome {
     /// Whether the run finished or was stopped. A stopped run can be resumed.
@@ -83,6 +91,9 @@ pub struct JobOutcome {
     pub state_hash: Hash,
     /// The directory of the last checkpoint.
     pub checkpoint: Option<PathBuf>,
+    /// What the model writes now. Only rank 0 has it, if it holds the whole model and no signal has
+    /// stopped the run.
+    pub sample: Option<String>,
     pub(crate) trainer: Trainer,
     pub(crate) dataset: Arc<Dataset>,
     /// One entry per process.
@@ -165,14 +176,40 @@ impl Job {
     /// training the run, or a rank fails. Existing checkpoints stay intact.
     pub fn train(self, mut observer: impl FnMut(JobEvent<'_>)) -> Result<JobOutcome, Error> {
         observer(JobEvent::Started(&self));
+        let dir = &self.config().run.dir;
+        let dataset = self.loader.dataset();
+        let mut samples = (self.options.rank.is_rank_zero())
+            .then(|| SampleRecorder::new(&self.plan, dataset, dir, &self.options.stop));
+        if let (Some(samples), Some(parent)) = (&mut samples, self.start.parent_checkpoint()) {
+            samples.sample_parent(self.device.kernels.as_ref(), parent);
+        }
         let mut forward = |event: &TrainEvent<'_>| {
+            if let TrainEvent::SampleDue(trainer) = event {
+                if let Some(text) = samples.as_mut().and_then(|it| it.sample_if_due(trainer)) {
+                    observer(JobEvent::Sample { step: trainer.steps_done(), text: &text });
+                }
+                return;
+            }
             // By its first step, the run has a checkpoint of its own.
             if matches!(event, TrainEvent::Step(_)) {
                 self.start.conversion.remove();
             }
+            if let (TrainEvent::Saved { .. }, Some(samples)) = (event, &mut samples) {
+                samples.record_parent();
+            }
             observer(JobEvent::Train(*event));
         };
-        self.finish(train::run(self.setup()?, &mut forward)?)
+        // The loop offers its weights after every step, and the recorder decides when to sample.
+        let mut plan = self.plan.clone();
+        plan.train.sample_every = 1;
+        let run = train::run(RunSetup { plan: &plan, ..self.setup()? }, &mut forward)?;
+        let mut outcome = self.finish(run)?;
+        // After a signal there is no time for a sample.
+        let is_out_of_time = outcome.ending == RunEnding::Stopped(StopReasons::TIME_LIMIT);
+        if outcome.is_finished() || is_out_of_time && self.plan.train.sample_every > 0 {
+            outcome.sample = samples.and_then(|it| it.sample(&outcome.trainer, &|| true));
+        }
+        Ok(outcome)
     }
 
     /// Audits the run in the directory `run`: [`RunAudit::open`], then [`RunAudit::replay`].
@@ -221,6 +258,7 @@ impl Job {
             source_evaluations: run.source_evaluations,
             state_hash: run.state_hash,
             checkpoint: run.checkpoint,
+            sample: None,
             trainer: run.trainer,
             dataset: self.loader.dataset().clone(),
             peak_memory: self.options.rank.gather_peak_memory(&self.placement)?,

@@ -46,7 +46,7 @@ use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::export::{CONFIG_FILE, GENERATION_CONFIG, TOKENIZER_FILE, end_tokens};
-use neuroshard_train::model::{Dims, NeuroLlm, PackedModel, Params, to_compute_dtype};
+use neuroshard_train::model::{Dims, NeuroLlm, PackedModel};
 use neuroshard_train::train::{BaseModel, Profile, context_length};
 pub(crate) use pretrained::Pretrained;
 pub use prompt::PromptFormat;
@@ -342,14 +342,7 @@ impl Model {
 
     /// Reads and verifies the weights, for sequences of at most `positions` tokens.
     fn load(&self, positions: usize) -> Result<NeuroLlm, ModelError> {
-        let kernels = self.kernels.as_ref();
-        let precision = self.precision();
-        // Each weight is rounded before the next is read, so that `7b` loads on a GPU with 24 GB.
-        let params = Params::shapes(&self.dims).try_map(|name, shape| {
-            let weight = self.weights().read(name, &shape)?;
-            Ok::<_, ModelError>(to_compute_dtype(kernels, precision, name, weight)?)
-        })?;
-        Ok(NeuroLlm::new(kernels, self.dims, precision, params, positions)?)
+        self.weights().load(&self.dims, positions)
     }
 }
 

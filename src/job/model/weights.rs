@@ -7,7 +7,7 @@ use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_train::checkpoint::{self, SavedCheckpoint, TensorGroup, TensorSliceMut};
 use neuroshard_train::collective;
-use neuroshard_train::model::{Dims, merge_adapter};
+use neuroshard_train::model::{Dims, NeuroLlm, Params, merge_adapter, to_compute_dtype};
 use neuroshard_train::train::{BaseModel, expected_weights, saved_dims};
 
 use super::ModelError;
@@ -75,6 +75,17 @@ pub(crate) struct SavedWeights<'a> {
 }
 
 impl SavedWeights<'_> {
+    /// Reads the whole model, for sequences of at most `positions` tokens.
+    pub fn load(self, dims: &Dims, positions: usize) -> Result<NeuroLlm, ModelError> {
+        let Self { kernels, precision, .. } = self;
+        // Each weight is rounded before the next is read, so that `7b` loads on a GPU with 24 GB.
+        let params = Params::shapes(dims).try_map(|name, shape| {
+            let weight = self.read(name, &shape)?;
+            Ok::<_, ModelError>(to_compute_dtype(kernels, precision, name, weight)?)
+        })?;
+        Ok(NeuroLlm::new(kernels, *dims, precision, params, positions)?)
+    }
+
     /// The weight `name`, in the memory of the kernels.
     pub fn read(self, name: &str, shape: &[usize]) -> Result<Tensor, ModelError> {
         if self.base.is_some() || self.pretrained.is_some() {

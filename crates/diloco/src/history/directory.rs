@@ -189,6 +189,13 @@ impl History {
         slot.ok_or(Error::Missing { path })
     }
 
+    /// The round of the newest snapshot, up to the end of the rounds that follow it without a gap.
+    pub fn newest_rounds(&self) -> Result<Range<u64>, Error> {
+        let first = self.snapshots()?.pop().unwrap_or(0);
+        let present = self.rounds()?;
+        Ok(first..(first..).find(|n| present.binary_search(n).is_err()).unwrap_or(first))
+    }
+
     /// The newest whole state, from the newest snapshot and the rounds after it.
     ///
     /// A volunteer has its steps only on its host's word. So this stops at the last state that the
@@ -198,9 +205,7 @@ impl History {
     /// # Errors
     /// [`Error::NotAgreed`] if the steps lead to another state than the receipts name.
     pub fn load_newest(&self, setup: &OuterSetup) -> Result<OuterModel, Error> {
-        let first = self.snapshots()?.pop().unwrap_or(0);
-        let present = self.rounds()?;
-        let end = (first..).find(|n| present.binary_search(n).is_err()).unwrap_or(first);
+        let Range { start: first, end } = self.newest_rounds()?;
         if self.source()? == OuterSource::Updates {
             return self.load(setup, first..end);
         }

@@ -65,6 +65,11 @@ impl OuterReader {
         Ok(values)
     }
 
+    /// How often the model has grown.
+    pub fn size(&self) -> usize {
+        self.slabs.replay.size
+    }
+
     /// Opens what [`Self::read`] returns. The first opening derives all slabs for their hashes.
     /// Before round 0, each one reads the whole file of the initial weights, if there is one.
     pub fn open(&mut self, tensor: usize, range: Range<usize>) -> Result<OuterOpening, Error> {

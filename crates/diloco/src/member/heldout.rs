@@ -1,4 +1,4 @@
-//! The held-out loss of the federation's outer weights.
+//! The held-out loss of the federation's outer weights, and a sample of what they write.
 //!
 //! A trainer measures it where it has exactly these weights: at the start of a span, and at the end
 //! of the run. Forward passes change no training state, so replays omit them.
@@ -51,8 +51,30 @@ impl MemberTrainer<'_> {
                 Ok(Duration::from_secs_f64(record.seconds()))
             })?;
             report(&TrainingEvent::Evaluated(record));
+            let is_last = self.order.as_ref().is_some_and(|order| order.is_finished);
+            // The held-out loss matters more, so samples get only a quarter of the time for both.
+            if is_last || self.sampling <= self.now / 200 {
+                self.sample(round)?;
+            }
         }
         self.observe(report)
+    }
+
+    /// Hands the node a text from the trainer's weights, which must be the outer ones before
+    /// `round`. Collective: the other ranks wait for rank 0 without a timeout.
+    fn sample(&mut self, round: u64) -> Result<(), Error> {
+        let engine = &self.engine;
+        let took = from_rank_zero(engine.world(), || {
+            let begun = Instant::now();
+            let proceed = || engine.stop_request().is_empty();
+            if let Some(text) = engine.setup.jobs.sample(engine.cluster().inner(), &proceed) {
+                self.setup.spool.write_sample(round, &text);
+            }
+            Ok(begun.elapsed())
+        })?;
+        self.sampling += took;
+        self.evaluating += took;
+        Ok(())
     }
 }
 

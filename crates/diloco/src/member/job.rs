@@ -45,4 +45,10 @@ pub trait JobSource {
 
     /// The genesis dataset, on which a private member measures the held-out loss.
     fn public_data(&self) -> &Loader;
+
+    /// A text that the weights of `trainer` generate, if this rank holds them and has the memory.
+    /// It gives up when `proceed` returns `false`. Only rank 0 calls it, so it is not collective.
+    fn sample(&self, _trainer: &Trainer, _proceed: &dyn Fn() -> bool) -> Option<String> {
+        None
+    }
 }

@@ -86,8 +86,10 @@ pub struct MemberTrainer<'a> {
     pub(super) waited: Duration,
     /// The time spent on its own spans so far.
     pub(super) training: Duration,
-    /// The time spent on held-out losses so far.
+    /// The time spent on held-out losses and samples so far.
     pub(super) evaluating: Duration,
+    /// The part of it that was spent on samples.
+    pub(super) sampling: Duration,
     /// When it last reported that it waits.
     reported_at: Duration,
     pub(super) choice: BatchChoice,
@@ -155,6 +157,7 @@ impl<'a> MemberTrainer<'a> {
             waited: Duration::ZERO,
             training: Duration::ZERO,
             evaluating: Duration::ZERO,
+            sampling: Duration::ZERO,
             reported_at: Duration::ZERO,
             choice: BatchChoice::new(round_s, genesis.outer.inner_steps),
             last_job: None,

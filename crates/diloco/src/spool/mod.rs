@@ -1,7 +1,7 @@
 //! The spool: the directory through which a node and its trainer communicate.
 //!
 //! The node writes what to train and to audit, and keeps the [`History`] here. The trainer writes
-//! its update, results of replays, held-out loss and heartbeat, and never sees a key or socket.
+//! its update, results of replays, held-out loss, sample and heartbeat. It sees no key or socket.
 //! Files are replaced atomically, so either side can crash or restart at any time, and no
 //! timestamps are compared, so the two can run on different hosts of a network file system.
 
@@ -12,6 +12,7 @@ mod error;
 mod heartbeat;
 mod incident;
 mod pool;
+mod sample;
 mod update;
 
 use std::collections::BTreeMap;
@@ -32,6 +33,7 @@ use neuroshard_base::files::{DirLock, Storage};
 use neuroshard_base::metrics::MetricsRecord;
 use neuroshard_protocol::participant::TrainingOrder;
 pub use pool::{NextSize, PoolMachine, PoolStatus};
+pub use sample::RoundSample;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 pub use update::{SpooledUpdate, UpdateWork};

@@ -345,8 +345,8 @@ fn describe_dispute(attack: MemberAttack, genesis: &Genesis) -> Option<String> {
 }
 
 fn print_sample(what: &str, model: &AgreedModel, out: &mut Stdout) -> Result<(), Failure> {
-    let text = summary::sample_lines(model.trainer(), &model.job.dataset)?.join("\n    ");
-    out.line(format_args!("\n{what}:\n    {text}\n"))
+    let text = summary::indented_sample(&model.sample()?);
+    out.line(format_args!("\n{what}:\n{text}\n"))
 }
 
 const POLL_PERIOD: Duration = Duration::from_millis(250);

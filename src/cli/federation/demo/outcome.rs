@@ -143,9 +143,8 @@ impl Outcome {
             files::remove_dir(&run)?;
         }
         self.model.write_run(&run)?;
-        let text =
-            summary::sample_lines(self.model.trainer(), &self.model.job.dataset)?.join("\n    ");
-        out.line(format_args!("\nfinal sample:\n    {text}\n"))?;
+        let text = summary::indented_sample(&self.model.sample()?);
+        out.line(format_args!("\nfinal sample:\n{text}\n"))?;
         out.line(format_args!("rounds         {}", self.rounds))?;
         self.print_heldout_loss(out)?;
         if let Some(pools) = &self.pools {

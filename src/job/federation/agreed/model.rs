@@ -21,6 +21,7 @@ use super::job::{FederatedJob, federation_settings};
 use crate::job::federation::error::FederationError;
 use crate::job::model::export::VOLUNTEER_NOTE;
 use crate::job::model::initial_state::{write_base, write_step_zero};
+use crate::job::sample::sample_text;
 use crate::job::{Error, attachments, plan_for};
 
 /// The history of the node in `dir`.
@@ -116,9 +117,9 @@ impl AgreedModel {
         self.rounds
     }
 
-    /// A trainer that holds the weights.
-    pub fn trainer(&self) -> &Trainer {
-        &self.trainer
+    /// What the model writes. Empty if it has an adapter, or there is no memory for a copy of it.
+    pub fn sample(&self) -> Result<String, Error> {
+        Ok(sample_text(&self.trainer, &self.job.dataset, &|| true)?.unwrap_or_default())
     }
 
     /// The loss on held-out data. `None` after a stop request.

@@ -24,6 +24,7 @@ use super::dispute_memory::dispute_memory_warning;
 use crate::config::{Devices, RunConfig};
 use crate::job::federation::agreed::{FederatedJob, with_local_data};
 use crate::job::federation::error::FederationError;
+use crate::job::sample::{or_warn, sample_bytes, sample_text};
 use crate::job::{Error, Rank, RankMesh, check_gpu_heads, memory_of_ranks, place_in_memory};
 
 /// The jobs that these ranks can compute.
@@ -201,6 +202,23 @@ impl<'a> JobCatalog<'a> {
         }
     }
 
+    /// Whether rank 0 can copy the weights of `plan` and stay well within its memory budget.
+    fn has_memory_for_sample(&self, plan: &Plan) -> bool {
+        let bytes = sample_bytes(plan);
+        // A volunteer was told how much memory it would need, and that does not include a copy.
+        let is_volunteer = !matches!(self.history.source(), Ok(OuterSource::Updates));
+        if is_volunteer && bytes > MAX_VOLUNTEER_SAMPLE_BYTES {
+            return false;
+        }
+        let host_state = HostState::OuterState { bytes_per_parameter: self.outer_bytes };
+        let Ok(placement) = place_in_memory(plan, host_state, self.memory.clone()) else {
+            return false;
+        };
+        let budget = placement.available[0];
+        let spare_bytes = budget.bytes.saturating_sub(budget.used(&placement.memory[0]));
+        spare_bytes >= bytes.saturating_add(NODE_BYTES)
+    }
+
     /// The trainer asks for a private job only if it was given a private text.
     fn job(&self, spec: JobSpec) -> &FederatedJob {
         self.private.as_ref().filter(|_| spec.is_private).unwrap_or(&self.public)
@@ -239,6 +257,13 @@ impl JobSource for JobCatalog<'_> {
     fn public_data(&self) -> &Loader {
         &self.public.loader
     }
+
+    fn sample(&self, trainer: &Trainer, proceed: &dyn Fn() -> bool) -> Option<String> {
+        // The dataset of the genesis file gives every member the same prompt in every round.
+        let dataset = &self.public.dataset;
+        let fits = self.has_memory_for_sample(trainer.plan());
+        fits.then(|| or_warn(sample_text(trainer, dataset, proceed)))?
+    }
 }
 
 /// Creates a private member's secret, unless it once had one.
@@ -252,6 +277,10 @@ fn make_secret(member: PrivateMember<'_>, file: &Path) -> Result<(), Error> {
     Ok(())
 }
 
+/// A sample that needs no more than this is small beside any volunteer's forecast.
+const MAX_VOLUNTEER_SAMPLE_BYTES: u64 = 16 << 20;
+/// What a sample leaves of the trainer's budget for a node in the same process.
+const NODE_BYTES: u64 = 300 << 20;
 /// Permissions of a directory that only its owner can access.
 const OWNER_ONLY: u32 = 0o700;
 

@@ -21,6 +21,7 @@ use neuroshard_base::crypto::{KeyError, SigningKey};
 use neuroshard_base::files::{self, DirLock};
 use neuroshard_diloco::history::OuterSource;
 use neuroshard_node::node::{self, JoinAddress, KEY_FILE, SPOOL};
+use neuroshard_page::SampleLog;
 use neuroshard_protocol::Amount;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -318,7 +319,7 @@ fn make_writable(path: &Path, depth: usize) {
 
 /// All that a volunteer's node and trainer create. The genesis file comes first: the rest is not
 /// used without it, so a deletion that a power cut interrupts begins again.
-const CACHE: [&str; 17] = [
+const CACHE: [&str; 18] = [
     GENESIS_FILE,
     "blobs",
     "blobs.json",
@@ -332,6 +333,7 @@ const CACHE: [&str; 17] = [
     "proofs",
     "redeemed",
     REQUESTS,
+    SampleLog::FILE,
     SPOOL,
     "status.json",
     "trainer",

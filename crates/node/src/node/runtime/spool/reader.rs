@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Read;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,8 +16,9 @@ use neuroshard_diloco::aggregate::{DriftSampler, UpdateSample};
 use neuroshard_diloco::codec;
 use neuroshard_diloco::genesis::UpdateFormat;
 use neuroshard_diloco::spool::{
-    PoolStatus, Spool, SpooledUpdate, TrainerIncident, TrainerMonitor, UpdateWork,
+    PoolStatus, RoundSample, Spool, SpooledUpdate, TrainerIncident, TrainerMonitor, UpdateWork,
 };
+use neuroshard_page::{Sample, SampleLog};
 use neuroshard_protocol::participant::{CheckResult, Inventory, UpdateKey};
 use neuroshard_protocol::{
     Action, BlobRef, DisputeId, Ledger, Move, SpanId, Testimony, UpdateReceipt,
@@ -31,6 +33,8 @@ use crate::p2p::{BlobPin, BlobStore};
 #[derive(Debug)]
 pub(crate) struct SpoolReader {
     spool: Spool,
+    /// The node's directory.
+    dir: PathBuf,
     member: PeerId,
     format: Arc<UpdateFormat>,
     sampler: DriftSampler,
@@ -42,6 +46,8 @@ pub(crate) struct SpoolReader {
     update_at: Instant,
     /// The blobs of the last poll. The inventory refers to them before the next one starts.
     pins: Vec<BlobPin>,
+    /// The last sample that was recorded.
+    sample: Option<RoundSample>,
 }
 
 /// The result of a poll.
@@ -82,6 +88,7 @@ struct WantedUpdate {
 impl SpoolReader {
     pub fn new(
         spool: Spool,
+        dir: PathBuf,
         member: PeerId,
         format: Arc<UpdateFormat>,
         sampler: DriftSampler,
@@ -91,6 +98,7 @@ impl SpoolReader {
         let now = Instant::now();
         Self {
             spool,
+            dir,
             member,
             format,
             sampler,
@@ -99,6 +107,7 @@ impl SpoolReader {
             testimonies_at: now,
             update_at: now,
             pins: Vec::new(),
+            sample: None,
         }
     }
 
@@ -137,6 +146,7 @@ impl SpoolReader {
             let moves = self.read_moves()?;
             let check = self.spool.check_result()?;
             let evaluation = self.spool.evaluation()?;
+            self.record_sample();
             let pool = self.spool.pool_status()?;
             let incident = self.spool.incident();
             results =
@@ -144,6 +154,22 @@ impl SpoolReader {
         }
         let is_training = self.monitor.poll(&self.spool, now)?;
         Ok(SpoolNews { is_training, results, update: self.read_update(wanted)? })
+    }
+
+    /// Copies a new sample into the node's directory. The label names its round, because the first
+    /// sample of a member that has joined late is not from the start.
+    fn record_sample(&mut self) {
+        let Some(new) = self.spool.sample().filter(|it| Some(it) != self.sample.as_ref()) else {
+            return;
+        };
+        let label = match new.rounds {
+            0 => "At the start".to_owned(),
+            1 => "After 1 round".to_owned(),
+            rounds => format!("After {rounds} rounds"),
+        };
+        let sample = Sample { label, text: new.text.clone() };
+        files::optional(&self.dir.join(SampleLog::FILE), || SampleLog::record(&self.dir, sample));
+        self.sample = Some(new);
     }
 
     /// The trainer's moves. The proofs that they name are in the blob store afterwards.
