@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use neuroshard_train::collective;
 
-use super::STOPPED;
 use super::output::print_to_stderr;
+use super::{STOPPED, terminal};
 use crate::job::{StopReasons, StopSignal};
 
 /// While this value lives, Ctrl-C ends the process at once. Downloads and the preparation of data
@@ -43,6 +43,7 @@ impl ExitOnSignal {
 }
 
 fn exit(reasons: StopReasons) -> ! {
+    terminal::close();
     if collective::is_rank_zero() {
         print_to_stderr(format_args!(
             "\nstopped by {reasons} before training began; run the same command again\n"

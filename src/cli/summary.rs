@@ -159,23 +159,49 @@ fn print_plan(plan: &Plan, dataset: &Dataset, out: &mut Stdout) -> Result<(), Fa
         optim.warmup_steps,
         optim.schedule.name()
     ))?;
-    if plan.privacy.is_on() {
-        let PrivacyConfig { epsilon, delta, noise, .. } = plan.privacy;
-        let target =
-            epsilon.map_or_else(String::new, |epsilon| format!("epsilon {epsilon} at most, "));
-        out.line(format_args!(
-            "privacy   {target}delta {:.1e}: noise {:.4}, per-{} gradients clipped to {}",
-            delta.unwrap_or(0.0),
-            noise.unwrap_or(0.0),
-            dataset.privacy_unit_name(),
-            plan.privacy.clip()
-        ))?;
+    if let Some(privacy) = privacy(plan, dataset) {
+        out.line(format_args!("privacy   {privacy}"))?;
     }
     out.line(format_args!("plan      {}", plan.hash))
 }
 
+/// The privacy budget and its mechanism, if the run is private.
+pub fn privacy(plan: &Plan, dataset: &Dataset) -> Option<String> {
+    let PrivacyConfig { epsilon, delta, noise, .. } = plan.privacy;
+    let target = epsilon.map_or_else(String::new, |epsilon| format!("epsilon {epsilon} at most, "));
+    plan.privacy.is_on().then(|| {
+        format!(
+            "{target}delta {:.1e}: noise {:.4}, per-{} gradients clipped to {}",
+            delta.unwrap_or(0.0),
+            noise.unwrap_or(0.0),
+            dataset.privacy_unit_name(),
+            plan.privacy.clip()
+        )
+    })
+}
+
+/// What a job trains on, in a few words.
+pub fn data_name(job: &Job) -> String {
+    let dataset = job.loader.dataset();
+    match (dataset.sources(), job.config().data.first_dir()) {
+        ([], Some(dir)) => dataset_name(dir, dataset),
+        ([], None) => "made-up stories".to_owned(),
+        ([only], _) => only.name.clone(),
+        (sources, _) => format!("a mixture of {} datasets", sources.len()),
+    }
+}
+
+/// What a job does before it has anything to report.
+pub fn first_task(job: &Job) -> &'static str {
+    if job.start.is_from_scratch() {
+        "initializing the weights and running the first step"
+    } else {
+        "loading the checkpoint"
+    }
+}
+
 /// The number of epochs, if it is at least two: the model can then memorize the data.
-fn repetitions(plan: &Plan, loader: &Loader) -> Result<String, Failure> {
+pub fn repetitions(plan: &Plan, loader: &Loader) -> Result<String, Failure> {
     let read = plan.own_steps().saturating_mul(plan.train.batch_sequences as u64);
     let per_epoch = if plan.privacy.is_on() {
         loader.dataset().num_privacy_units(plan.train.seq_len)?
@@ -258,8 +284,7 @@ pub fn print_end(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(
     };
     print_sample(outcome, out)?;
     out.line(format_args!("stopped by {by} after step {}; continue with --resume", outcome.step))?;
-    let run = dir.display().to_string();
-    next_commands(out, &[("continue", command_line(["train", "--resume", &run]))])
+    print_next(outcome, dir, out)
 }
 
 /// Prints the loss on each dataset of a mixture, and on each validation set.
@@ -317,10 +342,13 @@ fn print_result(outcome: &JobOutcome, dir: &RunDir, out: &mut Stdout) -> Result<
     out.line(format_args!("state hash      {}", outcome.state_hash))
 }
 
-/// Suggests what to do with a run that has finished.
-fn print_next(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
+/// Suggests what to do with a run that has ended.
+pub fn print_next(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
     let plan = outcome.trainer.plan();
     let run = dir.display().to_string();
+    if !outcome.is_finished() {
+        return next_commands(out, &[("continue", command_line(["train", "--resume", &run]))]);
+    }
     let mut commands = vec![
         ("try the model", command_line(["chat", &run])),
         ("see how it went", command_line(["status", &run, "--out", "report.html"])),

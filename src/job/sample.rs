@@ -15,7 +15,7 @@ use neuroshard_kernels::ops::Kernels;
 use neuroshard_page::{Sample, SampleLog};
 use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::model::{NeuroLlm, PackedModel};
-use neuroshard_train::parallel::SaveMode;
+use neuroshard_train::parallel::{SaveMode, Zero};
 use neuroshard_train::train::{Plan, StopSignal, Trainer, saved_dims};
 
 use super::Error;
@@ -47,7 +47,7 @@ impl<'a> SampleRecorder<'a> {
         let can_sample_later = plan.save_mode == SaveMode::Background
             && plan.dims.lora.is_none()
             && plan.parallel.stages <= 1
-            && plan.parallel.zero < 3;
+            && plan.parallel.zero < Zero::Weights;
         if !can_sample_later || self.first_step() == 0 {
             return;
         }

@@ -8,16 +8,19 @@ use neuroshard_base::shell::quote;
 use super::node_status::{log_line, shown_name};
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
+use crate::cli::terminal::{self, ScreenLine, StatusLine, short_hash};
 use crate::job::federation::{Grant, Node, NodeConfig, NodeEvent, NodeInfo, Readiness};
 use crate::job::{self, FederationError, StopSignal};
 
 /// Joins if necessary, and starts the node. `None` after a stop request while joining.
 pub fn start_node(config: &NodeConfig, stop: &StopSignal) -> Result<Option<Node>, Failure> {
+    let _line = StatusLine::saying("starting the node");
     unless_stopped(Node::start(config, stop, observer(config)))
 }
 
 /// Only joins. `None` after a stop request.
 pub fn join(config: &NodeConfig, stop: &StopSignal) -> Result<Option<()>, Failure> {
+    let _line = StatusLine::saying("joining");
     unless_stopped(config.join(stop, observer(config)))
 }
 
@@ -45,7 +48,8 @@ fn print_event(event: NodeEvent<'_>, dir: &Path, out: &mut Stdout) -> Result<(),
             key_file.display()
         )),
         NodeEvent::Welcomed { name, federation, grant, checks } => {
-            out.line(format_args!("joins   {name} ({federation})"))?;
+            let hash = if terminal::is_live() { short_hash(federation) } else { federation.to_string() };
+            out.line(format_args!("joins   {name} ({hash})"))?;
             if let Some(Grant { votes, shares, .. }) = grant {
                 out.line(format_args!("grant   votes = {votes}, shares = {shares}"))?;
             }
@@ -65,12 +69,33 @@ fn print_event(event: NodeEvent<'_>, dir: &Path, out: &mut Stdout) -> Result<(),
         NodeEvent::Joined { height, members } => {
             out.line(format_args!("ledger  block {height}, {members} members"))
         }
+        NodeEvent::Starting(info) if terminal::is_live() => out.show(&opening(info)),
         NodeEvent::Starting(info) => print_info(info, out),
         NodeEvent::Log(text) => {
             log_line(text);
             Ok(())
         }
     }
+}
+
+/// Says who this member is, and where to look.
+fn opening(info: &NodeInfo) -> Vec<ScreenLine> {
+    let name = info.name.as_deref().unwrap_or("This member");
+    let federation = match shown_name(&info.federation_name) {
+        name if name == info.federation_name => format!("{name} ({})", short_hash(info.federation)),
+        _ => short_hash(info.federation),
+    };
+    let key = short_hash(info.member);
+    let heading = format!("{name} (key {key}) takes part in the federation {federation}.");
+    let mut lines = vec![ScreenLine::Heading(heading)];
+    lines.extend(info.dashboard.map(|address| ScreenLine::field("page", format!("http://{address}"))));
+    let relay = info.relay.map(|relay| format!(" and TCP {relay}")).unwrap_or_default();
+    let ports = format!("UDP {}{relay}; open it in your firewall if you can", info.listen);
+    lines.push(ScreenLine::field("listens on", ports));
+    if !info.advertised.is_empty() {
+        lines.push(ScreenLine::field("advertises", NodeAddress::list(&info.advertised)));
+    }
+    lines
 }
 
 fn print_info(info: &NodeInfo, out: &mut Stdout) -> Result<(), Failure> {

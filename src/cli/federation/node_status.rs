@@ -4,7 +4,8 @@ use neuroshard_base::plot::format_duration;
 use neuroshard_node::node::validator_fingerprint;
 use neuroshard_protocol::Validator;
 
-use crate::cli::Failure;
+use super::narrator::show_log_line;
+use crate::cli::{Failure, terminal};
 use crate::cli::output::{Stdout, printable};
 use crate::cli::progress::utc_time;
 use crate::job::federation::NodeDir;
@@ -13,6 +14,9 @@ use crate::job::federation::status::{NodeStatus, Severity};
 /// Prints a line of the node's log. A closed terminal must not stop the node, and text from a peer
 /// must not forge a line.
 pub fn log_line(text: &str) {
+    if terminal::is_live() {
+        return show_log_line(text);
+    }
     _ = Stdout::new().line(format_args!("{} {}", utc_time(), printable(text).replace('\n', " ")));
 }
 

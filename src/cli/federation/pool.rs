@@ -1,16 +1,18 @@
 //! `neuroshard pool`: machines that hold one model together.
 
-use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use neuroshard_base::plot::format_si;
-use neuroshard_node::pool::{MIN_MACHINE_BYTES, OperatorRequest, PoolEvent};
+use neuroshard_node::pool::{MIN_MACHINE_BYTES, OperatorRequest, PoolEvent, PoolObserver};
 
 use super::pool_start;
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::progress::utc_time;
+use crate::cli::terminal::{self, ScreenLine, StatusLine, StatusPart, Tone};
 use crate::cli::values::parse_size;
 use crate::cli::{CommandStatus, Failure};
+use crate::job::StopSignal;
 
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = EXAMPLES)]
@@ -65,7 +67,33 @@ fn pool_dir(dir: &Path) -> PathBuf {
     crate::job::pool_directory(dir).unwrap_or_else(|| dir.to_owned())
 }
 
+/// Prints the events of a machine that has joined a pool, and keeps its status line.
+pub(super) fn machine_observer(stop: &StopSignal) -> PoolObserver {
+    let line = StatusLine::until(stop);
+    let say = move |text: &str, more: Option<String>| {
+        let more = more.map(|text| StatusPart::new(1, text));
+        line.set([StatusPart::new(0, text)].into_iter().chain(more).collect());
+    };
+    say("connecting to the pool's leader", None);
+    Arc::new(move |event| {
+        match &event {
+            PoolEvent::Reconnecting(_) => say("waiting for the pool's leader", None),
+            PoolEvent::Admitted => say("in the pool", None),
+            PoolEvent::BackedUp(_, step) => say("in the pool", Some(format!("has a backup of step {step}"))),
+            _ => {}
+        }
+        print_event(event);
+    })
+}
+
 pub(super) fn print_event(event: PoolEvent) {
+    let tone = match event {
+        PoolEvent::Joined(_) | PoolEvent::Admitted => Tone::Good,
+        PoolEvent::Left(..) | PoolEvent::Refused(_) | PoolEvent::Reconnecting(_) => Tone::Warning,
+        // It happens at every checkpoint.
+        PoolEvent::BackedUp(..) if terminal::is_live() => return,
+        PoolEvent::Notice(_) | PoolEvent::BackedUp(..) => Tone::Plain,
+    };
     let text = match event {
         PoolEvent::Joined(machine) => format!(
             "{} has joined: {} MiB for layers, {}, {}, round trip {:.0} ms",
@@ -82,9 +110,11 @@ pub(super) fn print_event(event: PoolEvent) {
         PoolEvent::Notice(text) => text,
         PoolEvent::BackedUp(dir, step) => format!("copied step {step} to {}", dir.display()),
     };
-    // A progress bar may be on the last line.
-    let clear = if std::io::stderr().is_terminal() { "\r\x1b[K" } else { "" };
-    print_to_stderr(format_args!("{clear}{}  pool  {text}\n", utc_time()));
+    if terminal::is_live() {
+        terminal::show(&ScreenLine::event_with_details(tone, &format!("pool: {text}")));
+    } else {
+        print_to_stderr(format_args!("{}  pool  {text}\n", utc_time()));
+    }
 }
 
 pub(super) fn parse_memory(text: &str) -> Result<u64, Failure> {

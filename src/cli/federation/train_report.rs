@@ -12,6 +12,7 @@ use neuroshard_protocol::{Action, AuditFinding, DisputeId, SpanId};
 
 use crate::cli::output::{Stdout, print_to_stderr, printable};
 use crate::cli::progress::utc_time;
+use crate::cli::terminal::{self, ScreenLine};
 use crate::cli::{Failure, summary};
 use crate::job::federation::{MemberEvent, Names, NodeDir, PeerId};
 
@@ -37,6 +38,9 @@ impl<'a> MemberPrinter<'a> {
     }
 
     pub fn print(&mut self, event: MemberEvent<'_>, out: &mut Stdout) -> Result<(), Failure> {
+        if terminal::is_live() {
+            return self.show(event, out);
+        }
         let dir = self.dir.display();
         out.line(match event {
             MemberEvent::Connected(ranks) => return summary::print_ranks(ranks, out),
@@ -65,6 +69,7 @@ impl<'a> MemberPrinter<'a> {
     /// for. Training continues even if nobody reads its output.
     pub fn log(&mut self, event: MemberEvent<'_>, out: &mut Stdout) {
         match event {
+            event if terminal::is_live() => _ = self.show(event, out),
             MemberEvent::WaitingForNode => {}
             MemberEvent::WaitingForFiles(what) => {
                 _ = out.line(format_args!("{} trainer: waiting for {what}", utc_time()));
@@ -76,6 +81,32 @@ impl<'a> MemberPrinter<'a> {
             }
             event => _ = self.print(event, out),
         }
+    }
+
+    /// Shows on a live terminal what the node's status, and so the narrator, does not know.
+    fn show(&mut self, event: MemberEvent<'_>, out: &mut Stdout) -> Result<(), Failure> {
+        let line = match event {
+            MemberEvent::Connected(_) | MemberEvent::WaitingForNode => return Ok(()),
+            MemberEvent::WaitingForLock(owner) => ScreenLine::warning(format!(
+                "{owner} is training for {}; waiting for it to exit",
+                self.dir.display()
+            )),
+            MemberEvent::WaitingForFiles(what) => ScreenLine::note(format!("waiting for {what}")),
+            MemberEvent::SingleBatch(0) => {
+                ScreenLine::note("this trainer has the memory for only one batch per step")
+            }
+            MemberEvent::SingleBatch(size) => ScreenLine::note(format!(
+                "after growth {size}, this trainer has the memory for only one batch per step"
+            )),
+            MemberEvent::Training(event) => {
+                let Some(text) = self.training_line(event).filter(|_| is_unusual(event)) else {
+                    return Ok(());
+                };
+                let words = text.trim_start_matches("warning: ").split_whitespace();
+                ScreenLine::warning(Vec::from_iter(words).join(" "))
+            }
+        };
+        out.show(&[line])
     }
 
     fn training_line(&mut self, event: &TrainingEvent) -> Option<String> {
@@ -228,12 +259,37 @@ impl<'a> MemberPrinter<'a> {
     }
 }
 
-/// The reminder that the member can still be challenged, if its node says so. `command` replaces
-/// the one that the node suggests for the answer.
-pub fn challenge_line(dir: &NodeDir, command: Option<&str>) -> Option<String> {
-    let notice = NodeStatus::read(dir.path())?.challenge_notice(&dir.start_commands())?;
-    let command = command.or(notice.command.as_deref())?;
-    Some(format!("{} {}; to answer: {command}", notice.name, notice.text()))
+/// Reminds of it if the member can still be challenged. `command` replaces the one that the node
+/// suggests for the answer.
+pub fn print_challenge_notice(dir: &NodeDir, command: Option<&str>, out: &mut Stdout) {
+    let status = NodeStatus::read(dir.path());
+    let Some(notice) = status.and_then(|it| it.challenge_notice(&dir.start_commands())) else {
+        return;
+    };
+    let Some(command) = command.or(notice.command.as_deref()) else { return };
+    _ = if terminal::is_live() {
+        out.show(&[
+            ScreenLine::warning(format!("Still open: {} {}", notice.name, notice.value)),
+            ScreenLine::Detail(notice.detail.clone()),
+            ScreenLine::remedy("to answer", command),
+        ])
+    } else {
+        out.line(format_args!("{} {}; to answer: {command}", notice.name, notice.text()))
+    };
+}
+
+/// Whether an event is a trouble of this trainer, rather than its routine.
+fn is_unusual(event: &TrainingEvent) -> bool {
+    matches!(
+        event,
+        TrainingEvent::SpanRefused(_)
+            | TrainingEvent::LeftOut(_)
+            | TrainingEvent::Reloading(_)
+            | TrainingEvent::HardwareFault(_)
+            | TrainingEvent::BudgetSpent
+            | TrainingEvent::Audited { finding: None, .. }
+            | TrainingEvent::Moved { action: None | Some(Action::Concede), .. }
+    )
 }
 
 fn round_line(report: &RoundReport) -> String {

@@ -1,7 +1,7 @@
 //! A volunteer's commands: `join` with a host's address, `status`, and `federation pause`, `resume`
 //! and `leave`.
 
-use std::io::{self, IsTerminal};
+use std::io;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -65,14 +65,16 @@ pub fn run(
     }
     confine(&config.limits)
         .map_err(|error| format!("cannot set this process's limits: {error}"))?;
-    let printer = Mutex::new(Printer::new(config.dir.path(), io::stderr().is_terminal()));
-    volunteer(&config, &StopSignal::with_signal_handlers()?, move |event| {
-        printer.lock().unwrap_or_else(PoisonError::into_inner).print(&event);
-    })?;
-    if config.dir.has_model() {
-        // A closed terminal is no failure.
-        _ = next_commands(out, &model_commands(config.dir.path()));
-    }
+    let stop = StopSignal::with_signal_handlers()?;
+    let printer = Mutex::new(Printer::new(config.dir.path(), &stop));
+    let printer = || printer.lock().unwrap_or_else(PoisonError::into_inner);
+    volunteer(&config, &stop, |event| printer().print(&event))?;
+    printer().sum_up();
+    let again = terminal::is_live().then(|| ("volunteer again", start_command(&config.dir)));
+    let mut next = Vec::from_iter(again);
+    next.extend(model_commands(config.dir.path()).into_iter().filter(|_| config.dir.has_model()));
+    // A closed terminal is no failure.
+    _ = next_commands(out, &next);
     Ok(CommandStatus::Done)
 }
 
