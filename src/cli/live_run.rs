@@ -153,7 +153,10 @@ pub fn show_opening(job: &Job) -> Result<(), Failure> {
     let privacy = summary::privacy(plan, job.loader.dataset());
     lines.extend(privacy.map(|privacy| ScreenLine::field("privacy", privacy)));
     lines.push(ScreenLine::field("page", page(&job.config().run.dir).display()));
-    lines.push(ScreenLine::field("to stop", "Ctrl-C writes a checkpoint, from which you can resume"));
+    lines.push(ScreenLine::field(
+        "to stop",
+        "Ctrl-C writes a checkpoint, from which you can resume",
+    ));
     lines.push(ScreenLine::Blank);
     terminal::show(&lines);
     Ok(())

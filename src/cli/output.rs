@@ -40,7 +40,12 @@ impl Stdout {
     }
 
     /// Prints a line of a log with a label in its first column, or an event on a live terminal.
-    pub fn event(&mut self, tone: Tone, label: &str, text: impl fmt::Display) -> Result<(), Failure> {
+    pub fn event(
+        &mut self,
+        tone: Tone,
+        label: &str,
+        text: impl fmt::Display,
+    ) -> Result<(), Failure> {
         if terminal::is_live() {
             self.show(&ScreenLine::event_with_details(tone, &format!("{label}: {text}")))
         } else {

@@ -14,9 +14,9 @@ use neuroshard_data::{
 };
 use serde_json::json;
 
-use super::terminal::{self, ScreenLine, StatusLine, StatusPart};
 use super::next::{command_line, next_commands};
 use super::output::{Stdout, print_to_stderr, printable};
+use super::terminal::{self, ScreenLine, StatusLine, StatusPart};
 use super::{CommandStatus, Failure};
 use crate::job;
 

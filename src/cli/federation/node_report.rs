@@ -48,7 +48,8 @@ fn print_event(event: NodeEvent<'_>, dir: &Path, out: &mut Stdout) -> Result<(),
             key_file.display()
         )),
         NodeEvent::Welcomed { name, federation, grant, checks } => {
-            let hash = if terminal::is_live() { short_hash(federation) } else { federation.to_string() };
+            let hash =
+                if terminal::is_live() { short_hash(federation) } else { federation.to_string() };
             out.line(format_args!("joins   {name} ({hash})"))?;
             if let Some(Grant { votes, shares, .. }) = grant {
                 out.line(format_args!("grant   votes = {votes}, shares = {shares}"))?;
@@ -88,7 +89,9 @@ fn opening(info: &NodeInfo) -> Vec<ScreenLine> {
     let key = short_hash(info.member);
     let heading = format!("{name} (key {key}) takes part in the federation {federation}.");
     let mut lines = vec![ScreenLine::Heading(heading)];
-    lines.extend(info.dashboard.map(|address| ScreenLine::field("page", format!("http://{address}"))));
+    lines.extend(
+        info.dashboard.map(|address| ScreenLine::field("page", format!("http://{address}"))),
+    );
     let relay = info.relay.map(|relay| format!(" and TCP {relay}")).unwrap_or_default();
     let ports = format!("UDP {}{relay}; open it in your firewall if you can", info.listen);
     lines.push(ScreenLine::field("listens on", ports));

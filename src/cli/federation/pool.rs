@@ -79,7 +79,9 @@ pub(super) fn machine_observer(stop: &StopSignal) -> PoolObserver {
         match &event {
             PoolEvent::Reconnecting(_) => say("waiting for the pool's leader", None),
             PoolEvent::Admitted => say("in the pool", None),
-            PoolEvent::BackedUp(_, step) => say("in the pool", Some(format!("has a backup of step {step}"))),
+            PoolEvent::BackedUp(_, step) => {
+                say("in the pool", Some(format!("has a backup of step {step}")))
+            }
             _ => {}
         }
         print_event(event);

@@ -6,13 +6,13 @@ use neuroshard_base::shell::quote;
 use neuroshard_diloco::member::MemberAttack;
 use neuroshard_train::collective;
 
-use super::network::NetworkArgs;
 use super::narrator::{Listener, Narration};
+use super::network::NetworkArgs;
 use super::train::{TrainerLaunch, print_stop};
 use super::{LeaderArgs, MEMBER_DIR, node_report};
+use crate::cli::next::command_line;
 use crate::cli::output::Stdout;
 use crate::cli::settings::key_of;
-use crate::cli::next::command_line;
 use crate::cli::{CommandStatus, Failure, terminal};
 use crate::job::StopSignal;
 use crate::job::federation::{

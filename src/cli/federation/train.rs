@@ -15,8 +15,8 @@ use super::narrator::{Listener, Narration};
 use super::node_status::log_line;
 use super::train_report::{MemberPrinter, print_challenge_notice};
 use crate::cli::next::{command_line, next_commands};
-use crate::cli::terminal::{self, ScreenLine};
 use crate::cli::output::Stdout;
+use crate::cli::terminal::{self, ScreenLine};
 use crate::cli::{CommandStatus, Failure, error_lines, print_error_lines, ranks};
 use crate::config::RunConfig;
 use crate::job;
@@ -70,7 +70,9 @@ impl TrainerLaunch<'_> {
         };
         let failures = FailureHandler::<Failure> {
             job_error: |error| error.downcast_ref(),
-            report: |error, next| print_error_lines(&format!("{}  {next}\n", error_lines(&**error))),
+            report: |error, next| {
+                print_error_lines(&format!("{}  {next}\n", error_lines(&**error)))
+            },
         };
         let narration = Narration::start(&self.config.dir, Listener::Member, stop);
         node.run_with(stop, self.config.role, train, &failures)?;
@@ -148,7 +150,8 @@ impl TrainerLaunch<'_> {
         let dir = self.config.dir.path();
         // The ranks and a pool create files before the job is opened.
         access::share_trainer_files(dir);
-        let narration = Mutex::new(Some(Narration::start(&self.config.dir, Listener::Trainer, stop)));
+        let narration =
+            Mutex::new(Some(Narration::start(&self.config.dir, Listener::Trainer, stop)));
         // Its summary comes before the last lines.
         let end_narration = || drop(narration.lock().map(|mut narration| narration.take()));
         let gave_up = self.config.wait_for_node(stop, || print_waiting(dir, out));

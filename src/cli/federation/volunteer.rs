@@ -18,7 +18,7 @@ use super::volunteer_report::{Printer, model_commands};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::volunteer_dir::{self, path_or_volunteer};
-use crate::cli::{CommandStatus, Failure};
+use crate::cli::{CommandStatus, Failure, terminal};
 use crate::job::StopSignal;
 use crate::job::federation::{
     HostedAccount, Service, ServiceStart, VolunteerConfig, VolunteerDir, VolunteerLimits, volunteer,

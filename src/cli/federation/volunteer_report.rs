@@ -16,8 +16,8 @@ use super::volunteer::{flags, start_command};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::{Stdout, printable};
 use crate::cli::status::StatusView;
-use crate::cli::{CommandStatus, Failure, volunteer_dir};
 use crate::cli::terminal::{self, ScreenLine, StatusLine, StatusPart, count};
+use crate::cli::{CommandStatus, Failure, volunteer_dir};
 use crate::job::StopSignal;
 use crate::job::federation::status::unix_time;
 use crate::job::federation::{Activity, Costs, Service, VolunteerDir, VolunteerEvent};
@@ -100,11 +100,16 @@ impl Printer {
         }
         let heading = ScreenLine::Heading("This volunteer has stopped.".into());
         let mut lines = vec![ScreenLine::Blank, heading];
-        if let Some(((_, narrator), status)) = self.narrator.as_ref().zip(NodeStatus::read(&self.dir)) {
+        if let Some(((_, narrator), status)) =
+            self.narrator.as_ref().zip(NodeStatus::read(&self.dir))
+        {
             lines.extend(narrator.results(&status));
             let updates = count(status.contribution.updates, "update");
             let paid = round_amount(status.funds.balance);
-            lines.push(ScreenLine::field("your work", format!("{updates} counted, {paid} NEURO paid")));
+            lines.push(ScreenLine::field(
+                "your work",
+                format!("{updates} counted, {paid} NEURO paid"),
+            ));
         }
         terminal::show(&lines);
     }

@@ -18,9 +18,16 @@ pub enum ScreenLine {
     /// More about the event above.
     Detail(String),
     /// A command with its purpose. It stays in one piece, so that it can be copied.
-    Command { indent: usize, purpose: String, command: String },
+    Command {
+        indent: usize,
+        purpose: String,
+        command: String,
+    },
     /// What a model has written.
-    Sample { label: String, text: String },
+    Sample {
+        label: String,
+        text: String,
+    },
     Blank,
 }
 
@@ -60,7 +67,8 @@ impl ScreenLine {
     pub fn event_with_details(tone: Tone, text: &str) -> Vec<Self> {
         let mut lines = text.trim_end().lines();
         let event = Self::Event(tone, lines.next().unwrap_or_default().to_owned());
-        let details = lines.map(|line| Self::Detail(line.strip_prefix("  ").unwrap_or(line).into()));
+        let details =
+            lines.map(|line| Self::Detail(line.strip_prefix("  ").unwrap_or(line).into()));
         [event].into_iter().chain(details).collect()
     }
 
@@ -210,7 +218,8 @@ mod tests {
 
     #[test]
     fn an_error_wraps_and_keeps_its_cause() {
-        let text = "cannot write the checkpoint of step 12\n  caused by: the disk quota is exceeded";
+        let text =
+            "cannot write the checkpoint of step 12\n  caused by: the disk quota is exceeded";
         let lines = ScreenLine::event_with_details(Tone::Bad, text);
         assert_eq!(
             String::from_iter(lines.iter().map(|line| line.render(&NARROW))),

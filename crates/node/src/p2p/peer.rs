@@ -303,9 +303,14 @@ pub(super) fn path_in_use<T>(
     Some(look(path.remote_addr(), path.rtt()))
 }
 
-/// Sanitizes and truncates an error, which may contain text from the peer.
+/// Sanitizes an error, which may contain text from the peer. A long one loses its middle, because
+/// its cause is at the end.
 pub(super) fn printable(text: &str) -> String {
-    text.chars().filter(|c| !c.is_control()).take(MAX_ERROR_CHARS).collect()
+    let mut chars = text.chars().filter(|c| !c.is_control());
+    let start = String::from_iter(chars.by_ref().take(MAX_ERROR_CHARS / 3));
+    let end = Vec::from_iter(chars.by_ref().rev().take(MAX_ERROR_CHARS - MAX_ERROR_CHARS / 3 - 1));
+    let gap = if chars.next().is_some() { "…" } else { "" };
+    format!("{start}{gap}{}", String::from_iter(end.into_iter().rev()))
 }
 
 const MAX_ERROR_CHARS: usize = 300;
@@ -326,5 +331,6 @@ mod tests {
     fn errors_are_short_and_plain() {
         assert_eq!(printable("bad\u{1b}[2J\n"), "bad[2J");
         assert_eq!(printable(&"é".repeat(1000)).chars().count(), MAX_ERROR_CHARS);
+        assert!(printable(&("a".repeat(1000) + ": the cause")).ends_with("aaa: the cause"));
     }
 }

@@ -92,7 +92,8 @@ pub fn copy_proofs(status: &mut NodeStatus, dir: &Path) {
         let name = conviction.name.replace(|c: char| !c.is_alphanumeric(), "-");
         let copy = dir.join(format!("{name}-round-{}.proof", conviction.round));
         let write = |bytes: Vec<u8>| files::replace(&copy, &bytes).is_ok();
-        if files::exists(&copy) || files::read(proof.path.as_ref()).ok().flatten().is_some_and(write)
+        if files::exists(&copy)
+            || files::read(proof.path.as_ref()).ok().flatten().is_some_and(write)
         {
             proof.path = copy.display().to_string();
         }

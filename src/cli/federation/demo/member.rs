@@ -14,6 +14,7 @@ use neuroshard_node::node::access::STATE;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cli::output::Stdout;
+use crate::cli::terminal::Tone;
 use crate::cli::{Failure, STOPPED};
 
 /// A member of the federation. Dropping it ends its processes.
@@ -107,7 +108,7 @@ impl LocalMember {
             match (process.restart_at, process.child.try_wait()?) {
                 (Some(at), _) if at <= Instant::now() => {
                     *process = Process::start(process.log.clone(), process.arguments.clone())?;
-                    out.line(format_args!("restarted   {name}'s {role}"))?;
+                    out.event(Tone::Good, "restarted", format_args!("{name}'s {role}"))?;
                 }
                 (None, Some(_)) if shows(&|node| node.is_removed(self.id)) => {}
                 // A trainer exits normally at the end of the run, a node after SIGTERM.
@@ -117,9 +118,8 @@ impl LocalMember {
                         return Err(format!("{name}'s {role} failed ({status}); {why}").into());
                     }
                     process.restart_at = Some(Instant::now() + RESTART_DELAY);
-                    out.line(format_args!(
-                        "lost        {name}'s {role} ({status}); the others carry on"
-                    ))?;
+                    let text = format!("{name}'s {role} ({status}); the others carry on");
+                    out.event(Tone::Warning, "lost", text)?;
                 }
                 // A span may be drawn or challenged after the trainers have finished.
                 (None, Some(_)) if shows(&|node| node.audits.own_pending > 0) => {
@@ -144,7 +144,7 @@ impl LocalMember {
                 let why = machine.last_words();
                 return Err(format!("a machine of {name}'s pool failed ({status}); {why}").into());
             } else if !status.success() {
-                out.line(format_args!("lost        a machine of {name}'s pool ({status})"))?;
+                out.event(Tone::Warning, "lost", format!("a machine of {name}'s pool ({status})"))?;
             }
         }
         Ok(())
@@ -207,11 +207,21 @@ impl Process {
 
     /// The name of its log, and the last lines in it.
     pub fn last_words(&self) -> String {
-        let text = std::fs::read_to_string(&self.log).unwrap_or_default();
-        let lines: Vec<&str> = text.lines().collect();
-        let last = lines[lines.len().saturating_sub(LAST_LINES)..].join("\n  ");
-        format!("{}:\n  {last}", self.log.display())
+        format!("{}:\n  {}", self.log.display(), self.last_lines(LAST_LINES).join("\n  "))
     }
+
+    /// The last `count` lines of its log, or its last error with all causes if that is longer.
+    pub fn last_lines(&self, count: usize) -> Vec<String> {
+        let text = std::fs::read_to_string(&self.log).unwrap_or_default();
+        ending_of_log(&text, count).into_iter().map(str::to_owned).collect()
+    }
+}
+
+fn ending_of_log(text: &str, count: usize) -> Vec<&str> {
+    let mut lines: Vec<&str> = text.lines().collect();
+    // The causes of an error are indented.
+    let last_message = lines.iter().rposition(|line| !line.starts_with(' ')).unwrap_or(0);
+    lines.split_off(last_message.min(lines.len().saturating_sub(count)))
 }
 
 impl Drop for Process {
@@ -227,3 +237,16 @@ const RESTART_DELAY: Duration = Duration::from_secs(10);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Log lines quoted in an error.
 const LAST_LINES: usize = 5;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_error_is_quoted_with_all_its_causes() {
+        let log = "round 1\nround 2\nerror: no trainer\n  caused by: no memory\n  see the docs\n";
+        assert_eq!(ending_of_log(log, 1)[..2], ["error: no trainer", "  caused by: no memory"]);
+        assert_eq!(ending_of_log(log, 4)[0], "round 2");
+        assert!(ending_of_log("", 1).is_empty());
+    }
+}

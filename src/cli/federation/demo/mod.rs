@@ -2,6 +2,7 @@
 
 mod arguments;
 mod disk;
+mod live;
 mod member;
 mod outcome;
 mod pools;
@@ -16,6 +17,7 @@ use std::time::{Duration, Instant};
 
 pub use arguments::Args;
 use disk::DiskWatch;
+use live::LiveDemo;
 use member::LocalMember;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::plot::{format_bytes, format_duration};
@@ -33,6 +35,7 @@ use volunteers::Volunteers;
 
 use super::genesis;
 use crate::cli::output::Stdout;
+use crate::cli::terminal::{self, Tone};
 use crate::cli::{CommandStatus, Failure, summary};
 use crate::job::federation::{AgreedModel, Ballot, Changes, NodeDir};
 
@@ -53,20 +56,18 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     let mut model = AgreedModel::new(&genesis)?;
     model.read(&dirs[0])?;
+    let earlier = NodeStatus::read(&dirs[0]);
     let started = unix_time();
     let start = |index: usize| {
         start_member(args, &genesis, index, &dirs[index], attacks[index], limit_bytes)
     };
     let mut members = present.into_iter().map(start).collect::<Result<Vec<_>, _>>()?;
-    let before = match model.rounds() {
-        0 => "sample before training",
-        _ => "sample",
-    };
-    print_sample(before, &model, out)?;
+    let display = DemoDisplay::new(&dir, earlier, &model, started, &stop, out)?;
     let mut cheaters = detectable_cheaters(&genesis, &attacks);
     cheaters.retain(|key| members.iter().any(|member| member.id == *key));
     let schedule = DemoSchedule::new(begun, args.minutes, cheaters.len());
-    let mut demo = Demo { started, cheaters, schedule, disk: DiskWatch::new(&dir) };
+    let mut demo =
+        Demo { started, cheaters, schedule, disk: DiskWatch::new(&dir), display, stops_at: None };
     let mut volunteers = args.volunteers.map(|count| Volunteers::new(&dir, &dirs[0], count));
     let last = watch(
         &mut members,
@@ -77,7 +78,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         &stop,
         out,
     )?;
-    out.line("\nstopping all members")?;
+    match &demo.display {
+        DemoDisplay::Live(live) => live.say("stopping the members, and evaluating their model"),
+        DemoDisplay::Log(_) => out.line("\nstopping all members")?,
+    }
     if let Some(volunteers) = &mut volunteers {
         volunteers.stop();
     }
@@ -86,7 +90,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     };
     let running: Vec<_> = members.iter().filter(is_present).map(|it| it.dir.clone()).collect();
     LocalMember::stop_all(members);
-    let outcome = Outcome::find(&running, &demo.cheaters, model, pools, volunteers.as_ref())?;
+    announce_stop(&dirs, None);
+    let mut outcome = Outcome::find(&running, &demo.cheaters, model, pools, volunteers.as_ref())?;
+    if let DemoDisplay::Live(live) = demo.display {
+        outcome.losses = live.losses;
+    }
     outcome.print(&dir, &dirs[0], args.command(&dir), args.json, out)
 }
 
@@ -130,13 +138,67 @@ struct Demo {
     cheaters: Vec<PeerId>,
     schedule: DemoSchedule,
     disk: DiskWatch,
+    display: DemoDisplay,
+    /// The Unix time of its end, as the nodes know it.
+    stops_at: Option<u64>,
+}
+
+/// How a running demo reports.
+enum DemoDisplay {
+    Live(Box<LiveDemo>),
+    Log(RoundPrinter),
+}
+
+impl DemoDisplay {
+    /// Begins after the status of an `earlier` run, with a sample. `started` is Unix time.
+    fn new(
+        dir: &Path,
+        earlier: Option<NodeStatus>,
+        model: &AgreedModel,
+        started: u64,
+        stop: &StopSignal,
+        out: &mut Stdout,
+    ) -> Result<Self, Failure> {
+        if terminal::is_live() {
+            return Ok(Self::Live(Box::new(LiveDemo::new(dir, earlier.as_ref(), model, stop)?)));
+        }
+        let label = if model.rounds() == 0 { "sample before training" } else { "sample" };
+        print_sample(label, model, out)?;
+        Ok(Self::Log(RoundPrinter::new(earlier, started)))
+    }
+}
+
+/// A node that cannot be told only shows a wrong time left.
+fn announce_stop<'a>(dirs: impl IntoIterator<Item = &'a PathBuf>, time: Option<u64>) {
+    for dir in dirs {
+        _ = NodeStatus::announce_stop(dir, time);
+    }
 }
 
 impl Demo {
+    /// Tells the nodes when the demo will end, at first and whenever that has become sooner.
+    fn announce_end(&mut self, members: &[LocalMember]) {
+        let left = self.schedule.time_left(Instant::now());
+        let time = unix_time() + left.as_secs();
+        // The two clocks differ by a fraction of a second.
+        if self.stops_at.is_none_or(|announced| time + 1 < announced) {
+            self.stops_at = Some(time);
+            announce_stop(members.iter().map(|member| &member.dir), self.stops_at);
+        }
+    }
+
+    fn show(&mut self, status: &NodeStatus, out: &mut Stdout) -> Result<(), Failure> {
+        match &mut self.display {
+            DemoDisplay::Live(live) => live.show(status),
+            DemoDisplay::Log(printer) => printer.print(status, out)?,
+        }
+        Ok(())
+    }
+
     /// Whether time or disk space has run out. Reports the latter.
     fn must_stop(&self, out: &mut Stdout) -> Result<bool, Failure> {
         if let Some(shortage) = self.disk.find_shortage() {
-            out.line(format_args!("stopping    {shortage}"))?;
+            out.event(Tone::Warning, "stopping", shortage)?;
             return Ok(true);
         }
         Ok(self.schedule.is_overdue(Instant::now()))
@@ -166,12 +228,13 @@ fn watch(
     stop: &StopSignal,
     out: &mut Stdout,
 ) -> Result<Option<NodeStatus>, Failure> {
-    let mut printer = RoundPrinter::new(NodeStatus::read(&members[0].dir), demo.started);
     let mut last = None::<NodeStatus>;
-    let mut is_middle_over = false;
+    // A live terminal has samples only at the start and at the end.
+    let mut is_middle_over = terminal::is_live();
     let mut last_round = None;
     let mut voted_out = Vec::new();
     while !demo.must_stop(out)? && !stop.is_requested() {
+        demo.announce_end(members);
         sleep(POLL_PERIOD);
         let is_member = |it: &LocalMember| last.as_ref().is_none_or(|last| !last.is_removed(it.id));
         for member in members.iter_mut().filter(|member| is_member(member)) {
@@ -184,7 +247,7 @@ fn watch(
         let remaining = members.iter().filter(|member| is_member(member));
         let observed = remaining.clone().find_map(|it| Some((it, it.status(demo.started)?)));
         let Some((observer, status)) = observed else { continue };
-        printer.print(&status, out)?;
+        demo.show(&status, out)?;
         if let Some(staller) = find_staller(demo, &voted_out, &status) {
             voted_out.push(staller);
             let honest = remaining.clone().filter(|it| !demo.cheaters.contains(&it.id));
@@ -251,10 +314,14 @@ fn vote_for_removal<'a>(
     out: &mut Stdout,
 ) -> Result<(), Failure> {
     let name = quote(status.name(&staller));
-    out.line(format_args!(
-        "operators   a timeout proves nothing, so people decide: the demo runs `federation propose \
-         --remove {name}` for each honest member"
-    ))?;
+    out.event(
+        Tone::Plain,
+        "operators",
+        format_args!(
+            "a timeout proves nothing, so people decide: the demo runs `federation propose \
+             --remove {name}` for each honest member"
+        ),
+    )?;
     let changes = Changes { remove: vec![staller.to_string()], ..Changes::default() };
     vote(honest, &changes, stop, out)
 }
@@ -291,6 +358,9 @@ fn print_start(
     dir: &Path,
     out: &mut Stdout,
 ) -> Result<(), Failure> {
+    if terminal::is_live() {
+        return live::show_opening(genesis, present, attacks, dir);
+    }
     let names: Vec<&str> = present.iter().map(|&i| genesis.members[i].name.as_str()).collect();
     out.line(format_args!(
         "{} members train one model with DiLoCo, each with its own node and trainer: {}",
@@ -318,11 +388,15 @@ fn print_start(
 
 /// Lists the cheaters among so many members, and says whether they are tolerated with equal grants.
 fn describe_cheaters(cheaters: &[String], members: usize, fraction: ByzantineFraction) -> String {
-    // Both consensus and aggregation tolerate less than a third.
-    let most = (fraction.times(members as u64) as usize).min((members - 1) / 3);
+    let most = tolerated_cheaters(members, fraction);
     let verdict = if cheaters.len() <= most { "" } else { "TOO MANY: " };
     let label = if cheaters.len() == 1 { "cheater" } else { "cheaters" };
     format!("{label:12}{}; {verdict}{members} members tolerate {most}", cheaters.join(", "))
+}
+
+/// Both consensus and aggregation tolerate less than a third.
+fn tolerated_cheaters(members: usize, fraction: ByzantineFraction) -> usize {
+    (fraction.times(members as u64) as usize).min((members - 1) / 3)
 }
 
 /// What to watch for, if the attack avoids a fraud proof.

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use super::member::LocalMember;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
+use crate::cli::terminal::Tone;
 
 /// The pools of all members. Their machines are identical.
 pub struct Pools {
@@ -91,12 +92,16 @@ impl Pools {
         let next = pool.next.filter(|next| next.missing_bytes > Some(0));
         let Some(next) = next.filter(|_| is_needed && has_last_joined) else { return Ok(()) };
         member.add_machine(self.limit_bytes)?;
-        out.line(format_args!(
-            "pool        machine {} joins {}'s pool, which cannot hold {} parameters yet",
-            machines + 1,
-            member.name,
-            format_si(next.parameters as f64, "")
-        ))
+        out.event(
+            Tone::Plain,
+            "pool",
+            format_args!(
+                "machine {} joins {}'s pool, which cannot hold {} parameters yet",
+                machines + 1,
+                member.name,
+                format_si(next.parameters as f64, "")
+            ),
+        )
     }
 
     /// Prints the growths, and compares a machine's memory with the final model of `dims`.

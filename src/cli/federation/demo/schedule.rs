@@ -52,6 +52,11 @@ impl DemoSchedule {
         }
     }
 
+    /// The time from `now` until the members are due to stop.
+    pub fn time_left(&self, now: Instant) -> Duration {
+        self.end.saturating_duration_since(now)
+    }
+
     /// Whether the members should stop as soon as nothing is left to wait for.
     pub fn is_due(&self, now: Instant) -> bool {
         now >= self.end

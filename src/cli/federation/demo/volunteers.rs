@@ -15,6 +15,7 @@ use serde::Serialize;
 use super::member::{LocalMember, Process};
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
+use crate::cli::terminal::{self, Tone};
 use crate::job::federation::{Changes, MemberChange, NodeDir, PUBLIC_CODE};
 
 /// The volunteers, and what the members have seen of them in this invocation.
@@ -104,9 +105,9 @@ impl Volunteers {
             let is_online = volunteer.is_cheating || phase.fract() < 0.5;
             let was_online = std::mem::replace(&mut volunteer.is_online, is_online);
             if let Some(ended) = volunteer.process.take_if(|it| was_online && !it.is_running()) {
-                let words = ended.last_words();
-                let last = words.lines().last().unwrap_or_default().trim();
-                out.line(format_args!("volunteers  {} has ended: {last}", volunteer.name))?;
+                let text =
+                    format!("{} has ended: {}", volunteer.name, ended.last_lines(1).join("\n"));
+                out.event(Tone::Warning, "volunteers", text)?;
             }
             match (was_online, is_online, &mut volunteer.process) {
                 (false, true, _) => volunteer.start()?,
@@ -126,7 +127,9 @@ impl Volunteers {
         out: &mut Stdout,
     ) -> Result<(), Failure> {
         let record = status.checks.iter().flat_map(|checks| &checks.record);
-        for failed in record.filter(|it| it.is_barred && self.caught.insert(it.id)) {
+        let caught = record.filter(|it| it.is_barred && self.caught.insert(it.id));
+        // On a live terminal, the narrator tells it.
+        for failed in caught.filter(|_| !terminal::is_live()) {
             let known = self.all.iter().find(|it| it.key() == Some(failed.id));
             out.line(format_args!(
                 "caught      {} has replayed an update of {}, and dismisses it: it was false",
@@ -152,9 +155,11 @@ impl Volunteers {
             volunteer.address = self.host.join_address(code)?;
         }
         let count = self.all.len();
-        out.line(format_args!(
-            "volunteers  {name} has {places} places for {count}, of which {cheaters} will cheat"
-        ))?;
+        out.event(
+            Tone::Plain,
+            "volunteers",
+            format_args!("{name} has {places} places for {count}, of which {cheaters} will cheat"),
+        )?;
         let address = self.host.join_address(PUBLIC_CODE)?;
         out.line(format_args!("            to join them: neuroshard join {}", quote(&address)))
     }

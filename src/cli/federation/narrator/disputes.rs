@@ -115,7 +115,8 @@ impl DisputeStory {
                 lines.extend([ScreenLine::Detail(proof.finding.clone()), verify_command(proof)]);
             }
         }
-        let is_recent = |hash: &Hash| status.convictions.iter().any(|it| it.proof_hash == Some(*hash));
+        let is_recent =
+            |hash: &Hash| status.convictions.iter().any(|it| it.proof_hash == Some(*hash));
         self.missing_proofs.retain(is_recent);
         self.followed.retain(|_, (span, _)| status.audits.open.iter().any(|it| it.span == *span));
         lines
@@ -172,7 +173,12 @@ impl DisputeStory {
         lines
     }
 
-    fn verdict(&mut self, slashing: Slashing, lost: Amount, status: &NodeStatus) -> Vec<ScreenLine> {
+    fn verdict(
+        &mut self,
+        slashing: Slashing,
+        lost: Amount,
+        status: &NodeStatus,
+    ) -> Vec<ScreenLine> {
         if self.slashings.contains(&slashing) {
             return Vec::new();
         }
@@ -202,7 +208,9 @@ impl DisputeStory {
         lines.extend(proof.map(|proof| ScreenLine::Detail(proof.finding.clone())));
         lines.push(ScreenLine::Detail(match lost.0 {
             0 => format!("{name} is suspended"),
-            _ => format!("{name} loses a deposit of {} NEURO, and is suspended", round_amount(lost)),
+            _ => {
+                format!("{name} loses a deposit of {} NEURO, and is suspended", round_amount(lost))
+            }
         }));
         lines.extend(proof.map(verify_command));
         self.missing_proofs.extend(proof_hash.filter(|_| proof.is_none()));

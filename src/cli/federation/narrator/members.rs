@@ -72,7 +72,8 @@ impl MemberWatch {
         let among = |ids: BTreeSet<PeerId>| {
             Vec::from_iter(invited(status).filter(|member| ids.contains(&member.id)))
         };
-        let names = |members: &[&MemberStatus]| join_names(members.iter().map(|it| it.name.clone()));
+        let names =
+            |members: &[&MemberStatus]| join_names(members.iter().map(|it| it.name.clone()));
         let mut lines = Vec::new();
         let gone = among(&absent - &before);
         if !gone.is_empty() {

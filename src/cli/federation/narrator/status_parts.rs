@@ -43,7 +43,8 @@ impl Narrator {
             (NodePhase::TooFewMembers, _) if is_starting => StatusPart::new(1, "connecting"),
             (NodePhase::CatchingUp, Severity::Waiting) if status.missing_snapshot_bytes > 0 => {
                 let missing = format_si(status.missing_snapshot_bytes as f64, "B");
-                StatusPart::new(1, format!("catching up, {missing} to go")).or_shorter("catching up")
+                StatusPart::new(1, format!("catching up, {missing} to go"))
+                    .or_shorter("catching up")
             }
             (NodePhase::Training, Severity::Good) => return None,
             // The members' activities say it better, and a dispute must not be hidden.

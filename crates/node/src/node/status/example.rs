@@ -7,6 +7,14 @@ use neuroshard_protocol::participant::CheckCounts;
 use super::members::MarginStatus;
 use super::*;
 
+impl NodeStatus {
+    /// The example, for the tests of other crates.
+    #[doc(hidden)]
+    pub fn example() -> Self {
+        example()
+    }
+}
+
 /// A test status: four members with hostile names after three rounds, one of them disconnected and
 /// one Byzantine.
 pub(super) fn example() -> NodeStatus {
@@ -49,6 +57,7 @@ pub(super) fn example() -> NodeStatus {
         counted_tokens: 27_000,
         total_tokens: 90_000,
         max_rounds: None,
+        stops_at: None,
         outer_state: Some(Hash([2; 32])),
         max_update_bytes: 1 << 20,
         missing_snapshot_bytes: 0,

@@ -6,7 +6,6 @@ pub(super) mod audits;
 pub(super) mod checks;
 pub(super) mod curves;
 mod events;
-#[cfg(test)]
 mod example;
 mod from_ledger;
 pub(super) mod health;
@@ -19,6 +18,7 @@ pub(super) mod page;
 mod pool;
 pub(super) mod reporter;
 mod round_log;
+mod stop_time;
 #[cfg(test)]
 mod tests;
 mod usefulness;
@@ -107,6 +107,9 @@ pub struct NodeStatus {
     /// It also ends after this many rounds, if the private members' budgets run out then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_rounds: Option<u64>,
+    /// When `demo` will stop this node, if it runs in one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stops_at: Option<u64>,
     /// Hash of the outer state before `next_round`, if this node has a snapshot of it.
     pub outer_state: Option<Hash>,
     /// The largest update in bytes.

@@ -42,11 +42,7 @@ impl NodeStatus {
     /// The human-readable status, most important first. `now` is Unix time.
     pub fn topics(&self, commands: &StartCommands, now: u64) -> Vec<Topic> {
         let is_alive = self.is_alive(now);
-        let mut node = vec![self.state(commands, now)];
-        if is_alive {
-            node.push(self.trainer(commands));
-        }
-        node.extend(self.notices(commands));
+        let node = self.node_facts(commands, now);
         let members = self.members.iter().map(|member| self.member_line(member)).collect();
         let title = if is_alive { "Members" } else { "Members, as last seen" };
         let first = [("Node", node), ("Training", self.summary()), (title, members)];
@@ -60,6 +56,16 @@ impl NodeStatus {
         ];
         let volunteers = Some(self.volunteer_topic()).filter(|topic| !topic.facts.is_empty());
         first.chain(self.pool_topic()).chain(volunteers).chain(last).collect()
+    }
+
+    /// The node's state, then its trainer, and then what awaits a decision of its operator.
+    pub fn node_facts(&self, commands: &StartCommands, now: u64) -> Vec<Fact> {
+        let mut facts = vec![self.state(commands, now)];
+        if self.is_alive(now) {
+            facts.push(self.trainer(commands));
+        }
+        facts.extend(self.notices(commands));
+        facts
     }
 
     /// What awaits a decision of the operator.
@@ -116,7 +122,10 @@ impl NodeStatus {
             [self.counted_tokens, self.total_tokens].map(|tokens| format_si(tokens as f64, ""));
         let progress = Fact::new("progress", self.percent_done());
         let pace = self.pace();
-        let rounds = self.describe_rounds();
+        let rounds = match self.seconds_until_stop() {
+            Some(_) => "until the time limit of this demo, which may end sooner".to_owned(),
+            None => self.describe_rounds(),
+        };
         let trained = self.rounds.iter().rev().find_map(|it| Some((it.round, it.loss?)));
         let median = trained.map(|(round, _)| format!("median of round {round}"));
         let heldout = self.heldout.as_ref().map(|it| {
@@ -220,9 +229,20 @@ impl NodeStatus {
 
     /// The time until training ends, as of [`Self::time`]. `None` while the run is paused or
     /// stalled, before a round was timed, and afterwards. It means nothing unless
-    /// [`Self::is_alive`].
+    /// [`Self::is_alive`]. In a demo, it is at most the time until [`Self::stops_at`].
     pub fn seconds_left(&self) -> Option<f64> {
+        self.seconds_until_stop().or_else(|| self.seconds_of_training())
+    }
+
+    fn seconds_of_training(&self) -> Option<f64> {
         Some(self.rounds_left()? as f64 * self.current_pace()?.seconds)
+    }
+
+    /// The time until a demo stops this node, unless the run is over before that.
+    fn seconds_until_stop(&self) -> Option<f64> {
+        let seconds = self.stops_at?.saturating_sub(self.time) as f64;
+        let is_sooner = self.seconds_of_training().is_none_or(|training| seconds < training);
+        (is_sooner && self.wait != RoundWait::Nothing).then_some(seconds)
     }
 
     pub(super) fn audit_topic(&self) -> Topic {

@@ -33,7 +33,7 @@ use super::log::StatusLog;
 use super::losses::LossStatus;
 use super::round_log::{Closing, RoundLog};
 use super::watchdog::Watchdog;
-use super::{short_id, unix_time};
+use super::{short_id, stop_time, unix_time};
 use crate::node::address_book::volunteer_name;
 use crate::node::{
     AuditsStatus, ChecksStatus, ConvictionStatus, Error, FundsStatus, HostStatus, KeptProof,
@@ -356,6 +356,7 @@ impl Reporter {
             counted_tokens: counted_tokens(ledger),
             total_tokens: ledger.charter().total_batches.saturating_mul(rules.batch_tokens),
             max_rounds: rules.max_rounds,
+            stops_at: stop_time::read(&self.dir),
             outer_state: view.inventory.states.get(&next_round).copied(),
             max_update_bytes: rules.max_update_bytes(ledger.charter().model_size),
             missing_snapshot_bytes: view.orders.fetch_snapshots.values().map(missing_bytes).sum(),

@@ -15,7 +15,7 @@ impl NodeStatus {
         let path = dir.join(STOP_TIME_FILE);
         match time {
             Some(time) => Ok(files::replace(&path, time.to_string().as_bytes())?),
-            None => Ok(files::remove(&path)?),
+            None => Ok(files::remove_file(&path)?),
         }
     }
 }

@@ -1,5 +1,7 @@
 //! The final report of `demo`.
 
+mod ending;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -17,7 +19,7 @@ use super::pools::Pools;
 use super::volunteers::{VolunteerSummary, Volunteers};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
-use crate::cli::{CommandStatus, Failure, summary};
+use crate::cli::{CommandStatus, Failure, summary, terminal};
 use crate::job::federation::AgreedModel;
 
 pub struct Outcome {
@@ -42,6 +44,10 @@ pub struct Outcome {
     evaluation: Option<Evaluation>,
     pools: Option<Pools>,
     volunteers: Option<VolunteerSummary>,
+    /// The last status of the first member that was running.
+    status: Option<NodeStatus>,
+    /// The training loss at the start and at the end.
+    pub losses: Option<(f64, f64)>,
 }
 
 /// A dispute without a verdict.
@@ -120,6 +126,8 @@ impl Outcome {
             evaluation,
             pools,
             volunteers: volunteers.map(Volunteers::summarize).transpose()?,
+            status: first.cloned(),
+            losses: None,
         })
     }
 
@@ -143,6 +151,12 @@ impl Outcome {
             files::remove_dir(&run)?;
         }
         self.model.write_run(&run)?;
+        let status = if agree { CommandStatus::Done } else { CommandStatus::Failed };
+        if terminal::is_live() {
+            let convictions = self.show_ending(dir, hash.map(|hash| (hash, agree)), out)?;
+            next_commands(out, &self.suggest_commands(&convictions, archive, &run, resume))?;
+            return Ok(status);
+        }
         let text = summary::indented_sample(&self.model.sample()?);
         out.line(format_args!("\nfinal sample:\n{text}\n"))?;
         out.line(format_args!("rounds         {}", self.rounds))?;
@@ -164,22 +178,23 @@ impl Outcome {
             // A single line, for scripts that read only the last one.
             out.line(self.json(agree))?;
         } else {
-            next_commands(out, &self.suggest_commands(archive, &run, resume))?;
+            next_commands(out, &self.suggest_commands(&self.convictions, archive, &run, resume))?;
         }
-        Ok(if agree { CommandStatus::Done } else { CommandStatus::Failed })
+        Ok(status)
     }
 
     /// What to do with the directories that the demo leaves behind. `archive` is that of the first
     /// member, and `run` has the model.
     fn suggest_commands(
         &self,
+        convictions: &[ConvictionStatus],
         archive: &Path,
         run: &Path,
         resume: String,
     ) -> Vec<(&'static str, String)> {
         let archive = archive.display().to_string();
         let mut commands = vec![("look at a member", command_line(["status", &archive]))];
-        if let Some(proof) = self.convictions.iter().find_map(|it| it.proof.as_ref()) {
+        if let Some(proof) = convictions.iter().find_map(|it| it.proof.as_ref()) {
             commands.push(("check the fraud proof", command_line(["verify", &proof.path])));
         }
         commands.push(("replay some of the work", command_line(["audit", &archive])));
