@@ -16,9 +16,9 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::interrupted::new_terminal;
 use crate::process::{neuroshard, shell, train};
 use crate::program::{Process, TIMEOUT, program};
+use crate::terminal::new_terminal;
 
 /// A directory with the run `run`, whose model has a chat template and a context of 128 tokens.
 fn chat_model() -> TempDir {
@@ -44,7 +44,7 @@ struct Terminal {
 
 impl Terminal {
     fn start(model: &Path, flags: &[&str]) -> Self {
-        let (main, tty) = new_terminal();
+        let (main, tty) = new_terminal(110);
         let mut command = program(&["chat", model.to_str().unwrap(), "--set=device.threads=1"]);
         command.args(flags).env("TERM", "xterm");
         command.stdin(tty.try_clone().unwrap()).stdout(tty.try_clone().unwrap()).stderr(tty);

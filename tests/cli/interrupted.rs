@@ -1,17 +1,13 @@
 //! Signals, and kills at any time: only the steps since the last checkpoint are lost.
 
-use std::fs::{self, File, OpenOptions};
-use std::os::fd::OwnedFd;
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use rustix::pty::{self, OpenptFlags};
-use rustix::termios::{self, Winsize};
-
 use crate::process::{PROGRAM, losses, metrics, neuroshard, small_run, start, state_hash, train};
+use crate::terminal::new_terminal;
 
 /// Takes seconds, so that signals arrive before the end.
 const LONG: [&str; 2] = ["train.steps=3000", "train.checkpoint_every=500"];
@@ -89,7 +85,7 @@ fn send(signal: &str, child: &Child) {
 #[test]
 fn a_closed_terminal_does_not_lose_the_run() {
     let temp = tempfile::tempdir().unwrap();
-    let (screen, tty) = new_terminal();
+    let (screen, tty) = new_terminal(110);
     let end = || Stdio::from(tty.try_clone().unwrap());
     let mut command = with_hang_up("--default-signal=HUP", temp.path());
     let mut child = command.stdin(end()).stdout(end()).stderr(end()).spawn().unwrap();
@@ -180,18 +176,4 @@ fn resuming_after_a_kill_at_any_moment_is_bitwise_identical() {
     assert_eq!(state_hash(&dir.join("checkpoints/00000400")), want);
     assert_eq!(losses(&dir), losses(&whole));
     assert!(metrics(&dir).iter().all(|line| line["kind"].is_string()));
-}
-
-/// Both ends of a pseudoterminal.
-pub fn new_terminal() -> (OwnedFd, File) {
-    let main = pty::openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
-    pty::grantpt(&main).unwrap();
-    pty::unlockpt(&main).unwrap();
-    let name = pty::ptsname(&main, Vec::new()).unwrap();
-    let mut options = OpenOptions::new();
-    options.read(true).write(true).custom_flags(0o400); // O_NOCTTY
-    let tty = options.open(name.to_str().unwrap()).unwrap();
-    let size = Winsize { ws_row: 30, ws_col: 110, ws_xpixel: 0, ws_ypixel: 0 };
-    termios::tcsetwinsize(&tty, size).unwrap();
-    (main, tty)
 }

@@ -36,6 +36,7 @@ mod interrupted;
 mod killed_ranks;
 mod launch;
 mod library;
+mod live_terminal;
 #[cfg(target_os = "linux")]
 mod login_nodes;
 mod lora;
@@ -69,6 +70,8 @@ mod surroundings;
 #[path = "../support/sweep.rs"]
 mod sweep;
 mod tensorboard;
+#[path = "../support/terminal.rs"]
+mod terminal;
 mod token_files;
 mod train_flags;
 mod verify;

@@ -12,3 +12,5 @@ mod pool;
 
 #[path = "../support/program.rs"]
 mod program;
+#[path = "../support/terminal.rs"]
+mod terminal;

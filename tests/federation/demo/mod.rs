@@ -8,6 +8,7 @@ mod dashboard;
 mod data;
 mod jobs;
 mod joining;
+mod live_terminal;
 mod mixed_devices;
 mod monitoring;
 mod penalties;
