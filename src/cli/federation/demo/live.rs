@@ -113,7 +113,7 @@ pub fn show_opening(
         join_names(present.iter().map(name)),
         if present.len() == 1 { "trains" } else { "train" },
         format_si(genesis.model.dims()?.parameters() as f64, ""),
-        if genesis.has_synthetic_data() { "made-up stories" } else { "your text" },
+        if genesis.data.dir.is_none() { "made-up stories" } else { "your text" },
         if genesis.audit_percent() == 0 || present.len() == 1 {
             "nobody checks the work"
         } else {
