@@ -55,5 +55,6 @@ fn the_demo_narrows_a_dispute_down_and_a_member_continues_from_it() {
     assert_eq!(member.finish(), 0, "{}", member.text());
     let text = member.text();
     assert_in_order(&text, &["anna (key ", "members", "Stopped by", "federation start demo/anna"]);
+    assert!(!member.written().contains("\x1b[0m"));
     assert!(!text.contains("Fraud proven") && !text.contains("phase:"), "{text}");
 }
