@@ -119,7 +119,8 @@ fn the_forecast_ignores_pauses_and_rounds_that_were_not_timed() {
     let last = status.rounds[2].clone();
     let pause = RoundStatus { seconds: 86_400.0, ..last.clone() };
     status.rounds.extend([pause, RoundStatus { seconds: 0.0, is_timed: false, ..last }]);
-    assert_eq!(fact(&status, "progress").text(), "30.0% (27 k of 90 k tokens)");
+    let progress = "30.0% (27 k of 90 k tokens; the volunteers' tokens come on top)";
+    assert_eq!(fact(&status, "progress").text(), progress);
     assert_eq!(fact(&status, "throughput").text(), "4.5 k tokens/s (2 s per round)");
     assert_eq!(fact(&status, "time left").text(), "14 s (round 3 of about 10)");
     assert_eq!(fact(&status, "held-out loss").text(), "1.5000 (after 2 rounds; books 1.2500)");
