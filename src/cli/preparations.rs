@@ -2,52 +2,74 @@
 //! and as one line each in a log.
 
 use std::fmt;
-use std::io::IsTerminal;
 use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
 
-use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
 use super::output::{print_to_stderr, printable};
+use super::terminal::{self, ScreenLine, StatusLine, StatusPart};
 
 /// The layer that prints them.
 #[derive(Default)]
 pub struct Preparations {
-    /// The bar of the running task. It is hidden unless stderr is a terminal.
-    bar: Mutex<Option<ProgressBar>>,
+    task: Mutex<Option<RunningTask>>,
+}
+
+struct RunningTask {
+    line: StatusLine,
+    /// When it first had any bytes done, and how many. A download may resume.
+    first: Option<(Instant, u64)>,
 }
 
 impl<S: Subscriber> Layer<S> for Preparations {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut report = Report::default();
         event.record(&mut report);
-        let mut bar = self.bar.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut task = self.task.lock().unwrap_or_else(PoisonError::into_inner);
         match report.total_bytes {
             Some(total) => {
-                let bar = bar.get_or_insert_with(|| start_bar(&report.message, total));
-                bar.set_position(report.done_bytes);
+                let task = task.get_or_insert_with(|| RunningTask::start(&report.message, total));
+                task.show(&report.message, report.done_bytes, total);
             }
-            None if report.is_finished => {
-                if let Some(bar) = bar.take() {
-                    bar.finish_and_clear();
-                }
-            }
+            None if report.is_finished => *task = None,
+            None if terminal::is_live() => terminal::show(&[ScreenLine::note(report.message)]),
             None => print_to_stderr(format_args!("{}\n", report.message)),
         }
     }
 }
 
-fn start_bar(what: &str, total_bytes: u64) -> ProgressBar {
-    if !std::io::stderr().is_terminal() {
-        print_to_stderr(format_args!("{what} ({})\n", HumanBytes(total_bytes)));
-        return ProgressBar::hidden();
+impl RunningTask {
+    fn start(what: &str, total_bytes: u64) -> Self {
+        if !terminal::has_status_line() {
+            print_to_stderr(format_args!("{what} ({})\n", binary_size(total_bytes)));
+        }
+        Self { line: StatusLine::new(), first: None }
     }
-    let style = ProgressStyle::with_template("{msg} {wide_bar} {bytes}/{total_bytes}, {eta} left");
-    ProgressBar::new(total_bytes)
-        .with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
-        .with_message(what.to_owned())
+
+    fn show(&mut self, what: &str, done_bytes: u64, total_bytes: u64) {
+        let mut parts = StatusPart::bytes(what, done_bytes, total_bytes);
+        match self.first {
+            Some((since, first_bytes)) if done_bytes > first_bytes => {
+                let rate = (done_bytes - first_bytes) as f64 / since.elapsed().as_secs_f64();
+                let seconds = total_bytes.saturating_sub(done_bytes) as f64 / rate;
+                parts.push(StatusPart::time_left(2, seconds));
+            }
+            _ => self.first = (done_bytes > 0).then(|| (Instant::now(), done_bytes)),
+        }
+        self.line.set(parts);
+    }
+}
+
+/// Such as `256.60 MiB`.
+fn binary_size(bytes: u64) -> String {
+    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+    match units.into_iter().find(|(shift, _)| bytes >> shift > 0) {
+        Some((shift, unit)) => format!("{:.2} {unit}", bytes as f64 / (1_u64 << shift) as f64),
+        None => format!("{bytes} B"),
+    }
 }
 
 /// The fields of an event.

@@ -1,11 +1,9 @@
-//! Prints a run's progress to stderr: a bar on a terminal, otherwise timestamped lines.
+//! Prints a run's progress to stderr, as the timestamped lines of a log.
 
-use std::io::IsTerminal;
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use indicatif::{ProgressBar, ProgressStyle};
 use neuroshard_base::plot::format_duration;
 use neuroshard_data::Dataset;
 use neuroshard_train::collective;
@@ -15,23 +13,16 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
 use super::output::print_to_stderr;
 use super::summary;
+use super::terminal::{self, StatusLine};
 use crate::job::Job;
 
 #[derive(Debug)]
 pub struct ProgressPrinter {
-    bar: Option<ProgressBar>,
-    /// The step after which the run ends.
-    steps: u64,
+    clock: StepClock,
     checkpoint_bytes: u64,
     /// Whether evaluations read only some of the held-out sequences.
     is_loss_estimated: bool,
     started: Instant,
-    /// When the run must end, with or without all steps.
-    deadline: Option<Instant>,
-    /// The first step of this process, and when it ended.
-    first: Option<(u64, Instant)>,
-    /// The last completed step.
-    done: u64,
     last_line: Option<Instant>,
     /// The seconds of the first steps, until they have given a forecast.
     first_steps_s: Option<Vec<f64>>,
@@ -39,62 +30,44 @@ pub struct ProgressPrinter {
     starting: Option<SlowNotice>,
 }
 
-impl ProgressPrinter {
-    /// A printer for `job`, which is about to train.
+/// Estimates how long the remaining steps of a run will take.
+#[derive(Debug)]
+pub struct StepClock {
+    /// The step at which the run began, and the one after which it ends.
+    start: u64,
+    pub steps: u64,
+    /// When the run must end, with or without all steps.
+    deadline: Option<Instant>,
+    /// The first step of this process, and when it ended.
+    first: Option<(u64, Instant)>,
+    /// The last completed step.
+    done: u64,
+}
+
+impl StepClock {
     pub fn new(job: &Job) -> Self {
-        let plan = job.plan();
+        let start = job.plan().parent.map_or(0, |parent| parent.step);
         let steps = job.plan().train.stop_after;
-        let starting = if job.start.is_from_scratch() {
-            "initializing the weights and running the first step"
-        } else {
-            "loading the checkpoint"
-        };
-        let bar = std::io::stderr().is_terminal().then(|| {
-            let style = ProgressStyle::with_template(TEMPLATE);
-            ProgressBar::new(steps)
-                .with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
-        });
-        let dataset = job.loader.dataset();
-        let has_more = |part: &Dataset| {
-            part.num_heldout(plan.train.seq_len).is_ok_and(|all| all > plan.train.eval_sequences)
-        };
-        let is_loss_estimated = match dataset.sources() {
-            [] => has_more(dataset),
-            sources => sources.iter().any(|source| has_more(&source.dataset)),
-        };
-        Self {
-            bar,
-            steps,
-            checkpoint_bytes: BYTES_PER_PARAMETER * plan.dims.trainable_parameters(),
-            is_loss_estimated,
-            started: Instant::now(),
-            deadline: job.deadline,
-            first: None,
-            done: 0,
-            last_line: None,
-            first_steps_s: Some(Vec::new()),
-            starting: Some(SlowNotice::new(starting)),
-        }
+        Self { start, steps, deadline: job.deadline, first: None, done: 0 }
     }
 
-    fn line(&self, text: &str) {
-        match &self.bar {
-            Some(bar) => bar.println(text),
-            None => print_to_stderr(format_args!("{}  {text}{}\n", utc_time(), self.times())),
-        }
+    pub fn note_step(&mut self, step: u64) {
+        self.done = step;
+        self.first.get_or_insert((step, Instant::now()));
     }
 
-    /// Time since the start and to the end, for logs.
-    fn times(&self) -> String {
-        let elapsed = format_duration(self.started.elapsed().as_secs_f64().round());
-        match self.seconds_left() {
-            Some(left) => format!("  ({elapsed} elapsed, {} left)", format_duration(left.round())),
-            None => format!("  ({elapsed} elapsed)"),
-        }
+    /// The steps of the run, without those of the run that it started from.
+    pub fn own_steps(&self) -> u64 {
+        self.steps.saturating_sub(self.start)
+    }
+
+    /// The share of those that is done, from 0 to 1.
+    pub fn share_done(&self) -> f64 {
+        self.done.saturating_sub(self.start) as f64 / self.own_steps().max(1) as f64
     }
 
     /// Estimated from the steps of this process.
-    fn seconds_left(&self) -> Option<f64> {
+    pub fn seconds_left(&self) -> Option<f64> {
         let (first, since) = self.first?;
         let steps = self.done.checked_sub(first).filter(|steps| *steps > 0)?;
         let each = since.elapsed().as_secs_f64() / steps as f64;
@@ -104,26 +77,52 @@ impl ProgressPrinter {
         });
         Some(left.min(until_deadline))
     }
+}
+
+impl ProgressPrinter {
+    /// A printer for `job`, which is about to train.
+    pub fn new(job: &Job) -> Self {
+        let plan = job.plan();
+        let dataset = job.loader.dataset();
+        let has_more = |part: &Dataset| {
+            part.num_heldout(plan.train.seq_len).is_ok_and(|all| all > plan.train.eval_sequences)
+        };
+        let is_loss_estimated = match dataset.sources() {
+            [] => has_more(dataset),
+            sources => sources.iter().any(|source| has_more(&source.dataset)),
+        };
+        Self {
+            clock: StepClock::new(job),
+            checkpoint_bytes: BYTES_PER_PARAMETER * plan.dims.trainable_parameters(),
+            is_loss_estimated,
+            started: Instant::now(),
+            last_line: None,
+            first_steps_s: Some(Vec::new()),
+            starting: Some(SlowNotice::new(summary::first_task(job))),
+        }
+    }
+
+    fn line(&self, text: &str) {
+        print_to_stderr(format_args!("{}  {text}{}\n", utc_time(), self.times()));
+    }
+
+    /// Time since the start and to the end, for logs.
+    fn times(&self) -> String {
+        let elapsed = format_duration(self.started.elapsed().as_secs_f64().round());
+        match self.clock.seconds_left() {
+            Some(left) => format!("  ({elapsed} elapsed, {} left)", format_duration(left.round())),
+            None => format!("  ({elapsed} elapsed)"),
+        }
+    }
 
     fn step(&mut self, step: u64, step_ms: f64, numbers: String) {
-        self.done = step;
-        let is_first = self.first.is_none();
-        if is_first {
-            self.first = Some((step, Instant::now()));
-        }
-        if let Some(bar) = &self.bar {
-            if is_first {
-                // The remaining time is estimated from here, also after a resume.
-                bar.set_position(step);
-                bar.reset_eta();
-            }
-            bar.set_position(step);
-            bar.set_message(numbers);
-        } else if step == self.steps
+        let is_first = self.clock.first.is_none();
+        self.clock.note_step(step);
+        if step == self.clock.steps
             || self.last_line.is_none_or(|t| t.elapsed().as_secs() >= SECONDS_PER_LINE)
         {
             self.last_line = Some(Instant::now());
-            self.line(&format!("step {step:>6}/{}  {numbers}", self.steps));
+            self.line(&format!("step {step:>6}/{}  {numbers}", self.clock.steps));
         }
         if is_first {
             self.check_kill_timeout(step_ms / 1e3);
@@ -136,8 +135,8 @@ impl ProgressPrinter {
         let Some(steps_s) = &mut self.first_steps_s else { return };
         steps_s.push(step_s);
         let until_deadline = |end: Instant| end.saturating_duration_since(Instant::now());
-        let left = self.steps.saturating_sub(self.done);
-        if let Some(text) = forecast(steps_s, left, self.deadline.map(until_deadline)) {
+        let left = self.clock.steps.saturating_sub(self.clock.done);
+        if let Some(text) = forecast(steps_s, left, self.clock.deadline.map(until_deadline)) {
             self.first_steps_s = None;
             self.line(&text);
         }
@@ -154,19 +153,7 @@ impl ProgressPrinter {
     /// Prints a text sample from the current model.
     pub fn sample(&self, step: u64, text: &str) {
         self.line(&format!("step {step:>6}  sample:"));
-        let text = summary::indented_sample(text);
-        match &self.bar {
-            Some(bar) => bar.println(text),
-            None => print_to_stderr(text + "\n"),
-        }
-    }
-}
-
-impl Drop for ProgressPrinter {
-    fn drop(&mut self) {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
-        }
+        print_to_stderr(summary::indented_sample(text) + "\n");
     }
 }
 
@@ -231,6 +218,8 @@ impl Observer for ProgressPrinter {
 pub struct SlowNotice {
     /// The thread exits when this is dropped.
     _under_way: mpsc::Sender<()>,
+    /// On a terminal, this says it instead.
+    _line: StatusLine,
 }
 
 impl SlowNotice {
@@ -238,17 +227,15 @@ impl SlowNotice {
     pub fn new(what: &str) -> Self {
         let (under_way, end) = mpsc::channel();
         let text = format!("{what} ...");
+        let line = StatusLine::saying(&text);
         // If no thread can be started, nothing is printed.
         let _ = thread::Builder::new().name("notice".into()).spawn(move || {
-            if end.recv_timeout(NOTICE_DELAY) == Err(mpsc::RecvTimeoutError::Timeout) {
-                if std::io::stderr().is_terminal() {
-                    print_to_stderr(text + "\n")
-                } else {
-                    print_to_stderr(format_args!("{}  {text}\n", utc_time()))
-                }
+            let is_slow = end.recv_timeout(NOTICE_DELAY) == Err(mpsc::RecvTimeoutError::Timeout);
+            if is_slow && !terminal::has_status_line() {
+                print_to_stderr(format_args!("{}  {text}\n", utc_time()));
             }
         });
-        Self { _under_way: under_way }
+        Self { _under_way: under_way, _line: line }
     }
 }
 
@@ -310,8 +297,6 @@ const NOTICE_DELAY: Duration = Duration::from_secs(1);
 const BYTES_PER_PARAMETER: u64 = 12;
 /// The write throughput of a busy network file system.
 const SLOW_DISK_BYTES_PER_S: f64 = 100e6;
-
-const TEMPLATE: &str = "{bar:24} {pos}/{len}  {msg}  eta {eta}";
 
 #[cfg(test)]
 mod tests {

@@ -1,17 +1,18 @@
 //! `neuroshard train`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use neuroshard_train::collective;
 use neuroshard_train::train::Observer;
 
 use super::interrupt::ExitOnSignal;
+use super::live_run::{self, LiveRun};
 use super::output::Stdout;
 use super::progress::{ProgressPrinter, SlowNotice};
 use super::run_args::RunArgs;
-use super::{CommandStatus, Failure, ranks, summary};
-use crate::job::{Job, JobEvent, JobOptions, ResumeMode, StopSignal};
+use super::{CommandStatus, Failure, ranks, summary, terminal};
+use crate::job::{Job, JobEvent, JobOptions, JobOutcome, ResumeMode, StopSignal};
 use crate::report::LivePage;
 
 #[derive(Debug, clap::Args)]
@@ -58,8 +59,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         let interruptible = is_first_thread.then(|| ExitOnSignal::new(&stop));
         let job = Job::open(&config, options).map_err(|error| args.run.name_flags(error))?;
         drop((opening, interruptible));
-        summary::print_start(&job, out)?;
-        let mut printer = Printer::default();
+        if rank.is_rank_zero() {
+            print_start(&job, out)?;
+        }
+        let mut printer = Printer::new(&stop, begun);
         let mut page = LivePage::default();
         let outcome = job.train(|event| {
             if rank.is_rank_zero() {
@@ -67,11 +70,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
                 printer.print(event);
             }
         });
-        drop(printer);
+        printer.close();
         page.finish(outcome.as_ref().map(Some));
         let outcome = outcome?;
         if rank.is_rank_zero() {
-            summary::print_end(&outcome, &dir, out)?;
+            printer.print_end(&outcome, &dir, out)?;
         }
         rank.barrier()?;
         Ok(if outcome.is_finished() { CommandStatus::Done } else { CommandStatus::Stopped })
@@ -98,7 +101,7 @@ pub fn lead_pool(
     let mut own = dir.components().as_path().as_os_str().to_owned();
     own.push(".pool");
     let leader = pool.start(own.as_ref(), settings.device, stop, out)?;
-    let mut printer = Printer::default();
+    let mut printer = Printer::new(stop, begun);
     let mut is_first = true;
     let mut page = LivePage::default();
     let outcome = leader.train(config, begun, |event| {
@@ -106,15 +109,15 @@ pub fn lead_pool(
         if let JobEvent::Started(job) = event
             && std::mem::take(&mut is_first)
         {
-            let _ = summary::print_start(job, out);
+            let _ = print_start(job, out);
         }
         printer.print(event);
     });
-    drop(printer);
+    printer.close();
     page.finish(outcome.as_ref().map(Option::as_ref));
     match outcome? {
         Some(outcome) if outcome.is_finished() => {
-            return summary::print_end(&outcome, &dir, out).map(|()| CommandStatus::Done);
+            return printer.print_end(&outcome, &dir, out).map(|()| CommandStatus::Done);
         }
         Some(outcome) => out.line(format_args!("wrote the checkpoint of step {}", outcome.step))?,
         None => {}
@@ -126,19 +129,53 @@ pub fn lead_pool(
     Ok(CommandStatus::Stopped)
 }
 
-/// Prints the progress of a job to stderr.
-#[derive(Default)]
-struct Printer {
-    progress: Option<ProgressPrinter>,
+fn print_start(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
+    if terminal::is_live() { live_run::show_opening(job) } else { summary::print_start(job, out) }
 }
 
-impl Printer {
+/// Prints the progress of a job to stderr: live if that is a terminal, and otherwise as a log.
+struct Printer<'a> {
+    stop: &'a StopSignal,
+    begun: Instant,
+    live: Option<LiveRun>,
+    log: Option<ProgressPrinter>,
+    /// It outlasts the formations of a pool.
+    first_loss: Option<f64>,
+}
+
+impl<'a> Printer<'a> {
+    fn new(stop: &'a StopSignal, begun: Instant) -> Self {
+        Self { stop, begun, live: None, log: None, first_loss: None }
+    }
+
     fn print(&mut self, event: JobEvent<'_>) {
-        match (event, &mut self.progress) {
-            (JobEvent::Started(job), progress) => *progress = Some(ProgressPrinter::new(job)),
-            (JobEvent::Train(event), Some(progress)) => progress.observe(&event),
-            (JobEvent::Sample { step, text }, Some(progress)) => progress.sample(step, text),
-            (_, None) => {}
+        match (event, &mut self.live, &mut self.log) {
+            (JobEvent::Started(job), ..) if terminal::has_status_line() => {
+                self.close();
+                self.live = Some(LiveRun::new(job, self.stop, self.first_loss));
+            }
+            (JobEvent::Started(job), _, log) => *log = Some(ProgressPrinter::new(job)),
+            (JobEvent::Train(event), Some(live), _) => live.observe(&event),
+            (JobEvent::Train(event), _, Some(log)) => log.observe(&event),
+            (JobEvent::Sample { step, text }, Some(live), _) => live.sample(step, text),
+            (JobEvent::Sample { step, text }, _, Some(log)) => log.sample(step, text),
+            (_, None, None) => {}
+        }
+    }
+
+    /// Ends the status line, and the notice of a slow start.
+    fn close(&mut self) {
+        self.log = None;
+        if let Some(live) = self.live.take() {
+            self.first_loss = live.first_loss;
+        }
+    }
+
+    fn print_end(&self, outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
+        if terminal::is_live() {
+            live_run::show_ending(outcome, dir, self.first_loss, self.begun.elapsed(), out)
+        } else {
+            summary::print_end(outcome, dir, out)
         }
     }
 }

@@ -1,7 +1,7 @@
 //! [`LivePage`]: the page that a run keeps in its directory while it trains.
 //!
-//! A thread of its own reads only the new lines of `metrics.jsonl`, and keeps a bounded selection of
-//! them, so the cost of a page does not grow with the run.
+//! A thread of its own reads only the new lines of `metrics.jsonl`, and keeps a bounded selection
+//! of them, so the cost of a page does not grow with the run.
 
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! The web page of a run, or of several runs side by side.
 //!
 //! It is made from files: run directories of `neuroshard train` (`metrics.jsonl`, `config.toml`),
-//! those of federation members, or directories of these. Missing or unreadable files become warnings
-//! on the page, and the rest is still shown.
+//! those of federation members, or directories of these. Missing or unreadable files become
+//! warnings on the page, and the rest is still shown.
 
 mod answers;
 mod diagnosis;

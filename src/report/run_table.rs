@@ -15,8 +15,8 @@ struct Column {
     values: Vec<Option<String>>,
 }
 
-/// Returns the table, losses first. Columns that are empty or identical for all runs are omitted, so
-/// that it fits the page.
+/// Returns the table, losses first. Columns that are empty or identical for all runs are omitted,
+/// so that it fits the page.
 pub(super) fn blocks(runs: &[TrainingRun]) -> Vec<Block> {
     let column = |head: &str, value: &dyn Fn(&TrainingRun) -> Option<String>| Column {
         head: head.to_owned(),

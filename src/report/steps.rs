@@ -29,7 +29,7 @@ pub(super) struct Steps {
 pub(super) struct StepTotals {
     pub steps: usize,
     pub skipped: usize,
-    /// The tokens of the steps with a duration. A node has none for rounds that it did not see live.
+    /// The tokens of the steps with a duration. A node has none for rounds that it missed.
     pub timed_tokens: f64,
     pub mfu_sum: f64,
     pub mfu_count: usize,

@@ -3,26 +3,32 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use indicatif::{ProgressBar, ProgressStyle};
+use neuroshard_base::crypto::Hash;
 use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_node::node::{NodeStatus, StartCommands, round_amount};
 use neuroshard_protocol::CodeKind;
 use serde_json::json;
 
+use super::narrator::{Listener, Narrator};
 use super::node_report::print_readiness;
 use super::node_status::{log_line, shown_name};
 use super::volunteer::{flags, start_command};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::{Stdout, printable};
 use crate::cli::status::StatusView;
+use crate::cli::terminal::{self, ScreenLine, StatusLine, StatusPart, count};
 use crate::cli::{CommandStatus, Failure, volunteer_dir};
+use crate::job::StopSignal;
 use crate::job::federation::status::unix_time;
 use crate::job::federation::{Activity, Costs, Service, VolunteerDir, VolunteerEvent};
 
-/// Keeps one live message on a terminal. Elsewhere it writes a log.
+/// Shows events and a status line on a terminal. Elsewhere it writes a log.
 pub struct Printer {
     dir: PathBuf,
-    bar: Option<ProgressBar>,
+    line: StatusLine,
     log: LogFilter,
+    /// It follows the volunteer's node, in the federation with this identity.
+    narrator: Option<(Hash, Narrator)>,
 }
 
 /// Lets a new state through at once, and new numbers in the same state ever more rarely.
@@ -34,34 +40,92 @@ struct LogFilter {
 }
 
 impl Printer {
-    pub fn new(dir: &Path, is_terminal: bool) -> Self {
-        let bar = is_terminal.then(ProgressBar::no_length);
-        Self { dir: dir.to_owned(), bar, log: LogFilter::default() }
+    pub fn new(dir: &Path, stop: &StopSignal) -> Self {
+        let line = StatusLine::until(stop);
+        Self { dir: dir.to_owned(), line, log: LogFilter::default(), narrator: None }
     }
 
     pub fn print(&mut self, event: &VolunteerEvent<'_>) {
-        // A closed terminal must not stop the volunteer.
-        let print = || _ = print_event(event, &self.dir, &mut Stdout::new());
-        match (event, &self.bar) {
-            (VolunteerEvent::Doing(activity), Some(bar)) => draw(bar, activity),
-            (VolunteerEvent::Doing(activity), None) => {
-                if self.log.is_news(activity.to_string(), Instant::now()) {
-                    print();
-                }
-            }
-            (_, Some(bar)) => bar.suspend(print),
-            (_, None) => print(),
+        match event {
+            VolunteerEvent::Doing(activity) if terminal::is_live() => self.show(activity),
+            VolunteerEvent::Doing(it) if !self.log.is_news(it.to_string(), Instant::now()) => {}
+            // A closed terminal must not stop the volunteer.
+            _ => _ = print_event(event, &self.dir, &mut Stdout::new()),
         }
+    }
+
+    fn show(&mut self, activity: &Activity) {
+        let parts = match activity {
+            Activity::Waiting(why) => {
+                // The status line may have no room for its end, which often has the remedy.
+                if self.log.is_new_state(why) {
+                    self.log.last.clone_from(why);
+                    terminal::show(&[ScreenLine::note(why)]);
+                }
+                vec![StatusPart::new(0, why)]
+            }
+            Activity::Downloading { bytes, total_bytes, time_left } => {
+                let mut parts = StatusPart::bytes("downloading", *bytes, *total_bytes);
+                parts.extend(time_left.map(|left| StatusPart::time_left(2, left.as_secs_f64())));
+                parts
+            }
+            Activity::Training { counted, balance, .. } => {
+                let own = format!("{} counted", count(*counted, "update"));
+                let paid = format!("{own}, {} NEURO paid", round_amount(*balance));
+                let mut parts = self.follow_node();
+                parts.push(StatusPart::new(1, paid).or_shorter(own));
+                parts
+            }
+        };
+        self.line.set(parts);
+    }
+
+    /// Shows the events of the run, and returns its parts of the status line.
+    fn follow_node(&mut self) -> Vec<StatusPart> {
+        let Some(status) = NodeStatus::read(&self.dir) else { return Vec::new() };
+        self.narrator.take_if(|(federation, _)| *federation != status.federation);
+        let (_, narrator) = self.narrator.get_or_insert_with(|| {
+            let commands = StartCommands::default();
+            (status.federation, Narrator::new(&status, Listener::Onlooker, commands))
+        });
+        terminal::show(&narrator.follow(&status, status.time));
+        narrator.status_parts(&status, status.time)
+    }
+
+    /// Says on a live terminal what has come of the volunteer's work.
+    pub fn sum_up(&self) {
+        self.line.clear();
+        if !terminal::is_live() {
+            return;
+        }
+        let heading = ScreenLine::Heading("This volunteer has stopped.".into());
+        let mut lines = vec![ScreenLine::Blank, heading];
+        if let Some(((_, narrator), status)) =
+            self.narrator.as_ref().zip(NodeStatus::read(&self.dir))
+        {
+            lines.extend(narrator.results(&status));
+            let updates = count(status.contribution.updates, "update");
+            let paid = round_amount(status.funds.balance);
+            lines.push(ScreenLine::field(
+                "your work",
+                format!("{updates} counted, {paid} NEURO paid"),
+            ));
+        }
+        terminal::show(&lines);
     }
 }
 
 impl LogFilter {
-    fn is_news(&mut self, text: String, now: Instant) -> bool {
+    fn is_new_state(&self, text: &str) -> bool {
         // Words of one or two letters are mostly the units of numbers.
         let words = |text: &str| {
             String::from_iter(text.split(|c: char| !c.is_alphabetic()).filter(|it| it.len() > 2))
         };
-        if words(&text) != words(&self.last) {
+        words(text) != words(&self.last)
+    }
+
+    fn is_news(&mut self, text: String, now: Instant) -> bool {
+        if self.is_new_state(&text) {
             self.interval = MIN_LOG_INTERVAL;
         } else if text != self.last && self.logged_at.is_none_or(|at| now >= at + self.interval) {
             self.interval = (2 * self.interval).min(MAX_LOG_INTERVAL);
@@ -72,20 +136,6 @@ impl LogFilter {
         self.logged_at = Some(now);
         true
     }
-}
-
-/// A long message wraps: its end often has the remedy.
-fn draw(bar: &ProgressBar, activity: &Activity) {
-    let mut template = "{msg}";
-    if let Activity::Downloading { bytes, total_bytes, .. } = activity {
-        template = "{msg} {wide_bar}";
-        bar.set_length(*total_bytes);
-        bar.set_position(*bytes);
-    }
-    if let Ok(style) = ProgressStyle::with_template(template) {
-        bar.set_style(style);
-    }
-    bar.set_message(printable(&activity.to_string()).replace('\n', " "));
 }
 
 fn print_event(event: &VolunteerEvent<'_>, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
