@@ -12,6 +12,7 @@ use super::progress::StepClock;
 use super::terminal::{self, ScreenLine, StatusLine, StatusPart, Tone, count, short_hash};
 use super::{Failure, summary};
 use crate::job::{Job, JobOutcome, RunEnding, StopSignal};
+use crate::report::live_page_path;
 
 /// Shows the progress of a job, until it is dropped.
 #[derive(Debug)]
@@ -152,7 +153,7 @@ pub fn show_opening(job: &Job) -> Result<(), Failure> {
     lines.push(ScreenLine::field("device", device));
     let privacy = summary::privacy(plan, job.loader.dataset());
     lines.extend(privacy.map(|privacy| ScreenLine::field("privacy", privacy)));
-    lines.push(ScreenLine::field("page", page(&job.config().run.dir).display()));
+    lines.push(ScreenLine::field("page", live_page_path(&job.config().run.dir).display()));
     lines.push(ScreenLine::field(
         "to stop",
         "Ctrl-C writes a checkpoint, from which you can resume",
@@ -199,7 +200,7 @@ pub fn show_ending(
         let text = format!("{} (state {})", path.display(), short_hash(outcome.state_hash));
         lines.push(ScreenLine::field("checkpoint", text));
     }
-    lines.push(ScreenLine::field("page", page(dir).display()));
+    lines.push(ScreenLine::field("page", live_page_path(dir).display()));
     terminal::show(&lines);
     summary::print_next(outcome, dir, out)
 }
@@ -207,10 +208,6 @@ pub fn show_ending(
 fn sample_after(step: u64, text: &str) -> ScreenLine {
     let label = if step == 0 { "At the start".to_owned() } else { format!("After step {step}") };
     ScreenLine::sample(neuroshard_page::Sample { label, text: text.to_owned() })
-}
-
-fn page(dir: &Path) -> PathBuf {
-    dir.join("index.html")
 }
 
 /// A run shows about this many of its evaluations. Its page has all.

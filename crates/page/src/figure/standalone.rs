@@ -18,6 +18,7 @@ impl Page {
         canvas.write_line("", &text::line(&self.summary, LINE_CHARS));
         if let Some(fraud) = self.frauds.last() {
             canvas.write_line("critical strong", &text::line(&fraud.headline, LINE_CHARS));
+            canvas.write_line("", &text::line(&fraud.detail, LINE_CHARS));
         }
         if let Some(figure) = Figure::new(&self.loss, self.picture.as_ref()) {
             canvas.write_figure(&figure);
@@ -89,7 +90,7 @@ impl Canvas {
         let mut x = LEFT;
         for (key, meaning) in entries {
             // An SVG file cannot measure its text.
-            let width = 36 + 7 * meaning.chars().count().min(SHORT);
+            let width = 46 + 7 * meaning.chars().count().min(SHORT);
             if x > LEFT && x + width > WIDTH {
                 x = LEFT;
                 self.y += LINE_HEIGHT;
