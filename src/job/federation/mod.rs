@@ -117,7 +117,7 @@ pub mod status {
         LossStatus, MarginStatus, MemberStatus, NodeHealth, NodePhase, NodeProcess, NodeStatus,
         OpenAudit, OpenDispute, OwnContribution, OwnWork, ProposalStatus, RestorePointStatus,
         RoundStatus, RoundWait, Severity, Standing, StartCommands, ToleranceStatus, Topic,
-        VolunteerEntry, unix_time,
+        VolunteerEntry, WorkTotals, unix_time,
     };
     pub use neuroshard_protocol::VolunteerTotals;
     pub use neuroshard_protocol::participant::CheckCounts;

@@ -193,6 +193,10 @@ impl NodeDir {
             trainer: command_line(["federation", "start", &dir, "--only", "trainer"]),
             vote: command_line(["federation", "vote", &dir]),
             propose: command_line(["federation", "propose", &dir]),
+            invite: command_line(["federation", "invite", &dir]),
+            chat: command_line(["chat", &dir]),
+            pause: command_line(["federation", "pause", &dir]),
+            resume: command_line(["federation", "resume", &dir]),
         }
     }
 }

@@ -12,7 +12,7 @@ use neuroshard_base::files;
 use neuroshard_protocol::{Block, Ledger, MAX_BLOCK_BYTES, SnapshotError};
 
 use super::Error;
-use super::runtime::PROOFS;
+use super::status::page::PROOFS;
 use super::store::StoredChain;
 
 /// A reader for an exported chain.

@@ -7,7 +7,7 @@
 //!
 //! * [`Invitation`], [`Invitee`]: joining a running federation. [`HostLink`]: as a volunteer.
 //! * `store`: the chain on disk. [`ChainFile`]: its export.
-//! * [`NodeStatus`]: the node's status. [`PageServer`]: its dashboard.
+//! * [`NodeStatus`]: the node's status. [`FederationRecord`]: its page. [`PageServer`]: serves it.
 
 pub mod access;
 mod address_book;
@@ -59,7 +59,10 @@ pub use status::hosting::{CodeStatus, HostStatus};
 pub use status::losses::{LossDivergence, LossStatus, RestorePointStatus};
 pub use status::members::{FundsStatus, MarginStatus, MemberStatus, Standing, ToleranceStatus};
 pub use status::overview::{Fact, Severity, StartCommands, Topic, round_amount};
-pub use status::page::{PageServer, WaitingPage};
+pub use status::page::{
+    FederationRecord, PageServer, ProofFile, VolunteerPageServer, VolunteerView,
+};
+pub use status::work::{WORK_FILE, WorkTotals};
 pub use status::{
     NodePhase, NodeStatus, OwnContribution, OwnWork, ProposalStatus, RoundStatus, RoundWait,
     describe_batches, short_id, unix_time,

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::{KeyError, SigningKey};
 use neuroshard_base::files::{self, DirLock};
 use neuroshard_diloco::history::OuterSource;
-use neuroshard_node::node::{self, JoinAddress, KEY_FILE, SPOOL};
+use neuroshard_node::node::{self, JoinAddress, KEY_FILE, SPOOL, WORK_FILE};
 use neuroshard_page::SampleLog;
 use neuroshard_protocol::Amount;
 use serde::de::DeserializeOwned;
@@ -248,9 +248,10 @@ impl VolunteerDir {
     pub(super) fn tidy(&self) {
         _ = remove(&self.path().join(REQUESTS));
         self.event_files().for_each(|path| _ = remove(&path));
-        let path = self.path().join(METRICS);
-        if path.metadata().is_ok_and(|file| file.len() > MAX_LOG_BYTES) {
-            _ = fs::remove_file(path);
+        for path in [METRICS, WORK_FILE].map(|name| self.path().join(name)) {
+            if path.metadata().is_ok_and(|file| file.len() > MAX_LOG_BYTES) {
+                _ = fs::remove_file(path);
+            }
         }
     }
 
@@ -319,7 +320,7 @@ fn make_writable(path: &Path, depth: usize) {
 
 /// All that a volunteer's node and trainer create. The genesis file comes first: the rest is not
 /// used without it, so a deletion that a power cut interrupts begins again.
-const CACHE: [&str; 18] = [
+const CACHE: [&str; 19] = [
     GENESIS_FILE,
     "blobs",
     "blobs.json",
@@ -338,6 +339,7 @@ const CACHE: [&str; 18] = [
     "status.json",
     "trainer",
     "trusted",
+    WORK_FILE,
 ];
 const METRICS: &str = "metrics.jsonl";
 const EVENTS_PREFIX: &str = "events.out.tfevents.";

@@ -11,7 +11,9 @@ use chrono::TimeDelta;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_base::plot::format_si;
-use neuroshard_node::node::{Readiness, WaitingPage, round_amount, unix_time};
+use neuroshard_node::node::{
+    Readiness, VolunteerPageServer, VolunteerView, round_amount, unix_time,
+};
 use neuroshard_node::p2p::TrafficMeter;
 use neuroshard_protocol::Amount;
 use neuroshard_train::train::StopSignal;
@@ -64,8 +66,10 @@ pub(super) struct Presence<'a> {
     stop: &'a StopSignal,
     observer: Observer<'a>,
     pub limiter: Limiter,
-    /// `None` while the node's dashboard has its address, or if no port is free.
-    page: Option<WaitingPage>,
+    /// `None` if no port is free.
+    page: Option<VolunteerPageServer>,
+    /// What the page says about this volunteer.
+    view: VolunteerView,
     status: LastReport,
     /// The status in the file, and when it was written.
     written: Option<(LastReport, Instant)>,
@@ -83,6 +87,7 @@ impl<'a> Presence<'a> {
             observer,
             limiter: Limiter::new(&config.limits, &dir.traffic_file()),
             page: None,
+            view: VolunteerView { commands: dir.node().start_commands(), ..Default::default() },
             status: LastReport { run, balance, ..LastReport::default() },
             written: None,
             download: None,
@@ -91,25 +96,32 @@ impl<'a> Presence<'a> {
         presence
     }
 
-    /// Starts the local page, on another port if the last one is taken.
+    /// Starts the local page unless it runs, on another port if the usual one is taken.
     pub fn open_page(&mut self) {
-        let address = self.status.page.unwrap_or(DASHBOARD_ADDRESS);
-        let any_port = SocketAddr::new(address.ip(), 0);
-        self.page = self
-            .page
-            .take()
-            .or_else(|| WaitingPage::start(address).or_else(|_| WaitingPage::start(any_port)).ok());
-        let address = self.page.as_ref().map(WaitingPage::address);
-        if let Some(address) = address.filter(|_| address != self.status.page) {
+        if self.page.is_some() {
+            return;
+        }
+        let start = |address| VolunteerPageServer::start(address, self.dir.path());
+        let any_port = SocketAddr::new(DASHBOARD_ADDRESS.ip(), 0);
+        self.page = start(DASHBOARD_ADDRESS).or_else(|_| start(any_port)).ok();
+        self.status.page = self.page.as_ref().map(VolunteerPageServer::address);
+        self.update_page();
+        if let Some(address) = self.status.page {
             self.report(VolunteerEvent::Page(address));
         }
-        self.status.page = address;
     }
 
-    /// Frees the page's address for the node's dashboard, and returns it.
-    pub fn close_page(&mut self) -> Option<SocketAddr> {
-        self.page = None;
-        self.status.page
+    fn update_page(&mut self) {
+        let Some(page) = &self.page else { return };
+        let view = &mut self.view;
+        // Looking for the model lists directories, so it stops once there is one for this run.
+        view.has_model = (view.has_model && view.run == self.status.run) || self.dir.has_model();
+        view.activity.clone_from(&self.status.activity);
+        view.run.clone_from(&self.status.run);
+        view.balance = self.status.balance.map(|(amount, _)| amount);
+        view.month_bytes = Some(self.limiter.month_bytes());
+        view.is_paused = self.dir.is_paused();
+        page.show(view.clone());
     }
 
     pub fn meter(&self) -> TrafficMeter {
@@ -139,9 +151,7 @@ impl<'a> Presence<'a> {
         }
         self.status.activity = activity.to_string();
         self.status.month_bytes = self.limiter.month_bytes();
-        if let Some(page) = &self.page {
-            page.show(self.status.activity.clone());
-        }
+        self.update_page();
         // A disk should be able to rest while only the age of the balance changes.
         let is_due = self.written.as_ref().is_none_or(|(written, time)| {
             let amount = |status: &LastReport| status.balance.map(|(amount, _)| amount);

@@ -48,10 +48,9 @@ impl Volunteer<'_> {
     pub(super) fn work(&mut self, run: &Run) -> Result<(), Error> {
         self.config.dir.tidy();
         self.presence.show_waiting("seated; connecting to the validators");
-        let dashboard = self.presence.close_page().map_or(Dashboard::Disabled, Dashboard::At);
-        let network = NodeNetwork { dashboard: Some(dashboard), ..self.network() };
+        // The volunteer's own page shows this node, and outlasts it.
+        let network = NodeNetwork { dashboard: Some(Dashboard::Disabled), ..self.network() };
         let worked = self.run_node(run, network);
-        self.presence.open_page();
         malloc::release_free_pages();
         match worked {
             Err(Error::Federation(FederationError::Node(error)))

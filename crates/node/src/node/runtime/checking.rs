@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::{Domain, Hash, PeerId};
 use neuroshard_base::files;
+use neuroshard_diloco::history::History;
 use neuroshard_protocol::participant::{CheckOutcome, CheckResult, Checks, Inventory};
 use neuroshard_protocol::{Amount, Ledger, Payload, Recipient};
 
@@ -15,11 +16,14 @@ use super::planner::Planner;
 use super::{NodeSetup, Report};
 use crate::node::Error;
 use crate::node::status::checks::{ChecksStatus, record_name};
+use crate::node::status::work::WorkLog;
 
 pub(crate) struct Checking {
     /// `None` until this member has had places.
     checks: Option<Checks>,
     path: PathBuf,
+    /// The closed rounds in the spool, which has those of a check for longer than the ledger.
+    history: History,
     /// The revision in the file.
     saved: Option<u64>,
     member: PeerId,
@@ -32,7 +36,7 @@ pub(crate) struct Checking {
 }
 
 impl Checking {
-    pub fn open(setup: &NodeSetup) -> Result<Self, Error> {
+    pub fn open(setup: &NodeSetup, history: History) -> Result<Self, Error> {
         let path = setup.dir.join(CHECKS);
         let parse = |text: Vec<u8>| serde_json::from_slice::<Checks>(&text);
         let checks = files::read(&path)?.map(parse).transpose();
@@ -43,6 +47,7 @@ impl Checking {
             saved: checks.as_ref().map(Checks::revision),
             checks,
             path,
+            history,
             member: setup.key.public_key(),
             seed: setup.key.derive(Domain::DriftSample, &about),
             sent: None,
@@ -69,6 +74,7 @@ impl Checking {
         ledger: &Ledger,
         result: Option<&CheckResult>,
         inventory: &mut Inventory,
+        work: &mut WorkLog,
     ) {
         let Some(own) = ledger.members().by_key(&self.member) else { return };
         if self.checks.is_none() && own.grant.places > 0 {
@@ -79,6 +85,9 @@ impl Checking {
             && let Some(prize) = checks.conclude(result)
         {
             (self.report)(&describe_result(result, prize, &inventory.policy.names));
+            let read = |round| files::optional(self.history.dir(), || self.history.closed(round))?;
+            let rounds = Vec::from_iter((result.span.first..result.end).filter_map(read));
+            work.add_check(ledger, result, &rounds);
         }
         checks.observe(&self.seed, ledger, own, &inventory.snapshots);
         inventory.failed_checks = checks.failed_keys();

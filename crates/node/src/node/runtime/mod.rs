@@ -37,7 +37,6 @@ use neuroshard_diloco::history::OuterSetup;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_protocol::replica::Pace;
 use serde::{Deserialize, Serialize};
-pub(super) use storage::proofs::PROOFS;
 
 use super::store::Store;
 use super::{Error, NetworkOptions, PageServer, StartCommands};

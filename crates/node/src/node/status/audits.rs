@@ -70,7 +70,12 @@ pub struct OpenDispute {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConvictionStatus {
     pub id: PeerId,
+    /// Its seat, which outlasts its key.
+    pub seat: Seat,
     pub name: String,
+    /// The name of the other party in the dispute that it has lost. `None` for a double vote, or if
+    /// this node has missed the dispute.
+    pub caught_by: Option<String>,
     /// The round that it is about.
     pub round: u64,
     pub offence: Offence,
@@ -93,17 +98,36 @@ pub struct KeptProof {
     pub narrowing: Vec<DisputedPart>,
 }
 
+/// How the finding of a [`KeptProof`] begins if this node disagrees with the validators.
+pub(crate) const INVALID_PROOF: &str = "THIS NODE FINDS THE PROOF INVALID";
+
 impl ConvictionStatus {
     pub(super) fn new(
         conviction: &Conviction,
         name: String,
         proofs: &BTreeMap<BlobRef, KeptProof>,
     ) -> Self {
-        let Conviction { member: id, round, offence, proof, forfeited, .. } = *conviction;
+        let Conviction { member: id, seat, round, offence, proof, forfeited, .. } = *conviction;
         let lost = Amount(forfeited);
         let proof_hash = proof.map(|proof| proof.hash);
         let proof = proof.and_then(|proof| proofs.get(&proof).cloned());
-        Self { id, name, round, offence, lost, proof_hash, proof }
+        Self { id, seat, name, caught_by: None, round, offence, lost, proof_hash, proof }
+    }
+
+    /// Whether a fraud proof or a concession shows that its update for `round` is false.
+    pub fn proves_round_false(&self) -> bool {
+        matches!(self.offence, Offence::FalseTraining | Offence::FalseUpdate | Offence::Conceded)
+    }
+
+    /// Whether it rests on a fraud proof. Any other conviction can hit an honest member.
+    pub(super) fn is_fraud(&self) -> bool {
+        matches!(self.offence, Offence::FalseTraining | Offence::FalseUpdate)
+    }
+
+    /// Whether both describe the same conviction, whatever else this node has learned about it.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        let identity = |it: &Self| (it.seat, it.round, it.offence, it.lost);
+        identity(self) == identity(other)
     }
 
     /// Describes the conviction and its consequences.

@@ -2,15 +2,15 @@
 //! step per round, so that `status --out` and TensorBoard can read them.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, BufRead, BufReader};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
 use neuroshard_base::metrics::{EventFile, MetricsRecord, RunDir, StepLog};
 use neuroshard_base::plot::DownsampledSeries;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+
+use super::lines::LineCursor;
 
 /// The TensorBoard tags of the curves.
 pub(super) const TRAINING_LOSS: &str = "train/loss";
@@ -60,7 +60,7 @@ pub(super) struct CurveLog {
     log: Option<StepLog>,
     /// Created with the first record, so that a restart loop leaves no empty files.
     events: Option<EventFile>,
-    pub curves: watch::Sender<Curves>,
+    pub curves: Curves,
 }
 
 impl CurveLog {
@@ -68,29 +68,19 @@ impl CurveLog {
     pub fn open(dir: &Path) -> Self {
         let path = RunDir::new(dir).metrics();
         let mut curves = Curves::default();
-        let log = files::retry(&path, || {
+        let log = files::retry(&path, || -> io::Result<_> {
             let log = StepLog::resume(&path, u64::MAX)?;
             curves = Curves::default();
-            for line in BufReader::new(File::open(&path)?).split(b'\n') {
-                let line = line?;
-                match serde_json::from_slice(&line) {
-                    Ok(MetricsRecord::Unknown) | Err(_) => {
-                        serde_json::from_slice(&line)
-                            .into_iter()
-                            .for_each(|it| curves.annotate(it));
-                    }
-                    Ok(record) => curves.add(&record),
-                }
-            }
+            LineCursor::default().read_new(&path, |line| curves.add_line(line))?;
             Ok(log)
         });
         let log = log.inspect_err(|error| warn(dir, error)).ok();
-        Self { dir: dir.to_owned(), log, events: None, curves: watch::Sender::new(curves) }
+        Self { dir: dir.to_owned(), log, events: None, curves }
     }
 
     pub fn add(&mut self, record: &MetricsRecord) {
-        let first_new = self.curves.borrow().last_step + 1;
-        self.curves.send_modify(|curves| curves.add(record));
+        let first_new = self.curves.last_step + 1;
+        self.curves.add(record);
         _ = self.write(record, first_new).inspect_err(|error| warn(&self.dir, error));
     }
 
@@ -110,11 +100,11 @@ impl CurveLog {
 
     pub fn annotate(&mut self, step: u64, label: String) {
         let annotation = Annotation { step, label };
-        if !self.curves.borrow().annotations.contains(&annotation) {
+        if !self.curves.annotations.contains(&annotation) {
             if let Some(log) = &mut self.log {
                 log.append(&annotation);
             }
-            self.curves.send_modify(|curves| curves.annotate(annotation));
+            self.curves.annotate(annotation);
         }
     }
 }
@@ -124,6 +114,18 @@ fn warn(dir: &Path, error: &io::Error) {
 }
 
 impl Curves {
+    /// Adds a line of the log, unless it is damaged.
+    pub(super) fn add_line(&mut self, line: &[u8]) {
+        match serde_json::from_slice(line) {
+            Ok(MetricsRecord::Unknown) | Err(_) => {
+                if let Ok(annotation) = serde_json::from_slice(line) {
+                    self.annotate(annotation);
+                }
+            }
+            Ok(record) => self.add(&record),
+        }
+    }
+
     fn add(&mut self, record: &MetricsRecord) {
         let step = record.step();
         for (tag, value) in record.scalars().iter().filter(|(_, value)| value.is_finite()) {
@@ -158,6 +160,7 @@ const MAX_ANNOTATIONS: usize = 16;
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
     use std::io::Write;
 
     use neuroshard_base::metrics::{EvalRecord, StepRecord};
@@ -180,7 +183,7 @@ mod tests {
         CurveLog::open(dir.path()).add(&step(5001));
 
         let log = CurveLog::open(dir.path());
-        let curves = log.curves.borrow();
+        let curves = log.curves;
         let points = curves.series[TRAINING_LOSS].points();
         assert_eq!((points.len(), points[0], points[2500]), (2501, (1.5, 2.0), (5001.0, 2.0)));
         assert_eq!(curves.series[HELDOUT_LOSS].points(), [(4990.0, 3.0)]);

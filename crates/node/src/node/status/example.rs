@@ -56,6 +56,7 @@ pub(super) fn example() -> NodeStatus {
         next_round: 3,
         proposals: Vec::new(),
         convictions: Vec::new(),
+        work: WorkTotals::default(),
         contribution: CONTRIBUTION,
         funds: FundsStatus { balance: Amount(5_000_000), ..FundsStatus::default() },
         heldout: Some(HeldoutLoss {
@@ -151,6 +152,7 @@ fn member(index: u64, name: &str, route: Option<&str>) -> MemberStatus {
         votes: 1,
         shares: 2,
         is_volunteer: false,
+        place: None,
         is_private: false,
         audit_rate: 0.5,
         funds: FundsStatus { deposit: Amount(index * 5_000_000), ..FundsStatus::default() },

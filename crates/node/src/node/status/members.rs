@@ -2,7 +2,9 @@
 //! the federation tolerates.
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_protocol::{Amount, AuditLot, FaultMargin, Ledger, Member, Seat, UpdateReceipt};
+use neuroshard_protocol::{
+    Amount, AuditLot, FaultMargin, Ledger, Member, PlaceId, Seat, UpdateReceipt,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::p2p::INCOMPATIBLE;
@@ -20,6 +22,9 @@ pub struct MemberStatus {
     pub shares: u16,
     /// Whether a host has seated it, without an amendment.
     pub is_volunteer: bool,
+    /// The place of a volunteer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub place: Option<PlaceId>,
     /// Whether it trains on its own text.
     pub is_private: bool,
     /// The chance that a span that it starts now is drawn for an audit, from 0 to 1.
@@ -128,6 +133,7 @@ impl MemberStatus {
             votes: grant.votes,
             shares: grant.shares,
             is_volunteer: member.is_volunteer(),
+            place: member.place,
             is_private: grant.is_private,
             audit_rate: rate as f64 / AuditLot::CERTAIN as f64,
             is_unaudited: member.is_trainer() && !member.is_volunteer() && rate == 0,

@@ -11,6 +11,7 @@ mod example;
 mod from_ledger;
 pub(super) mod health;
 pub(super) mod hosting;
+mod lines;
 mod log;
 pub(super) mod losses;
 pub(super) mod members;
@@ -23,6 +24,7 @@ mod round_log;
 mod tests;
 mod usefulness;
 mod watchdog;
+pub(super) mod work;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -43,6 +45,7 @@ use neuroshard_base::metrics::StepRecord;
 use neuroshard_diloco::spool::{PoolStatus, TrainerIncident};
 use neuroshard_protocol::{Seat, VolunteerTotals};
 use serde::{Deserialize, Serialize};
+use work::WorkTotals;
 
 use super::Error;
 
@@ -119,8 +122,10 @@ pub struct NodeStatus {
     pub proposals: Vec<ProposalStatus>,
     /// Spans, draws and disputes.
     pub audits: AuditsStatus,
-    /// Convictions, newest last.
+    /// Every conviction so far, newest last.
     pub convictions: Vec<ConvictionStatus>,
+    /// How much work has counted, and how much of it was checked.
+    pub work: WorkTotals,
     /// This member's total contribution.
     pub contribution: OwnContribution,
     /// This member's funds.

@@ -36,6 +36,14 @@ pub struct StartCommands {
     pub vote: String,
     /// Proposes the amendment whose arguments follow.
     pub propose: String,
+    /// Invites another member.
+    pub invite: String,
+    /// Chats with the model.
+    pub chat: String,
+    /// Pauses a volunteer.
+    pub pause: String,
+    /// Resumes a volunteer.
+    pub resume: String,
 }
 
 impl NodeStatus {

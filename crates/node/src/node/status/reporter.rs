@@ -33,12 +33,12 @@ use super::log::StatusLog;
 use super::losses::LossStatus;
 use super::round_log::{Closing, RoundLog};
 use super::watchdog::Watchdog;
+use super::work::WorkLog;
 use super::{short_id, unix_time};
 use crate::node::address_book::volunteer_name;
 use crate::node::{
-    AuditsStatus, ChecksStatus, ConvictionStatus, Error, FundsStatus, HostStatus, KeptProof,
-    MemberStatus, NodePhase, NodeStatus, PageServer, ProposalStatus, Report, RoundWait,
-    StartCommands, ToleranceStatus,
+    AuditsStatus, ChecksStatus, Error, FundsStatus, HostStatus, KeptProof, MemberStatus, NodePhase,
+    NodeStatus, PageServer, ProposalStatus, Report, RoundWait, StartCommands, ToleranceStatus,
 };
 use crate::p2p::{Network, RELEASE};
 
@@ -65,6 +65,7 @@ pub(crate) struct Reporter {
     started: u64,
     page: Option<SocketAddr>,
     pub rounds: RoundLog,
+    pub work: WorkLog,
     /// The open round of the status that was found at startup.
     saved_round: Option<u64>,
     pub incident: Option<TrainerIncident>,
@@ -117,6 +118,7 @@ impl Reporter {
         let names = genesis.members.iter().map(|member| (member.key, member.name.clone()));
         Self {
             curves: CurveLog::open(&dir),
+            work: WorkLog::open(&dir, federation, own.key),
             dir,
             federation,
             member: own.key,
@@ -146,19 +148,18 @@ impl Reporter {
         }
     }
 
-    /// Serves the latest status and the curves. A dashboard failure does not stop the node.
+    /// Serves the page and the latest status. A dashboard failure does not stop the node.
     pub fn serve(&mut self, page: PageServer) {
         self.page = Some(page.address());
-        tokio::spawn(page.serve(self.latest.subscribe(), self.curves.curves.subscribe()));
+        tokio::spawn(page.serve(self.dir.clone(), self.latest.subscribe()));
     }
 
     /// Logs the records of the trainer's last evaluation, unless they are logged already.
     pub fn add_evaluation(&mut self, ledger: &Ledger, records: &[MetricsRecord]) {
         let Some(step) = records.last().map(MetricsRecord::step) else { return };
-        let curves = self.curves.curves.borrow();
+        let curves = &self.curves.curves;
         let is_old = curves.heldout.as_ref().is_some_and(|last| last.rounds >= step);
         let is_after_gap = step > curves.last_step;
-        drop(curves);
         if is_old || step > ledger.open_round() {
             return;
         }
@@ -195,6 +196,7 @@ impl Reporter {
             self.set_names([(member, volunteer_name(&member))].into_iter());
         }
         let name = |id: &PeerId| name_in(&self.names, id);
+        self.work.note_event(event, before, ledger, name);
         // Volunteers come and go all the time, which is no sanction.
         let is_routine = matches!(event, LedgerEvent::MemberRemoved { member }
             if before.members().by_key(member).is_some_and(Member::is_volunteer));
@@ -243,6 +245,7 @@ impl Reporter {
     /// Adds the rounds that closed between the last saved status and a crash.
     pub fn recover_rounds(&mut self, replica: &Replica<Tendermint>) {
         let Some(first) = self.saved_round else { return };
+        self.work.recover(replica.ledger(), first);
         for (round, _) in replica.ledger().rounds().iter().filter(|(round, _)| *round >= first) {
             self.add_round(replica, round);
         }
@@ -259,7 +262,7 @@ impl Reporter {
         done.lr = self.plan.as_ref().map_or(0.0, lr);
         let next_size = usize::from(closed.plan.size) + 1;
         done.grown_to = self.sizes.get(next_size).map(Dims::parameters).filter(|_| closed.grows);
-        if round >= self.curves.curves.borrow().last_step {
+        if round >= self.curves.curves.last_step {
             self.curves.add(&MetricsRecord::Step(done.record(counted_tokens(ledger))));
         }
     }
@@ -314,6 +317,7 @@ impl Reporter {
     fn status(&mut self, view: &NodeView, end: Option<&Result<(), Error>>) -> NodeStatus {
         let ledger = view.replica.ledger();
         self.members = self.members(view);
+        self.work.follow_members(&self.members);
         self.audits.follow(ledger, self.seat, view.orders);
         let checks = (view.checks)();
         let phase =
@@ -322,7 +326,7 @@ impl Reporter {
         let state = view.inventory.states.keys().next_back().copied();
         let snapshot = view.orders.training.as_ref().map(|order| order.snapshot);
         let next_round = view.orders.first_incomplete(state.max(snapshot).unwrap_or(0));
-        let heldout = self.curves.curves.borrow().heldout.clone();
+        let heldout = self.curves.curves.heldout.clone();
         let missing_bytes = |blob: &BlobRef| {
             view.network.blobs().missing_bytes(blob.hash).unwrap_or(blob.size_bytes)
         };
@@ -362,7 +366,8 @@ impl Reporter {
             next_round,
             proposals: ProposalStatus::all(ledger, &|id| self.name(id)),
             audits: self.audits.clone(),
-            convictions: self.convictions(view),
+            convictions: self.work.convictions(ledger, view.proofs, |id| name_in(&self.names, id)),
+            work: self.work.totals(ledger),
             contribution: self.rounds.contribution(ledger),
             funds: FundsStatus::new(ledger, &self.member),
             heldout,
@@ -375,15 +380,8 @@ impl Reporter {
     fn follow_losses(&mut self, ledger: &Ledger) -> LossStatus {
         let points = ledger.restore_points().keys().copied();
         let vocab = self.sizes.first().map_or(usize::MAX, |dims| dims.vocab);
-        self.losses.update(points, &self.rounds.closed, &self.curves.curves.borrow(), vocab);
+        self.losses.update(points, &self.rounds.closed, &self.curves.curves, vocab);
         self.losses.clone()
-    }
-
-    fn convictions(&self, view: &NodeView) -> Vec<ConvictionStatus> {
-        let convictions = view.replica.ledger().convictions().recent().iter();
-        convictions
-            .map(|it| ConvictionStatus::new(it, self.name(&it.member), view.proofs))
-            .collect()
     }
 
     fn members(&self, view: &NodeView) -> Vec<MemberStatus> {

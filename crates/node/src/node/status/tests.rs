@@ -21,6 +21,7 @@ fn commands() -> StartCommands {
         trainer: "start trainer".into(),
         vote: "vote".into(),
         propose: "propose".into(),
+        ..StartCommands::default()
     }
 }
 
@@ -188,6 +189,8 @@ fn the_end_of_a_run_says_when_a_member_may_stop() {
 fn a_suspended_member_learns_what_follows() {
     let mut status = NodeStatus { phase: NodePhase::Suspended, ..example() };
     let concession = ConvictionStatus {
+        seat: status.seat,
+        caught_by: None,
         id: status.member,
         name: "anna".into(),
         round: 2,

@@ -134,7 +134,8 @@ impl Node {
         let ledger = chain.ledger();
         storage.recover(ledger, &mut planner.inventory)?;
         planner.inventory.batch_time = reporter.rounds.batch_time(ledger);
-        self.checking.observe(ledger, trainer.check.as_ref(), &mut planner.inventory);
+        let check = trainer.check.as_ref();
+        self.checking.observe(ledger, check, &mut planner.inventory, &mut reporter.work);
         planner.step(now, ledger);
         let transfer = self.checking.plan(now, chain, planner)?;
         planner.orders.statements.extend(transfer);

@@ -76,7 +76,7 @@ impl Node {
             trainer: TrainerLink::new(&setup, &own, sampler, spool.clone(), blobs, clock),
             membership: Membership::new(&setup, &own, book, network.clone(), clock),
             hosting: Hosting::open(dir, &own, format)?,
-            checking: Checking::open(&setup)?,
+            checking: Checking::open(&setup, spool.history().clone())?,
             ending: Ending::new(own.seat, report.clone()),
             network,
             inbox,

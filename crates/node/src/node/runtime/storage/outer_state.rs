@@ -128,6 +128,7 @@ impl OuterWorker {
         let Applied { rounds, states: StreamedStates { hashes, steps }, stored, step } = applied;
         for ((round, state), step) in rounds.clone().zip(hashes).zip(steps) {
             reporter.rounds.note_outer_step(round, &step, state);
+            reporter.work.add_outer_step(ledger, round, &step);
             inventory.states.insert(round + 1, state);
         }
         let last = rounds.end - 1;

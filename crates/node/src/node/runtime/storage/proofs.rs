@@ -23,11 +23,10 @@ use super::StorageDone;
 use super::downloads::{Download, MAX_SNAPSHOT_PAUSE, MAX_UPDATE_PAUSE, fetch};
 use crate::node::runtime::Report;
 use crate::node::runtime::tasks::{Done, Tasks};
+use crate::node::status::audits::INVALID_PROOF;
+use crate::node::status::page::PROOFS;
 use crate::node::{Error, KeptProof};
 use crate::p2p::{BlobStore, Network};
-
-/// The directory with the proofs of all convictions, in the directory of a node.
-pub const PROOFS: &str = "proofs";
 
 pub(crate) struct Proofs {
     verifier: Arc<Verifier>,
@@ -133,9 +132,7 @@ impl Proofs {
         tasks.spawn(async move {
             let (finding, narrowing) = match verifier.fetch_and_check(&network, proof, None).await {
                 Ok(fraud) => (fraud.to_string(), fraud.narrowing),
-                Err(why) => {
-                    (format!("THIS NODE FINDS THE PROOF INVALID: {}", one_line(&why)), Vec::new())
-                }
+                Err(why) => (format!("{INVALID_PROOF}: {}", one_line(&why)), Vec::new()),
             };
             let write = move || -> Result<Done, Error> {
                 let path = dir.join(PROOFS).join(format!("{}.proof", proof.hash));

@@ -1,28 +1,41 @@
-//! The dashboard: a small read-only web server for the node's operator.
+//! The page of a member or a volunteer, and the small read-only web server that shows it live.
 //!
-//! It cannot harm the node: it sees only copies of the status, and `http` bounds the requests.
-//! `routes` rejects DNS rebinding.
+//! The server cannot harm the node: it sees only copies of the status and the logs on disk, and
+//! `http` bounds the requests. `routes` rejects DNS rebinding.
 //!
-//! * `content`: the status as HTML. `metrics`: the status for Prometheus.
-//! * `waiting`: the page of a volunteer that has no node yet.
+//! * `record`: what a page is made from. `picture`, `frauds`, `trust`, `duties`: its parts.
+//! * `member`, `volunteer`: the two pages. `live`: how often they are rendered.
+//! * `metrics`: the status for Prometheus.
 
-mod content;
+mod duties;
+mod frauds;
+mod live;
+mod member;
 mod metrics;
+mod picture;
+mod record;
 mod routes;
-mod waiting;
+mod trust;
+mod volunteer;
+mod words;
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use frauds::PROOFS;
+pub use frauds::ProofFile;
+use live::PageSource;
 use neuroshard_serve::http;
 use neuroshard_serve::http::Limits;
+pub use record::FederationRecord;
 use routes::Site;
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
-pub use waiting::WaitingPage;
+pub use volunteer::VolunteerView;
 
-use super::curves::Curves;
 use crate::node::{NodeStatus, StartCommands};
 
 /// A node's dashboard server.
@@ -43,21 +56,54 @@ impl PageServer {
         self.address
     }
 
-    /// Serves requests until the runtime ends.
+    /// Serves the page of the node in `dir` until the runtime ends.
     pub(crate) async fn serve(
         self,
+        dir: PathBuf,
         status: watch::Receiver<Option<Arc<NodeStatus>>>,
-        curves: watch::Receiver<Curves>,
     ) {
-        let site = Arc::new(Site { status, curves, commands: self.commands });
-        let respond = move |request| {
-            let site = site.clone();
-            async move { site.respond(&request) }
-        };
-        let limits = Limits { connections: MAX_CONNECTIONS, duration: MAX_DURATION };
-        if let Err(error) = http::serve(self.listener, limits, respond).await {
-            tracing::warn!("the dashboard is unavailable: {error}");
-        }
+        let source = PageSource::Member(status, Box::new(self.commands));
+        serve(self.listener, Site::new(dir, source)).await;
+    }
+}
+
+/// Serves a volunteer's page until it is dropped, whether the volunteer has a place or not.
+#[derive(Debug)]
+pub struct VolunteerPageServer {
+    address: SocketAddr,
+    view: watch::Sender<VolunteerView>,
+    _runtime: Runtime,
+}
+
+impl VolunteerPageServer {
+    /// Binds the port, and starts serving the page of the volunteer in `dir`.
+    pub fn start(address: SocketAddr, dir: &Path) -> io::Result<Self> {
+        let (listener, address) = http::listen(address)?;
+        let (view, shown) = watch::channel(VolunteerView::default());
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        runtime.spawn(serve(listener, Site::new(dir.to_owned(), PageSource::Volunteer(shown))));
+        Ok(Self { address, view, _runtime: runtime })
+    }
+
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Replaces what the page says about the volunteer itself.
+    pub fn show(&self, view: VolunteerView) {
+        self.view.send_replace(view);
+    }
+}
+
+async fn serve(listener: TcpListener, site: Site) {
+    let site = Arc::new(site);
+    let respond = move |request| {
+        let site = site.clone();
+        async move { site.respond(request).await }
+    };
+    let limits = Limits { connections: MAX_CONNECTIONS, duration: MAX_DURATION };
+    if let Err(error) = http::serve(listener, limits, respond).await {
+        tracing::warn!("the dashboard is unavailable: {error}");
     }
 }
 
@@ -92,7 +138,8 @@ mod tests {
         let address = page.address();
         let (tell, status) = watch::channel(None);
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        runtime.spawn(page.serve(status, watch::channel(Curves::default()).1));
+        let dir = tempfile::tempdir().unwrap();
+        runtime.spawn(page.serve(dir.path().to_owned(), status));
         let request = |line: &str, head: &str, body: &str| {
             format!("{line} HTTP/1.1\r\nHost: {address}\r\n{head}\r\n{body}")
         };

@@ -1,0 +1,122 @@
+//! The answer to "Must I do anything?" for the operator of a member.
+
+use neuroshard_page::Answer;
+
+use super::words::sentence;
+use crate::node::status::overview::list;
+use crate::node::{Fact, NodePhase, NodeStatus, RoundWait, Severity, StartCommands};
+
+pub(super) const QUESTION: &str = "Must I do anything?";
+
+impl NodeStatus {
+    /// The most severe open notice with its command. `now` is Unix time.
+    pub(super) fn duty(&self, commands: &StartCommands, now: u64) -> Answer {
+        let duties = self.duties(commands, now);
+        // Of equally severe ones, the first.
+        let most_severe = duties.iter().rev().max_by_key(|duty| duty.severity);
+        let Some(duty) = most_severe.cloned() else { return self.no_duty(commands) };
+        match duties.len() - 1 {
+            0 => duty,
+            more => Answer { detail: format!("{} See {more} more below.", duty.detail), ..duty },
+        }
+    }
+
+    /// Everything that the operator should act on.
+    pub(super) fn duties(&self, commands: &StartCommands, now: u64) -> Vec<Answer> {
+        let mut duties = Vec::new();
+        let is_alive = self.is_alive(now);
+        let state = self.state(commands, now);
+        let is_done = !is_alive && self.failure.is_none() && self.is_settled();
+        if state.severity >= Severity::Warning && !is_done {
+            let verdict = match is_alive {
+                true => format!("Yes: {}", state.value),
+                false => "Yes: start this node".into(),
+            };
+            let detail = if is_alive {
+                state.detail.clone()
+            } else {
+                format!("this node: {}", state.text())
+            };
+            duties.push(answer(&verdict, &detail, &state));
+        }
+        let trainer = self.trainer(commands);
+        if is_alive && trainer.severity > Severity::Good {
+            duties.push(answer(
+                "Yes: start the trainer",
+                &format!("it is {}", trainer.text()),
+                &trainer,
+            ));
+        }
+        for proposal in &self.proposals {
+            let fact = self.proposal(proposal, commands);
+            if fact.command.is_some() {
+                let detail = format!("proposed: {}", fact.text());
+                duties.push(answer("Yes: decide on a proposal", &detail, &fact));
+            }
+        }
+        if let Some(fact) = self.challenge_notice(commands).filter(|_| !self.has_trainer) {
+            duties.push(answer("Yes: be ready for a challenge", &fact.detail, &fact));
+        }
+        if let Some(fact) = self.fault_notice() {
+            let detail = format!("a self-check {}", fact.text());
+            duties.push(answer("Yes: test this machine", &detail, &fact));
+        }
+        let topics = self.pool_topic().into_iter().chain([self.volunteer_topic()]);
+        for fact in topics.flat_map(|it| it.facts).filter(|it| it.severity >= Severity::Warning) {
+            let detail = format!("{}: {}", fact.name, fact.text());
+            duties.push(Answer { detail, ..answer("Yes: read this warning", "", &fact) });
+        }
+        duties
+    }
+
+    /// Whether the run is over, and no work is left to audit or to pay.
+    fn is_settled(&self) -> bool {
+        self.wait == RoundWait::Nothing
+            && self.audits.running_spans + self.audits.ended_spans == 0
+            && self.checks.as_ref().is_none_or(|checks| checks.is_settled())
+    }
+
+    fn no_duty(&self, commands: &StartCommands) -> Answer {
+        let fine = Fact::default();
+        let waiting = Fact::default().with_severity(Severity::Waiting);
+        let essential = self.essential_members();
+        if self.is_settled() {
+            let chat = fine.fix_with(&commands.chat);
+            answer("No", "the run is complete, and you can try the model", &chat)
+        } else if matches!(self.phase, NodePhase::Auditing | NodePhase::Removed) {
+            let detail = "keep this member running until the audits that involve it have ended";
+            answer("Only keep it running", detail, &waiting)
+        } else if !essential.is_empty() {
+            let who = match essential.len()
+                == self.members.iter().filter(|it| !it.is_volunteer).count()
+            {
+                true => "any member".to_owned(),
+                false => format!("any one of {}", list(essential.into_iter())),
+            };
+            let detail = format!("the run pauses if {who} goes offline. You could invite another");
+            answer("No, but no member is spare", &detail, &waiting.fix_with(&commands.invite))
+        } else {
+            answer("No", "nothing is waiting for you", &fine)
+        }
+    }
+
+    /// The members whose absence alone stops the run, unless there is only one.
+    fn essential_members(&self) -> Vec<String> {
+        let margins = [&self.tolerance.consensus, &self.tolerance.training];
+        let is_essential = |id| margins.iter().any(|margin| margin.essential.contains(id));
+        let essential = self.members.iter().filter(|member| is_essential(&member.id));
+        let is_alone = margins.iter().all(|margin| margin.members <= 1);
+        essential.filter(|_| !is_alone).map(|member| member.name.clone()).collect()
+    }
+}
+
+/// An answer with the severity and the command of a `fact`.
+fn answer(verdict: &str, detail: &str, fact: &Fact) -> Answer {
+    Answer {
+        question: QUESTION.into(),
+        verdict: verdict.into(),
+        detail: sentence(detail),
+        severity: fact.severity,
+        command: fact.command.clone(),
+    }
+}

@@ -1,0 +1,143 @@
+//! The page for the operator of a member.
+
+use neuroshard_base::plot::format_duration;
+use neuroshard_page::{Block, Page, Progress, Section, Table};
+
+use super::FederationRecord;
+use super::volunteer::VolunteerView;
+use super::words::count;
+use crate::node::status::work::RowOwner;
+use crate::node::{
+    Fact, MemberStatus, NodeStatus, RoundWait, Standing, StartCommands, Topic, round_amount,
+};
+
+impl FederationRecord {
+    /// The page for the node's owner at Unix time `now`, to be saved as one file. For a volunteer,
+    /// it is the volunteer's page.
+    pub fn member_page(&self, commands: &StartCommands, now: u64) -> Page {
+        let page = match self.is_volunteer() {
+            true => VolunteerView::from_status(&self.status, commands, now).page(Some(self), now),
+            false => self.operator_page(commands, now),
+        };
+        Page { frauds: self.self_contained_frauds(), time: self.status.time, ..page }
+    }
+
+    /// One sentence for a newcomer about what the federation is doing.
+    pub fn summary(&self) -> String {
+        let status = &self.status;
+        let size = status.model.split(',').next().unwrap_or_default();
+        let model = format!("a language model with {size}");
+        if status.wait == RoundWait::Nothing {
+            return format!(
+                "The members have trained {model}, in {}.",
+                count(status.round, "round")
+            );
+        }
+        let active = status.members.iter().filter(|it| it.standing == Standing::Active);
+        let volunteers = active.clone().filter(|member| member.is_volunteer).count() as u64;
+        let members = active.count() as u64 - volunteers;
+        let mut who = count(members, "member");
+        if volunteers > 0 {
+            who.push_str(&format!(" and {}", count(volunteers, "volunteer")));
+        }
+        match members + volunteers {
+            1 => format!("{who} trains {model}."),
+            _ => format!("{who} train {model} together."),
+        }
+    }
+
+    /// The page of an invited member, with links to the proofs.
+    pub(super) fn operator_page(&self, commands: &StartCommands, now: u64) -> Page {
+        let status = &self.status;
+        let duties = status.duties(commands, now);
+        let notices = duties.iter().filter(|_| duties.len() > 1).map(|duty| Fact {
+            severity: duty.severity,
+            command: duty.command.clone(),
+            ..Fact::new("to do", duty.verdict.trim_start_matches("Yes: ")).detail(&duty.detail)
+        });
+        Page {
+            summary: format!("{} This is the page of {}.", self.summary(), self.own_name()),
+            answers: vec![self.learning(), self.trust(), status.duty(commands, now)],
+            picture: Some(self.picture_for(Some(RowOwner::Member(status.seat)), now)),
+            sections: vec![fact_section("What needs your attention", notices.collect())],
+            details: self.details(commands, now),
+            ..self.common_page(now)
+        }
+    }
+
+    /// The parts that the pages of a member and of a volunteer have in common.
+    pub(super) fn common_page(&self, now: u64) -> Page {
+        let status = &self.status;
+        let time_left = status.seconds_left().filter(|_| status.is_alive(now));
+        let mut text = status.progress_text();
+        if let Some(seconds) = time_left {
+            text.push_str(&format!(", about {} left", format_duration(seconds)));
+        }
+        Page {
+            title: status.federation_name.clone(),
+            time: status.time,
+            frauds: self.frauds(),
+            progress: Some(Progress { fraction: status.progress(), text }),
+            loss: self.loss_chart(),
+            samples: self.samples(),
+            ..Page::default()
+        }
+    }
+
+    /// All that `neuroshard status` shows, with the charts, the members' table and the audit log.
+    pub(super) fn details(&self, commands: &StartCommands, now: u64) -> Vec<Section> {
+        let status = &self.status;
+        let mut sections = Vec::new();
+        for Topic { title, facts } in status.topics(commands, now) {
+            let mut section = fact_section(title, facts);
+            if title == "Training" {
+                section.blocks.push(Block::Text(format!("The model has {}.", status.model)));
+                section.blocks.push(Block::Charts(self.detailed_charts()));
+            } else if title.starts_with("Members") {
+                section.blocks = vec![Block::Table(members_table(status))];
+            }
+            sections.push(section);
+        }
+        let log = status.audits.log.iter().rev();
+        let log = log.map(|entry| Fact::new(entry.event.kind(), &entry.text).at(entry.time));
+        sections.push(fact_section("Audit log", log.collect()));
+        sections
+    }
+
+    /// Whether this is a volunteer's node, even if it has no place now.
+    pub(super) fn is_volunteer(&self) -> bool {
+        match self.status.own() {
+            Some(own) => own.is_volunteer,
+            None => self.work.row(RowOwner::Member(self.status.seat)).is_none(),
+        }
+    }
+
+    /// This member's name, even if it has been removed.
+    pub(super) fn own_name(&self) -> String {
+        let row = self.work.row(RowOwner::Member(self.status.seat));
+        row.map_or_else(|| self.status.name(&self.status.member), |row| row.name.clone())
+    }
+}
+
+/// A section that is left out if there are no `facts`.
+pub(super) fn fact_section(title: &str, facts: Vec<Fact>) -> Section {
+    let blocks = if facts.is_empty() { Vec::new() } else { vec![Block::Facts(facts)] };
+    Section { title: title.into(), blocks }
+}
+
+fn members_table(status: &NodeStatus) -> Table {
+    let row = |member: &MemberStatus| {
+        let latency = member.round_trip.map(|seconds| format!("{:.0} ms", 1e3 * seconds));
+        vec![
+            member.name.clone(),
+            status.member_state(member).text(),
+            member.votes.to_string(),
+            member.shares.to_string(),
+            format!("{:.0}%", 100.0 * member.audit_rate),
+            round_amount(member.funds.deposit),
+            latency.unwrap_or_default(),
+        ]
+    };
+    let head = ["member", "state", "votes", "shares", "audit rate", "deposit", "latency"];
+    Table { head: head.map(String::from).into(), rows: status.members.iter().map(row).collect() }
+}

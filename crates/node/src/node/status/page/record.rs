@@ -1,0 +1,191 @@
+//! Everything in a node's directory that a page needs.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use neuroshard_base::files;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_base::plot::{Axis, Chart, Scale, Series};
+use neuroshard_page::{Answer, Sample, SampleLog};
+
+use crate::node::status::curves::{
+    Curves, HELDOUT_LOSS, LEARNING_RATE, SOURCE_LOSS, THROUGHPUT, TRAINING_LOSS,
+};
+use crate::node::status::lines::LineCursor;
+use crate::node::status::work::{WORK_FILE, WorkHistory};
+use crate::node::{Error, NodeStatus, Severity};
+
+/// What a node has recorded about its federation, whether it is running or not.
+///
+/// [`Self::member_page`] is for the node's owner. The other methods return parts of a page that
+/// suit any reader: they contain no addresses, codes or paths of this machine.
+#[derive(Debug)]
+pub struct FederationRecord {
+    /// The node's last status.
+    pub status: NodeStatus,
+    pub(super) dir: PathBuf,
+    pub(super) work: WorkHistory,
+    curves: Curves,
+    samples: Vec<Sample>,
+    work_cursor: LineCursor,
+    curves_cursor: LineCursor,
+}
+
+impl FederationRecord {
+    /// Reads a node's directory.
+    ///
+    /// # Errors
+    /// If no node has run there, or if its logs cannot be read.
+    pub fn read(dir: &Path) -> Result<Self, Error> {
+        let status = read_status(dir)?;
+        let mut record = Self::new(dir, status);
+        record.read_logs()?;
+        Ok(record)
+    }
+
+    /// Brings the record up to date. It reads only what the node has added to its logs.
+    ///
+    /// # Errors
+    /// Those of [`Self::read`]. The record then stays usable.
+    pub fn refresh(&mut self) -> Result<(), Error> {
+        self.follow(read_status(&self.dir)?)
+    }
+
+    /// A record whose logs have not been read yet.
+    pub(super) fn new(dir: &Path, status: NodeStatus) -> Self {
+        Self {
+            status,
+            dir: dir.to_owned(),
+            work: WorkHistory::default(),
+            curves: Curves::default(),
+            samples: Vec::new(),
+            work_cursor: LineCursor::default(),
+            curves_cursor: LineCursor::default(),
+        }
+    }
+
+    /// Like [`Self::refresh`], with a status that comes from the running node.
+    pub(super) fn follow(&mut self, status: NodeStatus) -> Result<(), Error> {
+        // A node that starts may cut or replace its logs.
+        let is_replaced = status.started != self.status.started
+            || self.work_cursor.is_past_end(&self.dir.join(WORK_FILE))
+            || self.curves_cursor.is_past_end(&RunDir::new(&self.dir).metrics());
+        if is_replaced {
+            *self = Self::new(&self.dir, status);
+        } else {
+            self.status = status;
+        }
+        self.read_logs()
+    }
+
+    fn read_logs(&mut self) -> Result<(), Error> {
+        let path = self.dir.join(WORK_FILE);
+        let read = self.work_cursor.read_new(&path, |line| self.work.add_line(line));
+        read.map_err(files::Error::new("read", &path))?;
+        let path = RunDir::new(&self.dir).metrics();
+        let read = self.curves_cursor.read_new(&path, |line| self.curves.add_line(line));
+        read.map_err(files::Error::new("read", &path))?;
+        self.samples = SampleLog::read(&self.dir);
+        Ok(())
+    }
+
+    /// What the model wrote at the start, and what it writes now.
+    pub fn samples(&self) -> Vec<Sample> {
+        self.samples.clone()
+    }
+
+    /// Answers "Is it learning?"
+    pub fn learning(&self) -> Answer {
+        let [headline, _] = self.losses();
+        let answer = Answer::learning(&headline);
+        // The node also notices a loss that is not finite, which the curves leave out.
+        let Some(divergence) = &self.status.losses.divergence else { return answer };
+        Answer {
+            verdict: "No: it has diverged".into(),
+            detail: super::words::sentence(&divergence.evidence),
+            severity: Severity::Critical,
+            ..answer
+        }
+    }
+
+    /// The loss curves, by closed rounds. The first is the one that [`Self::learning`] judges.
+    pub fn loss_chart(&self) -> Chart {
+        let series = self.losses().into_iter().filter(|it| !it.points.is_empty()).collect();
+        let rollbacks = self.work.rollbacks.iter().map(|undone| {
+            (format!("rolled back to round {}", undone.start), undone.end as f64 + 1.0)
+        });
+        Chart { vertical_lines: rollbacks.collect(), ..loss_chart("Loss", series) }
+    }
+
+    /// The charts for an operator: every loss with the amendments, learning rate and throughput.
+    pub(super) fn detailed_charts(&self) -> Vec<Chart> {
+        let mut losses = Vec::from(self.losses());
+        for tag in self.curves.series.keys() {
+            if let Some(source) = tag.strip_prefix(SOURCE_LOSS) {
+                losses.push(self.series(&format!("held-out loss on {source}"), tag));
+            }
+        }
+        let amendments =
+            self.curves.annotations.iter().map(|it| (it.label.clone(), it.step as f64));
+        let losses = Chart {
+            vertical_lines: amendments.collect(),
+            note: LOSS_NOTE.to_owned(),
+            ..loss_chart("Losses and amendments", losses)
+        };
+        let single = |title, unit, tag| {
+            chart(title, Axis::new(unit, Scale::Linear), vec![self.series("", tag)])
+        };
+        vec![
+            losses,
+            single("Learning rate", "", LEARNING_RATE),
+            single("Throughput", "tokens/s", THROUGHPUT),
+        ]
+    }
+
+    /// Both losses, the more telling one first. The training loss is only the members' claim, but
+    /// the held-out loss stops where this member's trainer has stopped.
+    fn losses(&self) -> [Series; 2] {
+        let heldout = self.series("held-out loss", HELDOUT_LOSS);
+        let training = self.series("training loss", TRAINING_LOSS);
+        let measured = self.curves.heldout.as_ref().map_or(0, |last| last.rounds);
+        let is_recent = measured as f64 >= RECENT_SHARE * self.status.round as f64;
+        if (heldout.points.len() >= 2 && is_recent) || training.points.is_empty() {
+            [heldout, training]
+        } else {
+            [training, heldout]
+        }
+    }
+
+    fn series(&self, name: &str, tag: &str) -> Series {
+        let points = self.curves.series.get(tag).map(|it| it.points()).unwrap_or_default();
+        Series { name: name.to_owned(), points: points.into_iter().map(Into::into).collect() }
+    }
+}
+
+fn read_status(dir: &Path) -> Result<NodeStatus, Error> {
+    let missing = || io::Error::new(io::ErrorKind::NotFound, "no node has run in this directory");
+    let status = NodeStatus::read(dir).ok_or_else(missing);
+    Ok(status.map_err(files::Error::new("read the status in", dir))?)
+}
+
+fn loss_chart(title: &str, series: Vec<Series>) -> Chart {
+    chart(title, Axis::new("cross-entropy", Scale::Auto), series)
+}
+
+fn chart(title: &str, y: Axis, series: Vec<Series>) -> Chart {
+    Chart {
+        title: title.to_owned(),
+        x: Axis::new("rounds", Scale::Linear),
+        y,
+        series,
+        max_points: CHART_POINTS,
+        ..Chart::default()
+    }
+}
+
+const LOSS_NOTE: &str = "The training loss is what the members report for their own batches. The \
+    held-out loss is what this member measures for the shared weights, on text that nobody trains \
+    on, whenever it starts a span. That text may be harder or easier, so compare the trends.";
+const CHART_POINTS: usize = 200;
+/// The held-out loss speaks for the run if it was last measured after this share of its rounds.
+const RECENT_SHARE: f64 = 0.5;

@@ -1,0 +1,121 @@
+//! The answer to "Can I trust it?"
+
+use neuroshard_page::Answer;
+
+use super::FederationRecord;
+use super::words::{count, percent};
+use crate::node::{Severity, Standing, WorkTotals};
+
+impl FederationRecord {
+    /// Answers "Can I trust it?" with the share of the work that has been replayed, and with what
+    /// was found.
+    pub fn trust(&self) -> Answer {
+        let status = &self.status;
+        let question = "Can I trust it?".to_owned();
+        let Some(share) = status.replayed_share() else {
+            return Answer {
+                question,
+                verdict: "Nothing to check yet".into(),
+                detail: "Members check each other by replaying samples of their work.".into(),
+                severity: Severity::Waiting,
+                command: None,
+            };
+        };
+        let is_disputed = status.audits.open.iter().any(|audit| !audit.disputes.is_empty());
+        let mut convictions = status.convictions.iter();
+        let has_convicted_member =
+            convictions.any(|it| it.is_fraud() && status.standing(it.seat) != Standing::Removed);
+        let severity = if is_disputed || has_convicted_member {
+            Severity::Warning
+        } else if share == 0.0 {
+            Severity::Waiting
+        } else {
+            Severity::Good
+        };
+        let sentences = [self.replays(share), self.findings(), self.blind_spots()].concat();
+        Answer {
+            question,
+            verdict: format!("{} replayed", percent(share)),
+            detail: sentences.join(" "),
+            severity,
+            command: None,
+        }
+    }
+
+    fn replays(&self, share: f64) -> Vec<String> {
+        let status = &self.status;
+        if share == 0.0 {
+            return vec!["No work has been confirmed by a replay yet.".into()];
+        }
+        let own = status.contribution.replayed_tokens.saturating_add(status.work.checked_tokens);
+        let own = self.share_of(own).min(share);
+        let by_own = match self.is_volunteer() {
+            true => String::new(),
+            false => format!(" ({} by {})", percent(own), self.own_name()),
+        };
+        vec![format!("That much of the work was recomputed with identical results{by_own}.")]
+    }
+
+    fn findings(&self) -> Vec<String> {
+        let status = &self.status;
+        let mut sentences = Vec::new();
+        for audit in status.audits.open.iter().filter(|it| !it.disputes.is_empty()).take(1) {
+            sentences.push(format!("Work by {} is in dispute.", status.name(&audit.span.author)));
+        }
+        let false_updates = status.convictions.iter().filter(|it| it.proves_round_false()).count();
+        let mut found = vec![match false_updates {
+            0 => "No update was proven false".to_owned(),
+            1 => "1 update was proven false".to_owned(),
+            many => format!("{many} updates were proven false"),
+        }];
+        let WorkTotals { updates, down_weighted_updates, .. } = status.work;
+        if down_weighted_updates > 0 {
+            let verb = if down_weighted_updates == 1 { "was" } else { "were" };
+            found.push(format!("{down_weighted_updates} of {updates} {verb} down-weighted"));
+        }
+        sentences.push(format!("{}.", found.join(", and ")));
+        if let Some(failed) = status.checks.as_ref().map(|it| it.counts.failed).filter(|n| *n > 0) {
+            sentences.push(format!(
+                "{}'s own checks of volunteers found {}, which is the host's word and no fraud \
+                 proof.",
+                self.own_name(),
+                count(failed, "false update")
+            ));
+        }
+        sentences
+    }
+
+    /// The work that nobody can replay, and what this node does not know.
+    fn blind_spots(&self) -> Vec<String> {
+        let WorkTotals { private_tokens, volunteer_tokens, missed_rounds, .. } = self.status.work;
+        let mut sentences = Vec::new();
+        if private_tokens > 0 {
+            let share = percent(self.share_of(private_tokens));
+            sentences.push(format!(
+                "Private members did {share} of the work, which cannot be replayed."
+            ));
+        }
+        if volunteer_tokens > 0 {
+            let share = percent(self.share_of(volunteer_tokens));
+            sentences
+                .push(format!("Volunteers did {share} of the work, which only their hosts check."));
+        }
+        if self.is_volunteer() {
+            sentences.push(
+                "A volunteer learns neither those results nor what was down-weighted.".into(),
+            );
+        }
+        if missed_rounds > 0 {
+            let rounds = count(missed_rounds, "round");
+            sentences.push(format!("This node missed {rounds}, and counts no replays there."));
+        }
+        if !self.work.rollbacks.is_empty() {
+            sentences.push("These numbers include rounds that were rolled back.".into());
+        }
+        sentences
+    }
+
+    fn share_of(&self, tokens: u64) -> f64 {
+        (tokens as f64 / self.status.work.tokens.max(1) as f64).min(1.0)
+    }
+}
