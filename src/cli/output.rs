@@ -9,6 +9,8 @@ use neuroshard_base::files;
 use rustix::io::Errno;
 
 use super::Failure;
+pub use super::terminal::printable;
+use super::terminal::{self, Appearance, ScreenLine, Tone};
 
 /// Standard output, or no output: with several ranks, only rank 0 prints.
 #[derive(Debug)]
@@ -30,7 +32,33 @@ impl Stdout {
     }
 
     pub fn line(&mut self, text: impl fmt::Display) -> Result<(), Failure> {
-        self.print(&format!("{text}\n"))
+        if !terminal::is_live() {
+            return self.print(&format!("{text}\n"));
+        }
+        let text = text.to_string();
+        self.show(&Vec::from_iter(text.split('\n').map(|line| ScreenLine::Text(line.into()))))
+    }
+
+    /// Prints a line of a log with a label in its first column, or an event on a live terminal.
+    pub fn event(
+        &mut self,
+        tone: Tone,
+        label: &str,
+        text: impl fmt::Display,
+    ) -> Result<(), Failure> {
+        if terminal::is_live() {
+            self.show(&ScreenLine::event_with_details(tone, &format!("{label}: {text}")))
+        } else {
+            self.line(format_args!("{label:11} {text}"))
+        }
+    }
+
+    /// Prints lines on a live terminal.
+    pub fn show(&mut self, lines: &[ScreenLine]) -> Result<(), Failure> {
+        if self.out.is_some() {
+            terminal::show(lines);
+        }
+        Ok(())
     }
 
     /// Prints a part of a line immediately.
@@ -41,7 +69,7 @@ impl Stdout {
 
     /// Prints a part of a line in green, or in double brackets where there is no color.
     pub fn print_highlighted(&mut self, text: &str) -> Result<(), Failure> {
-        if self.on_terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()) {
+        if self.on_terminal && Appearance::detect().has_color {
             self.write(&format!("\x1b[1;32m{}\x1b[0m", printable(text)))
         } else {
             self.print(&format!("[[{text}]]"))
@@ -49,8 +77,10 @@ impl Stdout {
     }
 
     fn write(&mut self, text: &str) -> Result<(), Failure> {
-        let write =
-            |out: &mut io::Stdout| out.write_all(text.as_bytes()).and_then(|()| out.flush());
+        let write = |out: &mut io::Stdout| match self.on_terminal {
+            true => terminal::write_above(out, text.as_bytes()),
+            false => out.write_all(text.as_bytes()).and_then(|()| out.flush()),
+        };
         let written = self.out.as_mut().map_or(Ok(()), write);
         self.check(written)
     }
@@ -78,7 +108,7 @@ pub struct Stderr;
 
 impl Write for Stderr {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let _ = io::stderr().write_all(bytes);
+        let _ = terminal::write_above(&mut io::stderr(), bytes);
         Ok(bytes.len())
     }
 
@@ -90,13 +120,6 @@ impl Write for Stderr {
 /// Prints to stderr in a single write, since other ranks and the launcher share it.
 pub fn print_to_stderr(text: impl fmt::Display) {
     let _ = Stderr.write_all(text.to_string().as_bytes());
-}
-
-/// Replaces terminal control characters in text that may come from a model, a file or a peer.
-pub fn printable(text: &str) -> String {
-    let controls = |c: char| c.is_control() && !"\n\t".contains(c);
-    // Books often have CRLF line endings, and models learn them.
-    text.replace('\r', "").replace(controls, "\u{fffd}")
 }
 
 /// Whether writing failed because the reader of a pipe is gone.

@@ -3,10 +3,9 @@
 //! The library reports non-fatal problems through `tracing`. RUST_LOG sets the filter.
 
 use std::collections::HashMap;
-use std::io::IsTerminal;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use std::{env, fmt, io};
+use std::{env, fmt};
 
 use neuroshard_kernels::backend;
 use neuroshard_train::collective;
@@ -21,26 +20,22 @@ use tracing_subscriber::{EnvFilter, Layer};
 use super::output::Stderr;
 use super::preparations::Preparations;
 use super::progress::utc_time;
+use super::terminal::{self, Appearance, ScreenLine, Tone};
 use crate::progress::TARGET;
 
-/// The state of the terminal's last line when a warning arrives.
+/// How a log shows warnings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LastLine {
-    /// A progress bar, redrawn below the warning.
-    ProgressBar,
-    /// Text that must not be overwritten.
-    Text,
-    /// A daemon's log, whose lines have timestamps and may repeat after a while.
+pub enum WarningStyle {
+    /// Each one once.
+    Once,
+    /// With timestamps, and again after a while.
     #[allow(dead_code, reason = "only a federation has daemons")]
-    Log,
+    Daemon,
 }
 
 /// Prints the warnings of this process from now on.
-pub fn print_to_stderr(last_line: LastLine) {
-    let clear = last_line == LastLine::ProgressBar && io::stderr().is_terminal();
-    let start = if clear { CLEAR_LINE } else { "" };
-    let is_log = last_line == LastLine::Log;
-    let format = MessageFormat { start, is_log, printed: Mutex::default() };
+pub fn print_to_stderr(style: WarningStyle) {
+    let format = MessageFormat { is_log: style == WarningStyle::Daemon, printed: Mutex::default() };
     let warnings = tracing_subscriber::fmt::layer()
         .with_ansi(false)
         .event_format(format)
@@ -69,8 +64,6 @@ fn filter() -> EnvFilter {
 /// `warning: ` and the message. Each warning is printed once, also if many ranks are threads of
 /// this process.
 struct MessageFormat {
-    /// The prefix of each line.
-    start: &'static str,
     is_log: bool,
     /// When each line was last printed.
     printed: Mutex<HashMap<String, Instant>>,
@@ -89,7 +82,7 @@ where
     ) -> fmt::Result {
         let mut message = String::new();
         context.format_fields(Writer::new(&mut message), event)?;
-        let start = if self.is_log { format!("{} ", utc_time()) } else { self.start.to_owned() };
+        let start = if self.is_log { format!("{} ", utc_time()) } else { String::new() };
         let line = match *event.metadata().level() {
             Level::ERROR => format!("error: {message}"),
             Level::WARN => format!("warning: {message}"),
@@ -108,15 +101,21 @@ where
             return Ok(());
         }
         printed.insert(line.clone(), Instant::now());
-        writeln!(writer, "{start}{line}")
+        if !terminal::is_live() {
+            return writeln!(writer, "{start}{line}");
+        }
+        let lines = match *event.metadata().level() {
+            Level::ERROR => ScreenLine::event_with_details(Tone::Bad, &line),
+            _ => ScreenLine::event_with_details(Tone::Warning, &message),
+        };
+        let appearance = Appearance::detect();
+        lines.iter().try_for_each(|line| writer.write_str(&line.render(&appearance)))
     }
 }
 
 /// The transport warns about every lost or unknown peer; the node itself reports who is missing.
 /// The consensus engine warns about every invalid message, with which a peer could fill the disk.
 const DEFAULT_FILTER: &str = "warn,iroh=error,arc_malachitebft=error";
-/// Moves to the start of the line and clears it.
-const CLEAR_LINE: &str = "\r\x1b[K";
 /// A log repeats a warning at most this often.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 /// The number of warnings remembered for deduplication.

@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::io::{self, BufRead, IsTerminal, Read};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_base::shell::quote;
@@ -241,7 +240,7 @@ fn join_pool(
     let local = LocalMachine::open(&options)?;
     out.line(format_args!("device    {}", local.device()))?;
     let (line, status) =
-        match local.join(invitation, backups, &stop, Arc::new(pool::print_event))? {
+        match local.join(invitation, backups, &stop, pool::machine_observer(&stop))? {
             MachineEnding::Finished => ("the pool has finished".into(), CommandStatus::Done),
             MachineEnding::Stopped => {
                 (format!("stopped by {}; left the pool", stop.reasons()), CommandStatus::Stopped)

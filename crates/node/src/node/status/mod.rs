@@ -6,7 +6,6 @@ pub(super) mod audits;
 pub(super) mod checks;
 pub(super) mod curves;
 mod events;
-#[cfg(test)]
 mod example;
 mod from_ledger;
 pub(super) mod health;
@@ -20,6 +19,7 @@ pub(super) mod page;
 mod pool;
 pub(super) mod reporter;
 mod round_log;
+mod stop_time;
 #[cfg(test)]
 mod tests;
 mod usefulness;
@@ -110,6 +110,9 @@ pub struct NodeStatus {
     /// It also ends after this many rounds, if the private members' budgets run out then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_rounds: Option<u64>,
+    /// When `demo` will stop this node, if it runs in one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stops_at: Option<u64>,
     /// Hash of the outer state before `next_round`, if this node has a snapshot of it.
     pub outer_state: Option<Hash>,
     /// The largest update in bytes.
@@ -339,6 +342,8 @@ impl RoundStatus {
     /// The round in one line. `name` gives the names of members.
     pub fn line(&self, name: impl Fn(&PeerId) -> String) -> String {
         let loss = self.loss.map_or("     -".to_owned(), |loss| format!("{loss:.4}"));
+        // A node that starts or catches up does not see how long a round has taken.
+        let seconds = if self.is_timed { format!("{:.1}", self.seconds) } else { "-".to_owned() };
         let mut counted: Vec<_> = self.counted.iter().map(&name).collect();
         counted.sort();
         let own = self.own.map_or_else(String::new, |own| {
@@ -355,9 +360,8 @@ impl RoundStatus {
         let grown =
             self.grown_to.map(|weights| format!("\nthe model grows to {weights} parameters"));
         format!(
-            "round {:>4}  loss {loss}  {:>5.1} s{own}  counted {}{}{}{}",
+            "round {:>4}  loss {loss}  {seconds:>5} s{own}  counted {}{}{}{}",
             self.round,
-            self.seconds,
             if counted.is_empty() { "nobody".to_owned() } else { counted.join(" ") },
             down_weighted.chain(refused).collect::<String>(),
             skipped.unwrap_or_default(),

@@ -4,7 +4,7 @@ use neuroshard_page::Answer;
 
 use super::words::sentence;
 use crate::node::status::overview::list;
-use crate::node::{Fact, NodePhase, NodeStatus, RoundWait, Severity, StartCommands};
+use crate::node::{Fact, NodePhase, NodeStatus, Severity, StartCommands};
 
 pub(super) const QUESTION: &str = "Must I do anything?";
 
@@ -26,8 +26,7 @@ impl NodeStatus {
         let mut duties = Vec::new();
         let is_alive = self.is_alive(now);
         let state = self.state(commands, now);
-        let is_done = !is_alive && self.failure.is_none() && self.is_settled();
-        if state.severity >= Severity::Warning && !is_done {
+        if state.severity >= Severity::Warning {
             let verdict = match is_alive {
                 true => format!("Yes: {}", state.value),
                 false => "Yes: start this node".into(),
@@ -67,13 +66,6 @@ impl NodeStatus {
             duties.push(Answer { detail, ..answer("Yes: read this warning", "", &fact) });
         }
         duties
-    }
-
-    /// Whether the run is over, and no work is left to audit or to pay.
-    fn is_settled(&self) -> bool {
-        self.wait == RoundWait::Nothing
-            && self.audits.running_spans + self.audits.ended_spans == 0
-            && self.checks.as_ref().is_none_or(|checks| checks.is_settled())
     }
 
     fn no_duty(&self, commands: &StartCommands) -> Answer {
