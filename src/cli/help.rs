@@ -82,6 +82,7 @@ A model is a run, a member's directory, a Hugging Face directory, or a name on t
 
 const EXIT_CODES: &str = "\
 Results go to stdout, and progress and warnings to stderr. `RUST_LOG=error` silences warnings.
+On a terminal, the commands that train show events and a status line. `--verbose` shows their log.
 
 Exit codes:
   0   done

@@ -39,9 +39,11 @@ fn the_demo_narrows_a_dispute_down_and_a_member_continues_from_it() {
         " operation",
         "✗ Fraud proven: david",
         "The demo has ended",
+        "saved as demo/index.html",
         "check the fraud proof",
     ];
     assert_in_order(&text, &story);
+    assert!(std::fs::read_to_string(dir.join("index.html")).unwrap().contains("david"));
     let (_, command) = text.split_once("check it yourself").unwrap();
     let (_, proof) = command.split_once(" verify ").unwrap();
     let proof = temp.path().join(proof.lines().next().unwrap());

@@ -20,11 +20,13 @@ use disk::DiskWatch;
 use live::LiveDemo;
 use member::LocalMember;
 use neuroshard_base::crypto::PeerId;
+use neuroshard_base::error_chain::one_line;
+use neuroshard_base::files;
 use neuroshard_base::plot::{format_bytes, format_duration};
 use neuroshard_base::shell::quote;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
-use neuroshard_node::node::{NodePhase, NodeStatus, Standing, unix_time};
+use neuroshard_node::node::{FederationRecord, NodePhase, NodeStatus, Standing, unix_time};
 use neuroshard_protocol::{ByzantineFraction, Offence};
 use neuroshard_train::train::StopSignal;
 use outcome::Outcome;
@@ -78,10 +80,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         &stop,
         out,
     )?;
-    match &demo.display {
-        DemoDisplay::Live(live) => live.say("stopping the members, and evaluating their model"),
-        DemoDisplay::Log(_) => out.line("\nstopping all members")?,
-    }
+    demo.display.show_stopping(out)?;
     if let Some(volunteers) = &mut volunteers {
         volunteers.stop();
     }
@@ -89,13 +88,32 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         member.is_node_running() && !last.as_ref().is_some_and(|last| last.is_removed(member.id))
     };
     let running: Vec<_> = members.iter().filter(is_present).map(|it| it.dir.clone()).collect();
+    // Afterwards, the page would ask for a restart of the node.
+    let page = running.first().and_then(|member| save_page(member, &dir));
     LocalMember::stop_all(members);
     announce_stop(&dirs, None);
     let mut outcome = Outcome::find(&running, &demo.cheaters, model, pools, volunteers.as_ref())?;
+    outcome.page = page;
     if let DemoDisplay::Live(live) = demo.display {
         outcome.losses = live.losses;
     }
     outcome.print(&dir, &dirs[0], args.command(&dir), args.json, out)
+}
+
+/// Saves the page of the `member` as one file in the demo's directory, and returns its path.
+fn save_page(member: &Path, dir: &Path) -> Option<PathBuf> {
+    let path = dir.join("index.html");
+    let save = || -> Result<(), Failure> {
+        let commands = NodeDir::new(member).start_commands();
+        let page = FederationRecord::read(member)?.member_page(&commands, unix_time());
+        Ok(files::replace(&path, page.render().as_bytes())?)
+    };
+    // A demo that is stopped at once has nothing to show.
+    NodeStatus::read(member)?;
+    save()
+        .inspect_err(|error| tracing::warn!("the page was not saved: {}", one_line(&**error)))
+        .ok()?;
+    Some(path)
 }
 
 /// With `limit_bytes`, the trainer leads a pool.
@@ -165,6 +183,14 @@ impl DemoDisplay {
         let label = if model.rounds() == 0 { "sample before training" } else { "sample" };
         print_sample(label, model, out)?;
         Ok(Self::Log(RoundPrinter::new(earlier, started)))
+    }
+
+    fn show_stopping(&self, out: &mut Stdout) -> Result<(), Failure> {
+        match self {
+            Self::Live(live) => live.say("stopping the members, and evaluating their model"),
+            Self::Log(_) => out.line("\nstopping all members")?,
+        }
+        Ok(())
     }
 }
 

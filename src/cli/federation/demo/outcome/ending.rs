@@ -1,6 +1,6 @@
 //! The final report of `demo` on a live terminal.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_node::node::{ConvictionStatus, MemberStatus, Standing, round_amount};
@@ -35,6 +35,9 @@ impl Outcome {
             Some(_) => ScreenLine::bad("The members do not agree on the weights"),
             None => ScreenLine::warning("No round was completed by all members; raise --minutes"),
         });
+        let saved =
+            |page: &PathBuf| ScreenLine::field("page", format!("saved as {}", page.display()));
+        lines.extend(self.page.as_ref().map(saved));
         let mut status = self.status.clone();
         if let Some(status) = &mut status {
             copy_proofs(status, dir);
@@ -68,14 +71,16 @@ impl Outcome {
     fn member_lines(&self) -> Vec<ScreenLine> {
         let mut lines = Vec::new();
         for (index, conviction) in self.convictions.iter().enumerate() {
-            let ConvictionStatus { name, round, offence, .. } = conviction;
+            let ConvictionStatus { name, round, offence, caught_by, .. } = conviction;
             let fate = match self.standing_after(index) {
                 Standing::Active => "reinstated",
                 Standing::Removed => "removed",
                 Standing::Suspended => "suspended",
             };
-            let text = format!("{name} in round {round}: {offence}, and was {fate}");
-            lines.push(ScreenLine::field("caught", text));
+            let by = caught_by.as_ref().map(|name| format!(" in a dispute with {name}"));
+            let by = by.unwrap_or_default();
+            let text = format!("{name}{by}: {offence}, in round {round}. It was {fate}");
+            lines.push(ScreenLine::field("slashed", text));
         }
         let replays = match self.attestations {
             0 => "no replay has confirmed any work yet".to_owned(),

@@ -48,6 +48,8 @@ pub struct Outcome {
     status: Option<NodeStatus>,
     /// The training loss at the start and at the end.
     pub losses: Option<(f64, f64)>,
+    /// The file in which the page was saved.
+    pub page: Option<PathBuf>,
 }
 
 /// A dispute without a verdict.
@@ -128,6 +130,7 @@ impl Outcome {
             volunteers: volunteers.map(Volunteers::summarize).transpose()?,
             status: first.cloned(),
             losses: None,
+            page: None,
         })
     }
 
@@ -166,6 +169,9 @@ impl Outcome {
         }
         self.print_members(out)?;
         self.print_unfinished(out)?;
+        if let Some(page) = &self.page {
+            out.line(format_args!("page           {}", page.display()))?;
+        }
         let n = known.len();
         out.line(match (hash, agree) {
             (Some(hash), true) => {
