@@ -58,7 +58,9 @@ impl Scene {
         let lost = Amount(3 * ATOMS_PER_NEURO);
         self.status.convictions.push(ConvictionStatus {
             id: id(4),
+            seat: self.status.members[3].seat,
             name: "david".into(),
+            caught_by: Some("anna".into()),
             round: 2,
             offence,
             lost,

@@ -21,6 +21,7 @@ fn commands() -> StartCommands {
         trainer: "start trainer".into(),
         vote: "vote".into(),
         propose: "propose".into(),
+        ..StartCommands::default()
     }
 }
 
@@ -188,6 +189,8 @@ fn the_end_of_a_run_says_when_a_member_may_stop() {
 fn concession() -> ConvictionStatus {
     ConvictionStatus {
         id: example().member,
+        seat: example().seat,
+        caught_by: None,
         name: "anna".into(),
         round: 2,
         offence: Offence::Conceded,
