@@ -7,6 +7,7 @@ use neuroshard::job::{
     Error, Finding, Job, JobConfig, JobEvent, JobOptions, Mismatch, Rank, ResumeMode,
     RunAuditError, RunAuditOptions, RunEnding, Segments, StopReasons, TrainEvent,
 };
+use neuroshard_page::SampleLog;
 
 use crate::process::{small_run, state_hash, train};
 
@@ -89,6 +90,36 @@ fn a_stopped_job_resumes_and_passes_its_audit() {
         found.checkpoint == last && found.differences.contains(&Mismatch::Weights),
         "{found:?}"
     );
+}
+
+#[test]
+fn a_run_keeps_its_first_sample_and_a_branch_starts_with_its_parents_last() {
+    let temp = tempfile::tempdir().unwrap();
+    let [dir, branch] = ["run", "branch"].map(|name| temp.path().join(name));
+    let labels = |dir: &Path| Vec::from_iter(SampleLog::read(dir).into_iter().map(|it| it.label));
+    let train = |config: &JobConfig| {
+        let mut reported = Vec::new();
+        let outcome = open(config).unwrap().train(|event| {
+            if let JobEvent::Sample { step, .. } = event {
+                reported.push(step);
+            }
+        });
+        (outcome.unwrap().sample.unwrap(), reported)
+    };
+    assert_eq!(train(&config(&dir).set("train.stop_after", 4)).1, [0; 0]);
+    assert_eq!(labels(&dir), ["At the start", "After step 4"]);
+    let first = SampleLog::read(&dir).remove(0);
+
+    let resume = JobConfig { resume: ResumeMode::Always, ..JobConfig::new(&dir) };
+    let (last, reported) = train(&resume.set("train.stop_after", 0).set("train.sample_every", 4));
+    assert_eq!(reported, [8]);
+    assert_eq!(labels(&dir), ["At the start", "After step 12"]);
+    assert_eq!(SampleLog::read(&dir)[0], first);
+    assert_ne!(first.text, last);
+
+    train(&JobConfig { from: Some(dir), ..JobConfig::new(&branch) }.set("train.steps", 14));
+    assert_eq!(labels(&branch)[0], "At the start");
+    assert_eq!(SampleLog::read(&branch)[0].text, last);
 }
 
 #[test]

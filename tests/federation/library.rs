@@ -11,7 +11,8 @@ use neuroshard::job::federation::status::{NodeHealth, NodePhase, NodeStatus, uni
 use neuroshard::job::federation::{
     Changes, Dashboard, FederatedTrainer, FederationError, Founder, GenesisConfig, IdleLimit,
     InvitationConfig, MemberChange, MemberEnding, MemberEvent, Node, NodeConfig, NodeDir,
-    NodeEvent, Predecessor, SlowestMember, TrainerConfig, TrainingEvent, VoteOutcome, Withdrawal,
+    NodeEvent, Predecessor, Publishing, SlowestMember, TrainerConfig, TrainingEvent, VoteOutcome,
+    Withdrawal,
 };
 use neuroshard::job::{Error, Job, JobConfig, JobOptions, Model, StopReasons, StopSignal};
 use neuroshard_protocol::AuditFinding;
@@ -467,6 +468,15 @@ fn an_invitee_joins_once_enough_votes_back_it() {
     wait_for_status(approver, "it is a member", |status| status.name(&key) == "invitee");
 }
 
+/// Waits until a member has published the weights of its finished run. Returns their directory.
+fn final_weights(member: &NodeDir) -> PathBuf {
+    let status = member.status().unwrap();
+    let name = format!("round-{}-{:.8}", status.round, status.federation.to_string());
+    let dir = member.site().unwrap().join("weights").join(name);
+    wait_until("the final weights are published", || dir.exists());
+    dir
+}
+
 #[test]
 fn members_train_and_audit_a_lora_adapter() {
     let mut founders = Founders::new(2);
@@ -478,6 +488,7 @@ fn members_train_and_audit_a_lora_adapter() {
         Some(Founder { dir: dir.clone(), name: None, addresses: Vec::new(), model })
     };
     founders.config.founder = founder(&founders.dirs[0], Some(founders.path("base")));
+    founders.dirs[1].set_publishing(&Publishing::To(founders.path("site"))).unwrap();
     let nodes = founders.start(&[
         "model.lora_rank=2",
         "optim.lora_a_lr_factor=1",
@@ -503,11 +514,13 @@ fn members_train_and_audit_a_lora_adapter() {
         "{findings:?}"
     );
     wait_for_status(second, "the run ends", |status| status.next_round == status.round);
+    let published = final_weights(second);
     drop(nodes);
 
     let logits = |name| Model::open(founders.path(name)).unwrap().logits(&[1, 2, 3]).unwrap();
     second.write_model(&founders.path("adapted")).unwrap();
     assert_ne!(logits("adapted"), logits("base"));
+    assert_eq!(Model::open(published).unwrap().logits(&[1, 2, 3]).unwrap(), logits("adapted"));
 
     // A successor freezes the merged weights of the last snapshot.
     let next = NodeDir::new(founders.path("next"));

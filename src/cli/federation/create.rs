@@ -10,7 +10,7 @@ use neuroshard_base::shell::quote;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, RoundTimes};
 
 use super::datasets::DatasetPrinter;
-use super::start::refuse_launcher;
+use super::start::{publishing, refuse_launcher};
 use super::tolerance::change_lines;
 use super::train::TrainerLaunch;
 use super::{MEMBER_DIR, genesis, node_report, speedup, succession};
@@ -70,6 +70,10 @@ pub struct Args {
     /// Default: the addresses of this machine, which work only within its network.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     advertise: Vec<String>,
+    /// Keep a public page and the latest weights in this new or empty directory, as static files
+    /// for any web server. Later starts remember it.
+    #[arg(long, value_name = "SITE")]
+    publish: Option<PathBuf>,
     /// Only create the directory; `neuroshard federation start` starts the member later.
     #[arg(long)]
     no_start: bool,
@@ -124,6 +128,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         refuse_launcher(&dir)?;
     }
     let config = args.config()?;
+    if let Some(site) = &args.publish {
+        // A directory that cannot be used is refused before the text is prepared.
+        let founder = config.founder.as_ref().ok_or("--publish needs a member here; add --dir")?;
+        founder.dir.set_publishing(&publishing(site))?;
+    }
     let printer = DatasetPrinter::default();
     config.create(&file, |event| printer.print(event))?;
     let genesis = read_genesis(&file)?;

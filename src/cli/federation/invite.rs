@@ -169,6 +169,9 @@ fn invite_volunteers(
     if known.as_ref().is_some_and(|it| it.has_failed_check) {
         out.line(format_args!("{name} had failed a check, and is readmitted"))?;
     }
+    if let Some(note) = site_note(dir, name) {
+        out.line(note)?;
+    }
     out.line(match key.or(known.and_then(|it| it.key)) {
         _ if name == PUBLIC_CODE => {
             "\nAnybody with this address can fill the line, read the data, or plant a backdoor:"
@@ -178,6 +181,20 @@ fn invite_volunteers(
         None => format!("\nSend this to {name} alone. It admits the first key that uses it:"),
     })?;
     out.line(command_line(["join", &address]))
+}
+
+/// What a code with this `name` has to do with the host's public page.
+fn site_note(dir: &NodeDir, name: &str) -> Option<String> {
+    let path = dir.path().display().to_string();
+    match (dir.site(), name == PUBLIC_CODE) {
+        (None, true) => Some(format!(
+            "For a public page with this address and the run's progress, restart with `{}`.",
+            command_line(["federation", "start", &path, "--publish", "SITE"])
+        )),
+        (None, false) => None,
+        (Some(_), true) => Some("Your public page shows this address until you revoke it.".into()),
+        (Some(_), false) => Some(format!("Your public page will show the name {name}.")),
+    }
 }
 
 /// What a host sends to its volunteers, and how long they wait for it.

@@ -19,7 +19,7 @@ pub struct NetworkArgs {
     #[arg(long, value_name = "[ADDRESS:]PORT")]
     relay: Option<Option<BindAddress>>,
     /// Where to serve the dashboard, or `off`. Default: port 4920 on localhost, or a free port if
-    /// that is taken.
+    /// that is taken. It shows the members' IP addresses, so use --publish for a public page.
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_dashboard)]
     dashboard: Option<Dashboard>,
 }

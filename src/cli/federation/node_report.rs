@@ -8,7 +8,9 @@ use neuroshard_base::shell::quote;
 use super::node_status::{log_line, shown_name};
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
-use crate::job::federation::{Grant, Node, NodeConfig, NodeEvent, NodeInfo, Readiness};
+use crate::job::federation::{
+    Grant, Node, NodeConfig, NodeEvent, NodeInfo, Readiness, SITE_SETTINGS_FILE,
+};
 use crate::job::{self, FederationError, StopSignal};
 
 /// Joins if necessary, and starts the node. `None` after a stop request while joining.
@@ -91,6 +93,13 @@ fn print_info(info: &NodeInfo, out: &mut Stdout) -> Result<(), Failure> {
     }
     if let Some(address) = info.dashboard {
         out.line(format_args!("dashboard   http://{address}"))?;
+    }
+    if let Some(site) = &info.site {
+        out.line(format_args!(
+            "publishes   {}; state the run's purpose and license in the member's \
+             {SITE_SETTINGS_FILE}",
+            site.display()
+        ))?;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! `neuroshard federation start`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use neuroshard_base::shell::quote;
 use neuroshard_diloco::member::MemberAttack;
@@ -14,7 +14,7 @@ use crate::cli::settings::key_of;
 use crate::cli::{CommandStatus, Failure};
 use crate::job::StopSignal;
 use crate::job::federation::{
-    AutoBack, IdleLimit, NodeConfig, NodeDir, TrainerConfig, TrainerRole,
+    AutoBack, IdleLimit, NodeConfig, NodeDir, Publishing, TrainerConfig, TrainerRole,
 };
 
 /// Arguments of `federation start`.
@@ -23,6 +23,7 @@ use crate::job::federation::{
 Examples:
   neuroshard federation start
   neuroshard federation start member --only node --relay 4919
+  neuroshard federation start --publish /var/www/club
   mpirun -np 2 neuroshard federation start member --only trainer
 
 A member has a node, which holds its key and talks to the others, and a trainer. By default both run
@@ -40,6 +41,10 @@ pub struct Args {
     /// saves the node its download. Can be repeated.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     pub overrides: Vec<String>,
+    /// Keep a public page and the latest weights in this new or empty directory, as static files
+    /// for any web server. Later starts remember it, and `--publish off` ends it.
+    #[arg(long, value_name = "SITE")]
+    publish: Option<PathBuf>,
     #[command(flatten)]
     network: NetworkArgs,
     /// Keep every update, snapshot and block, so that `neuroshard audit DIR` can check any span
@@ -145,6 +150,11 @@ pub fn refuse_launcher(dir: &NodeDir) -> Result<(), Failure> {
     .into())
 }
 
+/// What the value of `--publish` asks for.
+pub fn publishing(value: &Path) -> Publishing {
+    if value.as_os_str() == "off" { Publishing::Off } else { Publishing::To(value.to_owned()) }
+}
+
 /// The local copy of the dataset that `--set data.dir=DIR` names.
 pub fn local_dataset(overrides: &[String]) -> Option<PathBuf> {
     let (_, value) = overrides.iter().rfind(|set| is_local_dataset(set))?.split_once('=')?;
@@ -173,6 +183,7 @@ impl Args {
         let has_settings = !self.overrides.iter().all(|set| is_local_dataset(set));
         let rules = [
             (self.network.first_flag(), self.runs_node(), "node"),
+            (self.publish.as_ref().map(|_| "--publish"), self.runs_node(), "node"),
             (self.archive.then_some("--archive"), self.runs_node(), "node"),
             (self.auto_back.first().map(|_| "--auto-back"), self.runs_node(), "node"),
             (self.vote_at_once.then_some("--vote-at-once"), self.runs_node(), "node"),
@@ -201,6 +212,7 @@ impl Args {
             data: local_dataset(&self.overrides),
             vote_at_once: self.vote_at_once,
             archive: self.archive,
+            publish: self.publish.as_deref().map(publishing),
             auto_back: AutoBack {
                 invitations: self.auto_back.contains(&ProposalKind::Invitations),
                 growth: self.auto_back.contains(&ProposalKind::Growth),

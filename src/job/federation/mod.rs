@@ -18,9 +18,9 @@
 //! ```
 
 // Each of these modules uses only those before it: `error`, `agreed`, `node_dir`, `governance`,
-// `founding`, `trainer`, `verification`, `node`, `member`, `invitation`, `pool`, `volunteer`. They
-// import from each other by name, and not through the re-exports below, so that a test can rule out
-// cycles.
+// `founding`, `trainer`, `verification`, `site`, `node`, `member`, `invitation`, `pool`,
+// `volunteer`. They import from each other by name, and not through the re-exports below, so that a
+// test can rule out cycles.
 mod agreed;
 mod error;
 mod founding;
@@ -30,6 +30,7 @@ mod member;
 mod node;
 mod node_dir;
 mod pool;
+mod site;
 mod trainer;
 mod verification;
 mod volunteer;
@@ -66,6 +67,8 @@ pub(crate) use node_dir::read_genesis;
 #[doc(hidden)]
 pub use pool::Task;
 pub(crate) use pool::{LocalMachine, MachineOptions, PoolLeader, ServingPool};
+pub use site::Publishing;
+pub(crate) use site::SITE_SETTINGS_FILE;
 pub use trainer::{FederatedTrainer, IdleLimit, MemberEvent, TrainerConfig};
 #[doc(hidden)]
 pub use verification::verify_chain;

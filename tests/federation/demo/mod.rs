@@ -14,6 +14,7 @@ mod penalties;
 mod places;
 mod pool;
 mod rewards;
+mod site;
 mod steering;
 mod steps;
 mod supervision;

@@ -6,6 +6,7 @@ use std::path::Path;
 use neuroshard_node::node::{ConvictionStatus, KeptProof, NodeStatus};
 use neuroshard_protocol::Offence;
 
+use super::site::linked_files;
 use super::{Federation, refused};
 use crate::program::ok;
 
@@ -14,7 +15,8 @@ impl Federation {
     fn with_cheater(number: usize, members: usize, attack: &str, sets: &[&str]) -> Self {
         let sets = [&["federation.audit_percent=100"], sets].concat();
         let mut federation = Self::with(number, members, &sets);
-        for index in 0..members {
+        federation.start_node_with(0, &[&federation.publish_flag()]);
+        for index in 1..members {
             federation.start_node(index);
         }
         for index in 0..members - 1 {
@@ -78,6 +80,14 @@ fn a_fraud_proof_removes_a_lazy_member_and_the_others_continue() {
     let dir = federation.dir(3);
     let genesis = federation.genesis();
     refused(&["join", &genesis, "--dir", &dir], "slashed and removed");
+
+    // A visitor of the public site can check the proof, and finds no address to join.
+    let page = federation.wait_for_page("the public proof", |page| page.contains("proofs/"));
+    let proof = linked_files(&federation.site(), &page, "proofs/").remove(0);
+    assert!(ok(&["verify", proof.to_str().unwrap()]).contains("m3"));
+    assert!(!page.contains("neuroshard join"), "{page}");
+    federation.stop_host();
+    federation.check_site(None, &[]);
 }
 
 #[test]

@@ -67,7 +67,7 @@ impl Federation {
         printed.split_whitespace().last().unwrap().trim_matches('\'').parse().unwrap()
     }
 
-    fn stop_host(&mut self) {
+    pub(super) fn stop_host(&mut self) {
         let mut node = self.nodes[0].take().unwrap();
         node.signal(Signal::TERM);
         assert!(node.0.wait().unwrap().success());

@@ -45,7 +45,7 @@ fn a_volunteer_follows_steps_through_a_restart_a_growth_and_a_rollback() {
     federation.wait_for_volunteers_update_after_a_snapshot();
 
     federation.nodes[0] = None;
-    federation.start_node(0);
+    federation.start_node_with(0, &[&federation.publish_flag()]);
     federation.wait_for_volunteers_update_after_a_snapshot();
 
     federation.pass_amendment(&[0], &["--grow"]);
@@ -66,6 +66,9 @@ fn a_volunteer_follows_steps_through_a_restart_a_growth_and_a_rollback() {
         fs::read(out.join("model.safetensors")).unwrap()
     });
     assert!(hosts == own, "the volunteer has other weights than its host");
+    let export = federation.temp.path().join("export");
+    ok(&["export", &federation.dir(0), export.to_str().unwrap()]);
+    federation.check_final_weights(&export);
     let log = fs::read_to_string(log).unwrap();
     assert!(!log.contains("do not lead to the agreed weights"), "{log}");
     let updates = files::list_names(&history.dir().join("updates")).unwrap();

@@ -2,9 +2,10 @@
 //!
 //! `job` opens the job of the genesis file, and `datasets` finds its data on this machine.
 //! `initial_model` is the trained model from which a federation may start, and `model` reads the
-//! current one from a node's history.
+//! current one from a node's history. `export` streams that one to a Hugging Face directory.
 
 mod datasets;
+mod export;
 mod initial_model;
 mod job;
 mod model;
@@ -13,6 +14,7 @@ pub(crate) use datasets::{
     add_dataset, check_dataset_is_named, check_local_copy, check_mixture, missing_dataset,
     set_dataset, with_local_data,
 };
+pub(crate) use export::StreamedModel;
 pub(crate) use initial_model::{FrozenWeights, InitialModel, model_files};
 pub(crate) use job::{FederatedJob, federation_settings};
-pub(crate) use model::{AgreedModel, node_history};
+pub(crate) use model::{AgreedModel, newest_sources, node_history};

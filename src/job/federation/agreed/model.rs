@@ -10,7 +10,7 @@ use neuroshard_diloco::history::{History, InitialWeights, OuterSetup};
 use neuroshard_diloco::spool::Spool;
 use neuroshard_kernels::backend;
 use neuroshard_node::node::SPOOL;
-use neuroshard_protocol::VolunteerTotals;
+use neuroshard_protocol::{DataSource, VolunteerTotals};
 use neuroshard_train::checkpoint::{Attachment, TensorGroup};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{EvalOutcome, Evaluation, StopSignal, Trainer};
@@ -27,6 +27,20 @@ use crate::job::{Error, attachments, plan_for};
 /// The history of the node in `dir`.
 pub fn node_history(dir: &Path) -> History {
     History::new(&dir.join(SPOOL).join(Spool::HISTORY))
+}
+
+/// The datasets of the newest round in `history`, if it has one. The list is empty for the dataset
+/// of the genesis file alone.
+pub(crate) fn newest_sources(history: &History) -> Result<Option<Vec<DataSource>>, Error> {
+    let last = history.rounds()?.pop().map(|last| history.closed(last)).transpose()?;
+    Ok(last.flatten().map(|closed| closed.plan.sources))
+}
+
+/// The mixture of the newest round, if there is one and the node has all of it. The weights are
+/// usable even while the node is still fetching a dataset.
+pub(super) fn newest_mixture(history: &History) -> Result<Option<Vec<DataSource>>, Error> {
+    let sources = newest_sources(history)?.filter(|sources| !sources.is_empty());
+    Ok(sources.filter(|sources| sources.iter().all(|it| history.has_bundle(it.bundle))))
 }
 
 /// The agreed weights, ready to compute.
@@ -74,15 +88,11 @@ impl AgreedModel {
         self.kept = model_files(&self.genesis, &history)?;
         add_volunteer_note(&mut self.kept, history.volunteer_totals()?);
         let dims = *outer.dims();
-        let last = history.rounds()?.pop().map(|last| history.closed(last)).transpose()?;
-        let sources = last.flatten().map_or_else(Vec::new, |closed| closed.plan.sources);
-        // The weights are usable even while the node is still fetching a dataset.
-        let is_mixed =
-            !sources.is_empty() && sources.iter().all(|it| history.has_bundle(it.bundle));
-        if dims != self.job.plan().dims || is_mixed {
+        let mixture = newest_mixture(&history)?;
+        if dims != self.job.plan().dims || mixture.is_some() {
             self.grown.model = model::Config::of_dims(&dims);
             self.job = FederatedJob::open(&self.grown)?;
-            if is_mixed {
+            if let Some(sources) = mixture {
                 self.job = self.job.on_mixture(&history, &sources)?;
             }
             self.trainer = self.job.trainer(&backend::Config::cpu())?;
@@ -180,7 +190,7 @@ impl AgreedModel {
 }
 
 /// Adds the file that tells a model's users what volunteers have contributed, unless none has.
-fn add_volunteer_note(files: &mut Vec<Attachment>, totals: VolunteerTotals) {
+pub(super) fn add_volunteer_note(files: &mut Vec<Attachment>, totals: VolunteerTotals) {
     let VolunteerTotals { updates, public_updates } = totals;
     if updates == 0 {
         return;

@@ -121,22 +121,34 @@ impl NodeDir {
             return Err(Error::invalid("federation.data_bundle", reason));
         }
         node::access::deny_writes_by_others();
-        let mut addresses =
-            MemberList::read(self.path()).ok_or(node::Error::NotStarted)?.own_addresses;
+        let addresses = self.addresses_for_volunteers()?;
         if addresses.iter().all(NodeAddress::is_private) {
             tracing::warn!(
                 "this node has only private addresses; for volunteers in other networks, restart \
                  it with --advertise HOST:PORT --relay 443"
             );
-        } else {
+        }
+        let host = self.signing_key()?.public_key();
+        let code = JoinCodes::new(self.path()).issue(name, key)?;
+        Ok(JoinAddress { addresses, host, code }.to_string())
+    }
+
+    /// The join address with the public code, if the operator has issued one.
+    pub(crate) fn public_join_address(&self) -> Result<Option<String>, Error> {
+        let Some(code) = JoinCodes::new(self.path()).public_code()? else { return Ok(None) };
+        let addresses = self.addresses_for_volunteers()?;
+        let host = self.signing_key()?.public_key();
+        Ok(Some(JoinAddress { addresses, host, code }.to_string()))
+    }
+
+    /// This node's public addresses, or its private ones if it has no other.
+    fn addresses_for_volunteers(&self) -> Result<Vec<NodeAddress>, Error> {
+        let mut addresses =
+            MemberList::read(self.path()).ok_or(node::Error::NotStarted)?.own_addresses;
+        if !addresses.iter().all(NodeAddress::is_private) {
             addresses.retain(|address| !address.is_private());
         }
-        let address = JoinAddress {
-            addresses: NodeAddress::bounded(addresses),
-            host: self.signing_key()?.public_key(),
-            code: JoinCodes::new(self.path()).issue(name, key)?,
-        };
-        Ok(address.to_string())
+        Ok(NodeAddress::bounded(addresses))
     }
 
     /// Revokes the join address with this name. Its users lose their places at the next close.

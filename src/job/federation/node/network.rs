@@ -100,6 +100,12 @@ pub(super) fn bind_dashboard(options: &NetworkOptions, dir: &NodeDir) -> Option<
     }
     let bind = |address| PageServer::bind(address, dir.start_commands());
     let address = options.page.unwrap_or(DASHBOARD_ADDRESS);
+    if !address.ip().is_loopback() {
+        tracing::warn!(
+            "anybody who reaches the dashboard at {address} sees the IP addresses of all members \
+             and volunteers, and paths on this machine; for a public page, use --publish DIR"
+        );
+    }
     let mut bound = bind(address);
     if bound.is_err() && options.page.is_none() {
         bound = bind(SocketAddr::new(address.ip(), 0));

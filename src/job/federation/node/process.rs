@@ -26,6 +26,7 @@ use crate::job::federation::error::FederationError;
 use crate::job::federation::founding::Predecessor;
 use crate::job::federation::governance::check_name;
 use crate::job::federation::node_dir::{NodeDir, read_genesis};
+use crate::job::federation::site::{Publisher, Publishing};
 use crate::job::federation::verification::verifier_kernels;
 
 /// How a [`Node`] starts: the node's arguments of `neuroshard join` and `federation start`.
@@ -50,6 +51,8 @@ pub struct NodeConfig {
     pub vote_at_once: bool,
     /// Keeps every update, snapshot and block for offline audits. Later starts remember it.
     pub archive: bool,
+    /// Whether the node keeps a public site. Default: as at its last start.
+    pub publish: Option<Publishing>,
     /// What the node backs without its operator, besides requests to leave and the reinstatement or
     /// removal of a slashed member. Later starts do not remember it.
     pub auto_back: AutoBack,
@@ -134,6 +137,8 @@ pub struct NodeInfo {
     pub advertised: Vec<NodeAddress>,
     /// The address of its dashboard, if it has one.
     pub dashboard: Option<SocketAddr>,
+    /// The directory of its public site, if it keeps one.
+    pub site: Option<PathBuf>,
 }
 
 /// A member's running node, which signs, takes part in consensus and exchanges updates. It does not
@@ -186,6 +191,8 @@ impl Node {
         let (started, has_started) = mpsc::channel();
         let run = move || {
             let _lock = lock;
+            // It is dropped first, so its last page shows that the node has stopped.
+            let _publisher = Publisher::start(&NodeDir::new(&setup.dir), &setup.genesis);
             let is_stopped = || own_stop.is_requested() || shared_stop.is_requested();
             node::run(setup, move || _ = started.send(()), is_stopped)
         };
@@ -257,6 +264,7 @@ impl NodeConfig {
             data: None,
             vote_at_once: false,
             archive: false,
+            publish: None,
             auto_back: AutoBack::default(),
             network: NodeNetwork::default(),
         }
@@ -392,6 +400,9 @@ impl NodeConfig {
             NodeStatus::read(dir).ok_or(FederationError::NotSynced)?;
             node::vote_at_once(dir)?;
         }
+        if let Some(publishing) = &self.publish {
+            self.dir.set_publishing(publishing)?;
+        }
         // One start without the option must not delete an archive.
         let archive_marker = dir.join(ARCHIVE_MARKER);
         if self.archive {
@@ -431,6 +442,7 @@ impl NodeInfo {
             relay: network.relay,
             advertised: network.advertised,
             dashboard: setup.page.as_ref().map(PageServer::address),
+            site: NodeDir::new(&setup.dir).site(),
         }
     }
 }

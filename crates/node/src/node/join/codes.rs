@@ -89,6 +89,15 @@ impl JoinCodes {
         Ok(code.secret)
     }
 
+    /// The public code, if it has been issued and not revoked. This reads no personal code.
+    pub fn public_code(&self) -> Result<Option<[u8; 12]>, Error> {
+        let bytes = files::read_start(&self.path(PUBLIC_CODE)?, MAX_FILE_BYTES)?;
+        Ok(match borsh::from_slice::<(u32, Code)>(&bytes.unwrap_or_default()) {
+            Ok((VERSION, code)) => Some(code.secret),
+            _ => None,
+        })
+    }
+
     /// Revokes a code. The node drops its users from the line, and dismisses the seated ones.
     pub fn revoke(&self, name: &str) -> Result<(), Error> {
         let path = self.path(name)?;

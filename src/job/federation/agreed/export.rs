@@ -1,0 +1,191 @@
+//! Writes the agreed weights as a Hugging Face directory for strangers, one tensor at a time.
+//!
+//! The weights are those of `neuroshard export`, but this needs neither a trainer nor the memory
+//! for a model, so a node can do it.
+
+use std::cell::RefCell;
+use std::ops::Range;
+use std::path::Path;
+
+use neuroshard_data::{ADDED_TOKENS, CHAT_TEMPLATE, SETTINGS_FILES};
+use neuroshard_diloco::codec::{Layout, SLAB};
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::{History, InitialWeights, OuterReader, OuterSetup};
+use neuroshard_kernels::backend;
+use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_train::checkpoint::Attachment;
+use neuroshard_train::export::{
+    self, CONFIG_FILE, Contents, DEFAULT_FILE_BYTES, ExportDtype, HfConfig, KeptFile, TextFiles,
+    Weight,
+};
+use neuroshard_train::model::{Dims, merge_adapter};
+use neuroshard_train::train::{StopSignal, merge_attachments};
+use serde_json::{Map, Value};
+
+use super::datasets::with_local_data;
+use super::initial_model::model_files;
+use super::job::FederatedJob;
+use super::model::{add_volunteer_note, newest_mixture};
+use crate::job::model::export::VOLUNTEER_NOTE;
+use crate::job::{Error, attachments, open_device};
+
+/// The weights after some rounds of a node's history. Its files stay readable even if the node
+/// prunes them meanwhile.
+pub(crate) struct StreamedModel<'a> {
+    genesis: &'a Genesis,
+    history: &'a History,
+    setup: OuterSetup,
+    reader: RefCell<OuterReader>,
+    /// How often the model has grown.
+    size: usize,
+    /// With LoRA, the base model.
+    frozen: Option<InitialWeights>,
+}
+
+impl<'a> StreamedModel<'a> {
+    /// Opens the snapshot before `rounds`, and their updates.
+    pub fn open(
+        genesis: &'a Genesis,
+        history: &'a History,
+        rounds: Range<u64>,
+    ) -> Result<Self, Error> {
+        let setup = OuterSetup::new(genesis, &genesis.member_plan(0)?)?;
+        let reader = OuterReader::new(&setup, history, rounds.start, rounds.end)?;
+        let size = reader.size();
+        let frozen =
+            genesis.frozen_weights().map(|_| history.frozen_weights(&setup)).transpose()?;
+        Ok(Self { genesis, history, setup, reader: RefCell::new(reader), size, frozen })
+    }
+
+    /// The bytes of the weights that [`Self::export`] writes.
+    pub fn export_bytes(&self) -> u64 {
+        self.dims().without_lora().parameters().saturating_mul(4)
+    }
+
+    /// The bytes of one of the node's snapshots.
+    pub fn snapshot_bytes(&self) -> u64 {
+        self.setup.format().snapshot_bytes(self.size)
+    }
+
+    /// Creates the directory `out`. Any adapter is merged into the weights.
+    pub fn export(&self, out: &Path, stop: &StopSignal) -> Result<(), Error> {
+        let mut job = FederatedJob::open(&with_local_data(self.genesis, self.history)?)?;
+        if let Some(sources) = newest_mixture(self.history)? {
+            job = job.on_mixture(self.history, &sources)?;
+        }
+        let dims = *self.dims();
+        let mut own = attachments(&job.dataset);
+        let mut inherited = model_files(self.genesis, self.history)?;
+        add_volunteer_note(&mut inherited, self.history.volunteer_totals()?);
+        merge_attachments(&mut own, inherited);
+        let kept: Vec<_> = own.into_iter().filter_map(public_file).collect();
+        let text = match (job.dataset.corpus(), job.dataset.synthetic()) {
+            (Some(corpus), _) => TextFiles::from_tokenizer(corpus.tokenizer()),
+            (None, Some(language)) => TextFiles::from_language(language, dims.vocab),
+            (None, None) => TextFiles::default(),
+        };
+        let positions = self.genesis.train.seq_len.max(inherited_context(&kept).unwrap_or(0));
+        let contents = Contents {
+            model: &HfConfig { dims, positions, eos_token: Some(text.eos_token) },
+            tokenizer: &text.tokenizer,
+            eos_text: text.eos_text.as_deref(),
+            bos: text.bos.as_ref(),
+            kept: &kept,
+            dtype: ExportDtype::F32,
+            max_file_bytes: DEFAULT_FILE_BYTES,
+        };
+        let kernels = open_device(&backend::Config { threads: 1, ..backend::Config::cpu() })?;
+        let precision = job.plan().precision;
+        let mut fill = |weight: &Weight, values: &mut [f32]| {
+            if stop.is_requested() {
+                return Err("the node was asked to stop".into());
+            }
+            self.read_merged(kernels.as_ref(), precision, &weight.name, values)?;
+            export::round_as_computed(precision, &dims, &weight.name, values);
+            Ok(())
+        };
+        export::write(out, &contents, &mut fill)?;
+        Ok(())
+    }
+
+    fn dims(&self) -> &Dims {
+        self.setup.format().dims(self.size)
+    }
+
+    fn layout(&self) -> &Layout {
+        self.setup.format().layout(self.size)
+    }
+
+    fn read_merged(
+        &self,
+        kernels: &dyn Kernels,
+        precision: Precision,
+        name: &str,
+        values: &mut [f32],
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let Some(frozen) = &self.frozen else { return Ok(self.read_trained(name, values)?) };
+        frozen.read(name, 0, values)?;
+        let read = |factor: &str, values: &mut [f32]| Ok(self.read_trained(factor, values)?);
+        merge_adapter(kernels, self.dims(), precision, name, values, read)
+    }
+
+    /// Reads slab by slab, so that the largest tensor is not in memory twice.
+    fn read_trained(&self, name: &str, values: &mut [f32]) -> Result<(), Error> {
+        let Some(tensor) = self.layout().tensors().iter().position(|it| it.name == name) else {
+            unreachable!("the model has {name}")
+        };
+        let mut reader = self.reader.borrow_mut();
+        for (first, slab) in (0..).step_by(SLAB).zip(values.chunks_mut(SLAB)) {
+            slab.copy_from_slice(&reader.read(tensor, first..first + slab.len())?);
+        }
+        Ok(())
+    }
+}
+
+/// A file of the model as strangers get it, or `None` if they do not need it. The initial model may
+/// have come with a model card or training logs, and transformers notes local paths in its settings.
+fn public_file(attachment: Attachment) -> Option<KeptFile> {
+    let mut file = KeptFile::from_checkpoint(&attachment.name, attachment.bytes)?;
+    if SETTINGS_FILES.contains(&file.name.as_str()) {
+        let mut settings: Map<String, Value> = serde_json::from_slice(&file.bytes).ok()?;
+        let count = settings.len();
+        settings.retain(|key, _| !PATH_KEYS.iter().any(|ending| key.ends_with(ending)));
+        if settings.len() < count {
+            file.bytes = format!("{:#}\n", Value::Object(settings)).into_bytes();
+        }
+        return Some(file);
+    }
+    let is_needed = [ADDED_TOKENS, CHAT_TEMPLATE, VOLUNTEER_NOTE].contains(&file.name.as_str());
+    (is_needed || file.is_notice()).then_some(file)
+}
+
+/// The context length with which the initial model was trained, in tokens.
+fn inherited_context(kept: &[KeptFile]) -> Option<usize> {
+    let config = kept.iter().find(|file| file.name == CONFIG_FILE)?;
+    let config: Value = serde_json::from_slice(&config.bytes).ok()?;
+    config["max_position_embeddings"].as_u64()?.try_into().ok()
+}
+
+/// The endings of settings that name a file or a directory, such as `_name_or_path`.
+const PATH_KEYS: [&str; 3] = ["_path", "_file", "_dir"];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inherited_files_lose_their_paths_and_keep_their_license() {
+        let published = |name: &str, text: &str| {
+            let file = public_file(Attachment { name: name.into(), bytes: text.into() })?;
+            Some(String::from_utf8(file.bytes).unwrap())
+        };
+        let settings = r#"{"_name_or_path": "/home/ada", "vocab_file": "/home/ada", "a": 1}"#;
+        for name in SETTINGS_FILES {
+            assert_eq!(published(name, settings).unwrap(), "{\n  \"a\": 1\n}\n");
+        }
+        assert_eq!(published("LICENSE", "terms").unwrap(), "terms");
+        for name in ["README.md", "trainer_state.json", "modeling.py"] {
+            assert_eq!(published(name, "/home/ada"), None);
+        }
+    }
+}

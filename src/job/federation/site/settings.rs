@@ -1,0 +1,116 @@
+//! The file in which a member's directory remembers where it publishes, and what the page says.
+
+use std::path::{Path, PathBuf};
+
+use neuroshard_base::{bounded_toml, files};
+use neuroshard_node::node;
+use serde::Deserialize;
+
+use super::directory::SiteDir;
+use crate::job::Error;
+use crate::job::federation::node_dir::NodeDir;
+
+/// Whether a node keeps a public site.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Publishing {
+    /// It keeps static files for a web server in this directory, which must be new or empty, or
+    /// hold such a site already.
+    To(PathBuf),
+    /// It writes none. The files that it has written stay.
+    Off,
+}
+
+/// The contents of [`SETTINGS_FILE`]. An empty text means that the host has not stated it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(super) struct SiteSettings {
+    /// The absolute path of the site. Empty if the node does not publish.
+    pub dir: String,
+    pub purpose: String,
+    pub text: String,
+    pub license: String,
+}
+
+impl NodeDir {
+    /// Chooses whether the node publishes a site, from its next start on. The file `publish.toml`
+    /// remembers that, and has room for the run's purpose and license.
+    ///
+    /// # Errors
+    /// If the site's directory has other files, belongs to another user, or overlaps this one.
+    pub fn set_publishing(&self, publishing: &Publishing) -> Result<(), Error> {
+        let mut settings = SiteSettings::read(self.path())?;
+        settings.dir = match publishing {
+            Publishing::Off if settings.dir.is_empty() => return Ok(()),
+            Publishing::Off => String::new(),
+            Publishing::To(path) => {
+                node::access::deny_writes_by_others();
+                node::access::create(self.path())?;
+                let site = SiteDir::claim(path, self.path())?;
+                let path = site.path().to_str().map(str::to_owned);
+                path.ok_or_else(|| Error::invalid("--publish", "the path must be valid UTF-8"))?
+            }
+        };
+        Ok(files::replace(&self.path().join(SETTINGS_FILE), settings.to_toml().as_bytes())?)
+    }
+
+    /// The directory in which the node keeps its public site, if it has one.
+    pub fn site(&self) -> Option<PathBuf> {
+        let settings = SiteSettings::read(self.path()).ok()?;
+        (!settings.dir.is_empty()).then(|| settings.dir.into())
+    }
+}
+
+impl SiteSettings {
+    /// Reads the settings of the member in `dir`. Without a file, it does not publish.
+    pub fn read(dir: &Path) -> Result<Self, Error> {
+        let path = dir.join(SETTINGS_FILE);
+        let bytes = files::read_start(&path, MAX_BYTES)?.unwrap_or_default();
+        bounded_toml::from_str(&String::from_utf8_lossy(&bytes)).map_err(|error| {
+            let path = path.display();
+            Error::invalid("--publish", format!("{path} is invalid; correct or remove it: {error}"))
+        })
+    }
+
+    fn to_toml(&self) -> String {
+        let [dir, purpose, text, license] = [&self.dir, &self.purpose, &self.text, &self.license]
+            .map(|value| toml::Value::from(value.as_str()));
+        format!(
+            "# A running node notices changes to this file within seconds.\n\n\
+             # Where the node keeps the public site. If this is empty, it publishes nothing.\n\
+             dir = {dir}\n\n\
+             # What the model is for, in a sentence or two.\n\
+             purpose = {purpose}\n\n\
+             # The text that it is trained on.\n\
+             text = {text}\n\n\
+             # The license of the weights, such as \"Apache-2.0\".\n\
+             license = {license}\n"
+        )
+    }
+}
+
+/// The name of the file in a member's directory.
+pub(crate) const SETTINGS_FILE: &str = "publish.toml";
+const MAX_BYTES: u64 = 1 << 16;
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn the_description_outlasts_a_pause_and_a_move() {
+        let temp = tempfile::tempdir().unwrap();
+        let root = temp.path().canonicalize().unwrap();
+        let dir = NodeDir::new(root.join("member"));
+        dir.set_publishing(&Publishing::To(root.join("first"))).unwrap();
+        let file = dir.path().join(SETTINGS_FILE);
+        let text = fs::read_to_string(&file).unwrap();
+        fs::write(&file, text.replace("purpose = \"\"", "purpose = '''a \"b\"\nc'''")).unwrap();
+        dir.set_publishing(&Publishing::Off).unwrap();
+        assert_eq!(dir.site(), None);
+        dir.set_publishing(&Publishing::To(root.join("second"))).unwrap();
+        assert_eq!(dir.site(), Some(root.join("second")));
+        assert_eq!(SiteSettings::read(dir.path()).unwrap().purpose, "a \"b\"\nc");
+    }
+}

@@ -1,0 +1,149 @@
+//! The weights on a public site.
+//!
+//! Each version has a directory of its own, which appears complete and never changes. So a reader
+//! cannot get files of two versions, even through a cache. The previous version stays for those who
+//! are still downloading it.
+
+use std::fs;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use neuroshard_base::files;
+use neuroshard_base::plot::format_bytes;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::History;
+use neuroshard_node::node::{NodeStatus, RoundWait};
+use neuroshard_train::train::StopSignal;
+
+use super::directory::{make_public, retain};
+use crate::job::Error;
+use crate::job::federation::agreed::StreamedModel;
+
+/// A version of the weights that is on the site.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct PublishedWeights {
+    /// The name of its directory.
+    pub name: String,
+    /// The number of rounds that it includes.
+    pub rounds: u64,
+    /// The name and the bytes of each file.
+    pub files: Vec<(String, u64)>,
+    /// How long ago it was written.
+    pub age: Duration,
+}
+
+/// The writing of a new version, which takes minutes for a large model.
+pub(super) struct WeightsExport {
+    pub genesis: Genesis,
+    pub history: History,
+    /// The site's directory for all versions.
+    pub dir: PathBuf,
+    /// The rounds from a snapshot up to the weights.
+    pub rounds: Range<u64>,
+    /// The directory of the version that the page links to.
+    pub current: Option<String>,
+}
+
+impl PublishedWeights {
+    /// The newest version of the weights of the federation of `genesis` in `dir`.
+    pub fn newest(dir: &Path, genesis: &Genesis) -> Result<Option<Self>, files::Error> {
+        let suffix = version_suffix(genesis);
+        let versions = files::list_names(dir)?.into_iter().filter_map(|name| {
+            let rounds: u64 = name.strip_prefix(PREFIX)?.strip_suffix(&suffix)?.parse().ok()?;
+            let found = fs::symlink_metadata(dir.join(&name)).ok().filter(|it| it.is_dir())?;
+            Some((rounds, name, found.modified().ok()?))
+        });
+        let Some((rounds, name, written)) = versions.max() else { return Ok(None) };
+        let path = dir.join(&name);
+        let sizes = files::list_names(&path)?.into_iter().filter_map(|file| {
+            let found = fs::symlink_metadata(path.join(&file)).ok()?;
+            found.is_file().then_some((file, found.len()))
+        });
+        let mut files: Vec<_> = sizes.collect();
+        files.sort();
+        // A time in the future must not keep this version for good.
+        let age = written.elapsed().unwrap_or_else(|early| early.duration());
+        Ok(Some(Self { name, rounds, files, age }))
+    }
+
+    /// The bytes of all its files.
+    pub fn bytes(&self) -> u64 {
+        self.files.iter().map(|(_, bytes)| bytes).sum()
+    }
+}
+
+/// The rounds whose weights should replace the `current` version now, if any should. `available`
+/// is [`History::newest_rounds`].
+///
+/// During a run, only snapshots are published, which merely have to be copied. The final weights
+/// are worth applying the updates since the last one.
+pub(super) fn due_rounds(
+    status: &NodeStatus,
+    available: Range<u64>,
+    current: Option<&PublishedWeights>,
+) -> Option<Range<u64>> {
+    let published = current.map_or(0, |current| current.rounds);
+    if status.wait == RoundWait::Nothing {
+        return (available.end == status.round && available.end > published).then_some(available);
+    }
+    let snapshot = available.start;
+    // Weights from before a rollback may be the reason for it.
+    let is_superseded = (published + 1..=snapshot).contains(&status.losses.since);
+    let is_old = current.is_none_or(|current| current.age >= lifetime(current.bytes()));
+    (snapshot > published && (is_old || is_superseded)).then_some(snapshot..snapshot)
+}
+
+/// How long a version stays the newest, and then the previous one: long enough for a slow download.
+fn lifetime(bytes: u64) -> Duration {
+    Duration::from_secs(bytes / SLOW_BYTES_PER_SECOND).max(MIN_LIFETIME)
+}
+
+impl WeightsExport {
+    /// Replaces the previous version with a new one.
+    pub fn run(&self, stop: &StopSignal) -> Result<(), Error> {
+        let model = StreamedModel::open(&self.genesis, &self.history, self.rounds.clone())?;
+        // This also removes what a crash has left.
+        retain(&self.dir, |name| Some(name) == self.current.as_deref())?;
+        self.check_disk(&model)?;
+        let draft = self.dir.join(DRAFT);
+        model.export(&draft, stop)?;
+        make_public(&draft)?;
+        let name = format!("{PREFIX}{}{}", self.rounds.end, version_suffix(&self.genesis));
+        Ok(files::publish_dir(&draft, &self.dir.join(name))?)
+    }
+
+    /// The site must not take the space that the node needs for its next snapshots.
+    fn check_disk(&self, model: &StreamedModel<'_>) -> Result<(), Error> {
+        let disk = |dir: &Path| files::metadata(dir).ok().map(|found| found.dev());
+        let mut needed = model.export_bytes().saturating_add(SPARE_BYTES);
+        if disk(&self.dir) == disk(self.history.dir()) {
+            needed = needed.saturating_add(model.snapshot_bytes().saturating_mul(2));
+        }
+        if files::free_bytes(&self.dir).map_err(files::Error::new("inspect", &self.dir))? < needed {
+            let reason = format!(
+                "new weights need {} of free space in {}; free some, or publish on another disk",
+                format_bytes(needed),
+                self.dir.display()
+            );
+            return Err(Error::invalid("--publish", reason));
+        }
+        Ok(())
+    }
+}
+
+/// A host's next run may use the same site, and counts its rounds from 0 again.
+fn version_suffix(genesis: &Genesis) -> String {
+    format!("-{:.8}", genesis.hash().to_string())
+}
+
+/// The name of the directory with all versions.
+pub(super) const WEIGHTS_DIR: &str = "weights";
+const PREFIX: &str = "round-";
+const DRAFT: &str = ".new";
+/// 10 Mbit/s.
+const SLOW_BYTES_PER_SECOND: u64 = 1_250_000;
+const MIN_LIFETIME: Duration = Duration::from_secs(60);
+/// For the tokenizer, the page and everything else on the disk.
+const SPARE_BYTES: u64 = 128 << 20;
