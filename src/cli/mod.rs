@@ -1,11 +1,11 @@
 //! The command line: one file per subcommand.
 //!
 //! Flags and printing only: the application logic is in [`crate::job`]. Results go to stdout,
-//! progress and errors to stderr. An error is printed with its causes, one per line.
+//! progress and errors to stderr. An error is printed with its causes, one per line. Commands that
+//! train print a log, or on a terminal events and a status line (`terminal`).
 
 mod audit;
 mod bench;
-mod bytes_bar;
 mod chat;
 mod completions;
 mod dataset_summary;
@@ -24,6 +24,7 @@ mod interrupt;
 mod key;
 mod launch;
 mod limits;
+mod live_run;
 mod machine;
 mod model_args;
 mod next;
@@ -41,6 +42,7 @@ mod settings;
 mod settings_reference;
 mod status;
 mod summary;
+mod terminal;
 mod train;
 mod troubleshooting;
 mod values;
@@ -56,7 +58,8 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use federation::member_config;
 use neuroshard_base::error_chain;
 use output::Stdout;
-use warnings::LastLine;
+use terminal::{OutputMode, ScreenLine, Tone};
+use warnings::WarningStyle;
 
 /// Train and use language models, alone or together with labs that need not trust each other.
 #[derive(Debug, Parser)]
@@ -64,6 +67,9 @@ use warnings::LastLine;
 struct Cli {
     #[command(subcommand)]
     command: Command,
+    /// Print the full log on a terminal too, as it goes to files and pipes.
+    #[arg(long, global = true, display_order = 1000)]
+    verbose: bool,
     /// Stop when the parent process exits, for whatever reason.
     #[arg(long, global = true, hide = true)]
     with_parent: bool,
@@ -138,13 +144,11 @@ pub fn run() -> ExitCode {
         Ok(cli) => cli,
         Err(code) => return code,
     };
+    terminal::choose_mode(cli.output_mode());
     warnings::print_to_stderr(match cli.command {
-        Command::Train(_) | Command::Prepare(_) => LastLine::ProgressBar,
         #[cfg(feature = "federation")]
-        Command::Federation(ref command) if command.is_daemon() => LastLine::Log,
-        #[cfg(feature = "federation")]
-        Command::Federation(federation::Command::Pool(_)) => LastLine::ProgressBar,
-        _ => LastLine::Text,
+        Command::Federation(ref command) if command.is_daemon() => WarningStyle::Daemon,
+        _ => WarningStyle::Once,
     });
     limits::adapt();
     if cli.with_parent {
@@ -160,11 +164,24 @@ pub fn run() -> ExitCode {
         // The reader closed the pipe, as `head` does.
         Err(error) if output::is_broken_pipe(error.as_ref()) => return ExitCode::SUCCESS,
         Err(error) => {
-            output::print_to_stderr(error_lines(error.as_ref()));
+            print_error_lines(&error_lines(error.as_ref()));
             FAILED
         }
     };
     ExitCode::from(code)
+}
+
+impl Cli {
+    /// What the command prints if it has a terminal.
+    fn output_mode(&self) -> OutputMode {
+        match &self.command {
+            _ if self.verbose => OutputMode::Log,
+            Command::Train(_) => OutputMode::Live,
+            #[cfg(feature = "federation")]
+            Command::Federation(command) if command.is_live() => OutputMode::Live,
+            _ => OutputMode::Progress,
+        }
+    }
 }
 
 /// Parses a command line. For help and for a usage error, prints it and returns the exit code.
@@ -215,7 +232,7 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
 fn exit_with_verdict(outcome: Result<CommandStatus, Failure>) -> Result<CommandStatus, Failure> {
     match outcome {
         Err(error) if !output::is_broken_pipe(error.as_ref()) => {
-            output::print_to_stderr(error_lines(error.as_ref()));
+            print_error_lines(&error_lines(error.as_ref()));
             Ok(CommandStatus::Unusable)
         }
         other => other,
@@ -246,6 +263,15 @@ fn error_lines(error: &(dyn Error + 'static)) -> String {
     let remedy = neuroshard_base::limits::remedy(&text)
         .map_or(String::new(), |remedy| format!("  {remedy}\n"));
     format!("error: {text}\n{remedy}")
+}
+
+/// Prints the result of [`error_lines`].
+fn print_error_lines(text: &str) {
+    if terminal::is_live() {
+        terminal::show(&ScreenLine::event_with_details(Tone::Bad, text));
+    } else {
+        output::print_to_stderr(text);
+    }
 }
 
 /// Whether this build has the commands of federations.

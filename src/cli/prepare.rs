@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use indicatif::ProgressBar;
 use neuroshard_data as data;
 use neuroshard_data::{
     Corpus, Manifest, MaxBadRecords, NamedSplit, Options, PrepareProgress, PrepareStage,
@@ -15,9 +14,9 @@ use neuroshard_data::{
 };
 use serde_json::json;
 
-use super::bytes_bar::bytes_bar;
 use super::next::{command_line, next_commands};
 use super::output::{Stdout, print_to_stderr, printable};
+use super::terminal::{self, ScreenLine, StatusLine, StatusPart};
 use super::{CommandStatus, Failure};
 use crate::job;
 
@@ -165,7 +164,7 @@ impl PrepareDisplay {
     pub fn start() -> Self {
         let current = Mutex::new(("starting", None));
         let printer = Arc::new(Printer {
-            bar: bytes_bar(),
+            bar: terminal::has_status_line().then(StatusLine::new),
             begun: Instant::now(),
             current,
             records: OnceLock::new(),
@@ -187,14 +186,14 @@ impl PrepareDisplay {
 impl Drop for PrepareDisplay {
     fn drop(&mut self) {
         if let Some(bar) = &self.printer.bar {
-            bar.finish_and_clear();
+            bar.clear();
         }
     }
 }
 
 /// Shows progress: a bar on a terminal, otherwise periodic lines.
 struct Printer {
-    bar: Option<ProgressBar>,
+    bar: Option<StatusLine>,
     begun: Instant,
     /// The current phase and its progress.
     current: Mutex<(&'static str, Option<(u64, u64)>)>,
@@ -229,11 +228,10 @@ impl Printer {
             PrepareStage::Encode => ("encoding", Some((done, total))),
         };
         if let Some(bar) = &self.bar {
-            bar.set_message(current.0);
-            if let Some((done, total)) = current.1 {
-                bar.set_length(total);
-                bar.set_position(done);
-            }
+            bar.set(match current {
+                (what, Some((done, total))) => StatusPart::bytes(what, done, total),
+                (what, None) => vec![StatusPart::new(0, format!("{what} …"))],
+            });
         } else if let Ok(mut shown) = self.current.lock() {
             *shown = current;
         }
@@ -258,9 +256,10 @@ impl Printer {
     }
 
     fn line(&self, text: &str) {
-        match &self.bar {
-            Some(bar) => bar.println(text),
-            None => print_to_stderr(format_args!("{text}\n")),
+        if terminal::is_live() {
+            terminal::show(&[ScreenLine::note(text)]);
+        } else {
+            print_to_stderr(format_args!("{text}\n"));
         }
     }
 }

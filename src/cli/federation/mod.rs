@@ -10,6 +10,7 @@ mod invite;
 mod join;
 mod ledger;
 mod member_dir;
+mod narrator;
 mod network;
 mod node_report;
 mod node_status;
@@ -93,6 +94,16 @@ pub enum MemberCommand {
 }
 
 impl Command {
+    /// Whether it shows events and a status line on a terminal. For `pool start`, that depends on
+    /// the command that it runs.
+    pub fn is_live(&self) -> bool {
+        match self {
+            Self::Demo(args) => !args.json,
+            Self::Federation(MemberCommand::Start(_)) => true,
+            _ => self.is_daemon(),
+        }
+    }
+
     /// Whether it runs until it is stopped, and prints a log.
     pub fn is_daemon(&self) -> bool {
         match self {

@@ -12,7 +12,7 @@ use neuroshard_node::node::{BindAddress, NetworkOptions};
 use super::pool::{parse_memory, print_event};
 use super::{MemberCommand, start};
 use crate::cli::output::{Stdout, print_to_stderr};
-use crate::cli::{Command, CommandStatus, Failure, parent, parse, serve, train};
+use crate::cli::{Command, CommandStatus, Failure, parent, parse, serve, terminal, train};
 use crate::job::federation::{LocalMachine, MachineOptions, PoolLeader};
 use crate::job::{DeviceConfig, StopSignal, command_line};
 
@@ -72,6 +72,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             return Ok(CommandStatus::Unusable);
         }
     };
+    // Without a status line, `pool start` itself has --verbose, or there is no terminal.
+    if terminal::has_status_line() {
+        terminal::choose_mode(cli.output_mode());
+    }
     if cli.with_parent {
         parent::stop_with_parent();
     }

@@ -6,12 +6,14 @@ use neuroshard_base::shell::quote;
 use neuroshard_diloco::member::MemberAttack;
 use neuroshard_train::collective;
 
+use super::narrator::{Listener, Narration};
 use super::network::NetworkArgs;
-use super::train::TrainerLaunch;
+use super::train::{TrainerLaunch, print_stop};
 use super::{LeaderArgs, MEMBER_DIR, node_report};
+use crate::cli::next::command_line;
 use crate::cli::output::Stdout;
 use crate::cli::settings::key_of;
-use crate::cli::{CommandStatus, Failure};
+use crate::cli::{CommandStatus, Failure, terminal};
 use crate::job::StopSignal;
 use crate::job::federation::{
     AutoBack, IdleLimit, NodeConfig, NodeDir, Publishing, TrainerConfig, TrainerRole,
@@ -131,7 +133,14 @@ pub fn run(
     if args.only.is_none() {
         return job.run_beside(node, &stop, out);
     }
+    let narration = Narration::start(&dir, Listener::Node, &stop);
     node.wait()?;
+    drop(narration);
+    if terminal::is_live() && stop.is_requested() {
+        let path = args.dir.display().to_string();
+        let start = command_line(["federation", "start", &path, "--only", "node"]);
+        print_stop(&dir, stop.reasons(), start, out);
+    }
     Ok(CommandStatus::Done)
 }
 

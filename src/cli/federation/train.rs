@@ -1,7 +1,7 @@
 //! Runs the trainer or the auditor job of a member, alone or beside its node.
 
 use std::path::Path;
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock};
 use std::time::Instant;
 
 use neuroshard_base::shell::quote;
@@ -11,11 +11,13 @@ use neuroshard_train::collective;
 use neuroshard_train::train::{StopReasons, StopSignal, all_reduce_or};
 
 use super::LeaderArgs;
+use super::narrator::{Listener, Narration};
 use super::node_status::log_line;
-use super::train_report::{MemberPrinter, challenge_line};
-use crate::cli::next::command_line;
-use crate::cli::output::{Stdout, print_to_stderr};
-use crate::cli::{CommandStatus, Failure, error_lines, ranks};
+use super::train_report::{MemberPrinter, print_challenge_notice};
+use crate::cli::next::{command_line, next_commands};
+use crate::cli::output::Stdout;
+use crate::cli::terminal::{self, ScreenLine};
+use crate::cli::{CommandStatus, Failure, error_lines, print_error_lines, ranks};
 use crate::config::RunConfig;
 use crate::job;
 use crate::job::federation::{
@@ -68,9 +70,13 @@ impl TrainerLaunch<'_> {
         };
         let failures = FailureHandler::<Failure> {
             job_error: |error| error.downcast_ref(),
-            report: |error, next| print_to_stderr(format!("{}  {next}\n", error_lines(&**error))),
+            report: |error, next| {
+                print_error_lines(&format!("{}  {next}\n", error_lines(&**error)))
+            },
         };
+        let narration = Narration::start(&self.config.dir, Listener::Member, stop);
         node.run_with(stop, self.config.role, train, &failures)?;
+        drop(narration);
         let (reasons, status) = match last {
             _ if stop.is_requested() => (stop.reasons(), CommandStatus::Done),
             Some(MemberEnding::Stopped(by)) if by.contains(StopReasons::TIME_LIMIT) => {
@@ -80,10 +86,7 @@ impl TrainerLaunch<'_> {
         };
         let pool = self.pool.map_or(&[][..], |_| &["pool", "start"]);
         let start = command_line([pool, &["federation", "start", &dir]].concat());
-        _ = out.line(format_args!("stopped by {reasons}; to continue: {start}"));
-        if let Some(notice) = challenge_line(&self.config.dir, Some(&start)) {
-            _ = out.line(notice);
-        }
+        print_stop(&self.config.dir, reasons, start, out);
         Ok(status)
     }
 
@@ -147,12 +150,17 @@ impl TrainerLaunch<'_> {
         let dir = self.config.dir.path();
         // The ranks and a pool create files before the job is opened.
         access::share_trainer_files(dir);
+        let narration =
+            Mutex::new(Some(Narration::start(&self.config.dir, Listener::Trainer, stop)));
+        // Its summary comes before the last lines.
+        let end_narration = || drop(narration.lock().map(|mut narration| narration.take()));
         let gave_up = self.config.wait_for_node(stop, || print_waiting(dir, out));
         let is_idle = gave_up == Some(MemberEnding::Idle);
         if let Some(pool) = self.pool.filter(|_| !is_idle && !stop.is_requested()) {
             let (job, mut printer) = self.open(Rank::default(), stop, started)?;
             let ending =
                 self.lead(pool, &job, &mut |event, out| _ = printer.print(event, out), stop, out)?;
+            end_narration();
             return Ok(self.conclude(ending, &printer, started, out));
         }
         ranks::run(self.ranks, &self.config.rendezvous_dir(), out, |rank, out| {
@@ -170,6 +178,7 @@ impl TrainerLaunch<'_> {
             let (job, mut printer) = self.open(rank.clone(), stop, started)?;
             // Training continues even if nobody reads its output.
             let ending = job.train(|event| _ = printer.print(event, out))?;
+            end_narration();
             let status = self.conclude(ending, &printer, started, out);
             rank.barrier()?;
             Ok(status)
@@ -204,12 +213,22 @@ impl TrainerLaunch<'_> {
             MemberEnding::Idle => (IDLE.into(), CommandStatus::Stopped),
         };
         _ = out.line(line);
-        if let Some(notice) = challenge_line(&self.config.dir, None) {
-            _ = out.line(notice);
-        }
+        print_challenge_notice(&self.config.dir, None, out);
         _ = out.line(printer.usage_line(started.elapsed()));
         status
     }
+}
+
+/// Says that the member in `dir` has stopped, and that `start` continues it.
+pub fn print_stop(dir: &NodeDir, reasons: StopReasons, start: String, out: &mut Stdout) {
+    if !terminal::is_live() {
+        _ = out.line(format_args!("stopped by {reasons}; to continue: {start}"));
+        return print_challenge_notice(dir, Some(&start), out);
+    }
+    _ = out.show(&[ScreenLine::Blank, ScreenLine::Heading(format!("Stopped by {reasons}."))]);
+    print_challenge_notice(dir, Some(&start), out);
+    let chat = command_line(["chat", &dir.path().display().to_string()]);
+    _ = next_commands(out, &[("continue", start), ("try the model", chat)]);
 }
 
 /// The settings with which a trainer would start for the node in `dir`.

@@ -6,7 +6,6 @@ use std::path::Path;
 use neuroshard_node::node::{ConvictionStatus, KeptProof, NodeStatus};
 use neuroshard_protocol::Offence;
 
-use super::site::linked_files;
 use super::{Federation, refused};
 use crate::program::ok;
 
@@ -68,6 +67,7 @@ fn a_fraud_proof_removes_a_lazy_member_and_the_others_continue() {
     });
     let slashings = federation.verified_slashings();
     assert!(matches!(&slashings[..], [only] if only.contains("m3 for round")), "{slashings:?}");
+    federation.check_public_proof("m3");
     for index in 0..3 {
         federation.wait_for_rounds(index, 2);
     }
@@ -80,14 +80,6 @@ fn a_fraud_proof_removes_a_lazy_member_and_the_others_continue() {
     let dir = federation.dir(3);
     let genesis = federation.genesis();
     refused(&["join", &genesis, "--dir", &dir], "slashed and removed");
-
-    // A visitor of the public site can check the proof, and finds no address to join.
-    let page = federation.wait_for_page("the public proof", |page| page.contains("proofs/"));
-    let proof = linked_files(&federation.site(), &page, "proofs/").remove(0);
-    assert!(ok(&["verify", proof.to_str().unwrap()]).contains("m3"));
-    assert!(!page.contains("neuroshard join"), "{page}");
-    federation.stop_host();
-    federation.check_site(None, &[]);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use super::Federation;
+use super::{Federation, Signal, ok};
 
 impl Federation {
     /// The directory in which the first member publishes.
@@ -43,6 +43,20 @@ impl Federation {
         download
     }
 
+    /// Checks that a visitor can verify the proof against `cheater`, and finds no way to join.
+    #[track_caller]
+    pub(super) fn check_public_proof(&self, cheater: &str) {
+        let page = self.wait_for_page("the public proof", |page| page.contains("proofs/"));
+        let proof = linked_files(&self.site(), &page, "proofs/").remove(0);
+        assert!(ok(&["verify", proof.to_str().unwrap()]).contains(cheater));
+        assert!(!page.contains("neuroshard join"), "{page}");
+        // The files must not change during the scan.
+        let node = self.nodes[0].as_ref().unwrap();
+        node.signal(Signal::STOP);
+        self.check_site(None, &[]);
+        node.signal(Signal::CONT);
+    }
+
     /// Checks that everybody can read the site, and that no file has a member's address, a local
     /// path or one of the `secrets`, except within the `join_address`. The site must not change.
     #[track_caller]
@@ -57,7 +71,11 @@ impl Federation {
             let entry = entry.unwrap();
             let path = entry.path();
             let mode = entry.metadata().unwrap().permissions().mode() & 0o777;
-            assert_eq!(mode, if path.is_dir() { 0o755 } else { 0o644 }, "{}", path.display());
+            // Nothing links to the drafts of a node that was interrupted.
+            let is_draft = path.strip_prefix(self.site()).unwrap().to_str().unwrap().contains("/.")
+                || entry.file_name() == ".draft";
+            let expected = if path.is_dir() { 0o755 } else { 0o644 };
+            assert!(is_draft || mode == expected, "{} has mode {mode:o}", path.display());
             let bytes = if path.is_dir() { Vec::new() } else { fs::read(path).unwrap() };
             let mut text = String::from_utf8_lossy(&bytes).into_owned();
             if let Some(address) = join_address {
@@ -71,7 +89,7 @@ impl Federation {
 }
 
 /// The files under `folder` that a page of `site` links to.
-pub(super) fn linked_files(site: &Path, page: &str, folder: &str) -> Vec<PathBuf> {
+fn linked_files(site: &Path, page: &str, folder: &str) -> Vec<PathBuf> {
     let targets = page.split("href=\"").skip(1).map(|rest| rest.split('"').next().unwrap());
     let targets = targets.map(|target| target.trim_start_matches("./"));
     targets.filter(|target| target.starts_with(folder)).map(|target| site.join(target)).collect()

@@ -52,17 +52,12 @@ impl PublicPage<'_> {
     fn summary(&self) -> String {
         let status = &self.record.status;
         let state = match status.phase {
-            _ if is_over(status) => "The training has ended.".to_owned(),
-            NodePhase::Stopped => "The host's node has stopped.".to_owned(),
-            NodePhase::TooFewMembers => "The run is paused: too few members are online.".to_owned(),
-            _ => {
-                let trainers = status.members.iter().filter(|member| member.shares > 0);
-                let volunteers = trainers.clone().filter(|member| member.is_volunteer).count();
-                let invited = count((trainers.count() - volunteers) as u64, "invited member");
-                format!("This run has {invited} and {}.", count(volunteers as u64, "volunteer"))
-            }
+            _ if is_over(status) => "",
+            NodePhase::Stopped => "The host's node has stopped, so there may be no news here.",
+            NodePhase::TooFewMembers => "The run is paused, because too few members are online.",
+            _ => "",
         };
-        format!("{} {state}", self.settings.purpose.trim()).trim().to_owned()
+        [self.settings.purpose.trim(), &self.record.summary(), state].join(" ").trim().to_owned()
     }
 
     fn join_answer(&self) -> Answer {

@@ -7,6 +7,14 @@ use neuroshard_protocol::participant::CheckCounts;
 use super::members::MarginStatus;
 use super::*;
 
+impl NodeStatus {
+    /// The example, for the tests of other crates.
+    #[doc(hidden)]
+    pub fn example() -> Self {
+        example()
+    }
+}
+
 /// A test status: four members with hostile names after three rounds, one of them disconnected and
 /// one Byzantine.
 pub(super) fn example() -> NodeStatus {
@@ -49,6 +57,7 @@ pub(super) fn example() -> NodeStatus {
         counted_tokens: 27_000,
         total_tokens: 90_000,
         max_rounds: None,
+        stops_at: None,
         outer_state: Some(Hash([2; 32])),
         max_update_bytes: 1 << 20,
         missing_snapshot_bytes: 0,
@@ -56,6 +65,7 @@ pub(super) fn example() -> NodeStatus {
         next_round: 3,
         proposals: Vec::new(),
         convictions: Vec::new(),
+        work: WorkTotals::default(),
         contribution: CONTRIBUTION,
         funds: FundsStatus { balance: Amount(5_000_000), ..FundsStatus::default() },
         heldout: Some(HeldoutLoss {
@@ -151,6 +161,7 @@ fn member(index: u64, name: &str, route: Option<&str>) -> MemberStatus {
         votes: 1,
         shares: 2,
         is_volunteer: false,
+        place: None,
         is_private: false,
         audit_rate: 0.5,
         funds: FundsStatus { deposit: Amount(index * 5_000_000), ..FundsStatus::default() },

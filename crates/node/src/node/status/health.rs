@@ -142,7 +142,7 @@ impl NodeStatus {
     }
 
     /// Whether the run is over, with its final weights here and nothing left to audit or check.
-    fn is_settled(&self) -> bool {
+    pub(super) fn is_settled(&self) -> bool {
         self.wait == RoundWait::Nothing
             && self.audits.running_spans + self.audits.ended_spans == 0
             && self.checks.as_ref().is_none_or(ChecksStatus::is_settled)

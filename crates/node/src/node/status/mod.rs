@@ -6,11 +6,11 @@ pub(super) mod audits;
 pub(super) mod checks;
 pub(super) mod curves;
 mod events;
-#[cfg(test)]
 mod example;
 mod from_ledger;
 pub(super) mod health;
 pub(super) mod hosting;
+mod lines;
 mod log;
 pub(super) mod losses;
 pub(super) mod members;
@@ -19,10 +19,12 @@ pub(super) mod page;
 mod pool;
 pub(super) mod reporter;
 mod round_log;
+mod stop_time;
 #[cfg(test)]
 mod tests;
 mod usefulness;
 mod watchdog;
+pub(super) mod work;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -43,6 +45,7 @@ use neuroshard_base::metrics::StepRecord;
 use neuroshard_diloco::spool::{PoolStatus, TrainerIncident};
 use neuroshard_protocol::{Seat, VolunteerTotals};
 use serde::{Deserialize, Serialize};
+use work::WorkTotals;
 
 use super::Error;
 
@@ -107,6 +110,9 @@ pub struct NodeStatus {
     /// It also ends after this many rounds, if the private members' budgets run out then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_rounds: Option<u64>,
+    /// When `demo` will stop this node, if it runs in one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stops_at: Option<u64>,
     /// Hash of the outer state before `next_round`, if this node has a snapshot of it.
     pub outer_state: Option<Hash>,
     /// The largest update in bytes.
@@ -119,8 +125,10 @@ pub struct NodeStatus {
     pub proposals: Vec<ProposalStatus>,
     /// Spans, draws and disputes.
     pub audits: AuditsStatus,
-    /// Convictions, newest last.
+    /// Every conviction so far, newest last.
     pub convictions: Vec<ConvictionStatus>,
+    /// How much work has counted, and how much of it was checked.
+    pub work: WorkTotals,
     /// This member's total contribution.
     pub contribution: OwnContribution,
     /// This member's funds.

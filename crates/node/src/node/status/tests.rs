@@ -21,6 +21,7 @@ fn commands() -> StartCommands {
         trainer: "start trainer".into(),
         vote: "vote".into(),
         propose: "propose".into(),
+        ..StartCommands::default()
     }
 }
 
@@ -119,7 +120,8 @@ fn the_forecast_ignores_pauses_and_rounds_that_were_not_timed() {
     let last = status.rounds[2].clone();
     let pause = RoundStatus { seconds: 86_400.0, ..last.clone() };
     status.rounds.extend([pause, RoundStatus { seconds: 0.0, is_timed: false, ..last }]);
-    assert_eq!(fact(&status, "progress").text(), "30.0% (27 k of 90 k tokens)");
+    let progress = "30.0% (27 k of 90 k tokens; the volunteers' tokens come on top)";
+    assert_eq!(fact(&status, "progress").text(), progress);
     assert_eq!(fact(&status, "throughput").text(), "4.5 k tokens/s (2 s per round)");
     assert_eq!(fact(&status, "time left").text(), "14 s (round 3 of about 10)");
     assert_eq!(fact(&status, "held-out loss").text(), "1.5000 (after 2 rounds; books 1.2500)");
@@ -187,6 +189,8 @@ fn the_end_of_a_run_says_when_a_member_may_stop() {
 fn concession() -> ConvictionStatus {
     ConvictionStatus {
         id: example().member,
+        seat: example().seat,
+        caught_by: None,
         name: "anna".into(),
         round: 2,
         offence: Offence::Conceded,

@@ -1,0 +1,105 @@
+//! What a terminal can show: its width, its colors and its characters.
+
+use std::{env, io};
+
+use rustix::termios;
+use unicode_width::UnicodeWidthStr;
+
+/// The abilities of a terminal.
+#[derive(Clone, Copy, Debug)]
+pub struct Appearance {
+    pub columns: usize,
+    pub has_color: bool,
+    pub has_unicode: bool,
+}
+
+/// What a piece of text means, which decides its color.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Tone {
+    #[default]
+    Plain,
+    Faint,
+    Strong,
+    /// Something to type.
+    Command,
+    Good,
+    Warning,
+    /// A fraud or an error.
+    Bad,
+}
+
+impl Appearance {
+    /// The terminal on stderr, with its current width.
+    pub fn detect() -> Self {
+        let columns = termios::tcgetwinsize(io::stderr()).map_or(0, |size| size.ws_col.into());
+        let is_set = |value: &String| !value.is_empty();
+        let variables = ["LC_ALL", "LC_CTYPE", "LANG"];
+        let locale = variables.into_iter().find_map(|name| env::var(name).ok().filter(is_set));
+        let locale = locale.unwrap_or_default().to_lowercase();
+        Self {
+            columns: if columns == 0 { DEFAULT_COLUMNS } else { columns },
+            has_color: env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),
+            has_unicode: locale.contains("utf-8") || locale.contains("utf8"),
+        }
+    }
+
+    /// Makes untrusted text safe for one line, in characters that the terminal has.
+    pub(super) fn clean(&self, text: &str) -> String {
+        let text = printable(text).replace(['\n', '\t'], " ");
+        if self.has_unicode {
+            return text;
+        }
+        let mut ascii = String::new();
+        for character in text.chars() {
+            match ASCII_SYMBOLS.iter().find(|(symbol, _)| *symbol == character) {
+                Some((_, substitute)) => ascii.push_str(substitute),
+                None => ascii.push(if character.is_ascii() { character } else { '?' }),
+            }
+        }
+        ascii
+    }
+
+    pub(super) fn paint(&self, text: &str, tone: Tone) -> String {
+        let code = match tone {
+            _ if !self.has_color || text.is_empty() => return text.to_owned(),
+            Tone::Plain => return text.to_owned(),
+            Tone::Faint => "2",
+            Tone::Strong => "1",
+            Tone::Command => "36",
+            Tone::Good => "32",
+            Tone::Warning => "33",
+            Tone::Bad => "1;31",
+        };
+        format!("\x1b[{code}m{text}\x1b[0m")
+    }
+}
+
+/// Replaces terminal control characters in text that may come from a model, a file or a peer, and
+/// the characters that would reverse the text around them.
+pub fn printable(text: &str) -> String {
+    let is_unsafe = |c: char| match c {
+        '\n' | '\t' => false,
+        '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => true,
+        _ => c.is_control(),
+    };
+    // Books often have CRLF line endings, and models learn them.
+    text.replace('\r', "").replace(is_unsafe, "\u{fffd}")
+}
+
+/// The columns that clean text takes.
+pub(super) fn width(text: &str) -> usize {
+    text.width()
+}
+
+const DEFAULT_COLUMNS: usize = 80;
+const ASCII_SYMBOLS: [(char, &str); 9] = [
+    ('✓', "+"),
+    ('✗', "x"),
+    ('→', "->"),
+    ('·', "-"),
+    ('–', "-"),
+    ('…', "..."),
+    ('│', "|"),
+    ('━', "#"),
+    ('─', "."),
+];
