@@ -143,7 +143,7 @@ impl<'a> StreamedModel<'a> {
 }
 
 /// A file of the model as strangers get it, or `None` if they do not need it. The initial model may
-/// have come with a model card or training logs, and transformers notes local paths in its settings.
+/// have come with a model card or logs, and transformers notes local paths in its settings.
 fn public_file(attachment: Attachment) -> Option<KeptFile> {
     let mut file = KeptFile::from_checkpoint(&attachment.name, attachment.bytes)?;
     if SETTINGS_FILES.contains(&file.name.as_str()) {
