@@ -268,7 +268,8 @@ impl NodeStatus {
     fn seconds_until_stop(&self) -> Option<f64> {
         let seconds = self.stops_at?.saturating_sub(self.time) as f64;
         let is_sooner = self.seconds_of_training().is_none_or(|training| seconds < training);
-        (is_sooner && self.wait != RoundWait::Nothing).then_some(seconds)
+        let is_running = self.phase != NodePhase::Stopped && self.wait != RoundWait::Nothing;
+        (is_sooner && is_running).then_some(seconds)
     }
 
     pub(super) fn audit_topic(&self) -> Topic {

@@ -353,7 +353,8 @@ fn progress_and_time_left_follow_whatever_ends_the_run() {
     assert_eq!(grown.seconds_left(), Some(70.0));
     let stalled = NodeStatus { stalled_seconds: Some(90), ..example() };
     let crashed = NodeStatus { time: NOW - 60, ..example() };
-    for status in [stalled, crashed] {
+    let crashed_demo = NodeStatus { stops_at: Some(NOW + 60), ..crashed.clone() };
+    for status in [stalled, crashed, crashed_demo] {
         assert_eq!(fact(&status, "time left").value, "–");
         assert_eq!(fact(&status, "throughput").value, "–");
     }
