@@ -9,7 +9,9 @@ use super::node_status::{log_line, shown_name};
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 use crate::cli::terminal::{self, ScreenLine, StatusLine, short_hash};
-use crate::job::federation::{Grant, Node, NodeConfig, NodeEvent, NodeInfo, Readiness};
+use crate::job::federation::{
+    Grant, Node, NodeConfig, NodeEvent, NodeInfo, Readiness, SITE_SETTINGS_FILE,
+};
 use crate::job::{self, FederationError, StopSignal};
 
 /// Joins if necessary, and starts the node. `None` after a stop request while joining.
@@ -92,6 +94,9 @@ fn opening(info: &NodeInfo) -> Vec<ScreenLine> {
     lines.extend(
         info.dashboard.map(|address| ScreenLine::field("page", format!("http://{address}"))),
     );
+    lines.extend(
+        info.site.as_deref().map(|site| ScreenLine::field("publishes", describe_site(site))),
+    );
     let relay = info.relay.map(|relay| format!(" and TCP {relay}")).unwrap_or_default();
     let ports = format!("UDP {}{relay}; open it in your firewall if you can", info.listen);
     lines.push(ScreenLine::field("listens on", ports));
@@ -120,7 +125,14 @@ fn print_info(info: &NodeInfo, out: &mut Stdout) -> Result<(), Failure> {
     if let Some(address) = info.dashboard {
         out.line(format_args!("dashboard   http://{address}"))?;
     }
+    if let Some(site) = &info.site {
+        out.line(format_args!("publishes   {}", describe_site(site)))?;
+    }
     Ok(())
+}
+
+fn describe_site(site: &Path) -> String {
+    format!("{}; the member's {SITE_SETTINGS_FILE} has its purpose and license", site.display())
 }
 
 /// Prints the checks of this machine, each with its remedy.

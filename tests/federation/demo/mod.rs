@@ -15,6 +15,7 @@ mod penalties;
 mod places;
 mod pool;
 mod rewards;
+mod site;
 mod steering;
 mod steps;
 mod supervision;

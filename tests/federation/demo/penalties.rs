@@ -14,7 +14,8 @@ impl Federation {
     fn with_cheater(number: usize, members: usize, attack: &str, sets: &[&str]) -> Self {
         let sets = [&["federation.audit_percent=100"], sets].concat();
         let mut federation = Self::with(number, members, &sets);
-        for index in 0..members {
+        federation.start_node_with(0, &[&federation.publish_flag()]);
+        for index in 1..members {
             federation.start_node(index);
         }
         for index in 0..members - 1 {
@@ -66,6 +67,7 @@ fn a_fraud_proof_removes_a_lazy_member_and_the_others_continue() {
     });
     let slashings = federation.verified_slashings();
     assert!(matches!(&slashings[..], [only] if only.contains("m3 for round")), "{slashings:?}");
+    federation.check_public_proof("m3");
     for index in 0..3 {
         federation.wait_for_rounds(index, 2);
     }
