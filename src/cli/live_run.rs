@@ -9,7 +9,9 @@ use neuroshard_train::train::TrainEvent;
 
 use super::output::Stdout;
 use super::progress::StepClock;
-use super::terminal::{self, ScreenLine, StatusLine, StatusPart, Tone, count, short_hash};
+use super::terminal::{
+    self, ScreenLine, StatusLine, StatusPart, Tone, count, short_hash, stop_cause,
+};
 use super::{Failure, summary};
 use crate::job::{Job, JobOutcome, RunEnding, StopSignal};
 use crate::report::live_page_path;
@@ -25,7 +27,7 @@ pub struct LiveRun {
     sample_dir: Option<PathBuf>,
     /// The step of the last evaluation that was shown.
     evaluated: Option<u64>,
-    /// The skipped steps and spikes so far. Only the first few are shown, and then ever fewer.
+    /// The skipped steps and spikes so far. Ever fewer of them are shown.
     irregular_steps: u64,
 }
 
@@ -118,7 +120,7 @@ impl LiveRun {
     fn irregular_step(&mut self, text: String) {
         self.irregular_steps += 1;
         match self.irregular_steps {
-            0..=4 => terminal::show(&[ScreenLine::warning(text)]),
+            1 => terminal::show(&[ScreenLine::warning(text)]),
             all if all.is_power_of_two() => {
                 terminal::show(&[ScreenLine::warning(format!("{text} ({all} such steps so far)"))]);
             }
@@ -179,7 +181,9 @@ pub fn show_ending(
     let time = format_duration(time.as_secs_f64().round());
     let steps = outcome.trainer.plan().train.steps;
     lines.push(ScreenLine::Heading(match outcome.ending {
-        RunEnding::Stopped(by) => format!("Stopped by {by} after step {step} of {steps}."),
+        RunEnding::Stopped(by) => {
+            format!("Stopped by {} after step {step} of {steps}.", stop_cause(by))
+        }
         _ if outcome.loss.is_none() => "Nothing was left to do.".to_owned(),
         _ => format!("Trained up to step {step} in {time}."),
     }));

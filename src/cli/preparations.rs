@@ -52,6 +52,7 @@ impl RunningTask {
     fn show(&mut self, what: &str, done_bytes: u64, total_bytes: u64) {
         let mut parts = StatusPart::bytes(what, done_bytes, total_bytes);
         match self.first {
+            _ if done_bytes >= total_bytes => {}
             Some((since, first_bytes)) if done_bytes > first_bytes => {
                 let rate = (done_bytes - first_bytes) as f64 / since.elapsed().as_secs_f64();
                 let seconds = total_bytes.saturating_sub(done_bytes) as f64 / rate;

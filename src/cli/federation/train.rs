@@ -16,7 +16,7 @@ use super::node_status::log_line;
 use super::train_report::{MemberPrinter, print_challenge_notice};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
-use crate::cli::terminal::{self, ScreenLine};
+use crate::cli::terminal::{self, ScreenLine, stop_cause};
 use crate::cli::{CommandStatus, Failure, error_lines, print_error_lines, ranks};
 use crate::config::RunConfig;
 use crate::job;
@@ -212,6 +212,9 @@ impl TrainerLaunch<'_> {
             }
             MemberEnding::Idle => (IDLE.into(), CommandStatus::Stopped),
         };
+        if terminal::is_live() {
+            _ = out.show(&[ScreenLine::Blank]);
+        }
         _ = out.line(line);
         print_challenge_notice(&self.config.dir, None, out);
         _ = out.line(printer.usage_line(started.elapsed()));
@@ -225,7 +228,10 @@ pub fn print_stop(dir: &NodeDir, reasons: StopReasons, start: String, out: &mut 
         _ = out.line(format_args!("stopped by {reasons}; to continue: {start}"));
         return print_challenge_notice(dir, Some(&start), out);
     }
-    _ = out.show(&[ScreenLine::Blank, ScreenLine::Heading(format!("Stopped by {reasons}."))]);
+    _ = out.show(&[
+        ScreenLine::Blank,
+        ScreenLine::Heading(format!("Stopped by {}.", stop_cause(reasons))),
+    ]);
     print_challenge_notice(dir, Some(&start), out);
     let chat = command_line(["chat", &dir.path().display().to_string()]);
     _ = next_commands(out, &[("continue", start), ("try the model", chat)]);

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use neuroshard_page::Sample;
+use neuroshard_train::train::StopReasons;
 
 use super::appearance::{Appearance, Tone, printable, width};
 
@@ -195,6 +196,11 @@ fn unbreakable_bytes(text: &str) -> usize {
 /// The first digits of a hash or a key, which are enough to compare it by eye.
 pub fn short_hash(hash: impl Display) -> String {
     hash.to_string().chars().take(8).collect()
+}
+
+/// What has stopped a command, such as `Ctrl-C`.
+pub fn stop_cause(reasons: StopReasons) -> String {
+    reasons.to_string().replace("SIGINT", "Ctrl-C")
 }
 
 /// Such as `1 round` or `3 rounds`.

@@ -14,7 +14,7 @@ use std::time::Duration;
 use std::{env, panic, thread};
 
 pub use appearance::{Appearance, Tone, printable};
-pub use lines::{ScreenLine, count, short_hash};
+pub use lines::{ScreenLine, count, short_hash, stop_cause};
 use neuroshard_train::collective;
 use rustix::{process, termios};
 pub use status_line::{StatusLine, StatusPart};

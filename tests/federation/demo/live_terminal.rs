@@ -56,7 +56,10 @@ fn the_demo_narrows_a_dispute_down_and_a_member_continues_from_it() {
     member.process.signal(Signal::INT);
     assert_eq!(member.finish(), 0, "{}", member.text());
     let text = member.text();
-    assert_in_order(&text, &["anna (key ", "members", "Stopped by", "federation start demo/anna"]);
+    assert_in_order(
+        &text,
+        &["anna (key ", "parameters", "Stopped by Ctrl-C", "federation start demo/anna"],
+    );
     assert!(!member.written().contains("\x1b[0m"));
     assert!(!text.contains("Fraud proven") && !text.contains("phase:"), "{text}");
 }

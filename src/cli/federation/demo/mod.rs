@@ -244,7 +244,7 @@ fn detectable_cheaters(genesis: &Genesis, attacks: &[Option<MemberAttack>]) -> V
 }
 
 /// Prints rounds and audits until the run ends, time is up or a stop is requested. Returns the last
-/// status.
+/// status. Only the log has a sample in the middle.
 fn watch(
     members: &mut [LocalMember],
     model: &mut AgreedModel,
@@ -255,8 +255,7 @@ fn watch(
     out: &mut Stdout,
 ) -> Result<Option<NodeStatus>, Failure> {
     let mut last = None::<NodeStatus>;
-    // A live terminal has samples only at the start and at the end.
-    let mut is_middle_over = terminal::is_live();
+    let mut awaits_sample = !terminal::is_live();
     let mut last_round = None;
     let mut voted_out = Vec::new();
     while !demo.must_stop(out)? && !stop.is_requested() {
@@ -293,8 +292,8 @@ fn watch(
         if demo.schedule.is_due(now) {
             let last_round = *last_round.get_or_insert(status.round);
             is_over |= !demo.schedule.awaits_audits() || are_audits_over(&status, last_round);
-        } else if !is_middle_over && now >= demo.schedule.sample && status.next_round > 0 {
-            is_middle_over = true;
+        } else if awaits_sample && now >= demo.schedule.sample && status.next_round > 0 {
+            awaits_sample = false;
             model.read(&observer.dir)?;
             print_sample("sample", model, out)?;
         }

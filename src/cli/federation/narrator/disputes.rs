@@ -133,11 +133,11 @@ impl DisputeStory {
         let challenger = status.name(&challenger);
         let author = status.name(&span.author);
         if self.on_screen.is_some_and(|(shown, _)| shown.author == span.author) {
-            let text = format!("({challenger} also gets a different result, for round {round})");
+            let text = format!("({challenger} also reports a different result, for round {round})");
             return vec![ScreenLine::Detail(text)];
         }
         let mut lines = vec![ScreenLine::bad(format!(
-            "{challenger} replayed {author}'s round {round} and got a different result"
+            "{challenger} replayed {author}'s round {round} and reports a different result"
         ))];
         self.interrupt();
         if self.followed.entry(span.author).or_insert((span, Vec::new())).0 == span {
@@ -262,7 +262,7 @@ fn verify_command(proof: &KeptProof) -> ScreenLine {
 }
 
 /// Routine events wait this long after a move.
-const HOLD_SECONDS: u64 = 60;
+const HOLD_SECONDS: u64 = 180;
 /// A verdict waits this long for its proof. A volunteer's node never fetches it.
 const PROOF_SECONDS: u64 = 10;
 /// More than a status lists.

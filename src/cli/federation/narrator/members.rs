@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_node::node::{MemberStatus, NodePhase, NodeStatus, Severity, VolunteerEntry};
+use neuroshard_node::node::{
+    MemberStatus, NodePhase, NodeStatus, Severity, VolunteerEntry, short_id,
+};
 
 use super::join_names;
 use crate::cli::terminal::ScreenLine;
@@ -11,6 +13,8 @@ use crate::cli::terminal::ScreenLine;
 pub(super) struct MemberWatch {
     /// The invited members.
     known: BTreeSet<PeerId>,
+    /// The Unix time since which a new one has had no name.
+    unnamed_since: Option<u64>,
     /// The volunteers whose host has found a false update.
     barred: BTreeSet<PeerId>,
     /// The members that cannot be reached, and the Unix time since which it is exactly these.
@@ -23,6 +27,7 @@ impl MemberWatch {
     pub fn new(past: &NodeStatus) -> Self {
         Self {
             known: invited(past).map(|member| member.id).collect(),
+            unnamed_since: None,
             barred: barred(past).map(|volunteer| volunteer.id).collect(),
             absent: Default::default(),
             told: Default::default(),
@@ -30,13 +35,7 @@ impl MemberWatch {
     }
 
     pub fn follow(&mut self, status: &NodeStatus, now: u64) -> Vec<ScreenLine> {
-        let mut lines = Vec::new();
-        let new = Vec::from_iter(invited(status).filter(|member| !self.known.contains(&member.id)));
-        if !new.is_empty() {
-            let names = join_names(new.iter().map(|member| member.name.clone()));
-            lines.push(ScreenLine::good(format!("{names} joined the federation")));
-        }
-        self.known = invited(status).map(|member| member.id).collect();
+        let mut lines = Vec::from_iter(self.follow_arrivals(status, now));
         let caught = Vec::from_iter(barred(status).filter(|it| !self.barred.contains(&it.id)));
         if !caught.is_empty() {
             lines.push(ScreenLine::bad(format!(
@@ -54,6 +53,19 @@ impl MemberWatch {
             lines.extend(self.follow_absences(status, now));
         }
         lines
+    }
+
+    /// The name of a new member arrives a moment after its key.
+    fn follow_arrivals(&mut self, status: &NodeStatus, now: u64) -> Option<ScreenLine> {
+        let new = Vec::from_iter(invited(status).filter(|member| !self.known.contains(&member.id)));
+        let lacks_name = new.iter().any(|member| member.name == short_id(&member.id));
+        if lacks_name && now < *self.unnamed_since.get_or_insert(now) + SETTLE_SECONDS {
+            return None;
+        }
+        self.unnamed_since = None;
+        self.known = invited(status).map(|member| member.id).collect();
+        let names = join_names(new.iter().map(|member| member.name.clone()));
+        (!new.is_empty()).then(|| ScreenLine::good(format!("{names} joined the federation")))
     }
 
     /// A connection that flaps is told neither at once nor often.

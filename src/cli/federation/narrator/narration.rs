@@ -32,6 +32,7 @@ struct Follower {
     /// The last status, and when its time last changed.
     last: Option<(NodeStatus, Instant)>,
     is_introduced: bool,
+    has_events: bool,
     /// The label of the sample that was shown at the start.
     first_sample: Option<String>,
     /// When the time of day was last shown.
@@ -52,6 +53,7 @@ impl Narration {
             narrator: None,
             last: None,
             is_introduced: false,
+            has_events: false,
             first_sample: None,
             stamped: Instant::now(),
         };
@@ -105,9 +107,12 @@ impl Follower {
             && let Some(sample) = SampleLog::read(self.dir.path()).pop()
         {
             self.first_sample = Some(sample.label.clone());
+            lines.extend(self.has_events.then_some(ScreenLine::Blank));
             lines.extend([ScreenLine::sample(sample), ScreenLine::Blank]);
         }
-        lines.extend(narrator.follow(status, now));
+        let events = narrator.follow(status, now);
+        self.has_events |= !events.is_empty();
+        lines.extend(events);
         self.line.set(narrator.status_parts(status, now));
         if !lines.is_empty() && self.stamped.elapsed() >= STAMP_PERIOD {
             self.stamped = Instant::now();
@@ -146,8 +151,8 @@ fn introduce(status: &NodeStatus, listener: Listener) -> Vec<ScreenLine> {
         lines.push(ScreenLine::Heading(format!("This job computes for the member {name}.")));
     }
     let members = join_names(invited(status).map(|member| member.name.clone()));
-    lines.push(ScreenLine::field("model", &status.model));
-    lines.push(ScreenLine::field("members", members));
+    let verb = if invited(status).count() == 1 { "trains" } else { "train" };
+    lines.push(ScreenLine::Text(format!("{members} {verb} a model with {}.", status.model)));
     lines.push(ScreenLine::Blank);
     lines
 }

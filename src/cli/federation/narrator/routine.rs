@@ -126,13 +126,13 @@ impl EventDigest {
         let text = match (count, kind) {
             (0, _) => return None,
             (1, _) => self.last.clone(),
-            (_, Kind::Replayed) => format!("{count} replays of work by {names}: all identical"),
+            (_, Kind::Replayed) => format!("{count} replays of the work of {names}: all identical"),
             (_, Kind::Expired) => format!("{count} replays by {names} were not done in time"),
             (_, Kind::DownWeighted) => format!(
-                "{count} updates by {names} in {rounds} were outliers, and were down-weighted"
+                "{count} updates from {names} in {rounds} were outliers, and were down-weighted"
             ),
             (_, Kind::Refused) => {
-                format!("{count} updates by {names} in {rounds} were refused. {}", self.last)
+                format!("{count} updates from {names} in {rounds} were refused. {}", self.last)
             }
         };
         Some(match kind {

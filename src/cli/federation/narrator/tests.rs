@@ -1,6 +1,8 @@
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::dispute::{DisputedPart, TraceLevel};
-use neuroshard_node::node::{AuditLogEntry, ConvictionStatus, KeptProof, OpenAudit};
+use neuroshard_node::node::{
+    AuditLogEntry, ConvictionStatus, KeptProof, MemberStatus, OpenAudit, short_id,
+};
 use neuroshard_protocol::{ATOMS_PER_NEURO, Amount, DisputeId, Offence, SpanId};
 
 use super::*;
@@ -106,7 +108,7 @@ fn a_dispute_is_told_as_its_narrowing_and_then_the_verdict() {
     assert_eq!(
         scene.after(1),
         " ✓ ben replayed clara's rounds 0-1: identical\n \
-         ✗ anna replayed david's round 2 and got a different result\n     \
+         ✗ anna replayed david's round 2 and reports a different result\n     \
          They narrow down where they first disagree:\n"
     );
     scene.log(AuditEvent::Selected { dispute, moves: 2, narrowing: narrowing(1) });
@@ -180,7 +182,7 @@ fn a_month_of_routine_takes_few_lines_and_loses_no_event() {
         let lines = text.lines().filter(|line| line.contains(word));
         lines.map(|line| line.split(' ').nth(2).unwrap().parse::<u64>().unwrap()).sum::<u64>()
     };
-    assert_eq!((total("and 5 others"), total("clara and david")), (8 * rounds, 2 * rounds));
+    assert_eq!((total("all identical"), total("clara and david")), (8 * rounds, 2 * rounds));
 }
 
 #[test]
@@ -196,6 +198,18 @@ fn a_trouble_is_told_once_it_has_lasted_and_so_is_its_end() {
     scene.status.stalled_seconds = None;
     let text = scene.after(1) + &scene.after(20);
     assert_eq!(text, " ✓ Training continues\n ✓ Connected to david again\n");
+}
+
+#[test]
+fn a_new_member_is_announced_once_its_name_is_known() {
+    let mut scene = Scene::new(Listener::Member);
+    let erin =
+        MemberStatus { id: id(5), name: short_id(&id(5)), ..scene.status.members[1].clone() };
+    scene.status.members.push(erin);
+    assert_eq!(scene.after(1), "");
+    scene.status.members[4].name = "erin".into();
+    assert_eq!(scene.after(1), " ✓ erin joined the federation\n");
+    assert_eq!(scene.after(100), "");
 }
 
 #[test]
