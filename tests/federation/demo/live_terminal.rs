@@ -18,7 +18,8 @@ fn assert_in_order(text: &str, phrases: &[&str]) {
 fn the_demo_narrows_a_dispute_down_and_a_member_continues_from_it() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("demo");
-    let mut command = program(&["demo", "--cheat=false_step", "--minutes=10", "--dir=demo"]);
+    let mut command =
+        program(&["demo", "--members=2", "--cheat=forged_trace", "--minutes=10", "--dir=demo"]);
     let sets = SMALL.iter().chain(SHORT).chain(&["federation.audit_percent=100"]);
     command.args(sets.map(|set| format!("--set={set}"))).current_dir(temp.path());
     let mut demo = OnTerminal::start(command, 120);
@@ -30,24 +31,25 @@ fn the_demo_narrows_a_dispute_down_and_a_member_continues_from_it() {
     assert_eq!(demo.finish(), 0, "{}", demo.text());
     let text = demo.text();
     let story = [
-        "david will cheat",
+        "ben will cheat",
         "http://127.0.0.1:",
         "At the start, the model writes:",
-        "replayed david's round",
+        "replayed ben's round",
         "→ step ",
         " cells)",
-        " operation",
-        "✗ Fraud proven: david",
+        " operations)",
+        " tiles)",
+        "✗ Fraud proven: ben",
         "The demo has ended",
         "saved as demo/index.html",
         "check the fraud proof",
     ];
     assert_in_order(&text, &story);
-    assert!(std::fs::read_to_string(dir.join("index.html")).unwrap().contains("david"));
+    assert!(std::fs::read_to_string(dir.join("index.html")).unwrap().contains("ben"));
     let (_, command) = text.split_once("check it yourself").unwrap();
     let (_, proof) = command.split_once(" verify ").unwrap();
     let proof = temp.path().join(proof.lines().next().unwrap());
-    assert!(ok(&["verify", proof.to_str().unwrap()]).contains("david"));
+    assert!(ok(&["verify", proof.to_str().unwrap()]).contains("ben"));
 
     let mut command = program(&["federation", "start", "demo/anna", "--set=device.threads=1"]);
     command.current_dir(temp.path()).env("NO_COLOR", "1");

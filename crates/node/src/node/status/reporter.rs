@@ -97,6 +97,14 @@ pub(crate) struct NodeView<'a> {
     pub checks: &'a dyn Fn() -> Option<ChecksStatus>,
 }
 
+impl NodeView<'_> {
+    fn missing_snapshot_bytes(&self) -> u64 {
+        let blobs = self.network.blobs();
+        let missing = |blob: &BlobRef| blobs.missing_bytes(blob.hash).unwrap_or(blob.size_bytes);
+        self.orders.fetch_snapshots.values().map(missing).sum()
+    }
+}
+
 impl Reporter {
     /// Resumes from the saved status.
     pub fn new(
@@ -327,9 +335,6 @@ impl Reporter {
         let snapshot = view.orders.training.as_ref().map(|order| order.snapshot);
         let next_round = view.orders.first_incomplete(state.max(snapshot).unwrap_or(0));
         let heldout = self.curves.curves.heldout.clone();
-        let missing_bytes = |blob: &BlobRef| {
-            view.network.blobs().missing_bytes(blob.hash).unwrap_or(blob.size_bytes)
-        };
         NodeStatus {
             time: unix_time(),
             started: self.started,
@@ -363,7 +368,7 @@ impl Reporter {
             stops_at: stop_time::read(&self.dir),
             outer_state: view.inventory.states.get(&next_round).copied(),
             max_update_bytes: rules.max_update_bytes(ledger.charter().model_size),
-            missing_snapshot_bytes: view.orders.fetch_snapshots.values().map(missing_bytes).sum(),
+            missing_snapshot_bytes: view.missing_snapshot_bytes(),
             next_round,
             proposals: ProposalStatus::all(ledger, &|id| self.name(id)),
             audits: self.audits.clone(),
