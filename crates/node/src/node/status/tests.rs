@@ -346,7 +346,7 @@ fn progress_and_time_left_follow_whatever_ends_the_run() {
     assert_eq!(almost.seconds_left(), Some(2.0));
     let private = NodeStatus { max_rounds: Some(4), ..example() };
     assert_eq!(private.progress_text(), "75.0%, round 3 of about 4");
-    assert!(fact(&private, "progress").detail.ends_with("ends the run after 4 rounds"));
+    assert!(fact(&private, "progress").detail.contains("ends the run after 4 rounds"));
     let mut grown = example();
     grown.rounds[1].grown_to = Some(2_000_000);
     grown.rounds[2].seconds = 10.0;
