@@ -1,7 +1,8 @@
 //! A host's checks and payments, with real volunteers.
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_node::node::{ChecksStatus, NodePhase, NodeStatus, read_ledger};
+use neuroshard_node::node::{ChecksStatus, FederationRecord, NodePhase, NodeStatus, read_ledger};
+use neuroshard_page::RoundCell;
 use neuroshard_protocol::Amount;
 
 use super::{Federation, Process, ok, program};
@@ -69,6 +70,14 @@ fn a_host_pays_correct_updates_once_and_dismisses_a_cheater_despite_restarts() {
     let paid: u64 = checks.record.iter().map(|it| it.paid.0).sum();
     let received: u64 = checks.record.iter().map(|it| balance(&it.id)).sum();
     assert_eq!(paid, received + ledger.supply().burnt);
+
+    // The host's page has its findings, in the rows of its three places, but no fraud.
+    let record = FederationRecord::read(&federation.path(0)).unwrap();
+    let rows = record.picture().rows;
+    let cells = Vec::from_iter(rows[2..].iter().flat_map(|row| &row.cells));
+    assert!(rows.len() <= 5 && record.frauds().is_empty(), "{rows:?}");
+    assert!(cells.contains(&&RoundCell::Replayed) && cells.contains(&&RoundCell::ProvenFalse));
+    assert!(record.trust().detail.contains("no fraud proof"));
 
     let totals = ledger.volunteer_totals();
     assert!(0 < totals.public_updates && totals.public_updates < totals.updates);

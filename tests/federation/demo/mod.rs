@@ -12,6 +12,7 @@ mod live_terminal;
 mod mixed_devices;
 mod monitoring;
 mod penalties;
+mod picture;
 mod places;
 mod pool;
 mod rewards;

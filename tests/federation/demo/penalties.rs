@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::Path;
 
-use neuroshard_node::node::{ConvictionStatus, KeptProof, NodeStatus};
+use neuroshard_node::node::{ConvictionStatus, FederationRecord, KeptProof, NodeStatus};
 use neuroshard_protocol::Offence;
 
-use super::{Federation, refused};
+use super::{Federation, Signal, refused};
 use crate::program::ok;
 
 impl Federation {
@@ -34,6 +34,13 @@ impl Federation {
         convictions
     }
 
+    /// Asks a node to stop, and waits until it has.
+    fn stop_node(&mut self, index: usize) {
+        let mut node = self.nodes[index].take().unwrap();
+        node.signal(Signal::TERM);
+        node.0.wait().unwrap();
+    }
+
     /// The slashings that `verify` finds in the first node's chain.
     fn verified_slashings(&self) -> Vec<String> {
         let chain = self.temp.path().join("chain").display().to_string();
@@ -58,6 +65,7 @@ fn a_fraud_proof_removes_a_lazy_member_and_the_others_continue() {
     let convictions = federation.wait_for_removal();
     assert_eq!(offences(&convictions), [(Offence::FalseTraining, true)]);
     assert!(convictions[0].lost.0 > 0, "{convictions:?}");
+    assert!(matches!(convictions[0].caught_by.as_deref(), Some("m0" | "m1" | "m2")));
     federation.wait("all nodes keep the fraud proof", |this| {
         let is_kept = |proof: &KeptProof| Path::new(&proof.path).exists();
         let has_proof =
@@ -78,12 +86,28 @@ fn a_fraud_proof_removes_a_lazy_member_and_the_others_continue() {
     let dir = federation.dir(3);
     let genesis = federation.genesis();
     refused(&["join", &genesis, "--dir", &dir], "slashed and removed");
+
+    // The page of a node that has restarted still tells all this.
+    federation.stop_node(0);
+    federation.start_node(0);
+    federation.wait_for_rounds(0, 1);
+    let frauds = FederationRecord::read(&federation.path(0)).unwrap().frauds();
+    let [fraud] = &frauds[..] else { panic!("{frauds:?}") };
+    let round = convictions[0].round;
+    let headline = format!("m3 was caught cheating in round {round}, and has been removed.");
+    assert_eq!(fraud.headline, headline);
+    assert!(fraud.proof.is_some() && federation.get("/").contains(&headline));
+    federation.stop_node(0);
+    let record = federation.check_picture();
+    assert_eq!(record.picture().rows[3].state, "removed for fraud");
 }
 
 #[test]
 fn a_false_accuser_is_slashed_and_removed() {
     let federation = Federation::with_cheater(15, 2, "false_accusation", &[]);
-    assert_eq!(offences(&federation.wait_for_removal()), [(Offence::FalseChallenge, false)]);
+    let convictions = federation.wait_for_removal();
+    assert_eq!(offences(&convictions), [(Offence::FalseChallenge, false)]);
+    assert_eq!(convictions[0].caught_by.as_deref(), Some("m0"));
     assert!(!federation.path(0).join("proofs").exists());
 }
 
@@ -120,6 +144,7 @@ fn a_conceder_is_reinstated_only_once() {
     let federation = Federation::with_cheater(41, 2, "conceder", &[]);
     let convictions = federation.wait_for_removal();
     assert_eq!(offences(&convictions), [(Offence::Conceded, false); 2]);
+    assert!(convictions.iter().all(|it| it.caught_by.as_deref() == Some("m0")), "{convictions:?}");
     // A slashing ends all its spans, so it has trained again in between.
     assert!(convictions[0].round < convictions[1].round, "{convictions:?}");
     assert!(convictions.iter().all(|it| it.lost.0 > 0), "{convictions:?}");

@@ -61,11 +61,16 @@ fn volunteers_take_turns_and_return_after_sleep() {
     federation.wait_for_volunteer(2, "number 1 in line");
     federation
         .wait("the line", |this| this.shows(0, |it| it.hosting.as_ref().unwrap().applicants == 1));
-    let log = federation.volunteer_log(2);
-    let page = log.split_once("http://").unwrap().1.lines().next().unwrap();
-    let mut stream = TcpStream::connect(page).unwrap();
-    write!(stream, "GET / HTTP/1.0\r\nHost: {page}\r\n\r\n").unwrap();
-    assert!(io::read_to_string(stream).unwrap().contains("number 1 in line"));
+    let page_of = |index| {
+        let log = federation.volunteer_log(index);
+        let page = log.split_once("http://").unwrap().1.lines().next().unwrap();
+        let mut stream = TcpStream::connect(page).unwrap();
+        write!(stream, "GET / HTTP/1.0\r\nHost: {page}\r\n\r\n").unwrap();
+        io::read_to_string(stream).unwrap()
+    };
+    assert!(page_of(2).contains("number 1 in line"));
+    // Only a volunteer that has had a place has a row of its own.
+    assert!(page_of(1).contains(">this computer") && !page_of(2).contains(">this computer"));
 
     // An absent volunteer blocks nobody.
     first.signal(Signal::STOP);

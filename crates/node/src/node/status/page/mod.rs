@@ -15,6 +15,8 @@ mod metrics;
 mod picture;
 mod record;
 mod routes;
+#[cfg(test)]
+mod tests;
 mod trust;
 mod volunteer;
 mod words;
@@ -111,80 +113,3 @@ async fn serve(listener: TcpListener, site: Site) {
 const MAX_CONNECTIONS: usize = 32;
 /// Deadline for a request and its response.
 const MAX_DURATION: Duration = Duration::from_secs(60);
-
-#[cfg(test)]
-mod tests {
-    use std::io::{Read, Write};
-    use std::net::TcpStream;
-    use std::time::Instant;
-
-    use super::*;
-    use crate::node::status::example;
-
-    /// Sends these bytes. Returns the whole response.
-    fn ask(address: SocketAddr, bytes: &[u8]) -> String {
-        let mut stream = TcpStream::connect(address).unwrap();
-        // The server may close the connection before it has read everything.
-        _ = stream.write_all(bytes);
-        let mut response = Vec::new();
-        _ = stream.read_to_end(&mut response);
-        String::from_utf8_lossy(&response).into_owned()
-    }
-
-    #[test]
-    fn hostile_requests_are_rejected_and_the_server_survives() {
-        let commands = StartCommands::default();
-        let page = PageServer::bind(([127, 0, 0, 1], 0).into(), commands).unwrap();
-        let address = page.address();
-        let (tell, status) = watch::channel(None);
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        let dir = tempfile::tempdir().unwrap();
-        runtime.spawn(page.serve(dir.path().to_owned(), status));
-        let request = |line: &str, head: &str, body: &str| {
-            format!("{line} HTTP/1.1\r\nHost: {address}\r\n{head}\r\n{body}")
-        };
-        let expect = |request: &str, code: &str| {
-            let response = ask(address, request.as_bytes());
-            assert!(response.starts_with(&format!("HTTP/1.1 {code} ")), "{request}\n{response}");
-            response
-        };
-        expect(&request("GET /", "", ""), "503");
-        tell.send_replace(Some(Arc::new(example())));
-        let html = expect(&request("GET /", "", ""), "200");
-        assert!(html.contains("default-src 'none'") && html.contains("david"));
-
-        // Malformed requests, and oversized or truncated headers.
-        let noise = (0..100_000_u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8);
-        let long = request("GET /", &format!("A: {}\r\n", "b".repeat(1 << 20)), "");
-        let many = request("GET /", &"A: b\r\n".repeat(1000), "");
-        let half = &request("GET /", "", "")[..20];
-        assert!(!ask(address, &noise.collect::<Vec<_>>()).contains(" 200 "));
-        for text in [long.as_str(), many.as_str(), half, "\0", "\r\n\r\n"] {
-            assert!(!ask(address, text.as_bytes()).contains(" 200 "));
-        }
-
-        // DNS rebinding, and requests to change something.
-        let rebound = "GET /status.json HTTP/1.1\r\nHost: evil.example\r\n\r\n";
-        assert!(!expect(rebound, "421").contains("david"));
-        for line in ["DELETE /", "POST /", "OPTIONS /"] {
-            expect(&request(line, "", ""), "405");
-        }
-        expect(&request("GET /../key", "", ""), "404");
-        expect(&request("GET /key", "", ""), "404");
-
-        // A silent or stalled client holds its slot only for a while.
-        let slow = request("POST /", "Content-Length: 4\r\n", "On");
-        for said in ["", &slow] {
-            let begun = Instant::now();
-            let waiting = (0..MAX_CONNECTIONS).map(|_| {
-                let mut stream = TcpStream::connect(address).unwrap();
-                stream.write_all(said.as_bytes()).unwrap();
-                stream
-            });
-            let waiting: Vec<_> = waiting.collect();
-            expect(&request("GET /metrics", "", ""), "200");
-            assert!(begun.elapsed() < MAX_DURATION / 2, "{said}");
-            drop(waiting);
-        }
-    }
-}

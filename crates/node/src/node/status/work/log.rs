@@ -112,7 +112,7 @@ impl WorkLog {
 
     /// Records a round that has closed or was cancelled. A trainer of the `ledger` without a
     /// counted update is absent, if it `was_seated` in that round.
-    fn add_round(
+    pub(super) fn add_round(
         &mut self,
         ledger: &Ledger,
         round: u64,
