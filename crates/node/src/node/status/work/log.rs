@@ -214,7 +214,7 @@ impl WorkLog {
         }
         status.caught_by =
             before.and_then(|ledger| opponent(ledger, conviction)).map(|it| name(&it));
-        let row = self.row_for(conviction.member, conviction.seat, None);
+        let row = self.named_row(conviction.member, conviction.seat, &status.name);
         if status.proves_round_false()
             && let Some(round) = self.counting_round(row, conviction.round)
         {
@@ -266,13 +266,17 @@ impl WorkLog {
     /// Gives each invited member a row, and keeps its name for when it has left.
     pub fn follow_members(&mut self, members: &[MemberStatus]) {
         for member in members.iter().filter(|member| !member.is_volunteer) {
-            let row = self.row_for(member.id, member.seat, None);
-            // A name is unknown for a while after a change of keys.
-            if member.name != short_id(&member.id) {
-                let owner = RowOwner::Member(member.seat);
-                self.add(&Entry::Row { row, owner, name: member.name.clone() });
-            }
+            self.named_row(member.id, member.seat, &member.name);
         }
+    }
+
+    fn named_row(&mut self, key: PeerId, seat: Seat, name: &str) -> usize {
+        let row = self.row_for(key, seat, None);
+        // A name is unknown for a while after a change of keys.
+        if name != short_id(&key) {
+            self.add(&Entry::Row { row, owner: RowOwner::Member(seat), name: name.to_owned() });
+        }
+        row
     }
 
     /// The totals of the run. The work in the rounds that this node has missed is taken from the
