@@ -16,6 +16,7 @@ mod picture;
 mod places;
 mod pool;
 mod rewards;
+mod site;
 mod steering;
 mod steps;
 mod supervision;
