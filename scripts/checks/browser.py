@@ -4,7 +4,8 @@
     browser.py refresh FIRST SECOND FINAL  three versions of a live page, from a server and from a file
     browser.py outage URL PID              a node's page, while that node is killed
 
-It prints each problem, and exits with code 1 if there is one. `show` saves screenshots in the directory SHOTS.
+It prints each problem, and exits with code 1 if there is one. `show` saves screenshots in the directory SHOTS, named
+after the file or the fragment of the URL.
 """
 
 import base64
@@ -121,7 +122,7 @@ class Browser:
             self.problems.append(f"console: {json.dumps(params)[:400]}")
         if event == "Network.requestWillBeSent":
             url = params["request"]["url"]
-            if url != self.url and not url.startswith("data:"):
+            if url != self.url.split("#")[0] and not url.startswith("data:"):
                 self.problems.append(f"request: {url}")
 
     def evaluate(self, expression):
@@ -148,7 +149,7 @@ class Browser:
 def show(browser, shots, *pages):
     os.makedirs(shots, exist_ok=True)
     for page in pages:
-        name = "live" if "://" in page else pathlib.Path(page).stem
+        name = (page.partition("#")[2] or "live") if "://" in page else pathlib.Path(page).stem
         known = len(browser.problems)
         browser.open(page)
         for screen, (width, height) in SCREENS.items():

@@ -1,4 +1,5 @@
-//! The dashboard of a running node in a real, headless Chromium (scripts/checks/browser.py).
+//! The pages of a running member, its volunteer and its public site, in headless Chromium
+//! (scripts/checks/browser.py).
 
 use std::fs;
 use std::process::Command;
@@ -14,7 +15,8 @@ use crate::program::ok;
 fn shows_a_running_node_and_notices_when_it_dies() {
     // A single member is a valid federation.
     let mut federation = Federation::with(11, 1, &["train.seq_len=32", "outer.inner_steps=20"]);
-    federation.start_all();
+    federation.start_node_with(0, &[&federation.publish_flag()]);
+    federation.start_trainer(0);
     federation.wait("four rounds", |this| this.next(0) >= 4);
     let spool = Spool::open(&federation.path(0).join(SPOOL)).unwrap();
     spool.write_pool_status(Some(&pool_status())).unwrap();
@@ -23,7 +25,7 @@ fn shows_a_running_node_and_notices_when_it_dies() {
     let url = format!("http://{address}/");
     let work = federation.temp.path().to_str().unwrap().to_owned();
 
-    let saved = format!("{work}/member.html");
+    let saved = format!("{work}/saved-member.html");
     ok(&["status", &federation.dir(0), "--out", &saved]);
     let html = fs::read_to_string(&saved).unwrap();
     assert_has(&html, &["<bdi>m0</bdi><i>(you)</i>", "0 of 1 validator may be offline"]);
@@ -31,8 +33,20 @@ fn shows_a_running_node_and_notices_when_it_dies() {
     let picture = format!("{work}/member.svg");
     ok(&["status", &federation.dir(0), "--out", &picture]);
     assert_has(&fs::read_to_string(&picture).unwrap(), &["Round 2: used", "class=\"curve"]);
+
+    let volunteer = federation.start_volunteer(1, &federation.join_address("public"), &[]);
+    federation.wait_for_update(1);
+    let log = federation.volunteer_log(1);
+    let volunteer_address = log.split_once("http://").unwrap().1.lines().next().unwrap();
+    let public = format!("{work}/public.html");
+    let html = federation.wait_for_page("the join command", |it| it.contains("neuroshard join"));
+    fs::write(&public, html).unwrap();
+    // The trainers would only slow the browser down.
+    federation.trainers[0] = None;
     let shots = std::env::var("NEUROSHARD_SHOTS").unwrap_or(work);
-    browser(&["show", &shots, &url, &saved]);
+    let volunteer_url = format!("http://{volunteer_address}/#volunteer");
+    browser(&["show", &shots, &volunteer_url, &format!("{url}#member"), &saved, &public]);
+    drop(volunteer);
 
     let node = federation.nodes[0].take().unwrap();
     let warning = browser(&["outage", &url, &node.0.id().to_string()]);

@@ -21,17 +21,17 @@ impl Federation {
         (federation, address)
     }
 
-    fn join_address(&self, code: &str) -> String {
+    pub(super) fn join_address(&self, code: &str) -> String {
         let printed = ok(&["federation", "invite", &self.dir(0), "--volunteer", code]);
         printed.split_whitespace().last().unwrap().trim_matches('\'').to_owned()
     }
 
-    fn start_volunteer(&self, index: usize, address: &str, flags: &[&str]) -> Process {
+    pub(super) fn start_volunteer(&self, index: usize, address: &str, flags: &[&str]) -> Process {
         let args = ["join", address, "--dir", &self.dir(index), "--threads=1"];
         Process::start(&self.path(index).with_extension("log"), program(&[&args, flags].concat()))
     }
 
-    fn volunteer_log(&self, index: usize) -> String {
+    pub(super) fn volunteer_log(&self, index: usize) -> String {
         fs::read_to_string(self.path(index).with_extension("log")).unwrap()
     }
 
@@ -41,7 +41,7 @@ impl Federation {
     }
 
     #[track_caller]
-    fn wait_for_update(&self, index: usize) {
+    pub(super) fn wait_for_update(&self, index: usize) {
         let before = NodeStatus::read(&self.path(index)).map_or(0, |it| it.contribution.updates);
         self.wait("an update counts", |this| {
             this.shows(index, |it| it.contribution.updates > before)
