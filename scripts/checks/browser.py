@@ -4,7 +4,8 @@
     browser.py refresh FIRST SECOND FINAL  three versions of a live page, from a server and from a file
     browser.py outage URL PID              a node's page, while that node is killed
 
-It prints each problem, and exits with code 1 if there is one. `show` saves screenshots in the directory SHOTS.
+It prints each problem, and exits with code 1 if there is one. `show` saves screenshots in the directory SHOTS, named
+after the file or the fragment of the URL.
 """
 
 import base64
@@ -121,7 +122,7 @@ class Browser:
             self.problems.append(f"console: {json.dumps(params)[:400]}")
         if event == "Network.requestWillBeSent":
             url = params["request"]["url"]
-            if url != self.url and not url.startswith("data:"):
+            if url != self.url.split("#")[0] and not url.startswith("data:"):
                 self.problems.append(f"request: {url}")
 
     def evaluate(self, expression):
@@ -131,7 +132,7 @@ class Browser:
         deadline = time.monotonic() + TIMEOUT_S
         while not self.evaluate(f"document.readyState === 'complete' && Boolean({condition})"):
             if time.monotonic() > deadline:
-                sys.exit(f"{self.url}: timed out waiting until {what}; {self.problems}")
+                sys.exit(f"{self.url}: timed out waiting until {what}; {self.problems[:5]}")
             time.sleep(0.05)
 
     def open(self, page):
@@ -148,7 +149,7 @@ class Browser:
 def show(browser, shots, *pages):
     os.makedirs(shots, exist_ok=True)
     for page in pages:
-        name = "live" if "://" in page else pathlib.Path(page).stem
+        name = (page.partition("#")[2] or "live") if "://" in page else pathlib.Path(page).stem
         known = len(browser.problems)
         browser.open(page)
         for screen, (width, height) in SCREENS.items():
@@ -197,7 +198,10 @@ def refresh(browser, first, second, final):
         browser.open(file)
         browser.wait("an old file warns", IS_WARNING)
         follow(browser, lambda: publish(second))
+        publish(final)
+        browser.wait("the file is final", "!document.scripts.length")
 
+        publish(second)
         server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Site)
         server.file, server.is_down = file, False
         server.time = int(file.read_text().split('data-time="')[1].split('"')[0])

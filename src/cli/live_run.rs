@@ -9,9 +9,12 @@ use neuroshard_train::train::TrainEvent;
 
 use super::output::Stdout;
 use super::progress::StepClock;
-use super::terminal::{self, ScreenLine, StatusLine, StatusPart, Tone, count, short_hash};
+use super::terminal::{
+    self, ScreenLine, StatusLine, StatusPart, Tone, count, short_hash, stop_cause,
+};
 use super::{Failure, summary};
 use crate::job::{Job, JobOutcome, RunEnding, StopSignal};
+use crate::report::live_page_path;
 
 /// Shows the progress of a job, until it is dropped.
 #[derive(Debug)]
@@ -24,7 +27,7 @@ pub struct LiveRun {
     sample_dir: Option<PathBuf>,
     /// The step of the last evaluation that was shown.
     evaluated: Option<u64>,
-    /// The skipped steps and spikes so far. Only the first few are shown, and then ever fewer.
+    /// The skipped steps and spikes so far. Ever fewer of them are shown.
     irregular_steps: u64,
 }
 
@@ -117,7 +120,7 @@ impl LiveRun {
     fn irregular_step(&mut self, text: String) {
         self.irregular_steps += 1;
         match self.irregular_steps {
-            0..=4 => terminal::show(&[ScreenLine::warning(text)]),
+            1 => terminal::show(&[ScreenLine::warning(text)]),
             all if all.is_power_of_two() => {
                 terminal::show(&[ScreenLine::warning(format!("{text} ({all} such steps so far)"))]);
             }
@@ -152,7 +155,7 @@ pub fn show_opening(job: &Job) -> Result<(), Failure> {
     lines.push(ScreenLine::field("device", device));
     let privacy = summary::privacy(plan, job.loader.dataset());
     lines.extend(privacy.map(|privacy| ScreenLine::field("privacy", privacy)));
-    lines.push(ScreenLine::field("page", page(&job.config().run.dir).display()));
+    lines.push(ScreenLine::field("page", live_page_path(&job.config().run.dir).display()));
     lines.push(ScreenLine::field(
         "to stop",
         "Ctrl-C writes a checkpoint, from which you can resume",
@@ -178,7 +181,9 @@ pub fn show_ending(
     let time = format_duration(time.as_secs_f64().round());
     let steps = outcome.trainer.plan().train.steps;
     lines.push(ScreenLine::Heading(match outcome.ending {
-        RunEnding::Stopped(by) => format!("Stopped by {by} after step {step} of {steps}."),
+        RunEnding::Stopped(by) => {
+            format!("Stopped by {} after step {step} of {steps}.", stop_cause(by))
+        }
         _ if outcome.loss.is_none() => "Nothing was left to do.".to_owned(),
         _ => format!("Trained up to step {step} in {time}."),
     }));
@@ -199,7 +204,7 @@ pub fn show_ending(
         let text = format!("{} (state {})", path.display(), short_hash(outcome.state_hash));
         lines.push(ScreenLine::field("checkpoint", text));
     }
-    lines.push(ScreenLine::field("page", page(dir).display()));
+    lines.push(ScreenLine::field("page", live_page_path(dir).display()));
     terminal::show(&lines);
     summary::print_next(outcome, dir, out)
 }
@@ -207,10 +212,6 @@ pub fn show_ending(
 fn sample_after(step: u64, text: &str) -> ScreenLine {
     let label = if step == 0 { "At the start".to_owned() } else { format!("After step {step}") };
     ScreenLine::sample(neuroshard_page::Sample { label, text: text.to_owned() })
-}
-
-fn page(dir: &Path) -> PathBuf {
-    dir.join("index.html")
 }
 
 /// A run shows about this many of its evaluations. Its page has all.

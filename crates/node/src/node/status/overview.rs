@@ -265,7 +265,7 @@ impl NodeStatus {
     }
 
     /// The time until a demo stops this node, unless the run is over before that.
-    fn seconds_until_stop(&self) -> Option<f64> {
+    pub(super) fn seconds_until_stop(&self) -> Option<f64> {
         let seconds = self.stops_at?.saturating_sub(self.time) as f64;
         let is_sooner = self.seconds_of_training().is_none_or(|training| seconds < training);
         let is_running = self.phase != NodePhase::Stopped && self.wait != RoundWait::Nothing;
