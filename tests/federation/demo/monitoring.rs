@@ -167,7 +167,7 @@ fn a_member_has_the_curves_of_the_whole_run_despite_restarts() {
     let page = format!("{}.html", federation.dir(1));
     ok(&["status", &dir, "--out", &page]);
     let html = fs::read_to_string(page).unwrap();
-    for chart in ["Training loss over tokens", "Held-out loss over tokens", "Learning rate"] {
+    for chart in ["training loss", "held-out loss", "Learning rate"] {
         assert!(html.contains(chart) && !html.contains("config.toml"), "{chart}");
     }
     ok(&["chat", &dir, "", "--raw", "--tokens=2"]);
