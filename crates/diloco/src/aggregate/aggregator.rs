@@ -106,19 +106,14 @@ impl Aggregator {
         let squared = coefficients.map_or(stats.squared, |c| gram.squared_distances_to(c));
         let share = |i: usize| weights.weight(i) / weights.total();
         let is_empty = norms.iter().all(|norm| *norm == 0.0);
-        // This is decided per slab, because each slab of an update has its own clip factor.
-        let kept = |i: usize| match how.factors[i] {
-            _ if is_empty => 1.0,
-            0.0 => 0.0,
-            clip => coefficients.map_or(1.0, |coefficients| coefficients[i] / (share(i) * clip)),
-        };
+        let kept = |i: usize| kept_part(coefficients.map(|it| it[i]), share(i), how.factors[i]);
         let update = |(i, input): (usize, &Input<'_>)| UpdateStats {
             peer: input.peer,
             share: share(i),
             norm: norms[i],
             clip: how.factors[i],
             weight: coefficients.map(|coefficients| coefficients[i]),
-            kept: kept(i) * factor(input.scale),
+            kept: factor(input.scale) * if is_empty { 1.0 } else { kept(i) },
             distance: squared[i].sqrt(),
             capped_chunks: stats.capped[i],
         };
@@ -140,6 +135,12 @@ impl Aggregator {
             self.config
         }
     }
+}
+
+/// The part of its `share` that an update has in one slab. It cannot be derived from the means over
+/// all slabs, because each slab has its own `clip` factor.
+fn kept_part(coefficient: Option<f64>, share: f64, clip: f64) -> f64 {
+    if clip == 0.0 { 0.0 } else { coefficient.map_or(1.0, |it| it / (share * clip)) }
 }
 
 /// Decides how to combine the updates.

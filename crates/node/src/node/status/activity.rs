@@ -123,7 +123,8 @@ impl NodeStatus {
     pub(super) fn describe_idle_members(&self) -> String {
         let idle = self.members.iter().filter(|it| it.shares > 0 && !it.is_volunteer);
         let idle = idle.filter(|it| !it.is_training && it.last_update != Some(self.round));
-        let (mut busy, mut absent) = (Vec::new(), Vec::new());
+        let mut busy = Vec::new();
+        let mut absent = Vec::new();
         for member in idle {
             match self.member_activity(member) {
                 activity if activity == "not training" => absent.push(member.name.clone()),
@@ -131,6 +132,7 @@ impl NodeStatus {
             }
         }
         match (busy.is_empty(), absent.is_empty()) {
+            (true, true) => "too few validators hold the published updates".to_owned(),
             (true, _) => format!("not training: {}", list(absent.into_iter())),
             (_, true) => list(busy.into_iter()),
             _ => format!("{}; not training: {}", list(busy.into_iter()), list(absent.into_iter())),
@@ -153,4 +155,5 @@ impl NodeStatus {
 /// What it means that an update was down-weighted.
 pub(super) const DOWN_WEIGHTED: &str = "it counted, but was unlike the others, and got at most a \
     quarter of its weight in the outer step";
-const DUTY: &str = "that is its task on the ledger, which does not show whether its trainer runs";
+/// The ledger shows another member's task, but not whether its trainer runs.
+const DUTY: &str = "according to the ledger";

@@ -124,8 +124,8 @@ impl NodeStatus {
                 format_duration(self.audits.settle_seconds as f64)
             )),
             (NodePhase::Finished, _) => state("finished").detail(
-                "no audit or check is left, and you may stop this member; `neuroshard chat` and `export` \
-                 take its directory",
+                "no audit or check is left, and you may stop this member; `neuroshard chat` and \
+                 `export` take its directory",
             ),
             (_, Some(seconds)) => {
                 let time = format_duration(seconds as f64);

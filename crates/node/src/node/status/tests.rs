@@ -313,6 +313,10 @@ fn a_member_that_does_not_train_is_said_to_do_what_it_does() {
     assert_eq!(doing(&status), ["preparing to train", "waiting for the round", "not training"]);
     assert_eq!(status.seconds_left(), None);
 
+    let mut uploading = status.clone();
+    uploading.members.iter_mut().for_each(|member| member.last_update = Some(status.round));
+    assert!(fact(&uploading, "phase").detail.ends_with("hold the published updates"));
+
     let dispute = OpenDispute { challenger: id(2), moves: 0, turn: Some(id(3)), seconds_left: 90 };
     status.audits.open.push(OpenAudit {
         span: SpanId { first: 0, author: id(3) },
