@@ -122,24 +122,22 @@ fn act(verdict: &str, detail: &str, severity: Severity, command: Option<String>)
     Answer { question, verdict: verdict.into(), detail: detail.into(), severity, command }
 }
 
-/// The answers for several runs, whose curves are `losses`.
+/// The answers for several runs, whose curves are `losses`, with the lowest first.
 pub(super) fn of_comparison(runs: &[TrainingRun], losses: &[Series]) -> Vec<Answer> {
     let findings: Vec<_> = runs.iter().map(TrainingRun::diagnosis).collect();
     let judged = runs.iter().zip(&findings).map(|(run, findings)| learning(run, findings).0);
     let improving = judged.filter(|answer| answer.severity == Severity::Good).count();
-    let last = |series: &Series| series.points.last().map_or(f64::NAN, |point| point[1]);
-    let finite = losses.iter().filter(|series| last(series).is_finite());
-    let lowest = finite.min_by(|a, b| last(a).total_cmp(&last(b))).map(|best| {
+    let best = losses.iter().find_map(|series| Some((&series.name, series.points.last()?[1])));
+    let lowest = best.filter(|(_, loss)| loss.is_finite()).map(|(name, loss)| {
         format!(
-            "The lowest loss is {}, of {}. Losses are only comparable on the same data.",
-            format_loss(last(best)),
-            best.name
+            "The lowest loss is {}, of {name}. Losses are only comparable on the same data.",
+            format_loss(loss)
         )
     });
     let learning = Answer {
         question: "Is it learning?".into(),
         verdict: format!("{} improving", share(improving, runs.len())),
-        detail: lowest.unwrap_or_else(|| "No run has a loss yet.".into()),
+        detail: lowest.unwrap_or_else(|| "No run has a finite loss.".into()),
         severity: if improving == runs.len() { Severity::Good } else { Severity::Waiting },
         command: None,
     };

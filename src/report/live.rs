@@ -33,6 +33,8 @@ pub struct LivePage {
     /// The writer, until it has a thread.
     idle: Option<PageWriter>,
     running: Option<(Sender<Notice>, JoinHandle<()>)>,
+    /// The run's last step. A job that ends earlier, at `train.stop_after`, leaves it unfinished.
+    last_step: u64,
 }
 
 /// What the writer cannot learn from the run's files.
@@ -48,6 +50,7 @@ impl LivePage {
         match event {
             // A pool starts a new job whenever its machines change.
             JobEvent::Started(job) if self.running.is_none() => {
+                self.last_step = job.config().train.steps;
                 let parameters = job.plan().dims.parameters() as u64;
                 self.idle = Some(PageWriter::new(&job.config().run.dir, parameters));
             }
@@ -67,7 +70,7 @@ impl LivePage {
     /// without an outcome.
     pub fn finish(self, result: Result<Option<&JobOutcome>, &job::Error>) {
         let Some((notices, thread)) = self.running else { return };
-        let is_finished = result.is_ok_and(|outcome| outcome.is_some_and(JobOutcome::is_finished));
+        let is_finished = matches!(result, Ok(Some(outcome)) if outcome.step >= self.last_step);
         let state = if is_finished { RunState::Finished } else { RunState::Stopped };
         let failure = result.err().map(|error| error_chain::one_line(error));
         _ = notices.send(Notice::Ended { state, failure });

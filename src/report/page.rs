@@ -41,7 +41,11 @@ pub(super) fn of_comparison(runs: &[TrainingRun], title: &str) -> Page {
         let [training, held_out] = run.losses();
         Series { name: run.name.clone(), ..if is_held_out { held_out } else { training } }
     };
-    let losses: Vec<_> = runs.iter().map(curve).collect();
+    // The chart emphasizes its first line, which is then the best run.
+    let mut losses: Vec<_> = runs.iter().map(curve).collect();
+    let last =
+        |series: &Series| series.points.last().map_or(f64::NAN, |point| point[1]).min(f64::MAX);
+    losses.sort_by(|a, b| last(a).total_cmp(&last(b)));
     let warnings = runs.iter().flat_map(|run| warnings(run, run.diagnosis().iter())).collect();
     let loss_title = if is_held_out { "Held-out loss" } else { "Training loss" };
     Page {

@@ -266,7 +266,7 @@ fn a_run_keeps_a_page_that_says_what_to_do_next() {
     }
     neuroshard(&["train", "--resume", run.to_str().unwrap(), "--set", "train.stop_after=0"]);
     for html in [index(), page(std::slice::from_ref(&run))] {
-        for words in ["No: it has finished", "neuroshard chat", "Step 60 of 60", "Yes: loss"] {
+        for words in ["No: it has finished", " chat ", "Step 60 of 60", "Yes: loss"] {
             assert!(html.contains(words) && !html.contains("<script"), "no {words}");
         }
     }
@@ -325,8 +325,9 @@ fn a_browser_shows_and_refreshes_each_kind_of_page() {
     let runs = [1, 2].map(|seed| dir.path().join(format!("seed-{seed}")));
     train(&runs[0], &["--set", "run.seed=1"]);
     train(&runs[1], &["--set", "run.seed=2"]);
+    let plain = fs::read_to_string(report::live_page_path(&runs[0])).unwrap();
     let shots = std::env::var_os("NEUROSHARD_SHOTS").map_or(dir.path().to_owned(), PathBuf::from);
-    let mut paths = vec![shots, report::live_page_path(&runs[0]), save("comparison", page(&runs))];
+    let mut paths = vec![shots, save("plain", plain), save("comparison", page(&runs))];
     paths.extend(page_fixtures::all().iter().map(|(name, page)| save(name, page.render())));
     assert_eq!(browser("show", &paths), Ok(()));
 
@@ -335,11 +336,11 @@ fn a_browser_shows_and_refreshes_each_kind_of_page() {
     assert_eq!(browser("refresh", &versions), Ok(()));
 
     // The checks can fail.
-    let faults = format!("<img src=\"http://127.0.0.1:9/x\" width=\"2000\">{}", "<br>".repeat(50));
-    let planted = page(&runs).replace("<header>", &(faults + "<header>"));
+    let faults = r#"<img src="http://127.0.0.1:9/x"><svg width="2000" height="900"></svg>"#;
+    let planted = page(&runs).replace("<header>", &format!("{faults}<header>"));
     let output = browser("show", &[dir.path().to_owned(), save("planted", planted)]).unwrap_err();
     let found = String::from_utf8_lossy(&output.stdout);
-    for problem in ["console: ", "wider than the screen", "below the first screen"] {
+    for problem in ["console: ", "request: ", "wider than the screen", "below the first screen"] {
         assert!(found.contains(problem), "no {problem} in {output:?}");
     }
 }
