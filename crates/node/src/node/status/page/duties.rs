@@ -24,19 +24,19 @@ impl NodeStatus {
     /// Everything that the operator should act on.
     pub(super) fn duties(&self, commands: &StartCommands, now: u64) -> Vec<Answer> {
         let mut duties = Vec::new();
+        if self.has_demo_ended() {
+            return duties;
+        }
         let is_alive = self.is_alive(now);
         let state = self.state(commands, now);
         if state.severity >= Severity::Warning {
-            let verdict = match is_alive {
-                true => format!("Yes: {}", state.value),
-                false => "Yes: start this node".into(),
-            };
-            let detail = if is_alive {
-                state.detail.clone()
+            duties.push(if is_alive {
+                answer(&format!("Yes: {}", state.value), &state.detail, &state)
+            } else if state.command.is_some() {
+                answer("Yes: start this node", &format!("it has {}", state.text()), &state)
             } else {
-                format!("this node: {}", state.text())
-            };
-            duties.push(answer(&verdict, &detail, &state));
+                answer("This node has stopped", &state.detail, &state)
+            });
         }
         let trainer = self.trainer(commands);
         if is_alive && trainer.severity > Severity::Good {
@@ -68,13 +68,19 @@ impl NodeStatus {
         duties
     }
 
+    /// Whether `demo` has stopped this node, so that nobody needs to start it again.
+    pub(super) fn has_demo_ended(&self) -> bool {
+        self.phase == NodePhase::Stopped && self.failure.is_none() && self.stops_at.is_some()
+    }
+
     fn no_duty(&self, commands: &StartCommands) -> Answer {
         let fine = Fact::default();
         let waiting = Fact::default().with_severity(Severity::Waiting);
         let essential = self.essential_members();
-        if self.is_settled() {
-            let chat = fine.fix_with(&commands.chat);
-            answer("No", "the run is complete, and you can try the model", &chat)
+        if self.is_settled() || self.has_demo_ended() {
+            let what = if self.is_settled() { "the run is complete" } else { "the demo has ended" };
+            let detail = format!("{what}, and you can try the model");
+            answer("No", &detail, &fine.fix_with(&commands.chat))
         } else if matches!(self.phase, NodePhase::Auditing | NodePhase::Removed) {
             let detail = "keep this member running until the audits that involve it have ended";
             answer("Only keep it running", detail, &waiting)
@@ -86,7 +92,7 @@ impl NodeStatus {
                 false => format!("any one of {}", list(essential.into_iter())),
             };
             let detail = format!("the run pauses if {who} goes offline. You could invite another");
-            answer("No, but no member is spare", &detail, &waiting.fix_with(&commands.invite))
+            answer("No, but there is no spare", &detail, &waiting.fix_with(&commands.invite))
         } else {
             answer("No", "nothing is waiting for you", &fine)
         }

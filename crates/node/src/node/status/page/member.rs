@@ -27,7 +27,7 @@ impl FederationRecord {
         let status = &self.status;
         let size = status.model.split(',').next().unwrap_or_default();
         let model = format!("a language model with {size}");
-        if status.wait == RoundWait::Nothing {
+        if status.wait == RoundWait::Nothing || status.has_demo_ended() {
             return format!(
                 "The members have trained {model}, in {}.",
                 count(status.round, "round")
@@ -41,8 +41,8 @@ impl FederationRecord {
             who.push_str(&format!(" and {}", count(volunteers, "volunteer")));
         }
         match members + volunteers {
-            1 => format!("{who} trains {model}."),
-            _ => format!("{who} train {model} together."),
+            1 => format!("{who} is training {model}."),
+            _ => format!("{who} are training {model} together."),
         }
     }
 
@@ -56,7 +56,7 @@ impl FederationRecord {
             ..Fact::new("to do", duty.verdict.trim_start_matches("Yes: ")).detail(&duty.detail)
         });
         Page {
-            summary: format!("{} This is the page of {}.", self.summary(), self.own_name()),
+            summary: format!("{} You are {}.", self.summary(), self.own_name()),
             answers: vec![self.learning(), self.trust(), status.duty(commands, now)],
             picture: Some(self.picture_for(Some(RowOwner::Member(status.seat)), now)),
             sections: vec![fact_section("What needs your attention", notices.collect())],
@@ -72,7 +72,7 @@ impl FederationRecord {
             title: status.federation_name.clone(),
             time: status.time,
             frauds: self.frauds(),
-            progress: Some(progress(status, now)),
+            progress: Some(progress(status, now)).filter(|_| !status.has_demo_ended()),
             loss: self.loss_chart(),
             samples: self.samples(),
             ..Page::default()

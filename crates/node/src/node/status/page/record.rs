@@ -97,7 +97,11 @@ impl FederationRecord {
     /// Answers "Is it learning?"
     pub fn learning(&self) -> Answer {
         let [headline, _] = self.losses();
-        let answer = Answer::learning(&headline);
+        let mut answer = Answer::learning(&headline);
+        let measured = headline.points.last().map(|point| point[0]);
+        if let Some(rounds) = measured.filter(|it| *it < CURRENT_SHARE * self.status.round as f64) {
+            answer.detail.push_str(&format!(" It was last measured before round {rounds:.0}."));
+        }
         // The node also notices a loss that is not finite, which the curves leave out.
         let Some(divergence) = &self.status.losses.divergence else { return answer };
         Answer {
@@ -189,3 +193,5 @@ const LOSS_NOTE: &str = "The training loss is what the members report for their 
 const CHART_POINTS: usize = 200;
 /// The held-out loss speaks for the run if it was last measured after this share of its rounds.
 const RECENT_SHARE: f64 = 0.5;
+/// The age of a loss is worth mentioning if it was measured before this share of the rounds.
+const CURRENT_SHARE: f64 = 0.75;

@@ -39,6 +39,10 @@ fn append(dir: &Path, entries: &[Value]) {
     }
 }
 
+fn row(row: usize, seat: u32, name: &str) -> Value {
+    json!({"kind": "row", "row": row, "owner": {"member": seat}, "name": name})
+}
+
 fn round(round: u64, cells: &str) -> Value {
     json!({"kind": "round", "round": round, "cells": cells, "counted": {}})
 }
@@ -62,7 +66,6 @@ fn directory() -> TempDir {
     NodeStatus { convictions: vec![conviction], work, ..example() }.write(dir.path()).unwrap();
     fs::create_dir(dir.path().join(PROOFS)).unwrap();
     fs::write(dir.path().join(format!("{PROOFS}/{proof_hash}.proof")), PROOF).unwrap();
-    let row = |row, seat, name| json!({"kind": "row", "row": row, "owner": {"member": seat}, "name": name});
     let header = json!({"kind": "header", "version": 1, "federation": example().federation});
     append(dir.path(), &[header, row(0, 5, "erin"), row(1, 1, "anna")]);
     append(dir.path(), &[round(0, "uu"), round(1, "u-")]);
@@ -92,6 +95,7 @@ fn a_saved_page_has_the_removed_cheater_and_its_proof() {
         matches!(&fraud.proof, Some(Link::Embedded { bytes, .. }) if bytes == PROOF.as_bytes())
     );
     assert_eq!(page.answers[1].verdict, "25% replayed");
+    assert!(page.answers[1].detail.contains("stays in the model"));
     let [anna, erin] = &page.picture.unwrap().rows[..] else { panic!() };
     assert!(anna.is_own && anna.cells == [RoundCell::Used, RoundCell::Absent]);
     assert_eq!((&*erin.name, &*erin.state), ("erin", "removed for fraud"));
@@ -138,8 +142,9 @@ fn the_most_severe_duty_is_shown_with_its_command() {
     let mut status = example();
     assert_eq!(duty(&status), expect("No", ""));
     status.tolerance.consensus.essential = vec![PeerId::from_index(2)];
-    assert_eq!(duty(&status), expect("No, but no member is spare", "invite"));
-    let (id, changes) = ("abc".into(), "remove david".into());
+    assert_eq!(duty(&status), expect("No, but there is no spare", "invite"));
+    let id = "abc".into();
+    let changes = "remove david".into();
     let backers = Vec::new();
     status.proposals.push(ProposalStatus { id, changes, backers, votes: 1, total_votes: 4 });
     assert_eq!(duty(&status), expect("Yes: decide on a proposal", "vote abc"));
@@ -151,6 +156,8 @@ fn the_most_severe_duty_is_shown_with_its_command() {
     assert_eq!(status.duty(&commands(), NOW).severity, Severity::Critical);
     let finished = NodeStatus { phase: NodePhase::Stopped, wait: RoundWait::Nothing, ..example() };
     assert_eq!(duty(&finished), expect("No", "chat now"));
+    status.stops_at = Some(NOW);
+    assert_eq!(duty(&status), expect("No", "chat now"));
 }
 
 #[test]

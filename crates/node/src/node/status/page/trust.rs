@@ -74,6 +74,9 @@ impl FederationRecord {
             found.push(format!("{down_weighted_updates} of {updates} {verb} down-weighted"));
         }
         sentences.push(format!("{}.", found.join(", and ")));
+        if self.work.has_false_update_in_model() {
+            sentences.push("False work stays in the model unless it is rolled back.".into());
+        }
         if let Some(failed) = status.checks.as_ref().map(|it| it.counts.failed).filter(|n| *n > 0) {
             sentences.push(format!(
                 "{}'s own checks of volunteers found {}, which is the host's word and no fraud \

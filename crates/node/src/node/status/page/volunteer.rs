@@ -116,7 +116,8 @@ impl VolunteerView {
             let detail = format!("{}: {}", problem.value, problem.detail);
             answer("Check this computer", &detail, Severity::Warning, None)
         } else {
-            let detail = "it carries on by itself. You can pause it at any time";
+            let detail =
+                "a volunteer needs no attention while it runs. You can pause it at any time";
             answer("No", detail, Severity::Good, Some(&self.commands.pause))
         }
     }

@@ -328,6 +328,16 @@ impl WorkHistory {
         is_new
     }
 
+    /// Whether an update that is known to be false was neither down-weighted nor rolled back.
+    pub fn has_false_update_in_model(&self) -> bool {
+        let mut marks = self.rows.iter().flat_map(|row| (row.first_round..).zip(&row.marks));
+        marks.any(|(round, mark)| {
+            mark.has(Mark::FALSE)
+                && !mark.has(Mark::DOWN_WEIGHTED)
+                && !self.rollbacks.iter().any(|undone| undone.contains(&round))
+        })
+    }
+
     pub fn row(&self, owner: RowOwner) -> Option<&WorkRow> {
         self.rows.iter().find(|row| row.owner == owner)
     }

@@ -73,7 +73,8 @@ impl Run {
     }
 
     fn convict(&mut self, index: u8, round: u64, offence: Offence) {
-        let (seat, member) = (Seat(index.into()), key(index));
+        let seat = Seat(index.into());
+        let member = key(index);
         let conviction = Conviction { seat, member, round, offence, proof: None, forfeited: 1 };
         self.note(LedgerEvent::Convicted(conviction));
     }
@@ -147,6 +148,11 @@ fn only_a_proof_or_a_concession_makes_a_round_false() {
         run.log.add_outer_step(&run.ledger, round, &step);
     }
     assert_eq!(run.picture(), ["uuuu", "uuuX", "u-Xd"]);
+    // The other false update was down-weighted.
+    assert!(run.log.history.has_false_update_in_model());
+    run.note(LedgerEvent::RolledBack { cancelled: 4, to: 3 });
+    assert!(!run.log.history.has_false_update_in_model());
+    assert_eq!(run.picture(), ["uuuu-", "uuuX-", "u-Xd-"]);
     // The ledger has none of them, as if it had forgotten them.
     run.restart();
     assert_eq!(run.log.convictions(&run.ledger, &BTreeMap::new(), short_id).len(), 5);
