@@ -9,7 +9,7 @@ use neuroshard_node::node::{NodeStatus, StartCommands, round_amount};
 use neuroshard_protocol::CodeKind;
 use serde_json::json;
 
-use super::narrator::{Listener, Narrator};
+use super::narrator::{Listener, Narrator, ShownSamples};
 use super::node_report::print_readiness;
 use super::node_status::{log_line, shown_name};
 use super::volunteer::{flags, start_command};
@@ -29,6 +29,7 @@ pub struct Printer {
     log: LogFilter,
     /// It follows the volunteer's node, in the federation with this identity.
     narrator: Option<(Hash, Narrator)>,
+    samples: ShownSamples,
 }
 
 /// Lets a new state through at once, and new numbers in the same state ever more rarely.
@@ -42,7 +43,13 @@ struct LogFilter {
 impl Printer {
     pub fn new(dir: &Path, stop: &StopSignal) -> Self {
         let line = StatusLine::until(stop);
-        Self { dir: dir.to_owned(), line, log: LogFilter::default(), narrator: None }
+        Self {
+            dir: dir.to_owned(),
+            line,
+            log: LogFilter::default(),
+            narrator: None,
+            samples: ShownSamples::default(),
+        }
     }
 
     pub fn print(&mut self, event: &VolunteerEvent<'_>) {
@@ -88,6 +95,7 @@ impl Printer {
             let commands = StartCommands::default();
             (status.federation, Narrator::new(&status, Listener::Onlooker, commands))
         });
+        terminal::show(&self.samples.at_start(&self.dir));
         terminal::show(&narrator.follow(&status, status.time));
         narrator.status_parts(&status, status.time)
     }
@@ -99,7 +107,8 @@ impl Printer {
             return;
         }
         let heading = ScreenLine::Heading("This volunteer has stopped.".into());
-        let mut lines = vec![ScreenLine::Blank, heading];
+        let mut lines = self.samples.at_end(&self.dir);
+        lines.extend([ScreenLine::Blank, heading]);
         if let Some(((_, narrator), status)) =
             self.narrator.as_ref().zip(NodeStatus::read(&self.dir))
         {

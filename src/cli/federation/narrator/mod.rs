@@ -7,6 +7,7 @@ mod disputes;
 mod members;
 mod narration;
 mod routine;
+mod samples;
 mod states;
 mod status_parts;
 #[cfg(test)]
@@ -17,6 +18,7 @@ use members::MemberWatch;
 pub use narration::{Narration, show_log_line};
 use neuroshard_node::node::{AuditEvent, AuditSequence, NodeStatus, StartCommands};
 use routine::Routine;
+pub use samples::ShownSamples;
 use states::StateWatch;
 
 use crate::cli::terminal::{ScreenLine, count};

@@ -6,10 +6,9 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::files;
 use neuroshard_node::node::{NodePhase, NodeStatus, round_amount, unix_time};
-use neuroshard_page::SampleLog;
 
 use super::members::invited;
-use super::{Listener, Narrator, join_names, open_matters};
+use super::{Listener, Narrator, ShownSamples, join_names, open_matters};
 use crate::cli::terminal::{self, ScreenLine, StatusLine, StatusPart, Tone, count};
 use crate::job::StopSignal;
 use crate::job::federation::NodeDir;
@@ -32,9 +31,7 @@ struct Follower {
     /// The last status, and when its time last changed.
     last: Option<(NodeStatus, Instant)>,
     is_introduced: bool,
-    has_events: bool,
-    /// The label of the sample that was shown at the start.
-    first_sample: Option<String>,
+    samples: ShownSamples,
     /// When the time of day was last shown.
     stamped: Instant,
 }
@@ -53,8 +50,7 @@ impl Narration {
             narrator: None,
             last: None,
             is_introduced: false,
-            has_events: false,
-            first_sample: None,
+            samples: ShownSamples::default(),
             stamped: Instant::now(),
         };
         follower.line.set(vec![StatusPart::new(0, "waiting for the node to start")]);
@@ -102,17 +98,10 @@ impl Follower {
         if status.phase != NodePhase::Stopped && !std::mem::replace(&mut self.is_introduced, true) {
             lines.extend(introduce(status, self.listener));
         }
-        if self.is_introduced
-            && self.first_sample.is_none()
-            && let Some(sample) = SampleLog::read(self.dir.path()).pop()
-        {
-            self.first_sample = Some(sample.label.clone());
-            lines.extend(self.has_events.then_some(ScreenLine::Blank));
-            lines.extend([ScreenLine::sample(sample), ScreenLine::Blank]);
+        if self.is_introduced {
+            lines.extend(self.samples.at_start(self.dir.path()));
         }
-        let events = narrator.follow(status, now);
-        self.has_events |= !events.is_empty();
-        lines.extend(events);
+        lines.extend(narrator.follow(status, now));
         self.line.set(narrator.status_parts(status, now));
         if !lines.is_empty() && self.stamped.elapsed() >= STAMP_PERIOD {
             self.stamped = Instant::now();
@@ -128,11 +117,8 @@ impl Follower {
         if !self.is_introduced {
             return;
         }
-        let mut lines = vec![ScreenLine::Blank];
-        let sample = SampleLog::read(self.dir.path()).pop();
-        if let Some(sample) = sample.filter(|it| Some(&it.label) != self.first_sample.as_ref()) {
-            lines.extend([ScreenLine::sample(sample), ScreenLine::Blank]);
-        }
+        let mut lines = self.samples.at_end(self.dir.path());
+        lines.push(ScreenLine::Blank);
         lines.extend(narrator.results(status));
         let updates = count(status.contribution.updates, "update");
         let funds = round_amount(status.funds.total());
@@ -153,7 +139,6 @@ fn introduce(status: &NodeStatus, listener: Listener) -> Vec<ScreenLine> {
     let members = join_names(invited(status).map(|member| member.name.clone()));
     let verb = if invited(status).count() == 1 { "trains" } else { "train" };
     lines.push(ScreenLine::Text(format!("{members} {verb} a model with {}.", status.model)));
-    lines.push(ScreenLine::Blank);
     lines
 }
 
