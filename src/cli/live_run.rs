@@ -179,7 +179,7 @@ pub fn show_ending(
         lines.extend([sample_after(step, text), ScreenLine::Blank]);
     }
     let time = format_duration(time.as_secs_f64().round());
-    let steps = outcome.trainer.plan().train.steps;
+    let steps = outcome.plan.train.steps;
     lines.push(ScreenLine::Heading(match outcome.ending {
         RunEnding::Stopped(by) => {
             format!("Stopped by {} after step {step} of {steps}.", stop_cause(by))
@@ -191,7 +191,7 @@ pub fn show_ending(
         lines.push(ScreenLine::field("loss", format!("{first:.2} → {last:.2} in training")));
     }
     if let Some(eval) = outcome.evaluation.as_ref().filter(|_| outcome.is_finished()) {
-        let seq_len = outcome.trainer.plan().train.seq_len;
+        let seq_len = outcome.plan.train.seq_len;
         let floor = outcome.dataset.heldout_floor(eval.sequences, seq_len)?;
         let floor = floor.map(|floor| format!("; the lowest possible is {floor:.2}"));
         let text = format!("{:.2} on text that it has not trained on", eval.loss);

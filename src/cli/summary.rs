@@ -304,7 +304,7 @@ fn print_result(outcome: &JobOutcome, dir: &RunDir, out: &mut Stdout) -> Result<
     }
     if let Some(eval) = &outcome.evaluation {
         let perplexity = eval.perplexity();
-        let seq_len = outcome.trainer.plan().train.seq_len;
+        let seq_len = outcome.plan.train.seq_len;
         let floor = match dataset.heldout_floor(eval.sequences, seq_len)? {
             Some(floor) => format!(" (lowest possible: {floor:.4})"),
             None => String::new(),
@@ -344,7 +344,7 @@ fn print_result(outcome: &JobOutcome, dir: &RunDir, out: &mut Stdout) -> Result<
 
 /// Suggests what to do with a run that has ended.
 pub fn print_next(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
-    let plan = outcome.trainer.plan();
+    let plan = &outcome.plan;
     let run = dir.display().to_string();
     if !outcome.is_finished() {
         return next_commands(out, &[("continue", command_line(["train", "--resume", &run]))]);

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::error_chain::one_line;
-use neuroshard_base::files;
+use neuroshard_base::files::{self, Storage};
 use neuroshard_data::{ChatMessage, ChatTemplate, Dataset, Manifest, TextCodec};
 use neuroshard_kernels::backend::malloc;
 use neuroshard_kernels::ops::Kernels;
@@ -16,7 +16,7 @@ use neuroshard_page::{Sample, SampleLog};
 use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::model::{NeuroLlm, PackedModel};
 use neuroshard_train::parallel::{SaveMode, Zero};
-use neuroshard_train::train::{Plan, StopSignal, Trainer, saved_dims};
+use neuroshard_train::train::{BaseModel, Plan, StopSignal, Trainer, saved_dims};
 
 use super::Error;
 use super::model::{GenerateOptions, ModelError, SavedWeights, free_bytes, generate_tokens};
@@ -39,32 +39,59 @@ impl<'a> SampleRecorder<'a> {
         Self { plan, dataset, dir, stop, of_parent: None, next_at: Instant::now() + MIN_INTERVAL }
     }
 
-    /// Samples the `checkpoint` that a new run starts from, because the training loop offers its
-    /// weights only at step 0 and after a step. Call it before the trainer takes the memory.
+    /// Samples the `checkpoint` that a new run starts from, unless the training loop will offer its
+    /// weights at step 0. Call it before the trainer takes the memory.
     pub fn sample_parent(&mut self, kernels: &dyn Kernels, checkpoint: &Path) {
-        let plan = self.plan;
-        // Otherwise no later sample could be compared with it.
-        let can_sample_later = plan.save_mode == SaveMode::Background
-            && plan.dims.lora.is_none()
-            && plan.parallel.stages <= 1
-            && plan.parallel.zero < Zero::Weights;
-        if !can_sample_later || self.first_step() == 0 {
-            return;
+        if self.first_step() > 0 || self.plan.dims.lora.is_some() {
+            let proceed = || !self.stop.is_requested();
+            self.of_parent = or_warn(self.sample_checkpoint(kernels, checkpoint, &proceed));
         }
-        let sample = || {
-            let saved = SavedCheckpoint::open(checkpoint)?;
-            let dims = saved_dims(&saved)?;
-            // The parent may lack tokens of the prompt, or have an adapter that must be merged.
-            if dims.vocab != plan.dims.vocab || dims.lora.is_some() {
-                return Ok(None);
-            }
-            let precision = plan.precision;
-            let weights =
-                SavedWeights { saved: &saved, base: None, pretrained: None, kernels, precision };
-            let model = weights.load(&dims, plan.train.seq_len)?;
-            generate(kernels, model, plan, self.dataset, &|| !self.stop.is_requested())
+    }
+
+    /// Records a sample of a run that has ended with `checkpoint`, and returns it.
+    pub fn sample_end(&self, trainer: Trainer, checkpoint: Option<&Path>) -> Option<String> {
+        if self.plan.dims.lora.is_none() {
+            return self.sample(&trainer, &|| true);
+        }
+        // LoRA is used to save memory, so the merged weights take the place of the trainer.
+        let step = trainer.steps_done();
+        let kernels = trainer.into_kernels();
+        malloc::release_free_pages();
+        let text = or_warn(self.sample_checkpoint(kernels.as_ref(), checkpoint?, &|| true))?;
+        self.record(step, &text);
+        Some(text)
+    }
+
+    /// Loads a checkpoint as `chat` does. That needs less memory than a trainer with whole weights,
+    /// so it must be called while there is none.
+    fn sample_checkpoint(
+        &self,
+        kernels: &dyn Kernels,
+        checkpoint: &Path,
+        proceed: &dyn Fn() -> bool,
+    ) -> Result<Option<String>, Error> {
+        let plan = self.plan;
+        let is_split = plan.parallel.stages > 1 || plan.parallel.zero == Zero::Weights;
+        if is_split || plan.save_mode == SaveMode::Synchronous {
+            return Ok(None);
+        }
+        let saved = SavedCheckpoint::open(checkpoint)?;
+        let dims = saved_dims(&saved)?;
+        // A parent with a smaller vocabulary may lack tokens of the prompt.
+        if dims.vocab != plan.dims.vocab {
+            return Ok(None);
+        }
+        let base = BaseModel::open(&Storage::Shared, &BaseModel::path_for(checkpoint), &dims)?;
+        let precision = plan.precision;
+        let weights = SavedWeights {
+            saved: &saved,
+            base: base.as_ref(),
+            pretrained: None,
+            kernels,
+            precision,
         };
-        self.of_parent = or_warn(sample());
+        let model = weights.load(&dims, plan.train.seq_len)?;
+        generate(kernels, model, plan, self.dataset, proceed)
     }
 
     /// Records the sample of the parent. Call it once the run has its directory.
@@ -89,7 +116,7 @@ impl<'a> SampleRecorder<'a> {
     }
 
     /// Records a sample of the weights of `trainer` and returns it, unless `proceed` ends it early.
-    pub fn sample(&self, trainer: &Trainer, proceed: &dyn Fn() -> bool) -> Option<String> {
+    fn sample(&self, trainer: &Trainer, proceed: &dyn Fn() -> bool) -> Option<String> {
         // Such a run has no memory for a copy of its weights.
         if self.plan.save_mode == SaveMode::Synchronous {
             return None;

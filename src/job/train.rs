@@ -14,7 +14,7 @@ use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::defaults::Explanation;
 use neuroshard_train::parallel::{HostState, Placement};
 use neuroshard_train::train::{
-    Evaluation, Plan, RunEnding, RunOutcome, RunSetup, StopReasons, StopSignal, TrainEvent, Trainer,
+    Evaluation, Plan, RunEnding, RunOutcome, RunSetup, StopReasons, StopSignal, TrainEvent,
 };
 use neuroshard_train::{collective, train};
 
@@ -94,7 +94,7 @@ pub struct JobOutcome {
     /// What the model writes now. Only rank 0 has it, if it holds the whole model and no signal has
     /// stopped the run.
     pub sample: Option<String>,
-    pub(crate) trainer: Trainer,
+    pub(crate) plan: Plan,
     pub(crate) dataset: Arc<Dataset>,
     /// One entry per process.
     pub(crate) peak_memory: Vec<PeakMemory>,
@@ -203,13 +203,7 @@ impl Job {
         let mut plan = self.plan.clone();
         plan.train.sample_every = 1;
         let run = train::run(RunSetup { plan: &plan, ..self.setup()? }, &mut forward)?;
-        let mut outcome = self.finish(run)?;
-        // After a signal there is no time for a sample.
-        let is_out_of_time = outcome.ending == RunEnding::Stopped(StopReasons::TIME_LIMIT);
-        if outcome.is_finished() || is_out_of_time && self.plan.train.sample_every > 0 {
-            outcome.sample = samples.and_then(|it| it.sample(&outcome.trainer, &|| true));
-        }
-        Ok(outcome)
+        self.finish(run, samples)
     }
 
     /// Audits the run in the directory `run`: [`RunAudit::open`], then [`RunAudit::replay`].
@@ -249,19 +243,31 @@ impl Job {
         })
     }
 
-    fn finish(&self, run: RunOutcome) -> Result<JobOutcome, Error> {
+    fn finish(
+        &self,
+        run: RunOutcome,
+        samples: Option<SampleRecorder<'_>>,
+    ) -> Result<JobOutcome, Error> {
+        let peak_memory = self.options.rank.gather_peak_memory(&self.placement)?;
+        let step = run.trainer.steps_done();
+        // After a signal there is no time for a sample.
+        let is_out_of_time = run.ending == RunEnding::Stopped(StopReasons::TIME_LIMIT);
+        let wants_sample =
+            run.ending == RunEnding::Finished || is_out_of_time && self.plan.train.sample_every > 0;
+        let samples = samples.filter(|_| wants_sample);
+        let sample = samples.and_then(|it| it.sample_end(run.trainer, run.checkpoint.as_deref()));
         Ok(JobOutcome {
             ending: run.ending,
-            step: run.trainer.steps_done(),
+            step,
             loss: run.last_loss,
             evaluation: run.evaluation,
             source_evaluations: run.source_evaluations,
             state_hash: run.state_hash,
             checkpoint: run.checkpoint,
-            sample: None,
-            trainer: run.trainer,
+            sample,
+            plan: self.plan.clone(),
             dataset: self.loader.dataset().clone(),
-            peak_memory: self.options.rank.gather_peak_memory(&self.placement)?,
+            peak_memory,
         })
     }
 }

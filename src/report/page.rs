@@ -9,7 +9,7 @@ use super::answers::{self, RunCondition};
 use super::diagnosis::Finding;
 use super::run_table;
 use super::training::{self, TrainingRun};
-use crate::job::RunState;
+use crate::job::{RunState, command_line};
 
 /// The page of a single run.
 pub(super) fn of_run(run: &TrainingRun, condition: &RunCondition, title: &str) -> Page {
@@ -20,6 +20,9 @@ pub(super) fn of_run(run: &TrainingRun, condition: &RunCondition, title: &str) -
     let action = answers::action(run, condition, &findings);
     let unmentioned = findings.iter().filter(|finding| finding.text != action.detail);
     let warnings = warnings(run, unmentioned);
+    let samples = SampleLog::read(&run.dir);
+    let chat = command_line(["chat", &run.dir.display().to_string()]);
+    let missing_samples = Section::for_missing_samples(&samples, chat);
     Page {
         title: title.to_owned(),
         summary: summary(run, condition),
@@ -27,8 +30,8 @@ pub(super) fn of_run(run: &TrainingRun, condition: &RunCondition, title: &str) -
         answers: vec![learning, trust, action],
         progress: progress(run, condition),
         loss: training::loss_over_tokens("Loss", losses.into()),
-        samples: SampleLog::read(&run.dir),
-        sections: vec![warning_section(warnings)],
+        samples,
+        sections: vec![missing_samples, warning_section(warnings)],
         details: vec![section("Results", run_table::blocks(runs)), charts(runs), settings(runs)],
         ..Page::default()
     }

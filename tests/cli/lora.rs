@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use neuroshard::job::{Model, ModelOptions, Profile};
+use neuroshard_page::SampleLog;
 use serde_json::{Value, json};
 
 use crate::fine_tuning::pretrained;
@@ -36,6 +37,9 @@ fn a_lora_run_resumes_and_is_audited_without_its_parent() {
     for other in ["half", "branch"] {
         assert_eq!(state_hash(&dir.join(other)), state_hash(&dir.join("whole")), "{other}");
     }
+    let [whole, half] = ["whole", "half"].map(|name| SampleLog::read(&dir.join(name)));
+    assert_eq!([&whole[0].label, &whole[1].label], ["At the start", "After step 6"]);
+    assert_eq!(whole, half);
     run(dir, "audit half").ok();
     let manifest = fs::read_to_string(dir.join("half/checkpoints/00000006/manifest.json")).unwrap();
     assert!(manifest.contains("blocks.0.q.lora_a") && !manifest.contains("blocks.0.qkv"));

@@ -110,6 +110,20 @@ pub struct Section {
     pub blocks: Vec<Block>,
 }
 
+impl Section {
+    /// Explains why a page has no `samples`, and shows the `chat_command` with which the reader can
+    /// try the model. It has no blocks if there are samples.
+    pub fn for_missing_samples(samples: &[Sample], chat_command: String) -> Self {
+        let why = "There is no sample, because training has not begun here, or because the trainer \
+            cannot hold a whole copy of the model. To try the model, run:";
+        let blocks = match samples {
+            [] => vec![Block::Text(why.to_owned()), Block::Code(chat_command)],
+            _ => Vec::new(),
+        };
+        Self { title: "What the model writes".to_owned(), blocks }
+    }
+}
+
 /// A piece of a section.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Block {

@@ -32,7 +32,8 @@ impl Federation {
         let page = self.wait_for_page("the final weights", |page| page.contains("final weights"));
         let download = self.temp.path().join("download");
         fs::create_dir(&download).unwrap();
-        for file in linked_files(&self.site(), &page, "weights/") {
+        let list = linked_files(&self.site(), &page, "weights/").remove(0);
+        for file in linked_files(list.parent().unwrap(), &fs::read_to_string(&list).unwrap(), "") {
             fs::copy(&file, download.join(file.file_name().unwrap())).unwrap();
         }
         for entry in fs::read_dir(export).unwrap() {
@@ -92,5 +93,6 @@ impl Federation {
 fn linked_files(site: &Path, page: &str, folder: &str) -> Vec<PathBuf> {
     let targets = page.split("href=\"").skip(1).map(|rest| rest.split('"').next().unwrap());
     let targets = targets.map(|target| target.trim_start_matches("./"));
+    let targets = targets.filter(|target| !target.contains([':', '#']));
     targets.filter(|target| target.starts_with(folder)).map(|target| site.join(target)).collect()
 }

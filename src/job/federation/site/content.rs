@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use neuroshard_base::plot::{format_bytes, format_duration, format_si};
+use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_base::shell::quote;
 use neuroshard_node::node::{
-    FederationRecord, NodePhase, NodeStatus, RoundWait, VolunteerEntry, WorkTotals,
+    FederationRecord, NodePhase, NodeStatus, RoundWait, VolunteerEntry, WorkTotals, unix_time,
 };
 use neuroshard_page::{
     Answer, Block, Fact, Link, Page, Progress, Refresh, Section, Severity, Table,
@@ -32,6 +32,8 @@ impl PublicPage<'_> {
     pub fn page(&self) -> Page {
         let record = self.record;
         let status = &record.status;
+        let samples = record.samples();
+        let missing_samples = Section::for_missing_samples(&samples, CHAT.to_owned());
         Page {
             title: status.federation_name.clone(),
             summary: self.summary(),
@@ -42,8 +44,14 @@ impl PublicPage<'_> {
             progress: Some(progress(status)),
             loss: record.loss_chart(),
             picture: Some(record.picture()),
-            samples: record.samples(),
-            sections: vec![self.about(), self.joining(), contributors(status), self.download()],
+            samples,
+            sections: vec![
+                missing_samples,
+                self.about(),
+                self.joining(),
+                contributors(status),
+                self.download(),
+            ],
             details: Vec::new(),
             links: Vec::new(),
         }
@@ -63,9 +71,11 @@ impl PublicPage<'_> {
     fn join_answer(&self) -> Answer {
         let status = &self.record.status;
         let hosting = status.hosting.as_ref().filter(|hosting| hosting.places > 0);
+        let is_online = status.phase != NodePhase::Stopped;
         let (verdict, detail) = match (&self.join_address, hosting) {
             _ if is_over(status) => ("No, the run has ended", "The model is below.".to_owned()),
             (None, _) => ("Only by invitation", "Ask the host for an address.".to_owned()),
+            _ if !is_online => ("Not now", "The host's node has stopped.".to_owned()),
             (Some(_), None) => ("Not now", "The host has no places open. You can wait.".to_owned()),
             (Some(_), Some(hosting)) => {
                 let is_free = hosting.taken + hosting.applicants < usize::from(hosting.places);
@@ -76,7 +86,8 @@ impl PublicPage<'_> {
                 (if is_free { "Yes, a place is free" } else { "Yes, after a wait" }, detail)
             }
         };
-        let is_open = self.join_address.is_some() && hosting.is_some() && !is_over(status);
+        let is_open =
+            self.join_address.is_some() && hosting.is_some() && is_online && !is_over(status);
         Answer {
             question: "Can I join?".to_owned(),
             verdict: verdict.to_owned(),
@@ -112,7 +123,7 @@ impl PublicPage<'_> {
         let status = &self.record.status;
         let mut blocks = Vec::new();
         if let Some(address) = self.join_address.as_ref().filter(|_| !is_over(status)) {
-            let upload = format_bytes(status.max_update_bytes);
+            let upload = format_si(status.max_update_bytes as f64, "B");
             blocks = vec![
                 Block::Text("Install NeuroShard, and run this command:".to_owned()),
                 // The name under which this program was started would reveal a path.
@@ -121,7 +132,7 @@ impl PublicPage<'_> {
                     "It first says how much memory, disk space and traffic the run needs, and \
                      tests whether your machine is fast enough. Then it downloads the text and \
                      the model, and uploads up to {upload} in each round. You need no open port. \
-                     Ctrl-C stops it, and `neuroshard join --help` shows how to set limits."
+                     Ctrl-C stops it, and with --help it shows how to set limits."
                 )),
                 Block::Text(JOIN_TERMS.to_owned()),
             ];
@@ -137,26 +148,45 @@ impl PublicPage<'_> {
         };
         let status = &self.record.status;
         let is_final = is_over(status) && weights.rounds == status.round;
-        let link = |(file, bytes): &(String, u64)| Link::Relative {
-            text: format!("{file} ({})", format_bytes(*bytes)),
-            path: format!("{WEIGHTS_DIR}/{}/{file}", weights.name),
-        };
+        let text = format!(
+            "The {} after {} ({})",
+            if is_final { "final weights" } else { "weights" },
+            count(weights.rounds, "round"),
+            format_si(weights.bytes as f64, "B")
+        );
+        let path = format!("{WEIGHTS_DIR}/{}/{PAGE_FILE}", weights.name);
         let mut blocks = vec![
-            Block::Text(format!(
-                "These are the {} after {}, in the Hugging Face format ({}). Save all files in one \
-                 folder, without reloading this page in between. Then load that folder with \
-                 transformers, or run:",
-                if is_final { "final weights" } else { "weights" },
-                count(weights.rounds, "round"),
-                format_bytes(weights.bytes())
-            )),
-            Block::Code("neuroshard chat FOLDER".to_owned()),
-            Block::Links(weights.files.iter().map(link).collect()),
+            Block::Links(vec![Link::Relative { text, path }]),
+            Block::Text("They are a Hugging Face folder, for NeuroShard or transformers.".into()),
         ];
         if status.volunteer_totals.updates > 0 {
             blocks.push(Block::Text(BACKDOORS.to_owned()));
         }
         Section { title, blocks }
+    }
+}
+
+/// The page that links to the `files` of one version of the weights, which come with their bytes.
+///
+/// The main page reloads itself, so links on it could lead to a newer version between two clicks.
+pub(super) fn weights_page(federation: &str, rounds: u64, files: &[(String, u64)]) -> Page {
+    let link = |(name, bytes): &(String, u64)| Link::Relative {
+        text: format!("{name} ({})", format_si(*bytes as f64, "B")),
+        path: name.clone(),
+    };
+    let blocks = vec![
+        Block::Links(files.iter().map(link).collect()),
+        Block::Text(
+            "Save all of them in one folder. Then load it with transformers, or run:".into(),
+        ),
+        Block::Code(CHAT.to_owned()),
+    ];
+    Page {
+        title: federation.to_owned(),
+        summary: format!("The weights after {}.", count(rounds, "round")),
+        time: unix_time(),
+        sections: vec![Section { title: "Files".to_owned(), blocks }],
+        ..Page::default()
     }
 }
 
@@ -228,6 +258,9 @@ fn count(number: u64, noun: &str) -> String {
 }
 
 pub(super) const NOT_STATED: &str = "not stated";
+/// The name of every page's file, which a web server shows for its directory.
+pub(super) const PAGE_FILE: &str = "index.html";
+const CHAT: &str = "neuroshard chat DOWNLOADED_FOLDER";
 const JOINING: &str = "Join as a volunteer";
 const JOIN_TERMS: &str = "You trust the host with what you train on, also in its later runs, and \
     with your pay in NEURO, which is the run's own credit. With this public address you are paid \

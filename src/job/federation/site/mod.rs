@@ -20,7 +20,7 @@ use std::path::Path;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use content::PublicPage;
+use content::{PAGE_FILE, PublicPage};
 use directory::{SiteDir, replace_public, retain};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
@@ -254,7 +254,6 @@ fn copy_proofs(record: &FederationRecord, site: &SiteDir) -> Result<(), files::E
 
 /// The directory of [`ProofFile::link`](neuroshard_node::node::ProofFile::link).
 const PROOFS_DIR: &str = "proofs";
-const PAGE_FILE: &str = "index.html";
 /// The least time between two versions of the page.
 const PAGE_INTERVAL: Duration = Duration::from_secs(3);
 /// The page and the weights each take at most about 5% of one thread's time.

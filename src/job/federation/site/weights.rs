@@ -1,8 +1,8 @@
 //! The weights on a public site.
 //!
-//! Each version has a directory of its own, which appears complete and never changes. So a reader
-//! cannot get files of two versions, even through a cache. The previous version stays for those who
-//! are still downloading it.
+//! Each version has a directory with its own list of links, which appears complete and never
+//! changes. So a reader cannot get files of two versions, even through a cache. The previous
+//! version stays for those who are still downloading it.
 
 use std::fs;
 use std::ops::Range;
@@ -17,6 +17,7 @@ use neuroshard_diloco::history::History;
 use neuroshard_node::node::{NodeStatus, RoundWait};
 use neuroshard_train::train::StopSignal;
 
+use super::content::{PAGE_FILE, weights_page};
 use super::directory::{make_public, retain};
 use crate::job::Error;
 use crate::job::federation::agreed::StreamedModel;
@@ -28,8 +29,8 @@ pub(super) struct PublishedWeights {
     pub name: String,
     /// The number of rounds that it includes.
     pub rounds: u64,
-    /// The name and the bytes of each file.
-    pub files: Vec<(String, u64)>,
+    /// The size of all its files.
+    pub bytes: u64,
     /// How long ago it was written.
     pub age: Duration,
 }
@@ -56,22 +57,22 @@ impl PublishedWeights {
             Some((rounds, name, found.modified().ok()?))
         });
         let Some((rounds, name, written)) = versions.max() else { return Ok(None) };
-        let path = dir.join(&name);
-        let sizes = files::list_names(&path)?.into_iter().filter_map(|file| {
-            let found = fs::symlink_metadata(path.join(&file)).ok()?;
-            found.is_file().then_some((file, found.len()))
-        });
-        let mut files: Vec<_> = sizes.collect();
-        files.sort();
+        let bytes = list_files(&dir.join(&name))?.iter().map(|(_, bytes)| bytes).sum();
         // A time in the future must not keep this version for good.
         let age = written.elapsed().unwrap_or_else(|early| early.duration());
-        Ok(Some(Self { name, rounds, files, age }))
+        Ok(Some(Self { name, rounds, bytes, age }))
     }
+}
 
-    /// The bytes of all its files.
-    pub fn bytes(&self) -> u64 {
-        self.files.iter().map(|(_, bytes)| bytes).sum()
-    }
+/// The name and the bytes of each file in `dir`, by name.
+fn list_files(dir: &Path) -> Result<Vec<(String, u64)>, files::Error> {
+    let sizes = files::list_names(dir)?.into_iter().filter_map(|name| {
+        let found = fs::symlink_metadata(dir.join(&name)).ok()?;
+        found.is_file().then_some((name, found.len()))
+    });
+    let mut sizes: Vec<_> = sizes.collect();
+    sizes.sort();
+    Ok(sizes)
 }
 
 /// The rounds whose weights should replace the `current` version now, if any should. `available`
@@ -91,7 +92,7 @@ pub(super) fn due_rounds(
     let snapshot = available.start;
     // Weights from before a rollback may be the reason for it.
     let is_superseded = (published + 1..=snapshot).contains(&status.losses.since);
-    let is_old = current.is_none_or(|current| current.age >= lifetime(current.bytes()));
+    let is_old = current.is_none_or(|current| current.age >= lifetime(current.bytes));
     (snapshot > published && (is_old || is_superseded)).then_some(snapshot..snapshot)
 }
 
@@ -109,6 +110,9 @@ impl WeightsExport {
         self.check_disk(&model)?;
         let draft = self.dir.join(DRAFT);
         model.export(&draft, stop)?;
+        let page =
+            weights_page(&self.genesis.federation.name, self.rounds.end, &list_files(&draft)?);
+        files::write_new(&draft.join(PAGE_FILE), &[page.render().as_bytes()])?;
         make_public(&draft)?;
         let name = format!("{PREFIX}{}{}", self.rounds.end, version_suffix(&self.genesis));
         Ok(files::publish_dir(&draft, &self.dir.join(name))?)

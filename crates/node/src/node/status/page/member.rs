@@ -59,7 +59,10 @@ impl FederationRecord {
             summary: format!("{} This is the page of {}.", self.summary(), self.own_name()),
             answers: vec![self.learning(), self.trust(), status.duty(commands, now)],
             picture: Some(self.picture_for(Some(RowOwner::Member(status.seat)), now)),
-            sections: vec![fact_section("What needs your attention", notices.collect())],
+            sections: vec![
+                Section::for_missing_samples(&self.samples(), commands.chat.clone()),
+                fact_section("What needs your attention", notices.collect()),
+            ],
             details: self.details(commands, now),
             ..self.common_page(now)
         }
