@@ -71,16 +71,11 @@ impl FederationRecord {
     /// The parts that the pages of a member and of a volunteer have in common.
     pub(super) fn common_page(&self, now: u64) -> Page {
         let status = &self.status;
-        let time_left = status.seconds_left().filter(|_| status.is_alive(now));
-        let mut text = status.progress_text();
-        if let Some(seconds) = time_left {
-            text.push_str(&format!(", about {} left", format_duration(seconds)));
-        }
         Page {
             title: status.federation_name.clone(),
             time: status.time,
             frauds: self.frauds(),
-            progress: Some(Progress { fraction: status.progress(), text }),
+            progress: Some(progress(status, now)),
             loss: self.loss_chart(),
             samples: self.samples(),
             ..Page::default()
@@ -120,6 +115,22 @@ impl FederationRecord {
         let row = self.work.row(RowOwner::Member(self.status.seat));
         row.map_or_else(|| self.status.name(&self.status.member), |row| row.name.clone())
     }
+}
+
+fn progress(status: &NodeStatus, now: u64) -> Progress {
+    let is_alive = status.is_alive(now);
+    // A demo's run is far longer than the demo.
+    if let Some(left) = status.seconds_until_stop().filter(|_| is_alive) {
+        let elapsed = status.time.saturating_sub(status.started) as f64;
+        let rounds = count(status.round, "round");
+        let text = format!("{rounds} done; this demo ends within {}", format_duration(left));
+        return Progress { fraction: elapsed / (elapsed + left).max(1.0), text };
+    }
+    let mut text = status.progress_text();
+    if let Some(seconds) = status.seconds_left().filter(|_| is_alive) {
+        text.push_str(&format!(", about {} left", format_duration(seconds)));
+    }
+    Progress { fraction: status.progress(), text }
 }
 
 /// A section that is left out if there are no `facts`.
