@@ -142,7 +142,8 @@ fn entries(ledger: &Ledger, block: &Block, events: &[LedgerEvent]) -> Vec<Entry>
                 reasons.push(reason.words());
             }
             LedgerEvent::HostPaid { host, volunteer, round, amount } => {
-                let what = format!("the update of its volunteer {volunteer:.8} in round {round}");
+                let volunteer = node::short_id(&volunteer);
+                let what = format!("the update of its volunteer {volunteer} in round {round}");
                 entries.push(entry(None, Some(host), amount, &what));
             }
             LedgerEvent::Released { member, owner, amount } => {

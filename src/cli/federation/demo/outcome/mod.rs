@@ -243,6 +243,7 @@ impl Outcome {
         if let Some(VolunteerSummary { seated, counted_updates, caught, paid, earned, .. }) =
             self.volunteers
         {
+            let earned = round_amount(earned);
             out.line(format_args!(
                 "volunteers     {seated} seated, {counted_updates} updates counted, {caught} \
                  caught cheating; {paid} were paid {earned} NEURO in all"
