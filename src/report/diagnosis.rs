@@ -110,7 +110,9 @@ impl<'a> Curve<'a> {
         let (best, held_out) = least(evals.iter().map(|(eval, ..)| eval.loss))?;
         let (last, ..) = evals.last()?;
         let falls = self.losses.last()? <= &least(self.losses.iter().copied())?.1;
-        (falls && last.loss > HELD_OUT_RISE * held_out).then(|| {
+        // At a high learning rate, a single evaluation is often worse than the one before.
+        let rises = evals.iter().rev().take(2).all(|(it, ..)| it.loss > HELD_OUT_RISE * held_out);
+        (falls && rises).then(|| {
             format!(
                 "The held-out loss was lowest after step {} ({}) and is now {}, while the \
                  training loss keeps falling: the model is overfitting. Use more data or fewer \

@@ -211,7 +211,7 @@ const MAX_LINE_BYTES: u64 = 1 << 16;
 const PAUSE_FACTOR: u32 = 500;
 const MIN_PAUSE: Duration = Duration::from_secs(3);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
-const MAX_FINAL_WAIT: Duration = Duration::from_secs(20);
+const MAX_FINAL_WAIT: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {
