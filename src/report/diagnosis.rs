@@ -110,8 +110,11 @@ impl<'a> Curve<'a> {
         let (best, held_out) = least(evals.iter().map(|(eval, ..)| eval.loss))?;
         let (last, ..) = evals.last()?;
         let falls = self.losses.last()? <= &least(self.losses.iter().copied())?.1;
-        // At a high learning rate, a single evaluation is often worse than the one before.
-        let rises = evals.iter().rev().take(2).all(|(it, ..)| it.loss > HELD_OUT_RISE * held_out);
+        // At a high learning rate, the held-out loss jitters. A rise must last, and be larger.
+        let before = evals[best.saturating_sub(PARTS)..=best].windows(2);
+        let jitter = before.map(|pair| pair[1].0.loss - pair[0].0.loss).fold(0.0, f64::max);
+        let limit = (HELD_OUT_RISE * held_out).max(held_out + 2.0 * jitter);
+        let rises = evals.iter().rev().take(2).all(|(eval, ..)| eval.loss > limit);
         (falls && rises).then(|| {
             format!(
                 "The held-out loss was lowest after step {} ({}) and is now {}, while the \

@@ -87,6 +87,8 @@ fn anomalies_in_a_curve_are_reported_with_a_reason() {
     assert_eq!(diagnosis("[train]\nsteps = 200", usual, falling), "");
     let one_bump = |done: f64| if done < 1.0 { falling(done) } else { 1.1 * falling(done) };
     assert_eq!(diagnosis("", usual, one_bump), "");
+    let jittery = [6.0, 4.0, 3.0, 2.5, 2.6, 2.4, 2.5, 2.3, 2.4, 2.4];
+    assert_eq!(diagnosis("", usual, |done| jittery[(10.0 * done).round() as usize - 1]), "");
     // A loss that is flat while the learning rate warms up is no reason to worry.
     assert_eq!(diagnosis("", |done| (8.0, 1e-9 * done, ""), |_| 8.0), "");
     let diverged = |done: f64| (falling(done) + 9.0 * (done - 0.5).max(0.0), 1e-3, "");

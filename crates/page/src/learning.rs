@@ -48,7 +48,7 @@ fn judge(name: &str, losses: &[f64]) -> Answer {
         return answer(format!("{verdict}: loss {now}"), detail, Severity::Warning);
     }
     if start - recent <= LEAST_FALL * start.abs() {
-        let detail = format!("The {name} was {first} at the start, and is {now} now.");
+        let detail = format!("The {name} has gone from {first} to {now}.");
         if losses.len() < WINDOWS {
             return too_early(detail);
         }
