@@ -40,6 +40,7 @@ impl Stdout {
     }
 
     /// Prints a line of a log with a label in its first column, or an event on a live terminal.
+    #[allow(dead_code, reason = "only the commands of federations use it")]
     pub fn event(
         &mut self,
         tone: Tone,

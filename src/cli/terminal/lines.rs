@@ -37,6 +37,7 @@ impl ScreenLine {
         Self::Event(Tone::Plain, text.to_string())
     }
 
+    #[allow(dead_code, reason = "only the commands of federations use it")]
     pub fn good(text: impl Display) -> Self {
         Self::Event(Tone::Good, text.to_string())
     }
@@ -45,6 +46,7 @@ impl ScreenLine {
         Self::Event(Tone::Warning, text.to_string())
     }
 
+    #[allow(dead_code, reason = "only the commands of federations use it")]
     pub fn bad(text: impl Display) -> Self {
         Self::Event(Tone::Bad, text.to_string())
     }
@@ -59,6 +61,7 @@ impl ScreenLine {
     }
 
     /// A command that belongs to the event above.
+    #[allow(dead_code, reason = "only the commands of federations use it")]
     pub fn remedy(purpose: &str, command: impl Display) -> Self {
         let purpose = format!("{purpose}:");
         Self::Command { indent: DETAIL_INDENT, purpose, command: command.to_string() }
