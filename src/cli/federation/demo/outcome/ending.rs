@@ -98,6 +98,7 @@ impl Outcome {
         if let Some(VolunteerSummary { seated, counted_updates, caught, earned, .. }) =
             self.volunteers
         {
+            let earned = round_amount(earned);
             let text = format!(
                 "{seated} seated, {counted_updates} updates counted, {caught} caught cheating, \
                  {earned} NEURO paid"
