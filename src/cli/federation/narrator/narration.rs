@@ -88,8 +88,9 @@ impl Follower {
         let Some((status, since)) = &self.last else { return };
         let begin = || Narrator::new(status, self.listener, self.dir.start_commands());
         let narrator = self.narrator.get_or_insert_with(begin);
-        if self.listener != Listener::Trainer && status.time < self.started {
-            // It is from the node's previous start.
+        let is_old = status.time < self.started || status.phase == NodePhase::Stopped;
+        if self.listener != Listener::Trainer && !self.is_introduced && is_old {
+            // It is from the node's previous start, which may have ended within this second.
             return;
         }
         // A trainer's host may have another clock than the node's.
