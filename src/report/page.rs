@@ -3,7 +3,9 @@
 use std::time::SystemTime;
 
 use neuroshard_base::plot::{Series, format_duration, format_si};
-use neuroshard_page::{Block, Fact, Page, Progress, SampleLog, Section, Severity, format_count};
+use neuroshard_page::{
+    Fact, Page, PageBlock, PageProgress, PageSection, SampleLog, Severity, format_count,
+};
 
 use super::answers::{self, RunCondition};
 use super::diagnosis::Finding;
@@ -22,7 +24,7 @@ pub(super) fn of_run(run: &TrainingRun, condition: &RunCondition, title: &str) -
     let warnings = warnings(run, unmentioned);
     let samples = SampleLog::read(&run.dir);
     let chat = command_line(["chat", &run.dir.display().to_string()]);
-    let missing_samples = Section::for_missing_samples(&samples, chat);
+    let missing_samples = PageSection::for_missing_samples(&samples, chat);
     Page {
         title: title.to_owned(),
         summary: summary(run, condition),
@@ -85,7 +87,7 @@ fn summary(run: &TrainingRun, condition: &RunCondition) -> String {
     }
 }
 
-fn progress(run: &TrainingRun, condition: &RunCondition) -> Option<Progress> {
+fn progress(run: &TrainingRun, condition: &RunCondition) -> Option<PageProgress> {
     let steps = run.number("train.steps").filter(|steps| *steps > 0)?;
     let (last, seconds) = run.steps.steps.last()?;
     let mut text = format!("Step {} of {}", format_count(last.step), format_count(steps));
@@ -100,7 +102,7 @@ fn progress(run: &TrainingRun, condition: &RunCondition) -> Option<Progress> {
     } else if *seconds > 0.0 {
         text += &format!(", in {}", format_duration(*seconds));
     }
-    Some(Progress { fraction: last.step as f64 / steps as f64, text })
+    Some(PageProgress { fraction: last.step as f64 / steps as f64, text })
 }
 
 /// The `findings`, and the problems with the run's files.
@@ -110,30 +112,33 @@ fn warnings<'a>(run: &TrainingRun, findings: impl Iterator<Item = &'a Finding>) 
     advice.chain(files).map(|fact| fact.with_severity(Severity::Warning)).collect()
 }
 
-fn warning_section(warnings: Vec<Fact>) -> Section {
-    section("Warnings", Vec::from_iter((!warnings.is_empty()).then_some(Block::Facts(warnings))))
+fn warning_section(warnings: Vec<Fact>) -> PageSection {
+    section(
+        "Warnings",
+        Vec::from_iter((!warnings.is_empty()).then_some(PageBlock::Facts(warnings))),
+    )
 }
 
-fn charts(runs: &[TrainingRun]) -> Section {
+fn charts(runs: &[TrainingRun]) -> PageSection {
     let charts = training::charts(runs);
-    let block = (!charts.is_empty()).then_some(Block::Charts(charts));
+    let block = (!charts.is_empty()).then_some(PageBlock::Charts(charts));
     section("Learning rate, speed and other charts", Vec::from_iter(block))
 }
 
-fn settings(runs: &[TrainingRun]) -> Section {
+fn settings(runs: &[TrainingRun]) -> PageSection {
     let mut blocks = Vec::new();
     for run in runs.iter().take(MAX_SETTINGS_FILES) {
         if let Some(text) = &run.text {
             let hash = blake3::hash(text.as_bytes());
-            blocks.push(Block::Text(format!("{}: {}, BLAKE3 {hash}", run.name, run.file)));
-            blocks.push(Block::Code(text.clone()));
+            blocks.push(PageBlock::Text(format!("{}: {}, BLAKE3 {hash}", run.name, run.file)));
+            blocks.push(PageBlock::Code(text.clone()));
         }
     }
     section("Settings", blocks)
 }
 
-fn section(title: &str, blocks: Vec<Block>) -> Section {
-    Section { title: title.to_owned(), blocks }
+fn section(title: &str, blocks: Vec<PageBlock>) -> PageSection {
+    PageSection { title: title.to_owned(), blocks }
 }
 
 fn now() -> u64 {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use neuroshard_base::metrics::{EvalRecord, StepRecord};
 use neuroshard_base::plot::{format_duration, format_number, format_si};
-use neuroshard_page::{Block, Table};
+use neuroshard_page::{PageBlock, Table};
 
 use super::difference;
 use super::training::TrainingRun;
@@ -17,7 +17,7 @@ struct Column {
 
 /// Returns the table, losses first. Columns that are empty or identical for all runs are omitted,
 /// so that it fits the page.
-pub(super) fn blocks(runs: &[TrainingRun]) -> Vec<Block> {
+pub(super) fn blocks(runs: &[TrainingRun]) -> Vec<PageBlock> {
     let column = |head: &str, value: &dyn Fn(&TrainingRun) -> Option<String>| Column {
         head: head.to_owned(),
         values: runs.iter().map(value).collect(),
@@ -65,8 +65,9 @@ pub(super) fn blocks(runs: &[TrainingRun]) -> Vec<Block> {
     columns.retain(|column| column.values.iter().any(Option::is_some));
     let head = columns.iter().map(|column| column.head.clone()).collect();
     let row = |run: usize| columns.iter().map(|column| column.cell(run)).collect();
-    let mut blocks = vec![Block::Table(Table { head, rows: (0..runs.len()).map(row).collect() })];
-    blocks.extend((!in_common.is_empty()).then(|| Block::Text(in_common.join(" "))));
+    let mut blocks =
+        vec![PageBlock::Table(Table { head, rows: (0..runs.len()).map(row).collect() })];
+    blocks.extend((!in_common.is_empty()).then(|| PageBlock::Text(in_common.join(" "))));
     blocks
 }
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use neuroshard_base::plot::{Axis, Chart, Scale, Series};
 use neuroshard_page::{
-    Answer, Block, Fact, Fraud, Link, Page, Picture, PictureRow, Progress, Refresh, RoundCell,
-    Sample, Section, Severity, Table,
+    Answer, Fact, FraudBanner, Page, PageBlock, PageLink, PageProgress, PageSection, Picture,
+    PictureRow, Refresh, RoundCell, Sample, Severity, Table,
 };
 
 /// Every fixture, with the name of its file.
@@ -58,7 +58,7 @@ pub fn federation(members: u64, rounds: u64) -> Page {
         time: TIME,
         answers: vec![Answer::learning(&loss), trust(), action()],
         frauds,
-        progress: Some(Progress { fraction: 0.4, text: format!("Round {rounds}, 2 min left") }),
+        progress: Some(PageProgress { fraction: 0.4, text: format!("Round {rounds}, 2 min left") }),
         loss: Chart { title: "Loss".into(), series: vec![loss], ..Chart::default() },
         picture: Some(Picture { rounds, rows }),
         samples: vec![
@@ -66,7 +66,7 @@ pub fn federation(members: u64, rounds: u64) -> Page {
             sample("Now", "Anna had five fish. Mia gave one. They looked for one day."),
         ],
         details: vec![section("Members"), section("Audits")],
-        links: vec![Link::Relative { text: "JSON".into(), path: "status.json".into() }],
+        links: vec![PageLink::Relative { text: "JSON".into(), path: "status.json".into() }],
         ..Page::default()
     }
 }
@@ -102,18 +102,18 @@ fn noise(member: u64, round: u64) -> u64 {
     ((mixed ^ mixed >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 32) % 100
 }
 
-fn fraud(row: &PictureRow) -> Option<Fraud> {
+fn fraud(row: &PictureRow) -> Option<FraudBanner> {
     let index = row.cells.iter().position(|cell| *cell == RoundCell::ProvenFalse)?;
     let round = row.first_round + index as u64;
     let file_name = format!("{}-round-{round}.proof", row.name);
-    Some(Fraud {
+    Some(FraudBanner {
         headline: format!(
             "{} was caught cheating in round {round}, and has been removed.",
             row.name
         ),
         detail: "anna replayed that round and proved it wrong.".into(),
         command: Some(format!("neuroshard verify {file_name}")),
-        proof: Some(Link::Embedded {
+        proof: Some(PageLink::Embedded {
             text: "Download the proof".into(),
             file_name,
             bytes: vec![7],
@@ -140,14 +140,17 @@ fn action() -> Answer {
     }
 }
 
-fn section(title: &str) -> Section {
+fn section(title: &str) -> PageSection {
     let cells = |cells: [&str; 4]| cells.map(String::from).to_vec();
     let table = Table {
         head: cells(["member", "state", "updates", "balance"]),
         rows: vec![cells(["anna", "training", "22", "22 NEURO"]); 3],
     };
     let facts = vec![Fact::new("last block", "4711").detail("signed by 3 of 4").at(TIME - 90)];
-    Section { title: title.into(), blocks: vec![Block::Facts(facts), Block::Table(table)] }
+    PageSection {
+        title: title.into(),
+        blocks: vec![PageBlock::Facts(facts), PageBlock::Table(table)],
+    }
 }
 
 /// Markup, a direction override, control characters, a pile of accents and a very long word.
@@ -160,12 +163,13 @@ pub fn hostile_text() -> String {
 pub fn hostile() -> Page {
     let evil = hostile_text;
     let mut page = Page { title: evil(), summary: evil(), ..federation(4, 22) };
-    let link = |path: &str| Link::Relative { text: evil(), path: path.into() };
-    let fraud = Fraud { headline: evil(), detail: evil(), proof: None, command: None };
+    let link = |path: &str| PageLink::Relative { text: evil(), path: path.into() };
+    let fraud = FraudBanner { headline: evil(), detail: evil(), proof: None, command: None };
     page.frauds = vec![fraud; 40];
     page.frauds[0].command = Some(evil());
-    page.frauds[0].proof = Some(Link::Embedded { text: evil(), file_name: evil(), bytes: vec![] });
-    page.progress = Some(Progress { fraction: f64::NAN, text: evil() });
+    page.frauds[0].proof =
+        Some(PageLink::Embedded { text: evil(), file_name: evil(), bytes: vec![] });
+    page.progress = Some(PageProgress { fraction: f64::NAN, text: evil() });
     page.loss = Chart {
         title: evil(),
         x: Axis::new(&evil(), Scale::Linear),
@@ -182,14 +186,16 @@ pub fn hostile() -> Page {
     page.samples = vec![Sample { label: evil(), text: evil() }; 2];
     let table = |columns| Table { head: vec![evil(); columns], rows: vec![vec![evil(); columns]] };
     let blocks = vec![
-        Block::Text(evil()),
-        Block::Facts(vec![Fact::new(evil(), evil()).detail(evil()).fix_with(&evil()).at(u64::MAX)]),
-        Block::Table(table(2)),
-        Block::Table(table(5)),
-        Block::Charts(vec![page.loss.clone()]),
-        Block::Code(evil()),
+        PageBlock::Text(evil()),
+        PageBlock::Facts(vec![
+            Fact::new(evil(), evil()).detail(evil()).fix_with(&evil()).at(u64::MAX),
+        ]),
+        PageBlock::Table(table(2)),
+        PageBlock::Table(table(5)),
+        PageBlock::Charts(vec![page.loss.clone()]),
+        PageBlock::Code(evil()),
     ];
-    page.details = vec![Section { title: evil(), blocks }];
+    page.details = vec![PageSection { title: evil(), blocks }];
     page.links = ["javascript:alert(1)", "//evil.example", "../secret"].map(link).into();
     page
 }

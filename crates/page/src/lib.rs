@@ -17,7 +17,10 @@ mod text;
 
 pub use fact::{Fact, Severity};
 pub use learning::format_loss;
-pub use page::{Answer, Block, Fraud, Link, Page, Progress, Refresh, Sample, Section, Table};
+pub use page::{
+    Answer, FraudBanner, Page, PageBlock, PageLink, PageProgress, PageSection, Refresh, Sample,
+    Table,
+};
 pub use picture::{Picture, PictureRow, RoundCell};
 pub use policy::content_security_policy;
 pub use sample_log::SampleLog;

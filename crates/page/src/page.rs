@@ -18,11 +18,11 @@ pub struct Page {
     /// Whether the page keeps itself up to date.
     pub refresh: Refresh,
     /// Every conviction so far, oldest first.
-    pub frauds: Vec<Fraud>,
+    pub frauds: Vec<FraudBanner>,
     /// Is it learning? Can I trust it? Must I do anything?
     pub answers: Vec<Answer>,
     /// How much of the run is done.
-    pub progress: Option<Progress>,
+    pub progress: Option<PageProgress>,
     /// The loss curves. The ends of the first are labeled. With a picture, their x is the number of
     /// closed rounds.
     pub loss: Chart,
@@ -31,11 +31,11 @@ pub struct Page {
     /// What the model wrote at the start and what it writes now, side by side.
     pub samples: Vec<Sample>,
     /// Further sections that are always visible.
-    pub sections: Vec<Section>,
+    pub sections: Vec<PageSection>,
     /// The operator's details, each folded under its title.
-    pub details: Vec<Section>,
+    pub details: Vec<PageSection>,
     /// The links in the footer.
-    pub links: Vec<Link>,
+    pub links: Vec<PageLink>,
 }
 
 /// Whether a page keeps itself up to date.
@@ -57,13 +57,13 @@ pub enum Refresh {
 
 /// The banner for a conviction.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Fraud {
+pub struct FraudBanner {
     /// Such as "david was caught cheating in round 2, and has been removed."
     pub headline: String,
     /// Who caught them, and how.
     pub detail: String,
     /// The fraud proof, if the conviction rests on one and the page can offer it.
-    pub proof: Option<Link>,
+    pub proof: Option<PageLink>,
     /// The command that checks the proof.
     pub command: Option<String>,
 }
@@ -85,7 +85,7 @@ pub struct Answer {
 
 /// How much of a run is done.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Progress {
+pub struct PageProgress {
     /// From 0 to 1.
     pub fraction: f64,
     /// The same in words, with the time left if it is known.
@@ -103,21 +103,21 @@ pub struct Sample {
 
 /// A titled part of a page. One without blocks is left out.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Section {
+pub struct PageSection {
     /// Its heading, which is unique on the page.
     pub title: String,
     /// Its contents, from top to bottom.
-    pub blocks: Vec<Block>,
+    pub blocks: Vec<PageBlock>,
 }
 
-impl Section {
+impl PageSection {
     /// Explains why a page has no `samples`, and shows the `chat_command` with which the reader can
     /// try the model. It has no blocks if there are samples.
     pub fn for_missing_samples(samples: &[Sample], chat_command: String) -> Self {
         let why = "There is no sample, because training has not begun here, or because the trainer \
             cannot hold a whole copy of the model. To try the model, run:";
         let blocks = match samples {
-            [] => vec![Block::Text(why.to_owned()), Block::Code(chat_command)],
+            [] => vec![PageBlock::Text(why.to_owned()), PageBlock::Code(chat_command)],
             _ => Vec::new(),
         };
         Self { title: "What the model writes".to_owned(), blocks }
@@ -126,7 +126,7 @@ impl Section {
 
 /// A piece of a section.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Block {
+pub enum PageBlock {
     /// A paragraph.
     Text(String),
     /// Named values.
@@ -138,7 +138,7 @@ pub enum Block {
     /// A command or the contents of a file.
     Code(String),
     /// A list of links.
-    Links(Vec<Link>),
+    Links(Vec<PageLink>),
 }
 
 /// A table. Columns of numbers are aligned to the right.
@@ -152,7 +152,7 @@ pub struct Table {
 
 /// A link to something beside the page.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Link {
+pub enum PageLink {
     /// A file or route at a path relative to the page. Other targets are shown as plain text.
     Relative {
         /// What the link says.

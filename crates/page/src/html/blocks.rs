@@ -7,25 +7,25 @@ use neuroshard_base::plot::{Axis, Chart, Series};
 use super::links::LinkWriter;
 use super::{command, time};
 use crate::text::{self, FILE, LONG, MEDIUM, SHORT, format_count};
-use crate::{Block, Fact, Table};
+use crate::{Fact, PageBlock, Table};
 
 /// Appends the blocks of one section.
-pub(super) fn write(out: &mut String, blocks: &[Block], links: &mut LinkWriter) {
+pub(super) fn write(out: &mut String, blocks: &[PageBlock], links: &mut LinkWriter) {
     for block in blocks.iter().take(MAX_ITEMS) {
         match block {
-            Block::Text(words) => _ = write!(out, "<p>{}</p>", text::line(words, LONG)),
-            Block::Facts(facts) => write_facts(out, facts),
-            Block::Table(table) => write_table(out, table),
-            Block::Charts(charts) => {
+            PageBlock::Text(words) => _ = write!(out, "<p>{}</p>", text::line(words, LONG)),
+            PageBlock::Facts(facts) => write_facts(out, facts),
+            PageBlock::Table(table) => write_table(out, table),
+            PageBlock::Charts(charts) => {
                 out.push_str("<div class=\"charts\">");
                 out.extend(charts.iter().take(MAX_CHARTS).map(|chart| cleaned(chart).figure()));
                 out.push_str("</div>");
                 write_omitted(out, charts.len(), MAX_CHARTS);
             }
-            Block::Code(code) => {
+            PageBlock::Code(code) => {
                 _ = write!(out, "<pre tabindex=\"0\">{}</pre>", text::lines(code, FILE));
             }
-            Block::Links(all) => {
+            PageBlock::Links(all) => {
                 out.push_str("<ul class=\"links\">");
                 for link in all.iter().take(MAX_ITEMS) {
                     _ = write!(out, "<li>{}</li>", links.render(link));

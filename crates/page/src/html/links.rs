@@ -2,7 +2,7 @@
 
 use data_encoding::BASE64;
 
-use crate::Link;
+use crate::PageLink;
 use crate::text::{self, MEDIUM, SHORT};
 
 /// Renders the links of one page, and bounds the bytes that they embed.
@@ -13,16 +13,16 @@ pub(super) struct LinkWriter {
 
 impl LinkWriter {
     /// Returns an anchor, or only its text if the target is not allowed.
-    pub fn render(&mut self, link: &Link) -> String {
+    pub fn render(&mut self, link: &PageLink) -> String {
         match link {
-            Link::Relative { text, path } => {
+            PageLink::Relative { text, path } => {
                 let text = text::line(text, MEDIUM);
                 match relative_url(path) {
                     Some(url) => format!("<a href=\"{url}\">{text}</a>"),
                     None => text,
                 }
             }
-            Link::Embedded { text, file_name, bytes } => {
+            PageLink::Embedded { text, file_name, bytes } => {
                 let text = text::line(text, MEDIUM);
                 if self.embedded_bytes + bytes.len() > MAX_EMBEDDED_BYTES {
                     return format!("{text} (too large to include in this page)");
@@ -83,7 +83,8 @@ mod tests {
 
     #[test]
     fn embedded_files_share_a_budget() {
-        let link = |bytes| Link::Embedded { text: "it".into(), file_name: "../\"a".into(), bytes };
+        let link =
+            |bytes| PageLink::Embedded { text: "it".into(), file_name: "../\"a".into(), bytes };
         let mut writer = LinkWriter::default();
         assert_eq!(
             writer.render(&link(b"abc".to_vec())),

@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 
 use crate::policy::{POLICY, SCRIPT, STYLE};
 use crate::text::{self, LONG, MEDIUM, SHORT, format_count, format_time};
-use crate::{Answer, Fraud, Page, Progress, Refresh, Sample, Section, figure};
+use crate::{Answer, FraudBanner, Page, PageProgress, PageSection, Refresh, Sample, figure};
 
 impl Page {
     /// Renders one HTML document, which needs no other file and makes no request to another site.
@@ -98,7 +98,7 @@ impl Page {
 }
 
 /// Shows the latest conviction, and folds the others so that the answers stay on the first screen.
-fn write_frauds(out: &mut String, frauds: &[Fraud], links: &mut LinkWriter) {
+fn write_frauds(out: &mut String, frauds: &[FraudBanner], links: &mut LinkWriter) {
     let Some((latest, earlier)) = frauds.split_last() else { return };
     out.push_str("<section id=\"frauds\" aria-label=\"Convictions\">");
     write_fraud(out, latest, links);
@@ -115,7 +115,7 @@ fn write_frauds(out: &mut String, frauds: &[Fraud], links: &mut LinkWriter) {
     out.push_str("</section>");
 }
 
-fn write_fraud(out: &mut String, fraud: &Fraud, links: &mut LinkWriter) {
+fn write_fraud(out: &mut String, fraud: &FraudBanner, links: &mut LinkWriter) {
     _ = write!(
         out,
         "<div class=\"fraud\"><p><b>{}</b> {}</p><div class=\"proof\">",
@@ -145,7 +145,7 @@ fn write_answers(out: &mut String, answers: &[Answer]) {
     out.push_str("</div>");
 }
 
-fn write_progress(out: &mut String, progress: &Progress) {
+fn write_progress(out: &mut String, progress: &PageProgress) {
     let fraction = if progress.fraction.is_nan() { 0.0 } else { progress.fraction.clamp(0.0, 1.0) };
     _ = write!(
         out,
@@ -173,7 +173,7 @@ fn write_samples(out: &mut String, samples: &[Sample]) {
 }
 
 /// The sections that have contents, each with an `id` that depends only on its title.
-fn with_ids<'a>(kind: &str, sections: &'a [Section]) -> Vec<(String, &'a Section)> {
+fn with_ids<'a>(kind: &str, sections: &'a [PageSection]) -> Vec<(String, &'a PageSection)> {
     let shown = sections.iter().filter(|section| !section.blocks.is_empty()).take(MAX_SECTIONS);
     let id = |title: &str| format!("{kind}-{}", HEXLOWER.encode(&Sha256::digest(title)[..4]));
     shown.map(|section| (id(&section.title), section)).collect()

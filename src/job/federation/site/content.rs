@@ -11,7 +11,7 @@ use neuroshard_node::node::{
     FederationRecord, NodePhase, NodeStatus, RoundWait, VolunteerEntry, WorkTotals, unix_time,
 };
 use neuroshard_page::{
-    Answer, Block, Fact, Link, Page, Progress, Refresh, Section, Severity, Table,
+    Answer, Fact, Page, PageBlock, PageLink, PageProgress, PageSection, Refresh, Severity, Table,
 };
 
 use super::settings::SiteSettings;
@@ -33,7 +33,7 @@ impl PublicPage<'_> {
         let record = self.record;
         let status = &record.status;
         let samples = record.samples();
-        let missing_samples = Section::for_missing_samples(&samples, CHAT.to_owned());
+        let missing_samples = PageSection::for_missing_samples(&samples, CHAT.to_owned());
         Page {
             title: status.federation_name.clone(),
             summary: self.summary(),
@@ -97,7 +97,7 @@ impl PublicPage<'_> {
         }
     }
 
-    fn about(&self) -> Section {
+    fn about(&self) -> PageSection {
         let SiteSettings { purpose, text, license, .. } = self.settings;
         let stated = |name: &str, value: &str| match value.trim() {
             "" => Fact::new(name, NOT_STATED),
@@ -112,39 +112,39 @@ impl PublicPage<'_> {
         let source = "The purpose, the sources and the licenses are as the host and the creators \
             of the datasets have stated them.";
         let blocks = vec![
-            Block::Facts(facts),
-            Block::Table(self.datasets.clone()),
-            Block::Text(source.into()),
+            PageBlock::Facts(facts),
+            PageBlock::Table(self.datasets.clone()),
+            PageBlock::Text(source.into()),
         ];
-        Section { title: "About this run".to_owned(), blocks }
+        PageSection { title: "About this run".to_owned(), blocks }
     }
 
-    fn joining(&self) -> Section {
+    fn joining(&self) -> PageSection {
         let status = &self.record.status;
         let mut blocks = Vec::new();
         if let Some(address) = self.join_address.as_ref().filter(|_| !is_over(status)) {
             let upload = format_si(status.max_update_bytes as f64, "B");
             blocks = vec![
-                Block::Text("Install NeuroShard, and run this command:".to_owned()),
+                PageBlock::Text("Install NeuroShard, and run this command:".to_owned()),
                 // The name under which this program was started would reveal a path.
-                Block::Code(format!("neuroshard join {}", quote(address))),
-                Block::Text(format!(
+                PageBlock::Code(format!("neuroshard join {}", quote(address))),
+                PageBlock::Text(format!(
                     "It first says how much memory, disk space and traffic the run needs, and \
                      tests whether your machine is fast enough. Then it downloads the text and \
                      the model, and uploads up to {upload} in each round. You need no open port. \
                      Ctrl-C stops it, and with --help it shows how to set limits."
                 )),
-                Block::Text(JOIN_TERMS.to_owned()),
+                PageBlock::Text(JOIN_TERMS.to_owned()),
             ];
         }
-        Section { title: JOINING.to_owned(), blocks }
+        PageSection { title: JOINING.to_owned(), blocks }
     }
 
-    fn download(&self) -> Section {
+    fn download(&self) -> PageSection {
         let title = "Download the model".to_owned();
         let Some(weights) = self.weights else {
             let text = "No weights have been published yet.".to_owned();
-            return Section { title, blocks: vec![Block::Text(text)] };
+            return PageSection { title, blocks: vec![PageBlock::Text(text)] };
         };
         let status = &self.record.status;
         let is_final = is_over(status) && weights.rounds == status.round;
@@ -156,13 +156,15 @@ impl PublicPage<'_> {
         );
         let path = format!("{WEIGHTS_DIR}/{}/{PAGE_FILE}", weights.name);
         let mut blocks = vec![
-            Block::Links(vec![Link::Relative { text, path }]),
-            Block::Text("They are a Hugging Face folder, for NeuroShard or transformers.".into()),
+            PageBlock::Links(vec![PageLink::Relative { text, path }]),
+            PageBlock::Text(
+                "They are a Hugging Face folder, for NeuroShard or transformers.".into(),
+            ),
         ];
         if status.volunteer_totals.updates > 0 {
-            blocks.push(Block::Text(BACKDOORS.to_owned()));
+            blocks.push(PageBlock::Text(BACKDOORS.to_owned()));
         }
-        Section { title, blocks }
+        PageSection { title, blocks }
     }
 }
 
@@ -170,22 +172,22 @@ impl PublicPage<'_> {
 ///
 /// The main page reloads itself, so links on it could lead to a newer version between two clicks.
 pub(super) fn weights_page(federation: &str, rounds: u64, files: &[(String, u64)]) -> Page {
-    let link = |(name, bytes): &(String, u64)| Link::Relative {
+    let link = |(name, bytes): &(String, u64)| PageLink::Relative {
         text: format!("{name} ({})", format_si(*bytes as f64, "B")),
         path: name.clone(),
     };
     let blocks = vec![
-        Block::Links(files.iter().map(link).collect()),
-        Block::Text(
+        PageBlock::Links(files.iter().map(link).collect()),
+        PageBlock::Text(
             "Save all of them in one folder. Then load it with transformers, or run:".into(),
         ),
-        Block::Code(CHAT.to_owned()),
+        PageBlock::Code(CHAT.to_owned()),
     ];
     Page {
         title: federation.to_owned(),
         summary: format!("The weights after {}.", count(rounds, "round")),
         time: unix_time(),
-        sections: vec![Section { title: "Files".to_owned(), blocks }],
+        sections: vec![PageSection { title: "Files".to_owned(), blocks }],
         ..Page::default()
     }
 }
@@ -209,7 +211,7 @@ fn refresh(status: &NodeStatus) -> Refresh {
 }
 
 /// The tokens include the volunteers', although only the invited members' advance the schedule.
-fn progress(status: &NodeStatus) -> Progress {
+fn progress(status: &NodeStatus) -> PageProgress {
     let mut text = status.progress_text();
     if let Some(seconds) = status.seconds_left().filter(|_| !is_over(status)) {
         text += &format!(", about {} left", format_duration(seconds));
@@ -221,26 +223,26 @@ fn progress(status: &NodeStatus) -> Progress {
     if volunteer_tokens > 0 {
         text += &format!(", {} of them by volunteers", format_si(volunteer_tokens as f64, ""));
     }
-    Progress { fraction: status.progress(), text: text + "." }
+    PageProgress { fraction: status.progress(), text: text + "." }
 }
 
 /// The host's record of its volunteers, without their pay.
-fn contributors(status: &NodeStatus) -> Section {
+fn contributors(status: &NodeStatus) -> PageSection {
     let invited = status.members.iter().filter(|member| !member.is_volunteer);
     let invited = invited.filter(|member| !status.is_removed(member.id));
     let invited: Vec<_> = invited.map(|member| member.name.as_str()).collect();
-    let mut blocks = vec![Block::Text(format!("Invited members: {}.", invited.join(", ")))];
+    let mut blocks = vec![PageBlock::Text(format!("Invited members: {}.", invited.join(", ")))];
     if let Some(checks) = status.checks.as_ref().filter(|checks| !checks.record.is_empty()) {
         let head = ["Volunteer", "Tokens", "Checks passed", "Checks failed"].map(String::from);
         let rows = checks.record.iter().map(volunteer_row).collect();
-        blocks.push(Block::Table(Table { head: head.into(), rows }));
+        blocks.push(PageBlock::Table(Table { head: head.into(), rows }));
         let mut note = RECORD_NOTE.to_owned();
         if checks.unlisted > 0 {
             note += &format!(" Volunteers that are not listed: {}.", checks.unlisted);
         }
-        blocks.push(Block::Text(note));
+        blocks.push(PageBlock::Text(note));
     }
-    Section { title: "Contributors".to_owned(), blocks }
+    PageSection { title: "Contributors".to_owned(), blocks }
 }
 
 fn volunteer_row(entry: &VolunteerEntry) -> Vec<String> {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use neuroshard_base::files;
 use neuroshard_base::plot::format_si;
 use neuroshard_base::shell::quote;
-use neuroshard_page::{Fraud, Link};
+use neuroshard_page::{FraudBanner, PageLink};
 use neuroshard_protocol::Offence;
 
 use super::FederationRecord;
@@ -39,7 +39,7 @@ impl ProofFile {
 impl FederationRecord {
     /// A banner for every conviction, oldest first. They link to the [`Self::proof_files`], and
     /// their commands check a proof that has been downloaded.
-    pub fn frauds(&self) -> Vec<Fraud> {
+    pub fn frauds(&self) -> Vec<FraudBanner> {
         let convictions = self.status.convictions.iter();
         convictions.map(|conviction| self.fraud(conviction)).collect()
     }
@@ -50,7 +50,7 @@ impl FederationRecord {
     }
 
     /// The banners for a page that is saved as one file, which contains the proofs that are small.
-    pub(super) fn self_contained_frauds(&self) -> Vec<Fraud> {
+    pub(super) fn self_contained_frauds(&self) -> Vec<FraudBanner> {
         let mut room = MAX_EMBEDDED_BYTES;
         let convictions = self.status.convictions.iter();
         let frauds = convictions.map(|conviction| {
@@ -59,12 +59,12 @@ impl FederationRecord {
             let Ok(bytes) = files::read_regular(&file.path, room) else {
                 let path = std::path::absolute(&file.path).unwrap_or(file.path);
                 let command = format!("neuroshard verify {}", quote(path));
-                return Fraud { proof: None, command: Some(command), ..fraud };
+                return FraudBanner { proof: None, command: Some(command), ..fraud };
             };
             room -= bytes.len() as u64;
             let file_name = file.file_name().to_owned();
-            Fraud {
-                proof: Some(Link::Embedded { text: file.link_text(), file_name, bytes }),
+            FraudBanner {
+                proof: Some(PageLink::Embedded { text: file.link_text(), file_name, bytes }),
                 ..fraud
             }
         });
@@ -79,7 +79,7 @@ impl FederationRecord {
         Some(ProofFile { link, path, size_bytes })
     }
 
-    fn fraud(&self, conviction: &ConvictionStatus) -> Fraud {
+    fn fraud(&self, conviction: &ConvictionStatus) -> FraudBanner {
         let file = self.proof_file(conviction);
         let mut detail = explain(conviction);
         if conviction.lost.0 > 0 {
@@ -91,11 +91,11 @@ impl FederationRecord {
         } else if conviction.proof_hash.is_some() && file.is_none() {
             detail.push_str(" This node has no copy of the proof.");
         }
-        Fraud {
+        FraudBanner {
             headline: format!("{}{}.", describe(conviction), self.consequence(conviction)),
             detail,
             command: file.as_ref().map(|file| format!("neuroshard verify {}", file.file_name())),
-            proof: file.map(|file| Link::Relative { text: file.link_text(), path: file.link }),
+            proof: file.map(|file| PageLink::Relative { text: file.link_text(), path: file.link }),
         }
     }
 

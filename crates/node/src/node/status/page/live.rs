@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hyper::body::Bytes;
-use neuroshard_page::{Link, Page, Refresh};
+use neuroshard_page::{Page, PageLink, Refresh};
 use tokio::sync::watch;
 
 use super::{FederationRecord, ProofFile, VolunteerView};
@@ -48,7 +48,7 @@ impl LivePage {
             return Some(last.clone());
         }
         let links =
-            FOOTER.map(|(text, path)| Link::Relative { text: text.into(), path: path.into() });
+            FOOTER.map(|(text, path)| PageLink::Relative { text: text.into(), path: path.into() });
         let page = Page { links: links.into(), ..self.page()? };
         let rendered = Arc::new(Rendered {
             html: page.render().into(),

@@ -1,7 +1,7 @@
 //! The page for the operator of a member.
 
 use neuroshard_base::plot::format_duration;
-use neuroshard_page::{Block, Page, Progress, Section, Table};
+use neuroshard_page::{Page, PageBlock, PageProgress, PageSection, Table};
 
 use super::FederationRecord;
 use super::volunteer::VolunteerView;
@@ -60,7 +60,7 @@ impl FederationRecord {
             answers: vec![self.learning(), self.trust(), status.duty(commands, now)],
             picture: Some(self.picture_for(Some(RowOwner::Member(status.seat)), now)),
             sections: vec![
-                Section::for_missing_samples(&self.samples(), commands.chat.clone()),
+                PageSection::for_missing_samples(&self.samples(), commands.chat.clone()),
                 fact_section("What needs your attention", notices.collect()),
             ],
             details: self.details(commands, now),
@@ -83,16 +83,16 @@ impl FederationRecord {
     }
 
     /// All that `neuroshard status` shows, with the charts, the members' table and the audit log.
-    pub(super) fn details(&self, commands: &StartCommands, now: u64) -> Vec<Section> {
+    pub(super) fn details(&self, commands: &StartCommands, now: u64) -> Vec<PageSection> {
         let status = &self.status;
         let mut sections = Vec::new();
         for Topic { title, facts } in status.topics(commands, now) {
             let mut section = fact_section(title, facts);
             if title == "Training" {
-                section.blocks.push(Block::Text(format!("The model has {}.", status.model)));
-                section.blocks.push(Block::Charts(self.detailed_charts()));
+                section.blocks.push(PageBlock::Text(format!("The model has {}.", status.model)));
+                section.blocks.push(PageBlock::Charts(self.detailed_charts()));
             } else if title.starts_with("Members") {
-                section.blocks = vec![Block::Table(members_table(status))];
+                section.blocks = vec![PageBlock::Table(members_table(status))];
             }
             sections.push(section);
         }
@@ -117,26 +117,26 @@ impl FederationRecord {
     }
 }
 
-fn progress(status: &NodeStatus, now: u64) -> Progress {
+fn progress(status: &NodeStatus, now: u64) -> PageProgress {
     let is_alive = status.is_alive(now);
     // A demo's run is far longer than the demo.
     if let Some(left) = status.seconds_until_stop().filter(|_| is_alive) {
         let elapsed = status.time.saturating_sub(status.started) as f64;
         let rounds = count(status.round, "round");
         let text = format!("{rounds} done; this demo ends within {}", format_duration(left));
-        return Progress { fraction: elapsed / (elapsed + left).max(1.0), text };
+        return PageProgress { fraction: elapsed / (elapsed + left).max(1.0), text };
     }
     let mut text = status.progress_text();
     if let Some(seconds) = status.seconds_left().filter(|_| is_alive) {
         text.push_str(&format!(", about {} left", format_duration(seconds)));
     }
-    Progress { fraction: status.progress(), text }
+    PageProgress { fraction: status.progress(), text }
 }
 
 /// A section that is left out if there are no `facts`.
-pub(super) fn fact_section(title: &str, facts: Vec<Fact>) -> Section {
-    let blocks = if facts.is_empty() { Vec::new() } else { vec![Block::Facts(facts)] };
-    Section { title: title.into(), blocks }
+pub(super) fn fact_section(title: &str, facts: Vec<Fact>) -> PageSection {
+    let blocks = if facts.is_empty() { Vec::new() } else { vec![PageBlock::Facts(facts)] };
+    PageSection { title: title.into(), blocks }
 }
 
 fn members_table(status: &NodeStatus) -> Table {

@@ -4,7 +4,7 @@ use std::net::TcpStream;
 use std::time::Instant;
 
 use neuroshard_base::crypto::{Hash, PeerId};
-use neuroshard_page::{Link, RoundCell};
+use neuroshard_page::{PageLink, RoundCell};
 use neuroshard_protocol::{Amount, Offence, Seat};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -92,7 +92,7 @@ fn a_saved_page_has_the_removed_cheater_and_its_proof() {
     assert_eq!(fraud.headline, "erin was caught cheating in round 1, and has been removed.");
     assert!(fraud.detail.starts_with("ben replayed"), "{}", fraud.detail);
     assert!(
-        matches!(&fraud.proof, Some(Link::Embedded { bytes, .. }) if bytes == PROOF.as_bytes())
+        matches!(&fraud.proof, Some(PageLink::Embedded { bytes, .. }) if bytes == PROOF.as_bytes())
     );
     assert_eq!(page.answers[1].verdict, "25% replayed");
     assert!(page.answers[1].detail.contains("stays in the model"));

@@ -1,7 +1,7 @@
 //! The page for the owner of a volunteer's computer.
 
 use neuroshard_base::plot::{format_duration, format_si};
-use neuroshard_page::{Answer, Block, Page, Section};
+use neuroshard_page::{Answer, Page, PageBlock, PageSection};
 use neuroshard_protocol::Amount;
 
 use super::FederationRecord;
@@ -122,7 +122,7 @@ impl VolunteerView {
         }
     }
 
-    fn contribution(&self, record: Option<&FederationRecord>) -> Section {
+    fn contribution(&self, record: Option<&FederationRecord>) -> PageSection {
         let given = record.map(|record| record.status.contribution).unwrap_or_default();
         let work = Fact::new("work", format!("{} counted", count(given.updates, "update")));
         let tokens = format_si(given.tokens as f64, "");
@@ -141,14 +141,16 @@ impl VolunteerView {
         fact_section("Your contribution", facts)
     }
 
-    fn model_section(&self) -> Section {
+    fn model_section(&self) -> PageSection {
         let blocks = match self.has_model {
             true => vec![
-                Block::Text("The model is on this computer, and you can chat with it:".into()),
-                Block::Code(self.commands.chat.clone()),
+                PageBlock::Text("The model is on this computer, and you can chat with it:".into()),
+                PageBlock::Code(self.commands.chat.clone()),
             ],
-            false => vec![Block::Text("You can chat with the model once it is downloaded.".into())],
+            false => {
+                vec![PageBlock::Text("You can chat with the model once it is downloaded.".into())]
+            }
         };
-        Section { title: "Try the model".into(), blocks }
+        PageSection { title: "Try the model".into(), blocks }
     }
 }
