@@ -70,7 +70,7 @@ fn volunteers_take_turns_and_return_after_sleep() {
     };
     assert!(page_of(2).contains("number 1 in line"));
     // Only a volunteer that has had a place has a row of its own.
-    assert!(page_of(1).contains(">this computer") && !page_of(2).contains(">this computer"));
+    assert!(page_of(1).contains(">this PC") && !page_of(2).contains(">this PC"));
 
     // An absent volunteer blocks nobody.
     first.signal(Signal::STOP);

@@ -43,7 +43,7 @@ impl FederationRecord {
     fn row_name(&self, row: &WorkRow) -> String {
         match row.owner {
             RowOwner::Member(_) => row.name.clone(),
-            RowOwner::OwnVolunteer => "this computer".into(),
+            RowOwner::OwnVolunteer => "this PC".into(),
             RowOwner::OtherPlaces => "other volunteers".into(),
             RowOwner::Place(place) => {
                 let host = self.work.row(RowOwner::Member(place.host));

@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 use super::frauds::PROOFS;
 use super::live::{LivePage, PageSource, Rendered};
 use super::{ProofFile, metrics};
-use crate::node::NodeStatus;
+use crate::node::{NodeStatus, unix_time};
 
 pub(super) struct Site {
     page: Arc<Mutex<LivePage>>,
@@ -62,7 +62,7 @@ impl Site {
             Method::GET | Method::HEAD => {
                 let path = request.uri().path().to_owned();
                 self.show(&path).await.unwrap_or_else(|| {
-                    let text = "The node is starting. Try again in a moment.\n";
+                    let text = "The node is not running yet. Try again later.\n";
                     plain(StatusCode::SERVICE_UNAVAILABLE, text)
                 })
             }
@@ -98,7 +98,8 @@ impl Site {
         if let Some(latest) = &self.status {
             return latest.borrow().clone();
         }
-        self.rendered().await?.status.clone()
+        // Between a volunteer's places, the last status would pass for a current one.
+        self.rendered().await?.status.clone().filter(|status| status.is_alive(unix_time()))
     }
 
     async fn rendered(&self) -> Option<Arc<Rendered>> {

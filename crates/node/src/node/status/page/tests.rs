@@ -179,7 +179,7 @@ fn a_volunteer_has_a_page_before_and_between_its_places() {
         assert!(page.contains("chat now") && !page.contains("start node"), "{page}");
     }
     let page = view.page(Some(&record), later);
-    assert!(page.answers[0].detail.contains("when it last had a place"));
+    assert!(page.summary.contains("when it last had a place"));
     assert!(page.picture.unwrap().rows[0].state.is_empty());
 }
 

@@ -104,13 +104,11 @@ impl FederationRecord {
                 .push(format!("Volunteers did {share} of the work, which only their hosts check."));
         }
         if self.is_volunteer() {
-            sentences.push(
-                "A volunteer learns neither those results nor what was down-weighted.".into(),
-            );
+            sentences.push("This page cannot show their checks, or what was down-weighted.".into());
         }
         if missed_rounds > 0 {
             let rounds = count(missed_rounds, "round");
-            sentences.push(format!("This node missed {rounds}, and counts no replays there."));
+            sentences.push(format!("Replays in {rounds} that this node missed are left out."));
         }
         if !self.work.rollbacks.is_empty() {
             sentences.push("These numbers include rounds that were rolled back.".into());

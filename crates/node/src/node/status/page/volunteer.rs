@@ -74,18 +74,19 @@ impl VolunteerView {
         };
         let status = &record.status;
         let is_seated = status.is_alive(now);
-        let mut answers = vec![record.learning(), record.trust()];
+        let mut summary =
+            format!("{} This computer is a volunteer. {}", record.summary(), self.now());
         if !is_seated && status.wait != RoundWait::Nothing {
             let age = format_duration(now.saturating_sub(status.time) as f64);
-            for answer in &mut answers {
-                answer.detail.push_str(&format!(" That was {age} ago, when it last had a place."));
-            }
+            summary.push_str(&format!(
+                " The run is shown as it was {age} ago, when it last had a place."
+            ));
         }
-        answers.push(self.duty(Some(status).filter(|_| is_seated)));
+        let duty = self.duty(Some(status).filter(|_| is_seated));
         Page {
-            summary: format!("{} This computer is a volunteer. {}", record.summary(), self.now()),
+            summary,
             time: now,
-            answers,
+            answers: vec![record.learning(), record.trust(), duty],
             picture: Some(record.picture_for(Some(RowOwner::OwnVolunteer), now)),
             sections,
             // Their advice is for a running node, and a volunteer starts its nodes by itself.
