@@ -1,7 +1,7 @@
 //! The page for the owner of a volunteer's computer.
 
 use neuroshard_base::plot::{format_duration, format_si};
-use neuroshard_page::{Answer, Block, Page, Section};
+use neuroshard_page::{Answer, Page, PageBlock, PageSection};
 use neuroshard_protocol::Amount;
 
 use super::FederationRecord;
@@ -74,18 +74,19 @@ impl VolunteerView {
         };
         let status = &record.status;
         let is_seated = status.is_alive(now);
-        let mut answers = vec![record.learning(), record.trust()];
+        let mut summary =
+            format!("{} This computer is a volunteer. {}", record.summary(), self.now());
         if !is_seated && status.wait != RoundWait::Nothing {
             let age = format_duration(now.saturating_sub(status.time) as f64);
-            for answer in &mut answers {
-                answer.detail.push_str(&format!(" That was {age} ago, when it last had a place."));
-            }
+            summary.push_str(&format!(
+                " The run is shown as it was {age} ago, when it last had a place."
+            ));
         }
-        answers.push(self.duty(Some(status).filter(|_| is_seated)));
+        let duty = self.duty(Some(status).filter(|_| is_seated));
         Page {
-            summary: format!("{} This computer is a volunteer. {}", record.summary(), self.now()),
+            summary,
             time: now,
-            answers,
+            answers: vec![record.learning(), record.trust(), duty],
             picture: Some(record.picture_for(Some(RowOwner::OwnVolunteer), now)),
             sections,
             // Their advice is for a running node, and a volunteer starts its nodes by itself.
@@ -122,7 +123,7 @@ impl VolunteerView {
         }
     }
 
-    fn contribution(&self, record: Option<&FederationRecord>) -> Section {
+    fn contribution(&self, record: Option<&FederationRecord>) -> PageSection {
         let given = record.map(|record| record.status.contribution).unwrap_or_default();
         let work = Fact::new("work", format!("{} counted", count(given.updates, "update")));
         let tokens = format_si(given.tokens as f64, "");
@@ -141,14 +142,16 @@ impl VolunteerView {
         fact_section("Your contribution", facts)
     }
 
-    fn model_section(&self) -> Section {
+    fn model_section(&self) -> PageSection {
         let blocks = match self.has_model {
             true => vec![
-                Block::Text("The model is on this computer, and you can chat with it:".into()),
-                Block::Code(self.commands.chat.clone()),
+                PageBlock::Text("The model is on this computer, and you can chat with it:".into()),
+                PageBlock::Code(self.commands.chat.clone()),
             ],
-            false => vec![Block::Text("You can chat with the model once it is downloaded.".into())],
+            false => {
+                vec![PageBlock::Text("You can chat with the model once it is downloaded.".into())]
+            }
         };
-        Section { title: "Try the model".into(), blocks }
+        PageSection { title: "Try the model".into(), blocks }
     }
 }
