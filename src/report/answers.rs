@@ -15,6 +15,8 @@ pub(super) struct RunCondition {
     /// `None` if the directory is too incomplete to tell.
     pub state: Option<RunState>,
     pub parameters: Option<u64>,
+    /// Whether it is known to have no checkpoint.
+    pub lacks_checkpoint: bool,
     /// The error that ended training.
     pub failure: Option<String>,
     /// The hardware faults that this process has recovered from. No file records them.
@@ -25,7 +27,8 @@ impl RunCondition {
     pub fn read(run: &TrainingRun) -> Self {
         let Ok(status) = RunStatus::read(&run.dir) else { return Self::default() };
         let parameters = Some(status.dims.parameters() as u64);
-        Self { state: Some(status.state), parameters, ..Self::default() }
+        let lacks_checkpoint = status.checkpoints.is_empty();
+        Self { state: Some(status.state), parameters, lacks_checkpoint, ..Self::default() }
     }
 }
 
@@ -91,7 +94,15 @@ pub(super) fn action(run: &TrainingRun, condition: &RunCondition, findings: &[Fi
         let status = Some(command_line(["status", dir]));
         return act("Yes: training failed", failure, Severity::Critical, status);
     }
+    if is_getting_worse(run, findings) {
+        let detail = findings.first().map_or(WORSE, |finding| &finding.text);
+        return act("Yes: check its settings", detail, Severity::Warning, None);
+    }
     match (&condition.state, findings.first()) {
+        (Some(RunState::Stopped), _) if condition.lacks_checkpoint => {
+            let detail = "It stopped before its first checkpoint, so it cannot be resumed.";
+            act("Start it again", detail, Severity::Warning, None)
+        }
         (Some(RunState::Stopped), _) => {
             let mut words = vec!["train", "--resume", dir];
             if run.number("train.stop_after").is_some_and(|it| (1..=run.step()).contains(&it)) {
@@ -115,6 +126,14 @@ pub(super) fn action(run: &TrainingRun, condition: &RunCondition, findings: &[Fi
             act("Check its state", detail, Severity::Waiting, Some(command_line(["status", dir])))
         }
     }
+}
+
+/// Whether its loss is not finite, or is higher than at its start.
+fn is_getting_worse(run: &TrainingRun, findings: &[Finding]) -> bool {
+    let (answer, [judged, _]) = learning(run, findings);
+    let ends = judged.points.first().zip(judged.points.last());
+    let has_risen = ends.is_some_and(|(first, last)| last[1] > first[1]);
+    answer.severity == Severity::Critical || (answer.severity == Severity::Warning && has_risen)
 }
 
 fn act(verdict: &str, detail: &str, severity: Severity, command: Option<String>) -> Answer {
@@ -141,13 +160,13 @@ pub(super) fn of_comparison(runs: &[TrainingRun], losses: &[Series]) -> Vec<Answ
         severity: if improving == runs.len() { Severity::Good } else { Severity::Waiting },
         command: None,
     };
-    let troubled = findings.iter().filter(|findings| !findings.is_empty()).count();
+    let troubled = runs.iter().zip(&findings);
+    let troubled = troubled.filter(|(run, it)| !it.is_empty() || is_getting_worse(run, it)).count();
     let action = if troubled == 0 {
         let detail = "A single run's page also says whether it has finished.";
         act("No warnings", detail, Severity::Good, None)
     } else {
-        let detail =
-            format!("There are warnings for {}, listed below.", share(troubled, runs.len()));
+        let detail = format!("The curves of {} show a problem.", share(troubled, runs.len()));
         act("Read the warnings", &detail, Severity::Warning, None)
     };
     vec![learning, trust_of_comparison(runs), action]
@@ -175,6 +194,7 @@ fn share(count: usize, total: usize) -> String {
     format!("{} of {} {noun}", format_count(count as u64), format_count(total as u64))
 }
 
+const WORSE: &str = "Its loss has grown instead of falling. Train again with a lower --lr.";
 const TRUST: &str = "Can I trust it?";
 /// With fewer evaluations than this, a held-out loss that has not moved says little.
 const FEW_LOSSES: usize = 10;

@@ -276,6 +276,20 @@ fn a_run_keeps_a_page_that_says_what_to_do_next() {
     }
 }
 
+#[test]
+fn a_diverged_run_is_not_told_to_resume() {
+    let dir = tempfile::tempdir().unwrap();
+    let [good, diverged] = ["good", "diverged"].map(|name| dir.path().join(name));
+    train(&good, &["--set", "train.stop_after=4"]);
+    train(&diverged, &["--set", "train.stop_after=4"]);
+    let step = |(step, loss)| format!("{{\"kind\":\"step\",\"step\":{step},\"loss\":{loss}}}\n");
+    let metrics = [(1, 6.0), (2, 90.0), (3, 13_347.0)].map(step).concat();
+    fs::write(diverged.join("metrics.jsonl"), metrics).unwrap();
+    let alone = page(std::slice::from_ref(&diverged));
+    assert!(alone.contains("lower --lr") && !alone.contains("Resume it"));
+    assert!(page(&[good, diverged]).contains("1 of 2 runs show a problem"));
+}
+
 /// Trains a tiny model for 60 steps.
 fn train(run: &Path, more: &[&str]) {
     let sets = "model.width=24 model.layers=1 model.heads=3 model.kv_heads=1 model.ffn=32 \

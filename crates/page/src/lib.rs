@@ -24,4 +24,4 @@ pub use page::{
 pub use picture::{Picture, PictureRow, RoundCell};
 pub use policy::content_security_policy;
 pub use sample_log::SampleLog;
-pub use text::format_count;
+pub use text::{count, format_count};

@@ -59,6 +59,11 @@ fn is_deceptive(c: char) -> bool {
     }
 }
 
+/// Formats a number with a regular noun: `1 round`, `3 rounds`.
+pub fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
 /// Formats a count with separators: `10,000`.
 pub fn format_count(count: u64) -> String {
     let digits = count.to_string();

@@ -23,7 +23,7 @@ use crate::config::parse_size;
 use crate::job::StopSignal;
 use crate::job::federation::{
     Founder, GENESIS_FILE, GenesisConfig, InvitationConfig, NodeConfig, NodeDir, Predecessor,
-    SlowestMember, TrainerConfig, read_genesis,
+    Publishing, SlowestMember, TrainerConfig, read_genesis,
 };
 
 /// Arguments of `federation create`.
@@ -128,13 +128,18 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         refuse_launcher(&dir)?;
     }
     let config = args.config()?;
-    if let Some(site) = &args.publish {
+    let publishing = args.publish.as_deref().map(publishing);
+    if let Some(Publishing::To(site)) = &publishing {
         // A directory that cannot be used is refused before the text is prepared.
         let founder = config.founder.as_ref().ok_or("--publish needs a member here; add --dir")?;
-        founder.dir.set_publishing(&publishing(site))?;
+        founder.dir.prepare_site(site)?;
     }
     let printer = DatasetPrinter::default();
     config.create(&file, |event| printer.print(event))?;
+    // After a failure, another attempt must not publish unless it is asked to.
+    if let (Some(founder), Some(publishing)) = (&config.founder, &publishing) {
+        founder.dir.set_publishing(publishing)?;
+    }
     let genesis = read_genesis(&file)?;
     describe(&config, &genesis, args.starts(), out)?;
     let mut next = next_steps(&config, &genesis, &file);

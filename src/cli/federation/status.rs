@@ -7,7 +7,7 @@ use neuroshard_base::plot::format_duration;
 use neuroshard_diloco::history::History;
 use neuroshard_node::node::FederationRecord;
 use neuroshard_node::pool::{MachineId, PoolRecords};
-use neuroshard_page::{Page, RoundCell};
+use neuroshard_page::{Page, RoundCell, Severity};
 use serde_json::json;
 
 use super::{genesis, node_status, volunteer_report};
@@ -54,7 +54,17 @@ pub fn page(dir: &Path, kind: PathKind) -> Result<Option<Page>, Failure> {
 
 fn member_page(dir: &Path) -> Result<Page, Failure> {
     let commands = NodeDir::new(dir).start_commands();
-    Ok(FederationRecord::read(dir)?.member_page(&commands, unix_time()))
+    let mut page = FederationRecord::read(dir)?.member_page(&commands, unix_time());
+    // A node's files do not say whether its volunteer is waiting for a place, or has ended.
+    if let Some(volunteer) = VolunteerDir::open(dir).filter(|it| !it.is_running())
+        && let Some(duty) = page.answers.last_mut()
+    {
+        duty.verdict = "Start it again, if you like".into();
+        duty.detail = "This volunteer is not running.".into();
+        duty.severity = Severity::Waiting;
+        duty.command = Some(super::volunteer::start_command(&volunteer));
+    }
+    Ok(page)
 }
 
 /// The page of the first of those honest members that have seen the most of a demo.

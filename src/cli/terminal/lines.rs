@@ -206,11 +206,6 @@ pub fn stop_cause(reasons: StopReasons) -> String {
     reasons.to_string().replace("SIGINT", "Ctrl-C")
 }
 
-/// Such as `1 round` or `3 rounds`.
-pub fn count(number: u64, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
-}
-
 const EVENT_INDENT: usize = 3;
 const DETAIL_INDENT: usize = 5;
 const LABEL_COLUMNS: usize = 10;

@@ -14,7 +14,8 @@ use std::time::Duration;
 use std::{env, panic, thread};
 
 pub use appearance::{Appearance, Tone, printable};
-pub use lines::{ScreenLine, count, short_hash, stop_cause};
+pub use lines::{ScreenLine, short_hash, stop_cause};
+pub use neuroshard_page::count;
 use neuroshard_train::collective;
 use rustix::{process, termios};
 pub use status_line::{StatusLine, StatusPart};

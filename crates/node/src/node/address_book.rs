@@ -157,15 +157,18 @@ impl AddressBook {
         self.contacts.get(id).or(self.invitees.get(id)).map(|signed| &signed.contact)
     }
 
-    /// A member's name, or a prefix of its key; both if it reuses a founding member's name.
+    /// A member's name, or a prefix of its key; both if another member has the same name. Only
+    /// founders keep theirs, because anybody else could choose one to blame its bearer.
     pub fn name(&self, id: &PeerId) -> String {
-        let is_reserved = |name: &str| self.founders.iter().any(|founder| founder.name == name);
+        let others = || self.contacts.iter().filter(|(other, _)| *other != id);
+        let is_taken = |name: &str| {
+            self.founders.iter().any(|founder| founder.name == name)
+                || others().any(|(_, signed)| signed.contact.name == name)
+        };
         match (self.founder(id), self.contact(id)) {
             _ if self.volunteers.contains(id) => volunteer_name(id),
             (Some(member), _) => member.name.clone(),
-            (None, Some(Contact { name, .. })) if is_reserved(name) => {
-                format!("{name:.50}-{}", short_id(id))
-            }
+            (None, Some(Contact { name, .. })) if is_taken(name) => name_with_key(name, id),
             (None, Some(contact)) => contact.name.clone(),
             (None, None) => short_id(id),
         }
@@ -188,6 +191,11 @@ impl AddressBook {
     }
 }
 
+/// Tells the bearers of one name apart.
+pub(super) fn name_with_key(name: &str, id: &PeerId) -> String {
+    format!("{name:.50}-{}", short_id(id))
+}
+
 pub(super) fn volunteer_name(id: &PeerId) -> String {
     format!("volunteer-{}", short_id(id))
 }
@@ -202,6 +210,22 @@ mod tests {
     use neuroshard_protocol::Grant;
 
     use super::*;
+
+    #[test]
+    fn members_who_choose_the_same_name_are_told_apart() {
+        let dir = tempfile::tempdir().unwrap();
+        let genesis = Genesis::default();
+        let mut book = AddressBook::open(dir.path().join("contacts"), &genesis).unwrap();
+        let keys = [1, 2].map(|byte| SigningKey::from_secret(&[byte; 32]));
+        let [honest, impostor] = keys.each_ref().map(SigningKey::public_key);
+        let contact = Contact { name: "alice".into(), addresses: Vec::new(), version: 1 };
+        let signed = |key| vec![SignedContact::new(key, genesis.hash(), contact.clone())];
+        book.merge(signed(&keys[0]), |_| true).unwrap();
+        assert_eq!(book.name(&honest), "alice");
+        book.merge(signed(&keys[1]), |_| true).unwrap();
+        assert_eq!(book.name(&impostor), format!("alice-{}", short_id(&impostor)));
+        assert_ne!(book.name(&honest), book.name(&impostor));
+    }
 
     #[test]
     fn a_founders_name_is_reserved_for_its_seat() {

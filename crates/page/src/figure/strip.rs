@@ -155,7 +155,7 @@ impl Kind {
 pub(super) const KINDS: [Kind; 5] = [
     Kind { cell: RoundCell::Replayed, class: "replayed", meaning: "replayed, identical" },
     Kind { cell: RoundCell::Used, class: "used", meaning: "used, not replayed" },
-    Kind { cell: RoundCell::DownWeighted, class: "outlier", meaning: "down-weighted" },
+    Kind { cell: RoundCell::DownWeighted, class: "outlier", meaning: "outlier, down-weighted" },
     Kind { cell: RoundCell::ProvenFalse, class: "false", meaning: "proven false" },
     Kind { cell: RoundCell::Absent, class: "absent", meaning: "no update counted" },
 ];

@@ -88,10 +88,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         member.is_node_running() && !last.as_ref().is_some_and(|last| last.is_removed(member.id))
     };
     let running: Vec<_> = members.iter().filter(is_present).map(|it| it.dir.clone()).collect();
-    // Afterwards, the page would ask for a restart of the node.
-    let page = running.first().and_then(|member| save_page(member, &dir));
+    // A node's last status then says that the demo has ended, even if that is later than planned.
+    announce_stop(&dirs, Some(unix_time()));
     LocalMember::stop_all(members);
     announce_stop(&dirs, None);
+    let page = running.first().and_then(|member| save_page(member, &dir));
     let mut outcome = Outcome::find(&running, &demo.cheaters, model, pools, volunteers.as_ref())?;
     outcome.page = page;
     if let DemoDisplay::Live(live) = demo.display {

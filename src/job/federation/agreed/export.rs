@@ -20,7 +20,7 @@ use neuroshard_train::export::{
 };
 use neuroshard_train::model::{Dims, merge_adapter};
 use neuroshard_train::train::{StopSignal, merge_attachments};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::datasets::with_local_data;
 use super::initial_model::model_files;
@@ -147,16 +147,43 @@ impl<'a> StreamedModel<'a> {
 fn public_file(attachment: Attachment) -> Option<KeptFile> {
     let mut file = KeptFile::from_checkpoint(&attachment.name, attachment.bytes)?;
     if SETTINGS_FILES.contains(&file.name.as_str()) {
-        let mut settings: Map<String, Value> = serde_json::from_slice(&file.bytes).ok()?;
-        let count = settings.len();
-        settings.retain(|key, _| !PATH_KEYS.iter().any(|ending| key.ends_with(ending)));
-        if settings.len() < count {
-            file.bytes = format!("{:#}\n", Value::Object(settings)).into_bytes();
+        let mut settings: Value = serde_json::from_slice(&file.bytes).ok()?;
+        if remove_paths(&mut settings) {
+            file.bytes = format!("{settings:#}\n").into_bytes();
         }
         return Some(file);
     }
-    let is_needed = [ADDED_TOKENS, CHAT_TEMPLATE, VOLUNTEER_NOTE].contains(&file.name.as_str());
-    (is_needed || file.is_notice()).then_some(file)
+    if file.is_notice() {
+        // A web server would run `LICENSE.html` as a page of the host's site, and some run
+        // `LICENSE.php.txt` as a program. With an underscore, no server knows the extension.
+        if let Some((stem, ending)) = file.name.split_once('.')
+            && !["txt", "md"].contains(&ending)
+        {
+            file.name = format!("{stem}.{}_.txt", ending.replace('.', "_"));
+        }
+        return Some(file);
+    }
+    [ADDED_TOKENS, CHAT_TEMPLATE, VOLUNTEER_NOTE].contains(&file.name.as_str()).then_some(file)
+}
+
+/// Removes the settings that name a file or a directory, at any depth. Returns whether there were
+/// any.
+fn remove_paths(settings: &mut Value) -> bool {
+    let mut is_changed = false;
+    let children: Vec<&mut Value> = match settings {
+        Value::Object(table) => {
+            let count = table.len();
+            table.retain(|key, _| !PATH_KEYS.iter().any(|ending| key.ends_with(ending)));
+            is_changed = table.len() < count;
+            table.values_mut().collect()
+        }
+        Value::Array(items) => items.iter_mut().collect(),
+        _ => Vec::new(),
+    };
+    for child in children {
+        is_changed |= remove_paths(child);
+    }
+    is_changed
 }
 
 /// The context length with which the initial model was trained, in tokens.
@@ -183,9 +210,25 @@ mod tests {
         for name in SETTINGS_FILES {
             assert_eq!(published(name, settings).unwrap(), "{\n  \"a\": 1\n}\n");
         }
+        let nested = published(CONFIG_FILE, r#"{"runs": [{"output_dir": "/home/ada"}]}"#).unwrap();
+        assert!(nested.contains("runs") && !nested.contains("ada"), "{nested}");
         assert_eq!(published("LICENSE", "terms").unwrap(), "terms");
         for name in ["README.md", "trainer_state.json", "modeling.py"] {
             assert_eq!(published(name, "/home/ada"), None);
+        }
+    }
+
+    #[test]
+    fn a_notice_is_published_as_plain_text() {
+        for (name, published) in [
+            ("LICENSE", "LICENSE"),
+            ("NOTICE.md", "NOTICE.md"),
+            ("LICENSE.html", "LICENSE.html_.txt"),
+            ("NOTICE.SVG", "NOTICE.SVG_.txt"),
+            ("LICENSE.php.txt", "LICENSE.php_txt_.txt"),
+        ] {
+            let file = public_file(Attachment { name: name.into(), bytes: Vec::new() }).unwrap();
+            assert!(file.name == published && file.is_notice(), "{}", file.name);
         }
     }
 }

@@ -12,6 +12,7 @@ use neuroshard_node::node::{
 };
 use neuroshard_page::{
     Answer, Fact, Page, PageBlock, PageLink, PageProgress, PageSection, Refresh, Severity, Table,
+    count,
 };
 
 use super::settings::SiteSettings;
@@ -65,7 +66,10 @@ impl PublicPage<'_> {
             NodePhase::TooFewMembers => "The run is paused, because too few members are online.",
             _ => "",
         };
-        [self.settings.purpose.trim(), &self.record.summary(), state].join(" ").trim().to_owned()
+        [self.settings.purpose.trim(), &self.record.summary(status.time), state]
+            .join(" ")
+            .trim()
+            .to_owned()
     }
 
     fn join_answer(&self) -> Answer {
@@ -253,10 +257,6 @@ fn volunteer_row(entry: &VolunteerEntry) -> Vec<String> {
         passed_checks.to_string(),
         failed_checks.to_string(),
     ]
-}
-
-fn count(number: u64, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 pub(super) const NOT_STATED: &str = "not stated";

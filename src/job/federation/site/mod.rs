@@ -21,7 +21,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use content::{PAGE_FILE, PublicPage};
-use directory::{SiteDir, replace_public, retain};
+use directory::{SiteDir, replace_public};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
@@ -237,11 +237,10 @@ impl RepeatedWarning {
     }
 }
 
-/// Copies the fraud proofs that the site lacks, and removes those of other runs.
+/// Copies the fraud proofs that the site lacks.
 fn copy_proofs(record: &FederationRecord, site: &SiteDir) -> Result<(), files::Error> {
-    let copies = site.subdirectory(PROOFS_DIR)?;
-    let proofs = record.proof_files();
-    for proof in &proofs {
+    site.subdirectory(PROOFS_DIR)?;
+    for proof in &record.proof_files() {
         let copy = site.path().join(&proof.link);
         let is_there =
             copy.symlink_metadata().is_ok_and(|it| it.is_file() && it.len() == proof.size_bytes);
@@ -249,7 +248,7 @@ fn copy_proofs(record: &FederationRecord, site: &SiteDir) -> Result<(), files::E
             replace_public(&copy, file)?;
         }
     }
-    retain(&copies, |name| proofs.iter().any(|proof| Path::new(&proof.link).ends_with(name)))
+    Ok(())
 }
 
 /// The directory of [`ProofFile::link`](neuroshard_node::node::ProofFile::link).

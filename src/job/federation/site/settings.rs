@@ -42,15 +42,19 @@ impl NodeDir {
         settings.dir = match publishing {
             Publishing::Off if settings.dir.is_empty() => return Ok(()),
             Publishing::Off => String::new(),
-            Publishing::To(path) => {
-                node::access::deny_writes_by_others();
-                node::access::create(self.path())?;
-                let site = SiteDir::claim(path, self.path())?;
-                let path = site.path().to_str().map(str::to_owned);
-                path.ok_or_else(|| Error::invalid("--publish", "the path must be valid UTF-8"))?
-            }
+            Publishing::To(path) => self.prepare_site(path)?,
         };
         Ok(files::replace(&self.path().join(SETTINGS_FILE), settings.to_toml().as_bytes())?)
+    }
+
+    /// Creates or checks the directory of a site, without publishing there yet. Returns its
+    /// absolute path.
+    pub(crate) fn prepare_site(&self, path: &Path) -> Result<String, Error> {
+        node::access::deny_writes_by_others();
+        node::access::create(self.path())?;
+        let site = SiteDir::claim(path, self.path())?;
+        let path = site.path().to_str().map(str::to_owned);
+        path.ok_or_else(|| Error::invalid("--publish", "the path must be valid UTF-8"))
     }
 
     /// The directory in which the node keeps its public site, if it has one.

@@ -52,7 +52,7 @@ impl PublishedWeights {
     pub fn newest(dir: &Path, genesis: &Genesis) -> Result<Option<Self>, files::Error> {
         let suffix = version_suffix(genesis);
         let versions = files::list_names(dir)?.into_iter().filter_map(|name| {
-            let rounds: u64 = name.strip_prefix(PREFIX)?.strip_suffix(&suffix)?.parse().ok()?;
+            let rounds = rounds_of(&name, &suffix)?;
             let found = fs::symlink_metadata(dir.join(&name)).ok().filter(|it| it.is_dir())?;
             Some((rounds, name, found.modified().ok()?))
         });
@@ -105,8 +105,9 @@ impl WeightsExport {
     /// Replaces the previous version with a new one.
     pub fn run(&self, stop: &StopSignal) -> Result<(), Error> {
         let model = StreamedModel::open(&self.genesis, &self.history, self.rounds.clone())?;
-        // This also removes what a crash has left.
-        retain(&self.dir, |name| Some(name) == self.current.as_deref())?;
+        let suffix = version_suffix(&self.genesis);
+        files::StagedDir::remove_leftovers(&self.dir)?;
+        retain(&self.dir, |name| !is_obsolete(name, &suffix, self.current.as_deref()))?;
         self.check_disk(&model)?;
         let draft = self.dir.join(DRAFT);
         model.export(&draft, stop)?;
@@ -114,7 +115,7 @@ impl WeightsExport {
             weights_page(&self.genesis.federation.name, self.rounds.end, &list_files(&draft)?);
         files::write_new(&draft.join(PAGE_FILE), &[page.render().as_bytes()])?;
         make_public(&draft)?;
-        let name = format!("{PREFIX}{}{}", self.rounds.end, version_suffix(&self.genesis));
+        let name = format!("{PREFIX}{}{suffix}", self.rounds.end);
         Ok(files::publish_dir(&draft, &self.dir.join(name))?)
     }
 
@@ -137,6 +138,17 @@ impl WeightsExport {
     }
 }
 
+/// The rounds of a version, if `name` is that of one with this `suffix`.
+fn rounds_of(name: &str, suffix: &str) -> Option<u64> {
+    name.strip_prefix(PREFIX)?.strip_suffix(suffix)?.parse().ok()
+}
+
+/// Whether `name` is an earlier version of this run's weights, or a draft that a crash has left.
+/// The weights of other runs and the host's own files are never removed.
+fn is_obsolete(name: &str, suffix: &str, current: Option<&str>) -> bool {
+    name == DRAFT || (rounds_of(name, suffix).is_some() && Some(name) != current)
+}
+
 /// A host's next run may use the same site, and counts its rounds from 0 again.
 fn version_suffix(genesis: &Genesis) -> String {
     format!("-{:.8}", genesis.hash().to_string())
@@ -151,3 +163,15 @@ const SLOW_BYTES_PER_SECOND: u64 = 1_250_000;
 const MIN_LIFETIME: Duration = Duration::from_secs(60);
 /// For the tokenizer, the page and everything else on the disk.
 const SPARE_BYTES: u64 = 128 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_this_runs_earlier_weights_are_removed() {
+        let names = ["round-4-aa", DRAFT, "round-8-aa", "round-4-bb", "my-best", "new", ".git"];
+        let obsolete = names.map(|name| is_obsolete(name, "-aa", Some("round-8-aa")));
+        assert_eq!(obsolete, [true, true, false, false, false, false, false]);
+    }
+}

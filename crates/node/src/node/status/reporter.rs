@@ -1,6 +1,6 @@
 //! Collects what a node does, and writes its status.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ use super::round_log::{Closing, RoundLog};
 use super::watchdog::Watchdog;
 use super::work::WorkLog;
 use super::{short_id, stop_time, unix_time};
-use crate::node::address_book::volunteer_name;
+use crate::node::address_book::{name_with_key, volunteer_name};
 use crate::node::{
     AuditsStatus, ChecksStatus, Error, FundsStatus, HostStatus, KeptProof, MemberStatus, NodePhase,
     NodeStatus, PageServer, ProposalStatus, Report, RoundWait, StartCommands, ToleranceStatus,
@@ -298,10 +298,17 @@ impl Reporter {
     }
 
     fn apply_given_names(&mut self) {
+        let given_names = BTreeSet::from_iter(self.given_names.values());
         for (key, name) in &mut self.names {
             if let Some(given) = self.given_names.get(key).filter(|_| *name == volunteer_name(key))
             {
                 name.clone_from(given);
+            } else if !self.given_names.contains_key(key)
+                && given_names.contains(name)
+                && self.genesis.members.iter().all(|founder| founder.name != *name)
+            {
+                // A member must not pass for one of these volunteers.
+                *name = name_with_key(name, key);
             }
         }
     }

@@ -10,7 +10,7 @@ use neuroshard_protocol::Offence;
 
 use super::FederationRecord;
 use crate::node::status::audits::INVALID_PROOF;
-use crate::node::{ConvictionStatus, Standing, round_amount};
+use crate::node::{ConvictionStatus, Standing, round_amount, short_id};
 
 /// The directory with the proofs of all convictions: in a node's directory, and beside its page.
 pub(crate) const PROOFS: &str = "proofs";
@@ -82,10 +82,13 @@ impl FederationRecord {
     fn fraud(&self, conviction: &ConvictionStatus) -> FraudBanner {
         let file = self.proof_file(conviction);
         let mut detail = explain(conviction);
-        if conviction.lost.0 > 0 {
-            let lost = round_amount(conviction.lost);
-            detail.push_str(&format!(" {} lost a deposit of {lost} NEURO.", conviction.name));
-        }
+        // Most members choose their own names, so only the key says who it was.
+        let ConvictionStatus { name, lost, .. } = conviction;
+        let key = short_id(&conviction.id);
+        detail.push_str(&match lost.0 {
+            0 => format!(" {name} has the key {key}."),
+            _ => format!(" {name} (key {key}) lost {} NEURO.", round_amount(*lost)),
+        });
         if conviction.proof.as_ref().is_some_and(|proof| proof.finding.contains(INVALID_PROOF)) {
             detail.push_str(" The validators accepted the proof, but this node finds it invalid.");
         } else if conviction.proof_hash.is_some() && file.is_none() {

@@ -1,11 +1,10 @@
 //! The page for the operator of a member.
 
 use neuroshard_base::plot::format_duration;
-use neuroshard_page::{Page, PageBlock, PageProgress, PageSection, Table};
+use neuroshard_page::{Page, PageBlock, PageProgress, PageSection, Table, count};
 
 use super::FederationRecord;
 use super::volunteer::VolunteerView;
-use super::words::count;
 use crate::node::status::work::RowOwner;
 use crate::node::{
     Fact, MemberStatus, NodeStatus, RoundWait, Standing, StartCommands, Topic, round_amount,
@@ -22,8 +21,8 @@ impl FederationRecord {
         Page { frauds: self.self_contained_frauds(), time: self.status.time, ..page }
     }
 
-    /// One sentence for a newcomer about what the federation is doing.
-    pub fn summary(&self) -> String {
+    /// One sentence for a newcomer about what the federation is doing at Unix time `now`.
+    pub fn summary(&self, now: u64) -> String {
         let status = &self.status;
         let size = status.model.split(',').next().unwrap_or_default();
         let model = format!("a language model with {size}");
@@ -40,9 +39,11 @@ impl FederationRecord {
         if volunteers > 0 {
             who.push_str(&format!(" and {}", count(volunteers, "volunteer")));
         }
-        match members + volunteers {
-            1 => format!("{who} is training {model}."),
-            _ => format!("{who} are training {model} together."),
+        match (members + volunteers, status.is_alive(now)) {
+            (1, true) => format!("{who} is training {model}."),
+            (_, true) => format!("{who} are training {model} together."),
+            (1, false) => format!("{who} was training {model} when this node last ran."),
+            (_, false) => format!("{who} were training {model} when this node last ran."),
         }
     }
 
@@ -56,7 +57,7 @@ impl FederationRecord {
             ..Fact::new("to do", duty.verdict.trim_start_matches("Yes: ")).detail(&duty.detail)
         });
         Page {
-            summary: format!("{} You are {}.", self.summary(), self.own_name()),
+            summary: format!("{} You are {}.", self.summary(now), self.own_name()),
             answers: vec![self.learning(), self.trust(), status.duty(commands, now)],
             picture: Some(self.picture_for(Some(RowOwner::Member(status.seat)), now)),
             sections: vec![

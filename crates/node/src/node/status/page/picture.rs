@@ -1,10 +1,9 @@
 //! The picture of members by rounds.
 
-use neuroshard_page::{Picture, PictureRow, RoundCell};
+use neuroshard_page::{Picture, PictureRow, RoundCell, count};
 use neuroshard_protocol::Seat;
 
 use super::FederationRecord;
-use super::words::count;
 use crate::node::status::work::{RowOwner, WorkRow};
 use crate::node::{MemberStatus, NodeStatus, Severity, Standing};
 

@@ -106,10 +106,30 @@ fn a_saved_page_has_the_removed_cheater_and_its_proof() {
     assert_eq!(record.picture().rows[0].cells.len(), 3);
     // The parts for other readers tell nothing about this machine or its peers.
     let parts =
-        format!("{:?}", (record.picture(), record.frauds(), record.trust(), record.summary()));
+        format!("{:?}", (record.picture(), record.frauds(), record.trust(), record.summary(NOW)));
     for secret in [dir.path().to_str().unwrap(), "10.0.0.", "is_own: true"] {
         assert!(!parts.contains(secret), "{parts}");
     }
+}
+
+#[test]
+fn trust_is_not_green_with_false_or_unaudited_work_and_admits_what_it_has_missed() {
+    let dir = directory();
+    let mut record = FederationRecord::read(dir.path()).unwrap();
+    assert_eq!(record.trust().severity, Severity::Warning);
+    append(dir.path(), &[json!({"kind": "down_weighted", "row": 0, "round": 1})]);
+    record.refresh().unwrap();
+    record.status.members.iter_mut().for_each(|member| member.is_unaudited = false);
+    assert_eq!(record.trust().severity, Severity::Good);
+
+    record.status.members[0].is_unaudited = true;
+    let trust = record.trust();
+    assert!(trust.severity == Severity::Waiting && trust.detail.contains("Nobody can audit"));
+    record.status.work.missed_rounds = 2;
+    assert_eq!(record.trust().verdict, "25% or more replayed");
+    record.status.work.replayed_tokens = 0;
+    assert!(!record.trust().detail.contains("No work has been"), "{:?}", record.trust());
+    assert!(record.summary(NOW + 3600).contains("when this node last ran"));
 }
 
 #[test]

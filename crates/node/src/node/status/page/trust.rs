@@ -1,9 +1,10 @@
 //! The answer to "Can I trust it?"
 
-use neuroshard_page::Answer;
+use neuroshard_page::{Answer, count};
 
 use super::FederationRecord;
-use super::words::{count, percent};
+use super::words::percent;
+use crate::node::status::overview::list;
 use crate::node::{Severity, Standing, WorkTotals};
 
 impl FederationRecord {
@@ -25,9 +26,10 @@ impl FederationRecord {
         let mut convictions = status.convictions.iter();
         let has_convicted_member =
             convictions.any(|it| it.is_fraud() && status.standing(it.seat) != Standing::Removed);
-        let severity = if is_disputed || has_convicted_member {
+        let is_tainted = has_convicted_member || self.work.has_false_update_in_model();
+        let severity = if is_disputed || is_tainted {
             Severity::Warning
-        } else if share == 0.0 {
+        } else if share == 0.0 || status.members.iter().any(|member| member.is_unaudited) {
             Severity::Waiting
         } else {
             Severity::Good
@@ -35,23 +37,32 @@ impl FederationRecord {
         let sentences = [self.replays(share), self.findings(), self.blind_spots()].concat();
         Answer {
             question,
-            verdict: format!("{} replayed", percent(share)),
+            verdict: match self.has_seen_all_replays() {
+                true => format!("{} replayed", percent(share)),
+                false if share == 0.0 => "No replay seen here".into(),
+                false => format!("{} or more replayed", percent(share)),
+            },
             detail: sentences.join(" "),
             severity,
             command: None,
         }
     }
 
+    fn has_seen_all_replays(&self) -> bool {
+        self.status.work.missed_rounds == 0 && !self.is_volunteer()
+    }
+
     fn replays(&self, share: f64) -> Vec<String> {
         let status = &self.status;
         if share == 0.0 {
-            return vec!["No work has been confirmed by a replay yet.".into()];
+            let none = "No work has been confirmed by a replay yet.";
+            return Vec::from_iter(self.has_seen_all_replays().then(|| none.into()));
         }
         let own = status.contribution.replayed_tokens.saturating_add(status.work.checked_tokens);
         let own = self.share_of(own).min(share);
         let by_own = match self.is_volunteer() {
             true => String::new(),
-            false => format!(" ({} by {})", percent(own), self.own_name()),
+            false => format!("; {} itself recomputed {}", self.own_name(), percent(own)),
         };
         vec![format!("That much of the work was recomputed with identical results{by_own}.")]
     }
@@ -92,6 +103,12 @@ impl FederationRecord {
     fn blind_spots(&self) -> Vec<String> {
         let WorkTotals { private_tokens, volunteer_tokens, missed_rounds, .. } = self.status.work;
         let mut sentences = Vec::new();
+        let unaudited = self.status.members.iter().filter(|member| member.is_unaudited);
+        let unaudited = Vec::from_iter(unaudited.filter(|member| !member.is_private));
+        if !unaudited.is_empty() {
+            let names = list(unaudited.iter().map(|member| member.name.clone()));
+            sentences.push(format!("Nobody can audit {names} at present."));
+        }
         if private_tokens > 0 {
             let share = percent(self.share_of(private_tokens));
             sentences.push(format!(

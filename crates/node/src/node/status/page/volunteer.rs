@@ -1,13 +1,13 @@
 //! The page for the owner of a volunteer's computer.
 
 use neuroshard_base::plot::{format_duration, format_si};
-use neuroshard_page::{Answer, Page, PageBlock, PageSection};
+use neuroshard_page::{Answer, Page, PageBlock, PageSection, count};
 use neuroshard_protocol::Amount;
 
 use super::FederationRecord;
 use super::duties::QUESTION;
 use super::member::fact_section;
-use super::words::{count, sentence};
+use super::words::sentence;
 use crate::node::status::work::RowOwner;
 use crate::node::{Fact, NodeStatus, RoundWait, Severity, StartCommands, round_amount};
 
@@ -75,7 +75,7 @@ impl VolunteerView {
         let status = &record.status;
         let is_seated = status.is_alive(now);
         let mut summary =
-            format!("{} This computer is a volunteer. {}", record.summary(), self.now());
+            format!("{} This computer is a volunteer. {}", record.summary(now), self.now());
         if !is_seated && status.wait != RoundWait::Nothing {
             let age = format_duration(now.saturating_sub(status.time) as f64);
             summary.push_str(&format!(

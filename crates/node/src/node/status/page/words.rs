@@ -8,11 +8,6 @@ pub(super) fn sentence(remark: &str) -> String {
     format!("{}{}{stop}", first.to_uppercase(), letters.as_str())
 }
 
-/// Such as "1 update" or "2 updates".
-pub(super) fn count(number: u64, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
-}
-
 /// A share from 0 to 1 as a percentage. It is rounded down, so that "100%" means all of it.
 pub(super) fn percent(share: f64) -> String {
     // In binary, 100 × 0.29 is just below 29.

@@ -253,14 +253,15 @@ impl WorkLog {
                 self.add(&Entry::Conviction(Box::new(completed)));
             }
         }
-        let mut convictions = self.history.convictions.clone();
-        for conviction in &mut convictions {
-            let row = self.history.row(RowOwner::Member(conviction.seat));
-            if let Some(row) = row.filter(|row| row.name != short_id(&conviction.id)) {
-                conviction.name.clone_from(&row.name);
+        // A name that was unknown is filled in once. A convicted member cannot change it later.
+        let unnamed = self.history.convictions.iter().filter(|it| it.name == short_id(&it.id));
+        for conviction in Vec::from_iter(unnamed.cloned()) {
+            if let Some(row) = self.history.row(RowOwner::Member(conviction.seat)) {
+                let named = ConvictionStatus { name: row.name.clone(), ..conviction };
+                self.add(&Entry::Conviction(Box::new(named)));
             }
         }
-        convictions
+        self.history.convictions.clone()
     }
 
     /// Gives each invited member a row, and keeps its name for when it has left.

@@ -159,6 +159,18 @@ fn only_a_proof_or_a_concession_makes_a_round_false() {
 }
 
 #[test]
+fn a_convicted_member_cannot_rename_its_conviction() {
+    let mut run = run_with_late_updates();
+    run.convict(2, 1, Offence::FalseTraining);
+    for name in ["mallory", "alice"] {
+        run.log.add(&Entry::Row { row: 2, owner: RowOwner::Member(Seat(2)), name: name.into() });
+        let convictions = run.log.convictions(&run.ledger, &BTreeMap::new(), short_id);
+        assert_eq!(convictions[0].name, "mallory");
+        run.restart();
+    }
+}
+
+#[test]
 fn missed_rounds_are_unknown_and_count_as_not_replayed() {
     let mut run = Run::new();
     run.close(&[(0, 0, 0), (1, 0, 0)]);
