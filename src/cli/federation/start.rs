@@ -25,7 +25,7 @@ use crate::job::federation::{
 Examples:
   neuroshard federation start
   neuroshard federation start member --only node --relay 4919
-  neuroshard federation start --publish /var/www/club
+  neuroshard federation start --publish site
   mpirun -np 2 neuroshard federation start member --only trainer
 
 A member has a node, which holds its key and talks to the others, and a trainer. By default both run
