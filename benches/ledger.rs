@@ -12,7 +12,8 @@ const ACCOUNTS: usize = 200;
 /// A ledger in which every key has a balance.
 fn funded(keys: &[SigningKey]) -> Ledger {
     let founder = GenesisMember { key: keys[0].public_key(), ..GenesisMember::default() };
-    let balances = keys.iter().map(|key| (key.public_key(), Amount(ATOMS_PER_NEURO))).collect();
+    let balance = Amount(1000 * ATOMS_PER_NEURO);
+    let balances = keys.iter().map(|key| (key.public_key(), balance)).collect();
     let genesis = Genesis { members: vec![founder], balances, ..Genesis::default() };
     Ledger::new(&genesis.rules(Hash([0; 32]), &[100]))
 }

@@ -55,7 +55,7 @@ fn a_dir_is_shown_verified_and_proved() {
 /// Kills a preparation as soon as it has finished some shards.
 fn kill_midway(mut child: Child, file: &Path) {
     let begun = std::time::Instant::now();
-    while !file.exists() {
+    while !fs::metadata(file).is_ok_and(|found| found.len() > 0) {
         assert!(begun.elapsed().as_secs() < 120, "no such file in two minutes");
         assert!(child.try_wait().unwrap().is_none(), "it ended before it could be killed");
         std::thread::sleep(std::time::Duration::from_millis(2));
@@ -66,7 +66,7 @@ fn kill_midway(mut child: Child, file: &Path) {
 
 /// Prepares `a.jsonl` in `dir` into many shards. Returns the root, and the bytes that were kept.
 fn prepare_in_small_shards(dir: &Path, out: &str) -> (String, u64) {
-    let options = PrepareOptions { vocab_size: 300, shard_tokens: 20_000, ..Default::default() };
+    let options = PrepareOptions { vocab_size: 300, shard_tokens: 2000, ..Default::default() };
     let kept = AtomicU64::new(0);
     let observer = |progress: PrepareProgress| {
         if progress.stage == PrepareStage::Resumed {
@@ -86,7 +86,7 @@ fn a_killed_preparation_resumes_to_the_same_root() {
     }
     let temp = tempfile::tempdir().unwrap();
     let path = |name: &str| temp.path().join(name).to_str().unwrap().to_owned();
-    let text: String = (0..60_000u64)
+    let text: String = (0..12_000u64)
         .map(|i| {
             let word = |k: u64| (i * i * 31 + k * 7919) % 5003;
             format!(
@@ -118,7 +118,7 @@ fn a_killed_preparation_resumes_to_the_same_root() {
     let mut bytes = fs::read(&shard).unwrap();
     bytes[500] ^= 1;
     fs::write(&shard, bytes).unwrap();
-    assert_eq!(prepare_in_small_shards(temp.path(), "data"), (want, 2 * 20_000));
+    assert_eq!(prepare_in_small_shards(temp.path(), "data"), (want, 2 * 2000));
     neuroshard(&["verify", &out]).ok();
     let mut names: Vec<_> = fs::read_dir(&out).unwrap().map(|e| e.unwrap().file_name()).collect();
     names.retain(|name| !name.to_str().unwrap().starts_with("shard-"));
@@ -128,8 +128,9 @@ fn a_killed_preparation_resumes_to_the_same_root() {
     let other = path("other");
     for (rest, said) in [(&[][..], "resuming"), (&["--seed", "5"], "restarting")] {
         _ = fs::remove_dir_all(&other);
-        let first_shard = temp.path().join(".other.partial/shard-000000.tokens");
-        kill_midway(crate::process::start(&args(&other, &[])), &first_shard);
+        // The only shard appears just before the end, but the journal precedes all encoding.
+        let journal = temp.path().join(".other.partial/journal");
+        kill_midway(crate::process::start(&args(&other, &[])), &journal);
         let ran = run(&args(&other, rest)).ok();
         assert!(ran.stderr.contains(said), "{}", ran.stderr);
     }

@@ -135,7 +135,11 @@ fn a_line_outlasts_a_restart_and_codes_decide_who_is_seated() {
     let ledger = second.link.fetch_ledger(&genesis, &rules(&genesis), &welcome).unwrap();
     assert_eq!(ledger.members().by_key(&second.key).unwrap().code, Some(CodeKind::Public));
 
-    alice.wait_until_told("admitted");
+    // The stopped trainer's last update may still close a round, which seats her at once.
+    alice.wait_for(|news| {
+        let progress = news.as_ref().map(|reply| reply.progress);
+        matches!(progress, Ok(LineProgress::Next | LineProgress::Seated))
+    });
     host.start_trainer(0);
     alice.wait_until_told("has a place");
     host.trainers[0] = None;
