@@ -26,7 +26,7 @@ pub(super) struct RunCondition {
 impl RunCondition {
     pub fn read(run: &TrainingRun) -> Self {
         let Ok(status) = RunStatus::read(&run.dir) else { return Self::default() };
-        let parameters = Some(status.dims.parameters() as u64);
+        let parameters = Some(status.dims.parameters());
         let lacks_checkpoint = status.checkpoints.is_empty();
         Self { state: Some(status.state), parameters, lacks_checkpoint, ..Self::default() }
     }

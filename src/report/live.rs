@@ -51,7 +51,7 @@ impl LivePage {
             // A pool starts a new job whenever its machines change.
             JobEvent::Started(job) if self.running.is_none() => {
                 self.last_step = job.config().train.steps;
-                let parameters = job.plan().dims.parameters() as u64;
+                let parameters = job.plan().dims.parameters();
                 self.idle = Some(PageWriter::new(&job.config().run.dir, parameters));
             }
             // Before these, the directory may still be refused, or belong to another process.
