@@ -65,7 +65,9 @@ fn founding_command(dir: &Path) -> Vec<&'static str> {
 fn a_damaged_shard_stops_only_the_trainer_until_it_is_repaired() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
-    let mut founder = start(dir, "founder.log", &founding_command(dir));
+    // Another test could take the default port while this member is stopped.
+    let create = [founding_command(dir), vec!["--advertise=127.0.0.1:4899"]].concat();
+    let mut founder = start(dir, "founder.log", &create);
     let log = wait_for_log(&dir.join("founder.log"), " trainer: round");
     assert!(log.contains("federation  unnamed ("), "{log}");
     founder.signal(Signal::TERM);
