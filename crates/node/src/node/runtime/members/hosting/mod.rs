@@ -99,7 +99,7 @@ impl Hosting {
             self.visits.clear();
         }
         self.register.reload()?;
-        let revoked = self.register.follow(ledger, &self.own, planner.turns());
+        let revoked = self.register.follow(ledger, &self.own);
         self.register.record.line.expire(now);
         self.register.record.turns = Some((ledger.rules().federation, planner.turns().clone()));
         for (key, watcher) in std::mem::take(&mut self.watchers) {

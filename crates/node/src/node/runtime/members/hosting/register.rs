@@ -25,6 +25,8 @@ pub(super) struct Register {
     pub record: HostRecord,
     /// The encoding of `record` that is on disk.
     saved: Vec<u8>,
+    /// The first round whose updates have not been searched for veterans.
+    next_round: u64,
 }
 
 /// The part that survives a restart, and moves to a successor.
@@ -72,7 +74,8 @@ impl Register {
         let record = record.unwrap_or_default();
         let saved = record.encode();
         let named = BTreeMap::new();
-        let mut register = Self { files, read_at: None, codes: Vec::new(), named, record, saved };
+        let mut register =
+            Self { files, read_at: None, codes: Vec::new(), named, record, saved, next_round: 0 };
         register.reload()?;
         Ok(register)
     }
@@ -164,7 +167,7 @@ impl Register {
 
     /// Drops from the line the keys that are seated or have lost their codes. Returns the seated
     /// ones that have lost them.
-    pub fn follow(&mut self, ledger: &Ledger, host: &Member, turns: &Turns) -> BTreeSet<PeerId> {
+    pub fn follow(&mut self, ledger: &Ledger, host: &Member) -> BTreeSet<PeerId> {
         let seated = Vec::from_iter(ledger.members().hosted_by(host.seat));
         let waiting = Vec::from_iter(self.record.line.iter().map(|(key, _)| key));
         let public = self.codes.iter().find(|it| it.kind() == CodeKind::Public).map(Code::id);
@@ -186,14 +189,24 @@ impl Register {
                 revoked.insert(key);
             }
         }
-        for volunteer in seated.iter().filter(|it| turns.has_started(it.seat)) {
-            if !self.is_veteran(volunteer.key) {
-                self.record.veterans.push_back(volunteer.key);
+        self.note_veterans(ledger, host);
+        revoked
+    }
+
+    /// Reads the closed rounds rather than the seats, because a volunteer can lose its seat with
+    /// the round that counts its first update.
+    fn note_veterans(&mut self, ledger: &Ledger, host: &Member) {
+        let first = std::mem::replace(&mut self.next_round, ledger.open_round());
+        let new = ledger.rounds().iter().filter(|(round, _)| *round >= first);
+        let closed = new.filter_map(|(_, record)| record.closed.as_ref());
+        for update in closed.flat_map(|closed| &closed.updates) {
+            let is_hosted = update.place.is_some_and(|place| place.host == host.seat);
+            if is_hosted && !self.is_veteran(update.member) {
+                self.record.veterans.push_back(update.member);
             }
         }
         let excess = self.record.veterans.len().saturating_sub(MAX_VETERANS);
         self.record.veterans.drain(..excess);
-        revoked
     }
 
     /// Whether an update of this key has counted.
@@ -255,7 +268,7 @@ mod tests {
         let ledger = founded(&[(1, 1)]);
         let mut waiting = || {
             register.reload().unwrap();
-            register.follow(&ledger, ledger.members().get(Seat(0)).unwrap(), &Turns::default());
+            register.follow(&ledger, ledger.members().get(Seat(0)).unwrap());
             register.record.line.iter().count()
         };
         assert_eq!(waiting(), 1);
