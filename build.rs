@@ -7,6 +7,7 @@
 //! nvcc's options), else the nvcc on PATH. Without any it prints a warning, and the program runs on
 //! CPUs only.
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
@@ -105,14 +106,11 @@ fn compile(
 ) -> Result<(), Box<dyn Error>> {
     let mut common = DefaultHasher::new();
     (FLAGS, ARCHITECTURES, version(nvcc)).hash(&mut common);
-    for header in files("kernels", "cuh")? {
-        (&header, read(&header)?).hash(&mut common);
-    }
     let mut wanted = Vec::new();
     let mut missing = Vec::new();
     for source in sources {
         let mut hash = common.clone();
-        read(source)?.hash(&mut hash);
+        with_headers(source)?.hash(&mut hash);
         let kept = store.join(format!("{}-{:016x}", stem(source), hash.finish()));
         if !kept.with_extension("fatbin").is_file() {
             missing.push((source, kept.clone()));
@@ -144,6 +142,23 @@ fn compile(
         }
     }
     Ok(())
+}
+
+/// The text of `source`, and of every header of ours that it includes, directly or not.
+fn with_headers(source: &Path) -> Result<BTreeMap<PathBuf, String>, Box<dyn Error>> {
+    let mut texts = BTreeMap::new();
+    let mut unread = vec![source.to_owned()];
+    while let Some(path) = unread.pop() {
+        if texts.contains_key(&path) {
+            continue;
+        }
+        let text = fs::read_to_string(&path).map_err(|e| format!("{}: {e}", path.display()))?;
+        let includes = text.lines().filter(|line| line.trim_start().starts_with("#include"));
+        let names = includes.filter_map(|line| line.split('"').nth(1));
+        unread.extend(names.map(|name| path.with_file_name(name)));
+        texts.insert(path, text);
+    }
+    Ok(texts)
 }
 
 /// Compiles one file, and keeps the compiler's report for `cargo xtask check-kernels`.
@@ -204,10 +219,6 @@ fn files(dir: &str, extension: &str) -> Result<Vec<PathBuf>, Box<dyn Error>> {
 
 fn stem(path: &Path) -> String {
     path.file_stem().unwrap_or_default().to_string_lossy().into_owned()
-}
-
-fn read(path: &Path) -> Result<Vec<u8>, Box<dyn Error>> {
-    fs::read(path).map_err(|e| format!("{}: {e}", path.display()).into())
 }
 
 fn pop<T>(list: &Mutex<Vec<T>>) -> Option<T> {
