@@ -240,8 +240,13 @@ fn inject_faults(seed: u64) -> FaultRun {
     script.expect(10 * MINUTE, |world| world.ledger.height() > height);
     let next_block = script.world.now - healed;
 
-    // The faulty trainer is repaired.
+    // The faulty trainer is repaired and restarted, so that it corrects its receipt. The quorum
+    // needs that if another member has lost its update for the same round.
     script.world.scenario.strategy.cheat_rate = 0.0;
+    let now = script.world.now;
+    for node in script.world.nodes.iter_mut().filter(|node| !node.is_honest) {
+        node.trainer.requeue(now, 0);
+    }
     let first = script.world.ledger.open_round();
     script.expect(10 * MINUTE, |world| {
         let mut ledgers = world.nodes.iter().map(|node| &node.ledger);
@@ -249,6 +254,13 @@ fn inject_faults(seed: u64) -> FaultRun {
     });
     let world = &script.world;
     FaultRun { crashes: world.chain.crashes, next_block, all_count: world.now - healed }
+}
+
+/// With this seed, one of four members loses its disk before anybody has its update for round 0,
+/// and another has named a wrong outer state for that round.
+#[test]
+fn a_corrected_receipt_makes_up_for_a_lost_update() {
+    inject_faults(738_609);
 }
 
 #[test]
