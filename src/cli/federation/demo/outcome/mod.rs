@@ -20,7 +20,7 @@ use super::volunteers::{VolunteerSummary, Volunteers};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, summary, terminal};
-use crate::job::federation::AgreedModel;
+use crate::job::federation::{AgreedModel, node_history};
 
 pub struct Outcome {
     /// Rounds that all members have completed.
@@ -77,6 +77,12 @@ impl Undecided {
     }
 }
 
+/// How many of the `reported` rounds the node in `dir` has stored. It writes its status and its
+/// history independently, so after a stop the status can be ahead.
+fn stored_rounds(dir: &Path, reported: u64) -> u64 {
+    node_history(dir).newest_rounds().map_or(0, |stored| stored.end.min(reported))
+}
+
 impl Outcome {
     /// Reads the state of the nodes in `dirs`, and evaluates the first node's model.
     pub fn find(
@@ -95,7 +101,8 @@ impl Outcome {
         let members = first.iter().flat_map(|first| &first.members);
         let members = members.filter(|member| !member.is_volunteer).cloned().collect();
         // A node may have stopped during a round that the others completed.
-        let done = statuses.iter().map(|status| status.as_ref().map_or(0, |s| s.next_round));
+        let reported = statuses.iter().map(|status| status.as_ref().map_or(0, |s| s.next_round));
+        let done = reported.zip(dirs).map(|(rounds, dir)| stored_rounds(dir, rounds));
         let rounds = done.min().unwrap_or(0);
         let state = |(status, dir): (&Option<NodeStatus>, &PathBuf)| {
             let status = status.as_ref().filter(|_| rounds > 0)?;
@@ -338,5 +345,20 @@ impl Outcome {
             result["growths"] = pools.growths().into();
         }
         result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reported_round_counts_only_once_it_is_stored() {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshot = node_history(dir.path()).snapshot_path(24);
+        std::fs::create_dir_all(snapshot.parent().unwrap()).unwrap();
+        std::fs::write(snapshot, b"").unwrap();
+        assert_eq!(stored_rounds(dir.path(), 25), 24);
+        assert_eq!(stored_rounds(dir.path(), 23), 23);
     }
 }
