@@ -77,7 +77,9 @@ impl DeviceNeeds<'_> {
             element * (2 * dims.layers * dims.kv_heads * dims.head_dim) as u128 * context as u128;
         // A server gives its KV caches half of the free memory.
         let working = loading.max(cache + activations.max(cache));
-        element * u128::from(dims.parameters()) + working + RESERVE_BYTES
+        // A GPU keeps a tied embedding twice: exact for lookups, and rounded for the head.
+        let rounded_head = if dims.tied { (dims.vocab * dims.width) as u128 } else { 0 };
+        element * (u128::from(dims.parameters()) + rounded_head) + working + RESERVE_BYTES
     }
 }
 

@@ -268,9 +268,12 @@ impl Model {
 
     fn read_codec(&self) -> Result<TextCodec, ModelError> {
         self.check_has_tokenizer()?;
+        let read = |name: &str| Ok::<_, ModelError>(self.checkpoint.attachment(name)?);
+        let path = self.path().join(TOKENIZER_FILE);
+        if let Some(parsed) = self.pretrained.as_ref().and_then(|it| it.model.take_tokenizer()) {
+            return Ok(TextCodec::Tokenizer(Box::new(parsed.with_side_files(&path, read)?)));
+        }
         if let Some(json) = self.checkpoint.attachment(TOKENIZER_FILE)? {
-            let path = self.path().join(TOKENIZER_FILE);
-            let read = |name: &str| Ok::<_, ModelError>(self.checkpoint.attachment(name)?);
             return Ok(TextCodec::Tokenizer(Box::new(Tokenizer::from_files(&path, json, read)?)));
         }
         let synthetic_seed = self.config.data.synthetic_seed;
@@ -327,7 +330,9 @@ impl Model {
     }
 
     fn load_packed(&self, positions: usize) -> Result<PackedModel, ModelError> {
-        Ok(PackedModel::new(self.kernels.as_ref(), self.load(positions)?)?)
+        // Parsing the tokenizer has left many free pages, which packed weights would not reuse.
+        backend::malloc::release_free_pages();
+        self.weights().load_packed(&self.dims, positions)
     }
 
     pub(crate) fn weights(&self) -> SavedWeights<'_> {

@@ -4,12 +4,15 @@
 //! reads those from the safetensors files for inference, or converts them for training.
 
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::{Dataset, Tokenizer};
 use neuroshard_train::checkpoint::{self, Attachment, SavedCheckpoint};
-use neuroshard_train::export::{self, BaseModelName, HfDir, KeptFiles, PeftAdapter};
+use neuroshard_train::export::{
+    self, BaseModelName, HfDir, HfWeightReader, KeptFiles, PeftAdapter,
+};
 use neuroshard_train::model::{self, Dims};
 use neuroshard_train::train::{Plan, PrivacyStatement, expected_weights, keep_context};
 
@@ -34,6 +37,8 @@ pub struct Pretrained {
     /// The hash of the synthetic language, which those settings name.
     data: Hash,
     attachments: Vec<Attachment>,
+    /// The tokenizer, which was parsed to check it, until it is taken.
+    tokenizer: Mutex<Option<Tokenizer>>,
     /// Why it cannot read or write text, with the remedy.
     pub tokenizer_problem: Option<String>,
 }
@@ -66,10 +71,15 @@ impl Pretrained {
 
         let mut kept = source.kept_files()?.files;
         let mut attachments = Vec::new();
+        let mut tokenizer = Mutex::new(None);
         let mut tokenizer_problem = None;
         match read_tokenizer(&source, synthetic.as_ref()) {
             Ok(None) => {}
-            Ok(Some(bytes)) => attachments.push(Attachment { name: TOKENIZER_FILE.into(), bytes }),
+            Ok(Some(parsed)) => {
+                let bytes = parsed.json().to_vec();
+                attachments.push(Attachment { name: TOKENIZER_FILE.into(), bytes });
+                tokenizer = Mutex::new(Some(parsed));
+            }
             Err(problem) => {
                 // Without this marker, the model would pass for one of the synthetic language.
                 kept.push(source.kept_tokenizer()?);
@@ -81,7 +91,22 @@ impl Pretrained {
         }
         keep_context(&mut attachments, positions, config.train.seq_len);
         let name = name.to_owned();
-        Ok(Self { name, files, source, adapter, config, data, attachments, tokenizer_problem })
+        Ok(Self {
+            name,
+            files,
+            source,
+            adapter,
+            config,
+            data,
+            attachments,
+            tokenizer,
+            tokenizer_problem,
+        })
+    }
+
+    /// The parsed tokenizer, for the first caller. Parsing it again would delay the first token.
+    pub fn take_tokenizer(&self) -> Option<Tokenizer> {
+        self.tokenizer.lock().ok()?.take()
     }
 
     /// Its checkpoint, in memory and without tensors.
@@ -131,6 +156,11 @@ impl PretrainedWeights {
     /// Overwrites `values` with the weight `name`, without the adapter.
     pub fn read_base(&self, name: &str, values: &mut [f32]) -> Result<(), ModelError> {
         Ok(self.base.read_named(name, values)?)
+    }
+
+    /// Opens the weight `name`, without the adapter, to read it in parts.
+    pub fn open_base(&self, name: &str) -> Result<HfWeightReader, ModelError> {
+        Ok(self.base.open_weight(name)?)
     }
 
     /// Overwrites `values` with a weight that a checkpoint would hold: a factor of the adapter if
@@ -225,14 +255,14 @@ fn run_config(dims: &Dims, positions: usize, overrides: &[String]) -> Result<Run
 fn read_tokenizer(
     source: &HfDir,
     synthetic: Option<&Dataset>,
-) -> Result<Option<Vec<u8>>, TokenizerProblem> {
+) -> Result<Option<Tokenizer>, TokenizerProblem> {
     let Some((path, bytes)) = source.tokenizer()? else {
         let path = source.tokenizer_path();
         return Err(TokenizerProblem::Missing(no_tokenizer(path.parent().unwrap_or(&path))));
     };
     let vocab = source.model().dims.vocab;
     let language = synthetic.and_then(Dataset::synthetic);
-    if language.is_some_and(|it| export::synthetic_tokenizer(it, vocab).as_bytes() == bytes) {
+    if language.is_some_and(|it| export::is_synthetic_tokenizer(&bytes, it, vocab)) {
         return Ok(None);
     }
     let tokenizer = Tokenizer::from_pretrained_json(&path, bytes)?;
@@ -243,7 +273,7 @@ fn read_tokenizer(
         let text = tokenizer.token_text(token as u32).unwrap_or_default();
         return Err(TokenizerProblem::VocabTooSmall { path, token, text, vocab });
     }
-    Ok(Some(tokenizer.json().to_vec()))
+    Ok(Some(tokenizer))
 }
 
 /// Why the tokenizer of a model cannot be used.

@@ -4,10 +4,12 @@ use std::path::Path;
 
 use neuroshard_base::files::Storage;
 use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
-use neuroshard_kernels::tensor::{DType, Tensor};
+use neuroshard_kernels::tensor::{DType, Tensor, ViewMut};
 use neuroshard_train::checkpoint::{self, SavedCheckpoint, TensorGroup, TensorSliceMut};
 use neuroshard_train::collective;
-use neuroshard_train::model::{Dims, NeuroLlm, Params, merge_adapter, to_compute_dtype};
+use neuroshard_train::model::{
+    Dims, NeuroLlm, PackedModel, Params, UnpackedWeight, merge_adapter, to_compute_dtype,
+};
 use neuroshard_train::train::{BaseModel, expected_weights, saved_dims};
 
 use super::ModelError;
@@ -84,6 +86,21 @@ impl SavedWeights<'_> {
             Ok::<_, ModelError>(to_compute_dtype(kernels, precision, name, weight)?)
         })?;
         Ok(NeuroLlm::new(kernels, *dims, precision, params, positions)?)
+    }
+
+    /// Like [`Self::load`], for decoding. At most one weight is in memory in unpacked form.
+    pub fn load_packed(self, dims: &Dims, positions: usize) -> Result<PackedModel, ModelError> {
+        // Verifying a checkpoint's weight, or merging an adapter into one, takes all of it.
+        let files = self.pretrained.filter(|_| dims.lora.is_none());
+        let mut open = |name: &str, shape: &[usize]| {
+            let Some(files) = files else {
+                return self.read(name, shape).map(UnpackedWeight::Tensor);
+            };
+            let reader = files.open_base(name)?;
+            let read = move |first, rows: ViewMut<'_>| Ok(reader.read_rows(first, rows)?);
+            Ok(UnpackedWeight::Rows(Box::new(read)))
+        };
+        PackedModel::load(self.kernels, *dims, self.precision, positions, &mut open)
     }
 
     /// The weight `name`, in the memory of the kernels.

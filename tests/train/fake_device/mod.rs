@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 pub use link::FakeDeviceGroup;
 use neuroshard_kernels::backend::cpu::Cpu;
+use neuroshard_kernels::ops::packing::{MatrixSpec, PackingBackend, TensorPacker};
 use neuroshard_kernels::ops::{
     Kernels, OpError, Precision, adamw, attention, blas, cross_entropy, cut, digest, elementwise,
     embedding, matmul, norm, quantize, rmsnorm, rope, swiglu,
@@ -318,6 +319,13 @@ impl matmul::Kernel for FakeDevice {
         self.0.matmul_forward(matmul::Forward { out: out.reborrow(), inp, weight, ..args })?;
         self.corrupt(FaultSite::Matmul, out);
         Ok(())
+    }
+    fn matmul_packer<'a>(
+        &'a self,
+        specs: &'a [MatrixSpec],
+        precision: Precision,
+    ) -> Result<Box<dyn PackingBackend + 'a>, OpError> {
+        Ok(Box::new(TensorPacker::new(self, specs, precision, Ok)))
     }
     fn matmul_backward_input(&self, args: matmul::BackwardInput<'_>) -> Result<(), OpError> {
         let mut dinp = open_mut(args.dinp);

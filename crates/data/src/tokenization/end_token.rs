@@ -18,9 +18,16 @@ pub(crate) type SettingsFile = (&'static str, Vec<u8>);
 
 /// Reads the [`SETTINGS_FILES`] that are in the directory of `tokenizer`.
 pub(crate) fn read_settings(tokenizer: &Path) -> Result<Vec<SettingsFile>, DataError> {
+    collect_settings(|name| read_side_file(tokenizer, name))
+}
+
+/// The [`SETTINGS_FILES`] that `read` returns by name.
+pub(crate) fn collect_settings<E>(
+    read: impl Fn(&str) -> Result<Option<Vec<u8>>, E>,
+) -> Result<Vec<SettingsFile>, E> {
     let mut found = Vec::new();
     for name in SETTINGS_FILES {
-        found.extend(read_side_file(tokenizer, name)?.map(|bytes| (name, bytes)));
+        found.extend(read(name)?.map(|bytes| (name, bytes)));
     }
     Ok(found)
 }

@@ -10,6 +10,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::end_token::{self, SETTINGS_FILES, TOKENIZER_CONFIG};
+use super::supported;
 use super::tokenizer::MAX_FILE_BYTES;
 use super::unusable::Unusable;
 use crate::storage::shard::read_bounded;
@@ -29,7 +30,8 @@ impl Tokenizer {
         let json = read_bounded(path, MAX_FILE_BYTES)?;
         let Some(end) = end else { return Self::from_pretrained_json(path, json) };
         let files = SideFiles::read(path)?;
-        let tokenizer = Self::build(path, files.add_tokens(json)?, |inner| {
+        let (whole, json) = files.add_tokens(json)?;
+        let tokenizer = Self::from_parsed(path, whole, json, |inner| {
             inner.token_to_id(end).ok_or_else(|| Unusable::NoSuchToken(end.into()))
         })?;
         files.check_settings(&tokenizer);
@@ -39,7 +41,10 @@ impl Tokenizer {
     /// Like [`Self::load_pretrained`], for the bytes of the file `path` of a model.
     pub fn from_pretrained_json(path: &Path, json: Vec<u8>) -> Result<Self, DataError> {
         let files = SideFiles::read(path)?;
-        let tokenizer = Self::from_json(path, files.add_tokens(json)?)?;
+        let (whole, json) = files.add_tokens(json)?;
+        let settings = end_token::read_settings(path)?;
+        let tokenizer =
+            Self::from_parsed(path, whole, json, |inner| end_token::find(inner, &settings))?;
         files.check_settings(&tokenizer);
         files.check_end_token(&tokenizer);
         Ok(tokenizer)
@@ -116,13 +121,14 @@ impl<'a> SideFiles<'a> {
         all
     }
 
-    /// The tokenizer file `json` with all listed tokens. If it has them, it keeps its bytes.
-    fn add_tokens(&self, json: Vec<u8>) -> Result<Vec<u8>, DataError> {
-        let mut whole: Value = serde_json::from_slice(&json).unwrap_or_default();
+    /// The tokenizer file `json` with all listed tokens, parsed and as bytes. If it has them, it
+    /// keeps its bytes.
+    fn add_tokens(&self, json: Vec<u8>) -> Result<(Value, Vec<u8>), DataError> {
+        let mut whole = supported::parse(self.tokenizer_path, &json)?;
         let vocab = whole["model"]["vocab"].as_object();
         let (Some(vocab), Some(original)) = (vocab, whole["added_tokens"].as_array()) else {
             // The tokenizer's parser will say what is wrong.
-            return Ok(json);
+            return Ok((whole, json));
         };
         let mut added = original.clone();
         let texts = original.iter().map(|token| token["content"].as_str());
@@ -158,10 +164,11 @@ impl<'a> SideFiles<'a> {
             added.push(token.to_json(id));
         }
         if added == *original {
-            return Ok(json);
+            return Ok((whole, json));
         }
         whole["added_tokens"] = added.into();
-        Ok(format!("{whole:#}").into_bytes())
+        let json = format!("{whole:#}").into_bytes();
+        Ok((whole, json))
     }
 
     /// Applies an entry of `added_tokens_decoder` to the tokenizer's `own` entry for that token.

@@ -4,9 +4,30 @@
 //! bound. So the crate sees only what has passed this allowlist. The regular expression of a
 //! `Split` is not checked, and can take any time and memory.
 
+use std::path::Path;
+
 use serde_json::Value;
+use tokenizers::models::bpe::BPE;
+use tokenizers::{
+    DecoderWrapper, NormalizerWrapper, PostProcessorWrapper, PreTokenizerWrapper, TokenizerImpl,
+};
 
 use super::unusable::Unusable;
+use crate::DataError;
+
+/// Naming the model spares the crate from copying the vocabulary to find out its type.
+type BpeTokenizer = TokenizerImpl<
+    BPE,
+    NormalizerWrapper,
+    PreTokenizerWrapper,
+    PostProcessorWrapper,
+    DecoderWrapper,
+>;
+
+/// Parses the bytes of the `tokenizer.json` at `path`.
+pub(super) fn parse(path: &Path, json: &[u8]) -> Result<Value, DataError> {
+    serde_json::from_slice(json).map_err(|error| Unusable::Parse(error.into()).in_file(path))
+}
 
 /// Builds the tokenizer without truncation, padding and post-processor. Its normalizer, if any,
 /// applies only Unicode normalization.
@@ -33,11 +54,13 @@ pub(super) fn build(mut whole: Value) -> Result<tokenizers::Tokenizer, Unusable>
     for unused in ["truncation", "padding", "post_processor"] {
         whole[unused] = Value::Null;
     }
-    whole["model"]["type"] = "BPE".into();
+    // It has been checked, and the crate can read it only from text.
+    if let Some(model) = whole["model"].as_object_mut() {
+        model.remove("type");
+    }
     // Not the file's own text, in which a duplicate key could hide a component from the checks.
-    let text = whole.to_string();
-    drop(whole);
-    text.parse().map_err(Unusable::Parse)
+    let tokenizer = serde_json::from_value::<BpeTokenizer>(whole);
+    tokenizer.map(Into::into).map_err(|error| Unusable::Parse(error.into()))
 }
 
 fn check_model(model: &Value) -> Result<(), Unusable> {

@@ -1,7 +1,10 @@
 //! The reasons for rejecting a tokenizer.
 
+use std::path::Path;
+
 use super::supported::MAX_ADDED_TOKEN_BYTES;
 use super::tokenizer::MAX_VOCAB;
+use crate::DataError;
 
 /// Why a `tokenizer.json` cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -45,4 +48,11 @@ pub(crate) enum Unusable {
     Settings(&'static str, serde_json::Error),
     #[error("{0} next to it is too large for a settings file; restore it")]
     LargeSettings(&'static str),
+}
+
+impl Unusable {
+    /// The error for the tokenizer at `path`.
+    pub fn in_file(self, path: &Path) -> DataError {
+        DataError::Tokenizer { path: path.into(), reason: self.to_string() }
+    }
 }

@@ -3,6 +3,7 @@
 //! In backward, each element of the table is a chain of additions over the positions of its token,
 //! in ascending order, beginning with the old value.
 
+use super::packing::{MatrixUsage, PackedWeight};
 use super::{
     Kernels, OpError, expect_activation, expect_dtype, expect_matrix, expect_shape, expect_stream,
 };
@@ -17,6 +18,17 @@ pub struct Forward<'a> {
     pub tokens: View<'a>,
     /// `(V, C)`, f32 or bf16.
     pub table: View<'a>,
+}
+
+/// Arguments of [`forward_packed`].
+#[derive(Debug)]
+pub struct ForwardPacked<'a> {
+    /// `(N, C)`, overwritten. It has the type of the residual stream in the table's profile.
+    pub out: ViewMut<'a>,
+    /// `(N)` of `u32`, each below `V`.
+    pub tokens: View<'a>,
+    /// `(V, C)`, packed by the same device and level.
+    pub table: &'a PackedWeight,
 }
 
 /// Arguments of [`backward`].
@@ -42,6 +54,21 @@ pub fn forward(kernels: &dyn Kernels, args: Forward<'_>) -> Result<(), OpError> 
     kernels.embedding_forward(args)
 }
 
+/// Bitwise identical to [`forward`], with a packed table.
+///
+/// # Panics
+/// If the table was packed only for matmuls.
+pub fn forward_packed(kernels: &dyn Kernels, args: ForwardPacked<'_>) -> Result<(), OpError> {
+    assert!(args.table.usage() != MatrixUsage::Matmul, "the table is packed for lookups");
+    let [n, _] = expect_matrix("embedding::forward out", &args.out.shape())?;
+    expect_shape("embedding::forward out", &args.out.shape(), &[n, args.table.shape()[1]])?;
+    expect_shape("embedding::forward tokens", &args.tokens.shape(), &[n])?;
+    let stream = args.table.precision().stream_dtype();
+    expect_dtype("embedding::forward out", args.out.dtype(), stream)?;
+    expect_dtype("embedding::forward tokens", args.tokens.dtype(), DType::U32)?;
+    kernels.embedding_forward_packed(args)
+}
+
 /// `dtable[tokens[n]] += dout[n]`, with ascending n.
 pub fn backward(kernels: &dyn Kernels, args: Backward<'_>) -> Result<(), OpError> {
     let [n, c] = expect_matrix("embedding::backward dout", &args.dout.shape())?;
@@ -58,5 +85,9 @@ pub fn backward(kernels: &dyn Kernels, args: Backward<'_>) -> Result<(), OpError
 /// an error.
 pub trait Kernel {
     fn embedding_forward(&self, args: Forward<'_>) -> Result<(), OpError>;
+    fn embedding_forward_packed(&self, args: ForwardPacked<'_>) -> Result<(), OpError> {
+        let ForwardPacked { out, tokens, table } = args;
+        self.embedding_forward(Forward { out, tokens, table: table.table() })
+    }
     fn embedding_backward(&self, args: Backward<'_>) -> Result<(), OpError>;
 }

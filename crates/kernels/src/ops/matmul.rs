@@ -6,11 +6,9 @@
 //!
 //! In [`Precision::Grid`], the chain adds the exact sums of groups of [`GRID_GROUP`] products.
 
-use std::ops::Range;
-use std::sync::Arc;
-
+use super::packing::{MatrixSpec, MatrixUsage, PackedWeight, PackingBackend};
 use super::{Kernels, OpError, Precision, expect_matrix, expect_shape};
-use crate::tensor::{Tensor, View, ViewMut};
+use crate::tensor::{View, ViewMut};
 
 /// Elements of k that share a step in [`Precision::Grid`], counted from the start of a call. It is
 /// also the widest attention head in that profile. Results depend on it.
@@ -27,23 +25,6 @@ pub struct Forward<'a> {
     pub weight: View<'a>,
     /// Rounding and summation order.
     pub precision: Precision,
-}
-
-/// A weight pre-packed for many matmuls of few rows. See [`pack`].
-#[derive(Debug)]
-pub struct PackedWeight {
-    elements: PackedElements,
-    /// `(O, I)`.
-    shape: [usize; 2],
-    precision: Precision,
-}
-
-/// A packed weight's elements in the device's layout. Weights may share a tensor.
-#[derive(Clone, Debug)]
-pub struct PackedElements {
-    pub tensor: Arc<Tensor>,
-    /// The rows of the tensor that belong to this weight.
-    pub rows: Range<usize>,
 }
 
 /// Arguments of [`forward_packed`].
@@ -103,52 +84,17 @@ pub fn forward(kernels: &dyn Kernels, args: Forward<'_>) -> Result<(), OpError> 
     kernels.matmul_forward(args)
 }
 
-/// Packs `weights`, each `(O, I)`, for [`forward_packed`]; pass them in order of use. A device
-/// without a packed layout shares the tensors. Otherwise each is dropped once packed.
-pub fn pack(
-    kernels: &dyn Kernels,
-    weights: Vec<Arc<Tensor>>,
-    precision: Precision,
-) -> Result<Vec<PackedWeight>, OpError> {
-    let shapes = weights.iter().map(|w| expect_matrix("matmul::pack weight", &w.shape()));
-    let shapes = shapes.collect::<Result<Vec<_>, _>>()?;
-    let packed = kernels.matmul_pack(weights, precision)?;
-    let with_shape = |(elements, shape)| PackedWeight { elements, shape, precision };
-    Ok(packed.into_iter().zip(shapes).map(with_shape).collect())
-}
-
 /// Bitwise identical to [`forward`], with a packed weight.
+///
+/// # Panics
+/// If the weight was packed only for lookups.
 pub fn forward_packed(kernels: &dyn Kernels, args: ForwardPacked<'_>) -> Result<(), OpError> {
     let [n, _] = expect_matrix("matmul::forward_packed inp", &args.inp.shape())?;
-    let [o, i] = args.weight.shape;
+    let [o, i] = args.weight.shape();
+    assert!(args.weight.usage() != MatrixUsage::Embedding, "the weight is packed for matmuls");
     expect_shape("matmul::forward_packed inp", &args.inp.shape(), &[n, i])?;
     expect_shape("matmul::forward_packed out", &args.out.shape(), &[n, o])?;
     kernels.matmul_forward_packed(args)
-}
-
-impl From<Arc<Tensor>> for PackedElements {
-    /// The whole tensor.
-    fn from(tensor: Arc<Tensor>) -> Self {
-        let rows = 0..tensor.shape()[0];
-        Self { tensor, rows }
-    }
-}
-
-impl PackedWeight {
-    /// `(O, I)`.
-    pub fn shape(&self) -> [usize; 2] {
-        self.shape
-    }
-
-    /// Rounding and order of its matmuls.
-    pub fn precision(&self) -> Precision {
-        self.precision
-    }
-
-    /// The elements in the layout of the device, for backends.
-    pub fn elements(&self) -> View<'_> {
-        self.elements.tensor.view().rows(self.elements.rows.clone())
-    }
 }
 
 /// `dinp[n,i] = sum_o dout[n,o] * weight[o,i]`.
@@ -172,15 +118,12 @@ pub fn backward_weight(kernels: &dyn Kernels, args: BackwardWeight<'_>) -> Resul
 /// Implemented by each backend. Shapes are already checked.
 pub trait Kernel {
     fn matmul_forward(&self, args: Forward<'_>) -> Result<(), OpError>;
-    /// The elements of each weight for [`Self::matmul_forward_packed`]. See [`pack`].
-    fn matmul_pack(
-        &self,
-        weights: Vec<Arc<Tensor>>,
+    /// See [`WeightPacker::new`](super::packing::WeightPacker::new).
+    fn matmul_packer<'a>(
+        &'a self,
+        specs: &'a [MatrixSpec],
         precision: Precision,
-    ) -> Result<Vec<PackedElements>, OpError> {
-        let _ = precision;
-        Ok(weights.into_iter().map(PackedElements::from).collect())
-    }
+    ) -> Result<Box<dyn PackingBackend + 'a>, OpError>;
     fn matmul_forward_packed(&self, args: ForwardPacked<'_>) -> Result<(), OpError> {
         let ForwardPacked { out, inp, weight } = args;
         let precision = weight.precision();

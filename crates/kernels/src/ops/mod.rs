@@ -17,6 +17,7 @@ pub mod elementwise;
 pub mod embedding;
 pub mod matmul;
 pub mod norm;
+pub mod packing;
 pub mod quantize;
 pub mod rmsnorm;
 pub mod rope;

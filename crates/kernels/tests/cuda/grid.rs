@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::attention::Extents;
-use neuroshard_kernels::ops::{Precision, matmul, rmsnorm};
-use neuroshard_kernels::tensor::DType;
+use neuroshard_kernels::ops::packing::{MatrixSource, MatrixSpec, MatrixUsage, WeightPacker};
+use neuroshard_kernels::ops::{Precision, elementwise, embedding, matmul, rmsnorm};
+use neuroshard_kernels::tensor::{DType, View};
 
 use crate::attention::run_attention;
 use crate::case::{Bits, Device, assert_same, paint, same, smooth};
@@ -81,10 +82,19 @@ fn packed_and_symmetric_products_match_cpu() {
         let [mut plain, mut packed] = [(); 2].map(|()| device.nans(DType::Bf16, &[5, 5]));
         let args = matmul::Forward { out: plain.view_mut(), inp, weight: inp, precision };
         matmul::forward(device.0, args).unwrap();
-        let weight = &matmul::pack(device.0, vec![x.clone()], precision).unwrap()[0];
+        let specs = [MatrixSpec { shape: [5, 259], usage: MatrixUsage::Tied }];
+        let mut packer = WeightPacker::new(device.0, &specs, precision).unwrap();
+        packer.pack(0, MatrixSource::Tensor(x.clone())).unwrap();
+        let weight = &packer.finish()[0];
         let args = matmul::ForwardPacked { out: packed.view_mut(), inp, weight };
         matmul::forward_packed(device.0, args).unwrap();
-        vec![("plain", device.bits(&plain)), ("packed", device.bits(&packed))]
+        let tokens = elementwise::to_device(device.0, View::from_slice(&[4u32, 1], &[2])).unwrap();
+        let mut rows = device.nans(DType::F32, &[2, 259]);
+        let args =
+            embedding::ForwardPacked { out: rows.view_mut(), tokens: tokens.view(), table: weight };
+        embedding::forward_packed(device.0, args).unwrap();
+        let outputs = [("plain", plain), ("packed", packed), ("rows of the table", rows)];
+        outputs.map(|(name, tensor)| (name, device.bits(&tensor))).to_vec()
     });
 }
 

@@ -1,12 +1,12 @@
 //! Matmuls in the `grid` profile, against docs/reference/arithmetic.md, section 21, in plain code.
 
-use std::sync::Arc;
-
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::matmul::*;
+use neuroshard_kernels::ops::packing::{MatrixSpec, MatrixUsage};
 use neuroshard_kernels::tensor::{Tensor, View, ViewMut};
 
 use crate::matmul::{Inputs, NAMES};
+use crate::matmul_packed::pack_slice;
 use crate::*;
 
 /// N, I, O.
@@ -92,25 +92,21 @@ fn assert_contract(inputs: &Inputs<bf16>, start: AccumulatorInit) {
     each_grid_cpu(3 * inputs.extents.iter().product::<usize>(), |cpu, name| {
         let got = inputs.run(cpu, Precision::Grid, start).concat();
         assert_bits(&format!("{:?}, {name}", inputs.extents), &got, &first.concat());
-        assert_bits(
-            &format!("packed, {:?}, {name}", inputs.extents),
-            &run_packed(inputs, cpu),
-            &first[0],
-        );
+        for usage in [MatrixUsage::Matmul, MatrixUsage::Tied] {
+            let what = format!("packed for {usage:?}, {:?}, {name}", inputs.extents);
+            assert_bits(&what, &run_packed(inputs, cpu, usage), &first[0]);
+        }
     });
 }
 
-/// The forward matmul with a packed weight, between two others that share its memory.
-fn run_packed(inputs: &Inputs<bf16>, cpu: &Cpu) -> Vec<f32> {
+/// The forward matmul with a packed weight.
+fn run_packed(inputs: &Inputs<bf16>, cpu: &Cpu, usage: MatrixUsage) -> Vec<f32> {
     let [n, i, o] = inputs.extents;
-    let weight = Arc::new(Tensor::from_slice(&inputs.weight, &[o, i]));
-    let other = Arc::new(Tensor::from_slice(&bf16_nans(35), &[7, 5]));
-    let packed = pack(cpu, vec![other.clone(), weight.clone(), other], Precision::Grid).unwrap();
-    assert_eq!(Arc::strong_count(&weight), 1, "the plain weight can be freed");
+    let packed = pack_slice(cpu, &inputs.weight, MatrixSpec { shape: [o, i], usage });
     let mut got = bf16_nans(n * o);
     let out = ViewMut::from_slice(&mut got, &[n, o]);
     let inp = View::from_slice(&inputs.inp, &[n, i]);
-    forward_packed(cpu, ForwardPacked { out, inp, weight: &packed[1] }).unwrap();
+    forward_packed(cpu, ForwardPacked { out, inp, weight: &packed }).unwrap();
     widened(&got)
 }
 

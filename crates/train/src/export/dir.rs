@@ -1,12 +1,10 @@
 //! Reads a Hugging Face model directory, which may be unsupported, damaged or malicious.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use half::{bf16, f16};
 use neuroshard_base::files::is_untrusted_link;
 use safetensors::Dtype;
 
@@ -14,6 +12,7 @@ use super::Error;
 use super::config::{CONFIG_FILE, HfConfig};
 use super::header::{self, TensorEntry};
 use super::kept::{KeptFile, KeptFiles};
+use super::reader::{HfWeightReader, TensorReader};
 use super::shards::{INDEX_FILE, SINGLE_FILE};
 use super::tensors::{EMBEDDING, LM_HEAD, Weight, weights};
 use super::tokenizer::TOKENIZER_FILE;
@@ -161,27 +160,33 @@ impl HfDir {
     /// If `values` and the weight differ in length (a caller bug).
     pub fn read(&self, weight: &Weight, values: &mut [f32]) -> Result<(), Error> {
         assert_eq!(values.len(), weight.shape.iter().product::<usize>(), "{}", weight.name);
-        let mut rest = values;
-        for part in &weight.parts {
-            let (mine, others) = rest.split_at_mut(part.shape.iter().product());
-            self.read_tensor(&part.name, 0, mine)?;
-            rest = others;
-        }
-        Ok(())
+        self.open_parts(weight)?.read_elements(0, values)
     }
 
     /// [`Self::read`] of the weight `name`.
     pub fn read_named(&self, name: &str, values: &mut [f32]) -> Result<(), Error> {
-        let missing = || Error::rejected(&self.dir, format!("no weight {name}"), OTHER_MODEL);
-        self.read(self.weights.iter().find(|it| it.name == name).ok_or_else(missing)?, values)
+        self.read(self.weight(name)?, values)
     }
 
-    /// Reads the elements of the tensor `name` from `first` on.
-    fn read_tensor(&self, name: &str, first: usize, values: &mut [f32]) -> Result<(), Error> {
+    /// Opens the files of the weight `name`, to read it in parts.
+    pub fn open_weight(&self, name: &str) -> Result<HfWeightReader, Error> {
+        self.open_parts(self.weight(name)?)
+    }
+
+    fn weight(&self, name: &str) -> Result<&Weight, Error> {
+        let missing = || Error::rejected(&self.dir, format!("no weight {name}"), OTHER_MODEL);
+        self.weights.iter().find(|it| it.name == name).ok_or_else(missing)
+    }
+
+    fn open_parts(&self, weight: &Weight) -> Result<HfWeightReader, Error> {
+        let parts = weight.parts.iter().map(|part| self.open_tensor(&part.name));
+        Ok(HfWeightReader::new(parts.collect::<Result<_, _>>()?))
+    }
+
+    fn open_tensor(&self, name: &str) -> Result<TensorReader, Error> {
         let missing = || Error::rejected(&self.dir, format!("no tensor {name}"), OTHER_MODEL);
         let TensorLocation { file, entry } = self.tensors.get(name).ok_or_else(missing)?;
-        let path = self.dir.join(file);
-        read_floats(&path, name, entry, first, values)
+        TensorReader::open(&self.dir.join(file), name, entry)
     }
 
     /// Checks that the files contain exactly the model's tensors.
@@ -234,10 +239,11 @@ impl HfDir {
             return Ok(false);
         }
         let len = shape[0] * shape[1];
+        let tensors = [self.open_tensor(EMBEDDING)?, self.open_tensor(LM_HEAD)?];
         for first in (0..len).step_by(PIECE_ELEMENTS) {
-            let [table, head] = [EMBEDDING, LM_HEAD].map(|name| {
-                let mut piece = vec![0.0; PIECE_ELEMENTS.min(len - first)];
-                self.read_tensor(name, first, &mut piece).map(|()| piece)
+            let [table, head] = tensors.each_ref().map(|tensor| {
+                let mut piece = vec![0.0f32; PIECE_ELEMENTS.min(len - first)];
+                tensor.read(first, &mut piece).map(|()| piece)
             });
             if table? != head? {
                 return Ok(false);
@@ -245,34 +251,6 @@ impl HfDir {
         }
         Ok(true)
     }
-}
-
-/// Reads the elements from `first` on of the tensor `name`, which is `entry` in the file `path`.
-pub(super) fn read_floats(
-    path: &Path,
-    name: &str,
-    entry: &TensorEntry,
-    mut first: usize,
-    values: &mut [f32],
-) -> Result<(), Error> {
-    let opened = File::open(path).map_err(Error::io("open", path))?;
-    let width = entry.dtype.bitsize() / 8;
-    let mut room = Vec::new();
-    let mut at = entry.offset + (first * width) as u64;
-    for piece in values.chunks_mut(PIECE_ELEMENTS) {
-        room.resize(piece.len() * width, 0);
-        opened.read_exact_at(&mut room, at).map_err(Error::io("read", path))?;
-        widen(entry.dtype, &room, piece);
-        if let Some(i) = piece.iter().position(|x| !x.is_finite()) {
-            let value = piece[i];
-            let i = first + i;
-            let what = format!("tensor {name}: element {i} is {value}, which is not finite");
-            return Err(Error::rejected(path, what, "save a model that has not diverged"));
-        }
-        at += room.len() as u64;
-        first += piece.len();
-    }
-    Ok(())
 }
 
 /// All tensors of a directory, by name.
@@ -350,23 +328,6 @@ fn no_weights(dir: &Path) -> Error {
     }
 }
 
-/// Converts the elements to f32, exactly.
-fn widen(dtype: Dtype, bytes: &[u8], values: &mut [f32]) {
-    let halves = || bytes.chunks_exact(2).map(|b| u16::from_le_bytes([b[0], b[1]]));
-    match dtype {
-        Dtype::BF16 => {
-            values.iter_mut().zip(halves()).for_each(|(x, h)| *x = bf16::from_bits(h).to_f32());
-        }
-        Dtype::F16 => {
-            values.iter_mut().zip(halves()).for_each(|(x, h)| *x = f16::from_bits(h).to_f32());
-        }
-        _ => {
-            let words = bytes.chunks_exact(4).map(|b| f32::from_le_bytes([b[0], b[1], b[2], b[3]]));
-            values.iter_mut().zip(words).for_each(|(x, word)| *x = word);
-        }
-    }
-}
-
 /// The name of a type that this program can read.
 pub(super) fn float_name(dtype: Dtype) -> Option<&'static str> {
     match dtype {
@@ -379,7 +340,7 @@ pub(super) fn float_name(dtype: Dtype) -> Option<&'static str> {
 
 /// End of the name of a tensor in old directories. Its values follow from `rope_theta`.
 const DERIVED: &str = ".self_attn.rotary_emb.inv_freq";
-/// Number of elements that are read at once.
+/// Number of elements that are compared at once.
 const PIECE_ELEMENTS: usize = 1 << 20;
 /// A configuration has a few kB.
 const MAX_CONFIG_BYTES: u64 = 1 << 20;

@@ -17,6 +17,7 @@ mod kept;
 mod model_type;
 mod peft;
 mod peft_targets;
+mod reader;
 mod rope;
 mod shards;
 mod tensors;
@@ -32,8 +33,10 @@ pub use error::Error;
 pub use gguf::{GgufContents, write_gguf};
 pub use kept::{KeptFile, KeptFiles};
 pub use peft::{BaseModelName, PeftAdapter, write_adapter};
+pub use reader::HfWeightReader;
 pub use tensors::{Weight, weights};
 pub use tokenizer::{
-    BosToken, GENERATION_CONFIG, TOKENIZER_FILE, TextFiles, end_tokens, synthetic_tokenizer,
+    BosToken, GENERATION_CONFIG, TOKENIZER_FILE, TextFiles, end_tokens, is_synthetic_tokenizer,
+    synthetic_tokenizer,
 };
 pub use write::{Contents, DEFAULT_FILE_BYTES, ExportSummary, WeightSource, stage, write};

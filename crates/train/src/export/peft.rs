@@ -9,9 +9,10 @@ use safetensors::tensor::TensorView;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::dir::{float_name, read_floats};
+use super::dir::float_name;
 use super::header::{self, TensorEntry};
 use super::peft_targets::PeftTargets;
+use super::reader::TensorReader;
 use super::{Error, ExportSummary, KeptFile, stage};
 use crate::model::{Dims, LORA_FACTORS, Lora, is_lora_a};
 
@@ -109,7 +110,7 @@ impl PeftAdapter {
     /// If it cannot be read, or is not finite.
     pub fn read(&self, name: &str, values: &mut [f32]) -> Result<(), Error> {
         let Some(entry) = self.tensors.get(name) else { return Ok(()) };
-        read_floats(&self.file, name, entry, 0, values)?;
+        TensorReader::open(&self.file, name, entry)?.read(0, values)?;
         if !is_lora_a(name) {
             values.copy_from_slice(&transpose(values, self.lora.rank));
         }

@@ -69,6 +69,14 @@ pub fn synthetic_tokenizer(language: &SyntheticLanguage, vocab: usize) -> String
     format!("{value:#}\n")
 }
 
+/// Whether `json` is [`synthetic_tokenizer`]. Writing that takes long for a large vocabulary, so
+/// other files are first told apart by their word for unknown tokens.
+pub fn is_synthetic_tokenizer(json: &[u8], language: &SyntheticLanguage, vocab: usize) -> bool {
+    let marker = format!("\"unk_token\": {}", json!(UNKNOWN));
+    str::from_utf8(json)
+        .is_ok_and(|text| text.contains(&marker) && text == synthetic_tokenizer(language, vocab))
+}
+
 fn split(pattern: &str, behavior: &str) -> Value {
     let pattern = json!({ "Regex": pattern });
     json!({ "type": "Split", "pattern": pattern, "behavior": behavior, "invert": false })

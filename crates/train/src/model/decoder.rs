@@ -102,12 +102,9 @@ impl<'a, 'p> Decoder<'a, 'p> {
         let mut stream = self.new_stream(n)?;
         let mut on_device = self.kernels.zeros(DType::U32, &[n])?;
         elementwise::copy(self.kernels, on_device.view_mut(), View::from_slice(tokens, &[n]))?;
-        let args = embedding::Forward {
-            out: stream.view_mut(),
-            tokens: on_device.view(),
-            table: table.view(),
-        };
-        embedding::forward(self.kernels, args)?;
+        let args =
+            embedding::ForwardPacked { out: stream.view_mut(), tokens: on_device.view(), table };
+        embedding::forward_packed(self.kernels, args)?;
         Ok(stream)
     }
 

@@ -47,7 +47,7 @@ pub use lora::{
 pub use memory::{ActivationSizes, WeightSizes};
 pub use neurollm::{Gradients, MicroBatch, NeuroLlm};
 use neuroshard_kernels::ops::OpError;
-pub use packed::PackedModel;
+pub use packed::{PackedModel, RowReader, UnpackedWeight, WeightOpener};
 pub(crate) use params::is_embedding;
 pub use params::{
     BlockMatrix, BlockParams, HeadParams, Initialization, Params, compute_dtype,

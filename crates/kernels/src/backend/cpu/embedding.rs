@@ -5,11 +5,13 @@ use half::bf16;
 use super::Cpu;
 use super::activation::{Activation, convert};
 use super::elementwise::add;
+use super::grid::packed::PackedMatrix;
 use super::lanes::Lanes;
 use super::level::at_level;
+use super::matmul::packed::Panels;
 use super::split::{fence, should_stream};
-use crate::ops::embedding::{Backward, Forward, Kernel};
-use crate::ops::{OpError, expect_tokens, host_slice, host_slice_mut};
+use crate::ops::embedding::{Backward, Forward, ForwardPacked, Kernel};
+use crate::ops::{OpError, Precision, expect_tokens, host_slice, host_slice_mut};
 use crate::tensor::DType;
 
 impl Kernel for Cpu {
@@ -19,6 +21,24 @@ impl Kernel for Cpu {
             (_, DType::Bf16) => self.embedding_forward_of::<f32, bf16>(args),
             _ => self.embedding_forward_of::<f32, f32>(args),
         }
+    }
+
+    fn embedding_forward_packed(&self, args: ForwardPacked<'_>) -> Result<(), OpError> {
+        const TABLE: &str = "embedding::forward table";
+        let [vocab, c] = args.table.shape();
+        let out: &mut [f32] = host_slice_mut("embedding::forward out", args.out)?;
+        let tokens: &[u32] = host_slice("embedding::forward tokens", args.tokens)?;
+        expect_tokens("embedding::forward tokens", tokens, vocab)?;
+        let elements = out.len();
+        let rows = out.chunks_mut(c.max(1)).zip(tokens);
+        if args.table.precision() == Precision::Grid {
+            let table = PackedMatrix::new(TABLE, self.level(), args.table)?;
+            self.for_each(elements, rows, |(out, &token)| table.copy_row(token as usize, out));
+        } else {
+            let table = Panels::new(TABLE, args.table)?;
+            self.for_each(elements, rows, |(out, &token)| table.copy_row(token as usize, out));
+        }
+        Ok(())
     }
 
     fn embedding_backward(&self, args: Backward<'_>) -> Result<(), OpError> {

@@ -17,7 +17,7 @@ use stage::{StagePiece, download, upload};
 
 use super::decoder::{Decoder, Piece};
 use super::generate::MAX_ROWS;
-use super::{Dims, ModelError, NeuroLlm, PackedModel, Params, WithContext};
+use super::{Dims, ModelContext, ModelError, PackedModel, Params, UnpackedWeight, WithContext};
 
 /// Reads the f32 weight with this canonical name and shape onto the device.
 pub type WeightReader<'a, E> = &'a dyn Fn(&str, &[usize]) -> Result<Tensor, E>;
@@ -80,7 +80,7 @@ impl Drop for RemoteSequence {
 impl PackedModel {
     /// A model with only the embedding and the head, for sequences of at most `positions` tokens.
     /// Its [pipeline](Self::pipeline) needs a ring.
-    pub fn with_pipeline<E: From<ModelError>>(
+    pub fn with_pipeline<E: From<ModelError> + Send>(
         kernels: &dyn Kernels,
         dims: Dims,
         precision: Precision,
@@ -88,9 +88,9 @@ impl PackedModel {
         read: WeightReader<'_, E>,
     ) -> Result<Self, E> {
         let ends = Params { blocks: Vec::new(), ..Params::shapes(&dims) };
-        let params = ends.try_map(|name, shape| read(name, &shape))?;
-        let model =
-            Self::new(kernels, NeuroLlm::new(kernels, dims, precision, params, positions)?)?;
+        let context = ModelContext::new(kernels, dims.without_lora(), precision, positions)?;
+        let mut open = |name: &str, shape: &[usize]| read(name, shape).map(UnpackedWeight::Tensor);
+        let model = Self::from_shapes(kernels, context, ends, &mut open)?;
         Ok(Self { pipeline: Some(Arc::default()), ..model })
     }
 }

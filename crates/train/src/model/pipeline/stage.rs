@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
 
 use half::bf16;
+use neuroshard_kernels::ops::packing::MatrixUsage;
 use neuroshard_kernels::ops::{Kernels, Precision, elementwise, run_in_pool};
 use neuroshard_kernels::tensor::{DType, Tensor};
 use serde::{Deserialize, Serialize};
@@ -13,9 +13,8 @@ use super::WeightReader;
 use crate::model::decoder::{Decoder, Piece};
 use crate::model::generate::MAX_ROWS;
 use crate::model::packed::pack;
-use crate::model::params::to_compute_dtype;
 use crate::model::{
-    BlockParams, Dims, KvCache, ModelContext, ModelError, PackedModel, WithContext,
+    BlockParams, Dims, KvCache, ModelContext, ModelError, PackedModel, UnpackedWeight, WithContext,
 };
 
 /// The new positions of some sequences, on their way through the stages. The default has none.
@@ -64,7 +63,7 @@ impl DecodingStage {
 
     /// Takes over `layers`, and drops all caches. It reads only the layers that it lacks, one at a
     /// time. After an error it has a prefix of them.
-    pub fn load<E: From<ModelError>>(
+    pub fn load<E: From<ModelError> + Send>(
         &mut self,
         kernels: &dyn Kernels,
         layers: Range<usize>,
@@ -81,15 +80,12 @@ impl DecodingStage {
                 blocks.push(block);
                 continue;
             }
-            let weights = BlockParams::shapes(context.dims()).try_map(|name, shape| {
-                let name = format!("blocks.{layer}.{name}");
-                let weight = to_compute_dtype(kernels, precision, &name, read(&name, &shape)?);
-                Ok::<_, E>(Arc::new(weight.with_context(|| format!("weight {name}"))?))
-            })?;
-            blocks.extend(
-                pack(kernels, vec![weights.into_vec()], precision)
-                    .with_context(|| "packing".into())?,
-            );
+            let weights = BlockParams::shapes(context.dims())
+                .try_map(|name, shape| Ok::<_, E>((format!("blocks.{layer}.{name}"), shape)))?;
+            let mut open =
+                |name: &str, shape: &[usize]| read(name, shape).map(UnpackedWeight::Tensor);
+            let weights = weights.into_vec();
+            blocks.push(pack(kernels, precision, &weights, MatrixUsage::Embedding, &mut open)?);
         }
         Ok(())
     }

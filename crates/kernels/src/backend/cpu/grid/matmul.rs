@@ -11,7 +11,7 @@ use super::layout::OperandSide::{Left, Right};
 use super::layout::packed_words;
 use super::multiply::{Accumulators, TURN_OUTPUTS, multiply_prefetching};
 use super::pack::GridOperand;
-use super::packed::PackedGroups;
+use super::packed::{FEW_ROWS, PackedMatrix};
 use crate::backend::cpu::Cpu;
 use crate::backend::cpu::activation::{Activation, convert};
 use crate::backend::cpu::lanes::Lanes;
@@ -33,11 +33,15 @@ pub fn forward(cpu: &Cpu, args: Forward<'_>) -> Result<(), OpError> {
     Ok(())
 }
 
-/// `words` are the elements of the weight.
-pub fn forward_packed(cpu: &Cpu, args: ForwardPacked<'_>, words: &[f32]) -> Result<(), OpError> {
+pub fn forward_packed(cpu: &Cpu, args: ForwardPacked<'_>) -> Result<(), OpError> {
     let a = rows_of("matmul::forward_packed inp", args.inp)?;
-    let b = RightOperand::Packed(PackedGroups { words, lines: args.weight.shape()[0] });
-    multiply_to_bf16(cpu, a, b, host_slice_mut("matmul::forward_packed out", args.out)?);
+    let b = PackedMatrix::new("matmul::forward_packed weight", cpu.level(), args.weight)?;
+    let out = host_slice_mut("matmul::forward_packed out", args.out)?;
+    if a.lines <= FEW_ROWS {
+        b.multiply_few_rows(cpu, a, out);
+    } else {
+        multiply_to_bf16(cpu, a, RightOperand::Packed(b), out);
+    }
     Ok(())
 }
 
@@ -88,14 +92,14 @@ struct Gemm<'a> {
 
 enum RightOperand<'a> {
     Plain(GridOperand<'a, bf16>),
-    Packed(PackedGroups<'a>),
+    Packed(PackedMatrix<'a>),
 }
 
 impl RightOperand<'_> {
     fn lines(&self) -> usize {
         match self {
             Self::Plain(b) => b.lines,
-            Self::Packed(b) => b.lines,
+            Self::Packed(b) => b.lines(),
         }
     }
 }
@@ -155,11 +159,11 @@ impl Gemm<'_> {
         let [a_words, b_words, sums] = arrays.split([a_size, b_size, kept_rows * stride]);
         for k in tiles(0..self.a.k, GRID_GROUP) {
             let start = if k.start == 0 { self.start } else { AccumulatorInit::Existing };
-            let b = match self.b {
+            let b = match &self.b {
                 RightOperand::Plain(b) => {
                     b.part(columns.clone(), k.clone()).pack(level, Right, b_words)
                 }
-                RightOperand::Packed(b) => b.group(level, k.clone()).part(columns.clone()),
+                RightOperand::Packed(b) => b.group(columns.clone(), k.clone(), b_words),
             };
             for strip in tiles(rows.clone(), STRIP) {
                 let end = if self.is_symmetric() { strip.end } else { columns.end };

@@ -13,6 +13,7 @@ pub(super) mod matmul;
 mod multiply;
 mod pack;
 pub(super) mod packed;
+mod table;
 
 use layout::{OperandSide, packed_words};
 use multiply::{Accumulators, multiply};

@@ -296,7 +296,7 @@ pub(super) unsafe fn butterfly<V: Lanes>(p: [V; PARTIALS]) -> V {
 
 /// The step of a group with this sum of squares. NaN if that is not finite.
 #[inline(always)]
-fn step(squares: f32) -> f32 {
+pub(super) fn step(squares: f32) -> f32 {
     let bound = squares * MARGIN;
     let exponent = (exponent(bound) >> 1) - 11;
     if bound.is_finite() { step_of(exponent) } else { f32::NAN }
@@ -315,7 +315,7 @@ pub(super) fn step_of(exponent: i32) -> f32 {
 }
 
 /// Interleaved partial sums of a group's squares. Results depend on it.
-const PARTIALS: usize = 8;
+pub(super) const PARTIALS: usize = 8;
 /// Keeps a norm below 4,065 steps, so that it is below 4,096 after rounding.
 const MARGIN: f32 = 65.0 / 64.0;
 /// 2^32 divided by the golden ratio. Its multiples are evenly spread (Fibonacci hashing).

@@ -3,28 +3,29 @@
 //! `tasks` splits the output among threads, and `gemm` splits a task into cache blocks. Attention
 //! also uses `pack` and `kernel`. These modules compute the `f32` profile, and `grid` has its own.
 //!
-//! A weight may also be packed once, for many matmuls (see `packed`).
+//! A weight may also be packed once, for many matmuls (see `packer` and `packed`).
 
 mod gemm;
 pub(super) mod kernel;
 pub(super) mod pack;
-mod packed;
+pub(super) mod packed;
+pub(super) mod packer;
 pub(super) mod prefetch;
 mod symmetric;
 pub(super) mod tasks;
 
-use std::sync::Arc;
-
 use gemm::{Gemm, RightFactor};
 use pack::Operand;
-use packed::{Panels, packed_lines};
+use packed::Panels;
+use packer::HostPacker;
 
 use super::{expect_cpu_profile, grid};
 use crate::ops::matmul::{
-    AccumulatorInit, BackwardInput, BackwardWeight, Forward, ForwardPacked, Kernel, PackedElements,
+    AccumulatorInit, BackwardInput, BackwardWeight, Forward, ForwardPacked, Kernel,
 };
-use crate::ops::{OpError, Precision, expect_shape, host_slice, host_slice_mut};
-use crate::tensor::{DType, Tensor, View};
+use crate::ops::packing::{MatrixSpec, PackingBackend};
+use crate::ops::{OpError, Precision, host_slice, host_slice_mut};
+use crate::tensor::View;
 
 impl Kernel for super::Cpu {
     fn matmul_forward(&self, args: Forward<'_>) -> Result<(), OpError> {
@@ -40,57 +41,26 @@ impl Kernel for super::Cpu {
         Ok(())
     }
 
-    /// One allocation for all weights: those of small models would not fill huge pages.
-    fn matmul_pack(
-        &self,
-        weights: Vec<Arc<Tensor>>,
+    fn matmul_packer<'a>(
+        &'a self,
+        specs: &'a [MatrixSpec],
         precision: Precision,
-    ) -> Result<Vec<PackedElements>, OpError> {
-        expect_cpu_profile("matmul::pack", precision)?;
-        let mut end = 0;
-        let lines = weights.iter().map(|weight| {
-            let start = end;
-            end += packed_lines(self.level(), [weight.shape()[0], weight.shape()[1]], precision);
-            start..end
-        });
-        let lines = lines.collect::<Vec<_>>();
-        let dtype = DType::U32;
-        let shape = [end, packed::WIDTH];
-        let words = Tensor::try_zeros_in_huge_pages(dtype, &shape);
-        let mut words = words.ok_or_else(|| self.out_of_memory(dtype, &shape))?;
-        for (weight, lines) in weights.into_iter().zip(&lines) {
-            let words: &mut [u32] =
-                &mut words.host_mut()[lines.start * packed::WIDTH..lines.end * packed::WIDTH];
-            if precision == Precision::Grid {
-                grid::packed::pack(self, weight.view(), bytemuck::cast_slice_mut(words))?;
-            } else {
-                let elements = host_slice("matmul::pack weight", weight.view())?;
-                self.run(|| {
-                    packed::pack(elements, weight.shape()[1], bytemuck::cast_slice_mut(words))
-                });
-            }
-        }
-        let tensor = Arc::new(words);
-        Ok(lines.into_iter().map(|rows| PackedElements { tensor: tensor.clone(), rows }).collect())
+    ) -> Result<Box<dyn PackingBackend + 'a>, OpError> {
+        Ok(Box::new(HostPacker::new(self, specs, precision)?))
     }
 
     fn matmul_forward_packed(&self, args: ForwardPacked<'_>) -> Result<(), OpError> {
-        let ForwardPacked { out, inp, weight } = args;
-        let precision = weight.precision();
-        let [outer, inner] = weight.shape();
-        expect_cpu_profile("matmul::forward_packed", precision)?;
-        let shape = [packed_lines(self.level(), [outer, inner], precision), packed::WIDTH];
-        expect_shape("matmul::forward_packed weight", &weight.elements().shape(), &shape)?;
-        let words: &[u32] = host_slice("matmul::forward_packed weight", weight.elements())?;
-        if precision == Precision::Grid {
-            let args = ForwardPacked { out, inp, weight };
-            return grid::matmul::forward_packed(self, args, bytemuck::cast_slice(words));
+        if args.weight.precision() == Precision::Grid {
+            return grid::matmul::forward_packed(self, args);
         }
-        let panels = Panels { words: bytemuck::cast_slice(words), depth: inner };
+        let ForwardPacked { out, inp, weight } = args;
+        let [outer, inner] = weight.shape();
+        expect_cpu_profile("matmul::forward_packed", weight.precision())?;
+        let panels = Panels::new("matmul::forward_packed weight", weight)?;
         let inp = host_slice("matmul::forward_packed inp", inp)?;
         let out = host_slice_mut("matmul::forward_packed out", out)?;
         if out.len() <= packed::MAX_ROWS * outer {
-            self.run(|| panels.multiply_rows(self.level(), inp, out, outer));
+            panels.multiply_rows(self, inp, out, outer);
             return Ok(());
         }
         let a = Operand::lines_by_k(inp, [out.len() / outer, inner], inner);

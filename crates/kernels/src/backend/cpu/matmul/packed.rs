@@ -7,39 +7,30 @@
 
 use std::ops::Range;
 
-use rayon::prelude::*;
-
 use super::pack::PanelLayout;
-use crate::backend::cpu::grid;
+use crate::backend::cpu::Cpu;
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::level::{SimdLevel, at_level};
+use crate::backend::cpu::level::at_level;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
-use crate::backend::cpu::split::parallel_for;
-use crate::ops::Precision;
+use crate::ops::packing::PackedWeight;
+use crate::ops::{OpError, expect_shape, host_slice};
 
 /// A packed weight, `(panels, depth, 32)` words. A line is the 32 words of a depth.
 #[derive(Clone, Copy)]
-pub(super) struct Panels<'a> {
+pub(in crate::backend::cpu) struct Panels<'a> {
     pub words: &'a [f32],
     /// Words in a column.
     pub depth: usize,
 }
 
-/// Number of lines of a packed weight `(O, I)`.
-pub(super) fn packed_lines(level: SimdLevel, [o, i]: [usize; 2], precision: Precision) -> usize {
-    if precision == Precision::Grid {
-        return grid::packed::size(level, [o, i]).div_ceil(WIDTH);
-    }
-    o.div_ceil(WIDTH) * i
+/// Number of words of a packed weight `(O, I)`.
+pub(super) fn packed_words([o, i]: [usize; 2]) -> usize {
+    o.next_multiple_of(WIDTH) * i
 }
 
-/// Packs a weight with rows of `i` elements. Padding columns are left untouched.
+/// Packs rows of `i` elements, from the start of a panel. Padding columns are left untouched.
 pub(super) fn pack(weight: &[f32], i: usize, words: &mut [f32]) {
-    if weight.is_empty() {
-        return;
-    }
-    let panels = words.par_chunks_mut(i * WIDTH).zip(weight.par_chunks(i * WIDTH));
-    panels.for_each(|(panel, weight)| {
+    for (panel, weight) in words.chunks_mut(i * WIDTH).zip(weight.chunks(i * WIDTH)) {
         // Some lines of all columns at a time, so that both sides stay in the L1 cache.
         for (lines, first) in panel.chunks_mut(LINES * WIDTH).zip((0..).step_by(LINES)) {
             for (column, row) in weight.chunks_exact(i).enumerate() {
@@ -47,32 +38,47 @@ pub(super) fn pack(weight: &[f32], i: usize, words: &mut [f32]) {
                 to.zip(&row[first..]).for_each(|(to, x)| *to = *x);
             }
         }
-    });
+    }
 }
 
-impl Panels<'_> {
-    /// Multiplies a few rows by all columns, on the current rayon pool. `out` has rows of `n`.
-    pub fn multiply_rows(self, level: SimdLevel, inp: &[f32], out: &mut [f32], n: usize) {
+impl<'a> Panels<'a> {
+    /// Fails if `weight` was packed by another device.
+    pub fn new(what: &'static str, weight: &'a PackedWeight) -> Result<Self, OpError> {
+        let all: &[f32] = host_slice(what, weight.elements())?;
+        let blocks = weight.blocks();
+        let ends = blocks.first().zip(blocks.last());
+        let words = ends.map_or(&[][..], |(first, last)| &all[first.start..last.end]);
+        expect_shape(what, &[words.len()], &[packed_words(weight.shape())])?;
+        Ok(Self { words, depth: weight.shape()[1] })
+    }
+
+    /// Copies a row of the weight to `out`.
+    pub fn copy_row(self, row: usize, out: &mut [f32]) {
+        let panel = &self.words[row / WIDTH * self.depth * WIDTH..];
+        for (out, line) in out.iter_mut().zip(panel.chunks_exact(WIDTH)) {
+            *out = line[row % WIDTH];
+        }
+    }
+
+    /// Multiplies a few rows by all columns. `out` has rows of `n`.
+    pub fn multiply_rows(self, cpu: &Cpu, inp: &[f32], out: &mut [f32], n: usize) {
         if self.depth == 0 || out.is_empty() {
             return out.fill(0.0);
         }
+        let level = cpu.level();
         let rows = &Rows { elements: inp, k: self.depth, out: SharedMatrix::new(out, n) };
-        self.for_each_task(|words, first| {
+        let some = n.div_ceil(WIDTH).div_ceil(TASKS_PER_THREAD * cpu.threads());
+        let parts: Vec<_> = self.words.chunks(some * self.depth * WIDTH).collect();
+        cpu.for_each_block(parts.len(), &|part| {
+            let words = parts[part];
+            let first = part * some * WIDTH;
             at_level!(level, multiply(rows: &Rows<'_>, words: &[f32], first: usize));
         });
     }
 
-    /// Splits the panels among threads. `task` receives a range of panels and its first column.
-    fn for_each_task(self, task: impl Fn(&[f32], usize) + Sync) {
-        let panels = self.words.len() / (self.depth * WIDTH);
-        let some = panels.div_ceil(TASKS_PER_THREAD * rayon::current_num_threads());
-        let parts: Vec<_> = self.words.chunks(some * self.depth * WIDTH).collect();
-        parallel_for(parts.len(), &|i| task(parts[i], i * some * WIDTH));
-    }
-
     /// Copies some elements of some columns to panels of `2·LEN` columns. `columns` begins with
     /// such a panel.
-    pub fn unpack(
+    pub(super) fn unpack(
         self,
         columns: Range<usize>,
         k: Range<usize>,

@@ -10,8 +10,9 @@ use super::device::{DeviceAddress, Matrix};
 use super::launch::Call;
 use super::rmsnorm::whole_runs;
 use crate::ops::matmul::{
-    AccumulatorInit, BackwardInput, BackwardWeight, Forward, ForwardPacked, Kernel, PackedElements,
+    AccumulatorInit, BackwardInput, BackwardWeight, Forward, ForwardPacked, Kernel,
 };
+use crate::ops::packing::{MatrixSpec, PackingBackend, TensorPacker};
 use crate::ops::{OpError, Precision};
 use crate::tensor::{DType, Tensor};
 
@@ -32,16 +33,16 @@ impl Kernel for Cuda {
         gemm.run(self, "matmul::forward", args.precision)
     }
 
-    fn matmul_pack(
-        &self,
-        weights: Vec<Arc<Tensor>>,
+    fn matmul_packer<'a>(
+        &'a self,
+        specs: &'a [MatrixSpec],
         precision: Precision,
-    ) -> Result<Vec<PackedElements>, OpError> {
-        let pack = |weight: Arc<Tensor>| match precision {
-            Precision::Grid => Ok(Arc::new(grid::pack(self, weight.view())?).into()),
-            _ => Ok(weight.into()),
+    ) -> Result<Box<dyn PackingBackend + 'a>, OpError> {
+        let prepare = move |weight: Arc<Tensor>| match precision {
+            Precision::Grid => Ok(Arc::new(grid::pack(self, weight.view())?)),
+            _ => Ok(weight),
         };
-        weights.into_iter().map(pack).collect()
+        Ok(Box::new(TensorPacker::new(self, specs, precision, prepare)))
     }
 
     fn matmul_forward_packed(&self, args: ForwardPacked<'_>) -> Result<(), OpError> {

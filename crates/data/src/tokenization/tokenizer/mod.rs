@@ -12,7 +12,7 @@ use std::sync::Once;
 use neuroshard_base::crypto::{Domain, Hash};
 use rayon::prelude::*;
 use serde_json::Value;
-use tokenizers::{Encoding, NormalizedString, Normalizer};
+use tokenizers::{Encoding, Model, NormalizedString, Normalizer};
 
 use super::special_tokens::{LocatedToken, SpecialTokens, leading_tokens, replace_rarest};
 use super::token_lengths::TokenLengths;
@@ -67,11 +67,18 @@ impl Tokenizer {
         json: Vec<u8>,
         read: impl Fn(&str) -> Result<Option<Vec<u8>>, E>,
     ) -> Result<Self, E> {
-        let mut settings = Vec::new();
-        for name in end_token::SETTINGS_FILES {
-            settings.extend(read(name)?.map(|bytes| (name, bytes)));
-        }
+        let settings = end_token::collect_settings(read)?;
         Ok(Self::build(path, json, |inner| end_token::find(inner, &settings))?)
+    }
+
+    /// The result of [`Self::from_files`] for its own file, without parsing that again.
+    pub fn with_side_files<E: From<DataError>>(
+        self,
+        path: &Path,
+        read: impl Fn(&str) -> Result<Option<Vec<u8>>, E>,
+    ) -> Result<Self, E> {
+        let end = end_token::find(&self.inner, &end_token::collect_settings(read)?);
+        Ok(Self { end_of_text: end.map_err(|why| why.in_file(path))?, ..self })
     }
 
     pub(crate) fn build(
@@ -79,9 +86,17 @@ impl Tokenizer {
         json: Vec<u8>,
         find_end: impl FnOnce(&tokenizers::Tokenizer) -> Result<u32, Unusable>,
     ) -> Result<Self, DataError> {
-        let fail = |e: Unusable| DataError::Tokenizer { path: path.into(), reason: e.to_string() };
-        let whole: Value =
-            serde_json::from_slice(&json).map_err(|e| fail(Unusable::Parse(e.into())))?;
+        Self::from_parsed(path, supported::parse(path, &json)?, json, find_end)
+    }
+
+    /// As [`Self::build`]. `whole` is the parsed `json`.
+    pub(super) fn from_parsed(
+        path: &Path,
+        whole: Value,
+        json: Vec<u8>,
+        find_end: impl FnOnce(&tokenizers::Tokenizer) -> Result<u32, Unusable>,
+    ) -> Result<Self, DataError> {
+        let fail = |why: Unusable| why.in_file(path);
         let bos = leading_tokens(&whole["post_processor"]);
         let mut inner = supported::build(whole).map_err(fail)?;
         inner.set_encode_special_tokens(true);
@@ -216,8 +231,9 @@ impl Tokenizer {
     pub fn text_vocab_size(&self) -> usize {
         let added = self.inner.get_added_tokens_decoder().into_iter();
         let of_text = added.filter(|(_, token)| !token.special).map(|(id, _)| id);
-        let largest =
-            self.inner.get_vocab(false).into_values().chain(of_text).chain(self.bos.clone()).max();
+        let model = self.inner.get_model();
+        let last = (0..self.vocab_size() as u32).rfind(|&id| model.id_to_token(id).is_some());
+        let largest = of_text.chain(last).chain(self.bos.clone()).max();
         largest.map_or(0, |largest| largest.max(self.end_of_text)) as usize + 1
     }
 
@@ -395,105 +411,4 @@ pub(super) const MAX_BOS_TOKENS: usize = 8;
 pub(super) const MAX_FILE_BYTES: u64 = 256 << 20;
 
 #[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    fn from_json(json: &[u8]) -> Result<Tokenizer, DataError> {
-        Tokenizer::from_json(Path::new("t.json"), json.to_vec())
-    }
-
-    /// The crate's decoders panic on unexpected values.
-    #[test]
-    fn corruption_anywhere_is_an_error() {
-        let text = ["some words, ".repeat(9)];
-        let trained = Tokenizer::train(Path::new("t"), 270, text.into_iter(), 1, || {}).unwrap();
-        let json = trained.json();
-        let find = |what: &[u8]| json.windows(what.len()).position(|w| w == what).unwrap();
-        let decoder = find(b"\"decoder\"");
-        for at in (0..600).chain(decoder..decoder + 300) {
-            let mut bad = json.to_vec();
-            bad[at] ^= 1;
-            // The damaged file may still be a valid tokenizer.
-            if let Err(error) = from_json(&bad) {
-                assert!(error.to_string().contains("t.json"), "{at}: {error}");
-            }
-            assert!(from_json(&json[..at]).is_err(), "{at}");
-        }
-    }
-
-    #[test]
-    fn a_template_cannot_multiply_its_tokens() {
-        let single = vec![json!({ "SpecialToken": { "id": "a" } }); 2];
-        let ids = vec![1; 100];
-        let mut processor = json!({ "type": "TemplateProcessing", "single": single });
-        processor["special_tokens"] = json!({ "a": { "ids": ids } });
-        assert_eq!(leading_tokens(&processor).len(), 2 * (MAX_BOS_TOKENS + 1));
-    }
-
-    #[test]
-    fn components_that_panic_or_expand_the_text_never_reach_the_crate() {
-        let text = ["some words, ".repeat(9)];
-        let trained = Tokenizer::train(Path::new("t"), 270, text.into_iter(), 1, || {}).unwrap();
-        let good: Value = serde_json::from_slice(trained.json()).unwrap();
-        let table = json!({ "type": "Precompiled", "precompiled_charsmap": "AAAA" });
-        let mut model = good["model"].clone();
-        model["continuing_subword_prefix"] = "####".into();
-        let twice = [&good["pre_tokenizer"]; 2];
-        let many = vec![json!({ "type": "NFC" }); 100];
-        for (field, value, why) in [
-            ("normalizer", table.clone(), "Precompiled"),
-            ("normalizer", json!({ "type": "Sequence", "normalizers": [table] }), "Precompiled"),
-            ("normalizer", json!({ "type": "Sequence", "normalizers": many }), "repeated"),
-            ("pre_tokenizer", json!({ "type": "FixedLength", "length": 0 }), "FixedLength"),
-            ("pre_tokenizer", json!({ "type": "Sequence", "pretokenizers": twice }), "repeated"),
-            ("decoder", json!({ "type": "Strip", "content": "A", "start": 1, "stop": 9 }), "Strip"),
-            ("model", model, "word markers"),
-            ("added_tokens", json!([{ "content": "a".repeat(257) }]), "256 bytes"),
-            ("added_tokens", json!([{ "content": " ", "rstrip": true }]), "would overlap"),
-        ] {
-            let overridden = format!("{{{field:?}:{value},{}", &good.to_string()[1..]);
-            assert!(from_json(overridden.as_bytes()).unwrap().is_equivalent(&trained));
-            let mut bad = good.clone();
-            bad[field] = value;
-            let error = from_json(bad.to_string().as_bytes()).unwrap_err().to_string();
-            assert!(error.contains(why), "{error}");
-        }
-    }
-
-    /// A tokenizer with one token per byte, after `edit` has changed its file.
-    fn edited(edit: impl FnOnce(&mut Value)) -> Result<Tokenizer, DataError> {
-        let trained = Tokenizer::train(Path::new("t"), 257, [String::new()].into_iter(), 1, || {})?;
-        let mut json = serde_json::from_slice(trained.json()).unwrap();
-        edit(&mut json);
-        from_json(json.to_string().as_bytes())
-    }
-
-    #[test]
-    fn duplicate_ids_and_long_unk_tokens_are_rejected() {
-        let error = edited(|json| json["model"]["vocab"]["zz"] = 7.into()).unwrap_err();
-        assert!(error.to_string().contains("the ID 7"), "{error}");
-        assert!(edited(|json| json["model"]["unk_token"] = "a".repeat(257).into()).is_err());
-    }
-
-    #[test]
-    fn panicking_regex_is_an_error() {
-        let pattern = json!({ "Regex": r"(?:(z\1?)e)+" });
-        let split =
-            json!({ "type": "Split", "pattern": pattern, "behavior": "Isolated", "invert": false });
-        let tokenizer = edited(|json| {
-            let steps = [split, json["pre_tokenizer"].take()];
-            json["pre_tokenizer"] = json!({ "type": "Sequence", "pretokenizers": steps });
-        });
-        assert!(tokenizer.unwrap().encode("zezebra").is_err());
-    }
-
-    #[test]
-    fn offsets_continue_across_pieces_and_stop_after_the_limit() {
-        let text = "word ".repeat(100_000);
-        let tokens = edited(|_| {}).unwrap().encode_with_offsets(&text, &[], 70_000).unwrap();
-        assert!((70_001..140_000).contains(&tokens.len()), "{}", tokens.len());
-        assert!(tokens.iter().enumerate().all(|(at, (_, range))| *range == (at..at + 1)));
-    }
-}
+mod tests;
