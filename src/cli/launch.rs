@@ -224,7 +224,7 @@ fn gpu_setting(args: &Args, config: Option<&RunConfig>) -> Result<Vec<String>, F
 fn settings_of(args: &Args, job: &JobConfig) -> Result<Option<RunConfig>, job::Error> {
     let ranks = args.nodes * args.tasks_per_node;
     let devices = if args.gpus_per_node > 0 { Devices::GpusOfOneKind } else { Devices::Cpus };
-    let hardware = Hardware { ranks, is_pool: false, devices };
+    let hardware = Hardware { ranks, devices, ..Hardware::default() };
     if job.resume == ResumeMode::Always {
         return job.settings_on(hardware).map(Some);
     }

@@ -10,6 +10,7 @@ use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::checkpoint::Manifest;
 use neuroshard_train::defaults::Explanation;
 use neuroshard_train::model::Dims;
+use neuroshard_train::parallel::{MeshError, data_parallel_size};
 use neuroshard_train::train::{Parent, Plan, PrivacyStatement, StartMode};
 use neuroshard_train::{checkpoint, train};
 use serde::{Deserialize, Serialize};
@@ -194,6 +195,32 @@ impl Start {
             ", or start a new run in another directory".to_owned()
         };
         Err(Error::SettingsChanged { dir: self.config.run.dir.clone(), differences, remedy })
+    }
+
+    /// Checks that `ranks` ranks can divide the batch shards of a run that resumes. They are part
+    /// of the job, and a run that began on one GPU may have only one.
+    pub(super) fn check_resumes_on(&self, plan: &Plan, ranks: usize) -> Result<(), Error> {
+        let FirstState::Resumed(Some(manifest)) = &self.state else { return Ok(()) };
+        let shards = plan.parallel.shards;
+        let Err(MeshError::Shards { dp_size, fitting, .. }) =
+            data_parallel_size(ranks, plan.parallel.stages, shards)
+        else {
+            return Ok(());
+        };
+        let mut reason = format!(
+            "the run began with {shards}, which {dp_size} data-parallel ranks cannot divide, and \
+             another number would change the last bits of its sums. Resume it on {fitting} rank{}, \
+             or raise parallel.stages",
+            if fitting == 1 { "" } else { "s" }
+        );
+        if !PrivacyStatement::is_in(manifest) {
+            reason += &format!(
+                ". Or start this command on the {ranks} ranks, for a new run that continues with \
+                 the same weights, optimizer state, schedule and data:\n  {}",
+                self.command_to_branch(manifest)
+            );
+        }
+        Err(Error::invalid("parallel.shards", reason))
     }
 
     /// What to do if this run's profile is refused. It is part of the job, so a run with a

@@ -121,7 +121,9 @@ impl Job {
 
         let devices = Devices::gather(rank, kernels)?;
         let is_gpu_cluster = !rank.is_in_pool() && devices.has_gpus();
-        let hardware = Hardware { ranks: rank.world.size(), is_pool: false, devices };
+        let gpu_free_bytes = kernels.memory().map(|memory| memory.free_bytes);
+        let ranks = rank.world.size();
+        let hardware = Hardware { ranks, is_pool: false, devices, gpu_free_bytes };
         let dataset = rank.agree(open_dataset(&start))?;
         rank.agree(check_privacy(&mut start, &dataset))?;
         start.share_machine(rank)?;
@@ -140,6 +142,9 @@ impl Job {
         rank.check_same_job(config, &dataset, &plan)?;
         let validation = open_validation(rank, config, &dataset)?;
 
+        if !rank.is_in_pool() {
+            rank.agree(start.check_resumes_on(&plan, ranks))?;
+        }
         let ranks = rank.connect_mesh(&plan, &device)?;
         let placement = rank.agree(rank.place_in_pool(&mut plan, HostState::CheckpointCopy))?;
         let place = || rank.agree(place_layers(&plan, &ranks.mesh, kernels));

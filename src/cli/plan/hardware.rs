@@ -91,7 +91,12 @@ impl<'a> PlannedMachine<'a> {
 
     pub fn hardware(&self) -> Hardware {
         let devices = if self.has_gpus { Devices::GpusOfOneKind } else { Devices::Cpus };
-        Hardware { ranks: self.ranks, devices, ..Hardware::default() }
+        // `budgets` reports a size that is invalid or unknown.
+        let gpu_free_bytes = match &self.args.memory {
+            Some(size) => parse_size(size),
+            None => self.free_bytes().ok(),
+        };
+        Hardware { ranks: self.ranks, is_pool: false, devices, gpu_free_bytes }
     }
 
     pub fn describe(&self) -> String {

@@ -118,12 +118,14 @@ impl Derivation<'_> {
 
     /// Keeps the shards of a parent, or the automatic ones, if the ranks can divide them.
     pub(super) fn derive_shards(&mut self) {
+        if self.is_on_single_gpu() {
+            return;
+        }
         let batch = self.config.train.batch_sequences;
         let ranks = self.data_parallel_size();
-        let inherited = self.parent().map_or(0, |parent| parent.config.parallel.shards);
         let automatic = default_shards(batch);
-        let choice = if batch.is_multiple_of(inherited) && can_divide_shards(ranks, inherited) {
-            Choice::new(inherited, "It is the parent's.")
+        let choice = if let Some(choice) = self.inherited_shards() {
+            choice
         } else if !can_divide_shards(ranks, automatic) && batch.is_multiple_of(ranks) {
             Choice::announced(ranks, "There is one batch shard per data-parallel rank.")
         } else {
@@ -134,6 +136,14 @@ impl Derivation<'_> {
             Choice::new(0, reason)
         };
         self.choices.apply("parallel.shards", &mut self.config.parallel.shards, choice);
+    }
+
+    /// The shards that a parent has set, if they suit this run's batch and ranks.
+    pub(super) fn inherited_shards(&self) -> Option<Choice<usize>> {
+        let shards = self.parent()?.config.parallel.shards;
+        let is_usable = self.config.train.batch_sequences.is_multiple_of(shards)
+            && can_divide_shards(self.data_parallel_size(), shards);
+        is_usable.then(|| Choice::new(shards, "It is the parent's."))
     }
 
     /// The ranks that share a batch; 1 if the ranks do not fit the pipeline stages.

@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn the_reason_names_what_limits_the_size() {
-        let gpus = Hardware { ranks: 64, is_pool: false, devices: Devices::GpusOfOneKind };
+        let gpus = Hardware { ranks: 64, devices: Devices::GpusOfOneKind, ..Hardware::default() };
         let book = fit(400_000, 8, gpus, &[]);
         assert!(book.explanations[0].reason.contains("memorize a text of 400000 tokens"));
         let corpus = fit(1 << 40, 8, gpus, &[]);

@@ -8,6 +8,7 @@ mod arithmetic;
 mod batch;
 mod fit;
 mod privacy;
+mod single_gpu;
 #[cfg(test)]
 mod tests;
 
@@ -72,6 +73,8 @@ pub(crate) struct Hardware {
     /// Whether the ranks are the machines of a pool, which form one pipeline.
     pub is_pool: bool,
     pub devices: Devices,
+    /// The free memory of a single rank's GPU, if it is known.
+    pub gpu_free_bytes: Option<u64>,
 }
 
 /// The federation for which the settings are meant.
@@ -121,6 +124,9 @@ pub(super) fn derive(
     run.derive_checkpoint_period();
     run.derive_receipts();
     errors.merge(run.derive_privacy());
+    if run.is_on_single_gpu() {
+        run.derive_single_gpu_batching();
+    }
     let mut explanations = run.choices.into_explanations();
     // The setting is a float only so that it can be written as 2e9.
     for budget in explanations.iter_mut().filter(|it| it.key == "train.tokens") {
@@ -282,7 +288,7 @@ impl ParentRun {
 
 impl Default for Hardware {
     fn default() -> Self {
-        Self { ranks: 1, is_pool: false, devices: Devices::Cpus }
+        Self { ranks: 1, is_pool: false, devices: Devices::Cpus, gpu_free_bytes: None }
     }
 }
 

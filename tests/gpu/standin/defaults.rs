@@ -23,6 +23,45 @@ fn a_new_run_defaults_to_bf16_unless_it_writes_receipts() {
     resumed.expect(0, &["A100, profile grid"]).without("warning");
 }
 
+/// The batch shards and the micro-batch that `plan` shows for one GPU.
+fn planned_batching(host: &Host, arguments: &str) -> [u64; 2] {
+    let plan = host.run(&format!("neuroshard plan {arguments} | grep '^batch '")).expect(0, &[]);
+    ["tokens in ", "micro-batches of "].map(|before| {
+        let (_, rest) = plan.text.split_once(before).expect(&plan.text);
+        rest.split(' ').next().unwrap().parse().unwrap()
+    })
+}
+
+#[test]
+fn one_gpu_takes_the_largest_micro_batch_that_fits_and_then_the_most_shards() {
+    let Some(host) = Host::new("a100", 1) else { return };
+    for (arguments, want) in [
+        ("--size 125m --memory 80GB", [1, 8]),
+        ("--size 125m --memory 80GB --batch 32", [4, 8]),
+        ("--size 125m --memory 80GB --batch 256", [8, 8]),
+        ("--size 125m --memory 80GB --set parallel.shards=4", [4, 2]),
+        ("--size 125m --memory 80GB --set numerics.profile=grid", [8, 1]),
+        ("--size 125m --memory 80GB --ranks 2", [8, 1]),
+    ] {
+        assert_eq!(planned_batching(&host, arguments), want, "{arguments}");
+    }
+    let [_, sequences] = planned_batching(&host, "--size 350m --memory 12GiB");
+    assert!((2..8).contains(&sequences), "{sequences}");
+}
+
+#[test]
+fn a_run_from_one_gpu_moves_to_several_as_a_new_run() {
+    let Some(host) = Host::new("a100", 2) else { return };
+    let sets = "--set train.batch_sequences=2 --set optim.kind=adamw --set train.steps=2";
+    let first = host.run(&format!("{TRAIN} --out one {sets} --set train.stop_after=1"));
+    first.expect(0, &["profile bf16", "parallel.shards = 1", "continue with --from"]);
+    let refused = host.run("neuroshard train --resume one --ranks 2");
+    let refused = refused.expect(1, &["parallel.shards: the run began with 1", "on 1 rank"]);
+    let command = refused.text.lines().find(|line| line.contains("--from one")).unwrap();
+    let moved = host.run(&format!("{} --ranks 2", command.trim()));
+    moved.expect(0, &["2 shards", "from device to device"]).state_hash();
+}
+
 #[test]
 fn unsupported_arithmetic_is_rejected_before_the_run_is_created() {
     let Some(host) = Host::new("a100", 1) else { return };

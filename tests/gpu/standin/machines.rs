@@ -9,6 +9,9 @@ use neuroshard_train::collective::{DeviceRange, SendRecv, nccl, single_rank};
 
 use super::{Host, TRAIN, is_full_run, root};
 
+/// Gives a single GPU the batch shards that several ranks have by default.
+const USUAL_SHARDS: &str = "--set parallel.shards=0";
+
 /// Runs the documented command for `machine`, which must end with the state hash of one GPU. Except
 /// in a full run, the settings `shorter` are appended.
 fn run_documented(machine: &str, host: &Host, shorter: &[&str]) {
@@ -25,7 +28,8 @@ fn run_documented(machine: &str, host: &Host, shorter: &[&str]) {
     let ran = ran.without("NCCL connects a peer");
     let has_wgmma = host.kernels("launched").iter().any(|kernel| kernel.contains("wgmma"));
     assert_eq!(has_wgmma, host.model == "h100", "{machine}");
-    assert_eq!(ran.state_hash(), host.single_gpu_hash(&sets), "{machine}");
+    let shards = if host.gpus > 1 { USUAL_SHARDS } else { "" };
+    assert_eq!(ran.state_hash(), host.single_gpu_hash(&format!("{sets} {shards}")), "{machine}");
 }
 
 #[test]
@@ -77,7 +81,7 @@ fn pipeline_stages_and_muon_over_nccl_match_one_gpu() {
     assert!(host.kernels("stream").contains("high priority"));
     let hash =
         ran.without("NCCL connects a peer").expect(0, &["from device to device"]).state_hash();
-    assert_eq!(hash, host.single_gpu_hash(sets));
+    assert_eq!(hash, host.single_gpu_hash(&format!("{sets} {USUAL_SHARDS}")));
 }
 
 /// The negative control of the tests above, which would fail on such a violation.

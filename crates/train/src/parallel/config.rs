@@ -15,7 +15,8 @@ pub struct Config {
     /// Number of batch shards S, a divisor of `train.batch_sequences`. S fixes the summation order
     /// of gradients, and so the exact result. The data-parallel size must be 1 or S divided by a
     /// power of two. 0: the largest power of two up to 8 that divides the batch; or, for a new run
-    /// whose data-parallel size does not divide that, this size.
+    /// whose data-parallel size does not divide that, this size. A new bf16 run on one GPU takes
+    /// only as many as leave it full micro-batches.
     pub shards: usize,
     /// Number of pipeline stages, from 1 to the number of layers. Each is a contiguous range of
     /// layers with its own ranks.

@@ -316,9 +316,17 @@ impl RankMemory {
         let [layers, kv] = [dims.layers, 2 * dims.kv_heads * dims.head_dim].map(|x| x as u128);
         let weights = Buckets::new(dims, &RankPosition::single_rank(dims), TensorKind::Weights);
         let tables = positions as u128 * dims.head_dim as u128;
+        // In `grid`, every 256 weights also have a step.
+        let steps = if precision == Precision::Grid { weights.elements() / 64 } else { 0 };
+        let packed = each * weights.elements() + steps;
+        // A checkpoint's weights are read as f32 and rounded, one at a time. The embedding and the
+        // head come first, and a GPU keeps a second copy of a tied one.
+        let table = (dims.vocab * dims.width) as u128;
+        let largest = (dims.width * dims.qkv_width().max(2 * dims.ffn)) as u128;
+        let at_first = ((4 + 3 * each) * table).saturating_sub(packed);
+        let loading = at_first.max(u128::from(dims.tied) * each * table + (4 + each) * largest);
         Self {
-            // The rounded weights were read as f32 first.
-            weights: bytes(weights.elements()),
+            weights: bounded(packed),
             // The KV cache. For the prompt, also the activations of one block at a time.
             activations: bounded(
                 layers * positions as u128 * kv * each
@@ -327,7 +335,7 @@ impl RankMemory {
                     + acts.residual,
             ),
             logits: bounded(dims.vocab as u128 * each),
-            packing: bounded(acts.packing),
+            packing: bounded(acts.packing + loading),
             program: PROGRAM_BYTES + bytes(tables),
             ..Self::default()
         }

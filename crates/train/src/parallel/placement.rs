@@ -106,6 +106,11 @@ impl PlacementInput {
         }
     }
 
+    /// Whether some split of the layers fits the budgets.
+    pub fn fits(&self) -> bool {
+        self.fitting().is_some()
+    }
+
     /// Number of ranks that share a stage.
     pub fn dp_size(&self) -> usize {
         self.budgets.len() / self.stages

@@ -213,7 +213,8 @@ impl PoolLeader {
 /// Derives the defaults of a run on a pool, and refuses the settings that a pool cannot follow.
 fn derive_for_pool(start: &mut Start) -> Result<(), Error> {
     // Any kind of device may join.
-    start.derive(Hardware { ranks: 1, is_pool: true, devices: Devices::Mixed }, None)?;
+    start
+        .derive(Hardware { is_pool: true, devices: Devices::Mixed, ..Hardware::default() }, None)?;
     start.new_run = None;
     start.config = for_pool(&start.config)?;
     if start.config.numerics.precision() != Precision::Grid {
