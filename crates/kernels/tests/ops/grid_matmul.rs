@@ -3,7 +3,7 @@
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::matmul::*;
 use neuroshard_kernels::ops::packing::{MatrixSpec, MatrixUsage};
-use neuroshard_kernels::tensor::{Tensor, View, ViewMut};
+use neuroshard_kernels::tensor::{View, ViewMut};
 
 use crate::matmul::{Inputs, NAMES};
 use crate::matmul_packed::pack_slice;

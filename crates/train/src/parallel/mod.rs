@@ -35,7 +35,7 @@ pub use forecast::{Forecast, MachineSpeeds, gpu_slowdown};
 pub(crate) use matrices::{GROUPS_IN_FLIGHT, direction_dtype};
 pub use matrices::{LayerMatrix, matrix_groups};
 pub use memory::{HostState, JobShape, RankMemory, RankPosition};
-pub use mesh::{Mesh, can_divide_shards, data_parallel_size};
+pub use mesh::{Mesh, MeshError, can_divide_shards, data_parallel_size};
 pub(crate) use pipeline::micro_batches_ahead;
 pub use pipeline::{MachineProfile, Pipeline};
 pub use placement::{Placement, PlacementInput, SaveMode, StageCosts, place};
