@@ -29,6 +29,8 @@ use crate::tensor::View;
 
 impl Kernel for super::Cpu {
     fn matmul_forward(&self, args: Forward<'_>) -> Result<(), OpError> {
+        let bytes = args.out.as_view().size_bytes() + args.inp.size_bytes();
+        self.begin_operation("matmul forward", bytes + args.weight.size_bytes());
         if args.precision == Precision::Grid {
             return grid::matmul::forward(self, args);
         }
@@ -37,7 +39,7 @@ impl Kernel for super::Cpu {
         let b = RightFactor::Plain(lines_by_k("matmul::forward weight", args.weight)?);
         let out = host_slice_mut("matmul::forward out", args.out)?;
         let gemm = Gemm { a, b, start: AccumulatorInit::Zero };
-        self.run(|| gemm.run(self.level(), out));
+        gemm.run(self, out);
         Ok(())
     }
 
@@ -50,6 +52,9 @@ impl Kernel for super::Cpu {
     }
 
     fn matmul_forward_packed(&self, args: ForwardPacked<'_>) -> Result<(), OpError> {
+        let bytes = args.out.as_view().size_bytes() + args.inp.size_bytes();
+        let words: usize = args.weight.blocks().iter().map(ExactSizeIterator::len).sum();
+        self.begin_operation("matmul forward", bytes + words * size_of::<f32>());
         if args.weight.precision() == Precision::Grid {
             return grid::matmul::forward_packed(self, args);
         }
@@ -66,11 +71,13 @@ impl Kernel for super::Cpu {
         let a = Operand::lines_by_k(inp, [out.len() / outer, inner], inner);
         let b = RightFactor::Packed(panels);
         let gemm = Gemm { a, b, start: AccumulatorInit::Zero };
-        self.run(|| gemm.run(self.level(), out));
+        gemm.run(self, out);
         Ok(())
     }
 
     fn matmul_backward_input(&self, args: BackwardInput<'_>) -> Result<(), OpError> {
+        let bytes = args.dinp.as_view().size_bytes() + args.dout.size_bytes();
+        self.begin_operation("matmul input gradient", bytes + args.weight.size_bytes());
         if args.precision == Precision::Grid {
             return grid::matmul::backward_input(self, args);
         }
@@ -80,11 +87,13 @@ impl Kernel for super::Cpu {
         let b = RightFactor::Plain(b.transposed());
         let out = host_slice_mut("matmul::backward_input dinp", args.dinp)?;
         let gemm = Gemm { a, b, start: AccumulatorInit::Zero };
-        self.run(|| gemm.run(self.level(), out));
+        gemm.run(self, out);
         Ok(())
     }
 
     fn matmul_backward_weight(&self, args: BackwardWeight<'_>) -> Result<(), OpError> {
+        let bytes = 2 * args.dweight.as_view().size_bytes() + args.dout.size_bytes();
+        self.begin_operation("matmul weight gradient", bytes + args.inp.size_bytes());
         if args.precision == Precision::Grid {
             return grid::matmul::backward_weight(self, args);
         }
@@ -94,7 +103,7 @@ impl Kernel for super::Cpu {
             RightFactor::Plain(lines_by_k("matmul::backward_weight inp", args.inp)?.transposed());
         let out = host_slice_mut("matmul::backward_weight dweight", args.dweight)?;
         let gemm = Gemm { a, b, start: args.start };
-        self.run(|| gemm.run(self.level(), out));
+        gemm.run(self, out);
         Ok(())
     }
 }
