@@ -20,8 +20,8 @@ template <int D, Gradient G>
 __device__ __forceinline__ void fetch_head(bf16* to, const bf16* matrix, const Task<G>& task,
                                            int head, int first) {
   int stride = 2 * (task.heads + task.kv_heads) * D;
-  matrix += (int64_t)blockIdx.y * task.tokens * stride + head * D;
-  fetch<D, TILE_ROWS, THREADS>(to, matrix, stride, first, task.tokens);
+  matrix += (int64_t)task.document.first_row * stride + head * D;
+  fetch<D, TILE_ROWS, THREADS>(to, matrix, stride, first, task.tokens());
 }
 
 // sums (16 x 16) += the warp's own rows times 16 rows of a stage, from `row` on.
@@ -38,15 +38,18 @@ __device__ __forceinline__ void multiply(float (&sums)[2][4], const uint32_t (&o
 }
 
 template <int D, Gradient G>
-__device__ __forceinline__ void backward(const Task<G>& task, const bf16* by_rows,
-                                         const bf16* by_columns) {
+__device__ __forceinline__ void backward(Task<G> task, const bf16* by_rows, const bf16* by_columns) {
   DYNAMIC_SHARED(bf16, shared);
+  if (task.tokens() == 0) return;
+  __shared__ SharedDocument kept;
+  kept.set(task.document);
   auto stage = [&](int index) { return shared + (index & 1) * STAGE_ROWS * D; };
   auto fetch_rows = [&](bf16* to, Operands heads, int first) {
     fetch_head<D>(to + SCORES * D, by_rows, task, heads.scores, first);
     if (task.NEEDS_DP) fetch_head<D>(to + DP * D, by_rows, task, heads.dp, first);
   };
   auto fetch_tile = [&](bf16* to, Position at) {
+    task.document.first_row = kept.first_row;
     fetch_rows(to, task.streamed(at), at.first);
     fetch_head<D>(to + PRODUCT * D, by_columns, task, task.streamed(at).product, at.first);
   };
@@ -86,6 +89,7 @@ __device__ __forceinline__ void backward(const Task<G>& task, const bf16* by_row
     task.mask(factors, row, at);
     exact_product<D>(factors, stage(left), PRODUCT, [&](int x, float sum) { sums[x] += sum; });
   }
+  task.document.first_row = kept.first_row;
   task.store(sums, row);
 }
 
@@ -94,9 +98,12 @@ __device__ __forceinline__ void backward(const Task<G>& task, const bf16* by_row
 // Shared memory: two stages.
 #define BACKWARD(NAME, GRADIENT, D)                                                               \
   extern "C" __global__ void __launch_bounds__(THREADS, 1) attention_backward_##NAME##_grid_##D(  \
-      const bf16* by_rows, const bf16* by_columns, bf16* dqkv, const float2* lines, int tokens,   \
-      int heads, int kv_heads, int head_dim, float c, float scale) {                              \
-    Task<Gradient::GRADIENT> task{dqkv, lines, tokens, heads, kv_heads, head_dim, c, scale};      \
+      const bf16* by_rows, const bf16* by_columns, bf16* dqkv, const float2* lines,               \
+      const int4* table, int seq_len, int heads, int kv_heads, int head_dim, int line_len,        \
+      float c, float scale) {                                                                     \
+    Task<Gradient::GRADIENT> task{                                                                \
+        dqkv, lines, find_document(table, seq_len), heads, kv_heads, head_dim, line_len, c,       \
+        scale};                                                                                   \
     backward<D>(task, by_rows, by_columns);                                                       \
   }
 FOR_EACH_GRADIENT(BACKWARD)

@@ -15,7 +15,8 @@
 
 namespace attention_grid {
 
-using attention_tc::padded_line;
+using attention_tc::Document;
+using attention_tc::find_document;
 
 constexpr int OWN_ROWS = 128, TILE_ROWS = attention_tc::QUERIES;
 
@@ -31,22 +32,23 @@ struct Operands {
   int scores, dp, product;
 };
 
-// The work of a block. Grid: (heads of the gradient, sequences, tiles of 128 tokens).
+// The work of a block. Grid: the heads of the gradient, and the tiles of attention_tables.cuh.
 template <Gradient G> struct Task {
   static constexpr bool OWNS_QUERIES = G == Gradient::Queries, NEEDS_DP = G != Gradient::Values;
 
   bf16* dqkv;
-  // lse and delta of each query.
+  // lse and delta of each query, `line_len` for each head.
   const float2* lines;
-  int tokens, heads, kv_heads, head_dim;
+  Document document;
+  int heads, kv_heads, head_dim, line_len;
   float c, scale;
 
-  // Blocks with the most tiles start first.
+  __device__ int tokens() const { return document.tokens; }
   __device__ int first_own() const {
-    return (OWNS_QUERIES ? gridDim.z - 1 - blockIdx.z : blockIdx.z) * OWN_ROWS;
+    return OWNS_QUERIES ? document.first_query() : document.first_key();
   }
   __device__ int group() const { return heads / kv_heads; }
-  __device__ int last_tile() const { return (tokens - 1) / TILE_ROWS * TILE_ROWS; }
+  __device__ int last_tile() const { return (tokens() - 1) / TILE_ROWS * TILE_ROWS; }
 
   // The order of the sums: key tiles ascend; or heads ascend, and their query tiles descend.
   __device__ Position begin() const {
@@ -79,7 +81,7 @@ template <Gradient G> struct Task {
 
   // Whether the tile adds anything to the own tile of 64 rows from `row` on.
   __device__ bool meets(int row, Position at) const {
-    return row < tokens && (OWNS_QUERIES ? at.first <= row : row < at.first + TILE_ROWS);
+    return row < tokens() && (OWNS_QUERIES ? at.first <= row : row < at.first + TILE_ROWS);
   }
 
   // From here on, a thread has own rows `row` and `row + 8`. Element 4 j + 2 r + e of its arrays is
@@ -87,7 +89,8 @@ template <Gradient G> struct Task {
 
   // lse and delta of the two queries among elements 4 j to 4 j + 3.
   __device__ __forceinline__ float4 load_lines(int row, Position at, int j) const {
-    const float2* line = lines + padded_line(blockIdx.y * heads + at.head, tokens);
+    // No GPU holds 2^31 heads.
+    const float2* line = lines + ((unsigned)at.head * line_len + document.line);
     if (OWNS_QUERIES) return {line[row].x, line[row].y, line[row + 8].x, line[row + 8].y};
     return reinterpret_cast<const float4*>(line + at.first)[4 * j + threadIdx.x % 4];
   }
@@ -103,9 +106,9 @@ template <Gradient G> struct Task {
   __device__ __forceinline__ void mask(float (&factors)[TILE_ROWS / 2], int row,
                                        Position at) const {
     bool is_diagonal = row / TILE_ROWS * TILE_ROWS == at.first;
-    if (!is_diagonal && at.first + TILE_ROWS <= tokens) return;
+    if (!is_diagonal && at.first + TILE_ROWS <= tokens()) return;
     // Relative to the thread's first column, so that all comparisons are with constants.
-    int origin = at.first + threadIdx.x % 4 * 2, diagonal = row - origin, end = tokens - origin;
+    int origin = at.first + threadIdx.x % 4 * 2, diagonal = row - origin, end = tokens() - origin;
 #pragma unroll
     for (int x = 0; x < TILE_ROWS / 2; x++) {
       int column = x / 4 * 8 + x % 2, offset = column - x / 2 % 2 * 8;
@@ -118,8 +121,8 @@ template <Gradient G> struct Task {
     float times = NEEDS_DP ? scale : 1.0f;
 #pragma unroll
     for (int r = 0; r < 2; r++) {
-      if (row + 8 * r >= tokens) continue;
-      int64_t token = (int64_t)blockIdx.y * tokens + row + 8 * r;
+      if (row + 8 * r >= tokens()) continue;
+      int64_t token = document.first_row + row + 8 * r;
       bf16* to = dqkv + (token * (heads + 2 * kv_heads) + head) * head_dim;
       attention_tc::store_head(to, sums, r, head_dim, [&](float sum) { return sum * times; });
     }

@@ -37,8 +37,9 @@ __device__ __forceinline__ void produce(const Task<G>& task, bf16* shared, Barri
   acquire_map(by_columns);
   constexpr int TILE_BYTES = TILE<D> * sizeof(bf16), ROW_TILES = Task<G>::NEEDS_DP ? 2 : 1;
   auto fetch_rows = [&](bf16* to, uint64_t* full, Operands heads, int first) {
-    fetch<D>(to, by_rows, full, heads.scores * D, first, blockIdx.y);
-    if (task.NEEDS_DP) fetch<D>(to + TILE<D>, by_rows, full, heads.dp * D, first, blockIdx.y);
+    int row = task.document.first_row + first;
+    fetch<D>(to, by_rows, full, heads.scores * D, row);
+    if (task.NEEDS_DP) fetch<D>(to + TILE<D>, by_rows, full, heads.dp * D, row);
   };
   barrier_expect(&barriers.own, 2 * ROW_TILES * TILE_BYTES);
   fetch_rows(shared, &barriers.own, task.own(), task.first_own());
@@ -50,7 +51,7 @@ __device__ __forceinline__ void produce(const Task<G>& task, bf16* shared, Barri
     bf16* to = stage<D>(shared, index);
     Operands heads = task.streamed(at);
     fetch_rows(to, full, heads, at.first);
-    fetch<D>(to + 2 * TILE<D>, by_columns, full, heads.product * D, at.first, blockIdx.y);
+    fetch<D>(to + 2 * TILE<D>, by_columns, full, heads.product * D, task.document.first_row + at.first);
   }
 }
 
@@ -86,6 +87,7 @@ __device__ __forceinline__ void add_tile(float (&sums)[D / 2], const Task<G>& ta
 template <int D, Gradient G>
 __device__ __forceinline__ void backward(const Task<G>& task, const char* maps) {
   __shared__ Barriers barriers;
+  if (task.tokens() == 0) return;
   bf16* shared = aligned_shared();
   int warp_group = warp_group_index();
   if (threadIdx.x == 0) {
@@ -115,8 +117,9 @@ __device__ __forceinline__ void backward(const Task<G>& task, const char* maps) 
   task.store(sums, row);
 }
 
-#define BODY(GRADIENT, D)                                                                  \
-  Task<Gradient::GRADIENT> task{dqkv, lines, tokens, heads, kv_heads, head_dim, c, scale}; \
+#define BODY(GRADIENT, D)                                                                         \
+  Task<Gradient::GRADIENT> task{                                                                  \
+      dqkv, lines, find_document(table, seq_len), heads, kv_heads, head_dim, line_len, c, scale}; \
   backward<D>(task, maps);
 #else
 #define BODY(GRADIENT, D)
@@ -124,13 +127,13 @@ __device__ __forceinline__ void backward(const Task<G>& task, const char* maps) 
 
 }  // namespace
 
-// `maps`: the tensor maps of both input matrices, as one matrix per sequence. Shared memory:
-// 4 + 3·3 tiles of 64 rows of D, and 1,024 bytes.
+// `maps`: the tensor maps of both input matrices. Shared memory: 4 + 3·3 tiles of 64 rows of D,
+// and 1,024 bytes.
 #define BACKWARD(NAME, GRADIENT, D)                                                               \
   extern "C" __global__ void __launch_bounds__(THREADS, 1)                                        \
       attention_backward_##NAME##_grid_wgmma_##D(                                                 \
-          const char* maps, bf16* dqkv, const float2* lines, int tokens, int heads, int kv_heads, \
-          int head_dim, float c, float scale) {                                                   \
+          const char* maps, bf16* dqkv, const float2* lines, const int4* table, int seq_len,      \
+          int heads, int kv_heads, int head_dim, int line_len, float c, float scale) {            \
     BODY(GRADIENT, D)                                                                             \
   }
 FOR_EACH_GRADIENT(BACKWARD)

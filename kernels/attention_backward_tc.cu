@@ -18,14 +18,16 @@ using namespace attention_tc;
 
 namespace {
 
-// Four threads per row of a head. Of the 128 partials, thread t has the runs that begin at
+// Four threads per token of a head. Of the 128 partials, thread t has the runs that begin at
 // 8 t + 32 j, so only distances 16 and 8 of the butterfly need shuffles.
 template <int D>
 __device__ __forceinline__ void delta(float* deltas, const bf16* dout, const bf16* out,
-                                      unsigned rows, unsigned tokens, unsigned heads) {
-  unsigned row = blockIdx.x * (blockDim.x / 4) + threadIdx.x / 4;
-  // Threads beyond the last row still take part in the shuffles.
-  int64_t at = (int64_t)min(row, rows - 1) * D + threadIdx.x % 4 * 8;
+                                      Document document) {
+  if (document.tokens == 0) return;
+  int heads = gridDim.x, head = blockIdx.x, token = document.first_query() + threadIdx.x / 4;
+  // Threads beyond the last token still take part in the shuffles.
+  int64_t row = document.first_row + min(token, document.tokens - 1);
+  int64_t at = (row * heads + head) * D + threadIdx.x % 4 * 8;
   float x[4][8] = {}, y[4][8] = {}, p[8];
 #pragma unroll
   for (int j = 0; j < D / 32; j++) {
@@ -39,18 +41,16 @@ __device__ __forceinline__ void delta(float* deltas, const bf16* dout, const bf1
     p[i] += __shfl_xor_sync(0xffffffffu, p[i], 2);
     p[i] += __shfl_xor_sync(0xffffffffu, p[i], 1);
   }
-  if (row >= rows || threadIdx.x % 4 != 0) return;
-  // Rows are (sequence, token, head); the result is (sequence, head, token).
-  unsigned token = row / heads, head = row % heads, sequence = token / tokens;
-  deltas[(sequence * heads + head) * tokens + token % tokens] =
+  if (token >= document.tokens || threadIdx.x % 4 != 0) return;
+  deltas[document.lse_line(heads, head) + token] =
       ((p[0] + p[4]) + (p[2] + p[6])) + ((p[1] + p[5]) + (p[3] + p[7]));
 }
 
 constexpr int THREADS = 256;
-// Rows that a block owns, and rows in a stage.
-constexpr int OWN_ROWS = KEYS, STAGE_ROWS = QUERIES;
+// Rows in a stage. A block owns twice as many.
+constexpr int STAGE_ROWS = QUERIES;
 
-// The rows of a head in one sequence.
+// The rows of a head in one document.
 struct HeadRows {
   const bf16* data;
   int64_t stride;
@@ -122,11 +122,12 @@ __device__ __forceinline__ void add_rows(float (&sums)[D / 8][4], const float (&
 // Writes this thread's part of rows `token` and `token + 8`. `head` counts all heads of `dqkv`.
 template <int D>
 __device__ __forceinline__ void store_gradient(bf16* dqkv, const float (&sums)[D / 8][4],
-                                               float scale, Extents e, int head, int token) {
+                                               float scale, Extents e, Document document, int head,
+                                               int token) {
 #pragma unroll
   for (int r = 0; r < 2; r++) {
-    if (token + 8 * r >= e.tokens) continue;
-    bf16* to = dqkv + ((int64_t)blockIdx.y * e.tokens + token + 8 * r) * e.row<D>() + head * D;
+    if (token + 8 * r >= document.tokens) continue;
+    bf16* to = dqkv + (document.first_row + token + 8 * r) * e.row<D>() + head * D;
 #pragma unroll
     for (int d = 0; d < D / 8; d++) {
       *reinterpret_cast<uint32_t*>(to + 8 * d + threadIdx.x % 4 * 2) =
@@ -135,53 +136,58 @@ __device__ __forceinline__ void store_gradient(bf16* dqkv, const float (&sums)[D
   }
 }
 
-// The inputs, by head, of this block's sequence.
+// The inputs, by head, of this block's document.
 template <int D> struct Inputs {
   const bf16 *all_dout, *all_qkv;
   Extents e;
+  Document document;
 
   __device__ HeadRows rows(const bf16* tensor, int64_t stride, int head) const {
-    return {tensor + (int64_t)blockIdx.y * e.tokens * stride + head * D, stride};
+    return {tensor + document.first_row * stride + head * D, stride};
   }
   __device__ HeadRows dout(int head) const { return rows(all_dout, e.heads * D, head); }
   __device__ HeadRows q(int head) const { return rows(all_qkv, e.row<D>(), head); }
   __device__ HeadRows k(int kv_head) const { return q(e.heads + kv_head); }
   __device__ HeadRows v(int kv_head) const { return q(e.heads + e.kv_heads + kv_head); }
-  // The index of a query in `lse` and `deltas`. The launcher has checked that it fits.
+  // The index of a query in `lse` and `deltas`. No GPU holds 2^32 heads.
   __device__ unsigned line(int head, int token) const {
-    return (blockIdx.y * e.heads + head) * e.tokens + token;
+    return (unsigned)document.lse_line(e.heads, head) + token;
   }
 };
 
 template <int D>
 __device__ __forceinline__ void keys(bf16* dqkv, const bf16* dout, const float* lse,
-                                     const float* deltas, const bf16* qkv, Extents e, float c,
-                                     float scale) {
+                                     const float* deltas, const bf16* qkv, Extents e,
+                                     Document document, float c, float scale) {
   DYNAMIC_SHARED(Stage<D>, stages);
-  const Inputs<D> in{dout, qkv, e};
-  // The first keys have the most queries, so their blocks start first.
-  int k0 = blockIdx.z * OWN_ROWS, kv_head = blockIdx.x, group = e.heads / e.kv_heads;
+  if (document.tokens == 0) return;
+  __shared__ SharedDocument kept;
+  kept.set(document);
+  const Inputs<D> in{dout, qkv, e, document};
+  int k0 = document.first_key(), kv_head = blockIdx.x, group = e.heads / e.kv_heads;
   int lane = threadIdx.x % 32, key = k0 + threadIdx.x / 32 * 16 + lane / 4;
-  const OwnRows<D> own(stages, in.k(kv_head), in.v(kv_head), k0, e.tokens);
+  const OwnRows<D> own(stages, in.k(kv_head), in.v(kv_head), k0, document.tokens);
   auto start_loading = [&](Stage<D>& stage, int head, int q0) {
-    stage.start_loading(in.q(head), in.dout(head), q0, e.tokens);
+    const Document document = kept.get();
+    const Inputs<D> in{dout, qkv, e, document};
+    stage.start_loading(in.q(head), in.dout(head), q0, document.tokens);
     if (threadIdx.x >= STAGE_ROWS) return;
     int query = q0 + threadIdx.x;
     unsigned line = in.line(head, query);
     uint32_t to = shared_address(stage.lines + threadIdx.x);
-    cp_async_4(to, lse + line, query < e.tokens);
-    cp_async_4(to + STAGE_ROWS * sizeof(float), deltas + line, query < e.tokens);
+    cp_async_4(to, lse + line, query < document.tokens);
+    cp_async_4(to + STAGE_ROWS * sizeof(float), deltas + line, query < document.tokens);
   };
 
   float dk[D / 8][4] = {}, dv[D / 8][4] = {};
-  int last_q0 = (e.tokens - 1) / STAGE_ROWS * STAGE_ROWS, end_head = (kv_head + 1) * group;
+  int last_q0 = (document.tokens - 1) / STAGE_ROWS * STAGE_ROWS, end_head = (kv_head + 1) * group;
   // The tile that is being loaded. Heads ascend, and tiles descend.
   int head = kv_head * group, q0 = last_q0;
   start_loading(stages[0], head, q0);
   for (int current = 0; head < end_head; current ^= 1) {
     const Stage<D>& stage = stages[current];
     // This thread's queries are 0, 1, 8, 9, … after `query`. The mask is relative to it.
-    int query = q0 + lane % 4 * 2, begin = key - query, end = e.tokens - query;
+    int query = q0 + lane % 4 * 2, begin = key - query, end = document.tokens - query;
     const float* lines = stage.lines + lane % 4 * 2;
     q0 -= STAGE_ROWS;
     if (q0 < k0) head++, q0 = last_q0;
@@ -204,35 +210,39 @@ __device__ __forceinline__ void keys(bf16* dqkv, const bf16* dout, const float* 
       add_rows<D>(dk, ds, stage.tile, row);
     }
   }
-  store_gradient<D>(dqkv, dk, scale, e, e.heads + kv_head, key);
-  store_gradient<D>(dqkv, dv, 1.0f, e, e.heads + e.kv_heads + kv_head, key);
+  store_gradient<D>(dqkv, dk, scale, e, kept.get(), e.heads + kv_head, key);
+  store_gradient<D>(dqkv, dv, 1.0f, e, kept.get(), e.heads + e.kv_heads + kv_head, key);
 }
 
 template <int D>
 __device__ __forceinline__ void queries(bf16* dqkv, const bf16* dout, const float* lse,
-                                        const float* deltas, const bf16* qkv, Extents e, float c,
-                                        float scale) {
+                                        const float* deltas, const bf16* qkv, Extents e,
+                                        Document document, float c, float scale) {
   DYNAMIC_SHARED(Stage<D>, stages);
-  const Inputs<D> in{dout, qkv, e};
-  // The last queries have the most keys, so their blocks start first.
-  int q0 = (gridDim.z - 1 - blockIdx.z) * OWN_ROWS, head = blockIdx.x;
-  // After a shuffle, the compiler keeps it and its addresses in uniform registers.
-  int kv_head = __shfl_sync(0xffffffffu, head / (e.heads / e.kv_heads), 0);
+  if (document.tokens == 0) return;
+  __shared__ SharedDocument kept;
+  kept.set(document);
+  const Inputs<D> in{dout, qkv, e, document};
+  int q0 = document.first_query(), head = blockIdx.x;
+  // Like the document, this is read again for each stage.
+  __shared__ volatile int kept_kv_head;
+  int kv_head = head / (e.heads / e.kv_heads);
+  if (threadIdx.x == 0) kept_kv_head = kv_head;
   int lane = threadIdx.x % 32, query = q0 + threadIdx.x / 32 * 16 + lane / 4;
   float row_lse[2] = {}, row_delta[2] = {};
 #pragma unroll
   for (int r = 0; r < 2; r++) {
-    if (query + 8 * r >= e.tokens) continue;
+    if (query + 8 * r >= document.tokens) continue;
     row_lse[r] = lse[in.line(head, query + 8 * r)];
     row_delta[r] = deltas[in.line(head, query + 8 * r)];
   }
-  const OwnRows<D> own(stages, in.q(head), in.dout(head), q0, e.tokens);
+  const OwnRows<D> own(stages, in.q(head), in.dout(head), q0, document.tokens);
 
   // The last key of the first row, less this thread's offset in each 8 keys.
   int last = query - lane % 4 * 2;
   // A tensor core's sum is never -0, so adding the first one to +0 does not change it.
   float dq[D / 8][4] = {};
-  stages[0].start_loading(in.k(kv_head), in.v(kv_head), 0, e.tokens);
+  stages[0].start_loading(in.k(kv_head), in.v(kv_head), 0, document.tokens);
   for (int tile0 = 0; tile0 <= q0; tile0 += KEYS) {
     float part[D / 8][4] = {};
 #pragma unroll 1
@@ -240,7 +250,10 @@ __device__ __forceinline__ void queries(bf16* dqkv, const bf16* dout, const floa
       int k0 = tile0 + current * STAGE_ROWS;
       wait_for_copies();
       if (k0 <= q0) {
-        stages[current ^ 1].start_loading(in.k(kv_head), in.v(kv_head), k0 + STAGE_ROWS, e.tokens);
+        kv_head = kept_kv_head;
+        const Inputs<D> again{dout, qkv, e, kept.get()};
+        stages[current ^ 1].start_loading(again.k(kv_head), again.v(kv_head), k0 + STAGE_ROWS,
+                                          again.document.tokens);
       }
 #pragma unroll 2
       for (int row = 0; row < STAGE_ROWS; row += 16) {
@@ -258,28 +271,30 @@ __device__ __forceinline__ void queries(bf16* dqkv, const bf16* dout, const floa
 #pragma unroll
     for (int x = 0; x < D / 2; x++) flat(dq)[x] += flat(part)[x];
   }
-  store_gradient<D>(dqkv, dq, scale, e, head, query);
+  store_gradient<D>(dqkv, dq, scale, e, kept.get(), head, query);
 }
 
 }  // namespace
 
-// Grids: delta (4 threads per row); keys (key/value heads, sequences, tiles of 128 keys); queries
-// (heads, sequences, tiles of 128 queries). Shared memory: two of `Stage`.
+// Grids: the query heads (in `keys`, the key/value heads), and the tiles of attention_tables.cuh.
+// `delta` has 512 threads. Shared memory of the others: two of `Stage`.
 #define BACKWARD(D)                                                                               \
   extern "C" __global__ void attention_delta_tc_##D(float* deltas, const bf16* dout,              \
-                                                    const bf16* out, int rows, int tokens,        \
-                                                    int heads) {                                  \
-    delta<D>(deltas, dout, out, rows, tokens, heads);                                             \
+                                                    const bf16* out, const int4* table,           \
+                                                    int seq_len) {                                \
+    delta<D>(deltas, dout, out, find_document(table, seq_len));                                   \
   }                                                                                               \
   extern "C" __global__ void __launch_bounds__(THREADS, 1) attention_backward_keys_tc_##D(        \
       bf16* dqkv, const bf16* dout, const float* lse, const float* deltas, const bf16* qkv,       \
-      int tokens, int heads, int kv_heads, float c, float scale) {                                \
-    keys<D>(dqkv, dout, lse, deltas, qkv, Extents{tokens, heads, kv_heads}, c, scale);            \
+      const int4* table, int seq_len, int heads, int kv_heads, float c, float scale) {            \
+    keys<D>(dqkv, dout, lse, deltas, qkv, Extents{heads, kv_heads},                               \
+            find_document(table, seq_len), c, scale);                                             \
   }                                                                                               \
   extern "C" __global__ void __launch_bounds__(THREADS, 1) attention_backward_queries_tc_##D(     \
       bf16* dqkv, const bf16* dout, const float* lse, const float* deltas, const bf16* qkv,       \
-      int tokens, int heads, int kv_heads, float c, float scale) {                                \
-    queries<D>(dqkv, dout, lse, deltas, qkv, Extents{tokens, heads, kv_heads}, c, scale);         \
+      const int4* table, int seq_len, int heads, int kv_heads, float c, float scale) {            \
+    queries<D>(dqkv, dout, lse, deltas, qkv, Extents{heads, kv_heads},                            \
+               find_document(table, seq_len), c, scale);                                          \
   }
 
 BACKWARD(32)

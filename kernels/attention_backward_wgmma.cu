@@ -26,6 +26,8 @@ constexpr int THREADS = 3 * 128;
 #ifdef HOPPER
 
 using namespace attention_wgmma;
+using attention_tc::Document;
+using attention_tc::find_document;
 
 // A stage is a pair of tiles that the loop reads: queries and dout, or keys and values. Shared
 // memory has a block's own four tiles, then the stages.
@@ -35,8 +37,8 @@ struct Barriers {
   uint64_t own, full[STAGES], empty[STAGES];
 };
 
-struct Place {
-  int tokens, heads, kv_heads, kv_head, sequence;
+struct Place : Document {
+  int heads, kv_heads, kv_head;
   // First columns in qkv.
   template <int D> __device__ int keys() const { return (heads + kv_head) * D; }
   template <int D> __device__ int values() const { return (heads + kv_heads + kv_head) * D; }
@@ -88,12 +90,12 @@ __device__ __forceinline__ void make_barriers(Barriers& barriers, const char* ma
 // Loads the block's own four tiles: 128 rows from `row` on, of (map a, column xa), then of (b, xb).
 template <int D>
 __device__ __forceinline__ void fetch_own(bf16* own, Barriers& barriers, const void* a, int xa,
-                                          const void* b, int xb, int row, int z) {
+                                          const void* b, int xb, int row) {
   barrier_expect(&barriers.own, 4 * TILE<D> * sizeof(bf16));
 #pragma unroll
   for (int half = 0; half < 2; half++) {
-    fetch<D>(own + half * TILE<D>, a, &barriers.own, xa, row + half * ROWS, z);
-    fetch<D>(own + (2 + half) * TILE<D>, b, &barriers.own, xb, row + half * ROWS, z);
+    fetch<D>(own + half * TILE<D>, a, &barriers.own, xa, row + half * ROWS);
+    fetch<D>(own + (2 + half) * TILE<D>, b, &barriers.own, xb, row + half * ROWS);
   }
 }
 
@@ -113,7 +115,7 @@ template <int D>
 __device__ __forceinline__ void feed_keys(bf16* own, Barriers& barriers, const char* maps,
                                           const Place& at, int k0) {
   const char *qkv = maps, *dout = maps + 128;
-  fetch_own<D>(own, barriers, qkv, at.keys<D>(), qkv, at.values<D>(), k0, at.sequence);
+  fetch_own<D>(own, barriers, qkv, at.keys<D>(), qkv, at.values<D>(), at.first_row + k0);
   int group = at.heads / at.kv_heads, last = (at.tokens - 1) / ROWS, step = 0;
   for (int head = at.kv_head * group; head < (at.kv_head + 1) * group; head++) {
 #pragma unroll 1
@@ -121,8 +123,8 @@ __device__ __forceinline__ void feed_keys(bf16* own, Barriers& barriers, const c
       int i = free_stage(barriers, step++);
       bf16* met = own + (4 + 2 * i) * TILE<D>;
       barrier_expect(&barriers.full[i], 2 * TILE<D> * sizeof(bf16));
-      fetch<D>(met, qkv, &barriers.full[i], head * D, tile * ROWS, at.sequence);
-      fetch<D>(met + TILE<D>, dout, &barriers.full[i], head * D, tile * ROWS, at.sequence);
+      fetch<D>(met, qkv, &barriers.full[i], head * D, at.first_row + tile * ROWS);
+      fetch<D>(met + TILE<D>, dout, &barriers.full[i], head * D, at.first_row + tile * ROWS);
     }
   }
 }
@@ -152,13 +154,12 @@ __device__ __forceinline__ void keys(bf16* dqkv, const float* lse, const float* 
   __shared__ Barriers barriers;
   __shared__ Lines lines[STAGES];
   bf16* own = aligned_shared();
-  // The first keys have the most queries, so their blocks start first.
-  int k0 = blockIdx.z * 2 * ROWS, warp_group = warp_group_index(), warp = threadIdx.x / 32 % 4;
+  if (at.tokens == 0) return;
+  int k0 = at.first_key(), warp_group = warp_group_index(), warp = threadIdx.x / 32 % 4;
   make_barriers(barriers, maps, 1 + ROWS);
   if (warp_group == 0) {
     give_registers<24>();
-    int64_t line = (int64_t)at.sequence * at.heads + at.kv_head * (at.heads / at.kv_heads);
-    line *= at.tokens;
+    int64_t line = at.lse_line(at.heads, at.kv_head * (at.heads / at.kv_heads));
     if (threadIdx.x == 0) feed_keys<D>(own, barriers, maps, at, k0);
     else if (warp >= 2) feed_lines(lines, barriers, lse + line, deltas + line, at, k0);
     return;
@@ -249,7 +250,7 @@ __device__ __forceinline__ void keys(bf16* dqkv, const float* lse, const float* 
 #pragma unroll
   for (int r = 0; r < 2; r++) {
     if (key[r] >= at.tokens) continue;
-    int64_t row = (int64_t)at.sequence * at.tokens + key[r];
+    int64_t row = at.first_row + key[r];
     bf16* to = dqkv + row * at.row<D>() + lane % 4 * 2;
 #pragma unroll
     for (int j = 0; j < D / 8; j++) {
@@ -265,13 +266,13 @@ template <int D>
 __device__ __forceinline__ void feed_queries(bf16* own, Barriers& barriers, const char* maps,
                                              const Place& at, int head, int t0) {
   const char *qkv = maps, *dout = maps + 128;
-  fetch_own<D>(own, barriers, qkv, head * D, dout, head * D, t0, at.sequence);
+  fetch_own<D>(own, barriers, qkv, head * D, dout, head * D, at.first_row + t0);
   for (int step = 0; step < t0 / ROWS + 2; step++) {
     int i = free_stage(barriers, step);
     bf16* met = own + (4 + 2 * i) * TILE<D>;
     barrier_expect(&barriers.full[i], 2 * TILE<D> * sizeof(bf16));
-    fetch<D>(met, qkv, &barriers.full[i], at.keys<D>(), step * ROWS, at.sequence);
-    fetch<D>(met + TILE<D>, qkv, &barriers.full[i], at.values<D>(), step * ROWS, at.sequence);
+    fetch<D>(met, qkv, &barriers.full[i], at.keys<D>(), at.first_row + step * ROWS);
+    fetch<D>(met + TILE<D>, qkv, &barriers.full[i], at.values<D>(), at.first_row + step * ROWS);
   }
 }
 
@@ -281,8 +282,8 @@ __device__ __forceinline__ void queries(bf16* dqkv, const float* lse, const floa
                                         float scale) {
   __shared__ Barriers barriers;
   bf16* own = aligned_shared();
-  // The last queries have the most keys, so their blocks start first.
-  int t0 = (gridDim.z - 1 - blockIdx.z) * 2 * ROWS, warp_group = warp_group_index();
+  if (at.tokens == 0) return;
+  int t0 = at.first_query(), warp_group = warp_group_index();
   make_barriers(barriers, maps, 1);
   if (warp_group == 0) {
     give_registers<24>();
@@ -297,7 +298,7 @@ __device__ __forceinline__ void queries(bf16* dqkv, const float* lse, const floa
 #pragma unroll
   for (int r = 0; r < 2; r++) {
     t[r] = first + warp * 16 + lane / 4 + 8 * r;
-    int64_t line = ((int64_t)at.sequence * at.heads + head) * at.tokens + t[r];
+    int64_t line = at.lse_line(at.heads, head) + t[r];
     row_lse[r] = t[r] < at.tokens ? lse[line] : 0.0f;
     row_delta[r] = t[r] < at.tokens ? deltas[line] : 0.0f;
   }
@@ -370,7 +371,7 @@ __device__ __forceinline__ void queries(bf16* dqkv, const float* lse, const floa
 #pragma unroll
   for (int r = 0; r < 2; r++) {
     if (t[r] >= at.tokens) continue;
-    int64_t row = (int64_t)at.sequence * at.tokens + t[r];
+    int64_t row = at.first_row + t[r];
     bf16* to = dqkv + row * at.row<D>() + (int64_t)head * D + lane % 4 * 2;
 #pragma unroll
     for (int j = 0; j < D / 8; j++) {
@@ -381,12 +382,12 @@ __device__ __forceinline__ void queries(bf16* dqkv, const float* lse, const floa
   }
 }
 
-#define KEYS_BODY(D)                                                             \
-  Place at{tokens, heads, kv_heads, (int)blockIdx.x, (int)blockIdx.y};           \
+#define KEYS_BODY(D)                                                                   \
+  Place at{find_document(table, seq_len), heads, kv_heads, (int)blockIdx.x};           \
   keys<D>(dqkv, lse, deltas, maps, at, c, scale);
-#define QUERIES_BODY(D)                                                          \
-  int head = blockIdx.x;                                                         \
-  Place at{tokens, heads, kv_heads, head / (heads / kv_heads), (int)blockIdx.y}; \
+#define QUERIES_BODY(D)                                                                \
+  int head = blockIdx.x;                                                               \
+  Place at{find_document(table, seq_len), heads, kv_heads, head / (heads / kv_heads)}; \
   queries<D>(dqkv, lse, deltas, maps, at, head, c, scale);
 #else
 #define KEYS_BODY(D)
@@ -395,19 +396,17 @@ __device__ __forceinline__ void queries(bf16* dqkv, const float* lse, const floa
 
 }  // namespace
 
-// `maps`: the tensor maps of qkv and of dout, as matrices of `tokens` rows, one per sequence.
-// Grids: (key/value heads, sequences, tiles of 128 keys) and (heads, sequences, tiles of 128
-// queries), so that the longest rows of all heads start first. Shared memory: 4 + 2·4 tiles of 64
-// rows of D, and 1,024 bytes.
+// `maps`: the tensor maps of qkv and of dout. Grids: the key/value heads or the query heads, and the
+// tiles of attention_tables.cuh. Shared memory: 4 + 2·4 tiles of 64 rows of D, and 1,024 bytes.
 #define BACKWARD(D)                                                                                \
   extern "C" __global__ void __launch_bounds__(THREADS, 1) attention_backward_keys_wgmma_##D(      \
-      bf16* dqkv, const float* lse, const float* deltas, const char* maps, int tokens, int heads,  \
-      int kv_heads, float c, float scale) {                                                        \
+      bf16* dqkv, const float* lse, const float* deltas, const char* maps, const int4* table,      \
+      int seq_len, int heads, int kv_heads, float c, float scale) {                                \
     KEYS_BODY(D)                                                                                   \
   }                                                                                                \
   extern "C" __global__ void __launch_bounds__(THREADS, 1) attention_backward_queries_wgmma_##D(   \
-      bf16* dqkv, const float* lse, const float* deltas, const char* maps, int tokens, int heads,  \
-      int kv_heads, float c, float scale) {                                                        \
+      bf16* dqkv, const float* lse, const float* deltas, const char* maps, const int4* table,      \
+      int seq_len, int heads, int kv_heads, float c, float scale) {                                \
     QUERIES_BODY(D)                                                                                \
   }
 BACKWARD(64)

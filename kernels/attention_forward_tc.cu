@@ -22,9 +22,14 @@ struct Head {
   int first, tokens;
   // The size of an output head. In `grid`, the inputs are padded from it to D.
   int head_dim;
-  // Only in `grid`.
+  // Only in `grid`. In a cache, they are as far apart as the rows.
   const float* value_steps;
+  // The elements of a key or value that are in memory. The others are zeros.
+  int kv_width;
 };
+
+// Where the keys and values are.
+enum class Source { Batch, Cache };
 
 // o (16 x D) += the probabilities of a tile times its values.
 template <int D>
@@ -43,22 +48,32 @@ __device__ __forceinline__ void add_values(float (&o)[D / 8][4], const float (&s
   }
 }
 
-// `out` and `lse` (may be null) point to the head's first query. Rows of `out` are `out_row`
-// elements apart.
-template <int D, Arithmetic A = Arithmetic::Bf16>
+// Computes the queries among the 64 positions from `t0` on. That is a multiple of 64, so they all end
+// in the same tile of keys. `out` and `lse` (unused with a cache) point to the head's first query.
+// Rows of `out` are `out_row` elements apart.
+template <int D, Arithmetic A, Source S>
 __device__ __forceinline__ void forward(bf16* out, int64_t out_row, float* lse, const Head& head,
-                                        float c) {
+                                        int t0, float c) {
   DYNAMIC_SHARED(bf16, shared);
   bf16 *queries = shared, *keys = queries + 64 * D, *values = keys + KEYS * D;
-  // Blocks begin at multiples of 64 positions, so all queries of a block end in the same tile of
-  // keys. The longest rows start first, so that the last blocks are short.
-  int t0 = (head.first / 64 + gridDim.x - 1 - blockIdx.x) * 64, positions = head.first + head.tokens;
+  // The steps of a cache are gathered here along with the keys, one by each thread.
+  constexpr bool GATHERS_STEPS = A == Arithmetic::Grid && S == Source::Cache;
+  float* steps = reinterpret_cast<float*>(values + KEYS * D);
+  int positions = head.first + head.tokens;
+  auto fetch_keys = [&](int first) {
+    fetch<D, KEYS, THREADS>(keys, head.k, head.kv_row, first, positions, head.kv_width);
+    if constexpr (GATHERS_STEPS) {
+      int key = first + threadIdx.x;
+      const float* step = head.value_steps + key * (head.kv_row / 2);
+      cp_async_4(shared_address(steps + threadIdx.x), step, key < positions);
+    }
+  };
   int warp = threadIdx.x / 32, lane = threadIdx.x % 32;
   // This thread has two queries: g and g + 8 of its warp's 16.
   int t[2] = {t0 + warp * 16 + lane / 4, t0 + warp * 16 + lane / 4 + 8};
 
   fetch<D, 64, THREADS>(queries, head.q, head.q_row, t0 - head.first, head.tokens);
-  fetch<D, KEYS, THREADS>(keys, head.k, head.kv_row, 0, positions);
+  fetch_keys(0);
   cp_async_commit();
 
   float o[D / 8][4] = {};
@@ -68,7 +83,7 @@ __device__ __forceinline__ void forward(bf16* out, int64_t out_row, float* lse, 
     cp_async_wait<0>();
     // The keys are loaded, and all threads have finished reading the previous values.
     __syncthreads();
-    fetch<D, KEYS, THREADS>(values, head.v, head.kv_row, tile * KEYS, positions);
+    fetch<D, KEYS, THREADS>(values, head.v, head.kv_row, tile * KEYS, positions, head.kv_width);
     cp_async_commit();
 
     float s[KEYS / 8][4] = {};
@@ -84,14 +99,13 @@ __device__ __forceinline__ void forward(bf16* out, int64_t out_row, float* lse, 
       }
     }
 
-    softmax.tile(flat(s), flat(o), t, tile * KEYS, tile == last, c, head.value_steps);
+    const float* tile_steps = GATHERS_STEPS ? steps : head.value_steps + tile * KEYS;
+    softmax.tile(flat(s), flat(o), t, tile * KEYS, tile == last, c, tile_steps);
 
     cp_async_wait<0>();
     // The values are loaded, and all threads have finished reading the keys.
     __syncthreads();
-    if (tile < last) {
-      fetch<D, KEYS, THREADS>(keys, head.k, head.kv_row, (tile + 1) * KEYS, positions);
-    }
+    if (tile < last) fetch_keys((tile + 1) * KEYS);
     cp_async_commit();
     if constexpr (A == Arithmetic::Bf16) {
       add_values<D>(o, s, values);
@@ -106,77 +120,82 @@ __device__ __forceinline__ void forward(bf16* out, int64_t out_row, float* lse, 
     float sum = softmax.sum(r);
     if (t[r] < head.first || t[r] >= positions) continue;
     int64_t query = t[r] - head.first;
-    if (lse && lane % 4 == 0) lse[query] = fmaf(exact_log(sum), LOG2_E, softmax.mc[r]);
+    if (S == Source::Batch && lane % 4 == 0) {
+      lse[query] = fmaf(exact_log(sum), LOG2_E, softmax.mc[r]);
+    }
     softmax.store(out + query * out_row, flat(o), r, sum, head.head_dim);
   }
 }
 
-template <int D>
-__device__ __forceinline__ void forward_rows(bf16* out, float* lse, const bf16* qkv, Extents e,
-                                             float c) {
-  int head = blockIdx.y, kv_head = head / (e.heads / e.kv_heads);
-  int64_t row = e.row<D>(), first = (int64_t)blockIdx.z * e.tokens, out_row = (int64_t)e.heads * D;
-  const bf16* q = qkv + first * row + (int64_t)head * D;
-  const bf16* k = q + (int64_t)(e.heads + kv_head - head) * D;
-  Head h = {q, k, k + (int64_t)e.kv_heads * D, row, row, 0, e.tokens, D};
-  forward<D>(out + first * out_row + (int64_t)head * D, out_row,
-             lse + ((int64_t)blockIdx.z * e.heads + head) * e.tokens, h, c);
+// Training. In `grid`, `qkv` and `value_steps` come from attention_round.cu.
+template <int D, Arithmetic A>
+__device__ __forceinline__ void forward_document(bf16* out, float* lse, const bf16* qkv,
+                                                 const float* value_steps, Document document,
+                                                 Extents e, int head_dim, int line_len, float c) {
+  int head = blockIdx.x / 2, kv_head = head / (e.heads / e.kv_heads);
+  int t0 = document.first_query() + blockIdx.x % 2 * 64;
+  if (t0 >= document.tokens) return;
+  int64_t row = e.row<D>(), out_row = e.heads * head_dim;
+  qkv += document.first_row * row;
+  const bf16 *k = qkv + (e.heads + kv_head) * D, *v = k + e.kv_heads * D;
+  value_steps += (int64_t)kv_head * line_len + document.line;
+  Head h = {qkv + head * D, k, v, row, row, 0, document.tokens, head_dim, value_steps, D};
+  out += document.first_row * out_row + head * head_dim;
+  forward<D, A, Source::Batch>(out, out_row, lse + document.lse_line(e.heads, head), h, t0, c);
 }
 
-// New tokens of one sequence, with a cache of rows [K keys | K values].
-template <int D>
-__device__ __forceinline__ void decode_rows(bf16* out, const bf16* qkv, const bf16* cache,
-                                            Extents e, int first, float c) {
-  int head = blockIdx.y, kv_head = head / (e.heads / e.kv_heads);
-  const bf16* k = cache + (int64_t)kv_head * D;
-  Head h = {qkv + (int64_t)head * D, k, k + (int64_t)e.kv_heads * D, e.row<D>(),
-            (int64_t)2 * e.kv_heads * D, first, e.tokens, D};
-  forward<D>(out + (int64_t)head * D, (int64_t)e.heads * D, nullptr, h, c);
-}
-
-// Training and decoding in `grid`, from the output of attention_round.cu. `q` and `kv` point to the
-// first query head and the first key head, in rows of `q_row` and `kv_row` elements.
-template <int D>
-__device__ __forceinline__ void forward_rounded(bf16* out, float* lse, const float* value_steps,
-                                                const bf16* q, const bf16* kv, int q_row,
-                                                int kv_row, int first, Extents e, int head_dim,
-                                                float c) {
-  int head = blockIdx.y, kv_head = head / (e.heads / e.kv_heads), positions = first + e.tokens;
-  int64_t sequence = blockIdx.z, out_row = e.heads * head_dim;
-  q += sequence * e.tokens * q_row + head * D;
-  kv += sequence * positions * kv_row + kv_head * D;
-  value_steps += padded_line(sequence * e.kv_heads + kv_head, positions);
-  out += sequence * e.tokens * out_row + head * head_dim;
-  if (lse) lse += (sequence * e.heads + head) * e.tokens;
-  Head h = {q, kv, kv + e.kv_heads * D, q_row, kv_row, first, e.tokens, head_dim, value_steps};
-  forward<D, Arithmetic::Grid>(out, out_row, lse, h, c);
+// Decoding, after the new tokens have been appended. Rows of `q` have `q_row` elements.
+template <int D, Arithmetic A>
+__device__ __forceinline__ void decode(bf16* out, const bf16* q, int64_t q_row, Chunk chunk,
+                                       CacheRow row, int head_dim, float c) {
+  int heads = gridDim.y, head = blockIdx.y, kv_head = head / (heads / row.kv_heads);
+  int64_t out_row = heads * head_dim;
+  const bf16 *k = chunk.cache + row.key(kv_head), *v = chunk.cache + row.value(kv_head);
+  const float* steps = reinterpret_cast<const float*>(chunk.cache + row.step(kv_head));
+  q += chunk.first_row * q_row + head * D;
+  int first = chunk.first_position;
+  Head h = {q, k, v, q_row, row.stride, first, chunk.tokens, head_dim, steps, row.head_stride};
+  out += chunk.first_row * out_row + head * head_dim;
+  forward<D, A, Source::Cache>(out, out_row, nullptr, h, first & -64, c);
 }
 
 }  // namespace
 
-// Grid: (tiles of 64 positions, query heads, sequences). Shared memory: 64 + 2·128 rows of D.
+// Grids: see attention_tables.cuh. In training, each query head has two blocks along x, for the
+// halves of a tile. Shared memory: 64 + 2·128 rows of D, and in decoding 128 steps.
 // Without the bound of two blocks, the compiler spills registers to fit a third.
-#define FORWARD(D)                                                                             \
-  extern "C" __global__ void __launch_bounds__(THREADS, 2) attention_forward_tc_##D(           \
-      bf16* out, float* lse, const bf16* qkv, int tokens, int heads, int kv_heads, float c) {  \
-    forward_rows<D>(out, lse, qkv, Extents{tokens, heads, kv_heads}, c);                       \
-  }                                                                                            \
-  extern "C" __global__ void __launch_bounds__(THREADS, 2) attention_decode_tc_##D(            \
-      bf16* out, const bf16* qkv, const bf16* cache, int tokens, int heads, int kv_heads,      \
-      int first, float c) {                                                                    \
-    decode_rows<D>(out, qkv, cache, Extents{tokens, heads, kv_heads}, first, c);               \
+#define FORWARD(D)                                                                                \
+  extern "C" __global__ void __launch_bounds__(THREADS, 2) attention_forward_tc_##D(              \
+      bf16* out, float* lse, const bf16* qkv, const int4* table, int seq_len, int heads,          \
+      int kv_heads, float c) {                                                                    \
+    forward_document<D, Arithmetic::Bf16>(out, lse, qkv, nullptr, find_document(table, seq_len),  \
+                                          Extents{heads, kv_heads}, D, 0, c);                     \
+  }                                                                                               \
+  extern "C" __global__ void __launch_bounds__(THREADS, 2) attention_decode_tc_##D(               \
+      const int4* chunks, bf16* const* caches, bf16* out, const bf16* qkv, int kv_heads,          \
+      float c) {                                                                                  \
+    decode<D, Arithmetic::Bf16>(out, qkv, (gridDim.y + 2 * kv_heads) * D,                         \
+                                find_chunk(chunks, caches), {2 * kv_heads * D, D, kv_heads}, D,   \
+                                c);                                                               \
   }
 
 FORWARD(32)
 FORWARD(64)
 FORWARD(128)
 
-#define FORWARD_GRID(D)                                                                          \
-  extern "C" __global__ void __launch_bounds__(THREADS, 2) attention_forward_grid_##D(           \
-      const bf16* q, const bf16* kv, int q_row, int kv_row, int first, bf16* out, float* lse,    \
-      const float* value_steps, int tokens, int heads, int kv_heads, int head_dim, float c) {    \
-    Extents e{tokens, heads, kv_heads};                                                          \
-    forward_rounded<D>(out, lse, value_steps, q, kv, q_row, kv_row, first, e, head_dim, c);      \
+#define FORWARD_GRID(D)                                                                           \
+  extern "C" __global__ void __launch_bounds__(THREADS, 2) attention_forward_grid_##D(            \
+      const bf16* qkv, bf16* out, float* lse, const float* value_steps, const int4* table,        \
+      int seq_len, int heads, int kv_heads, int head_dim, int line_len, float c) {                \
+    forward_document<D, Arithmetic::Grid>(out, lse, qkv, value_steps,                             \
+                                          find_document(table, seq_len),                          \
+                                          Extents{heads, kv_heads}, head_dim, line_len, c);       \
+  }                                                                                               \
+  extern "C" __global__ void __launch_bounds__(THREADS, 2) attention_decode_grid_##D(             \
+      const int4* chunks, bf16* const* caches, bf16* out, const bf16* q, int cache_stride,        \
+      int head_stride, int kv_heads, int head_dim, float c) {                                     \
+    decode<D, Arithmetic::Grid>(out, q, gridDim.y * D, find_chunk(chunks, caches),                \
+                                {cache_stride, head_stride, kv_heads}, head_dim, c);              \
   }
 
 FORWARD_GRID(64)

@@ -17,6 +17,7 @@ constexpr int THREADS = 3 * 128;
 #ifdef HOPPER
 
 using namespace hopper;
+using attention_tc::Document;
 using attention_tc::KEYS;
 
 constexpr int QUERIES = 128, STAGES = 2;
@@ -29,16 +30,16 @@ struct Barriers {
       values_empty[STAGES];
 };
 
-// Loads 128 rows of a head, from `row` of sequence `z` on. The head begins at column `x`.
+// Loads 128 rows of a head, from `row` of the batch on. The head begins at column `x`. Rows past the
+// end of a document are those of the next, and are masked like any later token.
 template <int D>
-__device__ __forceinline__ void fetch(bf16* to, const void* map, uint64_t* full, int x, int row,
-                                      int z) {
+__device__ __forceinline__ void fetch(bf16* to, const void* map, uint64_t* full, int x, int row) {
   barrier_expect(full, 128 * D * sizeof(bf16));
 #pragma unroll
   for (int part = 0; part < D / 64; part++) {
 #pragma unroll
     for (int half = 0; half < 2; half++) {
-      fetch_box(to + (2 * part + half) * BOX, map, full, x + 64 * part, row + 64 * half, z);
+      fetch_box(to + (2 * part + half) * BOX, map, full, x + 64 * part, row + 64 * half, 0);
     }
   }
 }
@@ -61,13 +62,13 @@ __device__ __forceinline__ void multiply_values(float (&sums)[D / 2],
 
 template <int D, Arithmetic A>
 __device__ __forceinline__ void forward(bf16* out, float* lse, const char* map,
-                                        const float* value_steps, int tokens, int heads,
-                                        int kv_heads, int head_dim, float c) {
+                                        const float* value_steps, Document document, int heads,
+                                        int kv_heads, int head_dim, int line_len, float c) {
+  if (document.tokens == 0) return;
   bf16* queries = aligned_shared();
   bf16 *keys = queries + QUERIES * D, *values = keys + STAGES * KEYS * D;
   __shared__ Barriers barriers;
-  // The longest rows of all heads start first, so that the last blocks are short.
-  int t0 = (gridDim.z - 1 - blockIdx.z) * QUERIES, head = blockIdx.x, sequence = blockIdx.y;
+  int t0 = document.first_query(), head = blockIdx.x;
   int kv_head = head / (heads / kv_heads), last = t0 / KEYS, warp_group = threadIdx.x / 128;
 
   if (threadIdx.x == 0) {
@@ -86,15 +87,14 @@ __device__ __forceinline__ void forward(bf16* out, float* lse, const char* map,
   if (warp_group == 0) {
     give_registers<24>();
     if (threadIdx.x == 0) {
-      fetch<D>(queries, map, &barriers.queries, head * D, t0, sequence);
+      fetch<D>(queries, map, &barriers.queries, head * D, document.first_row + t0);
       int k_column = (heads + kv_head) * D, v_column = k_column + kv_heads * D;
       for (int tile = 0; tile <= last; tile++) {
-        int i = tile % STAGES, turn = tile / STAGES;
+        int i = tile % STAGES, turn = tile / STAGES, row = document.first_row + tile * KEYS;
         if (turn > 0) barrier_wait(&barriers.keys_empty[i], (turn - 1) & 1);
-        fetch<D>(keys + i * KEYS * D, map, &barriers.keys_full[i], k_column, tile * KEYS, sequence);
+        fetch<D>(keys + i * KEYS * D, map, &barriers.keys_full[i], k_column, row);
         if (turn > 0) barrier_wait(&barriers.values_empty[i], (turn - 1) & 1);
-        fetch<D>(values + i * KEYS * D, map, &barriers.values_full[i], v_column, tile * KEYS,
-                 sequence);
+        fetch<D>(values + i * KEYS * D, map, &barriers.values_full[i], v_column, row);
       }
     }
     return;
@@ -106,9 +106,7 @@ __device__ __forceinline__ void forward(bf16* out, float* lse, const char* map,
   bool signals = threadIdx.x % 128 == 0;
   float o[D / 2] = {};
   attention_tc::Softmax<A> softmax;
-  if (A == Arithmetic::Grid) {
-    value_steps += attention_tc::padded_line(sequence * kv_heads + kv_head, tokens);
-  }
+  value_steps += (int64_t)kv_head * line_len + document.line;
   barrier_wait(&barriers.queries, 0);
   for (int tile = 0; tile <= last; tile++) {
     int i = tile % STAGES, turn = tile / STAGES;
@@ -126,7 +124,7 @@ __device__ __forceinline__ void forward(bf16* out, float* lse, const char* map,
     wgmma_wait<0>();
     if (signals) barrier_arrive(&barriers.keys_empty[i]);
 
-    softmax.tile(s, o, t, tile * KEYS, tile == last, c, value_steps);
+    softmax.tile(s, o, t, tile * KEYS, tile == last, c, value_steps + tile * KEYS);
     uint32_t p[KEYS / 16][4];
     if constexpr (A == Arithmetic::Bf16) {
 #pragma unroll
@@ -148,36 +146,37 @@ __device__ __forceinline__ void forward(bf16* out, float* lse, const char* map,
 #pragma unroll
   for (int r = 0; r < 2; r++) {
     float sum = softmax.sum(r);
-    if (t[r] >= tokens) continue;
+    if (t[r] >= document.tokens) continue;
     if (lane % 4 == 0) {
-      lse[((int64_t)sequence * heads + head) * tokens + t[r]] =
-          fmaf(exact_log(sum), LOG2_E, softmax.mc[r]);
+      lse[document.lse_line(heads, head) + t[r]] = fmaf(exact_log(sum), LOG2_E, softmax.mc[r]);
     }
-    bf16* to = out + (((int64_t)sequence * tokens + t[r]) * heads + head) * head_dim;
+    bf16* to = out + ((int64_t)(document.first_row + t[r]) * heads + head) * head_dim;
     softmax.store(to, o, r, sum, head_dim);
   }
 }
 
-#define BODY(D, A, STEPS, HEAD_DIM) \
-  forward<D, Arithmetic::A>(out, lse, map, STEPS, tokens, heads, kv_heads, HEAD_DIM, c);
+#define BODY(D, A, STEPS, HEAD_DIM, LINE_LEN)                                                 \
+  forward<D, Arithmetic::A>(out, lse, map, STEPS, attention_tc::find_document(table, seq_len), \
+                            heads, kv_heads, HEAD_DIM, LINE_LEN, c);
 #else
-#define BODY(D, A, STEPS, HEAD_DIM)
+#define BODY(D, A, STEPS, HEAD_DIM, LINE_LEN)
 #endif
 
 }  // namespace
 
-// `map`: the tensor map of qkv, as matrices of `tokens` rows, one per sequence. Grid: (query heads,
-// sequences, tiles of 128 queries). Shared memory: 128 + 2·2·128 rows of D, and 1,024 bytes.
-// In `grid`, qkv and `value_steps` come from attention_round.cu.
+// `map`: the tensor map of qkv. Grid: the query heads, and the tiles of attention_tables.cuh. Shared
+// memory: 128 + 2·2·128 rows of D, and 1,024 bytes. In `grid`, qkv and `value_steps` come from
+// attention_round.cu.
 #define FORWARD(D)                                                                                \
   extern "C" __global__ void __launch_bounds__(THREADS, 1) attention_forward_wgmma_##D(           \
-      bf16* out, float* lse, const char* map, int tokens, int heads, int kv_heads, float c) {     \
-    BODY(D, Bf16, nullptr, D)                                                                     \
+      bf16* out, float* lse, const char* map, const int4* table, int seq_len, int heads,          \
+      int kv_heads, float c) {                                                                    \
+    BODY(D, Bf16, nullptr, D, 0)                                                                  \
   }                                                                                               \
   extern "C" __global__ void __launch_bounds__(THREADS, 1) attention_forward_grid_wgmma_##D(      \
-      const char* map, bf16* out, float* lse, const float* value_steps, int tokens, int heads,    \
-      int kv_heads, int head_dim, float c) {                                                      \
-    BODY(D, Grid, value_steps, head_dim)                                                          \
+      const char* map, bf16* out, float* lse, const float* value_steps, const int4* table,        \
+      int seq_len, int heads, int kv_heads, int head_dim, int line_len, float c) {                \
+    BODY(D, Grid, value_steps, head_dim, line_len)                                                \
   }
 FORWARD(64)
 FORWARD(128)

@@ -3,6 +3,7 @@
 
 #pragma once
 
+#include "attention_tables.cuh"
 #include "grid.cuh"
 #include "tensor_core.cuh"
 
@@ -10,12 +11,6 @@ namespace attention_tc {
 
 // Keys in a tile, and queries in a tile of backward. Results depend on both.
 constexpr int KEYS = 128, QUERIES = 64;
-
-// Where a head begins in an array of the `grid` profile that has an entry for each token. Heads are
-// padded to whole tiles, so reads need no bounds; whatever comes from the padding is masked.
-__device__ __forceinline__ int64_t padded_line(int head, int tokens) {
-  return (int64_t)head * ((tokens + KEYS - 1) / KEYS * KEYS);
-}
 
 // A row of a tile has D elements in chunks of 8. They are swizzled, so that the rows of an ldmatrix
 // are in different banks.
@@ -25,11 +20,11 @@ template <int D> __device__ __forceinline__ int chunk_offset(int row, int chunk)
 }
 
 // Loads ROWS rows of a head, from row `first` on. Rows before 0 and from `count` on are zeros.
-// `from` is the head's element 0 of row 0, and rows are `stride` elements apart. All THREADS of the
-// block must call it.
+// `from` is the head's element 0 of row 0, and rows are `stride` elements apart. Columns from `width`
+// on, which is a multiple of 8, are zeros too. All THREADS of the block must call it.
 template <int D, int ROWS, int THREADS>
 __device__ __forceinline__ void fetch(bf16* tile, const bf16* from, int64_t stride, int first,
-                                      int count) {
+                                      int count, int width = D) {
   // At most one cache line of a row at a time: the other one needs no new address.
   constexpr int CHUNKS = D == 32 ? 4 : 8, STEP = THREADS / CHUNKS;
   static_assert(STEP % 8 == 0 && ROWS % STEP == 0, "all chunks of a thread have the same swizzle");
@@ -43,7 +38,9 @@ __device__ __forceinline__ void fetch(bf16* tile, const bf16* from, int64_t stri
   for (int i = 0; i < ROWS; i += STEP, from += STEP * stride) {
     bool there = (unsigned)(first + row + i) < (unsigned)count;
 #pragma unroll
-    for (int d = 0; d < D; d += 64) cp_async_16(shared_address(tile, i * D + d), from + d, there);
+    for (int d = 0; d < D; d += 64) {
+      cp_async_16(shared_address(tile, i * D + d), from + d, there && d + chunk * 8 < width);
+    }
   }
 }
 
@@ -137,7 +134,7 @@ template <Arithmetic A> struct Softmax {
   float alpha[2] = {};
 
   // Turns the scores of one tile into probabilities. `bf16` rescales the previous sums of values `o`.
-  // `grid` leaves that to `add_exact`, and multiplies the probabilities by the head's `value_steps`.
+  // `grid` leaves that to `add_exact`, and multiplies the probabilities by the tile's `value_steps`.
   // The tile begins with key `key0`. Element 4 j + 2 r + e belongs to query t[r] and key 8 j + 2
   // (lane mod 4) + e of the tile. If `masked`, keys after the query are ignored.
   template <int N>
@@ -159,7 +156,7 @@ template <Arithmetic A> struct Softmax {
     float2 steps[KEYS / 8];
 #pragma unroll
     for (int j = 0; A == Arithmetic::Grid && j < KEYS / 8; j++) {
-      steps[j] = reinterpret_cast<const float2*>(value_steps + key0)[4 * j + threadIdx.x % 4];
+      steps[j] = reinterpret_cast<const float2*>(value_steps)[4 * j + threadIdx.x % 4];
     }
     const float before[2] = {m[0], m[1]};
 #pragma unroll
@@ -230,9 +227,9 @@ template <Arithmetic A> struct Softmax {
   }
 };
 
-// Sizes. Rows of `qkv` are [H query heads | K key heads | K value heads].
+// Rows of `qkv` are [H query heads | K key heads | K value heads].
 struct Extents {
-  int tokens, heads, kv_heads;
+  int heads, kv_heads;
   template <int D> __device__ int64_t row() const { return (int64_t)(heads + 2 * kv_heads) * D; }
 };
 

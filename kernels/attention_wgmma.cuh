@@ -13,13 +13,14 @@ using namespace hopper;
 constexpr int ROWS = 64, BOX = ROWS * 64;
 template <int D> constexpr int TILE = ROWS * D;
 
-// Loads 64 rows of a head, from `row` of sequence `z` on. The head begins at column `x`.
+// Loads 64 rows of a head, from `row` of the batch on. The head begins at column `x`. Rows past the
+// end of a document are those of the next. They are multiplied by masked zeros only, which changes
+// no sum unless they are not finite, and then the step fails anyway.
 template <int D>
-__device__ __forceinline__ void fetch(bf16* to, const void* map, uint64_t* full, int x, int row,
-                                      int z) {
+__device__ __forceinline__ void fetch(bf16* to, const void* map, uint64_t* full, int x, int row) {
 #pragma unroll
   for (int part = 0; part < D / 64; part++) {
-    fetch_box(to + part * BOX, map, full, x + 64 * part, row, z);
+    fetch_box(to + part * BOX, map, full, x + 64 * part, row, 0);
   }
 }
 

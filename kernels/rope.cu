@@ -33,10 +33,10 @@ __device__ __forceinline__ void rotate_row(T* row, const float* cos, const float
 template <class T>
 __device__ __forceinline__ void rotate(T* x, const float* cos, const float* sin, unsigned rows,
                                        int heads, int half, int width, int seq_len,
-                                       int first_position, float direction) {
+                                       const unsigned* positions, float direction) {
   unsigned row = blockIdx.x * (blockDim.x / 32) + threadIdx.x / 32;
   if (row >= rows) return;
-  int64_t position = row % seq_len + first_position;
+  int64_t position = positions ? positions[row] : row % seq_len;
   x += (int64_t)row * width, cos += position * half, sin += position * half;
   if (are_aligned(x, x + half, cos, sin)) rotate_row<T, true>(x, cos, sin, heads, half, direction);
   else rotate_row<T, false>(x, cos, sin, heads, half, direction);
@@ -44,12 +44,13 @@ __device__ __forceinline__ void rotate(T* x, const float* cos, const float* sin,
 
 }  // namespace
 
+// `positions` has the position of each row. If it is null, the rows are sequences of `seq_len`.
 // `direction` is 1 for forward and -1 for backward.
-#define ROTATE(T, NAME)                                                                      \
-  extern "C" __global__ void rope_rotate_##NAME(T* x, const float* cos, const float* sin,    \
-                                                unsigned rows, int heads, int half,          \
-                                                int width, int seq_len, int first_position,  \
-                                                float direction) {                           \
-    rotate<T>(x, cos, sin, rows, heads, half, width, seq_len, first_position, direction);    \
+#define ROTATE(T, NAME)                                                                            \
+  extern "C" __global__ void rope_rotate_##NAME(T* x, const float* cos, const float* sin,          \
+                                                unsigned rows, int heads, int half, int width,     \
+                                                int seq_len, const unsigned* positions,            \
+                                                float direction) {                                 \
+    rotate<T>(x, cos, sin, rows, heads, half, width, seq_len, positions, direction);               \
   }
 ROTATE(bf16, bf16)

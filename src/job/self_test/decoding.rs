@@ -1,7 +1,7 @@
 //! The self-test's cases for the KV cache.
 
 use neuroshard_kernels::ops::Precision;
-use neuroshard_kernels::ops::attention::{self, Append, Decode, Extents};
+use neuroshard_kernels::ops::attention::{self, CachedSequence, Decode};
 use neuroshard_train::bench::Case;
 
 use super::cases::numbers;
@@ -21,19 +21,29 @@ pub fn cases() -> Vec<Case> {
     all.into_iter().map(with_reference).collect()
 }
 
-/// Appends `tokens` to a cache, and attends to it.
+/// Fills a cache, and then decodes `tokens` more. The cache is not compared, because its layout
+/// depends on the device.
 fn case(precision: Precision, tokens: usize, head_dim: usize) -> Case {
-    let extents = Extents { sequences: 1, seq_len: tokens, heads: 2, kv_heads: 1, head_dim };
     let end = CACHED + tokens;
-    let shapes = [[tokens, 2 * head_dim], [tokens, 4 * head_dim], [end + 1, 2 * head_dim]];
-    let tensors = shapes.map(|shape| numbers(precision.activation_dtype(), &shape));
+    let dtype = precision.activation_dtype();
+    let tensors = [2, 4].map(|heads| numbers(dtype, &[end, heads * head_dim]));
     let shape = [1, tokens, 2, 1, head_dim];
-    Case::new("attention", "decode", precision, &shape, tensors, move |k, [out, qkv, cache]| {
-        let qkv = qkv.view();
-        attention::append(k, Append { cache: cache.view_mut().rows(CACHED..end), qkv })?;
-        let out = out.view_mut();
-        let cache = cache.view();
-        attention::decode(k, Decode { out, qkv, cache, first_position: CACHED, extents, precision })
+    Case::new("attention", "decode", precision, &shape, tensors, move |k, [out, qkv]| {
+        let caches = &mut [k.zeros(dtype, &attention::cache_shape(end, 1, head_dim, precision))?];
+        for positions in [0..CACHED, CACHED..end] {
+            let args = Decode {
+                out: out.view_mut().rows(positions.clone()),
+                qkv: qkv.view().rows(positions.clone()),
+                sequences: vec![CachedSequence { caches, positions }],
+                layer: 0,
+                heads: 2,
+                kv_heads: 1,
+                head_dim,
+                precision,
+            };
+            attention::decode(k, args)?;
+        }
+        Ok(())
     })
 }
 

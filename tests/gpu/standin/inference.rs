@@ -8,7 +8,7 @@ pub fn assert_matches_cpu(host: &Host, run: &str) {
     let eval = format!("neuroshard eval {run} --sequences 1 --json");
     host.run(&format!("{generate} >gpu.txt && {generate} --set device.kind=cpu | cmp - gpu.txt"))
         .expect(0, &["on cuda:0 stand-in", "on cpu"]);
-    assert!(host.kernels("launched").contains("attention_forward_grid_64"));
+    assert!(host.kernels("launched").contains("attention_decode_grid_64"));
 
     let [on_gpu, on_cpu] = ["cuda", "cpu"].map(|device| {
         let ran = host
@@ -22,7 +22,7 @@ pub fn assert_matches_cpu(host: &Host, run: &str) {
     for (flag, uses_gpu) in [("", true), ("--set device.kind=cpu", false)] {
         let audit = format!("neuroshard audit answer.json --model {run} {flag}");
         host.run(&audit).expect(0, &["equal"]);
-        assert_eq!(host.kernels("launched").contains("attention_forward_grid_64"), uses_gpu);
+        assert_eq!(host.kernels("launched").contains("attention_decode_grid_64"), uses_gpu);
     }
 }
 

@@ -364,15 +364,22 @@ impl attention::Kernel for FakeDevice {
             ..args
         })
     }
-    fn attention_append(&self, args: attention::Append<'_>) -> Result<(), OpError> {
-        let cache = open_mut(args.cache);
-        let qkv = open(args.qkv);
-        self.0.attention_append(attention::Append { cache, qkv })
-    }
-    fn attention_decode(&self, args: attention::Decode<'_>) -> Result<(), OpError> {
+    fn attention_decode(&self, mut args: attention::Decode<'_>) -> Result<(), OpError> {
+        // The CPU takes whole tensors, so it works on copies of the caches.
+        let mut copies = Vec::new();
+        for sequence in &args.sequences {
+            copies.push([elementwise::to_host(self, sequence.caches[args.layer].view())?]);
+        }
+        let sequences = copies.iter_mut().zip(&args.sequences).map(|(caches, sequence)| {
+            attention::CachedSequence { caches, positions: sequence.positions.clone() }
+        });
+        let sequences = sequences.collect();
         let out = open_mut(args.out);
         let qkv = open(args.qkv);
-        let cache = open(args.cache);
-        self.0.attention_decode(attention::Decode { out, qkv, cache, ..args })
+        self.0.attention_decode(attention::Decode { out, qkv, sequences, layer: 0, ..args })?;
+        for (sequence, [copy]) in args.sequences.iter_mut().zip(copies) {
+            elementwise::copy(self, sequence.caches[args.layer].view_mut(), copy.view())?;
+        }
+        Ok(())
     }
 }

@@ -225,10 +225,10 @@ impl Cell<'_> {
             let (cos, sin) = rotary_tables(&dims, positions.skip(rows.start % full).take(seq_len));
             let [x] =
                 io.run([&io.duplicate(&cos)?, &io.duplicate(&sin)?], [x], |k, [cos, sin], [x]| {
-                    let first_position = 0;
+                    let positions = &vec![0..seq_len; x.shape()[0] / seq_len];
                     rope::rotate(
                         k,
-                        rope::Rotate { x, cos, sin, heads, seq_len, first_position, direction },
+                        rope::Rotate { x, cos, sin, heads, positions, direction },
                     )
                 })?;
             io.crop(&x, &at, window)

@@ -25,8 +25,8 @@
 
 use std::ops::Range;
 
-use super::{Kernels, OpError, Precision, expect_shape};
-use crate::tensor::{View, ViewMut};
+use super::{Kernels, OpError, Precision, expect_dtype, expect_shape};
+use crate::tensor::{Tensor, View, ViewMut};
 
 /// Keys in a tile of the online softmax. Results depend on it.
 pub const KEY_TILE: usize = 128;
@@ -37,6 +37,9 @@ pub const QUERY_TILE: usize = 64;
 
 /// Interleaved partial sums of a tile's probabilities in mixed precision. Results depend on it.
 pub(crate) const TILE_PARTIALS: usize = 8;
+
+/// A KV cache consists of blocks of this many positions, each in as many rows. See [`cache_shape`].
+pub const CACHE_BLOCK: usize = 16;
 
 /// The sizes of an attention operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,32 +115,17 @@ pub struct Backward<'a> {
     pub precision: Precision,
 }
 
-/// Arguments of [`decode`]: new tokens of one sequence, and its cache.
+/// Arguments of [`decode`]: new tokens of several sequences, and their KV caches.
 #[derive(Debug)]
 pub struct Decode<'a> {
-    /// `(N, H·D)`, overwritten.
-    pub out: ViewMut<'a>,
-    /// `(N, (H + 2K)·D)`, after rotation: the new tokens, at positions `first_position..`.
-    pub qkv: View<'a>,
-    /// `(P, 2·K·D)`: keys, then values, of all positions below `first_position + N`.
-    pub cache: View<'a>,
-    /// Position of the first new token.
-    pub first_position: usize,
-    /// `sequences` is 1 and `seq_len` is N.
-    pub extents: Extents,
-    /// Rounding and summation order of the matmuls.
-    pub precision: Precision,
-}
-
-/// Arguments of [`decode_all`]: new tokens of several sequences, and their caches.
-#[derive(Debug)]
-pub struct DecodeAll<'a> {
     /// `(N, H·D)`, overwritten.
     pub out: ViewMut<'a>,
     /// `(N, (H + 2K)·D)`, after rotation: the new tokens of one sequence after the other.
     pub qkv: View<'a>,
     /// The sequences, in the order of their rows.
-    pub sequences: &'a [CachedSequence<'a>],
+    pub sequences: Vec<CachedSequence<'a>>,
+    /// Which of each sequence's caches to use.
+    pub layer: usize,
     /// Query heads (H), a multiple of `kv_heads`.
     pub heads: usize,
     /// Key/value heads (K).
@@ -148,32 +136,37 @@ pub struct DecodeAll<'a> {
     pub precision: Precision,
 }
 
-/// One sequence of [`DecodeAll`].
-#[derive(Clone, Copy, Debug)]
-pub struct CachedSequence<'a> {
-    /// `(P, 2·K·D)`: keys, then values, of all positions below `first_position + new_tokens`.
-    pub cache: View<'a>,
-    /// Position of the first new token.
-    pub first_position: usize,
-    /// Number of new tokens.
-    pub new_tokens: usize,
-}
-
-/// Arguments of [`append`].
+/// One sequence of [`Decode`].
 #[derive(Debug)]
-pub struct Append<'a> {
-    /// `(N, 2·K·D)`, overwritten: the rows of the new tokens in the cache.
-    pub cache: ViewMut<'a>,
-    /// `(N, (H + 2K)·D)`, after rotation.
-    pub qkv: View<'a>,
+pub struct CachedSequence<'a> {
+    /// A tensor of [`cache_shape`] for each layer. A call changes only that of its layer, but it is
+    /// given all, so that a GPU can upload their addresses once per token.
+    pub caches: &'a mut [Tensor],
+    /// The positions of the new tokens. The cache has all earlier ones, and loses any later ones.
+    pub positions: Range<usize>,
 }
 
-/// Copies the keys and values of new tokens to their rows in the cache.
-pub fn append(kernels: &dyn Kernels, args: Append<'_>) -> Result<(), OpError> {
-    let [n, width] = super::expect_matrix("attention::append cache", &args.cache.shape())?;
-    let [_, qkv_width] = super::expect_matrix("attention::append qkv", &args.qkv.shape())?;
-    expect_shape("attention::append qkv", &args.qkv.shape(), &[n, qkv_width.max(width)])?;
-    kernels.attention_append(args)
+/// The shape of one layer's KV cache with room for `positions` tokens. Its elements have the type
+/// of activations, and may start with any value.
+///
+/// A row has the keys and then the values of one position, except in [`Precision::Grid`]. There
+/// they are stored rounded, with their steps, and each backend has its own layout within a block of
+/// [`CACHE_BLOCK`] rows. So a prefix of a cache is copied in whole blocks, on the same device.
+pub fn cache_shape(
+    positions: usize,
+    kv_heads: usize,
+    head_dim: usize,
+    precision: Precision,
+) -> [usize; 2] {
+    let width = match precision {
+        Precision::F32 | Precision::Bf16 => 2 * kv_heads * head_dim,
+        Precision::Grid => {
+            // A step is an f32, and takes the room of two elements.
+            let head = head_dim.next_multiple_of(CACHE_BLOCK) + 2;
+            (2 * kv_heads * head).next_multiple_of(CACHE_BLOCK)
+        }
+    };
+    [positions.next_multiple_of(CACHE_BLOCK), width]
 }
 
 /// Attention of each token to itself and to all tokens before it.
@@ -255,34 +248,25 @@ fn check_backward(args: &Backward<'_>) -> Result<(), OpError> {
     expect_shape("attention::backward lse", &args.lse.shape(), &lse)
 }
 
-/// Attention of new tokens to a KV cache, bitwise identical to [`forward`].
+/// Appends the keys and values of new tokens to their KV caches, and computes their attention,
+/// bitwise identical to [`forward`].
 pub fn decode(kernels: &dyn Kernels, args: Decode<'_>) -> Result<(), OpError> {
-    check_decode(&args)?;
-    kernels.attention_decode(args)
-}
-
-/// [`decode`] for each sequence.
-pub fn decode_all(kernels: &dyn Kernels, mut args: DecodeAll<'_>) -> Result<(), OpError> {
-    let rows = args.sequences.iter().map(|sequence| sequence.new_tokens).sum();
-    let width = args.heads * args.head_dim;
-    expect_shape("attention::decode_all out", &args.out.shape(), &[rows, width])?;
-    let qkv_width = width + 2 * args.kv_heads * args.head_dim;
-    expect_shape("attention::decode_all qkv", &args.qkv.shape(), &[rows, qkv_width])?;
-    args.each(|one| check_decode(&one))?;
-    kernels.attention_decode_all(args)
-}
-
-fn check_decode(args: &Decode<'_>) -> Result<(), OpError> {
-    let e = check_extents("attention::decode extents", args.extents)?;
-    if e.sequences != 1 {
-        let why = format!("one sequence at a time, got {}", e.sequences);
-        return Err(OpError::Extent { what: "attention::decode extents", why });
+    const CACHE: &str = "attention::decode cache";
+    let rows = args.sequences.iter().map(|sequence| sequence.positions.len()).sum();
+    let e = check_extents("attention::decode extents", args.extents(rows))?;
+    expect_shape("attention::decode qkv", &args.qkv.shape(), &[rows, e.qkv_width()])?;
+    expect_shape("attention::decode out", &args.out.shape(), &[rows, e.heads * e.head_dim])?;
+    for CachedSequence { caches, positions } in &args.sequences {
+        let Some(cache) = caches.get(args.layer) else {
+            let why = format!("layer {} of {}", args.layer, caches.len());
+            return Err(OpError::Extent { what: CACHE, why });
+        };
+        let room = cache.shape().first().copied().unwrap_or(0).max(positions.end);
+        let shape = cache_shape(room, e.kv_heads, e.head_dim, args.precision);
+        expect_shape(CACHE, &cache.shape(), &shape)?;
+        expect_dtype(CACHE, cache.dtype(), args.precision.activation_dtype())?;
     }
-    expect_shape("attention::decode qkv", &args.qkv.shape(), &[e.rows(), e.qkv_width()])?;
-    expect_shape("attention::decode out", &args.out.shape(), &[e.rows(), e.heads * e.head_dim])?;
-    let positions = args.cache.shape().first().copied().unwrap_or(0);
-    let cache = [positions.max(args.first_position + e.seq_len), 2 * e.kv_heads * e.head_dim];
-    expect_shape("attention::decode cache", &args.cache.shape(), &cache)
+    kernels.attention_decode(args)
 }
 
 impl Forward<'_> {
@@ -325,25 +309,7 @@ impl Backward<'_> {
     }
 }
 
-impl DecodeAll<'_> {
-    /// Calls `decode` for one sequence after the other.
-    pub fn each(
-        &mut self,
-        mut decode: impl FnMut(Decode<'_>) -> Result<(), OpError>,
-    ) -> Result<(), OpError> {
-        let mut row = 0;
-        for &CachedSequence { cache, first_position, new_tokens } in self.sequences {
-            let rows = row..row + new_tokens;
-            row = rows.end;
-            let extents = self.extents(new_tokens);
-            let precision = self.precision;
-            let qkv = self.qkv.rows(rows.clone());
-            let out = self.out.reborrow().rows(rows);
-            decode(Decode { out, qkv, cache, first_position, extents, precision })?;
-        }
-        Ok(())
-    }
-
+impl Decode<'_> {
     /// The sizes for a sequence with `new_tokens`.
     pub fn extents(&self, new_tokens: usize) -> Extents {
         let Self { heads, kv_heads, head_dim, .. } = *self;
@@ -369,11 +335,7 @@ pub trait Kernel {
     ) -> Result<(), OpError> {
         args.each(lengths, |one| self.attention_backward(one))
     }
-    fn attention_append(&self, args: Append<'_>) -> Result<(), OpError>;
     fn attention_decode(&self, args: Decode<'_>) -> Result<(), OpError>;
-    fn attention_decode_all(&self, mut args: DecodeAll<'_>) -> Result<(), OpError> {
-        args.each(|one| self.attention_decode(one))
-    }
 }
 
 fn check_extents(what: &'static str, e: Extents) -> Result<Extents, OpError> {

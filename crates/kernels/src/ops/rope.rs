@@ -8,6 +8,8 @@
 //! The tables `cos` and `sin` are computed in f64 in software and rounded once. Results are rounded
 //! to the type of `x`.
 
+use std::ops::Range;
+
 use super::{Kernels, OpError, expect_activation, expect_dtype, expect_matrix, expect_shape};
 use crate::tensor::{DType, View, ViewMut};
 
@@ -32,10 +34,8 @@ pub struct Rotate<'a> {
     pub sin: View<'a>,
     /// Number of heads to rotate: query and key heads, but not value heads.
     pub heads: usize,
-    /// Tokens in a sequence: row `n` has position `first_position + n % seq_len`.
-    pub seq_len: usize,
-    /// Position of a sequence's first row.
-    pub first_position: usize,
+    /// The positions of the rows: a range for each sequence or document, in the order of the rows.
+    pub positions: &'a [Range<usize>],
     pub direction: Direction,
 }
 
@@ -47,18 +47,18 @@ pub fn rotate(kernels: &dyn Kernels, args: Rotate<'_>) -> Result<(), OpError> {
     expect_activation("rope::rotate x", args.x.dtype())?;
     expect_dtype("rope::rotate cos", args.cos.dtype(), DType::F32)?;
     expect_dtype("rope::rotate sin", args.sin.dtype(), DType::F32)?;
-    if args.seq_len == 0 || !n.is_multiple_of(args.seq_len) {
-        let why = format!("{n} rows are not whole sequences of {} tokens", args.seq_len);
+    let rows: usize = args.positions.iter().map(Range::len).sum();
+    if rows != n {
+        let why = format!("{n} rows, but {rows} positions");
         return Err(OpError::Extent { what: "rope::rotate x", why });
     }
     if args.heads * 2 * half > w {
         let why = format!("{} heads of width {} in rows of {w}", args.heads, 2 * half);
         return Err(OpError::Extent { what: "rope::rotate heads", why });
     }
-    if args.first_position + args.seq_len > positions {
-        let last = args.first_position + args.seq_len - 1;
-        let why = format!("position {last} in a table of {positions}");
-        return Err(OpError::Extent { what: "rope::rotate first_position", why });
+    if let Some(range) = args.positions.iter().find(|range| range.end > positions) {
+        let why = format!("position {} in a table of {positions}", range.end - 1);
+        return Err(OpError::Extent { what: "rope::rotate positions", why });
     }
     kernels.rope_rotate(args)
 }

@@ -8,7 +8,7 @@ use neuroshard_kernels::ops::attention::Extents;
 use neuroshard_kernels::ops::{Precision, matmul, rmsnorm};
 use neuroshard_kernels::tensor::DType;
 
-use crate::attention::run_attention;
+use crate::attention::{DOCUMENTS, run_attention, run_documents};
 use crate::case::{Bits, Device, assert_same, paint, same, smooth};
 use crate::matmul::run_matmuls;
 use crate::warp_groups;
@@ -102,6 +102,16 @@ fn grid_attention_matches_cpu() {
         let qkv = varied(e.rows() * e.qkv_width(), 1009);
         same_everywhere(&format!("{e:?}"), |it| run_attention(it, Precision::Grid, e, &qkv));
     }
+}
+
+#[test]
+fn grid_documents_match_cpu() {
+    let e = Extents { sequences: 1, seq_len: 208, heads: 2, kv_heads: 2, head_dim: 24 };
+    let qkv = varied(e.rows() * e.qkv_width(), 1009);
+    let dout = varied(e.rows() * e.heads * e.head_dim, 613);
+    same_everywhere("documents", |device| {
+        run_documents(device, Precision::Grid, e, &DOCUMENTS, [&qkv, &dout])
+    });
 }
 
 /// In particular, it does not reach the outputs of earlier tokens.

@@ -95,23 +95,24 @@ fn rope_matches_cpu() {
             let positions = t + 3;
             let cos = device.put(DType::F32, &[positions, d / 2], &paint(positions * d / 2, 53));
             let sin = device.put(DType::F32, &[positions, d / 2], &paint(positions * d / 2, 59));
-            let rotate = |direction| {
+            let rotate = |direction, positions: Vec<_>| {
                 let mut x = device.put(dtype, &[n, width], &paint(n * width, 1009));
                 let args = rope::Rotate {
                     x: x.view_mut(),
                     cos: cos.view(),
                     sin: sin.view(),
                     heads,
-                    seq_len: t,
-                    first_position: 3,
+                    positions: &positions,
                     direction,
                 };
                 rope::rotate(device.0, args).unwrap();
                 device.bits(&x)
             };
+            let shifted = Vec::from_iter((1..=b).map(|first| first..first + t));
             vec![
-                ("forward", rotate(rope::Direction::Forward)),
-                ("inverse", rotate(rope::Direction::Inverse)),
+                ("forward", rotate(rope::Direction::Forward, vec![0..t; b])),
+                ("from a table", rotate(rope::Direction::Forward, shifted)),
+                ("inverse", rotate(rope::Direction::Inverse, vec![0..t; b])),
             ]
         });
     }

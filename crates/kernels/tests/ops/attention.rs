@@ -2,7 +2,7 @@
 
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::attention::*;
-use neuroshard_kernels::tensor::{View, ViewMut};
+use neuroshard_kernels::tensor::{DType, Element, Tensor, View, ViewMut};
 
 use crate::*;
 
@@ -296,44 +296,64 @@ fn reference_gradient_matches_finite_differences() {
     }
 }
 
+/// A KV cache that is full of `garbage`, with room for a few more tokens than `e` has.
+pub fn new_cache<E: Element>(e: Extents, precision: Precision, garbage: E) -> Tensor {
+    let shape = cache_shape(e.seq_len + 3, e.kv_heads, e.head_dim, precision);
+    Tensor::from_slice(&vec![garbage; shape[0] * shape[1]], &shape)
+}
+
+/// Decodes some positions of `qkv`, which is one sequence, with each cache, all in one call.
+pub fn decode_positions<E: Element>(
+    cpu: &Cpu,
+    e: Extents,
+    precision: Precision,
+    qkv: &[E],
+    parts: Vec<(&mut Tensor, std::ops::Range<usize>)>,
+) -> Vec<E> {
+    let row = e.qkv_width();
+    let rows = parts.iter().flat_map(|(_, at)| &qkv[at.start * row..at.end * row]);
+    let qkv = Vec::from_iter(rows.copied());
+    let shape = [qkv.len() / row, e.heads * e.head_dim];
+    let mut out = qkv[..shape[0] * shape[1]].to_vec();
+    let sequences = parts.into_iter().map(|(cache, positions)| CachedSequence {
+        caches: std::slice::from_mut(cache),
+        positions,
+    });
+    let args = Decode {
+        out: ViewMut::from_slice(&mut out, &shape),
+        qkv: View::from_slice(&qkv, &[shape[0], row]),
+        sequences: sequences.collect(),
+        layer: 0,
+        heads: e.heads,
+        kv_heads: e.kv_heads,
+        head_dim: e.head_dim,
+        precision,
+    };
+    decode(cpu, args).unwrap();
+    out
+}
+
+/// Steps that decode two copies of a sequence together: in uneven chunks, token by token, and again
+/// from an earlier position.
+pub fn decoding_steps(seq_len: usize) -> [[std::ops::Range<usize>; 2]; 3] {
+    let [half, last] = [seq_len / 2, seq_len - 1];
+    [[0..half, 0..last], [half..seq_len, last..seq_len], [last..seq_len, half..half + 1]]
+}
+
 #[test]
 fn decoding_matches_forward_bitwise() {
-    for &extents in EXTENTS.iter().filter(|e| e.sequences == 1) {
-        let inputs = Inputs::new(extents, 8.0);
-        let Extents { seq_len, heads, kv_heads, head_dim, .. } = extents;
-        let width = extents.qkv_width();
-        let kv_width = 2 * kv_heads * head_dim;
-        // Rows of later positions must not be read.
-        let positions = seq_len + 3;
-        let precision = Precision::F32;
-        let want = inputs.run(&Cpu::new(SimdLevel::PORTABLE, 1).unwrap());
+    for &e in EXTENTS.iter().filter(|e| e.sequences == 1) {
+        let inputs = Inputs::new(e, 8.0);
+        let width = e.heads * e.head_dim;
+        let want = inputs.run(&Cpu::new(SimdLevel::PORTABLE, 1).unwrap()).out;
         each_cpu(|cpu, name| {
-            let mut cache = nans(positions * kv_width);
-            let halves = [(0, seq_len / 2), (seq_len / 2, seq_len - seq_len / 2)];
-            for (first, n) in halves.into_iter().chain([(seq_len - 1, 1), (0, seq_len)]) {
-                let qkv = View::from_slice(&inputs.qkv, &[seq_len, width]).rows(first..first + n);
-                let new =
-                    ViewMut::from_slice(&mut cache, &[positions, kv_width]).rows(first..first + n);
-                append(cpu, Append { cache: new, qkv }).unwrap();
-                let mut out = nans(n * heads * head_dim);
-                let args = Decode {
-                    out: ViewMut::from_slice(&mut out, &[n, heads * head_dim]),
-                    qkv,
-                    cache: View::from_slice(&cache, &[positions, kv_width]),
-                    first_position: first,
-                    extents: Extents { seq_len: n, ..extents },
-                    precision,
-                };
-                decode(cpu, args).unwrap();
-                let want = &want.out[first * heads * head_dim..][..n * heads * head_dim];
-                let what = format!("{n} from {first}, {extents:?}, {name}");
-                assert_bits(&what, &out, want);
+            let mut caches = [(); 2].map(|()| new_cache(e, Precision::F32, f32::NAN));
+            for step in decoding_steps(e.seq_len) {
+                let parts = caches.iter_mut().zip(step.clone()).collect();
+                let got = decode_positions(cpu, e, Precision::F32, &inputs.qkv, parts);
+                let want = step.clone().map(|at| &want[at.start * width..at.end * width]);
+                assert_bits(&format!("{step:?}, {e:?}, {name}"), &got, &want.concat());
             }
-            let rows = cache.chunks(kv_width).zip(inputs.qkv.chunks(width));
-            for (got, row) in rows {
-                assert_bits("cache", got, &row[width - kv_width..]);
-            }
-            assert!(cache[seq_len * kv_width..].iter().all(|x| x.is_nan()), "{name}");
         });
     }
 }
@@ -415,24 +435,28 @@ fn wrong_extents_and_shapes_are_rejected() {
         precision,
     };
     assert_eq!(backward(&cpu, args), refused("attention::backward dout", &[6, 24], &[6, 12]));
-    let decoded = |extents: Extents, positions: usize| {
-        let mut out = nans(extents.rows() * 24);
+    let decoded = |positions, layer, dtype| {
+        let mut out = nans(3 * 24);
+        let caches = &mut [Tensor::zeros(dtype, &[16, 24])];
         let args = Decode {
-            out: ViewMut::from_slice(&mut out, &[extents.rows(), 24]),
-            qkv: view(&[extents.rows(), 48]),
-            cache: view(&[positions, 24]),
-            first_position: 2,
-            extents,
+            out: ViewMut::from_slice(&mut out, &[3, 24]),
+            qkv: view(&[3, 48]),
+            sequences: vec![CachedSequence {
+                caches,
+                positions,
+            }],
+            layer,
+            heads: e.heads,
+            kv_heads: e.kv_heads,
+            head_dim: e.head_dim,
             precision,
         };
         decode(&cpu, args)
     };
-    let one = Extents { sequences: 1, ..e };
-    assert_eq!(decoded(one, 5), Ok(()));
-    assert_eq!(decoded(one, 4), refused("attention::decode cache", &[5, 24], &[4, 24]));
-    assert!(matches!(decoded(e, 5), Err(OpError::Extent { .. })));
-    let mut cache = nans(12);
-    let wrong = refused("attention::append qkv", &[3, 8], &[2, 8]);
-    let args = Append { cache: ViewMut::from_slice(&mut cache, &[3, 4]), qkv: view(&[2, 8]) };
-    assert_eq!(append(&cpu, args), wrong);
+    assert_eq!(decoded(13..16, 0, DType::F32), Ok(()));
+    let too_short = refused("attention::decode cache", &[32, 24], &[16, 24]);
+    assert_eq!(decoded(14..17, 0, DType::F32), too_short);
+    assert_eq!(decoded(0..2, 0, DType::F32), refused("attention::decode qkv", &[2, 48], &[3, 48]));
+    assert!(matches!(decoded(0..3, 1, DType::F32), Err(OpError::Extent { .. })));
+    assert!(matches!(decoded(0..3, 0, DType::Bf16), Err(OpError::DTypeOrDevice { .. })));
 }

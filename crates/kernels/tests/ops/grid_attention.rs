@@ -6,7 +6,7 @@ use neuroshard_kernels::ops::attention::*;
 use neuroshard_kernels::ops::{OpError, Precision};
 use neuroshard_kernels::tensor::{DType, View, ViewMut};
 
-use crate::attention::{Inputs, extents};
+use crate::attention::{Inputs, decode_positions, decoding_steps, extents, new_cache};
 use crate::grid_matmul::{Rounding, best, dot, round};
 use crate::*;
 
@@ -227,7 +227,8 @@ fn attention_is_close_to_f64() {
     }
 }
 
-/// One token has its own kernel. The last has a value or a key that is not finite.
+/// One token has its own kernel. The last has a value or a key that is not finite. The tokens are
+/// decoded in descending order, so the cache always has later ones, which must not matter.
 #[test]
 fn single_tokens_match_forward_bitwise() {
     for (sizes, spread) in
@@ -242,28 +243,34 @@ fn single_tokens_match_forward_bitwise() {
         let want = run(&inputs, &best()).out;
         let width = e.heads * e.head_dim;
         let qkv = narrow(&inputs.qkv);
-        let cache =
-            Vec::from_iter(qkv.chunks(e.qkv_width()).flat_map(|row| &row[width..]).copied());
-        let tokens = [0, 1, 2, 3, 16, 127, 128, 129, 130, 260, 261];
-        each_grid_cpu(tokens.len() * 2 * e.seq_len * width, |cpu, name| {
+        let tokens = [261, 260, 130, 129, 128, 127, 16, 3, 2, 1, 0];
+        each_grid_cpu(e.seq_len * e.seq_len * width, |cpu, name| {
+            let mut cache = new_cache(e, Precision::Grid, bf16::NAN);
+            let mut decode = |positions| {
+                decode_positions(cpu, e, Precision::Grid, &qkv, vec![(&mut cache, positions)])
+            };
+            assert_bits(&format!("{sizes:?}, {name}"), &widened(&decode(0..e.seq_len)), &want);
             for t in tokens.into_iter().filter(|&t| t < e.seq_len) {
-                let mut out = vec![bf16::MAX; width];
-                let args = Decode {
-                    out: ViewMut::from_slice(&mut out, &[1, width]),
-                    qkv: View::from_slice(&qkv, &[e.seq_len, e.qkv_width()]).rows(t..t + 1),
-                    cache: View::from_slice(&cache, &[e.seq_len, e.qkv_width() - width]),
-                    first_position: t,
-                    extents: Extents { seq_len: 1, ..e },
-                    precision: Precision::Grid,
-                };
-                decode(cpu, args).unwrap();
-                assert_bits(
-                    &format!("{t} of {sizes:?}, {name}"),
-                    &widened(&out),
-                    &want[t * width..][..width],
-                );
+                let what = format!("{t} of {sizes:?}, {name}");
+                assert_bits(&what, &widened(&decode(t..t + 1)), &want[t * width..][..width]);
             }
         });
+    }
+}
+
+/// With few heads and many keys, the threads share the tiles of each head.
+#[test]
+fn one_long_sequence_decodes_alike_on_any_number_of_threads() {
+    let e = extents([1, 700, 3, 1, 32]);
+    let qkv = narrow(&inputs(e, 8.0).qkv);
+    let mut cache = new_cache(e, Precision::Grid, bf16::NAN);
+    let want = decode_positions(&best(), e, Precision::Grid, &qkv, vec![(&mut cache, 0..700)]);
+    for threads in [1, 2, 7] {
+        let cpu = Cpu::new(SimdLevel::best(), threads).unwrap();
+        for t in [699, 640, 639, 300] {
+            let got = decode_positions(&cpu, e, Precision::Grid, &qkv, vec![(&mut cache, t..t + 1)]);
+            assert_eq!(got, want[t * 96..][..96], "token {t}, {threads} threads");
+        }
     }
 }
 
@@ -284,46 +291,19 @@ fn no_token_depends_on_a_later_one() {
 
 #[test]
 fn decoding_matches_forward_bitwise() {
-    let precision = Precision::Grid;
-    for &extents in EXTENTS.iter().filter(|e| e.sequences == 1) {
-        let inputs = inputs(extents, 8.0);
-        let Extents { seq_len, heads, kv_heads, head_dim, .. } = extents;
-        let width = extents.qkv_width();
-        let kv_width = 2 * kv_heads * head_dim;
-        // Rows of later positions must not be read.
-        let positions = seq_len + 3;
+    for &e in EXTENTS.iter().filter(|e| e.sequences == 1) {
+        let inputs = inputs(e, 8.0);
+        let width = e.heads * e.head_dim;
         let qkv = narrow(&inputs.qkv);
-        let want = run(&inputs, &Cpu::new(SimdLevel::PORTABLE, 1).unwrap());
+        let want = run(&inputs, &Cpu::new(SimdLevel::PORTABLE, 1).unwrap()).out;
         each_cpu(|cpu, name| {
-            let mut cache = bf16_nans(positions * kv_width);
-            let halves = [(0, seq_len / 2), (seq_len / 2, seq_len - seq_len / 2)];
-            for (first, n) in halves.into_iter().chain([(seq_len - 1, 1), (0, seq_len)]) {
-                let qkv = View::from_slice(&qkv, &[seq_len, width]).rows(first..first + n);
-                let new =
-                    ViewMut::from_slice(&mut cache, &[positions, kv_width]).rows(first..first + n);
-                append(cpu, Append { cache: new, qkv }).unwrap();
-                let mut out = bf16_nans(n * heads * head_dim);
-                let args = Decode {
-                    out: ViewMut::from_slice(&mut out, &[n, heads * head_dim]),
-                    qkv,
-                    cache: View::from_slice(&cache, &[positions, kv_width]),
-                    first_position: first,
-                    extents: Extents { seq_len: n, ..extents },
-                    precision,
-                };
-                decode(cpu, args).unwrap();
-                let want = &want.out[first * heads * head_dim..][..n * heads * head_dim];
-                assert_bits(
-                    &format!("{n} from {first}, {extents:?}, {name}"),
-                    &widened(&out),
-                    want,
-                );
+            let mut caches = [(); 2].map(|()| new_cache(e, Precision::Grid, bf16::NAN));
+            for step in decoding_steps(e.seq_len) {
+                let parts = caches.iter_mut().zip(step.clone()).collect();
+                let got = widened(&decode_positions(cpu, e, Precision::Grid, &qkv, parts));
+                let want = step.clone().map(|at| &want[at.start * width..at.end * width]);
+                assert_bits(&format!("{step:?}, {e:?}, {name}"), &got, &want.concat());
             }
-            let rows = cache.chunks(kv_width).zip(qkv.chunks(width));
-            for (got, row) in rows {
-                assert_eq!(got, &row[width - kv_width..], "cache");
-            }
-            assert!(cache[seq_len * kv_width..].iter().all(|x| x.is_nan()), "{name}");
         });
     }
 }

@@ -86,8 +86,7 @@ impl Shape {
                 cos: View::from_slice(tables[0], &table),
                 sin: View::from_slice(tables[1], &table),
                 heads: self.heads,
-                seq_len: self.seq_len,
-                first_position: self.first_position,
+                positions: &vec![self.first_position..self.positions() - 1; self.sequences],
                 direction,
             },
         )
@@ -204,8 +203,7 @@ fn tables_are_f32() {
         cos: View::from_slice(&table, &[4, 2]),
         sin: View::from_slice(&narrow_table, &[4, 2]),
         heads: 2,
-        seq_len: 3,
-        first_position: 1,
+        positions: &[1..4, 0..3],
         direction: Direction::Forward,
     };
     let what = "rope::rotate sin";
@@ -219,21 +217,21 @@ fn bad_extents_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let mut x = paint(6 * 10, 7);
     let table = paint(4 * 2, 5);
-    let mut run = |heads, seq_len, first_position| {
+    let mut run = |heads, positions: [std::ops::Range<usize>; 2]| {
         let x = ViewMut::from_slice(&mut x, &[6, 10]);
         let table = View::from_slice(&table, &[4, 2]);
         let cos = table;
         let sin = table;
         let direction = Direction::Forward;
-        let args = Rotate { x, cos, sin, heads, seq_len, first_position, direction };
+        let args = Rotate { x, cos, sin, heads, positions: &positions, direction };
         rotate(&cpu, args).map_err(|error| match error {
             OpError::Extent { what, .. } => what,
             other => panic!("{other}"),
         })
     };
-    assert_eq!(run(2, 3, 1), Ok(()));
-    assert_eq!(run(3, 3, 1), Err("rope::rotate heads"));
-    assert_eq!(run(2, 4, 0), Err("rope::rotate x"));
-    assert_eq!(run(2, 0, 0), Err("rope::rotate x"));
-    assert_eq!(run(2, 3, 2), Err("rope::rotate first_position"));
+    assert_eq!(run(2, [1..4, 1..4]), Ok(()));
+    assert_eq!(run(3, [1..4, 1..4]), Err("rope::rotate heads"));
+    assert_eq!(run(2, [0..4, 0..4]), Err("rope::rotate x"));
+    assert_eq!(run(2, [0..0, 0..0]), Err("rope::rotate x"));
+    assert_eq!(run(2, [0..3, 2..5]), Err("rope::rotate positions"));
 }

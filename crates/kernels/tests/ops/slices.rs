@@ -272,7 +272,7 @@ fn rows<E: Number>() {
     // RoPE depends on the row's position.
     let angles = |shift: usize| Matrix::<f32>::new(n, 16, 61 + shift);
     let rotate = |cpu: &Cpu, x: &Matrix<E>, first_position: usize| {
-        let seq_len = x.rows;
+        let positions = first_position..first_position + x.rows;
         let mut x = x.clone();
         let cos = angles(0);
         let sin = angles(6);
@@ -281,8 +281,7 @@ fn rows<E: Number>() {
             cos: cos.view(),
             sin: sin.view(),
             heads: 4,
-            seq_len,
-            first_position,
+            positions: &[positions],
             direction: rope::Direction::Forward,
         };
         rope::rotate(cpu, args).unwrap();

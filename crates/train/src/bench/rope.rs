@@ -39,8 +39,8 @@ fn case(shape: [usize; 5], precision: Precision, direction: Direction) -> Case {
         let cos = cos.view();
         let sin = sin.view();
         let heads = rotated;
-        let first_position = 0;
-        rotate(k, Rotate { x, cos, sin, heads, seq_len, first_position, direction })
+        let positions = &vec![0..seq_len; b];
+        rotate(k, Rotate { x, cos, sin, heads, positions, direction })
     });
     case.flops(3 * rows * rotated * d)
 }

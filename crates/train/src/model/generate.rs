@@ -1,6 +1,7 @@
 //! Batched inference with a KV cache. The logits are bitwise identical to those of the training
 //! forward pass, whatever else is in the batch.
 
+use neuroshard_kernels::ops::attention::{self, CACHE_BLOCK};
 use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
 use neuroshard_kernels::tensor::Tensor;
 
@@ -13,7 +14,7 @@ use super::{ModelError, WithContext};
 /// The KV cache of one sequence.
 #[derive(Debug)]
 pub struct KvCache {
-    /// `(P, 2·K·D)` per attention operation: keys, then values.
+    /// A tensor of [`attention::cache_shape`] per attention operation.
     pub(super) cache: Vec<Tensor>,
     pub(super) position: usize,
     /// The capacity in tokens.
@@ -54,7 +55,7 @@ impl KvCache {
         if positions > room {
             return Err(ModelError::TooLong { tokens: positions, room });
         }
-        let shape = [positions, cache_width(model)];
+        let shape = cache_shape(model, positions);
         let cache = (0..caches_per_block(model) * model.blocks.len())
             .map(|_| kernels.zeros(model.context.precision().activation_dtype(), &shape))
             .collect::<Result<_, _>>()
@@ -65,7 +66,8 @@ impl KvCache {
     /// The memory that [`Self::new`] takes, on all stages of a pipeline together.
     pub fn size_bytes(model: &PackedModel, positions: usize) -> u64 {
         let element = model.context.precision().activation_dtype().size_bytes();
-        let layer = positions as u64 * (cache_width(model) * element) as u64;
+        let [rows, width] = cache_shape(model, positions);
+        let layer = rows as u64 * (width * element) as u64;
         layer * (caches_per_block(model) * model.context.dims().layers) as u64
     }
 
@@ -81,7 +83,7 @@ impl KvCache {
         position: usize,
         room: usize,
     ) -> Result<Self, ModelError> {
-        let cache = self.cache.iter().map(|cache| copy_rows(kernels, cache, position, room));
+        let cache = self.cache.iter().map(|cache| copy_tokens(kernels, cache, position, room));
         let cache = cache.collect::<Result<_, _>>().with_context(|| "key/value cache".into())?;
         let mut remote = self.remote.duplicate();
         remote.truncate(position);
@@ -104,7 +106,7 @@ impl KvCache {
             return Ok(());
         }
         for cache in &mut self.cache {
-            *cache = copy_rows(kernels, cache, self.position, room)
+            *cache = copy_tokens(kernels, cache, self.position, room)
                 .with_context(|| "key/value cache".into())?;
         }
         self.room = room;
@@ -176,13 +178,14 @@ impl PackedModel {
     }
 }
 
-/// A tensor of `capacity` rows that begins with the first `rows` of `from`.
-fn copy_rows(
+/// A cache for `capacity` tokens that begins with the first `tokens` of `from`.
+fn copy_tokens(
     kernels: &dyn Kernels,
     from: &Tensor,
-    rows: usize,
+    tokens: usize,
     capacity: usize,
 ) -> Result<Tensor, OpError> {
+    let [rows, capacity] = [tokens, capacity].map(|count| count.next_multiple_of(CACHE_BLOCK));
     let mut to = kernels.zeros(from.dtype(), &[capacity, from.shape()[1]])?;
     elementwise::copy(kernels, to.view_mut().rows(0..rows), from.view().rows(0..rows))?;
     Ok(to)
@@ -194,10 +197,10 @@ fn caches_per_block(model: &PackedModel) -> usize {
     block.forward.iter().filter(|op| op.kind == OpKind::Attention).count()
 }
 
-/// Elements of a position in the cache of a block.
-fn cache_width(model: &PackedModel) -> usize {
+/// The shape of each tensor in a [`KvCache`].
+fn cache_shape(model: &PackedModel, positions: usize) -> [usize; 2] {
     let dims = model.context.dims();
-    2 * dims.kv_heads * dims.head_dim
+    attention::cache_shape(positions, dims.kv_heads, dims.head_dim, model.context.precision())
 }
 
 /// Rows per chunk. More would only cost memory.

@@ -11,6 +11,7 @@ mod buffer_plan;
 mod config;
 mod decoder;
 mod decoding_batch;
+mod decoding_buffers;
 mod executor;
 mod generate;
 mod growth;

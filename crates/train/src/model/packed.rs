@@ -6,7 +6,7 @@ use neuroshard_kernels::ops::matmul::PackedWeight;
 use neuroshard_kernels::ops::{Kernels, OpError, Precision, matmul};
 use neuroshard_kernels::tensor::Tensor;
 
-use super::decoder::DecodingBuffers;
+use super::decoding_buffers::DecodingBuffers;
 use super::neurollm::NeuroLlm;
 use super::params::HeadParams;
 use super::pass::ModelContext;

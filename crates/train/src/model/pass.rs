@@ -337,23 +337,15 @@ impl Pass<'_> {
         documents: &[usize],
         direction: rope::Direction,
     ) -> Result<(), OpError> {
-        let mut start = 0;
-        // Neighbors of equal length share a call, so there is only one without document masking.
-        for equal in documents.chunk_by(|a, b| a == b) {
-            let end = start + equal.len() * equal[0];
-            let args = rope::Rotate {
-                x: qkv.view_mut().rows(start..end),
-                cos: self.cos.view(),
-                sin: self.sin.view(),
-                heads: self.dims.heads + self.dims.kv_heads,
-                seq_len: equal[0],
-                first_position: 0,
-                direction,
-            };
-            rope::rotate(self.kernels, args)?;
-            start = end;
-        }
-        Ok(())
+        let args = rope::Rotate {
+            x: qkv.view_mut(),
+            cos: self.cos.view(),
+            sin: self.sin.view(),
+            heads: self.dims.heads + self.dims.kv_heads,
+            positions: &Vec::from_iter(documents.iter().map(|&length| 0..length)),
+            direction,
+        };
+        rope::rotate(self.kernels, args)
     }
 }
 

@@ -35,8 +35,7 @@ impl Cpu {
             Direction::Forward => 1.0,
             Direction::Inverse => -1.0,
         };
-        let seq_len = args.seq_len;
-        let first = args.first_position;
+        let positions = Vec::from_iter(args.positions.iter().cloned().flatten());
         let tables = Tables { cos, sin, sign, half, heads: args.heads };
         let level = self.level();
         let tables = &tables;
@@ -44,7 +43,7 @@ impl Cpu {
         let items = x.chunks_mut(task * w).enumerate();
         self.for_each(n * columns, items, |(i, x)| {
             for (row, x) in (i * task..).zip(x.chunks_exact_mut(w)) {
-                let position = first + row % seq_len;
+                let position = positions[row];
                 at_level!(level, rotate_row<E: Activation>(
                     x: &mut [E], tables: &Tables<'_>, position: usize
                 ));

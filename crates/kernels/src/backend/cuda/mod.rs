@@ -35,6 +35,7 @@ mod rmsnorm;
 mod rope;
 mod scratch;
 mod swiglu;
+mod tables;
 mod tensor_maps;
 
 use std::any::Any;
@@ -47,6 +48,7 @@ pub use comm_stream::{CommStream, InPlaceAdd, PreparedSums};
 use device::CudaDevice;
 
 use scratch::Scratch;
+use tables::Tables;
 use tensor_maps::TensorMaps;
 
 use crate::backend::tuning::Launches;
@@ -59,6 +61,7 @@ pub struct Cuda {
     device: Arc<dyn CudaDevice>,
     scratch: Arc<Scratch>,
     launches: Launches,
+    tables: Arc<Tables>,
     tensor_maps: Arc<Mutex<TensorMaps>>,
 }
 
@@ -67,6 +70,7 @@ impl Cuda {
         Self {
             device,
             scratch: Arc::default(),
+            tables: Arc::default(),
             tensor_maps: Arc::default(),
             launches: Launches::default(),
         }

@@ -137,8 +137,10 @@ impl DecodingPipeline {
             sequence.remote.tokens.extend_from_slice(tokens);
         }
         self.on_device(kernels, || {
-            let stream = upload(kernels, model, tokens.len(), &hidden)?;
-            Decoder::new(kernels, model, pieces)?.head(&stream).with_context(|| "logits".into())
+            model.block_buffers.with_tensors(kernels, &model.context, tokens.len(), |tensors| {
+                upload(kernels, &mut tensors.stream, &hidden)?;
+                Decoder::new(kernels, model, pieces).head(&tensors.stream)
+            })
         })
     }
 
@@ -154,8 +156,10 @@ impl DecodingPipeline {
     ) -> Result<Option<Vec<u8>>, ModelError> {
         let pass = |pieces, tokens: &[u32]| -> Result<_, ModelError> {
             let hidden = self.on_device(kernels, || {
-                let stream = Decoder::new(kernels, model, &mut [])?.embed(tokens);
-                download(kernels, &stream.with_context(|| "embedding".into())?)
+                model.block_buffers.with_tensors(kernels, &model.context, tokens.len(), |tensors| {
+                    Decoder::new(kernels, model, &mut []).embed(tokens, tensors)?;
+                    download(kernels, &tensors.stream)
+                })
             })?;
             let ended = std::mem::take(&mut *lock(&session.ended));
             Ok(session.ring.pass(StageBatch { ended, pieces, hidden }))

@@ -127,10 +127,13 @@ impl DecodingStage {
             pieces.push(Piece { sequence, tokens: &[], rows: end..end + rows, wanted: 0..0 });
             end += rows;
         }
+        let model = &self.model;
         batch.hidden = run_in_pool(kernels, || {
-            let mut stream = upload(kernels, &self.model, end, &batch.hidden)?;
-            Decoder::new(kernels, &self.model, &mut pieces)?.blocks(&mut stream)?;
-            download(kernels, &stream)
+            model.block_buffers.with_tensors(kernels, &model.context, end, |tensors| {
+                upload(kernels, &mut tensors.stream, &batch.hidden)?;
+                Decoder::new(kernels, model, &mut pieces).blocks(tensors)?;
+                download(kernels, &tensors.stream)
+            })
         })?;
         self.caches.extend(batch.pieces.iter().map(|piece| piece.id).zip(caches));
         Ok(())
@@ -150,15 +153,14 @@ pub(super) fn download(kernels: &dyn Kernels, stream: &Tensor) -> Result<Vec<u8>
     Ok(host.view().host_bytes().unwrap_or_default().to_vec())
 }
 
-/// The hidden states `(rows, C)` with these bytes, on the device.
+/// Overwrites `stream` with the hidden states that have these bytes.
 pub(super) fn upload(
     kernels: &dyn Kernels,
-    model: &PackedModel,
-    rows: usize,
+    stream: &mut Tensor,
     bytes: &[u8],
-) -> Result<Tensor, ModelError> {
-    let dtype = model.context.precision().stream_dtype();
-    let mut host = Tensor::zeros(dtype, &[rows, model.context.dims().width]);
+) -> Result<(), ModelError> {
+    let dtype = stream.dtype();
+    let mut host = Tensor::zeros(dtype, &stream.shape());
     let target: &mut [u8] = match dtype {
         DType::Bf16 => bytemuck::cast_slice_mut(host.host_mut::<bf16>()),
         _ => bytemuck::cast_slice_mut(host.host_mut::<f32>()),
@@ -167,8 +169,6 @@ pub(super) fn upload(
         return Err(ModelError::MalformedBatch);
     }
     target.copy_from_slice(bytes);
-    let place = || "hidden states".into();
-    let mut stream = kernels.zeros(dtype, &host.shape()).with_context(place)?;
-    elementwise::copy(kernels, stream.view_mut(), host.view()).with_context(place)?;
-    Ok(stream)
+    elementwise::copy(kernels, stream.view_mut(), host.view())
+        .with_context(|| "hidden states".into())
 }

@@ -1,7 +1,8 @@
 //! Backward pass of attention on tensor cores. First the row sums of dout times out, then dk and dv
 //! in blocks of 128 keys, then dq in blocks of 128 queries.
 
-use super::tensor_cores::{extents, of_width, sequences};
+use super::tensor_cores::{all_rows, of_width};
+use super::tiles::Tiles;
 use crate::backend::cuda::Cuda;
 use crate::backend::cuda::device::{DeviceAddress, Matrix};
 use crate::ops::OpError;
@@ -12,6 +13,7 @@ use crate::tensor::DType;
 #[derive(Clone, Copy)]
 struct Places {
     e: Extents,
+    tiles: Tiles,
     dqkv: DeviceAddress,
     dout: DeviceAddress,
     out: DeviceAddress,
@@ -20,9 +22,10 @@ struct Places {
 }
 
 impl Cuda {
-    pub(super) fn bf16_backward(&self, mut args: Backward<'_>) -> Result<(), OpError> {
+    pub(super) fn bf16_backward(&self, tiles: Tiles, mut args: Backward<'_>) -> Result<(), OpError> {
         let at = Places {
             e: args.extents,
+            tiles,
             dqkv: self.tensor_address_mut(
                 "attention::backward dqkv",
                 &mut args.dqkv,
@@ -38,9 +41,9 @@ impl Cuda {
         let deltas = ["attention_delta_tc_32", "attention_delta_tc_64", "attention_delta_tc_128"];
         let deltas = of_width("attention::backward extents", at.e, deltas)?;
         self.with_scratch(OP, rows * size_of::<f32>(), |delta| {
-            let call =
-                self.kernel(OP, deltas).threads(4 * rows, 256).pointer(delta).pointer(at.dout);
-            call.pointer(at.out).extent(rows).extent(at.e.seq_len).extent(at.e.heads).launch()?;
+            let call = tiles.grid(self.kernel(OP, deltas), at.e.heads).block([4 * KEY_TILE, 1, 1]);
+            let call = call.pointer(delta).pointer(at.dout).pointer(at.out);
+            call.pointer(tiles.table).extent(at.e.seq_len).launch()?;
             match maps {
                 Some(maps) => self.gradients_by_warp_groups(&at, delta, maps),
                 None => self.gradients_by_mma(&at, delta),
@@ -52,13 +55,12 @@ impl Cuda {
         let e = at.e;
         // Two stages. A row of one has two heads in bf16, lse and delta.
         let shared = 2 * QUERY_TILE * (2 * e.head_dim * 2 + 2 * size_of::<f32>());
-        // Number of blocks of 128 keys, and of 128 queries.
-        let tiles = e.seq_len.div_ceil(KEY_TILE);
         for (kernels, heads) in [(KEYS, e.kv_heads), (QUERY, e.heads)] {
             let call = self.kernel(OP, of_width("attention::backward extents", e, kernels)?);
-            let call = call.grid([heads, e.sequences, tiles]).block([256, 1, 1]).shared(shared);
+            let call = at.tiles.grid(call, heads).block([256, 1, 1]).shared(shared);
             let call = call.pointer(at.dqkv).pointer(at.dout).pointer(at.lse).pointer(delta);
-            extents(call.pointer(at.qkv), e).f32(e.log2_scale()).f32(e.scale()).launch()?;
+            let call = at.tiles.arguments(call.pointer(at.qkv), e);
+            call.f32(e.log2_scale()).f32(e.scale()).launch()?;
         }
         Ok(())
     }
@@ -75,22 +77,20 @@ impl Cuda {
         // The block's own four tiles of 64 rows, four stages of two tiles, and space to align to
         // 1,024 bytes.
         let shared = (4 + 4 * 2) * 64 * e.head_dim * 2 + 1024;
-        // Number of blocks of 128 keys, and of 128 queries.
-        let tiles = e.seq_len.div_ceil(128);
         for (kernels, heads) in [(KEYS_WGMMA, e.kv_heads), (QUERY_WGMMA, e.heads)] {
-            let call = self.kernel(OP, kernels[wide]).grid([heads, e.sequences, tiles]);
+            let call = at.tiles.grid(self.kernel(OP, kernels[wide]), heads);
             let call = call.block([384, 1, 1]).shared(shared).pointer(at.dqkv).pointer(at.lse);
-            let call = extents(call.pointer(delta).pointer(maps), e);
+            let call = at.tiles.arguments(call.pointer(delta).pointer(maps), e);
             call.f32(e.log2_scale()).f32(e.scale()).launch()?;
         }
         Ok(())
     }
 }
 
-/// qkv and dout, each as one matrix per sequence.
+/// qkv and dout.
 fn matrices(at: &Places) -> [Matrix; 2] {
     let e = at.e;
-    [sequences(e, at.qkv, e.qkv_width()), sequences(e, at.dout, e.heads * e.head_dim)]
+    [all_rows(e, at.qkv, e.qkv_width()), all_rows(e, at.dout, e.heads * e.head_dim)]
 }
 
 const OP: &str = "attention::backward";

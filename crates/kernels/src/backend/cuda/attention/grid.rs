@@ -1,65 +1,41 @@
 //! Attention in the `grid` profile. Its inputs are first rounded into scratch memory, with heads
 //! padded to 64 or 128 elements (kernels/attention_round.cu).
 
-use super::tensor_cores::{extents, forward_mma_blocks, forward_wgmma_blocks, sequences};
+use super::tensor_cores::{all_rows, forward_mma_blocks, forward_wgmma_blocks};
+use super::tiles::{Tiles, line_len};
 use crate::backend::cuda::Cuda;
 use crate::backend::cuda::device::{DeviceAddress, Matrix};
 use crate::backend::cuda::launch::{Call, ROUND_THREADS};
 use crate::backend::cuda::scratch::padded_bytes;
 use crate::ops::OpError;
-use crate::ops::attention::{Backward, Decode, Extents, Forward, KEY_TILE, QUERY_TILE};
+use crate::ops::attention::{Backward, Extents, Forward, QUERY_TILE};
 use crate::tensor::DType::{Bf16, F32};
 
 /// The widest head for which GPUs have kernels in the `grid` profile.
 pub const MAX_GRID_HEAD: usize = 128;
 
-pub(super) fn forward(cuda: &Cuda, mut args: Forward<'_>) -> Result<(), OpError> {
-    let pass = Pass::new(cuda, "attention::forward", args.extents)?;
+pub(super) fn forward(cuda: &Cuda, tiles: Tiles, mut args: Forward<'_>) -> Result<(), OpError> {
+    let pass = Pass::new(cuda, "attention::forward", args.extents, tiles)?;
     let Pass { op, e, padded, .. } = pass;
     let out = cuda.tensor_address_mut("attention::forward out", &mut args.out, Bf16)?;
     let lse = cuda.tensor_address_mut("attention::forward lse", &mut args.lse, F32)?;
     let qkv = cuda.tensor_address("attention::forward qkv", args.qkv, Bf16)?;
     let rounded_bytes = padded_bytes(Bf16, e.rows() * padded.qkv_width());
-    let steps_bytes = line_bytes(e.sequences * e.kv_heads, e.seq_len);
+    let steps_bytes = padded_bytes(F32, e.kv_heads * line_len(e));
     cuda.with_scratch(op, rounded_bytes + steps_bytes, |scratch| {
-        let by_rows = sequences(e, scratch, padded.qkv_width());
+        let by_rows = all_rows(e, scratch, padded.qkv_width());
         let value_steps = scratch.plus(rounded_bytes);
         pass.round_qkv(Rounded { by_rows, by_columns: NULL, value_steps }, qkv)?;
         let call = match cuda.attention_maps(op, padded, &[by_rows; 2])? {
-            Some(map) => forward_wgmma_blocks(pass.kernel(FORWARD_WGMMA), padded).pointer(map),
-            None => pass.forward_mma(by_rows, pass.skip_heads(by_rows, e.heads), 0),
+            Some(map) => forward_wgmma_blocks(pass.kernel(FORWARD_WGMMA), padded, tiles).pointer(map),
+            None => forward_mma_blocks(pass.kernel(FORWARD), padded, tiles).pointer(scratch),
         };
         pass.sizes(call.pointer(out).pointer(lse).pointer(value_steps)).launch()
     })
 }
 
-/// Rounds the whole cache again for each call, which triples its memory traffic.
-pub(super) fn decode(cuda: &Cuda, mut args: Decode<'_>) -> Result<(), OpError> {
-    let pass = Pass::new(cuda, "attention::decode", args.extents)?;
-    let Pass { op, e, padded, .. } = pass;
-    let out = cuda.tensor_address_mut("attention::decode out", &mut args.out, Bf16)?;
-    let qkv = cuda.tensor_address("attention::decode qkv", args.qkv, Bf16)?;
-    let cache = cuda.tensor_address("attention::decode cache", args.cache, Bf16)?;
-    let cached = Extents { seq_len: args.first_position + e.seq_len, ..e };
-    let kv_heads = 2 * e.kv_heads;
-    // For the cache's capacity, so that scratch memory does not grow with every token.
-    let capacity = args.cache.shape()[0];
-    let q_bytes = padded_bytes(Bf16, e.seq_len * e.heads * padded.head_dim);
-    let kv_bytes = padded_bytes(Bf16, capacity * kv_heads * padded.head_dim);
-    cuda.with_scratch(op, q_bytes + kv_bytes + line_bytes(e.kv_heads, capacity), |scratch| {
-        let q = sequences(e, scratch, e.heads * padded.head_dim);
-        let kv = sequences(cached, scratch.plus(q_bytes), kv_heads * padded.head_dim);
-        let value_steps = kv.address.plus(kv_bytes);
-        let to = |by_rows| Rounded { by_rows, by_columns: NULL, value_steps };
-        pass.round(to(q), sequences(e, qkv, e.qkv_width()), e.heads, 0)?;
-        pass.round(to(kv), sequences(cached, cache, kv_heads * e.head_dim), kv_heads, e.kv_heads)?;
-        let call = pass.forward_mma(q, kv, args.first_position);
-        pass.sizes(call.pointer(out).pointer(NULL).pointer(value_steps)).launch()
-    })
-}
-
-pub(super) fn backward(cuda: &Cuda, mut args: Backward<'_>) -> Result<(), OpError> {
-    let pass = Pass::new(cuda, "attention::backward", args.extents)?;
+pub(super) fn backward(cuda: &Cuda, tiles: Tiles, mut args: Backward<'_>) -> Result<(), OpError> {
+    let pass = Pass::new(cuda, "attention::backward", args.extents, tiles)?;
     let Pass { op, e, padded, .. } = pass;
     let dqkv = cuda.tensor_address_mut("attention::backward dqkv", &mut args.dqkv, Bf16)?;
     let dout = cuda.tensor_address("attention::backward dout", args.dout, Bf16)?;
@@ -70,9 +46,9 @@ pub(super) fn backward(cuda: &Cuda, mut args: Backward<'_>) -> Result<(), OpErro
     let qkv_heads = e.heads + 2 * e.kv_heads;
     let width = (qkv_heads + e.heads) * padded.head_dim;
     let matrix_bytes = padded_bytes(Bf16, e.rows() * width);
-    let lines_bytes = 2 * line_bytes(e.sequences * e.heads, e.seq_len);
+    let lines_bytes = padded_bytes(F32, 2 * e.heads * line_len(e));
     cuda.with_scratch(op, 2 * matrix_bytes + lines_bytes, |scratch| {
-        let matrices = [0, matrix_bytes].map(|offset| sequences(e, scratch.plus(offset), width));
+        let matrices = [0, matrix_bytes].map(|offset| all_rows(e, scratch.plus(offset), width));
         let lines = scratch.plus(2 * matrix_bytes);
         let from_head = |head| {
             let [by_rows, by_columns] = matrices.map(|matrix| pass.skip_heads(matrix, head));
@@ -80,11 +56,11 @@ pub(super) fn backward(cuda: &Cuda, mut args: Backward<'_>) -> Result<(), OpErro
         };
         pass.round_qkv(from_head(0), qkv)?;
         let rounded_dout = from_head(qkv_heads);
-        pass.round(rounded_dout, sequences(e, dout, e.heads * e.head_dim), e.heads, 0)?;
-        let call = pass.kernel(DELTA).grid([e.seq_len.div_ceil(QUERY_TILE), e.heads, e.sequences]);
+        pass.round(rounded_dout, all_rows(e, dout, e.heads * e.head_dim), e.heads, 0)?;
+        let call = tiles.grid(pass.kernel(DELTA), 2 * e.heads);
         let call = call.block([ROUND_THREADS, 1, 1]).pointer(lines).pointer(lse);
-        let call = call.pointer(rounded_dout.by_rows.address).pointer(out);
-        call.extent(width).extent(e.seq_len).extent(e.head_dim).launch()?;
+        let call = call.pointer(rounded_dout.by_rows.address).pointer(out).pointer(tiles.table);
+        call.extent(width).extent(e.seq_len).extent(e.head_dim).extent(line_len(e)).launch()?;
         pass.gradients(dqkv, lines, matrices)
     })
 }
@@ -97,6 +73,7 @@ struct Pass<'a> {
     e: Extents,
     /// `e` with the size of the rounded heads.
     padded: Extents,
+    tiles: Tiles,
 }
 
 /// The outputs of the kernel `round_heads`. One of the addresses is [`NULL`].
@@ -108,16 +85,8 @@ struct Rounded {
 }
 
 impl<'a> Pass<'a> {
-    fn new(cuda: &'a Cuda, op: &'static str, e: Extents) -> Result<Self, OpError> {
-        if e.head_dim > MAX_GRID_HEAD || !e.head_dim.is_multiple_of(2) {
-            let why = format!(
-                "heads of {} elements; in the grid profile a GPU supports even sizes up to \
-                 {MAX_GRID_HEAD}",
-                e.head_dim
-            );
-            return Err(OpError::Extent { what: op, why });
-        }
-        Ok(Self { cuda, op, e, padded: Extents { head_dim: e.head_dim.next_multiple_of(64), ..e } })
+    fn new(cuda: &'a Cuda, op: &'static str, e: Extents, tiles: Tiles) -> Result<Self, OpError> {
+        Ok(Self { cuda, op, e, padded: padded_extents(op, e)?, tiles })
     }
 
     fn kernel(&self, names: KernelNames) -> Call<'a> {
@@ -132,23 +101,17 @@ impl<'a> Pass<'a> {
 
     fn round_qkv(&self, to: Rounded, qkv: DeviceAddress) -> Result<(), OpError> {
         let e = self.e;
-        self.round(to, sequences(e, qkv, e.qkv_width()), e.heads + 2 * e.kv_heads, e.kv_heads)
+        self.round(to, all_rows(e, qkv, e.qkv_width()), e.heads + 2 * e.kv_heads, e.kv_heads)
     }
 
     /// Rounds the first `heads` in the rows of `from`. The last `values` of them are values.
     fn round(&self, to: Rounded, from: Matrix, heads: usize, values: usize) -> Result<(), OpError> {
-        let call = self.kernel(ROUND).grid([from.rows.div_ceil(QUERY_TILE), heads, from.count]);
-        let call = call.block([ROUND_THREADS, 1, 1]).pointer(to.by_rows.address);
-        let call = call.pointer(to.by_columns).pointer(to.value_steps).pointer(from.address);
-        let call = call.extent(to.by_rows.columns).extent(from.columns).extent(from.rows);
-        call.extent(self.e.head_dim).extent(values).launch()
-    }
-
-    /// The forward kernel with mma.sync, and its inputs. The queries begin at position `first`.
-    fn forward_mma(&self, q: Matrix, kv: Matrix, first: usize) -> Call<'a> {
-        let call = forward_mma_blocks(self.kernel(FORWARD), self.padded, first);
-        let call = call.pointer(q.address).pointer(kv.address);
-        call.extent(q.columns).extent(kv.columns).extent(first)
+        let e = self.e;
+        let call = self.tiles.grid(self.kernel(ROUND), 2 * heads).block([ROUND_THREADS, 1, 1]);
+        let call = call.pointer(to.by_rows.address).pointer(to.by_columns).pointer(to.value_steps);
+        let call = call.pointer(from.address).pointer(self.tiles.table);
+        let call = call.extent(to.by_rows.columns).extent(from.columns).extent(e.seq_len);
+        call.extent(e.head_dim).extent(values).extent(line_len(e)).launch()
     }
 
     /// Computes dq, dk and dv from the `matrices` that are rounded by rows and by columns.
@@ -169,20 +132,29 @@ impl<'a> Pass<'a> {
                 let call = self.kernel(BACKWARD[i]).block([256, 1, 1]).shared(2 * 3 * tile_bytes);
                 call.pointer(matrices[0].address).pointer(matrices[1].address)
             };
-            let call = call.grid([heads, e.sequences, e.seq_len.div_ceil(2 * QUERY_TILE)]);
+            let call = self.tiles.grid(call, heads);
             self.sizes(call.pointer(dqkv).pointer(lines)).f32(e.scale()).launch()?;
         }
         Ok(())
     }
 
     fn sizes(&self, call: Call<'a>) -> Call<'a> {
-        extents(call, self.e).extent(self.e.head_dim).f32(self.e.log2_scale())
+        let e = self.e;
+        self.tiles.arguments(call, e).extent(e.head_dim).extent(line_len(e)).f32(e.log2_scale())
     }
 }
 
-/// The size of one f32 per head and token: `padded_line` of kernels/attention_tc.cuh.
-fn line_bytes(heads: usize, tokens: usize) -> usize {
-    padded_bytes(F32, heads * tokens.next_multiple_of(KEY_TILE))
+/// `e` with the head size of the kernels that serve it. Fails if there are none.
+pub(super) fn padded_extents(op: &'static str, e: Extents) -> Result<Extents, OpError> {
+    if e.head_dim > MAX_GRID_HEAD {
+        let why = format!(
+            "heads of {} elements; in the grid profile a GPU supports even sizes up to \
+             {MAX_GRID_HEAD}",
+            e.head_dim
+        );
+        return Err(OpError::Extent { what: op, why });
+    }
+    Ok(Extents { head_dim: e.head_dim.next_multiple_of(64), ..e })
 }
 
 /// For padded heads of 64 and of 128 elements.

@@ -1,0 +1,114 @@
+//! The activations of decoding. They are reused from token to token, because a GPU waits for all
+//! its work whenever memory is freed, and can replay launches only if their addresses repeat.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use neuroshard_kernels::ops::{Kernels, OpError};
+use neuroshard_kernels::tensor::{DType, Tensor};
+
+use super::activations::allocate;
+use super::buffer_plan::{BufferPlan, SharedBuffers};
+use super::pass::ModelContext;
+use super::program::{OpList, ValueShape};
+use super::qkv::QkvScratch;
+use super::workspace::{CallFrame, Storage, Workspace};
+use super::{ModelError, WithContext};
+
+/// The buffers for decoding with one [`OpList`].
+#[derive(Debug)]
+pub(super) struct DecodingBuffers {
+    plan: BufferPlan,
+    temporaries: Vec<ValueShape>,
+    /// The tensors of recent passes. The most recently used are last.
+    kept: Mutex<Vec<DecodingTensors>>,
+}
+
+/// The tensors of one pass over `N` rows.
+#[derive(Debug)]
+pub(super) struct DecodingTensors {
+    /// `(N)`.
+    pub tokens: Tensor,
+    /// `(N, C)`: the residual stream, which is the input and the output of a block.
+    pub stream: Tensor,
+    temporaries: Vec<Tensor>,
+    qkv: QkvScratch,
+}
+
+impl DecodingBuffers {
+    pub fn new(list: &OpList) -> Self {
+        let mut shared = SharedBuffers::default();
+        let plan = BufferPlan::for_inference(list, &mut shared);
+        Self { plan, temporaries: shared.temporaries, kept: Mutex::default() }
+    }
+
+    /// Runs `pass` with tensors for this many `rows`, whose contents are unspecified.
+    pub fn with_tensors<R>(
+        &self,
+        kernels: &dyn Kernels,
+        context: &ModelContext,
+        rows: usize,
+        pass: impl FnOnce(&mut DecodingTensors) -> Result<R, ModelError>,
+    ) -> Result<R, ModelError> {
+        let mut tensors = match self.take_kept(rows) {
+            Some(tensors) => tensors,
+            None => self.allocate(kernels, context, rows).with_context(|| "decoding".into())?,
+        };
+        let result = pass(&mut tensors)?;
+        if rows <= MAX_KEPT_ROWS {
+            let mut kept = self.lock();
+            if kept.len() == MAX_KEPT_PASSES {
+                kept.remove(0);
+            }
+            kept.push(tensors);
+        }
+        Ok(result)
+    }
+
+    /// A workspace whose input is the stream of `tensors`, and their scratch memory.
+    pub fn workspace<'a>(
+        &'a self,
+        kernels: &'a dyn Kernels,
+        tensors: &'a mut DecodingTensors,
+    ) -> (Workspace<'a>, &'a mut QkvScratch) {
+        let DecodingTensors { stream, temporaries, qkv, .. } = tensors;
+        let streams = std::slice::from_mut(stream);
+        let storage = Storage { streams, temporaries, ..Storage::default() };
+        let frame = CallFrame { plan: &self.plan, input: 0, output: 0, first_saved: 0 };
+        (Workspace::new(kernels, storage, frame), qkv)
+    }
+
+    fn take_kept(&self, rows: usize) -> Option<DecodingTensors> {
+        let mut kept = self.lock();
+        let index = kept.iter().rposition(|tensors| tensors.stream.shape()[0] == rows)?;
+        Some(kept.remove(index))
+    }
+
+    fn allocate(
+        &self,
+        kernels: &dyn Kernels,
+        context: &ModelContext,
+        rows: usize,
+    ) -> Result<DecodingTensors, OpError> {
+        let dims = context.dims();
+        let precision = context.precision();
+        let qkv_rows = if self.temporaries.contains(&ValueShape::Qkv) { rows } else { 0 };
+        Ok(DecodingTensors {
+            tokens: kernels.zeros(DType::U32, &[rows])?,
+            stream: kernels.zeros(precision.stream_dtype(), &[rows, dims.width])?,
+            temporaries: allocate(kernels, dims, precision, 1, rows, &self.temporaries)?,
+            qkv: QkvScratch::new(kernels, dims, precision, qkv_rows)?,
+        })
+    }
+
+    /// Ignores poisoning: the list is valid after every statement.
+    fn lock(&self) -> MutexGuard<'_, Vec<DecodingTensors>> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The largest batch of single tokens. A longer pass is a prefill, which rarely repeats its size,
+/// and whose work outweighs the allocations.
+const MAX_KEPT_ROWS: usize = 32;
+/// A pipeline decodes several batches in turn. With a vocabulary of 150,000, the logits of all kept
+/// passes take at most 38 MB in mixed precision.
+const MAX_KEPT_PASSES: usize = 4;
