@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use neuroshard_kernels::backend::{self, DeviceKind, Unavailable};
 use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_train::model::KvCache;
 use neuroshard_train::model::{ActivationSizes, Dims, Params};
 
 use crate::job::arithmetic::check_gpu_heads;
@@ -73,8 +74,7 @@ impl DeviceNeeds<'_> {
             + 2 * sizes.residual
             + sizes.logits
             + sizes.gpu_rounding;
-        let cache =
-            element * (2 * dims.layers * dims.kv_heads * dims.head_dim) as u128 * context as u128;
+        let cache = dims.layers as u128 * KvCache::layer_bytes(dims, precision, context);
         // A server gives its KV caches half of the free memory.
         let working = loading.max(cache + activations.max(cache));
         element * u128::from(dims.parameters()) + working + RESERVE_BYTES

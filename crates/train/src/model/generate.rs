@@ -2,14 +2,14 @@
 //! forward pass, whatever else is in the batch.
 
 use neuroshard_kernels::ops::attention::{self, CACHE_BLOCK};
-use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
+use neuroshard_kernels::ops::{Kernels, OpError, Precision, elementwise};
 use neuroshard_kernels::tensor::Tensor;
 
 use super::decoder::{Piece, decode};
 use super::packed::PackedModel;
 use super::pipeline::RemoteSequence;
 use super::program::OpKind;
-use super::{ModelError, WithContext};
+use super::{Dims, ModelError, WithContext};
 
 /// The KV cache of one sequence.
 #[derive(Debug)]
@@ -55,9 +55,11 @@ impl KvCache {
         if positions > room {
             return Err(ModelError::TooLong { tokens: positions, room });
         }
-        let shape = cache_shape(model, positions);
+        let Dims { kv_heads, head_dim, .. } = *model.context.dims();
+        let precision = model.context.precision();
+        let shape = attention::cache_shape(positions, kv_heads, head_dim, precision);
         let cache = (0..caches_per_block(model) * model.blocks.len())
-            .map(|_| kernels.zeros(model.context.precision().activation_dtype(), &shape))
+            .map(|_| kernels.zeros(precision.activation_dtype(), &shape))
             .collect::<Result<_, _>>()
             .with_context(|| "key/value cache".into())?;
         Ok(Self { cache, position: 0, room: positions, remote: RemoteSequence::default() })
@@ -65,10 +67,17 @@ impl KvCache {
 
     /// The memory that [`Self::new`] takes, on all stages of a pipeline together.
     pub fn size_bytes(model: &PackedModel, positions: usize) -> u64 {
-        let element = model.context.precision().activation_dtype().size_bytes();
-        let [rows, width] = cache_shape(model, positions);
-        let layer = rows as u64 * (width * element) as u64;
-        layer * (caches_per_block(model) * model.context.dims().layers) as u64
+        let dims = model.context.dims();
+        let layer = Self::layer_bytes(dims, model.context.precision(), positions);
+        let layers = (caches_per_block(model) * dims.layers) as u128;
+        u64::try_from(layer * layers).unwrap_or(u64::MAX)
+    }
+
+    /// The bytes of one layer's cache with room for `positions` tokens, on any device.
+    pub fn layer_bytes(dims: &Dims, precision: Precision, positions: usize) -> u128 {
+        let [_, width] = attention::cache_shape(0, dims.kv_heads, dims.head_dim, precision);
+        let rows = (positions as u128).next_multiple_of(CACHE_BLOCK as u128);
+        rows * (width * precision.activation_dtype().size_bytes()) as u128
     }
 
     /// A copy with the same capacity, so that several completions can share one prefill.
@@ -195,12 +204,6 @@ fn copy_tokens(
 fn caches_per_block(model: &PackedModel) -> usize {
     let block = &model.context.program().block;
     block.forward.iter().filter(|op| op.kind == OpKind::Attention).count()
-}
-
-/// The shape of each tensor in a [`KvCache`].
-fn cache_shape(model: &PackedModel, positions: usize) -> [usize; 2] {
-    let dims = model.context.dims();
-    attention::cache_shape(positions, dims.kv_heads, dims.head_dim, model.context.precision())
 }
 
 /// Rows per chunk. More would only cost memory.

@@ -122,7 +122,7 @@ fn gpu_rounding_bytes(dims: &Dims, n: u128, logit_rows: u128) -> u128 {
     let blocks = [w, hd, 2 * f].map(|o| linear(n, o).max(muon(o)));
     // q, k, v and dout, rounded in both directions, with padded heads; lse and delta.
     let heads = 2 * (dims.heads + dims.kv_heads) as u128;
-    let attention = n * heads * (2 * dims.head_dim.next_multiple_of(64) as u128 + 2);
+    let attention = n * heads * (2 * dims.head_dim.next_multiple_of(64) as u128 + 4);
     2 * blocks.into_iter().fold(attention.max(linear(logit_rows, v)), u128::max)
 }
 

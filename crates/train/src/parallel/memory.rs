@@ -11,7 +11,7 @@ use super::config::Zero;
 use super::matrices::muon_bytes;
 use super::tree::tree_values;
 use super::zero::BLOCK_ELEMENTS;
-use crate::model::{ActivationMode, ActivationSizes, BlockParams, Dims, WeightSizes};
+use crate::model::{KvCache, ActivationMode, ActivationSizes, BlockParams, Dims, WeightSizes};
 use crate::optim::InnerOptimizer;
 
 /// What determines the memory of a run, for any number of ranks.
@@ -313,7 +313,7 @@ impl RankMemory {
         let dims = &dims.without_lora();
         let acts = ActivationSizes::new(dims, precision, 1, positions);
         let each = precision.activation_dtype().size_bytes() as u128;
-        let [layers, kv] = [dims.layers, 2 * dims.kv_heads * dims.head_dim].map(|x| x as u128);
+        let cache = dims.layers as u128 * KvCache::layer_bytes(dims, precision, positions);
         let weights = Buckets::new(dims, &RankPosition::single_rank(dims), TensorKind::Weights);
         let tables = positions as u128 * dims.head_dim as u128;
         Self {
@@ -321,7 +321,7 @@ impl RankMemory {
             weights: bytes(weights.elements()),
             // The KV cache. For the prompt, also the activations of one block at a time.
             activations: bounded(
-                layers * positions as u128 * kv * each
+                cache
                     + acts.block
                     + acts.qkv_scratch
                     + acts.residual,

@@ -17,6 +17,7 @@ use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_node::pool::{Candidate, FailureOrigin, FileAccess, Formation, Incident};
 use neuroshard_serve::{PIPELINE_LANES, ServedModel};
+use neuroshard_kernels::ops::attention::CACHE_BLOCK;
 use neuroshard_train::model::{DecodingPipeline, KvCache, PackedModel, StageBatch, StageRing};
 use neuroshard_train::train::BaseModel;
 use placement::ServingCosts;
@@ -67,7 +68,7 @@ impl<'a> ServingPool<'a> {
         let kernels = model.kernels.as_ref();
         let dims = model.dims().without_lora();
         let precision = model.precision();
-        let tokens = PIPELINE_LANES * CONTEXTS_PER_LANE * context;
+        let tokens = PIPELINE_LANES * CONTEXTS_PER_LANE * context.next_multiple_of(CACHE_BLOCK);
         let costs = ServingCosts::new(&dims, precision, tokens);
         costs.check_leader(pool.local.offer.budget.bytes)?;
         let read = |name: &str, shape: &[usize]| model.weights().read(name, shape);

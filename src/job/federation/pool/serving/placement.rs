@@ -5,7 +5,7 @@ use std::ops::Range;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_node::pool::{Candidate, MIN_MACHINE_BYTES, NETWORK_BYTES};
-use neuroshard_train::model::{BlockParams, Dims};
+use neuroshard_train::model::{KvCache, BlockParams, Dims};
 
 use crate::job::Error;
 
@@ -33,7 +33,7 @@ impl ServingCosts {
         let row = (3 * dims.ffn + 5 * dims.width) * element + 3 * stream;
         Self {
             layers: dims.layers,
-            layer: (4 * weights + tokens * 2 * dims.kv_heads * dims.head_dim * element) as u64,
+            layer: 4 * weights as u64 + KvCache::layer_bytes(dims, precision, tokens) as u64,
             scratch: (PREFILL_ROWS * row) as u64,
             ends: (8 * dims.vocab * dims.width) as u64,
         }
