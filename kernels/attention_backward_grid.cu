@@ -50,6 +50,7 @@ __device__ __forceinline__ void backward(Task<G> task, const bf16* by_rows, cons
   };
   auto fetch_tile = [&](bf16* to, Position at) {
     task.document.first_row = kept.first_row;
+    task.document.tokens = kept.tokens;
     fetch_rows(to, task.streamed(at), at.first);
     fetch_head<D>(to + PRODUCT * D, by_columns, task, task.streamed(at).product, at.first);
   };

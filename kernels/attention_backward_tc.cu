@@ -224,10 +224,10 @@ __device__ __forceinline__ void queries(bf16* dqkv, const bf16* dout, const floa
   kept.set(document);
   const Inputs<D> in{dout, qkv, e, document};
   int q0 = document.first_query(), head = blockIdx.x;
-  // Like the document, this is read again for each stage.
-  __shared__ volatile int kept_kv_head;
+  // Like the document, these are read again for each stage.
+  __shared__ volatile int kept_kv_head, kept_q0;
   int kv_head = head / (e.heads / e.kv_heads);
-  if (threadIdx.x == 0) kept_kv_head = kv_head;
+  if (threadIdx.x == 0) kept_kv_head = kv_head, kept_q0 = q0;
   int lane = threadIdx.x % 32, query = q0 + threadIdx.x / 32 * 16 + lane / 4;
   float row_lse[2] = {}, row_delta[2] = {};
 #pragma unroll
@@ -243,13 +243,13 @@ __device__ __forceinline__ void queries(bf16* dqkv, const bf16* dout, const floa
   // A tensor core's sum is never -0, so adding the first one to +0 does not change it.
   float dq[D / 8][4] = {};
   stages[0].start_loading(in.k(kv_head), in.v(kv_head), 0, document.tokens);
-  for (int tile0 = 0; tile0 <= q0; tile0 += KEYS) {
+  for (int tile0 = 0; tile0 <= kept_q0; tile0 += KEYS) {
     float part[D / 8][4] = {};
 #pragma unroll 1
     for (int current = 0; current < 2; current++) {
       int k0 = tile0 + current * STAGE_ROWS;
       wait_for_copies();
-      if (k0 <= q0) {
+      if (k0 <= kept_q0) {
         kv_head = kept_kv_head;
         const Inputs<D> again{dout, qkv, e, kept.get()};
         stages[current ^ 1].start_loading(again.k(kv_head), again.v(kv_head), k0 + STAGE_ROWS,
@@ -271,7 +271,7 @@ __device__ __forceinline__ void queries(bf16* dqkv, const bf16* dout, const floa
 #pragma unroll
     for (int x = 0; x < D / 2; x++) flat(dq)[x] += flat(part)[x];
   }
-  store_gradient<D>(dqkv, dq, scale, e, kept.get(), head, query);
+  store_gradient<D>(dqkv, dq, scale, e, kept.get(), head, last + lane % 4 * 2);
 }
 
 }  // namespace

@@ -9,6 +9,7 @@
 
 mod cases;
 mod decoding;
+mod documents;
 
 use std::path::PathBuf;
 use std::{env, fmt, fs};

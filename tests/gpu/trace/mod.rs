@@ -1,6 +1,7 @@
 //! The real trainer at real sizes, on eight devices that only record their calls. The traces show
 //! what a step sends, what overlaps, and how work is balanced.
 
+mod launches;
 mod recorder;
 mod step_time;
 
