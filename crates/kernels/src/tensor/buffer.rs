@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::fmt::{self, Debug};
+use std::ops::Range;
 
 use memmap2::MmapMut;
 
@@ -20,30 +21,28 @@ pub struct HostBuffer(Memory);
 
 /// Where the bytes are.
 enum Memory {
-    Lines(Vec<Line>),
+    /// Its first 64-byte boundary is the start. The allocator would clear a vector with that
+    /// alignment itself, and so put all pages on the NUMA node of the allocating thread.
+    Heap(Vec<u8>),
     Pages(MmapMut),
 }
 
-/// One cache line.
-#[derive(Clone, Copy, bytemuck::Zeroable, bytemuck::Pod)]
-#[repr(C, align(64))]
-struct Line([u8; 64]);
-
 impl HostBuffer {
-    /// At least `size_bytes` bytes, all zero. The system allocates pages at their first use.
+    /// At least `size_bytes` bytes, all zero. The system allocates each page of a large buffer at
+    /// its first use, close to the thread that uses it.
     pub fn zeroed(size_bytes: usize) -> Self {
-        Self(Memory::Lines(bytemuck::zeroed_vec(size_bytes.div_ceil(size_of::<Line>()))))
+        Self(Memory::Heap(vec![0; size_bytes.next_multiple_of(LINE_BYTES) + LINE_BYTES]))
     }
 
     /// Like [`Self::zeroed`]. `None` if the system does not have enough memory.
     pub fn try_zeroed(size_bytes: usize) -> Option<Self> {
-        let lines = bytemuck::try_zeroed_vec(size_bytes.div_ceil(size_of::<Line>()));
-        Some(Self(Memory::Lines(lines.ok()?)))
+        let padded = size_bytes.checked_next_multiple_of(LINE_BYTES)?.checked_add(LINE_BYTES)?;
+        Some(Self(Memory::Heap(bytemuck::try_zeroed_vec(padded).ok()?)))
     }
 
     /// Like [`Self::try_zeroed`], but in huge pages if available, which reduces TLB misses.
     pub fn try_in_huge_pages(size_bytes: usize) -> Option<Self> {
-        let whole = size_bytes.checked_next_multiple_of(size_of::<Line>())?.max(size_of::<Line>());
+        let whole = size_bytes.checked_next_multiple_of(LINE_BYTES)?.max(LINE_BYTES);
         let pages = MmapMut::map_anon(whole).ok()?;
         // Best effort: normal pages work too.
         #[cfg(target_os = "linux")]
@@ -54,7 +53,7 @@ impl HostBuffer {
     /// All bytes, up to the end of the last cache line.
     pub fn bytes(&self) -> &[u8] {
         match &self.0 {
-            Memory::Lines(lines) => bytemuck::cast_slice(lines),
+            Memory::Heap(padded) => &padded[aligned_part(padded)],
             Memory::Pages(pages) => pages,
         }
     }
@@ -62,10 +61,19 @@ impl HostBuffer {
     /// All bytes, up to the end of the last cache line.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         match &mut self.0 {
-            Memory::Lines(lines) => bytemuck::cast_slice_mut(lines),
+            Memory::Heap(padded) => {
+                let part = aligned_part(padded);
+                &mut padded[part]
+            }
             Memory::Pages(pages) => pages,
         }
     }
+}
+
+/// The whole cache lines of an allocation that has one line to spare.
+fn aligned_part(padded: &[u8]) -> Range<usize> {
+    let start = padded.as_ptr().addr().wrapping_neg() % LINE_BYTES;
+    start..start + padded.len() - LINE_BYTES
 }
 
 impl Clone for HostBuffer {
@@ -81,3 +89,5 @@ impl Debug for HostBuffer {
         write!(f, "HostBuffer({} bytes)", self.bytes().len())
     }
 }
+
+const LINE_BYTES: usize = 64;

@@ -21,6 +21,7 @@ mod rmsnorm;
 mod rope;
 mod slices;
 mod swiglu;
+mod tasks;
 #[cfg(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu"))]
 mod x86_emulator;
 

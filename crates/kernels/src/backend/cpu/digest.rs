@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use blake3::hazmat::HasherExt;
 use half::bf16;
-use rayon::prelude::*;
 
 use super::activation::convert;
 use super::lanes::Lanes;
@@ -19,13 +18,12 @@ impl Kernel for super::Cpu {
         let got = args.inp.dtype();
         let elsewhere = OpError::DTypeOrDevice { what: "digest::subtrees inp", want, got };
         let bytes = args.inp.host_bytes().ok_or(elsewhere)?;
-        self.run(|| {
-            let pieces = bytes.par_chunks(SUBTREE_BYTES).zip(args.values).enumerate();
-            pieces.for_each(|(i, (bytes, value))| {
-                let mut hasher = blake3::Hasher::new_from_context_key(args.key);
-                hasher.set_input_offset(args.offset + (i * SUBTREE_BYTES) as u64);
-                *value = hasher.update(bytes).finalize_non_root();
-            });
+        self.begin_operation("hash", bytes.len());
+        let pieces = bytes.chunks(SUBTREE_BYTES).zip(args.values).enumerate();
+        self.for_each(bytes.len(), pieces, |(i, (bytes, value))| {
+            let mut hasher = blake3::Hasher::new_from_context_key(args.key);
+            hasher.set_input_offset(args.offset + (i * SUBTREE_BYTES) as u64);
+            *value = hasher.update(bytes).finalize_non_root();
         });
         Ok(())
     }
@@ -34,6 +32,7 @@ impl Kernel for super::Cpu {
         const WHAT: &str = "digest::add_checksum inp";
         let level = self.level();
         let len = inp.shape().len();
+        self.begin_operation("checksum", inp.size_bytes());
         let task = self.rows_per_task(len.div_ceil(PIECE), PIECE) * PIECE;
         let parts: Vec<Part<'_>> = match (inp.dtype(), as_bf16) {
             (DType::Bf16, _) => host_slice(WHAT, inp)?.chunks(task).map(Part::Bf16).collect(),

@@ -46,6 +46,7 @@ impl Cpu {
         }
         let level = self.level();
         let stream = should_stream(out, c);
+        self.begin_operation("embedding forward", size_of_val(out) + n * c * size_of::<E>());
         let task = self.rows_per_task(n, 2 * c);
         let items = out.chunks_mut(task * c).zip(tokens.chunks(task));
         self.for_each(2 * n * c, items, |(out, tokens)| {
@@ -67,6 +68,10 @@ impl Cpu {
         if c == 0 {
             return Ok(());
         }
+        self.begin_operation(
+            "embedding backward",
+            size_of_val(dout) + 2 * n * c * size_of::<f32>(),
+        );
         let mut order: Vec<(u32, usize)> = tokens.iter().copied().zip(0..).collect();
         order.sort_unstable();
         let level = self.level();

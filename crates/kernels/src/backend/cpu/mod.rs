@@ -1,7 +1,7 @@
 //! The CPU backend: one generic body per operation, compiled once per instruction set.
 //!
 //! Bodies are generic over `lanes::Lanes` and `#[inline(always)]`; `level::at_level!` wraps each
-//! in a function per instruction set. rayon splits independent outputs; no sum is ever split.
+//! in a function per instruction set. Threads split the outputs; no sum is ever reordered.
 //!
 //! A `SimdLevel` can only be obtained by detection, so it proves that the CPU has the instructions.
 //! Elementwise results do not depend on the vector width, and a row sum always has 128 partials
@@ -24,8 +24,10 @@ mod level;
 pub mod math;
 mod matmul;
 mod norm;
+mod ordered_sum;
 mod peak;
 mod quantize;
+mod recorder;
 mod rmsnorm;
 mod rope;
 mod scratch;
@@ -37,6 +39,7 @@ use std::sync::Arc;
 
 pub use level::SimdLevel;
 use neuroshard_base::limits;
+pub use recorder::{ParallelRegion, RecordedOperation, Recorder, TaskSegment};
 
 use crate::ops::{Kernels, OpError, Precision, host_slice, host_slice_mut};
 use crate::tensor::{DType, Tensor, View, ViewMut};
@@ -46,6 +49,8 @@ use crate::tensor::{DType, Tensor, View, ViewMut};
 pub struct Cpu {
     level: SimdLevel,
     pool: Arc<rayon::ThreadPool>,
+    shared_scratch: scratch::SharedScratch,
+    recorder: Option<Arc<Recorder>>,
 }
 
 /// Why the CPU backend cannot be set up as configured.
@@ -85,15 +90,33 @@ impl Cpu {
             .thread_name(|i| format!("kernel-{i}"))
             .build()
             .map_err(|e| CpuError::Spawn(threads, e))?;
-        Ok(Self { level, pool: Arc::new(pool) })
+        Ok(Self { level, pool: Arc::new(pool), shared_scratch: Arc::default(), recorder: None })
+    }
+
+    /// Kernels that split their work for the threads of [`Recorder::restart`], but run it on one,
+    /// and report every task to `recorder`. Their results are the usual ones.
+    pub fn recording(level: SimdLevel, recorder: Arc<Recorder>) -> Result<Self, CpuError> {
+        Ok(Self { recorder: Some(recorder), ..Self::new(level, 1)? })
     }
 
     pub fn level(&self) -> SimdLevel {
         self.level
     }
 
+    /// The number of threads for which work is split.
     pub fn threads(&self) -> usize {
-        self.pool.current_num_threads()
+        match &self.recorder {
+            Some(recorder) => recorder.threads(),
+            None => self.pool.current_num_threads(),
+        }
+    }
+
+    /// Tells the recorder, if there is one, the name and memory traffic of the work that follows.
+    #[inline]
+    fn begin_operation(&self, name: &'static str, bytes: usize) {
+        if let Some(recorder) = &self.recorder {
+            recorder.begin_operation(name, bytes);
+        }
     }
 
     /// The error for a tensor that does not fit.

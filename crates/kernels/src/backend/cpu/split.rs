@@ -1,6 +1,7 @@
 //! Splits row-independent operations into tasks. This does not affect results.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rayon::prelude::*;
 
@@ -38,16 +39,29 @@ impl Cpu {
         }
     }
 
-    /// [`parallel_for`] on this backend's pool.
+    /// Runs `task` for each index below `count`, on the pool. A free thread takes the lowest index
+    /// that is left, so long tasks should come first.
+    ///
+    /// It is not generic, so that rayon's scheduler is compiled once instead of for each kernel.
     pub(super) fn parallel_for(&self, count: usize, task: &(dyn Fn(usize) + Sync)) {
-        self.run(|| parallel_for(count, task));
+        if let Some(recorder) = &self.recorder {
+            return self.run(|| {
+                recorder.begin_region();
+                for index in 0..count {
+                    task(index);
+                    recorder.end_task();
+                }
+                recorder.end_region();
+            });
+        }
+        let next = AtomicUsize::new(0);
+        let work = |_| {
+            let indices = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+            indices.take_while(|&index| index < count).for_each(task);
+        };
+        let workers = count.min(self.threads());
+        self.run(|| (0..workers).into_par_iter().with_max_len(1).for_each(work));
     }
-}
-
-/// Runs `task` for each index below `count`, as separate jobs on the current rayon pool. It is not
-/// generic, so that rayon's scheduler is compiled once instead of for each kernel and type.
-pub(super) fn parallel_for(count: usize, task: &(dyn Fn(usize) + Sync)) {
-    (0..count).into_par_iter().with_max_len(1).for_each(task);
 }
 
 /// Whether to use non-temporal stores for `out`, with rows of `row` elements. They need aligned

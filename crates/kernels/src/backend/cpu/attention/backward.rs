@@ -1,235 +1,234 @@
 //! Backward: 32 keys in lanes, probabilities recomputed from `lse`.
+//!
+//! A task has a block of queries of one head, and visits its keys in ascending order. The tasks of
+//! a group take turns to extend the gradients of those keys and values.
+
+use std::ops::Range;
 
 use super::LANES;
 use super::gemm::{Gemm, Left};
 use super::heads::to_rows;
+use super::schedule::{BlockOrder, HeadGroup, QueryBlock, for_each_batch, query_blocks};
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::level::{SimdLevel, at_level};
-use crate::backend::cpu::math;
+use crate::backend::cpu::level::at_level;
 use crate::backend::cpu::matmul::pack::{Operand, PanelLayout};
-use crate::backend::cpu::scratch::{LINE, ScratchArrays};
+use crate::backend::cpu::ordered_sum::OrderedSum;
+use crate::backend::cpu::scratch::{LINE, ScratchArrays, split_arrays, words_of_arrays};
 use crate::backend::cpu::shared_matrix::SharedMatrix;
+use crate::backend::cpu::{Cpu, math};
 use crate::ops::attention::Extents;
 
 pub(super) struct AttentionParams<'a> {
+    pub cpu: &'a Cpu,
     pub extents: Extents,
-    pub level: SimdLevel,
     pub qkv: &'a [f32],
     pub out: &'a [f32],
     pub dout: &'a [f32],
     pub lse: &'a [f32],
+    pub dqkv: SharedMatrix<'a>,
 }
 
-/// How the heads of a group are packed. `W` is D rounded up to 32.
-struct Layout {
-    /// Row stride of a head, whose words run along D.
-    row: usize,
-    /// 32 keys in lanes, with words along D.
-    keys: PanelLayout,
-    /// 32 elements of all keys in lanes, with words along T.
-    elements: PanelLayout,
-    /// All elements of a query head, with words along T.
-    head: PanelLayout,
-}
-
-/// One key/value head, packed.
-struct Keys<'a> {
-    /// As `Layout::keys`.
-    k: &'a [f32],
-    /// As `Layout::keys`.
-    v: &'a [f32],
-    /// As `Layout::elements`.
+/// Up to 32 keys and values, packed.
+struct KeyTile<'a> {
+    positions: Range<usize>,
+    /// The keys and the values, in lanes, with words along D.
+    panels: [&'a [f32]; 2],
+    /// [`ELEMENT_PANELS`] of the keys.
     k_elements: &'a [f32],
+    /// The gradients `(D, 32)` of the keys and of the values.
+    gradients: [OrderedSum<'a>; 2],
 }
 
-/// One query head, packed.
+/// A block of queries, packed.
 struct Queries<'a> {
-    /// The queries and the gradient of the output, as `Layout::row`.
-    rows: [&'a mut [f32]; 2],
-    /// The same as `Layout::head`.
-    panels: [&'a mut [f32]; 2],
-    /// `(T)`.
+    group: &'a HeadGroup,
+    block: &'a QueryBlock,
+    /// The queries and the gradient of the output, in rows that are padded to whole cache lines.
+    rows: [&'a [f32]; 2],
+    /// The same, each as a panel with a line for each element of the head.
+    panels: [&'a [f32]; 2],
     lse: &'a [f32],
-    /// `(T)`.
-    delta: &'a mut [f32],
+    delta: &'a [f32],
 }
 
-/// Accumulators for a block of 32 keys.
-struct Gradients<'a> {
-    /// `(T, W)`.
-    dq: &'a mut [f32],
-    /// `(D, 32)` of this block.
-    dk: &'a mut [f32],
-    /// `(D, 32)` of this block.
-    dv: &'a mut [f32],
-}
-
-impl<'a> AttentionParams<'a> {
-    /// All query heads of one sequence that share `kv_head`, and their gradients.
-    pub fn group(&self, sequence: usize, kv_head: usize, dqkv: &SharedMatrix<'_>) {
-        let e = self.extents;
+impl AttentionParams<'_> {
+    /// Computes the gradients of `groups`.
+    pub fn run(&self, groups: Vec<HeadGroup>) {
         let d = self.extents.head_dim;
-        let t = self.extents.seq_len;
-        let blocks = t.div_ceil(LANES);
-        let w = d.next_multiple_of(LANES);
-        let layout = self.layout();
-        let mut arrays = ScratchArrays::default();
-        let keys = blocks * layout.keys.stride;
-        let elements = w / LANES * layout.elements.stride;
-        let rows = t * layout.row;
-        let head = layout.head.stride;
-        let lanes = blocks * d * LANES;
-        let [k, v, k_elements, q, dout, q_panel, dout_panel, dk, dv, dq, tiles, delta] = arrays
-            .split([
-                keys,
-                keys,
-                elements,
-                rows,
-                rows,
-                head,
-                head,
-                lanes,
-                lanes,
-                blocks * LANES * w,
-                2 * TILE,
-                t,
-            ]);
-        let k_head = e.heads + kv_head;
-        let v_head = e.heads + e.kv_heads + kv_head;
-        self.head(sequence, k_head).pack_panels(self.level, k, layout.keys);
-        self.head(sequence, v_head).pack_panels(self.level, v, layout.keys);
-        self.head(sequence, k_head).transposed().pack_panels(
-            self.level,
-            k_elements,
-            layout.elements,
-        );
-        let keys = Keys { k, v, k_elements };
-        let mut queries =
-            Queries { rows: [q, dout], panels: [q_panel, dout_panel], lse: &[], delta };
+        let panel = PanelLayout::new(LANES, d).stride;
+        let sizes = [panel, panel, d.div_ceil(LANES) * ELEMENT_PANELS.stride, d * LANES, d * LANES];
+        for_each_batch(self.cpu, groups, &|workers, groups| {
+            let scratch = &mut None;
+            let tile = [LANES, words_of_arrays(sizes)];
+            let tiles = workers.pack_tiles(groups, tile, scratch, |group, positions, words| {
+                self.pack_keys(group, positions, split_arrays(words, sizes))
+            });
+            let blocks = query_blocks(self.extents, groups, QUERIES, BlockOrder::Ascending);
+            workers.run(blocks.len(), &|i| {
+                let block = &blocks[i];
+                self.run_block(&groups[block.group], &tiles[block.group], block);
+            });
+        });
+    }
+
+    fn pack_keys<'a>(
+        &self,
+        group: &HeadGroup,
+        positions: Range<usize>,
+        [k, v, k_elements, dk, dv]: [&'a mut [f32]; 5],
+    ) -> KeyTile<'a> {
+        let level = self.cpu.level();
+        let layout = PanelLayout::new(LANES, self.extents.head_dim);
+        let rows = group.rows_at(&positions);
+        let [keys, values] = self.key_and_value_heads(group).map(|head| self.head(&rows, head));
+        keys.pack_panels(level, k, layout);
+        values.pack_panels(level, v, layout);
+        keys.transposed().pack_panels(level, k_elements, ELEMENT_PANELS);
         dk.fill(0.0);
         dv.fill(0.0);
-        let write = |head: usize, rows: &[f32]| {
-            for (position, row) in rows.chunks_exact(w).take(t).enumerate() {
-                // SAFETY: the columns of these heads belong to this group.
-                let out = unsafe { dqkv.row(sequence * t + position, head * d, d) };
-                out.iter_mut().zip(row).for_each(|(slot, x)| *slot = x + 0.0);
-            }
-        };
-        let group = e.heads / e.kv_heads;
-        for head in kv_head * group..(kv_head + 1) * group {
-            self.load_queries(&layout, (sequence, head), &mut queries);
-            let sums = dk.chunks_exact_mut(d * LANES).zip(dv.chunks_exact_mut(d * LANES));
-            for (block, (dk, dv)) in sums.enumerate() {
-                self.block(&layout, &keys, block, &queries, Gradients { dq, dk, dv }, tiles);
-            }
-            write(head, dq);
-        }
-        for (head, sums) in [(k_head, dk), (v_head, dv)] {
-            for (lanes, rows) in sums.chunks_exact(d * LANES).zip(dq.chunks_exact_mut(LANES * w)) {
-                let ones = &[1.0; LANES];
-                at_level!(self.level, to_rows(
-                    lanes: &[f32], ones: &[f32; LANES], rows: &mut [f32]
-                ));
-            }
-            write(head, dq);
-        }
+        KeyTile { positions, panels: [k, v], k_elements, gradients: [dk, dv].map(OrderedSum::new) }
     }
 
-    fn layout(&self) -> Layout {
-        let d = self.extents.head_dim;
-        let t = self.extents.seq_len;
-        Layout {
-            row: d.next_multiple_of(LINE),
-            keys: PanelLayout::new(LANES, d),
-            elements: PanelLayout::new(LANES, t),
-            head: PanelLayout::new(d, t),
-        }
-    }
-
-    /// `(T, D)`: a head of `qkv`. Those of keys and values are counted after those of queries.
-    fn head(&self, sequence: usize, head: usize) -> Operand<'a> {
+    /// Computes the gradient of a block of queries, and extends those of the keys that it sees.
+    fn run_block(&self, group: &HeadGroup, tiles: &[KeyTile<'_>], block: &QueryBlock) {
+        let level = self.cpu.level();
         let e = self.extents;
-        let row = self.extents.qkv_width();
-        let first = sequence * e.seq_len * row + head * e.head_dim;
-        Operand::lines_by_k(&self.qkv[first..], [e.seq_len, e.head_dim], row)
-    }
-
-    fn load_queries<'b>(
-        &self,
-        layout: &Layout,
-        (sequence, head): (usize, usize),
-        to: &mut Queries<'b>,
-    ) where
-        'a: 'b,
-    {
-        let e = self.extents;
-        let d = self.extents.head_dim;
-        let t = self.extents.seq_len;
+        let d = e.head_dim;
+        let rows = group.rows_at(&block.positions);
+        let count = rows.len();
+        let stride = d.next_multiple_of(LINE);
+        let layout = PanelLayout::new(d, count);
+        let w = d.next_multiple_of(LANES);
+        let [padded, panel] = [count * stride, layout.stride];
+        let mut arrays = ScratchArrays::default();
+        let [q_rows, dout_rows, q_panel, dout_panel, delta, dq, s, dp] =
+            arrays.split([padded, padded, panel, panel, count, count * w, TILE, TILE]);
         let width = e.heads * d;
-        let first = sequence * t * width + head * d;
+        let first = rows.start * width + block.head * d;
         let dout = &self.dout[first..];
         let out = &self.out[first..];
-        let delta = &mut *to.delta;
-        let heads = [self.head(sequence, head), Operand::lines_by_k(dout, [t, d], width)];
-        for ((head, rows), panel) in heads.into_iter().zip(&mut to.rows).zip(&mut to.panels) {
-            head.pack_rows(self.level, rows, layout.row);
-            head.transposed().pack_panels(self.level, panel, layout.head);
+        for (head, to_rows, to_panel) in [
+            (self.head(&rows, block.head), &mut *q_rows, &mut *q_panel),
+            (Operand::lines_by_k(dout, [count, d], width), &mut *dout_rows, &mut *dout_panel),
+        ] {
+            head.pack_rows(level, to_rows, stride);
+            head.transposed().pack_panels(level, to_panel, layout);
         }
-        at_level!(self.level, deltas_of(
+        at_level!(level, deltas_of(
             delta: &mut [f32], dout: &[f32], out: &[f32], width: usize, d: usize
         ));
-        to.lse = &self.lse[(sequence * e.heads + head) * t..][..t];
+        let queries = Queries {
+            group,
+            block,
+            rows: [q_rows, dout_rows],
+            panels: [q_panel, dout_panel],
+            lse: &self.lse[group.lse_range(e, block.head, &block.positions)],
+            delta,
+        };
+        for tile in &tiles[..block.positions.end.div_ceil(LANES)] {
+            self.visit_keys(&queries, tile, dq, [&mut *s, &mut *dp]);
+        }
+        self.store(dq, rows, block.head);
     }
 
-    /// A block of 32 keys against all queries at or after it.
-    fn block(
+    /// Adds the terms of one tile of keys to its gradients, and to `dq (queries, W)`, where W is D
+    /// rounded up to 32. `s` and `dp` are scratch memory.
+    fn visit_keys(
         &self,
-        layout: &Layout,
-        keys: &Keys<'_>,
-        block: usize,
         queries: &Queries<'_>,
-        Gradients { dq, dk, dv }: Gradients<'_>,
-        tiles: &mut [f32],
+        tile: &KeyTile<'_>,
+        dq: &mut [f32],
+        [s, dp]: [&mut [f32]; 2],
     ) {
+        let level = self.cpu.level();
         let d = self.extents.head_dim;
-        let t = self.extents.seq_len;
+        let positions = &queries.block.positions;
+        // The queries before the tile see none of its keys.
+        let first = tile.positions.start.saturating_sub(positions.start);
+        let rows = positions.len() - first;
+        let [lanes, out_stride] = [LANES; 2];
+        let stride = d.next_multiple_of(LINE);
+        let s = &mut s[..rows * LANES];
+        let dp = &mut dp[..rows * LANES];
+        for (i, out) in [&mut *s, &mut *dp].into_iter().enumerate() {
+            let a = Left::rows(&queries.rows[i][first * stride..], stride);
+            let b = tile.panels[i];
+            Gemm { rows, lanes, k: d, a, b, out_stride, load: false }.run(level, out);
+        }
+        let lse = &queries.lse[first..];
+        let delta = &queries.delta[first..];
+        let scale = self.extents.scale();
+        let diagonal = tile.positions.start >= positions.start;
+        at_level!(level, softmax_backward(
+            s: &mut [f32], dp: &mut [f32], lse: &[f32], delta: &[f32], scale: f32, diagonal: bool
+        ));
+        let [p, ds] = [&*s, &*dp];
+        self.extend_key_gradients(queries, tile, first, [ds, p]);
         let w = d.next_multiple_of(LANES);
-        let first_key = block * LANES;
-        let (s, dp) = tiles.split_at_mut(TILE);
-        let lanes = LANES;
-        let out_stride = LANES;
-        for first in (first_key..t).step_by(QUERIES) {
-            let rows = QUERIES.min(t - first);
-            let s = &mut s[..rows * LANES];
-            let dp = &mut dp[..rows * LANES];
-            for (a, b, out) in [(&queries.rows[0], keys.k, &mut *s), (&queries.rows[1], keys.v, dp)]
-            {
-                let a = Left::rows(&a[first * layout.row..], layout.row);
-                let b = &b[block * layout.keys.stride..];
-                Gemm { rows, lanes, k: d, a, b, out_stride, load: false }.run(self.level, out);
-            }
-            let lse = &queries.lse[first..][..rows];
-            let delta = &queries.delta[first..][..rows];
-            let scale = self.extents.scale();
-            let diagonal = first == first_key;
-            at_level!(self.level, softmax_backward(
-                s: &mut [f32], dp: &mut [f32], lse: &[f32], delta: &[f32], scale: f32,
-                diagonal: bool
-            ));
-            let p = &*s;
-            let ds = &*dp;
-            for (a, b, out) in [(&queries.panels[1], p, &mut *dv), (&queries.panels[0], ds, dk)] {
-                let a = Left::panel(&a[first * d..], d);
-                Gemm { rows: d, lanes, k: rows, a, b, out_stride, load: true }.run(self.level, out);
-            }
-            let k = LANES.min(t - first_key);
-            for (panel, column) in (0..d).step_by(LANES).enumerate() {
-                let a = Left::rows(ds, LANES);
-                let lanes = LANES.min(d - column);
-                let b = &keys.k_elements[panel * layout.elements.stride + first_key * LANES..];
-                let gemm = Gemm { rows, lanes, k, a, b, out_stride: w, load: block > 0 };
-                gemm.run(self.level, &mut dq[first * w + column..]);
-            }
+        let k = tile.positions.len();
+        for (panel, column) in (0..d).step_by(LANES).enumerate() {
+            let a = Left::rows(ds, LANES);
+            let lanes = LANES.min(d - column);
+            let b = &tile.k_elements[panel * ELEMENT_PANELS.stride..];
+            let gemm = Gemm { rows, lanes, k, a, b, out_stride: w, load: tile.positions.start > 0 };
+            gemm.run(level, &mut dq[first * w + column..]);
+        }
+    }
+
+    /// Extends the gradients of a tile's keys and values by the queries from `first` on. `factors`
+    /// are `ds` and `p`. The task that adds the last terms stores the gradients.
+    fn extend_key_gradients(
+        &self,
+        Queries { group, block, panels, .. }: &Queries<'_>,
+        tile: &KeyTile<'_>,
+        first: usize,
+        factors: [&[f32]; 2],
+    ) {
+        let level = self.cpu.level();
+        let d = self.extents.head_dim;
+        let heads = group.heads(self.extents);
+        let first_block = tile.positions.start / QUERIES;
+        let terms_per_head = group.keys().div_ceil(QUERIES) - first_block;
+        let term_in_head = block.positions.start / QUERIES - first_block;
+        let term = (block.head - heads.start) * terms_per_head + term_in_head;
+        let k = block.positions.len() - first;
+        for (i, head) in self.key_and_value_heads(group).into_iter().enumerate() {
+            let a = Left::panel(&panels[i][first * d..], d);
+            let b = factors[i];
+            tile.gradients[i].extend(self.cpu, term, &mut |sums| {
+                let gemm = Gemm { rows: d, lanes: LANES, k, a, b, out_stride: LANES, load: true };
+                gemm.run(level, sums);
+                if term + 1 == heads.len() * terms_per_head {
+                    let mut arrays = ScratchArrays::default();
+                    let [rows] = arrays.split([LANES * d.next_multiple_of(LANES)]);
+                    let ones = &[1.0; LANES];
+                    at_level!(level, to_rows(sums: &[f32], ones: &[f32; LANES], rows: &mut [f32]));
+                    self.store(rows, group.rows_at(&tile.positions), head);
+                }
+            });
+        }
+    }
+
+    /// Their numbers among all heads of `qkv`.
+    fn key_and_value_heads(&self, group: &HeadGroup) -> [usize; 2] {
+        let key_head = self.extents.heads + group.kv_head;
+        [key_head, key_head + self.extents.kv_heads]
+    }
+
+    /// `(rows, D)`: a head of `qkv`. Those of keys and values are counted after those of queries.
+    fn head(&self, rows: &Range<usize>, head: usize) -> Operand<'_> {
+        let d = self.extents.head_dim;
+        let width = self.extents.qkv_width();
+        Operand::lines_by_k(&self.qkv[rows.start * width + head * d..], [rows.len(), d], width)
+    }
+
+    /// Writes finished `sums`, whose rows are D rounded up to 32, to a head of `dqkv`.
+    fn store(&self, sums: &[f32], rows: Range<usize>, head: usize) {
+        let d = self.extents.head_dim;
+        for (row, sums) in rows.zip(sums.chunks_exact(d.next_multiple_of(LANES))) {
+            // SAFETY: only the task that has finished these sums writes them.
+            let out = unsafe { self.dqkv.row(row, head * d, d) };
+            out.iter_mut().zip(sums).for_each(|(slot, x)| *slot = x + 0.0);
         }
     }
 }
@@ -307,7 +306,9 @@ unsafe fn softmax_backward<V: Lanes>(
     }
 }
 
-/// Queries per tile, sized for L1.
+/// Panels with 32 elements of a head in lanes, and a word for each key of a tile.
+const ELEMENT_PANELS: PanelLayout = PanelLayout::new(LANES, LANES);
+/// Queries of a task, sized for L1.
 const QUERIES: usize = 64;
 /// Elements of such a tile.
 const TILE: usize = PanelLayout::new(LANES, QUERIES).stride;

@@ -6,11 +6,13 @@
 use super::LANES;
 use super::gemm::{Gemm, Left};
 use super::heads::to_rows;
+use super::schedule::{BlockOrder, HeadGroup, QueryBlock, for_each_batch, query_blocks};
+use crate::backend::cpu::Cpu;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::math;
 use crate::backend::cpu::matmul::pack::{Operand, PanelLayout};
-use crate::backend::cpu::scratch::{LINE, ScratchArrays};
+use crate::backend::cpu::scratch::{LINE, ScratchArrays, split_arrays, words_of_arrays};
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::ops::attention::{Extents, KEY_TILE};
 
@@ -33,7 +35,7 @@ impl<'a> Outputs<'a> {
     pub fn new(out: &'a mut [f32], lse: &'a mut [f32], e: Extents) -> Self {
         Self {
             out: SharedMatrix::new(out, e.heads * e.head_dim),
-            lse: SharedMatrix::new(lse, e.heads * e.seq_len),
+            lse: SharedMatrix::new(lse, e.rows() * e.heads),
         }
     }
 
@@ -58,12 +60,10 @@ struct Block {
     heads: usize,
 }
 
-/// The keys and values of a head, packed.
-struct Keys<'a> {
-    /// A row for each key.
+/// Up to [`KEY_TILE`] keys and values, packed.
+struct KeyTile<'a> {
+    /// A row for each key, padded to whole cache lines.
     k: &'a [f32],
-    /// Row stride.
-    k_stride: usize,
     /// A panel with a line for each element of the values.
     v: &'a [f32],
 }
@@ -76,65 +76,84 @@ struct Softmax {
 }
 
 impl AttentionParams {
-    /// All query heads of one sequence that share `kv_head`. `qkv` holds the queries' rows;
-    /// `keys` and `values` start at the first head of the first position.
-    pub fn group(
+    /// Computes the outputs of `groups`. `qkv` holds the queries' rows. `keys` has a row of keys
+    /// and values for each of them, after those of the earlier positions.
+    pub fn run(
         &self,
+        cpu: &Cpu,
+        groups: Vec<HeadGroup>,
         qkv: &[f32],
         keys: &[f32],
-        values: &[f32],
-        sequence: usize,
-        kv_head: usize,
         outputs: &Outputs<'_>,
     ) {
         let e = self.extents;
-        let d = self.extents.head_dim;
-        let level = self.level;
-        let positions = self.first_position + e.seq_len;
+        let d = e.head_dim;
         let k_stride = d.next_multiple_of(LINE);
+        let v_layout = PanelLayout::new(d, KEY_TILE);
+        let sizes = [KEY_TILE * k_stride, v_layout.stride];
+        for_each_batch(cpu, groups, &|workers, groups| {
+            let scratch = &mut None;
+            let tile = [KEY_TILE, words_of_arrays(sizes)];
+            let tiles = workers.pack_tiles(groups, tile, scratch, |group, positions, words| {
+                let [k, v] = split_arrays(words, sizes);
+                let first = (group.rows.start + positions.start) * self.key_stride;
+                let head = |head: usize| {
+                    let shape = [positions.len(), d];
+                    Operand::lines_by_k(&keys[first + head * d..], shape, self.key_stride)
+                };
+                head(group.kv_head).pack_rows(self.level, k, k_stride);
+                head(e.kv_heads + group.kv_head).transposed().pack_panels(self.level, v, v_layout);
+                KeyTile { k, v }
+            });
+            let blocks = query_blocks(e, groups, LANES, BlockOrder::Descending);
+            workers.run(blocks.len(), &|i| {
+                let block = &blocks[i];
+                self.run_block(&groups[block.group], &tiles[block.group], block, qkv, outputs);
+            });
+        });
+    }
+
+    /// Computes the outputs of a block. If a sequence is short, its heads share the lanes, and the
+    /// block of the first of them computes them all.
+    fn run_block(
+        &self,
+        group: &HeadGroup,
+        tiles: &[KeyTile<'_>],
+        QueryBlock { head: first_head, positions, .. }: &QueryBlock,
+        qkv: &[f32],
+        outputs: &Outputs<'_>,
+    ) {
+        let level = self.level;
+        let e = self.extents;
+        let d = e.head_dim;
+        let at_once = (LANES / group.rows.len()).max(1);
+        if !(first_head - group.heads(e).start).is_multiple_of(at_once) {
+            return;
+        }
+        let heads = *first_head..group.heads(e).end.min(first_head + at_once);
         let w = d.next_multiple_of(LANES);
-        let v_layout = PanelLayout::new(d, positions);
         let q_layout = PanelLayout::new(LANES, d);
         let tile = PanelLayout::new(LANES, KEY_TILE).stride;
-        let sizes =
-            [positions * k_stride, v_layout.stride, q_layout.stride, d * LANES, tile, LANES * w];
         let mut arrays = ScratchArrays::default();
-        let [k, v, q, o, s, rows] = arrays.split(sizes);
-        let column = kv_head * d;
-        let stride = self.key_stride;
-        Operand::lines_by_k(&keys[column..], [positions, d], stride).pack_rows(level, k, k_stride);
-        Operand::k_by_lines(&values[column..], [positions, d], stride)
-            .pack_panels(level, v, v_layout);
-        let keys = Keys { k, k_stride, v };
-        let group = e.heads / e.kv_heads;
-        let first_head = kv_head * group;
-        let end = (kv_head + 1) * group;
-        let at_once = (LANES / e.seq_len).min(group).max(1);
-        for first_head in (first_head..end).step_by(at_once) {
-            let heads = at_once.min(end - first_head);
-            for first in (0..e.seq_len).step_by(LANES) {
-                let queries = LANES.min(e.seq_len - first);
-                let lanes = || {
-                    (0..heads).flat_map(|h| (0..queries).map(move |t| (first_head + h, first + t)))
-                };
-                for ((head, query), row) in lanes().zip(rows.chunks_exact_mut(w)) {
-                    row[..d].copy_from_slice(&qkv[query * e.qkv_width() + head * d..][..d]);
-                }
-                Operand::lines_by_k(rows, [heads * queries, d], w).pack_panels(level, q, q_layout);
-                let block = Block { first: self.first_position + first, queries, heads };
-                let softmax = &self.block(&keys, q, o, s, block);
-                let lse = at_level!(level, finish(
-                    o: &[f32], softmax: &Softmax, rows: &mut [f32]
-                ) -> [f32; LANES]);
-                for (((head, query), row), lse) in lanes().zip(rows.chunks_exact(w)).zip(lse) {
-                    // SAFETY: each head's columns of a row, and each (head, query) of lse, belong
-                    // to one group.
-                    unsafe {
-                        let out = outputs.out.row(sequence * e.seq_len + query, head * d, d);
-                        out.copy_from_slice(&row[..d]);
-                        outputs.lse.row(sequence, head * e.seq_len + query, 1)[0] = lse;
-                    }
-                }
+        let [q, o, s, rows] = arrays.split([q_layout.stride, d * LANES, tile, LANES * w]);
+        let queries = group.rows_at(positions);
+        let lanes = || heads.clone().flat_map(|head| queries.clone().map(move |row| (head, row)));
+        for ((head, query), row) in lanes().zip(rows.chunks_exact_mut(w)) {
+            row[..d].copy_from_slice(&qkv[query * e.qkv_width() + head * d..][..d]);
+        }
+        let block = Block { first: positions.start, queries: queries.len(), heads: heads.len() };
+        let shape = [block.heads * block.queries, d];
+        Operand::lines_by_k(rows, shape, w).pack_panels(level, q, q_layout);
+        let softmax = &self.block(tiles, q, o, s, block);
+        let lse = at_level!(level, finish(
+            o: &[f32], softmax: &Softmax, rows: &mut [f32]
+        ) -> [f32; LANES]);
+        for (((head, query), row), lse) in lanes().zip(rows.chunks_exact(w)).zip(lse) {
+            let index = group.lse_range(e, head, positions).start + query - queries.start;
+            // SAFETY: each query of each head belongs to one task.
+            unsafe {
+                outputs.out.row(query, head * d, d).copy_from_slice(&row[..d]);
+                outputs.lse.row(0, index, 1)[0] = lse;
             }
         }
     }
@@ -142,7 +161,7 @@ impl AttentionParams {
     /// Attends the queries in `q` to their keys, accumulating in `o`. `s` is tile scratch.
     fn block(
         &self,
-        &Keys { k, k_stride, v }: &Keys<'_>,
+        tiles: &[KeyTile<'_>],
         q: &[f32],
         o: &mut [f32],
         s: &mut [f32],
@@ -157,13 +176,13 @@ impl AttentionParams {
         let offsets: [f32; LANES] = std::array::from_fn(|lane| (lane % queries) as f32);
         let offsets = &offsets[..lanes];
         let end = first + queries;
-        for tile in (0..end).step_by(KEY_TILE) {
+        for (tile, KeyTile { k, v }) in (0..end).step_by(KEY_TILE).zip(tiles) {
             let keys = KEY_TILE.min(end - tile);
             let scores = Gemm {
                 rows: keys,
                 lanes,
                 k: d,
-                a: Left::rows(&k[tile * k_stride..], k_stride),
+                a: Left::rows(k, d.next_multiple_of(LINE)),
                 b: q,
                 out_stride: LANES,
                 load: false,
@@ -184,7 +203,7 @@ impl AttentionParams {
                 rows: d,
                 lanes,
                 k: keys,
-                a: Left::panel(&v[tile * d..], d),
+                a: Left::panel(v, d),
                 b: s,
                 out_stride: LANES,
                 load: tile > 0,

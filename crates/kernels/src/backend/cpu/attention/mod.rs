@@ -9,10 +9,11 @@ mod decode;
 mod forward;
 mod gemm;
 pub(super) mod heads;
-mod varlen;
+pub(super) mod schedule;
 
 use half::bf16;
 use rayon::prelude::*;
+use schedule::HeadGroup;
 
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::backend::cpu::{expect_cpu_profile, grid};
@@ -27,50 +28,13 @@ pub(super) const LANES: usize = 32;
 
 impl Kernel for super::Cpu {
     fn attention_forward(&self, args: Forward<'_>) -> Result<(), OpError> {
-        if args.precision == Precision::Grid {
-            return grid::attention::forward(self, args);
-        }
-        expect_cpu_profile("attention::forward", args.precision)?;
-        let e = args.extents;
-        let out = host_slice_mut("attention::forward out", args.out)?;
-        let lse = host_slice_mut::<f32>("attention::forward lse", args.lse)?;
-        let qkv = host_slice::<f32>("attention::forward qkv", args.qkv)?;
-        let row = e.qkv_width();
-        let keys = e.heads * e.head_dim;
-        let params = forward::AttentionParams {
-            extents: e,
-            first_position: 0,
-            key_stride: row,
-            level: self.level(),
-        };
-        let value_offset = e.kv_heads * e.head_dim;
-        let outputs = forward::Outputs::new(out, lse, e);
-        for_each_group(self, e, |sequence, kv_head| {
-            let qkv = &qkv[sequence * e.seq_len * row..][..e.seq_len * row];
-            let keys = &qkv[keys..];
-            params.group(qkv, keys, &keys[value_offset..], sequence, kv_head, &outputs);
-        });
-        Ok(())
+        let lengths = vec![args.extents.seq_len; args.extents.sequences];
+        self.attention_forward_varlen(args, &lengths)
     }
 
     fn attention_backward(&self, args: Backward<'_>) -> Result<(), OpError> {
-        if args.precision == Precision::Grid {
-            return grid::attention::backward(self, args);
-        }
-        expect_cpu_profile("attention::backward", args.precision)?;
-        let e = args.extents;
-        let dqkv = host_slice_mut("attention::backward dqkv", args.dqkv)?;
-        let params = backward::AttentionParams {
-            extents: e,
-            level: self.level(),
-            qkv: host_slice("attention::backward qkv", args.qkv)?,
-            out: host_slice("attention::backward out", args.out)?,
-            dout: host_slice("attention::backward dout", args.dout)?,
-            lse: host_slice("attention::backward lse", args.lse)?,
-        };
-        let dqkv = SharedMatrix::new(dqkv, e.qkv_width());
-        for_each_group(self, e, |sequence, kv_head| params.group(sequence, kv_head, &dqkv));
-        Ok(())
+        let lengths = vec![args.extents.seq_len; args.extents.sequences];
+        self.attention_backward_varlen(args, &lengths)
     }
 
     fn attention_forward_varlen(
@@ -78,7 +42,26 @@ impl Kernel for super::Cpu {
         args: Forward<'_>,
         lengths: &[usize],
     ) -> Result<(), OpError> {
-        varlen::forward(self, args, lengths)
+        let bytes = args.qkv.size_bytes() + args.out.as_view().size_bytes();
+        self.begin_operation("attention forward", bytes);
+        let e = args.extents;
+        let groups = HeadGroup::of_documents(e, lengths);
+        if args.precision == Precision::Grid {
+            return grid::attention::forward(self, args, groups);
+        }
+        expect_cpu_profile("attention::forward", args.precision)?;
+        let out = host_slice_mut("attention::forward out", args.out)?;
+        let lse = host_slice_mut::<f32>("attention::forward lse", args.lse)?;
+        let qkv = host_slice::<f32>("attention::forward qkv", args.qkv)?;
+        let params = forward::AttentionParams {
+            extents: e,
+            first_position: 0,
+            key_stride: e.qkv_width(),
+            level: self.level(),
+        };
+        let keys = &qkv[qkv.len().min(e.heads * e.head_dim)..];
+        params.run(self, groups, qkv, keys, &forward::Outputs::new(out, lse, e));
+        Ok(())
     }
 
     fn attention_backward_varlen(
@@ -86,7 +69,26 @@ impl Kernel for super::Cpu {
         args: Backward<'_>,
         lengths: &[usize],
     ) -> Result<(), OpError> {
-        varlen::backward(self, args, lengths)
+        let bytes = 2 * (args.qkv.size_bytes() + args.out.size_bytes());
+        self.begin_operation("attention backward", bytes);
+        let e = args.extents;
+        let groups = HeadGroup::of_documents(e, lengths);
+        if args.precision == Precision::Grid {
+            return grid::attention::backward(self, args, groups);
+        }
+        expect_cpu_profile("attention::backward", args.precision)?;
+        let dqkv = host_slice_mut("attention::backward dqkv", args.dqkv)?;
+        let params = backward::AttentionParams {
+            cpu: self,
+            extents: e,
+            qkv: host_slice("attention::backward qkv", args.qkv)?,
+            out: host_slice("attention::backward out", args.out)?,
+            dout: host_slice("attention::backward dout", args.dout)?,
+            lse: host_slice("attention::backward lse", args.lse)?,
+            dqkv: SharedMatrix::new(dqkv, e.qkv_width()),
+        };
+        params.run(groups);
+        Ok(())
     }
 
     fn attention_append(&self, args: Append<'_>) -> Result<(), OpError> {
@@ -99,6 +101,8 @@ impl Kernel for super::Cpu {
     }
 
     fn attention_decode(&self, args: Decode<'_>) -> Result<(), OpError> {
+        let cached = args.cache.rows(0..args.first_position + args.extents.seq_len);
+        self.begin_operation("attention forward", cached.size_bytes() + args.qkv.size_bytes());
         if args.precision == Precision::Grid {
             return grid::attention::decode(self, args);
         }
@@ -115,13 +119,15 @@ impl Kernel for super::Cpu {
         };
         let mut lse = vec![0.0; e.heads * e.seq_len];
         let outputs = forward::Outputs::new(out, &mut lse, e);
-        for_each_group(self, e, |sequence, kv_head| {
+        if e.seq_len == 1 {
             let values = &cache[(e.kv_heads * e.head_dim).min(cache.len())..];
-            match e.seq_len {
-                1 => params.single_query(qkv, cache, values, kv_head, &outputs),
-                _ => params.group(qkv, cache, values, sequence, kv_head, &outputs),
-            }
-        });
+            self.parallel_for(e.kv_heads, &|kv_head| {
+                params.single_query(qkv, cache, values, kv_head, &outputs);
+            });
+        } else {
+            let groups = HeadGroup::of_sequence(e, 0..e.seq_len, args.first_position);
+            params.run(self, groups, qkv, cache, &outputs);
+        }
         Ok(())
     }
 
@@ -152,12 +158,6 @@ fn divide(args: DecodeAll<'_>) -> Result<Vec<Decode<'_>>, OpError> {
         tasks.push(Decode { out, qkv, cache, first_position, extents, precision });
     }
     Ok(tasks)
-}
-
-/// Runs `task` for every (sequence, key/value head), in parallel.
-pub(super) fn for_each_group(cpu: &super::Cpu, e: Extents, task: impl Fn(usize, usize) + Sync) {
-    let groups = if e.seq_len == 0 { 0 } else { e.sequences * e.kv_heads };
-    cpu.parallel_for(groups, &|i| task(i / e.kv_heads, i % e.kv_heads));
 }
 
 /// Copies the ends of rows of `row` elements to rows of `width`.

@@ -12,11 +12,11 @@ use super::packed::Panels;
 use super::prefetch::{Prefetcher, TURN_WORDS};
 use super::symmetric;
 use super::tasks::{GemmExtents, TaskGrid, part};
+use crate::backend::cpu::Cpu;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::scratch::{LINE, ScratchArrays};
 use crate::backend::cpu::shared_matrix::SharedMatrix;
-use crate::backend::cpu::split::parallel_for;
 use crate::ops::matmul::AccumulatorInit;
 
 /// The right operand.
@@ -36,8 +36,9 @@ pub(super) struct Gemm<'a> {
 }
 
 impl Gemm<'_> {
-    /// Computes all of `out` on the current rayon pool.
-    pub fn run(&self, level: SimdLevel, out: &mut [f32]) {
+    /// Computes all of `out`.
+    pub fn run(&self, cpu: &Cpu, out: &mut [f32]) {
+        let level = cpu.level();
         if out.is_empty() || self.a.k() == 0 {
             if self.start == AccumulatorInit::Zero {
                 out.fill(0.0);
@@ -49,9 +50,9 @@ impl Gemm<'_> {
         let is_triangle = self.is_symmetric();
         let max_columns = BLOCK_WORDS / self.a.k().min(MIN_DEPTH);
         let extents = GemmExtents { outputs, tile, is_triangle };
-        let grid = TaskGrid::new(extents, max_columns, rayon::current_num_threads());
+        let grid = TaskGrid::new(extents, max_columns, cpu.threads());
         let shared = SharedMatrix::new(out, n);
-        parallel_for(grid.tasks(), &|task| {
+        cpu.parallel_for(grid.tasks(), &|task| {
             let (rows, columns) = grid.task(task);
             let blocks = columns.len().div_ceil(max_columns);
             for block in (0..blocks).filter(|_| !rows.is_empty()) {
@@ -60,7 +61,7 @@ impl Gemm<'_> {
             }
         });
         if is_triangle {
-            symmetric::mirror(level, out, n, tile[1]);
+            symmetric::mirror(cpu, out, n, tile[1]);
         }
     }
 

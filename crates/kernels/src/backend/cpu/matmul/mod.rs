@@ -28,6 +28,8 @@ use crate::tensor::{DType, Tensor, View};
 
 impl Kernel for super::Cpu {
     fn matmul_forward(&self, args: Forward<'_>) -> Result<(), OpError> {
+        let bytes = args.out.as_view().size_bytes() + args.inp.size_bytes();
+        self.begin_operation("matmul forward", bytes + args.weight.size_bytes());
         if args.precision == Precision::Grid {
             return grid::matmul::forward(self, args);
         }
@@ -36,7 +38,7 @@ impl Kernel for super::Cpu {
         let b = RightFactor::Plain(lines_by_k("matmul::forward weight", args.weight)?);
         let out = host_slice_mut("matmul::forward out", args.out)?;
         let gemm = Gemm { a, b, start: AccumulatorInit::Zero };
-        self.run(|| gemm.run(self.level(), out));
+        gemm.run(self, out);
         Ok(())
     }
 
@@ -75,6 +77,8 @@ impl Kernel for super::Cpu {
     }
 
     fn matmul_forward_packed(&self, args: ForwardPacked<'_>) -> Result<(), OpError> {
+        let bytes = args.out.as_view().size_bytes() + args.inp.size_bytes();
+        self.begin_operation("matmul forward", bytes + args.weight.elements().size_bytes());
         let ForwardPacked { out, inp, weight } = args;
         let precision = weight.precision();
         let [outer, inner] = weight.shape();
@@ -90,17 +94,19 @@ impl Kernel for super::Cpu {
         let inp = host_slice("matmul::forward_packed inp", inp)?;
         let out = host_slice_mut("matmul::forward_packed out", out)?;
         if out.len() <= packed::MAX_ROWS * outer {
-            self.run(|| panels.multiply_rows(self.level(), inp, out, outer));
+            panels.multiply_rows(self, inp, out, outer);
             return Ok(());
         }
         let a = Operand::lines_by_k(inp, [out.len() / outer, inner], inner);
         let b = RightFactor::Packed(panels);
         let gemm = Gemm { a, b, start: AccumulatorInit::Zero };
-        self.run(|| gemm.run(self.level(), out));
+        gemm.run(self, out);
         Ok(())
     }
 
     fn matmul_backward_input(&self, args: BackwardInput<'_>) -> Result<(), OpError> {
+        let bytes = args.dinp.as_view().size_bytes() + args.dout.size_bytes();
+        self.begin_operation("matmul input gradient", bytes + args.weight.size_bytes());
         if args.precision == Precision::Grid {
             return grid::matmul::backward_input(self, args);
         }
@@ -110,11 +116,13 @@ impl Kernel for super::Cpu {
         let b = RightFactor::Plain(b.transposed());
         let out = host_slice_mut("matmul::backward_input dinp", args.dinp)?;
         let gemm = Gemm { a, b, start: AccumulatorInit::Zero };
-        self.run(|| gemm.run(self.level(), out));
+        gemm.run(self, out);
         Ok(())
     }
 
     fn matmul_backward_weight(&self, args: BackwardWeight<'_>) -> Result<(), OpError> {
+        let bytes = 2 * args.dweight.as_view().size_bytes() + args.dout.size_bytes();
+        self.begin_operation("matmul weight gradient", bytes + args.inp.size_bytes());
         if args.precision == Precision::Grid {
             return grid::matmul::backward_weight(self, args);
         }
@@ -124,7 +132,7 @@ impl Kernel for super::Cpu {
             RightFactor::Plain(lines_by_k("matmul::backward_weight inp", args.inp)?.transposed());
         let out = host_slice_mut("matmul::backward_weight dweight", args.dweight)?;
         let gemm = Gemm { a, b, start: args.start };
-        self.run(|| gemm.run(self.level(), out));
+        gemm.run(self, out);
         Ok(())
     }
 }

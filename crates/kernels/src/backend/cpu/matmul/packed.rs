@@ -10,11 +10,10 @@ use std::ops::Range;
 use rayon::prelude::*;
 
 use super::pack::PanelLayout;
-use crate::backend::cpu::grid;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::shared_matrix::SharedMatrix;
-use crate::backend::cpu::split::parallel_for;
+use crate::backend::cpu::{Cpu, grid};
 use crate::ops::Precision;
 
 /// A packed weight, `(panels, depth, 32)` words. A line is the 32 words of a depth.
@@ -51,23 +50,24 @@ pub(super) fn pack(weight: &[f32], i: usize, words: &mut [f32]) {
 }
 
 impl Panels<'_> {
-    /// Multiplies a few rows by all columns, on the current rayon pool. `out` has rows of `n`.
-    pub fn multiply_rows(self, level: SimdLevel, inp: &[f32], out: &mut [f32], n: usize) {
+    /// Multiplies a few rows by all columns. `out` has rows of `n`.
+    pub fn multiply_rows(self, cpu: &Cpu, inp: &[f32], out: &mut [f32], n: usize) {
+        let level = cpu.level();
         if self.depth == 0 || out.is_empty() {
             return out.fill(0.0);
         }
         let rows = &Rows { elements: inp, k: self.depth, out: SharedMatrix::new(out, n) };
-        self.for_each_task(|words, first| {
+        self.for_each_task(cpu, |words, first| {
             at_level!(level, multiply(rows: &Rows<'_>, words: &[f32], first: usize));
         });
     }
 
     /// Splits the panels among threads. `task` receives a range of panels and its first column.
-    fn for_each_task(self, task: impl Fn(&[f32], usize) + Sync) {
+    fn for_each_task(self, cpu: &Cpu, task: impl Fn(&[f32], usize) + Sync) {
         let panels = self.words.len() / (self.depth * WIDTH);
-        let some = panels.div_ceil(TASKS_PER_THREAD * rayon::current_num_threads());
+        let some = panels.div_ceil(TASKS_PER_THREAD * cpu.threads());
         let parts: Vec<_> = self.words.chunks(some * self.depth * WIDTH).collect();
-        parallel_for(parts.len(), &|i| task(parts[i], i * some * WIDTH));
+        cpu.parallel_for(parts.len(), &|i| task(parts[i], i * some * WIDTH));
     }
 
     /// Copies some elements of some columns to panels of `2·LEN` columns. `columns` begins with

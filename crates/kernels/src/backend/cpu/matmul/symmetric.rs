@@ -3,11 +3,10 @@
 //! FMA operands commute, so outputs `(i, j)` and `(j, i)` are bitwise identical. Each panel is
 //! computed from the diagonal down, and the rest is mirrored.
 
-use rayon::prelude::*;
-
 use super::gemm::{Gemm, RightFactor};
+use crate::backend::cpu::Cpu;
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::level::{SimdLevel, at_level};
+use crate::backend::cpu::level::at_level;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::ops::matmul::AccumulatorInit;
 
@@ -20,9 +19,10 @@ impl Gemm<'_> {
 }
 
 /// Mirrors `out (n, n)`, whose panels of `width` columns were computed from the diagonal down.
-pub(super) fn mirror(level: SimdLevel, out: &mut [f32], n: usize, width: usize) {
+pub(super) fn mirror(cpu: &Cpu, out: &mut [f32], n: usize, width: usize) {
     let out = &SharedMatrix::new(out, n);
-    (0..n / width).into_par_iter().for_each(|panel| {
+    let level = cpu.level();
+    cpu.parallel_for(n / width, &|panel| {
         let first = panel * width;
         let end = (panel + 1) * width;
         at_level!(level, mirror_panel(out: &SharedMatrix<'_>, first: usize, end: usize));

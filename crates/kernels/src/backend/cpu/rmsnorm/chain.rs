@@ -5,86 +5,36 @@
 //! chains of one column range after another, each as soon as the previous block has finished it.
 //! Threads share only the running sums.
 
-use std::iter::Enumerate;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
-
 use super::NormElement;
 use super::backward::{Rows, input_gradients};
 use crate::backend::cpu::Cpu;
 use crate::backend::cpu::activation::Activation;
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::level::{SimdLevel, at_level};
-use crate::backend::cpu::split::SMALL_ELEMENTS;
+use crate::backend::cpu::level::at_level;
+use crate::backend::cpu::ordered_sum::OrderedSum;
 
 /// Gradients of `rows`. There is at least one row.
 pub(super) fn backward(cpu: &Cpu, dweight: &mut [f32], rows: Rows<'_, f32, f32>) {
     let n = rows.rstd.len();
     let c = rows.weight.len();
     let level = cpu.level();
-    let threads = cpu.threads();
-    let block = rows_per_block(n, c, threads);
-    let chain = Chain::new(dweight, rows.blocks(block));
-    if 4 * n * c <= SMALL_ELEMENTS {
-        chain.work(level);
-    } else {
-        cpu.parallel_for(threads.min(n.div_ceil(block)), &|_| chain.work(level));
-    }
-}
-
-/// All rows in blocks, and the sums in `dweight` that pass through them.
-struct Chain<'a, I> {
-    blocks: Mutex<Enumerate<I>>,
-    columns: Vec<Columns<'a>>,
-}
-
-struct Columns<'a> {
-    /// The running sums. The lock is uncontended, because `turn` selects their only user.
-    dweight: Mutex<&'a mut [f32]>,
-    /// How many blocks have finished.
-    turn: AtomicUsize,
-}
-
-impl<'a, I: Iterator<Item = Rows<'a, f32, f32>> + Send> Chain<'a, I> {
-    /// `blocks` are in ascending order of rows.
-    pub fn new(dweight: &'a mut [f32], blocks: I) -> Self {
-        let columns = dweight.chunks_mut(COLUMNS);
-        let columns = columns
-            .map(|part| Columns { dweight: Mutex::new(part), turn: AtomicUsize::new(0) })
-            .collect();
-        Self { blocks: Mutex::new(blocks.enumerate()), columns }
-    }
-
-    /// Takes blocks until there are none left. Any number of threads may call this at once.
-    ///
-    /// There is no deadlock: a thread waits only for threads with earlier blocks, so the thread
-    /// with the first unfinished block never waits.
-    pub fn work(&self, level: SimdLevel) {
-        loop {
-            let next = self.blocks.lock().unwrap_or_else(PoisonError::into_inner).next();
-            let Some((block, mut rows)) = next else { return };
-            let rows = &mut rows;
-            at_level!(level, input_gradients<S: Activation, E: NormElement>(
-                rows: &mut Rows<'_, S, E>
-            ));
-            for (i, columns) in self.columns.iter().enumerate() {
-                let mut tries = 0;
-                while columns.turn.load(Ordering::Acquire) != block {
-                    tries += 1;
-                    if tries < SPINS { std::hint::spin_loop() } else { std::thread::yield_now() }
-                }
-                let mut part = columns.dweight.lock().unwrap_or_else(PoisonError::into_inner);
-                let dweight = &mut **part;
-                let first = i * COLUMNS;
-                let rows = &*rows;
+    let sums: Vec<_> = dweight.chunks_mut(COLUMNS).map(OrderedSum::new).collect();
+    let blocks = rows.blocks(rows_per_block(n, c, cpu.threads())).enumerate();
+    cpu.for_each(4 * n * c, blocks, |(block, mut rows)| {
+        let rows = &mut rows;
+        at_level!(level, input_gradients<S: Activation, E: NormElement>(
+            rows: &mut Rows<'_, S, E>
+        ));
+        let rows = &*rows;
+        for (i, sum) in sums.iter().enumerate() {
+            let first = i * COLUMNS;
+            sum.extend(cpu, block, &mut |dweight| {
                 at_level!(level, weight_gradients(
                     dweight: &mut [f32], first: usize, rows: &Rows<'_, f32, f32>
                 ));
-                drop(part);
-                columns.turn.store(block + 1, Ordering::Release);
-            }
+            });
         }
-    }
+    });
 }
 
 /// Rows in a block. Its inputs fit the L2 cache, and every thread gets several blocks.
@@ -147,5 +97,3 @@ const COLUMNS: usize = 128;
 const UNROLL: usize = 8;
 /// Elements of each of the two inputs in a block (256 KiB each).
 const BLOCK_ELEMENTS: usize = 64 << 10;
-/// Spins before a thread yields.
-const SPINS: u32 = 1 << 10;

@@ -1,4 +1,8 @@
 //! The backward pass, in tiles of 64 queries by 64 keys, with the keys in lanes.
+//!
+//! A task has a tile of queries of one head, and visits its keys in ascending order. The tasks of a
+//! group take turns to extend the gradients of those keys and values, so no product is computed
+//! twice.
 
 use std::ops::Range;
 
@@ -6,14 +10,17 @@ use half::bf16;
 
 use super::values::round_value;
 use super::{Head, LANE_NUMBERS, expect_head, nth};
-use crate::backend::cpu::attention::for_each_group;
+use crate::backend::cpu::attention::schedule::{
+    BlockOrder, HeadGroup, QueryBlock, for_each_batch, query_blocks,
+};
 use crate::backend::cpu::grid::layout::OperandSide::{Left, Right};
 use crate::backend::cpu::grid::layout::{OperandSide, PackedGroup, packed_words};
-use crate::backend::cpu::grid::matmul::{rows_of, store_rows, tiles};
+use crate::backend::cpu::grid::matmul::{rows_of, store_rows};
 use crate::backend::cpu::grid::multiply::{Accumulators, multiply};
 use crate::backend::cpu::grid::pack::GridOperand;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
+use crate::backend::cpu::ordered_sum::OrderedSum;
 use crate::backend::cpu::scratch::ScratchArrays;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::backend::cpu::{Cpu, math};
@@ -21,11 +28,11 @@ use crate::ops::attention::{Backward, Extents, QUERY_TILE as TILE};
 use crate::ops::matmul::AccumulatorInit::{Existing, Zero};
 use crate::ops::{OpError, host_slice, host_slice_mut};
 
-pub fn backward(cpu: &Cpu, args: Backward<'_>) -> Result<(), OpError> {
+pub fn backward(cpu: &Cpu, args: Backward<'_>, groups: Vec<HeadGroup>) -> Result<(), OpError> {
     let e = expect_head("attention::backward extents", args.extents)?;
     let dqkv = host_slice_mut("attention::backward dqkv", args.dqkv)?;
     let problem = Problem {
-        level: cpu.level(),
+        cpu,
         extents: e,
         qkv: rows_of("attention::backward qkv", args.qkv)?,
         out: rows_of("attention::backward out", args.out)?,
@@ -33,13 +40,13 @@ pub fn backward(cpu: &Cpu, args: Backward<'_>) -> Result<(), OpError> {
         lse: host_slice("attention::backward lse", args.lse)?,
         dqkv: SharedMatrix::new(dqkv, e.qkv_width()),
     };
-    for_each_group(cpu, e, |sequence, kv_head| problem.run(sequence, kv_head));
+    problem.run(groups);
     Ok(())
 }
 
 /// The arguments of [`Backward`].
 struct Problem<'a> {
-    level: SimdLevel,
+    cpu: &'a Cpu,
     extents: Extents,
     qkv: GridOperand<'a, bf16>,
     out: GridOperand<'a, bf16>,
@@ -60,8 +67,8 @@ struct PackedHead<'a> {
 struct KeyTile<'a> {
     keys: PackedHead<'a>,
     values: PackedGroup<'a>,
-    dk: &'a mut [f32],
-    dv: &'a mut [f32],
+    dk: OrderedSum<'a>,
+    dv: OrderedSum<'a>,
 }
 
 /// What the gradient of the softmax needs of a tile of queries.
@@ -72,41 +79,32 @@ struct Queries<'a> {
 }
 
 impl Problem<'_> {
-    /// The gradients of `kv_head`, and of its query heads, in one sequence.
-    fn run(&self, sequence: usize, kv_head: usize) {
-        let Extents { seq_len, heads, kv_heads, head_dim: d, .. } = self.extents;
-        let key_head = heads + kv_head;
-        let value_head = key_head + kv_heads;
-        let tile_words = PackedHead::words(d) + packed_words(TILE, d) + 2 * TILE * d;
-        let mut arrays = ScratchArrays::default();
-        let [words, rounded] = arrays.split([seq_len.div_ceil(TILE) * tile_words, TILE * d]);
-        let mut packed = Vec::new();
-        for (tokens, words) in tiles(0..seq_len, TILE).zip(words.chunks_mut(tile_words)) {
-            let head = |head| self.qkv.part(self.rows(sequence, &tokens), nth(head, d));
-            packed.push(KeyTile::new(self.level, head(key_head), head(value_head), rounded, words));
-        }
-        for head in nth(kv_head, heads / kv_heads) {
-            for tokens in tiles(0..seq_len, TILE).rev() {
-                self.run_queries(&mut packed[..=tokens.start / TILE], sequence, head, tokens);
-            }
-        }
-        for (tokens, tile) in tiles(0..seq_len, TILE).zip(packed) {
-            self.store(tile.dk, self.extents.scale(), self.rows(sequence, &tokens), key_head);
-            self.store(tile.dv, 1.0, self.rows(sequence, &tokens), value_head);
-        }
+    /// Computes the gradients of `groups`.
+    fn run(&self, groups: Vec<HeadGroup>) {
+        let d = self.extents.head_dim;
+        let tile = [TILE, PackedHead::words(d) + packed_words(TILE, d) + 2 * TILE * d];
+        for_each_batch(self.cpu, groups, &|workers, groups| {
+            let scratch = &mut None;
+            let packed = workers.pack_tiles(groups, tile, scratch, |group, tokens, words| {
+                let head = |head| self.qkv.part(group.rows_at(&tokens), nth(head, d));
+                let [keys, values] = self.key_and_value_heads(group).map(head);
+                KeyTile::new(self.cpu.level(), keys, values, words)
+            });
+            let blocks = query_blocks(self.extents, groups, TILE, BlockOrder::Descending);
+            workers.run(blocks.len(), &|i| {
+                let block = &blocks[i];
+                self.run_queries(&groups[block.group], &packed[block.group], block);
+            });
+        });
     }
 
-    /// Computes the gradient of a tile of queries, and adds to those of the `visible` tiles.
-    fn run_queries(
-        &self,
-        visible: &mut [KeyTile<'_>],
-        sequence: usize,
-        head: usize,
-        tokens: Range<usize>,
-    ) {
-        let level = self.level;
-        let Extents { seq_len, heads, head_dim: d, .. } = self.extents;
-        let rows = self.rows(sequence, &tokens);
+    /// Computes the gradient of a tile of queries, and extends those of the keys that it sees.
+    fn run_queries(&self, group: &HeadGroup, packed: &[KeyTile<'_>], block: &QueryBlock) {
+        let level = self.cpu.level();
+        let e = self.extents;
+        let d = e.head_dim;
+        let QueryBlock { head, positions: ref tokens, .. } = *block;
+        let rows = group.rows_at(tokens);
         let [q, dout, out] =
             [self.qkv, self.dout, self.out].map(|all| all.part(rows.clone(), nth(head, d)));
         let head_words = PackedHead::words(d);
@@ -120,12 +118,13 @@ impl Problem<'_> {
         // `delta` is the diagonal of this product.
         multiply(level, dout.rows, out, Accumulators::new(p, TILE), Zero);
         let queries = &Queries {
-            log2_scale: self.extents.log2_scale(),
-            lse: &self.lse[nth(sequence * heads + head, seq_len)][tokens.clone()],
+            log2_scale: e.log2_scale(),
+            lse: &self.lse[group.lse_range(e, head, tokens)],
             delta: std::array::from_fn(|t| p[t * TILE + t]),
         };
         dq.fill(0.0);
-        for (index, tile) in visible.iter_mut().enumerate() {
+        let [key_head, value_head] = self.key_and_value_heads(group);
+        for (index, tile) in packed[..=tokens.start / TILE].iter().enumerate() {
             multiply(level, q.rows, tile.keys.rows, Accumulators::new(p, TILE), Zero);
             multiply(level, dout.rows, tile.values, Accumulators::new(ds, TILE), Zero);
             let diagonal = tokens.start - index * TILE;
@@ -135,31 +134,49 @@ impl Problem<'_> {
             let shape = [tokens.len(), tile.values.lines];
             let p = GridOperand::rows(p, shape, TILE);
             let ds = GridOperand::rows(ds, shape, TILE);
-            let mut add = |a: GridOperand<'_, f32>, b: &PackedHead<'_>, sums: &mut [f32]| {
-                let a = a.pack(level, Left, words);
-                multiply(level, a, b.columns, Accumulators::new(sums, d), Existing);
-            };
-            add(p.transposed(), &dout, tile.dv);
-            add(ds.transposed(), &q, tile.dk);
-            add(ds, &tile.keys, dq);
+            let (term, is_last) = self.term_of(group, block, index);
+            for (sum, a, b, scale, head) in
+                [(&tile.dv, p, &dout, 1.0, value_head), (&tile.dk, ds, &q, e.scale(), key_head)]
+            {
+                let a = a.transposed().pack(level, Left, words);
+                sum.extend(self.cpu, term, &mut |sums| {
+                    multiply(level, a, b.columns, Accumulators::new(sums, d), Existing);
+                    if is_last {
+                        self.store(sums, scale, rows.clone(), head);
+                    }
+                });
+            }
+            let ds = ds.pack(level, Left, words);
+            multiply(level, ds, tile.keys.columns, Accumulators::new(dq, d), Existing);
         }
-        self.store(dq, self.extents.scale(), rows, head);
+        self.store(dq, e.scale(), rows, head);
     }
 
-    /// The rows of some tokens of a sequence.
-    fn rows(&self, sequence: usize, tokens: &Range<usize>) -> Range<usize> {
-        let first = sequence * self.extents.seq_len;
-        first + tokens.start..first + tokens.end
+    /// The number of the term that `block` adds to the gradients of the key tile `index`, and
+    /// whether it is the last. That one is on the diagonal, so it has the same rows as the keys.
+    fn term_of(&self, group: &HeadGroup, block: &QueryBlock, index: usize) -> (usize, bool) {
+        let heads = group.heads(self.extents);
+        let tiles = group.keys().div_ceil(TILE);
+        let terms_per_head = tiles - index;
+        let term_in_head = tiles - 1 - block.positions.start / TILE;
+        let term = (block.head - heads.start) * terms_per_head + term_in_head;
+        (term, term + 1 == heads.len() * terms_per_head)
     }
 
-    /// Writes `sums (64, D)` times `scale` to one of this task's heads in `dqkv`.
+    /// Their numbers among all heads of `qkv`.
+    fn key_and_value_heads(&self, group: &HeadGroup) -> [usize; 2] {
+        let key_head = self.extents.heads + group.kv_head;
+        [key_head, key_head + self.extents.kv_heads]
+    }
+
+    /// Writes finished `sums (64, D)` times `scale` to a head of `dqkv`.
     fn store(&self, sums: &mut [f32], scale: f32, rows: Range<usize>, head: usize) {
         let d = self.extents.head_dim;
         for sum in sums.iter_mut() {
             *sum *= scale;
         }
-        // SAFETY: each head of a sequence belongs to one task.
-        unsafe { store_rows(self.level, sums, d, &self.dqkv, rows, &nth(head, d)) };
+        // SAFETY: only the task that has finished these sums writes them.
+        unsafe { store_rows(self.cpu.level(), sums, d, &self.dqkv, rows, &nth(head, d)) };
     }
 }
 
@@ -179,15 +196,11 @@ impl<'a> PackedHead<'a> {
 }
 
 impl<'a> KeyTile<'a> {
-    /// Packs a tile into `words`, which also hold its sums. `rounded (64, D)` is scratch memory.
-    fn new(
-        level: SimdLevel,
-        keys: Head<'_>,
-        values: Head<'_>,
-        rounded: &mut [f32],
-        words: &'a mut [f32],
-    ) -> Self {
+    /// Packs a tile into `words`, which also hold its sums.
+    fn new(level: SimdLevel, keys: Head<'_>, values: Head<'_>, words: &'a mut [f32]) -> Self {
         let d = keys.k;
+        let mut arrays = ScratchArrays::default();
+        let [rounded] = arrays.split([TILE * d]);
         for j in 0..values.lines {
             round_value(values.row(j), &mut rounded[nth(j, d)]);
         }
@@ -197,7 +210,8 @@ impl<'a> KeyTile<'a> {
         let (key_words, value_words) = words.split_at_mut(PackedHead::words(d));
         let values =
             GridOperand::rows(rounded, [values.lines, d], d).pack(level, Right, value_words);
-        Self { keys: PackedHead::new(level, Right, keys, key_words), values, dk, dv }
+        let keys = PackedHead::new(level, Right, keys, key_words);
+        Self { keys, values, dk: OrderedSum::new(dk), dv: OrderedSum::new(dv) }
     }
 }
 

@@ -7,8 +7,11 @@ use half::bf16;
 use super::single_query::SingleQuery;
 use super::values::PackedValues;
 use super::{LANE_NUMBERS, expect_head, nth};
+use crate::backend::cpu::attention::LANES;
 use crate::backend::cpu::attention::heads::to_rows;
-use crate::backend::cpu::attention::{LANES, for_each_group};
+use crate::backend::cpu::attention::schedule::{
+    BlockOrder, HeadGroup, QueryBlock, for_each_batch, query_blocks,
+};
 use crate::backend::cpu::grid::layout::OperandSide::{Left, Right};
 use crate::backend::cpu::grid::layout::{PackedGroup, packed_words};
 use crate::backend::cpu::grid::matmul::{rows_of, store_rows, tiles};
@@ -23,21 +26,21 @@ use crate::ops::attention::{Decode, Extents, Forward, KEY_TILE, TILE_PARTIALS};
 use crate::ops::matmul::AccumulatorInit::Zero;
 use crate::ops::{OpError, host_slice_mut};
 
-pub fn forward(cpu: &Cpu, args: Forward<'_>) -> Result<(), OpError> {
+pub fn forward(cpu: &Cpu, args: Forward<'_>, groups: Vec<HeadGroup>) -> Result<(), OpError> {
     let e = expect_head("attention::forward extents", args.extents)?;
     let width = e.heads * e.head_dim;
+    let lse = host_slice_mut("attention::forward lse", args.lse)?;
     let problem = Problem {
         level: cpu.level(),
         extents: e,
         first_position: 0,
         qkv: rows_of("attention::forward qkv", args.qkv)?,
         out: SharedMatrix::new(host_slice_mut("attention::forward out", args.out)?, width),
-        lse: SharedMatrix::new(host_slice_mut("attention::forward lse", args.lse)?, e.seq_len),
+        lse: SharedMatrix::new(lse, e.rows() * e.heads),
     };
-    for_each_group(cpu, e, |sequence, kv_head| {
-        let cache = problem.qkv.part(nth(sequence, e.seq_len), width..e.qkv_width());
-        problem.run(cache, sequence, kv_head);
-    });
+    if !groups.is_empty() {
+        problem.run(cpu, groups, problem.qkv.part(0..e.rows(), width..e.qkv_width()));
+    }
     Ok(())
 }
 
@@ -52,12 +55,13 @@ pub fn decode(cpu: &Cpu, args: Decode<'_>) -> Result<(), OpError> {
         first_position: args.first_position,
         qkv: rows_of("attention::decode qkv", args.qkv)?,
         out: SharedMatrix::new(host_slice_mut("attention::decode out", args.out)?, width),
-        lse: SharedMatrix::new(&mut lse, e.seq_len),
+        lse: SharedMatrix::new(&mut lse, e.heads * e.seq_len),
     };
-    for_each_group(cpu, e, |sequence, kv_head| match e.seq_len {
-        1 if e.heads > 0 => problem.run_single_query(cache, kv_head),
-        _ => problem.run(cache, sequence, kv_head),
-    });
+    if e.seq_len == 1 && e.heads > 0 {
+        cpu.parallel_for(e.kv_heads, &|kv_head| problem.run_single_query(cache, kv_head));
+    } else {
+        problem.run(cpu, HeadGroup::of_sequence(e, 0..e.seq_len, args.first_position), cache);
+    }
     Ok(())
 }
 
@@ -69,7 +73,7 @@ struct Problem<'a> {
     qkv: GridOperand<'a, bf16>,
     /// `(N, H·D)`.
     out: SharedMatrix<'a, bf16>,
-    /// `(B·H, T)`.
+    /// `(1, N·H)`.
     lse: SharedMatrix<'a>,
 }
 
@@ -91,29 +95,30 @@ struct Softmax {
 }
 
 impl Problem<'_> {
-    /// All queries of a sequence that share `kv_head`. `cache (P, 2·K·D)` has its keys and values.
-    fn run(&self, cache: GridOperand<'_, bf16>, sequence: usize, kv_head: usize) {
-        let Extents { seq_len, heads, kv_heads, head_dim: d, .. } = self.extents;
-        let end = self.first_position + seq_len;
-        let tile_words = packed_words(KEY_TILE, d) + packed_words(d, KEY_TILE);
-        let mut arrays = ScratchArrays::default();
-        let [words] = arrays.split([end.div_ceil(KEY_TILE) * tile_words]);
-        let mut packed = Vec::new();
-        for (rows, words) in tiles(0..end, KEY_TILE).zip(words.chunks_mut(tile_words)) {
-            let keys = cache.part(rows.clone(), nth(kv_head, d));
-            let values = cache.part(rows, nth(kv_heads + kv_head, d));
-            let (key_words, value_words) = words.split_at_mut(packed_words(KEY_TILE, d));
-            packed.push(KeyTile {
-                keys: keys.pack(self.level, Left, key_words),
-                values: PackedValues::new(self.level, Left, values, value_words),
+    /// Computes the outputs of `groups`. `cache (P, 2·K·D)` has a row of keys and values for each
+    /// query, after those of the earlier positions.
+    fn run(&self, cpu: &Cpu, groups: Vec<HeadGroup>, cache: GridOperand<'_, bf16>) {
+        let Extents { kv_heads, head_dim: d, .. } = self.extents;
+        let tile = [KEY_TILE, packed_words(KEY_TILE, d) + packed_words(d, KEY_TILE)];
+        for_each_batch(cpu, groups, &|workers, groups| {
+            let scratch = &mut None;
+            let packed = workers.pack_tiles(groups, tile, scratch, |group, positions, words| {
+                let rows = group.rows.start + positions.start..group.rows.start + positions.end;
+                let keys = cache.part(rows.clone(), nth(group.kv_head, d));
+                let values = cache.part(rows, nth(kv_heads + group.kv_head, d));
+                let (key_words, value_words) = words.split_at_mut(packed_words(KEY_TILE, d));
+                KeyTile {
+                    keys: keys.pack(self.level, Left, key_words),
+                    values: PackedValues::new(self.level, Left, values, value_words),
+                }
             });
-        }
-        for head in nth(kv_head, heads / kv_heads) {
             // Blocks are aligned by position, so all their queries visit the same tiles.
-            for positions in tiles(self.first_position..end, LANES) {
-                self.run_block(&packed, sequence, head, positions);
-            }
-        }
+            let blocks = query_blocks(self.extents, groups, LANES, BlockOrder::Descending);
+            workers.run(blocks.len(), &|i| {
+                let block = &blocks[i];
+                self.run_block(&groups[block.group], &packed[block.group], block);
+            });
+        });
     }
 
     /// [`Self::run`] for one token, without `lse`.
@@ -132,18 +137,12 @@ impl Problem<'_> {
         query.run(self.level, unsafe { self.out.row(0, columns.start, columns.len()) });
     }
 
-    fn run_block(
-        &self,
-        packed: &[KeyTile<'_>],
-        sequence: usize,
-        head: usize,
-        positions: Range<usize>,
-    ) {
+    fn run_block(&self, group: &HeadGroup, packed: &[KeyTile<'_>], block: &QueryBlock) {
         let level = self.level;
-        let Extents { seq_len, heads, head_dim: d, .. } = self.extents;
+        let d = self.extents.head_dim;
+        let QueryBlock { head, ref positions, .. } = *block;
         let count = positions.len();
-        let token = positions.start - self.first_position;
-        let rows = sequence * seq_len + token..sequence * seq_len + token + count;
+        let rows = group.rows_at(positions);
         let padded = d.next_multiple_of(LANES);
         let [q_size, p_size] = [d, KEY_TILE].map(|k| packed_words(LANES, k));
         let mut arrays = ScratchArrays::default();
@@ -176,8 +175,9 @@ impl Problem<'_> {
             multiply(level, tile.values.integers, p, Accumulators::new(product, LANES), Zero);
             at_level!(level, accumulate(softmax: &Softmax, o: &mut [f32], product: &[f32]));
         }
-        // SAFETY: each head of a sequence belongs to one task.
-        let lse = unsafe { self.lse.row(sequence * heads + head, token, count) };
+        let first = group.lse_range(self.extents, head, positions).start;
+        // SAFETY: each query of each head belongs to one task.
+        let lse = unsafe { self.lse.row(0, first, count) };
         at_level!(level, finish(
             softmax: &Softmax, o: &[f32], product: &mut [f32], lse: &mut [f32]
         ));

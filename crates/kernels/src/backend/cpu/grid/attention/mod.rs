@@ -1,4 +1,4 @@
-//! Attention (docs/reference/arithmetic.md, 21.5). A task has one key/value head of one sequence.
+//! Attention (docs/reference/arithmetic.md, 21.5). `attention::schedule` divides it into tasks.
 
 mod backward;
 mod forward;

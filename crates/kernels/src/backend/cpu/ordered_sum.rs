@@ -1,0 +1,67 @@
+//! A sum that several tasks extend in a fixed order, so that the number of threads changes no bit.
+//!
+//! Tasks compute their terms in parallel, and take turns only to add them. This cannot deadlock if
+//! the turns follow the order of the tasks in one `parallel_for`. Threads take those in order, so a
+//! task waits only for tasks that are running, and the first of them never waits.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Condvar, Mutex, PoisonError};
+
+use super::Cpu;
+
+/// Running sums, and the number of the term that is added next. The alignment keeps threads that
+/// wait for neighboring sums off each other's cache lines.
+#[repr(align(64))]
+pub(super) struct OrderedSum<'a> {
+    /// It changes only while `state` is locked.
+    next_term: AtomicUsize,
+    state: Mutex<State<'a>>,
+    advanced: Condvar,
+}
+
+struct State<'a> {
+    sums: &'a mut [f32],
+    sleepers: usize,
+}
+
+impl<'a> OrderedSum<'a> {
+    /// Starts from the values in `sums`, with term 0.
+    pub fn new(sums: &'a mut [f32]) -> Self {
+        let state = Mutex::new(State { sums, sleepers: 0 });
+        Self { next_term: AtomicUsize::new(0), state, advanced: Condvar::new() }
+    }
+
+    /// Waits until all terms before `term` have been added, and then calls `add` with the sums.
+    pub fn extend(&self, cpu: &Cpu, term: usize, add: &mut dyn FnMut(&mut [f32])) {
+        let is_due = || self.next_term.load(Ordering::Relaxed) == term;
+        for _ in 0..SPINS {
+            if is_due() {
+                break;
+            }
+            std::hint::spin_loop();
+        }
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        while !is_due() {
+            state.sleepers += 1;
+            state = self.advanced.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state.sleepers -= 1;
+        }
+        if let Some(recorder) = &cpu.recorder {
+            recorder.end_segment(None);
+            add(state.sums);
+            recorder.end_segment(Some(std::ptr::from_ref(self).addr()));
+        } else {
+            add(state.sums);
+        }
+        self.next_term.store(term + 1, Ordering::Relaxed);
+        let has_sleepers = state.sleepers > 0;
+        drop(state);
+        if has_sleepers {
+            self.advanced.notify_all();
+        }
+    }
+}
+
+/// Enough to wait for a few terms. A longer wait means that another thread has lost its core, and
+/// sleeping frees one for it.
+const SPINS: usize = 1 << 11;

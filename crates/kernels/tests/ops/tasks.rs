@@ -1,0 +1,152 @@
+//! Counts the tasks into which operations are split for many threads. Nothing here is timed.
+
+use std::sync::Arc;
+
+use neuroshard_kernels::backend::cpu::{RecordedOperation, Recorder};
+use neuroshard_kernels::ops::attention::{self, Extents, document_rows};
+use neuroshard_kernels::ops::matmul::{self, AccumulatorInit};
+use neuroshard_kernels::ops::{Precision, elementwise};
+use neuroshard_kernels::tensor::{DType, Tensor, View};
+
+use crate::attention::extents;
+use crate::*;
+
+const PROFILES: [Precision; 2] = [Precision::Grid, Precision::F32];
+
+/// The operations of `work` that are called `name`, if it is split for `threads` threads.
+fn record(threads: usize, name: &str, work: impl FnOnce(&Cpu)) -> Vec<RecordedOperation> {
+    let recorder = Arc::new(Recorder::new());
+    let cpu = Cpu::recording(SimdLevel::best(), recorder.clone()).unwrap();
+    recorder.restart(threads);
+    work(&cpu);
+    recorder.take_trace().into_iter().filter(|it| it.name.starts_with(name)).collect()
+}
+
+/// The number of tasks in each region of each operation.
+fn task_counts(trace: &[RecordedOperation]) -> Vec<Vec<usize>> {
+    trace.iter().map(|it| it.regions.iter().map(|region| region.tasks.len()).collect()).collect()
+}
+
+/// A matrix of activations.
+fn matrix(cpu: &Cpu, precision: Precision, shape: [usize; 2]) -> Tensor {
+    let mut matrix = Tensor::zeros(precision.activation_dtype(), &shape);
+    let values = paint(shape[0] * shape[1], 1009);
+    elementwise::convert(cpu, matrix.view_mut(), View::from_slice(&values, &shape)).unwrap();
+    matrix
+}
+
+/// `out`, `lse` and `dqkv` of the documents with these `lengths`.
+fn attend(
+    cpu: &Cpu,
+    precision: Precision,
+    extents: Extents,
+    lengths: &[usize],
+    [qkv, dout]: [View<'_>; 2],
+) -> [Tensor; 3] {
+    let mut out = Tensor::zeros(dout.dtype(), &dout.shape());
+    let mut dqkv = Tensor::zeros(qkv.dtype(), &qkv.shape());
+    let mut lse = Tensor::zeros(DType::F32, &[extents.sequences, extents.heads, extents.seq_len]);
+    let args =
+        attention::Forward { out: out.view_mut(), lse: lse.view_mut(), qkv, extents, precision };
+    attention::forward_varlen(cpu, args, lengths).unwrap();
+    let args = attention::Backward {
+        dqkv: dqkv.view_mut(),
+        dout,
+        out: out.view(),
+        lse: lse.view(),
+        qkv,
+        extents,
+        precision,
+    };
+    attention::backward_varlen(cpu, args, lengths).unwrap();
+    [out, lse, dqkv]
+}
+
+/// `qkv` and `dout`.
+fn attention_inputs(cpu: &Cpu, precision: Precision, e: Extents) -> [Tensor; 2] {
+    [e.qkv_width(), e.heads * e.head_dim].map(|width| matrix(cpu, precision, [e.rows(), width]))
+}
+
+fn attention_tasks(
+    threads: usize,
+    precision: Precision,
+    e: Extents,
+    lengths: &[usize],
+) -> Vec<Vec<usize>> {
+    task_counts(&record(threads, "attention", |cpu| {
+        let inputs = attention_inputs(cpu, precision, e);
+        attend(cpu, precision, e, lengths, inputs.each_ref().map(Tensor::view));
+    }))
+}
+
+/// The heads are those of `125m`, but narrower, and the sequence is a quarter of its default.
+#[test]
+fn attention_of_one_sequence_has_a_task_for_each_of_64_threads() {
+    let e = extents([1, 512, 12, 4, 4]);
+    for precision in PROFILES {
+        for lengths in [&[512][..], &[400, 3, 109]] {
+            let operations = attention_tasks(64, precision, e, lengths);
+            assert_eq!(operations.len(), 2, "forward and backward");
+            for regions in operations {
+                let [packing, queries] = regions[..] else { panic!("{regions:?}") };
+                assert!(packing >= 16 && queries >= 64, "{precision:?}, {lengths:?}: {regions:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn attention_is_not_split_further_if_its_groups_keep_all_threads_busy() {
+    for threads in [1, 2, 4] {
+        let tasks = attention_tasks(threads, Precision::Grid, extents([1, 200, 12, 4, 4]), &[200]);
+        assert_eq!(tasks, [[4], [4]], "{threads} threads");
+    }
+}
+
+/// With three threads, the many short documents of the second case fill more than one batch.
+#[test]
+fn packed_documents_match_separate_sequences_on_any_number_of_threads() {
+    let many = [vec![700], vec![9; 620]].concat();
+    let alone = Cpu::new(SimdLevel::best(), 1).unwrap();
+    for (lengths, heads, kv_heads) in [(vec![70, 1, 290, 33, 128], 6, 2), (many, 2, 1)] {
+        let e = extents([1, lengths.iter().sum(), heads, kv_heads, 6]);
+        for precision in PROFILES {
+            let inputs = attention_inputs(&alone, precision, e);
+            let bytes = |tensor: Tensor| tensor.view().host_bytes().unwrap().to_vec();
+            let mut want = [const { Vec::new() }; 3];
+            for rows in document_rows(&lengths) {
+                let own = inputs.each_ref().map(|all| all.view().rows(rows.clone()));
+                let results = attend(&alone, precision, e.single(rows.len()), &[rows.len()], own);
+                want.iter_mut().zip(results).for_each(|(all, own)| all.extend(bytes(own)));
+            }
+            for threads in [1, 3, 16] {
+                let cpu = Cpu::new(SimdLevel::best(), threads).unwrap();
+                let got = attend(&cpu, precision, e, &lengths, inputs.each_ref().map(Tensor::view));
+                assert!(got.map(bytes) == want, "{precision:?}, {threads} threads");
+            }
+        }
+    }
+}
+
+/// The smallest output of a `125m` step is a weight gradient of 768 by 768.
+#[test]
+fn matmuls_have_a_task_for_nearly_every_thread() {
+    for precision in PROFILES {
+        for threads in [16, 64] {
+            let trace = record(threads, "matmul", |cpu| {
+                let [dout, inp] = [(); 2].map(|()| matrix(cpu, precision, [4, 768]));
+                let mut dweight = Tensor::zeros(DType::F32, &[768, 768]);
+                let args = matmul::BackwardWeight {
+                    dweight: dweight.view_mut(),
+                    dout: dout.view(),
+                    inp: inp.view(),
+                    precision,
+                    start: AccumulatorInit::Zero,
+                };
+                matmul::backward_weight(cpu, args).unwrap();
+            });
+            let tasks = task_counts(&trace).concat();
+            assert!(tasks.last() >= Some(&(threads * 7 / 8)), "{precision:?}: {tasks:?}");
+        }
+    }
+}
