@@ -49,8 +49,6 @@ __device__ __forceinline__ void backward(Task<G> task, const bf16* by_rows, cons
     if (task.NEEDS_DP) fetch_head<D>(to + DP * D, by_rows, task, heads.dp, first);
   };
   auto fetch_tile = [&](bf16* to, Position at) {
-    task.document.first_row = kept.first_row;
-    task.document.tokens = kept.tokens;
     fetch_rows(to, task.streamed(at), at.first);
     fetch_head<D>(to + PRODUCT * D, by_columns, task, task.streamed(at).product, at.first);
   };
@@ -71,8 +69,10 @@ __device__ __forceinline__ void backward(Task<G> task, const bf16* by_rows, cons
   float sums[D / 2] = {};
   Position at = task.begin();
   fetch_tile(stage(task.tiles()), at);
-  for (int left = task.tiles(); left > 0; left--, at = task.next(at)) {
+  for (int left = task.tiles(); left > 0; left--) {
     wait_for_copies();
+    task.document = kept.get();
+    if (left < task.tiles()) at = task.next(at);
     if (left > 1) fetch_tile(stage(left - 1), task.next(at));
     if (!task.meets(row & -16, at)) continue;
     float factors[TILE_ROWS / 2];
@@ -87,10 +87,11 @@ __device__ __forceinline__ void backward(Task<G> task, const bf16* by_rows, cons
         factors[4 * j + x] = task.factor(x, flat(s)[x], flat(dp)[x], lines[x / 4]);
       }
     }
+    task.document.tokens = kept.tokens;
     task.mask(factors, row, at);
     exact_product<D>(factors, stage(left), PRODUCT, [&](int x, float sum) { sums[x] += sum; });
   }
-  task.document.first_row = kept.first_row;
+  task.document = kept.get();
   task.store(sums, row);
 }
 

@@ -105,7 +105,7 @@ template <Gradient G> struct Task {
   // Zeroes the factors of keys after their query, and of queries after the last token.
   __device__ __forceinline__ void mask(float (&factors)[TILE_ROWS / 2], int row,
                                        Position at) const {
-    bool is_diagonal = row / TILE_ROWS * TILE_ROWS == at.first;
+    bool is_diagonal = (unsigned)(row - at.first) < TILE_ROWS;
     if (!is_diagonal && at.first + TILE_ROWS <= tokens()) return;
     // Relative to the thread's first column, so that all comparisons are with constants.
     int origin = at.first + threadIdx.x % 4 * 2, diagonal = row - origin, end = tokens() - origin;

@@ -119,18 +119,21 @@ __device__ __forceinline__ void add_rows(float (&sums)[D / 8][4], const float (&
   }
 }
 
-// Writes this thread's part of rows `token` and `token + 8`. `head` counts all heads of `dqkv`.
+// Writes this thread's part of the block's rows, which begin at token `first`. `head` counts
+// all heads of `dqkv`.
 template <int D>
 __device__ __forceinline__ void store_gradient(bf16* dqkv, const float (&sums)[D / 8][4],
                                                float scale, Extents e, Document document, int head,
-                                               int token) {
+                                               int first) {
+  unsigned thread = fresh_thread_index();
+  int token = first + thread / 32 * 16 + thread % 32 / 4;
 #pragma unroll
   for (int r = 0; r < 2; r++) {
     if (token + 8 * r >= document.tokens) continue;
     bf16* to = dqkv + (document.first_row + token + 8 * r) * e.row<D>() + head * D;
 #pragma unroll
     for (int d = 0; d < D / 8; d++) {
-      *reinterpret_cast<uint32_t*>(to + 8 * d + threadIdx.x % 4 * 2) =
+      *reinterpret_cast<uint32_t*>(to + 8 * d + thread % 4 * 2) =
           pack(sums[d][2 * r] * scale, sums[d][2 * r + 1] * scale);
     }
   }
@@ -180,17 +183,18 @@ __device__ __forceinline__ void keys(bf16* dqkv, const bf16* dout, const float* 
   };
 
   float dk[D / 8][4] = {}, dv[D / 8][4] = {};
-  int last_q0 = (document.tokens - 1) / STAGE_ROWS * STAGE_ROWS, end_head = (kv_head + 1) * group;
+  auto last_q0 = [&] { return (kept.tokens - 1) & -STAGE_ROWS; };
+  int end_head = (kv_head + 1) * group;
   // The tile that is being loaded. Heads ascend, and tiles descend.
-  int head = kv_head * group, q0 = last_q0;
+  int head = kv_head * group, q0 = last_q0();
   start_loading(stages[0], head, q0);
   for (int current = 0; head < end_head; current ^= 1) {
     const Stage<D>& stage = stages[current];
     // This thread's queries are 0, 1, 8, 9, … after `query`. The mask is relative to it.
-    int query = q0 + lane % 4 * 2, begin = key - query, end = document.tokens - query;
+    int query = q0 + lane % 4 * 2, begin = key - query, end = kept.tokens - query;
     const float* lines = stage.lines + lane % 4 * 2;
     q0 -= STAGE_ROWS;
-    if (q0 < k0) head++, q0 = last_q0;
+    if (q0 < k0) head++, q0 = last_q0();
     wait_for_copies();
     if (head < end_head) start_loading(stages[current ^ 1], head, q0);
 #pragma unroll 2
@@ -210,8 +214,9 @@ __device__ __forceinline__ void keys(bf16* dqkv, const bf16* dout, const float* 
       add_rows<D>(dk, ds, stage.tile, row);
     }
   }
-  store_gradient<D>(dqkv, dk, scale, e, kept.get(), e.heads + kv_head, key);
-  store_gradient<D>(dqkv, dv, 1.0f, e, kept.get(), e.heads + e.kv_heads + kv_head, key);
+  store_gradient<D>(dqkv, dk, scale, e, kept.get(), e.heads + kv_head, kept.get().first_key());
+  store_gradient<D>(dqkv, dv, 1.0f, e, kept.get(), e.heads + e.kv_heads + kv_head,
+                    kept.get().first_key());
 }
 
 template <int D>
@@ -224,10 +229,10 @@ __device__ __forceinline__ void queries(bf16* dqkv, const bf16* dout, const floa
   kept.set(document);
   const Inputs<D> in{dout, qkv, e, document};
   int q0 = document.first_query(), head = blockIdx.x;
-  // Like the document, these are read again for each stage.
-  __shared__ volatile int kept_kv_head, kept_q0;
+  // Like the document, this is read again for each stage.
+  __shared__ volatile int kept_kv_head;
   int kv_head = head / (e.heads / e.kv_heads);
-  if (threadIdx.x == 0) kept_kv_head = kv_head, kept_q0 = q0;
+  if (threadIdx.x == 0) kept_kv_head = kv_head;
   int lane = threadIdx.x % 32, query = q0 + threadIdx.x / 32 * 16 + lane / 4;
   float row_lse[2] = {}, row_delta[2] = {};
 #pragma unroll
@@ -243,13 +248,13 @@ __device__ __forceinline__ void queries(bf16* dqkv, const bf16* dout, const floa
   // A tensor core's sum is never -0, so adding the first one to +0 does not change it.
   float dq[D / 8][4] = {};
   stages[0].start_loading(in.k(kv_head), in.v(kv_head), 0, document.tokens);
-  for (int tile0 = 0; tile0 <= kept_q0; tile0 += KEYS) {
+  for (int k0 = 0; k0 <= kept.other_tiles * KEYS;) {
     float part[D / 8][4] = {};
 #pragma unroll 1
-    for (int current = 0; current < 2; current++) {
-      int k0 = tile0 + current * STAGE_ROWS;
+    do {
+      int current = k0 / STAGE_ROWS & 1;
       wait_for_copies();
-      if (k0 <= kept_q0) {
+      if (k0 <= kept.other_tiles * KEYS) {
         kv_head = kept_kv_head;
         const Inputs<D> again{dout, qkv, e, kept.get()};
         stages[current ^ 1].start_loading(again.k(kv_head), again.v(kv_head), k0 + STAGE_ROWS,
@@ -267,11 +272,12 @@ __device__ __forceinline__ void queries(bf16* dqkv, const bf16* dout, const floa
         }
         add_rows<D>(part, ds, stages[current].tile, row);
       }
-    }
+      k0 += STAGE_ROWS;
+    } while (k0 & STAGE_ROWS);
 #pragma unroll
     for (int x = 0; x < D / 2; x++) flat(dq)[x] += flat(part)[x];
   }
-  store_gradient<D>(dqkv, dq, scale, e, kept.get(), head, last + lane % 4 * 2);
+  store_gradient<D>(dqkv, dq, scale, e, kept.get(), head, kept.get().first_query());
 }
 
 }  // namespace

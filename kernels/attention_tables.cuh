@@ -40,17 +40,19 @@ __device__ __forceinline__ Document find_document(const int4* table, int seq_len
   return {uniform(entry.x), uniform(entry.y), uniform(entry.z), uniform(entry.w)};
 }
 
-// Where a document is, in shared memory. A kernel that has no register to spare reads these again
-// whenever it needs them. They may be read after the next barrier.
+// A document in shared memory. A kernel that has no register to spare reads it again whenever it
+// needs it. A barrier must come between `set` and `get`.
 struct SharedDocument {
-  volatile int first_row, tokens;
+  volatile int first_row, tokens, other_tiles, line;
 
   __device__ void set(Document document) {
     if (threadIdx.x != 0) return;
     first_row = document.first_row;
     tokens = document.tokens;
+    other_tiles = document.other_tiles;
+    line = document.line;
   }
-  __device__ Document get() const { return {first_row, tokens}; }
+  __device__ Document get() const { return {first_row, tokens, other_tiles, line}; }
 };
 
 // The new tokens of a block of decoding. Grids are (chunks, heads). A chunk belongs to one sequence,

@@ -12,6 +12,13 @@ namespace attention_tc {
 // Keys in a tile, and queries in a tile of backward. Results depend on both.
 constexpr int KEYS = 128, QUERIES = 64;
 
+// threadIdx.x. What is derived from it is computed again, instead of holding registers during a loop.
+__device__ __forceinline__ unsigned fresh_thread_index() {
+  unsigned thread;
+  asm volatile("mov.u32 %0, %%tid.x;" : "=r"(thread));
+  return thread;
+}
+
 // A row of a tile has D elements in chunks of 8. They are swizzled, so that the rows of an ldmatrix
 // are in different banks.
 template <int D> __device__ __forceinline__ int chunk_offset(int row, int chunk) {
@@ -28,9 +35,7 @@ __device__ __forceinline__ void fetch(bf16* tile, const bf16* from, int64_t stri
   // At most one cache line of a row at a time: the other one needs no new address.
   constexpr int CHUNKS = D == 32 ? 4 : 8, STEP = THREADS / CHUNKS;
   static_assert(STEP % 8 == 0 && ROWS % STEP == 0, "all chunks of a thread have the same swizzle");
-  // Volatile, so that addresses are computed again instead of holding registers during a loop.
-  unsigned thread;
-  asm volatile("mov.u32 %0, %%tid.x;" : "=r"(thread));
+  unsigned thread = fresh_thread_index();
   int row = thread / CHUNKS, chunk = thread % CHUNKS;
   tile += chunk_offset<D>(row, chunk);
   from += (first + row) * stride + chunk * 8;

@@ -42,7 +42,9 @@ pub fn cases(op: &str) -> Vec<Case> {
         _ => Vec::new(),
     };
     let special = match op {
-        "attention" => super::decoding::cases().into_iter().chain(super::documents::cases()).collect(),
+        "attention" => {
+            super::decoding::cases().into_iter().chain(super::documents::cases()).collect()
+        }
         "rope" => vec![super::documents::rope_case()],
         // A private step looks rows up in a gradient.
         "embedding" => select(&[Precision::F32], SHAPES),

@@ -52,7 +52,8 @@ fn decoding_allocates_nothing_and_launches_the_same_for_any_batch() {
             let mut caches = Vec::from_iter((0..sequences).map(new_cache));
             let mut step = |tokens: &dyn Fn(usize) -> usize| {
                 let new = caches.iter_mut().enumerate();
-                let new = new.map(|(i, sequence)| NewTokens { sequence, tokens: &PROMPT[..tokens(i)] });
+                let new =
+                    new.map(|(i, sequence)| NewTokens { sequence, tokens: &PROMPT[..tokens(i)] });
                 take(&log);
                 model.append(&gpu, &mut Vec::from_iter(new)).unwrap();
                 take(&log)

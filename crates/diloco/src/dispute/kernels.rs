@@ -226,10 +226,7 @@ impl Cell<'_> {
             let [x] =
                 io.run([&io.duplicate(&cos)?, &io.duplicate(&sin)?], [x], |k, [cos, sin], [x]| {
                     let positions = &vec![0..seq_len; x.shape()[0] / seq_len];
-                    rope::rotate(
-                        k,
-                        rope::Rotate { x, cos, sin, heads, positions, direction },
-                    )
+                    rope::rotate(k, rope::Rotate { x, cos, sin, heads, positions, direction })
                 })?;
             io.crop(&x, &at, window)
         })

@@ -39,7 +39,13 @@ pub fn inputs(extents: Extents) -> Vec<f32> {
 }
 
 /// `out` and `lse` of the forward pass, for documents of these `lengths`.
-fn forward(device: &Device<'_>, precision: Precision, e: Extents, lengths: &[usize], qkv: &[f32]) -> [Tensor; 2] {
+fn forward(
+    device: &Device<'_>,
+    precision: Precision,
+    e: Extents,
+    lengths: &[usize],
+    qkv: &[f32],
+) -> [Tensor; 2] {
     let qkv = device.put(DType::Bf16, &[e.rows(), e.qkv_width()], qkv);
     let mut out = device.nans(DType::Bf16, &[e.rows(), e.heads * e.head_dim]);
     let mut lse = device.nans(DType::F32, &[e.sequences, e.heads, e.seq_len]);
@@ -105,9 +111,8 @@ fn bf16_documents_match_separate_sequences_bitwise() {
     let widths = [e.qkv_width(), e.heads * e.head_dim];
     let qkv = inputs(e);
     let dout = smooth(e.rows() * widths[1], 613);
-    let together = |device: &Device<'_>| {
-        run_documents(device, Precision::Bf16, e, &DOCUMENTS, [&qkv, &dout])
-    };
+    let together =
+        |device: &Device<'_>| run_documents(device, Precision::Bf16, e, &DOCUMENTS, [&qkv, &dout]);
     let separately = |device: &Device<'_>| {
         let mut all: Bits = vec![("out", vec![]), ("lse", vec![]), ("dqkv", vec![])];
         for rows in attention::document_rows(&DOCUMENTS) {

@@ -441,10 +441,7 @@ fn wrong_extents_and_shapes_are_rejected() {
         let args = Decode {
             out: ViewMut::from_slice(&mut out, &[3, 24]),
             qkv: view(&[3, 48]),
-            sequences: vec![CachedSequence {
-                caches,
-                positions,
-            }],
+            sequences: vec![CachedSequence { caches, positions }],
             layer,
             heads: e.heads,
             kv_heads: e.kv_heads,

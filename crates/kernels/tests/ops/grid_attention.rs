@@ -268,7 +268,8 @@ fn one_long_sequence_decodes_alike_on_any_number_of_threads() {
     for threads in [1, 2, 7] {
         let cpu = Cpu::new(SimdLevel::best(), threads).unwrap();
         for t in [699, 640, 639, 300] {
-            let got = decode_positions(&cpu, e, Precision::Grid, &qkv, vec![(&mut cache, t..t + 1)]);
+            let got =
+                decode_positions(&cpu, e, Precision::Grid, &qkv, vec![(&mut cache, t..t + 1)]);
             assert_eq!(got, want[t * 96..][..96], "token {t}, {threads} threads");
         }
     }

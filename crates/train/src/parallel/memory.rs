@@ -11,7 +11,7 @@ use super::config::Zero;
 use super::matrices::muon_bytes;
 use super::tree::tree_values;
 use super::zero::BLOCK_ELEMENTS;
-use crate::model::{KvCache, ActivationMode, ActivationSizes, BlockParams, Dims, WeightSizes};
+use crate::model::{ActivationMode, ActivationSizes, BlockParams, Dims, KvCache, WeightSizes};
 use crate::optim::InnerOptimizer;
 
 /// What determines the memory of a run, for any number of ranks.
@@ -320,12 +320,7 @@ impl RankMemory {
             // The rounded weights were read as f32 first.
             weights: bytes(weights.elements()),
             // The KV cache. For the prompt, also the activations of one block at a time.
-            activations: bounded(
-                cache
-                    + acts.block
-                    + acts.qkv_scratch
-                    + acts.residual,
-            ),
+            activations: bounded(cache + acts.block + acts.qkv_scratch + acts.residual),
             logits: bounded(dims.vocab as u128 * each),
             packing: bounded(acts.packing),
             program: PROGRAM_BYTES + bytes(tables),

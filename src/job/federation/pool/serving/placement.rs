@@ -5,7 +5,7 @@ use std::ops::Range;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_node::pool::{Candidate, MIN_MACHINE_BYTES, NETWORK_BYTES};
-use neuroshard_train::model::{KvCache, BlockParams, Dims};
+use neuroshard_train::model::{BlockParams, Dims, KvCache};
 
 use crate::job::Error;
 

@@ -5,23 +5,19 @@
 //! masked score becomes an exact zero.
 
 mod backward;
+pub(super) mod cache;
 mod decode;
 mod forward;
 mod gemm;
 pub(super) mod heads;
 pub(super) mod schedule;
 
-use half::bf16;
-use rayon::prelude::*;
 use schedule::HeadGroup;
 
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::backend::cpu::{expect_cpu_profile, grid};
-use crate::ops::attention::{
-    Append, Backward, CachedSequence, Decode, DecodeAll, Extents, Forward, Kernel,
-};
+use crate::ops::attention::{Backward, Decode, Forward, Kernel};
 use crate::ops::{OpError, Precision, host_slice, host_slice_mut};
-use crate::tensor::{DType, Element};
 
 /// Queries (forward) or keys (backward) in lanes: a multiple of every level's vector.
 pub(super) const LANES: usize = 32;
@@ -91,84 +87,14 @@ impl Kernel for super::Cpu {
         Ok(())
     }
 
-    fn attention_append(&self, args: Append<'_>) -> Result<(), OpError> {
-        let width = args.cache.shape()[1];
-        let row = args.qkv.shape()[1];
-        match args.qkv.dtype() {
-            DType::Bf16 => append::<bf16>(args, width, row),
-            _ => append::<f32>(args, width, row),
-        }
-    }
-
     fn attention_decode(&self, args: Decode<'_>) -> Result<(), OpError> {
-        let cached = args.cache.rows(0..args.first_position + args.extents.seq_len);
-        self.begin_operation("attention forward", cached.size_bytes() + args.qkv.size_bytes());
+        let keys: usize = args.sequences.iter().map(|sequence| sequence.positions.end).sum();
+        let key_bytes = 2 * args.kv_heads * args.head_dim * args.qkv.dtype().size_bytes();
+        self.begin_operation("attention forward", keys * key_bytes + args.qkv.size_bytes());
         if args.precision == Precision::Grid {
             return grid::attention::decode(self, args);
         }
         expect_cpu_profile("attention::decode", args.precision)?;
-        let e = args.extents;
-        let out = host_slice_mut("attention::decode out", args.out)?;
-        let qkv = host_slice::<f32>("attention::decode qkv", args.qkv)?;
-        let cache = host_slice::<f32>("attention::decode cache", args.cache)?;
-        let params = forward::AttentionParams {
-            extents: e,
-            first_position: args.first_position,
-            key_stride: 2 * e.kv_heads * e.head_dim,
-            level: self.level(),
-        };
-        let mut lse = vec![0.0; e.heads * e.seq_len];
-        let outputs = forward::Outputs::new(out, &mut lse, e);
-        if e.seq_len == 1 {
-            let values = &cache[(e.kv_heads * e.head_dim).min(cache.len())..];
-            self.parallel_for(e.kv_heads, &|kv_head| {
-                params.single_query(qkv, cache, values, kv_head, &outputs);
-            });
-        } else {
-            let groups = HeadGroup::of_sequence(e, 0..e.seq_len, args.first_position);
-            params.run(self, groups, qkv, cache, &outputs);
-        }
-        Ok(())
+        cache::decode_f32(self, args)
     }
-
-    fn attention_decode_all(&self, args: DecodeAll<'_>) -> Result<(), OpError> {
-        let tasks = divide(args)?;
-        self.run(|| {
-            tasks.into_par_iter().with_max_len(1).try_for_each(|args| self.attention_decode(args))
-        })
-    }
-}
-
-/// One task for each sequence of `args`. They may have different lengths.
-fn divide(args: DecodeAll<'_>) -> Result<Vec<Decode<'_>>, OpError> {
-    let what = "attention::decode_all out";
-    let extents = args.extents(0);
-    let precision = args.precision;
-    let dtype = args.out.dtype();
-    let mut tasks = Vec::new();
-    let mut rest = args.out;
-    let mut row = 0;
-    for &CachedSequence { cache, first_position, new_tokens } in args.sequences {
-        let on_device = OpError::DTypeOrDevice { what, want: dtype, got: dtype };
-        let (out, others) = rest.split_host_rows(new_tokens).ok_or(on_device)?;
-        let qkv = args.qkv.rows(row..row + new_tokens);
-        rest = others;
-        row += new_tokens;
-        let extents = Extents { seq_len: new_tokens, ..extents };
-        tasks.push(Decode { out, qkv, cache, first_position, extents, precision });
-    }
-    Ok(tasks)
-}
-
-/// Copies the ends of rows of `row` elements to rows of `width`.
-fn append<E: Element>(args: Append<'_>, width: usize, row: usize) -> Result<(), OpError> {
-    let cache = host_slice_mut::<E>("attention::append cache", args.cache)?;
-    let qkv = host_slice::<E>("attention::append qkv", args.qkv)?;
-    if width == 0 {
-        return Ok(());
-    }
-    for (to, from) in cache.chunks_exact_mut(width).zip(qkv.chunks_exact(row)) {
-        to.copy_from_slice(&from[row - width..]);
-    }
-    Ok(())
 }

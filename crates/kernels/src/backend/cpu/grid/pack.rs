@@ -296,7 +296,7 @@ pub(super) unsafe fn butterfly<V: Lanes>(p: [V; PARTIALS]) -> V {
 
 /// The step of a group with this sum of squares. NaN if that is not finite.
 #[inline(always)]
-fn step(squares: f32) -> f32 {
+pub(super) fn step(squares: f32) -> f32 {
     let bound = squares * MARGIN;
     let exponent = (exponent(bound) >> 1) - 11;
     if bound.is_finite() { step_of(exponent) } else { f32::NAN }

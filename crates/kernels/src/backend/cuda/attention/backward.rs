@@ -22,7 +22,11 @@ struct Places {
 }
 
 impl Cuda {
-    pub(super) fn bf16_backward(&self, tiles: Tiles, mut args: Backward<'_>) -> Result<(), OpError> {
+    pub(super) fn bf16_backward(
+        &self,
+        tiles: Tiles,
+        mut args: Backward<'_>,
+    ) -> Result<(), OpError> {
         let at = Places {
             e: args.extents,
             tiles,

@@ -27,7 +27,9 @@ pub(super) fn forward(cuda: &Cuda, tiles: Tiles, mut args: Forward<'_>) -> Resul
         let value_steps = scratch.plus(rounded_bytes);
         pass.round_qkv(Rounded { by_rows, by_columns: NULL, value_steps }, qkv)?;
         let call = match cuda.attention_maps(op, padded, &[by_rows; 2])? {
-            Some(map) => forward_wgmma_blocks(pass.kernel(FORWARD_WGMMA), padded, tiles).pointer(map),
+            Some(map) => {
+                forward_wgmma_blocks(pass.kernel(FORWARD_WGMMA), padded, tiles).pointer(map)
+            }
             None => forward_mma_blocks(pass.kernel(FORWARD), padded, tiles).pointer(scratch),
         };
         pass.sizes(call.pointer(out).pointer(lse).pointer(value_steps)).launch()

@@ -119,15 +119,21 @@ impl<'a> CachedHead<'a> {
     ) -> PackedGroup<'b> {
         let head = self;
         let first_block = positions.start / CACHE_BLOCK;
-        PackedGroup::new(level, Left, [positions.len(), self.layout.head_dim], to, |words, depth| {
-            at_level!(level, copy_keys(
-                level: SimdLevel,
-                head: &CachedHead<'_>,
-                first_block: usize,
-                words: &mut [PanelRow],
-                depth: usize,
-            ));
-        })
+        PackedGroup::new(
+            level,
+            Left,
+            [positions.len(), self.layout.head_dim],
+            to,
+            |words, depth| {
+                at_level!(level, copy_keys(
+                    level: SimdLevel,
+                    head: &CachedHead<'_>,
+                    first_block: usize,
+                    words: &mut [PanelRow],
+                    depth: usize,
+                ));
+            },
+        )
     }
 
     /// The values at the `positions` of a tile, as a left operand in `to`.

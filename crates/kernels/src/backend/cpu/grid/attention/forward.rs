@@ -4,10 +4,11 @@ use std::ops::Range;
 
 use half::bf16;
 
-use super::single_query::SingleQuery;
+use super::cache::CacheLayout;
 use super::values::PackedValues;
 use super::{LANE_NUMBERS, expect_head, nth};
 use crate::backend::cpu::attention::LANES;
+use crate::backend::cpu::attention::cache::NewRows;
 use crate::backend::cpu::attention::heads::to_rows;
 use crate::backend::cpu::attention::schedule::{
     BlockOrder, HeadGroup, QueryBlock, for_each_batch, query_blocks,
@@ -22,7 +23,7 @@ use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::scratch::ScratchArrays;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::backend::cpu::{Cpu, math};
-use crate::ops::attention::{Decode, Extents, Forward, KEY_TILE, TILE_PARTIALS};
+use crate::ops::attention::{Extents, Forward, KEY_TILE, TILE_PARTIALS};
 use crate::ops::matmul::AccumulatorInit::Zero;
 use crate::ops::{OpError, host_slice_mut};
 
@@ -33,43 +34,61 @@ pub fn forward(cpu: &Cpu, args: Forward<'_>, groups: Vec<HeadGroup>) -> Result<(
     let problem = Problem {
         level: cpu.level(),
         extents: e,
-        first_position: 0,
         qkv: rows_of("attention::forward qkv", args.qkv)?,
         out: SharedMatrix::new(host_slice_mut("attention::forward out", args.out)?, width),
         lse: SharedMatrix::new(lse, e.rows() * e.heads),
     };
-    if !groups.is_empty() {
-        problem.run(cpu, groups, problem.qkv.part(0..e.rows(), width..e.qkv_width()));
-    }
+    problem.run(cpu, groups, &|group, positions, [key_words, value_words]| {
+        let head = |index| problem.qkv.part(group.rows_at(&positions), nth(index, e.head_dim));
+        let values = head(e.heads + e.kv_heads + group.kv_head);
+        KeyTile {
+            keys: head(e.heads + group.kv_head).pack(problem.level, Left, key_words),
+            values: PackedValues::new(problem.level, Left, values, value_words),
+        }
+    });
     Ok(())
 }
 
-pub fn decode(cpu: &Cpu, args: Decode<'_>) -> Result<(), OpError> {
-    let e = expect_head("attention::decode extents", args.extents)?;
-    let width = e.heads * e.head_dim;
-    let cache = rows_of("attention::decode cache", args.cache)?;
-    let mut lse = vec![0.0; e.heads * e.seq_len];
+/// Computes the rows of `out` for `sequences`, whose caches already have the new tokens. `e` counts
+/// all rows of `qkv` as one sequence.
+pub(super) fn prefill(
+    cpu: &Cpu,
+    e: Extents,
+    qkv: &[bf16],
+    sequences: &[&NewRows<'_, bf16>],
+    out: &mut [bf16],
+) {
+    let level = cpu.level();
+    let mut lse = vec![0.0; e.rows() * e.heads];
     let problem = Problem {
-        level: cpu.level(),
+        level,
         extents: e,
-        first_position: args.first_position,
-        qkv: rows_of("attention::decode qkv", args.qkv)?,
-        out: SharedMatrix::new(host_slice_mut("attention::decode out", args.out)?, width),
-        lse: SharedMatrix::new(&mut lse, e.heads * e.seq_len),
+        qkv: GridOperand::rows(qkv, [e.rows(), e.qkv_width()], e.qkv_width()),
+        out: SharedMatrix::new(out, e.heads * e.head_dim),
+        lse: SharedMatrix::new(&mut lse, e.rows() * e.heads),
     };
-    if e.seq_len == 1 && e.heads > 0 {
-        cpu.parallel_for(e.kv_heads, &|kv_head| problem.run_single_query(cache, kv_head));
-    } else {
-        problem.run(cpu, HeadGroup::of_sequence(e, 0..e.seq_len, args.first_position), cache);
+    let mut groups = Vec::new();
+    for NewRows { rows, positions, .. } in sequences {
+        groups.extend(HeadGroup::of_sequence(e, rows.clone(), positions.start));
     }
-    Ok(())
+    problem.run(cpu, groups, &|group, positions, [key_words, value_words]| {
+        let index = sequences.partition_point(|it| it.rows.start < group.rows.start);
+        let cache = bytemuck::cast_slice(sequences[index].cache);
+        let head = CacheLayout::new(e).head(cache, group.kv_head);
+        KeyTile {
+            keys: head.pack_keys(level, &positions, key_words),
+            values: head.pack_values(level, &positions, value_words),
+        }
+    });
 }
+
+/// Packs the tile at some positions of a group, into words for its keys and words for its values.
+type PackTile<'f> =
+    dyn for<'w> Fn(&HeadGroup, Range<usize>, [&'w mut [f32]; 2]) -> KeyTile<'w> + Sync + 'f;
 
 struct Problem<'a> {
     level: SimdLevel,
     extents: Extents,
-    /// The position of each sequence's first row in `qkv`.
-    first_position: usize,
     qkv: GridOperand<'a, bf16>,
     /// `(N, H·D)`.
     out: SharedMatrix<'a, bf16>,
@@ -95,22 +114,14 @@ struct Softmax {
 }
 
 impl Problem<'_> {
-    /// Computes the outputs of `groups`. `cache (P, 2·K·D)` has a row of keys and values for each
-    /// query, after those of the earlier positions.
-    fn run(&self, cpu: &Cpu, groups: Vec<HeadGroup>, cache: GridOperand<'_, bf16>) {
-        let Extents { kv_heads, head_dim: d, .. } = self.extents;
+    /// Computes the outputs of `groups`.
+    fn run(&self, cpu: &Cpu, groups: Vec<HeadGroup>, pack: &PackTile<'_>) {
+        let d = self.extents.head_dim;
         let tile = [KEY_TILE, packed_words(KEY_TILE, d) + packed_words(d, KEY_TILE)];
         for_each_batch(cpu, groups, &|workers, groups| {
             let scratch = &mut None;
             let packed = workers.pack_tiles(groups, tile, scratch, |group, positions, words| {
-                let rows = group.rows.start + positions.start..group.rows.start + positions.end;
-                let keys = cache.part(rows.clone(), nth(group.kv_head, d));
-                let values = cache.part(rows, nth(kv_heads + group.kv_head, d));
-                let (key_words, value_words) = words.split_at_mut(packed_words(KEY_TILE, d));
-                KeyTile {
-                    keys: keys.pack(self.level, Left, key_words),
-                    values: PackedValues::new(self.level, Left, values, value_words),
-                }
+                pack(group, positions, words.split_at_mut(packed_words(KEY_TILE, d)).into())
             });
             // Blocks are aligned by position, so all their queries visit the same tiles.
             let blocks = query_blocks(self.extents, groups, LANES, BlockOrder::Descending);
@@ -119,22 +130,6 @@ impl Problem<'_> {
                 self.run_block(&groups[block.group], &packed[block.group], block);
             });
         });
-    }
-
-    /// [`Self::run`] for one token, without `lse`.
-    fn run_single_query(&self, cache: GridOperand<'_, bf16>, kv_head: usize) {
-        let Extents { heads, kv_heads, head_dim: d, .. } = self.extents;
-        let group = heads / kv_heads;
-        let columns = nth(kv_head, group * d);
-        let cached = |head| cache.part(0..self.first_position + 1, nth(head, d));
-        let query = SingleQuery {
-            queries: GridOperand::rows(&self.qkv.row(0)[columns.clone()], [group, d], d),
-            keys: cached(kv_head),
-            values: cached(kv_heads + kv_head),
-            log2_scale: self.extents.log2_scale(),
-        };
-        // SAFETY: each head belongs to one task.
-        query.run(self.level, unsafe { self.out.row(0, columns.start, columns.len()) });
     }
 
     fn run_block(&self, group: &HeadGroup, packed: &[KeyTile<'_>], block: &QueryBlock) {

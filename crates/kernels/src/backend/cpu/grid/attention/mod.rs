@@ -1,6 +1,8 @@
 //! Attention (docs/reference/arithmetic.md, 21.5). `attention::schedule` divides it into tasks.
 
 mod backward;
+mod cache;
+mod decode;
 mod forward;
 mod single_query;
 mod values;
@@ -8,7 +10,8 @@ mod values;
 use std::ops::Range;
 
 pub use backward::backward;
-pub use forward::{decode, forward};
+pub use decode::decode;
+pub use forward::forward;
 use half::bf16;
 
 use super::pack::GridOperand;

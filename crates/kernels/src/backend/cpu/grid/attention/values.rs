@@ -52,7 +52,7 @@ pub(super) fn round_value(value: &[bf16], rounded: &mut [f32]) {
 
 /// The step of one token's `value`. NaN unless that is finite.
 #[inline(always)]
-fn step(value: &[bf16]) -> f32 {
+pub(super) fn step(value: &[bf16]) -> f32 {
     // Signed, because SSE2 has no unsigned maximum.
     let mut largest = 0;
     for x in value {
