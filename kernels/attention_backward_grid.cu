@@ -43,6 +43,10 @@ __device__ __forceinline__ void backward(Task<G> task, const bf16* by_rows, cons
   if (task.tokens() == 0) return;
   __shared__ SharedDocument kept;
   kept.set(task.document);
+  // The kernel for the keys has the fewest registers to spare.
+  auto reload = [&] {
+    if (G == Gradient::Keys) task.document = kept.get();
+  };
   auto stage = [&](int index) { return shared + (index & 1) * STAGE_ROWS * D; };
   auto fetch_rows = [&](bf16* to, Operands heads, int first) {
     fetch_head<D>(to + SCORES * D, by_rows, task, heads.scores, first);
@@ -69,10 +73,8 @@ __device__ __forceinline__ void backward(Task<G> task, const bf16* by_rows, cons
   float sums[D / 2] = {};
   Position at = task.begin();
   fetch_tile(stage(task.tiles()), at);
-  for (int left = task.tiles(); left > 0; left--) {
+  for (int left = task.tiles(); left > 0; left--, reload(), at = task.next(at)) {
     wait_for_copies();
-    task.document = kept.get();
-    if (left < task.tiles()) at = task.next(at);
     if (left > 1) fetch_tile(stage(left - 1), task.next(at));
     if (!task.meets(row & -16, at)) continue;
     float factors[TILE_ROWS / 2];
@@ -87,11 +89,11 @@ __device__ __forceinline__ void backward(Task<G> task, const bf16* by_rows, cons
         factors[4 * j + x] = task.factor(x, flat(s)[x], flat(dp)[x], lines[x / 4]);
       }
     }
-    task.document.tokens = kept.tokens;
+    if (G == Gradient::Keys) task.document.tokens = kept.tokens;
     task.mask(factors, row, at);
     exact_product<D>(factors, stage(left), PRODUCT, [&](int x, float sum) { sums[x] += sum; });
   }
-  task.document = kept.get();
+  reload();
   task.store(sums, row);
 }
 
