@@ -18,7 +18,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 FULL_SIZES = {"steps": 100, "seq_len": 300, "tokens": 20_000_000, "seeds": 5}
-LEVELS = ["portable", "avx2", "avx512", "amx", "neon"]
+LEVELS = ["portable", "avx2", "avx512", "amx", "neon", "bfmmla"]
 # Emulated by the stand-in driver (scripts/cuda/build-standin.sh).
 GPUS = ["a100", "h100"]
 MAX_GAP_NATS = 0.005

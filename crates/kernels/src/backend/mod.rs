@@ -29,7 +29,7 @@ pub struct Config {
     /// GPU.
     pub kind: DeviceKind,
     /// Instruction set for kind `cpu`: `auto` (the fastest available), `portable`, `avx2`,
-    /// `avx512`, `amx` or `neon`.
+    /// `avx512`, `amx`, `neon` or `bfmmla`.
     pub level: String,
     /// Threads per rank. 0: one per available core.
     pub threads: usize,

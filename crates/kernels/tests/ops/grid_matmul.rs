@@ -20,6 +20,8 @@ const EXTENTS: &[[usize; 3]] = &[
     [2, 258, 20],   // two rows
     [19, 70, 37],   // several tiles in both directions, small enough to emulate VNNI
     [18, 65, 64],   // whole AVX2 tiles, one of them across two panels
+    [17, 130, 41],  // wide tiles with a long sum, small enough to emulate VNNI
+    [70, 391, 170], // tiles of three vectors and of two, whole and partial
     [32, 256, 48],  // a whole group, whole panels
     [37, 515, 18],  // more than two groups, rows that split a pair
     [261, 34, 258], // two groups in both gradients

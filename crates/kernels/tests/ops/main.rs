@@ -52,11 +52,13 @@ const SHAPES: &[(usize, usize)] = &[
 fn each_grid_cpu(multiplications: usize, test: impl Fn(&Cpu, &str)) {
     each_cpu(&test);
     #[cfg(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu"))]
-    for (level, most) in [(x86_emulator::amx(), 20_000_000), (x86_emulator::vnni(), 300_000)] {
-        if let Some(level) = level
-            && multiplications <= most
-        {
-            test(&Cpu::new(level, 2).unwrap(), &format!("emulated {level}"));
+    {
+        let amx = x86_emulator::amx().map(|level| (level, 20_000_000));
+        let vnni = x86_emulator::vnni().into_iter().map(|level| (level, 300_000));
+        for (level, most) in amx.into_iter().chain(vnni) {
+            if multiplications <= most {
+                test(&Cpu::new(level, 2).unwrap(), &format!("emulated {level}"));
+            }
         }
     }
     #[cfg(not(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu")))]

@@ -1,4 +1,4 @@
-//! Emulates AMX and AVX-512 VNNI, so that their kernels are tested on older x86-64 Linux machines.
+//! Emulates AMX and VNNI, so that their kernels are tested on older x86-64 Linux machines.
 //!
 //! There, these instructions raise SIGILL. The handler executes one on the thread's
 //! registers and memory, and resumes after it. Encodings and semantics follow Intel's Software
@@ -23,19 +23,22 @@ pub fn amx() -> Option<SimdLevel> {
     Some(unsafe { SimdLevel::best().assume_amx() }.unwrap())
 }
 
-/// The level `avx512`, with emulated VNNI. `None` if this CPU has VNNI, or lacks AVX-512.
-pub fn vnni() -> Option<SimdLevel> {
-    if is_x86_feature_detected!("avx512vnni") || SimdLevel::by_name("avx512").is_err() {
-        return None;
-    }
+/// The levels `avx2` and `avx512` with emulated VNNI, if this CPU has them without it.
+pub fn vnni() -> Vec<SimdLevel> {
     let place = |component: usize| {
         let leaf = __cpuid_count(0xd, component as u32);
         if component == 1 { XMM_COMPONENT } else { [leaf.ebx as usize, leaf.eax as usize] }
     };
     COMPONENTS.get_or_init(|| std::array::from_fn(place));
     install();
+    let native = [
+        ("avx2", is_x86_feature_detected!("avxvnni")),
+        ("avx512", is_x86_feature_detected!("avx512vnni")),
+    ];
+    let missing = native.into_iter().filter(|(_, has_vnni)| !has_vnni);
+    let levels = missing.filter_map(|(name, _)| SimdLevel::by_name(name).ok());
     // SAFETY: the handler executes the instruction.
-    Some(unsafe { SimdLevel::assume_vnni() })
+    levels.map(|level| unsafe { level.assume_vnni() }).collect()
 }
 
 fn install() {
@@ -84,17 +87,10 @@ extern "C" fn on_illegal_instruction(_: c_int, _: *mut libc::siginfo_t, context:
     }
 }
 
-/// Executes `vpdpwssd` on three zmm registers and returns its length. `None` for anything else.
+/// Executes `vpdpwssd` on three registers and returns its length. `None` for anything else.
 fn execute_vnni(code: &[u8], vectors: &VectorRegisters) -> Option<usize> {
-    // An EVEX prefix with the map 0F38, W = 0, the prefix 66, 512 bits, and no mask.
-    let &[0x62, p0, p1, p2, 0x52, modrm @ 0xc0..=0xff, ..] = code else { return None };
-    if p0 & 0x0f != 2 || p1 & 0x87 != 5 || p2 & 0xf7 != 0x40 {
-        return None;
-    }
-    let sums = usize::from(modrm >> 3 & 7 | !p0 >> 4 & 8 | !p0 & 16);
-    let a = usize::from(!p1 >> 3 & 15 | !p2 << 1 & 16);
-    let b = usize::from(modrm & 7 | !p0 >> 2 & 24);
-    for lane in 0..16 {
+    let DotProduct { registers: [sums, a, b], lanes, length } = DotProduct::decode(code)?;
+    for lane in 0..lanes {
         // SAFETY: the lanes are within the saved state, which only this handler uses.
         unsafe {
             let a = *vectors.lane(a, lane)?;
@@ -104,8 +100,42 @@ fn execute_vnni(code: &[u8], vectors: &VectorRegisters) -> Option<usize> {
             *sum = (*sum).wrapping_add(even).wrapping_add((a >> 16) * (b >> 16));
         }
     }
-    PRODUCTS.set(PRODUCTS.get() + 32);
-    Some(6)
+    PRODUCTS.set(PRODUCTS.get() + 2 * lanes);
+    Some(length)
+}
+
+/// `vpdpwssd` on registers.
+struct DotProduct {
+    /// The sums, and both factors.
+    registers: [usize; 3],
+    lanes: usize,
+    /// In bytes.
+    length: usize,
+}
+
+impl DotProduct {
+    /// Both encodings have the map 0F38, W = 0, and the prefix 66.
+    fn decode(code: &[u8]) -> Option<Self> {
+        match *code {
+            // VEX, with 256 bits.
+            [0xc4, p0, p1, 0x52, modrm @ 0xc0..=0xff, ..] if p0 & 0x1f == 2 && p1 & 0x87 == 5 => {
+                let sums = modrm >> 3 & 7 | !p0 >> 4 & 8;
+                let a = !p1 >> 3 & 15;
+                let b = modrm & 7 | !p0 >> 2 & 8;
+                Some(Self { registers: [sums, a, b].map(usize::from), lanes: 8, length: 5 })
+            }
+            // EVEX, with 512 bits and no mask.
+            [0x62, p0, p1, p2, 0x52, modrm @ 0xc0..=0xff, ..]
+                if p0 & 0x0f == 2 && p1 & 0x87 == 5 && p2 & 0xf7 == 0x40 =>
+            {
+                let sums = modrm >> 3 & 7 | !p0 >> 4 & 8 | !p0 & 16;
+                let a = !p1 >> 3 & 15 | !p2 << 1 & 16;
+                let b = modrm & 7 | !p0 >> 2 & 24;
+                Some(Self { registers: [sums, a, b].map(usize::from), lanes: 16, length: 6 })
+            }
+            _ => None,
+        }
+    }
 }
 
 /// The XSAVE area of a signal's frame, from which Linux restores the registers (volume 1, 13.4).
@@ -123,7 +153,7 @@ impl VectorRegisters {
             _ => (1, register * 4 + lane),
         };
         let [offset, size] = COMPONENTS.get()?[component];
-        // SAFETY: with AVX-512, the area has its header and these components.
+        // SAFETY: the area has its header, and the components of the level's registers.
         unsafe {
             // A component that is not in use is zero, and its memory is unspecified.
             let in_use = self.0.add(XSAVE_HEADER);

@@ -13,13 +13,15 @@ pub struct SimdLevel(pub(super) Isa, Extensions);
 /// Further instructions, which only the matmuls of the `grid` profile use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Extensions {
-    /// AVX-512 VNNI.
+    /// VNNI at the width of the level: AVX-VNNI or AVX-512 VNNI.
     vnni: bool,
     amx: bool,
+    /// Arm's BF16 extension.
+    bfmmla: bool,
 }
 
 impl Extensions {
-    const NONE: Self = Self { vnni: false, amx: false };
+    const NONE: Self = Self { vnni: false, amx: false, bfmmla: false };
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,9 +47,10 @@ impl SimdLevel {
         {
             use std::is_x86_feature_detected as has;
             if has!("avx2") && has!("fma") {
-                levels.push(Self(Isa::Avx2, Extensions::NONE));
+                let extensions = Extensions { vnni: has!("avxvnni"), ..Extensions::NONE };
+                levels.push(Self(Isa::Avx2, extensions));
                 if has!("avx512f") && has!("avx512bw") && has!("avx512dq") && has!("avx512vl") {
-                    let extensions = Extensions { vnni: has!("avx512vnni"), amx: false };
+                    let extensions = Extensions { vnni: has!("avx512vnni"), ..Extensions::NONE };
                     levels.push(Self(Isa::Avx512, extensions));
                     if amx::detect().is_ok() {
                         levels.push(Self(Isa::Avx512, Extensions { amx: true, ..extensions }));
@@ -55,9 +58,14 @@ impl SimdLevel {
                 }
             }
         }
-        // Rust's targets for 64-bit Arm require NEON.
         #[cfg(target_arch = "aarch64")]
-        levels.push(Self(Isa::Neon, Extensions::NONE));
+        {
+            // Rust's targets for 64-bit Arm require NEON.
+            levels.push(Self(Isa::Neon, Extensions::NONE));
+            if std::arch::is_aarch64_feature_detected!("bf16") {
+                levels.push(Self(Isa::Neon, Extensions { bfmmla: true, ..Extensions::NONE }));
+            }
+        }
         levels
     }
 
@@ -85,13 +93,13 @@ impl SimdLevel {
         amx::check_sums(level).map(|()| level)
     }
 
-    /// The level `avx512`, with VNNI.
+    /// This level, which is `avx2` or `avx512`, with VNNI.
     ///
     /// # Safety
-    /// That level must be available, and `vpdpwssd` executable, if only by trapping it.
+    /// `vpdpwssd` must be executable at the width of this level, if only by trapping it.
     #[cfg(target_arch = "x86_64")]
-    pub unsafe fn assume_vnni() -> Self {
-        Self(Isa::Avx512, Extensions { vnni: true, amx: false })
+    pub unsafe fn assume_vnni(self) -> Self {
+        Self(self.0, Extensions { vnni: true, ..self.1 })
     }
 
     /// Number of lanes of its vectors.
@@ -110,7 +118,20 @@ impl SimdLevel {
         self.1.amx
     }
 
-    /// Whether matmuls of the `grid` profile use AVX-512 VNNI.
+    /// Whether matmuls of the `grid` profile use Arm's `bfmmla`.
+    #[inline]
+    pub(super) fn has_bfmmla(self) -> bool {
+        cfg!(target_arch = "aarch64") && self.1.bfmmla
+    }
+
+    /// Whether packed operands of the `grid` profile hold bf16 values, instead of steps and
+    /// integers.
+    #[inline]
+    pub(super) fn has_bf16_panels(self) -> bool {
+        self.has_amx() || self.has_bfmmla()
+    }
+
+    /// Whether matmuls of the `grid` profile use VNNI.
     #[cfg(target_arch = "x86_64")]
     pub(super) fn has_vnni(self) -> bool {
         self.1.vnni
@@ -139,6 +160,9 @@ impl SimdLevel {
         if self.has_amx() {
             return AMX;
         }
+        if self.has_bfmmla() {
+            return BFMMLA;
+        }
         match self.0 {
             Isa::Portable => NAMES[0],
             #[cfg(target_arch = "x86_64")]
@@ -157,7 +181,8 @@ impl fmt::Display for SimdLevel {
     }
 }
 
-const NAMES: [&str; 5] = ["portable", "avx2", "avx512", "neon", AMX];
+const NAMES: [&str; 6] = ["portable", "avx2", "avx512", "neon", AMX, BFMMLA];
+const BFMMLA: &str = "bfmmla";
 const AMX: &str = "amx";
 const NO_AMX: &str = "this CPU has no AMX";
 

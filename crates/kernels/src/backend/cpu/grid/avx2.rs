@@ -16,7 +16,7 @@ use crate::backend::cpu::lanes::{Avx2, Lanes};
 pub(super) fn multiply_whole_tiles(product: &GroupProduct<'_>) -> usize {
     let GroupProduct { a, b, .. } = product;
     assert!(a.depth.min(b.depth) > UNROLL, "a group is not empty");
-    let mut next = product.next;
+    let mut next = product.lookahead.operand;
     let whole_rows = a.lines / ROWS * ROWS;
     for j in 0..b.lines / COLUMNS {
         let column = j * COLUMNS;

@@ -3,8 +3,9 @@
 //! A *line* is a row or a column along k. A *panel* has 16 lines, one in each lane: first their
 //! steps, then their integers in pairs of i16, padded with zeros.
 //!
-//! With AMX a panel has no steps, and its pairs are the rounded values in bf16. Every 16 of its
-//! rows are a tile. Those of a left operand are transposed, as `tdpbf16ps` expects.
+//! With AMX or `bfmmla` a panel has no steps, and its pairs are the rounded values in bf16. A left
+//! operand is then rearranged: for AMX, every 16 rows are a tile, which is transposed; for
+//! `bfmmla`, every two rows are interleaved.
 
 use std::ops::Range;
 
@@ -36,7 +37,13 @@ pub(super) type PanelRow = [f32; PANEL];
 /// The rows of a panel with `k` elements in each line.
 pub(super) fn panel_depth(level: SimdLevel, k: usize) -> usize {
     let pairs = k.div_ceil(2);
-    if level.has_amx() { pairs.next_multiple_of(PANEL) } else { 1 + pairs.next_multiple_of(UNROLL) }
+    first_pair(level) + pairs.next_multiple_of(if level.has_amx() { PANEL } else { UNROLL })
+}
+
+/// The row of a panel that has its first pair.
+#[inline(always)]
+pub(super) fn first_pair(level: SimdLevel) -> usize {
+    usize::from(!level.has_bf16_panels())
 }
 
 /// Enough words for a [`PackedGroup`] at any level.
@@ -58,6 +65,10 @@ impl<'a> PackedGroup<'a> {
         fill(words, depth);
         if level.has_amx() && side == OperandSide::Left {
             at_level!(level, transpose_tiles(words: &mut [PanelRow]));
+        }
+        #[cfg(target_arch = "aarch64")]
+        if level.has_bfmmla() && side == OperandSide::Left {
+            super::bfmmla::interleave_rows(words);
         }
         Self { words, lines, depth, side }
     }
@@ -91,12 +102,19 @@ impl<'a, V: Lanes> PanelWriter<'a, V> {
     /// `V`'s instruction set is available, and `lane + V::LEN <= PANEL`.
     #[inline(always)]
     pub unsafe fn new(level: SimdLevel, panel: &'a mut [PanelRow], lane: usize, steps: V) -> Self {
-        if level.has_amx() {
+        if level.has_bf16_panels() {
             return Self { pairs: panel, lane, steps, is_bf16: true };
         }
         // SAFETY: by this function's contract.
         unsafe { steps.store(panel[0].as_mut_ptr().add(lane)) };
         Self { pairs: &mut panel[1..], lane, steps, is_bf16: false }
+    }
+
+    /// The two bf16 values that were copied to the place of pair `index`, to be rounded there.
+    #[inline(always)]
+    pub fn read(&self, index: usize, odd_mask: V) -> [V; 2] {
+        // SAFETY: by the contract of `new`.
+        unsafe { V::load_pairs(self.pairs[index].as_ptr().add(self.lane).cast(), odd_mask) }
     }
 
     /// Writes pair `index`, given as integers plus [`ROUND`]. A NaN counts as some finite integer.
@@ -143,7 +161,7 @@ unsafe fn transpose_tiles<V: Lanes>(words: &mut [PanelRow]) {
 
 /// Lines of a panel: the lanes of the widest vector, and the side of an AMX tile in words.
 pub(super) const PANEL: usize = 16;
-/// Pairs in an iteration of the integer kernel.
+/// The pairs of a panel are a multiple of this, so that a kernel can take as many at once.
 pub(super) const UNROLL: usize = 2;
 /// No integer of a rounded group is lower.
 const LOWEST_INTEGER: f32 = -4096.0;

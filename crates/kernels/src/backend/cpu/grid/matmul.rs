@@ -9,14 +9,13 @@ use half::bf16;
 
 use super::layout::OperandSide::{Left, Right};
 use super::layout::packed_words;
-use super::multiply::{Accumulators, TURN_OUTPUTS, multiply_prefetching};
+use super::multiply::{Accumulators, Lookahead, TURN_OUTPUTS, multiply_prefetching};
 use super::pack::GridOperand;
 use super::packed::PackedGroups;
 use crate::backend::cpu::Cpu;
 use crate::backend::cpu::activation::{Activation, convert};
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
-use crate::backend::cpu::matmul::prefetch::Prefetcher;
 use crate::backend::cpu::matmul::tasks::{GemmExtents, TaskGrid, part};
 use crate::backend::cpu::scratch::{LINE, ScratchArrays};
 use crate::backend::cpu::shared_matrix::SharedMatrix;
@@ -169,22 +168,17 @@ impl Gemm<'_> {
                 }
                 let a = self.a.part(strip.clone(), k.clone()).pack(level, Left, a_words);
                 let b = b.part(0..columns.len());
-                let next = strip.end..rows.end.min(strip.end + STRIP);
-                let next = if next.is_empty() {
-                    Prefetcher::default()
-                } else {
-                    self.a.part(next, k.clone()).prefetcher(STRIP * b.lines / TURN_OUTPUTS)
-                };
+                let lookahead = self.lookahead(&strip, rows.end, &columns, &k);
                 match &self.out {
                     Output::F32(out) => {
                         // SAFETY: no other task has these outputs.
                         let out = unsafe { Accumulators::within(out, &strip, &columns) };
-                        multiply_prefetching(level, a, b, out, start, next);
+                        multiply_prefetching(level, a, b, out, start, lookahead);
                     }
                     Output::Bf16(out) => {
                         let sums = &mut sums[(strip.start - rows.start) % kept_rows * stride..];
                         let to = Accumulators::new(sums, stride);
-                        multiply_prefetching(level, a, b, to, start, next);
+                        multiply_prefetching(level, a, b, to, start, lookahead);
                         if k.end == self.a.k {
                             // SAFETY: no other task has these outputs.
                             unsafe { store_rows(level, sums, stride, out, strip, &columns) };
@@ -193,6 +187,28 @@ impl Gemm<'_> {
                 }
             }
         }
+    }
+
+    /// What is needed after a `strip` of a block whose rows end at `end`.
+    fn lookahead(
+        &self,
+        strip: &Range<usize>,
+        end: usize,
+        columns: &Range<usize>,
+        k: &Range<usize>,
+    ) -> Lookahead {
+        let mut lookahead = Lookahead::default();
+        if strip.end < end {
+            let next = self.a.part(strip.end..end.min(strip.end + STRIP), k.clone());
+            lookahead.operand = next.prefetcher(STRIP * columns.len() / TURN_OUTPUTS);
+        }
+        if let Output::Bf16(out) = &self.out
+            && k.end == self.a.k
+        {
+            let first = out.tile((strip.start, strip.len()), (columns.start, columns.len()));
+            lookahead.rounded = Some((first.cast_const(), out.width()));
+        }
+        lookahead
     }
 }
 

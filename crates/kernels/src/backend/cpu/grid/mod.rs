@@ -8,6 +8,9 @@ pub(super) mod amx;
 pub(super) mod attention;
 #[cfg(target_arch = "x86_64")]
 mod avx2;
+#[cfg(target_arch = "aarch64")]
+mod bfmmla;
+mod integer;
 mod layout;
 pub(super) mod matmul;
 mod multiply;

@@ -5,7 +5,7 @@
 use std::mem::MaybeUninit;
 use std::ops::Range;
 
-use super::layout::{OperandSide, PANEL, PackedGroup, PanelRow, PanelWriter};
+use super::layout::{OperandSide, PANEL, PackedGroup, PanelRow, PanelWriter, first_pair};
 use crate::backend::cpu::activation::Activation;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
@@ -102,75 +102,243 @@ unsafe fn pack<V: Lanes, E: Activation>(
     words: &mut [PanelRow],
     depth: usize,
 ) {
-    let mut buffer = MaybeUninit::<[V; GRID_GROUP]>::uninit();
-    let buffer = buffer.as_mut_ptr().cast::<V>();
-    let padded = from.k.next_multiple_of(PARTIALS);
-    for vector in 0..from.lines.div_ceil(V::LEN) {
-        let first = vector * V::LEN;
-        let part = from.part(first..from.lines.min(first + V::LEN), 0..from.k);
-        let panel = &mut words[first / PANEL * depth..][..depth];
-        // SAFETY: by this function's contract; `padded` vectors are written before they are read.
-        unsafe {
-            gather(&part, buffer);
-            for i in from.k..padded {
-                buffer.add(i).write(V::splat(0.0));
+    let is_bf16 = matches!(E::DTYPE, DType::Bf16);
+    let has_columns = from.line_stride == 1;
+    // SAFETY: by this function's contract.
+    unsafe {
+        if is_bf16 && has_columns {
+            copy_columns::<V, E>(from, &mut words[first_pair(level)..], depth);
+        }
+        for vector in 0..from.lines.div_ceil(V::LEN) {
+            let first = vector * V::LEN;
+            let part = from.part(first..from.lines.min(first + V::LEN), 0..from.k);
+            let panel = &mut words[first / PANEL * depth..][..depth];
+            let lane = first % PANEL;
+            if !is_bf16 {
+                round_f32::<V, E>(level, &part, panel, lane);
+                continue;
             }
-            let group = std::slice::from_raw_parts(buffer, padded);
-            let (steps, seeds) = steps_and_seeds(sum_of_squares(group));
-            let pairs = &group.as_chunks().0[..from.k.div_ceil(2)];
-            let to = PanelWriter::new(level, panel, first % PANEL, steps);
-            if from.is_dithered {
-                round::<V, E, true>(pairs, steps, seeds, to);
-            } else {
-                round::<V, E, false>(pairs, steps, seeds, to);
+            if !has_columns {
+                copy_rows::<V, E>(&part, &mut panel[first_pair(level)..], lane);
             }
+            round_in_place::<V, E>(level, &part, panel, lane);
         }
     }
 }
 
-/// Writes a vector for each element of k, with a line in each lane. Other lanes are zero.
+/// Copies bf16 lines that are the columns of a matrix to the pairs of their panels, which are
+/// `depth` rows apart. It reads the matrix row by row, which is several times as fast as panel by
+/// panel. The rest of a vector or a pair is zero.
 ///
 /// # Safety
-/// As [`pack`]. `from` has at most `V::LEN` lines, and `to` has space for a group.
+/// As [`pack`].
 #[inline(always)]
-unsafe fn gather<V: Lanes, E: Activation>(from: &GridOperand<'_, E>, to: *mut V) {
-    let GridOperand { data, lines, k, line_stride, k_stride, .. } = *from;
-    let words = data.as_ptr().cast::<f32>();
-    // SAFETY: by this function's contract; prefetching is harmless anywhere.
+unsafe fn copy_columns<V: Lanes, E: Activation>(
+    from: &GridOperand<'_, E>,
+    pairs: &mut [PanelRow],
+    depth: usize,
+) {
+    let GridOperand { data, lines, k, k_stride, .. } = *from;
+    assert!((lines - 1) / PANEL * depth + k.div_ceil(2) <= pairs.len(), "space for all panels");
+    let words = pairs.as_mut_ptr().cast::<f32>();
+    let whole = lines / PANEL;
+    let ahead = k_stride.wrapping_mul(2 * PREFETCH_PANELS.div_ceil(whole.max(1)));
+    // SAFETY: by this function's contract and the assertion; prefetching is harmless anywhere.
     unsafe {
-        if line_stride == 1 && lines == V::LEN {
-            let mut at = data.as_ptr();
-            for i in 0..k {
-                V::prefetch(at.cast::<f32>().wrapping_add(PANEL));
-                to.add(i).write(E::load(at));
-                at = at.wrapping_add(k_stride);
-            }
-        } else if line_stride == 1 {
-            for i in 0..k {
-                to.add(i).write(E::load_first(data.as_ptr().add(i * k_stride), lines));
-            }
-        } else if matches!(E::DTYPE, DType::F32) {
-            transpose(words, [lines, k], line_stride, to);
-        } else if words.is_aligned() && (k | line_stride).is_multiple_of(2) {
-            // Transposing pairs takes half the shuffles. They are then widened in place.
-            transpose(words, [lines, k / 2], line_stride / 2, to.add(k / 2));
-            let mask = V::odd_mask();
-            for i in 0..k / 2 {
-                to.cast::<[V; 2]>().add(i).write(V::load_pairs(to.add(k / 2 + i).cast(), mask));
-            }
-        } else {
-            for i in 0..k {
-                let mut lanes = [0.0; PANEL];
-                for line in 0..lines {
-                    lanes[line] = data[line * line_stride + i].value();
+        for i in 0..k / 2 {
+            let mut even = data.as_ptr().add(2 * i * k_stride);
+            let mut to = words.add(i * PANEL);
+            for _ in 0..whole {
+                let odd = even.wrapping_add(k_stride);
+                V::prefetch(even.wrapping_add(ahead).cast());
+                V::prefetch(odd.wrapping_add(ahead).cast());
+                for vector in 0..PANEL / V::LEN {
+                    let lane = vector * V::LEN;
+                    let pair = [E::load(even.wrapping_add(lane)), E::load(odd.wrapping_add(lane))];
+                    V::store_pairs(pair[0], pair[1], to.wrapping_add(lane).cast());
                 }
-                to.add(i).write(V::load(lanes.as_ptr()));
+                even = even.wrapping_add(PANEL);
+                to = to.wrapping_add(depth.wrapping_mul(PANEL));
+            }
+        }
+        // What is left: an odd element of the whole panels, and all of an incomplete one.
+        for vector in 0..lines.div_ceil(V::LEN) {
+            let first = vector * V::LEN;
+            let count = V::LEN.min(lines - first);
+            let to = words.add(first / PANEL * depth * PANEL + first % PANEL);
+            for i in if first / PANEL < whole { k / 2 } else { 0 }..k.div_ceil(2) {
+                let even = data.as_ptr().add(2 * i * k_stride + first);
+                let has_odd = 2 * i + 1 < k;
+                let odd =
+                    if has_odd { E::load_first(even.add(k_stride), count) } else { V::splat(0.0) };
+                V::store_pairs(E::load_first(even, count), odd, to.add(i * PANEL).cast());
             }
         }
     }
 }
 
-/// Writes each column of a matrix of words as a vector.
+/// Copies bf16 lines that are the rows of a matrix to the `pairs` of their panel, from `lane` on.
+/// The rest of the vector or of a pair is zero.
+///
+/// # Safety
+/// As [`pack`]. `from` has at most `V::LEN` lines, and `lane + V::LEN <= PANEL`.
+#[inline(always)]
+unsafe fn copy_rows<V: Lanes, E: Activation>(
+    from: &GridOperand<'_, E>,
+    pairs: &mut [PanelRow],
+    lane: usize,
+) {
+    let GridOperand { data, lines, k, line_stride, .. } = *from;
+    let pairs = &mut pairs[..k.div_ceil(2)];
+    let words = data.as_ptr().cast::<f32>();
+    if words.is_aligned() && (k | line_stride).is_multiple_of(2) {
+        let to = pairs.as_mut_ptr().cast::<f32>().wrapping_add(lane);
+        // SAFETY: by this function's contract; there is a row for each pair.
+        return unsafe { transpose::<V>(words, [lines, k / 2], line_stride / 2, to, PANEL) };
+    }
+    for (i, pair) in pairs.iter_mut().enumerate() {
+        pair[lane..][..V::LEN].fill(0.0);
+        for line in 0..lines {
+            let row = from.row(line);
+            let even = row[2 * i].value().to_bits();
+            let odd = row.get(2 * i + 1).map_or(0, |x| x.value().to_bits());
+            pair[lane + line] = f32::from_bits(odd | even >> 16);
+        }
+    }
+}
+
+/// Rounds a vector of bf16 lines that have been copied to their `panel`.
+///
+/// # Safety
+/// As [`copy_rows`].
+#[inline(always)]
+unsafe fn round_in_place<V: Lanes, E: Activation>(
+    level: SimdLevel,
+    from: &GridOperand<'_, E>,
+    panel: &mut [PanelRow],
+    lane: usize,
+) {
+    let count = from.k.div_ceil(2);
+    let (chunks, rest) = panel[first_pair(level)..][..count].as_chunks::<{ PARTIALS / 2 }>();
+    // SAFETY: by this function's contract.
+    unsafe {
+        let mask = V::odd_mask();
+        let mut partials = [V::splat(0.0); PARTIALS];
+        for pairs in chunks {
+            add_squares(&mut partials, pairs, lane, mask);
+        }
+        add_squares(&mut partials, rest, lane, mask);
+        let mut rounding = LaneRounding::new(butterfly(partials));
+        let mut to = PanelWriter::new(level, panel, lane, rounding.steps);
+        if from.is_dithered {
+            for i in 0..count {
+                let [even, odd] = to.read(i, mask);
+                to.write(i, [rounding.dithered(even), rounding.dithered(odd)]);
+            }
+        } else {
+            for i in 0..count {
+                let [even, odd] = to.read(i, mask);
+                to.write(i, [rounding.nearest(even), rounding.nearest(odd)]);
+            }
+        }
+        to.pad(count);
+    }
+}
+
+/// Adds the squares of up to four `pairs` of bf16 to one partial sum each.
+///
+/// # Safety
+/// `V`'s instruction set is available, and `lane + V::LEN <= PANEL`.
+#[inline(always)]
+unsafe fn add_squares<V: Lanes>(
+    partials: &mut [V; PARTIALS],
+    pairs: &[PanelRow],
+    lane: usize,
+    odd_mask: V,
+) {
+    for i in 0..PARTIALS / 2 {
+        if i < pairs.len() {
+            // SAFETY: by this function's contract.
+            unsafe {
+                let at = pairs[i].as_ptr().wrapping_add(lane);
+                let [even, odd] = V::load_pairs(at.cast(), odd_mask);
+                partials[2 * i] = even.fma(even, partials[2 * i]);
+                partials[2 * i + 1] = odd.fma(odd, partials[2 * i + 1]);
+            }
+        }
+    }
+}
+
+/// Rounds a vector of f32 lines into their `panel`. These are never dithered.
+///
+/// # Safety
+/// As [`copy_rows`].
+#[inline(always)]
+unsafe fn round_f32<V: Lanes, E: Activation>(
+    level: SimdLevel,
+    from: &GridOperand<'_, E>,
+    panel: &mut [PanelRow],
+    lane: usize,
+) {
+    assert!(!from.is_dithered, "only bf16 values are dithered");
+    let mut buffer = MaybeUninit::<[V; GRID_GROUP]>::uninit();
+    // SAFETY: by this function's contract; `gather` provides whole partials.
+    unsafe {
+        let (first, stride) = gather::<V, E>(from, buffer.as_mut_ptr().cast());
+        let mut partials = [V::splat(0.0); PARTIALS];
+        let mut at = first;
+        for _ in 0..from.k.div_ceil(PARTIALS) {
+            for partial in &mut partials {
+                let x = V::load(at);
+                *partial = x.fma(x, *partial);
+                at = at.wrapping_add(stride);
+            }
+        }
+        let rounding = LaneRounding::new(butterfly(partials));
+        let mut to = PanelWriter::new(level, panel, lane, rounding.steps);
+        let mut at = first;
+        for i in 0..from.k.div_ceil(2) {
+            let even = rounding.nearest_bf16(V::load(at));
+            let odd = rounding.nearest_bf16(V::load(at.wrapping_add(stride)));
+            to.write(i, [even, odd]);
+            at = at.wrapping_add(stride).wrapping_add(stride);
+        }
+        to.pad(from.k.div_ceil(2));
+    }
+}
+
+/// Finds or makes a vector for each element of k, with an f32 line in each lane, and returns the
+/// first of them and their stride. Zeros fill the other lanes, and pad k to whole [`PARTIALS`].
+///
+/// # Safety
+/// As [`copy_rows`]. `buffer` has space for a group of vectors.
+#[inline(always)]
+unsafe fn gather<V: Lanes, E: Activation>(
+    from: &GridOperand<'_, E>,
+    buffer: *mut f32,
+) -> (*const f32, usize) {
+    let GridOperand { data, lines, k, line_stride, k_stride, .. } = *from;
+    let words = data.as_ptr().cast::<f32>();
+    if line_stride == 1 && lines == V::LEN && k.is_multiple_of(PARTIALS) {
+        return (words, k_stride);
+    }
+    // SAFETY: by this function's contract.
+    unsafe {
+        if line_stride == 1 {
+            for i in 0..k {
+                V::load_first(words.add(i * k_stride), lines).store(buffer.add(i * V::LEN));
+            }
+        } else {
+            transpose::<V>(words, [lines, k], line_stride, buffer, V::LEN);
+        }
+        for i in k..k.next_multiple_of(PARTIALS) {
+            V::splat(0.0).store(buffer.add(i * V::LEN));
+        }
+    }
+    (buffer, V::LEN)
+}
+
+/// Writes each column of a matrix of words as a vector. These are `to_stride` words apart.
 ///
 /// # Safety
 /// `V`'s instruction set is available, `rows <= V::LEN`, and both pointers are valid for this.
@@ -179,7 +347,8 @@ unsafe fn transpose<V: Lanes>(
     from: *const f32,
     [rows, columns]: [usize; 2],
     stride: usize,
-    to: *mut V,
+    to: *mut f32,
+    to_stride: usize,
 ) {
     for block in 0..columns.div_ceil(V::LEN) {
         let first = block * V::LEN;
@@ -187,96 +356,74 @@ unsafe fn transpose<V: Lanes>(
         // SAFETY: by this function's contract.
         unsafe {
             let from = from.add(first);
-            let to = to.add(first).cast();
+            let to = to.add(first * to_stride);
             if rows == V::LEN && count == V::LEN {
                 // The same columns of the next lines.
                 for row in V::LEN..2 * V::LEN {
                     V::prefetch(from.wrapping_add(row.wrapping_mul(stride)));
                 }
                 // Constant extents remove all checks.
-                V::transpose(from, stride, (V::LEN, V::LEN), to, V::LEN);
+                V::transpose(from, stride, (V::LEN, V::LEN), to, to_stride);
             } else {
-                V::transpose(from, stride, (rows, count), to, V::LEN);
+                V::transpose(from, stride, (rows, count), to, to_stride);
             }
         }
     }
 }
 
-/// The steps, and the first hashes of the dither, of groups with these sums of `squares`.
-///
-/// # Safety
-/// `V`'s instruction set is available.
-#[inline(always)]
-unsafe fn steps_and_seeds<V: Lanes>(squares: V) -> (V, V) {
-    let mut lanes = [0.0; PANEL];
-    let mut steps = [0.0; PANEL];
-    let mut seeds = [0u32; PANEL];
-    // SAFETY: by this function's contract; the arrays hold the widest vector.
-    unsafe {
-        squares.store(lanes.as_mut_ptr());
-        for i in 0..V::LEN {
-            steps[i] = step(lanes[i]);
-            seeds[i] = lanes[i].to_bits().wrapping_mul(GOLDEN_RATIO);
-        }
-        (V::load(steps.as_ptr()), V::load(seeds.as_ptr().cast()))
-    }
-}
-
-/// Rounds the group in each lane.
-///
-/// # Safety
-/// `V`'s instruction set is available.
-#[inline(always)]
-unsafe fn round<V: Lanes, E: Activation, const DITHER: bool>(
-    pairs: &[[V; 2]],
+/// Rounds the group in each lane. Results are integers plus [`ROUND`], which leaves them in the low
+/// bits.
+struct LaneRounding<V> {
     steps: V,
-    mut hash: V,
-    mut to: PanelWriter<'_, V>,
-) {
-    // SAFETY: by this function's contract.
-    unsafe {
-        let inverse = V::splat(1.0).div(steps);
-        // Adding this leaves the nearest integer in the low bits.
-        let shift = V::splat(ROUND);
-        for i in 0..pairs.len() {
-            let mut pair = pairs[i];
-            for x in &mut pair {
-                if DITHER {
-                    *x = x
-                        .mul(inverse)
-                        .add_product(hash.i32_to_f32(), V::splat(DITHER_UNIT))
-                        .add(shift);
-                    hash = hash.add_i32(GOLDEN_RATIO as i32);
-                } else {
-                    *x = shift.add_product(*x, inverse);
-                }
-                if matches!(E::DTYPE, DType::F32) {
-                    // Beside 2^16 times itself, an integer keeps 8 bits: the nearest bf16.
-                    let n = x.sub(shift);
-                    *x = n.mul(V::splat(65_537.0)).add_product(n, V::splat(-65_536.0)).add(shift);
-                }
-            }
-            to.write(i, pair);
-        }
-    }
-    to.pad(pairs.len());
+    inverse: V,
+    /// Of the next element's dither.
+    hash: V,
 }
 
-/// The sum of squares in each lane of a group that is padded to whole [`PARTIALS`].
-///
 /// # Safety
-/// `V`'s instruction set is available.
-#[inline(always)]
-unsafe fn sum_of_squares<V: Lanes>(group: &[V]) -> V {
-    // SAFETY: by this function's contract.
-    unsafe {
-        let mut partials = [V::splat(0.0); PARTIALS];
-        for x in group.as_chunks::<PARTIALS>().0 {
-            for r in 0..PARTIALS {
-                partials[r] = x[r].fma(x[r], partials[r]);
+/// The contract of every method: `V`'s instruction set is available.
+#[allow(clippy::undocumented_unsafe_blocks, reason = "each by that contract alone")]
+impl<V: Lanes> LaneRounding<V> {
+    /// For groups with these sums of `squares`.
+    #[inline(always)]
+    unsafe fn new(squares: V) -> Self {
+        let mut lanes = [0.0; PANEL];
+        let mut steps = [0.0; PANEL];
+        let mut seeds = [0u32; PANEL];
+        unsafe {
+            squares.store(lanes.as_mut_ptr());
+            for i in 0..V::LEN {
+                steps[i] = step(lanes[i]);
+                seeds[i] = lanes[i].to_bits().wrapping_mul(GOLDEN_RATIO);
             }
+            let steps = V::load(steps.as_ptr());
+            Self { steps, inverse: V::splat(1.0).div(steps), hash: V::load(seeds.as_ptr().cast()) }
         }
-        butterfly(partials)
+    }
+
+    #[inline(always)]
+    unsafe fn nearest(&self, x: V) -> V {
+        unsafe { V::splat(ROUND).add_product(x, self.inverse) }
+    }
+
+    /// [`Self::nearest`], and then the nearest integer that is a bf16 number.
+    #[inline(always)]
+    unsafe fn nearest_bf16(&self, x: V) -> V {
+        unsafe {
+            // Beside 2^16 times itself, an integer keeps 8 bits.
+            let n = self.nearest(x).sub(V::splat(ROUND));
+            n.mul(V::splat(65_537.0)).add_product(n, V::splat(-65_536.0)).add(V::splat(ROUND))
+        }
+    }
+
+    /// Rounds the next element of the group with dither.
+    #[inline(always)]
+    unsafe fn dithered(&mut self, x: V) -> V {
+        unsafe {
+            let dither = self.hash.i32_to_f32();
+            self.hash = self.hash.add_i32(GOLDEN_RATIO as i32);
+            x.mul(self.inverse).add_product(dither, V::splat(DITHER_UNIT)).add(V::splat(ROUND))
+        }
     }
 }
 
@@ -316,6 +463,8 @@ pub(super) fn step_of(exponent: i32) -> f32 {
 
 /// Interleaved partial sums of a group's squares. Results depend on it.
 const PARTIALS: usize = 8;
+/// How far [`copy_columns`] prefetches ahead, in pairs of a panel.
+const PREFETCH_PANELS: usize = 32;
 /// Keeps a norm below 4,065 steps, so that it is below 4,096 after rounding.
 const MARGIN: f32 = 65.0 / 64.0;
 /// 2^32 divided by the golden ratio. Its multiples are evenly spread (Fibonacci hashing).

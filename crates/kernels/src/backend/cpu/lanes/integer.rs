@@ -25,8 +25,8 @@ pub trait IntegerLanes: Copy {
     unsafe fn i32_to_f32(self) -> Self;
     /// Pairs of i16 from the low 16 bits of each lane of `even` and of `odd`.
     unsafe fn pair_i16(even: Self, odd: Self) -> Self;
-    /// Adds the dot product of a pair of `a` and a pair of `b` to each i32. With `VNNI`, AVX-512
-    /// needs that extension.
+    /// Adds the dot product of a pair of `a` and a pair of `b` to each i32. With `VNNI`, AVX2
+    /// needs AVX-VNNI, and AVX-512 needs AVX-512 VNNI.
     unsafe fn add_dot_i16<const VNNI: bool>(self, a: Self, b: Self) -> Self;
 }
 
@@ -101,10 +101,33 @@ impl IntegerLanes for Avx2 {
     #[inline(always)]
     unsafe fn add_dot_i16<const VNNI: bool>(self, a: Self, b: Self) -> Self {
         unsafe {
-            let dots = _mm256_madd_epi16(_mm256_castps_si256(a.0), _mm256_castps_si256(b.0));
-            Self(_mm256_castsi256_ps(_mm256_add_epi32(_mm256_castps_si256(self.0), dots)))
+            let sums = _mm256_castps_si256(self.0);
+            let a = _mm256_castps_si256(a.0);
+            let b = _mm256_castps_si256(b.0);
+            Self(_mm256_castsi256_ps(if VNNI {
+                vpdpwssd_256(sums, a, b)
+            } else {
+                _mm256_add_epi32(sums, _mm256_madd_epi16(a, b))
+            }))
         }
     }
+}
+
+/// Like [`vpdpwssd_512`]. Without `{vex}`, the assembler would choose the encoding of AVX-512.
+#[cfg(target_arch = "x86_64")]
+#[inline]
+#[target_feature(enable = "avx2,avxvnni")]
+fn vpdpwssd_256(mut sums: __m256i, a: __m256i, b: __m256i) -> __m256i {
+    unsafe {
+        std::arch::asm!(
+            "{{vex}} vpdpwssd {}, {}, {}",
+            inout(ymm_reg) sums,
+            in(ymm_reg) a,
+            in(ymm_reg) b,
+            options(pure, nomem, nostack, preserves_flags)
+        );
+    }
+    sums
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -135,7 +158,7 @@ impl IntegerLanes for Avx512 {
             let a = _mm512_castps_si512(a.0);
             let b = _mm512_castps_si512(b.0);
             Self(_mm512_castsi512_ps(if VNNI {
-                vpdpwssd(sums, a, b)
+                vpdpwssd_512(sums, a, b)
             } else {
                 _mm512_add_epi32(sums, _mm512_madd_epi16(a, b))
             }))
@@ -147,7 +170,7 @@ impl IntegerLanes for Avx512 {
 #[cfg(target_arch = "x86_64")]
 #[inline]
 #[target_feature(enable = "avx512f,avx512vnni")]
-fn vpdpwssd(mut sums: __m512i, a: __m512i, b: __m512i) -> __m512i {
+fn vpdpwssd_512(mut sums: __m512i, a: __m512i, b: __m512i) -> __m512i {
     unsafe {
         std::arch::asm!(
             "vpdpwssd {}, {}, {}",

@@ -28,7 +28,7 @@ pub(super) fn multiply(level: SimdLevel, product: &GroupProduct<'_>) {
 #[inline(always)]
 unsafe fn run<V: Lanes>(product: &GroupProduct<'_>) {
     let GroupProduct { a, b, .. } = product;
-    let mut next = product.next;
+    let mut next = product.lookahead.operand;
     let mut sums = Sums([[0.0; SIDE]; SIDE]);
     // SAFETY: by this function's contract.
     let mut registers = unsafe { TileRegisters::configure() };
