@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use half::bf16;
 
 use super::Cpu;
-use super::activation::convert;
-use super::digest::add_to_sum;
+use super::digest::{add_to_sum, total_u64};
 use super::lanes::Lanes;
 use super::level::at_level;
 use crate::ops::adamw::{Kernel, RunningChecksum, Scalars, Tensors};
@@ -90,66 +89,71 @@ impl Counted {
 /// `V`'s instruction set is available.
 #[inline(always)]
 unsafe fn update<V: Lanes>(part: &mut Part<'_>, scalars: &Scalars, counted: Counted) -> u64 {
-    let mut change = 0u64;
-    // Take the checksums and round the copy while the new weights are still in L1.
-    let pieces = part.param.chunks_mut(PIECE).zip(part.m.chunks_mut(PIECE));
-    let pieces = pieces.zip(part.v.chunks_mut(PIECE).zip(part.grad.chunks(PIECE)));
-    let mut copies = part.copy.as_mut().map(|copy| copy.chunks_mut(PIECE));
-    for ((param, m), (v, grad)) in pieces {
-        change = change.wrapping_sub(counted.checksum(param, m, v));
-        // SAFETY: by this function's contract.
-        unsafe {
-            step::<V>(param, m, v, grad, scalars, part.decay);
-            if let Some(copy) = copies.as_mut().and_then(Iterator::next) {
-                convert::<V, bf16, f32>(copy, param);
+    let len = part.param.len();
+    assert!(part.m.len() == len && part.v.len() == len && part.grad.len() == len, "one shape");
+    assert!(part.copy.as_ref().is_none_or(|copy| copy.len() == len), "one shape");
+    let state = [part.param.as_mut_ptr(), part.m.as_mut_ptr(), part.v.as_mut_ptr()];
+    let is_counted = [counted.weights, counted.moments, counted.moments];
+    let grad = part.grad.as_ptr();
+    let copy = part.copy.as_mut().map(|copy| copy.as_mut_ptr());
+    // SAFETY: all arrays have `len` elements; the rest is this function's contract.
+    unsafe {
+        let all = Broadcast::<V>::new(scalars, part.decay);
+        let mut before = V::splat(0.0);
+        let mut after = V::splat(0.0);
+        // One loop for everything, so that its arithmetic overlaps the wait for memory.
+        for vector in 0..len / V::LEN {
+            let i = vector.wrapping_mul(V::LEN);
+            let at = [state[0].wrapping_add(i), state[1].wrapping_add(i), state[2].wrapping_add(i)];
+            let old = [V::load(at[0]), V::load(at[1]), V::load(at[2])];
+            let new = all.step(old, V::load(grad.wrapping_add(i)));
+            V::prefetch_ahead(grad.wrapping_add(i));
+            for (k, at) in at.into_iter().enumerate() {
+                V::prefetch_ahead(at);
+                new[k].store(at);
+                if is_counted[k] {
+                    before = before.add_squares_u64(old[k]);
+                    after = after.add_squares_u64(new[k]);
+                }
+            }
+            if let Some(copy) = copy {
+                V::prefetch_ahead(copy.wrapping_add(i));
+                new[0].store_bf16(copy.wrapping_add(i));
             }
         }
-        change = change.wrapping_add(counted.checksum(param, m, v));
+        let change = total_u64(after).wrapping_sub(total_u64(before));
+        change.wrapping_add(update_rest(part, &all, counted))
     }
-    change
 }
 
+/// [`update`] for the elements after the last whole vector.
+///
 /// # Safety
-/// `V`'s instruction set is available.
+/// `V`'s instruction set is available, and all arrays of `part` have one length.
 #[inline(always)]
-unsafe fn step<V: Lanes>(
-    param: &mut [f32],
-    m: &mut [f32],
-    v: &mut [f32],
-    grad: &[f32],
-    scalars: &Scalars,
-    decay: f32,
-) {
-    let len = param.len();
-    assert!(m.len() == len && v.len() == len && grad.len() == len, "one shape");
-    let param = param.as_mut_ptr();
-    let m = m.as_mut_ptr();
-    let v = v.as_mut_ptr();
-    let grad = grad.as_ptr();
-    // SAFETY: all four arrays have `len` elements; the rest is this function's contract.
+unsafe fn update_rest<V: Lanes>(part: &mut Part<'_>, all: &Broadcast<V>, counted: Counted) -> u64 {
+    let rest = part.param.len() % V::LEN;
+    let first = part.param.len() - rest;
+    let param = &mut part.param[first..];
+    let m = &mut part.m[first..];
+    let v = &mut part.v[first..];
+    let before = counted.checksum(param, m, v);
+    // SAFETY: `rest` elements of each array; otherwise by this function's contract.
     unsafe {
-        let all = Broadcast::<V>::new(scalars, decay);
-        let mut i = 0;
-        while i + V::LEN <= len {
-            let old = [V::load(param.add(i)), V::load(m.add(i)), V::load(v.add(i))];
-            let [new, new_m, new_v] = all.step(old, V::load(grad.add(i)));
-            new.store(param.add(i));
-            new_m.store(m.add(i));
-            new_v.store(v.add(i));
-            i += V::LEN;
-        }
-        let rest = len - i;
-        let first = |p: *mut f32| p.add(i).cast_const();
         let old = [
-            V::load_first(first(param), rest),
-            V::load_first(first(m), rest),
-            V::load_first(first(v), rest),
+            V::load_first(param.as_ptr(), rest),
+            V::load_first(m.as_ptr(), rest),
+            V::load_first(v.as_ptr(), rest),
         ];
-        let [new, new_m, new_v] = all.step(old, V::load_first(grad.add(i), rest));
-        new.store_first(param.add(i), rest);
-        new_m.store_first(m.add(i), rest);
-        new_v.store_first(v.add(i), rest);
+        let [new, new_m, new_v] = all.step(old, V::load_first(part.grad[first..].as_ptr(), rest));
+        new.store_first(param.as_mut_ptr(), rest);
+        new_m.store_first(m.as_mut_ptr(), rest);
+        new_v.store_first(v.as_mut_ptr(), rest);
+        if let Some(copy) = &mut part.copy {
+            new.store_bf16_first(copy[first..].as_mut_ptr(), rest);
+        }
     }
+    counted.checksum(param, m, v).wrapping_sub(before)
 }
 
 /// The scalars, broadcast to all lanes.
@@ -206,5 +210,3 @@ impl<V: Lanes> Broadcast<V> {
 
 /// Tasks are multiples of this: whole cache lines and whole pages.
 const CHUNK: usize = 1024;
-/// Elements updated before their copy is made.
-const PIECE: usize = CHUNK;

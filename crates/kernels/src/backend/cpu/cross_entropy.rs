@@ -10,6 +10,7 @@ use super::activation::Activation;
 use super::lanes::Lanes;
 use super::level::at_level;
 use super::math::{RowSum, exp, log};
+use super::scratch::ScratchArrays;
 use crate::ops::cross_entropy::{Forward, ForwardBackward, IGNORE_INDEX, Kernel};
 use crate::ops::{OpError, host_slice, host_slice_mut};
 use crate::tensor::DType;
@@ -112,6 +113,8 @@ unsafe fn forward_backward<V: Lanes, E: Logit>(
     v: usize,
     scale: f32,
 ) {
+    let mut arrays = ScratchArrays::default();
+    let [terms] = arrays.split([if matches!(E::DTYPE, DType::F32) { 0 } else { v }]);
     let rows = logits.chunks_exact_mut(v).zip(targets);
     for (loss, (x, &target)) in losses.iter_mut().zip(rows) {
         if target == IGNORE_INDEX {
@@ -123,7 +126,7 @@ unsafe fn forward_backward<V: Lanes, E: Logit>(
         // SAFETY: rows of `v` elements; the rest is this function's contract.
         unsafe {
             let max = row_max::<V, E>(x.as_ptr(), v);
-            let sum = E::gradients::<V>(x, target as usize, max, scale);
+            let sum = E::gradients::<V>(x, terms, target as usize, max, scale);
             *loss = (max + log(sum)) - logit;
         }
     }
@@ -137,8 +140,15 @@ unsafe fn forward_backward<V: Lanes, E: Logit>(
 trait Logit: Activation {
     /// The row sum of `exp(x - max)`.
     unsafe fn sum_exp<V: Lanes>(x: *const Self, len: usize, max: f32) -> f32;
-    /// The same sum. Also overwrites the row with its gradient.
-    unsafe fn gradients<V: Lanes>(x: &mut [Self], target: usize, max: f32, scale: f32) -> f32;
+    /// The same sum. Also overwrites the row with its gradient. Unless it is f32, `terms` is
+    /// scratch memory of the same length.
+    unsafe fn gradients<V: Lanes>(
+        x: &mut [Self],
+        terms: &mut [f32],
+        target: usize,
+        max: f32,
+        scale: f32,
+    ) -> f32;
 }
 
 impl Logit for f32 {
@@ -148,13 +158,19 @@ impl Logit for f32 {
         unsafe { sum_exp::<V, f32, 16>(x, None, len, max) }
     }
     #[inline(always)]
-    unsafe fn gradients<V: Lanes>(x: &mut [Self], target: usize, max: f32, scale: f32) -> f32 {
+    unsafe fn gradients<V: Lanes>(
+        x: &mut [Self],
+        _: &mut [f32],
+        target: usize,
+        max: f32,
+        scale: f32,
+    ) -> f32 {
         let row = x.as_mut_ptr();
         let len = x.len();
         // SAFETY: by the trait's contract.
         let sum = unsafe {
             let sum = sum_exp::<V, f32, 16>(row, Some(row), len, max);
-            multiply::<V>(row, len, scale / sum);
+            multiply::<V, f32>(row, row, len, scale / sum);
             sum
         };
         x[target] -= scale;
@@ -169,17 +185,22 @@ impl Logit for bf16 {
         unsafe { sum_exp::<V, bf16, 256>(x, None, len, max) }
     }
     #[inline(always)]
-    unsafe fn gradients<V: Lanes>(x: &mut [Self], target: usize, max: f32, scale: f32) -> f32 {
+    unsafe fn gradients<V: Lanes>(
+        x: &mut [Self],
+        terms: &mut [f32],
+        target: usize,
+        max: f32,
+        scale: f32,
+    ) -> f32 {
         let row = x.as_mut_ptr();
         let len = x.len();
-        let logit = x[target].value();
         // SAFETY: by the trait's contract.
-        let (sum, at_target) = unsafe {
-            let sum = sum_exp::<V, bf16, 256>(row, None, len, max);
-            exp_times::<V>(row, len, max, scale / sum);
-            (sum, exp(V::splat(logit - max)).first())
+        let sum = unsafe {
+            let sum = sum_exp::<V, bf16, 256>(row, Some(terms[..len].as_mut_ptr()), len, max);
+            multiply::<V, bf16>(row, terms.as_ptr(), len, scale / sum);
+            sum
         };
-        x[target] = bf16::nearest(at_target * (scale / sum) - scale);
+        x[target] = bf16::nearest(terms[target] * (scale / sum) - scale);
         sum
     }
 }
@@ -236,6 +257,8 @@ unsafe fn sum_exp<V: Lanes, E: Activation, const N: usize>(
         while i + RowSum::<V, N>::PARTIALS <= len {
             for k in 0..RowSum::<V, N>::REGISTERS {
                 let at = i + k * V::LEN;
+                // The next row, whose first pass would otherwise only wait for memory.
+                V::prefetch(x.wrapping_add(len).wrapping_add(at).cast());
                 let e = exp(E::load::<V>(x.add(at)).sub(max));
                 if let Some(out) = out {
                     e.store(out.add(at));
@@ -277,43 +300,22 @@ unsafe fn first_or_zero<V: Lanes>(x: V, count: usize) -> V {
     }
 }
 
-/// `x = bf(exp(x - max) * factor)`.
+/// `out = x * factor`.
 ///
 /// # Safety
-/// `V`'s instruction set is available; `x` points to `len` elements.
+/// `V`'s instruction set is available; `out` and `x` point to `len` elements, possibly the same.
 #[inline(always)]
-unsafe fn exp_times<V: Lanes>(x: *mut bf16, len: usize, max: f32, factor: f32) {
-    // SAFETY: offsets stay below `len`; the rest is this function's contract.
-    unsafe {
-        let max = V::splat(max);
-        let factor = V::splat(factor);
-        let mut i = 0;
-        while i + V::LEN <= len {
-            exp(V::load_bf16(x.add(i)).sub(max)).mul(factor).store_bf16(x.add(i));
-            i += V::LEN;
-        }
-        let rest = len - i;
-        let last = V::load_bf16_first(x.add(i), rest);
-        exp(last.sub(max)).mul(factor).store_bf16_first(x.add(i), rest);
-    }
-}
-
-/// `x = x * factor`.
-///
-/// # Safety
-/// `V`'s instruction set is available; `x` points to `len` elements.
-#[inline(always)]
-unsafe fn multiply<V: Lanes>(x: *mut f32, len: usize, factor: f32) {
+unsafe fn multiply<V: Lanes, E: Activation>(out: *mut E, x: *const f32, len: usize, factor: f32) {
     // SAFETY: offsets stay below `len`; the rest is this function's contract.
     unsafe {
         let factor = V::splat(factor);
         let mut i = 0;
         while i + V::LEN <= len {
-            V::load(x.add(i)).mul(factor).store(x.add(i));
+            E::store(V::load(x.add(i)).mul(factor), out.add(i));
             i += V::LEN;
         }
         let rest = len - i;
-        V::load_first(x.add(i), rest).mul(factor).store_first(x.add(i), rest);
+        E::store_first(V::load_first(x.add(i), rest).mul(factor), out.add(i), rest);
     }
 }
 

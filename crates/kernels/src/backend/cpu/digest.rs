@@ -6,10 +6,10 @@ use blake3::hazmat::HasherExt;
 use half::bf16;
 use rayon::prelude::*;
 
-use super::activation::convert;
+use super::activation::Activation;
 use super::lanes::Lanes;
 use super::level::at_level;
-use crate::ops::digest::{Checksum, Kernel, SUBTREE_BYTES, Subtrees, host_checksum};
+use crate::ops::digest::{Checksum, Kernel, SUBTREE_BYTES, Subtrees};
 use crate::ops::{OpError, host_slice, host_slice_mut};
 use crate::tensor::{DType, ViewMut};
 
@@ -67,32 +67,61 @@ enum Part<'a> {
 /// `V`'s instruction set is available.
 #[inline(always)]
 unsafe fn checksum<V: Lanes>(part: Part<'_>) -> u64 {
-    match part {
-        Part::F32(values) => host_checksum(values),
-        Part::Bf16(values) => bf16_checksum(values),
-        Part::ToRound(values) => {
-            let mut buffer = [bf16::ZERO; PIECE];
-            let mut sum = 0u64;
-            for piece in values.chunks(PIECE) {
-                let rounded = &mut buffer[..piece.len()];
-                // SAFETY: by this function's contract.
-                unsafe { convert::<V, bf16, f32>(rounded, piece) };
-                sum = sum.wrapping_add(bf16_checksum(rounded));
-            }
-            sum
+    // SAFETY: by this function's contract.
+    unsafe {
+        match part {
+            Part::F32(values) => checksum_of::<V, f32, false>(values),
+            Part::Bf16(values) => checksum_of::<V, bf16, true>(values),
+            Part::ToRound(values) => checksum_of::<V, f32, true>(values),
         }
     }
 }
 
+/// The checksum of `values`, or with `AS_BF16` of the nearest bf16 values.
+///
+/// # Safety
+/// `V`'s instruction set is available.
 #[inline(always)]
-fn bf16_checksum(values: &[bf16]) -> u64 {
-    let mut sum = 0u64;
-    for x in values {
-        let bits = u64::from(x.to_bits());
-        sum = sum.wrapping_add(bits.wrapping_mul(bits));
+unsafe fn checksum_of<V: Lanes, E: Activation, const AS_BF16: bool>(values: &[E]) -> u64 {
+    let vectors = values.chunks_exact(V::LEN);
+    let rest = vectors.remainder();
+    // SAFETY: whole vectors, and then the rest; otherwise by this function's contract.
+    unsafe {
+        let mut sums = V::splat(0.0);
+        for vector in vectors {
+            V::prefetch_ahead(vector.as_ptr());
+            sums = sums.add_squares_u64(counted_bits::<V, E, AS_BF16>(E::load(vector.as_ptr())));
+        }
+        let last = E::load_first(rest.as_ptr(), rest.len());
+        total_u64(sums.add_squares_u64(counted_bits::<V, E, AS_BF16>(last)))
     }
-    sum
 }
 
-/// Elements that are rounded at a time, within L1.
+/// # Safety
+/// `V`'s instruction set is available.
+#[inline(always)]
+unsafe fn counted_bits<V: Lanes, E: Activation, const AS_BF16: bool>(x: V) -> V {
+    // SAFETY: by this function's contract.
+    unsafe {
+        match E::DTYPE {
+            DType::Bf16 => x.upper_bits(),
+            _ if AS_BF16 => x.nearest_bf16().upper_bits(),
+            _ => x,
+        }
+    }
+}
+
+/// The wrapping sum of the u64 values in `sums`.
+///
+/// # Safety
+/// `V`'s instruction set is available.
+#[inline(always)]
+pub(super) unsafe fn total_u64<V: Lanes>(sums: V) -> u64 {
+    let mut words = [0u64; 8];
+    // SAFETY: by this function's contract; the array holds the widest vector.
+    unsafe { sums.store(words.as_mut_ptr().cast()) };
+    words.into_iter().fold(0, u64::wrapping_add)
+}
+
+/// Tasks are multiples of this: whole cache lines and whole pages.
 const PIECE: usize = 1024;

@@ -154,6 +154,7 @@ pub unsafe fn row_sum_squares<V: Lanes>(x: *const f32, len: usize) -> f32 {
         let mut i = 0;
         while i + PARTIALS <= len {
             for k in 0..PARTIALS / V::LEN {
+                V::prefetch_ahead(x.add(i + k * V::LEN));
                 let x = V::load(x.add(i + k * V::LEN));
                 *sum.at(k) = x.fma(x, *sum.at(k));
             }

@@ -1,4 +1,4 @@
-//! Integer operations on the bits of f32 lanes, for the `grid` profile.
+//! Integer operations on the bits of f32 lanes, for the `grid` profile and for checksums.
 
 #![allow(clippy::missing_safety_doc, reason = "the contract is on the trait")]
 #![allow(clippy::undocumented_unsafe_blocks, reason = "each by the trait's contract alone")]
@@ -21,6 +21,10 @@ use super::{Portable, each_lane};
 pub trait IntegerLanes: Copy {
     /// Adds `x` to each i32.
     unsafe fn add_i32(self, x: i32) -> Self;
+    /// The upper 16 bits of each lane, as an integer.
+    unsafe fn upper_bits(self) -> Self;
+    /// Adds the squares of two lanes of `x`, as u32, to the u64 that these two lanes form.
+    unsafe fn add_squares_u64(self, x: Self) -> Self;
     /// The f32 nearest to each i32.
     unsafe fn i32_to_f32(self) -> Self;
     /// Pairs of i16 from the low 16 bits of each lane of `even` and of `odd`.
@@ -31,6 +35,20 @@ pub trait IntegerLanes: Copy {
 }
 
 impl IntegerLanes for Portable {
+    #[inline(always)]
+    unsafe fn upper_bits(self) -> Self {
+        let lanes = self.to_array();
+        Self::from_array(each_lane!(|i| f32::from_bits(lanes[i].to_bits() >> 16)))
+    }
+    #[inline(always)]
+    unsafe fn add_squares_u64(self, x: Self) -> Self {
+        let mut sums: [u64; 8] = bytemuck::cast(self.to_array());
+        for (i, x) in x.to_array().into_iter().enumerate() {
+            let bits = u64::from(x.to_bits());
+            sums[i / 2] = sums[i / 2].wrapping_add(bits.wrapping_mul(bits));
+        }
+        Self::from_array(bytemuck::cast(sums))
+    }
     #[inline(always)]
     unsafe fn add_i32(self, x: i32) -> Self {
         let lanes = self.to_array();
@@ -80,6 +98,20 @@ impl IntegerLanes for Portable {
 
 #[cfg(target_arch = "x86_64")]
 impl IntegerLanes for Avx2 {
+    #[inline(always)]
+    unsafe fn upper_bits(self) -> Self {
+        Self(unsafe { _mm256_castsi256_ps(_mm256_srli_epi32::<16>(_mm256_castps_si256(self.0))) })
+    }
+    #[inline(always)]
+    unsafe fn add_squares_u64(self, x: Self) -> Self {
+        unsafe {
+            let even = _mm256_castps_si256(x.0);
+            let odd = _mm256_srli_epi64::<32>(even);
+            let squares =
+                _mm256_add_epi64(_mm256_mul_epu32(even, even), _mm256_mul_epu32(odd, odd));
+            Self(_mm256_castsi256_ps(_mm256_add_epi64(_mm256_castps_si256(self.0), squares)))
+        }
+    }
     #[inline(always)]
     unsafe fn add_i32(self, x: i32) -> Self {
         unsafe {
@@ -133,6 +165,20 @@ fn vpdpwssd_256(mut sums: __m256i, a: __m256i, b: __m256i) -> __m256i {
 #[cfg(target_arch = "x86_64")]
 impl IntegerLanes for Avx512 {
     #[inline(always)]
+    unsafe fn upper_bits(self) -> Self {
+        Self(unsafe { _mm512_castsi512_ps(_mm512_srli_epi32::<16>(_mm512_castps_si512(self.0))) })
+    }
+    #[inline(always)]
+    unsafe fn add_squares_u64(self, x: Self) -> Self {
+        unsafe {
+            let even = _mm512_castps_si512(x.0);
+            let odd = _mm512_srli_epi64::<32>(even);
+            let squares =
+                _mm512_add_epi64(_mm512_mul_epu32(even, even), _mm512_mul_epu32(odd, odd));
+            Self(_mm512_castsi512_ps(_mm512_add_epi64(_mm512_castps_si512(self.0), squares)))
+        }
+    }
+    #[inline(always)]
     unsafe fn add_i32(self, x: i32) -> Self {
         unsafe {
             let sums = _mm512_add_epi32(_mm512_castps_si512(self.0), _mm512_set1_epi32(x));
@@ -148,7 +194,9 @@ impl IntegerLanes for Avx512 {
         unsafe {
             let even = _mm512_castps_si512(even.0);
             let odd = _mm512_slli_epi32::<16>(_mm512_castps_si512(odd.0));
-            Self(_mm512_castsi512_ps(_mm512_mask_blend_epi16(0xaaaa_aaaa, even, odd)))
+            // `even & 0xffff | odd`. For a blend, the compiler would reload the mask each time.
+            let low = _mm512_set1_epi32(0xffff);
+            Self(_mm512_castsi512_ps(_mm512_ternarylogic_epi32::<0xea>(even, low, odd)))
         }
     }
     #[inline(always)]
@@ -185,6 +233,21 @@ fn vpdpwssd_512(mut sums: __m512i, a: __m512i, b: __m512i) -> __m512i {
 
 #[cfg(target_arch = "aarch64")]
 impl IntegerLanes for Neon {
+    #[inline(always)]
+    unsafe fn upper_bits(self) -> Self {
+        unsafe { Self::from_words(each_half!(|h| vshrq_n_u32::<16>(self.to_words()[h]))) }
+    }
+    #[inline(always)]
+    unsafe fn add_squares_u64(self, x: Self) -> Self {
+        unsafe {
+            let x = x.to_words();
+            Self(each_half!(|h| {
+                let low = vget_low_u32(x[h]);
+                let sums = vmlal_u32(vreinterpretq_u64_f32(self.0[h]), low, low);
+                vreinterpretq_f32_u64(vmlal_high_u32(sums, x[h], x[h]))
+            }))
+        }
+    }
     #[inline(always)]
     unsafe fn add_i32(self, x: i32) -> Self {
         unsafe {

@@ -118,6 +118,13 @@ pub trait Lanes: integer::IntegerLanes {
     unsafe fn prefetch(at: *const f32) {
         let _ = at;
     }
+    /// Prefetches for a loop that has reached `at`. Hardware prefetchers stop at every page, and
+    /// fall behind a loop that also computes.
+    #[inline(always)]
+    unsafe fn prefetch_ahead<E>(at: *const E) {
+        // SAFETY: by the trait's contract.
+        unsafe { Self::prefetch(at.wrapping_byte_add(PREFETCH_BYTES).cast()) }
+    }
 }
 
 /// A vector at any address. With debug assertions, the `loadu` and `storeu` intrinsics would copy
@@ -168,6 +175,9 @@ unsafe fn load_rows<V: Lanes, const N: usize>(
         x
     }
 }
+
+/// The distance of [`Lanes::prefetch_ahead`]: more than a core reads during one memory access.
+const PREFETCH_BYTES: usize = 2048;
 
 #[cfg(test)]
 mod tests {

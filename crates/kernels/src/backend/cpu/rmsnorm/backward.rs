@@ -71,6 +71,9 @@ unsafe fn input_gradient<V: Lanes, S: Activation, E: NormElement>(
         let minus_scale = V::splat(-scale);
         let mut i = 0;
         while i + V::LEN <= len {
+            V::prefetch_ahead(terms.dout.add(i));
+            V::prefetch_ahead(terms.inp.add(i));
+            V::prefetch_ahead(dinp.add(i));
             let [g, x]: [V; 2] = terms.at(i);
             let d = g.fma(rstd, x.mul(minus_scale));
             S::store(S::load::<V>(dinp.add(i)).add(d), dinp.add(i));

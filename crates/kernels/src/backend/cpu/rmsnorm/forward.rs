@@ -86,6 +86,9 @@ unsafe fn scale<V: Lanes, R: Row, const STREAM: bool>(row: R, weight: &[f32], rs
         let rstd = V::splat(rstd);
         let mut i = 0;
         while i + V::LEN <= len {
+            if !STREAM {
+                V::prefetch_ahead(row.out().add(i));
+            }
             let x: V = row.input::<V, STREAM>(i);
             let x = x.mul(rstd).mul(V::load(weight.add(i)));
             R::Element::put::<V, STREAM>(x, row.out().add(i));
@@ -154,6 +157,11 @@ impl<S: Activation, E: Activation> Row for Fused<S, E> {
         // SAFETY: by the trait's contract.
         unsafe {
             let [x, _]: [V; 2] = self.terms.at(i);
+            V::prefetch_ahead(self.terms.residual.add(i));
+            V::prefetch_ahead(self.terms.inp.add(i));
+            if !STREAM {
+                V::prefetch_ahead(self.sum.add(i));
+            }
             S::put::<V, STREAM>(x, self.sum.add(i));
             x
         }
