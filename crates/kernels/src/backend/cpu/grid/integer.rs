@@ -7,7 +7,7 @@
 
 use half::bf16;
 
-use super::layout::{PANEL, PackedGroup};
+use super::layout::{PANEL, PackedGroup, UNROLL};
 use super::multiply::{GroupProduct, TURN_OUTPUTS};
 use crate::backend::cpu::lanes::Lanes;
 #[cfg(target_arch = "x86_64")]
@@ -77,7 +77,8 @@ impl<V: Lanes, const ROWS: usize, const VECTORS: usize> IntegerTile<V, ROWS, VEC
     ///
     /// # Safety
     /// `V`'s instruction set is available, and VNNI if it is asked for. `left` is the tile's first
-    /// line, and `right` are its vectors, in panels that have these pairs. `pairs` is positive.
+    /// line, and `right` are its vectors, in panels that have these pairs. `pairs` is a multiple of
+    /// [`UNROLL`].
     #[inline(always)]
     unsafe fn add_products<const VNNI: bool>(
         &mut self,
@@ -86,7 +87,16 @@ impl<V: Lanes, const ROWS: usize, const VECTORS: usize> IntegerTile<V, ROWS, VEC
         pairs: usize,
         mut outputs: OutputRows,
     ) {
-        let turn = if pairs < MIN_TURN_PAIRS * ROWS { pairs } else { pairs.div_ceil(ROWS) };
+        if pairs < MIN_TURN_PAIRS * ROWS {
+            for i in 0..pairs / UNROLL {
+                for u in 0..UNROLL {
+                    // SAFETY: by this function's contract.
+                    unsafe { self.add_pair::<VNNI>(left, right, pair_offset(i, u)) };
+                }
+            }
+            return;
+        }
+        let turn = pairs.div_ceil(ROWS);
         let end = pairs * PANEL;
         let mut offset = 0;
         while offset != end {
@@ -212,12 +222,18 @@ impl GroupProduct<'_> {
             // SAFETY: by this function's contract; prefetching is harmless anywhere.
             unsafe {
                 let mut tile = IntegerTile::<V, ROWS, 2>::zero();
-                for panel_row in 1..a.depth.min(b.depth) {
-                    for _ in 0..panels {
-                        V::prefetch(ahead);
-                        ahead = ahead.wrapping_add(share);
+                for step in 0..(a.depth.min(b.depth) - 1) / UNROLL {
+                    for u in 0..UNROLL {
+                        for _ in 0..panels {
+                            V::prefetch(ahead);
+                            ahead = ahead.wrapping_add(share);
+                        }
+                        tile.add_pair::<VNNI>(
+                            left,
+                            right,
+                            pair_offset(step, u).wrapping_add(PANEL),
+                        );
                     }
-                    tile.add_pair::<VNNI>(left, right, panel_row * PANEL);
                 }
                 self.store_tile(&tile, i * ROWS, column);
             }
@@ -364,6 +380,13 @@ impl GroupProduct<'_> {
             }
         }
     }
+}
+
+/// The words before pair `u` of an `iteration` of an unrolled loop. Debug builds would check a
+/// plain product for overflow, inside that loop.
+#[inline(always)]
+fn pair_offset(iteration: usize, u: usize) -> usize {
+    iteration.wrapping_mul(UNROLL * PANEL).wrapping_add(u * PANEL)
 }
 
 /// The address of a line's step. Its pairs follow, each [`PANEL`] words after the last.

@@ -119,11 +119,22 @@ impl<'a, V: Lanes> PanelWriter<'a, V> {
 
     /// Writes pair `index`, given as integers plus [`ROUND`]. A NaN counts as some finite integer.
     #[inline(always)]
-    pub fn write(&mut self, index: usize, mut pair: [V; 2]) {
+    pub fn write(&mut self, index: usize, pair: [V; 2]) {
+        if self.is_bf16 {
+            self.write_as::<true>(index, pair);
+        } else {
+            self.write_as::<false>(index, pair);
+        }
+    }
+
+    /// [`Self::write`] without its branch, for hot loops. `BF16` is whether the level has bf16
+    /// panels.
+    #[inline(always)]
+    pub fn write_as<const BF16: bool>(&mut self, index: usize, mut pair: [V; 2]) {
         // SAFETY: by the contract of `new`.
         unsafe {
             let to = self.pairs[index].as_mut_ptr().add(self.lane);
-            if !self.is_bf16 {
+            if !BF16 {
                 return V::pair_i16(pair[0], pair[1]).store(to);
             }
             for x in &mut pair {

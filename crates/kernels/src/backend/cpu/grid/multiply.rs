@@ -78,7 +78,6 @@ pub(super) fn multiply_prefetching(
 ) {
     assert!(a.side == OperandSide::Left && b.side == OperandSide::Right, "the layouts");
     assert!(a.lines <= out.shape[0] && b.lines <= out.shape[1], "the product fits its output");
-    assert!(a.depth.min(b.depth) > 1, "a group is not empty");
     let accumulates = start == AccumulatorInit::Existing;
     let product = &GroupProduct { a, b, out, accumulates, lookahead };
     #[cfg(target_arch = "x86_64")]

@@ -230,16 +230,11 @@ unsafe fn round_in_place<V: Lanes, E: Activation>(
         add_squares(&mut partials, rest, lane, mask);
         let mut rounding = LaneRounding::new(butterfly(partials));
         let mut to = PanelWriter::new(level, panel, lane, rounding.steps);
-        if from.is_dithered {
-            for i in 0..count {
-                let [even, odd] = to.read(i, mask);
-                to.write(i, [rounding.dithered(even), rounding.dithered(odd)]);
-            }
-        } else {
-            for i in 0..count {
-                let [even, odd] = to.read(i, mask);
-                to.write(i, [rounding.nearest(even), rounding.nearest(odd)]);
-            }
+        match (from.is_dithered, level.has_bf16_panels()) {
+            (false, false) => rounding.round_pairs::<false, false>(&mut to, count),
+            (false, true) => rounding.round_pairs::<false, true>(&mut to, count),
+            (true, false) => rounding.round_pairs::<true, false>(&mut to, count),
+            (true, true) => rounding.round_pairs::<true, true>(&mut to, count),
         }
         to.pad(count);
     }
@@ -296,14 +291,13 @@ unsafe fn round_f32<V: Lanes, E: Activation>(
         }
         let rounding = LaneRounding::new(butterfly(partials));
         let mut to = PanelWriter::new(level, panel, lane, rounding.steps);
-        let mut at = first;
-        for i in 0..from.k.div_ceil(2) {
-            let even = rounding.nearest_bf16(V::load(at));
-            let odd = rounding.nearest_bf16(V::load(at.wrapping_add(stride)));
-            to.write(i, [even, odd]);
-            at = at.wrapping_add(stride).wrapping_add(stride);
+        let count = from.k.div_ceil(2);
+        if level.has_bf16_panels() {
+            rounding.round_vectors::<true>(first, stride, &mut to, count);
+        } else {
+            rounding.round_vectors::<false>(first, stride, &mut to, count);
         }
-        to.pad(from.k.div_ceil(2));
+        to.pad(count);
     }
 }
 
@@ -398,6 +392,43 @@ impl<V: Lanes> LaneRounding<V> {
             }
             let steps = V::load(steps.as_ptr());
             Self { steps, inverse: V::splat(1.0).div(steps), hash: V::load(seeds.as_ptr().cast()) }
+        }
+    }
+
+    /// Rounds the first `count` pairs of bf16 values that were copied to a panel.
+    #[inline(always)]
+    unsafe fn round_pairs<const DITHER: bool, const BF16: bool>(
+        &mut self,
+        panel: &mut PanelWriter<'_, V>,
+        count: usize,
+    ) {
+        unsafe {
+            let mask = V::odd_mask();
+            for i in 0..count {
+                let mut pair = panel.read(i, mask);
+                for x in &mut pair {
+                    *x = if DITHER { self.dithered(*x) } else { self.nearest(*x) };
+                }
+                panel.write_as::<BF16>(i, pair);
+            }
+        }
+    }
+
+    /// Rounds `count` pairs of f32 vectors into a panel. The vectors must be readable, `stride`
+    /// apart from `at` on.
+    #[inline(always)]
+    unsafe fn round_vectors<const BF16: bool>(
+        &self,
+        mut at: *const f32,
+        stride: usize,
+        panel: &mut PanelWriter<'_, V>,
+        count: usize,
+    ) {
+        for i in 0..count {
+            let odd = at.wrapping_add(stride);
+            let pair = unsafe { [self.nearest_bf16(V::load(at)), self.nearest_bf16(V::load(odd))] };
+            panel.write_as::<BF16>(i, pair);
+            at = odd.wrapping_add(stride);
         }
     }
 
