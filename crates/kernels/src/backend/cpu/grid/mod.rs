@@ -10,6 +10,7 @@ pub(super) mod attention;
 mod avx2;
 #[cfg(target_arch = "aarch64")]
 mod bfmmla;
+mod gather;
 mod integer;
 mod layout;
 pub(super) mod matmul;
