@@ -30,7 +30,7 @@ pub(super) fn interleave_rows(words: &mut [PanelRow]) {
 }
 
 /// Computes `product`. Few rows take wide tiles, so that there are enough independent sums.
-#[target_feature(enable = "bf16")]
+#[target_feature(enable = "neon,bf16")]
 pub(super) fn multiply(product: &GroupProduct<'_>) {
     match product.a.lines {
         0..=2 => tiles::<1, 4>(product),
@@ -41,7 +41,7 @@ pub(super) fn multiply(product: &GroupProduct<'_>) {
 
 /// Computes tiles of `2·PAIRS` rows by `4·QUADS` columns. Both divide a panel.
 #[inline]
-#[target_feature(enable = "bf16")]
+#[target_feature(enable = "neon,bf16")]
 fn tiles<const PAIRS: usize, const QUADS: usize>(product: &GroupProduct<'_>) {
     let GroupProduct { a, b, .. } = product;
     let mut next = product.lookahead.operand;
@@ -65,7 +65,7 @@ fn tiles<const PAIRS: usize, const QUADS: usize>(product: &GroupProduct<'_>) {
 
 /// The sums of the tile at (`row`, `column`), in squares of two rows by two columns.
 #[inline]
-#[target_feature(enable = "bf16")]
+#[target_feature(enable = "neon,bf16")]
 fn dot_products<const PAIRS: usize, const QUADS: usize>(
     product: &GroupProduct<'_>,
     row: usize,
@@ -104,7 +104,7 @@ fn dot_products<const PAIRS: usize, const QUADS: usize>(
 /// Adds the dot product of line `i` of `a` and line `j` of `b` to `sums[2·i + j]`. Stable Rust has
 /// no intrinsic for it.
 #[inline]
-#[target_feature(enable = "bf16")]
+#[target_feature(enable = "neon,bf16")]
 fn bfmmla(mut sums: float32x4_t, a: float32x4_t, b: float32x4_t) -> float32x4_t {
     // SAFETY: the extension is enabled, and the instruction uses only these registers.
     unsafe {
@@ -121,7 +121,7 @@ fn bfmmla(mut sums: float32x4_t, a: float32x4_t, b: float32x4_t) -> float32x4_t 
 
 /// Writes or adds `sums` to those of the four outputs from (`row`, `column`) on that exist.
 #[inline]
-#[target_feature(enable = "bf16")]
+#[target_feature(enable = "neon,bf16")]
 fn store(product: &GroupProduct<'_>, sums: float32x4_t, row: usize, column: usize) {
     if row >= product.a.lines || column >= product.b.lines {
         return;
