@@ -47,7 +47,14 @@ built=$CARGO_TARGET_DIR/$LINUX/debug
 
 # Neoverse N1 is the core of Graviton 2 and Ampere Altra. Up to version 8, qemu can emulate the 64 KiB pages of a GH200.
 QEMU=(env QEMU_PAGESIZE=65536 qemu-aarch64 -cpu neoverse-n1)
-ARM=("${QEMU[@]}" "$built/neuroshard") X86=("$NEUROSHARD")
+ARM=("${QEMU[@]}" "$built/neuroshard") X86=("$NEUROSHARD") LEVEL=neon
+
+# with_bf16 COMMAND...: runs a check on a CPU with the BF16 extension, which the Neoverse N1 lacks.
+with_bf16() {
+  local QEMU=(env QEMU_PAGESIZE=65536 qemu-aarch64 -cpu max) LEVEL=bfmmla
+  local ARM=("${QEMU[@]}" "$built/neuroshard")
+  "$@"
+}
 
 # logged NAME COMMAND...: runs a command, with its output in a file that a failed check prints.
 logged() { "${@:2}" >>"$work/$1.log" 2>&1; }
@@ -114,7 +121,7 @@ have_one_state() { same_state "$work/$1" 4 "$(state_hash "$work/$2" 4)" && state
 # same_training NAME [SETTINGS...]
 same_training() {
   logged "$1" "${X86[@]}" $(training "$1-x86" "${@:2}") && logged "$1" "${ARM[@]}" $(training "$1-arm" "${@:2}") &&
-    grep -q 'cpu neon' "$work/$1.log" && have_one_state "$1-arm" "$1-x86"
+    grep -q "cpu $LEVEL" "$work/$1.log" && have_one_state "$1-arm" "$1-x86"
 }
 
 # A GH200's run: an Arm host, and the stand-in driver with an H100.
@@ -128,10 +135,10 @@ standin_gpu() {
     logged gpu "${X86[@]}" $(training gpu-x86 "${model[@]}") && have_one_state gpu-arm gpu-x86
 }
 
-# Generation has kernels of its own: packed weights, and attention with a KV cache.
+# same_text NAME. Generation has kernels of its own: packed weights, and attention with a KV cache.
 same_text() {
-  local generate=(chat "$work/text" "" --tokens 24 --temperature 1)
-  logged text "${X86[@]}" $(training text) && "${X86[@]}" "${generate[@]}" >"$work/x86.txt" 2>/dev/null &&
+  local generate=(chat "$work/$1" "" --tokens 24 --temperature 1)
+  logged "$1" "${X86[@]}" $(training "$1") && "${X86[@]}" "${generate[@]}" >"$work/x86.txt" 2>/dev/null &&
     "${ARM[@]}" "${generate[@]}" 2>/dev/null | cmp - "$work/x86.txt" && [ -s "$work/x86.txt" ]
 }
 
@@ -179,10 +186,13 @@ type_check_macos() {
 
 check "machine code of the matmul loops" matmul_loops
 check "operations" operations
+check "grid operations with bfmmla" with_bf16 arm_tests ops grid_
 check "training in f32 with AdamW" same_training f32 numerics.profile=f32 optim.kind=adamw
 check "training in grid with Muon" same_training grid optim.kind=muon
+check "training in grid with bfmmla" with_bf16 same_training bfmmla optim.kind=adamw
 check "training on the stand-in for a GH200" standin_gpu
-check "generated text" same_text
+check "generated text" same_text text
+check "generated text with bfmmla" with_bf16 same_text bfmmla-text
 check "training on two ranks" two_ranks
 check "a federation with a member of each architecture" mixed_federation
 check "the workspace type-checks for macOS" type_check_macos

@@ -118,10 +118,12 @@ impl Gemm<'_> {
             let count = all.len().div_ceil(most);
             (0..count).map(move |i| part(all.clone(), STRIP, i, count))
         };
+        // With one group, no sums are kept, and more blocks would only repack the right operand.
+        let block_rows = if self.a.k <= GRID_GROUP { self.a.lines } else { BLOCK_ROWS };
         cpu.parallel_for(tasks.tasks(), &|task| {
             let (rows, columns) = tasks.task(task);
             for columns in blocks(columns, BLOCK_COLUMNS) {
-                for rows in blocks(rows.clone(), BLOCK_ROWS) {
+                for rows in blocks(rows.clone(), block_rows) {
                     self.run_block(cpu.level(), rows, columns.clone());
                 }
             }
