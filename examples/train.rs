@@ -3,6 +3,10 @@
 use neuroshard::job::{Error, Job, JobConfig, JobEvent, JobOptions, TrainEvent};
 
 fn main() -> Result<(), Error> {
+    // A GPU's self-test runs in a child process, which is this executable again.
+    if neuroshard::job::run_worker() {
+        return Ok(());
+    }
     let dir = std::env::args().nth(1).unwrap_or_else(|| "runs/example".into());
     let config = JobConfig::default()
         .out(dir)

@@ -1,7 +1,9 @@
 // The CUDA driver API, as far as the program uses it. See standin.h.
+#include <sys/resource.h>
 #include <unistd.h>
 
 #include <algorithm>
+#include <csignal>
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
@@ -149,6 +151,24 @@ std::string exceeded_limit(const Function& function, const sass::Grid& grid) {
   return "";
 }
 
+// Whether the environment variable `name` lists this kernel.
+bool is_listed(const char* name, const Function& function) {
+  const std::vector<std::string> kernels = split(setting(name));
+  return std::count(kernels.begin(), kernels.end(), function.name);
+}
+
+// Hangs, crashes or fails the context, if a test has asked for that.
+void inject_failure(const Function& function) {
+  while (is_listed("STANDIN_HANG", function)) pause();
+  if (is_listed("STANDIN_FAULT", function)) function.context->sticky = CUDA_ERROR_ILLEGAL_ADDRESS;
+  if (is_listed("STANDIN_CRASH", function)) {
+    const rlimit no_core_dump{0, 0};
+    setrlimit(RLIMIT_CORE, &no_core_dump);
+    signal(SIGSEGV, SIG_DFL);
+    raise(SIGSEGV);
+  }
+}
+
 // Runs a kernel on the emulator. Returns why it failed, or an empty string.
 std::string run(const Function& function, const sass::Grid& grid, const std::vector<uint64_t>& words) {
   if (is_dry()) {
@@ -162,8 +182,7 @@ std::string run(const Function& function, const sass::Grid& grid, const std::vec
   launch.counts_path = getenv("STANDIN_COUNTS");
   if (const char* bits = getenv("STANDIN_FRACTION_BITS")) launch.fraction_bits = atoi(bits);
   const std::string failure = sass::run(launch);
-  static const auto& corrupt = *new std::vector<std::string>(split(setting("STANDIN_CORRUPT")));
-  if (std::count(corrupt.begin(), corrupt.end(), function.name)) *(char*)words[0] ^= 1;
+  if (is_listed("STANDIN_CORRUPT", function)) *(char*)words[0] ^= 1;
   return failure;
 }
 
@@ -314,6 +333,7 @@ CUresult cuLaunchKernel(CUfunction handle, unsigned gx, unsigned gy, unsigned gz
   }
   log_once("launched " + function->name);
   return enqueue(stream, [=] {
+    inject_failure(*function);
     const std::string failure = function->context->sticky ? "" : run(*function, grid, words);
     if (!failure.empty()) function->context->sticky = refuse(CUDA_ERROR_LAUNCH_FAILED, failure);
     return true;

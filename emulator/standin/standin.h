@@ -13,6 +13,9 @@
 //   STANDIN_MEMORY=BYTES   the memory of each GPU, instead of its model's
 //   STANDIN_COUNTS=FILE    appends the counted work of each launch; tensor cores compute nothing
 //   STANDIN_CORRUPT=a,b    these kernels flip a bit where their first argument points
+//   STANDIN_HANG=a,b       these kernels never end, and nothing runs after them in this process
+//   STANDIN_FAULT=a,b      these kernels access an illegal address, which makes their context unusable
+//   STANDIN_CRASH=a,b      these kernels kill the process with SIGSEGV, as a bug in a driver would
 //   STANDIN_FRACTION_BITS=23  an unknown tensor core, whose sums keep this many bits (14 to 25)
 //   STANDIN_DROP_WAITS=1   cuStreamWaitEvent does nothing
 //   STANDIN_LOG=FILE       appends `loaded KERNEL` and `launched KERNEL`, once for each

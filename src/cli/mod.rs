@@ -25,7 +25,6 @@ mod key;
 mod launch;
 mod limits;
 mod live_run;
-mod machine;
 mod model_args;
 mod next;
 mod output;
@@ -137,7 +136,7 @@ type Failure = Box<dyn Error + Send + Sync>;
 
 /// Runs the command line of this process.
 pub fn run() -> ExitCode {
-    if neuroshard_data::run_worker() {
+    if crate::job::run_worker() {
         return ExitCode::SUCCESS;
     }
     let cli = match parse(&Vec::from_iter(std::env::args_os())) {

@@ -8,6 +8,7 @@
 //! * [`Model`] opens a run or a Hugging Face model, to generate and score text, to hold a
 //!   [`Conversation`], or to export it.
 //! * The module `federation` founds a federation, and runs and steers its members.
+//! * [`run_worker`] belongs first in `main`. It lets GPU tests and parsers run in child processes.
 //!
 //! To follow how a run starts, read `resolve.rs` (settings and first state), then `Job::open` in
 //! `train.rs` (device, dataset, plan, placement).
@@ -43,7 +44,7 @@ mod train;
 pub(crate) use arithmetic::{SET_GRID, check_gpu_heads, check_new_run, check_plan};
 pub(crate) use claimed_job::{count_segments, steps_before_receipts};
 pub use data::prepare;
-pub(crate) use device::open_device;
+pub(crate) use device::{open_device, select_device, verify_device};
 pub(crate) use error::Blame;
 pub use error::Error;
 #[cfg(feature = "federation")]
@@ -86,7 +87,10 @@ pub(crate) use ranks::PeakMemory;
 pub use ranks::{Rank, RankMesh};
 pub use resolve::{JobConfig, ResumeMode};
 pub use run_audit::{Finding, RunAudit, RunAuditOptions, RunAuditReport};
-pub(crate) use self_test::{COUNTS_VARIABLE, SelfTest};
+pub use self_test::run_worker;
+pub(crate) use self_test::{
+    COUNTS_VARIABLE, EntryStatus, GpuReportEntry, describe_driver, describe_gpu, diagnose_gpu,
+};
 pub(crate) use setup::{
     attachments, check_vocab, deadline, memory_of_ranks, place_in_memory, place_layers, plan_for,
 };

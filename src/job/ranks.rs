@@ -22,7 +22,7 @@ use neuroshard_train::parallel::{HostState, JobShape, Mesh, Pipeline, Placement}
 use neuroshard_train::train::Plan;
 use neuroshard_train::{collective, train};
 
-use super::{Error, open_device};
+use super::{Error, select_device, verify_device};
 use crate::config::RunConfig;
 
 /// One rank of a job. The default is a job with a single rank.
@@ -54,6 +54,8 @@ pub(crate) struct RankDevice {
     pub kernels: Arc<dyn Kernels>,
     /// The rank's share of its host, for logs.
     pub binding: String,
+    /// The settings that have selected it, until it has passed its self-test.
+    untested: Option<backend::Config>,
 }
 
 /// The ranks, arranged in pipeline stages and data-parallel groups.
@@ -173,12 +175,29 @@ impl Rank {
         collective::agree(self.world.as_ref(), mine.map_err(Into::into))
     }
 
-    /// Opens this rank's share of the host's cores or GPUs. More threads than cores are rejected
-    /// unless `parallel.oversubscribe` is set. Collective.
+    /// Selects this rank's device, and verifies it in the profile of `config`. Collective.
     pub(crate) fn open_device(&self, config: &RunConfig) -> Result<RankDevice, Error> {
+        self.verify_device(self.select_device(config)?, config)
+    }
+
+    /// Runs the self-test of a GPU in the profile of `config`. Collective.
+    pub(crate) fn verify_device(
+        &self,
+        device: RankDevice,
+        config: &RunConfig,
+    ) -> Result<RankDevice, Error> {
+        let Some(selected) = &device.untested else { return Ok(device) };
+        let kernels =
+            self.agree(verify_device(device.kernels, selected, config.numerics.profile))?;
+        Ok(RankDevice { kernels, binding: device.binding, untested: None })
+    }
+
+    /// Opens this rank's share of the host's cores or GPUs, without testing it. More threads than
+    /// cores are rejected unless `parallel.oversubscribe` is set. Collective.
+    pub(crate) fn select_device(&self, config: &RunConfig) -> Result<RankDevice, Error> {
         if let Some(pool) = &self.pool {
             let binding = format!("{}: {}", pool.name, pool.kernels.describe());
-            return Ok(RankDevice { kernels: pool.kernels.clone(), binding });
+            return Ok(RankDevice { kernels: pool.kernels.clone(), binding, untested: None });
         }
         let parallel = &config.parallel;
         let threads = config.device.threads;
@@ -211,8 +230,12 @@ impl Rank {
             }
             found => found,
         };
-        let kernels = gpu.and_then(|gpu| Ok(open_device(&device.with_gpu(gpu.as_ref()))?));
-        Ok(RankDevice { kernels: self.agree(kernels)?, binding: cpus.line })
+        let selected = gpu.and_then(|gpu| {
+            let device = device.with_gpu(gpu.as_ref());
+            Ok((select_device(&device)?, device))
+        });
+        let (kernels, device) = self.agree(selected)?;
+        Ok(RankDevice { kernels, binding: cpus.line, untested: Some(device) })
     }
 
     /// This rank's GPU. The `local_ranks` of a host take its GPUs in order, unless the config names

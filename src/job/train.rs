@@ -116,16 +116,17 @@ impl Job {
 
     pub(super) fn from_start(mut start: Start, options: JobOptions) -> Result<Self, Error> {
         let rank = &options.rank;
-        let device = rank.open_device(&start.config)?;
-        let kernels = device.kernels.as_ref();
-
-        let devices = Devices::gather(rank, kernels)?;
+        let device = rank.select_device(&start.config)?;
+        let devices = Devices::gather(rank, device.kernels.as_ref())?;
         let is_gpu_cluster = !rank.is_in_pool() && devices.has_gpus();
         let hardware = Hardware { ranks: rank.world.size(), is_pool: false, devices };
         let dataset = rank.agree(open_dataset(&start))?;
         rank.agree(check_privacy(&mut start, &dataset))?;
         start.share_machine(rank)?;
         rank.agree(start.derive(hardware, Some(&dataset)))?;
+        // Only now is the profile known.
+        let device = rank.verify_device(device, &start.config)?;
+        let kernels = device.kernels.as_ref();
         if !rank.is_in_pool() {
             start.convert_parent(rank)?;
         }

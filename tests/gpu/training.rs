@@ -168,7 +168,7 @@ fn lora_muon_and_qwen_steps_match_cpu() {
 
 /// The theorem of docs/reference/arithmetic.md, 21.2.
 #[test]
-fn tensor_cores_sum_a_group_exactly_but_not_at_twice_the_norm() {
+fn tensor_cores_sum_a_group_exactly() {
     each_device(|cuda, device_name| {
         let sums = ExactSums::measure(cuda).unwrap();
         assert!(sums.has_passed(), "{device_name}: {sums}");

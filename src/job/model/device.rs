@@ -5,9 +5,10 @@ use std::sync::Arc;
 use neuroshard_kernels::backend::{self, DeviceKind, Unavailable};
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::model::{ActivationSizes, Dims, Params};
+use neuroshard_train::train::Profile;
 
 use crate::job::arithmetic::check_gpu_heads;
-use crate::job::device::{open_device, verify_device};
+use crate::job::device::{open_device, select_device, verify_device};
 
 /// What a model asks of a device.
 pub(super) struct DeviceNeeds<'a> {
@@ -38,7 +39,8 @@ impl DeviceNeeds<'_> {
 
     fn open_gpu(&self, config: &backend::Config) -> Result<Option<Arc<dyn Kernels>>, Unavailable> {
         let Some(found) = config.find_gpu(0)? else { return Ok(None) };
-        let gpu = backend::select(&config.with_gpu(Some(&found)))?;
+        let on_gpu = config.with_gpu(Some(&found));
+        let gpu = select_device(&on_gpu)?;
         let free_bytes = super::free_bytes(gpu.as_ref());
         let obstacle = if self.precision == Precision::F32 {
             "cannot compute the model's profile, f32".to_owned()
@@ -53,7 +55,7 @@ impl DeviceNeeds<'_> {
                  tries it"
             )
         } else {
-            return verify_device(gpu, config).map(Some);
+            return verify_device(gpu, &on_gpu, Profile::Grid).map(Some);
         };
         Err(Unavailable { key: "device.kind", reason: format!("{} {obstacle}", gpu.describe()) })
     }

@@ -8,9 +8,21 @@ use neuroshard_kernels::ops::{Kernels, OpError, Precision, digest, elementwise, 
 use neuroshard_kernels::tensor::{DType, Tensor, View};
 use neuroshard_train::bench::{Case, CaseTensor, Fill, Selection, Traffic};
 use neuroshard_train::model;
+use neuroshard_train::train::Profile;
+
+/// The cases of `op` whose kernels only `profile` uses or, for `None`, that every profile may use.
+pub fn cases_of_profile(op: &str, profile: Option<Profile>) -> Vec<Case> {
+    let only_user = |case: &Case| match case.precision {
+        Precision::Grid => Some(Profile::Grid),
+        Precision::Bf16 if matches!(op, "matmul" | "attention") => Some(Profile::Bf16),
+        // The activations of `grid` are bf16 too.
+        Precision::Bf16 | Precision::F32 => None,
+    };
+    cases(op).into_iter().filter(|case| only_user(case) == profile).collect()
+}
 
 /// The cases of `op`, in every profile for which GPUs have kernels.
-pub fn cases(op: &str) -> Vec<Case> {
+fn cases(op: &str) -> Vec<Case> {
     // Gradients and master weights are f32 in every profile.
     let all: &[Precision] = match op {
         "adamw" | "blas" | "elementwise" => &[Precision::F32, Precision::Bf16],

@@ -1,251 +1,258 @@
-//! Compares a GPU's kernels with the CPU's, before the first use of a GPU model.
+//! Compares a GPU's kernels with the CPU's, before the first use of a GPU model in a profile.
 //!
-//! An operation that differs or cannot be launched is tried again with its simplest kernels. A pass
-//! is cached per GPU model, driver, build and launch parameters, unless it met an error, which may
-//! be transient. A failure is not.
+//! The test runs in a worker with a time limit. An operation that differs, fails, crashes or hangs
+//! is tried again with its simplest kernels. A pass is cached per GPU model, driver, build, launch
+//! parameters and profile. A failure is not.
 //!
 //! The matmuls and attention of `bf16` depend on how the tensor cores round. They must be close to
 //! the CPU's in f32, and the GPU's simplest kernels must repeat their bits.
+//!
+//! `diagnosis` adds whole training runs and their speed, for `neuroshard doctor --gpu`.
 
 mod cases;
 mod decoding;
+mod diagnosis;
+mod report;
+mod tasks;
+mod worker;
+mod workloads;
 
 use std::path::PathBuf;
-use std::{env, fmt, fs};
+use std::sync::Arc;
+use std::{env, fs};
 
+pub use diagnosis::diagnose_gpu;
 use neuroshard_base::crypto::{Domain, Hasher};
 use neuroshard_base::files;
-use neuroshard_kernels::backend::cuda::{Cuda, driver, embedded};
+use neuroshard_kernels::backend::cuda::{Cuda, embedded};
+use neuroshard_kernels::backend::tuning::Launches;
 use neuroshard_kernels::backend::{self, Unavailable};
-use neuroshard_kernels::ops::{Kernels, OpError};
-use neuroshard_train::bench::equal::{BitComparison, check};
-use neuroshard_train::bench::{ExactSums, OPERATIONS};
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_train::bench::OPERATIONS;
+use neuroshard_train::train::{Numerics, Profile};
+pub use report::{EntryStatus, GpuReportEntry};
+use tasks::{CaseResults, Task};
+pub use tasks::{describe_driver, describe_gpu};
+pub use worker::run_worker;
+use worker::{GpuWorker, TaskError};
 
 /// Names the file to which the stand-in driver appends the counted work of each launch. Its tensor
 /// cores then compute nothing.
 pub const COUNTS_VARIABLE: &str = "STANDIN_COUNTS";
 
-/// The kernels of `gpu` that match the CPU's. Runs the self-test on `threads` threads unless its
-/// result is cached.
-pub fn verified_kernels(gpu: &Cuda, threads: usize) -> Result<Cuda, Unavailable> {
-    // A cached pass would hide that the results are wrong.
-    if env::var_os(COUNTS_VARIABLE).is_some() {
-        let reason = format!("only `bench` can count work; unset {COUNTS_VARIABLE}");
-        return Err(Unavailable { key: "device.kind", reason });
+/// Returns `kernels`, which `device` has selected. If they are a GPU's, they must match the CPU's
+/// in `profile`, and those that do not are replaced by simpler ones.
+pub fn verified_kernels(
+    kernels: Arc<dyn Kernels>,
+    device: &backend::Config,
+    profile: Profile,
+) -> Result<Arc<dyn Kernels>, Unavailable> {
+    let Some(gpu) = Cuda::from_kernels(kernels.as_ref()) else { return Ok(kernels) };
+    tasks::check_computes_results()?;
+    let mut test = SelfTest::new(tasks::describe_system(gpu), gpu.launches());
+    if let Some(fallbacks) = test.cached_fallbacks(profile) {
+        return Ok(with_fallbacks(kernels, &fallbacks));
     }
-    let cached = cache_path(gpu).and_then(|path| fs::read_to_string(path).ok());
-    let is_known = |line: &str| OPERATIONS.iter().any(|(op, ..)| *op == line);
-    let passed = cached.as_deref().and_then(|text| text.strip_suffix(PASSED));
-    let fallbacks: Vec<_> = match passed.filter(|lines| lines.lines().all(is_known)) {
-        Some(lines) => lines.lines().map(str::to_owned).collect(),
-        None => SelfTest::run(gpu, threads)?.into_fallbacks()?,
-    };
-    let mut launches = gpu.launches();
-    for op in &fallbacks {
+    // A GPU in exclusive mode serves only one process at a time.
+    drop(kernels);
+    test.run(&mut GpuWorker::new(device, None), &[profile], &mut |_| {});
+    test.check(profile)?;
+    Ok(with_fallbacks(backend::select(device)?, &test.fallbacks(profile)))
+}
+
+fn with_fallbacks(kernels: Arc<dyn Kernels>, ops: &[&str]) -> Arc<dyn Kernels> {
+    let Some(gpu) = Cuda::from_kernels(kernels.as_ref()) else { return kernels };
+    for op in ops {
         tracing::warn!(
             "the fastest {op} kernels fail the self-test on this GPU, so simpler ones are used; \
-             please send us the output of `neuroshard doctor --gpu`"
+             please send us the report of `neuroshard doctor --gpu`"
         );
-        launches = launches.with_simplest_kernels(op);
     }
-    Ok(gpu.with_launches(launches))
+    Arc::new(gpu.with_launches(simplified(gpu.launches(), ops)))
 }
 
-/// The result of a self-test. It displays as a report.
-#[derive(Debug)]
-pub struct SelfTest {
+fn simplified(launches: Launches, ops: &[&str]) -> Launches {
+    ops.iter().fold(launches, |launches, op| launches.with_simplest_kernels(op))
+}
+
+fn profile_name(profile: Profile) -> &'static str {
+    Numerics { profile }.precision().name()
+}
+
+/// The self-test of one GPU, with its results so far.
+struct SelfTest {
     /// The GPU, its driver and this build.
     system: String,
-    operations: Vec<OperationResult>,
-    cache: Option<PathBuf>,
+    launches: Launches,
+    results: Vec<OperationResult>,
 }
 
-#[derive(Debug)]
+/// The result for the cases of an operation that only one profile uses, or that all use.
 struct OperationResult {
     op: &'static str,
-    /// What the default kernels showed.
-    findings: Vec<Finding>,
-    /// Why the default kernels could not run.
-    error: Option<OpError>,
-    /// Whether the simplest kernels did better.
-    has_fallback: bool,
-    /// Of the better kernels.
-    verdict: Verdict,
+    profile: Option<Profile>,
+    status: EntryStatus,
+    /// Whether even the simplest kernels hang.
+    hangs: bool,
+    lines: Vec<String>,
 }
-
-/// From best to worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Verdict {
-    Matches,
-    Failed,
-}
-
-/// A line of the report, and what follows from it.
-type Finding = (String, Verdict);
 
 impl OperationResult {
-    fn new(op: &'static str, gpu: &Cuda, cpu: &dyn Kernels) -> Result<Self, OpError> {
-        let worst = |findings: &[Finding]| {
-            findings.iter().fold(Verdict::Matches, |worst, (_, it)| worst.max(*it))
-        };
-        let (verdict, findings, error) = match compare(op, gpu, cpu) {
-            Ok(findings) => (worst(&findings), findings, None),
-            Err(error @ OpError::Memory { .. }) => return Err(error),
-            Err(error) => (Verdict::Failed, Vec::new(), Some(error)),
-        };
-        let simplest = gpu.launches().with_simplest_kernels(op);
-        if verdict != Verdict::Matches && simplest != gpu.launches() {
-            let second = worst(&compare(op, &gpu.with_launches(simplest), cpu)?);
-            if second < verdict {
-                return Ok(Self { op, findings, error, has_fallback: true, verdict: second });
-            }
-        }
-        error.map_or(Ok(Self { op, findings, error: None, has_fallback: false, verdict }), Err)
+    fn concerns(&self, profile: Profile) -> bool {
+        self.profile.is_none_or(|own| own == profile)
+    }
+
+    /// Whether further tests would only waste time.
+    fn ends_test(&self) -> bool {
+        self.hangs || self.status == EntryStatus::NotRun
+    }
+
+    fn entry(&self) -> GpuReportEntry {
+        let profile =
+            self.profile.map_or_else(String::new, |it| format!(" in {}", profile_name(it)));
+        let name = format!("{}{profile}", self.op);
+        GpuReportEntry::new(SECTION, &name, self.status, &self.lines.join("\n"))
     }
 }
 
 impl SelfTest {
-    /// Tests every operation on `gpu`, and caches the result. The CPU uses `threads` threads.
-    pub fn run(gpu: &Cuda, threads: usize) -> Result<Self, Unavailable> {
-        let cpu = backend::select(&backend::Config { threads, ..backend::Config::cpu() })?;
-        let test = |op| OperationResult::new(op, gpu, cpu.as_ref());
-        let operations =
-            OPERATIONS.iter().map(|(op, ..)| test(op).map_err(|error| interrupted(op, &error)));
-        let operations = operations.collect::<Result<_, _>>()?;
-        let result = Self { system: describe_system(gpu), operations, cache: cache_path(gpu) };
-        result.save();
-        Ok(result)
+    fn new(system: String, launches: Launches) -> Self {
+        Self { system, launches, results: Vec::new() }
     }
 
-    /// Whether every operation has kernels that match the CPU's.
-    pub fn has_passed(&self) -> bool {
-        self.failed_ops().is_empty()
+    /// Tests the kernels that `profiles` use, shows each result to `observer`, and caches them.
+    fn run(
+        &mut self,
+        worker: &mut GpuWorker,
+        profiles: &[Profile],
+        observer: &mut dyn FnMut(GpuReportEntry),
+    ) {
+        for (op, ..) in OPERATIONS {
+            for profile in [None, Some(Profile::Grid), Some(Profile::Bf16)] {
+                let is_user = |it: &Profile| profile.is_none_or(|own| own == *it);
+                let is_needed = profiles.iter().any(|it| is_user(it) && !self.has_ended(*it));
+                if is_needed && !cases::cases_of_profile(op, profile).is_empty() {
+                    let result = self.test_operation(worker, op, profile);
+                    observer(result.entry());
+                    self.results.push(result);
+                }
+            }
+        }
+        for &profile in profiles {
+            self.save(profile);
+        }
     }
 
-    /// The operations without any kernels that match the CPU's.
-    pub fn failed_ops(&self) -> Vec<&'static str> {
-        let has_failed = |it: &&OperationResult| it.verdict == Verdict::Failed;
-        self.operations.iter().filter(has_failed).map(|it| it.op).collect()
+    fn test_operation(
+        &self,
+        worker: &mut GpuWorker,
+        op: &'static str,
+        profile: Option<Profile>,
+    ) -> OperationResult {
+        let mut attempt = |launches| {
+            let outcome =
+                worker.run::<CaseResults>(Task::Compare { op: op.into(), profile, launches });
+            let hangs = matches!(outcome, Err(TaskError::Hung(_)));
+            let (status, lines) = match outcome {
+                Ok(CaseResults { has_failed: false, lines }) => (EntryStatus::Passed, lines),
+                Ok(CaseResults { lines, .. }) => (EntryStatus::Failed, lines),
+                Err(TaskError::Interrupted(why)) => (EntryStatus::NotRun, vec![why]),
+                Err(error) => (EntryStatus::Failed, vec![error.to_string()]),
+            };
+            OperationResult { op, profile, status, hangs, lines }
+        };
+        let first = attempt(self.launches);
+        let simplest = self.launches.with_simplest_kernels(op);
+        if first.status != EntryStatus::Failed || simplest == self.launches {
+            return first;
+        }
+        let second = attempt(simplest);
+        let (status, heading) = match second.status {
+            EntryStatus::Passed => (EntryStatus::Fallback, "the simplest kernels pass"),
+            status => (status, "with the simplest kernels:"),
+        };
+        let lines = [first.lines, vec![heading.to_owned()], second.lines].concat();
+        OperationResult { status, lines, ..second }
+    }
+
+    fn results_of(&self, profile: Profile) -> impl Iterator<Item = &OperationResult> {
+        self.results.iter().filter(move |result| result.concerns(profile))
+    }
+
+    fn has_ended(&self, profile: Profile) -> bool {
+        self.results_of(profile).any(OperationResult::ends_test)
+    }
+
+    /// The operations that have this `status` in `profile`.
+    fn ops_with(&self, status: EntryStatus, profile: Profile) -> Vec<&'static str> {
+        let results = self.results_of(profile).filter(|result| result.status == status);
+        let mut ops = Vec::from_iter(results.map(|result| result.op));
+        ops.dedup();
+        ops
     }
 
     /// The operations that need their simplest kernels.
-    pub fn fallbacks(&self) -> impl Iterator<Item = &'static str> {
-        self.operations.iter().filter(|it| it.has_fallback).map(|it| it.op)
+    fn fallbacks(&self, profile: Profile) -> Vec<&'static str> {
+        self.ops_with(EntryStatus::Fallback, profile)
     }
 
-    /// [`Self::fallbacks`], or an error if the test has failed.
-    fn into_fallbacks(self) -> Result<Vec<String>, Unavailable> {
-        if self.has_passed() {
-            return Ok(self.fallbacks().map(str::to_owned).collect());
+    /// Fails unless every operation has kernels that match the CPU's in `profile`.
+    fn check(&self, profile: Profile) -> Result<(), Unavailable> {
+        if let Some(result) = self.results_of(profile).find(|it| it.status == EntryStatus::NotRun) {
+            let why = result.lines.join("; ").replace(":; ", ": ");
+            let reason = format!("the GPU self-test could not run {}: {why}", result.op);
+            return Err(Unavailable { key: "device.kind", reason });
         }
-        let saved = self.cache.as_ref().filter(|path| path.exists());
-        let saved = saved.map_or_else(String::new, |path| format!(", saved in {}", path.display()));
+        let Some(first) = self.results_of(profile).find(|it| it.status == EntryStatus::Failed)
+        else {
+            return Ok(());
+        };
         let reason = format!(
-            "this GPU does not reproduce the CPU's results in {}. Please send us the report of \
-             `neuroshard doctor --gpu`{saved}. Until it is fixed, use device.kind=cpu; with \
+            "this GPU does not reproduce the CPU's results in {}: {}. Please send us the report of \
+             `neuroshard doctor --gpu`. Until it is fixed, use device.kind=cpu; with \
              device.self_test=false, results may be wrong and audits will fail",
-            self.failed_ops().join(", ")
+            self.ops_with(EntryStatus::Failed, profile).join(", "),
+            first.lines.first().map_or("", String::as_str)
         );
         Err(Unavailable { key: "device.self_test", reason })
     }
 
-    /// Writes the fallbacks of a pass, or the report of a failure. Without a cache, the test
-    /// only runs more often.
-    fn save(&self) {
-        let has_error = self.operations.iter().any(|it| it.error.is_some());
-        let Some(path) = self.cache.as_ref().filter(|_| !has_error) else { return };
-        let lines = self.fallbacks().map(|op| format!("{op}\n"));
-        let text =
-            if self.has_passed() { lines.collect::<String>() + PASSED } else { self.to_string() };
-        if let Some(dir) = path.parent() {
-            _ = fs::create_dir_all(dir);
-        }
-        _ = files::replace(path, text.as_bytes());
-    }
-}
-
-impl fmt::Display for SelfTest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}\n", self.system)?;
-        for OperationResult { op, findings, error, has_fallback, verdict } in &self.operations {
-            let summary = match verdict {
-                Verdict::Failed => "FAILED",
-                _ if *has_fallback => "FALLBACK: only the simplest kernels match the CPU",
-                _ => "matches the CPU",
-            };
-            writeln!(f, "{op:<14} {summary}")?;
-            for (line, _) in findings {
-                writeln!(f, "  {line}")?;
+    /// Caches a pass with its fallbacks, or forgets an earlier one after a failure. Without a
+    /// cache, the test only runs more often.
+    fn save(&self, profile: Profile) {
+        let Some(path) = self.cache_path(profile) else { return };
+        if self.check(profile).is_ok() {
+            let lines = self.fallbacks(profile).into_iter().map(|op| format!("{op}\n"));
+            if let Some(dir) = path.parent() {
+                _ = fs::create_dir_all(dir);
             }
-            if let Some(error) = &error {
-                writeln!(f, "  could not run: {error}")?;
-            }
-        }
-        let conclusion = if self.has_passed() { "can train" } else { "cannot train" };
-        writeln!(f, "\nthis GPU {conclusion}")
-    }
-}
-
-/// Describes each case of `op` in which `gpu` differs from `cpu`, and the check of exact sums.
-fn compare(op: &str, gpu: &Cuda, cpu: &dyn Kernels) -> Result<Vec<Finding>, OpError> {
-    let simplest = gpu.with_launches(gpu.launches().with_simplest_kernels(op));
-    let mut found = Vec::new();
-    for case in cases::cases(op) {
-        let result = check(gpu, Some(cpu), &case, 1)?;
-        if !matches!(result, BitComparison::Equal(_)) {
-            found.push((format!("{case:?}: differs"), Verdict::Failed));
-        } else if !case.is_exact() && check(&simplest, None, &case, 1)? != result {
-            found.push((format!("{case:?}: does not repeat"), Verdict::Failed));
+            _ = files::replace(&path, (lines.collect::<String>() + PASSED).as_bytes());
+        } else if !self.ops_with(EntryStatus::Failed, profile).is_empty() {
+            _ = fs::remove_file(path);
         }
     }
-    if op == "matmul" {
-        let sums = ExactSums::measure(gpu)?;
-        found.push((
-            sums.to_string(),
-            if sums.has_passed() { Verdict::Matches } else { Verdict::Failed },
-        ));
+
+    /// The fallbacks of an earlier pass, if there was one.
+    fn cached_fallbacks(&self, profile: Profile) -> Option<Vec<&'static str>> {
+        let text = fs::read_to_string(self.cache_path(profile)?).ok()?;
+        let operation = |line| OPERATIONS.iter().map(|(op, ..)| *op).find(|op| *op == line);
+        text.strip_suffix(PASSED)?.lines().map(operation).collect()
     }
-    Ok(found)
-}
 
-/// The error for a test without a verdict.
-fn interrupted(op: &str, error: &OpError) -> Unavailable {
-    let remedy = match error {
-        OpError::Memory { .. } => "free some memory (`nvidia-smi` lists its users) and try again",
-        _ => "try again, or on another GPU; if the error stays, please send it to us",
-    };
-    let reason = format!("the GPU self-test could not run {op}: {error}; {remedy}");
-    Unavailable { key: "device.kind", reason }
-}
-
-/// The GPU model, its driver and this build.
-fn describe_system(gpu: &Cuda) -> String {
-    let described = gpu.describe();
-    let name = described.split_once(' ').map_or("", |(_index, name)| name);
-    let (major, minor) = gpu.device().compute_capability();
-    let driver = driver::detect_gpus().map_or(0, |(version, _)| version);
-    format!(
-        "{name}, compute capability {major}.{minor}, driver for CUDA {}.{}\n\
-         neuroshard {} on {}, kernels compiled with CUDA {}",
-        driver / 1000,
-        driver % 1000 / 10,
-        env!("CARGO_PKG_VERSION"),
-        env::consts::ARCH,
-        embedded::COMPILER
-    )
-}
-
-/// The cache file for `gpu`, if the user has a cache directory.
-fn cache_path(gpu: &Cuda) -> Option<PathBuf> {
-    let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let dir = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")))?;
-    let mut hasher = Hasher::new(Domain::Bench);
-    hasher.update(format!("{} {:?}", describe_system(gpu), gpu.launches()).as_bytes());
-    for (_, fatbin) in embedded::FATBINS {
-        hasher.update(fatbin);
+    /// The cache file, if the user has a cache directory.
+    fn cache_path(&self, profile: Profile) -> Option<PathBuf> {
+        let variable = |name| env::var_os(name).filter(|it| !it.is_empty()).map(PathBuf::from);
+        let dir = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")))?;
+        let mut hasher = Hasher::new(Domain::Bench);
+        hasher.update(format!("{} {:?}", self.system, self.launches).as_bytes());
+        for (_, fatbin) in embedded::FATBINS {
+            hasher.update(fatbin);
+        }
+        let profile = profile_name(profile);
+        Some(dir.join(format!("neuroshard/gpu-self-test-{profile}-{}.txt", hasher.finish())))
     }
-    Some(dir.join(format!("neuroshard/gpu-self-test-{}.txt", hasher.finish())))
 }
 
+const SECTION: &str = "Self-test: each kernel against the CPU";
 /// The last line of a cached pass, so that a partial file is not taken for one.
 const PASSED: &str = "passed\n";

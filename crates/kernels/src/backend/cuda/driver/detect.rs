@@ -100,8 +100,7 @@ fn required_version(compiler: &str, capability: u32) -> u32 {
 
 /// Loads and starts the driver. Returns the CUDA version that it supports.
 fn init_driver() -> Result<u32, CudaError> {
-    // SAFETY: opens the library and closes it again.
-    if !unsafe { sys::is_culib_present() } {
+    if !find_driver() {
         return Err(CudaError::NoDriver);
     }
     let mut version: c_int = 0;
@@ -115,6 +114,24 @@ fn init_driver() -> Result<u32, CudaError> {
         }
         Err(e) => Err(error_without_context("cuInit", e)),
     }
+}
+
+/// Whether the driver's library can be loaded.
+fn find_driver() -> bool {
+    // SAFETY: opens the library and closes it again.
+    let is_present = || unsafe { sys::is_culib_present() };
+    if is_present() {
+        return true;
+    }
+    // Not every distribution has WSL's directory on its search path. Once a library is loaded, the
+    // loader also finds it by its name alone. The driver needs libdxcore to reach Windows.
+    for name in ["libdxcore.so", "libcuda.so.1"] {
+        // SAFETY: these are the system's GPU libraries, and they are never unloaded.
+        if let Ok(library) = unsafe { libloading::Library::new(Path::new(WSL_DIR).join(name)) } {
+            std::mem::forget(library);
+        }
+    }
+    is_present()
 }
 
 fn count() -> Result<usize, CudaError> {
@@ -154,6 +171,9 @@ fn bus_id(device: sys::CUdevice) -> Result<String, CudaError> {
 pub(super) fn error_without_context(call: &'static str, error: DriverError) -> CudaError {
     CudaError::Driver { call, cause: error_text(error) }
 }
+
+/// Where the Windows Subsystem for Linux mounts the libraries of the Windows driver.
+const WSL_DIR: &str = "/usr/lib/wsl/lib";
 
 /// The version of the driver API in use: cudarc's feature in Cargo.toml.
 const OLDEST_DRIVER: u32 = 12_000;

@@ -1,14 +1,15 @@
 //! `neuroshard doctor`: checks the CPU, GPUs and libraries of this machine, and reports the
 //! consequence of each missing component.
 
+mod gpu;
+mod machine;
+
 use std::fmt;
-use std::sync::Arc;
 
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cpu::SimdLevel;
 use neuroshard_kernels::backend::cuda::device::CudaError;
-use neuroshard_kernels::backend::cuda::driver::Gpu;
-use neuroshard_kernels::backend::cuda::{Cuda, driver, embedded};
+use neuroshard_kernels::backend::cuda::{driver, embedded};
 use neuroshard_train::collective::nccl;
 use neuroshard_train::parallel;
 use neuroshard_train::parallel::{RankMemory, RankPosition};
@@ -17,15 +18,18 @@ use serde_json::json;
 
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
-use super::{CommandStatus, Failure, device, machine};
+use super::{CommandStatus, Failure, device};
 use crate::config::RunConfig;
-use crate::job::{Rank, SelfTest, plan_without_data};
+use crate::job::{Rank, describe_driver, describe_gpu, plan_without_data};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// Instead, compare every training kernel on the first GPU with the CPU's, bit for bit, and
-    /// print a report. Training does this by itself before it first uses a GPU model.
+    /// Test the first NVIDIA GPU instead, and write a report that you can send to us.
+    ///
+    /// It compares the kernels, training and decoding with the CPU's, bit for bit, and measures the
+    /// speed of the profiles grid and bf16. It takes less than ten minutes, even if a kernel hangs.
+    /// The report is saved as neuroshard-gpu-report.txt, and the exit code is 1 if a check fails.
     #[arg(long)]
     gpu: bool,
     /// Print JSON.
@@ -36,6 +40,7 @@ pub struct Args {
 const EXAMPLES: &str = "\
 Examples:
   neuroshard doctor
+  neuroshard doctor --gpu
 A missing component is not an error. Its line says what you lose without it.";
 
 /// A part of the machine or of this build.
@@ -51,7 +56,7 @@ struct MachineComponent {
 /// Prints whether this machine can train, then a line per component. A missing one is not an error.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if args.gpu {
-        return test_gpu(args.json, out);
+        return gpu::run(args.json, out);
     }
     let verdict = find_device().map_err(|why| one_line(&why.to_string()));
     if args.json {
@@ -84,21 +89,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         next_commands(out, &commands)?;
     }
     Ok(CommandStatus::Done)
-}
-
-fn test_gpu(as_json: bool, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let test = SelfTest::run(&Cuda::new(Arc::new(Gpu::open(0)?)), 0)?;
-    if as_json {
-        out.json(&json!({
-            "ready": test.has_passed(),
-            "failed": test.failed_ops(),
-            "fallbacks": Vec::from_iter(test.fallbacks()),
-            "report": test.to_string(),
-        }))?;
-    } else {
-        out.print(&test.to_string())?;
-    }
-    Ok(if test.has_passed() { CommandStatus::Done } else { CommandStatus::Failed })
 }
 
 fn components() -> Vec<MachineComponent> {
@@ -156,22 +146,8 @@ fn driver_and_gpus() -> Vec<MachineComponent> {
         Err(error @ CudaError::NoDevice { .. }) => return vec![missing("GPU", error, NO_GPU)],
         Err(error) => return vec![missing("driver", error, NO_GPU)],
     };
-    let version = format!("CUDA {}.{}", version / 1000, version % 1000 / 10);
-    let mut all = vec![found("driver", version)];
-    for (index, gpu) in gpus.iter().enumerate() {
-        let (major, minor) = gpu.capability;
-        let gib = gpu.memory_bytes as f64 / f64::from(1 << 30);
-        let bf16 = if major < 8 { "; too old: no bf16 tensor cores" } else { "" };
-        let text = format!(
-            "{}, compute capability {major}.{minor}, {gib:.1} GiB, {} SMs, clocks up to \
-             {} MHz (core) and {} MHz (memory){bf16}",
-            gpu.name,
-            gpu.multiprocessors,
-            gpu.clock_khz / 1000,
-            gpu.memory_clock_khz / 1000
-        );
-        all.push(found(&format!("GPU {index}"), text));
-    }
+    let mut all = vec![found("driver", describe_driver(version))];
+    all.extend(gpus.iter().map(|gpu| found(&format!("GPU {}", gpu.index), describe_gpu(gpu))));
     if gpus.is_empty() {
         all.push(missing("GPU", "none found", NO_GPU));
     }

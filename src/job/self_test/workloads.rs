@@ -1,0 +1,262 @@
+//! Short runs of whole models, whose hashes and speed `neuroshard doctor --gpu` reports.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use neuroshard_base::crypto::{Domain, Hasher};
+use neuroshard_base::rng::{Address, Purpose};
+use neuroshard_data::{Batch, DOCUMENT_START};
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_train::model::{self, DecodingBatch, DecodingRequest, PackedModel};
+use neuroshard_train::parallel::{Mesh, RankMemory, RankPosition};
+use neuroshard_train::train::{self, Plan, Profile, StopReasons, Trainer};
+use serde::{Deserialize, Serialize};
+
+use super::profile_name;
+use super::worker::TaskError;
+use crate::config::RunConfig;
+use crate::job::{Error, GenerateOptions, ModelError, free_bytes, plan_without_data};
+
+/// A computation whose result is a hash. Its inputs are the same everywhere.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Workload {
+    pub kind: WorkloadKind,
+    pub size: WorkloadSize,
+    pub profile: Profile,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WorkloadKind {
+    /// Steps with Muon. The hash covers the weights and the optimizer state.
+    Training,
+    /// Steps with AdamW, on sequences that hold documents of many lengths.
+    PackedDocuments,
+    /// A batch of completions. The hash covers their tokens and log-probabilities.
+    Decoding,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WorkloadSize {
+    /// One narrow layer, which even an emulated GPU finishes in seconds.
+    OneLayer,
+    /// The preset `tiny`, whose launches have enough blocks to expose races between them.
+    Tiny,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct WorkloadResult {
+    pub hash: String,
+    /// The duration of its fastest training step, if it has any.
+    pub step_s: Option<f64>,
+}
+
+/// The speed of training steps.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct MeasuredSpeed {
+    /// The median duration of a step.
+    pub step_s: f64,
+    pub tokens_per_s: f64,
+    /// Of matmuls and causal attention.
+    pub flops_per_s: f64,
+    pub micro_batch_sequences: usize,
+}
+
+impl Workload {
+    /// Runs it on `kernels`, and announces each step to `begin`.
+    pub fn run(
+        self,
+        kernels: Arc<dyn Kernels>,
+        begin: &dyn Fn(String),
+    ) -> Result<WorkloadResult, TaskError> {
+        let plan = self.plan()?;
+        let mut trainer = new_trainer(kernels, &plan, begin)?;
+        if self.kind == WorkloadKind::Decoding {
+            let model = trainer.model().map_err(Error::from)?;
+            let no_memory = || TaskError::Interrupted("too little memory is free".to_owned());
+            let hash = decode(trainer.kernels(), model.ok_or_else(no_memory)?, &plan, begin);
+            let hash = hash.map_err(|error| TaskError::Failed(ModelError::from(error).to_string()));
+            return Ok(WorkloadResult { hash: hash?, step_s: None });
+        }
+        let seconds = take_steps(&mut trainer, self.kind, begin)?;
+        let hash = trainer.state_hash().map_err(Error::from)?.to_string();
+        Ok(WorkloadResult { hash, step_s: seconds.into_iter().reduce(f64::min) })
+    }
+
+    /// From the second step on, launches run as CUDA graphs.
+    fn plan(self) -> Result<Plan, Error> {
+        let size = match self.size {
+            WorkloadSize::OneLayer => {
+                "model.width=24 model.layers=1 model.heads=1 model.kv_heads=1 model.head_dim=64 \
+                 model.ffn=24 model.vocab=136 train.seq_len=24 train.batch_sequences=1 \
+                 train.steps=3"
+            }
+            WorkloadSize::Tiny => {
+                "model.preset=tiny train.seq_len=512 train.batch_sequences=2 \
+                 train.micro_batch_sequences=2 train.steps=5"
+            }
+        };
+        let optimizer = if self.kind == WorkloadKind::Training { "muon" } else { "adamw" };
+        plan(self.profile, &format!("{size} optim.kind={optimizer}"))
+    }
+}
+
+/// Times training steps of [`SPEED_PRESET`] on a GPU, with the largest micro-batch that fits.
+pub fn measure_speed(
+    kernels: Arc<dyn Kernels>,
+    profile: Profile,
+    begin: &dyn Fn(String),
+) -> Result<MeasuredSpeed, TaskError> {
+    let plan = largest_speed_plan(profile, free_bytes(kernels.as_ref()))?;
+    let mut trainer = new_trainer(kernels, &plan, begin)?;
+    let mut seconds = take_steps(&mut trainer, WorkloadKind::Training, begin)?;
+    // The first steps load kernels and capture graphs.
+    let timed = &mut seconds[2..];
+    timed.sort_by(f64::total_cmp);
+    let step_s = timed[timed.len() / 2];
+    let tokens_per_s = plan.tokens_per_step as f64 / step_s;
+    Ok(MeasuredSpeed {
+        step_s,
+        tokens_per_s,
+        flops_per_s: tokens_per_s * plan.dims.flops_per_token_strict(plan.train.seq_len) as f64,
+        micro_batch_sequences: plan.train.micro_batch_sequences,
+    })
+}
+
+/// The run that [`measure_speed`] times.
+pub fn speed_plan(profile: Profile, micro_batch_sequences: usize) -> Result<Plan, Error> {
+    let settings = format!(
+        "model.preset={SPEED_PRESET} optim.kind=muon train.steps=7 train.seq_len=2048 \
+         train.batch_sequences=32 train.micro_batch_sequences={micro_batch_sequences}"
+    );
+    plan(profile, &settings)
+}
+
+fn largest_speed_plan(profile: Profile, free_bytes: u64) -> Result<Plan, TaskError> {
+    let mut needed_bytes = 0;
+    for micro_batch_sequences in [16, 8, 4, 2, 1] {
+        let plan = speed_plan(profile, micro_batch_sequences)?;
+        let job = plan.job_shape();
+        let predicted = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims));
+        needed_bytes = predicted.on_device() + RESERVE_BYTES;
+        if needed_bytes <= free_bytes {
+            return Ok(plan);
+        }
+    }
+    Err(TaskError::Interrupted(format!(
+        "{SPEED_PRESET} needs {} MiB, and the GPU has {} MiB free",
+        needed_bytes >> 20,
+        free_bytes >> 20
+    )))
+}
+
+fn plan(profile: Profile, settings: &str) -> Result<Plan, Error> {
+    let settings = format!(
+        "numerics.profile={} parallel.shards=1 optim.warmup_steps=1 {settings}",
+        profile_name(profile)
+    );
+    let settings = Vec::from_iter(settings.split_whitespace().map(str::to_owned));
+    plan_without_data(&RunConfig::from_text("doctor", "", &settings)?)
+}
+
+fn new_trainer(
+    kernels: Arc<dyn Kernels>,
+    plan: &Plan,
+    begin: &dyn Fn(String),
+) -> Result<Trainer, Error> {
+    begin("creating the model".to_owned());
+    Ok(Trainer::new(kernels, plan, &Mesh::single(1), 0..plan.dims.layers)?)
+}
+
+/// Takes all steps of the trainer's plan, and returns their durations in seconds.
+fn take_steps(
+    trainer: &mut Trainer,
+    kind: WorkloadKind,
+    begin: &dyn Fn(String),
+) -> Result<Vec<f64>, Error> {
+    let mut seconds = Vec::new();
+    for step in 1..=trainer.plan().train.steps {
+        begin(format!("training step {step}"));
+        let batch = batch(trainer.plan(), step, kind);
+        let start = Instant::now();
+        trainer.step(&batch, StopReasons::NONE)?;
+        trainer.kernels().synchronize().map_err(train::Error::from)?;
+        seconds.push(start.elapsed().as_secs_f64());
+    }
+    Ok(seconds)
+}
+
+fn batch(plan: &Plan, step: u64, kind: WorkloadKind) -> Batch {
+    let len = plan.tokens_per_step as usize;
+    let tokens = random_tokens(plan, step, len + 1);
+    let mut inputs = tokens[..len].to_vec();
+    if kind == WorkloadKind::PackedDocuments {
+        // Lengths triple from one token up, and move with the step.
+        let lengths = (0..6).cycle().map(|power| 3usize.pow(power));
+        let mut start = step as usize;
+        for length in lengths {
+            let Some(token) = inputs.get_mut(start) else { break };
+            *token |= DOCUMENT_START;
+            start += length;
+        }
+    }
+    Batch { inputs, targets: tokens[1..].to_vec() }
+}
+
+/// As in text, a few tokens are frequent.
+fn random_tokens(plan: &Plan, step: u64, len: usize) -> Vec<u32> {
+    let token = |index| {
+        let x = Address { seed: 0, purpose: Purpose::Sampling, step, index }.uniform_f64();
+        (x * x * x * plan.dims.vocab as f64) as u32
+    };
+    (0..len as u64).map(token).collect()
+}
+
+/// Continues three prompts of different lengths in one batch, and hashes the completions.
+fn decode(
+    kernels: &dyn Kernels,
+    model: model::NeuroLlm,
+    plan: &Plan,
+    begin: &dyn Fn(String),
+) -> Result<String, model::ModelError> {
+    let seq_len = plan.train.seq_len;
+    let model = PackedModel::new(kernels, model)?;
+    let mut batch = DecodingBatch::new(kernels, &model, &[], free_bytes(kernels));
+    for (index, len) in [1, seq_len / 4 - 1, seq_len * 3 / 4].into_iter().enumerate() {
+        let options = GenerateOptions { max_tokens: seq_len / 8, ..Default::default() };
+        let request = options.request(random_tokens(plan, index as u64, len));
+        batch.add(index, DecodingRequest { logprobs: Some(1), ..request })?;
+    }
+    let mut completions = [const { Vec::new() }; 3];
+    while !batch.is_empty() {
+        begin("a decoding step".to_owned());
+        batch.step()?;
+        for (index, scores) in batch.take_logprobs() {
+            completions[index].extend(scores.token.to_le_bytes());
+            completions[index].extend(scores.logprob.to_le_bytes());
+        }
+    }
+    let mut hasher = Hasher::new(Domain::Bench);
+    hasher.update(&completions.concat());
+    Ok(hasher.finish().to_string())
+}
+
+/// The model whose speed is measured.
+pub const SPEED_PRESET: &str = "125m";
+/// For what the memory forecast leaves out: the driver's modules and graphs.
+const RESERVE_BYTES: u64 = 512 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_smaller_gpu_is_timed_with_a_smaller_micro_batch() {
+        let sequences = |gib: u64| {
+            let plan = largest_speed_plan(Profile::Grid, gib << 30);
+            plan.map(|plan| plan.train.micro_batch_sequences).ok()
+        };
+        assert_eq!(sequences(80), Some(16));
+        assert!(sequences(8).is_some_and(|sequences| sequences < 16));
+        assert_eq!(sequences(1), None);
+    }
+}
