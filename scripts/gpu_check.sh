@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Tests and benchmarks a machine with a GPU, and collects the results in one folder: bitwise correctness,
-# the fastest launch parameters, and the throughput of each operation and of whole steps. Needs no Rust: it
-# runs from the tar that scripts/gpu_pack.sh makes (or from a checkout with a release build).
+# Runs what `neuroshard doctor --gpu` leaves out, and collects the results in one folder: the test suites,
+# several ranks and GPUs, the fastest launch parameters, and throughput against PyTorch. It builds the program
+# and the tests first, so it needs Rust and a CUDA compiler (scripts/setup-cuda.sh).
 #
 #   scripts/gpu_check.sh [--minutes N] [--out FOLDER] [--only PART,...] [--kind cuda|cpu] [--dry-run]
 #
 # Every part has its own time limit and log, and a failure does not stop the other parts. The exit code is 1 if
 # any failed. --minutes (default 60) limits the total time; parts that would start later are reported as
 # skipped. --dry-run runs the same commands at tiny sizes, on the CPU unless --kind says otherwise: it
-# shows that they work and measures nothing. NEUROSHARD_BIN names the program.
+# shows that they work and measures nothing. NEUROSHARD_BIN names a program that is already built.
 set -uo pipefail
 here=$(cd "$(dirname "$0")/.." && pwd)
 
@@ -29,11 +29,12 @@ out=${out:-gpu-check-$(date -u +%Y%m%dT%H%M%SZ)}
 mkdir -p "$out" || exit 2
 out=$(cd "$out" && pwd)
 bin=${NEUROSHARD_BIN:-}
-for candidate in "$here/bin/neuroshard" "$here/target/release/neuroshard"; do
-  [ -n "$bin" ] || { [ -x "$candidate" ] && bin=$candidate; }
-done
-[ -x "$bin" ] || { echo "neuroshard was not found: build the archive with scripts/gpu_pack.sh, or set NEUROSHARD_BIN" >&2; exit 2; }
-[ -f "$here/COMMIT" ] && NEUROSHARD_COMMIT=$(cat "$here/COMMIT") && export NEUROSHARD_COMMIT
+commit=$(git -C "$here" describe --always --dirty 2>/dev/null || echo unknown)
+if [ -z "$bin" ]; then
+  (cd "$here" && cargo build --release --locked) || exit 2
+  bin=${CARGO_TARGET_DIR:-$here/target}/release/neuroshard
+fi
+bin=$(realpath -e "$bin") || exit 2
 device=(--set "device.kind=$kind")
 # The profile that this kind of device has besides grid.
 other_profile=$([ "$kind" = cuda ] && echo bf16 || echo f32)
@@ -49,6 +50,20 @@ else
 fi
 # All runs here only train: no evaluation, no periodic checkpoints.
 QUIET=(--set train.eval_sequences=0 --set train.checkpoint_every=0)
+
+# test_executable NAME: builds the integration test of that name, and prints its path.
+test_executable() {
+  (cd "$here" && cargo test --release --locked --no-run --test "$1" --message-format=json-render-diagnostics) |
+    sed -n 's/.*"kind":\["test"\].*"executable":"\([^"]*\)".*/\1/p' | grep .
+}
+
+# The tests of devices, collectives and the benchmark harness. Building them does not count towards --minutes.
+declare -A executables=()
+if [ -z "$dry" ] && [[ -z $only || $only == *,tests,* || $only == *,sanitizer,* ]]; then
+  for name in cuda gpu collective communicators numerics train; do
+    executables[$name]=$(test_executable $name) || exit 2
+  done
+fi
 
 begun=$(date +%s)
 left() { echo $((begun + minutes * 60 - $(date +%s))); }
@@ -111,74 +126,32 @@ train_hash() {
 
 # --- the parts ---------------------------------------------------------------------------------
 
-machine() {
-  date -u +%FT%TZ
-  uname -srm
-  "$bin" --version
-  echo "commit ${NEUROSHARD_COMMIT:-unknown}"
-  grep -m1 'model name' /proc/cpuinfo
-  command -v nvidia-smi >/dev/null && nvidia-smi
-  true
-}
-
 doctor() {
-  "$bin" doctor && { [ "$kind" != cuda ] || "$bin" doctor --gpu; }
+  [ "$kind" = cuda ] || skip "it needs a GPU"
+  cd "$out" && NEUROSHARD_COMMIT=$commit "$bin" doctor --gpu
 }
 
 # The kernels against the CPU backend, and ranks against one rank.
 tests() {
-  local found='' bad=0 test only
-  for test in "$here"/bin/tests/*; do
-    [ -x "$test" ] || continue
-    found=yes
-    echo "== $(basename "$test")"
-    # The other modules of `numerics` do not touch a device, and need the repository.
-    only=()
-    [ "$(basename "$test")" != numerics ] || only=(bench::)
+  local bad=0 name filter
+  [ -z "$dry" ] || skip "a dry run builds no tests"
+  for name in "${!executables[@]}"; do
+    echo "== $name"
+    # The other modules of `numerics` do not touch a device.
+    filter=()
+    [ "$name" != numerics ] || filter=(bench::)
     # Rounds, private steps and disputes. These tests fail without a GPU.
-    if [ "$(basename "$test")" = train ]; then
+    if [ "$name" = train ]; then
       [ "$kind" = cuda ] || continue
-      only=(--ignored gpu::)
+      filter=(--ignored gpu::)
     fi
-    (cd "$here" && "$test" --nocapture "${only[@]}") || bad=1
+    (cd "$here" && "${executables[$name]}" --nocapture "${filter[@]}") || bad=1
   done
-  [ -n "$found" ] || skip "no test executables here (scripts/gpu_pack.sh packs them)"
   return $bad
 }
 
 # Every operation at awkward shapes must be bitwise equal across runs, and equal or (in bf16) close to the CPU.
 equal() { "$bin" bench --check $RUNS "${device[@]}"; }
-
-# Training in grid has the CPU's bits, and the other profile repeats its own.
-hashes() {
-  local pair profile on here there bad=0 work=$out/hashes
-  mkdir -p "$work"
-  for pair in "grid cpu" "$other_profile $kind"; do
-    read -r profile on <<<"$pair"
-    local args=(--set "numerics.profile=$profile" --set train.steps=$STEPS)
-    here=$(train_hash "$work/$profile" "${device[@]}" "${args[@]}") || { bad=1; here=failed; }
-    there=$(train_hash "$work/$profile-again" --set "device.kind=$on" "${args[@]}") || { bad=1; there='failed too'; }
-    if [ "$here" = "$there" ]; then echo "equal   $profile $here"; else echo "DIFFERS $profile $here $there"; bad=1; fi
-  done
-  return $bad
-}
-
-# Decoding gives the CPU's tokens, and scoring its loss.
-inference() {
-  inference_in "$other_profile" && inference_in grid
-}
-
-inference_in() {
-  local work=$out/inference-$1 side on
-  mkdir -p "$work"
-  train_hash "$work/run" "${device[@]}" --set "numerics.profile=$1" --set train.steps=$STEPS || return 1
-  for side in "here $kind" "there cpu"; do
-    read -r side on <<<"$side"
-    "$bin" chat "$work/run" "" --set "device.kind=$on" --samples 3 --tokens $((10 * STEPS)) </dev/null >"$work/$side" || return 1
-    "$bin" eval "$work/run" --set "device.kind=$on" --sequences 2 --json | grep -oE '"loss": ?[^,]*' >>"$work/$side" || return 1
-  done
-  diff "$work/here" "$work/there"
-}
 
 # A run that is killed and resumed ends in the same state as an uninterrupted one.
 resume() {
@@ -239,7 +212,7 @@ all_gpus() {
 
 # Tunes the launch parameters, then compares every operation with the hardware's peak.
 kernels() {
-  "$bin" bench "${device[@]}" --sweep "$out/tuning.toml" --model $MODELS "${QUICK[@]}" \
+  NEUROSHARD_COMMIT=$commit "$bin" bench "${device[@]}" --sweep "$out/tuning.toml" --model $MODELS "${QUICK[@]}" \
     --json "$out/kernels.jsonl"
 }
 
@@ -284,11 +257,11 @@ median() {
 
 sanitizer() {
   command -v compute-sanitizer >/dev/null || skip "compute-sanitizer is not installed"
-  [ -x "$here/bin/tests/cuda" ] || skip "no test executables here (scripts/gpu_pack.sh packs them)"
+  [ -z "$dry" ] || skip "a dry run builds no tests"
   local tool test bad=0
   for tool in memcheck racecheck initcheck; do
     for test in cuda gpu; do
-      compute-sanitizer --tool $tool --error-exitcode 9 "$here/bin/tests/$test" || bad=1
+      compute-sanitizer --tool $tool --error-exitcode 9 "${executables[$test]}" || bad=1
     done >"$out/sanitizer-$tool.log" 2>&1
     echo "$tool: $(tail -1 "$out/sanitizer-$tool.log")"
   done
@@ -316,12 +289,9 @@ if command -v nvidia-smi >/dev/null && [ -z "$dry" ]; then
   trap 'kill -KILL -- -$sampler 2>/dev/null' EXIT
 fi
 echo "results in $out"
-part machine 60 machine
-part doctor 60 doctor
+part doctor 600 doctor
 part tests 900 tests
 part equal 900 equal
-part hashes 600 hashes
-part inference 300 inference
 part resume 300 resume
 part two_ranks 300 two_ranks
 part all_gpus 600 all_gpus
@@ -332,7 +302,7 @@ part peers 1200 peers
 [ -s "$out/parts.tsv" ] || { echo "--only names no part" >&2; exit 2; }
 
 {
-  echo "# GPU check of $(date -u +%FT%TZ)"
+  echo "# GPU check of $(date -u +%FT%TZ), commit $commit"
   [ -z "$dry" ] || echo "A dry run on $kind: its numbers mean nothing."
   echo
   echo "| part | outcome | seconds |"

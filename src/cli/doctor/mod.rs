@@ -40,7 +40,6 @@ pub struct Args {
 const EXAMPLES: &str = "\
 Examples:
   neuroshard doctor
-  neuroshard doctor --gpu
 A missing component is not an error. Its line says what you lose without it.";
 
 /// A part of the machine or of this build.

@@ -1,7 +1,9 @@
-//! The self-test, on GPUs with faulty kernels.
+//! The self-test and `doctor --gpu`, on GPUs with faulty kernels.
 
-use std::fs;
+use std::collections::BTreeSet;
+use std::{env, fs, thread};
 
+use neuroshard::job::{Job, JobConfig, JobOptions};
 use neuroshard_kernels::backend::{self, DeviceKind};
 use neuroshard_train::bench::ExactSums;
 
@@ -10,54 +12,181 @@ use super::{Host, TRAIN, is_full_run};
 const TESTED: &str = "--set device.self_test=true --set train.batch_sequences=1 \
                       --set train.steps=1 --set optim.kind=adamw";
 
-#[test]
-fn a_faulty_fast_kernel_is_replaced_and_the_result_is_cached() {
-    let Some(host) = Host::new("h100", 1) else { return };
-    let faulty = "STANDIN_CORRUPT=attention_backward_queries_wgmma_64";
-    let report = ["H100", "attention      FALLBACK", "matmul         matches", "can train"];
-    host.run(&format!("{faulty} neuroshard doctor --gpu")).expect(0, &report);
-    let loaded = host.kernels("loaded");
-    let launched = host.kernels("launched");
-    let has_results = |it: &&String| !it.starts_with("ceiling_");
-    let untested: Vec<_> = loaded.difference(&launched).filter(has_results).collect();
-    // An H100 needs these only as a fallback, and tests them then.
-    let passes = ["backward_input", "backward_weight", "forward"];
-    assert_eq!(untested, Vec::from_iter(&passes.map(|pass| format!("matmul_{pass}_grid"))));
+/// Runs `doctor --gpu` with the variables `faults`. Its report must have all `phrases`, apart from
+/// the amount of white space, and must be what it has printed.
+#[track_caller]
+fn doctor(host: &Host, faults: &str, code: i32, phrases: &[&str]) -> String {
+    let ran = host.run(&format!("{faults} neuroshard doctor --gpu")).expect(code, &[]);
+    let report = fs::read_to_string(host.dir.path().join("neuroshard-gpu-report.txt")).unwrap();
+    assert!(ran.text.starts_with(&report), "{report}\nis not the start of\n{}", ran.text);
+    let words = Vec::from_iter(report.split_whitespace()).join(" ");
+    for phrase in phrases {
+        assert!(words.contains(phrase), "no `{phrase}` in:\n{report}");
+    }
+    words
+}
 
-    let ran = host.run(&format!("{faulty} {TRAIN} {TESTED}"));
+/// Each part sleeps through the time limit once, so they run side by side.
+#[test]
+fn kernels_that_hang_are_replaced_or_reported() {
+    let parts: [fn(&Host); 4] = [
+        fast_kernels_are_replaced_and_the_result_is_cached,
+        a_hang_without_a_fallback_is_reported,
+        a_hang_on_one_rank_stops_all,
+        a_hang_is_an_error_without_a_worker_process,
+    ];
+    thread::scope(|scope| {
+        for part in parts {
+            let Some(host) = Host::new("h100", 2) else { return };
+            scope.spawn(move || part(&host));
+        }
+    });
+}
+
+fn fast_kernels_are_replaced_and_the_result_is_cached(host: &Host) {
+    let faults = "STANDIN_HANG=matmul_forward_grid_wgmma \
+                  STANDIN_CORRUPT=attention_backward_queries_wgmma_64";
+    let phrases = [
+        "GPU 0 stand-in H100",
+        "matmul in grid FALLBACK: matmul/forward/grid/",
+        "hangs the simplest kernels pass 0 of 15876 sums",
+        "matmul in bf16 ok",
+        "attention in grid ok",
+        "attention in bf16 FALLBACK: attention/backward/bf16/",
+        "training ok: one layer",
+        "packed documents ok: one layer",
+        "decoding ok: one layer",
+        "bf16 twice ok: one layer",
+        "grid FALLBACK: this GPU can train",
+    ];
+    doctor(host, faults, 0, &phrases);
+
+    let ran = host.run(&format!("{faults} {TRAIN} {TESTED}"));
     let launched = host.kernels("launched");
     assert!(!launched.contains("matmul_backward_weight_f32"), "the self-test ran again");
     assert!(
         launched.contains("matmul_forward_wgmma") && launched.contains("attention_forward_tc_64")
     );
-    let hash = ran.expect(0, &["warning: the fastest attention kernels"]).state_hash();
+    let ran = ran.expect(0, &["warning: the fastest attention kernels"]).without("fastest matmul");
     let healthy = host.single_gpu_hash(&format!("{TESTED} --set device.self_test=false"));
-    assert_eq!(hash, healthy);
+    assert_eq!(ran.state_hash(), healthy);
+
+    let in_grid = format!("{faults} {TRAIN} --out grid {TESTED} --set numerics.profile=grid");
+    let ran = host.run(&in_grid).expect(0, &["warning: the fastest matmul kernels"]);
+    assert_eq!(ran.without("fastest attention").state_hash(), host.cpu_hash(TESTED));
     // Inference cannot skip the self-test, which is too slow to run again.
-    super::inference::assert_matches_cpu(&host, "single");
+    super::inference::assert_matches_cpu(host, "single");
+}
+
+/// Every profile uses this kernel, and the self-test begins with it.
+const HANGS_AT_ONCE: &str = "STANDIN_HANG=embedding_forward_bf16";
+
+fn a_hang_without_a_fallback_is_reported(host: &Host) {
+    let phrases = [
+        "embedding FAILED: embedding/forward/bf16/",
+        "hangs Whole runs",
+        "training NOT RUN",
+        "grid FAILED",
+        "bf16 FAILED",
+    ];
+    doctor(host, HANGS_AT_ONCE, 1, &phrases);
+}
+
+fn a_hang_on_one_rank_stops_all(host: &Host) {
+    let train = format!("{TRAIN} --out run --set device.self_test=true");
+    let has_mpi = host.run("command -v mpirun").code == Some(0);
+    if !has_mpi {
+        return println!("SKIPPED mpi: there is no mpirun");
+    }
+    // The other rank computes nothing, so that it ends its own test at once and has to wait.
+    let ranks = format!("-np 1 env {HANGS_AT_ONCE} {train} : -np 1 env STANDIN_DRY=1 {train}");
+    host.run(&format!("mpirun {ranks}")).expect(1, &["results in embedding: ", "hangs"]);
+    assert!(!host.dir.path().join("run").exists());
+}
+
+fn a_hang_is_an_error_without_a_worker_process(host: &Host) {
+    let program = env::current_exe().unwrap();
+    let test = "standin::self_test::open_a_job_on_a_gpu_that_hangs";
+    host.run(&format!("{HANGS_AT_ONCE} {program:?} --ignored --exact {test}"))
+        .expect(0, &["1 passed"]);
 }
 
 #[test]
-fn a_faulty_kernel_without_a_fallback_stops_the_run_with_a_report() {
+#[ignore = "child-process: the test above starts it"]
+fn open_a_job_on_a_gpu_that_hangs() {
+    let config = JobConfig::new("run").set("device.kind", "cuda");
+    let error = Job::open(&config, JobOptions::default()).unwrap_err().to_string();
+    assert!(error.contains("embedding/forward") && error.contains("hangs"), "{error}");
+}
+
+/// A GPU that computes nothing is fast enough for the larger models.
+#[test]
+fn the_report_survives_crashes_and_has_wrong_hashes_and_the_speed() {
     let Some(host) = Host::new("4090", 1) else { return };
-    // A GPU that computes nothing fails much sooner.
-    let (fault, ops) = match is_full_run() {
-        true => ("STANDIN_CORRUPT=rmsnorm_forward_bf16", "results in rmsnorm."),
-        false => ("STANDIN_DRY=1", "results in embedding, rmsnorm,"),
-    };
-    let text =
-        host.run(&format!("{fault} {TRAIN} --out run {TESTED}")).expect(1, &[ops, "--gpu"]).text;
-    assert!(!host.dir.path().join("run").exists());
-    let path = text.split_once("saved in ").unwrap().1.split_once(". Until").unwrap().0;
-    let report = fs::read_to_string(path).unwrap();
-    assert!(
-        report.contains("RTX 4090") && report.contains("rmsnorm/forward/bf16/7x40"),
-        "{report}"
-    );
-    if is_full_run() {
-        // A failure is not cached.
-        host.run(&format!("{TRAIN} --out run {TESTED}")).expect(0, &[]).without("warning");
+    let faults = "STANDIN_DRY=1 STANDIN_CRASH=quantize_pack_sign \
+                  STANDIN_FAULT=matmul_backward_weight_f32";
+    let phrases = [
+        "rmsnorm/forward/bf16/7x40 differs",
+        "crashes the process (signal: 11",
+        "CUDA error 700",
+        "training FAILED: one layer",
+        "packed documents FAILED: one layer",
+        "decoding FAILED: one layer",
+        "tiny: ",
+        "tokens/s",
+        "is predicted for an H100",
+        "grid FAILED",
+    ];
+    let report = doctor(&host, faults, 1, &phrases);
+    assert!(!report.contains(host.dir.path().to_str().unwrap()), "{report}");
+    assert!(!host.dir.path().join("neuroshard").exists(), "a failure is cached");
+}
+
+#[test]
+fn the_report_says_why_there_is_no_gpu_to_test() {
+    let Some(host) = Host::new("t4", 1) else { return };
+    doctor(&host, "", 1, &["stand-in T4", "8.0 (Ampere) or newer is needed"]);
+    host.run("STANDIN_GPUS=0 neuroshard doctor --gpu")
+        .expect(1, &["error: cannot test a GPU: there is no GPU 0"]);
+}
+
+/// A GPU that computes nothing fails every case, so it also tries all fallbacks.
+#[test]
+fn each_profile_tests_the_kernels_that_it_uses_and_together_they_test_all() {
+    let Some(host) = Host::new("h100", 1) else { return };
+    let mut all_tested = BTreeSet::new();
+    for (profile, foreign) in [("grid", "matmul_forward_wgmma"), ("bf16", "matmul_forward_grid")] {
+        let train =
+            format!("STANDIN_DRY=1 {TRAIN} --out {profile} --set numerics.profile={profile}");
+        host.run(&format!("{train} {TESTED}")).expect(1, &["results in embedding, rmsnorm,"]);
+        assert!(!host.dir.path().join(profile).exists());
+        let tested = host.kernels("launched");
+        assert!(!tested.contains(foreign), "{profile} is judged by {foreign}");
+
+        let model = "--set model.qk_norm=true --set model.qkv_bias=true --set optim.kind=muon";
+        host.run(&format!("{train} {model} --set train.sample_every=1"));
+        let used = host.kernels("launched");
+        assert!(used.iter().any(|kernel| kernel.starts_with("adamw")), "{used:?}");
+        assert_eq!(&used - &tested, BTreeSet::new(), "{profile}");
+        all_tested.extend(tested);
     }
+    let mut untested = &host.kernels("loaded") - &all_tested;
+    // These only measure the peak FLOP/s.
+    untested.retain(|kernel| !kernel.starts_with("ceiling_"));
+    assert_eq!(untested, BTreeSet::new());
+}
+
+#[test]
+fn a_faulty_kernel_without_a_fallback_stops_the_run() {
+    let Some(host) = Host::new("4090", 1) else { return };
+    if !is_full_run() {
+        return println!("SKIPPED full-only: it runs the self-test twice");
+    }
+    let train = format!("{TRAIN} --out run {TESTED}");
+    host.run(&format!("STANDIN_CORRUPT=rmsnorm_forward_bf16 {train}"))
+        .expect(1, &["results in rmsnorm: rmsnorm/forward/bf16/7x40 differs", "--gpu"]);
+    // A failure is not cached.
+    host.run(&train).expect(0, &[]).without("warning");
 }
 
 #[test]
@@ -71,20 +200,21 @@ fn out_of_memory_is_not_reported_as_a_faulty_gpu() {
 
 /// A tensor core with 23 fraction bits is none that we know, but it sums the grid exactly.
 #[test]
-fn an_unknown_tensor_core_passes_and_has_the_cpus_bits_in_grid() {
+fn an_unknown_tensor_core_with_faulty_bf16_kernels_has_the_cpus_bits_in_grid() {
     let Some(host) = Host::new("5090", 1) else { return };
     let train = format!("{TRAIN} --out run {TESTED} --set numerics.profile=grid");
-    let ran = host.run(&format!("STANDIN_FRACTION_BITS=23 {train}"));
+    let faults = "STANDIN_FRACTION_BITS=23 STANDIN_CORRUPT=attention_forward_tc_64";
+    let ran = host.run(&format!("{faults} {train}"));
     assert_eq!(ran.without("warning").state_hash(), host.cpu_hash(TESTED));
 }
 
 #[test]
 fn a_tensor_core_with_one_bit_too_few_has_inexact_sums() {
     let Some(host) = Host::new("h100", 1) else { return };
-    let program = std::env::current_exe().unwrap();
+    let program = env::current_exe().unwrap();
     let script = format!("{program:?} --ignored --exact standin::self_test::sums_are_exact");
     host.run(&format!("STANDIN_FRACTION_BITS=23 {script}")).expect(0, &["1 passed"]);
-    host.run(&format!("STANDIN_FRACTION_BITS=22 {script}")).expect(101, &["sums are inexact"]);
+    host.run(&format!("STANDIN_FRACTION_BITS=22 {script}")).expect(101, &["are inexact"]);
 }
 
 #[test]

@@ -47,7 +47,7 @@ pub struct Numerics {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {
-    /// Mixed precision whose sums are exact, so that every CPU and GPU computes the same bits. See
+    /// Mixed precision whose sums are exact, so that NVIDIA GPUs and CPUs compute the same bits. See
     /// docs/explanation/grid-arithmetic.md.
     #[default]
     Grid,
