@@ -41,6 +41,7 @@ pub struct RunAudit {
     loader: Loader,
     mesh: Mesh,
     layers: std::ops::Range<usize>,
+    weight_cache_bytes: u64,
 }
 
 /// What a [`RunAudit`] replays, and on what.
@@ -121,6 +122,7 @@ impl RunAudit {
         let placement = rank.agree(place_layers(&plan, &mesh, kernels.as_ref()))?;
         let layers = placement.stages[mesh.stage()].clone();
         Ok(Self {
+            weight_cache_bytes: placement.weight_cache[mesh.stage()],
             receipts,
             chosen,
             kernels,
@@ -223,6 +225,7 @@ impl RunAudit {
             None => Trainer::new(kernels, plan, mesh, layers),
         }?;
         self.options.rank.agree(trainer.load_base_of_run(&self.run))?;
+        self.options.rank.agree(trainer.cache_weights(self.weight_cache_bytes))?;
         Ok(trainer)
     }
 }

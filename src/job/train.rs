@@ -228,6 +228,7 @@ impl Job {
             kernels: kernels.clone(),
             mesh: mesh.clone(),
             layers: self.placement.stages[mesh.stage()].clone(),
+            weight_cache_bytes: self.placement.weight_cache[mesh.stage()],
             loader,
             validation: &self.validation,
             dir: RunDir::new(&config.run.dir),

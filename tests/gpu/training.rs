@@ -108,6 +108,51 @@ fn grid_steps_match_cpu() {
     });
 }
 
+/// The weight cache must follow every change of the weights: updates, and an overwrite as by an
+/// outer step. Micro-batches of one sequence reuse the cache, and round their inputs in place.
+#[test]
+fn cached_weights_are_never_stale() {
+    // The head and one of the two blocks need 187,200 bytes.
+    let cases = [
+        ("model.tied=true", u64::MAX),
+        ("model.recompute=true", 200_000),
+        ("parallel.zero=3 model.vocab=136", u64::MAX),
+    ];
+    each_device(|cuda, device_name| {
+        // The host's logic is the same for every GPU, so the emulated ones share the cases.
+        let is_mine = |index: usize| match device_name.starts_with("emulator") {
+            true => (index == 1) == device_name.contains("Ampere"),
+            false => true,
+        };
+        for (_, (sets, room_bytes)) in cases.iter().enumerate().filter(|(i, _)| is_mine(*i)) {
+            let all = format!("train.micro_batch_sequences=1 optim.kind=adamw {sets}");
+            let run = |kernels| train_with_cache(kernels, &settings("grid", &all), *room_bytes);
+            assert_eq!(run(Some(Arc::new(cuda.clone()))), run(None), "{device_name}: {sets}");
+        }
+    });
+}
+
+/// The state after each of three steps. The weights are replaced before the last.
+fn train_with_cache(
+    kernels: Option<Arc<dyn Kernels>>,
+    sets: &[String],
+    room_bytes: u64,
+) -> Vec<Hash> {
+    let (mut trainer, loader) = start(kernels, sets);
+    trainer.cache_weights(room_bytes).unwrap();
+    let step = |step| {
+        if step == 2 {
+            let mut weights = vec![0.0; trainer.plan().dims.parameters() as usize];
+            trainer.read_weights(&mut weights).unwrap();
+            weights.reverse();
+            trainer.write_weights(&weights).unwrap();
+        }
+        trainer.step(&loader.batch(step).unwrap(), StopReasons::NONE).unwrap();
+        trainer.state_hash().unwrap()
+    };
+    (0..3).map(step).collect()
+}
+
 /// Trains in `bf16`, and checks the losses and gradient norms against `f32` on the CPU, which
 /// crates/train/tests/numerics compares with f64. The bounds are a few roundings to bf16.
 fn train_close_to_f32(cuda: &Cuda, sets: &str, steps: u64) -> Vec<Step> {

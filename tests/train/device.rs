@@ -94,6 +94,7 @@ fn run_rank(
     let layers =
         crate::stages::even_stages(plan.dims.layers, mesh.stages()).swap_remove(mesh.stage());
     let setup = RunSetup {
+        weight_cache_bytes: u64::MAX,
         can_replace_machines: false,
         has_random_start: true,
         validation: &[],

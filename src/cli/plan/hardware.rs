@@ -111,7 +111,9 @@ impl<'a> PlannedMachine<'a> {
     pub fn speeds(&self, config: &RunConfig) -> Result<MachineSpeeds, Failure> {
         let given = &self.args.hardware;
         let mut speeds = MachineSpeeds::GPU_CLUSTER;
-        speeds.flops_per_s /= parallel::gpu_slowdown(config.numerics.precision());
+        // An invalid model is reported when the run is planned.
+        let width = config.model.dims().map_or(0, |dims| dims.width);
+        speeds.flops_per_s /= parallel::gpu_slowdown(config.numerics.precision(), width);
         let is_known = given.iter().any(|it| matches!(it, HardwareValue::Flops(_)))
             && given.iter().any(|it| matches!(it, HardwareValue::MemoryBandwidth(_)));
         if let Some(kernels) = &self.kernels {

@@ -48,7 +48,8 @@ pub fn cases(op: &str) -> Vec<Case> {
         // LoRA's merge.
         "matmul" => {
             let in_f32 = select(&[Precision::F32], SHAPES).into_iter();
-            in_f32.filter(|case| case.pass == "backward_weight").collect()
+            let merges = in_f32.filter(|case| case.pass == "backward_weight");
+            merges.chain([super::linear::case()]).collect()
         }
         "rmsnorm" => vec![rmsnorm_by_sequence()],
         "norm" => vec![host_result_case("norm", "sums", LEN, block_sums)],

@@ -9,6 +9,7 @@
 
 mod cases;
 mod decoding;
+mod linear;
 
 use std::path::PathBuf;
 use std::{env, fmt, fs};

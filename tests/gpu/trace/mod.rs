@@ -2,10 +2,10 @@
 //! what a step sends, what overlaps, and how work is balanced.
 
 mod recorder;
+mod rounding;
 mod step_time;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::{mem, thread};
 
 use neuroshard::config::RunConfig;
@@ -15,7 +15,9 @@ use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::backend::cuda::graphs::GraphDevice;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::collective::{Communicator, new_device_group, thread_ranks};
-use neuroshard_train::parallel::{Forecast, MachineSpeeds, Mesh, Placement, PlacementInput, place};
+use neuroshard_train::parallel::{
+    Forecast, MachineSpeeds, MemoryBudget, Mesh, Placement, PlacementInput, place,
+};
 use neuroshard_train::train::{Plan, StopReasons, Trainer};
 use recorder::{Call, CallLog, RecordingDevice, RecordingLink};
 
@@ -32,18 +34,23 @@ struct RankTrace {
     communication: Vec<Call>,
     /// The calls of the verification of the state, after the step.
     replica_check: Vec<Call>,
+    /// The device memory that it holds after the step.
     allocated_bytes: u64,
 }
 
 impl StepTrace {
     fn record(sets: &str) -> Self {
+        Self::record_within(sets, u64::MAX)
+    }
+
+    /// On GPUs with `gpu_bytes` of memory each.
+    fn record_within(sets: &str, gpu_bytes: u64) -> Self {
         let sets = format!("numerics.profile=bf16 {sets}");
         let sets: Vec<_> = sets.split(' ').map(str::to_owned).collect();
         let config = RunConfig::load(None, &sets).unwrap().with_gpu_micro_batch();
         let plan = Plan::new(&config.parts(), Hash::digest(Domain::Plan, &[])).unwrap();
-        let input =
-            PlacementInput::new(plan.job_shape(), plan.parallel.stages, vec![u64::MAX; RANKS])
-                .unwrap();
+        let budgets = vec![MemoryBudget { bytes: gpu_bytes, host_bytes: Some(u64::MAX) }; RANKS];
+        let input = PlacementInput::new(plan.job_shape(), plan.parallel.stages, budgets).unwrap();
         let placement = place(&input).unwrap();
         let forecast = Forecast::new(&input, &placement, &MachineSpeeds::GPU_CLUSTER);
         let ranks = thread::scope(|scope| {
@@ -77,7 +84,9 @@ impl StepTrace {
         let ratio = self.sent_bytes() * stages.len() as f64 / predicted.sum::<u64>() as f64;
         assert!((0.98..1.02).contains(&ratio), "sent {ratio} times the predicted bytes");
         for (index, rank) in self.ranks.iter().enumerate() {
-            let predicted = self.placement.memory[index / self.placement.dp_size].on_device();
+            let stage = index / self.placement.dp_size;
+            let predicted =
+                self.placement.memory[stage].on_device() + self.placement.weight_cache[stage];
             let ratio = rank.allocated_bytes as f64 / predicted as f64;
             assert!((0.9..=1.0).contains(&ratio), "rank {index}: {ratio} of the predicted memory");
             assert!(!rank.compute.contains(&Call::AllocateOrFree), "rank {index}");
@@ -103,6 +112,7 @@ impl RankTrace {
         let layers = placement.stages[mesh.stage()].clone();
         let mut trainer =
             Trainer::with_zero_weights(Arc::new(gpu.clone()), plan, &mesh, layers).unwrap();
+        trainer.cache_weights(placement.weight_cache[mesh.stage()]).unwrap();
         let tokens = vec![0; trainer.sequences().len() * plan.train.seq_len];
         let batch = Batch { inputs: tokens.clone(), targets: tokens };
         let take_calls = || {
@@ -115,7 +125,7 @@ impl RankTrace {
         let [compute, communication] = take_calls();
         trainer.verify_state().unwrap();
         let [replica_check, _] = take_calls();
-        let allocated_bytes = log.allocated_bytes.load(Ordering::Relaxed);
+        let allocated_bytes = log.allocations.lock().unwrap().values().sum();
         Self { compute, communication, replica_check, allocated_bytes }
     }
 

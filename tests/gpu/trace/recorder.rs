@@ -1,5 +1,6 @@
 //! A device and a link that compute nothing, and record every call.
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -37,8 +38,10 @@ pub enum Call {
 pub struct CallLog {
     pub compute: Mutex<Vec<Call>>,
     pub communication: Mutex<Vec<Call>>,
+    /// The bytes of each allocation that has not been freed, by its address.
+    pub allocations: Mutex<HashMap<u64, u64>>,
     /// The sum of all allocations, freed or not.
-    pub allocated_bytes: AtomicU64,
+    allocated_bytes: AtomicU64,
 }
 
 /// A stream of an H100.
@@ -72,9 +75,12 @@ impl CudaDevice for RecordingDevice {
         }
         self.record(Call::AllocateOrFree)?;
         let padded = bytes.next_multiple_of(256) as u64;
-        Ok(DeviceAddress(256 + self.log.allocated_bytes.fetch_add(padded, Ordering::Relaxed)))
+        let address = 256 + self.log.allocated_bytes.fetch_add(padded, Ordering::Relaxed);
+        self.log.allocations.lock().unwrap().insert(address, padded);
+        Ok(DeviceAddress(address))
     }
-    fn free(&self, _: DeviceAddress) {
+    fn free(&self, address: DeviceAddress) {
+        self.log.allocations.lock().unwrap().remove(&address.0);
         _ = self.record(Call::AllocateOrFree);
     }
     fn write(&self, _: DeviceAddress, _: &[u8]) -> Result<(), CudaError> {

@@ -3,38 +3,68 @@
 
 use std::collections::BTreeMap;
 
+use neuroshard_train::parallel::gpu_slowdown;
 use neuroshard_train::train::Plan;
 
 use super::{Call, JOB_1B, JOB_7B, RANKS, RankTrace, StepTrace};
 
 #[test]
-#[ignore = "measurement: prints the table of docs/results/gpu-predictions.md"]
+#[ignore = "measurement: prints the tables of docs/results/gpu-predictions.md"]
 fn predict_steps() {
     for job in [JOB_1B, JOB_7B] {
-        for (profile, optimizer) in [("bf16", "muon"), ("bf16", "adamw"), ("grid", "muon")] {
-            let trace = StepTrace::record(&format!(
-                "{job} numerics.profile={profile} optim.kind={optimizer}"
-            ));
+        for optimizer in ["muon", "adamw"] {
+            let trace = StepTrace::record(&format!("{job} optim.kind={optimizer}"));
             let plan = &trace.plan;
-            println!(
-                "{job}, {profile}, {optimizer}: a rank sends {:.2} GB",
-                trace.sent_bytes() / 1e9
-            );
+            println!("{job}, bf16, {optimizer}: a rank sends {:.2} GB", trace.sent_bytes() / 1e9);
             if optimizer == "muon" {
                 println!("  Muon's busiest rank: {:.3} of the mean", trace.muon_imbalance());
             }
             let tokens = plan.tokens_per_step as f64 / RANKS as f64;
             let flops = tokens * plan.dims.flops_per_token_strict(plan.train.seq_len) as f64;
-            for link in [360e9, 180e9] {
-                let total = |parts: &BTreeMap<_, f64>| parts.values().sum::<f64>();
-                let ranks = trace.ranks.iter().map(|rank| milliseconds(plan, rank, link));
-                let parts = ranks.max_by(|a, b| total(a).total_cmp(&total(b))).unwrap();
-                let ms = total(&parts);
+            for link in [LINK_BYTES_PER_S, LINK_BYTES_PER_S / 2.0] {
+                let (ms, parts) = slowest_rank(&trace, link);
                 let mfu = 100.0 * flops / (ms / 1e3) / PEAK_FLOPS;
                 println!("  {} GB/s: {ms:.0} ms, strict MFU {mfu:.1}%, {parts:.0?}", link / 1e9);
             }
         }
     }
+    for job in [JOB_125M, JOB_350M, JOB_1B, JOB_3B, JOB_7B] {
+        let (bf16_ms, parts) = slowest_rank(&with_muon(job, "bf16", u64::MAX), LINK_BYTES_PER_S);
+        println!("{job}\n  bf16: {bf16_ms:.1} ms, {parts:.1?}");
+        for (memory, gpu_bytes) in [("ample memory", u64::MAX), ("80 GB", 80_000_000_000)] {
+            let trace = with_muon(job, "grid", gpu_bytes);
+            let (ms, parts) = slowest_rank(&trace, LINK_BYTES_PER_S);
+            let cache_gb = trace.placement.weight_cache[0] as f64 / 1e9;
+            println!(
+                "  grid, {memory}, cache {cache_gb:.1} GB: {:.3} times, {ms:.1} ms, {parts:.1?}",
+                ms / bf16_ms
+            );
+        }
+    }
+}
+
+/// `plan` has the predictions in a table, which must follow the kernels.
+#[test]
+fn plan_uses_the_predicted_cost_of_grid() {
+    for job in [JOB_125M, JOB_1B] {
+        let [bf16, grid] = ["bf16", "grid"].map(|profile| with_muon(job, profile, u64::MAX));
+        let [bf16_ms, grid_ms] = [&bf16, &grid].map(|it| slowest_rank(it, LINK_BYTES_PER_S).0);
+        let predicted = grid_ms / bf16_ms;
+        let planned = gpu_slowdown(grid.plan.precision, grid.plan.dims.width);
+        assert!((predicted - planned).abs() < 0.01, "{job}: {predicted}, but plan has {planned}");
+    }
+}
+
+fn with_muon(job: &str, profile: &str, gpu_bytes: u64) -> StepTrace {
+    let sets = format!("{job} numerics.profile={profile} optim.kind=muon");
+    StepTrace::record_within(&sets, gpu_bytes)
+}
+
+/// The milliseconds of the slowest rank, in all and by category.
+fn slowest_rank(trace: &StepTrace, link: f64) -> (f64, BTreeMap<&'static str, f64>) {
+    let ranks = trace.ranks.iter().map(|rank| milliseconds(&trace.plan, rank, link));
+    let with_totals = ranks.map(|parts| (parts.values().sum::<f64>(), parts));
+    with_totals.max_by(|a, b| a.0.total_cmp(&b.0)).unwrap()
 }
 
 /// The time of a rank by category, with a link of `link` bytes per second.
@@ -93,6 +123,10 @@ fn kernel_seconds(plan: &Plan, name: &str, blocks: f64, extents: &[f64]) -> f64 
             let passes = if extents[0] > dims.qkv_width() as f64 { 3.0 } else { 2.0 };
             streaming(blocks * 64.0 * extents[3] * 2.0 * passes, 0.85)
         }
+        // One read and two writes. Its blocks are large, so a small matrix leaves SMs idle.
+        _ if is("round_both") => {
+            streaming(6.0 * extents[0] * extents[1], 0.9 * (blocks / SMS).min(1.0))
+        }
         _ if is("round") => streaming(4.0 * extents[0] * extents[1], 0.9),
         _ if is("attention_delta") => streaming(per_row(4 * dims.heads_width()), 0.8),
         _ if is("attention_forward") => on_grid(1.3) * attention_flops / (0.47 * PEAK_FLOPS),
@@ -129,6 +163,12 @@ fn kernel_seconds(plan: &Plan, name: &str, blocks: f64, extents: &[f64]) -> f64 
     }
 }
 
+/// The defaults for 20 tokens per parameter, with micro-batches that fit in 80 GB.
+const JOB_125M: &str = "model.preset=125m train.tokens=2.5e9";
+const JOB_350M: &str = "model.preset=350m train.tokens=7e9";
+const JOB_3B: &str = "model.preset=3b train.tokens=6e10 train.micro_batch_sequences=4";
+
+const LINK_BYTES_PER_S: f64 = 360e9;
 /// Dense bf16, from the datasheet of the H100 SXM.
 const PEAK_FLOPS: f64 = 989.4e12;
 const SMS: f64 = 132.0;

@@ -53,6 +53,7 @@ fn run_rank(
     });
     let mesh = Mesh::new(world, case.stages.len(), plan.parallel.shards).unwrap();
     let setup = RunSetup {
+        weight_cache_bytes: u64::MAX,
         plan: &plan,
         kernels,
         layers: case.stages[mesh.stage()].clone(),

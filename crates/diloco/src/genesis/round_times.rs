@@ -30,7 +30,7 @@ impl RoundTimes {
         let traffic = TrafficForecast::new(genesis)?;
         let dims = genesis.model.dims()?;
         let flops = tokens_per_s * dims.flops_per_token_strict(genesis.train.seq_len) as f64;
-        let gpu_flops = GPU_FLOPS / gpu_slowdown(genesis.numerics.precision());
+        let gpu_flops = GPU_FLOPS / gpu_slowdown(genesis.numerics.precision(), dims.width);
         let ranks = (flops / gpu_flops).max(1.0);
         let billions = dims.trainable_parameters() as f64 / 1e9;
         let members = traffic.members as f64;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::attention::Extents;
+use neuroshard_kernels::ops::matmul::{AccumulatorInit, LinearWeight, SavedInput};
 use neuroshard_kernels::ops::{Precision, matmul, rmsnorm};
 use neuroshard_kernels::tensor::DType;
 
@@ -55,6 +56,67 @@ fn grid_matmuls_match_cpu() {
     for shape in [[0, 3, 4], [3, 0, 4], [3, 4, 0]] {
         same(&format!("{shape:?}"), |it| run_matmuls(it, Precision::Grid, shape, varied));
     }
+}
+
+/// The CPU runs the plain matmuls, so this compares the fused passes with them.
+#[test]
+fn grid_linear_layers_match_cpu() {
+    let cases = [
+        // Unaligned rows, which take two passes.
+        ([3, 5, 7], SavedInput::ForBackward, true),
+        // Every operand has several squares in one direction, and an incomplete lower half.
+        ([395, 8, 264], SavedInput::ForBackward, true),
+        ([141, 264, 8], SavedInput::ForBackward, true),
+        ([9, 16, 24], SavedInput::Unchanged, false),
+    ];
+    for (shape, saved, is_cached) in cases {
+        same_everywhere(&format!("{shape:?}"), |it| run_linear(it, shape, saved, is_cached));
+    }
+}
+
+/// A linear layer forward, and backward with and without its weight gradient.
+fn run_linear(
+    device: &Device<'_>,
+    [n, i, o]: [usize; 3],
+    saved: SavedInput,
+    is_cached: bool,
+) -> Bits {
+    let precision = Precision::Grid;
+    let [mut inp, values, dout] = [([n, i], 1009), ([o, i], 997), ([n, o], 613)]
+        .map(|([r, c], period)| device.put(DType::Bf16, &[r, c], &varied(r * c, period)));
+    let mut weight = LinearWeight::from(values.view());
+    let mut rounded = device.nans(DType::Bf16, &matmul::rounded_weight_shape([o, i]));
+    if is_cached && device.0.is_gpu() {
+        matmul::round_weight(device.0, rounded.view_mut(), values.view()).unwrap();
+        weight.rounded = Some(rounded.view());
+    }
+    let mut out = device.nans(DType::Bf16, &[n, o]);
+    let args = matmul::LinearForward {
+        out: out.view_mut(),
+        inp: inp.view_mut(),
+        saved,
+        weight,
+        precision,
+    };
+    matmul::linear_forward(device.0, args).unwrap();
+    let backward = |gradient: Option<matmul::LinearGradient<'_>>| {
+        let mut dinp = device.nans(DType::Bf16, &[n, i]);
+        let dout = dout.view();
+        let args =
+            matmul::LinearBackward { dinp: dinp.view_mut(), dout, weight, gradient, precision };
+        matmul::linear_backward(device.0, args).unwrap();
+        device.bits(&dinp)
+    };
+    let mut dweight = device.put(DType::F32, &[o, i], &paint(o * i, 101));
+    let start = AccumulatorInit::Existing;
+    let gradient =
+        matmul::LinearGradient { dweight: dweight.view_mut(), inp: inp.view(), saved, start };
+    let mut all = vec![("dinp", backward(Some(gradient))), ("dinp alone", backward(None))];
+    all.extend([("out", device.bits(&out)), ("dweight", device.bits(&dweight))]);
+    if saved == SavedInput::Unchanged {
+        all.push(("inp", device.bits(&inp)));
+    }
+    all
 }
 
 /// Lines of 40 elements that are zero, below the smallest step, or too large to square.

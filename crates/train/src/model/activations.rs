@@ -12,6 +12,7 @@ use super::config::Dims;
 use super::lora::LoraScratch;
 use super::program::{ModelProgram, ValueShape};
 use super::qkv::QkvScratch;
+use super::weight_cache::WeightCache;
 
 /// The activations of one micro-batch in a range of layers. They are stored from forward until
 /// backward.
@@ -55,6 +56,8 @@ pub struct Scratch {
     pub(super) gradients: Vec<Tensor>,
     pub(super) qkv: QkvScratch,
     pub(super) lora: Option<LoraScratch>,
+    /// Empty, unless a trainer on a GPU has replaced it. [`Self::size_bytes`] does not count it.
+    pub(crate) weight_cache: WeightCache,
 }
 
 /// The activations of one micro-batch, and scratch memory, for the whole model.
@@ -143,7 +146,12 @@ impl Scratch {
         let zeros_if = |is_needed, shapes| zeros(if is_needed { shapes } else { &[] });
         let has_head = layers.end == dims.layers;
         let has_backward = activation_mode != ActivationMode::ForwardOnly;
-        let logits_shape = [logit_rows(dims, precision, n), dims.vocab];
+        let chunk_rows = if has_backward && kernels.as_any_device().is_some() {
+            gpu_logit_rows(dims, precision, n)
+        } else {
+            logit_rows(dims, precision, n)
+        };
+        let logits_shape = [chunk_rows, dims.vocab];
         let logits = has_head.then(|| kernels.zeros(precision.activation_dtype(), &logits_shape));
         Ok(Self {
             block: zeros_if(activation_mode != ActivationMode::Stored, &buffers.block.saved)?,
@@ -153,12 +161,13 @@ impl Scratch {
             gradients: zeros_if(has_backward, &buffers.shared.gradients)?,
             qkv: QkvScratch::new(kernels, dims, precision, n)?,
             lora: LoraScratch::new(kernels, dims, precision, n)?,
+            weight_cache: WeightCache::default(),
         })
     }
 
     /// The device memory of all its tensors.
     pub fn size_bytes(&self) -> usize {
-        let Self { block, head, logits, temporaries, gradients, qkv, lora } = self;
+        let Self { block, head, logits, temporaries, gradients, qkv, lora, .. } = self;
         let tensors = [block, head, temporaries, gradients].into_iter().flatten().chain(logits);
         tensors.map(Tensor::size_bytes).sum::<usize>()
             + qkv.size_bytes()
@@ -209,6 +218,18 @@ pub fn logit_rows(dims: &Dims, precision: Precision, rows: usize) -> usize {
     at_most.min(rows).max(1)
 }
 
+/// [`logit_rows`] for training on a GPU. In the grid profile a chunk has as many rows as in bf16,
+/// so that the head's input gradient has tiles for all multiprocessors. A large vocabulary gets
+/// fewer, because the GPU also holds two rounded copies of the chunk.
+pub fn gpu_logit_rows(dims: &Dims, precision: Precision, rows: usize) -> usize {
+    let on_cpu = logit_rows(dims, precision, rows);
+    if precision != Precision::Grid {
+        return on_cpu;
+    }
+    let fitting = GPU_LOGIT_ELEMENTS / dims.vocab / GRID_GROUP * GRID_GROUP;
+    fitting.min(BF16_LOGIT_ROWS).min(rows).max(on_cpu)
+}
+
 /// A tensor for each of `shapes`, for `sequences` sequences of `seq_len` tokens.
 pub(super) fn allocate(
     kernels: &dyn Kernels,
@@ -227,6 +248,8 @@ pub(super) fn allocate(
 
 /// Maximum number of logits at a time (32 MiB).
 const LOGIT_ELEMENTS: usize = 8 << 20;
+/// The same for training in the grid profile on a GPU (1 GiB).
+const GPU_LOGIT_ELEMENTS: usize = 512 << 20;
 /// With fewer rows, matmuls are slow.
 const MIN_LOGIT_ROWS: usize = 256;
 /// Maximum number of rows of logits in one call of the bf16 profile (docs/reference/arithmetic.md,

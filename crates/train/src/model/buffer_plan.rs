@@ -124,6 +124,11 @@ impl BufferPlan {
         buffer
     }
 
+    /// Whether `value` is saved, and read only by one operation and by its backward pass.
+    pub fn is_saved_for_one_op(&self, value: ValueId) -> bool {
+        self.readers[value.0] == 2 && matches!(self.buffer(value), BufferId::Saved(_))
+    }
+
     /// Whether the only reader of `value` may take its memory.
     pub fn is_disposable(&self, value: ValueId) -> bool {
         self.readers[value.0] == 1 && matches!(self.buffer(value), BufferId::Temporary(_))

@@ -1,13 +1,13 @@
 //! The training executor: runs the operation lists of `program/` on one micro-batch, forward and
 //! backward, in preallocated buffers.
 
-use neuroshard_kernels::ops::matmul::AccumulatorInit;
+use neuroshard_kernels::ops::matmul::{AccumulatorInit, LinearWeight, SavedInput};
 use neuroshard_kernels::ops::{
     Kernels, OpError, attention, elementwise, matmul, rmsnorm, rope, swiglu,
 };
-use neuroshard_kernels::tensor::{Tensor, View};
+use neuroshard_kernels::tensor::Tensor;
 
-use super::activations::{MicroBatchActivations, Scratch};
+use super::activations::{ActivationMode, MicroBatchActivations, Scratch};
 use super::buffer_plan::BufferId;
 use super::head::LmHead;
 use super::lora::LoraScratch;
@@ -15,6 +15,7 @@ use super::pass::Pass;
 use super::program::{BackwardOp, Op, OpGradient, OpKind, OpList, ValueId, WeightId};
 use super::qkv::{QkNormActivations, QkvScratch};
 use super::token_sums::TokenSums;
+use super::weight_cache::{BlockCache, cached_weight};
 use super::workspace::{CallFrame, Storage, Workspace};
 use super::{ModelError, WithContext};
 
@@ -24,7 +25,9 @@ pub(super) struct Executor<'a> {
     pub workspace: Workspace<'a>,
     pub lm_head: LmHead<'a>,
     qkv: &'a mut QkvScratch,
-    lora: Option<&'a mut LoraScratch>,
+    matrices: BlockMatrices<'a>,
+    /// The operations of a block whose results the backward pass will read.
+    saving_ops: &'a [Op],
     sums: TokenSums,
     /// The block that is running, or the number of blocks for the head.
     layer: usize,
@@ -71,12 +74,16 @@ impl<'a> Executor<'a> {
             targets: &acts.targets,
             losses: &mut acts.losses,
             loss_scale: 1.0,
+            cache: scratch.weight_cache.head.as_mut(),
         };
         let workspace = Workspace::new(pass.kernels, storage, frames.get(&pass, layer));
-        let lora = scratch.lora.as_mut();
+        let cache = &mut scratch.weight_cache.blocks;
+        let matrices = BlockMatrices { lora: scratch.lora.as_mut(), cache };
+        let is_stored = acts.mode == ActivationMode::Stored;
+        let saving_ops = if is_stored { &pass.program.block.forward[..] } else { &[] };
         let qkv = &mut scratch.qkv;
         let documents = &acts.documents;
-        Self { pass, workspace, lm_head, qkv, lora, sums, layer, frames, documents }
+        Self { pass, workspace, lm_head, qkv, matrices, saving_ops, sums, layer, frames, documents }
     }
 
     /// Continues with block `layer`, or with the head if that is the number of blocks.
@@ -91,6 +98,12 @@ impl<'a> Executor<'a> {
             self.forward_op(op, weights).with_context(|| self.place(op.kind.label()))?;
         }
         Ok(())
+    }
+
+    /// Runs `ops` of the current block again, for the backward pass that follows.
+    pub fn recompute(&mut self, ops: &'a [Op], weights: &[&Tensor]) -> Result<(), ModelError> {
+        self.saving_ops = ops;
+        self.forward(ops, weights)
     }
 
     /// Runs the backward pass of the current list, `list`. The gradient of the stream is that of
@@ -124,20 +137,11 @@ impl<'a> Executor<'a> {
     }
 
     fn forward_op(&mut self, op: &Op, weights: &[&Tensor]) -> Result<(), OpError> {
-        let Self { pass, workspace, qkv: qkv_scratch, lm_head, lora, .. } = self;
+        let Self { pass, workspace, qkv: qkv_scratch, lm_head, .. } = self;
         let Pass { kernels, precision, dims, .. } = *pass;
         match op.kind {
             OpKind::RmsNorm(weight) => workspace.rmsnorm(op, weights[weight.index], dims.norm_eps),
-            OpKind::Linear(weight, _) => {
-                let [out, inp] = workspace.get([op.out, op.inp])?;
-                let args = matmul::Forward {
-                    out: out.view_mut(),
-                    inp: inp.view(),
-                    weight: matrix(kernels, lora, weight, weights)?,
-                    precision,
-                };
-                matmul::forward(kernels, args)
-            }
+            OpKind::Linear(weight, _) => self.linear_forward(op, weight, weights),
             OpKind::QkvBias(bias) => {
                 let qkv = workspace.in_place(op.inp, op.out)?;
                 qkv_scratch.bias().forward(kernels, weights[bias.index], qkv)
@@ -173,6 +177,42 @@ impl<'a> Executor<'a> {
                 lm_head.losses(inp, weights[weight.index])
             }
         }
+    }
+
+    fn linear_forward(
+        &mut self,
+        op: &Op,
+        weight: WeightId,
+        weights: &[&Tensor],
+    ) -> Result<(), OpError> {
+        let Pass { kernels, precision, .. } = self.pass;
+        let saved = self.saved_input(op);
+        let [out, inp] = self.workspace.get([op.out, op.inp])?;
+        let args = matmul::LinearForward {
+            out: out.view_mut(),
+            inp: inp.view_mut(),
+            saved,
+            weight: self.matrices.get(kernels, self.layer, weight, weights)?,
+            precision,
+        };
+        matmul::linear_forward(kernels, args)
+    }
+
+    /// What the linear layer `op` leaves in its input. It may overwrite it only if nothing but its
+    /// own weight gradient reads it again. Attention, for one, needs its output as it was.
+    fn saved_input(&self, op: &Op) -> SavedInput {
+        let is_exclusive = self.workspace.frame.plan.is_saved_for_one_op(op.inp);
+        if is_exclusive && self.saving_ops.contains(op) && self.fuses_weight_gradients() {
+            SavedInput::ForBackward
+        } else {
+            SavedInput::Unchanged
+        }
+    }
+
+    /// Whether one call computes both gradients of a linear layer.
+    fn fuses_weight_gradients(&self) -> bool {
+        let rows = self.pass.sequences * self.pass.seq_len;
+        self.matrices.lora.is_none() && self.sums.is_one_call(rows)
     }
 
     fn backward_op(
@@ -254,15 +294,27 @@ impl<'a> Executor<'a> {
     ) -> Result<(), OpError> {
         let Pass { kernels, precision, .. } = self.pass;
         let OpGradient { op, dout, dinp, .. } = *gradient;
+        let saved = self.saved_input(&op);
+        let is_fused = self.fuses_weight_gradients();
         let [dinp, dout, inp] = self.workspace.get([dinp, dout, op.inp])?;
-        let args = matmul::BackwardInput {
+        let gradient = matmul::LinearGradient {
+            dweight: grads.tensors[weight.index].view_mut(),
+            inp: inp.view(),
+            saved,
+            start: grads.start,
+        };
+        let args = matmul::LinearBackward {
             dinp: dinp.view_mut(),
             dout: dout.view(),
-            weight: matrix(kernels, &mut self.lora, weight, weights)?,
+            weight: self.matrices.get(kernels, self.layer, weight, weights)?,
+            gradient: is_fused.then_some(gradient),
             precision,
         };
-        matmul::backward_input(kernels, args)?;
-        if let Some(lora) = &mut self.lora {
+        matmul::linear_backward(kernels, args)?;
+        if is_fused {
+            return Ok(());
+        }
+        if let Some(lora) = &mut self.matrices.lora {
             let operands = [inp.view(), dout.view()];
             return lora.backward(kernels, self.sums, weight, operands, weights, grads);
         }
@@ -304,16 +356,25 @@ impl<'a> Executor<'a> {
     }
 }
 
-/// The matrix `weight`, merged with its adapter if it has one.
-fn matrix<'w>(
-    kernels: &dyn Kernels,
-    lora: &'w mut Option<&mut LoraScratch>,
-    weight: WeightId,
-    weights: &[&'w Tensor],
-) -> Result<View<'w>, OpError> {
-    match lora {
-        Some(lora) => lora.merge(kernels, weight, weights),
-        None => Ok(weights[weight.index].view()),
+/// Prepares the matrices of the blocks for their matmuls.
+struct BlockMatrices<'a> {
+    lora: Option<&'a mut LoraScratch>,
+    cache: &'a mut BlockCache,
+}
+
+impl BlockMatrices<'_> {
+    /// The matrix `weight` of block `layer`: merged with its adapter, or with its cached copies.
+    fn get<'w>(
+        &'w mut self,
+        kernels: &dyn Kernels,
+        layer: usize,
+        weight: WeightId,
+        weights: &[&'w Tensor],
+    ) -> Result<LinearWeight<'w>, OpError> {
+        if let Some(lora) = &mut self.lora {
+            return Ok(lora.merge(kernels, weight, weights)?.into());
+        }
+        cached_weight(kernels, self.cache.entry(layer, weight.index), layer, weights[weight.index])
     }
 }
 

@@ -3,11 +3,12 @@
 use std::ops::Range;
 
 use half::bf16;
-use neuroshard_kernels::ops::matmul::AccumulatorInit;
+use neuroshard_kernels::ops::matmul::{AccumulatorInit, SavedInput};
 use neuroshard_kernels::ops::{Kernels, OpError, Precision, cross_entropy, elementwise, matmul};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
 use super::token_sums::TokenSums;
+use super::weight_cache::{CacheEntry, cached_weight};
 
 /// Runs [`OpKind::LmHead`](super::OpKind::LmHead) on a micro-batch. In all methods, `inp` is
 /// `(N, C)` and `weight` is `(V, C)`.
@@ -23,46 +24,63 @@ pub(super) struct LmHead<'a> {
     pub losses: &'a mut Tensor,
     /// Gradients are those of the sum of the losses times this.
     pub loss_scale: f32,
+    /// The memory for the rounded weight, if it is cached.
+    pub cache: Option<&'a mut CacheEntry>,
 }
 
 impl LmHead<'_> {
     /// Computes the losses.
     pub fn losses(&mut self, inp: &Tensor, weight: &Tensor) -> Result<(), OpError> {
-        let Self { kernels, precision, sums, .. } = *self;
-        for_each_chunk(kernels, precision, sums, &mut self.logits, inp, weight, |rows, logits| {
+        for rows in self.chunks(inp) {
+            let logits = logits_of(&mut self.logits, &rows);
+            let logits = forward(self.kernels, self.precision, logits, inp, &rows, weight)?;
             let args = cross_entropy::Forward {
                 losses: self.losses.view_mut().rows(rows.clone()),
                 logits: logits.as_view(),
                 targets: self.targets.view().rows(rows),
             };
-            cross_entropy::forward(kernels, args)
-        })
+            cross_entropy::forward(self.kernels, args)?;
+        }
+        Ok(())
     }
 
     /// The logits `(N, V)`, in host memory.
     pub fn all_logits(&mut self, inp: &Tensor, weight: &Tensor) -> Result<Vec<f32>, OpError> {
-        let Self { kernels, precision, sums, .. } = *self;
         let mut all = Vec::with_capacity(inp.shape()[0] * weight.shape()[0]);
-        for_each_chunk(kernels, precision, sums, &mut self.logits, inp, weight, |_, logits| {
-            all.extend(to_host(kernels, logits.as_view())?);
-            Ok(())
-        })?;
+        for rows in self.chunks(inp) {
+            let logits = logits_of(&mut self.logits, &rows);
+            let logits = forward(self.kernels, self.precision, logits, inp, &rows, weight)?;
+            all.extend(to_host(self.kernels, logits.as_view())?);
+        }
         Ok(all)
     }
 
-    /// Computes the losses and their gradients. Overwrites `dinp`; `start` selects whether
-    /// `dweight` accumulates. That is empty if the weight is frozen.
+    /// Computes the losses and their gradients. Overwrites `dinp`, and may overwrite `inp`. `start`
+    /// selects whether `dweight` accumulates. That is empty if the weight is frozen.
     pub fn backward(
         &mut self,
-        inp: &Tensor,
+        inp: &mut Tensor,
         weight: &Tensor,
         dinp: &mut Tensor,
         dweight: &mut Tensor,
         start: AccumulatorInit,
     ) -> Result<(), OpError> {
-        let Self { kernels, precision, sums, .. } = *self;
-        let buffer = &mut self.logits;
-        for_each_chunk(kernels, precision, sums, buffer, inp, weight, |rows, mut logits| {
+        let Self { kernels, precision, .. } = *self;
+        let chunks = self.chunks(inp);
+        // The entry serves only the head, so any number names its layer.
+        let weight = cached_weight(kernels, self.cache.as_deref_mut(), 0, weight)?;
+        let is_trained = !dweight.shape().is_empty();
+        let saved = if is_trained { SavedInput::ForBackward } else { SavedInput::Unchanged };
+        for rows in chunks {
+            let mut logits = logits_of(&mut self.logits, &rows);
+            let args = matmul::LinearForward {
+                out: logits.reborrow(),
+                inp: inp.view_mut().rows(rows.clone()),
+                saved,
+                weight,
+                precision,
+            };
+            matmul::linear_forward(kernels, args)?;
             let args = cross_entropy::ForwardBackward {
                 losses: self.losses.view_mut().rows(rows.clone()),
                 logits: logits.reborrow(),
@@ -70,56 +88,55 @@ impl LmHead<'_> {
                 scale: self.loss_scale,
             };
             cross_entropy::forward_backward(kernels, args)?;
-            let dlogits = logits.as_view();
-            let args = matmul::BackwardInput {
-                dinp: dinp.view_mut().rows(rows.clone()),
-                dout: dlogits,
-                weight: weight.view(),
-                precision,
-            };
-            matmul::backward_input(kernels, args)?;
-            if dweight.shape().is_empty() {
-                return Ok(());
-            }
-            let args = matmul::BackwardWeight {
+            let gradient = matmul::LinearGradient {
                 dweight: dweight.view_mut(),
-                dout: dlogits,
                 inp: inp.view().rows(rows.clone()),
-                precision,
+                saved,
                 start: if rows.start == 0 { start } else { AccumulatorInit::Existing },
             };
-            matmul::backward_weight(kernels, args)
-        })
+            let args = matmul::LinearBackward {
+                dinp: dinp.view_mut().rows(rows),
+                dout: logits.as_view(),
+                weight,
+                gradient: is_trained.then_some(gradient),
+                precision,
+            };
+            matmul::linear_backward(kernels, args)?;
+        }
+        Ok(())
+    }
+
+    /// The rows of `inp`, in chunks that fit into the buffer of logits and into one call.
+    fn chunks(&self, inp: &Tensor) -> Vec<Range<usize>> {
+        let Some(buffer) = &self.logits else { unreachable!("the range has the head") };
+        let chunk_rows = buffer.shape()[0];
+        let split = |part: Range<usize>| {
+            let starts = part.clone().step_by(chunk_rows);
+            starts.map(move |first| first..part.end.min(first + chunk_rows))
+        };
+        self.sums.parts(inp.shape()[0]).flat_map(split).collect()
     }
 }
 
-/// Computes as many rows of logits at a time as fit into `buffer`, and passes them to `consume`.
-fn for_each_chunk(
+/// The part of `buffer` that holds the logits of the chunk `rows`.
+fn logits_of<'a>(buffer: &'a mut Option<&mut Tensor>, rows: &Range<usize>) -> ViewMut<'a> {
+    let Some(buffer) = buffer else { unreachable!("the range has the head") };
+    buffer.view_mut().rows(0..rows.len())
+}
+
+/// Computes the `logits` of some `rows` of `inp`, and returns them.
+fn forward<'a>(
     kernels: &dyn Kernels,
     precision: Precision,
-    sums: TokenSums,
-    buffer: &mut Option<&mut Tensor>,
+    mut logits: ViewMut<'a>,
     inp: &Tensor,
+    rows: &Range<usize>,
     weight: &Tensor,
-    mut consume: impl FnMut(Range<usize>, ViewMut<'_>) -> Result<(), OpError>,
-) -> Result<(), OpError> {
-    let Some(buffer) = buffer else { unreachable!("the range has the head") };
-    let chunk_rows = buffer.shape()[0];
-    let chunks = sums.parts(inp.shape()[0]).flat_map(|part| {
-        part.clone().step_by(chunk_rows).map(move |first| first..part.end.min(first + chunk_rows))
-    });
-    for rows in chunks {
-        let mut logits = buffer.view_mut().rows(0..rows.len());
-        let args = matmul::Forward {
-            out: logits.reborrow(),
-            inp: inp.view().rows(rows.clone()),
-            weight: weight.view(),
-            precision,
-        };
-        matmul::forward(kernels, args)?;
-        consume(rows, logits)?;
-    }
-    Ok(())
+) -> Result<ViewMut<'a>, OpError> {
+    let inp = inp.view().rows(rows.clone());
+    let args = matmul::Forward { out: logits.reborrow(), inp, weight: weight.view(), precision };
+    matmul::forward(kernels, args)?;
+    Ok(logits)
 }
 
 /// Copies activations to the host, as f32.

@@ -5,7 +5,7 @@
 
 use neuroshard_kernels::ops::Precision;
 
-use super::activations::logit_rows;
+use super::activations::{gpu_logit_rows, logit_rows};
 use super::buffer_plan::TrainingBuffers;
 use super::config::Dims;
 use super::lora::LoraScratch;
@@ -73,6 +73,10 @@ pub struct ActivationSizes {
     pub packing: u128,
     /// The rounded operands of one operation, which only GPUs store, and only in `grid`.
     pub gpu_rounding: u128,
+    /// The same in training, which rounds an output gradient both ways at once.
+    pub gpu_training_rounding: u128,
+    /// What a GPU's larger chunks of logits add to [`Self::logits`] in training.
+    pub gpu_logits: u128,
 }
 
 impl ActivationSizes {
@@ -91,6 +95,10 @@ impl ActivationSizes {
         };
         let bytes = |shapes: &[ValueShape]| n * shapes.iter().map(bytes_per_token).sum::<u128>();
         let buffers = TrainingBuffers::new(&ModelProgram::new(dims, precision));
+        let on_gpu = gpu_logit_rows(dims, precision, rows) as u128;
+        let is_grid = u128::from(precision == Precision::Grid);
+        let gpu_rounding = is_grid * gpu_rounding_bytes(dims, n, at_once);
+        let gpu_backward = is_grid * linear_backward_bytes(dims, n, on_gpu);
         Self {
             block: bytes(&buffers.block.saved),
             head: bytes(&buffers.head.saved),
@@ -103,11 +111,9 @@ impl ActivationSizes {
             gradients: bytes(&buffers.shared.gradients),
             logits: each * at_once * v,
             packing: packed_bytes(precision),
-            gpu_rounding: if precision == Precision::Grid {
-                gpu_rounding_bytes(dims, n, at_once)
-            } else {
-                0
-            },
+            gpu_rounding,
+            gpu_training_rounding: gpu_rounding.max(gpu_backward),
+            gpu_logits: each * (on_gpu - at_once) * v,
         }
     }
 }
@@ -124,6 +130,18 @@ fn gpu_rounding_bytes(dims: &Dims, n: u128, logit_rows: u128) -> u128 {
     let heads = 2 * (dims.heads + dims.kv_heads) as u128;
     let attention = n * heads * (2 * dims.head_dim.next_multiple_of(64) as u128 + 2);
     2 * blocks.into_iter().fold(attention.max(linear(logit_rows, v)), u128::max)
+}
+
+/// The largest scratch memory of a linear layer's backward pass on `n` rows, in `grid` on a GPU.
+fn linear_backward_bytes(dims: &Dims, n: u128, logit_rows: u128) -> u128 {
+    let [c, f, v, w, hd] =
+        [dims.width, dims.ffn, dims.vocab, dims.qkv_width(), dims.heads_width()].map(|x| x as u128);
+    // With LoRA no weight has a gradient, so the output gradient is rounded only by rows.
+    let copies = if dims.lora.is_some() { 1 } else { 2 };
+    // Those copies, and the weight or the input.
+    let linear = |(rows, i, o): (u128, u128, u128)| copies * rows * o + i * o.max(rows);
+    let layers = [(n, c, w), (n, hd, c), (n, c, 2 * f), (n, f, c), (logit_rows, c, v)];
+    2 * layers.into_iter().map(linear).fold(0, u128::max)
 }
 
 /// The most bytes that one CPU thread packs for a matmul. Only GPUs compute `bf16`, and they pack

@@ -30,6 +30,7 @@ mod rope_scaling;
 mod sampling;
 mod size_line;
 mod token_sums;
+mod weight_cache;
 mod workspace;
 
 pub use activations::{
@@ -61,6 +62,7 @@ pub use program::{BackwardOp, ModelProgram, Op, OpGradient, OpKind, OpList, Valu
 pub use rope_scaling::RopeScaling;
 pub(crate) use sampling::sample_token;
 pub use sampling::{LogitBias, Sampling};
+pub(crate) use weight_cache::{BlockOrder, CachedLayers, WeightCache};
 
 /// Errors of the model.
 #[derive(Debug, thiserror::Error)]

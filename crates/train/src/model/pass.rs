@@ -51,7 +51,7 @@ pub struct Pass<'a> {
     pub sequences: usize,
     /// Tokens in a sequence (T).
     pub seq_len: usize,
-    program: &'a ModelProgram,
+    pub(super) program: &'a ModelProgram,
     pub(super) buffers: &'a TrainingBuffers,
 }
 
@@ -253,7 +253,7 @@ impl Pass<'_> {
         let recomputes = acts.mode == ActivationMode::Recomputed;
         let mut executor = Executor::new(*self, layer, acts, scratch);
         if recomputes {
-            executor.forward(block.recomputation(), weights)?;
+            executor.recompute(block.recomputation(), weights)?;
         }
         executor.backward(block, weights, &mut grads)?;
         if self.dims.is_cut(layer) {

@@ -24,8 +24,13 @@ impl TokenSums {
     /// The rows of each call of a matmul, of `rows` in all. Sequences of whole groups give the same
     /// chain in one call, which reads and writes the gradient only once.
     pub fn parts(self, rows: usize) -> impl Iterator<Item = Range<usize>> {
-        let calls = if rows.is_multiple_of(self.calls * GRID_GROUP) { 1 } else { self.calls };
+        let calls = if self.is_one_call(rows) { 1 } else { self.calls };
         (0..calls).map(move |i| i * rows / calls..(i + 1) * rows / calls)
+    }
+
+    /// Whether one matmul gives the weight gradient of all `rows`.
+    pub fn is_one_call(self, rows: usize) -> bool {
+        self.calls == 1 || rows.is_multiple_of(self.calls * GRID_GROUP)
     }
 
     /// [`matmul::backward_weight`] of the micro-batch.

@@ -2,7 +2,7 @@
 
 use super::memory::{JobShape, RankPosition};
 use super::pipeline::micro_batches_ahead;
-use crate::model::{ActivationMode, ActivationSizes};
+use crate::model::{ActivationMode, ActivationSizes, BlockOrder};
 
 /// The sizes of a job's activations. Computing them plans the model's buffers, so a search over
 /// positions does it once.
@@ -21,6 +21,11 @@ impl JobActivations {
 }
 
 impl JobShape {
+    /// The order in which the passes of a batch visit the blocks.
+    pub(crate) fn block_order(&self) -> BlockOrder {
+        if self.is_breadth_first() { BlockOrder::BreadthFirst } else { BlockOrder::DepthFirst }
+    }
+
     pub(super) fn micro_batch_sizes(&self) -> ActivationSizes {
         ActivationSizes::new(&self.dims, self.precision, self.micro_batch_sequences, self.seq_len)
     }

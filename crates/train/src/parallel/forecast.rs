@@ -12,15 +12,28 @@ use super::config::Zero;
 use super::matrices::{muon_flops, muon_traffic};
 use super::memory::{Buckets, RankPosition, TensorKind};
 use super::placement::{Placement, PlacementInput, StageCosts};
-use crate::model::{ActivationMode, BlockMatrix};
+use crate::model::{ActivationMode, BlockMatrix, BlockOrder, CachedLayers};
 
-/// The predicted time of a step on a GPU in `precision`, relative to the `bf16` profile.
-pub fn gpu_slowdown(precision: Precision) -> f64 {
-    if precision == Precision::Grid { GRID_SLOWDOWN } else { 1.0 }
+/// The predicted time of a step on an H100 in `precision`, relative to the `bf16` profile, for a
+/// model of this `width` whose weights are all in the weight cache.
+///
+/// `grid` runs on tensor cores too, but rounds their operands first. That work grows with the
+/// width, and the matmuls with its square, so a narrow model loses more.
+pub fn gpu_slowdown(precision: Precision, width: usize) -> f64 {
+    if precision != Precision::Grid {
+        return 1.0;
+    }
+    let last = GRID_SLOWDOWNS.len() - 1;
+    let wider = GRID_SLOWDOWNS.partition_point(|(other, _)| *other < width).clamp(1, last);
+    let [(low, at_low), (high, at_high)] = [GRID_SLOWDOWNS[wider - 1], GRID_SLOWDOWNS[wider]];
+    let share = (width.clamp(low, high) - low) as f64 / (high - low) as f64;
+    at_low + share * (at_high - at_low)
 }
 
-/// A prediction for an H100: `grid` runs on tensor cores too, but rounds their operands first.
-const GRID_SLOWDOWN: f64 = 1.3;
+/// The widths of the presets from `125m` to `7b`, and the predictions for them from
+/// docs/results/gpu-predictions.md. Narrower and wider models get the nearest one.
+const GRID_SLOWDOWNS: [(usize, f64); 5] =
+    [(768, 1.38), (1152, 1.35), (1920, 1.29), (3072, 1.23), (4224, 1.19)];
 
 /// Speeds of the machines that execute a run.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
@@ -168,6 +181,25 @@ struct Stage<'a> {
     directions: f64,
     /// [`MachineSpeeds::staging_bytes_per_s`] among the data-parallel ranks.
     staging: Option<f64>,
+    /// Bytes that a GPU moves for each micro-batch, to round the weights that are not cached.
+    uncached: f64,
+}
+
+/// [`Stage::uncached`]. Two passes each read and write a copy, where the cache would hold two.
+fn uncached_traffic(input: &PlacementInput, placement: &Placement, stage: usize) -> f64 {
+    let job = &input.job;
+    if job.precision != Precision::Grid || !placement.has_gpus() {
+        return 0.0;
+    }
+    let layers = &placement.stages[stage];
+    let size_bytes = |order| {
+        CachedLayers::within(&job.dims, layers.clone(), order, u64::MAX).size_bytes(&job.dims)
+    };
+    let cached = u128::from(placement.weight_cache[stage]);
+    if cached == size_bytes(job.block_order()) {
+        return 0.0;
+    }
+    2.0 * size_bytes(BlockOrder::DepthFirst).saturating_sub(cached) as f64
 }
 
 impl<'a> Stage<'a> {
@@ -210,6 +242,7 @@ impl<'a> Stage<'a> {
             last_bucket: (embedding + gradients.block()) as f64 / gradients.elements() as f64,
             directions: directions as f64,
             staging: among_ranks.staging_bytes_per_s.filter(|_| position.dp_size > 1),
+            uncached: uncached_traffic(input, placement, stage),
         }
     }
 
@@ -255,7 +288,9 @@ impl<'a> Stage<'a> {
         let flops = costs.stage(self.position.stage, self.position.stages, self.position.layers);
         let staged_bytes = 2.0 * self.boundaries() * self.input.job.stream_bytes() as f64;
         let staging_s = self.machine.staging_bytes_per_s.map_or(0.0, |rate| staged_bytes / rate);
-        flops as f64 * self.input.job.rows() as f64 / self.machine.flops_per_s + staging_s
+        let rounding_s = self.uncached / self.machine.memory_bytes_per_s;
+        let flops_s = flops as f64 * self.input.job.rows() as f64 / self.machine.flops_per_s;
+        flops_s + staging_s + rounding_s
     }
 
     /// Seconds to sum the gradients of all data-parallel ranks. Each level halves what a rank

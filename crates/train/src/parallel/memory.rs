@@ -104,6 +104,8 @@ pub struct RankMemory {
     pub packing: u64,
     /// Operands that a GPU rounds to the grid. It is part of [`Self::on_device`] only.
     pub gpu_rounding: u64,
+    /// What a GPU's larger chunks add to [`Self::logits`]. It is part of [`Self::on_device`] only.
+    pub gpu_logits: u64,
     /// Sums and layer boundaries that are being sent or received.
     pub communication: u64,
     /// Copies of the weights and moments that the rank writes to checkpoints; on the host.
@@ -289,7 +291,12 @@ impl RankMemory {
             logits: bounded(if position.is_last() { acts.logits } else { 0 }),
             frozen: bounded(job.frozen_bytes(position)),
             packing: bounded(acts.packing),
-            gpu_rounding: bounded(acts.gpu_rounding),
+            gpu_rounding: bounded(if trains {
+                acts.gpu_training_rounding
+            } else {
+                acts.gpu_rounding
+            }),
+            gpu_logits: bounded(if trains && position.is_last() { acts.gpu_logits } else { 0 }),
             program: PROGRAM_BYTES + bytes(job.seq_len as u128 * job.dims.head_dim as u128),
             ..Self::default()
         };
@@ -421,7 +428,8 @@ impl RankMemory {
 
     /// The rest of [`Self::total`], and what only a GPU needs.
     pub fn on_device(&self) -> u64 {
-        Self { checkpoint: 0, outer_state: 0, ..*self }.total().saturating_add(self.gpu_rounding)
+        let gpu_only = self.gpu_rounding.saturating_add(self.gpu_logits);
+        Self { checkpoint: 0, outer_state: 0, ..*self }.total().saturating_add(gpu_only)
     }
 
     /// The sum of all classes.

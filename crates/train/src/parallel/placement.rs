@@ -9,6 +9,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::ops::Range;
 
+use neuroshard_kernels::ops::Precision;
 use serde::Serialize;
 
 use super::activations::JobActivations;
@@ -16,7 +17,7 @@ use super::budget::MemoryBudget;
 use super::memory::{HostState, JobShape, RankMemory, RankPosition};
 use super::mesh::{MeshError, data_parallel_size};
 use super::remedy::{self, DoesNotFit};
-use crate::model::{ActivationMode, WeightSizes};
+use crate::model::{ActivationMode, CachedLayers, WeightSizes};
 
 /// A job and its ranks.
 #[derive(Clone, Debug, PartialEq)]
@@ -42,6 +43,9 @@ pub struct Placement {
     pub memory: Vec<RankMemory>,
     /// The smallest memory among the ranks of each stage.
     pub available: Vec<MemoryBudget>,
+    /// For each stage, the bytes of spare GPU memory in which a rank keeps weights that it has
+    /// rounded to the grid. They come on top of [`Self::memory`], and only make a step faster.
+    pub weight_cache: Vec<u64>,
     /// The same on all ranks.
     pub save_mode: SaveMode,
 }
@@ -184,13 +188,42 @@ impl PlacementInput {
         let memory = counts.iter().enumerate().map(|(stage, &count)| {
             RankMemory::predict_with(&self.job, &self.position_of(stage, count), sizes)
         });
+        let stages: Vec<_> = stages.collect();
+        let memory: Vec<_> = memory.collect();
+        let cache = |stage: usize| {
+            self.weight_cache_bytes(stages[stage].clone(), &memory[stage], available[stage])
+        };
         Placement {
-            stages: stages.collect(),
-            memory: memory.collect(),
+            weight_cache: (0..stages.len()).map(cache).collect(),
+            stages,
+            memory,
             dp_size: self.dp_size(),
             available,
             save_mode: self.save_mode(),
         }
+    }
+
+    /// The weight cache of a stage takes at most half of its spare memory. The rest is left for the
+    /// driver, for samples, and for other programs.
+    fn weight_cache_bytes(
+        &self,
+        layers: Range<usize>,
+        memory: &RankMemory,
+        budget: MemoryBudget,
+    ) -> u64 {
+        let job = &self.job;
+        let is_reused = !job.is_breadth_first() || job.micro_batches(self.dp_size()) > 1;
+        let trains = job.activation_mode != ActivationMode::ForwardOnly;
+        if job.precision != Precision::Grid || budget.host_bytes.is_none() || !is_reused || !trains
+        {
+            return 0;
+        }
+        // A member may have to accumulate gradients, and moves part of its outer state to the GPU.
+        let is_member = memory.outer_state > 0;
+        let needed = if is_member { with_accumulation(*memory) } else { *memory }.on_device();
+        let spare = budget.bytes.saturating_sub(needed).saturating_sub(memory.outer_state);
+        let cached = CachedLayers::within(&job.dims, layers, job.block_order(), spare / 2);
+        cached.size_bytes(&job.dims) as u64
     }
 }
 

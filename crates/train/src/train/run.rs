@@ -115,6 +115,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         };
         let mut trainer = agree(world.as_ref(), trainer)?;
         agree(world.as_ref(), trainer.load_base_of_run(&setup.dir))?;
+        agree(world.as_ref(), trainer.cache_weights(setup.weight_cache_bytes))?;
         let done = trainer.steps_done();
         let private = open_private(&mut setup, done)?;
         let found = found.map(|saved| (done, saved.path().to_owned()));

@@ -25,7 +25,7 @@ use super::schedule::Schedule;
 use super::{Error, Plan, StopSignal};
 use crate::checkpoint::{SavedCheckpoint, TensorGroup, TensorSpec};
 use crate::collective;
-use crate::model::{NeuroLlm, Params, fill_initial_weight};
+use crate::model::{CachedLayers, NeuroLlm, Params, WeightCache, fill_initial_weight};
 use crate::parallel::{Mesh, RankPosition, ZeroLayout};
 
 /// This rank's training state and buffers.
@@ -195,6 +195,27 @@ impl Trainer {
             state,
             kernels,
         })
+    }
+
+    /// Lets a GPU keep weights that it has rounded to the grid for all micro-batches of a batch, in
+    /// at most `room_bytes`, as [`Placement::weight_cache`] forecasts. This never affects results.
+    /// It does nothing on a CPU, in another profile, or if the memory is no longer free.
+    ///
+    /// [`Placement::weight_cache`]: crate::parallel::Placement::weight_cache
+    pub fn cache_weights(&mut self, room_bytes: u64) -> Result<(), Error> {
+        let kernels = self.kernels.as_ref();
+        if kernels.as_any_device().is_none() || self.plan.precision != ops::Precision::Grid {
+            return Ok(());
+        }
+        let dims = &self.plan.dims;
+        let layers = self.state.layout.layers();
+        let order = self.plan.job_shape().block_order();
+        let cached = CachedLayers::within(dims, layers.clone(), order, room_bytes);
+        *self.stage.weight_cache() = match WeightCache::new(kernels, dims, layers.start, cached) {
+            Err(ops::OpError::Memory { .. }) => WeightCache::default(),
+            cache => cache?,
+        };
+        Ok(())
     }
 
     /// The sequences of a step's batch that this rank reads: those of its shards.

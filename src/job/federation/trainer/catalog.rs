@@ -206,8 +206,7 @@ impl<'a> JobCatalog<'a> {
     fn has_memory_for_sample(&self, plan: &Plan) -> bool {
         let bytes = sample_bytes(plan);
         // A volunteer was told how much memory it would need, and that does not include a copy.
-        let is_volunteer = !matches!(self.history.source(), Ok(OuterSource::Updates));
-        if is_volunteer && bytes > MAX_VOLUNTEER_SAMPLE_BYTES {
+        if self.is_volunteer() && bytes > MAX_VOLUNTEER_SAMPLE_BYTES {
             return false;
         }
         let host_state = HostState::OuterState { bytes_per_parameter: self.outer_bytes };
@@ -216,7 +215,11 @@ impl<'a> JobCatalog<'a> {
         };
         let budget = placement.available[0];
         let spare_bytes = budget.bytes.saturating_sub(budget.used(&placement.memory[0]));
-        spare_bytes >= bytes.saturating_add(NODE_BYTES)
+        spare_bytes - placement.weight_cache[0] >= bytes.saturating_add(NODE_BYTES)
+    }
+
+    fn is_volunteer(&self) -> bool {
+        !matches!(self.history.source(), Ok(OuterSource::Updates))
     }
 
     /// The trainer asks for a private job only if it was given a private text.
@@ -236,7 +239,11 @@ impl<'a> JobCatalog<'a> {
         // The previous trainer's pages would otherwise add to this one's.
         malloc::release_free_pages();
         let trainer = Trainer::with_zero_weights(self.kernels.clone(), &plan, mesh, layers);
-        let trainer = self.rank.agree(trainer)?;
+        let mut trainer = self.rank.agree(trainer)?;
+        // A volunteer was told how much memory it would need, and that does not include a cache.
+        let cache_bytes =
+            if self.is_volunteer() { 0 } else { placement.weight_cache[mesh.stage()] };
+        self.rank.agree(trainer.cache_weights(cache_bytes))?;
         Ok(MemberJob { trainer, loader, private: job.private.as_ref() })
     }
 }

@@ -12,7 +12,7 @@ use super::gradients::{GradAccumulator, MicroBatches};
 use crate::model;
 use crate::model::{
     ActivationMode, ActivationSpec, BlockParams, Bucket, Dims, HeadParams, MicroBatchActivations,
-    ModelContext, Scratch,
+    ModelContext, Scratch, WeightCache,
 };
 use crate::parallel::Wave;
 use crate::train::communication::pipeline_peers::StageBoundaries;
@@ -121,6 +121,11 @@ impl ModelStage {
         self.gradients.micro_batches = micro_batches;
         self.private_targets.clear();
         Ok(())
+    }
+
+    /// The weights that a GPU has rounded for the passes of the current batch.
+    pub fn weight_cache(&mut self) -> &mut WeightCache {
+        &mut self.scratch.weight_cache
     }
 
     fn is_empty(&self, micro: usize) -> bool {

@@ -66,6 +66,9 @@ impl Schedule {
         comm: &mut Comm,
     ) -> Result<(), Error> {
         stage.gradients.reset();
+        // Weights change only between two calls of this function, and only it runs the stage's
+        // passes. So no pass can read a rounded copy of older weights.
+        stage.weight_cache().clear();
         comm.peers.start_step(stage.boundaries(), stage.micro_batches.count)?;
         match self {
             Self::DepthFirst(wave) => {

@@ -25,6 +25,9 @@ pub struct RunSetup<'a> {
     pub mesh: Mesh,
     /// The layers of this rank's stage.
     pub layers: Range<usize>,
+    /// The spare GPU memory for rounded weights: this stage's entry of
+    /// [`Placement::weight_cache`](crate::parallel::Placement::weight_cache).
+    pub weight_cache_bytes: u64,
     /// The order of the data.
     pub loader: &'a Loader,
     /// Further data to evaluate on.

@@ -31,7 +31,7 @@ impl Gemm {
         })
     }
 
-    fn multiply_rounded(
+    pub(super) fn multiply_rounded(
         &self,
         cuda: &Cuda,
         op: &'static str,
@@ -85,7 +85,7 @@ pub(super) fn forward_packed(cuda: &Cuda, mut args: ForwardPacked<'_>) -> Result
 
 /// A kernel of kernels/matmul_round.cu.
 #[derive(Clone, Copy, PartialEq)]
-struct RoundKernel {
+pub(super) struct RoundKernel {
     name: &'static str,
     /// The rows and columns of a block.
     tile: [usize; 2],
@@ -93,7 +93,7 @@ struct RoundKernel {
 
 impl RoundKernel {
     /// Rounds `from` into [`rounded_bytes`] at `to`, and returns that matrix.
-    fn round(
+    pub fn round(
         self,
         cuda: &Cuda,
         op: &'static str,
@@ -107,22 +107,23 @@ impl RoundKernel {
     }
 }
 
-fn matrix(cuda: &Cuda, what: &'static str, view: View<'_>) -> Result<Matrix, OpError> {
+pub(super) fn matrix(cuda: &Cuda, what: &'static str, view: View<'_>) -> Result<Matrix, OpError> {
     let address = cuda.tensor_address(what, view, DType::Bf16)?;
     Ok(Matrix { address, count: 1, rows: view.shape()[0], columns: view.shape()[1] })
 }
 
 /// Rounded rows consist of whole runs of 16 bytes.
-fn padded_columns(matrix: Matrix) -> usize {
+pub(super) fn padded_columns(matrix: Matrix) -> usize {
     matrix.columns.next_multiple_of(8)
 }
 
-fn rounded_bytes(matrix: Matrix) -> usize {
+pub(super) fn rounded_bytes(matrix: Matrix) -> usize {
     padded_bytes(DType::Bf16, matrix.rows * padded_columns(matrix))
 }
 
-const ROWS: RoundKernel = RoundKernel { name: "round_rows", tile: [32, GRID_GROUP] };
-const ROWS_DITHERED: RoundKernel = RoundKernel { name: "round_rows_dithered", ..ROWS };
-const COLUMNS: RoundKernel = RoundKernel { name: "round_columns", tile: [GRID_GROUP, 64] };
+pub(super) const ROWS: RoundKernel = RoundKernel { name: "round_rows", tile: [32, GRID_GROUP] };
+pub(super) const ROWS_DITHERED: RoundKernel = RoundKernel { name: "round_rows_dithered", ..ROWS };
+pub(super) const COLUMNS: RoundKernel =
+    RoundKernel { name: "round_columns", tile: [GRID_GROUP, 64] };
 /// 8 + 6 slots of 128 by 64 elements, and space to align to 1,024 bytes.
 const WGMMA_SHARED: usize = (8 + 6) * 128 * 64 * 2 + 1024;

@@ -2,6 +2,7 @@
 //! on this device, else with mma.sync. `f32` has only the weight gradient, for LoRA's merge.
 
 mod grid;
+mod linear;
 
 use std::sync::Arc;
 
@@ -10,10 +11,11 @@ use super::device::{DeviceAddress, Matrix};
 use super::launch::Call;
 use super::rmsnorm::whole_runs;
 use crate::ops::matmul::{
-    AccumulatorInit, BackwardInput, BackwardWeight, Forward, ForwardPacked, Kernel, PackedElements,
+    AccumulatorInit, BackwardInput, BackwardWeight, Forward, ForwardPacked, Kernel, LinearBackward,
+    LinearForward, PackedElements,
 };
 use crate::ops::{OpError, Precision};
-use crate::tensor::{DType, Tensor};
+use crate::tensor::{DType, Tensor, View, ViewMut};
 
 impl Kernel for Cuda {
     fn matmul_forward(&self, mut args: Forward<'_>) -> Result<(), OpError> {
@@ -87,6 +89,24 @@ impl Kernel for Cuda {
             start: args.start,
         };
         gemm.run(self, "matmul::backward_weight", args.precision)
+    }
+
+    fn matmul_round_weight(&self, out: ViewMut<'_>, weight: View<'_>) -> Result<(), OpError> {
+        linear::round_weight(self, out, weight)
+    }
+
+    fn matmul_linear_forward(&self, args: LinearForward<'_>) -> Result<(), OpError> {
+        if args.precision == Precision::Grid {
+            return linear::forward(self, args);
+        }
+        args.run_unfused(self)
+    }
+
+    fn matmul_linear_backward(&self, args: LinearBackward<'_>) -> Result<(), OpError> {
+        if args.precision == Precision::Grid {
+            return linear::backward(self, args);
+        }
+        args.run_unfused(self)
     }
 }
 
