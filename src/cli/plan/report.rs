@@ -2,7 +2,9 @@
 
 use neuroshard_base::plot::{format_bytes, format_duration, format_number, format_si};
 use neuroshard_train::model::ActivationMode;
-use neuroshard_train::parallel::{FastestPlacement, MachineSpeeds, RankMemory, SaveMode};
+use neuroshard_train::parallel::{
+    FastestPlacement, MachineSpeeds, RankMemory, SaveMode, gpu_slowdown,
+};
 
 use super::PlannedRun;
 use crate::cli::Failure;
@@ -180,12 +182,19 @@ fn print_forecast(
     machine: &MachineSpeeds,
     out: &mut Stdout,
 ) -> Result<(), Failure> {
-    let FastestPlacement { input, forecast, .. } = choice;
+    let FastestPlacement { input, placement, forecast, .. } = choice;
     out.line(format_args!(
         "speeds      {} in training and {} memory bandwidth per rank",
         format_si(machine.flops_per_s, "FLOP/s"),
         format_si(machine.memory_bytes_per_s, "B/s")
     ))?;
+    let slowdown = gpu_slowdown(input.job.precision, input.job.dims.width);
+    if placement.has_gpus() && slowdown > 1.0 {
+        out.line(format_args!(
+            "            grid is predicted to take {slowdown:.2} times as long as bf16 on an H100, \
+             at this width"
+        ))?;
+    }
     if input.budgets.len() > 1 {
         out.line(format_args!(
             "            {} between hosts, {} among the {} ranks of a host, latency {} us",

@@ -78,7 +78,10 @@ impl Job {
     /// A rank's trainer. It needs its own kernels: ranks wait for each other on their threads.
     pub fn trainer_on(&self, mesh: &Mesh, kernels: &Arc<dyn Kernels>) -> Trainer {
         let layers = even_stages(self.plan.dims.layers, mesh.stages())[mesh.stage()].clone();
-        Trainer::new(kernels.clone(), &self.plan, mesh, layers).unwrap()
+        let mut trainer = Trainer::new(kernels.clone(), &self.plan, mesh, layers).unwrap();
+        // On a GPU, outer steps and private steps must not leave stale weights in the cache.
+        trainer.cache_weights(u64::MAX).unwrap();
+        trainer
     }
 
     /// The plain mean.
