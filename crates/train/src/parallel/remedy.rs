@@ -68,6 +68,7 @@ impl fmt::Display for DoesNotFit {
 /// Explains why `input` does not fit, and what would help.
 pub(super) fn explain(input: &PlacementInput) -> DoesNotFit {
     let table = input.unbounded().unwrap_or(Placement {
+        weight_cache: Vec::new(),
         stages: Vec::new(),
         dp_size: input.dp_size(),
         memory: Vec::new(),
