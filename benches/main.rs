@@ -12,6 +12,7 @@ mod gemm;
 mod ledger;
 mod ops;
 mod round;
+mod scaling;
 mod train_step;
 
 use std::env;
@@ -28,6 +29,7 @@ const BENCHMARKS: &[(&str, fn())] = &[
     ("ledger", ledger::main),
     ("ops", ops::main),
     ("round", round::main),
+    ("scaling", scaling::main),
     ("train_step", train_step::main),
 ];
 

@@ -4,11 +4,12 @@
 //! It needs room in `target/tmp` for two snapshots and the updates between them.
 
 mod loopback;
-mod phases;
+pub mod phases;
 
 use clap::Parser;
 use neuroshard::config::{GenesisFile, load_new_genesis};
 use neuroshard_base::crypto::PeerId;
+use neuroshard_diloco::genesis::Genesis;
 use phases::{OverheadBench, PhaseCost, ProcessCosts};
 
 #[derive(Parser)]
@@ -33,9 +34,7 @@ pub fn main() {
         let small = ["model.vocab=256", "federation.snapshot_rounds=2"];
         overrides = small.map(String::from).into();
     }
-    let member = |i| format!("[[members]]\nname = 'm{i}'\nkey = '{}'\n", PeerId::from_index(i));
-    let text = String::from_iter((1..=members).map(member)) + "[federation]\nmax_members = 256\n";
-    let genesis = load_new_genesis(&GenesisFile::from_text("defaults", &text), &overrides).unwrap();
+    let genesis = genesis(members, &overrides);
     let parameters = genesis.model.dims().unwrap().parameters() as f64;
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let bench = OverheadBench::new(&genesis, dir.path()).unwrap();
@@ -46,6 +45,13 @@ pub fn main() {
     let trainer = report("trainer, rank 0", &bench.trainer(ranks).unwrap(), parameters);
     // Four updates of 2.127 bits per weight, and half a snapshot of eight bytes.
     assert!(is_measured || (node - 5.06).abs() < 0.01 && trainer < 0.27);
+}
+
+/// The genesis file of a federation with the default settings, apart from `overrides`.
+pub fn genesis(members: u64, overrides: &[String]) -> Genesis {
+    let member = |i| format!("[[members]]\nname = 'm{i}'\nkey = '{}'\n", PeerId::from_index(i));
+    let text = String::from_iter((1..=members).map(member)) + "[federation]\nmax_members = 256\n";
+    load_new_genesis(&GenesisFile::from_text("defaults", &text), overrides).unwrap()
 }
 
 /// Prints the costs per round. Returns the bytes written per weight.

@@ -15,7 +15,9 @@ use neuroshard_diloco::aggregate::DriftSampler;
 use neuroshard_diloco::codec::{self, SLAB};
 use neuroshard_diloco::diloco::{Cluster, ClusterSetup, InnerTrainer, OuterState, RankPlace};
 use neuroshard_diloco::genesis::{Genesis, NodeFootprint};
-use neuroshard_diloco::history::{History, OuterSetup, ReplayInputs, SnapshotWriter, verify_blob};
+use neuroshard_diloco::history::{
+    History, OuterModel, OuterSetup, ReplayInputs, SnapshotWriter, verify_blob,
+};
 use neuroshard_diloco::member::JobFailure;
 use neuroshard_diloco::spool::{Spool, UpdateWork};
 use neuroshard_kernels::backend;
@@ -159,6 +161,11 @@ impl<'a> OverheadBench<'a> {
         })?;
         costs.memory_bytes = train::resident_bytes().unwrap_or(0).saturating_sub(before);
         Ok(costs)
+    }
+
+    /// Advances the outer state of a single rank: `1..1` loads it, and `1..2` then applies a round.
+    pub fn catch_up(&self, model: &mut Option<OuterModel>, rounds: Range<u64>) {
+        self.history.catch_up(&self.setup, model, RankPlace::SINGLE, rounds, &|| true).unwrap();
     }
 
     fn write_snapshot(&self) -> Result<(), JobFailure> {

@@ -5,6 +5,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 
 use rayon::prelude::*;
+use tracing::trace_span;
 
 use super::scan::{ContentsHasher, ScannedInput};
 use super::shard_writer::ShardWriter;
@@ -48,7 +49,8 @@ pub(crate) fn encode(
     let shards: Vec<_> = finished.into_iter().map(|f| f.shard).collect();
     let tokens = [shards.iter().map(|shard| shard.tokens).sum::<u64>().saturating_sub(skip), 0, 0];
     let split = NamedSplit::Train;
-    let mut encoder = Encoder { task, staging, items, tokens, skip, writer: None, shards, split };
+    let mut encoder =
+        Encoder { task, staging, items, tokens, skip, writer: None, shards, split, done_bytes: 0 };
     let separator = match task.read_options.chats {
         Some(chats) => Some(encoder.write_chats(chats.block_tokens())?),
         None => encoder.write_text().map(|()| None)?,
@@ -77,14 +79,7 @@ fn read_batches(
                 });
             batches.end(ended);
         });
-        let mut done = 0;
-        for batch in receive {
-            let batch: ItemBatch = batch?;
-            visit(&batch)?;
-            done += batch.bytes;
-            (task.progress)(done);
-        }
-        Ok(())
+        receive.into_iter().try_for_each(|batch| visit(&batch?))
     })
 }
 
@@ -120,6 +115,14 @@ struct ItemBatch {
     items: Vec<Item>,
     /// Bytes of text, including skipped items before it.
     bytes: u64,
+    split: NamedSplit,
+}
+
+/// An [`ItemBatch`] that has been tokenized.
+struct TokenBatch {
+    /// Those of each item.
+    tokens: Vec<Vec<u32>>,
+    text_bytes: u64,
     split: NamedSplit,
 }
 
@@ -187,17 +190,41 @@ struct Encoder<'a> {
     shards: Vec<ShardEntry>,
     /// The split of the current items.
     split: NamedSplit,
+    /// Bytes of text that have been reported as progress.
+    done_bytes: u64,
 }
 
 impl Encoder<'_> {
+    /// One thread writes each batch while the others tokenize the next.
     fn write_text(&mut self) -> Result<(), DataError> {
         let tokenizer = self.task.tokenizer;
+        let encode = |item: &Item| trace_span!("task").in_scope(|| item.encode(tokenizer));
+        let mut previous = None;
         read_batches(self.task, self.items, &mut |batch| {
-            self.split = batch.split;
-            let encoded = batch.items.par_iter().map(|item| item.encode(tokenizer));
-            let encoded: Vec<_> = encoded.collect::<Result<_, _>>()?;
-            encoded.iter().try_for_each(|tokens| self.item(tokens))
-        })
+            let _region = trace_span!("parallel_region").entered();
+            let (written, tokens) = rayon::join(
+                || trace_span!("task").in_scope(|| self.write_batch(previous.take())),
+                || batch.items.par_iter().map(encode).collect::<Result<_, _>>(),
+            );
+            written?;
+            let text_bytes = batch.bytes;
+            previous = Some(TokenBatch { tokens: tokens?, text_bytes, split: batch.split });
+            Ok(())
+        })?;
+        self.write_batch(previous)
+    }
+
+    fn write_batch(&mut self, batch: Option<TokenBatch>) -> Result<(), DataError> {
+        let Some(TokenBatch { tokens, text_bytes, split }) = batch else { return Ok(()) };
+        self.split = split;
+        tokens.iter().try_for_each(|tokens| self.item(tokens))?;
+        self.report_progress(text_bytes);
+        Ok(())
+    }
+
+    fn report_progress(&mut self, text_bytes: u64) {
+        self.done_bytes += text_bytes;
+        (self.task.progress)(self.done_bytes);
     }
 
     /// Packs the chats of each split into whole blocks, and returns their separator. An item of the
@@ -209,7 +236,9 @@ impl Encoder<'_> {
             batch.items.iter().try_for_each(|item| match item {
                 Item::Tokens(chat) => chats.push(batch.split, chat),
                 _ => Ok(()),
-            })
+            })?;
+            self.report_progress(batch.bytes);
+            Ok(())
         })?;
         let separator = chats.separator(tokenizer.end_of_text())?;
         for split in NamedSplit::ALL {

@@ -8,6 +8,7 @@ use std::{fs, mem};
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher, hash_file};
 use rayon::prelude::*;
+use tracing::trace_span;
 
 use super::left_out::LeftOut;
 use crate::DataError;
@@ -77,7 +78,9 @@ pub(crate) fn scan_inputs(
 ) -> Result<Scan, DataError> {
     let done = AtomicU64::new(0);
     let add = |bytes| progress(done.fetch_add(bytes, Ordering::Relaxed) + bytes);
-    let read: Vec<_> = inputs.par_iter().map(|input| read(input, read_options, &add)).collect();
+    let task = |input| trace_span!("task").in_scope(|| read(input, read_options, &add));
+    let read: Vec<_> =
+        trace_span!("parallel_region").in_scope(|| inputs.par_iter().map(task).collect());
     let mut scan = Scan::default();
     let mut seen = HashSet::<[u8; 16]>::new();
     let mut first_error = None;

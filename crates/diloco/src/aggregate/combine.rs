@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use rayon::prelude::*;
+use tracing::trace_span;
 
 use super::Contribution;
 use super::block::{Block, BlockError, PackedChunk};
@@ -62,7 +63,9 @@ impl Combination<'_> {
     ) -> Result<CombineStats, BlockError> {
         let scratch = || (Block::new(vectors.len()), Buffers::default());
         let parts = out.par_chunks_mut(BLOCK).zip(blocks);
+        let _region = trace_span!("parallel_region").entered();
         let done = parts.map_init(scratch, |(block, buffers), (out, index)| {
+            let _task = trace_span!("task").entered();
             let mut stats = CombineStats::new(vectors.len());
             if let CombineMethod::WeightedSum(coefficients) = &self.method
                 && let Some(packing) = block.read_packed(vectors, index)?

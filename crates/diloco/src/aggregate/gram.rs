@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use rayon::prelude::*;
+use tracing::trace_span;
 
 use super::block::{Block, BlockError};
 use super::exact_sum::ExactSum;
@@ -35,7 +36,9 @@ impl Gram {
     ) -> Result<Self, BlockError> {
         let n = vectors.len();
         let start = || Partial { gram: Self::new(n), block: None, fault: None };
+        let _region = trace_span!("parallel_region").entered();
         let sum = blocks.into_par_iter().fold(start, |mut partial, index| {
+            let _task = trace_span!("task").entered();
             let (block, rows) = partial.block.get_or_insert_with(|| (Block::new(n), Vec::new()));
             let elements = layout.blocks()[index].len();
             let gram = &mut partial.gram.products;

@@ -9,7 +9,7 @@ use super::{Codec, Error, Layout, MAX_HEADER_BYTES, Slab, Update, UpdateId};
 
 /// An update in a file, which must have been validated. It keeps no file open and only a few
 /// bytes, so that a node can read thousands of updates in one pass.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct UpdateFile {
     path: PathBuf,
     /// A remote file needs no descriptor, so it stays open to keep its read-ahead buffer.

@@ -29,6 +29,7 @@ pub use cluster::{Cluster, ClusterSetup};
 pub use config::Config;
 pub use error::Error;
 pub use inner::{InnerTrainer, RankPlace};
+pub(crate) use outer::OuterPart;
 pub use outer::{OuterRates, OuterSource, OuterState};
 pub use partition::{SlabPartition, weights_layout};
 pub(crate) use settings::lr_sum;

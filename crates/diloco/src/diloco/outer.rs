@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use neuroshard_kernels::ops::digest::host_checksum;
 use rayon::prelude::*;
+use tracing::trace_span;
 
 use super::Settings;
 use crate::codec::{self, BLOCK};
@@ -54,6 +55,12 @@ impl OuterState {
         parallel_checksum(&self.weights[range]).wrapping_add(parallel_checksum(momentum))
     }
 
+    /// The elements in `range`.
+    pub(crate) fn part(&mut self, range: Range<usize>) -> OuterPart<'_> {
+        let momentum = self.momentum.get_mut(range.clone()).unwrap_or_default();
+        OuterPart { weights: &mut self.weights[range], momentum }
+    }
+
     /// Moves the weights w from element `first` on against `aggregate` a. Nesterov momentum has the
     /// form of PyTorch's SGD:
     ///
@@ -66,22 +73,42 @@ impl OuterState {
     /// Returns the code of a coded step. Its chunks count from `first`, so `aggregate` must then be
     /// one slab. The rounding error is not carried into the next round.
     pub fn step(&mut self, rates: OuterRates, first: usize, aggregate: &[f32]) -> Option<Vec<u8>> {
-        let range = first..first + aggregate.len();
-        let momentum = self.momentum.get_mut(range.clone());
+        self.part(first..first + aggregate.len()).step(rates, aggregate)
+    }
+}
+
+/// Some elements of an [`OuterState`]. Threads can update disjoint parts at the same time.
+pub(crate) struct OuterPart<'a> {
+    pub weights: &'a mut [f32],
+    /// As many elements, or none.
+    momentum: &'a mut [f32],
+}
+
+impl OuterPart<'_> {
+    /// Removes the first `len` elements, and returns them.
+    pub fn split_off_first(&mut self, len: usize) -> Self {
+        let [weights, momentum] = [&mut self.weights, &mut self.momentum]
+            .map(|values| values.split_off_mut(..len).unwrap_or_default());
+        Self { weights, momentum }
+    }
+
+    /// As [`OuterState::checksum`].
+    pub fn checksum(&self) -> u64 {
+        parallel_checksum(self.weights).wrapping_add(parallel_checksum(self.momentum))
+    }
+
+    /// As [`OuterState::step`].
+    pub fn step(&mut self, rates: OuterRates, aggregate: &[f32]) -> Option<Vec<u8>> {
+        let momentum = (!self.momentum.is_empty()).then_some(&mut *self.momentum);
         if !rates.is_coded {
-            visit_step(rates, aggregate, momentum, &mut self.weights[range], |w, s| *w -= s);
+            visit_step(rates, aggregate, momentum, self.weights, |w, s| *w -= s);
             return None;
         }
         let mut step = vec![0.0; aggregate.len()];
         visit_step(rates, aggregate, momentum, &mut step, |out, s| *out = s);
         let code = codec::step::encode(&step);
-        self.take_coded_step(range, &code);
+        codec::step::subtract(&code, self.weights);
         Some(code)
-    }
-
-    /// Moves the weights in `range`, which is one slab, by a valid coded step.
-    pub fn take_coded_step(&mut self, range: Range<usize>, code: &[u8]) {
-        codec::step::subtract(code, &mut self.weights[range]);
     }
 }
 
@@ -94,13 +121,16 @@ fn visit_step(
     visit: impl Fn(&mut f32, f32) + Sync,
 ) {
     let OuterRates { lr: eta, momentum: mu, .. } = rates;
+    let _region = trace_span!("parallel_region").entered();
     let blocks = out.par_chunks_mut(BLOCK).zip(aggregate.par_chunks(BLOCK));
     let Some(momentum) = momentum else {
         return blocks.for_each(|(out, a)| {
+            let _task = trace_span!("task").entered();
             out.iter_mut().zip(a).for_each(|(out, a)| visit(out, eta * a));
         });
     };
     blocks.zip(momentum.par_chunks_mut(BLOCK)).for_each(|((out, a), b)| {
+        let _task = trace_span!("task").entered();
         for ((out, a), b) in out.iter_mut().zip(a).zip(b) {
             *b = mu * *b + a;
             visit(out, eta * (a + mu * *b));
@@ -110,5 +140,7 @@ fn visit_step(
 
 /// [`host_checksum`] on all threads.
 pub(super) fn parallel_checksum(values: &[f32]) -> u64 {
-    values.par_chunks(BLOCK).map(host_checksum).reduce(|| 0, u64::wrapping_add)
+    let _region = trace_span!("parallel_region").entered();
+    let checksum = |block| trace_span!("task").in_scope(|| host_checksum(block));
+    values.par_chunks(BLOCK).map(checksum).reduce(|| 0, u64::wrapping_add)
 }

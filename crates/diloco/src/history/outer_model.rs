@@ -1,16 +1,20 @@
 //! One rank's slice of the DiLoCo outer state, in memory.
 
+use std::sync::{Mutex, PoisonError};
+
 use neuroshard_base::crypto::Hash;
 use neuroshard_protocol::ClosedRound;
 use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::available_bytes;
+use rayon::prelude::*;
 use serde::{Deserialize, Serialize};
+use tracing::trace_span;
 
 use super::replay::Replay;
 use super::round::{Locator, OpenRound};
 use super::setup::{combine_hashes, slab_hash};
 use super::{Error, OuterSetup, OuterSource};
-use crate::diloco::{OuterState, RankPlace, SlabPartition};
+use crate::diloco::{OuterPart, OuterState, RankPlace, SlabPartition};
 
 /// A rank's slice of the outer weights and momentum, before a round. Nothing here
 /// communicates: the ranks only have to combine their `SlabHashes`.
@@ -81,16 +85,20 @@ impl OuterModel {
         if (closed.plan.round, usize::from(closed.plan.size)) != (*next, *size) {
             return Err(Error::OutOfOrder { round: closed.plan.round, next: *next });
         }
-        let mut round = OpenRound::new(setup, closed, locator, *place)?;
-        let partition = setup.format.partition(*size);
-        let mut aggregate = Vec::new();
-        for ((index, range), hash) in partition.owned_slabs(*place).zip(&mut hashes.0) {
-            let before = slice.checksum(range.clone());
-            if round.apply(index, slice, range.clone(), &mut aggregate)? {
-                *checksum = checksum.wrapping_sub(before);
-                *checksum = checksum.wrapping_add(slice.checksum(range.clone()));
-                *hash = slab_hash(&slice.weights[range]);
-            }
+        let round = OpenRound::new(setup, closed, locator, *place)?;
+        let mut rest = slice.part(0..slice.weights.len());
+        let slabs = setup.format.partition(*size).owned_slabs(*place).zip(&mut hashes.0);
+        let slabs =
+            slabs.map(|((index, range), hash)| (index, rest.split_off_first(range.len()), hash));
+        let slabs = Mutex::new(slabs.collect::<Vec<_>>().into_iter());
+        let next_slab = || slabs.lock().unwrap_or_else(PoisonError::into_inner).next();
+        // A remote file has one read-ahead buffer, so it is read in order.
+        let threads = if setup.storage.is_remote() { 1 } else { rayon::current_num_threads() };
+        let _region = trace_span!("parallel_region", threads_per_task = THREADS_PER_SLAB).entered();
+        let workers = (0..threads.div_ceil(THREADS_PER_SLAB)).into_par_iter().with_max_len(1);
+        let changes = workers.map(|_| apply_to_slabs(round.fork(), std::iter::from_fn(next_slab)));
+        for change in changes.collect::<Vec<_>>() {
+            *checksum = checksum.wrapping_add(change?);
         }
         self.next += 1;
         Ok(self)
@@ -156,8 +164,31 @@ impl SlabHashes {
     }
 }
 
+/// Applies `round` to `slabs`, each with its number and its hash. Returns the change of their
+/// checksum.
+fn apply_to_slabs<'a>(
+    mut round: OpenRound,
+    slabs: impl Iterator<Item = (usize, OuterPart<'a>, &'a mut Hash)>,
+) -> Result<u64, Error> {
+    let mut aggregate = Vec::new();
+    let mut change = 0u64;
+    for (index, mut slab, hash) in slabs {
+        let _task = trace_span!("task").entered();
+        let before = slab.checksum();
+        if round.apply(index, &mut slab, &mut aggregate)? {
+            change = change.wrapping_sub(before).wrapping_add(slab.checksum());
+            *hash = slab_hash(slab.weights);
+        }
+    }
+    Ok(change)
+}
+
 fn check_memory(dims: &Dims, needed: u64) -> Result<(), Error> {
     let Some(free) = available_bytes().filter(|&free| free < needed) else { return Ok(()) };
     let parameters = dims.trainable_parameters();
     Err(Error::LittleMemory { parameters, needed_mib: needed >> 20, free_mib: free >> 20 })
 }
+
+/// A slab has at most 16 blocks to divide among threads, so many threads take several slabs at a
+/// time. Each of those needs up to 16 MiB for its aggregate.
+const THREADS_PER_SLAB: usize = 4;

@@ -272,7 +272,7 @@ impl Replay {
         }
         visit(None, &out.weights);
         for (number, round) in self.rounds.iter_mut().enumerate() {
-            round.apply(index, out, 0..slab.range.len(), &mut self.aggregate)?;
+            round.apply(index, &mut out.part(0..slab.range.len()), &mut self.aggregate)?;
             visit(Some(number), &out.weights);
         }
         Ok(())

@@ -1,11 +1,12 @@
 //! A closed round with its updates or its coded step on disk, which is applied one slab at a time.
 
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files;
 use neuroshard_protocol::{AcceptedUpdate, BlobRef, ClosedRound};
+use rayon::prelude::*;
+use tracing::trace_span;
 
 use super::slab_file::SlabWriter;
 use super::step_file::StepFile;
@@ -13,7 +14,7 @@ use super::{Error, OuterSetup};
 use crate::aggregate::{self, AggregationStats, Input, RoundLimits};
 use crate::codec;
 use crate::codec::{Slab, UpdateFile};
-use crate::diloco::{OuterRates, OuterSource, OuterState, RankPlace};
+use crate::diloco::{OuterPart, OuterRates, OuterSource, RankPlace};
 
 /// Finds the file of an update.
 pub(super) type Locate<'a> = &'a (dyn Fn(BlobRef) -> PathBuf + Sync);
@@ -107,6 +108,7 @@ impl OpenRound {
         let layout = format.layout(self.size);
         let share = setup.storage.reader_share(place.rank, place.ranks);
         let open = |(index, update): (usize, &AcceptedUpdate)| {
+            let _task = trace_span!("task").entered();
             let blob = update.receipt.result.update;
             let path = locate(blob);
             let id = format.id(update.receipt.round, update.member);
@@ -116,29 +118,44 @@ impl OpenRound {
             let file = UpdateFile::open(&setup.storage, &path, format.codec.as_ref(), layout, &id);
             Ok((update.clone(), file.map_err(|source| Error::from_update(&path, source))?))
         };
-        self.updates = closed.updates.iter().enumerate().map(open).collect::<Result<_, Error>>()?;
+        let _region = trace_span!("parallel_region").entered();
+        let opened: Vec<_> = closed.updates.par_iter().enumerate().map(open).collect();
+        // In order, so that the error is always that of the first bad update.
+        self.updates = opened.into_iter().collect::<Result<_, Error>>()?;
         Ok(())
     }
 
-    /// Takes the outer step for slab number `index`, which is `range` of `state`. Returns whether
-    /// there is one. `aggregate` is scratch memory.
+    /// The same round for another thread, without the writer and the statistics.
+    pub fn fork(&self) -> Self {
+        Self {
+            setup: self.setup.clone(),
+            updates: self.updates.clone(),
+            step: self.step.clone(),
+            step_writer: None,
+            stats: AggregationStats::default(),
+            skipped: self.skipped.clone(),
+            ..*self
+        }
+    }
+
+    /// Takes the outer step for `state`, which is slab number `index`. Returns whether there is
+    /// one. `aggregate` is scratch memory.
     pub fn apply(
         &mut self,
         index: usize,
-        state: &mut OuterState,
-        range: Range<usize>,
+        state: &mut OuterPart<'_>,
         aggregate: &mut Vec<f32>,
     ) -> Result<bool, Error> {
         if let Some(file) = &self.step {
-            state.take_coded_step(range, &file.read(&self.setup, index)?);
+            codec::step::subtract(&file.read(&self.setup, index)?, state.weights);
             return Ok(true);
         }
         let slab = self.setup.format.layout(self.size).slabs()[index].clone();
         let moves = self.aggregate(&slab, aggregate)?;
-        let code = if moves { state.step(self.rates, range.start, aggregate) } else { None };
+        let code = if moves { state.step(self.rates, aggregate) } else { None };
         if let Some(writer) = &mut self.step_writer {
             // Zeros are the code of a step that changes no weight.
-            let zeros = || vec![0; codec::step::encoded_bytes(range.len())];
+            let zeros = || vec![0; codec::step::encoded_bytes(slab.range.len())];
             writer.add(&[&code.unwrap_or_else(zeros)])?;
         }
         Ok(moves)

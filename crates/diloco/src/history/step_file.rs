@@ -26,7 +26,7 @@ struct Header {
 
 /// A step file whose header and length are right. It keeps no local file open, so that a replay can
 /// have any number of rounds.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct StepFile {
     path: PathBuf,
     /// A remote file needs no descriptor, so it stays open to keep its read-ahead buffer.
