@@ -137,7 +137,7 @@ impl Diagnosis<'_> {
         };
         let mut text = format!("{:.2} times as long, measured", grid.step_s / bf16.step_s);
         if let Ok(plan) = speed_plan(Profile::Grid, grid.micro_batch_sequences) {
-            let predicted = gpu_slowdown(plan.precision);
+            let predicted = gpu_slowdown(plan.precision, plan.dims.width);
             text += &format!("; {predicted:.2} is predicted for an H100");
         }
         (self.observer)(GpuReportEntry::new(SPEED, "grid against bf16", EntryStatus::Info, &text));
