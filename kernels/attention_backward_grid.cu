@@ -20,8 +20,8 @@ template <int D, Gradient G>
 __device__ __forceinline__ void fetch_head(bf16* to, const bf16* matrix, const Task<G>& task,
                                            int head, int first) {
   int stride = 2 * (task.heads + task.kv_heads) * D;
-  matrix += (int64_t)blockIdx.y * task.tokens * stride + head * D;
-  fetch<D, TILE_ROWS, THREADS>(to, matrix, stride, first, task.tokens);
+  matrix += (int64_t)task.document.first_row * stride + head * D;
+  fetch<D, TILE_ROWS, THREADS>(to, matrix, stride, first, task.tokens());
 }
 
 // sums (16 x 16) += the warp's own rows times 16 rows of a stage, from `row` on.
@@ -38,9 +38,15 @@ __device__ __forceinline__ void multiply(float (&sums)[2][4], const uint32_t (&o
 }
 
 template <int D, Gradient G>
-__device__ __forceinline__ void backward(const Task<G>& task, const bf16* by_rows,
-                                         const bf16* by_columns) {
+__device__ __forceinline__ void backward(Task<G> task, const bf16* by_rows, const bf16* by_columns) {
   DYNAMIC_SHARED(bf16, shared);
+  if (task.tokens() == 0) return;
+  __shared__ SharedDocument kept;
+  kept.set(task.document);
+  // The kernel for the keys has the fewest registers to spare.
+  auto reload = [&] {
+    if (G == Gradient::Keys) task.document = kept.get();
+  };
   auto stage = [&](int index) { return shared + (index & 1) * STAGE_ROWS * D; };
   auto fetch_rows = [&](bf16* to, Operands heads, int first) {
     fetch_head<D>(to + SCORES * D, by_rows, task, heads.scores, first);
@@ -67,7 +73,7 @@ __device__ __forceinline__ void backward(const Task<G>& task, const bf16* by_row
   float sums[D / 2] = {};
   Position at = task.begin();
   fetch_tile(stage(task.tiles()), at);
-  for (int left = task.tiles(); left > 0; left--, at = task.next(at)) {
+  for (int left = task.tiles(); left > 0; left--, reload(), at = task.next(at)) {
     wait_for_copies();
     if (left > 1) fetch_tile(stage(left - 1), task.next(at));
     if (!task.meets(row & -16, at)) continue;
@@ -83,9 +89,11 @@ __device__ __forceinline__ void backward(const Task<G>& task, const bf16* by_row
         factors[4 * j + x] = task.factor(x, flat(s)[x], flat(dp)[x], lines[x / 4]);
       }
     }
+    if (G == Gradient::Keys) task.document.tokens = kept.tokens;
     task.mask(factors, row, at);
     exact_product<D>(factors, stage(left), PRODUCT, [&](int x, float sum) { sums[x] += sum; });
   }
+  reload();
   task.store(sums, row);
 }
 
@@ -94,9 +102,12 @@ __device__ __forceinline__ void backward(const Task<G>& task, const bf16* by_row
 // Shared memory: two stages.
 #define BACKWARD(NAME, GRADIENT, D)                                                               \
   extern "C" __global__ void __launch_bounds__(THREADS, 1) attention_backward_##NAME##_grid_##D(  \
-      const bf16* by_rows, const bf16* by_columns, bf16* dqkv, const float2* lines, int tokens,   \
-      int heads, int kv_heads, int head_dim, float c, float scale) {                              \
-    Task<Gradient::GRADIENT> task{dqkv, lines, tokens, heads, kv_heads, head_dim, c, scale};      \
+      const bf16* by_rows, const bf16* by_columns, bf16* dqkv, const float2* lines,               \
+      const int4* table, int seq_len, int heads, int kv_heads, int head_dim, int line_len,        \
+      float c, float scale) {                                                                     \
+    Task<Gradient::GRADIENT> task{                                                                \
+        dqkv, lines, find_document(table, seq_len), heads, kv_heads, head_dim, line_len, c,       \
+        scale};                                                                                   \
     backward<D>(task, by_rows, by_columns);                                                       \
   }
 FOR_EACH_GRADIENT(BACKWARD)

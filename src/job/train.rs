@@ -116,10 +116,8 @@ impl Job {
 
     pub(super) fn from_start(mut start: Start, options: JobOptions) -> Result<Self, Error> {
         let rank = &options.rank;
-        let device = rank.open_device(&start.config)?;
-        let kernels = device.kernels.as_ref();
-
-        let devices = Devices::gather(rank, kernels)?;
+        let device = rank.select_device(&start.config)?;
+        let devices = Devices::gather(rank, device.kernels.as_ref())?;
         let is_gpu_cluster = !rank.is_in_pool() && devices.has_gpus();
         let gpu_free_bytes = kernels.memory().map(|memory| memory.free_bytes);
         let ranks = rank.world.size();
@@ -128,6 +126,9 @@ impl Job {
         rank.agree(check_privacy(&mut start, &dataset))?;
         start.share_machine(rank)?;
         rank.agree(start.derive(hardware, Some(&dataset)))?;
+        // Only now is the profile known.
+        let device = rank.verify_device(device, &start.config)?;
+        let kernels = device.kernels.as_ref();
         if !rank.is_in_pool() {
             start.convert_parent(rank)?;
         }
@@ -233,6 +234,7 @@ impl Job {
             kernels: kernels.clone(),
             mesh: mesh.clone(),
             layers: self.placement.stages[mesh.stage()].clone(),
+            weight_cache_bytes: self.placement.weight_cache[mesh.stage()],
             loader,
             validation: &self.validation,
             dir: RunDir::new(&config.run.dir),

@@ -9,7 +9,7 @@ use neuroshard_kernels::ops::packing::{
 use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
 use neuroshard_kernels::tensor::{Tensor, ViewMut};
 
-use super::decoder::DecodingBuffers;
+use super::decoding_buffers::DecodingBuffers;
 use super::neurollm::NeuroLlm;
 use super::params::{HeadParams, Params, compute_dtype, is_embedding, to_compute_dtype};
 use super::pass::ModelContext;

@@ -51,7 +51,7 @@ pub struct Pass<'a> {
     pub sequences: usize,
     /// Tokens in a sequence (T).
     pub seq_len: usize,
-    program: &'a ModelProgram,
+    pub(super) program: &'a ModelProgram,
     pub(super) buffers: &'a TrainingBuffers,
 }
 
@@ -253,7 +253,7 @@ impl Pass<'_> {
         let recomputes = acts.mode == ActivationMode::Recomputed;
         let mut executor = Executor::new(*self, layer, acts, scratch);
         if recomputes {
-            executor.forward(block.recomputation(), weights)?;
+            executor.recompute(block.recomputation(), weights)?;
         }
         executor.backward(block, weights, &mut grads)?;
         if self.dims.is_cut(layer) {
@@ -337,23 +337,15 @@ impl Pass<'_> {
         documents: &[usize],
         direction: rope::Direction,
     ) -> Result<(), OpError> {
-        let mut start = 0;
-        // Neighbors of equal length share a call, so there is only one without document masking.
-        for equal in documents.chunk_by(|a, b| a == b) {
-            let end = start + equal.len() * equal[0];
-            let args = rope::Rotate {
-                x: qkv.view_mut().rows(start..end),
-                cos: self.cos.view(),
-                sin: self.sin.view(),
-                heads: self.dims.heads + self.dims.kv_heads,
-                seq_len: equal[0],
-                first_position: 0,
-                direction,
-            };
-            rope::rotate(self.kernels, args)?;
-            start = end;
-        }
-        Ok(())
+        let args = rope::Rotate {
+            x: qkv.view_mut(),
+            cos: self.cos.view(),
+            sin: self.sin.view(),
+            heads: self.dims.heads + self.dims.kv_heads,
+            positions: &Vec::from_iter(documents.iter().map(|&length| 0..length)),
+            direction,
+        };
+        rope::rotate(self.kernels, args)
     }
 }
 

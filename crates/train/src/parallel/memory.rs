@@ -11,7 +11,7 @@ use super::config::Zero;
 use super::matrices::muon_bytes;
 use super::tree::tree_values;
 use super::zero::BLOCK_ELEMENTS;
-use crate::model::{ActivationMode, ActivationSizes, BlockParams, Dims, WeightSizes};
+use crate::model::{ActivationMode, ActivationSizes, BlockParams, Dims, KvCache, WeightSizes};
 use crate::optim::InnerOptimizer;
 
 /// What determines the memory of a run, for any number of ranks.
@@ -104,6 +104,8 @@ pub struct RankMemory {
     pub packing: u64,
     /// Operands that a GPU rounds to the grid. It is part of [`Self::on_device`] only.
     pub gpu_rounding: u64,
+    /// What a GPU's larger chunks add to [`Self::logits`]. It is part of [`Self::on_device`] only.
+    pub gpu_logits: u64,
     /// Sums and layer boundaries that are being sent or received.
     pub communication: u64,
     /// Copies of the weights and moments that the rank writes to checkpoints; on the host.
@@ -289,7 +291,12 @@ impl RankMemory {
             logits: bounded(if position.is_last() { acts.logits } else { 0 }),
             frozen: bounded(job.frozen_bytes(position)),
             packing: bounded(acts.packing),
-            gpu_rounding: bounded(acts.gpu_rounding),
+            gpu_rounding: bounded(if trains {
+                acts.gpu_training_rounding
+            } else {
+                acts.gpu_rounding
+            }),
+            gpu_logits: bounded(if trains && position.is_last() { acts.gpu_logits } else { 0 }),
             program: PROGRAM_BYTES + bytes(job.seq_len as u128 * job.dims.head_dim as u128),
             ..Self::default()
         };
@@ -313,7 +320,7 @@ impl RankMemory {
         let dims = &dims.without_lora();
         let acts = ActivationSizes::new(dims, precision, 1, positions);
         let each = precision.activation_dtype().size_bytes() as u128;
-        let [layers, kv] = [dims.layers, 2 * dims.kv_heads * dims.head_dim].map(|x| x as u128);
+        let cache = dims.layers as u128 * KvCache::layer_bytes(dims, precision, positions);
         let weights = Buckets::new(dims, &RankPosition::single_rank(dims), TensorKind::Weights);
         let tables = positions as u128 * dims.head_dim as u128;
         // In `grid`, every 256 weights also have a step.
@@ -328,12 +335,7 @@ impl RankMemory {
         Self {
             weights: bounded(packed),
             // The KV cache. For the prompt, also the activations of one block at a time.
-            activations: bounded(
-                layers * positions as u128 * kv * each
-                    + acts.block
-                    + acts.qkv_scratch
-                    + acts.residual,
-            ),
+            activations: bounded(cache + acts.block + acts.qkv_scratch + acts.residual),
             logits: bounded(dims.vocab as u128 * each),
             packing: bounded(acts.packing + loading),
             program: PROGRAM_BYTES + bytes(tables),
@@ -429,7 +431,8 @@ impl RankMemory {
 
     /// The rest of [`Self::total`], and what only a GPU needs.
     pub fn on_device(&self) -> u64 {
-        Self { checkpoint: 0, outer_state: 0, ..*self }.total().saturating_add(self.gpu_rounding)
+        let gpu_only = self.gpu_rounding.saturating_add(self.gpu_logits);
+        Self { checkpoint: 0, outer_state: 0, ..*self }.total().saturating_add(gpu_only)
     }
 
     /// The sum of all classes.
