@@ -119,7 +119,7 @@ impl Job {
         let device = rank.select_device(&start.config)?;
         let devices = Devices::gather(rank, device.kernels.as_ref())?;
         let is_gpu_cluster = !rank.is_in_pool() && devices.has_gpus();
-        let gpu_free_bytes = kernels.memory().map(|memory| memory.free_bytes);
+        let gpu_free_bytes = device.kernels.memory().map(|memory| memory.free_bytes);
         let ranks = rank.world.size();
         let hardware = Hardware { ranks, is_pool: false, devices, gpu_free_bytes };
         let dataset = rank.agree(open_dataset(&start))?;
