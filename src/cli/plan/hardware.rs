@@ -7,10 +7,10 @@ use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::collective::DeviceTransport;
 use neuroshard_train::parallel::{self, MachineSpeeds, MemoryBudget};
 
+use crate::cli::Failure;
 use crate::cli::values::{parse_size, positive};
-use crate::cli::{Failure, device};
 use crate::config::{Devices, Hardware, RunConfig};
-use crate::job::{measure_rank_speed, ranks_on_a_device};
+use crate::job::{measure_rank_speed, ranks_on_a_device, select_device, verify_device};
 
 #[derive(Debug, clap::Args)]
 pub struct MachineArgs {
@@ -80,7 +80,7 @@ impl<'a> PlannedMachine<'a> {
         let lacks_gpu =
             || device.kind == DeviceKind::Cuda && !matches!(device.find_gpu(0), Ok(Some(_)));
         let is_elsewhere = args.memory.is_some() || lacks_gpu();
-        let kernels = if is_elsewhere { None } else { Some(device::open(device)?) };
+        let kernels = if is_elsewhere { None } else { Some(select_device(device)?) };
         let has_gpus = kernels.as_ref().map_or(device.kind != DeviceKind::Cpu, |it| it.is_gpu());
         Ok(Self { args, ranks, has_gpus, kernels })
     }
@@ -108,7 +108,10 @@ impl<'a> PlannedMachine<'a> {
     }
 
     /// The speeds of a rank: as given, else as measured here, else those of a GPU cluster.
-    pub fn speeds(&self, config: &RunConfig) -> Result<MachineSpeeds, Failure> {
+    pub fn speeds(&mut self, config: &RunConfig) -> Result<MachineSpeeds, Failure> {
+        // A GPU is tested only now, because its profile is a default that depends on the device.
+        let verify = |kernels| verify_device(kernels, &config.device, config.numerics.profile);
+        self.kernels = self.kernels.take().map(verify).transpose()?;
         let given = &self.args.hardware;
         let mut speeds = MachineSpeeds::GPU_CLUSTER;
         // An invalid model is reported when the run is planned.

@@ -73,7 +73,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     let resolve = |job: &JobConfig| job.resolve_for_preview().map_err(|it| args.run.name_flags(it));
     let start = resolve(&job)?;
-    let machine = args.open_machine(&start.config.device)?;
+    let mut machine = args.open_machine(&start.config.device)?;
     let preview = RunPreview::new(start, machine.hardware(), args.sequences)?;
     let speeds = machine.speeds(&preview.config)?;
     let mut planned = PlannedRun::new(preview, &machine, speeds, search)?;
@@ -110,7 +110,7 @@ fn run_for_federation(
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
     let (config, forecast) = args.federation.forecast(job)?;
-    let machine = args.open_machine(&config.device)?;
+    let mut machine = args.open_machine(&config.device)?;
     let preview = RunPreview::from_settings(job, config, machine.hardware(), args.sequences)?;
     let speeds = machine.speeds(&preview.config)?;
     let planned = PlannedRun::new(preview, &machine, speeds, search)?;

@@ -8,14 +8,14 @@ use neuroshard_base::rng::{Address, Purpose};
 use neuroshard_data::{Batch, DOCUMENT_START};
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::model::{self, DecodingBatch, DecodingRequest, PackedModel};
-use neuroshard_train::parallel::{Mesh, RankMemory, RankPosition};
+use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{self, Plan, Profile, StopReasons, Trainer};
 use serde::{Deserialize, Serialize};
 
 use super::profile_name;
 use super::worker::TaskError;
 use crate::config::RunConfig;
-use crate::job::{Error, GenerateOptions, ModelError, free_bytes, plan_without_data};
+use crate::job::{Error, GenerateOptions, ModelError, free_bytes, place_layers, plan_without_data};
 
 /// A computation whose result is a hash. Its inputs are the same everywhere.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -72,7 +72,7 @@ impl Workload {
         let mut trainer = new_trainer(kernels, &plan, begin)?;
         if self.kind == WorkloadKind::Decoding {
             let model = trainer.model().map_err(Error::from)?;
-            let no_memory = || TaskError::Interrupted("too little memory is free".to_owned());
+            let no_memory = || TaskError::Interrupted(NO_MEMORY.to_owned());
             let hash = decode(trainer.kernels(), model.ok_or_else(no_memory)?, &plan, begin);
             let hash = hash.map_err(|error| TaskError::Failed(ModelError::from(error).to_string()));
             return Ok(WorkloadResult { hash: hash?, step_s: None });
@@ -91,8 +91,8 @@ impl Workload {
                  train.steps=3"
             }
             WorkloadSize::Tiny => {
-                "model.preset=tiny train.seq_len=512 train.batch_sequences=2 \
-                 train.micro_batch_sequences=2 train.steps=5"
+                "model.preset=tiny train.seq_len=512 train.batch_sequences=4 \
+                 train.micro_batch_sequences=2 train.steps=4"
             }
         };
         let optimizer = if self.kind == WorkloadKind::Training { "muon" } else { "adamw" };
@@ -106,7 +106,13 @@ pub fn measure_speed(
     profile: Profile,
     begin: &dyn Fn(String),
 ) -> Result<MeasuredSpeed, TaskError> {
-    let plan = largest_speed_plan(profile, free_bytes(kernels.as_ref()))?;
+    let mut plan = speed_plan(profile, 1)?;
+    for sequences in [2, 4, 8, 16] {
+        let larger = speed_plan(profile, sequences)?;
+        if place_layers(&larger, &Mesh::single(1), kernels.as_ref()).is_ok() {
+            plan = larger;
+        }
+    }
     let mut trainer = new_trainer(kernels, &plan, begin)?;
     let mut seconds = take_steps(&mut trainer, WorkloadKind::Training, begin)?;
     // The first steps load kernels and capture graphs.
@@ -131,24 +137,6 @@ pub fn speed_plan(profile: Profile, micro_batch_sequences: usize) -> Result<Plan
     plan(profile, &settings)
 }
 
-fn largest_speed_plan(profile: Profile, free_bytes: u64) -> Result<Plan, TaskError> {
-    let mut needed_bytes = 0;
-    for micro_batch_sequences in [16, 8, 4, 2, 1] {
-        let plan = speed_plan(profile, micro_batch_sequences)?;
-        let job = plan.job_shape();
-        let predicted = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims));
-        needed_bytes = predicted.on_device() + RESERVE_BYTES;
-        if needed_bytes <= free_bytes {
-            return Ok(plan);
-        }
-    }
-    Err(TaskError::Interrupted(format!(
-        "{SPEED_PRESET} needs {} MiB, and the GPU has {} MiB free",
-        needed_bytes >> 20,
-        free_bytes >> 20
-    )))
-}
-
 fn plan(profile: Profile, settings: &str) -> Result<Plan, Error> {
     let settings = format!(
         "numerics.profile={} parallel.shards=1 optim.warmup_steps=1 {settings}",
@@ -158,13 +146,20 @@ fn plan(profile: Profile, settings: &str) -> Result<Plan, Error> {
     plan_without_data(&RunConfig::from_text("doctor", "", &settings)?)
 }
 
+/// A trainer that uses the device's memory as that of a run does.
 fn new_trainer(
     kernels: Arc<dyn Kernels>,
     plan: &Plan,
     begin: &dyn Fn(String),
-) -> Result<Trainer, Error> {
+) -> Result<Trainer, TaskError> {
     begin("creating the model".to_owned());
-    Ok(Trainer::new(kernels, plan, &Mesh::single(1), 0..plan.dims.layers)?)
+    let mesh = Mesh::single(1);
+    let placement = place_layers(plan, &mesh, kernels.as_ref())
+        .map_err(|_| TaskError::Interrupted(NO_MEMORY.to_owned()))?;
+    let mut trainer =
+        Trainer::new(kernels, plan, &mesh, 0..plan.dims.layers).map_err(Error::from)?;
+    trainer.cache_weights(placement.weight_cache[0]).map_err(Error::from)?;
+    Ok(trainer)
 }
 
 /// Takes all steps of the trainer's plan, and returns their durations in seconds.
@@ -242,21 +237,4 @@ fn decode(
 
 /// The model whose speed is measured.
 pub const SPEED_PRESET: &str = "125m";
-/// For what the memory forecast leaves out: the driver's modules and graphs.
-const RESERVE_BYTES: u64 = 512 << 20;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_smaller_gpu_is_timed_with_a_smaller_micro_batch() {
-        let sequences = |gib: u64| {
-            let plan = largest_speed_plan(Profile::Grid, gib << 30);
-            plan.map(|plan| plan.train.micro_batch_sequences).ok()
-        };
-        assert_eq!(sequences(80), Some(16));
-        assert!(sequences(8).is_some_and(|sequences| sequences < 16));
-        assert_eq!(sequences(1), None);
-    }
-}
+const NO_MEMORY: &str = "too little memory is free for this model";
