@@ -43,18 +43,18 @@ __device__ __forceinline__ void backward(Task<G> task, const bf16* by_rows, cons
   if (task.tokens() == 0) return;
   __shared__ SharedDocument kept;
   kept.set(task.document);
-  // The kernel for the keys has the fewest registers to spare.
-  auto reload = [&] {
-    if (G == Gradient::Keys) task.document = kept.get();
-  };
+  // Like the document, the heads of a block of queries are read again for each tile.
+  __shared__ volatile int head, kv_head;
+  if (task.OWNS_QUERIES && threadIdx.x == 0) head = blockIdx.x, kv_head = blockIdx.x / task.group();
   auto stage = [&](int index) { return shared + (index & 1) * STAGE_ROWS * D; };
   auto fetch_rows = [&](bf16* to, Operands heads, int first) {
     fetch_head<D>(to + SCORES * D, by_rows, task, heads.scores, first);
     if (task.NEEDS_DP) fetch_head<D>(to + DP * D, by_rows, task, heads.dp, first);
   };
   auto fetch_tile = [&](bf16* to, Position at) {
-    fetch_rows(to, task.streamed(at), at.first);
-    fetch_head<D>(to + PRODUCT * D, by_columns, task, task.streamed(at).product, at.first);
+    Operands heads = task.OWNS_QUERIES ? task.key_side(kv_head) : task.streamed(at);
+    fetch_rows(to, heads, at.first);
+    fetch_head<D>(to + PRODUCT * D, by_columns, task, heads.product, at.first);
   };
 
   // The block's own rows pass through both stages.
@@ -73,8 +73,11 @@ __device__ __forceinline__ void backward(Task<G> task, const bf16* by_rows, cons
   float sums[D / 2] = {};
   Position at = task.begin();
   fetch_tile(stage(task.tiles()), at);
-  for (int left = task.tiles(); left > 0; left--, reload(), at = task.next(at)) {
+  for (int left = task.tiles(); left > 0; left--) {
     wait_for_copies();
+    task.document = kept.get();
+    if (left < task.tiles()) at = task.next(at);
+    if (task.OWNS_QUERIES) at.head = head;
     if (left > 1) fetch_tile(stage(left - 1), task.next(at));
     if (!task.meets(row & -16, at)) continue;
     float factors[TILE_ROWS / 2];
@@ -89,11 +92,11 @@ __device__ __forceinline__ void backward(Task<G> task, const bf16* by_rows, cons
         factors[4 * j + x] = task.factor(x, flat(s)[x], flat(dp)[x], lines[x / 4]);
       }
     }
-    if (G == Gradient::Keys) task.document.tokens = kept.tokens;
+    task.document.tokens = kept.tokens;
     task.mask(factors, row, at);
     exact_product<D>(factors, stage(left), PRODUCT, [&](int x, float sum) { sums[x] += sum; });
   }
-  reload();
+  task.document = kept.get();
   task.store(sums, row);
 }
 

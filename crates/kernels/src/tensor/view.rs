@@ -192,19 +192,6 @@ impl<'a> ViewMut<'a> {
         ViewMut::new(mem, self.dtype, shape)
     }
 
-    /// The first `count` rows, and the others. `None` if they are not in host memory.
-    ///
-    /// # Panics
-    /// If there are fewer rows.
-    pub fn split_host_rows(self, count: usize) -> Option<(ViewMut<'a>, ViewMut<'a>)> {
-        let (first, _, end) = row_range(self.shape, self.dtype, 0..count);
-        let (others, ..) = row_range(self.shape, self.dtype, count..self.shape[0]);
-        let MemMut::Host(bytes) = self.mem else { return None };
-        let halves = bytes.split_at_mut(end);
-        let view = |bytes, shape| ViewMut::new(MemMut::Host(bytes), self.dtype, shape);
-        Some((view(halves.0, first), view(halves.1, others)))
-    }
-
     /// The same elements with another shape.
     ///
     /// # Panics

@@ -61,7 +61,7 @@ pub(super) fn run(cpu: &Cpu, queries: Vec<(SingleQuery<'_>, &mut [bf16])>) {
         return cpu.for_each(products, queries.into_iter(), |(query, out)| query.run(level, out));
     }
     let counts = Vec::from_iter(queries.iter().map(|(query, _)| query.tiles() * query.heads()));
-    let mut scratch = Scratch::take(counts.iter().sum::<usize>() * SUMS_WORDS);
+    let mut scratch = Scratch::take_shared(cpu, counts.iter().sum::<usize>() * SUMS_WORDS);
     let mut rest = scratch.elements();
     let mut all = Vec::new();
     for ((query, _), count) in queries.iter().zip(counts) {
@@ -72,7 +72,7 @@ pub(super) fn run(cpu: &Cpu, queries: Vec<(SingleQuery<'_>, &mut [bf16])>) {
     cpu.for_each(products, divide(&mut all, tiles_per_task).into_iter(), |(query, first, sums)| {
         query.score(level, first, sums);
     });
-    all.iter_mut().for_each(|(query, sums)| query.spread_maxima(sums));
+    cpu.for_each(products / KEY_TILE, all.iter_mut(), |(query, sums)| query.spread_maxima(sums));
     cpu.for_each(products, divide(&mut all, tiles_per_task).into_iter(), |(query, first, sums)| {
         query.weigh_values(level, first, sums);
     });
