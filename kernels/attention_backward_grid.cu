@@ -20,8 +20,8 @@ template <int D, Gradient G>
 __device__ __forceinline__ void fetch_head(bf16* to, const bf16* matrix, const Task<G>& task,
                                            int head, int first) {
   int stride = 2 * (task.heads + task.kv_heads) * D;
-  matrix += (int64_t)blockIdx.y * task.tokens * stride + head * D;
-  fetch<D, TILE_ROWS, THREADS>(to, matrix, stride, first, task.tokens);
+  matrix += (int64_t)task.document.first_row * stride + head * D;
+  fetch<D, TILE_ROWS, THREADS>(to, matrix, stride, first, task.tokens());
 }
 
 // sums (16 x 16) += the warp's own rows times 16 rows of a stage, from `row` on.
@@ -38,17 +38,23 @@ __device__ __forceinline__ void multiply(float (&sums)[2][4], const uint32_t (&o
 }
 
 template <int D, Gradient G>
-__device__ __forceinline__ void backward(const Task<G>& task, const bf16* by_rows,
-                                         const bf16* by_columns) {
+__device__ __forceinline__ void backward(Task<G> task, const bf16* by_rows, const bf16* by_columns) {
   DYNAMIC_SHARED(bf16, shared);
+  if (task.tokens() == 0) return;
+  __shared__ SharedDocument kept;
+  kept.set(task.document);
+  // Like the document, the heads of a block of queries are read again for each tile.
+  __shared__ volatile int head, kv_head;
+  if (task.OWNS_QUERIES && threadIdx.x == 0) head = blockIdx.x, kv_head = blockIdx.x / task.group();
   auto stage = [&](int index) { return shared + (index & 1) * STAGE_ROWS * D; };
   auto fetch_rows = [&](bf16* to, Operands heads, int first) {
     fetch_head<D>(to + SCORES * D, by_rows, task, heads.scores, first);
     if (task.NEEDS_DP) fetch_head<D>(to + DP * D, by_rows, task, heads.dp, first);
   };
   auto fetch_tile = [&](bf16* to, Position at) {
-    fetch_rows(to, task.streamed(at), at.first);
-    fetch_head<D>(to + PRODUCT * D, by_columns, task, task.streamed(at).product, at.first);
+    Operands heads = task.OWNS_QUERIES ? task.key_side(kv_head) : task.streamed(at);
+    fetch_rows(to, heads, at.first);
+    fetch_head<D>(to + PRODUCT * D, by_columns, task, heads.product, at.first);
   };
 
   // The block's own rows pass through both stages.
@@ -67,8 +73,11 @@ __device__ __forceinline__ void backward(const Task<G>& task, const bf16* by_row
   float sums[D / 2] = {};
   Position at = task.begin();
   fetch_tile(stage(task.tiles()), at);
-  for (int left = task.tiles(); left > 0; left--, at = task.next(at)) {
+  for (int left = task.tiles(); left > 0; left--) {
     wait_for_copies();
+    task.document = kept.get();
+    if (left < task.tiles()) at = task.next(at);
+    if (task.OWNS_QUERIES) at.head = head;
     if (left > 1) fetch_tile(stage(left - 1), task.next(at));
     if (!task.meets(row & -16, at)) continue;
     float factors[TILE_ROWS / 2];
@@ -83,9 +92,11 @@ __device__ __forceinline__ void backward(const Task<G>& task, const bf16* by_row
         factors[4 * j + x] = task.factor(x, flat(s)[x], flat(dp)[x], lines[x / 4]);
       }
     }
+    task.document.tokens = kept.tokens;
     task.mask(factors, row, at);
     exact_product<D>(factors, stage(left), PRODUCT, [&](int x, float sum) { sums[x] += sum; });
   }
+  task.document = kept.get();
   task.store(sums, row);
 }
 
@@ -94,9 +105,12 @@ __device__ __forceinline__ void backward(const Task<G>& task, const bf16* by_row
 // Shared memory: two stages.
 #define BACKWARD(NAME, GRADIENT, D)                                                               \
   extern "C" __global__ void __launch_bounds__(THREADS, 1) attention_backward_##NAME##_grid_##D(  \
-      const bf16* by_rows, const bf16* by_columns, bf16* dqkv, const float2* lines, int tokens,   \
-      int heads, int kv_heads, int head_dim, float c, float scale) {                              \
-    Task<Gradient::GRADIENT> task{dqkv, lines, tokens, heads, kv_heads, head_dim, c, scale};      \
+      const bf16* by_rows, const bf16* by_columns, bf16* dqkv, const float2* lines,               \
+      const int4* table, int seq_len, int heads, int kv_heads, int head_dim, int line_len,        \
+      float c, float scale) {                                                                     \
+    Task<Gradient::GRADIENT> task{                                                                \
+        dqkv, lines, find_document(table, seq_len), heads, kv_heads, head_dim, line_len, c,       \
+        scale};                                                                                   \
     backward<D>(task, by_rows, by_columns);                                                       \
   }
 FOR_EACH_GRADIENT(BACKWARD)

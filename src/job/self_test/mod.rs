@@ -12,6 +12,7 @@
 mod cases;
 mod decoding;
 mod diagnosis;
+mod documents;
 mod linear;
 mod report;
 mod tasks;
