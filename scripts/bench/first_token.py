@@ -7,7 +7,8 @@
 FOLDER is a Hugging Face model. Both sides continue the same prompt greedily, in alternating rounds, with the
 model's file in the page cache. The time runs from the start of the process to the first generated character. Peak
 memory is the largest resident set, which includes the pages of a mapped file. llama.cpp gets a context that is just
-long enough and skips its warm-up, which both favor it.
+long enough and skips its warm-up, which both favor it. conda-forge's build has no AVX, so its pass over the prompt is
+slow, which favors us; build it for this machine before you quote the ratio of the times.
 """
 
 import argparse
@@ -19,7 +20,6 @@ import tempfile
 import time
 
 PROMPT = "It was a bright cold day in April, and the"
-TOKENS = 16
 
 
 def measure(command):
@@ -46,6 +46,7 @@ def main():
     parser.add_argument("--neuroshard", default=f"{os.environ.get('CARGO_TARGET_DIR', 'target')}/release/neuroshard")
     parser.add_argument("--llama", default="llama-completion")
     parser.add_argument("--threads", type=int, default=len(os.sched_getaffinity(0)))
+    parser.add_argument("--tokens", type=int, default=16)
     parser.add_argument("--rounds", type=int, default=5)
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as temp:
@@ -54,9 +55,9 @@ def main():
                        stdout=subprocess.DEVNULL)
         commands = {
             "NeuroShard": [args.neuroshard, "chat", args.model, PROMPT, "--raw", "--temperature=0",
-                           f"--tokens={TOKENS}", "--set=device.kind=cpu", f"--set=device.threads={args.threads}"],
-            "llama.cpp": [args.llama, "-m", gguf, "-p", PROMPT, "-no-cnv", "--temp", "0", "-n", str(TOKENS),
-                          "-c", "256", "--no-warmup", "-t", str(args.threads)],
+                           f"--tokens={args.tokens}", "--set=device.kind=cpu", f"--set=device.threads={args.threads}"],
+            "llama.cpp": [args.llama, "-m", gguf, "-p", PROMPT, "-no-cnv", "--temp", "0", "-n", str(args.tokens),
+                          "-c", str(args.tokens + 64), "--no-warmup", "-t", str(args.threads)],
         }
         rounds = {side: [] for side in commands}
         for _ in range(1 + args.rounds):
@@ -65,7 +66,7 @@ def main():
     # The first round fills the page cache.
     medians = {side: [statistics.median(column) for column in zip(*found[1:])] for side, found in rounds.items()}
     print(f"{args.model.name}, {args.threads} threads, medians of {args.rounds} alternating rounds\n")
-    print(f"| | first token, s | CPU-seconds for {TOKENS} tokens | peak memory, MiB |\n|---|--:|--:|--:|")
+    print(f"| | first token, s | CPU-seconds for {args.tokens} tokens | peak memory, MiB |\n|---|--:|--:|--:|")
     for side, (seconds, cpu_seconds, memory) in medians.items():
         print(f"| {side} | {seconds:.2f} | {cpu_seconds:.2f} | {memory:.0f} |")
     print("| ratio |", " | ".join(f"{ours / theirs:.2f}" for ours, theirs in zip(*medians.values())), "|")

@@ -45,8 +45,9 @@ impl Derivation<'_> {
             Choice::new(shards, "The GPU could not take a larger micro-batch with fewer.")
         } else {
             let reason = format!(
-                "Fewer batch shards suit a single GPU. To resume on more than {shards} later, set \
-                 it to {} now, or continue with --from then.",
+                "Fewer batch shards give the GPU larger micro-batches, but the run cannot resume \
+                 on more data-parallel GPUs than it has shards. For more, set it to {} now, or \
+                 continue with --from later.",
                 candidates[0]
             );
             Choice::announced(shards, reason)
