@@ -73,8 +73,10 @@ pub struct ActivationSizes {
     pub packing: u128,
     /// The rounded operands of one operation, which only GPUs store, and only in `grid`.
     pub gpu_rounding: u128,
-    /// The same in training, which rounds an output gradient both ways at once.
-    pub gpu_training_rounding: u128,
+    /// The same in the training of blocks, which rounds an output gradient both ways at once.
+    pub gpu_block_rounding: u128,
+    /// The same for the head.
+    pub gpu_head_rounding: u128,
     /// What a GPU's larger chunks of logits add to [`Self::logits`] in training.
     pub gpu_logits: u128,
 }
@@ -98,7 +100,7 @@ impl ActivationSizes {
         let on_gpu = gpu_logit_rows(dims, precision, rows) as u128;
         let is_grid = u128::from(precision == Precision::Grid);
         let gpu_rounding = is_grid * gpu_rounding_bytes(dims, n, at_once);
-        let gpu_backward = is_grid * linear_backward_bytes(dims, n, on_gpu);
+        let [in_blocks, in_head] = linear_backward_bytes(dims, n, on_gpu);
         Self {
             block: bytes(&buffers.block.saved),
             head: bytes(&buffers.head.saved),
@@ -112,7 +114,8 @@ impl ActivationSizes {
             logits: each * at_once * v,
             packing: packed_bytes(precision),
             gpu_rounding,
-            gpu_training_rounding: gpu_rounding.max(gpu_backward),
+            gpu_block_rounding: gpu_rounding.max(is_grid * in_blocks),
+            gpu_head_rounding: is_grid * in_head,
             gpu_logits: each * (on_gpu - at_once) * v,
         }
     }
@@ -132,16 +135,17 @@ fn gpu_rounding_bytes(dims: &Dims, n: u128, logit_rows: u128) -> u128 {
     2 * blocks.into_iter().fold(attention.max(linear(logit_rows, v)), u128::max)
 }
 
-/// The largest scratch memory of a linear layer's backward pass on `n` rows, in `grid` on a GPU.
-fn linear_backward_bytes(dims: &Dims, n: u128, logit_rows: u128) -> u128 {
+/// The largest scratch memory of a linear layer's backward pass on `n` rows, in `grid` on a GPU:
+/// in a block, and in the head.
+fn linear_backward_bytes(dims: &Dims, n: u128, logit_rows: u128) -> [u128; 2] {
     let [c, f, v, w, hd] =
         [dims.width, dims.ffn, dims.vocab, dims.qkv_width(), dims.heads_width()].map(|x| x as u128);
     // With LoRA no weight has a gradient, so the output gradient is rounded only by rows.
     let copies = if dims.lora.is_some() { 1 } else { 2 };
     // Those copies, and the weight or the input.
     let linear = |(rows, i, o): (u128, u128, u128)| copies * rows * o + i * o.max(rows);
-    let layers = [(n, c, w), (n, hd, c), (n, c, 2 * f), (n, f, c), (logit_rows, c, v)];
-    2 * layers.into_iter().map(linear).fold(0, u128::max)
+    let block = [(n, c, w), (n, hd, c), (n, c, 2 * f), (n, f, c)].map(linear);
+    [2 * block.into_iter().fold(0, u128::max), 2 * linear((logit_rows, c, v))]
 }
 
 /// The most bytes that one CPU thread packs for a matmul. Only GPUs compute `bf16`, and they pack
