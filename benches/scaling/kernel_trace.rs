@@ -51,7 +51,9 @@ pub fn add_trace(
             cpu_s += tasks.iter().flatten().map(|(seconds, _)| seconds).sum::<f64>();
         }
         let cost = machine.cost(serial_s, parallel_s, cpu_s, operation.bytes);
-        let sum = prediction.entry(operation.name).or_default();
+        // How a matmul is divided into operations depends on the number of threads.
+        let name = if operation.name.starts_with("matmul") { "matmul" } else { operation.name };
+        let sum = prediction.entry(name).or_default();
         *sum = sum.plus(cost, times);
     }
 }

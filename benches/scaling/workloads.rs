@@ -142,9 +142,16 @@ impl Workload for Training {
                 let is_checksum = |index: &usize| trace[*index].name == "checksum";
                 let end = (last("embedding backward")..).find(is_checksum).unwrap();
                 let second_micro_batch = &trace[last("embedding forward")..end];
-                add_trace(prediction, machine, &trace, times);
+                let mut of_model = Prediction::new();
+                add_trace(&mut of_model, machine, &trace, 1.0);
                 let more = (self.0.micro_batches - 2) as f64;
-                add_trace(prediction, machine, second_micro_batch, times * more);
+                add_trace(&mut of_model, machine, second_micro_batch, more);
+                for (name, cost) in of_model {
+                    // Only the first model stands for the embedding.
+                    let is_counted = vocab != SMALL_VOCAB || !name.starts_with("embedding");
+                    let sum = prediction.entry(name).or_default();
+                    *sum = sum.plus(cost, if is_counted { times } else { 0.0 });
+                }
             }
         }
         predictions

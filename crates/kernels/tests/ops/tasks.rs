@@ -150,3 +150,39 @@ fn matmuls_have_a_task_for_nearly_every_thread() {
         }
     }
 }
+
+/// A matmul of each kind, and Muon's two symmetric products, whose operands are large enough to be
+/// packed by all threads together. No extent is a multiple of a panel or of a group.
+#[test]
+fn operands_that_are_packed_together_give_the_same_bits() {
+    let precision = Precision::Grid;
+    let [n, i, o] = [301, 275, 290];
+    let products = |cpu: &Cpu| {
+        let tensors = [[n, i], [o, i], [n, o]].map(|shape| matrix(cpu, precision, shape));
+        let [inp, weight, dout] = tensors.each_ref().map(Tensor::view);
+        let mut results = [[n, o], [n, n], [n, i]].map(|it| Tensor::zeros(DType::Bf16, &it));
+        let [out, gram, dinp] = results.each_mut().map(Tensor::view_mut);
+        matmul::forward(cpu, matmul::Forward { out, inp, weight, precision }).unwrap();
+        matmul::forward(cpu, matmul::Forward { out: gram, inp, weight: inp, precision }).unwrap();
+        let args = matmul::BackwardInput { dinp, dout, weight, precision };
+        matmul::backward_input(cpu, args).unwrap();
+        let gradients = [dout, inp].map(|dout| {
+            let mut sums = Tensor::zeros(DType::F32, &[dout.shape()[1], i]);
+            let start = AccumulatorInit::Zero;
+            let dweight = sums.view_mut();
+            let args = matmul::BackwardWeight { dweight, dout, inp, precision, start };
+            matmul::backward_weight(cpu, args).unwrap();
+            sums
+        });
+        let bytes = |tensor: &Tensor| tensor.view().host_bytes().unwrap().to_vec();
+        results.iter().chain(&gradients).map(bytes).collect::<Vec<_>>()
+    };
+    let want = products(&Cpu::new(SimdLevel::best(), 1).unwrap());
+    for (threads, packings) in [(2, 0), (16, 5), (64, 5)] {
+        let trace = record(threads, "matmul packing", |cpu| assert!(products(cpu) == want));
+        assert_eq!(trace.len(), packings, "{threads} threads");
+    }
+    for level in SimdLevel::available() {
+        assert!(products(&Cpu::new(level, 16).unwrap()) == want, "{level}");
+    }
+}

@@ -2,6 +2,7 @@
 //!
 //! For each group of k, a task packs an L2-resident block of the right operand, and then multiplies
 //! a strip of the left one at a time. Of a symmetric product, as in Muon, it computes only half.
+//! Many threads pack the operands together beforehand (see `shared_operand`).
 
 use std::ops::Range;
 
@@ -12,6 +13,7 @@ use super::layout::packed_words;
 use super::multiply::{Accumulators, Lookahead, TURN_OUTPUTS, multiply_prefetching};
 use super::pack::GridOperand;
 use super::packed::PackedGroups;
+use super::shared_operand::{SharedOperands, pack_shared};
 use crate::backend::cpu::Cpu;
 use crate::backend::cpu::activation::{Activation, convert};
 use crate::backend::cpu::lanes::Lanes;
@@ -120,14 +122,27 @@ impl Gemm<'_> {
         };
         // With one group, no sums are kept, and more blocks would only repack the right operand.
         let block_rows = if self.a.k <= GRID_GROUP { self.a.lines } else { BLOCK_ROWS };
-        cpu.parallel_for(tasks.tasks(), &|task| {
-            let (rows, columns) = tasks.task(task);
-            for columns in blocks(columns, BLOCK_COLUMNS) {
-                for rows in blocks(rows.clone(), block_rows) {
-                    self.run_block(cpu.level(), rows, columns.clone());
+        let [row_parts, column_parts] = tasks.parts();
+        let b = if let RightOperand::Plain(b) = self.b { Some((b, row_parts)) } else { None };
+        let scratch = &mut None;
+        let shared = pack_shared(cpu, [Some((self.a, column_parts)), b], scratch);
+        if self.is_symmetric() && shared.iter().all(Option::is_some) {
+            // Nothing is repacked, so small tasks cost nothing, and they balance a triangle.
+            let blocks = triangle_blocks(self.a.lines, cpu.threads());
+            cpu.parallel_for(blocks.len(), &|task| {
+                let (rows, columns) = blocks[task].clone();
+                self.run_block(cpu.level(), shared, rows, columns);
+            });
+        } else {
+            cpu.parallel_for(tasks.tasks(), &|task| {
+                let (rows, columns) = tasks.task(task);
+                for columns in blocks(columns, BLOCK_COLUMNS) {
+                    for rows in blocks(rows.clone(), block_rows) {
+                        self.run_block(cpu.level(), shared, rows, columns.clone());
+                    }
                 }
-            }
-        });
+            });
+        }
         if self.is_symmetric() {
             match &self.out {
                 Output::F32(out) => mirror(cpu, out),
@@ -143,7 +158,13 @@ impl Gemm<'_> {
     }
 
     /// Computes outputs that no other task has.
-    fn run_block(&self, level: SimdLevel, rows: Range<usize>, columns: Range<usize>) {
+    fn run_block(
+        &self,
+        level: SimdLevel,
+        [shared_a, shared_b]: SharedOperands<'_>,
+        rows: Range<usize>,
+        columns: Range<usize>,
+    ) {
         // A power of two would map all rows to the same cache sets.
         let stride = columns.len().next_multiple_of(STRIP) + LINE;
         let kept_rows = match self.out {
@@ -157,9 +178,10 @@ impl Gemm<'_> {
         for k in tiles(0..self.a.k, GRID_GROUP) {
             let start = if k.start == 0 { self.start } else { AccumulatorInit::Existing };
             let b = match self.b {
-                RightOperand::Plain(b) => {
-                    b.part(columns.clone(), k.clone()).pack(level, Right, b_words)
-                }
+                RightOperand::Plain(b) => match shared_b {
+                    Some(shared) => shared.group(columns.clone(), &k),
+                    None => b.part(columns.clone(), k.clone()).pack(level, Right, b_words),
+                },
                 RightOperand::Packed(b) => b.group(level, k.clone()).part(columns.clone()),
             };
             for strip in tiles(rows.clone(), STRIP) {
@@ -168,9 +190,14 @@ impl Gemm<'_> {
                 if columns.is_empty() {
                     continue;
                 }
-                let a = self.a.part(strip.clone(), k.clone()).pack(level, Left, a_words);
+                let a = match shared_a {
+                    Some(shared) => shared.group(strip.clone(), &k),
+                    None => self.a.part(strip.clone(), k.clone()).pack(level, Left, a_words),
+                };
                 let b = b.part(0..columns.len());
-                let lookahead = self.lookahead(&strip, rows.end, &columns, &k);
+                // A shared operand is contiguous, which the hardware prefetches by itself.
+                let end = if shared_a.is_some() { strip.end } else { rows.end };
+                let lookahead = self.lookahead(&strip, end, &columns, &k);
                 match &self.out {
                     Output::F32(out) => {
                         // SAFETY: no other task has these outputs.
@@ -212,6 +239,18 @@ impl Gemm<'_> {
         }
         lookahead
     }
+}
+
+/// The rows and columns of square blocks that cover the lower triangle of `n` by `n` outputs, a few
+/// for each thread. Those on the diagonal are half empty, so they come last.
+fn triangle_blocks(n: usize, threads: usize) -> Vec<(Range<usize>, Range<usize>)> {
+    let side = (n / (8 * threads).isqrt() / STRIP * STRIP).clamp(STRIP, BLOCK_COLUMNS);
+    let mut blocks = Vec::new();
+    for rows in tiles(0..n, side) {
+        blocks.extend(tiles(0..rows.start, side).map(|columns| (rows.clone(), columns)));
+    }
+    blocks.extend(tiles(0..n, side).map(|lines| (lines.clone(), lines)));
+    blocks
 }
 
 /// Fills each strip of a square matrix from its diagonal block on, with the transposed elements.

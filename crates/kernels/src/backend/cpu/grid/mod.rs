@@ -17,6 +17,7 @@ pub(super) mod matmul;
 mod multiply;
 mod pack;
 pub(super) mod packed;
+mod shared_operand;
 
 use layout::{OperandSide, packed_words};
 use multiply::{Accumulators, multiply};

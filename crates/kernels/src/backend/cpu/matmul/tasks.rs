@@ -44,6 +44,11 @@ impl TaskGrid {
         Self { extents, parts: parts.unwrap_or([1, 1]) }
     }
 
+    /// Into how many parts the rows and the columns are divided.
+    pub fn parts(&self) -> [usize; 2] {
+        self.parts
+    }
+
     pub fn tasks(&self) -> usize {
         self.parts[0] * self.parts[1]
     }
