@@ -78,12 +78,12 @@ impl<'a, 'p> Decoder<'a, 'p> {
         let on_host = View::from_slice(tokens, &[tokens.len()]);
         elementwise::copy(self.kernels, tensors.tokens.view_mut(), on_host)
             .with_context(|| "tokens".into())?;
-        let args = embedding::Forward {
+        let args = embedding::ForwardPacked {
             out: tensors.stream.view_mut(),
             tokens: tensors.tokens.view(),
-            table: table.view(),
+            table,
         };
-        embedding::forward(self.kernels, args).with_context(|| "embedding".into())
+        embedding::forward_packed(self.kernels, args).with_context(|| "embedding".into())
     }
 
     /// Runs the model's blocks on the residual stream, which advances the sequences.

@@ -9,10 +9,10 @@ use std::ops::Range;
 use half::bf16;
 
 use super::layout::OperandSide::{Left, Right};
-use super::layout::packed_words;
+use super::layout::{PackedGroup, packed_words};
 use super::multiply::{Accumulators, Lookahead, TURN_OUTPUTS, multiply_prefetching};
 use super::pack::GridOperand;
-use super::packed::PackedGroups;
+use super::packed::{FEW_ROWS, PackedMatrix};
 use super::shared_operand::{SharedOperands, pack_shared};
 use crate::backend::cpu::Cpu;
 use crate::backend::cpu::activation::{Activation, convert};
@@ -34,11 +34,15 @@ pub fn forward(cpu: &Cpu, args: Forward<'_>) -> Result<(), OpError> {
     Ok(())
 }
 
-/// `words` are the elements of the weight.
-pub fn forward_packed(cpu: &Cpu, args: ForwardPacked<'_>, words: &[f32]) -> Result<(), OpError> {
+pub fn forward_packed(cpu: &Cpu, args: ForwardPacked<'_>) -> Result<(), OpError> {
     let a = rows_of("matmul::forward_packed inp", args.inp)?;
-    let b = RightOperand::Packed(PackedGroups { words, lines: args.weight.shape()[0] });
-    multiply_to_bf16(cpu, a, b, host_slice_mut("matmul::forward_packed out", args.out)?);
+    let b = PackedMatrix::new("matmul::forward_packed weight", cpu.level(), args.weight)?;
+    let out = host_slice_mut("matmul::forward_packed out", args.out)?;
+    if a.lines <= FEW_ROWS {
+        b.multiply_few_rows(cpu, a, out);
+    } else {
+        multiply_to_bf16(cpu, a, RightOperand::Packed(b), out);
+    }
     Ok(())
 }
 
@@ -89,14 +93,28 @@ struct Gemm<'a> {
 
 enum RightOperand<'a> {
     Plain(GridOperand<'a, bf16>),
-    Packed(PackedGroups<'a>),
+    Packed(PackedMatrix<'a>),
 }
 
 impl RightOperand<'_> {
     fn lines(&self) -> usize {
         match self {
             Self::Plain(b) => b.lines,
-            Self::Packed(b) => b.lines,
+            Self::Packed(b) => b.lines(),
+        }
+    }
+
+    /// The packed `lines` of the group `k`, in `words` unless they are stored that way.
+    fn group<'b>(
+        &'b self,
+        level: SimdLevel,
+        lines: Range<usize>,
+        k: Range<usize>,
+        words: &'b mut [f32],
+    ) -> PackedGroup<'b> {
+        match self {
+            Self::Plain(b) => b.part(lines, k).pack(level, Right, words),
+            Self::Packed(b) => b.group(lines, k, words),
         }
     }
 }
@@ -122,7 +140,8 @@ impl Gemm<'_> {
         };
         // With one group, no sums are kept, and more blocks would only repack the right operand.
         let block_rows = if self.a.k <= GRID_GROUP { self.a.lines } else { BLOCK_ROWS };
-        let [row_parts, column_parts] = tasks.parts();
+        let [row_parts, column_parts] =
+            if self.is_symmetric() { [cpu.threads(); 2] } else { tasks.parts() };
         let b = if let RightOperand::Plain(b) = self.b { Some((b, row_parts)) } else { None };
         let scratch = &mut None;
         let shared = pack_shared(cpu, [Some((self.a, column_parts)), b], scratch);
@@ -177,12 +196,9 @@ impl Gemm<'_> {
         let [a_words, b_words, sums] = arrays.split([a_size, b_size, kept_rows * stride]);
         for k in tiles(0..self.a.k, GRID_GROUP) {
             let start = if k.start == 0 { self.start } else { AccumulatorInit::Existing };
-            let b = match self.b {
-                RightOperand::Plain(b) => match shared_b {
-                    Some(shared) => shared.group(columns.clone(), &k),
-                    None => b.part(columns.clone(), k.clone()).pack(level, Right, b_words),
-                },
-                RightOperand::Packed(b) => b.group(level, k.clone()).part(columns.clone()),
+            let b = match shared_b {
+                Some(shared) => shared.group(columns.clone(), &k),
+                None => self.b.group(level, columns.clone(), k.clone(), b_words),
             };
             for strip in tiles(rows.clone(), STRIP) {
                 let end = if self.is_symmetric() { strip.end } else { columns.end };

@@ -18,6 +18,7 @@ mod multiply;
 mod pack;
 pub(super) mod packed;
 mod shared_operand;
+mod table;
 
 use layout::{OperandSide, packed_words};
 use multiply::{Accumulators, multiply};
