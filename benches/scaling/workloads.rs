@@ -37,7 +37,13 @@ impl Sizes {
     pub fn new(preset: &str, megabytes: f64) -> Self {
         let config = model::Config { preset: Some(preset.into()), ..model::Config::default() };
         let text_bytes = (megabytes * 1e6) as usize;
-        Self { preset: preset.into(), dims: config.dims().unwrap(), seq_len: 2048, micro_batches: 8, text_bytes }
+        Self {
+            preset: preset.into(),
+            dims: config.dims().unwrap(),
+            seq_len: 2048,
+            micro_batches: 8,
+            text_bytes,
+        }
     }
 
     /// For the test.

@@ -285,8 +285,8 @@ impl GroupProduct<'_> {
         OutputRows { sums, rounded }
     }
 
-    /// Adds a tile to the outputs from (`row`, `column`) on. Rows and columns beyond the product
-    /// are left out.
+    /// Scales a tile by its steps, and adds it to the outputs from (`row`, `column`) on. Rows and
+    /// columns beyond the product are left out.
     ///
     /// # Safety
     /// `V`'s instruction set is available. The first output exists, and the rows share a panel.
@@ -298,35 +298,31 @@ impl GroupProduct<'_> {
         column: usize,
     ) {
         let is_whole = row + ROWS <= self.a.lines && column + VECTORS * V::LEN <= self.b.lines;
-        // SAFETY: by this function's contract, and because the product fits its output.
+        // SAFETY: by this function's contract.
         unsafe {
-            if !is_whole {
-                // A copy, because a variable index would keep the tile out of the registers.
-                let mut sums = [[V::splat(0.0); ROWS]; VECTORS];
-                for v in 0..VECTORS {
-                    for r in 0..ROWS {
-                        sums[v][r] = tile.0[v][r].i32_to_f32();
-                    }
+            // A copy, because a variable index would keep the tile out of the registers.
+            let mut sums = [[V::splat(0.0); ROWS]; VECTORS];
+            for v in 0..VECTORS {
+                for r in 0..ROWS {
+                    sums[v][r] = tile.0[v][r].i32_to_f32();
                 }
-                return self.store_part(&sums, row, column);
             }
-            if self.accumulates {
-                self.store_whole::<V, ROWS, VECTORS, true>(tile, row, column);
-            } else {
-                self.store_whole::<V, ROWS, VECTORS, false>(tile, row, column);
+            match (is_whole, self.accumulates) {
+                (true, true) => self.store_whole::<V, ROWS, VECTORS, true>(&sums, row, column),
+                (true, false) => self.store_whole::<V, ROWS, VECTORS, false>(&sums, row, column),
+                (false, _) => self.store_part(&sums, row, column),
             }
         }
     }
 
-    /// [`Self::store_tile`] within the product. Without a branch, the compiler unrolls its loops,
-    /// and leaves the tile in its registers.
+    /// [`Self::store_tile`] within the product. `sums` are f32, and `ADD` is whether it accumulates.
     ///
     /// # Safety
     /// As [`Self::store_tile`]. All outputs of the tile exist.
     #[inline(always)]
     unsafe fn store_whole<V: Lanes, const ROWS: usize, const VECTORS: usize, const ADD: bool>(
         &self,
-        tile: &IntegerTile<V, ROWS, VECTORS>,
+        sums: &[[V; ROWS]; VECTORS],
         row: usize,
         column: usize,
     ) {
@@ -343,9 +339,9 @@ impl GroupProduct<'_> {
                 for v in 0..VECTORS {
                     let at = first.wrapping_add(v * V::LEN);
                     let unit = column_steps[v].mul(row_step);
-                    let sums = tile.0[v][r].i32_to_f32();
-                    if ADD { V::load(at).add_product(sums, unit) } else { sums.mul(unit) }
-                        .store(at);
+                    let sum = sums[v][r];
+                    let new = if ADD { V::load(at).add_product(sum, unit) } else { sum.mul(unit) };
+                    new.store(at);
                 }
                 first = first.wrapping_add(stride);
             }
