@@ -5,6 +5,8 @@
 
 #![allow(clippy::needless_range_loop, reason = "only LTO would inline `zip`")]
 
+use std::ptr::NonNull;
+
 use half::bf16;
 
 use super::layout::{PANEL, PackedGroup, UNROLL};
@@ -82,8 +84,8 @@ impl<V: Lanes, const ROWS: usize, const VECTORS: usize> IntegerTile<V, ROWS, VEC
     #[inline(always)]
     unsafe fn add_products<const VNNI: bool>(
         &mut self,
-        left: *const f32,
-        right: [*const f32; VECTORS],
+        left: NonNull<f32>,
+        right: [NonNull<f32>; VECTORS],
         pairs: usize,
         mut outputs: OutputRows,
     ) {
@@ -122,18 +124,18 @@ impl<V: Lanes, const ROWS: usize, const VECTORS: usize> IntegerTile<V, ROWS, VEC
     #[inline(always)]
     unsafe fn add_pair<const VNNI: bool>(
         &mut self,
-        left: *const f32,
-        right: [*const f32; VECTORS],
+        left: NonNull<f32>,
+        right: [NonNull<f32>; VECTORS],
         offset: usize,
     ) {
         // SAFETY: by this function's contract.
         unsafe {
             let mut y = [V::splat(0.0); VECTORS];
             for v in 0..VECTORS {
-                y[v] = V::load(right[v].wrapping_add(offset));
+                y[v] = V::load(right[v].add(offset).as_ptr());
             }
             for r in 0..ROWS {
-                let x = V::splat(left.wrapping_add(offset).wrapping_add(r).read());
+                let x = V::splat(*left.add(offset).add(r).as_ptr());
                 for v in 0..VECTORS {
                     self.0[v][r] = self.0[v][r].add_dot_i16::<VNNI>(x, y[v]);
                 }
@@ -216,9 +218,9 @@ impl GroupProduct<'_> {
         let panels = 2 * V::LEN / PANEL;
         let share = PANEL.div_ceil(row_tiles);
         let right = vectors_from::<V, 2>(b, column);
-        let mut ahead = right[0].wrapping_add(panels * b.depth * PANEL);
+        let mut ahead = steps_from(b, column).wrapping_add(panels * b.depth * PANEL);
         for i in 0..row_tiles {
-            let left = line(a, i * ROWS);
+            let left = pairs_of(a, i * ROWS);
             // SAFETY: by this function's contract; prefetching is harmless anywhere.
             unsafe {
                 let mut tile = IntegerTile::<V, ROWS, 2>::zero();
@@ -228,11 +230,7 @@ impl GroupProduct<'_> {
                             V::prefetch(ahead);
                             ahead = ahead.wrapping_add(share);
                         }
-                        tile.add_pair::<VNNI>(
-                            left,
-                            right,
-                            pair_offset(step, u).wrapping_add(PANEL),
-                        );
+                        tile.add_pair::<VNNI>(left, right, pair_offset(step, u));
                     }
                 }
                 self.store_tile(&tile, i * ROWS, column);
@@ -253,13 +251,10 @@ impl GroupProduct<'_> {
     ) -> usize {
         let Self { a, b, .. } = self;
         let pairs = a.depth.min(b.depth) - 1;
-        let mut right = vectors_from::<V, VECTORS>(b, column);
-        for vector in &mut right {
-            *vector = vector.wrapping_add(PANEL);
-        }
+        let right = vectors_from::<V, VECTORS>(b, column);
         for i in 0..a.lines.div_ceil(ROWS) {
             let row = i * ROWS;
-            let left = line(a, row).wrapping_add(PANEL);
+            let left = pairs_of(a, row);
             for _ in 0..(ROWS * VECTORS * V::LEN).div_ceil(TURN_OUTPUTS) {
                 next.advance();
             }
@@ -326,13 +321,13 @@ impl GroupProduct<'_> {
         row: usize,
         column: usize,
     ) {
-        let row_steps = line(&self.a, row);
+        let row_steps = steps_from(&self.a, row);
         let (mut first, stride) = self.out.at(row, column);
         // SAFETY: by this function's contract.
         unsafe {
             let mut column_steps = [V::splat(0.0); VECTORS];
             for v in 0..VECTORS {
-                column_steps[v] = V::load(line(&self.b, column + v * V::LEN));
+                column_steps[v] = V::load(steps_from(&self.b, column + v * V::LEN));
             }
             for r in 0..ROWS {
                 let row_step = V::splat(row_steps.wrapping_add(r).read());
@@ -359,13 +354,13 @@ impl GroupProduct<'_> {
         row: usize,
         first_column: usize,
     ) {
-        let row_steps = line(&self.a, row);
+        let row_steps = steps_from(&self.a, row);
         for v in 0..sums.len().min((self.b.lines - first_column).div_ceil(V::LEN)) {
             let column = first_column + v * V::LEN;
             let count = V::LEN.min(self.b.lines - column);
             // SAFETY: by this function's contract, and because the product fits its output.
             unsafe {
-                let column_steps = V::load(line(&self.b, column));
+                let column_steps = V::load(steps_from(&self.b, column));
                 for r in 0..ROWS.min(self.a.lines - row) {
                     let (at, _) = self.out.at(row + r, column);
                     let old =
@@ -385,22 +380,30 @@ fn pair_offset(iteration: usize, u: usize) -> usize {
     iteration.wrapping_mul(UNROLL * PANEL).wrapping_add(u * PANEL)
 }
 
-/// The address of a line's step. Its pairs follow, each [`PANEL`] words after the last.
+/// The address of a line's step, which those of the next lines of its panel follow.
 #[inline(always)]
-fn line(group: &PackedGroup<'_>, line: usize) -> *const f32 {
+fn steps_from(group: &PackedGroup<'_>, line: usize) -> *const f32 {
     group.panel(line).as_ptr().cast::<f32>().wrapping_add(line % PANEL)
 }
 
-/// [`line`] of each vector from `column` on. The first stands in for those beyond the last line.
+/// The first pair of a line. The others follow, each [`PANEL`] words after the last.
+///
+/// Debug builds would check a raw pointer for null in the innermost loop, which costs a fifth.
+#[inline(always)]
+fn pairs_of(group: &PackedGroup<'_>, line: usize) -> NonNull<f32> {
+    NonNull::from(&group.panel(line)[1..].as_flattened()[line % PANEL..]).cast()
+}
+
+/// [`pairs_of`] each vector from `column` on. The first stands in for those beyond the last line.
 #[inline(always)]
 fn vectors_from<V: Lanes, const VECTORS: usize>(
     group: &PackedGroup<'_>,
     column: usize,
-) -> [*const f32; VECTORS] {
-    let mut vectors = [line(group, column); VECTORS];
+) -> [NonNull<f32>; VECTORS] {
+    let mut vectors = [pairs_of(group, column); VECTORS];
     for v in 1..VECTORS {
         if column + v * V::LEN < group.lines {
-            vectors[v] = line(group, column + v * V::LEN);
+            vectors[v] = pairs_of(group, column + v * V::LEN);
         }
     }
     vectors
