@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use neuroshard_kernels::backend::{self, DeviceKind, Unavailable};
 use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_train::model::KvCache;
 use neuroshard_train::model::{ActivationSizes, Dims, Params};
 use neuroshard_train::train::Profile;
 
@@ -75,11 +76,12 @@ impl DeviceNeeds<'_> {
             + 2 * sizes.residual
             + sizes.logits
             + sizes.gpu_rounding;
-        let cache =
-            element * (2 * dims.layers * dims.kv_heads * dims.head_dim) as u128 * context as u128;
+        let cache = dims.layers as u128 * KvCache::layer_bytes(dims, precision, context);
         // A server gives its KV caches half of the free memory.
         let working = loading.max(cache + activations.max(cache));
-        element * u128::from(dims.parameters()) + working + RESERVE_BYTES
+        // A GPU keeps a tied embedding twice: exact for lookups, and rounded for the head.
+        let rounded_head = if dims.tied { (dims.vocab * dims.width) as u128 } else { 0 };
+        element * (u128::from(dims.parameters()) + rounded_head) + working + RESERVE_BYTES
     }
 }
 

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 pub use link::FakeDeviceGroup;
 use neuroshard_kernels::backend::cpu::Cpu;
+use neuroshard_kernels::ops::packing::{MatrixSpec, PackingBackend, TensorPacker};
 use neuroshard_kernels::ops::{
     Kernels, OpError, Precision, adamw, attention, blas, cross_entropy, cut, digest, elementwise,
     embedding, matmul, norm, quantize, rmsnorm, rope, swiglu,
@@ -319,6 +320,13 @@ impl matmul::Kernel for FakeDevice {
         self.corrupt(FaultSite::Matmul, out);
         Ok(())
     }
+    fn matmul_packer<'a>(
+        &'a self,
+        specs: &'a [MatrixSpec],
+        precision: Precision,
+    ) -> Result<Box<dyn PackingBackend + 'a>, OpError> {
+        Ok(Box::new(TensorPacker::new(self, specs, precision, Ok)))
+    }
     fn matmul_backward_input(&self, args: matmul::BackwardInput<'_>) -> Result<(), OpError> {
         let mut dinp = open_mut(args.dinp);
         let dout = open(args.dout);
@@ -364,15 +372,22 @@ impl attention::Kernel for FakeDevice {
             ..args
         })
     }
-    fn attention_append(&self, args: attention::Append<'_>) -> Result<(), OpError> {
-        let cache = open_mut(args.cache);
-        let qkv = open(args.qkv);
-        self.0.attention_append(attention::Append { cache, qkv })
-    }
-    fn attention_decode(&self, args: attention::Decode<'_>) -> Result<(), OpError> {
+    fn attention_decode(&self, mut args: attention::Decode<'_>) -> Result<(), OpError> {
+        // The CPU takes whole tensors, so it works on copies of the caches.
+        let mut copies = Vec::new();
+        for sequence in &args.sequences {
+            copies.push([elementwise::to_host(self, sequence.caches[args.layer].view())?]);
+        }
+        let sequences = copies.iter_mut().zip(&args.sequences).map(|(caches, sequence)| {
+            attention::CachedSequence { caches, positions: sequence.positions.clone() }
+        });
+        let sequences = sequences.collect();
         let out = open_mut(args.out);
         let qkv = open(args.qkv);
-        let cache = open(args.cache);
-        self.0.attention_decode(attention::Decode { out, qkv, cache, ..args })
+        self.0.attention_decode(attention::Decode { out, qkv, sequences, layer: 0, ..args })?;
+        for (sequence, [copy]) in args.sequences.iter_mut().zip(copies) {
+            elementwise::copy(self, sequence.caches[args.layer].view_mut(), copy.view())?;
+        }
+        Ok(())
     }
 }

@@ -11,6 +11,7 @@ mod buffer_plan;
 mod config;
 mod decoder;
 mod decoding_batch;
+mod decoding_buffers;
 mod executor;
 mod generate;
 mod growth;
@@ -48,7 +49,7 @@ pub use lora::{
 pub use memory::{ActivationSizes, WeightSizes};
 pub use neurollm::{Gradients, MicroBatch, NeuroLlm};
 use neuroshard_kernels::ops::OpError;
-pub use packed::PackedModel;
+pub use packed::{PackedModel, RowReader, UnpackedWeight, WeightOpener};
 pub(crate) use params::is_embedding;
 pub use params::{
     BlockMatrix, BlockParams, HeadParams, Initialization, Params, compute_dtype,

@@ -17,7 +17,7 @@ use stage::{StagePiece, download, upload};
 
 use super::decoder::{Decoder, Piece};
 use super::generate::MAX_ROWS;
-use super::{Dims, ModelError, NeuroLlm, PackedModel, Params, WithContext};
+use super::{Dims, ModelContext, ModelError, PackedModel, Params, UnpackedWeight};
 
 /// Reads the f32 weight with this canonical name and shape onto the device.
 pub type WeightReader<'a, E> = &'a dyn Fn(&str, &[usize]) -> Result<Tensor, E>;
@@ -80,7 +80,7 @@ impl Drop for RemoteSequence {
 impl PackedModel {
     /// A model with only the embedding and the head, for sequences of at most `positions` tokens.
     /// Its [pipeline](Self::pipeline) needs a ring.
-    pub fn with_pipeline<E: From<ModelError>>(
+    pub fn with_pipeline<E: From<ModelError> + Send>(
         kernels: &dyn Kernels,
         dims: Dims,
         precision: Precision,
@@ -88,9 +88,9 @@ impl PackedModel {
         read: WeightReader<'_, E>,
     ) -> Result<Self, E> {
         let ends = Params { blocks: Vec::new(), ..Params::shapes(&dims) };
-        let params = ends.try_map(|name, shape| read(name, &shape))?;
-        let model =
-            Self::new(kernels, NeuroLlm::new(kernels, dims, precision, params, positions)?)?;
+        let context = ModelContext::new(kernels, dims.without_lora(), precision, positions)?;
+        let mut open = |name: &str, shape: &[usize]| read(name, shape).map(UnpackedWeight::Tensor);
+        let model = Self::from_shapes(kernels, context, ends, &mut open)?;
         Ok(Self { pipeline: Some(Arc::default()), ..model })
     }
 }
@@ -137,8 +137,10 @@ impl DecodingPipeline {
             sequence.remote.tokens.extend_from_slice(tokens);
         }
         self.on_device(kernels, || {
-            let stream = upload(kernels, model, tokens.len(), &hidden)?;
-            Decoder::new(kernels, model, pieces)?.head(&stream).with_context(|| "logits".into())
+            model.block_buffers.with_tensors(kernels, &model.context, tokens.len(), |tensors| {
+                upload(kernels, &mut tensors.stream, &hidden)?;
+                Decoder::new(kernels, model, pieces).head(&tensors.stream)
+            })
         })
     }
 
@@ -154,8 +156,10 @@ impl DecodingPipeline {
     ) -> Result<Option<Vec<u8>>, ModelError> {
         let pass = |pieces, tokens: &[u32]| -> Result<_, ModelError> {
             let hidden = self.on_device(kernels, || {
-                let stream = Decoder::new(kernels, model, &mut [])?.embed(tokens);
-                download(kernels, &stream.with_context(|| "embedding".into())?)
+                model.block_buffers.with_tensors(kernels, &model.context, tokens.len(), |tensors| {
+                    Decoder::new(kernels, model, &mut []).embed(tokens, tensors)?;
+                    download(kernels, &tensors.stream)
+                })
             })?;
             let ended = std::mem::take(&mut *lock(&session.ended));
             Ok(session.ring.pass(StageBatch { ended, pieces, hidden }))

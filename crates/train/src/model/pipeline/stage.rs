@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
 
 use half::bf16;
+use neuroshard_kernels::ops::packing::MatrixUsage;
 use neuroshard_kernels::ops::{Kernels, Precision, elementwise, run_in_pool};
 use neuroshard_kernels::tensor::{DType, Tensor};
 use serde::{Deserialize, Serialize};
@@ -13,9 +13,8 @@ use super::WeightReader;
 use crate::model::decoder::{Decoder, Piece};
 use crate::model::generate::MAX_ROWS;
 use crate::model::packed::pack;
-use crate::model::params::to_compute_dtype;
 use crate::model::{
-    BlockParams, Dims, KvCache, ModelContext, ModelError, PackedModel, WithContext,
+    BlockParams, Dims, KvCache, ModelContext, ModelError, PackedModel, UnpackedWeight, WithContext,
 };
 
 /// The new positions of some sequences, on their way through the stages. The default has none.
@@ -64,7 +63,7 @@ impl DecodingStage {
 
     /// Takes over `layers`, and drops all caches. It reads only the layers that it lacks, one at a
     /// time. After an error it has a prefix of them.
-    pub fn load<E: From<ModelError>>(
+    pub fn load<E: From<ModelError> + Send>(
         &mut self,
         kernels: &dyn Kernels,
         layers: Range<usize>,
@@ -81,15 +80,12 @@ impl DecodingStage {
                 blocks.push(block);
                 continue;
             }
-            let weights = BlockParams::shapes(context.dims()).try_map(|name, shape| {
-                let name = format!("blocks.{layer}.{name}");
-                let weight = to_compute_dtype(kernels, precision, &name, read(&name, &shape)?);
-                Ok::<_, E>(Arc::new(weight.with_context(|| format!("weight {name}"))?))
-            })?;
-            blocks.extend(
-                pack(kernels, vec![weights.into_vec()], precision)
-                    .with_context(|| "packing".into())?,
-            );
+            let weights = BlockParams::shapes(context.dims())
+                .try_map(|name, shape| Ok::<_, E>((format!("blocks.{layer}.{name}"), shape)))?;
+            let mut open =
+                |name: &str, shape: &[usize]| read(name, shape).map(UnpackedWeight::Tensor);
+            let weights = weights.into_vec();
+            blocks.push(pack(kernels, precision, &weights, MatrixUsage::Embedding, &mut open)?);
         }
         Ok(())
     }
@@ -127,10 +123,13 @@ impl DecodingStage {
             pieces.push(Piece { sequence, tokens: &[], rows: end..end + rows, wanted: 0..0 });
             end += rows;
         }
+        let model = &self.model;
         batch.hidden = run_in_pool(kernels, || {
-            let mut stream = upload(kernels, &self.model, end, &batch.hidden)?;
-            Decoder::new(kernels, &self.model, &mut pieces)?.blocks(&mut stream)?;
-            download(kernels, &stream)
+            model.block_buffers.with_tensors(kernels, &model.context, end, |tensors| {
+                upload(kernels, &mut tensors.stream, &batch.hidden)?;
+                Decoder::new(kernels, model, &mut pieces).blocks(tensors)?;
+                download(kernels, &tensors.stream)
+            })
         })?;
         self.caches.extend(batch.pieces.iter().map(|piece| piece.id).zip(caches));
         Ok(())
@@ -150,15 +149,14 @@ pub(super) fn download(kernels: &dyn Kernels, stream: &Tensor) -> Result<Vec<u8>
     Ok(host.view().host_bytes().unwrap_or_default().to_vec())
 }
 
-/// The hidden states `(rows, C)` with these bytes, on the device.
+/// Overwrites `stream` with the hidden states that have these bytes.
 pub(super) fn upload(
     kernels: &dyn Kernels,
-    model: &PackedModel,
-    rows: usize,
+    stream: &mut Tensor,
     bytes: &[u8],
-) -> Result<Tensor, ModelError> {
-    let dtype = model.context.precision().stream_dtype();
-    let mut host = Tensor::zeros(dtype, &[rows, model.context.dims().width]);
+) -> Result<(), ModelError> {
+    let dtype = stream.dtype();
+    let mut host = Tensor::zeros(dtype, &stream.shape());
     let target: &mut [u8] = match dtype {
         DType::Bf16 => bytemuck::cast_slice_mut(host.host_mut::<bf16>()),
         _ => bytemuck::cast_slice_mut(host.host_mut::<f32>()),
@@ -167,8 +165,6 @@ pub(super) fn upload(
         return Err(ModelError::MalformedBatch);
     }
     target.copy_from_slice(bytes);
-    let place = || "hidden states".into();
-    let mut stream = kernels.zeros(dtype, &host.shape()).with_context(place)?;
-    elementwise::copy(kernels, stream.view_mut(), host.view()).with_context(place)?;
-    Ok(stream)
+    elementwise::copy(kernels, stream.view_mut(), host.view())
+        .with_context(|| "hidden states".into())
 }
