@@ -101,8 +101,8 @@ impl TensorReader {
         for (index, piece) in values.chunks_mut(PIECE_ELEMENTS).enumerate() {
             let stored = &mut buffer[..piece.len()];
             self.read_unconverted(first + index * PIECE_ELEMENTS, stored)?;
-            for i in 0..piece.len() {
-                piece[i] = E::nearest(stored[i].widen());
+            for (value, stored) in piece.iter_mut().zip(stored) {
+                *value = E::nearest(stored.widen());
             }
         }
         Ok(())
@@ -114,7 +114,11 @@ impl TensorReader {
         let bytes = bytemuck::cast_slice_mut(values);
         self.file.read_exact_at(bytes, at).map_err(Error::io("read", &self.path))?;
         // Without an early exit, the compiler can vectorize this.
-        if values.iter().fold(true, |all, x| all & x.is_finite()) {
+        let mut all_are_finite = true;
+        for value in &*values {
+            all_are_finite &= value.is_finite();
+        }
+        if all_are_finite {
             return Ok(());
         }
         let i = values.iter().take_while(|x| x.is_finite()).count();
@@ -141,9 +145,11 @@ pub(super) trait Float: Stored + Element {
 
 impl Stored for f32 {
     const STORED_AS: Dtype = Dtype::F32;
+    #[inline(always)]
     fn widen(self) -> f32 {
         self
     }
+    #[inline(always)]
     fn is_finite(self) -> bool {
         self.is_finite()
     }
@@ -151,9 +157,11 @@ impl Stored for f32 {
 
 impl Stored for bf16 {
     const STORED_AS: Dtype = Dtype::BF16;
+    #[inline(always)]
     fn widen(self) -> f32 {
         f32::from_bits(u32::from(self.to_bits()) << 16)
     }
+    #[inline(always)]
     fn is_finite(self) -> bool {
         self.is_finite()
     }
@@ -161,21 +169,25 @@ impl Stored for bf16 {
 
 impl Stored for f16 {
     const STORED_AS: Dtype = Dtype::F16;
+    #[inline(always)]
     fn widen(self) -> f32 {
         self.to_f32()
     }
+    #[inline(always)]
     fn is_finite(self) -> bool {
         self.is_finite()
     }
 }
 
 impl Float for f32 {
+    #[inline(always)]
     fn nearest(x: f32) -> Self {
         x
     }
 }
 
 impl Float for bf16 {
+    #[inline(always)]
     fn nearest(x: f32) -> Self {
         Self::from_f32(x)
     }
