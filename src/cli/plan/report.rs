@@ -192,7 +192,7 @@ fn print_forecast(
     if placement.has_gpus() && slowdown > 1.0 {
         out.line(format_args!(
             "            grid is predicted to take {slowdown:.2} times as long as bf16 on an H100, \
-             at this width"
+             with a full weight cache"
         ))?;
     }
     if input.budgets.len() > 1 {
