@@ -1,7 +1,7 @@
 //! Softmax cross-entropy. Each row is read from memory once and then stays in L2.
 //!
 //! In f32 the exponentials overwrite the logits until their sum is known. bf16 is too coarse for
-//! that, so they are recomputed.
+//! that, so they are kept in a row of scratch memory.
 
 use half::bf16;
 
