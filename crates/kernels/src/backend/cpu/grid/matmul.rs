@@ -2,16 +2,18 @@
 //!
 //! For each group of k, a task packs an L2-resident block of the right operand, and then multiplies
 //! a strip of the left one at a time. Of a symmetric product, as in Muon, it computes only half.
+//! Many threads pack the operands together beforehand (see `shared_operand`).
 
 use std::ops::Range;
 
 use half::bf16;
 
 use super::layout::OperandSide::{Left, Right};
-use super::layout::packed_words;
+use super::layout::{PackedGroup, packed_words};
 use super::multiply::{Accumulators, Lookahead, TURN_OUTPUTS, multiply_prefetching};
 use super::pack::GridOperand;
 use super::packed::{FEW_ROWS, PackedMatrix};
+use super::shared_operand::{SharedOperands, pack_shared};
 use crate::backend::cpu::Cpu;
 use crate::backend::cpu::activation::{Activation, convert};
 use crate::backend::cpu::lanes::Lanes;
@@ -101,6 +103,20 @@ impl RightOperand<'_> {
             Self::Packed(b) => b.lines(),
         }
     }
+
+    /// The packed `lines` of the group `k`, in `words` unless they are stored that way.
+    fn group<'b>(
+        &'b self,
+        level: SimdLevel,
+        lines: Range<usize>,
+        k: Range<usize>,
+        words: &'b mut [f32],
+    ) -> PackedGroup<'b> {
+        match self {
+            Self::Plain(b) => b.part(lines, k).pack(level, Right, words),
+            Self::Packed(b) => b.group(lines, k, words),
+        }
+    }
 }
 
 enum Output<'a> {
@@ -124,14 +140,28 @@ impl Gemm<'_> {
         };
         // With one group, no sums are kept, and more blocks would only repack the right operand.
         let block_rows = if self.a.k <= GRID_GROUP { self.a.lines } else { BLOCK_ROWS };
-        cpu.parallel_for(tasks.tasks(), &|task| {
-            let (rows, columns) = tasks.task(task);
-            for columns in blocks(columns, BLOCK_COLUMNS) {
-                for rows in blocks(rows.clone(), block_rows) {
-                    self.run_block(cpu.level(), rows, columns.clone());
+        let [row_parts, column_parts] =
+            if self.is_symmetric() { [cpu.threads(); 2] } else { tasks.parts() };
+        let b = if let RightOperand::Plain(b) = self.b { Some((b, row_parts)) } else { None };
+        let scratch = &mut None;
+        let shared = pack_shared(cpu, [Some((self.a, column_parts)), b], scratch);
+        if self.is_symmetric() && shared.iter().all(Option::is_some) {
+            // Nothing is repacked, so small tasks cost nothing, and they balance a triangle.
+            let blocks = triangle_blocks(self.a.lines, cpu.threads());
+            cpu.parallel_for(blocks.len(), &|task| {
+                let (rows, columns) = blocks[task].clone();
+                self.run_block(cpu.level(), shared, rows, columns);
+            });
+        } else {
+            cpu.parallel_for(tasks.tasks(), &|task| {
+                let (rows, columns) = tasks.task(task);
+                for columns in blocks(columns, BLOCK_COLUMNS) {
+                    for rows in blocks(rows.clone(), block_rows) {
+                        self.run_block(cpu.level(), shared, rows, columns.clone());
+                    }
                 }
-            }
-        });
+            });
+        }
         if self.is_symmetric() {
             match &self.out {
                 Output::F32(out) => mirror(cpu, out),
@@ -147,7 +177,13 @@ impl Gemm<'_> {
     }
 
     /// Computes outputs that no other task has.
-    fn run_block(&self, level: SimdLevel, rows: Range<usize>, columns: Range<usize>) {
+    fn run_block(
+        &self,
+        level: SimdLevel,
+        [shared_a, shared_b]: SharedOperands<'_>,
+        rows: Range<usize>,
+        columns: Range<usize>,
+    ) {
         // A power of two would map all rows to the same cache sets.
         let stride = columns.len().next_multiple_of(STRIP) + LINE;
         let kept_rows = match self.out {
@@ -160,11 +196,9 @@ impl Gemm<'_> {
         let [a_words, b_words, sums] = arrays.split([a_size, b_size, kept_rows * stride]);
         for k in tiles(0..self.a.k, GRID_GROUP) {
             let start = if k.start == 0 { self.start } else { AccumulatorInit::Existing };
-            let b = match &self.b {
-                RightOperand::Plain(b) => {
-                    b.part(columns.clone(), k.clone()).pack(level, Right, b_words)
-                }
-                RightOperand::Packed(b) => b.group(columns.clone(), k.clone(), b_words),
+            let b = match shared_b {
+                Some(shared) => shared.group(columns.clone(), &k),
+                None => self.b.group(level, columns.clone(), k.clone(), b_words),
             };
             for strip in tiles(rows.clone(), STRIP) {
                 let end = if self.is_symmetric() { strip.end } else { columns.end };
@@ -172,9 +206,14 @@ impl Gemm<'_> {
                 if columns.is_empty() {
                     continue;
                 }
-                let a = self.a.part(strip.clone(), k.clone()).pack(level, Left, a_words);
+                let a = match shared_a {
+                    Some(shared) => shared.group(strip.clone(), &k),
+                    None => self.a.part(strip.clone(), k.clone()).pack(level, Left, a_words),
+                };
                 let b = b.part(0..columns.len());
-                let lookahead = self.lookahead(&strip, rows.end, &columns, &k);
+                // A shared operand is contiguous, which the hardware prefetches by itself.
+                let end = if shared_a.is_some() { strip.end } else { rows.end };
+                let lookahead = self.lookahead(&strip, end, &columns, &k);
                 match &self.out {
                     Output::F32(out) => {
                         // SAFETY: no other task has these outputs.
@@ -216,6 +255,18 @@ impl Gemm<'_> {
         }
         lookahead
     }
+}
+
+/// The rows and columns of square blocks that cover the lower triangle of `n` by `n` outputs, a few
+/// for each thread. Those on the diagonal are half empty, so they come last.
+fn triangle_blocks(n: usize, threads: usize) -> Vec<(Range<usize>, Range<usize>)> {
+    let side = (n / (8 * threads).isqrt() / STRIP * STRIP).clamp(STRIP, BLOCK_COLUMNS);
+    let mut blocks = Vec::new();
+    for rows in tiles(0..n, side) {
+        blocks.extend(tiles(0..rows.start, side).map(|columns| (rows.clone(), columns)));
+    }
+    blocks.extend(tiles(0..n, side).map(|lines| (lines.clone(), lines)));
+    blocks
 }
 
 /// Fills each strip of a square matrix from its diagonal block on, with the transposed elements.

@@ -17,6 +17,7 @@ pub(super) mod matmul;
 mod multiply;
 mod pack;
 pub(super) mod packed;
+mod shared_operand;
 mod table;
 
 use layout::{OperandSide, packed_words};
