@@ -30,7 +30,7 @@ pub fn run(as_json: bool, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         }
     };
     for (name, text) in describe_host() {
-        add(GpuReportEntry::new("This machine", name, EntryStatus::Info, &text));
+        add(GpuReportEntry::new("Software and host", name, EntryStatus::Info, &text));
     }
     let verdict = diagnose_gpu(&mut add);
     report.save("")?;

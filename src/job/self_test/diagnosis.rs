@@ -3,6 +3,7 @@
 //! This process never calls the driver. All work runs in a worker, so that a crash or a hang is one
 //! more entry of the report, and a deadline bounds the whole.
 
+use std::env;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::plot::format_si;
@@ -14,7 +15,7 @@ use neuroshard_train::train::Profile;
 use super::tasks::Task;
 use super::worker::{GpuWorker, TaskError};
 use super::workloads::{
-    MeasuredSpeed, SPEED_PRESET, Workload, WorkloadKind, WorkloadResult, WorkloadSize, speed_plan,
+    MeasuredSpeed, SPEED_PRESET, Workload, WorkloadKind, WorkloadSize, speed_plan,
 };
 use super::{EntryStatus, GpuReportEntry, SelfTest, profile_name, simplified};
 
@@ -33,8 +34,7 @@ pub fn diagnose_gpu(observer: &mut dyn FnMut(GpuReportEntry)) -> Result<bool, Un
     let mut self_test = SelfTest::new(system, Launches::default());
     self_test.run(&mut worker, &PROFILES, observer);
 
-    let mut diagnosis =
-        Diagnosis { worker, observer, self_test, step_s: None, problems: Vec::new() };
+    let mut diagnosis = Diagnosis { worker, observer, self_test, problems: Vec::new() };
     diagnosis.compare("training", WorkloadKind::Training, Profile::Grid);
     diagnosis.compare("packed documents", WorkloadKind::PackedDocuments, Profile::Grid);
     diagnosis.compare("decoding", WorkloadKind::Decoding, Profile::Grid);
@@ -70,8 +70,6 @@ struct Diagnosis<'a> {
     worker: GpuWorker,
     observer: &'a mut dyn FnMut(GpuReportEntry),
     self_test: SelfTest,
-    /// The fastest training step on the GPU so far, in seconds.
-    step_s: Option<f64>,
     /// The checks that have failed or have no verdict.
     problems: Vec<(Profile, EntryStatus)>,
 }
@@ -81,24 +79,26 @@ impl Diagnosis<'_> {
     fn compare(&mut self, name: &str, kind: WorkloadKind, profile: Profile) {
         let mut status = EntryStatus::Passed;
         let mut lines = Vec::new();
-        for (size, label) in [(WorkloadSize::OneLayer, "one layer"), (WorkloadSize::Tiny, "tiny")] {
-            if status != EntryStatus::Passed || size == WorkloadSize::Tiny && self.is_too_slow() {
+        for (size, label) in
+            [(WorkloadSize::OneLayer, "one-layer model"), (WorkloadSize::Tiny, "preset tiny")]
+        {
+            if status != EntryStatus::Passed || size == WorkloadSize::Tiny && self.is_emulated() {
                 break;
             }
-            let other = if profile == Profile::Grid { "the CPU" } else { "the second run" };
+            let other = if profile == Profile::Grid { "on the CPU" } else { "in a second run" };
             match self.hashes(Workload { kind, size, profile }) {
                 Ok([gpu, reference]) if gpu == reference => {
-                    lines.push(format!("{label}: {gpu:.16} on the GPU, as on {other}"));
+                    lines.push(format!("{gpu:.16} on the GPU and {other} ({label})"));
                 }
                 Ok([gpu, reference]) => {
                     status = EntryStatus::Failed;
                     lines.push(format!(
-                        "{label}: {gpu:.16} on the GPU, but {reference:.16} on {other}"
+                        "{gpu:.16} on the GPU, but {reference:.16} {other} ({label})"
                     ));
                 }
                 Err(error) => {
                     status = status_of(&error);
-                    lines.push(format!("{label}: {error}"));
+                    lines.push(format!("{error} ({label})"));
                 }
             }
         }
@@ -111,11 +111,9 @@ impl Diagnosis<'_> {
     /// The GPU's hash and its reference: the CPU's in `grid`, and that of a second run in `bf16`.
     fn hashes(&mut self, workload: Workload) -> Result<[String; 2], TaskError> {
         let launches = Some(self.launches(workload.profile)?);
-        let gpu: WorkloadResult = self.worker.run(Task::Run { workload, launches })?;
-        self.step_s = self.step_s.into_iter().chain(gpu.step_s).reduce(f64::min);
+        let gpu = self.worker.run(Task::Run { workload, launches })?;
         let launches = launches.filter(|_| workload.profile == Profile::Bf16);
-        let reference: WorkloadResult = self.worker.run(Task::Run { workload, launches })?;
-        Ok([gpu.hash, reference.hash])
+        Ok([gpu, self.worker.run(Task::Run { workload, launches })?])
     }
 
     /// The launch parameters that the self-test has chosen, unless it did not get to its end.
@@ -126,9 +124,10 @@ impl Diagnosis<'_> {
         Ok(simplified(self.self_test.launches, &self.self_test.fallbacks(profile)))
     }
 
-    /// Whether larger models would only run into the time limit, as they do on an emulator.
-    fn is_too_slow(&self) -> bool {
-        self.step_s.is_some_and(|seconds| seconds > SLOWEST_STEP_S)
+    /// Whether the stand-in driver interprets the kernels. One step of a larger model would then
+    /// outlast the time limit, and look like a hang.
+    fn is_emulated(&self) -> bool {
+        self.self_test.system.starts_with("stand-in ") && env::var_os("STANDIN_DRY").is_none()
     }
 
     fn measure_speeds(&mut self) {
@@ -145,8 +144,8 @@ impl Diagnosis<'_> {
 
     fn measure_speed(&mut self, profile: Profile) -> Option<MeasuredSpeed> {
         let speed = self.launches(profile).and_then(|launches| {
-            if self.is_too_slow() {
-                return Err(TaskError::Interrupted(TOO_SLOW.to_owned()));
+            if self.is_emulated() {
+                return Err(TaskError::Interrupted("an emulated GPU is too slow".to_owned()));
             }
             self.worker.run::<MeasuredSpeed>(Task::Time { profile, launches })
         });
@@ -154,7 +153,7 @@ impl Diagnosis<'_> {
             Ok(speed) => (EntryStatus::Info, describe_speed(speed)),
             Err(error) => (status_of(error), error.to_string()),
         };
-        // A GPU that is too small or too slow for this model can still train others.
+        // A GPU that is too small for this model can still train others.
         if status == EntryStatus::Failed {
             self.problems.push((profile, status));
         }
@@ -207,9 +206,6 @@ fn describe_speed(speed: &MeasuredSpeed) -> String {
 const PROFILES: [Profile; 2] = [Profile::Grid, Profile::Bf16];
 /// Leaves a minute to describe the host, and for the last worker to exit.
 const TIME_LIMIT: Duration = Duration::from_secs(9 * 60);
-/// A step of one narrow layer takes a few milliseconds on a GPU, and far longer on an emulator.
-const SLOWEST_STEP_S: f64 = 0.05;
-const TOO_SLOW: &str = "too slow for larger models; is the GPU emulated, or busy with other work?";
 
 const GPUS: &str = "Driver and GPUs (GPU 0 is tested)";
 const HASHES: &str = "Whole runs: hashes of their results";

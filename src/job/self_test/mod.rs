@@ -171,6 +171,7 @@ impl SelfTest {
         let second = attempt(simplest);
         let (status, heading) = match second.status {
             EntryStatus::Passed => (EntryStatus::Fallback, "the simplest kernels pass"),
+            _ if second.lines == first.lines => return first,
             status => (status, "with the simplest kernels:"),
         };
         let lines = [first.lines, vec![heading.to_owned()], second.lines].concat();

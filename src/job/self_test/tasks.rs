@@ -31,7 +31,7 @@ pub enum Task {
     Open,
     /// Compares the cases of `op` that only `profile` uses, or that all use: [`CaseResults`].
     Compare { op: String, profile: Option<Profile>, launches: Launches },
-    /// Runs a workload on the GPU, or on the CPU if there are no `launches`: `WorkloadResult`.
+    /// Runs a workload on the GPU, or on the CPU if there are no `launches`: `String`.
     Run { workload: Workload, launches: Option<Launches> },
     /// Times training steps: `MeasuredSpeed`.
     Time { profile: Profile, launches: Launches },

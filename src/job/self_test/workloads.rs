@@ -43,13 +43,6 @@ pub enum WorkloadSize {
     Tiny,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
-pub struct WorkloadResult {
-    pub hash: String,
-    /// The duration of its fastest training step, if it has any.
-    pub step_s: Option<f64>,
-}
-
 /// The speed of training steps.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct MeasuredSpeed {
@@ -62,24 +55,22 @@ pub struct MeasuredSpeed {
 }
 
 impl Workload {
-    /// Runs it on `kernels`, and announces each step to `begin`.
+    /// Runs it on `kernels`, announces each step to `begin`, and returns its hash.
     pub fn run(
         self,
         kernels: Arc<dyn Kernels>,
         begin: &dyn Fn(String),
-    ) -> Result<WorkloadResult, TaskError> {
+    ) -> Result<String, TaskError> {
         let plan = self.plan()?;
         let mut trainer = new_trainer(kernels, &plan, begin)?;
         if self.kind == WorkloadKind::Decoding {
             let model = trainer.model().map_err(Error::from)?;
             let no_memory = || TaskError::Interrupted(NO_MEMORY.to_owned());
             let hash = decode(trainer.kernels(), model.ok_or_else(no_memory)?, &plan, begin);
-            let hash = hash.map_err(|error| TaskError::Failed(ModelError::from(error).to_string()));
-            return Ok(WorkloadResult { hash: hash?, step_s: None });
+            return hash.map_err(|error| TaskError::Failed(ModelError::from(error).to_string()));
         }
-        let seconds = take_steps(&mut trainer, self.kind, begin)?;
-        let hash = trainer.state_hash().map_err(Error::from)?.to_string();
-        Ok(WorkloadResult { hash, step_s: seconds.into_iter().reduce(f64::min) })
+        take_steps(&mut trainer, self.kind, begin)?;
+        Ok(trainer.state_hash().map_err(Error::from)?.to_string())
     }
 
     /// From the second step on, launches run as CUDA graphs.

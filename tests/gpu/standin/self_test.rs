@@ -53,10 +53,10 @@ fn fast_kernels_are_replaced_and_the_result_is_cached(host: &Host) {
         "matmul in bf16 ok",
         "attention in grid ok",
         "attention in bf16 FALLBACK: attention/backward/bf16/",
-        "training ok: one layer",
-        "packed documents ok: one layer",
-        "decoding ok: one layer",
-        "bf16 twice ok: one layer",
+        "training ok",
+        "packed documents ok",
+        "decoding ok",
+        "bf16 twice ok",
         "grid FALLBACK: this GPU can train",
     ];
     doctor(host, faults, 0, &phrases);
@@ -119,7 +119,7 @@ fn open_a_job_on_a_gpu_that_hangs() {
     assert!(error.contains("embedding/forward") && error.contains("hangs"), "{error}");
 }
 
-/// A GPU that computes nothing is fast enough for the larger models.
+/// The larger models run too, because this GPU computes nothing.
 #[test]
 fn the_report_survives_crashes_and_has_wrong_hashes_and_the_speed() {
     let Some(host) = Host::new("4090", 1) else { return };
@@ -129,10 +129,10 @@ fn the_report_survives_crashes_and_has_wrong_hashes_and_the_speed() {
         "rmsnorm/forward/bf16/7x40 differs",
         "crashes the process (signal: 11",
         "CUDA error 700",
-        "training FAILED: one layer",
-        "packed documents FAILED: one layer",
-        "decoding FAILED: one layer",
-        "tiny: ",
+        "training FAILED",
+        "packed documents FAILED",
+        "decoding FAILED",
+        "in a second run (preset tiny)",
         "tokens/s",
         "is predicted for an H100",
         "grid FAILED",
