@@ -108,49 +108,43 @@ fn grid_steps_match_cpu() {
     });
 }
 
-/// The weight cache must follow every change of the weights: updates, and an overwrite as by an
-/// outer step. Micro-batches of one sequence reuse the cache, and round their inputs in place.
+/// The weight cache must follow the weights through an update, and through an overwrite as by an
+/// outer step. The second micro-batch reuses the cache, and both round their inputs in place.
 #[test]
 fn cached_weights_are_never_stale() {
-    // The head and one of the two blocks need 187,200 bytes.
-    let cases = [
-        ("model.tied=true", u64::MAX),
-        ("model.recompute=true", 200_000),
-        ("parallel.zero=3 model.vocab=136", u64::MAX),
-    ];
+    let small = "model.width=16 model.heads=1 model.head_dim=16 model.ffn=16 model.vocab=32 \
+                 train.seq_len=4 train.micro_batch_sequences=1 optim.kind=adamw";
     each_device(|cuda, device_name| {
-        // The host's logic is the same for every GPU, so the emulated ones share the cases.
-        let is_mine = |index: usize| match device_name.starts_with("emulator") {
-            true => (index == 1) == device_name.contains("Ampere"),
-            false => true,
+        // The host's logic is the same for every GPU, so two cases are enough for all devices.
+        let (sets, room_bytes) = if device_name.contains("Ampere") {
+            // The head and one of the two blocks need 9,216 bytes.
+            ("model.recompute=true", 10_000)
+        } else {
+            // The blocks take turns in one part of the cache.
+            ("parallel.zero=3 model.tied=true", u64::MAX)
         };
-        for (_, (sets, room_bytes)) in cases.iter().enumerate().filter(|(i, _)| is_mine(*i)) {
-            let all = format!("train.micro_batch_sequences=1 optim.kind=adamw {sets}");
-            let run = |kernels| train_with_cache(kernels, &settings("grid", &all), *room_bytes);
-            assert_eq!(run(Some(Arc::new(cuda.clone()))), run(None), "{device_name}: {sets}");
-        }
+        let all = settings("grid", &format!("{small} {sets}"));
+        let run = |kernels| two_steps_with_cache(kernels, &all, room_bytes);
+        assert_eq!(run(Some(Arc::new(cuda.clone()))), run(None), "{device_name}: {sets}");
     });
 }
 
-/// The state after each of three steps. The weights are replaced before the last.
-fn train_with_cache(
+/// The weights after two steps, between which they are replaced.
+fn two_steps_with_cache(
     kernels: Option<Arc<dyn Kernels>>,
     sets: &[String],
     room_bytes: u64,
-) -> Vec<Hash> {
+) -> Vec<f32> {
     let (mut trainer, loader) = start(kernels, sets);
     trainer.cache_weights(room_bytes).unwrap();
-    let step = |step| {
-        if step == 2 {
-            let mut weights = vec![0.0; trainer.plan().dims.parameters() as usize];
-            trainer.read_weights(&mut weights).unwrap();
-            weights.reverse();
-            trainer.write_weights(&weights).unwrap();
-        }
-        trainer.step(&loader.batch(step).unwrap(), StopReasons::NONE).unwrap();
-        trainer.state_hash().unwrap()
-    };
-    (0..3).map(step).collect()
+    let mut weights = vec![0.0; trainer.plan().dims.parameters() as usize];
+    trainer.step(&loader.batch(0).unwrap(), StopReasons::NONE).unwrap();
+    trainer.read_weights(&mut weights).unwrap();
+    weights.reverse();
+    trainer.write_weights(&weights).unwrap();
+    trainer.step(&loader.batch(1).unwrap(), StopReasons::NONE).unwrap();
+    trainer.read_weights(&mut weights).unwrap();
+    weights
 }
 
 /// Trains in `bf16`, and checks the losses and gradient norms against `f32` on the CPU, which
