@@ -109,9 +109,10 @@ unsafe fn update<V: Lanes>(part: &mut Part<'_>, scalars: &Scalars, counted: Coun
             let old = [V::load(at[0]), V::load(at[1]), V::load(at[2])];
             let new = all.step(old, V::load(grad.wrapping_add(i)));
             V::prefetch_ahead(grad.wrapping_add(i));
-            for (k, at) in at.into_iter().enumerate() {
-                V::prefetch_ahead(at);
-                new[k].store(at);
+            #[allow(clippy::needless_range_loop, reason = "only LTO would inline `zip`")]
+            for k in 0..3 {
+                V::prefetch_ahead(at[k]);
+                new[k].store(at[k]);
                 if is_counted[k] {
                     before = before.add_squares_u64(old[k]);
                     after = after.add_squares_u64(new[k]);
