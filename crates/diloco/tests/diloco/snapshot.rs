@@ -212,7 +212,8 @@ impl Run {
         self.history.snapshot_path(round)
     }
 
-    /// Checks a node, and three ranks that follow the rounds one by one.
+    /// Checks a node, and three ranks that follow the rounds one by one. Those with many threads
+    /// take several slabs at a time.
     pub fn check(&self) {
         let end = self.rounds.len() as u64;
         let hashes =
@@ -222,13 +223,16 @@ impl Run {
         let loaded = self.history.load(&self.setup, end..end).unwrap();
         assert!(*loaded.slice() == self.expected && hashes.last() == Some(&loaded.hash()));
         let mut slots = [None, None, None];
+        let pool = |threads| rayon::ThreadPoolBuilder::new().num_threads(threads).build().unwrap();
+        let pools = [2, 9, 16].map(pool);
         for (next, expected) in (1..).zip(hashes) {
             let catch_up = |(rank, slot): (usize, &mut Option<_>)| {
                 let place = RankPlace { rank, ranks: 3 };
-                assert!(
-                    self.history.catch_up(&self.setup, slot, place, 1..next, &|| true).unwrap()
-                );
-                slot.as_ref().unwrap().hashes().clone()
+                let advance = || self.history.catch_up(&self.setup, slot, place, 1..next, &|| true);
+                assert!(pools[rank].install(advance).unwrap());
+                let model = slot.as_ref().unwrap();
+                assert!(model.is_intact(), "the checksum follows every slab");
+                model.hashes().clone()
             };
             let all = slots.iter_mut().enumerate().map(catch_up).reduce(|a, b| a.followed_by(b));
             assert_eq!(all.unwrap().state(&self.setup, next), expected, "before {next}");
