@@ -163,8 +163,8 @@ fn each_profile_tests_the_kernels_that_it_uses_and_together_they_test_all() {
         let tested = host.kernels("launched");
         assert!(!tested.contains(foreign), "{profile} is judged by {foreign}");
 
-        let model = "--set model.qk_norm=true --set model.qkv_bias=true --set optim.kind=muon";
-        host.run(&format!("{train} {model} --set train.sample_every=1"));
+        let model = "--set model.qk_norm=true --set optim.kind=muon";
+        host.run(&format!("{train} {model} --set train.sample_every=1")).expect(0, &[]);
         let used = host.kernels("launched");
         assert!(used.iter().any(|kernel| kernel.starts_with("adamw")), "{used:?}");
         assert_eq!(&used - &tested, BTreeSet::new(), "{profile}");
