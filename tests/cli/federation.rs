@@ -139,7 +139,7 @@ fn snapshots_and_shares_follow_from_links_and_compute() {
         assert!(slow.contains(words), "no {words} in {slow}");
     }
     // At 7B on eight GPUs, encoding and merging decide the length of a round, and not the links.
-    let large = ["--mbit=1e4", "--tokens-per-s=64000", "--set=train.batch_sequences=96"];
+    let large = ["--mbit=1e4", "--tokens-per-s=64000", "--set=train.batch_sequences=104"];
     let (ran, file) = new(&[&large[..], &["--set=model.preset=7b", SIGN]].concat());
     assert!(ran.stdout.contains("member computes 97.") && file.contains("inner_steps = 40\n"));
     let (ran, file) =
