@@ -12,7 +12,7 @@ use neuroshard_kernels::backend::{self, DeviceKind, Unavailable};
 use neuroshard_train::parallel::gpu_slowdown;
 use neuroshard_train::train::Profile;
 
-use super::tasks::Task;
+use super::tasks::GpuTask;
 use super::worker::{GpuWorker, TaskError};
 use super::workloads::{
     MeasuredSpeed, SPEED_PRESET, Workload, WorkloadKind, WorkloadSize, speed_plan,
@@ -51,18 +51,18 @@ fn describe_and_open(
     let mut show = |name: &str, text: &str| {
         observer(GpuReportEntry::new(GPUS, name, EntryStatus::Info, text));
     };
-    let detected = worker.run::<Vec<(String, String)>>(Task::Detect);
+    let detected = worker.run::<Vec<(String, String)>>(GpuTask::Detect);
     for (name, text) in detected.iter().flatten() {
         show(name, text);
     }
     // Its message often explains why the driver does not start.
-    match worker.run::<Vec<String>>(Task::QueryNvidiaSmi) {
+    match worker.run::<Vec<String>>(GpuTask::QueryNvidiaSmi) {
         Ok(lines) if lines.is_empty() => show("nvidia-smi", "not found"),
         Ok(lines) => show("nvidia-smi", &lines.join("\n")),
         Err(error) => show("nvidia-smi", &error.to_string()),
     }
     detected?;
-    worker.run(Task::Open)
+    worker.run(GpuTask::Open)
 }
 
 /// The checks that follow the self-test.
@@ -111,9 +111,9 @@ impl Diagnosis<'_> {
     /// The GPU's hash and its reference: the CPU's in `grid`, and that of a second run in `bf16`.
     fn hashes(&mut self, workload: Workload) -> Result<[String; 2], TaskError> {
         let launches = Some(self.launches(workload.profile)?);
-        let gpu = self.worker.run(Task::Run { workload, launches })?;
+        let gpu = self.worker.run(GpuTask::Run { workload, launches })?;
         let launches = launches.filter(|_| workload.profile == Profile::Bf16);
-        Ok([gpu, self.worker.run(Task::Run { workload, launches })?])
+        Ok([gpu, self.worker.run(GpuTask::Run { workload, launches })?])
     }
 
     /// The launch parameters that the self-test has chosen, unless it did not get to its end.
@@ -147,7 +147,7 @@ impl Diagnosis<'_> {
             if self.is_emulated() {
                 return Err(TaskError::Interrupted("an emulated GPU is too slow".to_owned()));
             }
-            self.worker.run::<MeasuredSpeed>(Task::Time { profile, launches })
+            self.worker.run::<MeasuredSpeed>(GpuTask::Time { profile, launches })
         });
         let (status, text) = match &speed {
             Ok(speed) => (EntryStatus::Info, describe_speed(speed)),

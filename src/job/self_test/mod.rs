@@ -33,7 +33,7 @@ use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::bench::OPERATIONS;
 use neuroshard_train::train::{Numerics, Profile};
 pub use report::{EntryStatus, GpuReportEntry};
-use tasks::{CaseResults, Task};
+use tasks::{CaseResults, GpuTask};
 pub use tasks::{describe_driver, describe_gpu};
 pub use worker::run_worker;
 use worker::{GpuWorker, TaskError};
@@ -153,7 +153,7 @@ impl SelfTest {
     ) -> OperationResult {
         let mut attempt = |launches| {
             let outcome =
-                worker.run::<CaseResults>(Task::Compare { op: op.into(), profile, launches });
+                worker.run::<CaseResults>(GpuTask::Compare { op: op.into(), profile, launches });
             let hangs = matches!(outcome, Err(TaskError::Hung(_)));
             let (status, lines) = match outcome {
                 Ok(CaseResults { has_failed: false, lines }) => (EntryStatus::Passed, lines),

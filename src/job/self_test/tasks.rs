@@ -22,7 +22,7 @@ use crate::job::Error;
 
 /// A request to a worker. Each variant names the type of its result.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Task {
+pub enum GpuTask {
     /// Describes the driver and all GPUs, usable or not: `Vec<(String, String)>`.
     Detect,
     /// Asks `nvidia-smi` what the driver's API does not tell: `Vec<String>`.
@@ -58,24 +58,24 @@ impl<'a> TaskRunner<'a> {
         Self { begin, gpu: None, cpu: None }
     }
 
-    pub fn run(&mut self, device: &backend::Config, task: Task) -> Result<Value, TaskError> {
+    pub fn run(&mut self, device: &backend::Config, task: GpuTask) -> Result<Value, TaskError> {
         Ok(match task {
-            Task::Detect => json!(detect()?),
-            Task::QueryNvidiaSmi => json!(query_nvidia_smi()),
-            Task::Open => json!(describe_system(self.gpu(device)?)),
-            Task::Compare { op, profile, launches } => {
+            GpuTask::Detect => json!(detect()?),
+            GpuTask::QueryNvidiaSmi => json!(query_nvidia_smi()),
+            GpuTask::Open => json!(describe_system(self.gpu(device)?)),
+            GpuTask::Compare { op, profile, launches } => {
                 let gpu = self.gpu(device)?.with_launches(launches);
                 let cpu = self.cpu(device)?;
                 json!(self.compare(&op, profile, &gpu, cpu.as_ref())?)
             }
-            Task::Run { workload, launches } => {
+            GpuTask::Run { workload, launches } => {
                 let kernels: Arc<dyn Kernels> = match launches {
                     Some(launches) => Arc::new(self.gpu(device)?.with_launches(launches)),
                     None => self.cpu(device)?,
                 };
                 json!(workload.run(kernels, self.begin)?)
             }
-            Task::Time { profile, launches } => {
+            GpuTask::Time { profile, launches } => {
                 let gpu = Arc::new(self.gpu(device)?.with_launches(launches));
                 json!(workloads::measure_speed(gpu, profile, self.begin)?)
             }

@@ -1,8 +1,8 @@
 //! Runs tasks on a GPU with a time limit.
 //!
 //! The only way to stop a kernel that hangs, or to recover from one that faults, is to end its
-//! process. So tasks run in a worker: this executable again, which reads one [`Task`] per line and
-//! answers with [`Message`]s. It never joins the other ranks, and it exits with its parent.
+//! process. So tasks run in a worker: this executable again, which reads one [`GpuTask`] per line
+//! and answers with [`Message`]s. It never joins the other ranks, and exits with its parent.
 //!
 //! An executable that does not call [`run_worker`] uses a thread instead. That still turns a hang
 //! into an error, but the GPU stays blocked, so no other kernel can be tried.
@@ -22,7 +22,7 @@ use rustix::process::{self, Signal};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::tasks::{Task, TaskRunner};
+use super::tasks::{GpuTask, TaskRunner};
 
 /// Call this first in `main`, and return at once if the result is true.
 ///
@@ -47,7 +47,7 @@ pub fn run_worker() -> bool {
 /// Why a task has no result.
 #[derive(Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum TaskError {
-    /// The kernels are not to blame: there is no GPU, memory or time, or somebody killed the worker.
+    /// The kernels are not to blame: there is no GPU, memory or time, or the worker was killed.
     #[error("{0}")]
     Interrupted(String),
     /// A kernel or the driver has reported an error, or has crashed the worker.
@@ -84,7 +84,7 @@ impl GpuWorker {
     }
 
     /// Runs `task`, whose result must be a `T`.
-    pub fn run<T: DeserializeOwned>(&mut self, task: Task) -> Result<T, TaskError> {
+    pub fn run<T: DeserializeOwned>(&mut self, task: GpuTask) -> Result<T, TaskError> {
         if self.is_blocked {
             return Err(TaskError::Interrupted(BLOCKED.to_owned()));
         }
@@ -112,7 +112,7 @@ impl GpuWorker {
     }
 }
 
-type Request = (backend::Config, Task);
+type Request = (backend::Config, GpuTask);
 
 /// The parent's end of a running worker. Dropping it ends the worker.
 struct Connection {

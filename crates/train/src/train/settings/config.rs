@@ -47,8 +47,8 @@ pub struct Numerics {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {
-    /// Mixed precision whose sums are exact, so that NVIDIA GPUs and CPUs compute the same bits. See
-    /// docs/explanation/grid-arithmetic.md.
+    /// Mixed precision whose sums are exact, so that NVIDIA GPUs and CPUs compute the same bits.
+    /// See docs/explanation/grid-arithmetic.md.
     #[default]
     Grid,
     /// The native mixed precision of GPUs. It repeats bit for bit on one kind of GPU.
