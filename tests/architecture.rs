@@ -129,6 +129,7 @@ const SHARED_NAMES: &[(&str, &str)] = &[
     ("Contents", "what a writer asks for the bytes of a file"),
     ("Error", "errors of a module"),
     ("Forward", "arguments of an operation"),
+    ("ForwardPacked", "arguments of an operation"),
     ("Kernel", "what a backend supplies for an operation"),
     ("Library", "a library loaded at run time"),
     ("Manifest", "the list of a folder's contents"),
@@ -205,7 +206,8 @@ fn every_operation_has_its_mirrors() {
     let mut missing = Vec::new();
     for contract in sources("crates/kernels/src/ops", "rs") {
         let name = contract.file_stem().unwrap().to_str().unwrap().to_owned();
-        if name == "mod" {
+        // `packing` is no operation: it stores the operands of `matmul` and `embedding`.
+        if name == "mod" || name == "packing" {
             continue;
         }
         for places in [
