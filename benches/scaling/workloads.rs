@@ -165,7 +165,7 @@ impl Workload for Training {
 
 /// Appends some pieces of text to one sequence.
 struct Inference {
-    model: PackedModel,
+    model: NeuroLlm,
     /// The sequence before the pieces.
     start: KvCache,
     /// Their numbers of tokens.
@@ -177,23 +177,31 @@ impl Inference {
         let cpu = cpu(0);
         let params = Params::random(&cpu, &sizes.dims, 1).unwrap();
         let model = NeuroLlm::new(&cpu, sizes.dims, Precision::Grid, params, sizes.seq_len);
-        let model = PackedModel::new(&cpu, model.unwrap()).unwrap();
-        let mut start = KvCache::new(&cpu, &model, sizes.seq_len).unwrap();
+        let model = model.unwrap();
+        let packed = pack(&model, &cpu);
+        let mut start = KvCache::new(&cpu, &packed, sizes.seq_len).unwrap();
         if prompt > 0 {
-            append(&model, &cpu, &mut start, prompt);
+            append(&packed, &cpu, &mut start, prompt);
         }
         Self { model, start, pieces }
     }
 
     /// A function that appends the pieces to a copy of the sequence.
-    fn appender<'a>(&'a self, cpu: &'a Cpu) -> impl FnOnce() + 'a {
+    fn appender<'a>(&'a self, model: &'a PackedModel, cpu: &'a Cpu) -> impl FnOnce() + 'a {
         let mut sequence = self.start.duplicate(cpu).unwrap();
         move || {
             for &tokens in &self.pieces {
-                append(&self.model, cpu, &mut sequence, tokens);
+                append(model, cpu, &mut sequence, tokens);
             }
         }
     }
+}
+
+/// A copy of `model` whose weights are divided among the threads of `cpu`.
+fn pack(model: &NeuroLlm, cpu: &Cpu) -> PackedModel {
+    let params = model.params.clone();
+    let copy = NeuroLlm::new(cpu, *model.dims(), model.precision(), params, model.positions());
+    PackedModel::new(cpu, copy.unwrap()).unwrap()
 }
 
 fn append(model: &PackedModel, cpu: &Cpu, sequence: &mut KvCache, tokens: usize) {
@@ -204,9 +212,13 @@ fn append(model: &PackedModel, cpu: &Cpu, sequence: &mut KvCache, tokens: usize)
 impl Workload for Inference {
     fn predict(&self, machines: &[Machine]) -> Vec<Prediction> {
         let recording = RecordingCpu::new();
-        self.appender(&recording.cpu)();
+        let cpu = &recording.cpu;
+        self.appender(&pack(&self.model, cpu), cpu)();
         let predict = |machine| {
-            let trace = recording.record(machine, self.appender(&recording.cpu));
+            // Only while it records does the CPU have the machine's threads.
+            let mut packed = None;
+            recording.record(machine, || packed = Some(pack(&self.model, cpu)));
+            let trace = recording.record(machine, self.appender(&packed.unwrap(), cpu));
             let mut prediction = Prediction::new();
             add_trace(&mut prediction, machine, &trace, 1.0);
             prediction
@@ -216,8 +228,9 @@ impl Workload for Inference {
 
     fn measure(&self, threads: usize) -> f64 {
         let cpu = cpu(threads);
-        self.appender(&cpu)();
-        time(self.appender(&cpu))
+        let model = pack(&self.model, &cpu);
+        self.appender(&model, &cpu)();
+        time(self.appender(&model, &cpu))
     }
 }
 
