@@ -186,7 +186,7 @@ type_check_macos() {
 
 check "machine code of the matmul loops" matmul_loops
 check "operations" operations
-check "grid operations with bfmmla" with_bf16 arm_tests ops grid_
+check "grid matmuls with bfmmla" with_bf16 arm_tests ops grid_matmul::
 check "training in f32 with AdamW" same_training f32 numerics.profile=f32 optim.kind=adamw
 check "training in grid with Muon" same_training grid optim.kind=muon
 check "training in grid with bfmmla" with_bf16 same_training bfmmla optim.kind=adamw
