@@ -310,7 +310,7 @@ impl GroupProduct<'_> {
         }
     }
 
-    /// [`Self::store_tile`] within the product. `sums` are f32, and `ADD` is whether it accumulates.
+    /// [`Self::store_tile`] within the product. `sums` are f32, and with `ADD` it accumulates.
     ///
     /// # Safety
     /// As [`Self::store_tile`]. All outputs of the tile exist.
