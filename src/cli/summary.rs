@@ -49,7 +49,7 @@ pub fn print_start(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
     print_inputs(job, out)?;
     print_plan(job.plan(), job.loader.dataset(), out)?;
     if job.plan().precision == Precision::Bf16 {
-        out.line("profile   bf16 repeats bit for bit on this kind of GPU, and grid on any device")?;
+        out.line("profile   bf16 repeats bit for bit on this kind of GPU, and grid also on CPUs")?;
     }
     print_parent(job, out)?;
     if let Some(then) = job.plan().parent.and_then(|parent| parent.model)

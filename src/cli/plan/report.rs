@@ -92,7 +92,7 @@ fn print_cost(planned: &PlannedRun, out: &mut Stdout) -> Result<(), Failure> {
     ))?;
     let (placement, verdict) = match &planned.layout {
         Ok(layout) => (&layout.placement, "it fits"),
-        Err(why) => (&why.table, "it does NOT fit"),
+        Err(why) => (&*why.table, "it does NOT fit"),
     };
     let stages = placement.used_bytes().into_iter().zip(&placement.available);
     let fullest = stages.min_by_key(|(used, budget)| i128::from(budget.bytes) - i128::from(*used));

@@ -16,7 +16,7 @@ use crate::model::ActivationMode;
 #[derive(Clone, Debug, PartialEq)]
 pub struct DoesNotFit {
     /// The fastest split, with what each stage needs and has.
-    pub table: Placement,
+    pub table: Box<Placement>,
     /// Changes that make it fit. Each one alone is enough. The fastest come first.
     pub remedies: Vec<Remedy>,
     /// Memory per rank, in bytes, with which the job fits without changes, if every rank has it.
@@ -82,7 +82,7 @@ pub(super) fn explain(input: &PlacementInput) -> DoesNotFit {
         remedies = fastest(input, more);
         more *= 2;
     }
-    DoesNotFit { table, remedies, needed_bytes: needed(input) }
+    DoesNotFit { table: Box::new(table), remedies, needed_bytes: needed(input) }
 }
 
 /// The fastest changes that make `input` fit on `times` as many ranks.

@@ -25,11 +25,10 @@ pub(super) fn pack(level: SimdLevel, rows: &GridOperand<'_, bf16>, panels: &mut 
     for (index, panel) in panels.chunks_exact_mut(depth(rows.k)).enumerate() {
         for lane in 0..PANEL.min(rows.lines - index * PANEL) {
             let (pairs, rest) = rows.row(index * PANEL + lane).as_chunks();
-            for (i, &[even, odd]) in pairs.iter().enumerate() {
-                panel[1 + i][lane] = word(even, odd);
-            }
-            if let [last] = *rest {
-                panel[1 + pairs.len()][lane] = word(last, bf16::ZERO);
+            let whole = pairs.iter().map(|&[even, odd]| word(even, odd));
+            let padded = rest.iter().map(|&last| word(last, bf16::ZERO));
+            for (row, pair) in panel[1..].iter_mut().zip(whole.chain(padded)) {
+                row[lane] = pair;
             }
         }
         at_level!(level, write_steps(panel: &mut [PanelRow]));
