@@ -43,6 +43,11 @@ impl Derivation<'_> {
             choice
         } else if shards == candidates[0] {
             Choice::new(shards, "The GPU could not take a larger micro-batch with fewer.")
+        } else if gpu.best(&candidates[..1]).is_none() {
+            let reason = "More batch shards would not fit the GPU, because each needs memory for \
+                          partial gradients. The run cannot resume on more data-parallel GPUs than \
+                          it has shards, but it can continue with --from.";
+            Choice::announced(shards, reason)
         } else {
             let reason = format!(
                 "Fewer batch shards give the GPU larger micro-batches, but the run cannot resume \
@@ -59,8 +64,8 @@ impl Derivation<'_> {
             0 => gpu_micro_batch(train.seq_len),
             sequences => sequences,
         };
-        let Some(job) = gpu.best(&[shards]) else { return };
-        let sequences = job.micro_batch_sequences;
+        // If nothing fits, the error should show the least memory that the run needs.
+        let sequences = gpu.best(&[shards]).map_or(1, |job| job.micro_batch_sequences);
         let of_shard = train.batch_sequences / shards;
         if (sequences + 1..=wanted.min(of_shard)).any(|more| of_shard.is_multiple_of(more)) {
             let choice = Choice::announced(sequences, "A larger one would not fit the GPU.");

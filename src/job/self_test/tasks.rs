@@ -197,17 +197,41 @@ impl From<Unavailable> for TaskError {
 
 impl From<OpError> for TaskError {
     fn from(error: OpError) -> Self {
-        match error {
-            OpError::Memory { .. } => Self::Interrupted(format!(
-                "{error}; free some memory (`nvidia-smi` lists its users) and try again"
-            )),
-            _ => Self::Failed(error.to_string()),
-        }
+        Self::from_cause(&error)
     }
 }
 
 impl From<Error> for TaskError {
     fn from(error: Error) -> Self {
-        Self::Failed(error_chain::messages(&error).join(": "))
+        Self::from_cause(&error)
+    }
+}
+
+impl TaskError {
+    /// Blames the kernels for `error`, unless it comes down to a lack of memory.
+    pub fn from_cause(error: &(dyn std::error::Error + 'static)) -> Self {
+        let text = error_chain::messages(error).join(": ");
+        let mut causes = std::iter::successors(Some(error), |error| error.source());
+        if causes.any(|cause| matches!(cause.downcast_ref(), Some(OpError::Memory { .. }))) {
+            let remedy = "free some memory (`nvidia-smi` lists its users) and try again";
+            return Self::Interrupted(format!("{text}; {remedy}"));
+        }
+        Self::Failed(text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use neuroshard_train::train;
+
+    use super::*;
+
+    #[test]
+    fn a_trainer_that_runs_out_of_memory_gives_no_verdict_on_the_gpu() {
+        let in_trainer = |error: OpError| TaskError::from(Error::from(train::Error::from(error)));
+        let error = in_trainer(OpError::Memory { bytes: 1, device: "a GPU".to_owned() });
+        assert!(matches!(error, TaskError::Interrupted(_)), "{error}");
+        let error = in_trainer(OpError::Extent { what: "matmul", why: "wrong".to_owned() });
+        assert!(matches!(error, TaskError::Failed(_)), "{error}");
     }
 }

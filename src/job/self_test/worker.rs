@@ -92,7 +92,7 @@ impl GpuWorker {
             return Err(TaskError::Interrupted("there is no time left".to_owned()));
         }
         // Opening the GPU may compile all kernels, if it is newer than their machine code.
-        let is_new = self.connection.is_none();
+        let may_open = self.connection.is_none() || matches!(task, GpuTask::Open);
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => Connection::start().map_err(|error| {
@@ -100,7 +100,7 @@ impl GpuWorker {
             })?,
         };
         connection.send(&(self.device.clone(), task));
-        let first_limit = if is_new { START_LIMIT } else { PART_LIMIT };
+        let first_limit = if may_open { START_LIMIT } else { PART_LIMIT };
         let result = connection.wait(first_limit, self.deadline);
         match &result {
             Ok(_) => self.connection = Some(connection),

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::profile_name;
 use super::worker::TaskError;
 use crate::config::RunConfig;
-use crate::job::{Error, GenerateOptions, ModelError, free_bytes, place_layers, plan_without_data};
+use crate::job::{Error, GenerateOptions, free_bytes, place_layers, plan_without_data};
 
 /// A computation whose result is a hash. Its inputs are the same everywhere.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -67,7 +67,7 @@ impl Workload {
             let model = trainer.model().map_err(Error::from)?;
             let no_memory = || TaskError::Interrupted(NO_MEMORY.to_owned());
             let hash = decode(trainer.kernels(), model.ok_or_else(no_memory)?, &plan, begin);
-            return hash.map_err(|error| TaskError::Failed(ModelError::from(error).to_string()));
+            return hash.map_err(|error| TaskError::from_cause(&error));
         }
         take_steps(&mut trainer, self.kind, begin)?;
         Ok(trainer.state_hash().map_err(Error::from)?.to_string())
@@ -100,7 +100,12 @@ pub fn measure_speed(
     let mut plan = speed_plan(profile, 1)?;
     for sequences in [2, 4, 8, 16] {
         let larger = speed_plan(profile, sequences)?;
-        if place_layers(&larger, &Mesh::single(1), kernels.as_ref()).is_ok() {
+        let Ok(placement) = place_layers(&larger, &Mesh::single(1), kernels.as_ref()) else {
+            break;
+        };
+        // The driver needs some memory too, for example for graphs.
+        let budget = placement.available[0];
+        if budget.used(&placement.memory[0]) <= budget.bytes - budget.bytes / 20 {
             plan = larger;
         }
     }

@@ -47,6 +47,10 @@ fn one_gpu_takes_the_largest_micro_batch_that_fits_and_then_the_most_shards() {
     }
     let [_, sequences] = planned_batching(&host, "--size 350m --memory 12GiB");
     assert!((2..8).contains(&sequences), "{sequences}");
+    let tight = host.run("neuroshard plan --size 1b --memory 24GiB");
+    tight.expect(0, &["More batch shards would not fit"]).without("set it to");
+    // This is the need of micro-batches of one sequence. Those of eight need twice as much.
+    host.run("neuroshard plan --size 1b --memory 20GiB").expect(1, &["every rank needs 21"]);
 }
 
 #[test]
