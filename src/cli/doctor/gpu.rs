@@ -44,8 +44,8 @@ pub fn run(as_json: bool, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     if !as_json && printed.is_ok() {
         printed = out.line(format_args!(
-            "\nThe report is in {FILE}. Please attach it to an issue in NeuroShard's repository, even \
-             if all is well."
+            "\nThe report is in {FILE}. Please attach it to an issue in NeuroShard's repository, \
+             even if all is well."
         ));
     }
     keep_verdict(printed, if is_ready { CommandStatus::Done } else { CommandStatus::Failed })

@@ -2,7 +2,7 @@
 //!
 //! A lookup needs the exact values, and a matmul needs them rounded to the grid. To hold the table
 //! only once, a panel has the steps of its lines, and then their unrounded pairs of bf16. Rounding
-//! those takes a few instructions for each cache line, which is less than the wait for memory.
+//! those takes a few instructions for each cache line, which slows a single thread down somewhat.
 
 use half::bf16;
 
