@@ -58,6 +58,14 @@ impl GraphDevice {
         if state.pending.len() >= MAX_BATCH_LEN { self.submit(&mut state) } else { Ok(()) }
     }
 
+    /// Runs the pending work, and keeps other threads off the stream until the guard is dropped.
+    /// One of them could start a capture, which would record a call instead of executing it.
+    fn submit_and_lock(&self) -> Result<MutexGuard<'_, State>, CudaError> {
+        let mut state = self.state();
+        self.submit(&mut state)?;
+        Ok(state)
+    }
+
     /// Runs the pending work.
     fn submit(&self, state: &mut State) -> Result<(), CudaError> {
         let work = std::mem::take(&mut state.pending);
@@ -122,7 +130,7 @@ impl CudaDevice for GraphDevice {
 
     fn alloc(&self, bytes: usize) -> Result<DeviceAddress, CudaError> {
         // Memory is filled with zeros, so the allocation must come after all earlier work.
-        self.submit(&mut self.state())?;
+        let _state = self.submit_and_lock()?;
         self.device.alloc(bytes)
     }
 
@@ -134,12 +142,12 @@ impl CudaDevice for GraphDevice {
     }
 
     fn write(&self, to: DeviceAddress, from: &[u8]) -> Result<(), CudaError> {
-        self.submit(&mut self.state())?;
+        let _state = self.submit_and_lock()?;
         self.device.write(to, from)
     }
 
     fn read(&self, to: &mut [u8], from: DeviceAddress) -> Result<(), CudaError> {
-        self.submit(&mut self.state())?;
+        let _state = self.submit_and_lock()?;
         self.device.read(to, from)
     }
 
@@ -161,12 +169,12 @@ impl CudaDevice for GraphDevice {
     }
 
     fn flush(&self) -> Result<(), CudaError> {
-        self.submit(&mut self.state())?;
+        let _state = self.submit_and_lock()?;
         self.device.flush()
     }
 
     fn synchronize(&self) -> Result<(), CudaError> {
-        self.submit(&mut self.state())?;
+        let _state = self.submit_and_lock()?;
         self.device.synchronize()
     }
 
@@ -177,12 +185,12 @@ impl CudaDevice for GraphDevice {
 
     fn record_event(&self) -> Result<Event, CudaError> {
         // Another stream may wait for the event, even if this one gets no more work.
-        self.submit(&mut self.state())?;
+        let _state = self.submit_and_lock()?;
         self.device.record_event()
     }
 
     fn wait_event(&self, event: &Event) -> Result<(), CudaError> {
-        self.submit(&mut self.state())?;
+        let _state = self.submit_and_lock()?;
         self.device.wait_event(event)
     }
 

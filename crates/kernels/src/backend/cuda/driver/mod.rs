@@ -35,11 +35,12 @@ use super::device::{
 /// A GPU with one stream.
 #[derive(Debug)]
 pub struct Gpu {
-    context: Arc<Context>,
     stream: DriverStream,
     staging: Mutex<StagingBuffers>,
     graphs: Mutex<HashMap<u64, Graph>>,
     next_graph: AtomicU64,
+    /// Fields are dropped in order, and releasing the context invalidates every handle above.
+    context: Arc<Context>,
 }
 
 /// A stream of the driver. Destroyed when dropped.
