@@ -1,4 +1,4 @@
-// The descriptors of wgmma's operands. emulator/cute_check.cc compiles this file for the host, and
+// The descriptors of wgmma's operands. tests/emulator/cute_check.cc compiles this file for the host, and
 // compares them with those of NVIDIA's CuTe.
 
 #pragma once

@@ -102,7 +102,7 @@ pack() {
   cp "$program" "$root/bin/"
   cp -r LICENSE ./*.md docs slurm deploy "$root/"
   # The docs link to these.
-  cp --parents .ci/allowed-skips.txt scripts/README.md fuzz/README.md examples/{train,federation}.rs tests/golden/README.md "$root/"
+  cp --parents .ci/allowed-skips.txt scripts/README.md tests/fuzz/README.md examples/{train,federation}.rs tests/golden/README.md "$root/"
   third_party_licenses >"$root/THIRD-PARTY-LICENSES"
   run completions bash >"$root/share/bash-completion/completions/neuroshard"
   run completions zsh >"$root/share/zsh/site-functions/_neuroshard"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs every fuzz target for some seconds: scripts/checks/fuzz.sh [SECONDS [PATTERN]]. See fuzz/README.md.
+# Runs every fuzz target for some seconds: scripts/checks/fuzz.sh [SECONDS [PATTERN]]. See tests/fuzz/README.md.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 seconds=${1:-60} pattern=${2:-.} out=target/fuzz
@@ -8,11 +8,11 @@ seconds=${1:-60} pattern=${2:-.} out=target/fuzz
 require_cxx
 
 # The same versions of all crates as in the program.
-cp Cargo.lock fuzz/
+cp Cargo.lock tests/fuzz/
 host=$(rustc -vV | sed -n 's/^host: //p')
 CARGO_TARGET_DIR=$out share_fatbins "$PWD/target" "$host"
-RUSTC_WRAPPER=$PWD/fuzz/rustc.sh \
-  cargo build --manifest-path fuzz/Cargo.toml --target "$host" --target-dir $out
+RUSTC_WRAPPER=$PWD/tests/fuzz/rustc.sh \
+  cargo build --manifest-path tests/fuzz/Cargo.toml --target "$host" --target-dir $out
 
 # After a protocol change, saved messages have a quorum's signatures on an invalid block, which rightly stops a replica.
 cmp -s tests/golden/protocol.txt $out/protocol.txt || rm -rf $out/corpus/message

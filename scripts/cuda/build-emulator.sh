@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds libneuroshard_emulator.so, the interpreter of the kernels' machine code (emulator/sass/sass.h), unless it is
+# Builds libneuroshard_emulator.so, the interpreter of the kernels' machine code (tests/emulator/sass/sass.h), unless it is
 # up to date. It needs g++, and at run time the disassembler of scripts/setup-cuda.sh.
 #
 # An argument replaces the directory target/emulator.
@@ -18,11 +18,11 @@ if [[ $(g++ -dumpmachine) = x86_64* ]] && grep -qw avx2 /proc/cpuinfo; then
   flags+=(-march=haswell -mtune=skylake-avx512)
 fi
 
-wanted="${flags[*]} $(cat emulator/library.cc emulator/sass/* | cksum)"
+wanted="${flags[*]} $(cat tests/emulator/library.cc tests/emulator/sass/* | cksum)"
 if [ ! -f "$library" ] || [ "$(cat "$out/built" 2>/dev/null)" != "$wanted" ]; then
   mkdir -p "$out"
   # As one translation unit it compiles faster, and register accesses are inlined.
-  printf '#include "%s"\n' emulator/sass/*.cc emulator/library.cc | g++ "${flags[@]}" -x c++ - -o "$library.new"
+  printf '#include "%s"\n' tests/emulator/sass/*.cc tests/emulator/library.cc | g++ "${flags[@]}" -x c++ - -o "$library.new"
   mv "$library.new" "$library"
   echo "$wanted" >"$out/built"
 fi

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the stand-in for NVIDIA's driver and NCCL (emulator/standin/standin.h), and the emulator behind it. Use it as
+# Builds the stand-in for NVIDIA's driver and NCCL (tests/emulator/standin/standin.h), and the emulator behind it. Use it as
 #
 #   LD_LIBRARY_PATH=target/emulator/standin STANDIN_GPU=a100 neuroshard train ...
 #
@@ -14,9 +14,9 @@ include=${CUDA_HOME:-}/include
 out=$emulator/standin
 library=$out/libcuda.so
 mkdir -p $out
-if [ ! -f $library ] || [ -n "$(find emulator/standin emulator/sass/sass.h "$0" -newer $library)" ]; then
+if [ ! -f $library ] || [ -n "$(find tests/emulator/standin tests/emulator/sass/sass.h "$0" -newer $library)" ]; then
   g++ -std=c++17 -O1 -g1 -fPIC -shared -Wall -Wextra -Wno-missing-field-initializers -Wno-unknown-pragmas \
-    -Wno-unused-parameter -isystem "$include" -isystem "$include/cccl" -I emulator emulator/standin/*.cc \
+    -Wno-unused-parameter -isystem "$include" -isystem "$include/cccl" -I tests/emulator tests/emulator/standin/*.cc \
     -L "$emulator" -lneuroshard_emulator -Wl,-rpath,'$ORIGIN/..' -o $library.new
   mv $library.new $library
 fi

@@ -14,9 +14,9 @@ const INTERNALS: &str = "docs/internals";
 const SUMMARY: &str = "docs/SUMMARY.md";
 
 /// The folders with code, scripts and documentation. The root may also hold runs and datasets.
-const SOURCE_DIRS: [&str; 14] = [
-    ".github", "benches", "crates", "deploy", "docs", "emulator", "examples", "fuzz", "kernels",
-    "scripts", "slurm", "src", "tests", "xtask",
+const SOURCE_DIRS: [&str; 12] = [
+    ".github", "benches", "crates", "deploy", "docs", "examples", "kernels", "scripts", "slurm",
+    "src", "tests", "xtask",
 ];
 
 fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {

@@ -15,7 +15,7 @@ use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::job::COUNTS_VARIABLE;
 
-/// A line that `emulator/sass/cost.cc` writes.
+/// A line that `tests/emulator/sass/cost.cc` writes.
 #[derive(Deserialize)]
 struct LaunchCounts {
     instructions: u64,

@@ -1,4 +1,4 @@
-//! One federation of different GPUs and a CPU, on the stand-in driver (`emulator/standin`).
+//! One federation of different GPUs and a CPU, on the stand-in driver (`tests/emulator/standin`).
 
 use std::fs;
 

@@ -1,6 +1,6 @@
-//! The unchanged program on the stand-in for NVIDIA's driver and NCCL (`emulator/standin`), which
-//! `scripts/cuda/build-standin.sh` builds. Hashes are compared with the CPU's in `grid`, and with
-//! a single GPU's in `bf16`.
+//! The unchanged program on the stand-in for NVIDIA's driver and NCCL (`tests/emulator/standin`),
+//! which `scripts/cuda/build-standin.sh` builds. Hashes are compared with the CPU's in `grid`, and
+//! with a single GPU's in `bf16`.
 
 mod defaults;
 mod dry_run;

@@ -1,4 +1,4 @@
-//! `check-budgets [--update]`: holds the kernels' counted work to `emulator/budgets.txt`.
+//! `check-budgets [--update]`: holds the kernels' counted work to `tests/emulator/budgets.txt`.
 //!
 //! The counts are those of `neuroshard bench` on the stand-in driver. They depend only on
 //! the machine code, so any difference is an error: more work is a regression, and less work must
@@ -13,7 +13,7 @@ use super::emulator;
 use crate::process::{Run, TempDir, cmd, read_file};
 use crate::{Result, workspace};
 
-const BUDGETS: &str = "emulator/budgets.txt";
+const BUDGETS: &str = "tests/emulator/budgets.txt";
 const HEADER: &str = "\
 # Written by `cargo xtask check-budgets --update`, for the compiler of scripts/setup-cuda.sh.
 # GPU, case, instructions, bank conflicts, cache lines, predicted bound in percent, busiest units

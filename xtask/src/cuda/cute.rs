@@ -1,4 +1,5 @@
-//! `check-cute`: compares our tensor-core layouts with NVIDIA's; see `emulator/cute_check.cc`.
+//! `check-cute`: compares our tensor-core layouts with NVIDIA's; see
+//! `tests/emulator/cute_check.cc`.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -13,7 +14,7 @@ pub fn run(_: &[String]) -> Result {
     }
     let dir = TempDir::new()?;
     let program = dir.path().join("cute_check");
-    let mut compile = cmd!("g++", "-std=c++17", "emulator/cute_check.cc", "-o", &program);
+    let mut compile = cmd!("g++", "-std=c++17", "tests/emulator/cute_check.cc", "-o", &program);
     let cuda = Path::new(TOOLKIT).join("include");
     for headers in [tools::cutlass_headers(), cuda.join("cccl"), cuda] {
         compile.arg("-isystem").arg(headers);

@@ -11,7 +11,7 @@ use crate::process::{Run, TempDir, cmd, read_file};
 use crate::{Result, workspace};
 
 /// The list of bugs, which describes its own format.
-const BUGS: &str = include_str!("../../../emulator/planted-bugs.txt");
+const BUGS: &str = include_str!("../../../tests/emulator/planted-bugs.txt");
 
 /// A replacement in one line of a file in `kernels/`.
 #[derive(Hash)]

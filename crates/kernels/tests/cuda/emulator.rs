@@ -1,4 +1,5 @@
-//! Runs the CUDA kernels on the CPU, with the emulator of `emulator/`. It is loaded at run time.
+//! Runs the CUDA kernels on the CPU, with the emulator of `tests/emulator/`. It is loaded at run
+//! time.
 //!
 //! It interprets the embedded machine code, and fails a launch for a data race, a deadlock or an
 //! access out of bounds. docs/internals/gpu-status.md lists what it cannot show.
@@ -219,7 +220,7 @@ fn size_bytes(arg: &Arg) -> u8 {
     }
 }
 
-/// Kinds of transfers; see `emulator/library.cc`.
+/// Kinds of transfers; see `tests/emulator/library.cc`.
 #[derive(Clone, Copy)]
 enum Transfer {
     Write = 0,
@@ -228,7 +229,7 @@ enum Transfer {
     Clear = 3,
 }
 
-/// `NeuroshardLaunch` of `emulator/library.cc`.
+/// `NeuroshardLaunch` of `tests/emulator/library.cc`.
 #[repr(C)]
 struct LaunchRequest {
     kernel: *const c_char,
@@ -242,7 +243,7 @@ struct LaunchRequest {
     bytes: *const u8,
 }
 
-// See `emulator/library.cc`.
+// See `tests/emulator/library.cc`.
 library_calls! {
     struct Calls in Library;
     version = "neuroshard_emulator_version": fn() -> u32;

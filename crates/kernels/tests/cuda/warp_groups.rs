@@ -110,7 +110,7 @@ impl CudaDevice for Mapped {
     }
 }
 
-/// A tensor map in the format that emulator/sass/hopper.cc reads.
+/// A tensor map in the format that tests/emulator/sass/hopper.cc reads.
 fn encode(matrix: &Matrix) -> [u8; 128] {
     let mut map = [0; 128];
     let words = [matrix.count as u64, matrix.rows as u64, matrix.columns as u64, matrix.address.0];

@@ -135,7 +135,7 @@ fn every_decodable_value_has_one_encoding() {
     assert!(read > 0);
 }
 
-/// cargo-fuzz runs the same checks guided by coverage: see fuzz/README.md.
+/// cargo-fuzz runs the same checks guided by coverage: see tests/fuzz/README.md.
 #[test]
 fn mutated_messages_and_ledgers_are_refused() {
     let mut replica = hostile::replica(0);

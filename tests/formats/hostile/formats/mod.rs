@@ -1,6 +1,6 @@
 //! The files and messages from untrusted sources, each with a valid example and its reader.
-//! Whatever their bytes, a reader must not panic, hang or exhaust memory. fuzz/fuzz_targets/file.rs
-//! shares this.
+//! Whatever their bytes, a reader must not panic, hang or exhaust memory.
+//! tests/fuzz/fuzz_targets/file.rs shares this.
 
 mod checkpoints;
 mod datasets;

@@ -1,5 +1,5 @@
-//! Checks that must hold for any bytes. The fuzz targets (fuzz/) and the tests with mutations use
-//! them.
+//! Checks that must hold for any bytes. The fuzz targets (tests/fuzz/) and the tests with mutations
+//! use them.
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::codec::{

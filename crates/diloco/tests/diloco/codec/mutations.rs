@@ -1,6 +1,6 @@
 //! Many mutated messages: with changed bits, truncated, combined, or random.
 //!
-//! libFuzzer runs the same checks for longer and guided by coverage: see fuzz/README.md.
+//! libFuzzer runs the same checks for longer and guided by coverage: see tests/fuzz/README.md.
 
 use neuroshard_diloco::codec::{Codec, Codes, encode};
 

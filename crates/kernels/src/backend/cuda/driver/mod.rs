@@ -1,8 +1,8 @@
 //! Implements [`CudaDevice`] with the CUDA driver: one context, its kernels, and a stream.
 //!
 //! libcuda is loaded at run time. [`Gpu::open`] first checks that it exists. Every failure after
-//! that is a [`CudaError`]. It is tested against a stand-in (`emulator/standin`), and has not run
-//! on a GPU yet.
+//! that is a [`CudaError`]. It is tested against a stand-in (`tests/emulator/standin`), and has not
+//! run on a GPU yet.
 
 mod context;
 mod detect;

@@ -81,7 +81,7 @@ std::vector<Instruction> decode_kernel(std::string_view listing, const std::stri
     try {
       code.push_back(decode(line));
     } catch (const std::exception& error) {
-      fail(error.what() + (" in `" + std::string(line) + "`; implement it in emulator/sass"));
+      fail(error.what() + (" in `" + std::string(line) + "`; implement it in tests/emulator/sass"));
     }
   }
   return code;

@@ -2,9 +2,9 @@
 #![no_main]
 
 #[allow(dead_code, reason = "shared with the tests")]
-#[path = "../../crates/protocol/tests/protocol/federation.rs"]
+#[path = "../../../crates/protocol/tests/protocol/federation.rs"]
 mod federation;
-#[path = "../../crates/protocol/tests/protocol/hostile.rs"]
+#[path = "../../../crates/protocol/tests/protocol/hostile.rs"]
 mod hostile;
 
 use std::cell::RefCell;
@@ -30,6 +30,6 @@ fuzz_target!(|bytes: &[u8]| {
         // The members have signed only the ledger in the seed corpus.
         let offered: CertifiedLedger = borsh::from_slice(bytes).expect("it was read");
         let digits: String = offered.snapshot.iter().map(|byte| format!("{byte:02x}")).collect();
-        assert!(include_str!("../../tests/golden/protocol.txt").contains(&digits));
+        assert!(include_str!("../../golden/protocol.txt").contains(&digits));
     }
 });

@@ -3,7 +3,7 @@
 //! them.
 #![no_main]
 
-#[path = "../../tests/formats/hostile/formats/mod.rs"]
+#[path = "../../formats/hostile/formats/mod.rs"]
 mod formats;
 mod mutate;
 

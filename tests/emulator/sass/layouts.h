@@ -1,5 +1,5 @@
 // Where tensor cores find the elements of their operands (PTX ISA, "Matrix fragments" and "Shared
-// memory matrix layout"). emulator/cute_check.cc compares these rules with NVIDIA's CuTe.
+// memory matrix layout"). tests/emulator/cute_check.cc compares these rules with NVIDIA's CuTe.
 #pragma once
 
 #include <cstdint>

@@ -7,7 +7,7 @@
 #include <cute/atom/mma_traits_sm80.hpp>
 #include <cute/atom/mma_traits_sm90_gmma.hpp>
 
-#include "../kernels/descriptor.cuh"
+#include "../../kernels/descriptor.cuh"
 #include "sass/layouts.h"
 
 namespace {

@@ -2,7 +2,7 @@
 #![no_main]
 
 #[allow(dead_code, reason = "shared with the other target")]
-#[path = "../../crates/diloco/tests/diloco/codec/hostile.rs"]
+#[path = "../../../crates/diloco/tests/diloco/codec/hostile.rs"]
 mod hostile;
 
 use std::sync::LazyLock;
