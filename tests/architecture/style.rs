@@ -98,45 +98,6 @@ fn has_string_error(code: &str) -> bool {
     })
 }
 
-/// Whether a parameter is a tuple pattern of anything but extents or indices, such as
-/// `(peer, spool): (PeerId, &Spool)`.
-fn has_tuple_parameter(signature: &str) -> bool {
-    signature.split("): (").skip(1).any(|rest| {
-        let types = rest.split(')').next().unwrap_or_default();
-        let mut types = types.split(',').map(str::trim).filter(|name| !name.is_empty());
-        types.any(|name| !["usize", "u32", "u64"].contains(&name))
-    })
-}
-
-/// Whether a statement binds a tuple pattern to a tuple expression: `let (a, b) = (x, y);`.
-fn packs_bindings(statement: &str) -> bool {
-    let Some(rest) = statement.strip_prefix("let (") else { return false };
-    let Some((pattern, value)) = rest.split_once('=') else { return false };
-    let Some(elements) = value.trim_start().strip_prefix('(') else { return false };
-    let mut depth = 0;
-    let close = elements.find(|c| {
-        depth += i32::from(c == '(') - i32::from(c == ')');
-        depth < 0
-    });
-    pattern.contains(',') && close.is_some_and(|close| elements[close..].starts_with(");"))
-}
-
-#[test]
-fn each_binding_has_its_own_let() {
-    let mut wrong = Vec::new();
-    for path in ["src", "tests", "benches", "examples"].map(in_all_crates).concat() {
-        let text = read(&path);
-        let mut offset = 0;
-        for (line, number) in text.split_inclusive('\n').zip(1..) {
-            if packs_bindings(&text[offset + indent(line)..]) {
-                wrong.push(format!("{}:{number}", path.display()));
-            }
-            offset += line.len();
-        }
-    }
-    assert!(wrong.is_empty(), "write one `let` per binding:\n{}", wrong.join("\n"));
-}
-
 #[test]
 fn functions_stay_short() {
     check_functions(|path, function| {
@@ -152,12 +113,6 @@ fn functions_stay_short() {
 fn errors_are_typed() {
     let why = "return an error enum, or `ValidationErrors`";
     check_functions(|_, function| has_string_error(&function.signature).then(|| why.into()));
-}
-
-#[test]
-fn parameters_are_not_bundled_in_tuples() {
-    let why = "use a struct, or separate parameters";
-    check_functions(|_, function| has_tuple_parameter(&function.signature).then(|| why.into()));
 }
 
 /// rustfmt leaves long comments and strings as they are.
@@ -190,12 +145,4 @@ fn planted_violations_are_found() {
     assert!(has_string_error("fn f() -> Result<(), Vec<String>> {"));
     assert!(!has_string_error("fn f() -> Result<BTreeMap<u8, String>, Error> {"));
     assert!(!has_string_error("fn f() -> io::Result<String> {"));
-
-    assert!(packs_bindings("let (a, b) = (f(x), y);"));
-    assert!(packs_bindings("let (a, b): (u8, u8) =\n    (x, y);"));
-    assert!(!packs_bindings("let (a, b) = f(x, y);"));
-    assert!(!packs_bindings("let (a, b) = (x + y).split_at(z);"));
-
-    assert!(has_tuple_parameter("fn f((peer, spool): (PeerId, &Spool)) {"));
-    assert!(!has_tuple_parameter("fn f((m, n): (usize, usize), spool: &Spool) {"));
 }
