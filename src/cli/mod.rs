@@ -12,6 +12,7 @@ mod dataset_summary;
 mod device;
 mod doctor;
 mod eval;
+mod events;
 mod export;
 #[cfg(feature = "federation")]
 mod federation;

@@ -54,8 +54,12 @@ impl Stdout {
         }
     }
 
-    /// Prints lines on a live terminal.
+    /// Prints an opening or a result. A live terminal wraps and colors it.
     pub fn show(&mut self, lines: &[ScreenLine]) -> Result<(), Failure> {
+        if !terminal::is_live() {
+            let rows = lines.iter().map(|line| line.render(&Appearance::PLAIN));
+            return self.print(&String::from_iter(rows));
+        }
         if self.out.is_some() {
             terminal::show(lines);
         }

@@ -8,9 +8,8 @@ use neuroshard_base::plot::format_duration;
 use neuroshard_data::Dataset;
 use neuroshard_train::collective;
 use neuroshard_train::train::{Observer, TrainEvent};
-use tracing_subscriber::fmt::format::Writer;
-use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
+use super::events::utc_time;
 use super::output::print_to_stderr;
 use super::summary;
 use super::terminal::{self, StatusLine};
@@ -275,17 +274,6 @@ fn kill_timeout_advice(timeout: Duration, step_s: f64, checkpoint_bytes: u64) ->
     })
 }
 
-/// The time as `2026-01-31T12:00:00Z`.
-pub(super) fn utc_time() -> String {
-    let mut text = String::new();
-    // Writing to a string does not fail.
-    let _ = SystemTime.format_time(&mut Writer::new(&mut text));
-    match text.split_once('.') {
-        Some((seconds, _)) => format!("{seconds}Z"),
-        None => text,
-    }
-}
-
 /// The shortest time between two plain lines.
 const SECONDS_PER_LINE: u64 = 2;
 /// The forecast comes after this many steps, or sooner once they have taken this many seconds.
@@ -320,11 +308,5 @@ mod tests {
         let limited = forecast(&[30.0], 100, Some(Duration::from_secs(600))).unwrap();
         assert!(limited.contains(&about(3000.0)) && limited.contains("time limit"), "{limited}");
         assert_eq!(forecast(&[30.0], 0, None), None);
-    }
-
-    #[test]
-    fn lines_have_the_time_in_utc() {
-        let time = utc_time();
-        assert!(time.len() == 20 && time.starts_with("20") && time.ends_with('Z'), "{time}");
     }
 }

@@ -17,9 +17,9 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::{EnvFilter, Layer};
 
+use super::events::utc_time;
 use super::output::Stderr;
 use super::preparations::Preparations;
-use super::progress::utc_time;
 use super::terminal::{self, Appearance, ScreenLine, Tone};
 use crate::progress::TARGET;
 

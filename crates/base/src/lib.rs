@@ -7,6 +7,7 @@ pub mod address;
 pub mod bounded_toml;
 pub mod crypto;
 pub mod error_chain;
+pub mod event;
 pub mod files;
 pub mod limits;
 pub mod metrics;

@@ -5,8 +5,8 @@ use neuroshard_node::node::validator_fingerprint;
 use neuroshard_protocol::Validator;
 
 use super::narrator::show_log_line;
+use crate::cli::events::utc_time;
 use crate::cli::output::{Stdout, printable};
-use crate::cli::progress::utc_time;
 use crate::cli::{Failure, terminal};
 use crate::job::federation::NodeDir;
 use crate::job::federation::status::{NodeStatus, Severity};

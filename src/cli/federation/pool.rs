@@ -7,8 +7,8 @@ use neuroshard_base::plot::format_si;
 use neuroshard_node::pool::{MIN_MACHINE_BYTES, OperatorRequest, PoolEvent, PoolObserver};
 
 use super::pool_start;
+use crate::cli::events::utc_time;
 use crate::cli::output::{Stdout, print_to_stderr};
-use crate::cli::progress::utc_time;
 use crate::cli::terminal::{self, ScreenLine, StatusLine, StatusPart, Tone};
 use crate::cli::values::parse_size;
 use crate::cli::{CommandStatus, Failure};

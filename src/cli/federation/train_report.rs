@@ -10,8 +10,8 @@ use neuroshard_node::node::{NodeStatus, StartCommands, describe_batches};
 use neuroshard_protocol::participant::{CheckOutcome, CheckResult};
 use neuroshard_protocol::{Action, AuditFinding, DisputeId, SpanId};
 
+use crate::cli::events::utc_time;
 use crate::cli::output::{Stdout, print_to_stderr, printable};
-use crate::cli::progress::utc_time;
 use crate::cli::terminal::{self, ScreenLine};
 use crate::cli::{Failure, summary};
 use crate::job::federation::{MemberEvent, Names, NodeDir, PeerId};

@@ -29,6 +29,9 @@ pub enum Tone {
 }
 
 impl Appearance {
+    /// For files and pipes: nothing wraps, and nothing has a color.
+    pub const PLAIN: Self = Self { columns: usize::MAX, has_color: false, has_unicode: true };
+
     /// The terminal on stderr, with its current width.
     pub fn detect() -> Self {
         let columns = termios::tcgetwinsize(io::stderr()).map_or(0, |size| size.ws_col.into());

@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use neuroshard_base::event::{Level, Notice};
 use neuroshard_page::Sample;
 use neuroshard_train::train::StopReasons;
 
@@ -61,7 +62,6 @@ impl ScreenLine {
     }
 
     /// A command that belongs to the event above.
-    #[allow(dead_code, reason = "only the commands of federations use it")]
     pub fn remedy(purpose: &str, command: impl Display) -> Self {
         let purpose = format!("{purpose}:");
         Self::Command { indent: DETAIL_INDENT, purpose, command: command.to_string() }
@@ -74,6 +74,20 @@ impl ScreenLine {
         let details =
             lines.map(|line| Self::Detail(line.strip_prefix("  ").unwrap_or(line).into()));
         [event].into_iter().chain(details).collect()
+    }
+
+    /// An event with its details and its command.
+    pub fn from_notice(notice: &Notice) -> Vec<Self> {
+        let tone = match notice.level {
+            Level::Routine | Level::Info => Tone::Plain,
+            Level::Success => Tone::Good,
+            Level::Warning => Tone::Warning,
+            Level::Error => Tone::Bad,
+        };
+        let mut lines = vec![Self::Event(tone, notice.text.clone())];
+        lines.extend(notice.details.iter().cloned().map(Self::Detail));
+        lines.extend(notice.command.iter().map(|it| Self::remedy(&it.purpose, &it.line)));
+        lines
     }
 
     /// Its rows on the terminal, each with a newline.
