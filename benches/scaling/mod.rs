@@ -2,7 +2,11 @@
 //! `cargo bench --bench suite -- scaling [WORKLOAD...]`.
 //!
 //! With `--check`, it instead compares the predicted speedup on two cores with the real one, which
-//! needs an idle machine. docs/internals/cpu-scaling.md explains the method and its assumptions.
+//! needs an idle machine.
+//!
+//! Every operation is split as it would be for that many threads, and one thread records the CPU
+//! time of each task. A model of the machine (`machine.rs`) then gives each task to the next free
+//! core. It assumes that every core is as fast as this one, so expect less on a real machine.
 
 mod kernel_trace;
 mod machine;

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The measurements of docs/internals/speedup.md.
+# The measurements of docs/internals/measurements.md.
 #
 #     scripts/studies/speedup.sh DATASET PART...
 #

@@ -225,7 +225,7 @@ fn speedup_chart(reports: &[SpeedupReport]) -> Chart {
 /// The round length of [`MEASURED`].
 const MEASURED_ROUND_STEPS: u64 = 50;
 /// Members, and the lowest and highest speedup with the defaults, before audits
-/// (docs/internals/speedup.md).
+/// (docs/internals/measurements.md).
 const MEASURED: [(usize, [f64; 2]); 4] =
     [(2, [1.6, 1.9]), (4, [2.7, 3.1]), (16, [6.3, 7.7]), (64, [9.3, 9.3])];
 

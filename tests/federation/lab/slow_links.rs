@@ -1,6 +1,5 @@
 //! Four members on slow links, with the rounds that `federation create --mbit` chooses for those
-//! links. scripts/lab/slow-links.sh describes the options, and docs/internals/federation-costs.md
-//! has measurements.
+//! links. scripts/lab/slow-links.sh describes the options.
 
 use std::collections::BTreeMap;
 use std::env;

@@ -1,5 +1,5 @@
 //! Fault injection into trainers. The ignored tests are the benchmark of
-//! docs/internals/fault-injection.md.
+//! docs/internals/measurements.md.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

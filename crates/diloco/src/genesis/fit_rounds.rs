@@ -71,7 +71,7 @@ fn timing(
 }
 
 /// Above this round length, halving it with one bit per weight gains more than the coarser updates
-/// lose (docs/internals/speedup.md).
+/// lose (docs/internals/measurements.md).
 const MAX_DEFAULT_CODEC_STEPS: u64 = 50;
 /// With fewer rounds, members learn too little from each other. Waiting for the link costs less.
 pub const MIN_ROUNDS: u64 = 100;

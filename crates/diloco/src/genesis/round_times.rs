@@ -1,5 +1,5 @@
 //! Predicts where a member's time goes in a round, and fits rounds and spans to that
-//! (docs/internals/cost-model.md, section 5).
+//! (docs/internals/cost-model.md, section 4).
 
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_train::parallel::gpu_slowdown;

@@ -1,7 +1,7 @@
 //! What cheating achieves against the real ledger, without consensus or signatures.
 //!
 //! `numbers` measures I2 and I5, and `attacks` has the attacks that broke the second version of the
-//! protocol. Run them with `--nocapture` for the tables in docs/internals/protocol-testing.md.
+//! protocol. Run them with `--nocapture` to see what each attack gains.
 
 mod attacks;
 mod income;

@@ -152,7 +152,7 @@ fn strategies() -> Vec<(&'static str, Conduct, Strategy)> {
     ]
 }
 
-/// Prints the table in docs/internals/protocol-testing.md.
+/// Prints a table with a row for each attack.
 #[test]
 fn a_thousand_hostile_keys_neither_slow_the_run_much_nor_earn_nor_keep_a_friend_out() {
     let rounds = sweep::cases(200, 26) as u64;
