@@ -173,35 +173,6 @@ fn machines_join_and_leave_and_the_result_matches_one_machine() {
 }
 
 #[test]
-fn a_run_survives_the_loss_of_the_leaders_disk() {
-    let pool = Pool::new();
-    let leader = pool.lead("--config run.toml");
-    let machines = ["a", "b"].map(|it| pool.join(it));
-    pool.wait("a", "copied step", 2);
-    drop((leader, machines));
-    fs::remove_dir_all(pool.path("leader", "run")).unwrap();
-    let copy =
-        fs::read_dir(pool.path("a", "pool-backups")).unwrap().next().unwrap().unwrap().path();
-    let step = newest(&copy).progress.step;
-    // A leader that starts over must not displace the later backup.
-    let later = path_for_step(&copy.join("checkpoints"), 99_999);
-    fs::rename(path_for_step(&copy.join("checkpoints"), step), &later).unwrap();
-    for it in ["leader", "a"] {
-        fs::write(pool.path(it, "log"), "").unwrap();
-    }
-    let again = (pool.lead("--config run.toml"), ["a", "b"].map(|it| pool.join(it)));
-    pool.wait("a", "copied step", 1);
-    drop(again);
-    let kept = pool.path("a", "kept");
-    fs::create_dir_all(kept.join("checkpoints")).unwrap();
-    fs::rename(later, path_for_step(&kept.join("checkpoints"), step)).unwrap();
-    let copy = kept;
-    let stop = step + 3;
-    pool.run(&format!("train --resume {} --set train.stop_after={stop}", copy.display()));
-    pool.assert_same_as_alone(&copy, "");
-}
-
-#[test]
 fn a_pool_continues_from_a_model_that_only_the_leader_has() {
     let pool = Pool::new();
     pool.run("train --out base --config run.toml --set train.stop_after=2");
@@ -248,7 +219,7 @@ fn machines_learn_of_their_leaders_failure_and_outlive_it() {
     assert_eq!(pool.exit_code(leader), 1);
     pool.wait("b", "it has failed", 1);
     assert!(pool.log("b").contains("not finite"), "{}", pool.log("b"));
-    assert!(!pool.log("leader").contains("quarantined"), "{}", pool.log("leader"));
+    assert!(!pool.log("leader").contains("refused"), "{}", pool.log("leader"));
     fs::remove_dir_all(pool.path("leader", "run")).unwrap();
     let leader = pool.lead("--config run.toml --set train.stop_after=1");
     assert_eq!((pool.exit_code(leader), machines.map(|it| pool.exit_code(it))), (0, [0, 0]));
@@ -277,28 +248,28 @@ fn flip_signs(process: &Process) {
 }
 
 #[test]
-fn corrupted_machines_are_named_and_the_result_is_unchanged() {
+fn a_corrupted_machine_is_sent_away_and_the_result_is_unchanged() {
     let pool = Pool::new();
     let leader = pool.lead("--config run.toml");
     let [_a, b] = ["a", "b"].map(|it| pool.join(it));
     pool.progresses();
     flip_signs(&b);
-    pool.wait("leader", "b is quarantined", 1);
-    pool.wait("leader", "does not fit without b", 1);
+    assert_eq!(pool.exit_code(b), 1);
+    assert!(pool.log("b").contains("hardware fault"), "{}", pool.log("b"));
+    assert_eq!(pool.exit_code(pool.join("b")), 1);
     let _c = pool.join("c");
-    pool.wait("leader", "b is spare", 1);
     pool.progresses();
     flip_signs(&leader);
-    pool.wait("leader", "the leader, is at fault: hardware fault", 1);
+    pool.wait("leader", "the leader tries again", 1);
     pool.progresses();
     leader.signal(Signal::TERM);
     assert_eq!(pool.exit_code(leader), 85);
-    assert_eq!(pool.log("leader").matches("is quarantined").count(), 1, "{}", pool.log("leader"));
+    assert!(!pool.log("leader").contains("refused a:"), "{}", pool.log("leader"));
     pool.assert_same_as_alone(&pool.path("leader", "run"), "");
 }
 
 #[test]
-fn a_flapping_machine_is_quarantined_and_an_operator_removes_another() {
+fn a_crashed_machine_returns_and_an_operator_removes_another() {
     let pool = Pool::new();
     let _leader = pool.lead("--config run.toml");
     let a = pool.join("a");
@@ -309,71 +280,30 @@ fn a_flapping_machine_is_quarantined_and_an_operator_removes_another() {
     let run = pool.path("leader", "run");
     let metrics = fs::read_to_string(run.join("metrics.jsonl")).unwrap();
     assert!(metrics.matches("\"grad_norm\"").count() as u64 <= newest(&run).progress.step + 10);
-    let b = pool.join("b");
+    let _others = [pool.join("b"), pool.join("c")];
     pool.progresses();
-    b.signal(Signal::TERM);
-    assert_eq!(pool.exit_code(b), 85);
-    let _others = [pool.join("c"), pool.join_with("b", "200MiB")];
     let operate = |args: &str| pool.exit_code(pool.start("operator", args));
-    pool.poll("b as a spare", || {
+    pool.poll("c in the status", || {
         assert_eq!(operate("status ../leader/run"), 0);
-        pool.log("operator").contains("b is spare").then_some(())
+        pool.log("operator").contains("c has the ID").then_some(())
     });
-    assert!(pool.log("operator").contains("quarantined for"), "{}", pool.log("operator"));
 
     assert_eq!(operate("pool remove ../leader/run nobody"), 1);
     assert_eq!(operate("pool remove ../leader/run a"), 0);
     assert_eq!(pool.exit_code(a), 1);
     pool.progresses();
-    assert_eq!(operate("pool remove ../leader/run a --undo"), 0);
-    pool.poll("readmission", || {
-        let mut files = fs::read_dir(pool.path("leader", "run.pool")).unwrap().flatten();
-        files.all(|it| !it.file_name().to_string_lossy().ends_with(".readmit")).then_some(())
-    });
-    let _a = pool.join("a");
-    pool.wait("leader", "a has joined", 2);
+    assert_eq!(pool.exit_code(pool.join("a")), 1);
     let log = pool.log("leader");
     assert!(!log.contains("--resume") && log.contains("Z  pool  a has joined"), "{log}");
 }
 
 #[test]
-fn a_slow_machine_is_named_and_loses_its_layers() {
+fn file_errors_of_the_leader_pass() {
     let pool = Pool::new();
-    let _leader = pool.lead("--config run.toml");
-    let hot = pool.join_with("hot", "200MiB");
-    pool.progresses();
-    pool.poll("name of the slow machine", || {
-        hot.signal(Signal::STOP);
-        std::thread::sleep(Duration::from_millis(400));
-        hot.signal(Signal::CONT);
-        pool.log("leader").contains("pool  hot is ").then_some(())
-    });
-    assert!(pool.log("leader").contains("times as slow as it was"), "{}", pool.log("leader"));
-    // At the same speed, a pipeline would keep it. But a spare is measured once, when it joins, and
-    // other tests can make it look slower still. Then the leader is right, and another one joins.
-    let mut spares = Vec::new();
-    for name in ["first", "second"] {
-        spares.push(pool.join_with(name, "200MiB"));
-        let deadline = Instant::now() + Duration::from_secs(10);
-        let is_replaced = || pool.log("leader").contains("hot is spare");
-        pool.poll("decision", || (is_replaced() || Instant::now() > deadline).then_some(()));
-        if is_replaced() {
-            return;
-        }
-    }
-    let _spare = pool.join_with("spare", "200MiB");
-    pool.wait("leader", "hot is spare", 1);
-}
-
-#[test]
-fn a_failed_backup_goes_to_another_machine_and_file_errors_pass() {
-    let pool = Pool::new();
-    fs::write(pool.path("a", "pool-backups"), "not a directory").unwrap();
     fs::create_dir_all(pool.path("leader", "run.pool/machines.json")).unwrap();
     let _leader = pool.lead("--config run.toml");
     let _machines = ["a", "b"].map(|it| pool.join(it));
-    pool.wait("leader", "the backup on a failed", 1);
-    pool.wait("b", "copied step", 1);
+    pool.progresses();
 
     let [data, away, key] = ["data", "away", "run.pool/key"].map(|it| pool.path("leader", it));
     let secret = fs::read(&key).unwrap();

@@ -22,7 +22,7 @@ fn a_pool_equals_one_large_machine() {
     dir.wait_for("leader.log", "do not fit on 1 machine");
     let _machines = ["a", "b"].map(|name| {
         let join = format!("join pooled.pool/invitation --name {name} --threads 1 {MEMORY}");
-        dir.start(&format!("{name}.log"), &format!("{join} --disk 0"))
+        dir.start(&format!("{name}.log"), &join)
     });
     dir.wait_for_success("leader.log", leader);
 

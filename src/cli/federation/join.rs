@@ -44,9 +44,8 @@ pub struct Args {
     /// host's address itself, or nothing to continue with its last address and limits.
     #[arg(value_name = "INVITATION")]
     invitation: Option<PathBuf>,
-    /// Where to keep the key and all downloads, or a pool's backups. Default: member, or member-2
-    /// if that is somebody else's; for a volunteer, neuroshard/volunteer in your data directory; in
-    /// a pool, pool-backups.
+    /// Where to keep the key and all downloads. Default: member, or member-2 if that is somebody
+    /// else's; for a volunteer, neuroshard/volunteer in your data directory. Not in a pool.
     #[arg(long, value_name = "DIR", value_parser = path_or_volunteer())]
     pub dir: Option<PathBuf>,
     /// The name that others see. Default: the start of the key; in a pool, the host name.
@@ -78,8 +77,7 @@ pub struct Args {
     /// Default: all that is free.
     #[arg(long, value_name = "SIZE", value_parser = size, help_heading = LIMITS)]
     pub memory: Option<u64>,
-    /// A volunteer uses at most this much disk space; default: half of what is free. In a pool, 0
-    /// keeps no backups.
+    /// A volunteer uses at most this much disk space. Default: half of what is free.
     #[arg(long, value_name = "SIZE", value_parser = size, help_heading = LIMITS)]
     pub disk: Option<u64>,
     /// A volunteer uses at most this many Mbit/s in each direction. Default: no limit.
@@ -117,7 +115,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         AnyInvitation::Member(text) => join_member(args, NodeEntry::Invitation(text), &dir, out),
         AnyInvitation::Founder(file) => join_member(args, NodeEntry::Genesis(file), &dir, out),
         AnyInvitation::Volunteer(address) => volunteer::run(args, Some(address), out),
-        AnyInvitation::Pool(invitation) => join_pool(args, invitation, dir.path(), out),
+        AnyInvitation::Pool(invitation) => join_pool(args, invitation, out),
     }
 }
 
@@ -126,7 +124,7 @@ struct JoinRole {
     name: &'static str,
     /// Whom it trusts with what. SECURITY.md has the details.
     trust: &'static str,
-    /// The flags that apply, besides --dir and --threads.
+    /// The flags that apply, besides --threads.
     flags: &'static str,
 }
 
@@ -136,7 +134,7 @@ const VOLUNTEER: JoinRole = JoinRole {
 * You trust the host with what you train on, also in its later runs, and with your pay.
 * You have no vote. The members see your address and your updates, but not your key or your files.
 * This machine runs no code of theirs, and stays within the limits that you set.",
-    flags: "--memory --disk --mbit --monthly-data --when --service --cheat",
+    flags: "--dir --memory --disk --mbit --monthly-data --when --service --cheat",
 };
 
 fn role(invitation: &AnyInvitation) -> JoinRole {
@@ -147,7 +145,7 @@ fn role(invitation: &AnyInvitation) -> JoinRole {
 * You trust your inviter to name the right federation and its validators, the members who vote.
 * You trust the validators with the settings, the data, the membership and your NEURO.
 * Other members see your address and your updates, but not your key or your files.",
-            flags: "--name --set --trust --advertise --no-start --continue --cheat",
+            flags: "--dir --name --set --trust --advertise --no-start --continue --cheat",
         },
         AnyInvitation::Founder(_) => JoinRole {
             name: "a founder of a federation",
@@ -155,16 +153,16 @@ fn role(invitation: &AnyInvitation) -> JoinRole {
 * You trust the author of the genesis file with all that it says; `neuroshard status FILE` shows it.
 * You trust its validators, the members who vote, with the settings, the data and your NEURO.
 * Other members see your address and your updates, but not your key or your files.",
-            flags: "--set --advertise --no-start --continue --cheat",
+            flags: "--dir --set --advertise --no-start --continue --cheat",
         },
         AnyInvitation::Volunteer(_) => VOLUNTEER,
         AnyInvitation::Pool(_) => JoinRole {
             name: "a machine of a pool",
             trust: "\
-* You trust the pool's leader to choose what this machine computes, and to store backups in --dir.
+* You trust the pool's leader to choose what this machine computes.
 * The pool trusts you: this machine can read its data and its model, and nobody audits its work.
 * The other machines see your address, but not your files. You earn nothing.",
-            flags: "--name --set --memory --disk",
+            flags: "--name --set --memory",
         },
     }
 }
@@ -220,7 +218,6 @@ fn join_member(
 fn join_pool(
     args: &Args,
     invitation: PoolInvitation,
-    backups: &Path,
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
     let stop = StopSignal::with_signal_handlers()?;
@@ -230,22 +227,16 @@ fn join_pool(
     if args.memory.is_some_and(|bytes| !(MIN_MACHINE_BYTES..1 << 50).contains(&bytes)) {
         return Err("--memory: a machine of a pool needs at least 48MiB".into());
     }
-    let backups = match args.disk {
-        None => Some(backups.to_owned()),
-        Some(0) => None,
-        Some(_) => return Err("--disk: in a pool, only 0 is possible, for no backups".into()),
-    };
     let device = RunConfig::load(None, &args.settings())?.device;
     let options = MachineOptions { name: args.name.clone(), memory_bytes: args.memory, device };
     let local = LocalMachine::open(&options)?;
     out.line(format_args!("device    {}", local.device()))?;
-    let (line, status) =
-        match local.join(invitation, backups, &stop, pool::machine_observer(&stop))? {
-            MachineEnding::Finished => ("the pool has finished".into(), CommandStatus::Done),
-            MachineEnding::Stopped => {
-                (format!("stopped by {}; left the pool", stop.reasons()), CommandStatus::Stopped)
-            }
-        };
+    let (line, status) = match local.join(invitation, &stop, pool::machine_observer(&stop))? {
+        MachineEnding::Finished => ("the pool has finished".into(), CommandStatus::Done),
+        MachineEnding::Stopped => {
+            (format!("stopped by {}; left the pool", stop.reasons()), CommandStatus::Stopped)
+        }
+    };
     out.line(line).map(|()| status)
 }
 
@@ -258,6 +249,7 @@ impl Args {
 
     fn check_flags(&self, role: &JoinRole) -> Result<(), Failure> {
         let given = [
+            self.dir.as_ref().map(|_| "--dir"),
             self.name.as_ref().map(|_| "--name"),
             self.overrides.first().map(|_| "--set"),
             self.trust.as_ref().map(|_| "--trust"),

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use neuroshard_base::plot::format_si;
-use neuroshard_node::pool::{MIN_MACHINE_BYTES, OperatorRequest, PoolEvent, PoolObserver};
+use neuroshard_node::pool::{MIN_MACHINE_BYTES, PoolEvent, PoolObserver, request_removal};
 
 use super::pool_start;
 use crate::cli::events::utc_time;
@@ -19,7 +19,7 @@ use crate::job::StopSignal;
 pub enum Command {
     /// Train or serve on a pool that this machine leads.
     Start(pool_start::Args),
-    /// Move a machine's layers away, and refuse it from now on.
+    /// Move a machine's layers away, and refuse it until the leader is restarted.
     Remove(RemoveArgs),
 }
 
@@ -31,8 +31,7 @@ The other machines use `neuroshard join`, and `neuroshard status` shows them.";
 
 const REMOVE_EXAMPLES: &str = "\
 Examples:
-  neuroshard pool remove runs/pooled laptop
-  neuroshard pool remove runs/pooled laptop --undo";
+  neuroshard pool remove runs/pooled laptop";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = REMOVE_EXAMPLES)]
@@ -41,9 +40,6 @@ pub struct RemoveArgs {
     dir: PathBuf,
     /// The machine's name or ID, as `neuroshard status` shows them.
     machine: String,
-    /// Admit it again instead, and forget its incidents.
-    #[arg(long)]
-    undo: bool,
 }
 
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
@@ -54,12 +50,9 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
 }
 
 fn remove(args: &RemoveArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let (request, effect) = match args.undo {
-        true => (OperatorRequest::Readmit, "may join again"),
-        false => (OperatorRequest::Remove, "will be refused, after handing over any layers"),
-    };
-    request.submit(&pool_dir(&args.dir), &args.machine)?;
-    out.line(format_args!("{} {effect}", args.machine)).map(|()| CommandStatus::Done)
+    request_removal(&pool_dir(&args.dir), &args.machine)?;
+    out.line(format_args!("{} will be refused, after handing over any layers", args.machine))?;
+    Ok(CommandStatus::Done)
 }
 
 /// The pool's own directory, for that of a run or a node.
@@ -70,18 +63,12 @@ fn pool_dir(dir: &Path) -> PathBuf {
 /// Prints the events of a machine that has joined a pool, and keeps its status line.
 pub(super) fn machine_observer(stop: &StopSignal) -> PoolObserver {
     let line = StatusLine::until(stop);
-    let say = move |text: &str, more: Option<String>| {
-        let more = more.map(|text| StatusPart::new(1, text));
-        line.set([StatusPart::new(0, text)].into_iter().chain(more).collect());
-    };
-    say("connecting to the pool's leader", None);
+    let say = move |text: &str| line.set(vec![StatusPart::new(0, text)]);
+    say("connecting to the pool's leader");
     Arc::new(move |event| {
         match &event {
-            PoolEvent::Reconnecting(_) => say("waiting for the pool's leader", None),
-            PoolEvent::Admitted => say("in the pool", None),
-            PoolEvent::BackedUp(_, step) => {
-                say("in the pool", Some(format!("has a backup of step {step}")))
-            }
+            PoolEvent::Reconnecting(_) => say("waiting for the pool's leader"),
+            PoolEvent::Admitted => say("in the pool"),
             _ => {}
         }
         print_event(event);
@@ -92,9 +79,7 @@ pub(super) fn print_event(event: PoolEvent) {
     let tone = match event {
         PoolEvent::Joined(_) | PoolEvent::Admitted => Tone::Good,
         PoolEvent::Left(..) | PoolEvent::Refused(_) | PoolEvent::Reconnecting(_) => Tone::Warning,
-        // It happens at every checkpoint.
-        PoolEvent::BackedUp(..) if terminal::is_live() => return,
-        PoolEvent::Notice(_) | PoolEvent::BackedUp(..) => Tone::Plain,
+        PoolEvent::Notice(_) => Tone::Plain,
     };
     let text = match event {
         PoolEvent::Joined(machine) => format!(
@@ -110,7 +95,6 @@ pub(super) fn print_event(event: PoolEvent) {
         PoolEvent::Admitted => "joined".to_owned(),
         PoolEvent::Reconnecting(reason) => format!("waiting for the leader at {reason}"),
         PoolEvent::Notice(text) => text,
-        PoolEvent::BackedUp(dir, step) => format!("copied step {step} to {}", dir.display()),
     };
     if terminal::is_live() {
         terminal::show(&ScreenLine::event_with_details(tone, &format!("pool: {text}")));

@@ -6,7 +6,7 @@ use neuroshard_base::address::NodeAddress;
 use neuroshard_base::plot::format_duration;
 use neuroshard_diloco::history::History;
 use neuroshard_node::node::FederationRecord;
-use neuroshard_node::pool::{MachineId, PoolRecords};
+use neuroshard_node::pool::LeaderStatus;
 use neuroshard_page::{Page, RoundCell, Severity};
 use serde_json::json;
 
@@ -24,7 +24,7 @@ pub fn view(path: &Path, kind: PathKind) -> Result<StatusView, Failure> {
         PathKind::Archive => archive_view(path),
         PathKind::Invitation => invitation_view(path),
         PathKind::Pool => {
-            let pool = PoolRecords::read(path)?;
+            let pool = LeaderStatus::read(path)?;
             Ok(StatusView::new(serde_json::to_value(&pool)?, move |out| print_pool(&pool, out)))
         }
         PathKind::Genesis => {
@@ -102,13 +102,13 @@ pub fn member_summary(dir: &Path) -> Result<String, Failure> {
 fn member_view(dir: &Path) -> Result<StatusView, Failure> {
     let node = NodeDir::new(dir);
     let status = node.status()?;
-    // A health check must not depend on the records of a pool.
+    // A health check must not depend on the files of a pool.
     let pool = pool_view(dir).inspect_err(|error| tracing::warn!("{error}")).ok().flatten();
     let now = unix_time();
     let health = status.health(now);
     let mut json = serde_json::to_value(&status)?;
     json["health"] = serde_json::to_value(health)?;
-    json["pool_records"] = json!(pool.as_ref().map(|pool| &pool.json));
+    json["pool_leader"] = json!(pool.as_ref().map(|pool| &pool.json));
     let view = StatusView::new(json, move |out| {
         node_status::print(&status, &node, now, out)?;
         let Some(pool) = pool else { return Ok(()) };
@@ -165,32 +165,15 @@ fn invitation_view(path: &Path) -> Result<StatusView, Failure> {
     }))
 }
 
-fn print_pool(pool: &PoolRecords, out: &mut Stdout) -> Result<(), Failure> {
+fn print_pool(pool: &LeaderStatus, out: &mut Stdout) -> Result<(), Failure> {
     let now = unix_time();
     if !pool.is_live() {
         let age = format_duration(now.saturating_sub(pool.updated) as f64);
         out.line(format_args!("the leader is not running; this was the pool {age} ago"))?;
     }
-    out.line(format_args!("{}\n", pool.placement))?;
-    let width = pool.machines.values().map(|it| it.name.chars().count()).max().unwrap_or(0);
-    for (&id, machine) in &pool.machines {
-        let mut facts = vec![match id {
-            MachineId::LEADER => "leader".to_owned(),
-            _ if machine.is_connected => machine.standing(now),
-            _ => format!("not connected; {}", machine.standing(now)),
-        }];
-        if let Some(factor) = machine.slowdown {
-            facts.push(format!("{factor:.1} times as slow as it was"));
-        }
-        match &machine.backup {
-            Some(Ok(step)) => facts.push(format!("has a backup of step {step}")),
-            Some(Err(why)) => facts.push(format!("its backup failed: {why}")),
-            None => {}
-        }
-        if let Some(last) = &machine.last_incident {
-            facts.push(format!("incident {}: {last}", machine.incidents));
-        }
-        out.line(format_args!("{id}  {:width$}  {}", machine.name, facts.join("; ")))?;
+    out.line(&pool.placement)?;
+    for (id, name) in &pool.machines {
+        out.line(format_args!("  {name} has the ID {id}"))?;
     }
     Ok(())
 }

@@ -33,7 +33,7 @@ pub fn view(dir: &Path, status: RunStatus, pool: Option<StatusView>) -> StatusVi
         "checkpoint": status.latest_checkpoint().map(|path| path.display().to_string()),
         "state_hash": status.latest.as_ref().map(|saved| saved.manifest().state_hash),
         "has_receipts": RunDir::new(dir).receipts().exists(),
-        "pool_records": pool.as_ref().map(|pool| &pool.json),
+        "pool_leader": pool.as_ref().map(|pool| &pool.json),
     });
     let dir = dir.to_owned();
     StatusView::new(json, move |out| {

@@ -52,12 +52,11 @@ impl AnyInvitation {
 
     /// The directory in which to join if the operator names none. For a member it is `usual`, or
     /// `usual-2` and so on if that belongs to somebody else, such as the inviter. A volunteer
-    /// has its own default, in the user's data directory.
+    /// has its own default, in the user's data directory, and a pool's machine keeps no files.
     pub fn default_dir(&self, usual: &str) -> NodeDir {
         match self {
             Self::Member(text) => member_dir(text, usual).unwrap_or_else(|| NodeDir::new(usual)),
-            Self::Founder(_) | Self::Volunteer(_) => NodeDir::new(usual),
-            Self::Pool(_) => NodeDir::new("pool-backups"),
+            Self::Founder(_) | Self::Volunteer(_) | Self::Pool(_) => NodeDir::new(usual),
         }
     }
 }

@@ -51,7 +51,7 @@ pub enum PathKind {
     Archive,
     /// The directory of a demo, with a directory for each member.
     Demo,
-    /// The directory in which the leader of a pool keeps its records.
+    /// The directory in which the leader of a pool keeps its key and its status.
     Pool,
     /// The genesis file of a federation.
     Genesis,
@@ -205,11 +205,11 @@ pub(crate) fn list_directory(dir: &Path) -> Vec<(PathBuf, PathKind)> {
     found
 }
 
-/// The records of the pool that trains for the run or member `dir`, if there is one.
+/// The directory of the pool that trains for the run or member `dir`, if there is one.
 pub(crate) fn pool_directory(dir: &Path) -> Option<PathBuf> {
     let beside = std::path::absolute(dir).ok()?.with_added_extension("pool");
     let candidates = [beside, dir.join("trainer/pool"), dir.join("auditor/pool")];
-    candidates.into_iter().find(|it| it.join(POOL_RECORDS).is_file())
+    candidates.into_iter().find(|it| it.join(POOL_STATUS).is_file())
 }
 
 /// The directory with the checkpoints of the run `dir`, which may be `dir` itself.
@@ -236,7 +236,7 @@ fn directory_kind(dir: &Path, model: Option<StoredModel>) -> Option<PathKind> {
     let head = |name: &str| read_text_at(&dir.join(name), 0).unwrap_or_default();
     let has_members = || !has("key") && subdirectories(dir).any(|it| it.join("key").exists());
     Some(match model {
-        _ if has(POOL_RECORDS) => PathKind::Pool,
+        _ if has(POOL_STATUS) => PathKind::Pool,
         Some(StoredModel::Archive) => PathKind::Archive,
         Some(StoredModel::Member) if has_members() => PathKind::Demo,
         Some(StoredModel::Member) => PathKind::Member,
@@ -322,7 +322,7 @@ const PREFIXES: [(&str, PathKind); 6] = [
     ("PAR1", PathKind::Text),
 ];
 const KEY_PREFIX: &str = "neuroshard key ";
-const POOL_RECORDS: &str = "machines.json";
+const POOL_STATUS: &str = "machines.json";
 /// The extensions of training data that is not plain text.
 const BINARY_DATA: [&str; 6] = ["gz", "zst", "bin", "idx", "npy", "txt"];
 const SAMPLE_BYTES: u64 = 64 << 10;

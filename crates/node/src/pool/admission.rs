@@ -11,10 +11,11 @@ use tokio::sync::mpsc::unbounded_channel;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::leader::{Entry, Roster, Shared};
+use super::health::WRONG_ANSWER;
+use super::leader::{Entry, Shared};
 use super::port::Opened;
-use super::wire::{self, Close, Command, MAX_BYTES, MachineReport, Opening, ProbeReport};
-use super::{Candidate, Incident, MachineId, Offer, PoolEvent, StageFailure, file_service, lock};
+use super::wire::{self, Close, Command, MAX_BYTES, MachineReport, Opening};
+use super::{Candidate, MachineId, Offer, PoolEvent, StageFailure, file_service, lock};
 use crate::p2p::{Channel, PeerAddress, SecureStream};
 
 /// Admits machines until the port is closed.
@@ -83,7 +84,7 @@ impl Shared {
         let offer = Offer { name: wire::printable(&offer.name, MAX_NAME_CHARS), identity, ..offer };
         let name = offer.name.clone();
         let serve = async {
-            let (candidate, probe) = self.measured(channel.peer(), offer, &mut reports).await?;
+            let candidate = self.measured(channel.peer(), offer, &mut reports).await?;
             let observed = channel.observed_address().map(NodeAddress::from);
             // A machine that came through the relay may receive UDP without being able to answer.
             // A handshake that reached it that way first would never complete.
@@ -92,21 +93,16 @@ impl Shared {
             let channel = channel.clone();
 
             let id = candidate.id;
-            self.add(
-                Entry {
-                    candidate,
-                    addresses,
-                    channel,
-                    commands,
-                    is_busy: false,
-                    is_leaving: false,
-                    failure: None,
-                    has_backup_request: false,
-                    copying: None,
-                    discarding: None,
-                },
-                probe,
-            )?;
+            self.add(Entry {
+                candidate,
+                addresses,
+                channel,
+                commands,
+                is_busy: false,
+                is_leaving: false,
+                failure: None,
+                recent_failures: Vec::new(),
+            })?;
             Ok(self.read_reports(id, identity, &mut reports).await)
         };
         let (Ok(error) | Err(error)) = serve.await;
@@ -129,55 +125,36 @@ impl Shared {
             (self.observer)(PoolEvent::Left(name, reason));
         }
         if let Some(entry) = &removed {
-            self.note_loss(&mut roster, entry);
+            self.note_loss(entry);
         }
     }
 
-    fn add(&self, entry: Entry, probe: Option<ProbeReport>) -> io::Result<()> {
+    fn add(&self, entry: Entry) -> io::Result<()> {
         let mut roster = lock(&self.roster);
         let candidate = entry.candidate.clone();
         // It may be back before its old channel has timed out here.
         let old = roster.machines.extract_if(.., |old| old.candidate.id == candidate.id).next();
         if let Some(old) = old {
             Close::Released.close(&old.channel, "");
-            self.note_loss(&mut roster, &old);
+            self.note_loss(&old);
         }
         if roster.machines.len() + 1 >= MAX_MACHINES {
             return Err(wire::invalid(format!("the pool has its {MAX_MACHINES} machines")));
         }
-        let identity = candidate.offer.identity;
-        if roster.records.len() > MAX_RECORDS {
-            let present: Vec<_> =
-                roster.machines.iter().map(|it| it.candidate.offer.identity).collect();
-            roster
-                .records
-                .retain(|id, it| it.is_connected || it.exclusion.is_some() || present.contains(id));
+        if let Some(reason) = roster.objection(&entry) {
+            return Err(wire::invalid(reason));
         }
-        let record = roster.record(identity);
-        if let Some(reason) = &record.exclusion {
-            return Err(wire::invalid(format!(
-                "{reason}; see --undo of `pool remove` on the leader"
-            )));
-        }
-        record.name = candidate.offer.name.clone();
-        record.failures = 0;
         roster.machines.push(entry);
         (self.observer)(PoolEvent::Joined(candidate));
-        if let Some(probe) = probe {
-            self.note_health(&mut roster, identity, MachineReport::Probed(probe));
-        }
         Ok(())
     }
 
-    fn note_loss(&self, roster: &mut Roster, entry: &Entry) {
+    fn note_loss(&self, entry: &Entry) {
         let link = self.port.link().filter(|link| link.has_stage(entry.candidate.id));
         if entry.is_busy
             && let Some(link) = link
         {
             link.close();
-        }
-        if entry.is_busy {
-            self.add_incident(roster, entry.candidate.offer.identity, Incident::Dropout, DROPOUT);
         }
         self.changed.notify_all();
     }
@@ -193,20 +170,12 @@ impl Shared {
             let (failure, is_leaving) = match wire::receive(reports, MAX_BYTES).await {
                 Ok(MachineReport::Ended { failure, is_leaving }) => (failure, is_leaving),
                 Ok(MachineReport::Measured { .. }) => return wire::invalid(OUT_OF_TURN.into()),
-                Ok(health) => {
-                    let roster = &mut *lock(&self.roster);
-                    // Not by `identity`: the entry of a restarted machine lingers for a while.
-                    if let (MachineReport::BackedUp(_), Some(entry)) = (&health, roster.find(id)) {
-                        entry.copying = None;
-                    }
-                    self.note_health(roster, identity, health);
+                Ok(MachineReport::WrongAnswer { trained_from }) => {
+                    self.note_wrong_answer(identity, trained_from);
                     continue;
                 }
                 Err(error) => return error,
             };
-            if is_leaving {
-                self.add_incident(&mut lock(&self.roster), identity, Incident::Dropout, DROPOUT);
-            }
             let link = self.port.link().filter(|link| failure.is_some() && link.has_stage(id));
             if let Some(entry) = lock(&self.roster).find(id) {
                 let printable = |it: StageFailure| StageFailure {
@@ -234,7 +203,7 @@ impl Shared {
         id: PeerId,
         offer: Offer,
         reports: &mut (impl AsyncRead + Unpin),
-    ) -> io::Result<(Candidate, Option<ProbeReport>)> {
+    ) -> io::Result<Candidate> {
         let is_retry = lock(&self.roster).slow_links.contains(&id);
         let limit = if is_retry { MEASURE_TIMEOUT } else { FIRST_MEASURE_TIMEOUT };
         let Ok(report) = timeout(limit, wire::receive(reports, MAX_BYTES)).await else {
@@ -246,12 +215,17 @@ impl Shared {
             (self.observer)(PoolEvent::Notice(text.clone()));
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         };
-        let MachineReport::Measured { latency_s, bytes_per_s, probe } = report? else {
-            return Err(wire::invalid(OUT_OF_TURN.into()));
+        let (latency_s, bytes_per_s) = match report? {
+            MachineReport::Measured { latency_s, bytes_per_s } => (latency_s, bytes_per_s),
+            MachineReport::WrongAnswer { .. } => {
+                self.note_wrong_answer(offer.identity, None);
+                return Err(wire::invalid(WRONG_ANSWER.into()));
+            }
+            MachineReport::Ended { .. } => return Err(wire::invalid(OUT_OF_TURN.into())),
         };
         let candidate = Candidate::new(id, offer, latency_s, bytes_per_s);
         let implausible = || wire::invalid("its speed, latency or bandwidth is impossible".into());
-        candidate.profile.is_plausible().then_some((candidate, probe)).ok_or_else(implausible)
+        candidate.profile.is_plausible().then_some(candidate).ok_or_else(implausible)
     }
 }
 
@@ -263,9 +237,6 @@ const FIRST_MEASURE_TIMEOUT: Duration = Duration::from_secs(20);
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(70);
 /// Including the leader.
 const MAX_MACHINES: usize = 64;
-/// Beyond this, absent machines are forgotten.
-const MAX_RECORDS: usize = 1024;
-const DROPOUT: &str = "it dropped out while it had layers";
 const MAX_NAME_CHARS: usize = 40;
 const UNINVITED: &str = "its invitation is not for this pool; ask the pool's operator for one";
 const OUT_OF_TURN: &str = "a message is out of turn";

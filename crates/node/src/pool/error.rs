@@ -26,18 +26,15 @@ pub enum Error {
     /// The leader does not admit this machine, or no longer, for this reason.
     #[error("the pool's leader has refused this machine: {0}")]
     Refused(String),
-    /// This directory has no records of a pool.
+    /// This directory has no status of a pool.
     #[error("no pool has run in {0}; on the leader, name the directory of its run or of its node")]
     NoPool(std::path::PathBuf),
-    /// This file of records is unreadable.
+    /// This status file is unreadable.
     #[error("{0} is damaged, or from another version; the pool's leader writes it anew")]
-    DamagedRecords(std::path::PathBuf),
+    DamagedStatus(std::path::PathBuf),
     /// This name belongs to no machine, or to several. The second field lists all.
-    #[error("{0:?} does not name exactly one machine; give a name or an ID of these: {1}")]
+    #[error("{0:?} does not name exactly one machine; the leader can remove: {1}")]
     UnknownMachine(String, String),
-    /// The operator has tried to remove the leader.
-    #[error("the leader cannot be removed; stop it, and continue on another machine")]
-    RemovesLeader,
     /// The leader's own hardware cannot be trusted, for this reason.
     #[error("this machine cannot lead a pool: {0}; have it tested, and lead from another one")]
     FaultyLeader(String),

@@ -1,8 +1,7 @@
 //! The leader of a pool: its roster of machines, and the formations that it starts and ends.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -10,9 +9,7 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey, random_bytes};
-use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files::{self, DirLock, Storage};
-use neuroshard_train::checkpoint::CheckpointPin;
 use neuroshard_train::parallel::MachineProfile;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc::UnboundedSender;
@@ -24,9 +21,8 @@ use super::probe::Prober;
 use super::status::StatusWriter;
 use super::wire::{Assignment, Close, Command, Stage};
 use super::{
-    Error, FailureOrigin, FileAccess, Formation, Incident, KnownAnswer, MachineId, MachineRecord,
-    Offer, PEER_TIMEOUT, PoolInvitation, PoolObserver, PoolRecords, ProbeFn, StageFailure,
-    admission, lock,
+    Error, FailureOrigin, FileAccess, Formation, KnownAnswer, MachineId, Offer, PEER_TIMEOUT,
+    PoolInvitation, PoolObserver, ProbeFn, StageFailure, admission, lock,
 };
 use crate::p2p::{self, Channel};
 
@@ -48,10 +44,8 @@ pub struct Candidate {
     pub id: PeerId,
     /// What it offers.
     pub offer: Offer,
-    /// The same with its link and its current speed, for planning.
+    /// The same with its link, for planning.
     pub profile: MachineProfile,
-    /// Its recent incidents, while it is quarantined for them.
-    pub quarantine: Option<u32>,
 }
 
 pub(super) struct Shared {
@@ -73,17 +67,13 @@ pub(super) struct Roster {
     pub registered: VecDeque<PeerId>,
     /// Those whose link has been too slow to measure.
     pub slow_links: VecDeque<PeerId>,
-    /// Of the leader, and of all machines that have ever joined.
-    pub records: BTreeMap<MachineId, MachineRecord>,
-    /// See [`PoolRecords::placement`].
+    /// The machines that have computed wrongly or were removed, with the reason. The leader may be
+    /// among them.
+    pub banned: BTreeMap<MachineId, String>,
+    /// See [`LeaderStatus::placement`](super::LeaderStatus::placement).
     pub placement: String,
     /// See [`Leader::tainted_after`].
     pub tainted_after: Option<u64>,
-    /// The step and the directory of the checkpoint to back up.
-    pub checkpoint: Option<(u64, PathBuf)>,
-    /// When this process was last seen to run, and when its last suspension ended.
-    pub last_tick: Option<Instant>,
-    pub resumed: Option<Instant>,
 }
 
 pub(super) struct Entry {
@@ -96,12 +86,8 @@ pub(super) struct Entry {
     pub is_leaving: bool,
     /// How its last formation has failed.
     pub failure: Option<StageFailure>,
-    /// Whether it was asked to copy [`Roster::checkpoint`].
-    pub has_backup_request: bool,
-    /// The checkpoint that it is copying, which may be an older one.
-    pub copying: Option<CheckpointPin>,
-    /// The last [`Command::Discard`] that it was sent.
-    pub discarding: Option<Range<u64>>,
+    /// Its stalls and local errors since the pool last made progress.
+    pub recent_failures: Vec<String>,
 }
 
 impl Leader {
@@ -131,26 +117,24 @@ impl Leader {
         for kept in [dir, &path, &dir.join("invitation")] {
             files::keep(kept);
         }
-        let (access, changed) = Default::default();
-        let roster = Mutex::new(Roster::load(dir, &offer.name));
+        let (access, roster, changed) = Default::default();
         let shared =
             Arc::new(Shared { port, invitation, answer, access, roster, changed, observer });
         runtime.spawn(admission::serve(shared.clone()));
         let ticking = shared.clone();
         runtime.spawn(async move {
             loop {
-                ticking.tick();
+                ticking.dismiss_unwanted();
                 sleep(TICK).await;
             }
         });
-        let written = PoolRecords::default();
-        let writer = StatusWriter { shared: shared.clone(), dir: dir.to_owned(), written };
+        let writer = StatusWriter { shared: shared.clone(), dir: dir.to_owned(), written: None };
         let (running, stopped) = mpsc::channel();
         let thread = thread::Builder::new().spawn(move || write_status(writer, &stopped));
         let status_writer = Some((running, thread.map_err(Error::System)?));
         let health = shared.clone();
-        let prober = Prober::new(probe, answer, move |report| {
-            health.note_health(&mut lock(&health.roster), MachineId::LEADER, report);
+        let prober = Prober::new(probe, answer, move |trained_from| {
+            health.note_wrong_answer(MachineId::LEADER, trained_from);
         });
         // Its link is measured together with that of each other machine.
         let offer = Offer { identity: MachineId::LEADER, ..offer };
@@ -168,8 +152,9 @@ impl Leader {
         let roster = lock(&self.shared.roster);
         let is_usable =
             |it: &&Entry| !it.is_leaving && (!it.is_busy || placed.contains(&it.candidate.id));
-        let others = roster.machines.iter().filter(is_usable).map(|it| &it.candidate);
-        std::iter::once(&self.own).chain(others).filter_map(|it| roster.assess(it)).collect()
+        let others = roster.machines.iter().filter(is_usable);
+        let sound = others.filter(|it| roster.objection(it).is_none()).map(|it| &it.candidate);
+        std::iter::once(&self.own).chain(sound).cloned().collect()
     }
 
     /// Replaces the files that machines may read and write.
@@ -213,10 +198,10 @@ impl Leader {
 
     /// Whether all other machines of a formation are still connected, and at work in it.
     pub fn are_working(&self, placed: &[Candidate]) -> bool {
-        let mut roster = lock(&self.shared.roster);
-        placed[1..].iter().all(|machine| {
-            roster.assess(machine).is_some() && roster.find(machine.id).is_some_and(|it| it.is_busy)
-        })
+        let roster = lock(&self.shared.roster);
+        let working = roster.machines.iter().filter(|it| it.is_busy);
+        let sound = working.filter(|it| roster.objection(it).is_none());
+        placed[1..].iter().all(|machine| sound.clone().any(|it| it.candidate.id == machine.id))
     }
 
     /// Ends the formation of `placed`. If the leader's part `has_failed`, the others are cut short.
@@ -243,12 +228,7 @@ impl Leader {
         };
         let failure = |machine: &Candidate| match roster.find(machine.id) {
             Some(entry) if entry.is_busy => {
-                self.shared.add_incident(
-                    &mut roster,
-                    machine.offer.identity,
-                    Incident::Dropout,
-                    STALLED,
-                );
+                entry.recent_failures.push(STALLED.into());
                 lost(STALLED)
             }
             Some(entry) => entry.failure.take(),
@@ -275,22 +255,30 @@ impl Leader {
         }
     }
 
-    /// Records and announces an incident of `machine`.
-    pub fn blame(&self, machine: &Candidate, incident: Incident, description: &str) {
-        let roster = &mut lock(&self.shared.roster);
-        self.shared.add_incident(roster, machine.offer.identity, incident, description);
+    /// Sends away a machine that has computed wrongly, and refuses it while this leader runs.
+    pub fn ban(&self, machine: &Candidate, reason: &str) {
+        lock(&self.shared.roster).ban(machine.offer.identity, reason);
     }
 
-    /// Fails if the leader has had so many incidents that any other machine would have to leave.
+    /// Announces a local error of another machine. After a few in a row, it is sent away.
+    pub fn note_failure(&self, machine: &Candidate, message: &str) {
+        let mut roster = lock(&self.shared.roster);
+        if let Some(entry) = roster.find(machine.id) {
+            entry.recent_failures.push(message.to_owned());
+        }
+        self.shared.announce(&roster, &format!("{} has failed: {message}", machine.offer.name));
+    }
+
+    /// Fails if the leader itself has computed wrongly.
     pub fn check_own_health(&self) -> Result<(), Error> {
-        let objection = lock(&self.shared.roster).record(MachineId::LEADER).objection();
-        objection.map_or(Ok(()), |reason| Err(Error::FaultyLeader(reason)))
+        let reason = lock(&self.shared.roster).banned.get(&MachineId::LEADER).cloned();
+        reason.map_or(Ok(()), |reason| Err(Error::FaultyLeader(reason)))
     }
 
     /// Notes that work was saved, so that earlier failures no longer count as consecutive.
     pub fn note_progress(&self) {
-        for record in lock(&self.shared.roster).records.values_mut() {
-            record.failures = 0;
+        for entry in &mut lock(&self.shared.roster).machines {
+            entry.recent_failures.clear();
         }
     }
 
@@ -302,22 +290,6 @@ impl Leader {
     /// Notes that the work after `step` has been discarded.
     pub fn clear_taint(&self, step: u64) {
         lock(&self.shared.roster).tainted_after.take_if(|it| *it >= step);
-    }
-
-    /// Has a machine copy the checkpoint of `step`, in the background. A machine that is still
-    /// copying an older one finishes that first, and then skips to the newest.
-    pub fn request_backup(&self, step: u64, checkpoint: &Path) {
-        let mut roster = lock(&self.shared.roster);
-        roster.checkpoint = Some((step, checkpoint.to_owned()));
-        for entry in &mut roster.machines {
-            entry.has_backup_request = false;
-        }
-        roster.assign_backup();
-    }
-
-    /// Has all machines delete their backups after `step`; absent ones when they return.
-    pub fn discard_backups_after(&self, step: u64) {
-        lock(&self.shared.roster).discard_backups_after(step);
     }
 
     /// Tells the machines that the work is done, or why it has failed. Unless it is done, they wait
@@ -356,7 +328,7 @@ impl Candidate {
     pub(super) fn new(id: PeerId, offer: Offer, latency_s: f64, bytes_per_s: f64) -> Self {
         let Offer { budget, flops_per_s, .. } = offer;
         let profile = MachineProfile { budget, flops_per_s, latency_s, bytes_per_s };
-        Self { id, offer, profile, quarantine: None }
+        Self { id, offer, profile }
     }
 }
 
@@ -370,20 +342,6 @@ fn write_status(mut writer: StatusWriter, running: &mpsc::Receiver<()>) {
 }
 
 impl Roster {
-    /// With the records in `dir`. That of the leader, which may be another machine now, is new.
-    fn load(dir: &Path, leader_name: &str) -> Self {
-        let mut roster = Self::default();
-        match PoolRecords::read(dir) {
-            Ok(saved) => roster.records = saved.machines,
-            Err(Error::NoPool(_)) => {}
-            Err(error) => tracing::warn!("earlier incidents are forgotten: {}", one_line(&error)),
-        }
-        let own = roster.record(MachineId::LEADER);
-        own.readmit();
-        own.name = leader_name.to_owned();
-        roster
-    }
-
     pub fn find(&mut self, id: PeerId) -> Option<&mut Entry> {
         self.machines.iter_mut().find(|entry| entry.candidate.id == id)
     }

@@ -298,8 +298,8 @@ impl Link for PoolLink {
         self.storage.clone()
     }
 
-    fn after_step(&self, done: u64, slowdown: Option<f64>) {
-        self.prober.note_step(done, slowdown);
+    fn after_step(&self, done: u64) {
+        self.prober.note_step(done);
         self.prober.poll(self.size());
     }
 

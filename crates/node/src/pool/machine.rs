@@ -3,7 +3,6 @@
 
 use std::io;
 use std::net::Ipv6Addr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
@@ -17,7 +16,6 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::{sleep, timeout};
 
-use super::backup::BackupRequest;
 use super::file_service::FileClient;
 use super::link::PoolLink;
 use super::port::{Opened, Port};
@@ -27,7 +25,7 @@ use super::wire::{
 };
 use super::{
     Error, Formation, KnownAnswer, Offer, PEER_TIMEOUT, PoolEvent, PoolInvitation, PoolObserver,
-    ProbeFn, StageFailure, backup,
+    ProbeFn, StageFailure,
 };
 use crate::p2p::{self, Channel, ChannelEnd, PeerAddress, SecureStream};
 
@@ -39,8 +37,6 @@ pub struct Machine {
     pub offer: Offer,
     /// Tests its device.
     pub probe: ProbeFn,
-    /// Where it keeps copies of runs, in a directory for each pool.
-    pub backups: PathBuf,
     /// On a stop request, the machine leaves once its formation has stopped cleanly.
     pub stop: StopSignal,
     /// Receives its events.
@@ -67,7 +63,6 @@ struct Session {
     storage: Storage,
     /// `None` after a formation's end.
     formations: Sender<Option<Formation>>,
-    backups: Sender<BackupRequest>,
     prober: Arc<Prober>,
 }
 
@@ -86,8 +81,7 @@ impl Machine {
         let not_leader = |it: Opened| Close::Refused.close(&it.channel, "this is not the leader");
         runtime.spawn(port.clone().serve(not_leader, drop));
         let mut last_reason = None;
-        // A machine with a backup has been in this pool before.
-        let mut deadline = (!self.backup_dir().is_dir()).then(|| Instant::now() + FIRST_CONTACT);
+        let mut deadline = Some(Instant::now() + FIRST_CONTACT);
         let ending = loop {
             let mut end = match runtime.block_on(self.unless_stopped(self.connect(&port))) {
                 None => break Ok(MachineEnding::Stopped),
@@ -119,10 +113,6 @@ impl Machine {
         };
         runtime.block_on(port.close());
         ending
-    }
-
-    fn backup_dir(&self) -> PathBuf {
-        self.backups.join(format!("{:.8}", self.invitation.leader.peer.to_string()))
     }
 
     async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Option<T> {
@@ -170,22 +160,16 @@ impl Machine {
         let client = FileClient { channel: channel.clone(), runtime: runtime.handle().clone() };
         let storage = Storage::Remote(Arc::new(client.clone()));
         let (formations, started) = mpsc::channel();
-        let (backups, requests) = mpsc::channel();
         let machine = self.clone();
         let port = port.clone();
-        let files = storage.clone();
         let (reports, mut queue) = unbounded_channel();
         let report = move |report: MachineReport| _ = reports.send(report);
-        let prober = Prober::new(self.probe.clone(), answer, report.clone());
-        let session = Session {
-            machine,
-            port,
-            channel,
-            storage: files,
-            formations,
-            backups,
-            prober: prober.clone(),
-        };
+        let alarm = report.clone();
+        let prober = Prober::new(self.probe.clone(), answer, move |trained_from| {
+            alarm(MachineReport::WrongAnswer { trained_from });
+        });
+        let session =
+            Session { machine, port, channel, storage, formations, prober: prober.clone() };
         let (commands, mut writer) = stream.into_inner();
         runtime.spawn(async move {
             while let Some(report) = queue.recv().await {
@@ -193,15 +177,8 @@ impl Machine {
             }
         });
         let finished = runtime.spawn(session.read_commands(commands));
-        let dir = self.backup_dir();
-        std::thread::scope(|scope| {
-            let report = &report;
-            scope.spawn(move || {
-                backup::keep_backups(&storage, &requests, &dir, &self.observer, report)
-            });
-            _ = self.work(&client, &started, &prober, report, work);
-            Close::Released.close(&client.channel, "it was stopped");
-        });
+        _ = self.work(&client, &started, &prober, report, work);
+        Close::Released.close(&client.channel, "it was stopped");
         match runtime.block_on(finished) {
             Ok(Some(end)) => end,
             _ => runtime.block_on(client.channel.closed()),
@@ -217,7 +194,9 @@ impl Machine {
         work: Work<'_>,
     ) -> io::Result<()> {
         let (latency_s, bytes_per_s) = client.measure()?;
-        report(MachineReport::Measured { latency_s, bytes_per_s, probe: prober.measure() });
+        // The leader admits it only after the next report, so a faulty machine never gets layers.
+        prober.probe();
+        report(MachineReport::Measured { latency_s, bytes_per_s });
         (self.observer)(PoolEvent::Admitted);
         // Leaving before the release would drop the formation's last messages.
         let mut is_placed = false;
@@ -253,13 +232,6 @@ impl Session {
                     self.port.replace_link(None);
                     _ = self.formations.send(None);
                 }
-                Command::Backup(path) if self.machine.offer.keeps_backup => {
-                    _ = self.backups.send(BackupRequest::Copy(path));
-                }
-                Command::Discard(steps) if self.machine.offer.keeps_backup => {
-                    _ = self.backups.send(BackupRequest::Discard(steps));
-                }
-                Command::Discard(_) => {}
                 Command::Notice(text) => {
                     let lines: Vec<_> = text.lines().map(|it| wire::printable(it, 400)).collect();
                     (self.machine.observer)(PoolEvent::Notice(lines.join("\n")));

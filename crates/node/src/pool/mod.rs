@@ -10,13 +10,12 @@
 //!
 //! * `leader`, `admission`: the roster, and the leader's end of each control channel.
 //! * `machine`: the other end. `wire`: their messages.
-//! * `record`: what the leader remembers of a machine. `health`: how it learns that, from failures
-//!   and from each `probe`. `status`: the files of `status` and `pool remove`.
+//! * `health`: which machines are sent away. `probe`: the test that each repeats. `status`: the
+//!   files of `status` and `pool remove`.
 //! * `link`: the bytes between the ranks of a formation. `port`: incoming connections.
-//! * `file_service`: reads and writes of the leader's files. `backup`: a second copy of a run.
+//! * `file_service`: reads and writes of the leader's files.
 
 mod admission;
-mod backup;
 mod error;
 mod file_service;
 mod health;
@@ -26,7 +25,6 @@ mod link;
 mod machine;
 mod port;
 mod probe;
-mod record;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -43,9 +41,8 @@ pub use leader::{Candidate, Leader};
 pub use link::{Formation, read_messages};
 pub use machine::{Machine, MachineEnding};
 pub use probe::{KnownAnswer, ProbeFn};
-pub use record::{Incident, MachineId, MachineRecord};
-pub use status::{OperatorRequest, PoolRecords};
-pub use wire::{FailureOrigin, Offer, StageFailure};
+pub use status::{LeaderStatus, request_removal};
+pub use wire::{FailureOrigin, MachineId, Offer, StageFailure};
 
 /// What happens in a pool, for its operators.
 #[derive(Clone, Debug, PartialEq)]
@@ -62,8 +59,6 @@ pub enum PoolEvent {
     Reconnecting(String),
     /// News from the leader: the placement, or what the pool waits for.
     Notice(String),
-    /// This machine has a copy of the run in this directory, at this step.
-    BackedUp(std::path::PathBuf, u64),
 }
 
 /// Receives the events of a pool, on any thread.
@@ -76,10 +71,6 @@ pub const MIN_MACHINE_BYTES: u64 = 48 << 20;
 
 /// A machine that is silent for two thirds of this is lost.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
-
-fn unix_time_s() -> u64 {
-    std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs())
-}
 
 /// Ignores poisoning: the protected data is valid after every statement.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -1,7 +1,7 @@
 //! A known-answer test that every machine repeats: one training step of a tiny model.
 //!
 //! A spot check repeats a stage on the same machine, so it misses a machine that is consistently
-//! wrong. The probe finds that, and its duration is the machine's current speed.
+//! wrong. The probe finds that.
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -11,8 +11,6 @@ use neuroshard_base::crypto::Hash;
 use serde::{Deserialize, Serialize};
 
 use super::lock;
-use super::record::MIN_SLOWDOWN;
-use super::wire::{MachineReport, ProbeReport};
 
 /// The leader's seed for the probe, and the state hash that it must give.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -25,20 +23,18 @@ pub struct KnownAnswer {
 /// it cannot run now.
 pub type ProbeFn = Arc<dyn Fn(&KnownAnswer) -> Option<bool> + Send + Sync>;
 
-/// Schedules and times the probes of a machine. They run on the thread that trains.
+/// Schedules the probes of a machine. They run on the thread that trains.
 pub(super) struct Prober {
     compute: ProbeFn,
     answer: KnownAnswer,
-    report: Box<dyn Fn(MachineReport) + Send + Sync>,
-    history: Mutex<ProbeHistory>,
+    /// Called after a wrong answer, with [`LastProbe::trained_from`].
+    on_wrong_answer: Box<dyn Fn(Option<u64>) + Send + Sync>,
+    last: Mutex<LastProbe>,
 }
 
-struct ProbeHistory {
-    last: Instant,
-    fastest: Duration,
-    was_slow: bool,
-    /// Whether the last probe was wrong or newly slow, so that the next one comes early.
-    needs_confirmation: bool,
+struct LastProbe {
+    time: Instant,
+    /// The earliest step from which the machine has trained since.
     trained_from: Option<u64>,
 }
 
@@ -46,74 +42,42 @@ impl Prober {
     pub fn new(
         compute: ProbeFn,
         answer: KnownAnswer,
-        report: impl Fn(MachineReport) + Send + Sync + 'static,
+        on_wrong_answer: impl Fn(Option<u64>) + Send + Sync + 'static,
     ) -> Arc<Self> {
-        let history = Mutex::new(ProbeHistory {
-            last: Instant::now(),
-            fastest: Duration::MAX,
-            was_slow: false,
-            needs_confirmation: false,
-            trained_from: None,
-        });
-        Arc::new(Self { compute, answer, report: Box::new(report), history })
-    }
-
-    /// Repeats the test for [`WINDOW`], since a single one may fall between two pauses.
-    pub fn measure(&self) -> Option<ProbeReport> {
-        let mut history = lock(&self.history);
-        let begun = Instant::now();
-        history.last = begun;
-        let mut repetitions = 0;
-        let mut is_correct = true;
-        while is_correct && (repetitions == 0 || begun.elapsed() < WINDOW) {
-            let started = Instant::now();
-            is_correct = (self.compute)(&self.answer)?;
-            if is_correct {
-                history.fastest = history.fastest.min(started.elapsed()).max(RESOLUTION);
-            }
-            repetitions += 1;
-        }
-        let slowdown = (begun.elapsed() / repetitions).div_duration_f64(history.fastest);
-        let is_slow = slowdown >= MIN_SLOWDOWN;
-        history.needs_confirmation = !is_correct || is_slow && !history.was_slow;
-        history.was_slow = is_slow;
-        history.last = Instant::now();
-        Some(ProbeReport { is_correct, slowdown, trained_from: history.trained_from.take() })
+        let last = Mutex::new(LastProbe { time: Instant::now(), trained_from: None });
+        Arc::new(Self { compute, answer, on_wrong_answer: Box::new(on_wrong_answer), last })
     }
 
     /// Probes if it is time. Each of the `stages` delays all, so they lengthen the period.
     pub fn poll(&self, stages: usize) {
-        let history = lock(&self.history);
-        let period = match history.needs_confirmation {
-            true => CONFIRMATION_DELAY,
-            false => PERIOD_PER_STAGE * stages.max(2) as u32,
-        };
-        if history.last.elapsed() >= period {
-            drop(history);
+        if lock(&self.last).time.elapsed() >= PERIOD_PER_STAGE * stages.max(2) as u32 {
             self.probe();
         }
     }
 
-    /// Notes that `done` steps are complete, and reports the `slowdown` of a straggler.
-    pub fn note_step(&self, done: u64, slowdown: Option<f64>) {
-        let mut history = lock(&self.history);
-        let from = history.trained_from.unwrap_or(u64::MAX);
-        history.trained_from = Some(from.min(done.saturating_sub(1)));
-        if let Some(factor) = slowdown {
-            (self.report)(MachineReport::Straggling(factor));
-        }
+    /// Notes that `done` steps are complete.
+    pub fn note_step(&self, done: u64) {
+        let mut last = lock(&self.last);
+        let from = last.trained_from.unwrap_or(u64::MAX);
+        last.trained_from = Some(from.min(done.saturating_sub(1)));
     }
 
     /// Probes if the machine has trained since its last probe.
     pub fn end_formation(&self) {
-        if lock(&self.history).trained_from.is_some() {
+        if lock(&self.last).trained_from.is_some() {
             self.probe();
         }
     }
 
-    fn probe(&self) {
-        if let Some(outcome) = self.measure() {
-            (self.report)(MachineReport::Probed(outcome));
+    /// Probes now.
+    pub fn probe(&self) {
+        let mut last = lock(&self.last);
+        let outcome = (self.compute)(&self.answer);
+        last.time = Instant::now();
+        let Some(is_correct) = outcome else { return };
+        let trained_from = last.trained_from.take();
+        if !is_correct {
+            (self.on_wrong_answer)(trained_from);
         }
     }
 }
@@ -124,7 +88,4 @@ impl fmt::Debug for Prober {
     }
 }
 
-const WINDOW: Duration = Duration::from_millis(40);
 const PERIOD_PER_STAGE: Duration = Duration::from_secs(5);
-const CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
-const RESOLUTION: Duration = Duration::from_micros(100);

@@ -10,7 +10,6 @@ use std::{fs, thread};
 
 use neuroshard_base::crypto::{Hash, SigningKey};
 use neuroshard_base::files::unfinished_path;
-use neuroshard_train::checkpoint::{Retention, list_steps, path_for_step};
 use neuroshard_train::train::StopSignal;
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
@@ -28,7 +27,7 @@ const MEMORY_BYTES: u64 = 8 << 20;
 fn offer() -> Offer {
     let name = "a\x1b[2Jb".into();
     let budget = MEMORY_BYTES.into();
-    Offer { name, identity: MachineId(7), budget, flops_per_s: 1e9, keeps_backup: false }
+    Offer { name, identity: MachineId(7), budget, flops_per_s: 1e9 }
 }
 
 fn loopback(pool: Hash) -> p2p::Config {
@@ -58,7 +57,6 @@ fn machine(invitation: &PoolInvitation) -> Machine {
         invitation,
         offer: offer(),
         probe: Arc::new(|_| None),
-        backups: "".into(),
         stop: StopSignal::new(),
         observer,
     }
@@ -238,8 +236,8 @@ fn a_machine_reaches_only_the_files_that_the_leader_serves() {
 }
 
 #[test]
-fn a_wrong_answer_taints_the_steps_before_it_and_three_exclude_the_machine() {
-    let (leader, events, dir) = leader();
+fn a_wrong_answer_taints_the_steps_before_it_and_bans_the_machine() {
+    let (leader, events, _dir) = leader();
     let is_sound = Arc::new(AtomicBool::new(true));
     let mut machine = machine(leader.invitation());
     let result = is_sound.clone();
@@ -248,8 +246,8 @@ fn a_wrong_answer_taints_the_steps_before_it_and_three_exclude_the_machine() {
         let ending = machine.run(&mut |formation| {
             let (world, _) = formation.connect().unwrap();
             is_sound.store(false, Ordering::Relaxed);
-            world.after_step(41, None);
-            world.after_step(42, None);
+            world.after_step(41);
+            world.after_step(42);
             None
         });
         // A restart does not help, even if it passes the probe then.
@@ -262,83 +260,43 @@ fn a_wrong_answer_taints_the_steps_before_it_and_three_exclude_the_machine() {
     leader.end(&placed, false);
     assert_eq!((leader.tainted_after(), leader.machines(&[]).len()), (Some(40), 1));
     for ending in joined.join().unwrap() {
-        assert!(ending.unwrap_err().to_string().contains("miscomputed 3 times"));
-    }
-    drop(leader);
-    assert!(PoolRecords::read(dir.path()).unwrap().machines[&MachineId(7)].exclusion.is_some());
-}
-
-#[test]
-fn a_rollback_reaches_the_backups_of_a_machine_that_was_away() {
-    let (leader, events, dir) = leader();
-    let pool = format!("{:.8}", leader.invitation().leader.peer.to_string());
-    let copies = [10, 20, 99].map(|step| dir.path().join(format!("{pool}/checkpoints/{step:08}")));
-    for copy in &copies {
-        fs::create_dir_all(copy).unwrap();
-    }
-    let visit = |meanwhile: &dyn Fn()| {
-        let mut machine = machine(leader.invitation());
-        machine.offer.keeps_backup = true;
-        machine.backups = dir.path().to_owned();
-        let stop = machine.stop.clone();
-        let joined = thread::spawn(move || machine.run(&mut |_| unreachable!()));
-        while !matches!(events.recv_timeout(TIMEOUT).unwrap(), PoolEvent::Joined(_)) {}
-        meanwhile();
-        stop.request();
-        joined.join().unwrap().unwrap();
-    };
-    visit(&|| leader.request_backup(30, Path::new("pruned")));
-    leader.discard_backups_after(10);
-    visit(&|| {
-        let begun = std::time::Instant::now();
-        while copies[1].exists() && begun.elapsed() < TIMEOUT {
-            thread::sleep(Duration::from_millis(10));
-        }
-    });
-    assert_eq!(copies.map(|copy| copy.exists()), [true, false, true]);
-}
-
-#[test]
-fn a_checkpoint_is_kept_while_a_slow_machine_copies_it() {
-    let (leader, events, dir) = leader();
-    let checkpoints = dir.path().join("checkpoints");
-    let save = |step| {
-        let path = path_for_step(&checkpoints, step);
-        fs::create_dir_all(&path).unwrap();
-        Retention::newest(1).prune(&checkpoints).unwrap();
-        leader.request_backup(step, &path);
-        list_steps(&checkpoints).unwrap()
-    };
-    // They have one identity, like a restarted machine and its lingering entry.
-    let machines = [false, true].map(|keeps_backup| {
-        let mut machine = machine(leader.invitation());
-        machine.offer.keeps_backup = keeps_backup;
-        machine.backups = dir.path().join("backups");
-        let stop = machine.stop.clone();
-        let joined = thread::spawn(move || machine.run(&mut |_| unreachable!()));
-        while !matches!(events.recv_timeout(TIMEOUT).unwrap(), PoolEvent::Joined(_)) {}
-        (stop, joined)
-    });
-
-    // The leader answers no request for a file while this is locked.
-    let stalled = lock(&leader.shared.access);
-    assert_eq!([10, 20, 30].map(save), [vec![10], vec![10, 20], vec![10, 30]]);
-    drop(stalled);
-    // The directory is empty, so the copy fails. That releases it too.
-    let is_failure = |event| matches!(event, PoolEvent::Notice(text) if text.contains("backup"));
-    while !is_failure(events.recv_timeout(TIMEOUT).unwrap()) {}
-    assert!(!save(40).contains(&10));
-    for (stop, joined) in machines {
-        stop.request();
-        joined.join().unwrap().unwrap();
+        assert!(ending.unwrap_err().to_string().contains("known answer"));
     }
 }
 
 #[test]
-fn a_slow_machine_is_planned_at_its_reduced_speed() {
-    let id = SigningKey::from_secret(&[1; 32]).public_key();
-    let machine = Candidate::new(id, offer(), 0.001, 1e7);
-    let mut roster = leader::Roster::default();
-    roster.record(machine.offer.identity).slow_down(4.0, unix_time_s());
-    assert_eq!(roster.assess(&machine).unwrap().profile.flops_per_s as u64, 250_000_000);
+fn a_machine_that_fails_its_first_probe_is_not_admitted() {
+    let (leader, events, _dir) = leader();
+    let machine = Machine { probe: Arc::new(|_| Some(false)), ..machine(leader.invitation()) };
+    let error = machine.run(&mut |_| unreachable!()).unwrap_err().to_string();
+    assert!(error.contains("known answer"), "{error}");
+    assert!(matches!(events.recv_timeout(TIMEOUT).unwrap(), PoolEvent::Refused(_)));
+}
+
+#[test]
+fn a_machine_that_keeps_failing_is_sent_away_but_may_return() {
+    let (leader, events, _dir) = leader();
+    let machine = machine(leader.invitation());
+    let joined = thread::spawn(move || [(); 2].map(|()| machine.run(&mut |_| unreachable!())));
+    let PoolEvent::Joined(other) = events.recv_timeout(TIMEOUT).unwrap() else { panic!() };
+    let fail = || leader.note_failure(&other, "out of memory");
+    fail();
+    leader.note_progress();
+    fail();
+    fail();
+    assert_eq!(leader.machines(&[]).len(), 2);
+    fail();
+    while !matches!(events.recv_timeout(TIMEOUT).unwrap(), PoolEvent::Joined(_)) {}
+    leader.finish(None);
+    let [first, second] = joined.join().unwrap();
+    assert!(first.unwrap_err().to_string().contains("3 times in a row: out of memory"));
+    assert_eq!(second.unwrap(), MachineEnding::Finished);
+}
+
+#[test]
+fn a_leader_that_has_computed_wrongly_gives_up() {
+    let (leader, _, _dir) = leader();
+    leader.check_own_health().unwrap();
+    leader.ban(&leader.machines(&[])[0], "other bits");
+    assert!(matches!(leader.check_own_health(), Err(Error::FaultyLeader(_))));
 }

@@ -1,8 +1,6 @@
 //! The control messages of a pool: JSON after its length, as a little-endian `u32`.
 
-use std::io;
-use std::ops::Range;
-use std::path::PathBuf;
+use std::{fmt, io};
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId};
@@ -12,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::{KnownAnswer, MachineId};
+use super::KnownAnswer;
 use crate::p2p::Channel;
 
 /// The resources that a machine offers to a pool.
@@ -20,15 +18,17 @@ use crate::p2p::Channel;
 pub struct Offer {
     /// A name for logs.
     pub name: String,
-    /// Under which the leader remembers it.
+    /// Under which the leader can ban it.
     pub identity: MachineId,
     /// The memory for its stage.
     pub budget: MemoryBudget,
     /// The FLOP/s that it sustains in training.
     pub flops_per_s: f64,
-    /// Whether it may keep a copy of the run on its disk.
-    pub keeps_backup: bool,
 }
+
+/// Identifies a machine across its restarts. Machines trust each other, so it is not authenticated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct MachineId(pub u32);
 
 /// How a rank's part in a formation has failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,10 +75,6 @@ pub enum Command {
     Start(Box<Assignment>),
     /// The current formation is over.
     Release,
-    /// It should copy the checkpoint in this directory.
-    Backup(PathBuf),
-    /// It should delete its copies of these steps, which a rollback has set aside.
-    Discard(Range<u64>),
     Notice(String),
     /// The pool's work is done, or has failed with this error. The machine closes the channel.
     Finish(Option<String>),
@@ -105,35 +101,11 @@ pub struct Stage {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum MachineReport {
     /// The answer to [`Command::Welcome`].
-    Measured {
-        latency_s: f64,
-        bytes_per_s: f64,
-        probe: Option<ProbeReport>,
-    },
-    Probed(ProbeReport),
-    /// Its training steps take this many times as long as they did.
-    Straggling(f64),
-    /// The answer to [`Command::Backup`]: the step that it has copied, or why it has not.
-    BackedUp(Result<u64, String>),
-    /// The answer to [`Command::Discard`].
-    Discarded(Range<u64>),
-    /// Why it cannot carry out [`Command::Discard`].
-    NotDiscarded(String),
+    Measured { latency_s: f64, bytes_per_s: f64 },
+    /// It has failed a probe, after training from this step since its previous one.
+    WrongAnswer { trained_from: Option<u64> },
     /// Its part in the formation has ended, and whether it wants no other.
-    Ended {
-        failure: Option<StageFailure>,
-        is_leaving: bool,
-    },
-}
-
-/// The outcome of a known-answer test.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct ProbeReport {
-    pub is_correct: bool,
-    /// How many times as long it took as the fastest one on that machine.
-    pub slowdown: f64,
-    /// The earliest step from which the machine has trained since its previous probe.
-    pub trained_from: Option<u64>,
+    Ended { failure: Option<StageFailure>, is_leaving: bool },
 }
 
 /// The code with which a channel is closed.
@@ -146,6 +118,17 @@ pub(super) enum Close {
     Refused = 3,
     /// The machine is known now, and should connect again at once.
     Registered = 4,
+}
+
+impl MachineId {
+    /// That of the leader.
+    pub const LEADER: Self = Self(0);
+}
+
+impl fmt::Display for MachineId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:08x}", self.0)
+    }
 }
 
 impl Version {
@@ -216,7 +199,7 @@ pub(super) fn printable(text: &str, max_chars: usize) -> String {
 }
 
 /// The version of these messages.
-const PROTOCOL: u32 = 9;
+const PROTOCOL: u32 = 10;
 /// The limit of every message but a [`Command`].
 pub const MAX_BYTES: usize = 16 << 10;
 /// An assignment carries the settings of a run, or a genesis file.

@@ -43,7 +43,7 @@ pub use manifest::{Manifest, VERSION};
 use neuroshard_base::crypto::Hash;
 use neuroshard_kernels::tensor::{Shape, View, ViewMut};
 pub use read::SavedCheckpoint;
-pub use retention::{CheckpointPin, Retention};
+pub use retention::Retention;
 pub use roots::weights_root;
 pub(crate) use roots::{StateRoots, state_roots};
 pub use seal::{UNSEALED, seal};

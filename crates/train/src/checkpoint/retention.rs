@@ -1,7 +1,6 @@
 //! Which checkpoints a run keeps, and which it can trust after a rank has miscomputed.
 
-use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::path::Path;
 
 use neuroshard_base::files;
 
@@ -21,37 +20,6 @@ pub struct Retention {
     pub save_every: u64,
     /// Whether the state of step 0 needs no checkpoint.
     pub can_start_over: bool,
-}
-
-/// Keeps [`Retention::prune`] in this process from deleting a checkpoint, until it is dropped.
-///
-/// A copy over a slow link can take longer than the checkpoint would otherwise exist. Unlike a
-/// marker file, a pin cannot be left behind by a crash; unlike a lock, it works on any file system.
-/// A rollback and the end of a run ignore pins.
-#[derive(Debug)]
-pub struct CheckpointPin(PathBuf);
-
-impl CheckpointPin {
-    /// Pins the directory `checkpoint`, spelled as [`path_for_step`] returns it.
-    pub fn new(checkpoint: &Path) -> Self {
-        pinned().push(checkpoint.to_owned());
-        Self(checkpoint.to_owned())
-    }
-}
-
-impl Drop for CheckpointPin {
-    fn drop(&mut self) {
-        let mut pinned = pinned();
-        if let Some(index) = pinned.iter().position(|path| *path == self.0) {
-            pinned.swap_remove(index);
-        }
-    }
-}
-
-/// One entry for each [`CheckpointPin`].
-fn pinned() -> MutexGuard<'static, Vec<PathBuf>> {
-    static PINNED: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
-    PINNED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Retention {
@@ -79,13 +47,10 @@ impl Retention {
         Ok(verified)
     }
 
-    /// Deletes the checkpoints that are neither needed nor pinned. Call it on one rank.
+    /// Deletes the checkpoints that are not needed. Call it on one rank.
     pub fn prune(&self, checkpoints: &Path) -> Result<(), Error> {
         for step in self.unneeded(&list_steps(checkpoints)?) {
-            let path = path_for_step(checkpoints, step);
-            if !pinned().contains(&path) {
-                files::retire_dir(&path)?;
-            }
+            files::retire_dir(&path_for_step(checkpoints, step))?;
         }
         Ok(())
     }
@@ -94,10 +59,7 @@ impl Retention {
     pub fn finish(&self, checkpoints: &Path) -> Result<(), Error> {
         remove_suspects(checkpoints)?;
         files::remove_file(&checkpoints.join(VERIFIED))?;
-        for step in Self::newest(self.keep).unneeded(&list_steps(checkpoints)?) {
-            files::retire_dir(&path_for_step(checkpoints, step))?;
-        }
-        Ok(())
+        Self::newest(self.keep).prune(checkpoints)
     }
 
     /// Moves the checkpoints after step `verified` to `suspect/`, replacing its contents. The
@@ -123,11 +85,6 @@ impl Retention {
             files::rename(&path, &path_for_step(&dir, step)).map_err(Error::io("move", &path))?;
         }
         Ok(kept.last().copied().unwrap_or(0))
-    }
-
-    /// Whether [`Self::roll_back`] has set any of these checkpoints aside.
-    pub fn has_rolled_back(checkpoints: &Path) -> bool {
-        files::without_retries(|| files::exists(&checkpoints.join(SUSPECTS)))
     }
 
     fn lag(&self) -> u64 {
@@ -188,25 +145,6 @@ mod tests {
                 assert_eq!(retention.roll_back(dir.path(), verified).unwrap(), expected);
             }
         }
-    }
-
-    #[test]
-    fn a_pinned_checkpoint_stays_until_its_last_pin_is_dropped_or_the_run_ends() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = |step| path_for_step(dir.path(), step);
-        for step in 1..=4 {
-            std::fs::create_dir(path(step)).unwrap();
-        }
-        let retention = Retention::newest(1);
-        let prune = || retention.prune(dir.path()).and_then(|()| list_steps(dir.path())).unwrap();
-        let [first, second, _other] = [1, 1, 3].map(|step| CheckpointPin::new(&path(step)));
-        assert_eq!(prune(), [1, 3, 4]);
-        drop(first);
-        assert_eq!(prune(), [1, 3, 4]);
-        drop(second);
-        assert_eq!(prune(), [3, 4]);
-        retention.finish(dir.path()).unwrap();
-        assert_eq!(list_steps(dir.path()).unwrap(), [4]);
     }
 
     #[test]

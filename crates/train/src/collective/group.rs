@@ -232,8 +232,8 @@ impl Communicator for Group {
         self.world.link.storage()
     }
 
-    fn after_step(&self, done: u64, slowdown: Option<f64>) {
-        self.world.link.after_step(done, slowdown);
+    fn after_step(&self, done: u64) {
+        self.world.link.after_step(done);
     }
 
     fn abort(&self, code: i32) -> ! {

@@ -154,9 +154,9 @@ pub trait Communicator: Debug + Send + Sync {
     fn storage(&self) -> Storage {
         Storage::Shared
     }
-    /// Called when `done` optimizer steps are complete, with this rank's factor if it has just been
-    /// found to straggle. A pool tests its machine here, while nothing else uses the device.
-    fn after_step(&self, _done: u64, _slowdown: Option<f64>) {}
+    /// Called when `done` optimizer steps are complete. A pool tests its machine here, while
+    /// nothing else uses the device.
+    fn after_step(&self, _done: u64) {}
     /// Terminates every rank of the job now, with this exit code.
     fn abort(&self, code: i32) -> !;
 }
@@ -178,7 +178,7 @@ pub trait Link: Debug + Send + Sync {
         Storage::Shared
     }
     /// See [`Communicator::after_step`].
-    fn after_step(&self, _done: u64, _slowdown: Option<f64>) {}
+    fn after_step(&self, _done: u64) {}
     /// Terminates every rank of the job now, on a best-effort basis.
     fn abort(&self, code: i32) -> !;
 }

@@ -78,11 +78,6 @@ impl Pipeline {
         Ok(slacks.filter_map(placed).fold(plain, faster))
     }
 
-    /// The predicted step time in seconds of a placement that was made for other speeds.
-    pub fn step_s(&self, job: &JobShape, placed: PipelinePlacement) -> f64 {
-        self.timed(job, placed.placement, placed.slack).step_s
-    }
-
     /// Whether `job` fits.
     pub fn fits(&self, job: &JobShape) -> bool {
         self.machines.len() <= job.dims.layers && self.input(job, 0.0).fitting().is_some()

@@ -167,8 +167,7 @@ impl Trainer {
                  ranks wait for it; check its load, temperature and swap"
             );
         }
-        let world = self.mesh.world();
-        world.after_step(self.done, found.filter(|it| it.rank == world.rank()).map(|it| it.factor));
+        self.mesh.world().after_step(self.done);
         Ok(found)
     }
 }

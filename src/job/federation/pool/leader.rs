@@ -22,7 +22,7 @@ use super::detours::{Detour, Detours};
 use super::machine::LocalMachine;
 use super::probe::{known_answer, probe_on};
 use super::recovery::failure;
-use super::sizes::{ModelSizes, avoid_quarantined, describe, ids};
+use super::sizes::{ModelSizes, describe, ids};
 use crate::job::federation::error::FederationError;
 use crate::job::{Error, Rank};
 
@@ -132,17 +132,12 @@ impl PoolLeader {
             let size = demand.size();
             let mut placed = Vec::new();
             if seen.replace((machines.clone(), size)) != seen {
-                placed = demand.select(&machines, size).unwrap_or_default();
+                placed = demand.sizes.select(&machines, size).unwrap_or_default();
                 let text = demand.publish(&machines, &placed, size);
                 if text != announced {
                     self.leader.set_placement(&text);
                     self.leader.announce(&text);
                     announced = text;
-                }
-                for machine in placed.iter().filter(|it| it.quarantine.is_some()) {
-                    let name = &machine.offer.name;
-                    self.leader
-                        .announce(&format!("the model does not fit without {name}; retrying it"));
                 }
             }
             if let Some(Detour { order, placed }) = detours.next(demand, &machines, &placed) {
@@ -216,25 +211,16 @@ impl PoolLeader {
         ended: &mpsc::Receiver<()>,
     ) {
         let mut has_better = false;
-        let mut crawling_since = None;
         let mut seen = None;
         while ended.recv_timeout(POLL_PERIOD) == Err(RecvTimeoutError::Timeout) {
             let machines = self.machines(placed);
             let size = demand.size();
             if seen.replace((machines.clone(), size)) != seen {
-                let find = |old: &Candidate| machines.iter().find(|it| it.id == old.id).cloned();
-                let current: Vec<_> = placed.iter().filter_map(find).collect();
-                let best = demand.select(&machines, size);
-                let is_better = |best: &[_]| demand.sizes.is_better(best, placed, &current, size);
-                has_better = current.len() < placed.len() || best.as_deref().is_some_and(is_better);
-                let is_crawling =
-                    has_better && best.is_some_and(|best| drops_crawler(&best, &current));
-                crawling_since = is_crawling.then(|| crawling_since.unwrap_or_else(Instant::now));
+                let present = ids(&machines);
+                let best = demand.sizes.select(&machines, size);
+                has_better = placed.iter().any(|it| !present.contains(&it.id))
+                    || best.is_some_and(|best| demand.sizes.is_better(&best, placed, size));
                 self.leader.set_placement(&demand.publish(&machines, placed, size));
-            }
-            if crawling_since.take_if(|since| since.elapsed() > HANDOVER_TIMEOUT).is_some() {
-                self.leader.announce("the slow machine cannot hand over its layers in time");
-                self.leader.interrupt();
             }
             if self.leader.tainted_after().is_some() {
                 self.leader.interrupt();
@@ -246,10 +232,6 @@ impl PoolLeader {
 }
 
 impl Demand {
-    fn select(&self, machines: &[Candidate], size: usize) -> Option<Vec<Candidate>> {
-        avoid_quarantined(machines, |machines| self.sizes.select(machines, size))
-    }
-
     /// How often the model has grown.
     fn size(&self) -> usize {
         let size = self.spool.as_ref().and_then(|spool| {
@@ -271,13 +253,4 @@ impl Demand {
     }
 }
 
-/// Whether `new` does without a machine of `old` that is too slow to wait for.
-fn drops_crawler(new: &[Candidate], old: &[Candidate]) -> bool {
-    let mut dropped = old.iter().filter(|it| !ids(new).contains(&it.id));
-    dropped.any(|it| it.offer.flops_per_s >= CRAWLING_FACTOR * it.profile.flops_per_s)
-}
-
-/// A machine that has slowed down this much gets only [`HANDOVER_TIMEOUT`] to end its work.
-const CRAWLING_FACTOR: f64 = 10.0;
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const POLL_PERIOD: Duration = Duration::from_millis(200);

@@ -1,6 +1,5 @@
 //! This machine as a part of a pool: its device, its offer, and its rank in each formation.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -71,7 +70,6 @@ impl LocalMachine {
             budget,
             flops_per_s: TRAINING_SHARE
                 * flops_per_s.map_err(neuroshard_train::train::Error::from)?,
-            keeps_backup: false,
         };
         Ok(Self { kernels, offer })
     }
@@ -81,19 +79,16 @@ impl LocalMachine {
         self.kernels.describe()
     }
 
-    /// Works for the pool of `invitation` until that finishes, or `stop` is requested. With
-    /// `backups`, it may keep a copy of the run below this directory.
+    /// Works for the pool of `invitation` until that finishes, or `stop` is requested.
     pub fn join(
         &self,
         invitation: PoolInvitation,
-        backups: Option<PathBuf>,
         stop: &StopSignal,
         observer: PoolObserver,
     ) -> Result<MachineEnding, Error> {
-        let offer = Offer { keeps_backup: backups.is_some(), ..self.offer.clone() };
-        let backups = backups.unwrap_or_default();
+        let offer = self.offer.clone();
         let probe = probe_on(self.kernels.clone());
-        let machine = Machine { invitation, offer, probe, backups, stop: stop.clone(), observer };
+        let machine = Machine { invitation, offer, probe, stop: stop.clone(), observer };
         let mut held = HeldStage::new(self.kernels.clone());
         let mut work = |formation: &Formation| {
             let worked =

@@ -6,7 +6,7 @@ use std::{io, iter, thread};
 
 use neuroshard_base::error_chain::one_line;
 use neuroshard_diloco::{diloco, member};
-use neuroshard_node::pool::{Candidate, FailureOrigin, Formation, Incident, StageFailure};
+use neuroshard_node::pool::{Candidate, FailureOrigin, Formation, StageFailure};
 use neuroshard_train::train::{self, FaultKind, HardwareFault};
 
 use super::leader::{POLL_PERIOD, PoolLeader};
@@ -24,14 +24,7 @@ impl PoolLeader {
         error: Error,
     ) -> Result<(), Error> {
         if let Some(fault) = hardware_fault(&error) {
-            let incident = match fault.kind {
-                FaultKind::Memory => Incident::Failure,
-                FaultKind::Computation => Incident::Miscomputation,
-            };
-            for machine in fault.suspects.iter().filter_map(|it| placed.get(it.rank)) {
-                self.leader.blame(machine, incident, &fault.to_string());
-            }
-            return if fault.suspects.is_empty() { Err(error) } else { Ok(()) };
+            return if self.blame_hardware(placed, fault) { Ok(()) } else { Err(error) };
         }
         if matches!(training_error(&error), Some(train::Error::NonFinite { .. })) {
             return Err(error);
@@ -45,7 +38,7 @@ impl PoolLeader {
             if machine.id == placed[0].id {
                 return Err(error);
             }
-            self.leader.blame(machine, Incident::Failure, &failure.message);
+            self.leader.note_failure(machine, &failure.message);
         } else if let Some((machine, failure)) = gone.or(network).or(failures.last()) {
             // A machine that is still here has only noticed the failure.
             let role = if gone.is_some() { "by" } else { "as seen from" };
@@ -57,6 +50,22 @@ impl PoolLeader {
             self.pause(FIRST_PAUSE);
         }
         Ok(())
+    }
+
+    /// Bans the machine that a fault points to. If it points to several, each is only charged with
+    /// a failure. Returns false if it counts as an error of the leader, which may pass.
+    fn blame_hardware(&self, placed: &[Candidate], fault: &HardwareFault) -> bool {
+        let ranks: Vec<_> = fault.suspects.iter().map(|it| it.rank).collect();
+        // The leader cannot be replaced, and corrupted memory is always detected.
+        let is_banned = ranks.len() == 1 && (ranks != [0] || fault.kind == FaultKind::Computation);
+        for (rank, machine) in placed.iter().enumerate().filter(|(rank, _)| ranks.contains(rank)) {
+            if is_banned {
+                self.leader.ban(machine, &fault.to_string());
+            } else if rank != 0 {
+                self.leader.note_failure(machine, &fault.to_string());
+            }
+        }
+        is_banned || !(ranks.is_empty() || ranks.contains(&0))
     }
 
     /// Pauses after an `error` of the leader that may pass. Returns any other, and one that lasts.

@@ -29,26 +29,13 @@ impl ModelSizes {
     }
 
     /// Whether `new` is worth the checkpoint, or the pause between two spans, that a change takes.
-    /// `old` are the `placed` machines as they are now.
-    pub fn is_better(
-        &self,
-        new: &[Candidate],
-        placed: &[Candidate],
-        old: &[Candidate],
-        current: usize,
-    ) -> bool {
-        let quarantined =
-            |all: &[Candidate]| all.iter().filter(|it| it.quarantine.is_some()).count();
-        if quarantined(new) != quarantined(old) {
-            return quarantined(new) < quarantined(old);
-        }
+    pub fn is_better(&self, new: &[Candidate], old: &[Candidate], current: usize) -> bool {
         let is_member = matches!(self.0[current].host_state, HostState::StageOuterState(_));
         let has_more_room = is_member && self.room(new, current) > self.room(old, current);
-        let [new, placed, old] =
-            [new, placed, old].map(|machines| Pipeline::new(profiles(machines)));
+        let [new, old] = [new, old].map(|machines| Pipeline::new(profiles(machines)));
         let job = &self.0[current];
         let new_step_s = new.place(job).map_or(f64::MAX, |it| it.step_s);
-        let old_step_s = placed.place(job).map_or(f64::MAX, |it| old.step_s(job, it));
+        let old_step_s = old.place(job).map_or(f64::MAX, |it| it.step_s);
         self.fitting(&new, current) > self.fitting(&old, current)
             || has_more_room
             || new_step_s < MIN_GAIN * old_step_s
@@ -148,18 +135,6 @@ pub(super) fn describe(status: &PoolStatus) -> String {
     let next = status.next.iter().filter(|next| next.missing_bytes != Some(0));
     let next = next.map(|next| format!("; {} need {}", model(next.parameters), missing(next)));
     status.machines.iter().map(machine).collect::<Vec<_>>().join(", ") + &next.collect::<String>()
-}
-
-/// Calls `place` without the quarantined machines. While that fails, it adds them, those with the
-/// fewest incidents first: a quarantine must not stop the pool.
-pub(super) fn avoid_quarantined<T>(
-    machines: &[Candidate],
-    place: impl Fn(&[Candidate]) -> Option<T>,
-) -> Option<T> {
-    let mut machines = machines.to_vec();
-    machines.sort_by_key(|it| it.quarantine);
-    let healthy = machines.partition_point(|it| it.quarantine.is_none());
-    (healthy..=machines.len()).find_map(|count| place(&machines[..count]))
 }
 
 pub(super) fn ids(machines: &[Candidate]) -> Vec<PeerId> {

@@ -75,15 +75,6 @@ impl PoolLeader {
             let job = Job::from_start(start, options)?;
             retention.set(job.setup()?.retention());
             let outcome = job.train(|event| {
-                if let JobEvent::Train(
-                    TrainEvent::Saved { step, path, .. } | TrainEvent::Resuming { step, path },
-                ) = event
-                {
-                    if Retention::has_rolled_back(&checkpoints) {
-                        self.leader.discard_backups_after(step);
-                    }
-                    self.leader.request_backup(step, path);
-                }
                 if matches!(event, JobEvent::Train(TrainEvent::Saved { .. })) {
                     self.note_progress();
                 }
@@ -99,8 +90,7 @@ impl PoolLeader {
         Ok(outcome)
     }
 
-    /// Sets aside the checkpoints that a failed probe has put in doubt, and has the backups follow
-    /// any rollback.
+    /// Sets aside the checkpoints that a failed probe has put in doubt.
     fn discard_tainted(&self, checkpoints: &Path, retention: Retention) -> Result<(), Error> {
         if let Some(verified) = self.leader.tainted_after() {
             let step = retention.roll_back(checkpoints, verified)?;
@@ -109,10 +99,6 @@ impl PoolLeader {
                 false => format!("warning: even the oldest checkpoint, {step}, may have errors"),
             });
             self.leader.clear_taint(verified);
-        }
-        if Retention::has_rolled_back(checkpoints) {
-            self.leader
-                .discard_backups_after(checkpoint::list_steps(checkpoints)?.pop().unwrap_or(0));
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_kernels::ops::attention::CACHE_BLOCK;
-use neuroshard_node::pool::{Candidate, FailureOrigin, FileAccess, Formation, Incident};
+use neuroshard_node::pool::{Candidate, FailureOrigin, FileAccess, Formation};
 use neuroshard_serve::{PIPELINE_LANES, ServedModel};
 use neuroshard_train::model::{DecodingPipeline, KvCache, PackedModel, StageBatch, StageRing};
 use neuroshard_train::train::BaseModel;
@@ -26,7 +26,7 @@ use ring::{Ring, lock};
 use serde::{Deserialize, Serialize};
 
 use super::leader::POLL_PERIOD;
-use super::sizes::{avoid_quarantined, ids};
+use super::sizes::ids;
 use super::workloads::checkpoint_files;
 use super::{PoolLeader, Task, TaskKind};
 use crate::job::federation::error::FederationError;
@@ -102,7 +102,7 @@ impl<'a> ServingPool<'a> {
         let mut announced = String::new();
         while !self.pool.stop.is_requested() {
             let machines = self.machines(&[]);
-            let placement = avoid_quarantined(&machines, |it| self.costs.place(it, &ids(&placed)));
+            let placement = self.costs.place(&machines, &ids(&placed));
             let text = self.costs.describe(&machines, placement.as_deref());
             if text != announced {
                 self.pool.leader.announce(&text);
@@ -148,7 +148,7 @@ impl<'a> ServingPool<'a> {
         self.pipeline.set_ring(None);
         for (machine, failure) in failures {
             match failure.origin {
-                FailureOrigin::Own => leader.blame(&machine, Incident::Failure, &failure.message),
+                FailureOrigin::Own => leader.note_failure(&machine, &failure.message),
                 FailureOrigin::Network => leader.announce(&format!(
                     "interrupted by {}: {}",
                     machine.offer.name, failure.message
