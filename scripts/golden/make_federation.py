@@ -139,9 +139,9 @@ def write_messages():
 
 
 def write_relay_pass():
-    """Replaces the pass in the first frame of a relay link. An invitation ends with one, and with its own signature."""
-    digits = (NODE / "invitation").read_text().strip().removeprefix("neuroshard3").upper()
-    invitation = base64.b32decode(digits + "=" * (-len(digits) % 8))[:-SIGNATURE_BYTES]
+    """Replaces the pass in the first frame of a relay link. An invitation ends with one, its own signature and a checksum."""
+    digits = (NODE / "invitation").read_text().strip().removeprefix("neuroshard4member")[4:].upper()  # After the length.
+    invitation = base64.b32decode(digits + "=" * (-len(digits) % 8))[:-(SIGNATURE_BYTES + 4)]
     relay_pass = invitation[-(8 + SIGNATURE_BYTES):]
     path = GOLDEN / "formats/p2p/relay"
     frames = path.read_bytes()

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use neuroshard_base::shell::quote;
 use neuroshard_diloco::member::MemberAttack;
+use neuroshard_node::invitation::{InvitationError, InvitationKind};
 use neuroshard_node::pool::{MIN_MACHINE_BYTES, MachineEnding, PoolInvitation};
 
 use super::start::{is_local_dataset, local_dataset, refuse_launcher};
@@ -275,15 +276,10 @@ impl Args {
 
     fn read_invitation(&self, argument: &Path) -> Result<AnyInvitation, Failure> {
         let word = argument.to_string_lossy();
-        if AnyInvitation::is_secret(&word) {
-            return Err(
-                "pass a file with the invitation, or `-` for standard input, because `ps` \
-                shows arguments to every user. If others use this machine, ask for a new one"
-                    .into(),
-            );
-        }
-        if let Ok(address) = word.parse() {
-            return Ok(AnyInvitation::Volunteer(address));
+        match InvitationKind::detect(&word) {
+            Err(InvitationError::NotFound) => {}
+            Ok(InvitationKind::Member | InvitationKind::Pool) => return Err(EXPOSED_SECRET.into()),
+            _ => return Ok(AnyInvitation::recognize(&word, None)?),
         }
         let file = Some(argument).filter(|_| word != "-");
         let bytes = read_beginning(file).map_err(|error| self.unreadable(argument, &error))?;
@@ -293,8 +289,8 @@ impl Args {
     fn unreadable(&self, argument: &Path, error: &io::Error) -> String {
         // An error must not quote what may be a mistyped secret.
         if argument.iter().any(|part| part.len() > MAX_NAME_BYTES) {
-            return "the argument is neither a file nor a volunteer's complete address (HOST:PORT/ \
-                and 128 characters); name the file with the invitation"
+            return "the argument is neither a file nor a volunteer's complete address; name the \
+                file with the invitation"
                 .into();
         }
         let dir = NodeDir::new(self.dir.clone().unwrap_or_else(|| MEMBER_DIR.into()));
@@ -331,6 +327,8 @@ fn size(text: &str) -> Result<u64, &'static str> {
     bytes.ok_or("expected a size with MiB, GiB, MB or GB")
 }
 
+const EXPOSED_SECRET: &str = "pass a file with the invitation, or `-` for standard input, because \
+    `ps` shows arguments to every user. If others use this machine, ask for a new one";
 const MEMBERS: &str = "Members and founders";
 const LIMITS: &str = "Volunteers and pools";
 /// How long a founder tries to reach another.

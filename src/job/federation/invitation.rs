@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
-use neuroshard_node::node::{self, Invitation, InvitationError, JoinAddress};
+use neuroshard_node::invitation::{InvitationError, InvitationKind};
+use neuroshard_node::node::{self, Invitation, JoinAddress};
 use neuroshard_node::pool::PoolInvitation;
 
 use crate::job::Error;
@@ -23,18 +24,15 @@ pub enum AnyInvitation {
 impl AnyInvitation {
     /// Recognizes `text`, which is the beginning of `file`, or else of standard input.
     pub fn recognize(text: &str, file: Option<&Path>) -> Result<Self, Error> {
-        match Invitation::from_text(text) {
-            Ok(_) => return Ok(Self::Member(text.to_owned())),
-            Err(InvitationError::Other) => {}
-            Err(damaged) => return Err(FederationError::Invitation(damaged).into()),
-        }
-        if PoolInvitation::resembles(text) {
-            return Ok(Self::Pool(PoolInvitation::from_text(text).map_err(FederationError::from)?));
-        }
-        // A host prints the address as the end of a command.
-        let last_word = text.split_whitespace().next_back().unwrap_or_default();
-        if let Ok(address) = last_word.trim_matches('\'').parse() {
-            return Ok(Self::Volunteer(address));
+        let parsed = InvitationKind::detect(text).and_then(|kind| match kind {
+            InvitationKind::Member => {
+                Invitation::from_text(text).map(|_| Self::Member(text.into()))
+            }
+            InvitationKind::Volunteer => text.parse().map(Self::Volunteer),
+            InvitationKind::Pool => PoolInvitation::from_text(text).map(Self::Pool),
+        });
+        if !matches!(parsed, Err(InvitationError::NotFound)) {
+            return Ok(parsed.map_err(FederationError::Invitation)?);
         }
         match file {
             Some(file) if text.lines().any(|line| line.trim_start().starts_with('[')) => {
@@ -43,11 +41,6 @@ impl AnyInvitation {
             Some(file) => Err(FederationError::NoInvitation(file.display().to_string()).into()),
             None => Err(FederationError::NoInvitation("the input".into()).into()),
         }
-    }
-
-    /// Whether `word` is an invitation that admits whoever has it, or the beginning of one.
-    pub fn is_secret(word: &str) -> bool {
-        Invitation::resembles(word) || PoolInvitation::resembles(word)
     }
 
     /// The directory in which to join if the operator names none. For a member it is `usual`, or

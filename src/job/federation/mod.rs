@@ -92,9 +92,9 @@ pub mod errors {
     pub use neuroshard_diloco::history::Error as HistoryError;
     pub use neuroshard_diloco::member::{Error as MemberError, JobFailure};
     pub use neuroshard_diloco::spool::Error as SpoolError;
+    pub use neuroshard_node::invitation::{InvitationError, InvitationKind};
     pub use neuroshard_node::node::{
-        AdmissionRefusal, BindAddressError, ChainFileError, Error as NodeError, InvitationError,
-        JoinError,
+        AdmissionRefusal, BindAddressError, ChainFileError, Error as NodeError, JoinError,
     };
     pub use neuroshard_node::p2p::{RequestError, StartError};
     pub use neuroshard_node::pool::Error as PoolError;

@@ -291,16 +291,10 @@ fn file_kind(path: &Path, size_bytes: u64) -> io::Result<PathKind> {
     })
 }
 
-/// Whether a line begins an invitation for a member or a machine, or is an address for volunteers.
+/// Whether a line begins an invitation of any kind.
 fn is_invitation(line: &str) -> bool {
-    let line = line.trim();
     let is_code = |text: &str| text.len() > 32 && text.bytes().all(|it| it.is_ascii_alphanumeric());
-    let is_address = |(hosts, code): (&str, &str)| {
-        let port = hosts.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
-        matches!(port, Some(Ok(_))) && code.len() == 77 && is_code(code)
-    };
-    ["neuroshard", "pool"].iter().any(|prefix| line.strip_prefix(prefix).is_some_and(is_code))
-        || line.rsplit_once('/').is_some_and(is_address)
+    line.trim().strip_prefix("neuroshard").is_some_and(is_code)
 }
 
 /// Up to [`SAMPLE_BYTES`] of a regular file, from `offset` on.

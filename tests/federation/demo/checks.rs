@@ -64,7 +64,7 @@ fn a_host_pays_correct_updates_once_and_dismisses_a_cheater_despite_restarts() {
         read_ledger(&this.path(0)).unwrap().history_start() > stopped_at + 4
     });
     federation.nodes[0] = None;
-    let personal_codes = [&mallory, &erin].map(|address| address.rsplit('/').next().unwrap());
+    let personal_codes = [&mallory, &erin].map(String::as_str);
     federation.check_site(Some(&public), &personal_codes);
     federation.start_node(0);
     federation.wait_for_rounds(0, 2);

@@ -62,7 +62,7 @@ pub(super) fn secret_in(path: &Path, start: &[u8]) -> Option<&'static str> {
     });
     if has_secret_key {
         Some("a secret key")
-    } else if has_code("neuroshard") || has_code("pool1") || is_volunteer_address(&text) {
+    } else if has_code("neuroshard") {
         Some("an invitation")
     } else if has_code("neuro-") {
         Some("a customer's API key")
@@ -87,13 +87,6 @@ pub(super) fn is_report(path: &Path, start: &[u8]) -> bool {
 fn begins_with_code(text: &str) -> bool {
     let code = text.as_bytes().get(..MIN_CODE_CHARS);
     code.is_some_and(|code| code.iter().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit()))
-}
-
-/// Whether `text` is only `HOST:PORT/CODE`. A longer text may well have a URL of that form.
-fn is_volunteer_address(text: &str) -> bool {
-    let Some((hosts, code)) = text.trim().rsplit_once('/') else { return false };
-    let has_port = hosts.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    has_port && !hosts.contains(char::is_whitespace) && begins_with_code(code)
 }
 
 /// The entries that together identify a directory, and what it then is.

@@ -32,14 +32,14 @@ pub use chain_file::{ChainFile, ChainFileError, append_proofs};
 pub use directory::{KEY_FILE, check_directory, load_or_create_key};
 pub use error::Error;
 pub use fingerprint::validator_fingerprint;
-pub use join::address::{JoinAddress, JoinAddressError};
+pub use join::address::JoinAddress;
 pub use join::admission::{AdmissionProgress, AdmissionRefusal, VolunteerOffer, Welcome};
 pub use join::codes::{JoinCodes, PUBLIC_CODE};
 pub use join::host_link::HostLink;
 pub use join::host_messages::{
     CodeRefusal, HostPurpose, HostReply, HostRequest, LineProgress, Pause,
 };
-pub use join::invitation::{Invitation, InvitationError, InvitationTerms};
+pub use join::invitation::{Invitation, InvitationTerms};
 pub use join::preflight::Readiness;
 pub use join::spending::Payee;
 pub use join::{Invitee, JoinError, TrustCheck, check_trusted_validators};

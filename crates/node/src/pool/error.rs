@@ -11,12 +11,6 @@ use crate::p2p;
 /// Why a machine cannot lead or join a pool.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The text is not an invitation.
-    #[error(
-        "the invitation to the pool is corrupt; copy the whole file that the pool's leader names \
-         at its start"
-    )]
-    InvalidInvitation,
     /// A machine has never reached the leader at these addresses, for this reason.
     #[error(
         "the pool's leader does not respond at {0}. Check that it is running and that its port is \

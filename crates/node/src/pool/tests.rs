@@ -102,20 +102,12 @@ impl Drop for OnDrop {
 }
 
 #[test]
-fn every_typo_in_an_invitation_is_detected() {
+fn the_leader_writes_its_invitation() {
     let (leader, _, dir) = leader();
     let text = leader.invitation().to_string();
     let file = dir.path().join("invitation");
     for text in [&text, &std::fs::read_to_string(file).unwrap()] {
         assert_eq!(PoolInvitation::from_text(text).unwrap(), *leader.invitation());
-    }
-    for at in 0..text.len() {
-        let other = if &text[at..=at] == "a" { "b" } else { "a" };
-        assert!(
-            PoolInvitation::from_text(&[&text[..at], other, &text[at + 1..]].concat()).is_err(),
-            "{at}"
-        );
-        assert!(PoolInvitation::from_text(&text[..at]).is_err(), "{at}");
     }
 }
 

@@ -5,7 +5,8 @@ use std::path::Path;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
-use neuroshard_node::node::{Invitation, InvitationError, JoinAddress};
+use neuroshard_node::invitation::{InvitationError, InvitationKind};
+use neuroshard_node::node::{Invitation, JoinAddress};
 use neuroshard_node::pool::PoolInvitation;
 
 use crate::job::Error;
@@ -29,23 +30,34 @@ impl InvitationSummary {
     pub fn read(path: &Path) -> Result<Self, Error> {
         let bytes =
             files::read_regular(path, MAX_BYTES).map_err(files::Error::new("read", path))?;
-        let text = String::from_utf8_lossy(&bytes);
-        if let Ok((invitation, inviter)) = Invitation::from_text(&text) {
-            let Invitation { federation, expires, addresses, .. } = invitation;
-            let federation = Some(federation);
-            let expires = Some(expires);
-            Ok(Self { admits: "member", inviter, addresses, federation, expires })
-        } else if let Some(address) = text.lines().find_map(|it| it.parse::<JoinAddress>().ok()) {
-            let JoinAddress { addresses, host, .. } = address;
-            let federation = None;
-            Ok(Self { admits: "volunteer", inviter: host, addresses, federation, expires: None })
-        } else if let Ok(PoolInvitation { leader, .. }) = PoolInvitation::from_text(&text) {
-            let inviter = leader.peer;
-            let addresses = leader.addresses;
-            Ok(Self { admits: "machine", inviter, addresses, federation: None, expires: None })
-        } else {
-            Err(Error::invalid(&path.display().to_string(), InvitationError::Damaged.to_string()))
-        }
+        Self::parse(&String::from_utf8_lossy(&bytes))
+            .map_err(|error| Error::invalid(&path.display().to_string(), error))
+    }
+
+    fn parse(text: &str) -> Result<Self, InvitationError> {
+        let lasting = |admits, inviter, addresses| Self {
+            admits,
+            inviter,
+            addresses,
+            federation: None,
+            expires: None,
+        };
+        Ok(match InvitationKind::detect(text)? {
+            InvitationKind::Member => {
+                let (invitation, inviter) = Invitation::from_text(text)?;
+                let Invitation { federation, expires, addresses, .. } = invitation;
+                let federation = Some(federation);
+                Self { admits: "member", inviter, addresses, federation, expires: Some(expires) }
+            }
+            InvitationKind::Volunteer => {
+                let JoinAddress { addresses, host, .. } = text.parse()?;
+                lasting("volunteer", host, addresses)
+            }
+            InvitationKind::Pool => {
+                let leader = PoolInvitation::from_text(text)?.leader;
+                lasting("machine", leader.peer, leader.addresses)
+            }
+        })
     }
 }
 
