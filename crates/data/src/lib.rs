@@ -16,12 +16,14 @@ mod synthetic;
 mod tokenization;
 pub mod worker;
 
+pub use chat::TEMPLATE_WORKER;
 pub use chat::{
     CHAT_TEMPLATE, CallSyntax, Chat, ChatExamples, ChatMessage, ChatPrompt, ChatTemplate,
     InvalidChat, NAMED_TEMPLATES, OutputFormat, OutputParser, ParsedCall, ParsedOutput,
     ReasoningMode, ToolCallFormat,
 };
 pub use error::DataError;
+pub use input::PARQUET_WORKER;
 pub use input::{
     CHAT_FIELDS, DEFAULT_FIELD, MIN_CHAT_SEQ_LEN, NamedSplit, RecordReport, is_prepared,
 };
@@ -49,20 +51,3 @@ pub use tokenization::side_files::ADDED_TOKENS;
 pub use tokenization::text_codec::{TextCodec, TextStream};
 pub(crate) use tokenization::tokenizer::END_OF_TEXT;
 pub use tokenization::tokenizer::Tokenizer;
-
-/// Call this first in `main`. If the process was started as a worker for a chat template or a
-/// Parquet file, does its work and returns true. Otherwise, records that this executable can be
-/// one. Without this call, both are processed in the calling process, without resource limits.
-pub fn run_worker() -> bool {
-    let work = match std::env::args_os().nth(1).unwrap_or_default().to_str() {
-        Some(chat::TEMPLATE_WORKER) => chat::run_template_worker,
-        Some(input::PARQUET_WORKER) => input::run_parquet_worker,
-        _ => {
-            worker::Worker::register_program();
-            return false;
-        }
-    };
-    // The parent reports failures.
-    _ = work();
-    true
-}

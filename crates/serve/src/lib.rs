@@ -48,7 +48,7 @@ pub use client_id::{CLIENT_ID_HEADER, ClientIds};
 pub use engine::PIPELINE_LANES;
 pub use error::{ApiError, Error};
 pub use fields::read_generation_config;
-pub use grammar::{TokenTrie, run_grammar_worker};
+pub use grammar::{GRAMMAR_WORKER, TokenTrie};
 pub use model::{ModelIdentity, ServedModel};
 pub(crate) use receipt::{ChoiceReceipt, CompletionReceipt};
 pub use request::{ApiEndpoint, CompletionRequest};

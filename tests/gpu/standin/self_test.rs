@@ -119,6 +119,25 @@ fn open_a_job_on_a_gpu_that_hangs() {
     assert!(error.contains("embedding/forward") && error.contains("hangs"), "{error}");
 }
 
+#[test]
+fn a_worker_that_hangs_dies_with_its_parent() {
+    let Some(host) = Host::new("h100", 1) else { return };
+    let script = r#"neuroshard doctor --gpu >/dev/null 2>&1 &
+        parent=$!
+        until grep -qs 'launched embedding_forward_bf16' standin.log; do
+            kill -0 $parent || exit 2
+            sleep 0.1
+        done
+        worker=$(grep -ls "^PPid:.$parent$" /proc/[0-9]*/status) || exit 3
+        kill -KILL $parent
+        for _ in $(seq 300); do
+            grep -qs '^State:.[^Z]' $worker || exit 0
+            sleep 0.1
+        done
+        exit 4"#;
+    host.run(&format!("{HANGS_AT_ONCE} {script}")).expect(0, &[]);
+}
+
 /// The larger models run too, because this GPU computes nothing.
 #[test]
 fn the_report_survives_crashes_and_has_wrong_hashes_and_the_speed() {

@@ -36,7 +36,7 @@ pub use message::{Chat, ChatMessage, InvalidChat};
 pub use output::{OutputFormat, OutputParser, ParsedOutput, ReasoningMode};
 use renderer::Renderer;
 use sandbox::Sandbox;
-pub(crate) use sandbox::{TEMPLATE_WORKER, run_template_worker};
+pub use sandbox::TEMPLATE_WORKER;
 use serde_json::Value;
 pub use tool_calls::{CallSyntax, ParsedCall, ToolCallFormat};
 

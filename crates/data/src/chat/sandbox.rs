@@ -5,14 +5,13 @@
 //! widths allocate at once. Only a process boundary contains those. A worker reads the source and
 //! then one context per line, and writes one result per line.
 
-use std::io::{self, BufRead, Write};
-use std::path::Path;
-use std::process::Stdio;
+use std::io;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::jinja::{self, RenderError, TOO_EXPENSIVE};
-use crate::worker::{self, Worker};
+use crate::worker::{self, Worker, WorkerRole};
 
 /// A template and its workers, which start on demand.
 #[derive(Debug)]
@@ -42,7 +41,7 @@ impl Sandbox {
 
     /// Renders the template with the variables in `context`, a JSON object on one line.
     pub fn render(&self, context: &str) -> Result<String, RenderError> {
-        let Some(program) = Worker::program() else {
+        let Some(command) = TEMPLATE_WORKER.command() else {
             // A test binary cannot be a worker.
             return jinja::render(&jinja::compile(&self.source)?, context);
         };
@@ -53,31 +52,23 @@ impl Sandbox {
             self.has_lost_worker.store(true, Ordering::Relaxed);
             RenderError { line: None, reason }
         };
-        let worker = slot.take().map_or_else(|| start_worker(program, &self.source), Ok);
+        let worker = slot.take().map_or_else(|| start_worker(command, &self.source), Ok);
         let mut worker =
             worker.map_err(|e| failed(format!("cannot start a process for it: {e}")))?;
-        let result = render_in(&mut worker, context).map_err(|_| failed(TOO_EXPENSIVE.into()))?;
+        let result = worker.send(context).and_then(|()| worker.receive(None));
+        let result = result.map_err(|_| failed(TOO_EXPENSIVE.into()))?;
         *slot = Some(worker);
         result
     }
 }
 
-fn start_worker(program: &Path, source: &str) -> io::Result<Worker> {
-    let mut worker = Worker::start(program, &[TEMPLATE_WORKER], Stdio::piped())?;
+fn start_worker(command: Command, source: &str) -> io::Result<Worker> {
+    let mut worker = Worker::start(command, None)?;
     worker.send(&serde_json::to_string(source)?)?;
     Ok(worker)
 }
 
-/// Fails if the worker has died.
-fn render_in(worker: &mut Worker, context: &str) -> io::Result<Result<String, RenderError>> {
-    worker.send(context)?;
-    let mut line = String::new();
-    worker.output.read_line(&mut line)?;
-    Ok(serde_json::from_str(&line)?)
-}
-
-/// The main function of a worker.
-pub fn run_template_worker() -> io::Result<()> {
+fn run_template_worker() -> io::Result<()> {
     worker::limit_memory(MAX_MEMORY_BYTES);
     let mut lines = io::stdin().lines();
     let source: String = serde_json::from_str(&lines.next().transpose()?.unwrap_or_default())?;
@@ -88,13 +79,14 @@ pub fn run_template_worker() -> io::Result<()> {
             Ok(env) => jinja::render(env, &context?),
             Err(error) => Err(error.clone()),
         };
-        writeln!(io::stdout(), "{}", serde_json::to_string(&result)?)?;
+        worker::reply(io::stdout(), &result)?;
     }
     Ok(())
 }
 
-/// The argument of a worker.
-pub const TEMPLATE_WORKER: &str = "--chat-template-worker";
+/// The worker that renders a chat template.
+pub const TEMPLATE_WORKER: WorkerRole =
+    WorkerRole { argument: "--chat-template-worker", main: run_template_worker };
 const MAX_WORKERS: usize = 8;
 /// The address space of a worker, including the executable.
 const MAX_MEMORY_BYTES: u64 = 512 << 20;

@@ -35,7 +35,7 @@ pub(super) use find::{FoundInputs, Importance, PassedOver, find_inputs};
 use guards::{Guarded, HoleGuard};
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::nearest::nearest;
-pub(super) use parquet_file::{PARQUET_WORKER, run_parquet_worker};
+pub use parquet_file::PARQUET_WORKER;
 pub use report::RecordReport;
 pub use split_names::NamedSplit;
 pub(super) use split_names::assign_splits;

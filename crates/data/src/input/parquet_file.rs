@@ -18,7 +18,7 @@ use super::json::MAX_RECORD_BYTES;
 use super::parquet_decoder::{DecodeError, Query, decode};
 use super::{BadRecord, Visit, visit_document};
 use crate::DataError;
-use crate::worker::{self, Worker};
+use crate::worker::{self, Worker, WorkerRole};
 
 /// Reads the texts of `column`. A null is an empty text.
 pub(super) fn read(path: &Path, column: &str, visit: Visit<'_>) -> Result<(), DataError> {
@@ -93,7 +93,7 @@ fn for_each_record(
         });
     };
     loop {
-        match Frame::deserialize_reader(&mut worker.output) {
+        match Frame::deserialize_reader(&mut worker.socket) {
             Ok(Frame::Record(record)) => emit(record)?,
             Ok(Frame::Invalid(reason)) => return Err(invalid(reason)),
             Ok(Frame::End) => return Ok(()),
@@ -104,9 +104,9 @@ fn for_each_record(
 
 /// `None` if this executable cannot be a worker.
 fn start_worker(file: &File, query: &Query) -> io::Result<Option<Worker>> {
-    let Some(program) = Worker::program() else { return Ok(None) };
-    let args = [PARQUET_WORKER, &serde_json::to_string(query)?];
-    Worker::start(program, &args, file.try_clone()?.into()).map(Some)
+    let Some(mut command) = PARQUET_WORKER.command() else { return Ok(None) };
+    command.arg(serde_json::to_string(query)?);
+    Worker::start(command, Some(file.try_clone()?)).map(Some)
 }
 
 /// A read error, which `--max-bad-records` cannot skip: a dataset must not depend on the speed of
@@ -119,12 +119,9 @@ fn worker_died(path: &Path) -> DataError {
     )))
 }
 
-/// The main function of a worker.
-pub fn run_parquet_worker() -> io::Result<()> {
-    // A busy decoder would not notice its closed pipe. The signal follows the spawning thread,
-    // which waits in `for_each_record`.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL));
+fn run_parquet_worker() -> io::Result<()> {
+    // A busy decoder would not notice its closed socket.
+    worker::die_with_parent();
     let query = serde_json::from_str(&env::args().nth(2).unwrap_or_default())?;
     let file = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     worker::limit_memory(MAX_MEMORY_BYTES);
@@ -165,8 +162,9 @@ impl CpuBudget {
     }
 }
 
-/// The first argument of a worker.
-pub const PARQUET_WORKER: &str = "--parquet-worker";
+/// The worker that decodes a Parquet file.
+pub const PARQUET_WORKER: WorkerRole =
+    WorkerRole { argument: "--parquet-worker", main: run_parquet_worker };
 /// Room for a page of 2 GiB, the largest of the format, next to its compressed bytes.
 const MAX_MEMORY_BYTES: u64 = 4 << 30;
 const BASE_CPU_S: u64 = 5;

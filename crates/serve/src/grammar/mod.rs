@@ -19,8 +19,8 @@ use llguidance::toktrie::{ApproximateTokEnv, SimpleVob, TokEnv, TokRxInfo, TokTr
 use llguidance::{Matcher, ParserFactory};
 use neuroshard_data::ChatTemplate;
 use serde::{Deserialize, Serialize};
+pub use trial::GRAMMAR_WORKER;
 use trial::TrialGrammar;
-pub use trial::run_grammar_worker;
 
 use super::{ApiError, CompletionReceipt, ServedModel};
 

@@ -4,12 +4,10 @@
 //! alternatives, and a chain of `$ref`s overflows the stack. Only a process boundary contains
 //! those. The cost depends only on the grammar, so one that passes here is safe to compile again.
 
-use std::io::{self, BufRead, Write};
-use std::process::Stdio;
-use std::{env, thread};
+use std::{io, thread};
 
 use llguidance::toktrie::ApproximateTokEnv;
-use neuroshard_data::worker::{self, Worker};
+use neuroshard_data::worker::{self, Worker, WorkerRole};
 use serde::{Deserialize, Serialize};
 
 use super::{GrammarError, new_factory, new_matcher};
@@ -26,11 +24,10 @@ impl TrialGrammar {
     /// Checks that the grammar compiles within the limits.
     pub fn check(&self) -> Result<(), GrammarError> {
         // A test binary cannot be a worker.
-        let Some(program) = Worker::program() else { return self.compile() };
-        let mut worker =
-            Worker::start(program, &[GRAMMAR_WORKER], Stdio::piped()).map_err(|error| {
-                GrammarError::new(format!("cannot start a process for it: {error}"))
-            })?;
+        let Some(command) = GRAMMAR_WORKER.command() else { return self.compile() };
+        let mut worker = Worker::start(command, None).map_err(|error| {
+            GrammarError::new(format!("cannot start a process for it: {error}"))
+        })?;
         self.compile_in(&mut worker)
             .map_err(|_| GrammarError::new("it exceeds the limits on time, memory or depth"))?
     }
@@ -38,9 +35,7 @@ impl TrialGrammar {
     /// Fails if the worker has died.
     fn compile_in(&self, worker: &mut Worker) -> io::Result<Result<(), GrammarError>> {
         worker.send(&serde_json::to_string(self)?)?;
-        let mut line = String::new();
-        worker.output.read_line(&mut line)?;
-        Ok(serde_json::from_str(&line)?)
+        worker.receive(None)
     }
 
     fn compile(&self) -> Result<(), GrammarError> {
@@ -53,24 +48,20 @@ impl TrialGrammar {
     }
 }
 
-/// If this process was started to compile a grammar, does so and returns true.
-pub fn run_grammar_worker() -> bool {
-    if env::args_os().nth(1).is_none_or(|it| it != GRAMMAR_WORKER) {
-        return false;
-    }
+fn run_grammar_worker() -> io::Result<()> {
     worker::limit_memory(MAX_MEMORY_BYTES);
     worker::limit_cpu(MAX_CPU_S);
     let work = || -> io::Result<()> {
         let line = io::stdin().lines().next().transpose()?.unwrap_or_default();
         let result = serde_json::from_str::<TrialGrammar>(&line)?.compile();
-        writeln!(io::stdout(), "{}", serde_json::to_string(&result)?)
+        worker::reply(io::stdout(), &result)
     };
-    // The parent reports failures.
-    _ = thread::Builder::new().stack_size(STACK_BYTES).spawn(work).map(|thread| thread.join());
-    true
+    thread::Builder::new().stack_size(STACK_BYTES).spawn(work)?.join().unwrap_or(Ok(()))
 }
 
-const GRAMMAR_WORKER: &str = "--grammar-worker";
+/// The worker that compiles a grammar.
+pub const GRAMMAR_WORKER: WorkerRole =
+    WorkerRole { argument: "--grammar-worker", main: run_grammar_worker };
 /// The address space of a worker, including the executable.
 const MAX_MEMORY_BYTES: u64 = 512 << 20;
 const MAX_CPU_S: u64 = 2;
