@@ -47,7 +47,7 @@ LAYOUT_PROBLEMS = """(width, height, isDark) => {
   if (width < 500 && all('.table, pre, blockquote').some((it) => it.scrollWidth > it.clientWidth + 1)) {
     problems.push('a part scrolls sideways');
   }
-  for (const chart of all('.loss, .chart > svg')) {
+  for (const chart of all('.loss, .plot')) {
     if (box(chart).width < 150 || box(chart).height < 100) problems.push('a chart is too small');
     if (!chart.querySelector('path[d^=M], circle')) problems.push('a chart has no data');
   }

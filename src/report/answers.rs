@@ -2,8 +2,7 @@
 
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_base::plot::Series;
-use neuroshard_page::{Answer, Severity, format_count, format_loss};
+use neuroshard_page::{Answer, Series, Severity, format_count, format_loss};
 
 use super::diagnosis::{Finding, OVERFITTING};
 use super::training::TrainingRun;
@@ -37,7 +36,7 @@ pub(super) fn learning(run: &TrainingRun, findings: &[Finding]) -> (Answer, [Ser
     let [mut training, held_out] = run.losses();
     if run.is_member {
         // A node does not know the loss of every round.
-        training.points.retain(|point| point[1].is_finite());
+        training.points = training.points.iter().copied().filter(|it| it.y.is_finite()).collect();
     }
     let by_training = Answer::learning(&training);
     let mut answer = Answer::learning(&held_out);
@@ -132,7 +131,7 @@ pub(super) fn action(run: &TrainingRun, condition: &RunCondition, findings: &[Fi
 fn is_getting_worse(run: &TrainingRun, findings: &[Finding]) -> bool {
     let (answer, [judged, _]) = learning(run, findings);
     let ends = judged.points.first().zip(judged.points.last());
-    let has_risen = ends.is_some_and(|(first, last)| last[1] > first[1]);
+    let has_risen = ends.is_some_and(|(first, last)| last.y > first.y);
     answer.severity == Severity::Critical || (answer.severity == Severity::Warning && has_risen)
 }
 
@@ -146,7 +145,7 @@ pub(super) fn of_comparison(runs: &[TrainingRun], losses: &[Series]) -> Vec<Answ
     let findings: Vec<_> = runs.iter().map(TrainingRun::diagnosis).collect();
     let judged = runs.iter().zip(&findings).map(|(run, findings)| learning(run, findings).0);
     let improving = judged.filter(|answer| answer.severity == Severity::Good).count();
-    let best = losses.iter().find_map(|series| Some((&series.name, series.points.last()?[1])));
+    let best = losses.iter().find_map(|series| Some((&series.name, series.points.last()?.y)));
     let lowest = best.filter(|(_, loss)| loss.is_finite()).map(|(name, loss)| {
         format!(
             "The lowest loss is {}, of {name}. Losses are only comparable on the same data.",

@@ -3,12 +3,13 @@
 //! A thread of its own reads only the new lines of `metrics.jsonl`, and keeps a bounded selection
 //! of them, so the cost of a page does not grow with the run.
 
-use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use neuroshard_base::json_lines::LineCursor;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::{error_chain, files};
 use neuroshard_page::{Fact, Page, Refresh};
@@ -94,7 +95,7 @@ impl LivePage {
 #[derive(Debug)]
 struct PageWriter {
     run: TrainingRun,
-    log: MetricsFollower,
+    cursor: LineCursor,
     condition: RunCondition,
     has_warned: bool,
 }
@@ -104,8 +105,8 @@ impl PageWriter {
         let name = find::names(&[dir.to_owned()]).concat();
         let state = Some(RunState::Running(format!("process {}", std::process::id())));
         Self {
-            run: TrainingRun::new(dir, name, Steps::new(MAX_STEPS)),
-            log: MetricsFollower::default(),
+            run: TrainingRun::new(dir, name, Steps::default()),
+            cursor: LineCursor::default(),
             condition: RunCondition { state, parameters: Some(parameters), ..Default::default() },
             has_warned: false,
         }
@@ -129,10 +130,19 @@ impl PageWriter {
         }
     }
 
+    /// Adds the new records. Starts over if a rollback has truncated the file.
+    fn read_new_metrics(&mut self, path: &Path) -> io::Result<()> {
+        if self.cursor.is_stale(path) {
+            self.cursor = LineCursor::default();
+            self.run.steps = Steps::default();
+        }
+        self.cursor.read_new(path, |record| self.run.steps.push(record))
+    }
+
     /// Writes the page, and returns how long to wait before the next one.
     fn write(&mut self) -> Duration {
         let metrics = RunDir::new(&self.run.dir).metrics();
-        let read = self.log.read_new_lines(&metrics, &mut self.run.steps);
+        let read = self.read_new_metrics(&metrics);
         let begun = Instant::now();
         let mut page = page::of_run(&self.run, &self.condition, &self.run.name);
         if matches!(self.condition.state, Some(RunState::Running(_))) {
@@ -169,44 +179,6 @@ fn refresh(dir: &Path) -> Refresh {
     Refresh::Every { period: MIN_PAUSE, stale_after: 3 * MAX_PAUSE, if_stale }
 }
 
-/// Reads `metrics.jsonl` as it grows.
-#[derive(Debug, Default)]
-struct MetricsFollower {
-    /// The last complete line that was read, and its offset.
-    last_line: Vec<u8>,
-    offset: u64,
-}
-
-impl MetricsFollower {
-    /// Adds the new records to `steps`. Starts over if a rollback has truncated the file.
-    fn read_new_lines(&mut self, path: &Path, steps: &mut Steps) -> io::Result<()> {
-        let mut reader = BufReader::new(files::open_regular(path)?);
-        reader.seek(SeekFrom::Start(self.offset))?;
-        let mut line = Vec::new();
-        reader.by_ref().take(self.last_line.len() as u64).read_to_end(&mut line)?;
-        if line != self.last_line {
-            *self = Self::default();
-            *steps = Steps::new(MAX_STEPS);
-            reader.rewind()?;
-        }
-        loop {
-            line.clear();
-            reader.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)?;
-            if !line.ends_with(b"\n") && (line.len() as u64) < MAX_LINE_BYTES {
-                return Ok(());
-            }
-            if let Ok(record) = serde_json::from_slice(&line) {
-                steps.push(record);
-            }
-            self.offset += self.last_line.len() as u64;
-            std::mem::swap(&mut self.last_line, &mut line);
-        }
-    }
-}
-
-/// The most steps that the page draws.
-const MAX_STEPS: usize = 2048;
-const MAX_LINE_BYTES: u64 = 1 << 16;
 /// The thread rests this many times as long as a page took, and so uses 0.2% of one core.
 const PAUSE_FACTOR: u32 = 500;
 const MIN_PAUSE: Duration = Duration::from_secs(3);
@@ -232,12 +204,12 @@ mod tests {
     fn the_log_is_followed_in_bounded_memory_and_through_a_rollback() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("metrics.jsonl");
-        let mut follower = MetricsFollower::default();
-        let mut steps = Steps::new(MAX_STEPS);
+        let mut writer = PageWriter::new(dir.path(), 1000);
         let mut read = |text: String| {
             fs::write(&path, text).unwrap();
-            follower.read_new_lines(&path, &mut steps).unwrap();
-            assert!(steps.steps.len() <= MAX_STEPS);
+            writer.read_new_metrics(&path).unwrap();
+            let steps = &writer.run.steps;
+            assert!(steps.steps.len().max(steps.curves.loss.len()) <= 4096);
             (steps.totals.steps, steps.totals.skipped, steps.steps.last().unwrap().0.loss)
         };
         assert_eq!(read(lines(1..=10, 5.0) + "{\"kind\":\"st"), (10, 1, 5.0));

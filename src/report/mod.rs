@@ -9,12 +9,10 @@ mod diagnosis;
 mod difference;
 mod error;
 mod find;
-mod lines;
 mod live;
 mod page;
 mod run_table;
 mod steps;
-mod thinned;
 mod training;
 
 use std::path::PathBuf;
@@ -22,20 +20,24 @@ use std::path::PathBuf;
 use answers::RunCondition;
 pub use error::Error;
 pub use live::{LivePage, live_page_path};
+use neuroshard_page::Page;
 use training::TrainingRun;
 
 /// Renders the page for all runs in `paths`, with this `title`.
 pub fn render_html(paths: &[PathBuf], title: &str) -> Result<String, Error> {
-    let page = match &read_runs(paths)?[..] {
-        [run] if !run.is_member => page::of_run(run, &RunCondition::read(run), title),
-        runs => page::of_comparison(runs, title),
-    };
-    Ok(page.render())
+    Ok(read_page(paths, title)?.render())
 }
 
-/// Renders the loss curves of all training runs in `paths` as an SVG.
+/// Renders the loss chart of that page as an SVG file.
 pub fn render_loss_svg(paths: &[PathBuf], title: &str) -> Result<String, Error> {
-    Ok(training::loss_chart(&read_runs(paths)?, title).svg())
+    Ok(read_page(paths, title)?.render_svg())
+}
+
+fn read_page(paths: &[PathBuf], title: &str) -> Result<Page, Error> {
+    Ok(match &read_runs(paths)?[..] {
+        [run] if !run.is_member => page::of_run(run, &RunCondition::read(run), title),
+        runs => page::of_comparison(runs, title),
+    })
 }
 
 /// Diagnoses problems of the training runs in `paths`, each with its cause and remedy.

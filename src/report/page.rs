@@ -2,9 +2,9 @@
 
 use std::time::SystemTime;
 
-use neuroshard_base::plot::{Series, format_duration, format_si};
+use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_page::{
-    Fact, Page, PageBlock, PageProgress, PageSection, SampleLog, Severity, format_count,
+    Fact, Page, PageBlock, PageProgress, PageSection, SampleLog, Series, Severity, format_count,
 };
 
 use super::answers::{self, RunCondition};
@@ -49,7 +49,7 @@ pub(super) fn of_comparison(runs: &[TrainingRun], title: &str) -> Page {
     // The chart emphasizes its first line, which is then the best run.
     let mut losses: Vec<_> = runs.iter().map(curve).collect();
     let last =
-        |series: &Series| series.points.last().map_or(f64::NAN, |point| point[1]).min(f64::MAX);
+        |series: &Series| series.points.last().map_or(f64::NAN, |point| point.y).min(f64::MAX);
     losses.sort_by(|a, b| last(a).total_cmp(&last(b)));
     let warnings = runs.iter().flat_map(|run| warnings(run, run.diagnosis().iter())).collect();
     let loss_title = if is_held_out { "Held-out loss" } else { "Training loss" };

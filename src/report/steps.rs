@@ -1,30 +1,45 @@
 //! `metrics.jsonl` of a training run.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
 
+use neuroshard_base::files::check_link;
+use neuroshard_base::json_lines::JsonLines;
 use neuroshard_base::metrics::{EvalRecord, MetricsRecord, StepRecord};
+use neuroshard_page::{Downsampled, Points};
 
 use super::Error;
-use super::lines::JsonLines;
-use super::thinned::Thinned;
 
-/// The metrics of a run, indexed by tokens and by time.
-#[derive(Debug)]
+/// The metrics of a run, in bounded memory.
+#[derive(Debug, Default)]
 pub(super) struct Steps {
-    /// Steps, with the seconds of training that had passed after each.
-    pub steps: Thinned<(StepRecord, f64)>,
-    /// Evaluations, with tokens trained on and seconds before each.
-    pub evals: Thinned<(EvalRecord, f64, f64)>,
-    /// Tokens trained on and loss, for each dataset of a mixture and each validation set.
-    pub sources: BTreeMap<String, Thinned<[f64; 2]>>,
+    /// A sample of the steps, with the seconds of training that had passed after each.
+    pub steps: Downsampled<(StepRecord, f64)>,
+    /// A sample of the evaluations, with tokens trained on and seconds before each.
+    pub evals: Downsampled<(EvalRecord, f64, f64)>,
+    pub curves: Curves,
     pub totals: StepTotals,
     /// Problems found while reading.
     pub warnings: Vec<String>,
-    max_points: usize,
 }
 
-/// Sums over all steps, including those that were thinned out.
+/// What the charts show, over tokens unless the name says otherwise. A missing value is NaN.
+#[derive(Debug, Default)]
+pub(super) struct Curves {
+    pub loss: Points,
+    pub loss_over_time: Points,
+    pub held_out_loss: Points,
+    /// For each dataset of a mixture and each validation set.
+    pub source_losses: BTreeMap<String, Points>,
+    pub lr: Points,
+    pub grad_norm: Points,
+    pub tokens_per_s: Points,
+    pub mfu_percent: Points,
+    pub memory_bytes: Points,
+}
+
+/// Sums over all steps, including those that are not in the sample.
 #[derive(Debug, Default)]
 pub(super) struct StepTotals {
     pub steps: usize,
@@ -38,30 +53,38 @@ pub(super) struct StepTotals {
 }
 
 impl Steps {
-    /// No metrics yet. Of each curve, at most `max_points` will be kept.
-    pub fn new(max_points: usize) -> Self {
-        Self {
-            steps: Thinned::new(max_points),
-            evals: Thinned::new(max_points),
-            sources: BTreeMap::new(),
-            totals: StepTotals::default(),
-            warnings: Vec::new(),
-            max_points,
-        }
-    }
-
     /// Reads every record of the file.
     pub fn read(path: &Path) -> Result<Self, Error> {
-        let lines = JsonLines::<MetricsRecord>::read(path)?;
-        let mut all = Self::new(usize::MAX);
-        all.warnings.extend(lines.warning("metrics.jsonl"));
-        for record in lines.rows {
-            all.push(record);
-        }
+        let mut all = Self::default();
+        all.add_file(path).map_err(Error::read(path))?;
         if all.steps.is_empty() {
             all.warnings.push("metrics.jsonl: has no step".to_owned());
         }
         Ok(all)
+    }
+
+    fn add_file(&mut self, path: &Path) -> io::Result<()> {
+        // The warning may quote the file.
+        check_link(path)?;
+        let mut lines = JsonLines::open(path, 0)?;
+        let mut damaged = 0_u64;
+        let mut first_damaged = None;
+        for number in 1_u64.. {
+            match lines.read()? {
+                Some(Ok(record)) => self.push(record),
+                Some(Err(why)) => {
+                    damaged += 1;
+                    first_damaged.get_or_insert((number, why));
+                }
+                None => break,
+            }
+        }
+        self.warnings.extend(first_damaged.map(|(line, why)| {
+            format!(
+                "metrics.jsonl: {damaged} lines cannot be read; the first is line {line}: {why}"
+            )
+        }));
+        Ok(())
     }
 
     /// Adds the next record of the file.
@@ -79,16 +102,18 @@ impl Steps {
                 totals.mfu_count += usize::from(step.mfu.is_some());
                 totals.peak_memory_bytes = totals.peak_memory_bytes.max(step.memory_bytes);
                 totals.seconds += step.seconds();
-                self.steps.push((step, totals.seconds));
+                self.curves.add_step(&step, totals.seconds);
+                self.steps.sample((step, totals.seconds));
             }
             MetricsRecord::Eval(eval) => {
-                self.evals.push((eval, self.tokens_at(eval.step), self.totals.seconds));
+                let tokens = self.tokens_at(eval.step);
+                self.curves.held_out_loss.add([tokens, eval.loss]);
+                self.evals.sample((eval, tokens, self.totals.seconds));
                 self.totals.seconds += eval.seconds();
             }
             MetricsRecord::SourceEval(eval) => {
                 let point = [self.tokens_at(eval.step), eval.loss];
-                let new = || Thinned::new(self.max_points);
-                self.sources.entry(eval.source).or_insert_with(new).push(point);
+                self.curves.source_losses.entry(eval.source).or_default().add(point);
             }
             MetricsRecord::Unknown => {}
         }
@@ -99,30 +124,18 @@ impl Steps {
         let before = self.steps.iter().rev().find(|(it, _)| it.step <= step);
         before.map_or(0, |(it, _)| it.tokens) as f64
     }
+}
 
-    /// A column over tokens; empty if no step has it.
-    pub fn over_tokens(&self, of: impl Fn(&StepRecord) -> f64) -> Vec<[f64; 2]> {
-        let x = |(line, _): &(StepRecord, f64)| match line.tokens {
-            0 => line.step as f64,
-            tokens => tokens as f64,
-        };
-        self.column(x, of)
-    }
-
-    /// A column over seconds of training.
-    pub fn over_time(&self, of: impl Fn(&StepRecord) -> f64) -> Vec<[f64; 2]> {
-        self.column(|step| step.1, of)
-    }
-
-    fn column(
-        &self,
-        x: impl Fn(&(StepRecord, f64)) -> f64,
-        of: impl Fn(&StepRecord) -> f64,
-    ) -> Vec<[f64; 2]> {
-        if self.steps.iter().all(|step| of(&step.0).is_nan()) {
-            return Vec::new();
-        }
-        self.steps.iter().map(|step| [x(step), of(&step.0)]).collect()
+impl Curves {
+    fn add_step(&mut self, step: &StepRecord, seconds: f64) {
+        let x = if step.tokens == 0 { step.step } else { step.tokens } as f64;
+        self.loss.add([x, step.loss]);
+        self.loss_over_time.add([seconds, step.loss]);
+        self.lr.add([x, step.lr]);
+        self.grad_norm.add([x, step.grad_norm]);
+        self.tokens_per_s.add([x, step.tokens_per_s]);
+        self.mfu_percent.add([x, step.mfu.map_or(f64::NAN, |fraction| 100.0 * fraction)]);
+        self.memory_bytes.add([x, step.memory_bytes.map_or(f64::NAN, |bytes| bytes as f64)]);
     }
 }
 
@@ -139,14 +152,15 @@ mod tests {
             {\"kind\":\"eval\",\"step\":1,\"loss\":4.5,\"eval_ms\":1000.0}\n\
             {\"kind\":\"news\",\"what\":[1]}\n\
             {\"kind\":\"step\",\"step\":2,\"loss\":null,\"tokens\":20,\"step_ms\":500.0}\n\
-            {\"step\":3}\n";
+            {\"step\":3}\n\
+            {\"kind\":\"st";
         std::fs::write(&path, text).unwrap();
         let steps = Steps::read(&path).unwrap();
-        assert_eq!(steps.over_time(|l| l.loss)[0], [0.5, 5.0]);
-        let last = steps.over_time(|l| l.loss)[1];
-        assert!(last[0] == 2.0 && last[1].is_nan());
-        assert_eq!((steps.evals[0].1, steps.evals[0].2), (10.0, 0.5));
-        assert!(steps.over_tokens(|l| l.lr).is_empty());
-        assert_eq!(steps.warnings.len(), 1);
+        let [first, last] = steps.curves.loss_over_time[..] else { panic!("{steps:?}") };
+        assert_eq!((first.x, first.y), (0.5, 5.0));
+        assert!(last.x == 2.0 && last.y.is_nan());
+        assert_eq!(steps.curves.held_out_loss[..], [[10.0, 4.5].into()]);
+        let [warning] = &steps.warnings[..] else { panic!("{steps:?}") };
+        assert!(warning.contains("1 lines cannot be read; the first is line 5"), "{warning}");
     }
 }

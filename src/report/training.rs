@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::bounded_toml;
 use neuroshard_base::files::check_link;
-use neuroshard_base::metrics::{RunDir, StepRecord};
-use neuroshard_base::plot::{Axis, Chart, Scale, Series};
+use neuroshard_base::metrics::RunDir;
+use neuroshard_page::{Axis, Chart, Points, Scale, Series};
 use toml::Table;
 
 use super::diagnosis::Finding;
 use super::difference::FlatSettings;
-use super::steps::Steps;
+use super::steps::{Curves, Steps};
 use super::{Error, diagnosis, difference};
 
 /// A run directory.
@@ -90,15 +90,11 @@ impl TrainingRun {
 
     /// The training loss and the held-out loss, over tokens.
     pub fn losses(&self) -> [Series; 2] {
-        let training = self.steps.over_tokens(|step| step.loss);
+        let curves = &self.steps.curves;
         [
-            Series { name: "training loss".into(), points: training },
-            Series { name: "held-out loss".into(), points: self.held_out_losses() },
+            Series { name: "training loss".into(), points: if_logged(&curves.loss) },
+            Series { name: "held-out loss".into(), points: curves.held_out_loss.clone() },
         ]
-    }
-
-    fn held_out_losses(&self) -> Vec<[f64; 2]> {
-        self.steps.evals.iter().map(|(eval, tokens, _)| [*tokens, eval.loss]).collect()
     }
 
     /// Suspected problems.
@@ -114,56 +110,42 @@ fn device(dir: &RunDir) -> String {
     device.filter(|words| !words.is_empty()).unwrap_or_else(|| difference::NONE.to_owned())
 }
 
-/// A column of the steps; NaN where there is no value.
-type Column = fn(&StepRecord) -> f64;
-
 /// Returns a chart for every metric that at least one run has logged.
 pub(super) fn charts(runs: &[TrainingRun]) -> Vec<Chart> {
-    let max_points = (40_000 / (runs.len() * 9).max(1)).clamp(60, 400);
     let chart = |title: &str, y: &Axis, series| Chart {
         title: title.to_owned(),
         x: Axis::new("tokens", Scale::Linear),
         y: y.clone(),
         series,
-        max_points,
         ..Chart::default()
     };
-    let of = |column: Column| series(runs, |run| run.steps.over_tokens(column));
+    let of = |curve: fn(&Curves) -> &Points| -> Vec<_> {
+        let points = |run: &TrainingRun| if_logged(curve(&run.steps.curves));
+        runs.iter().map(|run| Series { name: run.name.clone(), points: points(run) }).collect()
+    };
     let linear = |label: &str| Axis::new(label, Scale::Linear);
     let loss = Axis::new("loss (nats)", Scale::LogIfPositive);
     let norm = Axis::new("norm before clipping", Scale::Auto);
-    let over_time = series(runs, |run| run.steps.over_time(|l| l.loss));
-    let mfu = of(|l| l.mfu.map_or(f64::NAN, |fraction| 100.0 * fraction));
     let mut charts = vec![
-        chart("Training loss over tokens", &loss, of(|l| l.loss)),
+        chart("Training loss over tokens", &loss, of(|it| &it.loss)),
         Chart {
             x: linear("seconds of training"),
-            ..chart("Training loss over time", &loss, over_time)
+            ..chart("Training loss over time", &loss, of(|it| &it.loss_over_time))
         },
-        chart("Held-out loss over tokens", &loss, evaluations(runs)),
+        chart("Held-out loss over tokens", &loss, of(|it| &it.held_out_loss)),
         chart("Loss per dataset", &loss, runs.iter().flat_map(source_losses).collect()),
-        chart("Learning rate", &linear("learning rate"), of(|l| l.lr)),
-        chart("Gradient norm", &norm, of(|l| l.grad_norm)),
-        chart("Speed", &linear("tokens per second"), of(|l| l.tokens_per_s)),
-        chart("Model FLOP utilization", &linear("% of the device's peak"), mfu),
-        chart("Memory", &linear("memory").with_unit("B"), of(memory_bytes)),
+        chart("Learning rate", &linear("learning rate"), of(|it| &it.lr)),
+        chart("Gradient norm", &norm, of(|it| &it.grad_norm)),
+        chart("Speed", &linear("tokens per second"), of(|it| &it.tokens_per_s)),
+        chart(
+            "Model FLOP utilization",
+            &linear("% of the device's peak"),
+            of(|it| &it.mfu_percent),
+        ),
+        chart("Memory", &linear("memory").with_unit("B"), of(|it| &it.memory_bytes)),
     ];
     charts.retain(|chart| chart.series.iter().any(|s| !s.points.is_empty()));
     charts
-}
-
-/// The training and held-out losses of all runs in one chart.
-pub(super) fn loss_chart(runs: &[TrainingRun], title: &str) -> Chart {
-    let named = |mut all: Vec<Series>, what: &str| {
-        for line in &mut all {
-            line.name =
-                if runs.len() == 1 { what.to_owned() } else { format!("{}, {what}", line.name) };
-        }
-        all
-    };
-    let mut lines = named(series(runs, |run| run.steps.over_tokens(|l| l.loss)), "training loss");
-    lines.extend(named(evaluations(runs), "held-out loss"));
-    loss_over_tokens(title, lines)
 }
 
 /// A chart of those `lines` that have points.
@@ -172,29 +154,20 @@ pub(super) fn loss_over_tokens(title: &str, mut lines: Vec<Series>) -> Chart {
     Chart {
         title: title.to_owned(),
         x: Axis::new("tokens", Scale::Linear),
-        y: Axis::new("loss (nats per token)", Scale::LogIfPositive),
+        y: Axis::new(&format!("{} (nats per token)", title.to_lowercase()), Scale::LogIfPositive),
         series: lines,
         ..Chart::default()
     }
 }
 
-/// One line for each run.
-fn series(runs: &[TrainingRun], of: impl Fn(&TrainingRun) -> Vec<[f64; 2]>) -> Vec<Series> {
-    let line = |run: &TrainingRun| Series { name: run.name.clone(), points: of(run) };
-    runs.iter().map(line).collect()
-}
-
-fn evaluations(runs: &[TrainingRun]) -> Vec<Series> {
-    series(runs, TrainingRun::held_out_losses)
+/// The `points` of a metric, or none if the run has never logged a value for it.
+fn if_logged(points: &Points) -> Points {
+    if points.iter().all(|point| point.y.is_nan()) { Points::default() } else { points.clone() }
 }
 
 fn source_losses(run: &TrainingRun) -> impl Iterator<Item = Series> {
-    run.steps.sources.iter().map(|(source, points)| Series {
+    run.steps.curves.source_losses.iter().map(|(source, points)| Series {
         name: format!("{}, {source}", run.name),
-        points: points.to_vec(),
+        points: points.clone(),
     })
-}
-
-fn memory_bytes(step: &StepRecord) -> f64 {
-    step.memory_bytes.map_or(f64::NAN, |bytes| bytes as f64)
 }

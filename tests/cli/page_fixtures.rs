@@ -2,18 +2,17 @@
 
 use std::time::Duration;
 
-use neuroshard_base::plot::{Axis, Chart, Scale, Series};
 use neuroshard_page::{
-    Answer, Fact, FraudBanner, Page, PageBlock, PageLink, PageProgress, PageSection, Picture,
-    PictureRow, Refresh, RoundCell, Sample, Severity, Table,
+    Answer, Axis, Chart, Fact, FraudBanner, Page, PageBlock, PageLink, PageProgress, PageSection,
+    Picture, PictureRow, Points, Refresh, RoundCell, Sample, Scale, Series, Severity, Table,
 };
 
 /// Every fixture, with the name of its file.
 pub fn all() -> Vec<(&'static str, Page)> {
     let mut diverged = federation(4, 40);
-    for point in &mut diverged.loss.series[0].points[25..] {
-        point[1] = if point[0] < 33.0 { 3f64.powf(point[0] - 24.0) } else { f64::NAN };
-    }
+    let points = &mut diverged.loss.series[0].points;
+    let loss = |x: f64| if x < 33.0 { 3f64.powf(x - 24.0) } else { f64::NAN };
+    *points = points.iter().map(|it| [it.x, if it.x < 25.0 { it.y } else { loss(it.x) }]).collect();
     diverged.answers[0] = Answer::learning(&diverged.loss.series[0]);
     vec![
         ("demo", federation(4, 22)),
@@ -174,10 +173,12 @@ pub fn hostile() -> Page {
         title: evil(),
         x: Axis::new(&evil(), Scale::Linear),
         y: Axis::new(&evil(), Scale::Auto),
-        series: vec![Series { name: evil(), points: vec![[0.0, 5e-324], [9.0, f64::MAX]] }],
+        series: vec![Series {
+            name: evil(),
+            points: Points::from_iter([[0.0, 5e-324], [9.0, f64::MAX]]),
+        }],
         vertical_lines: vec![(evil(), f64::NAN)],
         note: evil(),
-        max_points: 0,
     };
     for row in &mut page.picture.as_mut().unwrap().rows {
         row.name = evil();

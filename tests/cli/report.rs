@@ -130,7 +130,7 @@ fn training_runs_are_compared() {
         "tokens per second",
         "run.<wbr>seed",
         "config.toml, BLAKE3 ",
-        "without a value",
+        "no finite value",
     ] {
         assert!(html.contains(words), "no {words}");
     }
@@ -360,6 +360,30 @@ fn a_browser_shows_and_refreshes_each_kind_of_page() {
     let found = String::from_utf8_lossy(&output.stdout);
     for problem in ["console: ", "request: ", "wider than the screen", "below the first screen"] {
         assert!(found.contains(problem), "no {problem} in {output:?}");
+    }
+}
+
+/// Converts SVG files with librsvg, which lacks much of what browsers have, such as CSS variables.
+#[test]
+#[ignore = "needs rsvg-convert: scripts/checks/pages.sh"]
+fn pictures_keep_their_colors_outside_a_browser() {
+    let dir = tempfile::tempdir().unwrap();
+    training(dir.path(), "run", 3000);
+    let run = report::render_loss_svg(&[dir.path().join("run")], "run").unwrap();
+    fs::write(dir.path().join("run.svg"), run).unwrap();
+    fs::write(dir.path().join("member.svg"), page_fixtures::federation(4, 22).render_svg())
+        .unwrap();
+    let published = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/pictures");
+    let paths = [dir.path(), &published].into_iter().flat_map(|dir| fs::read_dir(dir).unwrap());
+    for path in paths.map(|entry| entry.unwrap().path()).filter(|path| path.is_file()) {
+        // This format lists what was painted, as plain shapes with their final colors.
+        let output = Command::new("rsvg-convert").arg("--format=svg").arg(&path).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let painted = String::from_utf8_lossy(&output.stdout).replace(' ', "");
+        let white_paper = "rgb(100%,100%,100%)";
+        let blue_curve = "rgb(0%,44.7";
+        assert!(painted.contains(white_paper) && painted.contains(blue_curve), "{path:?}");
+        assert!(!painted.contains("rgb(0%,0%,0%)"), "{path:?} has a part without a color");
     }
 }
 

@@ -31,6 +31,7 @@ const TOOLS: &[(&str, Install)] = &[
     ("cutlass", || wheel("cutlass", CUTLASS_WHEEL)),
     ("promtool", promtool),
     ("chromium", chromium),
+    ("librsvg", || apt_programs(&["rsvg-convert"], &["librsvg2-bin"])),
     ("faketime", || apt_programs(&["faketime"], &["faketime"])),
     ("systemd", || apt_programs(&["systemd-analyze"], &["systemd"])),
     ("mpi", mpi),

@@ -1,5 +1,5 @@
 //! What all other crates share: hashes, Merkle trees and signatures, counter-based random numbers,
-//! atomic file writes, run metrics, SVG charts, and helpers for error messages.
+//! atomic file writes, run metrics, and helpers for messages.
 //!
 //! It knows nothing about tensors, models or the ledger, and opens no network connection.
 
@@ -9,6 +9,7 @@ pub mod crypto;
 pub mod error_chain;
 pub mod event;
 pub mod files;
+pub mod json_lines;
 pub mod limits;
 pub mod metrics;
 pub mod nearest;

@@ -2,9 +2,9 @@
 //!
 //! Single losses are noisy, so the rule compares the medians of windows.
 
-use neuroshard_base::plot::{Series, format_number};
+use neuroshard_base::plot::format_number;
 
-use crate::{Answer, Severity};
+use crate::{Answer, Series, Severity};
 
 impl Answer {
     /// Answers "Is it learning?" from a series of losses, oldest first.
@@ -13,7 +13,7 @@ impl Answer {
     /// finite counts as divergence, so leave out losses that are merely unknown.
     pub fn learning(loss: &Series) -> Self {
         let name = if loss.name.is_empty() { "loss" } else { &loss.name };
-        let values: Vec<f64> = loss.points.iter().map(|point| point[1]).collect();
+        let values: Vec<f64> = loss.points.iter().map(|point| point.y).collect();
         let finite: Vec<f64> = values.iter().copied().filter(|it| it.is_finite()).collect();
         let window = values.len().div_ceil(WINDOWS);
         if window > 0 && !values.iter().rev().take(window).any(|it| it.is_finite()) {

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use neuroshard_base::plot::Chart;
-
-use crate::{Fact, Picture, Severity};
+use crate::{Chart, Fact, Picture, Severity};
 
 /// The contents of a page. All strings are plain text, which the renderer escapes and bounds.
 #[derive(Clone, Debug, Default, PartialEq)]

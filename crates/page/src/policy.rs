@@ -3,12 +3,14 @@
 use std::sync::LazyLock;
 
 use data_encoding::BASE64;
-use neuroshard_base::plot;
 use sha2::{Digest, Sha256};
 
+use crate::{figure, theme};
+
 /// The style sheet of every page.
-pub(crate) static STYLE: LazyLock<String> =
-    LazyLock::new(|| [plot::STYLE, crate::figure::STYLE, include_str!("html/page.css")].join("\n"));
+pub(crate) static STYLE: LazyLock<String> = LazyLock::new(|| {
+    theme::with_variables(&[figure::STYLE, include_str!("html/page.css")].concat())
+});
 
 /// The script of a page that refreshes itself.
 pub(crate) const SCRIPT: &str = include_str!("html/page.js");

@@ -1,6 +1,5 @@
 //! Makes hostile strings safe to show.
 
-use neuroshard_base::plot::escape_html;
 use unicode_width::UnicodeWidthChar;
 
 /// The most characters of a name, a heading or a verdict.
@@ -14,7 +13,7 @@ pub(crate) const FILE: usize = 64 << 10;
 
 /// Returns `text` as one line of HTML with at most `max_chars` characters.
 pub(crate) fn line(text: &str, max_chars: usize) -> String {
-    escape_html(&plain_line(text, max_chars))
+    escape_html(&clean(text, max_chars).replace(['\n', '\t'], " "))
 }
 
 /// Like [`line`], but keeps line breaks and tabs.
@@ -22,9 +21,22 @@ pub(crate) fn lines(text: &str, max_chars: usize) -> String {
     escape_html(&clean(text, max_chars))
 }
 
-/// Like [`line`], for a caller that escapes the result itself.
-pub(crate) fn plain_line(text: &str, max_chars: usize) -> String {
-    clean(text, max_chars).replace(['\n', '\t'], " ")
+/// Escapes text for HTML or XML, including quoted attributes.
+pub fn escape_html(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c {
+            '&' => out.push_str("&amp;"),
+            '<' => out.push_str("&lt;"),
+            '>' => out.push_str("&gt;"),
+            '"' => out.push_str("&quot;"),
+            '\'' => out.push_str("&#39;"),
+            // No document may contain control characters except line breaks and tabs.
+            c if c.is_control() && !"\n\r\t".contains(c) => out.push(char::REPLACEMENT_CHARACTER),
+            c => out.push(c),
+        }
+    }
+    out
 }
 
 /// Cuts the text, makes control characters visible, and thins out piles of combining marks.
@@ -103,6 +115,7 @@ mod tests {
     fn markup_and_deceptive_characters_are_defused() {
         assert_eq!(line("<b>\"a\"\r\nb", SHORT), "&lt;b&gt;&quot;a&quot; b");
         assert_eq!(lines("a\u{202e}b\u{1b}[0m\n\u{200b}\u{ffff}", SHORT), "a�b�[0m\n��");
+        assert_eq!(escape_html("a < 'b' & ä\0\n\t"), "a &lt; &#39;b&#39; &amp; ä�\n\t");
         let zalgo = format!("a{}b", "\u{301}".repeat(50));
         assert_eq!(line(&zalgo, SHORT), "a\u{301}\u{301}\u{301}b");
         assert_eq!(line(&"ä".repeat(9), 3), "äää…");

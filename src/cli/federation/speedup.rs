@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_base::files;
-use neuroshard_base::plot::{Axis, Chart, Scale, Series};
 use neuroshard_diloco::genesis::{Genesis, MIN_ROUNDS};
 use neuroshard_diloco::simulate::{
     Curve, RunKind, Scenario, Speedup, SpeedupReport, SpeedupStudy, Trial,
 };
 use neuroshard_kernels::ops::Kernels;
+use neuroshard_page::{Axis, Chart, Scale, Series};
 use serde_json::json;
 
 use crate::cli::output::{Stdout, print_to_stderr};
@@ -50,7 +50,7 @@ pub fn run(
     let mut reports = Vec::new();
     let draw = |name: String, chart: Chart| {
         let path = options.dir.join(name);
-        files::replace(&path, chart.svg().as_bytes())?;
+        files::replace(&path, chart.render_svg().as_bytes())?;
         print_to_stderr(format_args!("chart       {}\n", path.display()));
         Ok::<_, Failure>(())
     };
@@ -206,7 +206,7 @@ fn speedup_chart(reports: &[SpeedupReport]) -> Chart {
         let point = |report: &SpeedupReport| Some([report.members as f64, speedup(report)?.factor]);
         let mut points: Vec<_> = reports.iter().filter_map(point).collect();
         points.sort_by(|a, b| a[0].total_cmp(&b[0]));
-        Series { name: name.to_owned(), points }
+        Series { name: name.to_owned(), points: points.into_iter().collect() }
     };
     Chart {
         title: "Speedup over one member alone, net of audits".into(),

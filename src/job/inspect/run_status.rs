@@ -1,10 +1,10 @@
 //! [`RunStatus`]: how a run is doing, from its small files and the ends of its metrics.
 
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files::{self, DirLock};
+use neuroshard_base::json_lines::JsonLines;
 use neuroshard_base::metrics::{EvalRecord, MetricsRecord, RunDir, StepRecord};
 use neuroshard_train::checkpoint::{self, SavedCheckpoint};
 use neuroshard_train::model::Dims;
@@ -133,17 +133,20 @@ struct MetricsEnds {
 impl MetricsEnds {
     fn read(path: &Path) -> io::Result<Self> {
         files::check_link(path)?;
-        let file = match files::open_regular(path) {
+        let size_bytes = match path.metadata() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
-            opened => opened?,
+            metadata => metadata?.len(),
         };
-        let size_bytes = file.metadata()?.len();
-        // The lines at the edges of a window are incomplete, and do not parse.
         let records = |offset: u64, length: u64| -> io::Result<Vec<MetricsRecord>> {
-            let mut bytes = vec![0; length as usize];
-            file.read_exact_at(&mut bytes, offset)?;
-            let lines = bytes.split(|byte| *byte == b'\n');
-            Ok(lines.filter_map(|line| serde_json::from_slice(line).ok()).collect())
+            let mut lines = JsonLines::open(path, offset)?;
+            let mut records = Vec::new();
+            while lines.offset() < offset + length
+                && let Some(record) = lines.read()?
+            {
+                // A window may start within a line, which then does not parse.
+                records.extend(record.ok());
+            }
+            Ok(records)
         };
         let mut window = FIRST_WINDOW_BYTES.min(size_bytes);
         let first = steps(&records(0, window)?).next();

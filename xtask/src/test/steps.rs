@@ -74,7 +74,7 @@ pub static STEPS: &[Step] = &[
         .needs(&["python-clients", "llama-cpp"]),
     Step::command("gguf", "GGUF exports in llama.cpp", actions::GGUF_CHECK).needs(&["llama-cpp"]),
     Step::command("pages", "every kind of page in a browser", &["scripts/checks/pages.sh"])
-        .uses(&["chromium"]),
+        .uses(&["chromium", "librsvg"]),
     Step::command("alerts", "alert rules, with promtool", &["scripts/checks/alerts.sh"])
         .uses(&["promtool"]),
     // With a thread for each core, these fill the gaps that the remaining steps leave.

@@ -3,15 +3,14 @@
 //! Resuming first truncates the lines after the checkpoint's step. No step appears twice, and apart
 //! from timings the file is identical to that of an uninterrupted run.
 
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read};
+use std::io;
 use std::path::Path;
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::MetricsRecord;
 use crate::files::{self, AppendFile};
+use crate::json_lines::{JsonLines, LineCursor};
 
 /// The file, open for appending.
 #[derive(Debug)]
@@ -22,9 +21,9 @@ pub struct StepLog {
 impl StepLog {
     /// Opens or creates the file at `path`, and truncates the lines after `step`.
     pub fn resume(path: &Path, step: u64) -> io::Result<Self> {
-        let kept = files::retry(path, || match File::open(path) {
+        let kept = files::retry(path, || match JsonLines::open(path, 0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
-            file => bytes_up_to(file?, step),
+            lines => bytes_up_to(lines?, step),
         })?;
         Ok(Self { file: AppendFile::open(path, kept)? })
     }
@@ -47,51 +46,31 @@ impl StepLog {
     }
 }
 
-/// Reads the next line, of at most `max_bytes`. Returns `None` at the end of the file.
-pub fn read_json_line<T: DeserializeOwned>(
-    reader: &mut impl BufRead,
-    max_bytes: u64,
-) -> io::Result<Option<T>> {
-    let mut text = Vec::new();
-    if reader.take(max_bytes).read_until(b'\n', &mut text)? == 0 {
-        return Ok(None);
-    }
-    if text.last() == Some(&b'\n') {
-        return Ok(Some(serde_json::from_slice(&text)?));
-    }
-    let is_long = text.len() as u64 == max_bytes;
-    let why = if is_long { "the line is too long" } else { "the file was truncated" };
-    Err(io::Error::new(io::ErrorKind::InvalidData, why))
-}
-
 /// Step of the last evaluation in the file at `path`.
 pub fn last_eval_step(path: &Path) -> Option<u64> {
-    let text = files::read_to_string(path).ok()?;
-    text.lines().rev().find_map(|line| match serde_json::from_str(line) {
-        Ok(MetricsRecord::Eval(eval)) => Some(eval.step),
-        _ => None,
-    })
+    let mut last = None;
+    let mut note = |record: MetricsRecord| {
+        if let MetricsRecord::Eval(eval) = record {
+            last = Some(eval.step);
+        }
+    };
+    files::retry(path, || LineCursor::default().read_new(path, &mut note)).ok()?;
+    last
 }
 
 /// Length of the leading complete lines that belong to steps up to `step`.
-fn bytes_up_to(file: File, step: u64) -> io::Result<u64> {
+fn bytes_up_to(mut lines: JsonLines, step: u64) -> io::Result<u64> {
     #[derive(Deserialize)]
     struct Line {
         step: u64,
     }
-    let mut reader = BufReader::new(file);
     let mut kept = 0;
-    let mut line = Vec::new();
-    loop {
-        line.clear();
-        let read = reader.read_until(b'\n', &mut line)?;
-        let whole = line.last() == Some(&b'\n');
-        match serde_json::from_slice::<Line>(&line) {
-            Ok(parsed) if whole && parsed.step <= step => kept += read as u64,
-            // Past the step, or cut short when a writer was killed.
-            _ => return Ok(kept),
-        }
+    while let Some(Ok(line)) = lines.read::<Line>()?
+        && line.step <= step
+    {
+        kept = lines.offset();
     }
+    Ok(kept)
 }
 
 #[cfg(test)]

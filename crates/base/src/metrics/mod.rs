@@ -12,6 +12,6 @@ mod tensorboard;
 
 pub use config::Config;
 pub use dir::{DeviceRecord, RunDir};
-pub use log::{StepLog, last_eval_step, read_json_line};
+pub use log::{StepLog, last_eval_step};
 pub use record::{EvalRecord, MetricsRecord, SourceEvalRecord, StepRecord};
 pub use tensorboard::EventFile;

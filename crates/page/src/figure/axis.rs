@@ -1,7 +1,8 @@
-//! The axes of the main figure.
+//! Maps values to positions on an axis, and chooses its ticks.
 
-use neuroshard_base::plot::{Scale, format_number, format_si};
+use neuroshard_base::plot::{format_number, format_si};
 
+use crate::Scale;
 use crate::text::format_count;
 
 /// Maps values to positions from 0 to 1.
@@ -18,8 +19,7 @@ impl Extent {
         Self { low, high, is_log: false }
     }
 
-    /// The axis that holds all finite `values`. It is logarithmic if `scale` allows that, and also
-    /// if a diverging loss would otherwise flatten the rest of the curve.
+    /// The axis that holds all finite `values`.
     pub fn around(values: impl Iterator<Item = f64>, scale: Scale) -> Self {
         let bounds = (f64::INFINITY, f64::NEG_INFINITY);
         let finite = values.filter(|value| value.is_finite());
@@ -27,12 +27,17 @@ impl Extent {
         if low > high {
             return Self::linear(0.0, 1.0);
         }
-        if low == high {
-            let margin = if low == 0.0 { 1.0 } else { 0.1 * low.abs() };
+        // On a narrower axis, the three digits of the labels could not tell the ticks apart.
+        let margin = if low == 0.0 && high == 0.0 { 1.0 } else { 0.03 * low.abs() };
+        if high - low < 2.0 * margin {
             return Self::linear(low - margin, high + margin);
         }
-        let least_ratio = if scale == Scale::LogIfPositive { 3.0 } else { 50.0 };
-        Self { low, high, is_log: low > 0.0 && high / low >= least_ratio }
+        let is_wide = match scale {
+            Scale::Linear => false,
+            Scale::LogIfPositive => high / low >= 3.0,
+            Scale::Auto => high / low >= 50.0,
+        };
+        Self { low, high, is_log: low > 0.0 && is_wide }
     }
 
     /// A linear axis from zero, or from the lowest value if that is negative.
@@ -76,9 +81,10 @@ pub(super) fn round_up(value: f64) -> f64 {
     [1.0, 2.0, 5.0].map(|it| it * power).into_iter().find(|it| *it >= value).unwrap_or(10.0 * power)
 }
 
-/// The label of a tick: `2.5`, `10,000` or `20 M`.
-pub(super) fn tick_label(value: f64) -> String {
+/// The label of a tick: `2.5`, `10,000` or `20 M`, or with a `unit`, `20 MB`.
+pub(super) fn tick_label(value: f64, unit: &str) -> String {
     match value {
+        _ if !unit.is_empty() => format_si(value, unit),
         1e3..1e5 if value.fract() == 0.0 => format_count(value as u64),
         1e5..1e18 => format_si(value, ""),
         _ => format_number(value, 4),
@@ -90,8 +96,8 @@ mod tests {
     use super::*;
 
     fn ticks(low: f64, high: f64) -> Vec<String> {
-        let extent = Extent::around([low, f64::NAN, high].into_iter(), Scale::Linear);
-        extent.ticks(5).into_iter().map(tick_label).collect()
+        let extent = Extent::around([low, f64::NAN, high].into_iter(), Scale::Auto);
+        extent.ticks(5).into_iter().map(|tick| tick_label(tick, "")).collect()
     }
 
     #[test]
@@ -99,8 +105,22 @@ mod tests {
         assert_eq!(ticks(1.7, 6.2), ["2", "3", "4", "5", "6"]);
         assert_eq!(ticks(0.0, 4e6), ["0", "1 M", "2 M", "3 M", "4 M"]);
         assert_eq!(ticks(2.0, 3e4), ["10", "100", "1,000", "10,000"]);
+        assert_eq!(ticks(655_360.0, 655_372.0), ["640 k", "650 k", "660 k", "670 k"]);
         for (low, high) in [(5e-324, f64::MAX), (f64::MIN, f64::MAX), (1.0, 1.0), (0.0, 5e-324)] {
             assert!(ticks(low, high).len() <= 6, "{low} to {high}");
         }
+    }
+
+    #[test]
+    fn the_scale_decides_when_an_axis_is_logarithmic() {
+        let is_log = |values: [f64; 2]| {
+            [Scale::Linear, Scale::Auto, Scale::LogIfPositive]
+                .map(|scale| Extent::around(values.into_iter(), scale).is_log())
+        };
+        assert_eq!(is_log([3.0, 11.0]), [false, false, true]);
+        assert_eq!(is_log([3.0, 1e6]), [false, true, true]);
+        assert_eq!(is_log([0.0, 1e6]), [false; 3]);
+        let log = Extent::around([1.0, 100.0].into_iter(), Scale::Auto);
+        assert!((log.position(10.0) - 0.5).abs() < 1e-12);
     }
 }

@@ -1,52 +1,56 @@
-//! The loss curves of the main figure.
+//! Draws the curves of a chart, with their grid, their annotations and their legend.
 
 use std::fmt::Write;
-
-use neuroshard_base::plot::{Chart, Series};
 
 use super::axis::{Extent, tick_label};
 use crate::learning::format_loss;
 use crate::text::{self, SHORT};
+use crate::{Chart, Point, Points};
 
 /// The curves of a chart, reduced to the resolution of a screen.
 pub(super) struct Curves<'a> {
     chart: &'a Chart,
     x: Extent,
     y: Extent,
-    /// For each series, points whose x is a position. A y that is not finite is a gap.
-    lines: Vec<Vec<[f64; 2]>>,
+    lines: Vec<Points>,
 }
+
+/// An entry of a legend: a small drawing, and its meaning as HTML.
+pub(super) type LegendEntry = (String, String);
 
 impl<'a> Curves<'a> {
     /// Returns `None` if the chart has no point.
     pub fn new(chart: &'a Chart, x: Extent) -> Option<Self> {
-        let series = chart.series.iter().take(MAX_LINES);
-        let lines: Vec<_> = series.map(|series| downsample(series, x)).collect();
-        let y = Extent::around(lines.iter().flatten().map(|point| point[1]), chart.y.scale);
+        let series = &chart.series[..chart.series.len().min(MAX_LINES)];
+        let max_points = MAX_LINE_POINTS.min(MAX_CHART_POINTS / series.len().max(1));
+        let lines: Vec<_> = series.iter().map(|it| it.points.reduced(max_points)).collect();
+        let values = lines.iter().flat_map(|line| line.iter()).flat_map(|it| [it.low, it.high]);
+        let y = Extent::around(values, chart.y.scale);
         lines.iter().any(|line| !line.is_empty()).then_some(Self { chart, x, y, lines })
     }
 
-    /// What the chart shows, as HTML.
-    pub fn title(&self) -> String {
-        let title = if self.chart.title.is_empty() { "Loss" } else { &self.chart.title };
-        text::line(title, SHORT) + if self.y.is_log() { " (log scale)" } else { "" }
+    /// A `description` of the y axis as HTML, which also says if the axis is logarithmic.
+    pub fn with_scale(&self, description: &str) -> String {
+        text::line(description, SHORT) + if self.y.is_log() { ", log scale" } else { "" }
     }
 
-    /// The entries of the legend: a small drawing, and its meaning as HTML.
-    pub fn legend(&self) -> Vec<(String, String)> {
+    /// The entries of the legend. `describe` is given the name and the last value of a line.
+    pub fn legend(&self, describe: impl Fn(String, String) -> String) -> Vec<LegendEntry> {
         let mut entries = Vec::new();
         for (index, (series, line)) in self.chart.series.iter().zip(&self.lines).enumerate() {
             if !line.is_empty() {
                 let key = format!("<path class=\"{}\" d=\"M0 8h16\"/>", line_class(index));
-                entries.push((key, text::line(&series.name, SHORT)));
+                let last = series.points.iter().rfind(|point| point.y.is_finite());
+                let last = last.map(|point| self.value_label(point.y)).unwrap_or_default();
+                entries.push((key, describe(text::line(&series.name, SHORT), last)));
             }
         }
         if self.chart.series.len() > MAX_LINES {
             let omitted = self.chart.series.len() - MAX_LINES;
             entries.push((String::new(), format!("{omitted} more not shown")));
         }
-        if self.lines.iter().flatten().any(|point| !point[1].is_finite()) {
-            entries.push((gap_mark(50.0, 50.0), "not a finite number".into()));
+        if self.lines.iter().any(|line| line.iter().any(|point| point.has_gap)) {
+            entries.push((gap_mark(50.0, 50.0), "no finite value".into()));
         }
         for ((name, _), number) in self.chart.vertical_lines.iter().zip(1..=MAX_EVENTS) {
             let key = format!("<text x=\"8\" y=\"13\" text-anchor=\"middle\">{number}</text>");
@@ -55,8 +59,9 @@ impl<'a> Curves<'a> {
         entries
     }
 
-    /// Draws into an SVG viewport of any size. Only the lines stretch, so text keeps its size.
-    pub fn draw(&self) -> String {
+    /// Draws into an SVG viewport of about this `size`. If the size differs, only the lines
+    /// stretch, so text keeps its size.
+    pub fn draw(&self, size: [usize; 2]) -> String {
         let mut out = String::new();
         for tick in self.y.ticks(5) {
             let y = self.y_percent(tick);
@@ -64,102 +69,118 @@ impl<'a> Curves<'a> {
                 out,
                 "<line class=\"rule\" x2=\"100%\" y1=\"{y:.1}%\" y2=\"{y:.1}%\"/>\
                  <text x=\"-8\" y=\"{y:.1}%\" dy=\"4\" text-anchor=\"end\">{}</text>",
-                tick_label(tick)
+                tick_label(tick, self.chart.y.unit)
             );
         }
-        for ((_, x), number) in self.chart.vertical_lines.iter().zip(1..=MAX_EVENTS) {
-            let x = 100.0 * self.x.position(*x);
+        let events = &self.chart.vertical_lines;
+        for (index, (_, at)) in events.iter().enumerate().take(MAX_EVENTS) {
+            let x = self.x_percent(*at);
+            let y = 10 + 13 * events[..index].iter().filter(|(_, other)| other == at).count();
             _ = write!(
                 out,
                 "<line class=\"event\" x1=\"{x:.1}%\" x2=\"{x:.1}%\" y2=\"100%\"/>\
-                 <text x=\"{x:.1}%\" dx=\"4\" y=\"10\">{number}</text>"
+                 <text x=\"{x:.1}%\" dx=\"4\" y=\"{y}\">{}</text>",
+                index + 1
             );
         }
         // The first line is the most important one, so it is drawn last.
         for (index, line) in self.lines.iter().enumerate().rev() {
-            self.draw_line(&mut out, index, line);
+            self.draw_line(&mut out, index, line, size);
+            self.draw_marks(&mut out, index, line);
         }
-        self.label_ends(&mut out);
         out
     }
 
-    fn draw_line(&self, out: &mut String, index: usize, line: &[[f64; 2]]) {
-        let mut path = String::new();
-        for part in line.split(|point| !point[1].is_finite()) {
-            if let [only] = part {
-                self.draw_dot(out, index, *only);
+    /// Draws the means as a line, over a band from the lowest to the highest values.
+    fn draw_line(&self, out: &mut String, index: usize, line: &[Point], size: [usize; 2]) {
+        let [width, height] = size;
+        let vertex = |x: f64, y: f64| {
+            let x = width as f64 * self.x_percent(x) / 100.0;
+            format!("{x:.1} {:.1}", height as f64 * self.y_percent(y) / 100.0)
+        };
+        let mut band = String::new();
+        let mut means = String::new();
+        for part in line.split(|point| !point.y.is_finite()).filter(|part| !part.is_empty()) {
+            let vertices: Vec<_> = part.iter().map(|it| vertex(it.x, it.y)).collect();
+            _ = write!(means, "M{}", vertices.join("L"));
+            if part.iter().any(|point| point.low < point.high) {
+                let lows = part.iter().map(|it| vertex(it.x, it.low));
+                let highs = part.iter().rev().map(|it| vertex(it.x, it.high));
+                _ = write!(band, "M{}Z", Vec::from_iter(lows.chain(highs)).join("L"));
             }
-            for (index, [x, y]) in part.iter().enumerate() {
-                let verb = if index == 0 { 'M' } else { 'L' };
-                _ = write!(path, "{verb}{:.2} {:.1}", 100.0 * x, self.y_percent(*y));
-            }
+        }
+        _ = write!(out, "<svg viewBox=\"0 0 {width} {height}\" preserveAspectRatio=\"none\">");
+        if !band.is_empty() {
+            _ = write!(out, "<path class=\"band c{}\" d=\"{band}\"/>", index % COLORS);
         }
         _ = write!(
             out,
-            "<svg viewBox=\"0 0 100 100\" preserveAspectRatio=\"none\">\
-             <path class=\"{}\" d=\"{path}\"/></svg>",
-            line_class(index)
+            "<path class=\"{}\" d=\"{means}\"><title>{}</title></path></svg>",
+            line_class(index),
+            text::line(&self.chart.series[index].name, SHORT)
         );
+    }
+
+    /// Marks the values that are not finite, and the points that are few or have no neighbor.
+    fn draw_marks(&self, out: &mut String, index: usize, line: &[Point]) {
+        for part in line.split(|point| !point.y.is_finite()) {
+            if part.len() == 1 || line.len() <= MAX_DOTS {
+                out.extend(part.iter().map(|point| self.dot(index, point)));
+            }
+        }
         let mut marked = f64::NEG_INFINITY;
-        for [x, _] in line.iter().filter(|point| !point[1].is_finite()) {
+        for x in line.iter().filter(|point| point.has_gap).map(|point| self.x_percent(point.x)) {
             if x - marked >= GAP_MARK_DISTANCE {
-                out.push_str(&gap_mark(100.0 * x, 0.0));
-                marked = *x;
+                out.push_str(&gap_mark(x, 0.0));
+                marked = x;
             }
         }
     }
 
-    /// Labels the first and the last value of the first line.
-    fn label_ends(&self, out: &mut String) {
-        let Some(index) = self.lines.iter().position(|line| !line.is_empty()) else { return };
-        let ends = match self.lines[index][..] {
-            [first, .., last] => vec![("first", first), ("last", last)],
-            [only] => vec![("first", only)],
-            [] => Vec::new(),
-        };
-        for (class, [x, y]) in ends.into_iter().filter(|(_, point)| point[1].is_finite()) {
-            self.draw_dot(out, index, [x, y]);
+    /// Labels the first and the last value of the first line, above them, where a loss curve is not.
+    pub fn label_ends(&self) -> String {
+        let mut out = String::new();
+        let Some(index) = self.lines.iter().position(|line| !line.is_empty()) else { return out };
+        let line = &self.lines[index];
+        let last = line.last().filter(|_| line.len() > 1);
+        for (class, anchor, point) in [("first", "start", line.first()), ("last", "middle", last)] {
+            let Some(point) = point.filter(|point| point.y.is_finite()) else { continue };
             _ = write!(
                 out,
-                "<text class=\"{class}\" x=\"{:.2}%\" y=\"{:.1}%\">{}</text>",
-                100.0 * x,
-                self.y_percent(y),
-                format_loss(y)
+                "{}<text class=\"{class}\" x=\"{:.2}%\" y=\"{:.1}%\" dy=\"-9\" \
+                 text-anchor=\"{anchor}\">{}</text>",
+                self.dot(index, point),
+                self.x_percent(point.x),
+                self.y_percent(point.y),
+                self.value_label(point.y)
             );
+        }
+        out
+    }
+
+    fn value_label(&self, value: f64) -> String {
+        match self.chart.y.unit {
+            "" if value < 1e3 => format_loss(value),
+            unit => tick_label(value.round(), unit),
         }
     }
 
-    fn draw_dot(&self, out: &mut String, index: usize, point: [f64; 2]) {
-        _ = write!(
-            out,
-            "<circle class=\"c{}\" cx=\"{:.2}%\" cy=\"{:.1}%\" r=\"3\"/>",
+    fn dot(&self, index: usize, point: &Point) -> String {
+        format!(
+            "<circle class=\"dot c{}\" cx=\"{:.2}%\" cy=\"{:.1}%\" r=\"3\"/>",
             index % COLORS,
-            100.0 * point[0],
-            self.y_percent(point[1])
-        );
+            self.x_percent(point.x),
+            self.y_percent(point.y)
+        )
+    }
+
+    fn x_percent(&self, x: f64) -> f64 {
+        100.0 * self.x.position(x)
     }
 
     fn y_percent(&self, y: f64) -> f64 {
         96.0 - 92.0 * self.y.position(y)
     }
-}
-
-/// Averages the points that are close on the x axis. The first and the last stay as they are.
-fn downsample(series: &Series, x: Extent) -> Vec<[f64; 2]> {
-    let points = series.points.iter().filter(|point| point[0].is_finite());
-    let mut points: Vec<[f64; 2]> = points.map(|it| [x.position(it[0]), it[1]]).collect();
-    points.sort_by(|a, b| a[0].total_cmp(&b[0]));
-    let [first, middle @ .., last] = &points[..] else { return points };
-    let slot = |point: &[f64; 2]| (point[0] * RESOLUTION) as usize;
-    let mut line = vec![*first];
-    for close in middle.chunk_by(|a, b| slot(a) == slot(b)) {
-        let finite = close.iter().filter(|point| point[1].is_finite());
-        let count = finite.clone().count() as f64;
-        let mean = |axis: usize| finite.clone().map(|point| point[axis] / count).sum();
-        line.push(if count == 0.0 { close[0] } else { [mean(0), mean(1)] });
-    }
-    line.push(*last);
-    line
 }
 
 /// Lines differ in their dashes as well as their colors.
@@ -176,8 +197,56 @@ fn gap_mark(x_percent: f64, y_percent: f64) -> String {
 
 const COLORS: usize = 8;
 const MAX_LINES: usize = 32;
-const MAX_EVENTS: usize = 12;
-/// A line has at most about this many points.
-const RESOLUTION: f64 = 240.0;
-/// The least distance between two marks for missing values, as a fraction of the width.
-const GAP_MARK_DISTANCE: f64 = 0.035;
+const MAX_EVENTS: usize = 16;
+const MAX_LINE_POINTS: usize = 400;
+/// The lines of a chart share this many points, which bounds the size of a page.
+const MAX_CHART_POINTS: usize = 3200;
+/// A line with this many points has a dot on each.
+const MAX_DOTS: usize = 12;
+/// The least distance between two marks for missing values, in percent of the width.
+const GAP_MARK_DISTANCE: f64 = 3.5;
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::{Axis, Scale, Series};
+
+    /// Draws one line with these values at x = 0, 1, 2...
+    fn draw(values: impl IntoIterator<Item = f64>) -> String {
+        let points: Points = values.into_iter().zip(0..).map(|(y, x)| [f64::from(x), y]).collect();
+        let x = Extent::from_zero(points.iter().map(|point| point.x));
+        let series = vec![Series { name: "a".into(), points }];
+        let chart = Chart { y: Axis::new("", Scale::Linear), series, ..Chart::default() };
+        Curves::new(&chart, x).unwrap().draw([200, 100])
+    }
+
+    #[test]
+    fn a_line_passes_through_its_points() {
+        let svg = draw([0.0, 1.0]);
+        assert!(svg.contains("d=\"M0.0 96.0L200.0 4.0\""), "{svg}");
+        assert_eq!(svg.matches("<circle").count(), 2);
+        assert_eq!(draw([3.0]).matches("<circle").count(), 1);
+    }
+
+    #[test]
+    fn gaps_break_a_line_and_are_marked() {
+        let svg = draw([0.0, 1.0, f64::NAN, 1.0, f64::INFINITY, 0.0]);
+        assert!(svg.contains("d=\"M0.0 96.0L40.0 4.0M120.0 4.0M200.0 96.0\""), "{svg}");
+        assert_eq!(svg.matches("class=\"gap\"").count(), 2);
+        assert!(!svg.contains("NaN") && !svg.contains("inf"));
+    }
+
+    #[test]
+    fn one_spike_in_a_million_points_reaches_the_top() {
+        let svg = draw((0..1_000_000).map(|step| if step == 654_321 { 9.0 } else { 1.0 }));
+        assert!(svg.len() < 20_000, "{}", svg.len());
+        assert_eq!(svg.matches(" 4.0L").count(), 1, "{svg}");
+    }
+
+    #[test]
+    fn all_lines_look_different() {
+        assert_eq!(BTreeSet::from_iter((0..MAX_LINES).map(line_class)).len(), MAX_LINES);
+    }
+}

@@ -1,28 +1,28 @@
-//! Lays out the main figure on a page.
+//! Lays out the main figure and the smaller charts on a page.
 
 use std::fmt::Write;
 
-use neuroshard_base::plot::Chart;
-
+use super::curve::LegendEntry;
 use super::strip::Density;
 use super::{Figure, MemberGrid};
 use crate::html::write_omitted;
 use crate::text::{self, MEDIUM, SHORT, format_count};
-use crate::{Picture, PictureRow, RoundCell};
+use crate::{Chart, Picture, PictureRow, RoundCell};
 
-/// Appends the figure, unless there is nothing to draw.
+/// Appends the main figure, unless there is nothing to draw.
 pub(crate) fn write_html(out: &mut String, loss: &Chart, picture: Option<&Picture>) {
     let Some(figure) = Figure::new(loss, picture) else { return };
     _ = write!(out, "<section id=\"figure\" class=\"figure {}\">", layout_classes(&figure));
     if let Some(curves) = &figure.curves {
-        let title = curves.title();
+        let title = curves.with_scale(if loss.title.is_empty() { "Loss" } else { &loss.title });
         _ = write!(out, "<div class=\"caption\"><h2>{title}</h2>");
-        write_legend(out, &curves.legend());
+        write_legend(out, &curves.legend(|name, _| name));
         _ = write!(
             out,
-            "</div><div class=\"row\"><svg class=\"loss\" role=\"img\" aria-label=\"{title}\">{}\
+            "</div><div class=\"row\"><svg class=\"loss\" role=\"img\" aria-label=\"{title}\">{}{}\
              </svg></div>",
-            curves.draw()
+            curves.draw(TYPICAL_SIZE),
+            curves.label_ends()
         );
     }
     let mut rows = String::new();
@@ -41,6 +41,25 @@ pub(crate) fn write_html(out: &mut String, loss: &Chart, picture: Option<&Pictur
         out.push_str("</details>");
     }
     out.push_str("</section>");
+}
+
+/// Appends one of the smaller charts, unless it has no point.
+pub(crate) fn write_chart(out: &mut String, chart: &Chart) {
+    let Some(figure) = Figure::new(chart, None) else { return };
+    let Some(curves) = &figure.curves else { return };
+    let title = text::line(&chart.title, SHORT);
+    _ = write!(
+        out,
+        "<figure class=\"figure chart\"><figcaption>{title}</figcaption><p class=\"note\">{}</p>\
+         <svg class=\"plot\" role=\"img\" aria-label=\"{title}\">{}</svg>\
+         <svg aria-hidden=\"true\">{}</svg><p class=\"note x-label\">{}</p>",
+        curves.with_scale(&chart.y.label),
+        curves.draw(TYPICAL_SIZE),
+        figure.draw_ticks(),
+        figure.x_label
+    );
+    write_legend(out, &curves.legend(|name, last| format!("{name} <b>{last}</b>")));
+    _ = write!(out, "<p class=\"note\">{}</p></figure>", text::line(&chart.note, MEDIUM));
 }
 
 fn axis_and_key(figure: &Figure<'_>, note: &str) -> String {
@@ -117,7 +136,7 @@ fn describe(row: &PictureRow) -> String {
     )
 }
 
-fn write_legend(out: &mut String, entries: &[(String, String)]) {
+fn write_legend(out: &mut String, entries: &[LegendEntry]) {
     out.push_str("<ul class=\"legend\">");
     for (key, meaning) in entries {
         _ = write!(out, "<li><svg aria-hidden=\"true\">{key}</svg><span>{meaning}</span></li>");
@@ -125,6 +144,8 @@ fn write_legend(out: &mut String, entries: &[(String, String)]) {
     out.push_str("</ul>");
 }
 
+/// The style sheet stretches the curves from this size to the room that they have.
+const TYPICAL_SIZE: [usize; 2] = [600, 200];
 const MAX_FOLDED_ROWS: usize = 448;
 /// With more columns, a cell on a phone is narrower than its symbol.
 const MAX_SYMBOLS_ON_A_PHONE: u64 = 28;

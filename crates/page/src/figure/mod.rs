@@ -1,4 +1,4 @@
-//! The main figure: the loss curve, and under it the members by rounds, on one x axis.
+//! Draws charts. A federation's main chart has the members by rounds under it, on one x axis.
 //!
 //! Each part draws into an SVG viewport of any size, with positions in percent. A page lays the
 //! parts out with CSS, so that its text is as large on a phone as on a desktop. A standalone SVG
@@ -13,13 +13,12 @@ mod strip;
 use std::fmt::Write;
 
 use axis::{Extent, tick_label};
-use curve::Curves;
-pub(crate) use html::write_html;
-use neuroshard_base::plot::Chart;
+use curve::{Curves, LegendEntry};
+pub(crate) use html::{write_chart, write_html};
 use strip::{Columns, Density, KINDS, Kind};
 
 use crate::text::{self, SHORT, format_count};
-use crate::{Picture, PictureRow, RoundCell, Severity};
+use crate::{Chart, Picture, PictureRow, RoundCell, Scale, Severity};
 
 /// The style sheet of the parts.
 pub(crate) const STYLE: &str = include_str!("figure.css");
@@ -45,17 +44,21 @@ struct MemberGrid<'a> {
 
 impl<'a> Figure<'a> {
     /// Returns `None` if there is nothing to draw.
-    fn new(loss: &'a Chart, picture: Option<&'a Picture>) -> Option<Self> {
+    fn new(chart: &'a Chart, picture: Option<&'a Picture>) -> Option<Self> {
         let grid = picture.filter(|picture| !picture.rows.is_empty()).map(MemberGrid::new);
-        let points = loss.series.iter().flat_map(|series| &series.points);
+        let points = chart.series.iter().flat_map(|series| series.points.iter());
+        let xs = points.map(|point| point.x).chain(chart.vertical_lines.iter().map(|line| line.1));
         let (x, x_label) = match &grid {
             Some(MemberGrid { overview, .. }) => {
                 let rounds = overview.count as f64 * overview.rounds_each as f64;
                 (Extent::linear(0.0, rounds), "round")
             }
-            None => (Extent::from_zero(points.map(|point| point[0])), loss.x.label.as_str()),
+            None if chart.x.scale == Scale::LogIfPositive => {
+                (Extent::around(xs, chart.x.scale), chart.x.label.as_str())
+            }
+            None => (Extent::from_zero(xs), chart.x.label.as_str()),
         };
-        let curves = Curves::new(loss, x);
+        let curves = Curves::new(chart, x);
         let x_label = text::line(x_label, SHORT);
         (curves.is_some() || grid.is_some()).then_some(Self { x, x_label, curves, grid })
     }
@@ -76,7 +79,7 @@ impl<'a> Figure<'a> {
             _ = write!(
                 out,
                 "<text class=\"{class}\" x=\"{x:.2}%\" y=\"14\" text-anchor=\"{anchor}\">{}</text>",
-                tick_label(tick)
+                tick_label(tick, "")
             );
         }
         out
@@ -104,8 +107,7 @@ impl<'a> MemberGrid<'a> {
         }
     }
 
-    /// The entries of the legend: a small drawing, and its meaning.
-    fn legend(&self) -> Vec<(String, String)> {
+    fn legend(&self) -> Vec<LegendEntry> {
         let has_bars = self.latest.is_some() || self.density == Density::Dense;
         let entry = |kind: &Kind| {
             let is_striped = has_bars && kind.cell == RoundCell::DownWeighted;

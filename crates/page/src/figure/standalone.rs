@@ -1,35 +1,43 @@
-//! Lays out the main figure as an SVG file.
+//! Lays out the main figure, or any chart, as an SVG file.
 
 use std::fmt::Write;
 
-use neuroshard_base::plot;
-
+use super::curve::LegendEntry;
 use super::strip::Density;
 use super::{Figure, MemberGrid, STYLE};
-use crate::Page;
 use crate::text::{self, SHORT};
+use crate::{Chart, Page, theme};
+
+impl Chart {
+    /// Renders the chart as an SVG file.
+    pub fn render_svg(self) -> String {
+        Page { title: self.title.clone(), loss: self, ..Page::default() }.render_svg()
+    }
+}
 
 impl Page {
     /// Renders the title, the latest conviction, the loss curve and the picture as an SVG file.
     pub fn render_svg(&self) -> String {
-        let mut canvas = Canvas { body: String::new(), y: 34, plot_width: PLOT_WIDTH };
+        let mut canvas = Canvas { body: String::new(), y: 34, left: LEFT, plot_width: PLOT_WIDTH };
         let title = text::line(&self.title, LINE_CHARS / 2);
         canvas.write_line("title", &title);
-        canvas.write_line("", &text::line(&self.summary, LINE_CHARS));
+        if !self.summary.is_empty() {
+            canvas.write_line("", &text::line(&self.summary, LINE_CHARS));
+        }
         if let Some(fraud) = self.frauds.last() {
             canvas.write_line("critical strong", &text::line(&fraud.headline, LINE_CHARS));
             canvas.write_line("", &text::line(&fraud.detail, LINE_CHARS));
         }
         if let Some(figure) = Figure::new(&self.loss, self.picture.as_ref()) {
-            canvas.write_figure(&figure);
+            canvas.write_figure(&figure, &self.loss.y.label);
         }
         let Canvas { body, y: height, .. } = canvas;
         format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"figure\" role=\"img\" \
              viewBox=\"0 0 {WIDTH} {height}\" width=\"{WIDTH}\" height=\"{height}\">\n\
-             <title>{title}</title>\n<style>{}{STYLE}</style>\n\
-             <rect width=\"100%\" height=\"100%\" rx=\"10\" fill=\"var(--bg)\"/>\n{body}</svg>\n",
-            plot::STYLE
+             <title>{title}</title>\n<style>\n{}</style>\n\
+             <rect class=\"paper\" width=\"100%\" height=\"100%\" rx=\"10\"/>\n{body}</svg>\n",
+            theme::without_variables(&format!("{STYLE}.paper {{ fill: var(--bg); }}\n"))
         )
     }
 }
@@ -38,26 +46,48 @@ impl Page {
 struct Canvas {
     body: String,
     y: usize,
+    /// Where the plot and the rows begin.
+    left: usize,
     plot_width: usize,
 }
 
 impl Canvas {
-    fn write_figure(&mut self, figure: &Figure<'_>) {
-        if figure.grid.as_ref().is_some_and(|grid| grid.latest.is_some()) {
-            self.plot_width -= LATEST_WIDTH + GAP;
+    fn write_figure(&mut self, figure: &Figure<'_>, y_label: &str) {
+        let mut height = LOSS_HEIGHT;
+        match &figure.grid {
+            Some(grid) if grid.latest.is_some() => self.plot_width -= LATEST_WIDTH + GAP,
+            Some(_) => {}
+            // Without the names and states of members, the chart has their room.
+            None => {
+                self.left = LEFT / 2;
+                self.plot_width = WIDTH - self.left - 2 * MARGIN;
+                height *= 2;
+            }
         }
         if let Some(curves) = &figure.curves {
-            self.write_legend(&curves.legend());
-            self.write_part(LEFT, self.plot_width, LOSS_HEIGHT, &curves.draw());
-            self.write_text(MARGIN, LOSS_HEIGHT / 2, "", "loss");
-            self.y += LOSS_HEIGHT + GAP;
+            self.write_legend(&curves.legend(|name, _| name));
+            self.y += GAP;
+            // In its true size, a line needs no `vector-effect`, which few renderers know.
+            let plot = curves.draw([self.plot_width, height]) + &curves.label_ends();
+            self.write_part(self.left, self.plot_width, height, &plot);
+            _ = writeln!(
+                self.body,
+                "<text transform=\"translate({} {}) rotate(-90)\" text-anchor=\"middle\">{}</text>",
+                MARGIN + 10,
+                self.y + height / 2,
+                curves.with_scale(y_label)
+            );
+            self.y += height + GAP;
         }
         if let Some(grid) = &figure.grid {
             self.write_rows(grid);
         }
-        self.write_text(MARGIN, 14, "", &figure.x_label);
-        self.write_part(LEFT, self.plot_width, LINE_HEIGHT, &figure.draw_ticks());
-        self.y += LINE_HEIGHT + GAP;
+        self.write_part(self.left, self.plot_width, LINE_HEIGHT, &figure.draw_ticks());
+        self.y += LINE_HEIGHT;
+        let x_label =
+            format!("<text x=\"50%\" y=\"10\" text-anchor=\"middle\">{}</text>", figure.x_label);
+        self.write_part(self.left, self.plot_width, LINE_HEIGHT, &x_label);
+        self.y += LINE_HEIGHT + GAP / 2;
         if let Some(grid) = &figure.grid {
             self.write_legend(&grid.legend());
             self.y += GAP;
@@ -86,13 +116,13 @@ impl Canvas {
         }
     }
 
-    fn write_legend(&mut self, entries: &[(String, String)]) {
-        let mut x = LEFT;
+    fn write_legend(&mut self, entries: &[LegendEntry]) {
+        let mut x = self.left;
         for (key, meaning) in entries {
             // An SVG file cannot measure its text.
             let width = 46 + 7 * meaning.chars().count().min(SHORT);
-            if x > LEFT && x + width > WIDTH {
-                x = LEFT;
+            if x > self.left && x + width > WIDTH {
+                x = self.left;
                 self.y += LINE_HEIGHT;
             }
             self.write_part(x, 16, 16, key);
@@ -133,3 +163,17 @@ const LINE_HEIGHT: usize = 22;
 const LINE_CHARS: usize = 115;
 const NAME_CHARS: usize = 19;
 const STATE_CHARS: usize = 24;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_has_light_and_dark_colors_without_css_variables() {
+        let svg = Chart::default().render_svg();
+        assert!(!svg.contains("var("), "{svg}");
+        let (light, dark) = svg.split_once("prefers-color-scheme: dark").unwrap();
+        assert!(light.contains(".paper { fill: #fff; }"), "{light}");
+        assert!(dark.contains(".paper { fill: #14181d; }"), "{dark}");
+    }
+}

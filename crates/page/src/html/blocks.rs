@@ -2,12 +2,10 @@
 
 use std::fmt::Write;
 
-use neuroshard_base::plot::{Axis, Chart, Series};
-
 use super::links::LinkWriter;
 use super::{command, time};
 use crate::text::{self, FILE, LONG, MEDIUM, SHORT, format_count};
-use crate::{Fact, PageBlock, Table};
+use crate::{Fact, PageBlock, Table, figure};
 
 /// Appends the blocks of one section.
 pub(super) fn write(out: &mut String, blocks: &[PageBlock], links: &mut LinkWriter) {
@@ -18,7 +16,7 @@ pub(super) fn write(out: &mut String, blocks: &[PageBlock], links: &mut LinkWrit
             PageBlock::Table(table) => write_table(out, table),
             PageBlock::Charts(charts) => {
                 out.push_str("<div class=\"charts\">");
-                out.extend(charts.iter().take(MAX_CHARTS).map(|chart| cleaned(chart).figure()));
+                charts.iter().take(MAX_CHARTS).for_each(|chart| figure::write_chart(out, chart));
                 out.push_str("</div>");
                 write_omitted(out, charts.len(), MAX_CHARTS);
             }
@@ -108,27 +106,9 @@ fn are_numbers<'a>(cells: impl Iterator<Item = &'a String>) -> bool {
     filled.peek().is_some() && filled.all(is_number)
 }
 
-/// A copy of the chart with clean strings. [`Chart::figure`] escapes them.
-fn cleaned(chart: &Chart) -> Chart {
-    let short = |words: &str| text::plain_line(words, SHORT);
-    let axis = |axis: &Axis| Axis { label: short(&axis.label), ..*axis };
-    let series = |it: &Series| Series { name: short(&it.name), points: it.points.clone() };
-    let marks = chart.vertical_lines.iter().take(MAX_ITEMS);
-    Chart {
-        title: short(&chart.title),
-        x: axis(&chart.x),
-        y: axis(&chart.y),
-        series: chart.series.iter().take(MAX_ROWS).map(series).collect(),
-        vertical_lines: marks.map(|(name, x)| (short(name), *x)).collect(),
-        note: text::plain_line(&chart.note, MEDIUM),
-        max_points: chart.max_points,
-    }
-}
-
 /// The most blocks of a section, and the most facts or links of a block.
 const MAX_ITEMS: usize = 1000;
 const MAX_CHARTS: usize = 32;
-/// The most rows of a table, and the most lines of a chart.
 const MAX_ROWS: usize = 10_000;
 const MAX_COLUMNS: usize = 32;
 /// A table with this many columns still fits on a phone.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use neuroshard_base::files;
-use neuroshard_base::plot::escape_html;
+use neuroshard_page::escape_html;
 
 use crate::job::Error;
 use crate::job::federation::error::FederationError;

@@ -6,11 +6,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
+use neuroshard_base::json_lines::LineCursor;
 use neuroshard_base::metrics::{EventFile, MetricsRecord, RunDir, StepLog};
-use neuroshard_base::plot::DownsampledSeries;
+use neuroshard_page::Points;
 use serde::{Deserialize, Serialize};
-
-use super::lines::LineCursor;
 
 /// The TensorBoard tags of the curves.
 pub(super) const TRAINING_LOSS: &str = "train/loss";
@@ -24,7 +23,7 @@ pub(super) const SOURCE_LOSS: &str = "eval_loss/";
 #[derive(Debug, Default)]
 pub(crate) struct Curves {
     /// By tag.
-    pub series: BTreeMap<String, DownsampledSeries>,
+    pub series: BTreeMap<String, Points>,
     /// The newest annotations, in order.
     pub annotations: Vec<Annotation>,
     /// The last evaluation.
@@ -71,7 +70,7 @@ impl CurveLog {
         let log = files::retry(&path, || -> io::Result<_> {
             let log = StepLog::resume(&path, u64::MAX)?;
             curves = Curves::default();
-            LineCursor::default().read_new(&path, |line| curves.add_line(line))?;
+            curves.read_new(&path, &mut LineCursor::default())?;
             Ok(log)
         });
         let log = log.inspect_err(|error| warn(dir, error)).ok();
@@ -114,16 +113,18 @@ fn warn(dir: &Path, error: &io::Error) {
 }
 
 impl Curves {
-    /// Adds a line of the log, unless it is damaged.
-    pub(super) fn add_line(&mut self, line: &[u8]) {
-        match serde_json::from_slice(line) {
-            Ok(MetricsRecord::Unknown) | Err(_) => {
-                if let Ok(annotation) = serde_json::from_slice(line) {
-                    self.annotate(annotation);
-                }
-            }
-            Ok(record) => self.add(&record),
+    /// Adds the lines that the log at `path` has after the `cursor`.
+    pub(super) fn read_new(&mut self, path: &Path, cursor: &mut LineCursor) -> io::Result<()> {
+        #[derive(Deserialize)]
+        #[serde(untagged)]
+        enum Line {
+            Annotation(Annotation),
+            Record(MetricsRecord),
         }
+        cursor.read_new(path, |line| match line {
+            Line::Annotation(annotation) => self.annotate(annotation),
+            Line::Record(record) => self.add(&record),
+        })
     }
 
     fn add(&mut self, record: &MetricsRecord) {
@@ -134,7 +135,7 @@ impl Curves {
             let has_room = self.series.len() < MAX_SERIES || self.series.contains_key(tag);
             let is_shown = [TRAINING_LOSS, HELDOUT_LOSS, LEARNING_RATE, THROUGHPUT].contains(&tag);
             if is_shown || (source.is_some() && has_room) {
-                self.series.entry(tag.to_owned()).or_default().push(step as f64, *value);
+                self.series.entry(tag.to_owned()).or_default().add([step as f64, *value]);
                 self.sources.extend(source.map(|name| (name.to_owned(), *value)));
             }
         }
@@ -184,9 +185,10 @@ mod tests {
 
         let log = CurveLog::open(dir.path());
         let curves = log.curves;
-        let points = curves.series[TRAINING_LOSS].points();
-        assert_eq!((points.len(), points[0], points[2500]), (2501, (1.5, 2.0), (5001.0, 2.0)));
-        assert_eq!(curves.series[HELDOUT_LOSS].points(), [(4990.0, 3.0)]);
+        let points = &curves.series[TRAINING_LOSS];
+        assert_eq!((points.len(), points[1].x, points[1].y), (2502, 2.5, 2.0));
+        assert_eq!(points[2501], [5001.0, 2.0].into());
+        assert_eq!(curves.series[HELDOUT_LOSS][..], [[4990.0, 3.0].into()]);
         assert_eq!(curves.annotations, [Annotation { step: 4000, label: "rollback".into() }]);
         assert_eq!((curves.last_step, curves.heldout.as_ref().unwrap().loss), (5001, Some(3.0)));
     }

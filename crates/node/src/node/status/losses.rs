@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use neuroshard_page::Point;
 use serde::{Deserialize, Serialize};
 
 use super::RoundStatus;
@@ -51,13 +52,13 @@ impl LossStatus {
         let points = points.map(|round| {
             // A restore point outlasts the recent rounds, and the curves are downsampled.
             let known = self.restore_points.iter().find(|point| point.round == round);
-            let evaluated = heldout.iter().find(|(step, _)| *step == round as f64);
+            let evaluated = heldout.iter().find(|point| point.x == round as f64);
             RestorePointStatus {
                 round,
                 training_loss: trained(round)
                     .or_else(|| known?.training_loss)
                     .or_else(|| trained(round.checked_sub(1)?)),
-                heldout_loss: known.and_then(|it| it.heldout_loss).or(evaluated.map(|it| it.1)),
+                heldout_loss: known.and_then(|it| it.heldout_loss).or(evaluated.map(|it| it.y)),
             }
         });
         self.restore_points = points.collect();
@@ -82,8 +83,8 @@ impl LossStatus {
         let untrained = uniform + INITIAL_EXCESS;
         let losses = [("held-out", HELDOUT_LOSS, heldout), ("training", TRAINING_LOSS, training)];
         losses.into_iter().find_map(|(text, tag, loss)| {
-            let earlier = curve(curves, tag).into_iter().filter(|it| it.0 > self.since as f64);
-            let mut earlier = Vec::from_iter(earlier.map(|it| it.1).filter(|loss| *loss >= 0.0));
+            let earlier = curve(curves, tag).iter().filter(|it| it.x > self.since as f64);
+            let mut earlier = Vec::from_iter(earlier.map(|it| it.y).filter(|loss| *loss >= 0.0));
             if tag == TRAINING_LOSS {
                 // These are claims, and a cheater may have had a round to itself.
                 earlier = earlier
@@ -124,8 +125,8 @@ impl RestorePointStatus {
     }
 }
 
-fn curve(curves: &Curves, tag: &str) -> Vec<(f64, f64)> {
-    curves.series.get(tag).map(|series| series.points()).unwrap_or_default()
+fn curve<'a>(curves: &'a Curves, tag: &str) -> &'a [Point] {
+    curves.series.get(tag).map_or(&[], |points| points)
 }
 
 /// A model has diverged if it has lost this share of what it had learned, and [`MIN_RISE`] nats.

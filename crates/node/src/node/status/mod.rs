@@ -10,7 +10,6 @@ mod example;
 mod from_ledger;
 pub(super) mod health;
 pub(super) mod hosting;
-mod lines;
 mod log;
 pub(super) mod losses;
 pub(super) mod members;

@@ -6,13 +6,12 @@
 //! previous `chain`, so the last one commits to the whole file.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::path::Path;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_base::files;
-use neuroshard_base::metrics::{StepLog, read_json_line};
+use neuroshard_base::json_lines::JsonLines;
+use neuroshard_base::metrics::StepLog;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -123,7 +122,7 @@ impl SegmentReceiptLog {
 
     /// Like [`Self::read`], without the segments that end after `step`.
     pub(crate) fn read_until(path: &Path, step: u64) -> Result<Self, Error> {
-        let mut reader = BufReader::new(File::open(path).map_err(Error::file("open", path))?);
+        let mut reader = JsonLines::open(path, 0).map_err(Error::file("open", path))?;
         let wrong = |line, why: String| Error::Receipts { path: path.to_owned(), line, why };
         let head: SegmentReceiptHead = read_line(&mut reader, path, 1)?
             .ok_or_else(|| wrong(1, "it is missing; the run has written no receipts".into()))?;
@@ -185,14 +184,19 @@ impl SegmentReceiptLog {
 
 /// Reads a line. `None` at the end of the file.
 fn read_line<T: DeserializeOwned>(
-    reader: &mut impl BufRead,
+    reader: &mut JsonLines,
     path: &Path,
     line: usize,
 ) -> Result<Option<T>, Error> {
-    read_json_line(reader, MAX_LINE_BYTES).map_err(|error| {
-        let why = format!("not a segment receipt: {error}");
-        Error::Receipts { path: path.to_owned(), line, why }
-    })
+    let why = match reader.read() {
+        Ok(Some(Ok(receipt))) => return Ok(Some(receipt)),
+        Ok(None) if !reader.is_torn() => return Ok(None),
+        Ok(None) => "the file was truncated".to_owned(),
+        Ok(Some(Err(error))) => error.to_string(),
+        Err(error) => error.to_string(),
+    };
+    let why = format!("not a segment receipt: {why}");
+    Err(Error::Receipts { path: path.to_owned(), line, why })
 }
 
 /// Appends the receipts of a run. Rank 0 has the file; hashing a state needs all ranks.
@@ -308,5 +312,3 @@ fn continue_file(
 }
 
 const BROKEN: &str = "its hash does not match the lines up to it; the file was changed";
-/// The first line has the plan, a few thousand bytes.
-const MAX_LINE_BYTES: u64 = 1 << 20;

@@ -4,14 +4,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
+use neuroshard_base::json_lines::LineCursor;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_base::plot::{Axis, Chart, Scale, Series};
-use neuroshard_page::{Answer, Sample, SampleLog};
+use neuroshard_page::{Answer, Axis, Chart, Sample, SampleLog, Scale, Series};
 
 use crate::node::status::curves::{
     Curves, HELDOUT_LOSS, LEARNING_RATE, SOURCE_LOSS, THROUGHPUT, TRAINING_LOSS,
 };
-use crate::node::status::lines::LineCursor;
 use crate::node::status::work::{WORK_FILE, WorkHistory};
 use crate::node::{Error, NodeStatus, Severity};
 
@@ -68,8 +67,8 @@ impl FederationRecord {
     pub(super) fn follow(&mut self, status: NodeStatus) -> Result<(), Error> {
         // A node that starts may cut or replace its logs.
         let is_replaced = status.started != self.status.started
-            || self.work_cursor.is_past_end(&self.dir.join(WORK_FILE))
-            || self.curves_cursor.is_past_end(&RunDir::new(&self.dir).metrics());
+            || self.work_cursor.is_stale(&self.dir.join(WORK_FILE))
+            || self.curves_cursor.is_stale(&RunDir::new(&self.dir).metrics());
         if is_replaced {
             *self = Self::new(&self.dir, status);
         } else {
@@ -80,10 +79,10 @@ impl FederationRecord {
 
     fn read_logs(&mut self) -> Result<(), Error> {
         let path = self.dir.join(WORK_FILE);
-        let read = self.work_cursor.read_new(&path, |line| self.work.add_line(line));
+        let read = self.work.read_new(&path, &mut self.work_cursor);
         read.map_err(files::Error::new("read", &path))?;
         let path = RunDir::new(&self.dir).metrics();
-        let read = self.curves_cursor.read_new(&path, |line| self.curves.add_line(line));
+        let read = self.curves.read_new(&path, &mut self.curves_cursor);
         read.map_err(files::Error::new("read", &path))?;
         self.samples = SampleLog::read(&self.dir);
         Ok(())
@@ -98,7 +97,7 @@ impl FederationRecord {
     pub fn learning(&self) -> Answer {
         let [headline, _] = self.losses();
         let mut answer = Answer::learning(&headline);
-        let measured = headline.points.last().map(|point| point[0]);
+        let measured = headline.points.last().map(|point| point.x);
         if let Some(rounds) = measured.filter(|it| *it < CURRENT_SHARE * self.status.round as f64) {
             answer.detail.push_str(&format!(" It was last measured before round {rounds:.0}."));
         }
@@ -161,8 +160,8 @@ impl FederationRecord {
     }
 
     fn series(&self, name: &str, tag: &str) -> Series {
-        let points = self.curves.series.get(tag).map(|it| it.points()).unwrap_or_default();
-        Series { name: name.to_owned(), points: points.into_iter().map(Into::into).collect() }
+        let points = self.curves.series.get(tag).cloned().unwrap_or_default();
+        Series { name: name.to_owned(), points }
     }
 }
 
@@ -182,7 +181,6 @@ fn chart(title: &str, y: Axis, series: Vec<Series>) -> Chart {
         x: Axis::new("rounds", Scale::Linear),
         y,
         series,
-        max_points: CHART_POINTS,
         ..Chart::default()
     }
 }
@@ -190,7 +188,6 @@ fn chart(title: &str, y: Axis, series: Vec<Series>) -> Chart {
 const LOSS_NOTE: &str = "The training loss is what the members report for their own batches. The \
     held-out loss is what this member measures for the shared weights, on text that nobody trains \
     on, whenever it starts a span. That text may be harder or easier, so compare the trends.";
-const CHART_POINTS: usize = 200;
 /// The held-out loss speaks for the run if it was last measured after this share of its rounds.
 const RECENT_SHARE: f64 = 0.5;
 /// The age of a loss is worth mentioning if it was measured before this share of the rounds.

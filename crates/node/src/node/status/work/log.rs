@@ -5,6 +5,7 @@ use std::path::Path;
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files::{self, AppendFile};
+use neuroshard_base::json_lines::LineCursor;
 use neuroshard_diloco::history::OuterStep;
 use neuroshard_protocol::participant::{CheckOutcome, CheckResult};
 use neuroshard_protocol::{
@@ -16,7 +17,6 @@ use super::{
     Counted, Entry, MAX_PLACE_ROWS, Mark, RowOwner, VERSION, WORK_FILE, WorkHistory, WorkTotals,
 };
 use crate::node::status::from_ledger::counted_tokens;
-use crate::node::status::lines::LineCursor;
 use crate::node::{ConvictionStatus, KeptProof, MemberStatus, short_id};
 
 /// A node's history with its file. A failure to write loses history, but never stops the node.
@@ -34,12 +34,12 @@ impl WorkLog {
         let opened = files::retry(&path, || {
             let mut history = WorkHistory::default();
             let mut cursor = LineCursor::default();
-            cursor.read_new(&path, |line| history.add_line(line))?;
+            history.read_new(&path, &mut cursor)?;
             if history.federation != Some(federation) {
                 (history, cursor) = Default::default();
             }
             // This cuts off a line that a crash has torn.
-            AppendFile::open(&path, cursor.offset).map(|file| (history, Some(file)))
+            AppendFile::open(&path, cursor.offset()).map(|file| (history, Some(file)))
         });
         let warn =
             |error: &_| tracing::warn!("cannot record rounds in {}: {error}", path.display());

@@ -8,10 +8,13 @@ mod log;
 #[cfg(test)]
 mod tests;
 
+use std::io;
 use std::ops::Range;
+use std::path::Path;
 
 pub(crate) use log::WorkLog;
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::json_lines::LineCursor;
 use neuroshard_page::RoundCell;
 use neuroshard_protocol::{PlaceId, Seat};
 use serde::{Deserialize, Serialize};
@@ -228,11 +231,9 @@ pub(super) struct WorkHistory {
 }
 
 impl WorkHistory {
-    /// Adds a line of the log, unless it is damaged.
-    pub fn add_line(&mut self, line: &[u8]) {
-        if let Ok(entry) = serde_json::from_slice(line) {
-            self.add(&entry);
-        }
+    /// Adds the entries that the log at `path` has after the `cursor`.
+    pub fn read_new(&mut self, path: &Path, cursor: &mut LineCursor) -> io::Result<()> {
+        cursor.read_new(path, |entry: Entry| _ = self.add(&entry))
     }
 
     /// Returns whether the entry has changed anything.

@@ -49,7 +49,7 @@ pub fn format_duration(seconds: f64) -> String {
 }
 
 /// Removes zeros at the end of the decimals.
-pub(super) fn trim_zeros(mut digits: String) -> String {
+fn trim_zeros(mut digits: String) -> String {
     if digits.contains('.') {
         digits.truncate(digits.trim_end_matches('0').trim_end_matches('.').len());
     }
