@@ -83,7 +83,7 @@ fn only_a_large_and_lasting_rise_of_the_loss_is_divergence() {
     let rollback = |losses: &[f64], since| {
         let mut curves = Curves::default();
         let rounds = (0..).zip(losses).map(|(round, &loss)| {
-            curves.series.entry(TRAINING_LOSS.into()).or_default().push(round as f64 + 1.0, loss);
+            curves.series.entry(TRAINING_LOSS.into()).or_default().add([round as f64 + 1.0, loss]);
             RoundStatus { round, loss: Some(loss), ..example().rounds.remove(0) }
         });
         let rounds = rounds.collect();
