@@ -8,9 +8,9 @@
 //! time of each task. A model of the machine (`machine.rs`) then gives each task to the next free
 //! core. It assumes that every core is as fast as this one, so expect less on a real machine.
 
-mod kernel_trace;
 mod machine;
-mod span_trace;
+mod recorder;
+mod trace;
 mod workloads;
 
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ enum WorkloadName {
 }
 
 /// The predicted costs of a workload, by operation.
-type Prediction = BTreeMap<&'static str, Cost>;
+type Prediction = BTreeMap<String, Cost>;
 
 /// Something whose time is predicted.
 trait Workload {

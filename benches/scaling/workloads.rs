@@ -7,7 +7,7 @@ use std::sync::Arc;
 use neuroshard::config::RunConfig;
 use neuroshard_data::{self as data, Batch, Dataset, Loader, Options};
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_kernels::backend::cpu::Cpu;
+use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_train::collective;
 use neuroshard_train::model::{self, Dims, KvCache, NeuroLlm, NewTokens, PackedModel, Params};
@@ -15,9 +15,9 @@ use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{Plan, StopReasons, Trainer};
 use tempfile::TempDir;
 
-use super::kernel_trace::{RecordingCpu, add_trace};
 use super::machine::Machine;
-use super::span_trace::Task;
+use super::recorder::record;
+use super::trace::add_trace;
 use super::{Prediction, Workload, WorkloadName, cpu, time};
 use crate::round::{self, phases::OverheadBench};
 
@@ -133,10 +133,8 @@ impl Workload for Training {
     fn predict(&self, machines: &[Machine]) -> Vec<Prediction> {
         let mut predictions = vec![Prediction::new(); machines.len()];
         for (vocab, times) in self.models() {
-            let recording = RecordingCpu::new();
-            let mut step = self.stepper(recording.cpu.clone(), vocab);
             for (machine, prediction) in machines.iter().zip(&mut predictions) {
-                let trace = recording.record(machine, &mut step);
+                let trace = record(self.stepper(Arc::new(serial_cpu(machine)), vocab));
                 let last = |name| trace.iter().rposition(|it| it.name == name).unwrap();
                 // The sums of the last gradients precede the checksums of the weights.
                 let is_checksum = |index: &usize| trace[*index].name == "checksum";
@@ -211,14 +209,11 @@ fn append(model: &PackedModel, cpu: &Cpu, sequence: &mut KvCache, tokens: usize)
 
 impl Workload for Inference {
     fn predict(&self, machines: &[Machine]) -> Vec<Prediction> {
-        let recording = RecordingCpu::new();
-        let cpu = &recording.cpu;
-        self.appender(&pack(&self.model, cpu), cpu)();
         let predict = |machine| {
-            // Only while it records does the CPU have the machine's threads.
-            let mut packed = None;
-            recording.record(machine, || packed = Some(pack(&self.model, cpu)));
-            let trace = recording.record(machine, self.appender(&packed.unwrap(), cpu));
+            let cpu = serial_cpu(machine);
+            let model = pack(&self.model, &cpu);
+            self.appender(&model, &cpu)();
+            let trace = record(self.appender(&model, &cpu));
             let mut prediction = Prediction::new();
             add_trace(&mut prediction, machine, &trace, 1.0);
             prediction
@@ -262,8 +257,7 @@ impl OuterStep {
 impl Workload for OuterStep {
     fn predict(&self, machines: &[Machine]) -> Vec<Prediction> {
         let parameters = self.genesis.model.dims().unwrap().parameters() as usize;
-        let trace = self.with_step(|step| Task::record(step));
-        predict_from_spans(&trace, machines, parameters * OUTER_BYTES_PER_WEIGHT)
+        self.with_step(|step| predict_on_rayon(machines, parameters * OUTER_BYTES_PER_WEIGHT, step))
     }
 
     fn measure(&self, threads: usize) -> f64 {
@@ -319,7 +313,7 @@ fn document(number: usize) -> String {
 impl Workload for DataPreparation {
     fn predict(&self, machines: &[Machine]) -> Vec<Prediction> {
         // A core tokenizes a few megabytes a second, so memory is no limit.
-        predict_from_spans(&Task::record(|| self.prepare()), machines, 0)
+        predict_on_rayon(machines, 0, || self.prepare())
     }
 
     fn measure(&self, threads: usize) -> f64 {
@@ -327,8 +321,28 @@ impl Workload for DataPreparation {
     }
 }
 
-fn predict_from_spans(trace: &Task, machines: &[Machine], bytes: usize) -> Vec<Prediction> {
-    machines.iter().map(|machine| [("all", trace.cost(machine, bytes))].into()).collect()
+/// Kernels that split their work for `machine`, and run it where the recorder sees it.
+fn serial_cpu(machine: &Machine) -> Cpu {
+    Cpu::serial(SimdLevel::best(), machine.cores)
+}
+
+/// Predictions for `work` that calls rayon itself, and reads and writes `bytes`.
+fn predict_on_rayon(
+    machines: &[Machine],
+    bytes: usize,
+    work: impl FnOnce() + Send,
+) -> Vec<Prediction> {
+    let pool = rayon::ThreadPoolBuilder::new().num_threads(1).build().unwrap();
+    let mut trace = pool.install(|| record(work));
+    let [whole] = &mut trace[..] else { panic!("the work uses no kernels") };
+    assert!(!whole.work.regions.is_empty(), "the work marks its regions");
+    whole.bytes = bytes;
+    let predict = |machine| {
+        let mut prediction = Prediction::new();
+        add_trace(&mut prediction, machine, &trace, 1.0);
+        prediction
+    };
+    machines.iter().map(predict).collect()
 }
 
 fn time_on_threads(threads: usize, work: impl FnOnce() + Send) -> f64 {

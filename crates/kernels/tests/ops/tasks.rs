@@ -1,30 +1,67 @@
 //! Counts the tasks into which operations are split for many threads. Nothing here is timed.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
-use neuroshard_kernels::backend::cpu::{RecordedOperation, Recorder};
 use neuroshard_kernels::ops::attention::{self, Extents, document_rows};
 use neuroshard_kernels::ops::matmul::{self, AccumulatorInit};
 use neuroshard_kernels::ops::{Precision, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor, View};
+use tracing::field::Field;
+use tracing::span::{Attributes, Id, Record};
+use tracing::{Event, Metadata, Subscriber};
 
 use crate::attention::extents;
 use crate::*;
 
 const PROFILES: [Precision; 2] = [Precision::Grid, Precision::F32];
 
-/// The operations of `work` that are called `name`, if it is split for `threads` threads.
-fn record(threads: usize, name: &str, work: impl FnOnce(&Cpu)) -> Vec<RecordedOperation> {
-    let recorder = Arc::new(Recorder::new());
-    let cpu = Cpu::recording(SimdLevel::best(), recorder.clone()).unwrap();
-    recorder.restart(threads);
-    work(&cpu);
-    recorder.take_trace().into_iter().filter(|it| it.name.starts_with(name)).collect()
+/// The number of tasks in each region of each operation of `work` whose name starts with `name`,
+/// if it is split for `threads` threads.
+fn task_counts(threads: usize, name: &str, work: impl FnOnce(&Cpu)) -> Vec<Vec<usize>> {
+    let counter = Arc::new(TaskCounter::default());
+    let cpu = Cpu::serial(SimdLevel::best(), threads);
+    tracing::subscriber::with_default(counter.clone(), || work(&cpu));
+    let operations = std::mem::take(&mut counter.0.lock().unwrap().operations);
+    operations.into_iter().filter(|it| it.0.starts_with(name)).map(|it| it.1).collect()
 }
 
-/// The number of tasks in each region of each operation.
-fn task_counts(trace: &[RecordedOperation]) -> Vec<Vec<usize>> {
-    trace.iter().map(|it| it.regions.iter().map(|region| region.tasks.len()).collect()).collect()
+#[derive(Default)]
+struct TaskCounter(Mutex<Counts>);
+
+#[derive(Default)]
+struct Counts {
+    operations: Vec<(String, Vec<usize>)>,
+    /// The number of open spans. Regions within a task are not counted.
+    depth: usize,
+}
+
+impl Subscriber for TaskCounter {
+    fn new_span(&self, span: &Attributes<'_>) -> Id {
+        let Counts { operations, depth } = &mut *self.0.lock().unwrap();
+        match (span.metadata().name(), *depth) {
+            ("operation", 0) => span.record(&mut |field: &Field, value: &dyn std::fmt::Debug| {
+                if field.name() == "name" {
+                    operations.push((format!("{value:?}").replace('"', ""), Vec::new()));
+                }
+            }),
+            ("parallel_region", 0) => operations.last_mut().unwrap().1.push(0),
+            ("task", 1) => *operations.last_mut().unwrap().1.last_mut().unwrap() += 1,
+            _ => {}
+        }
+        Id::from_u64(1)
+    }
+    fn enter(&self, _: &Id) {
+        self.0.lock().unwrap().depth += 1;
+    }
+    fn exit(&self, _: &Id) {
+        self.0.lock().unwrap().depth -= 1;
+    }
+    fn enabled(&self, _: &Metadata<'_>) -> bool {
+        true
+    }
+    fn record(&self, _: &Id, _: &Record<'_>) {}
+    fn record_follows_from(&self, _: &Id, _: &Id) {}
+    fn event(&self, _: &Event<'_>) {}
 }
 
 /// A matrix of activations.
@@ -73,10 +110,10 @@ fn attention_tasks(
     e: Extents,
     lengths: &[usize],
 ) -> Vec<Vec<usize>> {
-    task_counts(&record(threads, "attention", |cpu| {
+    task_counts(threads, "attention", |cpu| {
         let inputs = attention_inputs(cpu, precision, e);
         attend(cpu, precision, e, lengths, inputs.each_ref().map(Tensor::view));
-    }))
+    })
 }
 
 /// The heads are those of `125m`, but narrower, and the sequence is a quarter of its default.
@@ -133,7 +170,7 @@ fn packed_documents_match_separate_sequences_on_any_number_of_threads() {
 fn matmuls_have_a_task_for_nearly_every_thread() {
     for precision in PROFILES {
         for threads in [16, 64] {
-            let trace = record(threads, "matmul", |cpu| {
+            let tasks = task_counts(threads, "matmul", |cpu| {
                 let [dout, inp] = [(); 2].map(|()| matrix(cpu, precision, [4, 768]));
                 let mut dweight = Tensor::zeros(DType::F32, &[768, 768]);
                 let args = matmul::BackwardWeight {
@@ -145,7 +182,7 @@ fn matmuls_have_a_task_for_nearly_every_thread() {
                 };
                 matmul::backward_weight(cpu, args).unwrap();
             });
-            let tasks = task_counts(&trace).concat();
+            let tasks = tasks.concat();
             assert!(tasks.last() >= Some(&(threads * 7 / 8)), "{precision:?}: {tasks:?}");
         }
     }
@@ -179,7 +216,7 @@ fn operands_that_are_packed_together_give_the_same_bits() {
     };
     let want = products(&Cpu::new(SimdLevel::best(), 1).unwrap());
     for (threads, packings) in [(2, 0), (16, 5), (64, 5)] {
-        let trace = record(threads, "matmul packing", |cpu| assert!(products(cpu) == want));
+        let trace = task_counts(threads, "matmul packing", |cpu| assert!(products(cpu) == want));
         assert_eq!(trace.len(), packings, "{threads} threads");
     }
     for level in SimdLevel::available() {

@@ -27,7 +27,6 @@ mod norm;
 mod ordered_sum;
 mod peak;
 mod quantize;
-mod recorder;
 mod rmsnorm;
 mod rope;
 mod scratch;
@@ -40,7 +39,6 @@ use std::sync::atomic::AtomicUsize;
 
 pub use level::SimdLevel;
 use neuroshard_base::limits;
-pub use recorder::{ParallelRegion, RecordedOperation, Recorder, TaskSegment};
 
 use crate::ops::{Kernels, OpError, Precision, host_slice, host_slice_mut};
 use crate::tensor::{DType, Tensor, View, ViewMut};
@@ -49,9 +47,10 @@ use crate::tensor::{DType, Tensor, View, ViewMut};
 #[derive(Clone, Debug)]
 pub struct Cpu {
     level: SimdLevel,
-    pool: Arc<rayon::ThreadPool>,
+    threads: usize,
+    /// `None` if all tasks run on the calling thread.
+    pool: Option<Arc<rayon::ThreadPool>>,
     shared_scratch: scratch::SharedScratch,
-    recorder: Option<Arc<Recorder>>,
     /// The tasks that have panicked in parallel regions which have not ended yet.
     panicked_tasks: Arc<AtomicUsize>,
 }
@@ -93,19 +92,20 @@ impl Cpu {
             .thread_name(|i| format!("kernel-{i}"))
             .build()
             .map_err(|e| CpuError::Spawn(threads, e))?;
-        Ok(Self {
-            level,
-            pool: Arc::new(pool),
-            shared_scratch: Arc::default(),
-            recorder: None,
-            panicked_tasks: Arc::default(),
-        })
+        Ok(Self { pool: Some(Arc::new(pool)), ..Self::serial(level, threads) })
     }
 
-    /// Kernels that split their work for the threads of [`Recorder::restart`], but run it on one,
-    /// and report every task to `recorder`. Their results are the usual ones.
-    pub fn recording(level: SimdLevel, recorder: Arc<Recorder>) -> Result<Self, CpuError> {
-        Ok(Self { recorder: Some(recorder), ..Self::new(level, 1)? })
+    /// Kernels that split their work for `threads` threads, but run the tasks one after the other
+    /// on the calling thread. Their results are the usual ones. `benches/scaling` times those
+    /// tasks, to predict the speed on cores that are not there.
+    pub fn serial(level: SimdLevel, threads: usize) -> Self {
+        Self {
+            level,
+            threads: threads.max(1),
+            pool: None,
+            shared_scratch: Arc::default(),
+            panicked_tasks: Arc::default(),
+        }
     }
 
     pub fn level(&self) -> SimdLevel {
@@ -114,17 +114,14 @@ impl Cpu {
 
     /// The number of threads for which work is split.
     pub fn threads(&self) -> usize {
-        match &self.recorder {
-            Some(recorder) => recorder.threads(),
-            None => self.pool.current_num_threads(),
-        }
+        self.threads
     }
 
-    /// Tells the recorder, if there is one, the name and memory traffic of the work that follows.
+    /// Tells a trace the name and the memory traffic of the work that follows.
     #[inline]
     fn begin_operation(&self, name: &'static str, bytes: usize) {
-        if let Some(recorder) = &self.recorder {
-            recorder.begin_operation(name, bytes);
+        if self.pool.is_none() {
+            tracing::trace_span!("operation", name, bytes);
         }
     }
 
@@ -136,7 +133,10 @@ impl Cpu {
 
     /// Runs `f` on the pool, so that rayon's iterators in it use these threads.
     fn run<R: Send>(&self, f: impl FnOnce() -> R + Send) -> R {
-        self.pool.install(f)
+        match &self.pool {
+            Some(pool) => pool.install(f),
+            None => f(),
+        }
     }
 }
 
@@ -153,7 +153,9 @@ impl Kernels for Cpu {
     /// Peak in-register FLOP/s, measured on all threads at once (at most one per core).
     fn peak_flops(&self, precision: Precision) -> f64 {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let rates = self.pool.broadcast(|_| peak::flops_per_s(self.level, precision));
+        let rate = || peak::flops_per_s(self.level, precision);
+        let Some(pool) = &self.pool else { return rate() };
+        let rates = pool.broadcast(|_| rate());
         let share = cores.min(rates.len()) as f64 / rates.len() as f64;
         rates.iter().sum::<f64>() * share
     }

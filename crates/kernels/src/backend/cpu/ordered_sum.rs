@@ -49,13 +49,9 @@ impl<'a> OrderedSum<'a> {
             state = woken.unwrap_or_else(PoisonError::into_inner).0;
             state.sleepers -= 1;
         }
-        if let Some(recorder) = &cpu.recorder {
-            recorder.end_segment(None);
-            add(state.sums);
-            recorder.end_segment(Some(std::ptr::from_ref(self).addr()));
-        } else {
-            add(state.sums);
-        }
+        let sum = std::ptr::from_ref(self).addr();
+        let _span = cpu.pool.is_none().then(|| tracing::trace_span!("ordered_sum", sum).entered());
+        add(state.sums);
         self.next_term.store(term + 1, Ordering::Relaxed);
         let has_sleepers = state.sleepers > 0;
         drop(state);

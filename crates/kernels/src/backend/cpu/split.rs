@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use rayon::prelude::*;
+use tracing::trace_span;
 
 use super::Cpu;
 use super::activation::Activation;
@@ -45,15 +46,9 @@ impl Cpu {
     ///
     /// It is not generic, so that rayon's scheduler is compiled once instead of for each kernel.
     pub(super) fn parallel_for(&self, count: usize, task: &(dyn Fn(usize) + Sync)) {
-        if let Some(recorder) = &self.recorder {
-            return self.run(|| {
-                recorder.begin_region();
-                for index in 0..count {
-                    task(index);
-                    recorder.end_task();
-                }
-                recorder.end_region();
-            });
+        if self.pool.is_none() {
+            let _region = trace_span!("parallel_region").entered();
+            return (0..count).for_each(|index| trace_span!("task").in_scope(|| task(index)));
         }
         let next = AtomicUsize::new(0);
         let panics = Mutex::new(Vec::new());
